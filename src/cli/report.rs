@@ -10,7 +10,7 @@ use crate::client::{ClientError, ReportStream};
 use crate::console::{CliError, Exit, Format};
 use crate::domain::{Codes, GroupName, limits};
 use crate::report::Report;
-use crate::views::{ReportView, csv_of, for_spreadsheet, report_heading};
+use crate::views::{ReportView, report_heading};
 
 /// Which report. Those that MBAM has bear its names and columns.
 #[derive(Debug, clap::Subcommand)]
@@ -167,6 +167,7 @@ pub(super) async fn run(context: &Context, command: ReportCommand) -> Done {
 }
 
 async fn make(context: &Context, request: v1::RunReportRequest) -> Done {
+    let request = v1::RunReportRequest { csv: context.printer.format() == Format::Csv, ..request };
     let report = context.connection.client()?.report(&request).await;
     let report = report.map_err(|error| or_stale(error, request.stale))?;
     let heading = report_heading(&report.head, request.stale);
@@ -199,12 +200,9 @@ async fn write_csv(
     heading: String,
 ) -> Result<(), CliError> {
     context.printer.progress(heading);
-    let failed = |error| CliError::failed(format!("writing CSV: {error}"));
-    let head = csv_of([report.head.columns.clone()]).map_err(failed)?;
-    context.printer.raw(&head)?;
+    context.printer.raw(&report.head.csv)?;
     while let Some(part) = report.next().await? {
-        let lines = csv_of(part.lines.iter().map(for_spreadsheet)).map_err(failed)?;
-        context.printer.raw(&lines)?;
+        context.printer.raw(&part.csv)?;
     }
     Ok(())
 }

@@ -222,6 +222,7 @@ impl Verdict {
                 "it has reported no volume yet, or could not tell whether one is encrypted"
                     .to_owned()
             }
+            _ if self.codes.is_empty() => String::new(),
             _ => self.codes.to_string(),
         }
     }

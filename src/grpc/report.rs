@@ -3,22 +3,25 @@
 use std::pin::Pin;
 use std::sync::Arc;
 
-use futures::Stream;
+use bytes::Bytes;
+use futures::{Stream, TryStreamExt as _};
 use holdfast_proto::v1;
 use holdfast_proto::v1::report_service_server::ReportService;
 use prost::Message;
 use tonic::{Request, Response, Status};
 
 use crate::auth::Operation;
-use crate::domain::{AuditRecord, Codes, CompliancePolicy, FieldError, PolicyText};
+use crate::domain::{
+    AuditRecord, Codes, CompliancePolicy, FieldError, PolicyText, Timestamp, limits,
+};
 use crate::report::{
-    AUDIT_COLUMNS, Cell, ExportLine, ExportTable, Filter, KeyType, Mark, Order, Report, Requests,
-    Selection,
+    AUDIT_COLUMNS, Cell, Cells, Csv, ExportLine, ExportTable, Filter, KeyType, Lines, Mark, Order,
+    Report, Requests, Selection,
 };
 use crate::service::{Export, Filter as AuditFilter, Listing, Running, ServiceError};
 
 use super::api::Api;
-use super::gate::Ask;
+use super::gate::{Ask, Gate};
 use super::page::{Budget, Page, token_after};
 use super::{decode, encode};
 
@@ -34,26 +37,14 @@ impl ReportService for Api {
         &self,
         request: Request<v1::RunReportRequest>,
     ) -> Result<Response<Parts>, Status> {
-        let stale = request.get_ref().stale;
+        let v1::RunReportRequest { stale, csv, .. } = *request.get_ref();
         let begin = |permit, wanted: Wanted| async move {
             let asked = (wanted.report, wanted.selection);
             self.reports.run(&permit, asked, wanted.policy, stale).await
         };
-        let mut running = self.gate.call(request, Operation::RunReport, begin).await?.into_inner();
-        let next_page_token = running.next.as_ref().map(token_after);
-        let gate = Arc::clone(&self.gate);
-        let parts = async_stream::try_stream! {
-            yield head(&running);
-            while let Some(lines) = running.next_lines().await.map_err(|error| gate.status(error))? {
-                for lines in cut(lines.into_iter().map(report_line)) {
-                    yield v1::RunReportResponse { lines, ..Default::default() };
-                }
-            }
-            if let Some(next_page_token) = next_page_token {
-                yield v1::RunReportResponse { next_page_token, ..Default::default() };
-            }
-        };
-        Ok(Response::new(Box::pin(parts)))
+        let running = self.gate.call(request, Operation::RunReport, begin).await?.into_inner();
+        let parts = if csv { report_parts::<Csv> } else { report_parts::<Cells> };
+        Ok(Response::new(parts(running, Arc::clone(&self.gate))))
     }
 
     type RunRecoveryAuditStream = AuditParts;
@@ -62,30 +53,16 @@ impl ReportService for Api {
         &self,
         request: Request<v1::RunRecoveryAuditRequest>,
     ) -> Result<Response<AuditParts>, Status> {
-        let stale = request.get_ref().stale;
+        let v1::RunRecoveryAuditRequest { stale, csv, .. } = *request.get_ref();
         let begin = |permit, (wanted, filter): (Requests, AuditFilter)| async move {
             Ok((wanted, self.audit.list(&permit, filter, stale).await?))
         };
         let begun = self.gate.call(request, Operation::RunRecoveryAudit, begin).await?;
-        let (wanted, mut listing) = begun.into_inner();
-        let (gate, time_ms) = (Arc::clone(&self.gate), self.context.now().as_millis());
-        let parts = async_stream::try_stream! {
-            yield audit_part(v1::RunReportResponse {
-                columns: AUDIT_COLUMNS.map(str::to_owned).to_vec(),
-                applied_index: listing.head.read.applied_index,
-                age_ms: encode::age_ms(listing.head.read.age),
-                time_ms,
-                ..Default::default()
-            });
-            while let Some(lines) =
-                requests(&wanted, &mut listing).await.map_err(|error| gate.status(error))?
-            {
-                for lines in cut(lines.into_iter().map(report_line)) {
-                    yield audit_part(v1::RunReportResponse { lines, ..Default::default() });
-                }
-            }
-        };
-        Ok(Response::new(Box::pin(parts)))
+        let parts = if csv { audit_parts::<Csv> } else { audit_parts::<Cells> };
+        let parts = parts(begun.into_inner(), self.context.now(), Arc::clone(&self.gate));
+        Ok(Response::new(Box::pin(
+            parts.map_ok(|part| v1::RunRecoveryAuditResponse { part: Some(part) }),
+        )))
     }
 
     type ExportReportsStream = Exported;
@@ -112,15 +89,86 @@ impl ReportService for Api {
     }
 }
 
-fn audit_part(part: v1::RunReportResponse) -> v1::RunRecoveryAuditResponse {
-    v1::RunRecoveryAuditResponse { part: Some(part) }
+/// A form in which lines travel.
+trait Form: Lines {
+    /// The first message, but for what the report says of itself.
+    fn head(columns: &[&str]) -> v1::RunReportResponse {
+        let columns = columns.iter().map(ToString::to_string).collect();
+        v1::RunReportResponse { columns, ..Default::default() }
+    }
+
+    /// The lines, in parts that fit a message.
+    fn parts(self) -> Vec<v1::RunReportResponse>;
+}
+
+impl Form for Cells {
+    fn parts(self) -> Vec<v1::RunReportResponse> {
+        let parts = cut(self.lines.into_iter().map(report_line)).into_iter();
+        parts.map(|lines| v1::RunReportResponse { lines, ..Default::default() }).collect()
+    }
+}
+
+impl Form for Csv {
+    fn head(columns: &[&str]) -> v1::RunReportResponse {
+        let csv = Self::head(columns).into_bytes().into();
+        v1::RunReportResponse { csv, ..<Cells as Form>::head(columns) }
+    }
+
+    fn parts(self) -> Vec<v1::RunReportResponse> {
+        let all = Bytes::from(self.into_bytes());
+        let pieces = all.chunks(limits::MESSAGE_BYTES / 2).map(|piece| all.slice_ref(piece));
+        pieces.map(|csv| v1::RunReportResponse { csv, ..Default::default() }).collect()
+    }
+}
+
+fn report_parts<F: Form>(mut running: Running, gate: Arc<Gate>) -> Parts {
+    let heading = running.heading;
+    Box::pin(async_stream::try_stream! {
+        yield v1::RunReportResponse {
+            applied_index: heading.read.applied_index,
+            age_ms: encode::age_ms(heading.read.age),
+            policy_version: heading.policy_version,
+            time_ms: heading.time.as_millis(),
+            ..F::head(running.report().columns())
+        };
+        while let Some(lines) = running.next_lines::<F>().await.map_err(|error| gate.status(error))? {
+            for part in lines.parts() {
+                yield part;
+            }
+        }
+        if let Some(next_page_token) = running.next.as_ref().map(token_after) {
+            yield v1::RunReportResponse { next_page_token, ..Default::default() };
+        }
+    })
+}
+
+fn audit_parts<F: Form>(
+    (wanted, mut listing): (Requests, Listing),
+    now: Timestamp,
+    gate: Arc<Gate>,
+) -> Parts {
+    Box::pin(async_stream::try_stream! {
+        yield v1::RunReportResponse {
+            applied_index: listing.head.read.applied_index,
+            age_ms: encode::age_ms(listing.head.read.age),
+            time_ms: now.as_millis(),
+            ..F::head(&AUDIT_COLUMNS)
+        };
+        while let Some(lines) =
+            requests::<F>(&wanted, &mut listing).await.map_err(|error| gate.status(error))?
+        {
+            for part in lines.parts() {
+                yield part;
+            }
+        }
+    })
 }
 
 /// The lines of the next records, possibly none; `None` at the end.
-async fn requests(
+async fn requests<L: Lines>(
     wanted: &Requests,
     listing: &mut Listing,
-) -> Result<Option<Vec<Vec<Cell>>>, ServiceError> {
+) -> Result<Option<L>, ServiceError> {
     let Some(mut records) = listing.next_page().await? else { return Ok(None) };
     // Of escrows, which are most of the chain, nobody asks for the device.
     records.retain(Requests::are_in);
@@ -129,7 +177,9 @@ async fn requests(
         let name = record.device.and_then(|device| names.get(&device));
         wanted.line(record, name.map_or("", |name| name.as_str()))
     };
-    Ok(Some(records.iter().filter_map(line).collect()))
+    let mut lines = L::default();
+    records.iter().filter_map(line).for_each(|line| lines.line(line));
+    Ok(Some(lines))
 }
 
 impl Ask for v1::RunRecoveryAuditRequest {
@@ -248,18 +298,6 @@ impl Ask for v1::RunReportRequest {
 
     fn stale(&self) -> bool {
         self.stale
-    }
-}
-
-fn head(running: &Running) -> v1::RunReportResponse {
-    let heading = running.heading;
-    v1::RunReportResponse {
-        columns: running.report().columns().iter().map(ToString::to_string).collect(),
-        applied_index: heading.read.applied_index,
-        age_ms: encode::age_ms(heading.read.age),
-        policy_version: heading.policy_version,
-        time_ms: heading.time.as_millis(),
-        ..Default::default()
     }
 }
 

@@ -6,7 +6,6 @@ use askama::Template;
 use axum::body::Body;
 use axum::extract::{Path, Query, State};
 use axum::response::{IntoResponse as _, Response};
-use bytes::Bytes;
 use futures::stream::BoxStream;
 use futures::{StreamExt as _, TryStreamExt as _};
 use holdfast_proto::v1;
@@ -17,7 +16,7 @@ use tonic::Status;
 
 use crate::console::{read_time, time};
 use crate::domain::FieldError;
-use crate::views::{ReportView, csv_of, for_spreadsheet, report_heading, standing};
+use crate::views::{ReportView, report_heading, standing};
 
 use super::Portal;
 use super::answer::{Answer, Failure, show};
@@ -106,6 +105,7 @@ impl Wanted {
             page_token: self.after.clone(),
             stale: self.stale == "yes",
             policy: None,
+            csv: self.format == "csv",
         })
     }
 
@@ -226,6 +226,7 @@ impl Requests {
             since_ms: at("since", &self.since)?,
             until_ms: at("until", &self.until)?,
             stale: false,
+            csv: self.format == "csv",
         })
     }
 }
@@ -248,12 +249,7 @@ async fn read(
 
 /// A report as a file, line by line: nothing of a large one is kept.
 fn as_csv(name: &str, parts: Parts) -> Response {
-    let lines = parts.map(|part| {
-        let part = part.map_err(std::io::Error::other)?;
-        let head = (!part.columns.is_empty()).then(|| part.columns.clone());
-        let lines = head.into_iter().chain(part.lines.iter().map(for_spreadsheet));
-        csv_of(lines).map(Bytes::from)
-    });
+    let lines = parts.map_ok(|part| part.csv).map_err(std::io::Error::other);
     let name = format!("attachment; filename=\"{name}.csv\"");
     let name = HeaderValue::from_str(&name).unwrap_or(HeaderValue::from_static("attachment"));
     let kind = HeaderValue::from_static("text/csv; charset=utf-8");

@@ -15,6 +15,44 @@ pub enum Cell {
     Time(Timestamp),
 }
 
+/// Takes the lines of a report cell by cell, and keeps them in some form.
+pub trait Lines: Default + Send + 'static {
+    /// Adds a cell to the line.
+    fn cell(&mut self, cell: Cell);
+
+    /// The same for a text, which need not be copied first.
+    fn text(&mut self, text: &str) {
+        self.cell(text.into());
+    }
+
+    /// Ends the line.
+    fn end(&mut self);
+
+    /// Adds cells, and ends the line.
+    fn line(&mut self, cells: impl IntoIterator<Item = Cell>) {
+        cells.into_iter().for_each(|cell| self.cell(cell));
+        self.end();
+    }
+}
+
+/// Lines as they are.
+#[derive(Debug, Default, PartialEq)]
+pub struct Cells {
+    /// Those that have ended.
+    pub lines: Vec<Vec<Cell>>,
+    open: Vec<Cell>,
+}
+
+impl Lines for Cells {
+    fn cell(&mut self, cell: Cell) {
+        self.open.push(cell);
+    }
+
+    fn end(&mut self) {
+        self.lines.push(std::mem::take(&mut self.open));
+    }
+}
+
 impl From<&str> for Cell {
     fn from(text: &str) -> Self {
         Self::Text(text.to_owned())

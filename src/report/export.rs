@@ -200,7 +200,7 @@ impl Exporter {
                 flag(device.is_portable),
                 flag(device.has_tpm),
                 judged.verdict.status.as_str().into(),
-                super::kinds::exemption(exemption),
+                super::kinds::exemption(exemption).into(),
                 groups.join(" ").into(),
                 device.first_seen.into(),
                 device.last_contact.into(),

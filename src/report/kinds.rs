@@ -1,7 +1,9 @@
 //! The reports: their names, what they are about, and their columns. Those that MBAM has bear its names and columns (MBAM 2.5, "Understanding
 //! MBAM 2.5 stand-alone reports").
 
-use super::cells::Cell;
+use uuid::Uuid;
+
+use super::cells::{Cell, Lines};
 use super::fleet::{Counts, Fleet};
 use super::pool::Traits;
 use super::row::{Entry, Row, knows_a_key, written};
@@ -140,7 +142,7 @@ impl Report {
         std::iter::once(at.into()).chain(chosen).chain(read).collect()
     }
 
-    /// The lines of a device; none if it is not within reach any more. What the table lacks is read from the store.
+    /// Adds the lines of a device; none if it is not within reach any more. What the table lacks is read from the store.
     ///
     /// # Errors
     /// A local fault of the store.
@@ -150,29 +152,29 @@ impl Report {
         (id, reach): (DeviceId, &Reach),
         store: &impl Store,
         now: Timestamp,
-    ) -> Result<Vec<Vec<Cell>>, StoreError> {
-        let Some(row) = fleet.entry(id, reach) else { return Ok(Vec::new()) };
-        let name = Cell::from(row.host_name());
-        let status = Cell::from(row.status.as_str());
-        let last = [Cell::from(row.last_contact), Cell::from(row.id.to_string())];
-        // An export has a million of these: each text is made once, and moved from here on.
-        let mut cells = match self {
-            Self::EnterpriseCompliance | Self::OverTime => return Ok(Vec::new()),
-            Self::EnterpriseComplianceDetails => {
-                let details = Cell::from(row.verdict().details());
-                vec![name, row.domain().into(), status, exemption(row.exemption), details]
-            }
-            Self::SilentDevices => {
-                vec![name, row.domain().into(), row.silent_days(now).into(), status]
-            }
-            Self::ComputerCompliance => {
-                computer(row, fleet.policy_of(&row).map(|policy| &policy.rules))
-            }
+        out: &mut impl Lines,
+    ) -> Result<(), StoreError> {
+        let Some(row) = fleet.entry(id, reach) else { return Ok(()) };
+        let status = row.status.as_str();
+        match self {
+            Self::EnterpriseCompliance | Self::OverTime => {}
+            Self::EnterpriseComplianceDetails => line(row, out, |out| {
+                let details = row.verdict().details();
+                let texts = [row.domain(), status, exemption(row.exemption), &details];
+                texts.into_iter().for_each(|text| out.text(text));
+            }),
+            Self::SilentDevices => line(row, out, |out| {
+                out.text(row.domain());
+                out.cell(row.silent_days(now).into());
+                out.text(status);
+            }),
+            Self::ComputerCompliance => line(row, out, |out| {
+                computer(row, fleet.policy_of(&row).map(|policy| &policy.rules), out);
+            }),
             Self::ComputerDrives | Self::NoKeyHere | Self::NotRotated | Self::KeyHealth => {
-                let Some(device) = query::device(store, row.id)? else { return Ok(Vec::new()) };
+                let Some(device) = query::device(store, row.id)? else { return Ok(()) };
                 let policy = fleet.policy_of(&row).cloned().unwrap_or_default();
                 let judged = Judged::of(&device, policy, row.exemption, now);
-                let mut lines = Vec::new();
                 // A key may be here without any report, of a machine that was imported.
                 let reported = |volume: &&Volume| {
                     self == Self::NotRotated
@@ -184,16 +186,13 @@ impl Report {
                         Self::KeyHealth => key_health(fleet, volume, store, now)?,
                         _ => self.drive(&device, volume, &judged, store)?,
                     };
-                    let line = |cells| {
-                        std::iter::once(name.clone()).chain(cells).chain(last.clone()).collect()
-                    };
-                    lines.extend(cells.map(line));
+                    if let Some(cells) = cells {
+                        line(row, out, |out| cells.into_iter().for_each(|cell| out.cell(cell)));
+                    }
                 }
-                return Ok(lines);
             }
-        };
-        cells.extend(last);
-        Ok(vec![cells])
+        }
+        Ok(())
     }
 
     /// What a report says of a drive between the name of its device and the last contact; `None` if it is not about it.
@@ -286,55 +285,60 @@ fn key_health(
     }))
 }
 
-fn computer(row: Entry<'_>, rules: Option<&Rules>) -> Vec<Cell> {
+/// A line of a device: its name, what a report says of it, the last contact and its id.
+fn line<L: Lines>(row: Entry<'_>, out: &mut L, says: impl FnOnce(&mut L)) {
+    out.text(row.host_name());
+    says(out);
+    out.cell(row.last_contact.into());
+    out.text(row.id.uuid().hyphenated().encode_lower(&mut Uuid::encode_buffer()));
+    out.end();
+}
+
+fn computer(row: Entry<'_>, rules: Option<&Rules>, out: &mut impl Lines) {
     let traits = row.traits();
-    let said = |of: fn(&Traits) -> &Text| Cell::from(traits.map_or("", |it| of(it).as_str()));
+    let said = |of: fn(&Traits) -> &Text| traits.map_or("", |it| of(it).as_str());
     let kind = match traits.and_then(|traits| traits.is_portable) {
         Some(true) => "Portable",
         Some(false) => "Non-Portable",
         None => "Unknown",
     };
-    vec![
-        row.host_name().into(),
-        row.domain().into(),
-        kind.into(),
+    let (users, details) = (row.users_in_words(), row.verdict().details());
+    let texts = [
+        row.domain(),
+        kind,
         said(|traits| &traits.operating_system),
-        row.status.as_str().into(),
-        rules
-            .and_then(|rules| rules.cipher)
-            .map_or("Not configured", CipherStrength::as_str)
-            .into(),
+        row.status.as_str(),
+        rules.and_then(|rules| rules.cipher).map_or("Not configured", CipherStrength::as_str),
         demand(rules.and_then(|rules| rules.encrypt_operating_system)),
         demand(rules.and_then(|rules| rules.encrypt_fixed_data)),
         demand(rules.and_then(|rules| rules.encrypt_removable_data)),
-        row.users().collect::<Vec<_>>().join(", ").into(),
+        &users,
         exemption(row.exemption),
         said(|traits| &traits.manufacturer),
         said(|traits| &traits.model),
-        row.verdict().details().into(),
-    ]
+        &details,
+    ];
+    texts.into_iter().for_each(|text| out.text(text));
 }
 
 fn users(device: &Device) -> String {
     device.users.iter().map(written).collect::<Vec<_>>().join(", ")
 }
 
-fn demand(demand: Option<Demand>) -> Cell {
-    let text = match demand {
+const fn demand(demand: Option<Demand>) -> &'static str {
+    match demand {
         Some(Demand::Required) => "Encrypted",
         Some(Demand::Forbidden) => "Not encrypted",
         None => "Not configured",
-    };
-    text.into()
+    }
 }
 
-pub(super) fn exemption(exemption: Exemption) -> Cell {
-    let text = match exemption {
+pub(super) const fn exemption(exemption: Exemption) -> &'static str {
+    match exemption {
         Exemption::None => "Non-Exempt",
         Exemption::Temporary => "Temporarily exempt",
         Exemption::Granted => "Exempt",
-    };
-    text.into()
+    }
 }
 
 pub(super) const fn kind(kind: VolumeKind) -> &'static str {

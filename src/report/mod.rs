@@ -4,6 +4,7 @@
 //! see what: callers say which groups of devices count.
 
 mod cells;
+mod csv;
 mod exemptions;
 mod export;
 mod fleet;
@@ -15,7 +16,8 @@ mod row;
 mod rows;
 mod selection;
 
-pub use cells::Cell;
+pub use cells::{Cell, Cells, Lines};
+pub use csv::Csv;
 pub use export::{ExportLine, ExportTable, Exporter};
 pub use fleet::{Counts, Fleet, KeyFacts};
 pub use kinds::Report;

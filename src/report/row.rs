@@ -1,5 +1,6 @@
 //! What is kept of a device in memory.
 
+use std::borrow::Cow;
 use std::hash::{DefaultHasher, Hash as _, Hasher as _};
 use std::ops::Deref;
 
@@ -120,13 +121,26 @@ impl Deref for Entry<'_> {
 }
 
 impl<'a> Entry<'a> {
+    /// Its name, and its users a line each.
+    fn texts(self) -> (&'a str, &'a str) {
+        let text = self.pool.text(self.row.text);
+        let end = memchr::memchr(b'\n', text.as_bytes()).unwrap_or(text.len());
+        (text.get(..end).unwrap_or_default(), text.get(end + 1..).unwrap_or_default())
+    }
+
     pub(super) fn host_name(self) -> &'a str {
-        self.pool.text(self.row.text).lines().next().unwrap_or_default()
+        self.texts().0
     }
 
     /// Its users as a person writes them.
     pub(super) fn users(self) -> impl Iterator<Item = &'a str> {
-        self.pool.text(self.row.text).lines().skip(1)
+        self.texts().1.lines()
+    }
+
+    /// The same with commas between them.
+    pub(super) fn users_in_words(self) -> Cow<'a, str> {
+        let (_, users) = self.texts();
+        if users.contains('\n') { users.replace('\n', ", ").into() } else { users.into() }
     }
 
     pub(super) fn traits(self) -> Option<&'a Traits> {

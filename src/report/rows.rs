@@ -100,7 +100,10 @@ impl Rows {
         changed.sort_unstable();
         changed.dedup();
         let mut by_name = std::mem::take(&mut self.by_name);
-        by_name.retain(|place| changed.binary_search(place).is_err());
+        // Places are given in turn: one that is not in the order yet is a new row's.
+        if changed.first().is_some_and(|place| (*place as usize) < by_name.len()) {
+            by_name.retain(|place| changed.binary_search(place).is_err());
+        }
         changed.sort_unstable_by(|one, other| self.compare(Order::Name, *one, *other));
         let mut merged = Vec::with_capacity(by_name.len() + changed.len());
         let mut rest = by_name.as_slice();

@@ -7,7 +7,7 @@ use parking_lot::{Mutex, RwLock};
 
 use crate::auth::Permit;
 use crate::domain::{CompliancePolicy, DAY_MS, DeviceId, Reach, Timestamp};
-use crate::report::{Cell, Fleet, KeyFacts, Mark, Namesake, Report, Selection};
+use crate::report::{Cell, Fleet, KeyFacts, Lines, Mark, Namesake, Report, Selection};
 use crate::state::{CommandBody, DayTotal, StoreError, query};
 use crate::storage::view::View;
 
@@ -15,7 +15,7 @@ use super::context::{ReadPoint, new_request_id};
 use super::{Context, ServiceError};
 
 /// Devices whose lines are made at once.
-const PAGE: usize = 500;
+const PAGE: usize = 1000;
 /// How long a report waits for others that bring the table up to date.
 const TURN: Duration = Duration::from_secs(1);
 
@@ -267,9 +267,11 @@ impl Running {
     ///
     /// # Errors
     /// If the local store fails, or the devices are being read anew since a snapshot was installed.
-    pub async fn next_lines(&mut self) -> Result<Option<Vec<Vec<Cell>>>, ServiceError> {
+    pub async fn next_lines<L: Lines>(&mut self) -> Result<Option<L>, ServiceError> {
+        let mut lines = L::default();
         if let Some(summary) = self.summary.take() {
-            return Ok(Some(summary));
+            summary.into_iter().for_each(|line| lines.line(line));
+            return Ok(Some(lines));
         }
         let devices: Vec<_> = self.devices.iter().skip(self.done).take(PAGE).copied().collect();
         self.done += devices.len();
@@ -281,9 +283,8 @@ impl Running {
         let lines = self.service.context.scan(move |view| {
             let fleet = service.fleet.read();
             let Some(fleet) = &*fleet else { return Ok(None) };
-            let mut lines = Vec::with_capacity(devices.len());
             for device in devices {
-                lines.extend(report.lines(fleet, (device, &reach), view, now)?);
+                report.lines(fleet, (device, &reach), view, now, &mut lines)?;
             }
             Ok(Some(lines))
         });

@@ -12,10 +12,7 @@ use crate::console::{Sheet, Show, dash, time};
 use crate::domain::KeyVersion;
 pub(crate) use approval::{ApprovalView, ApprovalsView};
 pub(crate) use device::{DeviceAnswerView, DeviceView, DevicesView};
-pub(crate) use report::{
-    ReportView, csv_of, for_spreadsheet, in_words, report_heading, spreadsheet_cell,
-    spreadsheet_writer, standing,
-};
+pub(crate) use report::{ReportView, in_words, report_heading, standing};
 pub(crate) use status::StatusView;
 
 /// A name for a program, as a person reads it.

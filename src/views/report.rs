@@ -1,4 +1,4 @@
-//! Reports: their columns and lines, for a person, a program or a spreadsheet.
+//! Reports: their columns and lines, for a person or a program.
 
 use holdfast_proto::v1;
 use serde_json::{Map, Value};
@@ -39,36 +39,6 @@ pub(crate) fn standing(index: u64, age_ms: u64, stale: bool) -> String {
         (true, age) => format!("STALE: {} s without contact to a majority", age / 1000),
     };
     format!("log index {index}, {age}")
-}
-
-/// Lines as a spreadsheet reads them.
-pub(crate) fn csv_of(lines: impl IntoIterator<Item = Vec<String>>) -> std::io::Result<Vec<u8>> {
-    let mut writer = spreadsheet_writer(Vec::new());
-    for line in lines {
-        writer.write_record(line)?;
-    }
-    writer.into_inner().map_err(csv::IntoInnerError::into_error)
-}
-
-/// Spreadsheets also split at semicolons and tabs that stand in no quotes.
-pub(crate) fn spreadsheet_writer<W: std::io::Write>(out: W) -> csv::Writer<W> {
-    csv::WriterBuilder::new().quote_style(csv::QuoteStyle::NonNumeric).from_writer(out)
-}
-
-/// The cells of a line for a spreadsheet.
-pub(crate) fn for_spreadsheet(line: &v1::ReportLine) -> Vec<String> {
-    line.cells.iter().map(spreadsheet_cell).collect()
-}
-
-/// A text that begins like a formula is one to a spreadsheet, and host names come from outside.
-pub(crate) fn spreadsheet_cell(cell: &v1::ReportCell) -> String {
-    let text = in_words(cell);
-    let is_text = matches!(cell.value, Some(v1::report_cell::Value::Text(_)));
-    if is_text && text.starts_with(['=', '+', '-', '@', '\t', '\r']) {
-        format!("\t{text}")
-    } else {
-        text
-    }
 }
 
 /// A cell for a person.
@@ -166,26 +136,6 @@ impl Show for ReportView {
                 let rows = lines.iter().map(|line| line.iter().map(|cell| dash(cell)).collect());
                 sheet.columns(self.columns.clone(), rows)
             }
-        }
-    }
-}
-
-#[cfg(test)]
-mod tests {
-    use super::*;
-
-    #[test]
-    fn a_spreadsheet_gets_texts_that_are_no_formulas_and_times_that_it_reads() {
-        use v1::report_cell::Value as Cell;
-        for (value, written) in [
-            (Cell::Text("=1+1".to_owned()), "\t=1+1"),
-            (Cell::Text("-x".to_owned()), "\t-x"),
-            (Cell::Text("PC-1, \"old\"".to_owned()), "PC-1, \"old\""),
-            (Cell::TimeMs(1_700_000_000_000), "2023-11-14T22:13:20Z"),
-            (Cell::TimeMs(0), ""),
-            (Cell::Percent(33.333), "33.3"),
-        ] {
-            assert_eq!(spreadsheet_cell(&v1::ReportCell { value: Some(value) }), written);
         }
     }
 }

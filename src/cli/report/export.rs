@@ -2,6 +2,7 @@
 
 use std::collections::BTreeMap;
 use std::fs::{File, Permissions};
+use std::io::{BufWriter, Write as _};
 use std::os::unix::fs::PermissionsExt as _;
 use std::path::{Path, PathBuf};
 
@@ -16,7 +17,9 @@ use super::or_stale;
 use crate::cli::out_file::{OutFile, directory_of, refuse_existing, sync_directory};
 use crate::cli::{Context, Done};
 use crate::console::{CliError, Exit, Sheet, Show};
-use crate::views::{in_words, spreadsheet_cell, spreadsheet_writer};
+use crate::domain::Timestamp;
+use crate::report::{self, Csv, Lines as _};
+use crate::views::in_words;
 
 /// What an export is written to.
 #[derive(Debug, clap::Args)]
@@ -82,7 +85,7 @@ fn check(tables: &[v1::ExportedTable]) -> Result<(), CliError> {
 
 enum Out {
     Database { file: OutFile, database: Connection },
-    Directory { to: PathBuf, made: TempDir, files: BTreeMap<String, csv::Writer<File>> },
+    Directory { to: PathBuf, made: TempDir, files: BTreeMap<String, BufWriter<File>> },
 }
 
 fn sql(path: &Path) -> impl Fn(rusqlite::Error) -> CliError {
@@ -91,10 +94,6 @@ fn sql(path: &Path) -> impl Fn(rusqlite::Error) -> CliError {
 
 fn io(path: &Path) -> impl Fn(std::io::Error) -> CliError {
     move |error| CliError::failed(format!("{}: {error}", path.display()))
-}
-
-fn comma_separated(error: csv::Error) -> CliError {
-    CliError::failed(format!("writing CSV: {error}"))
 }
 
 impl Out {
@@ -134,9 +133,9 @@ impl Out {
                 }
                 Self::Directory { made, files, .. } => {
                     let path = made.path().join(format!("{}.csv", table.name));
-                    let mut file = spreadsheet_writer(File::create_new(&path).map_err(io(&path))?);
-                    let names = table.columns.iter().map(|column| &column.name);
-                    file.write_record(names).map_err(comma_separated)?;
+                    let mut file = BufWriter::new(File::create_new(&path).map_err(io(&path))?);
+                    let head = Csv::head(table.columns.iter().map(|column| &column.name));
+                    file.write_all(&head.into_bytes()).map_err(io(&path))?;
                     files.insert(table.name.clone(), file);
                 }
             }
@@ -153,10 +152,11 @@ impl Out {
                 let mut insert = database.prepare_cached(&insert).map_err(&failed)?;
                 insert.execute(params_from_iter(cells.iter().map(in_sql))).map_err(&failed)?;
             }
-            Self::Directory { files, .. } => {
+            Self::Directory { to, files, .. } => {
                 if let Some(file) = files.get_mut(&table.name) {
-                    let cells = cells.iter().map(spreadsheet_cell);
-                    file.write_record(cells).map_err(comma_separated)?;
+                    let mut line = Csv::default();
+                    line.line(cells.iter().map(in_csv));
+                    file.write_all(&line.into_bytes()).map_err(io(to))?;
                 }
             }
         }
@@ -182,6 +182,16 @@ impl Out {
                 sync_directory(&to).map_err(failed)
             }
         }
+    }
+}
+
+fn in_csv(cell: &v1::ReportCell) -> report::Cell {
+    match &cell.value {
+        Some(Cell::Text(text)) => text.as_str().into(),
+        Some(Cell::Number(number)) => (*number).into(),
+        Some(Cell::Percent(percent)) => report::Cell::Percent(*percent),
+        Some(Cell::TimeMs(ms)) => Timestamp::from_millis(*ms).into(),
+        None => "".into(),
     }
 }
 

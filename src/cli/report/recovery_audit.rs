@@ -5,7 +5,7 @@ use holdfast_proto::v1;
 use super::{or_stale, show};
 use crate::cli::audit::TimeArgs;
 use crate::cli::{Context, Done};
-use crate::console::time;
+use crate::console::{Format, time};
 use crate::views::standing;
 
 /// Which requests.
@@ -70,6 +70,7 @@ pub(super) async fn run(context: &Context, args: AuditArgs) -> Done {
         since_ms,
         until_ms,
         stale: args.stale,
+        csv: context.printer.format() == Format::Csv,
     };
     let report = context.connection.client()?.recovery_audit(&request).await;
     let report = report.map_err(|error| or_stale(error, args.stale))?;

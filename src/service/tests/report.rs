@@ -6,7 +6,7 @@ use std::time::Duration;
 
 use crate::auth::Operation;
 use crate::domain::*;
-use crate::report::{Cell, ExportTable, Filter, Fleet, Mark, Order, Report, Selection};
+use crate::report::{Cell, Cells, ExportTable, Filter, Fleet, Mark, Order, Report, Selection};
 use crate::service::{Export, ReportService, ServiceError};
 use crate::state::{
     CommandBody, DecideExemption, ReportCompliance, SetCompliancePolicy, StoreError,
@@ -77,8 +77,8 @@ impl Rig {
         let mut running =
             self.reports.run(&permit, (report, selection), None, false).await.unwrap();
         let mut all = Vec::new();
-        while let Some(lines) = running.next_lines().await.unwrap() {
-            all.extend(lines);
+        while let Some(lines) = running.next_lines::<Cells>().await.unwrap() {
+            all.extend(lines.lines);
         }
         all
     }
@@ -268,7 +268,7 @@ async fn whoever_is_limited_to_groups_sees_no_others() {
     let permit = rig.bench.permit(&rita, Operation::RunReport).unwrap();
     let run = |report, filter| rig.reports.run(&permit, (report, all(filter)), None, false);
     let mut summary = run(Report::EnterpriseCompliance, Filter::default()).await.unwrap();
-    assert_eq!(summary.next_lines().await.unwrap().unwrap()[0][0], Cell::Number(1));
+    assert_eq!(summary.next_lines::<Cells>().await.unwrap().unwrap().lines[0][0], Cell::Number(1));
     let days = run(Report::OverTime, Filter::default()).await.err().unwrap();
     assert!(matches!(days, ServiceError::Denied(_)), "they are about all devices: {days:?}");
     // A device that leaves the group is not shown, even if the report has begun.
@@ -277,7 +277,7 @@ async fn whoever_is_limited_to_groups_sees_no_others() {
     let admin = rig.bench.permit(&alice(), Operation::RemoveDeviceFromGroup).unwrap();
     rig.bench.context.change(&admin, request(118), lab).await.unwrap();
     rig.reports.keep().await.unwrap();
-    assert_eq!(begun.next_lines().await.unwrap(), Some(Vec::new()));
+    assert_eq!(begun.next_lines().await.unwrap(), Some(Cells::default()));
     let other = Filter { group: Some("berlin".parse().unwrap()), ..Filter::default() };
     let refused = run(Report::EnterpriseComplianceDetails, other).await.err().unwrap();
     assert!(matches!(refused, ServiceError::Denied(_)), "{refused:?}");
