@@ -6,12 +6,10 @@ use std::num::NonZero;
 use std::sync::atomic::{AtomicUsize, Ordering};
 
 use bytes::Bytes;
-use parking_lot::Mutex;
 
 use super::engine::Engine;
 use super::frozen::unpack;
 use super::inner::Inner;
-use super::key_filter::KeyFilter;
 use super::{View, ViewError, heads_in};
 use crate::state::{Digest, StoreError, Table};
 use crate::storage::patience::Pulse;
@@ -28,7 +26,7 @@ type Count = (Digest, u64);
 
 impl View {
     /// Checks every record's checksum, and that all of them together are what the heads describe. Reads the engine only,
-    /// so call it before the first commit. On the way it learns which key ids there are.
+    /// so call it before the first commit.
     ///
     /// # Errors
     /// [`ViewError::Digest`] if records are missing, changed or too many; any other if one is damaged or can't be read.
@@ -41,13 +39,9 @@ impl View {
         pulse.beat();
         let slot = self.inner.engine.read();
         let engine = Inner::opened(slot.as_deref())?;
-        let known = Mutex::new(KeyFilter::default());
-        let (sum, records) = recount(engine, &known, pulse)?;
+        let (sum, records) = recount(engine, pulse)?;
         let heads = heads_in(engine)?.unwrap_or_default();
-        matches(heads.sum, heads.records, sum, records)?;
-        drop(slot);
-        self.inner.overlays.write().known = Some(known.into_inner());
-        Ok(())
+        matches(heads.sum, heads.records, sum, records)
     }
 }
 
@@ -69,19 +63,15 @@ pub(super) fn matches(
     })
 }
 
-/// Sums up all records of an engine, and notes its key ids.
-fn recount(
-    engine: &dyn Engine,
-    known: &Mutex<KeyFilter>,
-    pulse: &Pulse,
-) -> Result<Count, StoreError> {
+/// Sums up all records of an engine.
+fn recount(engine: &dyn Engine, pulse: &Pulse) -> Result<Count, StoreError> {
     let ranges = ranges();
     let threads = std::thread::available_parallelism().map_or(1, NonZero::get).min(THREADS);
     let next = AtomicUsize::new(0);
     let work = || -> Result<Count, StoreError> {
         let mut total = (Digest::ZERO, 0);
         while let Some((from, to)) = ranges.get(next.fetch_add(1, Ordering::Relaxed)) {
-            let (sum, records) = recount_range(engine, (from, to.as_ref()), known, pulse)?;
+            let (sum, records) = recount_range(engine, (from, to.as_ref()), pulse)?;
             total.0.add(sum);
             total.1 += records;
         }
@@ -119,21 +109,16 @@ fn ranges() -> Vec<(Bytes, Option<Bytes>)> {
 fn recount_range(
     engine: &dyn Engine,
     (from, to): (&Bytes, Option<&Bytes>),
-    known: &Mutex<KeyFilter>,
     pulse: &Pulse,
 ) -> Result<Count, StoreError> {
     let mut total = (Digest::ZERO, 0);
     let mut next = from.clone();
     loop {
-        let pairs = engine.range(&next, None, PAGE)?;
+        let pairs = engine.range(&next, to.map(AsRef::as_ref), PAGE)?;
         pulse.beat();
         let more = pairs.len() == PAGE;
         for (key, stored) in &pairs {
-            if to.is_some_and(|to| key >= to) {
-                return Ok(total);
-            }
             for (table, (key, value)) in unpack(key, stored)? {
-                known.lock().insert(table, &key);
                 if table != Table::Meta {
                     total.0.add(Digest::of_record(table, &key, &value));
                     total.1 += 1;

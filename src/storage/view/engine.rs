@@ -4,8 +4,8 @@
 //! engine, and the whole can be thrown away.
 
 use std::collections::BTreeMap;
-use std::fmt;
 use std::ops::Bound;
+use std::{fmt, io};
 
 use bytes::Bytes;
 use parking_lot::RwLock;
@@ -47,6 +47,11 @@ pub(super) trait Engine: fmt::Debug + Send + Sync {
 
     /// What was applied survives the end of the process. It need not survive a power loss.
     fn flush(&self) -> Result<(), EngineError>;
+
+    /// Writes what it keeps in memory only, and would else have to find out again after it was closed.
+    fn save(&self, _to: &mut dyn io::Write) -> io::Result<()> {
+        Ok(())
+    }
 
     /// Flushes and lets go of all files: none is written any more after return.
     fn close(self: Box<Self>) -> Result<(), EngineError>;
@@ -97,5 +102,26 @@ impl Engine for MemoryEngine {
 
     fn close(self: Box<Self>) -> Result<(), EngineError> {
         Ok(())
+    }
+}
+
+/// The least key above every key that begins with `prefix`; `None` if there is none.
+pub(super) fn successor(prefix: &[u8]) -> Option<Bytes> {
+    let (at, last) = prefix.iter().enumerate().rfind(|(_, byte)| **byte < u8::MAX)?;
+    let mut end = prefix.get(..at)?.to_vec();
+    end.push(last.wrapping_add(1));
+    Some(end.into())
+}
+
+#[cfg(test)]
+mod tests {
+    use super::successor;
+
+    #[test]
+    fn the_end_of_a_prefix_is_the_least_key_above_all_that_begin_with_it() {
+        assert_eq!(successor(&[1, 2]).as_deref(), Some(&[1, 3][..]));
+        assert_eq!(successor(&[1, 0xff, 0xff]).as_deref(), Some(&[2][..]));
+        assert_eq!(successor(&[0xff, 0xff]), None);
+        assert_eq!(successor(&[]), None);
     }
 }

@@ -2,20 +2,20 @@
 
 use bytes::Bytes;
 
-use super::key_filter::KeyFilter;
+use super::directory::Directory;
 use super::{frozen, record, redo};
 use crate::fuzzing::parts;
 
-/// Reads an engine key and its value, a redo file and a filter of known keys: parts, by the first byte. The value and the redo
+/// Reads an engine key and its value, a redo file and a saved directory: parts, by the first byte. The value and the redo
 /// file are read as they are, and with their checksums mended.
 pub(crate) fn reads(bytes: &[u8]) -> bool {
     let Some((kind, rest)) = bytes.split_first() else { return false };
     match kind {
         0 => pair(rest),
         1 => redo_file(rest),
-        _ => KeyFilter::decode(rest).is_ok_and(|known| {
-            assert!(KeyFilter::decode(&known.encode()).is_ok_and(|again| again == known));
-            true
+        _ => Directory::of(4, rest).is_some_and(|mut directory| {
+            directory.insert(b"key", 7);
+            directory.get(b"key").is_some()
         }),
     }
 }
@@ -63,8 +63,6 @@ pub(crate) fn seeds() -> Vec<crate::fuzzing::Seed> {
     redo::write(&path, &writes).unwrap();
     let whole = std::fs::read(&path).unwrap();
     seeds.push(("view", "redo".to_owned(), [&[1], whole.as_slice()].concat()));
-    // A filter with ids is some hundred kilobytes long: too long a seed.
-    let known = KeyFilter::default().encode();
-    seeds.push(("view", "no-known-keys".to_owned(), [&[2], known.as_slice()].concat()));
+    seeds.push(("view", "directory".to_owned(), b"\x02id\0\0\x02\x01\0\0\0".to_vec()));
     seeds
 }

@@ -2,7 +2,7 @@
 //!
 //! ```text
 //! view/CURRENT      format version and number of the generation in use; replaced atomically
-//! view/gen-3/       files of the engine, generation 3; and, after an orderly stop, of key_filter.rs
+//! view/gen-3/       files of the engine, generation 3; and, after an orderly stop, the directories of shelves.rs
 //! view/redo-3       see redo.rs
 //! view/CLEAN        left by an orderly stop: the checksum of each of the engine's files, and the state's digest
 //! view/DOUBT        a byte for each start that began to check the view and did not come to an end with it
@@ -12,19 +12,19 @@
 //! interrupted replacement, and removed. The whole directory may be deleted while the node is stopped.
 
 use std::fs::{self, File};
-use std::io::{self, Read, Write};
+use std::io::{self, BufReader, BufWriter, Read, Write};
 use std::path::{Path, PathBuf};
 
 use super::ViewError;
-use super::key_filter::KeyFilter;
+use super::engine::Engine;
 
 const CURRENT: &str = "CURRENT";
 const CLEAN: &str = "CLEAN";
 const DOUBT: &str = "DOUBT";
 /// Starts that may end within the check of a view before it is thrown away unseen.
 pub(super) const CHANCES: usize = 2;
-const KNOWN: &str = "holdfast.known";
-const FORMAT: &str = "holdfast-view 1";
+const SAVED: &str = "holdfast.shelves";
+const FORMAT: &str = "holdfast-view 2";
 
 /// A view's directory, with the generation in use.
 #[derive(Debug, Clone)]
@@ -127,24 +127,24 @@ impl Home {
         remove_any(&self.engine_dir()).map_err(ViewError::io("remove", &self.dir))
     }
 
-    /// Leaves the filter of known keys beside the engine's files, so that the marker's checksums cover it.
-    pub(super) fn write_known(&self, known: Option<&KeyFilter>) -> Result<(), ViewError> {
-        let path = self.engine_dir().join(KNOWN);
-        let Some(known) = known else {
-            return remove_any(&path).map_err(ViewError::io("remove", &path));
-        };
-        let written = File::create(&path).and_then(|mut file| file.write_all(&known.encode()));
+    /// Leaves what the engine keeps in memory beside its files, so that the marker's checksums cover it.
+    pub(super) fn save(&self, engine: &dyn Engine) -> Result<(), ViewError> {
+        let path = self.engine_dir().join(SAVED);
+        let written = File::create(&path).map(BufWriter::new).and_then(|mut file| {
+            engine.save(&mut file)?;
+            file.flush()
+        });
         written.map_err(ViewError::io("write", &path))
     }
 
-    /// The filter that an orderly stop left. Only for a view whose marker holds. `None` if there is none of this version:
-    /// the records have to be read then.
-    pub(super) fn read_known(&self) -> Option<KeyFilter> {
-        let path = self.engine_dir().join(KNOWN);
-        let known = fs::read(&path).map_err(|error| error.to_string());
-        let known =
-            known.and_then(|bytes| KeyFilter::decode(&bytes).map_err(|error| error.to_string()));
-        known.inspect_err(|error| tracing::info!(error, "no saved Bloom filter")).ok()
+    /// Gives it to `restore`. Only for a view whose marker holds.
+    pub(super) fn restore(
+        &self,
+        restore: impl FnOnce(&mut dyn Read) -> io::Result<()>,
+    ) -> Result<(), ViewError> {
+        let path = self.engine_dir().join(SAVED);
+        let read = File::open(&path).and_then(|file| restore(&mut BufReader::new(file)));
+        read.map_err(ViewError::io("read", &path))
     }
 
     /// Writes the marker of an orderly stop. The engine must be closed: its files are brought to disk and summed up.

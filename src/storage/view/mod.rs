@@ -7,6 +7,7 @@
 //! never reads the log.
 
 mod check;
+mod directory;
 mod engine;
 mod error;
 mod feed;
@@ -15,13 +16,13 @@ mod frozen;
 pub(super) mod fuzzing;
 mod home;
 mod inner;
-mod key_filter;
 mod overlay;
 mod pack;
 mod read;
 mod record;
 mod redo;
 mod replace;
+mod shelves;
 mod sled_engine;
 #[cfg(test)]
 mod tests;
@@ -45,15 +46,14 @@ use feed::Feed;
 use frozen::Export;
 use home::{CHANCES, CleanMark, Home};
 use inner::{Control, Inner};
-use key_filter::KeyFilter;
-use overlay::Overlays;
+use shelves::Shelves;
 use sled_engine::SledEngine;
 
 /// Key of the heads in [`Table::Meta`].
 const HEADS_KEY: &[u8] = Heads::record_key().1;
 
-/// Changes of a redo file that are made between two beats of the pulse.
-const REDO_STEP: usize = 1000;
+/// Changes of a redo file that are made between two beats of the pulse. Each may have to read a whole shelf first.
+const REDO_STEP: usize = 16;
 
 /// A record with its table.
 pub type ViewRecord = (Table, Record);
@@ -77,7 +77,7 @@ impl Default for ViewOptions {
     fn default() -> Self {
         Self {
             overlay_bytes: 64 * 1024 * 1024,
-            flush_bytes: 1024 * 1024,
+            flush_bytes: 4 * 1024 * 1024,
             overlay_age: Duration::from_secs(5),
             cache_bytes: 128 * 1024 * 1024,
             knows: StateVersion::NEWEST,
@@ -113,8 +113,12 @@ impl View {
     ) -> Result<Self, ViewError> {
         let home = Home::open(dir)?;
         let mark = home.take_clean()?;
-        let engine = Box::new(SledEngine::open(&home.engine_dir(), options.cache_bytes)?);
+        let engine =
+            Box::new(Shelves::new(SledEngine::open(&home.engine_dir(), options.cache_bytes)?));
         pulse.beat();
+        if mark.is_some() {
+            home.restore(|saved| engine.restore(saved))?;
+        }
         let redo_path = home.redo_path();
         let redo = redo::read(&redo_path).map_err(ViewError::io("read", &redo_path))?;
         if let Some(writes) = redo {
@@ -127,18 +131,13 @@ impl View {
         if redo_path.exists() {
             redo::remove(&redo_path).map_err(ViewError::io("remove", &redo_path))?;
         }
-        let known = match &mark {
-            Some(_) => home.read_known(),
-            None if engine.range(&[], None, 1)?.is_empty() => Some(KeyFilter::default()),
-            None => None,
-        };
-        let (sure, empty) = (known.is_some(), mark.is_none() && known.is_some());
-        let mut view = Self::start(options, Some(home), engine, known)?;
+        let empty = mark.is_none() && engine.range(&[], None, 1)?.is_empty();
+        let mut view = Self::start(options, Some(home), engine)?;
         let heads = view.engine_heads()?;
         heads.as_ref().map_or(Ok(()), |heads| heads.version.check(options.knows))?;
         view.opened_empty = empty;
         view.opened_clean = mark.is_some_and(|mark| {
-            sure && mark.state_digest == heads.as_ref().map(Heads::state_digest).unwrap_or_default()
+            mark.state_digest == heads.as_ref().map(Heads::state_digest).unwrap_or_default()
         });
         Ok(view)
     }
@@ -153,7 +152,7 @@ impl View {
     #[must_use]
     pub fn in_memory_with(options: ViewOptions) -> Self {
         let engine = Box::new(MemoryEngine::default());
-        let inner = Self::parts(options, None, engine, Some(KeyFilter::default()));
+        let inner = Self::parts(options, None, engine);
         Self { inner, writer: Mutex::new(None), opened_clean: true, opened_empty: true }
     }
 
@@ -314,16 +313,16 @@ impl View {
         let heads = self.engine_heads()?;
         let drain = self.inner.drain.lock();
         let engine = self.inner.engine.write().take();
-        let known = self.inner.overlays.write().known.take();
         self.inner.refuse_all();
         drop(drain);
         self.stop_writer();
         let Some(engine) = engine else { return Ok(()) };
+        let home = self.inner.home.as_ref().map(|home| home.lock().clone());
+        let saved = home.as_ref().map_or(Ok(()), |home| home.save(engine.as_ref()));
         engine.close()?;
-        if let Some(home) = &self.inner.home {
+        saved?;
+        if let Some(home) = home {
             let state_digest = heads.as_ref().map(Heads::state_digest).unwrap_or_default();
-            let home = home.lock().clone();
-            home.write_known(known.as_ref())?;
             home.mark_clean(&CleanMark { state_digest })?;
         }
         Ok(())
@@ -336,17 +335,12 @@ impl View {
         heads_in(engine)
     }
 
-    fn parts(
-        options: ViewOptions,
-        home: Option<Home>,
-        engine: Box<dyn Engine>,
-        known: Option<KeyFilter>,
-    ) -> Arc<Inner> {
+    fn parts(options: ViewOptions, home: Option<Home>, engine: Box<dyn Engine>) -> Arc<Inner> {
         Arc::new(Inner {
             options,
             home: home.map(Mutex::new),
             engine: RwLock::new(Some(engine)),
-            overlays: RwLock::new(Overlays { known, ..Overlays::default() }),
+            overlays: RwLock::default(),
             control: Mutex::new(Control::default()),
             wake: parking_lot::Condvar::new(),
             progress: parking_lot::Condvar::new(),
@@ -360,9 +354,8 @@ impl View {
         options: ViewOptions,
         home: Option<Home>,
         engine: Box<dyn Engine>,
-        known: Option<KeyFilter>,
     ) -> Result<Self, ViewError> {
-        let inner = Self::parts(options, home, engine, known);
+        let inner = Self::parts(options, home, engine);
         let shared = Arc::clone(&inner);
         let writer = std::thread::Builder::new()
             .name("view-writer".to_owned())
@@ -409,7 +402,7 @@ impl Store for View {
         let mut overlays = self.inner.overlays.write();
         self.inner.feed.note(&changes);
         let before = overlays.active.bytes();
-        overlays.take_up(changes);
+        overlays.active.merge(changes);
         let after = overlays.active.bytes();
         let mut control = self.inner.control.lock();
         control.check()?;

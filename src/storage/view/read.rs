@@ -8,7 +8,7 @@ use std::collections::VecDeque;
 
 use bytes::Bytes;
 
-use super::engine::Engine;
+use super::engine::{Engine, successor};
 use super::frozen::unpack;
 use super::inner::{Inner, stored_block};
 use super::overlay::Changes;
@@ -23,14 +23,8 @@ impl Inner {
     /// See [`crate::state::Store::get`].
     pub(super) fn get(&self, table: Table, key: &[u8]) -> Result<Option<Bytes>, StoreError> {
         self.control.lock().check()?;
-        {
-            let overlays = self.overlays.read();
-            if let Some(value) = overlays.get(table, key) {
-                return Ok(value);
-            }
-            if !overlays.may_hold(table, key) {
-                return Ok(None);
-            }
+        if let Some(value) = self.overlays.read().get(table, key) {
+            return Ok(value);
         }
         let slot = self.engine.read();
         let engine = Self::opened(slot.as_deref())?;
@@ -62,9 +56,6 @@ impl Inner {
         loop {
             let ((captured, bound), epoch) = {
                 let overlays = self.overlays.read();
-                if !overlays.may_hold(table, prefix) {
-                    return Ok(Vec::new());
-                }
                 (overlays.capture(table, prefix, start, changes), overlays.epoch)
             };
             let wanted = Wanted { table, prefix, start, limit };
@@ -198,26 +189,5 @@ impl<'a> Cursor<'a> {
                 return;
             }
         }
-    }
-}
-
-/// The least key above every key that begins with `prefix`; `None` if there is none.
-fn successor(prefix: &[u8]) -> Option<Bytes> {
-    let (at, last) = prefix.iter().enumerate().rfind(|(_, byte)| **byte < u8::MAX)?;
-    let mut end = prefix.get(..at)?.to_vec();
-    end.push(last.wrapping_add(1));
-    Some(end.into())
-}
-
-#[cfg(test)]
-mod tests {
-    use super::successor;
-
-    #[test]
-    fn the_end_of_a_prefix_is_the_least_key_above_all_that_begin_with_it() {
-        assert_eq!(successor(&[1, 2]).as_deref(), Some(&[1, 3][..]));
-        assert_eq!(successor(&[1, 0xff, 0xff]).as_deref(), Some(&[2][..]));
-        assert_eq!(successor(&[0xff, 0xff]), None);
-        assert_eq!(successor(&[]), None);
     }
 }

@@ -9,8 +9,8 @@ use super::check::matches;
 use super::engine::{Engine, EngineWrite, MemoryEngine};
 use super::home::Home;
 use super::inner::{packed, plain, sequential};
-use super::key_filter::KeyFilter;
 use super::overlay::Overlays;
+use super::shelves::Shelves;
 use super::sled_engine::SledEngine;
 use super::{HEADS_KEY, View, ViewError, ViewRecord, decode_heads, pack};
 use crate::state::{Digest, Heads, StoreError, Table};
@@ -34,26 +34,23 @@ impl View {
         let old_home = self.inner.home.as_ref().map(|home| home.lock().clone());
         let new_home = old_home.as_ref().map(Home::next).transpose()?;
         let engine: Box<dyn Engine> = match &new_home {
-            Some(home) => Box::new(
+            Some(home) => Box::new(Shelves::new(
                 SledEngine::open(&home.engine_dir(), self.inner.options.cache_bytes)
                     .map_err(ViewError::from)?,
-            ),
+            )),
             None => Box::new(MemoryEngine::default()),
         };
-        let known = match load(engine.as_ref(), records) {
-            Ok(known) => known,
-            Err(error) => {
-                discard(engine, new_home.as_ref());
-                return Err(error);
-            }
-        };
+        if let Err(error) = load(engine.as_ref(), records) {
+            discard(engine, new_home.as_ref());
+            return Err(error);
+        }
         if let Some(home) = &new_home {
             home.publish()?;
         }
         let old = {
             let mut overlays = self.inner.overlays.write();
             let epoch = overlays.epoch + 1;
-            *overlays = Overlays { epoch, known: Some(known), ..Overlays::default() };
+            *overlays = Overlays { epoch, ..Overlays::default() };
             let mut control = self.inner.control.lock();
             control.bytes = 0;
             control.active_bytes = 0;
@@ -91,10 +88,9 @@ fn discard(engine: Box<dyn Engine>, home: Option<&Home>) {
 fn load<E: From<ViewError>>(
     engine: &dyn Engine,
     records: impl Iterator<Item = Result<ViewRecord, E>>,
-) -> Result<KeyFilter, E> {
+) -> Result<(), E> {
     let mut loader = Loader {
         engine,
-        known: KeyFilter::default(),
         writes: Vec::new(),
         bytes: 0,
         block: None,
@@ -112,7 +108,6 @@ fn load<E: From<ViewError>>(
 /// Fills an empty engine.
 struct Loader<'a> {
     engine: &'a dyn Engine,
-    known: KeyFilter,
     writes: Vec<EngineWrite>,
     bytes: usize,
     /// The block that is being filled.
@@ -141,7 +136,6 @@ impl Loader<'_> {
             self.records += 1;
         }
         if !table.is_sequential() {
-            self.known.insert(table, &key);
             return self.write(plain(table, &key, Some(&value)));
         }
         let number = sequential(table, &key)?;
@@ -171,11 +165,11 @@ impl Loader<'_> {
         }
     }
 
-    fn finish(mut self) -> Result<KeyFilter, ViewError> {
+    fn finish(mut self) -> Result<(), ViewError> {
         self.write_block()?;
         matches(self.heads.sum, self.heads.records, self.sum, self.records)?;
         self.engine.apply(&self.writes)?;
         self.engine.flush()?;
-        Ok(self.known)
+        Ok(())
     }
 }

@@ -339,7 +339,7 @@ fn i8_a_flipped_bit_in_the_files_never_gives_a_wrong_value() {
     assert!(refused > 0, "no flip was noticed");
 }
 
-/// The filter of known keys must never hide a key, whichever way it came into the view.
+/// The directories must never hide a key, whichever way it came into the view.
 #[test]
 fn i8_a_key_is_found_whichever_way_it_came_into_the_view() {
     let dir = tempfile::tempdir().unwrap();
@@ -366,7 +366,6 @@ fn i8_a_key_is_found_whichever_way_it_came_into_the_view() {
     view.close_clean().unwrap();
     let view = View::open(&home, small()).unwrap();
     assert!(view.opened_clean());
-    assert!(view.inner.overlays.read().known.is_some(), "an orderly stop leaves the filter");
     found(&view, 1, "after an orderly stop");
     add(&view, &model, 2);
     view.flush().unwrap();
@@ -375,7 +374,6 @@ fn i8_a_key_is_found_whichever_way_it_came_into_the_view() {
     assert!(!view.opened_clean());
     found(&view, 2, "after a crash");
     view.verify().unwrap();
-    assert!(view.inner.overlays.read().known.is_some(), "the check builds the filter");
     (1..=2).for_each(|n| found(&view, n, "after the check"));
     let other = View::open(&dir.path().join("other"), small()).unwrap();
     add(&other, &MemoryStore::default(), 5);
@@ -383,19 +381,6 @@ fn i8_a_key_is_found_whichever_way_it_came_into_the_view() {
     (1..=2).for_each(|n| found(&other, n, "after a replacement"));
     add(&other, &model, 3);
     (1..=3).for_each(|n| found(&other, n, "committed after a replacement"));
-}
-
-/// Without the filter of an orderly stop the records are read, not believed.
-#[test]
-fn a_view_whose_filter_is_missing_counts_as_not_closed_in_order() {
-    let dir = tempfile::tempdir().unwrap();
-    let home = dir.path().join("view");
-    let view = View::open(&home, small()).unwrap();
-    view.commit(put(Table::Keys, plain_key(Table::Keys, 1), "1")).unwrap();
-    view.inner.overlays.write().known = None;
-    view.close_clean().unwrap();
-    let view = View::open(&home, small()).unwrap();
-    assert!(!view.opened_clean());
 }
 
 #[test]
