@@ -9,7 +9,7 @@ use zeroize::Zeroizing;
 
 use super::escrow::{UNKNOWN_EPOCH, sealed_message, sealing};
 use super::{Client, ClientError, EscrowKey, wire};
-use crate::crypto::{Binding, Part, seal, system_rng};
+use crate::crypto::{Binding, Part, seal_imported};
 use crate::domain::{
     DeviceId, KeyVersion, ProtectorId, RecoveryKey, Text, Timestamp, VolumeId, VolumeKind, limits,
 };
@@ -46,9 +46,8 @@ impl NewImport {
             protector_kind: self.key.kind(),
             version: KeyVersion::IMPORTED,
         };
-        let mut rng = system_rng();
-        let mut seal = |part, secret: &[u8]| {
-            seal(&to.public, &binding, part, secret, &mut rng).map_err(sealing)
+        let seal = |part, secret: &[u8]| {
+            seal_imported(&to.public, &binding, part, secret).map_err(sealing)
         };
         let key = seal(Part::Key, self.key.expose_secret().as_bytes())?;
         let package = self.package.as_ref().map(|package| seal(Part::Package, package));

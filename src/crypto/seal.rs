@@ -121,6 +121,42 @@ pub fn seal(
     secret: &[u8],
     rng: &mut (impl CryptoRng + ?Sized),
 ) -> Result<Sealed, CryptoError> {
+    let mut buffer = plaintext(escrow_key, binding, part, secret)?;
+    let aad = associated_data(binding, escrow_key.epoch, part);
+    let encapsulated_key = encrypt(&escrow_key.key, &mut buffer, INFO, &aad, rng)?;
+    let ciphertext = Bytes::copy_from_slice(&buffer);
+    Ok(Sealed { epoch: escrow_key.epoch, encapsulated_key, ciphertext })
+}
+
+/// The same in half the time, for a million keys: by the HPKE of rustls, whose X25519 is AWS-LC's. That does not wipe its shared secrets from memory,
+/// so it is for imports only, which have read all keys from a file or a database before.
+///
+/// # Errors
+/// As [`seal`].
+pub fn seal_imported(
+    escrow_key: &EscrowPublicKey,
+    binding: &Binding,
+    part: Part,
+    secret: &[u8],
+) -> Result<Sealed, CryptoError> {
+    use rustls::crypto::aws_lc_rs::hpke::DH_KEM_X25519_HKDF_SHA256_AES_256 as SUITE;
+    use rustls::crypto::hpke::{Hpke as _, HpkePublicKey};
+
+    let plaintext = plaintext(escrow_key, binding, part, secret)?;
+    let aad = associated_data(binding, escrow_key.epoch, part);
+    let sealed = SUITE.seal(INFO, &aad, &plaintext, &HpkePublicKey(escrow_key.key.to_vec()));
+    let (encapsulated, ciphertext) = sealed.map_err(|_| CryptoError::BadPublicKey)?;
+    let encapsulated_key = encapsulated.0.try_into().map_err(|_| CryptoError::BadPublicKey)?;
+    Ok(Sealed { epoch: escrow_key.epoch, encapsulated_key, ciphertext: ciphertext.into() })
+}
+
+/// What is sealed of a secret.
+fn plaintext(
+    escrow_key: &EscrowPublicKey,
+    binding: &Binding,
+    part: Part,
+    secret: &[u8],
+) -> Result<Zeroizing<Vec<u8>>, CryptoError> {
     if binding.cluster != escrow_key.cluster {
         return Err(CryptoError::ForeignCluster);
     }
@@ -130,10 +166,7 @@ pub fn seal(
     let mut buffer = Zeroizing::new(Vec::with_capacity(padded.saturating_add(TAG_BYTES)));
     buffer.extend_from_slice(secret);
     buffer.resize(padded, 0);
-    let aad = associated_data(binding, escrow_key.epoch, part);
-    let encapsulated_key = encrypt(&escrow_key.key, &mut buffer, INFO, &aad, rng)?;
-    let ciphertext = Bytes::copy_from_slice(&buffer);
-    Ok(Sealed { epoch: escrow_key.epoch, encapsulated_key, ciphertext })
+    Ok(buffer)
 }
 
 /// Seals what is in the buffer, which should have room for the tag; gives the encapsulated key.

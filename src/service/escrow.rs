@@ -10,6 +10,7 @@ use crate::crypto::{EscrowPublicKey, NodeSigner, ReceiptFacts};
 use crate::domain::{ClusterId, NodeId, RequestId};
 use crate::state::{Accepted, CommandBody, EpochRecord, Escrow, ReceiptBody, query};
 
+use super::import::Pace;
 use super::{Context, Sealing, ServiceError};
 
 /// The escrow key, and the proof that it is the cluster's.
@@ -42,6 +43,7 @@ pub struct SignedReceipt {
 pub struct EscrowService {
     pub(super) context: Arc<Context>,
     pub(super) sealing: Arc<Sealing>,
+    pub(super) import_pace: tokio::sync::Mutex<Pace>,
     signer: watch::Receiver<Arc<NodeSigner>>,
 }
 
@@ -52,7 +54,7 @@ impl EscrowService {
         sealing: Arc<Sealing>,
         signer: watch::Receiver<Arc<NodeSigner>>,
     ) -> Self {
-        Self { context, sealing, signer }
+        Self { context, sealing, import_pace: Default::default(), signer }
     }
 
     /// The newest escrow key, from the local state: it is signed, so that its age does no harm. A node that is unsealed gives

@@ -1,5 +1,9 @@
 //! Imports: keys that another system has had.
 
+use std::time::Duration;
+
+use tokio::time::Instant;
+
 use crate::auth::Permit;
 use crate::crypto::{Binding, Part};
 use crate::domain::{ClusterId, KeyVersion, ProtectorId, VolumeId};
@@ -10,6 +14,20 @@ use super::context::new_request_id;
 use super::recovery::opening_failed;
 use super::rotation::binding_of;
 use super::{EscrowService, Opener, ServiceError};
+
+/// Keys in an entry while others write: as much work as an escrow has to wait for anyway.
+const FEW: usize = 40;
+/// For so long after somebody else's entry more are expected.
+const OTHERS_FOR: Duration = Duration::from_millis(100);
+
+/// What the imports through one server know of other writers.
+#[derive(Debug, Default)]
+pub(super) struct Pace {
+    /// Log index of the last entry of an import.
+    index: Option<u64>,
+    /// When an entry of somebody else was last found between two of those.
+    others_at: Option<Instant>,
+}
 
 /// What became of an imported key.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
@@ -36,38 +54,62 @@ impl EscrowService {
     ) -> Result<Vec<ImportOutcome>, ServiceError> {
         self.context.read_permitted(permit, false).await?;
         self.context.check_unlimited(permit)?;
-        self.record_comparison(permit, &keys).await?;
-        let mut outcomes = self.compared(&keys).await?;
+        let mut outcomes = match self.record_comparison(permit, &keys).await? {
+            true => self.compared(&keys).await?,
+            false => vec![ImportOutcome::Taken; keys.len()],
+        };
         let is_new = |outcome: &ImportOutcome| *outcome == ImportOutcome::Taken;
         if dry_run || !outcomes.iter().any(is_new) {
             return Ok(outcomes);
         }
         let new = keys.into_iter().zip(&outcomes).filter(|(_, outcome)| is_new(outcome));
         let new: Vec<_> = new.map(|(key, _)| key).collect();
-        let body = CommandBody::ImportKeys(new.clone());
-        let answer = self.context.propose(permit, new_request_id(), body).await?;
-        self.context.wait_applied(answer.position).await?;
+        self.store(permit, &new).await?;
         // Somebody else may have imported one of them at the same moment.
-        let view = self.context.consensus().view();
-        let mut lost = Vec::new();
-        for (key, outcome) in new.into_iter().zip(outcomes.iter_mut().filter(|it| is_new(it))) {
-            let stored = query::sealed_key(view, imported_at(key.protector))?;
-            if stored.is_none_or(|stored| stored.sealed != key.key) {
-                lost.push((key, outcome));
-            }
-        }
-        let (keys, places): (Vec<_>, Vec<_>) = lost.into_iter().unzip();
+        let stored = self.context.scan(move |view| {
+            let lost = |key: ImportedKey| {
+                let stored = query::sealed_key(view, imported_at(key.protector))?;
+                Ok(stored.is_none_or(|stored| stored.sealed != key.key).then_some(key))
+            };
+            new.into_iter().map(lost).collect::<Result<Vec<_>, _>>()
+        });
+        let lost = stored.await?.into_iter().zip(outcomes.iter_mut().filter(|it| is_new(it)));
+        let (keys, places): (Vec<_>, Vec<_>) =
+            lost.filter_map(|(key, place)| Some((key?, place))).unzip();
         let compared = self.compared(&keys).await?;
         places.into_iter().zip(compared).for_each(|(place, outcome)| *place = outcome);
         Ok(outcomes)
     }
 
-    /// Whoever learns whether a key is the right one has learned something of it: that stands in the audit chain first.
+    /// Proposes keys. Whatever comes behind an entry in the log waits until that is applied: while others write too, entries are small and have pauses
+    /// between them.
+    async fn store(&self, permit: &Permit, mut keys: &[ImportedKey]) -> Result<(), ServiceError> {
+        let mut pace = self.import_pace.lock().await;
+        while !keys.is_empty() {
+            let begun = Instant::now();
+            let shares = pace.others_at.is_some_and(|at| begun - at < OTHERS_FOR);
+            let (now, later) = keys.split_at(keys.len().min(if shares { FEW } else { keys.len() }));
+            let body = CommandBody::ImportKeys(now.to_vec());
+            let at = self.context.propose(permit, new_request_id(), body).await?.position;
+            self.context.wait_applied(at).await?;
+            if pace.index.replace(at.index).is_some_and(|last| at.index > last + 1) {
+                pace.others_at = Some(Instant::now());
+            }
+            if shares {
+                tokio::time::sleep((begun.elapsed() * 2).min(OTHERS_FOR / 2)).await;
+            }
+            keys = later;
+        }
+        Ok(())
+    }
+
+    /// Whoever learns whether a key is the right one has learned something of it: that stands in the audit chain first. False if none of the ids is
+    /// known.
     async fn record_comparison(
         &self,
         permit: &Permit,
         keys: &[ImportedKey],
-    ) -> Result<(), ServiceError> {
+    ) -> Result<bool, ServiceError> {
         let ids: Vec<_> = keys.iter().map(|key| key.protector).collect();
         let compares = self.context.scan(move |view| {
             for id in ids {
@@ -77,11 +119,12 @@ impl EscrowService {
             }
             Ok(false)
         });
-        if compares.await? {
+        let compares = compares.await?;
+        if compares {
             let body = CommandBody::ImportKeys(Vec::new());
             self.context.propose(permit, new_request_id(), body).await?;
         }
-        Ok(())
+        Ok(compares)
     }
 
     /// What would become of keys.

@@ -17,6 +17,8 @@ use sources::Sources;
 
 /// Requests on their way.
 const IN_FLIGHT: usize = 4;
+/// Keys in each. A server takes its time with them while agents write, and all have to be answered before their deadline.
+const PART: usize = limits::IMPORTED_KEYS / 4;
 /// Largest key package that is taken, in bytes: sealed it has to fit its limit.
 const PACKAGE_BYTES: usize = 60 * 1024;
 /// Most keys without an id that one computer may have.
@@ -175,7 +177,7 @@ async fn send(
         let protector_id = found.protector;
         match Item::new(found, &mut view.notes) {
             Ok(item) => {
-                if parts.last().is_none_or(|part| part.len() >= limits::IMPORTED_KEYS) {
+                if parts.last().is_none_or(|part| part.len() >= PART) {
                     parts.push(Vec::new());
                 }
                 if let Some(part) = parts.last_mut() {

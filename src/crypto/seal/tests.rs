@@ -27,6 +27,18 @@ fn sealed() -> (PrivateKey, Sealed) {
 }
 
 #[test]
+fn what_an_import_seals_opens_like_any_other_key() {
+    let (private_key, public_key) = pair();
+    let imported = seal_imported(&public_key, &binding(), Part::Key, PASSWORD).unwrap();
+    assert_eq!(imported.ciphertext.len(), sealed().1.ciphertext.len());
+    let opened = open(&private_key, &binding(), Part::Key, &imported).unwrap();
+    assert_eq!(opened.expose_secret(), PASSWORD);
+    assert!(open(&private_key, &binding(), Part::Package, &imported).is_err());
+    let none = EscrowPublicKey { key: [0; 32], ..public_key };
+    assert!(seal_imported(&none, &binding(), Part::Key, PASSWORD).is_err());
+}
+
+#[test]
 fn a_published_hpke_vector_of_this_suite_opens() {
     // DHKEM(X25519, HKDF-SHA256), HKDF-SHA256, AES-256-GCM, base mode, first message; from the RFC's published vectors
     // as AWS-LC carries them (crypto/hpke/hpke_test_vectors.txt).
