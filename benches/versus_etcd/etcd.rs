@@ -16,6 +16,7 @@ use tonic::client::Grpc;
 use tonic::transport::{Channel, Endpoint};
 use tonic_prost::ProstCodec;
 
+use crate::load::Through;
 use crate::wire::{StatusRequest, StatusResponse};
 
 const READY: Duration = Duration::from_secs(30);
@@ -77,11 +78,8 @@ fn certificates(dir: &Path) -> Result<Arc<rustls::ClientConfig>> {
 
 impl Etcd {
     /// Starts three members in a directory below `base`, and waits until they have a leader.
-    pub(crate) async fn start(program: &Path, base: Option<&Path>) -> Result<Self> {
-        let dir = match base {
-            Some(base) => tempfile::tempdir_in(base)?,
-            None => tempfile::tempdir()?,
-        };
+    pub(crate) async fn start(program: &Path, base: &Path) -> Result<Self> {
+        let dir = tempfile::tempdir_in(base)?;
         let tls = certificates(dir.path())?;
         let mut members = Vec::new();
         for number in 1..=3 {
@@ -138,10 +136,14 @@ impl Etcd {
         Ok(())
     }
 
-    /// Connections, spread over the members.
-    pub(crate) async fn connect(&self, count: usize) -> Result<Vec<Channel>> {
+    /// Connections to the members that are to be called, one after the other.
+    pub(crate) async fn connect(&self, count: usize, through: Through) -> Result<Vec<Channel>> {
+        let leader = self.leader().await?;
+        let is_called = |(number, _): &(usize, &Member)| {
+            through == Through::All || (*number == leader) == (through == Through::Leader)
+        };
         let mut channels = Vec::new();
-        for member in self.members.iter().cycle().take(count) {
+        for (_, member) in self.members.iter().enumerate().filter(is_called).cycle().take(count) {
             channels.push(self.channel(member).await?);
         }
         Ok(channels)

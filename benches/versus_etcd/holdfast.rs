@@ -6,10 +6,11 @@ use std::time::{Duration, Instant};
 
 use anyhow::{Context as _, Result, bail};
 use serde_json::Value;
+use tempfile::TempDir;
 use tokio::io::{AsyncBufReadExt as _, BufReader};
 use tokio::process::{Child, Command};
 
-use crate::load::Figures;
+use crate::load::{Figures, Load, Through};
 
 /// The program under measurement.
 pub(crate) const PROGRAM: &str = env!("CARGO_BIN_EXE_holdfast");
@@ -17,6 +18,10 @@ const READY: Duration = Duration::from_secs(60);
 
 fn number(value: &Value, at: &str) -> Result<f64> {
     value.pointer(at).and_then(Value::as_f64).with_context(|| format!("no {at} in {value}"))
+}
+
+fn text<'a>(value: &'a Value, at: &str) -> &'a str {
+    value.pointer(at).and_then(Value::as_str).unwrap_or_default()
 }
 
 async fn json(command: &mut Command) -> Result<Value> {
@@ -27,92 +32,116 @@ async fn json(command: &mut Command) -> Result<Value> {
     Ok(serde_json::from_slice(&output.stdout)?)
 }
 
-/// `holdfast bench WORKLOAD --local`.
+/// `holdfast bench WORKLOAD`, against three servers of the same program.
 pub(crate) async fn run(
+    program: &Path,
     workload: &str,
-    clients: usize,
-    connections: usize,
-    seconds: u64,
-    base: Option<&Path>,
+    load: Load,
+    base: &Path,
 ) -> Result<Figures> {
-    let mut command = Command::new(PROGRAM);
+    let mut command = Command::new(program);
     // Keys for more escrows than there will be: sealing is the agents' work, and not what is compared.
-    command.args(["bench", workload, "--local", "-o", "json", "--rate", "13000"]);
-    command.arg("--clients").arg(clients.to_string());
-    command.arg("--connections").arg(connections.to_string());
-    command.arg("--seconds").arg(seconds.to_string());
-    let dir = base.map(tempfile::tempdir_in).transpose()?;
-    if let Some(dir) = &dir {
-        command.arg("--dir").arg(dir.path().join("cluster"));
-    }
-    let answer = json(&mut command).await?;
+    let rate = if load.clients == 1 { 3000 } else { 20_000 };
+    command.args(["bench", workload, "-o", "json", "--rate", &rate.to_string()]);
+    command.arg("--clients").arg(load.clients.to_string());
+    command.arg("--connections").arg(load.connections.to_string());
+    command.arg("--seconds").arg(load.time.as_secs().to_string());
+    let answer = if load.through == Through::All {
+        let dir = tempfile::tempdir_in(base)?;
+        json(command.arg("--local").arg("--dir").arg(dir.path().join("cluster"))).await?
+    } else {
+        let dev = Dev::start(program, base).await?;
+        let answer = async {
+            let node = dev.node(load.through == Through::Leader).await?;
+            dev.connect(&mut command).env("HOLDFAST_ADDR", text(node, "/client_address"));
+            json(command.arg("--pki").arg(text(&dev.cluster, "/pki_dir"))).await
+        };
+        let answer = answer.await;
+        dev.stop().await?;
+        answer?
+    };
     let errors = answer.get("errors").and_then(Value::as_object).context("no errors")?;
     Ok(Figures {
         rate: number(&answer, "/operations_per_second")?,
         p50: number(&answer, "/latency_ms/p50")?,
         p99: number(&answer, "/latency_ms/p99")?,
+        cpu: number(&answer, "/cpu_micros_per_operation/servers").ok(),
         errors: errors.values().filter_map(Value::as_u64).sum(),
     })
 }
 
-/// A `holdfast dev` cluster that is written to while its leader is killed.
-pub(crate) async fn gap(clients: usize, base: Option<&Path>) -> Result<Duration> {
-    let dir = match base {
-        Some(base) => tempfile::tempdir_in(base)?,
-        None => tempfile::tempdir()?,
-    };
-    let mut dev = Command::new(PROGRAM)
-        .arg("dev")
-        .arg("--dir")
-        .arg(dir.path())
-        .stdin(Stdio::null())
-        .stdout(Stdio::null())
-        .stderr(Stdio::null())
-        .kill_on_drop(true)
-        .spawn()?;
-    let gap = measure(&dir.path().join("dev.json"), clients, &mut dev).await;
-    let pid = dev.id().context("dev has ended")?;
-    // In order, so that no server is left behind.
-    Command::new("kill").arg("-TERM").arg(pid.to_string()).status().await?;
-    dev.wait().await?;
+/// A running `holdfast dev`.
+struct Dev<'a> {
+    program: &'a Path,
+    process: Child,
+    /// What it says of itself.
+    cluster: Value,
+    _dir: TempDir,
+}
+
+impl<'a> Dev<'a> {
+    async fn start(program: &'a Path, base: &Path) -> Result<Self> {
+        let dir = tempfile::tempdir_in(base)?;
+        let mut command = Command::new(program);
+        command.arg("dev").arg("--dir").arg(dir.path()).kill_on_drop(true);
+        let mut process =
+            command.stdin(Stdio::null()).stdout(Stdio::null()).stderr(Stdio::null()).spawn()?;
+        let deadline = Instant::now() + READY;
+        loop {
+            if let Ok(text) = tokio::fs::read(dir.path().join("dev.json")).await {
+                return Ok(Self {
+                    program,
+                    process,
+                    cluster: serde_json::from_slice(&text)?,
+                    _dir: dir,
+                });
+            }
+            if Instant::now() > deadline || process.try_wait()?.is_some() {
+                bail!("holdfast dev does not start");
+            }
+            tokio::time::sleep(Duration::from_millis(50)).await;
+        }
+    }
+
+    fn connect<'c>(&self, command: &'c mut Command) -> &'c mut Command {
+        command.env("HOLDFAST_ADDR", text(&self.cluster, "/endpoints"));
+        command.env("HOLDFAST_CACERT", text(&self.cluster, "/node_ca"))
+    }
+
+    /// The server that leads, or one that doesn't.
+    async fn node(&self, leads: bool) -> Result<&Value> {
+        let mut status = Command::new(self.program);
+        self.connect(&mut status).args(["cluster", "status", "-o", "json"]);
+        status.env("HOLDFAST_CERT", text(&self.cluster, "/administrator/cert"));
+        status.env("HOLDFAST_KEY", text(&self.cluster, "/administrator/key"));
+        let status = json(&mut status).await?;
+        let leader = status.get("leader_id").context("nobody leads")?;
+        let nodes = self.cluster.get("nodes").and_then(Value::as_array).context("no nodes")?;
+        nodes.iter().find(|node| (node.get("node_id") == Some(leader)) == leads).context("no node")
+    }
+
+    /// In order, so that no server is left behind.
+    async fn stop(mut self) -> Result<()> {
+        let pid = self.process.id().context("dev has ended")?;
+        Command::new("kill").arg("-TERM").arg(pid.to_string()).status().await?;
+        self.process.wait().await?;
+        Ok(())
+    }
+}
+
+/// A cluster that is written to while its leader is killed.
+pub(crate) async fn gap(clients: usize, base: &Path) -> Result<Duration> {
+    let dev = Dev::start(Path::new(PROGRAM), base).await?;
+    let gap = measure(&dev, clients).await;
+    dev.stop().await?;
     gap
 }
 
-async fn measure(file: &Path, clients: usize, dev: &mut Child) -> Result<Duration> {
-    let deadline = Instant::now() + READY;
-    let cluster: Value = loop {
-        if let Ok(text) = tokio::fs::read(file).await {
-            break serde_json::from_slice(&text)?;
-        }
-        if Instant::now() > deadline || dev.try_wait()?.is_some() {
-            bail!("holdfast dev does not start");
-        }
-        tokio::time::sleep(Duration::from_millis(50)).await;
-    };
-    let text = |at: &str| cluster.pointer(at).and_then(Value::as_str).unwrap_or_default();
-    let connect = |command: &mut Command| {
-        command.env("HOLDFAST_ADDR", text("/endpoints")).env("HOLDFAST_CACERT", text("/node_ca"));
-    };
-    let mut bench = Command::new(PROGRAM);
-    connect(&mut bench);
-    bench.args([
-        "bench",
-        "gap",
-        "-o",
-        "json",
-        "--seconds",
-        "7",
-        "--connections",
-        "3",
-        "--rate",
-        "3000",
-    ]);
-    bench.arg("--clients").arg(clients.to_string()).arg("--pki").arg(text("/pki_dir"));
-    let mut status = Command::new(PROGRAM);
-    connect(&mut status);
-    status.args(["cluster", "status", "-o", "json"]);
-    status.env("HOLDFAST_CERT", text("/administrator/cert"));
-    status.env("HOLDFAST_KEY", text("/administrator/key"));
+async fn measure(dev: &Dev<'_>, clients: usize) -> Result<Duration> {
+    let mut bench = Command::new(dev.program);
+    dev.connect(&mut bench).args(["bench", "gap", "-o", "json", "--seconds", "7"]);
+    bench.args(["--connections", "3", "--rate", "3000", "--clients", &clients.to_string()]);
+    bench.arg("--pki").arg(text(&dev.cluster, "/pki_dir"));
     bench.stdin(Stdio::null()).stdout(Stdio::piped()).stderr(Stdio::piped()).kill_on_drop(true);
     let mut running = bench.spawn()?;
     let mut said = BufReader::new(running.stderr.take().context("no stderr")?).lines();
@@ -123,12 +152,7 @@ async fn measure(file: &Path, clients: usize, dev: &mut Child) -> Result<Duratio
         }
     }
     tokio::time::sleep(Duration::from_secs(2)).await;
-    let leader = json(&mut status).await?;
-    let leader = leader.get("leader_id").and_then(Value::as_u64).context("nobody leads")?;
-    let nodes = cluster.get("nodes").and_then(Value::as_array).context("no nodes")?;
-    let node =
-        nodes.iter().find(|node| node.get("node_id").and_then(Value::as_u64) == Some(leader));
-    let pid = node.and_then(|node| node.get("pid")).and_then(Value::as_u64).context("no pid")?;
+    let pid = dev.node(true).await?.get("pid").and_then(Value::as_u64).context("no pid")?;
     Command::new("kill").arg("-9").arg(pid.to_string()).status().await?;
     let drain = tokio::spawn(async move { while let Ok(Some(_)) = said.next_line().await {} });
     let output = running.wait_with_output().await?;

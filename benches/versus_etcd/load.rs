@@ -33,6 +33,27 @@ pub(crate) enum Kind {
     Get,
 }
 
+/// Which servers are called.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub(crate) enum Through {
+    /// All of them, connection by connection.
+    All,
+    /// The one that leads.
+    Leader,
+    /// One that doesn't.
+    Follower,
+}
+
+/// How hard, and for how long.
+#[derive(Debug, Clone, Copy)]
+pub(crate) struct Load {
+    /// Requests in flight.
+    pub(crate) clients: usize,
+    pub(crate) connections: usize,
+    pub(crate) through: Through,
+    pub(crate) time: Duration,
+}
+
 /// What was measured.
 #[derive(Debug, Clone, Copy)]
 pub(crate) struct Figures {
@@ -42,6 +63,8 @@ pub(crate) struct Figures {
     pub(crate) p50: f64,
     /// Milliseconds.
     pub(crate) p99: f64,
+    /// Microseconds of processor time of all servers for an operation, where that is known.
+    pub(crate) cpu: Option<f64>,
     /// Failed operations.
     pub(crate) errors: u64,
 }
@@ -82,15 +105,10 @@ fn random(length: usize) -> Bytes {
     (0..length).map(|_| rand::random::<u8>()).collect()
 }
 
-/// Runs `clients` loops over `connections` for a time.
-pub(crate) async fn run(
-    etcd: &Etcd,
-    kind: Kind,
-    clients: usize,
-    connections: usize,
-    time: Duration,
-) -> Result<Figures> {
-    let channels = etcd.connect(connections).await?;
+/// Runs closed loops.
+pub(crate) async fn run(etcd: &Etcd, kind: Kind, load: Load) -> Result<Figures> {
+    let Load { clients, connections, through, time } = load;
+    let channels = etcd.connect(connections, through).await?;
     let (value, record) = (random(VALUE_BYTES), random(RECORD_BYTES));
     let first = channels.first().ok_or_else(|| anyhow::anyhow!("no connection"))?;
     for number in 0..KEYS {
@@ -133,7 +151,7 @@ pub(crate) async fn run(
     let milliseconds =
         |quantile| Duration::from_micros(all.value_at_quantile(quantile)).as_secs_f64() * 1e3;
     let rate = all.len() as f64 / begun.elapsed().as_secs_f64();
-    Ok(Figures { rate, p50: milliseconds(0.5), p99: milliseconds(0.99), errors })
+    Ok(Figures { rate, p50: milliseconds(0.5), p99: milliseconds(0.99), cpu: None, errors })
 }
 
 fn micros(time: Duration) -> u64 {
@@ -142,7 +160,7 @@ fn micros(time: Duration) -> u64 {
 
 /// Puts through all members while the leader is killed; the longest time without an acknowledged put.
 pub(crate) async fn gap(etcd: &mut Etcd, clients: usize) -> Result<Duration> {
-    let channels = etcd.connect(3).await?;
+    let channels = etcd.connect(3, Through::All).await?;
     let value = random(VALUE_BYTES);
     let (stop, acknowledged) = (Arc::new(AtomicU64::new(0)), Arc::new(Mutex::new(Vec::new())));
     let unique: u64 = rand::random();

@@ -191,7 +191,7 @@ impl Holdfast {
         let mut report = client.report(request).await?;
         let mut lines = 0;
         while let Some(part) = report.next().await? {
-            lines += part.lines.len();
+            lines += part.lines.len() + part.csv.len();
         }
         anyhow::ensure!(lines > 0, "{request:?} finds nothing");
         Ok(begun.elapsed())

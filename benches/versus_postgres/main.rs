@@ -9,6 +9,8 @@
 mod beside;
 mod holdfast;
 mod postgres;
+#[path = "../common/steady.rs"]
+mod steady;
 
 use std::path::PathBuf;
 use std::time::{Duration, Instant};
@@ -112,7 +114,7 @@ fn queries(devices: u32, rounds: usize) -> Vec<Query> {
         Query {
             name: "all devices with their users: computer-compliance",
             sql: format!("COPY ({everything}) TO STDOUT CSV"),
-            report: report("computer-compliance"),
+            report: v1::RunReportRequest { csv: true, ..report("computer-compliance") },
             rounds: 3,
         },
     ]

@@ -1,0 +1,52 @@
+//! Agents that escrow at a steady rate, whatever the servers have to do besides.
+
+use std::time::{Duration, Instant};
+
+use anyhow::{Context as _, Result};
+use holdfast::client::{Client, NewEscrow};
+use holdfast::crypto::system_rng;
+use holdfast::domain::{
+    DeviceId, KeyVersion, ProtectorId, ProtectorKind, RecoveryKey, Text, User, VolumeId, VolumeKind,
+};
+use tokio::task::JoinSet;
+use tokio::time::interval;
+use uuid::Uuid;
+
+/// Between two escrows: 100 a second.
+const ESCROWS: Duration = Duration::from_millis(10);
+/// Volumes that take turns, so that none has two keys on their way.
+const VOLUMES: u32 = 64;
+
+/// How long 99 of 100 escrows of a new device take at most.
+pub(crate) async fn p99((client, device): (Client, DeviceId), seconds: u64) -> Result<Duration> {
+    let mut running = JoinSet::new();
+    let mut tick = interval(ESCROWS);
+    client.escrow_key().await?;
+    for n in 0..u32::try_from(seconds)? * 100 {
+        tick.tick().await;
+        running.spawn(escrow((client.clone(), device), n));
+    }
+    let mut took = Vec::new();
+    while let Some(one) = running.join_next().await {
+        took.push(one??);
+    }
+    took.sort_unstable();
+    took.get(took.len() * 99 / 100).copied().context("nothing was escrowed")
+}
+
+/// How long the escrow of this number takes, counted from 0.
+pub(crate) async fn escrow((client, device): (Client, DeviceId), n: u32) -> Result<Duration> {
+    let key = RecoveryKey::generate(ProtectorKind::BitLockerRecoveryPassword, &mut system_rng());
+    let escrow = NewEscrow {
+        device,
+        volume: VolumeId::new(Uuid::from_u128(u128::from(n % VOLUMES + 1))),
+        volume_kind: VolumeKind::FixedData,
+        protector: ProtectorId::new(Uuid::new_v4()),
+        expected_version: KeyVersion::new(n / VOLUMES),
+        host_name: Text::name("host_name", "escrows")?,
+        users: vec![User::new("CORP", "alice")?],
+    };
+    let begun = Instant::now();
+    client.escrow(&escrow, &key, None).await?;
+    Ok(begun.elapsed())
+}
