@@ -13,12 +13,13 @@ use tokio::sync::{mpsc, oneshot};
 use tokio_stream::wrappers::ReceiverStream;
 
 use super::api::{Member, RaftError, Refusal};
+use super::gather::{BATCH, Gather};
 use super::peers::{Lane, Peers};
 use crate::domain::NodeId;
 use crate::state::{Applied, codec};
 
 /// Commands that may wait for the stream.
-const QUEUE: usize = 1024;
+const QUEUE: usize = 2 * BATCH;
 
 /// Why a forwarded command has no outcome.
 #[derive(Debug, Clone, PartialEq, Eq)]
@@ -32,7 +33,6 @@ pub(crate) enum ForwardFailure {
 }
 
 type Answer = oneshot::Sender<Result<Applied, ForwardFailure>>;
-type Pending = Arc<Mutex<BTreeMap<u64, Answer>>>;
 
 struct Lease {
     leader: Member,
@@ -72,7 +72,7 @@ impl Forwarder {
             return lease.queue.clone();
         }
         let (queue, receiver) = mpsc::channel(QUEUE);
-        tokio::spawn(run_stream(self.peers.clone(), leader.clone(), receiver));
+        self.peers.runtime.spawn(run_stream(self.peers.clone(), leader.clone(), receiver));
         *current = Some(Lease { leader: leader.clone(), queue: queue.clone() });
         queue
     }
@@ -84,7 +84,6 @@ async fn run_stream(
     leader: Member,
     mut receiver: mpsc::Receiver<(Bytes, Answer)>,
 ) {
-    let pending: Pending = Arc::default();
     let (requests, outgoing) = mpsc::channel(QUEUE);
     let opening = async {
         let mut client = peers.client(&leader, Lane::Forward).map_err(RaftError::why)?;
@@ -102,39 +101,41 @@ async fn run_stream(
             return;
         }
     };
-    let mut sequence = 0u64;
-    let mut next: Option<(Bytes, Answer)> = None;
+    let (mut sequence, mut pending) = (0u64, BTreeMap::new());
+    let (mut gather, mut unsent) = (Gather::default(), Vec::new());
     loop {
         tokio::select! {
-            taken = receiver.recv(), if next.is_none() => {
-                next = taken;
-                if next.is_none() { break }
-            }
+            biased;
             // Answers are read while there is no room for a request: the leader may wait for that itself.
-            room = requests.reserve(), if next.is_some() => {
-                let (Ok(room), Some((command, answer))) = (room, next.take()) else { break };
-                sequence = sequence.wrapping_add(1);
-                pending.lock().insert(sequence, answer);
-                room.send(pb::ForwardRequest { sequence, command });
-            }
             answer = answers.message() => match answer {
                 Ok(Some(response)) => {
-                    let waiting = pending.lock().remove(&response.sequence);
+                    let waiting = pending.remove(&response.sequence);
                     if let Some(waiting) = waiting { reply(waiting, read_answer(response)) }
                 }
                 Ok(None) | Err(_) => break,
             },
+            room = requests.reserve_many(unsent.len()), if !unsent.is_empty() => {
+                let Ok(room) = room else { break };
+                for (room, (command, answer)) in room.zip(unsent.drain(..)) {
+                    sequence = sequence.wrapping_add(1);
+                    pending.insert(sequence, answer);
+                    room.send(pb::ForwardRequest { sequence, command });
+                }
+            }
+            batch = gather.next(&mut receiver, pending.len()), if unsent.is_empty() => {
+                let Some(batch) = batch else { break };
+                unsent = batch;
+            }
         }
     }
     receiver.close();
-    if let Some((_, answer)) = next {
+    for (_, answer) in unsent {
         reply(answer, Err(ForwardFailure::NotLeader));
     }
     while let Some((_, answer)) = receiver.recv().await {
         reply(answer, Err(ForwardFailure::NotLeader));
     }
-    let left = std::mem::take(&mut *pending.lock());
-    for (_, answer) in left {
+    for (_, answer) in pending {
         reply(answer, Err(ForwardFailure::Unknown));
     }
 }

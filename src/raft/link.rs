@@ -7,6 +7,7 @@ use std::time::Duration;
 use bytes::Bytes;
 use holdfast_proto::peer::v1 as pb;
 use parking_lot::Mutex;
+use tokio::sync::watch;
 use tokio::time::Instant;
 
 use super::adapter::consensus::{Consensus, Miss};
@@ -40,6 +41,8 @@ pub(crate) struct LeaderLink {
     pub(crate) time: TimeGuard,
     /// What this node tells the others of its next snapshot.
     pub(crate) turn: Mutex<pb::SnapshotTurn>,
+    /// Whether this node has given leadership away because its disk hangs. Until the disk answers it can't even note who leads.
+    pub(crate) stands_still: watch::Sender<bool>,
     forwarder: Forwarder,
     #[cfg(test)]
     pub(crate) staged: super::staged::Staged,
@@ -63,6 +66,7 @@ impl LeaderLink {
             changing,
             time,
             turn: Mutex::default(),
+            stands_still: watch::Sender::new(false),
             forwarder,
             #[cfg(test)]
             staged: Default::default(),
@@ -219,7 +223,12 @@ impl LeaderLink {
         }
         let deadline = Instant::now() + within;
         let mut in_doubt = false;
+        let mut stands_still = self.stands_still.subscribe();
         loop {
+            // Another server does it at once.
+            if *stands_still.borrow_and_update() {
+                return Ok(Ending::Failed { error: RaftError::NoLeader, in_doubt });
+            }
             // What is known now is no news: without that a proposal without a leader would try again without a pause.
             let mut news = self.raft.leadership();
             news.newest();
@@ -234,6 +243,10 @@ impl LeaderLink {
                 },
                 () = self.another_leader(leader) => in_doubt = true,
                 () = tokio::time::sleep_until(deadline) => in_doubt = true,
+                _ = stands_still.changed() => {
+                    in_doubt = true;
+                    continue;
+                }
             }
             if Instant::now() >= deadline {
                 return Ok(Ending::TooLate { in_doubt });

@@ -18,6 +18,7 @@ mod freeze;
 mod freezer;
 #[cfg(any(test, feature = "fuzzing"))]
 pub(crate) mod fuzzing;
+mod gather;
 mod guard;
 #[cfg(test)]
 mod hostile;

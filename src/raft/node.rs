@@ -57,6 +57,11 @@ impl Node {
         self.0.identity
     }
 
+    /// The runtime that it was started on. What is said to the other nodes costs least there: no other thread has to be woken for it.
+    pub fn runtime(&self) -> &tokio::runtime::Handle {
+        &self.0.link.peers.runtime
+    }
+
     /// Newest version of the state that the program knows.
     pub fn knows(&self) -> StateVersion {
         self.0.applied.knows

@@ -11,6 +11,7 @@ use holdfast_proto::peer::v1 as pb;
 use holdfast_proto::peer::v1::peer_service_client::PeerServiceClient;
 use holdfast_proto::peer::v1::unseal_service_client::UnsealServiceClient;
 use parking_lot::Mutex;
+use tokio::runtime::Handle;
 use tokio::sync::Notify;
 use tokio::time::Instant;
 use tonic::metadata::{Ascii, MetadataValue};
@@ -117,6 +118,8 @@ pub(crate) struct Peers {
     applied: OnceLock<Arc<AppliedState>>,
     /// What is known of refused calls.
     pub(crate) shut_out: ShutOut,
+    /// Where the node was started. Its connections are served there, whoever uses one first.
+    pub(crate) runtime: Handle,
 }
 
 /// Tells the time since this node, as the leader, last had proof of a quorum.
@@ -138,6 +141,7 @@ impl Peers {
             book: OnceLock::new(),
             applied: OnceLock::new(),
             shut_out: ShutOut::default(),
+            runtime: Handle::current(),
         }
     }
 
@@ -294,6 +298,7 @@ impl Peers {
             .keep_alive_while_idle(true)
             .initial_stream_window_size(PEER_WINDOW_BYTES)
             .initial_connection_window_size(PEER_WINDOW_BYTES);
+        let _there = self.runtime.enter();
         let channel = self.dial.channel(&endpoint, to, CONNECT_TIMEOUT)?;
         self.channels.lock().insert(key, channel.clone());
         Ok(channel)

@@ -43,7 +43,8 @@ impl LeaderLink {
         Ok(Changed { position: None, leader: Some(leader) })
     }
 
-    fn transfer_target(&self, to: Option<NodeId>) -> Result<NodeId, RaftError> {
+    /// `to` if it could take over, or else the voter that answers and is furthest ahead.
+    pub(super) fn transfer_target(&self, to: Option<NodeId>) -> Result<NodeId, RaftError> {
         let metrics = self.raft.now();
         let own = self.id().get();
         let voters: BTreeSet<u64> =

@@ -19,6 +19,7 @@ mod serve;
 mod syslog;
 #[cfg(test)]
 mod tests;
+mod threads;
 mod webhook;
 
 pub use checkpoints::CheckpointFileError;

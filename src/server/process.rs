@@ -8,6 +8,7 @@ use std::process::{Command, ExitCode};
 use std::sync::Arc;
 
 use futures::FutureExt as _;
+use tokio::runtime::Handle;
 use tokio::signal::unix::{SignalKind, signal};
 
 use crate::causes::with_causes;
@@ -26,6 +27,7 @@ use crate::telemetry;
 use super::config::{Config, ConfigError, Sources};
 use super::credentials::Credentials;
 use super::serve::{Listeners, Outcome, Server};
+use super::threads::Threads;
 
 /// Exit code for arguments and configuration.
 const USAGE: u8 = 2;
@@ -78,13 +80,12 @@ pub fn run(args: ServerArgs, knows: StateVersion) -> ExitCode {
         );
     }
     abort_on_panic();
-    let runtime = match tokio::runtime::Builder::new_multi_thread().enable_all().build() {
-        Ok(runtime) => runtime,
+    let threads = match Threads::start() {
+        Ok(threads) => threads,
         Err(error) => return complain(&error, NOT_STARTED),
     };
-    let ended = runtime.block_on(serve(config, credentials, knows, args.exit_with_stdin));
-    // Nothing is waited for: in order, everything is closed by now; after a fault, nothing may go on.
-    runtime.shutdown_background();
+    let consensus = threads.consensus().clone();
+    let ended = threads.run(serve((config, credentials), consensus, knows, args.exit_with_stdin));
     match ended {
         Ok(Outcome::Stopped) => ExitCode::SUCCESS,
         Ok(Outcome::Failed(why)) => {
@@ -116,16 +117,16 @@ fn wants_a_new_process(error: &(dyn Error + Send + Sync + 'static)) -> bool {
 }
 
 async fn serve(
-    config: Config,
-    credentials: Credentials,
+    (config, credentials): (Config, Credentials),
+    consensus: Handle,
     knows: StateVersion,
     with_stdin: bool,
 ) -> Result<Outcome, Box<dyn Error + Send + Sync>> {
     let clock: SharedClock = Arc::new(SystemClock);
     let listeners = Listeners::bind(&config).await?;
     let mut stop = Box::pin(stop_signal(with_stdin)?);
-    let node = Node::start(StdFs, config.node_options(knows), Arc::clone(&clock)).await;
-    let node = node.map_err(Box::<dyn Error + Send + Sync>::from);
+    let node = Node::start(StdFs, config.node_options(knows), Arc::clone(&clock));
+    let node = consensus.spawn(node).await?.map_err(Box::<dyn Error + Send + Sync>::from);
     // Told to stop while it looked at its view, it does not start anew.
     if let Err(error) = &node
         && wants_a_new_process(error.as_ref())

@@ -198,7 +198,8 @@ impl Server {
         let registry = metrics::registry(sources, &rpc, &token_metrics);
         background.spawn(http::serve(listeners.http, http::Pages { registry, readiness }));
         let peer = self.peer_routes(&mut background);
-        background.spawn(self.peer_server((listeners.peer, peer), peer_port, &renewal));
+        let peer = self.peer_server((listeners.peer, peer), peer_port, &renewal);
+        background.spawn_on(peer, self.node.runtime());
         if let Some(listener) = listeners.enrolment {
             let port = self.enrolment_server(listener, enrolment_port, &renewal, rpc.clone());
             background.spawn(port);

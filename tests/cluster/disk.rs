@@ -85,6 +85,18 @@ impl Mount {
         std::fs::remove_file(self.point.join(FILLER)).unwrap();
     }
 
+    /// Every write hangs until what is returned is dropped.
+    pub(crate) fn freeze(&self) -> impl Drop + use<> {
+        struct Frozen(PathBuf);
+        impl Drop for Frozen {
+            fn drop(&mut self) {
+                run("fsfreeze", &[Path::new("-u"), &self.0]);
+            }
+        }
+        run("fsfreeze", &[Path::new("-f"), &self.point]);
+        Frozen(self.point.clone())
+    }
+
     /// Cuts the power: nothing is written from now on, and what was not synced is lost.
     pub(crate) fn power_off(&self) {
         run("perl", &[Path::new("-e"), Path::new(POWER_OFF), &self.point]);

@@ -22,8 +22,9 @@ use openraft::{
     ChangeMembers, OptionalSend, OptionalSync, Raft, RaftMetrics, ReadPolicy, ServerState,
 };
 
+use super::batches::Batches;
 use super::machine::StateMachine;
-use super::types::{CommandBytes, LogId, SnapshotMeta, TypeConfig, Vote, position};
+use super::types::{LogId, SnapshotMeta, TypeConfig, Vote, position};
 use crate::domain::NodeId;
 use crate::raft::api::{Member, MemberRole, RaftError};
 use crate::state::{Applied, Position};
@@ -85,6 +86,7 @@ impl<T: OptionalSend + OptionalSync> News<T> {
 #[derive(Clone)]
 pub(crate) struct Consensus {
     raft: Raft<TypeConfig, StateMachine>,
+    batches: Batches,
     metrics: Arc<News<Metrics>>,
     /// Whether it takes part in elections.
     votes: Arc<AtomicBool>,
@@ -93,7 +95,8 @@ pub(crate) struct Consensus {
 impl Consensus {
     pub(super) fn new(raft: Raft<TypeConfig, StateMachine>) -> Self {
         let metrics = Arc::new(News(raft.metrics()));
-        Self { raft, metrics, votes: Arc::new(AtomicBool::new(true)) }
+        let batches = Batches::start(raft.clone());
+        Self { raft, batches, metrics, votes: Arc::new(AtomicBool::new(true)) }
     }
 
     /// Takes part in elections, or not.
@@ -138,26 +141,12 @@ impl Consensus {
 
     /// Proposes a command as the leader, and waits until it is applied here.
     pub(crate) async fn write(&self, command: Bytes) -> Result<Applied, Miss> {
-        // Boxed like the read below: their futures are nested so deep that the compiler gives up on those around them.
-        match Box::pin(self.raft.client_write(CommandBytes(command))).await {
-            Ok(response) => response.data.0.ok_or_else(|| {
-                Miss::Final(RaftError::Stopped("a command was applied without an outcome".into()))
-            }),
-            Err(OpenraftError::APIError(ClientWriteError::ForwardToLeader(_))) => {
-                Err(Miss::NotProposed)
-            }
-            Err(OpenraftError::APIError(_)) => Err(Miss::Unknown),
-            Err(OpenraftError::Fatal(fatal)) => {
-                // It may be in the log already, and others may commit it.
-                // Why it stopped is said once, as the process's last word.
-                tracing::debug!(%fatal, "the consensus stopped while a command was proposed");
-                Err(Miss::Final(RaftError::OutcomeUnknown))
-            }
-        }
+        self.batches.write(command).await
     }
 
     /// Confirms with a quorum that this node is the leader (ReadIndex, never a lease); returns what a read has to see.
     pub(crate) async fn read_index(&self) -> Result<Position, Miss> {
+        // Boxed: its future is nested so deep that the compiler gives up on those around it.
         match Box::pin(self.raft.get_read_log_id(ReadPolicy::ReadIndex)).await {
             Ok((read, _)) => Ok(position(read.log_id())),
             Err(OpenraftError::APIError(

@@ -9,6 +9,7 @@ use futures::{FutureExt as _, Stream, StreamExt as _, TryStreamExt as _};
 use openraft::storage::{EntryResponder, RaftSnapshotBuilder, RaftStateMachine};
 use openraft::type_config::alias::SnapshotOf;
 use openraft::{EntryPayload, OptionalSend};
+use parking_lot::Mutex;
 use tokio::sync::watch;
 
 use super::log_store::entry_from_log;
@@ -26,10 +27,14 @@ use crate::storage::wal::{LogEntry, Wal};
 
 /// Most entries that are applied in one commit. Bounds the time that one step keeps a thread.
 const APPLY_BATCH: usize = 256;
+/// Most bytes of commands that the thread of the consensus applies itself: a few escrows. More may have to read so much from the disk that
+/// heartbeats would be late, and they pay for waking another thread.
+const INLINE_BYTES: usize = 4096;
 
 /// Applies entries, one batch after another.
 pub(crate) struct StateMachine {
-    machine: Machine<View>,
+    /// Nobody waits for the lock: it lends the machine to another thread.
+    machine: Arc<Mutex<Machine<View>>>,
     applied: Arc<AppliedState>,
     snapshots: Arc<Snapshots>,
     durable: watch::Receiver<Option<u64>>,
@@ -46,7 +51,7 @@ impl StateMachine {
         let machine = Machine::open(view.clone())?.knowing(knows);
         let applied = Arc::new(AppliedState::new(view, knows, machine.heads().clone()));
         let durable = wal.subscribe_durable();
-        let wal = wal.clone();
+        let (machine, wal) = (Arc::new(Mutex::new(machine)), wal.clone());
         Ok((Self { machine, applied: applied.clone(), snapshots, durable, wal }, applied))
     }
 
@@ -70,8 +75,21 @@ impl StateMachine {
                 (at, state_entry(entry))
             })
             .collect();
-        let mut outcomes = self.machine.apply(entries).map_err(io::Error::other)?.into_iter();
-        self.applied.publish(self.machine.heads());
+        let bytes = entries.iter().map(|(_, entry)| match entry {
+            state::Entry::Command(command) => command.len(),
+            state::Entry::Blank | state::Entry::Membership { .. } => 0,
+        });
+        let is_small = bytes.sum::<usize>() <= INLINE_BYTES;
+        let (machine, applied) = (self.machine.clone(), self.applied.clone());
+        let apply = move || {
+            let mut machine = machine.lock();
+            machine.apply(entries).inspect(|_| applied.publish(machine.heads()))
+        };
+        let outcomes = match is_small {
+            true => apply(),
+            false => crate::runtime::blocking(apply).await.map_err(io::Error::other)?,
+        };
+        let mut outcomes = outcomes.map_err(io::Error::other)?.into_iter();
         for responder in responders {
             let outcome = outcomes.next();
             if let Some(responder) = responder {
@@ -127,7 +145,7 @@ impl RaftStateMachine<TypeConfig> for StateMachine {
     type SnapshotBuilder = SnapshotBuilder;
 
     async fn applied_state(&mut self) -> Result<(Option<LogId>, StoredMembership), io::Error> {
-        let heads = self.machine.heads();
+        let heads = self.applied.heads();
         let membership = decode_stored_membership(&heads.membership).map_err(io::Error::other)?;
         Ok((heads.position.map(log_id), membership))
     }
@@ -182,8 +200,8 @@ impl RaftStateMachine<TypeConfig> for StateMachine {
             .map_err(io::Error::other)?
             .map_err(io::Error::other)?;
         let machine = Machine::open(self.applied.view.clone()).map_err(io::Error::other)?;
-        self.machine = machine.knowing(self.applied.knows);
-        self.applied.publish(self.machine.heads());
+        self.applied.publish(machine.heads());
+        *self.machine.lock() = machine.knowing(self.applied.knows);
         let index = self.applied.index().unwrap_or(0);
         tracing::info!(index, bytes, "snapshot installed");
         Ok(())

@@ -1,5 +1,6 @@
 //! Between openraft and the rest of this layer. Only the files of this folder name openraft.
 
+mod batches;
 mod chunks;
 pub(crate) mod consensus;
 pub(crate) mod log_store;

@@ -45,6 +45,10 @@ pub(crate) async fn watch(node: Node) {
         if node.ending() {
             return;
         }
+        // What it knows of the others is as old as its last write.
+        if *node.0.link.stands_still.borrow() {
+            continue;
+        }
         let mut seen = look(&node);
         let leads = seen.leader.is_some_and(|(leader, _)| leader == node.0.identity.id);
         led_since = if leads { led_since.or(Some(now)) } else { None };

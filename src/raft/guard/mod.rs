@@ -9,6 +9,7 @@ pub(crate) mod outdated;
 mod room;
 mod snapshot_turn;
 pub(crate) mod snapshots;
+mod standstill;
 mod undelivered;
 mod upgrade;
 
@@ -22,6 +23,7 @@ use super::node::Node;
 pub(crate) fn start(node: &Node) {
     tokio::spawn(watch_raft(node.clone()));
     tokio::spawn(room::watch(node.clone()));
+    tokio::spawn(standstill::watch(node.clone()));
     tokio::spawn(snapshots::watch(node.clone()));
     tokio::spawn(compare::watch(node.clone()));
     tokio::spawn(leadership_log::watch(node.clone()));

@@ -33,6 +33,7 @@ impl Server {
     ) -> impl Future<Output = ()> + Send + use<> {
         let options = self.incoming_options(PEER_CONNECTIONS, counters);
         let options = IncomingOptions { max_per_address: PEER_PER_ADDRESS, ..options };
+        let _with_the_consensus = self.node.runtime().enter();
         let connections = incoming(listener, renewal.peer_port(), options);
         let server = GrpcServer::builder()
             .http2_keepalive_interval(Some(KEEPALIVE))
