@@ -99,14 +99,14 @@ fn ask() -> Result<Facts, WMIError> {
     let connection = WMIConnection::new()?;
     let products: Vec<ComputerSystemProduct> = connection.query()?;
     let systems: Vec<OperatingSystem> = connection.query()?;
-    let computers: Vec<ComputerSystem> = connection.query()?;
+    let computers = connection.query::<ComputerSystem>();
     let tpms = WMIConnection::with_namespace_path(TPM).and_then(|tpm| tpm.query::<Tpm>());
     let guid: Value =
         connection.exec_class_method::<StdRegProv, _>("GetStringValue", &MACHINE_GUID)?;
     let mut facts = Facts { system_id: guid.text, ..Facts::default() };
-    // Without an answer it is not known; nothing else waits for that.
+    // Without an answer these two are not known; nothing else waits for them.
     facts.has_tpm = tpms.ok().map(|tpms| tpms.iter().any(|tpm| tpm.enabled != Some(false)));
-    let kind = computers.into_iter().find_map(|computer| computer.kind);
+    let kind = computers.ok().and_then(|all| all.into_iter().find_map(|computer| computer.kind));
     facts.is_portable = kind.filter(|kind| *kind != 0).map(|kind| PORTABLE.contains(&kind));
     if let Some(product) = products.into_iter().next() {
         (facts.firmware_id, facts.manufacturer) = (product.uuid, product.vendor);
