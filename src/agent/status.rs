@@ -251,7 +251,11 @@ impl Status {
         let named = self.volumes.iter().find(|one| one.path == canonical || one.path == path);
         // A file that is in use is known by the loop device that shows it.
         let shown = |one: &&VolumeStatus| platform::file_of(&one.path).as_ref() == Some(&canonical);
-        named.or_else(|| self.volumes.iter().find(shown))
+        // And a drive of Windows by its letter, also if its GUID was given.
+        let lasting = |one: &&VolumeStatus| {
+            platform::lasting_name(&one.path, one.volume_id).as_ref() == Some(&canonical)
+        };
+        named.or_else(|| self.volumes.iter().find(|one| shown(one) || lasting(one)))
     }
 }
 
