@@ -206,6 +206,11 @@ pub enum Obstacle {
         "the Windows volume has to be encrypted first, since the key that unlocks this one is saved there"
     )]
     SystemFirst,
+    /// It was protected once, and somebody may just be replacing its PIN: the TPM alone would be a way in without that.
+    #[error(
+        "its protection is off, and nothing unlocks it day to day any more: add the TPM, a PIN or a password (manage-bde -protectors -add), then resume protection (manage-bde -protectors -enable)"
+    )]
+    UnlockRemoved,
 }
 
 /// What state a volume is in.

@@ -149,7 +149,10 @@ impl<'a, W: EncryptableVolumes> Drive<'a, W> {
             Extent::Decrypting => VolumeState::Unsupported(Unsupported::Decrypting),
             Extent::Everything if !self.is_off()? => VolumeState::Protected,
             Extent::Everything if self.is_inactive(protectors)? => {
-                VolumeState::Plain { obstacle: self.obstacle()? }
+                // No machine is delivered with a recovery password.
+                let removed = protectors.iter().any(Found::is_others_recovery_password);
+                let removed = removed.then_some(Obstacle::UnlockRemoved);
+                VolumeState::Plain { obstacle: self.obstacle()?.or(removed) }
             }
             Extent::Everything => VolumeState::Unsupported(Unsupported::Suspended),
         })

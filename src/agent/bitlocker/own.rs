@@ -51,6 +51,10 @@ impl Found {
         )
     }
 
+    pub(super) const fn is_others_recovery_password(&self) -> bool {
+        self.kind == kind::NUMERICAL_PASSWORD && self.own.is_none()
+    }
+
     /// Whether it can be kept on the volume of Windows to unlock this one.
     pub(super) const fn is_external_key(&self) -> bool {
         self.kind == kind::EXTERNAL_KEY

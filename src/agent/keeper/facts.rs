@@ -7,7 +7,9 @@ use crate::agent::VolumeError;
 use crate::agent::courier::Servers;
 use crate::agent::gate::{Facts, Media};
 use crate::agent::ledger::{Cause, VolumeRecord};
-use crate::agent::volume::{KeyName, ProtectorType, Standing, Volume, VolumeProvider, VolumeState};
+use crate::agent::volume::{
+    KeyName, Obstacle, ProtectorType, Standing, Volume, VolumeProvider, VolumeState,
+};
 use crate::domain::{KeyVersion, ProtectorId, VolumeId};
 
 impl<P, S, U> Keeper<P, S, U>
@@ -39,7 +41,11 @@ where
         {
             record.known = newest.get();
         }
-        let media = media(&volume.state);
+        let media = if has_lost_its_unlock(volume, &record) {
+            Media::Unusable(Obstacle::UnlockRemoved.to_string())
+        } else {
+            media(&volume.state)
+        };
         if matches!(media, Media::Encrypted | Media::Encrypting { begun: true }) {
             record.encrypted = true;
         }
@@ -196,6 +202,14 @@ where
 pub(super) fn is_unsettled(volume: &Volume) -> bool {
     let mut own = volume.protectors.iter().filter_map(|protector| protector.own);
     own.any(|(_, standing)| standing == Standing::Unsettled)
+}
+
+/// Whether a volume that was protected lies open with the same key on it. By the volume alone it can't be told from one that was delivered
+/// so, and has just got its first key.
+fn has_lost_its_unlock(volume: &Volume, record: &VolumeRecord) -> bool {
+    let lies_open = matches!(volume.state, VolumeState::Plain { .. }) && volume.cipher.is_some();
+    let proof = record.proof.as_ref().filter(|_| record.encrypted);
+    lies_open && proof.is_some_and(|proof| volume.standing(proof.protector).is_some())
 }
 
 fn is_admin_due(volume: &Volume, ways: &Ways) -> bool {

@@ -101,6 +101,22 @@ async fn a_machine_that_was_delivered_encrypted_with_its_key_in_the_clear_gets_i
 }
 
 #[tokio::test]
+async fn a_volume_whose_pin_is_just_being_replaced_is_not_taken_for_one_that_was_delivered_so() {
+    let windows = FakeWindows::new();
+    windows.with(C, |volume| {
+        volume.conversion = Conversion { status: 1, percentage: 100 };
+        volume.clear_key = true;
+        volume.protectors.push(FakeProtector::new(NUMERICAL_PASSWORD, "", FOREIGN));
+    });
+    let provider = provider(&windows);
+    let removed = VolumeState::Plain { obstacle: Some(Obstacle::UnlockRemoved) };
+    assert_eq!(state(&provider, C).await, removed);
+    // Resumed, it would start with the recovery password alone.
+    windows.0.lock().since_start = Duration::from_secs(60);
+    assert!(provider.settle(Path::new(C)).await.unwrap().is_empty());
+}
+
+#[tokio::test]
 async fn a_suspension_without_end_ends_with_the_next_start_of_windows_and_not_before() {
     let windows = FakeWindows::new();
     let (provider, _) = protected(&windows).await;
