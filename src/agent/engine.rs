@@ -110,7 +110,9 @@ impl Agent {
     /// Takes what this machine keeps, for itself alone.
     pub(super) fn open(config: &Config, status: SharedStatus) -> Result<Self, EngineError> {
         // First, so that what is known is told also while the machine is slow to say what it is, and where the disk takes nothing.
-        if let Some(known) = Status::read(&config.state_dir) {
+        if let Some(mut known) = Status::read(&config.state_dir) {
+            // It is looked for anew, so that the log has it also if a command has found it first.
+            known.notice = None;
             *status.lock() = known;
         }
         let facts = platform::machine().map_err(MachineError::from)?;
@@ -147,11 +149,12 @@ impl Agent {
         Ok(agent)
     }
 
-    /// Puts right what an agent that ended has left half-done.
+    /// Puts right what an agent that ended has left half-done, and looks at the machine's policies.
     pub(super) async fn settle(&self) {
         let paths = self.discover(None).await.paths;
         let paths: Vec<&Path> = paths.iter().map(PathBuf::as_path).collect();
         self.keeper.settle(&paths).await;
+        self.note_notice().await;
     }
 
     /// All volumes that there are, with the one that a person has named, and the paths of those in the agent's care.
@@ -186,6 +189,18 @@ impl Agent {
         }
     }
 
+    /// Keeps what an administrator should know of this machine, and logs it when it is news.
+    async fn note_notice(&self) {
+        let notice = match platform::notice().await {
+            Ok(notice) => notice,
+            Err(error) => return tracing::warn!(%error, "this machine's policies can't be read"),
+        };
+        let before = std::mem::replace(&mut self.status.lock().notice, notice.clone());
+        if let Some(news) = notice.filter(|notice| before.as_ref() != Some(notice)) {
+            tracing::warn!("{news}");
+        }
+    }
+
     /// Looks at everything, does all that may be done, and says what is left.
     pub(super) async fn round(&mut self, report: bool) -> Result<Rest, KeeperError> {
         let (mut certificate, mut unanswered) = self.certify().await;
@@ -209,6 +224,9 @@ impl Agent {
         self.note_delivery(self.keeper.obstacle());
         self.note_report(self.keeper.report_taken());
         self.note_spool();
+        if report {
+            self.note_notice().await;
+        }
         self.note(&reports, &found);
         Ok(Rest {
             obstacle: match (unanswered, certificate) {

@@ -145,6 +145,8 @@ pub struct Status {
     pub spool: SpoolStatus,
     /// What is wrong with the agent itself.
     pub faults: Vec<Fault>,
+    /// What an administrator should know of this machine, and is no fault: that MBAM's policy is set, as it is while both run side by side.
+    pub notice: Option<String>,
     /// The volumes.
     pub volumes: Vec<VolumeStatus>,
 }
@@ -161,6 +163,7 @@ impl Default for Status {
             next_round_ms: None,
             spool: SpoolStatus::default(),
             faults: Vec::new(),
+            notice: None,
             volumes: Vec::new(),
         }
     }

@@ -43,6 +43,9 @@ impl Show for StatusView {
                 time(fault.since_ms)
             ));
         }
+        if let Some(notice) = &status.notice {
+            sheet = sheet.line(notice);
+        }
         if status.volumes.is_empty() {
             return sheet.line("no volumes were seen yet");
         }

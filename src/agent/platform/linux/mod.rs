@@ -103,6 +103,11 @@ pub(super) fn file_of(device: &Path) -> Option<PathBuf> {
     Some(OsString::from_vec(file).into())
 }
 
+/// MBAM, whose policy is what Windows has to tell of, never ran here.
+pub(super) async fn notice() -> io::Result<Option<String>> {
+    Ok(None)
+}
+
 pub(super) fn machine() -> io::Result<Facts> {
     Ok(machine_at(Path::new("/")))
 }

@@ -11,7 +11,7 @@ use wmi::{WMIConnection, WMIError};
 use crate::agent::machine::Facts;
 
 /// How long WMI may take. Soon after the start of Windows it is slow, and asked again a minute later; meanwhile the agent can't be stopped.
-const DEADLINE: Duration = Duration::from_secs(15);
+pub(super) const DEADLINE: Duration = Duration::from_secs(15);
 
 #[derive(Deserialize)]
 #[serde(rename = "Win32_ComputerSystemProduct")]

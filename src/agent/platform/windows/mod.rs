@@ -4,6 +4,7 @@
 
 mod log;
 mod machine;
+mod mbam;
 mod pipe;
 pub(in crate::agent) mod service;
 
@@ -14,6 +15,7 @@ use tokio::signal::windows::{CtrlC, CtrlClose, ctrl_c, ctrl_close};
 
 pub(super) use self::log::start_log;
 pub(super) use self::machine::machine;
+pub(super) use self::mbam::notice;
 pub(super) use self::pipe::{Listener, Stream, connect, listen, may_command, remove};
 pub(super) use self::service::host;
 pub(super) use super::bitlocker::names::path_of;
