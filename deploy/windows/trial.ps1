@@ -1,0 +1,294 @@
+<#
+.SYNOPSIS
+Tries the agent of Holdfast with the BitLocker of this machine, on a virtual disk of its own. Ten minutes.
+
+.DESCRIPTION
+Takes holdfast-agent.exe, node-ca.pem, token and the servers of agent.toml from its own directory. Each line says PASS, FAIL or SKIP, and the exit
+code is 1 if any has failed. Once it asks for a key from the help desk.
+
+Other drives are only looked at. The disk, the service and all files are removed at the end. On the servers a device COMPUTER-trial stays, with the
+keys of the virtual disk. See docs/agent-bitlocker.md.
+#>
+#Requires -Version 5.1
+#Requires -RunAsAdministrator
+#Requires -Modules BitLocker, Storage
+$ErrorActionPreference = 'Stop'
+$ProgressPreference = 'SilentlyContinue'
+# BitLocker's commands show new recovery passwords in warnings.
+$WarningPreference = 'SilentlyContinue'
+
+$work = Join-Path $env:ProgramData "holdfast-trial-$([guid]::NewGuid())"
+$agent = Join-Path $work 'holdfast-agent.exe'
+$config = Join-Path $work 'agent.toml'
+$state = Join-Path $work 'state'
+$image = Join-Path $work 'disk.vhdx'
+$masters = 'S-1-5-18', 'S-1-5-32-544'
+# What one line leaves for the next. Plain and Encrypted are the letters of the disk's two volumes.
+$trial = @{ Failed = 0; Plain = $null; Encrypted = $null; Theirs = @(); Passwords = @() }
+
+# Says how a line has gone. After a needed one that has failed, the others would show nothing.
+function Test-Line([string]$What, [scriptblock]$Test, [switch]$Needed) {
+    try {
+        $null = & $Test
+        Write-Host "PASS  $What"
+    } catch {
+        $trial.Failed++
+        Write-Host "FAIL  ${What}: $($_.Exception.Message)"
+        if ($Needed) { throw [OperationCanceledException]::new() }
+    }
+}
+
+function Assert-That($Condition, [string]$Otherwise) {
+    if (-not $Condition) { throw $Otherwise }
+}
+
+function Wait-Until([string]$What, [scriptblock]$Condition) {
+    $clock = [Diagnostics.Stopwatch]::StartNew()
+    while (-not (& $Condition)) {
+        Assert-That ($clock.Elapsed.TotalSeconds -lt 150) "waited in vain until $What"
+        Start-Sleep -Seconds 1
+    }
+}
+
+# What the agent prints. Exit code 7 is no failure: something is not finished yet.
+function Invoke-Agent {
+    # Otherwise PowerShell 5.1 takes the first line on standard error for a failure.
+    $ErrorActionPreference = 'Continue'
+    $lines = @(& $agent --config $config --output json @args 2>&1)
+    if ($LASTEXITCODE -notin 0, 7) { throw "holdfast-agent $args has ended with ${LASTEXITCODE}: $lines" }
+    ($lines | Where-Object { $_ -is [string] }) -join "`n" | ConvertFrom-Json
+}
+
+function Get-Standing([string]$Drive) {
+    (Invoke-Agent status).volumes | Where-Object { $_.path -eq $Drive }
+}
+
+function Get-RecoveryPassword([string]$Drive) {
+    (Get-BitLockerVolume -MountPoint $Drive).KeyProtector | Where-Object { $_.KeyProtectorType -eq 'RecoveryPassword' }
+}
+
+# Waits until the agent is done with a drive, and answers its key as Windows has it.
+function Wait-Protected([string]$Drive) {
+    try {
+        Wait-Until "$Drive is protected" { (Get-Standing $Drive).finished }
+    } catch {
+        throw "$($_.Exception.Message); the agent says: $((Get-Standing $Drive).says)"
+    }
+    $volume = Get-BitLockerVolume -MountPoint $Drive
+    Assert-That ($volume.VolumeStatus -eq 'FullyEncrypted' -and $volume.ProtectionStatus -eq 'On') "Windows says $($volume.VolumeStatus), protection $($volume.ProtectionStatus)"
+    $id = "{$((Get-Standing $Drive).key_id)}"
+    $own = @(Get-RecoveryPassword $Drive | Where-Object { $_.KeyProtectorId -notin $trial.Theirs })
+    Assert-That ($own.Count -eq 1 -and $own[0].KeyProtectorId -eq $id) "the agent names the key $id, and Windows has: $($own.KeyProtectorId)"
+    $trial.Passwords += $own[0].RecoveryPassword
+    $own[0]
+}
+
+function Assert-Shut($Access) {
+    $allowed = @($Access.GetAccessRules($true, $true, [Security.Principal.SecurityIdentifier]) | ForEach-Object { $_.IdentityReference.Value })
+    Assert-That ($allowed -and -not ($allowed | Where-Object { $_ -notin $masters })) "its access list names: $allowed"
+}
+
+function Get-AgentService {
+    Get-CimInstance Win32_Service -Filter "Name = 'holdfast-agent'"
+}
+
+# All drives that are not the trial's, and what opens them.
+function Get-OtherDrive {
+    Get-BitLockerVolume | Where-Object { $_.MountPoint -notin $trial.Plain, $trial.Encrypted } | Sort-Object MountPoint | ForEach-Object {
+        "$($_.MountPoint) $($_.ProtectionStatus) $($_.EncryptionMethod) $($_.KeyProtector.KeyProtectorId | Sort-Object)"
+    }
+}
+
+function Add-Volume($Disk) {
+    $partition = New-Partition -DiskNumber $Disk.Number -Size 200MB
+    $null = Format-Volume -Partition $partition -FileSystem NTFS -NewFileSystemLabel 'Holdfast trial' -Confirm:$false
+    Add-PartitionAccessPath -DiskNumber $Disk.Number -PartitionNumber $partition.PartitionNumber -AssignDriveLetter
+    $letter = (Get-Partition -DiskNumber $Disk.Number -PartitionNumber $partition.PartitionNumber).DriveLetter
+    Assert-That ("$letter" -match '^[A-Z]$') 'a volume has got no drive letter'
+    "${letter}:"
+}
+
+function Test-Preparation {
+    Test-Line -Needed 'the program starts, and takes the configuration' {
+        $access = New-Object Security.AccessControl.DirectorySecurity
+        $access.SetSecurityDescriptorSddlForm('O:BAD:P(A;OICI;FA;;;SY)(A;OICI;FA;;;BA)')
+        [IO.Directory]::CreateDirectory($work, $access)
+        foreach ($name in 'holdfast-agent.exe', 'agent.toml', 'node-ca.pem', 'token') { Copy-Item -LiteralPath (Join-Path $PSScriptRoot $name) $work }
+        $ca = Join-Path $work 'node-ca.pem'
+        $given = Invoke-Agent config show --node-ca $ca
+        # Only the servers are taken over. Above all no volumes are, and nothing by which it would enrol as this machine.
+        Set-Content -Path $config -Encoding UTF8 -Value @(
+            "servers = ['$($given.servers -join "', '")']"
+            "enrolment_servers = ['$($given.enrolment_servers -join "', '")']"
+            "node_ca = '$ca'"
+            "host_name = '$env:COMPUTERNAME-trial'"
+            'report.jitter_s = 0'
+        )
+    }
+    Test-Line 'the agent knows this machine by the UUID of its firmware' {
+        $look = Join-Path $work 'look'
+        Invoke-Agent prove --state-dir $look
+        $device = (Invoke-Agent status --state-dir $look).device_id
+        $firmware = (Get-CimInstance Win32_ComputerSystemProduct).UUID
+        Assert-That ($device -eq $firmware) "the agent says $device, and Windows $firmware"
+    }
+    Test-Line 'it refuses a directory that belongs to users' {
+        $foreign = (New-Item -ItemType Directory (Join-Path $work 'foreign')).FullName
+        icacls.exe $foreign /setowner '*S-1-5-32-545'
+        Assert-That ($LASTEXITCODE -eq 0) "icacls has ended with $LASTEXITCODE"
+        $said = try { Invoke-Agent prove --state-dir $foreign; 'nothing' } catch { $_.Exception.Message }
+        Assert-That ("$said" -match 'belongs to S-1-5-32-545') "it says: $said"
+    }
+    Test-Line -Needed 'a virtual disk is made, with a plain volume and one that has a password and two recovery passwords' {
+        # Of a fixed size: BitLocker doesn't encrypt all of a disk that grows.
+        $orders = Join-Path $work 'diskpart.txt'
+        Set-Content -Path $orders -Encoding Ascii -Value "create vdisk file=`"$image`" maximum=512 type=fixed"
+        $said = diskpart.exe /s $orders
+        Assert-That ($LASTEXITCODE -eq 0) "diskpart says: $said"
+        Mount-DiskImage -ImagePath $image
+        $disk = @(Get-DiskImage -ImagePath $image | Get-Disk)
+        Assert-That ($disk.Count -eq 1 -and $disk[0].PartitionStyle -eq 'RAW' -and $disk[0].Size -eq 512MB) 'the disk that Windows names is not the new one'
+        Initialize-Disk -Number $disk[0].Number -PartitionStyle GPT
+        $trial.Plain = Add-Volume $disk[0]
+        $trial.Encrypted = Add-Volume $disk[0]
+        $password = ConvertTo-SecureString "Aa1!$([guid]::NewGuid())" -AsPlainText -Force
+        1, 2 | ForEach-Object { Add-BitLockerKeyProtector -MountPoint $trial.Encrypted -RecoveryPasswordProtector -WarningAction SilentlyContinue }
+        Enable-BitLocker -MountPoint $trial.Encrypted -PasswordProtector -Password $password
+        Wait-Until 'Windows has encrypted it' { (Get-BitLockerVolume -MountPoint $trial.Encrypted).ProtectionStatus -eq 'On' }
+        $trial.Theirs = @((Get-BitLockerVolume -MountPoint $trial.Encrypted).KeyProtector.KeyProtectorId)
+    }
+}
+
+function Test-Service {
+    Test-Line -Needed 'the agent enrols, as a device of its own' {
+        Add-Content -Path $config -Encoding UTF8 -Value "state_dir = '$state'", "device_id = '$([guid]::NewGuid())'"
+        Invoke-Agent enrol --token (Join-Path $work 'token')
+    }
+    Test-Line -Needed 'its service is installed, starts, and answers' {
+        Invoke-Agent service install
+        Start-Service holdfast-agent
+        Wait-Until 'it answers' { try { (Invoke-Agent status).running } catch { $false } }
+    }
+    Test-Line 'the service runs as the system, and starts some time after Windows' {
+        $service = Get-AgentService
+        Assert-That ($service.StartName -eq 'LocalSystem' -and $service.StartMode -eq 'Auto' -and $service.DelayedAutoStart) "$($service.StartName), $($service.StartMode), delayed: $($service.DelayedAutoStart)"
+    }
+    Test-Line 'only the system and administrators may use its directory' {
+        $access = Get-Acl $state
+        Assert-That $access.AreAccessRulesProtected 'it inherits from the directory above'
+        Assert-Shut $access
+    }
+    Test-Line 'only they may use its pipe' {
+        $pipe = New-Object IO.Pipes.NamedPipeClientStream '.', 'ProtectedPrefix\Administrators\holdfast-agent'
+        try {
+            $pipe.Connect(5000)
+            Assert-Shut $pipe.GetAccessControl()
+        } finally { $pipe.Dispose() }
+    }
+}
+
+function Test-Volume {
+    $drive = $trial.Encrypted
+    $encrypts = 'the plain volume is encrypted, and unlocked automatically'
+    if ((Get-BitLockerVolume -MountPoint $env:SystemDrive).ProtectionStatus -eq 'On') {
+        Test-Line $encrypts {
+            Invoke-Agent protect $trial.Plain
+            Wait-Protected $trial.Plain
+            Assert-That (Get-BitLockerVolume -MountPoint $trial.Plain).AutoUnlockEnabled 'Windows does not unlock it by itself'
+        }
+    } else {
+        Write-Host "SKIP  ${encrypts}: that needs BitLocker on $env:SystemDrive"
+    }
+    Test-Line -Needed 'the encrypted volume gets one recovery password more, and keeps all that it had' {
+        Invoke-Agent protect $drive
+        $trial.Key = Wait-Protected $drive
+        $all = @((Get-BitLockerVolume -MountPoint $drive).KeyProtector.KeyProtectorId)
+        Assert-That ($all.Count -eq $trial.Theirs.Count + 1 -and -not ($trial.Theirs | Where-Object { $_ -notin $all })) "it had $($trial.Theirs), and has $all"
+    }
+    Test-Line 'suspended protection is reported' {
+        Suspend-BitLocker -MountPoint $drive
+        try {
+            $said = (Invoke-Agent report).volumes | Where-Object { $_.path -eq $drive }
+            Assert-That ($said.says -match 'suspended') "the agent says: $($said.says)"
+        } finally { Resume-BitLocker -MountPoint $drive }
+    }
+    Test-Line 'a locked volume stays protected, by the same key' {
+        Lock-BitLocker -MountPoint $drive -ForceDismount
+        $said = (Invoke-Agent prove).volumes | Where-Object { $_.path -eq $drive }
+        Assert-That ($said.finished -and "{$($said.key_id)}" -eq $trial.Key.KeyProtectorId) "the agent says: $($said.says)"
+    }
+    Test-Line -Needed 'the key from the help desk unlocks it' {
+        Assert-That ((Get-BitLockerVolume -MountPoint $drive).LockStatus -eq 'Locked') 'it is not locked'
+        $typed = Read-Host -AsSecureString "      Have the help desk disclose the key $($trial.Key.KeyProtectorId.Substring(1, 8)), and type or paste it"
+        # Compared first: an error of Windows might repeat what was typed.
+        $digits = [Net.NetworkCredential]::new('', $typed).Password -replace '\D'
+        Assert-That ($digits -eq ($trial.Key.RecoveryPassword -replace '\D')) 'that is not the recovery password of the volume'
+        Unlock-BitLocker -MountPoint $drive -RecoveryPassword $trial.Key.RecoveryPassword
+    }
+    Test-Line 'the disclosed key is replaced, and gone from the volume' {
+        Invoke-Agent report
+        Assert-That ((Wait-Protected $drive).KeyProtectorId -ne $trial.Key.KeyProtectorId) 'it has the same key as before'
+    }
+}
+
+function Test-End {
+    Test-Line 'Windows starts the service again after it was killed (a minute)' {
+        $killed = (Get-AgentService).ProcessId
+        Assert-That $killed 'it does not run'
+        Stop-Process -Id $killed -Force
+        Wait-Until 'it runs again' { (Get-AgentService).ProcessId -notin 0, $killed -and (Invoke-Agent status).running }
+        Invoke-Agent prove
+        Wait-Protected $trial.Encrypted
+    }
+    Test-Line 'it stops when it is told to; its log says so, and has no key' {
+        Stop-Service holdfast-agent
+        $log = (Get-ChildItem (Join-Path $state 'log') | Get-Content) -join "`n"
+        Assert-That ($log -match 'stopping') 'the log does not say that it has stopped'
+        Assert-That (-not ($trial.Passwords | Where-Object { $log.Contains($_) })) 'a recovery password is in the log'
+    }
+}
+
+function Remove-Trial {
+    Test-Line 'the service is removed' {
+        if (Get-AgentService) { Invoke-Agent service uninstall }
+        Wait-Until 'it is gone' { -not (Get-AgentService) -and -not (Get-Process | Where-Object { $_.Path -eq $agent }) }
+    }
+    # Windows would keep the key that unlocks it in the registry.
+    Test-Line 'Windows forgets how to unlock the virtual disk' {
+        if ($trial.Plain -and (Get-BitLockerVolume -MountPoint $trial.Plain).AutoUnlockEnabled) { Disable-BitLockerAutoUnlock -MountPoint $trial.Plain }
+    }
+    Test-Line "the virtual disk and $work are removed" {
+        if (Test-Path $image) { Dismount-DiskImage -ImagePath $image }
+        if (Test-Path $work) { Remove-Item -Recurse -Force $work }
+    }
+}
+
+# An agent that is there, or variables that it reads, could have other drives in their care.
+if ((Get-AgentService) -or (Get-Process | Where-Object { $_.Name -eq 'holdfast-agent' }) -or (Test-Path Env:HOLDFAST_AGENT_*)) {
+    throw 'this machine has an agent already, or variables HOLDFAST_AGENT_*: take another one'
+}
+$before = Get-OtherDrive
+try {
+    Test-Preparation
+    Test-Service
+    Test-Volume
+    Test-End
+} catch [OperationCanceledException] {
+    Write-Host 'SKIP  all that needs this'
+} finally {
+    # It goes with the directory.
+    $logs = Join-Path $state 'log'
+    try {
+        if ($trial.Failed -and (Test-Path $logs)) { Get-ChildItem $logs | Get-Content -Tail 30 | Write-Host }
+    } finally { Remove-Trial }
+}
+Test-Line 'all other drives are as they were' {
+    $after = Get-OtherDrive
+    Assert-That ("$after" -eq "$before") "before: $before; now: $after"
+}
+if ($trial.Failed) {
+    Write-Host "FAILED: $($trial.Failed) of these lines"
+    exit 1
+}
+Write-Host 'PASSED'
+exit 0
