@@ -1,6 +1,6 @@
 //! BitLocker volumes, over the WMI class `Win32_EncryptableVolume`.
 //!
-//! - `api` is that class as a trait, `code` what its methods return; `wmi` asks Windows, and is the only part that was not tested.
+//! - `api` is that class as a trait, `code` what its methods return; `wmi` asks Windows, and is tested under Wine alone.
 //! - `own` says which protectors are ours, `drive` what state a volume is in, `keys` makes, proves and removes recovery keys, and
 //!   `encrypt` turns protection on.
 //! - `unlocks` says who opens the volumes day to day, and `names` what Windows calls them.

@@ -1,6 +1,6 @@
 //! The WMI of this machine.
 //!
-//! Compiled for Windows only, and never run there by us. There is nothing in it but names of methods and of their parameters. WMI makes copies of
+//! Compiled for Windows only, and run under Wine only (`tests/wine`). There is nothing in it but names of methods and of their parameters. WMI makes copies of
 //! a recovery password in the memory of this process that nobody wipes.
 
 use std::collections::BTreeMap;

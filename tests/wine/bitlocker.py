@@ -1,0 +1,291 @@
+"""A stand-in for the WMI class Win32_EncryptableVolume, after Microsoft's pages of its methods. relay.c brings the questions. Nothing is encrypted."""
+
+import re
+import secrets
+import socketserver
+import threading
+import traceback
+import uuid
+from dataclasses import dataclass, field
+
+# Kinds of values (CIMTYPE).
+TEXT, FLAG, NUMBER, TEXTS, BYTES = 8, 11, 19, 0x2008, 0x2011
+# KeyProtectorType
+TPM, EXTERNAL_KEY, PASSWORD, TPM_AND_PIN, PASSPHRASE = 1, 2, 3, 4, 8
+# ConversionStatus
+PLAIN, ENCRYPTED, ENCRYPTING = 0, 1, 2
+
+CODES = {
+    "ERROR_NOT_SUPPORTED": 0x32,
+    "E_INVALIDARG": 0x80070057,
+    "FVE_E_LOCKED_VOLUME": 0x80310000,
+    "FVE_E_SECURE_KEY_REQUIRED": 0x80310007,
+    "FVE_E_NOT_ACTIVATED": 0x80310008,
+    "FVE_E_NOT_DATA_VOLUME": 0x80310019,
+    "FVE_E_KEY_REQUIRED": 0x8031001D,
+    "FVE_E_VOLUME_BOUND_ALREADY": 0x8031001F,
+    "FVE_E_OS_NOT_PROTECTED": 0x80310020,
+    "FVE_E_FOREIGN_VOLUME": 0x80310023,
+    "FVE_E_CANNOT_ENCRYPT_NO_KEY": 0x8031002E,
+    "FVE_E_PROTECTOR_EXISTS": 0x80310031,
+    "FVE_E_INVALID_PASSWORD_FORMAT": 0x80310035,
+}
+
+# The parameters of each method that there is.
+TAKES = {}
+
+
+class Refused(Exception):
+    """A return value that is not 0, by its name."""
+
+
+def require(condition, otherwise):
+    if not condition:
+        raise Refused(otherwise)
+
+
+def method(**takes):
+    def declare(function):
+        TAKES[function.__name__] = takes
+        return function
+
+    return declare
+
+
+def new_password():
+    return "-".join(f"{secrets.randbelow(65536) * 11:06}" for _ in range(8))
+
+
+def is_password(text):
+    digits = re.sub("[ -]", "", text)
+    groups = re.findall(r"\d{6}", digits)
+    return len(digits) == 48 and len(groups) == 8 and all(int(group) % 11 == 0 and int(group) < 11 * 65536 for group in groups)
+
+
+@dataclass
+class Protector:
+    kind: int
+    name: str = ""
+    password: str = field(default="", repr=False)
+    id: str = field(default_factory=lambda: f"{{{uuid.uuid4()}}}".upper())
+
+    @property
+    def digits(self):
+        """What the recovery screen shows of the id."""
+        return self.id[1:9]
+
+
+class Drive:
+    """An instance of the class. It is a data volume if it knows the volume of Windows."""
+
+    def __init__(self, letter, system=None):
+        self.letter, self.system = letter, system
+        self.device = f"\\\\?\\Volume{{{uuid.uuid4()}}}\\"
+        self.conversion, self.protectors = PLAIN, []
+        self.locked, self.clear_key, self.suspend_count, self.auto_unlock = False, False, 0, None
+
+    @property
+    def path(self):
+        quoted = self.device.replace("\\", "\\\\")
+        return f'\\\\PC\\ROOT\\CIMV2\\Security\\MicrosoftVolumeEncryption:Win32_EncryptableVolume.DeviceID="{quoted}"'
+
+    @property
+    def is_protected(self):
+        return self.conversion == ENCRYPTED and not self.clear_key
+
+    def encrypted_with(self, *kinds):
+        """Makes it a drive that somebody has encrypted before the agent came."""
+        self.conversion = ENCRYPTED
+        self.protectors = [Protector(kind, password=new_password() if kind == PASSWORD else "") for kind in kinds]
+        return list(self.protectors)
+
+    def of_kind(self, kind):
+        return [protector for protector in self.protectors if protector.kind == kind]
+
+    def _open(self):
+        require(not self.locked, "FVE_E_LOCKED_VOLUME")
+
+    def _active(self):
+        require(self.protectors or self.conversion != PLAIN, "FVE_E_NOT_ACTIVATED")
+
+    def _find(self, wanted, *kinds):
+        self._active()
+        found = [one for one in self.protectors if one.id == wanted and (not kinds or one.kind in kinds)]
+        require(found, "E_INVALIDARG")
+        return found[0]
+
+    def _add(self, protector):
+        self._open()
+        self.protectors.append(protector)
+        return {"VolumeKeyProtectorID": protector.id}
+
+    @method()
+    def GetLockStatus(self):
+        return {"LockStatus": int(self.locked)}
+
+    @method()
+    def GetProtectionStatus(self):
+        return {"ProtectionStatus": 2 if self.locked else int(self.is_protected)}
+
+    @method(PrecisionFactor=NUMBER)
+    def GetConversionStatus(self):
+        self._open()
+        return {"ConversionStatus": self.conversion, "EncryptionPercentage": {PLAIN: 0, ENCRYPTING: 50, ENCRYPTED: 100}[self.conversion]}
+
+    @method()
+    def GetEncryptionMethod(self):
+        return {"EncryptionMethod": 0xFFFFFFFF if self.locked else 0 if self.conversion == PLAIN else 6}
+
+    @method()
+    def GetSuspendCount(self):
+        require(self.clear_key and not self.system, "ERROR_NOT_SUPPORTED")
+        return {"SuspendCount": self.suspend_count}
+
+    @method(KeyProtectorType=NUMBER)
+    def GetKeyProtectors(self):
+        self._active()
+        return {"VolumeKeyProtectorID": [protector.id for protector in self.protectors]}
+
+    @method(VolumeKeyProtectorID=TEXT)
+    def GetKeyProtectorType(self, VolumeKeyProtectorID):
+        return {"KeyProtectorType": self._find(VolumeKeyProtectorID).kind}
+
+    @method(VolumeKeyProtectorID=TEXT)
+    def GetKeyProtectorFriendlyName(self, VolumeKeyProtectorID):
+        return {"FriendlyName": self._find(VolumeKeyProtectorID).name or None}
+
+    @method(VolumeKeyProtectorID=TEXT)
+    def GetKeyProtectorNumericalPassword(self, VolumeKeyProtectorID):
+        self._open()
+        return {"NumericalPassword": self._find(VolumeKeyProtectorID, PASSWORD).password}
+
+    @method(VolumeKeyProtectorID=TEXT)
+    def GetKeyPackage(self, VolumeKeyProtectorID):
+        self._open()
+        self._find(VolumeKeyProtectorID, PASSWORD, EXTERNAL_KEY)
+        return {"KeyPackage": bytes(range(256))}
+
+    @method(NumericalPassword=TEXT)
+    def IsNumericalPasswordValid(self, NumericalPassword):
+        return {"IsNumericalPasswordValid": is_password(NumericalPassword)}
+
+    @method(FriendlyName=TEXT, NumericalPassword=TEXT)
+    def ProtectKeyWithNumericalPassword(self, FriendlyName, NumericalPassword):
+        require(is_password(NumericalPassword), "FVE_E_INVALID_PASSWORD_FORMAT")
+        return self._add(Protector(PASSWORD, FriendlyName, NumericalPassword))
+
+    @method(FriendlyName=TEXT, PlatformValidationProfile=BYTES)
+    def ProtectKeyWithTPM(self, FriendlyName):
+        # Beside one with a PIN it is taken: only the agent stands between a drive and a way in without the PIN.
+        require(not self.system, "FVE_E_FOREIGN_VOLUME")
+        require(not self.of_kind(TPM), "FVE_E_PROTECTOR_EXISTS")
+        return self._add(Protector(TPM, FriendlyName))
+
+    @method(FriendlyName=TEXT, ExternalKey=BYTES)
+    def ProtectKeyWithExternalKey(self, FriendlyName):
+        return self._add(Protector(EXTERNAL_KEY, FriendlyName))
+
+    @method()
+    def IsAutoUnlockEnabled(self):
+        require(self.system, "FVE_E_NOT_DATA_VOLUME")
+        self._active()
+        return {"IsAutoUnlockEnabled": self.auto_unlock is not None}
+
+    @method(VolumeKeyProtectorID=TEXT)
+    def EnableAutoUnlock(self, VolumeKeyProtectorID):
+        self._open()
+        require(self.system, "FVE_E_NOT_DATA_VOLUME")
+        require(self.system.is_protected or self.system.conversion == ENCRYPTING, "FVE_E_OS_NOT_PROTECTED")
+        require(not self.auto_unlock, "FVE_E_VOLUME_BOUND_ALREADY")
+        self.auto_unlock = self._find(VolumeKeyProtectorID, EXTERNAL_KEY)
+
+    @method(VolumeKeyProtectorID=TEXT)
+    def DeleteKeyProtector(self, VolumeKeyProtectorID):
+        self._open()
+        protector = self._find(VolumeKeyProtectorID)
+        require(protector is not self.auto_unlock, "FVE_E_VOLUME_BOUND_ALREADY")
+        require(len(self.protectors) > 1 or self.conversion == PLAIN or self.clear_key, "FVE_E_KEY_REQUIRED")
+        self.protectors.remove(protector)
+
+    @method(EncryptionMethod=NUMBER, EncryptionFlags=NUMBER)
+    def Encrypt(self, EncryptionMethod, EncryptionFlags):
+        self._open()
+        require(self.protectors, "FVE_E_CANNOT_ENCRYPT_NO_KEY")
+        if self.conversion == PLAIN:
+            # It goes on until the test says that it is done.
+            self.conversion, self.clear_key = ENCRYPTING, True
+
+    @method()
+    def EnableKeyProtectors(self):
+        self._open()
+        require(self.protectors, "FVE_E_SECURE_KEY_REQUIRED")
+        self.clear_key = False
+
+
+def line(name, value):
+    if value is None:
+        return f"{name}\t{TEXT}\n"
+    kind = {str: TEXT, bool: FLAG, int: NUMBER, list: TEXTS, bytes: BYTES}[type(value)]
+    text = " ".join(map(str, value)) if kind in (TEXTS, BYTES) else int(value) if kind == FLAG else value
+    return f"{name}\t{kind}\t{text}\n"
+
+
+def written(properties):
+    return "".join(line(name, value) for name, value in properties.items()) + "\n"
+
+
+class BitLocker(socketserver.TCPServer):
+    """The drives C: and D: of one machine. It answers one question at a time."""
+
+    def __init__(self):
+        super().__init__(("127.0.0.1", 0), Question)
+        self.reset()
+        threading.Thread(target=self.serve_forever, daemon=True).start()
+
+    def reset(self):
+        self.c = Drive("C:")
+        self.d = Drive("D:", system=self.c)
+        # What was changed, as (letter, method); and questions that the class has no answer to.
+        self.changes, self.faults = [], []
+        # Called with drive and method after each change, while the agent waits for the answer.
+        self.after_change = lambda drive, name: None
+
+    def query(self, text):
+        assert text.split()[-2:] == ["FROM", "Win32_EncryptableVolume"], text
+        drives = [
+            {"__Path": drive.path, "DeviceID": drive.device, "DriveLetter": drive.letter, "VolumeType": int(bool(drive.system))}
+            for drive in (self.c, self.d)
+        ]
+        return "".join(map(written, drives))
+
+    def signature(self, name):
+        return "".join(f"{parameter}\t{kind}\n" for parameter, kind in TAKES[name].items()) + "\n"
+
+    def call(self, path, name, **given):
+        [drive] = [drive for drive in (self.c, self.d) if drive.path == path]
+        try:
+            results = getattr(drive, name)(**given) or {}
+        except Refused as refused:
+            return written({"ReturnValue": CODES[str(refused)]})
+        if not name.startswith(("Get", "Is")):
+            self.changes.append((drive.letter, name))
+            self.after_change(drive, name)
+        return written({**results, "ReturnValue": 0})
+
+
+class Question(socketserver.StreamRequestHandler):
+    def handle(self):
+        lines = []
+        try:
+            while (read := self.rfile.readline()) != b"\n":
+                if not read:
+                    return
+                lines.append(read.decode().removesuffix("\n").split("\t"))
+            (verb, *words), *parameters = lines
+            given = {name: int(value) if int(kind) == NUMBER else value for name, kind, value in parameters}
+            self.wfile.write(getattr(self.server, verb)(*words, **given).encode())
+        except ConnectionError:
+            # Cases kill the agent while it asks.
+            return
+        except Exception:
+            self.server.faults.append(traceback.format_exc())

@@ -1,0 +1,358 @@
+"""The cases of tests/wine/run. Each has a machine that is new to the servers, with drives of its own."""
+
+import sys
+import time
+import traceback
+import uuid
+from contextlib import ExitStack
+from pathlib import Path
+
+from bitlocker import ENCRYPTED, ENCRYPTING, EXTERNAL_KEY, PASSPHRASE, PASSWORD, PLAIN, TPM, TPM_AND_PIN, BitLocker
+from machine import Servers, Windows, until
+
+MBAM = r"HKLM\SOFTWARE\Policies\Microsoft\FVE\MDOPBitLockerManagement"
+CASES = []
+
+
+def case(function):
+    CASES.append(function)
+
+
+class Machine:
+    """What one case has, and what it asks again and again."""
+
+    def __init__(self, servers, windows, bitlocker):
+        bitlocker.reset()
+        self.servers, self.windows, self.bitlocker = servers, windows, bitlocker
+        self.c, self.d, self.agent = bitlocker.c, bitlocker.d, windows.agent
+        self.name = f"PC-{uuid.uuid4().hex[:8]}".upper()
+        # Every recovery password that a drive has had.
+        self.passwords = set()
+        # After these changes the service is killed, once each, before it hears of them.
+        self.kill_after = []
+        bitlocker.after_change = self.watch
+
+    def watch(self, drive, method):
+        self.passwords |= {protector.password for protector in drive.of_kind(PASSWORD)}
+        if method == "Encrypt":
+            assert any(map(self.servers.find, drive.of_kind(PASSWORD))), "a drive is encrypted before the servers have its key"
+        if self.kill_after[:1] == [method]:
+            self.windows.kill()
+            del self.kill_after[0]
+
+    def install(self, *volumes):
+        """As for a fleet: the service enrols by itself, and takes these volumes into its care."""
+        self.windows.configure(self.servers, device_id=str(uuid.uuid4()), host_name=self.name, volumes=volumes)
+        self.windows.create_service()
+        self.windows.start()
+
+    def volume(self, drive):
+        status = self.windows.status()
+        return next((volume for volume in status.get("volumes", []) if status["running"] and volume["path"] == drive.letter), {})
+
+    def stands(self, drive, standing):
+        return until(f"{drive.letter} is {standing}", lambda: (volume := self.volume(drive)).get("standing") == standing and volume)
+
+    def protected(self, drive, beside=()):
+        """Waits until the agent is done. The drive has one recovery password beside the others: the newest of the servers."""
+        volume = until(f"{drive.letter} is protected", lambda: (volume := self.volume(drive)).get("key_id") and volume["finished"] and volume)
+        own = [protector for protector in drive.of_kind(PASSWORD) if protector not in beside]
+        assert [protector.id for protector in own] == [f"{{{volume['key_id']}}}".upper()], (volume, drive.protectors)
+        assert drive.is_protected and all(protector in drive.protectors for protector in beside), drive.protectors
+        assert [key["state"] for key in self.servers.find(own[0])] == ["active"], self.servers.find(own[0])
+        return own[0]
+
+    def read_out(self, protector):
+        assert self.servers.disclose(protector) == protector.password, "the help desk has another password than the drive"
+
+    def is_well(self):
+        """What monitoring hears."""
+        try:
+            self.agent("status", "--check")
+        except AssertionError:
+            self.agent("status", "--check", exits=(7,))
+            return False
+        return True
+
+    def check_afterwards(self):
+        assert not self.bitlocker.faults, "BitLocker was asked amiss"
+        kept = b"".join(file.read_bytes() for file in self.windows.state.rglob("*") if file.is_file())
+        assert not any(password.encode() in kept for password in self.passwords), "a recovery password is in the agent's log or files"
+
+    def remove(self):
+        if self.windows.has_service():
+            self.agent("service", "uninstall")
+        until("the service is gone", lambda: not self.windows.processes() and not self.windows.has_service())
+
+
+def kinds(drive):
+    return sorted(protector.kind for protector in drive.protectors)
+
+
+@case
+def enrol(pc):
+    pc.windows.configure(pc.servers, volumes=[])
+    pc.agent("config", "check")
+    pc.agent("enrol")
+    assert "is enrolled until" in pc.agent("enrol", exits=(6,))
+    pc.agent("report")
+    status = pc.windows.status()
+    assert status["certificate"] and status["served_at_ms"] and not status["faults"], status
+    assert [(volume["path"], volume["standing"]) for volume in status["volumes"]] == [("C:", "not-in-care"), ("D:", "not-in-care")], status
+    assert not pc.bitlocker.changes
+
+
+@case
+def service(pc):
+    pc.windows.configure(pc.servers)
+    # Wine refuses the delayed start (ERROR_INVALID_LEVEL), and what can't be installed whole is taken back.
+    assert "os error 124" in pc.agent("service", "install", exits=(1,))
+    assert not pc.windows.has_service()
+    pc.install()
+    until("it has enrolled and is well", lambda: pc.windows.status().get("certificate") and pc.is_well())
+    assert "another agent answers" in pc.agent("run", exits=(6,))
+    pc.windows.stop()
+    assert "stopping" in pc.windows.log()
+    assert not pc.windows.status()["running"] and not pc.is_well()
+
+
+@case
+def protect_c_and_d(pc):
+    pc.install()
+    until("it has enrolled", lambda: pc.windows.status().get("certificate"))
+    pc.agent("protect", "D:", exits=(6,))
+    assert not pc.bitlocker.changes, "a data volume comes after that of Windows"
+    for drive in pc.c, pc.d:
+        assert "is being encrypted" in pc.agent("protect", drive.letter)
+        assert drive.conversion == ENCRYPTING
+    pc.c.conversion = pc.d.conversion = ENCRYPTED
+    assert "D: is protected" in pc.agent("protect", pc.d.device, "--wait")
+    keys = [pc.protected(pc.c), pc.protected(pc.d)]
+    assert kinds(pc.c) == [TPM, PASSWORD] and kinds(pc.d) == [EXTERNAL_KEY, PASSWORD] and pc.d.auto_unlock
+    assert pc.is_well()
+    for key in keys:
+        pc.read_out(key)
+
+
+@case
+def disclose_and_replace(pc):
+    pc.c.encrypted_with(TPM)
+    pc.install("C:")
+    first = pc.protected(pc.c)
+    pc.read_out(first)
+    pc.agent("report")
+    second = pc.protected(pc.c)
+    assert second.password != first.password and first not in pc.c.protectors
+    assert pc.servers.find(second)[0]["has_key_package"]
+    pc.read_out(second)
+
+
+@case
+def locked_drive(pc):
+    pc.d.encrypted_with(PASSPHRASE)
+    pc.d.locked = True
+    pc.install("D:")
+    assert "unlock it first" in pc.stands(pc.d, "retrying")["says"]
+    assert not pc.bitlocker.changes and not pc.is_well()
+    pc.d.locked = False
+    pc.agent("report")
+    first = pc.protected(pc.d)
+
+    pc.d.locked = True
+    pc.agent("prove")
+    assert pc.protected(pc.d) is first and pc.is_well()
+    pc.read_out(first)
+    assert "unlock it first" in pc.agent("report", exits=(7,))
+    assert first in pc.d.protectors and not pc.is_well()
+    pc.d.locked = False
+    pc.agent("report")
+    assert pc.protected(pc.d) is not first
+    assert kinds(pc.d) == [PASSWORD, PASSPHRASE] and not pc.d.auto_unlock, "it is to be opened by its passphrase as before"
+
+
+@case
+def suspended_protection(pc):
+    pc.c.encrypted_with(TPM)
+    pc.install("C:")
+    key = pc.protected(pc.c)
+    pc.c.clear_key, pc.c.suspend_count = True, 2
+    assert "protection is suspended" in pc.agent("report", exits=(7,))
+    assert not pc.is_well()
+    for restarts_left, is_resumed in (1, False), (0, True):
+        pc.c.suspend_count = restarts_left
+        pc.windows.restart()
+        pc.windows.start()
+        until("it answers", lambda: pc.windows.status()["running"])
+        pc.agent("report", exits=(0, 7))
+        assert pc.c.is_protected == is_resumed, f"suspended for {restarts_left} restarts"
+    assert pc.protected(pc.c) is key
+
+
+def assert_needs_pin(pc):
+    assert kinds(pc.c).count(TPM_AND_PIN) == 1 and set(kinds(pc.c)) == {TPM_AND_PIN, PASSWORD}, pc.c.protectors
+    assert not {method for _, method in pc.bitlocker.changes} & {"ProtectKeyWithTPM", "ProtectKeyWithExternalKey"}, pc.bitlocker.changes
+
+
+@case
+def tpm_and_pin_taken_over(pc):
+    theirs = pc.c.encrypted_with(TPM_AND_PIN, PASSWORD)
+    pc.install("C:")
+    first = pc.protected(pc.c, beside=theirs)
+    pc.read_out(first)
+    pc.agent("report")
+    assert pc.protected(pc.c, beside=theirs) is not first
+    pc.agent("protect", "C:", "--tpm2")
+    assert_needs_pin(pc)
+
+
+@case
+def tpm_and_pin_on_a_plain_drive(pc):
+    theirs = pc.c.encrypted_with(TPM_AND_PIN)
+    pc.c.conversion = PLAIN
+    pc.install("C:")
+    pc.stands(pc.c, "encrypting")
+    pc.c.conversion = ENCRYPTED
+    pc.protected(pc.c, beside=theirs)
+    assert_needs_pin(pc)
+
+
+def replace_pin(pc, pin, meanwhile):
+    """As an administrator does when the PIN is forgotten: protection is off, and for a while the drive has no protector with a PIN."""
+    pc.c.clear_key = True
+    pc.c.protectors.remove(pin)
+    said = meanwhile()
+    pc.c.protectors.append(pin)
+    assert_needs_pin(pc)
+    assert "nothing unlocks it day to day" in said, said
+    pc.c.clear_key = False
+    pc.agent("report")
+
+
+@case
+def tpm_and_pin_replaced_while_the_agent_comes(pc):
+    def install():
+        pc.install("C:")
+        return until("it has looked", lambda: pc.volume(pc.c))["says"]
+
+    pin, old = pc.c.encrypted_with(TPM_AND_PIN, PASSWORD)
+    replace_pin(pc, pin, install)
+    pc.protected(pc.c, beside=[pin, old])
+
+
+@case
+def tpm_and_pin_replaced_after_a_disclosure(pc):
+    [pin] = pc.c.encrypted_with(TPM_AND_PIN)
+    pc.install("C:")
+    first = pc.protected(pc.c, beside=[pin])
+    pc.agent("report")
+    pc.read_out(first)
+    replace_pin(pc, pin, lambda: pc.agent("report", exits=(0, 7)))
+    assert pc.protected(pc.c, beside=[pin]) is not first
+
+
+@case
+def two_recovery_passwords_stay(pc):
+    theirs = pc.c.encrypted_with(TPM, PASSWORD, PASSWORD)
+    pc.install("C:")
+    first = pc.protected(pc.c, beside=theirs)
+    pc.agent("rotate", "C:")
+    assert pc.protected(pc.c, beside=theirs) is not first
+
+
+@case
+def two_recovery_passwords_and_the_imported_one_goes_once_disclosed(pc):
+    tpm, imported, unknown = pc.c.encrypted_with(TPM, PASSWORD, PASSWORD)
+    export = pc.servers.directory / "mbam.csv"
+    export.write_text(f"ComputerName,DomainName,RecoveryKeyId,RecoveryKey\n{pc.name},CORP,{imported.id},{imported.password}\n")
+    pc.servers.ask("admin", "import", export, "--yes")
+    pc.install("C:")
+    first = pc.protected(pc.c, beside=[tpm, imported, unknown])
+    pc.agent("report")
+    pc.servers.ask("admin", "device", "join", pc.name, "--yes")
+    pc.agent("report")
+    assert pc.protected(pc.c, beside=[tpm, imported, unknown]) is first, "an import is no reason for a new key"
+    pc.read_out(imported)
+    pc.agent("report")
+    pc.protected(pc.c, beside=[tpm, unknown])
+    assert imported not in pc.c.protectors
+
+
+@case
+def killed_service(pc):
+    def start_after_each_kill():
+        while left := len(pc.kill_after):
+            until(f"it is killed after {pc.kill_after[0]}", lambda: len(pc.kill_after) < left)
+            # Windows would, a minute later.
+            pc.windows.start()
+
+    pc.kill_after = ["ProtectKeyWithNumericalPassword", "ProtectKeyWithTPM", "Encrypt"]
+    pc.install("C:")
+    start_after_each_kill()
+    until("protection is turned on", lambda: not pc.c.clear_key)
+    pc.windows.kill()
+    pc.c.conversion = ENCRYPTED
+    pc.windows.start()
+    first = pc.protected(pc.c)
+
+    pc.read_out(first)
+    pc.windows.kill()
+    pc.kill_after = ["ProtectKeyWithNumericalPassword", "DeleteKeyProtector"]
+    pc.windows.start()
+    start_after_each_kill()
+    until("it answers", lambda: pc.windows.status()["running"])
+    pc.agent("report")
+    second = pc.protected(pc.c)
+    assert second is not first and kinds(pc.c) == [TPM, PASSWORD]
+    pc.read_out(second)
+
+
+@case
+def mbam_policy_left_behind(pc):
+    told = f"MBAM's policy is still set on this machine ({MBAM})"
+    pc.windows.wine("reg", "add", MBAM, "/v", "KeyRecoveryServiceEndPoint", "/t", "REG_EXPAND_SZ", "/d", "https://mbam.corp.example/", "/f")
+    try:
+        pc.c.encrypted_with(TPM)
+        pc.install("C:")
+        pc.protected(pc.c)
+        pc.agent("report")
+        assert told in pc.agent("status") and pc.windows.log().count(told) == 1
+        assert pc.is_well(), "both run side by side for weeks"
+    finally:
+        # The key stays, as it may when a group policy is taken back.
+        pc.windows.wine("reg", "delete", MBAM, "/v", "KeyRecoveryServiceEndPoint", "/f")
+    pc.agent("report")
+    assert "MBAM" not in pc.agent("status")
+    assert "can't be read" not in pc.windows.log()
+
+
+def passes(function, pc):
+    begun, fault = time.monotonic(), ""
+    try:
+        function(pc)
+        pc.check_afterwards()
+    except Exception:
+        fault = "".join([traceback.format_exc(), *pc.bitlocker.faults, "The agent's log:\n", pc.windows.log()])
+    print(f"{'FAIL' if fault else 'PASS'}  {function.__name__.replace('_', ' ')} ({time.monotonic() - begun:.0f} s)", flush=True)
+    print(fault, end="", flush=True)
+    pc.remove()
+    return not fault
+
+
+def main(program, package, directory, *words):
+    cases = [function for function in CASES if not words or any(word in function.__name__ for word in words)]
+    if not cases:
+        return "no case has such a name"
+    directory = Path(directory).resolve()
+    with ExitStack() as afterwards:
+        bitlocker, windows, servers = BitLocker(), Windows(directory), Servers(Path(program).resolve(), directory)
+        afterwards.callback(servers.end)
+        afterwards.callback(windows.end)
+        servers.prepare()
+        windows.prepare(package, bitlocker.server_address[1])
+        failed = sum(not passes(function, Machine(servers, windows, bitlocker)) for function in cases)
+    print(f"WINE FAILED: {failed} of {len(cases)} cases" if failed else f"WINE PASSED: {len(cases)} cases")
+    return int(failed > 0)
+
+
+if __name__ == "__main__":
+    sys.exit(main(*sys.argv[1:]))
