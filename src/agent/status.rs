@@ -145,6 +145,8 @@ pub struct Status {
     pub spool: SpoolStatus,
     /// What is wrong with the agent itself.
     pub faults: Vec<Fault>,
+    /// What an administrator should know of this machine, and is no fault: that MBAM's policy is set, as it is while both run side by side.
+    pub notice: Option<String>,
     /// The volumes.
     pub volumes: Vec<VolumeStatus>,
 }
@@ -161,6 +163,7 @@ impl Default for Status {
             next_round_ms: None,
             spool: SpoolStatus::default(),
             faults: Vec::new(),
+            notice: None,
             volumes: Vec::new(),
         }
     }
@@ -251,7 +254,11 @@ impl Status {
         let named = self.volumes.iter().find(|one| one.path == canonical || one.path == path);
         // A file that is in use is known by the loop device that shows it.
         let shown = |one: &&VolumeStatus| platform::file_of(&one.path).as_ref() == Some(&canonical);
-        named.or_else(|| self.volumes.iter().find(shown))
+        // And a drive of Windows by its letter, also if its GUID was given.
+        let lasting = |one: &&VolumeStatus| {
+            platform::lasting_name(&one.path, one.volume_id).as_ref() == Some(&canonical)
+        };
+        named.or_else(|| self.volumes.iter().find(|one| shown(one) || lasting(one)))
     }
 }
 
