@@ -80,7 +80,7 @@ impl Cluster {
         let mut command = Command::new(PROGRAM);
         command.args(["-o", "json"]).args(arguments).arg(path);
         command.env("HOLDFAST_ADDR", self.0.endpoints()).env("HOLDFAST_CACERT", self.0.client_ca());
-        command.env("HOLDFAST_CERT", &mia.cert).env("HOLDFAST_KEY", &mia.key);
+        command.env("HOLDFAST_CERT", &mia.certificate).env("HOLDFAST_KEY", &mia.private_key);
         let output = command.stdin(Stdio::null()).kill_on_drop(true).output().await?;
         let said = String::from_utf8_lossy(&output.stderr);
         ensure!(output.status.success(), "{}: {said}", output.status);
