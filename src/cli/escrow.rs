@@ -66,6 +66,8 @@ enum KeyKind {
     Bitlocker,
     /// A LUKS2 recovery key of systemd-cryptenroll
     Luks2,
+    /// A recovery key of snapd, as `snap recovery --show-keys` shows it
+    Snapd,
 }
 
 impl From<KeyKind> for ProtectorKind {
@@ -73,6 +75,7 @@ impl From<KeyKind> for ProtectorKind {
         match kind {
             KeyKind::Bitlocker => Self::BitLockerRecoveryPassword,
             KeyKind::Luks2 => Self::Luks2RecoveryKey,
+            KeyKind::Snapd => Self::SnapdRecoveryKey,
         }
     }
 }

@@ -304,14 +304,18 @@ impl<'a> From<&'a Disclosure> for DisclosureView<'a> {
 
 impl Show for DisclosureView<'_> {
     fn sheet(&self) -> Sheet {
-        Sheet::new().line(self.recovery_key).line("").facts([
+        let sheet = Sheet::new().line(self.recovery_key).line("").facts([
             ("key id", self.key.protector_id.clone()),
             ("version", key_version(self.key.version)),
             ("state", self.key.state.to_owned()),
             ("host", dash(&self.key.host_name)),
             ("imported by", dash(&self.key.imported_by)),
             ("audit record", self.audit_sequence.to_string()),
-        ])
+        ]);
+        if self.key.stays_valid() {
+            return sheet.line("no agent replaces this key: it opens the drive until somebody replaces it on the computer");
+        }
+        sheet
     }
 }
 

@@ -14,8 +14,11 @@ use crate::fuzzing::CLUSTER;
 
 /// The private key of the epoch; everybody knows it.
 const PRIVATE_KEY: [u8; 32] = [0x42; 32];
-const KINDS: [ProtectorKind; 2] =
-    [ProtectorKind::BitLockerRecoveryPassword, ProtectorKind::Luks2RecoveryKey];
+const KINDS: [ProtectorKind; 3] = [
+    ProtectorKind::BitLockerRecoveryPassword,
+    ProtectorKind::Luks2RecoveryKey,
+    ProtectorKind::SnapdRecoveryKey,
+];
 
 const fn binding() -> Binding {
     Binding {

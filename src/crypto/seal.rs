@@ -228,6 +228,7 @@ pub(super) fn associated_data(binding: &Binding, epoch: Epoch, part: Part) -> Ve
     let kind = match binding.protector_kind {
         ProtectorKind::BitLockerRecoveryPassword => 1,
         ProtectorKind::Luks2RecoveryKey => 2,
+        ProtectorKind::SnapdRecoveryKey => 3,
     };
     let part = match part {
         Part::Key => 1,

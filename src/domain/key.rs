@@ -12,6 +12,9 @@ pub enum ProtectorKind {
     BitLockerRecoveryPassword,
     /// A LUKS2 recovery key in the format of systemd-cryptenroll: 64 modhex characters.
     Luks2RecoveryKey,
+    /// A recovery key of snapd (Ubuntu's encryption with a TPM): eight groups of five digits. Its LUKS2 key slot is opened by the 16 bytes that
+    /// they stand for.
+    SnapdRecoveryKey,
 }
 
 /// What a volume is used for, in MBAM's terms.

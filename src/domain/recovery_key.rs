@@ -1,4 +1,4 @@
-//! The formats of recovery keys: BitLocker's numerical password and systemd's LUKS2 recovery key.
+//! The formats of recovery keys: BitLocker's numerical password, systemd's LUKS2 recovery key, and snapd's.
 //!
 //! A [`RecoveryKey`] is well-formed and in its canonical form. Its text is wiped from memory when it is dropped, and is
 //! never part of an error, of `Debug` or of `Display`.
@@ -10,7 +10,7 @@ use zeroize::{Zeroize as _, Zeroizing};
 
 use super::ProtectorKind;
 
-/// Groups of either format.
+/// Groups of each format.
 const GROUPS: usize = 8;
 /// Digits of a group of a BitLocker password.
 const BITLOCKER_GROUP: usize = 6;
@@ -18,6 +18,8 @@ const BITLOCKER_GROUP: usize = 6;
 const DIGITS: usize = GROUPS * BITLOCKER_GROUP;
 /// Characters of a group of a LUKS2 recovery key.
 const LUKS2_GROUP: usize = 8;
+/// Digits of a group of a key of snapd.
+const SNAPD_GROUP: usize = 5;
 /// Largest value of a group of a BitLocker password: 11 times the largest 16-bit number.
 const BITLOCKER_MOST: u32 = 11 * 65_535;
 /// The modified hexadecimal alphabet, in the order of the digits' values (systemd, `modhex_alphabet`).
@@ -26,7 +28,7 @@ const MODHEX: &[u8; 16] = b"cbdefghijklnrtuv";
 /// What is wrong with one group of a recovery key.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord, thiserror::Error)]
 pub enum GroupFault {
-    /// It has another number of characters than the format's (6 for BitLocker, 8 for LUKS2).
+    /// It has another number of characters than the format's (6 for BitLocker, 8 for LUKS2, 5 for snapd).
     #[error("has too many or too few characters")]
     Length,
     /// It has fewer than 6 digits.
@@ -37,14 +39,14 @@ pub enum GroupFault {
         "lacks a digit; where ldapsearch wrote the key, it is on the next line (-o ldif-wrap=no keeps lines whole)"
     )]
     Cut,
-    /// A character is no ASCII digit (BitLocker) or not one of `cbdefghijklnrtuv` (LUKS2).
+    /// A character is no ASCII digit (BitLocker, snapd) or not one of `cbdefghijklnrtuv` (LUKS2).
     #[error("holds a character that does not belong there")]
     Character,
     /// The number is not divisible by 11: a digit is wrong, or two are swapped; or one is missing where groups are not separated.
     #[error("is mistyped: a digit is wrong or missing, or two are swapped")]
     Checksum,
-    /// The number is greater than 720,885.
-    #[error("is greater than 720885")]
+    /// The number is greater than 720,885 (BitLocker) or 65,535 (snapd).
+    #[error("is too great")]
     Range,
 }
 
@@ -76,14 +78,15 @@ pub struct RecoveryKey {
 
 impl RecoveryKey {
     /// Parses strictly: for BitLocker eight groups of six ASCII digits that are separated by dashes throughout or by
-    /// single spaces throughout; for LUKS2 eight groups of eight modhex characters in lower case, separated by dashes.
+    /// single spaces throughout; for LUKS2 eight groups of eight modhex characters in lower case, and for snapd of five digits,
+    /// separated by dashes.
     ///
     /// # Errors
     /// Names the first group that is wrong, and what is wrong with it.
     pub fn parse(kind: ProtectorKind, text: &str) -> Result<Self, FormatError> {
         let separator = match kind {
             ProtectorKind::BitLockerRecoveryPassword if !text.contains('-') => ' ',
-            ProtectorKind::BitLockerRecoveryPassword | ProtectorKind::Luks2RecoveryKey => '-',
+            _ => '-',
         };
         if separator == '-' && text.contains(' ') && text.contains('-') {
             return Err(FormatError::Separators);
@@ -166,7 +169,17 @@ impl RecoveryKey {
         Self::parse(ProtectorKind::BitLockerRecoveryPassword, &plain).ok()
     }
 
-    /// Makes a new key with the randomness of `rng`: 128 bits for BitLocker, 256 bits for LUKS2.
+    /// The key of snapd that has these bytes: each two are a group, low byte first.
+    pub fn of_snapd(bytes: &[u8; 16]) -> Self {
+        let kind = ProtectorKind::SnapdRecoveryKey;
+        let mut text = Zeroizing::new(String::with_capacity(Self::text_bytes(kind)));
+        for [low, high] in bytes.as_chunks().0 {
+            push_group(&mut text, &generated_group(kind, &[*low, *high, 0, 0]));
+        }
+        Self { kind, text }
+    }
+
+    /// Makes a new key with the randomness of `rng`: 128 bits for BitLocker and snapd, 256 bits for LUKS2.
     pub fn generate(kind: ProtectorKind, rng: &mut (impl CryptoRng + ?Sized)) -> Self {
         let mut text = Zeroizing::new(String::with_capacity(Self::text_bytes(kind)));
         for _ in 0..GROUPS {
@@ -187,7 +200,7 @@ impl RecoveryKey {
         &self.text
     }
 
-    /// The 128-bit key that a BitLocker password stands for: each group divided by 11, little-endian. `None` for LUKS2.
+    /// The 128-bit key that a BitLocker password stands for: each group divided by 11, little-endian. `None` for other kinds.
     pub fn bitlocker_key(&self) -> Option<Zeroizing<[u8; 16]>> {
         if self.kind != ProtectorKind::BitLockerRecoveryPassword {
             return None;
@@ -220,6 +233,7 @@ const fn group_length(kind: ProtectorKind) -> usize {
     match kind {
         ProtectorKind::BitLockerRecoveryPassword => BITLOCKER_GROUP,
         ProtectorKind::Luks2RecoveryKey => LUKS2_GROUP,
+        ProtectorKind::SnapdRecoveryKey => SNAPD_GROUP,
     }
 }
 
@@ -232,7 +246,9 @@ fn push_group(text: &mut String, group: &str) {
 
 fn check_group(kind: ProtectorKind, group: &str) -> Result<(), GroupFault> {
     let belongs = |byte: u8| match kind {
-        ProtectorKind::BitLockerRecoveryPassword => byte.is_ascii_digit(),
+        ProtectorKind::BitLockerRecoveryPassword | ProtectorKind::SnapdRecoveryKey => {
+            byte.is_ascii_digit()
+        }
         ProtectorKind::Luks2RecoveryKey => MODHEX.contains(&byte),
     };
     if !group.bytes().all(belongs) {
@@ -255,16 +271,21 @@ fn check_group(kind: ProtectorKind, group: &str) -> Result<(), GroupFault> {
             return Err(GroupFault::Range);
         }
     }
+    if kind == ProtectorKind::SnapdRecoveryKey && group.parse::<u16>().is_err() {
+        return Err(GroupFault::Range);
+    }
     Ok(())
 }
 
 fn generated_group(kind: ProtectorKind, random: &[u8; 4]) -> Zeroizing<String> {
     let mut group = Zeroizing::new(String::with_capacity(group_length(kind)));
     match kind {
-        ProtectorKind::BitLockerRecoveryPassword => {
+        ProtectorKind::BitLockerRecoveryPassword | ProtectorKind::SnapdRecoveryKey => {
             let [low, high, ..] = *random;
-            let mut rest = 11 * u32::from(u16::from_le_bytes([low, high]));
-            for divisor in [100_000, 10_000, 1000, 100, 10, 1] {
+            let factor = if kind == ProtectorKind::SnapdRecoveryKey { 1 } else { 11 };
+            let mut rest = factor * u32::from(u16::from_le_bytes([low, high]));
+            let divisors = [1, 10, 100, 1000, 10_000, 100_000].into_iter();
+            for divisor in divisors.take(group_length(kind)).rev() {
                 group.push(char::from_digit(rest / divisor, 10).unwrap_or('0'));
                 rest %= divisor;
             }

@@ -49,7 +49,7 @@ macro_rules! words {
 words! {
     /// A kind of key protector.
     protector_kind: ProtectorKind {
-        BitlockerRecoveryPassword(BitLockerRecoveryPassword), Luks2RecoveryKey,
+        BitlockerRecoveryPassword(BitLockerRecoveryPassword), Luks2RecoveryKey, SnapdRecoveryKey,
     }
     /// A kind of volume.
     volume_kind: VolumeKind { OperatingSystem, FixedData, RemovableData }

@@ -8,14 +8,13 @@ use crate::domain::{
 };
 
 const BITLOCKER: ProtectorKind = ProtectorKind::BitLockerRecoveryPassword;
+const SNAPD: ProtectorKind = ProtectorKind::SnapdRecoveryKey;
 const GROUPS: usize = 8;
 const GROUP: usize = 6;
 const DIGITS: usize = GROUPS * GROUP;
 
 const ZEROS: &str = "zeros in front were missing";
 const LAST_DIGIT: &str = "its last digit was missing, as ldapsearch writes that on the next line";
-pub(super) const SNAPD: &str = "is a recovery key of snapd (Ubuntu's encryption with a TPM), which can't be kept here yet: leave it where it is, or \
-    add one of systemd-cryptenroll to the volume and escrow that";
 const NUMBER: &str = "is a number that a program has made of it, without most of its digits: export it again, with dashes or as text";
 const EITHER: &str = "has 5 digits in group 8: a zero in front is missing or the last digit, and both would fit. Export it again as text";
 
@@ -111,7 +110,7 @@ pub(super) fn is_key(text: &str) -> bool {
     text.len() >= DIGITS - 1 && RecoveryKey::parse_lenient(BITLOCKER, text).is_ok()
 }
 
-/// Whether this is a recovery key of snapd: 16 bytes, as eight groups of five digits.
+/// Whether this looks like a recovery key of snapd: eight groups of five digits. It has no check digits, so it is known by its dashes alone.
 pub(super) fn is_snapd(text: &str) -> bool {
     let is_group =
         |group: &str| group.len() == 5 && group.bytes().all(|byte| byte.is_ascii_digit());
@@ -156,10 +155,11 @@ fn read(text: &str, is_folded: bool) -> Result<Read, String> {
             .filter_map(|at| text.get(at * GROUP..DIGITS.min((at + 1) * GROUP).min(text.len())))
             .collect();
     }
-    if is_snapd(text) {
-        return Err(SNAPD.to_owned());
-    }
     let plain = Zeroizing::new(groups.join("-"));
+    let snapd = match RecoveryKey::parse(SNAPD, &plain) {
+        Ok(key) => return Ok((key, None)),
+        Err(error) => error,
+    };
     let error = match RecoveryKey::parse(BITLOCKER, &plain) {
         Ok(key) => return Ok((key, None)),
         Err(error) => error,
@@ -169,6 +169,11 @@ fn read(text: &str, is_folded: bool) -> Result<Read, String> {
         (Some(key), _) => return Ok((key, Some(LAST_DIGIT))),
         (None, Some(key)) => return Ok((key, Some(ZEROS))),
         (None, None) => {}
+    }
+    if let FormatError::Group { group, fault } = snapd
+        && groups.iter().all(|group| group.len() < GROUP)
+    {
+        return Err(format!("is like one of snapd, but group {group} {fault}"));
     }
     Err(match error {
         FormatError::Group { group, .. } => {
@@ -224,7 +229,7 @@ fn read_other(text: &str, groups: &[&str]) -> Result<Read, String> {
     } else if groups.len() == 6 && groups.iter().all(|group| group.len() == 4) {
         "is a recovery key of FileVault (macOS), which isn't kept here"
     } else {
-        "is neither a recovery password of BitLocker nor a recovery key of systemd for LUKS2"
+        "is neither a recovery password of BitLocker nor a recovery key of systemd or snapd for LUKS2"
     }
     .to_owned())
 }

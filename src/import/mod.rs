@@ -17,6 +17,7 @@ mod merge;
 mod names;
 mod raw;
 mod saved;
+mod snapd;
 mod table;
 mod text;
 
@@ -54,13 +55,19 @@ pub enum ReadError {
 /// If the file can't be read, is in no such format, or has a record of more than 1 MiB.
 pub fn read(
     name: &str,
-    reader: impl Read,
+    mut reader: impl Read,
     columns: &Columns,
     harvest: &mut Harvest,
 ) -> Result<(), ReadError> {
     let name: Arc<str> = name.into();
     let failed = |error| ReadError::Io { name: Arc::clone(&name), error };
-    let mut text = text::open(reader).map_err(failed)?;
+    // Before it is taken for text: a key of 16 bytes may begin like any encoding.
+    let head = text::head(&mut reader).map_err(failed)?;
+    if let Some(keys) = snapd::Keys::of(&name, &head) {
+        keys.take(&name, harvest);
+        return Ok(());
+    }
+    let mut text = text::open(head, reader);
     match format(text.fill_buf().map_err(failed)?) {
         Ok(Format::Json) => json::read(&name, text, columns, harvest),
         Ok(Format::List) => list::read(&name, text, columns, harvest),
@@ -108,11 +115,7 @@ fn format(head: &[u8]) -> Result<Format, &'static str> {
     });
     let Some(line) = line.map(<[u8]>::trim_ascii) else { return Ok(Format::Ldif) };
     let text = |line: &[u8]| String::from_utf8_lossy(line).trim().to_owned();
-    let (name, value) = line.split_at(line.iter().position(|byte| *byte == b':').unwrap_or(0));
-    if key::is_snapd(text(value).trim_start_matches([':', ' ', '\t'])) || key::is_snapd(&text(line))
-    {
-        return Err(key::SNAPD);
-    }
+    let (name, _) = line.split_at(line.iter().position(|byte| *byte == b':').unwrap_or(0));
     if list::is_property(line) {
         return Ok(Format::List);
     }
@@ -121,7 +124,8 @@ fn format(head: &[u8]) -> Result<Format, &'static str> {
         return Ok(Format::Saved);
     }
     let is_attribute = |byte: &u8| byte.is_ascii_alphanumeric() || b"-;. ".contains(byte);
-    let is_ldif = !name.is_empty() && name.iter().all(is_attribute);
+    // What snapd has printed on several machines looks like LDIF; a table says what is wanted instead.
+    let is_ldif = !name.is_empty() && name != b"recovery" && name.iter().all(is_attribute);
     Ok(if is_ldif { Format::Ldif } else { Format::Csv })
 }
 

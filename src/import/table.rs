@@ -159,8 +159,10 @@ impl<'a> Table<'a> {
     pub fn take(&mut self, row: &Row, harvest: &mut Harvest) {
         self.rows = self.rows.saturating_add(1);
         if !self.columns.contains_key("key") {
-            let key =
-                row.cells.iter().position(|cell| cell.as_ref().is_some_and(|cell| is_key(cell)));
+            let key = row
+                .cells
+                .iter()
+                .position(|cell| cell.as_ref().is_some_and(|cell| is_key(cell) || is_snapd(cell)));
             self.columns.extend(key.map(|key| ("key", key)));
             let cells = row.cells.iter().flatten();
             self.hides_key |= key.is_none() && cells.into_iter().any(|cell| holds_key(cell));
@@ -187,6 +189,8 @@ impl<'a> Table<'a> {
         let (keys, ids) = (split(text), split(cell("id").unwrap_or_default()));
         for (at, key) in keys.iter().enumerate() {
             let id = ids.get(at).filter(|_| ids.len() == keys.len());
+            // What snapd calls a key's id is none that anybody asks by.
+            let id = id.filter(|id| !is_snapd(key) || names::id(id.as_bytes()).is_some());
             let in_name = in_name.filter(|_| keys.len() == 1);
             match self.id(id.copied().unwrap_or_default(), in_name) {
                 Ok(id) => key::take(about(id), key, harvest),
@@ -292,7 +296,8 @@ impl<'a> Table<'a> {
 
 /// Whether a key stands among other words.
 fn holds_key(text: &str) -> bool {
-    text.len() > 55 && text.split(|c: char| !c.is_ascii_digit() && c != '-').any(is_key)
+    let mut words = text.split(|c: char| !c.is_ascii_digit() && c != '-');
+    words.any(|word| word.len() < text.len() && (is_key(word) || is_snapd(word)))
 }
 
 fn plain(name: &str) -> String {

@@ -5,6 +5,7 @@ use proptest::prelude::*;
 use super::*;
 use crate::domain::{ProtectorKind, RecoveryKey, VolumeKind};
 
+mod snapd;
 mod tables;
 
 const KEY: &str = "427438-052107-078254-570911-549054-504603-100254-219252";

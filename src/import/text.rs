@@ -14,10 +14,15 @@ pub(super) const RECORD_BYTES: usize = 1024 * 1024;
 /// Text of a source as UTF-8, without a byte order mark. UTF-16 is known by its mark, or by the zeros in its first two characters.
 pub(super) type Text<'a> = BufReader<Box<dyn Read + 'a>>;
 
-/// Opens the text of a source. Its first [`HEAD_BYTES`] are in the buffer at once, unless the source is shorter.
-pub(super) fn open<'a>(mut reader: impl Read + 'a) -> io::Result<Text<'a>> {
+/// The first [`HEAD_BYTES`] of a source, or all of a shorter one.
+pub(super) fn head(reader: &mut impl Read) -> io::Result<Vec<u8>> {
     let mut head = Vec::with_capacity(HEAD_BYTES);
-    reader.by_ref().take(u64::try_from(HEAD_BYTES).unwrap_or(u64::MAX)).read_to_end(&mut head)?;
+    reader.take(u64::try_from(HEAD_BYTES).unwrap_or(u64::MAX)).read_to_end(&mut head)?;
+    Ok(head)
+}
+
+/// Opens the text of a source, whose [`head`] was read. That is in the buffer at once.
+pub(super) fn open<'a>(mut head: Vec<u8>, reader: impl Read + 'a) -> Text<'a> {
     let (mark, unit): (usize, Option<Unit>) = match head.as_slice() {
         [0xef, 0xbb, 0xbf, ..] => (3, None),
         [0xff, 0xfe, ..] => (2, Some(u16::from_le_bytes)),
@@ -31,7 +36,7 @@ pub(super) fn open<'a>(mut reader: impl Read + 'a) -> io::Result<Text<'a>> {
         Some(unit) => Box::new(Utf16 { bytes, unit, left: Vec::new(), text: Cursor::default() }),
         None => Box::new(bytes),
     };
-    Ok(BufReader::with_capacity(HEAD_BYTES, text))
+    BufReader::with_capacity(HEAD_BYTES, text)
 }
 
 type Unit = fn([u8; 2]) -> u16;

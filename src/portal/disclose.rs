@@ -163,6 +163,10 @@ impl DisclosedPage {
         self.key.protector_kind == "bitlocker"
     }
 
+    fn is_snapd(&self) -> bool {
+        self.key.protector_kind == "snapd"
+    }
+
     /// The parts that a person reads out one by one.
     fn groups(&self) -> impl Iterator<Item = &str> {
         self.recovery_key.split('-')

@@ -266,6 +266,7 @@ fn key(key: &ExportedKey) -> Vec<Cell> {
         match key.kind {
             ProtectorKind::BitLockerRecoveryPassword => "BitLocker recovery password",
             ProtectorKind::Luks2RecoveryKey => "LUKS2 recovery key",
+            ProtectorKind::SnapdRecoveryKey => "snapd recovery key",
         }
         .into(),
         u64::from(key.epoch.get()).into(),

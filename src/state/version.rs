@@ -3,7 +3,7 @@
 use std::fmt;
 
 use super::{CommandBody, StoreError};
-use crate::domain::NOT_KNOWN_YET;
+use crate::domain::{NOT_KNOWN_YET, ProtectorKind};
 
 /// Version of the replicated state. It says which commands and fields may be written, and rises by one when all members know the next
 /// one (docs/decisions, "The state has a version").
@@ -18,7 +18,7 @@ impl StateVersion {
     /// With compliance policies and exemptions, with addresses and a cursor for forwarding in the audit chain, and with people who are logged in
     /// at the portal.
     pub const COMPLIANCE: Self = Self(3);
-    /// With keys from other systems.
+    /// With keys from other systems, and those of snapd.
     pub const IMPORTS: Self = Self(4);
     /// The newest that this program knows. Whoever changes what any entry does to the state (a command, a field, a value of an enum, a limit,
     /// a rule, a text in a record) raises it by one, keeps the old way as long as the state has an older version, and names new commands in
@@ -89,6 +89,9 @@ impl CommandBody {
             }
             Self::RequestApproval(asked) if asked.reason.code() == NOT_KNOWN_YET => {
                 StateVersion::COMPLIANCE
+            }
+            Self::Escrow(escrow) if escrow.protector_kind == ProtectorKind::SnapdRecoveryKey => {
+                StateVersion::IMPORTS
             }
             Self::ImportKeys(_) | Self::JoinDevice { .. } => StateVersion::IMPORTS,
             // It stays so: it says itself which version the cluster begins with.

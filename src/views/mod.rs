@@ -28,6 +28,7 @@ pub(crate) fn protector_kind(kind: i32) -> &'static str {
     match v1::ProtectorKind::try_from(kind) {
         Ok(v1::ProtectorKind::BitlockerRecoveryPassword) => "bitlocker",
         Ok(v1::ProtectorKind::Luks2RecoveryKey) => "luks2",
+        Ok(v1::ProtectorKind::SnapdRecoveryKey) => "snapd",
         Ok(v1::ProtectorKind::Unspecified) | Err(_) => "unknown",
     }
 }
@@ -122,6 +123,14 @@ pub(crate) struct KeyView {
     pub(crate) imported_by: String,
     /// Whether several machines go by the device's id, or did.
     pub(crate) device_shared: bool,
+}
+
+impl KeyView {
+    /// Whether no agent removes it after a disclosure: it is snapd's, or an imported one that no agent has found on a volume.
+    pub(crate) fn stays_valid(&self) -> bool {
+        self.protector_kind == "snapd"
+            || self.version == KeyVersion::IMPORTED.get() && self.volume_id == self.protector_id
+    }
 }
 
 impl From<v1::KeySummary> for KeyView {

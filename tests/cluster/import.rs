@@ -1,9 +1,13 @@
 //! `holdfast import` against three servers.
 
+use std::io::Write as _;
+use std::process::{Command, Stdio};
+
 use holdfast::domain::Role;
 use serde_json::Value;
 
 use crate::harness::{Harness, operator, write_file};
+use crate::require;
 
 /// What a directory has: two machines, of which one has no key, and a key whose last digit is on the next line.
 const DIRECTORY: &str = "\
@@ -54,4 +58,48 @@ async fn an_import_with_a_server_down_is_found_by_the_help_desk_and_changes_noth
     let key = "427438-052107-078254-570911-549054-504603-100254-219252";
     assert_eq!(shown.stdout().lines().next(), Some(key));
     harness.run(&harness.help_desk, &["key", "find", "--device", "PC-0042"]).await.ends_with(0);
+}
+
+/// Runs a line of the shell, and says whether it has ended well.
+fn shell(line: &str, input: &str) -> bool {
+    let mut shell = Command::new("sh").args(["-c", line]).stdin(Stdio::piped()).spawn().unwrap();
+    shell.stdin.take().unwrap().write_all(input.as_bytes()).unwrap();
+    shell.wait().unwrap().success()
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn a_disclosed_key_of_snapd_opens_the_volume_in_the_way_that_the_manual_says() {
+    if !require::tool("cryptsetup") || !require::tool("perl") {
+        return;
+    }
+    let harness = Harness::start().await;
+    harness.cluster.grant(&operator("mia"), &[Role::DataMigration]).await.unwrap();
+    let mia = harness.cluster.operator(&operator("mia")).unwrap();
+    let [file, volume] = ["lab-7.key", "volume"].map(|name| harness.cluster.dir().join(name));
+    // With what ends a passphrase that is read as text: a line feed, and a zero.
+    write_file(&file, b"\xff\xfe\n\0\xc5\xd4\x37\x26\xa9\xb8\x5b\x4a\x8d\x9c\x7f\n");
+    let [file, volume] = [&file, &volume].map(|path| path.to_str().unwrap());
+    let cheap = "--pbkdf pbkdf2 --pbkdf-force-iterations 1000";
+    let format =
+        format!("cryptsetup luksFormat -q --type luks2 {cheap} --key-file {file} {volume}");
+    assert!(shell(&format!("truncate -s 20M {volume} && {format}"), ""));
+    harness.run(&mia, &["import", file, "--yes"]).await.ends_with(0);
+
+    let found = harness.run(&harness.help_desk, &["key", "find", "lab-7", "-o", "json"]).await;
+    let found = &found.ends_with(0).json()["keys"][0];
+    assert_eq!(found["protector_kind"], "snapd");
+    let id = found["protector_id"].as_str().unwrap();
+    let disclose = ["key", "disclose", id, "--reason", "TPM_RESET", "--user", "eve"];
+    let shown = harness.run(&harness.help_desk, &disclose).await.ends_with(0);
+    let shown = shown.stdout();
+    assert!(shown.contains("no agent replaces this key"), "{shown}");
+    let key = shown.lines().next().unwrap();
+    assert_eq!(key, "65279-00010-54469-09783-47273-19035-40077-02687");
+
+    let mut manual = include_str!("../../docs/operations.md").lines();
+    let line = manual.find(|line| line.starts_with("perl ")).unwrap();
+    let line = line.replace("/dev/sda4 data", &format!("--test-passphrase {volume}"));
+    assert!(shell(&line, &format!("{key}\n")), "{line}");
+    let as_text = format!("cryptsetup open --test-passphrase --key-file - {volume}");
+    assert!(!shell(&as_text, key), "the text itself opens nothing");
 }

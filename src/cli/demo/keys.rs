@@ -70,7 +70,7 @@ impl DemoKey {
     pub(super) fn shown(&self) -> String {
         match self.key.kind() {
             ProtectorKind::BitLockerRecoveryPassword => self.key.expose_secret().to_owned(),
-            ProtectorKind::Luks2RecoveryKey => {
+            ProtectorKind::Luks2RecoveryKey | ProtectorKind::SnapdRecoveryKey => {
                 let first = self.key.expose_secret().get(..8).unwrap_or_default();
                 format!("{first}-... (made just now: the rest is not shown)")
             }

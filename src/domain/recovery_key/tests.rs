@@ -1,7 +1,7 @@
 use rand::SeedableRng as _;
 use rand::rngs::StdRng;
 
-use super::ProtectorKind::{BitLockerRecoveryPassword, Luks2RecoveryKey};
+use super::ProtectorKind::{BitLockerRecoveryPassword, Luks2RecoveryKey, SnapdRecoveryKey};
 use super::*;
 
 const LIBBDE: &str = "471207-278498-422125-177177-561902-537405-468006-693451";
@@ -163,10 +163,24 @@ fn what_a_person_types_is_normalised_where_that_is_safe() {
 }
 
 #[test]
+fn a_key_of_snapd_is_eight_numbers_of_sixteen_bits() {
+    let text = "61665-00531-54469-09783-47273-19035-40077-28287";
+    let bytes = hex::decode("e1f01302c5d43726a9b85b4a8d9c7f6e").unwrap();
+    let key = RecoveryKey::of_snapd(&bytes.try_into().unwrap());
+    let snapd = |text: &str| RecoveryKey::parse(SnapdRecoveryKey, text);
+    assert_eq!(snapd(text).as_ref(), Ok(&key));
+    assert_eq!(RecoveryKey::parse_lenient(SnapdRecoveryKey, &text.replace('-', "")), Ok(key));
+    assert!(snapd(&text.replace("00531", "65535")).is_ok());
+    assert_eq!(snapd(&text.replace("00531", "65536")), Err(group(2, GroupFault::Range)));
+    assert_eq!(snapd(&text.replace("00531", "+0531")), Err(group(2, GroupFault::Character)));
+    assert_eq!(snapd(LIBBDE), Err(group(1, GroupFault::Length)));
+}
+
+#[test]
 fn generated_keys_are_well_formed_and_use_the_whole_range() {
     let mut rng = StdRng::seed_from_u64(1);
     let mut all_ones_or_more = 0;
-    for kind in [BitLockerRecoveryPassword, Luks2RecoveryKey] {
+    for kind in [BitLockerRecoveryPassword, Luks2RecoveryKey, SnapdRecoveryKey] {
         for _ in 0..500 {
             let key = RecoveryKey::generate(kind, &mut rng);
             let parsed = RecoveryKey::parse(kind, key.expose_secret()).unwrap();

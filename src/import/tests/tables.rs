@@ -60,11 +60,6 @@ fn what_windows_saves_or_prints_for_a_user_is_read() {
     for (file, computer) in [(saved, ""), (printed, ""), (adfind, "PC")] {
         assert_eq!(keys(&harvest(&[&file])), [format!("{computer} {ID} {KEY}")]);
     }
-    let snapd = "recovery:\t61665-00531-54469-09783-47273-19035-40077-28287\n";
-    let refused = read("f", snapd.as_bytes(), &Columns::new(), &mut Harvest::default());
-    assert!(refused.unwrap_err().to_string().contains("snapd"));
-    let api = "{\"type\":\"sync\",\"result\":{\"recovery-key\":\"61665-00531-54469-09783-47273-19035-40077-28287\",\"key-id\":\"x\"}}";
-    assert!(why(&harvest(&[api]))[0].contains("snapd"));
 }
 
 #[test]
@@ -109,7 +104,6 @@ fn what_is_no_whole_key_is_refused_with_its_cause_and_never_shown() {
         (ID, "427438-052107-078255-570911-549054-504603-100254-219252", "group 3 is mistyped"),
         (ID, "427438-052107-07825-570911-549054-504603-100254-219252", "group 3 has 5 digits"),
         (ID, "427438-052107-078254", "18 digits, in groups: 3"),
-        (ID, "61665-00531-54469-09783-47273-19035-40077-28287", "snapd"),
         (ID, "gAAAAABlYWFhYWFhYWFhYWFhYWFhYWFhYWFhYWE=", "dumpdata"),
         (ID, "0x0100AB12", "DecryptString"),
         (ID, "ABCD-EFGH-IJKL-MNOP-QRST-1234", "FileVault"),

@@ -40,7 +40,7 @@ macro_rules! enums {
 }
 
 enums! {
-    ProtectorKind { BitLockerRecoveryPassword, Luks2RecoveryKey }
+    ProtectorKind { BitLockerRecoveryPassword, Luks2RecoveryKey, SnapdRecoveryKey }
     VolumeKind { OperatingSystem, FixedData, RemovableData }
     KeyState { Active, Disclosed, RotationDue, Superseded }
     CipherStrength { Aes128, Aes256, XtsAes128, XtsAes256, Other }
