@@ -25,7 +25,6 @@ pub(super) struct JoinArgs {
 /// Devices of one name.
 #[derive(Serialize)]
 struct NamesakesView {
-    joined: bool,
     devices: Vec<NamesakeView>,
 }
 
@@ -37,12 +36,15 @@ struct NamesakeView {
     device_id: String,
     /// Whether it takes a look at the machine.
     ambiguous: bool,
+    joined: bool,
 }
 
 impl Show for NamesakesView {
     fn sheet(&self) -> Sheet {
         let rows = self.devices.iter().map(|both| {
-            let which = if both.ambiguous {
+            let which = if both.joined {
+                "joined"
+            } else if both.ambiguous {
                 "not certain: look at the machine, then give --device"
             } else {
                 ""
@@ -55,7 +57,7 @@ impl Show for NamesakesView {
             ]
         });
         let sheet = Sheet::new().table(["imported as", "agent's name", "device id", ""], rows);
-        if self.joined || self.devices.is_empty() {
+        if self.devices.iter().all(|both| both.joined || both.ambiguous) {
             return sheet;
         }
         sheet.line("nothing was changed; with --yes the keys that were imported by these names are the devices' own")
@@ -80,12 +82,9 @@ pub(super) async fn run(context: &Context, args: JoinArgs) -> Done {
     if let Some(device) = args.device {
         found.retain(|both| both.device_id == device.to_string());
     }
-    let joins = args.yes || args.device.is_some();
-    if joins {
-        found.retain(|both| !both.ambiguous || args.device.is_some());
-        for both in &found {
-            client.join_device(both.imported_id.clone(), both.device_id.clone()).await?;
-        }
+    let joins = |ambiguous: bool| args.device.is_some() || args.yes && !ambiguous;
+    for both in found.iter().filter(|both| joins(both.ambiguous)) {
+        client.join_device(both.imported_id.clone(), both.device_id.clone()).await?;
     }
     let devices = found.into_iter().map(|both| NamesakeView {
         imported_name: both.imported_name,
@@ -93,7 +92,8 @@ pub(super) async fn run(context: &Context, args: JoinArgs) -> Done {
         host_name: both.host_name,
         device_id: both.device_id,
         ambiguous: both.ambiguous,
+        joined: joins(both.ambiguous),
     });
-    context.printer.print(&NamesakesView { joined: joins, devices: devices.collect() })?;
+    context.printer.print(&NamesakesView { devices: devices.collect() })?;
     Ok(Exit::Ok)
 }

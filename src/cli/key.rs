@@ -1,5 +1,6 @@
 //! `holdfast key`: finding and disclosing recovery keys.
 
+use std::collections::BTreeMap;
 use std::path::PathBuf;
 use std::str::FromStr as _;
 
@@ -11,7 +12,9 @@ use super::named::{self, NamedDevice};
 use super::secret_file::SecretFile;
 use super::values::{bare, guid};
 use super::{Context, Done};
-use crate::client::{ApprovalRequest, Client, Disclosure, DisclosureRequest, KeyQuery, wire};
+use crate::client::{
+    ApprovalRequest, Client, ClientError, Disclosure, DisclosureRequest, KeyQuery, wire,
+};
 use crate::console::{CliError, Exit, Sheet, Show, dash, time};
 use crate::domain::{ApprovalId, KeyIdPrefix, KeyVersion, ProtectorId, Reason, Text, VolumeId};
 use crate::views::{FoundView, KeyView, key_version};
@@ -185,9 +188,13 @@ async fn find(context: &Context, client: &Client, args: &FindArgs) -> Done {
         }
         (None, None) => return Err(CliError::usage("give a key id or --device")),
     };
+    let is_by_id = matches!(query, KeyQuery::Prefix(_) | KeyQuery::Protector(_));
     let found = client.find_keys(query).await?;
+    let keys: Vec<_> = found.keys.into_iter().map(KeyView::from).collect();
     let view = FoundView {
-        keys: found.keys.into_iter().map(KeyView::from).collect(),
+        // Among all keys of a device, the newest ones stand anyway.
+        newest: if is_by_id { newest(client, &keys).await? } else { BTreeMap::new() },
+        keys,
         truncated: found.truncated,
         audit_sequence: found.audit.map_or(0, |audit| audit.sequence),
         sound_alike: found.sound_alike,
@@ -202,6 +209,23 @@ async fn find(context: &Context, client: &Client, args: &FindArgs) -> Done {
         return Err(CliError::new(Exit::NotFound, hint));
     }
     Ok(Exit::Ok)
+}
+
+/// For each older key, the id of the newest key of its volume.
+async fn newest(
+    client: &Client,
+    keys: &[KeyView],
+) -> Result<BTreeMap<String, String>, ClientError> {
+    let mut all = BTreeMap::new();
+    for key in keys.iter().filter(|key| key.is_older()) {
+        let (Ok(device), Ok(volume)) = (key.device_id.parse(), key.volume_id.parse()) else {
+            return Err(ClientError::Answer("a key's device or volume has no id".to_owned()));
+        };
+        let newest = KeyView::newest(client.key_history(device, Some(volume)).await?);
+        let other = newest.filter(|newest| newest.protector_id != key.protector_id);
+        all.extend(other.map(|newest| (key.protector_id.clone(), newest.protector_id)));
+    }
+    Ok(all)
 }
 
 async fn history(context: &Context, client: &Client, args: &HistoryArgs) -> Done {

@@ -6,7 +6,7 @@ use std::sync::Arc;
 
 use zeroize::Zeroizing;
 
-use crate::domain::{DeviceId, ProtectorId, RecoveryKey, Timestamp, User, VolumeKind};
+use crate::domain::{DeviceId, ProtectorId, RecoveryKey, Timestamp, VolumeKind};
 
 /// All that was read from all sources.
 #[derive(Debug, Default)]
@@ -61,8 +61,6 @@ pub struct Found {
     pub repaired: Option<&'static str>,
     /// BitLocker's key package.
     pub package: Option<Zeroizing<Vec<u8>>>,
-    /// Users of the computer.
-    pub users: Vec<User>,
     /// Whether somebody has got it there and no newer one was made since.
     pub disclosed: bool,
 }

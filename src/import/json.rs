@@ -224,10 +224,20 @@ impl Objects<'_> {
         let has_more = object.contains_key("@odata.nextLink");
         object.retain(|name, _| !name.starts_with('@'));
         if let Some(error) = object.get("error").and_then(|error| error.get("code")?.as_str()) {
-            self.short(
-                format!("it holds an error instead of an answer: {}", shown(error)),
-                "an account that may read keys",
-            );
+            self.error(error);
+            return Ok(());
+        }
+        // Fleet answers so for a host that has no key, and to an account that may not read it.
+        if let (Some(Value::String(message)), Some(_)) =
+            (object.get("message"), object.get("errors"))
+        {
+            if message != "Resource Not Found" {
+                self.error(message);
+            }
+            return Ok(());
+        }
+        // Crypt-Server's record of who has asked for a key: its "secret" is the number of one.
+        if object.get("model").is_some_and(|model| model == "server.request") {
             return Ok(());
         }
         if object.is_empty() {
@@ -254,6 +264,11 @@ impl Objects<'_> {
         self.rows = self.rows.saturating_add(1);
         self.table.take(&Row { place, cells }, self.harvest);
         Ok(())
+    }
+
+    fn error(&mut self, error: &str) {
+        let what = format!("it holds an error instead of an answer: {}", shown(error));
+        self.short(what, "an account that may read keys");
     }
 
     fn short(&mut self, what: String, wanted: &str) {

@@ -3,9 +3,7 @@
 use zeroize::Zeroizing;
 
 use super::{Computer, Found, Harvest, Listed, Place, Refused};
-use crate::domain::{
-    FormatError, ProtectorId, ProtectorKind, RecoveryKey, Timestamp, User, VolumeKind,
-};
+use crate::domain::{FormatError, ProtectorId, ProtectorKind, RecoveryKey, Timestamp, VolumeKind};
 
 const BITLOCKER: ProtectorKind = ProtectorKind::BitLockerRecoveryPassword;
 const SNAPD: ProtectorKind = ProtectorKind::SnapdRecoveryKey;
@@ -27,7 +25,6 @@ pub(super) struct About {
     pub(super) volume_kind: VolumeKind,
     pub(super) created: Option<Timestamp>,
     pub(super) package: Option<Zeroizing<Vec<u8>>>,
-    pub(super) users: Vec<User>,
     pub(super) disclosed: bool,
 }
 
@@ -41,7 +38,6 @@ impl About {
             volume_kind: VolumeKind::OperatingSystem,
             created: None,
             package: None,
-            users: Vec::new(),
             disclosed: false,
         }
     }
@@ -61,8 +57,7 @@ impl About {
     }
 
     fn found(self, key: RecoveryKey, repaired: Option<&'static str>, harvest: &mut Harvest) {
-        let Self { place, computer, protector, volume_kind, created, package, users, disclosed } =
-            self;
+        let Self { place, computer, protector, volume_kind, created, package, disclosed } = self;
         harvest.see(&computer);
         harvest.keys.push(Found {
             place,
@@ -73,7 +68,6 @@ impl About {
             key,
             repaired,
             package,
-            users,
             disclosed,
         });
     }
@@ -182,7 +176,7 @@ fn read(text: &str, is_folded: bool) -> Result<Read, String> {
                 GROUP => "is mistyped: it isn't divisible by 11, or too great".to_owned(),
                 _ => format!("has {length} digits, not 6"),
             };
-            format!("group {group} {what}")
+            format!("is wrong: group {group} {what}")
         }
         FormatError::Groups(_) | FormatError::Separators => {
             let digits: usize = groups.iter().map(|group| group.len()).sum();

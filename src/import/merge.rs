@@ -7,7 +7,6 @@ use std::sync::Arc;
 
 use super::directory::RIGHT;
 use super::{Computer, Found, Harvest, Place, Refused, Shortfall};
-use crate::domain::limits::DEVICE_USERS;
 use crate::domain::{ProtectorId, Timestamp, VolumeKind};
 
 /// Puts together what all sources have, after the last one was read: names of computers, and keys that several sources have or one has twice.
@@ -29,6 +28,13 @@ pub fn merge(harvest: &mut Harvest) {
     keys.sort_unstable_by_key(|found| (found.protector, found.place.line));
     refuse_ambiguous(harvest);
     forget_old_disclosures(&mut harvest.keys);
+    let is_alone = |found: &&Found| found.computer.name.is_empty() && found.protector.is_some();
+    let alone = harvest.keys.iter().filter(is_alone).count();
+    if alone > 0 {
+        harvest.notes.push(format!(
+            "keys that name no computer, and are found by their ids alone: {alone}."
+        ));
+    }
     let mut missing: BTreeMap<(Arc<str>, &str), u64> = BTreeMap::new();
     for listed in mem::take(&mut harvest.listed).into_values() {
         let count = missing.entry((listed.place.source, listed.wanted)).or_default();
@@ -74,26 +80,49 @@ pub fn without_key(harvest: &Harvest) -> Vec<&Computer> {
     harvest.computers.iter().filter(|computer| !computer.deleted && !has_key(computer)).collect()
 }
 
-/// Writes the domains of each computer in one way: sources have `CORP` and `corp.example` for the same.
+/// Writes the domain of each computer in one way: sources have `CORP` and `corp.example` for the same, or none. Else a computer would be several
+/// devices, and the help desk would have to choose.
 fn name_domains(harvest: &mut Harvest) {
     let short = |domain: &str| domain.split('.').next().unwrap_or_default().to_lowercase();
-    let of_keys = harvest.keys.iter().map(|found| &found.computer);
-    let long = of_keys.chain(&harvest.computers).filter(|computer| computer.domain.contains('.'));
+    let long = harvest.computers.iter().filter(|computer| computer.domain.contains('.'));
     let names = long.map(|one| ((one.name.to_lowercase(), short(&one.domain)), one.domain.clone()));
     let names: BTreeMap<_, _> = names.collect();
-    let rename = |mut computer: Computer| {
+    rename_all(harvest, |computer| {
         if !computer.domain.contains('.')
             && let Some(domain) =
                 names.get(&(computer.name.to_lowercase(), short(&computer.domain)))
         {
             computer.domain.clone_from(domain);
         }
-        computer
-    };
-    harvest.computers = mem::take(&mut harvest.computers).into_iter().map(rename).collect();
-    for found in &mut harvest.keys {
-        found.computer = rename(mem::take(&mut found.computer));
+    });
+    let (plain, named): (Vec<_>, Vec<_>) =
+        harvest.computers.iter().partition(|one| one.domain.is_empty());
+    if plain.is_empty() || named.is_empty() {
+        return;
     }
+    // `None` for a name that several domains have.
+    let mut only: BTreeMap<String, Option<Computer>> = BTreeMap::new();
+    for one in named {
+        let known = only.entry(one.name.to_lowercase()).or_insert_with(|| Some(one.clone()));
+        known.take_if(|known| !known.domain.eq_ignore_ascii_case(&one.domain));
+    }
+    rename_all(harvest, |computer| {
+        if computer.domain.is_empty()
+            && let Some(Some(known)) = only.get(&computer.name.to_lowercase())
+        {
+            computer.name.clone_from(&known.name);
+            computer.domain.clone_from(&known.domain);
+        }
+    });
+}
+
+fn rename_all(harvest: &mut Harvest, rename: impl Fn(&mut Computer)) {
+    let computers = mem::take(&mut harvest.computers).into_iter().map(|mut computer| {
+        rename(&mut computer);
+        computer
+    });
+    harvest.computers = computers.collect();
+    harvest.keys.iter_mut().for_each(|found| rename(&mut found.computer));
 }
 
 fn name_computers(harvest: &mut Harvest) {
@@ -134,12 +163,6 @@ impl Found {
         self.disclosed |= other.disclosed;
         if self.volume_kind == VolumeKind::OperatingSystem {
             self.volume_kind = other.volume_kind;
-        }
-        for user in mem::take(&mut other.users) {
-            let is_known = self.users.iter().any(|known| known.is_same(&user));
-            if !is_known && self.users.len() < DEVICE_USERS {
-                self.users.push(user);
-            }
         }
     }
 }

@@ -15,6 +15,7 @@ use crate::domain::{RecoveryKey, VolumeKind};
 
 /// What snapd and Ubuntu's installer call their files on every machine.
 const COMMON_NAMES: [&str; 3] = ["recovery", "reinstall", "recovery-key"];
+const NAMED: &str = "the names of snapd's files are taken for those of their computers";
 
 /// The keys of one machine.
 pub(super) struct Keys {
@@ -74,7 +75,10 @@ impl Keys {
                 "doesn't say whose it is: call the file after its computer, such as laptop-7.key";
             return about(1, Computer::default()).refuse(why, harvest);
         }
-        harvest.notes.push(format!("{source}: taken for snapd's key of the computer {host}."));
+        // Once: a note for each of thousands of files would hide all others.
+        if !harvest.notes.iter().any(|note| note.starts_with(NAMED)) {
+            harvest.notes.push(format!("{NAMED}, such as {host} for {source}."));
+        }
         let (name, domain) = host.split_once('.').unwrap_or((host, ""));
         let (name, domain) = (name.to_owned(), domain.to_owned());
         let computer = Computer { domain, name, ..Computer::default() };

@@ -7,11 +7,10 @@ use super::directory::RIGHT;
 use super::key::{self, About, is_key, is_number, is_snapd};
 use super::names::{self, Named};
 use super::{Computer, Harvest, Row, Shortfall};
-use crate::domain::limits::DEVICE_USERS;
-use crate::domain::{ProtectorId, User};
+use crate::domain::ProtectorId;
 
 /// What is looked for, and the columns that hold it in exports that were seen, best first: in lower case, letters and digits only.
-const FIELDS: [(&str, &[&str]); 12] = [
+const FIELDS: [(&str, &[&str]); 11] = [
     (
         "key",
         &[
@@ -81,7 +80,6 @@ const FIELDS: [(&str, &[&str]); 12] = [
         ],
     ),
     ("kind", &["volumetype", "volumetypename", "typename", "drivetype"]),
-    ("user", &["username", "users", "user", "owner", "userprincipalname"]),
     ("disclosed", &["disclosed", "rotationrequired", "forcerekeying"]),
     ("dn", &["distinguishedname", "dn"]),
     ("device", &["deviceid", "azureaddeviceid", "hostid"]),
@@ -98,7 +96,7 @@ const CELL_KEYS: usize = 100;
 const OPEN: &str = "ConfigMgr: the node on which the database's master key is open, as after a failover it isn't; else an account that may read keys";
 const SELECT: &str = "a request for each key: GET /informationProtection/bitlocker/recoveryKeys/{id}?$select=key, as the list has none";
 
-/// Which column holds what, where its name doesn't say so: the name of a column by `id`, `key`, `computer`, `domain`, `time`, `kind`, `user` or
+/// Which column holds what, where its name doesn't say so: the name of a column by `id`, `key`, `computer`, `domain`, `time`, `kind` or
 /// `disclosed`.
 pub type Columns = BTreeMap<String, String>;
 
@@ -176,7 +174,6 @@ impl<'a> Table<'a> {
         let about = |protector| About {
             volume_kind: names::volume_kind(cell("kind").unwrap_or_default()),
             created: created.or_else(|| names::time(name)),
-            users: cell("user").map(users).unwrap_or_default(),
             disclosed: cell("disclosed")
                 .is_some_and(|cell| ["1", "true", "yes"].contains(&&*cell.to_lowercase())),
             ..About::new(row.place.clone(), computer(&cell, &dn.computer), protector)
@@ -345,16 +342,4 @@ fn computer<'r>(cell: &impl Fn(&str) -> Option<&'r str>, dn: &Computer) -> Compu
     let domain = domain.into_iter().find(|domain| !domain.is_empty()).unwrap_or_default();
     let name = names::shown(name.trim_end_matches('$')).to_owned();
     Computer { domain: names::shown(domain).to_owned(), name, ..Computer::default() }
-}
-
-/// Users, as `CORP\anna` or `anna@corp.example`. What is no name is left out.
-fn users(text: &str) -> Vec<User> {
-    let user = |text: &str| {
-        let (domain, name) = text
-            .split_once('\\')
-            .or_else(|| text.split_once('@').map(|(name, domain)| (domain, name)))
-            .unwrap_or(("", text));
-        User::new(names::shown(domain), names::shown(name)).ok()
-    };
-    text.split([',', ';']).map(str::trim).filter_map(user).take(DEVICE_USERS).collect()
 }

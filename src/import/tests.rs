@@ -267,6 +267,33 @@ fn dumps_of_other_key_servers_are_read() {
 }
 
 #[test]
+fn what_else_stands_in_those_dumps_is_neither_a_key_nor_a_computer() {
+    let crypt = format!(
+        r#"[{{"model":"server.computer","pk":1,"fields":{{"computername":"PC-0042"}}}},
+            {{"model":"server.secret","pk":5,"fields":{{"computer":1,"secret":"{KEY}"}}}},
+            {{"model":"server.request","pk":2,"fields":{{"secret":5,"approved":true}}}}]"#
+    );
+    let fleet = format!(
+        r#"{{"hosts":[{{"id":8,"hostname":"PC-0042","platform":"windows","osquery_version":"5"}}]}}
+           {{"host_id":8,"encryption_key":{{"key":"{KEY}"}}}}
+           {{"message":"Resource Not Found","errors":[{{"name":"base","reason":"not set"}}]}}"#
+    );
+    for file in [&crypt, &fleet] {
+        let harvest = harvest(&[file]);
+        assert_eq!(keys(&harvest), [format!("PC-0042 - {KEY}")]);
+        assert_eq!((why(&harvest), harvest.computers.len()), (vec![], 1), "{harvest:?}");
+        assert!(harvest.short.is_empty(), "{harvest:?}");
+        assert!(
+            harvest.notes.iter().all(|note| !note.contains("list of computers")),
+            "{harvest:?}"
+        );
+        assert!(harvest.notes.iter().all(|note| !note.contains("whose keys")), "{harvest:?}");
+    }
+    let denied = harvest(&[&fleet.replace("Resource Not Found", "forbidden")]);
+    assert!(denied.short.iter().any(|short| short.what.contains("forbidden")), "{denied:?}");
+}
+
+#[test]
 fn one_id_has_one_key_whatever_the_sources_say() {
     let table = |id: &str, key: &str| format!("Name,RecoveryKeyId,RecoveryKey\nPC1,{id},{key}\n");
     let same = harvest(&[&table(ID, KEY), &table(ID, &KEY.replace('-', "")), &table("", KEY)]);
@@ -293,6 +320,24 @@ fn a_computer_is_the_same_by_either_name_of_its_domain() {
         let directory = computer("DC=corp,DC=example") + &computer("DC=lab,DC=example");
         assert_eq!(without_key(&harvest(&[&table, &directory])).len(), without, "{domain}");
     }
+}
+
+#[test]
+fn a_computer_without_a_domain_is_the_one_of_its_name_if_there_is_only_one() {
+    let plain = format!("Name,KeyId,Key\npc1,{ID},{KEY}\n");
+    let domain = |others: &str| {
+        let harvest = harvest(&[&plain, &format!("Name,Domain\n{others}")]);
+        (harvest.keys[0].computer.domain.clone(), harvest.computers.len())
+    };
+    assert_eq!(domain("PC1,corp.example\n"), ("corp.example".to_owned(), 1));
+    assert_eq!(domain("PC1,corp.example\nPC1,CORP\n"), ("corp.example".to_owned(), 1));
+    assert_eq!(domain("PC1,corp.example\nPC1,lab.example\n"), (String::new(), 3));
+}
+
+#[test]
+fn keys_that_name_no_computer_are_counted() {
+    let harvest = harvest(&[&format!("Name,KeyId,Key\nNULL,{ID},{KEY}\nPC1,{OTHER_ID},{OTHER}\n")]);
+    assert_eq!(harvest.notes, ["keys that name no computer, and are found by their ids alone: 1."]);
 }
 
 #[test]

@@ -124,15 +124,15 @@ impl Portal {
         key: v1::KeySummary,
         (asked, fault): (Asked, String),
     ) -> Answer {
-        let mut newest = None;
-        if key.state() == v1::KeyState::Superseded {
+        let (key, mut newest) = (KeyView::from(key), None);
+        if key.is_older() {
             let (device_id, volume_id) = (key.device_id.clone(), key.volume_id.clone());
             let request =
                 v1::ListKeysRequest { device_id, volume_id, page_size: 1, ..Default::default() };
             let keys = self.recovery().list_keys(person.ask(request)).await?.into_inner().keys;
-            newest = keys.into_iter().next().map(KeyView::from);
+            newest = KeyView::newest(keys);
         }
-        let (frame, key) = (self.frame(person)?, KeyView::from(key));
+        let frame = self.frame(person)?;
         Ok(show(person, &KeyPage { frame, key, newest, asked, reasons: &REASONS, fault }))
     }
 

@@ -5,6 +5,8 @@ mod device;
 mod report;
 mod status;
 
+use std::collections::BTreeMap;
+
 use holdfast_proto::v1;
 use serde::Serialize;
 
@@ -126,6 +128,17 @@ pub(crate) struct KeyView {
 }
 
 impl KeyView {
+    /// Whether its volume may have a newer key.
+    pub(crate) fn is_older(&self) -> bool {
+        matches!(self.state, "superseded" | "disclosed")
+    }
+
+    /// The newest key of a volume, out of its history. An imported one never is: of some, nobody even knows the volume.
+    pub(crate) fn newest(history: Vec<v1::KeySummary>) -> Option<Self> {
+        let first = history.into_iter().next();
+        first.filter(|key| key.version != KeyVersion::IMPORTED.get()).map(Self::from)
+    }
+
     /// Whether no agent removes it after a disclosure: it is snapd's, or an imported one that no agent has found on a volume.
     pub(crate) fn stays_valid(&self) -> bool {
         self.protector_kind == "snapd"
@@ -162,6 +175,8 @@ pub(crate) struct FoundView {
     pub(crate) audit_sequence: u64,
     /// Ids that sound like the digits that were searched for, if none begins with these.
     pub(crate) sound_alike: Vec<String>,
+    /// For each older key that was searched for by its id, the id of the newest key of its volume.
+    pub(crate) newest: BTreeMap<String, String>,
 }
 
 impl Show for FoundView {
@@ -179,7 +194,11 @@ impl Show for FoundView {
             ]
         });
         let header = ["key id", "version", "state", "kind", "host", "users", "escrowed", "volume"];
-        let sheet = Sheet::new().table(header, rows);
+        let sheet =
+            self.newest.iter().fold(Sheet::new().table(header, rows), |sheet, (id, newest)| {
+                let digits = id.get(..8).unwrap_or(id);
+                sheet.line(format!("{digits}: the newest key of this volume is {newest}"))
+            });
         let shared = self.keys.iter().filter(|key| key.device_shared);
         let shared: Vec<_> = shared.filter_map(|key| key.protector_id.get(..8)).collect();
         let sheet = match shared[..] {

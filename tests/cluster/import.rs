@@ -4,9 +4,10 @@ use std::io::Write as _;
 use std::process::{Command, Stdio};
 
 use holdfast::domain::Role;
+use holdfast_proto::v1;
 use serde_json::Value;
 
-use crate::harness::{Harness, operator, write_file};
+use crate::harness::{Harness, new_escrow, new_key, operator, write_file};
 use crate::require;
 
 /// What a directory has: two machines, of which one has no key, and a key whose last digit is on the next line.
@@ -60,6 +61,71 @@ async fn an_import_with_a_server_down_is_found_by_the_help_desk_and_changes_noth
     harness.run(&harness.help_desk, &["key", "find", "--device", "PC-0042"]).await.ends_with(0);
 }
 
+#[tokio::test(flavor = "multi_thread")]
+async fn each_repaired_key_is_named_and_refused_ones_are_counted_by_their_causes() {
+    let harness = Harness::start().await;
+    harness.cluster.grant(&operator("mia"), &[Role::DataMigration]).await.unwrap();
+    let mia = harness.cluster.operator(&operator("mia")).unwrap();
+    let mut table =
+        "Computer,Key\nPC-1,19151563200557084108284218900415437694144239976\n".to_owned();
+    table += &"PC-2,4.27E+47\n".repeat(30);
+    table += "PC-3,0x0100AB12\n";
+    let file = harness.cluster.dir().join("keys.csv");
+    write_file(&file, table.as_bytes());
+    let file = file.to_str().unwrap();
+    let said = harness.run(&mia, &["import", file]).await.ends_with(7).stdout();
+    for line in [
+        "keys.csv, line 2: the key of PC-1: zeros in front were missing",
+        "refused 30 times: the key is a number",
+        "refused once: the key is still encrypted",
+    ] {
+        assert!(said.contains(line), "{said}");
+    }
+    let listed = harness.run(&mia, &["import", file, "-o", "json"]).await.ends_with(7).json();
+    assert_eq!(listed["repaired"][0]["computer"], "PC-1", "{listed}");
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn after_a_join_an_old_key_is_shown_with_the_newest_and_has_to_go_once_it_is_disclosed() {
+    let harness = Harness::start().await;
+    harness.cluster.grant(&operator("mia"), &[Role::DataMigration]).await.unwrap();
+    let mia = harness.cluster.operator(&operator("mia")).unwrap();
+    let old = "f52d6323-1eb0-4baa-8689-ec9147e4b131";
+    let (agent, escrow) = (harness.client(&harness.agent), new_escrow(harness.device));
+    agent.escrow(&escrow, &new_key(), None).await.unwrap();
+    let volume = v1::VolumeCompliance {
+        volume_id: escrow.volume.to_string(),
+        volume_kind: v1::VolumeKind::OperatingSystem.into(),
+        encryption_state: v1::EncryptionState::Encrypted.into(),
+        recovery_key_ids: vec![old.to_owned(), escrow.protector.to_string()],
+        ..Default::default()
+    };
+    let report = v1::ReportComplianceRequest {
+        device_id: harness.device.to_string(),
+        host_name: "PC-0042".to_owned(),
+        volumes: vec![volume],
+        ..Default::default()
+    };
+    let report = async || agent.report_compliance(report.clone()).await.unwrap();
+    report().await;
+    let file = harness.cluster.dir().join("directory.ldif");
+    write_file(&file, DIRECTORY.as_bytes());
+    harness.run(&mia, &["import", file.to_str().unwrap(), "--yes"]).await.ends_with(0);
+    let find = async || harness.run(&harness.help_desk, &["key", "find", "f52d6323"]).await;
+    assert!(!find().await.ends_with(0).stdout().contains("newest"), "nobody has joined the two");
+
+    let joined = harness.run(&harness.administrator, &["device", "join", "--yes"]).await;
+    assert!(joined.ends_with(0).stdout().contains("joined"));
+    assert!(report().await.rotation_due_volume_ids.is_empty());
+    let disclose = ["key", "disclose", old, "--reason", "LOST_PIN", "--user", "CORP\\alice"];
+    let shown = harness.run(&harness.help_desk, &disclose).await.ends_with(0).stdout();
+    assert!(!shown.contains("no agent replaces"), "{shown}");
+    assert_eq!(report().await.exposed_key_ids, [old]);
+    let newest = format!("f52d6323: the newest key of this volume is {}", escrow.protector);
+    let found = find().await.ends_with(0).stdout();
+    assert!(found.contains(&newest), "{found}");
+}
+
 /// Runs a line of the shell, and says whether it has ended well.
 fn shell(line: &str, input: &str) -> bool {
     let mut shell = Command::new("sh").args(["-c", line]).stdin(Stdio::piped()).spawn().unwrap();
@@ -89,7 +155,7 @@ async fn a_disclosed_key_of_snapd_opens_the_volume_in_the_way_that_the_manual_sa
     let found = &found.ends_with(0).json()["keys"][0];
     assert_eq!(found["protector_kind"], "snapd");
     let id = found["protector_id"].as_str().unwrap();
-    let disclose = ["key", "disclose", id, "--reason", "TPM_RESET", "--user", "eve"];
+    let disclose = ["key", "disclose", id, "--reason", "TPM_RESET", "--user", "lab-7\\eve"];
     let shown = harness.run(&harness.help_desk, &disclose).await.ends_with(0);
     let shown = shown.stdout();
     assert!(shown.contains("no agent replaces this key"), "{shown}");

@@ -2,6 +2,7 @@
 
 mod sources;
 
+use std::collections::BTreeMap;
 use std::sync::Arc;
 
 use futures::{StreamExt as _, TryStreamExt as _, stream};
@@ -49,7 +50,7 @@ struct ImportView {
     computers: usize,
     taken: usize,
     known: usize,
-    repaired: usize,
+    repaired: Vec<RepairedView>,
     refused: Vec<RefusedView>,
     /// Computers without any key in the sources.
     without_key: Vec<String>,
@@ -59,6 +60,14 @@ struct ImportView {
     /// Keys that the servers don't have; only to compare.
     #[serde(skip_serializing_if = "Option::is_none")]
     missing: Option<Vec<MissingView>>,
+}
+
+#[derive(Debug, Serialize)]
+struct RepairedView {
+    place: String,
+    computer: String,
+    protector_id: Option<ProtectorId>,
+    what: &'static str,
 }
 
 #[derive(Debug, Serialize)]
@@ -82,6 +91,26 @@ struct MissingView {
     protector_id: ProtectorId,
 }
 
+impl ImportView {
+    /// How many keys were refused for each cause, the most frequent first; nothing where each refusal is shown.
+    fn causes(&self) -> Vec<String> {
+        if self.refused.len() <= SHOWN {
+            return Vec::new();
+        }
+        let mut counts: BTreeMap<&str, usize> = BTreeMap::new();
+        for one in &self.refused {
+            *counts.entry(&one.why).or_default() += 1;
+        }
+        let mut counts: Vec<_> = counts.into_iter().collect();
+        counts.sort_by_key(|(_, count)| std::cmp::Reverse(*count));
+        let line = |(why, count)| match count {
+            1 => format!("refused once: the key {why}"),
+            count => format!("refused {count} times: the key {why}"),
+        };
+        counts.into_iter().map(line).collect()
+    }
+}
+
 impl Show for ImportView {
     fn sheet(&self) -> Sheet {
         let taken = if self.dry_run { "new" } else { "imported" };
@@ -89,23 +118,36 @@ impl Show for ImportView {
             ("keys read", self.keys.to_string()),
             (taken, self.taken.to_string()),
             ("there already", self.known.to_string()),
-            ("repaired", self.repaired.to_string()),
+            ("repaired", self.repaired.len().to_string()),
             ("refused", self.refused.len().to_string()),
             ("computers", self.computers.to_string()),
             ("computers without a key", self.without_key.len().to_string()),
         ]);
-        let refused = self.refused.iter().map(|one| {
-            let computer = if one.computer.is_empty() { "" } else { " of " };
-            format!("refused: {}: the key{computer}{} {}", one.place, one.computer, one.why)
-        });
+        let key = |place: &str, computer: &str| {
+            let of = if computer.is_empty() { "" } else { " of " };
+            format!("{place}: the key{of}{computer}")
+        };
+        let refused = self
+            .refused
+            .iter()
+            .map(|one| format!("refused: {} {}", key(&one.place, &one.computer), one.why));
+        let repaired = self
+            .repaired
+            .iter()
+            .map(|one| format!("repaired: {}: {}", key(&one.place, &one.computer), one.what));
         let missing = self.missing.iter().flatten();
         let missing =
             missing.map(|key| format!("not here: key {} of {}", key.protector_id, key.computer));
         let without = self.without_key.iter().map(|name| format!("without a key: {name}"));
         let notes = self.notes.iter().map(|note| format!("note: {note}"));
-        for lines in
-            [refused.collect::<Vec<_>>(), missing.collect(), without.collect(), notes.collect()]
-        {
+        for lines in [
+            refused.collect(),
+            self.causes(),
+            repaired.collect(),
+            missing.collect(),
+            without.collect(),
+            notes.collect(),
+        ] {
             for line in lines.iter().take(SHOWN) {
                 sheet = sheet.line(line);
             }
@@ -131,11 +173,16 @@ pub(super) async fn run(context: &Context, args: ImportArgs) -> Done {
     import::merge(&mut harvest);
     let dry_run = !args.yes;
     let without_key = import::without_key(&harvest).into_iter().map(named).collect();
+    let repaired = harvest.keys.iter().filter_map(|found| {
+        let what = found.repaired?;
+        let (place, computer) = (found.place.to_string(), found.computer.name.clone());
+        Some(RepairedView { place, computer, protector_id: found.protector, what })
+    });
     let mut view = ImportView {
         dry_run,
         keys: harvest.keys.len(),
         computers: harvest.computers.len(),
-        repaired: harvest.keys.iter().filter(|key| key.repaired.is_some()).count(),
+        repaired: repaired.collect(),
         without_key,
         notes: harvest.notes,
         missing: args.compare.then(Vec::new),
@@ -269,9 +316,10 @@ impl Item {
     }
 }
 
-/// The id of a key whose source has none: it follows from its computer, and a number.
+/// The id of a key whose source has none: it follows from its computer, and a number. Not from the domain, which the next import may know or not.
 fn made_up(host_name: &str, number: u32) -> ProtectorId {
-    ProtectorId::new(DeviceId::of_name(&format!("{host_name}/{number}")).uuid())
+    let name = host_name.split_once('.').map_or(host_name, |(name, _)| name);
+    ProtectorId::new(DeviceId::of_name(&format!("{name}/{number}")).uuid())
 }
 
 /// Sends keys. One without an id is the first of its computer that is not another one there.

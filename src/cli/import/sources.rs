@@ -19,7 +19,7 @@ use crate::import::{self, Columns, Directory, Harvest, Table};
 use crate::tls::{Connector, provider_config};
 
 /// What a column can hold.
-const COLUMNS: [&str; 8] = ["id", "key", "computer", "domain", "time", "kind", "user", "disclosed"];
+const COLUMNS: [&str; 7] = ["id", "key", "computer", "domain", "time", "kind", "disclosed"];
 /// Longest password or secret, in bytes.
 const SECRET_BYTES: u64 = 4096;
 /// Longest time for a connection to Entra.
@@ -57,7 +57,7 @@ pub(super) struct Sources {
     /// Keys of deleted computers too, as long as the directory remembers them
     #[arg(long)]
     deleted: bool,
-    /// What a column of a table holds, if its name doesn't say it: id, key, computer, domain, time, kind, user or disclosed
+    /// What a column of a table holds, if its name doesn't say it: id, key, computer, domain, time, kind or disclosed
     #[arg(long = "column", value_name = "WHAT=NAME", value_parser = column)]
     columns: Vec<(String, String)>,
     /// Where one logs in to Entra ID, in a national cloud

@@ -146,16 +146,15 @@ fn a_table_that_gives_less_than_it_has_says_so() {
 
 #[test]
 fn columns_can_be_chosen() {
-    let file = format!("a,b,c,d,e\nPC1,{KEY},{ID},3,CORP\\anna\n");
+    let file = format!("a,b,c,d\nPC1,{KEY},{ID},3\n");
     let choose = |columns: &[(&str, &str)]| {
         let columns = columns.iter().map(|(a, b)| ((*a).to_owned(), (*b).to_owned())).collect();
         let mut harvest = Harvest::default();
         read("f", file.as_bytes(), &columns, &mut harvest).map(|()| harvest)
     };
-    let chosen = choose(&[("id", "c"), ("computer", "A"), ("kind", "d"), ("user", "e")]).unwrap();
+    let chosen = choose(&[("id", "c"), ("computer", "A"), ("kind", "d")]).unwrap();
     assert_eq!(keys(&chosen), [format!("PC1 {ID} {KEY}")]);
     assert_eq!(chosen.keys[0].volume_kind, VolumeKind::RemovableData);
-    assert_eq!(chosen.keys[0].users[0].name(), "anna");
     assert!(choose(&[("id", "f")]).unwrap_err().to_string().contains("no column \"f\""));
     let headless =
         read("f", format!("PC1,{KEY}\n").as_bytes(), &Columns::new(), &mut Harvest::default());

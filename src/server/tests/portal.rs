@@ -20,6 +20,7 @@ use crate::domain::{KeyVersion, Role};
 use crate::oidc::testing::{Mood, TestKey, TestProvider};
 use crate::server::config::{PortalConfig, SelfServiceConfig};
 use crate::service::tests::harness::{PROTECTOR, VOLUME, luks2_key};
+use crate::service::tests::import;
 use crate::state::query;
 
 use browser::Browser;
@@ -185,6 +186,26 @@ async fn a_help_desk_finds_a_key_and_a_double_click_is_one_disclosure() {
     let fields = fields.each_ref().map(|(name, value)| (*name, value.as_str()));
     let package = hugo.post(&format!("/keys/{PROTECTOR}/package"), &fields).await;
     assert_eq!((package.status, package.body.as_str()), (200, "package"));
+}
+
+#[tokio::test]
+async fn an_imported_key_of_no_known_drive_is_not_called_older_and_nobody_is_told_that_it_goes() {
+    let portal = Portal::start().await;
+    let mut hugo = portal.logged_in("hugo", DESK).await;
+    let (bench, id) = (&portal.running.bench, crate::domain::ProtectorId::from_bytes([7; 16]));
+    let key = import::sealed(bench, crate::crypto::testing::DEVICE, id, &portal.secret);
+    bench.escrow.import(&import::may_import(bench).await, vec![key], false).await.unwrap();
+    let page = hugo.get("/?q=07070707").await;
+    assert!(page.body.contains("imported by") && !page.body.contains("older key"), "{}", page.body);
+    let (token, request) = (page.field("token"), page.field("request_id"));
+    let asked = [
+        ("token", &*token),
+        ("request_id", &request),
+        ("reason", "LOST_PIN"),
+        ("user", "bob@CORP"),
+    ];
+    let shown = hugo.post(&format!("/keys/{id}/disclose"), &asked).await;
+    assert!(shown.body.contains("No agent replaces this key"), "{}", shown.body);
 }
 
 #[tokio::test]

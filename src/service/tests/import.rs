@@ -16,18 +16,28 @@ use ImportOutcome::{Different, Known, Taken};
 
 async fn ready() -> (Bench, Permit) {
     let bench = Bench::ready().await;
+    let permit = may_import(&bench).await;
+    (bench, permit)
+}
+
+/// Raises the state to a version with imports, and lets Alice make them.
+pub(crate) async fn may_import(bench: &Bench) -> Permit {
     let versions = StateVersion::FIRST.next().get()..=StateVersion::NEWEST.get();
     for (n, version) in (100..).zip(versions) {
         let raise = CommandBody::RaiseVersion(StateVersion::new(version));
         bench.context.propose_as(bench.context.own(), request(n), raise).await.unwrap();
     }
     bench.grant(90, "alice", Role::DataMigration).await;
-    let permit = bench.permit(&alice(), Operation::ImportKeys).unwrap();
-    (bench, permit)
+    bench.permit(&alice(), Operation::ImportKeys).unwrap()
 }
 
 /// A key as the tool that imports seals it.
-fn sealed(bench: &Bench, device: DeviceId, protector: ProtectorId, secret: &str) -> ImportedKey {
+pub(crate) fn sealed(
+    bench: &Bench,
+    device: DeviceId,
+    protector: ProtectorId,
+    secret: &str,
+) -> ImportedKey {
     let permit = bench.permit_stale(&agent(), Operation::GetEscrowKey).unwrap();
     let to = bench.escrow.escrow_key(&permit).unwrap().key;
     let kind = ProtectorKind::Luks2RecoveryKey;

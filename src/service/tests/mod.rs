@@ -9,7 +9,7 @@ mod disclose;
 mod enrolment;
 mod escrow_signer;
 pub(crate) mod harness;
-mod import;
+pub(crate) mod import;
 mod keys;
 mod meanwhile;
 mod peer_unseal;
