@@ -3,19 +3,16 @@
 use zeroize::Zeroizing;
 
 use super::{Computer, Found, Harvest, Listed, Place, Refused};
-use crate::domain::{
-    FormatError, ProtectorId, ProtectorKind, RecoveryKey, Timestamp, User, VolumeKind,
-};
+use crate::domain::{FormatError, ProtectorId, ProtectorKind, RecoveryKey, Timestamp, VolumeKind};
 
 const BITLOCKER: ProtectorKind = ProtectorKind::BitLockerRecoveryPassword;
+const SNAPD: ProtectorKind = ProtectorKind::SnapdRecoveryKey;
 const GROUPS: usize = 8;
 const GROUP: usize = 6;
 const DIGITS: usize = GROUPS * GROUP;
 
 const ZEROS: &str = "zeros in front were missing";
 const LAST_DIGIT: &str = "its last digit was missing, as ldapsearch writes that on the next line";
-pub(super) const SNAPD: &str = "is a recovery key of snapd (Ubuntu's encryption with a TPM), which can't be kept here yet: leave it where it is, or \
-    add one of systemd-cryptenroll to the volume and escrow that";
 const NUMBER: &str = "is a number that a program has made of it, without most of its digits: export it again, with dashes or as text";
 const EITHER: &str = "has 5 digits in group 8: a zero in front is missing or the last digit, and both would fit. Export it again as text";
 
@@ -28,7 +25,6 @@ pub(super) struct About {
     pub(super) volume_kind: VolumeKind,
     pub(super) created: Option<Timestamp>,
     pub(super) package: Option<Zeroizing<Vec<u8>>>,
-    pub(super) users: Vec<User>,
     pub(super) disclosed: bool,
 }
 
@@ -42,7 +38,6 @@ impl About {
             volume_kind: VolumeKind::OperatingSystem,
             created: None,
             package: None,
-            users: Vec::new(),
             disclosed: false,
         }
     }
@@ -62,8 +57,7 @@ impl About {
     }
 
     fn found(self, key: RecoveryKey, repaired: Option<&'static str>, harvest: &mut Harvest) {
-        let Self { place, computer, protector, volume_kind, created, package, users, disclosed } =
-            self;
+        let Self { place, computer, protector, volume_kind, created, package, disclosed } = self;
         harvest.see(&computer);
         harvest.keys.push(Found {
             place,
@@ -74,7 +68,6 @@ impl About {
             key,
             repaired,
             package,
-            users,
             disclosed,
         });
     }
@@ -111,7 +104,7 @@ pub(super) fn is_key(text: &str) -> bool {
     text.len() >= DIGITS - 1 && RecoveryKey::parse_lenient(BITLOCKER, text).is_ok()
 }
 
-/// Whether this is a recovery key of snapd: 16 bytes, as eight groups of five digits.
+/// Whether this looks like a recovery key of snapd: eight groups of five digits. It has no check digits, so it is known by its dashes alone.
 pub(super) fn is_snapd(text: &str) -> bool {
     let is_group =
         |group: &str| group.len() == 5 && group.bytes().all(|byte| byte.is_ascii_digit());
@@ -156,10 +149,11 @@ fn read(text: &str, is_folded: bool) -> Result<Read, String> {
             .filter_map(|at| text.get(at * GROUP..DIGITS.min((at + 1) * GROUP).min(text.len())))
             .collect();
     }
-    if is_snapd(text) {
-        return Err(SNAPD.to_owned());
-    }
     let plain = Zeroizing::new(groups.join("-"));
+    let snapd = match RecoveryKey::parse(SNAPD, &plain) {
+        Ok(key) => return Ok((key, None)),
+        Err(error) => error,
+    };
     let error = match RecoveryKey::parse(BITLOCKER, &plain) {
         Ok(key) => return Ok((key, None)),
         Err(error) => error,
@@ -170,6 +164,11 @@ fn read(text: &str, is_folded: bool) -> Result<Read, String> {
         (None, Some(key)) => return Ok((key, Some(ZEROS))),
         (None, None) => {}
     }
+    if let FormatError::Group { group, fault } = snapd
+        && groups.iter().all(|group| group.len() < GROUP)
+    {
+        return Err(format!("is like one of snapd, but group {group} {fault}"));
+    }
     Err(match error {
         FormatError::Group { group, .. } => {
             let length = groups.get(group.saturating_sub(1)).map_or(0, |group| group.len());
@@ -177,7 +176,7 @@ fn read(text: &str, is_folded: bool) -> Result<Read, String> {
                 GROUP => "is mistyped: it isn't divisible by 11, or too great".to_owned(),
                 _ => format!("has {length} digits, not 6"),
             };
-            format!("group {group} {what}")
+            format!("is wrong: group {group} {what}")
         }
         FormatError::Groups(_) | FormatError::Separators => {
             let digits: usize = groups.iter().map(|group| group.len()).sum();
@@ -224,7 +223,7 @@ fn read_other(text: &str, groups: &[&str]) -> Result<Read, String> {
     } else if groups.len() == 6 && groups.iter().all(|group| group.len() == 4) {
         "is a recovery key of FileVault (macOS), which isn't kept here"
     } else {
-        "is neither a recovery password of BitLocker nor a recovery key of systemd for LUKS2"
+        "is neither a recovery password of BitLocker nor a recovery key of systemd or snapd for LUKS2"
     }
     .to_owned())
 }
