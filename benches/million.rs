@@ -26,8 +26,8 @@ use tokio::process::Command;
 use uuid::Uuid;
 
 const PROGRAM: &str = env!("CARGO_BIN_EXE_holdfast");
-/// Keys of the cluster that the large one is compared with.
-const FEW: u32 = 10_000;
+/// Keys of the cluster that the large one is compared with. A file of exactly 10,000 is taken for one that was cut off.
+const FEW: u32 = 10_001;
 /// Clock ticks a second, in which Linux counts the time of processes.
 const TICKS: f64 = 100.0;
 
@@ -83,7 +83,7 @@ impl Cluster {
         command.env("HOLDFAST_CERT", &mia.certificate).env("HOLDFAST_KEY", &mia.private_key);
         let output = command.stdin(Stdio::null()).kill_on_drop(true).output().await?;
         let said = String::from_utf8_lossy(&output.stderr);
-        ensure!(output.status.success(), "{}: {said}", output.status);
+        ensure!(output.status.success(), "{arguments:?}: {}: {said}", output.status);
         Ok(serde_json::from_slice(&output.stdout)?)
     }
 

@@ -22,6 +22,9 @@ use holdfast_proto::v1;
 use holdfast::Holdfast;
 use postgres::Postgres;
 
+/// How often each load takes its turn; medians are shown.
+const TURNS: usize = 5;
+
 #[derive(Debug, clap::Parser)]
 struct Args {
     /// How many devices there are
@@ -30,8 +33,8 @@ struct Args {
     /// How often each query is made
     #[arg(long, default_value_t = 5)]
     rounds: usize,
-    /// Seconds for which each of the two takes reports
-    #[arg(long, default_value_t = 20)]
+    /// Seconds that a turn of a load lasts
+    #[arg(long, default_value_t = 10)]
     seconds: u64,
     /// Directory with PostgreSQL's programs
     #[arg(long, default_value = "/usr/lib/postgresql/15/bin")]
@@ -136,7 +139,6 @@ async fn main() -> Result<()> {
         println!("SKIPPED: {} has no PostgreSQL (Debian: postgresql)", args.postgres.display());
         return Ok(());
     }
-    let theirs = holdfast::taken(args.seconds, args.dir.as_deref()).await?;
     let postgres = Postgres::start(&args.postgres, args.dir.as_deref())?;
     let begun = Instant::now();
     postgres.fill(args.devices)?;
@@ -160,15 +162,28 @@ async fn main() -> Result<()> {
     let pages =
         queries(args.devices, args.rounds).into_iter().filter(|query| query.rounds == args.rounds);
     let pages: Vec<_> = pages.map(|query| query.report).collect();
-    let alone = beside::p99(&holdfast, args.seconds, Vec::new()).await?;
-    let busy = beside::p99(&holdfast, args.seconds, pages).await?;
+    let (mut alone, mut busy) = (Vec::new(), Vec::new());
+    for _ in 0..TURNS {
+        alone.push(beside::p99(&holdfast, args.seconds, Vec::new()).await?);
+        busy.push(beside::p99(&holdfast, args.seconds, pages.clone()).await?);
+    }
     println!(
-        "\np99 of 100 escrows/s: {alone:.1?} alone, {busy:.1?} beside 185 reports/s of devices and one query after the other"
+        "\np99 of 100 escrows/s: {:.1} ms alone, {:.1} ms beside 185 reports/s of devices and one query after the other",
+        median(alone),
+        median(busy)
     );
     println!("{}", holdfast.after_a_kill().await?);
     drop(holdfast);
-    let reports = postgres.taken(args.seconds)?;
+    let (mut theirs, mut ours) = (Vec::new(), Vec::new());
+    for _ in 0..TURNS {
+        theirs.push(postgres.taken(args.seconds)?);
+        ours.push(holdfast::taken(args.seconds, args.dir.as_deref()).await?);
+    }
+    let [theirs, ours] = [theirs, ours].map(|mut rates| {
+        rates.sort_unstable_by(f64::total_cmp);
+        rates.get(TURNS / 2).copied().unwrap_or_default()
+    });
     println!("\n| | PostgreSQL | Holdfast | |\n|---|---|---|---|");
-    row("reports a second", reports, theirs, theirs / reports);
+    row("reports a second", theirs, ours, ours / theirs);
     Ok(())
 }

@@ -6,6 +6,7 @@ use serde::Serialize;
 use super::named::{self, NamedDevice};
 use super::{Context, Done};
 use crate::client::wire;
+use crate::clock::{Clock as _, SystemClock};
 use crate::console::{Exit, Sheet, Show, dash, time};
 use crate::domain::{FieldError, User, limits};
 use crate::views::{ChangedView, user_text};
@@ -105,6 +106,7 @@ struct ExemptionView {
 impl From<v1::Exemption> for ExemptionView {
     fn from(exemption: v1::Exemption) -> Self {
         let state = match exemption.state() {
+            _ if exemption.until_ms <= SystemClock.now().as_millis() => "over",
             v1::ExemptionState::Requested => "requested",
             v1::ExemptionState::Approved => "approved",
             v1::ExemptionState::Refused => "refused",

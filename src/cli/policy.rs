@@ -15,6 +15,11 @@ use crate::fs::text;
 use crate::report::Report;
 use crate::views::{ChangedView, DeviceView};
 
+/// The column of a summary that counts all devices.
+const ALL: &str = "Managed Computers";
+/// MBAM's code for rules that contradict each other.
+const CONTRADICTION: u32 = 11;
+
 /// What to do with the compliance policy.
 #[derive(Debug, clap::Subcommand)]
 pub(super) enum PolicyCommand {
@@ -24,7 +29,7 @@ pub(super) enum PolicyCommand {
     Set {
         /// The policy (TOML)
         file: PathBuf,
-        /// Only show how many devices would comply, and how many do now
+        /// Only show how many devices would comply, how many do now, and what may be a mistake
         #[arg(long)]
         dry_run: bool,
     },
@@ -52,9 +57,7 @@ pub(super) async fn run(context: &Context, command: PolicyCommand) -> Done {
             context.printer.print(&PolicyView::from(in_force(&client).await?))?
         }
         PolicyCommand::Set { file, dry_run: true } => {
-            let now = summary(&client, None).await?;
-            let then = summary(&client, Some(read(&file)?)).await?;
-            context.printer.print(&DryRunView { now, then })?;
+            context.printer.print(&dry_run(&client, read(&file)?).await?)?;
         }
         PolicyCommand::Set { file, dry_run: false } => {
             let text = read(&file)?;
@@ -104,13 +107,48 @@ async fn in_force(client: &Client) -> Result<v1::CompliancePolicy, CliError> {
     }))
 }
 
-/// How many devices comply with a policy, or with the one in force.
+/// What a policy would make of the devices, and what may be a mistake in it.
+async fn dry_run(client: &Client, text: String) -> Result<DryRunView, CliError> {
+    let policy = CompliancePolicy::parse(&text)?;
+    let under_it = v1::RunReportRequest { policy: Some(text), ..Default::default() };
+    let now = summary(client, v1::RunReportRequest::default()).await?;
+    let then = summary(client, under_it.clone()).await?;
+    let count =
+        async |request| Ok::<_, CliError>(summary(client, request).await?.get(ALL).copied());
+    let mut warnings = Vec::new();
+    if let (Some(0), Some(1..)) = (then.get("Compliant"), then.get(ALL)) {
+        warnings.push("NO DEVICE MEETS THIS POLICY".to_owned());
+    }
+    let torn = v1::RunReportRequest { reason: Some(CONTRADICTION), ..under_it };
+    if let Some(devices @ 1..) = count(torn).await? {
+        warnings.push(format!(
+            "devices that can never meet it: {devices}. One section requires of them what another forbids (code {CONTRADICTION})"
+        ));
+    }
+    for group in policy.groups() {
+        if policy.of(&[group.clone()].into()).conflict {
+            warnings.push(format!(
+                "[groups.{group}] contradicts [all]: no device of that group can meet both"
+            ));
+        }
+        let of_it = v1::RunReportRequest { group: group.to_string(), ..Default::default() };
+        if count(of_it).await? == Some(0) {
+            warnings.push(format!("no device is in the group {group}"));
+        }
+    }
+    if policy.sections().all(|(_, rules)| rules.entries().is_empty()) {
+        warnings.push("it has no rules: no drive would have to be encrypted".to_owned());
+    }
+    Ok(DryRunView { now, then, warnings })
+}
+
+/// How many of the devices that a request is about there are of each kind.
 async fn summary(
     client: &Client,
-    policy: Option<String>,
+    request: v1::RunReportRequest,
 ) -> Result<BTreeMap<String, u64>, CliError> {
     let report = Report::EnterpriseCompliance.name().to_owned();
-    let request = v1::RunReportRequest { report, policy, ..Default::default() };
+    let request = v1::RunReportRequest { report, ..request };
     let mut report = client.report(&request).await?;
     let mut counts = BTreeMap::new();
     while let Some(part) = report.next().await? {
@@ -178,7 +216,7 @@ impl Show for PolicyView {
                 format!("# Version {version}, set by {} at {}", self.set_by, time(self.set_at_ms))
             }
         };
-        Sheet::new().line(head).line(self.policy.trim_end())
+        Sheet::new().line(head).line(self.policy.trim_end().replace("\r\n", "\n"))
     }
 }
 
@@ -187,6 +225,7 @@ impl Show for PolicyView {
 struct DryRunView {
     now: BTreeMap<String, u64>,
     then: BTreeMap<String, u64>,
+    warnings: Vec<String>,
 }
 
 impl Show for DryRunView {
@@ -199,10 +238,7 @@ impl Show for DryRunView {
             .keys()
             .map(|column| [column.clone(), of(&self.now, column), of(&self.then, column)]);
         let sheet = Sheet::new().table(["devices", "now", "with this policy"], rows);
-        match (self.then.get("Compliant"), self.then.get("Managed Computers")) {
-            (Some(0), Some(1..)) => sheet.line("NO DEVICE MEETS THIS POLICY"),
-            _ => sheet,
-        }
+        self.warnings.iter().fold(sheet, |sheet, warning| sheet.line(format!("warning: {warning}")))
     }
 }
 

@@ -170,7 +170,7 @@ async fn make(context: &Context, request: v1::RunReportRequest) -> Done {
     let request = v1::RunReportRequest { csv: context.printer.format() == Format::Csv, ..request };
     let report = context.connection.client()?.report(&request).await;
     let report = report.map_err(|error| or_stale(error, request.stale))?;
-    let heading = report_heading(&report.head, request.stale);
+    let heading = report_heading(&report.head);
     show(context, report, heading).await
 }
 

@@ -6,6 +6,7 @@ mod output;
 mod stop;
 
 use std::ffi::OsString;
+use std::io::Write as _;
 use std::process::ExitCode;
 
 pub use exit::{CliError, Exit, exit_of};
@@ -39,10 +40,11 @@ pub(crate) fn finish(done: Done, printer: Printer) -> ExitCode {
     match done {
         Ok(exit) => exit.into(),
         Err(error) => {
-            printer.progress(match printer.format() {
-                Format::Table | Format::Csv => format!("error: {error}"),
-                Format::Json => error.to_json(),
-            });
+            match printer.format() {
+                Format::Table | Format::Csv => printer.progress(format!("error: {error}")),
+                // As it is: an escape for a person is none for JSON. What can't be written is lost.
+                Format::Json => drop(writeln!(std::io::stderr().lock(), "{}", error.to_json())),
+            }
             error.exit().into()
         }
     }

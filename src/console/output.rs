@@ -2,7 +2,7 @@
 //!
 //! A command builds one value that knows both forms; it never writes to stdout itself.
 
-use std::io::Write as _;
+use std::io::{IsTerminal as _, Write as _};
 
 use comfy_table::presets::NOTHING;
 use comfy_table::{ContentArrangement, Table};
@@ -43,7 +43,7 @@ impl Sheet {
     /// With a line of text.
     #[must_use]
     pub fn line(mut self, line: impl AsRef<str>) -> Self {
-        self.text.push_str(line.as_ref());
+        self.text.push_str(&harmless(line.as_ref()));
         self.text.push('\n');
         self
     }
@@ -84,7 +84,7 @@ impl Sheet {
 
     fn lines(mut self, table: &Table) -> Self {
         for line in table.lines() {
-            self.text.push_str(line.trim_end());
+            self.text.push_str(&harmless(line.trim_end()));
             self.text.push('\n');
         }
         self
@@ -94,6 +94,21 @@ impl Sheet {
     pub fn as_str(&self) -> &str {
         &self.text
     }
+}
+
+/// A text that does nothing to a terminal: names come from outside. Control characters are spelt out, and those that turn the direction of what
+/// follows or break a line.
+fn harmless(text: &str) -> String {
+    let mut shown = String::with_capacity(text.len());
+    for letter in text.chars() {
+        let turns = matches!(letter, '\u{2028}'..='\u{202e}' | '\u{2066}'..='\u{2069}');
+        if turns || letter.is_control() && !matches!(letter, '\n' | '\t') {
+            shown.extend(letter.escape_unicode());
+        } else {
+            shown.push(letter);
+        }
+    }
+    shown
 }
 
 fn plain_table() -> Table {
@@ -159,7 +174,21 @@ impl Printer {
     /// Writes a line of progress to stderr. What can't be written is lost: there is nowhere to say so.
     pub fn progress(self, line: impl AsRef<str>) {
         let mut stderr = std::io::stderr().lock();
-        drop(writeln!(stderr, "{}", line.as_ref()));
+        drop(writeln!(stderr, "{}", harmless(line.as_ref())));
+    }
+
+    /// Shows on stderr that the count of things done has grown from `before`: as a bar on a terminal, elsewhere in a line for each tenth.
+    pub fn bar(self, (before, done): (usize, usize), all: usize, things: &str) {
+        const WIDTH: usize = 40;
+        let mut stderr = std::io::stderr().lock();
+        let share = |done: usize, of: usize| done.saturating_mul(of) / all.max(1);
+        if stderr.is_terminal() {
+            let (bar, end) = ("#".repeat(share(done, WIDTH)), if done < all { "" } else { "\n" });
+            // Back at the beginning of the line, so that an error is written over it.
+            drop(write!(stderr, "[{bar:WIDTH$}] {done} of {all} {things}{end}\r"));
+        } else if done < all && share(done, 10) > share(before, 10) {
+            drop(writeln!(stderr, "{done} of {all} {things}"));
+        }
     }
 }
 
@@ -203,6 +232,15 @@ pub(crate) fn dash(text: &str) -> String {
 #[cfg(test)]
 mod tests {
     use super::*;
+
+    #[test]
+    fn nothing_that_is_shown_does_anything_to_a_terminal() {
+        let sheet = Sheet::new()
+            .line("# \x1b[31m\u{9b}\n\tBüro")
+            .facts([("name", "pc\u{202e}1".to_owned())]);
+        assert!(sheet.as_str().starts_with("# \\u{1b}[31m\\u{9b}\n\tBüro\n"), "{sheet:?}");
+        assert!(sheet.as_str().ends_with("pc\\u{202e}1\n"), "{sheet:?}");
+    }
 
     #[test]
     fn a_table_has_a_header_and_no_trailing_blanks() {

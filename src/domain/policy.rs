@@ -133,6 +133,11 @@ impl CompliancePolicy {
         std::iter::once(("all".to_owned(), &self.all)).chain(groups)
     }
 
+    /// The groups that it has a section for.
+    pub fn groups(&self) -> impl Iterator<Item = &GroupName> {
+        self.groups.keys()
+    }
+
     /// What is wanted of a device that is in these groups.
     pub fn of(&self, groups: &BTreeSet<GroupName>) -> DevicePolicy {
         let own = groups.iter().filter_map(|group| self.groups.get(group));

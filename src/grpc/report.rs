@@ -44,7 +44,7 @@ impl ReportService for Api {
         };
         let running = self.gate.call(request, Operation::RunReport, begin).await?.into_inner();
         let parts = if csv { report_parts::<Csv> } else { report_parts::<Cells> };
-        Ok(Response::new(parts(running, Arc::clone(&self.gate))))
+        Ok(Response::new(parts(running, stale, Arc::clone(&self.gate))))
     }
 
     type RunRecoveryAuditStream = AuditParts;
@@ -59,7 +59,7 @@ impl ReportService for Api {
         };
         let begun = self.gate.call(request, Operation::RunRecoveryAudit, begin).await?;
         let parts = if csv { audit_parts::<Csv> } else { audit_parts::<Cells> };
-        let parts = parts(begun.into_inner(), self.context.now(), Arc::clone(&self.gate));
+        let parts = parts(begun.into_inner(), (self.context.now(), stale), Arc::clone(&self.gate));
         Ok(Response::new(Box::pin(
             parts.map_ok(|part| v1::RunRecoveryAuditResponse { part: Some(part) }),
         )))
@@ -121,7 +121,7 @@ impl Form for Csv {
     }
 }
 
-fn report_parts<F: Form>(mut running: Running, gate: Arc<Gate>) -> Parts {
+fn report_parts<F: Form>(mut running: Running, stale: bool, gate: Arc<Gate>) -> Parts {
     let heading = running.heading;
     Box::pin(async_stream::try_stream! {
         yield v1::RunReportResponse {
@@ -129,6 +129,7 @@ fn report_parts<F: Form>(mut running: Running, gate: Arc<Gate>) -> Parts {
             age_ms: encode::age_ms(heading.read.age),
             policy_version: heading.policy_version,
             time_ms: heading.time.as_millis(),
+            linearizable: !stale,
             ..F::head(running.report().columns())
         };
         while let Some(lines) = running.next_lines::<F>().await.map_err(|error| gate.status(error))? {
@@ -144,7 +145,7 @@ fn report_parts<F: Form>(mut running: Running, gate: Arc<Gate>) -> Parts {
 
 fn audit_parts<F: Form>(
     (wanted, mut listing): (Requests, Listing),
-    now: Timestamp,
+    (now, stale): (Timestamp, bool),
     gate: Arc<Gate>,
 ) -> Parts {
     Box::pin(async_stream::try_stream! {
@@ -152,6 +153,7 @@ fn audit_parts<F: Form>(
             applied_index: listing.head.read.applied_index,
             age_ms: encode::age_ms(listing.head.read.age),
             time_ms: now.as_millis(),
+            linearizable: !stale,
             ..F::head(&AUDIT_COLUMNS)
         };
         while let Some(lines) =

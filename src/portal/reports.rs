@@ -209,7 +209,7 @@ impl Requests {
         let at = |field, text: &str| {
             let time = if text.is_empty() { Ok(None) } else { read_time(text).map(Some) };
             let time = time.map_err(|what| FieldError::new(field, what))?;
-            Ok(time.map_or(0, |time| u64::try_from(time.as_millisecond()).unwrap_or(0)))
+            Ok(time.map_or(0, |time| u64::try_from(time.as_millisecond()).unwrap_or(0).max(1)))
         };
         Ok(v1::RunRecoveryAuditRequest {
             helpdesk_user: self.helpdesk_user.clone(),
@@ -275,7 +275,7 @@ impl Portal {
         let report = report.to_owned();
         let request = v1::RunReportRequest { report, silent_days, ..Default::default() };
         let parts = self.report(person, request).await?;
-        Ok(read(parts, |head| report_heading(head, false), usize::MAX).await?.0)
+        Ok(read(parts, report_heading, usize::MAX).await?.0)
     }
 }
 
@@ -286,7 +286,6 @@ pub(super) async fn one(
     Query(wanted): Query<Wanted>,
 ) -> Answer {
     let request = wanted.request(&name)?;
-    let stale = request.stale;
     let own = || {
         format!(
             "/reports/{name}?{}",
@@ -297,7 +296,7 @@ pub(super) async fn one(
     if wanted.format == "csv" {
         return Ok(as_csv(&name, parts));
     }
-    let (report, next) = read(parts, |head| report_heading(head, stale), usize::MAX).await?;
+    let (report, next) = read(parts, report_heading, usize::MAX).await?;
     let next = if next.is_empty() { next } else { wanted.query(false, &next) };
     let csv = wanted.query(true, "");
     let device = report.columns.iter().position(|column| column == DEVICE).unwrap_or(usize::MAX);
@@ -357,8 +356,7 @@ pub(super) async fn audit(
     if wanted.format == "csv" {
         return Ok(as_csv("recovery-audit", parts));
     }
-    let heading = |head: &v1::RunReportResponse| standing(head.applied_index, head.age_ms, false);
-    let (mut report, _) = read(parts, heading, REQUESTS + 1).await?;
+    let (mut report, _) = read(parts, standing, REQUESTS + 1).await?;
     report.cells.reverse();
     let more = report.cells.len() > REQUESTS;
     report.cells.truncate(REQUESTS);

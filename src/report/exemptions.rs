@@ -3,7 +3,7 @@
 use std::collections::BTreeMap;
 
 use super::row::written;
-use crate::domain::{Exemption, Timestamp};
+use crate::domain::{DeviceId, Exemption, Timestamp};
 use crate::state::ExemptionRecord;
 
 /// All exemptions, by their users as a person writes them in lower case.
@@ -15,9 +15,10 @@ impl Exemptions {
         self.0.insert(written(&record.user).to_ascii_lowercase(), record);
     }
 
-    /// What these users together are: exempt only if each of them is.
+    /// What these users together are at a device: exempt only if each of them is.
     pub(super) fn of<'a>(
         &self,
+        device: DeviceId,
         users: impl IntoIterator<Item = &'a str>,
         now: Timestamp,
     ) -> Exemption {
@@ -26,7 +27,7 @@ impl Exemptions {
         }
         let of = |user: &str| {
             let record = self.0.get(&user.to_ascii_lowercase());
-            record.map_or(Exemption::None, |record| record.grants(now))
+            record.map_or(Exemption::None, |record| record.grants(device, now))
         };
         users.into_iter().map(of).min().unwrap_or_default()
     }

@@ -1,6 +1,7 @@
 //! All that reports are made of, as tables for other programs. Names of tables and columns stay as they are (docs/reports.md).
 
 use std::collections::{BTreeMap, BTreeSet};
+use std::time::Duration;
 
 use super::cells::Cell;
 use super::exemptions::Exemptions;
@@ -151,7 +152,7 @@ impl Exporter {
         &mut self,
         cluster: ClusterId,
         index: u64,
-        stale_seconds: u64,
+        age: Duration,
     ) -> Result<ExportLine, StoreError> {
         let policy = self.policy.as_ref().map(parsed_policy).transpose()?;
         let policy = policy.unwrap_or_else(CompliancePolicy::usual);
@@ -163,7 +164,8 @@ impl Exporter {
             cluster.to_string().into(),
             index.into(),
             self.policy.as_ref().map_or(0, |policy| policy.version).into(),
-            stale_seconds.into(),
+            // A server that has had no contact to a majority since it started does not know.
+            if age == Duration::MAX { "".into() } else { age.as_secs().into() },
         ];
         Ok((ExportTable::Export, line))
     }
@@ -185,7 +187,7 @@ impl Exporter {
         let set = self.set_of.get(&device.id).and_then(|number| self.sets.get(*number));
         let Some((groups, policy)) = set.or(self.sets.first()) else { return Vec::new() };
         let users: Vec<_> = device.users.iter().map(written).collect();
-        let exemption = self.exemptions.of(users.iter().map(String::as_str), self.now);
+        let exemption = self.exemptions.of(device.id, users.iter().map(String::as_str), self.now);
         let judged = Judged::of(device, policy.clone(), exemption, self.now);
         let groups: Vec<_> = groups.iter().map(ToString::to_string).collect();
         let id = || Cell::from(device.id.to_string());

@@ -83,7 +83,7 @@ impl Fleet {
         Ok(fleet)
     }
 
-    /// Follows changes of the store, the oldest first.
+    /// Follows changes of the store, the oldest first. [`Fleet::settle`] has to come before devices are selected.
     ///
     /// # Errors
     /// A local fault of the store.
@@ -105,12 +105,17 @@ impl Fleet {
                 _ => {}
             }
         }
-        self.rows.settle();
+        self.rows.make_room();
         let age = now.as_millis().saturating_sub(self.judged_at.as_millis());
         if new_rules || age > FRESH_MS {
             self.judge_all(now);
         }
         Ok(())
+    }
+
+    /// Puts the names of new devices in order. Many at once cost each of them far less than a few.
+    pub fn settle(&mut self) {
+        self.rows.settle();
     }
 
     fn read_rules(&mut self, store: &impl Store) -> Result<(), StoreError> {
@@ -187,7 +192,7 @@ impl Fleet {
     fn judge(&mut self, place: usize, now: Timestamp) {
         let Some(entry) = self.rows.entry(place) else { return };
         let Some(set) = self.sets.get(entry.groups as usize) else { return };
-        let exemption = self.exemptions.of(entry.users(), now);
+        let exemption = self.exemptions.of(entry.id, entry.users(), now);
         let verdict = DeviceFacts { exemption, ..entry.facts() }.judge(&set.policy, now);
         if let Some(row) = self.rows.row_mut(place) {
             (row.exemption, row.status, row.codes) = (exemption, verdict.status, verdict.codes);
@@ -247,7 +252,7 @@ impl Fleet {
         counts
     }
 
-    /// The same of those that are wanted; under another policy if one is given.
+    /// The same of those that are wanted; under another policy if one is given, by which the filter goes too.
     pub fn counts_of(
         &self,
         filter: &Filter,
@@ -262,11 +267,14 @@ impl Fleet {
         let policies: Option<Vec<_>> = policies.map(Iterator::collect);
         let within = self.within(filter, reach);
         let mut counts = Counts::default();
-        let found = self.rows.find(filter, |row| is_in(&within, &row) && filter.takes(row, now));
-        for row in found.into_iter().filter_map(|place| self.rows.entry(place as usize)) {
-            let policy = policies.as_ref().and_then(|all| all.get(row.groups as usize));
-            let status = policy.map_or(row.status, |policy| row.facts().judge(policy, now).status);
-            counts.iter_mut().skip(status as usize).take(1).for_each(|count| *count += 1);
+        let found = self.rows.find(filter, |row| is_in(&within, &row));
+        for entry in found.into_iter().filter_map(|place| self.rows.entry(place as usize)) {
+            let policy = policies.as_ref().and_then(|all| all.get(entry.groups as usize));
+            let verdict = policy.map_or(entry.verdict(), |policy| entry.facts().judge(policy, now));
+            let row = Row { status: verdict.status, codes: verdict.codes, ..*entry.row };
+            if filter.takes(Entry { row: &row, ..entry }, now) {
+                counts.iter_mut().skip(row.status as usize).take(1).for_each(|count| *count += 1);
+            }
         }
         counts
     }

@@ -181,13 +181,15 @@ fn name(user: &str) -> &str {
     user.rsplit_once('\\').map_or(user, |(_, name)| name)
 }
 
-/// Three bits for each user, by the name: a Bloom filter, so that a search for one reads few texts.
+/// Five bits for each user, by the name: a Bloom filter, so that a search for one reads few texts.
 pub(super) fn bits_of<'a>(users: impl IntoIterator<Item = &'a str>) -> u32 {
     let bits = |user: &str| {
         let mut hasher = DefaultHasher::new();
         name(user).to_ascii_lowercase().hash(&mut hasher);
         let hash = hasher.finish();
-        1 << (hash % 32) | 1 << (hash / 32 % 32) | 1 << (hash / 1024 % 32)
+        // Five different ones, nearly always: fewer would be found among those of many other users.
+        let places = (0..12).map(|n| 1_u32 << (hash >> (5 * n) & 31));
+        places.fold(0_u32, |bits, bit| if bits.count_ones() < 5 { bits | bit } else { bits })
     };
     users.into_iter().fold(0, |all, user| all | bits(user))
 }

@@ -11,6 +11,9 @@ use crate::domain::DeviceId;
 /// So many are sorted when they are wanted; more are picked from the order that is kept.
 const FEW: usize = 1000;
 
+/// Rows whose users are looked at together.
+const PIECE: usize = 64;
+
 /// Rows, each in a place that it keeps.
 #[derive(Debug, Default)]
 pub(super) struct Rows {
@@ -83,8 +86,8 @@ impl Rows {
         (place, old)
     }
 
-    /// Puts new names in order, and makes room if much of what is kept is of no use any longer.
-    pub(super) fn settle(&mut self) {
+    /// Makes room if much of what is kept is of no use any longer.
+    pub(super) fn make_room(&mut self) {
         if self.pool.is_wasteful() {
             let old = std::mem::take(&mut self.pool);
             for (place, row) in self.rows.iter_mut().enumerate() {
@@ -93,6 +96,10 @@ impl Rows {
                 row.text = self.pool.add_text(place, old.text(row.text));
             }
         }
+    }
+
+    /// Puts new names in order.
+    pub(super) fn settle(&mut self) {
         if self.changed.is_empty() {
             return;
         }
@@ -104,7 +111,20 @@ impl Rows {
         if changed.first().is_some_and(|place| (*place as usize) < by_name.len()) {
             by_name.retain(|place| changed.binary_search(place).is_err());
         }
-        changed.sort_unstable_by(|one, other| self.compare(Order::Name, *one, *other));
+        // Most names differ in their beginnings, which can be compared without looking for each again and again.
+        let beginning = |place: u32| {
+            let name = self.entry(place as usize).map_or("", Entry::host_name);
+            let mut bytes = [0; 16];
+            bytes
+                .iter_mut()
+                .zip(name.bytes())
+                .for_each(|(to, byte)| *to = byte.to_ascii_lowercase());
+            u128::from_be_bytes(bytes)
+        };
+        changed.sort_by_cached_key(|place| beginning(*place));
+        for alike in changed.chunk_by_mut(|one, other| beginning(*one) == beginning(*other)) {
+            alike.sort_unstable_by(|one, other| self.compare(Order::Name, *one, *other));
+        }
         let mut merged = Vec::with_capacity(by_name.len() + changed.len());
         let mut rest = by_name.as_slice();
         for place in changed {
@@ -133,7 +153,14 @@ impl Rows {
         let is_wanted = |place: &u32| self.entry(*place as usize).is_some_and(&is_wanted);
         if !filter.user.is_empty() {
             let bits = bits_of([filter.user.as_str()]);
-            let may_use = (0..).zip(&self.users).filter(|(_, users)| *users & bits == bits);
+            let may = |users: &u32| users & bits == bits;
+            // Without a branch for each row, many are looked at in one instruction.
+            let pieces = (0..).step_by(PIECE).zip(self.users.chunks(PIECE));
+            let pieces =
+                pieces.filter(|(_, piece)| piece.iter().fold(false, |any, users| any | may(users)));
+            let may_use = pieces
+                .flat_map(|(first, piece)| (first..).zip(piece))
+                .filter(|(_, users)| may(users));
             return may_use.map(|(place, _)| place).filter(is_wanted).collect();
         }
         if !filter.computer.is_empty() {
@@ -251,7 +278,8 @@ mod tests {
             for id in (0..3000).map(|id| id * (round % 2 + 1)) {
                 let name = 7919 * (id + round) % 3001;
                 let host = if id % 2 == 0 { "PC" } else { "pc" };
-                let text = format!("{host}-{name}\nCORP\\eve{}", name % 97);
+                let long = if id % 3 == 0 { "-of-the-same-beginning" } else { "" };
+                let text = format!("{host}{long}-{name}\nCORP\\eve{}", name % 97);
                 table.put(row(id), &text, Traits::default());
                 texts.insert(id, text);
             }
@@ -268,6 +296,7 @@ mod tests {
             let model = Text::name("model", format!("{n:0250}")).unwrap();
             let text = format!("pc-2\n{n:04000}");
             table.put(row(2), &text, Traits { model, ..Traits::default() });
+            table.make_room();
             table.settle();
             most = most.max(table.pool.bytes());
             assert_eq!(table.entry(1).unwrap().host_name(), "pc-2");

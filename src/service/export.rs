@@ -49,7 +49,7 @@ impl Export {
             context.propose(permit, new_request_id(), body).await?;
         }
         let (now, cluster) = (context.now(), context.cluster());
-        let begun = context.scan(move |view| begin(view, now, cluster, read.age.as_secs()));
+        let begun = context.scan(move |view| begin(view, now, cluster, read.age));
         let (mut rest, exporter, first) = begun.await?;
         rest.truncate(if with_audit { 2 } else { 1 });
         Ok(Self { context, rest, exporter: Arc::new(exporter), _place: place, first })
@@ -88,7 +88,7 @@ fn begin(
     view: &View,
     now: Timestamp,
     cluster: ClusterId,
-    stale_seconds: u64,
+    age: std::time::Duration,
 ) -> Result<(Vec<Frozen>, Exporter, Vec<ExportLine>), StoreError> {
     let [all, audit, rules] = view.freeze_parts([
         (Table::Meta, Some(Table::Keys)),
@@ -104,6 +104,6 @@ fn begin(
     }
     let position = all.heads().and_then(|heads| heads.position);
     let index = position.map_or(0, |position| position.index);
-    lines.insert(0, exporter.begin(cluster, index, stale_seconds)?);
+    lines.insert(0, exporter.begin(cluster, index, age)?);
     Ok((vec![all, audit], exporter, lines))
 }

@@ -6,7 +6,7 @@ use tokio::time::Instant;
 
 use crate::auth::Permit;
 use crate::crypto::{Binding, Part};
-use crate::domain::{ClusterId, KeyVersion, ProtectorId, VolumeId};
+use crate::domain::{ClusterId, DeviceId, KeyVersion, ProtectorId, VolumeId};
 use crate::state::{CommandBody, ImportedKey, KeyRef, SealedKey, StoreError, query};
 use crate::storage::view::View;
 
@@ -16,9 +16,14 @@ use super::rotation::binding_of;
 use super::{EscrowService, Opener, ServiceError};
 
 /// Keys in an entry while others write: as much work as an escrow has to wait for anyway.
-const FEW: usize = 40;
+const FEW: usize = 20;
+/// How many times as long as such an entry took the pause after it is.
+const PAUSE: u32 = 6;
 /// For so long after somebody else's entry more are expected.
 const OTHERS_FOR: Duration = Duration::from_millis(100);
+
+/// Most imported keys of a device that one without an id is compared with.
+const COMPARED: usize = 32;
 
 /// What the imports through one server know of other writers.
 #[derive(Debug, Default)]
@@ -96,7 +101,7 @@ impl EscrowService {
                 pace.others_at = Some(Instant::now());
             }
             if shares {
-                tokio::time::sleep((begun.elapsed() * 2).min(OTHERS_FOR / 2)).await;
+                tokio::time::sleep((begun.elapsed() * PAUSE).min(OTHERS_FOR / 4)).await;
             }
             keys = later;
         }
@@ -110,7 +115,7 @@ impl EscrowService {
         permit: &Permit,
         keys: &[ImportedKey],
     ) -> Result<bool, ServiceError> {
-        let ids: Vec<_> = keys.iter().map(|key| key.protector).collect();
+        let ids: Vec<_> = keys.iter().map(|key| (key.device, key.protector)).collect();
         let compares = self.context.scan(move |view| {
             for id in ids {
                 if !known(view, id)?.is_empty() {
@@ -135,7 +140,7 @@ impl EscrowService {
             let mut opener = None;
             let mut outcomes = Vec::with_capacity(keys.len());
             for key in &keys {
-                let known = known(view, key.protector)?;
+                let known = known(view, (key.device, key.protector))?;
                 if known.is_empty() {
                     outcomes.push(Ok(ImportOutcome::Taken));
                     continue;
@@ -159,8 +164,24 @@ fn imported_at(protector: ProtectorId) -> KeyRef {
     KeyRef { protector, version: KeyVersion::IMPORTED }
 }
 
-/// What is stored by this id: the newest key of a device, and the one from another system.
-fn known(view: &View, protector: ProtectorId) -> Result<Vec<SealedKey>, StoreError> {
+/// What a key may be the same as: what is stored by its id. If its source had no id and the import made one up, the device's other keys as well.
+fn known(
+    view: &View,
+    (device, protector): (DeviceId, ProtectorId),
+) -> Result<Vec<SealedKey>, StoreError> {
+    let mut known = by_id(view, protector)?;
+    if DeviceId::new(protector.uuid()).may_be_of_name() {
+        for at in query::keys_at(view, device, COMPARED)? {
+            if at.protector != protector {
+                known.extend(query::sealed_key(view, at)?);
+            }
+        }
+    }
+    Ok(known)
+}
+
+/// The newest key of a device that has this id, and the one from another system.
+fn by_id(view: &View, protector: ProtectorId) -> Result<Vec<SealedKey>, StoreError> {
     let newest = query::sealed_key(view, KeyRef { protector, version: KeyVersion::NONE })?;
     let Some(newest) = newest else { return Ok(Vec::new()) };
     let imported = match newest.at.version {
@@ -196,6 +217,6 @@ fn compare(
     if known.iter().any(is_same) {
         return Ok(ImportOutcome::Known);
     }
-    let is_taken = known.iter().any(|known| known.at.version == KeyVersion::IMPORTED);
+    let is_taken = known.iter().any(|known| known.at == imported_at(new.protector));
     Ok(if is_taken { ImportOutcome::Different } else { ImportOutcome::Taken })
 }

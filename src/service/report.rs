@@ -19,6 +19,9 @@ const PAGE: usize = 1000;
 /// How long a report waits for others that bring the table up to date.
 const TURN: Duration = Duration::from_secs(1);
 
+/// So many changes at once are those of an import. Its names are put in order when it has ended, or when a report is wanted.
+const BURST: usize = 1000;
+
 /// Keeps the table of all devices, and makes reports of it.
 pub struct ReportService {
     context: Arc<Context>,
@@ -79,7 +82,7 @@ impl ReportService {
             .scan(move |view| {
                 let _turn = service.turn.lock();
                 view.follow();
-                if service.follow(view, now)? {
+                if service.follow(view, now, BURST)? {
                     return Ok(());
                 }
                 // What changes from here on is noted.
@@ -172,13 +175,13 @@ impl ReportService {
     /// Brings the table up to date in turn with others. False if there is none, or others take too long.
     fn catch_up(&self, view: &View, now: Timestamp) -> Result<bool, StoreError> {
         match self.turn.try_lock_for(TURN) {
-            Some(_turn) => self.follow(view, now),
+            Some(_turn) => self.follow(view, now, usize::MAX),
             None => Ok(false),
         }
     }
 
-    /// Brings the table up to date. False if there is none.
-    fn follow(&self, view: &View, now: Timestamp) -> Result<bool, StoreError> {
+    /// Brings the table up to date; the order of names only after fewer changes than `burst`. False if there is no table.
+    fn follow(&self, view: &View, now: Timestamp, burst: usize) -> Result<bool, StoreError> {
         let changes = view.take_changes();
         let mut fleet = self.fleet.write();
         if changes.replaced {
@@ -187,6 +190,9 @@ impl ReportService {
         match &mut *fleet {
             Some(fleet) => {
                 fleet.follow(view, &changes.records, now)?;
+                if changes.records.len() < burst {
+                    fleet.settle();
+                }
                 let epochs = query::keyring(view)?.map(|keyring| keyring.epochs);
                 let epoch = epochs.and_then(|epochs| epochs.last().map(|newest| newest.epoch));
                 let unopened = self.context.unopened.lock().clone();

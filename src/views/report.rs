@@ -20,25 +20,25 @@ const BARS: [(f64, char); 8] = [
 ];
 
 /// Where a report stands, for a person.
-pub(crate) fn report_heading(head: &v1::RunReportResponse, stale: bool) -> String {
+pub(crate) fn report_heading(head: &v1::RunReportResponse) -> String {
     let policy = match head.policy_version {
         0 => "the usual policy".to_owned(),
         version => format!("version {version} of the policy"),
     };
     let made = time(head.time_ms);
-    format!("made at {made} by {policy}, {}", standing(head.applied_index, head.age_ms, stale))
+    format!("made at {made} by {policy}, {}", standing(head))
 }
 
 /// Of which state, and how old that is.
-pub(crate) fn standing(index: u64, age_ms: u64, stale: bool) -> String {
-    let age = match (stale, age_ms) {
+pub(crate) fn standing(head: &v1::RunReportResponse) -> String {
+    let age = match (!head.linearizable, head.age_ms) {
         (false, _) => "current".to_owned(),
         (true, u64::MAX) => {
             "STALE: this server has had no contact to a majority since it started".to_owned()
         }
         (true, age) => format!("STALE: {} s without contact to a majority", age / 1000),
     };
-    format!("log index {index}, {age}")
+    format!("log index {}, {age}", head.applied_index)
 }
 
 /// A cell for a person.
@@ -69,7 +69,9 @@ pub(crate) struct ReportView {
     made_at: String,
     policy_version: u64,
     applied_index: u64,
-    age_ms: u64,
+    linearizable: bool,
+    /// `None` if the server has had no contact to a majority since it started.
+    age_ms: Option<u64>,
     lines: Vec<Map<String, Value>>,
     #[serde(skip)]
     pub(crate) heading: String,
@@ -86,7 +88,8 @@ impl ReportView {
             made_at: time(head.time_ms),
             policy_version: head.policy_version,
             applied_index: head.applied_index,
-            age_ms: head.age_ms,
+            linearizable: head.linearizable,
+            age_ms: Some(head.age_ms).filter(|age| *age < u64::MAX),
             lines: Vec::new(),
             heading,
             columns: head.columns.clone(),

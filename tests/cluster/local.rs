@@ -186,7 +186,7 @@ async fn the_demonstration_holds_and_leaves_nothing_running() {
     let (code, out, err) = ended(start(&["demo"])).await;
     assert_eq!(code, Some(0), "{out}\n{err}");
     let end = out.lines().last().unwrap();
-    let took = end.strip_prefix("All 11 steps held, in ").and_then(|end| end.strip_suffix(" s."));
+    let took = end.strip_prefix("All 12 steps held, in ").and_then(|end| end.strip_suffix(" s."));
     let took = took.unwrap_or_else(|| panic!("{out}")).parse().unwrap();
     assert!(Duration::from_secs_f64(took) <= PATIENCE * slow(), "{out}");
     for server in processes(&out) {

@@ -58,6 +58,7 @@ mod passwords;
 mod peer_unseal;
 mod peers;
 mod planted;
+mod policy;
 mod portal;
 mod ports;
 mod power_loss;

@@ -17,8 +17,9 @@ pub(in crate::cli) struct TimeArgs {
 impl TimeArgs {
     /// Both in milliseconds since the Unix epoch; 0 for no bound.
     pub(in crate::cli) fn millis(self) -> [u64; 2] {
-        [self.since, self.until]
-            .map(|time| time.map_or(0, |time| u64::try_from(time.as_millisecond()).unwrap_or(0)))
+        [self.since, self.until].map(|time| {
+            time.map_or(0, |time| u64::try_from(time.as_millisecond()).unwrap_or(0).max(1))
+        })
     }
 }
 

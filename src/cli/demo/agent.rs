@@ -158,7 +158,7 @@ async fn show_report(story: &mut Story, laptop: &Laptop) -> Result<(), CliError>
     let (report, computer) = (Report::ComputerDrives.name().to_owned(), HOST_NAME.to_owned());
     let request = v1::RunReportRequest { report, computer, ..Default::default() };
     let report = laptop.help_desk.report(&request).await?;
-    let heading = report_heading(&report.head, false);
+    let heading = report_heading(&report.head);
     let view = read(report, heading).await?;
     story.show(&view)?;
     if !view.sheet().as_str().contains(&laptop.disk.display().to_string()) {

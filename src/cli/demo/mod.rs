@@ -18,6 +18,9 @@ use super::{Context, Done};
 use crate::client::{AuditFilter, ChainVerifier, Client, KeyQuery};
 use crate::console::{CliError, Exit, Stop};
 use crate::domain::{DeviceId, OperatorName, Role};
+use crate::report::Report;
+use crate::views::report_heading;
+use holdfast_proto::v1;
 use keys::DemoKey;
 use story::Story;
 use uuid::Uuid;
@@ -96,6 +99,7 @@ async fn run_servers(story: &mut Story, dir: PathBuf) -> Result<(), CliError> {
     let writers = Writers::start(&stage.writer, stage.writer_device, WRITERS);
     let killed = kill_leader(story, &mut stage, &writers).await?;
     disclose(story, &stage).await?;
+    report(story, &stage).await?;
     restart(story, &mut stage, killed).await?;
     seal(story, &stage, &writers).await?;
     delete_view(story, &mut stage, killed, &writers).await?;
@@ -223,6 +227,21 @@ async fn disclose(story: &mut Story, stage: &Stage) -> Result<(), CliError> {
             disclosed.audit.sequence
         ))?;
     }
+    story.held()
+}
+
+async fn report(story: &mut Story, stage: &Stage) -> Result<(), CliError> {
+    story.begin("Reports are there too: which drives does a key still open that was read out?")?;
+    let report = Report::NotRotated.name().to_owned();
+    let report =
+        stage.help_desk.report(&v1::RunReportRequest { report, ..Default::default() }).await?;
+    let heading = report_heading(&report.head);
+    let view = super::report::read(report, heading).await?;
+    story.show(&view)?;
+    if view.cells.len() != stage.keys.len() {
+        return Err(CliError::failed("the report does not have a line for each disclosed key"));
+    }
+    story.note("an agent replaces such keys by itself; MBAM's reports: holdfast report --help")?;
     story.held()
 }
 

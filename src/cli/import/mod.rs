@@ -24,8 +24,6 @@ const PART: usize = limits::IMPORTED_KEYS / 4;
 const PACKAGE_BYTES: usize = 60 * 1024;
 /// Most keys without an id that one computer may have.
 const COMPUTER_KEYS: u32 = 1000;
-/// Keys after which the progress is said.
-const SAID: usize = 50_000;
 /// Lines of a list that a person sees; JSON has them all.
 const SHOWN: usize = 20;
 
@@ -217,7 +215,6 @@ async fn send(
     view: &mut ImportView,
 ) -> Result<(), CliError> {
     let client = context.connection.client()?;
-    let (all, mut done) = (keys.len(), 0);
     let mut parts = vec![Vec::new()];
     for found in keys {
         let (place, computer) = (found.place.to_string(), found.computer.name.clone());
@@ -234,15 +231,13 @@ async fn send(
             Err(why) => view.refused.push(RefusedView { place, computer, protector_id, why }),
         }
     }
+    let (all, mut done) = (parts.iter().map(Vec::len).sum(), 0);
     let parts = stream::iter(parts).map(|part| send_part(&client, part, dry_run));
     let mut parts = parts.buffer_unordered(IN_FLIGHT);
     while let Some(sent) = parts.try_next().await? {
-        let before = done / SAID;
+        context.printer.bar((done, done + sent.len()), all, "keys");
         done += sent.len();
         sent.into_iter().for_each(|sent| view.count(sent));
-        if done / SAID > before {
-            context.printer.progress(format!("{done} of {all} keys"));
-        }
     }
     Ok(())
 }

@@ -74,7 +74,7 @@ pub(super) async fn run(context: &Context, args: AuditArgs) -> Done {
     };
     let report = context.connection.client()?.recovery_audit(&request).await;
     let report = report.map_err(|error| or_stale(error, args.stale))?;
-    let standing = standing(report.head.applied_index, report.head.age_ms, args.stale);
+    let standing = standing(&report.head);
     let heading = format!("made at {} from the audit trail, {standing}", time(report.head.time_ms));
     show(context, report, heading).await
 }

@@ -77,6 +77,10 @@ async fn an_import_can_be_repeated_and_tells_the_same_key_from_another_one() {
         sealed(&bench, DeviceId::of_name("pc-1.x"), ProtectorId::from_bytes([7; 16]), &one);
     let again = vec![elsewhere, key(8, &one), key(9, &one)];
     assert_eq!(import(again, false).await, [Known, Different, Taken]);
+    // From a source without ids, for which the import makes one up.
+    let made_up = ProtectorId::new(DeviceId::of_name("pc-1/1").uuid());
+    assert_eq!(import(vec![sealed(&bench, by_name, made_up, &one)], false).await, [Known]);
+    assert_eq!(import(vec![sealed(&bench, by_name, made_up, "a third")], false).await, [Taken]);
 }
 
 #[tokio::test]

@@ -43,7 +43,8 @@ impl<S: Store> Batch<'_, S> {
         self.finish_change(context, changed)
     }
 
-    /// A device asks for a user of its own, or the help desk for any. One that is not over stays as it is.
+    /// A device asks for a user of its own, or the help desk for any. One that is not over stays as it is, unless the help desk asks
+    /// after a device: that one counts for this device alone.
     pub(super) fn request_exemption(
         &mut self,
         context: &Context<'_>,
@@ -71,7 +72,9 @@ impl<S: Store> Batch<'_, S> {
         if let Some(refused) = known.as_ref().filter(|one| one.state == ExemptionState::Refused) {
             return Err(Rejection::ExemptionRefused(refused.until).into());
         }
-        let changed = known.is_none();
+        let is_device = |actor: &Actor| matches!(actor, Actor::Agent(_));
+        let changed =
+            known.is_none_or(|known| is_device(&known.by) && !is_device(&context.command.actor));
         if changed {
             self.put_exemption(&ExemptionRecord {
                 user: request.user.clone(),

@@ -4,8 +4,8 @@ use std::collections::BTreeSet;
 
 use super::{SCAN_RECORDS, Source, after, corrupt, decoded, keys, record};
 use crate::domain::{
-    Codes, CompliancePolicy, DeviceFacts, DevicePolicy, DriveFacts, Exemption, GroupName,
-    Timestamp, User, Verdict, VolumeId, limits,
+    Actor, Codes, CompliancePolicy, DeviceFacts, DeviceId, DevicePolicy, DriveFacts, Exemption,
+    GroupName, Timestamp, User, Verdict, VolumeId, limits,
 };
 use crate::state::records::{Device, ExemptionRecord, ExemptionState, PolicyVersion, Volume};
 use crate::state::{CodecError, DayTotal, Heads, Store, StoreError, Table};
@@ -102,18 +102,18 @@ pub(in crate::state) fn exemptions_from(
     }
 }
 
-/// Whether all of these users are exempt.
+/// Whether all of these users are exempt at a device.
 ///
 /// # Errors
 /// A local fault of the store.
 pub fn exemption_of(
     store: &impl Store,
-    users: &[User],
+    (device, users): (DeviceId, &[User]),
     now: Timestamp,
 ) -> Result<Exemption, StoreError> {
     let mut least = None;
     for user in users {
-        let exemption = exemption_from(store, user)?.map(|found| found.grants(now));
+        let exemption = exemption_from(store, user)?.map(|found| found.grants(device, now));
         least = Some(least.unwrap_or(Exemption::Granted).min(exemption.unwrap_or_default()));
     }
     Ok(least.unwrap_or_default())
@@ -129,7 +129,7 @@ pub fn verdict(
     (policy, groups): (&CompliancePolicy, &BTreeSet<GroupName>),
     now: Timestamp,
 ) -> Result<Judged, StoreError> {
-    let exemption = exemption_of(store, &device.users, now)?;
+    let exemption = exemption_of(store, (device.id, &device.users), now)?;
     Ok(Judged::of(device, policy.of(groups), exemption, now))
 }
 
@@ -161,10 +161,13 @@ impl Judged {
 }
 
 impl ExemptionRecord {
-    /// What it is good for now.
-    pub fn grants(&self, now: Timestamp) -> Exemption {
+    /// What it is good for now, at a device. A machine names its users itself: what it asks for counts for no other one before somebody has approved it.
+    pub fn grants(&self, device: DeviceId, now: Timestamp) -> Exemption {
         match self.state {
             _ if self.until <= now => Exemption::None,
+            ExemptionState::Requested if matches!(self.by, Actor::Agent(by) if by != device) => {
+                Exemption::None
+            }
             ExemptionState::Requested => Exemption::Temporary,
             ExemptionState::Approved => Exemption::Granted,
             ExemptionState::Refused => Exemption::None,

@@ -56,3 +56,22 @@ pub fn reports_import(
     let keys = imports_from(store, imported, None, SCAN_RECORDS)?;
     Ok(keys.into_iter().any(|key| device.volume_with(key).is_some()))
 }
+
+/// The keys that a device is known to have, or the one that it was joined to: the newest of each volume, and at most `limit` from other systems.
+///
+/// # Errors
+/// A local fault of the store.
+pub fn keys_at(
+    store: &impl Store,
+    device: DeviceId,
+    limit: usize,
+) -> Result<Vec<KeyRef>, StoreError> {
+    let device = match device_from(store, device)? {
+        Some(Device { joined: Some(joined), .. }) => device_from(store, joined)?,
+        device => device,
+    };
+    let Some(device) = device else { return Ok(Vec::new()) };
+    let imported = imports_from(store, device.id, None, limit)?.into_iter();
+    let imported = imported.map(|protector| KeyRef { protector, version: KeyVersion::IMPORTED });
+    Ok(device.volumes.iter().filter_map(|volume| volume.key).chain(imported).collect())
+}

@@ -27,7 +27,7 @@ fn refused(rig: &mut Rig, actor: Actor, body: CommandBody) -> Rejection {
 
 fn exemption(rig: &Rig, users: &[&str]) -> Exemption {
     let users: Vec<_> = users.iter().map(|of| user(of)).collect();
-    query::exemption_of(rig.store(), &users, at(rig.now)).unwrap()
+    query::exemption_of(rig.store(), (device(1), &users), at(rig.now)).unwrap()
 }
 
 fn total(day: u32, index: u64) -> CommandBody {
@@ -81,6 +81,10 @@ fn a_machine_is_exempt_once_all_its_users_are_and_until_the_first_is_not() {
     rig.accept(agent(1), CommandBody::ReportCompliance(reported));
     rig.accept(agent(1), request("EVE", Some(device(1))));
     assert_eq!(exemption(&rig, &["eve"]), Exemption::Temporary);
+    let elsewhere = |rig: &Rig| {
+        query::exemption_of(rig.store(), (device(2), &[user("eve")]), at(rig.now)).unwrap()
+    };
+    assert_eq!(elsewhere(&rig), Exemption::None, "a machine can name anybody as its user");
     let stranger = refused(&mut rig, agent(1), request("bob", Some(device(1))));
     assert!(matches!(stranger, Rejection::UnknownUser), "{stranger:?}");
     let other = refused(&mut rig, agent(1), request("eve", Some(device(2))));
@@ -99,6 +103,7 @@ fn a_machine_is_exempt_once_all_its_users_are_and_until_the_first_is_not() {
     assert!(matches!(outside, Rejection::OutsideGroups), "{outside:?}");
     rig.accept(operator(ROOT), CommandBody::AddToGroup { device: device(1), group: berlin });
     rig.accept(operator("bea"), request("eve", Some(device(1))));
+    assert_eq!(elsewhere(&rig), Exemption::Temporary);
 
     rig.accept(operator(ROOT), decide("eve", true));
     assert_eq!(rig.last_audit().action, AuditAction::ExemptionGrant);

@@ -1,9 +1,9 @@
 //! Keys in their order, each with a number, in little memory: a tree with a node for each would take twice as much. Nothing here does I/O.
 
 /// Most keys in a chunk: an insert moves half of them.
-const CHUNK: usize = 128;
+const CHUNK: usize = 64;
 /// Keys by which a chunk's memory grows.
-const STEP: usize = 8;
+const STEP: usize = 4;
 /// Bytes of a number.
 const NUMBER: usize = 4;
 
@@ -14,11 +14,20 @@ pub(super) struct Directory {
     width: usize,
     /// Entries, ascending: the key filled up with zeros, its length, its number. No chunk is empty.
     chunks: Vec<Vec<u8>>,
+    /// The [`beginning`] of each chunk's first key: a search among these stays in the processor's cache.
+    beginnings: Vec<u64>,
+}
+
+/// The first eight bytes of a key, in the order of keys.
+fn beginning(key: &[u8]) -> u64 {
+    let mut bytes = [0; 8];
+    bytes.iter_mut().zip(key).for_each(|(to, byte)| *to = *byte);
+    u64::from_be_bytes(bytes)
 }
 
 impl Directory {
     pub(super) const fn new(width: usize) -> Self {
-        Self { width, chunks: Vec::new() }
+        Self { width, chunks: Vec::new(), beginnings: Vec::new() }
     }
 
     /// The number of a key.
@@ -51,6 +60,7 @@ impl Directory {
         }
         if self.chunks.is_empty() {
             self.chunks.push(Vec::new());
+            self.beginnings.push(0);
         }
         let Some(chunk) = self.chunks.get_mut(place) else { return false };
         if chunk.len() == chunk.capacity() {
@@ -64,8 +74,10 @@ impl Directory {
         if chunk.len() > CHUNK * stride {
             let upper = chunk.split_off(CHUNK / 2 * stride);
             *chunk = chunk.clone();
+            self.beginnings.insert(place + 1, beginning(self.key(&upper)));
             self.chunks.insert(place + 1, upper);
         }
+        self.note_beginning(place);
         true
     }
 
@@ -77,6 +89,15 @@ impl Directory {
         chunk.drain(at..at + stride);
         if chunk.is_empty() {
             self.chunks.remove(place);
+            self.beginnings.remove(place);
+        }
+        self.note_beginning(place);
+    }
+
+    fn note_beginning(&mut self, chunk: usize) {
+        let first = self.key_at(chunk, 0).map(beginning);
+        if let (Some(noted), Some(first)) = (self.beginnings.get_mut(chunk), first) {
+            *noted = first;
         }
     }
 
@@ -89,6 +110,7 @@ impl Directory {
     pub(super) fn of(width: usize, bytes: &[u8]) -> Option<Self> {
         let mut all = Self::new(width);
         all.chunks = bytes.chunks(CHUNK * 3 / 4 * all.stride()).map(<[u8]>::to_vec).collect();
+        all.beginnings = all.chunks.iter().map(|chunk| beginning(all.key(chunk))).collect();
         bytes.len().is_multiple_of(all.stride()).then_some(all)
     }
 
@@ -109,7 +131,12 @@ impl Directory {
 
     /// The chunk that a key belongs in, and the byte at which it stands or would stand there.
     fn place(&self, key: &[u8]) -> (usize, usize) {
-        let chunk = self.chunks.partition_point(|chunk| self.key(chunk) <= key).saturating_sub(1);
+        let wanted = beginning(key);
+        let before = self.beginnings.partition_point(|first| *first < wanted);
+        let upto = self.beginnings.partition_point(|first| *first <= wanted);
+        let alike = self.chunks.get(before..upto).unwrap_or_default();
+        let chunk =
+            (before + alike.partition_point(|chunk| self.key(chunk) <= key)).saturating_sub(1);
         let (mut low, mut high) = (0, self.chunks.get(chunk).map_or(0, Vec::len) / self.stride());
         while low < high {
             let middle = low.midpoint(high);
@@ -136,23 +163,25 @@ mod tests {
         #![proptest_config(ProptestConfig { cases: 16, failure_persistence: None, ..ProptestConfig::default() })]
 
         #[test]
-        fn a_directory_answers_like_a_tree(acts in vec((vec(0..6_u8, 0..6), 0..4), 0..3000)) {
-            let (mut directory, mut tree) = (Directory::new(4), BTreeMap::new());
+        fn a_directory_answers_like_a_tree(acts in vec((vec(0..6_u8, 0..6), 0..4), 0..3000), alike in 0..9_usize) {
+            let width = alike + 4;
+            let (mut directory, mut tree) = (Directory::new(width), BTreeMap::new());
             for ((key, act), number) in acts.into_iter().zip(0..) {
+                let key = [vec![7; alike], key].concat();
                 if act == 0 {
                     directory.remove(&key);
                     tree.remove(&key);
                 } else if directory.insert(&key, number) {
-                    prop_assert!(key.len() <= 4 && tree.insert(key.clone(), number).is_none());
+                    prop_assert!(key.len() <= width && tree.insert(key.clone(), number).is_none());
                 } else {
-                    prop_assert!(key.len() > 4 || tree.contains_key(&key));
+                    prop_assert!(key.len() > width || tree.contains_key(&key));
                 }
                 prop_assert_eq!(directory.get(&key), tree.get(&key).copied());
                 let next = tree.range(key.clone()..).map(|(key, number)| (&key[..], *number));
                 prop_assert!(directory.from(&key).take(3).eq(next.take(3)));
             }
             let saved = directory.bytes().collect::<Vec<_>>().concat();
-            let read = Directory::of(4, &saved).unwrap();
+            let read = Directory::of(width, &saved).unwrap();
             prop_assert!(read.from(&[]).eq(tree.iter().map(|(key, number)| (&key[..], *number))));
         }
     }

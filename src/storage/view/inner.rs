@@ -31,6 +31,9 @@ const RESERVE_BYTES: u64 = 4 << 20;
 const SPARE_BYTES: u64 = 4 << 20;
 /// How many times its size an overlay may take on disk: once in the redo file, the rest in the engine.
 const AMPLIFICATION: u64 = 3;
+/// How many times as long as a piece took the writer pauses after it, if it has the time; and how long at most.
+const PAUSE: u32 = 4;
+const LONGEST_PAUSE: Duration = Duration::from_millis(20);
 /// How often room is looked at while there is too little.
 const LOOK: Duration = Duration::from_secs(1);
 
@@ -247,6 +250,20 @@ impl Inner {
         self.wake.notify_all();
     }
 
+    /// Leaves processor and disk to writes for a while, as long as nobody waits for this work and the next overlay is not full. All servers come to
+    /// the same overlay at the same moment, so that no majority would be free of it.
+    #[allow(clippy::disallowed_methods, reason = "it waits for nothing; it only goes slower")]
+    fn make_way(&self, took: Duration) {
+        let control = self.control.lock();
+        let has_time = control.active_bytes < self.options.flush_bytes
+            && control.bytes <= self.options.overlay_bytes / 2
+            && control.wanted <= control.flushed;
+        drop(control);
+        if has_time && self.home.is_some() {
+            std::thread::sleep((took * PAUSE).min(LONGEST_PAUSE));
+        }
+    }
+
     fn write_overlay(&self, overlay: &Overlay) -> Result<(), Unwritten> {
         let slot = self.engine.read();
         let engine = Self::opened(slot.as_deref())?;
@@ -265,7 +282,9 @@ impl Inner {
             for export in exports {
                 export.before_write(engine, overlay.epoch, chunk)?;
             }
+            let begun = Instant::now();
             engine.apply(chunk)?;
+            self.make_way(begun.elapsed());
         }
         engine.flush()?;
         if let Some(path) = &redo {
