@@ -34,6 +34,20 @@ pub(super) struct Pace {
     others_at: Option<Instant>,
 }
 
+impl Pace {
+    /// Whether others write too.
+    fn shares(&self, now: Instant) -> bool {
+        self.others_at.is_some_and(|at| now - at < OTHERS_FOR)
+    }
+
+    /// An entry of an import has got this index.
+    fn note(&mut self, index: u64, now: Instant) {
+        if self.index.replace(index).is_some_and(|last| index > last + 1) {
+            self.others_at = Some(now);
+        }
+    }
+}
+
 /// What became of an imported key.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub enum ImportOutcome {
@@ -92,14 +106,12 @@ impl EscrowService {
         let mut pace = self.import_pace.lock().await;
         while !keys.is_empty() {
             let begun = Instant::now();
-            let shares = pace.others_at.is_some_and(|at| begun - at < OTHERS_FOR);
-            let (now, later) = keys.split_at(keys.len().min(if shares { FEW } else { keys.len() }));
+            let shares = pace.shares(begun);
+            let (now, later) = keys.split_at(if shares { keys.len().min(FEW) } else { keys.len() });
             let body = CommandBody::ImportKeys(now.to_vec());
             let at = self.context.propose(permit, new_request_id(), body).await?.position;
             self.context.wait_applied(at).await?;
-            if pace.index.replace(at.index).is_some_and(|last| at.index > last + 1) {
-                pace.others_at = Some(Instant::now());
-            }
+            pace.note(at.index, Instant::now());
             if shares {
                 tokio::time::sleep((begun.elapsed() * PAUSE).min(OTHERS_FOR / 4)).await;
             }
@@ -219,4 +231,21 @@ fn compare(
     }
     let is_taken = known.iter().any(|known| known.at == imported_at(new.protector));
     Ok(if is_taken { ImportOutcome::Different } else { ImportOutcome::Taken })
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn an_import_makes_way_for_a_moment_after_each_entry_of_somebody_else() {
+        let (mut pace, now) = (Pace::default(), Instant::now());
+        pace.note(7, now);
+        pace.note(8, now);
+        assert!(!pace.shares(now));
+        pace.note(10, now);
+        pace.note(11, now + OTHERS_FOR / 2);
+        assert!(pace.shares(now + OTHERS_FOR / 2));
+        assert!(!pace.shares(now + OTHERS_FOR));
+    }
 }
