@@ -17,7 +17,7 @@ async fn a_leader_whose_disk_hangs_hands_over_and_sends_its_callers_on() {
     // It calls the leader first, and would wait for it for as long as for all.
     let address = |node: u64| harness.cluster.node(node).unwrap().ports().client_address();
     let addresses = format!("{},{}", address(leader), address(leader % 3 + 1));
-    let options = ClientOptions::new(&addresses, &harness.cluster.client_ca()).unwrap();
+    let options = ClientOptions::new(&addresses, harness.cluster.client_ca()).unwrap();
     let options = options.with_identity(&harness.agent.certificate, &harness.agent.private_key);
     let agent = Client::open(ClientOptions { attempt: LIMIT, deadline: LIMIT, ..options }).unwrap();
     agent.escrow_key().await.unwrap();
