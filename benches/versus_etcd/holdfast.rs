@@ -61,11 +61,15 @@ pub(crate) async fn run(
         answer?
     };
     let errors = answer.get("errors").and_then(Value::as_object).context("no errors")?;
+    // Only for servers that it started itself does `holdfast bench` know the processor time here; for others it says 0.
+    let cpu = (load.through == Through::All)
+        .then(|| number(&answer, "/cpu_micros_per_operation/servers"))
+        .transpose()?;
     Ok(Figures {
         rate: number(&answer, "/operations_per_second")?,
         p50: number(&answer, "/latency_ms/p50")?,
         p99: number(&answer, "/latency_ms/p99")?,
-        cpu: number(&answer, "/cpu_micros_per_operation/servers").ok(),
+        cpu,
         errors: errors.values().filter_map(Value::as_u64).sum(),
     })
 }
