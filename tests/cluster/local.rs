@@ -10,7 +10,7 @@ use serde_json::Value;
 use tokio::io::{AsyncBufReadExt as _, BufReader};
 use tokio::process::{Child, Command};
 
-use crate::harness::{LIMIT, binary, slow};
+use crate::harness::{LIMIT, binary, prepared, slow, temporary_dir};
 
 /// How long a whole demonstration may take; each of its steps has a deadline of its own.
 const STORY: Duration = Duration::from_secs(300);
@@ -156,6 +156,15 @@ async fn a_device_enrols_into_a_dev_cluster_by_the_environment_that_it_leaves_fo
     assert_eq!(code, Some(0), "{commands}\n{out}\n{err}");
     signal(&dev, Signal::TERM);
     assert_eq!(ended(dev).await.0, Some(0));
+}
+
+/// `dev` starts a killed server again, and Ctrl-C may come at that very moment.
+#[tokio::test(flavor = "multi_thread")]
+async fn a_server_that_is_stopped_before_it_can_catch_the_signal_has_not_failed() {
+    let dir = temporary_dir();
+    let mut cluster = prepared(&dir);
+    cluster.spawn_node(1).unwrap();
+    cluster.stop().await.unwrap();
 }
 
 /// Records of grants in a listing of the audit trail.

@@ -127,10 +127,10 @@ impl LocalCluster {
         self.node_mut(id)?.kill().await
     }
 
-    /// Stops a node (SIGTERM) and waits until it has ended with exit code 0.
+    /// Stops a node (SIGTERM) and waits until it has ended without a fault.
     ///
     /// # Errors
-    /// If it does not end in time, or with another code.
+    /// If it does not end in time, or fails.
     pub async fn stop_node(&mut self, id: u64) -> Result<(), LocalError> {
         let node = self.node_mut(id)?;
         node.ask_to_stop()?;

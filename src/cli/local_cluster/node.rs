@@ -1,5 +1,6 @@
 //! One server of a local cluster, as a child process.
 
+use std::os::unix::process::ExitStatusExt as _;
 use std::path::{Path, PathBuf};
 use std::process::{ExitStatus, Stdio};
 use std::time::Duration;
@@ -141,12 +142,14 @@ impl LocalNode {
         }
     }
 
-    /// Waits until it has ended after [`LocalNode::ask_to_stop`], with exit code 0.
+    /// Waits until it has ended after [`LocalNode::ask_to_stop`], without a fault.
     pub(super) async fn wait_stopped(&mut self) -> Result<(), LocalError> {
         let Some(mut child) = self.child.take() else { return Ok(()) };
         // The end of its input stays open until it has ended: closing it would be another way to say stop.
         match tokio::time::timeout(STOP_DEADLINE, wait_keeping_stdin(&mut child)).await {
             Ok(Ok(status)) if status.success() => Ok(()),
+            // It was only just started. A server catches the signal before it opens its data directory.
+            Ok(Ok(status)) if status.signal() == Some(Signal::TERM.as_raw()) => Ok(()),
             Ok(Ok(status)) => Err(self.ended(&status.to_string())),
             Ok(Err(error)) => Err(io(&self.dir)(error)),
             Err(_) => {
