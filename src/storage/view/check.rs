@@ -18,8 +18,6 @@ use crate::storage::patience::Pulse;
 const THREADS: usize = 4;
 /// Ranges that a table of evenly spread keys is cut into.
 const CUTS: u8 = 8;
-/// Engine pairs read at once.
-const PAGE: usize = 512;
 
 /// Sum and number of records.
 type Count = (Digest, u64);
@@ -112,12 +110,9 @@ fn recount_range(
     pulse: &Pulse,
 ) -> Result<Count, StoreError> {
     let mut total = (Digest::ZERO, 0);
-    let mut next = from.clone();
-    loop {
-        let pairs = engine.range(&next, to.map(AsRef::as_ref), PAGE)?;
+    engine.visit(from, to.map(AsRef::as_ref), &mut |pairs| {
         pulse.beat();
-        let more = pairs.len() == PAGE;
-        for (key, stored) in &pairs {
+        for (key, stored) in pairs {
             for (table, (key, value)) in unpack(key, stored)? {
                 if table != Table::Meta {
                     total.0.add(Digest::of_record(table, &key, &value));
@@ -125,9 +120,7 @@ fn recount_range(
                 }
             }
         }
-        match pairs.last() {
-            Some((last, _)) if more => next = [last, &[0][..]].concat().into(),
-            _ => return Ok(total),
-        }
-    }
+        Ok(())
+    })?;
+    Ok(total)
 }

@@ -15,6 +15,12 @@ use crate::state::StoreError;
 /// A change of the engine: put, or with `None` removal.
 pub(super) type EngineWrite = (Bytes, Option<Bytes>);
 
+/// Is shown pairs of the engine, some at a time.
+pub(super) type Visitor<'a> = dyn FnMut(&[(Bytes, Bytes)]) -> Result<(), StoreError> + 'a;
+
+/// Pairs that are read at once where all are wanted.
+pub(super) const PAGE: usize = 128;
+
 /// A failed engine, in its own words.
 #[derive(Debug, Clone, thiserror::Error)]
 #[error("{0}")]
@@ -38,6 +44,22 @@ pub(super) trait Engine: fmt::Debug + Send + Sync {
         end: Option<&[u8]>,
         limit: usize,
     ) -> Result<Vec<(Bytes, Bytes)>, EngineError>;
+
+    /// Shows all pairs at or after `from` and before `end` in the order that costs least. Both have at most two bytes, and nobody writes meanwhile.
+    fn visit(
+        &self,
+        from: &[u8],
+        end: Option<&[u8]>,
+        visitor: &mut Visitor<'_>,
+    ) -> Result<(), StoreError> {
+        let mut from = from.to_vec();
+        loop {
+            let pairs = self.range(&from, end, PAGE)?;
+            let Some((last, _)) = pairs.last() else { return Ok(()) };
+            from = [last, &[0][..]].concat();
+            visitor(&pairs)?;
+        }
+    }
 
     /// Sets room on disk aside for writes that take so many bytes. False if there is too little; nothing was written then.
     fn reserve(&self, bytes: u64) -> Result<bool, EngineError>;

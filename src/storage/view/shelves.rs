@@ -17,9 +17,10 @@ use bytes::Bytes;
 use parking_lot::RwLock;
 
 use super::directory::Directory;
-use super::engine::{Engine, EngineError, EngineWrite, successor};
+use super::engine::{Engine, EngineError, EngineWrite, PAGE, Visitor, successor};
 use super::pack::{self, Block};
-use crate::state::Table;
+use super::record::engine_key;
+use crate::state::{StoreError, Table};
 
 /// The tables; of each the most bytes of a key, the tag left out, and the records in a block. A change writes a whole block, and the engine reads
 /// up to 16 at once: devices change all the time, and packages are large.
@@ -31,16 +32,16 @@ const SHELVED: [(Table, usize, u32); 4] = [
 ];
 /// Shelves of a table.
 const SHELVES: usize = 256;
-/// Blocks read at once for a directory.
-const PAGE: usize = 128;
 
 /// An engine, some of whose tables are on shelves.
 #[derive(Debug)]
 pub(super) struct Shelves<E> {
     engine: E,
     /// Of each table in turn. One that is not known is read when it is first needed.
-    shelves: Vec<OnceLock<Result<RwLock<Shelf>, EngineError>>>,
+    shelves: Vec<Slot>,
 }
+
+type Slot = OnceLock<Result<RwLock<Shelf>, EngineError>>;
 
 #[derive(Debug)]
 struct Shelf {
@@ -126,18 +127,28 @@ impl<E: Engine> Shelves<E> {
         Ok(())
     }
 
-    fn shelf(&self, label: Label) -> Result<&RwLock<Shelf>, EngineError> {
-        let slot = self.shelves.get(label.place).ok_or_else(|| label.damaged("there is none"))?;
-        slot.get_or_init(|| self.read_shelf(label).map(RwLock::new)).as_ref().map_err(Clone::clone)
+    fn slot(&self, label: Label) -> Result<&Slot, EngineError> {
+        self.shelves.get(label.place).ok_or_else(|| label.damaged("there is none"))
     }
 
-    fn read_shelf(&self, label: Label) -> Result<Shelf, EngineError> {
+    fn shelf(&self, label: Label) -> Result<&RwLock<Shelf>, EngineError> {
+        let read = || self.read_shelf(label, |_| Ok(())).map(RwLock::new);
+        self.slot(label)?.get_or_init(read).as_ref().map_err(Clone::clone)
+    }
+
+    /// Makes the directory of a shelf, and shows its records on the way: their own keys, and their values.
+    fn read_shelf<Fault: From<EngineError>>(
+        &self,
+        label: Label,
+        mut show: impl FnMut(Vec<(Bytes, Bytes)>) -> Result<(), Fault>,
+    ) -> Result<Shelf, Fault> {
         let mut shelf = Shelf { directory: Directory::new(label.width), next: 0 };
         let (mut from, end) = (label.prefix.to_vec(), successor(&label.prefix));
         loop {
             let page = self.engine.range(&from, end.as_deref(), PAGE)?;
             let Some((last, _)) = page.last() else { return Ok(shelf) };
             from = [last, &[0][..]].concat();
+            let mut records = Vec::new();
             for (at, stored) in page {
                 let block =
                     at.get(2..).and_then(|block| block.try_into().ok()).map(u32::from_be_bytes);
@@ -147,14 +158,26 @@ impl<E: Engine> Shelves<E> {
                         block.checked_mul(label.block)?.checked_add(place + 1)
                     });
                     shelf.next = next.ok_or_else(|| label.damaged("a record has no number"))?;
-                    let (key, _) = label.unpack(&record)?;
+                    let (key, value) = label.unpack(&record)?;
                     let belongs = key.first().copied().unwrap_or_default() == label.prefix[1];
                     if !belongs || !shelf.directory.insert(&key, shelf.next - 1) {
-                        return Err(label.damaged("a record is there twice, or belongs elsewhere"));
+                        let what = "a record is there twice, or belongs elsewhere";
+                        return Err(label.damaged(what).into());
                     }
+                    records.push((key, value));
                 }
             }
+            show(records)?;
         }
+    }
+
+    /// Where the stretch that begins here ends: at the end of its shelf, or else where the next table with shelves begins.
+    fn end_of_stretch(from: &[u8]) -> Option<Bytes> {
+        if let Some((label, _)) = Label::of(from) {
+            return successor(&label.prefix);
+        }
+        let tags = SHELVED.iter().map(|(table, ..)| [table.tag()]);
+        tags.filter(|tag| tag[..] > *from).min().map(|tag| Bytes::copy_from_slice(&tag))
     }
 
     /// The value of a key that had this number a moment ago. No lock is held meanwhile: the engine may have to wait for the disk.
@@ -257,21 +280,43 @@ impl<E: Engine> Engine for Shelves<E> {
     ) -> Result<Vec<(Bytes, Bytes)>, EngineError> {
         let (mut found, mut next) = (Vec::new(), Some(Bytes::copy_from_slice(from)));
         while let Some(from) = next.filter(|from| end.is_none_or(|end| **from < *end)) {
+            next = Self::end_of_stretch(&from);
             if let Some(shelf) = Label::of(&from) {
                 self.range_on(shelf, end, limit, &mut found)?;
-                next = successor(&shelf.0.prefix);
             } else {
-                let tags = SHELVED.iter().map(|(table, ..)| [table.tag()]);
-                next = tags
-                    .filter(|tag| tag[..] > *from)
-                    .min()
-                    .map(|tag| Bytes::copy_from_slice(&tag));
                 let upto = [end, next.as_deref()].into_iter().flatten().min();
                 found.extend(self.engine.range(&from, upto, limit - found.len())?);
             }
             next = next.filter(|_| found.len() < limit);
         }
         Ok(found)
+    }
+
+    /// A shelf is read once, as it stands, and has its directory afterwards.
+    fn visit(
+        &self,
+        from: &[u8],
+        end: Option<&[u8]>,
+        visitor: &mut Visitor<'_>,
+    ) -> Result<(), StoreError> {
+        let mut next = Some(Bytes::copy_from_slice(from));
+        while let Some(from) = next.filter(|from| end.is_none_or(|end| **from < *end)) {
+            next = Self::end_of_stretch(&from);
+            let Some((label, _)) = Label::of(&from) else {
+                self.engine.visit(
+                    &from,
+                    [end, next.as_deref()].into_iter().flatten().min(),
+                    visitor,
+                )?;
+                continue;
+            };
+            let shelf = self.read_shelf(label, |mut records| {
+                records.iter_mut().for_each(|(key, _)| *key = engine_key(label.table, key));
+                visitor(&records)
+            })?;
+            self.slot(label)?.get_or_init(|| Ok(RwLock::new(shelf)));
+        }
+        Ok(())
     }
 
     fn reserve(&self, bytes: u64) -> Result<bool, EngineError> {
@@ -315,7 +360,6 @@ impl<E: Engine> Engine for Shelves<E> {
 #[cfg(test)]
 mod tests {
     use super::super::engine::MemoryEngine;
-    use super::super::record::engine_key;
     use super::*;
 
     fn put(table: Table, key: &[u8], value: &'static str) -> EngineWrite {
@@ -356,7 +400,19 @@ mod tests {
         same(&shelves);
         let after_a_crash = Shelves::new(shelves.engine);
         same(&after_a_crash);
-        let after_a_stop = Shelves::new(after_a_crash.engine);
+        let (checked, mut shown) = (Shelves::new(after_a_crash.engine), Vec::new());
+        for (from, end) in [(&[][..], Some(&[2, 7][..])), (&[2, 7], Some(&[3])), (&[3], None)] {
+            let mut keep = |pairs: &[(Bytes, Bytes)]| {
+                shown.extend_from_slice(pairs);
+                Ok(())
+            };
+            checked.visit(from, end, &mut keep).unwrap();
+        }
+        shown.sort();
+        assert_eq!(shown, plain.range(&[], None, 99).unwrap());
+        assert!(checked.shelves.iter().all(|slot| slot.get().is_some()), "none is read again");
+        same(&checked);
+        let after_a_stop = Shelves::new(checked.engine);
         after_a_stop.restore(&mut &saved[..]).unwrap();
         same(&after_a_stop);
     }
