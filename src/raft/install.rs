@@ -10,8 +10,9 @@ use super::guard::snapshots::is_fault;
 use super::peer::PeerHandle;
 use crate::causes::with_causes;
 use crate::domain::NodeId;
+use crate::runtime::blocking;
 use crate::state::StateVersion;
-use crate::storage::snapshot::SnapshotError;
+use crate::storage::snapshot::{SnapshotError, SnapshotFile};
 
 /// How many times its size a snapshot takes on disk until it is installed: the file, and the new view beside the old one.
 const INSTALL_AMPLIFICATION: u64 = 5;
@@ -22,8 +23,6 @@ impl PeerHandle {
         sender: NodeId,
         mut chunks: Streaming<pb::SnapshotChunk>,
     ) -> Result<pb::InstallSnapshotResponse, Status> {
-        let unavailable = |error: &dyn std::fmt::Display| Status::unavailable(error.to_string());
-        let malformed = |what: &str| Status::invalid_argument(what.to_owned());
         let first = chunks.message().await?.ok_or_else(|| malformed("the snapshot is empty"))?;
         let header =
             first.header.clone().ok_or_else(|| malformed("the first chunk has no header"))?;
@@ -42,38 +41,55 @@ impl PeerHandle {
             tracing::error!(%newer, "a snapshot was refused: this server falls behind the others");
             Status::failed_precondition(newer.to_string())
         })?;
-        let mut receiver = self.0.0.snapshots.receiver().map_err(|error| unavailable(&error))?;
-        let mut next = Some(first);
-        loop {
-            let Some(chunk) = next else { return Err(malformed("the snapshot ends early")) };
-            let done = chunk.done;
-            receiver = crate::runtime::blocking(move || {
-                receiver.write_chunk(chunk.offset, &chunk.data).map(|()| receiver)
-            })
-            .await
-            .map_err(|error| unavailable(&error))?
-            .map_err(|error| self.not_received(&error))?;
-            if done {
-                break;
-            }
-            next = chunks.message().await?;
-        }
-        let file = crate::runtime::blocking(move || receiver.finish())
-            .await
-            .map_err(|error| unavailable(&error))?
-            .map_err(|error| self.not_received(&error))?;
+        // A task of its own goes on to its end also if this call is given up.
+        let file = tokio::spawn(Self(self.0.clone()).receive(first, chunks)).await;
+        let file = file.map_err(|error| unavailable(&error))??;
         // Openraft believes the header; it must say what the file holds.
         let membership = super::adapter::wire::decode_stored_membership(&file.meta().membership);
         let same = membership.is_ok_and(|held| held == meta.last_membership)
             && file.meta().last == meta.last_log_id.as_ref().map(position)
             && file.meta().version == version;
         if !same {
-            self.0.0.snapshots.discard(&file);
+            let node = self.0.clone();
+            let discarded = blocking(move || node.0.snapshots.discard(&file)).await;
+            discarded.map_err(|error| unavailable(&error))?;
             return Err(malformed("the header of the snapshot does not describe its file"));
         }
         let installed = self.0.0.link.raft.install(vote, meta, file).await;
         let vote = installed.map_err(|error| unavailable(&error))?;
         Ok(pb::InstallSnapshotResponse { vote: Some(vote_to_wire(&vote)) })
+    }
+
+    /// Writes the chunks to a file. That is never touched on this thread, not even to remove it: during a freeze that waits, and the call that ends
+    /// the freeze comes over this thread too.
+    async fn receive(
+        self,
+        mut chunk: pb::SnapshotChunk,
+        mut chunks: Streaming<pb::SnapshotChunk>,
+    ) -> Result<SnapshotFile, Status> {
+        let node = self.0.clone();
+        let begun = blocking(move || node.0.snapshots.receiver()).await;
+        let mut receiver =
+            begun.map_err(|error| unavailable(&error))?.map_err(|error| unavailable(&error))?;
+        loop {
+            let done = chunk.done;
+            let write = move || receiver.write_chunk(chunk.offset, &chunk.data).map(|()| receiver);
+            let written = blocking(write).await.map_err(|error| unavailable(&error))?;
+            receiver = written.map_err(|error| self.not_received(&error))?;
+            if done {
+                let file = blocking(move || receiver.finish()).await;
+                let file = file.map_err(|error| unavailable(&error))?;
+                return file.map_err(|error| self.not_received(&error));
+            }
+            let next = chunks.message().await;
+            chunk = match next.and_then(|next| next.ok_or(malformed("the snapshot ends early"))) {
+                Ok(next) => next,
+                Err(status) => {
+                    blocking(move || drop(receiver)).await.map_err(|error| unavailable(&error))?;
+                    return Err(status);
+                }
+            };
+        }
     }
 
     /// What the sender hears. After a failed fsync nobody knows what is on this disk, and the next one may say "done" all the same: the node stops.
@@ -85,4 +101,12 @@ impl PeerHandle {
         }
         Status::unavailable(error.to_string())
     }
+}
+
+fn unavailable(error: &dyn std::fmt::Display) -> Status {
+    Status::unavailable(error.to_string())
+}
+
+fn malformed(what: &str) -> Status {
+    Status::invalid_argument(what.to_owned())
 }

@@ -139,7 +139,13 @@ impl Node {
         if self.0.applied.index() < Some(read.index) {
             self.check_room()?;
         }
-        self.wait_applied(read.index, READ_DEADLINE).await?;
+        let mut stands_still = self.0.link.stands_still.subscribe();
+        tokio::select! {
+            biased;
+            applied = self.wait_applied(read.index, READ_DEADLINE) => applied?,
+            // Nothing is applied while the disk hangs: another server answers sooner.
+            Ok(_) = stands_still.wait_for(|stands| *stands) => return Err(RaftError::NoLeader),
+        }
         Ok(self.0.applied.index().unwrap_or(0))
     }
 

@@ -11,7 +11,7 @@ use crate::data_dir::copy_dir;
 use crate::harness::{Harness, LIMIT, Ran, binary, temporary_dir, write_file};
 
 /// Asks the backup writer of a node for something.
-async fn writer(harness: &Harness, node: u64, args: &[&str]) -> Ran {
+pub(crate) async fn writer(harness: &Harness, node: u64, args: &[&str]) -> Ran {
     let config = harness.cluster.node(node).unwrap().config_path().to_owned();
     let args = [&["backup-writer"], args, &["--config", text(&config), "-o", "json"]].concat();
     harness.run(&harness.administrator, &args).await

@@ -23,6 +23,7 @@ use tonic::transport::{Channel, Endpoint, Server};
 use tonic::{Code, Request, Response, Status, Streaming};
 use uuid::Uuid;
 
+use crate::freeze::writer;
 use crate::harness::{Harness, LIMIT, new_escrow, new_key};
 
 /// What a call says of itself.
@@ -189,16 +190,33 @@ async fn a_node_that_is_no_member_may_greet_and_nothing_is_done_for_it() {
     }
 }
 
-/// The first chunk of a snapshot that no program of today can read.
-fn newer_snapshot(leader: u64) -> pb::SnapshotChunk {
+/// An empty snapshot of a state of this version.
+fn snapshot(leader: u64, state_version: u32) -> pb::SnapshotChunk {
     let membership = Some(pb::Membership::default());
     let header = pb::SnapshotHeader {
         vote: Some(pb::RaftVote { term: 1, node_id: Some(leader), committed: true }),
         membership: Some(pb::StoredMembership { membership, ..Default::default() }),
-        state_version: 9,
+        state_version,
         ..Default::default()
     };
     pb::SnapshotChunk { header: Some(header), done: true, ..Default::default() }
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn a_frozen_server_that_is_sent_a_snapshot_can_be_thawed() {
+    let mut harness = Harness::start().await;
+    let leader = harness.cluster.leader().await.unwrap();
+    let frozen = leader % 3 + 1;
+    let claim = claim(&harness, leader, frozen).await;
+    let channel = dial(&harness, &harness.node_identity(leader), frozen).await.unwrap();
+    let mut client =
+        PeerServiceClient::with_interceptor(channel, move |request| Ok(claim.stamp(request)));
+    writer(&harness, frozen, &["freeze", "--for", "10m"]).await.ends_with(0);
+    let mut sent = Box::pin(client.install_snapshot(futures::stream::iter([snapshot(leader, 1)])));
+    tokio::time::timeout(Duration::from_millis(200), &mut sent).await.expect_err("it has to wait");
+    writer(&harness, frozen, &["thaw"]).await.ends_with(0);
+    assert_eq!(sent.await.unwrap_err().code(), Code::DataLoss, "an empty file is no snapshot");
+    harness.cluster.stop().await.unwrap();
 }
 
 /// docs/security.md, "Who acts as a server".
@@ -234,7 +252,7 @@ async fn what_a_thief_of_one_nodes_key_says_stops_no_other_node_and_no_election(
         client.hello(pb::HelloRequest { acknowledged: last, term: u64::MAX }).await.unwrap();
         client.vote(stand(u64::MAX, thief)).await.expect_err("there is no term after the last one");
         client.vote(stand(now, to)).await.expect_err("another one's vote");
-        let refused = client.install_snapshot(futures::stream::iter([newer_snapshot(thief)])).await;
+        let refused = client.install_snapshot(futures::stream::iter([snapshot(thief, 9)])).await;
         let refused = refused.unwrap_err();
         assert!(refused.message().contains("state has version 9"), "{refused}");
         clients.push(client);

@@ -152,7 +152,9 @@ async fn replace_if_damaged(node: &Node) -> bool {
     // First the new one: without any, openraft has nothing to send, and takes that for the end of the node.
     let replaced = take(node).await.is_some();
     if replaced {
-        node.0.snapshots.discard(&file);
+        let node = node.clone();
+        // If the server ends meanwhile, its next start finds the damage again.
+        drop(crate::runtime::blocking(move || node.0.snapshots.discard(&file)).await);
     }
     replaced
 }
