@@ -18,7 +18,7 @@ fn number(report: &Value, pointer: &str) -> f64 {
 
 #[tokio::test(flavor = "multi_thread")]
 async fn every_load_reports_what_it_did_and_one_that_does_nothing_fails() {
-    let harness = Harness::start().await;
+    let harness = Harness::start_with(crate::harness::one_leader()).await;
     let leader = harness.cluster.leader().await.unwrap();
     for load in ["escrow", "find", "disclose", "compliance", "read", "gap"] {
         let report = bench(&harness, load, "1", &[]).await.ends_with(0).json();

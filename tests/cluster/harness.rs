@@ -69,6 +69,16 @@ fn settings() -> toml::Table {
     settings
 }
 
+/// Settings for a test that needs the same leader all the time: one slow fdatasync does not make another.
+pub(crate) fn one_leader() -> toml::Table {
+    let (least, most) = (i64::from(2000 * slow()), i64::from(2500 * slow()));
+    toml::toml! {
+        [raft]
+        election_min_ms = least
+        election_max_ms = most
+    }
+}
+
 pub(crate) fn temporary_dir() -> TempDir {
     tempfile::Builder::new().prefix("holdfast-test-").tempdir().unwrap()
 }

@@ -3,7 +3,7 @@
 use holdfast::client::{Client, ClientOptions};
 
 use crate::disk::Mount;
-use crate::harness::{Harness, LIMIT, new_escrow, new_key};
+use crate::harness::{Harness, LIMIT, new_escrow, new_key, one_leader};
 use crate::require;
 
 #[tokio::test(flavor = "multi_thread")]
@@ -12,7 +12,7 @@ async fn a_leader_whose_disk_hangs_hands_over_and_sends_its_callers_on() {
         return;
     }
     let disks = |cluster: &_| Mount::ext4_each(cluster, 96);
-    let mut harness = Harness::start_mounted(toml::Table::new(), disks).await;
+    let mut harness = Harness::start_mounted(one_leader(), disks).await;
     let leader = harness.cluster.leader().await.unwrap();
     // It calls the leader first, and would wait for it for as long as for all.
     let address = |node: u64| harness.cluster.node(node).unwrap().ports().client_address();
@@ -32,7 +32,8 @@ async fn a_leader_whose_disk_hangs_hands_over_and_sends_its_callers_on() {
     receipt.unwrap();
     let refused = refused.unwrap_err().to_string();
     assert!(refused.contains("[NO_LEADER]") || refused.contains("[NO_QUORUM"), "{refused}");
-    assert_eq!(log.matches("does not answer").count(), 1, "nobody else is blamed: {log}");
+    let (_, since) = log.split_once("the log's disk does not answer").unwrap();
+    assert!(!since.contains("does not answer"), "nobody else is blamed: {log}");
 
     harness.says(leader, "the log's disk answers again").await;
     let back = harness.client_of_node(leader, &harness.agent);

@@ -2,7 +2,7 @@
 
 use std::time::Instant;
 
-use crate::harness::{Harness, follow, new_escrow, new_key};
+use crate::harness::{Harness, follow, new_escrow, new_key, one_leader};
 
 const ESCROWS: u32 = 100;
 
@@ -26,7 +26,7 @@ fn sleeps(harness: &Harness, node: u64, name: &str) -> f64 {
 
 #[tokio::test(flavor = "multi_thread")]
 async fn an_escrow_wakes_few_threads() {
-    let mut harness = Harness::start().await;
+    let mut harness = Harness::start_with(one_leader()).await;
     let leader = harness.cluster.leader().await.unwrap();
     let (agent, follower) = (harness.client_of_node(leader, &harness.agent), leader % 3 + 1);
     agent.escrow_key().await.unwrap();
