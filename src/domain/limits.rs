@@ -26,7 +26,7 @@ pub const OWN_HOUR: u32 = 5;
 pub const OWN_DAY: u32 = 10;
 /// Longest free text, in bytes of UTF-8.
 pub const TEXT_BYTES: usize = 1024;
-/// Most volumes of a device.
+/// Most volumes in a report, and most volumes of a device that have keys. As many without a key are kept.
 pub const DEVICE_VOLUMES: usize = 64;
 /// Most key versions in a reply.
 pub const REPLY_KEYS: usize = 200;

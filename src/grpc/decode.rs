@@ -126,7 +126,7 @@ pub(super) fn device_holds(users: usize, volumes: usize) -> Result<(), Rejection
         return Err(Rejection::TooManyUsers(users));
     }
     if volumes > limits::DEVICE_VOLUMES {
-        return Err(Rejection::TooManyVolumes(limits::DEVICE_VOLUMES));
+        return Err(Rejection::TooManyVolumes(volumes));
     }
     Ok(())
 }

@@ -133,8 +133,8 @@ rejections! {
     /// The request id was used by the caller for something else.
     #[error("the request id was used for another request")]
     RequestIdReused => "REQUEST_ID_REUSED", Exists;
-    /// The device would have more volumes than allowed.
-    #[error("the device has {0} volumes, the maximum")]
+    /// A report lists more volumes than allowed, or the device would have keys of more.
+    #[error("volumes: {0} are too many; a device may report 64 at once, and have keys of 64")]
     TooManyVolumes(count: usize) => "TOO_MANY_VOLUMES", Limit("volumes");
     /// More users were named than a device may have.
     #[error("{0} users are named, more than a device may have")]

@@ -207,8 +207,9 @@ fn next_key(device: &Device, escrow: &Escrow) -> Ruled<KeyRef> {
     // After 4,294,967,295 versions there is no next one.
     let next = expected.next().filter(|_| expected == current);
     let version = next.ok_or(Rejection::StaleVersion { expected, current })?;
-    if volume.is_none() && device.volumes.len() >= limits::DEVICE_VOLUMES {
-        return Err(Rejection::TooManyVolumes(device.volumes.len()).into());
+    let with_keys = device.volumes.iter().filter(|volume| volume.key.is_some());
+    if current == KeyVersion::NONE && with_keys.count() >= limits::DEVICE_VOLUMES {
+        return Err(Rejection::TooManyVolumes(limits::DEVICE_VOLUMES + 1).into());
     }
     Ok(KeyRef { protector: escrow.protector, version })
 }

@@ -8,7 +8,7 @@ use crate::state::records::{Device, Identity, Remembered, Volume};
 use crate::state::{Accepted, Rejection, ReportCompliance, Store};
 
 impl<S: Store> Batch<'_, S> {
-    /// A device reports. What it doesn't list keeps its last state; a volume listed twice keeps the last of the two. An
+    /// A device reports. What it doesn't list keeps its last state as long as there is room; a volume listed twice keeps the last of the two. An
     /// accepted report leaves no audit record but where it shows that several machines go by the device's id. A repeat changes nothing: an
     /// older report never undoes a newer one.
     pub(super) fn report(
@@ -30,20 +30,20 @@ impl<S: Store> Batch<'_, S> {
             ));
         }
         check_users(&report.users)?;
+        if report.volumes.len() > limits::DEVICE_VOLUMES {
+            return Err(Rejection::TooManyVolumes(report.volumes.len()).into());
+        }
         // A copy, because the report may still be refused.
         let mut device = match known {
             Some(known) => Device::clone(&known),
             None => self.new_device(report.device)?,
         };
-        let before = device.volumes.len();
         let keys = report.volumes.iter().flat_map(|volume| &volume.recovery_keys).copied();
         let new_keys: Vec<_> = keys.filter(|key| device.volume_with(*key).is_none()).collect();
         for volume in &report.volumes {
             update_volume(&mut device, volume, self.heads.time);
         }
-        if device.volumes.len() > limits::DEVICE_VOLUMES {
-            return Err(Rejection::TooManyVolumes(before).into());
-        }
+        forget_oldest_volumes(&mut device, report);
         self.note_reporter(context, &mut device)?;
         self.count_call(&device);
         self.claim_imports(&mut device, &new_keys)?;
@@ -70,6 +70,20 @@ fn answer(device: &Device) -> Accepted {
         shared: device.identity == Identity::Shared,
         exposed: device.volumes.iter().flat_map(|volume| &volume.exposed).copied().collect(),
     }
+}
+
+/// Every USB stick is a volume. Of those without a key only so many are kept: the ones that were reported last.
+fn forget_oldest_volumes(device: &mut Device, report: &ReportCompliance) {
+    let keyless = device.volumes.iter().filter(|volume| volume.key.is_none());
+    let too_many = keyless.clone().count().saturating_sub(limits::DEVICE_VOLUMES);
+    if too_many == 0 {
+        return;
+    }
+    let is_gone = |volume: &&Volume| report.volumes.iter().all(|listed| listed.volume != volume.id);
+    let age = |volume: &Volume| (volume.compliance.as_ref().map(|(_, at)| *at), volume.id);
+    let gone: BTreeSet<_> = keyless.filter(is_gone).map(age).collect();
+    let oldest: BTreeSet<_> = gone.into_iter().take(too_many).map(|(_, id)| id).collect();
+    device.volumes.retain(|volume| !oldest.contains(&volume.id));
 }
 
 fn update_volume(device: &mut Device, report: &VolumeCompliance, now: Timestamp) {

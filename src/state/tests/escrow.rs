@@ -119,13 +119,13 @@ fn the_same_escrow_with_other_sealed_bytes_or_another_package_is_not_identical()
 }
 
 #[test]
-fn a_device_may_have_64_volumes_and_not_one_more() {
+fn a_device_may_have_keys_of_64_volumes_and_not_one_more() {
     let mut rig = Rig::ready();
     for v in 0..64 {
         rig.escrow(escrow_of(1, v, v, 0, v));
     }
     let refused = rig.refuse_escrow(escrow_of(1, 64, 64, 0, 64));
-    assert_eq!(refused, Rejection::TooManyVolumes(64));
+    assert_eq!(refused, Rejection::TooManyVolumes(65));
     rig.escrow(escrow_of(1, 63, 63, 1, 99));
 }
 

@@ -62,12 +62,26 @@ fn an_agent_reports_its_own_device_only() {
 fn a_report_cannot_bring_more_than_64_volumes_or_32_users() {
     let mut rig = Rig::ready();
     let volumes = |n| (0..n).map(|v| compliance(v, EncryptionState::Unknown)).collect();
-    assert_eq!(rig.refuse(agent(1), report(1, volumes(65))), Rejection::TooManyVolumes(0));
+    assert_eq!(rig.refuse(agent(1), report(1, volumes(65))), Rejection::TooManyVolumes(65));
     rig.accept(agent(1), report(1, volumes(64)));
-    let more = vec![compliance(64, EncryptionState::Unknown)];
-    assert_eq!(rig.refuse(agent(1), report(1, more)), Rejection::TooManyVolumes(64));
     let mut crowd = report_of(1, vec![]);
     crowd.users = users(33);
     let refused = rig.refuse(agent(1), CommandBody::ReportCompliance(crowd));
     assert_eq!(refused, Rejection::TooManyUsers(33));
+}
+
+#[test]
+fn a_device_that_has_seen_many_sticks_still_reports_and_escrows() {
+    let mut rig = Rig::ready();
+    rig.escrow(escrow_of(1, 200, 1, 0, 1));
+    // The oldest have the highest ids.
+    for stick in (1..=70).rev() {
+        rig.now += 1;
+        let both = [0, stick].map(|v| compliance(v, EncryptionState::NotEncrypted));
+        rig.accept(agent(1), report(1, both.to_vec()));
+    }
+    rig.escrow(escrow_of(1, 201, 2, 0, 2));
+    let kept = query::device(rig.store(), device(1)).unwrap().unwrap().volumes;
+    let wanted = (0..64).chain([200, 201]).map(|v| compliance(v, EncryptionState::Unknown).volume);
+    assert!(kept.iter().map(|volume| volume.id).eq(wanted), "{kept:?}");
 }

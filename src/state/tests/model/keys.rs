@@ -136,9 +136,6 @@ impl Model {
         let again = self.has_enrolled_again(e.device);
         let fresh = ModelDevice { first_seen: now, again, ..ModelDevice::default() };
         let mut device = self.devices.get(&e.device).cloned().unwrap_or(fresh);
-        if !device.volumes.contains_key(&e.volume) && device.volumes.len() == 64 {
-            return Err(Rejection::TooManyVolumes(64));
-        }
         for key in &mut self.keys {
             let same = key.escrow.device == e.device && key.escrow.volume == e.volume;
             if same && matches!(key.state, KeyState::Active | KeyState::RotationDue) {
@@ -218,12 +215,8 @@ impl Model {
         let again = self.has_enrolled_again(report.device);
         let fresh = ModelDevice { first_seen: now, again, ..ModelDevice::default() };
         let mut device = self.devices.get(&report.device).cloned().unwrap_or(fresh);
-        let before = device.volumes.len();
         for volume in &report.volumes {
             device.volumes.insert(volume.volume, (volume.kind, Some((volume.clone(), now))));
-        }
-        if device.volumes.len() > 64 {
-            return Err(Rejection::TooManyVolumes(before));
         }
         if device.again && !device.shared && self.shows_another(command, report.device) {
             device.shared = true;
