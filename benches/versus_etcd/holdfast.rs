@@ -61,7 +61,7 @@ pub(crate) async fn run(
         answer?
     };
     let errors = answer.get("errors").and_then(Value::as_object).context("no errors")?;
-    // Only for servers that it started itself does `holdfast bench` know the processor time here; for others it says 0.
+    // Only for servers that it started itself does `holdfast bench` know the processor time here.
     let cpu = (load.through == Through::All)
         .then(|| number(&answer, "/cpu_micros_per_operation/servers"))
         .transpose()?;

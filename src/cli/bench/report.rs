@@ -55,7 +55,8 @@ struct Gap {
 /// Processor time for each operation, in microseconds.
 #[derive(Debug, Serialize)]
 struct CpuPerOperation {
-    servers: f64,
+    /// `None` for servers that the benchmark did not start.
+    servers: Option<f64>,
     client: f64,
 }
 
@@ -90,10 +91,10 @@ impl Report {
         #[allow(clippy::cast_precision_loss, reason = "a count of operations is far below 2^52")]
         let count = operations.max(1) as f64;
         let seconds = measured.elapsed.as_secs_f64().max(0.001);
-        // From 0.0: the sum of nothing would print as a negative zero.
-        let servers = cpu.servers.iter().fold(0.0, |sum, server| sum + server.cpu_seconds);
+        let servers =
+            cpu.servers.iter().map(|server| server.cpu_seconds).reduce(|all, one| all + one);
         let cpu_micros_per_operation = CpuPerOperation {
-            servers: servers * 1e6 / count,
+            servers: servers.map(|seconds| seconds * 1e6 / count),
             client: cpu.client.cpu_seconds * 1e6 / count,
         };
         let gaps =
@@ -185,9 +186,10 @@ impl Show for Report {
                 server.rss_bytes / (1024 * 1024)
             ));
         }
+        let CpuPerOperation { servers, client } = self.cpu_micros_per_operation;
+        let servers = servers.map(|micros| format!("servers {micros:.0} us, ")).unwrap_or_default();
         sheet.line(format!(
-            "processor time for each operation: servers {:.0} us, load generator {:.0} us",
-            self.cpu_micros_per_operation.servers, self.cpu_micros_per_operation.client
+            "processor time for each operation: {servers}load generator {client:.0} us"
         ))
     }
 }
