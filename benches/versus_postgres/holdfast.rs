@@ -230,9 +230,12 @@ impl Holdfast {
         self.cluster.start_node(3).await?;
         let (live, before) = (begun.elapsed(), self.memory(3)?);
         let reports = self.ready(3).await?;
+        let at_once = self.memory(3)?;
+        // What only the filling needed goes back to the system a little later.
+        tokio::time::sleep(Duration::from_secs(10)).await;
         let after = self.memory(3)?;
         Ok(format!(
-            "killed and started: it answers after {live:.1?}, and makes reports {reports:.1?} later; memory before that {before} MiB, and after it {after} MiB"
+            "killed and started: it answers after {live:.1?}, and makes reports {reports:.1?} later; memory before that {before} MiB, after it {at_once} MiB, and 10 s later {after} MiB"
         ))
     }
 }

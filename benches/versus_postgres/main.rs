@@ -162,13 +162,15 @@ async fn main() -> Result<()> {
     let pages =
         queries(args.devices, args.rounds).into_iter().filter(|query| query.rounds == args.rounds);
     let pages: Vec<_> = pages.map(|query| query.report).collect();
-    let (mut alone, mut busy) = (Vec::new(), Vec::new());
+    let (mut alone, mut busy, mut fewest) = (Vec::new(), Vec::new(), u64::MAX);
     for _ in 0..TURNS {
-        alone.push(beside::p99(&holdfast, args.seconds, Vec::new()).await?);
-        busy.push(beside::p99(&holdfast, args.seconds, pages.clone()).await?);
+        alone.push(beside::p99(&holdfast, args.seconds, Vec::new()).await?.0);
+        let (p99, queries) = beside::p99(&holdfast, args.seconds, pages.clone()).await?;
+        busy.push(p99);
+        fewest = fewest.min(queries);
     }
     println!(
-        "\np99 of 100 escrows/s: {:.1} ms alone, {:.1} ms beside 185 reports/s of devices and one query after the other",
+        "\np99 of 100 escrows/s: {:.1} ms alone, {:.1} ms beside 185 reports/s of devices and one query after the other (at least {fewest} a second)",
         median(alone),
         median(busy)
     );

@@ -46,7 +46,7 @@ pub(super) struct DeviceArgs {
     #[arg(long, value_enum)]
     status: Option<Status>,
     /// Only devices with this code among the reasons (0 to 16, MBAM's non-compliance codes)
-    #[arg(long, value_name = "CODE", value_parser = clap::value_parser!(u32).range(..i64::from(Codes::COUNT)))]
+    #[arg(long, value_name = "CODE", value_parser = clap::value_parser!(u32).range(..=i64::from(Codes::COUNT - 1)))]
     error: Option<u32>,
     /// Only devices with this in their names
     #[arg(long, value_name = "TEXT", default_value = "", hide_default_value = true)]

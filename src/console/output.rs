@@ -97,12 +97,13 @@ impl Sheet {
 }
 
 /// A text that does nothing to a terminal: names come from outside. Control characters are spelt out, and those that turn the direction of what
-/// follows or break a line.
+/// follows, break a line, or have no width.
 fn harmless(text: &str) -> String {
     let mut shown = String::with_capacity(text.len());
     for letter in text.chars() {
         let turns = matches!(letter, '\u{2028}'..='\u{202e}' | '\u{2066}'..='\u{2069}');
-        if turns || letter.is_control() && !matches!(letter, '\n' | '\t') {
+        let hides = matches!(letter, '\u{200b}' | '\u{2060}' | '\u{feff}');
+        if turns || hides || letter.is_control() && !matches!(letter, '\n' | '\t') {
             shown.extend(letter.escape_unicode());
         } else {
             shown.push(letter);
@@ -237,9 +238,9 @@ mod tests {
     fn nothing_that_is_shown_does_anything_to_a_terminal() {
         let sheet = Sheet::new()
             .line("# \x1b[31m\u{9b}\n\tBüro")
-            .facts([("name", "pc\u{202e}1".to_owned())]);
+            .facts([("name", "pc\u{202e}\u{200b}1".to_owned())]);
         assert!(sheet.as_str().starts_with("# \\u{1b}[31m\\u{9b}\n\tBüro\n"), "{sheet:?}");
-        assert!(sheet.as_str().ends_with("pc\\u{202e}1\n"), "{sheet:?}");
+        assert!(sheet.as_str().ends_with("pc\\u{202e}\\u{200b}1\n"), "{sheet:?}");
     }
 
     #[test]

@@ -8,7 +8,7 @@ use crate::domain::{
     ApprovalId, ComplianceStatus, DenialSubject, DeviceId, FieldError, KeyVersion, OperatorName,
     ProtectorId, Role, Timestamp, TokenId, User, limits,
 };
-use crate::report::Mark;
+use crate::report::{Mark, Order};
 use crate::state::KeyRef;
 
 use super::{decode, encode};
@@ -159,27 +159,29 @@ impl Place for User {
     }
 }
 
-/// A device in a report.
-impl Place for Mark {
+/// A device in a report, and the order of that.
+impl Place for (Order, Mark) {
     const KIND: u8 = 11;
 
     fn write(&self) -> Vec<u8> {
-        let status = ComplianceStatus::ALL.iter().position(|status| *status == self.status);
-        let status = u8::try_from(status.unwrap_or_default()).unwrap_or_default();
-        let time = self.last_contact.as_millis().to_be_bytes();
-        [&self.id.as_bytes()[..], &time, &[status], self.host_name.as_bytes()].concat()
+        let (order, mark) = self;
+        let time = mark.last_contact.as_millis().to_be_bytes();
+        let numbers = [*order as u8, mark.status as u8];
+        [&mark.id.as_bytes()[..], &time, &numbers, mark.host_name.as_bytes(), &[0]].concat()
     }
 
     fn read(bytes: &[u8]) -> Option<Self> {
         let (id, rest) = bytes.split_at_checked(16)?;
         let (time, rest) = rest.split_at_checked(8)?;
-        let (status, host_name) = rest.split_first()?;
-        Some(Self {
+        let [order, status, host_name @ .., 0] = rest else { return None };
+        let mark = Mark {
             id: DeviceId::from_slice(id).ok()?,
             last_contact: Timestamp::from_millis(u64::from_be_bytes(time.try_into().ok()?)),
             status: *ComplianceStatus::ALL.get(usize::from(*status))?,
             host_name: std::str::from_utf8(host_name).ok()?.to_owned(),
-        })
+        };
+        let orders = [Order::Name, Order::LastContact, Order::Status];
+        Some((orders.into_iter().find(|one| *one as u8 == *order)?, mark))
     }
 }
 
@@ -279,8 +281,9 @@ mod tests {
             status: ComplianceStatus::Unknown,
             host_name: "PC-7".to_owned(),
         };
-        let no_status = encode(&[&[11][..], &[7; 25]].concat());
-        leads_back(&[mark], &["x", "Cw", &no_status, &of_devices]);
+        let no_status = encode(&[&[11][..], &[0; 25], &[7, 0]].concat());
+        let cut = encode(&[&[11][..], &[0; 26], b"PC"].concat());
+        leads_back(&[(Order::Status, mark)], &["x", "Cw", &no_status, &cut, &of_devices]);
         let zero = encode(&[&[8][..], &[0; 8]].concat());
         leads_back(&[ApprovalId::after(16)], &["x", "AAAA", "CA", &zero, &of_devices]);
     }

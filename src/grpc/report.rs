@@ -270,7 +270,10 @@ impl Ask for v1::RunReportRequest {
                 return Err(FieldError::new("order", "must be one of the named values").into());
             }
         };
-        let page = Page::<Mark>::read(self.page_size, &self.page_token)?;
+        let page = Page::<(Order, Mark)>::read(self.page_size, &self.page_token)?;
+        if page.after.as_ref().is_some_and(|(of, _)| *of != order) {
+            return Err(FieldError::new("page_token", "is of a report in another order").into());
+        }
         let limit = if self.page_size == 0 { usize::MAX } else { page.size };
         // Devices report users as DOMAIN\name.
         let user = match self.user.split_once('@') {
@@ -294,7 +297,8 @@ impl Ask for v1::RunReportRequest {
                 return Err(FieldError::new("policy", "is only for enterprise-compliance").into());
             }
         };
-        let selection = Selection { filter, order, after: page.after, limit };
+        let after = page.after.map(|(_, mark)| mark);
+        let selection = Selection { filter, order, after, limit };
         Ok(Wanted { report, selection, policy })
     }
 

@@ -260,7 +260,10 @@ fn key_health(
     let report = volume.compliance.as_ref().map(|(report, _)| report);
     let proven = report.and_then(|report| report.proven);
     let proven = proven.filter(|it| (it.protector, it.version) == (at.protector, at.version));
-    let since = proven.map_or(key.summary.escrowed_at, |proven| proven.at);
+    // The time of a proof is that of the device's clock.
+    let reported = volume.compliance.as_ref().map_or(0, |(_, at)| at.as_millis());
+    let is_ahead = proven.is_some_and(|it| it.at.as_millis().saturating_sub(reported) > DAY_MS);
+    let since = proven.map(|proven| proven.at).unwrap_or_default().max(key.summary.escrowed_at);
     let days = now.as_millis().saturating_sub(since.as_millis()) / DAY_MS;
     let (epoch, newest) = (key.sealed.epoch, fleet.keys().epoch);
     let mut problems = Vec::new();
@@ -269,6 +272,9 @@ fn key_health(
     }
     if newest.is_some_and(|newest| epoch < newest) {
         problems.push("sealed to an old epoch".to_owned());
+    }
+    if is_ahead {
+        problems.push("proven at a time in the future: check the device's clock".to_owned());
     }
     if days >= PROOF_DAYS {
         problems.push(format!("not proven for {days} days"));

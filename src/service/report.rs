@@ -7,7 +7,9 @@ use parking_lot::{Mutex, RwLock};
 
 use crate::auth::Permit;
 use crate::domain::{CompliancePolicy, DAY_MS, DeviceId, Reach, Timestamp};
-use crate::report::{Cell, Fleet, KeyFacts, Lines, Mark, Namesake, Report, Selection};
+use crate::report::{
+    Cell, Fleet, KeyFacts, Lines, Mark, Namesake, Order, Report, Selection, when_idle,
+};
 use crate::state::{CommandBody, DayTotal, StoreError, query};
 use crate::storage::view::View;
 
@@ -55,8 +57,8 @@ pub struct Running {
     /// How many of them are done.
     done: usize,
     reach: Reach,
-    /// Where the next page begins, if there is one.
-    pub next: Option<Mark>,
+    /// Where the next page begins in this order, if there is one.
+    pub next: Option<(Order, Mark)>,
     /// What it says of itself.
     pub heading: Heading,
 }
@@ -223,7 +225,7 @@ impl ReportService {
             self.context.check_unlimited(permit)?;
         }
         let (service, time) = (Arc::clone(self), self.context.now());
-        let within = reach.clone();
+        let (within, order) = (reach.clone(), selection.order);
         let begun = self.context.scan(move |view| {
             if !service.catch_up(view, time)? {
                 return Ok(None);
@@ -236,13 +238,15 @@ impl ReportService {
             } else if report.is_of_devices() {
                 let limit = selection.limit;
                 let and_one = Selection { limit: limit.saturating_add(1), ..selection };
-                begun.devices = fleet.select(report, &and_one, &within, time);
+                begun.devices = when_idle(|| fleet.select(report, &and_one, &within, time));
                 if begun.devices.len() > limit {
                     begun.devices.truncate(limit);
                     begun.next = begun.devices.last().and_then(|last| fleet.mark(*last));
                 }
             } else {
-                let counts = fleet.counts_of(&selection.filter, policy.as_ref(), &within, time);
+                let counts = when_idle(|| {
+                    fleet.counts_of(&selection.filter, policy.as_ref(), &within, time)
+                });
                 begun.summary = Some(vec![Report::summary(counts)]);
             }
             Ok(Some(begun))
@@ -250,7 +254,7 @@ impl ReportService {
         let Begun { summary, devices, next, policy_version } =
             begun.await?.ok_or(ServiceError::ReportsNotReady)?;
         let heading = Heading { read, policy_version, time };
-        let service = Arc::clone(self);
+        let (service, next) = (Arc::clone(self), next.map(|mark| (order, mark)));
         Ok(Running { service, report, summary, devices, done: 0, reach, next, heading })
     }
 }

@@ -258,6 +258,25 @@ async fn a_volume_whose_keys_are_all_unknown_here_is_named() {
 }
 
 #[tokio::test]
+async fn a_wrong_clock_neither_hides_a_key_from_key_health_nor_makes_it_old() {
+    let mut rig = Rig::new().await;
+    rig.bench.escrow(luks2_key().as_bytes()).await;
+    let now = rig.bench.context.now().as_millis();
+    let ahead = Some("proven at a time in the future: check the device's clock".to_owned().into());
+    for (at, problem) in [(0, None), (now + DAY_MS / 2, None), (now + 2 * DAY_MS, ahead)] {
+        let (version, at) = (KeyVersion::new(1), Timestamp::from_millis(at));
+        let proven = Some(ProvenKey { protector: PROTECTOR, version, at });
+        let drive = VolumeCompliance { proven, ..volume(EncryptionState::Encrypted, &[3]) };
+        let report = ReportCompliance { volumes: vec![drive], ..empty_report() };
+        let permit = rig.bench.permit(&agent(), Operation::ReportCompliance).unwrap();
+        let request = rig.request();
+        rig.bench.context.report(&permit, request, report).await.unwrap();
+        let lines = rig.lines(Report::KeyHealth, all(Filter::default())).await;
+        assert_eq!(lines.first().map(|line| line[5].clone()), problem, "{at:?}");
+    }
+}
+
+#[tokio::test]
 async fn whoever_is_limited_to_groups_sees_no_others() {
     let mut rig = fleet().await;
     let lab = CommandBody::AddToGroup { device: id(3), group: "lab".parse().unwrap() };
