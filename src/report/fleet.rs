@@ -6,6 +6,7 @@ use bytes::Bytes;
 
 use super::Report;
 use super::exemptions::Exemptions;
+use super::idle::{make_way, when_idle};
 use super::row::{Entry, Row, lacks_key, text_of, traits_of};
 use super::rows::Rows;
 use super::selection::{Filter, Mark, Selection};
@@ -267,15 +268,23 @@ impl Fleet {
         let policies: Option<Vec<_>> = policies.map(Iterator::collect);
         let within = self.within(filter, reach);
         let mut counts = Counts::default();
-        let found = self.rows.find(filter, |row| is_in(&within, &row));
-        for entry in found.into_iter().filter_map(|place| self.rows.entry(place as usize)) {
-            let policy = policies.as_ref().and_then(|all| all.get(entry.groups as usize));
-            let verdict = policy.map_or(entry.verdict(), |policy| entry.facts().judge(policy, now));
-            let row = Row { status: verdict.status, codes: verdict.codes, ..*entry.row };
-            if filter.takes(Entry { row: &row, ..entry }, now) {
-                counts.iter_mut().skip(row.status as usize).take(1).for_each(|count| *count += 1);
+        when_idle(|| {
+            let found = self.rows.find(filter, |row| is_in(&within, &row));
+            let found = found.into_iter().inspect(|place| make_way(*place));
+            for entry in found.filter_map(|place| self.rows.entry(place as usize)) {
+                let policy = policies.as_ref().and_then(|all| all.get(entry.groups as usize));
+                let verdict =
+                    policy.map_or(entry.verdict(), |policy| entry.facts().judge(policy, now));
+                let row = Row { status: verdict.status, codes: verdict.codes, ..*entry.row };
+                if filter.takes(Entry { row: &row, ..entry }, now) {
+                    counts
+                        .iter_mut()
+                        .skip(row.status as usize)
+                        .take(1)
+                        .for_each(|count| *count += 1);
+                }
             }
-        }
+        });
         counts
     }
 
@@ -298,10 +307,12 @@ impl Fleet {
     ) -> Vec<DeviceId> {
         let Selection { filter, order, after, limit } = selection;
         let within = self.within(filter, reach);
-        let found = self.rows.find(filter, |row| {
-            is_in(&within, &row) && report.is_about(&row) && filter.takes(row, now)
-        });
-        self.rows.sorted(found, *order, after.as_ref(), *limit)
+        when_idle(|| {
+            let found = self.rows.find(filter, |row| {
+                is_in(&within, &row) && report.is_about(&row) && filter.takes(row, now)
+            });
+            self.rows.sorted(found, *order, after.as_ref(), *limit)
+        })
     }
 }
 

@@ -1,9 +1,10 @@
 //! A scan of a million devices takes only processor time that nobody else wants (`SCHED_IDLE`), so that no escrow waits for it. Neither `nice` nor
-//! pauses do that (docs/performance.md).
+//! pauses alone do that (docs/performance.md).
 
+use std::cell::Cell;
 use std::sync::LazyLock;
 use std::sync::mpsc::{RecvTimeoutError, channel};
-use std::time::Duration;
+use std::time::{Duration, Instant};
 
 use thread_priority::unix::{
     NormalThreadSchedulePolicy as Policy, ThreadId, ThreadSchedulePolicy,
@@ -13,6 +14,8 @@ use thread_priority::{Error, ThreadPriority};
 
 /// After this long a scan is like any other work: on a machine that is never idle it would take seconds, and hold up all other reports.
 const PATIENCE: Duration = Duration::from_millis(50);
+/// Steps of a scan between two looks whether somebody waits for the processor: some 50 us.
+const STEPS: u32 = 4096;
 /// The library sets the caller's niceness too. This is 0 on its scale.
 const NOT_NICE: u8 = 47;
 
@@ -27,13 +30,26 @@ static MAY_RETURN: LazyLock<bool> = LazyLock::new(|| {
     tried.is_ok_and(|thread| thread.join().unwrap_or(false))
 });
 
+thread_local! {
+    /// Until when this thread has the lowest priority.
+    static IDLE_UNTIL: Cell<Option<Instant>> = const { Cell::new(None) };
+}
+
+/// To be called with the number of each step of a scan. Without it, escrows still wait for a scan now and then.
+#[inline]
+pub(super) fn make_way(step: u32) {
+    if step.is_multiple_of(STEPS) && IDLE_UNTIL.get().is_some_and(|until| Instant::now() < until) {
+        std::thread::yield_now();
+    }
+}
+
 fn set(thread: ThreadId, policy: Policy) -> Result<(), Error> {
     let priority = ThreadPriority::try_from(NOT_NICE).map_err(Error::Priority)?;
     set_thread_priority_and_policy(thread, priority, ThreadSchedulePolicy::Normal(policy))
 }
 
 /// Does work that holds no lock which a write needs, with the lowest priority at first. With the usual one if the process may not change back.
-pub fn when_idle<T>(work: impl FnOnce() -> T) -> T {
+pub(super) fn when_idle<T>(work: impl FnOnce() -> T) -> T {
     within(PATIENCE, work)
 }
 
@@ -59,7 +75,9 @@ fn within<T>(patience: Duration, work: impl FnOnce() -> T) -> T {
             return work();
         }
         change(Policy::Idle);
+        IDLE_UNTIL.set(Instant::now().checked_add(patience));
         let done = work();
+        IDLE_UNTIL.set(None);
         change(Policy::Other);
         drop(working);
         done
@@ -68,8 +86,6 @@ fn within<T>(patience: Duration, work: impl FnOnce() -> T) -> T {
 
 #[cfg(test)]
 mod tests {
-    use std::time::Instant;
-
     use thread_priority::unix::thread_schedule_policy;
 
     use super::*;

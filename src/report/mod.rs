@@ -21,7 +21,6 @@ pub use cells::{Cell, Cells, Lines};
 pub use csv::Csv;
 pub use export::{ExportLine, ExportTable, Exporter};
 pub use fleet::{Counts, Fleet, KeyFacts};
-pub use idle::when_idle;
 pub use kinds::Report;
 pub use namesakes::Namesake;
 pub use recovery_audit::{AUDIT_COLUMNS, KeyType, Requests};

@@ -4,6 +4,7 @@ use std::collections::BTreeMap;
 
 use memchr::memmem;
 
+use super::idle::make_way;
 use crate::domain::{DriveFacts, Text};
 
 /// Bytes of text that are searched at once.
@@ -115,6 +116,7 @@ impl Pool {
             let count = texts.partition_point(|(at, _)| *at < longest).max(1);
             let (now, later) = texts.split_at_checked(count).unwrap_or((texts, &[]));
             let end = later.first().map_or(self.text.len(), |(end, _)| *end as usize);
+            make_way(0);
             piece.clear();
             piece.push_str(self.text.get(*begin as usize..end).unwrap_or_default());
             piece.make_ascii_lowercase();

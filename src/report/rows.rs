@@ -3,6 +3,7 @@
 use std::cmp::Ordering;
 use std::collections::BTreeMap;
 
+use super::idle::make_way;
 use super::pool::{Pool, Traits, number};
 use super::row::{Entry, Row, bits_of};
 use super::selection::{Filter, Mark, Order};
@@ -166,7 +167,7 @@ impl Rows {
         if !filter.computer.is_empty() {
             return self.pool.places_of(&filter.computer).into_iter().filter(is_wanted).collect();
         }
-        (0..number(self.rows.len())).filter(is_wanted).collect()
+        (0..number(self.rows.len())).inspect(|place| make_way(*place)).filter(is_wanted).collect()
     }
 
     /// The devices in these places in their order: at most `limit` after a mark.
@@ -199,9 +200,14 @@ impl Rows {
             found = found.into_iter().skip(begin).take(limit).collect();
         } else {
             found.retain(is_after);
-            let compare = |one: &u32, other: &u32| self.compare(order, *one, *other);
+            let mut steps = 0_u32;
+            let mut compare = |one: &u32, other: &u32| {
+                steps = steps.wrapping_add(1);
+                make_way(steps);
+                self.compare(order, *one, *other)
+            };
             if limit < found.len() {
-                found.select_nth_unstable_by(limit, compare);
+                found.select_nth_unstable_by(limit, &mut compare);
                 found.truncate(limit);
             }
             found.sort_unstable_by(compare);

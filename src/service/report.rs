@@ -7,9 +7,7 @@ use parking_lot::{Mutex, RwLock};
 
 use crate::auth::Permit;
 use crate::domain::{CompliancePolicy, DAY_MS, DeviceId, Reach, Timestamp};
-use crate::report::{
-    Cell, Fleet, KeyFacts, Lines, Mark, Namesake, Order, Report, Selection, when_idle,
-};
+use crate::report::{Cell, Fleet, KeyFacts, Lines, Mark, Namesake, Order, Report, Selection};
 use crate::state::{CommandBody, DayTotal, StoreError, query};
 use crate::storage::view::View;
 
@@ -238,15 +236,13 @@ impl ReportService {
             } else if report.is_of_devices() {
                 let limit = selection.limit;
                 let and_one = Selection { limit: limit.saturating_add(1), ..selection };
-                begun.devices = when_idle(|| fleet.select(report, &and_one, &within, time));
+                begun.devices = fleet.select(report, &and_one, &within, time);
                 if begun.devices.len() > limit {
                     begun.devices.truncate(limit);
                     begun.next = begun.devices.last().and_then(|last| fleet.mark(*last));
                 }
             } else {
-                let counts = when_idle(|| {
-                    fleet.counts_of(&selection.filter, policy.as_ref(), &within, time)
-                });
+                let counts = fleet.counts_of(&selection.filter, policy.as_ref(), &within, time);
                 begun.summary = Some(vec![Report::summary(counts)]);
             }
             Ok(Some(begun))

@@ -70,7 +70,7 @@ fn of_keys() -> Vec<(&'static str, String)> {
         ("Name of a group of devices", size(GROUP_BYTES)),
         ("Groups of a device", DEVICE_GROUPS.to_string()),
         ("Groups of a grant", GRANT_GROUPS.to_string()),
-        ("Volumes of a device", DEVICE_VOLUMES.to_string()),
+        ("Volumes in a report, and volumes of a device that have keys", DEVICE_VOLUMES.to_string()),
         ("Users of a device", DEVICE_USERS.to_string()),
         ("Recovery passwords that a device reports of a volume", VOLUME_RECOVERY_KEYS.to_string()),
         (
