@@ -15,7 +15,7 @@ use thread_priority::{Error, ThreadPriority};
 /// After this long a scan is like any other work: on a machine that is never idle it would take seconds, and hold up all other reports.
 const PATIENCE: Duration = Duration::from_millis(50);
 /// Steps of a scan between two looks whether somebody waits for the processor: some 50 us.
-const STEPS: u32 = 4096;
+pub(super) const STEPS: u32 = 4096;
 /// The library sets the caller's niceness too. This is 0 on its scale.
 const NOT_NICE: u8 = 47;
 

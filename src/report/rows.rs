@@ -3,7 +3,7 @@
 use std::cmp::Ordering;
 use std::collections::BTreeMap;
 
-use super::idle::make_way;
+use super::idle::{STEPS, make_way};
 use super::pool::{Pool, Traits, number};
 use super::row::{Entry, Row, bits_of};
 use super::selection::{Filter, Mark, Order};
@@ -151,6 +151,19 @@ impl Rows {
 
     /// Places of the rows that a filter's texts leave, and that are wanted.
     pub(super) fn find(&self, filter: &Filter, is_wanted: impl Fn(Entry<'_>) -> bool) -> Vec<u32> {
+        if filter.user.is_empty() && filter.computer.is_empty() {
+            let mut found = Vec::new();
+            for (first, piece) in
+                (0..).step_by(STEPS as usize).zip(self.rows.chunks(STEPS as usize))
+            {
+                make_way(first);
+                let wanted = (first..)
+                    .zip(piece)
+                    .filter(|(_, row)| is_wanted(Entry { row, pool: &self.pool }));
+                found.extend(wanted.map(|(place, _)| place));
+            }
+            return found;
+        }
         let is_wanted = |place: &u32| self.entry(*place as usize).is_some_and(&is_wanted);
         if !filter.user.is_empty() {
             let bits = bits_of([filter.user.as_str()]);
@@ -164,10 +177,7 @@ impl Rows {
                 .filter(|(_, users)| may(users));
             return may_use.map(|(place, _)| place).filter(is_wanted).collect();
         }
-        if !filter.computer.is_empty() {
-            return self.pool.places_of(&filter.computer).into_iter().filter(is_wanted).collect();
-        }
-        (0..number(self.rows.len())).inspect(|place| make_way(*place)).filter(is_wanted).collect()
+        self.pool.places_of(&filter.computer).into_iter().filter(is_wanted).collect()
     }
 
     /// The devices in these places in their order: at most `limit` after a mark.

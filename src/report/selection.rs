@@ -73,7 +73,7 @@ impl Filter {
     pub(super) fn takes(&self, row: Entry<'_>, now: Timestamp) -> bool {
         self.status.is_none_or(|status| row.status == status)
             && self.code.is_none_or(|code| row.codes.contains(code))
-            && row.silent_days(now) >= u64::from(self.silent_days)
+            && (self.silent_days == 0 || row.silent_days(now) >= u64::from(self.silent_days))
             && (self.computer.is_empty() || contains(row.host_name(), &self.computer))
             && (self.user.is_empty() || row.uses(&self.user))
     }
