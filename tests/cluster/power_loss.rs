@@ -1,5 +1,7 @@
 //! The power goes on all three hosts at once.
 
+use holdfast::cli::local_cluster::wait_for;
+
 use crate::disk::Mount;
 use crate::harness::{Harness, LIMIT};
 use crate::load::Load;
@@ -28,4 +30,41 @@ async fn acknowledged_writes_survive_a_power_loss_of_all_three_hosts_at_once() {
         harness.cluster.wait_same_digest(LIMIT).await.unwrap();
     }
     harness.cluster.stop().await.unwrap();
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn a_view_that_was_written_is_there_after_a_power_loss() {
+    let tools = require::root() && require::tool("mkfs.ext4") && require::tool("perl");
+    if !tools {
+        return;
+    }
+    let settings = toml::toml! {
+        [storage]
+        overlay_age_ms = 200
+    };
+    let disks = |cluster: &_| Mount::ext4_each(cluster, 96);
+    let mut harness = Harness::start_mounted(settings, disks).await;
+    let load = Load::start(&harness.client(&harness.agent), harness.device, 4);
+    load.more(40).await;
+    drop(load.stop());
+    harness.cluster.wait_same_digest(LIMIT).await.unwrap();
+    harness.metric_is(1, "holdfast_view_overlay_bytes", 0.0).await;
+    let (applied, before) =
+        (harness.metric(1, "holdfast_raft_applied_index").await, harness.log(1));
+    harness.mounts[0].power_off();
+    // Alone, it has nothing but its disk: its log knows of the last commit only with the next entry.
+    for node in [1, 2, 3] {
+        harness.cluster.kill_node(node).await.unwrap();
+    }
+    harness.mounts[0].power_on();
+    harness.cluster.spawn_node(1).unwrap();
+    harness.says(1, "checking all its records").await;
+    let serves = || async {
+        let starts = |log: &str| log.matches("serve: serving").count();
+        if starts(&harness.log(1)) > starts(&before) { Ok(()) } else { Err(String::new()) }
+    };
+    wait_for("node 1 serves again", LIMIT, serves).await.unwrap();
+    assert!(!harness.log(1).contains("thrown away"), "{}", harness.log(1));
+    assert!(harness.metric(1, "holdfast_raft_applied_index").await >= applied);
+    harness.cluster.kill_node(1).await.unwrap();
 }

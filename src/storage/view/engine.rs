@@ -67,7 +67,7 @@ pub(super) trait Engine: fmt::Debug + Send + Sync {
     /// Makes the changes in order. Not atomic.
     fn apply(&self, writes: &[EngineWrite]) -> Result<(), EngineError>;
 
-    /// What was applied survives the end of the process. It need not survive a power loss.
+    /// What was applied survives the end of the process, and as a rule a power loss. Nothing relies on the latter.
     fn flush(&self) -> Result<(), EngineError>;
 
     /// Writes what it keeps in memory only, and would else have to find out again after it was closed.

@@ -24,7 +24,7 @@ const DOUBT: &str = "DOUBT";
 /// Starts that may end within the check of a view before it is thrown away unseen.
 pub(super) const CHANCES: usize = 2;
 const SAVED: &str = "holdfast.shelves";
-const FORMAT: &str = "holdfast-view 2";
+const FORMAT: &str = "holdfast-view 3";
 
 /// A view's directory, with the generation in use.
 #[derive(Debug, Clone)]

@@ -1,6 +1,6 @@
-//! Packs neighbours of a sequential table into blocks, so that the engine's cost for a record is 1/64th.
+//! Packs neighbours of a sequential table into blocks, so that the engine's cost for a record is 1/16th.
 //!
-//! A block holds the records whose number differs in the lowest six bits only. Its engine key is the tag and the first
+//! A block holds the records whose number differs in the lowest four bits only. Its engine key is the tag and the first
 //! of those numbers, eight bytes big-endian. Its payload is, for each record that exists, ascending: its offset in the
 //! block (one byte), the length of its value (four bytes, little-endian), the value. A block without records does not
 //! exist. Nothing here does I/O.
@@ -12,8 +12,8 @@ use bytes::{BufMut, Bytes, BytesMut};
 use super::record::engine_key;
 use crate::state::{StoreError, Table};
 
-/// Records in a full block.
-pub(super) const BLOCK_RECORDS: u64 = 64;
+/// Records in a full block. With more, a page of sled (17 blocks at most) would often get a file of its own; see [`super::sled_engine`].
+pub(super) const BLOCK_RECORDS: u64 = 16;
 
 /// Values of one block by their number.
 pub(super) type Block = BTreeMap<u64, Bytes>;
@@ -97,7 +97,7 @@ mod tests {
     #[test]
     fn a_block_reads_back() {
         let block: Block =
-            [(128, Bytes::from_static(b"")), (130, "two".into()), (191, "last".into())].into();
+            [(128, Bytes::from_static(b"")), (130, "two".into()), (143, "last".into())].into();
         let payload = encode(&block).unwrap();
         assert_eq!(decode(Table::Audit, 128, payload.clone()).unwrap(), block);
         for length in 1..payload.len() {

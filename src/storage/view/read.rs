@@ -147,7 +147,7 @@ impl<'a> Cursor<'a> {
             Some(engine_key(table, start))
         };
         let first = if table.is_sequential() {
-            wanted.limit / 64 + 2
+            usize::try_from(wanted.limit as u64 / pack::BLOCK_RECORDS + 2).unwrap_or(PAGE)
         } else {
             wanted.limit.saturating_add(8)
         };

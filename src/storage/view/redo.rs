@@ -2,8 +2,8 @@
 //!
 //! All changes go to a redo file before the first goes to the engine; it is removed once the engine is flushed. A file
 //! that is whole is applied again at open (changes are absolute, so that is harmless); one that is not proves that the
-//! engine was not touched. The file is not fsync'ed: after a power loss the engine can't be relied on anyhow, and the
-//! digest decides. It costs one sequential write of what the engine writes several times over.
+//! engine was not touched. The file is on disk before the engine is touched, so that this holds after a power loss too. It
+//! costs one sequential write of what the engine writes several times over.
 //!
 //! Format: magic `HFREDO01`, number of changes (u64), changes, CRC32C of all before (u32). A change: 1 to put or 0 to
 //! remove, key length (u32), value length (u32), key, value. Numbers are little-endian.
@@ -32,7 +32,7 @@ impl<W: Write> Summing<W> {
     }
 }
 
-/// Writes the redo file.
+/// Writes the redo file, and brings it and its name to disk.
 pub(super) fn write(path: &Path, writes: &[EngineWrite]) -> io::Result<()> {
     let mut out = Summing { to: BufWriter::with_capacity(1 << 18, File::create(path)?), sum: 0 };
     out.put(MAGIC)?;
@@ -46,7 +46,8 @@ pub(super) fn write(path: &Path, writes: &[EngineWrite]) -> io::Result<()> {
     }
     let sum = out.sum;
     out.to.write_all(&sum.to_le_bytes())?;
-    out.to.flush()
+    out.to.into_inner()?.sync_data()?;
+    File::open(crate::fs::parent(path))?.sync_all()
 }
 
 /// Removes the redo file.

@@ -28,7 +28,7 @@ const SHELVED: [(Table, usize, u32); 4] = [
     (Table::Devices, 16, 1),
     (Table::Keys, 20, 8),
     (Table::Packages, 20, 1),
-    (Table::Imports, 32, 32),
+    (Table::Imports, 32, 16),
 ];
 /// Shelves of a table.
 const SHELVES: usize = 256;

@@ -3,12 +3,12 @@
 //! sled's batches take a lock that is shared by every sled in the process and held until the whole batch is in, so a
 //! batch of some MiB would stop all reads for up to a second. So records go in one by one, and [`super::redo`] makes
 //! the whole atomic. sled does not survive a write for which the disk has no room: nothing can be read from it any more, so its
-//! file gets the room before. sled may panic on damaged files; a panic is caught and becomes an error. Its `flush` survives the
-//! end of the process, but no power loss: nothing durable depends on this room.
+//! file gets the room before. sled may panic on damaged files; a panic is caught and becomes an error. Its `flush` is no
+//! fsync, so one follows. Pages above 128 KiB get files of their own, which nobody syncs: a power loss soon after one was written costs the view.
 
 use std::fs::File;
 use std::ops::Bound;
-use std::path::{Path, PathBuf};
+use std::path::Path;
 
 use bytes::Bytes;
 use rustix::fs::{FallocateFlags, fallocate};
@@ -28,7 +28,8 @@ const LOCK_TRIES: u32 = 20;
 #[derive(Debug)]
 pub(super) struct SledEngine {
     db: sled::Db,
-    dir: PathBuf,
+    /// Its file, open all the time: a failed write is told to those only who had it open then.
+    data: File,
 }
 
 impl SledEngine {
@@ -58,7 +59,9 @@ impl SledEngine {
                 done => break done?,
             }
         };
-        Ok(Self { db, dir: dir.to_owned() })
+        let data = File::options().write(true).open(dir.join(DATA));
+        let data = data.map_err(|error| EngineError(format!("sled open failed: {error}")))?;
+        Ok(Self { db, data })
     }
 }
 
@@ -87,10 +90,8 @@ impl Engine for SledEngine {
 
     /// What could be set aside of room that did not suffice stays: it is sled's, and counts at the next try.
     fn reserve(&self, bytes: u64) -> Result<bool, EngineError> {
-        let allocated = File::options().write(true).open(self.dir.join(DATA)).and_then(|file| {
-            let end = file.metadata()?.len();
-            Ok(fallocate(&file, FallocateFlags::KEEP_SIZE, end, bytes))
-        });
+        let end = self.data.metadata().map(|metadata| metadata.len());
+        let allocated = end.map(|end| fallocate(&self.data, FallocateFlags::KEEP_SIZE, end, bytes));
         match allocated {
             Ok(Ok(())) => Ok(true),
             Ok(Err(Errno::NOSPC | Errno::DQUOT)) => Ok(false),
@@ -114,19 +115,19 @@ impl Engine for SledEngine {
     }
 
     fn flush(&self) -> Result<(), EngineError> {
-        guarded("flush", || self.db.flush()).map(|_bytes| ())
+        guarded("flush", || self.db.flush())?;
+        self.data.sync_data().map_err(|error| EngineError(format!("sled flush failed: {error}")))
     }
 
     fn close(self: Box<Self>) -> Result<(), EngineError> {
         self.flush()?;
-        let Self { db, dir } = *self;
+        let Self { db, data } = *self;
         guarded("close", || {
             drop(db);
             Ok(())
         })?;
         // sled's own threads may outlive the handle for a moment, and hold the lock until they are done writing.
-        let released = File::open(dir.join(DATA)).and_then(|file| file.lock());
-        released.map_err(|error| EngineError(format!("sled close failed: {error}")))
+        data.lock().map_err(|error| EngineError(format!("sled close failed: {error}")))
     }
 }
 
