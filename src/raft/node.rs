@@ -130,6 +130,11 @@ impl Node {
         }
     }
 
+    /// Tells when the local state has applied more, and up to which index.
+    pub fn applied_news(&self) -> watch::Receiver<Option<u64>> {
+        self.0.applied.subscribe()
+    }
+
     /// Makes the next local read linearizable (ReadIndex); returns the local applied index.
     ///
     /// # Errors

@@ -4,7 +4,8 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use rustls_pki_types::CertificateDer;
-use tokio::time::MissedTickBehavior;
+use tokio::sync::watch;
+use tokio::time::{Instant, Interval, MissedTickBehavior};
 
 use crate::auth::Authorities;
 use crate::service::{
@@ -16,7 +17,9 @@ use crate::state::query;
 use super::config::Config;
 use super::renewal::Renewal;
 
-/// How often the replicated keyring is looked at, and a root key that did not fit is tried again.
+/// How often the state is looked at while nothing is applied: a root key that did not fit is tried again, and CAs may have been replaced.
+const AT_REST: Duration = Duration::from_millis(500);
+/// How often the replicated keyring is looked at while entries are applied.
 const KEYRING: Duration = Duration::from_millis(250);
 /// How often other servers are asked for the root key while this one lacks it; and how long it waits at most when they refuse,
 /// since each refusal is counted for the audit trail.
@@ -33,13 +36,45 @@ const REPORTS: Duration = Duration::from_secs(1);
 /// How often refusals are recorded.
 const REFUSALS: Duration = Duration::from_secs(60);
 
+/// Says when to look at the state: at first, when more was applied, and now and then; never twice within a pause.
+struct Looks {
+    applied: watch::Receiver<Option<u64>>,
+    at_rest: Interval,
+    pause: Duration,
+    not_before: Instant,
+}
+
+impl Looks {
+    fn new(context: &Context, pause: Duration) -> Self {
+        let mut at_rest = tokio::time::interval(AT_REST);
+        // A quorum may have been waited for.
+        at_rest.set_missed_tick_behavior(MissedTickBehavior::Skip);
+        Self {
+            applied: context.consensus().applied_news(),
+            at_rest,
+            pause,
+            not_before: Instant::now(),
+        }
+    }
+
+    async fn next(&mut self) {
+        tokio::select! {
+            _ = self.at_rest.tick() => {}
+            Ok(()) = self.applied.changed() => {}
+        }
+        if Instant::now() < self.not_before {
+            tokio::time::sleep_until(self.not_before).await;
+        }
+        self.applied.mark_unchanged();
+        self.not_before = Instant::now() + self.pause;
+    }
+}
+
 /// Unlocks the replicated keyring when it appears or changes; for ever.
 pub(super) async fn keep_unsealed(context: Arc<Context>, sealing: Arc<Sealing>) {
-    let mut tick = tokio::time::interval(KEYRING);
-    // A quorum may have been waited for.
-    tick.set_missed_tick_behavior(MissedTickBehavior::Delay);
+    let mut looks = Looks::new(&context, KEYRING);
     loop {
-        tick.tick().await;
+        looks.next().await;
         if !log_change(&context, refresh_sealing(&context, &sealing).await) {
             return;
         }
@@ -48,9 +83,9 @@ pub(super) async fn keep_unsealed(context: Arc<Context>, sealing: Arc<Sealing>) 
 
 /// Forgets the opened keys when the cluster is sealed; for ever. Apart from the unlocking, which may wait for a quorum.
 pub(super) async fn heed_seals(context: Arc<Context>, sealing: Arc<Sealing>) {
-    let mut tick = tokio::time::interval(KEYRING);
+    let mut looks = Looks::new(&context, KEYRING);
     loop {
-        tick.tick().await;
+        looks.next().await;
         if !log_change(&context, heed_seal(&context, &sealing)) {
             return;
         }
@@ -152,10 +187,10 @@ pub(super) async fn watch_agent_cas(
     config: Config,
     authorities: Arc<Authorities>,
 ) {
-    let mut tick = tokio::time::interval(KEYRING);
+    let mut looks = Looks::new(&context, KEYRING);
     let (mut known, mut refused) = (Vec::new(), Vec::new());
     loop {
-        tick.tick().await;
+        looks.next().await;
         let cas = match query::agent_cas(context.consensus().view()) {
             Ok(cas) => cas,
             Err(fault) => {
@@ -185,9 +220,9 @@ pub(super) async fn watch_agent_cas(
 
 /// Has open calls ended of who is denied, or whose CA is believed no more; for ever.
 pub(super) async fn watch_denials(context: Arc<Context>, authorities: Arc<Authorities>) {
-    let mut tick = tokio::time::interval(DENIALS);
+    let mut looks = Looks::new(&context, DENIALS);
     loop {
-        tick.tick().await;
+        looks.next().await;
         if let Err(error) = context.refresh_denials(authorities.replaced()) {
             tracing::error!(%error, "the deny-list can't be read");
             if let ServiceError::Store(fault) = &error {
