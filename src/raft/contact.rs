@@ -46,6 +46,11 @@ impl Node {
         Freshness { applied_index, age }
     }
 
+    /// Whether somebody leads, and there was proof of that just now.
+    pub fn knows_leader(&self) -> bool {
+        self.known_leader(&self.0.link.raft.now()).is_some()
+    }
+
     /// Who leads, if there was proof of that just now.
     pub(crate) fn known_leader(&self, metrics: &Metrics) -> Option<NodeId> {
         let leader = metrics.current_leader.map(NodeId::new)?;

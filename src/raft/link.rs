@@ -15,6 +15,7 @@ use super::adapter::types::position;
 use super::adapter::wire::log_id_from_wire;
 use super::api::{Member, RaftError, Refusal};
 use super::applied::AppliedState;
+use super::confirm::Moment;
 use super::forward::{ForwardFailure, Forwarder, refusal_to_wire};
 use super::peers::{Lane, Peers};
 use super::time::TimeGuard;
@@ -200,7 +201,14 @@ impl LeaderLink {
         }
         #[cfg(test)]
         Box::pin(self.staged.read(self)).await?;
-        self.raft.read_index().await
+        let asked = Moment::now();
+        let read = self.raft.read_index().await?;
+        let voters = self.raft.now().membership_config.membership().get_joint_config().clone();
+        let confirmed =
+            self.peers.confirmations.by_a_quorum((self.id(), read.term), asked, &voters);
+        // Then it is asked anew: the voters may be others by now.
+        let confirmed = tokio::time::timeout(self.raft.heartbeat(), confirmed).await;
+        confirmed.map(|()| read).map_err(|_| Miss::NotProposed)
     }
 
     /// An index that covers all that was committed before, if this node leads.

@@ -9,6 +9,7 @@ mod api;
 mod applied;
 mod barrier;
 mod changes;
+mod confirm;
 mod contact;
 mod dial;
 #[cfg(feature = "planted")]

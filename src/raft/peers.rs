@@ -24,6 +24,7 @@ use uuid::Uuid;
 use super::addresses::AddressBook;
 use super::api::{Hello, Identity, Member, RaftError};
 use super::applied::AppliedState;
+use super::confirm::Confirmations;
 use super::dial::Dial;
 use super::shut_out::ShutOut;
 use crate::clock::SharedClock;
@@ -116,6 +117,8 @@ pub(crate) struct Peers {
     book: OnceLock<AddressBook>,
     /// Knows the deny-list.
     applied: OnceLock<Arc<AppliedState>>,
+    /// Who has accepted this node as the leader, and when.
+    pub(crate) confirmations: Confirmations,
     /// What is known of refused calls.
     pub(crate) shut_out: ShutOut,
     /// Where the node was started. Its connections are served there, whoever uses one first.
@@ -140,6 +143,7 @@ impl Peers {
             quorum_age: OnceLock::new(),
             book: OnceLock::new(),
             applied: OnceLock::new(),
+            confirmations: Confirmations::default(),
             shut_out: ShutOut::default(),
             runtime: Handle::current(),
         }

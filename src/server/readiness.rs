@@ -33,7 +33,7 @@ impl Readiness {
                 why.unwrap_or_else(|| "not initialised: the node is in no cluster yet".to_owned())
             );
         }
-        if node.metrics().leader == 0 {
+        if !node.knows_leader() {
             let why = node.shut_out().map(|why| format!("; {why}")).unwrap_or_default();
             return Err(format!("no leader is known{why}"));
         }

@@ -36,7 +36,7 @@ fn options(id: u64, knows: StateVersion) -> NodeOptions {
         client_address: format!("{}:{CLIENT_PORT}", host(id)),
         tls: Credentials::no_files(),
         times: RaftTimes {
-            heartbeat: Duration::from_millis(50),
+            heartbeat: Duration::from_millis(100),
             election_min: Duration::from_millis(200),
             election_max: Duration::from_millis(350),
             snapshot_chunk: Duration::from_secs(10),

@@ -4,11 +4,14 @@ use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, Ordering};
 use std::time::Duration;
 
+use holdfast::domain::{Actor, NodeId, RequestId, Timestamp};
+use holdfast::raft::Node;
+use holdfast::state::{Command, CommandBody};
 use holdfast_proto::v1;
 use holdfast_proto::v1::cluster_service_client::ClusterServiceClient;
 use tokio::time::sleep;
 
-use super::credentials::{AGENTS, agent_host};
+use super::credentials::{AGENTS, agent_host, host};
 use super::nemesis::{Faults, Nemesis};
 use super::operator::make_cluster;
 use super::oracle::Check;
@@ -20,13 +23,13 @@ use super::world::World;
 const REPLACED: u64 = 2_500;
 
 /// Runs a cluster with its agents until `story` has been told or something is wrong.
-fn tell<S>(seed: u64, story: impl Fn(Caller) -> S)
+fn tell<S>(seed: u64, latency: (u64, u64), story: impl Fn(Caller) -> S)
 where
     S: Future<Output = ()> + 'static,
 {
     holdfast::runtime::simulate(seed);
     let world = World::new(seed, std::env::var_os("HOLDFAST_SIM_ECHO").is_some());
-    let mut sim = three_nodes(&world, &mut Nemesis::new(seed, Faults::All), LATENCY);
+    let mut sim = three_nodes(&world, &mut Nemesis::new(seed, Faults::All), latency);
     for number in 1..=AGENTS {
         sim.client(agent_host(number), workload::agent(Arc::clone(&world), number));
     }
@@ -70,7 +73,7 @@ async fn wait_for_escrows(ops: &Caller, more: usize, within: u64) {
 /// while nothing was written.
 #[test]
 fn a_leader_that_can_send_heartbeats_and_no_entries_is_replaced() {
-    tell(1, |mut ops| async move {
+    tell(1, LATENCY, |mut ops| async move {
         make_cluster(&mut ops).await;
         wait_for_escrows(&ops, 20, 10_000).await;
         let first = leader(&mut ops, 1).await;
@@ -96,5 +99,72 @@ fn a_leader_that_can_send_heartbeats_and_no_entries_is_replaced() {
             sleep(Duration::from_millis(5)).await;
         }
         wait_for_escrows(&ops, 1, 1_000).await;
+    });
+}
+
+fn node(ops: &Caller, id: u64) -> Node {
+    ops.world.machines.lock()[&id].node.clone().unwrap()
+}
+
+/// Whether something comes to be true within so many milliseconds.
+async fn within(millis: u64, is_so: impl Fn() -> bool) -> bool {
+    for _ in 0..millis {
+        if is_so() {
+            return true;
+        }
+        sleep(Duration::from_millis(1)).await;
+    }
+    false
+}
+
+/// Found by reading openraft. The followers could as well have elected another leader while their answers were on the way.
+#[test]
+fn answers_that_were_given_before_a_read_do_not_confirm_it() {
+    tell(1, (5, 5), |mut ops| async move {
+        make_cluster(&mut ops).await;
+        wait_for_escrows(&ops, 5, 10_000).await;
+        ops.world.stopping.store(true, Ordering::Relaxed);
+        assert!(within(2_000, || ops.world.working.load(Ordering::Relaxed) == 0).await);
+        let id = leader(&mut ops, 1).await;
+        let (leader, followers) = (node(&ops, id), [id % 3 + 1, (id + 1) % 3 + 1]);
+        let entry = leader.read_barrier().await.unwrap() + 1;
+        let command = Command {
+            actor: Actor::Node(NodeId::new(id)),
+            certificate: None,
+            address: None,
+            roles: Default::default(),
+            request_id: RequestId::from_bytes([1; 16]),
+            time: Timestamp::default(),
+            body: CommandBody::Refusals(Vec::new()),
+        };
+        let (writer, reader) = (leader.clone(), leader.clone());
+        let write = tokio::spawn(async move { writer.propose(command).await });
+        let has_it = |id: &u64| node(&ops, *id).metrics().last_log_index == entry;
+        assert!(within(100, || followers.iter().all(has_it)).await);
+        followers.iter().for_each(|follower| turmoil::hold(host(id), host(*follower)));
+        let read = tokio::spawn(async move { reader.read_barrier().await });
+        // The answers arrive one after the other, and nothing gets to the followers any more.
+        for follower in followers {
+            assert!(!within(10, || read.is_finished()).await, "nobody has answered");
+            assert_eq!(write.is_finished(), follower == followers[1]);
+            turmoil::release(host(id), host(follower));
+            turmoil::partition_oneway(host(id), host(follower));
+        }
+        assert!(!within(200, || read.is_finished()).await, "{:?}", read.await);
+    });
+}
+
+/// Seed 1745 on 2026-12-25: it went on refusing for up to 5 s.
+#[test]
+fn a_node_proposes_again_within_a_second_when_its_clock_was_set_right() {
+    tell(1, LATENCY, |mut ops| async move {
+        make_cluster(&mut ops).await;
+        ops.world.stopping.store(true, Ordering::Relaxed);
+        let id = leader(&mut ops, 1).await % 3 + 1;
+        let clock = Arc::clone(&ops.world.machines.lock()[&id].clock);
+        clock.set_wrong_by(3_600_000);
+        assert!(within(6_000, || node(&ops, id).metrics().clock_ahead).await);
+        clock.set_wrong_by(0);
+        assert!(within(1_000, || !node(&ops, id).metrics().clock_ahead).await);
     });
 }

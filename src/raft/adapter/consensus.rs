@@ -139,12 +139,23 @@ impl Consensus {
         Duration::from_millis(self.raft.config().heartbeat_interval)
     }
 
+    /// Says that it is there, if it leads.
+    pub(crate) async fn beat(&self) -> Result<(), RaftError> {
+        self.raft.trigger().heartbeat().await.map_err(stopped)
+    }
+
+    /// Looks at its timers again and again, or not: without that it neither stands for election nor sends heartbeats by itself.
+    pub(crate) fn set_ticking(&self, ticks: bool) {
+        self.raft.runtime_config().tick(ticks);
+    }
+
     /// Proposes a command as the leader, and waits until it is applied here.
     pub(crate) async fn write(&self, command: Bytes) -> Result<Applied, Miss> {
         self.batches.write(command).await
     }
 
-    /// Confirms with a quorum that this node is the leader (ReadIndex, never a lease); returns what a read has to see.
+    /// Asks a quorum whether this node is the leader (ReadIndex, never a lease); returns what a read has to see if it is. The proof is in
+    /// `confirm.rs`.
     pub(crate) async fn read_index(&self) -> Result<Position, Miss> {
         // Boxed: its future is nested so deep that the compiler gives up on those around it.
         match Box::pin(self.raft.get_read_log_id(ReadPolicy::ReadIndex)).await {

@@ -19,7 +19,7 @@ use tokio::time::error::Elapsed;
 use tonic::{Request, Status};
 
 use super::chunks::{send_chunks, why_unsent};
-use super::outgoing::{APPEND_TIMEOUT, Traffic, while_wanted};
+use super::outgoing::{APPEND_TIMEOUT, Traffic, commits_with_entries, while_wanted};
 use super::types::{TypeConfig, Vote, position};
 use super::wire::{
     append_result_from_wire, append_to_wire, log_id_to_wire, snapshot_header_to_wire, told_vote,
@@ -27,6 +27,7 @@ use super::wire::{
 };
 use crate::domain::NodeId;
 use crate::raft::api::Member;
+use crate::raft::confirm::Moment;
 use crate::raft::peers::{Lane, PeerClient, Peers};
 use crate::state::Position;
 use crate::storage::snapshot::SnapshotFile;
@@ -158,9 +159,9 @@ impl Connection {
         };
         let (term, matching) = (request.vote.leader_id.term, request.prev_log_id.as_ref());
         let matching = matching.map(position);
-        let request = stamped(&self.peers, request);
+        let (request, sent) = (stamped(&self.peers, request), Some(Moment::now()));
         let answer = beats.exchange(request).await.map_err(unreachable)?;
-        let result = read_answer(&self.peers, (self.member.id, term), answer)?;
+        let result = read_answer(&self.peers, (self.member.id, term), sent, answer)?;
         if let (Err(StreamAppendError::Conflict(_)), Some(matching)) = (&result, matching)
             && !self.peers.is_reverted(self.member.id)
         {
@@ -234,7 +235,7 @@ impl Connection {
         // The stream ends with the first batch that finds the member denied, or elsewhere.
         let (allowing, to, at) = (self.peers.clone(), self.member.clone(), address.clone());
         let allowed = futures::stream::once(std::future::ready(first))
-            .chain(input)
+            .chain(Box::pin(commits_with_entries(input, |request| request.entries.is_empty())))
             .take_while(move |_| std::future::ready(allowing.counts(&to, &at)));
         let requests = traffic.note(allowed.map(move |request| stamped(&stamping, request)));
         let (wanted, requests) = while_wanted(requests);
@@ -278,13 +279,17 @@ fn stamped(peers: &Peers, request: AppendEntriesRequest<TypeConfig>) -> pb::Appe
     pb::AppendRequest { quorum_age_ms: peers.quorum_age_ms(), ..append_to_wire(request) }
 }
 
-/// The answer of a follower to a batch of `term`.
+/// The answer of a follower to a batch of `term`, which was `sent` then. Nothing was, if it answers more than it is asked.
 fn read_answer(
     peers: &Peers,
     (member, term): (NodeId, u64),
+    sent: Option<Moment>,
     answer: pb::AppendResponse,
 ) -> Result<StreamAppendResult<TypeConfig>, RPCError<TypeConfig>> {
     let result = append_result_from_wire(answer, peers.now()).map_err(unreachable)?;
+    if let Some(sent) = sent.filter(|_| result.is_ok() && !peers.is_denied(member)) {
+        peers.confirmations.note(member, term, sent);
+    }
     let own = (peers.identity().id, term);
     Ok(result.map_err(|error| match error {
         StreamAppendError::HigherVote(vote) => {
@@ -313,8 +318,7 @@ async fn next_answer(
     };
     Ok(match answer {
         Ok(Some(response)) => {
-            traffic.answered();
-            Some(read_answer(peers, (member, term), response))
+            Some(read_answer(peers, (member, term), traffic.answered(), response))
         }
         Ok(None) => None,
         Err(status) => Some(Err(failed(&status))),

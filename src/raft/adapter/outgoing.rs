@@ -13,11 +13,16 @@ use prost::Message;
 use tokio::sync::oneshot;
 use tokio::time::Instant;
 
+use crate::raft::confirm::Moment;
+
 /// How long a follower may take to answer a small request before its stream is given up and opened again.
 pub(super) const APPEND_TIMEOUT: Duration = Duration::from_secs(2);
 /// A large one may take longer: a link that carries no more than this, 128 kbit/s, still gets a batch of the largest size
 /// through. With one and the same limit for all it would be sent for ever and never arrive.
 const LEAST_BYTES_A_SECOND: usize = 16 * 1024;
+
+/// How long the news of a commit waits for entries to go with. A disclosure at a follower of an idle cluster takes that much longer.
+const COMMIT_WAIT: Duration = Duration::from_millis(1);
 
 /// What is known of one stream of requests.
 #[derive(Debug, Clone)]
@@ -26,7 +31,7 @@ pub(super) struct Traffic(Arc<Mutex<Standing>>);
 #[derive(Debug)]
 struct Standing {
     /// When each request that is not answered yet was taken, and its bytes. The answers come in the same order.
-    under_way: VecDeque<(Instant, usize)>,
+    under_way: VecDeque<(Instant, Moment, usize)>,
     /// Whether the connection last asked for a request when there was none. A connection can live and take nothing.
     drained: bool,
     /// When the last answer came; at first, when the stream began.
@@ -45,7 +50,7 @@ impl Traffic {
     pub(super) fn deadline(&self) -> Option<Instant> {
         let standing = self.0.lock();
         match standing.under_way.front() {
-            Some((taken, bytes)) => {
+            Some((taken, _, bytes)) => {
                 let patience = APPEND_TIMEOUT.saturating_add(transfer_time(*bytes));
                 standing.heard.max(*taken).checked_add(patience)
             }
@@ -54,11 +59,11 @@ impl Traffic {
         }
     }
 
-    /// An answer has come.
-    pub(super) fn answered(&self) {
+    /// An answer has come. Says when its request was taken.
+    pub(super) fn answered(&self) -> Option<Moment> {
         let mut standing = self.0.lock();
-        standing.under_way.pop_front();
         standing.heard = Instant::now();
+        standing.under_way.pop_front().map(|(_, taken, _)| taken)
     }
 
     /// The same requests, noted as they are taken.
@@ -86,12 +91,30 @@ impl<S: Stream<Item: Message> + Unpin> Stream for Noted<S> {
         let polled = Pin::new(&mut self.requests).poll_next(cx);
         let mut standing = self.traffic.0.lock();
         if let Poll::Ready(Some(request)) = &polled {
-            standing.under_way.push_back((Instant::now(), request.encoded_len()));
+            standing.under_way.push_back((Instant::now(), Moment::now(), request.encoded_len()));
         }
         standing.drained = polled.is_pending();
         drop(standing);
         polled
     }
+}
+
+/// The same requests, but one that only says what is committed is left out if another follows soon, which says that too. They would be half of
+/// all messages.
+pub(super) fn commits_with_entries<S: Stream + Unpin>(
+    requests: S,
+    is_empty: fn(&S::Item) -> bool,
+) -> impl Stream<Item = S::Item> {
+    futures::stream::unfold(requests.fuse(), move |mut requests| async move {
+        let mut request = requests.next().await?;
+        let until = Instant::now() + COMMIT_WAIT;
+        while is_empty(&request)
+            && let Ok(Some(next)) = tokio::time::timeout_at(until, requests.next()).await
+        {
+            request = next;
+        }
+        Some((request, requests))
+    })
 }
 
 /// While it lives the answers to requests are wanted.
@@ -121,6 +144,25 @@ mod tests {
         assert_eq!(requests.next().now_or_never(), None);
         drop(wanted);
         assert_eq!(requests.next().now_or_never(), Some(None));
+    }
+
+    #[tokio::test(start_paused = true)]
+    async fn a_commit_goes_with_the_next_entries_or_soon_by_itself() {
+        let (sender, receiver) = futures::channel::mpsc::unbounded();
+        let mut requests = Box::pin(commits_with_entries(receiver, |(_, entries)| *entries == 0));
+        let send = |commit: u8, entries: u8| sender.unbounded_send((commit, entries)).unwrap();
+        send(1, 0);
+        assert_eq!(requests.next().now_or_never(), None);
+        send(1, 2);
+        send(2, 0);
+        send(3, 0);
+        assert_eq!(requests.next().now_or_never(), Some(Some((1, 2))));
+        let begun = Instant::now();
+        assert_eq!(requests.next().await, Some((3, 0)));
+        assert_eq!(begun.elapsed(), Duration::from_millis(1));
+        send(4, 0);
+        drop(sender);
+        assert_eq!(requests.collect::<Vec<_>>().now_or_never(), Some(vec![(4, 0)]));
     }
 
     /// A request of about so many bytes.

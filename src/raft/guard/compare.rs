@@ -18,6 +18,8 @@ use crate::raft::peers::{Lane, Peers};
 
 /// How often the others are asked.
 const ASK: Duration = Duration::from_secs(5);
+/// The same while this node's clock is wrong: it is to serve again soon after that was mended.
+const ASK_AGAIN: Duration = Duration::from_millis(500);
 /// How long another node may take to answer.
 const DEADLINE: Duration = Duration::from_secs(1);
 
@@ -88,7 +90,11 @@ pub(crate) async fn watch(node: Node) {
         }
         let clocks: Vec<_> =
             answers.iter().map(|(_, answer)| Timestamp::from_millis(answer.now_ms)).collect();
-        node.0.link.time.compare(&clocks, members, node.0.applied.heads().time);
+        let time = &node.0.link.time;
+        time.compare(&clocks, members, node.0.applied.heads().time);
+        if time.own_ahead() || time.own_behind() {
+            tick.reset_after(ASK_AGAIN);
+        }
     }
 }
 

@@ -6,6 +6,7 @@ mod leadership_log;
 pub(crate) mod lost_leader;
 pub(crate) mod moved;
 pub(crate) mod outdated;
+mod pace;
 mod room;
 mod snapshot_turn;
 pub(crate) mod snapshots;
@@ -22,6 +23,7 @@ use super::node::Node;
 /// Starts the watchers; they end with the node.
 pub(crate) fn start(node: &Node) {
     tokio::spawn(watch_raft(node.clone()));
+    tokio::spawn(pace::watch(node.clone()));
     tokio::spawn(room::watch(node.clone()));
     tokio::spawn(standstill::watch(node.clone()));
     tokio::spawn(snapshots::watch(node.clone()));

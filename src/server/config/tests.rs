@@ -66,7 +66,7 @@ fn a_minimal_file_gets_the_documented_defaults() {
     let config = load(&dir, &text, &[]).unwrap();
     assert_eq!(config.client_listen, "127.0.0.1:7401".parse().unwrap());
     assert_eq!(config.client_address, "127.0.0.1:7401");
-    assert_eq!(config.raft.heartbeat_ms, 50);
+    assert_eq!(config.raft.heartbeat_ms, 100);
     assert_eq!((config.raft.election_min_ms, config.raft.election_max_ms), (200, 350));
     assert_eq!(config.raft.propose_ms, 5000);
     assert_eq!(config.limits.drain_ms, 10_000);

@@ -213,7 +213,7 @@ fn log(layer: LogLayer) -> Result<LogConfig, ConfigError> {
 }
 
 fn raft(layer: RaftLayer) -> Result<RaftConfig, ConfigError> {
-    let heartbeat_ms = between("raft.heartbeat_ms", layer.heartbeat_ms, 50, 5..=10_000)?;
+    let heartbeat_ms = between("raft.heartbeat_ms", layer.heartbeat_ms, 100, 5..=10_000)?;
     let election_min_ms = between("raft.election_min_ms", layer.election_min_ms, 200, 10..=60_000)?;
     let election_max_ms =
         between("raft.election_max_ms", layer.election_max_ms, 350, 11..=120_000)?;
