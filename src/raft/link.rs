@@ -206,7 +206,7 @@ impl LeaderLink {
         let voters = self.raft.now().membership_config.membership().get_joint_config().clone();
         let confirmed =
             self.peers.confirmations.by_a_quorum((self.id(), read.term), asked, &voters);
-        // Then it is asked anew: the voters may be others by now.
+        // If that takes longer the read begins anew: the voters may be others by then.
         let confirmed = tokio::time::timeout(self.raft.heartbeat(), confirmed).await;
         confirmed.map(|()| read).map_err(|_| Miss::NotProposed)
     }

@@ -233,7 +233,7 @@ impl AsyncRead for Conn {
 }
 
 /// Without vectored writes, on purpose: with them h2 makes a system call for each message above 256 bytes, such as a receipt. Without, it gathers those
-/// below 1 KiB.
+/// below 1 KiB; a larger one takes two.
 impl AsyncWrite for Conn {
     fn poll_write(
         self: Pin<&mut Self>,

@@ -279,7 +279,7 @@ fn stamped(peers: &Peers, request: AppendEntriesRequest<TypeConfig>) -> pb::Appe
     pb::AppendRequest { quorum_age_ms: peers.quorum_age_ms(), ..append_to_wire(request) }
 }
 
-/// The answer of a follower to a batch of `term`, which was `sent` then. Nothing was, if it answers more than it is asked.
+/// The answer of a follower to a batch of `term`. `sent` is when that went; `None` for an answer to nothing, which confirms no read.
 fn read_answer(
     peers: &Peers,
     (member, term): (NodeId, u64),

@@ -23,7 +23,7 @@ use super::record::engine_key;
 use crate::state::{StoreError, Table};
 
 /// The tables; of each the most bytes of a key, the tag left out, and the records in a block. A change writes a whole block, and the engine reads
-/// up to 16 at once: devices change all the time, and packages are large.
+/// up to 16 at once: devices change all the time, and packages are large. No block may have more than [`pack::BLOCK_RECORDS`].
 const SHELVED: [(Table, usize, u32); 4] = [
     (Table::Devices, 16, 1),
     (Table::Keys, 20, 8),
