@@ -18,10 +18,9 @@ use crate::hardening;
 use crate::planted;
 use crate::raft;
 use crate::raft::Node;
-use crate::raft::StartError;
 use crate::state::StateVersion;
 use crate::storage::panics_are_caught;
-use crate::storage::recovery::RecoveryError;
+use crate::storage::view::View;
 use crate::telemetry;
 
 use super::config::{Config, ConfigError, Sources};
@@ -85,7 +84,18 @@ pub fn run(args: ServerArgs, knows: StateVersion) -> ExitCode {
         Err(error) => return complain(&error, NOT_STARTED),
     };
     let consensus = threads.consensus().clone();
-    let ended = threads.run(serve((config, credentials), consensus, knows, args.exit_with_stdin));
+    let ended = threads.run(async {
+        let stop = stop_signal(args.exit_with_stdin)?.shared();
+        let ended = serve((config, credentials), consensus, knows, stop.clone()).await;
+        // A thread may still use the damaged view, or go round in circles on it: only another program in this process ends that.
+        if View::was_given_up() {
+            if stop.now_or_never().is_some() {
+                return Ok(Outcome::Stopped);
+            }
+            start_anew(&ended);
+        }
+        ended
+    });
     match ended {
         Ok(Outcome::Stopped) => ExitCode::SUCCESS,
         Ok(Outcome::Failed(why)) => {
@@ -95,46 +105,35 @@ pub fn run(args: ServerArgs, knows: StateVersion) -> ExitCode {
             ExitCode::from(FAILED)
         }
         Err(error) => {
-            let anew = wants_a_new_process(error.as_ref());
             let error = with_causes(error.as_ref());
-            if anew {
-                tracing::error!(error, "restarting the server in the same process");
-                // It only comes back if that fails.
-                let failed =
-                    Command::new("/proc/self/exe").args(std::env::args_os().skip(1)).exec();
-                tracing::error!(error = %failed, "restarting the server failed");
-            }
             telemetry::last_word(|| tracing::error!(error, "the server can't start"));
             ExitCode::from(NOT_STARTED)
         }
     }
 }
 
-/// Whether a thread that can't be ended goes round in circles on a damaged view: only another program in this process ends it.
-fn wants_a_new_process(error: &(dyn Error + Send + Sync + 'static)) -> bool {
-    let error = error.downcast_ref::<StartError>();
-    matches!(error, Some(StartError::Recovery(RecoveryError::Endless(_))))
+/// Comes back only if that fails.
+fn start_anew(ended: &Result<Outcome, Box<dyn Error + Send + Sync>>) {
+    let error = match ended {
+        Ok(Outcome::Stopped) => return,
+        Ok(Outcome::Failed(why)) => why.clone(),
+        Err(error) => with_causes(error.as_ref()),
+    };
+    tracing::error!(error, "restarting the server in the same process");
+    let failed = Command::new("/proc/self/exe").args(std::env::args_os().skip(1)).exec();
+    tracing::error!(error = %failed, "restarting the server failed");
 }
 
 async fn serve(
     (config, credentials): (Config, Credentials),
     consensus: Handle,
     knows: StateVersion,
-    with_stdin: bool,
+    stop: impl Future<Output = ()> + Send + 'static,
 ) -> Result<Outcome, Box<dyn Error + Send + Sync>> {
     let clock: SharedClock = Arc::new(SystemClock);
     let listeners = Listeners::bind(&config).await?;
-    let mut stop = Box::pin(stop_signal(with_stdin)?);
     let node = Node::start(StdFs, config.node_options(knows), Arc::clone(&clock));
-    let node = consensus.spawn(node).await?.map_err(Box::<dyn Error + Send + Sync>::from);
-    // Told to stop while it looked at its view, it does not start anew.
-    if let Err(error) = &node
-        && wants_a_new_process(error.as_ref())
-        && (&mut stop).now_or_never().is_some()
-    {
-        return Ok(Outcome::Stopped);
-    }
-    let node = node?;
+    let node = consensus.spawn(node).await??;
     // After a fault nothing is closed any more: the view's engine syncs its file then, which fails on a failed disk, and panics.
     let open = ManuallyDrop::new(node.clone());
     let ended = Server::new(config, node, credentials, clock).serve(listeners, stop).await;

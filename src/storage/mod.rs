@@ -17,3 +17,11 @@ pub mod view;
 pub mod wal;
 
 pub use caught::panics_are_caught;
+
+/// Lowers the priority of this thread, and of those that it starts, for good: at `nice` 10 it gets a tenth of what a busy one gets, and all that is idle.
+fn yield_to_requests() {
+    // On Linux this is the calling thread alone. Without it the work is only less polite.
+    if let Err(error) = rustix::process::setpriority_process(None, 10) {
+        tracing::debug!(%error, "the priority of a thread can't be lowered");
+    }
+}

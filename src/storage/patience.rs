@@ -5,6 +5,9 @@ use std::sync::atomic::{AtomicU64, Ordering};
 use std::sync::mpsc::{RecvTimeoutError, channel};
 use std::time::{Duration, Instant};
 
+/// How long the engine may take for a page of records. It takes a thousandth of that; going round in circles it takes some 50 MB of
+/// memory a second, until none is left.
+pub(super) const STALL: Duration = Duration::from_secs(15);
 /// Looks at a pulse in the time that it may stand still.
 const LOOKS: u32 = 20;
 

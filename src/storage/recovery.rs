@@ -6,19 +6,16 @@
 //! circles can't be ended. The next start throws it away unseen. Then the newest whole snapshot takes its
 //! place, or nothing if the log begins at its beginning; the consensus applies the rest of the log. Nothing is repaired,
 //! and a node that lacks too much is refused.
+//!
+//! A large view is checked while the node serves from the sections that are checked. Damage that shows then costs the process too.
 
 use std::path::{Path, PathBuf};
-use std::time::Duration;
 
 use super::caught::caught;
-use super::patience::{Pulse, watched};
+use super::patience::{Pulse, STALL, watched};
 use super::snapshot::{SnapshotError, Snapshots};
 use super::view::{View, ViewError, ViewOptions};
 use crate::state::{Position, StoreError};
-
-/// How long the engine may take for a page of records. It takes a thousandth of that; going round in circles it takes some 50 MB of
-/// memory a second, until none is left.
-const STALL: Duration = Duration::from_secs(15);
 
 /// What the log holds.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Default)]
@@ -97,7 +94,8 @@ enum Unfit {
     BehindLog { view: Option<Position>, purged: Option<Position> },
 }
 
-/// Opens the view in `dir`, or rebuilds it. Blocks; after an unclean stop it reads all records.
+/// Opens the view in `dir`, or rebuilds it. Blocks; after an unclean stop it reads all records, or has them read meanwhile if there are more than
+/// [`ViewOptions::checked_first`].
 ///
 /// # Errors
 /// [`RecoveryError::Unrecoverable`] if neither view nor snapshots with the log give the state; a failed disk.
@@ -179,10 +177,10 @@ fn open_fit(
     let path = dir.to_owned();
     let opened = read(move |pulse| {
         let view = View::open_watched(&path, options, pulse)?;
-        let position = view.durable_position()?;
-        Ok((view, position))
+        let heads = view.engine_heads()?.unwrap_or_default();
+        Ok((view, heads.position, heads.records))
     })?;
-    let Some((mut view, position)) = opened else { return Ok(None) };
+    let Some((mut view, position, records)) = opened else { return Ok(None) };
     if index(position) < index(bounds.purged) {
         return Err(Unfit::BehindLog { view: position, purged: bounds.purged });
     }
@@ -196,6 +194,10 @@ fn open_fit(
     if !view.opened_clean() {
         if !view.opened_empty() {
             tracing::info!("the view was not closed cleanly: checking all its records");
+        }
+        if records > options.checked_first {
+            view.verify_meanwhile(dir)?;
+            return Ok(Some(view));
         }
         let checked = read(move |pulse| view.verify_watched(pulse).map(|()| view))?;
         let Some(whole) = checked else { return Ok(None) };

@@ -79,7 +79,7 @@ impl StateMachine {
             state::Entry::Command(command) => command.len(),
             state::Entry::Blank | state::Entry::Membership { .. } => 0,
         });
-        let is_small = bytes.sum::<usize>() <= INLINE_BYTES;
+        let is_small = bytes.sum::<usize>() <= INLINE_BYTES && !self.applied.view.is_in_doubt();
         let (machine, applied) = (self.machine.clone(), self.applied.clone());
         let apply = move || {
             let mut machine = machine.lock();

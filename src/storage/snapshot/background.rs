@@ -3,10 +3,6 @@
 
 use super::SnapshotError;
 
-/// How much the thread yields to the others of the process (`nice`, 0 to 19). At 10 it gets a tenth of what a busy one gets,
-/// and all that is idle.
-const NICENESS: i32 = 10;
-
 /// Does the work on a thread of its own with a low priority, and waits for it. A thread can't get its priority back without a
 /// privilege, so it ends with the work.
 pub(super) fn run<T: Send>(
@@ -17,10 +13,7 @@ pub(super) fn run<T: Send>(
     }
     std::thread::scope(|scope| {
         let lowered = || {
-            // On Linux this is the calling thread alone. Without it the work is only less polite.
-            if let Err(error) = rustix::process::setpriority_process(None, NICENESS) {
-                tracing::debug!(%error, "the priority of a snapshot can't be lowered");
-            }
+            crate::storage::yield_to_requests();
             work()
         };
         let thread = std::thread::Builder::new().name("snapshot".to_owned());

@@ -306,3 +306,35 @@ fn i4_a_view_of_a_newer_version_waits_for_the_program_that_knows_it() {
     let view = open_view(&node.view(), options, bounds, &node.snapshots).unwrap();
     assert_eq!(Heads::load(&view).unwrap(), newer);
 }
+
+#[test]
+fn i4_a_large_view_is_used_while_it_is_checked_and_rebuilt_by_the_next_start_if_that_fails() {
+    let node = killed_after_a_snapshot();
+    let records = Heads::load(&node.model).unwrap().records;
+    let open = |checked_first| {
+        let options = ViewOptions { checked_first, ..ViewOptions::default() };
+        let bounds = LogBounds { purged: None, last: at(9), committed: at(9) };
+        open_view(&node.view(), options, bounds, &node.snapshots).unwrap()
+    };
+    // A record that the heads don't know of.
+    let spoil = |view: View| {
+        view.commit(WriteSet([((Table::Grants, "more".into()), Some("1".into()))].into())).unwrap();
+        view.flush().unwrap();
+    };
+    let whole = open(records - 1);
+    drop(whole.hold());
+    assert!(!node.view().join("DOUBT").exists());
+    spoil(whole);
+    let damaged = open(records - 1);
+    drop(damaged.hold());
+    let error = damaged.get(Table::Grants, b"more").unwrap_err().to_string();
+    assert!(error.contains("the view is damaged: the records do not match the heads"), "{error}");
+    drop(damaged);
+    let rebuilt = open(0);
+    assert_eq!(rebuilt.durable_position().unwrap(), at(5));
+    spoil(rebuilt);
+    // One that is not larger is never used.
+    let records =
+        Heads::load(&View::open(&node.view(), ViewOptions::default()).unwrap()).unwrap().records;
+    assert_eq!(open(records).get(Table::Grants, b"more").unwrap(), None);
+}

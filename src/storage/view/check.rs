@@ -1,26 +1,21 @@
-//! The check of all records against the heads (I4).
-//!
-//! The digest is a sum, so that ranges of keys can be summed up in any order, and in parallel.
+//! The check of all records against the heads and the sums (I4).
 
-use std::num::NonZero;
-use std::sync::atomic::{AtomicUsize, Ordering};
+use std::path::Path;
+use std::sync::atomic::Ordering;
+use std::sync::{Arc, mpsc};
+use std::time::Instant;
 
-use bytes::Bytes;
-
-use super::engine::Engine;
+use super::doubted::Doubted;
 use super::frozen::unpack;
+use super::home::Home;
 use super::inner::Inner;
+use super::record::TABLES_END;
+use super::sums::Sums;
 use super::{View, ViewError, heads_in};
 use crate::state::{Digest, StoreError, Table};
-use crate::storage::patience::Pulse;
-
-/// Most threads that a check uses.
-const THREADS: usize = 4;
-/// Ranges that a table of evenly spread keys is cut into.
-const CUTS: u8 = 8;
-
-/// Sum and number of records.
-type Count = (Digest, u64);
+use crate::storage::caught::caught;
+use crate::storage::patience::{Pulse, STALL, watched};
+use crate::storage::yield_to_requests;
 
 impl View {
     /// Checks every record's checksum, and that all of them together are what the heads describe. Reads the engine only,
@@ -34,12 +29,79 @@ impl View {
 
     /// Like [`View::verify`]; the pulse beats with each page of records.
     pub(in crate::storage) fn verify_watched(&self, pulse: &Pulse) -> Result<(), ViewError> {
+        self.inner.verify(pulse)
+    }
+
+    /// Checks the view in `dir` on a thread of low priority, before the first commit. Meanwhile reads check what they need, and commits stay in
+    /// memory. If damage shows the view fails, and the next start throws it away.
+    pub(in crate::storage) fn verify_meanwhile(&self, dir: &Path) -> Result<(), ViewError> {
+        let (inner, dir) = (Arc::clone(&self.inner), dir.to_owned());
+        let failed = ViewError::io("start the check of", &dir);
+        self.doubt(&dir)?;
+        let (held, is_held) = mpsc::channel::<()>();
+        let check = move || {
+            let _nobody_writes = inner.drain.lock();
+            drop(held);
+            yield_to_requests();
+            let (begun, checked) = (Instant::now(), Arc::clone(&inner));
+            let verdict = match watched(STALL, move |pulse| caught(|| checked.verify(pulse)).ok()) {
+                Ok(Some(Some(verdict))) => verdict
+                    .and_then(|()| Home::leave_doubt(&dir))
+                    .map_err(|error| error.to_string()),
+                Ok(_) => Err("its engine hangs or panics".to_owned()),
+                Err(error) => Err(error.to_string()),
+            };
+            if let Err(why) = verdict {
+                Home::condemn(&dir);
+                return inner.poison(&StoreError::Engine(format!("the view is damaged: {why}")));
+            }
+            inner.in_doubt.store(false, Ordering::Release);
+            tracing::info!(seconds = begun.elapsed().as_secs_f32(), "the view is intact");
+        };
+        std::thread::Builder::new().name("view-check".to_owned()).spawn(check).map_err(failed)?;
+        // Nothing is ever sent: it ends when the thread has the lock.
+        is_held.iter().for_each(drop);
+        Ok(())
+    }
+
+    /// From now on reads check what they need.
+    pub(super) fn doubt(&self, dir: &Path) -> Result<(), ViewError> {
+        let mut slot = self.inner.engine.write();
+        let sums = Sums::of(Inner::opened(slot.as_deref())?)?;
+        let in_doubt = Arc::clone(&self.inner.in_doubt);
+        in_doubt.store(true, Ordering::Release);
+        *slot = slot
+            .take()
+            .map(|engine| Box::new(Doubted::new(engine, sums, in_doubt, dir.to_owned())) as _);
+        Ok(())
+    }
+
+    /// Whether it is still being checked after a crash, so that one read may take as long as thousands.
+    pub fn is_in_doubt(&self) -> bool {
+        self.inner.in_doubt.load(Ordering::Acquire)
+    }
+}
+
+impl Inner {
+    fn verify(&self, pulse: &Pulse) -> Result<(), ViewError> {
         pulse.beat();
-        let slot = self.inner.engine.read();
-        let engine = Inner::opened(slot.as_deref())?;
-        let (sum, records) = recount(engine, pulse)?;
+        let slot = self.engine.read();
+        let engine = Self::opened(slot.as_deref())?;
+        let (mut sum, mut records, mut sums) = (Digest::ZERO, 0, Sums::default());
+        engine.visit(&[], Some(&TABLES_END), &mut |pairs| {
+            pulse.beat();
+            for (key, stored) in pairs {
+                sums.change(key, None, Some(stored));
+                for (table, (key, value)) in unpack(key, stored)? {
+                    sum.add(Digest::of_record(table, &key, &value));
+                    records += u64::from(table != Table::Meta);
+                }
+            }
+            Ok(())
+        })?;
         let heads = heads_in(engine)?.unwrap_or_default();
-        matches(heads.sum, heads.records, sum, records)
+        matches(heads.sum, heads.records, sum, records)?;
+        (sums == Sums::of(engine)?).then_some(()).ok_or(ViewError::Sums)
     }
 }
 
@@ -59,68 +121,4 @@ pub(super) fn matches(
         expected_records,
         expected_digest: hex::encode(expected.to_bytes()),
     })
-}
-
-/// Sums up all records of an engine.
-fn recount(engine: &dyn Engine, pulse: &Pulse) -> Result<Count, StoreError> {
-    let ranges = ranges();
-    let threads = std::thread::available_parallelism().map_or(1, NonZero::get).min(THREADS);
-    let next = AtomicUsize::new(0);
-    let work = || -> Result<Count, StoreError> {
-        let mut total = (Digest::ZERO, 0);
-        while let Some((from, to)) = ranges.get(next.fetch_add(1, Ordering::Relaxed)) {
-            let (sum, records) = recount_range(engine, (from, to.as_ref()), pulse)?;
-            total.0.add(sum);
-            total.1 += records;
-        }
-        Ok(total)
-    };
-    let counts: Vec<Result<Count, StoreError>> = std::thread::scope(|scope| {
-        let workers: Vec<_> = (0..threads).map(|_| scope.spawn(work)).collect();
-        let panicked = || Err(StoreError::Engine("the check of the view panicked".to_owned()));
-        workers.into_iter().map(|worker| worker.join().unwrap_or_else(|_| panicked())).collect()
-    });
-    let mut total = (Digest::ZERO, 0);
-    for count in counts {
-        let (sum, records) = count?;
-        total.0.add(sum);
-        total.1 += records;
-    }
-    Ok(total)
-}
-
-/// The whole key space in parts of roughly equal size: what is unknown is covered too.
-fn ranges() -> Vec<(Bytes, Option<Bytes>)> {
-    let mut cuts = vec![Bytes::new()];
-    for table in Table::ALL.into_iter().filter(|table| *table != Table::Meta) {
-        cuts.push(vec![table.tag()].into());
-        if !table.is_sequential() {
-            cuts.extend(
-                (1..CUTS).map(|cut| Bytes::from(vec![table.tag(), cut * (255 / CUTS + 1)])),
-            );
-        }
-    }
-    let ends = cuts.iter().skip(1).cloned().map(Some).chain([None]);
-    cuts.clone().into_iter().zip(ends).collect()
-}
-
-fn recount_range(
-    engine: &dyn Engine,
-    (from, to): (&Bytes, Option<&Bytes>),
-    pulse: &Pulse,
-) -> Result<Count, StoreError> {
-    let mut total = (Digest::ZERO, 0);
-    engine.visit(from, to.map(AsRef::as_ref), &mut |pairs| {
-        pulse.beat();
-        for (key, stored) in pairs {
-            for (table, (key, value)) in unpack(key, stored)? {
-                if table != Table::Meta {
-                    total.0.add(Digest::of_record(table, &key, &value));
-                    total.1 += 1;
-                }
-            }
-        }
-        Ok(())
-    })?;
-    Ok(total)
 }

@@ -1,152 +1,177 @@
-//! Keys in their order, each with a number, in little memory: a tree with a node for each would take twice as much. Nothing here does I/O.
+//! Keys in their order, each with a number, in some 11 bytes each. Nothing here does I/O.
+//!
+//! Of a key only a prefix is kept: enough to tell it from all others, and a little more. So the directory knows for sure that a key is *not* there, and
+//! else the only number that it can have; the record of that number has the whole key. A prefix that another one begins with is a whole key.
 
-/// Most keys in a chunk: an insert moves half of them.
-const CHUNK: usize = 64;
-/// Keys by which a chunk's memory grows.
-const STEP: usize = 4;
-/// Bytes of a number.
-const NUMBER: usize = 4;
+/// Most bytes of a key.
+pub(super) const LONGEST: usize = 32;
+/// Bytes of a key that are always kept. Among ten million, one new random key in 100,000 begins with those of another.
+const SHORTEST: usize = 5;
+/// Bytes that are kept behind what a key has in common with its neighbours.
+const SPARE: usize = 3;
+/// Most keys in a chunk. A search reads half of them.
+const CHUNK: usize = 32;
 
-/// A map from keys of at most some length to numbers.
-#[derive(Debug, Clone, PartialEq, Eq)]
+/// A map from keys to numbers.
+#[derive(Debug, Default)]
 pub(super) struct Directory {
-    /// Most bytes of a key; below 256.
-    width: usize,
-    /// Entries, ascending: the key filled up with zeros, its length, its number. No chunk is empty.
-    chunks: Vec<Vec<u8>>,
-    /// The [`beginning`] of each chunk's first key: a search among these stays in the processor's cache.
+    /// Entries, ascending; no chunk is empty. An entry: how many bytes it shares with the one before, how many follow, those, and its number.
+    chunks: Vec<Box<[u8]>>,
+    /// The [`beginning`] of each chunk's first entry: a search among these stays in the processor's cache.
     beginnings: Vec<u64>,
+}
+
+/// What is kept of a key.
+#[derive(Debug, Clone, Copy, Default)]
+pub(super) struct Entry {
+    bytes: [u8; LONGEST],
+    length: usize,
+    pub(super) number: u32,
+}
+
+impl Entry {
+    /// Of a key that has `common` bytes in common with a neighbour.
+    fn new(key: &[u8], common: usize, number: u32) -> Self {
+        let length = (common + SPARE).clamp(SHORTEST, LONGEST).min(key.len());
+        Self { bytes: padded(key), length, number }
+    }
+
+    /// What the key begins with.
+    pub(super) fn prefix(&self) -> &[u8] {
+        self.bytes.get(..self.length).unwrap_or_default()
+    }
+}
+
+fn padded<const N: usize>(key: &[u8]) -> [u8; N] {
+    key.first_chunk().copied().unwrap_or_else(|| {
+        let mut bytes = [0; N];
+        bytes.iter_mut().zip(key).for_each(|(to, byte)| *to = *byte);
+        bytes
+    })
 }
 
 /// The first eight bytes of a key, in the order of keys.
 fn beginning(key: &[u8]) -> u64 {
-    let mut bytes = [0; 8];
-    bytes.iter_mut().zip(key).for_each(|(to, byte)| *to = *byte);
-    u64::from_be_bytes(bytes)
+    u64::from_be_bytes(padded(key))
+}
+
+/// How many bytes two keys begin with alike.
+fn common(one: &[u8], other: &[u8]) -> usize {
+    one.iter().zip(other).take_while(|(one, other)| one == other).count()
+}
+
+fn encode(entries: &[Entry]) -> Box<[u8]> {
+    let (mut chunk, mut before) = (Vec::with_capacity(entries.len() * 16), &[][..]);
+    for entry in entries {
+        let shared = common(before, entry.prefix());
+        let own = entry.prefix().get(shared..).unwrap_or_default();
+        chunk.extend([shared, own.len()].map(|length| u8::try_from(length).unwrap_or(u8::MAX)));
+        chunk.extend_from_slice(own);
+        chunk.extend_from_slice(&entry.number.to_le_bytes());
+        before = entry.prefix();
+    }
+    // A copy, since an allocator need not take back what is left over.
+    chunk.as_slice().into()
+}
+
+fn decode(mut chunk: &[u8]) -> impl Iterator<Item = Entry> {
+    let mut entry = Entry::default();
+    std::iter::from_fn(move || {
+        let ([shared, own], rest) = chunk.split_first_chunk()?;
+        let (own, rest) = rest.split_at_checked((*own).into())?;
+        let (number, rest) = rest.split_first_chunk()?;
+        let to = entry.bytes.iter_mut().skip((*shared).into());
+        to.zip(own).for_each(|(to, byte)| *to = *byte);
+        entry.length = usize::from(*shared) + own.len();
+        entry.number = u32::from_le_bytes(*number);
+        chunk = rest;
+        Some(entry)
+    })
 }
 
 impl Directory {
-    pub(super) const fn new(width: usize) -> Self {
-        Self { width, chunks: Vec::new(), beginnings: Vec::new() }
+    /// Of keys in any order; `None` if one is there twice.
+    pub(super) fn of<'a>(keys: impl Iterator<Item = (&'a [u8], u32)>) -> Option<Self> {
+        let mut keys: Vec<_> = keys.map(|(key, number)| (beginning(key), key, number)).collect();
+        keys.sort_unstable();
+        let (mut entries, mut before) = (Vec::with_capacity(keys.len()), 0);
+        for (at, (_, key, number)) in keys.iter().enumerate() {
+            let next = keys.get(at + 1).map(|(_, next, _)| next);
+            if next == Some(key) {
+                return None;
+            }
+            let after = next.map_or(0, |next| common(key, next));
+            entries.push(Entry::new(key, after.max(before), *number));
+            before = after;
+        }
+        let mut all = Self::default();
+        all.replace(0..0, &entries);
+        Some(all)
     }
 
-    /// The number of a key.
-    pub(super) fn get(&self, key: &[u8]) -> Option<u32> {
-        self.from(key).next().filter(|(found, _)| *found == key).map(|(_, number)| number)
+    /// The only number that a key can have.
+    pub(super) fn candidate(&self, key: &[u8]) -> Option<u32> {
+        let first = self.from(key).next();
+        first.filter(|entry| key.starts_with(entry.prefix())).map(|entry| entry.number)
     }
 
-    /// The keys at or after this one, ascending.
-    pub(super) fn from(&self, key: &[u8]) -> impl Iterator<Item = (&[u8], u32)> + use<'_> {
-        let (chunk, at) = self.place(key);
-        let chunks = self.chunks.get(chunk..).unwrap_or_default().iter().zip(0..);
-        let entries = chunks.flat_map(move |(chunk, n)| {
-            let rest = chunk.get(if n == 0 { at } else { 0 }..).unwrap_or_default();
-            rest.chunks_exact(self.stride())
-        });
-        entries.map(|entry| {
-            (self.key(entry), entry.last_chunk().map_or(0, |n| u32::from_le_bytes(*n)))
-        })
+    /// The entries whose keys may be at or after this one, ascending. Only the first may be before.
+    pub(super) fn from<'a>(&'a self, key: &'a [u8]) -> impl Iterator<Item = Entry> {
+        let chunks = self.chunks.get(self.chunk_of(key)..).unwrap_or_default();
+        let mut entries = chunks.iter().flat_map(|chunk| decode(chunk)).peekable();
+        let before = std::iter::from_fn(|| entries.next_if(|entry| entry.prefix() <= key)).last();
+        before.filter(|entry| key.starts_with(entry.prefix())).into_iter().chain(entries)
     }
 
-    /// Adds a key. False if it is there already, or too long.
-    pub(super) fn insert(&mut self, key: &[u8], number: u32) -> bool {
-        let (Ok(length), Some(fill)) = (u8::try_from(key.len()), self.width.checked_sub(key.len()))
-        else {
-            return false;
-        };
-        let (stride, (place, at)) = (self.stride(), self.place(key));
-        if self.key_at(place, at) == Some(key) {
-            return false;
+    /// Adds a key that is not there, of [`LONGEST`] bytes at most. `rival` is the whole key of its [`Directory::candidate`], if it has one.
+    pub(super) fn insert(&mut self, key: &[u8], number: u32, rival: Option<&[u8]>) {
+        if let Some((rival, its)) = rival.zip(self.candidate(key)) {
+            self.remove(key);
+            self.put(rival, common(rival, key), its);
         }
-        if self.chunks.is_empty() {
-            self.chunks.push(Vec::new());
-            self.beginnings.push(0);
-        }
-        let Some(chunk) = self.chunks.get_mut(place) else { return false };
-        if chunk.len() == chunk.capacity() {
-            chunk.reserve_exact(STEP * stride);
-        }
-        chunk.extend_from_slice(key);
-        chunk.resize(chunk.len() + fill, 0);
-        chunk.push(length);
-        chunk.extend_from_slice(&number.to_le_bytes());
-        chunk.get_mut(at..).unwrap_or_default().rotate_right(stride);
-        if chunk.len() > CHUNK * stride {
-            let upper = chunk.split_off(CHUNK / 2 * stride);
-            *chunk = chunk.clone();
-            self.beginnings.insert(place + 1, beginning(self.key(&upper)));
-            self.chunks.insert(place + 1, upper);
-        }
-        self.note_beginning(place);
-        true
+        self.put(key, 0, number);
     }
 
-    /// Takes a key away, if it is there.
+    /// Takes the [`Directory::candidate`] of a key away, if it has one.
     pub(super) fn remove(&mut self, key: &[u8]) {
-        let (stride, (place, at)) = (self.stride(), self.place(key));
-        let is_there = self.key_at(place, at) == Some(key);
-        let Some(chunk) = self.chunks.get_mut(place).filter(|_| is_there) else { return };
-        chunk.drain(at..at + stride);
-        if chunk.is_empty() {
-            self.chunks.remove(place);
-            self.beginnings.remove(place);
-        }
-        self.note_beginning(place);
+        let Some(number) = self.candidate(key) else { return };
+        let chunk = self.chunk_of(key);
+        let left: Vec<_> = self.entries(chunk).filter(|entry| entry.number != number).collect();
+        self.replace(chunk..chunk + 1, &left);
     }
 
-    fn note_beginning(&mut self, chunk: usize) {
-        let first = self.key_at(chunk, 0).map(beginning);
-        if let (Some(noted), Some(first)) = (self.beginnings.get_mut(chunk), first) {
-            *noted = first;
-        }
+    fn put(&mut self, key: &[u8], common_with_rival: usize, number: u32) {
+        let chunk = self.chunk_of(key);
+        let mut entries = Vec::with_capacity(CHUNK + 1);
+        entries.extend(self.entries(chunk));
+        let at = entries.partition_point(|entry| entry.prefix() <= key);
+        let before = at.checked_sub(1).and_then(|at| entries.get(at)).copied();
+        let after = entries.get(at).copied().or_else(|| self.entries(chunk + 1).next());
+        let commons = before.iter().chain(&after).map(|other| common(other.prefix(), key));
+        entries.insert(at, Entry::new(key, commons.fold(common_with_rival, usize::max), number));
+        self.replace(chunk..self.chunks.len().min(chunk + 1), &entries);
     }
 
-    /// All entries, in pieces, for [`Directory::of`].
-    pub(super) fn bytes(&self) -> impl Iterator<Item = &[u8]> {
-        self.chunks.iter().map(Vec::as_slice)
+    fn entries(&self, chunk: usize) -> impl Iterator<Item = Entry> {
+        decode(self.chunks.get(chunk).map_or(&[], |chunk| chunk))
     }
 
-    /// From what [`Directory::bytes`] gave; `None` if that can't be.
-    pub(super) fn of(width: usize, bytes: &[u8]) -> Option<Self> {
-        let mut all = Self::new(width);
-        all.chunks = bytes.chunks(CHUNK * 3 / 4 * all.stride()).map(<[u8]>::to_vec).collect();
-        all.beginnings = all.chunks.iter().map(|chunk| beginning(all.key(chunk))).collect();
-        bytes.len().is_multiple_of(all.stride()).then_some(all)
+    /// Puts entries in the place of some chunks.
+    fn replace(&mut self, chunks: std::ops::Range<usize>, entries: &[Entry]) {
+        let new = entries.chunks(if entries.len() > CHUNK { CHUNK / 2 + 1 } else { CHUNK });
+        let first = |chunk: &[Entry]| chunk.first().map_or(0, |entry| beginning(entry.prefix()));
+        self.beginnings.splice(chunks.clone(), new.clone().map(first));
+        self.chunks.splice(chunks, new.map(encode));
     }
 
-    const fn stride(&self) -> usize {
-        self.width + 1 + NUMBER
-    }
-
-    /// The key of the entry that these bytes begin with.
-    fn key<'a>(&self, entry: &'a [u8]) -> &'a [u8] {
-        let length = entry.get(self.width).copied().unwrap_or_default();
-        entry.get(..length.into()).unwrap_or_default()
-    }
-
-    fn key_at(&self, chunk: usize, at: usize) -> Option<&[u8]> {
-        let entry = self.chunks.get(chunk)?.get(at..).filter(|entry| !entry.is_empty())?;
-        Some(self.key(entry))
-    }
-
-    /// The chunk that a key belongs in, and the byte at which it stands or would stand there.
-    fn place(&self, key: &[u8]) -> (usize, usize) {
+    /// The last chunk that begins at or before a key; else the first.
+    fn chunk_of(&self, key: &[u8]) -> usize {
         let wanted = beginning(key);
         let before = self.beginnings.partition_point(|first| *first < wanted);
         let upto = self.beginnings.partition_point(|first| *first <= wanted);
         let alike = self.chunks.get(before..upto).unwrap_or_default();
-        let chunk =
-            (before + alike.partition_point(|chunk| self.key(chunk) <= key)).saturating_sub(1);
-        let (mut low, mut high) = (0, self.chunks.get(chunk).map_or(0, Vec::len) / self.stride());
-        while low < high {
-            let middle = low.midpoint(high);
-            if self.key_at(chunk, middle * self.stride()) < Some(key) {
-                low = middle + 1;
-            } else {
-                high = middle;
-            }
-        }
-        (chunk, low * self.stride())
+        let begun = alike.partition_point(|chunk| decode(chunk).take(1).all(|e| e.prefix() <= key));
+        (before + begun).saturating_sub(1)
     }
 }
 
@@ -154,45 +179,74 @@ impl Directory {
 mod tests {
     use std::collections::BTreeMap;
 
+    use bytes::Bytes;
     use proptest::collection::vec;
     use proptest::prelude::*;
 
     use super::*;
 
+    /// A directory, and the whole keys by their numbers.
+    #[derive(Default)]
+    struct Shelf(Directory, Vec<Bytes>);
+
+    impl Shelf {
+        fn rival(&self, key: &[u8]) -> Option<Bytes> {
+            self.0.candidate(key).map(|number| self.1[number as usize].clone())
+        }
+
+        fn add(&mut self, key: Bytes) -> u32 {
+            let (number, rival) = (u32::try_from(self.1.len()).unwrap(), self.rival(&key));
+            self.0.insert(&key, number, rival.as_deref());
+            self.1.push(key);
+            number
+        }
+
+        fn answers_like(&self, tree: &BTreeMap<Bytes, u32>, key: &Bytes) -> bool {
+            let numbers = self.0.from(key).map(|entry| entry.number);
+            let numbers = numbers.skip_while(|number| self.1[*number as usize] < key);
+            (self.rival(key).as_ref() == Some(key)) == tree.contains_key(key)
+                && numbers.take(3).eq(tree.range(key.clone()..).map(|(_, n)| *n).take(3))
+        }
+    }
+
     proptest! {
         #![proptest_config(ProptestConfig { cases: 16, failure_persistence: None, ..ProptestConfig::default() })]
 
         #[test]
-        fn a_directory_answers_like_a_tree(acts in vec((vec(0..6_u8, 0..6), 0..4), 0..3000), alike in 0..9_usize) {
-            let width = alike + 4;
-            let (mut directory, mut tree) = (Directory::new(width), BTreeMap::new());
-            for ((key, act), number) in acts.into_iter().zip(0..) {
-                let key = [vec![7; alike], key].concat();
-                if act == 0 {
-                    directory.remove(&key);
+        fn a_directory_answers_like_a_tree(acts in vec((vec(0..2_u8, 0..14), 0..4), 0..1500), alike in 0..9_usize) {
+            let (mut shelf, mut tree) = (Shelf::default(), BTreeMap::new());
+            for (key, act) in acts {
+                let key = Bytes::from([vec![7; alike], key].concat());
+                prop_assert!(shelf.answers_like(&tree, &key));
+                if !tree.contains_key(&key) {
+                    tree.insert(key.clone(), shelf.add(key));
+                } else if act == 0 {
+                    shelf.0.remove(&key);
                     tree.remove(&key);
-                } else if directory.insert(&key, number) {
-                    prop_assert!(key.len() <= width && tree.insert(key.clone(), number).is_none());
-                } else {
-                    prop_assert!(key.len() > width || tree.contains_key(&key));
                 }
-                prop_assert_eq!(directory.get(&key), tree.get(&key).copied());
-                let next = tree.range(key.clone()..).map(|(key, number)| (&key[..], *number));
-                prop_assert!(directory.from(&key).take(3).eq(next.take(3)));
             }
-            let saved = directory.bytes().collect::<Vec<_>>().concat();
-            let read = Directory::of(width, &saved).unwrap();
-            prop_assert!(read.from(&[]).eq(tree.iter().map(|(key, number)| (&key[..], *number))));
+            prop_assert!(tree.keys().all(|key| shelf.answers_like(&tree, key)));
+            shelf.0 = Directory::of(tree.iter().rev().map(|(key, n)| (&key[..], *n))).unwrap();
+            prop_assert!(shelf.1.iter().all(|key| shelf.answers_like(&tree, key)));
         }
     }
 
     #[test]
-    fn a_key_takes_little_more_than_its_bytes() {
-        let mut directory = Directory::new(20);
-        for n in 0..20_000_u32 {
-            assert!(directory.insert(&n.wrapping_mul(2_654_435_761).to_be_bytes(), n));
+    fn a_key_takes_a_few_bytes_and_a_new_one_is_hardly_ever_taken_for_another() {
+        let id = |n: u32| {
+            crate::state::Digest::of_record(crate::state::Table::Keys, &n.to_be_bytes(), b"")
+                .to_bytes()
+        };
+        // Random ids; and the ids of a device's ten keys behind its own.
+        for (of_device, most) in [(0, 13), (16, 16)] {
+            let (mut shelf, mut mistaken) = (Shelf::default(), 0);
+            for n in 0..3000 {
+                let key = [&id(n / 10)[..of_device], &id(n)[16..]].concat();
+                mistaken += usize::from(n % 10 != 1 && shelf.rival(&key).is_some());
+                shelf.add(key.into());
+            }
+            let bytes: usize = shelf.0.chunks.iter().map(|chunk| chunk.len() + 24).sum();
+            assert!(bytes < 3000 * most && mistaken == 0, "{bytes} bytes, {mistaken} mistaken");
         }
-        let bytes: usize = directory.chunks.iter().map(Vec::capacity).sum();
-        assert!(bytes < 20_000 * 27, "{bytes}");
     }
 }

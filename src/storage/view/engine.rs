@@ -4,8 +4,8 @@
 //! engine, and the whole can be thrown away.
 
 use std::collections::BTreeMap;
+use std::fmt;
 use std::ops::Bound;
-use std::{fmt, io};
 
 use bytes::Bytes;
 use parking_lot::RwLock;
@@ -19,7 +19,7 @@ pub(super) type EngineWrite = (Bytes, Option<Bytes>);
 pub(super) type Visitor<'a> = dyn FnMut(&[(Bytes, Bytes)]) -> Result<(), StoreError> + 'a;
 
 /// Pairs that are read at once where all are wanted.
-pub(super) const PAGE: usize = 128;
+const PAGE: usize = 128;
 
 /// A failed engine, in its own words.
 #[derive(Debug, Clone, thiserror::Error)]
@@ -45,7 +45,7 @@ pub(super) trait Engine: fmt::Debug + Send + Sync {
         limit: usize,
     ) -> Result<Vec<(Bytes, Bytes)>, EngineError>;
 
-    /// Shows all pairs at or after `from` and before `end` in the order that costs least. Both have at most two bytes, and nobody writes meanwhile.
+    /// Shows all pairs at or after `from` and before `end` in the order that costs least. Neither is within a section, and nobody writes meanwhile.
     fn visit(
         &self,
         from: &[u8],
@@ -70,9 +70,9 @@ pub(super) trait Engine: fmt::Debug + Send + Sync {
     /// What was applied survives the end of the process, and as a rule a power loss. Nothing relies on the latter.
     fn flush(&self) -> Result<(), EngineError>;
 
-    /// Writes what it keeps in memory only, and would else have to find out again after it was closed.
-    fn save(&self, _to: &mut dyn io::Write) -> io::Result<()> {
-        Ok(())
+    /// [`super::sums::Sum::keys`] of the section of an engine key, if that can be had without reading its values.
+    fn sum_of_keys(&self, _key: &[u8]) -> Result<Option<u32>, EngineError> {
+        Ok(None)
     }
 
     /// Flushes and lets go of all files: none is written any more after return.

@@ -29,6 +29,9 @@ pub enum ViewError {
     /// The engine's files are not those that an orderly stop left.
     #[error("files of {0} changed after the view was closed")]
     Changed(PathBuf),
+    /// The records are not those that the sums of their sections describe.
+    #[error("the records do not match the sums of their sections")]
+    Sums,
     /// The records are not those that the heads describe (I4).
     #[error(
         "the records do not match the heads: found {found_records} with digest {found_digest}, expected \
@@ -47,7 +50,7 @@ pub enum ViewError {
 }
 
 impl ViewError {
-    pub(super) fn io(what: &'static str, path: &Path) -> impl FnOnce(io::Error) -> Self {
+    pub(super) fn io(what: &'static str, path: &Path) -> impl FnOnce(io::Error) -> Self + use<> {
         let path = path.to_owned();
         move |source| Self::Io { what, path, source }
     }

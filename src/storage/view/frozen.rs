@@ -16,7 +16,7 @@ use super::engine::{Engine, EngineError, EngineWrite};
 use super::inner::Inner;
 use super::overlay::{Changes, Overlay};
 use super::pack;
-use super::record::{split_key, unseal};
+use super::record::{TABLES_END, split_key, unseal};
 use super::{HEADS_KEY, ViewRecord};
 use crate::state::{Heads, StoreError, Table};
 
@@ -36,7 +36,7 @@ pub(super) struct Export {
     /// Overlays frozen up to this one are part of the export.
     epoch: u64,
     /// Engine keys from here on are not.
-    end: Option<[u8; 1]>,
+    end: [u8; 1],
     state: Mutex<ExportState>,
 }
 
@@ -58,7 +58,7 @@ impl Export {
             undo_bytes: 0,
             abandoned: None,
         };
-        let end = last.map(|last| [last.tag().saturating_add(1)]);
+        let end = last.map_or(TABLES_END, |last| [last.tag().saturating_add(1)]);
         Self { epoch, end, state: Mutex::new(state) }
     }
 
@@ -75,7 +75,7 @@ impl Export {
         let mut state = self.state.lock();
         for (key, _) in writes {
             let passed = state.cursor.as_ref().is_none_or(|cursor| key < cursor);
-            let is_behind = self.end.is_some_and(|end| **key >= end[..]);
+            let is_behind = **key >= self.end[..];
             if passed || is_behind || state.abandoned.is_some() || state.undo.contains_key(key) {
                 continue;
             }
@@ -100,7 +100,7 @@ impl Export {
     /// Pairs of the engine as they were when the export began, and the engine key that they reach up to (all, if none).
     fn next_page(&self, engine: &dyn Engine) -> Result<Option<Page>, StoreError> {
         let Some(cursor) = self.state.lock().cursor.clone() else { return Ok(None) };
-        let pairs = engine.range(&cursor, self.end.as_ref().map(AsRef::as_ref), PAGE)?;
+        let pairs = engine.range(&cursor, Some(&self.end), PAGE)?;
         let last = if pairs.len() < PAGE { None } else { pairs.last().map(|(key, _)| key.clone()) };
         let mut pairs: BTreeMap<Bytes, Bytes> = pairs.into_iter().collect();
         let mut state = self.state.lock();

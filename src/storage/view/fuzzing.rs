@@ -3,20 +3,22 @@
 use bytes::Bytes;
 
 use super::directory::Directory;
-use super::{frozen, record, redo};
+use super::sums::Sums;
+use super::{frozen, record, redo, shelves};
 use crate::fuzzing::parts;
 
-/// Reads an engine key and its value, a redo file and a saved directory: parts, by the first byte. The value and the redo
+/// Reads an engine key and its value, a redo file, the sums and a piece of a list: parts, by the first byte. The value and the redo
 /// file are read as they are, and with their checksums mended.
 pub(crate) fn reads(bytes: &[u8]) -> bool {
     let Some((kind, rest)) = bytes.split_first() else { return false };
     match kind {
         0 => pair(rest),
         1 => redo_file(rest),
-        _ => Directory::of(4, rest).is_some_and(|mut directory| {
-            directory.insert(b"key", 7);
-            directory.get(b"key").is_some()
+        2 => shelves::decode_piece(Bytes::copy_from_slice(rest)).is_some_and(|keys| {
+            let directory = Directory::of(keys.iter().flatten().map(AsRef::as_ref).zip(0..));
+            directory.is_some_and(|directory| directory.candidate(b"id").is_some())
         }),
+        _ => Sums::decode(Bytes::copy_from_slice(rest)).is_some(),
     }
 }
 
@@ -63,6 +65,7 @@ pub(crate) fn seeds() -> Vec<crate::fuzzing::Seed> {
     redo::write(&path, &writes).unwrap();
     let whole = std::fs::read(&path).unwrap();
     seeds.push(("view", "redo".to_owned(), [&[1], whole.as_slice()].concat()));
-    seeds.push(("view", "directory".to_owned(), b"\x02id\0\0\x02\x01\0\0\0".to_vec()));
+    seeds.push(("view", "directory".to_owned(), b"\x02\x02id\xff\x03key".to_vec()));
+    seeds.push(("view", "sums".to_owned(), vec![3; 18]));
     seeds
 }

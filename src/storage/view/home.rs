@@ -2,29 +2,33 @@
 //!
 //! ```text
 //! view/CURRENT      format version and number of the generation in use; replaced atomically
-//! view/gen-3/       files of the engine, generation 3; and, after an orderly stop, the directories of shelves.rs
+//! view/gen-3/       files of the engine, generation 3
 //! view/redo-3       see redo.rs
 //! view/CLEAN        left by an orderly stop: the checksum of each of the engine's files, and the state's digest
-//! view/DOUBT        a byte for each start that began to check the view and did not come to an end with it
+//! view/DOUBT        a byte for each start that began to check the view and did not come to an end with it; many if it is damaged
 //! ```
 //!
 //! A generation is never renamed while the engine has it open. What is not named by `CURRENT` is left over from an
 //! interrupted replacement, and removed. The whole directory may be deleted while the node is stopped.
 
 use std::fs::{self, File};
-use std::io::{self, BufReader, BufWriter, Read, Write};
+use std::io::{self, Read, Write};
 use std::path::{Path, PathBuf};
+use std::sync::atomic::{AtomicBool, Ordering};
 
 use super::ViewError;
-use super::engine::Engine;
 
 const CURRENT: &str = "CURRENT";
 const CLEAN: &str = "CLEAN";
 const DOUBT: &str = "DOUBT";
 /// Starts that may end within the check of a view before it is thrown away unseen.
 pub(super) const CHANCES: usize = 2;
-const SAVED: &str = "holdfast.shelves";
-const FORMAT: &str = "holdfast-view 3";
+/// The same for one that nothing can be made of anew.
+pub(super) const LAST_CHANCES: usize = 4 * CHANCES;
+const FORMAT: &str = "holdfast-view 4";
+
+/// Whether this process has found a view unfit that it can't throw away itself.
+pub(super) static GIVEN_UP: AtomicBool = AtomicBool::new(false);
 
 /// A view's directory, with the generation in use.
 #[derive(Debug, Clone)]
@@ -85,12 +89,22 @@ impl Home {
 
     /// The engine does not come to an end with the view: the next start is not to try.
     pub(super) fn despair(dir: &Path) {
+        Self::give_up(dir, CHANCES);
+    }
+
+    /// The view is damaged, and in use: the next start is to throw it away.
+    pub(super) fn condemn(dir: &Path) {
+        Self::give_up(dir, LAST_CHANCES);
+    }
+
+    fn give_up(dir: &Path, starts: usize) {
         // A disk without room takes no note, but the view can be removed at once.
-        if !add_doubt(dir, CHANCES)
+        if !add_doubt(dir, starts)
             && let Err(error) = Self::throw_away(dir)
         {
-            tracing::error!(%error, "the damaged view that makes its engine hang can't be removed");
+            return tracing::error!(%error, "the damaged view can't be removed");
         }
+        GIVEN_UP.store(true, Ordering::Relaxed);
     }
 
     /// Removes the whole directory.
@@ -125,26 +139,6 @@ impl Home {
     /// Removes the engine's files, once it is closed.
     pub(super) fn remove_engine(&self) -> Result<(), ViewError> {
         remove_any(&self.engine_dir()).map_err(ViewError::io("remove", &self.dir))
-    }
-
-    /// Leaves what the engine keeps in memory beside its files, so that the marker's checksums cover it.
-    pub(super) fn save(&self, engine: &dyn Engine) -> Result<(), ViewError> {
-        let path = self.engine_dir().join(SAVED);
-        let written = File::create(&path).map(BufWriter::new).and_then(|mut file| {
-            engine.save(&mut file)?;
-            file.flush()
-        });
-        written.map_err(ViewError::io("write", &path))
-    }
-
-    /// Gives it to `restore`. Only for a view whose marker holds.
-    pub(super) fn restore(
-        &self,
-        restore: impl FnOnce(&mut dyn Read) -> io::Result<()>,
-    ) -> Result<(), ViewError> {
-        let path = self.engine_dir().join(SAVED);
-        let read = File::open(&path).and_then(|file| restore(&mut BufReader::new(file)));
-        read.map_err(ViewError::io("read", &path))
     }
 
     /// Writes the marker of an orderly stop. The engine must be closed: its files are brought to disk and summed up.

@@ -6,6 +6,7 @@
 use std::io;
 use std::path::Path;
 use std::sync::Arc;
+use std::sync::atomic::AtomicBool;
 use std::time::{Duration, Instant};
 
 use bytes::Bytes;
@@ -17,6 +18,7 @@ use super::frozen::Export;
 use super::home::Home;
 use super::overlay::{Changes, Overlay, Overlays};
 use super::record::{engine_key, seal, unseal};
+use super::sums::Sums;
 use super::{ViewOptions, pack, redo};
 use crate::fs::{FileSystem as _, StdFs, parent};
 use crate::state::{StoreError, Table};
@@ -73,8 +75,10 @@ pub(super) struct Inner {
     pub(super) progress: Condvar,
     pub(super) exports: Mutex<Vec<Arc<Export>>>,
     pub(super) feed: Feed,
-    /// Held by whoever writes to the engine, or replaces it.
+    /// Held by whoever writes to the engine, replaces it or checks it.
     pub(super) drain: Mutex<()>,
+    /// Whether the engine is read while it is checked.
+    pub(super) in_doubt: Arc<AtomicBool>,
 }
 
 /// Numbers that the writer and the committers agree by.
@@ -322,7 +326,7 @@ fn write_redo(path: &Path, writes: &[EngineWrite]) -> Result<(), Unwritten> {
     Err(Unwritten::Failed(StoreError::Engine(what)))
 }
 
-/// What brings an overlay to the engine: sorted, the records about the state itself last.
+/// What brings an overlay to the engine: sorted, then the records about the state itself, then the sums.
 pub(super) fn engine_writes(
     engine: &dyn Engine,
     overlay: &Overlay,
@@ -338,6 +342,14 @@ pub(super) fn engine_writes(
     if let Some(changes) = overlay.tables().get(&Table::Meta) {
         writes.extend(changes.iter().map(|(key, value)| plain(Table::Meta, key, value.as_ref())));
     }
+    if overlay.sums.get().is_none() {
+        let mut sums = Sums::of(engine)?;
+        for (key, new) in &writes {
+            sums.change(key, engine.get(key)?.as_ref(), new.as_ref());
+        }
+        overlay.sums.get_or_init(|| sums.write());
+    }
+    writes.extend(overlay.sums.get().cloned());
     Ok(writes)
 }
 

@@ -8,6 +8,7 @@
 
 mod check;
 mod directory;
+mod doubted;
 mod engine;
 mod error;
 mod feed;
@@ -24,6 +25,7 @@ mod redo;
 mod replace;
 mod shelves;
 mod sled_engine;
+mod sums;
 #[cfg(test)]
 mod tests;
 
@@ -44,7 +46,7 @@ use crate::state::{Heads, Position, Record, StateVersion, Store, StoreError, Tab
 use engine::{Engine, MemoryEngine};
 use feed::Feed;
 use frozen::Export;
-use home::{CHANCES, CleanMark, Home};
+use home::{CHANCES, CleanMark, Home, LAST_CHANCES};
 use inner::{Control, Inner};
 use shelves::Shelves;
 use sled_engine::SledEngine;
@@ -52,8 +54,8 @@ use sled_engine::SledEngine;
 /// Key of the heads in [`Table::Meta`].
 const HEADS_KEY: &[u8] = Heads::record_key().1;
 
-/// Changes of a redo file that are made between two beats of the pulse. Each may have to read a whole shelf first.
-const REDO_STEP: usize = 16;
+/// Changes of a redo file that are made between two beats of the pulse. Each may have to read the list of a shelf first.
+const REDO_STEP: usize = 256;
 
 /// A record with its table.
 pub type ViewRecord = (Table, Record);
@@ -69,6 +71,8 @@ pub struct ViewOptions {
     pub overlay_age: Duration,
     /// Memory of the engine's cache, in bytes.
     pub cache_bytes: u64,
+    /// Most records of a view that is checked after a crash before it is used. A larger one is checked meanwhile.
+    pub checked_first: u64,
     /// Newest version of the state that the program knows.
     pub knows: StateVersion,
 }
@@ -80,6 +84,7 @@ impl Default for ViewOptions {
             flush_bytes: 4 * 1024 * 1024,
             overlay_age: Duration::from_secs(5),
             cache_bytes: 128 * 1024 * 1024,
+            checked_first: 250_000,
             knows: StateVersion::NEWEST,
         }
     }
@@ -116,9 +121,6 @@ impl View {
         let engine =
             Box::new(Shelves::new(SledEngine::open(&home.engine_dir(), options.cache_bytes)?));
         pulse.beat();
-        if mark.is_some() {
-            home.restore(|saved| engine.restore(saved))?;
-        }
         let redo_path = home.redo_path();
         let redo = redo::read(&redo_path).map_err(ViewError::io("read", &redo_path))?;
         if let Some(writes) = redo {
@@ -160,7 +162,7 @@ impl View {
     /// did not come to an end with it: throw it away. One that nothing can be made of anew gets more of them.
     pub(super) fn may_be_tried(dir: &Path, can_be_rebuilt: impl FnOnce() -> bool) -> bool {
         Home::enter_doubt(dir, CHANCES)
-            || (!can_be_rebuilt() && Home::enter_doubt(dir, 4 * CHANCES))
+            || (!can_be_rebuilt() && Home::enter_doubt(dir, LAST_CHANCES))
     }
 
     /// Notes that the engine came to an end with the view in `dir`.
@@ -171,6 +173,11 @@ impl View {
     /// Notes that the engine does not come to an end with the view in `dir`, so that the next start throws it away.
     pub(super) fn is_endless(dir: &Path) {
         Home::despair(dir);
+    }
+
+    /// Whether this process has given up on a view that it had opened. Only a new program can throw it away and rebuild it.
+    pub fn was_given_up() -> bool {
+        home::GIVEN_UP.load(std::sync::atomic::Ordering::Relaxed)
     }
 
     /// Removes the view in `dir`, if there is one.
@@ -318,9 +325,7 @@ impl View {
         self.stop_writer();
         let Some(engine) = engine else { return Ok(()) };
         let home = self.inner.home.as_ref().map(|home| home.lock().clone());
-        let saved = home.as_ref().map_or(Ok(()), |home| home.save(engine.as_ref()));
         engine.close()?;
-        saved?;
         if let Some(home) = home {
             let state_digest = heads.as_ref().map(Heads::state_digest).unwrap_or_default();
             home.mark_clean(&CleanMark { state_digest })?;
@@ -329,7 +334,7 @@ impl View {
     }
 
     /// The heads that the engine holds.
-    fn engine_heads(&self) -> Result<Option<Heads>, StoreError> {
+    pub(super) fn engine_heads(&self) -> Result<Option<Heads>, StoreError> {
         let slot = self.inner.engine.read();
         let engine = Inner::opened(slot.as_deref())?;
         heads_in(engine)
@@ -347,6 +352,7 @@ impl View {
             exports: Mutex::default(),
             feed: Feed::default(),
             drain: Mutex::new(()),
+            in_doubt: Arc::default(),
         })
     }
 

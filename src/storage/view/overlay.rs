@@ -5,10 +5,11 @@
 
 use std::collections::{BTreeMap, VecDeque};
 use std::ops::Bound;
-use std::sync::Arc;
+use std::sync::{Arc, OnceLock};
 
 use bytes::Bytes;
 
+use super::engine::EngineWrite;
 use crate::state::{Table, WriteSet};
 
 /// What a record in an overlay costs beside its bytes: nodes of two trees and their fill.
@@ -26,6 +27,8 @@ pub(super) struct Overlay {
     pub(super) epoch: u64,
     /// Number of the last commit that it holds.
     pub(super) commits: u64,
+    /// The engine's sums once it is written. Kept, since they can't be worked out again after a full disk has stopped the write half way.
+    pub(super) sums: OnceLock<EngineWrite>,
 }
 
 impl Overlay {

@@ -9,6 +9,8 @@ use bytes::{BufMut, Bytes, BytesMut};
 
 use crate::state::{StoreError, Table};
 
+/// The least engine key behind all tables. What stands from here on is about the records, and none of them.
+pub(super) const TABLES_END: [u8; 1] = [0x80];
 /// Length of the checksum before each value.
 const CHECKSUM_BYTES: usize = 4;
 
@@ -43,14 +45,15 @@ pub(super) fn seal(engine_key: &[u8], payload: &[u8]) -> Bytes {
 /// [`StoreError::Corrupt`] if it is not what was stored under this key.
 pub(super) fn unseal(engine_key: &Bytes, stored: &Bytes) -> Result<Bytes, StoreError> {
     let (table, _) = split_key(engine_key)?;
-    let damaged = |what: &str| StoreError::Corrupt { table, what: what.to_owned() };
-    let (sum, payload) = stored
-        .split_first_chunk::<CHECKSUM_BYTES>()
-        .ok_or_else(|| damaged("it is shorter than its checksum"))?;
-    if u32::from_le_bytes(*sum) != checksum(engine_key, payload) {
-        return Err(damaged("its checksum does not match"));
-    }
-    Ok(stored.slice(CHECKSUM_BYTES..))
+    let damaged = || StoreError::Corrupt { table, what: "its checksum does not match".to_owned() };
+    payload(engine_key, stored).ok_or_else(damaged)
+}
+
+/// The same under any key; `None` if it is damaged.
+pub(super) fn payload(engine_key: &[u8], stored: &Bytes) -> Option<Bytes> {
+    let (sum, payload) = stored.split_first_chunk::<CHECKSUM_BYTES>()?;
+    (u32::from_le_bytes(*sum) == checksum(engine_key, payload))
+        .then(|| stored.slice(CHECKSUM_BYTES..))
 }
 
 fn checksum(engine_key: &[u8], payload: &[u8]) -> u32 {

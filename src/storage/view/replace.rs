@@ -12,6 +12,7 @@ use super::inner::{packed, plain, sequential};
 use super::overlay::Overlays;
 use super::shelves::Shelves;
 use super::sled_engine::SledEngine;
+use super::sums::Sums;
 use super::{HEADS_KEY, View, ViewError, ViewRecord, decode_heads, pack};
 use crate::state::{Digest, Heads, StoreError, Table};
 
@@ -98,6 +99,7 @@ fn load<E: From<ViewError>>(
         sum: Digest::ZERO,
         records: 0,
         heads: Heads::default(),
+        sums: Sums::default(),
     };
     for record in records {
         loader.take(record?)?;
@@ -116,6 +118,7 @@ struct Loader<'a> {
     sum: Digest,
     records: u64,
     heads: Heads,
+    sums: Sums,
 }
 
 impl Loader<'_> {
@@ -150,6 +153,7 @@ impl Loader<'_> {
 
     fn write(&mut self, write: EngineWrite) -> Result<(), ViewError> {
         self.bytes += write.0.len() + write.1.as_ref().map_or(0, Bytes::len);
+        self.sums.change(&write.0, None, write.1.as_ref());
         self.writes.push(write);
         if self.bytes >= PIECE {
             self.engine.apply(&std::mem::take(&mut self.writes))?;
@@ -168,6 +172,7 @@ impl Loader<'_> {
     fn finish(mut self) -> Result<(), ViewError> {
         self.write_block()?;
         matches(self.heads.sum, self.heads.records, self.sum, self.records)?;
+        self.writes.push(self.sums.write());
         self.engine.apply(&self.writes)?;
         self.engine.flush()?;
         Ok(())

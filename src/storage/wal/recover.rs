@@ -3,7 +3,7 @@
 use std::path::{Path, PathBuf};
 use std::sync::Arc;
 
-use bytes::Bytes;
+use bytes::{Bytes, BytesMut};
 
 use super::format::{
     BATCH_HEADER, FORMAT, FoundBatch, Record, SEGMENT_HEADER, batch_at, batch_behind, records,
@@ -81,13 +81,13 @@ pub(super) fn recover(fs: &Fs, dir: &Path, options: &WalOptions) -> Result<Recov
             what: "no segment can have this number".to_owned(),
         })?,
     };
-    let mut unused = Vec::new();
+    let (mut unused, mut buffer) = (Vec::new(), BytesMut::new());
     for number in numbers {
         if replay.cut_off {
             unused.push(path_of(dir, number));
             continue;
         }
-        match load(fs, dir, number)? {
+        match load(fs, dir, number, &mut buffer)? {
             Some(loaded) => replay.segment(loaded)?,
             None => unused.push(path_of(dir, number)),
         }
@@ -107,8 +107,13 @@ fn next_number(number: u64) -> Option<u64> {
     number.checked_add(1).filter(|next| *next <= MOST)
 }
 
-/// A segment's contents; `None` if the file was never used.
-fn load(fs: &Fs, dir: &Path, number: u64) -> Result<Option<Loaded>, WalError> {
+/// A segment's contents; `None` if the file was never used. All go through one buffer: new memory costs more than reading.
+fn load(
+    fs: &Fs,
+    dir: &Path,
+    number: u64,
+    buffer: &mut BytesMut,
+) -> Result<Option<Loaded>, WalError> {
     let io = |source| WalError::Io { source };
     let path = path_of(dir, number);
     let file = fs.open(&path, OpenMode::ReadWrite).map_err(io)?;
@@ -118,15 +123,16 @@ fn load(fs: &Fs, dir: &Path, number: u64) -> Result<Option<Loaded>, WalError> {
         .ok()
         .and_then(|length| usize::try_from(length).ok())
         .ok_or_else(|| damaged("it is longer than any segment"))?;
-    let mut bytes = vec![0; length];
-    file.read_at(&mut bytes, 0).map_err(io)?;
+    buffer.resize(length, 0);
+    file.read_at(buffer, 0).map_err(io)?;
+    let bytes = buffer.split().freeze();
     match read_header(&bytes) {
         Ok((_, format)) if format > FORMAT => {
             Err(WalError::NewerFormat { file: path, found: format, known: FORMAT })
         }
         Ok((header, _)) if header.number == number => {
             let segment = Arc::new(Segment { header, file, path });
-            Ok(Some(Loaded { segment, bytes: Bytes::from(bytes) }))
+            Ok(Some(Loaded { segment, bytes }))
         }
         Ok(_) => Err(damaged("its header is another segment's")),
         // A header is durable before the first batch is written, so a file without one was never used; if it was, its
