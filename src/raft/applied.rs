@@ -67,6 +67,12 @@ impl AppliedState {
         self.heads.read().removed.contains(&id)
     }
 
+    /// Entries of the deny-list, and how often it was changed.
+    pub(crate) fn denials(&self) -> (u64, u64) {
+        let heads = self.heads.read();
+        (heads.denials, heads.denial_changes)
+    }
+
     /// Whether a node is on the deny-list. If that can't be read it counts as denied: the fault will be told elsewhere.
     pub(crate) fn is_denied(&self, id: NodeId) -> bool {
         if self.heads.read().denials == 0 {

@@ -51,6 +51,16 @@ impl Node {
         self.known_leader(&self.0.link.raft.now()).is_some()
     }
 
+    /// Waits for as long as it is sure that this node knows a leader, by proof that is no older than `age`: for who would else look again and again.
+    pub async fn while_led(&self, age: Duration) {
+        let mut news = self.0.link.raft.leadership();
+        if news.newest().current_leader.is_some() {
+            let left = age.min(LEADS_FOR).saturating_sub(self.freshness().age);
+            // That the consensus has stopped is a change like any other.
+            drop::<Result<(), _>>(news.changed_within(left).await);
+        }
+    }
+
     /// Who leads, if there was proof of that just now.
     pub(crate) fn known_leader(&self, metrics: &Metrics) -> Option<NodeId> {
         let leader = metrics.current_leader.map(NodeId::new)?;

@@ -169,6 +169,11 @@ impl Node {
         self.0.link.initialized()
     }
 
+    /// Entries of the deny-list as it is applied here, and how often it was changed. Costs no read of the view.
+    pub fn denials(&self) -> (u64, u64) {
+        self.0.applied.denials()
+    }
+
     /// Tells the other members, in status reports, whether this node can open keys.
     pub fn set_unsealed(&self, unsealed: bool) {
         self.0.unsealed.store(unsealed, Ordering::Relaxed);

@@ -223,13 +223,7 @@ pub(super) async fn watch_denials(context: Arc<Context>, authorities: Arc<Author
     let mut looks = Looks::new(&context, DENIALS);
     loop {
         looks.next().await;
-        if let Err(error) = context.refresh_denials(authorities.replaced()) {
-            tracing::error!(%error, "the deny-list can't be read");
-            if let ServiceError::Store(fault) = &error {
-                context.report_fault(fault);
-            }
-            return;
-        }
+        context.refresh_denials(authorities.replaced());
     }
 }
 

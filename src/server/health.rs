@@ -8,8 +8,9 @@ use tonic_health::ServingStatus;
 use tonic_health::server::HealthReporter;
 
 use super::readiness::Readiness;
+use crate::service::FRESH_FOR;
 
-/// How often readiness is looked at. Shorter than an election, so that clients learn of one.
+/// How often readiness is looked at while it may change. Shorter than an election, so that clients learn of one.
 const EVERY: Duration = Duration::from_millis(100);
 
 /// Keeps the health of `services` true until the server is told to stop. Then all of it is NOT_SERVING, and once the server drains,
@@ -22,7 +23,6 @@ pub(super) async fn keep(
 ) {
     let mut stop = readiness.stopping.clone();
     let mut shown: Option<bool> = None;
-    let mut tick = tokio::time::interval(EVERY);
     while !readiness.stopping() {
         let judged = readiness.check();
         let ready = judged.is_ok();
@@ -34,8 +34,14 @@ pub(super) async fn keep(
             }
             shown = Some(ready);
         }
+        let in_doubt = async {
+            tokio::time::sleep(EVERY).await;
+            if ready {
+                readiness.context.consensus().while_led(FRESH_FOR).await;
+            }
+        };
         tokio::select! {
-            _ = tick.tick() => {}
+            () = in_doubt => {}
             changed = stop.changed() => if changed.is_err() { return },
         }
     }

@@ -9,7 +9,7 @@ use super::{Changed, Context, ServiceError};
 use crate::auth::{Caller, Denied, Permit, TokenError};
 use crate::domain::{Actor, DenialSubject, NodeId, OidcSubject, RequestId, Text};
 use crate::raft::{MemberStatus, RaftError};
-use crate::state::{CommandBody, Heads, query};
+use crate::state::{CommandBody, query};
 
 /// What was refused, in audit records, if it was a token: its call was not looked at.
 const TOKEN: &str = "AccessToken";
@@ -32,6 +32,9 @@ impl Context {
     /// # Errors
     /// As [`Context::refuse_denied`].
     pub fn check_denied(&self, caller: &Caller) -> Result<(), ServiceError> {
+        if let (0, _) = self.consensus().denials() {
+            return Ok(());
+        }
         let view = self.consensus().view();
         match query::denial_of(view, caller.actor(), caller.certificate())? {
             None => Ok(()),
@@ -97,13 +100,9 @@ impl Context {
 
     /// Looks whether the deny-list has changed since the last time, or the CAs, which were `replaced` so often, and tells those who wait
     /// for that.
-    ///
-    /// # Errors
-    /// A local fault.
-    pub fn refresh_denials(&self, replaced: u64) -> Result<(), ServiceError> {
-        let changes = (Heads::load(self.consensus().view())?.denial_changes, replaced);
+    pub fn refresh_denials(&self, replaced: u64) {
+        let changes = (self.consensus().denials().1, replaced);
         self.denials.send_if_modified(|known| std::mem::replace(known, changes) != changes);
-        Ok(())
     }
 
     /// Tells when the deny-list or the CAs have changed, as far as [`Context::refresh_denials`] has looked.

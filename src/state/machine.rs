@@ -30,8 +30,8 @@ pub enum Entry {
 /// Remembered requests: what is needed to know one again, and to forget the oldest without reading its record.
 #[derive(Debug, Default)]
 pub(super) struct RequestIndex {
-    /// Where their records are, by who made them.
-    sequences: BTreeMap<(Actor, RequestId), u64>,
+    /// Where their records are, by their ids and who made them: the id first, which is compared faster.
+    sequences: BTreeMap<(RequestId, Actor), u64>,
     /// In the order of their sequences: who made them, and the digests of their records.
     in_order: VecDeque<(Actor, RequestId, Digest)>,
 }
@@ -39,20 +39,20 @@ pub(super) struct RequestIndex {
 impl RequestIndex {
     /// Where the record of a request is.
     pub(super) fn sequence(&self, actor: &Actor, request_id: RequestId) -> Option<u64> {
-        self.sequences.get(&(actor.clone(), request_id)).copied()
+        self.sequences.get(&(request_id, actor.clone())).copied()
     }
 
     /// Adds the newest.
     pub(super) fn push(&mut self, sequence: u64, request: RequestRecord, digest: Digest) {
         let RequestRecord { actor, request_id, .. } = request;
-        self.sequences.insert((actor.clone(), request_id), sequence);
+        self.sequences.insert((request_id, actor.clone()), sequence);
         self.in_order.push_back((actor, request_id, digest));
     }
 
     /// Removes the oldest, and gives the digest of its record.
     pub(super) fn pop(&mut self) -> Option<Digest> {
         let (actor, request_id, digest) = self.in_order.pop_front()?;
-        self.sequences.remove(&(actor, request_id));
+        self.sequences.remove(&(request_id, actor));
         Some(digest)
     }
 }

@@ -46,13 +46,19 @@ pub(super) async fn watch(node: Node) {
 async fn lead(node: &Node) {
     let (link, begun) = (&node.0.link, Instant::now());
     let mut standstill = Standstill::default();
-    while link.raft.now().state.is_leader() && !node.ending() {
-        tokio::time::sleep(node.0.options.times.election_max / (LOOKS + 1)).await;
+    let (mut news, mut before) = (link.raft.news(), None);
+    while news.newest().state.is_leader() && !node.ending() {
         let committed = link.raft.now().local_committed.map(|id| id.index);
         let durable = link.wal.durable_index();
         if standstill.hangs(durable, committed) && begun.elapsed() >= TENURE {
             give_way(node, durable).await;
             standstill = Standstill::default();
+        }
+        // An idle leader does not wake up for this.
+        if std::mem::replace(&mut before, committed) != committed || durable < committed {
+            tokio::time::sleep(node.0.options.times.election_max / (LOOKS + 1)).await;
+        } else if news.changed().await.is_err() {
+            return;
         }
     }
 }
