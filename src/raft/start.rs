@@ -34,6 +34,9 @@ use crate::storage::snapshot::{SnapshotError, Snapshots};
 use crate::storage::view::ViewOptions;
 use crate::storage::wal::{Wal, WalError, WalOptions};
 
+/// Most records of a view that a node checks after a crash before it serves. That takes a quarter of a second, and spares it a second start if they are damaged.
+const CHECKED_FIRST: u64 = 250_000;
+
 /// Why a node can't start.
 #[derive(Debug, thiserror::Error)]
 pub enum StartError {
@@ -93,6 +96,7 @@ fn storage_options(
         overlay_bytes: in_memory(sizes.overlay_bytes),
         overlay_age: sizes.overlay_age,
         cache_bytes: sizes.view_cache_bytes,
+        checked_first: CHECKED_FIRST,
         knows,
         ..ViewOptions::default()
     };

@@ -114,7 +114,7 @@ impl<'a, S: Store> Txn<'a, S> {
     /// Brings sum and count of `heads` up to date, and commits all changes with them. Each changed record is hashed once,
     /// however often the batch changed it.
     pub(super) fn commit(self, heads: &mut Heads) -> Result<(), StoreError> {
-        let mut changes = WriteSet::default();
+        let mut changes = Vec::with_capacity(self.cells.len() + 1);
         for ((table, key), cell) in self.cells {
             let Some(value) = cell.changed else { continue };
             let old = match &cell.stored {
@@ -133,11 +133,11 @@ impl<'a, S: Store> Txn<'a, S> {
                 heads.sum.add(Digest::of_record(table, &key, new));
                 heads.records += 1;
             }
-            changes.0.insert((table, key), value);
+            changes.push(((table, key), value));
         }
         let key = (Table::Meta, Bytes::from_static(keys::HEADS));
-        changes.0.insert(key, Some(heads.encode()));
-        self.store.commit(changes)
+        changes.push((key, Some(heads.encode())));
+        self.store.commit(WriteSet(changes.into_iter().collect()))
     }
 }
 

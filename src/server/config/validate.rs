@@ -253,7 +253,7 @@ fn storage(layer: StorageLayer) -> Result<StorageConfig, ConfigError> {
             10_000,
             1..=100_000_000,
         )?,
-        wal_cache_bytes: bytes("storage.wal_cache_bytes", layer.wal_cache_bytes, 32 * MIB, MIB)?,
+        wal_cache_bytes: bytes("storage.wal_cache_bytes", layer.wal_cache_bytes, 16 * MIB, MIB)?,
         overlay_bytes: bytes("storage.overlay_bytes", layer.overlay_bytes, 64 * MIB, MIB)?,
         overlay_age_ms: between(
             "storage.overlay_age_ms",

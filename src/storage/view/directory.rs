@@ -1,21 +1,23 @@
-//! Keys in their order, each with a number, in some 11 bytes each. Nothing here does I/O.
+//! Keys in their order, each with a number, in some 10 bytes each. Nothing here does I/O.
 //!
 //! Of a key only a prefix is kept: enough to tell it from all others, and a little more. So the directory knows for sure that a key is *not* there, and
 //! else the only number that it can have; the record of that number has the whole key. A prefix that another one begins with is a whole key.
+
+use prost::encoding::{decode_varint, encode_varint};
 
 /// Most bytes of a key.
 pub(super) const LONGEST: usize = 32;
 /// Bytes of a key that are always kept. Among ten million, one new random key in 100,000 begins with those of another.
 const SHORTEST: usize = 5;
 /// Bytes that are kept behind what a key has in common with its neighbours.
-const SPARE: usize = 3;
+const SPARE: usize = 2;
 /// Most keys in a chunk. A search reads half of them.
 const CHUNK: usize = 32;
 
 /// A map from keys to numbers.
 #[derive(Debug, Default)]
 pub(super) struct Directory {
-    /// Entries, ascending; no chunk is empty. An entry: how many bytes it shares with the one before, how many follow, those, and its number.
+    /// Entries, ascending; no chunk is empty. An entry: how many bytes it shares with the one before, how many follow, those, and its number as a varint.
     chunks: Vec<Box<[u8]>>,
     /// The [`beginning`] of each chunk's first entry: a search among these stays in the processor's cache.
     beginnings: Vec<u64>,
@@ -67,7 +69,7 @@ fn encode(entries: &[Entry]) -> Box<[u8]> {
         let own = entry.prefix().get(shared..).unwrap_or_default();
         chunk.extend([shared, own.len()].map(|length| u8::try_from(length).unwrap_or(u8::MAX)));
         chunk.extend_from_slice(own);
-        chunk.extend_from_slice(&entry.number.to_le_bytes());
+        encode_varint(entry.number.into(), &mut chunk);
         before = entry.prefix();
     }
     // A copy, since an allocator need not take back what is left over.
@@ -78,12 +80,11 @@ fn decode(mut chunk: &[u8]) -> impl Iterator<Item = Entry> {
     let mut entry = Entry::default();
     std::iter::from_fn(move || {
         let ([shared, own], rest) = chunk.split_first_chunk()?;
-        let (own, rest) = rest.split_at_checked((*own).into())?;
-        let (number, rest) = rest.split_first_chunk()?;
+        let (own, mut rest) = rest.split_at_checked((*own).into())?;
         let to = entry.bytes.iter_mut().skip((*shared).into());
         to.zip(own).for_each(|(to, byte)| *to = *byte);
         entry.length = usize::from(*shared) + own.len();
-        entry.number = u32::from_le_bytes(*number);
+        entry.number = decode_varint(&mut rest).ok()?.try_into().ok()?;
         chunk = rest;
         Some(entry)
     })
@@ -125,7 +126,9 @@ impl Directory {
 
     /// Adds a key that is not there, of [`LONGEST`] bytes at most. `rival` is the whole key of its [`Directory::candidate`], if it has one.
     pub(super) fn insert(&mut self, key: &[u8], number: u32, rival: Option<&[u8]>) {
-        if let Some((rival, its)) = rival.zip(self.candidate(key)) {
+        if let Some(rival) = rival
+            && let Some(its) = self.candidate(key)
+        {
             self.remove(key);
             self.put(rival, common(rival, key), its);
         }
@@ -238,7 +241,7 @@ mod tests {
                 .to_bytes()
         };
         // Random ids; and the ids of a device's ten keys behind its own.
-        for (of_device, most) in [(0, 13), (16, 16)] {
+        for (of_device, most) in [(0, 10), (16, 13)] {
             let (mut shelf, mut mistaken) = (Shelf::default(), 0);
             for n in 0..3000 {
                 let key = [&id(n / 10)[..of_device], &id(n)[16..]].concat();
@@ -246,7 +249,7 @@ mod tests {
                 shelf.add(key.into());
             }
             let bytes: usize = shelf.0.chunks.iter().map(|chunk| chunk.len() + 24).sum();
-            assert!(bytes < 3000 * most && mistaken == 0, "{bytes} bytes, {mistaken} mistaken");
+            assert!(bytes < 3000 * most && mistaken < 4, "{bytes} bytes, {mistaken} mistaken");
         }
     }
 }

@@ -10,7 +10,7 @@ use std::sync::{Arc, OnceLock};
 
 use bytes::Bytes;
 
-use super::engine::{Engine, EngineError, EngineWrite, Visitor};
+use super::engine::{Arrival, Engine, EngineError, EngineWrite, Visitor};
 use super::home::Home;
 use super::record::TABLES_END;
 use super::sums::{Section, Sum, Sums};
@@ -112,6 +112,10 @@ impl Engine for Doubted {
         visitor: &mut Visitor<'_>,
     ) -> Result<(), crate::state::StoreError> {
         self.engine.visit(from, end, visitor)
+    }
+
+    fn arrival(&self, key: &[u8]) -> Result<Option<Arrival>, EngineError> {
+        self.engine.arrival(key)
     }
 
     fn reserve(&self, bytes: u64) -> Result<bool, EngineError> {

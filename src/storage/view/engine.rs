@@ -32,6 +32,15 @@ impl From<EngineError> for StoreError {
     }
 }
 
+/// Where a key stands among those of its section, in the order in which they came.
+#[derive(Debug, Clone, Copy)]
+pub(super) struct Arrival {
+    /// `None` only if it is not there. One that is not there may get the number of another.
+    pub(super) number: Option<u32>,
+    /// The number of the next new key.
+    pub(super) next: u32,
+}
+
 /// An ordered map of bytes. One writer, many readers.
 pub(super) trait Engine: fmt::Debug + Send + Sync {
     /// The value of `key`.
@@ -72,6 +81,11 @@ pub(super) trait Engine: fmt::Debug + Send + Sync {
 
     /// [`super::sums::Sum::keys`] of the section of an engine key, if that can be had without reading its values.
     fn sum_of_keys(&self, _key: &[u8]) -> Result<Option<u32>, EngineError> {
+        Ok(None)
+    }
+
+    /// When a key came, if that is known of its table.
+    fn arrival(&self, _key: &[u8]) -> Result<Option<Arrival>, EngineError> {
         Ok(None)
     }
 

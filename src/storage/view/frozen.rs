@@ -3,7 +3,7 @@
 //! Freezing keeps the overlays of that moment (they are immutable) and registers an export. Engine iterators are no
 //! snapshots, so from then on the writer, before it changes an engine key that the export has not passed yet, leaves the
 //! old value in the export's undo map. No write ever waits for an export: an export whose undo map outgrows its limit is
-//! abandoned instead, and says so.
+//! abandoned instead, and says so. New records on shelves take no room there: their numbers tell them from the old ones.
 
 use std::collections::{BTreeMap, VecDeque};
 use std::ops::Bound;
@@ -17,6 +17,7 @@ use super::inner::Inner;
 use super::overlay::{Changes, Overlay};
 use super::pack;
 use super::record::{TABLES_END, split_key, unseal};
+use super::sums::Section;
 use super::{HEADS_KEY, ViewRecord};
 use crate::state::{Heads, StoreError, Table};
 
@@ -47,7 +48,17 @@ struct ExportState {
     /// What engine keys at or after the cursor held when the export began.
     undo: BTreeMap<Bytes, Option<Bytes>>,
     undo_bytes: usize,
+    /// Of each shelf that was written since, the first number that was not given away then.
+    first_new: BTreeMap<Section, u32>,
     abandoned: Option<&'static str>,
+}
+
+impl ExportState {
+    /// Whether a key of a shelf is known to have come after the export began, if it is there at all.
+    fn is_new(&self, engine: &dyn Engine, key: &[u8]) -> Result<bool, EngineError> {
+        let Some(first) = self.first_new.get(&Section::of(key)) else { return Ok(false) };
+        Ok(engine.arrival(key)?.and_then(|at| at.number).is_none_or(|number| number >= *first))
+    }
 }
 
 impl Export {
@@ -56,6 +67,7 @@ impl Export {
             cursor: Some(Bytes::copy_from_slice(&[from.tag()])),
             undo: BTreeMap::new(),
             undo_bytes: 0,
+            first_new: BTreeMap::new(),
             abandoned: None,
         };
         let end = last.map_or(TABLES_END, |last| [last.tag().saturating_add(1)]);
@@ -79,6 +91,12 @@ impl Export {
             if passed || is_behind || state.abandoned.is_some() || state.undo.contains_key(key) {
                 continue;
             }
+            if let Some(arrival) = engine.arrival(key)? {
+                state.first_new.entry(Section::of(key)).or_insert(arrival.next);
+            }
+            if state.is_new(engine, key)? {
+                continue;
+            }
             let old = engine.get(key)?;
             state.undo_bytes += key.len() + old.as_ref().map_or(0, Bytes::len) + UNDO_OVERHEAD;
             state.undo.insert(key.clone(), old);
@@ -88,6 +106,11 @@ impl Export {
             }
         }
         Ok(())
+    }
+
+    #[cfg(test)]
+    pub(super) fn undo_bytes(&self) -> usize {
+        self.state.lock().undo_bytes
     }
 
     /// Ends the export, because what it reads from goes away.
@@ -100,12 +123,17 @@ impl Export {
     /// Pairs of the engine as they were when the export began, and the engine key that they reach up to (all, if none).
     fn next_page(&self, engine: &dyn Engine) -> Result<Option<Page>, StoreError> {
         let Some(cursor) = self.state.lock().cursor.clone() else { return Ok(None) };
-        let pairs = engine.range(&cursor, Some(&self.end), PAGE)?;
-        let last = if pairs.len() < PAGE { None } else { pairs.last().map(|(key, _)| key.clone()) };
-        let mut pairs: BTreeMap<Bytes, Bytes> = pairs.into_iter().collect();
+        let read = engine.range(&cursor, Some(&self.end), PAGE)?;
+        let last = if read.len() < PAGE { None } else { read.last().map(|(key, _)| key.clone()) };
         let mut state = self.state.lock();
         if let Some(why) = state.abandoned {
             return Err(StoreError::Abandoned(why));
+        }
+        let mut pairs = BTreeMap::new();
+        for (key, stored) in read {
+            if !state.is_new(engine, &key)? {
+                pairs.insert(key, stored);
+            }
         }
         let cursor: Option<Bytes> = last.as_ref().map(|last| [last, &[0][..]].concat().into());
         let rest = match &cursor {
@@ -270,7 +298,7 @@ pub(super) fn unpack(key: &Bytes, stored: &Bytes) -> Result<Vec<ViewRecord>, Sto
         table,
         what: "a block's key is no first number of a block".to_owned(),
     })?;
-    let block = pack::decode(table, start, payload)?;
+    let block = pack::decode(table, start, &payload)?;
     let record = |(number, value): (u64, Bytes)| {
         (table, (Bytes::copy_from_slice(&number.to_be_bytes()), value))
     };

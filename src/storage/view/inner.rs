@@ -416,7 +416,7 @@ pub(super) fn stored_block(
 ) -> Result<pack::Block, StoreError> {
     let key = pack::block_key(table, number);
     match engine.get(&key).map_err(|EngineError(what)| StoreError::Engine(what))? {
-        Some(stored) => pack::decode(table, pack::block_start(number), unseal(&key, &stored)?),
+        Some(stored) => pack::decode(table, pack::block_start(number), &unseal(&key, &stored)?),
         None => Ok(pack::Block::new()),
     }
 }

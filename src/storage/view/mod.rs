@@ -84,7 +84,7 @@ impl Default for ViewOptions {
             flush_bytes: 4 * 1024 * 1024,
             overlay_age: Duration::from_secs(5),
             cache_bytes: 128 * 1024 * 1024,
-            checked_first: 250_000,
+            checked_first: u64::MAX,
             knows: StateVersion::NEWEST,
         }
     }

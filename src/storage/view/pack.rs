@@ -69,25 +69,50 @@ pub(super) fn encode(block: &Block) -> Result<Bytes, StoreError> {
 ///
 /// # Errors
 /// [`StoreError::Corrupt`] if the payload is no block.
-pub(super) fn decode(table: Table, start: u64, mut payload: Bytes) -> Result<Block, StoreError> {
-    let damaged = || StoreError::Corrupt { table, what: "its block can't be decoded".to_owned() };
+pub(super) fn decode(table: Table, start: u64, payload: &Bytes) -> Result<Block, StoreError> {
     let mut block = Block::new();
-    while !payload.is_empty() {
-        let offset = u64::from(*payload.first().ok_or_else(damaged)?);
-        let length: [u8; 4] =
-            payload.get(1..5).ok_or_else(damaged)?.try_into().map_err(|_| damaged())?;
-        let end = 5 + u32::from_le_bytes(length) as usize;
-        if offset >= BLOCK_RECORDS || end > payload.len() {
-            return Err(damaged());
-        }
-        let ascending = block.last_key_value().is_none_or(|(last, _)| *last < start + offset);
-        if !ascending {
-            return Err(damaged());
-        }
-        block.insert(start + offset, payload.slice(5..end));
-        payload = payload.slice(end..);
+    for record in records(table, payload) {
+        let (offset, value) = record?;
+        block.insert(start + offset, payload.slice_ref(value));
     }
     Ok(block)
+}
+
+/// One record of a block, by its offset.
+///
+/// # Errors
+/// As [`decode`].
+pub(super) fn find(
+    table: Table,
+    offset: u64,
+    payload: &Bytes,
+) -> Result<Option<Bytes>, StoreError> {
+    let found = records(table, payload)
+        .find(|record| record.as_ref().map_or(true, |(at, _)| *at == offset));
+    Ok(found.transpose()?.map(|(_, value)| payload.slice_ref(value)))
+}
+
+/// Offsets and values, ascending. Ends with the first error.
+fn records(
+    table: Table,
+    mut payload: &[u8],
+) -> impl Iterator<Item = Result<(u64, &[u8]), StoreError>> {
+    let mut least = 0;
+    std::iter::from_fn(move || {
+        let (offset, rest) = std::mem::take(&mut payload).split_first()?;
+        let offset = u64::from(*offset);
+        let split = rest.split_first_chunk().filter(|_| (least..BLOCK_RECORDS).contains(&offset));
+        let split = split
+            .and_then(|(length, rest)| rest.split_at_checked(u32::from_le_bytes(*length) as usize));
+        let Some((value, rest)) = split else {
+            return Some(Err(StoreError::Corrupt {
+                table,
+                what: "its block can't be decoded".to_owned(),
+            }));
+        };
+        (least, payload) = (offset + 1, rest);
+        Some(Ok((offset, value)))
+    })
 }
 
 #[cfg(test)]
@@ -99,9 +124,19 @@ mod tests {
         let block: Block =
             [(128, Bytes::from_static(b"")), (130, "two".into()), (143, "last".into())].into();
         let payload = encode(&block).unwrap();
-        assert_eq!(decode(Table::Audit, 128, payload.clone()).unwrap(), block);
+        assert_eq!(decode(Table::Audit, 128, &payload).unwrap(), block);
+        for offset in 0..BLOCK_RECORDS {
+            assert_eq!(
+                find(Table::Audit, offset, &payload).unwrap().as_ref(),
+                block.get(&(128 + offset))
+            );
+        }
+        let twice = Bytes::from([&payload[..5], &payload[..5]].concat());
+        assert!(
+            decode(Table::Audit, 128, &twice).is_err() && find(Table::Audit, 2, &twice).is_err()
+        );
         for length in 1..payload.len() {
-            let cut = decode(Table::Audit, 128, payload.slice(..length));
+            let cut = decode(Table::Audit, 128, &payload.slice(..length));
             assert!(cut.map_or(true, |part| part.len() < block.len()), "cut at {length}");
         }
     }

@@ -19,7 +19,7 @@ use bytes::Bytes;
 use parking_lot::RwLock;
 
 use super::directory::{Directory, LONGEST};
-use super::engine::{Engine, EngineError, EngineWrite, Visitor, successor};
+use super::engine::{Arrival, Engine, EngineError, EngineWrite, Visitor, successor};
 use super::pack::{self, Block};
 use super::record::{TABLES_END, engine_key, payload, seal};
 use crate::state::{StoreError, Table};
@@ -136,7 +136,7 @@ impl Label {
 
     /// The records of a block, by their places in it.
     fn records(self, stored: Option<Bytes>) -> Result<Block, EngineError> {
-        let records = pack::decode(self.table, 0, stored.unwrap_or_default());
+        let records = pack::decode(self.table, 0, &stored.unwrap_or_default());
         records.map_err(|_| self.damaged("a block can't be decoded"))
     }
 
@@ -224,8 +224,10 @@ impl<E: Engine> Shelves<E> {
 
     /// The key and the value of a number, if the engine has them.
     fn stored(&self, label: Label, number: u32) -> Result<Option<(Bytes, Bytes)>, EngineError> {
-        let records = label.records(self.engine.get(&label.key(number / label.block))?)?;
-        records.get(&u64::from(number % label.block)).map(|record| label.unpack(record)).transpose()
+        let block = self.engine.get(&label.key(number / label.block))?.unwrap_or_default();
+        let record = pack::find(label.table, (number % label.block).into(), &block);
+        let record = record.map_err(|_| label.damaged("a block can't be decoded"))?;
+        record.map(|record| label.unpack(&record)).transpose()
     }
 
     /// The same of a number that the directory had for `key` a moment ago. No lock is held meanwhile: the engine may have to wait for the disk.
@@ -420,6 +422,12 @@ impl<E: Engine> Engine for Shelves<E> {
         Label::of(key).map(|(label, _)| Ok(self.shelf(label)?.read().sum)).transpose()
     }
 
+    fn arrival(&self, key: &[u8]) -> Result<Option<Arrival>, EngineError> {
+        let Some((label, key)) = Label::of(key) else { return Ok(None) };
+        let shelf = self.shelf(label)?.read();
+        Ok(Some(Arrival { number: shelf.directory.candidate(key), next: shelf.next }))
+    }
+
     fn reserve(&self, bytes: u64) -> Result<bool, EngineError> {
         self.engine.reserve(bytes)
     }
@@ -469,7 +477,7 @@ mod tests {
         }
         let shelf = shelves.engine.range(&[2, 7], Some(&[2, 8]), 9).unwrap();
         let [(_, block)] = &shelf[..] else { panic!("{shelf:?}") };
-        let records = pack::decode(Table::Keys, 0, block.clone()).unwrap();
+        let records = pack::decode(Table::Keys, 0, block).unwrap();
         assert!(records.values().eq([&b"\x02\x07\x09old"[..], b"\x02\x07\x01new"]));
         let same = |shelves: &Shelves<MemoryEngine>| {
             let all = plain.range(&[], None, 99).unwrap();

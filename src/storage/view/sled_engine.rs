@@ -68,7 +68,7 @@ impl SledEngine {
 impl Engine for SledEngine {
     fn get(&self, key: &[u8]) -> Result<Option<Bytes>, EngineError> {
         let value = guarded("get", || self.db.get(key))?;
-        Ok(value.map(|value| Bytes::copy_from_slice(&value)))
+        Ok(value.map(Bytes::from_owner))
     }
 
     fn range(
@@ -81,10 +81,13 @@ impl Engine for SledEngine {
             return Ok(Vec::new());
         }
         guarded("range", || {
-            let copy = |bytes: &sled::IVec| Bytes::copy_from_slice(bytes);
             let end = end.map_or(Bound::Unbounded, Bound::Excluded);
             let range = self.db.range::<&[u8], _>((Bound::Included(from), end)).take(limit);
-            range.map(|pair| pair.map(|(key, value)| (copy(&key), copy(&value)))).collect()
+            range
+                .map(|pair| {
+                    pair.map(|(key, value)| (Bytes::from_owner(key), Bytes::from_owner(value)))
+                })
+                .collect()
         })
     }
 

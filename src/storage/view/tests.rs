@@ -215,6 +215,26 @@ fn i3_a_frozen_view_equals_the_state_of_its_moment_while_writes_go_on() {
 }
 
 #[test]
+fn i3_keys_that_come_during_an_export_cost_it_no_memory() {
+    let dir = tempfile::tempdir().unwrap();
+    let (view, model) = (View::open(dir.path(), small()).unwrap(), MemoryStore::default());
+    let write = |numbers: std::ops::Range<u16>, value: Option<&'static str>| {
+        let change = |n| ((Table::Keys, plain_key(Table::Keys, n).into()), value.map(Bytes::from));
+        view.commit(described(&model, WriteSet(numbers.map(change).collect()), 1)).unwrap();
+        view.flush().unwrap();
+    };
+    write(0..300, Some("old"));
+    let (expected, frozen) = (model.records(), view.freeze().unwrap());
+    write(300..900, Some("new"));
+    write(400..500, Some("changed"));
+    write(450..550, None);
+    assert_eq!(view.inner.exports.lock()[0].undo_bytes(), 0);
+    write(200..350, None);
+    write(250..320, Some("again"));
+    differ(&frozen.map(Result::unwrap).collect::<Vec<_>>(), &expected);
+}
+
+#[test]
 fn i3_commits_wait_at_the_cap_and_go_on_below_it() {
     let dir = tempfile::tempdir().unwrap();
     let view = Arc::new(View::open(&dir.path().join("view"), small()).unwrap());
