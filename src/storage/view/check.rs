@@ -44,19 +44,17 @@ impl View {
             drop(held);
             yield_to_requests();
             let (begun, checked) = (Instant::now(), Arc::clone(&inner));
-            let verdict = match watched(STALL, move |pulse| caught(|| checked.verify(pulse)).ok()) {
-                Ok(Some(Some(verdict))) => verdict
-                    .and_then(|()| Home::leave_doubt(&dir))
-                    .map_err(|error| error.to_string()),
-                Ok(_) => Err("its engine hangs or panics".to_owned()),
-                Err(error) => Err(error.to_string()),
+            let verdict = watched(STALL, move |pulse| caught(|| checked.verify(pulse)).ok());
+            let (give_up, why): (fn(&Path), _) = match verdict {
+                Ok(Some(Some(Ok(())))) => return inner.trust(&dir, begun),
+                Ok(Some(Some(Err(error)))) => (Home::condemn, format!("is damaged: {error}")),
+                Ok(Some(None)) => (Home::condemn, "is damaged: its engine panicked".to_owned()),
+                // That may be the disk, so that a view which nothing can be made of anew is tried again.
+                Ok(None) => (Home::despair, "makes its engine hang".to_owned()),
+                Err(error) => (Home::despair, format!("can't be checked: {error}")),
             };
-            if let Err(why) = verdict {
-                Home::condemn(&dir);
-                return inner.poison(&StoreError::Engine(format!("the view is damaged: {why}")));
-            }
-            inner.in_doubt.store(false, Ordering::Release);
-            tracing::info!(seconds = begun.elapsed().as_secs_f32(), "the view is intact");
+            give_up(&dir);
+            inner.poison(&StoreError::Engine(format!("the view {why}")));
         };
         std::thread::Builder::new().name("view-check".to_owned()).spawn(check).map_err(failed)?;
         // Nothing is ever sent: it ends when the thread has the lock.
@@ -83,6 +81,15 @@ impl View {
 }
 
 impl Inner {
+    /// Ends the doubt; before anybody may write again.
+    fn trust(&self, dir: &Path, begun: Instant) {
+        self.in_doubt.store(false, Ordering::Release);
+        tracing::info!(seconds = begun.elapsed().as_secs_f32(), "the view is intact");
+        if let Err(error) = Home::leave_doubt(dir) {
+            tracing::warn!(%error, "the end of the view's check can't be recorded");
+        }
+    }
+
     fn verify(&self, pulse: &Pulse) -> Result<(), ViewError> {
         pulse.beat();
         let slot = self.engine.read();

@@ -110,10 +110,14 @@ impl Directory {
         Some(all)
     }
 
-    /// The only number that a key can have.
+    /// The only entry that can be that of a key.
+    pub(super) fn entry(&self, key: &[u8]) -> Option<Entry> {
+        self.from(key).next().filter(|entry| key.starts_with(entry.prefix()))
+    }
+
+    /// Its number.
     pub(super) fn candidate(&self, key: &[u8]) -> Option<u32> {
-        let first = self.from(key).next();
-        first.filter(|entry| key.starts_with(entry.prefix())).map(|entry| entry.number)
+        self.entry(key).map(|entry| entry.number)
     }
 
     /// The entries whose keys may be at or after this one, ascending. Only the first may be before.

@@ -40,13 +40,17 @@ impl Doubted {
     /// Reads, and gives the answer only if `confirm` does. Else the view is of no use to any start.
     fn checked<T>(
         &self,
-        read: impl FnOnce() -> Result<T, EngineError>,
+        read: impl Fn() -> Result<T, EngineError>,
         confirm: impl FnOnce(&T) -> Result<(), EngineError>,
     ) -> Result<T, EngineError> {
         if !self.in_doubt.load(Ordering::Acquire) {
             return read();
         }
         let answer = read().and_then(|answer| confirm(&answer).map(|()| answer));
+        // The doubt may have ended meanwhile, and writes have made the sums old.
+        if !self.in_doubt.load(Ordering::Acquire) {
+            return read();
+        }
         answer.inspect_err(|_| Home::condemn(&self.dir))
     }
 
@@ -132,5 +136,25 @@ impl Engine for Doubted {
 
     fn close(self: Box<Self>) -> Result<(), EngineError> {
         self.engine.close()
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::super::engine::MemoryEngine;
+    use super::*;
+
+    #[test]
+    fn a_read_that_the_first_write_after_the_check_overtakes_finds_no_damage() {
+        let (dir, in_doubt) = (tempfile::tempdir().unwrap(), Arc::new(AtomicBool::new(true)));
+        let engine = Box::<MemoryEngine>::default();
+        let doubted = Doubted::new(engine, Sums::default(), in_doubt.clone(), dir.path().into());
+        let overtaken = || {
+            in_doubt.store(false, Ordering::Release);
+            Ok(7)
+        };
+        let answer = doubted.checked(overtaken, |_| doubted.confirm(Section::of(b"new"), true));
+        assert_eq!(answer.unwrap(), 7);
+        assert!(!dir.path().join("DOUBT").exists());
     }
 }

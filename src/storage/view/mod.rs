@@ -319,6 +319,8 @@ impl View {
         self.flush()?;
         let heads = self.engine_heads()?;
         let drain = self.inner.drain.lock();
+        // A check that had this lock may have found damage.
+        self.inner.control.lock().check()?;
         let engine = self.inner.engine.write().take();
         self.inner.refuse_all();
         drop(drain);

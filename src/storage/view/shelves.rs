@@ -18,7 +18,7 @@ use std::sync::OnceLock;
 use bytes::Bytes;
 use parking_lot::RwLock;
 
-use super::directory::{Directory, LONGEST};
+use super::directory::{Directory, Entry, LONGEST};
 use super::engine::{Arrival, Engine, EngineError, EngineWrite, Visitor, successor};
 use super::pack::{self, Block};
 use super::record::{TABLES_END, engine_key, payload, seal};
@@ -230,16 +230,12 @@ impl<E: Engine> Shelves<E> {
         record.map(|record| label.unpack(&record)).transpose()
     }
 
-    /// The same of a number that the directory had for `key` a moment ago. No lock is held meanwhile: the engine may have to wait for the disk.
-    fn record(
-        &self,
-        label: Label,
-        key: &[u8],
-        number: u32,
-    ) -> Result<Option<(Bytes, Bytes)>, EngineError> {
-        let record = self.stored(label, number)?;
+    /// The same of an entry that the directory had a moment ago. No lock is held meanwhile: the engine may have to wait for the disk.
+    fn record(&self, label: Label, entry: &Entry) -> Result<Option<(Bytes, Bytes)>, EngineError> {
+        let (prefix, number) = (entry.prefix(), entry.number);
+        let record = self.stored(label, number)?.filter(|(key, _)| key.starts_with(prefix));
         let is_listed =
-            |shelf: &Shelf| shelf.directory.from(key).take(2).any(|entry| entry.number == number);
+            |shelf: &Shelf| shelf.directory.from(prefix).take(2).any(|now| now.number == number);
         if record.is_none() && is_listed(&self.shelf(label)?.read()) {
             return Err(label.damaged("a record is missing"));
         }
@@ -284,7 +280,7 @@ impl<E: Engine> Shelves<E> {
             };
             for entry in &entries {
                 if found.len() < limit
-                    && let Some((key, value)) = self.record(label, entry.prefix(), entry.number)?
+                    && let Some((key, value)) = self.record(label, entry)?
                     && *key >= *from
                 {
                     from = [&key, &[0][..]].concat().into();
@@ -372,10 +368,8 @@ impl<E: Engine> Shelves<E> {
 impl<E: Engine> Engine for Shelves<E> {
     fn get(&self, key: &[u8]) -> Result<Option<Bytes>, EngineError> {
         let Some((label, key)) = Label::of(key) else { return self.engine.get(key) };
-        let Some(number) = self.shelf(label)?.read().directory.candidate(key) else {
-            return Ok(None);
-        };
-        let record = self.record(label, key, number)?;
+        let Some(entry) = self.shelf(label)?.read().directory.entry(key) else { return Ok(None) };
+        let record = self.record(label, &entry)?;
         Ok(record.filter(|(whole, _)| whole == key).map(|(_, value)| value))
     }
 
@@ -520,6 +514,10 @@ mod tests {
     fn i8_a_record_or_a_piece_of_a_list_that_the_engine_has_lost_is_a_fault() {
         let record = lost([2, 7, 0, 0, 0, 0]).get(&numbered(1).0).unwrap_err();
         assert_eq!(record.to_string(), "shelf 0207 of the view is damaged: a record is missing");
+        let swapped = lost([2, 7, 0, 0, 0, 0]);
+        let another = swapped.engine.get(&[2, 7, 0, 0, 0, 1]).unwrap();
+        swapped.engine.apply(&[(Bytes::from_static(&[2, 7, 0, 0, 0, 0]), another)]).unwrap();
+        assert!(swapped.get(&numbered(1).0).is_err(), "another record stands in its place");
         let seen = lost([2, 7, 0, 0, 0, 0]).visit(&[2, 7], Some(&[2, 8]), &mut |_| Ok(()));
         assert!(seen.unwrap_err().to_string().contains("other keys than its records"));
         let piece = lost([0x82, 7, 0, 0, 0, 0]).get(&numbered(1).0).unwrap_err();

@@ -382,6 +382,15 @@ fn i4_commits_go_on_beside_the_check_and_reach_the_engine_only_if_that_is_whole(
 }
 
 #[test]
+fn i4_a_stop_within_the_check_does_not_mark_a_damaged_view_as_clean() {
+    let dir = tempfile::tempdir().unwrap();
+    let (view, _) = crashed(dir.path(), Some(inner::plain(Table::Grants, b"b1", None)));
+    view.verify_meanwhile(dir.path()).unwrap();
+    assert!(view.close_clean().is_err());
+    assert!(!View::may_be_tried(dir.path(), || false));
+}
+
+#[test]
 fn i9_the_sums_are_right_after_a_write_that_a_full_disk_has_stopped_half_way() {
     let dir = tempfile::tempdir().unwrap();
     let (view, model) = crashed(dir.path(), None);
