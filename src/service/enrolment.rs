@@ -204,6 +204,8 @@ impl EnrolmentService {
             return Err(Rejection::ForeignDevice.into());
         }
         if device == *shown {
+            // The answer to a report may have sent the device here before this node has applied why.
+            self.context.read(false).await?;
             self.refuse_shared(device)?;
             self.refuse_early(caller)?;
         }

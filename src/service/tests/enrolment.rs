@@ -236,6 +236,11 @@ async fn a_device_renews_in_the_last_third_of_its_certificates_life() {
         before,
         "a daily try leaves nothing behind"
     );
+    // Only the newest state says that it is too early: another one may lack a reason to renew now.
+    *desk.bench.staged().log.lock() = Log::NoLeader;
+    let unknown = renew(50, &caller(59)).await.unwrap_err();
+    assert!(matches!(unknown, ServiceError::Raft(_)), "{unknown:?}");
+    *desk.bench.staged().log.lock() = Log::Commits;
     let issued = renew(50, &caller(61)).await.unwrap();
     assert_eq!(&Leaf::read(&issued.chain[0]).unwrap().public_key, next.public_key());
     assert_eq!(renew(50, &caller(61)).await.unwrap().chain, issued.chain);
