@@ -84,7 +84,7 @@ enum Unfit {
     Damaged(#[from] ViewError),
     #[error("its engine panicked")]
     Panicked,
-    #[error("its engine hung at earlier starts")]
+    #[error("earlier starts found it damaged, or did not finish its check")]
     Endless,
     #[error("it can't be read: {0}")]
     Thread(#[from] std::io::Error),
