@@ -51,7 +51,7 @@ impl Node {
         self.known_leader(&self.0.link.raft.now()).is_some()
     }
 
-    /// Waits for as long as it is sure that this node knows a leader, by proof that is no older than `age`: for who would else look again and again.
+    /// Waits until the leader changes, or the present proof of its quorum is `age` old. Returns at once without a leader.
     pub async fn while_led(&self, age: Duration) {
         let mut news = self.0.link.raft.leadership();
         if news.newest().current_leader.is_some() {

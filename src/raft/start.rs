@@ -34,7 +34,7 @@ use crate::storage::snapshot::{SnapshotError, Snapshots};
 use crate::storage::view::ViewOptions;
 use crate::storage::wal::{Wal, WalError, WalOptions};
 
-/// Most records of a view that a node checks after a crash before it serves. That takes a quarter of a second, and spares it a second start if they are damaged.
+/// Most records of a view that a node checks after a crash before it serves. That takes a moment, and spares it a second start if they are damaged.
 const CHECKED_FIRST: u64 = 250_000;
 
 /// Why a node can't start.

@@ -34,14 +34,14 @@ pub(super) async fn keep(
             }
             shown = Some(ready);
         }
-        let in_doubt = async {
+        let may_have_changed = async {
             tokio::time::sleep(EVERY).await;
             if ready {
                 readiness.context.consensus().while_led(FRESH_FOR).await;
             }
         };
         tokio::select! {
-            () = in_doubt => {}
+            () = may_have_changed => {}
             changed = stop.changed() => if changed.is_err() { return },
         }
     }

@@ -90,6 +90,7 @@ pub fn run(args: ServerArgs, knows: StateVersion) -> ExitCode {
         // A thread may still use the damaged view, or go round in circles on it: only another program in this process ends that.
         if View::was_given_up() {
             if stop.now_or_never().is_some() {
+                tracing::error!("the view can't be used: the next start rebuilds it");
                 return Ok(Outcome::Stopped);
             }
             start_anew(&ended);

@@ -65,7 +65,7 @@ impl Doubted {
         };
         let damaged = || {
             format!(
-                "records of the view that begin at {} do not match their sum",
+                "the view is damaged: section {} does not match its checksum",
                 hex::encode(section.bounds().0)
             )
         };

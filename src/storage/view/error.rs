@@ -30,7 +30,7 @@ pub enum ViewError {
     #[error("files of {0} changed after the view was closed")]
     Changed(PathBuf),
     /// The records are not those that the sums of their sections describe.
-    #[error("the records do not match the sums of their sections")]
+    #[error("the records do not match the checksums of their sections")]
     Sums,
     /// The records are not those that the heads describe (I4).
     #[error(

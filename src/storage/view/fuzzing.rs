@@ -14,7 +14,7 @@ pub(crate) fn reads(bytes: &[u8]) -> bool {
     match kind {
         0 => pair(rest),
         1 => redo_file(rest),
-        2 => shelves::decode_piece(Bytes::copy_from_slice(rest)).is_some_and(|keys| {
+        2 => shelves::layout::decode_piece(Bytes::copy_from_slice(rest)).is_some_and(|keys| {
             let directory = Directory::of(keys.iter().flatten().map(AsRef::as_ref).zip(0..));
             directory.is_some_and(|directory| directory.candidate(b"id").is_some())
         }),

@@ -55,7 +55,7 @@ use sled_engine::SledEngine;
 const HEADS_KEY: &[u8] = Heads::record_key().1;
 
 /// Changes of a redo file that are made between two beats of the pulse. Each may have to read the list of a shelf first.
-const REDO_STEP: usize = 256;
+const REDO_STEP: usize = 16;
 
 /// A record with its table.
 pub type ViewRecord = (Table, Record);

@@ -4,13 +4,8 @@
 //! is new would cost a read as well. So such a table has 256 shelves, one for each first byte of a key. A new record gets the next number of its shelf,
 //! and a directory in memory knows the number of each key (docs/decisions, "New records are appended"). Who reads a table in the order of its keys
 //! stays on one shelf for long, which fits the engine's cache.
-//!
-//! Neighbours on a shelf are packed into a block ([`super::pack`]), whose key in the engine is the table's tag, the shelf and the block's number (four
-//! bytes, big-endian). There a record is the length of its own key (one byte), that key and its value.
-//!
-//! The keys of a shelf stand once more in a list of their own, a twentieth of its size, so that a directory is soon made when it is first needed. A piece of
-//! the list is written when all its numbers are given away; newer keys are read from their records. Its engine key is like that of a block, with the
-//! highest bit set. It has a checksum like any value, and for each number the length of its key and that key, or [`REMOVED`].
+
+pub(super) mod layout;
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::sync::OnceLock;
@@ -18,26 +13,12 @@ use std::sync::OnceLock;
 use bytes::Bytes;
 use parking_lot::RwLock;
 
-use super::directory::{Directory, Entry, LONGEST};
+use super::directory::{Directory, Entry};
 use super::engine::{Arrival, Engine, EngineError, EngineWrite, Visitor, successor};
-use super::pack::{self, Block};
-use super::record::{TABLES_END, engine_key, payload, seal};
-use crate::state::{StoreError, Table};
-
-/// The tables; of each the most bytes of a key, the tag left out, and the records in a block. A change writes a whole block, and the engine reads
-/// up to 16 at once: devices change all the time, and packages are large. No block may have more than [`pack::BLOCK_RECORDS`].
-const SHELVED: [(Table, usize, u32); 4] = [
-    (Table::Devices, 16, 1),
-    (Table::Keys, 20, 8),
-    (Table::Packages, 20, 1),
-    (Table::Imports, LONGEST, 16),
-];
-/// Shelves of a table.
-const SHELVES: usize = 256;
-/// Numbers in a piece of a list: whole blocks.
-const LISTED: u32 = 128;
-/// What stands in a list for the number of a record that was removed.
-const REMOVED: u8 = u8::MAX;
+use super::pack;
+use super::record::engine_key;
+use crate::state::StoreError;
+use layout::{LISTED, Label, Piece, SHELVED};
 
 /// An engine, some of whose tables are on shelves.
 #[derive(Debug)]
@@ -58,96 +39,6 @@ struct Shelf {
     pieces: u32,
     /// See [`Engine::sum_of_keys`].
     sum: u32,
-}
-
-/// The keys of a piece of a list, by their numbers; `None` for one that was removed.
-type Piece = Vec<Option<Bytes>>;
-
-/// The keys of a piece without its checksum.
-pub(super) fn decode_piece(mut bytes: Bytes) -> Option<Piece> {
-    let mut keys = Vec::with_capacity(LISTED as usize);
-    while let Ok(length) = bytes::Buf::try_get_u8(&mut bytes) {
-        let fits = usize::from(length) <= bytes.len().min(LONGEST);
-        keys.push(if length == REMOVED {
-            None
-        } else {
-            Some(fits.then(|| bytes.split_to(length.into()))?)
-        });
-    }
-    Some(keys)
-}
-
-/// Which shelf.
-#[derive(Debug, Clone, Copy)]
-struct Label {
-    /// What the engine's keys on it begin with.
-    prefix: [u8; 2],
-    place: usize,
-    table: Table,
-    width: usize,
-    /// Records in a full block.
-    block: u32,
-}
-
-impl Label {
-    /// The shelf of an engine key and the rest of that key; `None` if its table has no shelves.
-    fn of(key: &[u8]) -> Option<(Self, &[u8])> {
-        let (tag, rest) = key.split_first()?;
-        let mut tables = (0..).zip(SHELVED);
-        let (number, (table, width, block)) =
-            tables.find(|(_, (table, ..))| table.tag() == *tag)?;
-        let first = rest.first().copied().unwrap_or_default();
-        let place = number * SHELVES + usize::from(first);
-        Some((Self { prefix: [*tag, first], place, table, width, block }, rest))
-    }
-
-    fn all() -> impl Iterator<Item = Self> {
-        let prefixes = SHELVED
-            .into_iter()
-            .flat_map(|(table, ..)| (0..=u8::MAX).map(move |first| [table.tag(), first]));
-        prefixes.filter_map(|prefix| Self::of(&prefix).map(|(label, _)| label))
-    }
-
-    /// The engine's key of a block.
-    fn key(self, block: u32) -> [u8; 6] {
-        let ([tag, first], [a, b, c, d]) = (self.prefix, block.to_be_bytes());
-        [tag, first, a, b, c, d]
-    }
-
-    /// The engine's key of a piece of its list.
-    fn list_key(self, piece: u32) -> [u8; 6] {
-        let [tag, first, a, b, c, d] = self.key(piece);
-        [tag | TABLES_END[0], first, a, b, c, d]
-    }
-
-    /// What a key adds to [`Shelf::sum`].
-    fn sum_of(self, key: &[u8]) -> u32 {
-        crc32c::crc32c_append(crc32c::crc32c(&[self.table.tag()]), key)
-    }
-
-    fn piece(self, piece: u32, stored: &Bytes) -> Result<Piece, EngineError> {
-        let keys = payload(&self.list_key(piece), stored).and_then(decode_piece);
-        keys.ok_or_else(|| self.damaged("a piece of its list is missing or can't be decoded"))
-    }
-
-    fn damaged(self, what: &str) -> EngineError {
-        EngineError(format!("shelf {} of the view is damaged: {what}", hex::encode(self.prefix)))
-    }
-
-    /// The records of a block, by their places in it.
-    fn records(self, stored: Option<Bytes>) -> Result<Block, EngineError> {
-        let records = pack::decode(self.table, 0, &stored.unwrap_or_default());
-        records.map_err(|_| self.damaged("a block can't be decoded"))
-    }
-
-    /// The key and the value of a record.
-    fn unpack(self, stored: &Bytes) -> Result<(Bytes, Bytes), EngineError> {
-        let end = stored.first().map(|length| 1 + usize::from(*length));
-        let end = end
-            .filter(|end| *end <= stored.len())
-            .ok_or_else(|| self.damaged("a record is cut off"))?;
-        Ok((stored.slice(1..end), stored.slice(end..)))
-    }
 }
 
 impl<E: Engine> Shelves<E> {
@@ -355,13 +246,7 @@ impl<E: Engine> Shelves<E> {
     fn list(&self, label: Label, piece: u32) -> Result<(), EngineError> {
         let mut keys = self.keys_from(label, piece, (piece + 1) * LISTED)?;
         keys.resize(LISTED as usize, None);
-        let mut bytes = Vec::with_capacity(keys.len() * (1 + label.width));
-        for key in &keys {
-            bytes.push(key.as_ref().and_then(|key| key.len().try_into().ok()).unwrap_or(REMOVED));
-            bytes.extend_from_slice(key.as_deref().unwrap_or_default());
-        }
-        let at = label.list_key(piece);
-        self.engine.apply(&[(Bytes::copy_from_slice(&at), Some(seal(&at, &bytes)))])
+        self.engine.apply(&[label.piece_write(piece, &keys)])
     }
 }
 
@@ -449,118 +334,4 @@ impl<E: Engine> Engine for Shelves<E> {
 }
 
 #[cfg(test)]
-mod tests {
-    use super::super::engine::MemoryEngine;
-    use super::*;
-
-    fn put(table: Table, key: &[u8], value: &'static str) -> EngineWrite {
-        (engine_key(table, key), Some(value.into()))
-    }
-
-    #[test]
-    fn new_records_are_appended_and_read_in_the_order_of_their_keys() {
-        let (shelves, plain) = (Shelves::new(MemoryEngine::default()), MemoryEngine::default());
-        // The directory takes the last two for one another at first.
-        let keys: [&[u8]; 8] =
-            [&[7, 9], &[7, 1], &[255, 3], &[], &[7], &[0, 0], &[9; 12], &[9; 11]];
-        for table in [Table::Meta, Table::Keys, Table::Audit, Table::Imports] {
-            let mut writes = keys.map(|key| put(table, key, "old")).to_vec();
-            writes.extend([put(table, &[7, 1], "new"), (engine_key(table, &[7]), None)]);
-            shelves.apply(&writes).unwrap();
-            plain.apply(&writes).unwrap();
-        }
-        let shelf = shelves.engine.range(&[2, 7], Some(&[2, 8]), 9).unwrap();
-        let [(_, block)] = &shelf[..] else { panic!("{shelf:?}") };
-        let records = pack::decode(Table::Keys, 0, block).unwrap();
-        assert!(records.values().eq([&b"\x02\x07\x09old"[..], b"\x02\x07\x01new"]));
-        let same = |shelves: &Shelves<MemoryEngine>| {
-            let all = plain.range(&[], None, 99).unwrap();
-            let bounds = all.iter().map(|(key, _)| &key[..]).chain([
-                &[][..],
-                &[2, 7, 5],
-                &[2, 9, 9, 9, 9, 9, 9],
-                &[3],
-            ]);
-            for (from, end) in
-                bounds.clone().flat_map(|from| bounds.clone().map(move |end| (from, end)))
-            {
-                for (end, limit) in [(Some(end), 99), (Some(&TABLES_END[..]), 3)] {
-                    assert_eq!(
-                        shelves.range(from, end, limit).unwrap(),
-                        plain.range(from, end, limit).unwrap()
-                    );
-                }
-                assert_eq!(shelves.get(from).unwrap(), plain.get(from).unwrap());
-            }
-        };
-        same(&shelves);
-        let after_a_crash = Shelves::new(shelves.engine);
-        same(&after_a_crash);
-        let (checked, mut shown) = (Shelves::new(after_a_crash.engine), Vec::new());
-        for (from, end) in
-            [(&[][..], Some(&[2, 7][..])), (&[2, 7], Some(&[3])), (&[3], Some(&TABLES_END))]
-        {
-            let mut keep = |pairs: &[(Bytes, Bytes)]| {
-                shown.extend_from_slice(pairs);
-                Ok(())
-            };
-            checked.visit(from, end, &mut keep).unwrap();
-        }
-        shown.sort();
-        assert_eq!(shown, plain.range(&[], None, 99).unwrap());
-    }
-
-    #[test]
-    fn i8_a_record_or_a_piece_of_a_list_that_the_engine_has_lost_is_a_fault() {
-        let record = lost([2, 7, 0, 0, 0, 0]).get(&numbered(1).0).unwrap_err();
-        assert_eq!(record.to_string(), "shelf 0207 of the view is damaged: a record is missing");
-        let swapped = lost([2, 7, 0, 0, 0, 0]);
-        let another = swapped.engine.get(&[2, 7, 0, 0, 0, 1]).unwrap();
-        swapped.engine.apply(&[(Bytes::from_static(&[2, 7, 0, 0, 0, 0]), another)]).unwrap();
-        assert!(swapped.get(&numbered(1).0).is_err(), "another record stands in its place");
-        let seen = lost([2, 7, 0, 0, 0, 0]).visit(&[2, 7], Some(&[2, 8]), &mut |_| Ok(()));
-        assert!(seen.unwrap_err().to_string().contains("other keys than its records"));
-        let piece = lost([0x82, 7, 0, 0, 0, 0]).get(&numbered(1).0).unwrap_err();
-        assert!(piece.to_string().contains("a piece of its list is missing"), "{piece}");
-    }
-
-    fn numbered(n: u16) -> EngineWrite {
-        put(Table::Keys, &[&[7], &n.to_be_bytes()[..]].concat(), "1")
-    }
-
-    /// A shelf of 300 keys, opened again without a pair of its engine.
-    fn lost(at: [u8; 6]) -> Shelves<MemoryEngine> {
-        let shelves = Shelves::new(MemoryEngine::default());
-        shelves.apply(&Vec::from_iter((0..300).map(numbered))).unwrap();
-        shelves.engine.apply(&[(Bytes::copy_from_slice(&at), None)]).unwrap();
-        Shelves::new(shelves.engine)
-    }
-
-    #[test]
-    fn i3_a_list_that_a_crash_has_left_behind_its_records_catches_up() {
-        let removals =
-            |numbers: std::ops::Range<u16>| Vec::from_iter(numbers.map(|n| (numbered(n).0, None)));
-        // The last piece was not written yet; the first block was removed, and not its keys.
-        for at in [[0x82, 7, 0, 0, 0, 1], [2, 7, 0, 0, 0, 0]] {
-            let shelves = lost(at);
-            shelves
-                .apply(&[removals(0..8), removals(250..300), vec![numbered(300)]].concat())
-                .unwrap();
-            let shelves = Shelves::new(shelves.engine);
-            let all = shelves.range(&[], Some(&TABLES_END), 999).unwrap();
-            assert!(
-                all.into_iter()
-                    .map(|(key, _)| key)
-                    .eq((8..250).chain([300]).map(|n| numbered(n).0))
-            );
-            assert_eq!(shelves.engine.range(&TABLES_END, None, 9).unwrap().len(), 2);
-        }
-    }
-
-    #[test]
-    fn a_key_that_is_too_long_for_its_table_is_refused() {
-        let shelves = Shelves::new(MemoryEngine::default());
-        shelves.apply(&[put(Table::Devices, &[1; 16], "1")]).unwrap();
-        assert!(shelves.apply(&[put(Table::Devices, &[1; 17], "1")]).is_err());
-    }
-}
+mod tests;

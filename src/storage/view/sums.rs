@@ -79,7 +79,9 @@ impl Sums {
     pub(super) fn of(engine: &dyn Engine) -> Result<Self, EngineError> {
         let Some(stored) = engine.get(&KEY)? else { return Ok(Self::default()) };
         let sums = payload(&KEY, &stored).and_then(Self::decode);
-        sums.ok_or_else(|| EngineError("the view's sums are damaged".to_owned()))
+        sums.ok_or_else(|| {
+            EngineError("the view is damaged: its checksums can't be read".to_owned())
+        })
     }
 
     pub(super) fn decode(mut bytes: Bytes) -> Option<Self> {
