@@ -11,8 +11,10 @@ pub(super) const LONGEST: usize = 32;
 const SHORTEST: usize = 5;
 /// Bytes that are kept behind what a key has in common with its neighbours.
 const SPARE: usize = 2;
-/// Most keys in a chunk. A search reads half of them.
-const CHUNK: usize = 32;
+/// Bytes from which on a chunk is split. A search reads half of them.
+const CHUNK_BYTES: usize = 256;
+/// Keys in a chunk that is made of many at once.
+const CHUNK: usize = 20;
 
 /// A map from keys to numbers.
 #[derive(Debug, Default)]
@@ -62,32 +64,78 @@ fn common(one: &[u8], other: &[u8]) -> usize {
     one.iter().zip(other).take_while(|(one, other)| one == other).count()
 }
 
+/// Appends an entry that shares so many bytes with the one before.
+fn push(chunk: &mut Vec<u8>, shared: usize, own: &[u8], number: u32) {
+    chunk.extend([shared, own.len()].map(|length| u8::try_from(length).unwrap_or(u8::MAX)));
+    chunk.extend_from_slice(own);
+    encode_varint(number.into(), chunk);
+}
+
+/// Takes what [`push`] was given off the front.
+fn pop<'a>(chunk: &mut &'a [u8]) -> Option<(usize, &'a [u8], u32)> {
+    let ([shared, own], rest) = chunk.split_first_chunk()?;
+    let (own, mut rest) = rest.split_at_checked((*own).into())?;
+    let number = decode_varint(&mut rest).ok()?.try_into().ok()?;
+    *chunk = rest;
+    Some(((*shared).into(), own, number))
+}
+
 fn encode(entries: &[Entry]) -> Box<[u8]> {
     let (mut chunk, mut before) = (Vec::with_capacity(entries.len() * 16), &[][..]);
     for entry in entries {
         let shared = common(before, entry.prefix());
-        let own = entry.prefix().get(shared..).unwrap_or_default();
-        chunk.extend([shared, own.len()].map(|length| u8::try_from(length).unwrap_or(u8::MAX)));
-        chunk.extend_from_slice(own);
-        encode_varint(entry.number.into(), &mut chunk);
+        push(&mut chunk, shared, entry.prefix().get(shared..).unwrap_or_default(), entry.number);
         before = entry.prefix();
     }
     // A copy, since an allocator need not take back what is left over.
     chunk.as_slice().into()
 }
 
-fn decode(mut chunk: &[u8]) -> impl Iterator<Item = Entry> {
-    let mut entry = Entry::default();
+/// The entries of a chunk, or of its end: what the first one shares is taken from `before`.
+fn decode<'a>(mut chunk: &'a [u8], before: &[u8]) -> impl Iterator<Item = Entry> + use<'a> {
+    let mut bytes = padded(before);
     std::iter::from_fn(move || {
-        let ([shared, own], rest) = chunk.split_first_chunk()?;
-        let (own, mut rest) = rest.split_at_checked((*own).into())?;
-        let to = entry.bytes.iter_mut().skip((*shared).into());
-        to.zip(own).for_each(|(to, byte)| *to = *byte);
-        entry.length = usize::from(*shared) + own.len();
-        entry.number = decode_varint(&mut rest).ok()?.try_into().ok()?;
-        chunk = rest;
-        Some(entry)
+        let (shared, own, number) = pop(&mut chunk)?;
+        let length = shared + own.len();
+        bytes.get_mut(shared..length)?.copy_from_slice(own);
+        Some(Entry { bytes, length, number })
     })
+}
+
+/// Where a key belongs in a chunk.
+struct Place<'a> {
+    /// The entries that are after it.
+    after: &'a [u8],
+    /// Bytes that it has in common with the entry before these.
+    common: usize,
+    /// The number of that entry, if the key begins with it.
+    candidate: Option<u32>,
+}
+
+impl<'a> Place<'a> {
+    /// Puts no entry together: one that shares more with the one before than the key does is before the key too, one that shares less is after it.
+    fn of(key: &[u8], chunk: &'a [u8]) -> Self {
+        let (mut place, mut rest) = (Self { after: chunk, common: 0, candidate: None }, chunk);
+        while let Some((shared, own, number)) = pop(&mut rest)
+            && shared >= place.common
+        {
+            if shared == place.common {
+                let wanted = key.get(shared..).unwrap_or_default();
+                let more = common(own, wanted);
+                if own.get(more) > wanted.get(more) {
+                    break;
+                }
+                place.common += more;
+            }
+            place.candidate = (place.common == shared + own.len()).then_some(number);
+            place.after = rest;
+        }
+        place
+    }
+
+    fn entry(&self, key: &[u8]) -> Option<Entry> {
+        self.candidate.map(|number| Entry { bytes: padded(key), length: self.common, number })
+    }
 }
 
 impl Directory {
@@ -106,13 +154,13 @@ impl Directory {
             before = after;
         }
         let mut all = Self::default();
-        all.replace(0..0, &entries);
+        all.replace(0..0, entries.chunks(CHUNK));
         Some(all)
     }
 
     /// The only entry that can be that of a key.
     pub(super) fn entry(&self, key: &[u8]) -> Option<Entry> {
-        self.from(key).next().filter(|entry| key.starts_with(entry.prefix()))
+        Place::of(key, self.chunk(self.chunk_of(key))).entry(key)
     }
 
     /// Its number.
@@ -121,11 +169,11 @@ impl Directory {
     }
 
     /// The entries whose keys may be at or after this one, ascending. Only the first may be before.
-    pub(super) fn from<'a>(&'a self, key: &'a [u8]) -> impl Iterator<Item = Entry> {
-        let chunks = self.chunks.get(self.chunk_of(key)..).unwrap_or_default();
-        let mut entries = chunks.iter().flat_map(|chunk| decode(chunk)).peekable();
-        let before = std::iter::from_fn(|| entries.next_if(|entry| entry.prefix() <= key)).last();
-        before.filter(|entry| key.starts_with(entry.prefix())).into_iter().chain(entries)
+    pub(super) fn from(&self, key: &[u8]) -> impl Iterator<Item = Entry> {
+        let at = self.chunk_of(key);
+        let place = Place::of(key, self.chunk(at));
+        let later = self.chunks.iter().skip(at + 1).flat_map(|chunk| decode(chunk, &[]));
+        place.entry(key).into_iter().chain(decode(place.after, key)).chain(later)
     }
 
     /// Adds a key that is not there, of [`LONGEST`] bytes at most. `rival` is the whole key of its [`Directory::candidate`], if it has one.
@@ -142,43 +190,61 @@ impl Directory {
     /// Takes the [`Directory::candidate`] of a key away, if it has one.
     pub(super) fn remove(&mut self, key: &[u8]) {
         let Some(number) = self.candidate(key) else { return };
-        let chunk = self.chunk_of(key);
-        let left: Vec<_> = self.entries(chunk).filter(|entry| entry.number != number).collect();
-        self.replace(chunk..chunk + 1, &left);
+        let at = self.chunk_of(key);
+        let left: Vec<_> = self.entries(at).filter(|entry| entry.number != number).collect();
+        self.replace(at..at + 1, left.chunks(usize::MAX));
     }
 
+    /// Of the other entries only the next one changes: it may share more with the new one.
     fn put(&mut self, key: &[u8], common_with_rival: usize, number: u32) {
-        let chunk = self.chunk_of(key);
-        let mut entries = Vec::with_capacity(CHUNK + 1);
-        entries.extend(self.entries(chunk));
-        let at = entries.partition_point(|entry| entry.prefix() <= key);
-        let before = at.checked_sub(1).and_then(|at| entries.get(at)).copied();
-        let after = entries.get(at).copied().or_else(|| self.entries(chunk + 1).next());
-        let commons = before.iter().chain(&after).map(|other| common(other.prefix(), key));
-        entries.insert(at, Entry::new(key, commons.fold(common_with_rival, usize::max), number));
-        self.replace(chunk..self.chunks.len().min(chunk + 1), &entries);
+        let at = self.chunk_of(key);
+        let chunk = self.chunk(at);
+        let Place { mut after, common: before, .. } = Place::of(key, chunk);
+        let next = decode(after, key).next().or_else(|| self.entries(at + 1).next());
+        let behind = next.map_or(0, |next| common(next.prefix(), key));
+        let entry = Entry::new(key, before.max(behind).max(common_with_rival), number);
+        let mut new = Vec::with_capacity(chunk.len() + 2 * LONGEST);
+        new.extend_from_slice(chunk.get(..chunk.len() - after.len()).unwrap_or_default());
+        let is_first = new.is_empty();
+        push(&mut new, before, entry.prefix().get(before..).unwrap_or_default(), number);
+        if let Some(next) = pop(&mut after).and(next) {
+            push(&mut new, behind, next.prefix().get(behind..).unwrap_or_default(), next.number);
+        }
+        new.extend_from_slice(after);
+        match self.chunks.get_mut(at).filter(|_| new.len() < CHUNK_BYTES && !is_first) {
+            Some(chunk) => *chunk = new.as_slice().into(),
+            None => {
+                let entries: Vec<_> = decode(&new, &[]).collect();
+                let parts = if new.len() < CHUNK_BYTES { 1 } else { 2 };
+                let old = at..self.chunks.len().min(at + 1);
+                self.replace(old, entries.chunks(entries.len().div_ceil(parts)));
+            }
+        }
     }
 
-    fn entries(&self, chunk: usize) -> impl Iterator<Item = Entry> {
-        decode(self.chunks.get(chunk).map_or(&[], |chunk| chunk))
+    fn chunk(&self, at: usize) -> &[u8] {
+        self.chunks.get(at).map_or(&[], |chunk| chunk)
     }
 
-    /// Puts entries in the place of some chunks.
-    fn replace(&mut self, chunks: std::ops::Range<usize>, entries: &[Entry]) {
-        let new = entries.chunks(if entries.len() > CHUNK { CHUNK / 2 + 1 } else { CHUNK });
+    fn entries(&self, at: usize) -> impl Iterator<Item = Entry> {
+        decode(self.chunk(at), &[])
+    }
+
+    /// Puts new chunks in the place of some.
+    fn replace(&mut self, old: std::ops::Range<usize>, new: std::slice::Chunks<'_, Entry>) {
         let first = |chunk: &[Entry]| chunk.first().map_or(0, |entry| beginning(entry.prefix()));
-        self.beginnings.splice(chunks.clone(), new.clone().map(first));
-        self.chunks.splice(chunks, new.map(encode));
+        self.beginnings.splice(old.clone(), new.clone().map(first));
+        self.chunks.splice(old, new.map(encode));
     }
 
     /// The last chunk that begins at or before a key; else the first.
     fn chunk_of(&self, key: &[u8]) -> usize {
         let wanted = beginning(key);
         let before = self.beginnings.partition_point(|first| *first < wanted);
-        let upto = self.beginnings.partition_point(|first| *first <= wanted);
-        let alike = self.chunks.get(before..upto).unwrap_or_default();
-        let begun = alike.partition_point(|chunk| decode(chunk).take(1).all(|e| e.prefix() <= key));
-        (before + begun).saturating_sub(1)
+        let alike = self.beginnings.iter().skip(before).take_while(|first| **first == wanted);
+        let alike = self.chunks.get(before..before + alike.count()).unwrap_or_default();
+        let is_begun = |mut chunk: &[u8]| pop(&mut chunk).is_some_and(|(_, first, _)| first <= key);
+        (before + alike.partition_point(|chunk| is_begun(chunk))).saturating_sub(1)
     }
 }
 
