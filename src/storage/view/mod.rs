@@ -23,6 +23,7 @@ mod read;
 mod record;
 mod redo;
 mod replace;
+mod resident;
 mod shelves;
 mod sled_engine;
 mod sums;
@@ -407,8 +408,10 @@ impl Store for View {
             inner::sequential(*table, key)?;
         }
         self.wait_for_room()?;
+        self.inner.read_resident()?;
         let mut overlays = self.inner.overlays.write();
         self.inner.feed.note(&changes);
+        overlays.resident.note(&changes);
         let before = overlays.active.bytes();
         overlays.active.merge(changes);
         let after = overlays.active.bytes();

@@ -10,6 +10,7 @@ use std::sync::{Arc, OnceLock};
 use bytes::Bytes;
 
 use super::engine::EngineWrite;
+use super::resident::Resident;
 use crate::state::{Table, WriteSet};
 
 /// What a record in an overlay costs beside its bytes: nodes of two trees and their fill.
@@ -84,6 +85,8 @@ pub(super) struct Overlays {
     pub(super) frozen: VecDeque<Arc<Overlay>>,
     /// Overlays frozen so far. While it stays, the engine changes only by what the frozen ones say anyhow.
     pub(super) epoch: u64,
+    /// Whole tables, under the same lock so that a commit shows all at once.
+    pub(super) resident: Resident,
 }
 
 impl Overlays {
@@ -102,7 +105,7 @@ impl Overlays {
     /// What the overlays say about a record, the newest first.
     pub(super) fn get(&self, table: Table, key: &[u8]) -> Option<Option<Bytes>> {
         let frozen = || self.frozen.iter().rev().find_map(|overlay| overlay.get(table, key));
-        self.active.get(table, key).or_else(frozen)
+        self.resident.get(table, key).or_else(|| self.active.get(table, key)).or_else(frozen)
     }
 
     /// The changes of records that begin with `prefix`, from `start` on: of each overlay the first `limit`. Beyond the

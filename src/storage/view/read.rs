@@ -13,6 +13,7 @@ use super::frozen::unpack;
 use super::inner::{Inner, stored_block};
 use super::overlay::Changes;
 use super::record::{engine_key, unseal};
+use super::resident::RESIDENT;
 use super::{ViewRecord, pack};
 use crate::state::{Record, StoreError, Table};
 
@@ -20,6 +21,18 @@ use crate::state::{Record, StoreError, Table};
 const PAGE: usize = 256;
 
 impl Inner {
+    /// Brings the small tables into memory, if they aren't there. For who commits.
+    pub(super) fn read_resident(&self) -> Result<(), StoreError> {
+        if self.overlays.read().resident.0.len() == RESIDENT.len() {
+            return Ok(());
+        }
+        for table in RESIDENT {
+            let records = self.scan(table, &[], &[], usize::MAX)?.into_iter();
+            self.overlays.write().resident.0.insert(table, records.collect());
+        }
+        Ok(())
+    }
+
     /// See [`crate::state::Store::get`].
     pub(super) fn get(&self, table: Table, key: &[u8]) -> Result<Option<Bytes>, StoreError> {
         self.control.lock().check()?;
@@ -56,6 +69,9 @@ impl Inner {
         loop {
             let ((captured, bound), epoch) = {
                 let overlays = self.overlays.read();
+                if let Some(records) = overlays.resident.scan(table, prefix, start, limit) {
+                    return Ok(records);
+                }
                 (overlays.capture(table, prefix, start, changes), overlays.epoch)
             };
             let wanted = Wanted { table, prefix, start, limit };

@@ -112,19 +112,19 @@ enum Act {
 
 fn acts() -> impl Strategy<Value = Vec<Act>> {
     let act = prop_oneof![
-        8 => (0..3_usize, 0..300_u16, any::<u8>()).prop_map(|(t, k, v)| Act::Put(t, k, v)),
+        8 => (0..4_usize, 0..300_u16, any::<u8>()).prop_map(|(t, k, v)| Act::Put(t, k, v)),
         8 => (0..2_usize, 1..90_u8).prop_map(|(t, n)| Act::Append(t, n)),
         4 => (0..2_usize, 1..90_u8).prop_map(|(t, n)| Act::Trim(t, n)),
-        3 => (0..3_usize, 0..300_u16).prop_map(|(t, k)| Act::Remove(t, k)),
+        3 => (0..4_usize, 0..300_u16).prop_map(|(t, k)| Act::Remove(t, k)),
         2 => Just(Act::Flush),
         1 => Just(Act::Freeze),
         1 => any::<bool>().prop_map(Act::Reopen),
-        6 => (0..5_usize, 0..300_u16, 1..100_usize).prop_map(|(t, k, l)| Act::Scan(t, k, l)),
+        6 => (0..6_usize, 0..300_u16, 1..100_usize).prop_map(|(t, k, l)| Act::Scan(t, k, l)),
     ];
     proptest::collection::vec(act, 1..60)
 }
 
-const PLAIN: [Table; 3] = [Table::Devices, Table::Keys, Table::Grants];
+const PLAIN: [Table; 4] = [Table::Devices, Table::Keys, Table::Tokens, Table::Grants];
 /// A key of the shape that its table has.
 fn plain_key(table: Table, n: u16) -> Vec<u8> {
     let n = n.to_be_bytes();
@@ -408,6 +408,28 @@ fn i8_a_key_is_found_whichever_way_it_came_into_the_view() {
     (1..=2).for_each(|n| found(&other, n, "after a replacement"));
     add(&other, &model, 3);
     (1..=3).for_each(|n| found(&other, n, "committed after a replacement"));
+}
+
+#[test]
+fn small_tables_are_read_from_memory_and_are_as_the_last_commit_or_replacement_left_them() {
+    let (view, model) = (View::in_memory(), MemoryStore::default());
+    let mut changes = put(Table::Grants, "a1", "1");
+    changes.0.extend(["a2", "b1"].into_iter().flat_map(|key| put(Table::Grants, key, "1").0));
+    described(&model, changes, 0);
+    view.commit(put(Table::Grants, "a0", "replaced")).unwrap();
+    view.reset_from(model.records().into_iter().map(Ok::<_, ViewError>)).unwrap();
+    same(&view, &model);
+    let mut changes = put(Table::Grants, "a3", "2");
+    changes.0.insert((Table::Grants, "a1".into()), None);
+    view.commit(described(&model, changes, 1)).unwrap();
+    view.flush().unwrap();
+    *view.inner.engine.write() = None;
+    for (from, limit) in [(&b""[..], 9), (b"", 1), (b"a3", 9)] {
+        let wanted = model.scan(Table::Grants, b"a", from, limit).unwrap();
+        assert_eq!(view.scan(Table::Grants, b"a", from, limit).unwrap(), wanted);
+    }
+    assert_eq!(view.get(Table::Grants, b"a1").unwrap(), None);
+    assert_eq!(view.get(Table::Grants, b"b1").unwrap(), Some("1".into()));
 }
 
 #[test]

@@ -7,7 +7,7 @@ use crate::storage::view::engine::EngineWrite;
 fn crashed(home: &Path, harm: Option<EngineWrite>) -> (View, MemoryStore) {
     let (view, model) = (View::open(home, small()).unwrap(), MemoryStore::default());
     let mut changes = step(0);
-    for table in [Table::Devices, Table::Grants] {
+    for table in [Table::Devices, Table::Tokens] {
         for key in ["a1", "a2", "b1"] {
             changes.0.extend(put(table, key, "now").0);
         }
@@ -29,7 +29,7 @@ fn i4_a_view_in_doubt_answers_from_whole_sections_and_from_no_other() {
     let other = Bytes::from("other");
     let lost_block = inner::packed(Table::Audit, 16, &pack::Block::new()).unwrap();
     let mut harms = vec![(Table::Audit, 17_u64.to_be_bytes().to_vec(), lost_block, &LATE[..])];
-    for table in [Table::Devices, Table::Grants] {
+    for table in [Table::Devices, Table::Tokens] {
         // Lost, as it was earlier, back after its removal, and the same in a section that is empty.
         for (key, value) in
             [("a1", None), ("a1", Some(&other)), ("a3", Some(&other)), ("c1", Some(&other))]
@@ -63,7 +63,7 @@ fn i4_a_key_is_known_to_be_new_without_reading_the_records_of_its_shelf() {
 
 #[test]
 fn i4_commits_go_on_beside_the_check_and_reach_the_engine_only_if_that_is_whole() {
-    for harm in [None, Some(inner::plain(Table::Grants, b"b1", None))] {
+    for harm in [None, Some(inner::plain(Table::Tokens, b"b1", None))] {
         let (dir, is_whole) = (tempfile::tempdir().unwrap(), harm.is_none());
         let (view, model) = crashed(dir.path(), harm);
         view.inner.control.lock().held = true;
@@ -83,7 +83,7 @@ fn i4_commits_go_on_beside_the_check_and_reach_the_engine_only_if_that_is_whole(
 #[test]
 fn i4_a_stop_within_the_check_does_not_mark_a_damaged_view_as_clean() {
     let dir = tempfile::tempdir().unwrap();
-    let (view, _) = crashed(dir.path(), Some(inner::plain(Table::Grants, b"b1", None)));
+    let (view, _) = crashed(dir.path(), Some(inner::plain(Table::Tokens, b"b1", None)));
     view.verify_meanwhile(dir.path()).unwrap();
     assert!(view.close_clean().is_err());
     assert!(!View::may_be_tried(dir.path(), || false));
