@@ -1,6 +1,7 @@
 //! Writes groups of jobs as batches into segments, makes the reserve, and removes what is purged.
 
 use std::collections::VecDeque;
+use std::ops::Range;
 use std::path::{Path, PathBuf};
 use std::sync::Arc;
 use std::sync::atomic::Ordering;
@@ -13,7 +14,7 @@ use super::index::SharedIndex;
 use super::queue::{Counters, Job};
 use super::recover::{Recovered, Used};
 use super::segment::{Segment, Stored};
-use super::types::{Vote, WalError, WalOptions};
+use super::types::{Space, Vote, WalError, WalOptions};
 use crate::fs::{File, Fs};
 use crate::planted::{self, Plant};
 use crate::state::Position;
@@ -21,12 +22,26 @@ use crate::state::Position;
 /// How often room is looked at.
 pub(super) const LOOK: Duration = Duration::from_secs(1);
 
+/// Most zeros that are written ahead at once.
+const AHEAD_BYTES: u64 = 256 * 1024;
+
 /// Brings a batch to disk. Never twice: after a failed one the second proves nothing (I1).
 fn sync(file: &File) -> std::io::Result<()> {
     match file.sync_data() {
         Err(_) if planted::is(Plant::FsyncAgain) => file.sync_data(),
         synced => synced,
     }
+}
+
+/// Writes zeros behind a small batch that reaches a multiple of `step`, up to the next one. The first write to an allocated block changes the file's
+/// metadata, which fdatasync has to write too: that way one batch pays for it and not each.
+fn zero_ahead(file: &File, batch: Range<u64>, step: u64) -> std::io::Result<()> {
+    if batch.start / step == batch.end / step || batch.end - batch.start > step {
+        return Ok(());
+    }
+    let end = (batch.end / step + 1).saturating_mul(step).min(file.len()?);
+    let zeros = usize::try_from(end.saturating_sub(batch.end)).unwrap_or_default();
+    file.write_at(&vec![0; zeros], batch.end)
 }
 
 /// Where an entry of a batch comes to lie.
@@ -224,7 +239,7 @@ impl Writer {
         before: Written,
     ) -> Result<(), WalError> {
         let needed = builder.bytes();
-        if !self.fits(needed)? {
+        if !self.fits(needed) {
             self.roll(needed, before)?;
         }
         let Some(used) = self.segments.back_mut() else { return Err(WalError::Closed) };
@@ -232,6 +247,11 @@ impl Writer {
         let batch = builder.finish(self.next_batch, used.segment.header.salt);
         let io = |source| WalError::Io { source };
         used.segment.file.write_at(batch, start).map_err(io)?;
+        // Where blocks are never overwritten, as on btrfs, zeros would use up the reserve (I9).
+        if self.counters.space() == Space::Plenty {
+            let step = AHEAD_BYTES.min(self.segment_bytes / 4);
+            zero_ahead(&used.segment.file, start..start + batch.len() as u64, step).map_err(io)?;
+        }
         let unsynced = planted::is(Plant::LogUnsynced) && !placed.is_empty()
             || planted::is(Plant::VoteUnsynced) && self.state.vote != before.vote;
         if !unsynced {
@@ -257,10 +277,10 @@ impl Writer {
         Ok(())
     }
 
-    fn fits(&self, needed: u64) -> Result<bool, WalError> {
-        let Some(used) = self.segments.back() else { return Ok(false) };
-        let length = used.segment.file.len().map_err(|source| WalError::Io { source })?;
-        Ok(used.end.saturating_add(needed) <= length)
+    /// The file is not asked: after each look at its metadata, Linux gives the next write a new time stamp to store.
+    fn fits(&self, needed: u64) -> bool {
+        let has_room = |used: &Used| used.end.saturating_add(needed) <= used.segment.header.length;
+        self.segments.back().is_some_and(has_room)
     }
 
     /// Begins the next segment with a checkpoint, so that older ones can be removed whole.
@@ -324,5 +344,30 @@ impl Writer {
         builder.closed();
         let before = self.state;
         self.write_batch(&mut builder, &[], before)
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+    use crate::fs::sim::SimFs;
+    use crate::fs::{FileSystem as _, OpenMode};
+
+    #[test]
+    fn zeros_follow_a_small_batch_that_reaches_a_step_up_to_the_next_one_within_the_file() {
+        for (batch, zeros) in [
+            (90..110, 110..200),
+            (90..100, 100..200),
+            (190..210, 210..250),
+            (100..199, 0..0),
+            (10..120, 0..0),
+        ] {
+            let (fs, path) = (SimFs::new(), Path::new("/segment"));
+            let file = fs.open(path, OpenMode::CreateNew).unwrap();
+            file.write_at(&[1; 250], 0).unwrap();
+            zero_ahead(&file, batch.clone(), 100).unwrap();
+            let wanted: Vec<_> = (0..250).map(|at| u8::from(!zeros.contains(&at))).collect();
+            assert_eq!(fs.read_file(path).unwrap(), wanted, "{batch:?}");
+        }
     }
 }
