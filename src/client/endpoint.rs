@@ -14,6 +14,7 @@ use tonic::transport::{Channel, Uri};
 
 use super::address::Address;
 use super::evidence::when;
+use super::gathered::Gathered;
 use crate::clock::{Clock as _, SystemClock};
 
 /// How long TCP and TLS may take together.
@@ -82,7 +83,7 @@ impl Endpoint {
         let (name, target) = (self.name.clone(), self.address.clone());
         let connect = tower::service_fn(move |_: Uri| {
             let (connector, name, target) = (connector.clone(), name.clone(), target.clone());
-            async move { connect(connector, name, target).await.map(TokioIo::new) }
+            async move { connect(connector, name, target).await.map(Gathered).map(TokioIo::new) }
         });
         tonic::transport::Endpoint::from(self.uri.clone())
             .http2_keep_alive_interval(KEEPALIVE_INTERVAL)

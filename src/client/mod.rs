@@ -22,6 +22,7 @@ mod escrow;
 pub mod evidence;
 #[cfg(any(all(test, feature = "server"), feature = "fuzzing"))]
 pub(crate) mod fuzzing;
+mod gathered;
 mod groups;
 #[cfg(feature = "server")]
 mod import;
