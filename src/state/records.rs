@@ -248,17 +248,18 @@ impl KeyRecord {
         device.volume(self.volume).is_some_and(|volume| volume.key == Some(self.at))
     }
 
+    /// Whether it was imported for a machine that has no agent yet: nobody knows a newer one.
+    pub(super) fn is_alone(&self, device: &Device) -> bool {
+        self.sealed_for.is_some() && device.volumes.iter().all(|volume| volume.key.is_none())
+    }
+
     /// Where it is in its life, given its device.
     pub(super) fn state(&self, device: &Device) -> KeyState {
         let newest = device.volume(self.volume).filter(|volume| volume.key == Some(self.at));
-        let is_alone = || {
-            self.sealed_for.is_some() && device.volumes.iter().all(|volume| volume.key.is_none())
-        };
         match (newest, self.disclosed_superseded) {
             (Some(volume), _) if volume.rotation_due => KeyState::RotationDue,
             (Some(_), _) => KeyState::Active,
-            // Of a machine that has no agent yet, nobody knows a newer one.
-            (None, false) if is_alone() => KeyState::Active,
+            (None, false) if self.is_alone(device) => KeyState::Active,
             (None, true) => KeyState::Disclosed,
             (None, false) => KeyState::Superseded,
         }

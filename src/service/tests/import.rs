@@ -119,3 +119,16 @@ async fn an_imported_key_is_disclosed_by_what_it_was_sealed_for() {
     assert_eq!(disclosed.recovery_key.expose_secret(), secret.as_bytes());
     assert_eq!((disclosed.key.device, disclosed.key.version), (DEVICE, KeyVersion::IMPORTED));
 }
+
+#[tokio::test]
+async fn an_imported_key_that_does_not_open_fails_the_self_test_until_its_device_escrows_one() {
+    let (bench, permit) = ready().await;
+    let key = |device, n| sealed(&bench, device, ProtectorId::from_bytes([n; 16]), &luks2_key());
+    let wrong = ImportedKey { key: key(DEVICE, 9).key, ..key(DEVICE, 8) };
+    let keys = vec![key(DeviceId::of_name("pc-1"), 7), wrong];
+    bench.escrow.import(&permit, keys, false).await.unwrap();
+    let test = bench.context.self_test(&bench.sealing).await.unwrap().unwrap();
+    assert_eq!((test.tested, test.failed), (2, vec!["08080808".to_owned()]));
+    bench.escrow(luks2_key().as_bytes()).await;
+    assert!(bench.context.self_test(&bench.sealing).await.unwrap().unwrap().passed());
+}

@@ -1,6 +1,6 @@
 //! Keys as they are sealed, for who seals them anew or tests whether they open.
 
-use super::{after, codec, corrupt, device_from, key_record, keys, package};
+use super::{after, codec, corrupt, key_record, keys, owner, package};
 use crate::state::records::{KeyRecord, KeyRef, SealedKey};
 use crate::state::{Store, StoreError, Table};
 
@@ -49,12 +49,12 @@ fn with_package(store: &impl Store, key: KeyRecord) -> Result<SealedKey, StoreEr
     })
 }
 
-/// Whether a key is the newest of its volume: the one that opens it, as far as the servers know.
+/// Whether a key is one that opens its volume, as far as the servers know: the newest, or an imported one of a device that has escrowed none.
 ///
 /// # Errors
 /// A local fault of the store.
-pub fn is_newest(store: &impl Store, key: &SealedKey) -> Result<bool, StoreError> {
-    let device = device_from(store, key.device)?;
-    let volume = device.as_ref().and_then(|device| device.volume(key.volume));
-    Ok(volume.is_some_and(|volume| volume.key == Some(key.at)))
+pub fn is_newest(store: &impl Store, at: KeyRef) -> Result<bool, StoreError> {
+    let Some(key) = key_record(store, at.protector, at.version)? else { return Ok(false) };
+    let device = owner(store, &key)?;
+    Ok(key.is_newest(&device) || key.is_alone(&device))
 }
