@@ -174,7 +174,7 @@ impl RecoveryService {
         (protector, version): (ProtectorId, KeyVersion),
     ) -> Result<(), ServiceError> {
         let view = self.context.consensus().view();
-        match query::key(view, protector, version)? {
+        match query::sealed_key(view, KeyRef { protector, version })? {
             Some(key) if !opener.has_epoch(key.sealed.epoch) => {
                 Err(opening_failed(CryptoError::UnknownEpoch(key.sealed.epoch)))
             }

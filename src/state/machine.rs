@@ -115,21 +115,38 @@ impl<S: Store> Machine<S> {
         &mut self,
         batch: impl IntoIterator<Item = (Position, Entry)>,
     ) -> Result<Vec<Applied>, StoreError> {
-        if self.failed {
-            return Err(StoreError::Failed);
-        }
-        let result = self.apply_all(batch);
-        self.failed = result.is_err();
-        result
+        self.run(batch, true)
     }
 
-    fn apply_all(
+    /// The same where nobody waits for the answers, as on a follower. It comes to the same state, and reads less.
+    ///
+    /// # Errors
+    /// As [`Machine::apply`].
+    pub fn follow(
         &mut self,
         batch: impl IntoIterator<Item = (Position, Entry)>,
+    ) -> Result<(), StoreError> {
+        self.run(batch, false).map(drop)
+    }
+
+    fn run(
+        &mut self,
+        batch: impl IntoIterator<Item = (Position, Entry)>,
+        is_awaited: bool,
     ) -> Result<Vec<Applied>, StoreError> {
+        // Until the end it counts as failed.
+        if std::mem::replace(&mut self.failed, true) {
+            return Err(StoreError::Failed);
+        }
         let heads = self.heads.clone();
-        let mut work =
-            Batch::new(&*self.store, heads, &mut self.requests, self.remembered, self.knows);
+        let mut work = Batch::new(
+            &*self.store,
+            heads,
+            &mut self.requests,
+            self.remembered,
+            self.knows,
+            is_awaited,
+        );
         let mut answers = Vec::new();
         for (position, entry) in batch {
             answers.push(work.entry(position, entry)?);
@@ -137,6 +154,7 @@ impl<S: Store> Machine<S> {
         if !answers.is_empty() {
             self.heads = work.commit()?;
         }
+        self.failed = false;
         Ok(answers)
     }
 }

@@ -81,9 +81,14 @@ impl StateMachine {
         });
         let is_small = bytes.sum::<usize>() <= INLINE_BYTES && !self.applied.view.is_in_doubt();
         let (machine, applied) = (self.machine.clone(), self.applied.clone());
+        let is_awaited = responders.iter().any(Option::is_some);
         let apply = move || {
             let mut machine = machine.lock();
-            machine.apply(entries).inspect(|_| applied.publish(machine.heads()))
+            let outcomes = match is_awaited {
+                true => machine.apply(entries),
+                false => machine.follow(entries).map(|()| Vec::new()),
+            };
+            outcomes.inspect(|_| applied.publish(machine.heads()))
         };
         let outcomes = match is_small {
             true => apply(),

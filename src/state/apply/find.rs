@@ -1,11 +1,13 @@
 //! Searches of the help desk. They read only, but each leaves an audit record.
 
+use std::sync::Arc;
+
 use super::access::Permitted;
 use super::{Batch, Context, Ruled};
-use crate::domain::{AuditAction, AuditOutcome, DeviceId, Right, VolumeId, limits::REPLY_KEYS};
-use crate::state::query::{device_from, summaries_by_prefix, summaries_of_volumes};
+use crate::domain::{AuditAction, AuditOutcome, Right, VolumeId, limits::REPLY_KEYS};
+use crate::state::query::{summaries_by_prefix, summaries_of_volumes};
 use crate::state::records::{Device, Remembered};
-use crate::state::{Accepted, FindQuery, KeySummary, Rejection, Store};
+use crate::state::{Accepted, FindQuery, KeySummary, Rejection, Store, StoreError};
 
 impl<S: Store> Batch<'_, S> {
     /// The help desk searches. A repeat searches again, and leaves a record of its own. Digits find what the actor's grants
@@ -13,7 +15,12 @@ impl<S: Store> Batch<'_, S> {
     pub(super) fn find(&mut self, context: &Context<'_>, query: &FindQuery) -> Ruled<Accepted> {
         let permitted = self.permitted(context, Right::FindKeys)?;
         let repeated = self.recall(context)?.is_some();
-        let (keys, truncated) = self.search(&permitted, query)?;
+        let device = self.searched(&permitted, query)?;
+        // What is found changes nothing, and may have to be read from the disk.
+        let (keys, truncated) = match self.is_awaited {
+            true => self.search(&permitted, query, device.as_deref())?,
+            false => Default::default(),
+        };
         let outcome = if repeated { AuditOutcome::Repeated } else { AuditOutcome::Ok };
         let facts = self.facts_about(&context.command.body)?;
         self.record(context, AuditAction::Find, outcome, facts);
@@ -23,35 +30,34 @@ impl<S: Store> Batch<'_, S> {
         Ok(Accepted::Found { keys, truncated })
     }
 
-    fn search(&self, permitted: &Permitted, query: &FindQuery) -> Ruled<(Vec<KeySummary>, bool)> {
-        if let FindQuery::Device(device) | FindQuery::Volume(device, _) = query {
-            self.check_reach(permitted, *device)?;
-        }
-        let reach = &permitted.reach;
-        let found = match query {
-            FindQuery::Prefix(prefix) => {
-                summaries_by_prefix(&self.txn, prefix.as_bytes(), REPLY_KEYS, reach)?
-            }
-            FindQuery::Protector(protector) => {
-                summaries_by_prefix(&self.txn, protector.as_bytes(), REPLY_KEYS, reach)?
-            }
-            FindQuery::Device(device) => {
-                summaries_of_volumes(&self.txn, &self.known(*device)?, |_| true, REPLY_KEYS)?
-            }
-            FindQuery::Volume(device, volume) => self.search_volume(*device, *volume)?,
-        };
-        Ok(found)
-    }
-
-    fn search_volume(&self, device: DeviceId, volume: VolumeId) -> Ruled<(Vec<KeySummary>, bool)> {
-        let device = self.known(device)?;
-        if device.volume(volume).is_none() {
+    /// The device that a search is about, if any. All that refuses a search is here.
+    fn searched(&mut self, permitted: &Permitted, query: &FindQuery) -> Ruled<Option<Arc<Device>>> {
+        let (FindQuery::Device(id) | FindQuery::Volume(id, _)) = query else { return Ok(None) };
+        self.check_reach(permitted, *id)?;
+        let device = self.device(*id)?.ok_or(Rejection::UnknownDevice)?;
+        if matches!(query, FindQuery::Volume(_, volume) if device.volume(*volume).is_none()) {
             return Err(Rejection::UnknownVolume.into());
         }
-        Ok(summaries_of_volumes(&self.txn, &device, |id| id == volume, REPLY_KEYS)?)
+        Ok(Some(device))
     }
 
-    fn known(&self, device: DeviceId) -> Ruled<Device> {
-        Ok(device_from(&self.txn, device)?.ok_or(Rejection::UnknownDevice)?)
+    fn search(
+        &self,
+        permitted: &Permitted,
+        query: &FindQuery,
+        device: Option<&Device>,
+    ) -> Result<(Vec<KeySummary>, bool), StoreError> {
+        let by_prefix = |bytes| summaries_by_prefix(&self.txn, bytes, REPLY_KEYS, &permitted.reach);
+        let of_device = |volume: Option<VolumeId>| {
+            let wanted = |id| volume.is_none_or(|volume| volume == id);
+            let found = |device| summaries_of_volumes(&self.txn, device, wanted, REPLY_KEYS);
+            device.map_or(Ok(Default::default()), found)
+        };
+        match query {
+            FindQuery::Prefix(prefix) => by_prefix(&prefix.as_bytes()[..]),
+            FindQuery::Protector(protector) => by_prefix(&protector.as_bytes()[..]),
+            FindQuery::Device(_) => of_device(None),
+            FindQuery::Volume(_, volume) => of_device(Some(*volume)),
+        }
     }
 }

@@ -58,6 +58,8 @@ pub(super) struct Batch<'a, S> {
     requests: &'a mut RequestIndex,
     remembered: u64,
     knows: StateVersion,
+    /// Whether anybody gets the answers. If not they may be incomplete; the state comes out the same.
+    is_awaited: bool,
 }
 
 /// A device in its decoded form.
@@ -99,14 +101,16 @@ impl From<StoreError> for Stop {
 type Ruled<T> = Result<T, Stop>;
 
 impl<'a, S: Store> Batch<'a, S> {
-    pub(super) const fn new(
+    pub(super) fn new(
         store: &'a S,
         heads: Heads,
         requests: &'a mut RequestIndex,
         remembered: u64,
         knows: StateVersion,
+        is_awaited: bool,
     ) -> Self {
-        Self { txn: Txn::new(store), devices: BTreeMap::new(), heads, requests, remembered, knows }
+        let (txn, devices) = (Txn::new(store), BTreeMap::new());
+        Self { txn, devices, heads, requests, remembered, knows, is_awaited }
     }
 
     /// Commits all entries; gives the heads after them.
@@ -185,8 +189,7 @@ impl<'a, S: Store> Batch<'a, S> {
             return Err(Rejection::NotBootstrapped.into());
         }
         self.refuse_denied(context)?;
-        // These know devices through the batch only; all others may read them from the transaction.
-        if !matches!(command.body, CommandBody::Escrow(_) | CommandBody::ReportCompliance(_)) {
+        if !knows_devices_by_batch(&command.body) {
             self.write_devices()?;
         }
         match &command.body {
@@ -306,6 +309,12 @@ impl<'a, S: Store> Batch<'a, S> {
             joined: None,
         })
     }
+}
+
+/// Whether a rule reads devices through the batch only; all others may read them from the transaction.
+const fn knows_devices_by_batch(body: &CommandBody) -> bool {
+    use CommandBody::{Disclose, Escrow, ReportCompliance};
+    matches!(body, Escrow(_) | ReportCompliance(_) | Disclose(_))
 }
 
 /// What only nodes do, by themselves.

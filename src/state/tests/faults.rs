@@ -208,3 +208,26 @@ fn a_denial_that_is_not_counted_is_damage_when_it_is_taken_back() {
     let applied = machine.apply([(Position { term: 1, index }, entry)]);
     assert!(matches!(applied, Err(StoreError::Corrupt { table: Table::Meta, .. })), "{applied:?}");
 }
+
+#[test]
+fn a_search_whose_answer_nobody_waits_for_is_recorded_without_reading_a_key() {
+    let mut rig = Rig::ready();
+    rig.escrow(escrow_of(1, 1, 1, 0, 1));
+    let (key, _) = rig.store().scan(Table::Keys, b"", b"", 1).unwrap().remove(0);
+    rig.store().commit(WriteSet([((Table::Keys, key), Some("damaged".into()))].into())).unwrap();
+    let command = Command {
+        address: None,
+        actor: operator(HUGO),
+        certificate: None,
+        roles: Default::default(),
+        request_id: request(900),
+        time: at(rig.now),
+        body: CommandBody::FindKeys(FindQuery::Prefix(protector(1).prefix())),
+    };
+    let next = rig.machine.heads().position.unwrap().index + 1;
+    let entry =
+        |index| [(Position { term: 1, index }, Entry::Command(codec::encode_command(&command)))];
+    rig.machine.follow(entry(next)).unwrap();
+    assert_eq!(rig.last_audit().action, AuditAction::Find);
+    assert!(rig.machine.apply(entry(next + 1)).is_err());
+}

@@ -310,7 +310,7 @@ fn check(steps: &[(Step, i64)], ready: bool, cuts: &[usize], restore_at: prop::s
         (single.heads().sum, single.heads().records)
     );
 
-    let mut batched = machine(MemoryStore::default());
+    let [mut batched, mut follower] = [(); 2].map(|()| machine(MemoryStore::default()));
     let (mut rest, mut batch_answers) = (&log[..], Vec::new());
     for size in cuts.iter().copied().cycle() {
         if rest.is_empty() {
@@ -318,12 +318,13 @@ fn check(steps: &[(Step, i64)], ready: bool, cuts: &[usize], restore_at: prop::s
         }
         let (batch, after) = rest.split_at(size.min(rest.len()));
         batch_answers.extend(batched.apply(batch.to_vec()).unwrap());
+        follower.follow(batch.to_vec()).unwrap();
         rest = after;
     }
     assert_eq!(batch_answers, answers);
     let mut late = late.unwrap_or_else(|| machine(restored(single.store())));
     assert_eq!(late.apply(log[restore_at..].to_vec()).unwrap(), answers[restore_at..]);
-    for replica in [&batched, &late] {
+    for replica in [&batched, &follower, &late] {
         assert_eq!(replica.store().records(), single.store().records());
         assert_eq!(replica.heads(), single.heads());
         assert_eq!(replica.heads().state_digest(), single.heads().state_digest());
