@@ -47,6 +47,9 @@ impl View {
             let verdict = watched(STALL, move |pulse| caught(|| checked.verify(pulse)).ok());
             let (give_up, why): (fn(&Path), _) = match verdict {
                 Ok(Some(Some(Ok(())))) => return inner.trust(&dir, begun),
+                Ok(Some(Some(Err(ViewError::Store(StoreError::Closed))))) => {
+                    return Home::forgive(&dir);
+                }
                 Ok(Some(Some(Err(error)))) => (Home::condemn, format!("is damaged: {error}")),
                 Ok(Some(None)) => (Home::condemn, "is damaged: its engine panicked".to_owned()),
                 // That may be the disk, so that a view which nothing can be made of anew is tried again.
@@ -97,6 +100,9 @@ impl Inner {
         let (mut sum, mut records, mut sums) = (Digest::ZERO, 0, Sums::default());
         engine.visit(&[], Some(&TABLES_END), &mut |pairs| {
             pulse.beat();
+            if self.control.lock().closed {
+                return Err(StoreError::Closed);
+            }
             for (key, stored) in pairs {
                 sums.change(key, None, Some(stored));
                 for (table, (key, value)) in unpack(key, stored)? {

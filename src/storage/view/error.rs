@@ -29,6 +29,9 @@ pub enum ViewError {
     /// The engine's files are not those that an orderly stop left.
     #[error("files of {0} changed after the view was closed")]
     Changed(PathBuf),
+    /// It was closed while it was being checked.
+    #[error("its check after a crash had not ended")]
+    Unchecked,
     /// The records are not those that the sums of their sections describe.
     #[error("the records do not match the checksums of their sections")]
     Sums,

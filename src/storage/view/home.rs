@@ -87,6 +87,15 @@ impl Home {
         remove_any(&path).map_err(ViewError::io("remove", &path))
     }
 
+    /// This start ends within the check because it was told to: that says nothing against the view.
+    pub(super) fn forgive(dir: &Path) {
+        let path = dir.join(DOUBT);
+        let one_less = |file: File| file.set_len(file.metadata()?.len().saturating_sub(1));
+        if let Err(error) = File::options().write(true).open(&path).and_then(one_less) {
+            tracing::warn!(%error, path = %path.display(), "this stop can't be recorded");
+        }
+    }
+
     /// The engine does not come to an end with the view: the next start is not to try.
     pub(super) fn despair(dir: &Path) {
         Self::give_up(dir, CHANCES);

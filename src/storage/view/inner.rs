@@ -161,9 +161,10 @@ impl Inner {
             if self.wait_for_disk() {
                 continue;
             }
-            if let Err(error) = self.write_out() {
-                tracing::error!(%error, "the view can't be written any more");
-                return;
+            match self.write_out() {
+                Ok(()) => {}
+                Err(StoreError::Closed) => return,
+                Err(error) => return tracing::error!(%error, "the view can't be written any more"),
             }
         }
     }

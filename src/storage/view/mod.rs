@@ -315,12 +315,18 @@ impl View {
     /// afterwards. Without it, the next open has to check all records.
     ///
     /// # Errors
-    /// If the view has failed, or a file operation fails; there is no marker then.
+    /// If the view has failed or is still being checked, or a file operation fails; there is no marker then.
     pub fn close_clean(&self) -> Result<(), ViewError> {
+        // The check may take minutes, and a service manager waits for seconds. What was committed meanwhile is in the log.
+        if self.is_in_doubt() {
+            self.inner.refuse_all();
+            drop(self.hold());
+            self.stop_writer();
+            return Err(ViewError::Unchecked);
+        }
         self.flush()?;
         let heads = self.engine_heads()?;
         let drain = self.inner.drain.lock();
-        // A check that had this lock may have found damage.
         self.inner.control.lock().check()?;
         let engine = self.inner.engine.write().take();
         self.inner.refuse_all();

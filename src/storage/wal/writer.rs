@@ -247,7 +247,7 @@ impl Writer {
         let batch = builder.finish(self.next_batch, used.segment.header.salt);
         let io = |source| WalError::Io { source };
         used.segment.file.write_at(batch, start).map_err(io)?;
-        // Where blocks are never overwritten, as on btrfs, zeros would use up the reserve (I9).
+        // A file system that copies on write gains nothing by zeros, and they would use up the reserve there (I9).
         if self.counters.space() == Space::Plenty {
             let step = AHEAD_BYTES.min(self.segment_bytes / 4);
             zero_ahead(&used.segment.file, start..start + batch.len() as u64, step).map_err(io)?;

@@ -86,7 +86,29 @@ fn i4_a_stop_within_the_check_does_not_mark_a_damaged_view_as_clean() {
     let (view, _) = crashed(dir.path(), Some(inner::plain(Table::Tokens, b"b1", None)));
     view.verify_meanwhile(dir.path()).unwrap();
     assert!(view.close_clean().is_err());
-    assert!(!View::may_be_tried(dir.path(), || false));
+    assert!(!dir.path().join("CLEAN").exists());
+}
+
+#[test]
+fn i4_a_stop_ends_the_check_and_counts_not_against_the_view() {
+    let dir = tempfile::tempdir().unwrap();
+    let (mut view, model) = crashed(dir.path(), None);
+    for stop in 0..=CHANCES {
+        assert!(View::may_be_tried(dir.path(), || true), "{stop}");
+        // The check waits for this lock at its first page.
+        let mut control = view.inner.control.lock();
+        view.verify_meanwhile(dir.path()).unwrap();
+        control.closed = true;
+        drop(control);
+        assert!(matches!(view.close_clean(), Err(ViewError::Unchecked)), "{stop}");
+        drop(view);
+        view = View::open(dir.path(), small()).unwrap();
+        assert!(!view.opened_clean());
+    }
+    same(&view, &model);
+    view.doubt(dir.path()).unwrap();
+    assert!(view.close_clean().is_err());
+    assert!(view.inner.control.lock().closed, "a check would go on");
 }
 
 #[test]
