@@ -7,7 +7,8 @@ use crate::auth::{Operation, Permit};
 use crate::crypto::testing::{CLUSTER, DEVICE, rng};
 use crate::crypto::{Binding, Part, seal};
 use crate::domain::{
-    DeviceId, KeyVersion, ProtectorId, ProtectorKind, Role, Text, Timestamp, VolumeId, VolumeKind,
+    Actor, DenialSubject, DeviceId, KeyVersion, ProtectorId, ProtectorKind, Role, Text, Timestamp,
+    VolumeId, VolumeKind,
 };
 use crate::service::{ImportOutcome, Sealing, ServiceError};
 use crate::state::{CommandBody, ImportedKey, StateVersion};
@@ -121,14 +122,22 @@ async fn an_imported_key_is_disclosed_by_what_it_was_sealed_for() {
 }
 
 #[tokio::test]
-async fn an_imported_key_that_does_not_open_fails_the_self_test_until_its_device_escrows_one() {
+async fn an_imported_key_that_does_not_open_fails_the_self_test_until_its_device_escrows_one_or_is_denied()
+ {
     let (bench, permit) = ready().await;
+    let gone = DeviceId::of_name("pc-1");
     let key = |device, n| sealed(&bench, device, ProtectorId::from_bytes([n; 16]), &luks2_key());
-    let wrong = ImportedKey { key: key(DEVICE, 9).key, ..key(DEVICE, 8) };
-    let keys = vec![key(DeviceId::of_name("pc-1"), 7), wrong];
+    let wrong = |device, n| ImportedKey { key: key(device, 1).key, ..key(device, n) };
+    let keys = vec![key(gone, 7), wrong(gone, 8), wrong(DEVICE, 9)];
     bench.escrow.import(&permit, keys, false).await.unwrap();
-    let test = bench.context.self_test(&bench.sealing).await.unwrap().unwrap();
-    assert_eq!((test.tested, test.failed), (2, vec!["08080808".to_owned()]));
+    let tested = async || bench.context.self_test(&bench.sealing).await.unwrap().unwrap();
+    let test = tested().await;
+    assert_eq!((test.tested, test.failed.len()), (3, 2));
     bench.escrow(luks2_key().as_bytes()).await;
-    assert!(bench.context.self_test(&bench.sealing).await.unwrap().unwrap().passed());
+    assert_eq!(tested().await.failed, ["08080808"]);
+    let subject = DenialSubject::Identity(Actor::Agent(gone));
+    let deny = CommandBody::Deny { subject, reason: Text::name("reason", "scrapped").unwrap() };
+    let permit = bench.permit(&alice(), Operation::DenyCertificate).unwrap();
+    bench.context.change(&permit, request(91), deny).await.unwrap();
+    assert!(tested().await.passed());
 }

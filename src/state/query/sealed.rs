@@ -1,6 +1,7 @@
 //! Keys as they are sealed, for who seals them anew or tests whether they open.
 
-use super::{after, codec, corrupt, key_record, keys, owner, package};
+use super::{after, codec, corrupt, denial_of, key_record, keys, owner, package};
+use crate::domain::Actor;
 use crate::state::records::{KeyRecord, KeyRef, SealedKey};
 use crate::state::{Store, StoreError, Table};
 
@@ -49,12 +50,14 @@ fn with_package(store: &impl Store, key: KeyRecord) -> Result<SealedKey, StoreEr
     })
 }
 
-/// Whether a key is one that opens its volume, as far as the servers know: the newest, or an imported one of a device that has escrowed none.
+/// Whether a key is one that opens its volume, as far as the servers know: the newest, or an imported one of a device that has escrowed none. A
+/// denied device has none: it will never replace a bad one.
 ///
 /// # Errors
 /// A local fault of the store.
 pub fn is_newest(store: &impl Store, at: KeyRef) -> Result<bool, StoreError> {
     let Some(key) = key_record(store, at.protector, at.version)? else { return Ok(false) };
     let device = owner(store, &key)?;
-    Ok(key.is_newest(&device) || key.is_alone(&device))
+    let is_newest = key.is_newest(&device) || key.is_alone(&device);
+    Ok(is_newest && denial_of(store, &Actor::Agent(device.id), None)?.is_none())
 }
