@@ -44,11 +44,14 @@ async fn without_a_majority_a_plain_disk_stays_plain_and_its_key_is_delivered_on
     }
     machine.becomes("protected").await;
     assert!(!machine.is_plain());
-    // Each key once: the first, and the one that takes its place because the first lay on this disk meanwhile.
+    // Each key once: one that was sealed before the agent's restart, if it got the escrow key in time; the one that the disk is encrypted with; and
+    // the one that takes its place because it lay on this disk meanwhile.
     let escrows = ["audit", "list", "--action", "escrow", "-o", "json"];
     let harness = &machine.fleet.harness;
     let escrows = harness.run(&harness.auditor, &escrows).await.ends_with(0).stdout();
-    assert!((1..=2).contains(&escrows.matches("\"escrow\"").count()), "{escrows}");
+    let keys: Vec<_> = escrows.lines().filter(|line| line.contains("\"protector_id\"")).collect();
+    assert!((1..=3).contains(&keys.len()), "{escrows}");
+    assert_eq!(std::collections::BTreeSet::from_iter(&keys).len(), keys.len(), "{escrows}");
     stop(agent).await;
     // What it knew is there when none runs.
     let left = machine.status().await;
