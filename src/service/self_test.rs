@@ -92,7 +92,7 @@ impl Sample {
         let mut sample = Self::default();
         for at in before {
             if let Some(key) = query::sealed_key(view, *at)?
-                && query::is_newest(view, key.at)?
+                && query::is_needed(view, key.at)?
             {
                 sample.newest.push(key);
             }
@@ -122,7 +122,7 @@ impl Sample {
                 if before.contains(&key.at) {
                     continue;
                 }
-                let (keys, most) = if query::is_newest(view, key.at)? {
+                let (keys, most) = if query::is_needed(view, key.at)? {
                     (&mut self.newest, wanted)
                 } else {
                     (&mut self.replaced, SAMPLE)

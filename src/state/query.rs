@@ -50,7 +50,7 @@ pub(super) use imports::{imports_from, summaries_of_imports};
 pub use imports::{keys_at, reports_import};
 pub use own::own_account;
 pub(super) use own::own_account_from;
-pub use sealed::{is_newest, sealed_key, sealed_keys};
+pub use sealed::{is_needed, sealed_key, sealed_keys};
 pub use session::session;
 pub(super) use session::session_from;
 

@@ -38,19 +38,21 @@ async fn without_a_majority_a_plain_disk_stays_plain_and_its_key_is_delivered_on
     stop(agent).await;
     let agent = machine.start().await;
     machine.becomes("waiting-for-escrow").await;
+    // If the first agent got the escrow key in time, its sealed key is delivered too, and is of no use: the plaintext ended with it.
+    let orphans = machine.status().await["spool"]["keys"].as_array().unwrap().len();
+    assert!(orphans <= 1);
 
     for node in [1, 2] {
         machine.fleet.harness.cluster.start_node(node).await.unwrap();
     }
     machine.becomes("protected").await;
     assert!(!machine.is_plain());
-    // Each key once: one that was sealed before the agent's restart, if it got the escrow key in time; the one that the disk is encrypted with; and
-    // the one that takes its place because it lay on this disk meanwhile.
+    // Each key once: the first, and the one that takes its place because the first lay on this disk meanwhile.
     let escrows = ["audit", "list", "--action", "escrow", "-o", "json"];
     let harness = &machine.fleet.harness;
     let escrows = harness.run(&harness.auditor, &escrows).await.ends_with(0).stdout();
     let keys: Vec<_> = escrows.lines().filter(|line| line.contains("\"protector_id\"")).collect();
-    assert!((1..=3).contains(&keys.len()), "{escrows}");
+    assert!((1..=2).contains(&(keys.len() - orphans)), "{escrows}");
     assert_eq!(std::collections::BTreeSet::from_iter(&keys).len(), keys.len(), "{escrows}");
     stop(agent).await;
     // What it knew is there when none runs.

@@ -55,7 +55,7 @@ fn with_package(store: &impl Store, key: KeyRecord) -> Result<SealedKey, StoreEr
 ///
 /// # Errors
 /// A local fault of the store.
-pub fn is_newest(store: &impl Store, at: KeyRef) -> Result<bool, StoreError> {
+pub fn is_needed(store: &impl Store, at: KeyRef) -> Result<bool, StoreError> {
     let Some(key) = key_record(store, at.protector, at.version)? else { return Ok(false) };
     let device = owner(store, &key)?;
     let is_newest = key.is_newest(&device) || key.is_alone(&device);

@@ -322,7 +322,10 @@ impl View {
             self.inner.refuse_all();
             drop(self.hold());
             self.stop_writer();
-            return Err(ViewError::Unchecked);
+            return Err(match self.inner.control.lock().check() {
+                Ok(()) | Err(StoreError::Closed) => ViewError::Unchecked,
+                Err(damage) => damage.into(),
+            });
         }
         self.flush()?;
         let heads = self.engine_heads()?;

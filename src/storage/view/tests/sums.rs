@@ -86,7 +86,15 @@ fn i4_a_stop_within_the_check_does_not_mark_a_damaged_view_as_clean() {
     let (view, _) = crashed(dir.path(), Some(inner::plain(Table::Tokens, b"b1", None)));
     view.verify_meanwhile(dir.path()).unwrap();
     assert!(view.close_clean().is_err());
-    assert!(!dir.path().join("CLEAN").exists());
+    drop(view);
+    // Whether or not the check had come to the damage, the next one does; and a stop after that names it.
+    let view = View::open(dir.path(), small()).unwrap();
+    assert!(!view.opened_clean());
+    view.verify_meanwhile(dir.path()).unwrap();
+    drop(view.hold());
+    let error = view.close_clean().unwrap_err().to_string();
+    assert!(error.contains("is damaged"), "{error}");
+    assert!(!View::may_be_tried(dir.path(), || false));
 }
 
 #[test]
