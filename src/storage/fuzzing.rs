@@ -35,7 +35,7 @@ pub(crate) fn snapshot(bytes: &[u8]) -> bool {
     snapshot::fuzzing::taken_in(&snapshot::fuzzing::mended(bytes)) || as_it_is
 }
 
-/// An engine key and its value, a redo file and a filter of known keys.
+/// An engine key and its value, a batch of the value log, and what says where records are.
 pub(crate) fn view(bytes: &[u8]) -> bool {
     view::fuzzing::reads(bytes)
 }

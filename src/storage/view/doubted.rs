@@ -122,15 +122,11 @@ impl Engine for Doubted {
         self.engine.arrival(key)
     }
 
-    fn reserve(&self, bytes: u64) -> Result<bool, EngineError> {
-        self.engine.reserve(bytes)
-    }
-
     fn apply(&self, writes: &[EngineWrite]) -> Result<(), EngineError> {
         self.engine.apply(writes)
     }
 
-    fn flush(&self) -> Result<(), EngineError> {
+    fn flush(&self) -> Result<bool, EngineError> {
         self.engine.flush()
     }
 

@@ -1,7 +1,6 @@
 //! What the view needs of an ordered key-value engine, and the one in memory.
 //!
-//! An engine is never trusted: values carry their own checksums, a batch is made atomic by a redo file beside the
-//! engine, and the whole can be thrown away.
+//! An engine is never trusted: values carry their own checksums, and the whole can be thrown away.
 
 use std::collections::BTreeMap;
 use std::fmt;
@@ -70,14 +69,11 @@ pub(super) trait Engine: fmt::Debug + Send + Sync {
         }
     }
 
-    /// Sets room on disk aside for writes that take so many bytes. False if there is too little; nothing was written then.
-    fn reserve(&self, bytes: u64) -> Result<bool, EngineError>;
-
-    /// Makes the changes in order. Not atomic.
+    /// Makes the changes in order. Reads see them at once; they outlast the process only after a flush.
     fn apply(&self, writes: &[EngineWrite]) -> Result<(), EngineError>;
 
-    /// What was applied survives the end of the process, and as a rule a power loss. Nothing relies on the latter.
-    fn flush(&self) -> Result<(), EngineError>;
+    /// Brings all changes since the last flush to disk: a crash leaves all of them, or none. False if there is too little room; they wait in memory then.
+    fn flush(&self) -> Result<bool, EngineError>;
 
     /// [`super::sums::Sum::keys`] of the section of an engine key, if that can be had without reading its values.
     fn sum_of_keys(&self, _key: &[u8]) -> Result<Option<u32>, EngineError> {
@@ -89,7 +85,7 @@ pub(super) trait Engine: fmt::Debug + Send + Sync {
         Ok(None)
     }
 
-    /// Flushes and lets go of all files: none is written any more after return.
+    /// Lets go of all files: none is written any more after return.
     fn close(self: Box<Self>) -> Result<(), EngineError>;
 }
 
@@ -117,10 +113,6 @@ impl Engine for MemoryEngine {
         Ok(range.map(|(key, value)| (key.clone(), value.clone())).collect())
     }
 
-    fn reserve(&self, _bytes: u64) -> Result<bool, EngineError> {
-        Ok(true)
-    }
-
     fn apply(&self, writes: &[EngineWrite]) -> Result<(), EngineError> {
         let mut records = self.0.write();
         for (key, value) in writes {
@@ -132,8 +124,8 @@ impl Engine for MemoryEngine {
         Ok(())
     }
 
-    fn flush(&self) -> Result<(), EngineError> {
-        Ok(())
+    fn flush(&self) -> Result<bool, EngineError> {
+        Ok(true)
     }
 
     fn close(self: Box<Self>) -> Result<(), EngineError> {

@@ -4,16 +4,17 @@ use bytes::Bytes;
 
 use super::directory::Directory;
 use super::sums::Sums;
-use super::{frozen, record, redo, shelves};
+use super::values::batch;
+use super::{frozen, record, shelves};
 use crate::fuzzing::parts;
 
-/// Reads an engine key and its value, a redo file, the sums and a piece of a list: parts, by the first byte. The value and the redo
-/// file are read as they are, and with their checksums mended.
+/// Reads an engine key and its value, a batch of the value log, the sums and a piece of a list: parts, by the first byte. The value and the
+/// batch are read as they are, and with their checksums mended.
 pub(crate) fn reads(bytes: &[u8]) -> bool {
     let Some((kind, rest)) = bytes.split_first() else { return false };
     match kind {
         0 => pair(rest),
-        1 => redo_file(rest),
+        1 => whole_batch(rest),
         2 => shelves::layout::decode_piece(Bytes::copy_from_slice(rest)).is_some_and(|keys| {
             let directory = Directory::of(keys.iter().flatten().map(AsRef::as_ref).zip(0..));
             directory.is_some_and(|directory| directory.candidate(b"id").is_some())
@@ -35,11 +36,11 @@ fn pair(bytes: &[u8]) -> bool {
     }) || as_it_is
 }
 
-fn redo_file(bytes: &[u8]) -> bool {
-    let as_it_is = redo::decode(Bytes::copy_from_slice(bytes)).is_some();
+fn whole_batch(bytes: &[u8]) -> bool {
+    let as_it_is = batch::take(&mut Bytes::copy_from_slice(bytes)).is_some();
     let body = bytes.get(..bytes.len().saturating_sub(4)).unwrap_or_default();
     let mended = [body, &crc32c::crc32c(body).to_le_bytes()].concat();
-    redo::decode(mended.into()).is_some() || as_it_is
+    batch::take(&mut mended.into()).is_some() || as_it_is
 }
 
 #[cfg(test)]
@@ -59,12 +60,10 @@ pub(crate) fn seeds() -> Vec<crate::fuzzing::Seed> {
         let bytes = [&[0], join([&key, &payload]).as_slice()].concat();
         seeds.push(("view", name.to_owned(), bytes));
     }
-    let dir = tempfile::tempdir().unwrap();
-    let path = dir.path().join("redo");
     let writes: Vec<EngineWrite> = vec![("a".into(), Some("1".into())), ("b".into(), None)];
-    redo::write(&path, &writes).unwrap();
-    let whole = std::fs::read(&path).unwrap();
-    seeds.push(("view", "redo".to_owned(), [&[1], whole.as_slice()].concat()));
+    let mut whole = vec![1];
+    batch::write(&mut whole, &writes).unwrap();
+    seeds.push(("view", "batch".to_owned(), whole));
     seeds.push(("view", "directory".to_owned(), b"\x02\x02id\xff\x03key".to_vec()));
     seeds.push(("view", "sums".to_owned(), vec![3; 18]));
     seeds

@@ -2,8 +2,7 @@
 //!
 //! ```text
 //! view/CURRENT      format version and number of the generation in use; replaced atomically
-//! view/gen-3/       files of the engine, generation 3
-//! view/redo-3       see redo.rs
+//! view/gen-3/       files of the engine, generation 3: sled's, and the value log in values/
 //! view/CLEAN        left by an orderly stop: the checksum of each of the engine's files, and the state's digest
 //! view/DOUBT        a byte for each start that began to check the view and did not come to an end with it; many if it is damaged
 //! ```
@@ -25,7 +24,7 @@ const DOUBT: &str = "DOUBT";
 pub(super) const CHANCES: usize = 2;
 /// The same for one that nothing can be made of anew.
 pub(super) const LAST_CHANCES: usize = 4 * CHANCES;
-const FORMAT: &str = "holdfast-view 4";
+const FORMAT: &str = "holdfast-view 5";
 
 /// Whether this process has found a view unfit that it can't throw away itself.
 pub(super) static GIVEN_UP: AtomicBool = AtomicBool::new(false);
@@ -58,7 +57,6 @@ impl Home {
             Err(error) if error.kind() == io::ErrorKind::NotFound => {
                 let home = Self { generation: 1, dir };
                 remove_any(&home.engine_dir()).map_err(ViewError::io("remove", &home.dir))?;
-                remove_any(&home.redo_path()).map_err(ViewError::io("remove", &home.dir))?;
                 home.publish()?;
                 home
             }
@@ -126,11 +124,6 @@ impl Home {
         self.dir.join(format!("gen-{}", self.generation))
     }
 
-    /// The redo file.
-    pub(super) fn redo_path(&self) -> PathBuf {
-        self.dir.join(format!("redo-{}", self.generation))
-    }
-
     /// The next generation, whose directory does not exist yet.
     pub(super) fn next(&self) -> Result<Self, ViewError> {
         let next = Self { dir: self.dir.clone(), generation: self.generation + 1 };
@@ -191,11 +184,10 @@ impl Home {
     }
 
     fn remove_leftovers(&self) -> io::Result<()> {
-        let files = [CURRENT, CLEAN, DOUBT].map(|name| self.dir.join(name));
-        let keep = [&[self.engine_dir(), self.redo_path()], &files[..]].concat();
+        let keep = [CURRENT, CLEAN, DOUBT].map(|name| self.dir.join(name));
         for entry in fs::read_dir(&self.dir)? {
             let path = entry?.path();
-            if !keep.contains(&path) {
+            if !keep.contains(&path) && path != self.engine_dir() {
                 remove_any(&path)?;
             }
         }

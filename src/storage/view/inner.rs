@@ -3,8 +3,6 @@
 //! Locks are taken in this order: `drain`, `overlays`, `control`; `engine` and `exports` alone or after `drain`. Neither
 //! `overlays` nor `control` is ever held across I/O.
 
-use std::io;
-use std::path::Path;
 use std::sync::Arc;
 use std::sync::atomic::AtomicBool;
 use std::time::{Duration, Instant};
@@ -19,45 +17,21 @@ use super::home::Home;
 use super::overlay::{Changes, Overlay, Overlays};
 use super::record::{engine_key, seal, unseal};
 use super::sums::Sums;
-use super::{ViewOptions, pack, redo};
-use crate::fs::{FileSystem as _, StdFs, parent};
+use super::{ViewOptions, pack};
+use crate::fs::{FileSystem as _, StdFs};
 use crate::state::{StoreError, Table};
 
-/// Engine writes made between two looks at the exports, and at the room.
+/// Engine writes made between two looks at the exports.
 const CHUNK: usize = 256;
-/// Bytes of them. One more write may be larger.
-const CHUNK_BYTES: usize = 256 * 1024;
-/// Room that the engine gets for them before: it writes whole pages, several times, and is ahead of its file by a segment or two.
-const RESERVE_BYTES: u64 = 4 << 20;
 /// Bytes on disk that are left free beside what an overlay takes there.
 const SPARE_BYTES: u64 = 4 << 20;
-/// How many times its size an overlay may take on disk: once in the redo file, the rest in the engine.
+/// How many times its size an overlay may take on disk, with the blocks that it changes.
 const AMPLIFICATION: u64 = 3;
 /// How many times as long as a piece took the writer pauses after it, if it has the time; and how long at most.
 const PAUSE: u32 = 4;
 const LONGEST_PAUSE: Duration = Duration::from_millis(20);
 /// How often room is looked at while there is too little.
 const LOOK: Duration = Duration::from_secs(1);
-
-/// Why an overlay is not in the engine.
-enum Unwritten {
-    /// The disk is full; the engine was not touched.
-    NoRoom,
-    /// The engine can't be relied on any more.
-    Failed(StoreError),
-}
-
-impl From<StoreError> for Unwritten {
-    fn from(error: StoreError) -> Self {
-        Self::Failed(error)
-    }
-}
-
-impl From<EngineError> for Unwritten {
-    fn from(error: EngineError) -> Self {
-        Self::Failed(error.into())
-    }
-}
 
 /// The parts of a view.
 #[derive(Debug)]
@@ -172,11 +146,11 @@ impl Inner {
     /// If the disk has too little room for what is to be written, waits a moment and says so.
     fn wait_for_disk(&self) -> bool {
         let Some(home) = &self.home else { return false };
-        let path = home.lock().redo_path();
+        let path = home.lock().engine_dir();
         let mut control = self.control.lock();
         let needed = (control.bytes as u64).saturating_mul(AMPLIFICATION) + SPARE_BYTES;
         // If the room can't be asked for, the write itself shows what is wrong.
-        let free = StdFs.available_bytes(parent(&path)).unwrap_or(u64::MAX);
+        let free = StdFs.available_bytes(&path).unwrap_or(u64::MAX);
         self.note_starved(&mut control, free < needed);
         if control.starved {
             let _timed_out = self.wake.wait_for(&mut control, LOOK);
@@ -202,12 +176,12 @@ impl Inner {
             let oldest = self.overlays.read().frozen.front().cloned();
             let Some(overlay) = oldest else { break };
             match self.write_overlay(&overlay) {
-                Ok(()) => {}
-                Err(Unwritten::NoRoom) => {
+                Ok(true) => {}
+                Ok(false) => {
                     self.note_starved(&mut self.control.lock(), true);
                     return Ok(());
                 }
-                Err(Unwritten::Failed(error)) => {
+                Err(error) => {
                     self.poison(&error);
                     return Err(error);
                 }
@@ -269,20 +243,11 @@ impl Inner {
         }
     }
 
-    fn write_overlay(&self, overlay: &Overlay) -> Result<(), Unwritten> {
+    /// False if the disk is full. All of it is written again later: the overlay is what is read until then.
+    fn write_overlay(&self, overlay: &Overlay) -> Result<bool, StoreError> {
         let slot = self.engine.read();
         let engine = Self::opened(slot.as_deref())?;
-        let writes = engine_writes(engine, overlay)?;
-        let redo = self.home.as_ref().map(|home| home.lock().redo_path());
-        if let Some(path) = &redo {
-            write_redo(path, &writes)?;
-        }
-        for chunk in pieces(&writes) {
-            // Whoever fills the disk from here on finds this room taken. What is written already is written again later: the overlay is
-            // what is read until all of it is there.
-            if !engine.reserve(RESERVE_BYTES)? {
-                return Err(Unwritten::NoRoom);
-            }
+        for chunk in engine_writes(engine, overlay)?.chunks(CHUNK) {
             let exports = self.exports.lock().clone();
             for export in exports {
                 export.before_write(engine, overlay.epoch, chunk)?;
@@ -291,40 +256,8 @@ impl Inner {
             engine.apply(chunk)?;
             self.make_way(begun.elapsed());
         }
-        engine.flush()?;
-        if let Some(path) = &redo {
-            redo::remove(path).map_err(|error| {
-                StoreError::Engine(format!("the view's redo file can't be removed: {error}"))
-            })?;
-        }
-        Ok(())
+        Ok(engine.flush()?)
     }
-}
-
-/// The writes in order, in pieces that the engine gets room for.
-fn pieces(writes: &[EngineWrite]) -> impl Iterator<Item = &[EngineWrite]> {
-    let mut rest = writes;
-    std::iter::from_fn(move || {
-        let mut bytes = 0usize;
-        let fits = rest.iter().take(CHUNK).take_while(|(key, value)| {
-            let before = bytes;
-            bytes += key.len() + value.as_ref().map_or(0, Bytes::len);
-            before < CHUNK_BYTES
-        });
-        let (piece, left) = rest.split_at(fits.count());
-        rest = left;
-        (!piece.is_empty()).then_some(piece)
-    })
-}
-
-fn write_redo(path: &Path, writes: &[EngineWrite]) -> Result<(), Unwritten> {
-    let Err(error) = redo::write(path, writes) else { return Ok(()) };
-    // One that was not written to its end counts for nothing; removed, it gives its room back.
-    if error.kind() == io::ErrorKind::StorageFull && redo::remove(path).is_ok() {
-        return Err(Unwritten::NoRoom);
-    }
-    let what = format!("the view's redo file can't be written: {error}");
-    Err(Unwritten::Failed(StoreError::Engine(what)))
 }
 
 /// What brings an overlay to the engine: sorted, then the records about the state itself, then the sums.

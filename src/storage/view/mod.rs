@@ -21,14 +21,13 @@ mod overlay;
 mod pack;
 mod read;
 mod record;
-mod redo;
 mod replace;
 mod resident;
 mod shelves;
-mod sled_engine;
 mod sums;
 #[cfg(test)]
 mod tests;
+mod values;
 
 use std::path::Path;
 use std::sync::Arc;
@@ -50,13 +49,10 @@ use frozen::Export;
 use home::{CHANCES, CleanMark, Home, LAST_CHANCES};
 use inner::{Control, Inner};
 use shelves::Shelves;
-use sled_engine::SledEngine;
+use values::ValueLog;
 
 /// Key of the heads in [`Table::Meta`].
 const HEADS_KEY: &[u8] = Heads::record_key().1;
-
-/// Changes of a redo file that are made between two beats of the pulse. Each may have to read the list of a shelf first.
-const REDO_STEP: usize = 16;
 
 /// A record with its table.
 pub type ViewRecord = (Table, Record);
@@ -120,20 +116,8 @@ impl View {
         let home = Home::open(dir)?;
         let mark = home.take_clean()?;
         let engine =
-            Box::new(Shelves::new(SledEngine::open(&home.engine_dir(), options.cache_bytes)?));
+            Box::new(Shelves::new(ValueLog::open(&home.engine_dir(), options.cache_bytes)?));
         pulse.beat();
-        let redo_path = home.redo_path();
-        let redo = redo::read(&redo_path).map_err(ViewError::io("read", &redo_path))?;
-        if let Some(writes) = redo {
-            for some in writes.chunks(REDO_STEP) {
-                engine.apply(some)?;
-                pulse.beat();
-            }
-            engine.flush()?;
-        }
-        if redo_path.exists() {
-            redo::remove(&redo_path).map_err(ViewError::io("remove", &redo_path))?;
-        }
         let empty = mark.is_none() && engine.range(&[], None, 1)?.is_empty();
         let mut view = Self::start(options, Some(home), engine)?;
         let heads = view.engine_heads()?;

@@ -28,7 +28,7 @@ pub(super) struct Overlay {
     pub(super) epoch: u64,
     /// Number of the last commit that it holds.
     pub(super) commits: u64,
-    /// The engine's sums once it is written. Kept, since they can't be worked out again after a full disk has stopped the write half way.
+    /// The engine's sums once it is written. Kept, since they can't be worked out again once the engine has the changes and a full disk has stopped its flush.
     pub(super) sums: OnceLock<EngineWrite>,
 }
 

@@ -12,7 +12,7 @@ use bytes::{BufMut, Bytes, BytesMut};
 use super::record::engine_key;
 use crate::state::{StoreError, Table};
 
-/// Records in a full block. With more, a page of sled (17 blocks at most) would often get a file of its own; see [`super::sled_engine`].
+/// Records in a full block. To read or change one of them costs the whole block.
 pub(super) const BLOCK_RECORDS: u64 = 16;
 
 /// Values of one block by their number.

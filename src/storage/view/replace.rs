@@ -11,8 +11,8 @@ use super::home::Home;
 use super::inner::{packed, plain, sequential};
 use super::overlay::Overlays;
 use super::shelves::Shelves;
-use super::sled_engine::SledEngine;
 use super::sums::Sums;
+use super::values::ValueLog;
 use super::{HEADS_KEY, View, ViewError, ViewRecord, decode_heads, pack};
 use crate::state::{Digest, Heads, StoreError, Table};
 
@@ -36,7 +36,7 @@ impl View {
         let new_home = old_home.as_ref().map(Home::next).transpose()?;
         let engine: Box<dyn Engine> = match &new_home {
             Some(home) => Box::new(Shelves::new(
-                SledEngine::open(&home.engine_dir(), self.inner.options.cache_bytes)
+                ValueLog::open(&home.engine_dir(), self.inner.options.cache_bytes)
                     .map_err(ViewError::from)?,
             )),
             None => Box::new(MemoryEngine::default()),
@@ -155,11 +155,13 @@ impl Loader<'_> {
         self.bytes += write.0.len() + write.1.as_ref().map_or(0, Bytes::len);
         self.sums.change(&write.0, None, write.1.as_ref());
         self.writes.push(write);
-        if self.bytes >= PIECE {
-            self.engine.apply(&std::mem::take(&mut self.writes))?;
-            self.bytes = 0;
-        }
-        Ok(())
+        if self.bytes >= PIECE { self.flush() } else { Ok(()) }
+    }
+
+    fn flush(&mut self) -> Result<(), ViewError> {
+        self.engine.apply(&std::mem::take(&mut self.writes))?;
+        self.bytes = 0;
+        Ok(self.engine.flush()?.then_some(()).ok_or(StoreError::NoRoom)?)
     }
 
     fn write_block(&mut self) -> Result<(), ViewError> {
@@ -173,8 +175,6 @@ impl Loader<'_> {
         self.write_block()?;
         matches(self.heads.sum, self.heads.records, self.sum, self.records)?;
         self.writes.push(self.sums.write());
-        self.engine.apply(&self.writes)?;
-        self.engine.flush()?;
-        Ok(())
+        self.flush()
     }
 }

@@ -1,9 +1,9 @@
 //! Records whose keys are random ids stand in the engine in the order in which they came.
 //!
-//! By their keys each would go to another page of the engine, which has to be read for it and is written anew in the end; and to find out that an id
-//! is new would cost a read as well. So such a table has 256 shelves, one for each first byte of a key. A new record gets the next number of its shelf,
+//! By their keys each would need a pointer of its own in another page of the index, which has to be read for it and is written anew in the end; and to find
+//! out that an id is new would cost a read as well. So such a table has 256 shelves, one for each first byte of a key. A new record gets the next number of its shelf,
 //! and a directory in memory knows the number of each key (docs/decisions, "New records are appended"). Who reads a table in the order of its keys
-//! stays on one shelf for long, which fits the engine's cache.
+//! stays on one shelf for long, which fits the caches.
 
 pub(super) mod layout;
 
@@ -138,16 +138,8 @@ impl<E: Engine> Shelves<E> {
         let Some(number) = self.shelf(label)?.read().directory.candidate(key) else {
             return Ok(None);
         };
-        let whole = match self.stored(label, number)? {
-            Some((whole, _)) => Some(whole),
-            // A crash came between the removal of a record and that of its key.
-            None => {
-                let (piece, place) = (number / LISTED, (number % LISTED) as usize);
-                let stored = self.engine.get(&label.list_key(piece))?.unwrap_or_default();
-                label.piece(piece, &stored)?.into_iter().nth(place).flatten()
-            }
-        };
-        Ok(Some((number, whole.ok_or_else(|| label.damaged("a record is missing"))?)))
+        let stored = self.stored(label, number)?;
+        Ok(Some((number, stored.ok_or_else(|| label.damaged("a record is missing"))?.0)))
     }
 
     /// Adds the pairs of one shelf from a key on to `found`, until there are `limit`.
@@ -307,10 +299,6 @@ impl<E: Engine> Engine for Shelves<E> {
         Ok(Some(Arrival { number: shelf.directory.candidate(key), next: shelf.next }))
     }
 
-    fn reserve(&self, bytes: u64) -> Result<bool, EngineError> {
-        self.engine.reserve(bytes)
-    }
-
     fn apply(&self, writes: &[EngineWrite]) -> Result<(), EngineError> {
         let together = |(one, _): &EngineWrite, (next, _): &EngineWrite| {
             one.get(..2) == next.get(..2) && one < next && one.len() > 1
@@ -324,7 +312,7 @@ impl<E: Engine> Engine for Shelves<E> {
         Ok(())
     }
 
-    fn flush(&self) -> Result<(), EngineError> {
+    fn flush(&self) -> Result<bool, EngineError> {
         self.engine.flush()
     }
 

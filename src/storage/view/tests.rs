@@ -258,35 +258,6 @@ fn i3_commits_wait_at_the_cap_and_go_on_below_it() {
 }
 
 #[test]
-fn i3_a_write_that_stopped_half_way_is_finished_at_open() {
-    let dir = tempfile::tempdir().unwrap();
-    let home = dir.path().join("view");
-    let model = MemoryStore::default();
-    let view = View::open(&home, small()).unwrap();
-    for index in 0..10 {
-        view.commit(described(&model, step(index), index)).unwrap();
-    }
-    view.flush().unwrap();
-    view.inner.control.lock().held = true;
-    view.commit(described(&model, step(10), 10)).unwrap();
-    // The process dies after a third of the engine's writes.
-    {
-        let overlays = view.inner.overlays.read();
-        let slot = view.inner.engine.read();
-        let engine = slot.as_deref().unwrap();
-        let writes = inner::engine_writes(engine, &overlays.active).unwrap();
-        redo::write(&view.inner.home.as_ref().unwrap().lock().redo_path(), &writes).unwrap();
-        engine.apply(&writes[..writes.len() / 3]).unwrap();
-        engine.flush().unwrap();
-    }
-    drop(view);
-    let view = View::open(&home, small()).unwrap();
-    assert!(!view.opened_clean());
-    view.verify().unwrap();
-    same(&view, &model);
-}
-
-#[test]
 fn i4_a_record_lost_or_added_behind_the_heads_is_found() {
     for lose in [true, false] {
         let dir = tempfile::tempdir().unwrap();

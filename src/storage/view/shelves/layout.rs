@@ -15,10 +15,10 @@ use crate::storage::view::engine::{EngineError, EngineWrite};
 use crate::storage::view::pack::{self, Block};
 use crate::storage::view::record::{TABLES_END, payload, seal};
 
-/// The tables; of each the most bytes of a key, the tag left out, and the records in a block. A change writes a whole block, and the engine reads
-/// up to 16 at once: devices change all the time, and packages are large. No block may have more than [`pack::BLOCK_RECORDS`].
+/// The tables; of each the most bytes of a key, the tag left out, and the records in a block. A change writes a whole block:
+/// devices change all the time, and packages are large. No block may have more than [`pack::BLOCK_RECORDS`].
 pub(super) const SHELVED: [(Table, usize, u32); 4] = [
-    (Table::Devices, 16, 1),
+    (Table::Devices, 16, 4),
     (Table::Keys, 20, 8),
     (Table::Packages, 20, 1),
     (Table::Imports, LONGEST, 16),

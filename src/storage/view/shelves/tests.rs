@@ -88,20 +88,15 @@ fn lost(at: [u8; 6]) -> Shelves<MemoryEngine> {
 }
 
 #[test]
-fn i3_a_list_that_a_crash_has_left_behind_its_records_catches_up() {
+fn i3_a_list_follows_removals_and_gets_a_lost_last_piece_back() {
     let removals =
         |numbers: std::ops::Range<u16>| Vec::from_iter(numbers.map(|n| (numbered(n).0, None)));
-    // The last piece was not written yet; the first block was removed, and not its keys.
-    for at in [[0x82, 7, 0, 0, 0, 1], [2, 7, 0, 0, 0, 0]] {
-        let shelves = lost(at);
-        shelves.apply(&[removals(0..8), removals(250..300), vec![numbered(300)]].concat()).unwrap();
-        let shelves = Shelves::new(shelves.engine);
-        let all = shelves.range(&[], Some(&TABLES_END), 999).unwrap();
-        assert!(
-            all.into_iter().map(|(key, _)| key).eq((8..250).chain([300]).map(|n| numbered(n).0))
-        );
-        assert_eq!(shelves.engine.range(&TABLES_END, None, 9).unwrap().len(), 2);
-    }
+    let shelves = lost([0x82, 7, 0, 0, 0, 1]);
+    shelves.apply(&[removals(0..8), removals(250..300), vec![numbered(300)]].concat()).unwrap();
+    let shelves = Shelves::new(shelves.engine);
+    let all = shelves.range(&[], Some(&TABLES_END), 999).unwrap();
+    assert!(all.into_iter().map(|(key, _)| key).eq((8..250).chain([300]).map(|n| numbered(n).0)));
+    assert_eq!(shelves.engine.range(&TABLES_END, None, 9).unwrap().len(), 2);
 }
 
 #[test]

@@ -16,6 +16,7 @@ fn crashed(home: &Path, harm: Option<EngineWrite>) -> (View, MemoryStore) {
     view.commit(described(&model, changes, 0)).unwrap();
     view.flush().unwrap();
     view.inner.engine.read().as_deref().unwrap().apply(harm.as_slice()).unwrap();
+    assert!(view.inner.engine.read().as_deref().unwrap().flush().unwrap());
     drop(view);
     (View::open(home, small()).unwrap(), model)
 }

@@ -1,21 +1,19 @@
-//! sled as an engine.
+//! sled, as the index of the value log.
 //!
 //! sled's batches take a lock that is shared by every sled in the process and held until the whole batch is in, so a
-//! batch of some MiB would stop all reads for up to a second. So records go in one by one, and [`super::redo`] makes
-//! the whole atomic. sled does not survive a write for which the disk has no room: nothing can be read from it any more, so its
-//! file gets the room before. sled may panic on damaged files; a panic is caught and becomes an error. Its `flush` is no
-//! fsync, so one follows. Pages above 128 KiB get files of their own, which nobody syncs: a power loss soon after one was written costs the view.
+//! large batch would stop all reads. So records go in one by one. sled does not survive a write for which the disk has no room: nothing can be read
+//! from it any more, so its file gets the room before. sled may panic on damaged files; a panic is caught and becomes an error. Its `flush` is no
+//! fsync, so one follows.
 
 use std::fs::File;
-use std::ops::Bound;
 use std::path::Path;
 
 use bytes::Bytes;
 use rustix::fs::{FallocateFlags, fallocate};
 use rustix::io::Errno;
 
-use super::engine::{Engine, EngineError, EngineWrite};
 use crate::storage::caught::caught;
+use crate::storage::view::engine::{EngineError, EngineWrite};
 
 /// sled's file, in its directory.
 const DATA: &str = "db";
@@ -24,21 +22,28 @@ const DATA: &str = "db";
 const LOCKED: &str = "could not acquire lock";
 const LOCK_TRIES: u32 = 20;
 
+/// Writes between two looks at the room.
+const CHUNK: usize = 256;
+/// Room that sled gets for them before: it writes whole pages, several times, and is ahead of its file by a segment or two.
+const RESERVE_BYTES: u64 = 4 << 20;
+/// sled counts a page in its cache by its size on disk. In memory one of such small records takes so many times that.
+const IN_MEMORY: u64 = 4;
+
 /// An open sled.
 #[derive(Debug)]
-pub(super) struct SledEngine {
+pub(super) struct Index {
     db: sled::Db,
     /// Its file, open all the time: a failed write is told to those only who had it open then.
     data: File,
 }
 
-impl SledEngine {
+impl Index {
     /// Opens the sled in `dir`, or makes one.
     pub(super) fn open(dir: &Path, cache_bytes: u64) -> Result<Self, EngineError> {
         let open = || {
             sled::Config::new()
                 .path(dir)
-                .cache_capacity(cache_bytes)
+                .cache_capacity(cache_bytes / IN_MEMORY)
                 .flush_every_ms(None)
                 .mode(sled::Mode::HighThroughput)
                 .use_compression(false)
@@ -63,32 +68,40 @@ impl SledEngine {
         let data = data.map_err(|error| EngineError(format!("sled open failed: {error}")))?;
         Ok(Self { db, data })
     }
-}
 
-impl Engine for SledEngine {
-    fn get(&self, key: &[u8]) -> Result<Option<Bytes>, EngineError> {
+    /// What is stored under a key.
+    pub(super) fn get(&self, key: &[u8]) -> Result<Option<Bytes>, EngineError> {
         let value = guarded("get", || self.db.get(key))?;
         Ok(value.map(Bytes::from_owner))
     }
 
-    fn range(
+    /// The first `limit` pairs at or after `from` and before `end`, ascending.
+    pub(super) fn range(
         &self,
         from: &[u8],
-        end: Option<&[u8]>,
+        end: &[u8],
         limit: usize,
     ) -> Result<Vec<(Bytes, Bytes)>, EngineError> {
-        if end.is_some_and(|end| end <= from) {
-            return Ok(Vec::new());
-        }
         guarded("range", || {
-            let end = end.map_or(Bound::Unbounded, Bound::Excluded);
-            let range = self.db.range::<&[u8], _>((Bound::Included(from), end)).take(limit);
+            let range = self.db.range(from..end).take(limit);
             range
                 .map(|pair| {
                     pair.map(|(key, value)| (Bytes::from_owner(key), Bytes::from_owner(value)))
                 })
                 .collect()
         })
+    }
+
+    /// Makes the changes in order and brings them to disk. False if the room ends before the last one.
+    pub(super) fn write(&self, writes: &[EngineWrite]) -> Result<bool, EngineError> {
+        for chunk in writes.chunks(CHUNK) {
+            // Whoever fills the disk from here on finds this room taken.
+            if !self.reserve(RESERVE_BYTES)? {
+                return Ok(false);
+            }
+            self.apply(chunk)?;
+        }
+        self.flush().map(|()| true)
     }
 
     /// What could be set aside of room that did not suffice stays: it is sled's, and counts at the next try.
@@ -122,9 +135,10 @@ impl Engine for SledEngine {
         self.data.sync_data().map_err(|error| EngineError(format!("sled flush failed: {error}")))
     }
 
-    fn close(self: Box<Self>) -> Result<(), EngineError> {
+    /// Lets go of its files: none is written any more after return.
+    pub(super) fn close(self) -> Result<(), EngineError> {
         self.flush()?;
-        let Self { db, data } = *self;
+        let Self { db, data } = self;
         guarded("close", || {
             drop(db);
             Ok(())
@@ -158,7 +172,7 @@ mod tests {
     #[test]
     fn i9_room_that_is_set_aside_is_sleds_own_and_seen_by_nobody_in_its_length() {
         let dir = tempfile::tempdir().unwrap();
-        let engine = SledEngine::open(dir.path(), 1 << 20).unwrap();
+        let engine = Index::open(dir.path(), 1 << 20).unwrap();
         engine.flush().unwrap();
         let file = || std::fs::metadata(dir.path().join(DATA)).unwrap();
         let length = file().len();
@@ -166,8 +180,8 @@ mod tests {
         assert_eq!(file().len(), length);
         assert!(file().blocks() * 512 >= 8 << 20, "{} blocks", file().blocks());
         engine.apply(&[(Bytes::from_static(b"key"), Some(Bytes::from_static(b"value")))]).unwrap();
-        Box::new(engine).close().unwrap();
-        let engine = SledEngine::open(dir.path(), 1 << 20).unwrap();
+        engine.close().unwrap();
+        let engine = Index::open(dir.path(), 1 << 20).unwrap();
         assert_eq!(engine.get(b"key").unwrap().as_deref(), Some(&b"value"[..]));
     }
 }

@@ -1,0 +1,143 @@
+//! I3, I8: a value log answers like the engine in memory, whatever was flushed, collected, torn or damaged.
+
+use std::fs::File;
+use std::os::unix::fs::FileExt as _;
+use std::path::PathBuf;
+
+use super::*;
+use crate::storage::view::engine::MemoryEngine;
+
+/// With small files.
+fn open(dir: &Path) -> ValueLog {
+    let log = ValueLog::open(dir, 1 << 20).unwrap();
+    log.writer.lock().file_bytes = 64 << 10;
+    log
+}
+
+fn reopen(log: ValueLog, dir: &Path) -> ValueLog {
+    Box::new(log).close().unwrap();
+    open(dir)
+}
+
+fn file(dir: &Path, number: u32) -> PathBuf {
+    dir.join(format!("values/{number:08}"))
+}
+
+fn key(number: u16) -> Bytes {
+    Bytes::copy_from_slice(&number.to_be_bytes())
+}
+
+/// Values of 200 such bytes, or removals.
+fn writes(numbers: impl Iterator<Item = u16>, byte: Option<u8>) -> Vec<EngineWrite> {
+    numbers.map(|number| (key(number), byte.map(|byte| vec![byte; 200].into()))).collect()
+}
+
+fn flushed(engine: &impl Engine, writes: &[EngineWrite]) {
+    engine.apply(writes).unwrap();
+    assert!(engine.flush().unwrap());
+}
+
+fn all(engine: &impl Engine) -> Vec<(Bytes, Bytes)> {
+    engine.range(&[], None, usize::MAX).unwrap()
+}
+
+#[test]
+fn i3_what_is_not_flushed_hides_what_is_and_is_gone_after_a_crash() {
+    let dir = tempfile::tempdir().unwrap();
+    let (log, model) = (open(dir.path()), MemoryEngine::default());
+    let first = writes((0..40).step_by(2), Some(1));
+    flushed(&log, &first);
+    flushed(&model, &first);
+    let before = all(&model);
+    for later in [writes((0..50).step_by(3), Some(2)), writes(7..21, None)] {
+        log.apply(&later).unwrap();
+        model.apply(&later).unwrap();
+    }
+    for (from, limit) in (0..52).flat_map(|from| [1, 2, 5, 99].map(|limit| (key(from), limit))) {
+        assert_eq!(log.get(&from).unwrap(), model.get(&from).unwrap());
+        for end in [None, Some(&key(24)[..])] {
+            assert_eq!(
+                log.range(&from, end, limit).unwrap(),
+                model.range(&from, end, limit).unwrap()
+            );
+        }
+    }
+    assert_eq!(all(&reopen(log, dir.path())), before);
+}
+
+#[test]
+fn i3_a_flush_that_stopped_half_way_counts_wholly_or_not_at_all() {
+    let dir = tempfile::tempdir().unwrap();
+    let (log, model) = (open(dir.path()), MemoryEngine::default());
+    let [first, second] =
+        [writes(0..9, Some(1)), [writes(0..3, None), writes(5..12, Some(2))].concat()];
+    flushed(&log, &first);
+    // The second batch has reached the log, and a part of it the index; the third not even the log.
+    let (pointers, end) = log.files.append(log.writer.lock().end, &second).unwrap();
+    assert!(log.index.write(&pointers[..5]).unwrap());
+    let (_, torn) = log.files.append(end, &writes(0..20, Some(3))).unwrap();
+    let written = File::options().write(true).open(file(dir.path(), 0)).unwrap();
+    written.set_len(u64::from(torn.offset) - 1).unwrap();
+    flushed(&model, &[first, second].concat());
+    let log = reopen(log, dir.path());
+    assert_eq!(all(&log), all(&model));
+    let next = writes(8..9, Some(4));
+    flushed(&log, &next);
+    flushed(&model, &next);
+    let log = reopen(log, dir.path());
+    assert!(log.pending.read().is_empty());
+    assert_eq!(all(&log), all(&model));
+}
+
+#[test]
+fn garbage_is_collected_and_files_without_any_are_left_alone() {
+    let dir = tempfile::tempdir().unwrap();
+    let (mut log, model) = (open(dir.path()), MemoryEngine::default());
+    let (mut read_before, in_use) = (None, 3000 * 200);
+    flushed(&log, &writes(0..2400, Some(0)));
+    flushed(&model, &writes(0..2400, Some(0)));
+    for round in 1..100 {
+        // Of each batch a few stay in use, so that no file becomes empty by itself.
+        let stay = (0..5).map(|n| 2500 + u16::from(round) * 5 + n);
+        let batch = writes((2400..2500).chain(stay), Some(round));
+        flushed(&log, &batch);
+        flushed(&model, &batch);
+        read_before = read_before.or_else(|| log.index.get(&key(2505)).unwrap());
+        let files = log.files.numbers().into_iter();
+        let bytes: u64 = files.map(|number| log.files.length(number).unwrap()).sum();
+        assert!(bytes < in_use * 2, "{bytes} in round {round}");
+        if round % 40 == 0 {
+            log = reopen(log, dir.path());
+        }
+    }
+    assert_eq!(all(&log), all(&model));
+    assert!(file(dir.path(), 0).exists() && !file(dir.path(), 1).exists());
+    // A reader whose pointer is of a file that has gone since.
+    let stale = read_before.unwrap();
+    assert_eq!(log.follow(&key(2505), stale.clone()).unwrap(), Some(vec![1; 200].into()));
+    flushed(&log, &writes(2505..2506, None));
+    assert_eq!(log.follow(&key(2505), stale).unwrap(), None);
+}
+
+#[test]
+fn i8_a_file_that_is_damaged_cut_or_lost_is_a_fault() {
+    let dir = tempfile::tempdir().unwrap();
+    let log = open(dir.path());
+    for numbers in [0..400, 400..800, 800..810] {
+        flushed(&log, &writes(numbers, Some(1)));
+    }
+    let written = |number| File::options().write(true).open(file(dir.path(), number)).unwrap();
+    written(0).write_all_at(&[2], 100).unwrap();
+    let fault = log.get(&key(0)).unwrap_err().to_string();
+    assert!(fault.ends_with("values/00000000 is damaged at 27"), "{fault}");
+    std::fs::remove_file(file(dir.path(), 1)).unwrap();
+    let log = reopen(log, dir.path());
+    let fault = log.range(&key(399), None, 2).unwrap_err().to_string();
+    assert!(fault.ends_with("file 1 is missing"), "{fault}");
+    Box::new(log).close().unwrap();
+    let refusal = || ValueLog::open(dir.path(), 1 << 20).unwrap_err().to_string();
+    written(2).set_len(100).unwrap();
+    assert!(refusal().ends_with("values/00000002 is cut off"));
+    File::create(file(dir.path(), 3)).unwrap();
+    assert!(refusal().ends_with("the index ends before the last file begins"));
+}
