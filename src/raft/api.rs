@@ -341,7 +341,7 @@ pub struct StorageSizes {
     pub overlay_bytes: u64,
     /// Longest time that something is applied and not yet in the engine.
     pub overlay_age: Duration,
-    /// Bytes of the engine's page cache.
+    /// Bytes of the view's caches.
     pub view_cache_bytes: u64,
     /// Least size of the log before a snapshot is taken.
     pub snapshot_floor_bytes: u64,

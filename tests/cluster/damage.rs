@@ -224,11 +224,10 @@ async fn i7_an_older_copy_of_a_whole_data_directory_refuses_itself_and_the_leade
     harness.cluster.stop().await.unwrap();
 }
 
-/// The largest file of the engine.
-fn engine_file(data: &Path) -> PathBuf {
+/// A file of the view's engine.
+fn engine_file(data: &Path, name: &str) -> PathBuf {
     let files = contents(&data.join("view"));
-    let db = files.into_keys().find(|path| path.ends_with("db"));
-    db.unwrap()
+    files.into_keys().find(|path| path.ends_with(name)).unwrap()
 }
 
 #[tokio::test(flavor = "multi_thread")]
@@ -239,7 +238,7 @@ async fn i3_i4_a_damaged_cut_or_deleted_view_is_rebuilt_and_this_is_said_loudly(
     harness.cluster.stop_node(NODE).await.unwrap();
     let patient = Patient::of(harness.cluster.node(NODE).unwrap());
     let thrown = ["ERROR", "the view is thrown away and rebuilt"];
-    let db = engine_file(&patient.data);
+    let [db, values] = ["db", "values/00000000"].map(|name| engine_file(&patient.data, name));
     let length = std::fs::read(&db).unwrap().len();
 
     std::fs::remove_dir_all(patient.data.join("view")).unwrap();
@@ -275,6 +274,10 @@ async fn i3_i4_a_damaged_cut_or_deleted_view_is_rebuilt_and_this_is_said_loudly(
         rebuilds(&mut harness, "a bit after a crash", &["holdfast::storage::recovery: the view"])
             .await;
     }
+    // The last value of a batch is in use.
+    killed.heal();
+    flip(&values, std::fs::read(&values).unwrap().len() - 9);
+    rebuilds(&mut harness, "a bit of a value after a crash", &["values/00000000 is damaged"]).await;
     harness.cluster.start_node(NODE).await.unwrap();
     harness.cluster.stop().await.unwrap();
 }

@@ -7,6 +7,7 @@ use std::time::{Duration, Instant};
 use anyhow::{Context as _, bail};
 use rand::Rng as _;
 use rand::rngs::StdRng;
+use rand::seq::IndexedRandom as _;
 
 use super::{Fault, Hit, Step, Whom, restore, risk, targets};
 use crate::env::{Line, Server, World, files};
@@ -122,12 +123,13 @@ fn harm(what: Harm, data: &Path, rng: &mut StdRng) -> anyhow::Result<Option<Stri
             flip(&path, rng.random_range(64.min(length - 1)..length)).map(Some)
         }
         Harm::View => {
-            let view = files::all_below(&data.join("view"));
-            let Some(path) = view.into_iter().find(|path| path.ends_with("db")) else {
-                return Ok(None);
-            };
-            let length = usize::try_from(std::fs::metadata(&path)?.len())?;
-            flip(&path, rng.random_range(0..length)).map(Some)
+            let mut view = files::all_below(&data.join("view"));
+            view.retain(|path| {
+                path.ends_with("db") || path.parent().is_some_and(|dir| dir.ends_with("values"))
+            });
+            let Some(path) = view.choose(rng) else { return Ok(None) };
+            let length = usize::try_from(std::fs::metadata(path)?.len())?;
+            flip(path, rng.random_range(0..length)).map(Some)
         }
         Harm::NoView => {
             let view = data.join("view");

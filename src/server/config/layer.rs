@@ -141,7 +141,7 @@ layer! {
         /// Longest time before something applied is written to the engine, in milliseconds.
         #[arg(id = "storage-overlay-age-ms", long = "storage-overlay-age-ms", env = "HOLDFAST_STORAGE_OVERLAY_AGE_MS")]
         overlay_age_ms: u64,
-        /// Bytes of the engine's page cache.
+        /// Bytes of the view's caches.
         #[arg(id = "storage-view-cache-bytes", long = "storage-view-cache-bytes", env = "HOLDFAST_STORAGE_VIEW_CACHE_BYTES")]
         view_cache_bytes: u64,
         /// Least bytes of log before a snapshot is taken.

@@ -176,7 +176,7 @@ pub struct StorageConfig {
     pub overlay_bytes: u64,
     /// Longest time that something is applied and not yet in the engine, in milliseconds.
     pub overlay_age_ms: u64,
-    /// Bytes of the engine's page cache.
+    /// Bytes of the view's caches.
     pub view_cache_bytes: u64,
     /// Least bytes of log before a snapshot is taken.
     pub snapshot_floor_bytes: u64,

@@ -132,33 +132,33 @@ impl Inner {
                     }
                 }
             }
-            if self.wait_for_disk() {
-                continue;
-            }
-            match self.write_out() {
+            match if self.may_fit() { self.write_out() } else { Ok(()) } {
                 Ok(()) => {}
                 Err(StoreError::Closed) => return,
                 Err(error) => return tracing::error!(%error, "the view can't be written any more"),
             }
+            let mut control = self.control.lock();
+            if control.starved && !control.stopping {
+                let _timed_out = self.wake.wait_for(&mut control, LOOK);
+            }
         }
     }
 
-    /// If the disk has too little room for what is to be written, waits a moment and says so.
-    fn wait_for_disk(&self) -> bool {
-        let Some(home) = &self.home else { return false };
+    /// Whether the disk seems to have room for what is to be written. Only the write itself shows that it has.
+    fn may_fit(&self) -> bool {
+        let Some(home) = &self.home else { return true };
         let path = home.lock().engine_dir();
-        let mut control = self.control.lock();
-        let needed = (control.bytes as u64).saturating_mul(AMPLIFICATION) + SPARE_BYTES;
         // If the room can't be asked for, the write itself shows what is wrong.
         let free = StdFs.available_bytes(&path).unwrap_or(u64::MAX);
-        self.note_starved(&mut control, free < needed);
-        if control.starved {
-            let _timed_out = self.wake.wait_for(&mut control, LOOK);
+        let mut control = self.control.lock();
+        let fits = free >= (control.bytes as u64).saturating_mul(AMPLIFICATION) + SPARE_BYTES;
+        if !fits {
+            self.note_starved(&mut control, true);
         }
-        control.starved
+        fits
     }
 
-    fn note_starved(&self, control: &mut Control, starved: bool) {
+    pub(super) fn note_starved(&self, control: &mut Control, starved: bool) {
         if control.starved != starved {
             tracing::warn!(starved, "disk space for the view");
             control.starved = starved;
@@ -200,6 +200,7 @@ impl Inner {
         // A commit without changes leaves no overlay behind.
         let mut control = self.control.lock();
         control.flushed = control.flushed.max(commits);
+        self.note_starved(&mut control, false);
         self.progress.notify_all();
         Ok(())
     }

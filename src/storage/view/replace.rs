@@ -58,6 +58,7 @@ impl View {
             control.active_since = None;
             control.frozen = false;
             control.flushed = control.commits;
+            self.inner.note_starved(&mut control, false);
             self.inner.progress.notify_all();
             drop(control);
             for export in self.inner.exports.lock().iter() {

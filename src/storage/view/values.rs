@@ -4,6 +4,7 @@
 //! flush is atomic: a whole batch behind the end that sled knows is read again at open, and one that is not whole has never touched sled.
 
 pub(super) mod batch;
+mod cache;
 mod files;
 mod index;
 mod sweep;
@@ -22,11 +23,12 @@ use parking_lot::{Mutex, RwLock};
 use super::engine::{Engine, EngineError, EngineWrite};
 use super::overlay::Changes;
 use super::record::{payload, seal};
+use cache::Cache;
 use files::{Files, Place, Pointer};
 use index::Index;
 use sweep::Sweep;
 
-/// Size from which on a file takes no further batch. Each is kept open.
+/// Size from which on a file takes no further batch. Each is kept open. A flush moves a quarter of that at most.
 const FILE_BYTES: u32 = 64 << 20;
 /// Under this key the index has the end of the log as it knows it. All other keys are below.
 const END_KEY: Bytes = Bytes::from_static(&[u8::MAX, u8::MAX]);
@@ -42,9 +44,17 @@ impl From<io::Error> for EngineError {
 pub(super) struct ValueLog {
     index: Index,
     files: Files,
-    /// Writes that the index does not know yet.
-    pending: RwLock<Arc<Changes>>,
+    recent: RwLock<Recent>,
+    cache_bytes: usize,
     writer: Mutex<Writer>,
+}
+
+/// What was written and read since the last flush. That replaces both at once, so that a late reader puts an old value into the old cache.
+#[derive(Debug, Default)]
+struct Recent {
+    /// Writes that the index does not know yet.
+    pending: Arc<Changes>,
+    cache: Arc<Cache>,
 }
 
 /// What only flushes need.
@@ -57,9 +67,9 @@ struct Writer {
 }
 
 impl ValueLog {
-    /// Opens the one in `dir`, or makes one. The index may take `cache_bytes` of memory.
+    /// Opens the one in `dir`, or makes one. Of `cache_bytes` of memory half is for the index, and half for values.
     pub(super) fn open(dir: &Path, cache_bytes: u64) -> Result<Self, EngineError> {
-        let index = Index::open(dir, cache_bytes)?;
+        let index = Index::open(dir, cache_bytes / 2)?;
         let files = Files::open(dir)?;
         let known = match index.get(&END_KEY)? {
             Some(stored) => payload(&END_KEY, &stored).and_then(|end| Place::decode(&mut &*end)),
@@ -67,9 +77,11 @@ impl ValueLog {
         };
         let known = known.ok_or_else(|| io::Error::other("the note of its end is damaged"))?;
         let (writes, end) = files.replay(known)?;
-        let pending = RwLock::new(Arc::new(writes.into_iter().collect()));
+        let pending = Arc::new(writes.into_iter().collect());
+        let recent = RwLock::new(Recent { pending, cache: Arc::default() });
+        let cache_bytes = usize::try_from(cache_bytes / 2).unwrap_or(usize::MAX);
         let writer = Mutex::new(Writer { end, file_bytes: FILE_BYTES, sweep: Sweep::default() });
-        Ok(Self { index, files, pending, writer })
+        Ok(Self { index, files, recent, cache_bytes, writer })
     }
 
     /// The value that the index has just given a pointer to. It may have moved since, or be removed.
@@ -90,24 +102,24 @@ impl ValueLog {
         }
     }
 
-    /// Brings a batch to the log and to the index. False if the disk has too little room.
+    /// Brings a batch to the log and to the index. False, and neither has any of it, if the disk has too little room.
     fn commit(&self, writer: &mut Writer, writes: &[EngineWrite]) -> Result<bool, EngineError> {
         use io::ErrorKind::{QuotaExceeded, StorageFull};
+        if !self.index.make_room(writes)? {
+            return Ok(false);
+        }
         let (mut pointers, end) = match self.files.append(writer.end, writes) {
             Err(error) if matches!(error.kind(), StorageFull | QuotaExceeded) => return Ok(false),
             appended => appended?,
         };
-        writer.end = end;
         // The index names a file before it is begun, so that an open has only that one to read.
         let is_full = end.offset >= writer.file_bytes;
         let next =
             if is_full { Place { file: end.file.saturating_add(1), offset: 0 } } else { end };
         pointers.push((END_KEY, Some(seal(&END_KEY, &next.encode()))));
-        let has_room = self.index.write(&pointers)?;
-        if has_room {
-            writer.end = next;
-        }
-        Ok(has_room)
+        self.index.write(&pointers)?;
+        writer.end = next;
+        Ok(true)
     }
 }
 
@@ -119,10 +131,17 @@ enum Found {
 
 impl Engine for ValueLog {
     fn get(&self, key: &[u8]) -> Result<Option<Bytes>, EngineError> {
-        if let Some(value) = self.pending.read().get(key) {
+        let recent = self.recent.read();
+        if let Some(value) = recent.pending.get(key) {
             return Ok(value.clone());
         }
-        self.index.get(key)?.map_or(Ok(None), |pointer| self.follow(key, pointer))
+        let cache = Arc::clone(&recent.cache);
+        drop(recent);
+        if let Some(value) = cache.get(key) {
+            return Ok(Some(value));
+        }
+        let Some(pointer) = self.index.get(key)? else { return Ok(None) };
+        Ok(self.follow(key, pointer)?.inspect(|value| cache.put(key, value, self.cache_bytes)))
     }
 
     fn range(
@@ -137,7 +156,7 @@ impl Engine for ValueLog {
             let wanted = limit - pairs.len();
             // These first: what leaves them meanwhile is in the index.
             let pending: Vec<_> = {
-                let pending = self.pending.read();
+                let pending = &self.recent.read().pending;
                 let within =
                     pending.range::<[u8], _>((Bound::Included(&*from), Bound::Excluded(end)));
                 within
@@ -162,26 +181,27 @@ impl Engine for ValueLog {
     }
 
     fn apply(&self, writes: &[EngineWrite]) -> Result<(), EngineError> {
-        Arc::make_mut(&mut self.pending.write()).extend(writes.iter().cloned());
+        Arc::make_mut(&mut self.recent.write().pending).extend(writes.iter().cloned());
         Ok(())
     }
 
     fn flush(&self) -> Result<bool, EngineError> {
         let mut writer = self.writer.lock();
-        let pending = Arc::clone(&self.pending.read());
+        let pending = Arc::clone(&self.recent.read().pending);
         if pending.is_empty() {
             return Ok(true);
         }
         let written = pending.values().flatten().map(|value| value.len() as u64).sum();
         // On a copy: without room this step has to be taken again.
         let mut sweep = writer.sweep.clone();
-        let mut writes = sweep.step(self, writer.end.file, written)?;
+        let mut writes =
+            sweep.step(self, writer.end.file, written, u64::from(writer.file_bytes / 4))?;
         writes.retain(|(key, _)| !pending.contains_key(key));
         writes.extend(pending.iter().map(|(key, value)| (key.clone(), value.clone())));
         if !self.commit(&mut writer, &writes)? {
             return Ok(false);
         }
-        *self.pending.write() = Arc::default();
+        let _freed_after_the_lock = std::mem::take(&mut *self.recent.write());
         writer.sweep = sweep;
         writer.sweep.reap(&self.files)?;
         Ok(true)

@@ -121,16 +121,20 @@ fn i4_a_stop_ends_the_check_and_counts_not_against_the_view() {
 }
 
 #[test]
-fn i9_the_sums_are_right_after_a_write_that_a_full_disk_has_stopped_half_way() {
+fn i9_a_write_that_a_full_disk_has_stopped_is_read_meanwhile_and_made_later() {
     let dir = tempfile::tempdir().unwrap();
-    let (view, model) = crashed(dir.path(), None);
+    let (view, model) = (View::open(dir.path(), small()).unwrap(), MemoryStore::default());
     view.inner.control.lock().held = true;
-    view.commit(described(&model, step(1), 1)).unwrap();
-    {
-        let (overlays, slot) = (view.inner.overlays.read(), view.inner.engine.read());
-        let engine = slot.as_deref().unwrap();
-        engine.apply(&inner::engine_writes(engine, &overlays.active).unwrap()[..9]).unwrap();
+    // The failed write removes this link again.
+    std::os::unix::fs::symlink("/dev/full", dir.path().join("gen-1/values/00000000")).unwrap();
+    for (index, is_starved) in [(0, true), (1, false)] {
+        view.commit(described(&model, step(index), index)).unwrap();
+        view.inner.write_out().unwrap();
+        assert_eq!((view.starved(), view.flush().is_err()), (is_starved, is_starved));
+        same(&view, &model);
     }
-    view.inner.write_out().unwrap();
+    drop(view);
+    let view = View::open(dir.path(), small()).unwrap();
     view.verify().unwrap();
+    same(&view, &model);
 }

@@ -10,6 +10,8 @@ use bytes::{Buf, Bytes};
 use crate::storage::view::engine::EngineWrite;
 
 const MAGIC: &[u8; 8] = b"HFREDO01";
+/// Bytes of a change before its key.
+pub(super) const HEADER: u64 = 9;
 
 /// Counts and sums up what passes through.
 struct Summing<W> {

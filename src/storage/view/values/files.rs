@@ -139,6 +139,8 @@ impl Files {
         if !rest.is_empty() {
             file.set_len(end.offset.into())?;
         }
+        // A process that was killed may not have come to that.
+        self.sync(&file, from)?;
         Ok((writes, end))
     }
 
@@ -149,16 +151,16 @@ impl Files {
         writes: &[EngineWrite],
     ) -> io::Result<(Vec<EngineWrite>, Place)> {
         let file = self.file(end.file).map_or_else(|| self.add(end.file), Ok)?;
-        let written = batch::write(&*file, writes).and_then(|written| {
-            file.sync_data()?;
-            if end.offset == 0 {
-                File::open(&self.dir)?.sync_all()?;
-            }
-            Ok(written)
-        });
+        let written = batch::write(&*file, writes)
+            .and_then(|written| self.sync(&file, end).map(|()| written));
         let (offsets, length) = written.or_else(|error| {
+            let undone = if end.offset == 0 {
+                self.remove(end.file)
+            } else {
+                file.set_len(end.offset.into())
+            };
             // Whatever its kind: this is no full disk that could be waited for.
-            file.set_len(end.offset.into()).map_err(io::Error::other)?;
+            undone.map_err(io::Error::other)?;
             Err(error)
         })?;
         let point = |((key, value), offset): (&EngineWrite, u64)| {
@@ -168,6 +170,12 @@ impl Files {
         };
         let pointers = writes.iter().zip(offsets).map(point).collect::<io::Result<_>>()?;
         Ok((pointers, end.after(length)?))
+    }
+
+    /// Brings what stands in a file from a place on to disk.
+    fn sync(&self, file: &File, from: Place) -> io::Result<()> {
+        file.sync_data()?;
+        if from.offset == 0 { File::open(&self.dir)?.sync_all() } else { Ok(()) }
     }
 
     /// Deletes a file. Who reads in it goes on undisturbed.

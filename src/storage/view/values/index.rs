@@ -22,10 +22,11 @@ const DATA: &str = "db";
 const LOCKED: &str = "could not acquire lock";
 const LOCK_TRIES: u32 = 20;
 
-/// Writes between two looks at the room.
-const CHUNK: usize = 256;
-/// Room that sled gets for them before: it writes whole pages, several times, and is ahead of its file by a segment or two.
+/// Room that sled gets before any write: it is ahead of its file by a segment or two.
 const RESERVE_BYTES: u64 = 4 << 20;
+/// And for each write so many times its key and [`OVERHEAD`]: it writes whole pages, several times.
+const AMPLIFICATION: u64 = 8;
+const OVERHEAD: u64 = 64;
 /// sled counts a page in its cache by its size on disk. In memory one of such small records takes so many times that.
 const IN_MEMORY: u64 = 4;
 
@@ -92,16 +93,10 @@ impl Index {
         })
     }
 
-    /// Makes the changes in order and brings them to disk. False if the room ends before the last one.
-    pub(super) fn write(&self, writes: &[EngineWrite]) -> Result<bool, EngineError> {
-        for chunk in writes.chunks(CHUNK) {
-            // Whoever fills the disk from here on finds this room taken.
-            if !self.reserve(RESERVE_BYTES)? {
-                return Ok(false);
-            }
-            self.apply(chunk)?;
-        }
-        self.flush().map(|()| true)
+    /// Sets room aside for writes of these keys: whoever fills the disk from here on finds it taken. False if there is too little.
+    pub(super) fn make_room(&self, writes: &[EngineWrite]) -> Result<bool, EngineError> {
+        let bytes: u64 = writes.iter().map(|(key, _)| key.len() as u64 + OVERHEAD).sum();
+        self.reserve(RESERVE_BYTES + bytes * AMPLIFICATION)
     }
 
     /// What could be set aside of room that did not suffice stays: it is sled's, and counts at the next try.
@@ -118,7 +113,8 @@ impl Index {
         }
     }
 
-    fn apply(&self, writes: &[EngineWrite]) -> Result<(), EngineError> {
+    /// Makes the changes in order, and brings them to disk. Not atomic.
+    pub(super) fn write(&self, writes: &[EngineWrite]) -> Result<(), EngineError> {
         guarded("write", || {
             for (key, value) in writes {
                 match value {
@@ -127,7 +123,8 @@ impl Index {
                 };
             }
             Ok(())
-        })
+        })?;
+        self.flush()
     }
 
     fn flush(&self) -> Result<(), EngineError> {
@@ -179,7 +176,7 @@ mod tests {
         assert!(engine.reserve(8 << 20).unwrap());
         assert_eq!(file().len(), length);
         assert!(file().blocks() * 512 >= 8 << 20, "{} blocks", file().blocks());
-        engine.apply(&[(Bytes::from_static(b"key"), Some(Bytes::from_static(b"value")))]).unwrap();
+        engine.write(&[(Bytes::from_static(b"key"), Some(Bytes::from_static(b"value")))]).unwrap();
         engine.close().unwrap();
         let engine = Index::open(dir.path(), 1 << 20).unwrap();
         assert_eq!(engine.get(b"key").unwrap().as_deref(), Some(&b"value"[..]));

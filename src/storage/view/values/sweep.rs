@@ -8,7 +8,7 @@ use std::collections::{BTreeMap, BTreeSet};
 use bytes::Bytes;
 
 use super::files::{Files, Pointer};
-use super::{END_KEY, ValueLog};
+use super::{END_KEY, ValueLog, batch};
 use crate::storage::view::engine::{EngineError, EngineWrite};
 
 /// Pointers that are read at once, and at least with each flush.
@@ -28,32 +28,38 @@ pub(super) struct Sweep {
 }
 
 impl Sweep {
-    /// Goes on beside a flush of so many bytes to the file `last`. Gives the values that this flush has to take along.
+    /// Goes on beside a flush of so many bytes to the file `last`. Gives the values that this flush has to take along, and no further one beyond `most` bytes:
+    /// they are in memory meanwhile.
     pub(super) fn step(
         &mut self,
         log: &ValueLog,
         last: u32,
         written: u64,
+        most: u64,
     ) -> Result<Vec<EngineWrite>, EngineError> {
         if self.next.is_none() {
             let full = log.files.numbers().into_iter().filter(|file| *file < last);
             self.used = full.map(|file| (file, 0)).collect();
             self.next = (!self.used.is_empty()).then(Bytes::new);
         }
-        let (mut moved, mut seen) = (Vec::new(), 0);
+        let (mut moved, mut moved_bytes, mut seen) = (Vec::new(), 0, 0);
         while let Some(from) = self.next.clone().filter(|_| seen <= written * PACE) {
             let page = log.index.range(&from, &END_KEY, PAGE)?;
             let last = page.last().filter(|_| page.len() == PAGE);
             self.next = last.map(|(key, _)| [key, &[0][..]].concat().into());
             for (key, stored) in page {
+                if moved_bytes >= most {
+                    self.next = Some(key);
+                    return Ok(moved);
+                }
                 let pointer = Pointer::decode(&stored)?;
-                // An empty value needs its file too.
-                let bytes = u64::from(pointer.length).max(1);
+                let bytes = batch::HEADER + key.len() as u64 + u64::from(pointer.length);
                 seen += bytes;
                 self.used.entry(pointer.at.file).and_modify(|used| *used += bytes);
                 if self.victims.contains(&pointer.at.file) {
                     let value = log.follow(&key, stored)?;
                     moved.push((key, value));
+                    moved_bytes += bytes;
                 }
             }
         }

@@ -49,6 +49,8 @@ fn i3_what_is_not_flushed_hides_what_is_and_is_gone_after_a_crash() {
     flushed(&log, &first);
     flushed(&model, &first);
     let before = all(&model);
+    // What is read now is not read from memory once it has changed.
+    before.iter().for_each(|(key, value)| assert_eq!(log.get(key).unwrap().as_ref(), Some(value)));
     for later in [writes((0..50).step_by(3), Some(2)), writes(7..21, None)] {
         log.apply(&later).unwrap();
         model.apply(&later).unwrap();
@@ -62,7 +64,12 @@ fn i3_what_is_not_flushed_hides_what_is_and_is_gone_after_a_crash() {
             );
         }
     }
-    assert_eq!(all(&reopen(log, dir.path())), before);
+    let log = reopen(log, dir.path());
+    assert_eq!(all(&log), before);
+    for byte in [1, 5] {
+        flushed(&log, &writes(0..1, Some(byte)));
+        assert_eq!(log.get(&key(0)).unwrap(), Some(vec![byte; 200].into()), "from the cache");
+    }
 }
 
 #[test]
@@ -74,7 +81,7 @@ fn i3_a_flush_that_stopped_half_way_counts_wholly_or_not_at_all() {
     flushed(&log, &first);
     // The second batch has reached the log, and a part of it the index; the third not even the log.
     let (pointers, end) = log.files.append(log.writer.lock().end, &second).unwrap();
-    assert!(log.index.write(&pointers[..5]).unwrap());
+    log.index.write(&pointers[..5]).unwrap();
     let (_, torn) = log.files.append(end, &writes(0..20, Some(3))).unwrap();
     let written = File::options().write(true).open(file(dir.path(), 0)).unwrap();
     written.set_len(u64::from(torn.offset) - 1).unwrap();
@@ -85,7 +92,7 @@ fn i3_a_flush_that_stopped_half_way_counts_wholly_or_not_at_all() {
     flushed(&log, &next);
     flushed(&model, &next);
     let log = reopen(log, dir.path());
-    assert!(log.pending.read().is_empty());
+    assert!(log.recent.read().pending.is_empty());
     assert_eq!(all(&log), all(&model));
 }
 
@@ -117,6 +124,23 @@ fn garbage_is_collected_and_files_without_any_are_left_alone() {
     assert_eq!(log.follow(&key(2505), stale.clone()).unwrap(), Some(vec![1; 200].into()));
     flushed(&log, &writes(2505..2506, None));
     assert_eq!(log.follow(&key(2505), stale).unwrap(), None);
+}
+
+#[test]
+fn one_flush_moves_a_quarter_of_a_file_and_the_next_one_the_rest() {
+    let dir = tempfile::tempdir().unwrap();
+    let log = open(dir.path());
+    flushed(&log, &writes(0..400, Some(1)));
+    flushed(&log, &writes(100..400, None));
+    // The first of these counts what is in use. A value takes 211 bytes: 78 are the first to reach 16 KiB.
+    let left = [0; 3].map(|_| {
+        flushed(&log, &writes(999..1000, None));
+        let pointers = log.index.range(&[], &END_KEY, 999).unwrap();
+        let is_left = |(_, stored): &&(_, Bytes)| Pointer::decode(stored).unwrap().at.file == 0;
+        (pointers.iter().filter(is_left).count(), file(dir.path(), 0).exists())
+    });
+    assert_eq!(left, [(100, true), (22, true), (0, false)]);
+    assert_eq!(all(&log).len(), 100);
 }
 
 #[test]
