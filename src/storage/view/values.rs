@@ -164,7 +164,12 @@ impl Engine for ValueLog {
                     .map(|(key, it)| (key.clone(), Found::Pending(it.clone())))
                     .collect()
             };
-            let stored = self.index.range(&from, end, wanted)?.into_iter();
+            let stored = self.index.range(&from, end, wanted)?;
+            // Neighbours lie far apart: one after the other, each would wait for the disk.
+            for (_, pointer) in stored.iter().skip(1) {
+                self.files.prefetch(Pointer::decode(pointer)?)?;
+            }
+            let stored = stored.into_iter();
             let found: BTreeMap<_, _> =
                 stored.map(|(key, it)| (key, Found::Pointer(it))).chain(pending).collect();
             let last = found.keys().nth(wanted - 1);

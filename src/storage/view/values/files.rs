@@ -3,12 +3,14 @@
 use std::collections::BTreeMap;
 use std::fs::{self, File};
 use std::io::{self, Read as _, Seek as _, SeekFrom};
+use std::num::NonZero;
 use std::os::unix::fs::FileExt as _;
 use std::path::{Path, PathBuf};
 use std::sync::Arc;
 
 use bytes::{Buf as _, BufMut as _, Bytes};
 use parking_lot::RwLock;
+use rustix::fs::{Advice, fadvise};
 
 use super::batch;
 use crate::storage::view::engine::EngineWrite;
@@ -107,6 +109,16 @@ impl Files {
     /// Bytes of a file.
     pub(super) fn length(&self, number: u32) -> io::Result<u64> {
         self.file(number).map_or(Ok(0), |file| Ok(file.metadata()?.len()))
+    }
+
+    /// Has the disk begin to read a value, and does not wait for it.
+    pub(super) fn prefetch(&self, Pointer { at, length, .. }: Pointer) -> io::Result<()> {
+        // No length would mean all the rest.
+        let (Some(file), length @ Some(_)) = (self.file(at.file), NonZero::new(length.into()))
+        else {
+            return Ok(());
+        };
+        Ok(fadvise(&*file, at.offset.into(), length, Advice::WillNeed)?)
     }
 
     /// A value, checked; `None` if its file is gone.
