@@ -75,7 +75,7 @@ impl ValueLog {
             Some(stored) => payload(&END_KEY, &stored).and_then(|end| Place::decode(&mut &*end)),
             None => Some(Place::default()),
         };
-        let known = known.ok_or_else(|| io::Error::other("the note of its end is damaged"))?;
+        let known = known.ok_or_else(|| io::Error::other("its index is damaged"))?;
         let (writes, end) = files.replay(known)?;
         let pending = Arc::new(writes.into_iter().collect());
         let recent = RwLock::new(Recent { pending, cache: Arc::default() });
@@ -150,8 +150,8 @@ impl Engine for ValueLog {
         end: Option<&[u8]>,
         limit: usize,
     ) -> Result<Vec<(Bytes, Bytes)>, EngineError> {
-        let (mut pairs, mut from, last) = (Vec::new(), from.to_vec(), END_KEY);
-        let end = end.map_or(&last[..], |end| end.min(&last));
+        let (mut pairs, mut from, highest) = (Vec::new(), from.to_vec(), END_KEY);
+        let end = end.map_or(&highest[..], |end| end.min(&highest));
         while pairs.len() < limit && *from < *end {
             let wanted = limit - pairs.len();
             // These first: what leaves them meanwhile is in the index.
@@ -169,9 +169,8 @@ impl Engine for ValueLog {
             for (_, pointer) in stored.iter().skip(1) {
                 self.files.prefetch(Pointer::decode(pointer)?)?;
             }
-            let stored = stored.into_iter();
-            let found: BTreeMap<_, _> =
-                stored.map(|(key, it)| (key, Found::Pointer(it))).chain(pending).collect();
+            let stored = stored.into_iter().map(|(key, it)| (key, Found::Pointer(it)));
+            let found: BTreeMap<_, _> = stored.chain(pending).collect();
             let last = found.keys().nth(wanted - 1);
             from = last.map_or_else(|| end.to_vec(), |key| [key, &[0][..]].concat());
             for (key, found) in found.into_iter().take(wanted) {

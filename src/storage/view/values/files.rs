@@ -125,10 +125,13 @@ impl Files {
     pub(super) fn read(&self, Pointer { at, length, sum }: Pointer) -> io::Result<Option<Bytes>> {
         let Some(file) = self.file(at.file) else { return Ok(None) };
         let mut value = vec![0; length as usize];
-        file.read_exact_at(&mut value, at.offset.into())?;
+        let fault = |what: &str| {
+            io::Error::other(format!("{} {what} at {}", self.path(at.file).display(), at.offset))
+        };
+        file.read_exact_at(&mut value, at.offset.into())
+            .map_err(|error| fault(&format!("can't be read ({error})")))?;
         if crc32c::crc32c(&value) != sum {
-            let (path, offset) = (self.path(at.file), at.offset);
-            return Err(io::Error::other(format!("{} is damaged at {offset}", path.display())));
+            return Err(fault("is damaged"));
         }
         Ok(Some(value.into()))
     }
@@ -136,7 +139,7 @@ impl Files {
     /// The changes of all whole batches from a place on, and where these end. What a crash has left behind them is cut off.
     pub(super) fn replay(&self, from: Place) -> io::Result<(Vec<EngineWrite>, Place)> {
         if self.numbers().last().is_some_and(|last| *last > from.file) {
-            return Err(io::Error::other("the index ends before the last file begins"));
+            return Err(io::Error::other("its index is older than its files"));
         }
         if self.length(from.file)? < from.offset.into() {
             return Err(io::Error::other(format!("{} is cut off", self.path(from.file).display())));

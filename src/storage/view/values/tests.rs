@@ -154,6 +154,9 @@ fn i8_a_file_that_is_damaged_cut_or_lost_is_a_fault() {
     written(0).write_all_at(&[2], 100).unwrap();
     let fault = log.get(&key(0)).unwrap_err().to_string();
     assert!(fault.ends_with("values/00000000 is damaged at 27"), "{fault}");
+    written(1).set_len(100).unwrap();
+    let fault = log.get(&key(400)).unwrap_err().to_string();
+    assert!(fault.contains("values/00000001 can't be read"), "{fault}");
     std::fs::remove_file(file(dir.path(), 1)).unwrap();
     let log = reopen(log, dir.path());
     let fault = log.range(&key(399), None, 2).unwrap_err().to_string();
@@ -163,5 +166,5 @@ fn i8_a_file_that_is_damaged_cut_or_lost_is_a_fault() {
     written(2).set_len(100).unwrap();
     assert!(refusal().ends_with("values/00000002 is cut off"));
     File::create(file(dir.path(), 3)).unwrap();
-    assert!(refusal().ends_with("the index ends before the last file begins"));
+    assert!(refusal().ends_with("its index is older than its files"));
 }
