@@ -48,7 +48,7 @@ impl Starve {
                 let mut limit = (used / 2).max(24 << 20);
                 let file = group.join("memory.limit_in_bytes");
                 while files::poke(&file, &limit.to_string()).is_err() && limit < used * 2 {
-                    limit += 8 << 20;
+                    limit += 1 << 20;
                 }
                 Ok((group.join("memory.failcnt"), "", "allocations at the limit"))
             }
