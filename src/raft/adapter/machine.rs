@@ -27,8 +27,9 @@ use crate::storage::wal::{LogEntry, Wal};
 
 /// Most entries that are applied in one commit. Bounds the time that one step keeps a thread.
 const APPLY_BATCH: usize = 256;
-/// Most bytes of commands that the thread of the consensus applies itself: a few escrows. More may have to read so much from the disk that
+/// Most entries, and most bytes of them, that the thread of the consensus applies itself. More may have to read so much from the disk that
 /// heartbeats would be late, and they pay for waking another thread.
+const INLINE_ENTRIES: usize = 8;
 const INLINE_BYTES: usize = 4096;
 
 /// Applies entries, one batch after another.
@@ -79,7 +80,9 @@ impl StateMachine {
             state::Entry::Command(command) => command.len(),
             state::Entry::Blank | state::Entry::Membership { .. } => 0,
         });
-        let is_small = bytes.sum::<usize>() <= INLINE_BYTES && !self.applied.view.is_in_doubt();
+        let is_small = entries.len() <= INLINE_ENTRIES
+            && bytes.sum::<usize>() <= INLINE_BYTES
+            && !self.applied.view.is_in_doubt();
         let (machine, applied) = (self.machine.clone(), self.applied.clone());
         let is_awaited = responders.iter().any(Option::is_some);
         let apply = move || {
