@@ -263,7 +263,9 @@ fn request_id(request: &Request<Body>) -> HeaderValue {
     }
 }
 
-fn with_id(mut response: Response<Body>, id: HeaderValue) -> Response<Body> {
+fn with_id(mut response: Response<Body>, mut id: HeaderValue) -> Response<Body> {
+    // It never comes again: in HTTP/2's table of headers it would only push out those that do.
+    id.set_sensitive(true);
     response.headers_mut().insert(REQUEST_ID, id);
     response
 }

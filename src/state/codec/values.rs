@@ -85,11 +85,12 @@ numbered! {
     Unusable { Mismatch = 1, Pending = 2, Denied = 3, Used = 4, Decided = 5 }
 }
 
-/// Values that are bytes of one length, and name themselves in errors.
+/// Values that are bytes of one length, and name themselves in errors. prost clones what it encodes, and the first clone of a copied slice would
+/// allocate once more.
 macro_rules! bytes {
     ($($type:ident),+) => {$(
         by_hand! { $type = Bytes {
-            to |value| Bytes::copy_from_slice(value.as_bytes()),
+            to |value| Bytes::from_owner(*value.as_bytes()),
             from |bytes, _| Ok(Self::from_slice(&bytes)?),
         } }
     )+};
@@ -239,7 +240,7 @@ required! { User = User, Reason = Reason, Sealed = Sealed, DisclosurePolicy = Di
 
 impl<const N: usize> Codec<Bytes> for [u8; N] {
     fn to_stored(&self) -> Bytes {
-        Bytes::copy_from_slice(self)
+        Bytes::from_owner(*self)
     }
 
     fn from_stored(bytes: Bytes, field: &'static str) -> Result<Self, CodecError> {
