@@ -55,7 +55,7 @@ pub use shares::{SHARE_PREFIX, Share, ShareFault, ShareLabel};
 pub use signing::{NodeSigner, StatementVerifier, check_pair};
 pub use statement::{
     BackupFacts, CheckpointFacts, ReceiptFacts, backup_statement, checkpoint_statement,
-    escrow_key_statement, receipt_statement,
+    escrow_key_statement, receipt_batch_statement, receipt_statement,
 };
 pub use token::{EnrolmentToken, TOKEN_PREFIX};
 #[cfg(feature = "server")]

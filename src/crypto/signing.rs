@@ -20,12 +20,16 @@ use crate::domain::{Actor, ClusterId, NodeId, Timestamp};
 use super::certificate::{Authority, Leaf, Purpose, escrow_signer_uri};
 use super::statement::{
     BackupFacts, CheckpointFacts, ReceiptFacts, backup_statement, checkpoint_statement,
-    escrow_key_statement, receipt_statement,
+    escrow_key_statement, receipt_batch_statement, receipt_statement,
 };
 use super::{CryptoError, EscrowPublicKey};
 
 /// Most verified chains that a [`StatementVerifier`] remembers; a cluster has a handful of nodes.
 const REMEMBERED_CHAINS: usize = 64;
+/// Most receipts that may share a signature.
+const BATCH_LIMIT: usize = 16;
+/// Most that do. With more hashes an answer would pass 1,024 bytes, from which on h2 sends each by itself: that costs as much as a signature.
+const BATCH: usize = 5;
 
 /// A key pair with the certificate that vouches for it.
 pub(super) struct Signer {
@@ -103,12 +107,35 @@ impl NodeSigner {
         self.node
     }
 
-    /// Signs a receipt: 64 bytes.
+    /// Signs a receipt by itself: 64 bytes.
     ///
     /// # Errors
     /// Never expected; if the library refuses.
     pub fn sign_receipt(&self, facts: &ReceiptFacts) -> Result<Bytes, CryptoError> {
         self.signer.sign(&receipt_statement(self.cluster, facts, self.node))
+    }
+
+    /// A signature for each receipt, in their order. Several share the first 64 bytes; behind these each has the hashes of the others.
+    ///
+    /// # Errors
+    /// Never expected; if the library refuses.
+    pub fn sign_receipts(&self, receipts: &[ReceiptFacts]) -> Result<Vec<Bytes>, CryptoError> {
+        let mut signatures = Vec::with_capacity(receipts.len());
+        for batch in receipts.chunks(BATCH) {
+            if let [alone] = batch {
+                signatures.push(self.sign_receipt(alone)?);
+                continue;
+            }
+            let hash = |facts| Sha256::digest(receipt_statement(self.cluster, facts, self.node));
+            let hashes: Vec<[u8; 32]> = batch.iter().map(hash).map(Into::into).collect();
+            let shared = self.signer.sign(&receipt_batch_statement(&hashes))?;
+            signatures.extend((0..hashes.len()).map(|own| {
+                let (before, rest) = hashes.split_at(own);
+                let after = rest.get(1..).unwrap_or_default();
+                Bytes::from([&shared, before.as_flattened(), after.as_flattened()].concat())
+            }));
+        }
+        Ok(signatures)
     }
 
     /// Signs a checkpoint: 64 bytes.
@@ -191,7 +218,16 @@ impl StatementVerifier {
     ) -> Result<(), CryptoError> {
         let leaf = self.leaf(chain, Purpose::Server, now)?;
         expect_uri(&leaf, &Actor::Node(node).spiffe_uri(self.cluster))?;
-        verify(&leaf, &receipt_statement(self.cluster, facts, node), signature)
+        let statement = receipt_statement(self.cluster, facts, node);
+        let (shared, others) = signature.split_at_checked(64).ok_or(CryptoError::BadSignature)?;
+        match others.as_chunks() {
+            ([], []) => verify(&leaf, &statement, shared),
+            (others, []) if others.len() < BATCH_LIMIT => {
+                let hashes = [others, &[Sha256::digest(statement).into()]].concat();
+                verify(&leaf, &receipt_batch_statement(&hashes), shared)
+            }
+            _ => Err(CryptoError::BadSignature),
+        }
     }
 
     /// Checks that this node of the cluster signed this checkpoint, with a certificate that was valid at `when`.

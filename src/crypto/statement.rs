@@ -12,6 +12,7 @@ use super::EscrowPublicKey;
 
 const ESCROW_KEY: &[u8] = b"holdfast escrow key v1\0";
 const RECEIPT: &[u8] = b"holdfast receipt v1\0";
+const RECEIPT_BATCH: &[u8] = b"holdfast receipt batch v1\0";
 const CHECKPOINT: &[u8] = b"holdfast audit checkpoint v1\0";
 const BACKUP: &[u8] = b"holdfast backup v1\0";
 
@@ -89,6 +90,13 @@ pub fn receipt_statement(cluster: ClusterId, facts: &ReceiptFacts, node: NodeId)
     bytes.extend_from_slice(&facts.escrowed_at.as_millis().to_be_bytes());
     bytes.extend_from_slice(&node.get().to_be_bytes());
     bytes
+}
+
+/// What a node signs in place of several [`receipt_statement`]s, given the SHA-256 of each in any order.
+pub fn receipt_batch_statement(hashes: &[[u8; 32]]) -> Vec<u8> {
+    let mut hashes = hashes.to_vec();
+    hashes.sort_unstable();
+    [RECEIPT_BATCH, hashes.as_flattened()].concat()
 }
 
 /// What a node signs: that the audit chain had this head.

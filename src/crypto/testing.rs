@@ -13,10 +13,16 @@ use rcgen::{
 use rustls_pki_types::CertificateDer;
 
 use crate::clock::{Clock as _, SystemClock};
-use crate::domain::{Actor, CertificateKey, ClusterId, DeviceId, NodeId, Timestamp};
+use crate::domain::{
+    Actor, CertificateKey, ClusterId, DeviceId, KeyVersion, NodeId, ProtectorId, Timestamp,
+    VolumeId,
+};
 
 use super::signing::Signer;
-use super::{Authority, IssuerKey, Secret, SigningMaterial, escrow_signer_uri};
+use super::{
+    Authority, CryptoError, IssuerKey, NodeSigner, ReceiptFacts, Secret, SigningMaterial,
+    escrow_signer_uri,
+};
 
 pub(crate) const CLUSTER: ClusterId = ClusterId::from_bytes([0xc1; 16]);
 pub(crate) const DEVICE: DeviceId = DeviceId::from_bytes([0xd1; 16]);
@@ -32,6 +38,25 @@ pub(crate) fn now() -> Timestamp {
 
 pub(crate) fn days_from_now(days: u64) -> Timestamp {
     Timestamp::from_millis(now().as_millis() + days * DAY)
+}
+
+pub(crate) fn receipt_facts() -> ReceiptFacts {
+    ReceiptFacts {
+        device: DEVICE,
+        volume: VolumeId::from_bytes([2; 16]),
+        protector: ProtectorId::from_bytes([3; 16]),
+        version: KeyVersion::new(4),
+        sealed_digest: [5; 32],
+        term: 6,
+        index: 7,
+        audit_sequence: 8,
+        audit_hash: [9; 32],
+        escrowed_at: Timestamp::from_millis(10),
+    }
+}
+
+pub(crate) fn node_signer(made: &Made, node: u64) -> Result<NodeSigner, CryptoError> {
+    NodeSigner::new(CLUSTER, NodeId::new(node), made.chain(), &made.private_key)
 }
 
 pub(crate) fn operator(name: &str) -> Actor {

@@ -11,6 +11,7 @@ use crate::domain::{ClusterId, NodeId, RequestId};
 use crate::state::{Accepted, CommandBody, EpochRecord, Escrow, ReceiptBody, query};
 
 use super::import::Pace;
+use super::receipts::Receipts;
 use super::{Context, Sealing, ServiceError};
 
 /// The escrow key, and the proof that it is the cluster's.
@@ -44,7 +45,7 @@ pub struct EscrowService {
     pub(super) context: Arc<Context>,
     pub(super) sealing: Arc<Sealing>,
     pub(super) import_pace: tokio::sync::Mutex<Pace>,
-    signer: watch::Receiver<Arc<NodeSigner>>,
+    receipts: Receipts,
 }
 
 impl EscrowService {
@@ -54,7 +55,7 @@ impl EscrowService {
         sealing: Arc<Sealing>,
         signer: watch::Receiver<Arc<NodeSigner>>,
     ) -> Self {
-        Self { context, sealing, import_pace: Default::default(), signer }
+        Self { context, sealing, import_pace: Default::default(), receipts: Receipts::new(signer) }
     }
 
     /// The newest escrow key, from the local state: it is signed, so that its age does no harm. A node that is unsealed gives
@@ -109,13 +110,12 @@ impl EscrowService {
             audit_hash: body.audit.hash,
             escrowed_at: body.escrowed_at,
         };
-        // One signer for all of it, whatever comes in between.
-        let signer = Arc::clone(&self.signer.borrow());
-        let signature = signer.sign_receipt(&facts);
+        let signed = self.receipts.sign(facts).await;
+        let (signature, signer) =
+            signed.ok_or(ServiceError::Unexpected("a receipt can't be signed"))?;
         Ok(SignedReceipt {
             cluster: self.context.cluster(),
-            signature: signature
-                .map_err(|_| ServiceError::Unexpected("a receipt can't be signed"))?,
+            signature,
             node: signer.node(),
             signer_chain: signer.chain().to_vec(),
             body,

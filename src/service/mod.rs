@@ -28,6 +28,7 @@ mod own;
 mod peer_unseal;
 mod proposing;
 mod reach;
+mod receipts;
 mod recovery;
 mod refusals;
 mod rekey;

@@ -79,7 +79,11 @@ def signed(file, statement, when, later):
     if uris != [f"spiffe://{file['cluster_id']}/node/{file['node_id']}"]:
         fail(f"signed by {uris}")
     signature = base64.b64decode(file["signature"])
-    if len(signature) != 64:
+    signature, others = signature[:64], signature[64:]
+    if statement.startswith(b"holdfast receipt v1\0") and len(others) in range(32, 481, 32):
+        batch = [others[at : at + 32] for at in range(0, len(others), 32)] + [hashlib.sha256(statement).digest()]
+        statement = b"holdfast receipt batch v1\0" + b"".join(sorted(batch))
+    elif len(signature) != 64 or others:
         fail("no signature")
     r, s = (int.from_bytes(half, "big") for half in (signature[:32], signature[32:]))
     try:

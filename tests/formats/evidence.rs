@@ -61,7 +61,11 @@ impl Files {
             escrowed_at: at,
         };
         let message = v1::Receipt {
-            signature: self.signer.sign_receipt(&facts).unwrap(),
+            signature: self
+                .signer
+                .sign_receipts(&[facts, ReceiptFacts { index: 0, ..facts }])
+                .unwrap()
+                .remove(0),
             signer_chain: self.signer.chain().to_vec(),
             ..v1::Receipt::default()
         };

@@ -152,6 +152,10 @@ receipt = (
 )
 equal("receipt statement", receipt, signed[4][1])
 verify("receipt statement", signed[5][1], receipt)
+shared, other = signed[7][1][:128], bytes.fromhex(signed[7][1][128:])
+batch = b"holdfast receipt batch v1\0" + b"".join(sorted([hashlib.sha256(receipt).digest(), other]))
+equal("batch statement", batch, signed[6][1])
+verify("batch statement", shared, batch)
 
 root = dict(block_with("root key"))
 root_key = bytes.fromhex(root["root key"])

@@ -1,26 +1,9 @@
 use super::*;
-use crate::crypto::testing::{CLUSTER, DEVICE, Made, Order, TestCa, days_from_now, now, operator};
+use crate::crypto::testing::{
+    CLUSTER, Made, Order, TestCa, days_from_now, node_signer, now, operator, receipt_facts as facts,
+};
 use crate::crypto::{CertificateError, statement};
 use crate::domain::{AuditPosition, Epoch, KeyVersion, ProtectorId, VolumeId};
-
-fn facts() -> ReceiptFacts {
-    ReceiptFacts {
-        device: DEVICE,
-        volume: VolumeId::from_bytes([2; 16]),
-        protector: ProtectorId::from_bytes([3; 16]),
-        version: KeyVersion::new(4),
-        sealed_digest: [5; 32],
-        term: 6,
-        index: 7,
-        audit_sequence: 8,
-        audit_hash: [9; 32],
-        escrowed_at: Timestamp::from_millis(10),
-    }
-}
-
-fn node_signer(made: &Made, node: u64) -> Result<NodeSigner, CryptoError> {
-    NodeSigner::new(CLUSTER, NodeId::new(node), made.chain(), &made.private_key)
-}
 
 #[test]
 fn a_receipt_of_a_node_is_accepted_and_a_changed_one_is_not() {
@@ -53,6 +36,45 @@ fn a_receipt_of_a_node_is_accepted_and_a_changed_one_is_not() {
         let node = NodeId::new(1);
         assert!(verifier.receipt(&facts(), node, signer.chain(), other, now()).is_err());
     }
+}
+
+#[test]
+fn a_shared_signature_holds_for_its_own_receipt_only_and_only_as_a_whole() {
+    let ca = TestCa::new("node");
+    let signer = node_signer(&ca.make(&Order::node(1)), 1).unwrap();
+    let verifier = StatementVerifier::new(CLUSTER, ca.authority());
+    let holds = |facts: &ReceiptFacts, signature: &[u8]| {
+        verifier.receipt(facts, signer.node(), signer.chain(), signature, now()).is_ok()
+    };
+    let receipts: Vec<_> = (0..6).map(|index| ReceiptFacts { index, ..facts() }).collect();
+    let signatures = signer.sign_receipts(&receipts).unwrap();
+    assert!(signatures.iter().map(Bytes::len).eq([192, 192, 192, 192, 192, 64]));
+    for (own, signature) in signatures.iter().enumerate() {
+        for (n, facts) in receipts.iter().enumerate() {
+            assert_eq!(holds(facts, signature), n == own, "receipt {n}, signature {own}");
+        }
+    }
+    let whole = &signatures[0][..];
+    let changed = [&whole[..191], &[!whole[191]]].concat();
+    let longer = [whole, &[0]].concat();
+    for other in [&whole[..64], &whole[..160], &changed, &longer] {
+        assert!(!holds(&receipts[0], other), "{} bytes", other.len());
+    }
+}
+
+#[test]
+fn sixteen_receipts_may_share_a_signature_and_no_more() {
+    let (ca, node) = (TestCa::new("node"), NodeId::new(1));
+    let (made, verifier) =
+        (ca.make(&Order::node(1)), StatementVerifier::new(CLUSTER, ca.authority()));
+    let own = Sha256::digest(receipt_statement(CLUSTER, &facts(), node)).into();
+    let holds = |count: u8| {
+        let others: Vec<_> = (1..count).map(|n| [n; 32]).collect();
+        let shared = made.sign(&receipt_batch_statement(&[&others[..], &[own]].concat()));
+        let signature = [&shared, others.as_flattened()].concat();
+        verifier.receipt(&facts(), node, &made.chain(), &signature, now()).is_ok()
+    };
+    assert_eq!([holds(16), holds(17)], [true, false]);
 }
 
 #[test]
@@ -151,8 +173,8 @@ fn no_statement_can_be_read_as_another() {
     let head = AuditPosition { sequence: 8, hash: [9; 32] };
     let facts = CheckpointFacts { head, term: 6, index: 7, time: Timestamp::from_millis(10) };
     let checkpoint = statement::checkpoint_statement(CLUSTER, &facts, NodeId::new(1));
-    let statements = [escrow, receipt, checkpoint];
-    assert_eq!(statements.each_ref().map(Vec::len), [75, 192, 117]);
+    let statements = [escrow, receipt, checkpoint, receipt_batch_statement(&[[1; 32], [2; 32]])];
+    assert_eq!(statements.each_ref().map(Vec::len), [75, 192, 117, 90]);
     let label = |statement: &[u8]| statement.iter().position(|byte| *byte == 0).unwrap();
     for (n, one) in statements.iter().enumerate() {
         for other in &statements[n + 1..] {

@@ -14,18 +14,7 @@ use holdfast_proto::v1;
 const DAY: u64 = 86_400_000;
 
 pub(super) fn facts(escrowed_at: Timestamp) -> ReceiptFacts {
-    ReceiptFacts {
-        device: DEVICE,
-        volume: VolumeId::from_bytes([2; 16]),
-        protector: ProtectorId::from_bytes([3; 16]),
-        version: KeyVersion::new(4),
-        sealed_digest: [5; 32],
-        term: 6,
-        index: 7,
-        audit_sequence: 8,
-        audit_hash: [9; 32],
-        escrowed_at,
-    }
+    ReceiptFacts { escrowed_at, ..crate::crypto::testing::receipt_facts() }
 }
 
 pub(super) fn signed(made: &Made, facts: ReceiptFacts) -> Receipt {
