@@ -30,6 +30,8 @@ use sweep::Sweep;
 
 /// Size from which on a file takes no further batch. Each is kept open. A flush moves a quarter of that at most.
 const FILE_BYTES: u32 = 64 << 20;
+/// With less room on the disk garbage collection moves nothing: that takes room long before it gives any, and the flushes themselves need it.
+const SPARE_BYTES: u64 = 2 * FILE_BYTES as u64;
 /// Under this key the index has the end of the log as it knows it. All other keys are below.
 const END_KEY: Bytes = Bytes::from_static(&[u8::MAX, u8::MAX]);
 
@@ -63,6 +65,7 @@ struct Writer {
     /// Where the next batch goes.
     end: Place,
     file_bytes: u32,
+    spare_bytes: u64,
     sweep: Sweep,
 }
 
@@ -80,7 +83,12 @@ impl ValueLog {
         let pending = Arc::new(writes.into_iter().collect());
         let recent = RwLock::new(Recent { pending, cache: Arc::default() });
         let cache_bytes = usize::try_from(cache_bytes / 2).unwrap_or(usize::MAX);
-        let writer = Mutex::new(Writer { end, file_bytes: FILE_BYTES, sweep: Sweep::default() });
+        let writer = Mutex::new(Writer {
+            end,
+            file_bytes: FILE_BYTES,
+            spare_bytes: SPARE_BYTES,
+            sweep: Sweep::default(),
+        });
         Ok(Self { index, files, recent, cache_bytes, writer })
     }
 
@@ -198,8 +206,10 @@ impl Engine for ValueLog {
         let written = pending.values().flatten().map(|value| value.len() as u64).sum();
         // On a copy: without room this step has to be taken again.
         let mut sweep = writer.sweep.clone();
-        let mut writes =
-            sweep.step(self, writer.end.file, written, u64::from(writer.file_bytes / 4))?;
+        // If the room can't be asked for, the write itself shows what is wrong.
+        let is_short = self.files.available_bytes().is_ok_and(|free| free < writer.spare_bytes);
+        let most = if is_short { 0 } else { writer.file_bytes / 4 };
+        let mut writes = sweep.step(self, writer.end.file, written, most.into())?;
         writes.retain(|(key, _)| !pending.contains_key(key));
         writes.extend(pending.iter().map(|(key, value)| (key.clone(), value.clone())));
         if !self.commit(&mut writer, &writes)? {

@@ -13,6 +13,7 @@ use parking_lot::RwLock;
 use rustix::fs::{Advice, fadvise};
 
 use super::batch;
+use crate::fs::{FileSystem as _, StdFs};
 use crate::storage::view::engine::EngineWrite;
 
 /// A place in the log.
@@ -109,6 +110,11 @@ impl Files {
     /// Bytes of a file.
     pub(super) fn length(&self, number: u32) -> io::Result<u64> {
         self.file(number).map_or(Ok(0), |file| Ok(file.metadata()?.len()))
+    }
+
+    /// Room that their disk has left.
+    pub(super) fn available_bytes(&self) -> io::Result<u64> {
+        StdFs.available_bytes(&self.dir)
     }
 
     /// Has the disk begin to read a value, and does not wait for it.

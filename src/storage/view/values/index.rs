@@ -93,7 +93,8 @@ impl Index {
         })
     }
 
-    /// Sets room aside for writes of these keys: whoever fills the disk from here on finds it taken. False if there is too little.
+    /// Sets room aside for writes of these keys: whoever fills the disk from here on finds it taken, unless sled shortens its file meanwhile. False if
+    /// there is too little.
     pub(super) fn make_room(&self, writes: &[EngineWrite]) -> Result<bool, EngineError> {
         let bytes: u64 = writes.iter().map(|(key, _)| key.len() as u64 + OVERHEAD).sum();
         self.reserve(RESERVE_BYTES + bytes * AMPLIFICATION)

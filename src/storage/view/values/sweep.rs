@@ -48,15 +48,16 @@ impl Sweep {
             let last = page.last().filter(|_| page.len() == PAGE);
             self.next = last.map(|(key, _)| [key, &[0][..]].concat().into());
             for (key, stored) in page {
-                if moved_bytes >= most {
+                let pointer = Pointer::decode(&stored)?;
+                let moves = self.victims.contains(&pointer.at.file);
+                if moves && moved_bytes >= most {
                     self.next = Some(key);
                     return Ok(moved);
                 }
-                let pointer = Pointer::decode(&stored)?;
                 let bytes = batch::HEADER + key.len() as u64 + u64::from(pointer.length);
                 seen += bytes;
                 self.used.entry(pointer.at.file).and_modify(|used| *used += bytes);
-                if self.victims.contains(&pointer.at.file) {
+                if moves {
                     let value = log.follow(&key, stored)?;
                     moved.push((key, value));
                     moved_bytes += bytes;

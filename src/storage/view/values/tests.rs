@@ -127,19 +127,20 @@ fn garbage_is_collected_and_files_without_any_are_left_alone() {
 }
 
 #[test]
-fn one_flush_moves_a_quarter_of_a_file_and_the_next_one_the_rest() {
+fn a_flush_moves_nothing_while_room_is_short_then_a_quarter_of_a_file_and_then_the_rest() {
     let dir = tempfile::tempdir().unwrap();
     let log = open(dir.path());
     flushed(&log, &writes(0..400, Some(1)));
     flushed(&log, &writes(100..400, None));
     // The first of these counts what is in use. A value takes 211 bytes: 78 are the first to reach 16 KiB.
-    let left = [0; 3].map(|_| {
+    let left = [u64::MAX, u64::MAX, 0, 0].map(|spare_bytes| {
+        log.writer.lock().spare_bytes = spare_bytes;
         flushed(&log, &writes(999..1000, None));
         let pointers = log.index.range(&[], &END_KEY, 999).unwrap();
         let is_left = |(_, stored): &&(_, Bytes)| Pointer::decode(stored).unwrap().at.file == 0;
         (pointers.iter().filter(is_left).count(), file(dir.path(), 0).exists())
     });
-    assert_eq!(left, [(100, true), (22, true), (0, false)]);
+    assert_eq!(left, [(100, true), (100, true), (22, true), (0, false)]);
     assert_eq!(all(&log).len(), 100);
 }
 
