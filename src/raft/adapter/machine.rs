@@ -76,13 +76,7 @@ impl StateMachine {
                 (at, state_entry(entry))
             })
             .collect();
-        let bytes = entries.iter().map(|(_, entry)| match entry {
-            state::Entry::Command(command) => command.len(),
-            state::Entry::Blank | state::Entry::Membership { .. } => 0,
-        });
-        let is_small = entries.len() <= INLINE_ENTRIES
-            && bytes.sum::<usize>() <= INLINE_BYTES
-            && !self.applied.view.is_in_doubt();
+        let is_small = is_small(&entries) && !self.applied.view.is_in_doubt();
         let (machine, applied) = (self.machine.clone(), self.applied.clone());
         let is_awaited = responders.iter().any(Option::is_some);
         let apply = move || {
@@ -118,6 +112,14 @@ impl StateMachine {
             .map_err(io::Error::other)?
             .map_err(io::Error::other)
     }
+}
+
+fn is_small(entries: &[(state::Position, state::Entry)]) -> bool {
+    let bytes = entries.iter().map(|(_, entry)| match entry {
+        state::Entry::Command(command) => command.len(),
+        state::Entry::Blank | state::Entry::Membership { .. } => 0,
+    });
+    entries.len() <= INLINE_ENTRIES && bytes.sum::<usize>() <= INLINE_BYTES
 }
 
 /// A batch ends at the indexes whose digests are kept (I4), so that all nodes see the state there.
@@ -255,5 +257,19 @@ impl RaftSnapshotBuilder<TypeConfig> for SnapshotBuilder {
         };
         let meta = raft_meta(file.meta().last, &file.meta().membership)?;
         Ok(openraft::storage::Snapshot { meta, snapshot: file })
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn the_consensus_applies_eight_entries_and_four_kib_itself_and_no_more() {
+        let is_inline = |(entries, bytes)| {
+            let command = state::Entry::Command(vec![0; bytes].into());
+            is_small(&vec![(state::Position { term: 1, index: 1 }, command); entries])
+        };
+        assert_eq!([(8, 512), (8, 513), (9, 1)].map(is_inline), [true, false, false]);
     }
 }
