@@ -150,9 +150,9 @@ fn the_documents_statements_are_what_the_code_makes() {
     writeln!(block, "signature         {}", hex::encode(pair.sign_statement(&escrow))).unwrap();
     writeln!(block, "receipt statement {}", hex::encode(&receipt)).unwrap();
     writeln!(block, "signature         {}", hex::encode(pair.sign_statement(&receipt))).unwrap();
-    let batch = receipt_batch_statement(&[[0xff; 32], Sha256::digest(&receipt).into()]);
+    let batch = receipt_batch_statement(&[[0xff; 32], [0; 32], Sha256::digest(&receipt).into()]);
     writeln!(block, "batch statement   {}", hex::encode(&batch)).unwrap();
-    let signature = [&pair.sign_statement(&batch)[..], &[0xff; 32]].concat();
+    let signature = [&pair.sign_statement(&batch)[..], &[0xff; 32], &[0; 32]].concat();
     writeln!(block, "signature         {}", hex::encode(signature)).unwrap();
     check(&block);
 }

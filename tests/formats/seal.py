@@ -152,8 +152,8 @@ receipt = (
 )
 equal("receipt statement", receipt, signed[4][1])
 verify("receipt statement", signed[5][1], receipt)
-shared, other = signed[7][1][:128], bytes.fromhex(signed[7][1][128:])
-batch = b"holdfast receipt batch v1\0" + b"".join(sorted([hashlib.sha256(receipt).digest(), other]))
+shared, others = signed[7][1][:128], bytes.fromhex(signed[7][1][128:])
+batch = b"holdfast receipt batch v1\0" + b"".join(sorted([hashlib.sha256(receipt).digest(), others[:32], others[32:]]))
 equal("batch statement", batch, signed[6][1])
 verify("batch statement", shared, batch)
 
