@@ -8,23 +8,22 @@ mod controls;
 mod denials;
 mod enrolment;
 mod export;
+mod grants;
 mod groups;
 mod imports;
+mod keyring;
 mod own;
 mod sealed;
 mod session;
 
-use std::collections::{BTreeMap, BTreeSet};
+use std::collections::BTreeMap;
 
 use bytes::Bytes;
 
 use super::codec::{self, CodecError, TableValue};
-use super::records::{Device, Grant, KeyRecord, KeyRef, Keyring, Seal, StoredKey, Volume, keys};
-use super::{EpochRecord, KeySummary, Record, Store, StoreError, Table};
-use crate::domain::{
-    DeviceId, Grants, KeyIdPrefix, KeyVersion, OperatorName, ProtectorId, Reach, Role, Sealed,
-    VolumeId,
-};
+use super::records::{Device, KeyRecord, KeyRef, StoredKey, Volume, keys};
+use super::{KeySummary, Record, Store, StoreError, Table};
+use crate::domain::{DeviceId, KeyIdPrefix, KeyVersion, ProtectorId, Reach, Sealed, VolumeId};
 
 pub(super) use audit::forwarded_from;
 pub use audit::{audit_records, first_audit_record_since, forwarded};
@@ -44,10 +43,14 @@ pub(super) use enrolment::{
 };
 pub use enrolment::{agent_cas, enrolment, moves, token, tokens};
 pub use export::{Exported, ExportedKey, exported};
+pub use grants::{granted, grants, roles_of};
+pub(super) use grants::{granted_from, grants_from};
 pub(super) use groups::{assigned_groups_from, groups_from};
 pub use groups::{devices_in, groups_of};
 pub(super) use imports::{imports_from, summaries_of_imports};
 pub use imports::{keys_at, reports_import};
+pub(super) use keyring::keyring_from;
+pub use keyring::{keyring, seal};
 pub use own::own_account;
 pub(super) use own::own_account_from;
 pub use sealed::{is_needed, sealed_key, sealed_keys};
@@ -356,105 +359,10 @@ pub(super) fn summaries_of_volumes(
     Ok((summaries, truncated))
 }
 
-/// The roles of an operator.
-///
-/// # Errors
-/// A local fault of the store.
-pub fn roles_of(store: &impl Store, operator: &OperatorName) -> Result<BTreeSet<Role>, StoreError> {
-    granted(store, operator).map(|grants| grants.roles())
-}
-
-/// What an operator is granted, and for which devices.
-///
-/// # Errors
-/// A local fault of the store.
-pub fn granted(store: &impl Store, operator: &OperatorName) -> Result<Grants, StoreError> {
-    granted_from(store, operator)
-}
-
-pub(super) fn granted_from(
-    source: &impl Source,
-    operator: &OperatorName,
-) -> Result<Grants, StoreError> {
-    let records = source.range(Table::Grants, &keys::grants_of(operator), &[], Role::ALL.len())?;
-    let grants: Vec<Grant> = decoded(Table::Grants, &records)?;
-    Ok(grants.into_iter().map(|grant| (grant.role, grant.reach)).collect())
-}
-
-/// At most `limit` grants in the order of their operators' names, then of their roles; the first, or those after one.
-///
-/// # Errors
-/// A local fault of the store.
-pub fn grants(
-    store: &impl Store,
-    after_grant: Option<(OperatorName, Role)>,
-    limit: usize,
-) -> Result<Vec<Grant>, StoreError> {
-    let start = after_grant.map(|(operator, role)| after(&codec::grant_key(&operator, role)));
-    let records = store.scan(Table::Grants, &[], start.as_deref().unwrap_or_default(), limit)?;
-    decoded(Table::Grants, &records)
-}
-
-pub(super) fn grants_from(source: &impl Source) -> Result<Vec<Grant>, StoreError> {
-    let mut found = Vec::new();
-    let mut from = Vec::new();
-    loop {
-        let records = source.range(Table::Grants, &[], &from, SCAN_RECORDS)?;
-        found.extend(decoded::<Grant>(Table::Grants, &records)?);
-        match records.last() {
-            Some((key, _)) if records.len() == SCAN_RECORDS => from = after(key),
-            _ => return Ok(found),
-        }
-    }
-}
-
 /// The first key after `key`.
 pub(super) fn after(key: &[u8]) -> Vec<u8> {
     let mut next = Vec::with_capacity(key.len() + 1);
     next.extend_from_slice(key);
     next.push(0);
     next
-}
-
-/// The keyring; `None` before the bootstrap.
-///
-/// # Errors
-/// A local fault of the store; a keyring without signer or epoch is one.
-pub fn keyring(store: &impl Store) -> Result<Option<Keyring>, StoreError> {
-    keyring_from(store)
-}
-
-pub(super) fn keyring_from(source: &impl Source) -> Result<Option<Keyring>, StoreError> {
-    let Some((cluster, root_check)) = record(source, Table::Keyring, keys::ROOT)? else {
-        return Ok(None);
-    };
-    let missing = || StoreError::Corrupt {
-        table: Table::Keyring,
-        what: "the signer or the first epoch is missing".to_owned(),
-    };
-    let signer = record(source, Table::Keyring, keys::SIGNER)?.ok_or_else(missing)?;
-    let mut epochs = Vec::new();
-    let mut from = Vec::new();
-    loop {
-        let records = source.range(Table::Keyring, keys::EPOCH_PREFIX, &from, SCAN_RECORDS)?;
-        epochs.extend(decoded::<EpochRecord>(Table::Keyring, &records)?);
-        match records.last() {
-            Some((key, _)) if records.len() == SCAN_RECORDS => from = after(key),
-            _ => break,
-        }
-    }
-    if epochs.is_empty() {
-        return Err(missing());
-    }
-    let shares = record(source, Table::Keyring, keys::SHARES)?;
-    let agent_cas = agent_cas_from(source)?;
-    Ok(Some(Keyring { cluster, root_check, signer, epochs, shares, agent_cas }))
-}
-
-/// Who sealed the cluster; `None` if it is not sealed.
-///
-/// # Errors
-/// A local fault of the store.
-pub fn seal(store: &impl Store) -> Result<Option<Seal>, StoreError> {
-    record(store, Table::Keyring, keys::SEAL)
 }

@@ -1,7 +1,9 @@
 //! Keys of the tables. They are part of the stored format, like the messages.
 
-use super::{Bytes, DeviceId, KeyRef, OperatorName, ProtectorId, TokenId};
-use crate::domain::{Actor, ApprovalId, DenialSubject, Epoch, Fingerprint, KeyVersion, User};
+use super::{Bytes, DeviceId, KeyRef, OperatorName, ProtectorId};
+use crate::domain::{
+    Actor, ApprovalId, DenialSubject, Epoch, Fingerprint, KeyVersion, TokenId, User,
+};
 
 pub(in crate::state) const HEADS: &[u8] = b"heads";
 pub(in crate::state) const ROOT: &[u8] = b"root";
