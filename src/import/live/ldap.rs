@@ -3,6 +3,8 @@
 //! Nothing is sent without TLS (`ldap://` begins with StartTLS). A directory hides what an account may not read and calls that success, so
 //! the names of all objects are counted too: whoever may not read a recovery key still sees that there is one.
 
+mod tls;
+
 use std::sync::Arc;
 use std::time::Duration;
 
@@ -10,13 +12,7 @@ use http::Uri;
 use ldap3::adapters::PagedResults;
 use ldap3::controls::RawControl;
 use ldap3::{Ldap, LdapConnAsync, LdapConnSettings, LdapError, ResultEntry, Scope};
-use rustls::client::WebPkiServerVerifier;
-use rustls::client::danger::{HandshakeSignatureValid, ServerCertVerified, ServerCertVerifier};
-use rustls::crypto::{CryptoProvider, aws_lc_rs, verify_tls12_signature, verify_tls13_signature};
-use rustls::{
-    CertificateError, ClientConfig, DigitallySignedStruct, RootCertStore, SignatureScheme,
-};
-use rustls_pki_types::{CertificateDer, ServerName, UnixTime};
+use rustls_pki_types::CertificateDer;
 use tokio::task::JoinSet;
 use zeroize::Zeroizing;
 
@@ -231,7 +227,8 @@ impl Session {
         let server: Arc<str> = address.as_str().into();
         let settings = LdapConnSettings::new()
             .set_config(
-                tls(&directory.trust).ok_or_else(|| DirectoryError::NoCa(Arc::clone(&server)))?,
+                tls::config(&directory.trust)
+                    .ok_or_else(|| DirectoryError::NoCa(Arc::clone(&server)))?,
             )
             .set_starttls(true)
             .set_conn_timeout(CONNECT.min(*patience));
@@ -362,117 +359,14 @@ fn failed(server: &Arc<str>, step: &'static str, error: LdapError) -> DirectoryE
             let said = result.text.trim_end_matches('\0');
             DirectoryError::Refused(server, step, format!("result {}, {hint}: {said}", result.rc))
         }
-        LdapError::Io { source } => {
-            let inner = source.get_ref().and_then(|inner| inner.downcast_ref::<rustls::Error>());
-            if let Some(rustls::Error::InvalidCertificate(CertificateError::Other(other))) = inner
-                && let Some(Untrusted(why, fingerprint)) = other.0.downcast_ref()
-            {
-                return DirectoryError::Certificate(server, why.clone(), *fingerprint);
-            }
-            DirectoryError::Connection(server, source.to_string())
-        }
+        LdapError::Io { source } => match tls::refused(&source) {
+            Some((why, fingerprint)) => DirectoryError::Certificate(server, why, fingerprint),
+            None => DirectoryError::Connection(server, source.to_string()),
+        },
         LdapError::EndOfStream | LdapError::ResultRecv { .. } | LdapError::OpSend { .. } => {
             DirectoryError::Broken(server, step)
         }
         error => DirectoryError::Connection(server, error.to_string()),
-    }
-}
-
-/// TLS 1.2 will do: domain controllers before Windows Server 2022 have no other. `None` if there is no CA to trust.
-fn tls(trust: &Trust) -> Option<Arc<ClientConfig>> {
-    let provider = Arc::new(aws_lc_rs::default_provider());
-    let check = match trust {
-        Trust::Pinned(fingerprint) => Check::Pinned(*fingerprint),
-        Trust::Cas(cas) => {
-            let mut roots = RootCertStore::empty();
-            roots.add_parsable_certificates(cas.iter().cloned());
-            let roots = Arc::new(roots);
-            let verifier =
-                WebPkiServerVerifier::builder_with_provider(roots, Arc::clone(&provider));
-            Check::Cas(verifier.build().ok()?)
-        }
-    };
-    let verifier = Arc::new(Verifier { check, provider: Arc::clone(&provider) });
-    let config = ClientConfig::builder_with_provider(provider)
-        .with_protocol_versions(rustls::ALL_VERSIONS)
-        .ok()?
-        .dangerous()
-        .with_custom_certificate_verifier(verifier)
-        .with_no_client_auth();
-    Some(Arc::new(config))
-}
-
-/// A certificate that isn't trusted, and why.
-#[derive(Debug, thiserror::Error)]
-#[error("{0}")]
-struct Untrusted(String, Fingerprint);
-
-#[derive(Debug)]
-enum Check {
-    Cas(Arc<WebPkiServerVerifier>),
-    Pinned(Fingerprint),
-}
-
-/// Verifies as usual, or by one fingerprint, and says which certificate it refuses.
-#[derive(Debug)]
-struct Verifier {
-    check: Check,
-    provider: Arc<CryptoProvider>,
-}
-
-impl ServerCertVerifier for Verifier {
-    fn verify_server_cert(
-        &self,
-        end_entity: &CertificateDer<'_>,
-        intermediates: &[CertificateDer<'_>],
-        server_name: &ServerName<'_>,
-        ocsp_response: &[u8],
-        now: UnixTime,
-    ) -> Result<ServerCertVerified, rustls::Error> {
-        let fingerprint = Fingerprint::of(end_entity);
-        let why = match &self.check {
-            Check::Pinned(pinned) if *pinned == fingerprint => {
-                return Ok(ServerCertVerified::assertion());
-            }
-            Check::Pinned(pinned) => format!("it is not {pinned}"),
-            Check::Cas(verifier) => {
-                let verified = verifier.verify_server_cert(
-                    end_entity,
-                    intermediates,
-                    server_name,
-                    ocsp_response,
-                    now,
-                );
-                match verified {
-                    Ok(verified) => return Ok(verified),
-                    Err(error) => error.to_string(),
-                }
-            }
-        };
-        let untrusted = Untrusted(why, fingerprint);
-        Err(CertificateError::Other(rustls::OtherError(Arc::new(untrusted))).into())
-    }
-
-    fn verify_tls12_signature(
-        &self,
-        message: &[u8],
-        cert: &CertificateDer<'_>,
-        dss: &DigitallySignedStruct,
-    ) -> Result<HandshakeSignatureValid, rustls::Error> {
-        verify_tls12_signature(message, cert, dss, &self.provider.signature_verification_algorithms)
-    }
-
-    fn verify_tls13_signature(
-        &self,
-        message: &[u8],
-        cert: &CertificateDer<'_>,
-        dss: &DigitallySignedStruct,
-    ) -> Result<HandshakeSignatureValid, rustls::Error> {
-        verify_tls13_signature(message, cert, dss, &self.provider.signature_verification_algorithms)
-    }
-
-    fn supported_verify_schemes(&self) -> Vec<SignatureScheme> {
-        self.provider.signature_verification_algorithms.supported_schemes()
     }
 }
 

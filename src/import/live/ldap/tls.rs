@@ -1,0 +1,122 @@
+//! TLS to a domain controller: its certificate is verified by CAs, or pinned.
+
+use std::sync::Arc;
+
+use rustls::client::WebPkiServerVerifier;
+use rustls::client::danger::{HandshakeSignatureValid, ServerCertVerified, ServerCertVerifier};
+use rustls::crypto::{CryptoProvider, aws_lc_rs, verify_tls12_signature, verify_tls13_signature};
+use rustls::{
+    CertificateError, ClientConfig, DigitallySignedStruct, RootCertStore, SignatureScheme,
+};
+use rustls_pki_types::{CertificateDer, ServerName, UnixTime};
+
+use super::Trust;
+use crate::domain::Fingerprint;
+
+/// TLS 1.2 will do: domain controllers before Windows Server 2022 have no other. `None` if there is no CA to trust.
+pub(super) fn config(trust: &Trust) -> Option<Arc<ClientConfig>> {
+    let provider = Arc::new(aws_lc_rs::default_provider());
+    let check = match trust {
+        Trust::Pinned(fingerprint) => Check::Pinned(*fingerprint),
+        Trust::Cas(cas) => {
+            let mut roots = RootCertStore::empty();
+            roots.add_parsable_certificates(cas.iter().cloned());
+            let roots = Arc::new(roots);
+            let verifier =
+                WebPkiServerVerifier::builder_with_provider(roots, Arc::clone(&provider));
+            Check::Cas(verifier.build().ok()?)
+        }
+    };
+    let verifier = Arc::new(Verifier { check, provider: Arc::clone(&provider) });
+    let config = ClientConfig::builder_with_provider(provider)
+        .with_protocol_versions(rustls::ALL_VERSIONS)
+        .ok()?
+        .dangerous()
+        .with_custom_certificate_verifier(verifier)
+        .with_no_client_auth();
+    Some(Arc::new(config))
+}
+
+/// Why a certificate was refused and which one, if that is what a connection failed of.
+pub(super) fn refused(error: &std::io::Error) -> Option<(String, Fingerprint)> {
+    let error = error.get_ref()?.downcast_ref()?;
+    let rustls::Error::InvalidCertificate(CertificateError::Other(other)) = error else {
+        return None;
+    };
+    let Untrusted(why, fingerprint) = other.0.downcast_ref()?;
+    Some((why.clone(), *fingerprint))
+}
+
+/// A certificate that isn't trusted, and why.
+#[derive(Debug, thiserror::Error)]
+#[error("{0}")]
+struct Untrusted(String, Fingerprint);
+
+#[derive(Debug)]
+enum Check {
+    Cas(Arc<WebPkiServerVerifier>),
+    Pinned(Fingerprint),
+}
+
+/// Verifies as usual, or by one fingerprint, and says which certificate it refuses.
+#[derive(Debug)]
+struct Verifier {
+    check: Check,
+    provider: Arc<CryptoProvider>,
+}
+
+impl ServerCertVerifier for Verifier {
+    fn verify_server_cert(
+        &self,
+        end_entity: &CertificateDer<'_>,
+        intermediates: &[CertificateDer<'_>],
+        server_name: &ServerName<'_>,
+        ocsp_response: &[u8],
+        now: UnixTime,
+    ) -> Result<ServerCertVerified, rustls::Error> {
+        let fingerprint = Fingerprint::of(end_entity);
+        let why = match &self.check {
+            Check::Pinned(pinned) if *pinned == fingerprint => {
+                return Ok(ServerCertVerified::assertion());
+            }
+            Check::Pinned(pinned) => format!("it is not {pinned}"),
+            Check::Cas(verifier) => {
+                let verified = verifier.verify_server_cert(
+                    end_entity,
+                    intermediates,
+                    server_name,
+                    ocsp_response,
+                    now,
+                );
+                match verified {
+                    Ok(verified) => return Ok(verified),
+                    Err(error) => error.to_string(),
+                }
+            }
+        };
+        let untrusted = Untrusted(why, fingerprint);
+        Err(CertificateError::Other(rustls::OtherError(Arc::new(untrusted))).into())
+    }
+
+    fn verify_tls12_signature(
+        &self,
+        message: &[u8],
+        cert: &CertificateDer<'_>,
+        dss: &DigitallySignedStruct,
+    ) -> Result<HandshakeSignatureValid, rustls::Error> {
+        verify_tls12_signature(message, cert, dss, &self.provider.signature_verification_algorithms)
+    }
+
+    fn verify_tls13_signature(
+        &self,
+        message: &[u8],
+        cert: &CertificateDer<'_>,
+        dss: &DigitallySignedStruct,
+    ) -> Result<HandshakeSignatureValid, rustls::Error> {
+        verify_tls13_signature(message, cert, dss, &self.provider.signature_verification_algorithms)
+    }
+
+    fn supported_verify_schemes(&self) -> Vec<SignatureScheme> {
+        self.provider.signature_verification_algorithms.supported_schemes()
+    }
+}
