@@ -1,6 +1,7 @@
 //! `holdfast audit`: reading the audit chain, and verifying it on this machine.
 
-mod file;
+mod evidence;
+mod export;
 mod times;
 
 use std::path::PathBuf;
@@ -8,7 +9,8 @@ use std::path::PathBuf;
 use holdfast_proto::v1;
 use serde::Serialize;
 
-use self::file::{ExportArgs, VerifyArgs};
+use self::evidence::VerifyArgs;
+use self::export::ExportArgs;
 pub(super) use self::times::TimeArgs;
 use super::named::{self, NamedDevice};
 use super::values::guid;
@@ -76,7 +78,7 @@ pub(super) async fn run(context: &Context, command: AuditCommand) -> Done {
     if let AuditCommand::Verify(args) = &command
         && let Some(path) = &args.file
     {
-        return file::verify(context, path, args, known(args)?);
+        return evidence::verify(context, path, args, known(args)?);
     }
     let client = context.connection.client()?;
     match command {
@@ -96,9 +98,9 @@ pub(super) async fn run(context: &Context, command: AuditCommand) -> Done {
         AuditCommand::Verify(args) => {
             context.printer.print(&verify(&client, known(&args)?).await?)?;
         }
-        AuditCommand::Export(args) => return file::export(context, &client, &args).await,
+        AuditCommand::Export(args) => return export::export(context, &client, &args).await,
         AuditCommand::Checkpoint { out, stale } => {
-            return file::checkpoint(context, &client, &out, stale).await;
+            return evidence::checkpoint(context, &client, &out, stale).await;
         }
     }
     Ok(Exit::Ok)

@@ -1,4 +1,4 @@
-//! The audit chain in files: exporting it, keeping signed checkpoints, and verifying both without any server.
+//! Exports the audit chain into a file. An export that was interrupted can be continued.
 
 use std::fs::{File, OpenOptions};
 use std::io::{BufReader, BufWriter, Seek as _, SeekFrom};
@@ -8,16 +8,15 @@ use std::path::{Path, PathBuf};
 use serde::Serialize;
 
 use super::times::{TimeArgs, first_at};
-use crate::cli::out_file::{OutFile, refuse_existing, sync_directory};
-use crate::cli::receipt::{failed, open, pinned_ca, read_receipt};
+use crate::cli::out_file::{refuse_existing, sync_directory};
+use crate::cli::receipt::failed;
 use crate::cli::{Context, Done};
 use crate::client::evidence::{
-    Anchor, Checkpoint, EvidenceError, ExportHead, ExportWriter, ReceiptWanted, Resumable,
-    VerifiedExport, resumable, verify_export,
+    EvidenceError, ExportHead, ExportWriter, Resumable, VerifiedExport, resumable, verify_export,
 };
 use crate::client::{AuditFilter, Client};
 use crate::clock::{Clock as _, SystemClock};
-use crate::console::{CliError, Exit, Sheet, Show, time};
+use crate::console::{CliError, Exit, Sheet, Show};
 use crate::domain::AuditPosition;
 
 /// What to export, and where to.
@@ -51,23 +50,6 @@ impl ExportArgs {
         };
         Ok((first, last))
     }
-}
-
-/// What to hold an exported file against.
-#[derive(Debug, clap::Args)]
-pub(in crate::cli) struct VerifyArgs {
-    /// File that `audit export` made: it is verified without any server. Without a file the servers' chain is
-    #[arg(value_name = "FILE")]
-    pub(super) file: Option<PathBuf>,
-    /// File with signed checkpoints that the chain must contain, one on each line; may be given several times
-    #[arg(long, value_name = "FILE", requires = "file")]
-    checkpoint: Vec<PathBuf>,
-    /// Receipt whose audit record the chain must contain; may be given several times
-    #[arg(long, value_name = "FILE", requires = "file")]
-    receipt: Vec<PathBuf>,
-    /// The chain must contain this record: its number and its hash, as a receipt or an earlier `head` gave them
-    #[arg(long, value_name = "NUMBER:HASH")]
-    pub(super) known: Option<String>,
 }
 
 /// Exports the chain into a file, which has its name once it is complete.
@@ -257,63 +239,6 @@ fn is_same(left: &ExportHead, wanted: &ExportHead, bounded: bool) -> bool {
     left.cluster_id == wanted.cluster_id && left.first == wanted.first && left.last == last
 }
 
-/// Gets a signed checkpoint and keeps it in a file.
-pub(super) async fn checkpoint(
-    context: &Context,
-    client: &Client,
-    out: &Path,
-    stale: bool,
-) -> Done {
-    let file = OutFile::create(out)?;
-    let checkpoint = client.audit_checkpoint(stale).await?;
-    let line = checkpoint.to_line();
-    let line = line.map_err(|error| CliError::failed(format!("making JSON: {error}")))?;
-    file.write(line.as_bytes())?;
-    context.printer.print(&CheckpointView::from(&checkpoint))?;
-    Ok(Exit::Ok)
-}
-
-/// Verifies an export against all that is known from elsewhere.
-pub(super) fn verify(
-    context: &Context,
-    path: &Path,
-    args: &VerifyArgs,
-    known: Option<(u64, [u8; 32])>,
-) -> Done {
-    let now = SystemClock.now();
-    let mut anchors = Vec::new();
-    if !args.checkpoint.is_empty() || !args.receipt.is_empty() {
-        let ca = pinned_ca(context)?;
-        for path in &args.checkpoint {
-            let checkpoints = Checkpoint::read_all(BufReader::new(open(path)?), &ca, now);
-            let checkpoints = checkpoints
-                .map_err(|error| failed(path, "the checkpoint doesn't verify", &error))?;
-            anchors.extend(checkpoints.iter().map(Anchor::from));
-        }
-        for path in &args.receipt {
-            let wanted = ReceiptWanted::default();
-            let verified = read_receipt(path, ca.clone(), &wanted, now)?;
-            anchors.push(Anchor::from(&verified.receipt));
-        }
-    }
-    if let Some((sequence, hash)) = known {
-        let position = AuditPosition { sequence, hash };
-        let source = "what you know".to_owned();
-        anchors.push(Anchor { position, cluster: None, time: None, source });
-    }
-    let verified = verify_export(BufReader::new(open(path)?), &anchors);
-    let verified = verified.map_err(|error| match error {
-        // No sign of tampering, and no proof that there was none.
-        EvidenceError::Earlier { .. } | EvidenceError::Part { .. } => {
-            let what = format!("the audit export may be incomplete: {}: {error}", path.display());
-            CliError::new(Exit::Partial, what).because("EXPORT_ENDS_EARLIER")
-        }
-        error => failed(path, "the audit export doesn't verify", &error),
-    })?;
-    context.printer.print(&FileView::from(&verified))?;
-    Ok(Exit::Ok)
-}
-
 /// A finished export.
 #[derive(Debug, Serialize)]
 struct ExportedView {
@@ -344,85 +269,6 @@ impl Show for ExportedView {
         Sheet::new().line(format!(
             "{records} records, {first} to {last}, are in {file}; the last one has the hash {head_hash}"
         ))
-    }
-}
-
-/// A checkpoint that was kept.
-#[derive(Debug, Serialize)]
-struct CheckpointView {
-    cluster_id: String,
-    sequence: u64,
-    hash: String,
-    index: u64,
-    time_ms: u64,
-    signed_by_node: u64,
-}
-
-impl From<&Checkpoint> for CheckpointView {
-    fn from(checkpoint: &Checkpoint) -> Self {
-        let facts = &checkpoint.facts;
-        Self {
-            cluster_id: checkpoint.cluster.to_string(),
-            sequence: facts.head.sequence,
-            hash: hex::encode(facts.head.hash),
-            index: facts.index,
-            time_ms: facts.time.as_millis(),
-            signed_by_node: checkpoint.node.get(),
-        }
-    }
-}
-
-impl Show for CheckpointView {
-    fn sheet(&self) -> Sheet {
-        Sheet::new().facts([
-            ("record", self.sequence.to_string()),
-            ("hash", self.hash.clone()),
-            ("log index", self.index.to_string()),
-            ("time", time(self.time_ms)),
-            ("checkpoint", format!("verified, signed by node {}", self.signed_by_node)),
-        ])
-    }
-}
-
-/// An export that holds.
-#[derive(Debug, Serialize)]
-struct FileView {
-    verified: bool,
-    cluster_id: String,
-    first: u64,
-    last: u64,
-    records: u64,
-    head_hash: String,
-    anchors: u64,
-    known_to: u64,
-}
-
-impl From<&VerifiedExport> for FileView {
-    fn from(export: &VerifiedExport) -> Self {
-        Self {
-            verified: true,
-            cluster_id: export.head.cluster_id.to_string(),
-            first: export.head.first,
-            last: export.end.sequence,
-            records: export.records,
-            head_hash: hex::encode(export.end.hash),
-            anchors: export.anchors,
-            known_to: export.known_to,
-        }
-    }
-}
-
-impl Show for FileView {
-    fn sheet(&self) -> Sheet {
-        let Self { first, last, records, head_hash, anchors, known_to, .. } = self;
-        let held =
-            format!("the chain holds: {records} records, {first} to {last}, head {head_hash}");
-        let shown = match anchors {
-            0 => "nothing proves that its end was not cut off, or that all of it was not forged: give --checkpoint".to_owned(),
-            _ if known_to == last => format!("all of it matches what was signed or is known elsewhere ({anchors} times)"),
-            _ => format!("up to record {known_to} it matches what was signed or is known elsewhere; for the rest only the hash chain was checked"),
-        };
-        Sheet::new().line(held).line(shown)
     }
 }
 
