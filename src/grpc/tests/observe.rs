@@ -19,10 +19,19 @@ async fn slow(request: Request<Body>) -> Result<Response<Body>, Infallible> {
     Ok(Response::new(Body::empty()))
 }
 
-async fn call(body: Body) -> Code {
+async fn answer(body: Body) -> Response<Body> {
     let observed = Observe::new(RpcMetrics::new(Default::default()), 1).layer(service_fn(slow));
-    let answer = observed.oneshot(Request::new(body)).await.unwrap();
-    Status::from_header_map(answer.headers()).map_or(Code::Ok, |status| status.code())
+    observed.oneshot(Request::new(body)).await.unwrap()
+}
+
+async fn call(body: Body) -> Code {
+    Status::from_header_map(answer(body).await.headers()).map_or(Code::Ok, |status| status.code())
+}
+
+/// HTTP/2 puts no value that is called sensitive into its table of headers.
+#[tokio::test(start_paused = true)]
+async fn the_id_of_a_request_pushes_no_other_header_out_of_the_table() {
+    assert!(answer(Body::empty()).await.headers()["x-request-id"].is_sensitive());
 }
 
 #[tokio::test(start_paused = true)]

@@ -2,6 +2,7 @@
 
 use holdfast_proto::v1;
 use prost::Message as _;
+use sha2::{Digest as _, Sha256};
 use tonic_types::StatusExt as _;
 
 use super::super::*;
@@ -12,7 +13,7 @@ use crate::client::Receipt;
 use crate::crypto::testing::{CLUSTER, Order, TestCa, now, rng};
 use crate::crypto::{
     CheckpointFacts, KeyringParts, RootKey, Secret, SigningMaterial, checkpoint_statement,
-    escrow_key_statement, escrow_signer_uri, receipt_statement,
+    escrow_key_statement, escrow_signer_uri, receipt_batch_statement, receipt_statement,
 };
 use crate::domain::{Actor, NodeId};
 use crate::fuzzing::{NOW, issue, node_ca, sign, signer};
@@ -45,6 +46,10 @@ pub(crate) fn seeds() -> Vec<crate::fuzzing::Seed> {
     let signature = sign(&receipt_statement(CLUSTER, &facts, node));
     let receipt = v1::Receipt { signature, ..answer(&signer, &facts) };
     let saved = Receipt { cluster: CLUSTER, facts, node, message: receipt.clone() };
+    let hashes = [Sha256::digest(receipt_statement(CLUSTER, &facts, node)).into(), [7; 32]];
+    let signature = [&sign(&receipt_batch_statement(&hashes))[..], &hashes[1]].concat().into();
+    let shared = v1::Receipt { signature, ..receipt.clone() };
+    let saved_shared = Receipt { cluster: CLUSTER, facts, node, message: shared.clone() };
     let facts = CheckpointFacts { head: chain[1].head(), term: 3, index: 99, time: NOW };
     let checkpoint = Checkpoint {
         cluster: CLUSTER,
@@ -82,6 +87,8 @@ pub(crate) fn seeds() -> Vec<crate::fuzzing::Seed> {
         ("audit_export", "two-records", export(&chain).into_bytes()),
         ("audit_checkpoints", "two", line.repeat(2).into_bytes()),
         ("receipt", "saved", saved.to_file().unwrap().into_bytes()),
+        ("receipt", "shared", saved_shared.to_file().unwrap().into_bytes()),
+        ("server_answer", "shared-receipt", shared.encode_to_vec()),
         ("server_answer", "escrow-key", escrow_key.encode_to_vec()),
         ("server_answer", "receipt", receipt.encode_to_vec()),
         ("server_answer", "records", page.encode_to_vec()),
