@@ -66,6 +66,8 @@ struct Writer {
     end: Place,
     file_bytes: u32,
     spare_bytes: u64,
+    /// Whether the last flush found less room than that.
+    is_short: bool,
     sweep: Sweep,
 }
 
@@ -87,6 +89,7 @@ impl ValueLog {
             end,
             file_bytes: FILE_BYTES,
             spare_bytes: SPARE_BYTES,
+            is_short: false,
             sweep: Sweep::default(),
         });
         Ok(Self { index, files, recent, cache_bytes, writer })
@@ -208,6 +211,14 @@ impl Engine for ValueLog {
         let mut sweep = writer.sweep.clone();
         // If the room can't be asked for, the write itself shows what is wrong.
         let is_short = self.files.available_bytes().is_ok_and(|free| free < writer.spare_bytes);
+        match (std::mem::replace(&mut writer.is_short, is_short), is_short) {
+            (false, true) => tracing::warn!(
+                needed_bytes = writer.spare_bytes,
+                "too little disk space is left to compact the view; make room"
+            ),
+            (true, false) => tracing::info!("the view is compacted again"),
+            _ => {}
+        }
         let most = if is_short { 0 } else { writer.file_bytes / 4 };
         let mut writes = sweep.step(self, writer.end.file, written, most.into())?;
         writes.retain(|(key, _)| !pending.contains_key(key));
