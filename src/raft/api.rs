@@ -318,7 +318,7 @@ pub struct PeerTls {
 /// Raft's times.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub struct RaftTimes {
-    /// How often a leader says that it is there.
+    /// How long a heartbeat may take. Their interval follows from it: see `guard/pace.rs`.
     pub heartbeat: Duration,
     /// Shortest silence before a follower stands.
     pub election_min: Duration,

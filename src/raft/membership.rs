@@ -27,9 +27,9 @@ const CHANGE_DEADLINE: Duration = Duration::from_secs(30);
 const CATCH_UP_DEADLINE: Duration = Duration::from_secs(3);
 /// How often it is looked how far it is meanwhile.
 const ASK_AGAIN: Duration = Duration::from_millis(50);
-/// A member that has not answered the leader for this long is not counted on.
-const ANSWERS_WITHIN: Duration = Duration::from_millis(500);
-/// The same in heartbeats, if those are rare.
+/// A member that has not answered the leader for this long is not counted on. An idle leader asks every 200 ms.
+const ANSWERS_WITHIN: Duration = Duration::from_millis(600);
+/// The same in the times that a heartbeat may take, if that is longer.
 const ANSWERS_WITHIN_BEATS: u32 = 4;
 /// How long a change of members waits for a majority that answers.
 const ANSWER_PATIENCE: Duration = Duration::from_secs(3);

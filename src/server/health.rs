@@ -35,10 +35,11 @@ pub(super) async fn keep(
             shown = Some(ready);
         }
         let may_have_changed = async {
-            tokio::time::sleep(EVERY).await;
+            let not_before = tokio::time::Instant::now() + EVERY;
             if ready {
                 readiness.context.consensus().while_led(FRESH_FOR).await;
             }
+            tokio::time::sleep_until(not_before).await;
         };
         tokio::select! {
             () = may_have_changed => {}

@@ -117,6 +117,26 @@ async fn within(millis: u64, is_so: impl Fn() -> bool) -> bool {
     false
 }
 
+#[test]
+fn an_idle_leader_sends_a_heartbeat_every_200_ms_and_outlasts_300_ms_of_silence() {
+    tell(1, (5, 5), |mut ops| async move {
+        make_cluster(&mut ops).await;
+        ops.world.stopping.store(true, Ordering::Relaxed);
+        assert!(within(2_000, || ops.world.working.load(Ordering::Relaxed) == 0).await);
+        let id = leader(&mut ops, 1).await;
+        let (leader, followers) = (node(&ops, id), [id % 3 + 1, (id + 1) % 3 + 1]);
+        let (age, term) = (|| leader.freshness().age.as_millis(), leader.metrics().term);
+        assert!(within(5_000, || age() >= 190).await, "it leaves out no heartbeat");
+        assert!(!within(5_000, || age() > 220).await, "it leaves out more than one");
+        // At the worst moment: just before the next heartbeat.
+        assert!(within(1_000, || age() >= 190).await);
+        followers.iter().for_each(|follower| turmoil::hold(host(id), host(*follower)));
+        sleep(Duration::from_millis(300)).await;
+        followers.iter().for_each(|follower| turmoil::release(host(id), host(*follower)));
+        assert!(!within(2_000, || leader.metrics().term != term).await, "there was an election");
+    });
+}
+
 /// Found by reading openraft. The followers could as well have elected another leader while their answers were on the way.
 #[test]
 fn answers_that_were_given_before_a_read_do_not_confirm_it() {

@@ -134,7 +134,7 @@ impl Consensus {
         self.raft.is_leader()
     }
 
-    /// How often a leader says that it is there.
+    /// How long a heartbeat may take.
     pub(crate) fn heartbeat(&self) -> Duration {
         Duration::from_millis(self.raft.config().heartbeat_interval)
     }

@@ -10,6 +10,7 @@ use std::time::Duration;
 use bytes::Bytes;
 use holdfast_proto::peer::v1 as pb;
 
+use super::ticker::Ticker;
 use crate::domain::{NodeId, Timestamp};
 use crate::raft::api::Member;
 use crate::raft::applied::StateAt;
@@ -77,8 +78,7 @@ pub(crate) async fn ask_others(node: &Node) -> (Vec<(NodeId, pb::CompareResponse
 
 /// Compares this node with all others, again and again; ends with the node.
 pub(crate) async fn watch(node: Node) {
-    let mut tick = tokio::time::interval(ASK);
-    tick.set_missed_tick_behavior(tokio::time::MissedTickBehavior::Delay);
+    let mut tick = Ticker::new(node.0.started, ASK);
     while !node.ending() {
         tick.tick().await;
         let (answers, members) = ask_others(&node).await;

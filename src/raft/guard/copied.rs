@@ -7,6 +7,7 @@
 use std::sync::atomic::Ordering;
 use std::time::Duration;
 
+use super::ticker::Ticker;
 use crate::raft::node::Node;
 
 /// How often it is looked whether a leader is there.
@@ -20,8 +21,7 @@ pub(super) async fn watch(node: Node) {
     tracing::warn!(
         "this data directory is a copy that was taken while the server was frozen, or the server was killed then: no vote until a leader has brought it up to date"
     );
-    let mut tick = tokio::time::interval(LOOK);
-    tick.set_missed_tick_behavior(tokio::time::MissedTickBehavior::Delay);
+    let mut tick = Ticker::new(node.0.started, LOOK);
     let mut votes = false;
     loop {
         tick.tick().await;

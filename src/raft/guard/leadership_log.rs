@@ -6,12 +6,13 @@
 use std::collections::BTreeSet;
 use std::time::Duration;
 
+use super::ticker::Ticker;
 use crate::domain::NodeId;
 use crate::raft::adapter::consensus::last_answers;
 use crate::raft::node::Node;
 
-/// How often a node looks.
-const LOOK: Duration = Duration::from_millis(250);
+/// How often a node looks: when an idle leader is awake anyway.
+const LOOK: Duration = super::pace::LONGEST_PERIOD;
 /// A member that has not answered its leader for so long is called silent.
 const SILENT: Duration = Duration::from_secs(1);
 
@@ -35,8 +36,7 @@ enum Change {
 
 /// Tells of changes; ends with the node.
 pub(crate) async fn watch(node: Node) {
-    let mut tick = tokio::time::interval(LOOK);
-    tick.set_missed_tick_behavior(tokio::time::MissedTickBehavior::Delay);
+    let mut tick = Ticker::new(node.0.started, LOOK);
     let mut told = Seen::default();
     // How long this node has led: a member had no chance to answer before.
     let mut led_since = None;

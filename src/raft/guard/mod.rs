@@ -11,6 +11,7 @@ mod room;
 mod snapshot_turn;
 pub(crate) mod snapshots;
 mod standstill;
+mod ticker;
 mod undelivered;
 mod upgrade;
 

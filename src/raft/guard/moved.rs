@@ -6,6 +6,7 @@ use holdfast_proto::peer::v1 as pb;
 use tokio::time::Instant;
 use tonic::{Code, Request};
 
+use super::ticker::Ticker;
 use crate::domain::NodeId;
 use crate::raft::api::Member;
 use crate::raft::membership::{Change, change_to_wire};
@@ -21,8 +22,7 @@ const ANSWER: Duration = Duration::from_secs(15);
 
 /// Keeps the file of addresses, and tells the others if this node has moved; ends with the node.
 pub(crate) async fn watch(node: Node) {
-    let mut tick = tokio::time::interval(LOOK);
-    tick.set_missed_tick_behavior(tokio::time::MissedTickBehavior::Delay);
+    let mut tick = Ticker::new(node.0.started, LOOK);
     let own = Member {
         id: node.0.identity.id,
         peer_address: node.0.options.peer_address.clone(),

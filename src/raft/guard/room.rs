@@ -2,6 +2,7 @@
 
 use std::time::Duration;
 
+use super::ticker::Ticker;
 use crate::domain::NodeId;
 use crate::raft::api::MemberStatus;
 use crate::raft::membership::Change;
@@ -13,8 +14,7 @@ const LOOK: Duration = Duration::from_secs(1);
 /// Gives leadership away when the disk is full or the clock is far off, and notices a log that can't be written any
 /// more.
 pub(super) async fn watch(node: Node) {
-    let mut tick = tokio::time::interval(LOOK);
-    tick.set_missed_tick_behavior(tokio::time::MissedTickBehavior::Delay);
+    let mut tick = Ticker::new(node.0.started, LOOK);
     let mut stays = false;
     loop {
         tick.tick().await;

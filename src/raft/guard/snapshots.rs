@@ -12,6 +12,7 @@ use holdfast_proto::peer::v1::SnapshotTurn;
 use tokio::time::Instant;
 
 use super::snapshot_turn;
+use super::ticker::Ticker;
 use crate::causes::with_causes;
 use crate::raft::node::Node;
 use crate::state::{Position, StoreError};
@@ -31,8 +32,7 @@ const AFTER_FAILURE: Duration = Duration::from_secs(30);
 /// Takes snapshots when the log has grown to the size of the last one, and looks at those that others refuse; ends
 /// with the node.
 pub(crate) async fn watch(node: Node) {
-    let mut tick = tokio::time::interval(LOOK);
-    tick.set_missed_tick_behavior(tokio::time::MissedTickBehavior::Delay);
+    let mut tick = Ticker::new(node.0.started, LOOK);
     let mut growth = Growth::default();
     let mut not_before = Instant::now();
     let mut scrub_at = Instant::now();

@@ -35,7 +35,7 @@ const TENURE: Duration = Duration::from_secs(5);
 const ELECTION_TIMEOUTS: u32 = 3;
 
 /// What a leader knows of itself at one look.
-#[derive(Debug, Clone, Copy)]
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
 struct Sight {
     term: u64,
     last: u64,
@@ -59,6 +59,11 @@ struct Tenure {
 impl Tenure {
     fn new(now: Instant, first: Sight) -> Self {
         Self { begun: now, first, late: None, waiting: VecDeque::new() }
+    }
+
+    /// Whether a look that sees the same as the last one would change nothing.
+    fn is_at_rest(&self) -> bool {
+        self.waiting.is_empty() && self.late.is_none()
     }
 
     /// If something is wrong for too long: the last entry of the look before this one. It has such a start that a question that is asked
@@ -96,12 +101,23 @@ pub(crate) async fn watch(node: Node) {
     let mut tick = tokio::time::interval(LOOK);
     tick.set_missed_tick_behavior(tokio::time::MissedTickBehavior::Delay);
     let mut tenure: Option<Tenure> = None;
+    let (mut news, mut seen) = (node.0.link.raft.news(), None);
     loop {
+        // An idle server does not wake up for this.
+        if seen.is_none() || tenure.as_ref().is_some_and(Tenure::is_at_rest) {
+            while sight(&node) == seen {
+                if news.changed().await.is_err() {
+                    return;
+                }
+                tick.reset();
+            }
+        }
         let now = tick.tick().await;
         if node.ending() {
             return;
         }
-        let Some(seen) = sight(&node) else {
+        seen = sight(&node);
+        let Some(seen) = seen else {
             tenure = None;
             continue;
         };

@@ -105,7 +105,7 @@ layer! {
 layer! {
     /// Raft's times.
     RaftLayer {
-        /// Interval of the leader's heartbeats, in milliseconds.
+        /// Time that a heartbeat may take, in milliseconds; also their interval, up to 200. An idle leader leaves out every second one.
         #[arg(id = "raft-heartbeat-ms", long = "raft-heartbeat-ms", env = "HOLDFAST_RAFT_HEARTBEAT_MS")]
         heartbeat_ms: u64,
         /// Shortest time without a heartbeat before a follower starts an election, in milliseconds.
