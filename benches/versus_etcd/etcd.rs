@@ -187,7 +187,11 @@ impl Etcd {
                 return Ok(*number);
             }
             if Instant::now() > deadline {
-                bail!("etcd has no leader after {READY:?}; see {}", self.log().display());
+                // The log goes with the directory.
+                let log = std::fs::read_to_string(self.log())?;
+                let last = log.lines().skip(log.lines().count().saturating_sub(20));
+                let last = last.collect::<Vec<_>>().join("\n");
+                bail!("etcd has no leader after {READY:?}; its log ends:\n{last}");
             }
             tokio::time::sleep(Duration::from_millis(50)).await;
         }
