@@ -151,7 +151,7 @@ pub struct LogConfig {
 /// Raft's times, in milliseconds.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize)]
 pub struct RaftConfig {
-    /// How often a leader says that it is there.
+    /// How long a heartbeat may take; their interval follows from it.
     pub heartbeat_ms: u64,
     /// Shortest silence before a follower stands.
     pub election_min_ms: u64,
