@@ -118,7 +118,7 @@ async fn within(millis: u64, is_so: impl Fn() -> bool) -> bool {
 }
 
 #[test]
-fn an_idle_leader_sends_a_heartbeat_every_200_ms_and_outlasts_300_ms_of_silence() {
+fn an_idle_leader_sends_a_heartbeat_every_200_ms_and_outlasts_300_ms_of_silence_but_not_750() {
     tell(1, (5, 5), |mut ops| async move {
         make_cluster(&mut ops).await;
         ops.world.stopping.store(true, Ordering::Relaxed);
@@ -134,6 +134,12 @@ fn an_idle_leader_sends_a_heartbeat_every_200_ms_and_outlasts_300_ms_of_silence(
         sleep(Duration::from_millis(300)).await;
         followers.iter().for_each(|follower| turmoil::release(host(id), host(*follower)));
         assert!(!within(2_000, || leader.metrics().term != term).await, "there was an election");
+        // At the best moment: just after one.
+        assert!(within(1_000, || age() <= 20).await);
+        followers.iter().for_each(|follower| turmoil::hold(host(id), host(*follower)));
+        let stands = |id: &u64| node(&ops, *id).metrics().term != term;
+        assert!(within(750, || followers.iter().any(stands)).await, "there is no election");
+        followers.iter().for_each(|follower| turmoil::release(host(id), host(*follower)));
     });
 }
 
