@@ -1,28 +1,26 @@
 //! The peer port: every call proves who sends it and whom it is for, and a state that differs raises an alarm (I4, I7).
 
-use std::pin::Pin;
+mod impostor;
+
 use std::time::Duration;
 
 use bytes::Bytes;
-use futures::{Stream, StreamExt as _};
+use futures::StreamExt as _;
 use holdfast::cli::local_cluster::wait_for;
 use holdfast::cli::pki::{CaKind, IssuedPaths};
 use holdfast::crypto::Authority;
 use holdfast::domain::NodeId;
 use holdfast::raft::peer::{CLUSTER, FROM_INCARNATION, FROM_NODE, TO_INCARNATION, TO_NODE};
-use holdfast::tls::{
-    Connector, Identity, IncomingOptions, incoming, peer_client_config, peer_port_config,
-};
+use holdfast::tls::{Connector, Identity, peer_client_config};
 use holdfast_proto::peer::v1 as pb;
 use holdfast_proto::peer::v1::peer_service_client::PeerServiceClient;
-use holdfast_proto::peer::v1::peer_service_server::{PeerService, PeerServiceServer};
 use holdfast_proto::v1;
-use tokio::sync::watch;
 use tonic::service::interceptor::InterceptedService;
-use tonic::transport::{Channel, Endpoint, Server};
-use tonic::{Code, Request, Response, Status, Streaming};
+use tonic::transport::{Channel, Endpoint};
+use tonic::{Code, Request, Status};
 use uuid::Uuid;
 
+use self::impostor::Impostor;
 use crate::freeze::writer;
 use crate::harness::{Harness, LIMIT, new_escrow, new_key};
 
@@ -330,128 +328,6 @@ async fn a_member_moves_at_its_own_word_alone_and_never_while_it_answers_where_i
         let change = Some(pb::membership_request::Change::Relocate(moved));
         let refused = client.membership(pb::MembershipRequest { change }).await.unwrap_err();
         assert!(refused.message().contains(words), "{refused}");
-    }
-}
-
-/// Answers in the place of a node.
-#[derive(Default)]
-struct Impostor {
-    /// What it says when it is greeted.
-    greeting: Option<pb::HelloResponse>,
-    /// An index at which the others' state is known to them. Its own is another one.
-    index: u64,
-}
-
-impl Impostor {
-    /// Serves with the node's certificate; where, and what to end it by.
-    async fn serve(
-        self,
-        harness: &Harness,
-        node: u64,
-        address: &str,
-    ) -> (String, tokio::task::AbortHandle) {
-        let listener = tokio::net::TcpListener::bind(address).await.unwrap();
-        let address = listener.local_addr().unwrap().to_string();
-        let config =
-            peer_port_config(&node_ca(harness), &identity(&harness.node_identity(node))).unwrap();
-        let connections =
-            incoming(listener, watch::Sender::new(config).subscribe(), IncomingOptions::default());
-        let server = Server::builder().add_service(PeerServiceServer::new(self));
-        (address, tokio::spawn(server.serve_with_incoming(connections)).abort_handle())
-    }
-}
-
-type Never<T> = Pin<Box<dyn Stream<Item = Result<T, Status>> + Send>>;
-
-fn silent<T>() -> Result<Response<T>, Status> {
-    Err(Status::unavailable("only the state is told here"))
-}
-
-#[tonic::async_trait]
-impl PeerService for Impostor {
-    type AppendStream = Never<pb::AppendResponse>;
-    type ForwardStream = Never<pb::ForwardResponse>;
-
-    async fn compare(
-        &self,
-        _: Request<pb::CompareRequest>,
-    ) -> Result<Response<pb::CompareResponse>, Status> {
-        let now = std::time::UNIX_EPOCH.elapsed().unwrap().as_millis();
-        let indexes = self.index.saturating_sub(50)..self.index + 50;
-        Ok(Response::new(pb::CompareResponse {
-            now_ms: u64::try_from(now).unwrap(),
-            states: indexes
-                .map(|index| pb::StateDigest { index, digest: Bytes::from_static(&[7; 32]) })
-                .collect(),
-            snapshot_turn: pb::SnapshotTurn::Unspecified.into(),
-        }))
-    }
-
-    async fn hello(
-        &self,
-        _: Request<pb::HelloRequest>,
-    ) -> Result<Response<pb::HelloResponse>, Status> {
-        self.greeting.clone().map_or_else(silent, |greeting| Ok(Response::new(greeting)))
-    }
-    async fn append(
-        &self,
-        _: Request<Streaming<pb::AppendRequest>>,
-    ) -> Result<Response<Self::AppendStream>, Status> {
-        silent()
-    }
-    async fn vote(
-        &self,
-        _: Request<pb::VoteRequest>,
-    ) -> Result<Response<pb::VoteResponse>, Status> {
-        silent()
-    }
-    async fn pre_vote(
-        &self,
-        _: Request<pb::VoteRequest>,
-    ) -> Result<Response<pb::VoteResponse>, Status> {
-        silent()
-    }
-    async fn install_snapshot(
-        &self,
-        _: Request<Streaming<pb::SnapshotChunk>>,
-    ) -> Result<Response<pb::InstallSnapshotResponse>, Status> {
-        silent()
-    }
-    async fn transfer_leader(
-        &self,
-        _: Request<pb::TransferLeaderRequest>,
-    ) -> Result<Response<pb::TransferLeaderResponse>, Status> {
-        silent()
-    }
-    async fn forward(
-        &self,
-        _: Request<Streaming<pb::ForwardRequest>>,
-    ) -> Result<Response<Self::ForwardStream>, Status> {
-        silent()
-    }
-    async fn read_index(
-        &self,
-        _: Request<pb::ReadIndexRequest>,
-    ) -> Result<Response<pb::ReadIndexResponse>, Status> {
-        silent()
-    }
-    async fn status(
-        &self,
-        _: Request<pb::StatusRequest>,
-    ) -> Result<Response<pb::StatusResponse>, Status> {
-        silent()
-    }
-    async fn membership(
-        &self,
-        _: Request<pb::MembershipRequest>,
-    ) -> Result<Response<pb::MembershipResponse>, Status> {
-        silent()
-    }
-    async fn freeze(
-        &self,
-        _: Request<pb::FreezeRequest>,
-    ) -> Result<Response<pb::FreezeResponse>, Status> {
-        silent()
     }
 }
 

@@ -1,0 +1,137 @@
+//! A peer port that says what a test wants, with the certificate of a node.
+
+use std::pin::Pin;
+
+use bytes::Bytes;
+use futures::Stream;
+use holdfast::tls::{IncomingOptions, incoming, peer_port_config};
+use holdfast_proto::peer::v1 as pb;
+use holdfast_proto::peer::v1::peer_service_server::{PeerService, PeerServiceServer};
+use tokio::sync::watch;
+use tonic::transport::Server;
+use tonic::{Request, Response, Status, Streaming};
+
+use super::{identity, node_ca};
+use crate::harness::Harness;
+
+/// Answers in the place of a node.
+#[derive(Default)]
+pub(super) struct Impostor {
+    /// What it says when it is greeted.
+    pub(super) greeting: Option<pb::HelloResponse>,
+    /// An index at which the others' state is known to them. Its own is another one.
+    pub(super) index: u64,
+}
+
+impl Impostor {
+    /// Serves with the node's certificate; where, and what to end it by.
+    pub(super) async fn serve(
+        self,
+        harness: &Harness,
+        node: u64,
+        address: &str,
+    ) -> (String, tokio::task::AbortHandle) {
+        let listener = tokio::net::TcpListener::bind(address).await.unwrap();
+        let address = listener.local_addr().unwrap().to_string();
+        let config =
+            peer_port_config(&node_ca(harness), &identity(&harness.node_identity(node))).unwrap();
+        let connections =
+            incoming(listener, watch::Sender::new(config).subscribe(), IncomingOptions::default());
+        let server = Server::builder().add_service(PeerServiceServer::new(self));
+        (address, tokio::spawn(server.serve_with_incoming(connections)).abort_handle())
+    }
+}
+
+type Never<T> = Pin<Box<dyn Stream<Item = Result<T, Status>> + Send>>;
+
+fn silent<T>() -> Result<Response<T>, Status> {
+    Err(Status::unavailable("only the state is told here"))
+}
+
+#[tonic::async_trait]
+impl PeerService for Impostor {
+    type AppendStream = Never<pb::AppendResponse>;
+    type ForwardStream = Never<pb::ForwardResponse>;
+
+    async fn compare(
+        &self,
+        _: Request<pb::CompareRequest>,
+    ) -> Result<Response<pb::CompareResponse>, Status> {
+        let now = std::time::UNIX_EPOCH.elapsed().unwrap().as_millis();
+        let indexes = self.index.saturating_sub(50)..self.index + 50;
+        Ok(Response::new(pb::CompareResponse {
+            now_ms: u64::try_from(now).unwrap(),
+            states: indexes
+                .map(|index| pb::StateDigest { index, digest: Bytes::from_static(&[7; 32]) })
+                .collect(),
+            snapshot_turn: pb::SnapshotTurn::Unspecified.into(),
+        }))
+    }
+
+    async fn hello(
+        &self,
+        _: Request<pb::HelloRequest>,
+    ) -> Result<Response<pb::HelloResponse>, Status> {
+        self.greeting.clone().map_or_else(silent, |greeting| Ok(Response::new(greeting)))
+    }
+    async fn append(
+        &self,
+        _: Request<Streaming<pb::AppendRequest>>,
+    ) -> Result<Response<Self::AppendStream>, Status> {
+        silent()
+    }
+    async fn vote(
+        &self,
+        _: Request<pb::VoteRequest>,
+    ) -> Result<Response<pb::VoteResponse>, Status> {
+        silent()
+    }
+    async fn pre_vote(
+        &self,
+        _: Request<pb::VoteRequest>,
+    ) -> Result<Response<pb::VoteResponse>, Status> {
+        silent()
+    }
+    async fn install_snapshot(
+        &self,
+        _: Request<Streaming<pb::SnapshotChunk>>,
+    ) -> Result<Response<pb::InstallSnapshotResponse>, Status> {
+        silent()
+    }
+    async fn transfer_leader(
+        &self,
+        _: Request<pb::TransferLeaderRequest>,
+    ) -> Result<Response<pb::TransferLeaderResponse>, Status> {
+        silent()
+    }
+    async fn forward(
+        &self,
+        _: Request<Streaming<pb::ForwardRequest>>,
+    ) -> Result<Response<Self::ForwardStream>, Status> {
+        silent()
+    }
+    async fn read_index(
+        &self,
+        _: Request<pb::ReadIndexRequest>,
+    ) -> Result<Response<pb::ReadIndexResponse>, Status> {
+        silent()
+    }
+    async fn status(
+        &self,
+        _: Request<pb::StatusRequest>,
+    ) -> Result<Response<pb::StatusResponse>, Status> {
+        silent()
+    }
+    async fn membership(
+        &self,
+        _: Request<pb::MembershipRequest>,
+    ) -> Result<Response<pb::MembershipResponse>, Status> {
+        silent()
+    }
+    async fn freeze(
+        &self,
+        _: Request<pb::FreezeRequest>,
+    ) -> Result<Response<pb::FreezeResponse>, Status> {
+        silent()
+    }
+}
