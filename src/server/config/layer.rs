@@ -105,7 +105,7 @@ layer! {
 layer! {
     /// Raft's times.
     RaftLayer {
-        /// Time that a heartbeat may take, in milliseconds; also their interval, up to 200. An idle leader leaves out every second one.
+        /// Timeout and interval of heartbeats, in milliseconds. An idle leader waits up to twice as long between them; none waits more than 200 ms.
         #[arg(id = "raft-heartbeat-ms", long = "raft-heartbeat-ms", env = "HOLDFAST_RAFT_HEARTBEAT_MS")]
         heartbeat_ms: u64,
         /// Shortest time without a heartbeat before a follower starts an election, in milliseconds.

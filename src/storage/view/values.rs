@@ -216,7 +216,7 @@ impl Engine for ValueLog {
                 needed_bytes = writer.spare_bytes,
                 "too little disk space is left to compact the view; make room"
             ),
-            (true, false) => tracing::info!("the view is compacted again"),
+            (true, false) => tracing::info!("there is enough disk space to compact the view again"),
             _ => {}
         }
         let most = if is_short { 0 } else { writer.file_bytes / 4 };
