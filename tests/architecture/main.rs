@@ -11,6 +11,7 @@
 )]
 
 mod alarms;
+mod audit_actions;
 mod circles;
 mod supply_chain;
 
