@@ -90,6 +90,7 @@ operations! {
     OrderRotation: Has(OrderRotations);
     ListNamesakes: Has(ChangeGroups);
     JoinDevice: Has(ChangeGroups);
+    UnjoinDevice: Has(ChangeGroups);
     ConfirmRestore: Has(ChangeCluster);
     ListGrants: Has(ReadGrants);
     GrantRole: Has(ChangeGrants);

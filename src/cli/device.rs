@@ -48,6 +48,8 @@ pub(super) enum DeviceCommand {
     },
     /// List imported devices that an agent of the same name may be, or say that they are the same
     Join(join::JoinArgs),
+    /// Revert a join: move imported keys back to the name that they were imported under
+    Unjoin(join::UnjoinArgs),
     /// Put devices into groups, take them out, and show which they are in
     #[command(subcommand)]
     Group(group::GroupCommand),
@@ -79,6 +81,7 @@ pub(super) async fn run(context: &Context, command: DeviceCommand) -> Done {
             Ok(Exit::Ok)
         }
         DeviceCommand::Join(args) => join::run(context, args).await,
+        DeviceCommand::Unjoin(args) => join::unjoin(context, args).await,
         DeviceCommand::Group(command) => group::run(context, command).await,
         DeviceCommand::Report(args) => device_report::run(context, args).await,
     }

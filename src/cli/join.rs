@@ -14,12 +14,49 @@ use crate::domain::DeviceId;
 pub(super) struct JoinArgs {
     /// Only those of this name
     host_name: Option<String>,
-    /// Join all that are certain, whose name one device alone has and who reports one of the keys: the keys that were imported by it are the device's from then on
+    /// Join every imported name that exactly one device reports, together with one of its key ids.
+    /// A device can report any name and key id. A join gives the help desk of the device's group
+    /// access to the imported keys; they never appear in self-service
     #[arg(long)]
     yes: bool,
-    /// Join the device with this id, though it is not certain. Be sure that it is the machine: its users get the keys
+    /// Join the device with this id although the match is ambiguous. Verify the machine first
     #[arg(long, value_name = "ID", value_parser = guid::<DeviceId>, requires = "host_name")]
     device: Option<DeviceId>,
+}
+
+/// Arguments of `holdfast device unjoin`.
+#[derive(Debug, clap::Args)]
+pub(super) struct UnjoinArgs {
+    /// The full name that the keys were imported under (the column "imported as" of `device join`),
+    /// or the id in the audit record of the join
+    imported: String,
+}
+
+/// The result of `holdfast device unjoin`.
+#[derive(Serialize)]
+struct UnjoinView {
+    imported: String,
+    imported_id: String,
+    /// False if the name was not joined.
+    changed: bool,
+}
+
+impl Show for UnjoinView {
+    fn sheet(&self) -> Sheet {
+        let Self { imported, imported_id, changed } = self;
+        Sheet::new().line(if *changed {
+            format!("the keys imported as {imported} were moved back to device {imported_id}")
+        } else {
+            format!("{imported} was not joined; nothing was changed")
+        })
+    }
+}
+
+pub(super) async fn unjoin(context: &Context, UnjoinArgs { imported }: UnjoinArgs) -> Done {
+    let id = imported.parse().unwrap_or_else(|_| DeviceId::of_name(&imported));
+    let changed = context.connection.client()?.unjoin_device(id).await?;
+    context.printer.print(&UnjoinView { imported, imported_id: id.to_string(), changed })?;
+    Ok(Exit::Ok)
 }
 
 /// Devices of one name.
@@ -45,7 +82,7 @@ impl Show for NamesakesView {
             let which = if both.joined {
                 "joined"
             } else if both.ambiguous {
-                "not certain: look at the machine, then give --device"
+                "ambiguous: verify the machine, then pass --device"
             } else {
                 ""
             };
@@ -60,7 +97,7 @@ impl Show for NamesakesView {
         if self.devices.iter().all(|both| both.joined || both.ambiguous) {
             return sheet;
         }
-        sheet.line("nothing was changed; with --yes the keys that were imported by these names are the devices' own")
+        sheet.line("nothing was changed; these matches rest on what the devices report about themselves. Pass --yes to join them; `holdfast device unjoin` reverts a join")
     }
 }
 

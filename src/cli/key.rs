@@ -275,6 +275,9 @@ async fn disclose(context: &Context, client: &Client, args: DiscloseArgs) -> Don
             "warning: this is not a well-formed key; the device's agent sealed something else",
         );
     }
+    if disclosure.key.device_denied {
+        context.printer.progress(format!("warning: {}", crate::views::DENIED));
+    }
     context.printer.print(&DisclosureView::from(&disclosure))?;
     if let Some(said) = package? {
         context.printer.progress(said);

@@ -285,7 +285,7 @@ impl Show for RestoredView {
     fn sheet(&self) -> Sheet {
         let sheet = Sheet::new()
             .line(format!(
-                "node {} has the state as it was at {} (log index {}). What came after that is missing; devices escrow missing keys by themselves.",
+                "node {} has the state as it was at {} (log index {}). What came after that is missing; agents that can unlock their volumes escrow new keys, and the others need their passphrase.",
                 self.node_id,
                 time(self.newest_command_ms),
                 self.log_index

@@ -35,7 +35,8 @@ pub(super) enum TokenCommand {
 /// Whom a token is for.
 #[derive(Debug, clap::Args)]
 pub(super) struct CreateArgs {
-    /// The one device that may enrol with it: its id, or its host name if it has called before
+    /// The one device that may enrol with it: its id, or its host name if it has called before.
+    /// The keys that it then escrows are only in the groups that `device group add` assigns
     #[arg(long, value_name = "DEVICE", value_parser = named::device, required_unless_present = "group")]
     device: Option<NamedDevice>,
     /// Group of the devices that may enrol with it

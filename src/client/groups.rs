@@ -108,6 +108,20 @@ impl Client {
         Ok(answer.await?.changed)
     }
 
+    /// Reverts the join of the device that an import created for a host name. Returns false if that
+    /// device was not joined.
+    ///
+    /// # Errors
+    /// If the caller is not an administrator, the device is unknown, or no server answers.
+    pub async fn unjoin_device(&self, imported: DeviceId) -> Result<bool, ClientError> {
+        let imported_id = imported.to_string();
+        let message = v1::UnjoinDeviceRequest { request_id: new_request_id(), imported_id };
+        let answer = self.call(&message, |channel, request| async move {
+            AdminServiceClient::new(channel).unjoin_device(request).await
+        });
+        Ok(answer.await?.changed)
+    }
+
     /// The groups of a device, ascending.
     ///
     /// # Errors

@@ -102,23 +102,28 @@ uuid_id!(
     Incarnation, "incarnation"
 );
 
+/// The last four bytes of every device id that is derived from a host name.
+const NAME_DERIVED_SUFFIX: [u8; 4] = *b"name";
+
 impl DeviceId {
-    /// Of a machine that an import knows by its name alone, with its domain if there is one. It follows from the name, in which case doesn't
-    /// count, so that every import of the machine means the same. (A UUID of version 8, which no firmware has.)
+    /// Returns the id of a machine that an import knows only by its host name (with its domain,
+    /// if there is one). ASCII case is ignored, so every import of the machine gives the same id.
+    ///
+    /// The id is a version 8 UUID with a fixed suffix. Anybody can compute it, so the suffix
+    /// reserves it: no agent can use such an id, either before or after the import.
     pub fn of_name(host_name: &str) -> Self {
         let mut hash = Sha256::new();
         hash.update("holdfast imported device v1\0");
         hash.update(host_name.to_ascii_lowercase());
         let mut bytes = [0; 16];
-        bytes.iter_mut().zip(hash.finalize()).for_each(|(byte, hashed)| *byte = hashed);
+        let source = hash.finalize().into_iter().take(12).chain(NAME_DERIVED_SUFFIX);
+        bytes.iter_mut().zip(source).for_each(|(byte, from)| *byte = from);
         Self(uuid::Builder::from_custom_bytes(bytes).into_uuid())
     }
-}
 
-impl DeviceId {
-    /// Whether it may have been made of a name. Some firmware has such a UUID as well.
-    pub fn may_be_of_name(&self) -> bool {
-        self.0.get_version_num() == 8
+    /// Returns true if the id is in the range that is reserved for [`DeviceId::of_name`].
+    pub fn is_name_derived(&self) -> bool {
+        self.0.get_version_num() == 8 && self.as_bytes().ends_with(&NAME_DERIVED_SUFFIX)
     }
 }
 
@@ -289,7 +294,7 @@ mod tests {
     #[test]
     fn a_device_that_only_its_name_is_known_of_has_the_id_that_the_formats_say() {
         let id = DeviceId::of_name("PC-0042.corp.example");
-        assert_eq!(id.to_string(), "a1e53441-aaac-8b25-8335-37304f9b605a");
+        assert_eq!(id.to_string(), "a1e53441-aaac-8b25-8335-37306e616d65");
     }
 
     #[test]

@@ -35,6 +35,9 @@ pub const REPLY_KEYS: usize = 200;
 pub const RECORDS_PER_DEVICE: u64 = 200;
 /// Compliance reports that a device may send in the time that it has for one record. Each takes one of the places of [`REMEMBERED_REQUESTS`].
 pub const REPORTS_PER_RECORD: u64 = 20;
+/// Maximum number of installations that are examined for one imported key because they report its
+/// id or its host name. With more than this, the key is treated as being under dual control.
+pub const IMPORT_CLAIMANTS: usize = 64;
 /// Most users of a device.
 pub const DEVICE_USERS: usize = 32;
 /// Most items on a page or in a streamed message.

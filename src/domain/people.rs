@@ -123,10 +123,12 @@ impl User {
         self.name.as_str()
     }
 
-    /// Whether both are the same account: case does not count in either part.
+    /// Returns true if both name the same account. Only the case of ASCII letters is ignored:
+    /// Unicode case mapping would merge distinct accounts (the Kelvin sign lowercases to `k`), and
+    /// its tables differ between program versions.
     pub fn is_same(&self, other: &Self) -> bool {
-        let same = |one: &str, two: &str| one.to_lowercase() == two.to_lowercase();
-        same(self.domain(), other.domain()) && same(self.name(), other.name())
+        self.domain().eq_ignore_ascii_case(other.domain())
+            && self.name().eq_ignore_ascii_case(other.name())
     }
 }
 

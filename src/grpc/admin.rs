@@ -30,6 +30,7 @@ serve! { admin_service_server::AdminService {
     order_rotation(OrderRotationRequest) -> OrderRotationResponse: OrderRotation;
     list_namesakes(ListNamesakesRequest) -> ListNamesakesResponse: ListNamesakes => namesakes;
     join_device(JoinDeviceRequest) -> JoinDeviceResponse: JoinDevice;
+    unjoin_device(UnjoinDeviceRequest) -> UnjoinDeviceResponse: UnjoinDevice;
     confirm_restore(ConfirmRestoreRequest) -> ConfirmRestoreResponse: ConfirmRestore;
     list_device_groups(ListDeviceGroupsRequest) -> ListDeviceGroupsResponse: ListDeviceGroups => groups;
 } }
@@ -232,6 +233,12 @@ ask!(v1::JoinDeviceRequest, Change, |request| {
         id,
         CommandBody::JoinDevice { imported, device: decode::id("device_id", &request.device_id)? },
     ))
+});
+
+ask!(v1::UnjoinDeviceRequest, Change, |request| {
+    let id = decode::request_id(&request.request_id)?;
+    let imported = decode::id("imported_id", &request.imported_id)?;
+    Ok((id, CommandBody::UnjoinDevice { imported }))
 });
 
 ask!(v1::ConfirmRestoreRequest, Change, |request| {

@@ -74,6 +74,7 @@ pub(super) fn key_summary(key: &KeySummary) -> v1::KeySummary {
         host_name: key.host_name.to_string(),
         users: users(&key.users),
         device_shared: key.device_shared,
+        device_denied: key.device_denied,
         imported_by: key.imported_by.as_ref().map(ToString::to_string).unwrap_or_default(),
     }
 }

@@ -7,7 +7,7 @@ use holdfast_proto::v1::find_keys_request::Query;
 use crate::auth::Permit;
 use crate::domain::{DeviceId, KeyVersion, ProtectorId, REASONS, Reason, RequestId, VolumeId};
 use crate::service::{Answer, Disclosure, ServiceError};
-use crate::state::{Accepted, CommandBody, Disclose, FindQuery, KeyRef, KeySummary, query};
+use crate::state::{Accepted, CommandBody, Disclose, FindQuery, KeyRef, KeySummary};
 
 use super::api::{Api, serve};
 use super::gate::{Ask, Change, ask};
@@ -46,10 +46,7 @@ impl Api {
         permit: Permit,
         (device, volume, page): (DeviceId, Option<VolumeId>, Page<KeyRef>),
     ) -> Result<v1::ListKeysResponse, ServiceError> {
-        let (after, limit) = (page.after, page.limit());
-        let found = self.context.see_device(&permit, device, move |view| {
-            query::key_history(view, device, volume, after, limit)
-        });
+        let found = self.recovery.key_history(&permit, (device, volume), page.after, page.limit());
         let found = found.await?;
         let place = |key: &KeySummary| KeyRef { protector: key.protector, version: key.version };
         let (keys, next_page_token) = page.cut(&found, encode::key_summary, place);
@@ -59,9 +56,9 @@ impl Api {
     async fn disclose(
         &self,
         permit: Permit,
-        (id, disclose, with_package): (RequestId, Disclose, bool),
+        (id, disclose): (RequestId, Disclose),
     ) -> Result<v1::DiscloseKeyResponse, ServiceError> {
-        encode(&self.recovery.disclose(&permit, id, disclose, with_package).await?)
+        encode(&self.recovery.disclose(&permit, id, disclose).await?)
     }
 
     async fn own_keys(
@@ -69,7 +66,7 @@ impl Api {
         permit: Permit,
         (): (),
     ) -> Result<v1::ListOwnKeysResponse, ServiceError> {
-        let keys = self.reports.own_keys(&permit).await?;
+        let keys = self.recovery.own_keys(&permit).await?;
         Ok(v1::ListOwnKeysResponse { keys: keys.iter().map(own_key).collect() })
     }
 
@@ -116,7 +113,7 @@ ask!(v1::ListKeysRequest, (DeviceId, Option<VolumeId>, Page<KeyRef>), |request| 
 });
 
 impl Ask for v1::DiscloseKeyRequest {
-    type Wanted = (RequestId, Disclose, bool);
+    type Wanted = (RequestId, Disclose);
 
     fn read(self) -> Result<Self::Wanted, ServiceError> {
         let id = decode::request_id(&self.request_id)?;
@@ -127,8 +124,9 @@ impl Ask for v1::DiscloseKeyRequest {
             user: self.user.map(decode::named_user).transpose()?,
             ticket: decode::name("ticket", self.ticket)?,
             approval: decode::optional_approval(self.approval_id)?,
+            with_package: self.include_key_package,
         };
-        Ok((id, disclose, self.include_key_package))
+        Ok((id, disclose))
     }
 
     fn key(&self) -> Option<ProtectorId> {

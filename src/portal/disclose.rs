@@ -130,7 +130,7 @@ impl Asked {
 fn may_be(one: &User, other: &User) -> bool {
     let [a, b] = [one, other].map(|user| {
         let domain = user.domain().split('.').next().unwrap_or_default();
-        (domain.to_lowercase(), user.name().to_lowercase())
+        (domain.to_ascii_lowercase(), user.name().to_ascii_lowercase())
     });
     a.1 == b.1 && (a.0 == b.0 || a.0.is_empty() || b.0.is_empty())
 }

@@ -172,6 +172,7 @@ mod tests {
             user: Some(User::new("CORP", "eve").unwrap()),
             ticket: Text::default(),
             approval: None,
+            with_package: false,
         })
     }
 

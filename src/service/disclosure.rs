@@ -104,7 +104,7 @@ fn reached(
     let most = usize::try_from(limits::APPROVALS).unwrap_or(usize::MAX);
     let mut found = Vec::new();
     for approval in query::approvals(view, after, most)? {
-        if found.len() < limit && reach.covers(&query::groups_of(view, approval.device)?) {
+        if found.len() < limit && query::covers_key(view, reach, approval.key)? {
             found.push(approval);
         }
     }

@@ -8,7 +8,7 @@ use std::time::Duration;
 use super::context::new_request_id;
 use super::{Context, ServiceError, host_names};
 use crate::domain::{AuditRecord, Text, User, limits};
-use crate::state::{CommandBody, Forwarded, Identity, StateVersion, query};
+use crate::state::{CommandBody, Forwarded, StateVersion, query};
 
 /// Where audit records are forwarded to.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
@@ -100,16 +100,22 @@ impl Context {
         Ok(if begun { None } else { Some(self.heads()?.audit.sequence) })
     }
 
-    /// Whose keys a record is about: the users of its device. Where several machines go by one id, these may be another machine's, and only
-    /// the user whom the record names is sure.
+    /// Returns the users to notify about an audit record: the present users of the installation
+    /// that its key belongs to, and the users who were known when the key was escrowed.
     ///
     /// # Errors
     /// If the local store fails.
     pub fn concerned(&self, record: &AuditRecord) -> Result<Vec<User>, ServiceError> {
-        let Some(device) = record.device else { return Ok(Vec::new()) };
-        let device = query::device(self.consensus().view(), device)?;
-        let own = device.filter(|device| device.identity != Identity::Shared);
-        Ok(own.map_or_else(|| record.user.iter().cloned().collect(), |device| device.users))
+        let Some(protector) = record.protector else { return Ok(Vec::new()) };
+        let key = query::key(self.consensus().view(), protector, record.version)?;
+        let Some(key) = key else { return Ok(Vec::new()) };
+        let mut users = key.summary.users;
+        for former in key.users_at_escrow {
+            if !users.iter().any(|user| user.is_same(&former)) {
+                users.push(former);
+            }
+        }
+        Ok(users)
     }
 
     /// For how long the oldest record that a destination lacks has been waiting; zero if it has all.

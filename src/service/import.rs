@@ -182,7 +182,7 @@ fn known(
     (device, protector): (DeviceId, ProtectorId),
 ) -> Result<Vec<SealedKey>, StoreError> {
     let mut known = by_id(view, protector)?;
-    if DeviceId::new(protector.uuid()).may_be_of_name() {
+    if DeviceId::new(protector.uuid()).is_name_derived() {
         for at in query::keys_at(view, device, COMPARED)? {
             if at.protector != protector {
                 known.extend(query::sealed_key(view, at)?);

@@ -24,7 +24,6 @@ mod forwarding;
 mod import;
 mod keyring_parts;
 mod operator;
-mod own;
 mod peer_unseal;
 mod proposing;
 mod reach;

@@ -8,8 +8,8 @@ use std::sync::Arc;
 use crate::auth::Permit;
 use crate::crypto::{CryptoError, Part, Secret};
 use crate::domain::{
-    AuditAction, AuditOutcome, KeyIdPrefix, KeyVersion, ProtectorId, ProtectorKind, Reason,
-    RecoveryKey, RequestId,
+    AuditAction, AuditOutcome, DeviceId, KeyIdPrefix, KeyVersion, ProtectorId, ProtectorKind,
+    Reason, RecoveryKey, RequestId, VolumeId,
 };
 use crate::planted::{self, Plant};
 use crate::state::{
@@ -63,8 +63,8 @@ impl RecoveryService {
         permit: &Permit,
         request_id: RequestId,
         disclose: Disclose,
-        with_package: bool,
     ) -> Result<Disclosure, ServiceError> {
+        let with_package = disclose.with_package;
         let wanted = (disclose.protector, disclose.version);
         let by_approval = disclose.approval.is_some();
         let body = CommandBody::Disclose(disclose);
@@ -90,6 +90,36 @@ impl RecoveryService {
         let disclosed = self.open_for(permit, (request_id, body), wanted, false).await?;
         self.context.counters().disclosed(false);
         Ok(disclosed)
+    }
+
+    /// Returns the keys that the caller may obtain through self-service. The read is linearizable.
+    ///
+    /// # Errors
+    /// If no majority answers, or the local store fails.
+    pub async fn own_keys(&self, permit: &Permit) -> Result<Vec<KeySummary>, ServiceError> {
+        self.context.read_permitted(permit, false).await?;
+        let accounts = permit.caller().accounts().to_vec();
+        let without = self.context.without_self_service().to_vec();
+        self.context.scan(move |view| query::own_keys(view, &accounts, &without)).await
+    }
+
+    /// Returns at most `limit` key versions of a device that the caller's grants cover, in the order
+    /// of [`query::key_history`].
+    ///
+    /// # Errors
+    /// If the caller's grants do not cover the device, or no majority answers.
+    pub async fn key_history(
+        &self,
+        permit: &Permit,
+        (device, volume): (DeviceId, Option<VolumeId>),
+        after: Option<KeyRef>,
+        limit: usize,
+    ) -> Result<Vec<KeySummary>, ServiceError> {
+        self.context.read_permitted(permit, false).await?;
+        self.context.check_reach(permit, device)?;
+        let scope = self.context.reach(permit)?;
+        let read = move |view: &_| query::key_history(view, device, volume, after, limit, &scope);
+        self.context.scan(read).await
     }
 
     /// Has the command recorded, and opens the key that it permits.

@@ -151,27 +151,6 @@ impl ReportService {
         found.await?.ok_or(ServiceError::ReportsNotReady)
     }
 
-    /// What all use cases share.
-    pub(super) fn context(&self) -> &Context {
-        &self.context
-    }
-
-    /// Devices in the order of a selection; `None` if there is no table.
-    pub(super) fn select(
-        &self,
-        view: &View,
-        selection: &Selection,
-        now: Timestamp,
-    ) -> Result<Option<Vec<DeviceId>>, StoreError> {
-        if !self.catch_up(view, now)? {
-            return Ok(None);
-        }
-        let fleet = self.fleet.read();
-        let all =
-            |fleet: &Fleet| fleet.select(Report::ComputerCompliance, selection, &Reach::ALL, now);
-        Ok(fleet.as_ref().map(all))
-    }
-
     /// Brings the table up to date in turn with others. False if there is none, or others take too long.
     fn catch_up(&self, view: &View, now: Timestamp) -> Result<bool, StoreError> {
         match self.turn.try_lock_for(TURN) {

@@ -217,6 +217,11 @@ pub enum CommandBody {
         /// The device that reports.
         device: DeviceId,
     },
+    /// Reverts a [`CommandBody::JoinDevice`].
+    UnjoinDevice {
+        /// The device that the import created for a host name.
+        imported: DeviceId,
+    },
 }
 
 /// The last audit record that each destination outside has got, with all before it; 0 for none. What a command leaves at 0 stays as it is.

@@ -36,8 +36,8 @@ pub use heads::{Heads, Restored};
 pub use machine::{Entry, Machine};
 pub use records::{
     Approval, ApprovalState, BackupRecord, Decision, Denial, Device, Enrolment, ExemptionRecord,
-    ExemptionState, Grant, Identity, KeyRef, Keyring, MassRecovery, PolicyRecord, PolicyVersion,
-    Seal, SealedKey, Session, StoredKey, Token, Volume,
+    ExemptionState, Grant, Identity, InstallationId, KeyRef, Keyring, MassRecovery, Membership,
+    PolicyRecord, PolicyVersion, Seal, SealedKey, Session, StoredKey, Token, Volume,
 };
 pub use rejection::{Rejection, RejectionKind, Unusable};
 pub use store::{MemoryStore, Record, Store, StoreError, Table, WriteSet};

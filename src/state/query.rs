@@ -13,6 +13,7 @@ mod groups;
 mod imports;
 mod keyring;
 mod own;
+mod ownership;
 mod sealed;
 mod session;
 
@@ -51,8 +52,10 @@ pub(super) use imports::{imports_from, summaries_of_imports};
 pub use imports::{keys_at, reports_import};
 pub(super) use keyring::keyring_from;
 pub use keyring::{keyring, seal};
-pub use own::own_account;
-pub(super) use own::own_account_from;
+pub(super) use own::own_account;
+pub use own::own_keys;
+pub use ownership::covers_key;
+pub(super) use ownership::{installation_from, is_in_scope, key_scope, needs_approval, summary_of};
 pub use sealed::{is_needed, sealed_key, sealed_keys};
 pub use session::session;
 pub(super) use session::session_from;
@@ -166,7 +169,14 @@ pub fn key(
         return Ok(None);
     };
     let device = owner(store, &key)?;
-    Ok(Some(key.into_stored(&device)))
+    Ok(Some(StoredKey {
+        summary: summary_of(store, &key, &device)?,
+        receipt: key.receipt(),
+        request_id: key.request_id,
+        previous: key.previous,
+        sealed: key.sealed,
+        users_at_escrow: key.users,
+    }))
 }
 
 pub(super) fn key_record(
@@ -221,7 +231,7 @@ pub fn sound_alike(
 }
 
 /// At most `limit` key versions of a device, of one volume or of all: volume by volume, the newest first, and then those from other systems
-/// by their ids; from the first on, or from after `after_key`. Empty if there is no such device or volume.
+/// by their ids; from the first on, or from after `after_key`. Keys outside `scope` are omitted. Empty if there is no such device or volume.
 ///
 /// # Errors
 /// A local fault of the store.
@@ -231,6 +241,7 @@ pub fn key_history(
     volume: Option<VolumeId>,
     after_key: Option<KeyRef>,
     limit: usize,
+    scope: &Reach,
 ) -> Result<Vec<KeySummary>, StoreError> {
     let Some(device) = device_from(store, device)? else {
         return Ok(Vec::new());
@@ -258,17 +269,19 @@ pub fn key_history(
         {
             let key = linked(store, at)?;
             next = key.previous;
-            found.push(key.summary(&device));
+            if is_in_scope(store, &key, scope)? {
+                found.push(summary_of(store, &key, &device)?);
+            }
         }
     }
     let wanted = |id| volume.is_none_or(|volume| volume == id);
     let left = limit.saturating_sub(found.len());
-    found.extend(summaries_of_imports(store, &device, wanted, imported, left)?);
+    found.extend(summaries_of_imports(store, &device, wanted, imported, left, scope)?);
     Ok(found)
 }
 
 /// A key that a volume or another key points to; a missing one is damage.
-fn linked(source: &impl Source, at: KeyRef) -> Result<KeyRecord, StoreError> {
+pub(super) fn linked(source: &impl Source, at: KeyRef) -> Result<KeyRecord, StoreError> {
     let key = if at.version == KeyVersion::NONE {
         None
     } else {
@@ -292,37 +305,24 @@ pub(super) fn summaries_by_prefix(
     let mut records = source.range(Table::Keys, prefix, &[], most.saturating_add(1))?;
     let mut truncated = records.len() > most;
     records.truncate(most);
-    // None for those that are not within reach.
-    let mut devices: BTreeMap<DeviceId, Option<Device>> = BTreeMap::new();
+    let mut devices: BTreeMap<DeviceId, Device> = BTreeMap::new();
     let mut summaries = Vec::with_capacity(records.len().min(limit));
     for (key, value) in &records {
         let key: KeyRecord = codec::decode(key, value).map_err(corrupt(Table::Keys))?;
-        let device = match devices.entry(key.device) {
-            std::collections::btree_map::Entry::Occupied(known) => known.into_mut(),
-            std::collections::btree_map::Entry::Vacant(new) => {
-                new.insert(reached(source, &key, reach)?)
-            }
-        };
-        let Some(device) = device else { continue };
+        if !is_in_scope(source, &key, reach)? {
+            continue;
+        }
         if summaries.len() >= limit {
             truncated = true;
             break;
         }
-        summaries.push(key.summary(device));
+        let device = match devices.entry(key.device) {
+            std::collections::btree_map::Entry::Occupied(known) => known.into_mut(),
+            std::collections::btree_map::Entry::Vacant(new) => new.insert(owner(source, &key)?),
+        };
+        summaries.push(summary_of(source, &key, device)?);
     }
     Ok((summaries, truncated))
-}
-
-/// The device of a key, if it is within reach.
-fn reached(
-    source: &impl Source,
-    key: &KeyRecord,
-    reach: &Reach,
-) -> Result<Option<Device>, StoreError> {
-    if reach.is_limited() && !reach.covers(&groups_from(source, key.device)?) {
-        return Ok(None);
-    }
-    owner(source, key).map(Some)
 }
 
 /// Key versions of some volumes of a device: by id, then newest first; at most `limit`, and whether there are more. What is
@@ -333,6 +333,7 @@ pub(super) fn summaries_of_volumes(
     device: &Device,
     wanted: impl Fn(VolumeId) -> bool,
     limit: usize,
+    scope: &Reach,
 ) -> Result<(Vec<KeySummary>, bool), StoreError> {
     let volumes = device.volumes.iter().filter(|volume| wanted(volume.id));
     let mut round: Vec<KeyRef> = volumes.filter_map(|volume| volume.key).collect();
@@ -347,12 +348,15 @@ pub(super) fn summaries_of_volumes(
             }
             let key = linked(source, at)?;
             next.extend(key.previous);
-            summaries.push(key.summary(device));
+            if is_in_scope(source, &key, scope)? {
+                summaries.push(summary_of(source, &key, device)?);
+            }
         }
         round = next;
     }
     let left = limit.saturating_sub(summaries.len());
-    let imported = summaries_of_imports(source, device, wanted, None, left.saturating_add(1))?;
+    let imported =
+        summaries_of_imports(source, device, wanted, None, left.saturating_add(1), scope)?;
     truncated |= imported.len() > left;
     summaries.extend(imported.into_iter().take(left));
     summaries.sort_by_key(|key| (key.protector, std::cmp::Reverse(key.version)));

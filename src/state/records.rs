@@ -4,6 +4,7 @@ mod backups;
 mod compliance;
 mod controls;
 mod enrolment;
+mod installation;
 pub(super) mod keys;
 mod session;
 
@@ -25,7 +26,9 @@ pub use compliance::{ExemptionRecord, ExemptionState, PolicyVersion};
 pub use controls::{Approval, ApprovalState, Decision, MassRecovery, PolicyRecord};
 pub(super) use controls::{Tallies, Tally, Window};
 pub(super) use enrolment::Replaced;
-pub use enrolment::{Enrolment, Token};
+pub use enrolment::{Enrolment, Membership, Token};
+pub use installation::InstallationId;
+pub(super) use installation::{Claim, Installation};
 pub use session::Session;
 
 /// A device with its volumes.
@@ -57,6 +60,11 @@ pub struct Device {
     pub is_portable: Option<bool>,
     /// The device that it turned out to be, if an import alone knew it, by its name. That one has its keys now.
     pub joined: Option<DeviceId>,
+    /// The membership that its keys received when it was joined ([`Membership::since`]). Keys that
+    /// are imported under its name later receive the same one.
+    pub joined_membership: Option<u64>,
+    /// The installation that wrote last, which is the source of `host_name` and `users`.
+    pub installation: Option<InstallationId>,
 }
 
 /// Whether a device id is one machine's alone.
@@ -126,12 +134,6 @@ impl Device {
         &mut self.volumes[at]
     }
 
-    /// Whether an import knows it by its name alone, and nobody has heard of it since.
-    pub fn is_known_by_name(&self) -> bool {
-        self.last_contact == Timestamp::default()
-            && self.id == DeviceId::of_name(self.host_name.as_str())
-    }
-
     /// The volume on which it has last reported this recovery password.
     pub(super) fn volume_with(&self, protector: ProtectorId) -> Option<VolumeId> {
         let has = |volume: &&Volume| {
@@ -173,6 +175,8 @@ pub struct StoredKey {
     pub request_id: RequestId,
     /// The volume's key before it.
     pub previous: Option<KeyRef>,
+    /// The users who were known when the key was stored.
+    pub users_at_escrow: Vec<User>,
 }
 
 /// A key version as it is sealed at the moment, for who opens it, seals it anew or tests whether it opens.
@@ -215,6 +219,15 @@ pub(super) struct KeyRecord {
     pub(super) imported_by: Option<OperatorName>,
     /// The device that it was sealed for, if it came from another system.
     pub(super) sealed_for: Option<DeviceId>,
+    /// The installation that escrowed the key. For an imported key, the installation that had
+    /// written last when the key was imported or joined, if any.
+    pub(super) installation: Option<InstallationId>,
+    /// The one token-created membership of the device that the key is in ([`Membership::since`]).
+    pub(super) membership: Option<u64>,
+    /// The host name when the key was stored.
+    pub(super) host_name: Text,
+    /// The users who were known when the key was stored. They are notified of every disclosure.
+    pub(super) users: Vec<User>,
 }
 
 impl KeyRecord {
@@ -232,10 +245,9 @@ impl KeyRecord {
         }
     }
 
-    /// Whether its device is known to be the one that has it. An import may have named that by its name alone, and then anybody could have
-    /// enrolled by the id that follows from it.
-    pub(super) fn is_confirmed(&self) -> bool {
-        self.sealed_for.is_none() || !self.device.may_be_of_name()
+    /// Returns true if an operator supplied the key, and not the device.
+    pub(super) const fn is_imported(&self) -> bool {
+        self.imported_by.is_some() || self.sealed_for.is_some()
     }
 
     /// The device and the volume that it is sealed for. A key from another system may belong to others by now.
@@ -265,37 +277,6 @@ impl KeyRecord {
             (None, false) if self.is_alone(device) => KeyState::Active,
             (None, true) => KeyState::Disclosed,
             (None, false) => KeyState::Superseded,
-        }
-    }
-
-    /// What a search shows of it, given its device.
-    pub(super) fn summary(&self, device: &Device) -> KeySummary {
-        KeySummary {
-            protector: self.at.protector,
-            version: self.at.version,
-            device: self.device,
-            volume: self.volume,
-            protector_kind: self.protector_kind,
-            volume_kind: self.volume_kind,
-            state: self.state(device),
-            escrowed_at: self.escrowed_at,
-            disclosed_at: self.disclosed_at,
-            has_package: self.has_package,
-            host_name: device.host_name.clone(),
-            users: device.users.clone(),
-            device_shared: device.identity == Identity::Shared,
-            imported_by: self.imported_by.clone(),
-        }
-    }
-
-    /// The same for those outside.
-    pub(super) fn into_stored(self, device: &Device) -> StoredKey {
-        StoredKey {
-            summary: self.summary(device),
-            receipt: self.receipt(),
-            request_id: self.request_id,
-            previous: self.previous,
-            sealed: self.sealed,
         }
     }
 }

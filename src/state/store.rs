@@ -58,11 +58,16 @@ pub enum Table {
     Sessions = 20,
     /// Which keys of a device came from another system; key: device id, protector id (16 bytes each). The values are empty.
     Imports = 21,
+    /// What each installation last reported; key: device id (16 bytes), installation id (32 bytes).
+    Installations = 30,
+    /// Index of [`Table::Installations`] by user, host name and key id; key: a hash of the claim
+    /// (16 bytes), then the installation's key. The values are empty.
+    Claims = 31,
 }
 
 impl Table {
     /// All tables, in the order of their tags.
-    pub const ALL: [Self; 20] = [
+    pub const ALL: [Self; 22] = [
         Self::Meta,
         Self::Devices,
         Self::Keys,
@@ -83,6 +88,8 @@ impl Table {
         Self::Totals,
         Self::Sessions,
         Self::Imports,
+        Self::Installations,
+        Self::Claims,
     ];
 
     /// Its stored tag.

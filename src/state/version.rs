@@ -93,7 +93,9 @@ impl CommandBody {
             Self::Escrow(escrow) if escrow.protector_kind == ProtectorKind::SnapdRecoveryKey => {
                 StateVersion::IMPORTS
             }
-            Self::ImportKeys(_) | Self::JoinDevice { .. } => StateVersion::IMPORTS,
+            Self::ImportKeys(_) | Self::JoinDevice { .. } | Self::UnjoinDevice { .. } => {
+                StateVersion::IMPORTS
+            }
             // It stays so: it says itself which version the cluster begins with.
             Self::Bootstrap(_)
             | Self::Escrow(_)

@@ -77,6 +77,8 @@ pub(crate) fn user_text(user: &v1::User) -> String {
 
 /// What is to be known of a device whose id is not one machine's alone.
 pub(crate) const SHARED: &str = "several machines have gone by this device id: host and users may be another one's. Go by the key id that the machine shows";
+/// The warning that the help desk sees with a key whose device is on the deny-list.
+pub(crate) const DENIED: &str = "This device is on the deny-list and may be stolen. Ask an administrator before you give its key to anybody.";
 
 /// A version of a key, for a person.
 pub(crate) fn key_version(version: u32) -> String {
@@ -122,6 +124,8 @@ pub(crate) struct KeyView {
     pub(crate) imported_by: String,
     /// Whether several machines go by the device's id, or did.
     pub(crate) device_shared: bool,
+    /// Whether the device, or a certificate of the key's installation, is on the deny-list.
+    pub(crate) device_denied: bool,
 }
 
 impl KeyView {
@@ -160,6 +164,7 @@ impl From<v1::KeySummary> for KeyView {
             host_name: key.host_name,
             imported_by: key.imported_by,
             device_shared: key.device_shared,
+            device_denied: key.device_denied,
         }
     }
 }
@@ -196,12 +201,17 @@ impl Show for FoundView {
                 let digits = id.get(..8).unwrap_or(id);
                 sheet.line(format!("{digits}: the newest key of this volume is {newest}"))
             });
-        let shared = self.keys.iter().filter(|key| key.device_shared);
-        let shared: Vec<_> = shared.filter_map(|key| key.protector_id.get(..8)).collect();
-        let sheet = match shared[..] {
-            [] => sheet,
-            _ => sheet.line(format!("{}: {SHARED}", shared.join(", "))),
+        let warn = |sheet: Sheet, applies: fn(&&KeyView) -> bool, warning: &str| {
+            let keys = self.keys.iter().filter(applies);
+            let ids: Vec<_> = keys.filter_map(|key| key.protector_id.get(..8)).collect();
+            if ids.is_empty() {
+                sheet
+            } else {
+                sheet.line(format!("{}: {warning}", ids.join(", ")))
+            }
         };
+        let sheet = warn(sheet, |key| key.device_shared, SHARED);
+        let sheet = warn(sheet, |key| key.device_denied, DENIED);
         if self.truncated { sheet.line("more keys match; search more narrowly") } else { sheet }
     }
 }

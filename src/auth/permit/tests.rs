@@ -20,9 +20,10 @@ fn allowed(caller: &Caller, roles: &[Role]) -> Vec<&'static str> {
 }
 
 /// What an administrator may do.
-const ADMINISTRATOR: [&str; 45] = [
+const ADMINISTRATOR: [&str; 46] = [
     "ListNamesakes",
     "JoinDevice",
+    "UnjoinDevice",
     "CreateBackup",
     "GrantRole",
     "RevokeRole",

@@ -95,13 +95,15 @@ pub enum AuditAction {
     Import,
     /// A device was said to be the one whose keys were imported by its name.
     DeviceJoin,
+    /// An administrator reverted a join.
+    DeviceUnjoin,
     /// A command that this version can't read.
     Unreadable,
 }
 
 impl AuditAction {
     /// All actions.
-    pub const ALL: [Self; 44] = [
+    pub const ALL: [Self; 45] = [
         Self::Bootstrap,
         Self::Escrow,
         Self::Find,
@@ -145,6 +147,7 @@ impl AuditAction {
         Self::Logout,
         Self::Import,
         Self::DeviceJoin,
+        Self::DeviceUnjoin,
         Self::Unreadable,
     ];
 
@@ -194,6 +197,7 @@ impl AuditAction {
             Self::Logout => "logout",
             Self::Import => "import",
             Self::DeviceJoin => "device-join",
+            Self::DeviceUnjoin => "device-unjoin",
             Self::Unreadable => "unreadable",
         }
     }

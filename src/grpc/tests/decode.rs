@@ -385,6 +385,7 @@ fn a_search_that_finds_too_much_for_a_message_says_so() {
         has_package: false,
         host_name: crate::domain::Text::default(),
         users: users.collect(),
+        device_denied: false,
         device_shared: false,
         imported_by: None,
     };

@@ -64,6 +64,7 @@ async fn disclose(bench: &Bench, id: u8) {
         user: Some(User::new("CORP", "bob").unwrap()),
         ticket: Default::default(),
         approval: None,
+        with_package: false,
     });
     bench.context.propose(&permit.unwrap(), request(id), body).await.unwrap();
 }

@@ -42,6 +42,7 @@ AdminService/ListNamesakes            . . . . X . . . .
 AdminService/OrderRotation            . . . . X . . . .
 AdminService/RemoveDeviceFromGroup    . . . . X . . . .
 AdminService/RevokeRole               . . . . X . . . .
+AdminService/UnjoinDevice             . . . . X . . . .
 AuditService/GetHead                  . . . U . . . . .
 AuditService/ListRecords              . . . U . . . . .
 BackupService/CreateBackup            . . . . X . . . .

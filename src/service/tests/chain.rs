@@ -37,7 +37,7 @@ async fn a_node_opens_no_key_before_its_chain_was_held_against_every_checkpoint_
     bench.escrow(luks2_key().as_bytes()).await;
     let (recovery, _) = bench.recovery();
     let permit = bench.permit(&alice(), Operation::DiscloseKey).unwrap();
-    let disclose = async || recovery.disclose(&permit, request(20), disclosure(), false).await;
+    let disclose = async || recovery.disclose(&permit, request(20), disclosure()).await;
     bench.context.expect_comparison();
     bench.context.expect_comparison();
     for _ in 0..2 {
@@ -57,7 +57,7 @@ async fn a_node_with_another_chain_than_was_signed_stores_keys_and_opens_none() 
     let (recovery, spy) = bench.recovery();
     let permit = bench.permit(&alice(), Operation::DiscloseKey).unwrap();
     let before = bench.staged().proposed.lock().len();
-    let refused = recovery.disclose(&permit, request(20), disclosure(), false).await;
+    let refused = recovery.disclose(&permit, request(20), disclosure()).await;
     let Err(ServiceError::ChainConflict(why)) = refused else { panic!("it was not refused") };
     assert_eq!(why, "it ends at record 7");
     assert_eq!(bench.staged().proposed.lock().len(), before, "nothing is recorded");

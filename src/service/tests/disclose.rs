@@ -32,13 +32,13 @@ async fn a_disclosed_key_is_the_one_that_was_sealed() {
     bench.escrow(key.as_bytes()).await;
     let (recovery, spy) = bench.recovery();
     let permit = bench.permit(&alice(), Operation::DiscloseKey).unwrap();
-    let disclosed = recovery.disclose(&permit, request(20), disclosure(), true).await.unwrap();
+    let disclosed = recovery.disclose(&permit, request(20), with_package()).await.unwrap();
     assert_eq!(text(&disclosed), key);
     assert_eq!(disclosed.package.as_ref().unwrap().expose_secret(), b"package");
     assert!(!disclosed.malformed && !disclosed.repeated);
     assert_eq!(spy.opened.load(Ordering::SeqCst), 2);
     assert_eq!(bench.context.counters().disclosures(), 1);
-    let again = recovery.disclose(&permit, request(20), disclosure(), false).await.unwrap();
+    let again = recovery.disclose(&permit, request(20), disclosure()).await.unwrap();
     assert!(again.repeated && again.package.is_none());
     assert_eq!(text(&again), key);
 }
@@ -57,8 +57,8 @@ async fn what_is_above_a_quota_or_not_approved_is_not_opened_and_counted_by_why(
 
     let (recovery, spy) = bench.recovery();
     let permit = bench.permit(&alice(), Operation::DiscloseKey).unwrap();
-    recovery.disclose(&permit, request(31), disclosure(), false).await.unwrap();
-    let over = why(recovery.disclose(&permit, request(32), disclosure(), false).await);
+    recovery.disclose(&permit, request(31), disclosure()).await.unwrap();
+    let over = why(recovery.disclose(&permit, request(32), disclosure()).await);
     assert!(matches!(over, ServiceError::Rejected(Rejection::QuotaExceeded { .. })), "{over}");
 
     let Disclose { protector, version, reason, user, ticket, .. } = disclosure();
@@ -68,7 +68,7 @@ async fn what_is_above_a_quota_or_not_approved_is_not_opened_and_counted_by_why(
     let asked = bench.context.propose(&asking, request(33), wanted).await.unwrap().accepted;
     let Accepted::ApprovalRequested { id, .. } = asked else { panic!("{asked:?}") };
     let by_it = Disclose { approval: Some(id), ..disclosure() };
-    let pending = why(recovery.disclose(&permit, request(34), by_it.clone(), false).await);
+    let pending = why(recovery.disclose(&permit, request(34), by_it.clone()).await);
     assert!(matches!(pending, ServiceError::Rejected(Rejection::ApprovalUnusable(_))), "{pending}");
     assert_eq!(spy.opened.load(Ordering::SeqCst), 1);
 
@@ -76,7 +76,7 @@ async fn what_is_above_a_quota_or_not_approved_is_not_opened_and_counted_by_why(
     let reason = crate::domain::Text::default();
     let decide = DecideApproval { approval: id, approve: true, reason };
     assert!(bench.context.decide_approval(&bob, request(35), decide).await.unwrap().0.is_some());
-    recovery.disclose(&permit, request(36), by_it, false).await.unwrap();
+    recovery.disclose(&permit, request(36), by_it).await.unwrap();
     let counters = bench.context.counters();
     let counted = (counters.over_quota(), counters.unapproved(), counters.by_approval());
     assert_eq!((counted, counters.disclosures()), ((1, 1, 1), 2));
@@ -91,7 +91,7 @@ async fn what_does_not_commit_is_never_opened() {
     let permit = bench.permit(&alice(), Operation::DiscloseKey).unwrap();
     for log in [Log::NoLeader, Log::Stalls, Log::CommitsElsewhere] {
         *bench.staged().log.lock() = log;
-        let error = why(recovery.disclose(&permit, request(20), disclosure(), true).await);
+        let error = why(recovery.disclose(&permit, request(20), with_package()).await);
         let expected = match log {
             Log::NoLeader => RaftError::NoLeader,
             _ => RaftError::OutcomeUnknown,
@@ -113,7 +113,7 @@ async fn the_word_of_the_leader_that_a_disclosure_is_recorded_opens_nothing() {
     bench.escrow.escrow(&permit, request(11), escrow).await.unwrap();
     let (recovery, spy) = bench.recovery();
     let permit = bench.permit(&alice(), Operation::DiscloseKey).unwrap();
-    let earlier = recovery.disclose(&permit, request(20), disclosure(), false).await.unwrap();
+    let earlier = recovery.disclose(&permit, request(20), disclosure()).await.unwrap();
     assert_eq!(spy.opened.load(Ordering::SeqCst), 1);
 
     let (position, audit) = (earlier.position, earlier.audit);
@@ -156,7 +156,7 @@ async fn the_word_of_the_leader_that_a_disclosure_is_recorded_opens_nothing() {
     for (log, n, lie) in lies {
         *bench.staged().log.lock() = log;
         *bench.staged().lie.lock() = Some(lie);
-        let error = why(recovery.disclose(&permit, request(n), disclosure(), true).await);
+        let error = why(recovery.disclose(&permit, request(n), with_package()).await);
         assert!(matches!(error, ServiceError::Integrity(_)), "{n}: {error}");
         assert_eq!(spy.opened.load(Ordering::SeqCst), 1, "{n}");
     }
@@ -171,7 +171,7 @@ async fn a_sealed_node_refuses_before_it_proposes_anything() {
     let recovery = RecoveryService::new(Arc::clone(&bench.context), sealing);
     let permit = bench.permit(&alice(), Operation::DiscloseKey).unwrap();
     let before = bench.staged().proposed.lock().len();
-    let error = why(recovery.disclose(&permit, request(20), disclosure(), false).await);
+    let error = why(recovery.disclose(&permit, request(20), disclosure()).await);
     assert!(matches!(error, ServiceError::Sealed(_)));
     assert_eq!(bench.staged().proposed.lock().len(), before);
 }
@@ -185,7 +185,7 @@ async fn a_text_that_is_no_key_of_its_kind_is_given_out_with_a_flag() {
         bench.escrow(sealed).await;
         let (recovery, _) = bench.recovery();
         let permit = bench.permit(&alice(), Operation::DiscloseKey).unwrap();
-        let disclosed = recovery.disclose(&permit, request(20), disclosure(), false).await.unwrap();
+        let disclosed = recovery.disclose(&permit, request(20), disclosure()).await.unwrap();
         assert!(disclosed.malformed);
         assert_eq!(text(&disclosed), shown);
     }
@@ -205,7 +205,7 @@ async fn a_key_that_was_sealed_to_another_cluster_is_an_integrity_failure() {
     let context = Arc::clone(&bench.context);
     let recovery = RecoveryService::new(context, Arc::new(sealing));
     let permit = bench.permit(&alice(), Operation::DiscloseKey).unwrap();
-    let error = why(recovery.disclose(&permit, request(20), disclosure(), false).await);
+    let error = why(recovery.disclose(&permit, request(20), disclosure()).await);
     assert!(matches!(error, ServiceError::Integrity(_)), "{error}");
     // The record of the disclosure was there first. Another one says that it came to nothing.
     let head = bench.context.heads().unwrap().audit.sequence;

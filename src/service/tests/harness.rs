@@ -393,6 +393,10 @@ pub(crate) fn luks2_key() -> String {
     key.expose_secret().to_owned()
 }
 
+pub(crate) fn with_package() -> Disclose {
+    Disclose { with_package: true, ..disclosure() }
+}
+
 pub(crate) fn disclosure() -> Disclose {
     Disclose {
         protector: PROTECTOR,
@@ -401,6 +405,7 @@ pub(crate) fn disclosure() -> Disclose {
         user: Some(User::new("CORP", "bob").unwrap()),
         ticket: Text::default(),
         approval: None,
+        with_package: false,
     }
 }
 

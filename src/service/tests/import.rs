@@ -116,7 +116,7 @@ async fn an_imported_key_is_disclosed_by_what_it_was_sealed_for() {
     let (recovery, _) = bench.recovery();
     let permit = bench.permit(&alice(), Operation::DiscloseKey).unwrap();
     let wanted = crate::state::Disclose { protector, ..disclosure() };
-    let disclosed = recovery.disclose(&permit, request(32), wanted, false).await.unwrap();
+    let disclosed = recovery.disclose(&permit, request(32), wanted).await.unwrap();
     assert_eq!(disclosed.recovery_key.expose_secret(), secret.as_bytes());
     assert_eq!((disclosed.key.device, disclosed.key.version), (DEVICE, KeyVersion::IMPORTED));
 }

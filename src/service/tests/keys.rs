@@ -77,7 +77,7 @@ async fn a_report_names_the_volumes_that_have_to_rotate() {
     bench.escrow(luks2_key().as_bytes()).await;
     let (recovery, _) = bench.recovery();
     let permit = bench.permit(&alice(), Operation::DiscloseKey).unwrap();
-    recovery.disclose(&permit, request(20), disclosure(), false).await.unwrap();
+    recovery.disclose(&permit, request(20), disclosure()).await.unwrap();
     let report = ReportCompliance {
         volumes: vec![VolumeCompliance {
             volume: VOLUME,
@@ -251,7 +251,7 @@ async fn a_refusal_by_the_state_machine_reaches_the_caller_as_such() {
     let bench = Bench::ready().await;
     let (recovery, spy) = bench.recovery();
     let permit = bench.permit(&alice(), Operation::DiscloseKey).unwrap();
-    let refused = recovery.disclose(&permit, request(20), disclosure(), false).await;
+    let refused = recovery.disclose(&permit, request(20), disclosure()).await;
     assert!(matches!(refused, Err(ServiceError::Rejected(Rejection::UnknownKey))));
     assert_eq!(spy.opened.load(std::sync::atomic::Ordering::SeqCst), 0);
 }

@@ -197,7 +197,10 @@ impl Story {
         self.epochs = epochs;
         for (volume, version) in &self.versions {
             let volume = VolumeId::from_bytes([volume + 1; 16]);
-            let newest = query::key_history(view, DEVICE, Some(volume), None, 1).unwrap().remove(0);
+            let newest =
+                query::key_history(view, DEVICE, Some(volume), None, 1, &crate::domain::Reach::ALL)
+                    .unwrap()
+                    .remove(0);
             assert_eq!(newest.version, KeyVersion::new((*version).into()));
         }
     }

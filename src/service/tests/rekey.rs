@@ -62,7 +62,7 @@ async fn an_administrator_without_the_present_root_key_changes_nothing_and_is_re
 async fn discloses(bench: &Bench, n: u8, key: &str) {
     let (recovery, _) = bench.recovery();
     let permit = bench.permit(&alice(), Operation::DiscloseKey).unwrap();
-    let opened = recovery.disclose(&permit, request(n), disclosure(), false).await.unwrap();
+    let opened = recovery.disclose(&permit, request(n), disclosure()).await.unwrap();
     assert_eq!(opened.recovery_key.expose_secret(), key.as_bytes());
 }
 
@@ -207,7 +207,7 @@ async fn a_node_without_the_newest_epoch_records_no_disclosure_of_its_keys_and_c
     let proposed = bench.staged().proposed.lock().len();
     let (recovery, _) = bench.recovery();
     let permit = bench.permit(&alice(), Operation::DiscloseKey).unwrap();
-    let refused = recovery.disclose(&permit, request(33), disclosure(), false).await;
+    let refused = recovery.disclose(&permit, request(33), disclosure()).await;
     assert!(matches!(refused, Err(ServiceError::Sealed(_))), "another node may have it");
     assert_eq!(bench.staged().proposed.lock().len(), proposed);
     let test = bench.context.self_test(&bench.sealing).await.unwrap().unwrap();

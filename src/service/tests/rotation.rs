@@ -69,7 +69,7 @@ async fn a_new_epoch_is_given_out_and_what_was_sealed_before_opens_still() {
     assert_eq!(epoch_given_out(&bench), TWO);
     let (recovery, _) = bench.recovery();
     let permit = bench.permit(&alice(), Operation::DiscloseKey).unwrap();
-    let opened = recovery.disclose(&permit, request(20), disclosure(), false).await.unwrap();
+    let opened = recovery.disclose(&permit, request(20), disclosure()).await.unwrap();
     assert_eq!(opened.recovery_key.expose_secret(), key.as_bytes());
 }
 
@@ -160,7 +160,7 @@ async fn all_keys_are_sealed_to_the_newest_epoch_in_bounded_steps_and_open_as_be
     }
     let (recovery, _) = bench.recovery();
     let permit = bench.permit(&alice(), Operation::DiscloseKey).unwrap();
-    let opened = recovery.disclose(&permit, request(20), disclosure(), true).await.unwrap();
+    let opened = recovery.disclose(&permit, request(20), with_package()).await.unwrap();
     assert_eq!(opened.recovery_key.expose_secret(), key.as_bytes());
     assert_eq!(opened.package.unwrap().expose_secret(), b"package");
     assert_eq!(reseal(&bench).await.resealed, 0, "there is nothing left");

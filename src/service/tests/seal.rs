@@ -148,7 +148,7 @@ async fn three_shares_of_five_unseal_a_node_after_its_record_is_committed() {
     assert_eq!(split.given().await, 0, "they are wiped");
     let (recovery, _) = split.bench.recovery();
     let permit = split.bench.permit(&alice(), Operation::DiscloseKey).unwrap();
-    recovery.disclose(&permit, request(30), disclosure(), false).await.unwrap();
+    recovery.disclose(&permit, request(30), disclosure()).await.unwrap();
 }
 
 #[tokio::test]
@@ -266,7 +266,7 @@ async fn a_seal_makes_a_node_forget_its_keys_and_the_shares_that_it_was_given() 
     let context = Arc::clone(&split.bench.context);
     let recovery = crate::service::RecoveryService::new(context, sealing);
     let permit = split.bench.permit(&alice(), Operation::DiscloseKey).unwrap();
-    let refused = recovery.disclose(&permit, request(21), disclosure(), false).await;
+    let refused = recovery.disclose(&permit, request(21), disclosure()).await;
     assert!(matches!(refused, Err(ServiceError::Rejected(Rejection::Sealed))));
     split.give(22, 1).await.unwrap();
     split.give(23, 2).await.unwrap();
@@ -276,7 +276,7 @@ async fn a_seal_makes_a_node_forget_its_keys_and_the_shares_that_it_was_given() 
         split.give(n, number).await.unwrap();
     }
     assert_eq!(split.bench.sealing.sealed_because(), None);
-    recovery.disclose(&permit, request(28), disclosure(), false).await.unwrap();
+    recovery.disclose(&permit, request(28), disclosure()).await.unwrap();
 }
 
 #[tokio::test]

@@ -6,26 +6,16 @@ use super::disclosure::check_named;
 use super::facts::{Facts, action_of_decision, words};
 use super::{Batch, Context, Ruled};
 use crate::domain::{
-    Actor, ApprovalId, AuditAction, AuditOutcome, DeviceId, Reach, Right, ShownCertificate, Text,
-    Timestamp, limits,
+    Actor, ApprovalId, AuditAction, AuditOutcome, Reach, Right, ShownCertificate, Text, Timestamp,
+    limits,
 };
-use crate::state::query::{all_approvals, approval_from, granted_from, groups_from};
+use crate::state::query::{all_approvals, approval_from, granted_from, key_scope, linked};
 use crate::state::records::{Approval, ApprovalState, Decision, KeyRef, Remembered, keys};
 use crate::state::{
     Accepted, DecideApproval, Rejection, RequestApproval, Store, StoreError, Table, Unusable, codec,
 };
 
 impl<S: Store> Batch<'_, S> {
-    /// Whether a device's keys take a second person.
-    pub(super) fn is_marked(&self, device: DeviceId) -> Ruled<bool> {
-        let policy = self.policy()?.policy;
-        // Saves a read at each disclosure where nothing is under dual control.
-        if !policy.marks_any() {
-            return Ok(false);
-        }
-        Ok(groups_from(&self.txn, device)?.iter().any(|group| policy.marks(group)))
-    }
-
     /// The help desk asks for an approval, whether it will need one or not.
     pub(super) fn request_approval(
         &mut self,
@@ -87,7 +77,7 @@ impl<S: Store> Batch<'_, S> {
         let found = approval_from(&self.txn, decide.approval)?;
         let approval = found.ok_or(Rejection::UnknownApproval(decide.approval))?;
         let permitted = self.permitted(context, Right::ApproveDisclosures)?;
-        self.check_reach(&permitted, approval.device)?;
+        self.check_key_scope(&permitted, &linked(&self.txn, approval.key)?)?;
         let actor = &context.command.actor;
         if decide.approve && approval.requester == *actor {
             return Err(Rejection::SecondPersonRequired.into());
@@ -148,14 +138,14 @@ impl<S: Store> Batch<'_, S> {
             return Err(Rejection::ApprovalExpired(approval.expires_at).into());
         }
         if let Some(decision) = &approval.decision {
-            self.check_approver(decision, approval.device)?;
+            self.check_approver(decision, approval.key)?;
         }
         Ok(Approval { state: ApprovalState::Used { at: now }, ..approval })
     }
 
     /// A stale permit is no permit: whoever has lost the role since, or the device out of reach, or is denied, has approved
     /// nothing. Nor has a certificate that is denied: somebody else may have had it.
-    fn check_approver(&self, decision: &Decision, device: DeviceId) -> Ruled<()> {
+    fn check_approver(&self, decision: &Decision, key: KeyRef) -> Ruled<()> {
         let approver = &decision.by;
         let reach = match approver {
             Actor::Operator(name) => {
@@ -165,7 +155,7 @@ impl<S: Store> Batch<'_, S> {
             Actor::Oidc(_) => Some(Reach::ALL),
             Actor::Agent(_) | Actor::Node(_) => None,
         };
-        let groups = groups_from(&self.txn, device)?;
+        let groups = key_scope(&self.txn, &linked(&self.txn, key)?)?;
         let may = reach.is_some_and(|reach| reach.covers(&groups));
         let shown = decision.certificate.map(ShownCertificate::from);
         if may && self.denial_of(approver, shown)?.is_none() {

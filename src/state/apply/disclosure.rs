@@ -7,8 +7,8 @@ use super::facts::{Facts, words};
 use super::import::expose;
 use super::quota::Charge;
 use super::{Batch, Context, Ruled, Stop};
-use crate::domain::{Actor, AuditAction, AuditOutcome, DeviceId, Right, Role, User, limits};
-use crate::state::query::{groups_from, key_record};
+use crate::domain::{Actor, AuditAction, AuditOutcome, Right, Role, User, limits};
+use crate::state::query::{is_in_scope, key_record, needs_approval, summary_of};
 use crate::state::records::{Approval, Device, KeyRecord, KeyRef, Remembered, RequestRecord, keys};
 use crate::state::{
     Accepted, Disclose, DisclosureFailed, Rejection, Store, StoreError, Table, codec,
@@ -45,7 +45,7 @@ impl<S: Store> Batch<'_, S> {
         let at = KeyRef { protector: disclose.protector, version: disclose.version };
         let (key, device) = self.key(&permitted, user, at)?;
         let clearance = self.clearance(context, disclose, &key)?;
-        let facts = Facts { detail: words(self.said(&clearance)), ..facts(&key, disclose) };
+        let facts = facts(&key, disclose, self.said(&clearance));
         match clearance {
             Clearance::Approval(used) => self.put_approval(&used)?,
             Clearance::Lifted => {}
@@ -82,7 +82,7 @@ impl<S: Store> Batch<'_, S> {
         self.txn.put(Table::Keys, &keys::key(key.at), codec::encode(&key))?;
         self.record(context, AuditAction::Disclose, AuditOutcome::Ok, facts);
         self.remember(context, Remembered::Key(key.at))?;
-        Ok(Accepted::Disclosed { key: key.summary(&device), repeated: false })
+        Ok(Accepted::Disclosed { key: summary_of(&self.txn, &key, &device)?, repeated: false })
     }
 
     /// A node could not open what it was to disclose. Whoever reads the chain has to see that nobody got the key.
@@ -115,7 +115,7 @@ impl<S: Store> Batch<'_, S> {
         if let Some(id) = disclose.approval {
             return self.use_approval(context, id, key.at).map(Box::new).map(Clearance::Approval);
         }
-        if self.is_marked(key.device)? {
+        if needs_approval(&self.txn, key)? {
             return Err(Rejection::ApprovalRequired.into());
         }
         match self.lifted() {
@@ -125,14 +125,14 @@ impl<S: Store> Batch<'_, S> {
     }
 
     /// What the record of a disclosure says of that.
-    fn said(&self, clearance: &Clearance) -> String {
+    fn said(&self, clearance: &Clearance) -> Vec<String> {
         let mut said = Vec::new();
         if let Clearance::Approval(approval) = clearance {
             let by = approval.decision.as_ref().map(|decision| decision.by.to_string());
             said.push(format!("approval {} by {}", approval.id, by.unwrap_or_default()));
         }
         said.extend(self.lifted().map(|number| format!("mass recovery {number}")));
-        said.join(", ")
+        said
     }
 
     /// A retry within [`limits::DISCLOSURE_REPEAT_MS`] is answered again with the version that was answered first. It
@@ -149,9 +149,9 @@ impl<S: Store> Batch<'_, S> {
         let mut said: Vec<_> =
             disclose.approval.map(|id| format!("approval {id}")).into_iter().collect();
         said.extend(self.lifted().map(|number| format!("mass recovery {number}")));
-        let facts = Facts { detail: words(said.join(", ")), ..facts(&key, disclose) };
+        let facts = facts(&key, disclose, said);
         self.record(context, AuditAction::Disclose, AuditOutcome::Repeated, facts);
-        Ok(Accepted::Disclosed { key: key.summary(&device), repeated: true })
+        Ok(Accepted::Disclosed { key: summary_of(&self.txn, &key, &device)?, repeated: true })
     }
 
     /// The key that a request was answered with a moment ago.
@@ -179,8 +179,8 @@ impl<S: Store> Batch<'_, S> {
             let why = if limited { Rejection::OutsideGroups } else { Rejection::UnknownKey };
             return Err(why.into());
         };
-        self.check_reach(permitted, key.device)?;
-        self.check_user(permitted, user, key.device)?;
+        self.check_key_scope(permitted, &key)?;
+        self.check_user(permitted, user, &key)?;
         let device = self.device_of(&key)?;
         Ok((key, device))
     }
@@ -194,17 +194,11 @@ impl<S: Store> Batch<'_, S> {
 
     /// MBAM's rule: help-desk names the user with the domain, advanced help-desk need not, and advanced wins for one who is both. Where advanced
     /// does not reach the device it does not count.
-    fn check_user(
-        &self,
-        permitted: &Permitted,
-        user: Option<&User>,
-        device: DeviceId,
-    ) -> Ruled<()> {
+    fn check_user(&self, permitted: &Permitted, user: Option<&User>, key: &KeyRecord) -> Ruled<()> {
         let Some(advanced) = permitted.grants.reach_of(Role::AdvancedHelpDesk) else {
             return Ok(());
         };
-        let named = is_named(user) || !advanced.is_limited();
-        if !named && !advanced.covers(&groups_from(&self.txn, device)?) {
+        if !is_named(user) && !is_in_scope(&self.txn, key, advanced)? {
             return Err(Rejection::UserRequired.into());
         }
         Ok(())
@@ -224,8 +218,12 @@ fn is_named(user: Option<&User>) -> bool {
     user.is_some_and(|user| !user.domain().is_empty())
 }
 
-fn facts(key: &KeyRecord, disclose: &Disclose) -> Facts {
+fn facts(key: &KeyRecord, disclose: &Disclose, mut details: Vec<String>) -> Facts {
+    if disclose.with_package && key.has_package {
+        details.push("with key package".to_owned());
+    }
     Facts {
+        detail: words(details.join(", ")),
         device: Some(key.device),
         volume: Some(key.volume),
         protector: Some(key.at.protector),
@@ -233,6 +231,5 @@ fn facts(key: &KeyRecord, disclose: &Disclose) -> Facts {
         reason: Some(disclose.reason.clone()),
         user: disclose.user.clone(),
         ticket: disclose.ticket.clone(),
-        ..Facts::default()
     }
 }

@@ -7,17 +7,17 @@ use super::facts::{Facts, words};
 use super::groups::check_room;
 use super::{Batch, Context, Ruled, own_device};
 use crate::domain::{
-    Actor, AuditAction, AuditOutcome, DeviceId, Fingerprint, Right, Timestamp, TokenBinding,
-    TokenId, limits,
+    Actor, AuditAction, AuditOutcome, DeviceId, Fingerprint, GroupName, Right, Timestamp,
+    TokenBinding, TokenId, limits,
 };
 use crate::state::query::{
     SCAN_RECORDS, agent_ca_count, agent_ca_withdrawn, enrolment_from, groups_from, moves_from,
     token_from, tokens_from,
 };
-use crate::state::records::{Enrolment, Replaced, Token, keys};
+use crate::state::records::{Enrolment, Membership, Replaced, Token, keys};
 use crate::state::{
-    Accepted, DeviceCertificate, Enrol, Enrolled, IssueToken, NewAgentCa, Rejection, Renew,
-    StateVersion, Store, StoreError, Table, codec,
+    Accepted, DeviceCertificate, Enrol, Enrolled, IssueToken, NewAgentCa, Rejection, Renew, Store,
+    StoreError, Table, codec,
 };
 
 impl<S: Store> Batch<'_, S> {
@@ -136,51 +136,47 @@ impl<S: Store> Batch<'_, S> {
         }
         token.admits(enrol.device, self.heads.time)?;
         self.refuse_shared(enrol.device)?;
-        // Its id follows from its name, which anybody may know: whoever came by it would have its keys.
-        let guarded = self.heads.version >= StateVersion::IMPORTS;
-        if guarded && self.device(enrol.device)?.is_some_and(|device| device.is_known_by_name()) {
+        if enrol.device.is_name_derived() {
             return Err(Rejection::DeviceIdTaken.into());
         }
         self.check_agent_ca(&enrol.certificate)?;
-        let group = match &token.binding {
+        let mut memberships = known.as_ref().map(|one| one.memberships.clone()).unwrap_or_default();
+        let membership = match &token.binding {
             TokenBinding::Device(_) => None,
-            TokenBinding::Group { name, .. } => Some(name.clone()),
+            TokenBinding::Group { name, .. } => {
+                check_room(&groups_from(&self.txn, enrol.device)?, name)?;
+                Some(enter_group(&mut memberships, name, context.position.index))
+            }
         };
-        if let Some(group) = &group {
-            check_room(&groups_from(&self.txn, enrol.device)?, group)?;
-        }
-        let left = known.as_ref().and_then(|known| known.group.clone());
-        if let Some(left) = left.filter(|left| group.as_ref() != Some(left)) {
-            self.keep_in_group(enrol.device, &left)?;
-        }
+        let replaced = self.replaced_by_next(enrol.device, known.as_ref())?;
         let times = known.as_ref().map_or(0, |known| known.times);
         let enrolment = Enrolment {
             device: enrol.device,
             certificate: enrol.certificate.clone(),
             token: Some(token.id),
-            group,
+            installation: Fingerprint::of(&enrol.certificate.der),
+            membership,
+            memberships,
             enrolled_at: self.heads.time,
             times: times.saturating_add(1),
             issued_at: self.heads.time,
             request_id: context.command.request_id,
             // Whoever has a certificate of before goes no further with it: a token has taken its place.
             earlier: Vec::new(),
-            replaced: known.as_ref().map(Replaced::by_next).unwrap_or_default(),
+            replaced,
         };
         self.put_token(&Token { used: token.used.saturating_add(1), ..token })?;
         self.put_enrolment(&enrolment)?;
-        let again = known.is_some();
+        let again = !enrolment.replaced.is_empty();
         let action = if again { AuditAction::EnrolAgain } else { AuditAction::Enrol };
         if again {
             self.watch_identity(enrol.device)?;
             self.heads.enrolled_again += 1;
-        } else {
-            self.heads.enrolled += 1;
         }
+        self.heads.enrolled += u64::from(known.is_none());
         let mut said =
             format!("{} with token {}", Fingerprint::of(&enrol.certificate.der), enrol.token);
-        if let Some(known) = &known {
-            let before = Fingerprint::of(&known.certificate.der);
+        if let Some(before) = enrolment.replaced.first().and_then(|one| one.certificates.first()) {
             said = format!("{said}; its certificate before is {before}");
         }
         self.record(context, action, AuditOutcome::Ok, facts(enrol.device, said));
@@ -203,7 +199,7 @@ impl<S: Store> Batch<'_, S> {
             return Ok(self.repeat(context, AuditAction::Renew, known));
         }
         self.refuse_shared(renew.device)?;
-        if !was_issued(context, known.as_ref()) {
+        if !may_renew(context, known.as_ref()) {
             return Err(Rejection::UnknownCertificate.into());
         }
         let from = renew.old_not_before.two_thirds_to(renew.old_not_after);
@@ -215,21 +211,36 @@ impl<S: Store> Batch<'_, S> {
         if known.is_none() {
             self.heads.enrolled += 1;
         }
-        let enrolment = Enrolment {
-            device: renew.device,
-            certificate: renew.certificate.clone(),
-            token: known.as_ref().and_then(|known| known.token),
-            group: known.as_ref().and_then(|known| known.group.clone()),
-            enrolled_at: known.as_ref().map_or(Timestamp::default(), |known| known.enrolled_at),
-            times: known.as_ref().map_or(0, |known| known.times),
-            issued_at: self.heads.time,
-            request_id: context.command.request_id,
-            earlier: known.as_ref().map(earlier).unwrap_or_default(),
-            replaced: known.as_ref().map(|known| known.replaced.clone()).unwrap_or_default(),
+        let installation = self.sender(context, renew.device)?.installation;
+        let shown = context.command.certificate.map(|shown| shown.fingerprint);
+        let (certificate, issued_at) = (renew.certificate.clone(), self.heads.time);
+        let request_id = context.command.request_id;
+        let continues = |known: &&Enrolment| shown.is_none() || known.installation == installation;
+        let again = known.is_some() && known.as_ref().filter(continues).is_none();
+        let enrolment = match known.as_ref().filter(continues) {
+            Some(known) => {
+                let earlier = earlier(known);
+                Enrolment { certificate, issued_at, request_id, earlier, ..known.clone() }
+            }
+            // A certificate of the configured CA stays an installation of its own. It must not
+            // merge with an installation that enrolled under the same id with a token.
+            None => Enrolment {
+                device: renew.device,
+                certificate,
+                token: None,
+                installation,
+                membership: None,
+                memberships: known.iter().flat_map(|known| known.memberships.clone()).collect(),
+                enrolled_at: known.as_ref().map_or(Timestamp::default(), |known| known.enrolled_at),
+                times: known.as_ref().map_or(0, |known| known.times),
+                issued_at,
+                request_id,
+                earlier: shown.into_iter().collect(),
+                replaced: known.as_ref().map(Replaced::by_next).unwrap_or_default(),
+            },
         };
         self.put_enrolment(&enrolment)?;
         let mut said = Fingerprint::of(&renew.certificate.der).to_string();
-        let shown = context.command.certificate.map(|shown| shown.fingerprint);
         match (newest, shown) {
             (Some(newest), Some(shown)) if newest != shown => {
                 said = format!("{said}; by {shown}, which is not its newest certificate");
@@ -237,8 +248,27 @@ impl<S: Store> Batch<'_, S> {
             (None, Some(shown)) => said = format!("{said}; by {shown} of another CA"),
             _ => {}
         }
-        self.record(context, AuditAction::Renew, AuditOutcome::Ok, facts(renew.device, said));
+        if again {
+            self.watch_identity(renew.device)?;
+            self.heads.enrolled_again += 1;
+        }
+        let action = if again { AuditAction::EnrolAgain } else { AuditAction::Renew };
+        self.record(context, action, AuditOutcome::Ok, facts(renew.device, said));
         Ok(Accepted::Enrolled(answer(&enrolment, false, false)))
+    }
+
+    /// Returns the installations that a new enrolment of `device` replaces, the newest first.
+    fn replaced_by_next(
+        &mut self,
+        device: DeviceId,
+        known: Option<&Enrolment>,
+    ) -> Result<Vec<Replaced>, StoreError> {
+        if let Some(known) = known {
+            return Ok(Replaced::by_next(known));
+        }
+        // A device with a certificate of the configured CA writes without an enrolment record.
+        let writer = self.device(device)?.and_then(|device| device.installation);
+        Ok(writer.map(Replaced::of_configured_ca).into_iter().collect())
     }
 
     /// The node that signed may not have heard of the newest CA yet, or of the end of this one.
@@ -260,7 +290,7 @@ impl<S: Store> Batch<'_, S> {
     ) -> Accepted {
         let said = Fingerprint::of(&known.certificate.der).to_string();
         self.record(context, action, AuditOutcome::Repeated, facts(known.device, said));
-        Accepted::Enrolled(answer(known, known.times > 1, true))
+        Accepted::Enrolled(answer(known, !known.replaced.is_empty(), true))
     }
 
     fn put_token(&mut self, token: &Token) -> Result<(), StoreError> {
@@ -289,11 +319,24 @@ impl<S: Store> Batch<'_, S> {
     }
 }
 
-/// Whether a device comes with a certificate that the cluster gave it, or with one of the CAs that are configured, whose certificates
-/// nobody has listed. Others were made by somebody who has the key of a CA.
-fn was_issued(context: &Context<'_>, known: Option<&Enrolment>) -> bool {
-    let shown = shown_by_device(context);
-    shown.is_none_or(|shown| known.is_some_and(|known| known.is_current(&shown)))
+/// Returns true if a device may renew with the certificate that it presents: one of the newest
+/// installation, or one of the configured CA that no enrolment has replaced. An unlisted certificate
+/// of the cluster's own CA was signed with a stolen CA key.
+fn may_renew(context: &Context<'_>, known: Option<&Enrolment>) -> bool {
+    if let Some(shown) = shown_by_device(context) {
+        return known.is_some_and(|known| known.is_current(&shown));
+    }
+    let (Some(shown), Some(known)) = (context.command.certificate, known) else { return true };
+    known.holder_of(&shown.fingerprint).is_none_or(|(holder, _)| holder == known.installation)
+}
+
+/// Returns the id of the membership in `group`, which is created at log index `index` if needed.
+fn enter_group(memberships: &mut Vec<Membership>, group: &GroupName, index: u64) -> u64 {
+    if let Some(existing) = memberships.iter().find(|one| one.group == *group) {
+        return existing.since;
+    }
+    memberships.push(Membership { group: group.clone(), since: index });
+    index
 }
 
 /// The certificate that a device comes with, if a CA of the cluster's own has signed it.

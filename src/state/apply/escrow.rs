@@ -4,12 +4,13 @@ use std::collections::BTreeSet;
 use std::sync::Arc;
 
 use super::facts::Facts;
+use super::installation::Sender;
 use super::{Batch, Context, Ruled, Stop, check_users, own_device};
 use crate::domain::{
     Actor, AuditAction, AuditOutcome, DeviceId, KeyVersion, OperatorName, Right, Timestamp, limits,
     sealed_digest,
 };
-use crate::state::query::key_record;
+use crate::state::query::{enrolment_from, key_record};
 use crate::state::records::{Device, KeyRecord, KeyRef, Remembered, Volume, keys};
 use crate::state::{Accepted, Escrow, Rejection, StateVersion, Store, StoreError, Table, codec};
 
@@ -44,7 +45,14 @@ impl<S: Store> Batch<'_, S> {
                 return Err(Rejection::UnknownEpoch(sealed.epoch).into());
             }
         }
-        if newest_of_id.is_some_and(|key| !belongs(&key, escrow)) {
+        let sender =
+            imported_by.is_none().then(|| self.sender(context, escrow.device)).transpose()?;
+        // A new version would hide another installation's key from a disclosure by its id.
+        let is_of_another = |key: &KeyRecord| {
+            let other = |sender: Sender| key.installation != Some(sender.installation);
+            !key.is_imported() && sender.is_some_and(other)
+        };
+        if newest_of_id.is_some_and(|key| !belongs(&key, escrow) || is_of_another(&key)) {
             return Err(Rejection::ForeignVolume.into());
         }
         check_users(&escrow.users)?;
@@ -61,7 +69,7 @@ impl<S: Store> Batch<'_, S> {
             self.check_import(&device, escrow)?;
         }
         let at = next_key(&device, escrow)?;
-        self.store_key(context, escrow, device, KeyToStore { at, digest, imported_by })
+        self.store_key(context, escrow, device, KeyToStore { at, digest, imported_by, sender })
     }
 
     /// Who escrows for a device: nobody but itself, or an operator who may import for it.
@@ -72,6 +80,17 @@ impl<S: Store> Batch<'_, S> {
         let permitted = self.permitted(context, Right::ImportKeys)?;
         self.check_reach(&permitted, device)?;
         Ok(Some(operator.clone()))
+    }
+
+    /// Returns the membership for a key that an operator supplies: one in a group that the
+    /// operator's own grant names. Otherwise a device could enrol under an id in advance, and so
+    /// bring a key that is imported later into the group of its token.
+    fn importer_membership(&self, context: &Context<'_>, device: DeviceId) -> Ruled<Option<u64>> {
+        let scope = self.permitted(context, Right::ImportKeys)?.reach;
+        let memberships = enrolment_from(&self.txn, device)?.map(|known| known.memberships);
+        let mut memberships = memberships.into_iter().flatten();
+        let named = memberships.find(|one| scope.is_limited() && scope.includes(&one.group));
+        Ok(named.map(|membership| membership.since))
     }
 
     /// An import brings in what is older than anything that the device escrows itself, and must not take its place.
@@ -112,7 +131,7 @@ impl<S: Store> Batch<'_, S> {
         context: &Context<'_>,
         escrow: &Escrow,
         device: Arc<Device>,
-        KeyToStore { at, digest, imported_by }: KeyToStore,
+        KeyToStore { at, digest, imported_by, sender }: KeyToStore,
     ) -> Ruled<Accepted> {
         let facts = Facts {
             device: Some(escrow.device),
@@ -126,7 +145,21 @@ impl<S: Store> Batch<'_, S> {
             self.count_call(&device);
             self.count_newer_key(&device)?;
         }
+        let own = imported_by.is_none();
         let mut device = self.take_device(device);
+        let membership = if let Some(sender) = sender {
+            self.switch_installation(&mut device, sender)?;
+            sender.membership
+        } else {
+            self.importer_membership(context, device.id)?
+        };
+        // What a device has reported of its users is what they get keys by: from version 3 on no import adds any.
+        let known = device.last_contact != Timestamp::default();
+        if own || !known || self.heads.version < StateVersion::COMPLIANCE {
+            describe(&mut device, escrow, own, self.heads.time);
+        }
+        let (installation, host_name) = (device.installation, device.host_name.clone());
+        let users = device.users.clone();
         let volume = device.volume_or_insert(escrow.volume, || Volume {
             id: escrow.volume,
             kind: escrow.volume_kind,
@@ -153,16 +186,14 @@ impl<S: Store> Batch<'_, S> {
             previous: volume.key,
             imported_by,
             sealed_for: None,
+            installation,
+            membership,
+            host_name,
+            users,
         };
         volume.kind = escrow.volume_kind;
         volume.key = Some(at);
         volume.rotation_due = false;
-        let own = key.imported_by.is_none();
-        // What a device has reported of its users is what they get keys by: from version 3 on no import adds any.
-        let known = device.last_contact != Timestamp::default();
-        if own || !known || self.heads.version < StateVersion::COMPLIANCE {
-            describe(&mut device, escrow, own, self.heads.time);
-        }
         self.put_device(device);
         // The version is the volume's next, and the id is this volume's alone: there is no such record yet.
         self.txn.insert(Table::Keys, keys::key(at), codec::encode(&key));
@@ -179,6 +210,8 @@ struct KeyToStore {
     at: KeyRef,
     digest: [u8; 32],
     imported_by: Option<OperatorName>,
+    /// The installation that escrows the key; `None` for an import.
+    sender: Option<Sender>,
 }
 
 /// What an escrow says of its device besides. It is about a key: what it doesn't say stays as it was. What an import says

@@ -166,7 +166,9 @@ impl Facts {
                 detail: words(AuditRecord::SELF_SERVICE.to_owned()),
                 ..Self::default()
             },
-            CommandBody::ImportKeys(_) | CommandBody::JoinDevice { .. } => Self::of_import(body),
+            CommandBody::ImportKeys(_)
+            | CommandBody::JoinDevice { .. }
+            | CommandBody::UnjoinDevice { .. } => Self::of_import(body),
             CommandBody::NoteForwarded(_)
             | CommandBody::KeepSession(_)
             | CommandBody::EndSession(_) => Self::default(),
@@ -195,6 +197,9 @@ impl Facts {
                 detail: words(format!("it has the keys of {imported}")),
                 ..Self::default()
             },
+            CommandBody::UnjoinDevice { imported } => {
+                Self { device: Some(*imported), ..Self::default() }
+            }
             _ => Self::default(),
         }
     }
@@ -386,6 +391,7 @@ pub(super) const fn action_of(body: &CommandBody) -> AuditAction {
         CommandBody::EndSession(_) => AuditAction::Logout,
         CommandBody::ImportKeys(_) => AuditAction::Import,
         CommandBody::JoinDevice { .. } => AuditAction::DeviceJoin,
+        CommandBody::UnjoinDevice { .. } => AuditAction::DeviceUnjoin,
     }
 }
 

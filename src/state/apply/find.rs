@@ -50,7 +50,9 @@ impl<S: Store> Batch<'_, S> {
         let by_prefix = |bytes| summaries_by_prefix(&self.txn, bytes, REPLY_KEYS, &permitted.reach);
         let of_device = |volume: Option<VolumeId>| {
             let wanted = |id| volume.is_none_or(|volume| volume == id);
-            let found = |device| summaries_of_volumes(&self.txn, device, wanted, REPLY_KEYS);
+            let found = |device| {
+                summaries_of_volumes(&self.txn, device, wanted, REPLY_KEYS, &permitted.reach)
+            };
             device.map_or(Ok(Default::default()), found)
         };
         match query {

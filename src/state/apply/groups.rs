@@ -1,15 +1,16 @@
 //! Groups of devices: administrators put devices into them, and so does an enrolment with a token for a group.
 //!
-//! A device leaves a group only when an administrator takes it out. So the group that an enrolment record names moves to
-//! the device's own record when a later enrolment names another.
+//! A device leaves a group only when an administrator removes it. A group that an administrator
+//! assigns covers all keys of the device; a token's group covers only some of them
+//! (`query::key_scope`).
 
 use std::collections::BTreeSet;
 
 use super::access::Permitted;
 use super::{Batch, Context, Ruled, Stop};
 use crate::domain::{DeviceId, GroupName, Right, limits};
-use crate::state::query::{assigned_groups_from, enrolment_from, groups_from};
-use crate::state::records::{Enrolment, keys};
+use crate::state::query::{assigned_groups_from, enrolment_from, groups_from, is_in_scope};
+use crate::state::records::{KeyRecord, keys};
 use crate::state::{Accepted, Rejection, Store, StoreError, Table, codec};
 
 impl<S: Store> Batch<'_, S> {
@@ -23,10 +24,9 @@ impl<S: Store> Batch<'_, S> {
         if let Some(accepted) = self.changed_before(context, Right::ChangeGroups)? {
             return Ok(accepted);
         }
-        let groups = groups_from(&self.txn, device)?;
-        let changed = !groups.contains(group);
+        let changed = !assigned_groups_from(&self.txn, device)?.contains(group);
         if changed {
-            check_room(&groups, group)?;
+            check_room(&groups_from(&self.txn, device)?, group)?;
             self.keep_in_group(device, group)?;
         }
         self.finish_change(context, changed)
@@ -47,10 +47,11 @@ impl<S: Store> Batch<'_, S> {
         if changed {
             self.put_groups(device, &assigned)?;
         }
-        if let Some(enrolment) = enrolment_from(&self.txn, device)?
-            && enrolment.group.as_ref() == Some(group)
+        if let Some(mut enrolment) = enrolment_from(&self.txn, device)?
+            && enrolment.groups().any(|own| own == *group)
         {
-            self.put_enrolment(&Enrolment { group: None, ..enrolment })?;
+            enrolment.memberships.retain(|membership| membership.group != *group);
+            self.put_enrolment(&enrolment)?;
             changed = true;
         }
         self.finish_change(context, changed)
@@ -73,6 +74,14 @@ impl<S: Store> Batch<'_, S> {
         let reach = &permitted.reach;
         if reach.is_limited() && !reach.covers(&groups_from(&self.txn, device)?) {
             return Err(Stop::Outside(device));
+        }
+        Ok(())
+    }
+
+    /// Rejects a key that is outside the groups that the actor's grants are limited to.
+    pub(super) fn check_key_scope(&self, permitted: &Permitted, key: &KeyRecord) -> Ruled<()> {
+        if !is_in_scope(&self.txn, key, &permitted.reach)? {
+            return Err(Stop::Outside(key.device));
         }
         Ok(())
     }

@@ -5,12 +5,12 @@
 //! back from a backup uses a replaced certificate as well, but then nobody else comes. Machines that share an id are told so when they
 //! enrol or renew, and each gets an id of its own by the certificate that it has.
 
-use super::enrolment::{answer, earlier, facts, shown_by_device};
+use super::enrolment::{answer, earlier, facts};
 use super::facts::{Facts, words};
 use super::{Batch, Context, Ruled};
 use crate::domain::{Actor, AuditAction, AuditOutcome, DeviceId, Fingerprint, limits};
 use crate::state::query::{assigned_groups_from, enrolment_from, groups_from};
-use crate::state::records::{Device, Enrolment, Identity, Replaced};
+use crate::state::records::{Device, Enrolment, Identity, InstallationId, Replaced};
 use crate::state::{Accepted, Rejection, Renew, Store, StoreError};
 
 impl<S: Store> Batch<'_, S> {
@@ -51,7 +51,7 @@ impl<S: Store> Batch<'_, S> {
             return Ok(());
         }
         let known = enrolment_from(&self.txn, device.id)?;
-        let Some((shown, mut known)) = shown_by_device(context).zip(known) else { return Ok(()) };
+        let Some((shown, mut known)) = presented(context).zip(known) else { return Ok(()) };
         let is_own = |one: &Replaced| one.certificates.contains(&shown);
         if !known.is_current(&shown) && !known.replaced.iter().any(is_own) {
             return Ok(());
@@ -86,7 +86,7 @@ impl<S: Store> Batch<'_, S> {
             return Err(Rejection::ForeignDevice.into());
         }
         let known = enrolment_from(&self.txn, shared)?;
-        let shown = shown_by_device(context).zip(known);
+        let shown = presented(context).zip(known);
         let (shown, mut known) = shown.ok_or(Rejection::UnknownCertificate)?;
         if known.place_of(&shown).is_none() && known.is_current(&shown) {
             known.replaced.insert(0, Replaced::of(&known));
@@ -108,7 +108,9 @@ impl<S: Store> Batch<'_, S> {
         if is_own && before.as_ref().is_some_and(|before| before.token.is_some()) {
             return Err(Rejection::UnknownCertificate.into());
         }
-        let is_taken = before.is_some() || self.device(renew.device)?.is_some();
+        let is_taken = renew.device.is_name_derived()
+            || before.is_some()
+            || self.device(renew.device)?.is_some();
         if !is_own && (is_taken || own.became.is_some()) {
             return Err(Rejection::DeviceIdTaken.into());
         }
@@ -121,6 +123,8 @@ impl<S: Store> Batch<'_, S> {
         let first = Enrolment {
             device: renew.device,
             token: None,
+            installation: own.installation,
+            membership: own.membership,
             enrolled_at: self.heads.time,
             times: 1,
             earlier: certificates.copied().collect(),
@@ -174,7 +178,7 @@ impl<S: Store> Batch<'_, S> {
             return Ok(());
         }
         let known = enrolment_from(&self.txn, shared)?;
-        let became = shown_by_device(context).zip(known).and_then(|(shown, known)| {
+        let became = presented(context).zip(known).and_then(|(shown, known)| {
             known.replaced.iter().find(|one| one.certificates.contains(&shown))?.became
         });
         match became.map(Actor::Agent) {
@@ -184,12 +188,24 @@ impl<S: Store> Batch<'_, S> {
     }
 }
 
+/// Returns the fingerprint of the certificate that a command came with.
+fn presented(context: &Context<'_>) -> Option<Fingerprint> {
+    context.command.certificate.map(|shown| shown.fingerprint)
+}
+
 impl Replaced {
+    /// Returns the record of an installation that has only a certificate of the configured CA.
+    pub(super) fn of_configured_ca(installation: InstallationId) -> Self {
+        let certificates = vec![installation];
+        Self { installation, membership: None, certificates, reported: false, became: None }
+    }
+
     /// An enrolment whose place another one takes.
     fn of(known: &Enrolment) -> Self {
         let newest = Fingerprint::of(&known.certificate.der);
         let certificates = std::iter::once(newest).chain(known.earlier.iter().copied()).collect();
-        Self { certificates, reported: false, became: None }
+        let (installation, membership) = (known.installation, known.membership);
+        Self { installation, membership, certificates, reported: false, became: None }
     }
 
     /// All enrolments of a device that the next one replaces, the newest first. Who reports is looked at anew from then on.

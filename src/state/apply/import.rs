@@ -10,7 +10,8 @@ use crate::domain::{
     sealed_digest,
 };
 use crate::state::query::{
-    SCAN_RECORDS, assigned_groups_from, groups_from, imports_from, key_record,
+    SCAN_RECORDS, assigned_groups_from, enrolment_from, groups_from, imports_from, key_record,
+    linked,
 };
 use crate::state::records::{Device, KeyRecord, KeyRef, keys};
 use crate::state::{
@@ -59,7 +60,7 @@ impl<S: Store> Batch<'_, S> {
         imported: &ImportedKey,
         by: Option<OperatorName>,
     ) -> Ruled<()> {
-        let device = self.home_of(imported)?;
+        let (device, membership) = self.home_of(imported)?;
         let at = KeyRef { protector: imported.protector, version: KeyVersion::IMPORTED };
         let now = self.heads.time;
         let created = Some(imported.created).filter(|created| *created != Timestamp::default());
@@ -82,6 +83,10 @@ impl<S: Store> Batch<'_, S> {
             previous: None,
             imported_by: by,
             sealed_for: Some(imported.device),
+            installation: device.installation,
+            membership,
+            host_name: imported.host_name.clone(),
+            users: Vec::new(),
         };
         if let Some(package) = &imported.package {
             self.txn.insert(Table::Packages, keys::key(at), codec::encode(package));
@@ -92,17 +97,20 @@ impl<S: Store> Batch<'_, S> {
         Ok(())
     }
 
-    /// The device under which a key is filed; a new one if nobody has heard of it.
-    fn home_of(&mut self, imported: &ImportedKey) -> Ruled<Arc<Device>> {
+    /// Returns the device that an imported key is stored under, which is created if it is unknown,
+    /// and the key's membership. Only a join puts such a key into the group of a token.
+    fn home_of(&mut self, imported: &ImportedKey) -> Ruled<(Arc<Device>, Option<u64>)> {
         if let Some(known) = self.device(imported.device)? {
+            let membership = known.joined_membership;
             return Ok(match known.joined {
-                Some(joined) => self.device(joined)?.unwrap_or(known),
-                None => known,
+                Some(joined) => (self.device(joined)?.unwrap_or(known), membership),
+                None => (known, None),
             });
         }
         let new = self.new_device(imported.device)?;
         let host_name = imported.host_name.clone();
-        Ok(self.put_device(Device { host_name, last_contact: Timestamp::default(), ..new }))
+        let new = Device { host_name, last_contact: Timestamp::default(), ..new };
+        Ok((self.put_device(new), None))
     }
 
     /// Makes a key one of the volume that it opens, if its device has said which that is.
@@ -147,7 +155,7 @@ impl<S: Store> Batch<'_, S> {
         let old = self.device(imported)?.ok_or(Rejection::UnknownDevice)?;
         let known = self.device(device)?.ok_or(Rejection::UnknownDevice)?;
         let is_imported =
-            old.is_known_by_name() && old.joined.is_none_or(|joined| joined == device);
+            imported.is_name_derived() && old.joined.is_none_or(|joined| joined == device);
         if !is_imported || known.last_contact == Timestamp::default() {
             return Err(Rejection::NotJoinable.into());
         }
@@ -165,21 +173,61 @@ impl<S: Store> Batch<'_, S> {
         for group in &more {
             self.keep_in_group(device, group)?;
         }
+        let membership = self.membership_of(&known)?;
         for protector in self.imports_of(imported)? {
-            let Some(mut key) = key_record(&self.txn, protector, KeyVersion::IMPORTED)? else {
-                let what = format!("imported key {} is missing", protector.prefix());
-                return Err(StoreError::Corrupt { table: Table::Keys, what }.into());
-            };
-            key.device = device;
-            self.txn.remove(Table::Imports, &keys::import(imported, protector))?;
-            self.txn.put(Table::Imports, &keys::import(device, protector), Default::default())?;
-            let home = self.device(device)?.ok_or(Rejection::UnknownDevice)?;
-            self.file(home, &mut key);
-            self.txn.put(Table::Keys, &keys::key(key.at), codec::encode(&key))?;
+            let key = linked(&self.txn, KeyRef { protector, version: KeyVersion::IMPORTED })?;
+            self.move_import(key, device, membership)?;
         }
         let old = self.take_device(old);
-        self.put_device(Device { joined: Some(device), ..old });
+        self.put_device(Device { joined: Some(device), joined_membership: membership, ..old });
         self.finish_change(context, true)
+    }
+
+    /// Reverts a join: moves the keys that were imported under a name back to that name's device.
+    pub(super) fn unjoin(&mut self, context: &Context<'_>, imported: DeviceId) -> Ruled<Accepted> {
+        if let Some(accepted) = self.changed_before(context, Right::ChangeGroups)? {
+            return Ok(accepted);
+        }
+        let old = self.device(imported)?.ok_or(Rejection::UnknownDevice)?;
+        let Some(device) = old.joined else { return self.finish_change(context, false) };
+        // The keys stay under dual control. Otherwise one administrator could end it by this command.
+        let policy = self.policy()?.policy;
+        let mut groups = assigned_groups_from(&self.txn, imported)?;
+        for group in groups_from(&self.txn, device)? {
+            if policy.marks(&group) {
+                check_room(&groups, &group)?;
+                groups.insert(group);
+            }
+        }
+        for group in &groups {
+            self.keep_in_group(imported, group)?;
+        }
+        for protector in self.imports_of(device)? {
+            let key = linked(&self.txn, KeyRef { protector, version: KeyVersion::IMPORTED })?;
+            if key.sealed_for == Some(imported) {
+                let key = KeyRecord { volume: VolumeId::new(protector.uuid()), ..key };
+                self.move_import(key, imported, None)?;
+            }
+        }
+        let old = self.take_device(old);
+        self.put_device(Device { joined: None, joined_membership: None, ..old });
+        self.finish_change(context, true)
+    }
+
+    /// Returns the membership of the installation that wrote last for `device`.
+    fn membership_of(&self, device: &Device) -> Result<Option<u64>, StoreError> {
+        let known = enrolment_from(&self.txn, device.id)?.zip(device.installation);
+        Ok(known.and_then(|(known, installation)| known.holder_of(&installation)?.1))
+    }
+
+    /// Moves an imported key to another device. It is not encrypted again.
+    fn move_import(&mut self, key: KeyRecord, to: DeviceId, membership: Option<u64>) -> Ruled<()> {
+        let home = self.device(to)?.ok_or(Rejection::UnknownDevice)?;
+        self.txn.remove(Table::Imports, &keys::import(key.device, key.at.protector))?;
+        self.txn.put(Table::Imports, &keys::import(to, key.at.protector), Default::default())?;
+        let mut key = KeyRecord { device: to, installation: home.installation, membership, ..key };
+        self.file(home, &mut key);
+        Ok(self.txn.put(Table::Keys, &keys::key(key.at), codec::encode(&key))?)
     }
 
     fn imports_of(&self, device: DeviceId) -> Result<Vec<ProtectorId>, StoreError> {

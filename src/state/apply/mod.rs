@@ -18,6 +18,7 @@ mod find;
 mod groups;
 mod identity;
 mod import;
+mod installation;
 mod keyring;
 mod mass_recovery;
 mod own;
@@ -250,6 +251,7 @@ impl<'a, S: Store> Batch<'a, S> {
             CommandBody::DiscloseOwn(own) => self.disclose_own(context, own),
             CommandBody::ImportKeys(keys) => self.import(context, keys),
             CommandBody::JoinDevice { imported, device } => self.join(context, *imported, *device),
+            CommandBody::UnjoinDevice { imported } => self.unjoin(context, *imported),
             CommandBody::Refusals(counts) => self.refusals(context, counts),
         }
     }
@@ -307,6 +309,8 @@ impl<'a, S: Store> Batch<'a, S> {
             has_tpm: None,
             is_portable: None,
             joined: None,
+            joined_membership: None,
+            installation: None,
         })
     }
 }
@@ -331,6 +335,8 @@ fn own_node(context: &Context<'_>) -> Ruled<NodeId> {
 /// Agents write their own device only.
 fn own_device(context: &Context<'_>, device: DeviceId) -> Ruled<()> {
     match &context.command.actor {
+        // The configured CA can issue a certificate for any id.
+        Actor::Agent(id) if id.is_name_derived() => Err(Rejection::DeviceIdTaken.into()),
         Actor::Agent(id) if *id == device => Ok(()),
         Actor::Agent(_) => Err(Rejection::ForeignDevice.into()),
         actor @ (Actor::Node(_) | Actor::Operator(_) | Actor::Oidc(_)) => {

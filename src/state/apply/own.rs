@@ -3,7 +3,7 @@
 use super::facts::{Facts, action_of, words};
 use super::{Batch, Context, Ruled};
 use crate::domain::{Actor, AuditAction, AuditOutcome, AuditRecord, KeyVersion, User};
-use crate::state::query::{key_record, own_account_from};
+use crate::state::query::{key_record, own_account, summary_of};
 use crate::state::records::KeyRecord;
 use crate::state::{Accepted, DiscloseOwn, Rejection, Store};
 
@@ -26,25 +26,18 @@ impl<S: Store> Batch<'_, S> {
             Some(request) => Some(self.answered(&request)?),
             None => None,
         };
-        // Another device may have escrowed a key by the id of one that was imported for this.
-        let versions = match repeated {
-            Some(at) => vec![at.version],
-            None => vec![KeyVersion::NONE, KeyVersion::IMPORTED],
-        };
-        let mut found = None;
-        for version in versions {
-            let Some(key) = key_record(&self.txn, own.protector, version)? else { continue };
-            let device = self.device_of(&key)?;
-            let user = own_account_from(&self.txn, &device, &own.accounts, &own.without)?;
-            if let Some(user) = user.filter(|_| found.is_none() && key.is_confirmed()) {
-                found = Some((user.clone(), key, device));
-            }
-        }
-        let (user, key, device) = found.ok_or(Rejection::UnknownKey)?;
+        let version = repeated.map_or(KeyVersion::NONE, |at| at.version);
+        let key = key_record(&self.txn, own.protector, version)?.ok_or(Rejection::UnknownKey)?;
+        let user = own_account(&self.txn, &key, &own.accounts, &own.without)?;
+        let user = user.ok_or(Rejection::UnknownKey)?.clone();
+        let device = self.device_of(&key)?;
         let facts = facts(&key, own, user);
         if repeated.is_some() {
             self.record(context, AuditAction::Disclose, AuditOutcome::Repeated, facts);
-            return Ok(Accepted::Disclosed { key: key.summary(&device), repeated: true });
+            return Ok(Accepted::Disclosed {
+                key: summary_of(&self.txn, &key, &device)?,
+                repeated: true,
+            });
         }
         if self.lifted().is_none() {
             let charge = self.charge_own(context)?;

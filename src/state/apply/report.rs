@@ -45,6 +45,8 @@ impl<S: Store> Batch<'_, S> {
         }
         forget_oldest_volumes(&mut device, report);
         self.note_reporter(context, &mut device)?;
+        let sender = self.sender(context, device.id)?;
+        self.record_installation(&mut device, sender, report)?;
         self.count_call(&device);
         self.claim_imports(&mut device, &new_keys)?;
         device.host_name = report.host_name.clone();

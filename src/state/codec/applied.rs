@@ -33,7 +33,7 @@ message! {
     };
     KeySummary = KeySummary {
         version, protector_kind, volume_kind, state, has_package, host_name, users, device_shared,
-        imported_by;
+        device_denied, imported_by;
         protector: protector_id, device: device_id, volume: volume_id, escrowed_at: escrowed_at_ms,
         disclosed_at: disclosed_at_ms,
     };

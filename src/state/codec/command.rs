@@ -82,6 +82,15 @@ pub(in crate::state) fn decode_entry(bytes: &Bytes) -> Result<(Command, [u8; 32]
     };
     let right = command.body.needs() == state_version;
     ensure(right, "state_version", "is not the one that the body needs")?;
+    // The portal fetches a key package by repeating the disclosure, which must not use a second
+    // approval or count against the quota again.
+    if let CommandBody::Disclose(disclose) = &command.body
+        && disclose.with_package
+    {
+        let key_only = CommandBody::Disclose(Disclose { with_package: false, ..disclose.clone() });
+        let digest = Sha256::digest(to_bytes::<pb::CommandBody>(&key_only.to_stored()));
+        return Ok((command, digest.into()));
+    }
     Ok((command, digest))
 }
 
@@ -134,6 +143,7 @@ choice! { CommandBody = command_body::Body in CommandBody.body {
     DiscloseOwn(own) = DiscloseOwn,
     ImportKeys(import) = ImportKeys,
     JoinDevice { imported: imported_id, device: device_id } as JoinDevice = JoinDevice,
+    UnjoinDevice { imported: imported_id } as UnjoinDevice = UnjoinDevice,
 } check |body| {
     if let CommandBody::Grant { role, reach, .. } = body { reach.check(*role) } else { Ok(()) }
 } }
@@ -214,7 +224,10 @@ message! {
         device: device_id, old_not_before: old_not_before_ms, old_not_after: old_not_after_ms,
     };
 
-    Disclose = Disclose { version, reason, user, ticket, approval; protector: protector_id };
+    Disclose = Disclose {
+        version, reason, user, ticket, approval, with_package;
+        protector: protector_id,
+    };
     DisclosureFailed = DisclosureFailed { requester, key, record; request: request_id };
     SetDisclosurePolicy = SetDisclosurePolicy { revision, policy };
     RequestApproval = RequestApproval { version, reason, user, ticket; protector: protector_id };

@@ -13,8 +13,8 @@ use crate::domain::{
 };
 use crate::state::records::{
     Approval, ApprovalState, BackupRecord, Decision, Denial, Device, Enrolment, ExemptionRecord,
-    Grant, KeyRecord, KeyRef, MassRecovery, PolicyRecord, PolicyVersion, Remembered, Replaced,
-    RequestRecord, Seal, Session, Tallies, Tally, Token, Volume, keys,
+    Grant, Installation, KeyRecord, KeyRef, MassRecovery, Membership, PolicyRecord, PolicyVersion,
+    Remembered, Replaced, RequestRecord, Seal, Session, Tallies, Tally, Token, Volume, keys,
 };
 use crate::state::{AgentCa, DayTotal, EpochRecord, Forwarded, Heads, Restored, Signer};
 
@@ -36,17 +36,19 @@ keyless! {
     DayTotal = DayTotal;
     Forwarded = Forwarded;
     Tallies = Tallies;
+    Installation = Installation;
 }
 
 keyed! {
     Device[id: DeviceId::from_slice] = Device {
         host_name, operating_system, manufacturer, model, users, volumes, identity, has_tpm,
-        is_portable;
+        is_portable, installation, joined_membership;
         first_seen: first_seen_ms, last_contact: last_contact_ms, joined: joined_id,
     };
     KeyRecord[at: key_ref] = Key {
         protector_kind, volume_kind, sealed, has_package, sealed_digest, position, audit,
-        request_id, disclosed_superseded, previous, imported_by, sealed_for;
+        request_id, disclosed_superseded, previous, imported_by, sealed_for, installation,
+        membership, host_name, users;
         device: device_id, volume: volume_id, escrowed_at: escrowed_at_ms,
         disclosed_at: disclosed_at_ms,
     };
@@ -66,7 +68,7 @@ keyed! {
         binding: (device_id, group, count), issued_at: issued_at_ms, expires_at: expires_at_ms,
     };
     Enrolment[device: DeviceId::from_slice] = Enrolment {
-        certificate, group, times, request_id, earlier, replaced;
+        certificate, installation, membership, memberships, times, request_id, earlier, replaced;
         token: token_id, enrolled_at: enrolled_at_ms, issued_at: issued_at_ms,
     };
     Session[number: sequence_from] = Session {
@@ -97,7 +99,9 @@ message! {
     };
     RequestRecord = Request { actor, request_id, body_digest, answer; time: time_ms };
     Seal = SealRecord { sealed_by, reason; sealed_at: sealed_at_ms };
-    Replaced = ReplacedEnrolment { certificates, reported, became };
+    Replaced = ReplacedEnrolment { installation, membership, certificates, reported, became };
+    Membership = Membership { group, since };
+    Installation = Installation { host_name, users; recovery_keys: recovery_key_ids };
     PolicyRecord = PolicyRecord { revision, policy, set_by; set_at: set_at_ms } check |record| {
         ensure(record.revision < u64::MAX, "revision", "is more than any state comes to")
     };

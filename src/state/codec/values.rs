@@ -56,7 +56,7 @@ enums! {
         TokenRevoke, Enrol, EnrolAgain, Renew, IdConflict, GroupAdd, GroupRemove, ApprovalRequest,
         ApprovalGrant, ApprovalDeny, DisclosurePolicy, MassRecoveryPropose, MassRecoveryConfirm,
         MassRecoveryEnd, RotationOrder, CompliancePolicy, ExemptionRequest, ExemptionGrant,
-        ExemptionDeny, Login, Logout, Import, DeviceJoin, Unreadable,
+        ExemptionDeny, Login, Logout, Import, DeviceJoin, DeviceUnjoin, Unreadable,
     }
 }
 

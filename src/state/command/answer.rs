@@ -145,10 +145,12 @@ pub struct KeySummary {
     pub disclosed_at: Option<Timestamp>,
     /// Whether a key package was escrowed with it.
     pub has_package: bool,
-    /// Name that the device last gave itself.
+    /// The host name that the key's installation last reported.
     pub host_name: Text,
-    /// Users that the device last reported.
+    /// The users that the key's installation last reported.
     pub users: Vec<User>,
+    /// Whether the device, or a certificate of the key's installation, is on the deny-list.
+    pub device_denied: bool,
     /// Whether several machines go by the device's id, or did: name and users may be another one's than the volume's.
     pub device_shared: bool,
     /// Who imported it; `None` if the device escrowed it itself.

@@ -20,6 +20,8 @@ pub struct Disclose {
     pub ticket: Text,
     /// The approval that it is made by. It is used up by it, whether it was needed or not.
     pub approval: Option<ApprovalId>,
+    /// Whether the key package is requested too. The audit record states it.
+    pub with_package: bool,
 }
 
 /// Records that a key did not open after its disclosure was recorded, so that nobody got it.

@@ -66,7 +66,7 @@ pub fn exported(table: Table, key: &[u8], value: &Bytes) -> Result<Option<Export
             Table::Audit => Exported::Audit(Box::new(codec::decode(key, value)?)),
             Table::Enrolments => {
                 let enrolment: Enrolment = codec::decode(key, value)?;
-                Exported::Groups(enrolment.device, enrolment.group.into_iter().collect())
+                Exported::Groups(enrolment.device, enrolment.groups().collect())
             }
             Table::DeviceGroups => {
                 Exported::Groups(DeviceId::from_slice(key)?, codec::decode(key, value)?)
@@ -85,7 +85,9 @@ pub fn exported(table: Table, key: &[u8], value: &Bytes) -> Result<Option<Export
             | Table::Tallies
             | Table::Controls
             | Table::Sessions
-            | Table::Imports => return Ok(None),
+            | Table::Imports
+            | Table::Installations
+            | Table::Claims => return Ok(None),
         }))
     };
     read().map_err(corrupt(table))

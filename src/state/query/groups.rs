@@ -4,10 +4,10 @@ use std::collections::BTreeSet;
 
 use super::{SCAN_RECORDS, Source, after, codec, corrupt, enrolment_from, keys, record};
 use crate::domain::{DeviceId, GroupName, is_called};
-use crate::state::records::Device;
+use crate::state::records::{Device, Enrolment};
 use crate::state::{Store, StoreError, Table};
 
-/// The groups that a device is in: that of its enrolment, and those that administrators have put it into. A device that
+/// The groups that a device is in: those of its enrolments, and those that administrators have put it into. A device that
 /// nobody knows is in none.
 ///
 /// # Errors
@@ -22,7 +22,7 @@ pub(in crate::state) fn groups_from(
     device: DeviceId,
 ) -> Result<BTreeSet<GroupName>, StoreError> {
     let mut groups = assigned_groups_from(source, device)?;
-    groups.extend(enrolment_from(source, device)?.and_then(|enrolment| enrolment.group));
+    groups.extend(enrolment_from(source, device)?.iter().flat_map(Enrolment::groups));
     Ok(groups)
 }
 

@@ -1,7 +1,7 @@
 //! Keys from other systems.
 
-use super::{SCAN_RECORDS, Source, after, device_from, linked};
-use crate::domain::{DeviceId, KeyVersion, ProtectorId, VolumeId};
+use super::{SCAN_RECORDS, Source, after, device_from, is_in_scope, linked, summary_of};
+use crate::domain::{DeviceId, KeyVersion, ProtectorId, Reach, VolumeId};
 use crate::state::records::{Device, KeyRef, keys};
 use crate::state::{KeySummary, Store, StoreError, Table};
 
@@ -27,6 +27,7 @@ pub(in crate::state) fn summaries_of_imports(
     wanted: impl Fn(VolumeId) -> bool,
     mut after_key: Option<ProtectorId>,
     limit: usize,
+    scope: &Reach,
 ) -> Result<Vec<KeySummary>, StoreError> {
     let mut found = Vec::new();
     while found.len() < limit {
@@ -35,8 +36,8 @@ pub(in crate::state) fn summaries_of_imports(
         after_key = Some(*last);
         for protector in page {
             let key = linked(source, KeyRef { protector, version: KeyVersion::IMPORTED })?;
-            if wanted(key.volume) && found.len() < limit {
-                found.push(key.summary(device));
+            if wanted(key.volume) && found.len() < limit && is_in_scope(source, &key, scope)? {
+                found.push(summary_of(source, &key, device)?);
             }
         }
     }

@@ -1,39 +1,72 @@
-//! Devices and the people who may have their keys without the help desk.
+//! Self-service: which keys a user may obtain without the help desk.
 
-use super::{Source, groups_from, policy_from};
+use std::collections::BTreeSet;
+
+use super::ownership::{claimants, is_device_denied, restricting_groups};
+use super::{
+    SCAN_RECORDS, Source, device_from, installation_from, linked, needs_approval, summary_of,
+};
 use crate::domain::{GroupName, User};
-use crate::state::records::{Device, Identity};
-use crate::state::{Store, StoreError};
+use crate::state::records::{Claim, KeyRecord};
+use crate::state::{KeySummary, Store, StoreError};
 
-/// Which of somebody's accounts is a user of this device, who may have its keys without the help desk. `None` if there is none, several machines
-/// go by its id, it takes a second person, or it is in one of the groups that do `without`.
+/// Maximum number of installations that are listed for one account.
+const MAX_INSTALLATIONS: usize = 100;
+/// Maximum number of keys that are listed for one device. Windows may ask for an older key.
+const MAX_KEYS: usize = 20;
+
+/// Returns the keys that a person with these accounts may obtain through self-service: device by
+/// device and volume by volume, the newest first. `without` lists the groups that have no
+/// self-service.
 ///
 /// # Errors
 /// A local fault of the store.
-pub fn own_account<'a>(
+pub fn own_keys(
     store: &impl Store,
-    device: &Device,
-    accounts: &'a [User],
+    accounts: &[User],
     without: &[GroupName],
-) -> Result<Option<&'a User>, StoreError> {
-    own_account_from(store, device, accounts, without)
+) -> Result<Vec<KeySummary>, StoreError> {
+    let mut devices = BTreeSet::new();
+    for account in accounts {
+        let found = claimants(store, Claim::user(account), MAX_INSTALLATIONS)?;
+        devices.extend(found.into_iter().map(|(device, _)| device));
+    }
+    let mut found = Vec::new();
+    for id in devices {
+        let Some(device) = device_from(store, id)? else { continue };
+        let (limit, mut scanned) = (found.len() + MAX_KEYS, 0);
+        for volume in &device.volumes {
+            let mut next = volume.key;
+            while let Some(at) = next.filter(|_| found.len() < limit && scanned < SCAN_RECORDS) {
+                let key = linked(store, at)?;
+                (next, scanned) = (key.previous, scanned + 1);
+                if own_account(store, &key, accounts, without)?.is_some() {
+                    found.push(summary_of(store, &key, &device)?);
+                }
+            }
+        }
+    }
+    Ok(found)
 }
 
-pub(in crate::state) fn own_account_from<'a>(
+/// Returns the account that entitles a person to a key: one that the installation which escrowed
+/// the key lists in its last report.
+///
+/// Returns `None` for an imported key, because only a device's own claims connect such a key to a
+/// user. Also returns `None` if the device is denied, or the key is under dual control or in one of
+/// the groups in `without`.
+pub(in crate::state) fn own_account<'a>(
     source: &impl Source,
-    device: &Device,
+    key: &KeyRecord,
     accounts: &'a [User],
     without: &[GroupName],
 ) -> Result<Option<&'a User>, StoreError> {
-    // Before its first report, users may be those that an import has named.
-    if device.identity == Identity::Shared || device.reported().next().is_none() {
-        return Ok(None);
-    }
-    let is_user = |account: &&User| device.users.iter().any(|user| user.is_same(account));
+    let Some(id) = key.installation.filter(|_| !key.is_imported()) else { return Ok(None) };
+    let Some(installation) = installation_from(source, key.device, id)? else { return Ok(None) };
+    let is_user = |account: &&User| installation.users.iter().any(|user| user.is_same(account));
     let Some(user) = accounts.iter().find(is_user) else { return Ok(None) };
-    let groups = groups_from(source, device.id)?;
-    let policy = policy_from(source)?;
-    let marked = |group| policy.as_ref().is_some_and(|record| record.policy.marks(group));
-    let kept = groups.iter().any(|group| without.contains(group) || marked(group));
-    Ok((!kept).then_some(user))
+    let is_withheld = restricting_groups(source, key)?.iter().any(|group| without.contains(group))
+        || needs_approval(source, key)?
+        || is_device_denied(source, key)?;
+    Ok((!is_withheld).then_some(user))
 }

@@ -1,5 +1,6 @@
 //! Enrolment tokens, and what is known of the certificates of devices.
 
+use super::InstallationId;
 use crate::domain::{
     Actor, DeviceId, Fingerprint, GroupName, RequestId, Timestamp, TokenBinding, TokenId,
 };
@@ -59,8 +60,14 @@ pub struct Enrolment {
     pub certificate: DeviceCertificate,
     /// Token that it enrolled with last; `None` if it came with a certificate from elsewhere.
     pub token: Option<TokenId>,
-    /// Group of that token, if it was for one and the device was not taken out of it.
-    pub group: Option<GroupName>,
+    /// The installation that holds the newest certificate.
+    pub installation: InstallationId,
+    /// The membership that this installation's token gave it ([`Membership::since`]); `None` if the
+    /// token was not for a group.
+    pub membership: Option<u64>,
+    /// The groups that the tokens of all its installations have added the device to, except those
+    /// that an administrator has removed it from.
+    pub memberships: Vec<Membership>,
     /// When it enrolled last; zero if never.
     pub enrolled_at: Timestamp,
     /// How often it enrolled.
@@ -75,9 +82,24 @@ pub struct Enrolment {
     pub replaced: Vec<Replaced>,
 }
 
+/// A device's membership in a group, created by an enrolment token for that group.
+#[derive(Debug, Clone, PartialEq, Eq)]
+pub struct Membership {
+    /// The group that the token was issued for.
+    pub group: GroupName,
+    /// Log index of the enrolment that created the membership. Keys refer to the membership by this
+    /// number, so a device that is removed from a group and enrols into it again does not bring its
+    /// earlier keys back.
+    pub since: u64,
+}
+
 /// An enrolment that a later one of the same device has replaced.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct Replaced {
+    /// The installation that holds these certificates.
+    pub installation: InstallationId,
+    /// The membership that its token gave it ([`Membership::since`]).
+    pub membership: Option<u64>,
     /// Its certificates, the newest first.
     pub certificates: Vec<Fingerprint>,
     /// Whether somebody has reported by one of them since the device last enrolled.
@@ -87,6 +109,11 @@ pub struct Replaced {
 }
 
 impl Enrolment {
+    /// Returns the groups that enrolment tokens have added the device to.
+    pub fn groups(&self) -> impl Iterator<Item = GroupName> {
+        self.memberships.iter().map(|membership| membership.group.clone())
+    }
+
     /// Whether a certificate is the newest, or one before it since the device enrolled.
     pub(in crate::state) fn is_current(&self, shown: &Fingerprint) -> bool {
         Fingerprint::of(&self.certificate.der) == *shown || self.earlier.contains(shown)
@@ -95,6 +122,21 @@ impl Enrolment {
     /// Which of the replaced enrolments a certificate is of.
     pub(in crate::state) fn place_of(&self, shown: &Fingerprint) -> Option<usize> {
         self.replaced.iter().position(|one| one.certificates.contains(shown))
+    }
+
+    /// Returns the installation that holds a certificate, and that installation's membership;
+    /// `None` if this record does not list the certificate. An installation's first certificate
+    /// always counts, because one of the configured CA can outlive many renewals.
+    pub(in crate::state) fn holder_of(
+        &self,
+        shown: &Fingerprint,
+    ) -> Option<(InstallationId, Option<u64>)> {
+        if self.installation == *shown || self.is_current(shown) {
+            return Some((self.installation, self.membership));
+        }
+        let holds =
+            |one: &&Replaced| one.installation == *shown || one.certificates.contains(shown);
+        self.replaced.iter().find(holds).map(|one| (one.installation, one.membership))
     }
 
     /// Whether a request is the one that gave the newest certificate. The new certificate differs with every try, the key does not.

@@ -1,6 +1,6 @@
 //! Keys of the tables. They are part of the stored format, like the messages.
 
-use super::{Bytes, DeviceId, KeyRef, OperatorName, ProtectorId};
+use super::{Bytes, Claim, DeviceId, InstallationId, KeyRef, OperatorName, ProtectorId};
 use crate::domain::{
     Actor, ApprovalId, DenialSubject, Epoch, Fingerprint, KeyVersion, TokenId, User,
 };
@@ -47,6 +47,20 @@ pub(in crate::state) fn key_ref(key: &[u8]) -> Option<KeyRef> {
 /// Of a key from another system.
 pub(in crate::state) fn import(device: DeviceId, protector: ProtectorId) -> Bytes {
     [*device.as_bytes(), *protector.as_bytes()].concat().into()
+}
+
+pub(in crate::state) fn installation(device: DeviceId, id: InstallationId) -> Bytes {
+    [device.as_bytes().as_slice(), id.as_bytes()].concat().into()
+}
+
+pub(in crate::state) fn claim(claim: Claim, device: DeviceId, id: InstallationId) -> Bytes {
+    [claim.0.as_slice(), &installation(device, id)].concat().into()
+}
+
+/// Returns the installation in a key that [`claim`] created; `None` for any other bytes.
+pub(in crate::state) fn claimant(key: &[u8]) -> Option<(DeviceId, InstallationId)> {
+    let (device, id) = key.get(16..)?.split_at_checked(16)?;
+    Some((DeviceId::from_slice(device).ok()?, InstallationId::from_slice(id).ok()?))
 }
 
 pub(in crate::state) fn sequence(sequence: u64) -> Bytes {

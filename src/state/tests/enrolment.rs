@@ -117,7 +117,7 @@ fn a_group_lets_as_many_devices_in_as_it_counts() {
     for d in [1, 2] {
         assert!(!got(rig.run(node(1), enrol_of(1, d, d, d))).again);
         let known = query::enrolment(rig.store(), device(d)).unwrap().unwrap();
-        assert_eq!(known.group.unwrap().as_str(), "berlin");
+        assert_eq!(known.groups().next().unwrap().as_str(), "berlin");
     }
     assert_eq!(rig.refuse(node(1), enrol_of(1, 3, 3, 3)), Rejection::TokenUsed);
     assert_eq!(rig.machine.heads().enrolled, 2);

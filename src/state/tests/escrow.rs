@@ -79,11 +79,13 @@ fn a_new_key_supersedes_the_one_before_and_keeps_when_it_was_disclosed() {
     let disclosed_at = rig.disclose(1, 1).disclosed_at;
     assert!(disclosed_at.is_some());
     rig.escrow(escrow_of(1, 1, 2, 1, 2));
-    let keys = query::key_history(rig.store(), device(1), Some(volume(1)), None, 9).unwrap();
+    let keys =
+        query::key_history(rig.store(), device(1), Some(volume(1)), None, 9, &Reach::ALL).unwrap();
     let states: Vec<_> = keys.iter().map(|k| (k.state, k.disclosed_at)).collect();
     assert_eq!(states, [(KeyState::Active, None), (KeyState::Superseded, disclosed_at)]);
     // The rest of a listing; what a client makes up, or another device's key, leads nowhere.
-    let after = |at| query::key_history(rig.store(), device(1), None, Some(at), 9).unwrap();
+    let after =
+        |at| query::key_history(rig.store(), device(1), None, Some(at), 9, &Reach::ALL).unwrap();
     let at = |key: &KeySummary| KeyRef { protector: key.protector, version: key.version };
     assert_eq!(after(at(&keys[0])), keys[1..]);
     assert_eq!(after(at(&keys[1])), []);

@@ -88,7 +88,7 @@ fn a_missing_record_that_another_points_to_is_damage_and_not_absence() {
     let (older, _) =
         rig.store().scan(Table::Keys, protector(1).as_bytes(), &[], 1).unwrap()[0].clone();
     remove(Table::Keys, older);
-    let walked = query::key_history(rig.store(), device(1), Some(volume(1)), None, 9);
+    let walked = query::key_history(rig.store(), device(1), Some(volume(1)), None, 9, &Reach::ALL);
     assert!(matches!(walked, Err(StoreError::Corrupt { table: Table::Keys, .. })));
     let gap = Bytes::copy_from_slice(&3_u64.to_be_bytes());
     remove(Table::Audit, gap.clone());

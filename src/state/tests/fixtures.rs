@@ -181,6 +181,7 @@ pub(super) fn disclose_of(p: u8, v: u32, for_user: Option<&str>) -> CommandBody 
         user: for_user.map(user),
         ticket: name("INC-7"),
         approval: None,
+        with_package: false,
     })
 }
 

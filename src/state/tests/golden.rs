@@ -364,7 +364,10 @@ fn what_is_written_of_keys_from_other_systems_has_not_changed_and_can_be_read() 
     let bodies = super::import::history().into_iter().zip(1..);
     let history = bodies.map(|((actor, body), id)| command(actor, id, body));
     is_written_as_before(&mut rig, &history.collect::<Vec<_>>(), IMPORTS);
-    assert_eq!(query::key_history(rig.store(), device(1), None, None, 9).unwrap().len(), 2);
+    assert_eq!(
+        query::key_history(rig.store(), device(1), None, None, 9, &Reach::ALL).unwrap().len(),
+        2
+    );
 }
 
 #[test]
@@ -450,7 +453,10 @@ fn what_was_written_can_be_read() {
     let records = query::audit_records(store, 0, u64::MAX, 100).unwrap();
     assert_eq!(verify_chain(AuditPosition::default(), &records), Ok(heads.audit));
     assert_eq!(query::devices(store, None, 9).unwrap().len(), 1);
-    assert_eq!(query::key_history(store, device(1), Some(volume(1)), None, 9).unwrap().len(), 2);
+    assert_eq!(
+        query::key_history(store, device(1), Some(volume(1)), None, 9, &Reach::ALL).unwrap().len(),
+        2
+    );
     assert_eq!(query::package(store, protector(2), version(2)).unwrap(), Some(sealed(1, 0x33)));
     assert_eq!(query::grants(store, None, usize::MAX).unwrap().len(), 2);
     assert!(query::keyring(store).unwrap().is_some());

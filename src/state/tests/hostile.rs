@@ -122,6 +122,7 @@ fn right(body: &CommandBody) -> Actor {
         CommandBody::AuditRead { .. } | CommandBody::Unseal(_) => operator(ODO),
         CommandBody::ImportKeys(_) => operator(MIA),
         CommandBody::JoinDevice { .. }
+        | CommandBody::UnjoinDevice { .. }
         | CommandBody::Bootstrap(_)
         | CommandBody::Grant { .. }
         | CommandBody::Revoke { .. }

@@ -119,7 +119,7 @@ fn an_import_that_is_limited_to_a_group_reaches_its_devices_alone() {
 }
 
 /// A key of a device that an import knows by its name, or by its own id.
-fn imported(device: DeviceId, p: u8, fill: u8) -> ImportedKey {
+pub(super) fn imported(device: DeviceId, p: u8, fill: u8) -> ImportedKey {
     ImportedKey {
         device,
         protector: protector(p),
@@ -180,6 +180,7 @@ pub(super) fn history() -> Vec<(Actor, CommandBody)> {
         (operator(ADA), disclose_of(2, 0, None)),
         report(),
         (operator(ROOT), join(7)),
+        (operator(ROOT), CommandBody::UnjoinDevice { imported: DeviceId::of_name("pc-1") }),
     ]
 }
 
@@ -250,9 +251,10 @@ fn keys_that_were_imported_by_a_name_are_a_devices_only_once_a_person_has_said_s
     // What comes later by that name is the device's as well.
     import_all(&mut rig, vec![imported(DeviceId::of_name("pc-1"), 4, 4)]);
     assert_eq!(rig.find(FindQuery::Device(device(1))).0.len(), 3);
-    let history = query::key_history(rig.store(), device(1), None, None, 2).unwrap();
+    let history = query::key_history(rig.store(), device(1), None, None, 2, &Reach::ALL).unwrap();
     let last = KeyRef { protector: history[1].protector, version: history[1].version };
-    let rest = query::key_history(rig.store(), device(1), None, Some(last), 2).unwrap();
+    let rest =
+        query::key_history(rig.store(), device(1), None, Some(last), 2, &Reach::ALL).unwrap();
     assert_eq!([history, rest].concat().len(), 3);
 }
 

@@ -27,6 +27,7 @@ mod groups;
 mod hostile;
 mod identity;
 mod import;
+mod installation;
 mod model;
 mod oidc;
 mod own;

@@ -27,6 +27,11 @@ pub(super) struct ModelKey {
     pub(super) position: Position,
     pub(super) audit_sequence: u64,
     pub(super) importer: Option<OperatorName>,
+    installation: Option<Fingerprint>,
+    /// The token's group that it is in, until an administrator removes the device from that group.
+    group: Option<GroupName>,
+    /// The host name and the users when it was stored.
+    described: (String, Vec<User>),
 }
 
 #[derive(Debug, Clone, Default)]
@@ -40,6 +45,12 @@ pub(super) struct ModelDevice {
     /// Whether it has enrolled more than once, and whether several machines go by its id.
     pub(super) again: bool,
     pub(super) shared: bool,
+    /// The installation that wrote last.
+    writer: Option<Fingerprint>,
+    /// The host name and the users that each installation last reported.
+    reported: BTreeMap<Fingerprint, (String, Vec<User>)>,
+    /// The ids of the recovery keys that each installation last reported.
+    key_ids: BTreeMap<Fingerprint, Vec<ProtectorId>>,
 }
 
 #[derive(Debug, Clone, PartialEq, Eq)]
@@ -91,6 +102,8 @@ pub(super) struct Model {
     pub(super) enrolments: BTreeMap<DeviceId, ModelEnrolment>,
     pub(super) enrolled_again: u64,
     pub(super) groups: BTreeMap<DeviceId, BTreeSet<GroupName>>,
+    /// The groups that tokens have added each device to, oldest first.
+    token_groups: BTreeMap<DeviceId, Vec<GroupName>>,
 }
 
 enum Seen {
@@ -157,7 +170,9 @@ impl Model {
                 }
                 CommandBody::Deny { .. } => ("deny", None, None),
                 CommandBody::Allow { .. } => ("allow", None, None),
-                CommandBody::ImportKeys(_) | CommandBody::JoinDevice { .. } => {
+                CommandBody::ImportKeys(_)
+                | CommandBody::JoinDevice { .. }
+                | CommandBody::UnjoinDevice { .. } => {
                     unreachable!("see tests/import")
                 }
                 CommandBody::Seal { .. } => ("seal", None, None),

@@ -5,7 +5,7 @@ use super::oidc::{person, sent};
 use crate::domain::{EncryptionState, Reason, limits};
 use crate::state::{Accepted, CommandBody, DiscloseOwn, Outcome, Rejection};
 
-fn own(p: u8, account: &str, without: &[&str]) -> CommandBody {
+pub(super) fn own(p: u8, account: &str, without: &[&str]) -> CommandBody {
     CommandBody::DiscloseOwn(DiscloseOwn {
         protector: protector(p),
         reason: Reason::new("LOST_PIN", "").unwrap(),

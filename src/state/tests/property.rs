@@ -212,7 +212,9 @@ fn check_queries(store: &MemoryStore, model: &Model) {
                 .collect();
             chain.reverse();
             assert_eq!(volume.key_state(), chain.first().map(|key| key.state));
-            let walked = query::key_history(store, found.id, Some(volume.id), None, 100).unwrap();
+            let walked =
+                query::key_history(store, found.id, Some(volume.id), None, 100, &Reach::ALL)
+                    .unwrap();
             assert_eq!(walked, chain);
         }
     }

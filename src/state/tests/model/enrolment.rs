@@ -18,10 +18,44 @@ pub(in crate::state::tests) struct ModelEnrolment {
     pub(in crate::state::tests) token: Option<TokenId>,
     pub(in crate::state::tests) times: u32,
     request: RequestId,
-    /// Certificates by which it may renew.
-    renewable: Vec<Fingerprint>,
-    /// Those of the enrolments before it, the last one first, and whether somebody has reported by them since.
-    replaced: Vec<(Vec<Fingerprint>, bool)>,
+    /// The newest installation.
+    current: ModelInstallation,
+    /// The installations before it, the newest first.
+    replaced: Vec<ModelInstallation>,
+}
+
+#[derive(Debug, Clone)]
+struct ModelInstallation {
+    id: Fingerprint,
+    certificates: Vec<Fingerprint>,
+    group: Option<GroupName>,
+    /// Whether it has reported since it was replaced.
+    reported: bool,
+}
+
+impl ModelInstallation {
+    fn new(id: Fingerprint, group: Option<GroupName>) -> Self {
+        Self { id, certificates: vec![id], group, reported: false }
+    }
+}
+
+impl ModelEnrolment {
+    fn all(&self) -> impl Iterator<Item = &ModelInstallation> {
+        std::iter::once(&self.current).chain(&self.replaced)
+    }
+
+    fn holder(&self, shown: Fingerprint) -> Option<&ModelInstallation> {
+        self.all().find(|one| one.id == shown || one.certificates.contains(&shown))
+    }
+
+    /// Returns all installations, as a new one replaces them.
+    fn replace(&self) -> Vec<ModelInstallation> {
+        self.all().map(|one| ModelInstallation { reported: false, ..one.clone() }).collect()
+    }
+
+    pub(super) fn groups_mut(&mut self) -> impl Iterator<Item = &mut Option<GroupName>> {
+        std::iter::once(&mut self.current).chain(&mut self.replaced).map(|one| &mut one.group)
+    }
 }
 
 impl Model {
@@ -37,8 +71,34 @@ impl Model {
         n: u8,
     ) -> Option<Fingerprint> {
         let known = self.enrolments.get(&d)?;
-        let all = known.replaced.iter().flat_map(|(certificates, _)| certificates);
-        known.renewable.iter().chain(all).nth(n.into()).copied()
+        known.all().flat_map(|one| &one.certificates).nth(n.into()).copied()
+    }
+
+    /// Returns the installation that sends a command, its group, and whether it was replaced.
+    pub(super) fn sender(
+        &self,
+        command: &Command,
+        d: DeviceId,
+    ) -> (Fingerprint, Option<GroupName>, bool) {
+        let shown = command.certificate.map_or(Fingerprint::of(&[]), |shown| shown.fingerprint);
+        let Some(known) = self.enrolments.get(&d) else { return (shown, None, false) };
+        let issued_here = command.certificate.is_some_and(|shown| shown.agent_ca > Some(0));
+        match known.holder(shown) {
+            Some(one) => (one.id, one.group.clone(), one.id != known.current.id),
+            None if issued_here && known.replaced.is_empty() => {
+                (shown, known.current.group.clone(), false)
+            }
+            None => (shown, None, false),
+        }
+    }
+
+    /// Returns true if the device, or a certificate of one of its installations, is denied.
+    pub(super) fn is_installation_denied(&self, d: DeviceId, id: Option<Fingerprint>) -> bool {
+        let all = self.enrolments.get(&d).into_iter().flat_map(ModelEnrolment::all);
+        let own = all.filter(|one| Some(one.id) == id).flat_map(|one| one.certificates.clone());
+        let mut subjects = own.chain(id).map(DenialSubject::Certificate);
+        self.denied.contains_key(&DenialSubject::Identity(Actor::Agent(d)))
+            || subjects.any(|subject| self.denied.contains_key(&subject))
     }
 
     pub(super) fn is_shared(&self, d: DeviceId) -> bool {
@@ -51,17 +111,17 @@ impl Model {
 
     /// Whether a report shows that two machines go by one id: somebody else has reported though their enrolment was replaced.
     pub(super) fn shows_another(&mut self, command: &Command, d: DeviceId) -> bool {
-        let shown = command.certificate.filter(|shown| shown.agent_ca.unwrap_or(0) != 0);
-        let (Some(shown), Some(known)) = (shown, self.enrolments.get_mut(&d)) else { return false };
-        let is_own = |certificates: &[Fingerprint]| certificates.contains(&shown.fingerprint);
-        if !is_own(&known.renewable) && !known.replaced.iter().any(|(of, _)| is_own(of)) {
+        let known = self.enrolments.get_mut(&d);
+        let (Some(shown), Some(known)) = (command.certificate, known) else { return false };
+        let is_own = |one: &ModelInstallation| one.certificates.contains(&shown.fingerprint);
+        if !known.all().any(is_own) {
             return false;
         }
-        if known.replaced.iter().any(|(of, reported)| *reported && !is_own(of)) {
+        if known.replaced.iter().any(|one| one.reported && !is_own(one)) {
             return true;
         }
-        for (of, reported) in &mut known.replaced {
-            *reported |= is_own(of);
+        for one in &mut known.replaced {
+            one.reported |= is_own(one);
         }
         false
     }
@@ -180,7 +240,7 @@ impl Model {
             certificate: known.certificate.der.clone(),
             not_after: known.certificate.not_after,
             agent_ca: known.certificate.agent_ca,
-            again: known.times > 1,
+            again: !known.replaced.is_empty(),
             repeated: true,
         }))
     }
@@ -203,7 +263,7 @@ impl Model {
             && known.certificate.public_key == e.certificate.public_key
         {
             if let Some(stored) = self.enrolments.get_mut(&e.device) {
-                stored.replaced.iter_mut().for_each(|(_, reported)| *reported = false);
+                stored.replaced.iter_mut().for_each(|one| one.reported = false);
             }
             return self.repeated(position, command, known, "enrol");
         }
@@ -224,26 +284,29 @@ impl Model {
             return Err(Rejection::DeviceIdShared);
         }
         self.must_have_signed(e.certificate.agent_ca)?;
+        let mut group = None;
         if let TokenBinding::Group { name, .. } = token.binding.clone() {
             self.room_for(e.device, &name)?;
-            self.groups.entry(e.device).or_default().insert(name);
+            let groups = self.token_groups.entry(e.device).or_default();
+            if !groups.contains(&name) {
+                groups.push(name.clone());
+            }
+            group = Some(name);
         }
         self.tokens[place].used += 1;
-        let again = known.is_some();
-        self.enrolled_again += u64::from(again);
-        if let Some(device) = self.devices.get_mut(&e.device) {
-            device.again |= again;
-        }
-        let before = known.clone().into_iter().flat_map(|known| {
-            std::iter::once(known.renewable).chain(known.replaced.into_iter().map(|(of, _)| of))
-        });
-        let replaced = before.map(|certificates| (certificates, false)).collect();
+        let writer = self.devices.get(&e.device).and_then(|device| device.writer);
+        let replaced = match &known {
+            Some(known) => known.replace(),
+            None => writer.into_iter().map(|id| ModelInstallation::new(id, None)).collect(),
+        };
+        let again = !replaced.is_empty();
+        self.count_again(e.device, again);
         let enrolment = ModelEnrolment {
             certificate: e.certificate.clone(),
             token: Some(e.token),
             times: known.map_or(0, |known| known.times) + 1,
             request: command.request_id,
-            renewable: vec![Fingerprint::of(&e.certificate.der)],
+            current: ModelInstallation::new(Fingerprint::of(&e.certificate.der), group),
             replaced,
         };
         self.enrolments.insert(e.device, enrolment);
@@ -275,13 +338,28 @@ impl Model {
         if self.is_shared(r.device) {
             return Err(Rejection::DeviceIdShared);
         }
-        let shown = command.certificate.filter(|shown| shown.agent_ca.unwrap_or(0) != 0);
-        let mut renewable = known.as_ref().map_or(Vec::new(), |known| known.renewable.clone());
-        if shown.is_some_and(|shown| !renewable.contains(&shown.fingerprint)) {
-            return Err(Rejection::UnknownCertificate);
+        let (id, _, is_replaced) = self.sender(command, r.device);
+        if let Some(shown) = command.certificate {
+            let lists =
+                |known: &ModelEnrolment| known.current.certificates.contains(&shown.fingerprint);
+            if is_replaced || shown.agent_ca > Some(0) && !known.as_ref().is_some_and(lists) {
+                return Err(Rejection::UnknownCertificate);
+            }
         }
-        renewable.insert(0, Fingerprint::of(&r.certificate.der));
-        renewable.truncate(5);
+        let same =
+            known.as_ref().filter(|known| command.certificate.is_none() || known.current.id == id);
+        let (mut current, replaced, token) = match same {
+            Some(known) => (known.current.clone(), known.replaced.clone(), known.token),
+            None => {
+                let certificates =
+                    command.certificate.iter().map(|shown| shown.fingerprint).collect();
+                let new = ModelInstallation { certificates, ..ModelInstallation::new(id, None) };
+                (new, known.as_ref().map(ModelEnrolment::replace).unwrap_or_default(), None)
+            }
+        };
+        let again = known.is_some() && same.is_none();
+        current.certificates.insert(0, Fingerprint::of(&r.certificate.der));
+        current.certificates.truncate(5);
         let begin = r.old_not_before.as_millis();
         let due = begin + (r.old_not_after.as_millis() - begin) / 3 * 2;
         let signed_by = command.certificate.and_then(|shown| shown.agent_ca);
@@ -293,15 +371,23 @@ impl Model {
         self.must_have_signed(r.certificate.agent_ca)?;
         let enrolment = ModelEnrolment {
             certificate: r.certificate.clone(),
-            token: known.as_ref().and_then(|known| known.token),
+            token,
             times: known.as_ref().map_or(0, |known| known.times),
             request: command.request_id,
-            renewable,
-            replaced: known.map_or(Vec::new(), |known| known.replaced),
+            current,
+            replaced,
         };
         self.enrolments.insert(r.device, enrolment);
-        self.log(position, command, "renew", "ok", None, None);
+        self.count_again(r.device, again);
+        self.log(position, command, if again { "enrol-again" } else { "renew" }, "ok", None, None);
         Ok(got(&r.certificate, false))
+    }
+
+    fn count_again(&mut self, d: DeviceId, again: bool) {
+        self.enrolled_again += u64::from(again);
+        if let Some(device) = self.devices.get_mut(&d) {
+            device.again |= again;
+        }
     }
 
     fn must_have_signed(&self, number: u32) -> Result<(), Rejection> {

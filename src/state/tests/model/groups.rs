@@ -1,11 +1,13 @@
-//! Groups of devices, naively: one set for each, however a device came in.
+//! Groups of devices, naively: those that administrators assign, and those of tokens.
 
 use super::*;
 
 impl Model {
     /// What is not in any is in the empty set.
     pub(in crate::state::tests) fn groups_of(&self, device: DeviceId) -> BTreeSet<GroupName> {
-        self.groups.get(&device).cloned().unwrap_or_default()
+        let mut groups = self.groups.get(&device).cloned().unwrap_or_default();
+        groups.extend(self.token_groups.get(&device).cloned().unwrap_or_default());
+        groups
     }
 
     pub(super) fn room_for(&self, device: DeviceId, group: &GroupName) -> Result<(), Rejection> {
@@ -37,7 +39,18 @@ impl Model {
             self.room_for(device, group)?;
         }
         let groups = self.groups.entry(device).or_default();
-        let changed = if into { groups.insert(group.clone()) } else { groups.remove(group) };
+        let mut changed = if into { groups.insert(group.clone()) } else { groups.remove(group) };
+        if !into {
+            let by_token = self.token_groups.entry(device).or_default();
+            changed |= by_token.contains(group);
+            by_token.retain(|one| one != group);
+            let keys = self.keys.iter_mut().filter(|key| key.escrow.device == device);
+            let installations = self.enrolments.get_mut(&device).into_iter();
+            let installations = installations.flat_map(ModelEnrolment::groups_mut);
+            for own in keys.map(|key| &mut key.group).chain(installations) {
+                own.take_if(|own| own == group);
+            }
+        }
         self.log(position, command, what, "ok", None, None);
         self.remember(command, None, changed);
         Ok(Accepted::Done { changed })
@@ -45,12 +58,27 @@ impl Model {
 
     /// Whether one of these roles of an actor is for a device.
     pub(super) fn reaches(&self, command: &Command, roles: &[Role], device: DeviceId) -> bool {
+        self.covers(command, roles, &self.groups_of(device))
+    }
+
+    /// Returns true if one of these roles of an actor covers a key.
+    pub(super) fn covers_key(&self, command: &Command, roles: &[Role], key: &ModelKey) -> bool {
+        let mut groups = self.groups.get(&key.escrow.device).cloned().unwrap_or_default();
+        groups.extend(key.group.clone());
+        self.covers(command, roles, &groups)
+    }
+
+    pub(super) fn covers(
+        &self,
+        command: &Command,
+        roles: &[Role],
+        groups: &BTreeSet<GroupName>,
+    ) -> bool {
         let name = match &command.actor {
             Actor::Operator(name) => name,
             Actor::Oidc(_) => return roles.iter().any(|role| command.roles.contains(role)),
             Actor::Agent(_) | Actor::Node(_) => return false,
         };
-        let groups = self.groups_of(device);
         roles.iter().any(|role| {
             let grant = self.grants.get(&(name.as_str().to_owned(), *role));
             grant.is_some_and(|reach| {

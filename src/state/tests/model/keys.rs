@@ -82,7 +82,8 @@ impl Model {
     }
 
     /// What is refused of an escrow that is new; the volume's version if it is not.
-    fn check_escrow(&self, e: &Escrow, imported: bool) -> Result<u32, Rejection> {
+    fn check_escrow(&self, e: &Escrow, sender: Option<Fingerprint>) -> Result<u32, Rejection> {
+        let imported = sender.is_none();
         for sealed in [Some(&e.key), e.package.as_ref()].into_iter().flatten() {
             if !self.has_epoch(sealed.epoch) {
                 return Err(Rejection::UnknownEpoch(sealed.epoch));
@@ -92,7 +93,10 @@ impl Model {
             k.escrow.protector == e.protector
                 && (k.escrow.device != e.device || k.escrow.volume != e.volume)
         };
-        if self.keys.iter().any(|k| foreign(&k)) {
+        let newest_of_id = self.keys.iter().rfind(|k| k.escrow.protector == e.protector);
+        let of_another =
+            |k: &ModelKey| !imported && k.importer.is_none() && k.installation != sender;
+        if self.keys.iter().any(|k| foreign(&k)) || newest_of_id.is_some_and(of_another) {
             return Err(Rejection::ForeignVolume);
         }
         if e.users.len() > 32 {
@@ -131,7 +135,8 @@ impl Model {
         if !matches!(self.seen(command), Seen::New) {
             return Err(Rejection::RequestIdReused);
         }
-        let current = self.check_escrow(e, importer.is_some())?;
+        let (sender, mut group, _) = self.sender(command, e.device);
+        let current = self.check_escrow(e, importer.is_none().then_some(sender))?;
         let now = self.time;
         let again = self.has_enrolled_again(e.device);
         let fresh = ModelDevice { first_seen: now, again, ..ModelDevice::default() };
@@ -144,10 +149,22 @@ impl Model {
         }
         device.volumes.entry(e.volume).or_insert((e.volume_kind, None)).0 = e.volume_kind;
         if importer.is_none() {
+            if device.writer.replace(sender).is_some_and(|writer| writer != sender) {
+                let unreported = (device.host_name.clone(), Vec::new());
+                (device.host_name, device.users) =
+                    device.reported.get(&sender).cloned().unwrap_or(unreported);
+            }
             device.told(e, now);
         } else {
             device.told_by_others(e);
+            let role = [Role::DataMigration];
+            let mut groups = self.token_groups.get(&e.device).into_iter().flatten().cloned();
+            group = groups.find(|one| {
+                self.limited(command, &role) && self.covers(command, &role, &[one.clone()].into())
+            });
         }
+        let (installation, described) =
+            (device.writer, (device.host_name.clone(), device.users.clone()));
         self.devices.insert(e.device, device);
         self.log(position, command, "escrow", "ok", Some((e.protector, current + 1)), None);
         let key = ModelKey {
@@ -160,6 +177,9 @@ impl Model {
             position,
             audit_sequence: self.audit.len() as u64,
             importer,
+            installation,
+            group,
+            described,
         };
         self.remember(command, Some((e.protector, key.version)), false);
         self.keys.push(key.clone());
@@ -222,6 +242,24 @@ impl Model {
             device.shared = true;
             self.log(position, command, "id-conflict", "ok", None, None);
         }
+        let (sender, _, is_replaced) = self.sender(command, report.device);
+        device.writer = Some(sender);
+        let key_ids = report.volumes.iter().flat_map(|volume| volume.recovery_keys.clone());
+        device.key_ids.insert(sender, key_ids.collect());
+        let described = (report.host_name.to_string(), report.users.clone());
+        if device.reported.insert(sender, described).is_none() && !is_replaced {
+            for key in &mut self.keys {
+                let listed = report.volumes.iter().any(|one| one.volume == key.escrow.volume);
+                let inherited = key.importer.is_none() && key.installation != Some(sender);
+                if key.escrow.device == report.device
+                    && listed
+                    && inherited
+                    && key.state == KeyState::Active
+                {
+                    key.state = KeyState::RotationDue;
+                }
+            }
+        }
         device.host_name = report.host_name.to_string();
         device.operating_system = report.operating_system.to_string();
         device.users = report.users.clone();
@@ -233,6 +271,12 @@ impl Model {
 
     pub(in super::super) fn summary(&self, key: &ModelKey) -> KeySummary {
         let device = &self.devices[&key.escrow.device];
+        let (host_name, users) = match key.installation {
+            Some(id) if device.writer != Some(id) => {
+                device.reported.get(&id).unwrap_or(&key.described).clone()
+            }
+            _ => (device.host_name.clone(), device.users.clone()),
+        };
         KeySummary {
             protector: key.escrow.protector,
             version: KeyVersion::new(key.version),
@@ -244,11 +288,30 @@ impl Model {
             escrowed_at: Timestamp::from_millis(key.escrowed_at),
             disclosed_at: key.disclosed_at.map(Timestamp::from_millis),
             has_package: key.escrow.package.is_some(),
-            host_name: Text::name("host_name", device.host_name.clone()).unwrap(),
-            users: device.users.clone(),
+            host_name: Text::name("host_name", host_name).unwrap(),
+            users,
+            device_denied: self.is_key_denied(key),
             device_shared: device.shared,
             imported_by: key.importer.clone(),
         }
+    }
+
+    /// An imported key also counts as denied if an installation that may have its drive is.
+    fn is_key_denied(&self, key: &ModelKey) -> bool {
+        let mut holders = vec![(key.escrow.device, key.installation)];
+        if key.importer.is_some() {
+            let newest = self.keys.iter().rfind(|k| k.escrow.protector == key.escrow.protector);
+            holders.extend(newest.map(|newest| (newest.escrow.device, newest.installation)));
+            for (d, device) in &self.devices {
+                for (id, (host_name, _)) in &device.reported {
+                    let has_name = !host_name.is_empty() && *host_name == key.described.0;
+                    if has_name || device.key_ids[id].contains(&key.escrow.protector) {
+                        holders.push((*d, Some(*id)));
+                    }
+                }
+            }
+        }
+        holders.into_iter().any(|(d, id)| self.is_installation_denied(d, id))
     }
 
     pub(super) fn find(
@@ -279,7 +342,7 @@ impl Model {
             FindQuery::Device(device) => k.escrow.device == *device,
             FindQuery::Volume(d, v) => k.escrow.device == *d && k.escrow.volume == *v,
         });
-        let matching = matching.filter(|k| within(k.escrow.device));
+        let matching = matching.filter(|k| self.covers_key(command, &DESK, k));
         let mut keys: Vec<_> = matching.map(|k| self.summary(k)).collect();
         keys.sort_by(|a, b| a.protector.cmp(&b.protector).then(b.version.cmp(&a.version)));
         assert!(keys.len() <= 200, "the model is for small states");
@@ -324,11 +387,10 @@ impl Model {
             let limited = self.limited(command, &DESK);
             return Err(if limited { Rejection::OutsideGroups } else { Rejection::UnknownKey });
         };
-        let device = self.keys[n].escrow.device;
-        if !self.reaches(command, &DESK, device) {
+        if !self.covers_key(command, &DESK, &self.keys[n]) {
             return Err(Rejection::OutsideGroups);
         }
-        let advanced = self.reaches(command, &[Role::AdvancedHelpDesk], device);
+        let advanced = self.covers_key(command, &[Role::AdvancedHelpDesk], &self.keys[n]);
         if nameless(d) && !advanced {
             return Err(Rejection::UserRequired);
         }

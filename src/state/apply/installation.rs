@@ -1,0 +1,118 @@
+//! Determines which installation sent a command, and stores what each installation reports.
+
+use std::collections::BTreeSet;
+
+use super::enrolment::shown_by_device;
+use super::{Batch, Context};
+use crate::domain::{DeviceId, Fingerprint};
+use crate::state::query::{enrolment_from, installation_from, key_record};
+use crate::state::records::{Device, Installation, InstallationId, keys};
+use crate::state::{ReportCompliance, Store, StoreError, Table, codec};
+
+/// The installation that sent a command.
+#[derive(Debug, Clone, Copy)]
+pub(super) struct Sender {
+    pub(super) installation: InstallationId,
+    /// The group membership of the keys that it escrows.
+    pub(super) membership: Option<u64>,
+    /// Whether a later enrolment under the same device id has replaced it.
+    is_replaced: bool,
+}
+
+impl<S: Store> Batch<'_, S> {
+    /// Returns the installation that holds the certificate of a device's command.
+    ///
+    /// A certificate that the device's enrolment does not list is an installation of its own. That
+    /// covers the configured CA, whose renewals cannot be told from a reinstallation.
+    pub(super) fn sender(
+        &self,
+        context: &Context<'_>,
+        device: DeviceId,
+    ) -> Result<Sender, StoreError> {
+        // Servers attach the certificate to every command of a device.
+        let shown = context.command.certificate.map(|shown| shown.fingerprint);
+        let shown = shown.unwrap_or_else(|| Fingerprint::of(&[]));
+        let unlisted = Sender { installation: shown, membership: None, is_replaced: false };
+        let Some(known) = enrolment_from(&self.txn, device)? else { return Ok(unlisted) };
+        Ok(match known.holder_of(&shown) {
+            Some((installation, membership)) => {
+                Sender { installation, membership, is_replaced: installation != known.installation }
+            }
+            // The cluster issued this certificate, and a restore has lost the record of it. Its
+            // help desk must still find the keys that the device escrows from now on.
+            None if shown_by_device(context).is_some() && known.replaced.is_empty() => {
+                Sender { membership: known.membership, ..unlisted }
+            }
+            None => unlisted,
+        })
+    }
+
+    /// Makes `device` show the host name and users of `sender`, if another installation wrote last.
+    pub(super) fn switch_installation(
+        &self,
+        device: &mut Device,
+        sender: Sender,
+    ) -> Result<(), StoreError> {
+        let previous = device.installation.replace(sender.installation);
+        if previous.is_some_and(|previous| previous != sender.installation) {
+            match installation_from(&self.txn, device.id, sender.installation)? {
+                Some(own) => (device.host_name, device.users) = (own.host_name, own.users),
+                None => device.users.clear(),
+            }
+        }
+        Ok(())
+    }
+
+    /// Stores what a report states about its installation, and updates the index of claims.
+    pub(super) fn record_installation(
+        &mut self,
+        device: &mut Device,
+        sender: Sender,
+        report: &ReportCompliance,
+    ) -> Result<(), StoreError> {
+        let id = sender.installation;
+        device.installation = Some(id);
+        let recovery_keys = report.volumes.iter().flat_map(|volume| &volume.recovery_keys);
+        let new = Installation {
+            host_name: report.host_name.clone(),
+            users: report.users.clone(),
+            recovery_keys: recovery_keys.copied().collect(),
+        };
+        let old = installation_from(&self.txn, device.id, id)?;
+        if old.as_ref() == Some(&new) {
+            return Ok(());
+        }
+        if old.is_none() && !sender.is_replaced {
+            self.rotate_inherited_keys(device, id, report)?;
+        }
+        let before = old.as_ref().map_or_else(BTreeSet::new, Installation::claims);
+        let after = new.claims();
+        for claim in before.difference(&after) {
+            self.txn.remove(Table::Claims, &keys::claim(*claim, device.id, id))?;
+        }
+        for claim in after.difference(&before) {
+            self.txn.put(Table::Claims, &keys::claim(*claim, device.id, id), Default::default())?;
+        }
+        self.txn.put(Table::Installations, &keys::installation(device.id, id), codec::encode(&new))
+    }
+
+    /// Orders a new key for each reported volume whose newest key another installation escrowed.
+    ///
+    /// This is a machine that enrolled again and kept its disk. Its present users cannot get the
+    /// old key through self-service, and its former users still can; a rotation corrects both.
+    fn rotate_inherited_keys(
+        &self,
+        device: &mut Device,
+        id: InstallationId,
+        report: &ReportCompliance,
+    ) -> Result<(), StoreError> {
+        for reported in &report.volumes {
+            let Some(volume) = device.volume_mut(reported.volume) else { continue };
+            let Some(newest) = volume.key else { continue };
+            let key = key_record(&self.txn, newest.protector, newest.version)?;
+            volume.rotation_due |=
+                key.is_some_and(|key| !key.is_imported() && key.installation != Some(id));
+        }
+        Ok(())
+    }
+}

@@ -1,0 +1,193 @@
+//! What applies to one key: its groups, its users, and whether its device is denied.
+//!
+//! Several installations can use one device id, so none of this is read from the device alone.
+
+use std::collections::BTreeSet;
+
+use super::{
+    Source, assigned_groups_from, enrolment_from, groups_from, key_record, linked, policy_from,
+    record,
+};
+use crate::domain::{Actor, DeviceId, Fingerprint, GroupName, KeyVersion, Reach, limits};
+use crate::state::records::{
+    Claim, Device, Identity, Installation, InstallationId, KeyRecord, KeyRef, Membership, keys,
+};
+use crate::state::{KeySummary, Store, StoreError, Table};
+
+/// An installation, with the device id that it uses.
+type Holder = (DeviceId, InstallationId);
+
+/// Returns what an installation last reported; `None` before its first report.
+pub(in crate::state) fn installation_from(
+    source: &impl Source,
+    device: DeviceId,
+    id: InstallationId,
+) -> Result<Option<Installation>, StoreError> {
+    record(source, Table::Installations, &keys::installation(device, id))
+}
+
+/// Returns at most `limit` installations whose last report made `claim`.
+pub(super) fn claimants(
+    source: &impl Source,
+    claim: Claim,
+    limit: usize,
+) -> Result<Vec<Holder>, StoreError> {
+    let damaged =
+        || StoreError::Corrupt { table: Table::Claims, what: "a key is malformed".to_owned() };
+    let records = source.range(Table::Claims, &claim.0, &[], limit)?;
+    records.iter().map(|(key, _)| keys::claimant(key).ok_or_else(damaged)).collect()
+}
+
+/// Returns the installations that may have the drive that an imported key opens, because they
+/// report the key's id or its host name, or have escrowed a key with that id. The result has more
+/// than [`limits::IMPORT_CLAIMANTS`] entries if it is incomplete.
+fn possible_holders(source: &impl Source, key: &KeyRecord) -> Result<BTreeSet<Holder>, StoreError> {
+    let mut found = BTreeSet::new();
+    for claim in Claim::host_name(&key.host_name).into_iter().chain([Claim::key(key.at.protector)])
+    {
+        found.extend(claimants(source, claim, limits::IMPORT_CLAIMANTS + 1)?);
+    }
+    let newest = key_record(source, key.at.protector, KeyVersion::NONE)?;
+    found.extend(newest.and_then(|newest| Some((newest.device, newest.installation?))));
+    Ok(found)
+}
+
+/// Returns the groups that administrators assigned to the key's device, and the groups of those
+/// token-created memberships of the device for which `applies` is true.
+fn groups_where(
+    source: &impl Source,
+    key: &KeyRecord,
+    applies: impl Fn(&Membership) -> bool,
+) -> Result<BTreeSet<GroupName>, StoreError> {
+    let mut groups = assigned_groups_from(source, key.device)?;
+    let memberships = enrolment_from(source, key.device)?.map(|known| known.memberships);
+    groups.extend(memberships.into_iter().flatten().filter(applies).map(|one| one.group));
+    Ok(groups)
+}
+
+/// Returns the groups that give access to a key: those that administrators assigned to its device,
+/// and the group of its own installation's token. Other installations' tokens never count.
+pub(in crate::state) fn key_scope(
+    source: &impl Source,
+    key: &KeyRecord,
+) -> Result<BTreeSet<GroupName>, StoreError> {
+    groups_where(source, key, |membership| key.membership == Some(membership.since))
+}
+
+/// Returns true if a grant with this scope covers the key.
+pub(in crate::state) fn is_in_scope(
+    source: &impl Source,
+    key: &KeyRecord,
+    scope: &Reach,
+) -> Result<bool, StoreError> {
+    Ok(!scope.is_limited() || scope.covers(&key_scope(source, key)?))
+}
+
+/// Returns true if a grant with this scope covers the stored key version `at`.
+///
+/// # Errors
+/// A local fault of the store, or if the key is missing.
+pub fn covers_key(store: &impl Store, scope: &Reach, at: KeyRef) -> Result<bool, StoreError> {
+    Ok(!scope.is_limited() || is_in_scope(store, &linked(store, at)?, scope)?)
+}
+
+/// Returns the groups whose restrictions apply to an escrowed key: its scope, and every group that
+/// the device was in before the escrow. Enrolling again therefore never ends dual control.
+pub(super) fn restricting_groups(
+    source: &impl Source,
+    key: &KeyRecord,
+) -> Result<BTreeSet<GroupName>, StoreError> {
+    groups_where(source, key, |membership| membership.since < key.position.index)
+}
+
+/// Returns true if a key is under dual control. An imported key is under dual control as soon as
+/// any device that may have its drive is, whether or not an administrator has joined the two.
+pub(in crate::state) fn needs_approval(
+    source: &impl Source,
+    key: &KeyRecord,
+) -> Result<bool, StoreError> {
+    let policy = policy_from(source)?.map(|record| record.policy);
+    let Some(policy) = policy.filter(|policy| policy.marks_any()) else { return Ok(false) };
+    let is_marked = |groups: BTreeSet<GroupName>| groups.iter().any(|group| policy.marks(group));
+    if !key.is_imported() {
+        return restricting_groups(source, key).map(is_marked);
+    }
+    let holders = possible_holders(source, key)?;
+    if holders.len() > limits::IMPORT_CLAIMANTS {
+        return Ok(true);
+    }
+    let devices = holders.into_iter().map(|(device, _)| device);
+    for device in devices.chain([key.device]).chain(key.sealed_for) {
+        if is_marked(groups_from(source, device)?) {
+            return Ok(true);
+        }
+    }
+    Ok(false)
+}
+
+/// Returns true if the key's device, or a certificate of its installation, is on the deny-list. For
+/// an imported key, the same is checked for every installation that may have its drive.
+pub(super) fn is_device_denied(source: &impl Source, key: &KeyRecord) -> Result<bool, StoreError> {
+    if source.range(Table::Denials, &[], &[], 1)?.is_empty() {
+        return Ok(false);
+    }
+    let mut holders =
+        if key.is_imported() { possible_holders(source, key)? } else { BTreeSet::new() };
+    holders.extend(key.installation.map(|id| (key.device, id)));
+    let mut entries = vec![keys::denied_identity(&Actor::Agent(key.device))];
+    for (device, id) in holders {
+        let (mut devices, mut certificates) = (vec![device], vec![id]);
+        if let Some(known) = enrolment_from(source, device)? {
+            if known.installation == id {
+                certificates.push(Fingerprint::of(&known.certificate.der));
+                certificates.extend(&known.earlier);
+            }
+            for own in known.replaced.iter().filter(|one| one.installation == id) {
+                certificates.extend(&own.certificates);
+                // A machine that left a shared id is denied under its new id.
+                devices.extend(own.became);
+            }
+        }
+        entries.extend(devices.into_iter().map(|id| keys::denied_identity(&Actor::Agent(id))));
+        entries.extend(certificates.iter().map(keys::denied_certificate));
+    }
+    for entry in entries {
+        if source.value(Table::Denials, &entry)?.is_some() {
+            return Ok(true);
+        }
+    }
+    Ok(false)
+}
+
+/// Returns what a search shows of a key. The host name and the users are those of the key's own
+/// installation, whichever installation wrote last for `device`.
+pub(in crate::state) fn summary_of(
+    source: &impl Source,
+    key: &KeyRecord,
+    device: &Device,
+) -> Result<KeySummary, StoreError> {
+    let (host_name, users) = match key.installation.filter(|id| device.installation != Some(*id)) {
+        None => (device.host_name.clone(), device.users.clone()),
+        Some(id) => match installation_from(source, key.device, id)? {
+            Some(own) => (own.host_name, own.users),
+            None => (key.host_name.clone(), key.users.clone()),
+        },
+    };
+    Ok(KeySummary {
+        protector: key.at.protector,
+        version: key.at.version,
+        device: key.device,
+        volume: key.volume,
+        protector_kind: key.protector_kind,
+        volume_kind: key.volume_kind,
+        state: key.state(device),
+        escrowed_at: key.escrowed_at,
+        disclosed_at: key.disclosed_at,
+        has_package: key.has_package,
+        host_name,
+        users,
+        device_denied: is_device_denied(source, key)?,
+        device_shared: device.identity == Identity::Shared,
+        imported_by: key.imported_by.clone(),
+    })
+}

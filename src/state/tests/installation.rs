@@ -1,0 +1,357 @@
+//! A key belongs to the installation that escrowed it, whatever other installations claim.
+
+use super::enrolment::{given, got};
+use super::fixtures::*;
+use super::import::imported;
+use super::oidc::{person, sent};
+use super::own::own;
+use crate::domain::*;
+use crate::state::*;
+
+/// Tokens for the victim's site, the attacker's site, and a group under dual control.
+const BERLIN: u8 = 1;
+const PARIS: u8 = 2;
+const BOARD: u8 = 3;
+/// Help desks that are limited to one site each.
+const BERLIN_DESK: &str = "bea";
+const PARIS_DESK: &str = "paul";
+
+/// A device id with one of its certificates.
+type Agent = (u8, Option<ShownCertificate>);
+
+struct Site {
+    rig: Rig,
+    requests: u64,
+}
+
+impl Site {
+    fn new() -> Self {
+        let mut rig = Rig::newest();
+        rig.accept(operator(ROOT), agent_ca(1, 0xca));
+        for (token, name) in [(BERLIN, "berlin"), (PARIS, "paris"), (BOARD, "board")] {
+            rig.accept(operator(ROOT), issue_for(token, group(name, 999)));
+        }
+        rig.accept(operator(ROOT), grant_for(BERLIN_DESK, Role::HelpDesk, &["berlin"]));
+        rig.accept(operator(ROOT), grant_for(PARIS_DESK, Role::HelpDesk, &["paris"]));
+        let policy = set_policy(0, |parts| parts.dual_control = [group_name("board")].into());
+        rig.accept(operator(ROOT), policy);
+        Self { rig, requests: 0 }
+    }
+
+    fn enrol(&mut self, token: u8, d: u8, certificate: u8) -> Agent {
+        got(self.rig.run(node(1), enrol_of(token, d, certificate, certificate)));
+        (d, given(certificate))
+    }
+
+    fn send(&mut self, (d, certificate): Agent, body: CommandBody) -> Outcome {
+        self.requests += 1;
+        self.rig.send_with(agent(d), certificate, self.requests, body).outcome
+    }
+
+    /// Reports a user, and volume `v` with the key of the same number.
+    fn report(&mut self, by: Agent, name: &str, v: u8) -> Accepted {
+        let volumes = vec![compliance(v, EncryptionState::Encrypted)];
+        let report = ReportCompliance { users: vec![user(name)], ..report_of(by.0, volumes) };
+        self.send(by, CommandBody::ReportCompliance(report)).unwrap()
+    }
+
+    /// Reports a user, and escrows key `p` for the volume of the same number.
+    fn set_up(&mut self, by: Agent, name: &str, p: u8) {
+        self.report(by, name, p);
+        let escrow = Escrow { users: Vec::new(), ..escrow_of(by.0, p, p, 0, p) };
+        self.send(by, CommandBody::Escrow(escrow)).unwrap();
+    }
+
+    /// Returns true if self-service discloses key `p` to a user. The list must agree.
+    fn self_service(&mut self, name: &str, p: u8) -> bool {
+        let listed = query::own_keys(self.rig.store(), &[user(name)], &[]).unwrap();
+        self.requests += 1;
+        let outcome = sent(&mut self.rig, person(name), &[], self.requests, own(p, name, &[]));
+        assert!(matches!(outcome, Ok(_) | Err(Rejection::UnknownKey)), "{outcome:?}");
+        assert_eq!(listed.iter().any(|key| key.protector == protector(p)), outcome.is_ok());
+        outcome.is_ok()
+    }
+
+    fn help_desk(&mut self, who: &str, p: u8) -> Result<(), Rejection> {
+        self.rig.run(operator(who), disclose_of(p, 0, Some("eve"))).outcome.map(drop)
+    }
+
+    fn key(&self, p: u8) -> StoredKey {
+        query::key(self.rig.store(), protector(p), KeyVersion::NONE).unwrap().unwrap()
+    }
+
+    /// Imports key `p` under the host name of device 1.
+    fn import(&mut self, p: u8) {
+        let key = imported(DeviceId::of_name("pc-1"), p, p);
+        self.rig.accept(operator(MIA), CommandBody::ImportKeys(vec![key]));
+    }
+
+    fn join(&mut self, d: u8) {
+        let imported = DeviceId::of_name("pc-1");
+        self.rig.accept(operator(ROOT), CommandBody::JoinDevice { imported, device: device(d) });
+    }
+
+    fn unjoin(&mut self) -> Accepted {
+        let imported = DeviceId::of_name("pc-1");
+        self.rig.accept(operator(ROOT), CommandBody::UnjoinDevice { imported })
+    }
+}
+
+/// Returns a site at which Alice's installation of device 1 has escrowed key 1.
+fn with_alice() -> (Site, Agent) {
+    let mut site = Site::new();
+    let alice = site.enrol(BERLIN, 1, 0x11);
+    site.set_up(alice, "alice", 1);
+    (site, alice)
+}
+
+/// Returns device 1 with a certificate of the configured CA.
+fn of_configured_ca(certificate: u8) -> Agent {
+    (1, given(certificate).map(|shown| ShownCertificate { agent_ca: Some(0), ..shown }))
+}
+
+#[test]
+fn a_second_enrolment_gets_no_earlier_key_and_does_not_change_its_users() {
+    let (mut site, _) = with_alice();
+    let mallory = site.enrol(PARIS, 1, 0x22);
+    site.report(mallory, "mallory", 1);
+    assert!(!site.self_service("mallory", 1));
+    assert!(site.self_service("alice", 1));
+    assert_eq!(site.key(1).summary.users, [user("alice")]);
+    let hiding = CommandBody::Escrow(escrow_of(1, 1, 1, 1, 9));
+    assert_eq!(site.send(mallory, hiding), Err(Rejection::ForeignVolume));
+}
+
+#[test]
+fn a_second_enrolment_moves_no_key_into_a_group_or_out_of_one() {
+    let (mut site, alice) = with_alice();
+    let mallory = site.enrol(PARIS, 1, 0x22);
+    site.set_up(mallory, "mallory", 2);
+    site.enrol(BOARD, 1, 0x33);
+    assert!(site.self_service("alice", 1), "the key is not under dual control");
+    assert_eq!(site.help_desk(BERLIN_DESK, 1), Ok(()));
+    assert_eq!(site.help_desk(PARIS_DESK, 2), Ok(()));
+    site.set_up(alice, "alice", 4);
+    for (who, p) in [(PARIS_DESK, 1), (PARIS_DESK, 4), (BERLIN_DESK, 2)] {
+        assert_eq!(site.help_desk(who, p), Err(Rejection::OutsideGroups), "{who} {p}");
+        assert_eq!(site.rig.refuse(operator(who), request_approval(p)), Rejection::OutsideGroups);
+    }
+    let search = CommandBody::FindKeys(FindQuery::Device(device(1)));
+    let Accepted::Found { keys, .. } = site.rig.accept(operator(PARIS_DESK), search) else {
+        panic!("a search finds keys");
+    };
+    let scope = reach(&["paris"]);
+    assert_eq!(
+        keys,
+        query::key_history(site.rig.store(), device(1), None, None, 9, &scope).unwrap()
+    );
+    assert_eq!(keys.iter().map(|key| key.protector).collect::<Vec<_>>(), [protector(2)]);
+    // Only an administrator extends a group to all keys of a device.
+    site.rig.accept(operator(ROOT), add_to_group(1, "paris"));
+    assert_eq!(site.help_desk(PARIS_DESK, 1), Ok(()));
+}
+
+#[test]
+fn an_enrolment_does_not_undo_the_removal_from_a_group_or_end_dual_control() {
+    let (mut site, _) = with_alice();
+    site.rig.accept(operator(ROOT), remove_from_group(1, "berlin"));
+    site.enrol(BERLIN, 1, 0x22);
+    assert_eq!(site.help_desk(BERLIN_DESK, 1), Err(Rejection::OutsideGroups));
+    let first = site.enrol(BOARD, 2, 0x33);
+    site.set_up(first, "bob", 2);
+    let second = site.enrol(PARIS, 2, 0x44);
+    site.set_up(second, "bob", 3);
+    for p in [2, 3] {
+        assert_eq!(site.help_desk(HUGO, p), Err(Rejection::ApprovalRequired));
+        assert!(!site.self_service("bob", p));
+    }
+}
+
+#[test]
+fn the_users_of_a_reinstalled_machine_do_not_get_each_others_keys() {
+    let (mut site, alice) = with_alice();
+    let bob = site.enrol(BERLIN, 1, 0x22);
+    site.set_up(bob, "bob", 2);
+    assert!(!site.self_service("bob", 1));
+    // The replaced certificate is still valid.
+    site.report(alice, "alice", 2);
+    assert!(!site.self_service("alice", 2));
+    assert!(site.self_service("bob", 2));
+}
+
+#[test]
+fn a_renewal_continues_the_installation_and_its_new_users_get_its_keys() {
+    let (mut site, alice) = with_alice();
+    site.send(alice, renew_of(1, 0x12, 0x12, 0)).unwrap();
+    site.report((1, given(0x12)), "bob", 1);
+    assert_eq!(site.key(1).summary.state, KeyState::Active);
+    assert!(site.self_service("bob", 1) && !site.self_service("alice", 1));
+    assert_eq!(site.key(1).users_at_escrow, [user("alice")]);
+}
+
+#[test]
+fn a_machine_that_enrols_again_with_the_same_disk_rotates_its_key() {
+    let (mut site, _) = with_alice();
+    let again = site.enrol(BERLIN, 1, 0x22);
+    let Accepted::Reported { rotation_due, .. } = site.report(again, "alice", 1) else {
+        panic!("a report is answered");
+    };
+    assert_eq!(rotation_due, [volume(1)]);
+    site.send(again, CommandBody::Escrow(escrow_of(1, 1, 2, 1, 2))).unwrap();
+    assert!(site.self_service("alice", 2));
+}
+
+#[test]
+fn an_enrolment_over_a_certificate_of_the_configured_ca_is_audited_and_counted() {
+    let mut site = Site::new();
+    site.set_up(of_configured_ca(0x11), "alice", 1);
+    let mallory = site.enrol(PARIS, 1, 0x22);
+    assert_eq!(site.rig.last_audit().action, AuditAction::EnrolAgain);
+    assert_eq!(site.rig.machine.heads().enrolled_again, 1);
+    site.report(mallory, "mallory", 1);
+    assert!(!site.self_service("mallory", 1) && site.self_service("alice", 1));
+    // A renewal would merge the two installations.
+    let renewal = site.send(of_configured_ca(0x11), renew_of(1, 0x12, 0x12, 0));
+    assert_eq!(renewal, Err(Rejection::UnknownCertificate));
+}
+
+#[test]
+fn a_certificate_of_the_configured_ca_does_not_renew_into_an_earlier_enrolment() {
+    let mut site = Site::new();
+    let mallory = site.enrol(PARIS, 1, 0x22);
+    site.set_up(of_configured_ca(0x11), "alice", 1);
+    site.send(of_configured_ca(0x11), renew_of(1, 0x12, 0x12, 0)).unwrap();
+    assert_eq!(site.rig.last_audit().action, AuditAction::EnrolAgain);
+    site.set_up((1, given(0x12)), "alice", 2);
+    site.report(mallory, "mallory", 1);
+    for p in [1, 2] {
+        assert!(!site.self_service("mallory", p) && site.self_service("alice", p));
+        assert_eq!(site.help_desk(PARIS_DESK, p), Err(Rejection::OutsideGroups));
+    }
+}
+
+#[test]
+fn a_denied_device_has_no_self_service_and_the_help_desk_is_warned() {
+    let renewed = DenialSubject::Certificate(given(0x12).unwrap().fingerprint);
+    for subject in [agent(1).to_string(), renewed.to_string()] {
+        let (mut site, alice) = with_alice();
+        site.send(alice, renew_of(1, 0x12, 0x12, 0)).unwrap();
+        site.import(6);
+        assert!(!site.key(1).summary.device_denied && !site.key(6).summary.device_denied);
+        site.rig.accept(operator(ROOT), deny(&subject));
+        assert!(!site.self_service("alice", 1), "{subject}");
+        assert!(site.rig.disclose(1, 0).device_denied && site.rig.disclose(6, 0).device_denied);
+    }
+}
+
+#[test]
+fn denying_an_attackers_certificate_leaves_the_victims_self_service_alone() {
+    let (mut site, _) = with_alice();
+    let (_, mallory) = site.enrol(PARIS, 1, 0x22);
+    let subject = DenialSubject::Certificate(mallory.unwrap().fingerprint);
+    site.rig.accept(operator(ROOT), deny(&subject.to_string()));
+    assert!(site.self_service("alice", 1));
+}
+
+#[test]
+fn a_user_name_with_the_kelvin_sign_is_another_user() {
+    let (mut site, alice) = with_alice();
+    site.report(alice, "Kim", 1);
+    assert!(site.self_service("kIM", 1) && !site.self_service("\u{212a}im", 1));
+}
+
+#[test]
+fn a_join_gives_no_self_service_and_can_be_reverted() {
+    let mut site = Site::new();
+    site.import(6);
+    let mallory = site.enrol(PARIS, 1, 0x22);
+    site.report(mallory, "mallory", 6);
+    let before = site.key(6);
+    site.join(1);
+    site.import(8);
+    assert!(!site.self_service("mallory", 6));
+    assert_eq!((site.help_desk(PARIS_DESK, 8), site.key(8).summary.device), (Ok(()), device(1)));
+    assert_eq!(site.unjoin(), Accepted::Done { changed: true });
+    assert_eq!(site.rig.last_audit().action, AuditAction::DeviceUnjoin);
+    assert_eq!(site.key(6), before);
+    assert_eq!(site.help_desk(PARIS_DESK, 8), Err(Rejection::OutsideGroups));
+    assert_eq!(site.unjoin(), Accepted::Done { changed: false });
+    let right = site.enrol(BERLIN, 2, 0x33);
+    site.report(right, "alice", 6);
+    site.join(2);
+    assert_eq!(site.help_desk(BERLIN_DESK, 6), Ok(()));
+}
+
+#[test]
+fn enrolling_before_an_import_captures_none_of_its_keys() {
+    let mut site = Site::new();
+    let CommandBody::Enrol(enrol) = enrol_of(PARIS, 1, 1, 1) else { unreachable!() };
+    let by_name = CommandBody::Enrol(Enrol { device: DeviceId::of_name("pc-1"), ..enrol });
+    assert_eq!(site.rig.refuse(node(1), by_name), Rejection::DeviceIdTaken);
+    // Some sources know the firmware's UUID.
+    let mallory = site.enrol(PARIS, 1, 0x22);
+    site.report(mallory, "mallory", 6);
+    site.rig.accept(operator(MIA), CommandBody::ImportKeys(vec![imported(device(1), 6, 6)]));
+    site.rig.accept(operator(MIA), CommandBody::Escrow(escrow_of(1, 8, 8, 0, 8)));
+    for p in [6, 8] {
+        assert!(!site.self_service("mallory", p));
+        assert_eq!(site.help_desk(PARIS_DESK, p), Err(Rejection::OutsideGroups));
+    }
+}
+
+#[test]
+fn an_imported_key_is_under_dual_control_if_a_device_with_its_name_or_its_id_is() {
+    // Device 1 has the imported name, and device 2 reports the imported key's id.
+    for (d, reported) in [(1, 1), (2, 6)] {
+        let mut site = Site::new();
+        site.import(6);
+        assert_eq!(site.help_desk(HUGO, 6), Ok(()));
+        let laptop = site.enrol(BOARD, d, 0x11);
+        site.report(laptop, "alice", reported);
+        assert_eq!(site.help_desk(HUGO, 6), Err(Rejection::ApprovalRequired));
+        // Another installation cannot withdraw the claim.
+        let mallory = site.enrol(PARIS, d, 0x22);
+        let other = ReportCompliance { host_name: name("other"), ..report_of(d, Vec::new()) };
+        site.send(mallory, CommandBody::ReportCompliance(other)).unwrap();
+        assert_eq!(site.help_desk(HUGO, 6), Err(Rejection::ApprovalRequired));
+    }
+}
+
+#[test]
+fn reverting_a_join_does_not_end_dual_control() {
+    let mut site = Site::new();
+    site.import(6);
+    let laptop = site.enrol(BOARD, 2, 0x11);
+    site.report(laptop, "alice", 1);
+    site.join(2);
+    site.unjoin();
+    assert_eq!(site.help_desk(HUGO, 6), Err(Rejection::ApprovalRequired));
+}
+
+#[test]
+fn an_imported_key_with_more_than_64_claimants_is_under_dual_control() {
+    let mut site = Site::new();
+    site.import(6);
+    for d in 1..=65 {
+        assert_eq!(site.help_desk(HUGO, 6), Ok(()));
+        site.report((d, None), "mallory", 6);
+    }
+    assert_eq!(site.help_desk(HUGO, 6), Err(Rejection::ApprovalRequired));
+}
+
+#[test]
+fn a_key_package_is_audited_also_when_it_is_fetched_by_a_repeat() {
+    let mut rig = Rig::newest();
+    rig.escrow(Escrow { package: Some(sealed(1, 2)), ..escrow_of(1, 1, 1, 0, 1) });
+    let CommandBody::Disclose(key_only) = disclose_of(1, 0, None) else { unreachable!() };
+    let both = Disclose { with_package: true, ..key_only.clone() };
+    for (id, disclose, outcome, detail) in [
+        (1, key_only, AuditOutcome::Ok, ""),
+        (1, both.clone(), AuditOutcome::Repeated, "with key package"),
+        (2, both, AuditOutcome::Ok, "with key package"),
+    ] {
+        rig.send(operator(ADA), id, CommandBody::Disclose(disclose));
+        let record = rig.last_audit();
+        assert_eq!((record.outcome, record.detail.as_str()), (outcome, detail));
+    }
+}
