@@ -42,6 +42,7 @@ fn main() -> Result<(), Box<dyn std::error::Error>> {
             ".holdfast.v1.RekeyRootKeyRequest",
             ".holdfast.v1.SealedKey",
             ".holdfast.setup.v1.Invitation",
+            ".holdfast.setup.v1.IntroduceRequest",
             ".holdfast.setup.v1.JoinRequest",
         ])
         .compile_fds(descriptors)?;

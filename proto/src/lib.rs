@@ -57,7 +57,13 @@ pub mod setup {
 
         impl std::fmt::Debug for JoinRequest {
             fn fmt(&self, f: &mut std::fmt::Formatter<'_>) -> std::fmt::Result {
-                write!(f, "JoinRequest({}, [redacted])", self.host)
+                f.write_str("JoinRequest([redacted])")
+            }
+        }
+
+        impl std::fmt::Debug for IntroduceRequest {
+            fn fmt(&self, f: &mut std::fmt::Formatter<'_>) -> std::fmt::Result {
+                f.write_str("IntroduceRequest([redacted])")
             }
         }
     }

@@ -116,6 +116,7 @@ operations! {
     GetStatus: Has(ReadStatus);
     // There are no grants yet; that it happens once only is for the state machine to see.
     InitCluster: AnyOperator;
+    AdmitNode: Has(ChangeCluster);
     AddLearner: Has(ChangeCluster);
     PromoteNode: Has(ChangeCluster);
     RemoveNode: Has(ChangeCluster);

@@ -28,7 +28,7 @@ pub(super) enum ClusterCommand {
     /// Show every configured member; exit code 7 if one doesn't answer, is sealed or low on disk space, 3 without a leader, 1 if
     /// states differ
     Status,
-    /// Let one new host in: prints what `holdfast setup server --join` takes there, and waits until that host is a server
+    /// Let one new host in: prints what `holdfast setup server --join` takes there, asks you to confirm a code that both hosts show, and waits until that host is a server
     Invite(InviteArgs),
     /// Add an empty server as a learner: it gets the log and has no vote. May take a minute, whatever --timeout says
     AddNode {

@@ -11,7 +11,7 @@ use super::call::Patience;
 use super::error::ClientError;
 use super::{Client, new_request_id, wire};
 use crate::crypto::{RootKey, SigningMaterial};
-use crate::domain::{NodeId, OperatorName, ShareSet};
+use crate::domain::{Fingerprint, NodeId, OperatorName, ShareSet};
 
 /// How long a membership change may take at one server: it waits for snapshots and catching up.
 const CHANGE_ATTEMPT: Duration = Duration::from_secs(60);
@@ -87,6 +87,30 @@ impl Client {
     pub async fn status(&self, all_members: bool) -> Result<v1::GetStatusResponse, ClientError> {
         self.read(&v1::GetStatusRequest { all_members }, |channel, request| async move {
             ClusterServiceClient::new(channel).get_status(request).await
+        })
+        .await
+    }
+
+    /// Has the cluster record that a new server receives the root key and the certificate with this
+    /// fingerprint. The cluster denies the certificate until [`Client::allow`].
+    ///
+    /// # Errors
+    /// If the caller is no administrator, the cluster is sealed, a present or former member has the
+    /// id, or no server answers.
+    pub async fn admit_node(
+        &self,
+        node: NodeId,
+        host: &str,
+        certificate: Fingerprint,
+    ) -> Result<v1::AdmitNodeResponse, ClientError> {
+        let message = v1::AdmitNodeRequest {
+            request_id: new_request_id(),
+            node_id: node.get(),
+            host: host.to_owned(),
+            certificate_sha256: Bytes::copy_from_slice(certificate.as_bytes()),
+        };
+        self.call(&message, |channel, request| async move {
+            ClusterServiceClient::new(channel).admit_node(request).await
         })
         .await
     }

@@ -7,12 +7,13 @@ use holdfast_proto::v1;
 
 use crate::auth::Permit;
 use crate::crypto::{RootKey, Secret, SigningMaterial};
-use crate::domain::{FieldError, NodeId, RequestId, limits};
+use crate::domain::{FieldError, Fingerprint, NodeId, RequestId, Text, limits};
 use crate::raft::{Member, MemberRole, MemberStatus};
 use crate::service::{self, InitCluster, MOST_NODES, NodeSpec, ServiceError, SplitRootKey};
+use crate::state::CommandBody;
 
 use super::api::{Api, serve};
-use super::gate::{Ask, ask};
+use super::gate::{Ask, Change, ask};
 use super::{decode, encode, operator};
 
 /// Most certificates of a signer's chain.
@@ -25,6 +26,7 @@ pub(super) const PRIVATE_KEY_BYTES: usize = 4096;
 serve! { cluster_service_server::ClusterService {
     init_cluster(InitClusterRequest) -> InitClusterResponse: InitCluster => init;
     get_status(GetStatusRequest) -> GetStatusResponse: GetStatus => status;
+    admit_node(AdmitNodeRequest) -> AdmitNodeResponse: AdmitNode => admit;
     add_learner(AddLearnerRequest) -> AddLearnerResponse: AddLearner => add_learner;
     promote_node(PromoteNodeRequest) -> PromoteNodeResponse: PromoteNode => promote;
     remove_node(RemoveNodeRequest) -> RemoveNodeResponse: RemoveNode => remove;
@@ -47,6 +49,15 @@ impl Api {
         all: bool,
     ) -> Result<v1::GetStatusResponse, ServiceError> {
         Ok(encode_status(&self.cluster.status(&permit, all).await?))
+    }
+
+    async fn admit(
+        &self,
+        permit: Permit,
+        (id, command): Change,
+    ) -> Result<v1::AdmitNodeResponse, ServiceError> {
+        let position = self.context.admit_node(&permit, id, command).await?;
+        Ok(v1::AdmitNodeResponse { position: Some(encode::position(position)) })
     }
 
     async fn add_learner(
@@ -135,6 +146,17 @@ impl Ask for v1::GetStatusRequest {
         true
     }
 }
+
+ask!(v1::AdmitNodeRequest, Change, |request| {
+    let id = decode::request_id(&request.request_id)?;
+    let node = node_id("node_id", request.node_id)?;
+    if request.host.is_empty() {
+        return Err(FieldError::new("host", "is empty").into());
+    }
+    let certificate = Fingerprint::from_slice(&request.certificate_sha256)
+        .map_err(|error| FieldError::new("certificate_sha256", error.what))?;
+    Ok((id, CommandBody::AdmitNode { node, host: Text::name("host", request.host)?, certificate }))
+});
 
 ask!(v1::AddLearnerRequest, (RequestId, NodeSpec), |request| {
     let id = decode::request_id(&request.request_id)?;

@@ -3,6 +3,7 @@
 //! Each needs a [`crate::auth::Permit`], mints time, proposes, and turns the outcome into an answer. Nothing here knows a
 //! wire format, and no plaintext of a key is kept or logged.
 
+mod admission;
 mod allowance;
 mod audit;
 mod backup;

@@ -18,10 +18,10 @@ use bytes::Bytes;
 use super::StateVersion;
 pub use crate::domain::AuditPosition;
 use crate::domain::{
-    Actor, CertificateKey, ClusterId, DenialSubject, DeviceId, DisclosurePolicy, Epoch, GroupName,
-    KeyIdPrefix, KeyVersion, OperatorName, ProtectorId, ProtectorKind, Reach, RequestId, Role,
-    Sealed, ShareSet, ShownCertificate, Text, Timestamp, TokenBinding, TokenId, User,
-    VolumeCompliance, VolumeId, VolumeKind,
+    Actor, CertificateKey, ClusterId, DenialSubject, DeviceId, DisclosurePolicy, Epoch,
+    Fingerprint, GroupName, KeyIdPrefix, KeyVersion, NodeId, OperatorName, ProtectorId,
+    ProtectorKind, Reach, RequestId, Role, Sealed, ShareSet, ShownCertificate, Text, Timestamp,
+    TokenBinding, TokenId, User, VolumeCompliance, VolumeId, VolumeKind,
 };
 pub use answer::{Accepted, Applied, Enrolled, KeySummary, Outcome, ReceiptBody};
 pub use compliance::{DayTotal, DecideExemption, RequestExemption, SetCompliancePolicy};
@@ -104,6 +104,16 @@ pub enum CommandBody {
     ClusterChange {
         /// The change, in words.
         detail: Text,
+    },
+    /// Records that a new server receives a certificate and the root key, before it does. The
+    /// certificate is denied until [`CommandBody::Allow`], which follows once the server is a member.
+    AdmitNode {
+        /// Id of the new server.
+        node: NodeId,
+        /// Host name or address in its certificate.
+        host: Text,
+        /// Fingerprint of its certificate.
+        certificate: Fingerprint,
     },
     /// Raises the state's version by one, to this. The actor is the leader, which has asked all members whether they know it.
     RaiseVersion(StateVersion),

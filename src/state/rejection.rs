@@ -166,6 +166,9 @@ rejections! {
     /// The deny-list is full.
     #[error("the deny-list has {0} entries, the maximum: allow again what has expired")]
     TooManyDenials(count: u64) => "TOO_MANY_DENIALS", Limit("denials");
+    /// A new server was to get the id of a present or former member.
+    #[error("this node id belongs or belonged to a member; the next unused id is {0}")]
+    NodeIdUsed(unused: u64) => "NODE_ID_USED", Field("node_id");
     /// With one more node denied there might be no quorum left, and nobody could allow anything again.
     #[error(
         "no more nodes can be denied, since a quorum has to be left: remove the denied one from the cluster first"

@@ -96,6 +96,7 @@ impl CommandBody {
             Self::ImportKeys(_) | Self::JoinDevice { .. } | Self::UnjoinDevice { .. } => {
                 StateVersion::IMPORTS
             }
+            Self::AdmitNode { .. } => StateVersion::IMPORTS,
             // It stays so: it says itself which version the cluster begins with.
             Self::Bootstrap(_)
             | Self::Escrow(_)

@@ -1,12 +1,13 @@
 //! From three empty hosts to the first disclosed key. docs/install.md.
 
+mod invite;
+
 use std::path::{Path, PathBuf};
 use std::process::{Output, Stdio};
 use std::time::Duration;
 
 use holdfast::cli::local_cluster::wait_for;
 use tempfile::TempDir;
-use tokio::io::{AsyncBufReadExt as _, AsyncWriteExt as _, BufReader};
 use tokio::process::Command;
 
 use crate::harness::{binary, temporary_dir, write_file};
@@ -92,28 +93,6 @@ impl Hosts {
         well.await.unwrap()
     }
 
-    /// One host lets another one in, by this command.
-    async fn invite(&self, by: u8, invite: &str, host: u8) {
-        let mut inviting = self.command(by, invite).spawn().unwrap();
-        let mut lines = BufReader::new(inviting.stdout.take().unwrap()).lines();
-        let invitation = loop {
-            let line = tokio::time::timeout(LIMIT, lines.next_line()).await.unwrap().unwrap();
-            let line = line.expect("it ended without an invitation");
-            if line.starts_with("holdfast-invitation:") {
-                break line;
-            }
-        };
-        let join = format!("holdfast setup server --host keys{host} --join");
-        let mut joining = self.command(host, &join).stdin(Stdio::piped()).spawn().unwrap();
-        let mut stdin = joining.stdin.take().unwrap();
-        stdin.write_all(format!("{invitation}\n").as_bytes()).await.unwrap();
-        let joined =
-            tokio::time::timeout(LIMIT, joining.wait_with_output()).await.unwrap().unwrap();
-        assert!(joined.status.success(), "{}", String::from_utf8_lossy(&joined.stderr));
-        let invited = tokio::time::timeout(LIMIT, inviting.wait()).await.unwrap().unwrap();
-        assert!(invited.success());
-    }
-
     /// Names of what a setup leaves on a host.
     fn traces(&self, host: u8) -> Vec<&'static str> {
         let places = [
@@ -165,8 +144,9 @@ async fn three_empty_hosts_have_a_cluster_after_six_commands_and_a_failed_one_le
     assert!(hosts.ok(1, setup).await.contains("nothing was changed"));
     let (code, said) = hosts.run(1, "holdfast setup server --host keys1 --join").await;
     assert!(code == 6 && said.contains("is a server already"), "{code}: {said}");
-    hosts.invite(1, "holdfast cluster invite", 2).await;
-    hosts.invite(1, "holdfast cluster invite", 3).await;
+    invite::failed_joins(&hosts).await;
+    hosts.invite(1, "holdfast cluster invite --host keys2", 2).await;
+    hosts.invite(1, "holdfast cluster invite --host keys3", 3).await;
     let said = hosts.ok(1, "holdfast setup check").await;
     assert!(said.contains("it works"), "{said}");
     let admin = "/etc/holdfast/pki/administrator/operator-alice";
@@ -263,6 +243,6 @@ async fn burn_and_restore(hosts: &Hosts) {
     }
     let status = format!("holdfast cluster status --addr keys2:7401 {who}");
     hosts.healthy(2, &status).await;
-    let invite = format!("holdfast cluster invite --pki {kept}/pki --addr keys2:7401 {who}");
+    let invite = format!("holdfast cluster invite --host keys3 --skip-confirmation --pki {kept}/pki --addr keys2:7401 {who}");
     hosts.invite(2, &invite, 3).await;
 }

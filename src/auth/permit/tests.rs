@@ -52,6 +52,7 @@ const ADMINISTRATOR: [&str; 46] = [
     "ResealKeys",
     "RekeyRootKey",
     "RenewEscrowSigner",
+    "AdmitNode",
     "AddLearner",
     "PromoteNode",
     "RemoveNode",

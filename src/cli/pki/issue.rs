@@ -152,7 +152,7 @@ impl Pki {
         self.sign(self.params(subject, days, now)?, subject.ca(), now)
     }
 
-    /// Issues a server's certificate for a key that the server has made itself; PEM.
+    /// Issues a server's certificate for a key that the server has made itself.
     ///
     /// # Errors
     /// If the host is no name or address, or the CA can't be used.
@@ -162,11 +162,11 @@ impl Pki {
         host: String,
         public_key: &CertificateKey,
         now: Timestamp,
-    ) -> Result<String, PkiError> {
+    ) -> Result<CertificateDer<'static>, PkiError> {
         let subject = Subject::Node { id, hosts: vec![host] };
         let params = self.params(&subject, subject.default_days(), now)?;
         let key = public_key_info(public_key)?;
-        Ok(self.certify(params, &key, CaKind::Node, now)?.pem())
+        Ok(self.certify(params, &key, CaKind::Node, now)?.into())
     }
 
     fn params(

@@ -6,7 +6,7 @@ use holdfast_proto::v1;
 use serde::Serialize;
 
 use super::host;
-use super::invite::{Admission, Invitation, ask_in};
+use super::invite::{Admission, Invitation, request_admission};
 use super::steps::{Steps, run as run_program};
 use crate::cli::backup::next_server;
 use crate::cli::pki::{CaKind, Pki, Subject};
@@ -69,6 +69,9 @@ pub(super) async fn run(context: &Context, args: SetupArgs) -> Done {
     host::check()?;
     let invitation =
         args.join.as_deref().map(|file| Invitation::read(context, file)).transpose()?;
+    if let Some(invitation) = &invitation {
+        invitation.check_host(&args.host)?;
+    }
     let mut steps = Steps::begin(context.printer)?;
     let printer = context.printer;
     let done = match (invitation, &args.restored) {
@@ -181,7 +184,7 @@ async fn another(
 ) -> Result<SetupView, CliError> {
     steps.say(format!("asking {} for admission", invitation.address()));
     let key = DeviceKey::generate().map_err(|error| CliError::failed(error.to_string()))?;
-    let admission = ask_in(invitation, &key, &args.host).await?;
+    let admission = request_admission(invitation, &key, |line| steps.say(line)).await?;
     host::user(steps)?;
     files(steps, args, &admission, key.expose_pem().as_bytes())?;
     host::service(steps).await?;
@@ -267,7 +270,7 @@ impl Show for SetupView {
         }
         sheet
             .line("Next:")
-            .line("  1. For each of the other two hosts: `holdfast cluster invite` here, and there what it prints.")
+            .line("  1. For each of the other two hosts: `holdfast cluster invite --host NAME` here, and there what it prints.")
             .line("  2. `holdfast setup check`: escrows a made-up key and discloses it.")
             .line("  3. Copy /etc/holdfast/root.key into a safe: without it no key can ever be opened again.")
             .line("  4. Move /etc/holdfast/pki to a machine that is no server: whoever has its keys can pose as anybody.")

@@ -29,6 +29,8 @@ pub enum AuditAction {
     Report,
     /// A change of the cluster's members.
     ClusterChange,
+    /// A new server received a certificate and the root key.
+    NodeAdmit,
     /// An identity or a certificate was denied.
     Deny,
     /// An identity or a certificate was allowed again.
@@ -114,6 +116,7 @@ impl AuditAction {
         Self::Refuse,
         Self::Report,
         Self::ClusterChange,
+        Self::NodeAdmit,
         Self::Deny,
         Self::Allow,
         Self::Seal,
@@ -164,6 +167,7 @@ impl AuditAction {
             Self::Refuse => "refuse",
             Self::Report => "report",
             Self::ClusterChange => "cluster-change",
+            Self::NodeAdmit => "node-admit",
             Self::Deny => "deny",
             Self::Allow => "allow",
             Self::Seal => "seal",

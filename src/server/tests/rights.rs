@@ -53,6 +53,7 @@ CertificateService/ListTokens         . . . U X . . . .
 CertificateService/RenewCertificate   . . . . . . . a o
 CertificateService/RevokeToken        . . . . X . . . .
 ClusterService/AddLearner             . . . . X . . . .
+ClusterService/AdmitNode              . . . . X . . . .
 ClusterService/GetStatus              H A R U X . . . .
 ClusterService/InitCluster            H A R U X M n . .
 ClusterService/PromoteNode            . . . . X . . . .

@@ -56,6 +56,17 @@ impl<S: Store> Batch<'_, S> {
         if let Some(accepted) = self.changed_before(context, Right::ChangeDenials)? {
             return Ok(accepted);
         }
+        let changed = self.add_denial(context, subject, reason)?;
+        self.finish_change(context, changed)
+    }
+
+    /// Puts a subject on the deny-list. Returns `false` if it is there already.
+    pub(super) fn add_denial(
+        &mut self,
+        context: &Context<'_>,
+        subject: &DenialSubject,
+        reason: &Text,
+    ) -> Ruled<bool> {
         let key = keys::denial(subject);
         let changed = self.txn.get(Table::Denials, &key)?.is_none();
         if changed {
@@ -73,7 +84,7 @@ impl<S: Store> Batch<'_, S> {
             self.heads.denials += 1;
             self.heads.denial_changes += 1;
         }
-        self.finish_change(context, changed)
+        Ok(changed)
     }
 
     /// An administrator takes an entry off the deny-list.

@@ -88,6 +88,9 @@ fn of_access(body: &CommandBody) -> Text {
         CommandBody::Grant { operator, role, .. } => words(format!("{role} to {operator}")),
         CommandBody::Revoke { operator, role } => words(format!("{role} from {operator}")),
         CommandBody::Deny { subject, reason } => words(format!("{subject}: {reason}")),
+        CommandBody::AdmitNode { node, host, certificate } => {
+            words(format!("node {node} at {host} with the certificate {certificate}"))
+        }
         CommandBody::Allow { subject } => words(subject.to_string()),
         _ => Text::default(),
     }
@@ -118,6 +121,7 @@ impl Facts {
             | CommandBody::Grant { .. }
             | CommandBody::Revoke { .. }
             | CommandBody::Deny { .. }
+            | CommandBody::AdmitNode { .. }
             | CommandBody::Allow { .. } => Self { detail: of_access(body), ..Self::default() },
             CommandBody::AuditRead { detail }
             | CommandBody::ClusterChange { detail }
@@ -361,6 +365,7 @@ pub(super) const fn action_of(body: &CommandBody) -> AuditAction {
         | CommandBody::FinishBackup(_)
         | CommandBody::Restore { .. }
         | CommandBody::ConfirmRestore => AuditAction::ClusterChange,
+        CommandBody::AdmitNode { .. } => AuditAction::NodeAdmit,
         CommandBody::Deny { .. } => AuditAction::Deny,
         CommandBody::Allow { .. } => AuditAction::Allow,
         CommandBody::Seal { .. } => AuditAction::Seal,

@@ -5,6 +5,7 @@
 //! chain. Nothing here depends on how the log was cut into batches.
 
 mod access;
+mod admission;
 mod approval;
 mod audit;
 mod backup;
@@ -206,6 +207,9 @@ impl<'a, S: Store> Batch<'a, S> {
             CommandBody::Revoke { operator, role } => self.revoke(context, operator, *role),
             CommandBody::AuditRead { .. } => self.note(context, Right::ReadAudit),
             CommandBody::ClusterChange { .. } => self.note(context, Right::ChangeCluster),
+            CommandBody::AdmitNode { node, host, certificate } => {
+                self.admit_node(context, *node, host, *certificate)
+            }
             CommandBody::RaiseVersion(to) => self.raise_version(context, *to),
             CommandBody::BeginBackup => self.begin_backup(context),
             CommandBody::FinishBackup(stored) => self.finish_backup(context, stored),

@@ -106,6 +106,7 @@ choice! { CommandBody = command_body::Body in CommandBody.body {
     AuditRead { detail: detail } as Note = AuditRead,
     Refusals(counts) = Refusals,
     ClusterChange { detail: detail } as Note = ClusterChange,
+    AdmitNode { node: node_id, host: host, certificate: certificate } as AdmitNode = AdmitNode,
     RaiseVersion(version) = RaiseVersion,
     BeginBackup = BeginBackup,
     FinishBackup(stored) = FinishBackup,

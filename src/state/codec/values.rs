@@ -52,6 +52,7 @@ enums! {
     Role { HelpDesk, AdvancedHelpDesk, ReportReader, Auditor, Administrator, DataMigration }
     AuditAction {
         Bootstrap, Escrow, Find, Disclose, Grant, Revoke, AuditRead, Refuse, Report, ClusterChange,
+        NodeAdmit,
         Deny, Allow, Seal, Unseal, Rotate, Reseal, Rekey, SignerRenew, AgentCa, TokenIssue,
         TokenRevoke, Enrol, EnrolAgain, Renew, IdConflict, GroupAdd, GroupRemove, ApprovalRequest,
         ApprovalGrant, ApprovalDeny, DisclosurePolicy, MassRecoveryPropose, MassRecoveryConfirm,

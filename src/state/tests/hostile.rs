@@ -127,6 +127,7 @@ fn right(body: &CommandBody) -> Actor {
         | CommandBody::Grant { .. }
         | CommandBody::Revoke { .. }
         | CommandBody::ClusterChange { .. }
+        | CommandBody::AdmitNode { .. }
         | CommandBody::Restore { .. }
         | CommandBody::ConfirmRestore
         | CommandBody::Deny { .. }

@@ -161,6 +161,7 @@ impl Model {
                 CommandBody::AuditRead { .. } => ("audit-read", None, None),
                 CommandBody::Refusals(_) => ("refuse", None, None),
                 CommandBody::ClusterChange { .. } => ("cluster-change", None, None),
+                CommandBody::AdmitNode { .. } => unreachable!("see tests/admission"),
                 CommandBody::RaiseVersion(_) => unreachable!("see tests/version"),
                 CommandBody::BeginBackup
                 | CommandBody::FinishBackup(_)

@@ -1,0 +1,180 @@
+//! `holdfast cluster invite`: who gets the root key, and what an unfinished join leaves behind.
+
+use std::process::Stdio;
+
+use holdfast::cli::local_cluster::wait_for;
+use tokio::io::{AsyncBufReadExt as _, AsyncRead, AsyncWriteExt as _, BufReader, Lines};
+use tokio::process::{Child, ChildStderr, ChildStdout};
+
+use super::{Hosts, LIMIT};
+use crate::harness::write_file;
+
+const INVITE: &str = "holdfast cluster invite --host keys2";
+const CODE: &str = "confirmation code: ";
+const ADMIN: &str = "--addr keys1:7401 --cacert /etc/holdfast/node-ca.pem \
+                     --cert /etc/holdfast/pki/administrator/operator-alice.pem \
+                     --key /etc/holdfast/pki/administrator/operator-alice.key";
+
+/// A running command that a person watches and types into.
+struct Terminal {
+    child: Child,
+    stdout: Lines<BufReader<ChildStdout>>,
+    stderr: Lines<BufReader<ChildStderr>>,
+}
+
+/// Returns the next line that begins with `prefix`.
+async fn line_with(lines: &mut Lines<BufReader<impl AsyncRead + Unpin>>, prefix: &str) -> String {
+    let mut skipped = Vec::new();
+    loop {
+        match tokio::time::timeout(LIMIT, lines.next_line()).await {
+            Ok(Ok(Some(line))) if line.starts_with(prefix) => return line,
+            Ok(Ok(Some(line))) => skipped.push(line),
+            end => panic!("no line begins with {prefix:?}: {skipped:?}, then {end:?}"),
+        }
+    }
+}
+
+impl Terminal {
+    fn start(hosts: &Hosts, host: u8, line: &str) -> Self {
+        let mut child = hosts.command(host, line).stdin(Stdio::piped()).spawn().unwrap();
+        let stdout = BufReader::new(child.stdout.take().unwrap()).lines();
+        let stderr = BufReader::new(child.stderr.take().unwrap()).lines();
+        Self { child, stdout, stderr }
+    }
+
+    /// Starts `cluster invite`, and returns it with the invitation that it has printed.
+    async fn invite(hosts: &Hosts, host: u8, line: &str) -> (Self, String) {
+        let mut inviter = Self::start(hosts, host, line);
+        let invitation = line_with(&mut inviter.stdout, "holdfast-invitation:").await;
+        (inviter, invitation)
+    }
+
+    /// Starts `setup server --join` on a host that claims to be `name`, and pastes the invitation.
+    async fn join(hosts: &Hosts, host: u8, name: &str, invitation: &str) -> Self {
+        let line = format!("holdfast setup server --host {name} --join");
+        let mut joiner = Self::start(hosts, host, &line);
+        joiner.enter(invitation).await;
+        joiner
+    }
+
+    async fn enter(&mut self, line: &str) {
+        let stdin = self.child.stdin.as_mut().unwrap();
+        stdin.write_all(format!("{line}\n").as_bytes()).await.unwrap();
+    }
+
+    async fn code(&mut self) -> String {
+        line_with(&mut self.stderr, CODE).await
+    }
+
+    /// Waits for the end of the command, and checks its exit code and its remaining messages.
+    async fn ends(mut self, code: i32, message: &str) {
+        let status = tokio::time::timeout(LIMIT, self.child.wait()).await.unwrap().unwrap();
+        let mut rest = String::new();
+        while let Some(line) = self.stderr.next_line().await.unwrap() {
+            rest.push_str(&line);
+        }
+        assert!(status.code() == Some(code) && rest.contains(message), "{status}: {rest}");
+    }
+}
+
+impl Hosts {
+    /// One host lets another one in, by this command.
+    pub(super) async fn invite(&self, by: u8, invite: &str, host: u8) {
+        let (mut inviter, invitation) = Terminal::invite(self, by, invite).await;
+        let mut joiner = Terminal::join(self, host, &format!("keys{host}"), &invitation).await;
+        assert_eq!(inviter.code().await, joiner.code().await);
+        if !invite.contains("--skip-confirmation") {
+            inviter.enter("yes").await;
+        }
+        inviter.ends(0, "").await;
+        joiner.ends(0, "").await;
+    }
+
+    /// Runs a `holdfast` command as the administrator, and returns its standard output.
+    async fn admin(&self, line: &str) -> String {
+        let output = self.command(1, &format!("holdfast {line} {ADMIN}")).output().await.unwrap();
+        assert!(output.status.success(), "{line}: {}", String::from_utf8_lossy(&output.stderr));
+        String::from_utf8(output.stdout).unwrap()
+    }
+}
+
+/// Joins that must not succeed, at a cluster whose only server is the first host.
+pub(super) async fn failed_joins(hosts: &Hosts) {
+    hosts.admin("grant add alice auditor").await;
+    a_thief_of_the_text_gets_nothing(hosts).await;
+    a_sealed_cluster_admits_nobody(hosts).await;
+    an_unfinished_join_leaves_its_certificate_denied(hosts).await;
+}
+
+async fn a_thief_of_the_text_gets_nothing(hosts: &Hosts) {
+    let (mut inviter, invitation) = Terminal::invite(hosts, 1, INVITE).await;
+    let other = Terminal::join(hosts, 3, "keys3", &invitation).await;
+    other.ends(2, "the invitation is for keys2").await;
+    let mut thief = Terminal::join(hosts, 3, "keys2", &invitation).await;
+    line_with(&mut inviter.stderr, "a machine at 10.231.77.3 ").await;
+    assert_eq!(inviter.code().await, thief.code().await);
+    // The invited host shows no code, so the administrator has nothing to confirm.
+    let invited = Terminal::join(hosts, 2, "keys2", &invitation).await;
+    invited.ends(1, "somebody else has its text").await;
+    inviter.enter("no").await;
+    inviter.ends(1, "nothing was handed over").await;
+    thief.ends(1, "this host was not admitted").await;
+
+    // A script that does not pass the flag confirms nothing.
+    let (mut inviter, invitation) = Terminal::invite(hosts, 1, INVITE).await;
+    drop(inviter.child.stdin.take());
+    let thief = Terminal::join(hosts, 3, "keys2", &invitation).await;
+    inviter.ends(2, "--skip-confirmation").await;
+    thief.ends(1, "this host was not admitted").await;
+    assert!(!hosts.admin("audit list").await.contains("node-admit"));
+}
+
+async fn a_sealed_cluster_admits_nobody(hosts: &Hosts) {
+    let (mut inviter, invitation) = Terminal::invite(hosts, 1, INVITE).await;
+    let mut joiner = Terminal::join(hosts, 2, "keys2", &invitation).await;
+    assert_eq!(inviter.code().await, joiner.code().await);
+    hosts.admin("operator seal --reason incident").await;
+    inviter.enter("yes").await;
+    inviter.ends(6, "sealed").await;
+    joiner.ends(1, "this host was not admitted").await;
+    assert!(hosts.admin("audit list --action node-admit").await.contains("CLUSTER_SEALED"));
+    let (code, output) = hosts.run(1, INVITE).await;
+    assert!(code == 6 && !output.contains("holdfast-invitation:"), "{output}");
+    hosts.admin("operator unseal --auto").await;
+}
+
+async fn an_unfinished_join_leaves_its_certificate_denied(hosts: &Hosts) {
+    let [hangs, hung, fails] =
+        ["hangs", "hung", "fails"].map(|name| hosts.path(2, &format!("/run/test/{name}")));
+    for is_killed in [true, false] {
+        write_file(&hangs, b"systemctl daemon-reload\n");
+        let (mut inviter, invitation) = Terminal::invite(hosts, 1, INVITE).await;
+        let joiner = Terminal::join(hosts, 2, "keys2", &invitation).await;
+        inviter.code().await;
+        inviter.enter("yes").await;
+        let installed = wait_for("the new host has its files", LIMIT, || async {
+            hung.exists().then_some(()).ok_or_else(String::new)
+        });
+        installed.await.unwrap();
+        if is_killed {
+            inviter.child.kill().await.unwrap();
+        } else {
+            hosts.admin("operator seal --reason incident").await;
+            inviter.ends(6, "stays denied").await;
+            hosts.admin("operator unseal --auto").await;
+        }
+        let pem = std::fs::read(hosts.path(2, "/etc/holdfast/node.pem")).unwrap();
+        let der: rustls_pki_types::CertificateDer<'_> =
+            rustls_pki_types::pem::PemObject::from_pem_slice(&pem).unwrap();
+        let fingerprint = holdfast::domain::Fingerprint::of(&der).to_string();
+        for list in ["cert list -o json", "audit list --action node-admit -o json"] {
+            let listed = hosts.admin(list).await;
+            assert!(listed.contains(&fingerprint), "{listed}");
+        }
+        write_file(&fails, b"systemctl enable --now holdfast\n");
+        std::fs::remove_file(&hangs).unwrap();
+        joiner.ends(1, "it is to fail").await;
+        std::fs::remove_file(&fails).unwrap();
+        std::fs::remove_file(&hung).unwrap();
+    }
+}
