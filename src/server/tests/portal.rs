@@ -225,6 +225,8 @@ async fn a_key_for_somebody_who_is_not_known_at_the_computer_comes_after_a_warni
     let page = hugo.get("/?q=03030303").await;
     let shown = hugo.disclose(&page, &[("user", "BOB"), ("known", known.as_str())]).await;
     assert!(shown.body.contains(portal.secret.split('-').next().unwrap()), "{}", shown.body);
+    let package = hugo.submit(&shown, &format!("/keys/{PROTECTOR}/package")).await;
+    assert_eq!((package.status, package.body.as_str()), (200, "package"));
 }
 
 #[tokio::test]
@@ -292,12 +294,11 @@ async fn where_a_second_person_is_wanted_the_page_waits_and_goes_on() {
     controls.set_disclosure_policy(set).await.unwrap();
     let mut hugo = portal.logged_in("hugo", DESK).await;
     let page = hugo.get("/?q=03030303").await;
-    let page = hugo.disclose(&page, &[("user", "CORP\\bob")]).await;
+    // The domain of a bare user name comes from the first page, and must reach the request.
+    let page = hugo.disclose(&page, &[("user", "bob"), ("known", &page.field("known"))]).await;
     assert!(page.body.contains("Ask for an approval"), "{}", page.body);
-    let fields = ["token", "reason", "user"].map(|name| (name, page.field(name)));
-    let fields = fields.each_ref().map(|(name, value)| (*name, value.as_str()));
-    let page = hugo.post(&format!("/keys/{PROTECTOR}/approval"), &fields).await;
-    assert_eq!(page.location(), "/approvals/1");
+    let page = hugo.submit(&page, &format!("/keys/{PROTECTOR}/approval")).await;
+    assert_eq!(page.location(), "/approvals/1", "{}", page.body);
     let waiting = hugo.get("/approvals/1").await;
     assert!(waiting.body.contains("http-equiv=\"refresh\""), "{}", waiting.body);
     let mut ida = portal.logged_in("ida", &["advanced-help-desk"]).await;

@@ -68,6 +68,17 @@ impl Browser {
         self.send(request.header(CONTENT_TYPE, "application/x-www-form-urlencoded"), form).await
     }
 
+    /// Sends the page's form with this action, with the hidden fields that it has and no others.
+    pub(super) async fn submit(&mut self, page: &Page, action: &str) -> Page {
+        let (_, form) = page.body.split_once(&format!("action=\"{action}\"")).unwrap();
+        let (form, _) = form.split_once("</form>").unwrap();
+        let inputs = form.split("type=\"hidden\" name=\"").skip(1);
+        let fields = inputs.map(|input| input.split_once("\" value=\"").unwrap());
+        let fields: Vec<_> =
+            fields.map(|(name, rest)| (name, rest.split('"').next().unwrap())).collect();
+        self.post(action, &fields).await
+    }
+
     /// Asks for the key of a page.
     pub(super) async fn disclose(&mut self, page: &Page, rest: &[(&str, &str)]) -> Page {
         let (token, id) = (page.field("token"), page.field("request_id"));
