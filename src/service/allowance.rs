@@ -27,6 +27,8 @@ pub(super) enum Source {
     Token(TokenId),
     /// Somebody else: for refusals, and for asking for keys of their own.
     Person(Actor),
+    /// A person's logins at the portal. Counted separately, so that they cost no self-service key.
+    Logins(Actor),
 }
 
 impl Source {

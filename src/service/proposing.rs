@@ -76,11 +76,16 @@ impl Context {
 
     /// Room for what a device leaves behind: keys, and records of what it did or was refused; and for a report, which takes a place among
     /// the requests that are known again when they are repeated. Anybody who can log in may ask for a key of their own, and each time is on
-    /// record.
+    /// record. So is each login, unless it only renews a session.
     fn claim(&self, proposer: &Proposer, body: &CommandBody) -> Result<Claims<'_>, ServiceError> {
         let source = match (&proposer.actor, body) {
             (Actor::Agent(device), _) => Source::Device(*device),
             (person, CommandBody::DiscloseOwn(_)) => Source::Person(person.clone()),
+            (person, CommandBody::KeepSession(keep))
+                if self.unchanged_session(person, &proposer.roles, keep)?.is_none() =>
+            {
+                Source::Logins(person.clone())
+            }
             _ => return Ok(Claims::default()),
         };
         let is_report = matches!(body, CommandBody::ReportCompliance(_));

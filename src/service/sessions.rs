@@ -21,6 +21,8 @@ use super::{Context, ServiceError};
 
 /// How long roles are good that the provider can't be asked for again, in milliseconds.
 const ROLES_MS: u64 = 75 * 60_000;
+/// Shortest interval between two log entries that only renew a session, in milliseconds.
+const MIN_RENEWAL_INTERVAL_MS: u64 = 60_000;
 /// What is proposed, in records of refusals.
 const LOGIN: &str = "Login";
 
@@ -75,7 +77,7 @@ impl Context {
     /// Keeps somebody logged in whom a token of the provider has just proven: in the session that they have, or in a new one.
     ///
     /// # Errors
-    /// If they are denied, or no majority answers.
+    /// If they are denied, have reached the rate limit of logins, or no majority answers.
     pub async fn keep_session(
         &self,
         caller: &Caller,
@@ -103,10 +105,35 @@ impl Context {
     ) -> Result<Option<u64>, ServiceError> {
         let accounts = caller.accounts().to_vec();
         let keep = KeepSession { number: key.number, digest: key.digest(), accounts };
+        let now = self.now().as_millis();
+        if let Some(session) = self.unchanged_session(caller.actor(), caller.roles(), &keep)?
+            && now.saturating_sub(session.renewed_at.as_millis()) < MIN_RENEWAL_INTERVAL_MS
+        {
+            return Ok(Some(session.number));
+        }
         let (id, body) = (new_request_id(), CommandBody::KeepSession(keep));
         let answer = self.propose_as(Proposer::of(caller, LOGIN), id, body).await?;
         let kept = matches!(answer.accepted, Accepted::Done { changed: true });
         Ok(kept.then_some(answer.position.index))
+    }
+
+    /// Returns the stored session if `keep` would change nothing in it but the time of renewal.
+    /// Such a login leaves no audit record and is exempt from the rate limit, so that a person who
+    /// has reached the limit keeps the sessions that they have.
+    pub(super) fn unchanged_session(
+        &self,
+        person: &Actor,
+        roles: &BTreeSet<Role>,
+        keep: &KeepSession,
+    ) -> Result<Option<Session>, ServiceError> {
+        let stored = query::session(self.consensus().view(), keep.number)?;
+        Ok(stored.filter(|session| {
+            session.digest == keep.digest
+                && session.person == *person
+                && session.roles == *roles
+                && session.accounts == keep.accounts
+                && self.now() < session.ends_at()
+        }))
     }
 
     /// Who is logged in with this key; `None` if nobody is. One that is not known here may have begun at another server just now, so that

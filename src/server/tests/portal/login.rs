@@ -135,3 +135,37 @@ async fn an_operators_certificate_in_the_browser_is_a_login() {
     let shown = hugo.disclose(&page, &[("user", "CORP\\bob")]).await;
     assert!(shown.body.contains(portal.secret.split('-').next().unwrap()), "{}", shown.body);
 }
+
+#[tokio::test]
+async fn one_person_s_logins_are_rate_limited_and_renewals_and_other_people_go_on() {
+    const LIMIT: u64 = crate::domain::limits::RECORDS_PER_DEVICE;
+    let portal = Portal::start().await;
+    let bench = &portal.running.bench;
+    let logins = || {
+        let records = query::audit_records(bench.node.view(), 1, u64::MAX, 1000).unwrap();
+        records.iter().filter(|record| record.action.as_str() == "login").count() as u64
+    };
+    let mut hugo = portal.logged_in("hugo", DESK).await;
+    let key = hugo.cookies["__Host-session"].parse().unwrap();
+    let session = async || bench.context.session(&key).await.unwrap().unwrap();
+    let first = session().await;
+    for _ in 1..LIMIT {
+        bench.context.keep_session(&first.caller, None).await.unwrap();
+    }
+    let log_in = async |browser: &mut Browser, groups: &[&str]| {
+        let answer = portal.answer(browser, "hugo", groups).await;
+        browser.get(&answer).await
+    };
+    let refused = log_in(&mut portal.browser(), DESK).await;
+    assert!(refused.status == 429 && refused.body.contains("TOO_MANY_RECORDS"), "{}", refused.body);
+    // A change of roles would leave a record too.
+    assert_eq!(log_in(&mut hugo, &["auditor"]).await.status, 429);
+    assert_eq!(logins(), LIMIT);
+
+    assert_eq!(log_in(&mut hugo, DESK).await.status, 303);
+    assert_eq!(session().await.renewed_at, first.renewed_at, "no log entry within a minute");
+    bench.clock.forward(Duration::from_secs(60));
+    assert_eq!(log_in(&mut hugo, DESK).await.status, 303);
+    assert!(session().await.renewed_at > first.renewed_at);
+    portal.logged_in("ida", DESK).await;
+}
