@@ -31,6 +31,16 @@ pub fn keep_memory_private() -> io::Result<()> {
     Ok(())
 }
 
+/// Adds `bits` to the umask, so that a lax umask of the caller does not open new files to others.
+/// Call it before any thread is started.
+#[cfg(unix)]
+pub fn restrict_umask(bits: u32) {
+    let bits = rustix::fs::Mode::from_raw_mode(bits);
+    // The umask can be read only by setting it.
+    let inherited = rustix::process::umask(bits);
+    rustix::process::umask(inherited | bits);
+}
+
 /// From now on no page of the process goes to swap. What the allocator has once had it can't give back then.
 ///
 /// # Errors

@@ -199,6 +199,8 @@ pub fn run() -> ExitCode {
         let what = format!("this process's memory can't be kept private: {error}");
         return finish(Err(CliError::failed(what)), context.printer);
     }
+    // Nobody else may change what a command writes, such as a CA certificate or an export.
+    crate::hardening::restrict_umask(0o022);
     match cli.command {
         Command::Server(args) => server::run(*args, context.printer),
         #[cfg(feature = "agent")]

@@ -50,6 +50,8 @@ pub struct ServerArgs {
 /// could not start, 70 that it could not go on. `knows` is the newest version of the state that it takes itself to know:
 /// [`StateVersion::NEWEST`], but for tests of upgrades.
 pub fn run(args: ServerArgs, knows: StateVersion) -> ExitCode {
+    // The data directory has host and user names in it. Log shippers may read through the group.
+    hardening::restrict_umask(0o027);
     let config = match args.sources.load() {
         Ok(config) => config,
         Err(error) => return complain(&error, USAGE),

@@ -2,6 +2,7 @@
 
 mod invite;
 
+use std::os::unix::fs::MetadataExt as _;
 use std::path::{Path, PathBuf};
 use std::process::{Output, Stdio};
 use std::time::Duration;
@@ -55,8 +56,11 @@ impl Hosts {
     fn command(&self, host: u8, line: &str) -> Command {
         let mut words = line.split(' ');
         let program = words.next().filter(|word| *word != "holdfast").map(PathBuf::from);
-        let mut command = Command::new("ip");
+        // Two umasks of hardened hosts, and the most careless one.
+        let umask = ["027", "077", "000"][usize::from(host) - 1];
+        let mut command = Command::new("sh");
         command
+            .args(["-c", &format!("umask {umask} && exec ip \"$@\""), "sh"])
             .args(["netns", "exec", &format!("{}{host}", self.network), "chroot"])
             .arg(self.path(host, ""))
             .args(["env", "-i", "PATH=/usr/local/bin:/usr/bin:/usr/sbin:/bin:/sbin", "HOME=/root"])
@@ -156,8 +160,29 @@ async fn three_empty_hosts_have_a_cluster_after_six_commands_and_a_failed_one_le
     let said = hosts.healthy(1, &status).await;
     assert_eq!(said.matches("\"voter\": true").count(), 3, "{said}");
 
+    modes_do_not_depend_on_the_umask(&hosts).await;
     copy_files(&hosts).await;
     burn_and_restore(&hosts).await;
+}
+
+async fn modes_do_not_depend_on_the_umask(hosts: &Hosts) {
+    for host in 1..=3 {
+        for (path, mode) in [
+            ("/etc/holdfast", 0o750),
+            ("/etc/holdfast/server.toml", 0o644),
+            ("/etc/holdfast/node.pem", 0o644),
+            ("/etc/holdfast/node.key", 0o600),
+            ("/etc/holdfast/root.key", 0o400),
+            ("/etc/systemd/system/holdfast.service", 0o644),
+            ("/etc/qemu/fsfreeze-hook.d/holdfast", 0o755),
+            ("/usr/bin/holdfast", 0o755),
+        ] {
+            let found = std::fs::metadata(hosts.path(host, path)).unwrap().mode() & 0o7777;
+            assert_eq!(found, mode, "{path} on host {host} has mode {found:o}");
+        }
+        let open = hosts.command(host, "find /var/lib/holdfast -perm /027").output().await.unwrap();
+        assert_eq!(String::from_utf8_lossy(&open.stdout), "", "host {host}");
+    }
 }
 
 /// A setup that was killed is not taken for a server, and what the next one says to do first is enough.
@@ -243,6 +268,8 @@ async fn burn_and_restore(hosts: &Hosts) {
     }
     let status = format!("holdfast cluster status --addr keys2:7401 {who}");
     hosts.healthy(2, &status).await;
-    let invite = format!("holdfast cluster invite --host keys3 --skip-confirmation --pki {kept}/pki --addr keys2:7401 {who}");
+    let invite = format!(
+        "holdfast cluster invite --host keys3 --skip-confirmation --pki {kept}/pki --addr keys2:7401 {who}"
+    );
     hosts.invite(2, &invite, 3).await;
 }

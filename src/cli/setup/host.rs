@@ -82,9 +82,8 @@ pub(super) fn user(steps: &mut Steps) -> Result<(), CliError> {
         )?;
         steps.undo_by(format!("remove the user {USER}"), || run("userdel", &[USER]));
     }
-    steps.directory(Path::new(ETC))?;
-    run("chown", &["root:holdfast", ETC])?;
-    run("chmod", &["0750", ETC])
+    steps.directory(Path::new(ETC), 0o750)?;
+    run("chown", &["root:holdfast", ETC])
 }
 
 /// A file that only the server may read.
@@ -184,8 +183,7 @@ pub(super) fn config() -> Result<Config, CliError> {
 
 /// Makes the directory of the server's data, as its service would.
 pub(super) fn data(steps: &mut Steps) -> Result<(), CliError> {
-    steps.directory(Path::new(DATA))?;
-    run("chmod", &["0700", DATA])?;
+    steps.directory(Path::new(DATA), 0o700)?;
     own_data()
 }
 

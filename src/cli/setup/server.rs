@@ -7,7 +7,7 @@ use serde::Serialize;
 
 use super::host;
 use super::invite::{Admission, Invitation, request_admission};
-use super::steps::{Steps, run as run_program};
+use super::steps::Steps;
 use crate::cli::backup::next_server;
 use crate::cli::pki::{CaKind, Pki, Subject};
 use crate::cli::restore::{RestoreArgs, RestoredView, restore_here};
@@ -141,8 +141,7 @@ async fn first(
     host::user(steps)?;
     steps.say("certificates and the root key");
     let (dir, now) = (host::etc("pki"), SystemClock.now());
-    steps.directory(&dir)?;
-    run_program("chmod", &["0700", &dir.display().to_string()])?;
+    steps.directory(&dir, 0o700)?;
     let pki = Pki::init(&dir, ClusterId::new(uuid::Uuid::new_v4()), now)?;
     let node = Subject::Node { id: NodeId::new(1), hosts: vec![args.host.clone()] };
     let issued = pki.make(&node, node.default_days(), now)?;

@@ -1,7 +1,8 @@
 //! What is done on a host step by step, and undone if a later step fails.
 
-use std::fs::File;
+use std::fs::{DirBuilder, File, Permissions};
 use std::io::{ErrorKind, Write as _};
+use std::os::unix::fs::{DirBuilderExt as _, OpenOptionsExt as _, PermissionsExt as _};
 use std::path::Path;
 use std::process::{Command, Stdio};
 
@@ -71,25 +72,24 @@ impl Steps {
         self.undo.push((what, Box::new(undo)));
     }
 
-    /// Makes a directory with its missing parents, and is to remove it with all that is in it by then.
-    pub(super) fn directory(&mut self, path: &Path) -> Result<(), CliError> {
-        if path.is_dir() {
-            return Ok(());
+    /// Gives a directory this mode, regardless of the umask. A missing one is created, with its
+    /// missing parents (0755), and is to be removed with all that is in it by then.
+    pub(super) fn directory(&mut self, path: &Path, mode: u32) -> Result<(), CliError> {
+        if !path.is_dir() {
+            if let Some(parent) = path.parent().filter(|parent| !parent.is_dir()) {
+                self.directory(parent, 0o755)?;
+            }
+            DirBuilder::new().mode(mode).create(path).map_err(failed(path))?;
+            let own = path.to_owned();
+            self.undo_by(format!("remove {}", path.display()), move || {
+                std::fs::remove_dir_all(&own).map_err(failed(&own))
+            });
         }
-        if let Some(parent) = path.parent() {
-            self.directory(parent)?;
-        }
-        std::fs::create_dir(path).map_err(failed(path))?;
-        let own = path.to_owned();
-        self.undo_by(format!("remove {}", path.display()), move || {
-            std::fs::remove_dir_all(&own).map_err(failed(&own))
-        });
-        Ok(())
+        std::fs::set_permissions(path, Permissions::from_mode(mode)).map_err(failed(path))
     }
 
-    /// Writes a new file with this mode, and is to remove it.
+    /// Writes a new file with this mode, regardless of the umask, and is to remove it.
     pub(super) fn file(&mut self, path: &Path, text: &[u8], mode: u32) -> Result<(), CliError> {
-        use std::os::unix::fs::OpenOptionsExt as _;
         let mut options = std::fs::OpenOptions::new();
         let opened = options.write(true).create_new(true).mode(mode).open(path);
         let mut file = opened.map_err(failed(path))?;
@@ -97,6 +97,7 @@ impl Steps {
         self.undo_by(format!("remove {}", path.display()), move || {
             std::fs::remove_file(&own).map_err(failed(&own))
         });
+        file.set_permissions(Permissions::from_mode(mode)).map_err(failed(path))?;
         file.write_all(text).and_then(|()| file.sync_all()).map_err(failed(path))
     }
 
