@@ -63,6 +63,11 @@ pub(super) fn run(command: ConfigCommand, printer: Printer) -> Done {
             // Just what the server does with them before it starts.
             Credentials::load(&config).map_err(|error| CliError::usage(with_causes(&error)))?;
             check_records_file(&config)?;
+            for address in config.privileged_addresses() {
+                printer.progress(format!(
+                    "note: to listen on {address}, the server needs CAP_NET_BIND_SERVICE, which the shipped unit does not grant (docs/portal.md, \"Set it up\")"
+                ));
+            }
             let known_at = known_elsewhere(&config)?;
             let recovery_url = recovery_url(&config);
             let (node_id, peer_address) = (config.node_id.get(), config.peer_address);

@@ -22,6 +22,16 @@ pub enum ServeError {
         #[source]
         source: std::io::Error,
     },
+    /// The process lacks the capability for a port below 1024. A restart does not help.
+    #[error(
+        "{key}: no permission to listen on {address}. A port below 1024 needs CAP_NET_BIND_SERVICE in both CapabilityBoundingSet= and AmbientCapabilities= of the unit (docs/portal.md, \"Set it up\")"
+    )]
+    PrivilegedPort {
+        /// The configuration's key.
+        key: &'static str,
+        /// The address.
+        address: SocketAddr,
+    },
     /// A CA can't be used.
     #[error("{key}: the CA can't be used")]
     Authority {

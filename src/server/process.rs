@@ -25,6 +25,7 @@ use crate::telemetry;
 
 use super::config::{Config, ConfigError, Sources};
 use super::credentials::Credentials;
+use super::error::ServeError;
 use super::serve::{Listeners, Outcome, Server};
 use super::threads::Threads;
 
@@ -108,9 +109,12 @@ pub fn run(args: ServerArgs, knows: StateVersion) -> ExitCode {
             ExitCode::from(FAILED)
         }
         Err(error) => {
+            // The unit restarts the server after NOT_STARTED, but not after USAGE.
+            let is_permanent =
+                matches!(error.downcast_ref(), Some(ServeError::PrivilegedPort { .. }));
             let error = with_causes(error.as_ref());
             telemetry::last_word(|| tracing::error!(error, "the server can't start"));
-            ExitCode::from(NOT_STARTED)
+            ExitCode::from(if is_permanent { USAGE } else { NOT_STARTED })
         }
     }
 }

@@ -101,7 +101,15 @@ async fn listen_if(
 }
 
 async fn listen(key: &'static str, address: SocketAddr) -> Result<TcpListener, ServeError> {
-    TcpListener::bind(address).await.map_err(|source| ServeError::Listen { key, address, source })
+    TcpListener::bind(address).await.map_err(|source| {
+        if source.kind() == std::io::ErrorKind::PermissionDenied
+            && super::config::is_privileged(address)
+        {
+            ServeError::PrivilegedPort { key, address }
+        } else {
+            ServeError::Listen { key, address, source }
+        }
+    })
 }
 
 /// How a server ended.

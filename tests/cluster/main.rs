@@ -77,6 +77,7 @@ mod slow_link;
 mod soft_tpm;
 mod status;
 mod story;
+mod systemd;
 mod upgrade;
 mod wake_ups;
 mod withdrawal;

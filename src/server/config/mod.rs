@@ -235,7 +235,21 @@ pub struct WebhookConfig {
     pub secret_file: PathBuf,
 }
 
+/// Returns whether Linux, by default, requires CAP_NET_BIND_SERVICE to listen on this address.
+pub(super) fn is_privileged(address: SocketAddr) -> bool {
+    (1..1024).contains(&address.port())
+}
+
 impl Config {
+    /// Returns the addresses to listen on whose port is below 1024.
+    pub fn privileged_addresses(&self) -> Vec<SocketAddr> {
+        let optional = [self.enrolment_listen, self.portal_listen, self.portal_self_service_listen];
+        let all = [self.client_listen, self.peer_listen, self.http_listen].into_iter();
+        all.chain(optional.into_iter().flatten())
+            .filter(|address| is_privileged(*address))
+            .collect()
+    }
+
     /// What the node of the consensus needs of it.
     pub fn node_options(&self, knows: StateVersion) -> NodeOptions {
         let storage = &self.storage;

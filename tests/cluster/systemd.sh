@@ -1,0 +1,94 @@
+#!/bin/bash
+# Follows "Set it up" of docs/portal.md on a host with a real systemd and the shipped unit. The host
+# is a container over a copy of this machine's files, with its own processes and network.
+#   systemd.sh PROGRAM EMPTY_DIRECTORY
+set -euo pipefail
+
+# The first block of this language in the manual's section.
+from_manual() {
+    awk -v fence="\`\`\`$1" '/^## / { inside = $0 == "## Set it up" }
+        open && /^```/ { exit } open; inside && $0 == fence { open = 1 }' /test/portal.md
+}
+property() { systemctl show --value --property="$1" holdfast; }
+wait_for() {
+    for _ in $(seq 600); do "$@" && return || sleep 0.1; done
+    echo "timed out: $*" && return 1
+}
+has_ended() { [ "$(property SubState)" != running ]; }
+has_logged() { journalctl --unit holdfast | grep "$1"; }
+
+scenario() {
+    trap 'journalctl --unit holdfast --lines 20' ERR
+    umask 027
+    cd /test
+    holdfast setup server --host localhost
+    openssl req -x509 -newkey ec -pkeyopt ec_paramgen_curve:P-256 -nodes -keyout portal.key -out portal.pem \
+        -subj /CN=keys.example.org -addext subjectAltName=DNS:keys.example.org 2>/dev/null
+    # There is no OIDC provider here.
+    from_manual toml | grep -v '^client_id' >portal.toml
+    { grep '^portal_listen' portal.toml && cat /etc/holdfast/server.toml && grep -v '^portal_listen' portal.toml; } >server.toml
+    cat server.toml >/etc/holdfast/server.toml
+
+    bash -euc "$(from_manual sh)" 2>&1 | grep 'note: .*CAP_NET_BIND_SERVICE'
+    wait_for curl --silent --output /dev/null --cacert portal.pem --resolve keys.example.org:443:127.0.0.1 https://keys.example.org/
+    # Bit 10 is CAP_NET_BIND_SERVICE: the server has no other capability.
+    grep -x 'CapBnd:.0000000000000400' "/proc/$(property MainPID)/status"
+    [ "$(property NRestarts)" = 0 ]
+
+    # Without the capability, the server names the remedy and is not restarted.
+    rm -r /etc/systemd/system/holdfast.service.d
+    systemctl daemon-reload
+    systemctl restart holdfast || :
+    wait_for has_ended
+    [ "$(property SubState) $(property ExecMainStatus)" = "failed 2" ]
+    wait_for has_logged 'portal_listen.*CAP_NET_BIND_SERVICE'
+    echo PASSED
+}
+
+boot() {
+    cd "$1/root"
+    ip link set lo up
+    # What belongs to the machine as a whole is read-only.
+    mount -t proc proc proc && mount --bind proc/sys proc/sys && mount -o remount,bind,ro proc/sys
+    mount -t sysfs -o ro sysfs sys && mount -t cgroup2 cgroup2 sys/fs/cgroup
+    mount -t tmpfs run run && mount -t tmpfs tmp tmp && mount -t tmpfs dev dev
+    for device in null zero full random urandom tty; do cp -a "/dev/$device" dev/; done
+    mkdir old && pivot_root . old
+    exec chroot . sh -c 'umount -l /old && exec env -i container=other /lib/systemd/systemd --unit=test.service'
+}
+
+contain() {
+    local program=$1 dir=$2 root=$2/root
+    mount -t tmpfs tmpfs "$dir"
+    mkdir "$dir"/{upper,work,root}
+    mount -t overlay overlay -o "lowerdir=/,upperdir=$dir/upper,workdir=$dir/work" "$root"
+    # None of this machine's services may start.
+    rm -rf "$root"/{etc,lib}/systemd/system/*.wants "$root"/lib/systemd/system-generators "$root/etc/fstab"
+    mkdir "$root/test"
+    cp "$0" "$(dirname "$0")/../../docs/portal.md" "$root/test/"
+    touch "$root/usr/local/bin/holdfast" && mount --bind "$program" "$root/usr/local/bin/holdfast"
+    cat >"$root/etc/systemd/system/test.service" <<END
+[Unit]
+Wants=systemd-journald.service
+SuccessAction=exit-force
+FailureAction=exit-force
+[Service]
+ExecStart=/bin/bash -E /test/systemd.sh scenario
+StandardOutput=append:/test/output
+RuntimeMaxSec=180
+END
+    group=$(findmnt --noheadings --types cgroup2 --output TARGET | head -n 1)/holdfast-test-$$
+    mkdir "$group"
+    trap 'find "$group" -depth -type d -exec rmdir {} \;' EXIT
+    (
+        echo "$BASHPID" >"$group/cgroup.procs"
+        exec timeout -s KILL 200 unshare --pid --fork --kill-child --uts --ipc --net --cgroup --mount "$0" boot "$dir"
+    ) || echo "the container ended with $?"
+    cat "$root/test/output"
+    grep -qx PASSED "$root/test/output"
+}
+
+case $1 in
+scenario | boot | contain) "$@" ;;
+*) exec unshare --mount --propagation private "$0" contain "$@" ;;
+esac
