@@ -1,6 +1,6 @@
 #!/bin/sh
 # Three hosts on one machine, for tests/cluster/install.rs: each with a network and a copy of all files of its own, and a systemctl that knows one
-# service.  hosts.sh up|down DIR
+# service.  hosts.sh up|down DIR PROGRAM
 set -eu
 dir=$2
 name=hf$(basename "$dir" | tr -cd 'a-z0-9' | tail -c 6)
@@ -18,6 +18,9 @@ up)
         mount --make-rslave "$root/dev"
         mount -t proc proc "$root/proc"
         mount -t tmpfs tmpfs "$root/tmp"
+        # The overlay does not show a program that is on another mount.
+        [ -e "$root$3" ] || install -D /dev/null "$root$3"
+        mount --bind "$3" "$root$3"
         mkdir -p "$root/etc/qemu/fsfreeze-hook.d" "$root/run/test"
         printf '127.0.0.1 localhost\n10.231.77.1 keys1\n10.231.77.2 keys2\n10.231.77.3 keys3\n' > "$root/etc/hosts"
         cat > "$root/usr/local/bin/systemctl" <<'EOF'

@@ -26,7 +26,7 @@ struct Hosts {
 
 fn hosts(what: &str, dir: &Path) -> Output {
     let script = Path::new(env!("CARGO_MANIFEST_DIR")).join("tests/cluster/hosts.sh");
-    std::process::Command::new(script).arg(what).arg(dir).output().unwrap()
+    std::process::Command::new(script).arg(what).arg(dir).arg(binary()).output().unwrap()
 }
 
 impl Drop for Hosts {

@@ -53,6 +53,7 @@ boot() {
     mount -t sysfs -o ro sysfs sys && mount -t cgroup2 cgroup2 sys/fs/cgroup
     mount -t tmpfs run run && mount -t tmpfs tmp tmp && mount -t tmpfs dev dev
     for device in null zero full random urandom tty; do cp -a "/dev/$device" dev/; done
+    mkdir dev/pts dev/shm && mount -t devpts -o newinstance devpts dev/pts && ln -s pts/ptmx dev/ptmx
     mkdir old && pivot_root . old
     exec chroot . sh -c 'umount -l /old && exec env -i container=other /lib/systemd/systemd --unit=test.service'
 }

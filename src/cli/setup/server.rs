@@ -14,7 +14,7 @@ use crate::cli::restore::{RestoreArgs, RestoredView, restore_here};
 use crate::cli::{Context, Done};
 use crate::client::{Client, with_causes};
 use crate::clock::{Clock as _, SystemClock};
-use crate::console::{CliError, Exit, Sheet, Show};
+use crate::console::{CliError, Exit, Printer, Sheet, Show};
 use crate::crypto::{DeviceKey, RootKey, system_rng};
 use crate::domain::{ClusterId, NodeId, OperatorName, Role};
 
@@ -75,9 +75,9 @@ pub(super) async fn run(context: &Context, args: SetupArgs) -> Done {
     let mut steps = Steps::begin(context.printer)?;
     let printer = context.printer;
     let done = match (invitation, &args.restored) {
-        (Some(invitation), _) => {
-            another(&mut steps, &args, &invitation).await.and_then(|view| printer.print(&view))
-        }
+        (Some(invitation), _) => another(&mut steps, printer, &args, &invitation)
+            .await
+            .and_then(|view| printer.print(&view)),
         (None, RestoredArgs { restore: Some(backup), pki: Some(pki), .. }) => {
             restored(&mut steps, context, &args, (backup, pki))
                 .await
@@ -178,12 +178,13 @@ async fn grant(client: &Client, admin: &OperatorName) -> Result<(), CliError> {
 
 async fn another(
     steps: &mut Steps,
+    printer: Printer,
     args: &SetupArgs,
     invitation: &Invitation,
 ) -> Result<SetupView, CliError> {
     steps.say(format!("asking {} for admission", invitation.address()));
     let key = DeviceKey::generate().map_err(|error| CliError::failed(error.to_string()))?;
-    let admission = request_admission(invitation, &key, |line| steps.say(line)).await?;
+    let admission = request_admission(invitation, &key, printer).await?;
     host::user(steps)?;
     files(steps, args, &admission, key.expose_pem().as_bytes())?;
     host::service(steps).await?;

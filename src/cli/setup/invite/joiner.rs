@@ -10,7 +10,7 @@ use tonic::transport::Endpoint;
 
 use super::protocol::{Invitation, commitment, confirmation_code, random_bytes};
 use super::{INVITATION_LIFETIME, failed};
-use crate::console::CliError;
+use crate::console::{CliError, Printer};
 use crate::crypto::{
     Authority, DeviceKey, Handover, PrivateKey, RootKey, SealedRootKey, system_rng,
 };
@@ -34,12 +34,12 @@ pub(in crate::cli::setup) struct Admission {
     pub(in crate::cli::setup) root: Option<RootKey>,
 }
 
-/// Asks the inviter for admission, passes a line with the confirmation code to `show`, and waits
-/// until the administrator has decided.
+/// Asks the inviter for admission, shows the confirmation code, and waits until the administrator
+/// has decided.
 pub(in crate::cli::setup) async fn request_admission(
     invitation: &Invitation,
     key: &DeviceKey,
-    show: impl FnOnce(String),
+    printer: Printer,
 ) -> Result<Admission, CliError> {
     let pb::Invitation { address, token, ca, .. } = invitation.0.clone();
     let ca = Authority::from_der("node", vec![ca.to_vec().into()]).map_err(failed)?;
@@ -59,7 +59,7 @@ pub(in crate::cli::setup) async fn request_admission(
     };
     let answer = inviter.introduce(introduction.clone()).await.map_err(refused)?.into_inner();
     let code = confirmation_code(invitation, &introduction, &answer.nonce, &nonce);
-    show(format!("confirmation code: {code}"));
+    printer.progress(format!("confirmation code: {code}"));
     let answer = inviter.join(pb::JoinRequest { nonce }).await.map_err(refused)?;
     open(answer.into_inner(), &seal_to)
 }

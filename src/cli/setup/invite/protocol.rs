@@ -88,7 +88,7 @@ pub(super) fn confirmation_code(
 ) -> String {
     let (invitation, introduction) = (invitation.0.encode_to_vec(), introduction.encode_to_vec());
     let mut hash = Sha256::new_with_prefix(b"holdfast join code v1\0");
-    for part in [&invitation, &introduction, inviter_nonce, joiner_nonce] {
+    for part in [invitation.as_slice(), introduction.as_slice(), inviter_nonce, joiner_nonce] {
         hash.update(Sha256::digest(part));
     }
     let digest = hash.finalize();

@@ -146,7 +146,7 @@ async fn one_person_s_logins_are_rate_limited_and_renewals_and_other_people_go_o
         records.iter().filter(|record| record.action.as_str() == "login").count() as u64
     };
     let mut hugo = portal.logged_in("hugo", DESK).await;
-    let key = hugo.cookies["__Host-session"].parse().unwrap();
+    let key: crate::service::SessionKey = hugo.cookies["__Host-session"].parse().unwrap();
     let session = async || bench.context.session(&key).await.unwrap().unwrap();
     let first = session().await;
     for _ in 1..LIMIT {
