@@ -20,7 +20,7 @@ fn allowed(caller: &Caller, roles: &[Role]) -> Vec<&'static str> {
 }
 
 /// What an administrator may do.
-const ADMINISTRATOR: [&str; 46] = [
+const ADMINISTRATOR: [&str; 47] = [
     "ListNamesakes",
     "JoinDevice",
     "UnjoinDevice",

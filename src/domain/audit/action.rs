@@ -105,7 +105,7 @@ pub enum AuditAction {
 
 impl AuditAction {
     /// All actions.
-    pub const ALL: [Self; 45] = [
+    pub const ALL: [Self; 46] = [
         Self::Bootstrap,
         Self::Escrow,
         Self::Find,
