@@ -79,12 +79,9 @@ async fn create(context: &Context, to: &Path) -> Done {
     let manifest = backup.manifest.clone();
     let name = match named {
         Some(name) => name,
-        None => BackupName {
-            cluster: cluster_of(&manifest)?,
-            taken_at: Timestamp::from_millis(manifest.created_at_ms),
-            node: NodeId::new(manifest.node_id),
-        }
-        .to_string(),
+        None => BackupName::of(&manifest)
+            .ok_or_else(|| CliError::failed("the backup's manifest is malformed"))?
+            .to_string(),
     };
     place.put(&name, &manifest, received(context, backup)).await?;
     if matches!(place, Place::Output) {

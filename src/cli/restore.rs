@@ -23,7 +23,7 @@ use crate::domain::{Actor, Epoch, RequestId, Text};
 use crate::fs::StdFs;
 use crate::raft::{Founder, Restoring, salvage};
 use crate::server::Credentials;
-use crate::server::backups::open_backup;
+use crate::server::backups::{BackupName, Found, open_backup};
 use crate::server::config::{Config, Sources};
 use crate::service::{count_keys, next_epoch};
 use crate::state::{Command, CommandBody, Heads, StateVersion, Unseal, UnsealedBy, query};
@@ -81,7 +81,8 @@ pub(super) async fn restore_here(
     let credentials = credentials.map_err(|error| CliError::usage(with_causes(&error)))?;
     let administrator = administrator(context, &config, &credentials)?;
     let named = |error| CliError::failed(format!("{}: {error}", args.file));
-    let backup = BackupReader::open(open_backup(&args.file).await?.file).map_err(named)?;
+    let found = open_backup(&args.file).await?;
+    let backup = found.file.try_clone().and_then(BackupReader::open).map_err(named)?;
     let manifest = backup.manifest().clone();
     let signer = signer_of(&manifest, credentials.authorities.node())?;
     if signer.is_none() && !args.unsigned {
@@ -118,6 +119,7 @@ pub(super) async fn restore_here(
         config.cluster_id,
         &credentials.authorities.node(),
     )?;
+    let newer_backups = newer_backups(context, &found, &manifest, &restoring).await?;
     let (devices, keys) =
         count_keys(restoring.view()).map_err(|error| CliError::failed(with_causes(&error)))?;
     let restore = CommandBody::Restore { detail: text(detail)?, state_time: meta.time, devices };
@@ -135,7 +137,37 @@ pub(super) async fn restore_here(
         devices,
         keys,
         missing,
+        newer_backups,
     })
+}
+
+/// Returns the file names of the cluster's backups beside the chosen one that hold changes which
+/// it lacks, newest first. A place that can't be listed is reported and does not stop the restore.
+async fn newer_backups(
+    context: &Context,
+    found: &Found,
+    manifest: &BackupManifest,
+    restoring: &Restoring,
+) -> Result<Vec<String>, CliError> {
+    let chosen = BackupName::of(manifest);
+    let chosen = chosen.ok_or_else(|| CliError::failed("the backup's manifest is malformed"))?;
+    let mut neighbours = found.neighbours().await.unwrap_or_else(|error| {
+        context.printer.progress(format!(
+            "WARNING: could not check for newer backups beside this one: {}",
+            with_causes(&error)
+        ));
+        Vec::new()
+    });
+    neighbours.retain(|(name, _)| name.cluster == chosen.cluster && *name != chosen);
+    neighbours.sort_unstable();
+    let mut newer = Vec::new();
+    for (name, file) in neighbours.into_iter().rev() {
+        let record = name.record_in(restoring.view());
+        if record.map_err(|error| CliError::failed(error.to_string()))?.is_none() {
+            newer.push(file);
+        }
+    }
+    Ok(newer)
 }
 
 /// Who restores: the state knows whether they are an administrator.
@@ -233,7 +265,7 @@ pub(super) fn recover(context: &Context, args: &RecoverArgs) -> Done {
     let beside = args.to.parent().filter(|parent| !parent.as_os_str().is_empty());
     let beside = beside.unwrap_or(std::path::Path::new("."));
     let work = tempfile::TempDir::with_prefix_in("holdfast-recover-", beside).map_err(failed)?;
-    let (file, free_node, damage) = salvage(StdFs, &args.from_data_dir, work.path())
+    let (file, heads, damage) = salvage(StdFs, &args.from_data_dir, work.path())
         .map_err(|error| CliError::failed(with_causes(&error)))?;
     let (meta, now) = (file.meta().clone(), SystemClock.now());
     let manifest = BackupManifest {
@@ -241,7 +273,9 @@ pub(super) fn recover(context: &Context, args: &RecoverArgs) -> Done {
         size_bytes: file.bytes(),
         sha256: Bytes::copy_from_slice(&file.sha256().map_err(failed)?),
         created_at_ms: now.as_millis(),
-        free_node_id: free_node.get(),
+        free_node_id: heads.free_node_id().get(),
+        audit_sequence: heads.audit.sequence,
+        audit_hash: Bytes::copy_from_slice(&heads.audit.hash),
         ..Default::default()
     };
     let mut writer = BackupWriter::begin(out.content(), &manifest).map_err(failed)?;
@@ -279,11 +313,25 @@ pub(super) struct RestoredView {
     devices: u64,
     keys: u64,
     missing: Missing,
+    /// Backups beside the chosen one that are newer or of another history, newest first.
+    newer_backups: Vec<String>,
 }
 
 impl Show for RestoredView {
     fn sheet(&self) -> Sheet {
-        let sheet = Sheet::new()
+        let mut sheet = Sheet::new();
+        if !self.newer_backups.is_empty() {
+            sheet = sheet.line(
+                "WARNING: these backups beside the chosen one are newer or of another history. They may hold keys that the restored state lacks:",
+            );
+            for file in &self.newer_backups {
+                sheet = sheet.line(format!("  {file}"));
+            }
+            sheet = sheet.line(
+                "Keep them. To restore one of them instead, see docs/backup.md, \"Several histories\".",
+            );
+        }
+        let sheet = sheet
             .line(format!(
                 "node {} has the state as it was at {} (log index {}). What came after that is missing; agents that can unlock their volumes escrow new keys, and the others need their passphrase.",
                 self.node_id,

@@ -58,7 +58,8 @@ ask!(v1::CreateBackupRequest, RequestId, |request| {
 
 /// What stands at the beginning of a backup.
 pub fn manifest(taken: SignedBackup) -> v1::BackupManifest {
-    let SignedBackup { file, cluster, facts, node, signature, signer_chain, free_node } = taken;
+    let SignedBackup { file, cluster, facts, node, signature, signer_chain, free_node, audit } =
+        taken;
     v1::BackupManifest {
         cluster_id: cluster.to_string(),
         size_bytes: file.bytes(),
@@ -68,5 +69,7 @@ pub fn manifest(taken: SignedBackup) -> v1::BackupManifest {
         signature,
         signer_chain,
         free_node_id: free_node.get(),
+        audit_sequence: audit.sequence,
+        audit_hash: Bytes::copy_from_slice(&audit.hash),
     }
 }

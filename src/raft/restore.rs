@@ -244,7 +244,7 @@ fn receive(
 }
 
 /// The state that a server's disk has: all of its log, whether a majority ever had the last entries or not. Only read; what it takes is
-/// copied to `work`. Where the log is damaged, what stands before that counts, and the damage is told. With it comes a node id that no server has had.
+/// copied to `work`. Where the log is damaged, what stands before that counts, and the damage is told. With it come its heads.
 ///
 /// # Errors
 /// If a server uses the directory, or log and snapshots don't give a whole state.
@@ -252,7 +252,7 @@ pub fn salvage(
     fs: impl Into<Fs>,
     from: &Path,
     work: &Path,
-) -> Result<(SnapshotFile, NodeId, Option<String>), RestoreError> {
+) -> Result<(SnapshotFile, Heads, Option<String>), RestoreError> {
     let fs = fs.into();
     if DataDir::is_in_use(&fs, from)? {
         return Err(LayoutError::InUse { path: from.to_owned() }.into());
@@ -284,7 +284,7 @@ pub fn salvage(
         machine.apply(entries.into_iter().map(from_log).collect::<io::Result<Vec<_>>>()?)?;
     }
     machine.heads().cluster.ok_or(RestoreError::Empty)?;
-    Ok((snapshots.build(&view)?, machine.heads().free_node_id(), damage))
+    Ok((snapshots.build(&view)?, machine.heads().clone(), damage))
 }
 
 fn copy(fs: &Fs, from: &Path, to: &Path) -> io::Result<()> {

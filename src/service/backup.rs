@@ -36,6 +36,9 @@ pub struct SignedBackup {
     pub signer_chain: Vec<Bytes>,
     /// A node id that no server has had.
     pub free_node: NodeId,
+    /// The head of the audit chain, read after the snapshot: a state with this record has every
+    /// record of the snapshot.
+    pub audit: AuditPosition,
 }
 
 /// Makes backups.
@@ -98,6 +101,7 @@ impl BackupService {
             BackupFacts { sha256: file.sha256().map_err(unread)?, created_at: self.context.now() };
         let signer = Arc::clone(&self.signer.borrow());
         let signature = signer.sign_backup(&facts);
+        let heads = self.context.heads()?;
         Ok(SignedBackup {
             file,
             cluster: signer.cluster(),
@@ -106,7 +110,8 @@ impl BackupService {
             signature: signature
                 .map_err(|_| ServiceError::Unexpected("a backup can't be signed"))?,
             signer_chain: signer.chain().to_vec(),
-            free_node: self.context.heads()?.free_node_id(),
+            free_node: heads.free_node_id(),
+            audit: heads.audit,
         })
     }
 }

@@ -213,18 +213,19 @@ async fn one_server_makes_the_backup_that_is_due_and_removes_old_ones_of_this_cl
         "[backup]\nto = {:?}\nat = [\"00:00\"]\nkeep_days = 1\nkeep_weeks = 0\nkeep_months = 0",
         dir.path()
     );
-    let mut harness = Harness::not_started();
-    let name = |cluster: &str| format!("holdfast-{cluster}-20260102T020000Z-1.backup");
-    let config = harness.cluster.node(1).unwrap().config_path();
-    let config: toml::Table = std::fs::read_to_string(config).unwrap().parse().unwrap();
-    let own = name(config["cluster_id"].as_str().unwrap());
+    let mut harness = Harness::start().await;
+    let create = ["backup", "create", "--to", text(dir.path())];
+    harness.run(&harness.administrator, &create).await.ends_with(0);
+    let own = names(dir.path()).remove(0);
     // Listed before any cluster whose id was drawn.
-    let other = name("00000000-0000-0000-0000-000000000001");
-    for old in [own.as_str(), &other, "notes.txt"] {
+    let cluster = harness.cluster.pki().cluster().to_string();
+    let other = own.replace(&cluster, "00000000-0000-0000-0000-000000000001");
+    for old in [other.as_str(), "notes.txt"] {
         write_file(&dir.path().join(old), b"old");
     }
+    harness.cluster.stop().await.unwrap();
     harness.reconfigure(|config| config.extend(backup.parse::<toml::Table>().unwrap()));
-    harness.begin().await;
+    harness.cluster.start_nodes().await.unwrap();
     for node in 1..=3 {
         wait_for("every server knows of a backup", LIMIT, || async {
             let taken = harness.metric(node, "holdfast_backup_newest_seconds").await;
@@ -252,20 +253,20 @@ async fn one_server_makes_the_backup_that_is_due_and_removes_old_ones_of_this_cl
     assert_eq!(listed["backups"][1]["verified"], true);
 }
 
-const CREDENTIALS: [(&str, &str); 3] = [
+pub(crate) const CREDENTIALS: [(&str, &str); 3] = [
     ("AWS_ACCESS_KEY_ID", "holdfast"),
     ("AWS_SECRET_ACCESS_KEY", "not-a-secret"),
     ("AWS_REGION", "us-east-1"),
 ];
 
 /// A program that speaks S3, over TLS; it ends with this.
-struct Bucket {
+pub(crate) struct Bucket {
     _server: tokio::process::Child,
-    endpoint: String,
+    pub(crate) endpoint: String,
 }
 
 impl Bucket {
-    async fn start(harness: &Harness) -> Option<Self> {
+    pub(crate) async fn start(harness: &Harness) -> Option<Self> {
         let python = python_with("moto")?;
         let server = harness.node_identity(1);
         let (port, _claim) = choose_one().unwrap();

@@ -18,6 +18,7 @@ mod agent_clock;
 mod agent_enrolment;
 mod agent_footprint;
 mod backup;
+mod backup_histories;
 mod bench;
 mod by_hand;
 mod checkpoints;

@@ -3,32 +3,69 @@
 use std::fmt;
 use std::str::FromStr;
 
-use crate::domain::{ClusterId, NodeId, Timestamp};
+use holdfast_proto::v1::BackupManifest;
+
+use crate::domain::{AuditRecord, ClusterId, NodeId, Timestamp};
+use crate::state::{Store, StoreError, query};
 
 const TIME: &str = "%Y%m%dT%H%M%SZ";
 
-/// `holdfast-CLUSTER-TIME-NODE.backup`: sorted by name, those of a cluster are in the order of their times.
+/// `holdfast-CLUSTER-TIME-NODE-SEQUENCE-HASH.backup`: sorted by name, those of a cluster are in the
+/// order of their times.
+///
+/// A restored cluster keeps its cluster id, so the id does not tell two histories apart. `SEQUENCE`
+/// and `HASH` do: they identify the head of the audit chain when the backup was taken.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
 pub struct BackupName {
     /// Whose state it is.
     pub cluster: ClusterId,
     /// When that was current, to the second.
     pub taken_at: Timestamp,
+    /// The sequence number of the newest audit record at that time.
+    audit_sequence: u64,
+    /// The first bytes of that record's hash.
+    audit_hash: [u8; 8],
     /// The node that made it.
     pub node: NodeId,
 }
 
+impl BackupName {
+    /// Returns the name of the backup with this manifest, or `None` if the manifest is malformed.
+    pub fn of(manifest: &BackupManifest) -> Option<Self> {
+        Some(Self {
+            cluster: manifest.cluster_id.parse().ok()?,
+            taken_at: Timestamp::from_millis(manifest.created_at_ms / 1000 * 1000),
+            audit_sequence: manifest.audit_sequence,
+            audit_hash: *manifest.audit_hash.first_chunk()?,
+            node: NodeId::new(manifest.node_id),
+        })
+    }
+
+    /// Returns the record of `state`'s audit chain at which the backup was taken. `None` means that
+    /// the backup is newer than `state` or of another history, so it holds changes that `state`
+    /// lacks.
+    ///
+    /// # Errors
+    /// If the state can't be read.
+    pub fn record_in(&self, state: &impl Store) -> Result<Option<AuditRecord>, StoreError> {
+        let mut records = query::audit_records(state, self.audit_sequence, self.audit_sequence, 1)?;
+        Ok(records.pop().filter(|record| record.head().hash.starts_with(&self.audit_hash)))
+    }
+}
+
 impl fmt::Display for BackupName {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        let ms = i64::try_from(self.taken_at.as_millis()).map_err(|_| fmt::Error)?;
+        let Self { cluster, taken_at, audit_sequence, audit_hash, node } = self;
+        let ms = i64::try_from(taken_at.as_millis()).map_err(|_| fmt::Error)?;
         let time = jiff::Timestamp::from_millisecond(ms).map_err(|_| fmt::Error)?;
-        write!(f, "holdfast-{}-{}-{}.backup", self.cluster, time.strftime(TIME), self.node)
+        let (time, hash) = (time.strftime(TIME), hex::encode(audit_hash));
+        write!(f, "holdfast-{cluster}-{time}-{node}-{audit_sequence}-{hash}.backup")
     }
 }
 
 /// It is no such name.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, thiserror::Error)]
-#[error("it is not named holdfast-CLUSTER-TIME-NODE.backup")]
+#[error("it is not named holdfast-CLUSTER-TIME-NODE-SEQUENCE-HASH.backup")]
 pub struct OtherName;
 
 impl FromStr for BackupName {
@@ -37,13 +74,17 @@ impl FromStr for BackupName {
     fn from_str(text: &str) -> Result<Self, OtherName> {
         let parse = || {
             let text = text.strip_prefix("holdfast-")?.strip_suffix(".backup")?;
-            let (rest, node) = text.rsplit_once('-')?;
+            let (rest, hash) = text.rsplit_once('-')?;
+            let (rest, sequence) = rest.rsplit_once('-')?;
+            let (rest, node) = rest.rsplit_once('-')?;
             let (cluster, time) = rest.rsplit_once('-')?;
             let time = jiff::civil::DateTime::strptime(TIME, time).ok()?;
             let time = time.to_zoned(jiff::tz::TimeZone::UTC).ok()?.timestamp();
             Some(Self {
                 cluster: cluster.parse().ok()?,
                 taken_at: Timestamp::from_millis(time.as_millisecond().try_into().ok()?),
+                audit_sequence: sequence.parse().ok()?,
+                audit_hash: hex::decode(hash).ok()?.try_into().ok()?,
                 node: NodeId::new(node.parse().ok()?),
             })
         };
@@ -57,12 +98,16 @@ mod tests {
 
     #[test]
     fn a_name_is_read_as_it_is_written_and_nothing_else_is_one() {
-        let name = BackupName {
-            cluster: ClusterId::from_bytes([0x11; 16]),
-            taken_at: Timestamp::from_millis(1_798_300_800_000),
-            node: NodeId::new(2),
+        let manifest = BackupManifest {
+            cluster_id: ClusterId::from_bytes([0x11; 16]).to_string(),
+            created_at_ms: 1_798_300_800_999,
+            node_id: 2,
+            audit_sequence: 417,
+            audit_hash: vec![0xab; 32].into(),
+            ..BackupManifest::default()
         };
-        let text = "holdfast-11111111-1111-1111-1111-111111111111-20261226T160000Z-2.backup";
+        let name = BackupName::of(&manifest).unwrap();
+        let text = "holdfast-11111111-1111-1111-1111-111111111111-20261226T160000Z-2-417-abababababababab.backup";
         assert_eq!(name.to_string(), text);
         assert_eq!(text.parse(), Ok(name));
         for other in [
@@ -71,7 +116,8 @@ mod tests {
             "notes.txt",
             &text.replace(".backup", ".backup.verified"),
             &text.replace("1226", "1326"),
-            &text.replace("-2.", "-x."),
+            &text.replace("-2-", "-x-"),
+            &text.replace("ab.", "."),
         ] {
             assert_eq!(other.parse::<BackupName>(), Err(OtherName), "{other}");
         }

@@ -15,7 +15,7 @@ use tokio::io::AsyncWriteExt as _;
 
 use super::{BackupName, bucket};
 use crate::domain::ClusterId;
-use crate::storage::backup::BackupWriter;
+use crate::storage::backup::{BackupReader, BackupWriter};
 use crate::tls::TlsError;
 
 const S3: &str = "s3://";
@@ -162,7 +162,10 @@ impl Place {
             let its = cluster.is_none_or(|cluster| cluster == name.cluster);
             its.then(|| Kept { name, bytes: *bytes, verified: verified(file) })
         });
-        Ok(kept.collect())
+        let mut kept: Vec<_> = kept.collect();
+        // Within one second, the order of the texts is not the order of the audit records.
+        kept.sort_by_key(|kept| kept.name);
+        Ok(kept)
     }
 
     /// Removes a backup, and the mark beside it.
@@ -221,6 +224,33 @@ impl Found {
     /// If that can't be written.
     pub async fn mark_verified(&self) -> Result<(), PlaceError> {
         self.place.mark_verified(&self.name).await
+    }
+
+    /// Returns all backups at the same place, each with its file name. In a directory that
+    /// includes readable backups whose names were chosen by hand.
+    ///
+    /// # Errors
+    /// If the place can't be listed.
+    pub async fn neighbours(&self) -> Result<Vec<(BackupName, String)>, PlaceError> {
+        let Place::Directory(directory) = &self.place else {
+            let kept = self.place.list(None).await?;
+            return Ok(kept.iter().map(|kept| (kept.name, kept.name.to_string())).collect());
+        };
+        let by_manifest = |path: PathBuf| {
+            // Opening a named pipe would block.
+            let file = path.is_file().then(|| File::open(path))?;
+            BackupName::of(file.and_then(BackupReader::open).ok()?.manifest())
+        };
+        let (failed, mut found) = (PlaceError::io(directory), Vec::new());
+        for entry in std::fs::read_dir(directory).map_err(&failed)? {
+            let entry = entry.map_err(&failed)?;
+            let file = entry.file_name().to_string_lossy().into_owned();
+            if !file.starts_with(PARTIAL) {
+                let name = file.parse().ok().or_else(|| by_manifest(entry.path()));
+                found.extend(name.map(|name| (name, file)));
+            }
+        }
+        Ok(found)
     }
 }
 

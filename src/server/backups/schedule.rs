@@ -124,28 +124,51 @@ impl Schedule {
         let started = Instant::now();
         let place = Place::open(&self.config.to)?;
         let taken = self.service.take().await?;
-        let (cluster, taken_at) = (taken.cluster, taken.facts.created_at);
-        let name = BackupName { cluster, taken_at, node: taken.node }.to_string();
-        let pieces = pieces(taken.file.clone());
-        place.put::<Failure>(&name, &manifest(taken), pieces).await?;
+        let (taken_at, pieces) = (taken.facts.created_at, pieces(taken.file.clone()));
+        let manifest = manifest(taken);
+        let name = BackupName::of(&manifest);
+        let name = name.ok_or(ServiceError::Unexpected("a manifest is malformed"))?.to_string();
+        place.put::<Failure>(&name, &manifest, pieces).await?;
         let stored = Text::name("name", name.clone()).map_err(ServiceError::from)?;
         self.service.finish_scheduled(StoredBackup { taken_at, name: stored }).await?;
         let seconds = started.elapsed().as_secs_f32();
         tracing::info!(name, to = self.config.to, seconds, "a scheduled backup is stored");
-        self.tidy(&place).await.map_err(Failure::from)
+        self.tidy(&place).await
     }
 
-    /// Removes what is not kept any longer.
-    async fn tidy(&self, place: &Place) -> Result<(), PlaceError> {
+    /// Removes the backups of this history that are not kept any longer.
+    async fn tidy(&self, place: &Place) -> Result<(), Failure> {
         let BackupConfig { keep_days, keep_weeks, keep_months, .. } = self.config;
         let keep = Keep { days: keep_days, weeks: keep_weeks, months: keep_months };
-        let all = place.list(Some(self.context.cluster())).await?;
-        let times: Vec<_> = all.iter().map(|kept| kept.name.taken_at).collect();
-        for (old, _) in all.iter().zip(keep.kept(&times)).filter(|(_, kept)| !kept) {
+        let (mut own, mut others) = (Vec::new(), 0_u64);
+        for kept in place.list(Some(self.context.cluster())).await? {
+            if self.is_own(&kept.name)? {
+                own.push(kept);
+            } else {
+                others += 1;
+            }
+        }
+        let times: Vec<_> = own.iter().map(|kept| kept.name.taken_at).collect();
+        for (old, _) in own.iter().zip(keep.kept(&times)).filter(|(_, kept)| !kept) {
             place.remove(old).await?;
             tracing::info!(name = %old.name, "an old backup was removed");
         }
+        if others > 0 {
+            tracing::info!(
+                count = others,
+                to = self.config.to,
+                "backups of another history of this cluster are exempt from retention"
+            );
+        }
         Ok(())
+    }
+
+    /// Returns whether a backup was taken from this state since its last restore. Backups from
+    /// before the restore belong to the original cluster, which still runs during a rehearsal.
+    fn is_own(&self, name: &BackupName) -> Result<bool, ServiceError> {
+        let view = self.context.consensus().view();
+        let since = Heads::load(view)?.restored.map_or(0, |restored| restored.index);
+        Ok(name.record_in(view)?.is_some_and(|record| record.log_index >= since))
     }
 }
 

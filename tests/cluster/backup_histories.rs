@@ -1,0 +1,147 @@
+//! Several histories of one cluster that share a place for backups (docs/backup.md).
+
+use std::collections::BTreeSet;
+
+use holdfast::cli::local_cluster::wait_for;
+use tokio::process::Command;
+
+use crate::backup::{Bucket, CREDENTIALS, escrow, text};
+use crate::data_dir::copy_dir;
+use crate::harness::{Harness, LIMIT, Ran, binary, temporary_dir, write_file};
+
+/// A directory or a bucket, with the environment that reaches it.
+struct Share {
+    to: String,
+    environment: Vec<(&'static str, String)>,
+}
+
+impl Share {
+    fn command(&self) -> Command {
+        let mut command = Command::new(binary());
+        command.envs(self.environment.clone());
+        command
+    }
+
+    async fn run(&self, harness: &Harness, args: &[&str]) -> Ran {
+        harness.run_as(&mut self.command(), &harness.administrator, args, "").await.ends_with(0)
+    }
+
+    /// Takes a backup by hand and returns its name.
+    async fn create(&self, harness: &Harness, node: u64) -> String {
+        let address = harness.cluster.node(node).unwrap().ports().client_address();
+        let create = ["backup", "create", "--to", &self.to, "--addr", &address, "-o", "json"];
+        let made = self.run(harness, &create).await.json();
+        made["file"].as_str().unwrap().rsplit('/').next().unwrap().to_owned()
+    }
+
+    async fn names(&self, harness: &Harness) -> BTreeSet<String> {
+        let listed = self.run(harness, &["backup", "list", &self.to, "-o", "json"]).await.json();
+        let listed = listed["backups"].as_array().unwrap().iter();
+        listed.map(|backup| backup["name"].as_str().unwrap().to_owned()).collect()
+    }
+
+    /// Restores a backup on a new node and returns what the command printed.
+    async fn restore(&self, harness: &mut Harness, node: u64, name: &str) -> String {
+        let config = harness.cluster.add_node(node).unwrap().config_path();
+        let file = format!("{}/{name}", self.to);
+        self.run(harness, &["restore", "--config", text(&config), &file]).await.stdout()
+    }
+
+    /// Starts `nodes` with a retention of one backup, and asserts that the scheduled backup replaces
+    /// `own` and nothing else. Retention removes the oldest first, so `own` has to be the newest.
+    async fn assert_replaces_only(&self, harness: &Harness, nodes: &[u64], own: &str) {
+        let mut expected = self.names(harness).await;
+        assert!(expected.remove(own));
+        let start = |node: &u64| {
+            let path = harness.cluster.node(*node).unwrap().config_path();
+            let scheduled = path.with_file_name("scheduled.toml");
+            let config = format!(
+                "{}\n[backup]\nto = {:?}\nkeep_days = 0\nkeep_weeks = 0\nkeep_months = 0\n",
+                std::fs::read_to_string(path).unwrap(),
+                self.to
+            );
+            write_file(&scheduled, config.as_bytes());
+            let mut command = self.command();
+            for (name, _) in std::env::vars().filter(|(name, _)| name.starts_with("HOLDFAST_")) {
+                command.env_remove(name);
+            }
+            command.args(["server", "--config", text(&scheduled)]).kill_on_drop(true);
+            command.spawn().unwrap()
+        };
+        let servers: Vec<_> = nodes.iter().map(start).collect();
+        let left = wait_for("retention has run", LIMIT, || async {
+            let left = self.names(harness).await;
+            if left.contains(own) { Err(format!("{left:?}")) } else { Ok(left) }
+        });
+        let left = left.await.unwrap();
+        let lost: Vec<_> = expected.difference(&left).collect();
+        assert!(lost.is_empty(), "nodes {nodes:?} removed {lost:?}");
+        assert_eq!(left.len(), expected.len() + 1, "{left:?}");
+        for mut server in servers {
+            server.kill().await.unwrap();
+        }
+    }
+
+    /// Runs the retention of a restored cluster of one node.
+    async fn assert_restored_keeps_others(&self, harness: &mut Harness, node: u64) {
+        harness.cluster.start_node(node).await.unwrap();
+        let own = self.create(harness, node).await;
+        harness.cluster.kill_node(node).await.unwrap();
+        self.assert_replaces_only(harness, &[node], &own).await;
+    }
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn retention_in_a_directory_spares_other_histories_and_restore_names_newer_backups() {
+    let (mut harness, dir) = (Harness::start().await, temporary_dir());
+    let share = Share { to: text(dir.path()).to_owned(), environment: Vec::new() };
+    let first = share.create(&harness, 1).await;
+    escrow(&harness).await;
+    let second = share.create(&harness, 1).await;
+    let by_hand = dir.path().join("by-hand");
+    share.run(&harness, &["backup", "create", "--to", text(&by_hand)]).await;
+
+    // Two restores of the same backup, while the original cluster runs.
+    let printed = share.restore(&mut harness, 4, &first).await;
+    share.assert_restored_keeps_others(&mut harness, 4).await;
+    let warning = format!("may hold keys that the restored state lacks:\n  by-hand\n  {second}\n");
+    assert!(printed.contains(&warning), "{printed}");
+    let copy = temporary_dir();
+    share.restore(&mut harness, 5, &first).await;
+    let disk = harness.cluster.node(5).unwrap().data_dir();
+    copy_dir(&disk, &copy.path().join("data"));
+    share.assert_restored_keeps_others(&mut harness, 5).await;
+
+    // A disk that is put back from a copy starts another history without any restore.
+    std::fs::remove_dir_all(&disk).unwrap();
+    copy_dir(&copy.path().join("data"), &disk);
+    share.assert_restored_keeps_others(&mut harness, 5).await;
+
+    // The original cluster spares the backups of all three.
+    for own in [first, second] {
+        std::fs::remove_file(dir.path().join(own)).unwrap();
+    }
+    let own = share.create(&harness, 1).await;
+    for node in 1..=3 {
+        harness.cluster.kill_node(node).await.unwrap();
+    }
+    share.assert_replaces_only(&harness, &[1, 2, 3], &own).await;
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn retention_in_a_bucket_spares_other_histories_and_restore_names_newer_backups() {
+    let mut harness = Harness::start().await;
+    let Some(bucket) = Bucket::start(&harness).await else { return };
+    let mut environment = CREDENTIALS.map(|(name, value)| (name, value.to_owned())).to_vec();
+    environment.push(("AWS_ENDPOINT_URL", bucket.endpoint.clone()));
+    environment.push(("AWS_CA_BUNDLE", text(&harness.cluster.client_ca()).to_owned()));
+    let share = Share { to: "s3://keys/holdfast".to_owned(), environment };
+    let first = share.create(&harness, 1).await;
+    escrow(&harness).await;
+    let second = share.create(&harness, 1).await;
+    let of_newest = share.restore(&mut harness, 5, &second).await;
+    assert!(!of_newest.contains("WARNING"), "{of_newest}");
+    let printed = share.restore(&mut harness, 4, &first).await;
+    share.assert_restored_keeps_others(&mut harness, 4).await;
+    assert!(printed.starts_with("WARNING") && printed.contains(&second), "{printed}");
+}
