@@ -246,8 +246,10 @@ impl Traits {
     /// Of a device of this id; what is not known stays empty.
     pub fn of(config: &Config, id: DeviceId, facts: &Facts) -> Self {
         let host_name = config.host_name.as_ref().or(facts.host_name.as_ref());
+        // The servers reject other names, and an odd name must not stop an escrow.
+        let host_name = Text::host_name_lossy(host_name.map_or("", String::as_str));
         Self {
-            device: Device { id, host_name: text(host_name), users: config.known_users() },
+            device: Device { id, host_name, users: config.known_users() },
             operating_system: text(facts.operating_system.as_ref()),
             manufacturer: text(facts.manufacturer.as_ref()),
             model: text(facts.model.as_ref()),
@@ -405,5 +407,8 @@ mod tests {
         assert_eq!(traits.manufacturer.as_str().len(), limits::NAME_BYTES);
         assert!(traits.model.is_empty());
         assert_eq!((traits.is_portable, traits.has_tpm), (Some(true), Some(false)));
+        write(&root.join("proc/sys/kernel/hostname"), "Jörg's PC_1.\n");
+        let odd = Traits::of(&config, id, &machine_at(&root));
+        assert_eq!(odd.device.host_name.as_str(), "Jörg-s-PC_1");
     }
 }

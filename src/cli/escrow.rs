@@ -119,7 +119,7 @@ pub(super) async fn run(context: &Context, client: &Client, args: EscrowArgs) ->
         volume_kind: args.volume_kind.into(),
         protector: args.protector,
         expected_version: KeyVersion::new(args.expected_version),
-        host_name: Text::name("host_name", args.host_name)?,
+        host_name: Text::host_name("host_name", args.host_name)?,
         users: users.collect::<Result<_, _>>()?,
     };
     // Before the call: a receipt has to have a place to go.

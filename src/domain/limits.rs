@@ -11,6 +11,10 @@ pub const SEALED_KEY_BYTES: usize = 1024;
 pub const SEALED_PACKAGE_BYTES: usize = 64 * 1024;
 /// Longest name of a user, domain, host, operator or ticket, in bytes of UTF-8.
 pub const NAME_BYTES: usize = 256;
+/// Longest host name that a device reports, in bytes of UTF-8.
+pub const HOST_NAME_BYTES: usize = 253;
+/// Longest label (the part between two dots) of such a host name, in bytes of UTF-8.
+pub const HOST_LABEL_BYTES: usize = 63;
 /// Longest name that an OIDC provider may have for a person, in bytes.
 pub const OIDC_SUBJECT_BYTES: usize = 255;
 /// Largest access token of an OIDC provider, in bytes; all headers of a call together have at most twice as much. One of Entra ID with 200
@@ -109,6 +113,10 @@ pub const CLUSTER_HOUR: u32 = 10_000;
 pub const APPROVAL_MS: std::ops::RangeInclusive<u64> = 60_000..=24 * 3_600_000;
 /// How long a scheduled backup may take until another node may make it, in milliseconds.
 pub const BACKUP_MS: u64 = 3_600_000;
+/// Most attempts of one leader to deliver a notification that the mail server defers.
+pub const NOTIFICATION_ATTEMPTS: u32 = 100;
+/// Most disclosures whose notification mail is queued at a time.
+pub const PENDING_NOTIFICATIONS: usize = 1000;
 /// How long a request for approval waits for somebody to decide on it, in milliseconds.
 pub const APPROVAL_REQUEST_MS: u64 = 24 * 3_600_000;
 /// Most requests for approval that are kept. Where there are as many, those that are over make room for a new one.

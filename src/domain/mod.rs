@@ -12,6 +12,7 @@ mod disclosure;
 mod enrolment;
 mod error;
 mod groups;
+mod host_name;
 mod ids;
 mod key;
 pub mod limits;

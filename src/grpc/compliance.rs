@@ -5,7 +5,7 @@ use std::collections::BTreeSet;
 use holdfast_proto::v1;
 
 use crate::auth::Permit;
-use crate::domain::{DeviceId, FieldError, RequestId, VolumeCompliance, VolumeId};
+use crate::domain::{DeviceId, FieldError, RequestId, Text, VolumeCompliance, VolumeId};
 use crate::service::ServiceError;
 use crate::state::{KeyRef, ReportCompliance};
 
@@ -55,7 +55,7 @@ impl Ask for v1::ReportComplianceRequest {
         let id = decode::request_id(&self.request_id)?;
         let report = ReportCompliance {
             device: decode::id("device_id", &self.device_id)?,
-            host_name: decode::name("host_name", self.host_name)?,
+            host_name: Text::host_name("host_name", self.host_name)?,
             operating_system: decode::name("operating_system", self.operating_system)?,
             manufacturer: decode::name("manufacturer", self.manufacturer)?,
             model: decode::name("model", self.model)?,

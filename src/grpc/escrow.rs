@@ -4,7 +4,7 @@ use bytes::Bytes;
 use holdfast_proto::v1;
 
 use crate::auth::Permit;
-use crate::domain::{DeviceId, FieldError, KeyVersion, RequestId, Timestamp, limits};
+use crate::domain::{DeviceId, FieldError, KeyVersion, RequestId, Text, Timestamp, limits};
 use crate::service::{ImportOutcome, ServiceError, SignedReceipt};
 use crate::state::{Escrow, ImportedKey};
 
@@ -121,7 +121,7 @@ impl Ask for v1::EscrowRecoveryKeyRequest {
             expected_version: KeyVersion::new(self.expected_version),
             key: decode::sealed("sealed_key", key, limits::SEALED_KEY_BYTES)?,
             package: self.sealed_key_package.map(package).transpose()?,
-            host_name: decode::name("host_name", self.host_name)?,
+            host_name: Text::host_name("host_name", self.host_name)?,
             users: decode::users("users", self.users)?,
         };
         Ok((id, escrow))

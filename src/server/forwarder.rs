@@ -20,7 +20,7 @@ use crate::domain::{AuditPosition, AuditRecord, Text, limits};
 use crate::service::{Context, Destination, ServiceError};
 
 use super::checkpoints::open_or_make;
-use super::mailer::{MailError, Mailer};
+use super::mailer::{Delivery, MailError, Mailer};
 use super::renewal::Renewal;
 use super::syslog::{Backoff, Collector, CollectorError, Origin};
 use super::webhook::{Webhook, WebhookError};
@@ -42,7 +42,7 @@ enum Failure {
     #[error("the webhook doesn't take them")]
     Webhook(#[from] WebhookError),
     #[error("users can't be told of disclosures")]
-    Mail(#[from] MailError),
+    Mail(#[from] Arc<MailError>),
     #[error("a record can't be written as JSON")]
     Format(#[from] serde_json::Error),
     #[error("the server is stopping")]
@@ -58,7 +58,7 @@ pub(super) enum Way {
     /// A list is posted.
     Webhook(Box<Webhook>),
     /// Users are told of disclosures.
-    Mail(Box<Mailer>),
+    Mail(Arc<Mailer>),
 }
 
 /// How far this server has come.
@@ -67,6 +67,8 @@ struct Progress {
     sent: u64,
     /// What the cluster knows of it.
     noted: u64,
+    /// The mail that this server has to send, while it leads.
+    mail: Option<Delivery>,
 }
 
 /// What became of looking for records.
@@ -147,10 +149,10 @@ impl Forwarder {
 
     /// Sends the next records, if this server leads.
     async fn forward(&self, renewal: &Renewal, progress: &mut Progress) -> Result<Sent, Failure> {
-        let waiting = self.context.to_forward(self.to(), progress.sent).await?;
         if let Way::Mail(mailer) = &self.way {
-            return self.tell(mailer, &waiting, progress).await;
+            return self.mail(mailer, progress).await;
         }
+        let waiting = self.context.to_forward(self.to(), progress.sent).await?;
         let batch = self.batch(&waiting)?;
         if let Some(batch) = &batch {
             self.send(renewal, batch).await?;
@@ -166,42 +168,18 @@ impl Forwarder {
         Ok(Sent::Some { more })
     }
 
-    /// Tells users of disclosures, record by record, so that nobody is told twice because another mail failed.
-    async fn tell(
-        &self,
-        mailer: &Mailer,
-        waiting: &[(AuditRecord, Text)],
-        progress: &mut Progress,
-    ) -> Result<Sent, Failure> {
-        if waiting.is_empty() {
+    /// Takes one step of mail delivery, if this server leads.
+    async fn mail(&self, mailer: &Arc<Mailer>, progress: &mut Progress) -> Result<Sent, Failure> {
+        if !self.context.forwards()? {
+            progress.mail = None;
             return Ok(Sent::Nothing);
         }
-        let told = match self.context.first_to_tell()? {
-            Some(last) => {
-                progress.sent = last;
-                Ok(())
-            }
-            None => self.tell_each(mailer, waiting, progress).await,
+        let delivery = match &mut progress.mail {
+            Some(delivery) => delivery,
+            none => none.insert(Delivery::resume(&self.context, mailer).await?),
         };
-        if progress.sent > progress.noted {
-            self.context.note_forwarded(self.to(), progress.sent).await?;
-            progress.noted = progress.sent;
-        }
-        told.map(|()| Sent::Some { more: waiting.len() == limits::PAGE_ITEMS })
-    }
-
-    async fn tell_each(
-        &self,
-        mailer: &Mailer,
-        waiting: &[(AuditRecord, Text)],
-        progress: &mut Progress,
-    ) -> Result<(), Failure> {
-        for (record, host_name) in waiting {
-            let users = self.context.concerned(record)?;
-            mailer.tell(record, host_name.as_str(), &users).await?;
-            progress.sent = record.sequence;
-        }
-        Ok(())
+        let more = delivery.step(&self.context).await?;
+        delivery.outage().map_or(Ok(Sent::Some { more }), |error| Err(error.into()))
     }
 
     /// As many records as are sent at once; `None` if there are none.
@@ -248,7 +226,7 @@ impl Forwarder {
                 let id = hex::encode(batch.last.hash);
                 Ok(webhook.post(&id, self.context.now(), &batch.bytes).await?)
             }
-            // Record by record: see `tell`.
+            // Mail is sent per recipient: see `mail`.
             Way::Mail(_) => Ok(()),
         }
     }

@@ -3,12 +3,14 @@
 //! The server that leads forwards. How far it has come is replicated, so that the next one goes on from there; what was sent since may be sent
 //! once more.
 
+use std::collections::BTreeSet;
 use std::time::Duration;
 
 use super::context::new_request_id;
 use super::{Context, ServiceError, host_names};
 use crate::domain::{AuditRecord, Text, User, limits};
-use crate::state::{CommandBody, Forwarded, StateVersion, query};
+use crate::state::{CommandBody, Forwarded, Heads, StateVersion, StoreError, query};
+use crate::storage::view::View;
 
 /// Where audit records are forwarded to.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
@@ -34,8 +36,8 @@ impl Destination {
         }
     }
 
-    const fn reached(self, sequence: u64) -> Forwarded {
-        let none = Forwarded { file: 0, syslog: 0, webhook: 0, mail: 0 };
+    fn reached(self, sequence: u64) -> Forwarded {
+        let none = Forwarded::default();
         match self {
             Self::File => Forwarded { file: sequence, ..none },
             Self::Syslog => Forwarded { syslog: sequence, ..none },
@@ -44,7 +46,7 @@ impl Destination {
         }
     }
 
-    const fn of(self, forwarded: Forwarded) -> u64 {
+    const fn of(self, forwarded: &Forwarded) -> u64 {
         match self {
             Self::File => forwarded.file,
             Self::Syslog => forwarded.syslog,
@@ -54,7 +56,26 @@ impl Destination {
     }
 }
 
+/// Returns the records, each with the current host name of its device.
+fn named(view: &View, records: Vec<AuditRecord>) -> Result<Vec<(AuditRecord, Text)>, StoreError> {
+    let names = host_names(view, &records)?;
+    let named = |record: AuditRecord| {
+        let name = record.device.and_then(|device| names.get(&device));
+        (record, name.cloned().unwrap_or_default())
+    };
+    Ok(records.into_iter().map(named).collect())
+}
+
 impl Context {
+    /// Returns whether this server is the one that forwards.
+    ///
+    /// # Errors
+    /// If the local store fails.
+    pub fn forwards(&self) -> Result<bool, ServiceError> {
+        // Before that, how far it has come can't be recorded.
+        Ok(self.consensus().leads() && self.heads()?.version >= StateVersion::COMPLIANCE)
+    }
+
     /// The next records that a destination lacks, each with what its device calls itself now; none if it has all, or another server has to
     /// send them. `sent` is the last that this server has sent.
     ///
@@ -65,19 +86,25 @@ impl Context {
         to: Destination,
         sent: u64,
     ) -> Result<Vec<(AuditRecord, Text)>, ServiceError> {
-        // Before that, how far it has come can't be recorded.
-        if !self.consensus().leads() || self.heads()?.version < StateVersion::COMPLIANCE {
+        if !self.forwards()? {
             return Ok(Vec::new());
         }
+        let known = to.of(&query::forwarded(self.consensus().view())?);
+        self.records_after(known.max(sent)).await
+    }
+
+    /// Returns the page of audit records that follows the record `sequence`, each with the host
+    /// name of its device.
+    ///
+    /// # Errors
+    /// If the local store fails.
+    pub async fn records_after(
+        &self,
+        sequence: u64,
+    ) -> Result<Vec<(AuditRecord, Text)>, ServiceError> {
+        let from = sequence.saturating_add(1);
         self.scan(move |view| {
-            let from = to.of(query::forwarded(view)?).max(sent).saturating_add(1);
-            let records = query::audit_records(view, from, u64::MAX, limits::PAGE_ITEMS)?;
-            let names = host_names(view, &records)?;
-            let named = |record: AuditRecord| {
-                let name = record.device.and_then(|device| names.get(&device));
-                (record, name.cloned().unwrap_or_default())
-            };
-            Ok(records.into_iter().map(named).collect())
+            named(view, query::audit_records(view, from, u64::MAX, limits::PAGE_ITEMS)?)
         })
         .await
     }
@@ -91,13 +118,38 @@ impl Context {
         self.propose_as(self.own(), new_request_id(), body).await.map(drop)
     }
 
-    /// The last record, if nothing was ever forwarded there: what came before mail was configured is no news to anybody.
+    /// Returns the last audit record that was considered for mail, and the disclosures up to it
+    /// that have undelivered mail, each with the host name of its device.
     ///
     /// # Errors
     /// If the local store fails.
-    pub fn first_to_tell(&self) -> Result<Option<u64>, ServiceError> {
-        let begun = Destination::Mail.of(query::forwarded(self.consensus().view())?) != 0;
-        Ok(if begun { None } else { Some(self.heads()?.audit.sequence) })
+    pub async fn mail_progress(&self) -> Result<(u64, Vec<(AuditRecord, Text)>), ServiceError> {
+        self.scan(|view| {
+            let Forwarded { mail, mail_pending, .. } = query::forwarded(view)?;
+            let mut pending = Vec::new();
+            for sequence in mail_pending {
+                pending.extend(query::audit_records(view, sequence, sequence, 1)?);
+            }
+            // Disclosures from before mail was configured get none.
+            let read = if mail == 0 { Heads::load(view)?.audit.sequence } else { mail };
+            Ok((read, named(view, pending)?))
+        })
+        .await
+    }
+
+    /// Replicates that all mail up to the record `read` is finished, except for the disclosures in
+    /// `pending`. Proposes nothing if the state already has that.
+    ///
+    /// # Errors
+    /// If no majority records it: call again.
+    pub async fn note_mailed(&self, read: u64, pending: BTreeSet<u64>) -> Result<(), ServiceError> {
+        let known = query::forwarded(self.consensus().view())?;
+        if read <= known.mail && known.mail_pending.is_subset(&pending) {
+            return Ok(());
+        }
+        let reached = Forwarded { mail_pending: pending, ..Destination::Mail.reached(read) };
+        let body = CommandBody::NoteForwarded(reached);
+        self.propose_as(self.own(), new_request_id(), body).await.map(drop)
     }
 
     /// Returns the users to notify about an audit record: the present users of the installation
@@ -124,7 +176,9 @@ impl Context {
     /// If the local store fails.
     pub fn forwarding_lag(&self, to: Destination) -> Result<Duration, ServiceError> {
         let view = self.consensus().view();
-        let next = to.of(query::forwarded(view)?).saturating_add(1);
+        let forwarded = query::forwarded(view)?;
+        let pending = forwarded.mail_pending.first().filter(|_| to == Destination::Mail);
+        let next = pending.copied().unwrap_or_else(|| to.of(&forwarded).saturating_add(1));
         let oldest = query::audit_records(view, next, next, 1)?;
         let waited =
             |record: &AuditRecord| self.now().as_millis().saturating_sub(record.time.as_millis());

@@ -235,7 +235,7 @@ pub enum CommandBody {
 }
 
 /// The last audit record that each destination outside has got, with all before it; 0 for none. What a command leaves at 0 stays as it is.
-#[derive(Debug, Clone, Copy, PartialEq, Eq, Default)]
+#[derive(Debug, Clone, PartialEq, Eq, Default)]
 pub struct Forwarded {
     /// A file.
     pub file: u64,
@@ -245,6 +245,8 @@ pub struct Forwarded {
     pub webhook: u64,
     /// Users, by mail.
     pub mail: u64,
+    /// The disclosures up to `mail` that still have undelivered mail, by sequence number.
+    pub mail_pending: BTreeSet<u64>,
 }
 
 /// The first command of a cluster: makes the keyring and the first administrator.

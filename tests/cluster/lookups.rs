@@ -108,7 +108,7 @@ async fn what_is_unknown_or_somebody_elses_is_refused_by_name_and_nothing_change
     let report = v1::ReportComplianceRequest {
         request_id: new_request_id(),
         device_id: harness.device.to_string(),
-        host_name: "taken over".to_owned(),
+        host_name: "taken-over".to_owned(),
         ..Default::default()
     };
     refused(mallory.report_compliance(report).await, ErrorKind::Denied, "FOREIGN_DEVICE");

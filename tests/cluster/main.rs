@@ -50,6 +50,7 @@ mod local;
 mod logs;
 mod lookups;
 mod machine;
+mod mail;
 mod membership;
 mod memory;
 mod moves;

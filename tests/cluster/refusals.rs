@@ -76,7 +76,8 @@ async fn every_limit_holds_at_the_api_and_one_more_is_refused_by_name() {
     };
     type Change<'a> = Box<dyn Fn(&mut v1::EscrowRecoveryKeyRequest) + 'a>;
     let bad: Vec<(&str, Change<'_>)> = vec![
-        ("host_name", Box::new(|m| m.host_name = "x".repeat(257))),
+        ("host_name", Box::new(|m| m.host_name = "x.".repeat(126) + "xx")),
+        ("host_name", Box::new(|m| m.host_name = "Call 555 0100 now".to_owned())),
         ("users", Box::new(|m| m.users = vec![user("a".to_owned()); 33])),
         ("users[0].name", Box::new(|m| m.users = vec![user("x".repeat(257))])),
         ("sealed_key.ciphertext", Box::new(|m| m.sealed_key = Some(blob(1025)))),
@@ -98,7 +99,7 @@ async fn every_limit_holds_at_the_api_and_one_more_is_refused_by_name() {
     refused(send(&agent, &large).await, ErrorKind::Invalid, "");
     // All of them at their limits are taken.
     let most = with(&|m| {
-        m.host_name = "x".repeat(256);
+        m.host_name = "x.".repeat(126) + "x";
         m.users = (0..32).map(|n| user(format!("user{n}"))).collect();
         m.sealed_key = Some(blob(1024));
         m.sealed_key_package = Some(blob(64 * 1024));

@@ -180,7 +180,7 @@ impl Config {
         check_users(&users)?;
         let host_name = layer.host_name;
         if let Some(name) = &host_name {
-            Text::name("host_name", name.clone())
+            Text::host_name("host_name", name.clone())
                 .map_err(|error| fault("host_name", error.what))?;
         }
         Ok(Self {

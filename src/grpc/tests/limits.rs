@@ -180,6 +180,10 @@ fn of_the_cluster() -> Vec<(&'static str, String)> {
         ("Keys that are sealed anew in one step", RESEALED_KEYS.to_string()),
         ("Keys that are imported by one call", IMPORTED_KEYS.to_string()),
         ("Time for a scheduled backup, before another server may make it", time(BACKUP_MS)),
+        ("Host name that a device reports", size(HOST_NAME_BYTES)),
+        ("Label of such a host name", size(HOST_LABEL_BYTES)),
+        ("Attempts to deliver a deferred notification", count(NOTIFICATION_ATTEMPTS)),
+        ("Disclosures whose notifications are queued", PENDING_NOTIFICATIONS.to_string()),
     ]
 }
 

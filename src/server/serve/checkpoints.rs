@@ -70,7 +70,7 @@ impl Server {
             places.forwarders.push(self.forwarder(background, renewal, way));
         }
         if let Some(config) = &self.config.mail {
-            let way = Way::Mail(Box::new(Mailer::new(config)?));
+            let way = Way::Mail(Arc::new(Mailer::new(config)?));
             places.forwarders.push(self.forwarder(background, renewal, way));
         }
         Ok(places)

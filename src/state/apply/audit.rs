@@ -109,12 +109,20 @@ impl<S: Store> Batch<'_, S> {
     pub(super) fn note_forwarded(
         &mut self,
         context: &Context<'_>,
-        reached: Forwarded,
+        reached: &Forwarded,
     ) -> Ruled<Accepted> {
         own_node(context)?;
         let known = forwarded_from(&self.txn)?;
         let (last, of) = (self.heads.audit.sequence, |known: u64, reached: u64| known.max(reached));
+        // A former leader's note may arrive late. Mail is finished if either note reports that.
+        let is_pending = |note: &Forwarded, sequence: &u64| {
+            *sequence > note.mail || note.mail_pending.contains(sequence)
+        };
+        let mail_pending = known.mail_pending.union(&reached.mail_pending).copied();
+        let mail_pending = mail_pending
+            .filter(|one| *one <= last && is_pending(&known, one) && is_pending(reached, one));
         let forwarded = Forwarded {
+            mail_pending: mail_pending.collect(),
             file: of(known.file, reached.file).min(last),
             syslog: of(known.syslog, reached.syslog).min(last),
             webhook: of(known.webhook, reached.webhook).min(last),

@@ -249,7 +249,7 @@ impl<'a, S: Store> Batch<'a, S> {
             CommandBody::RequestExemption(request) => self.request_exemption(context, request),
             CommandBody::DecideExemption(decide) => self.decide_exemption(context, decide),
             CommandBody::NoteTotal(total) => self.note_total(context, total),
-            CommandBody::NoteForwarded(forwarded) => self.note_forwarded(context, *forwarded),
+            CommandBody::NoteForwarded(forwarded) => self.note_forwarded(context, forwarded),
             CommandBody::KeepSession(keep) => self.keep_session(context, keep),
             CommandBody::EndSession(number) => self.end_session(context, *number),
             CommandBody::DiscloseOwn(own) => self.disclose_own(context, own),

@@ -186,7 +186,7 @@ message! {
         let fit = total.counts.len() == ComplianceStatus::ALL.len();
         ensure(fit, "counts", "are not one for each status")
     };
-    Forwarded = Forwarded { file, syslog, webhook, mail };
+    Forwarded = Forwarded { file, syslog, webhook, mail, mail_pending };
     KeepSession = KeepSession { number, digest, accounts };
     DiscloseOwn = DiscloseOwn { reason, accounts, without; protector: protector_id };
     ImportedKey = ImportedKey {

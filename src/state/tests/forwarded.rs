@@ -25,6 +25,25 @@ fn what_was_forwarded_never_goes_back_nor_beyond_the_chain_and_leaves_no_record(
 }
 
 #[test]
+fn undelivered_mail_stays_pending_until_a_note_that_covers_it_omits_it() {
+    let mut rig = Rig::newest();
+    for name in ["x", "y", "z"] {
+        rig.accept(operator(ROOT), grant(name, Role::HelpDesk));
+    }
+    let mut note = |mail, pending: &[u64]| {
+        let mail_pending = pending.iter().copied().collect();
+        let forwarded = Forwarded { file: 1, mail, mail_pending, ..Forwarded::default() };
+        rig.accept(node(1), CommandBody::NoteForwarded(forwarded));
+        let known = query::forwarded(rig.store()).unwrap();
+        (known.mail, Vec::from_iter(known.mail_pending))
+    };
+    assert_eq!(note(3, &[1, 3]), (3, vec![1, 3]));
+    assert_eq!(note(0, &[]), (3, vec![1, 3]), "the note of another destination");
+    assert_eq!(note(4, &[3, 4]), (4, vec![3, 4]));
+    assert_eq!(note(3, &[1, 3]), (4, vec![3, 4]), "the late note of a former leader");
+}
+
+#[test]
 fn records_say_where_a_call_came_from_once_all_servers_know_how() {
     let address = "2001:db8::7".parse().unwrap();
     for (mut rig, recorded) in [(Rig::ready(), None), (Rig::newest(), Some(address))] {

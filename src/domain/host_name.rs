@@ -1,0 +1,95 @@
+//! The host name that a device reports. People read it in pages, reports and mail, so a device
+//! must not be able to put arbitrary text there.
+//!
+//! The rule is that of DNS, widened by what Windows allows: underscores, and letters and digits of
+//! any script.
+
+use super::{FieldError, Text, limits};
+
+/// Letters by Unicode's definition that are displayed as blanks (the Hangul fillers).
+const BLANK_LETTERS: [char; 4] = ['\u{115f}', '\u{1160}', '\u{3164}', '\u{ffa0}'];
+
+fn is_allowed(character: char) -> bool {
+    matches!(character, '-' | '_')
+        || character.is_alphanumeric() && !BLANK_LETTERS.contains(&character)
+}
+
+impl Text {
+    /// Checks a host name: labels of letters, digits, `-` and `_`, joined by dots. An empty name
+    /// means that the device has none.
+    ///
+    /// # Errors
+    /// If it has another character or an empty label, a label is longer than
+    /// [`limits::HOST_LABEL_BYTES`], or the name is longer than [`limits::HOST_NAME_BYTES`].
+    pub fn host_name(field: &'static str, text: impl Into<String>) -> Result<Self, FieldError> {
+        let text = text.into();
+        let is_label = |label: &str| {
+            (1..=limits::HOST_LABEL_BYTES).contains(&label.len()) && label.chars().all(is_allowed)
+        };
+        if text.is_empty() || text.len() <= limits::HOST_NAME_BYTES && text.split('.').all(is_label)
+        {
+            return Self::name(field, text);
+        }
+        let what = format!(
+            "must be a host name: letters, digits, - and _, in labels of 1 to {} bytes joined by dots, at most {} bytes in all",
+            limits::HOST_LABEL_BYTES,
+            limits::HOST_NAME_BYTES
+        );
+        Err(FieldError::new(field, what))
+    }
+
+    /// Returns the nearest name that [`Text::host_name`] accepts: other characters become `-`,
+    /// empty labels are dropped, and what is too long is cut off.
+    pub fn host_name_lossy(text: &str) -> Self {
+        let cut = |mut text: String, bytes: usize| {
+            text.truncate(text.floor_char_boundary(bytes));
+            text
+        };
+        let labels = text.split('.').filter(|label| !label.is_empty()).map(|label| {
+            let label = label.chars().map(|c| if is_allowed(c) { c } else { '-' });
+            cut(label.collect(), limits::HOST_LABEL_BYTES)
+        });
+        let name = cut(labels.collect::<Vec<_>>().join("."), limits::HOST_NAME_BYTES);
+        Self::host_name("host_name", name.trim_end_matches('.')).unwrap_or_default()
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use proptest::prelude::*;
+
+    use super::*;
+
+    #[test]
+    fn names_of_real_machines_are_accepted_unchanged() {
+        let (label, longest) = ("x".repeat(63), "x.".repeat(126) + "x");
+        for name in ["", "PC_0042", "BÜRO-PC.corp.example", "経理-01", "7", &label, &longest] {
+            assert_eq!(Text::host_name("host_name", name).unwrap().as_str(), name);
+            assert_eq!(Text::host_name_lossy(name).as_str(), name);
+        }
+    }
+
+    #[test]
+    fn other_text_is_rejected_and_has_a_nearest_host_name() {
+        for (text, nearest) in [
+            ("Call 555 now", "Call-555-now"),
+            ("https://evil.example/x", "https---evil.example-x"),
+            ("R&D#1", "R-D-1"),
+            ("a\u{3164}b\u{202e}", "a-b-"),
+            (".pc..corp.", "pc.corp"),
+            (&"x".repeat(64), &"x".repeat(63)),
+            (&"ä".repeat(32), &"ä".repeat(31)),
+            (&("x.".repeat(126) + "xx"), &("x.".repeat(126) + "x")),
+        ] {
+            assert_eq!(Text::host_name("host_name", text).unwrap_err().field, "host_name");
+            assert_eq!(Text::host_name_lossy(text).as_str(), nearest);
+        }
+    }
+
+    proptest! {
+        #[test]
+        fn no_machine_loses_its_whole_name(text in "[^.](.{0,40}\\.){0,9}") {
+            prop_assert!(!Text::host_name_lossy(&text).is_empty());
+        }
+    }
+}

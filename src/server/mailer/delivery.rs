@@ -1,0 +1,151 @@
+//! The leader's work on notification mail: reads disclosures from the audit chain, sends their
+//! mail, and replicates which disclosures still have undelivered mail.
+
+use std::sync::Arc;
+use std::time::Duration;
+
+use tokio::task::JoinSet;
+use tokio::time::Instant;
+
+use super::outbox::{MailId, Outbox};
+use super::{Mail, MailError, Mailer, SendError, is_disclosure};
+use crate::causes::with_causes;
+use crate::domain::{AuditRecord, Text, limits};
+use crate::service::{Context, ServiceError};
+
+/// The longest time for which one step waits for the mail server.
+const STEP_TIMEOUT: Duration = Duration::from_secs(1);
+
+/// The state of mail delivery during one period of leadership.
+pub(in crate::server) struct Delivery {
+    mailer: Arc<Mailer>,
+    outbox: Outbox<Mail>,
+    sending: JoinSet<(MailId, Mail, Result<(), SendError>)>,
+    /// The last audit record whose mail is in the outbox or finished.
+    read: u64,
+    /// Why the mail server was unavailable at the last attempt.
+    outage: Option<Arc<MailError>>,
+}
+
+impl Delivery {
+    /// Continues where the previous leader stopped. Every recipient of a disclosure with
+    /// undelivered mail is queued again, so some may get that mail twice.
+    ///
+    /// # Errors
+    /// If the state can't be read.
+    pub(in crate::server) async fn resume(
+        context: &Context,
+        mailer: &Arc<Mailer>,
+    ) -> Result<Self, ServiceError> {
+        let (read, pending) = context.mail_progress().await?;
+        let (mailer, outbox, sending) = (Arc::clone(mailer), Outbox::new(), JoinSet::new());
+        let mut delivery = Self { mailer, outbox, sending, read, outage: None };
+        for (record, host_name) in &pending {
+            delivery.queue(context, record, host_name)?;
+        }
+        Ok(delivery)
+    }
+
+    /// Returns why the mail server is unavailable, if it was at the last attempt.
+    pub(in crate::server) fn outage(&self) -> Option<Arc<MailError>> {
+        self.outage.clone()
+    }
+
+    /// Queues new disclosures, sends for up to a second, and replicates the progress. Returns
+    /// whether the next step should follow without a pause.
+    ///
+    /// # Errors
+    /// If the state can't be read, or no majority records the progress.
+    pub(in crate::server) async fn step(
+        &mut self,
+        context: &Context,
+    ) -> Result<bool, ServiceError> {
+        let mut taken = 0;
+        // Not from the replicated position: another leader may have moved it past undelivered mail.
+        for (record, host_name) in context.records_after(self.read).await? {
+            if is_disclosure(&record) {
+                let Some(dropped) = self.outbox.reserve() else { break };
+                for (sequence, mail) in dropped {
+                    give_up(sequence, &mail, "too many disclosures have deferred mail");
+                }
+                self.queue(context, &record, &host_name)?;
+            }
+            self.read = record.sequence;
+            taken += 1;
+        }
+        self.send().await?;
+        context.note_mailed(self.read, self.outbox.pending().collect()).await?;
+        Ok(taken == limits::PAGE_ITEMS || !self.sending.is_empty())
+    }
+
+    fn queue(
+        &mut self,
+        context: &Context,
+        record: &AuditRecord,
+        host_name: &Text,
+    ) -> Result<(), ServiceError> {
+        let mails = self.mailer.compose(record, host_name, &context.concerned(record)?);
+        self.outbox.add(record.sequence, mails, Instant::now());
+        Ok(())
+    }
+
+    /// Sends what is due. Attempts that outlast the step continue in the background.
+    async fn send(&mut self) -> Result<(), ServiceError> {
+        let crashed = |_| ServiceError::Unexpected("the task that sends a mail has failed");
+        // An outage that these report is older than the caller's pause, so it stops no new attempt.
+        while let Some(finished) = self.sending.try_join_next() {
+            self.finish(finished.map_err(crashed)?);
+        }
+        let deadline = Instant::now() + STEP_TIMEOUT;
+        loop {
+            while let Some((id, mail)) = self.outbox.start(Instant::now()) {
+                let mailer = Arc::clone(&self.mailer);
+                self.sending.spawn(async move {
+                    let result = mailer.send(&mail).await;
+                    (id, mail, result)
+                });
+            }
+            let next = tokio::time::timeout_at(deadline, self.sending.join_next());
+            let Ok(Some(finished)) = next.await else { return Ok(()) };
+            self.finish(finished.map_err(crashed)?);
+            if self.outage.is_some() || Instant::now() >= deadline {
+                return Ok(());
+            }
+        }
+    }
+
+    fn finish(&mut self, (id, mail, result): (MailId, Mail, Result<(), SendError>)) {
+        let (sequence, _) = id;
+        self.outage = None;
+        match result {
+            Ok(()) => self.outbox.remove(id),
+            Err(SendError::Rejected(error)) => {
+                self.outbox.remove(id);
+                give_up(sequence, &mail, &with_causes(&error));
+            }
+            Err(SendError::Deferred(error)) => match self.outbox.defer(id, Instant::now()) {
+                Some(1) => tracing::warn!(
+                    sequence,
+                    address = %mail.to,
+                    error = with_causes(&error),
+                    "the mail server deferred a notification; retrying"
+                ),
+                Some(_) => {}
+                None => give_up(sequence, &mail, &with_causes(&error)),
+            },
+            Err(SendError::Unavailable(error)) => {
+                self.outbox.put_back(id);
+                self.outage = Some(Arc::new(error));
+            }
+        }
+    }
+}
+
+fn give_up(sequence: u64, mail: &Mail, error: &str) {
+    tracing::warn!(
+        sequence,
+        address = %mail.to,
+        error,
+        "a notification can't be delivered: this user is not told of the disclosure"
+    );
+}

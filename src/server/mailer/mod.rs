@@ -1,0 +1,214 @@
+//! Mail to users: each disclosure of a key of theirs, whoever had asked for it.
+
+mod delivery;
+mod outbox;
+
+use std::collections::BTreeMap;
+use std::sync::Arc;
+use std::time::Duration;
+
+use lettre::message::Mailbox;
+use lettre::message::header::ContentType;
+use lettre::transport::smtp::authentication::Credentials;
+use lettre::{AsyncSmtpTransport, AsyncTransport as _, Message, Tokio1Executor};
+
+use crate::domain::{Actor, AuditAction, AuditOutcome, AuditRecord, Text, User};
+use crate::fs::text;
+use crate::settings::{ConfigError, fault};
+
+use super::config::MailConfig;
+
+pub(super) use delivery::Delivery;
+
+/// Longest password, in bytes.
+const PASSWORD_BYTES: u64 = 4096;
+/// The timeout of one SMTP session. The transport's own timeout covers only the TCP connection.
+const SESSION_TIMEOUT: Duration = Duration::from_secs(30);
+/// The longest account name that gets mail, in bytes: the limit of a local part (RFC 5321).
+const MAX_ACCOUNT_BYTES: usize = 64;
+/// What stands for the account's name in a rule for addresses.
+pub(super) const NAME: &str = "{name}";
+
+/// Why a mail was not sent.
+#[derive(Debug, thiserror::Error)]
+pub(super) enum MailError {
+    /// The mail server did not take it, and may later.
+    #[error("the mail server doesn't take it")]
+    Server(#[from] lettre::transport::smtp::Error),
+    /// It can't be written.
+    #[error("a mail can't be written")]
+    Message(#[from] lettre::error::Error),
+    /// The session took longer than [`SESSION_TIMEOUT`].
+    #[error("the mail server did not answer in time")]
+    Timeout(#[from] tokio::time::error::Elapsed),
+}
+
+/// A failed attempt, classified by what it means for the next one.
+enum SendError {
+    /// The mail will never be accepted.
+    Rejected(MailError),
+    /// The mail server works, and may accept this mail later.
+    Deferred(MailError),
+    /// The mail server accepts no session, whatever the recipient.
+    Unavailable(MailError),
+}
+
+/// A notification for one recipient.
+#[derive(Clone)]
+struct Mail {
+    to: Mailbox,
+    subject: Arc<str>,
+    body: Arc<str>,
+}
+
+/// Sends mail.
+pub(super) struct Mailer {
+    transport: AsyncSmtpTransport<Tokio1Executor>,
+    from: Mailbox,
+    /// For each domain of accounts, in lower case, the rule for addresses.
+    addresses: BTreeMap<String, String>,
+}
+
+impl Mailer {
+    /// As it is configured. Nothing is sent yet.
+    ///
+    /// # Errors
+    /// Names the key of what can't be used.
+    pub(super) fn new(config: &MailConfig) -> Result<Self, ConfigError> {
+        let from = config.from.parse();
+        let from = from.map_err(|error| fault("mail.from", format!("is no address: {error}")))?;
+        let builder = AsyncSmtpTransport::<Tokio1Executor>::from_url(&config.server);
+        let mut builder = builder
+            .map_err(|error| fault("mail.server", error.to_string()))?
+            .timeout(Some(SESSION_TIMEOUT));
+        if let (Some(user), Some(path)) = (&config.user, &config.password_file) {
+            let password = text::read(path, PASSWORD_BYTES);
+            let password = password.map_err(|error| {
+                fault("mail.password_file", format!("{}: {error}", path.display()))
+            })?;
+            let password = password.trim().to_owned();
+            builder = builder.credentials(Credentials::new(user.clone(), password));
+        }
+        let rules = config.addresses.iter();
+        let addresses = rules.map(|(domain, rule)| (domain.to_lowercase(), rule.clone())).collect();
+        Ok(Self { transport: builder.build(), from, addresses })
+    }
+
+    /// Where a user gets mail; `None` if there is no rule for their domain, or their name can't be
+    /// part of an address.
+    fn address(&self, user: &User) -> Option<Mailbox> {
+        let rule = self.addresses.get(&user.domain().to_lowercase())?;
+        // The device chooses the name. Quotes, brackets and `+` would let it put text into the
+        // header, and with `%` or `!` mail servers route to another domain.
+        let is_plain =
+            |c: char| c.is_alphanumeric() || ".-_'&$".contains(c) || c == '@' && !rule.contains(c);
+        let name = user.name();
+        let is_usable = name.len() <= MAX_ACCOUNT_BYTES && name.chars().all(is_plain);
+        let address = rule.replace(NAME, name).parse().ok().filter(|_| is_usable);
+        if address.is_none() {
+            tracing::warn!(
+                domain = user.domain(),
+                name,
+                "an account name gives no mail address: this user is not told of a disclosure"
+            );
+        }
+        address
+    }
+
+    /// Returns the mail about a disclosure, one for each distinct address of `users`.
+    fn compose(&self, record: &AuditRecord, host_name: &Text, users: &[User]) -> Vec<Mail> {
+        // Only the first label, because mail clients turn a name with dots into a link. Imported
+        // names were never checked as host names.
+        let host_name = Text::host_name_lossy(host_name.as_str());
+        let computer = match host_name.as_str().split('.').next().unwrap_or_default() {
+            "" => "your computer".to_owned(),
+            label => format!("your computer \"{label}\""),
+        };
+        let subject: Arc<str> = format!("The recovery key of {computer} was shown").into();
+        let body: Arc<str> = body(record, &computer).into();
+        let mut mails: Vec<Mail> = Vec::new();
+        for to in users.iter().filter_map(|user| self.address(user)) {
+            if mails.iter().all(|mail| mail.to != to) {
+                mails.push(Mail { to, subject: Arc::clone(&subject), body: Arc::clone(&body) });
+            }
+        }
+        mails
+    }
+
+    /// Makes one attempt to send a mail, in a session of its own.
+    async fn send(&self, mail: &Mail) -> Result<(), SendError> {
+        let message = Message::builder()
+            .from(self.from.clone())
+            .to(mail.to.clone())
+            .subject(&*mail.subject)
+            .header(ContentType::TEXT_PLAIN)
+            .body(mail.body.to_string())
+            .map_err(|error| SendError::Rejected(error.into()))?;
+        let (is_permanent, error) =
+            match tokio::time::timeout(SESSION_TIMEOUT, self.transport.send(message)).await {
+                Ok(Ok(_)) => return Ok(()),
+                Ok(Err(error)) => (error.is_permanent() || error.is_client(), error.into()),
+                Err(elapsed) => (false, elapsed.into()),
+            };
+        // A failed login is a permanent error too, and must not cost the recipient their mail.
+        let probe = tokio::time::timeout(SESSION_TIMEOUT, self.transport.test_connection());
+        Err(match probe.await {
+            Ok(Ok(true)) if is_permanent => SendError::Rejected(error),
+            Ok(Ok(true)) => SendError::Deferred(error),
+            _ => SendError::Unavailable(error),
+        })
+    }
+}
+
+/// Returns whether the record is that of a key which somebody has seen.
+fn is_disclosure(record: &AuditRecord) -> bool {
+    record.action == AuditAction::Disclose && record.outcome == AuditOutcome::Ok
+}
+
+fn body(record: &AuditRecord, computer: &str) -> String {
+    let who = match &record.actor {
+        Some(Actor::Oidc(person)) => person.subject().to_owned(),
+        Some(actor) => actor.to_string(),
+        None => "somebody".to_owned(),
+    };
+    let by = if record.is_self_service() { "by themselves" } else { "at the help desk" };
+    let id = record.protector.map(|id| id.to_string().to_uppercase()).unwrap_or_default();
+    let reason = record.reason.as_ref().map(|reason| reason.code()).unwrap_or_default();
+    format!(
+        "The recovery key of {computer} was shown.\n\n\
+         When:    {}\nTo whom: {who}, {by}\nReason:  {reason}\nKey ID:  {id}\n\n\
+         If you know nothing of this, tell your help desk: somebody may have your computer.\n\
+         It makes a new key as soon as it is online.\n",
+        crate::console::time(record.time.as_millis()),
+    )
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    fn address(rule: &str, name: &str) -> Option<String> {
+        let config = MailConfig {
+            server: "smtp://localhost".to_owned(),
+            from: "holdfast@example.org".to_owned(),
+            user: None,
+            password_file: None,
+            addresses: [("CORP".to_owned(), rule.to_owned())].into(),
+        };
+        let address = Mailer::new(&config).unwrap().address(&User::new("corp", name).unwrap());
+        address.map(|address| address.to_string())
+    }
+
+    #[test]
+    fn an_account_name_chooses_neither_text_nor_another_domain() {
+        for name in ["bob", "o'brien", "jörg.müller", "svc_backup$", &"x".repeat(64)] {
+            assert_eq!(address("{name}@corp.example", name), Some(format!("{name}@corp.example")));
+        }
+        for name in ["\"call 555\"", "bob+call-555", "m%evil.example", "evil.example!m", "a@b"] {
+            assert_eq!(address("{name}@corp.example", name), None, "{name}");
+        }
+        assert_eq!(address("{name}@corp.example", &"x".repeat(65)), None);
+        assert_eq!(address("{name}", "bob@corp.example").unwrap(), "bob@corp.example");
+        assert_eq!(address("{name}", "Call 555 <bob@corp.example>"), None);
+    }
+}

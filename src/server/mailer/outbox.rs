@@ -1,0 +1,185 @@
+//! The retry queue of notification mail. Each recipient has a separate retry schedule.
+
+use std::collections::BTreeMap;
+use std::time::Duration;
+
+use tokio::time::Instant;
+
+use crate::domain::limits;
+
+/// The pause after the first deferral. It doubles up to [`MAX_RETRY_INTERVAL`].
+const FIRST_RETRY_INTERVAL: Duration = Duration::from_secs(1);
+const MAX_RETRY_INTERVAL: Duration = Duration::from_secs(15 * 60);
+/// Deferrals after which a mail may be dropped from a full queue; they take about 9 minutes.
+const MIN_DEFERRALS: u32 = 10;
+/// Connections to the mail server at a time. Retries use at most half of them, so that a first
+/// attempt never waits for slow retries.
+const MAX_CONNECTIONS: usize = 8;
+
+/// Identifies a mail: the sequence number of its audit record, and the index of its recipient.
+pub(super) type MailId = (u64, usize);
+
+struct Entry<M> {
+    mail: M,
+    deferrals: u32,
+    due: Instant,
+    is_sending: bool,
+}
+
+/// The mail that is not delivered yet, for at most [`limits::PENDING_NOTIFICATIONS`] disclosures.
+pub(super) struct Outbox<M> {
+    disclosures: BTreeMap<u64, BTreeMap<usize, Entry<M>>>,
+}
+
+impl<M: Clone> Outbox<M> {
+    pub(super) const fn new() -> Self {
+        Self { disclosures: BTreeMap::new() }
+    }
+
+    /// Returns the sequence numbers of the disclosures that have undelivered mail.
+    pub(super) fn pending(&self) -> impl Iterator<Item = u64> {
+        self.disclosures.keys().copied()
+    }
+
+    /// Makes sure that another disclosure fits, and returns the mail that was dropped for that: the
+    /// oldest that has been deferred for minutes. Returns `None` if the caller has to wait.
+    pub(super) fn reserve(&mut self) -> Option<Vec<(u64, M)>> {
+        if self.disclosures.len() < limits::PENDING_NOTIFICATIONS {
+            return Some(Vec::new());
+        }
+        let is_stuck = |entry: &Entry<M>| entry.deferrals >= MIN_DEFERRALS && !entry.is_sending;
+        let (&oldest, _) = self.disclosures.iter().find(|(_, all)| all.values().all(is_stuck))?;
+        let dropped = self.disclosures.remove(&oldest)?.into_values();
+        Some(dropped.map(|entry| (oldest, entry.mail)).collect())
+    }
+
+    /// Queues the mail about one disclosure.
+    pub(super) fn add(&mut self, sequence: u64, mails: Vec<M>, now: Instant) {
+        let entry = |mail| Entry { mail, deferrals: 0, due: now, is_sending: false };
+        if !mails.is_empty() {
+            self.disclosures.insert(sequence, mails.into_iter().map(entry).enumerate().collect());
+        }
+    }
+
+    /// Returns the mail to send next, if one is due and a connection is free. First attempts go
+    /// first, and disclosures take turns, so that many recipients of one do not delay another.
+    pub(super) fn start(&mut self, now: Instant) -> Option<(MailId, M)> {
+        let (mut sending, mut retrying) = (0, 0);
+        for entry in self.disclosures.values().flat_map(BTreeMap::values) {
+            sending += usize::from(entry.is_sending);
+            retrying += usize::from(entry.is_sending && entry.deferrals > 0);
+        }
+        if sending >= MAX_CONNECTIONS {
+            return None;
+        }
+        let all = self.disclosures.iter_mut().flat_map(|(sequence, entries)| {
+            entries.iter_mut().map(move |(index, entry)| (*sequence, *index, entry))
+        });
+        let (sequence, index, entry) = all
+            .filter(|(.., entry)| !entry.is_sending && entry.due <= now)
+            .filter(|(.., entry)| entry.deferrals == 0 || retrying < MAX_CONNECTIONS / 2)
+            .min_by_key(|(sequence, index, entry)| (entry.deferrals, *index, *sequence))?;
+        entry.is_sending = true;
+        Some(((sequence, index), entry.mail.clone()))
+    }
+
+    /// Removes a mail that was delivered or rejected.
+    pub(super) fn remove(&mut self, (sequence, index): MailId) {
+        let Some(entries) = self.disclosures.get_mut(&sequence) else { return };
+        entries.remove(&index);
+        if entries.is_empty() {
+            self.disclosures.remove(&sequence);
+        }
+    }
+
+    /// Puts a mail back without counting the attempt, because the mail server was unavailable.
+    pub(super) fn put_back(&mut self, id: MailId) {
+        if let Some(entry) = self.entry(id) {
+            entry.is_sending = false;
+        }
+    }
+
+    /// Schedules the next attempt and returns how often the mail has been deferred. Returns `None`
+    /// and removes the mail if that was its last attempt.
+    pub(super) fn defer(&mut self, id: MailId, now: Instant) -> Option<u32> {
+        let entry = self.entry(id)?;
+        let pause = FIRST_RETRY_INTERVAL.saturating_mul(2_u32.saturating_pow(entry.deferrals));
+        (entry.due, entry.is_sending) = (now + pause.min(MAX_RETRY_INTERVAL), false);
+        entry.deferrals += 1;
+        if entry.deferrals < limits::NOTIFICATION_ATTEMPTS {
+            return Some(entry.deferrals);
+        }
+        self.remove(id);
+        None
+    }
+
+    fn entry(&mut self, (sequence, index): MailId) -> Option<&mut Entry<M>> {
+        self.disclosures.get_mut(&sequence)?.get_mut(&index)
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    fn start_all(outbox: &mut Outbox<()>, now: Instant) -> Vec<MailId> {
+        std::iter::from_fn(|| outbox.start(now)).map(|(id, ())| id).collect()
+    }
+
+    #[test]
+    fn a_new_disclosure_gets_the_next_free_connection() {
+        let (mut outbox, now) = (Outbox::new(), Instant::now());
+        outbox.add(1, vec![(); 31], now);
+        assert_eq!(start_all(&mut outbox, now).len(), MAX_CONNECTIONS);
+        outbox.add(2, vec![()], now);
+        outbox.defer((1, 0), now);
+        assert_eq!(start_all(&mut outbox, now), [(2, 0)]);
+    }
+
+    #[test]
+    fn retries_leave_half_of_the_connections_to_first_attempts() {
+        let (mut outbox, now) = (Outbox::new(), Instant::now());
+        outbox.add(1, vec![(); 31], now);
+        while let Some((id, ())) = outbox.start(now) {
+            outbox.defer(id, now);
+        }
+        let later = now + FIRST_RETRY_INTERVAL;
+        assert_eq!(start_all(&mut outbox, later).len(), MAX_CONNECTIONS / 2);
+        outbox.add(2, vec![()], later);
+        assert_eq!(start_all(&mut outbox, later), [(2, 0)]);
+    }
+
+    #[test]
+    fn a_deferred_mail_is_dropped_after_100_attempts_in_22_hours_and_an_outage_counts_for_none() {
+        let (mut outbox, begin) = (Outbox::new(), Instant::now());
+        outbox.add(1, vec![()], begin);
+        for _ in 0..200 {
+            let (id, ()) = outbox.start(begin).unwrap();
+            outbox.put_back(id);
+        }
+        let (mut now, mut attempts) = (begin, 0);
+        while outbox.pending().next().is_some() {
+            now += FIRST_RETRY_INTERVAL;
+            if let Some((id, ())) = outbox.start(now) {
+                attempts += 1;
+                outbox.defer(id, now);
+            }
+        }
+        assert_eq!((attempts, (now - begin).as_secs() / 3600), (100, 22));
+    }
+
+    #[test]
+    fn a_full_queue_drops_only_mail_that_has_been_deferred_for_minutes() {
+        let (mut outbox, now) = (Outbox::new(), Instant::now());
+        for sequence in 1..=1000 {
+            assert_eq!(outbox.reserve(), Some(Vec::new()));
+            outbox.add(sequence, vec![()], now);
+        }
+        for _ in 0..MIN_DEFERRALS {
+            assert_eq!(outbox.reserve(), None);
+            outbox.defer((7, 0), now);
+        }
+        assert_eq!(outbox.reserve(), Some(vec![(7, ())]));
+        assert_eq!(outbox.pending().count(), 999);
+    }
+}
