@@ -13,6 +13,10 @@ use crate::domain::ProtectorId;
 pub(super) const RIGHT: &str = "the rights \"read all properties\" and \"control access\" on msFVE-RecoveryInformation objects, which only domain \
     administrators have by themselves; and a domain controller on port 389 or 636, since a global catalogue (3268, 3269) has no passwords";
 
+const PASSWORD: &str = "msfve-recoverypassword";
+const GUID: &str = "msfve-recoveryguid";
+const SEVERAL: &str = "is in an entry with several recovery passwords or ids, and none of them is imported: export whole entries, each with its dn";
+
 /// The attributes that are read, in lower case. Sources may leave out others.
 pub const ATTRIBUTES: [&str; 12] = [
     "cn",
@@ -58,8 +62,9 @@ impl Directory {
                 name == "objectclass" && value.eq_ignore_ascii_case(class.as_bytes())
             })
         };
-        let password = text("msfve-recoverypassword").filter(|password| !password.is_empty());
-        if password.is_some() || named.id.is_some() || is("msFVE-RecoveryInformation") {
+        let password = text(PASSWORD).filter(|password| !password.is_empty());
+        let has = |name| value(&entry, name).is_some_and(|value| !value.is_empty());
+        if has(PASSWORD) || has(GUID) || named.id.is_some() || is("msFVE-RecoveryInformation") {
             self.objects = self.objects.saturating_add(1);
             let in_name = ["name", "cn"].iter().find_map(|name| names::id_in_name(text(name)?));
             self.take_key(&entry, named, in_name, password, harvest);
@@ -91,8 +96,14 @@ impl Directory {
         let text =
             |name: &str| value(entry, name).and_then(|value| std::str::from_utf8(value).ok());
         let in_name = named.id.or(in_name);
-        let guid = value(entry, "msfve-recoveryguid");
-        let id = names::same_id(guid.and_then(names::id), in_name);
+        let guid = value(entry, GUID).filter(|guid| !guid.is_empty()).map(names::id_of_attribute);
+        let id = if [PASSWORD, GUID].iter().any(|name| values(entry, name).nth(1).is_some()) {
+            Err(SEVERAL)
+        } else if guid == Some(None) && in_name.is_none() {
+            Err(names::BROKEN_ID)
+        } else {
+            names::same_id(guid.flatten(), in_name)
+        };
         // Of a deleted object, only this says where it was.
         let parent = text("lastknownparent").map(|parent| Named::new(parent).computer);
         let computer = parent.unwrap_or(named.computer);
@@ -103,7 +114,12 @@ impl Directory {
             ..About::new(entry.place.clone(), computer, id.unwrap_or(in_name))
         };
         match (id, password, about.protector) {
-            (Err(why), ..) => about.refuse(why, harvest),
+            (Err(why), ..) => {
+                for password in values(entry, PASSWORD).filter_map(|key| str::from_utf8(key).ok()) {
+                    harvest.handled.add(password);
+                }
+                about.refuse(why, harvest);
+            }
             (Ok(_), Some(password), _) => key::take_folded(about, password, harvest),
             (Ok(_), None, Some(id)) => about.list(id, RIGHT, harvest),
             (Ok(_), None, None) => {
@@ -144,5 +160,11 @@ impl Directory {
 
 /// The first value of an attribute.
 fn value<'a>(entry: &'a Entry, name: &str) -> Option<&'a [u8]> {
-    entry.attributes.iter().find(|(other, _)| other == name).map(|(_, value)| value.as_slice())
+    values(entry, name).next()
+}
+
+/// Returns all values of an attribute.
+fn values<'a>(entry: &'a Entry, name: &str) -> impl Iterator<Item = &'a [u8]> {
+    let all = entry.attributes.iter().filter(move |(other, _)| other == name);
+    all.map(|(_, value)| value.as_slice())
 }

@@ -6,6 +6,7 @@ use std::sync::Arc;
 
 use zeroize::Zeroizing;
 
+use super::unread::Handled;
 use crate::domain::{DeviceId, ProtectorId, RecoveryKey, Timestamp, VolumeKind};
 
 /// All that was read from all sources.
@@ -25,6 +26,8 @@ pub struct Harvest {
     pub listed: BTreeMap<ProtectorId, Listed>,
     /// The names of computers that a source calls otherwise, such as by Entra's device id. [`super::merge`] puts them in.
     pub known_as: BTreeMap<Computer, Computer>,
+    /// The keys of the current file that were taken or refused.
+    pub(super) handled: Handled,
 }
 
 /// A key that a source names without giving it.

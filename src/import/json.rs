@@ -209,23 +209,19 @@ impl Objects<'_> {
         }
         // PowerShell's Get-BitLockerVolume: a volume with its protectors, of which some are recovery passwords.
         if let Some(Value::Array(protectors)) = object.remove("KeyProtector") {
-            for protector in protectors {
-                let Value::Object(protector) = protector else { continue };
-                if text(protector.get("RecoveryPassword").unwrap_or(&Value::Null))
-                    .is_some_and(|password| !password.is_empty())
-                {
-                    let mut both = object.clone();
-                    both.extend(protector);
-                    self.take(Value::Object(both))?;
-                }
-            }
-            return Ok(());
+            return self.take_volume(object, protectors);
         }
         let has_more = object.contains_key("@odata.nextLink");
+        self.has_more |= has_more;
         object.retain(|name, _| !name.starts_with('@'));
-        if let Some(error) = object.get("error").and_then(|error| error.get("code")?.as_str()) {
-            self.error(error);
-            return Ok(());
+        match object.get("error") {
+            Some(Value::Object(error)) if !error.is_empty() => {
+                self.error(&error.get("code").and_then(text).unwrap_or_default());
+                return Ok(());
+            }
+            // This may be the column of a row that has a key as well.
+            Some(Value::String(error)) if !error.is_empty() => self.error(error),
+            _ => {}
         }
         // Fleet answers so for a host that has no key, and to an account that may not read it.
         if let (Some(Value::String(message)), Some(_)) =
@@ -264,6 +260,37 @@ impl Objects<'_> {
         self.rows = self.rows.saturating_add(1);
         self.table.take(&Row { place, cells }, self.harvest);
         Ok(())
+    }
+
+    /// Takes the recovery passwords of a volume, or only its computer if it has none.
+    fn take_volume(
+        &mut self,
+        volume: Map<String, Value>,
+        protectors: Vec<Value>,
+    ) -> Result<(), &'static str> {
+        let rows = self.rows;
+        // PowerShell writes the type by its name or by its number.
+        let is_password = |kind: &Value| kind == "RecoveryPassword" || kind == 3;
+        for protector in protectors {
+            match protector {
+                Value::Object(protector) => {
+                    let password = protector.get("RecoveryPassword").and_then(text);
+                    if password.is_some_and(|password| !password.is_empty())
+                        || protector.get("KeyProtectorType").is_some_and(is_password)
+                    {
+                        let mut both = volume.clone();
+                        both.extend(protector);
+                        self.take(Value::Object(both))?;
+                    }
+                }
+                name if is_password(&name) => self.short(
+                    "a volume has only the names of the protectors".to_owned(),
+                    "the protectors themselves: ConvertTo-Json -Depth 4",
+                ),
+                _ => {}
+            }
+        }
+        if self.rows == rows { self.take(Value::Object(volume)) } else { Ok(()) }
     }
 
     fn error(&mut self, error: &str) {

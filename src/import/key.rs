@@ -49,6 +49,13 @@ impl About {
         harvest.refused.push(Refused { place, computer: name, protector, why: why.into() });
     }
 
+    /// Refuses the key in `text` because of its id or its record. A fault of the key itself is
+    /// reported instead, if it has one.
+    pub(super) fn refuse_key(self, text: &str, why: &str, harvest: &mut Harvest) {
+        harvest.handled.add(text);
+        self.refuse(read(text, true).err().unwrap_or_else(|| why.to_owned()), harvest);
+    }
+
     /// The source names a key and doesn't give it.
     pub(super) fn list(self, id: ProtectorId, wanted: &'static str, harvest: &mut Harvest) {
         let Self { place, computer, volume_kind, created, .. } = self;
@@ -93,6 +100,7 @@ pub(super) fn take_folded(about: About, text: &str, harvest: &mut Harvest) {
 }
 
 fn take_from(about: About, text: &str, is_folded: bool, harvest: &mut Harvest) {
+    harvest.handled.add(text);
     match read(text, is_folded) {
         Ok((key, repaired)) => about.found(key, repaired, harvest),
         Err(why) => about.refuse(why, harvest),
@@ -109,11 +117,6 @@ pub(super) fn is_snapd(text: &str) -> bool {
     let is_group =
         |group: &str| group.len() == 5 && group.bytes().all(|byte| byte.is_ascii_digit());
     text.split('-').count() == GROUPS && text.split('-').all(is_group)
-}
-
-/// Why a text is no key; `None` if it is one.
-pub(super) fn fault(text: &str) -> Option<String> {
-    read(text, false).err()
 }
 
 /// Whether a program has made a number of a key: `4.27E+47`, `4,27438E+47`.

@@ -9,7 +9,7 @@ use base64::engine::general_purpose::STANDARD;
 use zeroize::Zeroizing;
 
 use super::directory::{ATTRIBUTES, Directory};
-use super::names::{Named, shown};
+use super::names::{Named, other_domain, shown};
 use super::text::{self, RECORD_BYTES};
 use super::{Entry, Harvest, Place, Refused, Shortfall};
 
@@ -78,6 +78,9 @@ impl Ldif {
         if line.trim_ascii().is_empty() {
             return self.end(harvest);
         }
+        if let Some(url) = line.strip_prefix(b"ref:").or_else(|| line.strip_prefix(b"# ref")) {
+            return self.referral(&String::from_utf8_lossy(url), harvest);
+        }
         // With -L, ldapsearch writes what isn't LDIF as comments.
         let line =
             line.strip_prefix(b"# pagedresults").map_or(line, |_| line.get(2..).unwrap_or(line));
@@ -93,7 +96,15 @@ impl Ldif {
         let name = name.split(';').next().unwrap_or_default();
         let (is_file, value) = match value {
             [b':', b':', value @ ..] => {
-                (false, STANDARD.decode(value.trim_ascii()).unwrap_or_default())
+                let decoded = STANDARD.decode(value.trim_ascii());
+                if decoded.is_err() && (name == "dn" || ATTRIBUTES.contains(&name)) {
+                    harvest.short.push(Shortfall {
+                        source: Arc::clone(&self.source),
+                        what: format!("the value of {name} in line {number} is not valid base64"),
+                        wanted: "the file as it was exported".to_owned(),
+                    });
+                }
+                (false, decoded.unwrap_or_default())
             }
             [b':', b'<', ..] => (true, Vec::new()),
             [_, value @ ..] => (false, value.trim_ascii().to_vec()),
@@ -124,6 +135,16 @@ impl Ldif {
         }
     }
 
+    /// Notes that another domain has entries of its own, as the live reader does.
+    fn referral(&self, url: &str, harvest: &mut Harvest) {
+        let Some(domain) = other_domain(url.trim()) else { return };
+        let (source, domain) = (&self.source, shown(&domain));
+        let note = format!("{source} has no keys of {domain}: ask a domain controller there too");
+        if !harvest.notes.contains(&note) {
+            harvest.notes.push(note);
+        }
+    }
+
     /// An answer ends, though maybe not the file: each page has such an end.
     fn result(&mut self, result: &str, harvest: &mut Harvest) {
         self.is_complete = result.split(' ').next() == Some("0");
@@ -148,7 +169,8 @@ impl Ldif {
             harvest.refused.push(Refused { place, computer, protector: id, why: why.to_owned() });
         } else if !entry.dn.is_empty()
             || entry.attributes.iter().any(|(name, _)| {
-                matches!(name.as_str(), "distinguishedname" | "msfve-recoverypassword")
+                ["distinguishedname", "msfve-recoverypassword", "msfve-recoveryguid"]
+                    .contains(&&**name)
             })
         {
             self.directory.take(entry, harvest);

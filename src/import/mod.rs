@@ -20,6 +20,7 @@ mod saved;
 mod snapd;
 mod table;
 mod text;
+mod unread;
 
 pub use directory::{ATTRIBUTES, Directory};
 pub use found::{Computer, Found, Harvest, Listed, Place, Refused, Shortfall};
@@ -67,7 +68,9 @@ pub fn read(
         keys.take(&name, harvest);
         return Ok(());
     }
-    let mut text = text::open(head, reader);
+    let seen = unread::Seen::default();
+    harvest.handled = unread::Handled::default();
+    let mut text = text::open(head, reader, &seen);
     match format(text.fill_buf().map_err(failed)?) {
         Ok(Format::Json) => json::read(&name, text, columns, harvest),
         Ok(Format::List) => list::read(&name, text, columns, harvest),
@@ -78,7 +81,9 @@ pub fn read(
             let place = Place { source: Arc::clone(&name), line: 1 };
             Err(ReadError::Format { place, what: what.to_owned() })
         }
-    }
+    }?;
+    harvest.short.extend(seen.unread(&name, &harvest.handled));
+    Ok(())
 }
 
 enum Format {
@@ -120,7 +125,7 @@ fn format(head: &[u8]) -> Result<Format, &'static str> {
         return Ok(Format::List);
     }
     let is_table = line.iter().any(|byte| b",;|\t".contains(byte));
-    if !is_table && head.split(|byte| *byte == b'\n').any(|line| key::is_key(&text(line))) {
+    if !is_table && head.split(|byte| *byte == b'\n').any(|line| saved::is_key_line(&text(line))) {
         return Ok(Format::Saved);
     }
     let is_attribute = |byte: &u8| byte.is_ascii_alphanumeric() || b"-;. ".contains(byte);

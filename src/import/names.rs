@@ -5,7 +5,11 @@ use base64::engine::general_purpose::STANDARD;
 use uuid::Uuid;
 
 use super::Computer;
+use super::unread::holds_key;
 use crate::domain::{ProtectorId, Text, Timestamp, VolumeKind};
+
+/// Why a key is refused whose id can't be read, in words that follow a place.
+pub(super) const BROKEN_ID: &str = "has an id that isn't whole: export all 32 digits of it";
 
 /// What a distinguished name says.
 #[derive(Debug, Default, PartialEq, Eq)]
@@ -90,19 +94,23 @@ pub(super) fn id_in_name(text: &str) -> Option<ProtectorId> {
 /// A name as it may be shown: not what stands in a wrong column and may be a key, and nothing that isn't a name.
 pub(super) fn shown(text: &str) -> &str {
     let digits = text.bytes().filter(u8::is_ascii_digit).count();
-    if digits < 40 && Text::name("name", text).is_ok() { text } else { "" }
+    if digits < 40 && !holds_key(text) && Text::name("name", text).is_ok() { text } else { "" }
 }
 
-/// A key id: text with or without braces, or 16 bytes in Microsoft's order, as they are or as programs write bytes: base64, csvde's `X'23632d...'`,
-/// or numbers (`35 99 45 ...`).
-pub(super) fn id(value: &[u8]) -> Option<ProtectorId> {
-    let of_bytes = |bytes: &[u8]| {
-        <[u8; 16]>::try_from(bytes).ok().map(|bytes| ProtectorId::new(Uuid::from_bytes_le(bytes)))
-    };
-    if let Some(id) = of_bytes(value) {
-        return Some(id);
-    }
-    let text = std::str::from_utf8(value).ok()?;
+fn of_bytes(bytes: &[u8]) -> Option<ProtectorId> {
+    <[u8; 16]>::try_from(bytes).ok().map(|bytes| ProtectorId::new(Uuid::from_bytes_le(bytes)))
+}
+
+/// Returns the key id in an attribute of a directory: 16 bytes in Microsoft's order, or text as for
+/// [`id`]. The first 16 characters of a GUID are not taken for its bytes.
+pub(super) fn id_of_attribute(value: &[u8]) -> Option<ProtectorId> {
+    let is_text = value.iter().all(|byte| byte.is_ascii_hexdigit() || b"{-".contains(byte));
+    of_bytes(value).filter(|_| !is_text).or_else(|| id(std::str::from_utf8(value).ok()?))
+}
+
+/// A key id: text with or without braces, or 16 bytes in Microsoft's order as programs write bytes: base64, csvde's `X'23632d...'`, or numbers
+/// (`35 99 45 ...`).
+pub(super) fn id(text: &str) -> Option<ProtectorId> {
     let text = text.trim_matches(|c: char| c.is_whitespace() || "{}\"".contains(c));
     if let Some(hex) = text.strip_prefix("X'").and_then(|text| text.strip_suffix('\'')) {
         return of_bytes(&hex::decode(hex).ok()?);
@@ -158,14 +166,33 @@ pub(super) fn time(text: &str) -> Option<Timestamp> {
     u64::try_from(time?.as_millisecond()).ok().map(Timestamp::from_millis)
 }
 
-/// What a volume is used for, in the words or numbers of MBAM and Entra.
-pub(super) fn volume_kind(text: &str) -> VolumeKind {
+/// What a volume is used for, in the words or numbers of MBAM and Entra; `None` for other text.
+pub(super) fn volume_kind(text: &str) -> Option<VolumeKind> {
     let text = text.trim().to_ascii_lowercase();
     if text == "2" || text.contains("fixed") {
-        VolumeKind::FixedData
+        Some(VolumeKind::FixedData)
     } else if text == "3" || text.contains("remov") {
-        VolumeKind::RemovableData
+        Some(VolumeKind::RemovableData)
     } else {
-        VolumeKind::OperatingSystem
+        let is_system =
+            text == "0" || text == "1" || text.starts_with("os") || text.contains("system");
+        is_system.then_some(VolumeKind::OperatingSystem)
     }
+}
+
+/// Returns the value of a column that holds yes or no; `None` for other text.
+pub(super) fn flag(text: &str) -> Option<bool> {
+    match text.to_ascii_lowercase().as_str() {
+        "1" | "true" | "yes" => Some(true),
+        "0" | "false" | "no" => Some(false),
+        _ => None,
+    }
+}
+
+/// The domain that a reference leads to; `None` if it is one of the partitions without computers, which each domain has.
+pub(super) fn other_domain(url: &str) -> Option<String> {
+    let (_, dn) = url.split_once("://")?.1.split_once('/')?;
+    let dn = dn.split('?').next()?.replace("dc=", "DC=");
+    let own = ["CN=", "DC=DomainDnsZones,", "DC=ForestDnsZones,"];
+    (!own.iter().any(|own| dn.starts_with(own))).then(|| dn.replace("DC=", "").replace(',', "."))
 }

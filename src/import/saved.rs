@@ -6,21 +6,56 @@ use std::sync::Arc;
 use super::key::{self, About, is_key};
 use super::{Computer, Harvest, Place, names, text};
 
+/// What an English `manage-bde` prints above the id of a recovery password.
+const HEADING: &str = "Numerical Password:";
+const UNLOCKED: &str = "the output of manage-bde for the unlocked volume, run as an administrator";
+
+/// Returns whether a line is a BitLocker recovery password, whole or damaged.
+pub(super) fn is_key_line(line: &str) -> bool {
+    let line = line.trim();
+    let is_groups = line.bytes().all(|byte| byte.is_ascii_digit() || byte == b'-')
+        && line.split('-').filter(|group| group.len() == 6).count() >= 2;
+    is_groups || is_key(line)
+}
+
+/// Returns whether a word begins like a GUID.
+fn is_like_id(word: &str) -> bool {
+    let (first, _) = word.trim_start_matches('{').split_once('-').unwrap_or_default();
+    first.len() == 8 && first.bytes().all(|byte| byte.is_ascii_hexdigit())
+}
+
 /// Reads all keys of a file. Whose they are doesn't stand there.
 pub(super) fn read(
     source: &Arc<str>,
     text: &mut impl BufRead,
     harvest: &mut Harvest,
 ) -> io::Result<()> {
-    let mut id = None;
+    // The id of the next key; `Err` if it is damaged.
+    let (mut id, mut is_password) = (Ok(None), false);
     for line in 1.. {
         let Some(bytes) = text::line(text)? else { break };
         let words = String::from_utf8_lossy(&bytes);
-        if is_key(&words) {
-            let place = Place { source: Arc::clone(source), line };
-            key::take(About::new(place, Computer::default(), id.take()), &words, harvest);
+        let about =
+            |id| About::new(Place { source: Arc::clone(source), line }, Computer::default(), id);
+        if is_key_line(&words) {
+            match std::mem::replace(&mut id, Ok(None)) {
+                Ok(id) => key::take(about(id), &words, harvest),
+                Err(why) => about(None).refuse_key(&words, why, harvest),
+            }
+        } else if words.trim() == HEADING {
+            (id, is_password) = (Ok(None), true);
         } else if let Some(word) = words.split_whitespace().last() {
-            id = names::id(word.as_bytes()).or(id);
+            match names::id(word) {
+                Some(found) => {
+                    id = Ok(Some(found));
+                    // Reported unless a source has this key.
+                    if std::mem::take(&mut is_password) {
+                        about(Some(found)).list(found, UNLOCKED, harvest);
+                    }
+                }
+                None if is_like_id(word) => (id, is_password) = (Err(names::BROKEN_ID), false),
+                None => {}
+            }
         }
     }
     Ok(())

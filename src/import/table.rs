@@ -7,7 +7,7 @@ use super::directory::RIGHT;
 use super::key::{self, About, is_key, is_number, is_snapd};
 use super::names::{self, Named};
 use super::{Computer, Harvest, Row, Shortfall};
-use crate::domain::ProtectorId;
+use crate::domain::{ProtectorId, VolumeKind};
 
 /// What is looked for, and the columns that hold it in exports that were seen, best first: in lower case, letters and digits only.
 const FIELDS: [(&str, &[&str]); 11] = [
@@ -93,6 +93,8 @@ const LIMITS: [u64; 2] = [1000, 10_000];
 /// Most keys in one cell. What has more parts is something else.
 const CELL_KEYS: usize = 100;
 
+const MORE_CELLS: &str = "is in a row with more cells than the table has columns: put cells that hold the separator in quotes";
+const TYPE_NAME: &str = "has the name of a type, such as System.Byte[], for its id: export the id as text, or the object's name";
 const OPEN: &str = "ConfigMgr: the node on which the database's master key is open, as after a failover it isn't; else an account that may read keys";
 const SELECT: &str = "a request for each key: GET /informationProtection/bitlocker/recoveryKeys/{id}?$select=key, as the list has none";
 
@@ -109,15 +111,15 @@ pub struct Table<'a> {
     columns: BTreeMap<&'static str, usize>,
     rows: u64,
     with_key: u64,
-    /// Whether a key stands in a cell with other things, where none is read.
-    hides_key: bool,
+    /// For each column with values that can't be interpreted: how many, and the first one's line.
+    ignored: BTreeMap<String, (u64, u64)>,
 }
 
 impl<'a> Table<'a> {
     /// A table whose columns are not known yet.
     pub fn new(source: Arc<str>, chosen: &'a Columns) -> Self {
         let (names, columns) = (Vec::new(), BTreeMap::new());
-        Self { source, chosen, names, columns, rows: 0, with_key: 0, hides_key: false }
+        Self { source, chosen, names, columns, rows: 0, with_key: 0, ignored: BTreeMap::new() }
     }
 
     /// Takes the names of the columns of all rows that follow.
@@ -162,9 +164,8 @@ impl<'a> Table<'a> {
                 .iter()
                 .position(|cell| cell.as_ref().is_some_and(|cell| is_key(cell) || is_snapd(cell)));
             self.columns.extend(key.map(|key| ("key", key)));
-            let cells = row.cells.iter().flatten();
-            self.hides_key |= key.is_none() && cells.into_iter().any(|cell| holds_key(cell));
         }
+        self.count_ignored(row);
         let cell = |field: &str| cell(&self.columns, row, field);
         let dn = Named::new(cell("dn").unwrap_or_default());
         let name = row.cells.iter().flatten().find(|cell| names::id_in_name(cell).is_some());
@@ -172,66 +173,146 @@ impl<'a> Table<'a> {
         let in_name = dn.id.or_else(|| names::id_in_name(name));
         let created = cell("time").and_then(names::time).or(dn.created);
         let about = |protector| About {
-            volume_kind: names::volume_kind(cell("kind").unwrap_or_default()),
+            volume_kind: cell("kind")
+                .and_then(names::volume_kind)
+                .unwrap_or(VolumeKind::OperatingSystem),
             created: created.or_else(|| names::time(name)),
-            disclosed: cell("disclosed")
-                .is_some_and(|cell| ["1", "true", "yes"].contains(&&*cell.to_lowercase())),
+            disclosed: cell("disclosed").and_then(names::flag).unwrap_or(false),
             ..About::new(row.place.clone(), computer(&cell, &dn.computer), protector)
         };
         let Some(text) = cell("key") else {
-            let id = cell("id").and_then(|id| names::id(id.as_bytes())).or(in_name);
-            return self.without_key(about(id), row, harvest);
+            return match self.listed_ids(row, in_name) {
+                Ok(ids) if ids.is_empty() => self.without_key(&about(None), row, harvest),
+                Ok(ids) => {
+                    ids.into_iter().for_each(|id| about(Some(id)).list(id, self.wanted(), harvest))
+                }
+                Err(why) => about(None).refuse(format!("is missing, and {why}"), harvest),
+            };
         };
         self.with_key = self.with_key.saturating_add(1);
-        let (keys, ids) = (split(text), split(cell("id").unwrap_or_default()));
+        if text.ends_with("...}") || text.ends_with("…}") {
+            harvest.short.push(Shortfall {
+                source: Arc::clone(&self.source),
+                what: format!("the list of keys in line {} is cut off", row.place.line),
+                wanted: "all of it (PowerShell: $FormatEnumerationLimit = -1)".to_owned(),
+            });
+        }
+        let keys = split(text);
+        let ids = self.pair(row, &keys, in_name);
         for (at, key) in keys.iter().enumerate() {
-            let id = ids.get(at).filter(|_| ids.len() == keys.len());
-            // What snapd calls a key's id is none that anybody asks by.
-            let id = id.filter(|id| !is_snapd(key) || names::id(id.as_bytes()).is_some());
-            let in_name = in_name.filter(|_| keys.len() == 1);
-            match self.id(id.copied().unwrap_or_default(), in_name) {
-                Ok(id) => key::take(about(id), key, harvest),
-                Err(why) => {
-                    let why = key::fault(key).unwrap_or_else(|| why.to_owned());
-                    about(in_name).refuse(why, harvest);
-                }
+            match &ids {
+                Ok(ids) => key::take(about(ids.get(at).copied()), key, harvest),
+                Err(why) => about(in_name).refuse_key(key, why, harvest),
             }
         }
     }
 
-    /// The id of a key, by its own column and by the name of its object in a directory.
-    fn id(
-        &self,
-        text: &str,
-        in_name: Option<ProtectorId>,
-    ) -> Result<Option<ProtectorId>, &'static str> {
-        let id = names::id(text.as_bytes());
-        // PowerShell writes "System.Byte[]" for bytes; and a column "id" may number the rows.
-        let is_other = text.is_empty()
-            || text.starts_with("System.")
-            || self
-                .columns
-                .get("id")
-                .and_then(|id| self.names.get(*id))
-                .is_some_and(|name| plain(name) == "id");
-        if id.is_none() && in_name.is_none() && !is_other {
-            return Err("its id isn't whole: export all 32 digits of it");
+    /// Counts the values of a row that describe its key and can't be interpreted.
+    fn count_ignored(&mut self, row: &Row) {
+        let cell = |field: &str| cell(&self.columns, row, field);
+        for (field, is_ignored) in [
+            ("time", cell("time").is_some_and(|text| names::time(text).is_none())),
+            ("kind", cell("kind").is_some_and(|text| names::volume_kind(text).is_none())),
+            ("disclosed", cell("disclosed").is_some_and(|text| names::flag(text).is_none())),
+        ] {
+            if is_ignored && cell("key").is_some() {
+                let column = names::shown(self.name_of(field)).to_owned();
+                self.ignored.entry(column).or_insert((0, row.place.line)).0 += 1;
+            }
         }
-        names::same_id(id, in_name)
     }
 
-    fn without_key(&self, about: About, row: &Row, harvest: &mut Harvest) {
-        let has = |field: &str| self.columns.contains_key(field);
-        if let Some(id) = about.protector.filter(|_| has("key") || has("kind")) {
-            let wanted = if has("dn") {
-                RIGHT
-            } else if has("device") {
-                SELECT
-            } else {
-                OPEN
-            };
-            return about.list(id, wanted, harvest);
+    /// Returns the name of the column for a field; empty if there is none.
+    fn name_of(&self, field: &str) -> &str {
+        self.columns.get(field).and_then(|at| self.names.get(*at)).map_or("", String::as_str)
+    }
+
+    /// Returns whether the id column is just called "id", so that it may identify something else.
+    fn has_generic_id(&self) -> bool {
+        !self.chosen.contains_key("id") && plain(self.name_of("id")) == "id"
+    }
+
+    /// Returns the key ids of a row, from the id column and from the name of its directory object.
+    fn ids(
+        &self,
+        row: &Row,
+        in_name: Option<ProtectorId>,
+    ) -> Result<Vec<ProtectorId>, &'static str> {
+        let Some(text) = cell(&self.columns, row, "id") else { return Ok(Vec::from_iter(in_name)) };
+        let ids = match names::id(text) {
+            Some(id) => Some(vec![id]),
+            None => split(text).into_iter().map(names::id).collect(),
+        };
+        let is_row_number = || {
+            self.has_generic_id()
+                && text.len() < 8
+                && text.bytes().all(|byte| byte.is_ascii_digit())
+        };
+        match ids {
+            Some(ids) if in_name.is_none_or(|id| ids.contains(&id)) => Ok(ids),
+            Some(ids) => names::same_id(ids.first().copied(), in_name).map(|_| ids),
+            None if in_name.is_some() || is_row_number() => Ok(Vec::from_iter(in_name)),
+            None if text.starts_with("System.") => Err(TYPE_NAME),
+            None => Err(names::BROKEN_ID),
         }
+    }
+
+    /// Returns one id for each of a row's keys, or none at all if the row has no ids. An error is
+    /// the reason to refuse all of its keys: a guess could store a key under another key's id.
+    fn pair(
+        &self,
+        row: &Row,
+        keys: &[&str],
+        in_name: Option<ProtectorId>,
+    ) -> Result<Vec<ProtectorId>, String> {
+        if row.cells.iter().skip(self.names.len()).flatten().any(|cell| !cell.trim().is_empty()) {
+            return Err(MORE_CELLS.to_owned());
+        }
+        let ids = match self.ids(row, in_name) {
+            // What snapd calls a key's id is none that anybody asks by.
+            Err(_) if keys.iter().all(|key| is_snapd(key)) => Vec::new(),
+            ids => ids?,
+        };
+        if ids.is_empty() || ids.len() == keys.len() {
+            return Ok(ids);
+        }
+        Err(format!(
+            "can't be matched with an id (ids: {}, keys: {}): export one row for each key",
+            ids.len(),
+            keys.len()
+        ))
+    }
+
+    /// Returns the ids of the keys that a row without a key names.
+    fn listed_ids(
+        &self,
+        row: &Row,
+        in_name: Option<ProtectorId>,
+    ) -> Result<Vec<ProtectorId>, &'static str> {
+        let ids = self.ids(row, in_name);
+        if !self.has_generic_id() {
+            return ids;
+        }
+        // In a list of computers, "id" identifies the computer.
+        let is_of_keys = ["key", "kind"].iter().any(|field| self.columns.contains_key(field));
+        Ok(ids.ok().filter(|_| is_of_keys).unwrap_or_else(|| Vec::from_iter(in_name)))
+    }
+
+    /// Returns what it takes to get the keys that this table names without giving them.
+    fn wanted(&self) -> &'static str {
+        if self.columns.contains_key("dn") {
+            RIGHT
+        } else if self.columns.contains_key("device") {
+            SELECT
+        } else if self.columns.contains_key("key") {
+            OPEN
+        } else {
+            "a column with the keys; name it with --column key=NAME"
+        }
+    }
+
+    fn without_key(&self, about: &About, row: &Row, harvest: &mut Harvest) {
+        let has = |field: &str| self.columns.contains_key(field);
         let cell = |field: &str| cell(&self.columns, row, field);
         if let Some(device) = cell("device") {
             harvest.known_as.insert(unnamed(device), about.computer.clone());
@@ -256,11 +337,6 @@ impl<'a> Table<'a> {
         } else if self.columns.contains_key("key") && self.with_key == 0 {
             let right = if self.columns.contains_key("dn") { RIGHT } else { OPEN };
             short(format!("all {} rows lack the key", self.rows), right);
-        } else if self.hides_key {
-            short(
-                "recovery keys stand in it, but in no column of their own".to_owned(),
-                "a CSV with the key, its id and the computer in columns with names",
-            );
         } else if !["key", "device", "kind"].iter().any(|field| self.columns.contains_key(field)) {
             harvest.notes.push(format!(
                 "{}: no column has a name or content by which it holds keys, so that this is taken for a list of computers. If one does, name it \
@@ -281,6 +357,12 @@ impl<'a> Table<'a> {
                 self.source
             ));
         }
+        for (column, (count, line)) in &self.ignored {
+            harvest.notes.push(format!(
+                "{}: values in the column {column:?} that can't be interpreted and are ignored: {count}, the first in line {line}.",
+                self.source
+            ));
+        }
         if LIMITS.contains(&self.rows) {
             let what = format!(
                 "it has exactly {} rows, at which scripts and servers cut a table off",
@@ -289,12 +371,6 @@ impl<'a> Table<'a> {
             short(what, "a query without a limit, such as TOP (1000)");
         }
     }
-}
-
-/// Whether a key stands among other words.
-fn holds_key(text: &str) -> bool {
-    let mut words = text.split(|c: char| !c.is_ascii_digit() && c != '-');
-    words.any(|word| word.len() < text.len() && (is_key(word) || is_snapd(word)))
 }
 
 fn plain(name: &str) -> String {
@@ -313,10 +389,10 @@ fn split(text: &str) -> Vec<&str> {
         text.split(between).map(str::trim).filter(|part| !part.is_empty()).collect()
     };
     let words = parts(|c| c.is_whitespace() || ",;|".contains(c));
-    if words.iter().all(|word| matches!(word.matches('-').count(), 4 | 7)) {
+    if !words.is_empty() && words.iter().all(|word| matches!(word.matches('-').count(), 4 | 7)) {
         return words;
     }
-    if is_number(text) || is_key(text) || words.len() > CELL_KEYS {
+    if words.is_empty() || is_number(text) || is_key(text) || words.len() > CELL_KEYS {
         vec![text]
     } else {
         parts(|c| ",;|".contains(c))

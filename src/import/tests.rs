@@ -5,6 +5,7 @@ use proptest::prelude::*;
 use super::*;
 use crate::domain::{ProtectorKind, RecoveryKey, VolumeKind};
 
+mod misfits;
 mod snapd;
 mod tables;
 
@@ -167,9 +168,9 @@ fn an_id_is_the_same_as_text_and_as_bytes_in_any_spelling() {
         "I2Mt9bAeqkuGieyRR+SxMQ==",
         "35 99 45 245 176 30 170 75 134 137 236 145 71 228 177 49",
     ] {
-        assert_eq!(names::id(text.as_bytes()).unwrap().to_string(), ID, "{text}");
+        assert_eq!(names::id(text).unwrap().to_string(), ID, "{text}");
     }
-    assert!(names::id(b"System.Byte[]").is_none() && names::id(b"f52d6323").is_none());
+    assert!(names::id("System.Byte[]").is_none() && names::id("f52d6323").is_none());
 }
 
 #[test]

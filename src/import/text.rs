@@ -6,6 +6,8 @@ use std::rc::Rc;
 
 use zeroize::Zeroizing;
 
+use super::unread::Seen;
+
 /// What is looked at to recognise a file, in bytes.
 pub(super) const HEAD_BYTES: usize = 64 * 1024;
 /// Longest record (an entry, a row, an object), in bytes. A computer with all its attributes has some 20 kB.
@@ -21,8 +23,8 @@ pub(super) fn head(reader: &mut impl Read) -> io::Result<Vec<u8>> {
     Ok(head)
 }
 
-/// Opens the text of a source, whose [`head`] was read. That is in the buffer at once.
-pub(super) fn open<'a>(mut head: Vec<u8>, reader: impl Read + 'a) -> Text<'a> {
+/// Opens the text of a source, whose [`head`] was read. That is in the buffer at once. `seen` collects the keys in the text.
+pub(super) fn open<'a>(mut head: Vec<u8>, reader: impl Read + 'a, seen: &Seen) -> Text<'a> {
     let (mark, unit): (usize, Option<Unit>) = match head.as_slice() {
         [0xef, 0xbb, 0xbf, ..] => (3, None),
         [0xff, 0xfe, ..] => (2, Some(u16::from_le_bytes)),
@@ -36,7 +38,7 @@ pub(super) fn open<'a>(mut head: Vec<u8>, reader: impl Read + 'a) -> Text<'a> {
         Some(unit) => Box::new(Utf16 { bytes, unit, left: Vec::new(), text: Cursor::default() }),
         None => Box::new(bytes),
     };
-    BufReader::with_capacity(HEAD_BYTES, text)
+    BufReader::with_capacity(HEAD_BYTES, Box::new(seen.watch(text)))
 }
 
 type Unit = fn([u8; 2]) -> u16;

@@ -83,6 +83,17 @@ async fn each_repaired_key_is_named_and_refused_ones_are_counted_by_their_causes
     }
     let listed = harness.run(&mia, &["import", file, "-o", "json"]).await.ends_with(7).json();
     assert_eq!(listed["repaired"][0]["computer"], "PC-1", "{listed}");
+    assert_eq!(listed["without_id"][0]["computer"], "PC-1", "{listed}");
+
+    // One password can't be matched with two ids, so it is neither imported nor counted as present.
+    let ids = "f52d6323-1eb0-4baa-8689-ec9147e4b131;2b881443-1183-4d59-af13-8600c90be12a";
+    let key = "427438-052107-078254-570911-549054-504603-100254-219252";
+    write_file(file.as_ref(), format!("Computer,KeyId,Key\nPC-4,{ids},{key}\n").as_bytes());
+    for mode in ["--yes", "--compare"] {
+        let printed = harness.run(&mia, &["import", file, mode]).await.ends_with(7).stdout();
+        assert!(printed.contains("line 2: the key of PC-4 can't be matched"), "{printed}");
+    }
+    harness.run(&harness.help_desk, &["key", "find", "PC-4"]).await.ends_with(4);
 }
 
 #[tokio::test(flavor = "multi_thread")]

@@ -35,7 +35,7 @@ pub(super) struct ImportArgs {
     /// Import them. Without this it is only said what would become of them
     #[arg(long)]
     yes: bool,
-    /// List the keys that the files have and the servers don't; exit code 6 if there are any
+    /// List the keys that the files have and the servers don't; exit code 6 if there are any, and otherwise 7 if a key is refused. An incomplete source always gives 7
     #[arg(long, conflicts_with = "yes")]
     compare: bool,
 }
@@ -52,6 +52,8 @@ struct ImportView {
     known: usize,
     repaired: Vec<RepairedView>,
     refused: Vec<RefusedView>,
+    /// Keys whose source has no id: they are found by their computer only.
+    without_id: Vec<WithoutIdView>,
     /// Computers without any key in the sources.
     without_key: Vec<String>,
     /// Signs that a source has more than it gave.
@@ -76,6 +78,12 @@ struct RefusedView {
     computer: String,
     protector_id: Option<ProtectorId>,
     why: String,
+}
+
+#[derive(Debug, Serialize)]
+struct WithoutIdView {
+    place: String,
+    computer: String,
 }
 
 #[derive(Debug, Serialize)]
@@ -120,6 +128,7 @@ impl Show for ImportView {
             ("there already", self.known.to_string()),
             ("repaired", self.repaired.len().to_string()),
             ("refused", self.refused.len().to_string()),
+            ("without an id", self.without_id.len().to_string()),
             ("computers", self.computers.to_string()),
             ("computers without a key", self.without_key.len().to_string()),
         ]);
@@ -135,6 +144,12 @@ impl Show for ImportView {
             .repaired
             .iter()
             .map(|one| format!("repaired: {}: {}", key(&one.place, &one.computer), one.what));
+        let without_id = self.without_id.iter().map(|one| {
+            format!(
+                "without an id: {} is found by its computer only",
+                key(&one.place, &one.computer)
+            )
+        });
         let missing = self.missing.iter().flatten();
         let missing =
             missing.map(|key| format!("not here: key {} of {}", key.protector_id, key.computer));
@@ -144,6 +159,7 @@ impl Show for ImportView {
             refused.collect(),
             self.causes(),
             repaired.collect(),
+            without_id.collect(),
             missing.collect(),
             without.collect(),
             notes.collect(),
@@ -221,6 +237,9 @@ async fn send(
         let protector_id = found.protector;
         match Item::new(found, &mut view.notes) {
             Ok(item) => {
+                if protector_id.is_none() {
+                    view.without_id.push(WithoutIdView { place, computer });
+                }
                 if parts.last().is_none_or(|part| part.len() >= PART) {
                     parts.push(Vec::new());
                 }
@@ -337,7 +356,9 @@ async fn send_part(
             .collect();
         let keys = Arc::new(keys);
         let outcomes = client.import(Arc::clone(&keys), dry_run).await?;
-        let keys = Arc::into_inner(keys).unwrap_or_default();
+        let keys = Arc::into_inner(keys).ok_or_else(|| {
+            CliError::failed("the outcome of some keys is unknown: run the import again")
+        })?;
         for (((place, number), mut key), outcome) in about.into_iter().zip(keys).zip(outcomes) {
             if outcome == ImportOutcome::Different && (1..COMPUTER_KEYS).contains(&number) {
                 let number = number + 1;

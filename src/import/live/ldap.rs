@@ -17,6 +17,7 @@ use tokio::task::JoinSet;
 use zeroize::Zeroizing;
 
 use crate::domain::Fingerprint;
+use crate::import::names::other_domain;
 use crate::import::{Entry, Harvest, Place, Shortfall};
 
 /// Entries in one answer; a domain controller gives no more.
@@ -166,14 +167,6 @@ fn is_recovery_key(dn: &str) -> bool {
     let time = |at: usize, c: u8| name.as_bytes().get(at) == Some(&c);
     let id = name.split_once('{').and_then(|(_, rest)| rest.split_once('}'));
     time(4, b'-') && time(10, b'T') && id.is_some_and(|(id, _)| uuid::Uuid::try_parse(id).is_ok())
-}
-
-/// The domain that a reference leads to; `None` if it is one of the partitions without computers, which each domain has.
-fn other_domain(url: &str) -> Option<String> {
-    let (_, dn) = url.split_once("://")?.1.split_once('/')?;
-    let dn = dn.split('?').next()?;
-    let own = ["CN=", "DC=DomainDnsZones,", "DC=ForestDnsZones,"];
-    (!own.iter().any(|own| dn.starts_with(own))).then(|| dn.replace("DC=", "").replace(',', "."))
 }
 
 /// What an answer to a search is made of.

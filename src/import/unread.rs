@@ -1,0 +1,151 @@
+//! The safety net behind all readers: a key that is in a file and that its reader neither took nor
+//! refused is reported, wherever it is. That covers a second key column, an unknown JSON field, a
+//! comment, and whatever a reader does not expect.
+
+use std::cell::RefCell;
+use std::collections::{BTreeMap, BTreeSet};
+use std::fmt;
+use std::hash::{DefaultHasher, Hasher as _};
+use std::io::{self, Read};
+use std::rc::Rc;
+use std::sync::Arc;
+
+use zeroize::Zeroizing;
+
+use super::Shortfall;
+use super::key::is_key;
+
+/// The length of the longest key, which is systemd's, in bytes.
+const MAX_KEY_BYTES: usize = 71;
+/// The most line numbers that a report lists.
+const MAX_LINES: usize = 20;
+
+/// Returns a hash of a word that has the shape of a recovery key, valid or not. The first and last
+/// groups are left out, because a line break may have cut them.
+fn fingerprint(word: &[u8]) -> Option<u64> {
+    if !(40..=MAX_KEY_BYTES).contains(&word.len()) {
+        return None;
+    }
+    let groups: Vec<&[u8]> = if word.len() == 48 && !word.contains(&b'-') {
+        let is_whole = std::str::from_utf8(word).is_ok_and(is_key) && !word.ends_with(&[b'0'; 12]);
+        word.chunks(6).filter(|_| is_whole).collect()
+    } else {
+        word.split(|byte| *byte == b'-').collect()
+    };
+    let [_, middle @ .., _] = <[&[u8]; 8]>::try_from(groups).ok()?;
+    let is_digits = |group: &&[u8]| group.iter().all(u8::is_ascii_digit);
+    let is_letters = |group: &&[u8]| group.len() == 8 && group.iter().all(u8::is_ascii_alphabetic);
+    (middle.iter().all(is_digits) || middle.iter().all(is_letters)).then(|| {
+        let mut hasher = DefaultHasher::new();
+        middle.iter().for_each(|group| hasher.write(group));
+        hasher.finish()
+    })
+}
+
+/// Splits a stream of bytes into words, and calls back for those that look like keys.
+#[derive(Default)]
+struct Words {
+    word: Zeroizing<Vec<u8>>,
+    lines: u64,
+    is_escaped: bool,
+}
+
+impl Words {
+    fn push(&mut self, bytes: &[u8], mut found: impl FnMut(u64, u64)) {
+        for byte in bytes {
+            // JSON writes a line break as `\n`, whose letter is no part of the next word.
+            let is_escape = self.is_escaped && b"nrt".contains(byte);
+            self.is_escaped = *byte == b'\\';
+            if (byte.is_ascii_alphanumeric() || *byte == b'-') && !is_escape {
+                if self.word.len() <= MAX_KEY_BYTES {
+                    self.word.push(*byte);
+                }
+                continue;
+            }
+            if let Some(key) = fingerprint(&self.word) {
+                found(key, self.lines + 1);
+            }
+            self.word.clear();
+            self.lines += u64::from(*byte == b'\n');
+        }
+    }
+}
+
+fn each_key(text: &str, mut found: impl FnMut(u64)) {
+    let mut words = Words::default();
+    words.push(text.as_bytes(), |key, _| found(key));
+    words.push(b" ", |key, _| found(key));
+}
+
+/// Returns whether the text contains a word that looks like a recovery key.
+pub(super) fn holds_key(text: &str) -> bool {
+    let mut holds = false;
+    each_key(text, |_| holds = true);
+    holds
+}
+
+/// The keys that a reader has taken or refused.
+#[derive(Default)]
+pub(super) struct Handled(BTreeSet<u64>);
+
+impl Handled {
+    /// Adds every key in `text`.
+    pub(super) fn add(&mut self, text: &str) {
+        each_key(text, |key| {
+            self.0.insert(key);
+        });
+    }
+}
+
+impl fmt::Debug for Handled {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        write!(f, "{} keys", self.0.len())
+    }
+}
+
+/// The keys in the text of a file, each with its first line.
+#[derive(Clone, Default)]
+pub(super) struct Seen(Rc<RefCell<BTreeMap<u64, u64>>>);
+
+impl Seen {
+    /// Wraps UTF-8 text, so that the keys in it are noted while it is read.
+    pub(super) fn watch<R: Read>(&self, text: R) -> impl Read + use<R> {
+        Watched { text, words: Words::default(), seen: self.clone() }
+    }
+
+    /// Returns the report on the keys that were seen and not handled, if there are any.
+    pub(super) fn unread(&self, source: &Arc<str>, handled: &Handled) -> Option<Shortfall> {
+        let seen = self.0.borrow();
+        let unread = seen.iter().filter(|(key, _)| !handled.0.contains(key));
+        let count = unread.clone().count();
+        let lines: BTreeSet<u64> = unread.map(|(_, line)| *line).collect();
+        let lines: Vec<String> = lines.iter().take(MAX_LINES).map(u64::to_string).collect();
+        (count > 0).then(|| Shortfall {
+            source: Arc::clone(source),
+            what: format!(
+                "recovery keys that were not read, because they are in no column of their own or in a second one: {count} (line {})",
+                lines.join(", ")
+            ),
+            wanted: "a CSV with one row for each key, and the key, its id and the computer in columns with names".to_owned(),
+        })
+    }
+}
+
+struct Watched<R> {
+    text: R,
+    words: Words,
+    seen: Seen,
+}
+
+impl<R: Read> Read for Watched<R> {
+    fn read(&mut self, buffer: &mut [u8]) -> io::Result<usize> {
+        let count = self.text.read(buffer)?;
+        let is_end = count == 0 && !buffer.is_empty();
+        let bytes: &[u8] = if is_end { b" " } else { buffer.get(..count).unwrap_or_default() };
+        let mut seen = self.seen.0.borrow_mut();
+        self.words.push(bytes, |key, line| {
+            seen.entry(key).or_insert(line);
+        });
+        Ok(count)
+    }
+}
