@@ -15,6 +15,7 @@ fn main() -> Result<(), Box<dyn std::error::Error>> {
         "holdfast/v1/recovery.proto",
         "holdfast/v1/report.proto",
         "holdfast/v1/disclosure.proto",
+        "holdfast/v1/change.proto",
         "holdfast/v1/audit.proto",
         "holdfast/v1/backup.proto",
         "holdfast/v1/admin.proto",

@@ -166,6 +166,14 @@ groups:
         labels: { severity: ticket }
         annotations:
           summary: "Quotas of disclosures are lifted."
+      - alert: HoldfastDualControlLoosening
+        # The second half catches a change that was proposed and approved between two scrapes.
+        expr: >
+          max by (job) (holdfast_changes_pending) > 0
+          or max by (job) (holdfast_changes_proposed) > max by (job) (holdfast_changes_proposed offset 1h)
+        labels: { severity: page }
+        annotations:
+          summary: "An administrator has proposed to loosen dual control. Unless it is cancelled, the change takes effect within 24 hours."
       - alert: HoldfastProviderKeysOld
         # A server that has read none since its start has no age.
         expr: holdfast_oidc_keys_age_seconds > 900 or (holdfast_oidc_key_failures_total > 0 unless holdfast_oidc_keys_age_seconds)

@@ -123,6 +123,28 @@ tests:
             exp_annotations:
               summary: "Nothing shows that the collector has what a sent: somebody on the way could have dropped it."
 
+  - name: one change waits for two hours, and a later one is approved between two scrapes
+    interval: 1m
+    input_series:
+      - { series: 'holdfast_changes_pending{job="holdfast", instance="a"}', values: "0x69 1x119 0x200" }
+      - { series: 'holdfast_changes_proposed{job="holdfast", instance="a"}', values: "4x69 5x179 6x140" }
+    alert_rule_test:
+      - { eval_time: 69m, alertname: HoldfastDualControlLoosening }
+      - eval_time: 189m
+        alertname: HoldfastDualControlLoosening
+        exp_alerts:
+          - exp_labels: { severity: page, job: holdfast }
+            exp_annotations:
+              summary: "An administrator has proposed to loosen dual control. Unless it is cancelled, the change takes effect within 24 hours."
+      - { eval_time: 190m, alertname: HoldfastDualControlLoosening }
+      - eval_time: 250m
+        alertname: HoldfastDualControlLoosening
+        exp_alerts:
+          - exp_labels: { severity: page, job: holdfast }
+            exp_annotations:
+              summary: "An administrator has proposed to loosen dual control. Unless it is cancelled, the change takes effect within 24 hours."
+      - { eval_time: 310m, alertname: HoldfastDualControlLoosening }
+
   - name: no server can reach the place for backups
     interval: 1h
     input_series:

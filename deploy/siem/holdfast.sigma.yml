@@ -58,3 +58,13 @@ detection:
     time|contains: ['T20:', 'T21:', 'T22:', 'T23:', 'T00:', 'T01:', 'T02:', 'T03:', 'T04:', 'T05:']
   condition: disclosed and at_night
 level: medium
+---
+title: An administrator proposed to loosen dual control
+id: 0d0c1c70-5a0a-4d3a-a6c1-3f7d4b1f6a06
+description: The change takes effect after 24 hours unless an administrator cancels it (holdfast change list).
+status: stable
+logsource: { product: holdfast, service: audit }
+detection:
+  proposed: { action: change-propose, outcome: ok }
+  condition: proposed
+level: high

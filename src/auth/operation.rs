@@ -75,6 +75,9 @@ operations! {
     ProposeMassRecovery: Has(ChangeDisclosureControls);
     ConfirmMassRecovery: Has(ChangeDisclosureControls);
     EndMassRecovery: Has(ChangeDisclosureControls);
+    ListChanges: Has(ReadPendingChanges);
+    ApproveChange: Has(DecidePendingChanges);
+    CancelChange: Has(DecidePendingChanges);
 
     CreateBackup: Has(ChangeCluster);
 

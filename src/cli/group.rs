@@ -36,8 +36,8 @@ pub(super) struct GroupArgs {
 pub(super) async fn run(context: &Context, command: GroupCommand) -> Done {
     let client = context.connection.client()?;
     match command {
-        GroupCommand::Add(args) => change(context, &client, args, true).await?,
-        GroupCommand::Remove(args) => change(context, &client, args, false).await?,
+        GroupCommand::Add(args) => return change(context, &client, args, true).await,
+        GroupCommand::Remove(args) => return change(context, &client, args, false).await,
         GroupCommand::List { device } => {
             let device = device.id(&client).await?;
             let groups = client.device_groups(device).await?;
@@ -53,7 +53,7 @@ async fn change(
     client: &Client,
     GroupArgs { group, devices }: GroupArgs,
     into: bool,
-) -> Result<(), CliError> {
+) -> Done {
     let mut done = ChangesView { group: group.to_string(), into, devices: Vec::new() };
     let all = devices.len();
     // All names first: nothing is done if one of them is nobody's.
@@ -67,14 +67,20 @@ async fn change(
         } else {
             client.remove_from_group(device, &group).await
         };
-        let changed = changed.map_err(|error| {
-            let mut error = CliError::from(error);
-            error.add(format!("{} of {all} devices are done: repeat it", done.devices.len()));
-            error
-        })?;
-        done.devices.push(ChangeView { device_id: device.to_string(), changed });
+        let (changed, pending) = match changed {
+            Ok(changed) => (changed, None),
+            Err(error) if error.is_pending() => (false, Some(error.to_string())),
+            Err(error) => {
+                let mut error = CliError::from(error);
+                error.add(format!("{} of {all} devices are done: repeat it", done.devices.len()));
+                return Err(error);
+            }
+        };
+        done.devices.push(ChangeView { device_id: device.to_string(), changed, pending });
     }
-    context.printer.print(&done)
+    context.printer.print(&done)?;
+    let is_pending = done.devices.iter().any(|device| device.pending.is_some());
+    Ok(if is_pending { Exit::Pending } else { Exit::Ok })
 }
 
 /// Devices that are in a group now, or are not in it any more.
@@ -90,12 +96,18 @@ struct ChangeView {
     device_id: String,
     /// Whether this call changed it.
     changed: bool,
+    /// The server's message if the change is pending instead of applied.
+    #[serde(skip_serializing_if = "Option::is_none")]
+    pending: Option<String>,
 }
 
 impl Show for ChangesView {
     fn sheet(&self) -> Sheet {
         let is = if self.into { "is" } else { "is not" };
         self.devices.iter().fold(Sheet::new(), |sheet, device| {
+            if let Some(pending) = &device.pending {
+                return sheet.line(format!("{}: {pending}", device.device_id));
+            }
             let note = if device.changed { "" } else { " (nothing changed)" };
             sheet.line(format!("{} {is} in the group {}{note}", device.device_id, self.group))
         })

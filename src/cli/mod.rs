@@ -10,6 +10,7 @@ mod backup;
 mod backup_writer;
 mod bench;
 mod cert;
+mod change;
 mod cluster;
 mod config;
 mod connection;
@@ -92,6 +93,9 @@ enum Command {
     /// Show and set how much may be disclosed; lift the quotas on a day of mass recovery
     #[command(subcommand)]
     Disclosure(disclosure::DisclosureCommand),
+    /// List, approve and cancel pending changes: those that loosen dual control
+    #[command(subcommand)]
+    Change(change::ChangeCommand),
     /// Import recovery keys from Active Directory, MBAM, ConfigMgr, Entra and other systems
     Import(import::ImportArgs),
     /// Verify receipts that were kept, without any server
@@ -238,6 +242,7 @@ async fn dispatch(context: Context, command: Command) -> Done {
         Command::Key(command) => key::run(&context, command).await,
         Command::Approval(command) => approval::run(&context, command).await,
         Command::Disclosure(command) => disclosure::run(&context, command).await,
+        Command::Change(command) => change::run(&context, command).await,
         Command::Audit(command) => audit::run(&context, command).await,
         Command::Import(args) => import::run(&context, args).await,
         Command::Backup(command) => backup::run(&context, command).await,

@@ -12,6 +12,7 @@ mod backup;
 mod bearer;
 mod call;
 mod chain;
+mod change;
 mod cluster;
 mod compliance;
 mod disclosure;

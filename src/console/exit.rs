@@ -26,10 +26,12 @@ pub enum Exit {
     Conflict = 6,
     /// Part of it worked: some member didn't answer, or an export holds as far as it goes.
     Partial = 7,
+    /// The change is not in force yet: it waits for a second administrator or for its delay.
+    Pending = 8,
 }
 
 impl Exit {
-    const ALL: [Self; 8] = [
+    const ALL: [Self; 9] = [
         Self::Ok,
         Self::Failed,
         Self::Usage,
@@ -38,6 +40,7 @@ impl Exit {
         Self::Denied,
         Self::Conflict,
         Self::Partial,
+        Self::Pending,
     ];
 
     /// The exit code of this number, as another process names it; one that is none means that something failed.
@@ -56,6 +59,7 @@ impl Exit {
             Self::Denied => "denied",
             Self::Conflict => "conflict",
             Self::Partial => "partial",
+            Self::Pending => "pending",
         }
     }
 }
@@ -151,6 +155,7 @@ impl From<ClientError> for CliError {
         let exit = match &error {
             // A file that was named on the command line or by a variable.
             ClientError::File { .. } => Exit::Usage,
+            _ if error.is_pending() => Exit::Pending,
             _ => exit_of(error.kind()),
         };
         let what = match advice(&error) {
@@ -248,5 +253,6 @@ mod tests {
             assert_eq!(exit_of(kind) as u8, code, "{}", kind.as_str());
         }
         assert_eq!(Exit::Partial as u8, 7);
+        assert_eq!(Exit::Pending as u8, 8);
     }
 }

@@ -53,11 +53,15 @@ pub enum Right {
     RequestExemptions,
     /// Set the compliance policy, and decide on exemptions.
     ChangeCompliance,
+    /// See pending changes.
+    ReadPendingChanges,
+    /// Approve and cancel pending changes.
+    DecidePendingChanges,
 }
 
 impl Right {
     /// All rights.
-    pub const ALL: [Self; 22] = [
+    pub const ALL: [Self; 24] = [
         Self::FindKeys,
         Self::DiscloseKeys,
         Self::ReadAudit,
@@ -80,6 +84,8 @@ impl Right {
         Self::ChangeDisclosureControls,
         Self::RequestExemptions,
         Self::ChangeCompliance,
+        Self::ReadPendingChanges,
+        Self::DecidePendingChanges,
     ];
 
     /// What it lets somebody do, as it stands behind "may not".
@@ -107,6 +113,8 @@ impl Right {
             Self::ChangeDisclosureControls => "change quotas, dual control or mass recovery",
             Self::RequestExemptions => "ask for exemptions",
             Self::ChangeCompliance => "change the compliance policy or decide on exemptions",
+            Self::ReadPendingChanges => "see pending changes",
+            Self::DecidePendingChanges => "approve or cancel pending changes",
         }
     }
 
@@ -119,7 +127,10 @@ impl Right {
         match self {
             Self::FindKeys | Self::DiscloseKeys => &[HelpDesk, AdvancedHelpDesk],
             Self::ReadAudit => &[Auditor],
-            Self::ReadGrants | Self::ReadDenials | Self::ReadEnrolment => &[Administrator, Auditor],
+            Self::ReadGrants
+            | Self::ReadDenials
+            | Self::ReadEnrolment
+            | Self::ReadPendingChanges => &[Administrator, Auditor],
             Self::ReadDevices => &[HelpDesk, AdvancedHelpDesk, ReportReader, Administrator],
             Self::ChangeGrants
             | Self::ChangeCluster
@@ -129,6 +140,7 @@ impl Right {
             | Self::ChangeDisclosureControls
             | Self::ChangeGroups
             | Self::ChangeCompliance
+            | Self::DecidePendingChanges
             | Self::OrderRotations => &[Administrator],
             Self::RequestExemptions => &[HelpDesk, AdvancedHelpDesk, Administrator],
             // Whoever approves opens nothing by it. An administrator may, so that a help desk of one has somebody to ask.
@@ -164,6 +176,7 @@ mod tests {
                 Right::ReadEnrolment,
                 Right::ReadStatus,
                 Right::ReadApprovals,
+                Right::ReadPendingChanges,
             ]
         );
     }
@@ -189,6 +202,8 @@ mod tests {
             Right::ChangeDisclosureControls,
             Right::RequestExemptions,
             Right::ChangeCompliance,
+            Right::ReadPendingChanges,
+            Right::DecidePendingChanges,
         ];
         assert_eq!(rights(Role::Administrator), own);
     }

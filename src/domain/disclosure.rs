@@ -163,6 +163,28 @@ impl DisclosurePolicy {
         self.dual_control.contains(group)
     }
 
+    /// Returns one phrase for each way in which `new` is less strict than this policy.
+    pub fn loosened_by(&self, new: &Self) -> Vec<String> {
+        let mut loosened = Vec::new();
+        let dropped: Vec<_> =
+            self.dual_control.difference(&new.dual_control).map(GroupName::as_str).collect();
+        if !dropped.is_empty() {
+            loosened.push(format!("end dual control for {}", dropped.join(", ")));
+        }
+        for scope in [QuotaScope::RequesterHour, QuotaScope::RequesterDay, QuotaScope::ClusterHour]
+        {
+            let (from, to) = (self.quota(scope), new.quota(scope));
+            if to > from {
+                loosened.push(format!("raise quota {} from {from} to {to}", scope.as_str()));
+            }
+        }
+        if new.approval_ms > self.approval_ms {
+            let (from, to) = (self.approval_ms / 60_000, new.approval_ms / 60_000);
+            loosened.push(format!("extend approvals from {from} to {to} min"));
+        }
+        loosened
+    }
+
     /// Whether it marks any device at all.
     pub fn marks_any(&self) -> bool {
         !self.dual_control.is_empty()

@@ -86,6 +86,11 @@ impl Reach {
         self.0.as_ref().is_none_or(|own| own.contains(group))
     }
 
+    /// Returns whether this scope includes every device that `other` includes.
+    pub fn contains(&self, other: &Self) -> bool {
+        !self.is_limited() || other.is_limited() && other.groups().all(|group| self.includes(group))
+    }
+
     /// What both reach together.
     pub fn and(self, other: &Self) -> Self {
         let (Some(mut own), Some(others)) = (self.0, &other.0) else { return Self::ALL };

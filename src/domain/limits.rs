@@ -129,6 +129,10 @@ pub const DUAL_CONTROL_GROUPS: usize = 12;
 pub const MASS_RECOVERY_MS: std::ops::RangeInclusive<u64> = 300_000..=24 * 3_600_000;
 /// How long a proposed mass recovery waits for a second administrator, in milliseconds.
 pub const MASS_RECOVERY_PROPOSAL_MS: u64 = 3_600_000;
+/// How long a pending change waits if no second administrator approves it, in milliseconds.
+pub const CHANGE_DELAY_MS: u64 = 24 * 3_600_000;
+/// Most pending changes at a time.
+pub const PENDING_CHANGES: usize = 1000;
 /// Largest compliance policy, in bytes.
 pub const POLICY_BYTES: usize = 64 * 1024;
 /// Versions of the compliance policy that are kept.

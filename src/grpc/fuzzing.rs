@@ -4,10 +4,14 @@ use super::gate::is_valid;
 
 pub(crate) use super::admin::fuzz as admin;
 pub(crate) use super::cluster::fuzz as cluster;
-pub(crate) use super::disclosure::fuzz as disclosure;
 pub(crate) use super::escrow::fuzz as escrow;
 pub(crate) use super::operator::fuzz as operator;
 pub(crate) use super::recovery::fuzz as recovery;
+
+/// `DisclosureService` and `ChangeService`.
+pub(crate) fn disclosure(bytes: &[u8]) -> bool {
+    super::disclosure::fuzz(bytes) | super::change::fuzz(bytes)
+}
 
 /// `ComplianceService`, the policy that it is about, and reports.
 pub(crate) fn compliance(bytes: &[u8]) -> bool {

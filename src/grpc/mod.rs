@@ -7,6 +7,7 @@ mod api;
 mod audit;
 mod backup;
 mod bearer;
+mod change;
 mod cluster;
 mod compliance;
 mod decode;

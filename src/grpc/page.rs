@@ -133,7 +133,7 @@ impl Place for ApprovalId {
     }
 }
 
-/// A version of the compliance policy.
+/// A version of the compliance policy, or the number of a pending change.
 impl Place for u64 {
     const KIND: u8 = 9;
 

@@ -7,6 +7,7 @@ use holdfast_proto::v1::admin_service_server::AdminServiceServer;
 use holdfast_proto::v1::audit_service_server::AuditServiceServer;
 use holdfast_proto::v1::backup_service_server::BackupServiceServer;
 use holdfast_proto::v1::certificate_service_server::CertificateServiceServer;
+use holdfast_proto::v1::change_service_server::ChangeServiceServer;
 use holdfast_proto::v1::cluster_service_server::ClusterServiceServer;
 use holdfast_proto::v1::compliance_service_server::ComplianceServiceServer;
 use holdfast_proto::v1::disclosure_service_server::DisclosureServiceServer;
@@ -90,6 +91,7 @@ pub fn routes(services: Services) -> Routes {
         ClusterServiceServer,
         OperatorServiceServer,
         DisclosureServiceServer,
+        ChangeServiceServer,
         ReportServiceServer
     )
 }

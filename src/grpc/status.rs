@@ -121,6 +121,9 @@ fn service_line(error: &ServiceError, now: Timestamp) -> Line {
             Line::new(Code::PermissionDenied, denied.reason, &denied.message)
         }
         ServiceError::Rejected(rejection) => rejection_line(rejection, now),
+        ServiceError::ChangePending(held) => Line::precondition("CHANGE_PENDING", "change", error)
+            .with("change_id", held.id)
+            .with("effective_ms", held.effective_at),
         ServiceError::TooManyRecords { wait } => {
             Line::quota(TOO_MANY_RECORDS, "records", error).retry(*wait)
         }

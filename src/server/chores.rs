@@ -33,6 +33,8 @@ const SELF_TEST: Duration = Duration::from_secs(3600);
 const FIRST_SELF_TEST: Duration = Duration::from_secs(60);
 /// How often the table of all devices is brought up to date, whether or not somebody wants a report.
 const REPORTS: Duration = Duration::from_secs(1);
+/// How often the leader checks whether the delay of a pending change has passed.
+const DUE_CHANGES_INTERVAL: Duration = Duration::from_secs(1);
 /// How often refusals are recorded.
 const REFUSALS: Duration = Duration::from_secs(60);
 
@@ -242,6 +244,23 @@ pub(super) async fn keep_reports(context: Arc<Context>, reports: Arc<ReportServi
         }
         if let Err(error) = reports.count_day(context.now()).await {
             tracing::warn!(%error, "how many devices complied can't be recorded yet; retrying");
+        }
+    }
+}
+
+/// Applies pending changes when their delay has passed. Runs until the store fails.
+pub(super) async fn apply_due_changes(context: Arc<Context>) {
+    let mut tick = tokio::time::interval(DUE_CHANGES_INTERVAL);
+    tick.set_missed_tick_behavior(MissedTickBehavior::Delay);
+    loop {
+        tick.tick().await;
+        if let Err(error) = context.apply_due_changes().await {
+            if let ServiceError::Store(fault) = &error {
+                tracing::error!(error = %fault, "pending changes can't be read");
+                context.report_fault(fault);
+                return;
+            }
+            tracing::warn!(%error, "pending changes that are due can't be applied yet; retrying");
         }
     }
 }

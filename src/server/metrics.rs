@@ -1,5 +1,7 @@
 //! Numbers for Prometheus, as OpenMetrics text. No label names a device, a person or a key.
 
+mod changes;
+
 use std::fmt;
 use std::sync::Arc;
 use std::sync::atomic::Ordering;
@@ -453,6 +455,7 @@ impl Collector for Sources {
         self.audit(&mut out)?;
         self.backups(&mut out)?;
         self.disclosure(&mut out)?;
+        self.changes(&mut out)?;
         self.enrolment(&mut out)?;
         self.oidc(&mut out)?;
         self.ports(&mut out)

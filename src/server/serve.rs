@@ -262,6 +262,7 @@ impl Server {
         background.spawn(chores::heed_seals(Arc::clone(context), Arc::clone(sealing)));
         background.spawn(chores::test_keys(Arc::clone(context), Arc::clone(sealing)));
         background.spawn(chores::record_refusals(Arc::clone(context)));
+        background.spawn(chores::apply_due_changes(Arc::clone(context)));
         let reports = Arc::clone(&self.reports);
         background.spawn(chores::keep_reports(Arc::clone(context), reports));
         let authorities = Arc::clone(&self.credentials.authorities);

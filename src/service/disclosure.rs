@@ -8,6 +8,7 @@ use crate::state::{
     query,
 };
 
+use super::context::new_request_id;
 use super::{Context, ServiceError};
 
 /// What bounds disclosures now.
@@ -91,6 +92,22 @@ impl Context {
         let until = self.heads()?.mass_recovery_until;
         tracing::warn!(number, "disclosure quotas are lifted");
         Ok((until, done.position))
+    }
+
+    /// Proposes to apply the pending changes whose delay has passed, if there are any and this
+    /// node is the leader.
+    ///
+    /// # Errors
+    /// If the local store fails, or no quorum commits the command: call again.
+    pub async fn apply_due_changes(&self) -> Result<(), ServiceError> {
+        if !self.consensus().leads() {
+            return Ok(());
+        }
+        let oldest = query::pending_changes(self.consensus().view(), 0, 1)?.pop();
+        if oldest.is_some_and(|change| change.effective_at() <= self.now()) {
+            self.propose_as(self.own(), new_request_id(), CommandBody::ApplyDueChanges).await?;
+        }
+        Ok(())
     }
 }
 

@@ -4,9 +4,9 @@ use std::time::Duration;
 
 use crate::auth::{Denied, IdentityError};
 use crate::crypto::CsrError;
-use crate::domain::{FieldError, NodeId};
+use crate::domain::{FieldError, NodeId, Timestamp};
 use crate::raft::RaftError;
-use crate::state::{Rejection, StoreError};
+use crate::state::{Held, Rejection, StoreError};
 
 /// Why a use case gave no answer.
 #[derive(Debug, thiserror::Error)]
@@ -26,6 +26,15 @@ pub enum ServiceError {
     /// The state machine refused; nothing was changed but the audit chain.
     #[error("refused")]
     Rejected(#[from] Rejection),
+    /// The command was not applied: it is stored as a pending change. This is an error so that no
+    /// client can take it for success.
+    #[error(
+        "NOT APPLIED YET: this loosens dual control, so it is pending as change {id}. It takes effect when another administrator runs \
+         `holdfast change approve {id}`, or at {} unless an administrator runs `holdfast change cancel {id}`",
+        utc(.0.effective_at),
+        id = .0.id
+    )]
+    ChangePending(Held),
     /// The device, or the enrolment token, has left as many records as it may for now, or the device has sent as many reports.
     #[error(
         "the limit of records or reports for one device or user is reached (limits.records_per_device); go on in {} s",
@@ -172,6 +181,12 @@ impl Misfit {
     pub(super) fn new(unfit: Unfit, what: impl Into<String>) -> Self {
         Self { unfit, what: what.into() }
     }
+}
+
+/// Formats a time in RFC 3339, to the second.
+fn utc(time: Timestamp) -> String {
+    let seconds = i64::try_from(time.as_millis() / 1000).unwrap_or(i64::MAX);
+    jiff::Timestamp::from_second(seconds).unwrap_or(jiff::Timestamp::MAX).to_string()
 }
 
 /// For a person; [`Duration::MAX`] means that there never was any.

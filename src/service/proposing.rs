@@ -136,7 +136,7 @@ impl Context {
     /// Has whom `permit` was made for change something, where the answer is no more than whether it changed.
     ///
     /// # Errors
-    /// If it was refused, or nobody knows whether it was done.
+    /// If it was refused or has become a pending change, or nobody knows whether it was done.
     pub async fn change(
         &self,
         permit: &Permit,
@@ -144,6 +144,9 @@ impl Context {
         body: CommandBody,
     ) -> Result<Changed, ServiceError> {
         let answer = self.propose(permit, request_id, body).await?;
+        if let Accepted::Held(held) = answer.accepted {
+            return Err(ServiceError::ChangePending(held));
+        }
         let Accepted::Done { changed } = answer.accepted else {
             return Err(ServiceError::Unexpected("a change has another answer"));
         };

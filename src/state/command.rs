@@ -23,7 +23,7 @@ use crate::domain::{
     ProtectorKind, Reach, RequestId, Role, Sealed, ShareSet, ShownCertificate, Text, Timestamp,
     TokenBinding, TokenId, User, VolumeCompliance, VolumeId, VolumeKind,
 };
-pub use answer::{Accepted, Applied, Enrolled, KeySummary, Outcome, ReceiptBody};
+pub use answer::{Accepted, Applied, Enrolled, Held, KeySummary, Outcome, ReceiptBody};
 pub use compliance::{DayTotal, DecideExemption, RequestExemption, SetCompliancePolicy};
 pub use disclosure::{
     DecideApproval, Disclose, DisclosureFailed, ProposeMassRecovery, RequestApproval,
@@ -202,6 +202,12 @@ pub enum CommandBody {
     ConfirmMassRecovery(u64),
     /// Ends the mass recovery of this number, or takes the proposal back.
     EndMassRecovery(u64),
+    /// Applies the pending change with this number now.
+    ApproveChange(u64),
+    /// Discards the pending change with this number.
+    CancelChange(u64),
+    /// Applies the pending changes whose delay has passed. The actor is the leader.
+    ApplyDueChanges,
     /// Sets the compliance policy.
     SetCompliancePolicy(SetCompliancePolicy),
     /// Asks for an exemption of a user from it.

@@ -59,6 +59,8 @@ pub struct Heads {
     pub mass_recoveries: u64,
     /// Until when quotas are lifted; zero if they are not, and past once that is over.
     pub mass_recovery_until: Timestamp,
+    /// Number of the last pending change that was proposed.
+    pub changes_proposed: u64,
     /// The last restore from a backup, if there was one.
     pub restored: Option<Restored>,
     /// Version of the newest compliance policy; 0 if nobody has set one.

@@ -25,7 +25,7 @@ pub use codec::CodecError;
 pub use command::{
     Accepted, AgentCa, Applied, AuditPosition, Bootstrap, Command, CommandBody, DayTotal,
     DecideApproval, DecideExemption, DeviceCertificate, Disclose, DiscloseOwn, DisclosureFailed,
-    Enrol, Enrolled, EpochRecord, Escrow, FindQuery, Forwarded, ImportedKey, IssueToken,
+    Enrol, Enrolled, EpochRecord, Escrow, FindQuery, Forwarded, Held, ImportedKey, IssueToken,
     KeepSession, KeySummary, NewAgentCa, Outcome, Position, ProposeMassRecovery, ReceiptBody,
     RefusalCount, Rekey, Renew, RenewSigner, ReportCompliance, RequestApproval, RequestExemption,
     Reseal, ResealedKey, Rotate, SetCompliancePolicy, SetDisclosurePolicy, Signer, StoredBackup,
@@ -37,7 +37,7 @@ pub use machine::{Entry, Machine};
 pub use records::{
     Approval, ApprovalState, BackupRecord, Decision, Denial, Device, Enrolment, ExemptionRecord,
     ExemptionState, Grant, Identity, InstallationId, KeyRef, Keyring, MassRecovery, Membership,
-    PolicyRecord, PolicyVersion, Seal, SealedKey, Session, StoredKey, Token, Volume,
+    PendingChange, PolicyRecord, PolicyVersion, Seal, SealedKey, Session, StoredKey, Token, Volume,
 };
 pub use rejection::{Rejection, RejectionKind, Unusable};
 pub use store::{MemoryStore, Record, Store, StoreError, Table, WriteSet};

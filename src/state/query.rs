@@ -35,8 +35,10 @@ pub use compliance::{
     totals, verdict,
 };
 pub(super) use compliance::{exemption_from, exemptions_from, policy_version_from};
-pub(super) use controls::{all_approvals, approval_from, mass_recovery_from, policy_from};
-pub use controls::{approval, approvals, disclosure_policy, mass_recovery};
+pub(super) use controls::{
+    all_approvals, approval_from, mass_recovery_from, pending_changes_from, policy_from,
+};
+pub use controls::{approval, approvals, disclosure_policy, mass_recovery, pending_changes};
 pub(super) use denials::{agent_ca_withdrawn, denied_by};
 pub use denials::{denial_of, denials};
 pub(super) use enrolment::{

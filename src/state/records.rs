@@ -6,6 +6,7 @@ mod controls;
 mod enrolment;
 mod installation;
 pub(super) mod keys;
+mod pending;
 mod session;
 
 use std::collections::BTreeSet;
@@ -13,7 +14,7 @@ use std::collections::BTreeSet;
 use bytes::Bytes;
 
 use super::{
-    Accepted, AgentCa, AuditPosition, EpochRecord, KeySummary, Position, ReceiptBody, Signer,
+    Accepted, AgentCa, AuditPosition, EpochRecord, Held, KeySummary, Position, ReceiptBody, Signer,
     StoredBackup,
 };
 use crate::domain::{
@@ -29,6 +30,7 @@ pub(super) use enrolment::Replaced;
 pub use enrolment::{Enrolment, Membership, Token};
 pub use installation::InstallationId;
 pub(super) use installation::{Claim, Installation};
+pub use pending::PendingChange;
 pub use session::Session;
 
 /// A device with its volumes.
@@ -294,6 +296,9 @@ pub(super) struct RequestRecord {
 impl RequestRecord {
     /// The answer to a change that is asked for again.
     pub(super) const fn change(&self) -> Accepted {
+        if let Remembered::Held(held) = self.answer {
+            return Accepted::Held(held);
+        }
         Accepted::Done { changed: matches!(self.answer, Remembered::GrantedChanged(true)) }
     }
 }
@@ -313,6 +318,8 @@ pub(super) enum Remembered {
     Approval(ApprovalId),
     /// The mass recovery that was proposed.
     MassRecovery(u64),
+    /// The pending change that the request was stored as.
+    Held(Held),
 }
 
 /// A role that an operator has.

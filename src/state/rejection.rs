@@ -301,6 +301,12 @@ rejections! {
     #[error("a mass recovery is active already; end it first")]
     MassRecoveryOn(until: Timestamp) => "MASS_RECOVERY_ON", Precondition("mass_recovery"),
         "until_ms": until;
+    /// No pending change has this number.
+    #[error("there is no pending change {0}: it may have been applied or cancelled (`holdfast change list`)")]
+    UnknownChange(id: u64) => "UNKNOWN_CHANGE", NotFound;
+    /// The maximum number of changes is pending.
+    #[error("{0} changes are pending, the maximum: approve or cancel some first (`holdfast change list`)")]
+    TooManyChanges(count: usize) => "TOO_MANY_CHANGES", Limit("changes");
     /// An exemption was asked for somebody whom the device has not reported.
     #[error("no device that you answer for has reported this user: an operator names one that they use (--device), and a machine reports them first (`holdfast-agent report`)")]
     UnknownUser => "UNKNOWN_USER", Field("user");

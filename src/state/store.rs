@@ -46,7 +46,7 @@ pub enum Table {
     /// Disclosures counted by spans of time; key: actor as printed, or `cluster` for all together.
     Tallies = 15,
     /// What bounds disclosures: `policy`, and `mass-recovery` once one was proposed. And `backups` once a scheduled one was begun, and
-    /// `forwarded` once audit records were.
+    /// `forwarded` once audit records were. Pending changes: `change` and the number (8 bytes, big-endian).
     Controls = 16,
     /// Versions of the compliance policy; key: number from 1 (8 bytes, big-endian).
     Policies = 17,

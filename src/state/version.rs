@@ -130,6 +130,9 @@ impl CommandBody {
             | Self::DecideApproval(_)
             | Self::ProposeMassRecovery(_)
             | Self::ConfirmMassRecovery(_)
+            | Self::ApproveChange(_)
+            | Self::CancelChange(_)
+            | Self::ApplyDueChanges
             | Self::EndMassRecovery(_) => StateVersion::FIRST,
         }
     }

@@ -21,6 +21,7 @@ mod backup;
 mod backup_histories;
 mod bench;
 mod by_hand;
+mod changes;
 mod checkpoints;
 mod clocks;
 mod containers;

@@ -20,7 +20,7 @@ fn allowed(caller: &Caller, roles: &[Role]) -> Vec<&'static str> {
 }
 
 /// What an administrator may do.
-const ADMINISTRATOR: [&str; 47] = [
+const ADMINISTRATOR: [&str; 50] = [
     "ListNamesakes",
     "JoinDevice",
     "UnjoinDevice",
@@ -68,6 +68,9 @@ const ADMINISTRATOR: [&str; 47] = [
     "ProposeMassRecovery",
     "ConfirmMassRecovery",
     "EndMassRecovery",
+    "ListChanges",
+    "ApproveChange",
+    "CancelChange",
 ];
 
 #[test]
@@ -106,6 +109,7 @@ fn each_role_may_do_its_own_and_nothing_else() {
         "ListAgentCas",
         "ListTokens",
         "ListApprovals",
+        "ListChanges",
     ];
     expect(&[Role::Auditor], &auditor);
     expect(&[Role::Administrator], &ADMINISTRATOR);

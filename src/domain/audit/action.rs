@@ -79,6 +79,14 @@ pub enum AuditAction {
     MassRecoveryConfirm,
     /// An administrator ended it, or took a proposal back.
     MassRecoveryEnd,
+    /// A command that loosens dual control was stored as a pending change.
+    ChangePropose,
+    /// A second administrator approved a pending change.
+    ChangeApprove,
+    /// A pending change was cancelled or became void.
+    ChangeCancel,
+    /// The delay of a pending change passed.
+    ChangeDue,
     /// New recovery keys were ordered from a device.
     RotationOrder,
     /// The compliance policy was set.
@@ -105,7 +113,7 @@ pub enum AuditAction {
 
 impl AuditAction {
     /// All actions.
-    pub const ALL: [Self; 46] = [
+    pub const ALL: [Self; 50] = [
         Self::Bootstrap,
         Self::Escrow,
         Self::Find,
@@ -141,6 +149,10 @@ impl AuditAction {
         Self::MassRecoveryPropose,
         Self::MassRecoveryConfirm,
         Self::MassRecoveryEnd,
+        Self::ChangePropose,
+        Self::ChangeApprove,
+        Self::ChangeCancel,
+        Self::ChangeDue,
         Self::RotationOrder,
         Self::CompliancePolicy,
         Self::ExemptionRequest,
@@ -192,6 +204,10 @@ impl AuditAction {
             Self::MassRecoveryPropose => "mass-recovery-propose",
             Self::MassRecoveryConfirm => "mass-recovery-confirm",
             Self::MassRecoveryEnd => "mass-recovery-end",
+            Self::ChangePropose => "change-propose",
+            Self::ChangeApprove => "change-approve",
+            Self::ChangeCancel => "change-cancel",
+            Self::ChangeDue => "change-due",
             Self::RotationOrder => "rotation-order",
             Self::CompliancePolicy => "compliance-policy",
             Self::ExemptionRequest => "exemption-request",

@@ -244,6 +244,8 @@ fn what_bounds_disclosures_is_taken_at_its_limits_and_refused_beyond_them() {
     assert_eq!(field(read(silent)), "reason");
     let none = v1::EndMassRecoveryRequest { request_id: ID.into(), number: 0 };
     assert_eq!(field(read(none)), "number");
+    let none = v1::ApproveChangeRequest { request_id: ID.into(), change_id: 0 };
+    assert_eq!(field(read(none)), "change_id");
 }
 
 #[test]

@@ -148,6 +148,8 @@ fn of_disclosures() -> Vec<(&'static str, String)> {
         ("Groups under dual control", DUAL_CONTROL_GROUPS.to_string()),
         ("Mass recovery", span(&MASS_RECOVERY_MS)),
         ("Life of a proposal of a mass recovery", time(MASS_RECOVERY_PROPOSAL_MS)),
+        ("Pending changes", PENDING_CHANGES.to_string()),
+        ("Delay of a pending change", time(CHANGE_DELAY_MS)),
     ]
 }
 

@@ -85,6 +85,7 @@ fn errors() -> Vec<ServiceError> {
         ServiceError::ChainConflict("it ends at record 7".into()),
         ServiceError::ShutOut("node 1 refuses this node".into()),
         ServiceError::TooManyRecords { wait: Duration::from_secs(432) },
+        ServiceError::ChangePending(crate::state::Held { id: 3, effective_at: NOW }),
         ServiceError::NotInitialised,
         ServiceError::AlreadyInitialised,
         ServiceError::NoSuchDevice,
@@ -174,6 +175,7 @@ fn whoever_may_try_again_is_told_when() {
                     "TOO_MANY_AGENT_CAS",
                     "TOO_MANY_GROUPS",
                     "TOO_MANY_APPROVALS",
+                    "TOO_MANY_CHANGES",
                     "TOO_MANY_EXEMPTIONS",
                     "COMMAND_TOO_LARGE",
                 ];

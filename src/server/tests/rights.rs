@@ -52,6 +52,9 @@ CertificateService/ListAgentCas       . . . U X . . . .
 CertificateService/ListTokens         . . . U X . . . .
 CertificateService/RenewCertificate   . . . . . . . a o
 CertificateService/RevokeToken        . . . . X . . . .
+ChangeService/ApproveChange           . . . . X . . . .
+ChangeService/CancelChange            . . . . X . . . .
+ChangeService/ListChanges             . . . U X . . . .
 ClusterService/AddLearner             . . . . X . . . .
 ClusterService/AdmitNode              . . . . X . . . .
 ClusterService/GetStatus              H A R U X . . . .

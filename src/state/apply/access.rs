@@ -62,6 +62,9 @@ impl<S: Store> Batch<'_, S> {
         let known: Option<Grant> = self.txn.record(Table::Grants, &key)?;
         let changed = known.is_none_or(|known| known.reach != *reach);
         if changed {
+            if let Some(held) = self.hold_if_loosening(context)? {
+                return Ok(held);
+            }
             let grant = Grant {
                 operator: operator.clone(),
                 role,
@@ -107,7 +110,8 @@ impl<S: Store> Batch<'_, S> {
         context: &Context<'_>,
         right: Right,
     ) -> Ruled<Option<Accepted>> {
-        let recalled = self.recall(context);
+        // A released command is remembered as held, but it has not been applied yet.
+        let recalled = if context.is_released { Ok(None) } else { self.recall(context) };
         if !matches!(recalled, Ok(Some(_))) {
             self.permitted(context, right)?;
         }
@@ -121,7 +125,10 @@ impl<S: Store> Batch<'_, S> {
     ) -> Ruled<Accepted> {
         let body = &context.command.body;
         self.record(context, action_of(body), AuditOutcome::Ok, Facts::of_body(body));
-        self.remember(context, Remembered::GrantedChanged(changed))?;
+        if !context.is_released {
+            self.remember(context, Remembered::GrantedChanged(changed))?;
+            self.void_outdated_changes(context)?;
+        }
         Ok(Accepted::Done { changed })
     }
 

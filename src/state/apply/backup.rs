@@ -52,6 +52,7 @@ impl<S: Store> Batch<'_, S> {
     ) -> Ruled<Accepted> {
         let index = context.position.index;
         let accepted = self.note(context, Right::ChangeCluster)?;
+        self.void_all_changes(context)?;
         self.heads.restored =
             Some(Restored { index, state_time, devices, called: 0, newer: 0, confirmed: false });
         Ok(accepted)

@@ -99,6 +99,9 @@ impl<S: Store> Batch<'_, S> {
         let key = keys::denial(subject);
         let changed = self.txn.get(Table::Denials, &key)?.is_some();
         if changed {
+            if let Some(held) = self.hold_if_loosening(context)? {
+                return Ok(held);
+            }
             self.txn.remove(Table::Denials, &key)?;
             self.heads.denials = self.heads.denials.checked_sub(1).ok_or_else(|| {
                 let what = "there are more denials than it counts".to_owned();

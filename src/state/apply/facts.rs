@@ -53,6 +53,9 @@ fn of_controls(body: &CommandBody) -> Text {
     match body {
         CommandBody::SetDisclosurePolicy(set) => words(set.policy.to_string()),
         CommandBody::DecideApproval(decide) => words(format!("approval {}", decide.approval)),
+        CommandBody::ApproveChange(id) | CommandBody::CancelChange(id) => {
+            words(format!("change {id}"))
+        }
         CommandBody::ProposeMassRecovery(propose) => words(for_minutes(propose)),
         CommandBody::ConfirmMassRecovery(number) | CommandBody::EndMassRecovery(number) => {
             words(format!("mass recovery {number}"))
@@ -108,6 +111,7 @@ impl Facts {
     }
 
     /// What a command's body says, for a command that was refused or that needs no more than that.
+    #[expect(clippy::too_many_lines, reason = "one arm for each command")]
     pub(super) fn of_body(body: &CommandBody) -> Self {
         match body {
             CommandBody::Escrow(escrow) => Self::of_escrow(escrow),
@@ -157,6 +161,9 @@ impl Facts {
             | CommandBody::DecideApproval(_)
             | CommandBody::ProposeMassRecovery(_)
             | CommandBody::ConfirmMassRecovery(_)
+            | CommandBody::ApproveChange(_)
+            | CommandBody::CancelChange(_)
+            | CommandBody::ApplyDueChanges
             | CommandBody::EndMassRecovery(_) => {
                 Self { detail: of_controls(body), ..Self::default() }
             }
@@ -388,6 +395,9 @@ pub(super) const fn action_of(body: &CommandBody) -> AuditAction {
         CommandBody::ProposeMassRecovery(_) => AuditAction::MassRecoveryPropose,
         CommandBody::ConfirmMassRecovery(_) => AuditAction::MassRecoveryConfirm,
         CommandBody::EndMassRecovery(_) => AuditAction::MassRecoveryEnd,
+        CommandBody::ApproveChange(_) => AuditAction::ChangeApprove,
+        CommandBody::CancelChange(_) => AuditAction::ChangeCancel,
+        CommandBody::ApplyDueChanges => AuditAction::ChangeDue,
         CommandBody::SetCompliancePolicy(_) => AuditAction::CompliancePolicy,
         CommandBody::RequestExemption(_) => AuditAction::ExemptionRequest,
         CommandBody::DecideExemption(decide) if decide.approve => AuditAction::ExemptionGrant,

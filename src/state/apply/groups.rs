@@ -27,6 +27,9 @@ impl<S: Store> Batch<'_, S> {
         let changed = !assigned_groups_from(&self.txn, device)?.contains(group);
         if changed {
             check_room(&groups_from(&self.txn, device)?, group)?;
+            if let Some(held) = self.hold_if_loosening(context)? {
+                return Ok(held);
+            }
             self.keep_in_group(device, group)?;
         }
         self.finish_change(context, changed)
@@ -41,6 +44,9 @@ impl<S: Store> Batch<'_, S> {
     ) -> Ruled<Accepted> {
         if let Some(accepted) = self.changed_before(context, Right::ChangeGroups)? {
             return Ok(accepted);
+        }
+        if let Some(held) = self.hold_if_loosening(context)? {
+            return Ok(held);
         }
         let mut assigned = assigned_groups_from(&self.txn, device)?;
         let mut changed = assigned.remove(group);

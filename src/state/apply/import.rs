@@ -170,6 +170,9 @@ impl<S: Store> Batch<'_, S> {
                 groups.insert(group.clone());
             }
         }
+        if let Some(held) = self.hold_if_loosening(context)? {
+            return Ok(held);
+        }
         for group in &more {
             self.keep_in_group(device, group)?;
         }

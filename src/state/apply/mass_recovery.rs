@@ -1,6 +1,6 @@
 //! The policy of disclosures, and the days on which its quotas are lifted.
 //!
-//! One administrator sets the policy, within bounds. To lift the quotas takes two, for a bounded time. Dual control of marked
+//! One administrator sets the policy, within bounds and subject to the loosening rule (`loosening.rs`). To lift the quotas takes two, for a bounded time. Dual control of marked
 //! devices stays: there are few of them, they are what somebody would be after who hides in the crowd of such a day, and an
 //! approval counts for no quota.
 
@@ -30,6 +30,9 @@ impl<S: Store> Batch<'_, S> {
         }
         let changed = old.policy != set.policy;
         if changed {
+            if let Some(held) = self.hold_if_loosening(context)? {
+                return Ok(held);
+            }
             let record = PolicyRecord {
                 revision: old.revision.saturating_add(1),
                 policy: set.policy.clone(),

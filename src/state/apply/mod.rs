@@ -21,8 +21,10 @@ mod identity;
 mod import;
 mod installation;
 mod keyring;
+mod loosening;
 mod mass_recovery;
 mod own;
+mod pending;
 mod quota;
 mod report;
 mod requests;
@@ -77,6 +79,8 @@ struct Context<'a> {
     position: Position,
     command: &'a Command,
     body_digest: [u8; 32],
+    /// Whether the command is a pending change that now takes effect.
+    is_released: bool,
 }
 
 /// An error within a rule: a refusal, which is an answer, or a local fault, which stops the node.
@@ -161,7 +165,7 @@ impl<'a, S: Store> Batch<'a, S> {
         body_digest: [u8; 32],
     ) -> Result<Outcome, StoreError> {
         self.heads.time = self.heads.time.max(command.time);
-        let context = Context { position, command, body_digest };
+        let context = Context { position, command, body_digest, is_released: false };
         match self.rule(&context) {
             Ok(accepted) => Ok(Ok(accepted)),
             Err(Stop::Refused(rejection)) => {
@@ -184,6 +188,7 @@ impl<'a, S: Store> Batch<'a, S> {
     }
 
     /// The rule of each command. A rule makes all its checks before its first change.
+    #[expect(clippy::too_many_lines, reason = "one arm for each command")]
     fn rule(&mut self, context: &Context<'_>) -> Ruled<Accepted> {
         let command = context.command;
         let early = matches!(command.body, CommandBody::Bootstrap(_) | CommandBody::Refusals(_));
@@ -245,6 +250,9 @@ impl<'a, S: Store> Batch<'a, S> {
                 self.confirm_mass_recovery(context, *number)
             }
             CommandBody::EndMassRecovery(number) => self.end_mass_recovery(context, *number),
+            CommandBody::ApproveChange(id) => self.approve_change(context, *id),
+            CommandBody::CancelChange(id) => self.cancel_change(context, *id),
+            CommandBody::ApplyDueChanges => self.apply_due_changes(context),
             CommandBody::SetCompliancePolicy(set) => self.set_compliance_policy(context, set),
             CommandBody::RequestExemption(request) => self.request_exemption(context, request),
             CommandBody::DecideExemption(decide) => self.decide_exemption(context, decide),

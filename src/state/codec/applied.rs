@@ -8,7 +8,7 @@ use super::fields::*;
 use crate::domain::VolumeId;
 use crate::state::rejection::stored_rejection;
 use crate::state::{
-    Accepted, Applied, Enrolled, KeyRef, KeySummary, Outcome, ReceiptBody, Rejection,
+    Accepted, Applied, Enrolled, Held, KeyRef, KeySummary, Outcome, ReceiptBody, Rejection,
 };
 
 /// The bytes of an answer.
@@ -27,6 +27,7 @@ pub fn decode_applied(bytes: &Bytes) -> Result<Applied, CodecError> {
 message! {
     Applied = Applied { position, audit, outcome };
     Enrolled = Enrolled { certificate, agent_ca, again, repeated; not_after: not_after_ms };
+    Held = Held { id; effective_at: effective_at_ms };
     ReceiptBody = Receipt {
         version, sealed_digest, position, audit;
         device: device_id, volume: volume_id, protector: protector_id, escrowed_at: escrowed_at_ms,
@@ -74,6 +75,7 @@ choice! { Accepted = accepted::Answer in Accepted.answer {
     ApprovalRequested { id: approval, expires_at: expires_at_ms } as ApprovalRequested
         = ApprovalRequested,
     MassRecoveryProposed[number] = MassRecoveryProposed,
+    Held(held) = Held,
     Recorded = Recorded,
     Nothing = Nothing,
 } }

@@ -134,6 +134,9 @@ choice! { CommandBody = command_body::Body in CommandBody.body {
     ProposeMassRecovery(propose) = ProposeMassRecovery,
     ConfirmMassRecovery(number) = ConfirmMassRecovery,
     EndMassRecovery(number) = EndMassRecovery,
+    ApproveChange(id) = ApproveChange,
+    CancelChange(id) = CancelChange,
+    ApplyDueChanges = ApplyDueChanges,
     SetCompliancePolicy(set) = SetCompliancePolicy,
     RequestExemption(request) = RequestExemption,
     DecideExemption(decide) = DecideExemption,
@@ -237,6 +240,10 @@ message! {
 }
 
 by_hand! {
+    Command = Bytes {
+        to |command| encode_command(command),
+        from |bytes, _| decode_command(&bytes),
+    }
     Vec<ImportedKey> = pb::ImportKeys {
         to |keys| pb::ImportKeys { keys: keys.to_stored() },
         from |import, field| checked(Self::from_stored(import.keys, field)?, |keys| {

@@ -13,8 +13,9 @@ use crate::domain::{
 };
 use crate::state::records::{
     Approval, ApprovalState, BackupRecord, Decision, Denial, Device, Enrolment, ExemptionRecord,
-    Grant, Installation, KeyRecord, KeyRef, MassRecovery, Membership, PolicyRecord, PolicyVersion,
-    Remembered, Replaced, RequestRecord, Seal, Session, Tallies, Tally, Token, Volume, keys,
+    Grant, Installation, KeyRecord, KeyRef, MassRecovery, Membership, PendingChange, PolicyRecord,
+    PolicyVersion, Remembered, Replaced, RequestRecord, Seal, Session, Tallies, Tally, Token,
+    Volume, keys,
 };
 use crate::state::{AgentCa, DayTotal, EpochRecord, Forwarded, Heads, Restored, Signer};
 
@@ -76,6 +77,10 @@ keyed! {
         begun_at: begun_at_ms, renewed_at: renewed_at_ms,
     };
     PolicyVersion[version: sequence_from] = CompliancePolicy { text, set_by; set_at: set_at_ms };
+    PendingChange[id: change_id] = PendingChange { command, summary; proposed_at: proposed_at_ms }
+        check |change| {
+            ensure(change.command.body.setting().is_some(), "command", "can't be a pending change")
+        };
     Approval[id: approval_id] = Approval {
         key, requester, reason, user, ticket;
         device: device_id, volume: volume_id, requested_at: requested_at_ms,
@@ -88,7 +93,7 @@ message! {
     Heads = Heads {
         position, membership, audit, sum, records, members, removed, denials, denial_changes, seals,
         sealed, tokens, enrolled, enrolled_again, approvals, approvals_kept, mass_recoveries,
-        version, restored, compliance_policy, exemptions;
+        version, restored, compliance_policy, exemptions, changes_proposed;
         time: time_ms, requests: (requests_start, requests_end), cluster: cluster_id,
         mass_recovery_until: mass_recovery_until_ms,
     } check one_more_fits;
@@ -124,6 +129,7 @@ choice! { Remembered = request::Answer {
     Resealed(count) = Resealed,
     Approval(approval) = Approval,
     MassRecovery(number) = MassRecovery,
+    Held(held) = Held,
 } else Body }
 
 /// A damaged count may be so high that one more would not fit.
@@ -137,6 +143,7 @@ fn one_more_fits(heads: &Heads) -> Result<(), FieldError> {
         ("approvals", heads.approvals),
         ("approvals_kept", heads.approvals_kept),
         ("mass_recoveries", heads.mass_recoveries),
+        ("changes_proposed", heads.changes_proposed),
         ("compliance_policy", heads.compliance_policy),
         ("exemptions", heads.exemptions),
     ];
@@ -240,6 +247,10 @@ fn denied(key: &[u8]) -> Result<DenialSubject, CodecError> {
 
 fn approval_id(key: &[u8]) -> Result<ApprovalId, CodecError> {
     Ok(ApprovalId::new(sequence_from(key)?)?)
+}
+
+fn change_id(key: &[u8]) -> Result<u64, CodecError> {
+    sequence_from(key.strip_prefix(keys::CHANGE_PREFIX).ok_or(CodecError::Missing("change_id"))?)
 }
 
 /// The number that a key of a sequential table is.

@@ -56,6 +56,7 @@ enums! {
         Deny, Allow, Seal, Unseal, Rotate, Reseal, Rekey, SignerRenew, AgentCa, TokenIssue,
         TokenRevoke, Enrol, EnrolAgain, Renew, IdConflict, GroupAdd, GroupRemove, ApprovalRequest,
         ApprovalGrant, ApprovalDeny, DisclosurePolicy, MassRecoveryPropose, MassRecoveryConfirm,
+        ChangePropose, ChangeApprove, ChangeCancel, ChangeDue,
         MassRecoveryEnd, RotationOrder, CompliancePolicy, ExemptionRequest, ExemptionGrant,
         ExemptionDeny, Login, Logout, Import, DeviceJoin, DeviceUnjoin, Unreadable,
     }

@@ -80,10 +80,21 @@ pub enum Accepted {
         /// Its number.
         number: u64,
     },
+    /// The command was not applied: it is stored as a pending change.
+    Held(Held),
     /// The record is written.
     Recorded,
     /// The entry holds no command: a blank or a membership.
     Nothing,
+}
+
+/// The pending change that a command was stored as.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub struct Held {
+    /// Number of the pending change.
+    pub id: u64,
+    /// When the change takes effect unless it is approved or cancelled first.
+    pub effective_at: Timestamp,
 }
 
 /// What a device got.

@@ -2,7 +2,7 @@
 
 use super::{SCAN_RECORDS, Source, after, decoded, keys, record};
 use crate::domain::ApprovalId;
-use crate::state::records::{Approval, MassRecovery, PolicyRecord};
+use crate::state::records::{Approval, MassRecovery, PendingChange, PolicyRecord};
 use crate::state::{Store, StoreError, Table};
 
 /// The policy in force; `None` before the bootstrap.
@@ -80,4 +80,26 @@ pub(in crate::state) fn all_approvals(source: &impl Source) -> Result<Vec<Approv
         last = Some(newest.id);
         all.extend(page);
     }
+}
+
+/// Returns at most `limit` pending changes whose numbers are above `after_id`, in ascending order.
+/// That is also the order in which they become due.
+///
+/// # Errors
+/// A local fault of the store.
+pub fn pending_changes(
+    store: &impl Store,
+    after_id: u64,
+    limit: usize,
+) -> Result<Vec<PendingChange>, StoreError> {
+    pending_changes_from(store, after_id, limit)
+}
+
+pub(in crate::state) fn pending_changes_from(
+    source: &impl Source,
+    after_id: u64,
+    limit: usize,
+) -> Result<Vec<PendingChange>, StoreError> {
+    let start = after(&keys::pending_change(after_id));
+    decoded(Table::Controls, &source.range(Table::Controls, keys::CHANGE_PREFIX, &start, limit)?)
 }

@@ -16,6 +16,7 @@ pub(in crate::state) const POLICY: &[u8] = b"policy";
 pub(in crate::state) const MASS_RECOVERY: &[u8] = b"mass-recovery";
 pub(in crate::state) const BACKUPS: &[u8] = b"backups";
 pub(in crate::state) const FORWARDED: &[u8] = b"forwarded";
+pub(in crate::state) const CHANGE_PREFIX: &[u8] = b"change";
 /// All requesters together. No actor is printed so.
 pub(in crate::state) const CLUSTER_TALLIES: &[u8] = b"cluster";
 /// All who ask for keys of their own devices.
@@ -132,6 +133,10 @@ pub(in crate::state) fn denial_subject(key: &[u8]) -> Option<DenialSubject> {
 
 pub(in crate::state) fn approval(id: ApprovalId) -> Bytes {
     Bytes::copy_from_slice(&id.get().to_be_bytes())
+}
+
+pub(in crate::state) fn pending_change(id: u64) -> Bytes {
+    [CHANGE_PREFIX, id.to_be_bytes().as_slice()].concat().into()
 }
 
 pub(in crate::state) fn day(day: u32) -> Bytes {

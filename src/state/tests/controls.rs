@@ -1,8 +1,10 @@
 //! What bounds disclosures: quotas, approvals by a second person, and the days on which quotas are lifted.
 
 mod approval;
+mod loosening;
 mod mass_recovery;
 mod model;
+mod pending;
 mod property;
 mod quota;
 
@@ -44,6 +46,20 @@ fn proposed(rig: &mut Rig, minutes: u64) -> u64 {
         Accepted::MassRecoveryProposed { number } => number,
         other => panic!("{other:?}"),
     }
+}
+
+/// Sends a command that must become a pending change, and returns the change's number.
+fn held(rig: &mut Rig, who: &str, body: CommandBody) -> u64 {
+    match rig.accept(operator(who), body.clone()) {
+        Accepted::Held(held) => held.id,
+        other => panic!("{body:?} was not held: {other:?}"),
+    }
+}
+
+/// Applies a command that loosens dual control: one administrator proposes, the other approves.
+fn loosen(rig: &mut Rig, body: CommandBody) {
+    let id = held(rig, ROOT, body);
+    rig.accept(operator(RUTH), CommandBody::ApproveChange(id));
 }
 
 fn by_hugo(p: u8) -> CommandBody {

@@ -64,6 +64,11 @@ fn commands() -> Vec<Command> {
         propose_mass_recovery(60),
         CommandBody::ConfirmMassRecovery(1),
         CommandBody::EndMassRecovery(1),
+        grant(RUTH, Role::Administrator),
+        grant(ADA, Role::AdvancedHelpDesk),
+        CommandBody::ApproveChange(1),
+        CommandBody::CancelChange(1),
+        CommandBody::ApplyDueChanges,
     ];
     let all = bodies.into_iter().zip([ROOT, HUGO].into_iter().cycle());
     all.map(|(body, who)| Command {
@@ -116,6 +121,7 @@ fn right(body: &CommandBody) -> Actor {
         | CommandBody::DisclosureFailed(_)
         | CommandBody::RaiseVersion(_)
         | CommandBody::BeginBackup
+        | CommandBody::ApplyDueChanges
         | CommandBody::NoteTotal(_)
         | CommandBody::NoteForwarded(_)
         | CommandBody::FinishBackup(_) => node(1),
@@ -147,6 +153,8 @@ fn right(body: &CommandBody) -> Actor {
         | CommandBody::DecideApproval(_)
         | CommandBody::ProposeMassRecovery(_)
         | CommandBody::ConfirmMassRecovery(_)
+        | CommandBody::ApproveChange(_)
+        | CommandBody::CancelChange(_)
         | CommandBody::EndMassRecovery(_)
         | CommandBody::AddToGroup { .. }
         | CommandBody::OrderRotation { .. }

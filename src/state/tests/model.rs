@@ -204,6 +204,9 @@ impl Model {
                 | CommandBody::DecideApproval(_)
                 | CommandBody::ProposeMassRecovery(_)
                 | CommandBody::ConfirmMassRecovery(_)
+                | CommandBody::ApproveChange(_)
+                | CommandBody::CancelChange(_)
+                | CommandBody::ApplyDueChanges
                 | CommandBody::EndMassRecovery(_) => unreachable!("see tests/controls"),
             };
             self.log(position, command, action, why.reason(), key, user);

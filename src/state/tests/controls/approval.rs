@@ -61,8 +61,8 @@ fn a_retry_of_a_disclosure_by_an_approval_is_answered_again_and_uses_no_other() 
 #[test]
 fn nobody_approves_their_own_request_whatever_roles_they_have() {
     let mut rig = bounded(marked);
-    rig.accept(operator(ROOT), grant(HUGO, Role::AdvancedHelpDesk));
-    rig.accept(operator(ROOT), grant(HUGO, Role::Administrator));
+    loosen(&mut rig, grant(HUGO, Role::AdvancedHelpDesk));
+    loosen(&mut rig, grant(HUGO, Role::Administrator));
     let number = requested(&mut rig, HUGO, 4);
     let refused = rig.refuse(operator(HUGO), decide_approval(number, true));
     assert_eq!(refused, Rejection::SecondPersonRequired);
@@ -75,7 +75,7 @@ fn nobody_approves_their_own_request_whatever_roles_they_have() {
 #[test]
 fn advanced_help_desk_and_administrators_approve_and_others_do_not() {
     let mut rig = bounded(marked);
-    rig.accept(operator(ROOT), grant("hilde", Role::HelpDesk));
+    loosen(&mut rig, grant("hilde", Role::HelpDesk));
     rig.accept(operator(ROOT), grant("rita", Role::ReportReader));
     let number = requested(&mut rig, HUGO, 4);
     let actors =
@@ -140,7 +140,7 @@ fn the_life_of_an_approval_is_that_of_the_policy_when_it_was_given() {
     });
     let number = requested(&mut rig, HUGO, 4);
     rig.accept(operator(ADA), decide_approval(number, true));
-    rig.accept(operator(ROOT), set_policy(1, marked));
+    loosen(&mut rig, set_policy(1, marked));
     rig.now += 5 * MINUTE - 1;
     rig.accept(operator(HUGO), disclose_by(4, number));
     let number = requested(&mut rig, HUGO, 4);
@@ -174,10 +174,10 @@ fn an_approval_of_somebody_who_may_approve_no_more_is_none() {
     rig.accept(operator(ROOT), deny("operator/ada"));
     let gone = Rejection::ApproverRevoked(operator(ADA));
     assert_eq!(rig.refuse(operator(HUGO), disclose_by(4, number)), gone);
-    rig.accept(operator(ROOT), allow("operator/ada"));
+    loosen(&mut rig, allow("operator/ada"));
     rig.accept(operator(ROOT), revoke(ADA, Role::AdvancedHelpDesk));
     assert_eq!(rig.refuse(operator(HUGO), disclose_by(4, number)), gone);
-    rig.accept(operator(ROOT), grant(ADA, Role::Administrator));
+    loosen(&mut rig, grant(ADA, Role::Administrator));
     rig.accept(operator(HUGO), disclose_by(4, number));
 }
 
@@ -197,7 +197,7 @@ fn an_approval_is_none_once_the_certificate_that_gave_it_is_denied() {
     let gone = Rejection::ApproverRevoked(operator(ADA));
     assert_eq!(rig.refuse(operator(HUGO), disclose_by(4, stolen)), gone);
     rig.accept(operator(HUGO), disclose_by(4, by_another));
-    rig.accept(operator(ROOT), allow(&denied));
+    loosen(&mut rig, allow(&denied));
     rig.accept(operator(HUGO), disclose_by(4, stolen));
 }
 
@@ -205,15 +205,15 @@ fn an_approval_is_none_once_the_certificate_that_gave_it_is_denied() {
 fn whoever_is_limited_to_groups_asks_and_approves_within_them_only() {
     let mut rig = bounded(marked);
     let advanced = |who, group| grant_for(who, Role::AdvancedHelpDesk, &[group]);
-    rig.accept(operator(ROOT), advanced("bea", "berlin"));
-    rig.accept(operator(ROOT), advanced("vera", "vip"));
+    loosen(&mut rig, advanced("bea", "berlin"));
+    loosen(&mut rig, advanced("vera", "vip"));
     let number = requested(&mut rig, HUGO, 4);
     for body in [decide_approval(number, true), decide_approval(number, false), request_approval(4)]
     {
         assert_eq!(rig.refuse(operator("bea"), body), Rejection::OutsideGroups);
     }
     rig.accept(operator("vera"), decide_approval(number, true));
-    rig.accept(operator(ROOT), advanced("vera", "berlin"));
+    loosen(&mut rig, advanced("vera", "berlin"));
     let gone = rig.refuse(operator(HUGO), disclose_by(4, number));
     assert_eq!(gone, Rejection::ApproverRevoked(operator("vera")));
     assert_eq!(rig.refuse(operator("vera"), request_approval(4)), Rejection::OutsideGroups);

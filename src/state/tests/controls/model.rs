@@ -28,6 +28,10 @@ pub(super) enum Deed {
     Propose(u64),
     Confirm(u64),
     End(u64),
+    /// An administrator approves the newest pending change.
+    ApproveChange,
+    /// The leader applies the pending change if it is due.
+    ApplyDue,
 }
 
 /// By what a disclosure was allowed.
@@ -69,6 +73,14 @@ pub(super) struct Proposal {
     pub(super) ended: bool,
 }
 
+/// A policy that waits for a second administrator or for its delay.
+#[derive(Debug, Clone, Copy)]
+pub(super) struct PendingPolicy {
+    by: usize,
+    at: u64,
+    policy: ((u32, u32), bool),
+}
+
 #[derive(Debug)]
 pub(super) struct Model {
     pub(super) now: u64,
@@ -78,6 +90,9 @@ pub(super) struct Model {
     pub(super) quotas: (u32, u32),
     pub(super) marked: bool,
     pub(super) revision: u64,
+    pub(super) pending: Option<PendingPolicy>,
+    /// Number of the last pending change.
+    pub(super) changes: u64,
 }
 
 impl Model {
@@ -90,6 +105,8 @@ impl Model {
             quotas: (3, 5),
             marked: true,
             revision: 1,
+            pending: None,
+            changes: 0,
         }
     }
 
@@ -103,9 +120,7 @@ impl Model {
         let roles: &[Role] = match deed {
             Deed::Disclose(..) | Deed::Request(_) => &[Role::HelpDesk, Role::AdvancedHelpDesk],
             Deed::Decide(..) => &[Role::AdvancedHelpDesk, Role::Administrator],
-            Deed::Policy(..) | Deed::Propose(_) | Deed::Confirm(_) | Deed::End(_) => {
-                &[Role::Administrator]
-            }
+            _ => &[Role::Administrator],
         };
         if !Self::may(who, roles) {
             return Err("NOT_GRANTED");
@@ -115,11 +130,21 @@ impl Model {
             Deed::Request(key) => self.request(who, *key),
             Deed::Decide(number, approve) => self.decide(who, *number, *approve),
             Deed::Policy(own, all, marked) => {
-                let (quotas, marked) = ((*own, *all), *marked);
-                if (quotas, marked) != (self.quotas, self.marked) {
-                    self.revision += 1;
+                self.propose_policy(who, ((*own, *all), *marked));
+                Ok(())
+            }
+            Deed::ApproveChange => {
+                let pending = self.pending.ok_or("UNKNOWN_CHANGE")?;
+                if pending.by == who {
+                    return Err("SECOND_PERSON_REQUIRED");
                 }
-                (self.quotas, self.marked) = (quotas, marked);
+                self.set_policy(pending.policy);
+                Ok(())
+            }
+            Deed::ApplyDue => {
+                if let Some(due) = self.pending.filter(|one| self.now - one.at >= 24 * HOUR) {
+                    self.set_policy(due.policy);
+                }
                 Ok(())
             }
             Deed::Propose(minutes) => {
@@ -144,6 +169,22 @@ impl Model {
                 Ok(())
             }
         }
+    }
+
+    fn propose_policy(&mut self, by: usize, policy: ((u32, u32), bool)) {
+        let ((own, all), marked) = policy;
+        if !self.marked || (marked && own <= self.quotas.0 && all <= self.quotas.1) {
+            self.set_policy(policy);
+        } else if self.pending.is_none_or(|pending| pending.policy != policy) {
+            self.changes += 1;
+            self.pending = Some(PendingPolicy { by, at: self.now, policy });
+        }
+    }
+
+    fn set_policy(&mut self, policy: ((u32, u32), bool)) {
+        self.revision += u64::from(policy != (self.quotas, self.marked));
+        (self.quotas, self.marked) = policy;
+        self.pending = None;
     }
 
     pub(super) fn lifted(&self) -> bool {

@@ -23,6 +23,8 @@ fn deed() -> impl Strategy<Value = Deed> {
         2 => (5_u64..90).prop_map(Deed::Propose),
         3 => number().prop_map(Deed::Confirm),
         1 => number().prop_map(Deed::End),
+        1 => Just(Deed::ApproveChange),
+        1 => Just(Deed::ApplyDue),
     ]
 }
 
@@ -75,6 +77,8 @@ fn body(deed: &Deed, model: &Model) -> CommandBody {
         Deed::Propose(minutes) => propose_mass_recovery(*minutes),
         Deed::Confirm(number) => CommandBody::ConfirmMassRecovery(*number),
         Deed::End(number) => CommandBody::EndMassRecovery(*number),
+        Deed::ApproveChange => CommandBody::ApproveChange(model.changes),
+        Deed::ApplyDue => CommandBody::ApplyDueChanges,
     }
 }
 
@@ -144,7 +148,9 @@ fn run_model(steps: &[Step]) -> (Model, Vec<Entry>, Vec<Result<(), &'static str>
         for _ in 0..=u8::from(*twice) {
             let deed = resolved(deed, &model);
             let who = fitting(*who, &deed, &model);
-            add(operator(PEOPLE[who].0), body(&deed, &model), clock);
+            let actor =
+                if matches!(deed, Deed::ApplyDue) { node(1) } else { operator(PEOPLE[who].0) };
+            add(actor, body(&deed, &model), clock);
             expected.push(model.apply(who, clock, &deed));
         }
     }

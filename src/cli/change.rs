@@ -1,0 +1,121 @@
+//! `holdfast change`: pending changes, which wait for a second administrator or for 24 hours.
+
+use holdfast_proto::v1;
+use serde::Serialize;
+
+use super::{CliError, Context, Done};
+use crate::client::Client;
+use crate::console::{Exit, Sheet, Show, time};
+
+/// What to do with pending changes.
+#[derive(Debug, clap::Subcommand)]
+pub(super) enum ChangeCommand {
+    /// List the changes that are not in force yet
+    List,
+    /// Apply changes that another administrator has proposed, without waiting for their delay
+    Approve(ChangeArgs),
+    /// Discard changes, so that they never take effect
+    Cancel(ChangeArgs),
+}
+
+/// One or more pending changes.
+#[derive(Debug, clap::Args)]
+pub(super) struct ChangeArgs {
+    /// Numbers of the changes, as `holdfast change list` shows them
+    #[arg(required = true, value_name = "NUMBER")]
+    numbers: Vec<u64>,
+}
+
+pub(super) async fn run(context: &Context, command: ChangeCommand) -> Done {
+    let client = context.connection.client()?;
+    let changes = match command {
+        ChangeCommand::List => {
+            let pending = client.pending_changes().await?.into_iter();
+            pending.map(|change| ChangeView::new(change, "pending")).collect()
+        }
+        ChangeCommand::Approve(args) => decide(&client, &args.numbers, true).await?,
+        ChangeCommand::Cancel(args) => decide(&client, &args.numbers, false).await?,
+    };
+    context.printer.print(&ChangesView { changes })?;
+    Ok(Exit::Ok)
+}
+
+/// Approves or cancels the changes in order. The output repeats each change's summary, so that a
+/// mistyped number is noticed.
+async fn decide(
+    client: &Client,
+    numbers: &[u64],
+    approve: bool,
+) -> Result<Vec<ChangeView>, CliError> {
+    let pending = client.pending_changes().await?;
+    let state = if approve { "applied" } else { "cancelled" };
+    let mut decided = Vec::new();
+    for (done, number) in numbers.iter().enumerate() {
+        let answer = match approve {
+            true => client.approve_change(*number).await,
+            false => client.cancel_change(*number).await,
+        };
+        answer.map_err(|error| {
+            let mut error = CliError::from(error).about(&format!("change {number}"));
+            if numbers.len() > 1 {
+                error.add(format!("the first {done} of {} changes are {state}", numbers.len()));
+            }
+            error
+        })?;
+        let change = pending.iter().find(|change| change.change_id == *number).cloned();
+        let unlisted = || v1::PendingChange { change_id: *number, ..Default::default() };
+        decided.push(ChangeView::new(change.unwrap_or_else(unlisted), state));
+    }
+    Ok(decided)
+}
+
+#[derive(Debug, Serialize)]
+struct ChangesView {
+    changes: Vec<ChangeView>,
+}
+
+#[derive(Debug, Serialize)]
+struct ChangeView {
+    change_id: u64,
+    /// `pending`, `applied` or `cancelled`.
+    state: &'static str,
+    summary: String,
+    proposed_by: String,
+    proposed_at_ms: u64,
+    /// Null unless the change is pending.
+    effective_at_ms: Option<u64>,
+}
+
+impl ChangeView {
+    fn new(change: v1::PendingChange, state: &'static str) -> Self {
+        Self {
+            change_id: change.change_id,
+            state,
+            summary: change.summary,
+            proposed_by: change.proposed_by,
+            proposed_at_ms: change.proposed_at_ms,
+            effective_at_ms: (state == "pending").then_some(change.effective_at_ms),
+        }
+    }
+}
+
+impl Show for ChangesView {
+    fn sheet(&self) -> Sheet {
+        if self.changes.is_empty() {
+            return Sheet::new().line("no change is pending");
+        }
+        let rows = self.changes.iter().map(|change| {
+            let state = match change.effective_at_ms {
+                Some(at) => format!("pending until {}", time(at)),
+                None => change.state.to_owned(),
+            };
+            [
+                change.change_id.to_string(),
+                state,
+                change.proposed_by.clone(),
+                change.summary.clone(),
+            ]
+        });
+        Sheet::new().table(["change", "state", "proposed by", "summary"], rows)
+    }
+}

@@ -1,0 +1,60 @@
+//! Pending changes. A call that becomes one fails with [`ClientError::is_pending`].
+
+use holdfast_proto::v1;
+use holdfast_proto::v1::change_service_client::ChangeServiceClient;
+
+use super::error::ClientError;
+use super::pages::{self, PAGE};
+use super::{Client, new_request_id};
+
+impl ClientError {
+    /// Returns whether the request was stored as a pending change instead of being applied.
+    pub fn is_pending(&self) -> bool {
+        self.reason() == "CHANGE_PENDING"
+    }
+}
+
+impl Client {
+    /// Returns all pending changes in the order of their numbers.
+    ///
+    /// # Errors
+    /// If the caller is neither an administrator nor an auditor, or no server answers.
+    pub async fn pending_changes(&self) -> Result<Vec<v1::PendingChange>, ClientError> {
+        pages::all(|page_token| async move {
+            let message = v1::ListChangesRequest { page_size: PAGE, page_token };
+            let page = self.read(&message, |channel, request| async move {
+                ChangeServiceClient::new(channel).list_changes(request).await
+            });
+            let page = page.await?;
+            Ok((page.changes, page.next_page_token))
+        })
+        .await
+    }
+
+    /// Applies a pending change that another administrator has proposed.
+    ///
+    /// # Errors
+    /// If the caller is no administrator or is the proposer, the change is not pending, or no
+    /// server answers.
+    pub async fn approve_change(&self, change_id: u64) -> Result<(), ClientError> {
+        let message = v1::ApproveChangeRequest { request_id: new_request_id(), change_id };
+        self.call(&message, |channel, request| async move {
+            ChangeServiceClient::new(channel).approve_change(request).await
+        })
+        .await
+        .map(drop)
+    }
+
+    /// Discards a pending change.
+    ///
+    /// # Errors
+    /// If the caller is no administrator, the change is not pending, or no server answers.
+    pub async fn cancel_change(&self, change_id: u64) -> Result<(), ClientError> {
+        let message = v1::CancelChangeRequest { request_id: new_request_id(), change_id };
+        self.call(&message, |channel, request| async move {
+            ChangeServiceClient::new(channel).cancel_change(request).await
+        })
+        .await
+        .map(drop)
+    }
+}

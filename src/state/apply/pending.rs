@@ -1,0 +1,194 @@
+//! Pending changes: commands that wait for a second administrator or for a delay of 24 hours.
+//!
+//! A pending change stores the command as it was proposed. Releasing it runs the command's
+//! ordinary rule again in the proposer's name, with all checks and with the usual audit record.
+
+use std::borrow::Cow;
+
+use super::facts::{Facts, words};
+use super::{Batch, Context, Ruled, Stop, own_node};
+use crate::domain::{AuditAction, AuditOutcome, Right, limits};
+use crate::state::query::pending_changes_from;
+use crate::state::records::{PendingChange, Remembered, keys};
+use crate::state::{Accepted, CommandBody, Held, Rejection, Store, StoreError, Table, codec};
+
+impl<S: Store> Batch<'_, S> {
+    /// Stores the command as a pending change if it loosens dual control, and returns the answer
+    /// for its caller. A rule calls this after its checks and before its first write.
+    pub(super) fn hold_if_loosening(&mut self, context: &Context<'_>) -> Ruled<Option<Accepted>> {
+        if context.is_released {
+            return Ok(None);
+        }
+        let body = &context.command.body;
+        let Some(summary) = self.loosening(body)? else { return Ok(None) };
+        let pending = self.pending_changes()?;
+        // A script that repeats its command must neither restart the delay nor fill the table.
+        let (change, outcome) = match pending.iter().find(|change| change.command.body == *body) {
+            Some(change) => (change.clone(), AuditOutcome::Repeated),
+            None => {
+                let staying = pending.iter().filter(|change| !supersedes(body, change)).count();
+                if staying >= limits::PENDING_CHANGES {
+                    return Err(Rejection::TooManyChanges(staying).into());
+                }
+                self.void_outdated_changes(context)?;
+                (self.add_change(context, summary)?, AuditOutcome::Ok)
+            }
+        };
+        let facts = facts(&change, format!("change {}: {}", change.id, change.summary));
+        self.record(context, AuditAction::ChangePropose, outcome, facts);
+        let held = Held { id: change.id, effective_at: change.effective_at() };
+        self.remember(context, Remembered::Held(held))?;
+        Ok(Some(Accepted::Held(held)))
+    }
+
+    /// Applies a pending change on the word of a second administrator.
+    pub(super) fn approve_change(&mut self, context: &Context<'_>, id: u64) -> Ruled<Accepted> {
+        if let Some(accepted) = self.changed_before(context, Right::DecidePendingChanges)? {
+            return Ok(accepted);
+        }
+        let change = self.pending_change(id)?;
+        if change.command.actor == context.command.actor {
+            return Err(Rejection::SecondPersonRequired.into());
+        }
+        self.rule(&released(context, &change))?;
+        self.end_change(context, &change, (AuditAction::ChangeApprove, AuditOutcome::Ok), "")?;
+        self.remember(context, Remembered::GrantedChanged(true))?;
+        Ok(Accepted::Done { changed: true })
+    }
+
+    /// Discards a pending change. Any administrator may do this, including the proposer.
+    pub(super) fn cancel_change(&mut self, context: &Context<'_>, id: u64) -> Ruled<Accepted> {
+        if let Some(accepted) = self.changed_before(context, Right::DecidePendingChanges)? {
+            return Ok(accepted);
+        }
+        let change = self.pending_change(id)?;
+        self.end_change(context, &change, (AuditAction::ChangeCancel, AuditOutcome::Ok), "")?;
+        self.remember(context, Remembered::GrantedChanged(true))?;
+        Ok(Accepted::Done { changed: true })
+    }
+
+    /// Applies every pending change whose delay has passed by the state's clock. A change that
+    /// its rule now refuses is discarded, and the audit record has the reason.
+    pub(super) fn apply_due_changes(&mut self, context: &Context<'_>) -> Ruled<Accepted> {
+        own_node(context)?;
+        let mut due = self.pending_changes()?;
+        due.retain(|change| change.effective_at() <= self.heads.time);
+        for change in &due {
+            let refused = |why: Rejection| AuditOutcome::Refused(Cow::Borrowed(why.reason()));
+            let outcome = match self.rule(&released(context, change)) {
+                Ok(_) => AuditOutcome::Ok,
+                Err(Stop::Refused(rejection)) => refused(rejection),
+                Err(Stop::Outside(_)) => refused(Rejection::OutsideGroups),
+                Err(fault @ Stop::Fault(_)) => return Err(fault),
+            };
+            self.end_change(context, change, (AuditAction::ChangeDue, outcome), "")?;
+        }
+        Ok(Accepted::Done { changed: !due.is_empty() })
+    }
+
+    /// Discards the pending changes that an accepted command makes void: the one for the same
+    /// setting, and those whose proposer the command has revoked or denied.
+    pub(super) fn void_outdated_changes(
+        &mut self,
+        context: &Context<'_>,
+    ) -> Result<(), StoreError> {
+        let body = &context.command.body;
+        if body.setting().is_none() {
+            return Ok(());
+        }
+        let removes_rights = matches!(body, CommandBody::Revoke { .. } | CommandBody::Deny { .. });
+        for change in self.pending_changes()? {
+            if supersedes(body, &change) {
+                self.void_change(context, &change, ": superseded by a later command")?;
+            } else if removes_rights && !self.is_administrator(&released(context, &change))? {
+                self.void_change(context, &change, ": the proposer was revoked or denied")?;
+            }
+        }
+        Ok(())
+    }
+
+    /// Discards all pending changes after a restore. They may have been cancelled since the
+    /// backup, and their delay has run while no administrator could see them.
+    pub(super) fn void_all_changes(&mut self, context: &Context<'_>) -> Result<(), StoreError> {
+        for change in self.pending_changes()? {
+            self.void_change(context, &change, ": the cluster was restored from a backup")?;
+        }
+        Ok(())
+    }
+
+    /// Returns whether the command's actor is an administrator, and neither the actor nor the
+    /// command's certificate is denied.
+    fn is_administrator(&self, context: &Context<'_>) -> Result<bool, StoreError> {
+        if self.denial_of(&context.command.actor, context.command.certificate)?.is_some() {
+            return Ok(false);
+        }
+        match self.permitted(context, Right::DecidePendingChanges) {
+            Ok(_) => Ok(true),
+            Err(Stop::Refused(_) | Stop::Outside(_)) => Ok(false),
+            Err(Stop::Fault(fault)) => Err(fault),
+        }
+    }
+
+    fn pending_changes(&self) -> Result<Vec<PendingChange>, StoreError> {
+        pending_changes_from(&self.txn, 0, limits::PENDING_CHANGES)
+    }
+
+    fn pending_change(&mut self, id: u64) -> Ruled<PendingChange> {
+        let change = self.txn.record(Table::Controls, &keys::pending_change(id))?;
+        Ok(change.ok_or(Rejection::UnknownChange(id))?)
+    }
+
+    fn add_change(
+        &mut self,
+        context: &Context<'_>,
+        summary: String,
+    ) -> Result<PendingChange, StoreError> {
+        self.heads.changes_proposed += 1;
+        let change = PendingChange {
+            id: self.heads.changes_proposed,
+            command: context.command.clone(),
+            summary: words(summary),
+            proposed_at: self.heads.time,
+        };
+        self.txn.put(Table::Controls, &keys::pending_change(change.id), codec::encode(&change))?;
+        Ok(change)
+    }
+
+    fn void_change(
+        &mut self,
+        context: &Context<'_>,
+        change: &PendingChange,
+        cause: &str,
+    ) -> Result<(), StoreError> {
+        self.end_change(context, change, (AuditAction::ChangeCancel, AuditOutcome::Ok), cause)
+    }
+
+    /// Removes a pending change and writes the audit record of how it ended.
+    fn end_change(
+        &mut self,
+        context: &Context<'_>,
+        change: &PendingChange,
+        (action, outcome): (AuditAction, AuditOutcome),
+        cause: &str,
+    ) -> Result<(), StoreError> {
+        self.txn.remove(Table::Controls, &keys::pending_change(change.id))?;
+        let detail = format!("change {} of {}{cause}", change.id, change.command.actor);
+        self.record(context, action, outcome, facts(change, detail));
+        Ok(())
+    }
+}
+
+/// Returns the context in which a pending change's command runs within the current log entry.
+const fn released<'a>(context: &Context<'a>, change: &'a PendingChange) -> Context<'a> {
+    Context { command: &change.command, is_released: true, ..*context }
+}
+
+fn supersedes(body: &CommandBody, change: &PendingChange) -> bool {
+    body.setting() == change.command.body.setting()
+}
+
+/// Returns audit details that name the change's device, so that a search by device finds them.
+fn facts(change: &PendingChange, detail: String) -> Facts {
+    let device = Facts::of_body(&change.command.body).device;
+    Facts { device, detail: words(detail), ..Facts::default() }
+}

@@ -1,0 +1,193 @@
+//! The life of a pending change: approval, cancellation, the delay, and what makes it void.
+
+use CommandBody::{ApplyDueChanges, ApproveChange, CancelChange};
+
+use super::*;
+use crate::state::tests::oidc::{person, sent};
+
+fn pending(rig: &Rig) -> Vec<u64> {
+    let changes = query::pending_changes(rig.store(), 0, usize::MAX).unwrap();
+    changes.into_iter().map(|change| change.id).collect()
+}
+
+fn is_vip(rig: &Rig) -> bool {
+    query::groups_of(rig.store(), device(2)).unwrap().contains(&group_name("vip"))
+}
+
+/// Returns the last audit records as "actor action outcome: detail".
+fn audited(rig: &Rig, count: u64) -> Vec<String> {
+    let last = rig.machine.heads().audit.sequence;
+    let records = query::audit_records(rig.store(), last + 1 - count, last, usize::MAX).unwrap();
+    let line = |record: AuditRecord| {
+        let (actor, outcome) = (record.actor.unwrap(), record.outcome.as_str());
+        format!("{actor} {} {outcome}: {}", record.action, record.detail)
+    };
+    records.into_iter().map(line).collect()
+}
+
+#[test]
+fn only_another_administrator_approves_a_change_and_only_once() {
+    let mut rig = bounded(marked);
+    let id = held(&mut rig, ROOT, remove_from_group(2, "vip"));
+    assert_eq!(rig.last_audit().device, Some(device(2)));
+    assert_eq!(rig.refuse(operator(ROOT), ApproveChange(id)), Rejection::SecondPersonRequired);
+    for actor in [operator(ADA), operator(ODO), agent(2), node(1)] {
+        for body in [ApproveChange(id), CancelChange(id)] {
+            assert!(matches!(rig.refuse(actor.clone(), body), Rejection::NotGranted { .. }));
+        }
+    }
+    assert!(is_vip(&rig));
+    for _retry in 0..2 {
+        rig.send(operator(RUTH), 7, ApproveChange(id)).outcome.unwrap();
+        let expected = [
+            "operator/root group-remove ok: group vip",
+            "operator/ruth change-approve ok: change 1 of operator/root",
+        ];
+        assert_eq!(audited(&rig, 2), expected);
+    }
+    assert!(!is_vip(&rig));
+    assert_eq!(rig.refuse(operator(RUTH), ApproveChange(id)), Rejection::UnknownChange(id));
+}
+
+#[test]
+fn a_change_takes_effect_after_24_hours_and_not_before() {
+    let mut rig = bounded(marked);
+    held(&mut rig, ROOT, remove_from_group(2, "vip"));
+    rig.now += 1;
+    let later = held(&mut rig, ROOT, grant("rita", Role::HelpDesk));
+    rig.now += 24 * HOUR - 2;
+    assert_eq!(rig.accept(node(1), ApplyDueChanges), Accepted::Done { changed: false });
+    rig.now += 1;
+    assert!(matches!(rig.refuse(operator(ROOT), ApplyDueChanges), Rejection::NotGranted { .. }));
+    assert!(is_vip(&rig));
+    rig.accept(node(1), ApplyDueChanges);
+    let expected = [
+        "operator/root group-remove ok: group vip",
+        "node/1 change-due ok: change 1 of operator/root",
+    ];
+    assert_eq!(audited(&rig, 2), expected);
+    assert_eq!((is_vip(&rig), pending(&rig)), (false, vec![later]));
+}
+
+#[test]
+fn a_cancelled_change_never_takes_effect_and_a_retry_does_not_revive_it() {
+    let mut rig = bounded(marked);
+    for (request, canceller) in [(7, ROOT), (8, RUTH)] {
+        let answer = rig.send(operator(ROOT), request, remove_from_group(2, "vip")).outcome;
+        let Ok(Accepted::Held(Held { id, .. })) = answer else { panic!("{answer:?}") };
+        rig.accept(operator(canceller), CancelChange(id));
+        assert_eq!(rig.last_audit().action, AuditAction::ChangeCancel);
+        assert_eq!(rig.send(operator(ROOT), request, remove_from_group(2, "vip")).outcome, answer);
+    }
+    rig.now += 48 * HOUR;
+    rig.accept(node(1), ApplyDueChanges);
+    assert!(is_vip(&rig));
+}
+
+#[test]
+fn repeating_a_command_neither_restarts_the_delay_nor_approves_it() {
+    let mut rig = bounded(marked);
+    let first = rig.accept(operator(ROOT), remove_from_group(2, "vip"));
+    rig.now += HOUR;
+    for who in [ROOT, RUTH] {
+        assert_eq!(rig.accept(operator(who), remove_from_group(2, "vip")), first);
+    }
+    assert_eq!((is_vip(&rig), pending(&rig)), (true, vec![1]));
+}
+
+#[test]
+fn a_change_is_void_for_good_once_its_proposer_is_revoked_or_denied() {
+    let certificate_denial = deny(&DenialSubject::Certificate(fingerprint(7)).to_string());
+    for removal in [revoke(ROOT, Role::Administrator), deny("operator/root"), certificate_denial] {
+        let mut rig = bounded(marked);
+        let other = held(&mut rig, RUTH, grant("rita", Role::HelpDesk));
+        let body = remove_from_group(2, "vip");
+        rig.send_with(operator(ROOT), certificate(7), 7, body).outcome.unwrap();
+        rig.accept(operator(RUTH), removal);
+        let void = "operator/ruth change-cancel ok: change 2 of operator/root: \
+                    the proposer was revoked or denied";
+        assert_eq!((audited(&rig, 1), pending(&rig)), (vec![void.to_owned()], vec![other]));
+    }
+}
+
+#[test]
+fn an_administrator_by_access_token_is_under_the_same_rule() {
+    let mut rig = bounded(marked);
+    for (id, subject) in [(1, "1"), (2, "2")] {
+        let body = grant(&format!("desk-{subject}"), Role::HelpDesk);
+        let outcome = sent(&mut rig, person(subject), &[Role::Administrator], id, body);
+        assert!(matches!(outcome, Ok(Accepted::Held(_))), "{outcome:?}");
+    }
+    rig.accept(operator(ROOT), deny(&person("1").to_string()));
+    rig.now += 24 * HOUR;
+    rig.accept(node(1), ApplyDueChanges);
+    let has_role =
+        |name: &str| !query::roles_of(rig.store(), &name.parse().unwrap()).unwrap().is_empty();
+    assert_eq!((has_role("desk-1"), has_role("desk-2")), (false, true));
+}
+
+#[test]
+fn a_later_command_for_the_same_setting_supersedes_a_pending_change() {
+    let mut rig = bounded(marked);
+    rig.accept(operator(ROOT), deny("operator/ada"));
+    let stricter = set_policy(1, |parts| {
+        marked(parts);
+        parts.requester_hour = 1;
+    });
+    for (proposed, later) in [
+        (grant("rita", Role::HelpDesk), revoke("rita", Role::HelpDesk)),
+        (allow("operator/ada"), deny("operator/ada")),
+        (remove_from_group(2, "vip"), add_to_group(2, "vip")),
+        (set_policy(1, |_| {}), stricter),
+    ] {
+        held(&mut rig, ROOT, proposed);
+        rig.accept(operator(RUTH), later);
+        assert!(pending(&rig).is_empty(), "{:?}", audited(&rig, 2));
+    }
+    // A replacement has a new number, so that nobody approves it in the belief that it is the old one.
+    let narrow = held(&mut rig, ROOT, grant_for("rita", Role::HelpDesk, &["berlin"]));
+    let wide = held(&mut rig, ROOT, grant("rita", Role::HelpDesk));
+    assert_eq!(pending(&rig), [wide]);
+    assert_eq!(rig.refuse(operator(RUTH), ApproveChange(narrow)), Rejection::UnknownChange(narrow));
+}
+
+#[test]
+fn a_change_that_its_rule_refuses_by_now_is_discarded_with_the_reason() {
+    let mut rig = bounded(marked);
+    let additions = (0..limits::DEVICE_GROUPS).map(|n| add_to_group(2, &format!("site-{n}")));
+    let mut ids: Vec<_> = additions.map(|body| held(&mut rig, ROOT, body)).collect();
+    let last = ids.pop().unwrap();
+    for id in ids {
+        rig.accept(operator(RUTH), ApproveChange(id));
+    }
+    assert_eq!(rig.refuse(operator(RUTH), ApproveChange(last)), Rejection::TooManyGroups(16));
+    rig.now += 24 * HOUR;
+    rig.accept(node(1), ApplyDueChanges);
+    assert_eq!(audited(&rig, 1), ["node/1 change-due TOO_MANY_GROUPS: change 16 of operator/root"]);
+    assert!(pending(&rig).is_empty());
+}
+
+#[test]
+fn a_restore_discards_pending_changes() {
+    let mut rig = bounded(marked);
+    rig.accept(node(1), CommandBody::RaiseVersion(StateVersion::new(2)));
+    held(&mut rig, ROOT, remove_from_group(2, "vip"));
+    let state_time = rig.machine.heads().time;
+    rig.now += 48 * HOUR;
+    let restore = CommandBody::Restore { detail: name("from a backup"), state_time, devices: 2 };
+    rig.accept(operator(ROOT), restore);
+    rig.accept(node(1), ApplyDueChanges);
+    assert!(is_vip(&rig));
+}
+
+#[test]
+fn at_most_1000_changes_are_pending() {
+    let mut rig = bounded(marked);
+    for n in 0..limits::PENDING_CHANGES {
+        held(&mut rig, ROOT, grant(&format!("desk-{n}"), Role::HelpDesk));
+    }
+    let refused = rig.refuse(operator(RUTH), grant("rita", Role::HelpDesk));
+    assert_eq!(refused, Rejection::TooManyChanges(1000));
+    rig.accept(operator(RUTH), deny("operator/root"));
+    assert_eq!(held(&mut rig, RUTH, grant("rita", Role::HelpDesk)), 1001);
+}
