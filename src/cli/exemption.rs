@@ -23,7 +23,7 @@ pub(super) enum ExemptionCommand {
         /// The user: domain\name or name@domain
         #[arg(value_parser = user)]
         user: User,
-        /// A device that they use, for whoever decides: its id or host name. The exemption is the user's, wherever they work
+        /// A device that they use, for whoever decides: its id or host name. If your grant is limited to groups, it is required, and the request counts on that device only
         #[arg(long, value_parser = named::device)]
         device: Option<NamedDevice>,
         /// Why
@@ -101,6 +101,8 @@ struct ExemptionView {
     at_ms: u64,
     reason: String,
     device_id: String,
+    /// Whether the exemption counts on that device only.
+    device_only: bool,
 }
 
 impl From<v1::Exemption> for ExemptionView {
@@ -120,6 +122,7 @@ impl From<v1::Exemption> for ExemptionView {
             at_ms: exemption.at_ms,
             reason: exemption.reason,
             device_id: exemption.device_id,
+            device_only: exemption.device_only,
         }
     }
 }
@@ -134,8 +137,9 @@ impl Show for ExemptionsView {
                 one.by.clone(),
                 one.reason.clone(),
                 dash(&one.device_id),
+                if one.device_only { "that device" } else { "all devices" }.to_owned(),
             ]
         });
-        Sheet::new().table(["user", "state", "until", "by", "reason", "device"], rows)
+        Sheet::new().table(["user", "state", "until", "by", "reason", "device", "counts on"], rows)
     }
 }

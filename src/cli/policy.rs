@@ -19,6 +19,8 @@ use crate::views::{ChangedView, DeviceView};
 const ALL: &str = "Managed Computers";
 /// MBAM's code for rules that contradict each other.
 const CONTRADICTION: u32 = 11;
+/// Shown with a policy that the server has filtered for a caller who is limited to groups.
+const FILTERED: &str = "Rules of groups outside your grants are not shown.";
 
 /// What to do with the compliance policy.
 #[derive(Debug, clap::Subcommand)]
@@ -90,6 +92,7 @@ pub(super) async fn run(context: &Context, command: PolicyCommand) -> Done {
             let own = CompliancePolicy::parse(&policy.policy)?.of(&groups);
             context.printer.print(&TestView {
                 policy_version: policy.version,
+                filtered: policy.filtered,
                 rules: own.rules.entries().into_iter().collect(),
                 device: device.into(),
             })?;
@@ -196,14 +199,16 @@ struct PolicyView {
     /// 0 for the usual one, which counts where nobody has set another.
     version: u64,
     policy: String,
+    /// Whether the rules of groups outside the caller's grants are left out.
+    filtered: bool,
     set_by: String,
     set_at_ms: u64,
 }
 
 impl From<v1::CompliancePolicy> for PolicyView {
     fn from(policy: v1::CompliancePolicy) -> Self {
-        let v1::CompliancePolicy { version, policy, set_by, set_at_ms } = policy;
-        Self { version, policy, set_by, set_at_ms }
+        let v1::CompliancePolicy { version, policy, filtered, set_by, set_at_ms } = policy;
+        Self { version, policy, filtered, set_by, set_at_ms }
     }
 }
 
@@ -216,6 +221,7 @@ impl Show for PolicyView {
                 format!("# Version {version}, set by {} at {}", self.set_by, time(self.set_at_ms))
             }
         };
+        let head = if self.filtered { format!("{head}\n# {FILTERED}") } else { head };
         Sheet::new().line(head).line(self.policy.trim_end().replace("\r\n", "\n"))
     }
 }
@@ -306,6 +312,8 @@ struct TestView {
     policy_version: u64,
     /// What is wanted of this device.
     rules: BTreeMap<String, String>,
+    /// Whether the rules of groups outside the caller's grants are left out.
+    filtered: bool,
     device: DeviceView,
 }
 
@@ -319,6 +327,7 @@ impl Show for TestView {
         let sheet = Sheet::new()
             .line(self.device.compliance_in_words())
             .line(format!("Version {} of the policy wants of it: {rules}", self.policy_version));
+        let sheet = if self.filtered { sheet.line(FILTERED) } else { sheet };
         self.device.volumes_in_words().into_iter().fold(sheet, Sheet::line)
     }
 }

@@ -4,7 +4,7 @@ use std::collections::BTreeSet;
 use std::fmt;
 use std::str::FromStr;
 
-use super::{FieldError, GroupName, limits};
+use super::{FieldError, GroupName, Reach, limits};
 
 /// Number of a request for approval, counted from 1 over the life of the cluster. Short, so that it can be said on the phone.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Hash)]
@@ -183,6 +183,13 @@ impl DisclosurePolicy {
             loosened.push(format!("extend approvals from {from} to {to} min"));
         }
         loosened
+    }
+
+    /// Returns the policy without the dual-control groups outside `reach`.
+    #[must_use]
+    pub fn within(mut self, reach: &Reach) -> Self {
+        self.dual_control.retain(|group| reach.includes(group));
+        self
     }
 
     /// Whether it marks any device at all.

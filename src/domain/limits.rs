@@ -143,6 +143,9 @@ pub const GRACE_DAYS: u16 = 365;
 pub const VOLUME_RECOVERY_KEYS: usize = 32;
 /// Most exemptions from the compliance policy. Where there are as many, those that are over make room for a new one.
 pub const EXEMPTIONS: u64 = 10_000;
+/// Most undecided requests for exemptions that all devices together may have made. The rest of
+/// [`EXEMPTIONS`] is reserved for operators. One device may have made [`DEVICE_USERS`].
+pub const DEVICE_EXEMPTION_REQUESTS: usize = 5000;
 /// Exports of everything behind the reports that a server makes at a time. Each keeps what is overwritten meanwhile, up to 256 MiB.
 pub const EXPORTS: usize = 2;
 /// Days whose numbers of compliant devices are kept: five years.

@@ -8,7 +8,7 @@ use std::fmt;
 
 use serde::{Deserialize, Serialize};
 
-use super::{CipherStrength, FieldError, GroupName, VolumeKind, limits};
+use super::{CipherStrength, FieldError, GroupName, Reach, VolumeKind, limits};
 
 /// Whether something has to be so, or must not be.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize)]
@@ -133,6 +133,13 @@ impl CompliancePolicy {
         std::iter::once(("all".to_owned(), &self.all)).chain(groups)
     }
 
+    /// Returns the policy without the sections of groups outside `reach`.
+    #[must_use]
+    pub fn within(mut self, reach: &Reach) -> Self {
+        self.groups.retain(|group, _| reach.includes(group));
+        self
+    }
+
     /// The groups that it has a section for.
     pub fn groups(&self) -> impl Iterator<Item = &GroupName> {
         self.groups.keys()
@@ -153,7 +160,11 @@ impl fmt::Display for CompliancePolicy {
     /// As it would be written.
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         for (section, rules) in self.sections() {
-            writeln!(f, "[{section}]")?;
+            match section.strip_prefix("groups.").filter(|group| group.contains('.')) {
+                // Unquoted, a dot in the name would begin a nested table.
+                Some(group) => writeln!(f, "[groups.\"{group}\"]")?,
+                None => writeln!(f, "[{section}]")?,
+            }
             for (key, value) in rules.entries() {
                 writeln!(f, "{key} = {value}")?;
             }

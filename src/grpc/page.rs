@@ -146,16 +146,21 @@ impl Place for u64 {
     }
 }
 
-impl Place for User {
+/// The scope and the user of an exemption.
+impl Place for (Option<DeviceId>, User) {
     const KIND: u8 = 10;
 
     fn write(&self) -> Vec<u8> {
-        [self.domain().as_bytes(), &[0], self.name().as_bytes()].concat()
+        let (scope, user) = self;
+        let scope = scope.map(|device| device.to_string()).unwrap_or_default();
+        [&scope, user.domain(), user.name()].join("\0").into_bytes()
     }
 
     fn read(bytes: &[u8]) -> Option<Self> {
-        let (domain, name) = std::str::from_utf8(bytes).ok()?.split_once('\0')?;
-        Self::new(domain, name).ok()
+        let (scope, user) = std::str::from_utf8(bytes).ok()?.split_once('\0')?;
+        let scope = if scope.is_empty() { None } else { Some(scope.parse().ok()?) };
+        let (domain, name) = user.split_once('\0')?;
+        Some((scope, User::new(domain, name).ok()?))
     }
 }
 
@@ -274,7 +279,11 @@ mod tests {
             KeyRef { protector: ProtectorId::from_bytes([7; 16]), version: KeyVersion::new(2) };
         leads_back(&[key], &["x", "BQ", &encode(&[5; 16]), &of_devices]);
         leads_back(&[7_u64], &["x", "AAAA", "CQ", &of_devices]);
-        leads_back(&[User::new("CORP", "eve").unwrap()], &["x", "Cg", "CgA", &of_devices]);
+        let scopes = [None, Some(DeviceId::from_bytes([7; 16]))];
+        leads_back(
+            &scopes.map(|scope| (scope, User::new("CORP", "eve").unwrap())),
+            &["x", "Cg", "CgA", &of_devices],
+        );
         let mark = Mark {
             id: device,
             last_contact: Timestamp::from_millis(7),

@@ -4,10 +4,9 @@ use holdfast_proto::v1;
 
 use crate::auth::Permit;
 use crate::domain::{CompliancePolicy, DeviceId, FieldError, PolicyText, User, limits};
-use crate::service::ServiceError;
+use crate::service::{ServiceError, VisiblePolicy};
 use crate::state::{
-    CommandBody, DecideExemption, ExemptionRecord, PolicyVersion, RequestExemption,
-    SetCompliancePolicy, query,
+    CommandBody, DecideExemption, ExemptionRecord, RequestExemption, SetCompliancePolicy,
 };
 
 use super::api::{Api, serve};
@@ -30,10 +29,7 @@ impl Api {
         page: Page<u64>,
     ) -> Result<v1::ListCompliancePoliciesResponse, ServiceError> {
         let (before, limit) = (page.after, page.limit());
-        let found = self
-            .context
-            .see(&permit, move |view| query::compliance_policies(view, before, limit))
-            .await?;
+        let found = self.context.compliance_policies(&permit, before, limit).await?;
         let (policies, next_page_token) = page.cut(&found, encode_policy, |found| found.version);
         Ok(v1::ListCompliancePoliciesResponse { policies, next_page_token })
     }
@@ -41,20 +37,21 @@ impl Api {
     async fn exemptions(
         &self,
         permit: Permit,
-        page: Page<User>,
+        page: Page<(Option<DeviceId>, User)>,
     ) -> Result<v1::ListExemptionsResponse, ServiceError> {
         let (after, limit) = (page.after.clone(), page.limit());
         let found = self.context.exemptions(&permit, after, limit).await?;
         let (exemptions, next_page_token) =
-            page.cut(&found, encode_exemption, |found| found.user.clone());
+            page.cut(&found, encode_exemption, |found| (found.scope(), found.user.clone()));
         Ok(v1::ListExemptionsResponse { exemptions, next_page_token })
     }
 }
 
-fn encode_policy(policy: &PolicyVersion) -> v1::CompliancePolicy {
+fn encode_policy(policy: &VisiblePolicy) -> v1::CompliancePolicy {
     v1::CompliancePolicy {
         version: policy.version,
-        policy: policy.text.as_str().to_owned(),
+        policy: policy.text.clone(),
+        filtered: policy.filtered,
         set_by: policy.set_by.to_string(),
         set_at_ms: policy.set_at.as_millis(),
     }
@@ -69,6 +66,7 @@ fn encode_exemption(exemption: &ExemptionRecord) -> v1::Exemption {
         at_ms: exemption.at.as_millis(),
         reason: exemption.reason.to_string(),
         device_id: exemption.device.map(|device| device.to_string()).unwrap_or_default(),
+        device_only: exemption.device_only,
     }
 }
 
@@ -118,6 +116,6 @@ ask!(v1::DecideExemptionRequest, Change, |request| {
     Ok((id, CommandBody::DecideExemption(decide)))
 });
 
-ask!(v1::ListExemptionsRequest, Page<User>, |request| {
+ask!(v1::ListExemptionsRequest, Page<(Option<DeviceId>, User)>, |request| {
     Ok(Page::read(request.page_size, &request.page_token)?)
 });

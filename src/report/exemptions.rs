@@ -6,13 +6,13 @@ use super::row::written;
 use crate::domain::{DeviceId, Exemption, Timestamp};
 use crate::state::ExemptionRecord;
 
-/// All exemptions, by their users as a person writes them in lower case.
+/// All exemptions, by their scopes and their users as a person writes them in lower case.
 #[derive(Debug, Default)]
-pub(super) struct Exemptions(BTreeMap<String, ExemptionRecord>);
+pub(super) struct Exemptions(BTreeMap<(Option<DeviceId>, String), ExemptionRecord>);
 
 impl Exemptions {
     pub(super) fn add(&mut self, record: ExemptionRecord) {
-        self.0.insert(written(&record.user).to_ascii_lowercase(), record);
+        self.0.insert((record.scope(), written(&record.user).to_ascii_lowercase()), record);
     }
 
     /// What these users together are at a device: exempt only if each of them is.
@@ -26,8 +26,9 @@ impl Exemptions {
             return Exemption::None;
         }
         let of = |user: &str| {
-            let record = self.0.get(&user.to_ascii_lowercase());
-            record.map_or(Exemption::None, |record| record.grants(device, now))
+            let records =
+                [None, Some(device)].map(|scope| self.0.get(&(scope, user.to_ascii_lowercase())));
+            records.into_iter().flatten().map(|record| record.grants(now)).max().unwrap_or_default()
         };
         users.into_iter().map(of).min().unwrap_or_default()
     }

@@ -78,6 +78,7 @@ sheets! {
     /// Exemptions from the policy.
     ExemptionsOfUsers: "exemptions" {
         user: text, state: text, until: text, decided_by: text, decided_at: text, reason: text,
+        only_on_device: text,
     }
     /// How many devices met the policy on each day.
     Days: "days" {
@@ -311,6 +312,7 @@ fn exemption(record: &ExemptionRecord) -> Vec<Cell> {
         record.by.to_string().into(),
         record.at.into(),
         record.reason.to_string().into(),
+        maybe(record.scope()),
     ]
 }
 

@@ -122,11 +122,11 @@ impl Fleet {
     fn read_rules(&mut self, store: &impl Store) -> Result<(), StoreError> {
         (self.version, self.policy) = query::compliance_policy(store)?;
         self.exemptions = Exemptions::default();
-        let mut last: Option<User> = None;
+        let mut last: Option<(Option<DeviceId>, User)> = None;
         loop {
             let page = query::exemptions(store, last.as_ref(), PAGE)?;
             let Some(newest) = page.last() else { break };
-            last = Some(newest.user.clone());
+            last = Some((newest.scope(), newest.user.clone()));
             page.into_iter().for_each(|one| self.exemptions.add(one));
         }
         for set in &mut self.sets {

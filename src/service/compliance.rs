@@ -1,8 +1,10 @@
 //! Compliance: agents report the state of their volumes.
 
 use crate::auth::Permit;
-use crate::domain::{DeviceId, ProtectorId, RequestId, VolumeId};
-use crate::state::{Accepted, CommandBody, KeyRef, Position, ReportCompliance, query};
+use crate::domain::{Actor, DeviceId, ProtectorId, RequestId, Timestamp, VolumeId};
+use crate::state::{
+    Accepted, CommandBody, KeyRef, PolicyVersion, Position, ReportCompliance, query,
+};
 
 use super::{Context, ServiceError};
 
@@ -24,7 +26,51 @@ pub struct Reported {
     pub position: Position,
 }
 
+/// A version of the compliance policy, as far as the caller may see it.
+#[derive(Debug, Clone, PartialEq, Eq)]
+pub struct VisiblePolicy {
+    /// Its number, from 1.
+    pub version: u64,
+    /// The policy in TOML.
+    pub text: String,
+    /// Whether comments and the sections of groups outside the caller's grants are left out.
+    pub filtered: bool,
+    /// Who set it.
+    pub set_by: Actor,
+    /// When it was set.
+    pub set_at: Timestamp,
+}
+
 impl Context {
+    /// Returns at most `limit` versions of the compliance policy, the newest first, from the newest
+    /// or below the version `before`. A caller who is limited to groups sees only their rules.
+    ///
+    /// # Errors
+    /// If no quorum answers, or the local store fails.
+    pub async fn compliance_policies(
+        &self,
+        permit: &Permit,
+        before: Option<u64>,
+        limit: usize,
+    ) -> Result<Vec<VisiblePolicy>, ServiceError> {
+        self.read_permitted(permit, false).await?;
+        let reach = self.reach(permit)?;
+        let filtered = reach.is_limited();
+        let visible = move |policy: PolicyVersion| {
+            let text = match filtered {
+                // Rendered from the rules, because comments may describe other groups.
+                true => query::parsed_policy(&policy)?.within(&reach).to_string(),
+                false => policy.text.as_str().to_owned(),
+            };
+            let PolicyVersion { version, set_by, set_at, .. } = policy;
+            Ok(VisiblePolicy { version, text, filtered, set_by, set_at })
+        };
+        self.scan(move |view| {
+            query::compliance_policies(view, before, limit)?.into_iter().map(visible).collect()
+        })
+        .await
+    }
+
     /// Replaces the device's last report.
     ///
     /// # Errors

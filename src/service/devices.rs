@@ -64,14 +64,14 @@ impl Context {
         self.scan(read).await
     }
 
-    /// Exemptions in the order of their users. Whoever is limited to groups sees those that were asked for at a device within reach.
+    /// Exemptions in the order of [`query::exemptions`]. Whoever is limited to groups sees those that were asked for at a device within reach.
     ///
     /// # Errors
     /// If no quorum answers, or the local store fails.
     pub async fn exemptions(
         &self,
         permit: &Permit,
-        after: Option<User>,
+        after: Option<(Option<DeviceId>, User)>,
         limit: usize,
     ) -> Result<Vec<ExemptionRecord>, ServiceError> {
         self.read_permitted(permit, false).await?;

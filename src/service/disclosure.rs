@@ -59,7 +59,8 @@ impl Context {
         self.scan(move |view| reached(view, after, limit, &reach)).await
     }
 
-    /// The policy in force, and the mass recovery that was proposed last.
+    /// The policy in force, and the mass recovery that was proposed last. Groups outside the
+    /// caller's grants are left out of the policy.
     ///
     /// # Errors
     /// If no quorum answers.
@@ -69,8 +70,9 @@ impl Context {
     ) -> Result<DisclosureStatus, ServiceError> {
         self.read_permitted(permit, false).await?;
         let view = self.consensus().view();
+        let record = query::disclosure_policy(view)?.ok_or(ServiceError::NotInitialised)?;
         Ok(DisclosureStatus {
-            policy: query::disclosure_policy(view)?.ok_or(ServiceError::NotInitialised)?,
+            policy: PolicyRecord { policy: record.policy.within(&self.reach(permit)?), ..record },
             mass_recovery: query::mass_recovery(view)?,
             time: self.now().max(self.heads()?.time),
         })

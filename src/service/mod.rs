@@ -47,7 +47,7 @@ pub use audit::{AuditService, Filter, Head, Listing, SignedCheckpoint, local_che
 pub use backup::{BackupService, SignedBackup, Unsound, check_chain, check_keys, count_keys};
 pub use chain::{Contained, Missing};
 pub use cluster::{ClusterService, InitCluster, MOST_NODES, NodeSpec, SplitRootKey, Status};
-pub use compliance::Reported;
+pub use compliance::{Reported, VisiblePolicy};
 pub use context::{Context, Deadlines, FRESH_FOR, ReadPoint};
 pub use counters::{Counters, SelfTest};
 pub use devices::{DevicePage, KnownDevice};

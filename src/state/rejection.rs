@@ -317,6 +317,9 @@ rejections! {
     /// There are too many exemptions, none of which is over.
     #[error("there are {0} exemptions, the maximum: refuse those that are not needed")]
     TooManyExemptions(count: u64) => "TOO_MANY_EXEMPTIONS", Limit("exemptions");
+    /// One device, or all devices together, have as many undecided requests as they may.
+    #[error("the limit of {0} undecided requests for exemptions by devices is reached: ask the help desk to request it (`holdfast exemption request`)")]
+    TooManyExemptionRequests(limit: usize) => "TOO_MANY_EXEMPTION_REQUESTS", Limit("exemptions");
     /// The command was written by a newer version.
     #[error("the command can't be read by this version")]
     Unreadable => "UNREADABLE", Precondition("version");

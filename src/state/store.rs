@@ -51,6 +51,7 @@ pub enum Table {
     /// Versions of the compliance policy; key: number from 1 (8 bytes, big-endian).
     Policies = 17,
     /// Exemptions from it; key: the user's domain, a zero byte and the user's name, all in lower case.
+    /// For one that counts on one device only, the byte 255 and the device id (16 bytes) come first.
     Exemptions = 18,
     /// How many devices complied on each day; key: days since the Unix epoch (4 bytes, big-endian).
     Totals = 19,

@@ -159,6 +159,10 @@ fn of_compliance() -> Vec<(&'static str, String)> {
         ("Versions of it that are kept", POLICY_VERSIONS.to_string()),
         ("Days of grace in it", GRACE_DAYS.to_string()),
         ("Exemptions", count(EXEMPTIONS)),
+        (
+            "Undecided requests for exemptions that devices have made",
+            format!("{DEVICE_USERS} by one device, {DEVICE_EXEMPTION_REQUESTS} by all"),
+        ),
         ("Exports of reports at a time", format!("{EXPORTS} at each server")),
         ("Days whose totals are kept", TOTAL_DAYS.to_string()),
         (

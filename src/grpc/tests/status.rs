@@ -177,6 +177,7 @@ fn whoever_may_try_again_is_told_when() {
                     "TOO_MANY_APPROVALS",
                     "TOO_MANY_CHANGES",
                     "TOO_MANY_EXEMPTIONS",
+                    "TOO_MANY_EXEMPTION_REQUESTS",
                     "COMMAND_TOO_LARGE",
                 ];
                 assert_eq!(retry, !for_good.contains(&reason(&status).as_str()));

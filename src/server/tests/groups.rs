@@ -219,3 +219,37 @@ async fn a_listing_of_a_group_finds_its_devices_among_many_page_by_page() {
     }
     assert_eq!((found, sizes), (members, vec![4, 2]));
 }
+
+#[tokio::test]
+async fn policies_show_only_the_rules_of_the_callers_groups() {
+    use v1::disclosure_service_client::DisclosureServiceClient;
+    use v1::policy_service_client::PolicyServiceClient;
+    let (running, bea) = running().await;
+    let alice = running.alice().await;
+    let text = "[all]\ngrace_days = 7\n# The board is in Munich.\n[groups.munich]\ngrace_days = 1\n\
+                [groups.berlin]\ngrace_days = 2\n[groups.\"berlin.lab\"]\ngrace_days = 3\n";
+    let set =
+        v1::SetCompliancePolicyRequest { request_id: new_id(), replaces: 0, policy: text.into() };
+    PolicyServiceClient::new(alice.clone()).set_compliance_policy(set).await.unwrap();
+    let lab = Reach::of(["berlin.lab".parse().unwrap()]).unwrap();
+    running.bench.grant_for(62, "bea", Role::ReportReader, lab).await;
+    let own = "[all]\ngrace_days = 7\n[groups.berlin]\ngrace_days = 2\n\
+               [groups.\"berlin.lab\"]\ngrace_days = 3\n";
+    for (caller, expected) in [(&alice, text), (&bea, own)] {
+        let mut client = PolicyServiceClient::new(caller.clone());
+        let listed = client.list_compliance_policies(v1::ListCompliancePoliciesRequest::default());
+        assert_eq!(listed.await.unwrap().into_inner().policies[0].policy, expected);
+    }
+
+    let policy_of = async |caller: &Channel| {
+        let mut client = DisclosureServiceClient::new(caller.clone());
+        let status = client.get_disclosure_status(v1::GetDisclosureStatusRequest {}).await;
+        status.unwrap().into_inner().policy.unwrap()
+    };
+    let dual_control_groups = vec!["berlin".to_owned(), "board".to_owned()];
+    let policy = Some(v1::DisclosurePolicy { dual_control_groups, ..policy_of(&alice).await });
+    let set = v1::SetDisclosurePolicyRequest { request_id: new_id(), revision: 0, policy };
+    DisclosureServiceClient::new(alice.clone()).set_disclosure_policy(set).await.unwrap();
+    assert_eq!(policy_of(&alice).await.dual_control_groups, ["berlin", "board"]);
+    assert_eq!(policy_of(&bea).await.dual_control_groups, ["berlin"]);
+}

@@ -75,8 +75,11 @@ impl<S: Store> Batch<'_, S> {
             return Ok(accepted);
         }
         let found = approval_from(&self.txn, decide.approval)?;
-        let approval = found.ok_or(Rejection::UnknownApproval(decide.approval))?;
         let permitted = self.permitted(context, Right::ApproveDisclosures)?;
+        let approval = found.ok_or(match permitted.reach.is_limited() {
+            true => Rejection::OutsideGroups,
+            false => Rejection::UnknownApproval(decide.approval),
+        })?;
         self.check_key_scope(&permitted, &linked(&self.txn, approval.key)?)?;
         let actor = &context.command.actor;
         if decide.approve && approval.requester == *actor {

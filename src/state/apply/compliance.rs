@@ -43,19 +43,21 @@ impl<S: Store> Batch<'_, S> {
         self.finish_change(context, changed)
     }
 
-    /// A device asks for a user of its own, or the help desk for any. One that is not over stays as it is, unless the help desk asks
-    /// after a device: that one counts for this device alone.
+    /// Records a request for an exemption. A request by a device, or by a help desk that is limited
+    /// to groups, counts on the named device only. An exemption that has not expired stays as it
+    /// is, except that an operator's request replaces a device's.
     pub(super) fn request_exemption(
         &mut self,
         context: &Context<'_>,
         request: &RequestExemption,
     ) -> Ruled<Accepted> {
-        if let (Actor::Agent(_), Some(id)) = (&context.command.actor, request.device) {
+        let (actor, now) = (&context.command.actor, self.heads.time);
+        let scope = if let (Actor::Agent(_), Some(id)) = (actor, request.device) {
             own_device(context, id)?;
             if let Some(request) = self.recall(context)? {
                 return Ok(request.change());
             }
-            self.check_uses(id, &request.user)?;
+            Some(id)
         } else if let Some(accepted) = self.changed_before(context, Right::RequestExemptions)? {
             return Ok(accepted);
         } else {
@@ -64,29 +66,66 @@ impl<S: Store> Batch<'_, S> {
                 // Users are in no group: a device of theirs says whether they are within reach.
                 let device = request.device.ok_or(Rejection::UnknownUser)?;
                 self.check_reach(&permitted, device)?;
-                self.check_uses(device, &request.user)?;
+                Some(device)
+            } else {
+                None
             }
+        };
+        if let Some(device) = scope {
+            self.check_uses(device, &request.user)?;
         }
-        let known = exemption_from(&self.txn, &request.user)?;
-        let known = known.filter(|known| known.until > self.heads.time);
-        if let Some(refused) = known.as_ref().filter(|one| one.state == ExemptionState::Refused) {
-            return Err(Rejection::ExemptionRefused(refused.until).into());
+        let general = exemption_from(&self.txn, None, &request.user)?;
+        match general.filter(|known| known.until > now) {
+            Some(known) if known.state == ExemptionState::Refused => {
+                return Err(Rejection::ExemptionRefused(known.until).into());
+            }
+            Some(_) => return self.finish_change(context, false),
+            None => {}
         }
-        let is_device = |actor: &Actor| matches!(actor, Actor::Agent(_));
-        let changed =
-            known.is_none_or(|known| is_device(&known.by) && !is_device(&context.command.actor));
+        let known = exemption_from(&self.txn, scope, &request.user)?;
+        let changed = known
+            .is_none_or(|known| known.until <= now || (is_device(&known.by) && !is_device(actor)));
         if changed {
+            if let Actor::Agent(device) = actor {
+                self.check_device_requests(*device)?;
+            }
             self.put_exemption(&ExemptionRecord {
                 user: request.user.clone(),
                 state: ExemptionState::Requested,
                 until: self.in_days(limits::EXEMPTION_DAYS),
-                by: context.command.actor.clone(),
-                at: self.heads.time,
+                by: actor.clone(),
+                at: now,
                 reason: request.reason.clone(),
                 device: request.device,
+                device_only: scope.is_some(),
             })?;
         }
         self.finish_change(context, changed)
+    }
+
+    /// Rejects a device's request beyond its own limit or the limit of all devices. A device
+    /// chooses its user names, so without these limits it could fill the table.
+    fn check_device_requests(&self, device: DeviceId) -> Ruled<()> {
+        let check = |prefix: &[u8], limit: usize| -> Ruled<()> {
+            if self.heads.exemptions < limit as u64 {
+                return Ok(());
+            }
+            let mut open = exemptions_from(&self.txn, prefix)?;
+            open.retain(|one| is_device(&one.by) && one.until > self.heads.time);
+            if open.len() >= limit {
+                return Err(Rejection::TooManyExemptionRequests(limit).into());
+            }
+            Ok(())
+        };
+        check(&keys::exemptions_of_device(device), limits::DEVICE_USERS)?;
+        check(keys::DEVICE_EXEMPTION_PREFIX, limits::DEVICE_EXEMPTION_REQUESTS)
+    }
+
+    /// Returns a user's requests that count on one device only.
+    fn device_exemptions(&self, user: &User) -> Result<Vec<ExemptionRecord>, StoreError> {
+        let mut all = exemptions_from(&self.txn, keys::DEVICE_EXEMPTION_PREFIX)?;
+        all.retain(|one| keys::exemption(&one.user) == keys::exemption(user));
+        Ok(all)
     }
 
     fn check_uses(&mut self, device: DeviceId, user: &User) -> Ruled<()> {
@@ -107,7 +146,8 @@ impl<S: Store> Batch<'_, S> {
         if let Some(accepted) = self.changed_before(context, Right::ChangeCompliance)? {
             return Ok(accepted);
         }
-        let known = exemption_from(&self.txn, &decide.user)?;
+        let requested = self.device_exemptions(&decide.user)?.pop();
+        let known = requested.or(exemption_from(&self.txn, None, &decide.user)?);
         let (state, days) = match decide.approve {
             true => (ExemptionState::Approved, decide.days.min(limits::EXEMPTION_MOST_DAYS)),
             false => (ExemptionState::Refused, limits::EXEMPTION_DAYS),
@@ -120,6 +160,7 @@ impl<S: Store> Batch<'_, S> {
             at: self.heads.time,
             reason: decide.reason.clone(),
             device: known.and_then(|known| known.device),
+            device_only: false,
         })?;
         self.finish_change(context, true)
     }
@@ -149,12 +190,18 @@ impl<S: Store> Batch<'_, S> {
         Timestamp::from_millis(self.heads.time.as_millis().saturating_add(ms))
     }
 
-    /// Writes an exemption. Where there are as many as may be, those that are over or refused make room.
+    /// Writes an exemption. One for all devices replaces the user's requests on single devices.
+    /// If the table is full, expired records make room; for an operator, so do refusals.
     fn put_exemption(&mut self, exemption: &ExemptionRecord) -> Ruled<()> {
-        let key = keys::exemption(&exemption.user);
+        if !exemption.device_only {
+            for replaced in self.device_exemptions(&exemption.user)? {
+                self.remove_exemption(&replaced)?;
+            }
+        }
+        let key = keys::scoped_exemption(exemption.scope(), &exemption.user);
         if self.txn.get(Table::Exemptions, &key)?.is_none() {
             if self.heads.exemptions >= limits::EXEMPTIONS {
-                self.forget_exemptions()?;
+                self.forget_exemptions(!is_device(&exemption.by))?;
             }
             if self.heads.exemptions >= limits::EXEMPTIONS {
                 return Err(Rejection::TooManyExemptions(self.heads.exemptions).into());
@@ -164,13 +211,24 @@ impl<S: Store> Batch<'_, S> {
         Ok(self.txn.put(Table::Exemptions, &key, codec::encode(exemption))?)
     }
 
-    fn forget_exemptions(&mut self) -> Result<(), StoreError> {
-        for old in exemptions_from(&self.txn)? {
-            if old.until <= self.heads.time || old.state == ExemptionState::Refused {
-                self.txn.remove(Table::Exemptions, &keys::exemption(&old.user))?;
-                self.heads.exemptions = self.heads.exemptions.saturating_sub(1);
+    fn forget_exemptions(&mut self, also_refused: bool) -> Result<(), StoreError> {
+        for old in exemptions_from(&self.txn, &[])? {
+            if old.until <= self.heads.time
+                || (also_refused && old.state == ExemptionState::Refused)
+            {
+                self.remove_exemption(&old)?;
             }
         }
         Ok(())
     }
+
+    fn remove_exemption(&mut self, exemption: &ExemptionRecord) -> Result<(), StoreError> {
+        self.heads.exemptions = self.heads.exemptions.saturating_sub(1);
+        let key = keys::scoped_exemption(exemption.scope(), &exemption.user);
+        self.txn.remove(Table::Exemptions, &key)
+    }
+}
+
+const fn is_device(actor: &Actor) -> bool {
+    matches!(actor, Actor::Agent(_))
 }

@@ -118,7 +118,7 @@ message! {
     BackupRecord = BackupRecord { running, stored; node: node_id, begun_at: begun_at_ms };
     Tallies = Tallies { minutes, hours };
     ExemptionRecord = ExemptionRecord {
-        user, state, by, reason;
+        user, state, by, reason, device_only;
         until: until_ms, at: at_ms, device: device_id,
     };
 }

@@ -4,8 +4,8 @@ use std::collections::BTreeSet;
 
 use super::{SCAN_RECORDS, Source, after, corrupt, decoded, keys, record};
 use crate::domain::{
-    Actor, Codes, CompliancePolicy, DeviceFacts, DeviceId, DevicePolicy, DriveFacts, Exemption,
-    GroupName, Timestamp, User, Verdict, VolumeId, limits,
+    Codes, CompliancePolicy, DeviceFacts, DeviceId, DevicePolicy, DriveFacts, Exemption, GroupName,
+    Timestamp, User, Verdict, VolumeId, limits,
 };
 use crate::state::records::{Device, ExemptionRecord, ExemptionState, PolicyVersion, Volume};
 use crate::state::{CodecError, DayTotal, Heads, Store, StoreError, Table};
@@ -67,33 +67,36 @@ pub fn totals(store: &impl Store, from_day: u32) -> Result<Vec<DayTotal>, StoreE
 
 pub(in crate::state) fn exemption_from(
     source: &impl Source,
+    scope: Option<DeviceId>,
     user: &User,
 ) -> Result<Option<ExemptionRecord>, StoreError> {
-    record(source, Table::Exemptions, &keys::exemption(user))
+    record(source, Table::Exemptions, &keys::scoped_exemption(scope, user))
 }
 
-/// At most `limit` exemptions in the order of their users; the first, or those after one.
+/// Returns at most `limit` exemptions, from the first or after the one with this scope and user.
+/// Those for all devices come first, by user; then the others, by device and user.
 ///
 /// # Errors
 /// A local fault of the store.
 pub fn exemptions(
     store: &impl Store,
-    after_user: Option<&User>,
+    after_exemption: Option<&(Option<DeviceId>, User)>,
     limit: usize,
 ) -> Result<Vec<ExemptionRecord>, StoreError> {
-    let start = after_user.map(|user| after(&keys::exemption(user)));
+    let start = after_exemption.map(|(scope, user)| after(&keys::scoped_exemption(*scope, user)));
     let records =
         store.scan(Table::Exemptions, &[], start.as_deref().unwrap_or_default(), limit)?;
     decoded(Table::Exemptions, &records)
 }
 
-/// All that are kept; there are never more than [`crate::domain::limits::EXEMPTIONS`].
+/// Returns all exemptions whose keys begin with `prefix`; at most [`limits::EXEMPTIONS`].
 pub(in crate::state) fn exemptions_from(
     source: &impl Source,
+    prefix: &[u8],
 ) -> Result<Vec<ExemptionRecord>, StoreError> {
     let (mut all, mut from) = (Vec::new(), Vec::new());
     loop {
-        let records = source.range(Table::Exemptions, &[], &from, SCAN_RECORDS)?;
+        let records = source.range(Table::Exemptions, prefix, &from, SCAN_RECORDS)?;
         all.extend(decoded::<ExemptionRecord>(Table::Exemptions, &records)?);
         match records.last() {
             Some((key, _)) if records.len() == SCAN_RECORDS => from = after(key),
@@ -113,7 +116,9 @@ pub fn exemption_of(
 ) -> Result<Exemption, StoreError> {
     let mut least = None;
     for user in users {
-        let exemption = exemption_from(store, user)?.map(|found| found.grants(device, now));
+        let records =
+            [exemption_from(store, None, user)?, exemption_from(store, Some(device), user)?];
+        let exemption = records.iter().flatten().map(|found| found.grants(now)).max();
         least = Some(least.unwrap_or(Exemption::Granted).min(exemption.unwrap_or_default()));
     }
     Ok(least.unwrap_or_default())
@@ -161,13 +166,10 @@ impl Judged {
 }
 
 impl ExemptionRecord {
-    /// What it is good for now, at a device. A machine names its users itself: what it asks for counts for no other one before somebody has approved it.
-    pub fn grants(&self, device: DeviceId, now: Timestamp) -> Exemption {
+    /// Returns what the exemption is worth at this time, within its scope.
+    pub fn grants(&self, now: Timestamp) -> Exemption {
         match self.state {
             _ if self.until <= now => Exemption::None,
-            ExemptionState::Requested if matches!(self.by, Actor::Agent(by) if by != device) => {
-                Exemption::None
-            }
             ExemptionState::Requested => Exemption::Temporary,
             ExemptionState::Approved => Exemption::Granted,
             ExemptionState::Refused => Exemption::None,

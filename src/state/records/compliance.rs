@@ -43,4 +43,14 @@ pub struct ExemptionRecord {
     pub reason: Text,
     /// The device that it was asked for at.
     pub device: Option<DeviceId>,
+    /// Whether it counts only on that device. This is so for a request by the device itself or by
+    /// a help desk that is limited to groups, since neither has authority over other devices.
+    pub device_only: bool,
+}
+
+impl ExemptionRecord {
+    /// Returns the one device on which the exemption counts, or `None` if it counts on all.
+    pub fn scope(&self) -> Option<DeviceId> {
+        self.device.filter(|_| self.device_only)
+    }
 }

@@ -149,6 +149,20 @@ pub(in crate::state) fn exemption(user: &User) -> Bytes {
     key.to_ascii_lowercase().into()
 }
 
+/// First byte of the keys of exemptions that count on one device. No UTF-8 text contains it.
+pub(in crate::state) const DEVICE_EXEMPTION_PREFIX: &[u8] = &[0xff];
+
+/// Returns the common prefix of the keys of the exemptions that count on this device only.
+pub(in crate::state) fn exemptions_of_device(device: DeviceId) -> Vec<u8> {
+    [DEVICE_EXEMPTION_PREFIX, device.as_bytes()].concat()
+}
+
+/// Returns the key of a user's exemption on one device, or on all devices.
+pub(in crate::state) fn scoped_exemption(scope: Option<DeviceId>, user: &User) -> Bytes {
+    let prefix = scope.map(exemptions_of_device).unwrap_or_default();
+    [&prefix[..], &exemption(user)].concat().into()
+}
+
 /// The same of whoever asks for a key of their own device. No actor is printed so.
 pub(in crate::state) fn own_quota(actor: &Actor) -> Bytes {
     Bytes::from(format!("own/{actor}").into_bytes())

@@ -103,6 +103,9 @@ fn a_machine_is_exempt_once_all_its_users_are_and_until_the_first_is_not() {
     assert!(matches!(outside, Rejection::OutsideGroups), "{outside:?}");
     rig.accept(operator(ROOT), CommandBody::AddToGroup { device: device(1), group: berlin });
     rig.accept(operator("bea"), request("eve", Some(device(1))));
+    assert_eq!(exemption(&rig, &["eve"]), Exemption::Temporary);
+    assert_eq!(elsewhere(&rig), Exemption::None, "that device is outside bea's groups");
+    rig.accept(operator(HUGO), request("eve", Some(device(1))));
     assert_eq!(elsewhere(&rig), Exemption::Temporary);
 
     rig.accept(operator(ROOT), decide("eve", true));
@@ -119,6 +122,51 @@ fn a_machine_is_exempt_once_all_its_users_are_and_until_the_first_is_not() {
     rig.now += 30 * 86_400_000;
     assert_eq!(exemption(&rig, &["eve"]), Exemption::None, "it is over");
     assert_eq!(exemption(&rig, &[]), Exemption::None);
+}
+
+/// Makes a device report these users, and request an exemption for each of them.
+fn request_as_device(rig: &mut Rig, d: u8, names: &[String]) -> Vec<Outcome> {
+    let users = names.iter().map(|name| user(name)).collect();
+    let report = ReportCompliance { users, ..report_of(d, Vec::new()) };
+    rig.accept(agent(d), CommandBody::ReportCompliance(report));
+    rig.batch(names.iter().map(|name| (agent(d), request(name, Some(device(d))))))
+}
+
+#[test]
+fn a_request_on_one_device_neither_blocks_nor_replaces_one_on_another() {
+    let mut rig = Rig::newest();
+    for d in [2, 1] {
+        let outcomes = request_as_device(&mut rig, d, &["eve".to_owned()]);
+        assert_eq!(outcomes, [Ok(Accepted::Done { changed: true })]);
+    }
+    rig.accept(operator(ROOT), add_to_group(2, "berlin"));
+    rig.accept(operator(ROOT), grant_for("bea", Role::HelpDesk, &["berlin"]));
+    rig.accept(operator("bea"), request("eve", Some(device(2))));
+    assert_eq!(exemption(&rig, &["eve"]), Exemption::Temporary);
+    rig.accept(operator(ROOT), decide("eve", false));
+    assert_eq!(exemption(&rig, &["eve"]), Exemption::None);
+    assert_eq!(query::exemptions(rig.store(), None, 9).unwrap().len(), 1);
+    assert_eq!(rig.machine.heads().exemptions, 1);
+}
+
+#[test]
+fn devices_cannot_fill_the_table_of_exemptions() {
+    let mut rig = Rig::newest();
+    let names = |d: u8| (0..limits::DEVICE_USERS).map(|n| format!("u{d}-{n}")).collect::<Vec<_>>();
+    let refusal = |rig: &mut Rig, d| {
+        let outcome = request_as_device(rig, d, &["one-more".to_owned()]).remove(0);
+        outcome.unwrap_err().to_string()
+    };
+    request_as_device(&mut rig, 1, &names(1));
+    assert!(refusal(&mut rig, 1).contains("limit of 32 "));
+    for d in 2..=157 {
+        request_as_device(&mut rig, d, &names(d));
+    }
+    assert_eq!(rig.machine.heads().exemptions, 5000);
+    assert!(refusal(&mut rig, 200).contains("limit of 5000 "));
+    rig.accept(operator(HUGO), request("eve", None));
+    rig.now += 7 * 86_400_000;
+    assert!(request_as_device(&mut rig, 1, &["one-more".to_owned()])[0].is_ok());
 }
 
 #[test]

@@ -212,6 +212,8 @@ fn whoever_is_limited_to_groups_asks_and_approves_within_them_only() {
     {
         assert_eq!(rig.refuse(operator("bea"), body), Rejection::OutsideGroups);
     }
+    let unknown = rig.refuse(operator("bea"), decide_approval(99, true));
+    assert_eq!(unknown, Rejection::OutsideGroups, "the same answer as for another group's request");
     rig.accept(operator("vera"), decide_approval(number, true));
     loosen(&mut rig, advanced("vera", "berlin"));
     let gone = rig.refuse(operator(HUGO), disclose_by(4, number));
