@@ -84,6 +84,24 @@ fn group_changes_are_held_for_devices_under_dual_control_only() {
 }
 
 #[test]
+fn a_join_is_held_if_it_adds_a_device_under_dual_control_to_a_group() {
+    let mut rig = bounded(marked);
+    for version in 2..=StateVersion::NEWEST.get() {
+        rig.accept(node(1), CommandBody::RaiseVersion(StateVersion::new(version)));
+    }
+    let imported = DeviceId::of_name("pc-1");
+    let key = crate::state::tests::import::imported(imported, 7, 7);
+    rig.accept(operator(MIA), CommandBody::ImportKeys(vec![key]));
+    let (device, group) = (device(2), group_name("berlin"));
+    rig.accept(operator(ROOT), CommandBody::AddToGroup { device: imported, group: group.clone() });
+    let join = CommandBody::JoinDevice { imported, device };
+    let expected = format!("add dual-control device {device} to the groups of {imported}");
+    assert_eq!(summary(&mut rig, join.clone()), expected);
+    rig.accept(operator(ROOT), CommandBody::RemoveFromGroup { device: imported, group });
+    assert_eq!(rig.accept(operator(ROOT), join), APPLIED);
+}
+
+#[test]
 fn a_grant_is_held_if_it_widens_who_can_request_or_approve() {
     let mut rig = bounded(marked);
     for role in [Role::ReportReader, Role::Auditor, Role::DataMigration] {
