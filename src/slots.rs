@@ -50,9 +50,17 @@ impl<K: Ord + Clone> Slots<K> {
     /// # Errors
     /// If there is none.
     pub(crate) fn take(&self, by: K) -> Result<Slot<K>, Full> {
+        self.take_up_to(by, self.each)
+    }
+
+    /// Takes a slot like [`Self::take`], with `each` as the limit for this key.
+    ///
+    /// # Errors
+    /// If that limit or the total is reached.
+    pub(crate) fn take_up_to(&self, by: K, each: usize) -> Result<Slot<K>, Full> {
         let mut taken = self.taken.lock();
         let others = taken.by.get(&by).copied().unwrap_or_default();
-        if others >= self.each {
+        if others >= each {
             return Err(Full::Each);
         }
         if taken.all >= self.total {

@@ -16,6 +16,7 @@ use crate::client::{ErrorKind, Refusal};
 use crate::domain::{Actor, FieldError};
 
 use super::Portal;
+use super::failover::Retry;
 use super::frame::Frame;
 use super::person::Person;
 
@@ -23,7 +24,7 @@ use super::person::Person;
 const ASSETS: HeaderValue = HeaderValue::from_static("public, max-age=600");
 
 /// What a page that failed offers to do next.
-#[derive(Debug, Clone, PartialEq, Eq)]
+#[derive(Debug, Clone)]
 pub(super) enum Next {
     /// To search anew.
     Home,
@@ -35,6 +36,8 @@ pub(super) enum Next {
     Renew(String),
     /// To see what this server has, at this path.
     Stale(String),
+    /// To send the same request again, to another server if there is one.
+    Retry(Box<Retry>),
 }
 
 /// What went wrong. [`super::around::each`] makes a page or JSON of it.
@@ -55,6 +58,14 @@ struct FailurePage<'a> {
     failure: &'a Failure,
     next: &'a str,
     link: &'a str,
+}
+
+#[derive(Template)]
+#[template(path = "again.html")]
+struct RetryPage<'a> {
+    frame: Frame,
+    failure: &'a Failure,
+    retry: &'a Retry,
 }
 
 #[derive(Serialize)]
@@ -110,6 +121,21 @@ impl Failure {
         self.message = format!("You may not {rest}{who_grants}");
     }
 
+    fn html(&self, frame: Frame) -> Response {
+        let (next, link) = match &self.next {
+            Next::Retry(retry) => return page(&RetryPage { frame, failure: self, retry }),
+            Next::Home if frame.who.is_empty() || frame.finds_keys => {
+                ("Search for a key", "/".to_owned())
+            }
+            Next::Home => ("Start page", frame.home().to_owned()),
+            Next::LogIn(path) | Next::GoLogIn(path) | Next::Renew(path) => {
+                ("Log in", login_at(path))
+            }
+            Next::Stale(path) => ("Show what this server has", path.clone()),
+        };
+        page(&FailurePage { frame, failure: self, next, link: &link })
+    }
+
     /// The page with the menu of whoever asked, if they are known; or the same for a program.
     pub(super) fn show(&self, json: bool, frame: Frame) -> Response {
         let Self { reason, message, .. } = self;
@@ -119,17 +145,7 @@ impl Failure {
         let mut response = if json {
             Json(serde_json::json!({ "error": FailureView { reason, message } })).into_response()
         } else {
-            let (next, link) = match &self.next {
-                Next::Home if frame.who.is_empty() || frame.finds_keys => {
-                    ("Search for a key", "/".to_owned())
-                }
-                Next::Home => ("Start page", frame.home().to_owned()),
-                Next::LogIn(path) | Next::GoLogIn(path) | Next::Renew(path) => {
-                    ("Log in", login_at(path))
-                }
-                Next::Stale(path) => ("Show what this server has", path.clone()),
-            };
-            page(&FailurePage { frame, failure: self, next, link: &link })
+            self.html(frame)
         };
         if let (Next::Renew(path), false) = (&self.next, json)
             && let Ok(at) = HeaderValue::try_from(format!("0;url={}", login_at(path)))

@@ -58,8 +58,7 @@ pub(super) async fn request(
 ) -> Answer {
     let (id, version) = key_of_path(&id);
     let request = v1::RequestApprovalRequest {
-        // The disclosure has the page's own, and is another request.
-        request_id: crate::runtime::draw_uuid().to_string(),
+        request_id: person.request_id(&asked.request_id),
         protector_id: id.to_owned(),
         version,
         reason: Some(asked.reason()),
@@ -116,6 +115,9 @@ pub(super) async fn one(
 /// What somebody decides.
 #[derive(Deserialize)]
 pub(super) struct Decision {
+    /// Makes a retry of the same form one decision.
+    #[serde(default)]
+    request_id: String,
     /// `grant` or `deny`.
     decision: String,
     /// Why.
@@ -139,7 +141,7 @@ pub(super) async fn decide(
     };
     let number: ApprovalId = number.parse()?;
     let request = v1::DecideApprovalRequest {
-        request_id: crate::runtime::draw_uuid().to_string(),
+        request_id: person.request_id(&decision.request_id),
         approval_id: number.get(),
         approve,
         reason: decision.reason,

@@ -6,8 +6,8 @@ use axum::extract::{Request, State};
 use axum::middleware::Next;
 use axum::response::Response;
 use http::header::{
-    CACHE_CONTROL, CONTENT_SECURITY_POLICY, HOST, REFERRER_POLICY, SET_COOKIE,
-    X_CONTENT_TYPE_OPTIONS,
+    CACHE_CONTROL, CONTENT_SECURITY_POLICY, CONTENT_TYPE, HOST, REFERRER_POLICY, SET_COOKIE,
+    STRICT_TRANSPORT_SECURITY, X_CONTENT_TYPE_OPTIONS,
 };
 use http::{HeaderMap, HeaderName, HeaderValue, StatusCode};
 
@@ -16,15 +16,20 @@ use crate::tls::PeerCertificates;
 
 use super::Portal;
 use super::answer::Failure;
+use super::failover::HEALTH_PATH;
 use super::frame::Frame;
 use super::person::{Cookie, FormToken, Known, cookie, wants_json};
-use super::place::place;
+use super::place::{ViaProxy, place};
 
 /// Nothing from elsewhere, no script or style within pages, and no page within another.
 const POLICY: HeaderValue = HeaderValue::from_static(
     "default-src 'none'; script-src 'self'; style-src 'self'; img-src 'self'; form-action 'self'; frame-ancestors 'none'; base-uri 'none'",
 );
-const HEADERS: [(HeaderName, HeaderValue); 4] = [
+/// Content type of the errors that axum's extractors produce.
+const ROUTER_ERROR_TYPE: &str = "text/plain; charset=utf-8";
+const HEADERS: [(HeaderName, HeaderValue); 5] = [
+    // One year. Without `includeSubDomains`, because other services may use names below this one.
+    (STRICT_TRANSPORT_SECURITY, HeaderValue::from_static("max-age=31536000")),
     (CONTENT_SECURITY_POLICY, POLICY),
     (REFERRER_POLICY, HeaderValue::from_static("same-origin")),
     (X_CONTENT_TYPE_OPTIONS, HeaderValue::from_static("nosniff")),
@@ -47,10 +52,14 @@ pub(super) async fn each(
     request.extensions_mut().insert(FormToken(token.clone()));
     if let Some(peer) = request.extensions().get::<PeerCertificates>() {
         let place = place(request.headers(), peer.remote(), &portal.proxies);
+        let via_proxy = portal.proxies.contains(&peer.remote().ip().to_canonical());
         let peer = peer.clone().seen_at(place);
+        request.extensions_mut().insert(ViaProxy(via_proxy));
         request.extensions_mut().insert(peer);
     }
-    let answered = match refusal(&portal, request.headers()) {
+    // Load balancers send their health checks to an address, not to the portal's name.
+    let is_health_check = request.uri().path() == HEALTH_PATH;
+    let answered = match refusal(&portal, request.headers()).filter(|_| !is_health_check) {
         Some(failure) => Err(failure),
         None => tokio::time::timeout(limits::REQUEST_TIME, next.run(request)).await.map_err(|_| {
             let message = "this took too long; whether it was done is not known";
@@ -96,7 +105,9 @@ fn shown(mut response: Response, json: bool) -> Response {
         return failure.show(json, response.extensions_mut().remove().unwrap_or_default());
     }
     let status = response.status();
-    if !status.is_client_error() && !status.is_server_error() {
+    // Only the router's own errors are replaced. A handler's response has a body of its own.
+    let is_own = response.headers().get(CONTENT_TYPE).is_some_and(|kind| kind != ROUTER_ERROR_TYPE);
+    if is_own || (!status.is_client_error() && !status.is_server_error()) {
         return response;
     }
     let what = status.canonical_reason().unwrap_or("it failed");

@@ -24,6 +24,7 @@ use super::person::{Person, Sent};
 #[serde(default)]
 pub(super) struct Asked {
     /// One for each page that was opened, so that a double click is one disclosure.
+    #[serde(default)]
     pub(super) request_id: String,
     pub(super) reason: String,
     pub(super) reason_text: String,
@@ -167,9 +168,9 @@ impl DisclosedPage {
         self.key.protector_kind == "snapd"
     }
 
-    /// The parts that a person reads out one by one.
+    /// The parts that a person reads out one by one, with their dashes: LUKS2 needs those typed.
     fn groups(&self) -> impl Iterator<Item = &str> {
-        self.recovery_key.split('-')
+        self.recovery_key.split_inclusive('-')
     }
 }
 
@@ -177,16 +178,6 @@ impl DisclosedPage {
 #[derive(Template)]
 #[template(path = "second.html")]
 struct SecondPage<'a> {
-    frame: Frame,
-    id: &'a str,
-    asked: &'a Asked,
-    why: &'a str,
-}
-
-/// Nobody knows whether it was done.
-#[derive(Template)]
-#[template(path = "again.html")]
-struct AgainPage<'a> {
     frame: Frame,
     id: &'a str,
     asked: &'a Asked,
@@ -209,13 +200,10 @@ pub(super) async fn key(
         Err(failure) if person.json => return Err(failure),
         Err(failure) if ["APPROVAL_REQUIRED", "QUOTA_EXCEEDED"].contains(&&*failure.reason) => {
             let (frame, why) = (portal.frame(&person)?, &failure.message);
+            // Asking for the approval is a request of its own.
+            let asked = Asked { request_id: Asked::default().request_id, ..asked };
             let page = SecondPage { frame, id: &id, asked: &asked, why };
             return Ok(super::answer::page(&page));
-        }
-        Err(failure) if failure.status == StatusCode::SERVICE_UNAVAILABLE => {
-            let (frame, why) = (portal.frame(&person)?, &failure.message);
-            let page = AgainPage { frame, id: &id, asked: &asked, why };
-            return Ok((failure.status, super::answer::page(&page)).into_response());
         }
         // What was typed stays, so that only the fault has to be mended.
         Err(failure) if failure.status == StatusCode::BAD_REQUEST => {
@@ -272,8 +260,9 @@ async fn disclose(
     (id, asked): (&str, &Asked),
     with_package: bool,
 ) -> Result<v1::DiscloseKeyResponse, Failure> {
-    let request = person.ask(asked.request(id, with_package)?);
-    Ok(portal.recovery().disclose_key(request).await?.into_inner())
+    let request_id = person.request_id(&asked.request_id);
+    let request = v1::DiscloseKeyRequest { request_id, ..asked.request(id, with_package)? };
+    Ok(portal.recovery().disclose_key(person.ask(request)).await?.into_inner())
 }
 
 #[cfg(test)]

@@ -117,6 +117,8 @@ pub(super) async fn finish(
     let (provider, metadata) = portal.provider().await?;
     let login = portal.login(&LoginSecret::from_text(secret), (provider, &metadata))?;
     let code = login.code(&query.unwrap_or_default()).map_err(failed)?;
+    // The provider redeems a code only once, so leave it to a server that can store the session.
+    portal.context.check_caught_up().await.map_err(|error| portal.bearer.status(&error))?;
     let client_secret = provider.secret.as_ref().map(|secret| secret.as_str());
     let token = login.redeem(provider.tokens.fetcher(), &code, client_secret).await;
     let token = token.map_err(failed)?.token;

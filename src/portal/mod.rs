@@ -9,6 +9,7 @@ mod api;
 mod approvals;
 mod around;
 mod disclose;
+mod failover;
 mod find;
 mod frame;
 mod login;
@@ -22,17 +23,21 @@ mod words;
 
 use std::net::IpAddr;
 use std::sync::Arc;
+use std::sync::atomic::AtomicU64;
 
 use axum::Router;
 use axum::extract::DefaultBodyLimit;
 use axum::middleware::from_fn_with_state;
 use axum::routing::{get, post};
+use tokio::sync::watch;
+use tokio::time::Instant;
 use zeroize::Zeroizing;
 
 use crate::auth::Authorities;
 use crate::grpc::Bearer;
 use crate::oidc::{LoginClient, Tokens};
-use crate::service::Context;
+use crate::service::{Context, ReportService, Sealing};
+use crate::tls::ConnectionCounters;
 
 pub use api::Local;
 pub use look::Look;
@@ -63,6 +68,31 @@ pub struct Portal {
     pub api: Local,
     /// Where people log in; without it only certificates are taken.
     pub provider: Option<Provider>,
+    /// Whether this is the Internet-facing port, which serves only the pages for users.
+    pub self_service_only: bool,
+    /// The keyring of this server, for the health check.
+    pub sealing: Arc<Sealing>,
+    /// The table in which users' devices are looked up, for the health check.
+    pub report_table: Arc<ReportService>,
+    /// The time until which the port refuses connections, so that browsers try another server.
+    pub paused_until: watch::Sender<Instant>,
+    /// The counters of the port.
+    pub counters: Arc<PortCounters>,
+}
+
+/// Counters of one of the portal's ports since the start of the server.
+#[derive(Debug, Default)]
+pub struct PortCounters {
+    /// Accepted and refused connections.
+    pub connections: Arc<ConnectionCounters>,
+    /// Connections that were closed because they reached the maximum age.
+    pub expired: AtomicU64,
+    /// Requests that were refused because their header was too large.
+    pub oversized_headers: AtomicU64,
+    /// Requests that the rate limiter refused.
+    pub rate_limited: AtomicU64,
+    /// Times that the port stopped listening to send browsers to another server.
+    pub failovers: AtomicU64,
 }
 
 /// The provider that people log in at.
@@ -75,9 +105,24 @@ pub struct Provider {
     pub secret: Option<Zeroizing<String>>,
 }
 
-/// All pages.
+/// Returns the routes of a port: all pages, or only those for users.
 pub fn router(portal: Portal) -> Router {
-    let all = Router::new()
+    let portal = Arc::new(portal);
+    let retry = from_fn_with_state(Arc::clone(&portal), failover::offer_retry);
+    let pages = if portal.self_service_only {
+        let own = Router::new().route("/", get(own::list)).merge(common()).route_layer(retry);
+        let limiter = (Arc::<Calls>::default(), Arc::clone(&portal.counters));
+        own.merge(health()).layer(from_fn_with_state(limiter, place::bound))
+    } else {
+        let menu = from_fn_with_state(Arc::clone(&portal), around::with_menu);
+        staff().merge(common()).route_layer(retry).merge(health()).layer(menu)
+    };
+    served(pages, portal)
+}
+
+/// The pages of the help desk, of auditors and of administrators.
+fn staff() -> Router<Arc<Portal>> {
+    Router::new()
         .route("/", get(find::search))
         .route("/devices/{id}", get(state::device))
         .route("/keys/{id}", get(find::key))
@@ -91,17 +136,12 @@ pub fn router(portal: Portal) -> Router {
         .route("/access", get(state::access))
         .route("/policies", get(state::policies))
         .route("/approvals", get(approvals::list))
-        .route("/approvals/{number}", get(approvals::one).post(approvals::decide));
-    let portal = Arc::new(portal);
-    let menu = from_fn_with_state(Arc::clone(&portal), around::with_menu);
-    served(all.merge(common()).layer(menu), portal)
+        .route("/approvals/{number}", get(approvals::one).post(approvals::decide))
 }
 
-/// Nothing but the pages for users, for a port that anybody may reach.
-pub fn self_service_router(portal: Portal) -> Router {
-    let own = Router::new().route("/", get(own::list)).merge(common());
-    let bound = from_fn_with_state(Arc::<Calls>::default(), place::bound);
-    served(own.layer(bound), Arc::new(portal))
+/// The health check, and the request with which a browser leaves an unhealthy server.
+fn health() -> Router<Arc<Portal>> {
+    Router::new().route("/healthz", get(failover::health)).route("/failover", post(failover::leave))
 }
 
 /// What both have: keys of one's own devices, and logging in.

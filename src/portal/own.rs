@@ -25,6 +25,13 @@ struct Own {
     keys: Vec<KeyView>,
 }
 
+impl Own {
+    /// Returns whether the computer has a key whose boot prompt shows no key ID.
+    fn hides_key_id(&self) -> bool {
+        self.keys.iter().any(|key| key.protector_kind != "bitlocker")
+    }
+}
+
 /// What is around a page for users.
 struct About<'a> {
     language: &'a str,
@@ -58,8 +65,19 @@ struct TypingPage<'a> {
 }
 
 impl TypingPage<'_> {
+    /// Returns how to type this kind of key.
+    fn instructions(&self) -> &str {
+        let words = self.about.words;
+        match self.key.protector_kind {
+            "bitlocker" => &words.typing_bitlocker,
+            "snapd" => &words.typing_snapd,
+            _ => &words.typing_luks2,
+        }
+    }
+
+    /// Returns the groups with their dashes, which are part of a LUKS2 key.
     fn groups(&self) -> impl Iterator<Item = &str> {
-        self.recovery_key.split('-')
+        self.recovery_key.split_inclusive('-')
     }
 }
 
@@ -79,7 +97,6 @@ fn in_words(status: tonic::Status, words: &Words, person: &Person) -> Result<Str
         // Whoever has forgotten the reason chooses again.
         Code::InvalidArgument => Ok(status.message().to_owned()),
         Code::ResourceExhausted => Ok(words.enough.clone()),
-        Code::Unavailable | Code::DeadlineExceeded => Ok(words.later.clone()),
         _ => Err(status.into()),
     }
 }
@@ -135,6 +152,7 @@ pub(super) async fn disclose(
     Sent(asked): Sent<Asked>,
 ) -> Answer {
     let Asked { request_id, reason, reason_text } = asked;
+    let request_id = person.request_id(&request_id);
     let reason = Some(v1::Reason { code: reason, text: reason_text });
     let request = v1::DiscloseOwnKeyRequest { request_id, protector_id, reason };
     let disclosed = match portal.recovery().disclose_own_key(person.ask(request)).await {

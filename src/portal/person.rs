@@ -10,6 +10,7 @@ use http::request::Parts;
 use http::{HeaderMap, HeaderValue, Method, StatusCode};
 use serde::de::DeserializeOwned;
 use subtle::ConstantTimeEq as _;
+use uuid::Uuid;
 
 use crate::auth::{Caller, identify_once};
 use crate::domain::limits;
@@ -97,9 +98,20 @@ pub(super) struct Person {
     pub(super) json: bool,
     /// What their forms come with.
     pub(super) form: String,
+    /// The `X-Request-Id` header, which a proxy keeps unchanged when it retries the request.
+    proxy_request_id: Option<Uuid>,
 }
 
 impl Person {
+    /// Returns the request id of a command: the one in the body, else the proxy's, else a new one.
+    /// A proxy that retries a program's request at another server must not cause two disclosures.
+    pub(super) fn request_id(&self, in_body: &str) -> String {
+        if !in_body.is_empty() {
+            return in_body.to_owned();
+        }
+        self.proxy_request_id.unwrap_or_else(crate::runtime::draw_uuid).to_string()
+    }
+
     /// A request of the API in their name.
     pub(super) fn ask<M>(&self, message: M) -> tonic::Request<M> {
         in_name_of(&self.caller, message)
@@ -117,7 +129,10 @@ impl FromRequestParts<Arc<Portal>> for Person {
         let json = wants_json(&parts.headers);
         let form = parts.extensions.get::<FormToken>().map(|token| token.0.clone());
         let caller = portal.caller(parts).await?;
-        let person = Self { caller, json, form: form.unwrap_or_default() };
+        // Other proxies use this header for tracing, with values that are not UUIDs.
+        let id = parts.headers.get("x-request-id");
+        let proxy_request_id = id.and_then(|id| Uuid::try_parse_ascii(id.as_bytes()).ok());
+        let person = Self { caller, json, form: form.unwrap_or_default(), proxy_request_id };
         if let Some(Known(known)) = parts.extensions.get() {
             known.get_or_init(|| person.clone());
         }

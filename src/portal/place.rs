@@ -3,6 +3,7 @@
 use std::collections::BTreeMap;
 use std::net::{IpAddr, SocketAddr};
 use std::sync::Arc;
+use std::sync::atomic::Ordering;
 
 use axum::Extension;
 use axum::extract::{Request, State};
@@ -16,10 +17,15 @@ use crate::domain::Timestamp;
 use crate::slots::origin;
 use crate::tls::PeerCertificates;
 
+use super::PortCounters;
 use super::answer::Failure;
 
 /// Most calls of one address in a minute, where anybody may come: a household or an office behind one takes a few pages each.
 const CALLS: u32 = 300;
+
+/// Whether the connection of a request comes from one of `portal.proxies`.
+#[derive(Debug, Clone, Copy)]
+pub(super) struct ViaProxy(pub(super) bool);
 
 /// The address of whoever calls. What `X-Forwarded-For` says counts as far as known proxies have written it.
 pub(super) fn place(headers: &HeaderMap, remote: SocketAddr, proxies: &[IpAddr]) -> SocketAddr {
@@ -58,7 +64,7 @@ impl Calls {
 
 /// Refuses who calls too often.
 pub(super) async fn bound(
-    State(calls): State<Arc<Calls>>,
+    State((calls, counters)): State<(Arc<Calls>, Arc<PortCounters>)>,
     Extension(peer): Extension<PeerCertificates>,
     request: Request,
     next: Next,
@@ -66,6 +72,7 @@ pub(super) async fn bound(
     if calls.count(origin(peer.remote()), SystemClock.now()) {
         return Ok(next.run(request).await);
     }
+    counters.rate_limited.fetch_add(1, Ordering::Relaxed);
     let message = "Too many pages were asked for from your address. Wait a minute.";
     let failure = Failure::new(StatusCode::TOO_MANY_REQUESTS, "OVERLOADED", message);
     Err(Failure { retry_after_s: Some(60), ..failure })

@@ -22,13 +22,16 @@ pub(super) struct Words {
     pub(super) title: String,
     pub(super) log_out: String,
     pub(super) choose: String,
+    pub(super) choose_newest: String,
     pub(super) none: String,
     pub(super) newest: String,
     pub(super) reason: String,
     pub(super) reason_choose: String,
     pub(super) remarks: String,
     pub(super) show: String,
-    pub(super) typing: String,
+    pub(super) typing_bitlocker: String,
+    pub(super) typing_luks2: String,
+    pub(super) typing_snapd: String,
     pub(super) group: String,
     pub(super) ending: String,
     pub(super) longer: String,
@@ -37,6 +40,9 @@ pub(super) struct Words {
     pub(super) next: String,
     pub(super) enough: String,
     pub(super) later: String,
+    pub(super) unavailable: String,
+    pub(super) retrying: String,
+    pub(super) retry: String,
     pub(super) help: String,
     /// By their codes.
     pub(super) reasons: BTreeMap<String, String>,
@@ -55,7 +61,12 @@ pub(super) fn words(headers: &HeaderMap) -> &'static (&'static str, Words) {
     let mut tags = tags.filter_map(|tag| tag.trim().split(['-', ';']).next());
     let found =
         tags.find_map(|tag| LANGUAGES.iter().find(|(own, _)| tag.eq_ignore_ascii_case(own)));
-    found.or_else(|| LANGUAGES.first()).unwrap_or(&NONE)
+    found.unwrap_or_else(english)
+}
+
+/// Returns the English texts, with their language tag.
+pub(super) fn english() -> &'static (&'static str, Words) {
+    LANGUAGES.first().unwrap_or(&NONE)
 }
 
 #[cfg(test)]

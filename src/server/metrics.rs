@@ -1,6 +1,7 @@
 //! Numbers for Prometheus, as OpenMetrics text. No label names a device, a person or a key.
 
 mod changes;
+mod ports;
 
 use std::fmt;
 use std::sync::Arc;
@@ -17,6 +18,7 @@ use prometheus_client::registry::Registry;
 use crate::domain::limits;
 use crate::grpc::{RpcMetrics, TokenMetrics};
 use crate::oidc::Tokens;
+use crate::portal::PortCounters;
 use crate::service::{Context, Sealing};
 use crate::state::{Heads, query};
 use crate::tls::ConnectionCounters;
@@ -34,6 +36,8 @@ pub(super) struct Sources {
     pub(super) client_port: Arc<ConnectionCounters>,
     pub(super) peer_port: Arc<ConnectionCounters>,
     pub(super) enrolment_port: Arc<ConnectionCounters>,
+    /// The internal port of the portal, and the self-service port.
+    pub(super) portal_ports: [Arc<PortCounters>; 2],
     pub(super) renewal: Arc<Renewal>,
     pub(super) checkpoints: Checkpoints,
     pub(super) backups: Option<Arc<Schedule>>,
@@ -413,35 +417,6 @@ impl Sources {
             "Times that the keys of the OIDC provider could not be read",
             tokens.failures(),
         )
-    }
-
-    fn ports(&self, out: &mut Writer<'_>) -> fmt::Result {
-        let ports = [
-            ("client", &self.client_port),
-            ("peer", &self.peer_port),
-            ("enrolment", &self.enrolment_port),
-        ];
-        for (port, counters) in ports {
-            let counts = counters.counts();
-            let name = |what: &str| format!("{port}_{what}");
-            out.counter(&name("connections"), "TLS handshakes that succeeded", counts.accepted)?;
-            out.counter(
-                &name("tls_handshake_failures"),
-                "TLS handshakes that failed or took too long",
-                counts.handshake_failed.saturating_add(counts.handshake_timed_out),
-            )?;
-            out.counter(
-                &name("connections_refused"),
-                "Connections closed because there were too many",
-                counts.refused,
-            )?;
-            out.counter(
-                &name("connections_refused_per_address"),
-                "Those among them of whose address there were too many",
-                counts.refused_per_address,
-            )?;
-        }
-        Ok(())
     }
 }
 

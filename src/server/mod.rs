@@ -26,4 +26,4 @@ pub use checkpoints::CheckpointFileError;
 pub use credentials::Credentials;
 pub use error::ServeError;
 pub use process::{ServerArgs, run};
-pub use serve::{Listeners, Outcome, Server, serve_pages};
+pub use serve::{HttpLimits, Listeners, Outcome, Server, serve_pages};

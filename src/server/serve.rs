@@ -26,6 +26,7 @@ use crate::clock::SharedClock;
 use crate::domain::limits;
 use crate::grpc::{RpcMetrics, TokenMetrics, method_names, public_descriptors};
 use crate::oidc::Tokens;
+use crate::portal::PortCounters;
 use crate::raft::Node;
 use crate::service::{BackupService, Context, Deadlines, ReportService, Sealing};
 use crate::tls::ConnectionCounters;
@@ -39,7 +40,7 @@ use super::renewal::Renewal;
 use super::{chores, expiry, health, http, metrics, renewal};
 
 pub(super) use checkpoints::Checkpoints;
-pub use portal::serve_pages;
+pub use portal::{HttpLimits, serve_pages};
 
 /// How often an idle connection is asked whether it is still there, and how long it may take to answer.
 const KEEPALIVE: Duration = Duration::from_secs(20);
@@ -169,9 +170,8 @@ impl Server {
             public_descriptors().map_err(|error| ServeError::Descriptors(error.to_string()))?;
         let reporter = HealthReporter::new();
         let rpc = RpcMetrics::new(method_names(&descriptors));
-        let client_port = Arc::<ConnectionCounters>::default();
-        let peer_port = Arc::<ConnectionCounters>::default();
-        let enrolment_port = Arc::<ConnectionCounters>::default();
+        let [client_port, peer_port, enrolment_port] = <[Arc<ConnectionCounters>; 3]>::default();
+        let [portal_port, self_service_port] = <[Arc<PortCounters>; 2]>::default();
         let readiness = Readiness {
             context: Arc::clone(&self.context),
             sealing: Arc::clone(&self.sealing),
@@ -198,6 +198,7 @@ impl Server {
             client_port: Arc::clone(&client_port),
             peer_port: Arc::clone(&peer_port),
             enrolment_port: Arc::clone(&enrolment_port),
+            portal_ports: [Arc::clone(&portal_port), Arc::clone(&self_service_port)],
             renewal: Arc::clone(&renewal),
             checkpoints,
             backups: self.schedule_backups(&mut background, &renewal),
@@ -214,15 +215,15 @@ impl Server {
         }
         let api = self.api(reporter, descriptors, &renewal)?;
         let callers = (rpc, tokens, token_metrics);
-        let ports = (listeners.client, [listeners.portal, listeners.self_service]);
+        let pages = [(listeners.portal, portal_port), (listeners.self_service, self_service_port)];
+        let ports = (listeners.client, pages);
         let clients = self.callers(ports, (&renewal, client_port), callers, api, drain)?;
         self.announce();
 
         let mut failed = Box::pin(first_of(self.node.failed(), self.context.faulted()).fuse());
-        let mut stop = std::pin::pin!(stop.fuse());
         tokio::select! {
             why = &mut failed => return Ok(Outcome::Failed(why)),
-            () = &mut stop => {}
+            () = stop => {}
         }
         let closing = self.close(stopping, drained, clients);
         tokio::select! {

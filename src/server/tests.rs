@@ -74,6 +74,7 @@ struct Running {
     http: u16,
     enrolment: u16,
     portal: u16,
+    self_service: u16,
     stop: oneshot::Sender<()>,
     ended: JoinHandle<Outcome>,
 }
@@ -168,17 +169,28 @@ impl Running {
         let listeners = Listeners::bind(&config).await.unwrap();
         let port = listeners.client.local_addr().unwrap().port();
         let http = listeners.http.local_addr().unwrap().port();
-        let enrolment = listeners.enrolment.as_ref().map(|port| port.local_addr().unwrap().port());
-        let enrolment = enrolment.unwrap_or_default();
-        let portal = listeners.portal.as_ref().map(|port| port.local_addr().unwrap().port());
-        let portal = portal.unwrap_or_default();
+        let [enrolment, portal, self_service] =
+            [&listeners.enrolment, &listeners.portal, &listeners.self_service]
+                .map(|port| port.as_ref().map_or(0, |port| port.local_addr().unwrap().port()));
         let clock = bench.clock.clone();
         let server = Server::new(config, bench.node.clone(), credentials, clock);
         let (stop, stopped) = oneshot::channel();
         let ended = tokio::spawn(async move {
             server.serve(listeners, async move { stopped.await.unwrap() }).await.unwrap()
         });
-        Self { bench, agents, operators, authorities, port, http, enrolment, portal, stop, ended }
+        Self {
+            bench,
+            agents,
+            operators,
+            authorities,
+            port,
+            http,
+            enrolment,
+            portal,
+            self_service,
+            stop,
+            ended,
+        }
     }
 
     async fn connect(&self, ca: &TestCa, actor: &Actor) -> Channel {

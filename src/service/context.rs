@@ -201,7 +201,7 @@ impl Context {
         Ok(key.map(|key| key.summary.device))
     }
 
-    fn check_fresh(&self) -> Result<(), ServiceError> {
+    pub(super) fn check_fresh(&self) -> Result<(), ServiceError> {
         let age = self.consensus.freshness().age;
         if age <= FRESH_FOR { Ok(()) } else { Err(ServiceError::NoQuorumContact { age }) }
     }

@@ -22,6 +22,7 @@ mod escrow;
 mod escrow_signer;
 mod export;
 mod forwarding;
+mod health;
 mod import;
 mod keyring_parts;
 mod operator;

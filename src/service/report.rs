@@ -72,6 +72,16 @@ impl ReportService {
         }
     }
 
+    /// Checks that the table of devices has been read since the start.
+    ///
+    /// # Errors
+    /// [`ServiceError::ReportsNotReady`] until then.
+    pub fn check_ready(&self) -> Result<(), ServiceError> {
+        // A locked table is being updated, and a health check must not wait for that.
+        let ready = self.fleet.try_read().is_none_or(|fleet| fleet.is_some());
+        if ready { Ok(()) } else { Err(ServiceError::ReportsNotReady) }
+    }
+
     /// Makes the table if there is none, and brings it up to date, so that reports find little to do.
     ///
     /// # Errors

@@ -20,7 +20,7 @@ use tokio::io::{AsyncRead, AsyncReadExt as _, AsyncWrite, AsyncWriteExt as _, Re
 use tokio::net::{TcpListener, TcpStream};
 use tokio::sync::{mpsc, watch};
 use tokio::task::JoinSet;
-use tokio::time::Sleep;
+use tokio::time::{Instant, Sleep};
 use tokio_rustls::TlsAcceptor;
 use tokio_rustls::server::TlsStream;
 use tonic::transport::server::Connected;
@@ -31,6 +31,8 @@ use crate::slots::{Full, Slot, Slots, origin};
 const READY: usize = 64;
 /// Pause after a failed accept (no file descriptors, most often), so that the loop does not spin.
 const PAUSE: Duration = Duration::from_millis(50);
+/// Interval between attempts to listen again after a pause.
+const REBIND_INTERVAL: Duration = Duration::from_secs(1);
 /// How long a refused client may take to read why.
 const LINGER: Duration = Duration::from_millis(500);
 /// How much of what a refused client says is heard meanwhile.
@@ -100,6 +102,10 @@ pub struct IncomingOptions {
     pub max_connections: usize,
     /// Most of them from one address.
     pub max_per_address: usize,
+    /// Proxies, to which `max_per_address` does not apply because they carry many clients.
+    pub proxies: Vec<IpAddr>,
+    /// The time until which the port does not listen. Open connections are not affected.
+    pub paused_until: Option<watch::Receiver<Instant>>,
     /// Bounds on those that show no certificate.
     pub nameless: NamelessLimits,
     /// What is counted.
@@ -130,6 +136,8 @@ impl Default for IncomingOptions {
             handshake_timeout: Duration::from_secs(5),
             max_connections: 10_000,
             max_per_address: usize::MAX,
+            proxies: Vec::new(),
+            paused_until: None,
             nameless: NamelessLimits::default(),
             counters: Arc::default(),
         }
@@ -283,9 +291,9 @@ pub fn incoming(
 }
 
 async fn accept_loop(
-    listener: TcpListener,
+    mut listener: TcpListener,
     config: watch::Receiver<Arc<ServerConfig>>,
-    options: IncomingOptions,
+    mut options: IncomingOptions,
     ready: mpsc::Sender<Conn>,
 ) {
     let slots = Slots::new(options.max_connections, options.max_per_address);
@@ -295,6 +303,10 @@ async fn accept_loop(
         let accepted = tokio::select! {
             accepted = listener.accept() => accepted,
             Some(_) = handshakes.join_next() => continue,
+            Some(until) = next_pause(options.paused_until.as_mut()) => {
+                listener = pause(listener, until, &options.counters).await;
+                continue;
+            }
         };
         let (stream, remote) = match accepted {
             Ok(accepted) => accepted,
@@ -305,7 +317,12 @@ async fn accept_loop(
             }
         };
         // Closing at once tells a client to go to another node; a full backlog would tell it nothing.
-        let slot = match slots.take(origin(remote)) {
+        let slot = if options.proxies.contains(&remote.ip().to_canonical()) {
+            slots.take_up_to(origin(remote), usize::MAX)
+        } else {
+            slots.take(origin(remote))
+        };
+        let slot = match slot {
             Ok(slot) => slot,
             Err(full) => {
                 options.counters.refuse(full);
@@ -321,6 +338,40 @@ async fn accept_loop(
             ready: ready.clone(),
         };
         handshakes.spawn(handshake.run(stream, remote, slot));
+    }
+}
+
+/// Waits until a pause is requested, and returns its end. Returns `None` if none can be requested.
+async fn next_pause(paused_until: Option<&mut watch::Receiver<Instant>>) -> Option<Instant> {
+    let paused_until = paused_until?;
+    paused_until.changed().await.ok()?;
+    Some(*paused_until.borrow_and_update())
+}
+
+/// Closes the listener, so that the kernel refuses connections, and binds it again at `until`.
+async fn pause(
+    listener: TcpListener,
+    until: Instant,
+    counters: &ConnectionCounters,
+) -> TcpListener {
+    let address = match listener.local_addr() {
+        Ok(address) => address,
+        Err(error) => {
+            tracing::error!(%error, "the port's address is unknown; the port stays open");
+            return listener;
+        }
+    };
+    drop(listener);
+    tokio::time::sleep_until(until).await;
+    loop {
+        match TcpListener::bind(address).await {
+            Ok(listener) => return listener,
+            Err(error) => {
+                count(&counters.accept_failed);
+                tracing::error!(%error, %address, "listening again after a pause failed; retrying");
+                tokio::time::sleep(REBIND_INTERVAL).await;
+            }
+        }
     }
 }
 

@@ -22,7 +22,7 @@ const AUDIENCE: &str = "https://holdfast.example";
 const KEYS_MAX_AGE_S: u64 = 15;
 
 /// oidc-provider-mock with TLS.
-struct Provider {
+pub(crate) struct Provider {
     issuer: String,
     ca_file: PathBuf,
     python: PathBuf,
@@ -46,8 +46,8 @@ pub(crate) fn python_with(package: &str) -> Option<PathBuf> {
     None
 }
 
-/// A CA and a certificate of localhost, as others than Holdfast make them.
-fn certificates(dir: &Path) -> (PathBuf, PathBuf, PathBuf) {
+/// A CA and a certificate of this name, as others than Holdfast make them.
+pub(crate) fn certificates(dir: &Path, name: &str) -> (PathBuf, PathBuf, PathBuf) {
     let key = || KeyPair::generate_for(&PKCS_ECDSA_P256_SHA256).unwrap();
     let mut params = CertificateParams::default();
     params.is_ca = IsCa::Ca(BasicConstraints::Constrained(0));
@@ -58,7 +58,7 @@ fn certificates(dir: &Path) -> (PathBuf, PathBuf, PathBuf) {
     let ca = params.self_signed(&ca_key).unwrap();
     let issuer = Issuer::new(params, ca_key);
     let leaf_key = key();
-    let leaf = CertificateParams::new(vec!["localhost".to_owned()]).unwrap();
+    let leaf = CertificateParams::new(vec![name.to_owned()]).unwrap();
     let leaf = leaf.signed_by(&leaf_key, &issuer).unwrap();
     let paths = ["provider-ca.pem", "provider.pem", "provider.key"].map(|name| dir.join(name));
     let [ca_file, certificate, private] = paths;
@@ -69,9 +69,9 @@ fn certificates(dir: &Path) -> (PathBuf, PathBuf, PathBuf) {
 }
 
 impl Provider {
-    async fn start(python: PathBuf, people: &[&str]) -> Self {
+    pub(crate) async fn start(python: PathBuf, people: &[&str]) -> Self {
         let dir = crate::harness::temporary_dir();
-        let (ca_file, certificate, key) = certificates(dir.path());
+        let (ca_file, certificate, key) = certificates(dir.path(), "localhost");
         let script = script("oidc_provider.py");
         let mut command = Command::new(&python);
         command.arg(script).args([&certificate, &key]).arg(AUDIENCE).args(people);
@@ -82,7 +82,7 @@ impl Provider {
     }
 
     /// What the servers are told of it.
-    fn settings(&self) -> toml::Table {
+    pub(crate) fn settings(&self) -> toml::Table {
         let text = format!(
             r#"
             [oidc]

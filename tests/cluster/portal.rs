@@ -1,6 +1,10 @@
 //! The portal in a real browser, as `holdfast dev` serves it: the main way of the help desk and of a user, by keyboard and on a phone, over the end of
 //! a server. Its pictures are in `target/portal`.
 
+mod failover;
+mod luks2;
+mod proxies;
+
 use std::path::{Path, PathBuf};
 use std::process::Stdio;
 
@@ -74,7 +78,17 @@ impl Browser {
     }
 
     async fn open_in(profile: TempDir, axe: &str, width: u32, preferences: Value) -> Self {
-        let mut driver = Command::new("chromedriver");
+        Self::launch(Command::new("chromedriver"), profile, axe, width, preferences).await
+    }
+
+    /// Starts `driver`, which is chromedriver or a wrapper of it, and opens a window.
+    async fn launch(
+        mut driver: Command,
+        profile: TempDir,
+        axe: &str,
+        width: u32,
+        preferences: Value,
+    ) -> Self {
         driver.env("TMPDIR", profile.path()).env("HOME", profile.path());
         driver.arg("--port=0").stdin(Stdio::null()).stdout(Stdio::piped()).process_group(0);
         let mut driver = driver.spawn().unwrap();
@@ -92,6 +106,9 @@ impl Browser {
             "--disable-background-networking",
             "--disable-component-update",
             "--disable-sync",
+            "--no-proxy-server",
+            // Chromium's own resolver reads only one address per name from the hosts file.
+            "--disable-features=AsyncDns",
         ];
         if rustix::process::geteuid().is_root() {
             // Chromium doesn't start as root without it.
@@ -137,11 +154,15 @@ impl Browser {
         self.client.execute(script, Vec::new()).await.unwrap()
     }
 
-    /// Holds what is true of every page, and takes a picture of it.
-    async fn check(&self, name: &str) {
+    async fn screenshot(&self, name: &str) {
         let picture = self.client.screenshot().await.unwrap();
         std::fs::create_dir_all(target("portal")).unwrap();
         write_file(&target(&format!("portal/{name}.png")), &picture);
+    }
+
+    /// Holds what is true of every page, and takes a picture of it.
+    async fn check(&self, name: &str) {
+        self.screenshot(name).await;
         let bytes = "return performance.getEntries().reduce((sum, entry) => sum + (entry.encodedBodySize ?? 0), 0)";
         let bytes = self.run(bytes).await.as_f64().unwrap();
         assert!(bytes < PAGE_BYTES, "{name} has {bytes} bytes");
@@ -188,6 +209,7 @@ async fn the_help_desk_reads_out_a_key_by_keyboard_alone_and_a_user_gets_it_on_a
     let axe = target("tools/npm/node_modules/axe-core/axe.min.js");
     if !require::tool("chromedriver")
         || !require::tool("pk12util")
+        || !require::tool("cryptsetup")
         || !(axe.is_file() || require::lacks("it needs axe-core (npm), as .ci/run installs it"))
     {
         return;
@@ -214,13 +236,13 @@ async fn the_help_desk_reads_out_a_key_by_keyboard_alone_and_a_user_gets_it_on_a
     desk.keys(&format!("CORP\\alice{tab}")).await;
     desk.keys(&format!("called back{}", Key::Enter)).await;
     desk.see("#groups:focus").await;
-    assert_eq!(desk.run("return [...document.querySelectorAll('#groups li')].map((group) => group.textContent).join('-')").await, KEY);
+    assert_eq!(desk.run("return [...document.querySelectorAll('#groups li')].map((group) => group.textContent).join('')").await, KEY);
     desk.keys(&format!("{0}{0}", char::from(Key::Right))).await;
     assert_eq!(
         desk.run("return document.querySelector('#place').textContent").await,
         "group 3 of 8"
     );
-    assert_eq!(desk.run("return document.querySelector('.now').textContent").await, "422125");
+    assert_eq!(desk.run("return document.querySelector('.now').textContent").await, "422125-");
     desk.check("read-aloud").await;
     desk.client.back().await.unwrap();
     desk.see("#reason").await;
@@ -241,6 +263,7 @@ async fn the_help_desk_reads_out_a_key_by_keyboard_alone_and_a_user_gets_it_on_a
     phone.click(".key").await;
     phone.click(".typing input").await;
     phone.check("typing").await;
+    luks2::the_visible_key_opens_the_volume((&desk, &phone), &about, dir.path()).await;
 
     administrators_read_reports(&axe, url).await;
     operators_come_with_a_certificate(&axe, url, &dir.path().join("pki")).await;

@@ -18,7 +18,7 @@ use super::provider::{self, ACCOUNT, AUDIENCE, CLIENT};
 use crate::console::CliError;
 use crate::crypto::Authority;
 use crate::fs::private::replace_private;
-use crate::server::serve_pages;
+use crate::server::{HttpLimits, serve_pages};
 use crate::tls::{IncomingOptions, browser_port_config, incoming};
 
 /// The portal, and what has to be there for it.
@@ -119,7 +119,7 @@ impl DevPortal {
         let connections = incoming(listen(providers).await?, config, IncomingOptions::default());
         let pages = provider::router(self.urls()[1].clone())?;
         tasks.spawn(async move {
-            serve_pages(connections, pages, ended).await;
+            serve_pages(connections, pages, HttpLimits::INTERNAL, Arc::default(), ended).await;
             drop((sender, running));
         });
         Ok(())

@@ -8,7 +8,7 @@ const get = (id) => document.getElementById(id);
 
 function readAloud(list) {
   const groups = [...list.children];
-  const key = groups.map((group) => group.textContent).join("-");
+  const key = groups.map((group) => group.textContent).join("");
   let now = 0;
   const show = (next) => {
     now = Math.min(Math.max(next, 0), groups.length - 1);
@@ -56,6 +56,39 @@ function clearInTime() {
   begin();
 }
 
+// Sends a failed request again as soon as a healthy server answers (see failover.rs).
+async function failOver(retry) {
+  // Stop after a few attempts in a row, in case servers pass the health check and still fail.
+  const recent = JSON.parse(sessionStorage.getItem("retries") ?? "[]")
+    .filter((time) => Date.now() - time < 10_000);
+  if (recent.length >= 4) return;
+  sessionStorage.setItem("retries", JSON.stringify([...recent, Date.now()]));
+  const setWaiting = (waiting) => {
+    get("retrying").hidden = !waiting;
+    get("retry-by-hand").hidden = waiting;
+  };
+  setWaiting(true);
+  const leave = { method: "POST", headers: { "Content-Type": "application/json" }, body: "{}" };
+  const start = performance.now();
+  for (let elapsed = 0; elapsed < 6000; elapsed = performance.now() - start) {
+    // Only the first attempts close a port. Without a majority, reports need the port open.
+    const [path, options] = elapsed < 2000 ? ["/failover", leave] : ["/healthz", {}];
+    const answer = await fetch(path, { ...options, signal: AbortSignal.timeout(5000) })
+      .then((response) => response.json())
+      .catch(() => ({ can_disclose: false }));
+    if (answer.can_disclose) {
+      if (retry instanceof HTMLFormElement) retry.submit();
+      else location.replace(retry.href);
+      // A download leaves this page in place, so its button has to come back.
+      await new Promise((resolve) => setTimeout(resolve, 5000));
+      break;
+    }
+    await new Promise((resolve) => setTimeout(resolve, elapsed < 2000 ? 100 : 300));
+  }
+  setWaiting(false);
+}
+
+if (get("retry")) failOver(get("retry"));
 const groups = get("groups");
 if (groups) readAloud(groups);
 if (get("secret")) clearInTime();

@@ -3,11 +3,13 @@
 use std::convert::Infallible;
 use std::future::Future;
 use std::sync::Arc;
+use std::sync::atomic::Ordering;
 use std::time::Duration;
 
 use axum::Router;
 use axum::body::Body;
 use futures::StreamExt as _;
+use futures::future::OptionFuture;
 use http::Request;
 use hyper::server::conn::http1;
 use hyper::service::service_fn;
@@ -15,24 +17,52 @@ use hyper_util::rt::{TokioIo, TokioTimer};
 use tokio::net::TcpListener;
 use tokio::sync::watch;
 use tokio::task::JoinSet;
+use tokio::time::Instant;
 use tonic::service::Routes;
 use tonic::transport::server::Connected as _;
 use tower::{Layer as _, ServiceExt as _};
 
+use crate::domain::limits;
 use crate::grpc::{Bearer, Observe, RpcMetrics, Shares};
 use crate::oidc::Tokens;
-use crate::portal::{Local, Portal, Provider, router, self_service_router};
+use crate::portal::{Local, PortCounters, Portal, Provider, router};
 use crate::tls::{Conn, Incoming, IncomingOptions, incoming};
 
-use super::{Renewal, Server};
+use super::{Renewal, Server, TOKEN_HEADER_BYTES};
 use crate::server::config::PortalConfig;
 use crate::server::error::ServeError;
 
-/// How long the header of a request may take, and how long a browser may keep a connection without one.
-const HEADER: Duration = Duration::from_secs(30);
+/// Maximum number of connections from one address at the self-service port. A browser opens six.
+const SELF_SERVICE_CONNECTIONS_PER_ADDRESS: usize = 32;
 
-/// The portal's ports: of all pages, and of those for users alone.
-pub(super) type Browsers = [Option<TcpListener>; 2];
+/// Time limits of the HTTP connections of a port.
+#[derive(Debug, Clone, Copy)]
+pub struct HttpLimits {
+    /// How long a request header may take to arrive. This also limits idle connections.
+    pub header_timeout: Duration,
+    /// Age from which a connection accepts no further request; `None` for no limit.
+    pub max_age: Option<Duration>,
+    /// How long a connection that has reached `max_age` may take to finish its last request.
+    pub grace_period: Duration,
+}
+
+impl HttpLimits {
+    /// The limits of the internal port, where the download of a report may take long.
+    pub const INTERNAL: Self = Self {
+        header_timeout: Duration::from_secs(30),
+        max_age: None,
+        grace_period: limits::REQUEST_TIME,
+    };
+    /// The limits of the Internet-facing port.
+    const SELF_SERVICE: Self = Self {
+        header_timeout: Duration::from_secs(10),
+        max_age: Some(Duration::from_secs(60)),
+        ..Self::INTERNAL
+    };
+}
+
+/// The portal's ports, each with its counters: of all pages, and of those for users alone.
+pub(super) type Browsers = [(Option<TcpListener>, Arc<PortCounters>); 2];
 
 impl Server {
     /// Serves the portal, if there is one, until it is `drained`.
@@ -49,40 +79,50 @@ impl Server {
         let api = Observe::new(rpc, most).layer(api);
         let mut served = Vec::new();
         if let (Some(config), Some(port)) = (&self.config.portal, renewal.portal_port()) {
-            let mut add =
-                |listener: Option<TcpListener>, url: &str, router: fn(Portal) -> Router| {
-                    let Some(listener) = listener else { return Ok(()) };
-                    let portal = self.portal(config, url, (&bearer, tokens.as_ref()), &api)?;
-                    let connections = incoming(listener, port.clone(), self.browser_options());
-                    served.push(serve_pages(connections, router(portal), drained.clone()));
-                    Ok::<_, ServeError>(())
-                };
-            add(all, &config.url, router)?;
-            add(own, config.self_service_url.as_deref().unwrap_or_default(), self_service_router)?;
+            for ((listener, counters), self_service_only) in [(all, false), (own, true)] {
+                let Some(listener) = listener else { continue };
+                let kind = (self_service_only, Arc::clone(&counters));
+                let portal = self.portal(config, kind, (&bearer, tokens.as_ref()), &api)?;
+                let connections = incoming(listener, port.clone(), self.browser_options(&portal));
+                let limits =
+                    if self_service_only { HttpLimits::SELF_SERVICE } else { HttpLimits::INTERNAL };
+                let pages = router(portal);
+                served.push(serve_pages(connections, pages, limits, counters, drained.clone()));
+            }
         }
         Ok(async move {
             futures::future::join_all(served).await;
         })
     }
 
-    fn browser_options(&self) -> IncomingOptions {
+    fn browser_options(&self, portal: &Portal) -> IncomingOptions {
         let limits = &self.config.limits;
-        let options = self.incoming_options(limits.max_connections, Arc::default());
-        IncomingOptions { max_per_address: limits.max_connections_per_address, ..options }
+        let mut max_per_address = limits.max_connections_per_address;
+        if portal.self_service_only {
+            max_per_address = max_per_address.min(SELF_SERVICE_CONNECTIONS_PER_ADDRESS);
+        }
+        let counters = Arc::clone(&portal.counters.connections);
+        IncomingOptions {
+            max_per_address,
+            proxies: portal.proxies.clone(),
+            paused_until: Some(portal.paused_until.subscribe()),
+            ..self.incoming_options(limits.max_connections, counters)
+        }
     }
 
     fn portal(
         &self,
         config: &PortalConfig,
-        url: &str,
+        (self_service_only, counters): (bool, Arc<PortCounters>),
         (bearer, tokens): (&Bearer, Option<&Arc<Tokens>>),
         api: &Local,
     ) -> Result<Portal, ServeError> {
         let client = self.config.oidc.as_ref().and_then(|oidc| config.login_client(oidc));
         let secret = config.client_secret()?;
         let provider = tokens.cloned().zip(client);
+        let own_url = config.self_service_url.as_ref().filter(|_| self_service_only);
         Ok(Portal {
-            url: url.to_owned(),
+            url: own_url.unwrap_or(&config.url).clone(),
             notice: config.notice.clone(),
             help_desk: config.help_desk.clone(),
             look: config.look()?,
@@ -92,6 +132,11 @@ impl Server {
             bearer: bearer.clone(),
             api: api.clone(),
             provider: provider.map(|(tokens, client)| Provider { tokens, client, secret }),
+            self_service_only,
+            sealing: Arc::clone(&self.sealing),
+            report_table: Arc::clone(&self.reports),
+            paused_until: watch::Sender::new(Instant::now()),
+            counters,
         })
     }
 }
@@ -100,6 +145,8 @@ impl Server {
 pub async fn serve_pages(
     mut connections: Incoming,
     pages: Router,
+    limits: HttpLimits,
+    counters: Arc<PortCounters>,
     mut drained: watch::Receiver<bool>,
 ) {
     let mut open = JoinSet::new();
@@ -109,7 +156,7 @@ pub async fn serve_pages(
             Some(_) = open.join_next() => continue,
             () = ended(&mut drained) => break,
         };
-        open.spawn(one(conn, pages.clone(), drained.clone()));
+        open.spawn(one(conn, pages.clone(), limits, Arc::clone(&counters), drained.clone()));
     }
     drop(connections);
     while open.join_next().await.is_some() {}
@@ -121,7 +168,13 @@ async fn ended(drained: &mut watch::Receiver<bool>) {
 }
 
 /// Serves a connection; what was asked before the end is still answered.
-async fn one(conn: Conn, pages: Router, mut drained: watch::Receiver<bool>) {
+async fn one(
+    conn: Conn,
+    pages: Router,
+    limits: HttpLimits,
+    counters: Arc<PortCounters>,
+    mut drained: watch::Receiver<bool>,
+) {
     let peer = conn.connect_info();
     let service = service_fn(move |request: Request<hyper::body::Incoming>| {
         let mut request = request.map(Body::new);
@@ -131,7 +184,9 @@ async fn one(conn: Conn, pages: Router, mut drained: watch::Receiver<bool>) {
     });
     let served = http1::Builder::new()
         .timer(TokioTimer::new())
-        .header_read_timeout(HEADER)
+        .header_read_timeout(limits.header_timeout)
+        .max_header_size(TOKEN_HEADER_BYTES as usize)
+        .max_buf_size(TOKEN_HEADER_BYTES as usize)
         .serve_connection(TokioIo::new(conn), service);
     let mut served = std::pin::pin!(served);
     let done = tokio::select! {
@@ -140,8 +195,18 @@ async fn one(conn: Conn, pages: Router, mut drained: watch::Receiver<bool>) {
             served.as_mut().graceful_shutdown();
             served.await
         }
+        Some(()) = OptionFuture::from(limits.max_age.map(tokio::time::sleep)) => {
+            counters.expired.fetch_add(1, Ordering::Relaxed);
+            served.as_mut().graceful_shutdown();
+            // A client that never reads its response would otherwise keep the connection.
+            let Ok(done) = tokio::time::timeout(limits.grace_period, served).await else { return };
+            done
+        }
     };
     if let Err(error) = done {
+        if error.is_parse_too_large() {
+            counters.oversized_headers.fetch_add(1, Ordering::Relaxed);
+        }
         tracing::debug!(%error, "a connection of the portal ended early");
     }
 }

@@ -3,6 +3,7 @@
 mod browser;
 mod documented;
 mod login;
+mod ports;
 
 use std::collections::BTreeMap;
 
@@ -58,6 +59,10 @@ fn certificate(dir: &std::path::Path) -> (CertificateDer<'static>, [std::path::P
 
 impl Portal {
     async fn start() -> Self {
+        Self::start_with(|_| ()).await
+    }
+
+    async fn start_with(change: impl FnOnce(&mut Config)) -> Self {
         let key = TestKey::ed("k1");
         let shown = TestProvider::start(&[&key]).await;
         let bench = Bench::ready().await;
@@ -86,11 +91,12 @@ impl Portal {
             claims: [("CORP".to_owned(), "account".to_owned())].into(),
             without: Vec::new(),
         });
+        change(&mut config);
         let running = Running::start_with(bench, config).await;
         let port = running.portal;
         let portal = Self { running, provider: Provider { shown, key }, ca, port, secret };
         let deadline = Instant::now() + LONG;
-        while !portal.running.get("/readyz").await.1.starts_with("ready\n") {
+        while portal.browser().get("/healthz").await.status != 200 {
             assert!(Instant::now() < deadline, "it is not ready");
             tokio::time::sleep(Duration::from_millis(20)).await;
         }
@@ -171,7 +177,7 @@ async fn a_help_desk_finds_a_key_and_a_double_click_is_one_disclosure() {
     assert_eq!(disclosures(&portal), ["USER_REQUIRED"]);
     let asked = [("user", "bob@CORP"), ("verified", "called back")];
     let shown = hugo.disclose(&again, &asked).await;
-    for group in portal.secret.split('-') {
+    for group in portal.secret.split_inclusive('-') {
         assert!(shown.body.contains(&format!("<li>{group}</li>")), "{}", shown.body);
     }
     let twice = hugo.disclose(&again, &asked).await;
@@ -346,7 +352,7 @@ async fn a_user_finds_the_own_computer_in_their_language_and_gets_its_key() {
     let page = bob.post(&path, &own).await;
     assert!(page.body.contains("role=\"alert\""), "a reason is wanted: {}", page.body);
     let shown = bob.post(&path, &[&own[..], &[("reason", "LOST_PIN")]].concat()).await;
-    for group in portal.secret.split('-') {
+    for group in portal.secret.split_inclusive('-') {
         assert!(shown.body.contains(&format!(">{group}</span>")), "{}", shown.body);
     }
     assert_eq!(disclosures(&portal), ["ok"]);

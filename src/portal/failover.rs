@@ -1,0 +1,147 @@
+//! Moves a browser from a server that cannot disclose keys to one that can.
+//!
+//! A request that fails with 503 gets the retry page, which carries the submitted form. Its script
+//! calls `POST /failover`. An unhealthy server then closes the connection and stops listening for a
+//! moment, because a refused TCP connection is the only thing that makes a browser try the next
+//! address record. The script then submits the form again. Servers relay nothing to each other.
+
+use std::sync::Arc;
+use std::sync::atomic::Ordering;
+use std::time::Duration;
+
+use axum::body::{Body, Bytes};
+use axum::extract::{FromRequest as _, Request, State};
+use axum::middleware::Next as Handler;
+use axum::response::{IntoResponse as _, Response};
+use axum::{Extension, Json};
+use http::header::CONNECTION;
+use http::{HeaderValue, Method, StatusCode};
+use tokio::time::Instant;
+
+use crate::service::ServiceError;
+
+use super::Portal;
+use super::answer::{Failure, Next};
+use super::login::Empty;
+use super::person::Sent;
+use super::place::ViaProxy;
+use super::words::{Words, english, words};
+
+/// Path of the health check.
+pub(super) const HEALTH_PATH: &str = "/healthz";
+/// How long the port refuses connections. Windows repeats a refused SYN for two seconds.
+const PAUSE_DURATION: Duration = Duration::from_millis(2500);
+/// Interval of the probes that run while a request is pending.
+const WATCHDOG_INTERVAL: Duration = Duration::from_millis(250);
+
+/// A failed request, in the form in which the retry page sends it again.
+#[derive(Debug, Clone)]
+pub(super) struct Retry {
+    /// Path and query.
+    pub(super) target: String,
+    /// The submitted form; `None` for a GET request.
+    pub(super) fields: Option<Vec<(String, String)>>,
+    /// Language tag and texts of the page.
+    pub(super) language: &'static (&'static str, Words),
+    /// Whether the page links to the reports, which need no majority.
+    pub(super) links_reports: bool,
+}
+
+/// Middleware that aborts a request if this server falls behind the cluster, and turns a 503 into
+/// the retry page.
+pub(super) async fn offer_retry(
+    State(portal): State<Arc<Portal>>,
+    request: Request,
+    handler: Handler,
+) -> Result<Response, Failure> {
+    let (parts, body) = request.into_parts();
+    let body = Bytes::from_request(Request::from_parts(parts.clone(), body), &()).await;
+    let body = body.map_err(|error| {
+        Failure::new(StatusCode::BAD_REQUEST, "INVALID_FIELD", error.body_text())
+    })?;
+    let path = parts.uri.path();
+    let for_users = portal.self_service_only || path == "/me" || path.starts_with("/me/");
+    // The form token is copied, never filled in, so a forged form stays invalid when it is retried.
+    let fields = || form_urlencoded::parse(&body).into_owned().collect();
+    let retry = Retry {
+        target: parts.uri.path_and_query().map_or(path, |all| all.as_str()).to_owned(),
+        fields: (parts.method == Method::POST).then(fields),
+        language: if for_users { words(&parts.headers) } else { english() },
+        links_reports: !for_users,
+    };
+    // These pages work without a majority, so the watchdog must not abort them.
+    let needs_majority = !path.starts_with("/reports") && path != "/cluster";
+    let mut response = tokio::select! {
+        biased;
+        response = handler.run(Request::from_parts(parts, Body::from(body))) => response,
+        error = watchdog(&portal), if needs_majority => {
+            Failure::from(portal.bearer.status(&error)).into_response()
+        }
+    };
+    if let Some(failure) = response.extensions_mut().get_mut::<Failure>()
+        && failure.status == StatusCode::SERVICE_UNAVAILABLE
+        && matches!(failure.next, Next::Home)
+    {
+        failure.next = Next::Retry(Box::new(retry));
+    }
+    Ok(response)
+}
+
+/// Returns when this server is cut off or has stopped applying entries. A request would otherwise
+/// wait for its own timeout of five seconds.
+async fn watchdog(portal: &Portal) -> ServiceError {
+    loop {
+        tokio::time::sleep(WATCHDOG_INTERVAL).await;
+        if let Err(error) = portal.context.check_caught_up().await {
+            return error;
+        }
+    }
+}
+
+impl Portal {
+    /// Checks that this server can disclose keys, to the help desk and to users.
+    async fn check_health(&self) -> Result<(), ServiceError> {
+        self.report_table.check_ready()?;
+        self.context.check_can_disclose(&self.sealing).await
+    }
+
+    fn is_paused(&self) -> bool {
+        Instant::now() < *self.paused_until.borrow()
+    }
+}
+
+/// Answers 200 if this server can disclose keys, and 503 otherwise.
+pub(super) async fn health(State(portal): State<Arc<Portal>>) -> Response {
+    health_response(portal.check_health().await.is_ok())
+}
+
+/// Answers like [`health`]. An unhealthy server also stops listening for [`PAUSE_DURATION`], unless
+/// the request came through a proxy, which chooses the server.
+pub(super) async fn leave(
+    State(portal): State<Arc<Portal>>,
+    Extension(ViaProxy(via_proxy)): Extension<ViaProxy>,
+    Sent(Empty {}): Sent<Empty>,
+) -> Response {
+    if via_proxy {
+        return health(State(portal)).await;
+    }
+    // A browser keeps up to six connections. Each of them must be closed without another probe.
+    if portal.is_paused() {
+        return health_response(false);
+    }
+    let Err(error) = portal.check_health().await else { return health_response(true) };
+    tracing::warn!(%error, "this server cannot disclose keys; the portal refuses connections for a moment so that browsers try another server");
+    portal.counters.failovers.fetch_add(1, Ordering::Relaxed);
+    portal.paused_until.send_replace(Instant::now() + PAUSE_DURATION);
+    health_response(false)
+}
+
+/// Builds the answer of a health check. It is anonymous, so it does not include the cause.
+fn health_response(healthy: bool) -> Response {
+    let body = Json(serde_json::json!({ "can_disclose": healthy }));
+    if healthy {
+        return body.into_response();
+    }
+    let close = [(CONNECTION, HeaderValue::from_static("close"))];
+    (StatusCode::SERVICE_UNAVAILABLE, close, body).into_response()
+}

@@ -1,0 +1,62 @@
+//! Counters of connections and refused requests, for each port.
+
+use std::fmt;
+use std::sync::atomic::{AtomicU64, Ordering};
+
+use super::{Sources, Writer};
+
+impl Sources {
+    pub(super) fn ports(&self, out: &mut Writer<'_>) -> fmt::Result {
+        let [portal, self_service] = &self.portal_ports;
+        let ports = [
+            ("client", &self.client_port),
+            ("peer", &self.peer_port),
+            ("enrolment", &self.enrolment_port),
+            ("portal", &portal.connections),
+            ("self_service", &self_service.connections),
+        ];
+        for (port, counters) in ports {
+            let counts = counters.counts();
+            let name = |what: &str| format!("{port}_{what}");
+            out.counter(&name("connections"), "TLS handshakes that succeeded", counts.accepted)?;
+            out.counter(
+                &name("tls_handshake_failures"),
+                "TLS handshakes that failed or took too long",
+                counts.handshake_failed.saturating_add(counts.handshake_timed_out),
+            )?;
+            out.counter(
+                &name("connections_refused"),
+                "Connections closed because there were too many",
+                counts.refused,
+            )?;
+            out.counter(
+                &name("connections_refused_per_address"),
+                "Those among them of whose address there were too many",
+                counts.refused_per_address,
+            )?;
+        }
+        let read = |counter: &AtomicU64| counter.load(Ordering::Relaxed);
+        for (port, counters) in [("portal", portal), ("self_service", self_service)] {
+            out.counter(
+                &format!("{port}_oversized_headers"),
+                "Requests refused because their header was too large",
+                read(&counters.oversized_headers),
+            )?;
+            out.counter(
+                &format!("{port}_failovers"),
+                "Times that the port stopped listening to send browsers to another server",
+                read(&counters.failovers),
+            )?;
+        }
+        out.counter(
+            "self_service_connections_expired",
+            "Connections closed because they reached the maximum age",
+            read(&self_service.expired),
+        )?;
+        out.counter(
+            "self_service_rate_limited",
+            "Requests refused because their address had sent too many",
+            read(&self_service.rate_limited),
+        )
+    }
+}

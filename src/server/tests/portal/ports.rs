@@ -1,0 +1,182 @@
+//! The health check of the portal, and the limits of the self-service port.
+
+use std::sync::atomic::Ordering;
+
+use tokio::net::{TcpListener, TcpSocket, TcpStream};
+use tokio::sync::watch;
+
+use super::*;
+use crate::portal::PortCounters;
+use crate::server::{HttpLimits, serve_pages};
+use crate::tls::{IncomingOptions, browser_port_config, incoming};
+
+const PROXY: [u8; 4] = [127, 0, 0, 2];
+
+/// Starts a server with a self-service port, and returns a browser for that port.
+async fn with_self_service() -> (Portal, Browser) {
+    let portal = Portal::start_with(|config| {
+        config.portal_self_service_listen = Some("127.0.0.1:0".parse().unwrap());
+        config.limits.max_connections = 4096;
+        config.limits.max_connections_per_address = 1024;
+        let pages = config.portal.as_mut().unwrap();
+        pages.self_service_url = Some(URL.to_owned());
+        pages.proxies = vec![PROXY.into()];
+    })
+    .await;
+    let browser = Browser { port: portal.running.self_service, ..portal.browser() };
+    (portal, browser)
+}
+
+async fn wait_for_metric(portal: &Portal, line: &str) {
+    let deadline = Instant::now() + LONG;
+    loop {
+        let (_, page) = portal.running.get("/metrics").await;
+        if page.lines().any(|found| found == line) {
+            return;
+        }
+        assert!(Instant::now() < deadline, "no {line} in {page}");
+        tokio::time::sleep(Duration::from_millis(20)).await;
+    }
+}
+
+async fn connect_from(address: [u8; 4], port: u16) -> TcpStream {
+    let socket = TcpSocket::new_v4().unwrap();
+    socket.bind((address, 0).into()).unwrap();
+    socket.connect(([127, 0, 0, 1], port).into()).await.unwrap()
+}
+
+async fn leave(browser: &mut Browser) -> u16 {
+    let request = http::Request::post("/failover").header(CONTENT_TYPE, "application/json");
+    browser.send(request, "{}".to_owned()).await.status
+}
+
+#[tokio::test]
+async fn an_address_gets_32_connections_at_the_self_service_port_and_a_proxy_gets_more() {
+    let (portal, mut browser) = with_self_service().await;
+    let mut open = Vec::new();
+    for address in [PROXY, [127, 0, 0, 3]] {
+        for _ in 0..40 {
+            open.push(connect_from(address, browser.port).await);
+        }
+    }
+    // Connections are accepted in order, so all 80 are counted before this one is served.
+    assert_eq!(browser.get("/portal.css").await.status, 200);
+    wait_for_metric(&portal, "holdfast_self_service_connections_refused_per_address_total 8").await;
+}
+
+#[tokio::test]
+async fn large_headers_and_too_many_requests_are_refused_and_counted() {
+    let (portal, mut own) = with_self_service().await;
+    for browser in [&mut own, &mut portal.browser()] {
+        for (kibibytes, status) in [(31, 200), (32, 431)] {
+            let padding = "a".repeat(kibibytes * 1024);
+            let request = http::Request::get("/portal.css").header("x-padding", padding);
+            assert_eq!(browser.send(request, String::new()).await.status, status);
+        }
+    }
+    wait_for_metric(&portal, "holdfast_self_service_oversized_headers_total 1").await;
+    wait_for_metric(&portal, "holdfast_portal_oversized_headers_total 1").await;
+    // The limit is 300 in a minute, and a new minute may begin meanwhile.
+    let mut sent = 0;
+    while own.get("/portal.css").await.status != 429 {
+        sent += 1;
+        assert!(sent <= 900);
+    }
+    wait_for_metric(&portal, "holdfast_self_service_rate_limited_total 1").await;
+}
+
+#[tokio::test]
+async fn a_connection_with_an_unfinished_request_is_closed_at_its_maximum_age() {
+    let portal = Portal::start().await;
+    let dir = portal.running.bench.dir.path();
+    let files = (&*dir.join("portal.pem"), &*dir.join("portal.key"));
+    let tls = browser_port_config(&portal.running.operators.authority(), files).unwrap();
+    let listener = TcpListener::bind("127.0.0.1:0").await.unwrap();
+    let port = listener.local_addr().unwrap().port();
+    let connections = incoming(listener, watch::channel(tls).1, IncomingOptions::default());
+    let pages = axum::Router::new().route("/", axum::routing::get(std::future::pending::<()>));
+    let limits =
+        HttpLimits { header_timeout: LONG * 2, max_age: Some(SECOND), grace_period: SECOND };
+    let (counters, (_running, drained)) = (Arc::<PortCounters>::default(), watch::channel(false));
+    tokio::spawn(serve_pages(connections, pages, limits, Arc::clone(&counters), drained));
+    let stream = portal.browser().connector.connect("localhost", port).await.unwrap();
+    let (mut sender, connection) =
+        hyper::client::conn::http1::handshake(TokioIo::new(stream)).await.unwrap();
+    tokio::spawn(connection);
+    let request = http::Request::get("/").body(Full::<Bytes>::default()).unwrap();
+    tokio::time::timeout(LONG, sender.send_request(request)).await.unwrap().unwrap_err();
+    assert_eq!(counters.expired.load(Ordering::Relaxed), 1);
+}
+
+#[tokio::test]
+async fn every_response_tells_the_browser_to_use_https_only() {
+    let (portal, mut own) = with_self_service().await;
+    for browser in [&mut own, &mut portal.browser()] {
+        for path in ["/", "/portal.css", "/nowhere", "/healthz"] {
+            let page = browser.get(path).await;
+            assert_eq!(page.headers["strict-transport-security"], "max-age=31536000", "{path}");
+        }
+    }
+}
+
+#[tokio::test]
+async fn only_an_unhealthy_server_closes_its_port_and_the_retry_page_keeps_the_form() {
+    let portal = Portal::start().await;
+    let mut hugo = portal.logged_in("hugo", DESK).await;
+    let form = hugo.get("/?q=03030303").await;
+    assert_eq!(leave(&mut hugo).await, 200);
+    let by_address = || http::Request::get("/healthz").header(HOST, "10.0.0.1");
+    assert_eq!(hugo.send(by_address(), String::new()).await.status, 200);
+
+    *portal.running.bench.staged().age.lock() = Some(SECOND * 2);
+    assert_eq!(hugo.send(by_address(), String::new()).await.status, 503);
+    let fields = [("user", "CORP\\bob"), ("ticket", "INC-7")];
+    let retry = hugo.disclose(&form, &fields).await;
+    assert!(retry.status == 503 && retry.body.contains("Try again"), "{}", retry.body);
+    assert_eq!(retry.field("request_id"), form.field("request_id"));
+    assert_eq!(retry.field("ticket"), "INC-7");
+    let german = http::Request::get("/me").header("accept-language", "de");
+    assert!(hugo.send(german, String::new()).await.body.contains("Erneut versuchen"));
+    // A login is left to another server, with its code still unused.
+    let mut ida = portal.browser();
+    let answer = portal.answer(&mut ida, "ida", DESK).await;
+    assert!(ida.get(&answer).await.body.contains("id=\"retry\""));
+
+    assert_eq!(leave(&mut hugo).await, 503);
+    for listens in [false, true] {
+        let deadline = Instant::now() + LONG;
+        while TcpStream::connect(("127.0.0.1", portal.port)).await.is_ok() != listens {
+            assert!(Instant::now() < deadline, "listens: {listens}");
+            tokio::time::sleep(Duration::from_millis(20)).await;
+        }
+    }
+    *portal.running.bench.staged().age.lock() = None;
+    assert_eq!(ida.get(&answer).await.status, 303);
+    assert_eq!(hugo.disclose(&retry, &fields).await.status, 200);
+    assert_eq!(disclosures(&portal), ["ok"]);
+}
+
+#[tokio::test]
+async fn requests_that_a_proxy_repeats_need_one_approval_and_disclose_once() {
+    let portal = Portal::start().await;
+    let mut hugo = portal.logged_in("hugo", DESK).await;
+    let mut ida = portal.logged_in("ida", &["advanced-help-desk"]).await;
+    let twice = async |browser: &mut Browser, path: &str, body: Value| {
+        let (id, mut answers) = (uuid::Uuid::new_v4().simple().to_string(), Vec::new());
+        for _ in 0..2 {
+            let request = http::Request::post(path).header(ACCEPT, "application/json");
+            let request = request.header(CONTENT_TYPE, "application/json");
+            let page = browser.send(request.header("x-request-id", &id), body.to_string()).await;
+            assert_eq!(page.status, 200, "{path}: {}", page.body);
+            answers.push(page.json());
+        }
+        answers
+    };
+    let mut asked = serde_json::json!({ "reason": "LOST_PIN", "user": "CORP\\bob" });
+    let approvals = twice(&mut hugo, &format!("/keys/{PROTECTOR}/approval"), asked.clone()).await;
+    assert_eq!(approvals[0], approvals[1]);
+    twice(&mut ida, "/approvals/1", serde_json::json!({ "decision": "grant" })).await;
+    asked["approval_id"] = 1.into();
+    twice(&mut hugo, &format!("/keys/{PROTECTOR}/disclose"), asked).await;
+    assert_eq!(disclosures(&portal), ["ok", "repeated"]);
+}
