@@ -90,6 +90,9 @@ pub struct Invoke {
     pub client: u64,
     /// The only server that may answer, or none if the client goes from one to the next.
     pub node: Option<u64>,
+    /// Whether the call goes to the portal's name, with the failover that a browser does.
+    #[serde(default, skip_serializing_if = "std::ops::Not::not")]
+    pub browser: bool,
     /// What is asked.
     pub call: Call,
 }

@@ -1,5 +1,7 @@
 //! Availability: with any one server faulty, escrow and disclosure through the others never stop for long.
 //!
+//! The portal is judged separately, by the disclosures of clients that fail over like a browser.
+//!
 //! An outage begins when somebody asks, or at the last answer if somebody is asking already, and ends with the next
 //! answer. Only calls count that may go to another server than the faulty one. A refusal is an answer.
 
@@ -23,7 +25,7 @@ pub(crate) fn bound(kind: &str) -> Option<Micros> {
 /// A time without an answer.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize)]
 pub struct Gap {
-    /// "escrow" or "disclose".
+    /// "escrow", "disclose" or "portal".
     pub what: &'static str,
     /// When it began.
     pub from: Micros,
@@ -41,18 +43,18 @@ impl Gap {
     }
 }
 
-const CLASSES: [&str; 2] = ["escrow", "disclose"];
+const CLASSES: [&str; 3] = ["escrow", "disclose", "portal"];
 
-fn class(call: &Call) -> Option<&'static str> {
-    match call {
-        Call::Escrow { .. } => Some("escrow"),
-        Call::Disclose { .. } => Some("disclose"),
-        _ => None,
+fn is_in_class(record: &Record<'_>, class: &str) -> bool {
+    match record.call {
+        Call::Escrow { .. } => class == "escrow",
+        Call::Disclose { .. } => class == "disclose" || (class == "portal" && record.browser),
+        _ => false,
     }
 }
 
 pub(crate) fn check(history: &History<'_>) -> CheckResult {
-    let claim = "with any one server faulty, escrow and disclosure through the others never stop for longer than the bound";
+    let claim = "with any one server faulty, escrow, disclosure and the portal through the others never stop for longer than the bound";
     let mut result = CheckResult::new("available", claim, "outages measured");
     let gaps = gaps(history);
     for gap in &gaps {
@@ -100,9 +102,8 @@ pub(crate) fn gaps(history: &History<'_>) -> Vec<Gap> {
         let [faulty] = window.nodes[..] else { continue };
         for (from, to) in alone(history, window, &windows, end) {
             for what in CLASSES {
-                let eligible = |call: &&Record<'_>| {
-                    class(call.call) == Some(what) && call.node != Some(faulty)
-                };
+                let eligible =
+                    |call: &&Record<'_>| is_in_class(call, what) && call.node != Some(faulty);
                 let calls: Vec<_> = history.calls.iter().filter(eligible).collect();
                 if let Some((from, to)) = longest(&calls, from, to) {
                     let kind = window.kind.clone();
@@ -216,6 +217,24 @@ mod tests {
             let result = result(&run("kill-follower", from, to));
             assert!(result.violations[0].what.contains("escrow stood still"), "{result:?}");
         }
+    }
+
+    #[test]
+    fn a_portal_that_fails_is_caught_although_the_api_answers() {
+        let mut made = Made::new();
+        made.fault(1, "sealed", &[1], (10 * SECOND, 40 * SECOND));
+        for second in 11..20 {
+            let (from, to) = (second * SECOND, second * SECOND + 900_000);
+            made.call(from, to, disclose(1, 1), disclosed(1, 1, second));
+            made.call(from, to, disclose(2, 1), unknown());
+            if let [.., crate::history::Event::Invoke(invoke), _] = &mut made.events[..] {
+                invoke.browser = true;
+            }
+        }
+        made.call(39 * SECOND, 40 * SECOND, disclose(1, 1), disclosed(1, 1, 40));
+        let result = result(&made);
+        let [violation] = &result.violations[..] else { panic!("{result:?}") };
+        assert!(violation.what.contains("portal stood still"), "{result:?}");
     }
 
     #[test]

@@ -20,6 +20,7 @@ const LONGEST_CALL: Micros = 6_000_000;
 pub(crate) struct Record<'a> {
     pub(crate) op: OpId,
     pub(crate) node: Option<u64>,
+    pub(crate) browser: bool,
     pub(crate) call: &'a Call,
     pub(crate) at: Micros,
     /// None if it never came to an end: as good as unknown.
@@ -166,11 +167,18 @@ impl<'a> History<'a> {
     }
 
     fn invoke(&mut self, invoke: &'a Invoke, open: &mut BTreeMap<OpId, usize>) -> Micros {
-        let Invoke { at, op, node, call, .. } = invoke;
+        let Invoke { at, op, node, browser, call, .. } = invoke;
         if open.insert(*op, self.calls.len()).is_some() {
             self.problems.push(format!("call {op} is sent twice"));
         }
-        self.calls.push(Record { op: *op, node: *node, call, at: *at, returned: None });
+        self.calls.push(Record {
+            op: *op,
+            node: *node,
+            browser: *browser,
+            call,
+            at: *at,
+            returned: None,
+        });
         *at
     }
 

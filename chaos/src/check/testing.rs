@@ -132,7 +132,7 @@ impl Made {
     ) -> OpId {
         let op = self.next;
         self.next += 1;
-        self.events.push(Event::Invoke(Invoke { at, op, client: op, node, call }));
+        self.events.push(Event::Invoke(Invoke { at, op, client: op, node, browser: false, call }));
         self.events.push(Event::Return(Return { at: until, op, outcome }));
         op
     }

@@ -13,6 +13,7 @@ use super::partition::{Cut, Partition};
 use super::pause::Pause;
 use super::power::PowerLoss;
 use super::resource::{Short, Starve};
+use super::seal::Seal;
 use super::time::ClockJump;
 use super::under::{Meanwhile, Under};
 use super::{Fault, Whom};
@@ -117,6 +118,9 @@ kinds! {
     "pause" {
         "pause-leader", "SIGSTOP of the leader", &[], (200, 12_000), BOUND, Pause(Whom::Leader);
         "pause-follower", "SIGSTOP of a follower", &[], (200, 30_000), BOUND, Pause(Whom::Follower);
+    }
+    "seal" {
+        "sealed", "the server that browsers try first restarts without the root key", &[], (6000, 10_000), BOUND, Seal;
     }
     "copy" {
         "frozen-leader", "the leader holds still for a copy of its disk", &[], (2000, 12_000), BOUND, Freeze(Whom::Leader);

@@ -17,6 +17,7 @@ mod partition;
 mod pause;
 mod power;
 mod resource;
+mod seal;
 mod time;
 mod under;
 

@@ -63,7 +63,14 @@ mod tests {
         for op in 1..200 {
             let at = op * 100_000;
             let call = Call::Find { request: Uuid::from_u128(op.into()), query: EVIL.to_owned() };
-            events.push(Event::Invoke(Invoke { at, op, client: 1, node: None, call }));
+            events.push(Event::Invoke(Invoke {
+                at,
+                op,
+                client: 1,
+                node: None,
+                browser: false,
+                call,
+            }));
             let position = Position { term: 1, index: op };
             let reply = Reply::Find { keys: vec![], audit: op, position };
             let outcome = Outcome::Ok { reply };

@@ -76,10 +76,30 @@ impl Caller {
         call: Call,
         answer: impl Future<Output = Result<Reply, ClientError>>,
     ) -> Outcome {
+        self.record(who, false, call, answer).await
+    }
+
+    /// Makes a call like [`Self::call`], and marks it as a browser's.
+    pub(super) async fn call_as_browser(
+        &self,
+        client: u64,
+        call: Call,
+        answer: impl Future<Output = Result<Reply, ClientError>>,
+    ) -> Outcome {
+        self.record(Who { client, node: None }, true, call, answer).await
+    }
+
+    async fn record(
+        &self,
+        who: Who,
+        browser: bool,
+        call: Call,
+        answer: impl Future<Output = Result<Reply, ClientError>>,
+    ) -> Outcome {
         let op: OpId = self.next.fetch_add(1, Ordering::Relaxed);
         let at = self.recorder.now();
         let Who { client, node } = who;
-        self.recorder.record(&Event::Invoke(Invoke { at, op, client, node, call }));
+        self.recorder.record(&Event::Invoke(Invoke { at, op, client, node, browser, call }));
         let outcome = match answer.await {
             Ok(reply) => Outcome::Ok { reply },
             Err(error) => {

@@ -13,7 +13,7 @@ const ATTEMPT: Duration = Duration::from_millis(1500);
 /// How long a call is tried by somebody who knows one server only.
 const DEADLINE_ONE: Duration = Duration::from_millis(2500);
 /// How long a call is tried over all servers.
-const DEADLINE_ALL: Duration = Duration::from_secs(4);
+pub(super) const DEADLINE_ALL: Duration = Duration::from_secs(4);
 /// How long what has to succeed is tried.
 const PATIENT: Duration = Duration::from_secs(30);
 
@@ -89,18 +89,21 @@ impl Door {
         Ok((node, client))
     }
 
-    /// The portal of a server, which `dice` chooses unless there is only one, and the server.
-    pub(super) fn portal(
+    /// Returns the portals that this client knows, in the order of their address records, and the
+    /// node that the client is bound to.
+    pub(super) fn portals(
         &self,
         endpoints: &Endpoints,
         portals: &Portals,
-        dice: usize,
-    ) -> Option<(u64, Portal)> {
+    ) -> Option<(Option<u64>, Vec<Portal>)> {
         let (_, servers) = endpoints.get();
-        let at = self.bound.unwrap_or(dice / 2).checked_rem(servers.len())?;
-        let (node, address) = servers.get(at)?;
-        let address = portals.get(address)?.clone();
-        Some((*node, Portal::new(&self.ca, &self.files, address).ok()?))
+        let bound = self.bound.and_then(|index| servers.get(index.checked_rem(servers.len())?));
+        let node = bound.map(|(node, _)| *node);
+        let known = servers.iter().filter(|(id, _)| node.is_none_or(|node| node == *id));
+        let known = known.map(|(_, address)| {
+            Portal::new(&self.ca, &self.files, portals.get(address)?.clone()).ok()
+        });
+        Some((node, known.collect::<Option<_>>()?))
     }
 
     /// A client that tries for long.

@@ -14,6 +14,7 @@ use super::Shared;
 use super::agent::{missing, unreadable};
 use super::calls::{Caller, Who, known};
 use super::door::Door;
+use super::portal::disclose_with_failover;
 use super::registry::{KnownKey, new_uuid};
 use crate::history::{Call, Outcome, Position, Reply};
 
@@ -110,12 +111,17 @@ impl HelpDeskClient {
         let Some((_, door)) = self.doors.get_mut(turn) else { return false };
         let (portals, client) = (&shared.options.portals, self.id);
         let at_portal = ask.version == 0 && dice.is_multiple_of(2);
-        let outcome = match door.portal(&shared.endpoints, portals, dice).filter(|_| at_portal) {
-            Some((node, portal)) => {
+        let known_portals = at_portal.then(|| door.portals(&shared.endpoints, portals)).flatten();
+        let outcome = match known_portals {
+            Some((node, portals)) => {
                 let Ask { request, protector, version } = ask;
                 let call = Call::Disclose { request, protector, version };
-                let who = Who { client, node: Some(node) };
-                shared.caller.call(who, call, portal.disclose(ask)).await
+                if let (Some(_), Some(portal)) = (node, portals.first()) {
+                    shared.caller.call(Who { client, node }, call, portal.disclose(ask)).await
+                } else {
+                    let answer = disclose_with_failover(&portals, ask);
+                    shared.caller.call_as_browser(client, call, answer).await
+                }
             }
             None => {
                 let Ok((node, api)) = door.client(&shared.endpoints) else { return false };

@@ -1,0 +1,45 @@
+//! A server that restarts without the root key, as every server does whose key is held in shares.
+
+use anyhow::Context as _;
+use holdfast::cli::local_cluster::http_get;
+use rand::rngs::StdRng;
+
+use super::{Fault, Hit, LEADER, Step, restore, risk, watch};
+use crate::env::{World, files};
+
+/// Seals the first server, because browsers try its address first.
+pub(crate) struct Seal;
+
+impl Fault for Seal {
+    fn install<'a>(&'a mut self, world: &'a World, _: &'a mut StdRng) -> Step<'a, Hit> {
+        Box::pin(async move {
+            let server = world.servers().first().context("there is no server")?;
+            risk(&[server]);
+            let path = server.config_path();
+            let original = std::fs::read_to_string(&path).context("reading the configuration")?;
+            let mut config: toml::Table = original.parse()?;
+            config.remove("auto_unseal_key_file");
+            server.kill().await?;
+            files::write(&path, config.to_string().as_bytes())?;
+            let started = world.start(server).await;
+            files::write(&path, original.as_bytes())?;
+            started?;
+            let sealed = watch(LEADER, || async {
+                let (status, text) = http_get(&server.addresses.http, "/readyz").await.ok()?;
+                (status == 200 && text.contains("sealed")).then_some(())
+            });
+            let target = format!("node {}", server.id());
+            Ok(match sealed.await {
+                Some(()) => Hit::seen(&[server], target, "/readyz reports ready and sealed"),
+                None => Hit::unseen(&[server], target, "/readyz does not report ready and sealed"),
+            })
+        })
+    }
+
+    fn heal<'a>(&'a mut self, world: &'a World) -> Step<'a, String> {
+        Box::pin(async move {
+            world.servers().first().context("there is no server")?.kill().await?;
+            restore(world).await
+        })
+    }
+}
