@@ -72,6 +72,10 @@ fn of_keys() -> Vec<(&'static str, String)> {
         ("Groups of a grant", GRANT_GROUPS.to_string()),
         ("Volumes in a report, and volumes of a device that have keys", DEVICE_VOLUMES.to_string()),
         ("Users of a device", DEVICE_USERS.to_string()),
+        (
+            "Installations that report the id or host name of an imported key before it needs an approval, if any group does",
+            IMPORT_CLAIMANTS.to_string(),
+        ),
         ("Recovery passwords that a device reports of a volume", VOLUME_RECOVERY_KEYS.to_string()),
         (
             "Records that a device leaves in a day at each server, and refusals of one enrolment token",

@@ -17,12 +17,13 @@ use serde_json::Value;
 
 use super::oidc::{Provider, settings};
 use super::*;
-use crate::domain::{KeyVersion, Role};
+use crate::auth::Operation;
+use crate::domain::{KeyVersion, Role, Text, User};
 use crate::oidc::testing::{Mood, TestKey, TestProvider};
 use crate::server::config::{PortalConfig, SelfServiceConfig};
-use crate::service::tests::harness::{PROTECTOR, VOLUME, luks2_key};
+use crate::service::tests::harness::{PROTECTOR, agent, luks2_key, request};
 use crate::service::tests::import;
-use crate::state::query;
+use crate::state::{CommandBody, ReportCompliance, query};
 
 use browser::Browser;
 
@@ -323,22 +324,21 @@ async fn where_a_second_person_is_wanted_the_page_waits_and_goes_on() {
 #[tokio::test]
 async fn a_user_finds_the_own_computer_in_their_language_and_gets_its_key() {
     let portal = Portal::start().await;
-    let channel = portal.running.agent().await;
-    let report = v1::ReportComplianceRequest {
-        request_id: uuid::Uuid::new_v4().to_string(),
-        device_id: DEVICE.to_string(),
-        host_name: "pc-1".to_owned(),
-        users: vec![v1::User { domain: "CORP".to_owned(), name: "Bob".to_owned() }],
-        volumes: vec![v1::VolumeCompliance {
-            volume_id: VOLUME.to_string(),
-            volume_kind: v1::VolumeKind::OperatingSystem.into(),
-            encryption_state: v1::EncryptionState::Encrypted.into(),
-            ..Default::default()
-        }],
-        ..Default::default()
-    };
-    let mut agents = v1::compliance_service_client::ComplianceServiceClient::new(channel);
-    agents.report_compliance(report).await.unwrap();
+    // The report has to come from the installation that escrowed the key.
+    let bench = &portal.running.bench;
+    let report = CommandBody::ReportCompliance(ReportCompliance {
+        device: DEVICE,
+        host_name: Text::name("host_name", "pc-1").unwrap(),
+        operating_system: Text::default(),
+        manufacturer: Text::default(),
+        model: Text::default(),
+        users: vec![User::new("CORP", "Bob").unwrap()],
+        volumes: Vec::new(),
+        has_tpm: None,
+        is_portable: None,
+    });
+    let permit = bench.permit(&agent(), Operation::ReportCompliance).unwrap();
+    bench.context.propose(&permit, request(70), report).await.unwrap();
     // Without a role, and with an account that the provider says is theirs.
     let mut bob = portal.logged_in("bob", &[]).await;
     let german = http::Request::get("/me").header("accept-language", "de-DE,de;q=0.9");

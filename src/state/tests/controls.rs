@@ -24,7 +24,8 @@ fn bounded(change: impl FnOnce(&mut PolicyParts)) -> Rig {
     rig.accept(operator(ROOT), issue_for(1, group("vip", 1)));
     rig.accept(node(1), enrol_of(1, 2, 1, 1));
     rig.escrow(escrow_of(1, 1, 1, 0, 1));
-    rig.escrow(escrow_of(2, 1, 4, 0, 1));
+    let escrow = CommandBody::Escrow(escrow_of(2, 1, 4, 0, 1));
+    rig.send_with(agent(2), super::enrolment::given(1), 999_999, escrow).outcome.unwrap();
     rig.accept(operator(ROOT), set_policy(0, change));
     rig
 }

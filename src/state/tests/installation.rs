@@ -66,7 +66,8 @@ impl Site {
     fn self_service(&mut self, name: &str, p: u8) -> bool {
         let listed = query::own_keys(self.rig.store(), &[user(name)], &[]).unwrap();
         self.requests += 1;
-        let outcome = sent(&mut self.rig, person(name), &[], self.requests, own(p, name, &[]));
+        let subject = person(&hex::encode(name));
+        let outcome = sent(&mut self.rig, subject, &[], self.requests, own(p, name, &[]));
         assert!(matches!(outcome, Ok(_) | Err(Rejection::UnknownKey)), "{outcome:?}");
         assert_eq!(listed.iter().any(|key| key.protector == protector(p)), outcome.is_ok());
         outcome.is_ok()

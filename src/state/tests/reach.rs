@@ -109,13 +109,16 @@ fn a_device_that_changes_its_group_changes_who_may_have_its_keys_at_once() {
 }
 
 #[test]
-fn a_device_is_reached_by_enrolling_into_the_group() {
+fn enrolling_into_a_group_brings_the_keys_of_that_installation_into_it() {
     let mut rig = rig();
     rig.accept(operator(ROOT), agent_ca(1, 0xca));
     rig.accept(operator(ROOT), issue_for(1, group("berlin", 2)));
     assert_eq!(disclosed(&mut rig, BEA, 3, Some("eve")), Err(Rejection::OutsideGroups));
     rig.accept(node(1), enrol_of(1, 2, 1, 0x11));
-    assert!(disclosed(&mut rig, BEA, 3, Some("eve")).is_ok());
+    assert_eq!(disclosed(&mut rig, BEA, 3, Some("eve")), Err(Rejection::OutsideGroups));
+    let escrow = CommandBody::Escrow(escrow_of(2, 9, 9, 0, 9));
+    rig.send_with(agent(2), super::enrolment::given(0x11), 1, escrow).outcome.unwrap();
+    assert!(disclosed(&mut rig, BEA, 9, Some("eve")).is_ok());
 }
 
 #[test]

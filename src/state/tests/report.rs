@@ -12,8 +12,13 @@ fn report(d: u8, volumes: Vec<VolumeCompliance>) -> CommandBody {
 fn a_report_writes_its_device_and_request_and_no_audit_record() {
     let mut rig = Rig::ready();
     let body = report(1, vec![compliance(1, EncryptionState::Encrypted)]);
-    let changed = rig.changes(|rig| drop(rig.accept(agent(1), body)));
-    assert_eq!(changed, [(Table::Meta, 1), (Table::Devices, 1), (Table::Requests, 1)]);
+    let each = [(Table::Meta, 1), (Table::Devices, 1), (Table::Requests, 1)];
+    // The first report also stores its installation's host name, user and key id.
+    let first = [&each[..], &[(Table::Installations, 1), (Table::Claims, 3)]].concat();
+    for expected in [first, each.to_vec()] {
+        rig.now += 1;
+        assert_eq!(rig.changes(|rig| drop(rig.accept(agent(1), body.clone()))), expected);
+    }
 }
 
 #[test]
