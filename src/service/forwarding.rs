@@ -119,11 +119,11 @@ impl Context {
     }
 
     /// Returns the last audit record that was considered for mail, and the disclosures up to it
-    /// that have undelivered mail, each with the host name of its device.
+    /// that have undelivered mail.
     ///
     /// # Errors
     /// If the local store fails.
-    pub async fn mail_progress(&self) -> Result<(u64, Vec<(AuditRecord, Text)>), ServiceError> {
+    pub async fn mail_progress(&self) -> Result<(u64, Vec<AuditRecord>), ServiceError> {
         self.scan(|view| {
             let Forwarded { mail, mail_pending, .. } = query::forwarded(view)?;
             let mut pending = Vec::new();
@@ -132,7 +132,7 @@ impl Context {
             }
             // Disclosures from before mail was configured get none.
             let read = if mail == 0 { Heads::load(view)?.audit.sequence } else { mail };
-            Ok((read, named(view, pending)?))
+            Ok((read, pending))
         })
         .await
     }
@@ -152,22 +152,22 @@ impl Context {
         self.propose_as(self.own(), new_request_id(), body).await.map(drop)
     }
 
-    /// Returns the users to notify about an audit record: the present users of the installation
-    /// that its key belongs to, and the users who were known when the key was escrowed.
+    /// Returns the host name of the installation that an audit record's key belongs to, and the
+    /// users to notify: its present users, and those who were known when the key was escrowed.
     ///
     /// # Errors
     /// If the local store fails.
-    pub fn concerned(&self, record: &AuditRecord) -> Result<Vec<User>, ServiceError> {
-        let Some(protector) = record.protector else { return Ok(Vec::new()) };
+    pub fn concerned(&self, record: &AuditRecord) -> Result<(Text, Vec<User>), ServiceError> {
+        let Some(protector) = record.protector else { return Ok(Default::default()) };
         let key = query::key(self.consensus().view(), protector, record.version)?;
-        let Some(key) = key else { return Ok(Vec::new()) };
+        let Some(key) = key else { return Ok(Default::default()) };
         let mut users = key.summary.users;
         for former in key.users_at_escrow {
             if !users.iter().any(|user| user.is_same(&former)) {
                 users.push(former);
             }
         }
-        Ok(users)
+        Ok((key.summary.host_name, users))
     }
 
     /// For how long the oldest record that a destination lacks has been waiting; zero if it has all.

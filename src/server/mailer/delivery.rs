@@ -10,7 +10,7 @@ use tokio::time::Instant;
 use super::outbox::{MailId, Outbox};
 use super::{Mail, MailError, Mailer, SendError, is_disclosure};
 use crate::causes::with_causes;
-use crate::domain::{AuditRecord, Text, limits};
+use crate::domain::{AuditRecord, limits};
 use crate::service::{Context, ServiceError};
 
 /// The longest time for which one step waits for the mail server.
@@ -40,8 +40,8 @@ impl Delivery {
         let (read, pending) = context.mail_progress().await?;
         let (mailer, outbox, sending) = (Arc::clone(mailer), Outbox::new(), JoinSet::new());
         let mut delivery = Self { mailer, outbox, sending, read, outage: None };
-        for (record, host_name) in &pending {
-            delivery.queue(context, record, host_name)?;
+        for record in &pending {
+            delivery.queue(context, record)?;
         }
         Ok(delivery)
     }
@@ -62,13 +62,13 @@ impl Delivery {
     ) -> Result<bool, ServiceError> {
         let mut taken = 0;
         // Not from the replicated position: another leader may have moved it past undelivered mail.
-        for (record, host_name) in context.records_after(self.read).await? {
+        for (record, _) in context.records_after(self.read).await? {
             if is_disclosure(&record) {
                 let Some(dropped) = self.outbox.reserve() else { break };
                 for (sequence, mail) in dropped {
                     give_up(sequence, &mail, "too many disclosures have deferred mail");
                 }
-                self.queue(context, &record, &host_name)?;
+                self.queue(context, &record)?;
             }
             self.read = record.sequence;
             taken += 1;
@@ -78,13 +78,9 @@ impl Delivery {
         Ok(taken == limits::PAGE_ITEMS || !self.sending.is_empty())
     }
 
-    fn queue(
-        &mut self,
-        context: &Context,
-        record: &AuditRecord,
-        host_name: &Text,
-    ) -> Result<(), ServiceError> {
-        let mails = self.mailer.compose(record, host_name, &context.concerned(record)?);
+    fn queue(&mut self, context: &Context, record: &AuditRecord) -> Result<(), ServiceError> {
+        let (host_name, users) = context.concerned(record)?;
+        let mails = self.mailer.compose(record, &host_name, &users);
         self.outbox.add(record.sequence, mails, Instant::now());
         Ok(())
     }

@@ -90,14 +90,15 @@ impl Mailer {
             builder = builder.credentials(Credentials::new(user.clone(), password));
         }
         let rules = config.addresses.iter();
-        let addresses = rules.map(|(domain, rule)| (domain.to_lowercase(), rule.clone())).collect();
+        let addresses =
+            rules.map(|(domain, rule)| (domain.to_ascii_lowercase(), rule.clone())).collect();
         Ok(Self { transport: builder.build(), from, addresses })
     }
 
     /// Where a user gets mail; `None` if there is no rule for their domain, or their name can't be
     /// part of an address.
     fn address(&self, user: &User) -> Option<Mailbox> {
-        let rule = self.addresses.get(&user.domain().to_lowercase())?;
+        let rule = self.addresses.get(&user.domain().to_ascii_lowercase())?;
         // The device chooses the name. Quotes, brackets and `+` would let it put text into the
         // header, and with `%` or `!` mail servers route to another domain.
         let is_plain =

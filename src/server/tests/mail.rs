@@ -92,27 +92,30 @@ async fn users_are_told_of_what_is_disclosed_from_now_on_and_one_who_has_no_mail
         tokio::time::sleep(Duration::from_millis(20)).await;
     }
     // Eve has no mail, and this server takes no name with an umlaut.
-    let users = ["eve", "müller", "bob"];
-    let users = users.map(|name| v1::User { domain: "CORP".to_owned(), name: name.to_owned() });
+    running.bench.report(80, &["eve", "müller", "carol"]).await;
+    // Another installation under the same id changes neither the recipients nor the text.
     let report = v1::ReportComplianceRequest {
         request_id: uuid::Uuid::new_v4().to_string(),
         device_id: DEVICE.to_string(),
-        host_name: "pc-1".to_owned(),
-        users: users.into(),
+        host_name: "other".to_owned(),
+        users: vec![v1::User { domain: "CORP".to_owned(), name: "mallory".to_owned() }],
         ..Default::default()
     };
     let mut agents =
         v1::compliance_service_client::ComplianceServiceClient::new(running.agent().await);
     agents.report_compliance(report).await.unwrap();
     disclose(&running.bench, 71).await;
-    while taken.lock().is_empty() {
+    while taken.lock().len() < 2 {
         assert!(Instant::now() < deadline, "no mail came");
         tokio::time::sleep(Duration::from_millis(20)).await;
     }
+    // Bob was the user when the key was escrowed.
+    taken.lock().sort();
+    assert!(taken.lock()[1].0.contains("<carol@corp.example>"));
     let (to, text) = taken.lock()[0].clone();
     assert!(to.contains("<bob@corp.example>"), "{to}");
     for said in ["pc-1", "operator/alice", "LOST_PIN", &PROTECTOR.to_string().to_uppercase()] {
         assert!(text.contains(said), "{said}: {text}");
     }
-    assert!(!text.contains("secret") && taken.lock().len() == 1, "the first is no news");
+    assert!(!text.contains("secret") && taken.lock().len() == 2, "the first is no news");
 }

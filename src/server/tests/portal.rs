@@ -17,13 +17,12 @@ use serde_json::Value;
 
 use super::oidc::{Provider, settings};
 use super::*;
-use crate::auth::Operation;
-use crate::domain::{KeyVersion, Role, Text, User};
+use crate::domain::{KeyVersion, Role};
 use crate::oidc::testing::{Mood, TestKey, TestProvider};
 use crate::server::config::{PortalConfig, SelfServiceConfig};
-use crate::service::tests::harness::{PROTECTOR, agent, luks2_key, request};
+use crate::service::tests::harness::{PROTECTOR, luks2_key};
 use crate::service::tests::import;
-use crate::state::{CommandBody, ReportCompliance, query};
+use crate::state::query;
 
 use browser::Browser;
 
@@ -324,21 +323,7 @@ async fn where_a_second_person_is_wanted_the_page_waits_and_goes_on() {
 #[tokio::test]
 async fn a_user_finds_the_own_computer_in_their_language_and_gets_its_key() {
     let portal = Portal::start().await;
-    // The report has to come from the installation that escrowed the key.
-    let bench = &portal.running.bench;
-    let report = CommandBody::ReportCompliance(ReportCompliance {
-        device: DEVICE,
-        host_name: Text::name("host_name", "pc-1").unwrap(),
-        operating_system: Text::default(),
-        manufacturer: Text::default(),
-        model: Text::default(),
-        users: vec![User::new("CORP", "Bob").unwrap()],
-        volumes: Vec::new(),
-        has_tpm: None,
-        is_portable: None,
-    });
-    let permit = bench.permit(&agent(), Operation::ReportCompliance).unwrap();
-    bench.context.propose(&permit, request(70), report).await.unwrap();
+    portal.running.bench.report(70, &["Bob"]).await;
     // Without a role, and with an account that the provider says is theirs.
     let mut bob = portal.logged_in("bob", &[]).await;
     let german = http::Request::get("/me").header("accept-language", "de-DE,de;q=0.9");

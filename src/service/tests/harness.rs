@@ -303,6 +303,23 @@ impl Bench {
         self.escrow.escrow(&permit, request(10), self.sealed(secret)).await.unwrap()
     }
 
+    /// Reports these users of the domain CORP, as the installation of [`Bench::escrow`].
+    pub(crate) async fn report(&self, id: u8, users: &[&str]) {
+        let report = CommandBody::ReportCompliance(crate::state::ReportCompliance {
+            device: DEVICE,
+            host_name: Text::name("host_name", "pc-1").unwrap(),
+            operating_system: Text::default(),
+            manufacturer: Text::default(),
+            model: Text::default(),
+            users: users.iter().map(|name| User::new("CORP", *name).unwrap()).collect(),
+            volumes: Vec::new(),
+            has_tpm: None,
+            is_portable: None,
+        });
+        let permit = self.permit(&agent(), Operation::ReportCompliance).unwrap();
+        self.context.propose(&permit, request(id), report).await.unwrap();
+    }
+
     pub(crate) fn sealed(&self, secret: &[u8]) -> Escrow {
         let permit = self.permit_stale(&agent(), Operation::GetEscrowKey).unwrap();
         let key = self.escrow.escrow_key(&permit).unwrap().key;
