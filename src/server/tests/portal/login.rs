@@ -138,8 +138,8 @@ async fn an_operators_certificate_in_the_browser_is_a_login() {
 
 #[tokio::test]
 async fn one_person_s_logins_are_rate_limited_and_renewals_and_other_people_go_on() {
-    const LIMIT: u64 = crate::domain::limits::RECORDS_PER_DEVICE;
-    let portal = Portal::start().await;
+    const LIMIT: u64 = 3;
+    let portal = Portal::start_with(|config| config.limits.records_per_device = LIMIT).await;
     let bench = &portal.running.bench;
     let logins = || {
         let records = query::audit_records(bench.node.view(), 1, u64::MAX, 1000).unwrap();
@@ -150,7 +150,7 @@ async fn one_person_s_logins_are_rate_limited_and_renewals_and_other_people_go_o
     let session = async || bench.context.session(&key).await.unwrap().unwrap();
     let first = session().await;
     for _ in 1..LIMIT {
-        bench.context.keep_session(&first.caller, None).await.unwrap();
+        portal.logged_in("hugo", DESK).await;
     }
     let log_in = async |browser: &mut Browser, groups: &[&str]| {
         let answer = portal.answer(browser, "hugo", groups).await;
