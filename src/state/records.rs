@@ -18,9 +18,9 @@ use super::{
     StoredBackup,
 };
 use crate::domain::{
-    Actor, ApprovalId, ClusterId, DenialSubject, DeviceId, KeyState, KeyVersion, OperatorName,
-    ProtectorId, ProtectorKind, Reach, RequestId, Role, Sealed, ShareSet, Text, Timestamp, User,
-    VolumeCompliance, VolumeId, VolumeKind,
+    Actor, ApprovalId, ClusterId, DenialSubject, DeviceId, KeyState, KeyVersion, NodeId,
+    OperatorName, ProtectorId, ProtectorKind, Reach, RequestId, Role, Sealed, ShareSet, Text,
+    Timestamp, User, VolumeCompliance, VolumeId, VolumeKind,
 };
 pub use backups::BackupRecord;
 pub use compliance::{ExemptionRecord, ExemptionState, PolicyVersion};
@@ -348,6 +348,8 @@ pub struct Denial {
     pub denied_at: Timestamp,
     /// Why, in words.
     pub reason: Text,
+    /// The new server that the certificate was issued to, if its admission has denied it.
+    pub joining_node: Option<NodeId>,
 }
 
 /// All that is stored about the escrow keys. Private parts are encrypted by the root key.

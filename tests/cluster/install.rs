@@ -150,9 +150,11 @@ async fn three_empty_hosts_have_a_cluster_after_six_commands_and_a_failed_one_le
     assert!(code == 6 && said.contains("is a server already"), "{code}: {said}");
     invite::failed_joins(&hosts).await;
     hosts.invite(1, "holdfast cluster invite --host keys2", 2).await;
-    hosts.invite(1, "holdfast cluster invite --host keys3", 3).await;
     let said = hosts.ok(1, "holdfast setup check").await;
     assert!(said.contains("it works"), "{said}");
+    // Under dual control, lifting a denial waits for a second administrator. A join must not.
+    hosts.admin("disclosure policy --dual-control vip").await;
+    hosts.invite(1, "holdfast cluster invite --host keys3", 3).await;
     let admin = "/etc/holdfast/pki/administrator/operator-alice";
     let status = format!(
         "holdfast cluster status --addr keys3:7401 --cacert /etc/holdfast/node-ca.pem --cert {admin}.pem --key {admin}.key -o json"

@@ -3,6 +3,7 @@
 use super::facts::words;
 use super::{Batch, Context, Ruled};
 use crate::domain::{DenialSubject, Fingerprint, NodeId, Right, Text};
+use crate::state::records::Denial;
 use crate::state::{Accepted, Rejection, Store};
 
 impl<S: Store> Batch<'_, S> {
@@ -27,8 +28,17 @@ impl<S: Store> Batch<'_, S> {
         }
         if self.recall(context)?.is_none() {
             let reason = words(format!("node {node} at {host} was invited and has not joined"));
-            self.add_denial(context, &DenialSubject::Certificate(certificate), &reason)?;
+            let subject = DenialSubject::Certificate(certificate);
+            self.add_denial(context, &subject, &reason, Some(node))?;
         }
         self.note(context, Right::ChangeCluster)
+    }
+
+    /// Returns whether lifting `denial` is the last step of the actor's own invitation. That step
+    /// does not wait under the loosening rule: the certificate was valid until this actor had it
+    /// denied, so lifting the denial overrules nobody.
+    pub(super) fn completes_admission(&self, context: &Context<'_>, denial: &Denial) -> bool {
+        denial.denied_by == context.command.actor
+            && denial.joining_node.is_some_and(|node| self.heads.members.contains(&node))
     }
 }

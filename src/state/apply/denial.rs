@@ -56,32 +56,39 @@ impl<S: Store> Batch<'_, S> {
         if let Some(accepted) = self.changed_before(context, Right::ChangeDenials)? {
             return Ok(accepted);
         }
-        let changed = self.add_denial(context, subject, reason)?;
+        let changed = self.add_denial(context, subject, reason, None)?;
         self.finish_change(context, changed)
     }
 
-    /// Puts a subject on the deny-list. Returns `false` if it is there already.
+    /// Puts a subject on the deny-list. Returns `false` if it is there already. An administrator's
+    /// denial replaces that of an admission, which one person could lift.
     pub(super) fn add_denial(
         &mut self,
         context: &Context<'_>,
         subject: &DenialSubject,
         reason: &Text,
+        joining_node: Option<NodeId>,
     ) -> Ruled<bool> {
         let key = keys::denial(subject);
-        let changed = self.txn.get(Table::Denials, &key)?.is_none();
+        let old: Option<Denial> = self.txn.record(Table::Denials, &key)?;
+        let is_new = old.is_none();
+        let changed = old.is_none_or(|old| old.joining_node.is_some() && joining_node.is_none());
         if changed {
-            self.check_denial(context, subject)?;
+            if is_new {
+                self.check_denial(context, subject)?;
+            }
             let denial = Denial {
                 subject: subject.clone(),
                 denied_by: context.command.actor.clone(),
                 denied_at: self.heads.time,
                 reason: reason.clone(),
+                joining_node,
             };
             self.txn.put(Table::Denials, &key, codec::encode(&denial))?;
             if let DenialSubject::Identity(person) = subject {
                 self.end_sessions_of(person)?;
             }
-            self.heads.denials += 1;
+            self.heads.denials += u64::from(is_new);
             self.heads.denial_changes += 1;
         }
         Ok(changed)
@@ -97,9 +104,12 @@ impl<S: Store> Batch<'_, S> {
             return Ok(accepted);
         }
         let key = keys::denial(subject);
-        let changed = self.txn.get(Table::Denials, &key)?.is_some();
-        if changed {
-            if let Some(held) = self.hold_if_loosening(context)? {
+        let denial: Option<Denial> = self.txn.record(Table::Denials, &key)?;
+        let changed = denial.is_some();
+        if let Some(denial) = denial {
+            if !self.completes_admission(context, &denial)
+                && let Some(held) = self.hold_if_loosening(context)?
+            {
                 return Ok(held);
             }
             self.txn.remove(Table::Denials, &key)?;

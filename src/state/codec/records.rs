@@ -63,7 +63,7 @@ keyed! {
         granted_by;
         reach: groups, granted_at: granted_at_ms,
     } check |grant| grant.reach.check(grant.role);
-    Denial[subject: denied] = Denial { denied_by, reason; denied_at: denied_at_ms };
+    Denial[subject: denied] = Denial { denied_by, reason, joining_node; denied_at: denied_at_ms };
     Token[id: TokenId::from_slice] = Token {
         digest, used, issued_by, revoked;
         binding: (device_id, group, count), issued_at: issued_at_ms, expires_at: expires_at_ms,

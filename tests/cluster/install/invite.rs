@@ -91,7 +91,7 @@ impl Hosts {
     }
 
     /// Runs a `holdfast` command as the administrator, and returns its standard output.
-    async fn admin(&self, line: &str) -> String {
+    pub(super) async fn admin(&self, line: &str) -> String {
         let output = self.command(1, &format!("holdfast {line} {ADMIN}")).output().await.unwrap();
         assert!(output.status.success(), "{line}: {}", String::from_utf8_lossy(&output.stderr));
         String::from_utf8(output.stdout).unwrap()

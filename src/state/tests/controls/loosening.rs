@@ -168,3 +168,29 @@ fn the_longest_summaries_fit_an_audit_record() {
         assert!((900..=limits::TEXT_BYTES).contains(&detail.len()), "{}", detail.len());
     }
 }
+
+#[test]
+fn the_inviter_allows_a_joined_server_s_certificate_at_once_and_no_other() {
+    let mut rig = bounded(marked);
+    for version in 2..=4 {
+        rig.accept(node(1), CommandBody::RaiseVersion(StateVersion::new(version)));
+    }
+    let subject = |n| DenialSubject::Certificate(fingerprint(n));
+    let allow = |n| CommandBody::Allow { subject: subject(n) };
+    let deny = |n| CommandBody::Deny { subject: subject(n), reason: name("stolen") };
+    // A second administrator denies certificate 5 before its admission, and 6 after it.
+    rig.accept(operator(RUTH), deny(5));
+    for n in [4, 5, 6] {
+        let (node, certificate) = (NodeId::new(4), fingerprint(n));
+        rig.accept(operator(ROOT), CommandBody::AdmitNode { node, host: name("h"), certificate });
+    }
+    assert_eq!(rig.accept(operator(RUTH), deny(6)), APPLIED);
+    assert_eq!(rig.machine.heads().denials, 3);
+    summary(&mut rig, allow(4));
+    rig.entry(membership(b"joined", &[1, 4]));
+    summary(&mut rig, allow(5));
+    summary(&mut rig, allow(6));
+    let by_another = held(&mut rig, RUTH, allow(4));
+    rig.accept(operator(ROOT), CommandBody::CancelChange(by_another));
+    assert_eq!(rig.accept(operator(ROOT), allow(4)), APPLIED);
+}
