@@ -144,7 +144,8 @@ fn a_report_at_all_its_limits_is_taken() {
 fn a_report_beyond_a_limit_is_refused_with_the_field() {
     let long = || "x".repeat(limits::NAME_BYTES + 1);
     for (expected, found) in [
-        ("host_name", report_fault(|r| r.host_name = long())),
+        ("host_name", report_fault(|r| r.host_name.push('h'))),
+        ("host_name", report_fault(|r| r.host_name = "Call 555 0100 now".into())),
         ("operating_system", report_fault(|r| r.operating_system = long())),
         ("manufacturer", report_fault(|r| r.manufacturer = long())),
         ("model", report_fault(|r| r.model = long())),

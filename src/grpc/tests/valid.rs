@@ -31,7 +31,7 @@ pub(super) fn escrow() -> v1::EscrowRecoveryKeyRequest {
         expected_version: 0,
         sealed_key: Some(sealed(limits::SEALED_KEY_BYTES)),
         sealed_key_package: Some(sealed(limits::SEALED_PACKAGE_BYTES)),
-        host_name: "h".repeat(limits::NAME_BYTES),
+        host_name: longest_host_name(),
         users: vec![user("u".repeat(limits::NAME_BYTES)); limits::DEVICE_USERS],
     }
 }
@@ -55,12 +55,16 @@ pub(super) fn volume(n: u8) -> v1::VolumeCompliance {
     }
 }
 
+fn longest_host_name() -> String {
+    "h.".repeat(limits::HOST_NAME_BYTES / 2) + "h"
+}
+
 pub(super) fn report() -> v1::ReportComplianceRequest {
     let name = "n".repeat(limits::NAME_BYTES);
     v1::ReportComplianceRequest {
         request_id: ID.into(),
         device_id: ID.into(),
-        host_name: name.clone(),
+        host_name: longest_host_name(),
         operating_system: name.clone(),
         manufacturer: name.clone(),
         model: name,
