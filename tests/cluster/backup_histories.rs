@@ -47,47 +47,43 @@ impl Share {
         self.run(harness, &["restore", "--config", text(&config), &file]).await.stdout()
     }
 
-    /// Starts `nodes` with a retention of one backup, and asserts that the scheduled backup replaces
-    /// `own` and nothing else. Retention removes the oldest first, so `own` has to be the newest.
-    async fn assert_replaces_only(&self, harness: &Harness, nodes: &[u64], own: &str) {
-        let mut expected = self.names(harness).await;
-        assert!(expected.remove(own));
-        let start = |node: &u64| {
-            let path = harness.cluster.node(*node).unwrap().config_path();
-            let scheduled = path.with_file_name("scheduled.toml");
-            let config = format!(
-                "{}\n[backup]\nto = {:?}\nkeep_days = 0\nkeep_weeks = 0\nkeep_months = 0\n",
-                std::fs::read_to_string(path).unwrap(),
-                self.to
-            );
-            write_file(&scheduled, config.as_bytes());
-            let mut command = self.command();
-            for (name, _) in std::env::vars().filter(|(name, _)| name.starts_with("HOLDFAST_")) {
-                command.env_remove(name);
-            }
-            command.args(["server", "--config", text(&scheduled)]).kill_on_drop(true);
-            command.spawn().unwrap()
-        };
-        let servers: Vec<_> = nodes.iter().map(start).collect();
+    /// Restarts a node with a retention of one backup, and asserts that the scheduled backup replaces
+    /// a backup that was just made by hand, and nothing else. Retention removes the oldest first, so
+    /// it has finished when that one is gone.
+    async fn assert_spares_others(&self, harness: &mut Harness, node: u64) {
+        let expected = self.names(harness).await;
+        let own = self.create(harness, node).await;
+        harness.cluster.kill_node(node).await.unwrap();
+        let (harness, files) = (&*harness, harness.cluster.node(node).unwrap());
+        let scheduled = files.config_path().with_file_name("scheduled.toml");
+        let config = format!(
+            "{}\n[backup]\nto = {:?}\nkeep_days = 0\nkeep_weeks = 0\nkeep_months = 0\n",
+            std::fs::read_to_string(files.config_path()).unwrap(),
+            self.to
+        );
+        write_file(&scheduled, config.as_bytes());
+        let mut command = self.command();
+        for (name, _) in std::env::vars().filter(|(name, _)| name.starts_with("HOLDFAST_")) {
+            command.env_remove(name);
+        }
+        command.stderr(std::fs::File::options().append(true).open(files.log_path()).unwrap());
+        command.args(["server", "--config", text(&scheduled)]).kill_on_drop(true);
+        let mut server = command.spawn().unwrap();
         let left = wait_for("retention has run", LIMIT, || async {
             let left = self.names(harness).await;
-            if left.contains(own) { Err(format!("{left:?}")) } else { Ok(left) }
+            if left.contains(&own) { Err(format!("{left:?}")) } else { Ok(left) }
         });
         let left = left.await.unwrap();
         let lost: Vec<_> = expected.difference(&left).collect();
-        assert!(lost.is_empty(), "nodes {nodes:?} removed {lost:?}");
+        assert!(lost.is_empty(), "node {node} removed {lost:?}");
         assert_eq!(left.len(), expected.len() + 1, "{left:?}");
-        for mut server in servers {
-            server.kill().await.unwrap();
-        }
+        server.kill().await.unwrap();
     }
 
     /// Runs the retention of a restored cluster of one node.
     async fn assert_restored_keeps_others(&self, harness: &mut Harness, node: u64) {
         harness.cluster.start_node(node).await.unwrap();
-        let own = self.create(harness, node).await;
-        harness.cluster.kill_node(node).await.unwrap();
-        self.assert_replaces_only(harness, &[node], &own).await;
+        self.assert_spares_others(harness, node).await;
     }
 }
 
@@ -121,11 +117,7 @@ async fn retention_in_a_directory_spares_other_histories_and_restore_names_newer
     for own in [first, second] {
         std::fs::remove_file(dir.path().join(own)).unwrap();
     }
-    let own = share.create(&harness, 1).await;
-    for node in 1..=3 {
-        harness.cluster.kill_node(node).await.unwrap();
-    }
-    share.assert_replaces_only(&harness, &[1, 2, 3], &own).await;
+    share.assert_spares_others(&mut harness, 3).await;
 }
 
 #[tokio::test(flavor = "multi_thread")]

@@ -137,7 +137,11 @@ impl Place {
                 for entry in std::fs::read_dir(path).map_err(&failed)? {
                     let entry = entry.map_err(&failed)?;
                     let Ok(name) = entry.file_name().into_string() else { continue };
-                    names.push((name, entry.metadata().map_err(&failed)?.len()));
+                    match entry.metadata() {
+                        // Another server has renamed or removed it meanwhile.
+                        Err(error) if error.kind() == io::ErrorKind::NotFound => {}
+                        metadata => names.push((name, metadata.map_err(&failed)?.len())),
+                    }
                 }
                 names
             }

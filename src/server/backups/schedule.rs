@@ -114,7 +114,9 @@ impl Schedule {
             let before = |other: &&NodeId| (**other == leader, **other) < (node == leader, node);
             heads.members.iter().filter(before).count() as u64
         });
-        Ok(heads.cluster.is_some() && begins.is_some_and(|begins| now >= begins))
+        // An attempt before the first election would fail, and put off the next one for minutes.
+        let has_leader = leader.get() != 0;
+        Ok(heads.cluster.is_some() && has_leader && begins.is_some_and(|begins| now >= begins))
     }
 
     async fn make(&self) -> Result<(), Failure> {
