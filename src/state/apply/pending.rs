@@ -41,7 +41,7 @@ impl<S: Store> Batch<'_, S> {
         Ok(Some(Accepted::Held(held)))
     }
 
-    /// Applies a pending change on the word of a second administrator.
+    /// Applies a pending change that a second administrator approves.
     pub(super) fn approve_change(&mut self, context: &Context<'_>, id: u64) -> Ruled<Accepted> {
         if let Some(accepted) = self.changed_before(context, Right::DecidePendingChanges)? {
             return Ok(accepted);

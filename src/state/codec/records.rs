@@ -77,7 +77,7 @@ keyed! {
         begun_at: begun_at_ms, renewed_at: renewed_at_ms,
     };
     PolicyVersion[version: sequence_from] = CompliancePolicy { text, set_by; set_at: set_at_ms };
-    PendingChange[id: change_id] = PendingChange { command, summary; proposed_at: proposed_at_ms }
+    PendingChange[id: change_id] = PendingChange { command; summary: detail, proposed_at: proposed_at_ms }
         check |change| {
             ensure(change.command.body.setting().is_some(), "command", "can't be a pending change")
         };

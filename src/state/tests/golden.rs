@@ -302,6 +302,13 @@ fn controls_history() -> Vec<Command> {
         (operator(RUTH), 3 * hour, CommandBody::EndMassRecovery(1)),
         (operator(RUTH), 3 * hour, CommandBody::EndMassRecovery(1)),
         (operator(ADA), 3 * hour, quota()),
+        (operator(ROOT), 3 * hour, grant(ODO, Role::HelpDesk)),
+        (operator(ROOT), 3 * hour, grant(MIA, Role::HelpDesk)),
+        (operator(ROOT), 3 * hour, remove_from_group(2, "berlin")),
+        (operator(ROOT), 4 * hour, set_policy(1, |_| {})),
+        (operator(RUTH), 4 * hour, CommandBody::ApproveChange(1)),
+        (operator(RUTH), 4 * hour, CommandBody::CancelChange(2)),
+        (node(1), 27 * hour, CommandBody::ApplyDueChanges),
     ];
     let numbered = bodies.into_iter().zip(1..);
     let commands = numbered.map(|((actor, later, body), id)| {

@@ -149,6 +149,9 @@ fn a_second_enrolment_moves_no_key_into_a_group_or_out_of_one() {
     assert_eq!(keys.iter().map(|key| key.protector).collect::<Vec<_>>(), [protector(2)]);
     // Only an administrator extends a group to all keys of a device.
     site.rig.accept(operator(ROOT), add_to_group(1, "paris"));
+    // The device is under dual control by now, so the change waits.
+    site.rig.now += limits::CHANGE_DELAY_MS;
+    site.rig.accept(node(1), CommandBody::ApplyDueChanges);
     assert_eq!(site.help_desk(PARIS_DESK, 1), Ok(()));
 }
 
