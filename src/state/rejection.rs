@@ -272,7 +272,7 @@ rejections! {
     )]
     DeviceIdShared => "DEVICE_ID_SHARED", Precondition("device_id");
     /// The machine wants an id of its own that is another one's, or a second one.
-    #[error("another machine uses that device id already")]
+    #[error("another machine uses that device id already, or it is reserved for imported keys")]
     DeviceIdTaken => "DEVICE_ID_TAKEN", Precondition("device_id");
     /// The approval can't be used, or the request can't be decided on.
     #[error("{0}")]
