@@ -206,10 +206,10 @@ pub async fn enrol(
     create_private_dir(&config.state_dir)?;
     let key = next_key(&config.state_dir)?;
     let client = Client::open(config.client_options(&config.enrolment_servers, None))?;
-    let (machine, got) = match client.enrol(token, machine.device, &key).await {
+    let (machine, got) = match client.enrol(token, machine.device, None, &key).await {
         Err(error) if error.reason() == DEVICE_ID_SHARED => {
-            let machine = machine.apart()?;
-            let got = client.enrol(token, machine.device, &key).await;
+            let (shared_id, machine) = (Some(machine.device), machine.apart()?);
+            let got = client.enrol(token, machine.device, shared_id, &key).await;
             (machine, got.map_err(|error| not_own(machine.device, error))?)
         }
         got => (*machine, got?),

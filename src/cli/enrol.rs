@@ -66,7 +66,7 @@ async fn enrol(context: &Context, args: &DeviceArgs) -> Done {
     let token: EnrolmentToken = text.trim().parse()?;
     let client = Client::open(context.connection.nameless_options()?)?;
     let place = Place::prepare(&args.out, args.device)?;
-    let got = client.enrol(&token, args.device, &place.key).await.map_err(not_certified)?;
+    let got = client.enrol(&token, args.device, None, &place.key).await.map_err(not_certified)?;
     finish(context, place, args.device, got)
 }
 

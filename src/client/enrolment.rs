@@ -44,6 +44,7 @@ pub struct NewToken {
 
 impl Client {
     /// Enrols a device at the enrolment port. The same token and key give the same certificate, however often it is asked for.
+    /// `shared_id` is the id that this machine was refused with [`DEVICE_ID_SHARED`], if any.
     ///
     /// # Errors
     /// If the token does not let the device in, the answer is no certificate of this key, or no server answers.
@@ -51,9 +52,11 @@ impl Client {
         &self,
         token: &EnrolmentToken,
         device: DeviceId,
+        shared_id: Option<DeviceId>,
         key: &DeviceKey,
     ) -> Result<NewCertificate, ClientError> {
         let message = v1::EnrolRequest {
+            shared_device_id: shared_id.map(|id| id.to_string()).unwrap_or_default(),
             request_id: derived_id(&token.digest(), key),
             device_id: device.to_string(),
             token: token.expose_text().to_string(),

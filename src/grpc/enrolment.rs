@@ -33,7 +33,7 @@ impl EnrolmentApi {
         let address = peer.map(|peer| peer.remote().ip().to_canonical());
         let (id, device, token, csr) = request.into_inner().read()?;
         tracing::Span::current().record("action", "Enrol");
-        let issued = self.service.enrol(id, &token, (device, address), &csr).await?;
+        let issued = self.service.enrol(id, &token, device, address, &csr).await?;
         Ok(v1::EnrolResponse {
             not_after_ms: issued.not_after.as_millis(),
             again: issued.again,
@@ -121,11 +121,16 @@ impl Api {
     }
 }
 
-ask!(v1::EnrolRequest, (RequestId, DeviceId, EnrolmentToken, Bytes), |request| {
-    let id = decode::request_id(&request.request_id)?;
-    let device = decode::id("device_id", &request.device_id)?;
-    Ok((id, device, decode::id("token", &request.token)?, request.csr))
-});
+ask!(
+    v1::EnrolRequest,
+    (RequestId, (DeviceId, Option<DeviceId>), EnrolmentToken, Bytes),
+    |request| {
+        let id = decode::request_id(&request.request_id)?;
+        let device = decode::id("device_id", &request.device_id)?;
+        let shared_id = decode::optional_id("shared_device_id", &request.shared_device_id)?;
+        Ok((id, (device, shared_id), decode::id("token", &request.token)?, request.csr))
+    }
+);
 
 ask!(v1::RenewCertificateRequest, (RequestId, Option<DeviceId>, Bytes), |request| {
     let id = decode::request_id(&request.request_id)?;

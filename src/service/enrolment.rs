@@ -69,6 +69,7 @@ impl EnrolmentService {
     }
 
     /// Enrols a device: signs its certificate, records that, and only then gives it away.
+    /// `shared_id` is the shared id that the machine would otherwise have used.
     ///
     /// # Errors
     /// If the token does not let the device in, the request is not acceptable, this node is sealed, or nobody knows whether
@@ -77,10 +78,11 @@ impl EnrolmentService {
         &self,
         request_id: RequestId,
         token: &EnrolmentToken,
-        (device, address): (DeviceId, Option<IpAddr>),
+        (device, shared_id): (DeviceId, Option<DeviceId>),
+        address: Option<IpAddr>,
         csr: &[u8],
     ) -> Result<Issued, ServiceError> {
-        let enrolled = self.try_enrol(request_id, token, (device, address), csr).await;
+        let enrolled = self.try_enrol(request_id, token, (device, shared_id), address, csr).await;
         match &enrolled {
             Ok((issued, repeated)) => {
                 if !repeated {
@@ -108,7 +110,8 @@ impl EnrolmentService {
         &self,
         request_id: RequestId,
         token: &EnrolmentToken,
-        (device, address): (DeviceId, Option<IpAddr>),
+        (device, shared_id): (DeviceId, Option<DeviceId>),
+        address: Option<IpAddr>,
         csr: &[u8],
     ) -> Result<(Issued, bool), ServiceError> {
         if !self.context.consensus().initialized() {
@@ -116,6 +119,9 @@ impl EnrolmentService {
         }
         // Whoever has no token gets no further than this: nothing of theirs is parsed, signed or put in the log.
         let known = self.known(token, address).await?;
+        if shared_id.is_some() && !is_from_machine_id(device) {
+            return Err(Rejection::ForeignDevice.into());
+        }
         let certificate = self.sign(device, csr).await?;
         let refusal = self.foreseen(&known, device, request_id, &certificate)?;
         let claim = self.claim(known.id, (device, address), refusal)?;
@@ -123,6 +129,7 @@ impl EnrolmentService {
             token: token.id(),
             token_digest: token.digest(),
             device,
+            shared_id,
             certificate,
         });
         let enrolled = self.record(self.context.own_for(address), request_id, body).await;
@@ -198,9 +205,7 @@ impl EnrolmentService {
         };
         let caller = permit.caller();
         let device = own_id.unwrap_or(*shown);
-        // One that follows from a machine id (UUID version 8), and not the firmware's of a machine that is yet to come.
-        let is_derived = device.as_bytes().get(6).is_some_and(|byte| byte >> 4 == 8);
-        if device != *shown && !is_derived {
+        if device != *shown && !is_from_machine_id(device) {
             return Err(Rejection::ForeignDevice.into());
         }
         if device == *shown {
@@ -391,6 +396,12 @@ impl EnrolmentService {
         let token = token.ok_or(ServiceError::Unexpected("the new token is not there"))?;
         Ok(IssuedToken { expires_at: token.expires_at, position: done.position })
     }
+}
+
+/// Returns true for an id that is derived from a machine id (UUID version 8). Only such an id may
+/// replace a shared one: a firmware UUID could belong to a machine that has yet to enrol.
+fn is_from_machine_id(device: DeviceId) -> bool {
+    device.uuid().get_version_num() == 8
 }
 
 fn number_of(opener: &dyn Opener) -> Result<Option<u32>, ServiceError> {

@@ -446,6 +446,8 @@ pub struct Enrol {
     pub token_digest: [u8; 32],
     /// The device.
     pub device: DeviceId,
+    /// The shared id that the machine would otherwise have used. The device inherits its groups.
+    pub shared_id: Option<DeviceId>,
     /// Its new certificate, which nobody gets before this is applied.
     pub certificate: DeviceCertificate,
 }

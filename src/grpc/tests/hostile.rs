@@ -105,6 +105,7 @@ fn administration_of_any_bytes_is_taken_or_refused() {
 #[test]
 fn enrolment_of_any_bytes_is_taken_or_refused() {
     let enrol = v1::EnrolRequest {
+        shared_device_id: String::new(),
         request_id: valid::ID.into(),
         device_id: valid::ID.into(),
         token: format!("holdfast-enrol-v1:{}", "0f".repeat(48)),
@@ -260,7 +261,13 @@ fn enrolment_seeds() -> [Made; 7] {
     let id = || valid::ID.to_owned();
     let token = "holdfast-enrol-v1:".to_owned() + &"07".repeat(48);
     let csr: bytes::Bytes = vec![0x30; 150].into();
-    let enrol = v1::EnrolRequest { request_id: id(), device_id: id(), token, csr: csr.clone() };
+    let enrol = v1::EnrolRequest {
+        shared_device_id: String::new(),
+        request_id: id(),
+        device_id: id(),
+        token,
+        csr: csr.clone(),
+    };
     let issue = |binding| v1::IssueTokenRequest {
         request_id: id(),
         token_id: id(),

@@ -50,6 +50,7 @@ impl Running {
     ) -> Result<v1::EnrolResponse, tonic::Status> {
         let channel = self.stranger(self.enrolment).await.unwrap();
         let request = v1::EnrolRequest {
+            shared_device_id: String::new(),
             request_id: new_id(),
             device_id: device.to_string(),
             token: token.expose_text().to_string(),

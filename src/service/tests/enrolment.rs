@@ -45,7 +45,7 @@ impl Desk {
 
     async fn enrol(&self, n: u8) -> Result<Issued, ServiceError> {
         let csr = self.key.csr(None).unwrap();
-        self.service.enrol(request(n), &self.token, (DEVICE, None), &csr).await
+        self.service.enrol(request(n), &self.token, (DEVICE, None), None, &csr).await
     }
 
     fn proposals(&self) -> usize {
@@ -123,8 +123,13 @@ async fn who_has_no_token_gets_nothing_into_the_log_and_is_counted() {
         EnrolmentToken::generate(&mut crate::crypto::system_rng()),
     );
     for _ in 0..3 {
-        let error =
-            desk.service.enrol(request(40), &desk.token, (DEVICE, None), b"not even looked at");
+        let error = desk.service.enrol(
+            request(40),
+            &desk.token,
+            (DEVICE, None),
+            None,
+            b"not even looked at",
+        );
         let error = error.await.unwrap_err();
         assert!(matches!(error, ServiceError::Rejected(Rejection::UnknownToken)), "{error:?}");
     }
@@ -149,7 +154,7 @@ async fn a_request_with_a_foreign_name_is_refused_and_the_token_stays_good() {
     let foreign = Actor::Operator("root".parse().unwrap()).spiffe_uri(CLUSTER);
     let csr = desk.key.csr(Some(&foreign)).unwrap();
     let error =
-        desk.service.enrol(request(40), &desk.token, (DEVICE, None), &csr).await.unwrap_err();
+        desk.service.enrol(request(40), &desk.token, (DEVICE, None), None, &csr).await.unwrap_err();
     assert!(matches!(error, ServiceError::Csr(CsrError::ForeignName)), "{error:?}");
     assert_eq!(desk.proposals(), before);
     assert_eq!(desk.refusals().await, [("Enrol".to_owned(), "CSR_FOREIGN_NAME".to_owned(), 1)]);
@@ -167,7 +172,8 @@ async fn without_a_ca_and_while_sealed_the_token_stays_good() {
     let sealed = EnrolmentService::new(Arc::clone(&desk.bench.context), Arc::new(sealed));
     let before = desk.proposals();
     let csr = desk.key.csr(None).unwrap();
-    let error = sealed.enrol(request(40), &desk.token, (DEVICE, None), &csr).await.unwrap_err();
+    let error =
+        sealed.enrol(request(40), &desk.token, (DEVICE, None), None, &csr).await.unwrap_err();
     assert!(matches!(error, ServiceError::Sealed(_)), "{error:?}");
     assert_eq!(desk.proposals(), before);
     let permit = desk.bench.permit(&alice(), Operation::CreateAgentCa).unwrap();

@@ -141,13 +141,24 @@ impl<S: Store> Batch<'_, S> {
         }
         self.check_agent_ca(&enrol.certificate)?;
         let mut memberships = known.as_ref().map(|one| one.memberships.clone()).unwrap_or_default();
+        let (assigned, inherited) = self.groups_of_shared_id(enrol)?;
+        for one in inherited {
+            enter_group(&mut memberships, &one.group, one.since);
+        }
         let membership = match &token.binding {
             TokenBinding::Device(_) => None,
             TokenBinding::Group { name, .. } => {
-                check_room(&groups_from(&self.txn, enrol.device)?, name)?;
                 Some(enter_group(&mut memberships, name, context.position.index))
             }
         };
+        let mut groups = groups_from(&self.txn, enrol.device)?;
+        for group in memberships.iter().map(|one| &one.group).chain(&assigned) {
+            check_room(&groups, group)?;
+            groups.insert(group.clone());
+        }
+        for group in &assigned {
+            self.keep_in_group(enrol.device, group)?;
+        }
         let replaced = self.replaced_by_next(enrol.device, known.as_ref())?;
         let times = known.as_ref().map_or(0, |known| known.times);
         let enrolment = Enrolment {

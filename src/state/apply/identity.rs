@@ -5,13 +5,15 @@
 //! back from a backup uses a replaced certificate as well, but then nobody else comes. Machines that share an id are told so when they
 //! enrol or renew, and each gets an id of its own by the certificate that it has.
 
+use std::collections::BTreeSet;
+
 use super::enrolment::{answer, earlier, facts};
 use super::facts::{Facts, words};
 use super::{Batch, Context, Ruled};
-use crate::domain::{Actor, AuditAction, AuditOutcome, DeviceId, Fingerprint, limits};
+use crate::domain::{Actor, AuditAction, AuditOutcome, DeviceId, Fingerprint, GroupName, limits};
 use crate::state::query::{assigned_groups_from, enrolment_from, groups_from};
-use crate::state::records::{Device, Enrolment, Identity, InstallationId, Replaced};
-use crate::state::{Accepted, Rejection, Renew, Store, StoreError};
+use crate::state::records::{Device, Enrolment, Identity, InstallationId, Membership, Replaced};
+use crate::state::{Accepted, Enrol, Rejection, Renew, Store, StoreError};
 
 impl<S: Store> Batch<'_, S> {
     /// What is known of the id of a device that is about to be written for the first time.
@@ -39,6 +41,24 @@ impl<S: Store> Batch<'_, S> {
 
     fn is_shared(&mut self, device: DeviceId) -> Result<bool, StoreError> {
         Ok(self.device(device)?.is_some_and(|device| device.identity == Identity::Shared))
+    }
+
+    /// Returns the assigned groups and the token memberships that a machine inherits if it enrols
+    /// under an id of its own because its usual id is shared. A token holder can make any id shared, and
+    /// that must not end dual control for the real machine.
+    pub(super) fn groups_of_shared_id(
+        &mut self,
+        enrol: &Enrol,
+    ) -> Result<(BTreeSet<GroupName>, Vec<Membership>), StoreError> {
+        let Some(shared) = enrol.shared_id else { return Ok(Default::default()) };
+        // Only a new device inherits. Otherwise the request could add another's keys to a group.
+        let is_known = self.device(enrol.device)?.is_some()
+            || enrolment_from(&self.txn, enrol.device)?.is_some();
+        if is_known || !self.is_shared(shared)? {
+            return Ok(Default::default());
+        }
+        let memberships = enrolment_from(&self.txn, shared)?.map(|known| known.memberships);
+        Ok((assigned_groups_from(&self.txn, shared)?, memberships.unwrap_or_default()))
     }
 
     /// Notes by which certificate a device reports that has enrolled more than once.

@@ -13,7 +13,7 @@ use crate::state::query::{
     SCAN_RECORDS, assigned_groups_from, enrolment_from, groups_from, imports_from, key_record,
     linked,
 };
-use crate::state::records::{Device, KeyRecord, KeyRef, keys};
+use crate::state::records::{Device, Enrolment, KeyRecord, KeyRef, keys};
 use crate::state::{
     Accepted, ImportedKey, Rejection, StateVersion, Store, StoreError, Table, codec,
 };
@@ -217,10 +217,13 @@ impl<S: Store> Batch<'_, S> {
         self.finish_change(context, true)
     }
 
-    /// Returns the membership of the installation that wrote last for `device`.
+    /// Returns the membership that a join gives to imported keys. If several installations have used
+    /// the device id, there is none: the administrator named the id, and not one of them.
     fn membership_of(&self, device: &Device) -> Result<Option<u64>, StoreError> {
-        let known = enrolment_from(&self.txn, device.id)?.zip(device.installation);
-        Ok(known.and_then(|(known, installation)| known.holder_of(&installation)?.1))
+        let only = |known: &Enrolment| {
+            known.replaced.is_empty() && device.installation == Some(known.installation)
+        };
+        Ok(enrolment_from(&self.txn, device.id)?.filter(only).and_then(|known| known.membership))
     }
 
     /// Moves an imported key to another device. It is not encrypted again.

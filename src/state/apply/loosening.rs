@@ -79,6 +79,12 @@ impl<S: Store> Batch<'_, S> {
             CommandBody::JoinDevice { imported, device } => {
                 let mut added = assigned_groups_from(&self.txn, *imported)?;
                 let groups = groups_from(&self.txn, *device)?;
+                // It also gives the device's groups access to the imported keys.
+                if is_marked(&added) && !groups.is_subset(&added) {
+                    return Ok(Some(format!(
+                        "give the dual-control keys of {imported} to {device}"
+                    )));
+                }
                 let assigned = assigned_groups_from(&self.txn, *device)?;
                 added.retain(|group| {
                     !(assigned.contains(group) || policy.marks(group) && groups.contains(group))

@@ -222,7 +222,10 @@ message! {
         der, public_key, agent_ca;
         not_before: not_before_ms, not_after: not_after_ms,
     } check |certificate| ensure(!certificate.der.is_empty(), "certificate.der", "is missing");
-    Enrol = Enrol { token_digest, certificate; token: token_id, device: device_id };
+    Enrol = Enrol {
+        token_digest, certificate;
+        token: token_id, device: device_id, shared_id: shared_device_id,
+    };
     Renew = Renew {
         certificate;
         device: device_id, old_not_before: old_not_before_ms, old_not_after: old_not_after_ms,

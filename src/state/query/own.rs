@@ -1,6 +1,6 @@
 //! Self-service: which keys a user may obtain without the help desk.
 
-use std::collections::BTreeSet;
+use std::collections::{BTreeMap, BTreeSet};
 
 use super::ownership::{claimants, is_device_denied, restricting_groups};
 use super::{
@@ -12,7 +12,7 @@ use crate::state::{KeySummary, Store, StoreError};
 
 /// Maximum number of installations that are listed for one account.
 const MAX_INSTALLATIONS: usize = 100;
-/// Maximum number of keys that are listed for one device. Windows may ask for an older key.
+/// Maximum number of keys that are listed for one installation. Windows may ask for an older key.
 const MAX_KEYS: usize = 20;
 
 /// Returns the keys that a person with these accounts may obtain through self-service: device by
@@ -34,13 +34,16 @@ pub fn own_keys(
     let mut found = Vec::new();
     for id in devices {
         let Some(device) = device_from(store, id)? else { continue };
-        let (limit, mut scanned) = (found.len() + MAX_KEYS, 0);
+        // Counted for each installation, so that one cannot push another's keys off the list.
+        let (mut listed, mut scanned) = (BTreeMap::<_, usize>::new(), 0);
         for volume in &device.volumes {
             let mut next = volume.key;
-            while let Some(at) = next.filter(|_| found.len() < limit && scanned < SCAN_RECORDS) {
+            while let Some(at) = next.filter(|_| scanned < SCAN_RECORDS) {
                 let key = linked(store, at)?;
                 (next, scanned) = (key.previous, scanned + 1);
-                if own_account(store, &key, accounts, without)?.is_some() {
+                let count = listed.entry(key.installation).or_default();
+                if *count < MAX_KEYS && own_account(store, &key, accounts, without)?.is_some() {
+                    *count += 1;
                     found.push(summary_of(store, &key, &device)?);
                 }
             }

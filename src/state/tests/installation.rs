@@ -287,6 +287,64 @@ fn a_join_gives_no_self_service_and_can_be_reverted() {
 }
 
 #[test]
+fn a_join_gives_no_group_access_if_several_installations_have_used_the_id() {
+    let (mut site, _) = with_alice();
+    site.import(6);
+    let mallory = site.enrol(PARIS, 1, 0x22);
+    site.report(mallory, "mallory", 6);
+    site.join(1);
+    site.import(8);
+    for p in [6, 8] {
+        assert_eq!(site.help_desk(PARIS_DESK, p), Err(Rejection::OutsideGroups));
+    }
+}
+
+#[test]
+fn a_join_that_gives_dual_control_keys_to_another_group_is_pending() {
+    let (mut site, _) = with_alice();
+    site.import(6);
+    let imported = DeviceId::of_name("pc-1");
+    let mark = CommandBody::AddToGroup { device: imported, group: group_name("board") };
+    site.rig.accept(operator(ROOT), mark);
+    let join = CommandBody::JoinDevice { imported, device: device(1) };
+    assert!(matches!(site.rig.accept(operator(ROOT), join), Accepted::Held(_)));
+}
+
+#[test]
+fn making_an_id_shared_does_not_end_dual_control_for_the_real_machine() {
+    let mut site = Site::new();
+    site.rig.accept(operator(ROOT), add_to_group(1, "board"));
+    for mallory in [site.enrol(PARIS, 1, 0x22), site.enrol(PARIS, 1, 0x33)] {
+        site.report(mallory, "mallory", 9);
+    }
+    assert_eq!(site.rig.refuse(node(1), enrol_of(BERLIN, 1, 1, 1)), Rejection::DeviceIdShared);
+    let CommandBody::Enrol(enrol) = enrol_of(BERLIN, 2, 0x11, 0x11) else { unreachable!() };
+    site.rig.accept(node(1), CommandBody::Enrol(Enrol { shared_id: Some(device(1)), ..enrol }));
+    site.set_up((2, given(0x11)), "alice", 1);
+    assert_eq!(site.help_desk(BERLIN_DESK, 1), Err(Rejection::ApprovalRequired));
+    assert_eq!(site.help_desk(PARIS_DESK, 1), Err(Rejection::OutsideGroups));
+    // Naming the shared id adds no known device to its groups.
+    let bob = site.enrol(BERLIN, 3, 0x44);
+    site.set_up(bob, "bob", 3);
+    let CommandBody::Enrol(enrol) = enrol_of(PARIS, 3, 0x55, 0x55) else { unreachable!() };
+    site.rig.accept(node(1), CommandBody::Enrol(Enrol { shared_id: Some(device(1)), ..enrol }));
+    assert!(site.self_service("bob", 3));
+}
+
+#[test]
+fn self_service_lists_20_keys_of_each_installation() {
+    let mut site = Site::new();
+    let alice = site.enrol(BERLIN, 1, 0x11);
+    site.set_up(alice, "alice", 99);
+    let mallory = site.enrol(PARIS, 1, 0x22);
+    for p in 1..=21 {
+        site.set_up(mallory, "alice", p);
+    }
+    assert!(site.self_service("alice", 99));
+    assert_eq!(query::own_keys(site.rig.store(), &[user("alice")], &[]).unwrap().len(), 21);
+}
+
+#[test]
 fn enrolling_before_an_import_captures_none_of_its_keys() {
     let mut site = Site::new();
     let CommandBody::Enrol(enrol) = enrol_of(PARIS, 1, 1, 1) else { unreachable!() };

@@ -397,6 +397,7 @@ fn enrolment_body(what: &What, model: &Model) -> CommandBody {
         }
         What::RevokeToken(n) => CommandBody::RevokeToken(token_id(*n)),
         What::Enrol { t, secret, d, key, ca, fill } => CommandBody::Enrol(Enrol {
+            shared_id: None,
             token: token_id(*t),
             token_digest: [*secret; 32],
             device: device(*d),
