@@ -124,7 +124,7 @@ impl Rig {
     }
 
     /// Fills in the form in each browser, and returns the server that the first one is talking to.
-    async fn prepare(&self) -> u64 {
+    async fn prepare(&mut self) -> u64 {
         self.harness.cluster.wait_healthy(LIMIT).await.unwrap();
         for node in 1..=3 {
             self.wait_for_health(&address_of(node), "200").await;
