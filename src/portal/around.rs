@@ -23,7 +23,7 @@ use super::place::{ViaProxy, place};
 
 /// Nothing from elsewhere, no script or style within pages, and no page within another.
 const POLICY: HeaderValue = HeaderValue::from_static(
-    "default-src 'none'; script-src 'self'; style-src 'self'; img-src 'self'; form-action 'self'; frame-ancestors 'none'; base-uri 'none'",
+    "default-src 'none'; script-src 'self'; style-src 'self'; img-src 'self'; connect-src 'self'; form-action 'self'; frame-ancestors 'none'; base-uri 'none'",
 );
 /// Content type of the errors that axum's extractors produce.
 const ROUTER_ERROR_TYPE: &str = "text/plain; charset=utf-8";

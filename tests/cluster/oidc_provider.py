@@ -86,7 +86,8 @@ def main():
         subject, _, groups = person.partition("=")
         claims = {"groups": [name for group in groups.split(",") for name in names(group)]}
         users.append(oidc_provider_mock.User(sub=subject, claims=claims))
-    app = flask.Flask("provider")
+    # The name of the package lets Flask find the templates of the login page.
+    app = flask.Flask(oidc_provider_mock.__name__)
     app.secret_key = "only for a test"
     app.config["OAUTH2_ACCESS_TOKEN_GENERATOR"] = access_token(audience)
     check_pkce(app)
