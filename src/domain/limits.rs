@@ -131,8 +131,8 @@ pub const MASS_RECOVERY_MS: std::ops::RangeInclusive<u64> = 300_000..=24 * 3_600
 pub const MASS_RECOVERY_PROPOSAL_MS: u64 = 3_600_000;
 /// How long a pending change waits if no second administrator approves it, in milliseconds.
 pub const CHANGE_DELAY_MS: u64 = 24 * 3_600_000;
-/// Most pending changes at a time.
-pub const PENDING_CHANGES: usize = 1000;
+/// Most pending changes at a time. Each change of a role, a group or a denial reads them all.
+pub const PENDING_CHANGES: usize = 250;
 /// Largest compliance policy, in bytes.
 pub const POLICY_BYTES: usize = 64 * 1024;
 /// Versions of the compliance policy that are kept.

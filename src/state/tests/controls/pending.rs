@@ -181,13 +181,13 @@ fn a_restore_discards_pending_changes() {
 }
 
 #[test]
-fn at_most_1000_changes_are_pending() {
+fn at_most_250_changes_are_pending() {
     let mut rig = bounded(marked);
     for n in 0..limits::PENDING_CHANGES {
         held(&mut rig, ROOT, grant(&format!("desk-{n}"), Role::HelpDesk));
     }
     let refused = rig.refuse(operator(RUTH), grant("rita", Role::HelpDesk));
-    assert_eq!(refused, Rejection::TooManyChanges(1000));
+    assert_eq!(refused, Rejection::TooManyChanges(250));
     rig.accept(operator(RUTH), deny("operator/root"));
-    assert_eq!(held(&mut rig, RUTH, grant("rita", Role::HelpDesk)), 1001);
+    assert_eq!(held(&mut rig, RUTH, grant("rita", Role::HelpDesk)), 251);
 }
