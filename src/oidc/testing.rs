@@ -262,11 +262,11 @@ async fn serve(
     }
 }
 
-/// The code says what it is redeemed for: a JSON object in hexadecimal digits.
+/// The code says what it is redeemed for: a JSON object in base64url.
 async fn redeemed(request: Request<Incoming>) -> Response<Full<Bytes>> {
     let form = request.into_body().collect().await.unwrap().to_bytes();
     let code = form_urlencoded::parse(&form).find(|(name, _)| name == "code").unwrap().1;
-    Response::new(Full::new(hex::decode(code.as_bytes()).unwrap().into()))
+    Response::new(Full::new(URL_SAFE_NO_PAD.decode(code.as_bytes()).unwrap().into()))
 }
 
 async fn answer(describes: bool, state: &Mutex<State>, issuer: &str) -> Response<Full<Bytes>> {

@@ -7,6 +7,8 @@ mod ports;
 
 use std::collections::BTreeMap;
 
+use base64::Engine as _;
+use base64::engine::general_purpose::URL_SAFE_NO_PAD;
 use bytes::Bytes;
 use http::header::{ACCEPT, AUTHORIZATION, CONTENT_TYPE, COOKIE, HOST, LOCATION, SET_COOKIE};
 use http_body_util::{BodyExt as _, Full};
@@ -149,7 +151,7 @@ impl Portal {
         let answer = serde_json::json!({
             "access_token": access, "token_type": "Bearer", "id_token": self.provider.key.token(&id),
         });
-        let code = hex::encode(answer.to_string());
+        let code = URL_SAFE_NO_PAD.encode(answer.to_string());
         format!("/login/answer?code={code}&state={}", asked["state"])
     }
 }
