@@ -93,6 +93,7 @@ async fn watchdog(portal: &Portal) -> ServiceError {
     loop {
         tokio::time::sleep(WATCHDOG_INTERVAL).await;
         if let Err(error) = portal.context.check_caught_up().await {
+            *portal.watchdog_fired_at.lock() = Some(Instant::now());
             return error;
         }
     }
@@ -129,7 +130,18 @@ pub(super) async fn leave(
     if portal.is_paused() {
         return health_response(false);
     }
-    let Err(error) = portal.check_health().await else { return health_response(true) };
+    // The browser has already waited for one failed probe, so the second one is short.
+    let fired_at = *portal.watchdog_fired_at.lock();
+    let fired_recently = fired_at.is_some_and(|at| at.elapsed() < PAUSE_DURATION);
+    let error = tokio::select! {
+        checked = portal.check_health() => match checked {
+            Ok(()) => return health_response(true),
+            Err(error) => error.to_string(),
+        },
+        () = tokio::time::sleep(WATCHDOG_INTERVAL), if fired_recently => {
+            "this server is behind the cluster".to_owned()
+        }
+    };
     tracing::warn!(%error, "this server cannot disclose keys; the portal refuses connections for a moment so that browsers try another server");
     portal.counters.failovers.fetch_add(1, Ordering::Relaxed);
     portal.paused_until.send_replace(Instant::now() + PAUSE_DURATION);

@@ -29,6 +29,7 @@ use axum::Router;
 use axum::extract::DefaultBodyLimit;
 use axum::middleware::from_fn_with_state;
 use axum::routing::{get, post};
+use parking_lot::Mutex;
 use tokio::sync::watch;
 use tokio::time::Instant;
 use zeroize::Zeroizing;
@@ -76,6 +77,8 @@ pub struct Portal {
     pub report_table: Arc<ReportService>,
     /// The time until which the port refuses connections, so that browsers try another server.
     pub paused_until: watch::Sender<Instant>,
+    /// When a request was last aborted because this server was behind the cluster.
+    pub watchdog_fired_at: Mutex<Option<Instant>>,
     /// The counters of the port.
     pub counters: Arc<PortCounters>,
 }

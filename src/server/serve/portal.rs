@@ -135,6 +135,7 @@ impl Server {
             self_service_only,
             sealing: Arc::clone(&self.sealing),
             report_table: Arc::clone(&self.reports),
+            watchdog_fired_at: parking_lot::Mutex::default(),
             paused_until: watch::Sender::new(Instant::now()),
             counters,
         })
