@@ -140,25 +140,8 @@ impl<S: Store> Batch<'_, S> {
             return Err(Rejection::DeviceIdTaken.into());
         }
         self.check_agent_ca(&enrol.certificate)?;
-        let mut memberships = known.as_ref().map(|one| one.memberships.clone()).unwrap_or_default();
-        let (assigned, inherited) = self.groups_of_shared_id(enrol)?;
-        for one in inherited {
-            enter_group(&mut memberships, &one.group, one.since);
-        }
-        let membership = match &token.binding {
-            TokenBinding::Device(_) => None,
-            TokenBinding::Group { name, .. } => {
-                Some(enter_group(&mut memberships, name, context.position.index))
-            }
-        };
-        let mut groups = groups_from(&self.txn, enrol.device)?;
-        for group in memberships.iter().map(|one| &one.group).chain(&assigned) {
-            check_room(&groups, group)?;
-            groups.insert(group.clone());
-        }
-        for group in &assigned {
-            self.keep_in_group(enrol.device, group)?;
-        }
+        let (membership, memberships) =
+            self.enter_groups(context, enrol, &token, known.as_ref())?;
         let replaced = self.replaced_by_next(enrol.device, known.as_ref())?;
         let times = known.as_ref().map_or(0, |known| known.times);
         let enrolment = Enrolment {
@@ -266,6 +249,37 @@ impl<S: Store> Batch<'_, S> {
         let action = if again { AuditAction::EnrolAgain } else { AuditAction::Renew };
         self.record(context, action, AuditOutcome::Ok, facts(renew.device, said));
         Ok(Accepted::Enrolled(answer(&enrolment, false, false)))
+    }
+
+    /// Adds an enrolling device to its token's group and to the groups that it inherits. Returns the
+    /// new installation's membership, and all token-created memberships of the device.
+    fn enter_groups(
+        &mut self,
+        context: &Context<'_>,
+        enrol: &Enrol,
+        token: &Token,
+        known: Option<&Enrolment>,
+    ) -> Ruled<(Option<u64>, Vec<Membership>)> {
+        let mut memberships = known.map(|one| one.memberships.clone()).unwrap_or_default();
+        let (assigned, inherited) = self.groups_of_shared_id(enrol)?;
+        for one in inherited {
+            enter_group(&mut memberships, &one.group, one.since);
+        }
+        let membership = match &token.binding {
+            TokenBinding::Device(_) => None,
+            TokenBinding::Group { name, .. } => {
+                Some(enter_group(&mut memberships, name, context.position.index))
+            }
+        };
+        let mut groups = groups_from(&self.txn, enrol.device)?;
+        for group in memberships.iter().map(|one| &one.group).chain(&assigned) {
+            check_room(&groups, group)?;
+            groups.insert(group.clone());
+        }
+        for group in &assigned {
+            self.keep_in_group(enrol.device, group)?;
+        }
+        Ok((membership, memberships))
     }
 
     /// Returns the installations that a new enrolment of `device` replaces, the newest first.

@@ -141,11 +141,11 @@ impl<S: Store> Batch<'_, S> {
             ..Facts::default()
         };
         self.record(context, AuditAction::Escrow, AuditOutcome::Ok, facts);
-        if imported_by.is_none() {
+        let own = imported_by.is_none();
+        if own {
             self.count_call(&device);
             self.count_newer_key(&device)?;
         }
-        let own = imported_by.is_none();
         let mut device = self.take_device(device);
         let membership = if let Some(sender) = sender {
             self.switch_installation(&mut device, sender)?;
@@ -153,7 +153,7 @@ impl<S: Store> Batch<'_, S> {
         } else {
             self.importer_membership(context, device.id)?
         };
-        // What a device has reported of its users is what they get keys by: from version 3 on no import adds any.
+        // From version 3 on, an import does not describe a device that has written itself.
         let known = device.last_contact != Timestamp::default();
         if own || !known || self.heads.version < StateVersion::COMPLIANCE {
             describe(&mut device, escrow, own, self.heads.time);

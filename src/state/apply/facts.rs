@@ -5,8 +5,8 @@ use crate::domain::{
     TokenBinding, User, VolumeId,
 };
 use crate::state::{
-    CommandBody, DecideApproval, Disclose, DisclosureFailed, Escrow, FindQuery, NewAgentCa,
-    ProposeMassRecovery, RequestApproval, UnsealedBy,
+    CommandBody, DecideApproval, Disclose, DiscloseOwn, DisclosureFailed, Escrow, FindQuery,
+    NewAgentCa, ProposeMassRecovery, RequestApproval, UnsealedBy,
 };
 
 /// What an audit record says beside who, when and how it ended.
@@ -171,12 +171,7 @@ impl Facts {
             | CommandBody::RequestExemption(_)
             | CommandBody::DecideExemption(_)
             | CommandBody::NoteTotal(_) => Self::of_compliance(body),
-            CommandBody::DiscloseOwn(own) => Self {
-                protector: Some(own.protector),
-                reason: Some(own.reason.clone()),
-                detail: words(AuditRecord::SELF_SERVICE.to_owned()),
-                ..Self::default()
-            },
+            CommandBody::DiscloseOwn(own) => Self::of_self_service(own),
             CommandBody::ImportKeys(_)
             | CommandBody::JoinDevice { .. }
             | CommandBody::UnjoinDevice { .. } => Self::of_import(body),
@@ -283,6 +278,15 @@ impl Facts {
             volume: Some(escrow.volume),
             protector: Some(escrow.protector),
             detail: words(format!("expected version {}", escrow.expected_version)),
+            ..Self::default()
+        }
+    }
+
+    fn of_self_service(own: &DiscloseOwn) -> Self {
+        Self {
+            protector: Some(own.protector),
+            reason: Some(own.reason.clone()),
+            detail: words(AuditRecord::SELF_SERVICE.to_owned()),
             ..Self::default()
         }
     }

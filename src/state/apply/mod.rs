@@ -199,7 +199,12 @@ impl<'a, S: Store> Batch<'a, S> {
         if !knows_devices_by_batch(&command.body) {
             self.write_devices()?;
         }
-        match &command.body {
+        self.dispatch(context)
+    }
+
+    /// Calls the rule for the command's body.
+    fn dispatch(&mut self, context: &Context<'_>) -> Ruled<Accepted> {
+        match &context.command.body {
             CommandBody::Bootstrap(bootstrap) => self.bootstrap(context, bootstrap),
             CommandBody::Escrow(escrow) => self.escrow(context, escrow),
             CommandBody::ReportCompliance(report) => self.report(context, report),

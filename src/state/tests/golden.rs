@@ -426,10 +426,7 @@ fn records(rig: &Rig) -> String {
 #[test]
 fn what_is_written_has_not_changed() {
     let written = written();
-    for (n, (new, old)) in written.lines().zip(GOLDEN.lines()).enumerate() {
-        assert_eq!(new, old, "line {}", n + 1);
-    }
-    assert_eq!(written.lines().count(), GOLDEN.lines().count());
+    assert!(written == GOLDEN, "this is written now:\n{written}");
 }
 
 #[test]

@@ -107,7 +107,9 @@ fn an_approval_is_for_its_requester_and_its_key_in_its_version_alone() {
     let unknown = rig.refuse(operator(HUGO), disclose_by(4, number + 1));
     assert_eq!(unknown, Rejection::UnknownApproval(approval_id(number + 1)));
     // The device has made a new key of the same id meanwhile.
-    rig.escrow(escrow_of(2, 1, 4, 1, 2));
+    let (escrow, certificate) =
+        (escrow_of(2, 1, 4, 1, 2), crate::state::tests::enrolment::given(1));
+    rig.send_with(agent(2), certificate, 999_998, CommandBody::Escrow(escrow)).outcome.unwrap();
     assert_eq!(rig.refuse(operator(HUGO), disclose_by(4, number)), mismatch);
     let CommandBody::Disclose(newest) = disclose_by(4, number) else { unreachable!() };
     let first = Disclose { version: version(1), ..newest };
