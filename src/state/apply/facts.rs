@@ -111,7 +111,6 @@ impl Facts {
     }
 
     /// What a command's body says, for a command that was refused or that needs no more than that.
-    #[expect(clippy::too_many_lines, reason = "one arm for each command")]
     pub(super) fn of_body(body: &CommandBody) -> Self {
         match body {
             CommandBody::Escrow(escrow) => Self::of_escrow(escrow),

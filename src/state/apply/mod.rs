@@ -188,7 +188,6 @@ impl<'a, S: Store> Batch<'a, S> {
     }
 
     /// The rule of each command. A rule makes all its checks before its first change.
-    #[expect(clippy::too_many_lines, reason = "one arm for each command")]
     fn rule(&mut self, context: &Context<'_>) -> Ruled<Accepted> {
         let command = context.command;
         let early = matches!(command.body, CommandBody::Bootstrap(_) | CommandBody::Refusals(_));
