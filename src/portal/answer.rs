@@ -16,9 +16,9 @@ use crate::client::{ErrorKind, Refusal};
 use crate::domain::{Actor, FieldError};
 
 use super::Portal;
-use super::failover::Retry;
 use super::frame::Frame;
 use super::person::Person;
+use super::words::Words;
 
 /// How long a browser keeps the style and the script, which a newer server may have changed.
 const ASSETS: HeaderValue = HeaderValue::from_static("public, max-age=600");
@@ -38,6 +38,19 @@ pub(super) enum Next {
     Stale(String),
     /// To send the same request again, to another server if there is one.
     Retry(Box<Retry>),
+}
+
+/// A failed request, in the form in which the retry page sends it again.
+#[derive(Debug, Clone)]
+pub(super) struct Retry {
+    /// Path and query.
+    pub(super) target: String,
+    /// The submitted form; `None` for a GET request.
+    pub(super) fields: Option<Vec<(String, String)>>,
+    /// Language tag and texts of the page.
+    pub(super) language: &'static (&'static str, Words),
+    /// Whether the page links to the reports, which need no majority.
+    pub(super) links_reports: bool,
 }
 
 /// What went wrong. [`super::around::each`] makes a page or JSON of it.

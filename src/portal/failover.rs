@@ -21,11 +21,11 @@ use tokio::time::Instant;
 use crate::service::ServiceError;
 
 use super::Portal;
-use super::answer::{Failure, Next};
+use super::answer::{Failure, Next, Retry};
 use super::login::Empty;
 use super::person::Sent;
 use super::place::ViaProxy;
-use super::words::{Words, english, words};
+use super::words::{english, words};
 
 /// Path of the health check.
 pub(super) const HEALTH_PATH: &str = "/healthz";
@@ -33,19 +33,6 @@ pub(super) const HEALTH_PATH: &str = "/healthz";
 const PAUSE_DURATION: Duration = Duration::from_millis(2500);
 /// Interval of the probes that run while a request is pending.
 const WATCHDOG_INTERVAL: Duration = Duration::from_millis(250);
-
-/// A failed request, in the form in which the retry page sends it again.
-#[derive(Debug, Clone)]
-pub(super) struct Retry {
-    /// Path and query.
-    pub(super) target: String,
-    /// The submitted form; `None` for a GET request.
-    pub(super) fields: Option<Vec<(String, String)>>,
-    /// Language tag and texts of the page.
-    pub(super) language: &'static (&'static str, Words),
-    /// Whether the page links to the reports, which need no majority.
-    pub(super) links_reports: bool,
-}
 
 /// Middleware that aborts a request if this server falls behind the cluster, and turns a 503 into
 /// the retry page.

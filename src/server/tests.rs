@@ -47,11 +47,12 @@ use crate::tls::{Connector, Identity, client_config};
 
 const SECOND: Duration = Duration::from_secs(1);
 /// The services of the public API.
-const SERVICES: [&str; 13] = [
+const SERVICES: [&str; 14] = [
     "holdfast.v1.AdminService",
     "holdfast.v1.AuditService",
     "holdfast.v1.BackupService",
     "holdfast.v1.CertificateService",
+    "holdfast.v1.ChangeService",
     "holdfast.v1.ClusterService",
     "holdfast.v1.ComplianceService",
     "holdfast.v1.DisclosureService",

@@ -203,7 +203,8 @@ fn what_is_written_of_enrolment_has_not_changed_and_can_be_read() {
     is_written_as_before(&mut rig, &enrolment_history(), ENROLMENT);
     assert_eq!(query::tokens(rig.store(), None, 9).unwrap().len(), 3);
     assert_eq!(rig.machine.heads().enrolled, 2);
-    assert_eq!(rig.machine.heads().enrolled_again, 1);
+    // A second token, and a renewal with a certificate that the enrolment does not list.
+    assert_eq!(rig.machine.heads().enrolled_again, 2);
 }
 
 /// Groups of devices, grants for them, and imports; some are refused.
@@ -371,10 +372,11 @@ fn what_is_written_of_keys_from_other_systems_has_not_changed_and_can_be_read() 
     let bodies = super::import::history().into_iter().zip(1..);
     let history = bodies.map(|((actor, body), id)| command(actor, id, body));
     is_written_as_before(&mut rig, &history.collect::<Vec<_>>(), IMPORTS);
-    assert_eq!(
-        query::key_history(rig.store(), device(1), None, None, 9, &Reach::ALL).unwrap().len(),
-        2
-    );
+    // The join was reverted, so each device has one key.
+    for id in [device(1), DeviceId::of_name("pc-1")] {
+        let keys = query::key_history(rig.store(), id, None, None, 9, &Reach::ALL).unwrap();
+        assert_eq!(keys.len(), 1);
+    }
 }
 
 #[test]
