@@ -258,7 +258,9 @@ impl Rig {
         }
         self.wait_for_health(&address_of(2), "503").await;
         let url = &self.url;
-        join_all(self.browsers.iter().map(|(front, browser)| async move {
+        // The browser without a proxy goes last: it makes the only running server pause its portal,
+        // and the proxies would then find no server at all.
+        for (front, browser) in self.browsers.iter().rev() {
             // The retry page gives up, keeps the form, and leads to the reports.
             browser.click(".ask button").await;
             browser.see("#retrying:not([hidden])").await;
@@ -269,8 +271,7 @@ impl Rig {
                 browser.click("a[href*='stale=yes']").await;
                 browser.see(".report").await;
             }
-        }))
-        .await;
+        }
     }
 }
 
