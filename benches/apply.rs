@@ -10,11 +10,11 @@ use std::time::{Duration, Instant};
 
 use bytes::Bytes;
 use criterion::{Criterion, Throughput, criterion_group, criterion_main};
-use holdfast::domain::{
+use holdfast_core::domain::{
     Actor, ClusterId, DeviceId, DisclosurePolicy, Epoch, KeyVersion, ProtectorId, ProtectorKind,
     RequestId, Sealed, Text, Timestamp, User, VolumeId, VolumeKind,
 };
-use holdfast::state::{
+use holdfast_state::{
     Bootstrap, Command, CommandBody, Entry, EpochRecord, Escrow, Machine, MemoryStore, Position,
     Signer, Wrapped, codec,
 };
@@ -34,7 +34,7 @@ fn entry(index: u64, actor: Actor, body: CommandBody) -> (Position, Entry) {
     (Position { term: 1, index }, Entry::Command(codec::encode_command(&command)))
 }
 
-fn bootstrap() -> Result<(Position, Entry), holdfast::domain::FieldError> {
+fn bootstrap() -> Result<(Position, Entry), holdfast_core::domain::FieldError> {
     let body = CommandBody::Bootstrap(Bootstrap {
         disclosure_policy: DisclosurePolicy::default(),
         version: Default::default(),
@@ -54,7 +54,7 @@ fn bootstrap() -> Result<(Position, Entry), holdfast::domain::FieldError> {
 }
 
 /// The escrow at a log index. The key id is spread like a random one.
-fn escrow(index: u64) -> Result<(Position, Entry), holdfast::domain::FieldError> {
+fn escrow(index: u64) -> Result<(Position, Entry), holdfast_core::domain::FieldError> {
     let number = u128::from(index);
     let device = DeviceId::from_bytes((number % DEVICES).to_be_bytes());
     let spread = number.wrapping_mul(0x9e37_79b9_7f4a_7c15_f39c_c060_5ced_c835);

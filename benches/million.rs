@@ -18,9 +18,9 @@ use std::time::{Duration, Instant};
 
 use anyhow::{Context as _, Result, ensure};
 use clap::Parser as _;
-use holdfast::cli::local_cluster::{LocalCluster, LocalOptions};
-use holdfast::client::Client;
-use holdfast::domain::{DeviceId, OperatorName, Role};
+use holdfast_client::Client;
+use holdfast_core::domain::{DeviceId, OperatorName, Role};
+use holdfast_devtools::local_cluster::{LocalCluster, LocalOptions};
 use serde_json::Value;
 use tokio::process::Command;
 use uuid::Uuid;

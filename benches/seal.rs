@@ -6,16 +6,16 @@
 use std::hint::black_box;
 
 use criterion::{Criterion, criterion_group, criterion_main};
-use holdfast::cli::pki::{CaKind, Pki, Subject};
-use holdfast::clock::{Clock as _, SystemClock};
-use holdfast::crypto::{
+use holdfast_cli::pki::{CaKind, Pki, Subject};
+use holdfast_core::clock::{Clock as _, SystemClock};
+use holdfast_core::crypto::{
     Binding, EscrowPublicKey, Part, PrivateKey, ReceiptFacts, StatementVerifier, open, seal,
     system_rng,
 };
-use holdfast::domain::{
+use holdfast_core::domain::{
     ClusterId, DeviceId, Epoch, KeyVersion, NodeId, ProtectorId, ProtectorKind, Timestamp, VolumeId,
 };
-use holdfast::tls::Identity;
+use holdfast_core::tls::Identity;
 
 const CLUSTER: ClusterId = ClusterId::from_bytes([1; 16]);
 const PASSWORD: &[u8] = b"471207-278498-422125-177177-561902-537405-468006-693451";

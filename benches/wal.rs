@@ -9,9 +9,9 @@ use std::sync::mpsc;
 
 use bytes::Bytes;
 use criterion::{BenchmarkId, Criterion, Throughput, criterion_group, criterion_main};
-use holdfast::fs::StdFs;
-use holdfast::state::Position;
-use holdfast::storage::wal::{LogEntry, Payload, Wal, WalOptions};
+use holdfast_core::fs::StdFs;
+use holdfast_replication::storage::wal::{LogEntry, Payload, Wal, WalOptions};
+use holdfast_state::Position;
 
 /// Bytes of an entry: about those of an escrow.
 const ENTRY: usize = 600;
@@ -51,7 +51,7 @@ fn append(c: &mut Criterion) {
 }
 
 /// Asks for something and waits until it is durable.
-fn write<E>(ask: impl FnOnce(holdfast::storage::wal::Done) -> Result<(), E>) -> bool {
+fn write<E>(ask: impl FnOnce(holdfast_replication::storage::wal::Done) -> Result<(), E>) -> bool {
     let (sender, receiver) = mpsc::channel();
     let asked = ask(Box::new(move |result| sender.send(result.is_ok()).unwrap_or_default()));
     asked.is_ok() && receiver.recv() == Ok(true)

@@ -6,9 +6,9 @@
 
 #[cfg(windows)]
 #[tokio::main(flavor = "current_thread")]
-async fn main() -> Result<(), holdfast::agent::VolumeError> {
-    use holdfast::agent::bitlocker::{BitLocker, BitLockerOptions, Wmi};
-    use holdfast::agent::volume::VolumeProvider as _;
+async fn main() -> Result<(), holdfast_agent::VolumeError> {
+    use holdfast_agent::bitlocker::{BitLocker, BitLockerOptions, Wmi};
+    use holdfast_agent::volume::VolumeProvider as _;
 
     let provider = BitLocker::new(Wmi::default(), BitLockerOptions::default());
     for volume in provider.discover().await? {

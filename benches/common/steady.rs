@@ -3,9 +3,9 @@
 use std::time::{Duration, Instant};
 
 use anyhow::{Context as _, Result};
-use holdfast::client::{Client, NewEscrow};
-use holdfast::crypto::system_rng;
-use holdfast::domain::{
+use holdfast_client::{Client, NewEscrow};
+use holdfast_core::crypto::system_rng;
+use holdfast_core::domain::{
     DeviceId, KeyVersion, ProtectorId, ProtectorKind, RecoveryKey, Text, User, VolumeId, VolumeKind,
 };
 use tokio::task::JoinSet;

@@ -5,8 +5,8 @@ use std::sync::atomic::{AtomicU64, Ordering};
 use std::time::Duration;
 
 use anyhow::{Context as _, Result};
-use holdfast::client::Client;
-use holdfast::domain::DeviceId;
+use holdfast_client::Client;
+use holdfast_core::domain::DeviceId;
 use holdfast_proto::v1;
 use tokio::task::JoinSet;
 use tokio::time::interval;

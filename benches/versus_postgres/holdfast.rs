@@ -7,19 +7,19 @@ use std::time::{Duration, Instant};
 
 use anyhow::{Context as _, Result, bail};
 use futures::{StreamExt as _, TryStreamExt as _, stream};
-use holdfast::cli::local_cluster::{LocalCluster, LocalOptions};
-use holdfast::client::Client;
-use holdfast::clock::{Clock as _, SystemClock};
-use holdfast::domain::{
+use holdfast_client::Client;
+use holdfast_core::clock::{Clock as _, SystemClock};
+use holdfast_core::domain::{
     Actor, CipherStrength, DeviceId, EncryptionState, OperatorName, RequestId, Role, Text,
     UnlockMethod, User, VolumeCompliance, VolumeId, VolumeKind,
 };
-use holdfast::fs::StdFs;
-use holdfast::raft::Node;
-use holdfast::server::config::Sources;
-use holdfast::server::{Credentials, Listeners, Server};
-use holdfast::state::{Command, CommandBody, ReportCompliance, StateVersion};
+use holdfast_core::fs::StdFs;
+use holdfast_devtools::local_cluster::{LocalCluster, LocalOptions};
 use holdfast_proto::v1;
+use holdfast_replication::raft::Node;
+use holdfast_server::config::Sources;
+use holdfast_server::{Credentials, Listeners, Server};
+use holdfast_state::{Command, CommandBody, ReportCompliance, StateVersion};
 use tempfile::TempDir;
 use uuid::Uuid;
 

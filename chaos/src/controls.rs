@@ -1,4 +1,4 @@
-//! Does it see anything? Each planted bug of the product (`holdfast::planted`) under the harness that is to catch it, and the
+//! Does it see anything? Each planted bug of the product (`holdfast_core::planted`) under the harness that is to catch it, and the
 //! same faults without the bug, which must be green.
 
 mod build;
@@ -11,7 +11,7 @@ use std::process::Command;
 use std::sync::Mutex;
 
 use anyhow::Context as _;
-use holdfast::planted::Plant;
+use holdfast_core::planted::Plant;
 use serde::Serialize;
 
 use crate::check::{self, Judgement};

@@ -9,12 +9,12 @@ use std::time::Duration;
 
 use anyhow::Context as _;
 use clap::Parser;
-use holdfast::planted::Plant;
 use holdfast_chaos::controls::{self, Outcome};
 use holdfast_chaos::fault::{CATALOGUE, chosen, delay_packets, lacks, lacks_hosts, lacks_plain};
 use holdfast_chaos::run::{Ended, Options, fresh_out, program, run};
 use holdfast_chaos::simulate::{SimulateArgs, simulate};
 use holdfast_chaos::{check, report};
+use holdfast_core::planted::Plant;
 
 /// Fault injection against real Holdfast servers
 #[derive(Debug, Parser)]

@@ -3,7 +3,7 @@
 use std::sync::Arc;
 use std::time::Duration;
 
-use holdfast::client::Client;
+use holdfast_client::Client;
 use tokio::task::JoinSet;
 
 use crate::env::{Server, World};

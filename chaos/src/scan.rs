@@ -7,7 +7,7 @@ use std::path::Path;
 use anyhow::Context as _;
 use base64::Engine as _;
 use base64::engine::general_purpose::STANDARD_NO_PAD;
-use holdfast::domain::{ProtectorKind, RecoveryKey};
+use holdfast_core::domain::{ProtectorKind, RecoveryKey};
 
 use crate::env::files;
 use crate::history::{Call, Event};

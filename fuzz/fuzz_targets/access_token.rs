@@ -2,5 +2,5 @@
 #![no_main]
 
 libfuzzer_sys::fuzz_target!(|bytes: &[u8]| {
-    holdfast::fuzzing::access_token(bytes);
+    holdfast_server::fuzzing::run("access_token", bytes);
 });

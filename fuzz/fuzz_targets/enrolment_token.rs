@@ -2,5 +2,5 @@
 #![no_main]
 
 libfuzzer_sys::fuzz_target!(|bytes: &[u8]| {
-    holdfast::fuzzing::enrolment_token(bytes);
+    holdfast_server::fuzzing::run("enrolment_token", bytes);
 });

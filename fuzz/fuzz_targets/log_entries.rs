@@ -2,5 +2,5 @@
 #![no_main]
 
 libfuzzer_sys::fuzz_target!(|bytes: &[u8]| {
-    holdfast::fuzzing::log_entries(bytes);
+    holdfast_server::fuzzing::run("log_entries", bytes);
 });

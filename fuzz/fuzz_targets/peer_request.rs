@@ -2,5 +2,5 @@
 #![no_main]
 
 libfuzzer_sys::fuzz_target!(|bytes: &[u8]| {
-    holdfast::fuzzing::peer_request(bytes);
+    holdfast_server::fuzzing::run("peer_request", bytes);
 });

@@ -2,5 +2,5 @@
 #![no_main]
 
 libfuzzer_sys::fuzz_target!(|bytes: &[u8]| {
-    holdfast::fuzzing::provider(bytes);
+    holdfast_server::fuzzing::run("provider", bytes);
 });

@@ -2,5 +2,5 @@
 #![no_main]
 
 libfuzzer_sys::fuzz_target!(|bytes: &[u8]| {
-    holdfast::fuzzing::rpc_recovery(bytes);
+    holdfast_server::fuzzing::run("rpc_recovery", bytes);
 });

@@ -2,5 +2,5 @@
 #![no_main]
 
 libfuzzer_sys::fuzz_target!(|bytes: &[u8]| {
-    holdfast::fuzzing::server_answer(bytes);
+    holdfast_server::fuzzing::run("server_answer", bytes);
 });

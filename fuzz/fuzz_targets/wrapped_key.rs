@@ -2,5 +2,5 @@
 #![no_main]
 
 libfuzzer_sys::fuzz_target!(|bytes: &[u8]| {
-    holdfast::fuzzing::wrapped_key(bytes);
+    holdfast_server::fuzzing::run("wrapped_key", bytes);
 });

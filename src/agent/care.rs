@@ -5,14 +5,14 @@ use std::collections::BTreeMap;
 use std::io;
 use std::path::{Path, PathBuf};
 
+use holdfast_core::domain::{VolumeId, limits};
+use holdfast_core::fs::{FileSystem as _, StdFs};
 use parking_lot::Mutex;
 use serde::{Deserialize, Serialize};
 
 use super::ledger::Ledger;
 use super::platform;
 use super::volume::Volume;
-use crate::domain::{VolumeId, limits};
-use crate::fs::{FileSystem as _, StdFs};
 
 const FORMAT: &str = "holdfast agent care v1";
 
@@ -141,8 +141,8 @@ impl Care {
 #[cfg(test)]
 mod tests {
     use super::*;
-    use crate::agent::ledger::VolumeRecord;
-    use crate::agent::volume::VolumeState;
+    use crate::ledger::VolumeRecord;
+    use crate::volume::VolumeState;
 
     #[test]
     fn a_file_stays_in_care_over_a_start_and_a_device_without_a_lasting_name_does_not() {

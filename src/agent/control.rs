@@ -9,6 +9,8 @@ use std::path::Path;
 use std::sync::Arc;
 use std::time::Duration;
 
+use holdfast_client::console::{CliError, Exit};
+use holdfast_core::crypto::Secret;
 use serde::{Deserialize, Serialize};
 use tokio::io::{AsyncReadExt, AsyncWriteExt};
 use tokio::sync::{Semaphore, mpsc, oneshot};
@@ -20,8 +22,6 @@ use super::keeper::Given;
 use super::platform::{self, Listener, Stream};
 use super::status::Status;
 use super::volume::{UNLOCK_SECRET_BYTES, UnlockOrigin, UnlockSecret};
-use crate::console::{CliError, Exit};
-use crate::crypto::Secret;
 
 /// Largest order, in bytes.
 const ORDER_BYTES: usize = 16 * 1024;
@@ -176,7 +176,7 @@ async fn write_frame(stream: &mut (impl AsyncWriteExt + Unpin), bytes: &[u8]) ->
     stream.flush().await
 }
 
-#[cfg(all(test, feature = "server"))]
+#[cfg(test)]
 #[allow(
     clippy::unwrap_used,
     clippy::panic,

@@ -4,21 +4,21 @@
 //! will never take them. What is no verdict on the bytes (no server, no certificate, a receipt that doesn't verify) leaves
 //! the entry where it is.
 
-#[cfg(all(test, feature = "server"))]
+#[cfg(test)]
 mod tests;
 
 use std::future::Future;
 use std::time::Duration;
 
+use holdfast_client::{
+    Client, ClientError, ErrorKind, NewEscrow, Receipt, SealedEscrow, with_causes,
+};
+use holdfast_core::crypto::Secret;
+use holdfast_core::domain::{FieldError, KeyVersion, ProtectorId, RecoveryKey, VolumeId};
 use holdfast_proto::v1;
 
 use super::spool::{Spool, SpoolError, SpooledEscrow};
 use super::volume::KeyName;
-use crate::client::{
-    Client, ClientError, ErrorKind, NewEscrow, Receipt, SealedEscrow, with_causes,
-};
-use crate::crypto::Secret;
-use crate::domain::{FieldError, KeyVersion, ProtectorId, RecoveryKey, VolumeId};
 
 /// Reasons that are a verdict on the bytes: no repetition of them can end otherwise.
 const FOR_GOOD: [&str; 4] =

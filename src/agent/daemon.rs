@@ -6,6 +6,8 @@
 use std::sync::Arc;
 use std::time::Duration;
 
+use holdfast_client::console::{CliError, Done, Exit};
+use holdfast_core::clock::{Clock as _, SystemClock};
 use parking_lot::Mutex;
 use rand::Rng as _;
 use tokio::sync::mpsc;
@@ -18,8 +20,6 @@ use super::engine::{Agent, Rest, SharedStatus};
 use super::pace::Pace;
 use super::platform::{self, Stop, notify};
 use super::status::Status;
-use crate::clock::{Clock as _, SystemClock};
-use crate::console::{CliError, Done, Exit};
 
 /// Orders that may wait.
 const ORDERS: usize = 8;
@@ -214,15 +214,15 @@ fn why_away(obstacle: &Obstacle) -> String {
     }
 }
 
-#[cfg(all(test, feature = "server"))]
+#[cfg(test)]
 #[allow(clippy::unwrap_used, reason = "a test that can't go on has failed")]
 mod tests {
+    use holdfast_client::ErrorKind;
+    use holdfast_core::domain::DeviceId;
     use uuid::Uuid;
 
     use super::*;
-    use crate::agent::config::tests::config;
-    use crate::client::ErrorKind;
-    use crate::domain::DeviceId;
+    use crate::config::tests::config;
 
     const REPORT: Duration = Duration::from_secs(5400);
 

@@ -7,9 +7,10 @@ use std::collections::BTreeMap;
 use std::fmt;
 use std::path::{Path, PathBuf};
 
+use holdfast_core::domain::VolumeId;
+
 use super::ledger::VolumeRecord;
 use super::volume::{Standing, Volume, VolumeState};
-use crate::domain::VolumeId;
 
 /// A volume that another one has the id of.
 #[derive(Debug, Clone, PartialEq, Eq)]
@@ -92,9 +93,9 @@ pub(super) fn fault(duplicates: &[Duplicate]) -> Option<String> {
 #[cfg(test)]
 mod tests {
     use super::*;
-    use crate::agent::ledger::ProofRecord;
-    use crate::agent::volume::{KeyName, Protector, ProtectorType};
-    use crate::domain::{KeyVersion, ProtectorId};
+    use crate::ledger::ProofRecord;
+    use crate::volume::{KeyName, Protector, ProtectorType};
+    use holdfast_core::domain::{KeyVersion, ProtectorId};
 
     const ID: VolumeId = VolumeId::from_bytes([7; 16]);
 

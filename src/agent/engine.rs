@@ -11,6 +11,12 @@ use std::path::{Path, PathBuf};
 use std::sync::Arc;
 use std::time::Duration;
 
+use holdfast_client::console::{CliError, Exit};
+use holdfast_client::wire;
+use holdfast_core::clock::{Clock as _, SystemClock};
+use holdfast_core::domain::{User, VolumeId};
+use holdfast_core::fs::StdFs;
+use holdfast_core::fs::private::create_private_dir;
 use parking_lot::Mutex;
 
 use super::VolumeError;
@@ -27,12 +33,6 @@ use super::servers::Link;
 use super::spool::{Spool, SpoolError, SpooledEscrow};
 use super::status::{SpoolStatus, SpooledKey, Standing, Status, VolumeStatus};
 use super::volume::{Volume, VolumeProvider as _};
-use crate::client::wire;
-use crate::clock::{Clock as _, SystemClock};
-use crate::console::{CliError, Exit};
-use crate::domain::{User, VolumeId};
-use crate::fs::StdFs;
-use crate::fs::private::create_private_dir;
 
 pub(super) use order::Order;
 

@@ -10,18 +10,19 @@
 use std::io;
 use std::path::{Path, PathBuf};
 
+use holdfast_client::console::time;
+use holdfast_client::{
+    Client, ClientError, DEVICE_ID_SHARED, IdentityFiles, NewCertificate, with_causes,
+};
+use holdfast_core::crypto::{CryptoError, DeviceKey, EnrolmentToken, certificate_pem};
+use holdfast_core::domain::{Actor, ClusterId, DeviceId, FieldError, Fingerprint, Timestamp};
+use holdfast_core::fs::private::{create_private_dir, read_private, replace_private};
+use holdfast_core::fs::text::read_private_text;
+use holdfast_core::tls::Identity;
+
 use super::config::Config;
 use super::machine::Machine;
 use super::platform;
-use crate::client::{
-    Client, ClientError, DEVICE_ID_SHARED, IdentityFiles, NewCertificate, with_causes,
-};
-use crate::console::time;
-use crate::crypto::{CryptoError, DeviceKey, EnrolmentToken, certificate_pem};
-use crate::domain::{Actor, ClusterId, DeviceId, FieldError, Fingerprint, Timestamp};
-use crate::fs::private::{create_private_dir, read_private, replace_private};
-use crate::fs::text::read_private_text;
-use crate::tls::Identity;
 
 /// Largest file with a key or a token, in bytes.
 const FILE_BYTES: u64 = 64 * 1024;
@@ -102,7 +103,7 @@ fn hint(error: &ClientError) -> &'static str {
 }
 
 /// What is to be done about a certificate that has ended at this time.
-pub(in crate::agent) fn has_ended(at: Timestamp) -> String {
+pub(crate) fn has_ended(at: Timestamp) -> String {
     format!(
         "it expired at {} by this machine's clock: if that is right, enrol again (holdfast-agent enrol)",
         time(at.as_millis())
@@ -123,7 +124,7 @@ pub struct Certificate {
 }
 
 /// The file with key and certificate.
-pub(in crate::agent) fn identity_path(state_dir: &Path) -> PathBuf {
+pub(crate) fn identity_path(state_dir: &Path) -> PathBuf {
     state_dir.join("identity.pem")
 }
 
@@ -166,18 +167,18 @@ pub fn certificate(
 }
 
 /// The files of the device's certificate, for a client.
-pub(in crate::agent) fn identity_files(config: &Config) -> IdentityFiles {
+pub(crate) fn identity_files(config: &Config) -> IdentityFiles {
     let path = identity_path(&config.state_dir);
     IdentityFiles { cert: path.clone(), key: path }
 }
 
 /// The cluster that the certificate is of. `None` if there is none that can be read.
-pub(in crate::agent) fn cluster(config: &Config) -> Option<ClusterId> {
+pub fn cluster(config: &Config) -> Option<ClusterId> {
     named(config).map(|(cluster, _)| cluster)
 }
 
 /// The device that the certificate is of. `None` if there is none that can be read.
-pub(in crate::agent) fn certified(config: &Config) -> Option<DeviceId> {
+pub(crate) fn certified(config: &Config) -> Option<DeviceId> {
     match named(config)? {
         (_, Actor::Agent(device)) => Some(device),
         (_, Actor::Node(_) | Actor::Operator(_) | Actor::Oidc(_)) => None,
@@ -243,7 +244,7 @@ pub async fn renew(
 ///
 /// # Errors
 /// If it has no other, no server answers, or the certificate can't be kept: then the old one stays in use.
-pub(in crate::agent) async fn leave_shared_id(
+pub(crate) async fn leave_shared_id(
     config: &Config,
     client: &Client,
     machine: &Machine,
@@ -259,7 +260,7 @@ pub(in crate::agent) async fn leave_shared_id(
 }
 
 /// Puts a certificate in the place of the one that it was got by, and keeps that one.
-pub(in crate::agent) fn succeed(
+pub(crate) fn succeed(
     config: &Config,
     old: &Certificate,
     key: &DeviceKey,
@@ -279,7 +280,7 @@ pub(in crate::agent) fn succeed(
 ///
 /// # Errors
 /// If they can't be read or written.
-pub(in crate::agent) fn fall_back(config: &Config, now: Timestamp) -> io::Result<bool> {
+pub(crate) fn fall_back(config: &Config, now: Timestamp) -> io::Result<bool> {
     let (path, previous) = (identity_path(&config.state_dir), previous_path(&config.state_dir));
     if !Identity::load(&previous, &previous).is_ok_and(|known| now < known.leaf().not_after) {
         return Ok(false);

@@ -6,12 +6,11 @@
 use std::io;
 use std::path::{Path, PathBuf};
 
+use holdfast_client::EscrowEpoch;
+use holdfast_core::domain::{ClusterId, Epoch};
+use holdfast_core::fs::{FileSystem as _, StdFs};
 use parking_lot::Mutex;
 use serde::{Deserialize, Serialize};
-
-use crate::client::EscrowEpoch;
-use crate::domain::{ClusterId, Epoch};
-use crate::fs::{FileSystem as _, StdFs};
 
 const FORMAT: &str = "holdfast agent escrow key v1";
 
@@ -79,7 +78,7 @@ fn write(file: &Path, named: EscrowEpoch) -> io::Result<()> {
     StdFs.write_atomically(file, &text)
 }
 
-#[cfg(all(test, feature = "server"))]
+#[cfg(test)]
 mod tests {
     use super::*;
 
@@ -111,7 +110,7 @@ mod tests {
         newest.keep(epoch(3));
         let good = std::fs::read_to_string(&newest.file).unwrap();
         for bad in ["", "{", &good.replace("v1", "v2"), &good.replace("3", "-3")] {
-            crate::agent::config::tests::write(&newest.file, bad);
+            crate::config::tests::write(&newest.file, bad);
             let again = NewestEpoch::open(dir.path());
             assert_eq!(again.of(CLUSTER), epoch(0), "{bad}");
             again.keep(epoch(1));

@@ -3,7 +3,7 @@
 use std::path::PathBuf;
 use std::time::Duration;
 
-use crate::domain::ProtectorId;
+use holdfast_core::domain::ProtectorId;
 
 use super::bitlocker::Fault;
 use super::volume::{Obstacle, Unsupported};

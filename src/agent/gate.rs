@@ -16,11 +16,12 @@
 //!   very key is escrowed again.
 //! - Sealed bytes that wait are delivered before another key is made: the servers may have them already.
 
-#[cfg(all(test, feature = "server"))]
+#[cfg(test)]
 mod tests;
 
+use holdfast_core::domain::KeyVersion;
+
 use super::volume::KeyName;
-use crate::domain::KeyVersion;
 
 /// How far the volume is.
 #[derive(Debug, Clone, PartialEq, Eq)]

@@ -9,13 +9,19 @@ mod orders;
 mod secrets;
 mod status;
 mod steps;
-#[cfg(all(test, feature = "server"))]
+#[cfg(test)]
 mod tests;
 use std::collections::{BTreeMap, BTreeSet};
 use std::io;
 use std::path::Path;
 use std::sync::Arc;
 use std::time::Duration;
+
+use holdfast_client::{ClientError, with_causes};
+use holdfast_core::clock::SharedClock;
+use holdfast_core::domain::{
+    DeviceId, KeyVersion, ProtectorId, ProtectorKind, RecoveryKey, Text, User, VolumeId,
+};
 
 use self::encrypting::Encryptions;
 use super::VolumeError;
@@ -24,11 +30,6 @@ use super::gate::Step;
 use super::ledger::{Cause, Ledger, VolumeRecord};
 use super::spool::{Spool, SpoolError};
 use super::volume::{KeyName, Proof, Volume, VolumeProvider};
-use crate::client::{ClientError, with_causes};
-use crate::clock::SharedClock;
-use crate::domain::{
-    DeviceId, KeyVersion, ProtectorId, ProtectorKind, RecoveryKey, Text, User, VolumeId,
-};
 
 pub use secrets::{Admin, DayToDay, Given, KeptKey, Unlocks, Ways};
 pub use status::{VolumeReport, Waiting};

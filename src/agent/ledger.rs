@@ -7,11 +7,11 @@ use std::collections::BTreeMap;
 use std::io;
 use std::path::{Path, PathBuf};
 
+use holdfast_core::domain::{KeyVersion, ProtectorId, Timestamp, VolumeId};
+use holdfast_core::fs::Fs;
 use serde::{Deserialize, Serialize};
 
 use super::volume::KeyName;
-use crate::domain::{KeyVersion, ProtectorId, Timestamp, VolumeId};
-use crate::fs::Fs;
 
 const FORMAT: &str = "holdfast agent volume v1";
 const SUFFIX: &str = ".json";
@@ -187,7 +187,7 @@ impl Ledger {
     pub fn open(fs: impl Into<Fs>, dir: &Path) -> io::Result<Self> {
         let fs = fs.into();
         fs.create_dir_all(dir)?;
-        fs.sync_dir(crate::fs::parent(dir))?;
+        fs.sync_dir(holdfast_core::fs::parent(dir))?;
         let mut records = BTreeMap::new();
         for name in fs.read_dir(dir)? {
             let path = dir.join(&name);
@@ -254,12 +254,12 @@ fn read(fs: &Fs, path: &Path, volume: VolumeId) -> io::Result<VolumeRecord> {
     Ok(record)
 }
 
-#[cfg(all(test, feature = "server"))]
+#[cfg(test)]
 mod tests {
     use super::*;
-    use crate::agent::testing::{NOW, dir, disk, volume};
-    use crate::fs::FileSystem as _;
-    use crate::fs::sim::Survivors;
+    use crate::testing::{NOW, dir, disk, volume};
+    use holdfast_core::fs::FileSystem as _;
+    use holdfast_core::fs::sim::Survivors;
 
     fn record() -> VolumeRecord {
         let mut record = VolumeRecord::new(volume(1), Path::new("/dev/vdb"));

@@ -10,6 +10,8 @@
 use std::io;
 use std::path::{Path, PathBuf};
 
+use holdfast_core::domain::{DeviceId, Text, limits};
+use holdfast_core::fs::private::replace_private;
 use serde::{Deserialize, Serialize};
 use sha2::{Digest as _, Sha256};
 use uuid::Uuid;
@@ -17,8 +19,6 @@ use uuid::Uuid;
 use super::config::Config;
 use super::enrolment::{EnrolmentError, certified};
 use super::keeper::Device;
-use crate::domain::{DeviceId, Text, limits};
-use crate::fs::private::replace_private;
 
 const FORMAT: &str = "holdfast agent device v1";
 
@@ -172,7 +172,7 @@ impl Machine {
     ///
     /// # Errors
     /// [`EnrolmentError::Shared`] if it has none.
-    pub(in crate::agent) fn apart(&self) -> Result<Self, EnrolmentError> {
+    pub(crate) fn apart(&self) -> Result<Self, EnrolmentError> {
         let own = self.instead.ok_or(EnrolmentError::Shared(self.device))?;
         Ok(Self { device: own, instead: None, ..*self })
     }
@@ -272,13 +272,13 @@ fn text(name: Option<&String>) -> Text {
     Text::name("name", kept).unwrap_or_default()
 }
 
-#[cfg(all(test, feature = "server"))]
+#[cfg(test)]
 mod tests {
     use super::*;
-    use crate::agent::config::tests::{config, write};
-    use crate::agent::platform::machine_at;
-    use crate::crypto::testing::{Order, TestCa};
-    use crate::domain::Actor;
+    use crate::config::tests::{config, write};
+    use crate::platform::machine_at;
+    use holdfast_core::crypto::testing::{Order, TestCa};
+    use holdfast_core::domain::Actor;
 
     const FIRMWARE: &str = "4C4C4544-0042-3510-8058-B9C04F4E5232";
 

@@ -6,14 +6,14 @@
 use std::collections::BTreeSet;
 use std::path::{Path, PathBuf};
 
+use holdfast_client::{new_request_id, wire};
+use holdfast_core::domain::{VolumeId, VolumeKind, limits};
 use holdfast_proto::v1;
 use sha2::{Digest as _, Sha256};
 
 use super::keeper::VolumeReport;
 use super::machine::Traits;
 use super::volume::{Protector, ProtectorType, Volume, VolumeState};
-use crate::client::{new_request_id, wire};
-use crate::domain::{VolumeId, VolumeKind, limits};
 
 /// The report, from the volumes that were found and from what the keeper said of those that it protects.
 pub fn compliance(
@@ -171,7 +171,7 @@ fn fitting(text: &str) -> String {
     kept
 }
 
-#[cfg(all(test, feature = "server"))]
+#[cfg(test)]
 #[allow(
     clippy::unwrap_used,
     clippy::panic,
@@ -181,11 +181,12 @@ fn fitting(text: &str) -> String {
 mod tests {
     use std::path::PathBuf;
 
+    use holdfast_core::domain::{KeyVersion, ProtectorId, Text};
+
     use super::*;
-    use crate::agent::keeper::{Device, Waiting};
-    use crate::agent::testing::{DEVICE, volume as id};
-    use crate::agent::volume::{KeyName, Obstacle, Progress, Slots, Standing, Unsupported};
-    use crate::domain::{KeyVersion, ProtectorId, Text};
+    use crate::keeper::{Device, Waiting};
+    use crate::testing::{DEVICE, volume as id};
+    use crate::volume::{KeyName, Obstacle, Progress, Slots, Standing, Unsupported};
 
     fn volume(number: u8, state: VolumeState) -> Volume {
         let plain = matches!(state, VolumeState::Plain { .. });

@@ -5,6 +5,10 @@ use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, Ordering};
 use std::time::Duration;
 
+use holdfast_client::{Client, ClientError, NewEscrow, Receipt, SealedEscrow};
+use holdfast_core::clock::{Clock as _, SystemClock};
+use holdfast_core::crypto::Secret;
+use holdfast_core::domain::{RecoveryKey, Rules, Timestamp};
 use holdfast_proto::v1;
 use parking_lot::Mutex;
 
@@ -13,10 +17,6 @@ use super::courier::Servers;
 use super::enrolment::{cluster, fall_back, identity_files, identity_path};
 use super::epoch::NewestEpoch;
 use super::wanted::Wanted;
-use crate::client::{Client, ClientError, NewEscrow, Receipt, SealedEscrow};
-use crate::clock::{Clock as _, SystemClock};
-use crate::crypto::Secret;
-use crate::domain::{RecoveryKey, Rules, Timestamp};
 
 /// The servers of the configuration. A clone shares the connection.
 #[derive(Clone)]
@@ -163,7 +163,7 @@ impl Link {
 }
 
 /// Whether the device's certificate is good for nothing any more, and only a token gets it another one.
-pub(in crate::agent) fn is_withdrawn(error: &ClientError) -> bool {
+pub(crate) fn is_withdrawn(error: &ClientError) -> bool {
     ["AGENT_CA_WITHDRAWN", "UNKNOWN_CERTIFICATE"].contains(&error.reason())
 }
 
@@ -199,19 +199,20 @@ impl Servers for Link {
     }
 }
 
-#[cfg(all(test, feature = "server"))]
+#[cfg(test)]
 #[allow(clippy::unwrap_used, reason = "a test that can't go on has failed")]
 mod tests {
     use std::os::unix::fs::PermissionsExt as _;
 
+    use holdfast_client::NewCertificate;
+    use holdfast_core::crypto::DeviceKey;
+    use holdfast_core::crypto::testing::{DEVICE, Order, TestCa};
+    use holdfast_core::domain::Actor;
+
     use super::*;
-    use crate::agent::config::tests::{config, write};
-    use crate::agent::enrolment::{certificate, succeed};
-    use crate::agent::machine::Machine;
-    use crate::client::NewCertificate;
-    use crate::crypto::DeviceKey;
-    use crate::crypto::testing::{DEVICE, Order, TestCa};
-    use crate::domain::Actor;
+    use crate::config::tests::{config, write};
+    use crate::enrolment::{certificate, succeed};
+    use crate::machine::Machine;
 
     #[test]
     fn a_new_certificate_that_the_servers_refuse_gives_way_to_the_one_before_it() {
@@ -227,7 +228,8 @@ mod tests {
         // A server that lies makes one up.
         let renew = |order: &Order| {
             let made = TestCa::new("nobody's").make(order);
-            let not_after_ms = crate::crypto::not_after(&made.certificate).unwrap().as_millis();
+            let not_after_ms =
+                holdfast_core::crypto::not_after(&made.certificate).unwrap().as_millis();
             let got = NewCertificate { chain: made.chain(), not_after_ms, again: false };
             succeed(&config, &old, &DeviceKey::from_pem(made.pem().as_bytes()).unwrap(), &got)
         };

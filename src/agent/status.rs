@@ -7,14 +7,14 @@ mod view;
 use std::io;
 use std::path::{Path, PathBuf};
 
+use holdfast_core::domain::{DeviceId, ProtectorId, Timestamp, VolumeId, VolumeKind};
+use holdfast_core::fs::{FileSystem as _, StdFs};
 use serde::{Deserialize, Serialize};
 
 use super::keeper::{VolumeReport, Waiting};
 use super::ledger::News;
 use super::platform;
 use super::volume::{Volume, VolumeState};
-use crate::domain::{DeviceId, ProtectorId, Timestamp, VolumeId, VolumeKind};
-use crate::fs::{FileSystem as _, StdFs};
 
 pub(super) use view::StatusView;
 
@@ -336,8 +336,8 @@ impl VolumeStatus {
 #[cfg(test)]
 mod tests {
     use super::*;
-    use crate::agent::volume::{KeyName, Protector, ProtectorType, Standing as KeyStanding};
-    use crate::domain::KeyVersion;
+    use crate::volume::{KeyName, Protector, ProtectorType, Standing as KeyStanding};
+    use holdfast_core::domain::KeyVersion;
 
     #[test]
     fn a_machine_is_not_well_while_a_volume_with_a_key_of_an_agent_is_in_nobodys_care() {

@@ -5,23 +5,23 @@
 use std::path::Path;
 
 use bytes::Bytes;
+use holdfast_client::{Receipt, SealedEscrow};
+use holdfast_core::crypto::ReceiptFacts;
+use holdfast_core::domain::{
+    ClusterId, DeviceId, Epoch, NodeId, ProtectorId, Sealed, Timestamp, VolumeId, sealed_digest,
+};
+use holdfast_core::fs::FileSystem as _;
+use holdfast_core::fs::sim::SimFs;
 use holdfast_proto::v1;
 
 use super::spool::Spool;
-use crate::client::{Receipt, SealedEscrow};
-use crate::crypto::ReceiptFacts;
-use crate::domain::{
-    ClusterId, DeviceId, Epoch, NodeId, ProtectorId, Sealed, Timestamp, VolumeId, sealed_digest,
-};
-use crate::fs::FileSystem as _;
-use crate::fs::sim::SimFs;
 
 const DIR: &str = "/var/lib/holdfast-agent/spool";
 pub(crate) const DEVICE: DeviceId = DeviceId::from_bytes([0xd1; 16]);
 pub(crate) const CLUSTER: ClusterId = ClusterId::from_bytes([0xc1; 16]);
 pub(crate) const NOW: Timestamp = Timestamp::from_millis(1_800_000_000_000);
 
-pub(crate) fn dir() -> &'static Path {
+pub fn dir() -> &'static Path {
     Path::new(DIR)
 }
 
@@ -34,7 +34,7 @@ pub(crate) fn disk() -> SimFs {
     fs
 }
 
-pub(crate) fn open(fs: &SimFs) -> Spool {
+pub fn open(fs: &SimFs) -> Spool {
     Spool::open(fs.clone(), dir(), DEVICE).unwrap()
 }
 
@@ -51,9 +51,9 @@ pub(crate) fn sealed_part(fill: u8, bytes: usize) -> v1::SealedKey {
 }
 
 /// An escrow of this version of the key of a volume.
-pub(crate) fn request(of: u8, version: u8) -> v1::EscrowRecoveryKeyRequest {
+pub fn request(of: u8, version: u8) -> v1::EscrowRecoveryKeyRequest {
     v1::EscrowRecoveryKeyRequest {
-        request_id: crate::client::new_request_id(),
+        request_id: holdfast_client::new_request_id(),
         device_id: DEVICE.to_string(),
         volume_id: volume(of).to_string(),
         protector_id: ProtectorId::from_bytes([of ^ version; 16]).to_string(),
@@ -72,7 +72,7 @@ pub(crate) fn sealed(of: u8, version: u8) -> SealedEscrow {
 }
 
 /// A receipt as the client gives it out after it was checked.
-pub(crate) fn receipt(escrow: &SealedEscrow) -> Receipt {
+pub fn receipt(escrow: &SealedEscrow) -> Receipt {
     let key = escrow.message().sealed_key.as_ref().unwrap();
     let part = Sealed::new(
         "sealed_key",
@@ -97,9 +97,9 @@ pub(crate) fn receipt(escrow: &SealedEscrow) -> Receipt {
     Receipt { cluster: escrow.cluster(), facts, node: NodeId::new(1), message }
 }
 
-pub(crate) fn report(host: &str) -> v1::ReportComplianceRequest {
+pub fn report(host: &str) -> v1::ReportComplianceRequest {
     v1::ReportComplianceRequest {
-        request_id: crate::client::new_request_id(),
+        request_id: holdfast_client::new_request_id(),
         device_id: DEVICE.to_string(),
         host_name: host.to_owned(),
         ..v1::ReportComplianceRequest::default()

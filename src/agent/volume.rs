@@ -9,11 +9,13 @@ mod secret;
 use std::fmt;
 use std::path::PathBuf;
 
-use crate::crypto::{Secret, system_rng};
-use crate::domain::{KeyVersion, ProtectorId, ProtectorKind, RecoveryKey, VolumeId, VolumeKind};
+use holdfast_core::crypto::{Secret, system_rng};
+use holdfast_core::domain::{
+    KeyVersion, ProtectorId, ProtectorKind, RecoveryKey, VolumeId, VolumeKind,
+};
 
 pub use provider::VolumeProvider;
-pub(in crate::agent) use secret::without_line_end;
+pub(crate) use secret::without_line_end;
 pub use secret::{UNLOCK_SECRET_BYTES, UnlockOrigin, UnlockSecret};
 
 /// Which recovery key of a volume: what was escrowed under this id and version. The key that the agent keeps for itself is never
@@ -271,13 +273,13 @@ pub struct Volume {
 
 impl Volume {
     /// What has become of a key of ours on it; `None` if it never stood there.
-    pub(in crate::agent) fn standing(&self, key: ProtectorId) -> Option<Standing> {
+    pub(crate) fn standing(&self, key: ProtectorId) -> Option<Standing> {
         let mut own = self.protectors.iter().filter_map(|protector| protector.own);
         own.find(|(name, _)| name.id == key).map(|(_, standing)| standing)
     }
 
     /// Recovery keys that are only in slots that somebody has changed: they may still open it.
-    pub(in crate::agent) fn changed_keys(&self) -> impl Iterator<Item = (KeyName, Option<u8>)> {
+    pub(crate) fn changed_keys(&self) -> impl Iterator<Item = (KeyName, Option<u8>)> {
         let present = |key: KeyName| {
             self.protectors.iter().any(|one| one.own == Some((key, Standing::Present)))
         };
@@ -292,11 +294,7 @@ impl Volume {
 #[cfg(test)]
 impl Volume {
     /// A volume for data of which nothing more is known.
-    pub(in crate::agent) fn bare(
-        path: &std::path::Path,
-        id: Option<VolumeId>,
-        state: VolumeState,
-    ) -> Self {
+    pub(crate) fn bare(path: &std::path::Path, id: Option<VolumeId>, state: VolumeState) -> Self {
         Self {
             path: path.to_owned(),
             id,
@@ -317,7 +315,7 @@ impl Volume {
 pub struct Fingerprint([u8; 32]);
 
 impl Fingerprint {
-    pub(in crate::agent) const fn new(bytes: [u8; 32]) -> Self {
+    pub const fn new(bytes: [u8; 32]) -> Self {
         Self(bytes)
     }
 
@@ -343,11 +341,7 @@ pub struct Proof {
 
 impl Proof {
     /// Only a provider that has just seen it.
-    pub(in crate::agent) const fn new(
-        volume: VolumeId,
-        key: KeyName,
-        fingerprint: Fingerprint,
-    ) -> Self {
+    pub const fn new(volume: VolumeId, key: KeyName, fingerprint: Fingerprint) -> Self {
         Self { volume, key, fingerprint }
     }
 

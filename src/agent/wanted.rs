@@ -4,10 +4,9 @@
 use std::io;
 use std::path::{Path, PathBuf};
 
+use holdfast_core::domain::Rules;
+use holdfast_core::fs::{FileSystem as _, StdFs};
 use parking_lot::Mutex;
-
-use crate::domain::Rules;
-use crate::fs::{FileSystem as _, StdFs};
 
 /// The rules for this device.
 #[derive(Debug)]

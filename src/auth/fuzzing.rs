@@ -2,15 +2,16 @@
 
 use std::net::SocketAddr;
 
+use holdfast_core::crypto::{Leaf, chain_begins};
+use holdfast_core::domain::Actor;
+use holdfast_core::fuzzing::{CLUSTER, NOW, authority, node_ca, parts};
+use holdfast_core::tls::PeerCertificates;
+
 use super::identity::identify;
-use crate::crypto::{Leaf, chain_begins};
-use crate::domain::Actor;
-use crate::fuzzing::{CLUSTER, NOW, authorities, parts};
-use crate::tls::PeerCertificates;
 
 /// Identifies whoever shows this chain, whose certificates are parts. Who is identified was vouched for by the CA of its kind,
 /// and its first certificate carries exactly its name.
-pub(crate) fn certificate(bytes: &[u8]) -> bool {
+pub fn certificate(bytes: &[u8]) -> bool {
     let chain: Vec<Vec<u8>> = parts(bytes).into_iter().map(<[u8]>::to_vec).collect();
     // Who keeps evidence asks this of chains that nobody has verified yet.
     drop(chain_begins(&chain));
@@ -34,9 +35,9 @@ pub(crate) fn certificate_name(bytes: &[u8]) -> bool {
 }
 
 #[cfg(test)]
-pub(crate) fn seeds() -> Vec<crate::fuzzing::Seed> {
-    use crate::domain::{DeviceId, NodeId};
-    use crate::fuzzing::{issue, join};
+pub(crate) fn seeds() -> Vec<holdfast_core::fuzzing::Seed> {
+    use holdfast_core::domain::{DeviceId, NodeId};
+    use holdfast_core::fuzzing::{issue, join};
 
     let actors = [
         ("node", Actor::Node(NodeId::new(3))),
@@ -51,4 +52,19 @@ pub(crate) fn seeds() -> Vec<crate::fuzzing::Seed> {
         seeds.push(("certificate_name", kind.to_owned(), uri.into_bytes()));
     }
     seeds
+}
+
+/// All three CAs.
+#[allow(clippy::expect_used, reason = "the CAs are constants")]
+fn authorities() -> &'static crate::Authorities {
+    static CAS: std::sync::OnceLock<crate::Authorities> = std::sync::OnceLock::new();
+    CAS.get_or_init(|| {
+        let (agent, operator) = (authority(("agent", 2)), authority(("operator", 3)));
+        crate::Authorities::new(node_ca().clone(), agent, operator).expect("three CAs")
+    })
+}
+
+holdfast_core::fuzz_targets! {
+    certificate => certificate,
+    certificate_name => certificate_name,
 }

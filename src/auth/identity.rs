@@ -7,15 +7,14 @@ use std::collections::BTreeSet;
 use std::net::{IpAddr, SocketAddr};
 use std::sync::Arc;
 
-use parking_lot::RwLock;
-use rustls_pki_types::CertificateDer;
-
-use crate::crypto::{Authority, CertificateError, Leaf, Purpose};
-use crate::domain::{
+use holdfast_core::crypto::{Authority, CertificateError, Leaf, Purpose};
+use holdfast_core::domain::{
     Actor, ClusterId, Fingerprint, OidcSubject, Role, ShownCertificate, SpiffeError, Timestamp,
     User,
 };
-use crate::tls::PeerCertificates;
+use holdfast_core::tls::PeerCertificates;
+use parking_lot::RwLock;
+use rustls_pki_types::CertificateDer;
 
 use super::token::TokenError;
 
@@ -197,8 +196,8 @@ impl Caller {
     }
 
     /// The same, with the beginning of its validity.
-    #[cfg(test)]
-    pub(crate) fn proven_between(
+    #[cfg(any(test, feature = "testing"))]
+    pub fn proven_between(
         actor: Actor,
         not_before: Timestamp,
         not_after: Timestamp,

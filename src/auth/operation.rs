@@ -1,6 +1,6 @@
 //! All operations of the public API, a line each: the RPC, and who may call it. Which roles have a right is [`Right`]'s table.
 
-use crate::domain::Right;
+use holdfast_core::domain::Right;
 
 /// Who may call an operation.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]

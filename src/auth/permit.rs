@@ -3,8 +3,10 @@
 use std::collections::BTreeSet;
 use std::fmt;
 
-use crate::domain::{Actor, DenialSubject, DeviceId, Right, Role, denied_words, withdrawn_words};
-use crate::planted::{self, Plant};
+use holdfast_core::domain::{
+    Actor, DenialSubject, DeviceId, Right, Role, denied_words, withdrawn_words,
+};
+use holdfast_core::planted::{self, Plant};
 
 use super::operation::Rule;
 use super::{Caller, Operation};

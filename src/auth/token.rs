@@ -1,6 +1,6 @@
 //! Why a token is refused.
 
-use crate::domain::FieldError;
+use holdfast_core::domain::FieldError;
 
 /// A token proves nobody, or somebody who may do nothing. None of these shows any of what the token holds.
 #[derive(Debug, Clone, PartialEq, Eq, thiserror::Error)]

@@ -5,5 +5,5 @@
 use std::process::ExitCode;
 
 fn main() -> ExitCode {
-    holdfast::agent::program::run()
+    holdfast_agent::program::run()
 }

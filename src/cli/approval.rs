@@ -1,17 +1,18 @@
 //! `holdfast approval`: what takes a second person.
 
+use holdfast_client::console::Done;
+use holdfast_client::console::{Exit, Sheet, Show, time};
+use holdfast_client::views::{ApprovalView, ApprovalsView};
+use holdfast_core::clock::{Clock as _, SystemClock};
+use holdfast_core::domain::ApprovalId;
 use serde::Serialize;
 
-use super::key::WantedArgs;
-use super::{Context, Done};
-use crate::clock::{Clock as _, SystemClock};
-use crate::console::{Exit, Sheet, Show, time};
-use crate::domain::ApprovalId;
-use crate::views::{ApprovalView, ApprovalsView};
+use crate::Context;
+use crate::key::WantedArgs;
 
 /// What to do with approvals.
 #[derive(Debug, clap::Subcommand)]
-pub(super) enum ApprovalCommand {
+pub enum ApprovalCommand {
     /// Ask another person to approve the disclosure of a key: for a device under dual control, or above a quota
     Request(WantedArgs),
     /// Approve a request of somebody else: they may disclose that key once
@@ -38,7 +39,7 @@ pub(super) enum ApprovalCommand {
     },
 }
 
-pub(super) async fn run(context: &Context, command: ApprovalCommand) -> Done {
+pub async fn run(context: &Context, command: ApprovalCommand) -> Done {
     let client = context.connection.client()?;
     match command {
         ApprovalCommand::Request(args) => {

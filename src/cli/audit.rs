@@ -11,18 +11,20 @@ use serde::Serialize;
 
 use self::evidence::VerifyArgs;
 use self::export::ExportArgs;
-pub(super) use self::times::TimeArgs;
-use super::named::{self, NamedDevice};
-use super::values::guid;
-use super::{Context, Done};
-use crate::client::{AuditFilter, ChainVerifier, Client};
-use crate::console::{CliError, Exit, Sheet, Show, dash, time};
-use crate::domain::{AuditAction, ProtectorId, is_called};
-use crate::views::user_text;
+pub(crate) use self::times::TimeArgs;
+use holdfast_client::console::Done;
+use holdfast_client::console::{CliError, Exit, Sheet, Show, dash, time};
+use holdfast_client::views::user_text;
+use holdfast_client::{AuditFilter, ChainVerifier, Client};
+use holdfast_core::domain::{AuditAction, ProtectorId, is_called};
+
+use crate::Context;
+use crate::named::{self, NamedDevice};
+use crate::values::guid;
 
 /// What to do with the audit chain.
 #[derive(Debug, clap::Subcommand)]
-pub(super) enum AuditCommand {
+pub enum AuditCommand {
     /// List records; all filters that are given must match
     List(ListArgs),
     /// Show the newest record's number and hash
@@ -48,7 +50,7 @@ pub(super) enum AuditCommand {
 
 /// Which records to list.
 #[derive(Debug, clap::Args)]
-pub(super) struct ListArgs {
+pub struct ListArgs {
     /// First number
     #[arg(long, default_value_t = 1)]
     from: u64,
@@ -74,7 +76,7 @@ pub(super) struct ListArgs {
     stale: bool,
 }
 
-pub(super) async fn run(context: &Context, command: AuditCommand) -> Done {
+pub async fn run(context: &Context, command: AuditCommand) -> Done {
     if let AuditCommand::Verify(args) = &command
         && let Some(path) = &args.file
     {
@@ -154,7 +156,7 @@ fn parse_known(text: &str) -> Result<(u64, [u8; 32]), CliError> {
 }
 
 /// Streams all records and follows the chain; `known` must be on it.
-pub(super) async fn verify(
+pub async fn verify(
     client: &Client,
     known: Option<(u64, [u8; 32])>,
 ) -> Result<VerifiedView, CliError> {
@@ -204,10 +206,10 @@ impl Show for HeadView {
 
 /// A chain that holds.
 #[derive(Debug, Serialize)]
-pub(super) struct VerifiedView {
+pub struct VerifiedView {
     verified: bool,
-    pub(super) records: u64,
-    pub(super) head_hash: String,
+    pub records: u64,
+    pub(crate) head_hash: String,
 }
 
 impl Show for VerifiedView {
@@ -219,7 +221,7 @@ impl Show for VerifiedView {
 
 /// One record.
 #[derive(Debug, Serialize)]
-pub(super) struct RecordView {
+pub struct RecordView {
     sequence: u64,
     time_ms: u64,
     actor: String,
@@ -310,8 +312,8 @@ impl RecordView {
 
 /// Some records.
 #[derive(Debug, Serialize)]
-pub(super) struct RecordsView {
-    pub(super) records: Vec<RecordView>,
+pub struct RecordsView {
+    pub records: Vec<RecordView>,
 }
 
 impl Show for RecordsView {

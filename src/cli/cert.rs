@@ -2,17 +2,19 @@
 
 use std::path::PathBuf;
 
-use super::named::{self, NamedSubject};
-use super::{CliError, Context, Done, known};
-use crate::client::Client;
-use crate::console::Exit;
-use crate::crypto::read_pem_chain;
-use crate::domain::{DenialSubject, Fingerprint};
-use crate::views::{ChangedView, DenialsView};
+use holdfast_client::Client;
+use holdfast_client::console::Exit;
+use holdfast_client::console::{CliError, Done};
+use holdfast_client::views::{ChangedView, DenialsView};
+use holdfast_core::crypto::read_pem_chain;
+use holdfast_core::domain::{DenialSubject, Fingerprint};
+
+use crate::named::{self, NamedSubject};
+use crate::{Context, known};
 
 /// What to do with the deny-list.
 #[derive(Debug, clap::Subcommand)]
-pub(super) enum CertCommand {
+pub enum CertCommand {
     /// Deny an identity or a certificate: within a second it is refused everywhere
     Deny {
         #[command(flatten)]
@@ -33,7 +35,7 @@ pub(super) enum CertCommand {
 /// Whom or what.
 #[derive(Debug, clap::Args)]
 #[group(required = true, multiple = false)]
-pub(super) struct SubjectArgs {
+pub struct SubjectArgs {
     /// All certificates of agent/DEVICE (its id or host name), operator/NAME or node/ID, or that agent-ca/NUMBER signed; all tokens of oidc/ISSUER#SUBJECT; or one certificate: sha256:FINGERPRINT
     #[arg(value_parser = named::subject)]
     subject: Option<NamedSubject>,
@@ -57,7 +59,7 @@ impl SubjectArgs {
     }
 }
 
-pub(super) async fn run(context: &Context, command: CertCommand) -> Done {
+pub async fn run(context: &Context, command: CertCommand) -> Done {
     match command {
         CertCommand::Deny { subject, reason } => {
             let client = context.connection.client()?;

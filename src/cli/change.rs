@@ -1,15 +1,16 @@
 //! `holdfast change`: pending changes, which wait for a second administrator or for 24 hours.
 
+use holdfast_client::Client;
+use holdfast_client::console::{CliError, Done};
+use holdfast_client::console::{Exit, Sheet, Show, time};
 use holdfast_proto::v1;
 use serde::Serialize;
 
-use super::{CliError, Context, Done};
-use crate::client::Client;
-use crate::console::{Exit, Sheet, Show, time};
+use crate::Context;
 
 /// What to do with pending changes.
 #[derive(Debug, clap::Subcommand)]
-pub(super) enum ChangeCommand {
+pub enum ChangeCommand {
     /// List the changes that are not in force yet
     List,
     /// Apply changes that another administrator has proposed, without waiting for their delay
@@ -20,13 +21,13 @@ pub(super) enum ChangeCommand {
 
 /// One or more pending changes.
 #[derive(Debug, clap::Args)]
-pub(super) struct ChangeArgs {
+pub struct ChangeArgs {
     /// Numbers of the changes, as `holdfast change list` shows them
     #[arg(required = true, value_name = "NUMBER")]
     numbers: Vec<u64>,
 }
 
-pub(super) async fn run(context: &Context, command: ChangeCommand) -> Done {
+pub async fn run(context: &Context, command: ChangeCommand) -> Done {
     let client = context.connection.client()?;
     let changes = match command {
         ChangeCommand::List => {

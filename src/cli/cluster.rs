@@ -7,29 +7,27 @@ mod status;
 use std::path::PathBuf;
 use std::time::Duration;
 
+use holdfast_client::console::Done;
+use holdfast_client::console::{Exit, Sheet, Show};
+use holdfast_client::views::ChangedView;
+use holdfast_client::{Address, Client, ErrorKind};
+use holdfast_core::clock::{Clock as _, SystemClock};
+use holdfast_core::domain::OperatorName;
 use holdfast_proto::v1;
 use serde::Serialize;
 
-use super::pki::Pki;
-use super::setup::{InviteArgs, invite};
-use super::{Context, Done};
-use crate::client::{Address, Client, ErrorKind};
-use crate::clock::{Clock as _, SystemClock};
-use crate::console::{Exit, Sheet, Show};
-use crate::domain::OperatorName;
-use crate::views::ChangedView;
+use crate::Context;
+use crate::pki::Pki;
 use change::Change;
 
 /// What to do with the cluster.
 #[derive(Debug, clap::Subcommand)]
-pub(super) enum ClusterCommand {
+pub enum ClusterCommand {
     /// Make a cluster of servers that run and are empty; once in its life
     Init(InitArgs),
     /// Show every configured member; exit code 7 if one doesn't answer, is sealed or low on disk space, 3 without a leader, 1 if
     /// states differ
     Status,
-    /// Let one new host in: prints what `holdfast setup server --join` takes there, asks you to confirm a code that both hosts show, and waits until that host is a server
-    Invite(InviteArgs),
     /// Add an empty server as a learner: it gets the log and has no vote. May take a minute, whatever --timeout says
     AddNode {
         /// The server: ID=CLIENT_HOST:PORT,PEER_HOST:PORT
@@ -64,16 +62,16 @@ pub(super) enum ClusterCommand {
 
 /// How to make a cluster.
 #[derive(Debug, clap::Args)]
-pub(super) struct InitArgs {
+pub struct InitArgs {
     /// Directory that `holdfast pki init` made
     #[arg(long, value_name = "DIR")]
-    pub(super) pki: PathBuf,
+    pub pki: PathBuf,
     /// A server: ID=CLIENT_HOST:PORT,PEER_HOST:PORT; several times
     #[arg(long = "node", value_name = "ID=CLIENT,PEER", required = true)]
-    pub(super) nodes: Vec<NodeArg>,
+    pub nodes: Vec<NodeArg>,
     /// Operator who becomes the first administrator
     #[arg(long, value_name = "NAME")]
-    pub(super) admin: OperatorName,
+    pub admin: OperatorName,
 }
 
 /// How long a new cluster is waited for at most. A server that can't open keys is named by `cluster status`.
@@ -81,7 +79,7 @@ const SETTLES: Duration = Duration::from_secs(5);
 
 /// A server and its addresses, as written on the command line.
 #[derive(Debug, Clone)]
-pub(super) struct NodeArg(pub(super) v1::NodeSpec);
+pub struct NodeArg(pub v1::NodeSpec);
 
 impl std::str::FromStr for NodeArg {
     type Err = String;
@@ -100,10 +98,8 @@ impl std::str::FromStr for NodeArg {
     }
 }
 
-pub(super) async fn run(context: &Context, command: ClusterCommand) -> Done {
+pub async fn run(context: &Context, command: ClusterCommand) -> Done {
     let change = match command {
-        // It knows the administrator of its host.
-        ClusterCommand::Invite(args) => return invite(context, args).await,
         ClusterCommand::Init(args) => {
             return init(context, &context.connection.client()?, args).await;
         }
@@ -155,7 +151,7 @@ async fn settled(client: &Client) {
 }
 
 /// Says so if whoever made the cluster has no role in it.
-pub(super) fn note_caller(context: &Context, admin: &OperatorName) {
+pub(crate) fn note_caller(context: &Context, admin: &OperatorName) {
     if let Some(caller) = context.connection.caller()
         && caller != admin.as_str()
     {

@@ -3,10 +3,11 @@
 use std::path::PathBuf;
 use std::time::Duration;
 
-use super::token_file;
-use crate::client::{Client, ClientOptions};
-use crate::console::CliError;
-use crate::tls::Identity;
+use holdfast_client::console::CliError;
+use holdfast_client::{Client, ClientOptions};
+use holdfast_core::tls::Identity;
+
+use crate::token_file;
 
 /// Where the servers are and who is calling. Flags win over the environment.
 #[derive(Debug, Clone, Default, clap::Args)]
@@ -106,7 +107,7 @@ impl ConnectionArgs {
     }
 
     /// Name of the operator whose certificate is used, if it is an operator's.
-    pub(super) fn caller(&self) -> Option<String> {
+    pub fn caller(&self) -> Option<String> {
         let identity = Identity::load(self.cert.as_deref()?, self.key.as_deref()?).ok()?;
         identity.leaf().uri.split_once("/operator/").map(|(_, name)| name.to_owned())
     }
@@ -115,7 +116,7 @@ impl ConnectionArgs {
     ///
     /// # Errors
     /// If a flag is missing, the address is none, or a file can't be read.
-    pub(super) fn client_of(&self, address: &str) -> Result<Client, CliError> {
+    pub fn client_of(&self, address: &str) -> Result<Client, CliError> {
         Self { addr: Some(address.to_owned()), ..self.clone() }.client()
     }
 

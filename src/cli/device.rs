@@ -1,21 +1,22 @@
 //! `holdfast device`: devices, their volumes and groups, and reporting as one of them.
 
+use holdfast_client::console::Done;
+use holdfast_client::console::{CliError, Exit, Sheet, Show};
+use holdfast_client::views::{DeviceAnswerView, DeviceView, DevicesView};
+use holdfast_core::domain::{GroupName, VolumeId};
 use holdfast_proto::v1;
 use serde::Serialize;
 
-use super::named::{self, NamedDevice};
-use super::values::guid;
-use super::{Context, Done, device_report, group, join};
-use crate::console::{CliError, Exit, Sheet, Show};
-use crate::domain::{GroupName, VolumeId};
-use crate::views::{DeviceAnswerView, DeviceView, DevicesView};
+use crate::named::{self, NamedDevice};
+use crate::values::guid;
+use crate::{Context, device_report, group, join};
 
 /// Devices on one page of a listing.
 const PAGE: u32 = 1000;
 
 /// What to do with devices.
 #[derive(Debug, clap::Subcommand)]
-pub(super) enum DeviceCommand {
+pub enum DeviceCommand {
     /// Show a device and its volumes, without secrets
     Show {
         /// The device: its id or host name
@@ -57,7 +58,7 @@ pub(super) enum DeviceCommand {
     Report(device_report::ReportArgs),
 }
 
-pub(super) async fn run(context: &Context, command: DeviceCommand) -> Done {
+pub async fn run(context: &Context, command: DeviceCommand) -> Done {
     match command {
         DeviceCommand::Show { device, stale } => {
             let client = context.connection.client()?;

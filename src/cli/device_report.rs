@@ -2,22 +2,23 @@
 
 use std::path::PathBuf;
 
+use holdfast_client::console::Done;
+use holdfast_client::console::{CliError, Exit, Sheet, Show};
+use holdfast_client::wire;
+use holdfast_core::domain::{DeviceId, VolumeId};
+use holdfast_core::fs::text;
 use holdfast_proto::v1;
 use serde::{Deserialize, Serialize};
 
-use super::values::guid;
-use super::{Context, Done};
-use crate::client::wire;
-use crate::console::{CliError, Exit, Sheet, Show};
-use crate::domain::{DeviceId, VolumeId};
-use crate::fs::text;
+use crate::Context;
+use crate::values::guid;
 
 /// Longest report that is read from a file, in bytes: as long as a request may be.
 const REPORT_BYTES: u64 = 1024 * 1024;
 
 /// What to report.
 #[derive(Debug, clap::Args)]
-pub(super) struct ReportArgs {
+pub struct ReportArgs {
     /// The device; the certificate must be its own
     #[arg(long, value_name = "UUID", required_unless_present = "file", value_parser = guid::<DeviceId>)]
     device: Option<DeviceId>,
@@ -139,7 +140,7 @@ impl Show for ReportedView {
     }
 }
 
-pub(super) async fn run(context: &Context, args: ReportArgs) -> Done {
+pub async fn run(context: &Context, args: ReportArgs) -> Done {
     let report = message(args)?;
     let answer = context.connection.client()?.report_compliance(report).await?;
     context.printer.print(&ReportedView {

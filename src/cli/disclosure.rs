@@ -2,19 +2,20 @@
 
 use std::time::Duration;
 
+use holdfast_client::console::{CliError, Done};
+use holdfast_client::console::{Exit, Sheet, Show, dash, time};
+use holdfast_client::views::ChangedView;
+use holdfast_client::{ClientError, wire};
+use holdfast_core::domain::{DisclosurePolicy, GroupName, limits};
 use holdfast_proto::v1;
 use serde::Serialize;
 
-use super::token::ttl;
-use super::{CliError, Context, Done, known};
-use crate::client::{ClientError, wire};
-use crate::console::{Exit, Sheet, Show, dash, time};
-use crate::domain::{DisclosurePolicy, GroupName, limits};
-use crate::views::ChangedView;
+use crate::token::ttl;
+use crate::{Context, known};
 
 /// What to do with the bounds of disclosures.
 #[derive(Debug, clap::Subcommand)]
-pub(super) enum DisclosureCommand {
+pub enum DisclosureCommand {
     /// Show the quotas, which devices are under dual control, and whether a mass recovery is on
     Status,
     /// Set quotas and dual control; what is not given stays unchanged
@@ -27,7 +28,7 @@ pub(super) enum DisclosureCommand {
 /// What to change.
 #[derive(Debug, clap::Args)]
 #[group(required = true, multiple = true)]
-pub(super) struct PolicyArgs {
+pub struct PolicyArgs {
     /// Disclosures of one requester in an hour
     #[arg(long, value_name = "N", value_parser = clap::value_parser!(u32).range(1..=i64::from(limits::REQUESTER_HOUR)))]
     per_hour: Option<u32>,
@@ -69,7 +70,7 @@ impl PolicyArgs {
 
 /// What to do with a mass recovery.
 #[derive(Debug, clap::Subcommand)]
-pub(super) enum MassRecoveryCommand {
+pub enum MassRecoveryCommand {
     /// Propose to lift the quotas; another administrator confirms it within the hour
     Propose {
         /// For how long, from the confirmation on: 30m, 4h; five minutes to 24 hours
@@ -88,7 +89,7 @@ pub(super) enum MassRecoveryCommand {
     End,
 }
 
-pub(super) async fn run(context: &Context, command: DisclosureCommand) -> Done {
+pub async fn run(context: &Context, command: DisclosureCommand) -> Done {
     let client = context.connection.client()?;
     match command {
         DisclosureCommand::Status => {

@@ -2,23 +2,24 @@
 
 use std::path::{Path, PathBuf};
 
+use holdfast_client::console::Done;
+use holdfast_client::console::{CliError, Exit, Sheet, Show, time};
+use holdfast_client::{Client, ClientError, NewCertificate};
+use holdfast_core::crypto::{DeviceKey, EnrolmentToken, Leaf, certificate_pem};
+use holdfast_core::domain::{DeviceId, Fingerprint};
+use holdfast_core::tls::Identity;
 use serde::Serialize;
 
-use super::out_file::{OutFile, refuse_existing};
-use super::pki::{create_private_dir, read_private, write_private};
-use super::token::TokenCommand;
-use super::values::guid;
-use super::{Context, Done, token};
-use crate::client::{Client, ClientError, NewCertificate};
-use crate::console::{CliError, Exit, Sheet, Show, time};
-use crate::crypto::{DeviceKey, EnrolmentToken, Leaf, certificate_pem};
-use crate::domain::{DeviceId, Fingerprint};
-use crate::tls::Identity;
+use crate::out_file::{OutFile, refuse_existing};
+use crate::pki::{create_private_dir, read_private, write_private};
+use crate::token::TokenCommand;
+use crate::values::guid;
+use crate::{Context, token};
 
 /// Enrols this device, or what is needed for that.
 #[derive(Debug, clap::Args)]
 #[command(args_conflicts_with_subcommands = true)]
-pub(super) struct EnrolArgs {
+pub struct EnrolArgs {
     #[command(subcommand)]
     command: Option<EnrolCommand>,
     #[command(flatten)]
@@ -52,7 +53,7 @@ struct DeviceArgs {
     out: PathBuf,
 }
 
-pub(super) async fn run(context: &Context, args: EnrolArgs) -> Done {
+pub async fn run(context: &Context, args: EnrolArgs) -> Done {
     match (args.command, args.device) {
         (Some(EnrolCommand::Token(command)), _) => token::run(context, command).await,
         (Some(EnrolCommand::Renew { out }), _) => renew(context, &out).await,
@@ -75,7 +76,7 @@ async fn renew(context: &Context, out: &Path) -> Done {
     let files = options.identity.clone();
     let files = files.ok_or_else(|| CliError::usage("give --cert and --key"))?;
     let identity = Identity::load(&files.cert, &files.key)
-        .map_err(|error| CliError::usage(crate::client::with_causes(&error)))?;
+        .map_err(|error| CliError::usage(holdfast_client::with_causes(&error)))?;
     let device = device_of(identity.leaf())?;
     let old = identity.chain().first().map(|der| Fingerprint::of(der));
     let old = old.ok_or_else(|| CliError::usage("--cert holds no certificate"))?;

@@ -4,25 +4,26 @@ use std::io::IsTerminal as _;
 use std::os::unix::fs::PermissionsExt as _;
 use std::path::{Path, PathBuf};
 
+use holdfast_client::console::Done;
+use holdfast_client::console::{CliError, Exit, Sheet, Show, time};
+use holdfast_client::{Client, ClientError, NewEscrow, Receipt, wire};
+use holdfast_core::domain::{
+    DeviceId, KeyVersion, ProtectorId, ProtectorKind, RecoveryKey, Text, VolumeId, VolumeKind,
+};
+use holdfast_core::fs::text;
 use serde::Serialize;
 use zeroize::Zeroizing;
 
-use super::out_file::OutFile;
-use super::values::guid;
-use super::{Context, Done};
-use crate::client::{Client, ClientError, NewEscrow, Receipt, wire};
-use crate::console::{CliError, Exit, Sheet, Show, time};
-use crate::domain::{
-    DeviceId, KeyVersion, ProtectorId, ProtectorKind, RecoveryKey, Text, VolumeId, VolumeKind,
-};
-use crate::fs::text;
+use crate::Context;
+use crate::out_file::OutFile;
+use crate::values::guid;
 
 /// Longest key file that is read, in bytes; a recovery key has 71 characters at most.
 const KEY_FILE_BYTES: u64 = 4096;
 
 /// What to escrow. The key itself is read from a file or from standard input.
 #[derive(Debug, clap::Args)]
-pub(super) struct EscrowArgs {
+pub struct EscrowArgs {
     /// The device; the certificate must be its own, or that of an operator with the role data-migration
     #[arg(long, value_name = "UUID", value_parser = guid::<DeviceId>)]
     device: DeviceId,
@@ -102,7 +103,7 @@ impl From<VolumeUse> for VolumeKind {
     }
 }
 
-pub(super) async fn run(context: &Context, client: &Client, args: EscrowArgs) -> Done {
+pub async fn run(context: &Context, client: &Client, args: EscrowArgs) -> Done {
     for path in [&args.key_file, &args.package_file].into_iter().flatten() {
         if let Some(warning) = others_may_read(path) {
             context.printer.progress(warning);
@@ -198,17 +199,17 @@ fn others_may_read(path: &Path) -> Option<String> {
 
 /// A receipt that was verified.
 #[derive(Serialize)]
-pub(super) struct ReceiptView {
-    pub(super) cluster_id: String,
-    pub(super) device_id: String,
-    pub(super) volume_id: String,
-    pub(super) protector_id: String,
-    pub(super) version: u32,
-    pub(super) sealed_digest: String,
+pub(crate) struct ReceiptView {
+    pub cluster_id: String,
+    pub device_id: String,
+    pub volume_id: String,
+    pub protector_id: String,
+    pub version: u32,
+    pub sealed_digest: String,
     index: u64,
     term: u64,
-    pub(super) audit_sequence: u64,
-    pub(super) escrowed_at_ms: u64,
+    pub audit_sequence: u64,
+    pub(crate) escrowed_at_ms: u64,
     signed_by_node: u64,
     verified: bool,
 }

@@ -1,15 +1,16 @@
 //! `holdfast exemption`: who need not have an encrypted machine, and until when.
 
+use holdfast_client::console::Done;
+use holdfast_client::console::{Exit, Sheet, Show, dash, time};
+use holdfast_client::views::{ChangedView, user_text};
+use holdfast_client::wire;
+use holdfast_core::clock::{Clock as _, SystemClock};
+use holdfast_core::domain::{FieldError, User, limits};
 use holdfast_proto::v1;
 use serde::Serialize;
 
-use super::named::{self, NamedDevice};
-use super::{Context, Done};
-use crate::client::wire;
-use crate::clock::{Clock as _, SystemClock};
-use crate::console::{Exit, Sheet, Show, dash, time};
-use crate::domain::{FieldError, User, limits};
-use crate::views::{ChangedView, user_text};
+use crate::Context;
+use crate::named::{self, NamedDevice};
 
 fn user(text: &str) -> Result<User, FieldError> {
     wire::parse_user(text)
@@ -17,7 +18,7 @@ fn user(text: &str) -> Result<User, FieldError> {
 
 /// What to do with exemptions.
 #[derive(Debug, clap::Subcommand)]
-pub(super) enum ExemptionCommand {
+pub enum ExemptionCommand {
     /// Ask for an exemption of a user, who is temporarily exempt until somebody decides, at most for 7 days
     Request {
         /// The user: domain\name or name@domain
@@ -55,7 +56,7 @@ pub(super) enum ExemptionCommand {
     List,
 }
 
-pub(super) async fn run(context: &Context, command: ExemptionCommand) -> Done {
+pub async fn run(context: &Context, command: ExemptionCommand) -> Done {
     let client = context.connection.client()?;
     let named = |user: &User| user_text(&wire::user(user));
     match command {

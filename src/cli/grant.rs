@@ -1,15 +1,16 @@
 //! `holdfast grant`: who may do what.
 
 use clap::builder::{PossibleValuesParser, TypedValueParser as _};
+use holdfast_client::console::Done;
+use holdfast_client::console::Exit;
+use holdfast_client::views::{ChangedView, GrantsView};
+use holdfast_core::domain::{GroupName, OperatorName, Reach, Role};
 
-use super::{Context, Done};
-use crate::console::Exit;
-use crate::domain::{GroupName, OperatorName, Reach, Role};
-use crate::views::{ChangedView, GrantsView};
+use crate::Context;
 
 /// What to do with grants.
 #[derive(Debug, clap::Subcommand)]
-pub(super) enum GrantCommand {
+pub enum GrantCommand {
     /// Grant a role to an operator, for all devices or for those of some groups
     Add(AddArgs),
     /// Take a role away from an operator
@@ -20,7 +21,7 @@ pub(super) enum GrantCommand {
 
 /// An operator and a role.
 #[derive(Debug, clap::Args)]
-pub(super) struct GrantArgs {
+pub struct GrantArgs {
     /// Operator's name, as in the certificate
     operator: OperatorName,
     /// What the operator may do
@@ -30,7 +31,7 @@ pub(super) struct GrantArgs {
 
 /// An operator, a role, and for which devices.
 #[derive(Debug, clap::Args)]
-pub(super) struct AddArgs {
+pub struct AddArgs {
     #[command(flatten)]
     grant: GrantArgs,
     /// Only for devices of this group; may be given several times. These replace the groups that were granted before;
@@ -39,7 +40,7 @@ pub(super) struct AddArgs {
     groups: Vec<GroupName>,
 }
 
-pub(super) async fn run(context: &Context, command: GrantCommand) -> Done {
+pub async fn run(context: &Context, command: GrantCommand) -> Done {
     let client = context.connection.client()?;
     match command {
         GrantCommand::Add(AddArgs { grant: GrantArgs { operator, role }, groups }) => {

@@ -1,16 +1,17 @@
 //! `holdfast device group`: which groups devices are in. Grants may be limited to them.
 
+use holdfast_client::Client;
+use holdfast_client::console::Done;
+use holdfast_client::console::{CliError, Exit, Sheet, Show};
+use holdfast_core::domain::GroupName;
 use serde::Serialize;
 
-use super::named::{self, NamedDevice};
-use super::{Context, Done};
-use crate::client::Client;
-use crate::console::{CliError, Exit, Sheet, Show};
-use crate::domain::GroupName;
+use crate::Context;
+use crate::named::{self, NamedDevice};
 
 /// What to do with groups of devices.
 #[derive(Debug, clap::Subcommand)]
-pub(super) enum GroupCommand {
+pub enum GroupCommand {
     /// Put devices into a group, also devices that have not called yet
     Add(GroupArgs),
     /// Take devices out of a group, whether an administrator or an enrolment put them there
@@ -25,7 +26,7 @@ pub(super) enum GroupCommand {
 
 /// A group and some devices.
 #[derive(Debug, clap::Args)]
-pub(super) struct GroupArgs {
+pub struct GroupArgs {
     /// Name of the group: 1 to 64 letters, digits and any of . - _
     group: GroupName,
     /// The devices: their ids, or their host names if they have called
@@ -33,7 +34,7 @@ pub(super) struct GroupArgs {
     devices: Vec<NamedDevice>,
 }
 
-pub(super) async fn run(context: &Context, command: GroupCommand) -> Done {
+pub async fn run(context: &Context, command: GroupCommand) -> Done {
     let client = context.connection.client()?;
     match command {
         GroupCommand::Add(args) => return change(context, &client, args, true).await,

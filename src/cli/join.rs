@@ -2,16 +2,17 @@
 //!
 //! Key ids are no secret, and a device gives itself any name: so a person says that two are one.
 
+use holdfast_client::console::Done;
+use holdfast_client::console::{CliError, Exit, Sheet, Show};
+use holdfast_core::domain::DeviceId;
 use serde::Serialize;
 
-use super::values::guid;
-use super::{Context, Done};
-use crate::console::{CliError, Exit, Sheet, Show};
-use crate::domain::DeviceId;
+use crate::Context;
+use crate::values::guid;
 
 /// Which devices.
 #[derive(Debug, clap::Args)]
-pub(super) struct JoinArgs {
+pub struct JoinArgs {
     /// Only those of this name
     host_name: Option<String>,
     /// Join every imported name that exactly one device reports, together with one of its key ids.
@@ -26,7 +27,7 @@ pub(super) struct JoinArgs {
 
 /// Arguments of `holdfast device unjoin`.
 #[derive(Debug, clap::Args)]
-pub(super) struct UnjoinArgs {
+pub struct UnjoinArgs {
     /// The full name that the keys were imported under (the column "imported as" of `device join`),
     /// or the id in the audit record of the join
     imported: String,
@@ -52,7 +53,7 @@ impl Show for UnjoinView {
     }
 }
 
-pub(super) async fn unjoin(context: &Context, UnjoinArgs { imported }: UnjoinArgs) -> Done {
+pub(crate) async fn unjoin(context: &Context, UnjoinArgs { imported }: UnjoinArgs) -> Done {
     let id = imported.parse().unwrap_or_else(|_| DeviceId::of_name(&imported));
     let changed = context.connection.client()?.unjoin_device(id).await?;
     context.printer.print(&UnjoinView { imported, imported_id: id.to_string(), changed })?;
@@ -101,7 +102,7 @@ impl Show for NamesakesView {
     }
 }
 
-pub(super) async fn run(context: &Context, args: JoinArgs) -> Done {
+pub async fn run(context: &Context, args: JoinArgs) -> Done {
     let client = context.connection.client()?;
     let mut found = client.namesakes().await?;
     if let Some(name) = &args.host_name {

@@ -4,24 +4,27 @@ use std::collections::BTreeMap;
 use std::path::PathBuf;
 use std::str::FromStr as _;
 
+use holdfast_client::console::Done;
+use holdfast_client::console::{CliError, Exit, Sheet, Show, dash, time};
+use holdfast_client::views::{FoundView, KeyView, key_version};
+use holdfast_client::{
+    ApprovalRequest, Client, ClientError, Disclosure, DisclosureRequest, KeyQuery, wire,
+};
+use holdfast_core::domain::{
+    ApprovalId, KeyIdPrefix, KeyVersion, ProtectorId, Reason, Text, VolumeId,
+};
 use secrecy::ExposeSecret as _;
 use serde::Serialize;
 
-use super::escrow::{self, EscrowArgs};
-use super::named::{self, NamedDevice};
-use super::secret_file::SecretFile;
-use super::values::{bare, guid};
-use super::{Context, Done};
-use crate::client::{
-    ApprovalRequest, Client, ClientError, Disclosure, DisclosureRequest, KeyQuery, wire,
-};
-use crate::console::{CliError, Exit, Sheet, Show, dash, time};
-use crate::domain::{ApprovalId, KeyIdPrefix, KeyVersion, ProtectorId, Reason, Text, VolumeId};
-use crate::views::{FoundView, KeyView, key_version};
+use crate::Context;
+use crate::escrow::{self, EscrowArgs};
+use crate::named::{self, NamedDevice};
+use crate::secret_file::SecretFile;
+use crate::values::{bare, guid};
 
 /// What to do with recovery keys.
 #[derive(Debug, clap::Subcommand)]
-pub(super) enum KeyCommand {
+pub enum KeyCommand {
     /// Find keys by the digits that the locked machine shows, by volume or by device; the search is audited
     Find(FindArgs),
     /// List all keys that a device ever had, without their secrets
@@ -37,7 +40,7 @@ pub(super) enum KeyCommand {
 /// What to search for.
 #[derive(Debug, clap::Args)]
 #[command(group = clap::ArgGroup::new("query").required(true).args(["id", "device"]))]
-pub(super) struct FindArgs {
+pub struct FindArgs {
     /// First 8 digits of the key id, or all 32, or the host name of the device
     id: Option<String>,
     /// All keys of this device: its id or host name
@@ -50,7 +53,7 @@ pub(super) struct FindArgs {
 
 /// Whose keys to list.
 #[derive(Debug, clap::Args)]
-pub(super) struct HistoryArgs {
+pub struct HistoryArgs {
     /// The device: its id or host name
     #[arg(long, value_name = "DEVICE", value_parser = named::device)]
     device: NamedDevice,
@@ -61,7 +64,7 @@ pub(super) struct HistoryArgs {
 
 /// Which key is wanted, for whom, and why.
 #[derive(Debug, clap::Args)]
-pub(super) struct WantedArgs {
+pub struct WantedArgs {
     /// Key id, all 32 digits; `holdfast key find` shows it
     #[arg(value_parser = key_id)]
     id: ProtectorId,
@@ -84,7 +87,7 @@ pub(super) struct WantedArgs {
 
 impl WantedArgs {
     /// The same in the words of a request.
-    pub(super) fn request(self) -> Result<ApprovalRequest, CliError> {
+    pub fn request(self) -> Result<ApprovalRequest, CliError> {
         Ok(ApprovalRequest {
             protector: self.id,
             version: self.key_version,
@@ -116,7 +119,7 @@ fn key_id(text: &str) -> Result<ProtectorId, String> {
 
 /// Which key to disclose, and why.
 #[derive(Debug, clap::Args)]
-pub(super) struct DiscloseArgs {
+pub struct DiscloseArgs {
     #[command(flatten)]
     wanted: WantedArgs,
     /// Number of the approval for it; each can be used once
@@ -127,7 +130,7 @@ pub(super) struct DiscloseArgs {
     package_out: Option<PathBuf>,
 }
 
-pub(super) async fn run(context: &Context, command: KeyCommand) -> Done {
+pub async fn run(context: &Context, command: KeyCommand) -> Done {
     let client = context.connection.client()?;
     match command {
         KeyCommand::Find(args) => find(context, &client, &args).await,
@@ -276,7 +279,7 @@ async fn disclose(context: &Context, client: &Client, args: DiscloseArgs) -> Don
         );
     }
     if disclosure.key.device_denied {
-        context.printer.progress(format!("warning: {}", crate::views::DENIED));
+        context.printer.progress(format!("warning: {}", holdfast_client::views::DENIED));
     }
     context.printer.print(&DisclosureView::from(&disclosure))?;
     if let Some(said) = package? {

@@ -1,18 +1,18 @@
 //! Warns if the cluster does not know the name in a command. A mistyped name is accepted, because a certificate may come from
 //! another CA and a device may call later; so whoever typed it has to be told.
 
+use holdfast_client::console::{CliError, Sheet, Show};
+use holdfast_client::views::ChangedView;
+use holdfast_client::{Client, ClientError, ErrorKind};
+use holdfast_core::domain::{Actor, DenialSubject, DeviceId, GroupName};
 use holdfast_proto::v1;
 use serde::Serialize;
 
-use super::Context;
-use crate::client::{Client, ClientError, ErrorKind};
-use crate::console::{CliError, Sheet, Show};
-use crate::domain::{Actor, DenialSubject, DeviceId, GroupName};
-use crate::views::ChangedView;
+use crate::Context;
 
 /// A name that the cluster does not know.
 #[derive(Debug, Serialize)]
-pub(super) struct Unknown {
+pub struct Unknown {
     name: String,
     /// What that means, for a person.
     note: String,
@@ -20,7 +20,7 @@ pub(super) struct Unknown {
 
 /// Something that was changed, with the names in it that nobody is known by.
 #[derive(Debug, Serialize)]
-pub(super) struct NamedView {
+pub(crate) struct NamedView {
     #[serde(flatten)]
     changed: ChangedView,
     unknown: Vec<Unknown>,
@@ -34,7 +34,7 @@ impl Show for NamedView {
 }
 
 /// Prints what was done, and which names in it are unknown. That these can't be looked up is said, and undoes nothing.
-pub(super) fn print(
+pub fn print(
     context: &Context,
     changed: ChangedView,
     unknown: Result<Vec<Unknown>, ClientError>,
@@ -49,7 +49,7 @@ pub(super) fn print(
 
 /// Whom a denial is for, if the cluster knows nobody of that name. Nothing is known of people with access tokens and of single
 /// certificates, so that nothing is said of them.
-pub(super) async fn unknown_subject(
+pub(crate) async fn unknown_subject(
     client: &Client,
     subject: &DenialSubject,
 ) -> Result<Vec<Unknown>, ClientError> {
@@ -106,7 +106,7 @@ async fn knows_device(client: &Client, device: DeviceId) -> Result<bool, ClientE
 }
 
 /// Those groups in which there is no device that has called.
-pub(super) async fn unknown_groups(
+pub(crate) async fn unknown_groups(
     client: &Client,
     groups: impl IntoIterator<Item = &GroupName>,
 ) -> Result<Vec<Unknown>, ClientError> {

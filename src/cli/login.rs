@@ -8,17 +8,18 @@ mod callback;
 use std::path::{Path, PathBuf};
 use std::time::Duration;
 
+use holdfast_auth::fetch::Fetcher;
+use holdfast_auth::oidc::{Login, LoginClient, LoginError, LoginSecret, Metadata, ProviderError};
+use holdfast_client::console::Done;
+use holdfast_client::console::{CliError, Exit, Sheet, Show, time};
+use holdfast_client::with_causes;
+use holdfast_core::domain::{FieldError, Issuer};
 use serde::Serialize;
 use tokio::sync::mpsc;
 
 use self::callback::{Answer, Callback};
-use super::token_file;
-use super::{Context, Done};
-use crate::client::with_causes;
-use crate::console::{CliError, Exit, Sheet, Show, time};
-use crate::domain::{FieldError, Issuer};
-use crate::oidc::{Login, LoginClient, LoginError, LoginSecret, Metadata, ProviderError};
-use crate::tls::Fetcher;
+use crate::Context;
+use crate::token_file;
 
 /// How long a question to the provider may take.
 const ASKING: Duration = Duration::from_secs(10);
@@ -27,7 +28,7 @@ const AFTERWARDS: Duration = Duration::from_secs(3);
 
 /// Where and as what to log in.
 #[derive(Debug, clap::Args)]
-pub(super) struct LoginArgs {
+pub struct LoginArgs {
     /// URL of the OIDC provider, as the servers have it
     #[arg(long, env = "HOLDFAST_LOGIN_ISSUER", value_name = "URL")]
     issuer: String,
@@ -97,7 +98,7 @@ impl Show for LoggedOut {
     }
 }
 
-pub(super) async fn run(context: &Context, args: LoginArgs) -> Done {
+pub async fn run(context: &Context, args: LoginArgs) -> Done {
     let file = token_file::path(&context.connection)?;
     let issuer: Issuer = args
         .issuer
@@ -146,7 +147,7 @@ async fn answer(mut answers: mpsc::Receiver<Answer>, wait: u64) -> Result<Answer
     })
 }
 
-pub(super) fn log_out(context: &Context) -> Done {
+pub fn log_out(context: &Context) -> Done {
     let file = token_file::path(&context.connection)?;
     let removed = remove(&file)?;
     context.printer.print(&LoggedOut { removed, file })?;

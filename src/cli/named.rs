@@ -2,19 +2,19 @@
 
 use std::str::FromStr as _;
 
+use holdfast_client::console::{CliError, Exit, time};
+use holdfast_client::{Client, ClientError};
+use holdfast_core::domain::{Actor, DenialSubject, DeviceId};
 use holdfast_proto::v1;
 
-use super::values::guid;
-use crate::client::{Client, ClientError};
-use crate::console::{CliError, Exit, time};
-use crate::domain::{Actor, DenialSubject, DeviceId};
+use crate::values::guid;
 
 /// What an actor that is a device begins with.
 const AGENT: &str = "agent/";
 
 /// A device on the command line.
 #[derive(Debug, Clone, PartialEq, Eq)]
-pub(super) enum NamedDevice {
+pub enum NamedDevice {
     /// Its id.
     Id(DeviceId),
     /// What it calls itself.
@@ -22,7 +22,7 @@ pub(super) enum NamedDevice {
 }
 
 /// Takes an id, with or without braces, and anything else for a host name.
-pub(super) fn device(text: &str) -> Result<NamedDevice, String> {
+pub fn device(text: &str) -> Result<NamedDevice, String> {
     let text = text.trim();
     match guid::<DeviceId>(text) {
         Ok(id) => Ok(NamedDevice::Id(id)),
@@ -33,7 +33,7 @@ pub(super) fn device(text: &str) -> Result<NamedDevice, String> {
 
 impl NamedDevice {
     /// Its id. That of a host name is looked up among the devices that the caller's grants reach.
-    pub(super) async fn id(&self, client: &Client) -> Result<DeviceId, CliError> {
+    pub async fn id(&self, client: &Client) -> Result<DeviceId, CliError> {
         match self {
             Self::Id(id) => Ok(*id),
             Self::HostName(name) => one(name, client.devices_called(name).await?),
@@ -75,7 +75,7 @@ fn one(name: &str, mut found: Vec<v1::Device>) -> Result<DeviceId, CliError> {
 
 /// Whom a denial is for.
 #[derive(Debug, Clone)]
-pub(super) enum NamedSubject {
+pub enum NamedSubject {
     /// As the deny-list has it.
     Known(DenialSubject),
     /// A device by its host name.
@@ -83,7 +83,7 @@ pub(super) enum NamedSubject {
 }
 
 /// Takes what the deny-list takes, and `agent/` with a host name.
-pub(super) fn subject(text: &str) -> Result<NamedSubject, String> {
+pub fn subject(text: &str) -> Result<NamedSubject, String> {
     DenialSubject::from_str(text).map(NamedSubject::Known).or_else(|error| {
         let device = text.strip_prefix(AGENT).map(device);
         device.and_then(Result::ok).map(NamedSubject::Device).ok_or_else(|| error.to_string())
@@ -92,7 +92,7 @@ pub(super) fn subject(text: &str) -> Result<NamedSubject, String> {
 
 impl NamedSubject {
     /// The same as the deny-list has it.
-    pub(super) async fn resolve(self, client: &Client) -> Result<DenialSubject, CliError> {
+    pub(crate) async fn resolve(self, client: &Client) -> Result<DenialSubject, CliError> {
         match self {
             Self::Known(subject) => Ok(subject),
             Self::Device(device) => {

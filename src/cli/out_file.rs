@@ -4,19 +4,18 @@ use std::fs::File;
 use std::io::Write as _;
 use std::path::{Path, PathBuf};
 
+use holdfast_client::console::{CliError, Exit};
 use tempfile::NamedTempFile;
 
-use crate::console::{CliError, Exit};
-
 /// A file that is being written under another name.
-pub(super) struct OutFile {
+pub struct OutFile {
     path: PathBuf,
     file: NamedTempFile,
 }
 
 impl OutFile {
     /// Makes room for it, before anything is asked for; it must not exist.
-    pub(super) fn create(path: &Path) -> Result<Self, CliError> {
+    pub fn create(path: &Path) -> Result<Self, CliError> {
         refuse_existing(path)?;
         let file = NamedTempFile::new_in(directory_of(path));
         let file = file.map_err(|error| CliError::usage(format!("{}: {error}", path.display())))?;
@@ -24,29 +23,29 @@ impl OutFile {
     }
 
     /// Writes it and gives it its name.
-    pub(super) fn write(mut self, bytes: &[u8]) -> Result<(), CliError> {
+    pub fn write(mut self, bytes: &[u8]) -> Result<(), CliError> {
         let written = self.file.write_all(bytes);
         written.map_err(|error| CliError::failed(format!("{}: {error}", self.path.display())))?;
         self.finish()
     }
 
     /// Where it is once it is whole.
-    pub(super) fn path(&self) -> &Path {
+    pub fn path(&self) -> &Path {
         &self.path
     }
 
     /// Where that is until then, for who writes by a path.
-    pub(super) fn content_path(&self) -> &Path {
+    pub(crate) fn content_path(&self) -> &Path {
         self.file.path()
     }
 
     /// What is to be in it.
-    pub(super) fn content(&mut self) -> &mut impl std::io::Write {
+    pub fn content(&mut self) -> &mut impl std::io::Write {
         &mut self.file
     }
 
     /// Gives it its name, now that all is written.
-    pub(super) fn finish(self) -> Result<(), CliError> {
+    pub fn finish(self) -> Result<(), CliError> {
         let path = self.path;
         let failed = |error| CliError::failed(format!("{}: {error}", path.display()));
         self.file.as_file().sync_all().map_err(failed)?;
@@ -56,7 +55,7 @@ impl OutFile {
 }
 
 /// Says so if the name is taken.
-pub(super) fn refuse_existing(path: &Path) -> Result<(), CliError> {
+pub fn refuse_existing(path: &Path) -> Result<(), CliError> {
     match std::fs::symlink_metadata(path) {
         Ok(_) => {
             let what = format!("{} exists; nothing is overwritten", path.display());
@@ -68,12 +67,12 @@ pub(super) fn refuse_existing(path: &Path) -> Result<(), CliError> {
 }
 
 /// Makes a new name in a directory durable.
-pub(super) fn sync_directory(path: &Path) -> std::io::Result<()> {
+pub(crate) fn sync_directory(path: &Path) -> std::io::Result<()> {
     File::open(directory_of(path))?.sync_all()
 }
 
 /// The directory that a name is in.
-pub(super) fn directory_of(path: &Path) -> &Path {
+pub(crate) fn directory_of(path: &Path) -> &Path {
     match path.parent() {
         Some(parent) if !parent.as_os_str().is_empty() => parent,
         Some(_) | None => Path::new("."),

@@ -3,17 +3,18 @@
 use std::collections::{BTreeMap, BTreeSet};
 use std::path::{Path, PathBuf};
 
+use holdfast_client::Client;
+use holdfast_client::console::Done;
+use holdfast_client::console::{CliError, Exit, Sheet, Show, time};
+use holdfast_client::views::{ChangedView, DeviceView};
+use holdfast_core::domain::{CompliancePolicy, limits};
+use holdfast_core::fs::text;
+use holdfast_core::report::Report;
 use holdfast_proto::v1;
 use serde::Serialize;
 
-use super::named::{self, NamedDevice};
-use super::{Context, Done};
-use crate::client::Client;
-use crate::console::{CliError, Exit, Sheet, Show, time};
-use crate::domain::{CompliancePolicy, limits};
-use crate::fs::text;
-use crate::report::Report;
-use crate::views::{ChangedView, DeviceView};
+use crate::Context;
+use crate::named::{self, NamedDevice};
 
 /// The column of a summary that counts all devices.
 const ALL: &str = "Managed Computers";
@@ -24,7 +25,7 @@ const FILTERED: &str = "Rules of groups outside your grants are not shown.";
 
 /// What to do with the compliance policy.
 #[derive(Debug, clap::Subcommand)]
-pub(super) enum PolicyCommand {
+pub enum PolicyCommand {
     /// Show the policy in force, as it was written
     Show,
     /// Set the policy of all devices and groups
@@ -52,7 +53,7 @@ pub(super) enum PolicyCommand {
     },
 }
 
-pub(super) async fn run(context: &Context, command: PolicyCommand) -> Done {
+pub async fn run(context: &Context, command: PolicyCommand) -> Done {
     let client = context.connection.client()?;
     match command {
         PolicyCommand::Show => {

@@ -3,28 +3,29 @@
 use std::fs::File;
 use std::path::{Path, PathBuf};
 
+use holdfast_client::console::Done;
+use holdfast_client::console::{CliError, Exit, Sheet, Show, time};
+use holdfast_client::evidence::{EvidenceError, ReceiptWanted, SavedReceipt, VerifiedReceipt};
+use holdfast_client::with_causes;
+use holdfast_core::clock::{Clock as _, SystemClock};
+use holdfast_core::crypto::Authority;
+use holdfast_core::domain::{ClusterId, DeviceId, KeyVersion, ProtectorId, Timestamp, VolumeId};
 use serde::Serialize;
 
-use super::escrow::ReceiptView;
-use super::values::guid;
-use super::{Context, Done};
-use crate::client::evidence::{EvidenceError, ReceiptWanted, SavedReceipt, VerifiedReceipt};
-use crate::client::with_causes;
-use crate::clock::{Clock as _, SystemClock};
-use crate::console::{CliError, Exit, Sheet, Show, time};
-use crate::crypto::Authority;
-use crate::domain::{ClusterId, DeviceId, KeyVersion, ProtectorId, Timestamp, VolumeId};
+use crate::Context;
+use crate::escrow::ReceiptView;
+use crate::values::guid;
 
 /// What to do with receipts.
 #[derive(Debug, clap::Subcommand)]
-pub(super) enum ReceiptCommand {
+pub enum ReceiptCommand {
     /// Verify a receipt that `key escrow --receipt-out` kept, from the file and --cacert alone, however old it is
     Verify(VerifyArgs),
 }
 
 /// Which receipt to verify, and what it must be about.
 #[derive(Debug, clap::Args)]
-pub(super) struct VerifyArgs {
+pub struct VerifyArgs {
     /// The receipt
     file: PathBuf,
     /// It must be of this cluster
@@ -54,7 +55,7 @@ pub(super) struct VerifyArgs {
     sealed_key: Option<PathBuf>,
 }
 
-pub(super) fn run(context: &Context, command: ReceiptCommand) -> Done {
+pub fn run(context: &Context, command: ReceiptCommand) -> Done {
     let ReceiptCommand::Verify(args) = command;
     let ca = pinned_ca(context)?;
     let wanted = match &args.sealed_key {
@@ -77,7 +78,7 @@ pub(super) fn run(context: &Context, command: ReceiptCommand) -> Done {
 }
 
 /// Reads and verifies a receipt.
-pub(super) fn read_receipt(
+pub fn read_receipt(
     path: &Path,
     ca: Authority,
     wanted: &ReceiptWanted,
@@ -88,7 +89,7 @@ pub(super) fn read_receipt(
 }
 
 /// The CA that everything offline is verified against.
-pub(super) fn pinned_ca(context: &Context) -> Result<Authority, CliError> {
+pub fn pinned_ca(context: &Context) -> Result<Authority, CliError> {
     let path = context.connection.cacert.as_deref().ok_or_else(|| {
         CliError::usage(
             "give --ca or set HOLDFAST_CACERT: the CA of the nodes, from where you trust it",
@@ -98,7 +99,7 @@ pub(super) fn pinned_ca(context: &Context) -> Result<Authority, CliError> {
 }
 
 /// Opens a file that was named on the command line.
-pub(super) fn open(path: &Path) -> Result<File, CliError> {
+pub fn open(path: &Path) -> Result<File, CliError> {
     let named = |error| CliError::usage(format!("{}: {error}", path.display()));
     let file = File::open(path).map_err(named)?;
     if file.metadata().map_err(named)?.is_dir() {
@@ -108,7 +109,7 @@ pub(super) fn open(path: &Path) -> Result<File, CliError> {
 }
 
 /// What is wrong with a file, and what that means.
-pub(super) fn failed(path: &Path, verdict: &str, error: &EvidenceError) -> CliError {
+pub fn failed(path: &Path, verdict: &str, error: &EvidenceError) -> CliError {
     CliError::failed(format!("{verdict}: {}: {}", path.display(), with_causes(error)))
 }
 

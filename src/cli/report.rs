@@ -3,18 +3,19 @@
 mod export;
 mod recovery_audit;
 
+use holdfast_client::console::Done;
+use holdfast_client::console::{CliError, Exit, Format};
+use holdfast_client::views::{ReportView, report_heading};
+use holdfast_client::{ClientError, ReportStream};
+use holdfast_core::domain::{Codes, GroupName, limits};
+use holdfast_core::report::Report;
 use holdfast_proto::v1;
 
-use super::{Context, Done};
-use crate::client::{ClientError, ReportStream};
-use crate::console::{CliError, Exit, Format};
-use crate::domain::{Codes, GroupName, limits};
-use crate::report::Report;
-use crate::views::{ReportView, report_heading};
+use crate::Context;
 
 /// Which report. Those that MBAM has bear its names and columns.
 #[derive(Debug, clap::Subcommand)]
-pub(super) enum ReportCommand {
+pub enum ReportCommand {
     /// How many devices meet their policy
     EnterpriseCompliance(DeviceArgs),
     /// Which devices do, and which don't
@@ -41,7 +42,7 @@ pub(super) enum ReportCommand {
 
 /// Which devices.
 #[derive(Debug, clap::Args)]
-pub(super) struct DeviceArgs {
+pub struct DeviceArgs {
     /// Only devices of this status
     #[arg(long, value_enum)]
     status: Option<Status>,
@@ -73,7 +74,7 @@ pub(super) struct DeviceArgs {
 
 /// How new a report has to be.
 #[derive(Debug, clap::Args)]
-pub(super) struct StaleArgs {
+pub struct StaleArgs {
     /// Take what the called server has, without asking the others whether it is current
     #[arg(long)]
     stale: bool,
@@ -140,7 +141,7 @@ impl DeviceArgs {
     }
 }
 
-pub(super) async fn run(context: &Context, command: ReportCommand) -> Done {
+pub async fn run(context: &Context, command: ReportCommand) -> Done {
     let (report, args) = match command {
         ReportCommand::EnterpriseCompliance(args) => (Report::EnterpriseCompliance, args),
         ReportCommand::EnterpriseComplianceDetails(args) => {
@@ -208,10 +209,7 @@ async fn write_csv(
 }
 
 /// Reads a whole report.
-pub(super) async fn read(
-    mut report: ReportStream,
-    heading: String,
-) -> Result<ReportView, CliError> {
+pub async fn read(mut report: ReportStream, heading: String) -> Result<ReportView, CliError> {
     let mut view = ReportView::new(&report.head, heading);
     while let Some(part) = report.next().await? {
         view.extend(&part.lines);

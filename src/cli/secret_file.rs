@@ -5,17 +5,17 @@ use std::io::Write as _;
 use std::os::unix::fs::OpenOptionsExt as _;
 use std::path::{Path, PathBuf};
 
-use crate::console::CliError;
+use holdfast_client::console::CliError;
 
 /// An empty file that is for its owner alone.
-pub(super) struct SecretFile {
+pub(crate) struct SecretFile {
     path: PathBuf,
     file: File,
 }
 
 impl SecretFile {
     /// Makes it; it must not exist.
-    pub(super) fn create(path: &Path) -> Result<Self, CliError> {
+    pub fn create(path: &Path) -> Result<Self, CliError> {
         let file = std::fs::OpenOptions::new().write(true).create_new(true).mode(0o600).open(path);
         match file {
             Ok(file) => Ok(Self { path: path.to_owned(), file }),
@@ -27,7 +27,7 @@ impl SecretFile {
     }
 
     /// Writes the secret, and says where it is.
-    pub(super) fn write(mut self, bytes: &[u8]) -> Result<String, CliError> {
+    pub fn write(mut self, bytes: &[u8]) -> Result<String, CliError> {
         let written = self.file.write_all(bytes).and_then(|()| self.file.sync_all());
         match written {
             Ok(()) => Ok(format!("the key package is in {}", self.path.display())),
@@ -39,7 +39,7 @@ impl SecretFile {
     }
 
     /// Takes the empty file away again; what to tell the caller if it stays.
-    pub(super) fn discard(self) -> Option<String> {
+    pub(crate) fn discard(self) -> Option<String> {
         let removed = std::fs::remove_file(&self.path);
         removed.err().map(|error| format!("{} was not removed: {error}", self.path.display()))
     }

@@ -3,23 +3,24 @@
 use std::path::PathBuf;
 use std::time::Duration;
 
+use holdfast_client::console::Done;
+use holdfast_client::console::{CliError, Exit, Sheet, Show, dash, time};
+use holdfast_client::views::ChangedView;
+use holdfast_client::{Client, NewToken};
+use holdfast_core::clock::{Clock as _, SystemClock};
+use holdfast_core::crypto::{EnrolmentToken, certificate_pem, system_rng};
+use holdfast_core::domain::{DenialSubject, Fingerprint, GroupName, TokenBinding, TokenId};
 use holdfast_proto::v1;
 use serde::Serialize;
 
-use super::named::{self, NamedDevice};
-use super::pki::write_private;
-use super::values::guid;
-use super::{Context, Done};
-use crate::client::{Client, NewToken};
-use crate::clock::{Clock as _, SystemClock};
-use crate::console::{CliError, Exit, Sheet, Show, dash, time};
-use crate::crypto::{EnrolmentToken, certificate_pem, system_rng};
-use crate::domain::{DenialSubject, Fingerprint, GroupName, TokenBinding, TokenId};
-use crate::views::ChangedView;
+use crate::Context;
+use crate::named::{self, NamedDevice};
+use crate::pki::write_private;
+use crate::values::guid;
 
 /// What to do with tokens.
 #[derive(Debug, clap::Subcommand)]
-pub(super) enum TokenCommand {
+pub enum TokenCommand {
     /// Issue a token. It is made here, shown once, and kept by nobody: the cluster gets a hash of it
     Create(CreateArgs),
     /// List tokens, without their secrets
@@ -34,7 +35,7 @@ pub(super) enum TokenCommand {
 
 /// Whom a token is for.
 #[derive(Debug, clap::Args)]
-pub(super) struct CreateArgs {
+pub struct CreateArgs {
     /// The one device that may enrol with it: its id, or its host name if it has called before.
     /// The keys that it then escrows are only in the groups that `device group add` assigns
     #[arg(long, value_name = "DEVICE", value_parser = named::device, required_unless_present = "group")]
@@ -64,7 +65,7 @@ impl CreateArgs {
 }
 
 /// A number and a unit.
-pub(super) fn ttl(text: &str) -> Result<Duration, String> {
+pub fn ttl(text: &str) -> Result<Duration, String> {
     let bad = || "must be a number and s, m, h or d, such as 24h".to_owned();
     let (number, unit) = text.split_at_checked(text.len().saturating_sub(1)).ok_or_else(bad)?;
     let seconds = match unit {
@@ -78,7 +79,7 @@ pub(super) fn ttl(text: &str) -> Result<Duration, String> {
     number.checked_mul(seconds).map(Duration::from_secs).ok_or_else(bad)
 }
 
-pub(super) async fn run(context: &Context, command: TokenCommand) -> Done {
+pub async fn run(context: &Context, command: TokenCommand) -> Done {
     let client = context.connection.client()?;
     match command {
         TokenCommand::Create(args) => {
@@ -206,7 +207,7 @@ impl Show for TokensView {
 
 /// What to do with the CA of devices.
 #[derive(Debug, clap::Subcommand)]
-pub(super) enum AgentCaCommand {
+pub enum AgentCaCommand {
     /// Make the CA that signs the certificates of devices. Its private key stays in the cluster
     Create {
         /// Make another one that signs from now on; certificates of the previous one stay valid, and can be renewed at any time
@@ -230,7 +231,7 @@ pub(super) enum AgentCaCommand {
     List,
 }
 
-pub(super) async fn run_agent_ca(context: &Context, command: AgentCaCommand) -> Done {
+pub async fn run_agent_ca(context: &Context, command: AgentCaCommand) -> Done {
     let client = context.connection.client()?;
     match command {
         AgentCaCommand::Create { replace } => {

@@ -3,16 +3,17 @@
 
 use std::path::{Path, PathBuf};
 
-use super::connection::ConnectionArgs;
-use super::pki::create_private_dir;
-use crate::console::CliError;
-use crate::fs::parent;
-use crate::fs::private::replace_private;
+use holdfast_client::console::CliError;
+use holdfast_core::fs::parent;
+use holdfast_core::fs::private::replace_private;
+
+use crate::connection::ConnectionArgs;
+use crate::pki::create_private_dir;
 
 const NAME: &str = "holdfast/access-token";
 
 /// Where the token is, or is to be: where the command line says, else where it is by default.
-pub(super) fn path(connection: &ConnectionArgs) -> Result<PathBuf, CliError> {
+pub fn path(connection: &ConnectionArgs) -> Result<PathBuf, CliError> {
     let path = connection.access_token_file.clone().or_else(default_path);
     path.ok_or_else(|| {
         CliError::usage("give --access-token-file or set HOLDFAST_ACCESS_TOKEN_FILE: there is no home directory")
@@ -20,7 +21,7 @@ pub(super) fn path(connection: &ConnectionArgs) -> Result<PathBuf, CliError> {
 }
 
 /// The token that a login has left, if there is one.
-pub(super) fn left_by_login() -> Option<PathBuf> {
+pub(crate) fn left_by_login() -> Option<PathBuf> {
     default_path().filter(|path| path.exists())
 }
 
@@ -37,7 +38,7 @@ fn place(variable: impl Fn(&str) -> Option<PathBuf>) -> Option<PathBuf> {
 }
 
 /// Writes the token; one that was there before is replaced.
-pub(super) fn write(path: &Path, token: &str) -> Result<(), CliError> {
+pub fn write(path: &Path, token: &str) -> Result<(), CliError> {
     let dir = parent(path);
     if !dir.exists() {
         create_private_dir(dir)?;

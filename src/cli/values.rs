@@ -3,20 +3,20 @@
 use std::str::FromStr;
 
 /// An id as other programs print it: manage-bde puts GUIDs into braces.
-pub(super) fn bare(text: &str) -> &str {
+pub fn bare(text: &str) -> &str {
     let text = text.trim();
     text.strip_prefix('{').and_then(|rest| rest.strip_suffix('}')).unwrap_or(text)
 }
 
 /// Parses an id, with or without braces.
-pub(super) fn guid<T: FromStr>(text: &str) -> Result<T, T::Err> {
+pub(crate) fn guid<T: FromStr>(text: &str) -> Result<T, T::Err> {
     bare(text).parse()
 }
 
 #[cfg(test)]
 mod tests {
     use super::*;
-    use crate::domain::ProtectorId;
+    use holdfast_core::domain::ProtectorId;
 
     #[test]
     fn an_id_may_stand_in_braces_and_in_nothing_else() {

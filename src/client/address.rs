@@ -3,7 +3,7 @@
 use std::fmt;
 use std::str::FromStr;
 
-use crate::domain::FieldError;
+use holdfast_core::domain::FieldError;
 
 /// One server's address.
 #[derive(Debug, Clone, PartialEq, Eq, PartialOrd, Ord)]

@@ -1,5 +1,6 @@
 //! Grants and the deny-list.
 
+use holdfast_core::domain::{DenialSubject, OperatorName, Reach, Role};
 use holdfast_proto::v1;
 use holdfast_proto::v1::admin_service_client::AdminServiceClient;
 
@@ -7,7 +8,6 @@ use super::error::ClientError;
 use super::pages::{self, PAGE};
 use super::wire;
 use super::{Client, new_request_id};
-use crate::domain::{DenialSubject, OperatorName, Reach, Role};
 
 impl Client {
     /// Grants a role for all devices. Answers whether that was new.

@@ -2,12 +2,12 @@
 
 use std::path::Path;
 
+use holdfast_core::domain::limits::ACCESS_TOKEN_BYTES;
+use holdfast_core::fs::text::read_private_text;
 use tonic::metadata::{Ascii, MetadataValue};
 use zeroize::Zeroizing;
 
 use super::ClientError;
-use crate::domain::limits::ACCESS_TOKEN_BYTES;
-use crate::fs::text::read_private_text;
 
 /// Longest file that is read: the longest token, in UTF-16 at worst, and blanks around it.
 const FILE_BYTES: u64 = 3 * ACCESS_TOKEN_BYTES as u64;

@@ -266,12 +266,12 @@ mod tests {
     use tonic_types::{ErrorDetails, StatusExt as _};
 
     use super::*;
-    use crate::client::ErrorKind;
+    use crate::ErrorKind;
 
     /// A pool of servers on this machine.
     fn pool(ports: &[u16]) -> Pool {
-        let ca = crate::crypto::testing::TestCa::new("node").authority();
-        let tls = crate::tls::client_config(&ca, None).unwrap();
+        let ca = holdfast_core::crypto::testing::TestCa::new("node").authority();
+        let tls = holdfast_core::tls::client_config(&ca, None).unwrap();
         let address = |port: &u16| format!("127.0.0.1:{port}").parse().unwrap();
         let endpoints = ports.iter().map(|port| Endpoint::new(address(port), Arc::clone(&tls)));
         Pool::new(endpoints.collect::<Result<_, _>>().unwrap(), None)

@@ -5,13 +5,13 @@
 
 use std::net::IpAddr;
 
-use holdfast_proto::v1;
-
-use super::error::ClientError;
-use crate::domain::{
+use holdfast_core::domain::{
     Actor, AuditPosition, AuditRecord, ChainError, FieldError, KeyVersion, Reason, Text, Timestamp,
     User, verify_hashed_chain,
 };
+use holdfast_proto::v1;
+
+use super::error::ClientError;
 
 /// Follows a chain record by record.
 #[derive(Debug, Clone, Default)]

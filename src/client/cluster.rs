@@ -3,6 +3,8 @@
 use std::time::Duration;
 
 use bytes::Bytes;
+use holdfast_core::crypto::{RootKey, SigningMaterial};
+use holdfast_core::domain::{Fingerprint, NodeId, OperatorName, ShareSet};
 use holdfast_proto::v1;
 use holdfast_proto::v1::cluster_service_client::ClusterServiceClient;
 use zeroize::Zeroizing;
@@ -10,8 +12,6 @@ use zeroize::Zeroizing;
 use super::call::Patience;
 use super::error::ClientError;
 use super::{Client, new_request_id, wire};
-use crate::crypto::{RootKey, SigningMaterial};
-use crate::domain::{Fingerprint, NodeId, OperatorName, ShareSet};
 
 /// How long a membership change may take at one server: it waits for snapshots and catching up.
 const CHANGE_ATTEMPT: Duration = Duration::from_secs(60);

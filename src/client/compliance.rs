@@ -1,5 +1,6 @@
 //! Compliance: reports of devices, the policy, and exemptions from it.
 
+use holdfast_core::domain::{DeviceId, User};
 use holdfast_proto::v1;
 use holdfast_proto::v1::compliance_service_client::ComplianceServiceClient;
 use holdfast_proto::v1::policy_service_client::PolicyServiceClient;
@@ -8,7 +9,6 @@ use super::error::ClientError;
 use super::pages::{self, PAGE};
 use super::wire;
 use super::{Client, new_request_id};
-use crate::domain::{DeviceId, User};
 
 impl Client {
     /// Replaces the calling device's compliance report. A request id is made if the message has none.

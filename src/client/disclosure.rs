@@ -2,13 +2,15 @@
 
 use std::time::Duration;
 
+use holdfast_core::domain::{
+    ApprovalId, DisclosurePolicy, KeyVersion, ProtectorId, Reason, Text, User,
+};
 use holdfast_proto::v1;
 use holdfast_proto::v1::disclosure_service_client::DisclosureServiceClient;
 
 use super::error::ClientError;
 use super::pages::{self, PAGE};
 use super::{Client, new_request_id, wire};
-use crate::domain::{ApprovalId, DisclosurePolicy, KeyVersion, ProtectorId, Reason, Text, User};
 
 /// Which key somebody wants to disclose, and why.
 #[derive(Debug, Clone, PartialEq, Eq)]

@@ -4,6 +4,7 @@ use std::error::Error;
 use std::sync::Arc;
 use std::time::Duration;
 
+use holdfast_core::clock::{Clock as _, SystemClock};
 use hyper_util::rt::TokioIo;
 use rustls::CertificateError;
 use rustls_pki_types::ServerName;
@@ -15,7 +16,6 @@ use tonic::transport::{Channel, Uri};
 use super::address::Address;
 use super::evidence::when;
 use super::gathered::Gathered;
-use crate::clock::{Clock as _, SystemClock};
 
 /// How long TCP and TLS may take together.
 const CONNECT_TIMEOUT: Duration = Duration::from_secs(3);
@@ -63,8 +63,8 @@ impl Endpoint {
     pub(super) fn new(
         address: Address,
         tls: Arc<rustls::ClientConfig>,
-    ) -> Result<Self, crate::domain::FieldError> {
-        let bad = |what: String| crate::domain::FieldError::new("addr", what);
+    ) -> Result<Self, holdfast_core::domain::FieldError> {
+        let bad = |what: String| holdfast_core::domain::FieldError::new("addr", what);
         let name = ServerName::try_from(address.host().to_owned())
             .map_err(|_| bad(format!("{address} has no valid host name")))?;
         let uri = Uri::try_from(format!("http://{address}"))
@@ -207,5 +207,5 @@ fn alert_in_words(alert: &str) -> String {
     }
 }
 
-#[cfg(all(test, feature = "server"))]
+#[cfg(test)]
 mod tests;

@@ -3,6 +3,10 @@
 use std::time::Duration;
 
 use bytes::Bytes;
+use holdfast_core::crypto::{DeviceKey, EnrolmentToken, Leaf};
+use holdfast_core::domain::{
+    Actor, DeviceId, Fingerprint, RequestId, TokenBinding, TokenId, limits,
+};
 use holdfast_proto::v1;
 use holdfast_proto::v1::certificate_service_client::CertificateServiceClient;
 use holdfast_proto::v1::enrolment_service_client::EnrolmentServiceClient;
@@ -11,8 +15,6 @@ use sha2::{Digest as _, Sha256};
 use super::error::ClientError;
 use super::pages::{self, PAGE};
 use super::{Client, new_request_id};
-use crate::crypto::{DeviceKey, EnrolmentToken, Leaf};
-use crate::domain::{Actor, DeviceId, Fingerprint, RequestId, TokenBinding, TokenId, limits};
 
 /// Longest life of a certificate that is taken: four times what clusters give now, in case that later ones give more.
 const MOST_LIFE_MS: u64 = 4 * limits::AGENT_CERTIFICATE_DAYS as u64 * 24 * 3600 * 1000;
@@ -246,8 +248,8 @@ fn check(chain: &[Bytes], device: DeviceId, key: &DeviceKey) -> Result<u64, Clie
 #[allow(clippy::unwrap_used, reason = "a test that can't go on has failed")]
 mod tests {
     use super::*;
-    use crate::crypto::testing::{DEVICE, Order, TestCa};
-    use crate::domain::Timestamp;
+    use holdfast_core::crypto::testing::{DEVICE, Order, TestCa};
+    use holdfast_core::domain::Timestamp;
 
     #[test]
     fn a_certificate_that_would_never_have_to_be_renewed_is_refused() {

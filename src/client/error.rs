@@ -7,10 +7,9 @@ use std::fmt;
 use std::path::{Path, PathBuf};
 use std::time::Duration;
 
+use holdfast_core::domain::{FieldError, KeyVersion};
 use tonic::{Code, Status};
 use tonic_types::StatusExt as _;
-
-use crate::domain::{FieldError, KeyVersion};
 
 /// Name of the fact that goes with a stale version, as `docs/errors.md` lists it.
 const CURRENT_VERSION: &str = "current_version";
@@ -186,10 +185,10 @@ pub enum ClientError {
     Field(#[from] FieldError),
     /// The recovery key is not well-formed; nothing was sent.
     #[error("the recovery key is not well-formed: {0}")]
-    Format(#[from] crate::domain::FormatError),
+    Format(#[from] holdfast_core::domain::FormatError),
     /// Sealing failed; nothing was sent.
     #[error("sealing failed: {0}")]
-    Seal(#[from] crate::crypto::CryptoError),
+    Seal(#[from] holdfast_core::crypto::CryptoError),
     /// The escrow key that a server gave is not the cluster's; nothing was sealed to it.
     #[error("the escrow key doesn't verify: {0}")]
     EscrowKey(String),

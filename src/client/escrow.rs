@@ -6,6 +6,13 @@
 use std::sync::Arc;
 
 use bytes::Bytes;
+use holdfast_core::crypto::{
+    Binding, CryptoError, EscrowPublicKey, Part, StatementVerifier, seal, system_rng,
+};
+use holdfast_core::domain::{
+    ClusterId, DeviceId, Epoch, FieldError, KeyVersion, ProtectorId, ProtectorKind, RecoveryKey,
+    RequestId, Sealed, Text, User, VolumeId, VolumeKind, sealed_digest,
+};
 use holdfast_proto::v1;
 use holdfast_proto::v1::escrow_service_client::EscrowServiceClient;
 
@@ -13,13 +20,6 @@ use super::error::ClientError;
 use super::receipt::{Expected, Receipt};
 use super::wire;
 use super::{Client, new_request_id, with_causes};
-use crate::crypto::{
-    Binding, CryptoError, EscrowPublicKey, Part, StatementVerifier, seal, system_rng,
-};
-use crate::domain::{
-    ClusterId, DeviceId, Epoch, FieldError, KeyVersion, ProtectorId, ProtectorKind, RecoveryKey,
-    RequestId, Sealed, Text, User, VolumeId, VolumeKind, sealed_digest,
-};
 
 /// The server's reason when an epoch is not known to it.
 pub(super) const UNKNOWN_EPOCH: &str = "UNKNOWN_EPOCH";
@@ -83,7 +83,7 @@ pub struct NewEscrow {
     pub expected_version: KeyVersion,
     /// Name of the device; may be empty.
     pub host_name: Text,
-    /// Users of the device, at most [`crate::domain::limits::DEVICE_USERS`].
+    /// Users of the device, at most [`holdfast_core::domain::limits::DEVICE_USERS`].
     pub users: Vec<User>,
 }
 

@@ -3,6 +3,9 @@
 use std::sync::Arc;
 
 use bytes::Bytes;
+use holdfast_core::crypto::StatementVerifier;
+use holdfast_core::domain::{DeviceId, KeyVersion, ProtectorId, VolumeId};
+use holdfast_core::fuzzing::{CLUSTER, NOW, node_ca};
 use holdfast_proto::v1;
 use prost::Message;
 use tonic::{Code, Status};
@@ -12,9 +15,6 @@ use super::escrow::stated;
 use super::evidence::{Checkpoint, ReceiptWanted, SavedReceipt, resumable, verify_export};
 use super::receipt::{Expected, Receipt};
 use super::{Refusal, with_causes};
-use crate::crypto::StatementVerifier;
-use crate::domain::{DeviceId, KeyVersion, ProtectorId, VolumeId};
-use crate::fuzzing::{CLUSTER, NOW, node_ca};
 
 /// What every receipt here is for.
 const EXPECTED: Expected = Expected {
@@ -50,7 +50,7 @@ pub(crate) fn audit_checkpoints(bytes: &[u8]) -> bool {
 }
 
 /// A receipt in a file, and the request that it should be for.
-pub(crate) fn receipt(bytes: &[u8]) -> bool {
+pub fn receipt(bytes: &[u8]) -> bool {
     let wanted = ReceiptWanted::of_request(bytes);
     let read = SavedReceipt::read(bytes);
     let verified = read
@@ -116,6 +116,13 @@ fn refused(bytes: &[u8]) -> bool {
 }
 
 #[cfg(test)]
-pub(crate) fn seeds() -> Vec<crate::fuzzing::Seed> {
+pub(crate) fn seeds() -> Vec<holdfast_core::fuzzing::Seed> {
     super::evidence::seeds()
+}
+
+holdfast_core::fuzz_targets! {
+    audit_export => audit_export,
+    audit_checkpoints => audit_checkpoints,
+    receipt => receipt,
+    server_answer => server_answer,
 }

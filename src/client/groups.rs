@@ -1,12 +1,12 @@
 //! Devices, and the groups that they are in.
 
+use holdfast_core::domain::{DeviceId, GroupName, VolumeId};
 use holdfast_proto::v1;
 use holdfast_proto::v1::admin_service_client::AdminServiceClient;
 
 use super::error::ClientError;
 use super::pages;
 use super::{Client, new_request_id};
-use crate::domain::{DeviceId, GroupName, VolumeId};
 
 impl Client {
     /// Puts a device into a group. Answers whether it was not in it before.

@@ -2,6 +2,10 @@
 
 use std::sync::Arc;
 
+use holdfast_core::crypto::{Binding, Part, seal_imported};
+use holdfast_core::domain::{
+    DeviceId, KeyVersion, ProtectorId, RecoveryKey, Text, Timestamp, VolumeId, VolumeKind, limits,
+};
 use holdfast_proto::v1;
 use holdfast_proto::v1::escrow_service_client::EscrowServiceClient;
 use prost::Message as _;
@@ -9,10 +13,6 @@ use zeroize::Zeroizing;
 
 use super::escrow::{UNKNOWN_EPOCH, sealed_message, sealing};
 use super::{Client, ClientError, EscrowKey, wire};
-use crate::crypto::{Binding, Part, seal_imported};
-use crate::domain::{
-    DeviceId, KeyVersion, ProtectorId, RecoveryKey, Text, Timestamp, VolumeId, VolumeKind, limits,
-};
 pub use v1::ImportOutcome;
 
 /// A key that another system has had.

@@ -1,14 +1,16 @@
 //! The seal: asking for it, sealing, and giving shares.
 
 use bytes::Bytes;
+use holdfast_core::crypto::{
+    Authority, CertificateError, Leaf, Purpose, RootKey, Share, chain_begins,
+};
+use holdfast_core::domain::{Epoch, ShareSet};
 use holdfast_proto::v1;
 use holdfast_proto::v1::operator_service_client::OperatorServiceClient;
 
 use super::cluster::wiped;
 use super::error::ClientError;
 use super::{Client, new_request_id, wire};
-use crate::crypto::{Authority, CertificateError, Leaf, Purpose, RootKey, Share, chain_begins};
-use crate::domain::{Epoch, ShareSet};
 
 impl Client {
     /// Whether the answering node can open keys, and how the root key is split. Make the client of one address to ask a certain one. Who decides
@@ -158,7 +160,7 @@ fn vouched_signer(node_ca: &Authority, chain: &[Bytes]) -> Result<Leaf, Certific
 #[cfg(test)]
 mod tests {
     use super::*;
-    use crate::crypto::testing::{Order, TestCa};
+    use holdfast_core::crypto::testing::{Order, TestCa};
 
     #[test]
     fn a_signer_whose_certificate_has_ended_is_still_known_by_its_ca() {

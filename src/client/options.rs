@@ -3,9 +3,10 @@
 use std::path::PathBuf;
 use std::time::Duration;
 
+use holdfast_core::domain::FieldError;
+
 use super::address::Address;
 use super::escrow::EscrowEpoch;
-use crate::domain::FieldError;
 
 /// Files of a client certificate.
 #[derive(Debug, Clone, PartialEq, Eq)]

@@ -3,6 +3,7 @@
 //! They go through the same loop as all others, with the same failover and the same bytes on every attempt.
 
 use bytes::{Buf as _, BufMut as _, Bytes};
+use holdfast_core::domain::Timestamp;
 use holdfast_proto::v1;
 use http::uri::PathAndQuery;
 use prost::Message as _;
@@ -13,7 +14,6 @@ use super::error::ClientError;
 use super::escrow::{EscrowKey, SealedEscrow};
 use super::receipt::{Expected, Receipt};
 use super::{Client, wire};
-use crate::domain::Timestamp;
 
 /// A method that takes an encoded message.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]

@@ -1,13 +1,13 @@
 //! Receipts: the proof that a majority has a sealed key on disk.
 
-use holdfast_proto::v1;
-
-use super::error::ClientError;
-use crate::crypto::{CertificateError, ReceiptFacts, StatementVerifier, chain_begins};
-use crate::domain::{
+use holdfast_core::crypto::{CertificateError, ReceiptFacts, StatementVerifier, chain_begins};
+use holdfast_core::domain::{
     ClusterId, DeviceId, Epoch, FieldError, KeyVersion, NodeId, ProtectorId, Sealed, Timestamp,
     VolumeId, limits, sealed_digest,
 };
+use holdfast_proto::v1;
+
+use super::error::ClientError;
 
 /// Most bytes of a receipt's certificates: with so many its file is not too large to be read.
 const CHAIN_BYTES: usize = 32 * 1024;

@@ -1,5 +1,8 @@
 //! Finding keys and disclosing them.
 
+use holdfast_core::domain::{
+    ApprovalId, DeviceId, KeyIdPrefix, KeyVersion, ProtectorId, Reason, Text, User, VolumeId,
+};
 use holdfast_proto::v1;
 use holdfast_proto::v1::recovery_service_client::RecoveryServiceClient;
 use secrecy::SecretString;
@@ -9,9 +12,6 @@ use super::error::ClientError;
 use super::pages::{self, PAGE};
 use super::wire;
 use super::{Client, new_request_id};
-use crate::domain::{
-    ApprovalId, DeviceId, KeyIdPrefix, KeyVersion, ProtectorId, Reason, Text, User, VolumeId,
-};
 
 /// What keys to search for.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]

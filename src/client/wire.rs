@@ -1,12 +1,12 @@
 //! Converts between the types of `domain` and the messages on the wire.
 
-use holdfast_proto::v1;
-
-use super::error::ClientError;
-use crate::domain::{
+use holdfast_core::domain::{
     DisclosurePolicy, FieldError, PolicyParts, ProtectorKind, Reason, Role, ShareSet, User,
     VolumeKind,
 };
+use holdfast_proto::v1;
+
+use super::error::ClientError;
 
 /// A kind of protector on the wire.
 pub const fn protector_kind(kind: ProtectorKind) -> v1::ProtectorKind {

@@ -2,12 +2,12 @@
 
 use std::sync::Arc;
 
+use holdfast_core::domain::ProtectorId;
 use zeroize::Zeroizing;
 
 use super::key::{self, About};
 use super::names::{self, Named};
 use super::{Computer, Entry, Harvest, Shortfall};
-use crate::domain::ProtectorId;
 
 /// The right that an account needs to read recovery passwords.
 pub(super) const RIGHT: &str = "the rights \"read all properties\" and \"control access\" on msFVE-RecoveryInformation objects, which only domain \

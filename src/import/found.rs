@@ -4,10 +4,10 @@ use std::collections::{BTreeMap, BTreeSet};
 use std::fmt;
 use std::sync::Arc;
 
+use holdfast_core::domain::{DeviceId, ProtectorId, RecoveryKey, Timestamp, VolumeKind};
 use zeroize::Zeroizing;
 
 use super::unread::Handled;
-use crate::domain::{DeviceId, ProtectorId, RecoveryKey, Timestamp, VolumeKind};
 
 /// All that was read from all sources.
 #[derive(Debug, Default)]

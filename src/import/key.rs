@@ -1,9 +1,11 @@
 //! From text to a recovery key. What a program has taken away from a key is put back where only one key fits.
 
+use holdfast_core::domain::{
+    FormatError, ProtectorId, ProtectorKind, RecoveryKey, Timestamp, VolumeKind,
+};
 use zeroize::Zeroizing;
 
 use super::{Computer, Found, Harvest, Listed, Place, Refused};
-use crate::domain::{FormatError, ProtectorId, ProtectorKind, RecoveryKey, Timestamp, VolumeKind};
 
 const BITLOCKER: ProtectorKind = ProtectorKind::BitLockerRecoveryPassword;
 const SNAPD: ProtectorKind = ProtectorKind::SnapdRecoveryKey;

@@ -5,9 +5,10 @@ use std::collections::{BTreeMap, BTreeSet};
 use std::mem;
 use std::sync::Arc;
 
+use holdfast_core::domain::{ProtectorId, Timestamp, VolumeKind};
+
 use super::directory::RIGHT;
 use super::{Computer, Found, Harvest, Place, Refused, Shortfall};
-use crate::domain::{ProtectorId, Timestamp, VolumeKind};
 
 /// Puts together what all sources have, after the last one was read: names of computers, and keys that several sources have or one has twice.
 /// An id with two keys is refused at each of its places. Keys are in the order of their ids afterwards.

@@ -2,11 +2,11 @@
 
 use base64::Engine as _;
 use base64::engine::general_purpose::STANDARD;
+use holdfast_core::domain::{ProtectorId, Text, Timestamp, VolumeKind};
 use uuid::Uuid;
 
 use super::Computer;
 use super::unread::holds_key;
-use crate::domain::{ProtectorId, Text, Timestamp, VolumeKind};
 
 /// Why a key is refused whose id can't be read, in words that follow a place.
 pub(super) const BROKEN_ID: &str = "has an id that isn't whole: export all 32 digits of it";

@@ -6,12 +6,12 @@
 use std::path::Path;
 use std::sync::Arc;
 
+use holdfast_core::domain::{RecoveryKey, VolumeKind};
 use serde::Deserialize;
 use zeroize::Zeroizing;
 
 use super::key::{self, About, is_snapd};
 use super::{Computer, Harvest, Place, names};
-use crate::domain::{RecoveryKey, VolumeKind};
 
 /// What snapd and Ubuntu's installer call their files on every machine.
 const COMMON_NAMES: [&str; 3] = ["recovery", "reinstall", "recovery-key"];

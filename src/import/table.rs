@@ -3,11 +3,12 @@
 use std::collections::BTreeMap;
 use std::sync::Arc;
 
+use holdfast_core::domain::{ProtectorId, VolumeKind};
+
 use super::directory::RIGHT;
 use super::key::{self, About, is_key, is_number, is_snapd};
 use super::names::{self, Named};
 use super::{Computer, Harvest, Row, Shortfall};
-use crate::domain::{ProtectorId, VolumeKind};
 
 /// What is looked for, and the columns that hold it in exports that were seen, best first: in lower case, letters and digits only.
 const FIELDS: [(&str, &[&str]); 11] = [

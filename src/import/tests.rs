@@ -1,9 +1,9 @@
 use std::io::Write as _;
 
+use holdfast_core::domain::{ProtectorKind, RecoveryKey, VolumeKind};
 use proptest::prelude::*;
 
 use super::*;
-use crate::domain::{ProtectorKind, RecoveryKey, VolumeKind};
 
 mod misfits;
 mod snapd;

@@ -15,13 +15,13 @@ use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, Ordering};
 use std::time::Duration;
 
+use holdfast_auth::Authorities;
+use holdfast_client::evidence::{Checkpoint, EvidenceError, when};
+use holdfast_core::crypto::NodeSigner;
+use holdfast_core::domain::ClusterId;
 use tokio::sync::watch;
 use tokio::time::Instant;
 
-use crate::auth::Authorities;
-use crate::client::evidence::{Checkpoint, EvidenceError, when};
-use crate::crypto::NodeSigner;
-use crate::domain::ClusterId;
 use crate::service::{
     Contained, Context, Missing, ServiceError, SignedCheckpoint, local_checkpoint,
 };
@@ -217,7 +217,7 @@ impl<S: Sink> Keeper<S> {
         let checkpoint = Checkpoint { cluster, facts, node, signature, signer_chain };
         let (sink, adding) = (Arc::clone(&self.sink), checkpoint.clone());
         let added = match self.check(&checkpoint) {
-            Ok(()) => crate::runtime::blocking(move || sink.append(&adding)).await,
+            Ok(()) => holdfast_core::runtime::blocking(move || sink.append(&adding)).await,
             unfit => Ok(unfit),
         };
         let Ok(added) = added else { return };

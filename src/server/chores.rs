@@ -3,19 +3,18 @@
 use std::sync::Arc;
 use std::time::Duration;
 
+use holdfast_auth::Authorities;
+use holdfast_state::query;
 use rustls_pki_types::CertificateDer;
 use tokio::sync::watch;
 use tokio::time::{Instant, Interval, MissedTickBehavior};
 
-use crate::auth::Authorities;
+use super::config::Config;
+use super::renewal::Renewal;
 use crate::service::{
     Asked, Change, Context, PeerUnsealing, ReportService, Sealing, ServiceError, check_key_file,
     heed_seal, refresh_sealing,
 };
-use crate::state::query;
-
-use super::config::Config;
-use super::renewal::Renewal;
 
 /// How often the state is looked at while nothing is applied: a root key that did not fit is tried again, and CAs may have been replaced.
 const AT_REST: Duration = Duration::from_millis(500);
@@ -176,7 +175,7 @@ pub(super) async fn test_keys(context: Arc<Context>, sealing: Arc<Sealing>) {
 
 /// Looks whether the next start finds the root key. Apart from all else: its file may lie on something that hangs.
 async fn test_key_file(context: Arc<Context>, sealing: Arc<Sealing>) {
-    let looked = crate::runtime::blocking(move || check_key_file(&context, &sealing)).await;
+    let looked = holdfast_core::runtime::blocking(move || check_key_file(&context, &sealing)).await;
     if let Ok(Err(error)) = looked {
         tracing::error!(%error, "the keyring can't be read");
     }

@@ -2,10 +2,12 @@
 
 use std::sync::Arc;
 
-use crate::auth::Authorities;
-use crate::crypto::{Authority, Purpose, chain_begins};
-use crate::domain::Actor;
-use crate::tls::{Identity, Nameless, browser_port_config, client_port_config, peer_port_config};
+use holdfast_auth::Authorities;
+use holdfast_core::crypto::{Authority, Purpose, chain_begins};
+use holdfast_core::domain::Actor;
+use holdfast_core::tls::{
+    Identity, Nameless, browser_port_config, client_port_config, peer_port_config,
+};
 
 use super::config::Config;
 use super::error::ServeError;

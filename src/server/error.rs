@@ -2,11 +2,12 @@
 
 use std::net::SocketAddr;
 
+use holdfast_auth::IdentityError;
+use holdfast_core::crypto::CertificateError;
+use holdfast_core::settings::ConfigError;
+use holdfast_core::tls::TlsError;
+
 use super::checkpoints::CheckpointFileError;
-use crate::auth::IdentityError;
-use crate::crypto::CertificateError;
-use crate::settings::ConfigError;
-use crate::tls::TlsError;
 
 /// Why a server can't begin to serve.
 #[derive(Debug, thiserror::Error)]

@@ -4,17 +4,16 @@
 use std::sync::Arc;
 use std::time::Duration;
 
-use rustls_pki_types::CertificateDer;
-
-use crate::auth::Authorities;
-use crate::crypto::{
+use holdfast_auth::Authorities;
+use holdfast_core::crypto::{
     Authority, CertificateError, Leaf, Purpose, chain_begins, escrow_signer_uri, not_after,
 };
-use crate::domain::{DAY_MS, Timestamp};
-use crate::service::Context;
-use crate::state::{Keyring, StoreError, query};
+use holdfast_core::domain::{DAY_MS, Timestamp};
+use holdfast_state::{Keyring, StoreError, query};
+use rustls_pki_types::CertificateDer;
 
 use super::renewal::Renewal;
+use crate::service::Context;
 
 /// How often certificates are looked at.
 const LOOK: Duration = Duration::from_secs(60 * 60);

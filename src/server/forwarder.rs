@@ -9,21 +9,20 @@ use std::path::{Path, PathBuf};
 use std::sync::Arc;
 use std::time::Duration;
 
+use holdfast_client::evidence::event;
+use holdfast_core::causes::with_causes;
+use holdfast_core::domain::{AuditPosition, AuditRecord, Text, limits};
 use parking_lot::Mutex;
 use rustix::fs::{FallocateFlags, fallocate};
 use rustix::io::Errno;
 use tokio::time::MissedTickBehavior;
-
-use crate::causes::with_causes;
-use crate::client::evidence::event;
-use crate::domain::{AuditPosition, AuditRecord, Text, limits};
-use crate::service::{Context, Destination, ServiceError};
 
 use super::checkpoints::open_or_make;
 use super::mailer::{Delivery, MailError, Mailer};
 use super::renewal::Renewal;
 use super::syslog::{Backoff, Collector, CollectorError, Origin};
 use super::webhook::{Webhook, WebhookError};
+use crate::service::{Context, Destination, ServiceError};
 
 /// How often the chain is looked at.
 const LOOK: Duration = Duration::from_secs(1);
@@ -46,7 +45,7 @@ enum Failure {
     #[error("a record can't be written as JSON")]
     Format(#[from] serde_json::Error),
     #[error("the server is stopping")]
-    CutOff(#[from] crate::runtime::CutOff),
+    CutOff(#[from] holdfast_core::runtime::CutOff),
 }
 
 /// How a destination is reached.
@@ -142,7 +141,7 @@ impl Forwarder {
             self.report(&sent);
             match sent {
                 Ok(_) => backoff = Backoff::new(),
-                Err(_) => tokio::time::sleep(backoff.next(crate::runtime::draw())).await,
+                Err(_) => tokio::time::sleep(backoff.next(holdfast_core::runtime::draw())).await,
             }
         }
     }
@@ -210,7 +209,7 @@ impl Forwarder {
         match &self.way {
             Way::File(path) => {
                 let (path, lines) = (path.clone(), batch.bytes.clone());
-                let (path, written) = crate::runtime::blocking(move || {
+                let (path, written) = holdfast_core::runtime::blocking(move || {
                     let written = append(&path, &lines);
                     (path, written)
                 })

@@ -7,6 +7,10 @@ use std::fmt;
 use std::sync::Arc;
 use std::sync::atomic::Ordering;
 
+use holdfast_auth::oidc::Tokens;
+use holdfast_core::domain::limits;
+use holdfast_core::tls::ConnectionCounters;
+use holdfast_state::{Heads, query};
 use prometheus_client::collector::Collector;
 use prometheus_client::encoding::{DescriptorEncoder, EncodeMetric as _};
 use prometheus_client::metrics::MetricType;
@@ -15,19 +19,14 @@ use prometheus_client::metrics::gauge::ConstGauge;
 use prometheus_client::metrics::info::Info;
 use prometheus_client::registry::Registry;
 
-use crate::domain::limits;
-use crate::grpc::{RpcMetrics, TokenMetrics};
-use crate::oidc::Tokens;
-use crate::portal::PortCounters;
-use crate::service::{Context, Sealing};
-use crate::state::{Heads, query};
-use crate::tls::ConnectionCounters;
-
 use super::backups::Schedule;
 use super::checkpoints::Sink as _;
 use super::expiry::{Lasting, Life};
 use super::renewal::Renewal;
 use super::serve::Checkpoints;
+use crate::grpc::{RpcMetrics, TokenMetrics};
+use crate::portal::PortCounters;
+use crate::service::{Context, Sealing};
 
 /// Where the numbers come from.
 pub(super) struct Sources {

@@ -8,20 +8,19 @@ use std::process::{Command, ExitCode};
 use std::sync::Arc;
 
 use futures::FutureExt as _;
+use holdfast_core::causes::with_causes;
+use holdfast_core::clock::{SharedClock, SystemClock};
+use holdfast_core::fs::StdFs;
+use holdfast_core::hardening;
+use holdfast_core::planted;
+use holdfast_core::telemetry;
+use holdfast_replication::raft;
+use holdfast_replication::raft::Node;
+use holdfast_replication::storage::panics_are_caught;
+use holdfast_replication::storage::view::View;
+use holdfast_state::StateVersion;
 use tokio::runtime::Handle;
 use tokio::signal::unix::{SignalKind, signal};
-
-use crate::causes::with_causes;
-use crate::clock::{SharedClock, SystemClock};
-use crate::fs::StdFs;
-use crate::hardening;
-use crate::planted;
-use crate::raft;
-use crate::raft::Node;
-use crate::state::StateVersion;
-use crate::storage::panics_are_caught;
-use crate::storage::view::View;
-use crate::telemetry;
 
 use super::config::{Config, ConfigError, Sources};
 use super::credentials::Credentials;
@@ -243,6 +242,6 @@ mod tests {
                       \"Input/output error\" }";
         assert!(of_a_failed_disk(sled, failed));
         assert!(!of_a_failed_disk(sled, "called `Option::unwrap()` on a `None` value"));
-        assert!(!of_a_failed_disk("src/storage/wal/writer.rs:1:1", failed));
+        assert!(!of_a_failed_disk("src/replication/storage/wal/writer.rs:1:1", failed));
     }
 }

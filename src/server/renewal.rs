@@ -8,19 +8,18 @@ use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, Ordering};
 use std::time::Duration;
 
+use holdfast_auth::Authorities;
+use holdfast_core::crypto::{Leaf, NodeSigner};
+use holdfast_core::tls::{
+    Identity, Nameless, browser_port_config, client_port_config, enrolment_port_config,
+    peer_port_config,
+};
+use holdfast_replication::raft::Node;
 use parking_lot::Mutex;
 use rustls::ServerConfig;
 use rustls_pki_types::CertificateDer;
 use tokio::signal::unix::{Signal, SignalKind, signal};
 use tokio::sync::watch;
-
-use crate::auth::Authorities;
-use crate::crypto::{Leaf, NodeSigner};
-use crate::raft::Node;
-use crate::tls::{
-    Identity, Nameless, browser_port_config, client_port_config, enrolment_port_config,
-    peer_port_config,
-};
 
 use super::config::{Config, TlsPaths};
 use super::credentials::Credentials;

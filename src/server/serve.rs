@@ -14,22 +14,18 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use futures::FutureExt as _;
+use holdfast_auth::oidc::Tokens;
+use holdfast_core::clock::SharedClock;
+use holdfast_core::domain::limits;
+use holdfast_core::tls::ConnectionCounters;
 use holdfast_proto::v1::escrow_service_server::SERVICE_NAME as ESCROW_SERVICE;
+use holdfast_replication::raft::Node;
 use prost_types::FileDescriptorSet;
 use tokio::net::TcpListener;
 use tokio::sync::watch;
 use tokio::task::{JoinHandle, JoinSet};
 use tonic::service::Routes;
 use tonic_health::server::HealthReporter;
-
-use crate::clock::SharedClock;
-use crate::domain::limits;
-use crate::grpc::{RpcMetrics, TokenMetrics, method_names, public_descriptors};
-use crate::oidc::Tokens;
-use crate::portal::PortCounters;
-use crate::raft::Node;
-use crate::service::{BackupService, Context, Deadlines, ReportService, Sealing};
-use crate::tls::ConnectionCounters;
 
 use super::backups::Schedule;
 use super::config::Config;
@@ -38,6 +34,9 @@ use super::error::ServeError;
 use super::readiness::Readiness;
 use super::renewal::Renewal;
 use super::{chores, expiry, health, http, metrics, renewal};
+use crate::grpc::{RpcMetrics, TokenMetrics, method_names, public_descriptors};
+use crate::portal::PortCounters;
+use crate::service::{BackupService, Context, Deadlines, ReportService, Sealing};
 
 pub(super) use checkpoints::Checkpoints;
 pub use portal::{HttpLimits, serve_pages};

@@ -22,13 +22,12 @@ use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, AtomicU64, Ordering};
 use std::time::Duration;
 
-use crate::clock::SharedClock;
-use crate::domain::Timestamp;
-use crate::tls::Identity;
+use holdfast_core::clock::SharedClock;
+use holdfast_core::domain::Timestamp;
+use holdfast_core::tls::Identity;
 
 use super::checkpoints::{CheckpointFileError, Sink as _};
 use super::renewal::Renewal;
-
 use collector::End;
 pub(super) use collector::{Collector, CollectorError};
 pub(super) use format::Origin;
@@ -49,7 +48,7 @@ enum HandOver {
     #[error("a checkpoint can't be written down: {0}")]
     Format(#[from] serde_json::Error),
     #[error("the server is stopping")]
-    CutOff(#[from] crate::runtime::CutOff),
+    CutOff(#[from] holdfast_core::runtime::CutOff),
 }
 
 /// The way to one collector.
@@ -132,7 +131,7 @@ impl Syslog {
             self.report(handed.as_ref().err());
             match handed {
                 Ok(()) => backoff = Backoff::new(),
-                Err(_) => tokio::time::sleep(backoff.next(crate::runtime::draw())).await,
+                Err(_) => tokio::time::sleep(backoff.next(holdfast_core::runtime::draw())).await,
             }
         }
         drop(lock);
@@ -141,7 +140,7 @@ impl Syslog {
     /// One connection with the oldest that wait.
     async fn hand_over(self: &Arc<Self>, identity: Identity) -> Result<(), HandOver> {
         let this = Arc::clone(self);
-        let batch = crate::runtime::blocking(move || this.spool.oldest(BATCH)).await??;
+        let batch = holdfast_core::runtime::blocking(move || this.spool.oldest(BATCH)).await??;
         let mut frames = Vec::new();
         for (_, checkpoint) in &batch {
             frames.extend(format::framed(&self.origin.message(checkpoint)?));
@@ -153,7 +152,7 @@ impl Syslog {
         let numbers: Vec<u64> = batch.iter().map(|(number, _)| *number).collect();
         let count = u64::try_from(numbers.len()).unwrap_or(u64::MAX);
         let this = Arc::clone(self);
-        crate::runtime::blocking(move || this.spool.handed_over(&numbers)).await??;
+        holdfast_core::runtime::blocking(move || this.spool.handed_over(&numbers)).await??;
         self.sent.fetch_add(count, Ordering::Relaxed);
         if end == End::Unsaid {
             self.unsaid.fetch_add(count, Ordering::Relaxed);

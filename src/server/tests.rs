@@ -17,10 +17,18 @@ mod wire;
 use std::sync::Arc;
 use std::time::{Duration, Instant};
 
+use holdfast_auth::Authorities;
+use holdfast_core::crypto::Secret;
+use holdfast_core::crypto::testing::{CLUSTER, DEVICE, Made, Order, TestCa, operator};
+use holdfast_core::domain::{Actor, NodeId};
+use holdfast_core::telemetry::LogFormat;
+use holdfast_core::tls::{Connector, Identity, client_config};
 use holdfast_proto::v1;
 use holdfast_proto::v1::admin_service_client::AdminServiceClient;
 use holdfast_proto::v1::escrow_service_client::EscrowServiceClient;
 use holdfast_proto::v1::recovery_service_client::RecoveryServiceClient;
+use holdfast_replication::raft::{RaftError, Refusal};
+use holdfast_state::Heads;
 use tokio::io::{AsyncReadExt as _, AsyncWriteExt as _};
 use tokio::sync::oneshot;
 use tokio::task::JoinHandle;
@@ -35,15 +43,7 @@ use super::config::{
     AuditConfig, Config, LimitsConfig, LogConfig, RaftConfig, StorageConfig, TlsPaths,
 };
 use super::{Credentials, Listeners, Outcome, Server};
-use crate::auth::Authorities;
-use crate::crypto::Secret;
-use crate::crypto::testing::{CLUSTER, DEVICE, Made, Order, TestCa, operator};
-use crate::domain::{Actor, NodeId};
-use crate::raft::{RaftError, Refusal};
 use crate::service::tests::harness::{Bench, Log};
-use crate::state::Heads;
-use crate::telemetry::LogFormat;
-use crate::tls::{Connector, Identity, client_config};
 
 const SECOND: Duration = Duration::from_secs(1);
 /// The services of the public API.

@@ -3,16 +3,16 @@
 use std::time::Duration;
 
 use bytes::Bytes;
+use holdfast_auth::fetch::{FetchError, Fetcher};
+use holdfast_core::causes::with_causes;
+use holdfast_core::crypto::WebhookKey;
+use holdfast_core::domain::Timestamp;
+use holdfast_core::fs::private::read_private;
+use holdfast_core::settings::{ConfigError, fault};
 use http::header::CONTENT_TYPE;
 use http::{Method, Request, StatusCode};
 
-use crate::causes::with_causes;
-use crate::crypto::WebhookKey;
-use crate::domain::Timestamp;
-use crate::fs::private::read_private;
-use crate::server::config::WebhookConfig;
-use crate::settings::{ConfigError, fault};
-use crate::tls::{FetchError, Fetcher};
+use crate::config::WebhookConfig;
 
 /// How long the receiver may take.
 const PATIENCE: Duration = Duration::from_secs(30);
@@ -23,7 +23,7 @@ const SECRET_BYTES: u64 = 1024;
 
 /// Why records were not taken.
 #[derive(Debug, thiserror::Error)]
-pub(in crate::server) enum WebhookError {
+pub(crate) enum WebhookError {
     /// It can't be asked.
     #[error("{0}")]
     Fetch(#[from] FetchError),
@@ -36,7 +36,7 @@ pub(in crate::server) enum WebhookError {
 }
 
 /// A receiver.
-pub(in crate::server) struct Webhook {
+pub(crate) struct Webhook {
     url: String,
     fetcher: Fetcher,
     key: WebhookKey,
@@ -47,7 +47,7 @@ impl Webhook {
     ///
     /// # Errors
     /// Names the key of the file that can't be used.
-    pub(in crate::server) fn new(config: &WebhookConfig) -> Result<Self, ConfigError> {
+    pub fn new(config: &WebhookConfig) -> Result<Self, ConfigError> {
         let WebhookConfig { url, ca, secret_file } = config;
         let fetcher = Fetcher::new(ca, PATIENCE);
         let fetcher = fetcher.map_err(|error| fault("audit.webhook_ca", with_causes(&error)))?;
@@ -62,7 +62,7 @@ impl Webhook {
     ///
     /// # Errors
     /// If the receiver doesn't say that it has them.
-    pub(in crate::server) async fn post(
+    pub(crate) async fn post(
         &self,
         id: &str,
         time: Timestamp,
@@ -92,9 +92,9 @@ impl Webhook {
 #[cfg(test)]
 mod tests {
     use super::*;
-    use crate::crypto::certificate_pem;
-    use crate::crypto::testing::TestCa;
-    use crate::fs::private::replace_private;
+    use holdfast_core::crypto::certificate_pem;
+    use holdfast_core::crypto::testing::TestCa;
+    use holdfast_core::fs::private::replace_private;
 
     #[test]
     fn a_ca_or_a_secret_that_is_of_no_use_is_named_by_its_key() {

@@ -16,18 +16,18 @@ use std::net::IpAddr;
 use bytes::Bytes;
 
 use super::StateVersion;
-pub use crate::domain::AuditPosition;
-use crate::domain::{
-    Actor, CertificateKey, ClusterId, DenialSubject, DeviceId, DisclosurePolicy, Epoch,
-    Fingerprint, GroupName, KeyIdPrefix, KeyVersion, NodeId, OperatorName, ProtectorId,
-    ProtectorKind, Reach, RequestId, Role, Sealed, ShareSet, ShownCertificate, Text, Timestamp,
-    TokenBinding, TokenId, User, VolumeCompliance, VolumeId, VolumeKind,
-};
 pub use answer::{Accepted, Applied, Enrolled, Held, KeySummary, Outcome, ReceiptBody};
 pub use compliance::{DayTotal, DecideExemption, RequestExemption, SetCompliancePolicy};
 pub use disclosure::{
     DecideApproval, Disclose, DisclosureFailed, ProposeMassRecovery, RequestApproval,
     SetDisclosurePolicy,
+};
+pub use holdfast_core::domain::AuditPosition;
+use holdfast_core::domain::{
+    Actor, CertificateKey, ClusterId, DenialSubject, DeviceId, DisclosurePolicy, Epoch,
+    Fingerprint, GroupName, KeyIdPrefix, KeyVersion, NodeId, OperatorName, ProtectorId,
+    ProtectorKind, Reach, RequestId, Role, Sealed, ShareSet, ShownCertificate, Text, Timestamp,
+    TokenBinding, TokenId, User, VolumeCompliance, VolumeId, VolumeKind,
 };
 pub use import::ImportedKey;
 pub use keyring::{Rekey, RenewSigner, Reseal, ResealedKey, Rotate, Unseal, UnsealedBy};

@@ -3,13 +3,15 @@
 use std::sync::Arc;
 
 use bytes::Bytes;
+use holdfast_core::domain::{
+    AuditPosition, DeviceId, KeyVersion, NodeId, ProtectorId, verify_chain,
+};
+use holdfast_core::fuzzing::parts;
 
 use super::{
     Digest, Entry, Machine, MemoryStore, Position, StateVersion, Store as _, Table, WriteSet,
 };
 use super::{codec, query};
-use crate::domain::{AuditPosition, DeviceId, KeyVersion, NodeId, ProtectorId, verify_chain};
-use crate::fuzzing::parts;
 
 /// Entries or records of one input; more only take time.
 const MOST: usize = 256;
@@ -20,7 +22,7 @@ pub(super) const COMMAND: u8 = 0xff;
 
 /// Applies entries one after another to an empty state. Whatever they are, the state agrees with its digest, the audit chain
 /// holds, and what was answered can be read by the node that asked.
-pub(crate) fn entries(bytes: &[u8]) -> bool {
+pub fn entries(bytes: &[u8]) -> bool {
     let Ok(machine) = Machine::open(Arc::new(MemoryStore::default())) else { return false };
     let mut machine = machine.knowing(StateVersion::new(u32::MAX));
     let mut taken = false;
@@ -55,7 +57,7 @@ pub(crate) fn entries(bytes: &[u8]) -> bool {
 /// step. True if it was whole.
 ///
 /// Records are parts, in turn: the table's tag and the key, then the value. With [`COMMAND`] for a tag the value is a command.
-pub(crate) fn records(bytes: &[u8]) -> bool {
+pub fn records(bytes: &[u8]) -> bool {
     let store = Arc::new(MemoryStore::default());
     let mut records = WriteSet::default();
     let mut commands = vec![Bytes::from_static(b"no command")];
@@ -114,12 +116,11 @@ fn ask(store: &MemoryStore, keys: &[(Table, Bytes)]) -> bool {
 }
 
 #[cfg(test)]
-pub(crate) fn seeds() -> Vec<crate::fuzzing::Seed> {
+pub fn seeds() -> Vec<holdfast_core::fuzzing::Seed> {
     super::tests::fuzzing_seeds()
 }
 
-/// A command and its answer, as they go from node to node.
-#[cfg(test)]
-pub(crate) fn command_and_answer() -> (Bytes, Bytes) {
-    super::tests::command_and_answer()
+holdfast_core::fuzz_targets! {
+    log_entries => entries,
+    state_records => records,
 }

@@ -4,13 +4,13 @@ use std::collections::BTreeSet;
 use std::ops::Range;
 
 use bytes::Bytes;
+use holdfast_core::domain::{ClusterId, NodeId, Timestamp};
 use sha2::{Digest as _, Sha256};
 
 use super::records::keys;
 use super::{
     AuditPosition, CodecError, Digest, Position, StateVersion, Store, StoreError, Table, codec,
 };
-use crate::domain::{ClusterId, NodeId, Timestamp};
 
 /// Where the state stands. Stored as record `heads` of [`Table::Meta`], and equal on all nodes at the same entry.
 #[derive(Debug, Clone, PartialEq, Eq, Default)]

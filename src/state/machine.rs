@@ -4,12 +4,12 @@ use std::collections::{BTreeMap, BTreeSet, VecDeque};
 use std::sync::Arc;
 
 use bytes::Bytes;
+use holdfast_core::domain::{Actor, NodeId, RequestId, limits};
 
 use super::apply::Batch;
 use super::query::{SCAN_RECORDS, corrupt};
 use super::records::RequestRecord;
 use super::{Applied, Digest, Heads, Position, StateVersion, Store, StoreError, Table, codec};
-use crate::domain::{Actor, NodeId, RequestId, limits};
 
 /// What an entry of the log holds.
 #[derive(Debug, Clone, PartialEq, Eq)]

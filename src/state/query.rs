@@ -20,11 +20,13 @@ mod session;
 use std::collections::BTreeMap;
 
 use bytes::Bytes;
+use holdfast_core::domain::{
+    DeviceId, KeyIdPrefix, KeyVersion, ProtectorId, Reach, Sealed, VolumeId,
+};
 
 use super::codec::{self, CodecError, TableValue};
 use super::records::{Device, KeyRecord, KeyRef, StoredKey, Volume, keys};
 use super::{KeySummary, Record, Store, StoreError, Table};
-use crate::domain::{DeviceId, KeyIdPrefix, KeyVersion, ProtectorId, Reach, Sealed, VolumeId};
 
 pub(super) use audit::forwarded_from;
 pub use audit::{audit_records, first_audit_record_since, forwarded};

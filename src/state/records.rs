@@ -12,15 +12,15 @@ mod session;
 use std::collections::BTreeSet;
 
 use bytes::Bytes;
+use holdfast_core::domain::{
+    Actor, ApprovalId, ClusterId, DenialSubject, DeviceId, KeyState, KeyVersion, NodeId,
+    OperatorName, ProtectorId, ProtectorKind, Reach, RequestId, Role, Sealed, ShareSet, Text,
+    Timestamp, User, VolumeCompliance, VolumeId, VolumeKind,
+};
 
 use super::{
     Accepted, AgentCa, AuditPosition, EpochRecord, Held, KeySummary, Position, ReceiptBody, Signer,
     StoredBackup,
-};
-use crate::domain::{
-    Actor, ApprovalId, ClusterId, DenialSubject, DeviceId, KeyState, KeyVersion, NodeId,
-    OperatorName, ProtectorId, ProtectorKind, Reach, RequestId, Role, Sealed, ShareSet, Text,
-    Timestamp, User, VolumeCompliance, VolumeId, VolumeKind,
 };
 pub use backups::BackupRecord;
 pub use compliance::{ExemptionRecord, ExemptionState, PolicyVersion};

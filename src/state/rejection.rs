@@ -2,7 +2,7 @@
 
 use std::fmt;
 
-use crate::domain::{
+use holdfast_core::domain::{
     Actor, ApprovalId, AuditAction, Epoch, KeyVersion, QuotaScope, Timestamp, denied_words,
     withdrawn_words,
 };
@@ -66,10 +66,10 @@ macro_rules! rejections {
             }
         }
 
-        #[cfg(test)]
+        #[cfg(any(test, feature = "testing"))]
         impl Rejection {
             /// One of each variant.
-            pub(crate) fn one_of_each() -> Vec<Self> {
+            pub fn one_of_each() -> Vec<Self> {
                 use samples::Sample;
                 vec![$(
                     Self::$variant $((<$type>::sample()))? $({ $($field: <$its>::sample()),+ })?
@@ -377,10 +377,11 @@ impl Unusable {
 }
 
 /// What variants hold where a test needs one of each.
-#[cfg(test)]
+#[cfg(any(test, feature = "testing"))]
+#[allow(clippy::unwrap_used, reason = "test support: a panic fails the test")]
 mod samples {
     use super::*;
-    use crate::domain::NodeId;
+    use holdfast_core::domain::NodeId;
 
     pub(super) trait Sample {
         fn sample() -> Self;

@@ -183,7 +183,7 @@ impl<S: Store> Source for Txn<'_, S> {
 #[cfg(test)]
 mod tests {
     use super::*;
-    use crate::state::MemoryStore;
+    use crate::MemoryStore;
 
     fn bytes(text: &str) -> Bytes {
         Bytes::copy_from_slice(text.as_bytes())

@@ -2,8 +2,9 @@
 
 use std::fmt;
 
+use holdfast_core::domain::{NOT_KNOWN_YET, ProtectorKind};
+
 use super::{CommandBody, StoreError};
-use crate::domain::{NOT_KNOWN_YET, ProtectorKind};
 
 /// Version of the replicated state. It says which commands and fields may be written, and rises by one when all members know the next
 /// one (docs/decisions, "The state has a version").

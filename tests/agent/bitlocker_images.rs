@@ -6,7 +6,7 @@
 use std::collections::BTreeMap;
 use std::path::{Path, PathBuf};
 
-use holdfast::domain::{ProtectorId, ProtectorKind, RecoveryKey};
+use holdfast_core::domain::{ProtectorId, ProtectorKind, RecoveryKey};
 
 use crate::require;
 use crate::rig::{CRYPTSETUP, cryptsetup, text};

@@ -4,7 +4,7 @@ use std::io::Write as _;
 use std::path::{Path, PathBuf};
 use std::process::{Command, Stdio};
 
-use holdfast::fs::private::{create_private_dir, replace_private};
+use holdfast_core::fs::private::{create_private_dir, replace_private};
 use serde_json::Value;
 
 use crate::rig::{PASSPHRASE, add_key, cryptsetup, damage, dump, ok, opens};

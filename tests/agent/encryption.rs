@@ -4,11 +4,11 @@ use std::path::{Path, PathBuf};
 use std::process::Command;
 use std::sync::Mutex;
 
-use holdfast::agent::VolumeError;
-use holdfast::agent::volume::{
+use holdfast_agent::VolumeError;
+use holdfast_agent::volume::{
     EncryptionPlan, Obstacle, Progress, Proof, Standing, UnlockSecret, VolumeProvider, VolumeState,
 };
-use holdfast::domain::{RecoveryKey, VolumeId};
+use holdfast_core::domain::{RecoveryKey, VolumeId};
 use uuid::Uuid;
 
 use crate::require;

@@ -4,9 +4,9 @@ use std::os::unix::process::ExitStatusExt as _;
 use std::path::Path;
 use std::time::{Duration, Instant};
 
-use holdfast::agent::VolumeError;
-use holdfast::agent::luks2::{Luks2, Luks2Options};
-use holdfast::agent::volume::{VolumeProvider as _, VolumeState};
+use holdfast_agent::VolumeError;
+use holdfast_agent::luks2::{Luks2, Luks2Options};
+use holdfast_agent::volume::{VolumeProvider as _, VolumeState};
 
 use crate::fake::{Fake, METADATA, encrypting};
 use crate::rig::{PASSPHRASE, new_key, new_name, passphrase, secret};

@@ -3,11 +3,11 @@
 use std::io::Write as _;
 use std::path::Path;
 
-use holdfast::agent::VolumeError;
-use holdfast::agent::volume::{
+use holdfast_agent::VolumeError;
+use holdfast_agent::volume::{
     EncryptionPlan, KeyName, Settled, Standing, UnlockSecret, VolumeProvider as _, VolumeState,
 };
-use holdfast::domain::RecoveryKey;
+use holdfast_core::domain::RecoveryKey;
 use serde_json::json;
 
 use crate::encryption::{Loop, begin, decrypted, file_system, new_plan, rig};

@@ -2,8 +2,8 @@
 
 use std::path::Path;
 
-use holdfast::agent::luks2::Luks2;
-use holdfast::agent::volume::{UnlockSecret, VolumeProvider as _, VolumeState};
+use holdfast_agent::luks2::Luks2;
+use holdfast_agent::volume::{UnlockSecret, VolumeProvider as _, VolumeState};
 
 use crate::encryption::{begin, decrypted, file_system, new_plan, rig};
 use crate::require;

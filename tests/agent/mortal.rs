@@ -5,16 +5,16 @@ use std::path::Path;
 use std::sync::Arc;
 use std::sync::atomic::{AtomicU32, Ordering};
 
-use holdfast::agent::VolumeError;
-use holdfast::agent::courier::Servers;
-use holdfast::agent::keeper::{DayToDay, KeptKey, Unlocks, Ways};
-use holdfast::agent::volume::{
+use holdfast_agent::VolumeError;
+use holdfast_agent::courier::Servers;
+use holdfast_agent::keeper::{DayToDay, KeptKey, Unlocks, Ways};
+use holdfast_agent::volume::{
     EncryptionPlan, Fingerprint, KeyName, Progress, Proof, Settled, UnlockSecret, Volume,
     VolumeProvider,
 };
-use holdfast::client::{ClientError, NewEscrow, Receipt, SealedEscrow};
-use holdfast::crypto::Secret;
-use holdfast::domain::{ProtectorId, RecoveryKey, VolumeId};
+use holdfast_client::{ClientError, NewEscrow, Receipt, SealedEscrow};
+use holdfast_core::crypto::Secret;
+use holdfast_core::domain::{ProtectorId, RecoveryKey, VolumeId};
 use holdfast_proto::v1;
 use rustix::process::{Signal, getpid, kill_process};
 

@@ -2,12 +2,12 @@
 
 use std::process::Command;
 
-use holdfast::agent::VolumeError;
-use holdfast::agent::volume::{
+use holdfast_agent::VolumeError;
+use holdfast_agent::volume::{
     Obstacle, ProtectorType, Settled, Standing, UnlockSecret, Volume, VolumeProvider as _,
     VolumeState,
 };
-use holdfast::fs::private::replace_private;
+use holdfast_core::fs::private::replace_private;
 use serde_json::json;
 
 use crate::require;
@@ -398,8 +398,8 @@ async fn a_volume_that_cannot_be_written_says_so_before_a_key_is_made_for_it() {
 
 #[tokio::test]
 async fn an_empty_secret_unlocks_nothing() {
-    use holdfast::agent::volume::{UNLOCK_SECRET_BYTES, UnlockOrigin};
-    use holdfast::crypto::Secret;
+    use holdfast_agent::volume::{UNLOCK_SECRET_BYTES, UnlockOrigin};
+    use holdfast_core::crypto::Secret;
     for (length, taken) in
         [(0, false), (1, true), (UNLOCK_SECRET_BYTES, true), (UNLOCK_SECRET_BYTES + 1, false)]
     {

@@ -7,10 +7,10 @@ use std::process::{Command, Output, Stdio};
 use std::sync::atomic::{AtomicU8, Ordering};
 use std::time::Duration;
 
-use holdfast::agent::luks2::{Luks2, Luks2Options};
-use holdfast::agent::volume::{KeyName, Proof, UnlockOrigin, UnlockSecret, VolumeProvider as _};
-use holdfast::crypto::{Secret, system_rng};
-use holdfast::domain::{KeyVersion, ProtectorId, ProtectorKind, RecoveryKey};
+use holdfast_agent::luks2::{Luks2, Luks2Options};
+use holdfast_agent::volume::{KeyName, Proof, UnlockOrigin, UnlockSecret, VolumeProvider as _};
+use holdfast_core::crypto::{Secret, system_rng};
+use holdfast_core::domain::{KeyVersion, ProtectorId, ProtectorKind, RecoveryKey};
 use serde_json::Value;
 use uuid::Uuid;
 
@@ -58,7 +58,7 @@ impl Rig {
     pub(crate) fn ext4(&self, name: &str, mib: u64) -> PathBuf {
         let path = self.file(name, mib);
         // Its content: sources of ours, so that there is something to compare.
-        let content = Path::new(env!("CARGO_MANIFEST_DIR")).join("src/domain");
+        let content = Path::new(env!("CARGO_MANIFEST_DIR")).join("src/core/domain");
         let mut mkfs = Command::new(MKFS);
         ok(&mkfs.args(["-q", "-F", "-d"]).arg(content).arg(&path).arg("8M").output().unwrap());
         path

@@ -7,20 +7,20 @@ use std::process::{Command, Output};
 use std::sync::Arc;
 use std::time::Duration;
 
-use holdfast::agent::keeper::{Device, Keeper, Parts, Rules, VolumeReport, Waiting};
-use holdfast::agent::ledger::Ledger;
-use holdfast::agent::luks2::Luks2;
-use holdfast::agent::machine::Traits;
-use holdfast::agent::report::compliance;
-use holdfast::agent::spool::Spool;
-use holdfast::agent::unlocks::{Given, SealWith, SystemUnlocks, UnlockOptions};
-use holdfast::agent::volume::VolumeProvider as _;
-use holdfast::cli::local_cluster::{LocalCluster, LocalOptions};
-use holdfast::cli::pki::IssuedPaths;
-use holdfast::client::{Client, ClientOptions, DisclosureRequest, KeyQuery};
-use holdfast::clock::SystemClock;
-use holdfast::domain::{DeviceId, KeyVersion, Reason, RecoveryKey, Role, Text, VolumeId};
-use holdfast::fs::StdFs;
+use holdfast_agent::keeper::{Device, Keeper, Parts, Rules, VolumeReport, Waiting};
+use holdfast_agent::ledger::Ledger;
+use holdfast_agent::luks2::Luks2;
+use holdfast_agent::machine::Traits;
+use holdfast_agent::report::compliance;
+use holdfast_agent::spool::Spool;
+use holdfast_agent::unlocks::{Given, SealWith, SystemUnlocks, UnlockOptions};
+use holdfast_agent::volume::VolumeProvider as _;
+use holdfast_cli::pki::IssuedPaths;
+use holdfast_client::{Client, ClientOptions, DisclosureRequest, KeyQuery};
+use holdfast_core::clock::SystemClock;
+use holdfast_core::domain::{DeviceId, KeyVersion, Reason, RecoveryKey, Role, Text, VolumeId};
+use holdfast_core::fs::StdFs;
+use holdfast_devtools::local_cluster::{LocalCluster, LocalOptions};
 use holdfast_proto::v1;
 use serde::{Deserialize, Serialize};
 
@@ -225,7 +225,7 @@ impl World {
         let disclosed = self.help_desk.disclose(&wanted).await.unwrap();
         use secrecy::ExposeSecret as _;
         let key = disclosed.recovery_key.expose_secret();
-        RecoveryKey::parse(holdfast::domain::ProtectorKind::Luks2RecoveryKey, key).unwrap()
+        RecoveryKey::parse(holdfast_core::domain::ProtectorKind::Luks2RecoveryKey, key).unwrap()
     }
 
     /// Asserts that a volume is protected by what the help desk gives out and by no other recovery key, and opened by its user.

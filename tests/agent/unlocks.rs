@@ -3,12 +3,12 @@
 use std::os::unix::fs::PermissionsExt as _;
 use std::path::{Path, PathBuf};
 
-use holdfast::agent::VolumeError;
-use holdfast::agent::keeper::{Admin, DayToDay, Unlocks as _};
-use holdfast::agent::luks2::{Kernel, Luks2, Luks2Options};
-use holdfast::agent::unlocks::{Given, SealWith, SystemUnlocks, UnlockOptions};
-use holdfast::agent::volume::{ProtectorType, UnlockOrigin, Volume, VolumeProvider as _};
-use holdfast::domain::VolumeId;
+use holdfast_agent::VolumeError;
+use holdfast_agent::keeper::{Admin, DayToDay, Unlocks as _};
+use holdfast_agent::luks2::{Kernel, Luks2, Luks2Options};
+use holdfast_agent::unlocks::{Given, SealWith, SystemUnlocks, UnlockOptions};
+use holdfast_agent::volume::{ProtectorType, UnlockOrigin, Volume, VolumeProvider as _};
+use holdfast_core::domain::VolumeId;
 use rustix::process::{DumpableBehavior, set_dumpable_behavior};
 use uuid::Uuid;
 

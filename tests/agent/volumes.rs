@@ -1,8 +1,8 @@
 //! What the agent makes of volumes that are there, damaged, foreign, or gone.
 
-use holdfast::agent::VolumeError;
-use holdfast::agent::luks2::{Luks2, Luks2Options};
-use holdfast::agent::volume::{
+use holdfast_agent::VolumeError;
+use holdfast_agent::luks2::{Luks2, Luks2Options};
+use holdfast_agent::volume::{
     Obstacle, ProtectorType, Unsupported, Volume, VolumeProvider as _, VolumeState,
 };
 use serde_json::json;

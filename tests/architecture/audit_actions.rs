@@ -2,7 +2,7 @@
 
 use std::collections::BTreeSet;
 
-use holdfast::domain::AuditAction;
+use holdfast_core::domain::AuditAction;
 
 const DOCUMENT: &str = include_str!("../../docs/formats-audit.md");
 

@@ -1,7 +1,8 @@
-//! What is built in from elsewhere, held against `deny.toml`, and no unsafe code of our own.
+//! Checks dependencies against `deny.toml`, and that our own crates forbid unsafe code.
 //!
-//! `cargo deny` reads the same file and knows more (all platforms, duplicates, advisories); this needs nothing but cargo, and so it
-//! runs in every `cargo test`. `docs/security.md`, "Supply chain", says which of them covers what.
+//! `cargo deny` reads the same file and checks more (all platforms, duplicates, advisories).
+//! These tests need only cargo, so they run in every `cargo test`.
+//! `docs/security.md`, "Supply chain", compares the two.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::path::{Path, PathBuf};
@@ -25,7 +26,7 @@ fn read_toml(path: &str) -> Table {
     text.parse().unwrap_or_else(|error| panic!("{path}: {error}"))
 }
 
-/// What cargo says of a workspace.
+/// Returns the output of `cargo metadata` for a workspace.
 fn metadata(workspace: &str, args: &[&str]) -> Value {
     let mut cargo = Command::new(env!("CARGO"));
     cargo.args(["metadata", "--format-version", "1", "--locked", "--manifest-path"]);
@@ -34,7 +35,7 @@ fn metadata(workspace: &str, args: &[&str]) -> Value {
     serde_json::from_slice(&output.stdout).unwrap()
 }
 
-/// Everything that is built here, tests and tools included: what is only for other platforms need not have been downloaded.
+/// Returns all packages built for this platform. Those of other platforms may not be downloaded.
 fn packages_built_here() -> Vec<Value> {
     let host = Command::new("rustc").arg("-vV").output().unwrap();
     let host = String::from_utf8(host.stdout).unwrap();
@@ -43,7 +44,7 @@ fn packages_built_here() -> Vec<Value> {
     all["packages"].as_array().unwrap().clone()
 }
 
-/// The words of a list in `deny.toml`.
+/// Returns the entries of a list in `deny.toml`.
 fn listed(section: &str, list: &str) -> BTreeSet<String> {
     let deny = read_toml("deny.toml");
     let words = deny[section][list].as_array().unwrap().iter();
@@ -124,12 +125,12 @@ fn everything_comes_from_crates_io_with_a_checksum_and_nothing_is_banned() {
         assert_eq!(deny["sources"][kind].as_str(), Some("deny"), "{kind}");
     }
     for workspace in WORKSPACES {
-        let own: BTreeSet<String> = metadata(workspace, &["--no-deps"])["packages"]
+        let own: BTreeSet<String> = metadata(".", &["--no-deps"])["packages"]
             .as_array()
             .unwrap()
             .iter()
             .map(|package| package["name"].as_str().unwrap().to_owned())
-            .chain(["holdfast", "holdfast-proto"].map(str::to_owned))
+            .chain(["holdfast-fuzz".to_owned()])
             .collect();
         for (name, source, checksum) in locked(workspace) {
             assert!(!banned.contains(&name), "{workspace} has {name}, which deny.toml bans");
@@ -155,7 +156,7 @@ fn both_lock_files_have_the_same_version_of_what_both_have() {
     };
     let (product, fuzz) = (versions("."), versions("fuzz"));
     for (name, fuzzed) in fuzz {
-        // What only fuzz/ has is its own affair; what both have must be what is shipped.
+        // A package that both lock files have must be fuzzed in the version that is shipped.
         let Some(shipped) = product.get(&name) else { continue };
         assert!(fuzzed.is_subset(shipped), "fuzz/Cargo.lock has another version of {name}");
     }
@@ -173,7 +174,7 @@ fn no_dependency_takes_any_version() {
     }
 }
 
-/// The file that each crate of ours begins with: libraries, programs, tests, benchmarks, build scripts and fuzz targets.
+/// Returns the root file of every target: libraries, programs, tests, benchmarks and fuzz targets.
 fn crate_roots() -> BTreeSet<PathBuf> {
     let mut roots = BTreeSet::new();
     for workspace in WORKSPACES {

@@ -3,10 +3,10 @@
 use std::process::Stdio;
 use std::time::Duration;
 
-use holdfast::cli::local_cluster::wait_for;
-use holdfast::cli::pki::{Pki, Subject};
-use holdfast::clock::{Clock as _, SystemClock};
-use holdfast::domain::{ClusterId, NodeId};
+use holdfast_cli::pki::{Pki, Subject};
+use holdfast_core::clock::{Clock as _, SystemClock};
+use holdfast_core::domain::{ClusterId, NodeId};
+use holdfast_devtools::local_cluster::wait_for;
 use tokio::process::Command;
 use uuid::Uuid;
 

@@ -2,7 +2,7 @@
 
 use std::time::Duration;
 
-use holdfast::cli::local_cluster::wait_for;
+use holdfast_devtools::local_cluster::wait_for;
 
 use crate::agent_enrolment::machine_with_token_file;
 use crate::clocks::faketime;

@@ -2,7 +2,7 @@
 
 use std::path::{Path, PathBuf};
 
-use holdfast::cli::local_cluster::wait_for;
+use holdfast_devtools::local_cluster::wait_for;
 
 use crate::clocks::faketime;
 use crate::enrolment::{Fleet, new_device};
@@ -74,7 +74,7 @@ async fn a_token_that_is_none_or_used_up_is_said_and_the_service_takes_the_next_
         machine.certificate_is(missing).await;
     };
     let nonsense = machine.fleet.dir("nonsense");
-    holdfast::fs::private::replace_private(&nonsense, b"holdfast").unwrap();
+    holdfast_core::fs::private::replace_private(&nonsense, b"holdfast").unwrap();
     comes(&nonsense, Some("token-file")).await;
 
     let group = ["--group", "pilot", "--count", "1"];

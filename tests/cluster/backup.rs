@@ -3,11 +3,11 @@
 use std::path::Path;
 use std::process::Stdio;
 
-use holdfast::cli::local_cluster::{choose_one, wait_for};
-use holdfast::cli::pki::IssuedPaths;
-use holdfast::client::ClientError;
-use holdfast::clock::{Clock as _, SystemClock};
-use holdfast::domain::{ProtectorId, RecoveryKey};
+use holdfast_cli::pki::IssuedPaths;
+use holdfast_client::ClientError;
+use holdfast_core::clock::{Clock as _, SystemClock};
+use holdfast_core::domain::{ProtectorId, RecoveryKey};
+use holdfast_devtools::local_cluster::{choose_one, wait_for};
 use secrecy::ExposeSecret as _;
 use tokio::process::Command;
 

@@ -2,7 +2,7 @@
 
 use std::collections::BTreeSet;
 
-use holdfast::cli::local_cluster::wait_for;
+use holdfast_devtools::local_cluster::wait_for;
 use tokio::process::Command;
 
 use crate::backup::{Bucket, CREDENTIALS, escrow, text};

@@ -1,6 +1,6 @@
 //! The loosening rule from the command line: pending changes, their approval and their delay.
 
-use holdfast::domain::Role;
+use holdfast_core::domain::Role;
 
 use crate::clocks::faketime;
 use crate::harness::{Harness, LIMIT, disclosure, new_escrow, new_key, operator};

@@ -5,8 +5,8 @@ use std::io::Write as _;
 use std::path::{Path, PathBuf};
 use std::sync::Arc;
 
-use holdfast::cli::local_cluster::{LocalNode, http_get, wait_for};
-use holdfast::client::Client;
+use holdfast_client::Client;
+use holdfast_devtools::local_cluster::{LocalNode, http_get, wait_for};
 use parking_lot::Mutex;
 use tokio::io::{AsyncReadExt as _, AsyncWriteExt as _};
 use tokio::net::TcpListener;

@@ -2,8 +2,8 @@
 
 use std::time::Duration;
 
-use holdfast::cli::local_cluster::wait_for;
-use holdfast::clock::{Clock as _, SystemClock};
+use holdfast_core::clock::{Clock as _, SystemClock};
+use holdfast_devtools::local_cluster::wait_for;
 
 use crate::enrolment::{Fleet, new_device};
 use crate::harness::{Harness, LIMIT, new_escrow, new_key};

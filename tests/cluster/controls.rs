@@ -1,11 +1,11 @@
 //! What bounds disclosures, from outside: on every node, and across the loss of the leader.
 
-use holdfast::cli::local_cluster::wait_for;
-use holdfast::cli::pki::IssuedPaths;
-use holdfast::client::{
+use holdfast_cli::pki::IssuedPaths;
+use holdfast_client::{
     ApprovalRequest, ClientError, Disclosure, DisclosureRequest, ErrorKind, Refusal,
 };
-use holdfast::domain::{ApprovalId, ProtectorId, RecoveryKey, Role};
+use holdfast_core::domain::{ApprovalId, ProtectorId, RecoveryKey, Role};
+use holdfast_devtools::local_cluster::wait_for;
 use secrecy::ExposeSecret as _;
 
 use crate::harness::{Harness, LIMIT, disclosure, new_escrow, new_key, operator};

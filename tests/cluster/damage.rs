@@ -4,8 +4,8 @@
 use std::collections::BTreeMap;
 use std::path::{Path, PathBuf};
 
-use holdfast::cli::local_cluster::LocalNode;
-use holdfast::client::Client;
+use holdfast_client::Client;
+use holdfast_devtools::local_cluster::LocalNode;
 
 use crate::data_dir::{contents, copy_dir};
 use crate::harness::{Harness, LIMIT, new_escrow, new_key, write_file};
@@ -271,8 +271,12 @@ async fn i3_i4_a_damaged_cut_or_deleted_view_is_rebuilt_and_this_is_said_loudly(
         }
         flip(&db, at);
         // Either all its records were checked, or it was thrown away; which of them depends on the byte.
-        rebuilds(&mut harness, "a bit after a crash", &["holdfast::storage::recovery: the view"])
-            .await;
+        rebuilds(
+            &mut harness,
+            "a bit after a crash",
+            &["holdfast_replication::storage::recovery: the view"],
+        )
+        .await;
     }
     // The last value of a batch is in use.
     killed.heal();

@@ -4,7 +4,7 @@ use std::collections::BTreeMap;
 use std::path::{Path, PathBuf};
 use std::process::Command;
 
-use holdfast::cli::local_cluster::LocalCluster;
+use holdfast_devtools::local_cluster::LocalCluster;
 
 use crate::harness::{binary, last_word, prepared, temporary_dir, write_file};
 

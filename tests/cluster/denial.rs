@@ -2,13 +2,13 @@
 
 use std::time::{Duration, Instant};
 
-use holdfast::cli::local_cluster::wait_for;
-use holdfast::cli::pki::{IssuedPaths, Subject};
-use holdfast::client::ErrorKind;
-use holdfast::clock::{Clock as _, SystemClock};
-use holdfast::crypto::Authority;
-use holdfast::domain::{Actor, DenialSubject, Fingerprint, NodeId};
-use holdfast::tls::{Connector, Identity, client_config};
+use holdfast_cli::pki::{IssuedPaths, Subject};
+use holdfast_client::ErrorKind;
+use holdfast_core::clock::{Clock as _, SystemClock};
+use holdfast_core::crypto::Authority;
+use holdfast_core::domain::{Actor, DenialSubject, Fingerprint, NodeId};
+use holdfast_core::tls::{Connector, Identity, client_config};
+use holdfast_devtools::local_cluster::wait_for;
 use holdfast_proto::v1;
 use holdfast_proto::v1::audit_service_client::AuditServiceClient;
 use tonic::transport::{Channel, Endpoint};

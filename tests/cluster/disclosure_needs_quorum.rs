@@ -1,8 +1,8 @@
 //! No audit, no key: what a server without a majority gives out, and what a repeated disclosure leaves behind.
 
-use holdfast::cli::local_cluster::http_get;
-use holdfast::client::{AuditFilter, Client, ErrorKind, KeyQuery, Method, new_request_id};
-use holdfast::domain::ProtectorId;
+use holdfast_client::{AuditFilter, Client, ErrorKind, KeyQuery, Method, new_request_id};
+use holdfast_core::domain::ProtectorId;
+use holdfast_devtools::local_cluster::http_get;
 use holdfast_proto::v1;
 use prost::Message as _;
 

@@ -4,7 +4,7 @@ use std::fs::File;
 use std::path::{Path, PathBuf};
 use std::process::Command;
 
-use holdfast::cli::local_cluster::LocalCluster;
+use holdfast_devtools::local_cluster::LocalCluster;
 use rustix::fs::{FallocateFlags, fallocate, statvfs};
 
 const FILLER: &str = "filler";

@@ -3,11 +3,11 @@
 
 use std::path::{Path, PathBuf};
 
-use holdfast::cli::local_cluster::wait_for;
-use holdfast::cli::pki::{IssuedPaths, Subject};
-use holdfast::client::{Client, ClientOptions};
-use holdfast::clock::{Clock as _, SystemClock};
-use holdfast::domain::{DeviceId, Timestamp};
+use holdfast_cli::pki::{IssuedPaths, Subject};
+use holdfast_client::{Client, ClientOptions};
+use holdfast_core::clock::{Clock as _, SystemClock};
+use holdfast_core::domain::{DeviceId, Timestamp};
+use holdfast_devtools::local_cluster::wait_for;
 use serde_json::Value;
 use uuid::Uuid;
 

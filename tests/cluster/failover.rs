@@ -3,9 +3,9 @@
 use std::sync::Arc;
 use std::sync::atomic::{AtomicUsize, Ordering};
 
-use holdfast::cli::local_cluster::wait_for;
-use holdfast::client::{Client, KeyQuery};
-use holdfast::domain::DeviceId;
+use holdfast_client::{Client, KeyQuery};
+use holdfast_core::domain::DeviceId;
+use holdfast_devtools::local_cluster::wait_for;
 use holdfast_proto::v1;
 use rustix::process::Signal;
 use secrecy::ExposeSecret as _;

@@ -1,6 +1,6 @@
 //! `holdfast bench fleet`: many agents in one process, as an administrator tries a cluster with them before the real ones come.
 
-use holdfast::cli::local_cluster::wait_for;
+use holdfast_devtools::local_cluster::wait_for;
 use holdfast_proto::v1;
 use rustix::process::Signal;
 

@@ -2,9 +2,9 @@
 
 use std::time::Duration;
 
-use holdfast::cli::local_cluster::wait_for;
-use holdfast::client::{ClientError, ErrorKind, KeyQuery};
-use holdfast::domain::NodeId;
+use holdfast_client::{ClientError, ErrorKind, KeyQuery};
+use holdfast_core::domain::NodeId;
+use holdfast_devtools::local_cluster::wait_for;
 use holdfast_proto::v1;
 
 use crate::disk::Mount;

@@ -3,8 +3,8 @@
 
 use std::path::Path;
 
-use holdfast::cli::pki::IssuedPaths;
-use holdfast::domain::{DeviceId, ProtectorId, VolumeId};
+use holdfast_cli::pki::IssuedPaths;
+use holdfast_core::domain::{DeviceId, ProtectorId, VolumeId};
 use uuid::Uuid;
 
 use crate::harness::{Harness, LIMIT, Ran, new_escrow, new_key, operator, write_file};

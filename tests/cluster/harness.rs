@@ -7,14 +7,14 @@ use std::path::{Path, PathBuf};
 use std::process::{Output, Stdio};
 use std::time::Duration;
 
-use holdfast::cli::local_cluster::{LocalCluster, LocalOptions, http_get, wait_for};
-use holdfast::cli::pki::IssuedPaths;
-use holdfast::client::{Client, ClientOptions, DisclosureRequest, NewEscrow, Receipt};
-use holdfast::crypto::system_rng;
-use holdfast::domain::{
+use holdfast_cli::pki::IssuedPaths;
+use holdfast_client::{Client, ClientOptions, DisclosureRequest, NewEscrow, Receipt};
+use holdfast_core::crypto::system_rng;
+use holdfast_core::domain::{
     DeviceId, KeyVersion, OperatorName, ProtectorId, ProtectorKind, Reason, RecoveryKey, Role,
     Text, User, VolumeId, VolumeKind,
 };
+use holdfast_devtools::local_cluster::{LocalCluster, LocalOptions, http_get, wait_for};
 use rustix::process::{Pid, Signal, kill_process};
 use serde_json::Value;
 use tempfile::TempDir;

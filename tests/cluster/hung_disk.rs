@@ -1,6 +1,6 @@
 //! The leader's file system is frozen, as for a snapshot of its virtual machine.
 
-use holdfast::client::{Client, ClientOptions};
+use holdfast_client::{Client, ClientOptions};
 
 use crate::disk::Mount;
 use crate::harness::{Harness, LIMIT, new_escrow, new_key, one_leader};

@@ -1,10 +1,10 @@
 //! Certificates: whoever has the wrong one, or none of the right kind, gets nowhere.
 
-use holdfast::cli::local_cluster::wait_for;
-use holdfast::cli::pki::{CaKind, Pki, Subject};
-use holdfast::client::{ErrorKind, KeyQuery};
-use holdfast::clock::{Clock as _, SystemClock};
-use holdfast::domain::{DeviceId, KeyIdPrefix, NodeId, Timestamp};
+use holdfast_cli::pki::{CaKind, Pki, Subject};
+use holdfast_client::{ErrorKind, KeyQuery};
+use holdfast_core::clock::{Clock as _, SystemClock};
+use holdfast_core::domain::{DeviceId, KeyIdPrefix, NodeId, Timestamp};
+use holdfast_devtools::local_cluster::wait_for;
 use secrecy::ExposeSecret as _;
 use tokio::process::Command;
 use uuid::Uuid;
@@ -116,7 +116,7 @@ async fn a_server_with_a_wrong_root_key_or_a_foreign_certificate_opens_nothing()
 
     // Another root key: it takes part, but opens nothing, and says that it is sealed.
     let other = harness.cluster.dir().join("other.key");
-    holdfast::cli::pki::write_root_key(&other).unwrap();
+    holdfast_cli::pki::write_root_key(&other).unwrap();
     let root_key = harness.cluster.dir().join("root.key");
     let wrong = right.replace(&root_key.display().to_string(), &other.display().to_string());
     assert_ne!(wrong, right);

@@ -3,7 +3,7 @@
 use std::io::Write as _;
 use std::process::{Command, Stdio};
 
-use holdfast::domain::Role;
+use holdfast_core::domain::Role;
 use holdfast_proto::v1;
 use serde_json::Value;
 

@@ -4,9 +4,9 @@ use std::net::SocketAddr;
 use std::sync::Arc;
 use std::time::Duration;
 
-use holdfast::cli::local_cluster::wait_for;
-use holdfast::cli::pki::IssuedPaths;
-use holdfast::tls::{Identity, IncomingOptions, enrolment_port_config, incoming};
+use holdfast_cli::pki::IssuedPaths;
+use holdfast_core::tls::{Identity, IncomingOptions, enrolment_port_config, incoming};
+use holdfast_devtools::local_cluster::wait_for;
 use holdfast_proto::v1;
 use holdfast_proto::v1::compliance_service_client::ComplianceServiceClient;
 use holdfast_proto::v1::compliance_service_server::{ComplianceService, ComplianceServiceServer};

@@ -3,9 +3,9 @@
 use std::sync::Arc;
 
 use futures::{StreamExt, stream};
-use holdfast::cli::local_cluster::wait_for;
-use holdfast::client::{Client, ErrorKind, Receipt, SealedEscrow};
-use holdfast::domain::DeviceId;
+use holdfast_client::{Client, ErrorKind, Receipt, SealedEscrow};
+use holdfast_core::domain::DeviceId;
+use holdfast_devtools::local_cluster::wait_for;
 use parking_lot::Mutex;
 use tokio::task::JoinHandle;
 

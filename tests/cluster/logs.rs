@@ -1,6 +1,6 @@
 //! What the servers of a test wrote to their logs, which is looked at whether the test does so or not.
 
-use holdfast::cli::local_cluster::LocalCluster;
+use holdfast_devtools::local_cluster::LocalCluster;
 use serde_json::Value;
 
 use crate::harness::{Harness, new_escrow, new_key, write_file};
@@ -62,7 +62,7 @@ async fn a_panic_in_a_server_that_a_test_does_not_look_at_fails_the_test() {
     let server = include_str!("../../src/server/process.rs");
     assert!(server.contains(&format!("\"{PANIC}\"")), "servers say something else now");
     let harness = Harness::not_started();
-    let line = format!("ERROR holdfast::server::process: {PANIC} place=\"src/lib.rs:1:1\"\n");
+    let line = format!("ERROR holdfast_server::process: {PANIC} place=\"src/lib.rs:1:1\"\n");
     write_file(&harness.cluster.node(2).unwrap().log_path(), line.as_bytes());
 }
 

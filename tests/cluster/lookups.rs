@@ -1,10 +1,10 @@
 //! Finding: who has which keys, what is unknown or somebody else's, and what a refusal leaves behind.
 
-use holdfast::client::{
+use holdfast_client::{
     AuditFilter, Client, ClientError, ErrorKind, KeyQuery, Method, NewEscrow, SealedEscrow,
     new_request_id,
 };
-use holdfast::domain::{DeviceId, KeyVersion, ProtectorId, VolumeId};
+use holdfast_core::domain::{DeviceId, KeyVersion, ProtectorId, VolumeId};
 use holdfast_proto::v1;
 use prost::Message as _;
 use uuid::Uuid;

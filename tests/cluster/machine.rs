@@ -4,9 +4,9 @@ use std::path::{Path, PathBuf};
 use std::process::Stdio;
 use std::time::Duration;
 
-use holdfast::cli::local_cluster::wait_for;
-use holdfast::cli::pki::IssuedPaths;
-use holdfast::domain::DeviceId;
+use holdfast_cli::pki::IssuedPaths;
+use holdfast_core::domain::DeviceId;
+use holdfast_devtools::local_cluster::wait_for;
 use rustix::process::{Pid, Signal, kill_process};
 use serde_json::Value;
 use tokio::process::{Child, Command};

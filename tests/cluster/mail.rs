@@ -3,8 +3,8 @@
 use std::path::Path;
 use std::time::Duration;
 
-use holdfast::cli::local_cluster::{choose_one, wait_for};
-use holdfast::domain::{DeviceId, Text, User};
+use holdfast_core::domain::{DeviceId, Text, User};
+use holdfast_devtools::local_cluster::{choose_one, wait_for};
 use tokio::process::Command;
 use uuid::Uuid;
 

@@ -1,7 +1,7 @@
 //! Changing who is in the cluster.
 
-use holdfast::cli::local_cluster::wait_for;
-use holdfast::domain::NodeId;
+use holdfast_core::domain::NodeId;
+use holdfast_devtools::local_cluster::wait_for;
 use secrecy::ExposeSecret as _;
 use serde_json::Value;
 

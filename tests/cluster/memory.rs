@@ -2,9 +2,9 @@
 
 use std::os::unix::fs::FileExt as _;
 
-use holdfast::cli::local_cluster::LocalCluster;
-use holdfast::crypto::system_rng;
-use holdfast::domain::{ProtectorKind, RecoveryKey};
+use holdfast_core::crypto::system_rng;
+use holdfast_core::domain::{ProtectorKind, RecoveryKey};
+use holdfast_devtools::local_cluster::LocalCluster;
 
 use crate::harness::{Harness, LIMIT, disclosure, new_escrow, new_key};
 use crate::planted::{Search, forms};

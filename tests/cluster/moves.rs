@@ -3,7 +3,7 @@
 use std::path::{Path, PathBuf};
 use std::process::Stdio;
 
-use holdfast::cli::local_cluster::wait_for;
+use holdfast_devtools::local_cluster::wait_for;
 use secrecy::ExposeSecret as _;
 use tokio::process::Command;
 

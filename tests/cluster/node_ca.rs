@@ -2,12 +2,12 @@
 
 use std::path::Path;
 
-use holdfast::cli::local_cluster::wait_for;
-use holdfast::cli::pki::{CaKind, Pki, Subject};
-use holdfast::client::ClientError;
-use holdfast::clock::{Clock as _, SystemClock};
-use holdfast::crypto::{Authority, not_after};
-use holdfast::domain::{NodeId, ProtectorId, RecoveryKey};
+use holdfast_cli::pki::{CaKind, Pki, Subject};
+use holdfast_client::ClientError;
+use holdfast_core::clock::{Clock as _, SystemClock};
+use holdfast_core::crypto::{Authority, not_after};
+use holdfast_core::domain::{NodeId, ProtectorId, RecoveryKey};
+use holdfast_devtools::local_cluster::wait_for;
 use secrecy::ExposeSecret as _;
 
 use crate::harness::{Harness, LIMIT, disclosure, new_escrow, new_key, write_file};

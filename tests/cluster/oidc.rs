@@ -4,8 +4,8 @@ use std::os::unix::fs::PermissionsExt as _;
 use std::path::{Path, PathBuf};
 use std::process::Stdio;
 
-use holdfast::cli::local_cluster::wait_for;
-use holdfast::domain::ProtectorId;
+use holdfast_core::domain::ProtectorId;
+use holdfast_devtools::local_cluster::wait_for;
 use rcgen::{
     BasicConstraints, CertificateParams, DnType, IsCa, Issuer, KeyPair, KeyUsagePurpose,
     PKCS_ECDSA_P256_SHA256,

@@ -2,10 +2,10 @@
 
 use std::time::{Duration, Instant};
 
-use holdfast::cli::local_cluster::wait_for;
-use holdfast::cli::pki::IssuedPaths;
-use holdfast::crypto::{Handover, PrivateKey, RootKey, SealedRootKey, Share, system_rng};
-use holdfast::domain::NodeId;
+use holdfast_cli::pki::IssuedPaths;
+use holdfast_core::crypto::{Handover, PrivateKey, RootKey, SealedRootKey, Share, system_rng};
+use holdfast_core::domain::NodeId;
+use holdfast_devtools::local_cluster::wait_for;
 use holdfast_proto::peer::v1 as pb;
 use holdfast_proto::peer::v1::unseal_service_client::UnsealServiceClient;
 use tonic::{Code, Status};
@@ -195,7 +195,7 @@ async fn a_root_key_file_that_is_of_no_use_is_named_although_another_server_gave
     unsealed(&harness, 3).await;
     harness.cluster.kill_node(3).await.unwrap();
     let other = harness.cluster.dir().join("another-cluster.key");
-    holdfast::cli::pki::write_root_key(&other).unwrap();
+    holdfast_cli::pki::write_root_key(&other).unwrap();
     let path = harness.cluster.node(3).unwrap().config_path();
     let mut config: toml::Table = std::fs::read_to_string(&path).unwrap().parse().unwrap();
     config.insert("auto_unseal_key_file".to_owned(), other.display().to_string().into());

@@ -6,15 +6,17 @@ use std::time::Duration;
 
 use bytes::Bytes;
 use futures::StreamExt as _;
-use holdfast::cli::local_cluster::wait_for;
-use holdfast::cli::pki::{CaKind, IssuedPaths};
-use holdfast::crypto::Authority;
-use holdfast::domain::NodeId;
-use holdfast::raft::peer::{CLUSTER, FROM_INCARNATION, FROM_NODE, TO_INCARNATION, TO_NODE};
-use holdfast::tls::{Connector, Identity, peer_client_config};
+use holdfast_cli::pki::{CaKind, IssuedPaths};
+use holdfast_core::crypto::Authority;
+use holdfast_core::domain::NodeId;
+use holdfast_core::tls::{Connector, Identity, peer_client_config};
+use holdfast_devtools::local_cluster::wait_for;
 use holdfast_proto::peer::v1 as pb;
 use holdfast_proto::peer::v1::peer_service_client::PeerServiceClient;
 use holdfast_proto::v1;
+use holdfast_replication::raft::peer::{
+    CLUSTER, FROM_INCARNATION, FROM_NODE, TO_INCARNATION, TO_NODE,
+};
 use tonic::service::interceptor::InterceptedService;
 use tonic::transport::{Channel, Endpoint};
 use tonic::{Code, Request, Status};

@@ -4,8 +4,8 @@ use std::path::{Path, PathBuf};
 
 use base64::Engine as _;
 use base64::engine::general_purpose::STANDARD_NO_PAD;
-use holdfast::cli::local_cluster::{LocalNode, http_get, wait_for};
-use holdfast::domain::{ProtectorKind, RecoveryKey};
+use holdfast_core::domain::{ProtectorKind, RecoveryKey};
+use holdfast_devtools::local_cluster::{LocalNode, http_get, wait_for};
 use secrecy::ExposeSecret as _;
 
 use crate::harness::{Harness, LIMIT, disclosure, new_escrow, write_file};

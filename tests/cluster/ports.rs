@@ -2,13 +2,13 @@
 
 use std::sync::Arc;
 
-use holdfast::cli::local_cluster::{http_get, wait_for};
-use holdfast::cli::pki::{CaKind, IssuedPaths, Pki};
-use holdfast::client::ErrorKind;
-use holdfast::clock::{Clock as _, SystemClock};
-use holdfast::crypto::Authority;
-use holdfast::domain::{DeviceId, Timestamp};
-use holdfast::tls::{Identity, client_config};
+use holdfast_cli::pki::{CaKind, IssuedPaths, Pki};
+use holdfast_client::ErrorKind;
+use holdfast_core::clock::{Clock as _, SystemClock};
+use holdfast_core::crypto::Authority;
+use holdfast_core::domain::{DeviceId, Timestamp};
+use holdfast_core::tls::{Identity, client_config};
+use holdfast_devtools::local_cluster::{http_get, wait_for};
 use holdfast_proto::peer::v1 as pb;
 use holdfast_proto::peer::v1::peer_service_client::PeerServiceClient;
 use rustls::ClientConfig;
@@ -73,7 +73,7 @@ pub(crate) async fn connect(
     let ca = Authority::from_pem_file("node", &harness.cluster.client_ca()).unwrap();
     let identity = Identity::load(&who.certificate, &who.private_key).unwrap();
     let config = client_config(&ca, Some(&identity)).unwrap();
-    let connector = holdfast::tls::Connector::new(config, LIMIT);
+    let connector = holdfast_core::tls::Connector::new(config, LIMIT);
     let endpoint = Endpoint::from_shared(format!("http://{address}")).unwrap();
     endpoint.connect_with_connector(connector).await.map_err(|error| error.to_string())
 }
@@ -178,7 +178,7 @@ async fn tls_1_2_and_callers_without_a_valid_certificate_are_refused_at_both_por
     let foreign = Pki::init(&dir.join("foreign-ca"), cluster, now).unwrap();
     let past = Timestamp::from_millis(now.as_millis() - 3 * 86_400_000);
     let issue = |pki: &Pki, name: &str, at| {
-        let agent = holdfast::cli::pki::Subject::Agent(harness.device);
+        let agent = holdfast_cli::pki::Subject::Agent(harness.device);
         pki.issue(&agent, 1, &dir.join(name), at).unwrap()
     };
     let forged = issue(&foreign, "forged", now);

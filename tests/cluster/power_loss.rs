@@ -1,6 +1,6 @@
 //! The power goes on all three hosts at once.
 
-use holdfast::cli::local_cluster::wait_for;
+use holdfast_devtools::local_cluster::wait_for;
 
 use crate::disk::Mount;
 use crate::harness::{Harness, LIMIT};

@@ -3,8 +3,8 @@
 use std::path::{Path, PathBuf};
 use std::time::{Duration, Instant};
 
-use holdfast::cli::local_cluster::wait_for;
-use holdfast::client::Client;
+use holdfast_client::Client;
+use holdfast_devtools::local_cluster::wait_for;
 
 use crate::harness::{Harness, LIMIT, follow, new_escrow, new_key, write_file};
 use crate::load::{Load, Written};

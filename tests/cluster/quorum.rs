@@ -2,10 +2,10 @@
 
 use std::time::{Duration, Instant};
 
-use holdfast::cli::local_cluster::wait_for;
-use holdfast::cli::pki::IssuedPaths;
-use holdfast::crypto::Authority;
-use holdfast::tls::{Connector, Identity, client_config};
+use holdfast_cli::pki::IssuedPaths;
+use holdfast_core::crypto::Authority;
+use holdfast_core::tls::{Connector, Identity, client_config};
+use holdfast_devtools::local_cluster::wait_for;
 use holdfast_proto::v1;
 use holdfast_proto::v1::admin_service_client::AdminServiceClient;
 use rustix::process::Signal;

@@ -1,11 +1,11 @@
 //! Bad input: refused as a whole, with the field or the reason named, and nothing half-done.
 
 use bytes::Bytes;
-use holdfast::client::{
+use holdfast_client::{
     Client, ClientError, DisclosureRequest, ErrorKind, Method, NewEscrow, SealedEscrow,
     new_request_id,
 };
-use holdfast::domain::{KeyVersion, ProtectorId, Reason, Text, VolumeId};
+use holdfast_core::domain::{KeyVersion, ProtectorId, Reason, Text, VolumeId};
 use holdfast_proto::v1;
 use prost::Message as _;
 use uuid::Uuid;

@@ -1,6 +1,6 @@
 //! Another root key while the servers run: which of them lack it, what the old shares are worth, and a lost answer.
 
-use holdfast::cli::local_cluster::wait_for;
+use holdfast_devtools::local_cluster::wait_for;
 
 use crate::harness::{Harness, LIMIT};
 use crate::seal::{disclose, escrowed, give, made_with_shares, status, unsealed};

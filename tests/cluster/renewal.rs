@@ -1,10 +1,10 @@
 //! Certificates are renewed while a server runs.
 
-use holdfast::cli::pki::{IssuedPaths, Subject};
-use holdfast::clock::{Clock as _, SystemClock};
-use holdfast::crypto::{Authority, Leaf};
-use holdfast::domain::NodeId;
-use holdfast::tls::{Connector, Identity, client_config};
+use holdfast_cli::pki::{IssuedPaths, Subject};
+use holdfast_core::clock::{Clock as _, SystemClock};
+use holdfast_core::crypto::{Authority, Leaf};
+use holdfast_core::domain::NodeId;
+use holdfast_core::tls::{Connector, Identity, client_config};
 use rustix::process::Signal;
 
 use crate::harness::{Harness, LIMIT, new_escrow, new_key};

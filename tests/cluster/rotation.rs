@@ -3,9 +3,9 @@
 use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, Ordering};
 
-use holdfast::cli::local_cluster::wait_for;
-use holdfast::client::Client;
-use holdfast::domain::{DeviceId, ProtectorId, RecoveryKey};
+use holdfast_client::Client;
+use holdfast_core::domain::{DeviceId, ProtectorId, RecoveryKey};
+use holdfast_devtools::local_cluster::wait_for;
 use secrecy::ExposeSecret as _;
 
 use crate::harness::{Harness, LIMIT, disclosure, new_escrow, new_key};

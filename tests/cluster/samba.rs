@@ -8,9 +8,9 @@ use std::path::{Path, PathBuf};
 use std::process::{Child, Command, Stdio};
 use std::time::{Duration, Instant};
 
-use holdfast::domain::Fingerprint;
-use holdfast::import::live::ldap::{self, Directory, DirectoryError, Trust};
-use holdfast::import::{Entry, Harvest};
+use holdfast_core::domain::Fingerprint;
+use holdfast_import::live::ldap::{self, Directory, DirectoryError, Trust};
+use holdfast_import::{Entry, Harvest};
 use rustls_pki_types::CertificateDer;
 use rustls_pki_types::pem::PemObject as _;
 

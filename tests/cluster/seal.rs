@@ -3,15 +3,15 @@
 use std::path::PathBuf;
 use std::process::Command;
 
-use holdfast::cli::local_cluster::wait_for;
+use holdfast_client::ErrorKind;
+use holdfast_core::crypto::{RootKey, Share, system_rng};
+use holdfast_core::domain::{ClusterId, ProtectorId, Role};
+use holdfast_devtools::local_cluster::wait_for;
 use holdfast_proto::v1;
 use serde_json::Value;
 
 use crate::harness::{Harness, LIMIT, Ran, new_escrow, new_key, operator, write_file};
 use crate::require::tool;
-use holdfast::client::ErrorKind;
-use holdfast::crypto::{RootKey, Share, system_rng};
-use holdfast::domain::{ClusterId, ProtectorId, Role};
 
 /// A cluster of three that `operator init` made, with three of five shares in files.
 pub(crate) async fn made_with_shares() -> (Harness, Vec<String>) {

@@ -1,6 +1,6 @@
 //! `cluster status` tells a healthy cluster from one that lacks members or a leader, by its exit code as well.
 
-use holdfast::cli::local_cluster::wait_for;
+use holdfast_devtools::local_cluster::wait_for;
 
 use crate::harness::{Harness, LIMIT, temporary_dir};
 

@@ -1,7 +1,7 @@
 //! The main job, once through the client and once through the command line.
 
-use holdfast::client::{AuditFilter, ChainVerifier, ErrorKind, KeyQuery};
-use holdfast::domain::ProtectorId;
+use holdfast_client::{AuditFilter, ChainVerifier, ErrorKind, KeyQuery};
+use holdfast_core::domain::ProtectorId;
 use holdfast_proto::v1;
 use secrecy::ExposeSecret as _;
 use uuid::Uuid;

@@ -5,11 +5,11 @@
 
 use std::process::ExitCode;
 
-use holdfast::cli::local_cluster::wait_for;
-use holdfast::server::config::Sources;
-use holdfast::server::{ServerArgs, run};
-use holdfast::state::StateVersion;
+use holdfast_devtools::local_cluster::wait_for;
 use holdfast_proto::v1;
+use holdfast_server::config::Sources;
+use holdfast_server::{ServerArgs, run};
+use holdfast_state::StateVersion;
 use serde_json::Value;
 
 use crate::harness::{Harness, LIMIT, write_file};

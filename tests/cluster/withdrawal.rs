@@ -3,10 +3,10 @@
 use std::path::Path;
 use std::time::Instant;
 
-use holdfast::cli::local_cluster::wait_for;
-use holdfast::cli::pki::IssuedPaths;
-use holdfast::client::ErrorKind;
-use holdfast::domain::DeviceId;
+use holdfast_cli::pki::IssuedPaths;
+use holdfast_client::ErrorKind;
+use holdfast_core::domain::DeviceId;
+use holdfast_devtools::local_cluster::wait_for;
 
 use crate::denial::{SOON, connect, ending, watch};
 use crate::enrolment::{Fleet, new_device, paths};

@@ -4,14 +4,14 @@ use std::path::{Path, PathBuf};
 use std::process::{Command, Output};
 
 use bytes::Bytes;
-use holdfast::client::Receipt;
-use holdfast::client::evidence::{Checkpoint, ExportHead, ExportWriter};
-use holdfast::crypto::{CheckpointFacts, NodeSigner, ReceiptFacts};
-use holdfast::domain::{
+use holdfast_client::Receipt;
+use holdfast_client::evidence::{Checkpoint, ExportHead, ExportWriter};
+use holdfast_core::crypto::{CheckpointFacts, NodeSigner, ReceiptFacts};
+use holdfast_core::domain::{
     Actor, AuditAction, AuditOutcome, AuditRecord, ClusterId, DeviceId, KeyVersion, NodeId,
     ProtectorId, Reason, RequestId, Text, Timestamp, User, VolumeId,
 };
-use holdfast::tls::Identity;
+use holdfast_core::tls::Identity;
 use holdfast_proto::v1;
 
 use crate::{python, write};
@@ -188,7 +188,7 @@ fn a_verifier_written_from_the_pages_alone_agrees_about_receipts_checkpoints_and
         return;
     }
     let (files, chain) = (Files::new(), chain());
-    let now = holdfast::clock::Clock::now(&holdfast::clock::SystemClock);
+    let now = holdfast_core::clock::Clock::now(&holdfast_core::clock::SystemClock);
     let long_ago = Timestamp::from_millis(now.as_millis() - 86_400_000);
     let good = [
         ("receipt", files.receipt(&chain, long_ago)),

@@ -7,10 +7,10 @@
 use std::path::Path;
 
 use anyhow::{Context as _, Result, bail};
-use holdfast::agent::luks2::{Luks2, Luks2Options};
-use holdfast::agent::volume::{EncryptionPlan, KeyName, UnlockSecret, VolumeProvider as _};
-use holdfast::crypto::system_rng;
-use holdfast::domain::{KeyVersion, ProtectorId, ProtectorKind, RecoveryKey, VolumeId};
+use holdfast_agent::luks2::{Luks2, Luks2Options};
+use holdfast_agent::volume::{EncryptionPlan, KeyName, UnlockSecret, VolumeProvider as _};
+use holdfast_core::crypto::system_rng;
+use holdfast_core::domain::{KeyVersion, ProtectorId, ProtectorKind, RecoveryKey, VolumeId};
 use serde::{Deserialize, Serialize};
 use uuid::Uuid;
 
@@ -71,7 +71,7 @@ async fn main() -> Result<()> {
         "encrypt" => {
             let (_, key) = Escrowed::read(keys)?;
             provider.settle(path).await?;
-            let progress = |progress: holdfast::agent::volume::Progress| {
+            let progress = |progress: holdfast_agent::volume::Progress| {
                 println!("{} of {} bytes", progress.done, progress.total);
             };
             provider

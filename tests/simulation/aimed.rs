@@ -2,7 +2,7 @@
 
 use std::sync::Arc;
 
-use holdfast::fs::sim::Survivors;
+use holdfast_core::fs::sim::Survivors;
 use rand::Rng as _;
 use turmoil::Sim;
 

@@ -4,13 +4,13 @@ use std::path::Path;
 use std::sync::Arc;
 use std::time::Duration;
 
-use holdfast::clock::SharedClock;
-use holdfast::domain::NodeId;
-use holdfast::fs::sim::SimFs;
-use holdfast::grpc::{PeerApi, Services, routes};
-use holdfast::raft::{Node, NodeOptions, RaftTimes, StorageSizes};
-use holdfast::service::{Context, Deadlines, ReportService, Sealing, refresh_sealing};
-use holdfast::state::StateVersion;
+use holdfast_core::clock::SharedClock;
+use holdfast_core::domain::NodeId;
+use holdfast_core::fs::sim::SimFs;
+use holdfast_replication::raft::{Node, NodeOptions, RaftTimes, StorageSizes};
+use holdfast_server::grpc::{PeerApi, Services, routes};
+use holdfast_server::service::{Context, Deadlines, ReportService, Sealing, refresh_sealing};
+use holdfast_state::StateVersion;
 use tonic::service::Routes;
 use tonic::transport::server::Server;
 

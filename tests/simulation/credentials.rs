@@ -4,11 +4,11 @@ use std::collections::BTreeMap;
 use std::path::PathBuf;
 use std::sync::Arc;
 
-use holdfast::auth::Authorities;
-use holdfast::cli::pki::{Pki, Subject, write_root_key};
-use holdfast::crypto::{NodeSigner, SigningMaterial};
-use holdfast::domain::{ClusterId, DeviceId, NodeId, Timestamp};
-use holdfast::raft::PeerTls;
+use holdfast_auth::Authorities;
+use holdfast_cli::pki::{Pki, Subject, write_root_key};
+use holdfast_core::crypto::{NodeSigner, SigningMaterial};
+use holdfast_core::domain::{ClusterId, DeviceId, NodeId, Timestamp};
+use holdfast_replication::raft::PeerTls;
 
 /// The cluster.
 pub(crate) const CLUSTER: ClusterId = ClusterId::from_bytes([0xc1; 16]);

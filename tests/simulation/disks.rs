@@ -2,9 +2,9 @@
 
 use std::path::Path;
 
-use holdfast::fs::FileSystem as _;
-use holdfast::fs::sim::{SimFs, Survivors};
-use holdfast::storage::wal::{Payload, Wal, WalOptions};
+use holdfast_core::fs::FileSystem as _;
+use holdfast_core::fs::sim::{SimFs, Survivors};
+use holdfast_replication::storage::wal::{Payload, Wal, WalOptions};
 use rand::Rng as _;
 use rand::rngs::StdRng;
 

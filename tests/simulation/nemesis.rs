@@ -2,7 +2,7 @@
 
 use std::sync::Arc;
 
-use holdfast::fs::sim::{SimFs, Survivors};
+use holdfast_core::fs::sim::{SimFs, Survivors};
 use rand::rngs::StdRng;
 use rand::{Rng as _, SeedableRng as _};
 use turmoil::Sim;

@@ -10,9 +10,9 @@ use std::time::Duration;
 
 use futures::future::BoxFuture;
 use futures::{FutureExt as _, Stream};
-use holdfast::domain::NodeId;
-use holdfast::raft::{Dial, RaftError};
-use holdfast::tls::PeerCertificates;
+use holdfast_core::domain::NodeId;
+use holdfast_core::tls::PeerCertificates;
+use holdfast_replication::raft::{Dial, RaftError};
 use hyper_util::rt::TokioIo;
 use tokio::io::{AsyncRead, AsyncWrite, ReadBuf};
 use tonic::transport::server::Connected;

@@ -3,8 +3,8 @@
 use std::collections::BTreeMap;
 use std::sync::Arc;
 
-use holdfast::domain::{KeyVersion, NodeId, ProtectorId, Sealed};
-use holdfast::raft::{MemberReport, MemberRole};
+use holdfast_core::domain::{KeyVersion, NodeId, ProtectorId, Sealed};
+use holdfast_replication::raft::{MemberReport, MemberRole};
 use parking_lot::Mutex;
 
 use super::sights::{Sight, Sights};

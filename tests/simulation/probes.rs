@@ -5,8 +5,8 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use bytes::Bytes;
-use holdfast::crypto::{Binding, EscrowPublicKey, Part, seal};
-use holdfast::domain::{KeyVersion, ProtectorId, ProtectorKind, RecoveryKey, VolumeId};
+use holdfast_core::crypto::{Binding, EscrowPublicKey, Part, seal};
+use holdfast_core::domain::{KeyVersion, ProtectorId, ProtectorKind, RecoveryKey, VolumeId};
 use holdfast_proto::v1;
 use holdfast_proto::v1::admin_service_client::AdminServiceClient;
 use holdfast_proto::v1::audit_service_client::AuditServiceClient;

@@ -4,7 +4,7 @@ use std::sync::Arc;
 use std::sync::atomic::Ordering;
 use std::time::{Duration, Instant};
 
-use holdfast::state::{Heads, query};
+use holdfast_state::{Heads, query};
 use turmoil::{Builder, Sim};
 
 use super::credentials::{AGENTS, agent_host};
@@ -43,11 +43,11 @@ pub(crate) struct Report {
 }
 
 pub(crate) fn run(seed: u64, faults: Faults, echo: bool) -> Report {
-    holdfast::planted::announce().unwrap();
+    holdfast_core::planted::announce().unwrap();
     let (began, worked) = (Instant::now(), processor_time());
-    holdfast::runtime::simulate(seed);
+    holdfast_core::runtime::simulate(seed);
     if faults == Faults::Slow {
-        holdfast::runtime::slow_disks();
+        holdfast_core::runtime::slow_disks();
     }
     let world = World::new(seed, echo);
     // Where all messages take equally long, nothing but chance keeps two candidates apart.

@@ -4,11 +4,11 @@ use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, Ordering};
 use std::time::Duration;
 
-use holdfast::domain::{Actor, NodeId, RequestId, Timestamp};
-use holdfast::raft::Node;
-use holdfast::state::{Command, CommandBody};
+use holdfast_core::domain::{Actor, NodeId, RequestId, Timestamp};
 use holdfast_proto::v1;
 use holdfast_proto::v1::cluster_service_client::ClusterServiceClient;
+use holdfast_replication::raft::Node;
+use holdfast_state::{Command, CommandBody};
 use tokio::time::sleep;
 
 use super::credentials::{AGENTS, agent_host, host};
@@ -27,7 +27,7 @@ fn tell<S>(seed: u64, latency: (u64, u64), story: impl Fn(Caller) -> S)
 where
     S: Future<Output = ()> + 'static,
 {
-    holdfast::runtime::simulate(seed);
+    holdfast_core::runtime::simulate(seed);
     let world = World::new(seed, std::env::var_os("HOLDFAST_SIM_ECHO").is_some());
     let mut sim = three_nodes(&world, &mut Nemesis::new(seed, Faults::All), latency);
     for number in 1..=AGENTS {

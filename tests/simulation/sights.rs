@@ -118,7 +118,7 @@ pub(crate) struct Listener(pub(crate) Arc<Mutex<Sights>>);
 impl Listener {
     /// Listens on this thread until the guard is dropped.
     pub(crate) fn listen(self) -> tracing::subscriber::DefaultGuard {
-        let own = Targets::new().with_target("holdfast::raft", tracing::Level::INFO);
+        let own = Targets::new().with_target("holdfast_replication::raft", tracing::Level::INFO);
         let aloud = std::env::var("HOLDFAST_SIM_LOG").ok().map(|targets| {
             let targets: Targets = targets.parse().unwrap();
             tracing_subscriber::fmt::layer()

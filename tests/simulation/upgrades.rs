@@ -2,7 +2,7 @@
 
 use std::sync::Arc;
 
-use holdfast::state::StateVersion;
+use holdfast_state::StateVersion;
 use turmoil::Sim;
 
 use super::nemesis::{Faults, Nemesis, start, stop};

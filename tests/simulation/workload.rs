@@ -7,9 +7,9 @@ use std::sync::atomic::Ordering;
 use std::time::Duration;
 
 use bytes::Bytes;
-use holdfast::client::ChainVerifier;
-use holdfast::crypto::{Binding, EscrowPublicKey, Part, seal};
-use holdfast::domain::{
+use holdfast_client::ChainVerifier;
+use holdfast_core::crypto::{Binding, EscrowPublicKey, Part, seal};
+use holdfast_core::domain::{
     Epoch, KeyVersion, ProtectorId, ProtectorKind, RecoveryKey, RequestId, Sealed, VolumeId,
 };
 use holdfast_proto::v1;

@@ -4,11 +4,11 @@ use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, AtomicI64, AtomicU64, AtomicUsize, Ordering};
 
-use holdfast::clock::Clock;
-use holdfast::domain::Timestamp;
-use holdfast::fs::sim::SimFs;
-use holdfast::raft::{MemberReport, MemberRole, Node};
-use holdfast::state::StateVersion;
+use holdfast_core::clock::Clock;
+use holdfast_core::domain::Timestamp;
+use holdfast_core::fs::sim::SimFs;
+use holdfast_replication::raft::{MemberReport, MemberRole, Node};
+use holdfast_state::StateVersion;
 use parking_lot::Mutex;
 
 use super::credentials::{BEGIN, Credentials};

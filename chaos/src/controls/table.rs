@@ -2,7 +2,7 @@
 
 use std::fmt;
 
-use holdfast::planted::Plant;
+use holdfast_core::planted::Plant;
 
 /// Where a bug is looked for.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]

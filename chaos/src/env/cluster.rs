@@ -3,7 +3,7 @@
 use std::time::{Duration, Instant};
 
 use anyhow::bail;
-use holdfast::client::{Client, ClientOptions};
+use holdfast_client::{Client, ClientOptions};
 use holdfast_proto::v1;
 
 use super::command::call;

@@ -57,7 +57,7 @@ mod tests {
 
     #[test]
     fn a_line_gives_its_words_its_fields_and_its_time() {
-        let text = r#"{"timestamp":"2026-11-24T23:30:00.5Z","level":"WARN","message":"disk space for the log","low":true,"free_bytes":7,"target":"holdfast::storage"}"#;
+        let text = r#"{"timestamp":"2026-11-24T23:30:00.5Z","level":"WARN","message":"disk space for the log","low":true,"free_bytes":7,"target":"holdfast_replication::storage"}"#;
         let line = Line::parse(text).unwrap();
         assert_eq!(line.to_string(), "WARN disk space for the log free_bytes=7 low=true");
         assert_eq!((line.field("low"), line.field("high")), ("true".to_owned(), String::new()));

@@ -5,8 +5,8 @@ use std::sync::atomic::Ordering;
 use std::time::{Duration, Instant};
 
 use anyhow::Context as _;
-use holdfast::client::{Client, ClientError};
-use holdfast::domain::NodeId;
+use holdfast_client::{Client, ClientError};
+use holdfast_core::domain::NodeId;
 use holdfast_proto::v1;
 
 use super::pki::ADMINISTRATOR;

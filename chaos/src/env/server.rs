@@ -8,7 +8,7 @@ use std::sync::atomic::{AtomicBool, AtomicU32, AtomicU64, Ordering};
 use std::time::{Duration, Instant};
 
 use anyhow::{Context as _, bail};
-use holdfast::cli::local_cluster::{http_get, wait_keeping_stdin};
+use holdfast_devtools::local_cluster::{http_get, wait_keeping_stdin};
 use rustix::process::{Pid, Signal, kill_process};
 use tokio::process::{Child, Command};
 use tokio::sync::Mutex;
@@ -194,7 +194,7 @@ impl Server {
             }
         }
         // Without root the proxy has to look whose a connection is, and strace has to attach.
-        command.env(holdfast::hardening::ALLOW_TRACING, "1");
+        command.env(holdfast_core::hardening::ALLOW_TRACING, "1");
         let clock = self.clock.lock().unwrap_or_else(std::sync::PoisonError::into_inner).clone();
         if let Some(file) = clock {
             command.env("LD_PRELOAD", "/usr/$LIB/faketime/libfaketimeMT.so.1");

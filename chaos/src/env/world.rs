@@ -5,7 +5,7 @@ use std::sync::atomic::{AtomicU32, AtomicU64, Ordering};
 use std::sync::{Arc, Mutex, OnceLock, PoisonError};
 
 use anyhow::Context as _;
-use holdfast::cli::local_cluster::{Claim, choose_one};
+use holdfast_devtools::local_cluster::{Claim, choose_one};
 
 use super::command::find;
 use super::disk::Disk;

@@ -91,7 +91,7 @@ const CLOCK: &[Need] = &[Need::FakeTime];
 
 /// A silent server costs an election of at most some two seconds, and a client's own time limit.
 const BOUND: Option<u64> = Some(5);
-/// A leader whose disk crawls may hand over only after some two seconds (`src/raft/guard/room.rs`), and only then a new one is elected.
+/// A leader whose disk crawls may hand over only after some two seconds (`src/replication/raft/guard/room.rs`), and only then a new one is elected.
 const SLOW: Option<u64> = Some(10);
 /// Several servers are faulty at once: nothing is promised while it lasts.
 const FREE: Option<u64> = None;

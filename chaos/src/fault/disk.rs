@@ -4,7 +4,7 @@ use std::process::Stdio;
 use std::time::Duration;
 
 use anyhow::Context as _;
-use holdfast::cli::local_cluster::http_get;
+use holdfast_devtools::local_cluster::http_get;
 use rand::rngs::StdRng;
 use tokio::process::{Child, Command};
 

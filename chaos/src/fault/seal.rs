@@ -1,7 +1,7 @@
 //! A server that restarts without the root key, as every server does whose key is held in shares.
 
 use anyhow::Context as _;
-use holdfast::cli::local_cluster::http_get;
+use holdfast_devtools::local_cluster::http_get;
 use rand::rngs::StdRng;
 
 use super::{Fault, Hit, LEADER, Step, restore, risk, watch};

@@ -1,11 +1,11 @@
 //! What an agent does: escrow, rotate, repeat, report.
 
 use bytes::Bytes;
-use holdfast::client::{
+use holdfast_client::{
     Client, ClientError, EncodedEscrow, EscrowKey, Method, NewEscrow, SealedEscrow,
 };
-use holdfast::clock::{Clock as _, SystemClock};
-use holdfast::domain::{
+use holdfast_core::clock::{Clock as _, SystemClock};
+use holdfast_core::domain::{
     DeviceId, KeyVersion, ProtectorId, ProtectorKind, RecoveryKey, Sealed, Text, User, VolumeId,
     VolumeKind, limits, sealed_digest,
 };
@@ -197,7 +197,7 @@ fn digest(message: &v1::EscrowRecoveryKeyRequest) -> Result<[u8; 32], ClientErro
     let sealed = message.sealed_key.as_ref().ok_or_else(|| missing("sealed_key"))?;
     let sealed = Sealed::new(
         "sealed_key",
-        holdfast::domain::Epoch::new(sealed.epoch),
+        holdfast_core::domain::Epoch::new(sealed.epoch),
         &sealed.encapsulated_key,
         sealed.ciphertext.clone(),
         limits::SEALED_KEY_BYTES,

@@ -1,6 +1,6 @@
 //! What an auditor does: look at the end of the chain, and at all of it.
 
-use holdfast::client::{AuditFilter, ChainVerifier, Client, ClientError};
+use holdfast_client::{AuditFilter, ChainVerifier, Client, ClientError};
 use rand::Rng as _;
 use rand::rngs::StdRng;
 

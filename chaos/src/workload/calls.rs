@@ -5,7 +5,7 @@ use std::future::Future;
 use std::sync::atomic::{AtomicU64, Ordering};
 use std::sync::{Arc, Mutex};
 
-use holdfast::client::{ClientError, with_causes};
+use holdfast_client::{ClientError, with_causes};
 
 use super::door::locked;
 use crate::check::{NOT_DONE, page_name};
@@ -158,7 +158,7 @@ pub(super) const fn known(outcome: &Outcome) -> bool {
 #[cfg(test)]
 mod tests {
     use super::*;
-    use holdfast::client::{ErrorKind, Refusal};
+    use holdfast_client::{ErrorKind, Refusal};
     use std::time::Duration;
 
     fn refused(reason: &str) -> Outcome {

@@ -4,7 +4,7 @@ use std::path::PathBuf;
 use std::sync::{Mutex, MutexGuard, PoisonError};
 use std::time::Duration;
 
-use holdfast::client::{Address, Client, ClientError, ClientOptions, IdentityFiles};
+use holdfast_client::{Address, Client, ClientError, ClientOptions, IdentityFiles};
 
 use super::portal::{Portal, Portals};
 

@@ -2,7 +2,7 @@
 
 use std::time::Duration;
 
-use holdfast::client::{Client, ClientError, ErrorKind, Method};
+use holdfast_client::{Client, ClientError, ErrorKind, Method};
 use holdfast_proto::v1;
 use holdfast_proto::v1::find_keys_request::Query;
 use prost::Message as _;

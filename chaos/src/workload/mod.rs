@@ -19,8 +19,8 @@ use std::sync::atomic::{AtomicBool, AtomicU64, Ordering};
 use std::time::Duration;
 
 use anyhow::Context as _;
-use holdfast::client::{Client, EscrowKey, IdentityFiles};
-use holdfast::domain::{DisclosurePolicy, OperatorName, Role, limits};
+use holdfast_client::{Client, EscrowKey, IdentityFiles};
+use holdfast_core::domain::{DisclosurePolicy, OperatorName, Role, limits};
 use rand::rngs::StdRng;
 use rand::{Rng as _, SeedableRng as _};
 use tokio::task::JoinSet;

@@ -4,9 +4,10 @@ use std::collections::BTreeMap;
 use std::time::Duration;
 
 use bytes::Bytes;
-use holdfast::client::{ClientError, ErrorKind, IdentityFiles, Refusal, with_causes};
-use holdfast::crypto::Authority;
-use holdfast::tls::{Connector, FetchError, Fetcher, Identity, TlsError, collector_config};
+use holdfast_auth::fetch::{FetchError, Fetcher};
+use holdfast_client::{ClientError, ErrorKind, IdentityFiles, Refusal, with_causes};
+use holdfast_core::crypto::Authority;
+use holdfast_core::tls::{Connector, Identity, TlsError, collector_config};
 use http::header::{ACCEPT, CONTENT_TYPE};
 use http::{Request, StatusCode};
 use serde::Deserialize;

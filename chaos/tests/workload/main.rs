@@ -15,10 +15,6 @@ use std::path::Path;
 use std::sync::Arc;
 use std::time::Duration;
 
-use holdfast::cli::local_cluster::{LocalCluster, LocalOptions, wait_for};
-use holdfast::cli::pki::IssuedPaths;
-use holdfast::client::IdentityFiles;
-use holdfast::domain::{DeviceId, OperatorName};
 use holdfast_chaos::check::{HISTORY, Status, Verdict, check_dir, check_events};
 use holdfast_chaos::history::{
     Begin, Effect, Event, FaultEvent, FaultStep, NodeStatus, Return, Sample,
@@ -26,6 +22,10 @@ use holdfast_chaos::history::{
 use holdfast_chaos::recorder::Recorder;
 use holdfast_chaos::run::program;
 use holdfast_chaos::workload::{self, Agent, FinalPass, Operator, WorkloadOptions};
+use holdfast_cli::pki::IssuedPaths;
+use holdfast_client::IdentityFiles;
+use holdfast_core::domain::{DeviceId, OperatorName};
+use holdfast_devtools::local_cluster::{LocalCluster, LocalOptions, wait_for};
 use tokio::sync::OnceCell;
 use uuid::Uuid;
 

@@ -5,10 +5,10 @@
 
 use std::time::Duration;
 
+use holdfast_core::crypto::Secret;
 use zeroize::Zeroizing;
 
 use super::code::Fault;
-use crate::crypto::Secret;
 
 /// An instance of the class, with the properties that are needed.
 #[derive(Debug, Clone, PartialEq, Eq)]

@@ -2,13 +2,14 @@
 
 use std::path::{Path, PathBuf};
 
+use holdfast_core::domain::{VolumeId, VolumeKind};
+
 use super::api::{Conversion, EncryptableVolumes, Instance};
 use super::code::{Code, Fault};
 use super::names::guid;
 use super::own::{Found, protectors};
-use crate::agent::VolumeError;
-use crate::agent::volume::{Obstacle, Progress, Slots, Unsupported, Volume, VolumeState};
-use crate::domain::{VolumeId, VolumeKind};
+use crate::VolumeError;
+use crate::volume::{Obstacle, Progress, Slots, Unsupported, Volume, VolumeState};
 
 /// `VolumeType` of the volume that Windows runs from, and of a removable one.
 const SYSTEM: u32 = 0;

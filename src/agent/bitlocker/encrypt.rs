@@ -2,14 +2,15 @@
 
 use std::time::Duration;
 
+use holdfast_core::domain::{RecoveryKey, VolumeKind};
+
 use super::Method;
 use super::api::EncryptableVolumes;
 use super::code::{Code, Fault};
 use super::drive::{Drive, Extent};
 use super::own::{DAY_TO_DAY, Found};
-use crate::agent::VolumeError;
-use crate::agent::volume::{EncryptionPlan, Progress, Proof, Settled, VolumeState};
-use crate::domain::{RecoveryKey, VolumeKind};
+use crate::VolumeError;
+use crate::volume::{EncryptionPlan, Progress, Proof, Settled, VolumeState};
 
 /// How long after the start of Windows a suspension that has no end is taken for one from before it.
 const JUST_STARTED: Duration = Duration::from_secs(30 * 60);

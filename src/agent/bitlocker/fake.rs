@@ -16,37 +16,37 @@ use parking_lot::Mutex;
 use super::api::{Conversion, Instance};
 use super::code::{Code, Fault};
 
-pub(in crate::agent) const TPM: u32 = 1;
-pub(in crate::agent) const EXTERNAL_KEY: u32 = 2;
-pub(in crate::agent) const NUMERICAL_PASSWORD: u32 = 3;
-pub(in crate::agent) const CERTIFICATE: u32 = 7;
+pub(crate) const TPM: u32 = 1;
+pub(crate) const EXTERNAL_KEY: u32 = 2;
+pub(crate) const NUMERICAL_PASSWORD: u32 = 3;
+pub(crate) const CERTIFICATE: u32 = 7;
 
 #[derive(Debug, Clone)]
-pub(in crate::agent) struct FakeProtector {
-    pub(in crate::agent) id: String,
-    pub(in crate::agent) kind: u32,
-    pub(in crate::agent) name: String,
-    pub(in crate::agent) password: String,
+pub(crate) struct FakeProtector {
+    pub id: String,
+    pub(crate) kind: u32,
+    pub name: String,
+    pub(crate) password: String,
 }
 
 impl FakeProtector {
-    pub(in crate::agent) fn new(kind: u32, name: &str, password: &str) -> Self {
+    pub fn new(kind: u32, name: &str, password: &str) -> Self {
         let id = format!("{{{}}}", uuid::Uuid::new_v4()).to_uppercase();
         Self { id, kind, name: name.to_owned(), password: password.to_owned() }
     }
 }
 
 #[derive(Debug, Clone)]
-pub(in crate::agent) struct FakeVolume {
-    pub(in crate::agent) instance: Instance,
-    pub(in crate::agent) locked: bool,
-    pub(in crate::agent) conversion: Conversion,
+pub(crate) struct FakeVolume {
+    pub(crate) instance: Instance,
+    pub(crate) locked: bool,
+    pub(crate) conversion: Conversion,
     /// Whether the key lies on the disk in the clear.
-    pub(in crate::agent) clear_key: bool,
-    pub(in crate::agent) protectors: Vec<FakeProtector>,
-    pub(in crate::agent) auto_unlock: Option<String>,
-    pub(in crate::agent) suspend_count: u32,
-    pub(in crate::agent) method: u32,
+    pub(crate) clear_key: bool,
+    pub(crate) protectors: Vec<FakeProtector>,
+    pub(crate) auto_unlock: Option<String>,
+    pub(crate) suspend_count: u32,
+    pub(crate) method: u32,
 }
 
 impl FakeVolume {
@@ -78,35 +78,35 @@ impl FakeVolume {
     }
 
     /// The passwords that open it.
-    pub(in crate::agent) fn passwords(&self) -> Vec<&str> {
+    pub(crate) fn passwords(&self) -> Vec<&str> {
         let passwords = self.protectors.iter().filter(|found| found.kind == NUMERICAL_PASSWORD);
         passwords.map(|found| found.password.as_str()).collect()
     }
 }
 
 #[derive(Debug)]
-pub(in crate::agent) struct Machine {
-    pub(in crate::agent) volumes: Vec<FakeVolume>,
-    pub(in crate::agent) since_start: Duration,
-    pub(in crate::agent) has_tpm: bool,
+pub(crate) struct Machine {
+    pub(crate) volumes: Vec<FakeVolume>,
+    pub(crate) since_start: Duration,
+    pub(crate) has_tpm: bool,
     /// Whether it takes any password for one.
-    pub(in crate::agent) takes_passwords: bool,
+    pub(crate) takes_passwords: bool,
     /// Percent that are encrypted from one question to the next.
-    pub(in crate::agent) pace: u32,
+    pub pace: u32,
     /// The next call of this method fails so.
-    pub(in crate::agent) fails: Option<(&'static str, Fault)>,
+    pub(crate) fails: Option<(&'static str, Fault)>,
     /// The next call hangs until the other end is dropped.
-    pub(in crate::agent) hangs: Option<Receiver<()>>,
+    pub(crate) hangs: Option<Receiver<()>>,
     /// After as many more calls that change something, the agent is dead.
-    pub(in crate::agent) dies_after: Option<u32>,
+    pub(crate) dies_after: Option<u32>,
     /// What was changed, in order.
-    pub(in crate::agent) changes: Vec<&'static str>,
+    pub(crate) changes: Vec<&'static str>,
     /// What comes into the place of the next id, as on a drive that encrypts by itself.
-    pub(in crate::agent) next_id: Option<String>,
+    pub(crate) next_id: Option<String>,
 }
 
 #[derive(Debug, Clone)]
-pub(in crate::agent) struct FakeWindows(pub(in crate::agent) Arc<Mutex<Machine>>);
+pub(crate) struct FakeWindows(pub Arc<Mutex<Machine>>);
 
 fn volume(number: u8, letter: Option<&str>, volume_type: u32) -> FakeVolume {
     FakeVolume {
@@ -128,7 +128,7 @@ fn volume(number: u8, letter: Option<&str>, volume_type: u32) -> FakeVolume {
 
 impl FakeWindows {
     /// `C:` with Windows, `D:` with data, `E:` removable, and one to recover from; all plain.
-    pub(in crate::agent) fn new() -> Self {
+    pub fn new() -> Self {
         let volumes = vec![
             volume(1, Some("C:"), 0),
             volume(2, Some("D:"), 1),
@@ -150,11 +150,7 @@ impl FakeWindows {
     }
 
     /// Does something to a volume that the agent knows nothing of.
-    pub(in crate::agent) fn with<T>(
-        &self,
-        letter: &str,
-        act: impl FnOnce(&mut FakeVolume) -> T,
-    ) -> T {
+    pub(crate) fn with<T>(&self, letter: &str, act: impl FnOnce(&mut FakeVolume) -> T) -> T {
         let mut machine = self.0.lock();
         let is_it =
             |volume: &&mut FakeVolume| volume.instance.drive_letter.as_deref() == Some(letter);

@@ -3,18 +3,18 @@
 //! BitLocker names a recovery password when it adds it, and shows that name on its recovery screen. So a key stands on the volume before it is
 //! escrowed, under the id that the help desk will be asked for; `docs/decisions/2026-12-17-bitlocker-key-ids.md` says why that is no hole.
 
+use holdfast_core::crypto::{Secret, system_rng};
+use holdfast_core::domain::{KeyVersion, ProtectorId, ProtectorKind, RecoveryKey};
 use sha2::{Digest as _, Sha256};
 
 use super::api::EncryptableVolumes;
 use super::code::{Code, Fault};
 use super::drive::{Drive, Extent};
 use super::own::{Found, friendly_name, protector_id};
-use crate::agent::VolumeError;
-use crate::agent::volume::{Fingerprint, KeyName, NewKey, Proof, ProtectorType};
-use crate::crypto::{Secret, system_rng};
-use crate::domain::{KeyVersion, ProtectorId, ProtectorKind, RecoveryKey};
+use crate::VolumeError;
+use crate::volume::{Fingerprint, KeyName, NewKey, Proof, ProtectorType};
 
-/// Largest key package that is escrowed with its key, in bytes: sealed it has to fit into [`crate::domain::limits::SEALED_PACKAGE_BYTES`].
+/// Largest key package that is escrowed with its key, in bytes: sealed it has to fit into [`holdfast_core::domain::limits::SEALED_PACKAGE_BYTES`].
 const PACKAGE_BYTES: usize = 60 * 1024;
 const KIND: ProtectorKind = ProtectorKind::BitLockerRecoveryPassword;
 

@@ -13,7 +13,7 @@ mod code;
 mod drive;
 mod encrypt;
 #[cfg(test)]
-pub(in crate::agent) mod fake;
+pub(crate) mod fake;
 mod keys;
 pub mod names;
 mod own;
@@ -37,12 +37,13 @@ use self::encrypt::Manner;
 pub use self::unlocks::WindowsUnlocks;
 #[cfg(windows)]
 pub use self::wmi::Wmi;
+use holdfast_core::domain::{KeyVersion, ProtectorId, ProtectorKind, RecoveryKey};
+
 use super::VolumeError;
 use super::volume::{
     EncryptionPlan, Fingerprint, KeyName, NewKey, Progress, Proof, Settled, UnlockSecret, Volume,
     VolumeProvider,
 };
-use crate::domain::{KeyVersion, ProtectorId, ProtectorKind, RecoveryKey};
 
 /// A cipher for new encryptions. Those that Windows 10 and later should not use any more are left out.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]

@@ -2,8 +2,9 @@
 
 use std::path::{Path, PathBuf};
 
-use crate::agent::volume::Volume;
-use crate::domain::VolumeId;
+use holdfast_core::domain::VolumeId;
+
+use crate::volume::Volume;
 
 /// A drive letter as Windows writes it (`C:` for `c:\`), or the GUID path of a volume; `None` for what names none.
 pub fn volume_path(name: &Path) -> Option<PathBuf> {
@@ -38,7 +39,7 @@ pub(super) fn guid(path: &str) -> Option<VolumeId> {
 #[cfg(test)]
 mod tests {
     use super::*;
-    use crate::agent::volume::VolumeState;
+    use crate::volume::VolumeState;
 
     #[test]
     fn a_volume_has_the_name_that_windows_writes_however_it_was_typed() {

@@ -3,10 +3,11 @@
 //! A recovery password of ours bears the version that it is escrowed as in its friendly name, which nobody can change later. Its id is
 //! the one that Windows gave it: what the recovery screen shows.
 
+use holdfast_core::domain::{KeyVersion, ProtectorId};
+
 use super::api::EncryptableVolumes;
 use super::code::{Code, Fault};
-use crate::agent::volume::{KeyName, Protector, ProtectorType, Standing};
-use crate::domain::{KeyVersion, ProtectorId};
+use crate::volume::{KeyName, Protector, ProtectorType, Standing};
 
 const RECOVERY_KEY: &str = "Holdfast recovery key, version ";
 /// Name of the protectors that unlock a volume day to day, if the agent added them.

@@ -12,12 +12,11 @@ use std::path::Path;
 use std::sync::mpsc::channel;
 use std::time::Duration;
 
+use holdfast_core::crypto::Secret;
+
 use super::fake::{CERTIFICATE, FakeProtector, FakeWindows, NUMERICAL_PASSWORD, TPM};
 use super::*;
-use crate::agent::volume::{
-    Obstacle, ProtectorType, Standing, UnlockOrigin, Unsupported, VolumeState,
-};
-use crate::crypto::Secret;
+use crate::volume::{Obstacle, ProtectorType, Standing, UnlockOrigin, Unsupported, VolumeState};
 
 const C: &str = "C:";
 const KIND: ProtectorKind = ProtectorKind::BitLockerRecoveryPassword;

@@ -1,9 +1,10 @@
 //! What unlocks the volumes day to day: Windows itself, by the TPM or by a key that it keeps. The agent needs no secret for that.
 
-use crate::agent::VolumeError;
-use crate::agent::keeper::{Admin, DayToDay, Given, Unlocks, Ways};
-use crate::agent::volume::{UnlockSecret, Volume};
-use crate::domain::VolumeId;
+use holdfast_core::domain::VolumeId;
+
+use crate::VolumeError;
+use crate::keeper::{Admin, DayToDay, Given, Unlocks, Ways};
+use crate::volume::{UnlockSecret, Volume};
 
 /// Windows itself.
 #[derive(Debug, Clone, Copy, Default)]

@@ -6,6 +6,7 @@
 use std::collections::BTreeMap;
 use std::time::Duration;
 
+use holdfast_core::crypto::Secret;
 use parking_lot::Mutex;
 use serde::Deserialize;
 use wmi::{AuthLevel, IWbemClassWrapper, Variant, WMIConnection, WMIError, WMIOffsetDateTime};
@@ -13,7 +14,6 @@ use zeroize::Zeroizing;
 
 use super::api::{Conversion, EncryptableVolumes, Instance};
 use super::code::{Code, Fault};
-use crate::crypto::Secret;
 
 const NAMESPACE: &str = r"ROOT\CIMV2\Security\MicrosoftVolumeEncryption";
 const CLASS: &str = "Win32_EncryptableVolume";

@@ -2,8 +2,8 @@
 
 use std::path::PathBuf;
 
-use crate::settings::layer;
-use crate::telemetry::LogFormat;
+use holdfast_core::settings::layer;
+use holdfast_core::telemetry::LogFormat;
 
 layer! {
     /// All keys of the configuration.
@@ -92,7 +92,7 @@ layer! {
         /// text or json.
         #[arg(id = "log-format", long = "log-format", env = "HOLDFAST_AGENT_LOG_FORMAT", global = true, value_name = "FORMAT")]
         format: LogFormat,
-        /// Level such as info, or a filter such as info,holdfast::agent=debug.
+        /// Level such as info, or a filter such as info,holdfast_agent=debug.
         #[arg(id = "log-level", long = "log-level", env = "HOLDFAST_AGENT_LOG_LEVEL", global = true, value_name = "LEVEL")]
         level: String,
     }

@@ -4,8 +4,8 @@
 //! path of its file.
 
 mod layer;
-#[cfg(all(test, feature = "server"))]
-pub(in crate::agent) mod tests;
+#[cfg(test)]
+pub mod tests;
 
 use std::path::PathBuf;
 use std::time::Duration;
@@ -17,12 +17,13 @@ use serde::{Deserialize, Serialize};
 
 pub use layer::{KeysLayer, Layer, LogLayer, Luks2Layer, ReportLayer};
 
+use holdfast_client::{Address, ClientOptions, IdentityFiles, wire};
+use holdfast_core::crypto::Authority;
+use holdfast_core::domain::{DeviceId, Text, User, limits};
+use holdfast_core::settings::{ConfigError, between, fault, is_host_and_port, read_file, readable};
+use holdfast_core::telemetry::{self, LogFormat};
+
 use super::platform;
-use crate::client::{Address, ClientOptions, IdentityFiles, wire};
-use crate::crypto::Authority;
-use crate::domain::{DeviceId, Text, User, limits};
-use crate::settings::{ConfigError, between, fault, is_host_and_port, read_file, readable};
-use crate::telemetry::{self, LogFormat};
 
 /// Most seconds between two reports, and of the jitter: a day.
 const DAY_S: u64 = 24 * 3600;
@@ -215,7 +216,7 @@ impl Config {
 
     /// What a client of these addresses needs. Which one is asked first is drawn anew each time: a fleet has one configuration, and
     /// would call the first server of it alone.
-    pub(in crate::agent) fn client_options(
+    pub(crate) fn client_options(
         &self,
         addresses: &[String],
         identity: Option<IdentityFiles>,
@@ -235,7 +236,7 @@ impl Config {
     }
 
     /// The users of this device.
-    pub(in crate::agent) fn known_users(&self) -> Vec<User> {
+    pub(crate) fn known_users(&self) -> Vec<User> {
         self.users.iter().filter_map(|user| wire::parse_user(user).ok()).collect()
     }
 }

@@ -10,9 +10,9 @@
 use std::path::Path;
 
 use clap::{Args as _, Parser};
+use holdfast_core::crypto::testing::TestCa;
 
 use super::*;
-use crate::crypto::testing::TestCa;
 
 #[derive(Parser)]
 struct Flags {
@@ -20,7 +20,7 @@ struct Flags {
     sources: Sources,
 }
 
-pub(in crate::agent) fn write(path: &Path, text: &str) {
+pub(crate) fn write(path: &Path, text: &str) {
     use std::io::Write as _;
     std::fs::create_dir_all(path.parent().unwrap()).unwrap();
     std::fs::File::create(path).unwrap().write_all(text.as_bytes()).unwrap();
@@ -37,7 +37,7 @@ fn valid() -> (tempfile::TempDir, String) {
 }
 
 /// A configuration whose state is in a directory of its own.
-pub(in crate::agent) fn config() -> (tempfile::TempDir, Config) {
+pub(crate) fn config() -> (tempfile::TempDir, Config) {
     let (dir, text) = valid();
     let config = load(&dir, &text, &[]).unwrap();
     std::fs::create_dir(&config.state_dir).unwrap();

@@ -7,11 +7,11 @@
 
 use std::collections::VecDeque;
 
+use holdfast_client::Refusal;
 use parking_lot::Mutex;
 
 use super::*;
-use crate::agent::testing::{NOW, disk, open, receipt, report, sealed, volume};
-use crate::client::Refusal;
+use crate::testing::{NOW, disk, open, receipt, report, sealed, volume};
 
 /// Servers that say what the test lays down, and note what they were sent.
 #[derive(Default)]
@@ -115,7 +115,7 @@ async fn without_servers_everything_stays_and_is_sent_again_byte_for_byte() {
     // The other volume and the report would find nobody either.
     assert_eq!((servers.sent().len(), servers.reported.lock().len()), (1, 0));
     drop(spool);
-    let mut spool = open(&fs.crash(crate::fs::sim::Survivors::None));
+    let mut spool = open(&fs.crash(holdfast_core::fs::sim::Survivors::None));
     let round = deliver(&mut spool, &servers).await.unwrap();
     assert_eq!((round.events.len(), round.obstacle), (3, None));
     let sent = servers.sent.lock();
@@ -144,7 +144,10 @@ async fn what_is_no_verdict_on_the_bytes_sets_nothing_aside() {
         refusal(ErrorKind::Exhausted, "TOO_MANY_VOLUMES", None),
         refusal(ErrorKind::Conflict, "CLUSTER_NOT_INITIALISED", None),
         refusal(ErrorKind::Internal, "BUG", None),
-        ClientError::Field(crate::domain::FieldError::new("device_id", "of this client's making")),
+        ClientError::Field(holdfast_core::domain::FieldError::new(
+            "device_id",
+            "of this client's making",
+        )),
     ];
     for answer in answers {
         let said = answer.to_string();

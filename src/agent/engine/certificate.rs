@@ -1,17 +1,18 @@
 //! The agent and its certificate: whether it has one, and how it gets the next.
 
+use holdfast_client::console::{CliError, Exit, exit_of};
+use holdfast_client::{ClientError, DEVICE_ID_SHARED, ErrorKind};
+use holdfast_core::clock::{Clock as _, SystemClock};
+use holdfast_core::domain::{DAY_MS, Timestamp};
+
 use super::Agent;
 use super::obstacle::unavailable;
-use crate::agent::courier::Obstacle;
-use crate::agent::enrolment::{self, Certificate, EnrolmentError, has_ended};
-use crate::agent::machine::Machine;
-use crate::agent::platform;
-use crate::agent::servers::is_withdrawn;
-use crate::agent::status::{CertificateStatus, Standing, VolumeStatus};
-use crate::client::{ClientError, DEVICE_ID_SHARED, ErrorKind};
-use crate::clock::{Clock as _, SystemClock};
-use crate::console::{CliError, Exit, exit_of};
-use crate::domain::{DAY_MS, Timestamp};
+use crate::courier::Obstacle;
+use crate::enrolment::{self, Certificate, EnrolmentError, has_ended};
+use crate::machine::Machine;
+use crate::platform;
+use crate::servers::is_withdrawn;
+use crate::status::{CertificateStatus, Standing, VolumeStatus};
 
 /// The servers' reason not to renew a certificate that has more than a third of its life before it.
 const TOO_EARLY: &str = "RENEWAL_TOO_EARLY";
@@ -225,19 +226,20 @@ impl From<EnrolmentError> for CliError {
     }
 }
 
-#[cfg(all(test, feature = "server"))]
+#[cfg(test)]
 #[allow(clippy::unwrap_used, reason = "a test that can't go on has failed")]
 mod tests {
     use std::os::unix::fs::PermissionsExt as _;
 
+    use holdfast_client::console::Show as _;
+    use holdfast_core::crypto::testing::{DEVICE, Order, TestCa};
+    use holdfast_core::domain::Actor;
+
     use super::*;
-    use crate::agent::config::Config;
-    use crate::agent::config::tests::{config, write};
-    use crate::agent::enrolment::identity_path;
-    use crate::agent::status::{Status, StatusView};
-    use crate::console::Show as _;
-    use crate::crypto::testing::{DEVICE, Order, TestCa};
-    use crate::domain::Actor;
+    use crate::config::Config;
+    use crate::config::tests::{config, write};
+    use crate::enrolment::identity_path;
+    use crate::status::{Status, StatusView};
 
     /// An agent whose device has had a certificate for so many days.
     fn agent_since(config: &mut Config, days: u64) -> Agent {

@@ -3,10 +3,11 @@
 
 use std::time::Duration;
 
+use holdfast_client::ErrorKind;
+
 use super::{Agent, spool_status};
-use crate::agent::courier::Obstacle;
-use crate::agent::keeper::{VolumeReport, Waiting};
-use crate::client::ErrorKind;
+use crate::courier::Obstacle;
+use crate::keeper::{VolumeReport, Waiting};
 
 impl Agent {
     /// Keeps which keys or report nobody takes although everything else is taken, and why servers and this machine don't trust each
@@ -60,15 +61,16 @@ pub(super) const fn unavailable(what: String) -> Obstacle {
     Obstacle { kind: ErrorKind::Unavailable, what, retry_after: None, partial: false }
 }
 
-#[cfg(all(test, feature = "server"))]
+#[cfg(test)]
 #[allow(clippy::unwrap_used, reason = "a test that can't go on has failed")]
 mod tests {
     use std::sync::Arc;
 
+    use holdfast_core::domain::DeviceId;
+
     use super::super::SharedStatus;
     use super::*;
-    use crate::agent::config::tests::{config, write};
-    use crate::domain::DeviceId;
+    use crate::config::tests::{config, write};
 
     #[tokio::test]
     async fn a_file_of_the_spool_that_is_damaged_is_a_fault_until_somebody_removes_it() {
@@ -126,7 +128,7 @@ mod tests {
     #[test]
     fn what_is_known_of_the_machine_is_told_also_while_its_disk_takes_nothing() {
         let (_dir, config) = config();
-        let mut known = crate::agent::status::Status::default();
+        let mut known = crate::status::Status::default();
         known.as_of_ms = 7;
         known.write(&config.state_dir).unwrap();
         // No directory can be made there.

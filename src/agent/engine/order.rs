@@ -7,7 +7,7 @@ use serde::{Deserialize, Serialize};
 /// What people order.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(tag = "order", rename_all = "kebab-case", deny_unknown_fields)]
-pub(in crate::agent) enum Order {
+pub(crate) enum Order {
     /// Say what is so. Needs no agent at work.
     Status,
     /// Look at everything soon; the answer does not wait for it.
@@ -39,7 +39,7 @@ pub(in crate::agent) enum Order {
 
 impl Order {
     /// Whether a report goes with it: whatever it changes, the servers are to know.
-    pub(in crate::agent) const fn reports(&self) -> bool {
+    pub const fn reports(&self) -> bool {
         match self {
             Self::Protect { .. } | Self::Rotate { .. } | Self::Prove | Self::Report => true,
             Self::Status | Self::Look | Self::RequestExemption { .. } => false,

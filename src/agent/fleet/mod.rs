@@ -8,6 +8,12 @@ mod volume;
 use std::path::{Path, PathBuf};
 use std::sync::Arc;
 
+use holdfast_core::clock::SystemClock;
+use holdfast_core::crypto::EnrolmentToken;
+use holdfast_core::domain::DeviceId;
+use holdfast_core::fs::StdFs;
+use holdfast_core::fs::private::create_private_dir;
+
 use self::volume::{PATH, PaperVolume};
 use super::VolumeError;
 use super::config::Config;
@@ -20,11 +26,6 @@ use super::report::compliance;
 use super::servers::Link;
 use super::spool::{Spool, SpoolError};
 use super::volume::VolumeProvider as _;
-use crate::clock::SystemClock;
-use crate::crypto::EnrolmentToken;
-use crate::domain::DeviceId;
-use crate::fs::StdFs;
-use crate::fs::private::create_private_dir;
 
 /// Why a device can't do what it is to do.
 #[derive(Debug, thiserror::Error)]

@@ -6,17 +6,17 @@
 use std::path::{Path, PathBuf};
 use std::sync::Arc;
 
+use holdfast_core::crypto::Secret;
+use holdfast_core::domain::{ProtectorId, RecoveryKey, VolumeId, VolumeKind};
 use parking_lot::Mutex;
 use sha2::{Digest as _, Sha256};
 
-use crate::agent::VolumeError;
-use crate::agent::keeper::{Admin, DayToDay, Unlocks, Ways};
-use crate::agent::volume::{
+use crate::VolumeError;
+use crate::keeper::{Admin, DayToDay, Unlocks, Ways};
+use crate::volume::{
     EncryptionPlan, Fingerprint, KeyName, Progress, Proof, Protector, ProtectorType, Settled,
     Slots, Standing, UnlockOrigin, UnlockSecret, Volume, VolumeProvider, VolumeState,
 };
-use crate::crypto::Secret;
-use crate::domain::{ProtectorId, RecoveryKey, VolumeId, VolumeKind};
 
 /// The name that the volume goes by.
 pub(super) const PATH: &str = "/dev/paper";

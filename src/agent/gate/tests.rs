@@ -7,8 +7,9 @@
 
 mod mishaps;
 
+use holdfast_core::domain::ProtectorId;
+
 use super::*;
-use crate::domain::ProtectorId;
 
 fn key(version: u32, id: u8) -> KeyName {
     KeyName { version: KeyVersion::new(version), id: ProtectorId::from_bytes([id; 16]) }

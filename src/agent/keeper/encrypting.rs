@@ -5,12 +5,12 @@ use std::path::Path;
 use std::sync::Arc;
 use std::time::Duration;
 
+use holdfast_core::domain::{Timestamp, VolumeId};
 use parking_lot::Mutex;
 use tokio::task::{AbortHandle, JoinSet};
 
-use crate::agent::VolumeError;
-use crate::agent::volume::{Progress, UnlockSecret, VolumeProvider};
-use crate::domain::{Timestamp, VolumeId};
+use crate::VolumeError;
+use crate::volume::{Progress, UnlockSecret, VolumeProvider};
 
 /// How long after a failure it is tried again, if nobody does anything about it.
 const RETRY_AFTER: Duration = Duration::from_secs(15 * 60);

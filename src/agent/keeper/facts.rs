@@ -1,16 +1,17 @@
 //! Gathers the facts about a volume that the gate decides by.
 
+use holdfast_core::domain::{KeyVersion, ProtectorId, VolumeId};
+
 use super::encrypting::has_passed;
 use super::steps::admin_keys;
 use super::{Admin, InHand, Keeper, KeeperError, Unlocks, Ways};
-use crate::agent::VolumeError;
-use crate::agent::courier::Servers;
-use crate::agent::gate::{Facts, Media};
-use crate::agent::ledger::{Cause, VolumeRecord};
-use crate::agent::volume::{
+use crate::VolumeError;
+use crate::courier::Servers;
+use crate::gate::{Facts, Media};
+use crate::ledger::{Cause, VolumeRecord};
+use crate::volume::{
     KeyName, Obstacle, ProtectorType, Standing, Volume, VolumeProvider, VolumeState,
 };
-use crate::domain::{KeyVersion, ProtectorId, VolumeId};
 
 impl<P, S, U> Keeper<P, S, U>
 where

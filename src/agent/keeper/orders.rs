@@ -1,13 +1,13 @@
 //! Orders that the keeper gets between its rounds.
 
+use holdfast_core::domain::VolumeId;
 use holdfast_proto::v1;
 
 use super::{Keeper, KeeperError, Unlocks};
-use crate::agent::courier::{Obstacle, Servers};
-use crate::agent::ledger::Cause;
-use crate::agent::spool::SpoolError;
-use crate::agent::volume::VolumeProvider;
-use crate::domain::VolumeId;
+use crate::courier::{Obstacle, Servers};
+use crate::ledger::Cause;
+use crate::spool::SpoolError;
+use crate::volume::VolumeProvider;
 
 impl<P, S, U> Keeper<P, S, U>
 where

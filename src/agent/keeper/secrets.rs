@@ -3,9 +3,10 @@
 use std::future::Future;
 use std::sync::Arc;
 
-use crate::agent::VolumeError;
-use crate::agent::volume::{KeyName, UnlockSecret, Volume};
-use crate::domain::{ProtectorId, RecoveryKey, VolumeId};
+use holdfast_core::domain::{ProtectorId, RecoveryKey, VolumeId};
+
+use crate::VolumeError;
+use crate::volume::{KeyName, UnlockSecret, Volume};
 
 /// What is to open a volume day to day.
 #[derive(Debug)]

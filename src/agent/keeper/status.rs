@@ -2,15 +2,15 @@
 
 use std::path::{Path, PathBuf};
 
+use holdfast_core::domain::{KeyVersion, ProtectorId, VolumeId};
 use serde::Serialize;
 
 use super::{Admin, Keeper, KeeperError, Unlocks};
-use crate::agent::VolumeError;
-use crate::agent::courier::Servers;
-use crate::agent::gate::Step;
-use crate::agent::ledger::News;
-use crate::agent::volume::{KeyName, Progress, Standing, Volume, VolumeProvider, VolumeState};
-use crate::domain::{KeyVersion, ProtectorId, VolumeId};
+use crate::VolumeError;
+use crate::courier::Servers;
+use crate::gate::Step;
+use crate::ledger::News;
+use crate::volume::{KeyName, Progress, Standing, Volume, VolumeProvider, VolumeState};
 
 /// What a volume waits for.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize)]

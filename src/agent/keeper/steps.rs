@@ -1,16 +1,17 @@
 //! What each step of the gate does.
 
+use holdfast_client::NewEscrow;
+use holdfast_core::domain::{KeyVersion, ProtectorId, VolumeId};
+
 use super::{DayToDay, InHand, Keeper, KeeperError, Unlocks, Waiting};
-use crate::agent::VolumeError;
-use crate::agent::courier::Servers;
-use crate::agent::gate::{Facts, Step};
-use crate::agent::ledger::{Cause, ProofRecord};
-use crate::agent::volume::{
+use crate::VolumeError;
+use crate::courier::Servers;
+use crate::gate::{Facts, Step};
+use crate::ledger::{Cause, ProofRecord};
+use crate::volume::{
     EncryptionPlan, KeyName, NewKey, Progress, Proof, ProtectorType, Standing, UnlockOrigin,
     UnlockSecret, Volume, VolumeProvider, VolumeState,
 };
-use crate::client::NewEscrow;
-use crate::domain::{KeyVersion, ProtectorId, VolumeId};
 
 impl<P, S, U> Keeper<P, S, U>
 where

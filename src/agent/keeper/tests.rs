@@ -14,14 +14,14 @@ mod world;
 use std::sync::Arc;
 use std::sync::atomic::{AtomicU64, Ordering};
 
+use holdfast_core::clock::Clock;
+use holdfast_core::domain::{KeyVersion, ProtectorId, Timestamp};
+use holdfast_core::fs::sim::{SimFs, Survivors};
 use tokio::sync::Notify;
 
 use self::world::{Disk, PATH, World};
 use super::*;
-use crate::agent::testing::{DEVICE, NOW, dir, disk, report};
-use crate::clock::Clock;
-use crate::domain::{KeyVersion, ProtectorId, Timestamp};
-use crate::fs::sim::{SimFs, Survivors};
+use crate::testing::{DEVICE, NOW, dir, disk, report};
 
 type TestKeeper = Keeper<World, World, World>;
 

@@ -14,7 +14,7 @@ use super::header;
 use super::metadata::{Conversion, MovedHead};
 use super::token::read_label;
 use super::{Luks2, Opened};
-use crate::agent::VolumeError;
+use crate::VolumeError;
 
 /// How much is copied at a time.
 const CHUNK: u64 = 1024 * 1024;

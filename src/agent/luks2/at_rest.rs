@@ -11,7 +11,7 @@ const DEPTH: u8 = 16;
 
 /// Whether whoever takes the disks out of the machine finds this file, or the nearest directory above that is there, encrypted.
 /// What can't be found out counts as not encrypted.
-pub(in crate::agent) fn lies_encrypted(kernel: &Kernel, path: &Path) -> io::Result<bool> {
+pub(crate) fn lies_encrypted(kernel: &Kernel, path: &Path) -> io::Result<bool> {
     let Some(there) = path.ancestors().find(|path| path.exists()) else { return Ok(false) };
     let device = there.metadata()?.dev();
     let number = (rustix::fs::major(device), rustix::fs::minor(device));
@@ -61,8 +61,9 @@ fn mount_source(kernel: &Kernel, device: &str) -> io::Result<Option<PathBuf>> {
 mod tests {
     use std::path::PathBuf;
 
+    use holdfast_core::fs::{FileSystem as _, StdFs};
+
     use super::*;
-    use crate::fs::{FileSystem as _, StdFs};
 
     /// A device as sysfs has it, with what it lies on.
     fn device(at: PathBuf, uuid: &str, below: &[(&str, &str)]) -> PathBuf {

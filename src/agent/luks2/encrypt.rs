@@ -12,6 +12,8 @@ use std::io;
 use std::os::unix::fs::DirBuilderExt as _;
 use std::path::{Path, PathBuf};
 
+use holdfast_core::domain::{KeyVersion, ProtectorId, ProtectorKind, RecoveryKey, VolumeId};
+use holdfast_core::fs::{FileSystem as _, StdFs};
 use serde::{Deserialize, Serialize};
 
 use super::ext::{FileSystem, SUPERBLOCK_AT, SUPERBLOCK_BYTES};
@@ -20,12 +22,10 @@ use super::metadata::{Conversion, MovedHead};
 use super::token::{label, mark};
 use super::tool::NewHeader;
 use super::{Luks2, Seen};
-use crate::agent::VolumeError;
-use crate::agent::volume::{
+use crate::VolumeError;
+use crate::volume::{
     EncryptionPlan, KeyName, Obstacle, Progress, Proof, Settled, UnlockSecret, Unsupported,
 };
-use crate::domain::{KeyVersion, ProtectorId, ProtectorKind, RecoveryKey, VolumeId};
-use crate::fs::{FileSystem as _, StdFs};
 
 /// The note beside a header that is being made.
 const NOTE: &str = "begin.json";
@@ -335,7 +335,7 @@ fn plain(seen: &Seen) -> Result<FileSystem, VolumeError> {
 }
 
 /// The file system that begins at `at`.
-pub(in crate::agent) fn file_system_at(volume: &File, at: u64) -> io::Result<Option<FileSystem>> {
+pub(crate) fn file_system_at(volume: &File, at: u64) -> io::Result<Option<FileSystem>> {
     let superblock = header::read(volume, at.saturating_add(SUPERBLOCK_AT), SUPERBLOCK_BYTES)?;
     Ok(FileSystem::read(&superblock))
 }

@@ -16,10 +16,10 @@ const WIDE: u32 = 0x80;
 
 /// A file system of this family.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub(in crate::agent) struct FileSystem {
+pub(crate) struct FileSystem {
     pub(super) bytes: u64,
     pub(super) clean: bool,
-    pub(in crate::agent) uuid: [u8; 16],
+    pub uuid: [u8; 16],
 }
 
 impl FileSystem {

@@ -13,12 +13,12 @@ use std::io;
 use std::os::unix::fs::{DirBuilderExt as _, FileExt as _, OpenOptionsExt as _};
 use std::path::Path;
 
+use holdfast_core::crypto::system_rng;
 use rand::RngCore as _;
 
 use super::metadata::MovedHead;
 use super::{Luks2, Opened, header};
-use crate::agent::VolumeError;
-use crate::crypto::system_rng;
+use crate::VolumeError;
 
 /// How much is overwritten at a time.
 const CHUNK: u64 = 1024 * 1024;

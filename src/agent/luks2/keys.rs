@@ -7,17 +7,16 @@
 use std::fs::File;
 use std::path::Path;
 
+use holdfast_core::domain::{ProtectorId, ProtectorKind, RecoveryKey};
+
 use super::header;
 use super::metadata::Full;
 use super::own::{self, OwnKey, Place};
 use super::token::{OwnToken, TOKEN_BYTES, mark, read_label};
 use super::tool::NewSlot;
 use super::{Luks2, Opened};
-use crate::agent::VolumeError;
-use crate::agent::volume::{
-    Fingerprint, KeyName, Obstacle, Proof, Settled, Standing, UnlockSecret,
-};
-use crate::domain::{ProtectorId, ProtectorKind, RecoveryKey};
+use crate::VolumeError;
+use crate::volume::{Fingerprint, KeyName, Obstacle, Proof, Settled, Standing, UnlockSecret};
 
 /// Where the next recovery key goes.
 pub(super) struct Room {

@@ -8,7 +8,7 @@ use serde::Deserialize;
 use serde_json::{Map, Value};
 use sha2::{Digest as _, Sha256};
 
-use crate::agent::volume::{Fingerprint, Progress};
+use crate::volume::{Fingerprint, Progress};
 
 /// Key slots of a header.
 pub(super) const SLOTS: u8 = 32;

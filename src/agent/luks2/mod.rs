@@ -41,13 +41,14 @@ use self::header::{Content, Header};
 use self::metadata::{Conversion, Metadata};
 use self::own::OwnKey;
 pub(super) use self::program::{Program, TPM2_PCRS};
+use holdfast_core::domain::{ProtectorId, ProtectorKind, RecoveryKey, VolumeId, VolumeKind};
+
 use self::tool::{REDUCE_BYTES, Tool};
 use super::VolumeError;
 use super::volume::{
     EncryptionPlan, Fingerprint, KeyName, Obstacle, Progress, Proof, Settled, Slots, UnlockSecret,
     Unsupported, Volume, VolumeProvider, VolumeState,
 };
-use crate::domain::{ProtectorId, ProtectorKind, RecoveryKey, VolumeId, VolumeKind};
 
 /// What the provider is told.
 #[derive(Debug, Clone)]

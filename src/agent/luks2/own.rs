@@ -5,13 +5,13 @@
 
 use std::collections::BTreeSet;
 
+use holdfast_core::domain::ProtectorId;
 use serde_json::Value;
 
 use super::header::Header;
 use super::metadata::{Metadata, Token};
 use super::token::{OwnToken, RECOVERY_TYPE, bears_mark, read_label};
-use crate::agent::volume::{KeyName, Protector, ProtectorType, Standing};
-use crate::domain::ProtectorId;
+use crate::volume::{KeyName, Protector, ProtectorType, Standing};
 
 /// Where a key of ours is.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]

@@ -11,21 +11,17 @@ use super::run::{self, Call};
 
 /// Binds what the TPM2 seals to PCR 7, the Secure Boot policy. In each call: by themselves systemd-cryptenroll and systemd-creds do so up
 /// to systemd 258, and from 259 on bind to no PCR, so that any system started on the machine could unseal it (systemd's NEWS).
-pub(in crate::agent) const TPM2_PCRS: &str = "--tpm2-pcrs=7";
+pub(crate) const TPM2_PCRS: &str = "--tpm2-pcrs=7";
 
 /// One of them.
-pub(in crate::agent) struct Program<'a> {
-    pub(in crate::agent) path: &'a Path,
-    pub(in crate::agent) deadline: Duration,
+pub(crate) struct Program<'a> {
+    pub path: &'a Path,
+    pub(crate) deadline: Duration,
 }
 
 impl Program<'_> {
     /// Runs it with this on its standard input, and gives what it writes. If it fails, why, for a person.
-    pub(in crate::agent) async fn run(
-        &self,
-        args: &[OsString],
-        input: &[u8],
-    ) -> Result<Zeroizing<Vec<u8>>, String> {
+    pub async fn run(&self, args: &[OsString], input: &[u8]) -> Result<Zeroizing<Vec<u8>>, String> {
         self.call(args, input, None).await
     }
 

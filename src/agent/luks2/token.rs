@@ -2,12 +2,12 @@
 //!
 //! `docs/agent.md` lays all three down.
 
+use holdfast_core::domain::{KeyVersion, ProtectorId};
 use serde::{Deserialize, Serialize};
 use serde_json::{Value, json};
 
 use super::metadata::{Keyslot, Token};
-use crate::agent::volume::KeyName;
-use crate::domain::{KeyVersion, ProtectorId};
+use crate::volume::KeyName;
 
 /// The type of the token of a recovery key: systemd's own, so that its programs know the slot for what it is. Two tokens for one slot
 /// would be a conflict to them.

@@ -10,6 +10,7 @@
 use std::ffi::OsString;
 use std::path::{Path, PathBuf};
 
+use holdfast_core::domain::{RecoveryKey, VolumeId};
 use serde::Deserialize;
 use tokio::sync::OnceCell;
 use zeroize::Zeroizing;
@@ -19,9 +20,8 @@ use super::lasting;
 use super::metadata::{Metadata, Number};
 use super::run::{self, Answer, Call, RunError};
 use super::token::PBKDF_HASH;
-use crate::agent::VolumeError;
-use crate::agent::volume::{Progress, UnlockSecret};
-use crate::domain::{RecoveryKey, VolumeId};
+use crate::VolumeError;
+use crate::volume::{Progress, UnlockSecret};
 
 /// Oldest version that does all that is wanted: `--new-key-slot` and `--progress-json` came with it.
 const NEEDED: (u32, u32) = (2, 6);

@@ -8,8 +8,8 @@ use rustix::fs::MemfdFlags;
 
 use super::Luks2;
 use super::program::{Program, TPM2_PCRS};
-use crate::agent::VolumeError;
-use crate::agent::volume::UnlockSecret;
+use crate::VolumeError;
+use crate::volume::UnlockSecret;
 
 /// Longest token of systemd's for a TPM2, with the public key of a signed policy.
 const TOKEN_BYTES: usize = 2048;

@@ -1,9 +1,9 @@
 //! `holdfast-agent config`: checks or shows what is in effect.
 
+use holdfast_client::console::{CliError, Done, Exit, Format, Sheet, Show};
 use serde::Serialize;
 
 use super::Context;
-use crate::console::{CliError, Done, Exit, Format, Sheet, Show};
 
 /// What to do with the configuration.
 #[derive(Debug, clap::Subcommand)]

@@ -2,17 +2,17 @@
 
 use std::path::PathBuf;
 
+use holdfast_client::console::{CliError, Done, Exit, Sheet, Show, time};
+use holdfast_core::clock::{Clock as _, SystemClock};
+use holdfast_core::domain::DeviceId;
 use serde::Serialize;
 
 use super::Context;
-use crate::agent::control;
-use crate::agent::engine::Order;
-use crate::agent::enrolment::{certificate, enrol, read_token};
-use crate::agent::machine::Machine;
-use crate::agent::platform;
-use crate::clock::{Clock as _, SystemClock};
-use crate::console::{CliError, Done, Exit, Sheet, Show, time};
-use crate::domain::DeviceId;
+use crate::control;
+use crate::engine::Order;
+use crate::enrolment::{certificate, enrol, read_token};
+use crate::machine::Machine;
+use crate::platform;
 
 /// What to enrol with.
 #[derive(Debug, clap::Args)]

@@ -13,10 +13,11 @@ mod service;
 use std::ffi::OsString;
 use std::process::ExitCode;
 
+use holdfast_client::console::{CliError, Done, Format, Printer, finish, parsed};
+use holdfast_core::hardening;
+
 use super::config::{Config, Sources};
 use super::{daemon, platform};
-use crate::console::{CliError, Done, Format, Printer, finish, parsed};
-use crate::hardening;
 
 /// Protects the volumes of this machine, and keeps their recovery keys with Holdfast
 #[derive(Debug, clap::Parser)]
@@ -86,7 +87,6 @@ pub fn run() -> ExitCode {
 }
 
 /// Its command line, for what describes that.
-#[cfg(feature = "server")]
 pub fn command() -> clap::Command {
     <Cli as clap::CommandFactory>::command()
 }
@@ -185,10 +185,8 @@ mod tests {
         }
     }
 
-    #[cfg(feature = "server")]
     const CONFIG: &str = "HOLDFAST_TEST_AGENT_CONFIG";
 
-    #[cfg(feature = "server")]
     #[test]
     #[ignore = "for a process of its own; the other test starts it"]
     fn in_a_process_of_its_own() {
@@ -199,14 +197,13 @@ mod tests {
         println!("{}", locked.split_whitespace().collect::<Vec<_>>().join(" "));
     }
 
-    #[cfg(feature = "server")]
     #[test]
     fn the_agent_keeps_its_memory_out_of_swap_or_says_once_that_it_may_not_and_goes_on() {
-        let (dir, config) = crate::agent::config::tests::config();
+        let (dir, config) = crate::config::tests::config();
         let path = dir.path().join("with-socket.toml");
         let socket = dir.path().join("agent.toml/no-directory");
-        let text = crate::agent::config::Config { socket: socket.clone(), ..config };
-        crate::agent::config::tests::write(&path, &text.to_toml().unwrap());
+        let text = crate::config::Config { socket: socket.clone(), ..config };
+        crate::config::tests::write(&path, &text.to_toml().unwrap());
         let mut child = std::process::Command::new(std::env::current_exe().unwrap());
         let name = "agent::program::tests::in_a_process_of_its_own";
         child.args(["--ignored", "--exact", "--nocapture", name]).env(CONFIG, &path);

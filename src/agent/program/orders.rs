@@ -4,17 +4,17 @@ use std::path::{Path, PathBuf};
 use std::sync::Arc;
 use std::time::Duration;
 
+use holdfast_client::console::{CliError, Done, Exit, Sheet, Show, time};
 use parking_lot::Mutex;
 use serde::Serialize;
 
 use super::{Context, secret};
-use crate::agent::control;
-use crate::agent::engine::{Agent, EngineError, Order, of_volume};
-use crate::agent::keeper::Given;
-use crate::agent::platform;
-use crate::agent::status::{SpoolStatus, Standing, Status, StatusView, VolumeStatus};
-use crate::agent::volume::{UnlockSecret, VolumeProvider as _, VolumeState};
-use crate::console::{CliError, Done, Exit, Sheet, Show, time};
+use crate::control;
+use crate::engine::{Agent, EngineError, Order, of_volume};
+use crate::keeper::Given;
+use crate::platform;
+use crate::status::{SpoolStatus, Standing, Status, StatusView, VolumeStatus};
+use crate::volume::{UnlockSecret, VolumeProvider as _, VolumeState};
 
 /// How often it is looked whether a volume is protected.
 const LOOK: Duration = Duration::from_secs(1);

@@ -4,12 +4,12 @@ use std::fs::File;
 use std::io::{IsTerminal as _, stdin};
 use std::path::Path;
 
+use holdfast_client::console::CliError;
+use holdfast_core::fs::private::read_secret;
 use zeroize::Zeroizing;
 
-use crate::agent::control::secret_of;
-use crate::agent::volume::{UNLOCK_SECRET_BYTES, UnlockSecret, without_line_end};
-use crate::console::CliError;
-use crate::fs::private::read_secret;
+use crate::control::secret_of;
+use crate::volume::{UNLOCK_SECRET_BYTES, UnlockSecret, without_line_end};
 
 /// Reads a secret. A key file is taken byte by byte, a line of standard input or what is typed without its end. What is new is asked
 /// for twice, since nobody could say later what was mistyped.

@@ -2,12 +2,12 @@
 
 use std::path::absolute;
 
+use holdfast_client::console::{CliError, Done, Exit, Printer, Sheet, Show};
+use holdfast_core::fs::private::create_private_dir;
 use serde::Serialize;
 
 use super::Context;
-use crate::agent::platform::{CONFIG, START, service};
-use crate::console::{CliError, Done, Exit, Printer, Sheet, Show};
-use crate::fs::private::create_private_dir;
+use crate::platform::{CONFIG, START, service};
 
 /// What to do with the service.
 #[derive(Debug, Clone, Copy, clap::Subcommand)]

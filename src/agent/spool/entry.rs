@@ -11,12 +11,12 @@
 //! ```
 
 use bytes::Bytes;
+use holdfast_client::SealedEscrow;
+use holdfast_core::domain::{ClusterId, DeviceId, FieldError, Timestamp};
 use holdfast_proto::v1;
 use prost::Message;
 
 use super::error::Damage;
-use crate::client::SealedEscrow;
-use crate::domain::{ClusterId, DeviceId, FieldError, Timestamp};
 
 /// Version of the format that is written, and the newest that is read.
 pub(super) const FORMAT: u16 = 1;

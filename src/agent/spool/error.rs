@@ -3,7 +3,7 @@
 use std::io;
 use std::path::PathBuf;
 
-use crate::domain::{ClusterId, DeviceId, FieldError, KeyVersion, VolumeId};
+use holdfast_core::domain::{ClusterId, DeviceId, FieldError, KeyVersion, VolumeId};
 
 /// The spool can't do what was asked. Nothing that it held before is lost or changed.
 #[derive(Debug, thiserror::Error)]

@@ -22,7 +22,7 @@
 mod entry;
 mod error;
 mod read;
-#[cfg(all(test, feature = "server"))]
+#[cfg(test)]
 mod tests;
 
 use std::collections::{BTreeMap, BTreeSet};
@@ -34,9 +34,9 @@ use holdfast_proto::v1;
 pub use entry::{SpooledEscrow, SpooledReport};
 pub use error::{Damage, SpoolError};
 
-use crate::client::{Receipt, SealedEscrow};
-use crate::domain::{DeviceId, KeyVersion, Timestamp, VolumeId};
-use crate::fs::{File, Fs, OpenMode};
+use holdfast_client::{Receipt, SealedEscrow};
+use holdfast_core::domain::{DeviceId, KeyVersion, Timestamp, VolumeId};
+use holdfast_core::fs::{File, Fs, OpenMode};
 
 /// Most sealed keys that may wait, refused ones among them: a device has at most 64 volumes.
 pub const ESCROWS: usize = 256;
@@ -92,7 +92,7 @@ impl Spool {
             fs.create_dir_all(&dir.join(name))?;
         }
         fs.sync_dir(dir)?;
-        fs.sync_dir(crate::fs::parent(dir))?;
+        fs.sync_dir(holdfast_core::fs::parent(dir))?;
         let mut spool = Self {
             fs,
             dir: dir.to_owned(),

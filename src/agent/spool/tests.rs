@@ -5,15 +5,15 @@
     reason = "a test that can't go on has failed"
 )]
 
+use holdfast_core::domain::ClusterId;
+use holdfast_core::fs::FileSystem as _;
+use holdfast_core::fs::sim::{SimFs, Survivors};
 use holdfast_proto::v1;
 
 use super::*;
-use crate::agent::testing::{
+use crate::testing::{
     CLUSTER, DEVICE, NOW, dir, disk, open, receipt, report, request, sealed, sealed_part, volume,
 };
-use crate::domain::ClusterId;
-use crate::fs::FileSystem as _;
-use crate::fs::sim::{SimFs, Survivors};
 
 fn with_package(of: u8, bytes: usize) -> SealedEscrow {
     let package = Some(sealed_part(9, bytes));

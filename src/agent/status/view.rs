@@ -1,17 +1,17 @@
 //! The status as a person reads it.
 
+use holdfast_client::console::{Sheet, Show, dash, time};
 use serde::Serialize;
 
 use super::{Standing, Status, VolumeStatus};
-use crate::console::{Sheet, Show, dash, time};
 
 /// The status as it is shown, with who says it.
 #[derive(Debug, Serialize)]
-pub(in crate::agent) struct StatusView {
+pub(crate) struct StatusView {
     /// Whether an agent runs.
-    pub(in crate::agent) running: bool,
+    pub(crate) running: bool,
     #[serde(flatten)]
-    pub(in crate::agent) status: Status,
+    pub status: Status,
 }
 
 impl Show for StatusView {

@@ -9,16 +9,16 @@ use std::os::unix::fs::{DirBuilderExt as _, PermissionsExt as _};
 use std::path::{Path, PathBuf};
 use std::time::Duration;
 
+use holdfast_core::crypto::Secret;
+use holdfast_core::domain::{KeyVersion, ProtectorId, VolumeId};
+use holdfast_core::fs::parent;
 use serde::{Deserialize, Serialize};
 
 use super::held::Content;
 use super::{SealWith, UnlockOptions};
-use crate::agent::VolumeError;
-use crate::agent::luks2::{Program, TPM2_PCRS, lies_encrypted};
-use crate::agent::volume::KeyName;
-use crate::crypto::Secret;
-use crate::domain::{KeyVersion, ProtectorId, VolumeId};
-use crate::fs::parent;
+use crate::VolumeError;
+use crate::luks2::{Program, TPM2_PCRS, lies_encrypted};
+use crate::volume::KeyName;
 
 const FORMAT: &str = "holdfast agent credential v1";
 /// Largest file that is read, in bytes.

@@ -5,14 +5,14 @@ use std::io;
 use std::path::Path;
 use std::time::Duration;
 
+use holdfast_core::domain::VolumeId;
 use serde::{Deserialize, Serialize};
 use tokio::task::spawn_blocking;
 use tokio::time::timeout;
 
-use crate::agent::VolumeError;
-use crate::agent::luks2::file_system_at;
-use crate::agent::volume::{UnlockSecret, Volume};
-use crate::domain::VolumeId;
+use crate::VolumeError;
+use crate::luks2::file_system_at;
+use crate::volume::{UnlockSecret, Volume};
 
 /// By what a volume is told from another one that comes to its path.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]

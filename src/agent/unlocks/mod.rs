@@ -26,13 +26,14 @@ use self::held::{Content, Held};
 use super::VolumeError;
 pub use super::config::SealWith;
 pub use super::keeper::Given;
+use holdfast_core::crypto::{Secret, system_rng};
+use holdfast_core::domain::{KeyVersion, ProtectorId, ProtectorKind, RecoveryKey, VolumeId};
+
 use super::keeper::{Admin, DayToDay, KeptKey, Unlocks, Ways};
 use super::luks2::Kernel;
 use super::volume::{
     KeyName, Progress, ProtectorType, UnlockOrigin, UnlockSecret, Volume, VolumeState,
 };
-use crate::crypto::{Secret, system_rng};
-use crate::domain::{KeyVersion, ProtectorId, ProtectorKind, RecoveryKey, VolumeId};
 
 /// Longest secret that is kept while a volume is being encrypted, in bytes. A longer key file has to be given again after a restart.
 pub const KEPT_SECRET_BYTES: usize = 64 * 1024;

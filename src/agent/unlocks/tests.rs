@@ -6,7 +6,7 @@ use std::io::Write as _;
 use std::path::Path;
 
 use super::*;
-use crate::agent::volume::{Protector, Standing};
+use crate::volume::{Protector, Standing};
 
 fn volume(path: &Path, id: Option<VolumeId>) -> Volume {
     let plain = VolumeState::Plain { obstacle: None };
@@ -26,7 +26,7 @@ fn machine(tpm: &Path) -> SystemUnlocks {
         seal_with: SealWith::Tpm2,
         tpm2_device: tpm.to_str().unwrap().to_owned(),
         systemd_creds: Path::new(env!("CARGO_MANIFEST_DIR"))
-            .join("tests/agent/fake-systemd-creds.sh"),
+            .join("../../tests/agent/fake-systemd-creds.sh"),
         ..UnlockOptions::default()
     })
 }

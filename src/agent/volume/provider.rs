@@ -2,11 +2,12 @@
 
 use std::path::Path;
 
+use holdfast_core::domain::{KeyVersion, ProtectorId, ProtectorKind, RecoveryKey};
+
 use super::{
     EncryptionPlan, Fingerprint, KeyName, NewKey, Progress, Proof, Settled, UnlockSecret, Volume,
 };
-use crate::agent::VolumeError;
-use crate::domain::{KeyVersion, ProtectorId, ProtectorKind, RecoveryKey};
+use crate::VolumeError;
 
 /// What protects the volumes of a machine. Everything is done on the volume itself, so that a provider has nothing to forget.
 ///

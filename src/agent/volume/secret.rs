@@ -1,7 +1,7 @@
 //! Secrets that unlock a volume.
 
-use crate::crypto::Secret;
-use crate::domain::{FieldError, ProtectorKind, RecoveryKey};
+use holdfast_core::crypto::Secret;
+use holdfast_core::domain::{FieldError, ProtectorKind, RecoveryKey};
 
 /// Longest secret that unlocks a volume, in bytes: the largest key file that cryptsetup reads.
 pub const UNLOCK_SECRET_BYTES: usize = 8 * 1024 * 1024;
@@ -50,13 +50,13 @@ impl UnlockSecret {
     }
 
     /// Stands for the secret of a volume that its system opens by itself, and whose provider looks at none.
-    pub(in crate::agent) fn needless() -> Self {
+    pub(crate) fn needless() -> Self {
         Self { origin: UnlockOrigin::System, bytes: Secret::new(Vec::new()) }
     }
 
     /// The recovery key that it is, if a person has typed one: its dashes and its case are put right.
     #[cfg_attr(windows, allow(dead_code, reason = "BitLocker asks for none while Windows runs"))]
-    pub(in crate::agent) fn recovery_key(&self, kind: ProtectorKind) -> Option<RecoveryKey> {
+    pub(crate) fn recovery_key(&self, kind: ProtectorKind) -> Option<RecoveryKey> {
         let text = std::str::from_utf8(self.expose_secret()).ok()?;
         RecoveryKey::parse_lenient(kind, text).ok()
     }
@@ -67,13 +67,13 @@ impl UnlockSecret {
     }
 
     /// Another one of the same secret. Both are wiped.
-    pub(in crate::agent) fn duplicate(&self) -> Self {
+    pub(crate) fn duplicate(&self) -> Self {
         Self { origin: self.origin, bytes: Secret::new(self.bytes.expose_secret().to_vec()) }
     }
 
     /// What a person gave, without its line end, or with one if it has none: files and pipes often have one too many or too few, and a
     /// slot wants each byte. `None` of a secret that no person gave.
-    pub(in crate::agent) fn with_other_end(&self) -> Option<Self> {
+    pub(crate) fn with_other_end(&self) -> Option<Self> {
         if !matches!(self.origin, UnlockOrigin::Passphrase | UnlockOrigin::KeyFile) {
             return None;
         }
@@ -83,18 +83,18 @@ impl UnlockSecret {
     }
 
     /// Whether it is one line of text with its end: nobody can type that.
-    pub(in crate::agent) fn is_a_line(&self) -> bool {
+    pub(crate) fn is_a_line(&self) -> bool {
         let line = without_line_end(self.expose_secret()).map(std::str::from_utf8);
         line.is_some_and(|line| line.is_ok_and(|line| !line.contains(char::is_control)))
     }
 
-    pub(in crate::agent) fn expose_secret(&self) -> &[u8] {
+    pub(crate) fn expose_secret(&self) -> &[u8] {
         self.bytes.expose_secret()
     }
 }
 
 /// A line without its end, as Unix or Windows writes it; `None` if it has none.
-pub(in crate::agent) fn without_line_end(line: &[u8]) -> Option<&[u8]> {
+pub(crate) fn without_line_end(line: &[u8]) -> Option<&[u8]> {
     line.strip_suffix(b"\r\n").or_else(|| line.strip_suffix(b"\n"))
 }
 

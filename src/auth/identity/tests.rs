@@ -1,10 +1,12 @@
 use std::net::SocketAddr;
 
+use holdfast_core::crypto::testing::{
+    CLUSTER, DEVICE, Made, Order, TestCa, days_from_now, now, operator,
+};
+use holdfast_core::domain::NodeId;
 use rcgen::ExtendedKeyUsagePurpose::{ClientAuth, ServerAuth};
 
 use super::*;
-use crate::crypto::testing::{CLUSTER, DEVICE, Made, Order, TestCa, days_from_now, now, operator};
-use crate::domain::NodeId;
 
 struct Cas {
     node: TestCa,

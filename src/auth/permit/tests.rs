@@ -1,5 +1,6 @@
+use holdfast_core::domain::{NodeId, Timestamp};
+
 use super::*;
-use crate::domain::{NodeId, Timestamp};
 
 const DEVICE: DeviceId = DeviceId::from_bytes([1; 16]);
 const OTHER: DeviceId = DeviceId::from_bytes([2; 16]);

@@ -3,22 +3,23 @@
 use std::io::BufReader;
 use std::path::{Path, PathBuf};
 
-use serde::Serialize;
-
-use crate::cli::out_file::OutFile;
-use crate::cli::receipt::{failed, open, pinned_ca, read_receipt};
-use crate::cli::{Context, Done};
-use crate::client::Client;
-use crate::client::evidence::{
+use holdfast_client::Client;
+use holdfast_client::console::Done;
+use holdfast_client::console::{CliError, Exit, Sheet, Show, time};
+use holdfast_client::evidence::{
     Anchor, Checkpoint, EvidenceError, ReceiptWanted, VerifiedExport, verify_export,
 };
-use crate::clock::{Clock as _, SystemClock};
-use crate::console::{CliError, Exit, Sheet, Show, time};
-use crate::domain::AuditPosition;
+use holdfast_core::clock::{Clock as _, SystemClock};
+use holdfast_core::domain::AuditPosition;
+use serde::Serialize;
+
+use crate::Context;
+use crate::out_file::OutFile;
+use crate::receipt::{failed, open, pinned_ca, read_receipt};
 
 /// What to hold an exported file against.
 #[derive(Debug, clap::Args)]
-pub(in crate::cli) struct VerifyArgs {
+pub struct VerifyArgs {
     /// File that `audit export` made: it is verified without any server. Without a file the servers' chain is
     #[arg(value_name = "FILE")]
     pub(super) file: Option<PathBuf>,

@@ -5,23 +5,24 @@ use std::io::{BufReader, BufWriter, Seek as _, SeekFrom};
 use std::os::unix::fs::OpenOptionsExt as _;
 use std::path::{Path, PathBuf};
 
+use holdfast_client::console::Done;
+use holdfast_client::console::{CliError, Exit, Sheet, Show};
+use holdfast_client::evidence::{
+    EvidenceError, ExportHead, ExportWriter, Resumable, VerifiedExport, resumable, verify_export,
+};
+use holdfast_client::{AuditFilter, Client};
+use holdfast_core::clock::{Clock as _, SystemClock};
+use holdfast_core::domain::AuditPosition;
 use serde::Serialize;
 
 use super::times::{TimeArgs, first_at};
-use crate::cli::out_file::{refuse_existing, sync_directory};
-use crate::cli::receipt::failed;
-use crate::cli::{Context, Done};
-use crate::client::evidence::{
-    EvidenceError, ExportHead, ExportWriter, Resumable, VerifiedExport, resumable, verify_export,
-};
-use crate::client::{AuditFilter, Client};
-use crate::clock::{Clock as _, SystemClock};
-use crate::console::{CliError, Exit, Sheet, Show};
-use crate::domain::AuditPosition;
+use crate::Context;
+use crate::out_file::{refuse_existing, sync_directory};
+use crate::receipt::failed;
 
 /// What to export, and where to.
 #[derive(Debug, clap::Args)]
-pub(in crate::cli) struct ExportArgs {
+pub struct ExportArgs {
     /// File to make (must not exist); until it is complete it is called FILE.part, and the same command goes on with that
     #[arg(long, value_name = "FILE")]
     out: PathBuf,
@@ -275,7 +276,7 @@ impl Show for ExportedView {
 #[cfg(test)]
 mod tests {
     use super::*;
-    use crate::domain::ClusterId;
+    use holdfast_core::domain::ClusterId;
 
     fn of(last: u64, head_sequence: u64) -> ExportHead {
         let newest = AuditPosition { sequence: head_sequence, hash: [7; 32] };

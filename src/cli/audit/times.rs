@@ -1,11 +1,11 @@
 //! Times as bounds of a listing or an export of the audit chain.
 
-use crate::client::{AuditFilter, Client, ClientError};
-use crate::console::read_time;
+use holdfast_client::console::read_time;
+use holdfast_client::{AuditFilter, Client, ClientError};
 
 /// From when to when.
 #[derive(Debug, Clone, Copy, clap::Args)]
-pub(in crate::cli) struct TimeArgs {
+pub(crate) struct TimeArgs {
     /// Only at or after this time: 2026-11-22T08:00:00Z, or a day, which begins at midnight UTC
     #[arg(long, value_name = "TIME", value_parser = read_time)]
     since: Option<jiff::Timestamp>,
@@ -16,7 +16,7 @@ pub(in crate::cli) struct TimeArgs {
 
 impl TimeArgs {
     /// Both in milliseconds since the Unix epoch; 0 for no bound.
-    pub(in crate::cli) fn millis(self) -> [u64; 2] {
+    pub fn millis(self) -> [u64; 2] {
         [self.since, self.until].map(|time| {
             time.map_or(0, |time| u64::try_from(time.as_millisecond()).unwrap_or(0).max(1))
         })

@@ -2,11 +2,10 @@
 
 use std::time::Duration;
 
+use holdfast_client::views::ChangedView;
+use holdfast_client::{Client, ClientError};
+use holdfast_core::domain::NodeId;
 use holdfast_proto::v1;
-
-use crate::client::{Client, ClientError};
-use crate::domain::NodeId;
-use crate::views::ChangedView;
 
 /// How often a server that sees no leader is asked again, and after which pause.
 const LOOKS: u32 = 10;

@@ -1,13 +1,14 @@
 //! `holdfast cluster replace`: three changes in a row, any of which may have been made by an attempt before.
 
+use holdfast_client::console::Done;
+use holdfast_client::console::{CliError, Exit};
+use holdfast_client::views::ChangedView;
+use holdfast_client::{Client, ClientError};
+use holdfast_core::domain::NodeId;
 use holdfast_proto::v1;
 
-use super::super::{Context, Done};
 use super::change::{Standing, standing};
-use crate::client::{Client, ClientError};
-use crate::console::{CliError, Exit};
-use crate::domain::NodeId;
-use crate::views::ChangedView;
+use crate::Context;
 
 /// How long the new server may take to catch up.
 const CATCH_UP: std::time::Duration = std::time::Duration::from_secs(3600);

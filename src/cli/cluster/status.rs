@@ -1,9 +1,11 @@
 //! `holdfast cluster status`: every configured member, and an exit code that a script can wait for.
 
-use super::super::{Context, Done};
-use crate::client::Client;
-use crate::console::{CliError, Exit};
-use crate::views::StatusView;
+use holdfast_client::Client;
+use holdfast_client::console::Done;
+use holdfast_client::console::{CliError, Exit};
+use holdfast_client::views::StatusView;
+
+use crate::Context;
 
 pub(super) async fn run(context: &Context, client: &Client) -> Done {
     let status = StatusView::from(client.status(true).await?);

@@ -6,14 +6,15 @@ use std::collections::BTreeMap;
 use std::sync::Arc;
 
 use futures::{StreamExt as _, TryStreamExt as _, stream};
+use holdfast_client::console::Done;
+use holdfast_client::console::{CliError, Exit, Sheet, Show};
+use holdfast_client::{Client, ImportOutcome, NewImport};
+use holdfast_core::domain::{DeviceId, ProtectorId, Text, limits};
+use holdfast_import::{Computer, Found, Shortfall};
 use serde::Serialize;
 use zeroize::Zeroizing;
 
-use super::{Context, Done};
-use crate::client::{Client, ImportOutcome, NewImport};
-use crate::console::{CliError, Exit, Sheet, Show};
-use crate::domain::{DeviceId, ProtectorId, Text, limits};
-use crate::import::{self, Computer, Found, Shortfall};
+use crate::Context;
 use sources::Sources;
 
 /// Requests on their way.
@@ -29,7 +30,7 @@ const SHOWN: usize = 20;
 
 /// Where from, and what to do.
 #[derive(Debug, clap::Args)]
-pub(super) struct ImportArgs {
+pub struct ImportArgs {
     #[command(flatten)]
     sources: Sources,
     /// Import them. Without this it is only said what would become of them
@@ -184,11 +185,11 @@ impl Show for ImportView {
     }
 }
 
-pub(super) async fn run(context: &Context, args: ImportArgs) -> Done {
+pub async fn run(context: &Context, args: ImportArgs) -> Done {
     let mut harvest = args.sources.read(context.printer).await?;
-    import::merge(&mut harvest);
+    holdfast_import::merge(&mut harvest);
     let dry_run = !args.yes;
-    let without_key = import::without_key(&harvest).into_iter().map(named).collect();
+    let without_key = holdfast_import::without_key(&harvest).into_iter().map(named).collect();
     let repaired = harvest.keys.iter().filter_map(|found| {
         let what = found.repaired?;
         let (place, computer) = (found.place.to_string(), found.computer.name.clone());

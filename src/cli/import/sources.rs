@@ -4,19 +4,18 @@ use std::fs::File;
 use std::path::{Path, PathBuf};
 use std::time::Duration;
 
+use holdfast_client::console::{CliError, Printer};
+use holdfast_core::causes::with_causes;
+use holdfast_core::crypto::read_pem_certificates;
+use holdfast_core::domain::Fingerprint;
+use holdfast_core::fs::text;
+use holdfast_core::tls::{Connector, provider_config};
+use holdfast_import::live::graph::{self, Entra};
+use holdfast_import::live::ldap::{self, Trust};
+use holdfast_import::live::sql;
+use holdfast_import::{Columns, Directory, Harvest, Table};
 use rustls_pki_types::CertificateDer;
 use zeroize::Zeroizing;
-
-use crate::causes::with_causes;
-use crate::console::{CliError, Printer};
-use crate::crypto::read_pem_certificates;
-use crate::domain::Fingerprint;
-use crate::fs::text;
-use crate::import::live::graph::{self, Entra};
-use crate::import::live::ldap::{self, Trust};
-use crate::import::live::sql;
-use crate::import::{self, Columns, Directory, Harvest, Table};
-use crate::tls::{Connector, provider_config};
 
 /// What a column can hold.
 const COLUMNS: [&str; 7] = ["id", "key", "computer", "domain", "time", "kind", "disclosed"];
@@ -199,7 +198,8 @@ impl Sources {
             |what| printer.progress(what),
             |harvest, page| {
                 let page = Zeroizing::new(page.to_string());
-                if let Err(error) = import::read(tenant, page.as_bytes(), columns, harvest) {
+                if let Err(error) = holdfast_import::read(tenant, page.as_bytes(), columns, harvest)
+                {
                     failed.get_or_insert(error);
                 }
             },
@@ -222,6 +222,6 @@ fn secret(path: &Path) -> Result<Zeroizing<String>, CliError> {
 fn read_file(path: &Path, columns: &Columns, harvest: &mut Harvest) -> Result<(), CliError> {
     let name = path.display().to_string();
     let file = File::open(path).map_err(|error| CliError::usage(format!("{name}: {error}")))?;
-    let read = import::read(&name, file, columns, harvest);
+    let read = holdfast_import::read(&name, file, columns, harvest);
     read.map_err(|error| CliError::usage(with_causes(&error)))
 }

@@ -2,20 +2,21 @@
 
 use std::path::{Path, PathBuf};
 
+use holdfast_client::Client;
+use holdfast_client::console::CliError;
+use holdfast_core::crypto::{RootKey, Share};
+use holdfast_core::fs::text;
 use holdfast_proto::v1;
 use zeroize::Zeroizing;
 
-use crate::cli::{CliError, Context};
-use crate::client::Client;
-use crate::crypto::{RootKey, Share};
-use crate::fs::text;
+use crate::Context;
 
 /// Longest file that may hold a share, in bytes.
 const MOST_BYTES: u64 = 4096;
 
 /// The root key that counts now. Who changes it has to have it.
 #[derive(Debug, clap::Args)]
-pub(in crate::cli) struct CurrentArgs {
+pub(crate) struct CurrentArgs {
     /// File that holds a share of the current root key; once for each share needed. They are asked for without echo if left
     /// out
     #[arg(long = "current-share-file", value_name = "FILE", conflicts_with = "current_key_file")]
@@ -54,7 +55,7 @@ impl CurrentArgs {
             read_all(&self.share_files, &set)?
         };
         Share::combine(&shares.iter().collect::<Vec<_>>())
-            .map_err(|error| CliError::usage(crate::client::with_causes(&error)))
+            .map_err(|error| CliError::usage(holdfast_client::with_causes(&error)))
     }
 }
 
@@ -108,7 +109,7 @@ fn fits(share: Share, set: &str, others: &[Share]) -> Result<Share, String> {
 }
 
 /// Reads a share from a file, from standard input (`-`), or without echo from who sits here.
-pub(in crate::cli) fn read_share(path: Option<&Path>) -> Result<Share, CliError> {
+pub fn read_share(path: Option<&Path>) -> Result<Share, CliError> {
     let (text, from) = match path {
         None => {
             return ask("share: ")?.map_err(CliError::usage);

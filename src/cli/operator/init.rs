@@ -1,20 +1,20 @@
 //! `holdfast operator init`: the root key is made and split here, before any server hears of it, so that no lost answer can
 //! lose the shares.
 
+use holdfast_client::console::{CliError, Done};
+use holdfast_client::console::{Exit, Sheet, Show};
+use holdfast_core::clock::{Clock as _, SystemClock};
+use holdfast_core::crypto::{RootKey, Share, system_rng};
 use serde::Serialize;
 
 use super::shares::{ShareArgs, SharesView};
-
-use crate::cli::cluster::{InitArgs as ClusterArgs, NodeArg, note_caller};
-use crate::cli::pki::Pki;
-use crate::cli::{CliError, Context, Done};
-use crate::clock::{Clock as _, SystemClock};
-use crate::console::{Exit, Sheet, Show};
-use crate::crypto::{RootKey, Share, system_rng};
+use crate::Context;
+use crate::cluster::{InitArgs as ClusterArgs, NodeArg, note_caller};
+use crate::pki::Pki;
 
 /// How to make a cluster with a root key in shares.
 #[derive(Debug, clap::Args)]
-pub(in crate::cli) struct SplitInitArgs {
+pub struct SplitInitArgs {
     #[command(flatten)]
     cluster: ClusterArgs,
     /// How many shares are made, at most 32; each for another person
@@ -34,7 +34,7 @@ pub(super) async fn run(context: &Context, args: SplitInitArgs) -> Done {
     let root = RootKey::generate(&mut system_rng());
     let splitting = (key_shares, key_threshold);
     let shares = Share::split(&root, pki.cluster(), splitting, &mut system_rng())
-        .map_err(|error| CliError::usage(crate::client::with_causes(&error)))?;
+        .map_err(|error| CliError::usage(holdfast_client::with_causes(&error)))?;
     let client = context.connection.client()?;
     let handed = output.hand_out(context, &shares)?;
     drop(shares);

@@ -9,22 +9,23 @@ mod shares;
 mod signer;
 mod unseal;
 
+use holdfast_client::console::Done;
+use holdfast_client::console::{Exit, Sheet, Show, dash, time};
+use holdfast_client::views::ChangedView;
 use holdfast_proto::v1::GetSealStatusResponse;
 use serde::Serialize;
 
-use super::{Context, Done};
-use crate::console::{Exit, Sheet, Show, dash, time};
-use crate::views::ChangedView;
+use crate::Context;
 use nodes::Asked;
 
-pub(super) use given::read_share;
+pub use given::read_share;
 
 /// A server that has had no proof of a majority for so long is cut off, in milliseconds.
 const CUT_OFF_MS: u64 = 2000;
 
 /// What to do with the root key.
 #[derive(Debug, clap::Subcommand)]
-pub(super) enum OperatorCommand {
+pub enum OperatorCommand {
     /// Make a cluster whose root key is split into shares, and show them once. `cluster init` makes one whose servers read
     /// the root key from a file
     Init(init::SplitInitArgs),
@@ -50,7 +51,7 @@ pub(super) enum OperatorCommand {
     Reseal,
 }
 
-pub(super) async fn run(context: &Context, command: OperatorCommand) -> Done {
+pub async fn run(context: &Context, command: OperatorCommand) -> Done {
     match command {
         OperatorCommand::Init(args) => init::run(context, args).await,
         OperatorCommand::Status => status(context).await,

@@ -1,11 +1,12 @@
 //! The servers of the cluster, one by one: each has a seal of its own.
 
+use holdfast_client::ClientError;
+use holdfast_client::console::CliError;
+use holdfast_client::console::exit_of;
+use holdfast_core::domain::NodeId;
 use holdfast_proto::v1;
 
-use crate::cli::{CliError, ConnectionArgs, Context};
-use crate::client::ClientError;
-use crate::console::exit_of;
-use crate::domain::NodeId;
+use crate::{ConnectionArgs, Context};
 
 /// How long a server may take to say how it is, in seconds: one that is dead holds up nobody who looks after the others.
 const ANSWER_SECONDS: u64 = 2;

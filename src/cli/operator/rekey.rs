@@ -2,20 +2,21 @@
 
 use std::path::{Path, PathBuf};
 
+use holdfast_client::console::{CliError, Done};
+use holdfast_client::console::{Exit, Sheet, Show};
+use holdfast_client::{Client, ClientError};
+use holdfast_core::crypto::{RootKey, Share, system_rng};
+use holdfast_core::domain::ClusterId;
 use serde::Serialize;
 
 use super::given::CurrentArgs;
 use super::shares::{ShareArgs, SharesView, may_be_done};
-use crate::cli::{CliError, Context, Done};
-use crate::client::{Client, ClientError};
-use crate::console::{Exit, Sheet, Show};
-use crate::crypto::{RootKey, Share, system_rng};
-use crate::domain::ClusterId;
+use crate::Context;
 
 /// What the new root key is.
 #[derive(Debug, clap::Args)]
 #[command(group = clap::ArgGroup::new("where").required(true).args(["key_shares", "key_file"]))]
-pub(in crate::cli) struct RekeyArgs {
+pub struct RekeyArgs {
     /// How many shares are made of it, at most 32
     #[arg(long, value_name = "N", requires = "key_threshold")]
     key_shares: Option<u8>,
@@ -85,7 +86,7 @@ async fn split(
     let cluster: ClusterId = cluster.parse().map_err(ClientError::Field)?;
     let root = RootKey::generate(&mut system_rng());
     let shares = Share::split(&root, cluster, splitting, &mut system_rng())
-        .map_err(|error| CliError::usage(crate::client::with_causes(&error)))?;
+        .map_err(|error| CliError::usage(holdfast_client::with_causes(&error)))?;
     let handed = output.hand_out(context, &shares)?;
     drop(shares);
     let rekeyed = client.rekey(current, &root, Some(handed.set)).await;

@@ -1,16 +1,17 @@
 //! `holdfast operator rotate` and `reseal`: a new escrow key, and stored keys that are sealed to it.
 
+use holdfast_client::console::{CliError, Done};
+use holdfast_client::console::{Exit, Sheet, Show};
+use holdfast_core::domain::Epoch;
 use serde::Serialize;
 
-use crate::cli::{CliError, Context, Done};
-use crate::console::{Exit, Sheet, Show};
-use crate::domain::Epoch;
+use crate::Context;
 
 /// Steps after which progress is shown.
 const STEPS: u32 = 16;
 
 #[derive(Debug, clap::Args)]
-pub(in crate::cli) struct RotateArgs {
+pub struct RotateArgs {
     /// Give it a number above this one, which devices may have seen. For a cluster that was restored from a copy: the keys of epochs that were made
     /// after the copy are lost, and none may have their numbers
     #[arg(long, value_name = "EPOCH", default_value_t = 0, hide_default_value = true)]

@@ -6,13 +6,14 @@ use std::os::unix::fs::OpenOptionsExt as _;
 use std::path::{Path, PathBuf};
 use std::process::{Command, Stdio};
 
+use holdfast_client::ClientError;
+use holdfast_client::console::CliError;
+use holdfast_client::console::{Format, Printer, Sheet};
+use holdfast_core::crypto::Share;
+use holdfast_core::domain::ShareSet;
 use serde::Serialize;
 
-use crate::cli::{CliError, Context};
-use crate::client::ClientError;
-use crate::console::{Format, Printer, Sheet};
-use crate::crypto::Share;
-use crate::domain::ShareSet;
+use crate::Context;
 
 /// Whether it may have been done although the call failed: in its last attempt, or in an earlier one that a refusal says nothing of.
 pub(super) fn may_be_done(error: &ClientError) -> bool {
@@ -39,7 +40,7 @@ pub(super) fn may_be_done(error: &ClientError) -> bool {
 
 /// Where new shares go.
 #[derive(Debug, clap::Args)]
-pub(in crate::cli) struct ShareArgs {
+pub(crate) struct ShareArgs {
     /// Write each share to a file of its own in this directory instead of showing it
     #[arg(long, value_name = "DIR", requires = "key_shares")]
     share_dir: Option<PathBuf>,
@@ -229,12 +230,12 @@ impl SharesView {
 
 #[cfg(test)]
 mod tests {
+    use holdfast_client::Refusal;
+    use holdfast_core::crypto::RootKey;
+    use holdfast_core::crypto::testing::{CLUSTER, rng};
     use tonic::Status;
 
     use super::*;
-    use crate::client::Refusal;
-    use crate::crypto::RootKey;
-    use crate::crypto::testing::{CLUSTER, rng};
 
     #[test]
     fn shares_are_taken_away_only_if_no_attempt_can_have_made_them_count() {

@@ -2,17 +2,19 @@
 
 use std::path::PathBuf;
 
-use crate::cli::pki::{Pki, PkiError};
-use crate::cli::{CliError, Context, Done};
-use crate::client::ErrorKind;
-use crate::clock::{Clock as _, SystemClock};
-use crate::console::{Exit, time};
-use crate::crypto::{CertificateError, escrow_signer_uri, not_after};
-use crate::views::ChangedView;
+use holdfast_client::ErrorKind;
+use holdfast_client::console::{CliError, Done};
+use holdfast_client::console::{Exit, time};
+use holdfast_client::views::ChangedView;
+use holdfast_core::clock::{Clock as _, SystemClock};
+use holdfast_core::crypto::{CertificateError, escrow_signer_uri, not_after};
+
+use crate::Context;
+use crate::pki::{Pki, PkiError};
 
 /// Who issues the certificate.
 #[derive(Debug, clap::Args)]
-pub(in crate::cli) struct RenewSignerArgs {
+pub struct RenewSignerArgs {
     /// Directory that `holdfast pki init` made, with the node CA that issues it. The servers have to trust that CA already
     #[arg(long, value_name = "DIR")]
     pki: PathBuf,

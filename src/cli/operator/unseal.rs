@@ -2,20 +2,21 @@
 
 use std::path::PathBuf;
 
+use holdfast_client::console::{CliError, Done};
+use holdfast_client::console::{Exit, Sheet, Show, dash};
+use holdfast_client::views::ChangedView;
+use holdfast_core::crypto::Share;
+use holdfast_core::domain::NodeId;
 use holdfast_proto::v1;
 use serde::Serialize;
 
 use super::given::read_share;
 use super::nodes::{self, Asked};
-use crate::cli::{CliError, Context, Done};
-use crate::console::{Exit, Sheet, Show, dash};
-use crate::crypto::Share;
-use crate::domain::NodeId;
-use crate::views::ChangedView;
+use crate::Context;
 
 /// How to unseal.
 #[derive(Debug, clap::Args)]
-pub(in crate::cli) struct UnsealArgs {
+pub struct UnsealArgs {
     /// Give the share to this server only
     #[arg(long, value_name = "ID")]
     node: Option<u64>,

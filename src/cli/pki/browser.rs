@@ -2,12 +2,11 @@
 
 use std::path::Path;
 
+use holdfast_core::crypto::system_rng;
+use holdfast_core::domain::Fingerprint;
 use p12_keystore::{Certificate, KeyStore, KeyStoreEntry, PrivateKey, PrivateKeyChain};
 use rand::RngCore as _;
 use zeroize::Zeroizing;
-
-use crate::crypto::system_rng;
-use crate::domain::Fingerprint;
 
 use super::PkiError;
 use super::files::{PRIVATE, write_new};

@@ -3,12 +3,11 @@
 use std::path::PathBuf;
 
 use clap::Subcommand;
+use holdfast_client::console::{Sheet, Show};
+use holdfast_core::domain::{ClusterId, DeviceId, NodeId, OperatorName, Timestamp};
 use jiff::Timestamp as Moment;
 use serde::Serialize;
 use uuid::Uuid;
-
-use crate::console::{Sheet, Show};
-use crate::domain::{ClusterId, DeviceId, NodeId, OperatorName, Timestamp};
 
 use super::{
     CaKind, CertificateSummary, IssuedPaths, Pki, PkiError, Subject, browser, summaries,

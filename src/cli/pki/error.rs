@@ -2,10 +2,10 @@
 
 use std::path::PathBuf;
 
-use crate::client::with_causes;
-use crate::console::{CliError, Exit};
-use crate::crypto::CertificateError;
-use crate::domain::FieldError;
+use holdfast_client::console::{CliError, Exit};
+use holdfast_client::with_causes;
+use holdfast_core::crypto::CertificateError;
+use holdfast_core::domain::FieldError;
 
 /// A certificate, a CA or a root key could not be made, or not be read.
 #[derive(Debug, thiserror::Error)]
@@ -66,7 +66,7 @@ pub enum PkiError {
     Certificate(#[from] CertificateError),
     /// Two of the CAs are the same.
     #[error(transparent)]
-    Authorities(#[from] crate::auth::IdentityError),
+    Authorities(#[from] holdfast_auth::IdentityError),
     /// A value given is not acceptable.
     #[error(transparent)]
     Field(#[from] FieldError),

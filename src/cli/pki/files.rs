@@ -5,10 +5,9 @@ use std::io::Write as _;
 use std::os::unix::fs::{OpenOptionsExt as _, PermissionsExt as _};
 use std::path::{Path, PathBuf};
 
+use holdfast_core::crypto::{RootKey, system_rng};
+use holdfast_core::fs::text;
 use zeroize::Zeroizing;
-
-use crate::crypto::{RootKey, system_rng};
-use crate::fs::text;
 
 use super::PkiError;
 
@@ -48,7 +47,7 @@ pub(super) fn write_new(path: &Path, bytes: &[u8], mode: u32) -> Result<(), PkiE
 }
 
 /// Writes a new file for its owner alone.
-pub(in crate::cli) fn write_private(path: &Path, bytes: &[u8]) -> Result<(), PkiError> {
+pub fn write_private(path: &Path, bytes: &[u8]) -> Result<(), PkiError> {
     write_new(path, bytes, PRIVATE)
 }
 
@@ -65,12 +64,12 @@ fn sync_directory(path: &Path) -> Result<(), PkiError> {
 }
 
 /// Makes a directory for its owner alone, unless it is there.
-pub(in crate::cli) fn create_private_dir(path: &Path) -> Result<(), PkiError> {
-    crate::fs::private::create_private_dir(path).map_err(io(path, "can't be created"))
+pub fn create_private_dir(path: &Path) -> Result<(), PkiError> {
+    holdfast_core::fs::private::create_private_dir(path).map_err(io(path, "can't be created"))
 }
 
 /// Reads a private key, whose file must be for its owner alone.
-pub(in crate::cli) fn read_private(path: &Path) -> Result<Zeroizing<String>, PkiError> {
+pub fn read_private(path: &Path) -> Result<Zeroizing<String>, PkiError> {
     let metadata = std::fs::metadata(path).map_err(io(path, "can't be read"))?;
     let mode = metadata.permissions().mode() & 0o7777;
     if mode & 0o077 != 0 {

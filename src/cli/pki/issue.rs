@@ -3,15 +3,16 @@
 use std::path::{Path, PathBuf};
 
 use bytes::Bytes;
+use holdfast_core::crypto::{Secret, SigningMaterial, escrow_signer_uri, public_key_info};
+use holdfast_core::domain::{
+    Actor, CertificateKey, DeviceId, FieldError, NodeId, OperatorName, Timestamp,
+};
 use rcgen::{
     Certificate, CertificateParams, DnType, ExtendedKeyUsagePurpose, KeyPair, KeyUsagePurpose,
     PKCS_ECDSA_P256_SHA256, PublicKeyData, SanType,
 };
 use rustls_pki_types::{CertificateDer, ServerName};
 use zeroize::Zeroizing;
-
-use crate::crypto::{Secret, SigningMaterial, escrow_signer_uri, public_key_info};
-use crate::domain::{Actor, CertificateKey, DeviceId, FieldError, NodeId, OperatorName, Timestamp};
 
 use super::files::{PRIVATE, PUBLIC, create_private_dir, write_new};
 use super::store::{CaKind, Pki, base_params};
@@ -89,7 +90,7 @@ pub struct Issued {
 
 impl Issued {
     /// The private key, PEM.
-    pub(in crate::cli) fn private_key_pem(&self) -> &str {
+    pub fn private_key_pem(&self) -> &str {
         &self.private_key_pem
     }
 }

@@ -3,11 +3,10 @@
 use std::net::IpAddr;
 use std::path::Path;
 
+use holdfast_core::crypto::{CertificateError, read_pem_chain};
+use holdfast_core::domain::Timestamp;
 use rustls_pki_types::CertificateDer;
 use x509_parser::prelude::{FromDer as _, GeneralName, X509Certificate};
-
-use crate::crypto::{CertificateError, read_pem_chain};
-use crate::domain::Timestamp;
 
 use super::PkiError;
 

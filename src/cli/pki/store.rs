@@ -3,16 +3,15 @@
 use std::path::{Path, PathBuf};
 use std::time::Duration;
 
+use holdfast_auth::Authorities;
+use holdfast_core::crypto::{Authority, CertificateError, IssuerKey, certificate_pem};
+use holdfast_core::domain::{ClusterId, Timestamp};
 use rcgen::{
     BasicConstraints, CertificateParams, DistinguishedName, DnType, IsCa, Issuer, KeyUsagePurpose,
     SerialNumber,
 };
 use rustls_pki_types::CertificateDer;
 use serde::{Deserialize, Serialize};
-
-use crate::auth::Authorities;
-use crate::crypto::{Authority, CertificateError, IssuerKey, certificate_pem};
-use crate::domain::{ClusterId, Timestamp};
 
 use super::PkiError;
 use super::files::{PRIVATE, PUBLIC, create_private_dir, io, read_private, write_new};

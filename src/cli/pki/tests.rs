@@ -2,14 +2,16 @@ use std::os::unix::fs::PermissionsExt as _;
 use std::path::{Path, PathBuf};
 
 use clap::Parser;
+use holdfast_auth::identify;
+use holdfast_client::console::Show as _;
+use holdfast_core::crypto::testing::{CLUSTER, DEVICE, days_from_now, now, operator, rng};
+use holdfast_core::crypto::{
+    KeyringParts, Leaf, Purpose, RootKey, StatementVerifier, escrow_signer_uri,
+};
+use holdfast_core::domain::{Actor, ClusterId, NodeId, OperatorName, Timestamp};
+use holdfast_core::tls::{Identity, PeerCertificates, peer_port_config};
 
 use super::*;
-use crate::auth::identify;
-use crate::console::Show as _;
-use crate::crypto::testing::{CLUSTER, DEVICE, days_from_now, now, operator, rng};
-use crate::crypto::{KeyringParts, Leaf, Purpose, RootKey, StatementVerifier, escrow_signer_uri};
-use crate::domain::{Actor, ClusterId, NodeId, OperatorName, Timestamp};
-use crate::tls::{Identity, PeerCertificates, peer_port_config};
 
 fn mode(path: &Path) -> u32 {
     std::fs::metadata(path).unwrap().permissions().mode() & 0o7777

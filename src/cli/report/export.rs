@@ -6,6 +6,11 @@ use std::io::{BufWriter, Write as _};
 use std::os::unix::fs::PermissionsExt as _;
 use std::path::{Path, PathBuf};
 
+use holdfast_client::console::Done;
+use holdfast_client::console::{CliError, Exit, Sheet, Show};
+use holdfast_client::views::in_words;
+use holdfast_core::domain::Timestamp;
+use holdfast_core::report::{self, Csv, Lines as _};
 use holdfast_proto::v1;
 use holdfast_proto::v1::report_cell::Value as Cell;
 use rusqlite::types::Value;
@@ -14,16 +19,12 @@ use serde::Serialize;
 use tempfile::TempDir;
 
 use super::or_stale;
-use crate::cli::out_file::{OutFile, directory_of, refuse_existing, sync_directory};
-use crate::cli::{Context, Done};
-use crate::console::{CliError, Exit, Sheet, Show};
-use crate::domain::Timestamp;
-use crate::report::{self, Csv, Lines as _};
-use crate::views::in_words;
+use crate::Context;
+use crate::out_file::{OutFile, directory_of, refuse_existing, sync_directory};
 
 /// What an export is written to.
 #[derive(Debug, clap::Args)]
-pub(in crate::cli) struct ExportArgs {
+pub struct ExportArgs {
     /// Where to: a new SQLite database (a name that ends in .sqlite or .db), or a new directory for a CSV file of each table
     #[arg(long, value_name = "FILE.sqlite|DIR")]
     to: PathBuf,
@@ -224,7 +225,7 @@ impl Show for ExportView {
 #[cfg(test)]
 mod tests {
     use super::*;
-    use crate::report::ExportTable;
+    use holdfast_state::report::ExportTable;
 
     fn table(name: &str, column: &str) -> v1::ExportedTable {
         let columns = vec![v1::ExportedColumn { name: column.to_owned(), numbers: false }];

@@ -1,16 +1,17 @@
 //! `holdfast report recovery-audit`: MBAM's Recovery Audit report, from the audit trail.
 
+use holdfast_client::console::Done;
+use holdfast_client::console::{Format, time};
+use holdfast_client::views::standing;
 use holdfast_proto::v1;
 
 use super::{or_stale, show};
-use crate::cli::audit::TimeArgs;
-use crate::cli::{Context, Done};
-use crate::console::{Format, time};
-use crate::views::standing;
+use crate::Context;
+use crate::audit::TimeArgs;
 
 /// Which requests.
 #[derive(Debug, clap::Args)]
-pub(in crate::cli) struct AuditArgs {
+pub struct AuditArgs {
     /// Only this person at the help desk, such as alice
     #[arg(long, value_name = "NAME", default_value = "", hide_default_value = true)]
     helpdesk_user: String,

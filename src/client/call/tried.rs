@@ -159,7 +159,7 @@ mod tests {
     use tonic::Status;
 
     use super::*;
-    use crate::client::Refusal;
+    use crate::Refusal;
 
     #[test]
     fn a_refusal_after_a_lost_answer_says_that_the_first_attempt_may_have_been_carried_out() {

@@ -5,6 +5,11 @@ use std::sync::Arc;
 use std::sync::atomic::{AtomicUsize, Ordering};
 use std::time::Duration;
 
+use holdfast_core::crypto::Secret;
+use holdfast_core::crypto::testing::{Order, TestCa};
+use holdfast_core::tls::{
+    Identity, IncomingOptions, client_config, enrolment_port_config, incoming,
+};
 use holdfast_proto::v1;
 use holdfast_proto::v1::escrow_service_client::EscrowServiceClient;
 use holdfast_proto::v1::escrow_service_server::{EscrowService, EscrowServiceServer};
@@ -15,10 +20,7 @@ use tonic::transport::Server;
 use tonic::{Request, Response};
 
 use super::*;
-use crate::client::call::{Patience, Pool};
-use crate::crypto::Secret;
-use crate::crypto::testing::{Order, TestCa};
-use crate::tls::{Identity, IncomingOptions, client_config, enrolment_port_config, incoming};
+use crate::call::{Patience, Pool};
 
 const PATIENCE: Patience =
     Patience { deadline: Duration::from_secs(15), attempt: Duration::from_secs(1) };

@@ -3,14 +3,14 @@
 use std::io::BufRead;
 
 use bytes::Bytes;
+use holdfast_core::crypto::{Authority, CheckpointFacts, StatementVerifier};
+use holdfast_core::domain::{AuditPosition, ClusterId, FieldError, NodeId, Timestamp};
 use holdfast_proto::v1;
 use serde::{Deserialize, Serialize};
 
 use super::lines::Lines;
 use super::{EvidenceError, base64_bytes, hex_bytes, not_after_now};
-use crate::client::receipt::hash;
-use crate::crypto::{Authority, CheckpointFacts, StatementVerifier};
-use crate::domain::{AuditPosition, ClusterId, FieldError, NodeId, Timestamp};
+use crate::receipt::hash;
 
 const FORMAT: &str = "holdfast audit checkpoint v1";
 const WHAT: &str = "checkpoint";

@@ -1,8 +1,9 @@
 //! What is wrong with a piece of evidence. Each variant is a check that failed.
 
-use crate::client::ClientError;
-use crate::crypto::CryptoError;
-use crate::domain::{ClusterId, FieldError, NodeId, Timestamp};
+use holdfast_core::crypto::CryptoError;
+use holdfast_core::domain::{ClusterId, FieldError, NodeId, Timestamp};
+
+use crate::ClientError;
 
 /// Why a file proves nothing.
 #[derive(Debug, thiserror::Error)]
@@ -183,7 +184,7 @@ fn up_to(good: u64) -> String {
 }
 
 /// A point in time for a person.
-pub(crate) fn when(time: Timestamp) -> String {
+pub fn when(time: Timestamp) -> String {
     let ms = i64::try_from(time.as_millis()).ok();
     let time = ms.and_then(|ms| jiff::Timestamp::from_millisecond(ms).ok());
     time.map_or_else(|| "a time that no calendar has".to_owned(), |time| time.to_string())

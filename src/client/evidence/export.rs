@@ -5,13 +5,13 @@
 use std::io::Write;
 
 use bytes::Bytes;
+use holdfast_core::domain::{AuditPosition, AuditRecord, ClusterId, FieldError};
 use holdfast_proto::v1;
 use serde::{Deserialize, Serialize};
 
 use super::{EvidenceError, Resumable, hex_bytes, when};
-use crate::client::ChainVerifier;
-use crate::client::chain::typed;
-use crate::domain::{AuditPosition, AuditRecord, ClusterId, FieldError};
+use crate::ChainVerifier;
+use crate::chain::typed;
 
 pub(super) const FORMAT: &str = "holdfast audit export v1";
 pub(super) const WHAT: &str = "audit export";

@@ -2,8 +2,9 @@
 
 use std::io::{BufRead, Read as _};
 
+use holdfast_core::fs::text::first_line;
+
 use super::{EvidenceError, STATEMENT_BYTES};
-use crate::fs::text::first_line;
 
 /// The lines of a file.
 pub(super) struct Lines<R> {

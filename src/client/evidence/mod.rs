@@ -19,15 +19,15 @@ use zeroize::Zeroizing;
 
 pub use checkpoint::Checkpoint;
 pub use error::EvidenceError;
-pub(crate) use error::when;
+pub use error::when;
 pub use export::{ExportHead, ExportWriter, event};
 pub use receipt::{ReceiptWanted, SavedReceipt, VerifiedReceipt};
-#[cfg(all(test, feature = "server"))]
+#[cfg(test)]
 pub(crate) use tests::seeds;
 pub use verify::{Anchor, Resumable, VerifiedExport, resumable, verify_export};
 
-use crate::domain::Timestamp;
-use crate::fs::text;
+use holdfast_core::domain::Timestamp;
+use holdfast_core::fs::text;
 
 /// Largest file that holds one statement, in bytes; also the longest line of any file here.
 const STATEMENT_BYTES: u64 = 64 * 1024;

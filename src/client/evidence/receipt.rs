@@ -3,17 +3,19 @@
 use std::io::Read;
 
 use bytes::Bytes;
+use holdfast_core::crypto::{
+    Authority, CryptoError, Leaf, ReceiptFacts, StatementVerifier, chain_begins,
+};
+use holdfast_core::domain::{
+    ClusterId, DeviceId, KeyVersion, NodeId, ProtectorId, Timestamp, VolumeId, limits,
+};
 use holdfast_proto::v1;
 use prost::Message as _;
 use serde::{Deserialize, Serialize};
 
 use super::{EvidenceError, base64_bytes, hex_bytes, not_after_now, read_bounded, read_statement};
-use crate::client::Receipt;
-use crate::client::receipt::{Expected, facts};
-use crate::crypto::{Authority, CryptoError, Leaf, ReceiptFacts, StatementVerifier, chain_begins};
-use crate::domain::{
-    ClusterId, DeviceId, KeyVersion, NodeId, ProtectorId, Timestamp, VolumeId, limits,
-};
+use crate::Receipt;
+use crate::receipt::{Expected, facts};
 
 const FORMAT: &str = "holdfast receipt v1";
 const WHAT: &str = "receipt";

@@ -3,11 +3,12 @@
 use std::collections::BTreeMap;
 use std::io::BufRead;
 
+use holdfast_core::domain::{AuditPosition, ClusterId, Timestamp};
+
 use super::export::{ExportEnd, ExportLine, WHAT};
 use super::lines::Lines;
 use super::{AHEAD, Checkpoint, EvidenceError, ExportHead, error};
-use crate::client::{ChainVerifier, Receipt};
-use crate::domain::{AuditPosition, ClusterId, Timestamp};
+use crate::{ChainVerifier, Receipt};
 
 /// A place on the chain that is known from elsewhere.
 #[derive(Debug, Clone, PartialEq, Eq)]

@@ -8,6 +8,7 @@ use std::time::Duration;
 
 use bytes::Bytes;
 use futures::{StreamExt as _, TryStreamExt as _, stream};
+use holdfast_core::tls::Connector;
 use http::header::{
     ACCEPT, AUTHORIZATION, CONTENT_TYPE, HOST, HeaderValue, RETRY_AFTER, USER_AGENT,
 };
@@ -19,8 +20,7 @@ use hyper_util::rt::TokioIo;
 use serde_json::Value;
 use zeroize::Zeroizing;
 
-use crate::import::{Harvest, Place, Refused};
-use crate::tls::Connector;
+use crate::{Harvest, Place, Refused};
 
 /// Requests at a time. Graph answers more of them with 429.
 const AT_ONCE: usize = 4;

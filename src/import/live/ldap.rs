@@ -8,6 +8,7 @@ mod tls;
 use std::sync::Arc;
 use std::time::Duration;
 
+use holdfast_core::domain::Fingerprint;
 use http::Uri;
 use ldap3::adapters::PagedResults;
 use ldap3::controls::RawControl;
@@ -16,9 +17,8 @@ use rustls_pki_types::CertificateDer;
 use tokio::task::JoinSet;
 use zeroize::Zeroizing;
 
-use crate::domain::Fingerprint;
-use crate::import::names::other_domain;
-use crate::import::{Entry, Harvest, Place, Shortfall};
+use crate::names::other_domain;
+use crate::{Entry, Harvest, Place, Shortfall};
 
 /// Entries in one answer; a domain controller gives no more.
 const PAGE: i32 = 1000;

@@ -13,7 +13,7 @@ use tokio::net::TcpStream;
 use tokio_util::compat::{Compat, TokioAsyncWriteCompatExt as _};
 use zeroize::Zeroizing;
 
-use crate::import::{Computer, Harvest, Place, Row};
+use crate::{Computer, Harvest, Place, Row};
 
 /// Longest time for a connection.
 const CONNECT: Duration = Duration::from_secs(15);

@@ -74,6 +74,6 @@ fn setting(name: &'static str) -> Result<Option<String>, PlaceError> {
 
 /// What to do about an answer of the store, as the end of a sentence; nothing if that is not known.
 pub(super) fn advice(error: &object_store::Error) -> &'static str {
-    let said = crate::causes::with_causes(error);
+    let said = holdfast_core::causes::with_causes(error);
     ADVICE.iter().find(|(code, _)| said.contains(code)).map_or("", |(_, advice)| advice)
 }

@@ -4,6 +4,8 @@ use std::path::Path;
 use std::sync::Arc;
 use std::time::Duration;
 
+use holdfast_core::crypto::read_pem_certificates;
+use holdfast_core::tls::{Connector, TlsError, provider_config};
 use http::header::HOST;
 use http::{HeaderValue, Request, Uri};
 use http_body_util::BodyExt as _;
@@ -17,9 +19,6 @@ use object_store::client::{
 use rustls::ClientConfig;
 use tokio::io::{AsyncRead, AsyncWrite};
 use tokio::net::TcpStream;
-
-use crate::crypto::read_pem_certificates;
-use crate::tls::{Connector, TlsError, provider_config};
 
 /// How long a connection may take.
 const CONNECT: Duration = Duration::from_secs(10);

@@ -1,6 +1,6 @@
 //! Which backups are kept when a new one has been made.
 
-use crate::domain::Timestamp;
+use holdfast_core::domain::Timestamp;
 
 /// How many of the newest days, weeks and months that have a backup keep their last one.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]

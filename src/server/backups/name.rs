@@ -3,10 +3,9 @@
 use std::fmt;
 use std::str::FromStr;
 
+use holdfast_core::domain::{AuditRecord, ClusterId, NodeId, Timestamp};
 use holdfast_proto::v1::BackupManifest;
-
-use crate::domain::{AuditRecord, ClusterId, NodeId, Timestamp};
-use crate::state::{Store, StoreError, query};
+use holdfast_state::{Store, StoreError, query};
 
 const TIME: &str = "%Y%m%dT%H%M%SZ";
 

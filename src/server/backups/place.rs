@@ -7,16 +7,16 @@ use std::sync::Arc;
 
 use bytes::Bytes;
 use futures::{Stream, StreamExt as _, TryStreamExt as _};
+use holdfast_core::domain::ClusterId;
+use holdfast_core::tls::TlsError;
 use holdfast_proto::v1::BackupManifest;
+use holdfast_replication::storage::backup::{BackupReader, BackupWriter};
 use object_store::path::Path as Key;
 use object_store::{ObjectStore, ObjectStoreExt as _, WriteMultipart};
 use tempfile::NamedTempFile;
 use tokio::io::AsyncWriteExt as _;
 
 use super::{BackupName, bucket};
-use crate::domain::ClusterId;
-use crate::storage::backup::{BackupReader, BackupWriter};
-use crate::tls::TlsError;
 
 const S3: &str = "s3://";
 /// Size of a part of an upload, in bytes. S3 takes 10,000 of them: this is enough for 160 GB.
@@ -54,6 +54,12 @@ pub enum PlaceError {
     /// What came is not the whole backup.
     #[error("the server ended before the backup was complete")]
     CutOff,
+}
+
+impl From<PlaceError> for holdfast_client::console::CliError {
+    fn from(error: PlaceError) -> Self {
+        Self::failed(holdfast_core::causes::with_causes(&error))
+    }
 }
 
 impl PlaceError {
@@ -267,7 +273,7 @@ pub async fn open_backup(text: &str) -> Result<Found, PlaceError> {
     let parent = if text.starts_with(S3) {
         text.rsplit_once('/').map_or(text, |(parent, _)| parent).to_owned()
     } else {
-        crate::fs::parent(path).to_string_lossy().into_owned()
+        holdfast_core::fs::parent(path).to_string_lossy().into_owned()
     };
     let name = path.file_name().unwrap_or_default().to_string_lossy().into_owned();
     let place = Place::open(&parent)?;
@@ -362,7 +368,7 @@ impl Sink {
                 let failed = PlaceError::io(&path);
                 content.sync_all().await.map_err(&failed)?;
                 temporary.persist_noclobber(&path).map_err(|error| failed(error.error))?;
-                let directory = File::open(crate::fs::parent(&path)).map_err(&failed)?;
+                let directory = File::open(holdfast_core::fs::parent(&path)).map_err(&failed)?;
                 directory.sync_all().map_err(&failed)
             }
             Self::Parts(parts) => Ok(parts.finish().await.map(drop)?),

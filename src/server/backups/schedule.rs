@@ -6,17 +6,17 @@ use std::time::Duration;
 
 use bytes::Bytes;
 use futures::{Stream, StreamExt as _, TryStreamExt as _};
+use holdfast_core::causes::with_causes;
+use holdfast_core::domain::{NodeId, Text, Timestamp, limits};
+use holdfast_replication::storage::snapshot::SnapshotFile;
+use holdfast_state::{BackupRecord, Heads, StoredBackup, query};
 use tokio::time::Instant;
 
 use super::keep::Keep;
 use super::{BackupName, Place, PlaceError};
-use crate::causes::with_causes;
-use crate::domain::{NodeId, Text, Timestamp, limits};
+use crate::config::BackupConfig;
 use crate::grpc::manifest;
-use crate::server::config::BackupConfig;
 use crate::service::{BackupService, Context, ServiceError};
-use crate::state::{BackupRecord, Heads, StoredBackup, query};
-use crate::storage::snapshot::SnapshotFile;
 
 /// How often it is looked whether one is due.
 const LOOK: Duration = Duration::from_secs(5);
@@ -37,7 +37,7 @@ enum Failure {
 }
 
 /// What is configured, and how that goes.
-pub(in crate::server) struct Schedule {
+pub(crate) struct Schedule {
     context: Arc<Context>,
     service: BackupService,
     config: BackupConfig,
@@ -45,16 +45,12 @@ pub(in crate::server) struct Schedule {
 }
 
 impl Schedule {
-    pub(in crate::server) fn new(
-        context: Arc<Context>,
-        service: BackupService,
-        config: BackupConfig,
-    ) -> Self {
+    pub fn new(context: Arc<Context>, service: BackupService, config: BackupConfig) -> Self {
         Self { context, service, config, failing: AtomicBool::new(false) }
     }
 
     /// Whether this server's last try failed.
-    pub(in crate::server) fn failing(&self) -> bool {
+    pub(crate) fn failing(&self) -> bool {
         self.failing.load(Ordering::Relaxed)
     }
 
@@ -62,7 +58,7 @@ impl Schedule {
     ///
     /// # Errors
     /// If the state can't be read.
-    pub(in crate::server) fn age(&self) -> Result<(Timestamp, Duration), ServiceError> {
+    pub(crate) fn age(&self) -> Result<(Timestamp, Duration), ServiceError> {
         let record = query::backups(self.context.consensus().view())?;
         let newest = newest(record.as_ref());
         let now = self.context.now();
@@ -72,7 +68,7 @@ impl Schedule {
     }
 
     /// For ever.
-    pub(in crate::server) async fn run(self: Arc<Self>) {
+    pub async fn run(self: Arc<Self>) {
         let mut tick = tokio::time::interval(LOOK);
         tick.set_missed_tick_behavior(tokio::time::MissedTickBehavior::Delay);
         let mut not_before = Instant::now();
@@ -206,7 +202,8 @@ fn pieces(file: SnapshotFile) -> impl Stream<Item = Result<Bytes, Failure>> {
             if offset >= file.bytes() {
                 return Ok(None);
             }
-            let piece = crate::runtime::blocking(move || file.read_chunk(offset, PIECE_BYTES));
+            let piece =
+                holdfast_core::runtime::blocking(move || file.read_chunk(offset, PIECE_BYTES));
             let piece = Bytes::from(piece.await.map_err(std::io::Error::other).flatten()?);
             let next = offset + piece.len() as u64;
             Ok(Some((piece, next)))

@@ -6,9 +6,9 @@ use std::os::unix::fs::OpenOptionsExt as _;
 use std::path::{Path, PathBuf};
 use std::sync::atomic::AtomicBool;
 
-use crate::client::evidence::{Checkpoint, EvidenceError};
-use crate::domain::ClusterId;
-use crate::fs::parent;
+use holdfast_client::evidence::{Checkpoint, EvidenceError};
+use holdfast_core::domain::ClusterId;
+use holdfast_core::fs::parent;
 
 use super::{CheckpointFileError, Sink};
 

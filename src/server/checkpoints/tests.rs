@@ -1,21 +1,22 @@
 use std::fs::{File, OpenOptions};
 use std::io::Write as _;
 
+use holdfast_core::crypto::CheckpointFacts;
+use holdfast_core::crypto::testing::{CLUSTER, Order, TestCa, now};
+use holdfast_core::domain::{AuditPosition, NodeId};
+
 use super::*;
-use crate::crypto::CheckpointFacts;
-use crate::crypto::testing::{CLUSTER, Order, TestCa, now};
-use crate::domain::{AuditPosition, NodeId};
 
 fn find(path: &Path) -> (CheckpointFile, u64) {
     let (file, newest) = CheckpointFile::find(path, CLUSTER).unwrap();
     (file, newest.map_or(0, |newest| newest.facts.head.sequence))
 }
 
-pub(in crate::server) fn checkpoint(ca: &TestCa, sequence: u64) -> Checkpoint {
+pub(crate) fn checkpoint(ca: &TestCa, sequence: u64) -> Checkpoint {
     signed(ca, AuditPosition { sequence, hash: [9; 32] })
 }
 
-pub(in crate::server) fn signed(ca: &TestCa, head: AuditPosition) -> Checkpoint {
+pub(crate) fn signed(ca: &TestCa, head: AuditPosition) -> Checkpoint {
     let made = ca.make(&Order::node(2));
     let node = NodeId::new(2);
     let signer = NodeSigner::new(CLUSTER, node, made.chain(), &made.private_key).unwrap();

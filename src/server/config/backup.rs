@@ -4,12 +4,12 @@ use std::fmt;
 use std::path::Path;
 use std::str::FromStr;
 
+use holdfast_core::domain::{DAY_MS, Timestamp};
+use holdfast_core::settings::{between, fault};
 use serde::{Serialize, Serializer};
 
 use super::validate::check_apart;
 use super::{BackupLayer, ConfigError};
-use crate::domain::{DAY_MS, Timestamp};
-use crate::settings::{between, fault};
 
 const MINUTE_MS: u64 = 60_000;
 
@@ -30,7 +30,7 @@ pub struct BackupConfig {
 
 impl BackupConfig {
     /// When a backup was last due.
-    pub(in crate::server) fn due(&self, now: Timestamp) -> Timestamp {
+    pub(crate) fn due(&self, now: Timestamp) -> Timestamp {
         let now = now.as_millis();
         let today = now - now % DAY_MS;
         let last = |at: &TimeOfDay| {

@@ -4,8 +4,8 @@ use std::collections::BTreeMap;
 use std::net::{IpAddr, SocketAddr};
 use std::path::PathBuf;
 
-use crate::settings::layer;
-use crate::telemetry::LogFormat;
+use holdfast_core::settings::layer;
+use holdfast_core::telemetry::LogFormat;
 
 layer! {
     /// All keys of the configuration.
@@ -96,7 +96,7 @@ layer! {
         /// text or json.
         #[arg(id = "log-format", long = "log-format", env = "HOLDFAST_LOG_FORMAT")]
         format: LogFormat,
-        /// Level such as info, or a filter such as info,holdfast::raft=debug.
+        /// Level such as info, or a filter such as info,holdfast_replication::raft=debug.
         #[arg(id = "log-level", long = "log-level", env = "HOLDFAST_LOG_LEVEL")]
         level: String,
     }

@@ -3,11 +3,11 @@
 use std::collections::BTreeMap;
 use std::path::PathBuf;
 
+use holdfast_core::settings::{fault, required};
 use serde::Serialize;
 
 use super::{ConfigError, MailLayer};
-use crate::server::mailer::{Mailer, NAME};
-use crate::settings::{fault, required};
+use crate::mailer::{Mailer, NAME};
 
 /// Mail about disclosures to the users of the device.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize)]

@@ -18,16 +18,15 @@ use std::net::SocketAddr;
 use std::path::PathBuf;
 use std::time::Duration;
 
+use holdfast_core::domain::{ClusterId, NodeId};
+use holdfast_core::settings::read_file;
+use holdfast_core::telemetry::LogFormat;
+use holdfast_replication::raft::{NodeOptions, PeerTls, RaftTimes, StorageSizes};
+use holdfast_state::StateVersion;
 use serde::Serialize;
 
-use crate::domain::{ClusterId, NodeId};
-use crate::raft::{NodeOptions, PeerTls, RaftTimes, StorageSizes};
-use crate::settings::read_file;
-use crate::state::StateVersion;
-use crate::telemetry::LogFormat;
-
-pub use crate::settings::ConfigError;
 pub use backup::{BackupConfig, TimeOfDay};
+pub use holdfast_core::settings::ConfigError;
 pub use layer::{
     AuditLayer, BackupLayer, Layer, LimitsLayer, LogLayer, MailLayer, OidcLayer, PortalLayer,
     RaftLayer, SelfServiceLayer, StorageLayer, TlsLayer,

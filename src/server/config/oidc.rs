@@ -4,15 +4,15 @@ use std::collections::{BTreeMap, BTreeSet};
 use std::path::PathBuf;
 use std::time::Duration;
 
+use holdfast_auth::fetch::Fetcher;
+use holdfast_auth::oidc::{KeyTimes, SigningAlgorithm, TokenRules, Tokens};
+use holdfast_core::domain::limits::ACCESS_TOKEN_AGE_S;
+use holdfast_core::domain::{FieldError, Issuer, Role};
+use holdfast_core::settings::{between, fault, readable, required};
+use holdfast_core::tls::TlsError;
 use serde::{Serialize, Serializer};
 
 use super::{ConfigError, OidcLayer};
-use crate::domain::limits::ACCESS_TOKEN_AGE_S;
-use crate::domain::{FieldError, Issuer, Role};
-use crate::oidc::{KeyTimes, SigningAlgorithm, TokenRules, Tokens};
-use crate::settings::{between, fault, readable, required};
-use crate::tls::Fetcher;
-use crate::tls::TlsError;
 
 /// How long a question to the provider may take.
 const ASKING: Duration = Duration::from_secs(5);

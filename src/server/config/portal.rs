@@ -3,15 +3,15 @@
 use std::net::{IpAddr, SocketAddr};
 use std::path::PathBuf;
 
+use holdfast_auth::fetch::Fetcher;
+use holdfast_auth::oidc::LoginClient;
+use holdfast_core::fs::text;
+use holdfast_core::settings::{fault, is_host_and_port, readable, required};
 use serde::Serialize;
 use zeroize::Zeroizing;
 
 use super::{ConfigError, OidcConfig, PortalLayer};
-use crate::fs::text;
-use crate::oidc::LoginClient;
 use crate::portal::Look;
-use crate::settings::{fault, is_host_and_port, readable, required};
-use crate::tls::Fetcher;
 
 /// Longest secret of a client, in bytes.
 const SECRET_BYTES: u64 = 4096;

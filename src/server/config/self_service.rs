@@ -2,11 +2,11 @@
 
 use std::collections::BTreeMap;
 
+use holdfast_core::domain::{FieldError, GroupName, Text};
+use holdfast_core::settings::fault;
 use serde::{Serialize, Serializer};
 
 use super::{ConfigError, OidcConfig, SelfServiceLayer};
-use crate::domain::{FieldError, GroupName, Text};
-use crate::settings::fault;
 
 /// Most domains.
 const DOMAINS: usize = 100;

@@ -3,9 +3,8 @@
 use std::fmt;
 use std::str::FromStr;
 
+use holdfast_core::settings::is_host_and_port;
 use serde::{Serialize, Serializer};
-
-use crate::settings::is_host_and_port;
 
 /// A collector: `tls://HOST:PORT` or `tcp://HOST:PORT`.
 #[derive(Debug, Clone, PartialEq, Eq)]

@@ -232,9 +232,9 @@ fn a_mail_server_gets_a_password_by_tls_alone() {
 /// The same with people of a provider, whose CA is a real one.
 fn with_oidc(more: &str) -> (tempfile::TempDir, String) {
     let (dir, text) = valid();
-    let ca = crate::crypto::testing::TestCa::new("provider").authority();
+    let ca = holdfast_core::crypto::testing::TestCa::new("provider").authority();
     let path = dir.path().join("provider.pem");
-    write(&path, &crate::crypto::certificate_pem(&ca.certificates()[0]));
+    write(&path, &holdfast_core::crypto::certificate_pem(&ca.certificates()[0]));
     let oidc = format!(
         "[oidc]\nissuer = \"https://idp.example/realm\"\naudience = \"holdfast\"\nca_file = {path:?}\n{more}\n[oidc.roles]\ndesk = [\"help-desk\", \"report-reader\"]\n"
     );
@@ -301,7 +301,7 @@ fn a_fault_of_the_provider_is_named_by_its_key() {
 fn a_collector_has_an_address_a_spool_and_by_tls_a_ca() {
     let (dir, text) = valid();
     let ca = dir.path().join("collector-ca.pem");
-    write(&ca, &crate::crypto::testing::TestCa::new("collector").pem());
+    write(&ca, &holdfast_core::crypto::testing::TestCa::new("collector").pem());
     let (ca, empty) = (ca.to_str().unwrap(), dir.path().join("node_ca"));
     let empty = empty.to_str().unwrap();
     let (to, by, tcp, tls) = ("--audit-syslog", "--audit-syslog-ca", "tcp://h:1", "tls://h:1");

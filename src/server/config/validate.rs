@@ -3,6 +3,13 @@
 use std::net::SocketAddr;
 use std::path::{Path, PathBuf};
 
+use holdfast_auth::fetch::Fetcher;
+use holdfast_core::crypto::{Authority, RootKey};
+use holdfast_core::domain::limits::RECORDS_PER_DEVICE;
+use holdfast_core::domain::{ClusterId, NodeId};
+use holdfast_core::settings::{between, fault, is_host_and_port, readable, required};
+use holdfast_core::telemetry;
+
 use super::backup::backup;
 use super::mail::mail;
 use super::oidc::oidc;
@@ -13,12 +20,6 @@ use super::{
     LogLayer, RaftConfig, RaftLayer, StorageConfig, StorageLayer, SyslogTarget, TlsLayer, TlsPaths,
     WebhookConfig,
 };
-use crate::crypto::{Authority, RootKey};
-use crate::domain::limits::RECORDS_PER_DEVICE;
-use crate::domain::{ClusterId, NodeId};
-use crate::settings::{between, fault, is_host_and_port, readable, required};
-use crate::telemetry;
-use crate::tls::Fetcher;
 
 const MIB: u64 = 1024 * 1024;
 /// Where systemd keeps the credentials of a service.

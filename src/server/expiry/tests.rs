@@ -1,5 +1,6 @@
+use holdfast_core::crypto::testing::{TestCa, days_from_now, now};
+
 use super::*;
-use crate::crypto::testing::{TestCa, days_from_now, now};
 use crate::service::tests::harness::{Bench, trusting};
 
 fn days_said(days: u64) -> Vec<(u64, u64)> {

@@ -4,20 +4,20 @@
 use std::sync::Arc;
 use std::time::Duration;
 
+use holdfast_core::causes::with_causes;
+use holdfast_core::domain::{AuditRecord, limits};
 use tokio::task::JoinSet;
 use tokio::time::Instant;
 
 use super::outbox::{MailId, Outbox};
 use super::{Mail, MailError, Mailer, SendError, is_disclosure};
-use crate::causes::with_causes;
-use crate::domain::{AuditRecord, limits};
 use crate::service::{Context, ServiceError};
 
 /// The longest time for which one step waits for the mail server.
 const STEP_TIMEOUT: Duration = Duration::from_secs(1);
 
 /// The state of mail delivery during one period of leadership.
-pub(in crate::server) struct Delivery {
+pub(crate) struct Delivery {
     mailer: Arc<Mailer>,
     outbox: Outbox<Mail>,
     sending: JoinSet<(MailId, Mail, Result<(), SendError>)>,
@@ -33,7 +33,7 @@ impl Delivery {
     ///
     /// # Errors
     /// If the state can't be read.
-    pub(in crate::server) async fn resume(
+    pub(crate) async fn resume(
         context: &Context,
         mailer: &Arc<Mailer>,
     ) -> Result<Self, ServiceError> {
@@ -47,7 +47,7 @@ impl Delivery {
     }
 
     /// Returns why the mail server is unavailable, if it was at the last attempt.
-    pub(in crate::server) fn outage(&self) -> Option<Arc<MailError>> {
+    pub(crate) fn outage(&self) -> Option<Arc<MailError>> {
         self.outage.clone()
     }
 
@@ -56,10 +56,7 @@ impl Delivery {
     ///
     /// # Errors
     /// If the state can't be read, or no majority records the progress.
-    pub(in crate::server) async fn step(
-        &mut self,
-        context: &Context,
-    ) -> Result<bool, ServiceError> {
+    pub(crate) async fn step(&mut self, context: &Context) -> Result<bool, ServiceError> {
         let mut taken = 0;
         // Not from the replicated position: another leader may have moved it past undelivered mail.
         for (record, _) in context.records_after(self.read).await? {

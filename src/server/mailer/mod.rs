@@ -7,14 +7,13 @@ use std::collections::BTreeMap;
 use std::sync::Arc;
 use std::time::Duration;
 
+use holdfast_core::domain::{Actor, AuditAction, AuditOutcome, AuditRecord, Text, User};
+use holdfast_core::fs::text;
+use holdfast_core::settings::{ConfigError, fault};
 use lettre::message::Mailbox;
 use lettre::message::header::ContentType;
 use lettre::transport::smtp::authentication::Credentials;
 use lettre::{AsyncSmtpTransport, AsyncTransport as _, Message, Tokio1Executor};
-
-use crate::domain::{Actor, AuditAction, AuditOutcome, AuditRecord, Text, User};
-use crate::fs::text;
-use crate::settings::{ConfigError, fault};
 
 use super::config::MailConfig;
 
@@ -180,7 +179,7 @@ fn body(record: &AuditRecord, computer: &str) -> String {
          When:    {}\nTo whom: {who}, {by}\nReason:  {reason}\nKey ID:  {id}\n\n\
          If you know nothing of this, tell your help desk: somebody may have your computer.\n\
          It makes a new key as soon as it is online.\n",
-        crate::console::time(record.time.as_millis()),
+        holdfast_client::console::time(record.time.as_millis()),
     )
 }
 

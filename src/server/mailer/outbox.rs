@@ -3,9 +3,8 @@
 use std::collections::BTreeMap;
 use std::time::Duration;
 
+use holdfast_core::domain::limits;
 use tokio::time::Instant;
-
-use crate::domain::limits;
 
 /// The pause after the first deferral. It doubles up to [`MAX_RETRY_INTERVAL`].
 const FIRST_RETRY_INTERVAL: Duration = Duration::from_secs(1);

@@ -2,9 +2,10 @@
 
 use std::fmt;
 
+use holdfast_core::domain::limits;
+use holdfast_state::{Heads, query};
+
 use super::{Sources, Writer};
-use crate::domain::limits;
-use crate::state::{Heads, query};
 
 impl Sources {
     pub(super) fn changes(&self, out: &mut Writer<'_>) -> fmt::Result {

@@ -2,27 +2,27 @@
 
 use std::sync::Arc;
 
+use holdfast_client::evidence::Checkpoint;
 use tokio::task::JoinSet;
 
 use super::Server;
-use crate::client::evidence::Checkpoint;
-use crate::server::checkpoints::{CheckpointFile, Keeper, Sink, open_or_make};
-use crate::server::error::ServeError;
-use crate::server::forwarder::{Forwarder, Way};
-use crate::server::mailer::Mailer;
-use crate::server::renewal::Renewal;
-use crate::server::syslog::{Collector, Origin, Spool, Syslog};
-use crate::server::webhook::Webhook;
+use crate::checkpoints::{CheckpointFile, Keeper, Sink, open_or_make};
+use crate::error::ServeError;
+use crate::forwarder::{Forwarder, Way};
+use crate::mailer::Mailer;
+use crate::renewal::Renewal;
+use crate::syslog::{Collector, Origin, Spool, Syslog};
+use crate::webhook::Webhook;
 
 /// The places that are configured.
 #[derive(Default)]
-pub(in crate::server) struct Checkpoints {
+pub(crate) struct Checkpoints {
     /// The file.
-    pub(in crate::server) file: Option<Arc<CheckpointFile>>,
+    pub file: Option<Arc<CheckpointFile>>,
     /// The collector of logs.
-    pub(in crate::server) syslog: Option<Arc<Syslog>>,
+    pub(crate) syslog: Option<Arc<Syslog>>,
     /// Where audit records go.
-    pub(in crate::server) forwarders: Vec<Arc<Forwarder>>,
+    pub(crate) forwarders: Vec<Arc<Forwarder>>,
 }
 
 impl Server {

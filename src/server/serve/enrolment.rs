@@ -4,13 +4,12 @@ use std::future::Future;
 use std::sync::Arc;
 use std::time::Duration;
 
+use holdfast_core::tls::{ConnectionCounters, IncomingOptions, incoming};
 use tokio::net::TcpListener;
 use tonic::transport::server::Server as GrpcServer;
 
-use crate::grpc::{Observe, RpcMetrics, enrolment_routes};
-use crate::tls::{ConnectionCounters, IncomingOptions, incoming};
-
 use super::{HEADER_BYTES, KEEPALIVE, Renewal, Server};
+use crate::grpc::{Observe, RpcMetrics, enrolment_routes};
 
 /// Most connections of the enrolment port, of which each has one call: devices come once, strangers don't count.
 const ENROLMENT_CONNECTIONS: usize = 256;

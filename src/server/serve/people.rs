@@ -3,14 +3,13 @@
 use std::sync::Arc;
 use std::time::Duration;
 
+use holdfast_auth::oidc::Tokens;
+use holdfast_core::tls::NamelessLimits;
 use tokio::task::JoinSet;
 
-use crate::grpc::{Bearer, TokenMetrics};
-use crate::oidc::Tokens;
-use crate::tls::NamelessLimits;
-
 use super::Server;
-use crate::server::error::ServeError;
+use crate::error::ServeError;
+use crate::grpc::{Bearer, TokenMetrics};
 
 /// Most connections without a certificate; and as a part of all that there may be, so that they leave room for those with one.
 const NAMELESS_CONNECTIONS: usize = 256;

@@ -10,6 +10,9 @@ use axum::Router;
 use axum::body::Body;
 use futures::StreamExt as _;
 use futures::future::OptionFuture;
+use holdfast_auth::oidc::Tokens;
+use holdfast_core::domain::limits;
+use holdfast_core::tls::{Conn, Incoming, IncomingOptions, incoming};
 use http::Request;
 use hyper::server::conn::http1;
 use hyper::service::service_fn;
@@ -22,15 +25,11 @@ use tonic::service::Routes;
 use tonic::transport::server::Connected as _;
 use tower::{Layer as _, ServiceExt as _};
 
-use crate::domain::limits;
-use crate::grpc::{Bearer, Observe, RpcMetrics, Shares};
-use crate::oidc::Tokens;
-use crate::portal::{Local, PortCounters, Portal, Provider, router};
-use crate::tls::{Conn, Incoming, IncomingOptions, incoming};
-
 use super::{Renewal, Server, TOKEN_HEADER_BYTES};
-use crate::server::config::PortalConfig;
-use crate::server::error::ServeError;
+use crate::config::PortalConfig;
+use crate::error::ServeError;
+use crate::grpc::{Bearer, Observe, RpcMetrics, Shares};
+use crate::portal::{Local, PortCounters, Portal, Provider, router};
 
 /// Maximum number of connections from one address at the self-service port. A browser opens six.
 const SELF_SERVICE_CONNECTIONS_PER_ADDRESS: usize = 32;

@@ -4,6 +4,8 @@ use std::future::Future;
 use std::sync::Arc;
 use std::time::Duration;
 
+use holdfast_core::domain::limits;
+use holdfast_core::tls::{ConnectionCounters, IncomingOptions, incoming};
 use prost_types::FileDescriptorSet;
 use tokio::net::TcpListener;
 use tokio::sync::watch;
@@ -11,12 +13,9 @@ use tonic::service::Routes;
 use tonic::transport::server::Server as GrpcServer;
 use tonic_health::server::HealthReporter;
 
-use crate::domain::limits;
-use crate::grpc::{Bearer, Guard, Observe, RpcMetrics, Services, Shares, routes as api_routes};
-use crate::tls::{ConnectionCounters, IncomingOptions, incoming};
-
 use super::{KEEPALIVE, Renewal, Server, TOKEN_HEADER_BYTES};
-use crate::server::error::ServeError;
+use crate::error::ServeError;
+use crate::grpc::{Bearer, Guard, Observe, RpcMetrics, Services, Shares, routes as api_routes};
 
 /// Most connections of the peer port: a handful of nodes with a few each.
 const PEER_CONNECTIONS: usize = 256;

@@ -5,8 +5,8 @@ use std::sync::Arc;
 use tokio::task::JoinSet;
 use tonic::service::Routes;
 
+use crate::chores;
 use crate::grpc::{PeerApi, UnsealApi};
-use crate::server::chores;
 use crate::service::PeerUnsealing;
 
 use super::Server;

@@ -5,12 +5,12 @@ use std::path::PathBuf;
 use std::sync::atomic::{AtomicBool, Ordering};
 use std::time::Duration;
 
+use holdfast_core::crypto::{Authority, CertificateError};
+use holdfast_core::tls::{Connector, Identity, TlsError, collector_config};
 use tokio::io::{AsyncRead, AsyncReadExt as _, AsyncWrite, AsyncWriteExt as _};
 use tokio::net::TcpStream;
 
-use crate::crypto::{Authority, CertificateError};
-use crate::server::config::SyslogTarget;
-use crate::tls::{Connector, Identity, TlsError, collector_config};
+use crate::config::SyslogTarget;
 
 /// How long connecting and the TLS handshake may take.
 const CONNECT: Duration = Duration::from_secs(10);
@@ -21,7 +21,7 @@ const QUIET: Duration = Duration::from_secs(1);
 
 /// Why messages were not handed over.
 #[derive(Debug, thiserror::Error)]
-pub(in crate::server) enum CollectorError {
+pub(crate) enum CollectorError {
     #[error("audit.syslog_ca: {0}")]
     Ca(#[from] CertificateError),
     #[error("{0}")]
@@ -36,12 +36,12 @@ pub(in crate::server) enum CollectorError {
     )]
     CutShort,
     #[error("the server is stopping")]
-    CutOff(#[from] crate::runtime::CutOff),
+    CutOff(#[from] holdfast_core::runtime::CutOff),
 }
 
 /// How a collector ended a connection in order.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub(in crate::server) enum End {
+pub(crate) enum End {
     /// As TCP or TLS have it.
     Said,
     /// The TCP connection was ended, and the TLS session in it was not.
@@ -50,7 +50,7 @@ pub(in crate::server) enum End {
 
 /// A collector.
 #[derive(Debug)]
-pub(in crate::server) struct Collector {
+pub(crate) struct Collector {
     target: SyslogTarget,
     /// File with the CA of its certificate if it is reached by TLS.
     ca: Option<PathBuf>,
@@ -59,7 +59,7 @@ pub(in crate::server) struct Collector {
 }
 
 impl Collector {
-    pub(in crate::server) fn new(target: SyslogTarget, ca: Option<PathBuf>) -> Self {
+    pub fn new(target: SyslogTarget, ca: Option<PathBuf>) -> Self {
         Self { target, ca, ends: AtomicBool::new(false) }
     }
 
@@ -69,7 +69,7 @@ impl Collector {
     }
 
     /// Sends messages over a connection of their own. They have got there if it ended in order.
-    pub(in crate::server) async fn deliver(
+    pub(crate) async fn deliver(
         &self,
         identity: &Identity,
         frames: &[u8],
@@ -94,7 +94,8 @@ impl Collector {
             return within_patience(stream, frames).await;
         };
         // Read anew each time, so that a CA may be replaced.
-        let reading = crate::runtime::blocking(move || Authority::from_pem_file("collector", &ca));
+        let reading =
+            holdfast_core::runtime::blocking(move || Authority::from_pem_file("collector", &ca));
         let config = collector_config(&reading.await??, identity)?;
         let stream = Connector::new(config, CONNECT).connect(host, *port).await?;
         within_patience(stream, frames).await

@@ -1,7 +1,7 @@
 //! Messages of RFC 5424, and how they follow one another in a stream (RFC 6587, 3.4.1; RFC 5425, 4.3).
 
-use crate::client::evidence::Checkpoint;
-use crate::domain::{AuditOutcome, AuditRecord, ClusterId, Timestamp};
+use holdfast_client::evidence::Checkpoint;
+use holdfast_core::domain::{AuditOutcome, AuditRecord, ClusterId, Timestamp};
 
 /// "Log audit" (13), "normal but significant" (5).
 const PRIORITY: u8 = 13 * 8 + 5;
@@ -154,8 +154,8 @@ pub(super) fn framed(message: &[u8]) -> Vec<u8> {
 #[cfg(test)]
 mod tests {
     use super::*;
-    use crate::crypto::CheckpointFacts;
-    use crate::domain::{AuditPosition, ClusterId, NodeId};
+    use holdfast_core::crypto::CheckpointFacts;
+    use holdfast_core::domain::{AuditPosition, ClusterId, NodeId};
 
     const NONE: Header<'_> =
         Header { priority: 165, time: None, host: "", program: "", process: "", kind: "" };

@@ -10,12 +10,11 @@ use std::os::unix::fs::DirBuilderExt as _;
 use std::path::{Path, PathBuf};
 use std::sync::atomic::{AtomicBool, AtomicU64, Ordering};
 
+use holdfast_client::evidence::Checkpoint;
+use holdfast_core::domain::{ClusterId, Timestamp};
+use holdfast_core::fs::{FileSystem as _, StdFs, parent};
 use parking_lot::Mutex;
 use tokio::sync::watch;
-
-use crate::client::evidence::Checkpoint;
-use crate::domain::{ClusterId, Timestamp};
-use crate::fs::{FileSystem as _, StdFs, parent};
 
 use super::super::checkpoints::{CheckpointFileError, Sink};
 

@@ -1,10 +1,11 @@
 use std::path::Path;
 
+use holdfast_client::evidence::Checkpoint;
+use holdfast_core::crypto::testing::{CLUSTER, TestCa};
+use holdfast_core::domain::ClusterId;
+
 use super::*;
-use crate::client::evidence::Checkpoint;
-use crate::crypto::testing::{CLUSTER, TestCa};
-use crate::domain::ClusterId;
-use crate::server::checkpoints::tests::checkpoint;
+use crate::checkpoints::tests::checkpoint;
 
 fn find(dir: &Path) -> (Spool, u64) {
     let (spool, newest) = Spool::find(dir, CLUSTER).unwrap();

@@ -1,12 +1,13 @@
 //! Checkpoints that a server writes by itself.
 
+use holdfast_client::evidence::{Checkpoint, EvidenceError};
+use holdfast_core::crypto::testing::now;
+use holdfast_core::domain::{AuditPosition, Role, Text, Timestamp};
+use holdfast_state::{Command, CommandBody, Heads};
+
 use super::*;
-use crate::client::evidence::{Checkpoint, EvidenceError};
-use crate::crypto::testing::now;
-use crate::domain::{AuditPosition, Role, Text, Timestamp};
-use crate::server::checkpoints::tests::signed;
+use crate::checkpoints::tests::signed;
 use crate::service::tests::harness::{luks2_key, request};
-use crate::state::{Command, CommandBody, Heads};
 
 fn read(running: &Running) -> Result<Vec<u64>, EvidenceError> {
     let path = running.bench.dir.path().join("checkpoints");

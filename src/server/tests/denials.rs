@@ -1,11 +1,11 @@
 //! What becomes of calls that are open when their caller is denied.
 
+use holdfast_core::domain::{Fingerprint, Role, Text};
 use holdfast_proto::v1::audit_service_client::AuditServiceClient;
+use holdfast_state::{Command, CommandBody, Heads, RefusalCount};
 use tonic_health::pb::HealthCheckResponse;
 
 use super::*;
-use crate::domain::{Fingerprint, Role, Text};
-use crate::state::{Command, CommandBody, Heads, RefusalCount};
 
 /// Some messages of a listing, far more than what is under way at a time.
 const RECORDS: u64 = 5000;
@@ -29,7 +29,7 @@ async fn fill(bench: &Bench) {
             actor: operator("alice"),
             certificate: None,
             roles: Default::default(),
-            request_id: crate::domain::RequestId::new(uuid::Uuid::new_v4()),
+            request_id: holdfast_core::domain::RequestId::new(uuid::Uuid::new_v4()),
             time: bench.context.now(),
             body: CommandBody::AuditRead { detail },
         };

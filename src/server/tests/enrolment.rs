@@ -1,12 +1,12 @@
 //! The enrolment port, and the client port for those who came through it.
 
+use holdfast_core::crypto::{DeviceKey, EnrolmentToken, system_rng};
+use holdfast_core::domain::{DeviceId, Fingerprint};
 use holdfast_proto::v1::certificate_service_client::CertificateServiceClient;
 use holdfast_proto::v1::enrolment_service_client::EnrolmentServiceClient;
 
 use super::rights::{Raw as _, call, offered};
 use super::*;
-use crate::crypto::{DeviceKey, EnrolmentToken, system_rng};
-use crate::domain::{DeviceId, Fingerprint};
 
 fn new_id() -> String {
     uuid::Uuid::new_v4().to_string()

@@ -3,6 +3,12 @@
 use std::convert::Infallible;
 
 use bytes::Bytes;
+use holdfast_auth::oidc::testing::acceptor;
+use holdfast_core::crypto::WebhookKey;
+use holdfast_core::crypto::testing::TestCa;
+use holdfast_core::domain::{Role, Timestamp};
+use holdfast_core::fs::private::replace_private;
+use holdfast_state::Heads;
 use http::{Request as HttpRequest, Response as HttpResponse, StatusCode};
 use http_body_util::{BodyExt as _, Empty};
 use hyper::body::Incoming;
@@ -15,13 +21,7 @@ use tokio::net::TcpListener;
 
 use super::checkpoints::metric;
 use super::*;
-use crate::crypto::WebhookKey;
-use crate::crypto::testing::TestCa;
-use crate::domain::{Role, Timestamp};
-use crate::fs::private::replace_private;
-use crate::oidc::testing::acceptor;
-use crate::server::config::WebhookConfig;
-use crate::state::Heads;
+use crate::config::WebhookConfig;
 
 const SECRET: &str = "whsec_MfKQ9r8GKYqrTwjUPD8ILPZIo2LaLaSw";
 

@@ -1,11 +1,11 @@
 //! Grants that are limited to groups of devices, over mTLS.
 
+use holdfast_core::domain::{DeviceId, Reach, Role};
 use holdfast_proto::v1::find_keys_request::Query;
 use holdfast_proto::v1::report_cell::Value;
 use holdfast_proto::v1::report_service_client::ReportServiceClient;
 
 use super::*;
-use crate::domain::{DeviceId, Reach, Role};
 
 /// A device that is in no group.
 const OTHER: DeviceId = DeviceId::from_bytes([0xd2; 16]);
@@ -92,7 +92,7 @@ async fn reports_show_the_devices_of_the_groups_and_refuse_the_rest_without_sayi
     let proposed = bench.staged().proposed.lock().split_off(before);
     let mut counted = std::collections::BTreeMap::new();
     for command in proposed {
-        let crate::state::CommandBody::Refusals(counts) = command.body else {
+        let holdfast_state::CommandBody::Refusals(counts) = command.body else {
             panic!("{:?}", command.body);
         };
         for refused in counts {
@@ -126,10 +126,10 @@ async fn keys_outside_the_groups_are_refused_and_each_attempt_is_on_record() {
     let by_digits = find(Query::KeyId(OTHER.to_string()));
     assert!(recovery.find_keys(by_digits).await.unwrap().into_inner().keys.is_empty());
     let view = running.bench.context.consensus().view();
-    let before = crate::state::Heads::load(view).unwrap().audit.sequence;
+    let before = holdfast_state::Heads::load(view).unwrap().audit.sequence;
     is_outside(recovery.find_keys(find(Query::DeviceId(OTHER.to_string()))).await);
     is_outside(recovery.disclose_key(disclose(OTHER)).await);
-    let records = crate::state::query::audit_records(view, before + 1, u64::MAX, 9).unwrap();
+    let records = holdfast_state::query::audit_records(view, before + 1, u64::MAX, 9).unwrap();
     assert_eq!(records.len(), 2);
     for record in records {
         assert_eq!(record.outcome.as_str(), "OUTSIDE_GROUPS");
@@ -170,7 +170,7 @@ async fn an_import_for_a_device_of_the_group_gets_a_receipt_and_one_outside_reac
     assert_eq!(answer.receipt.unwrap().device_id, DEVICE.to_string());
     let escrows = || {
         let proposed = running.bench.staged().proposed.lock();
-        let escrow = |body: &_| matches!(body, crate::state::CommandBody::Escrow(_));
+        let escrow = |body: &_| matches!(body, holdfast_state::CommandBody::Escrow(_));
         proposed.iter().filter(|command| escrow(&command.body)).count()
     };
     let before = escrows();

@@ -1,14 +1,14 @@
 //! Users are told by mail of each disclosure of a key of theirs.
 
+use holdfast_auth::Operation;
+use holdfast_core::domain::{KeyVersion, Reason, Role, User};
+use holdfast_state::{CommandBody, Disclose, query};
 use parking_lot::Mutex;
 use tokio::io::{AsyncBufReadExt as _, BufReader};
 
 use super::*;
-use crate::auth::Operation;
-use crate::domain::{KeyVersion, Reason, Role, User};
-use crate::server::config::MailConfig;
+use crate::config::MailConfig;
 use crate::service::tests::harness::{PROTECTOR, request};
-use crate::state::{CommandBody, Disclose, query};
 
 /// What a mail server has taken: to whom, and the text.
 type Taken = Arc<Mutex<Vec<(String, String)>>>;

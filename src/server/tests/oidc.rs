@@ -1,17 +1,17 @@
 //! People with access tokens at the client port: with a certificate or without.
 
+use holdfast_auth::oidc::SigningAlgorithm;
+use holdfast_auth::oidc::testing::shapes::{self, Shape};
+use holdfast_auth::oidc::testing::{AUDIENCE, Mood, TestKey, TestProvider};
+use holdfast_core::domain::{DeviceId, Fingerprint, Role};
+use holdfast_state::{CommandBody, RefusalCount};
 use serde_json::json;
 use tonic::Status;
 use tonic_health::pb::HealthCheckResponse;
 
 use super::rights::{Raw as _, call_with};
 use super::*;
-use crate::domain::{DeviceId, Fingerprint, Role};
-use crate::oidc::SigningAlgorithm;
-use crate::oidc::testing::shapes::{self, Shape};
-use crate::oidc::testing::{AUDIENCE, Mood, TestKey, TestProvider};
-use crate::server::config::OidcConfig;
-use crate::state::{CommandBody, RefusalCount};
+use crate::config::OidcConfig;
 
 /// A provider with the key that it signs with.
 pub(super) struct Provider {

@@ -10,6 +10,9 @@ use std::collections::BTreeMap;
 use base64::Engine as _;
 use base64::engine::general_purpose::URL_SAFE_NO_PAD;
 use bytes::Bytes;
+use holdfast_auth::oidc::testing::{Mood, TestKey, TestProvider};
+use holdfast_core::domain::{KeyVersion, Role};
+use holdfast_state::query;
 use http::header::{ACCEPT, AUTHORIZATION, CONTENT_TYPE, COOKIE, HOST, LOCATION, SET_COOKIE};
 use http_body_util::{BodyExt as _, Full};
 use hyper_util::rt::TokioIo;
@@ -19,13 +22,9 @@ use serde_json::Value;
 
 use super::oidc::{Provider, settings};
 use super::*;
-use crate::domain::{KeyVersion, Role};
-use crate::oidc::testing::{Mood, TestKey, TestProvider};
-use crate::server::config::{PortalConfig, SelfServiceConfig};
+use crate::config::{PortalConfig, SelfServiceConfig};
 use crate::service::tests::harness::{PROTECTOR, luks2_key};
 use crate::service::tests::import;
-use crate::state::query;
-
 use browser::Browser;
 
 const URL: &str = "https://keys.example.org";
@@ -53,7 +52,7 @@ fn certificate(dir: &std::path::Path) -> (CertificateDer<'static>, [std::path::P
     let files = [("portal.pem", leaf.pem()), ("portal.key", key.serialize_pem())];
     let files = files.map(|(name, text)| {
         let path = dir.join(name);
-        crate::fs::private::replace_private(&path, text.as_bytes()).unwrap();
+        holdfast_core::fs::private::replace_private(&path, text.as_bytes()).unwrap();
         path
     });
     (ca.der().clone(), files)
@@ -200,8 +199,9 @@ async fn a_help_desk_finds_a_key_and_a_double_click_is_one_disclosure() {
 async fn an_imported_key_of_no_known_drive_is_not_called_older_and_nobody_is_told_that_it_goes() {
     let portal = Portal::start().await;
     let mut hugo = portal.logged_in("hugo", DESK).await;
-    let (bench, id) = (&portal.running.bench, crate::domain::ProtectorId::from_bytes([7; 16]));
-    let key = import::sealed(bench, crate::crypto::testing::DEVICE, id, &portal.secret);
+    let (bench, id) =
+        (&portal.running.bench, holdfast_core::domain::ProtectorId::from_bytes([7; 16]));
+    let key = import::sealed(bench, holdfast_core::crypto::testing::DEVICE, id, &portal.secret);
     bench.escrow.import(&import::may_import(bench).await, vec![key], false).await.unwrap();
     let page = hugo.get("/?q=07070707").await;
     assert!(page.body.contains("imported by") && !page.body.contains("older key"), "{}", page.body);

@@ -4,13 +4,13 @@ use std::collections::BTreeSet;
 use std::fmt::{self, Write as _};
 
 use bytes::Bytes;
+use holdfast_core::domain::{AuditAction, DeviceId, Role};
 use prost::Message;
 use tonic::Status;
 use tonic::codec::Streaming;
 use tonic_prost::ProstCodec;
 
 use super::*;
-use crate::domain::{AuditAction, DeviceId, Role};
 use crate::grpc::{method_names, public_descriptors};
 use crate::service::tests::harness::records;
 
@@ -220,7 +220,7 @@ async fn each_rpc_is_open_to_its_callers_over_mtls_and_to_nobody_else() {
 /// Whose refusals for want of a right are in the audit chain, and of what.
 fn refused(bench: &Bench) -> BTreeSet<(Actor, String)> {
     let view = bench.node.view();
-    let records = crate::state::query::audit_records(view, 0, u64::MAX, usize::MAX).unwrap();
+    let records = holdfast_state::query::audit_records(view, 0, u64::MAX, usize::MAX).unwrap();
     let refusals = records.into_iter().filter(|record| {
         record.action == AuditAction::Refuse && REFUSALS.contains(&record.outcome.as_str())
     });

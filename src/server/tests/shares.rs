@@ -2,14 +2,14 @@
 
 use futures::FutureExt as _;
 use futures::stream::pending;
+use holdfast_core::domain::DeviceId;
+use holdfast_core::domain::limits::LEAST_CALLS;
 use http_body_util::StreamBody;
 use hyper::body::{Bytes, Frame};
 use tonic::body::Body;
 use tower::{Service as _, ServiceExt as _};
 
 use super::*;
-use crate::domain::DeviceId;
-use crate::domain::limits::LEAST_CALLS;
 use crate::service::tests::harness::other_device;
 
 const ESCROW: &str = "/holdfast.v1.EscrowService/GetEscrowKey";

@@ -3,6 +3,11 @@
 use std::net::SocketAddr;
 use std::path::PathBuf;
 
+use holdfast_client::evidence::Checkpoint;
+use holdfast_core::crypto::testing::now;
+use holdfast_core::domain::Role;
+use holdfast_core::tls::{enrolment_port_config, peer_port_config};
+use holdfast_state::Heads;
 use parking_lot::Mutex;
 use tokio::io::{AsyncRead, AsyncWrite};
 use tokio::net::{TcpListener, TcpStream};
@@ -10,11 +15,6 @@ use tokio_rustls::TlsAcceptor;
 
 use super::checkpoints::metric;
 use super::*;
-use crate::client::evidence::Checkpoint;
-use crate::crypto::testing::now;
-use crate::domain::Role;
-use crate::state::Heads;
-use crate::tls::{enrolment_port_config, peer_port_config};
 
 /// What a collector does with a connection.
 #[derive(Clone)]

@@ -1,10 +1,10 @@
 //! The limits of the wire itself, each at its edge, and what the server says of itself.
 
+use holdfast_core::domain::limits::{CONNECTION_STREAMS, MESSAGE_BYTES};
 use prost::Message as _;
 use tokio::io::{AsyncRead, AsyncWrite};
 
 use super::*;
-use crate::domain::limits::{CONNECTION_STREAMS, MESSAGE_BYTES};
 
 /// An escrow of exactly this many bytes, with a name that is much too long.
 fn escrow_of_bytes(bench: &Bench, bytes: usize) -> v1::EscrowRecoveryKeyRequest {
@@ -125,7 +125,7 @@ async fn grants_come_in_pages_of_at_most_a_thousand_and_none_twice() {
     let running = Running::start(100).await;
     for n in 0..5 {
         let name = format!("person-{n}");
-        running.bench.grant(150 + n, &name, crate::domain::Role::HelpDesk).await;
+        running.bench.grant(150 + n, &name, holdfast_core::domain::Role::HelpDesk).await;
     }
     let mut admin = AdminServiceClient::new(running.alice().await);
     let ask = |page_size, page_token: &str| v1::ListGrantsRequest {
@@ -162,18 +162,18 @@ async fn an_audit_listing_streams_messages_of_at_most_a_thousand_records() {
     let running = Running::start(100).await;
     let bench = &running.bench;
     let so_far = bench.context.consensus().view();
-    let so_far = crate::state::Heads::load(so_far).unwrap().audit.sequence;
+    let so_far = holdfast_state::Heads::load(so_far).unwrap().audit.sequence;
     let wanted = 2001;
     for n in so_far..wanted {
-        let detail = crate::domain::Text::free("detail", n.to_string()).unwrap();
-        let command = crate::state::Command {
+        let detail = holdfast_core::domain::Text::free("detail", n.to_string()).unwrap();
+        let command = holdfast_state::Command {
             address: None,
             actor: operator("alice"),
             certificate: None,
             roles: Default::default(),
-            request_id: crate::domain::RequestId::new(uuid::Uuid::new_v4()),
+            request_id: holdfast_core::domain::RequestId::new(uuid::Uuid::new_v4()),
             time: bench.context.now(),
-            body: crate::state::CommandBody::AuditRead { detail },
+            body: holdfast_state::CommandBody::AuditRead { detail },
         };
         bench.node.propose(command).await.unwrap();
     }

@@ -1,13 +1,14 @@
 //! Grants, and what they allow besides keys: notes of administrators and auditors, refusals of nodes.
 
+use holdfast_core::domain::{Actor, AuditOutcome, Grants, OperatorName, Reach, Right, Role};
+use holdfast_core::planted::{self, Plant};
+
 use super::facts::{Facts, action_of};
 use super::{Batch, Context, Ruled, own_node};
-use crate::domain::{Actor, AuditOutcome, Grants, OperatorName, Reach, Right, Role};
-use crate::planted::{self, Plant};
-use crate::state::query::{granted_from, grants_from};
-use crate::state::records::{Grant, Remembered};
-use crate::state::txn::Txn;
-use crate::state::{Accepted, RefusalCount, Rejection, Store, StoreError, Table, codec};
+use crate::query::{granted_from, grants_from};
+use crate::records::{Grant, Remembered};
+use crate::txn::Txn;
+use crate::{Accepted, RefusalCount, Rejection, Store, StoreError, Table, codec};
 
 /// Writes a grant.
 pub(super) fn put_grant<S: Store>(txn: &mut Txn<'_, S>, grant: &Grant) -> Result<(), StoreError> {

@@ -1,10 +1,11 @@
 //! The admission of a new server by `holdfast cluster invite`.
 
+use holdfast_core::domain::{DenialSubject, Fingerprint, NodeId, Right, Text};
+
 use super::facts::words;
 use super::{Batch, Context, Ruled};
-use crate::domain::{DenialSubject, Fingerprint, NodeId, Right, Text};
-use crate::state::records::Denial;
-use crate::state::{Accepted, Rejection, Store};
+use crate::records::Denial;
+use crate::{Accepted, Rejection, Store};
 
 impl<S: Store> Batch<'_, S> {
     /// Permits the handover of a certificate and the root key to a new server, and records it.

@@ -2,16 +2,17 @@
 //!
 //! People are told apart by the identity that their calls are proven by, never by a name that anybody gives themselves.
 
-use super::disclosure::check_named;
-use super::facts::{Facts, action_of_decision, words};
-use super::{Batch, Context, Ruled};
-use crate::domain::{
+use holdfast_core::domain::{
     Actor, ApprovalId, AuditAction, AuditOutcome, Reach, Right, ShownCertificate, Text, Timestamp,
     limits,
 };
-use crate::state::query::{all_approvals, approval_from, granted_from, key_scope, linked};
-use crate::state::records::{Approval, ApprovalState, Decision, KeyRef, Remembered, keys};
-use crate::state::{
+
+use super::disclosure::check_named;
+use super::facts::{Facts, action_of_decision, words};
+use super::{Batch, Context, Ruled};
+use crate::query::{all_approvals, approval_from, granted_from, key_scope, linked};
+use crate::records::{Approval, ApprovalState, Decision, KeyRef, Remembered, keys};
+use crate::{
     Accepted, DecideApproval, Rejection, RequestApproval, Store, StoreError, Table, Unusable, codec,
 };
 

@@ -2,12 +2,13 @@
 
 use std::net::IpAddr;
 
+use holdfast_core::domain::{Actor, AuditAction, AuditOutcome, AuditRecord, RequestId};
+
 use super::facts::{Facts, words};
 use super::{Batch, Context, Ruled, own_node};
-use crate::domain::{Actor, AuditAction, AuditOutcome, AuditRecord, RequestId};
-use crate::state::query::{forwarded_from, key_record};
-use crate::state::records::keys;
-use crate::state::{
+use crate::query::{forwarded_from, key_record};
+use crate::records::keys;
+use crate::{
     Accepted, CommandBody, DisclosureFailed, Forwarded, Position, RefusalCount, StateVersion,
     Store, StoreError, Table, codec,
 };

@@ -1,11 +1,12 @@
 //! Scheduled backups: one node makes one at a time, and all know how old the newest is. And what follows from a restore.
 
+use holdfast_core::domain::{AuditOutcome, Right, Timestamp, limits};
+
 use super::facts::{Facts, action_of};
 use super::{Batch, Context, Ruled, own_node};
-use crate::domain::{AuditOutcome, Right, Timestamp, limits};
-use crate::state::query::{backups_from, key_record};
-use crate::state::records::{BackupRecord, Device, keys};
-use crate::state::{Accepted, Restored, Store, StoreError, StoredBackup, Table, codec};
+use crate::query::{backups_from, key_record};
+use crate::records::{BackupRecord, Device, keys};
+use crate::{Accepted, Restored, Store, StoreError, StoredBackup, Table, codec};
 
 impl<S: Store> Batch<'_, S> {
     /// A node asks whether it may make the backup that is due. If so, the state is given out on record.

@@ -1,10 +1,11 @@
 //! The compliance policy, and who is exempt from it. What the rules mean is nothing to the state machine: readers judge devices by them.
 
+use holdfast_core::domain::{Actor, DAY_MS, DeviceId, Right, Timestamp, User, limits};
+
 use super::{Batch, Context, Ruled, own_device, own_node};
-use crate::domain::{Actor, DAY_MS, DeviceId, Right, Timestamp, User, limits};
-use crate::state::query::{Source as _, exemption_from, exemptions_from, policy_version_from};
-use crate::state::records::{ExemptionRecord, ExemptionState, PolicyVersion, keys};
-use crate::state::{
+use crate::query::{Source as _, exemption_from, exemptions_from, policy_version_from};
+use crate::records::{ExemptionRecord, ExemptionState, PolicyVersion, keys};
+use crate::{
     Accepted, DayTotal, DecideExemption, Rejection, RequestExemption, SetCompliancePolicy, Store,
     StoreError, Table, codec,
 };

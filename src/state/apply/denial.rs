@@ -1,11 +1,12 @@
 //! The deny-list: who is on it can do nothing, whatever the node that proposed the command thought. A CA of devices that is on
 //! it is withdrawn: whoever it has vouched for is out.
 
+use holdfast_core::domain::{Actor, DenialSubject, NodeId, Right, ShownCertificate, Text, limits};
+
 use super::{Batch, Context, Ruled};
-use crate::domain::{Actor, DenialSubject, NodeId, Right, ShownCertificate, Text, limits};
-use crate::state::query::{agent_ca_count, denied_by};
-use crate::state::records::{Denial, keys};
-use crate::state::{Accepted, CommandBody, Rejection, Store, StoreError, Table, codec};
+use crate::query::{agent_ca_count, denied_by};
+use crate::records::{Denial, keys};
+use crate::{Accepted, CommandBody, Rejection, Store, StoreError, Table, codec};
 
 /// Fewest members of a cluster of which one may be denied.
 const MEMBERS_FOR_A_DENIAL: usize = 3;

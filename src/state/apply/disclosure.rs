@@ -2,17 +2,16 @@
 
 use std::sync::Arc;
 
+use holdfast_core::domain::{Actor, AuditAction, AuditOutcome, Right, Role, User, limits};
+
 use super::access::Permitted;
 use super::facts::{Facts, words};
 use super::import::expose;
 use super::quota::Charge;
 use super::{Batch, Context, Ruled, Stop};
-use crate::domain::{Actor, AuditAction, AuditOutcome, Right, Role, User, limits};
-use crate::state::query::{is_in_scope, key_record, needs_approval, summary_of};
-use crate::state::records::{Approval, Device, KeyRecord, KeyRef, Remembered, RequestRecord, keys};
-use crate::state::{
-    Accepted, Disclose, DisclosureFailed, Rejection, Store, StoreError, Table, codec,
-};
+use crate::query::{is_in_scope, key_record, needs_approval, summary_of};
+use crate::records::{Approval, Device, KeyRecord, KeyRef, Remembered, RequestRecord, keys};
+use crate::{Accepted, Disclose, DisclosureFailed, Rejection, Store, StoreError, Table, codec};
 
 /// By what a key may be disclosed.
 enum Clearance {

@@ -3,19 +3,20 @@
 //! A certificate is signed before its command is proposed, and handed out once that is applied: what no entry names is
 //! good for nobody. So that a retry gets the certificate that counts, it is kept with the device and given again.
 
-use super::facts::{Facts, words};
-use super::groups::check_room;
-use super::{Batch, Context, Ruled, own_device};
-use crate::domain::{
+use holdfast_core::domain::{
     Actor, AuditAction, AuditOutcome, DeviceId, Fingerprint, GroupName, Right, Timestamp,
     TokenBinding, TokenId, limits,
 };
-use crate::state::query::{
+
+use super::facts::{Facts, words};
+use super::groups::check_room;
+use super::{Batch, Context, Ruled, own_device};
+use crate::query::{
     SCAN_RECORDS, agent_ca_count, agent_ca_withdrawn, enrolment_from, groups_from, moves_from,
     token_from, tokens_from,
 };
-use crate::state::records::{Enrolment, Membership, Replaced, Token, keys};
-use crate::state::{
+use crate::records::{Enrolment, Membership, Replaced, Token, keys};
+use crate::{
     Accepted, DeviceCertificate, Enrol, Enrolled, IssueToken, NewAgentCa, Rejection, Renew, Store,
     StoreError, Table, codec,
 };

@@ -3,16 +3,17 @@
 use std::collections::BTreeSet;
 use std::sync::Arc;
 
-use super::facts::Facts;
-use super::installation::Sender;
-use super::{Batch, Context, Ruled, Stop, check_users, own_device};
-use crate::domain::{
+use holdfast_core::domain::{
     Actor, AuditAction, AuditOutcome, DeviceId, KeyVersion, OperatorName, Right, Timestamp, limits,
     sealed_digest,
 };
-use crate::state::query::{enrolment_from, key_record};
-use crate::state::records::{Device, KeyRecord, KeyRef, Remembered, Volume, keys};
-use crate::state::{Accepted, Escrow, Rejection, StateVersion, Store, StoreError, Table, codec};
+
+use super::facts::Facts;
+use super::installation::Sender;
+use super::{Batch, Context, Ruled, Stop, check_users, own_device};
+use crate::query::{enrolment_from, key_record};
+use crate::records::{Device, KeyRecord, KeyRef, Remembered, Volume, keys};
+use crate::{Accepted, Escrow, Rejection, StateVersion, Store, StoreError, Table, codec};
 
 impl<S: Store> Batch<'_, S> {
     /// A device escrows a key of its own volume, or an operator imports one for it.

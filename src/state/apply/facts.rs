@@ -1,10 +1,11 @@
 //! What audit records say of commands.
 
-use crate::domain::{
+use holdfast_core::domain::{
     AuditAction, AuditRecord, DeviceId, Fingerprint, KeyVersion, ProtectorId, Reason, Text,
     TokenBinding, User, VolumeId,
 };
-use crate::state::{
+
+use crate::{
     CommandBody, DecideApproval, Disclose, DiscloseOwn, DisclosureFailed, Escrow, FindQuery,
     NewAgentCa, ProposeMassRecovery, RequestApproval, UnsealedBy,
 };

@@ -2,12 +2,13 @@
 
 use std::sync::Arc;
 
+use holdfast_core::domain::{AuditAction, AuditOutcome, Right, VolumeId, limits::REPLY_KEYS};
+
 use super::access::Permitted;
 use super::{Batch, Context, Ruled};
-use crate::domain::{AuditAction, AuditOutcome, Right, VolumeId, limits::REPLY_KEYS};
-use crate::state::query::{summaries_by_prefix, summaries_of_volumes};
-use crate::state::records::{Device, Remembered};
-use crate::state::{Accepted, FindQuery, KeySummary, Rejection, Store, StoreError};
+use crate::query::{summaries_by_prefix, summaries_of_volumes};
+use crate::records::{Device, Remembered};
+use crate::{Accepted, FindQuery, KeySummary, Rejection, Store, StoreError};
 
 impl<S: Store> Batch<'_, S> {
     /// The help desk searches. A repeat searches again, and leaves a record of its own. Digits find what the actor's grants

@@ -6,12 +6,13 @@
 
 use std::collections::BTreeSet;
 
+use holdfast_core::domain::{DeviceId, GroupName, Right, limits};
+
 use super::access::Permitted;
 use super::{Batch, Context, Ruled, Stop};
-use crate::domain::{DeviceId, GroupName, Right, limits};
-use crate::state::query::{assigned_groups_from, enrolment_from, groups_from, is_in_scope};
-use crate::state::records::{KeyRecord, keys};
-use crate::state::{Accepted, Rejection, Store, StoreError, Table, codec};
+use crate::query::{assigned_groups_from, enrolment_from, groups_from, is_in_scope};
+use crate::records::{KeyRecord, keys};
+use crate::{Accepted, Rejection, Store, StoreError, Table, codec};
 
 impl<S: Store> Batch<'_, S> {
     /// An administrator puts a device into a group. The device need not have written anything yet.

@@ -7,13 +7,16 @@
 
 use std::collections::BTreeSet;
 
+use holdfast_core::domain::{
+    Actor, AuditAction, AuditOutcome, DeviceId, Fingerprint, GroupName, limits,
+};
+
 use super::enrolment::{answer, earlier, facts};
 use super::facts::{Facts, words};
 use super::{Batch, Context, Ruled};
-use crate::domain::{Actor, AuditAction, AuditOutcome, DeviceId, Fingerprint, GroupName, limits};
-use crate::state::query::{assigned_groups_from, enrolment_from, groups_from};
-use crate::state::records::{Device, Enrolment, Identity, InstallationId, Membership, Replaced};
-use crate::state::{Accepted, Enrol, Rejection, Renew, Store, StoreError};
+use crate::query::{assigned_groups_from, enrolment_from, groups_from};
+use crate::records::{Device, Enrolment, Identity, InstallationId, Membership, Replaced};
+use crate::{Accepted, Enrol, Rejection, Renew, Store, StoreError};
 
 impl<S: Store> Batch<'_, S> {
     /// What is known of the id of a device that is about to be written for the first time.

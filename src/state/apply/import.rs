@@ -3,20 +3,19 @@
 
 use std::sync::Arc;
 
-use super::groups::check_room;
-use super::{Batch, Context, Ruled};
-use crate::domain::{
+use holdfast_core::domain::{
     Actor, DeviceId, KeyVersion, OperatorName, ProtectorId, Right, Timestamp, VolumeId,
     sealed_digest,
 };
-use crate::state::query::{
+
+use super::groups::check_room;
+use super::{Batch, Context, Ruled};
+use crate::query::{
     SCAN_RECORDS, assigned_groups_from, enrolment_from, groups_from, imports_from, key_record,
     linked,
 };
-use crate::state::records::{Device, Enrolment, KeyRecord, KeyRef, keys};
-use crate::state::{
-    Accepted, ImportedKey, Rejection, StateVersion, Store, StoreError, Table, codec,
-};
+use crate::records::{Device, Enrolment, KeyRecord, KeyRef, keys};
+use crate::{Accepted, ImportedKey, Rejection, StateVersion, Store, StoreError, Table, codec};
 
 impl<S: Store> Batch<'_, S> {
     /// Stores keys. One whose id was imported before stays as it is: who sends it compares the two.

@@ -2,12 +2,13 @@
 
 use std::collections::BTreeSet;
 
+use holdfast_core::domain::{DeviceId, Fingerprint};
+
 use super::enrolment::shown_by_device;
 use super::{Batch, Context};
-use crate::domain::{DeviceId, Fingerprint};
-use crate::state::query::{enrolment_from, installation_from, key_record};
-use crate::state::records::{Device, Installation, InstallationId, keys};
-use crate::state::{ReportCompliance, Store, StoreError, Table, codec};
+use crate::query::{enrolment_from, installation_from, key_record};
+use crate::records::{Device, Installation, InstallationId, keys};
+use crate::{ReportCompliance, Store, StoreError, Table, codec};
 
 /// The installation that sent a command.
 #[derive(Debug, Clone, Copy)]

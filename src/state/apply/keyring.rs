@@ -1,12 +1,15 @@
 //! Bootstrap, and which epochs exist.
 
+use holdfast_core::domain::{
+    AuditAction, AuditOutcome, ClusterId, Epoch, Fingerprint, Reach, Right, Role,
+};
+
 use super::access::put_grant;
 use super::facts::Facts;
 use super::{Batch, Context, Ruled, Stop};
-use crate::domain::{AuditAction, AuditOutcome, ClusterId, Epoch, Fingerprint, Reach, Right, Role};
-use crate::state::query::keyring_from;
-use crate::state::records::{Grant, PolicyRecord, Remembered, keys};
-use crate::state::{
+use crate::query::keyring_from;
+use crate::records::{Grant, PolicyRecord, Remembered, keys};
+use crate::{
     Accepted, AgentCa, Bootstrap, EpochRecord, Rejection, Rekey, RenewSigner, Rotate, Signer,
     Store, StoreError, Table, codec,
 };

@@ -6,10 +6,11 @@
 
 use std::collections::BTreeSet;
 
+use holdfast_core::domain::{Actor, DenialSubject, DeviceId, GroupName, OperatorName, Right, Role};
+
 use super::{Batch, Ruled};
-use crate::domain::{Actor, DenialSubject, DeviceId, GroupName, OperatorName, Right, Role};
-use crate::state::query::{Source as _, assigned_groups_from, granted_from, groups_from};
-use crate::state::{CommandBody, Store, Table};
+use crate::query::{Source as _, assigned_groups_from, granted_from, groups_from};
+use crate::{CommandBody, Store, Table};
 
 /// Rights that let an identity be one of the two people that dual control asks for. An
 /// administrator who gives one of them to a second identity of their own is both people.
@@ -18,7 +19,7 @@ const DUAL_CONTROL_RIGHTS: [Right; 3] =
 
 /// The part of the state that a command sets. Each has at most one pending change.
 #[derive(Debug, PartialEq, Eq)]
-pub(in crate::state) enum Setting<'a> {
+pub enum Setting<'a> {
     Grant(&'a OperatorName, Role),
     Denial(&'a DenialSubject),
     GroupMembership(DeviceId, &'a GroupName),
@@ -29,7 +30,7 @@ pub(in crate::state) enum Setting<'a> {
 impl CommandBody {
     /// Returns the setting that the command changes, if that setting is under the loosening rule.
     #[expect(clippy::wildcard_enum_match_arm, reason = "most commands change no such setting")]
-    pub(in crate::state) const fn setting(&self) -> Option<Setting<'_>> {
+    pub const fn setting(&self) -> Option<Setting<'_>> {
         match self {
             Self::Grant { operator, role, .. } | Self::Revoke { operator, role } => {
                 Some(Setting::Grant(operator, *role))

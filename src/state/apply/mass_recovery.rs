@@ -4,15 +4,15 @@
 //! devices stays: there are few of them, they are what somebody would be after who hides in the crowd of such a day, and an
 //! approval counts for no quota.
 
-use super::{Batch, Context, Ruled};
-use crate::domain::{AuditOutcome, Right, Timestamp, limits};
-use crate::state::query::{mass_recovery_from, policy_from};
-use crate::state::records::{MassRecovery, PolicyRecord, Remembered, keys};
-use crate::state::{
-    Accepted, ProposeMassRecovery, Rejection, SetDisclosurePolicy, Store, StoreError, Table, codec,
-};
+use holdfast_core::domain::{AuditOutcome, Right, Timestamp, limits};
 
 use super::facts::{Facts, action_of};
+use super::{Batch, Context, Ruled};
+use crate::query::{mass_recovery_from, policy_from};
+use crate::records::{MassRecovery, PolicyRecord, Remembered, keys};
+use crate::{
+    Accepted, ProposeMassRecovery, Rejection, SetDisclosurePolicy, Store, StoreError, Table, codec,
+};
 
 impl<S: Store> Batch<'_, S> {
     /// An administrator sets the policy. What was counted by the one before goes on to count.

@@ -39,6 +39,7 @@ use std::collections::BTreeMap;
 use std::sync::Arc;
 
 use bytes::Bytes;
+use holdfast_core::domain::{Actor, AuditOutcome, DeviceId, NodeId, Right, User, limits};
 
 use super::codec;
 use super::machine::{Entry, RequestIndex};
@@ -48,8 +49,6 @@ use super::{
     Accepted, Applied, Command, CommandBody, Heads, Outcome, Position, Rejection, StateVersion,
     Store, StoreError, Table,
 };
-use crate::domain::{Actor, AuditOutcome, DeviceId, NodeId, Right, User, limits};
-
 use facts::{Facts, action_of};
 
 /// A batch at work.

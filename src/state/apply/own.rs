@@ -1,11 +1,12 @@
 //! People whose own computer is locked: a key without the help desk. The node that took the call has proven which accounts are theirs.
 
+use holdfast_core::domain::{Actor, AuditAction, AuditOutcome, AuditRecord, KeyVersion, User};
+
 use super::facts::{Facts, action_of, words};
 use super::{Batch, Context, Ruled};
-use crate::domain::{Actor, AuditAction, AuditOutcome, AuditRecord, KeyVersion, User};
-use crate::state::query::{key_record, own_account, summary_of};
-use crate::state::records::KeyRecord;
-use crate::state::{Accepted, DiscloseOwn, Rejection, Store};
+use crate::query::{key_record, own_account, summary_of};
+use crate::records::KeyRecord;
+use crate::{Accepted, DiscloseOwn, Rejection, Store};
 
 impl<S: Store> Batch<'_, S> {
     /// A user of a device asks for its key. What is not theirs, or is left to the help desk, looks as if it did not exist.

@@ -5,12 +5,13 @@
 
 use std::borrow::Cow;
 
+use holdfast_core::domain::{AuditAction, AuditOutcome, Right, limits};
+
 use super::facts::{Facts, words};
 use super::{Batch, Context, Ruled, Stop, own_node};
-use crate::domain::{AuditAction, AuditOutcome, Right, limits};
-use crate::state::query::pending_changes_from;
-use crate::state::records::{PendingChange, Remembered, keys};
-use crate::state::{Accepted, CommandBody, Held, Rejection, Store, StoreError, Table, codec};
+use crate::query::pending_changes_from;
+use crate::records::{PendingChange, Remembered, keys};
+use crate::{Accepted, CommandBody, Held, Rejection, Store, StoreError, Table, codec};
 
 impl<S: Store> Batch<'_, S> {
     /// Stores the command as a pending change if it loosens dual control, and returns the answer

@@ -2,11 +2,11 @@
 //! from one that is far ahead (`raft/time.rs`): no single node opens a window.
 
 use bytes::Bytes;
+use holdfast_core::domain::{QuotaScope, limits};
 
 use super::{Batch, Context, Ruled};
-use crate::domain::{QuotaScope, limits};
-use crate::state::records::{Tallies, Window, keys};
-use crate::state::{Rejection, Store, StoreError, Table, codec};
+use crate::records::{Tallies, Window, keys};
+use crate::{Rejection, Store, StoreError, Table, codec};
 
 /// A disclosure that the quotas allow, counted, and not yet written.
 pub(super) struct Charge {

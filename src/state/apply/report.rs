@@ -2,10 +2,11 @@
 
 use std::collections::BTreeSet;
 
+use holdfast_core::domain::{Timestamp, VolumeCompliance, limits};
+
 use super::{Batch, Context, Ruled, check_users, own_device};
-use crate::domain::{Timestamp, VolumeCompliance, limits};
-use crate::state::records::{Device, Identity, Remembered, Volume};
-use crate::state::{Accepted, Rejection, ReportCompliance, Store};
+use crate::records::{Device, Identity, Remembered, Volume};
+use crate::{Accepted, Rejection, ReportCompliance, Store};
 
 impl<S: Store> Batch<'_, S> {
     /// A device reports. What it doesn't list keeps its last state as long as there is room; a volume listed twice keeps the last of the two. An

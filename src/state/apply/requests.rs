@@ -4,10 +4,11 @@
 //! requests out. Only the newest are kept, so an old retry counts as a new request: an identical escrow is safe even then
 //! (see the escrow rule), a disclosure would be a new one with its own charge and record.
 
+use holdfast_core::planted::{self, Plant};
+
 use super::{Batch, Context, Ruled};
-use crate::planted::{self, Plant};
-use crate::state::records::{Remembered, RequestRecord, keys};
-use crate::state::{Digest, Rejection, Store, StoreError, Table, codec};
+use crate::records::{Remembered, RequestRecord, keys};
+use crate::{Digest, Rejection, Store, StoreError, Table, codec};
 
 impl<S: Store> Batch<'_, S> {
     /// The earlier request that this one repeats; `None` if it is new.

@@ -1,11 +1,12 @@
 //! Keys that are sealed anew: each takes the place of exactly the sealed bytes that it was made from, or of nothing.
 
+use holdfast_core::domain::{AuditOutcome, KeyVersion, Right, sealed_digest};
+
 use super::facts::{Facts, action_of};
 use super::{Batch, Context, Ruled};
-use crate::domain::{AuditOutcome, KeyVersion, Right, sealed_digest};
-use crate::state::query::key_record;
-use crate::state::records::{Remembered, keys};
-use crate::state::{Accepted, Rejection, Reseal, ResealedKey, Store, Table, codec};
+use crate::query::key_record;
+use crate::records::{Remembered, keys};
+use crate::{Accepted, Rejection, Reseal, ResealedKey, Store, Table, codec};
 
 impl<S: Store> Batch<'_, S> {
     /// An administrator has keys sealed to a newer epoch. What was written meanwhile stays, and so does all that is known of a

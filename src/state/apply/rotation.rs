@@ -1,9 +1,10 @@
 //! Orders for new recovery keys. The device learns of them by its next report, as of a disclosure; its next escrow ends them.
 
+use holdfast_core::domain::{DeviceId, Right, VolumeId};
+
 use super::{Batch, Context, Ruled};
-use crate::domain::{DeviceId, Right, VolumeId};
-use crate::state::records::Device;
-use crate::state::{Accepted, Rejection, Store};
+use crate::records::Device;
+use crate::{Accepted, Rejection, Store};
 
 impl<S: Store> Batch<'_, S> {
     /// An administrator wants a new key for a volume, or for all volumes of a device that have one.

@@ -1,9 +1,10 @@
 //! The seal: as long as it is on, no key is opened and no node reads the root key by itself.
 
+use holdfast_core::domain::{Actor, AuditAction, NodeId, Right, Text};
+
 use super::{Batch, Context, Ruled};
-use crate::domain::{Actor, AuditAction, NodeId, Right, Text};
-use crate::state::records::{Seal, keys};
-use crate::state::{Accepted, Rejection, Store, Table, Unseal, UnsealedBy, codec};
+use crate::records::{Seal, keys};
+use crate::{Accepted, Rejection, Store, Table, Unseal, UnsealedBy, codec};
 
 impl<S: Store> Batch<'_, S> {
     /// An administrator seals all nodes. Sealing what is sealed changes no record of who sealed it first, and still counts:

@@ -2,12 +2,13 @@
 
 use std::collections::BTreeSet;
 
+use holdfast_core::domain::{Actor, AuditAction, AuditOutcome, Role};
+
 use super::facts::{Facts, action_of, words};
 use super::{Batch, Context, Ruled};
-use crate::domain::{Actor, AuditAction, AuditOutcome, Role};
-use crate::state::query::{SCAN_RECORDS, Source as _, after, session_from};
-use crate::state::records::{Session, keys};
-use crate::state::{Accepted, KeepSession, Rejection, Store, StoreError, Table, codec};
+use crate::query::{SCAN_RECORDS, Source as _, after, session_from};
+use crate::records::{Session, keys};
+use crate::{Accepted, KeepSession, Rejection, Store, StoreError, Table, codec};
 
 /// Sessions whose time is over that each new one takes away: more than one, so that they become fewer.
 const SWEPT: usize = 2;

@@ -1,11 +1,11 @@
 //! The version of the state: what is read of the log, and how it rises.
 
 use bytes::Bytes;
+use holdfast_core::domain::AuditOutcome;
 
 use super::facts::{Facts, action_of};
 use super::{Batch, Context, Ruled, own_node};
-use crate::domain::AuditOutcome;
-use crate::state::{Accepted, CodecError, Command, CommandBody, StateVersion, Store, codec};
+use crate::{Accepted, CodecError, Command, CommandBody, StateVersion, Store, codec};
 
 impl<S: Store> Batch<'_, S> {
     /// The command of an entry, and the digest of its body. One that needs a newer version than the state has is none, also to a program

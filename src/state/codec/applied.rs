@@ -1,13 +1,13 @@
 //! Answers of apply, as they travel from the leader to the node that took the request.
 
 use bytes::Bytes;
+use holdfast_core::domain::VolumeId;
 use holdfast_proto::store::v1 as pb;
 
 use super::CodecError;
 use super::fields::*;
-use crate::domain::VolumeId;
-use crate::state::rejection::stored_rejection;
-use crate::state::{
+use crate::rejection::stored_rejection;
+use crate::{
     Accepted, Applied, Enrolled, Held, KeyRef, KeySummary, Outcome, ReceiptBody, Rejection,
 };
 

@@ -1,16 +1,16 @@
 //! Commands, as they stand in log entries.
 
 use bytes::Bytes;
+use holdfast_core::domain::{
+    ComplianceStatus, Fingerprint, KeyIdPrefix, NodeId, ShownCertificate, Timestamp, TokenBinding,
+    limits,
+};
 use holdfast_proto::store::v1 as pb;
 use sha2::{Digest as _, Sha256};
 
 use super::CodecError;
 use super::fields::*;
-use crate::domain::{
-    ComplianceStatus, Fingerprint, KeyIdPrefix, NodeId, ShownCertificate, Timestamp, TokenBinding,
-    limits,
-};
-use crate::state::{
+use crate::{
     AgentCa, Bootstrap, Command, CommandBody, DayTotal, DecideApproval, DecideExemption,
     DeviceCertificate, Disclose, DiscloseOwn, DisclosureFailed, Enrol, EpochRecord, Escrow,
     FindQuery, Forwarded, ImportedKey, IssueToken, KeepSession, NewAgentCa, ProposeMassRecovery,
@@ -66,7 +66,7 @@ pub fn command_version(bytes: &Bytes) -> Option<StateVersion> {
 }
 
 /// The command, and the SHA-256 of its body as it stands in the entry.
-pub(in crate::state) fn decode_entry(bytes: &Bytes) -> Result<(Command, [u8; 32]), CodecError> {
+pub(crate) fn decode_entry(bytes: &Bytes) -> Result<(Command, [u8; 32]), CodecError> {
     let command: pb::Command = from_bytes(bytes)?;
     let digest = Sha256::digest(&command.body).into();
     let fingerprint: Option<Fingerprint> = Codec::from_stored(command.certificate, "certificate")?;

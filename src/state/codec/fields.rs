@@ -4,10 +4,10 @@
 use std::collections::BTreeSet;
 
 use bytes::Bytes;
+use holdfast_core::domain::{FieldError, Timestamp};
 use prost::Message;
 
 use super::CodecError;
-use crate::domain::{FieldError, Timestamp};
 
 /// A value that is stored as an `S`: a number, a text, bytes or a message.
 pub(super) trait Codec<S>: Sized {
@@ -19,7 +19,7 @@ pub(super) trait Codec<S>: Sized {
 }
 
 /// What a table holds. What a record's key says is not repeated in its value.
-pub(in crate::state) trait TableValue: Sized {
+pub(crate) trait TableValue: Sized {
     /// The record's value.
     fn encode(&self) -> Bytes;
 

@@ -16,9 +16,9 @@ mod records;
 mod values;
 
 use bytes::Bytes;
+use holdfast_core::domain::FieldError;
 
 use super::StateVersion;
-use crate::domain::FieldError;
 
 pub use applied::{decode_applied, encode_applied};
 pub use command::{command_time, command_version, decode_command, encode_command};

@@ -3,21 +3,21 @@
 use std::collections::BTreeSet;
 
 use bytes::Bytes;
+use holdfast_core::domain::{
+    ApprovalId, AuditRecord, ClusterId, DenialSubject, DeviceId, FieldError, GroupName,
+    OperatorName, Role, Sealed, ShareSet, Text, Timestamp, TokenBinding, TokenId, limits,
+};
 use holdfast_proto::store::v1 as pb;
 
 use super::CodecError;
 use super::fields::*;
-use crate::domain::{
-    ApprovalId, AuditRecord, ClusterId, DenialSubject, DeviceId, FieldError, GroupName,
-    OperatorName, Role, Sealed, ShareSet, Text, Timestamp, TokenBinding, TokenId, limits,
-};
-use crate::state::records::{
+use crate::records::{
     Approval, ApprovalState, BackupRecord, Decision, Denial, Device, Enrolment, ExemptionRecord,
     Grant, Installation, KeyRecord, KeyRef, MassRecovery, Membership, PendingChange, PolicyRecord,
     PolicyVersion, Remembered, Replaced, RequestRecord, Seal, Session, Tallies, Tally, Token,
     Volume, keys,
 };
-use crate::state::{AgentCa, DayTotal, EpochRecord, Forwarded, Heads, Restored, Signer};
+use crate::{AgentCa, DayTotal, EpochRecord, Forwarded, Heads, Restored, Signer};
 
 keyless! {
     Heads = Heads;
@@ -254,13 +254,13 @@ fn change_id(key: &[u8]) -> Result<u64, CodecError> {
 }
 
 /// The number that a key of a sequential table is.
-pub(in crate::state) fn sequence_from(key: &[u8]) -> Result<u64, CodecError> {
+pub(crate) fn sequence_from(key: &[u8]) -> Result<u64, CodecError> {
     let eight = key.try_into().map_err(|_| FieldError::new("sequence", "must have 8 bytes"))?;
     Ok(u64::from_be_bytes(eight))
 }
 
 /// Key of a grant: operator, a zero byte, the role's number.
-pub(in crate::state) fn grant_key(operator: &OperatorName, role: Role) -> Bytes {
+pub(crate) fn grant_key(operator: &OperatorName, role: Role) -> Bytes {
     let mut key = keys::grants_of(operator);
     // Numbers of roles are small; one that did not fit would be refused at decoding.
     key.push(u8::try_from(Codec::<i32>::to_stored(&role)).unwrap_or(0));

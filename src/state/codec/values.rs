@@ -4,11 +4,7 @@ use std::net::IpAddr;
 use std::ops::Range;
 
 use bytes::Bytes;
-use holdfast_proto::store::v1 as pb;
-
-use super::CodecError;
-use super::fields::*;
-use crate::domain::{
+use holdfast_core::domain::{
     Actor, ApprovalId, AuditAction, AuditOutcome, CipherStrength, ClusterId, DenialSubject,
     DeviceId, DisclosurePolicy, EncryptionState, Epoch, FieldError, Fingerprint, GroupName, Issuer,
     KeyState, KeyVersion, NodeId, OidcSubject, OperatorName, PolicyParts, PolicyText, ProtectorId,
@@ -16,8 +12,12 @@ use crate::domain::{
     ShareSetId, Text, Timestamp, TokenId, UnlockMethod, User, VolumeCompliance, VolumeId,
     VolumeKind, address_bytes, limits,
 };
-use crate::state::records::{ExemptionState, Identity, KeyRef};
-use crate::state::{AuditPosition, Digest, Position, StateVersion, Unusable, Wrapped};
+use holdfast_proto::store::v1 as pb;
+
+use super::CodecError;
+use super::fields::*;
+use crate::records::{ExemptionState, Identity, KeyRef};
+use crate::{AuditPosition, Digest, Position, StateVersion, Unusable, Wrapped};
 
 /// Enums of store.proto, whose variants have the same names there.
 macro_rules! enums {

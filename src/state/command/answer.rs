@@ -1,14 +1,14 @@
 //! What apply answers.
 
 use bytes::Bytes;
-
-use super::{AuditPosition, Position};
-use crate::domain::{
+use holdfast_core::domain::{
     ApprovalId, DeviceId, KeyState, KeyVersion, OperatorName, ProtectorId, ProtectorKind, Text,
     Timestamp, User, VolumeId, VolumeKind,
 };
-use crate::state::Rejection;
-use crate::state::records::KeyRef;
+
+use super::{AuditPosition, Position};
+use crate::Rejection;
+use crate::records::KeyRef;
 
 /// What apply answers.
 #[derive(Debug, Clone, PartialEq, Eq)]

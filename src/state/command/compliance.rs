@@ -1,6 +1,6 @@
 //! Commands about what is wanted of devices, and who is exempt from it.
 
-use crate::domain::{DeviceId, PolicyText, Text, User};
+use holdfast_core::domain::{DeviceId, PolicyText, Text, User};
 
 /// Sets the compliance policy.
 #[derive(Debug, Clone, PartialEq, Eq)]
@@ -27,7 +27,7 @@ pub struct RequestExemption {
 pub struct DayTotal {
     /// The day, counted from the Unix epoch.
     pub day: u32,
-    /// How many devices there were of each status, in the order of [`crate::domain::ComplianceStatus::ALL`].
+    /// How many devices there were of each status, in the order of [`holdfast_core::domain::ComplianceStatus::ALL`].
     pub counts: Vec<u64>,
     /// Version of the policy by which they were judged.
     pub policy_version: u64,

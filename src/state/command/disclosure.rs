@@ -1,9 +1,10 @@
 //! Commands that bound disclosures.
 
-use crate::domain::{
+use holdfast_core::domain::{
     Actor, ApprovalId, DisclosurePolicy, KeyVersion, ProtectorId, Reason, RequestId, Text, User,
 };
-use crate::state::records::KeyRef;
+
+use crate::records::KeyRef;
 
 /// Asks for the disclosure of one key.
 #[derive(Debug, Clone, PartialEq, Eq)]

@@ -1,8 +1,10 @@
 //! Commands that bring keys in from other systems.
 
-use crate::domain::{DeviceId, ProtectorId, ProtectorKind, Sealed, Text, Timestamp, VolumeKind};
+use holdfast_core::domain::{
+    DeviceId, ProtectorId, ProtectorKind, Sealed, Text, Timestamp, VolumeKind,
+};
 
-/// A key from another system. It is sealed as [`crate::domain::KeyVersion::IMPORTED`], and for the volume that has the key's own id: no other
+/// A key from another system. It is sealed as [`holdfast_core::domain::KeyVersion::IMPORTED`], and for the volume that has the key's own id: no other
 /// system has the volume's.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct ImportedKey {

@@ -1,10 +1,10 @@
 //! What is proposed about the keyring and the seal.
 
 use bytes::Bytes;
+use holdfast_core::domain::{Epoch, Fingerprint, NodeId, Sealed, ShareSet};
 
 use super::{EpochRecord, Wrapped};
-use crate::domain::{Epoch, Fingerprint, NodeId, Sealed, ShareSet};
-use crate::state::KeyRef;
+use crate::KeyRef;
 
 /// Another root key, by which everything is wrapped that the old one wrapped.
 #[derive(Debug, Clone, PartialEq, Eq)]
@@ -46,7 +46,7 @@ pub struct Rotate {
 pub struct Reseal {
     /// The epoch that they are sealed to.
     pub epoch: Epoch,
-    /// At most [`crate::domain::limits::RESEALED_KEYS`].
+    /// At most [`holdfast_core::domain::limits::RESEALED_KEYS`].
     pub keys: Vec<ResealedKey>,
 }
 
@@ -55,7 +55,7 @@ pub struct Reseal {
 pub struct ResealedKey {
     /// Which one.
     pub at: KeyRef,
-    /// [`crate::domain::sealed_digest`] of the sealed bytes that it takes the place of.
+    /// [`holdfast_core::domain::sealed_digest`] of the sealed bytes that it takes the place of.
     pub replaces: [u8; 32],
     /// The key.
     pub sealed: Sealed,

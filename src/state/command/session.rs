@@ -1,6 +1,6 @@
 //! Commands about who is logged in at the portal, and about people whose own computer is locked.
 
-use crate::domain::{GroupName, ProtectorId, Reason, User};
+use holdfast_core::domain::{GroupName, ProtectorId, Reason, User};
 
 /// Keeps a person logged in.
 #[derive(Debug, Clone, PartialEq, Eq)]

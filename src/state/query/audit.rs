@@ -1,8 +1,9 @@
 //! Reads of the audit chain.
 
+use holdfast_core::domain::{AuditRecord, Timestamp};
+
 use super::{Source, codec, corrupt, keys, record};
-use crate::domain::{AuditRecord, Timestamp};
-use crate::state::{Forwarded, Store, StoreError, Table};
+use crate::{Forwarded, Store, StoreError, Table};
 
 /// Number of the first of `last` audit records that is not before a time; the number after them if there is none. Times never go back.
 ///
@@ -36,7 +37,7 @@ pub fn forwarded(store: &impl Store) -> Result<Forwarded, StoreError> {
     forwarded_from(store)
 }
 
-pub(in crate::state) fn forwarded_from(source: &impl Source) -> Result<Forwarded, StoreError> {
+pub(crate) fn forwarded_from(source: &impl Source) -> Result<Forwarded, StoreError> {
     Ok(record(source, Table::Controls, keys::FORWARDED)?.unwrap_or_default())
 }
 

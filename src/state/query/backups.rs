@@ -1,8 +1,8 @@
 //! Reads of the scheduled backups.
 
 use super::{Source, keys, record};
-use crate::state::records::BackupRecord;
-use crate::state::{Store, StoreError, Table};
+use crate::records::BackupRecord;
+use crate::{Store, StoreError, Table};
 
 /// The scheduled backups; `None` before the first.
 ///
@@ -12,8 +12,6 @@ pub fn backups(store: &impl Store) -> Result<Option<BackupRecord>, StoreError> {
     backups_from(store)
 }
 
-pub(in crate::state) fn backups_from(
-    source: &impl Source,
-) -> Result<Option<BackupRecord>, StoreError> {
+pub(crate) fn backups_from(source: &impl Source) -> Result<Option<BackupRecord>, StoreError> {
     record(source, Table::Controls, keys::BACKUPS)
 }

@@ -2,13 +2,14 @@
 
 use std::collections::BTreeSet;
 
-use super::{SCAN_RECORDS, Source, after, corrupt, decoded, keys, record};
-use crate::domain::{
+use holdfast_core::domain::{
     Codes, CompliancePolicy, DeviceFacts, DeviceId, DevicePolicy, DriveFacts, Exemption, GroupName,
     Timestamp, User, Verdict, VolumeId, limits,
 };
-use crate::state::records::{Device, ExemptionRecord, ExemptionState, PolicyVersion, Volume};
-use crate::state::{CodecError, DayTotal, Heads, Store, StoreError, Table};
+
+use super::{SCAN_RECORDS, Source, after, corrupt, decoded, keys, record};
+use crate::records::{Device, ExemptionRecord, ExemptionState, PolicyVersion, Volume};
+use crate::{CodecError, DayTotal, Heads, Store, StoreError, Table};
 
 /// At most `limit` versions of the compliance policy, the newest first, before a version or from the newest on.
 ///
@@ -29,7 +30,7 @@ pub fn compliance_policies(
     Ok(found)
 }
 
-pub(in crate::state) fn policy_version_from(
+pub(crate) fn policy_version_from(
     source: &impl Source,
     version: u64,
 ) -> Result<Option<PolicyVersion>, StoreError> {
@@ -65,7 +66,7 @@ pub fn totals(store: &impl Store, from_day: u32) -> Result<Vec<DayTotal>, StoreE
     decoded(Table::Totals, &store.scan(Table::Totals, &[], &from, most)?)
 }
 
-pub(in crate::state) fn exemption_from(
+pub(crate) fn exemption_from(
     source: &impl Source,
     scope: Option<DeviceId>,
     user: &User,
@@ -90,7 +91,7 @@ pub fn exemptions(
 }
 
 /// Returns all exemptions whose keys begin with `prefix`; at most [`limits::EXEMPTIONS`].
-pub(in crate::state) fn exemptions_from(
+pub(crate) fn exemptions_from(
     source: &impl Source,
     prefix: &[u8],
 ) -> Result<Vec<ExemptionRecord>, StoreError> {

@@ -1,9 +1,10 @@
 //! Reads of the limits on disclosures.
 
+use holdfast_core::domain::ApprovalId;
+
 use super::{SCAN_RECORDS, Source, after, decoded, keys, record};
-use crate::domain::ApprovalId;
-use crate::state::records::{Approval, MassRecovery, PendingChange, PolicyRecord};
-use crate::state::{Store, StoreError, Table};
+use crate::records::{Approval, MassRecovery, PendingChange, PolicyRecord};
+use crate::{Store, StoreError, Table};
 
 /// The policy in force; `None` before the bootstrap.
 ///
@@ -13,9 +14,7 @@ pub fn disclosure_policy(store: &impl Store) -> Result<Option<PolicyRecord>, Sto
     policy_from(store)
 }
 
-pub(in crate::state) fn policy_from(
-    source: &impl Source,
-) -> Result<Option<PolicyRecord>, StoreError> {
+pub(crate) fn policy_from(source: &impl Source) -> Result<Option<PolicyRecord>, StoreError> {
     record(source, Table::Controls, keys::POLICY)
 }
 
@@ -27,9 +26,7 @@ pub fn mass_recovery(store: &impl Store) -> Result<Option<MassRecovery>, StoreEr
     mass_recovery_from(store)
 }
 
-pub(in crate::state) fn mass_recovery_from(
-    source: &impl Source,
-) -> Result<Option<MassRecovery>, StoreError> {
+pub(crate) fn mass_recovery_from(source: &impl Source) -> Result<Option<MassRecovery>, StoreError> {
     record(source, Table::Controls, keys::MASS_RECOVERY)
 }
 
@@ -41,7 +38,7 @@ pub fn approval(store: &impl Store, id: ApprovalId) -> Result<Option<Approval>, 
     approval_from(store, id)
 }
 
-pub(in crate::state) fn approval_from(
+pub(crate) fn approval_from(
     source: &impl Source,
     id: ApprovalId,
 ) -> Result<Option<Approval>, StoreError> {
@@ -60,7 +57,7 @@ pub fn approvals(
     approvals_from(store, after_approval, limit)
 }
 
-pub(in crate::state) fn approvals_from(
+pub fn approvals_from(
     source: &impl Source,
     after_approval: Option<ApprovalId>,
     limit: usize,
@@ -71,8 +68,8 @@ pub(in crate::state) fn approvals_from(
     decoded(Table::Approvals, &records)
 }
 
-/// All that are kept; there are never more than [`crate::domain::limits::APPROVALS`].
-pub(in crate::state) fn all_approvals(source: &impl Source) -> Result<Vec<Approval>, StoreError> {
+/// All that are kept; there are never more than [`holdfast_core::domain::limits::APPROVALS`].
+pub(crate) fn all_approvals(source: &impl Source) -> Result<Vec<Approval>, StoreError> {
     let (mut all, mut last) = (Vec::new(), None);
     loop {
         let page = approvals_from(source, last, SCAN_RECORDS)?;
@@ -95,7 +92,7 @@ pub fn pending_changes(
     pending_changes_from(store, after_id, limit)
 }
 
-pub(in crate::state) fn pending_changes_from(
+pub(crate) fn pending_changes_from(
     source: &impl Source,
     after_id: u64,
     limit: usize,

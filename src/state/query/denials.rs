@@ -1,9 +1,10 @@
 //! Reads of the deny-list.
 
+use holdfast_core::domain::{Actor, DenialSubject, ShownCertificate};
+
 use super::{Source, after, decoded, keys};
-use crate::domain::{Actor, DenialSubject, ShownCertificate};
-use crate::state::records::Denial;
-use crate::state::{Store, StoreError, Table};
+use crate::records::Denial;
+use crate::{Store, StoreError, Table};
 
 /// The entry of the deny-list that shuts somebody out: that of the actor, else that of the certificate it came with, else that of
 /// the CA of devices that signed it.
@@ -18,7 +19,7 @@ pub fn denial_of(
     denied_by(store, actor, certificate)
 }
 
-pub(in crate::state) fn denied_by(
+pub fn denied_by(
     source: &impl Source,
     actor: &Actor,
     certificate: Option<ShownCertificate>,
@@ -35,10 +36,7 @@ pub(in crate::state) fn denied_by(
 }
 
 /// Whether a CA of devices is withdrawn.
-pub(in crate::state) fn agent_ca_withdrawn(
-    source: &impl Source,
-    number: u32,
-) -> Result<bool, StoreError> {
+pub(crate) fn agent_ca_withdrawn(source: &impl Source, number: u32) -> Result<bool, StoreError> {
     Ok(source.value(Table::Denials, &keys::denied_agent_ca(number))?.is_some())
 }
 

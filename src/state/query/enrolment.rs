@@ -1,9 +1,10 @@
 //! Reads of the CAs of devices, of enrolment tokens and of enrolments.
 
+use holdfast_core::domain::{DeviceId, ShownCertificate, TokenId};
+
 use super::{SCAN_RECORDS, Source, after, decoded, keys, record};
-use crate::domain::{DeviceId, ShownCertificate, TokenId};
-use crate::state::records::{Enrolment, Token};
-use crate::state::{AgentCa, Store, StoreError, Table};
+use crate::records::{Enrolment, Token};
+use crate::{AgentCa, Store, StoreError, Table};
 
 /// The CAs of devices, the first one first.
 ///
@@ -13,7 +14,7 @@ pub fn agent_cas(store: &impl Store) -> Result<Vec<AgentCa>, StoreError> {
     agent_cas_from(store)
 }
 
-pub(in crate::state) fn agent_cas_from(source: &impl Source) -> Result<Vec<AgentCa>, StoreError> {
+pub(crate) fn agent_cas_from(source: &impl Source) -> Result<Vec<AgentCa>, StoreError> {
     let records = source.range(Table::Keyring, keys::AGENT_CA_PREFIX, &[], SCAN_RECORDS)?;
     decoded(Table::Keyring, &records)
 }
@@ -27,7 +28,7 @@ pub fn moves(store: &impl Store, shown: Option<ShownCertificate>) -> Result<bool
     moves_from(store, shown)
 }
 
-pub(in crate::state) fn moves_from(
+pub(crate) fn moves_from(
     source: &impl Source,
     shown: Option<ShownCertificate>,
 ) -> Result<bool, StoreError> {
@@ -37,7 +38,7 @@ pub(in crate::state) fn moves_from(
 }
 
 /// How many there are.
-pub(in crate::state) fn agent_ca_count(source: &impl Source) -> Result<u32, StoreError> {
+pub(crate) fn agent_ca_count(source: &impl Source) -> Result<u32, StoreError> {
     let records = source.range(Table::Keyring, keys::AGENT_CA_PREFIX, &[], SCAN_RECORDS)?;
     Ok(u32::try_from(records.len()).unwrap_or(u32::MAX))
 }
@@ -50,10 +51,7 @@ pub fn token(store: &impl Store, id: TokenId) -> Result<Option<Token>, StoreErro
     token_from(store, id)
 }
 
-pub(in crate::state) fn token_from(
-    source: &impl Source,
-    id: TokenId,
-) -> Result<Option<Token>, StoreError> {
+pub(crate) fn token_from(source: &impl Source, id: TokenId) -> Result<Option<Token>, StoreError> {
     record(source, Table::Tokens, &keys::token(id))
 }
 
@@ -69,7 +67,7 @@ pub fn tokens(
     tokens_from(store, after_token, limit)
 }
 
-pub(in crate::state) fn tokens_from(
+pub(crate) fn tokens_from(
     source: &impl Source,
     after_token: Option<TokenId>,
     limit: usize,
@@ -87,7 +85,7 @@ pub fn enrolment(store: &impl Store, device: DeviceId) -> Result<Option<Enrolmen
     enrolment_from(store, device)
 }
 
-pub(in crate::state) fn enrolment_from(
+pub(crate) fn enrolment_from(
     source: &impl Source,
     device: DeviceId,
 ) -> Result<Option<Enrolment>, StoreError> {

@@ -3,14 +3,14 @@
 use std::collections::BTreeSet;
 
 use bytes::Bytes;
-
-use super::{codec, corrupt};
-use crate::domain::{
+use holdfast_core::domain::{
     AuditRecord, DeviceId, Epoch, GroupName, KeyVersion, OperatorName, ProtectorId, ProtectorKind,
     Timestamp, VolumeId,
 };
-use crate::state::records::{Device, Enrolment, ExemptionRecord, KeyRecord, PolicyVersion};
-use crate::state::{DayTotal, StoreError, Table};
+
+use super::{codec, corrupt};
+use crate::records::{Device, Enrolment, ExemptionRecord, KeyRecord, PolicyVersion};
+use crate::{DayTotal, StoreError, Table};
 
 /// What a record says.
 #[derive(Debug, Clone, PartialEq, Eq)]

@@ -2,10 +2,11 @@
 
 use std::collections::BTreeSet;
 
+use holdfast_core::domain::{Grants, OperatorName, Role};
+
 use super::{SCAN_RECORDS, Source, after, codec, decoded, keys};
-use crate::domain::{Grants, OperatorName, Role};
-use crate::state::records::Grant;
-use crate::state::{Store, StoreError, Table};
+use crate::records::Grant;
+use crate::{Store, StoreError, Table};
 
 /// The roles of an operator.
 ///
@@ -23,7 +24,7 @@ pub fn granted(store: &impl Store, operator: &OperatorName) -> Result<Grants, St
     granted_from(store, operator)
 }
 
-pub(in crate::state) fn granted_from(
+pub(crate) fn granted_from(
     source: &impl Source,
     operator: &OperatorName,
 ) -> Result<Grants, StoreError> {
@@ -46,7 +47,7 @@ pub fn grants(
     decoded(Table::Grants, &records)
 }
 
-pub(in crate::state) fn grants_from(source: &impl Source) -> Result<Vec<Grant>, StoreError> {
+pub(crate) fn grants_from(source: &impl Source) -> Result<Vec<Grant>, StoreError> {
     let mut found = Vec::new();
     let mut from = Vec::new();
     loop {

@@ -2,10 +2,11 @@
 
 use std::collections::BTreeSet;
 
+use holdfast_core::domain::{DeviceId, GroupName, is_called};
+
 use super::{SCAN_RECORDS, Source, after, codec, corrupt, enrolment_from, keys, record};
-use crate::domain::{DeviceId, GroupName, is_called};
-use crate::state::records::{Device, Enrolment};
-use crate::state::{Store, StoreError, Table};
+use crate::records::{Device, Enrolment};
+use crate::{Store, StoreError, Table};
 
 /// The groups that a device is in: those of its enrolments, and those that administrators have put it into. A device that
 /// nobody knows is in none.
@@ -17,7 +18,7 @@ pub fn groups_of(store: &impl Store, device: DeviceId) -> Result<BTreeSet<GroupN
 }
 
 /// The same, for the rules.
-pub(in crate::state) fn groups_from(
+pub(crate) fn groups_from(
     source: &impl Source,
     device: DeviceId,
 ) -> Result<BTreeSet<GroupName>, StoreError> {
@@ -27,7 +28,7 @@ pub(in crate::state) fn groups_from(
 }
 
 /// Those that are kept beside the enrolment.
-pub(in crate::state) fn assigned_groups_from(
+pub(crate) fn assigned_groups_from(
     source: &impl Source,
     device: DeviceId,
 ) -> Result<BTreeSet<GroupName>, StoreError> {

@@ -1,12 +1,13 @@
 //! Keys from other systems.
 
+use holdfast_core::domain::{DeviceId, KeyVersion, ProtectorId, Reach, VolumeId};
+
 use super::{SCAN_RECORDS, Source, after, device_from, is_in_scope, linked, summary_of};
-use crate::domain::{DeviceId, KeyVersion, ProtectorId, Reach, VolumeId};
-use crate::state::records::{Device, KeyRef, keys};
-use crate::state::{KeySummary, Store, StoreError, Table};
+use crate::records::{Device, KeyRef, keys};
+use crate::{KeySummary, Store, StoreError, Table};
 
 /// At most `limit` ids of keys from other systems that a device has, in their order; the first, or those after one.
-pub(in crate::state) fn imports_from(
+pub(crate) fn imports_from(
     source: &impl Source,
     device: DeviceId,
     after_key: Option<ProtectorId>,
@@ -21,7 +22,7 @@ pub(in crate::state) fn imports_from(
 }
 
 /// At most `limit` keys from other systems that a device has of some volumes, in the order of their ids; the first, or those after one.
-pub(in crate::state) fn summaries_of_imports(
+pub(crate) fn summaries_of_imports(
     source: &impl Source,
     device: &Device,
     wanted: impl Fn(VolumeId) -> bool,

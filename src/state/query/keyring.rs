@@ -1,8 +1,8 @@
 //! The escrow keys, and whether the cluster is sealed.
 
 use super::{SCAN_RECORDS, Source, after, agent_cas_from, decoded, keys, record};
-use crate::state::records::{Keyring, Seal};
-use crate::state::{EpochRecord, Store, StoreError, Table};
+use crate::records::{Keyring, Seal};
+use crate::{EpochRecord, Store, StoreError, Table};
 
 /// The keyring; `None` before the bootstrap.
 ///
@@ -12,7 +12,7 @@ pub fn keyring(store: &impl Store) -> Result<Option<Keyring>, StoreError> {
     keyring_from(store)
 }
 
-pub(in crate::state) fn keyring_from(source: &impl Source) -> Result<Option<Keyring>, StoreError> {
+pub(crate) fn keyring_from(source: &impl Source) -> Result<Option<Keyring>, StoreError> {
     let Some((cluster, root_check)) = record(source, Table::Keyring, keys::ROOT)? else {
         return Ok(None);
     };

@@ -2,13 +2,14 @@
 
 use std::collections::{BTreeMap, BTreeSet};
 
+use holdfast_core::domain::{GroupName, User};
+
 use super::ownership::{claimants, is_device_denied, restricting_groups};
 use super::{
     SCAN_RECORDS, Source, device_from, installation_from, linked, needs_approval, summary_of,
 };
-use crate::domain::{GroupName, User};
-use crate::state::records::{Claim, KeyRecord};
-use crate::state::{KeySummary, Store, StoreError};
+use crate::records::{Claim, KeyRecord};
+use crate::{KeySummary, Store, StoreError};
 
 /// Maximum number of installations that are listed for one account.
 const MAX_INSTALLATIONS: usize = 100;
@@ -58,7 +59,7 @@ pub fn own_keys(
 /// Returns `None` for an imported key, because only a device's own claims connect such a key to a
 /// user. Also returns `None` if the device is denied, or the key is under dual control or in one of
 /// the groups in `without`.
-pub(in crate::state) fn own_account<'a>(
+pub(crate) fn own_account<'a>(
     source: &impl Source,
     key: &KeyRecord,
     accounts: &'a [User],

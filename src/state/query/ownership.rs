@@ -4,21 +4,22 @@
 
 use std::collections::BTreeSet;
 
+use holdfast_core::domain::{Actor, DeviceId, Fingerprint, GroupName, KeyVersion, Reach, limits};
+
 use super::{
     Source, assigned_groups_from, enrolment_from, groups_from, key_record, linked, policy_from,
     record,
 };
-use crate::domain::{Actor, DeviceId, Fingerprint, GroupName, KeyVersion, Reach, limits};
-use crate::state::records::{
+use crate::records::{
     Claim, Device, Identity, Installation, InstallationId, KeyRecord, KeyRef, Membership, keys,
 };
-use crate::state::{KeySummary, Store, StoreError, Table};
+use crate::{KeySummary, Store, StoreError, Table};
 
 /// An installation, with the device id that it uses.
 type Holder = (DeviceId, InstallationId);
 
 /// Returns what an installation last reported; `None` before its first report.
-pub(in crate::state) fn installation_from(
+pub(crate) fn installation_from(
     source: &impl Source,
     device: DeviceId,
     id: InstallationId,
@@ -67,7 +68,7 @@ fn groups_where(
 
 /// Returns the groups that give access to a key: those that administrators assigned to its device,
 /// and the group of its own installation's token. Other installations' tokens never count.
-pub(in crate::state) fn key_scope(
+pub(crate) fn key_scope(
     source: &impl Source,
     key: &KeyRecord,
 ) -> Result<BTreeSet<GroupName>, StoreError> {
@@ -75,7 +76,7 @@ pub(in crate::state) fn key_scope(
 }
 
 /// Returns true if a grant with this scope covers the key.
-pub(in crate::state) fn is_in_scope(
+pub(crate) fn is_in_scope(
     source: &impl Source,
     key: &KeyRecord,
     scope: &Reach,
@@ -102,10 +103,7 @@ pub(super) fn restricting_groups(
 
 /// Returns true if a key is under dual control. An imported key is under dual control as soon as
 /// any device that may have its drive is, whether or not an administrator has joined the two.
-pub(in crate::state) fn needs_approval(
-    source: &impl Source,
-    key: &KeyRecord,
-) -> Result<bool, StoreError> {
+pub(crate) fn needs_approval(source: &impl Source, key: &KeyRecord) -> Result<bool, StoreError> {
     let policy = policy_from(source)?.map(|record| record.policy);
     let Some(policy) = policy.filter(|policy| policy.marks_any()) else { return Ok(false) };
     let is_marked = |groups: BTreeSet<GroupName>| groups.iter().any(|group| policy.marks(group));
@@ -161,7 +159,7 @@ pub(super) fn is_device_denied(source: &impl Source, key: &KeyRecord) -> Result<
 
 /// Returns what a search shows of a key. The host name and the users are those of the key's own
 /// installation, whichever installation wrote last for `device`.
-pub(in crate::state) fn summary_of(
+pub(crate) fn summary_of(
     source: &impl Source,
     key: &KeyRecord,
     device: &Device,

@@ -1,9 +1,10 @@
 //! Keys as they are sealed, for who seals them anew or tests whether they open.
 
+use holdfast_core::domain::Actor;
+
 use super::{after, codec, corrupt, denial_of, key_record, keys, owner, package};
-use crate::domain::Actor;
-use crate::state::records::{KeyRecord, KeyRef, SealedKey};
-use crate::state::{Store, StoreError, Table};
+use crate::records::{KeyRecord, KeyRef, SealedKey};
+use crate::{Store, StoreError, Table};
 
 /// At most `limit` key versions in the order of their table, with what they are sealed in; the first, or those after one.
 ///

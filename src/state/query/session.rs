@@ -1,8 +1,8 @@
 //! Who is logged in at the portal.
 
 use super::{Source, keys, record};
-use crate::state::records::Session;
-use crate::state::{Store, StoreError, Table};
+use crate::records::Session;
+use crate::{Store, StoreError, Table};
 
 /// The session of this number.
 ///
@@ -12,7 +12,7 @@ pub fn session(store: &impl Store, number: u64) -> Result<Option<Session>, Store
     session_from(store, number)
 }
 
-pub(in crate::state) fn session_from(
+pub(crate) fn session_from(
     source: &impl Source,
     number: u64,
 ) -> Result<Option<Session>, StoreError> {

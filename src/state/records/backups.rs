@@ -1,7 +1,8 @@
 //! Scheduled backups, as the tables hold them.
 
+use holdfast_core::domain::{NodeId, Timestamp, limits};
+
 use super::StoredBackup;
-use crate::domain::{NodeId, Timestamp, limits};
 
 /// The scheduled backups of the cluster: the last that was begun, and the newest that is kept.
 #[derive(Debug, Clone, PartialEq, Eq)]

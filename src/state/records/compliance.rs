@@ -1,6 +1,6 @@
 //! The compliance policy and the exemptions from it, as the tables hold them.
 
-use crate::domain::{Actor, DeviceId, PolicyText, Text, Timestamp, User};
+use holdfast_core::domain::{Actor, DeviceId, PolicyText, Text, Timestamp, User};
 
 /// A version of the compliance policy.
 #[derive(Debug, Clone, PartialEq, Eq)]

@@ -1,10 +1,11 @@
 //! The limits on disclosures, as the tables hold them.
 
-use super::KeyRef;
-use crate::domain::{
+use holdfast_core::domain::{
     Actor, ApprovalId, DeviceId, DisclosurePolicy, Fingerprint, Reason, Text, Timestamp, User,
     VolumeId,
 };
+
+use super::KeyRef;
 
 /// A request to disclose a key by leave of another person.
 #[derive(Debug, Clone, PartialEq, Eq)]
@@ -114,32 +115,32 @@ impl MassRecovery {
 
 /// Disclosures counted by spans of time.
 #[derive(Debug, Clone, PartialEq, Eq, Default)]
-pub(in crate::state) struct Tallies {
+pub(crate) struct Tallies {
     /// By the minute.
-    pub(in crate::state) minutes: Tally,
+    pub minutes: Tally,
     /// By the hour; none for all requesters together.
-    pub(in crate::state) hours: Tally,
+    pub hours: Tally,
 }
 
 /// Numbers of spans and how often something happened in each, ascending.
 #[derive(Debug, Clone, PartialEq, Eq, Default)]
-pub(in crate::state) struct Tally(pub(in crate::state) Vec<(u64, u32)>);
+pub(crate) struct Tally(pub Vec<(u64, u32)>);
 
 /// A sliding window, cut into spans. It counts the span that has begun and as many whole ones before it as the window is long,
 /// so that no stretch of time as long as the window ever holds more than is allowed, wherever it begins.
 #[derive(Debug, Clone, Copy)]
-pub(in crate::state) struct Window {
+pub(crate) struct Window {
     /// Length of a span, in milliseconds.
-    pub(in crate::state) span_ms: u64,
+    pub(crate) span_ms: u64,
     /// Spans in the window.
-    pub(in crate::state) spans: u64,
+    pub(crate) spans: u64,
 }
 
 impl Window {
     /// An hour of minutes.
-    pub(in crate::state) const HOUR: Self = Self { span_ms: 60_000, spans: 60 };
+    pub(crate) const HOUR: Self = Self { span_ms: 60_000, spans: 60 };
     /// A day of hours.
-    pub(in crate::state) const DAY: Self = Self { span_ms: 3_600_000, spans: 24 };
+    pub(crate) const DAY: Self = Self { span_ms: 3_600_000, spans: 24 };
 
     fn span(self, now: Timestamp) -> u64 {
         now.as_millis() / self.span_ms
@@ -154,7 +155,7 @@ impl Window {
 
 impl Tally {
     /// Counts one more, and forgets what has left the window.
-    pub(in crate::state) fn add(&mut self, window: Window, now: Timestamp) {
+    pub fn add(&mut self, window: Window, now: Timestamp) {
         let span = window.span(now);
         self.0.retain(|(old, _)| old.saturating_add(window.spans) >= span);
         match self.0.last_mut() {
@@ -164,7 +165,7 @@ impl Tally {
     }
 
     /// When there is room for one more within `limit`; `None` if there is now.
-    pub(in crate::state) fn full_until(
+    pub(crate) fn full_until(
         &self,
         window: Window,
         now: Timestamp,

@@ -1,10 +1,11 @@
 //! Enrolment tokens, and what is known of the certificates of devices.
 
-use super::InstallationId;
-use crate::domain::{
+use holdfast_core::domain::{
     Actor, DeviceId, Fingerprint, GroupName, RequestId, Timestamp, TokenBinding, TokenId,
 };
-use crate::state::{DeviceCertificate, Rejection};
+
+use super::InstallationId;
+use crate::{DeviceCertificate, Rejection};
 
 /// An enrolment token, without its secret.
 #[derive(Debug, Clone, PartialEq, Eq)]
@@ -115,22 +116,19 @@ impl Enrolment {
     }
 
     /// Whether a certificate is the newest, or one before it since the device enrolled.
-    pub(in crate::state) fn is_current(&self, shown: &Fingerprint) -> bool {
+    pub(crate) fn is_current(&self, shown: &Fingerprint) -> bool {
         Fingerprint::of(&self.certificate.der) == *shown || self.earlier.contains(shown)
     }
 
     /// Which of the replaced enrolments a certificate is of.
-    pub(in crate::state) fn place_of(&self, shown: &Fingerprint) -> Option<usize> {
+    pub fn place_of(&self, shown: &Fingerprint) -> Option<usize> {
         self.replaced.iter().position(|one| one.certificates.contains(shown))
     }
 
     /// Returns the installation that holds a certificate, and that installation's membership;
     /// `None` if this record does not list the certificate. An installation's first certificate
     /// always counts, because one of the configured CA can outlive many renewals.
-    pub(in crate::state) fn holder_of(
-        &self,
-        shown: &Fingerprint,
-    ) -> Option<(InstallationId, Option<u64>)> {
+    pub(crate) fn holder_of(&self, shown: &Fingerprint) -> Option<(InstallationId, Option<u64>)> {
         if self.installation == *shown || self.is_current(shown) {
             return Some((self.installation, self.membership));
         }

@@ -1,32 +1,33 @@
 //! Keys of the tables. They are part of the stored format, like the messages.
 
-use super::{Bytes, Claim, DeviceId, InstallationId, KeyRef, OperatorName, ProtectorId};
-use crate::domain::{
+use holdfast_core::domain::{
     Actor, ApprovalId, DenialSubject, Epoch, Fingerprint, KeyVersion, TokenId, User,
 };
 
-pub(in crate::state) const HEADS: &[u8] = b"heads";
-pub(in crate::state) const ROOT: &[u8] = b"root";
-pub(in crate::state) const SIGNER: &[u8] = b"signer";
-pub(in crate::state) const SHARES: &[u8] = b"shares";
-pub(in crate::state) const SEAL: &[u8] = b"seal";
-pub(in crate::state) const EPOCH_PREFIX: &[u8] = b"epoch";
-pub(in crate::state) const AGENT_CA_PREFIX: &[u8] = b"agent-ca";
-pub(in crate::state) const POLICY: &[u8] = b"policy";
-pub(in crate::state) const MASS_RECOVERY: &[u8] = b"mass-recovery";
-pub(in crate::state) const BACKUPS: &[u8] = b"backups";
-pub(in crate::state) const FORWARDED: &[u8] = b"forwarded";
-pub(in crate::state) const CHANGE_PREFIX: &[u8] = b"change";
-/// All requesters together. No actor is printed so.
-pub(in crate::state) const CLUSTER_TALLIES: &[u8] = b"cluster";
-/// All who ask for keys of their own devices.
-pub(in crate::state) const OWN_TALLIES: &[u8] = b"own";
+use super::{Bytes, Claim, DeviceId, InstallationId, KeyRef, OperatorName, ProtectorId};
 
-pub(in crate::state) fn device(id: DeviceId) -> Bytes {
+pub(crate) const HEADS: &[u8] = b"heads";
+pub(crate) const ROOT: &[u8] = b"root";
+pub const SIGNER: &[u8] = b"signer";
+pub(crate) const SHARES: &[u8] = b"shares";
+pub(crate) const SEAL: &[u8] = b"seal";
+pub(crate) const EPOCH_PREFIX: &[u8] = b"epoch";
+pub(crate) const AGENT_CA_PREFIX: &[u8] = b"agent-ca";
+pub(crate) const POLICY: &[u8] = b"policy";
+pub(crate) const MASS_RECOVERY: &[u8] = b"mass-recovery";
+pub(crate) const BACKUPS: &[u8] = b"backups";
+pub(crate) const FORWARDED: &[u8] = b"forwarded";
+pub(crate) const CHANGE_PREFIX: &[u8] = b"change";
+/// All requesters together. No actor is printed so.
+pub(crate) const CLUSTER_TALLIES: &[u8] = b"cluster";
+/// All who ask for keys of their own devices.
+pub(crate) const OWN_TALLIES: &[u8] = b"own";
+
+pub fn device(id: DeviceId) -> Bytes {
     Bytes::copy_from_slice(id.as_bytes())
 }
 
-pub(in crate::state) fn key(at: KeyRef) -> Bytes {
+pub fn key(at: KeyRef) -> Bytes {
     let mut key = Vec::with_capacity(20);
     key.extend_from_slice(at.protector.as_bytes());
     // One from another system is older than all that the device escrows: as if its version were 0, which no key has.
@@ -36,7 +37,7 @@ pub(in crate::state) fn key(at: KeyRef) -> Bytes {
 }
 
 /// What [`key`] was made from; `None` if it wasn't.
-pub(in crate::state) fn key_ref(key: &[u8]) -> Option<KeyRef> {
+pub(crate) fn key_ref(key: &[u8]) -> Option<KeyRef> {
     let (protector, version) = key.split_at_checked(16)?;
     let version = match KeyVersion::new(!u32::from_be_bytes(version.try_into().ok()?)) {
         KeyVersion::NONE => KeyVersion::IMPORTED,
@@ -46,47 +47,47 @@ pub(in crate::state) fn key_ref(key: &[u8]) -> Option<KeyRef> {
 }
 
 /// Of a key from another system.
-pub(in crate::state) fn import(device: DeviceId, protector: ProtectorId) -> Bytes {
+pub fn import(device: DeviceId, protector: ProtectorId) -> Bytes {
     [*device.as_bytes(), *protector.as_bytes()].concat().into()
 }
 
-pub(in crate::state) fn installation(device: DeviceId, id: InstallationId) -> Bytes {
+pub(crate) fn installation(device: DeviceId, id: InstallationId) -> Bytes {
     [device.as_bytes().as_slice(), id.as_bytes()].concat().into()
 }
 
-pub(in crate::state) fn claim(claim: Claim, device: DeviceId, id: InstallationId) -> Bytes {
+pub fn claim(claim: Claim, device: DeviceId, id: InstallationId) -> Bytes {
     [claim.0.as_slice(), &installation(device, id)].concat().into()
 }
 
 /// Returns the installation in a key that [`claim`] created; `None` for any other bytes.
-pub(in crate::state) fn claimant(key: &[u8]) -> Option<(DeviceId, InstallationId)> {
+pub(crate) fn claimant(key: &[u8]) -> Option<(DeviceId, InstallationId)> {
     let (device, id) = key.get(16..)?.split_at_checked(16)?;
     Some((DeviceId::from_slice(device).ok()?, InstallationId::from_slice(id).ok()?))
 }
 
-pub(in crate::state) fn sequence(sequence: u64) -> Bytes {
+pub fn sequence(sequence: u64) -> Bytes {
     Bytes::copy_from_slice(&sequence.to_be_bytes())
 }
 
-pub(in crate::state) fn grants_of(operator: &OperatorName) -> Vec<u8> {
+pub(crate) fn grants_of(operator: &OperatorName) -> Vec<u8> {
     let mut key = Vec::with_capacity(operator.as_str().len() + 2);
     key.extend_from_slice(operator.as_str().as_bytes());
     key.push(0);
     key
 }
 
-pub(in crate::state) fn epoch(epoch: Epoch) -> Bytes {
+pub fn epoch(epoch: Epoch) -> Bytes {
     let mut key = Vec::with_capacity(9);
     key.extend_from_slice(EPOCH_PREFIX);
     key.extend_from_slice(&epoch.get().to_be_bytes());
     key.into()
 }
 
-pub(in crate::state) fn agent_ca(number: u32) -> Bytes {
+pub fn agent_ca(number: u32) -> Bytes {
     [AGENT_CA_PREFIX, number.to_be_bytes().as_slice()].concat().into()
 }
 
-pub(in crate::state) fn token(id: TokenId) -> Bytes {
+pub fn token(id: TokenId) -> Bytes {
     Bytes::copy_from_slice(id.as_bytes())
 }
 
@@ -94,19 +95,19 @@ const IDENTITY: u8 = 1;
 const CERTIFICATE: u8 = 2;
 const AGENT_CA: u8 = 3;
 
-pub(in crate::state) fn denied_identity(actor: &Actor) -> Bytes {
+pub(crate) fn denied_identity(actor: &Actor) -> Bytes {
     [&[IDENTITY], actor.to_string().as_bytes()].concat().into()
 }
 
-pub(in crate::state) fn denied_certificate(certificate: &Fingerprint) -> Bytes {
+pub(crate) fn denied_certificate(certificate: &Fingerprint) -> Bytes {
     [&[CERTIFICATE], certificate.as_bytes().as_slice()].concat().into()
 }
 
-pub(in crate::state) fn denied_agent_ca(number: u32) -> Bytes {
+pub(crate) fn denied_agent_ca(number: u32) -> Bytes {
     [&[AGENT_CA], number.to_be_bytes().as_slice()].concat().into()
 }
 
-pub(in crate::state) fn denial(subject: &DenialSubject) -> Bytes {
+pub fn denial(subject: &DenialSubject) -> Bytes {
     match subject {
         DenialSubject::Identity(actor) => denied_identity(actor),
         DenialSubject::Certificate(certificate) => denied_certificate(certificate),
@@ -115,7 +116,7 @@ pub(in crate::state) fn denial(subject: &DenialSubject) -> Bytes {
 }
 
 /// What [`denial`] was made from; `None` if it wasn't.
-pub(in crate::state) fn denial_subject(key: &[u8]) -> Option<DenialSubject> {
+pub(crate) fn denial_subject(key: &[u8]) -> Option<DenialSubject> {
     match key {
         [IDENTITY, actor @ ..] => {
             std::str::from_utf8(actor).ok()?.parse().ok().map(DenialSubject::Identity)
@@ -131,43 +132,43 @@ pub(in crate::state) fn denial_subject(key: &[u8]) -> Option<DenialSubject> {
     }
 }
 
-pub(in crate::state) fn approval(id: ApprovalId) -> Bytes {
+pub fn approval(id: ApprovalId) -> Bytes {
     Bytes::copy_from_slice(&id.get().to_be_bytes())
 }
 
-pub(in crate::state) fn pending_change(id: u64) -> Bytes {
+pub(crate) fn pending_change(id: u64) -> Bytes {
     [CHANGE_PREFIX, id.to_be_bytes().as_slice()].concat().into()
 }
 
-pub(in crate::state) fn day(day: u32) -> Bytes {
+pub fn day(day: u32) -> Bytes {
     Bytes::copy_from_slice(&day.to_be_bytes())
 }
 
 /// Case doesn't count, as for Windows; of other letters than ASCII's it does, since programs don't agree about these.
-pub(in crate::state) fn exemption(user: &User) -> Bytes {
+pub fn exemption(user: &User) -> Bytes {
     let key = [user.domain().as_bytes(), &[0], user.name().as_bytes()].concat();
     key.to_ascii_lowercase().into()
 }
 
 /// First byte of the keys of exemptions that count on one device. No UTF-8 text contains it.
-pub(in crate::state) const DEVICE_EXEMPTION_PREFIX: &[u8] = &[0xff];
+pub(crate) const DEVICE_EXEMPTION_PREFIX: &[u8] = &[0xff];
 
 /// Returns the common prefix of the keys of the exemptions that count on this device only.
-pub(in crate::state) fn exemptions_of_device(device: DeviceId) -> Vec<u8> {
+pub(crate) fn exemptions_of_device(device: DeviceId) -> Vec<u8> {
     [DEVICE_EXEMPTION_PREFIX, device.as_bytes()].concat()
 }
 
 /// Returns the key of a user's exemption on one device, or on all devices.
-pub(in crate::state) fn scoped_exemption(scope: Option<DeviceId>, user: &User) -> Bytes {
+pub(crate) fn scoped_exemption(scope: Option<DeviceId>, user: &User) -> Bytes {
     let prefix = scope.map(exemptions_of_device).unwrap_or_default();
     [&prefix[..], &exemption(user)].concat().into()
 }
 
 /// The same of whoever asks for a key of their own device. No actor is printed so.
-pub(in crate::state) fn own_quota(actor: &Actor) -> Bytes {
+pub(crate) fn own_quota(actor: &Actor) -> Bytes {
     Bytes::from(format!("own/{actor}").into_bytes())
 }
 
-pub(in crate::state) fn quota(actor: &Actor) -> Bytes {
+pub fn quota(actor: &Actor) -> Bytes {
     Bytes::from(actor.to_string().into_bytes())
 }

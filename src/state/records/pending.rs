@@ -1,7 +1,8 @@
 //! Pending changes, as the tables hold them.
 
-use crate::domain::{Text, Timestamp, limits};
-use crate::state::Command;
+use holdfast_core::domain::{Text, Timestamp, limits};
+
+use crate::Command;
 
 /// A command that waits for a second administrator or for its delay.
 #[derive(Debug, Clone, PartialEq, Eq)]

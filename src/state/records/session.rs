@@ -2,7 +2,7 @@
 
 use std::collections::BTreeSet;
 
-use crate::domain::{Actor, Role, Timestamp, User, limits};
+use holdfast_core::domain::{Actor, Role, Timestamp, User, limits};
 
 /// Somebody who is logged in at the portal.
 #[derive(Debug, Clone, PartialEq, Eq)]

@@ -1,8 +1,9 @@
 //! Bootstrap, grants, notes and refusals.
 
+use holdfast_core::domain::*;
+
 use super::fixtures::*;
-use crate::domain::*;
-use crate::state::*;
+use crate::*;
 
 #[test]
 fn the_bootstrap_makes_keyring_and_first_administrator_once() {

@@ -1,8 +1,9 @@
 //! The admission of a new server: recorded, refused while sealed, and its certificate denied.
 
+use holdfast_core::domain::{AuditAction, AuditOutcome, DenialSubject, NodeId};
+
 use super::fixtures::*;
-use crate::domain::{AuditAction, AuditOutcome, DenialSubject, NodeId};
-use crate::state::{Accepted, CommandBody, Rejection, query};
+use crate::{Accepted, CommandBody, Rejection, query};
 
 fn admit(id: u64) -> CommandBody {
     CommandBody::AdmitNode {

@@ -1,8 +1,9 @@
 //! Scheduled backups: who may make one, and how old the newest is.
 
+use holdfast_core::domain::limits;
+
 use super::fixtures::*;
-use crate::domain::limits;
-use crate::state::*;
+use crate::*;
 
 const SECOND: StateVersion = StateVersion::FIRST.next();
 

@@ -1,8 +1,9 @@
 //! The audit chain as outsiders check it.
 
+use holdfast_core::domain::*;
+
 use super::fixtures::*;
-use crate::domain::*;
-use crate::state::*;
+use crate::*;
 
 fn chain() -> (Vec<AuditRecord>, AuditPosition) {
     let mut rig = Rig::ready();

@@ -1,8 +1,9 @@
 //! The compliance policy, exemptions from it, and what both make of devices.
 
+use holdfast_core::domain::*;
+
 use super::fixtures::*;
-use crate::domain::*;
-use crate::state::*;
+use crate::*;
 
 const POLICY: &str = "[all]\nencrypt_fixed_data = \"required\"\n";
 

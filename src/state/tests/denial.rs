@@ -1,9 +1,10 @@
 //! The deny-list.
 
+use holdfast_core::domain::limits::DENIALS;
+use holdfast_core::domain::*;
+
 use super::fixtures::*;
-use crate::domain::limits::DENIALS;
-use crate::domain::*;
-use crate::state::*;
+use crate::*;
 
 const CHANGED: Outcome = Ok(Accepted::Done { changed: true });
 const UNCHANGED: Outcome = Ok(Accepted::Done { changed: false });

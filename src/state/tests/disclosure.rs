@@ -1,9 +1,10 @@
 //! Disclosure: who may, for whom, how often, what it marks, and retries.
 
+use holdfast_core::domain::limits::{DISCLOSURE_REPEAT_MS, QUOTA_DISCLOSURES};
+use holdfast_core::domain::*;
+
 use super::fixtures::*;
-use crate::domain::limits::{DISCLOSURE_REPEAT_MS, QUOTA_DISCLOSURES};
-use crate::domain::*;
-use crate::state::*;
+use crate::*;
 
 fn with_key() -> Rig {
     let mut rig = Rig::ready();

@@ -1,8 +1,9 @@
 //! Enrolment: tokens, the CA of devices, and who gets which certificate.
 
+use holdfast_core::domain::*;
+
 use super::fixtures::*;
-use crate::domain::*;
-use crate::state::*;
+use crate::*;
 
 const CHANGED: Outcome = Ok(Accepted::Done { changed: true });
 const UNCHANGED: Outcome = Ok(Accepted::Done { changed: false });

@@ -1,8 +1,9 @@
 //! Escrow: ownership, compare-and-set, receipts that stay the same, and how little is written.
 
+use holdfast_core::domain::*;
+
 use super::fixtures::*;
-use crate::domain::*;
-use crate::state::*;
+use crate::*;
 
 #[test]
 fn an_escrow_writes_one_record_of_each_table_and_no_second_key() {

@@ -3,10 +3,10 @@
 use std::sync::Arc;
 
 use bytes::Bytes;
+use holdfast_core::domain::*;
 
 use super::fixtures::*;
-use crate::domain::*;
-use crate::state::*;
+use crate::*;
 
 #[test]
 fn an_unreadable_command_is_refused_and_recorded_and_the_next_one_works() {

@@ -1,8 +1,9 @@
 //! Searches: what matches, in which order, and where a reply ends.
 
+use holdfast_core::domain::*;
+
 use super::fixtures::*;
-use crate::domain::*;
-use crate::state::*;
+use crate::*;
 
 fn found(keys: &[KeySummary]) -> Vec<(ProtectorId, u32)> {
     keys.iter().map(|key| (key.protector, key.version.get())).collect()

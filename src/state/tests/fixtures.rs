@@ -9,9 +9,9 @@ mod rig;
 use std::sync::Arc;
 
 use bytes::Bytes;
+use holdfast_core::domain::*;
 
-use crate::domain::*;
-use crate::state::*;
+use crate::*;
 
 pub(super) use controls::*;
 pub(super) use enrolment::*;

@@ -1,8 +1,9 @@
 //! How far the audit chain was forwarded, and where calls came from.
 
+use holdfast_core::domain::Role;
+
 use super::fixtures::*;
-use crate::domain::Role;
-use crate::state::{Accepted, Command, CommandBody, Entry, Forwarded, codec, query};
+use crate::{Accepted, Command, CommandBody, Entry, Forwarded, codec, query};
 
 #[test]
 fn what_was_forwarded_never_goes_back_nor_beyond_the_chain_and_leaves_no_record() {

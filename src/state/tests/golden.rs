@@ -4,10 +4,10 @@
 use std::fmt::Write as _;
 
 use bytes::Bytes;
+use holdfast_core::domain::*;
 
 use super::fixtures::*;
-use crate::domain::*;
-use crate::state::*;
+use crate::*;
 
 const GOLDEN: &str = include_str!("../../../tests/state/golden/store-v1.txt");
 /// What came to version 1 with the deny-list: fields and records that a history without denials does not have.

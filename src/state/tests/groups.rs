@@ -1,8 +1,9 @@
 //! Groups of devices: who puts devices into them, how they come in by enrolling, and how many there may be.
 
+use holdfast_core::domain::*;
+
 use super::fixtures::*;
-use crate::domain::*;
-use crate::state::*;
+use crate::*;
 
 const CHANGED: Outcome = Ok(Accepted::Done { changed: true });
 const UNCHANGED: Outcome = Ok(Accepted::Done { changed: false });

@@ -1,15 +1,14 @@
 //! No bytes of a command or of an answer, which come from other nodes and from the log, make a decoder panic.
 
 use bytes::Bytes;
-
-use crate::fuzzing::{Seed, join};
-use crate::state::fuzzing::{COMMAND, MEMBERSHIP};
+use holdfast_core::domain::*;
+use holdfast_core::fuzzing::{Seed, join};
+use holdfast_core::testing::survives;
 
 use super::fixtures::*;
 use super::oidc::person;
-use crate::domain::*;
-use crate::state::*;
-use crate::testing::survives;
+use crate::fuzzing::{COMMAND, MEMBERSHIP};
+use crate::*;
 
 fn commands() -> Vec<Command> {
     let mut escrow = escrow_of(1, 1, 1, 0, 1);
@@ -165,24 +164,8 @@ fn right(body: &CommandBody) -> Actor {
     }
 }
 
-/// A command and its answer, as they go from node to node.
-pub(in crate::state) fn command_and_answer() -> (Bytes, Bytes) {
-    let command = Command {
-        address: None,
-        actor: operator(ROOT),
-        certificate: certificate(7),
-        roles: Default::default(),
-        request_id: request(7),
-        time: at(5),
-        body: bootstrap(),
-    };
-    let bytes = codec::encode_command(&command);
-    let applied = Rig::empty().entry(Entry::Command(bytes.clone()));
-    (bytes, codec::encode_applied(&applied))
-}
-
 /// Logs and the states that come of them, for the corpora of `fuzz/`.
-pub(in crate::state) fn fuzzing_seeds() -> Vec<Seed> {
+pub(crate) fn fuzzing_seeds() -> Vec<Seed> {
     let mut log: Vec<Vec<u8>> = vec![vec![], vec![MEMBERSHIP, 1, 2, 3]];
     let mut rig = Rig::empty();
     let setting_up = [bootstrap(), grant(HUGO, Role::HelpDesk), grant(ODO, Role::Auditor)];

@@ -1,10 +1,11 @@
 //! Machines that go by one device id, and those that only seem to.
 
+use holdfast_core::domain::limits::{DEVICE_GROUPS, REPLACED_ENROLMENTS};
+use holdfast_core::domain::*;
+
 use super::enrolment::{given, got};
 use super::fixtures::*;
-use crate::domain::limits::{DEVICE_GROUPS, REPLACED_ENROLMENTS};
-use crate::domain::*;
-use crate::state::*;
+use crate::*;
 
 /// A cluster with a token for many devices, and the number of the last request.
 struct Fleet(Rig, u64);

@@ -1,8 +1,9 @@
 //! Import: an operator escrows for devices what they had before, and nothing that could take the place of their own.
 
+use holdfast_core::domain::*;
+
 use super::fixtures::*;
-use crate::domain::*;
-use crate::state::*;
+use crate::*;
 
 fn import(rig: &mut Rig, escrow: Escrow) -> ReceiptBody {
     match rig.accept(operator(MIA), CommandBody::Escrow(escrow)) {

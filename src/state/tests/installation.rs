@@ -1,12 +1,13 @@
 //! A key belongs to the installation that escrowed it, whatever other installations claim.
 
+use holdfast_core::domain::*;
+
 use super::enrolment::{given, got};
 use super::fixtures::*;
 use super::import::imported;
 use super::oidc::{person, sent};
 use super::own::own;
-use crate::domain::*;
-use crate::state::*;
+use crate::*;
 
 /// Tokens for the victim's site, the attacker's site, and a group under dual control.
 const BERLIN: u8 = 1;

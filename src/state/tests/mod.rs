@@ -47,4 +47,4 @@ mod steps;
 mod version;
 mod withdrawal;
 
-pub(super) use hostile::{command_and_answer, fuzzing_seeds};
+pub(super) use hostile::fuzzing_seeds;

@@ -3,8 +3,9 @@
 
 use std::collections::{BTreeMap, BTreeSet, VecDeque};
 
-use crate::domain::*;
-use crate::state::*;
+use holdfast_core::domain::*;
+
+use crate::*;
 
 mod denials;
 mod enrolment;

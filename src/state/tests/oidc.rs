@@ -2,9 +2,10 @@
 
 use std::collections::BTreeSet;
 
+use holdfast_core::domain::*;
+
 use super::fixtures::*;
-use crate::domain::*;
-use crate::state::*;
+use crate::*;
 
 pub(super) fn person(subject: &str) -> Actor {
     let issuer = "https://idp.example/realm".parse().unwrap();

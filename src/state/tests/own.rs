@@ -1,9 +1,10 @@
 //! People who get a key of their own device without the help desk.
 
+use holdfast_core::domain::{EncryptionState, Reason, limits};
+
 use super::fixtures::*;
 use super::oidc::{person, sent};
-use crate::domain::{EncryptionState, Reason, limits};
-use crate::state::{Accepted, CommandBody, DiscloseOwn, Outcome, Rejection};
+use crate::{Accepted, CommandBody, DiscloseOwn, Outcome, Rejection};
 
 pub(super) fn own(p: u8, account: &str, without: &[&str]) -> CommandBody {
     CommandBody::DiscloseOwn(DiscloseOwn {

@@ -1,8 +1,9 @@
 //! One node gives the root key to another one: what is recorded before, and when it may not.
 
+use holdfast_core::domain::*;
+
 use super::fixtures::*;
-use crate::domain::*;
-use crate::state::*;
+use crate::*;
 
 const PERMITTED: Accepted = Accepted::Done { changed: false };
 

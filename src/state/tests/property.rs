@@ -5,14 +5,14 @@ use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
 
 use bytes::Bytes;
+use holdfast_core::domain::*;
 use proptest::prelude::*;
 
 use super::fixtures::*;
 use super::model::Model;
 use super::oidc::person;
 use super::steps::{OPERATORS, PEOPLE, Shown, Step, What, Who, body_of, right_actor, step, tick};
-use crate::domain::*;
-use crate::state::*;
+use crate::*;
 
 /// Few enough that requests are forgotten all the time.
 const MEMORY: u64 = 6;

@@ -1,8 +1,9 @@
 //! Grants that are limited to groups of devices: what they reach, and how little those who have them learn of the rest.
 
+use holdfast_core::domain::*;
+
 use super::fixtures::*;
-use crate::domain::*;
-use crate::state::*;
+use crate::*;
 
 /// Helps in Berlin, and must name the user.
 const BEA: &str = "bea";

@@ -1,8 +1,9 @@
 //! Another root key: the whole keyring is wrapped by it, or nothing is.
 
+use holdfast_core::domain::*;
+
 use super::fixtures::*;
-use crate::domain::*;
-use crate::state::*;
+use crate::*;
 
 fn keyring(rig: &Rig) -> Keyring {
     query::keyring(rig.store()).unwrap().unwrap()

@@ -1,8 +1,9 @@
 //! Compliance reports.
 
+use holdfast_core::domain::*;
+
 use super::fixtures::*;
-use crate::domain::*;
-use crate::state::*;
+use crate::*;
 
 fn report(d: u8, volumes: Vec<VolumeCompliance>) -> CommandBody {
     CommandBody::ReportCompliance(report_of(d, volumes))

@@ -2,10 +2,11 @@
 
 use std::sync::Arc;
 
+use holdfast_core::domain::limits::REMEMBERED_REQUESTS;
+use holdfast_core::domain::{AuditOutcome, Role};
+
 use super::fixtures::*;
-use crate::domain::limits::REMEMBERED_REQUESTS;
-use crate::domain::{AuditOutcome, Role};
-use crate::state::*;
+use crate::*;
 
 #[test]
 fn the_oldest_request_is_forgotten_first_and_its_record_removed() {

@@ -1,8 +1,9 @@
 //! New epochs, and keys that are sealed anew: nothing that was written meanwhile is taken back.
 
+use holdfast_core::domain::*;
+
 use super::fixtures::*;
-use crate::domain::*;
-use crate::state::*;
+use crate::*;
 
 fn count(accepted: Accepted) -> u32 {
     match accepted {

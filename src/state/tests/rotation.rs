@@ -1,8 +1,9 @@
 //! Orders for new recovery keys.
 
+use holdfast_core::domain::*;
+
 use super::fixtures::*;
-use crate::domain::*;
-use crate::state::*;
+use crate::*;
 
 fn order(d: u8, volume: Option<VolumeId>) -> CommandBody {
     CommandBody::OrderRotation { device: device(d), volume }

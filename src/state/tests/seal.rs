@@ -1,8 +1,9 @@
 //! The seal in the log: what comes after it opens nothing, and only who may ends it.
 
+use holdfast_core::domain::*;
+
 use super::fixtures::*;
-use crate::domain::*;
-use crate::state::*;
+use crate::*;
 
 fn changed(accepted: Accepted) -> bool {
     match accepted {

@@ -1,9 +1,10 @@
 //! Who is logged in at the portal.
 
+use holdfast_core::domain::{Actor, AuditAction, DenialSubject, Role, limits};
+
 use super::fixtures::*;
 use super::oidc::{person, sent};
-use crate::domain::{Actor, AuditAction, DenialSubject, Role, limits};
-use crate::state::{Accepted, CommandBody, KeepSession, Rejection, Session, Table, query};
+use crate::{Accepted, CommandBody, KeepSession, Rejection, Session, Table, query};
 
 const DESK: &[Role] = &[Role::HelpDesk];
 

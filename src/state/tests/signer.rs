@@ -1,8 +1,9 @@
 //! Another certificate of the escrow signer: its key, and what it has signed, stay.
 
+use holdfast_core::domain::*;
+
 use super::fixtures::*;
-use crate::domain::*;
-use crate::state::*;
+use crate::*;
 
 fn signer(rig: &Rig) -> Signer {
     query::keyring(rig.store()).unwrap().unwrap().signer

@@ -1,12 +1,12 @@
 //! The random command sequences that the property tests run.
 
+use holdfast_core::domain::*;
 use proptest::prelude::*;
 
 use super::fixtures::*;
 use super::model::Model;
 use super::oidc::person;
-use crate::domain::*;
-use crate::state::*;
+use crate::*;
 
 /// What happens next. Numbers are chosen from small pools, so that things meet.
 #[derive(Debug, Clone)]

@@ -1,8 +1,9 @@
 //! The state's version: how it rises, and what is not written before.
 
+use holdfast_core::domain::AuditAction;
+
 use super::fixtures::*;
-use crate::domain::AuditAction;
-use crate::state::*;
+use crate::*;
 
 const SECOND: StateVersion = StateVersion::FIRST.next();
 

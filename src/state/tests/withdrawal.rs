@@ -1,9 +1,10 @@
 //! CAs of devices that are withdrawn.
 
+use holdfast_core::domain::*;
+
 use super::enrolment::given;
 use super::fixtures::*;
-use crate::domain::*;
-use crate::state::*;
+use crate::*;
 
 const BEGIN: u64 = 1_700_000_000_000;
 

@@ -2,7 +2,7 @@
 
 use std::process::Stdio;
 
-use holdfast::cli::local_cluster::wait_for;
+use holdfast_devtools::local_cluster::wait_for;
 use tokio::io::{AsyncBufReadExt as _, AsyncRead, AsyncWriteExt as _, BufReader, Lines};
 use tokio::process::{Child, ChildStderr, ChildStdout};
 
@@ -166,7 +166,7 @@ async fn an_unfinished_join_leaves_its_certificate_denied(hosts: &Hosts) {
         let pem = std::fs::read(hosts.path(2, "/etc/holdfast/node.pem")).unwrap();
         let der: rustls_pki_types::CertificateDer<'_> =
             rustls_pki_types::pem::PemObject::from_pem_slice(&pem).unwrap();
-        let fingerprint = holdfast::domain::Fingerprint::of(&der).to_string();
+        let fingerprint = holdfast_core::domain::Fingerprint::of(&der).to_string();
         for list in ["cert list -o json", "audit list --action node-admit -o json"] {
             let listed = hosts.admin(list).await;
             assert!(listed.contains(&fingerprint), "{listed}");

@@ -4,7 +4,7 @@ use std::pin::Pin;
 
 use bytes::Bytes;
 use futures::Stream;
-use holdfast::tls::{IncomingOptions, incoming, peer_port_config};
+use holdfast_core::tls::{IncomingOptions, incoming, peer_port_config};
 use holdfast_proto::peer::v1 as pb;
 use holdfast_proto::peer::v1::peer_service_server::{PeerService, PeerServiceServer};
 use tokio::sync::watch;

@@ -5,9 +5,9 @@ use std::os::unix::fs::PermissionsExt as _;
 use std::time::Duration;
 
 use futures::future::join_all;
-use holdfast::cli::local_cluster::{choose_one, wait_for};
-use holdfast::client::AuditFilter;
-use holdfast::domain::{ProtectorId, RecoveryKey};
+use holdfast_client::AuditFilter;
+use holdfast_core::domain::{ProtectorId, RecoveryKey};
+use holdfast_devtools::local_cluster::{choose_one, wait_for};
 use tokio::time::Instant;
 
 use super::proxies::{self, HAPROXY, NGINX, address_of};

@@ -1,7 +1,7 @@
 //! The text that the pages show of a LUKS2 recovery key opens a real volume.
 
-use holdfast::crypto::system_rng;
-use holdfast::domain::{ProtectorKind, RecoveryKey};
+use holdfast_core::crypto::system_rng;
+use holdfast_core::domain::{ProtectorKind, RecoveryKey};
 
 use super::*;
 

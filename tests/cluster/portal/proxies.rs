@@ -2,7 +2,7 @@
 
 use std::path::Path;
 
-use holdfast::cli::local_cluster::wait_for;
+use holdfast_devtools::local_cluster::wait_for;
 use rustix::process::{Pid, Signal, kill_process_group};
 use tokio::net::TcpStream;
 use tokio::process::{Child, Command};

@@ -2,11 +2,11 @@
 
 use std::time::Duration;
 
+use holdfast_core::crypto::Secret;
 use zeroize::Zeroizing;
 
 use super::{EXTERNAL_KEY, FakeProtector, FakeWindows, NUMERICAL_PASSWORD, TPM};
-use crate::agent::bitlocker::{Code, Conversion, EncryptableVolumes, Fault, Instance};
-use crate::crypto::Secret;
+use crate::bitlocker::{Code, Conversion, EncryptableVolumes, Fault, Instance};
 
 /// 48 digits, which blanks or hyphens may divide: eight numbers below 720896 that 11 divides.
 fn is_numerical_password(text: &str) -> bool {

@@ -1,8 +1,8 @@
 //! The keeper with BitLocker's volumes: a stand-in for Windows, and nobody who gives a secret.
 
 use super::*;
-use crate::agent::bitlocker::fake::{FakeProtector, FakeWindows, NUMERICAL_PASSWORD};
-use crate::agent::bitlocker::{BitLocker, BitLockerOptions, WindowsUnlocks};
+use crate::bitlocker::fake::{FakeProtector, FakeWindows, NUMERICAL_PASSWORD};
+use crate::bitlocker::{BitLocker, BitLockerOptions, WindowsUnlocks};
 
 const C: &str = "C:";
 

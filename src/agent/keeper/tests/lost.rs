@@ -95,7 +95,7 @@ async fn a_server_that_claims_to_have_the_last_version_stops_a_new_volume_until_
     let mut keeper = start(&fs, &world);
     let report = round(&mut keeper).await;
     assert!(report.sentence().contains("used up"), "{}", report.sentence());
-    keeper.put_report(crate::agent::testing::report("fd-0007")).unwrap();
+    keeper.put_report(crate::testing::report("fd-0007")).unwrap();
     let report = round(&mut keeper).await;
     assert_protected(&world, &report);
     assert_eq!(report.version, 1);

@@ -6,18 +6,18 @@ use std::collections::BTreeMap;
 use std::path::{Path, PathBuf};
 use std::sync::Arc;
 
+use holdfast_client::Receipt;
+use holdfast_core::crypto::Secret;
+use holdfast_core::domain::{ProtectorId, VolumeKind};
 use parking_lot::Mutex;
 use sha2::{Digest as _, Sha256};
 use tokio::sync::Notify;
 
 use super::super::*;
-use crate::agent::volume::{
+use crate::volume::{
     EncryptionPlan, Fingerprint, NewKey, Progress, Protector, ProtectorType, Settled, Slots,
     Standing, UnlockOrigin, UnlockSecret, Volume, VolumeState,
 };
-use crate::client::Receipt;
-use crate::crypto::Secret;
-use crate::domain::{ProtectorId, VolumeKind};
 
 pub(super) const PATH: &str = "/dev/vdb";
 /// What opens the volume day to day.

@@ -89,7 +89,7 @@ fn what_is_needed_and_malformed_is_refused_and_what_is_unknown_is_not() {
 
 #[test]
 fn hostile_metadata_is_refused_or_read_and_nothing_worse() {
-    crate::testing::survives(vec![header().to_string().into_bytes()], |bytes| {
+    holdfast_core::testing::survives(vec![header().to_string().into_bytes()], |bytes| {
         Metadata::parse(bytes).is_ok_and(|metadata| {
             let (free, highest) = metadata.free_slots();
             let described = metadata.progress(u64::MAX).done >= u64::from(free);

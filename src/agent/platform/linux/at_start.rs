@@ -13,7 +13,7 @@ const TAGS: [(&str, &str); 4] = [
 /// The line of `/etc/fstab` by which a volume is mounted when the machine starts; `None` if there is none.
 ///
 /// Once the volume is encrypted that line finds nothing to mount, and unless it says `nofail` the machine stops in the emergency shell.
-pub(in crate::agent) fn mounted_at_start(volume: &Path) -> Option<String> {
+pub(crate) fn mounted_at_start(volume: &Path) -> Option<String> {
     let table = std::fs::read_to_string("/etc/fstab").ok()?;
     line_of(&table, Path::new("/dev/disk"), volume)
 }
@@ -23,7 +23,7 @@ const SECURE_BOOT: &str =
     "/sys/firmware/efi/efivars/SecureBoot-8be4df61-93ca-11d2-aa0d-00e098032b8c";
 
 /// Whether Secure Boot is on. Without it PCR 7 is the same whatever is started, and the TPM2 opens a volume to any system.
-pub(in crate::agent) fn has_secure_boot() -> bool {
+pub(crate) fn has_secure_boot() -> bool {
     std::fs::read(SECURE_BOOT).is_ok_and(|variable| is_on(&variable))
 }
 

@@ -12,16 +12,17 @@ use std::path::{Path, PathBuf};
 pub(super) use self::at_start::{has_secure_boot, mounted_at_start};
 pub(super) use self::notify::notify;
 pub(super) use self::socket::{Listener, Stream, connect, listen, may_command, remove};
+use holdfast_client::console::Done;
+
 use super::config::Config;
 use super::luks2::{Luks2, Luks2Options};
 use super::machine::Facts;
 use super::unlocks::{SystemUnlocks, UnlockOptions};
 use super::volume::Volume;
-use crate::console::Done;
-pub(super) use crate::console::Stop;
-use crate::domain::{ProtectorKind, VolumeId};
-use crate::fs::parent;
-use crate::telemetry::{self, TelemetryError};
+pub(super) use holdfast_client::console::Stop;
+use holdfast_core::domain::{ProtectorKind, VolumeId};
+use holdfast_core::fs::parent;
+use holdfast_core::telemetry::{self, TelemetryError};
 
 pub(super) const CONFIG: &str = "/etc/holdfast/agent.toml";
 pub(super) const STATE_DIR: &str = "/var/lib/holdfast-agent";

@@ -4,25 +4,24 @@ use std::io;
 use std::os::unix::fs::PermissionsExt as _;
 use std::path::Path;
 
+use holdfast_client::console::{CliError, Exit};
+use holdfast_core::fs::parent;
+use holdfast_core::fs::private::create_private_dir;
 use tokio::net::{UnixListener, UnixStream};
 
-use crate::console::{CliError, Exit};
-use crate::fs::parent;
-use crate::fs::private::create_private_dir;
-
-pub(in crate::agent) type Stream = UnixStream;
+pub(crate) type Stream = UnixStream;
 
 #[derive(Debug)]
-pub(in crate::agent) struct Listener(UnixListener);
+pub(crate) struct Listener(UnixListener);
 
 impl Listener {
-    pub(in crate::agent) async fn accept(&mut self) -> io::Result<Stream> {
+    pub(crate) async fn accept(&mut self) -> io::Result<Stream> {
         self.0.accept().await.map(|(stream, _)| stream)
     }
 }
 
 /// Makes the socket, in the place of one that nobody listens at any more.
-pub(in crate::agent) async fn listen(path: &Path) -> Result<Listener, CliError> {
+pub(crate) async fn listen(path: &Path) -> Result<Listener, CliError> {
     let failed = |error: io::Error| CliError::failed(format!("{}: {error}", path.display()));
     if UnixStream::connect(path).await.is_ok() {
         let what = format!("another agent answers at {}", path.display());
@@ -42,16 +41,16 @@ pub(in crate::agent) async fn listen(path: &Path) -> Result<Listener, CliError> 
     Ok(Listener(listener))
 }
 
-pub(in crate::agent) async fn connect(path: &Path) -> io::Result<Stream> {
+pub(crate) async fn connect(path: &Path) -> io::Result<Stream> {
     UnixStream::connect(path).await
 }
 
-pub(in crate::agent) fn may_command(stream: &Stream) -> bool {
+pub(crate) fn may_command(stream: &Stream) -> bool {
     let own = rustix::process::geteuid().as_raw();
     stream.peer_cred().is_ok_and(|peer| peer.uid() == 0 || peer.uid() == own)
 }
 
-pub(in crate::agent) fn remove(path: &Path) {
+pub fn remove(path: &Path) {
     if let Err(error) = std::fs::remove_file(path) {
         tracing::debug!(%error, "the socket can't be removed");
     }

@@ -2,17 +2,17 @@
 
 use std::path::Path;
 
+use holdfast_core::fs::private::create_private_dir;
+use holdfast_core::telemetry::{self, LogFormat, TelemetryError};
 use tracing_appender::rolling::{RollingFileAppender, Rotation};
 
 use super::service;
-use crate::agent::config::Config;
-use crate::fs::private::create_private_dir;
-use crate::telemetry::{self, LogFormat, TelemetryError};
+use crate::config::Config;
 
 /// Files that are kept, one for each day.
 const FILES: usize = 14;
 
-pub(in crate::agent) fn start_log(config: &Config, level: &str) -> Result<(), TelemetryError> {
+pub(crate) fn start_log(config: &Config, level: &str) -> Result<(), TelemetryError> {
     if service::is_running() {
         log_to_files(&config.state_dir, config.log.format, level)
     } else {

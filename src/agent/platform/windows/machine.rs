@@ -8,7 +8,7 @@ use std::time::Duration;
 use serde::{Deserialize, Serialize};
 use wmi::{WMIConnection, WMIError};
 
-use crate::agent::machine::Facts;
+use crate::machine::Facts;
 
 /// How long WMI may take. Soon after the start of Windows it is slow, and asked again a minute later; meanwhile the agent can't be stopped.
 pub(super) const DEADLINE: Duration = Duration::from_secs(15);
@@ -80,7 +80,7 @@ const MACHINE_GUID: ValueName =
 
 /// Asked once: nothing of it changes while Windows runs. Without an answer it is not guessed who this is, since the firmware's UUID may be what the
 /// device has enrolled as.
-pub(in crate::agent) fn machine() -> io::Result<Facts> {
+pub(crate) fn machine() -> io::Result<Facts> {
     static KNOWN: OnceLock<Facts> = OnceLock::new();
     if let Some(known) = KNOWN.get() {
         return Ok(known.clone());

@@ -13,7 +13,7 @@ const POLICY: &str = r"SOFTWARE\Policies\Microsoft\FVE\MDOPBitLockerManagement";
 const NOTHING: [u32; 2] = [2, 259];
 
 /// What an administrator should know of the policy, if it is there.
-pub(in crate::agent) async fn notice() -> io::Result<Option<String>> {
+pub(crate) async fn notice() -> io::Result<Option<String>> {
     let asked = tokio::time::timeout(DEADLINE, tokio::task::spawn_blocking(is_set)).await??;
     Ok(asked.map_err(io::Error::other)?.then(|| {
         format!(

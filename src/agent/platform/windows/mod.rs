@@ -6,7 +6,7 @@ mod log;
 mod machine;
 mod mbam;
 mod pipe;
-pub(in crate::agent) mod service;
+pub(crate) mod service;
 
 use std::io;
 use std::path::{Path, PathBuf};
@@ -19,10 +19,11 @@ pub(super) use self::mbam::notice;
 pub(super) use self::pipe::{Listener, Stream, connect, listen, may_command, remove};
 pub(super) use self::service::host;
 pub(super) use super::bitlocker::names::path_of;
+use holdfast_client::console::CliError;
+use holdfast_core::domain::{ProtectorKind, VolumeId};
+
 use super::bitlocker::{BitLocker, BitLockerOptions, WindowsUnlocks, Wmi, names};
 use super::config::Config;
-use crate::console::CliError;
-use crate::domain::{ProtectorKind, VolumeId};
 
 pub(super) const CONFIG: &str = r"C:\ProgramData\holdfast-agent\agent.toml";
 pub(super) const STATE_DIR: &str = r"C:\ProgramData\holdfast-agent";

@@ -7,6 +7,7 @@ use std::io;
 use std::path::{Path, PathBuf};
 use std::time::Duration;
 
+use holdfast_client::console::{CliError, Exit};
 use tokio::net::windows::named_pipe::{
     ClientOptions, NamedPipeClient, NamedPipeServer, ServerOptions,
 };
@@ -14,8 +15,6 @@ use tokio::time::{Instant, sleep};
 use windows_permissions::constants::{SeObjectType, SecurityInformation};
 use windows_permissions::wrappers::SetSecurityInfo;
 use windows_permissions::{LocalBox, SecurityDescriptor};
-
-use crate::console::{CliError, Exit};
 
 /// Full control for the system and administrators.
 const ACCESS: &str = "D:P(A;;FA;;;SY)(A;;FA;;;BA)";
@@ -27,16 +26,16 @@ const GONE: i32 = 232;
 const TURN: Duration = Duration::from_secs(5);
 const TRY: Duration = Duration::from_millis(50);
 
-pub(in crate::agent) type Stream = NamedPipeServer;
+pub(crate) type Stream = NamedPipeServer;
 
-pub(in crate::agent) struct Listener {
+pub(crate) struct Listener {
     name: PathBuf,
     /// What the next caller will be connected to.
     next: NamedPipeServer,
 }
 
 impl Listener {
-    pub(in crate::agent) async fn accept(&mut self) -> io::Result<Stream> {
+    pub(crate) async fn accept(&mut self) -> io::Result<Stream> {
         loop {
             match self.next.connect().await {
                 // He stays in the place of the next one until he is put out.
@@ -50,7 +49,7 @@ impl Listener {
 }
 
 /// Makes the pipe; there may be none of its name.
-pub(in crate::agent) async fn listen(name: &Path) -> Result<Listener, CliError> {
+pub(crate) async fn listen(name: &Path) -> Result<Listener, CliError> {
     let path = name.display();
     match connect(name).await {
         Err(error) if error.kind() == io::ErrorKind::NotFound => {}
@@ -79,7 +78,7 @@ fn instance(name: &Path, is_first: bool) -> io::Result<NamedPipeServer> {
     Ok(pipe)
 }
 
-pub(in crate::agent) async fn connect(name: &Path) -> io::Result<NamedPipeClient> {
+pub(crate) async fn connect(name: &Path) -> io::Result<NamedPipeClient> {
     let deadline = Instant::now() + TURN;
     loop {
         match ClientOptions::new().open(name) {
@@ -92,9 +91,9 @@ pub(in crate::agent) async fn connect(name: &Path) -> io::Result<NamedPipeClient
 }
 
 /// Its access list has decided that already.
-pub(in crate::agent) const fn may_command(_: &Stream) -> bool {
+pub(crate) const fn may_command(_: &Stream) -> bool {
     true
 }
 
 /// It went with the process that made it.
-pub(in crate::agent) const fn remove(_: &Path) {}
+pub const fn remove(_: &Path) {}

@@ -4,6 +4,9 @@ use std::ffi::OsString;
 use std::sync::{Arc, LazyLock, OnceLock};
 use std::time::Duration;
 
+use holdfast_client::console::{CliError, Done, Exit};
+use holdfast_client::with_causes;
+use holdfast_core::telemetry::LogFormat;
 use parking_lot::Mutex;
 use tokio::sync::watch;
 use windows_service::service::{
@@ -19,9 +22,6 @@ use windows_service::{Error, define_windows_service, service_dispatcher};
 
 use super::STATE_DIR;
 use super::log::log_to_files;
-use crate::client::with_causes;
-use crate::console::{CliError, Done, Exit};
-use crate::telemetry::LogFormat;
 
 /// What the service control manager calls it.
 const NAME: &str = "holdfast-agent";
@@ -63,7 +63,7 @@ pub(super) async fn told_to_stop() {
 }
 
 /// Runs the agent as the service control manager wants it, or at once if a person has started this program and not the manager.
-pub(in crate::agent) fn host(work: impl FnOnce() -> Done + Send + 'static) -> Done {
+pub(crate) fn host(work: impl FnOnce() -> Done + Send + 'static) -> Done {
     *AGENT.lock() = Some(Box::new(work));
     match service_dispatcher::start(NAME, service_main) {
         Ok(()) => Ok(Exit::Ok),
@@ -142,7 +142,7 @@ fn report(
 ///
 /// # Errors
 /// If the caller is no administrator, or there is such a service.
-pub(in crate::agent) fn install(arguments: Vec<OsString>) -> Result<(), CliError> {
+pub(crate) fn install(arguments: Vec<OsString>) -> Result<(), CliError> {
     let service = create(arguments).map_err(|error| failed("installed", &error))?;
     set_up(&service).map_err(|error| {
         let mut why = failed("installed", &error);
@@ -196,7 +196,7 @@ fn set_up(service: &Service) -> windows_service::Result<()> {
 ///
 /// # Errors
 /// If the caller is no administrator, or there is no such service.
-pub(in crate::agent) fn uninstall() -> Result<(), CliError> {
+pub(crate) fn uninstall() -> Result<(), CliError> {
     let uninstall = || {
         let manager = ServiceManager::local_computer(None::<&str>, ServiceManagerAccess::CONNECT)?;
         let access = ServiceAccess::STOP | ServiceAccess::DELETE;

@@ -1,9 +1,9 @@
 //! What browsers ask for around a login, and what they get.
 
+use holdfast_auth::oidc::{LoginClient, LoginSecret, Metadata};
 use tokio::io::{AsyncReadExt as _, AsyncWriteExt as _};
 
 use super::*;
-use crate::oidc::{LoginClient, LoginSecret, Metadata};
 
 /// Asks the port, and gets the whole answer.
 async fn ask(port: u16, request: &str) -> String {

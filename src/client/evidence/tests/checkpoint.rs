@@ -1,13 +1,13 @@
 //! Checkpoints: who may sign them, and what a file of them must be.
 
+use holdfast_core::crypto::testing::{CLUSTER, Order, TestCa, days_from_now, now};
+use holdfast_core::crypto::{CheckpointFacts, NodeSigner};
+use holdfast_core::domain::{AuditPosition, ClusterId, NodeId};
 use serde_json::json;
 
 use super::super::*;
 use super::export::{chain, with_field};
-use crate::client::with_causes;
-use crate::crypto::testing::{CLUSTER, Order, TestCa, days_from_now, now};
-use crate::crypto::{CheckpointFacts, NodeSigner};
-use crate::domain::{AuditPosition, ClusterId, NodeId};
+use crate::with_causes;
 
 pub(super) fn checkpoint(ca: &TestCa, head: AuditPosition) -> Checkpoint {
     let made = ca.make(&Order::node(2));

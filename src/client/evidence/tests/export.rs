@@ -3,18 +3,18 @@
 use std::io::BufReader;
 
 use bytes::Bytes;
+use holdfast_core::crypto::testing::{CLUSTER, DEVICE, Order, TestCa, now};
+use holdfast_core::domain::{
+    AuditAction, AuditOutcome, AuditRecord, ClusterId, KeyVersion, ProtectorId, Reason, RequestId,
+    Text, User, VolumeId,
+};
 use holdfast_proto::v1;
 use serde_json::{Value, json};
 
 use super::super::*;
 use super::checkpoint::checkpoint;
 use super::receipt::{facts, signed};
-use crate::client::with_causes;
-use crate::crypto::testing::{CLUSTER, DEVICE, Order, TestCa, now};
-use crate::domain::{
-    AuditAction, AuditOutcome, AuditRecord, ClusterId, KeyVersion, ProtectorId, Reason, RequestId,
-    Text, User, VolumeId,
-};
+use crate::with_causes;
 
 /// A chain of disclosures; `ticket` makes it another one.
 pub(super) fn chain(records: u64, ticket: &str) -> Vec<AuditRecord> {

@@ -1,5 +1,12 @@
 //! Files that nobody of us made.
 
+use holdfast_core::crypto::testing::{CLUSTER, Order, TestCa, now, rng};
+use holdfast_core::crypto::{
+    CheckpointFacts, KeyringParts, RootKey, Secret, SigningMaterial, checkpoint_statement,
+    escrow_key_statement, escrow_signer_uri, receipt_batch_statement, receipt_statement,
+};
+use holdfast_core::domain::{Actor, NodeId};
+use holdfast_core::fuzzing::{NOW, issue, node_ca, sign, signer};
 use holdfast_proto::v1;
 use prost::Message as _;
 use sha2::{Digest as _, Sha256};
@@ -9,37 +16,30 @@ use super::super::*;
 use super::checkpoint::checkpoint;
 use super::export::{chain, export, message};
 use super::receipt::{answer, facts, signed};
-use crate::client::Receipt;
-use crate::crypto::testing::{CLUSTER, Order, TestCa, now, rng};
-use crate::crypto::{
-    CheckpointFacts, KeyringParts, RootKey, Secret, SigningMaterial, checkpoint_statement,
-    escrow_key_statement, escrow_signer_uri, receipt_batch_statement, receipt_statement,
-};
-use crate::domain::{Actor, NodeId};
-use crate::fuzzing::{NOW, issue, node_ca, sign, signer};
+use crate::Receipt;
 
 #[test]
 fn no_bytes_in_a_file_make_a_verifier_panic() {
     let ca = TestCa::new("node");
     let receipt = signed(&ca.make(&Order::node(1)), facts(now())).to_file().unwrap();
-    crate::testing::survives(vec![receipt.into_bytes()], |bytes| {
+    holdfast_core::testing::survives(vec![receipt.into_bytes()], |bytes| {
         SavedReceipt::read(bytes)
             .and_then(|saved| saved.verify(ca.authority(), &ReceiptWanted::default(), now()))
             .is_ok()
     });
     let chain = chain(2, "INC-7");
     let line = checkpoint(&ca, chain[1].head()).to_line().unwrap();
-    crate::testing::survives(vec![line.into_bytes()], |bytes| {
+    holdfast_core::testing::survives(vec![line.into_bytes()], |bytes| {
         Checkpoint::read_all(bytes, &ca.authority(), now()).is_ok()
     });
-    crate::testing::survives(vec![export(&chain).into_bytes()], |bytes| {
+    holdfast_core::testing::survives(vec![export(&chain).into_bytes()], |bytes| {
         drop(resumable(bytes));
         verify_export(bytes, &[]).is_ok()
     });
 }
 
 /// Files and answers that hold, for the corpora of `fuzz/`.
-pub(crate) fn seeds() -> Vec<crate::fuzzing::Seed> {
+pub(crate) fn seeds() -> Vec<holdfast_core::fuzzing::Seed> {
     let (signer, chain) = (signer(), chain(2, "INC-7"));
     let facts = facts(NOW);
     let node = NodeId::new(1);

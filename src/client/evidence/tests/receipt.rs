@@ -1,20 +1,22 @@
 //! Receipts in files: what still holds after years, and what never does.
 
+use holdfast_core::crypto::testing::{
+    CLUSTER, DEVICE, Made, Order, TestCa, days_from_now, now, operator,
+};
+use holdfast_core::crypto::{NodeSigner, ReceiptFacts, StatementVerifier};
+use holdfast_core::domain::{ClusterId, DeviceId, KeyVersion, NodeId, ProtectorId, VolumeId};
+use holdfast_proto::v1;
 use prost::Message as _;
 use serde_json::{Value, json};
 
 use super::super::*;
-use crate::client::receipt::Expected;
-use crate::client::{Receipt, with_causes};
-use crate::crypto::testing::{CLUSTER, DEVICE, Made, Order, TestCa, days_from_now, now, operator};
-use crate::crypto::{NodeSigner, ReceiptFacts, StatementVerifier};
-use crate::domain::{ClusterId, DeviceId, KeyVersion, NodeId, ProtectorId, VolumeId};
-use holdfast_proto::v1;
+use crate::receipt::Expected;
+use crate::{Receipt, with_causes};
 
 const DAY: u64 = 86_400_000;
 
 pub(super) fn facts(escrowed_at: Timestamp) -> ReceiptFacts {
-    ReceiptFacts { escrowed_at, ..crate::crypto::testing::receipt_facts() }
+    ReceiptFacts { escrowed_at, ..holdfast_core::crypto::testing::receipt_facts() }
 }
 
 pub(super) fn signed(made: &Made, facts: ReceiptFacts) -> Receipt {
@@ -181,7 +183,8 @@ fn a_receipt_signed_by_anybody_but_a_node_of_the_pinned_ca_is_refused_by_name() 
     let ca = TestCa::new("node");
     let try_signer = |made: &Made| {
         let mut receipt = signed(&ca.make(&Order::node(1)), facts(now()));
-        let statement = crate::crypto::receipt_statement(CLUSTER, &receipt.facts, NodeId::new(1));
+        let statement =
+            holdfast_core::crypto::receipt_statement(CLUSTER, &receipt.facts, NodeId::new(1));
         receipt.message.signature = made.sign(&statement);
         receipt.message.signer_chain = made.chain();
         verify(&receipt.to_file().unwrap(), &ca, now()).map_err(|error| {
@@ -277,12 +280,12 @@ fn a_receipt_is_held_against_the_very_request_that_an_agent_kept() {
         }),
         ..v1::EscrowRecoveryKeyRequest::default()
     };
-    let sealed = crate::domain::Sealed {
-        epoch: crate::domain::Epoch::new(1),
+    let sealed = holdfast_core::domain::Sealed {
+        epoch: holdfast_core::domain::Epoch::new(1),
         encapsulated_key: [8; 32],
         ciphertext: vec![7; 144].into(),
     };
-    let sealed_digest = crate::domain::sealed_digest(&sealed, None);
+    let sealed_digest = holdfast_core::domain::sealed_digest(&sealed, None);
     let facts = ReceiptFacts { sealed_digest, ..facts(now()) };
     let text = signed(&ca.make(&Order::node(1)), facts).to_file().unwrap();
     let held = |request: &v1::EscrowRecoveryKeyRequest| {

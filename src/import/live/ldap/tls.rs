@@ -2,6 +2,7 @@
 
 use std::sync::Arc;
 
+use holdfast_core::domain::Fingerprint;
 use rustls::client::WebPkiServerVerifier;
 use rustls::client::danger::{HandshakeSignatureValid, ServerCertVerified, ServerCertVerifier};
 use rustls::crypto::{CryptoProvider, aws_lc_rs, verify_tls12_signature, verify_tls13_signature};
@@ -11,7 +12,6 @@ use rustls::{
 use rustls_pki_types::{CertificateDer, ServerName, UnixTime};
 
 use super::Trust;
-use crate::domain::Fingerprint;
 
 /// TLS 1.2 will do: domain controllers before Windows Server 2022 have no other. `None` if there is no CA to trust.
 pub(super) fn config(trust: &Trust) -> Option<Arc<ClientConfig>> {

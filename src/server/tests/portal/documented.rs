@@ -47,7 +47,7 @@ async fn every_page_answers_json_as_it_is_documented() {
     let documented: Value =
         serde_json::from_str(include_str!("../../../../docs/openapi.json")).unwrap();
     // The routes as the source has them, but for logging in and what browsers load.
-    let source = include_str!("../../../portal/mod.rs");
+    let source = include_str!("../../portal/mod.rs");
     let routes = source.split(".route(\"").skip(1).map(|rest| rest.split('"').next().unwrap());
     let other = |path: &&str| !path.starts_with("/log") && !path.starts_with("/portal.");
     let routes: std::collections::BTreeSet<_> = routes.filter(other).collect();

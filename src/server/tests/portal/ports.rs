@@ -2,13 +2,13 @@
 
 use std::sync::atomic::Ordering;
 
+use holdfast_core::tls::{IncomingOptions, browser_port_config, incoming};
 use tokio::net::{TcpListener, TcpSocket, TcpStream};
 use tokio::sync::watch;
 
 use super::*;
 use crate::portal::PortCounters;
-use crate::server::{HttpLimits, serve_pages};
-use crate::tls::{IncomingOptions, browser_port_config, incoming};
+use crate::{HttpLimits, serve_pages};
 
 const PROXY: [u8; 4] = [127, 0, 0, 2];
 

@@ -1,7 +1,8 @@
 //! Dual control: who may approve what for whom, and how often that is good.
 
+use holdfast_core::domain::limits::{APPROVAL_REQUEST_MS, APPROVALS, REQUESTER_APPROVALS};
+
 use super::*;
-use crate::domain::limits::{APPROVAL_REQUEST_MS, APPROVALS, REQUESTER_APPROVALS};
 
 const DEFAULT_LIFE: u64 = HOUR;
 
@@ -107,8 +108,7 @@ fn an_approval_is_for_its_requester_and_its_key_in_its_version_alone() {
     let unknown = rig.refuse(operator(HUGO), disclose_by(4, number + 1));
     assert_eq!(unknown, Rejection::UnknownApproval(approval_id(number + 1)));
     // The device has made a new key of the same id meanwhile.
-    let (escrow, certificate) =
-        (escrow_of(2, 1, 4, 1, 2), crate::state::tests::enrolment::given(1));
+    let (escrow, certificate) = (escrow_of(2, 1, 4, 1, 2), crate::tests::enrolment::given(1));
     rig.send_with(agent(2), certificate, 999_998, CommandBody::Escrow(escrow)).outcome.unwrap();
     assert_eq!(rig.refuse(operator(HUGO), disclose_by(4, number)), mismatch);
     let CommandBody::Disclose(newest) = disclose_by(4, number) else { unreachable!() };

@@ -90,7 +90,7 @@ fn a_join_is_held_if_it_adds_a_device_under_dual_control_to_a_group() {
         rig.accept(node(1), CommandBody::RaiseVersion(StateVersion::new(version)));
     }
     let imported = DeviceId::of_name("pc-1");
-    let key = crate::state::tests::import::imported(imported, 7, 7);
+    let key = crate::tests::import::imported(imported, 7, 7);
     rig.accept(operator(MIA), CommandBody::ImportKeys(vec![key]));
     let (device, group) = (device(2), group_name("berlin"));
     rig.accept(operator(ROOT), CommandBody::AddToGroup { device: imported, group: group.clone() });

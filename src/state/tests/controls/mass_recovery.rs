@@ -1,7 +1,8 @@
 //! The days on which quotas are lifted: by two administrators, for a bounded time.
 
+use holdfast_core::domain::limits::{MASS_RECOVERY_MS, MASS_RECOVERY_PROPOSAL_MS};
+
 use super::*;
-use crate::domain::limits::{MASS_RECOVERY_MS, MASS_RECOVERY_PROPOSAL_MS};
 
 fn one_an_hour(parts: &mut PolicyParts) {
     marked(parts);

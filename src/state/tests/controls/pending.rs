@@ -3,7 +3,7 @@
 use CommandBody::{ApplyDueChanges, ApproveChange, CancelChange};
 
 use super::*;
-use crate::state::tests::oidc::{person, sent};
+use crate::tests::oidc::{person, sent};
 
 fn pending(rig: &Rig) -> Vec<u64> {
     let changes = query::pending_changes(rig.store(), 0, usize::MAX).unwrap();

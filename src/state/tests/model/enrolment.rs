@@ -3,20 +3,20 @@
 use super::*;
 
 #[derive(Debug, Clone, PartialEq, Eq)]
-pub(in crate::state::tests) struct ModelToken {
-    pub(in crate::state::tests) id: TokenId,
-    pub(in crate::state::tests) digest: [u8; 32],
-    pub(in crate::state::tests) binding: TokenBinding,
-    pub(in crate::state::tests) used: u32,
-    pub(in crate::state::tests) end: u64,
-    pub(in crate::state::tests) revoked: bool,
+pub(in crate::tests) struct ModelToken {
+    pub(in crate::tests) id: TokenId,
+    pub(in crate::tests) digest: [u8; 32],
+    pub(in crate::tests) binding: TokenBinding,
+    pub(in crate::tests) used: u32,
+    pub(in crate::tests) end: u64,
+    pub(in crate::tests) revoked: bool,
 }
 
 #[derive(Debug, Clone)]
-pub(in crate::state::tests) struct ModelEnrolment {
-    pub(in crate::state::tests) certificate: DeviceCertificate,
-    pub(in crate::state::tests) token: Option<TokenId>,
-    pub(in crate::state::tests) times: u32,
+pub(in crate::tests) struct ModelEnrolment {
+    pub(in crate::tests) certificate: DeviceCertificate,
+    pub(in crate::tests) token: Option<TokenId>,
+    pub(in crate::tests) times: u32,
     request: RequestId,
     /// The newest installation.
     current: ModelInstallation,
@@ -60,16 +60,12 @@ impl ModelEnrolment {
 
 impl Model {
     /// The newest certificate of a device.
-    pub(in crate::state::tests) fn newest_certificate(&self, d: DeviceId) -> Option<Fingerprint> {
+    pub(in crate::tests) fn newest_certificate(&self, d: DeviceId) -> Option<Fingerprint> {
         self.enrolments.get(&d).map(|known| Fingerprint::of(&known.certificate.der))
     }
 
     /// Any certificate that a device got, the newest first.
-    pub(in crate::state::tests) fn certificate_of(
-        &self,
-        d: DeviceId,
-        n: u8,
-    ) -> Option<Fingerprint> {
+    pub(in crate::tests) fn certificate_of(&self, d: DeviceId, n: u8) -> Option<Fingerprint> {
         let known = self.enrolments.get(&d)?;
         known.all().flat_map(|one| &one.certificates).nth(n.into()).copied()
     }

@@ -4,7 +4,7 @@ use super::*;
 
 impl Model {
     /// What is not in any is in the empty set.
-    pub(in crate::state::tests) fn groups_of(&self, device: DeviceId) -> BTreeSet<GroupName> {
+    pub(in crate::tests) fn groups_of(&self, device: DeviceId) -> BTreeSet<GroupName> {
         let mut groups = self.groups.get(&device).cloned().unwrap_or_default();
         groups.extend(self.token_groups.get(&device).cloned().unwrap_or_default());
         groups

@@ -2,15 +2,16 @@
 
 use std::collections::BTreeSet;
 
+use holdfast_core::domain::*;
+
 use super::{Model, ModelDevice, ModelKey, Seen};
-use crate::domain::*;
-use crate::state::*;
+use crate::*;
 
 /// Roles that find and disclose.
 const DESK: [Role; 2] = [Role::HelpDesk, Role::AdvancedHelpDesk];
 
 impl ModelDevice {
-    pub(in crate::state::tests) fn identity(&self) -> Identity {
+    pub(in crate::tests) fn identity(&self) -> Identity {
         match (self.again, self.shared) {
             (_, true) => Identity::Shared,
             (true, false) => Identity::EnrolledAgain,

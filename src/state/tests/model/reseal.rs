@@ -3,7 +3,7 @@
 use super::*;
 
 impl Model {
-    pub(in crate::state::tests) fn newest_epoch(&self) -> u32 {
+    pub(in crate::tests) fn newest_epoch(&self) -> u32 {
         self.later_epochs.last().copied().unwrap_or(1)
     }
 

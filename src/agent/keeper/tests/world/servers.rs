@@ -3,14 +3,14 @@
 use std::time::Duration;
 
 use bytes::Bytes;
+use holdfast_client::{ErrorKind, NewEscrow, Receipt, Refusal, SealedEscrow};
+use holdfast_core::crypto::Secret;
+use holdfast_core::domain::ProtectorId;
 use holdfast_proto::v1;
 
 use super::super::super::*;
 use super::{Inner, World};
-use crate::agent::testing::{CLUSTER, DEVICE, receipt, sealed, sealed_part};
-use crate::client::{ErrorKind, NewEscrow, Receipt, Refusal, SealedEscrow};
-use crate::crypto::Secret;
-use crate::domain::ProtectorId;
+use crate::testing::{CLUSTER, DEVICE, receipt, sealed, sealed_part};
 
 fn refusal(reason: &str, current_version: Option<KeyVersion>) -> ClientError {
     ClientError::Refused(Refusal {
@@ -47,7 +47,7 @@ impl Inner {
     }
 
     /// As if others had escrowed up to this version, or the servers had been restored to when it was the newest.
-    pub(in crate::agent::keeper::tests) fn have_newest(&mut self, version: u32) {
+    pub(in crate::keeper::tests) fn have_newest(&mut self, version: u32) {
         self.current = KeyVersion::new(version);
         self.escrowed.retain(|_, (name, _)| name.version < self.current);
         if version > 0 {
@@ -75,7 +75,7 @@ impl Servers for World {
         let mut part = sealed_part(1, 87);
         part.encapsulated_key = Bytes::from([*escrow.protector.as_bytes(); 2].concat());
         let request = v1::EscrowRecoveryKeyRequest {
-            request_id: crate::client::new_request_id(),
+            request_id: holdfast_client::new_request_id(),
             device_id: DEVICE.to_string(),
             volume_id: escrow.volume.to_string(),
             protector_id: escrow.protector.to_string(),

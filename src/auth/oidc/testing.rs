@@ -1,0 +1,309 @@
+//! A provider on loopback for tests, with keys of its own, that can be made to do what providers do on a bad day.
+
+#![allow(
+    clippy::unwrap_used,
+    clippy::expect_used,
+    clippy::indexing_slicing,
+    clippy::panic,
+    reason = "test support: a panic fails the test"
+)]
+
+pub mod shapes;
+
+use std::convert::Infallible;
+use std::path::PathBuf;
+use std::sync::Arc;
+use std::time::Duration;
+
+use base64::Engine as _;
+use base64::engine::general_purpose::URL_SAFE_NO_PAD;
+use bytes::Bytes;
+use holdfast_core::crypto::certificate_pem;
+use holdfast_core::crypto::testing::{Order, TestCa, now};
+use holdfast_core::domain::Role;
+use http::{Request, Response};
+use http_body_util::{BodyExt as _, Full};
+use hyper::body::Incoming;
+use hyper::server::conn::http1;
+use hyper::service::service_fn;
+use hyper_util::rt::TokioIo;
+use jsonwebtoken::{Algorithm, EncodingKey};
+use parking_lot::Mutex;
+use rcgen::{KeyPair, PKCS_ECDSA_P256_SHA256, PKCS_ED25519, PKCS_RSA_SHA256};
+use rustls::ServerConfig;
+use rustls_pki_types::PrivatePkcs8KeyDer;
+use serde_json::{Value, json};
+use tokio::net::TcpListener;
+use tokio::task::JoinSet;
+use tokio_rustls::TlsAcceptor;
+
+use super::{KeyTimes, SigningAlgorithm, TokenRules, Tokens};
+use crate::fetch::Fetcher;
+
+pub const AUDIENCE: &str = "https://holdfast.example";
+
+/// A key pair of a provider.
+pub struct TestKey {
+    pub id: &'static str,
+    algorithm: Algorithm,
+    key: EncodingKey,
+    /// Its public part, as a JWK has it.
+    public: Value,
+}
+
+fn part(bytes: &[u8]) -> String {
+    URL_SAFE_NO_PAD.encode(bytes)
+}
+
+impl TestKey {
+    pub fn ed(id: &'static str) -> Self {
+        let pair = KeyPair::generate_for(&PKCS_ED25519).unwrap();
+        let key = EncodingKey::from_ed_der(&pair.serialize_der());
+        let public = json!({ "kty": "OKP", "crv": "Ed25519", "x": part(pair.public_key_raw()) });
+        Self { id, algorithm: Algorithm::EdDSA, key, public }
+    }
+
+    pub fn ec(id: &'static str) -> Self {
+        let pair = KeyPair::generate_for(&PKCS_ECDSA_P256_SHA256).unwrap();
+        let key = EncodingKey::from_ec_der(&pair.serialize_der());
+        // Not compressed: a mark, and both coordinates.
+        let (x, y) = pair.public_key_raw()[1..].split_at(32);
+        let public = json!({ "kty": "EC", "crv": "P-256", "x": part(x), "y": part(y) });
+        Self { id, algorithm: Algorithm::ES256, key, public }
+    }
+
+    /// RSA with 2048 bits, which nearly every provider signs with.
+    pub fn rsa(id: &'static str) -> Self {
+        let pair = KeyPair::generate_for(&PKCS_RSA_SHA256).unwrap();
+        // The key itself stands behind 26 bytes that say what it is (PKCS #8).
+        let key = EncodingKey::from_rsa_der(&pair.serialize_der()[26..]);
+        // A sequence of two numbers, the first behind a zero.
+        let public = pair.public_key_raw();
+        let public = json!({ "kty": "RSA", "n": part(&public[9..265]), "e": part(&public[267..]) });
+        Self { id, algorithm: Algorithm::RS256, key, public }
+    }
+
+    pub(crate) fn jwk(&self) -> Value {
+        let mut jwk = self.public.clone();
+        jwk["alg"] = self.algorithm_name();
+        jwk["kid"] = self.id.into();
+        jwk["use"] = "sig".into();
+        jwk
+    }
+
+    /// A token with this header and these claims, whatever they say.
+    pub fn sign(&self, header: &Value, claims: &Value) -> String {
+        let message = unsigned(header, claims);
+        let signed = jsonwebtoken::crypto::sign(message.as_bytes(), &self.key, self.algorithm);
+        format!("{message}.{}", signed.unwrap())
+    }
+
+    fn algorithm_name(&self) -> Value {
+        serde_json::to_value(self.algorithm).unwrap()
+    }
+
+    pub fn header(&self) -> Value {
+        json!({ "alg": self.algorithm_name(), "kid": self.id, "typ": "at+jwt" })
+    }
+
+    /// A token as the provider would make it.
+    pub fn token(&self, claims: &Value) -> String {
+        self.sign(&self.header(), claims)
+    }
+}
+
+pub fn unsigned(header: &Value, claims: &Value) -> String {
+    format!("{}.{}", part(header.to_string().as_bytes()), part(claims.to_string().as_bytes()))
+}
+
+pub(crate) fn now_s() -> u64 {
+    now().as_millis() / 1000
+}
+
+/// Claims of a good token of a person in these groups.
+pub fn claims(issuer: &str, subject: &str, groups: &[&str]) -> Value {
+    let now = now_s();
+    json!({
+        "iss": issuer, "aud": AUDIENCE, "sub": subject, "groups": groups,
+        "iat": now, "nbf": now, "exp": now + 600,
+    })
+}
+
+/// What a group of the same name gives.
+pub fn rules(issuer: &str) -> TokenRules {
+    TokenRules {
+        issuer: issuer.parse().unwrap(),
+        audience: AUDIENCE.to_owned(),
+        algorithms: [SigningAlgorithm::EdDsa, SigningAlgorithm::Es256].into(),
+        subject_claim: "sub".to_owned(),
+        group_claim: "groups".to_owned(),
+        roles: Role::ALL.map(|role| (role.as_str().to_owned(), [role].into())).into(),
+        accounts: [("CORP".to_owned(), "account".to_owned())].into(),
+        max_age_s: 900,
+        leeway_s: 30,
+    }
+}
+
+/// What the provider does when it is asked.
+#[derive(Debug, Clone, PartialEq, Eq)]
+pub enum Mood {
+    Answers,
+    Fails,
+    Hangs,
+    Floods,
+    /// It says that it is another one.
+    Poses,
+}
+
+struct State {
+    mood: Mood,
+    /// What its description says besides.
+    metadata: Value,
+    keys: Vec<Value>,
+    asked: u64,
+}
+
+/// A running provider; gone when it is dropped.
+pub struct TestProvider {
+    pub issuer: String,
+    pub ca_file: PathBuf,
+    state: Arc<Mutex<State>>,
+    _dir: tempfile::TempDir,
+    _server: JoinSet<()>,
+}
+
+impl TestProvider {
+    pub async fn start(keys: &[&TestKey]) -> Self {
+        let ca = TestCa::new("provider");
+        let dir = tempfile::tempdir().unwrap();
+        let ca_file = dir.path().join("ca.pem");
+        let mut file = std::fs::File::create(&ca_file).unwrap();
+        let pem = certificate_pem(&ca.authority().certificates()[0]);
+        std::io::Write::write_all(&mut file, pem.as_bytes()).unwrap();
+        let listener = TcpListener::bind(("127.0.0.1", 0)).await.unwrap();
+        let issuer = format!("https://localhost:{}", listener.local_addr().unwrap().port());
+        let keys = keys.iter().map(|key| key.jwk()).collect();
+        let state = Arc::new(Mutex::new(State {
+            mood: Mood::Answers,
+            metadata: json!({}),
+            keys,
+            asked: 0,
+        }));
+        let mut server = JoinSet::new();
+        let (shared, own) = (Arc::clone(&state), issuer.clone());
+        server.spawn(serve(listener, acceptor(&ca), shared, own));
+        Self { issuer, ca_file, state, _dir: dir, _server: server }
+    }
+
+    pub fn set(&self, mood: Mood) {
+        self.state.lock().mood = mood;
+    }
+
+    pub fn show(&self, keys: &[&TestKey]) {
+        self.state.lock().keys = keys.iter().map(|key| key.jwk()).collect();
+    }
+
+    /// Has it look like a real one.
+    pub fn show_as(&self, shape: &shapes::Shape) {
+        let mut state = self.state.lock();
+        state.metadata = shape.metadata.clone();
+        state.keys = shape.keys.clone();
+    }
+
+    /// How often it was asked for its description.
+    pub fn asked(&self) -> u64 {
+        self.state.lock().asked
+    }
+
+    pub fn fetcher(&self) -> Fetcher {
+        Fetcher::new(&self.ca_file, Duration::from_millis(500)).unwrap()
+    }
+
+    pub fn tokens(&self, times: KeyTimes) -> Arc<Tokens> {
+        Arc::new(Tokens::new(rules(&self.issuer), self.fetcher(), times))
+    }
+
+    pub fn claims(&self, subject: &str, groups: &[&str]) -> Value {
+        claims(&self.issuer, subject, groups)
+    }
+}
+
+/// What a server of this CA takes connections with.
+pub fn acceptor(ca: &TestCa) -> TlsAcceptor {
+    let made = ca.make(&Order::node(1));
+    let provider = Arc::new(rustls::crypto::aws_lc_rs::default_provider());
+    let config = ServerConfig::builder_with_provider(provider)
+        .with_safe_default_protocol_versions()
+        .unwrap()
+        .with_no_client_auth()
+        .with_single_cert(vec![made.certificate], PrivatePkcs8KeyDer::from(made.private_key).into())
+        .unwrap();
+    TlsAcceptor::from(Arc::new(config))
+}
+
+async fn serve(
+    listener: TcpListener,
+    acceptor: TlsAcceptor,
+    state: Arc<Mutex<State>>,
+    issuer: String,
+) {
+    let mut connections = JoinSet::new();
+    loop {
+        let (stream, _) = listener.accept().await.unwrap();
+        let (acceptor, state, issuer) = (acceptor.clone(), Arc::clone(&state), issuer.clone());
+        connections.spawn(async move {
+            let Ok(stream) = acceptor.accept(stream).await else { return };
+            let service = service_fn(|request: Request<Incoming>| {
+                let (state, issuer) = (Arc::clone(&state), issuer.clone());
+                let describes = request.uri().path().ends_with("/openid-configuration");
+                let redeems =
+                    request.uri().path() == "/token" && state.lock().mood == Mood::Answers;
+                async move {
+                    if redeems {
+                        return Ok::<_, Infallible>(redeemed(request).await);
+                    }
+                    Ok(answer(describes, &state, &issuer).await)
+                }
+            });
+            drop(http1::Builder::new().serve_connection(TokioIo::new(stream), service).await);
+        });
+    }
+}
+
+/// The code says what it is redeemed for: a JSON object in base64url.
+async fn redeemed(request: Request<Incoming>) -> Response<Full<Bytes>> {
+    let form = request.into_body().collect().await.unwrap().to_bytes();
+    let code = form_urlencoded::parse(&form).find(|(name, _)| name == "code").unwrap().1;
+    Response::new(Full::new(URL_SAFE_NO_PAD.decode(code.as_bytes()).unwrap().into()))
+}
+
+async fn answer(describes: bool, state: &Mutex<State>, issuer: &str) -> Response<Full<Bytes>> {
+    let (mood, mut metadata, keys) = {
+        let mut state = state.lock();
+        state.asked += u64::from(describes);
+        (state.mood.clone(), state.metadata.clone(), state.keys.clone())
+    };
+    let named = if mood == Mood::Poses { "https://localhost:1" } else { issuer };
+    let body = if describes {
+        metadata["issuer"] = named.into();
+        metadata["jwks_uri"] = format!("{issuer}/keys").into();
+        for (field, path) in [("authorization_endpoint", "authorize"), ("token_endpoint", "token")]
+        {
+            metadata[field] = format!("{issuer}/{path}").into();
+        }
+        metadata.to_string()
+    } else {
+        json!({ "keys": keys }).to_string()
+    };
+    let body = match mood {
+        Mood::Answers | Mood::Poses => body,
+        Mood::Floods => " ".repeat(1024 * 1024),
+        Mood::Hangs => std::future::pending().await,
+        Mood::Fails => {
+            let mut response = Response::new(Full::default());
+            *response.status_mut() = http::StatusCode::INTERNAL_SERVER_ERROR;
+            return response;
+        }
+    };
+    Response::new(Full::new(body.into()))
+}

@@ -1,0 +1,51 @@
+//! Commands of the `holdfast` program that only call the API, and the `pki` commands.
+//!
+//! A command returns its result or an error. One printer writes the result, and one function maps
+//! errors to exit codes. Commands reach servers only through [`holdfast_client`], and never take a
+//! secret from the argument list.
+
+#![forbid(unsafe_code)]
+
+pub mod approval;
+pub mod audit;
+pub mod cert;
+pub mod change;
+pub mod cluster;
+mod connection;
+pub mod device;
+mod device_report;
+pub mod disclosure;
+pub mod enrol;
+pub mod escrow;
+pub mod exemption;
+pub mod grant;
+mod group;
+pub mod import;
+mod join;
+pub mod key;
+mod known;
+pub mod login;
+pub mod named;
+pub mod operator;
+pub mod out_file;
+pub mod pki;
+pub mod policy;
+pub mod receipt;
+pub mod report;
+mod secret_file;
+pub mod token;
+mod token_file;
+pub mod values;
+
+use holdfast_client::console::Printer;
+
+pub use connection::ConnectionArgs;
+
+/// The global options, which every command needs besides its own arguments.
+#[derive(Debug)]
+pub struct Context {
+    /// The servers to call, and the credentials to call them with.
+    pub connection: ConnectionArgs,
+    /// Writes results in the chosen output format.
+    pub printer: Printer,
+}

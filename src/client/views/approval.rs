@@ -1,0 +1,128 @@
+//! Requests for approval.
+
+use holdfast_proto::v1;
+use serde::Serialize;
+
+use super::user_text;
+use crate::console::{Sheet, Show, dash, time};
+
+/// Requests for approval.
+#[derive(Debug, Serialize)]
+pub struct ApprovalsView {
+    pub approvals: Vec<ApprovalView>,
+}
+
+/// A request for approval.
+#[derive(Debug, Serialize)]
+pub struct ApprovalView {
+    pub approval_id: u64,
+    pub state: &'static str,
+    pub requester: String,
+    pub protector_id: String,
+    pub version: u32,
+    pub device_id: String,
+    pub user: String,
+    pub reason: String,
+    pub reason_text: String,
+    pub ticket: String,
+    pub(crate) requested_at_ms: u64,
+    pub expires_at_ms: u64,
+    pub decided_by: String,
+    pub(crate) decided_at_ms: u64,
+    pub decision: String,
+    pub(crate) used_at_ms: u64,
+}
+
+impl ApprovalView {
+    /// As it stands at this time.
+    pub fn new(approval: v1::Approval, now_ms: u64) -> Self {
+        let over = approval.expires_at_ms <= now_ms;
+        let state = match v1::ApprovalState::try_from(approval.state) {
+            Ok(v1::ApprovalState::Pending) if over => "expired",
+            Ok(v1::ApprovalState::Pending) => "waiting",
+            Ok(v1::ApprovalState::Approved) if over => "expired",
+            Ok(v1::ApprovalState::Approved) => "approved",
+            Ok(v1::ApprovalState::Denied) => "denied",
+            Ok(v1::ApprovalState::Used) => "used",
+            Ok(v1::ApprovalState::Unspecified) | Err(_) => "unknown",
+        };
+        let reason = approval.reason.unwrap_or_default();
+        Self {
+            approval_id: approval.approval_id,
+            state,
+            requester: approval.requester,
+            protector_id: approval.protector_id,
+            version: approval.version,
+            device_id: approval.device_id,
+            user: approval.user.as_ref().map(user_text).unwrap_or_default(),
+            reason: reason.code,
+            reason_text: reason.text,
+            ticket: approval.ticket,
+            requested_at_ms: approval.requested_at_ms,
+            expires_at_ms: approval.expires_at_ms,
+            decided_by: approval.decided_by,
+            decided_at_ms: approval.decided_at_ms,
+            decision: approval.decision,
+            used_at_ms: approval.used_at_ms,
+        }
+    }
+
+    /// Whether something may still come of it.
+    pub fn open(&self) -> bool {
+        matches!(self.state, "waiting" | "approved")
+    }
+}
+
+impl Show for ApprovalsView {
+    fn sheet(&self) -> Sheet {
+        let rows = self.approvals.iter().map(|approval| {
+            [
+                approval.approval_id.to_string(),
+                approval.state.to_owned(),
+                approval.requester.clone(),
+                dash(&approval.user),
+                format!("{} {}", approval.reason, approval.reason_text).trim().to_owned(),
+                dash(&approval.ticket),
+                approval.protector_id.clone(),
+                approval.device_id.clone(),
+                time(approval.expires_at_ms),
+                dash(&approval.decided_by),
+            ]
+        });
+        let header = [
+            "no",
+            "state",
+            "asked by",
+            "for",
+            "reason",
+            "ticket",
+            "key id",
+            "device",
+            "until",
+            "decided by",
+        ];
+        Sheet::new().table(header, rows)
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn a_request_whose_time_is_over_is_not_open_whatever_was_decided() {
+        for (state, expires_at_ms, shown, open) in [
+            (v1::ApprovalState::Pending, 8, "waiting", true),
+            (v1::ApprovalState::Pending, 7, "expired", false),
+            (v1::ApprovalState::Approved, 8, "approved", true),
+            (v1::ApprovalState::Approved, 7, "expired", false),
+            (v1::ApprovalState::Denied, 8, "denied", false),
+            (v1::ApprovalState::Used, 8, "used", false),
+        ] {
+            let approval =
+                v1::Approval { state: state.into(), expires_at_ms, ..Default::default() };
+            let view = ApprovalView::new(approval, 7);
+            assert_eq!((view.state, view.open()), (shown, open));
+        }
+    }
+}

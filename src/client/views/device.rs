@@ -1,0 +1,277 @@
+//! Devices and their volumes, as commands show them.
+
+use holdfast_core::domain::{Codes, ComplianceStatus, UnlockMethod, Verdict};
+use holdfast_proto::v1;
+use serde::Serialize;
+
+use super::{SHARED, key_state, user_text, volume_kind};
+use crate::console::{Sheet, Show, dash, time};
+
+/// Name of what was made of a device.
+fn compliance_status(status: i32) -> &'static str {
+    match v1::ComplianceStatus::try_from(status) {
+        Ok(v1::ComplianceStatus::Compliant) => "compliant",
+        Ok(v1::ComplianceStatus::NonCompliant) => "non-compliant",
+        Ok(v1::ComplianceStatus::Exempt) => "exempt",
+        Ok(v1::ComplianceStatus::TemporarilyExempt) => "temporarily-exempt",
+        Ok(v1::ComplianceStatus::PolicyNotEnforced) => "policy-not-enforced",
+        Ok(v1::ComplianceStatus::Unknown | v1::ComplianceStatus::Unspecified) | Err(_) => "unknown",
+    }
+}
+
+/// Why a device has its status.
+fn details(status: i32, reasons: &[u32]) -> String {
+    let status = match v1::ComplianceStatus::try_from(status) {
+        Ok(v1::ComplianceStatus::PolicyNotEnforced) => ComplianceStatus::PolicyNotEnforced,
+        Ok(v1::ComplianceStatus::Unknown) => ComplianceStatus::Unknown,
+        _ => ComplianceStatus::NonCompliant,
+    };
+    Verdict { status, codes: reasons.iter().copied().collect() }.details()
+}
+
+fn encryption_state(state: i32) -> &'static str {
+    match v1::EncryptionState::try_from(state) {
+        Ok(v1::EncryptionState::NotEncrypted) => "not encrypted",
+        Ok(v1::EncryptionState::Encrypting) => "encrypting",
+        Ok(v1::EncryptionState::Encrypted) => "encrypted",
+        Ok(v1::EncryptionState::Decrypting) => "decrypting",
+        Ok(v1::EncryptionState::Unknown | v1::EncryptionState::Unspecified) | Err(_) => "unknown",
+    }
+}
+
+fn unlock_method(method: v1::UnlockMethod) -> &'static str {
+    match method {
+        v1::UnlockMethod::RecoveryKey => UnlockMethod::RecoveryKey,
+        v1::UnlockMethod::Tpm => UnlockMethod::Tpm,
+        v1::UnlockMethod::TpmPin => UnlockMethod::TpmPin,
+        v1::UnlockMethod::TpmStartupKey => UnlockMethod::TpmStartupKey,
+        v1::UnlockMethod::TpmPinStartupKey => UnlockMethod::TpmPinStartupKey,
+        v1::UnlockMethod::Password => UnlockMethod::Password,
+        v1::UnlockMethod::ExternalKey => UnlockMethod::ExternalKey,
+        v1::UnlockMethod::SmartCard => UnlockMethod::SmartCard,
+        v1::UnlockMethod::Fido2 => UnlockMethod::Fido2,
+        v1::UnlockMethod::Network => UnlockMethod::Network,
+        v1::UnlockMethod::Other | v1::UnlockMethod::Unspecified => UnlockMethod::Other,
+    }
+    .as_str()
+}
+
+/// A volume of a device.
+#[derive(Debug, Clone, Serialize)]
+pub struct VolumeView {
+    pub volume_id: String,
+    pub volume_kind: &'static str,
+    pub key_version: u32,
+    pub protector_id: String,
+    pub(crate) key_state: &'static str,
+    /// Why it does not meet the device's policy: MBAM's codes.
+    pub reasons: Vec<u32>,
+    pub encryption: &'static str,
+    pub cipher: String,
+    pub(crate) unlocked_by: Vec<&'static str>,
+    pub mount_point: String,
+    pub reported_at_ms: u64,
+    /// Whether the device's last report named it. If not, the disk is gone, holds something else, or can't be looked at.
+    pub(crate) in_last_report: bool,
+    pub proven_at_ms: u64,
+}
+
+/// A device.
+#[derive(Debug, Clone, Serialize)]
+pub struct DeviceView {
+    pub device_id: String,
+    pub host_name: String,
+    pub operating_system: String,
+    pub manufacturer: String,
+    pub model: String,
+    pub users: Vec<String>,
+    pub volumes: Vec<VolumeView>,
+    pub first_seen_ms: u64,
+    pub last_contact_ms: u64,
+    pub groups: Vec<String>,
+    /// Whether several machines go by its id, or did.
+    pub shared: bool,
+    /// Whether it meets its policy.
+    pub compliance: &'static str,
+    /// Why not: MBAM's codes.
+    pub reasons: Vec<u32>,
+    /// The same in words.
+    pub(crate) details: String,
+}
+
+impl DeviceView {
+    /// Whether it meets its policy, and why not.
+    pub fn compliance_in_words(&self) -> String {
+        let name = if self.host_name.is_empty() { &self.device_id } else { &self.host_name };
+        match self.details.as_str() {
+            "" => format!("{name} is {}", self.compliance),
+            details => format!("{name} is {}: {details}", self.compliance),
+        }
+    }
+
+    /// A line for each volume that its last report named.
+    pub fn volumes_in_words(&self) -> Vec<String> {
+        let volumes = self.volumes.iter().filter(|volume| volume.in_last_report);
+        let line = |volume: &VolumeView| {
+            let codes: Codes = volume.reasons.iter().copied().collect();
+            let what = match codes.is_empty() {
+                true if volume.encryption == "encrypted" && volume.key_version == 0 => {
+                    "the servers have no key of it".to_owned()
+                }
+                true => "nothing is wrong".to_owned(),
+                false => codes.to_string(),
+            };
+            let (at, kind, cipher) =
+                (dash(&volume.mount_point), volume.volume_kind, &volume.cipher);
+            format!("  {at} ({kind}, {}, {}): {what}", volume.encryption, dash(cipher))
+        };
+        volumes.map(line).collect()
+    }
+}
+
+impl From<v1::Device> for DeviceView {
+    fn from(device: v1::Device) -> Self {
+        let last = device.volumes.iter().map(|volume| volume.reported_at_ms).max();
+        let volume = |volume: v1::Volume| {
+            let report = volume.compliance.unwrap_or_default();
+            let reported = volume.reported_at_ms != 0;
+            VolumeView {
+                volume_id: volume.volume_id,
+                volume_kind: volume_kind(volume.volume_kind),
+                key_version: volume.key_version,
+                protector_id: volume.protector_id,
+                key_state: key_state(volume.key_state),
+                reasons: volume.reasons,
+                encryption: encryption_state(report.encryption_state),
+                unlocked_by: report.unlock_methods().map(unlock_method).collect(),
+                cipher: report.cipher,
+                mount_point: report.mount_point,
+                reported_at_ms: volume.reported_at_ms,
+                in_last_report: reported && Some(volume.reported_at_ms) == last,
+                proven_at_ms: report.proven_key.map_or(0, |proven| proven.proven_at_ms),
+            }
+        };
+        Self {
+            users: device.users.iter().map(user_text).collect(),
+            volumes: device.volumes.into_iter().map(volume).collect(),
+            device_id: device.device_id,
+            host_name: device.host_name,
+            operating_system: device.operating_system,
+            manufacturer: device.manufacturer,
+            model: device.model,
+            first_seen_ms: device.first_seen_ms,
+            last_contact_ms: device.last_contact_ms,
+            groups: device.groups,
+            shared: device.shared,
+            compliance: compliance_status(device.compliance_status),
+            details: details(device.compliance_status, &device.reasons),
+            reasons: device.reasons,
+        }
+    }
+}
+
+/// A device, and where it was read.
+#[derive(Debug, Serialize)]
+pub struct DeviceAnswerView {
+    pub device: DeviceView,
+    pub applied_index: u64,
+    pub age_ms: u64,
+}
+
+impl VolumeView {
+    pub fn encryption_in_words(&self) -> String {
+        match self.encryption {
+            _ if self.reported_at_ms == 0 => "-".to_owned(),
+            was if !self.in_last_report => format!("not found (was {was})"),
+            is => is.to_owned(),
+        }
+    }
+}
+
+impl Show for DeviceAnswerView {
+    fn sheet(&self) -> Sheet {
+        let device = &self.device;
+        let rows = device.volumes.iter().map(|volume| {
+            [
+                volume.volume_id.clone(),
+                volume.volume_kind.to_owned(),
+                volume.key_version.to_string(),
+                volume.key_state.to_owned(),
+                volume.encryption_in_words(),
+                time(volume.reported_at_ms),
+                time(volume.proven_at_ms),
+                dash(&volume.mount_point),
+                dash(&volume.protector_id),
+            ]
+        });
+        let header = [
+            "volume",
+            "kind",
+            "version",
+            "key",
+            "encryption",
+            "reported",
+            "key proven",
+            "mounted at",
+            "key id",
+        ];
+        Sheet::new()
+            .facts([
+                ("device", device.device_id.clone()),
+                ("host", dash(&device.host_name)),
+                ("system", dash(&device.operating_system)),
+                ("hardware", dash(format!("{} {}", device.manufacturer, device.model).trim())),
+                ("users", dash(&device.users.join(", "))),
+                ("groups", dash(&device.groups.join(", "))),
+                ("first seen", time(device.first_seen_ms)),
+                ("last contact", time(device.last_contact_ms)),
+                ("read at index", self.applied_index.to_string()),
+            ])
+            .line(device.compliance_in_words())
+            .line(if device.shared { SHARED } else { "" })
+            .table(header, rows)
+    }
+}
+
+/// Several devices.
+#[derive(Debug, Serialize)]
+pub struct DevicesView {
+    pub devices: Vec<DeviceView>,
+}
+
+impl Show for DevicesView {
+    fn sheet(&self) -> Sheet {
+        let rows = self.devices.iter().map(|device| {
+            [
+                device.device_id.clone(),
+                dash(&device.host_name),
+                device.volumes.len().to_string(),
+                dash(&device.users.join(", ")),
+                dash(&device.groups.join(", ")),
+                device.compliance.to_owned(),
+                time(device.last_contact_ms),
+            ]
+        });
+        let header = ["device", "host", "volumes", "users", "groups", "compliance", "last contact"];
+        Sheet::new().table(header, rows)
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn a_volume_that_the_last_report_did_not_name_is_not_called_encrypted() {
+        let encryption_state = v1::EncryptionState::Encrypted.into();
+        let volume = |reported_at_ms| v1::Volume {
+            reported_at_ms,
+            compliance: Some(v1::VolumeCompliance { encryption_state, ..Default::default() }),
+            ..Default::default()
+        };
+        let volumes = vec![volume(1), volume(2), v1::Volume::default()];
+        let device = DeviceView::from(v1::Device { volumes, ..Default::default() });
+        let words = device.volumes.iter().map(VolumeView::encryption_in_words);
+        assert_eq!(words.collect::<Vec<_>>(), ["not found (was encrypted)", "encrypted", "-"]);
+    }
+}

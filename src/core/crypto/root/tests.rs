@@ -1,0 +1,187 @@
+#[path = "../../../../tests/cluster/require.rs"]
+#[expect(dead_code, reason = "nothing here needs root, or a program")]
+mod require;
+
+use std::fs::OpenOptions;
+use std::io::Write as _;
+use std::os::unix::fs::PermissionsExt as _;
+use std::path::Path;
+
+use super::file::{ACL_MASK, ACL_OWNER, ACL_USER, ACL_VERSION};
+use super::*;
+use crate::crypto::RootKeyFault;
+use crate::crypto::testing::{CLUSTER, rng};
+
+const OTHER: ClusterId = ClusterId::from_bytes([9; 16]);
+
+fn key() -> RootKey {
+    RootKey::from_bytes([0x4b; 32])
+}
+
+fn write(path: &Path, content: &[u8], mode: u32) {
+    let mut file = OpenOptions::new().write(true).create_new(true).open(path).unwrap();
+    file.write_all(content).unwrap();
+    file.set_permissions(std::fs::Permissions::from_mode(mode)).unwrap();
+}
+
+fn load(content: &[u8], mode: u32) -> Result<RootKey, RootKeyFault> {
+    let directory = tempfile::tempdir().unwrap();
+    let path = directory.path().join("root.key");
+    write(&path, content, mode);
+    match RootKey::load(&path, &directory.path().join("data")) {
+        Ok(key) => Ok(key),
+        Err(CryptoError::RootKeyFile { path: named, fault }) => {
+            assert_eq!(named, path);
+            Err(fault)
+        }
+        Err(other) => panic!("{other}"),
+    }
+}
+
+#[test]
+fn a_root_key_file_of_mode_0400_is_read() {
+    let text = key().expose_file_text();
+    assert!(text.starts_with(ROOT_KEY_PREFIX) && text.ends_with("4b\n") && text.len() == 86);
+    let windows = format!("\u{feff}{}\r\n", text.trim_end());
+    for content in [text.as_bytes(), text.trim_end().as_bytes(), windows.as_bytes()] {
+        let loaded = load(content, 0o400).unwrap();
+        assert_eq!(loaded.0, key().0);
+    }
+}
+
+#[test]
+fn a_root_key_file_that_others_may_read_or_that_may_be_written_is_refused() {
+    let text = key().expose_file_text();
+    for mode in [0o600, 0o644, 0o440, 0o404, 0o500] {
+        let fault = load(text.as_bytes(), mode).unwrap_err();
+        assert!(matches!(fault, RootKeyFault::Mode(found) if found == mode), "{mode:o}: {fault}");
+        assert!(fault.to_string().contains("chmod 0400"), "{fault}");
+    }
+}
+
+/// An access control list with the usual entries and more: what each is about, what that may do, and an id.
+fn list(more: &[(u8, u8, u32)]) -> Vec<u8> {
+    let mut entries = vec![(ACL_OWNER, 4, u32::MAX), (4, 0, u32::MAX)];
+    entries.extend([(ACL_MASK, 4, u32::MAX), (0x20, 0, u32::MAX)]);
+    entries.extend(more);
+    entries.sort_unstable();
+    let bytes = entries.iter().flat_map(|(tag, may, id)| {
+        [*tag, 0, *may, 0].into_iter().chain(id.to_le_bytes()).collect::<Vec<_>>()
+    });
+    ACL_VERSION.into_iter().chain(bytes).collect()
+}
+
+#[test]
+fn a_credential_that_systemd_hands_to_one_user_is_read_and_one_for_more_is_not() {
+    let directory = tempfile::tempdir().unwrap();
+    for (name, more, good) in [
+        ("one-user", vec![(ACL_USER, 4, 1234)], true),
+        ("two-users", vec![(ACL_USER, 4, 1234), (ACL_USER, 4, 1235)], false),
+        ("a-group", vec![(ACL_USER, 4, 1234), (8, 4, 1234)], false),
+        ("nobody", vec![(8, 0, 1234)], false),
+    ] {
+        let path = directory.path().join(name);
+        write(&path, key().expose_file_text().as_bytes(), 0o400);
+        let set = rustix::fs::XattrFlags::empty();
+        let list = list(&more);
+        if let Err(error) = rustix::fs::setxattr(&path, "system.posix_acl_access", &list, set) {
+            assert_eq!(error, rustix::io::Errno::OPNOTSUPP, "{name}");
+            require::lacks("it needs a file system with access control lists for temporary files");
+            return;
+        }
+        let mode = std::fs::metadata(&path).unwrap().permissions().mode() & 0o7777;
+        assert_eq!(mode, 0o440, "{name}: as it is seen by who does not look at the list");
+        let loaded = RootKey::load_elsewhere(&path);
+        assert_eq!(loaded.is_ok(), good, "{name}: {loaded:?}");
+    }
+}
+
+#[test]
+fn a_root_key_file_inside_the_data_directory_is_refused_also_behind_a_link() {
+    let directory = tempfile::tempdir().unwrap();
+    let data = directory.path().join("data");
+    std::fs::create_dir_all(data.join("keys")).unwrap();
+    let path = data.join("keys/root.key");
+    write(&path, key().expose_file_text().as_bytes(), 0o400);
+    let link = directory.path().join("root.key");
+    std::os::unix::fs::symlink(&path, &link).unwrap();
+    for place in [path, link] {
+        let error = RootKey::load(&place, &data).unwrap_err();
+        let CryptoError::RootKeyFile { fault, .. } = error else { panic!("{error}") };
+        assert!(matches!(fault, RootKeyFault::InsideDataDirectory), "{fault}");
+    }
+}
+
+#[test]
+fn a_root_key_file_with_any_other_content_is_refused() {
+    let good = key().expose_file_text();
+    for content in [
+        String::new(),
+        good.replace("v1", "v2"),
+        good.replace("4b\n", "4\n"),
+        good.replace("4b\n", "4b4b\n"),
+        good.replace("4b\n", "4g\n"),
+        good.repeat(2),
+    ] {
+        let fault = load(content.as_bytes(), 0o400).unwrap_err();
+        assert!(matches!(fault, RootKeyFault::Content), "{fault}");
+    }
+}
+
+#[test]
+fn a_missing_file_and_a_directory_are_refused_by_name() {
+    let directory = tempfile::tempdir().unwrap();
+    let missing = directory.path().join("missing");
+    let error = RootKey::load(&missing, directory.path()).unwrap_err();
+    assert!(error.to_string().contains("missing"), "{error}");
+    let data = directory.path().join("data");
+    let error = RootKey::load(directory.path(), &data).unwrap_err();
+    let CryptoError::RootKeyFile { fault, .. } = error else { panic!("{error}") };
+    assert!(matches!(fault, RootKeyFault::NotAFile), "{fault}");
+}
+
+#[test]
+fn another_root_key_and_another_cluster_have_another_check_value() {
+    let check = key().check_value(CLUSTER).unwrap();
+    assert!(key().check(CLUSTER, &check).is_ok());
+    assert!(matches!(key().check(OTHER, &check), Err(CryptoError::WrongRootKey)));
+    let other = RootKey::generate(&mut rng());
+    assert!(matches!(other.check(CLUSTER, &check), Err(CryptoError::WrongRootKey)));
+}
+
+#[test]
+fn what_is_wrapped_unwraps_for_its_purpose_and_cluster_only() {
+    let purpose = WrapPurpose::Epoch(Epoch::new(1));
+    let mut rng = rng();
+    let wrapped = key().wrap(purpose, CLUSTER, b"secret", &mut rng).unwrap();
+    assert_ne!(wrapped, key().wrap(purpose, CLUSTER, b"secret", &mut rng).unwrap(), "the nonce");
+    let opened = key().unwrap(purpose, CLUSTER, &wrapped).unwrap().unwrap();
+    assert_eq!(opened.expose_secret(), b"secret");
+    for (purpose, cluster) in [
+        (WrapPurpose::Epoch(Epoch::new(2)), CLUSTER),
+        (WrapPurpose::Signer, CLUSTER),
+        (purpose, OTHER),
+    ] {
+        assert!(key().unwrap(purpose, cluster, &wrapped).unwrap().is_none());
+    }
+    let other = RootKey::generate(&mut rng);
+    assert!(other.unwrap(purpose, CLUSTER, &wrapped).unwrap().is_none());
+}
+
+#[test]
+fn changed_or_cut_wrapped_bytes_do_not_unwrap() {
+    let wrapped = key().wrap(WrapPurpose::Signer, CLUSTER, b"secret", &mut rng()).unwrap();
+    for at in 0..wrapped.len() {
+        let mut bytes = wrapped.to_vec();
+        bytes[at] ^= 1;
+        let opened = key().unwrap(WrapPurpose::Signer, CLUSTER, &bytes).unwrap();
+        assert!(opened.is_none(), "byte {at}");
+        let opened = key().unwrap(WrapPurpose::Signer, CLUSTER, &wrapped[..at]).unwrap();
+        assert!(opened.is_none(), "{at} bytes");
+    }
+}
+
+#[test]
+fn debug_of_a_root_key_prints_none_of_it() {
+    assert_eq!(format!("{:?}", key()), "RootKey([redacted])");
+}

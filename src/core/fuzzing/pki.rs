@@ -1,0 +1,102 @@
+//! CAs with keys that everybody knows, so that a seed that was signed once can be verified ever after.
+
+#![allow(
+    clippy::expect_used,
+    clippy::unwrap_used,
+    reason = "what it makes of constants either works or is a fault of a fuzz target"
+)]
+
+use std::sync::OnceLock;
+
+use rcgen::{
+    BasicConstraints, CertificateParams, DistinguishedName, DnType, IsCa, KeyUsagePurpose,
+    SerialNumber,
+};
+
+use crate::crypto::{Authority, IssuerKey, known_pkcs8};
+use crate::domain::{ClusterId, Timestamp};
+
+/// The cluster that everything belongs to.
+pub const CLUSTER: ClusterId = ClusterId::from_bytes([0xc1; 16]);
+/// The time that it is for all targets: 2027-01-15.
+pub const NOW: Timestamp = Timestamp::from_millis(1_800_000_000_000);
+
+fn params(name: &str, number: u8) -> CertificateParams {
+    let mut params = CertificateParams::default();
+    params.not_before = rcgen::date_time_ymd(2026, 1, 1);
+    params.not_after = rcgen::date_time_ymd(2096, 1, 1);
+    params.serial_number = Some(SerialNumber::from(vec![number; 8]));
+    params.distinguished_name = DistinguishedName::new();
+    params.distinguished_name.push(DnType::CommonName, name);
+    params
+}
+
+fn ca_params((name, number): (&str, u8)) -> CertificateParams {
+    let mut params = params(name, number);
+    params.is_ca = IsCa::Ca(BasicConstraints::Constrained(0));
+    params.key_usages = vec![KeyUsagePurpose::KeyCertSign];
+    params
+}
+
+/// Returns the CA with this name, whose key is derived from this number.
+pub fn authority(ca: (&'static str, u8)) -> Authority {
+    let key = IssuerKey::from_pkcs8(&known_pkcs8(ca.1)).expect("a private key");
+    let certificate = ca_params(ca).self_signed(&key).expect("a CA");
+    Authority::from_der(ca.0, vec![certificate.into()]).expect("a CA")
+}
+
+/// The CA of nodes.
+pub fn node_ca() -> &'static Authority {
+    static CA: OnceLock<Authority> = OnceLock::new();
+    CA.get_or_init(|| authority(("node", 1)))
+}
+
+pub use issuing::{issue, sign, signer};
+
+mod issuing {
+    use rcgen::ExtendedKeyUsagePurpose::{ClientAuth, Other, ServerAuth};
+    use rcgen::{Issuer, SanType};
+
+    use super::*;
+    use bytes::Bytes;
+
+    use crate::crypto::NodeSigner;
+    use crate::crypto::testing::KnownKey;
+    use crate::domain::{Actor, NodeId};
+
+    /// A certificate (DER) with this URI from the CA of `actor`, and its private key (PKCS #8, DER).
+    pub fn issue(actor: &Actor, uri: &str) -> (Vec<u8>, Vec<u8>) {
+        let ca = match actor {
+            Actor::Node(_) => ("node", 1),
+            Actor::Agent(_) => ("agent", 2),
+            Actor::Operator(_) | Actor::Oidc(_) => ("operator", 3),
+        };
+        let issuer = Issuer::new(ca_params(ca), KnownKey::new(ca.1));
+        let key = KnownKey::new(0x10 + ca.1);
+        let mut params = params("leaf", 0x10 + ca.1);
+        params.subject_alt_names = vec![
+            SanType::URI(uri.try_into().unwrap()),
+            SanType::DnsName("localhost".try_into().unwrap()),
+        ];
+        params.extended_key_usages = if uri.ends_with("/escrow-signer") {
+            vec![Other(vec![1, 3, 6, 1, 5, 5, 7, 3, 36])]
+        } else {
+            vec![ClientAuth, ServerAuth]
+        };
+        params.key_usages = vec![KeyUsagePurpose::DigitalSignature];
+        let certificate = params.signed_by(&key, &issuer).unwrap();
+        (certificate.der().to_vec(), known_pkcs8(0x10 + ca.1).expose_secret().to_vec())
+    }
+
+    /// What whoever has a certificate of the CA of nodes signs a statement with: the same each time.
+    pub fn sign(statement: &[u8]) -> Bytes {
+        KnownKey::new(0x11).sign_statement(statement)
+    }
+
+    /// Signs as node 1 does.
+    pub fn signer() -> NodeSigner {
+        let actor = Actor::Node(NodeId::new(1));
+        let (certificate, key) = issue(&actor, &actor.spiffe_uri(CLUSTER));
+        NodeSigner::new(CLUSTER, NodeId::new(1), vec![certificate.into()], &key).unwrap()
+    }
+}

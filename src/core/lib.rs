@@ -1,0 +1,25 @@
+//! Types and utilities that every other Holdfast crate uses: the domain model, cryptography, TLS,
+//! durable files, the clock and logging.
+//!
+//! This crate depends on no other Holdfast crate. [`domain`] is pure: it does no I/O and reads no
+//! clock.
+
+#![forbid(unsafe_code)]
+
+pub mod causes;
+pub mod clock;
+pub mod crypto;
+pub mod domain;
+pub mod fs;
+#[cfg(any(test, feature = "testing"))]
+pub mod fuzzing;
+pub mod hardening;
+pub mod planted;
+pub mod report;
+pub mod runtime;
+pub mod settings;
+pub mod slots;
+pub mod telemetry;
+#[cfg(any(test, feature = "testing"))]
+pub mod testing;
+pub mod tls;

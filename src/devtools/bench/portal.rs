@@ -1,0 +1,297 @@
+//! `holdfast bench portal`: the day when half of the machines ask for their key.
+//!
+//! People of the help desk search for a key by its first eight digits and disclose it, again and again, each with a connection and a login
+//! as a browser has them. Each page is measured. All are logged in before the clock starts, and a mass recovery has lifted the quotas. Afterwards the audit trail
+//! has to have a record of each key that was shown.
+
+use std::collections::{BTreeMap, BTreeSet};
+use std::sync::Arc;
+use std::time::Duration;
+
+use bytes::Bytes;
+use form_urlencoded::Serializer;
+use holdfast_cli::Context;
+use holdfast_client::console::CliError;
+use holdfast_client::console::Done;
+use holdfast_client::{AuditFilter, Client, ClientError};
+use holdfast_core::crypto::read_pem_certificates;
+use holdfast_core::domain::{ProtectorId, Role};
+use holdfast_core::tls::{Connector, provider_config};
+use http::header::{CONTENT_TYPE, COOKIE, HOST, LOCATION, SET_COOKIE};
+use http::{HeaderMap, Request, Uri};
+use http_body_util::{BodyExt as _, Full};
+use hyper::client::conn::http1;
+use hyper_util::rt::TokioIo;
+use parking_lot::Mutex;
+use tokio::task::JoinSet;
+
+use super::load::{Step, Worker};
+use super::report::Report;
+use super::setup::{Identities, Target};
+use super::usage::Usage;
+use super::work::{keys, pick};
+use super::{BenchArgs, directory, load};
+use crate::dev::DevPortal;
+use crate::local_cluster::{LocalCluster, LocalOptions};
+
+/// How long a connection may take to be made.
+const CONNECT: Duration = Duration::from_secs(5);
+/// Longer than any measurement's preparation and time.
+const MASS_RECOVERY: Duration = Duration::from_secs(24 * 3600);
+
+pub(super) async fn run(context: &Context, args: &BenchArgs) -> Done {
+    if !args.local {
+        let what = "people log in at a provider that the measurement brings along: give --local";
+        return Err(CliError::usage(what));
+    }
+    let (dir, _temporary) = directory(args)?;
+    let mut options = LocalOptions::of_this_program(&dir)?;
+    let portal = DevPortal::new(&options.dir)?;
+    options.extra.extend(portal.tables());
+    let mut cluster = LocalCluster::prepare(options)?;
+    portal.make_certificate()?;
+    let doors = cluster.open_ports("portal_listen")?;
+    context.printer.progress("starting three servers");
+    let measured = measure(context, args, (&portal, &doors), &mut cluster).await;
+    let stopped = cluster.stop().await;
+    let report = measured?;
+    context.printer.print(&report)?;
+    stopped?;
+    report.verdict()
+}
+
+async fn measure(
+    context: &Context,
+    args: &BenchArgs,
+    (portal, doors): (&DevPortal, &[String]),
+    cluster: &mut LocalCluster,
+) -> Result<Report, CliError> {
+    let mut pages = JoinSet::new();
+    portal.serve(cluster, doors.to_vec(), &mut pages).await?;
+    cluster.start().await?;
+    let pids: Vec<_> =
+        cluster.nodes().iter().filter_map(|node| Some((node.id(), node.pid()?))).collect();
+    let target = Target::local(cluster, args);
+    let identities = target.identities().await?;
+    let auditor = lift_quotas(&identities).await?;
+    let keys: Arc<[ProtectorId]> = keys(context.printer, args, &identities).await?.into();
+    let roots = read_pem_certificates(&portal.ca_file());
+    let config =
+        roots.map_err(holdfast_core::tls::TlsError::from).and_then(|roots| provider_config(&roots));
+    let config = config.map_err(|error| CliError::failed(format!("the portal's CA: {error}")))?;
+    let connector = Connector::new(config, CONNECT);
+    let (mut people, records) = (Vec::new(), Arc::new(Mutex::new(BTreeSet::new())));
+    for (number, door) in (0..args.clients).zip(doors.iter().cycle()) {
+        let mut browser = Browser::new(&connector, door, &portal.url());
+        browser.log_in(&format!("hugo-{number}")).await?;
+        let (keys, records) = (Arc::clone(&keys), Arc::clone(&records));
+        people.push(HelpDesk { browser, keys, records, found: None });
+    }
+    let count = people.len();
+    context.printer.progress(format!("{count} people are logged in; {} s", args.seconds));
+    let leadership_before = identities.leadership().await;
+    let before = Usage::of(&pids);
+    let measured = load::run(people, 1, Duration::from_secs(args.seconds)).await;
+    let measured =
+        measured.map_err(|error| CliError::failed(format!("making a histogram: {error}")))?;
+    let usage = Usage::of(&pids).since(&before);
+    let leadership = [leadership_before, identities.leadership().await];
+    cluster.check_running()?;
+    let shown = std::mem::take(&mut *records.lock());
+    check_records(&auditor, &shown).await?;
+    let each = shown.len() / usize::try_from(args.seconds).unwrap_or(usize::MAX).max(1);
+    context.printer.progress(format!(
+        "{} keys were shown, {each} a second, and each has its audit record",
+        shown.len()
+    ));
+    Ok(Report::new(args, &measured, usage, leadership))
+}
+
+/// Two administrators lift the quotas. Answers an auditor.
+async fn lift_quotas(identities: &Identities<'_>) -> Result<Client, CliError> {
+    let administrators = identities.operators(2, &[Role::Administrator, Role::Auditor]).await?;
+    let [first, second] = &administrators[..] else {
+        return Err(CliError::failed("there are no two administrators"));
+    };
+    let number = first.propose_mass_recovery(MASS_RECOVERY, "a measurement").await?;
+    second.confirm_mass_recovery(number).await?;
+    Ok(first.clone())
+}
+
+/// Whether the audit trail has a disclosure under each of these numbers.
+async fn check_records(auditor: &Client, shown: &BTreeSet<u64>) -> Result<(), CliError> {
+    let filter = AuditFilter { action: "disclose".to_owned(), ..AuditFilter::default() };
+    let (mut listing, mut missing) = (auditor.audit_records(&filter), shown.clone());
+    while let Some(records) = listing.next().await? {
+        for record in records.iter().filter(|record| record.outcome == "ok") {
+            missing.remove(&record.sequence);
+        }
+    }
+    match missing.first() {
+        None => Ok(()),
+        Some(first) => Err(CliError::failed(format!(
+            "{} keys were shown without an audit record, the first as record {first}",
+            missing.len()
+        ))),
+    }
+}
+
+/// Somebody of the help desk.
+struct HelpDesk {
+    browser: Browser,
+    keys: Arc<[ProtectorId]>,
+    /// Numbers of the audit records that the pages with keys name.
+    records: Arc<Mutex<BTreeSet<u64>>>,
+    /// The key that was found, and the form that asks for it.
+    found: Option<(ProtectorId, String)>,
+}
+
+impl Worker for HelpDesk {
+    async fn step(&mut self) -> Step {
+        let done = match self.found.take() {
+            Some((id, form)) => self.disclose(id, form).await,
+            None => self.find().await,
+        };
+        done.map_or_else(Step::Failed, |()| Step::Done)
+    }
+}
+
+impl HelpDesk {
+    async fn find(&mut self) -> Result<(), ClientError> {
+        let id = pick(&self.keys);
+        let found = self.browser.get(&format!("/?q={}", id.prefix())).await?;
+        let form = Serializer::new(String::new())
+            .append_pair("token", found.between("name=\"token\" value=\"", "\"")?)
+            .append_pair("request_id", found.between("name=\"request_id\" value=\"", "\"")?)
+            .append_pair("reason", "LOST_PIN")
+            .append_pair("user", "CORP\\alice")
+            .finish();
+        self.found = Some((id, form));
+        Ok(())
+    }
+
+    async fn disclose(&mut self, id: ProtectorId, form: String) -> Result<(), ClientError> {
+        let shown = self.browser.post(&format!("/keys/{id}/disclose"), form).await?;
+        let sequence = shown.between("Audit record ", ".")?;
+        let number = sequence.parse();
+        let number = number.map_err(|_| ClientError::Answer(format!("audit record {sequence}")))?;
+        self.records.lock().insert(number);
+        Ok(())
+    }
+}
+
+/// As much of a browser as it takes.
+struct Browser {
+    connector: Connector,
+    /// `host:port` of the server that it asks.
+    door: String,
+    /// `host:port` that it believes to ask.
+    host: String,
+    cookies: BTreeMap<String, String>,
+    connection: Option<http1::SendRequest<Full<Bytes>>>,
+    tasks: JoinSet<()>,
+}
+
+struct Page {
+    headers: HeaderMap,
+    text: String,
+}
+
+impl Page {
+    /// What stands between two texts.
+    fn between(&self, before: &str, after: &str) -> Result<&str, ClientError> {
+        let rest = self.text.split_once(before).map(|(_, rest)| rest);
+        let found = rest.and_then(|rest| rest.split_once(after)).map(|(found, _)| found);
+        found.ok_or_else(|| ClientError::Answer(format!("the page has no {before:?}")))
+    }
+
+    /// Where it sends the browser.
+    fn location(&self) -> Result<Uri, ClientError> {
+        let to = self.headers.get(LOCATION).and_then(|to| to.to_str().ok()?.parse().ok());
+        to.ok_or_else(|| ClientError::Answer("the page leads nowhere".to_owned()))
+    }
+}
+
+impl Browser {
+    fn new(connector: &Connector, door: &str, url: &str) -> Self {
+        let host = url.trim_start_matches("https://").to_owned();
+        let (connector, door, cookies) = (connector.clone(), door.to_owned(), BTreeMap::new());
+        Self { connector, door, host, cookies, connection: None, tasks: JoinSet::new() }
+    }
+
+    async fn log_in(&mut self, who: &str) -> Result<(), ClientError> {
+        let provider = self.get("/login").await?.location()?;
+        let host = provider.authority().map(ToString::to_string).unwrap_or_default();
+        let mut there = Self::new(&self.connector, &host, &host);
+        let back = there.get(&format!("{provider}&who={who}")).await?.location()?;
+        self.get(&back.to_string()).await.map(drop)
+    }
+
+    async fn get(&mut self, url: &str) -> Result<Page, ClientError> {
+        self.send(Request::get(url), String::new()).await
+    }
+
+    async fn post(&mut self, path: &str, form: String) -> Result<Page, ClientError> {
+        let kind = "application/x-www-form-urlencoded";
+        self.send(Request::post(path).header(CONTENT_TYPE, kind), form).await
+    }
+
+    async fn send(
+        &mut self,
+        request: http::request::Builder,
+        form: String,
+    ) -> Result<Page, ClientError> {
+        let wrong = |what: String| ClientError::Answer(what);
+        let cookies: Vec<_> =
+            self.cookies.iter().map(|(name, value)| format!("{name}={value}")).collect();
+        let request = request.header(HOST, &self.host).header(COOKIE, cookies.join("; "));
+        let mut request =
+            request.body(Full::from(form)).map_err(|error| wrong(error.to_string()))?;
+        // A browser names the host in a header alone.
+        if let Some(path) = request.uri().path_and_query().cloned() {
+            *request.uri_mut() = path.into();
+        }
+        let mut connection = match self.connection.take().filter(|open| !open.is_closed()) {
+            Some(open) => open,
+            None => self.connect().await?,
+        };
+        let broken = |error: hyper::Error| unreachable(&self.door, &error);
+        let answer = connection.send_request(request).await.map_err(broken)?;
+        let (parts, body) = answer.into_parts();
+        let body = body.collect().await.map_err(broken)?.to_bytes();
+        self.connection = Some(connection);
+        for cookie in parts.headers.get_all(SET_COOKIE) {
+            let pair = cookie.to_str().ok().and_then(|cookie| cookie.split(';').next());
+            if let Some((name, value)) = pair.and_then(|pair| pair.split_once('=')) {
+                self.cookies.insert(name.to_owned(), value.to_owned());
+            }
+        }
+        let page = Page { headers: parts.headers, text: String::from_utf8_lossy(&body).into() };
+        if parts.status.is_success() || parts.status.is_redirection() {
+            return Ok(page);
+        }
+        let why = page.between("role=\"alert\">", "<").unwrap_or_default();
+        Err(wrong(format!("{}: {why}", parts.status)))
+    }
+
+    async fn connect(&mut self) -> Result<http1::SendRequest<Full<Bytes>>, ClientError> {
+        let port = self.door.rsplit_once(':').and_then(|(_, port)| port.parse().ok());
+        let stream = self.connector.connect("localhost", port.unwrap_or_default()).await;
+        let stream = stream.map_err(|error| unreachable(&self.door, &error))?;
+        let made = http1::handshake(TokioIo::new(stream)).await;
+        let (sender, connection) = made.map_err(|error| unreachable(&self.door, &error))?;
+        self.tasks = JoinSet::new();
+        self.tasks.spawn(async move { drop(connection.await) });
+        Ok(sender)
+    }
+}
+
+fn unreachable(door: &str, error: &dyn std::error::Error) -> ClientError {
+    ClientError::Unreachable {
+        waited: Duration::ZERO,
+        attempts: 1,
+        answers: format!("{door}: {error}"),
+        outcome_unknown: true,
+        retry_after: None,
+    }
+}

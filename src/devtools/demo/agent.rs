@@ -1,0 +1,308 @@
+//! `holdfast demo agent`: a disk that is encrypted, a server that dies, and a key that is read out on the telephone.
+
+use std::ffi::OsString;
+use std::path::{Path, PathBuf};
+use std::process::{Output, Stdio};
+use std::time::Duration;
+
+use holdfast_cli::report::read;
+use holdfast_client::console::{CliError, Show as _};
+use holdfast_client::views::report_heading;
+use holdfast_client::{Client, DisclosureRequest, KeyQuery, NewToken};
+use holdfast_core::crypto::{EnrolmentToken, system_rng};
+use holdfast_core::domain::{
+    DeviceId, KeyVersion, OperatorName, ProtectorId, Reason, Role, Text, TokenBinding, User,
+};
+use holdfast_core::fs::private::replace_private;
+use holdfast_core::report::Report;
+use holdfast_proto::v1;
+use secrecy::ExposeSecret as _;
+use serde_json::Value;
+use tokio::io::AsyncWriteExt as _;
+use tokio::process::{Child, Command};
+use uuid::Uuid;
+
+use super::story::Story;
+use super::{LIMIT, LocalCluster, LocalOptions, wait_for};
+
+/// What the configuration of a real agent begins with in the environment.
+const ENVIRONMENT: &[u8] = b"HOLDFAST_AGENT_";
+const CRYPTSETUP: &str = "/usr/sbin/cryptsetup";
+/// What the user types every morning.
+const PASSPHRASE: &str = "correct horse battery staple";
+const MIB: u64 = 1024 * 1024;
+const HOST_NAME: &str = "laptop-0042";
+
+/// A client machine: its disk, its agent, and the people who look after it.
+struct Laptop {
+    config: PathBuf,
+    disk: PathBuf,
+    help_desk: Client,
+}
+
+pub(super) async fn run_agent(story: &mut Story, dir: PathBuf) -> Result<(), CliError> {
+    check_machine()?;
+    story.say("A laptop's disk is encrypted in place, its recovery key is with three servers first, and help comes when its user")?;
+    story.say("has forgotten the passphrase although a server is dead. Servers, agent and cryptsetup are real; the disk is a file.")?;
+    let (mut cluster, doors) = set_up(story, &dir).await?;
+    let laptop = enrol(story, &cluster, &dir, &doors).await?;
+    let _agent = protect(story, &laptop).await?;
+    show_report(story, &laptop).await?;
+    let leader = cluster.leader().await?;
+    story.begin("The server that leads is killed (kill -9)")?;
+    cluster.kill_node(leader).await?;
+    story.note(format!("server {leader} is dead; nobody at the laptop notices"))?;
+    story.held()?;
+    let old = disclose(story, &laptop).await?;
+    rotate(story, &laptop, &old).await?;
+    cluster.stop().await?;
+    Ok(())
+}
+
+/// What this story needs of the machine, and a bare one lacks.
+fn check_machine() -> Result<(), CliError> {
+    let skipped = |what: &str| {
+        let line = format!("SKIPPED: {what}; `holdfast demo` tells the servers' story without it");
+        Err(CliError::failed(line))
+    };
+    if !rustix::process::geteuid().is_root() {
+        return skipped("encrypting a disk needs root");
+    }
+    if !Path::new(CRYPTSETUP).exists() {
+        return skipped("cryptsetup is missing (Debian package cryptsetup-bin)");
+    }
+    let mkfs = std::process::Command::new("mkfs.ext4").arg("-V").output();
+    if mkfs.is_err() { skipped("mkfs.ext4 is missing (Debian package e2fsprogs)") } else { Ok(()) }
+}
+
+async fn set_up(story: &mut Story, dir: &Path) -> Result<(LocalCluster, String), CliError> {
+    story.begin("Three servers start and are made into one cluster")?;
+    let mut cluster = LocalCluster::prepare(LocalOptions::of_this_program(&dir.join("servers"))?)?;
+    let doors = cluster.open_ports("enrolment_listen")?.join(",");
+    cluster.start().await?;
+    cluster.grant(&"helen".parse::<OperatorName>()?, &[Role::HelpDesk]).await?;
+    cluster.administrator()?.create_agent_ca(1).await?;
+    story.note("helen is help desk; devices that come with a token get their certificates")?;
+    story.held()?;
+    Ok((cluster, doors))
+}
+
+async fn enrol(
+    story: &mut Story,
+    cluster: &LocalCluster,
+    dir: &Path,
+    doors: &str,
+) -> Result<Laptop, CliError> {
+    story.begin("A laptop enrols with a one-time token")?;
+    let failed = |error: std::io::Error| CliError::failed(error.to_string());
+    let device = DeviceId::new(Uuid::new_v4());
+    let token = EnrolmentToken::generate(&mut system_rng());
+    let file = dir.join("token");
+    replace_private(&file, token.expose_text().as_bytes()).map_err(failed)?;
+    let (binding, ttl) = (TokenBinding::Device(device), Duration::from_secs(3600));
+    cluster.administrator()?.issue_token(&NewToken { token, binding, ttl }).await?;
+    let help_desk = cluster.client(&cluster.operator(&"helen".parse::<OperatorName>()?)?)?;
+    let laptop = Laptop { config: dir.join("agent.toml"), disk: dir.join("disk"), help_desk };
+    let list = |addresses: &str| {
+        let addresses = addresses.split(',').map(|address| toml::Value::from(address.to_owned()));
+        toml::Value::Array(addresses.collect())
+    };
+    let mut config = toml::Table::new();
+    config.insert("servers".to_owned(), list(&cluster.endpoints()));
+    config.insert("enrolment_servers".to_owned(), list(doors));
+    for (key, value) in [
+        ("node_ca", cluster.client_ca()),
+        ("state_dir", dir.join("agent")),
+        ("socket", dir.join("agent.sock")),
+    ] {
+        config.insert(key.to_owned(), value.display().to_string().into());
+    }
+    config.insert("device_id".to_owned(), device.to_string().into());
+    config.insert("host_name".to_owned(), HOST_NAME.into());
+    config.insert("users".to_owned(), toml::Value::Array(vec!["CORP\\alice".into()]));
+    // By this the agent replaces keys without asking anybody. A machine whose disk is not encrypted should have a TPM2 for it.
+    let mut keys = toml::Table::new();
+    keys.insert("seal_with".to_owned(), "host".into());
+    config.insert("keys".to_owned(), keys.into());
+    replace_private(&laptop.config, config.to_string().as_bytes()).map_err(failed)?;
+    laptop.agent(&["enrol", "--token", &file.display().to_string()], "").await?;
+    story.note(format!("device {device}; its private key was made on it and never left"))?;
+    story.held()?;
+    Ok(laptop)
+}
+
+async fn protect(story: &mut Story, laptop: &Laptop) -> Result<Child, CliError> {
+    story.begin("Its disk, a plain ext4 with files on it, is given to the agent")?;
+    laptop.make_disk().await?;
+    let agent = laptop.start_agent()?;
+    wait_for("the agent answers", LIMIT, || async {
+        let socket = laptop.config.with_file_name("agent.sock");
+        tokio::net::UnixStream::connect(socket).await.map(drop).map_err(|error| error.to_string())
+    })
+    .await?;
+    let disk = laptop.disk.display().to_string();
+    let done = laptop.agent(&["protect", "--wait", &disk], PASSPHRASE).await?;
+    story.note("a recovery key was made, sealed, and stored by a majority of the servers; only its receipt let encryption begin")?;
+    story.note(done.pointer("/volumes/0/says").and_then(Value::as_str).unwrap_or_default())?;
+    if !laptop.opens(PASSPHRASE).await? {
+        return Err(CliError::failed("the user's passphrase does not open the disk"));
+    }
+    story.note("the user's passphrase opens it every morning")?;
+    story.held()?;
+    Ok(agent)
+}
+
+async fn show_report(story: &mut Story, laptop: &Laptop) -> Result<(), CliError> {
+    story.begin("The agent reports, and the compliance report has the laptop's drives")?;
+    laptop.agent(&["report"], "").await?;
+    let (report, computer) = (Report::ComputerDrives.name().to_owned(), HOST_NAME.to_owned());
+    let request = v1::RunReportRequest { report, computer, ..Default::default() };
+    let report = laptop.help_desk.report(&request).await?;
+    let heading = report_heading(&report.head);
+    let view = read(report, heading).await?;
+    story.show(&view)?;
+    if !view.sheet().as_str().contains(&laptop.disk.display().to_string()) {
+        return Err(CliError::failed("the report lacks the disk"));
+    }
+    story.note("the same for all devices: holdfast report enterprise-compliance")?;
+    story.held()
+}
+
+async fn disclose(story: &mut Story, laptop: &Laptop) -> Result<String, CliError> {
+    story
+        .begin("The user has forgotten the passphrase, and reads eight digits to the help desk")?;
+    let key = laptop.key().await?;
+    let found = laptop.help_desk.find_keys(KeyQuery::Prefix(key.prefix())).await?;
+    if found.keys.is_empty() {
+        return Err(CliError::failed(format!("key {}... was not found", key.prefix())));
+    }
+    let request = DisclosureRequest {
+        protector: key,
+        version: KeyVersion::NONE,
+        reason: Reason::new("LOST_PASSPHRASE", "")?,
+        user: Some(User::new("CORP", "alice")?),
+        ticket: Text::name("ticket", "INC-4711")?,
+        with_package: false,
+        approval: None,
+    };
+    let disclosed = laptop.help_desk.disclose(&request).await?;
+    let text = disclosed.recovery_key.expose_secret().to_owned();
+    let shown = text.get(..8).unwrap_or_default();
+    story.note(format!(
+        "{} -> {shown}-... (audit record {})",
+        key.prefix(),
+        disclosed.audit.sequence
+    ))?;
+    if !laptop.opens(&text).await? {
+        return Err(CliError::failed("the disclosed key does not open the disk"));
+    }
+    story.note("what helen reads out opens the disk")?;
+    story.held()?;
+    Ok(text)
+}
+
+async fn rotate(story: &mut Story, laptop: &Laptop, old: &str) -> Result<(), CliError> {
+    story.begin(
+        "The agent calls as it does every 90 minutes, and learns that its key was disclosed",
+    )?;
+    let before = laptop.key().await?;
+    laptop.agent(&["report"], "").await?;
+    let after = laptop.key().await?;
+    story.note(format!(
+        "{} is replaced by {}; nobody was asked anything",
+        before.prefix(),
+        after.prefix()
+    ))?;
+    if before == after || laptop.opens(old).await? {
+        return Err(CliError::failed("the disclosed key still opens the disk"));
+    }
+    story.note("the key that was read out no longer opens the disk")?;
+    let request = DisclosureRequest {
+        protector: after,
+        version: KeyVersion::NONE,
+        reason: Reason::new("OTHER", "demonstration")?,
+        user: Some(User::new("CORP", "alice")?),
+        ticket: Text::default(),
+        with_package: false,
+        approval: None,
+    };
+    let new = laptop.help_desk.disclose(&request).await?;
+    if !laptop.opens(new.recovery_key.expose_secret()).await? {
+        return Err(CliError::failed("the new key does not open the disk"));
+    }
+    story.note("the new one does")?;
+    story.held()
+}
+
+impl Laptop {
+    /// A command line of the agent, which is this very program.
+    fn command(&self) -> Result<Command, CliError> {
+        let program = std::env::current_exe();
+        let program = program.map_err(|error| CliError::failed(error.to_string()))?;
+        let mut command = Command::new(program);
+        command.arg("agent").arg("--config").arg(&self.config).kill_on_drop(true);
+        // These would win over the demonstration's own file, and have it work with the state of a real agent.
+        let of_agent = |name: &OsString| name.as_encoded_bytes().starts_with(ENVIRONMENT);
+        for (name, _) in std::env::vars_os().filter(|(name, _)| of_agent(name)) {
+            command.env_remove(name);
+        }
+        Ok(command)
+    }
+
+    fn start_agent(&self) -> Result<Child, CliError> {
+        let log = std::fs::File::create(self.config.with_file_name("agent.log"));
+        let log = log.map_err(|error| CliError::failed(error.to_string()))?;
+        let mut command = self.command()?;
+        command.args(["run"]).stdin(Stdio::null()).stdout(Stdio::null()).stderr(log);
+        command.spawn().map_err(|error| CliError::failed(error.to_string()))
+    }
+
+    /// Runs a command of the agent to its end, and reads what it says.
+    async fn agent(&self, args: &[&str], input: &str) -> Result<Value, CliError> {
+        let mut command = self.command()?;
+        command.args(args).args(["-o", "json"]);
+        let output = run(command, input).await?;
+        if !output.status.success() {
+            let said = String::from_utf8_lossy(&output.stderr).into_owned();
+            let said = format!("{said}{}", String::from_utf8_lossy(&output.stdout));
+            return Err(CliError::failed(format!("holdfast-agent {}: {said}", args.join(" "))));
+        }
+        serde_json::from_slice(&output.stdout).map_err(|error| CliError::failed(error.to_string()))
+    }
+
+    /// The id of the key that the agent has escrowed last.
+    async fn key(&self) -> Result<ProtectorId, CliError> {
+        let status = self.agent(&["status"], "").await?;
+        let volumes = status.get("volumes").and_then(Value::as_array).into_iter().flatten();
+        let mut keys = volumes.filter(|volume| volume["path"] == self.disk.display().to_string());
+        let key = keys.find_map(|volume| volume["key_id"].as_str()?.parse().ok());
+        key.ok_or_else(|| CliError::failed(format!("the status names no key: {status}")))
+    }
+
+    async fn make_disk(&self) -> Result<(), CliError> {
+        let disk = std::fs::File::create(&self.disk).and_then(|disk| disk.set_len(96 * MIB));
+        disk.map_err(|error| CliError::failed(error.to_string()))?;
+        let mut mkfs = Command::new("mkfs.ext4");
+        mkfs.args(["-q", "-F"]).arg(&self.disk).arg("56M");
+        let made = run(mkfs, "").await?;
+        if made.status.success() { Ok(()) } else { Err(CliError::failed("mkfs.ext4 failed")) }
+    }
+
+    /// Whether a secret opens the disk, as cryptsetup sees it.
+    async fn opens(&self, secret: &str) -> Result<bool, CliError> {
+        let mut cryptsetup = Command::new(CRYPTSETUP);
+        cryptsetup.args(["open", "--test-passphrase", "--key-file", "-"]).arg(&self.disk);
+        Ok(run(cryptsetup, secret).await?.status.success())
+    }
+}
+
+async fn run(mut command: Command, input: &str) -> Result<Output, CliError> {
+    let failed = |error: std::io::Error| CliError::failed(error.to_string());
+    command.stdin(Stdio::piped()).stdout(Stdio::piped()).stderr(Stdio::piped());
+    let mut child = command.kill_on_drop(true).spawn().map_err(failed)?;
+    if let Some(mut stdin) = child.stdin.take() {
+        // Whoever ends without wanting it says so by its exit code.
+        drop(stdin.write_all(input.as_bytes()).await);
+    }
+    child.wait_with_output().await.map_err(failed)
+}

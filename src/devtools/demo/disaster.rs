@@ -1,0 +1,112 @@
+//! The story of a cluster that burns down: what one disk and one backup are worth, and how long it takes to have keys again.
+
+use std::path::{Path, PathBuf};
+use std::process::Stdio;
+use std::time::Instant;
+
+use holdfast_client::console::CliError;
+use holdfast_core::domain::OperatorName;
+use tokio::process::Command;
+
+use super::story::Story;
+use super::{Stage, escrow, set_up};
+
+/// The servers that come in the place of those that burnt.
+const NEW: [u64; 2] = [4, 5];
+
+pub(super) async fn run_disaster(story: &mut Story, dir: PathBuf) -> Result<(), CliError> {
+    story.say("One dead server stops nothing. This shows what happens when two are lost for good, and then all three.")?;
+    let mut stage = set_up(story, dir.clone()).await?;
+    escrow(story, &mut stage).await?;
+    let (backup, one_disk) = (dir.join("night.backup"), dir.join("one-disk.backup"));
+
+    story.begin("An administrator takes a backup, and checks it without any server")?;
+    holdfast(story, &stage, &["backup", "create", "--to", text(&backup)]).await?;
+    let root_key = stage.cluster.dir().join("root.key");
+    let verify = ["backup", "verify", text(&backup), "--key-file", text(&root_key)];
+    holdfast(story, &stage, &verify).await?;
+    story.held()?;
+
+    story.begin("Two servers burn, with their disks. The third can't go on alone")?;
+    let burnt = Instant::now();
+    for node in [1, 2] {
+        burn(&mut stage, node).await?;
+    }
+    stage.cluster.kill_node(3).await?;
+    let disk = stage.cluster.node(3)?.data_dir();
+    let recover = ["recover", "--from-data-dir", text(&disk), "--to", text(&one_disk)];
+    holdfast(story, &stage, &recover).await?;
+    story.held()?;
+
+    story.begin("A new server goes on with what that disk has")?;
+    restore(story, &mut stage, NEW[0], &["--unsigned", text(&one_disk)]).await?;
+    story
+        .note(format!("all keys are back {:.1} s after the fire", burnt.elapsed().as_secs_f64()))?;
+    story.held()?;
+
+    story.begin("Now everything burns. Only the backup of the night is left")?;
+    burn(&mut stage, 3).await?;
+    burn(&mut stage, NEW[0]).await?;
+    restore(story, &mut stage, NEW[1], &[text(&backup)]).await?;
+    stage.cluster.stop_node(NEW[1]).await?;
+    story.held()
+}
+
+async fn burn(stage: &mut Stage, node: u64) -> Result<(), CliError> {
+    stage.cluster.kill_node(node).await?;
+    let data = stage.cluster.node(node)?.data_dir();
+    std::fs::remove_dir_all(&data)
+        .map_err(|error| CliError::failed(format!("deleting {}: {error}", data.display())))
+}
+
+/// Restores a backup on a new server, starts that, and reads all keys out.
+async fn restore(
+    story: &Story,
+    stage: &mut Stage,
+    node: u64,
+    backup: &[&str],
+) -> Result<(), CliError> {
+    let config = stage.cluster.add_node(node)?.config_path().to_owned();
+    let restore = [&["restore", "--config", text(&config)], backup].concat();
+    holdfast(story, stage, &restore).await?;
+    stage.cluster.start_node(node).await?;
+    let address = stage.cluster.node(node)?.ports().client_address();
+    holdfast(story, stage, &["cluster", "confirm-restore", "--addr", &address]).await?;
+    holdfast(story, stage, &["operator", "unseal", "--auto", "--addr", &address]).await?;
+    let help_desk = stage.cluster.operator(&"helen".parse::<OperatorName>()?)?;
+    let help_desk = stage.cluster.client_of_node(node, &help_desk)?;
+    for key in &stage.keys {
+        let prefix = key.escrow.protector.prefix();
+        if !key.is(&help_desk.disclose(&key.request()?).await?) {
+            return Err(CliError::failed(format!("key {prefix}... came back as another one")));
+        }
+        story.note(format!("{prefix} -> {} (same as escrowed)", key.shown()))?;
+    }
+    Ok(())
+}
+
+/// Runs a command as the administrator would, and shows it with what it says.
+async fn holdfast(story: &Story, stage: &Stage, args: &[&str]) -> Result<(), CliError> {
+    story.note(format!("$ holdfast {}", args.join(" ")))?;
+    let administrator = stage.cluster.operator(&"admin".parse::<OperatorName>()?)?;
+    let mut command = Command::new(stage.cluster.program());
+    command
+        .args(args)
+        .env("HOLDFAST_ADDR", stage.cluster.endpoints())
+        .env("HOLDFAST_CACERT", stage.cluster.client_ca())
+        .env("HOLDFAST_CERT", administrator.certificate)
+        .env("HOLDFAST_KEY", administrator.private_key)
+        .stdin(Stdio::null())
+        .kill_on_drop(true);
+    let ended = command.output().await.map_err(|error| CliError::failed(error.to_string()))?;
+    let said = if ended.status.success() { &ended.stdout } else { &ended.stderr };
+    let said = String::from_utf8_lossy(said);
+    if !ended.status.success() {
+        return Err(CliError::failed(format!("holdfast {}: {}", args.join(" "), said.trim())));
+    }
+    said.lines().try_for_each(|line| story.note(format!("  {line}")))
+}
+
+fn text(path: &Path) -> &str {
+    path.to_str().unwrap_or_default()
+}

@@ -1,0 +1,354 @@
+//! `holdfast demo`: the whole story with real processes and real disks, told so that somebody who never saw it can read
+//! it. A step that does not hold ends it with exit code 1 and says which.
+
+mod agent;
+mod disaster;
+pub(crate) mod keys;
+mod story;
+mod writer;
+
+use std::path::PathBuf;
+use std::time::{Duration, Instant};
+
+use holdfast_cli::Context;
+use holdfast_cli::audit::{RecordView, RecordsView};
+use holdfast_client::console::Done;
+use holdfast_client::console::{CliError, Exit, Stop};
+use holdfast_client::views::report_heading;
+use holdfast_client::{AuditFilter, ChainVerifier, Client, KeyQuery};
+use holdfast_core::domain::{DeviceId, OperatorName, Role};
+use holdfast_core::report::Report;
+use holdfast_proto::v1;
+use uuid::Uuid;
+
+use crate::bench::temporary_dir;
+use crate::local_cluster::{LocalCluster, LocalError, LocalOptions, wait_for};
+use keys::DemoKey;
+use story::Story;
+use writer::Writers;
+
+/// How long a step may wait for something to come true.
+const LIMIT: Duration = Duration::from_secs(60);
+/// Background writers.
+const WRITERS: usize = 4;
+/// Writes that have to be acknowledged before and after a server dies.
+const ENOUGH_WRITES: u64 = 50;
+
+/// What the demonstration is about.
+#[derive(Debug, Clone, Copy, Default, PartialEq, Eq, clap::ValueEnum)]
+enum About {
+    #[default]
+    Servers,
+    Disaster,
+    Agent,
+}
+
+/// Where the demonstration takes place.
+#[derive(Debug, clap::Args)]
+pub struct DemoArgs {
+    /// Which story: of the servers, of a cluster that burns down, or of a client machine whose disk is encrypted (needs root and cryptsetup)
+    #[arg(value_enum, default_value_t)]
+    story: About,
+    /// Directory for the servers' files; a temporary one that is removed afterwards if left out
+    #[arg(long, value_name = "DIR")]
+    dir: Option<PathBuf>,
+}
+
+pub async fn run(context: &Context, args: DemoArgs) -> Done {
+    let temporary = match &args.dir {
+        Some(_) => None,
+        None => Some(temporary_dir()?),
+    };
+    let dir = args.dir.clone().or_else(|| temporary.as_ref().map(|dir| dir.path().to_owned()));
+    let dir = dir.ok_or_else(|| CliError::failed("no directory"))?;
+    let mut stop = Stop::new()?;
+    let mut story = Story::new(context.printer);
+    // Leaving `tell` drops the cluster, which kills its servers.
+    let told = tokio::select! {
+        told = async {
+            match args.story {
+                About::Servers => run_servers(&mut story, dir).await,
+                About::Disaster => disaster::run_disaster(&mut story, dir).await,
+                About::Agent => agent::run_agent(&mut story, dir).await,
+            }
+        } => Some(told),
+        () = stop.wait() => None,
+    };
+    let told = told.ok_or_else(|| story.stopped())?;
+    told.map_err(|error| story.failed(&error))?;
+    story.end()?;
+    Ok(Exit::Ok)
+}
+
+/// Everything that the steps share.
+struct Stage {
+    cluster: LocalCluster,
+    help_desk: Client,
+    auditor: Client,
+    keys: Vec<DemoKey>,
+    writer: Client,
+    writer_device: DeviceId,
+}
+
+async fn run_servers(story: &mut Story, dir: PathBuf) -> Result<(), CliError> {
+    story.say("Holdfast keeps the recovery keys of encrypted disks on three servers, and goes on when any one of them")?;
+    story.say("dies. This runs three real server processes on this machine and breaks them one after the other.")?;
+    let mut stage = set_up(story, dir).await?;
+    escrow(story, &mut stage).await?;
+    let writers = Writers::start(&stage.writer, stage.writer_device, WRITERS);
+    let killed = kill_leader(story, &mut stage, &writers).await?;
+    disclose(story, &stage).await?;
+    report(story, &stage).await?;
+    restart(story, &mut stage, killed).await?;
+    seal(story, &stage, &writers).await?;
+    delete_view(story, &mut stage, killed, &writers).await?;
+    let written = writers.stop().await?;
+    audit(story, &stage, written).await?;
+    compare(story, &stage).await?;
+    story.begin("All servers are told to stop (SIGTERM)")?;
+    stage.cluster.stop().await?;
+    story.note("each handed over, finished what it was doing and ended with exit code 0")?;
+    story.held()
+}
+
+async fn set_up(story: &mut Story, dir: PathBuf) -> Result<Stage, CliError> {
+    story.begin("Three servers start, each with its own certificate and data directory")?;
+    let mut cluster = LocalCluster::prepare(LocalOptions::of_this_program(&dir)?)?;
+    cluster.start_nodes().await?;
+    for node in cluster.nodes() {
+        let (id, pid) = (node.id(), node.pid().unwrap_or_default());
+        let address = node.ports().client_address();
+        story.note(format!("server {id}: process {pid}, clients call {address}"))?;
+    }
+    story.held()?;
+
+    story.begin("They are made into one cluster, and people get roles")?;
+    cluster.ensure_initialised().await?;
+    cluster.wait_healthy(LIMIT).await?;
+    let help_desk: OperatorName = "helen".parse()?;
+    let auditor: OperatorName = "arthur".parse()?;
+    cluster.grant(&help_desk, &[Role::HelpDesk]).await?;
+    cluster.grant(&auditor, &[Role::Auditor]).await?;
+    story.note(format!(
+        "cluster {}: server {} leads",
+        cluster.pki().cluster(),
+        cluster.leader().await?
+    ))?;
+    story.note("helen is help desk, arthur is auditor; nobody else may read anything")?;
+    story.held()?;
+
+    let writer_device = DeviceId::new(Uuid::new_v4());
+    let help_desk = cluster.client(&cluster.operator(&help_desk)?)?;
+    let auditor = cluster.client(&cluster.operator(&auditor)?)?;
+    let writer = cluster.client(&cluster.agent(writer_device)?)?;
+    let keys = keys::all(cluster.device())?;
+    Ok(Stage { cluster, help_desk, auditor, keys, writer, writer_device })
+}
+
+async fn escrow(story: &mut Story, stage: &mut Stage) -> Result<(), CliError> {
+    story.begin("A laptop escrows five recovery keys")?;
+    story.note("Each is sealed on the laptop, and servers store only that. The receipt is signed, and checked before the key is used.")?;
+    let agent = stage.cluster.client(&stage.cluster.agent(stage.cluster.device())?)?;
+    for key in &mut stage.keys {
+        let receipt = agent.escrow(&key.escrow, &key.key, None).await?;
+        story.note(format!(
+            "{} {}...: stored at log index {}, receipt of server {} verified",
+            key.name,
+            key.escrow.protector.prefix(),
+            receipt.facts.index,
+            receipt.node
+        ))?;
+        key.receipt = Some(receipt);
+    }
+    story.held()
+}
+
+/// Waits until so many more writes were acknowledged.
+async fn more_writes(writers: &Writers, what: &str) -> Result<(), CliError> {
+    let goal = writers.acknowledged()?.saturating_add(ENOUGH_WRITES);
+    wait_for(what, LIMIT, || async {
+        match writers.acknowledged() {
+            Ok(count) if count >= goal => Ok(Ok(())),
+            Ok(count) => Err(format!("{count} of {goal}")),
+            Err(error) => Ok(Err(error)),
+        }
+    })
+    .await?
+}
+
+async fn kill_leader(
+    story: &mut Story,
+    stage: &mut Stage,
+    writers: &Writers,
+) -> Result<u64, CliError> {
+    story.begin("The leader is killed (kill -9) while other machines escrow all the time")?;
+    more_writes(writers, "background writes before the kill").await?;
+    let leader = stage.cluster.leader().await?;
+    writers.take_longest_gap();
+    let killed = Instant::now();
+    stage.cluster.kill_node(leader).await?;
+    more_writes(writers, "background writes after the kill").await?;
+    let gap = writers.take_longest_gap();
+    let next = stage.cluster.leader().await?;
+    if next == leader {
+        return Err(CliError::failed(format!("server {leader} still counts as leader")));
+    }
+    story.note(format!("server {leader} led and is dead; server {next} leads now"))?;
+    story.note(format!("writes stood still for {} ms, and none failed", gap.as_millis()))?;
+    story.note(format!(
+        "({ENOUGH_WRITES} more keys were escrowed within {:.1} s of the kill)",
+        killed.elapsed().as_secs_f64()
+    ))?;
+    story.held()?;
+    Ok(leader)
+}
+
+async fn disclose(story: &mut Story, stage: &Stage) -> Result<(), CliError> {
+    story.begin(
+        "With one server dead, the help desk finds each key by eight digits and discloses it",
+    )?;
+    story.note("The audit record of each disclosure is on the disks of a majority before the key is opened.")?;
+    for key in &stage.keys {
+        let prefix = key.escrow.protector.prefix();
+        let found = stage.help_desk.find_keys(KeyQuery::Prefix(prefix)).await?;
+        let wanted = key.escrow.protector.to_string();
+        if !found.keys.iter().any(|found| found.protector_id == wanted) {
+            return Err(CliError::failed(format!("key {prefix}... was not found")));
+        }
+        let disclosed = stage.help_desk.disclose(&key.request()?).await?;
+        if !key.is(&disclosed) {
+            return Err(CliError::failed(format!("key {prefix}... came back as another one")));
+        }
+        story.note(format!(
+            "{prefix} -> {} (same as escrowed; {}, audit record {})",
+            key.shown(),
+            key.reason,
+            disclosed.audit.sequence
+        ))?;
+    }
+    story.held()
+}
+
+async fn report(story: &mut Story, stage: &Stage) -> Result<(), CliError> {
+    story.begin("Reports are there too: which drives does a key still open that was read out?")?;
+    let report = Report::NotRotated.name().to_owned();
+    let report =
+        stage.help_desk.report(&v1::RunReportRequest { report, ..Default::default() }).await?;
+    let heading = report_heading(&report.head);
+    let view = holdfast_cli::report::read(report, heading).await?;
+    story.show(&view)?;
+    if view.cells.len() != stage.keys.len() {
+        return Err(CliError::failed("the report does not have a line for each disclosed key"));
+    }
+    story.note("an agent replaces such keys by itself; MBAM's reports: holdfast report --help")?;
+    story.held()
+}
+
+async fn restart(story: &mut Story, stage: &mut Stage, killed: u64) -> Result<(), CliError> {
+    story.begin("The dead server is started again and catches up")?;
+    let begun = Instant::now();
+    stage.cluster.start_node(killed).await?;
+    let index = stage.cluster.wait_caught_up(killed, LIMIT).await?;
+    let took = begun.elapsed().as_secs_f64();
+    story.note(format!("server {killed} has applied everything up to log index {index}, {took:.1} s after its start"))?;
+    story.held()
+}
+
+async fn seal(story: &mut Story, stage: &Stage, writers: &Writers) -> Result<(), CliError> {
+    story
+        .begin("Somebody may be reading keys who should not: an administrator seals all servers")?;
+    let administrator = stage.cluster.administrator()?;
+    administrator.seal_cluster("incident 7").await?;
+    let key = stage.keys.first().ok_or_else(|| CliError::failed("there are no keys"))?;
+    let prefix = key.escrow.protector.prefix();
+    match stage.help_desk.disclose(&key.request()?).await {
+        Err(error) if error.reason() == "CLUSTER_SEALED" => {
+            story.note(format!(
+                "helen asks for {prefix}... once more, and is refused: {}",
+                error.reason()
+            ))?;
+        }
+        Err(error) => return Err(error.into()),
+        Ok(_) => return Err(CliError::failed("a sealed cluster has disclosed a key")),
+    }
+    more_writes(writers, "background writes while sealed").await?;
+    story.note("laptops go on to escrow: nobody has to open a key to store it")?;
+    administrator.unseal_cluster().await?;
+    if !key.is(&stage.help_desk.disclose(&key.request()?).await?) {
+        return Err(CliError::failed(format!("key {prefix}... came back as another one")));
+    }
+    story.note("the administrator ends it, and helen gets the key; all of that is on record")?;
+    story.held()
+}
+
+async fn delete_view(
+    story: &mut Story,
+    stage: &mut Stage,
+    killed: u64,
+    writers: &Writers,
+) -> Result<(), CliError> {
+    story.begin("Another server is stopped, loses its database, and is started")?;
+    let other = stage.cluster.nodes().iter().map(crate::local_cluster::LocalNode::id);
+    let other = other.into_iter().find(|id| *id != killed).ok_or(LocalError::NoNode(0))?;
+    stage.cluster.stop_node(other).await?;
+    let view = stage.cluster.node(other)?.data_dir().join("view");
+    std::fs::remove_dir_all(&view)
+        .map_err(|error| CliError::failed(format!("deleting {}: {error}", view.display())))?;
+    story.note(format!(
+        "server {other}: its database directory is deleted; only log and snapshots are left"
+    ))?;
+    more_writes(writers, "background writes without it").await?;
+    stage.cluster.start_node(other).await?;
+    let index = stage.cluster.wait_caught_up(other, LIMIT).await?;
+    story.note(format!(
+        "it has rebuilt the database and applied everything up to log index {index}"
+    ))?;
+    story.held()
+}
+
+async fn audit(story: &mut Story, stage: &Stage, written: u64) -> Result<(), CliError> {
+    story.begin("The auditor reads the audit trail and verifies it")?;
+    let writer = format!("agent/{}", stage.writer_device);
+    let mut listing = stage.auditor.audit_records(&AuditFilter::default());
+    let mut chain = ChainVerifier::new();
+    let mut told = Vec::new();
+    let mut background: u64 = 0;
+    let mut receipts = 0_usize;
+    while let Some(page) = listing.next().await? {
+        for record in page {
+            chain.take(&record)?;
+            let head = chain.head();
+            receipts = receipts
+                .saturating_add(stage.keys.iter().filter(|key| key.is_recorded_at(head)).count());
+            if record.actor == writer {
+                background = background.saturating_add(1);
+            } else {
+                told.push(RecordView::from(record));
+            }
+        }
+    }
+    let end = chain.finish(&listing.head().cloned().unwrap_or_default())?;
+    story.show(&RecordsView { records: told })?;
+    story.note(format!("(and {background} escrows of the background writers)"))?;
+    if background < written {
+        return Err(CliError::failed(format!(
+            "{written} background writes were acknowledged, but {background} are on record"
+        )));
+    }
+    if receipts < stage.keys.len() {
+        return Err(CliError::failed("the audit trail does not hold what the receipts say"));
+    }
+    story.note(format!(
+        "The hash chain holds over all {} records; all five receipts lie on it.",
+        end.sequence
+    ))?;
+    story.held()
+}
+
+async fn compare(story: &mut Story, stage: &Stage) -> Result<(), CliError> {
+    story.begin("All three servers have the same state")?;
+    let (index, digest) = stage.cluster.wait_same_digest(LIMIT).await?;
+    story.note(format!("at log index {index} the digest of each server's state is"))?;
+    story.note(digest)?;
+    story.held()
+}

@@ -1,0 +1,415 @@
+//! `holdfast dev`: a cluster of three servers on this machine, to try things out. It stays until it is told to stop.
+
+mod environment;
+mod portal;
+mod provider;
+
+use std::collections::BTreeMap;
+use std::path::{Path, PathBuf};
+use std::time::{Duration, Instant};
+
+use holdfast_cli::Context;
+use holdfast_cli::pki::{CaKind, IssuedPaths};
+use holdfast_client::console::Done;
+use holdfast_client::console::{CliError, Exit, Printer, Sheet, Show, Stop};
+use holdfast_client::{ClientError, ErrorKind, wire};
+use holdfast_core::domain::{DeviceId, OperatorName, ProtectorId, Role, VolumeId};
+use holdfast_proto::v1;
+use serde::Serialize;
+use tokio::task::JoinSet;
+use uuid::Uuid;
+
+use crate::demo::keys;
+use crate::local_cluster::{
+    ADMINISTRATOR, LocalCluster, LocalError, LocalOptions, write_atomically, write_json,
+};
+use environment::environment;
+pub(crate) use portal::DevPortal;
+
+/// How often it is looked whether all servers still run.
+const WATCH: Duration = Duration::from_millis(200);
+/// How long a server that has ended stays away: long enough to see the other two go on without it.
+const RESTART: Duration = Duration::from_secs(10);
+/// The volume and the key of the first start's printed commands; docs/ use them too.
+const VOLUME: u128 = 0x0b9f_9d8e_5d0b_4a0e_9d57_6c1f_0c6f_3a10;
+const PROTECTOR: u128 = 0x1854_c11f_6b44_08b0_91db_121a_2fbf_9ac0;
+/// Device, volume and key that the portal is tried with.
+const SAMPLE: u128 = 0x4812_e034_2a5d_4c1b_8f0e_63d1_7ab2_95c4;
+
+/// Where the cluster lies.
+#[derive(Debug, clap::Args)]
+pub struct DevArgs {
+    /// Directory of everything; a second start on it brings the same data back
+    #[arg(long, value_name = "DIR")]
+    dir: PathBuf,
+    /// What the servers log, such as info,holdfast_replication::raft=debug
+    #[arg(long, default_value = "info")]
+    server_log: String,
+}
+
+impl From<LocalError> for CliError {
+    fn from(error: LocalError) -> Self {
+        match error {
+            LocalError::Client(error) => error.into(),
+            LocalError::Pki(error) => error.into(),
+            LocalError::InUse { .. }
+            | LocalError::Foreign { .. }
+            | LocalError::PortTaken { .. } => Self::new(Exit::Conflict, error.to_string()),
+            LocalError::Timeout { .. } => Self::new(Exit::Unavailable, error.to_string()),
+            LocalError::Io { .. }
+            | LocalError::Description { .. }
+            | LocalError::NoPorts
+            | LocalError::NoNode(_)
+            | LocalError::Ended { .. }
+            | LocalError::NotStopped { .. } => Self::failed(error.to_string()),
+        }
+    }
+}
+
+pub async fn run(context: &Context, args: DevArgs) -> Done {
+    let printer = context.printer;
+    let mut stop = Stop::new()?;
+    let mut options = LocalOptions::of_this_program(&args.dir)?;
+    options.extra.insert("log".to_owned(), log_table(&args.server_log));
+    let portal = DevPortal::new(&options.dir)?;
+    options.extra.extend(portal.tables());
+    let mut cluster = LocalCluster::prepare(options)?;
+    portal.make_certificate()?;
+    let doors = Doors {
+        enrolment: cluster.open_ports("enrolment_listen")?.join(","),
+        portal: portal.url(),
+    };
+    let mut pages = JoinSet::new();
+    let portals = cluster.open_ports("portal_listen")?;
+    portal.serve(&cluster, portals, &mut pages).await?;
+    let again = cluster.initialised();
+    printer.progress(format!(
+        "starting three servers in {}{}",
+        cluster.dir().display(),
+        if again { ", with the data of an earlier start" } else { "" }
+    ));
+    let example = Example::new(again);
+    let outcome = tokio::select! {
+        served = serve(&mut cluster, printer, &doors, &example) => served,
+        () = stop.wait() => Ok(()),
+    };
+    printer.progress("stopping the servers");
+    let stopped = cluster.stop().await;
+    outcome?;
+    stopped?;
+    printer.progress(
+        "all servers have stopped; the next start on this directory brings the same data back",
+    );
+    Ok(Exit::Ok)
+}
+
+/// Starts everything and watches it; ends only with an error. A server that ends by itself, or is killed to see what
+/// happens then, is started again after a while, as systemd would.
+async fn serve(
+    cluster: &mut LocalCluster,
+    printer: Printer,
+    doors: &Doors,
+    example: &Example,
+) -> Result<(), CliError> {
+    cluster.start().await?;
+    let identities = Identities::make(cluster).await?;
+    escrow_sample(cluster).await?;
+    let describe = |cluster: &LocalCluster| {
+        let view = DevView::new(cluster, &identities, doors, example);
+        write_atomically(&cluster.dir().join("environment"), environment(&view).as_bytes())?;
+        write_json(&cluster.dir().join("dev.json"), &view)?;
+        Ok::<_, LocalError>(view)
+    };
+    printer.print(&describe(cluster)?)?;
+    let mut ended: BTreeMap<u64, Instant> = BTreeMap::new();
+    loop {
+        match cluster.check_running() {
+            Ok(()) => {}
+            Err(LocalError::Ended { node, status, .. }) => {
+                printer.progress(format!(
+                    "server {node} has ended ({status}); it is started again in {} seconds",
+                    RESTART.as_secs()
+                ));
+                ended.insert(node, Instant::now());
+                // Its process id may soon be somebody else's.
+                describe(cluster)?;
+            }
+            Err(error) => return Err(error.into()),
+        }
+        let due: Vec<u64> =
+            ended.iter().filter(|(_, at)| at.elapsed() >= RESTART).map(|(node, _)| *node).collect();
+        for node in due {
+            match cluster.start_node(node).await {
+                Ok(()) => ended.remove(&node),
+                Err(LocalError::Ended { .. }) => ended.insert(node, Instant::now()),
+                Err(error) => return Err(error.into()),
+            };
+            let view = describe(cluster)?;
+            let pid = view.nodes.iter().find(|of| of.node_id == node).map_or(0, |of| of.pid);
+            printer.progress(match pid {
+                0 => format!("server {node} ended again; its log says why"),
+                pid => format!("server {node} is started again, process id {pid}"),
+            });
+        }
+        tokio::time::sleep(WATCH).await;
+    }
+}
+
+fn log_table(level: &str) -> toml::Value {
+    let mut table = toml::Table::new();
+    table.insert("level".to_owned(), level.into());
+    table.into()
+}
+
+/// Where people and devices come in who have no certificate.
+struct Doors {
+    /// Devices that enrol.
+    enrolment: String,
+    /// The portal.
+    portal: String,
+}
+
+/// Has a device escrow the key that the portal is tried with. A later start finds it there.
+async fn escrow_sample(cluster: &LocalCluster) -> Result<(), CliError> {
+    let device = DeviceId::new(Uuid::from_u128(SAMPLE));
+    let Some(mut sample) = keys::all(device)?.into_iter().next() else { return Ok(()) };
+    sample.escrow.volume = VolumeId::new(Uuid::from_u128(SAMPLE));
+    sample.escrow.protector = ProtectorId::new(Uuid::from_u128(SAMPLE));
+    let client = cluster.client(&cluster.agent(device)?)?;
+    let report = v1::ReportComplianceRequest {
+        device_id: device.to_string(),
+        host_name: sample.escrow.host_name.to_string(),
+        operating_system: "Windows 11".to_owned(),
+        users: sample.escrow.users.iter().map(wire::user).collect(),
+        volumes: vec![v1::VolumeCompliance {
+            volume_id: sample.escrow.volume.to_string(),
+            volume_kind: v1::VolumeKind::OperatingSystem.into(),
+            mount_point: "C:".to_owned(),
+            encryption_state: v1::EncryptionState::Encrypted.into(),
+            protection_on: true,
+            cipher: "XTS-AES 256".to_owned(),
+            cipher_strength: v1::CipherStrength::XtsAes256.into(),
+            unlock_methods: vec![v1::UnlockMethod::Tpm.into()],
+            ..Default::default()
+        }],
+        ..Default::default()
+    };
+    client.report_compliance(report).await?;
+    match client.escrow(&sample.escrow, &sample.key, None).await {
+        Err(ClientError::Refused(refusal)) if refusal.kind == ErrorKind::Conflict => Ok(()),
+        escrowed => Ok(escrowed.map(drop)?),
+    }
+}
+
+/// The key of the printed commands.
+#[derive(Debug, Clone)]
+struct Example {
+    volume: VolumeId,
+    protector: ProtectorId,
+}
+
+impl Example {
+    /// A new one for each later start: the volume of an earlier one has its key already.
+    fn new(again: bool) -> Self {
+        let (volume, protector) = if again {
+            (Uuid::new_v4(), Uuid::new_v4())
+        } else {
+            (Uuid::from_u128(VOLUME), Uuid::from_u128(PROTECTOR))
+        };
+        Self { volume: VolumeId::new(volume), protector: ProtectorId::new(protector) }
+    }
+}
+
+/// The identities that a try needs.
+struct Identities {
+    administrator: IssuedPaths,
+    help_desk: IssuedPaths,
+    auditor: IssuedPaths,
+    agent: IssuedPaths,
+}
+
+impl Identities {
+    async fn make(cluster: &LocalCluster) -> Result<Self, CliError> {
+        let administrator: OperatorName = ADMINISTRATOR.parse()?;
+        let help_desk: OperatorName = "helpdesk".parse()?;
+        let auditor: OperatorName = "auditor".parse()?;
+        cluster.grant(&help_desk, &[Role::HelpDesk, Role::ReportReader]).await?;
+        cluster.grant(&auditor, &[Role::Auditor]).await?;
+        Ok(Self {
+            administrator: cluster.operator(&administrator)?,
+            help_desk: cluster.operator(&help_desk)?,
+            auditor: cluster.operator(&auditor)?,
+            agent: cluster.agent(cluster.device())?,
+        })
+    }
+}
+
+#[derive(Debug, Serialize)]
+struct NodeView {
+    node_id: u64,
+    pid: u32,
+    client_address: String,
+    peer_address: String,
+    http_address: String,
+    data_dir: PathBuf,
+    log: PathBuf,
+}
+
+#[derive(Debug, Serialize)]
+struct IdentityView {
+    name: String,
+    roles: Vec<&'static str>,
+    cert: PathBuf,
+    key: PathBuf,
+}
+
+/// Everything that somebody needs to use the cluster; `dev.json` has the same.
+#[derive(Debug, Serialize)]
+struct DevView {
+    cluster_id: String,
+    /// The program that runs the servers.
+    program: PathBuf,
+    endpoints: String,
+    /// Where devices enrol.
+    enrolment: String,
+    /// Address of the portal.
+    portal: String,
+    node_ca: PathBuf,
+    agent_ca: PathBuf,
+    operator_ca: PathBuf,
+    pki_dir: PathBuf,
+    pid: u32,
+    nodes: Vec<NodeView>,
+    administrator: IdentityView,
+    help_desk: IdentityView,
+    auditor: IdentityView,
+    agent: IdentityView,
+    device_id: String,
+    /// Directory of the operators' certificates.
+    identities: PathBuf,
+    #[serde(skip)]
+    example: Example,
+}
+
+impl DevView {
+    fn new(
+        cluster: &LocalCluster,
+        identities: &Identities,
+        doors: &Doors,
+        example: &Example,
+    ) -> Self {
+        let node = |node: &crate::local_cluster::LocalNode| NodeView {
+            node_id: node.id(),
+            pid: node.pid().unwrap_or_default(),
+            client_address: node.ports().client_address(),
+            peer_address: node.ports().peer_address(),
+            http_address: node.ports().http_address(),
+            data_dir: node.data_dir(),
+            log: node.log_path(),
+        };
+        let identity = |name: &str, roles: &[&'static str], paths: &IssuedPaths| IdentityView {
+            name: name.to_owned(),
+            roles: roles.to_vec(),
+            cert: paths.certificate.clone(),
+            key: paths.private_key.clone(),
+        };
+        let pki = cluster.pki();
+        let device = cluster.device().to_string();
+        Self {
+            cluster_id: pki.cluster().to_string(),
+            program: cluster.program().to_owned(),
+            endpoints: cluster.endpoints(),
+            enrolment: doors.enrolment.clone(),
+            portal: doors.portal.clone(),
+            node_ca: pki.ca_path(CaKind::Node),
+            agent_ca: pki.ca_path(CaKind::Agent),
+            operator_ca: pki.ca_path(CaKind::Operator),
+            pki_dir: pki.directory().to_owned(),
+            pid: std::process::id(),
+            nodes: cluster.nodes().iter().map(node).collect(),
+            administrator: identity(ADMINISTRATOR, &["administrator"], &identities.administrator),
+            help_desk: identity("helpdesk", &["help-desk", "report-reader"], &identities.help_desk),
+            auditor: identity("auditor", &["auditor"], &identities.auditor),
+            agent: identity(&format!("agent/{device}"), &[], &identities.agent),
+            device_id: device,
+            identities: cluster.identities(),
+            example: example.clone(),
+        }
+    }
+
+    fn as_identity(who: &IdentityView) -> String {
+        format!("export HOLDFAST_CERT={} HOLDFAST_KEY={}", quoted(&who.cert), quoted(&who.key))
+    }
+}
+
+/// A path as a shell takes it.
+fn quoted(path: &Path) -> String {
+    let text = path.display().to_string();
+    let plain = text.bytes().all(|b| b.is_ascii_alphanumeric() || b"/._-+@".contains(&b));
+    if plain { text } else { format!("'{}'", text.replace('\'', "'\\''")) }
+}
+
+impl Show for DevView {
+    fn sheet(&self) -> Sheet {
+        let rows = self.nodes.iter().map(|node| {
+            [
+                node.node_id.to_string(),
+                node.pid.to_string(),
+                node.client_address.clone(),
+                node.peer_address.clone(),
+                node.http_address.clone(),
+                node.log.display().to_string(),
+            ]
+        });
+        let Example { volume, protector } = &self.example;
+        Sheet::new()
+            .line(format!("cluster {} works", self.cluster_id))
+            .line("")
+            .table(["node", "pid", "clients", "peers", "metrics", "log"], rows)
+            .line("")
+            .line(format!("In a browser: {}", self.portal))
+            .line("It warns of the certificate, which is made for this trial. Log in as hugo of the help desk, and search for 4812E034; or as
+alice, whose computer is locked, at /me.")
+            .line("")
+            .line("In another terminal:")
+            .line("")
+            .line(format!("export PATH={}:$PATH", quoted(self.program.parent().unwrap_or(&self.program))))
+            .line(format!("export HOLDFAST_ADDR={}", self.endpoints))
+            .line(format!("export HOLDFAST_CACERT={}", quoted(&self.node_ca)))
+            .line("")
+            .line("# as the administrator: look at the cluster and at who may do what")
+            .line(Self::as_identity(&self.administrator))
+            .line("holdfast cluster status")
+            .line("holdfast grant list")
+            .line("")
+            .line("# as a device: seal a recovery key here and escrow it")
+            .line(Self::as_identity(&self.agent))
+            .line("echo 471207-278498-422125-177177-561902-537405-468006-693451 | holdfast key escrow \\")
+            .line(format!("    --device {} --volume {volume} --protector {protector}", self.device_id))
+            .line("")
+            .line("# as the help desk: find it by its first eight digits, and disclose it")
+            .line(Self::as_identity(&self.help_desk))
+            .line(format!("holdfast key find {}", protector.prefix()))
+            .line(format!("holdfast key disclose {protector} --reason LOST_PIN --user 'CORP\\alice'"))
+            .line("")
+            .line("# as the auditor: see who did what, and verify that nothing was changed")
+            .line(Self::as_identity(&self.auditor))
+            .line("holdfast audit list")
+            .line("holdfast audit verify")
+            .line("")
+            .line("# as a client machine whose disk is encrypted: docs/agent.md, \"The whole story by hand\"")
+            .line("")
+            .line("# kill a server (kill -9 PID): the others go on, and it is started again after 10 seconds; Ctrl-C stops all")
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn paths_are_quoted_for_the_shell() {
+        assert_eq!(quoted(Path::new("/tmp/a-b_1")), "/tmp/a-b_1");
+        assert_eq!(quoted(Path::new("/tmp/it's here")), "'/tmp/it'\\''s here'");
+    }
+}

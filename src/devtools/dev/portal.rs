@@ -1,0 +1,179 @@
+//! The portal of `holdfast dev`: one address in front of the three servers, a certificate for it, and a provider to log in at.
+
+use std::path::{Path, PathBuf};
+use std::sync::Arc;
+
+use holdfast_cli::pki::CaKind;
+use holdfast_client::console::CliError;
+use holdfast_core::crypto::Authority;
+use holdfast_core::fs::private::replace_private;
+use holdfast_core::tls::{IncomingOptions, browser_port_config, incoming};
+use holdfast_server::{HttpLimits, serve_pages};
+use rcgen::{
+    BasicConstraints, CertificateParams, DnType, IsCa, Issuer, KeyPair, KeyUsagePurpose,
+    PKCS_ECDSA_P256_SHA256,
+};
+use tokio::io::copy_bidirectional;
+use tokio::net::{TcpListener, TcpStream};
+use tokio::sync::watch;
+use tokio::task::JoinSet;
+
+use super::provider::{self, ACCOUNT, AUDIENCE, CLIENT};
+use crate::local_cluster::{Claim, LocalCluster, LocalError, choose_one, write_atomically};
+
+/// The portal, and what has to be there for it.
+pub(crate) struct DevPortal {
+    /// Directory of its certificate.
+    dir: PathBuf,
+    /// Its port, and that of the provider.
+    ports: [u16; 2],
+    _claims: [Claim; 2],
+}
+
+impl DevPortal {
+    /// Chooses free ports.
+    pub fn new(dir: &Path) -> Result<Self, LocalError> {
+        let ((own, claim), (providers, other)) = (choose_one()?, choose_one()?);
+        let dir = std::path::absolute(dir)
+            .map_err(|source| LocalError::Io { path: dir.to_owned(), source })?;
+        let dir = dir.join("portal");
+        Ok(Self { dir, ports: [own, providers], _claims: [claim, other] })
+    }
+
+    /// Where people find it.
+    pub(crate) fn url(&self) -> String {
+        self.urls()[0].clone()
+    }
+
+    fn urls(&self) -> [String; 2] {
+        self.ports.map(|port| format!("https://localhost:{port}"))
+    }
+
+    /// The CA of its certificate.
+    pub(crate) fn ca_file(&self) -> PathBuf {
+        self.file("ca.pem")
+    }
+
+    fn file(&self, name: &str) -> PathBuf {
+        self.dir.join(name)
+    }
+
+    /// What the servers are told of it.
+    pub(crate) fn tables(&self) -> toml::Table {
+        let [url, issuer] = self.urls();
+        let path = |name| toml::Value::from(self.file(name).display().to_string());
+        let texts = |pairs: [(&str, toml::Value); 4]| -> toml::Table {
+            pairs.map(|(name, value)| (name.to_owned(), value)).into_iter().collect()
+        };
+        let portal = texts([
+            ("url", url.into()),
+            ("cert", path("portal.pem")),
+            ("key", path("portal.key")),
+            ("client_id", CLIENT.into()),
+        ]);
+        let mut oidc = texts([
+            ("issuer", issuer.into()),
+            ("audience", AUDIENCE.into()),
+            ("ca_file", path("ca.pem")),
+            ("algorithms", vec!["EdDSA"].into()),
+        ]);
+        let roles = [
+            ("help-desk", vec!["help-desk", "report-reader"]),
+            ("auditors", vec!["auditor"]),
+            ("administrators", vec!["administrator"]),
+        ];
+        let roles: toml::Table =
+            roles.into_iter().map(|(group, roles)| (group.to_owned(), roles.into())).collect();
+        oidc.insert("roles".to_owned(), roles.into());
+        let claims: toml::Table = [("CORP".to_owned(), ACCOUNT.into())].into_iter().collect();
+        let own = [("claims".to_owned(), claims.into())].into_iter().collect();
+        [("portal", portal), ("oidc", oidc), ("self_service", own)]
+            .map(|(name, table)| (name.to_owned(), table.into()))
+            .into_iter()
+            .collect()
+    }
+
+    /// Begins to serve: the provider, and the way to whichever server answers.
+    pub(crate) async fn serve(
+        &self,
+        cluster: &LocalCluster,
+        servers: Vec<String>,
+        tasks: &mut JoinSet<()>,
+    ) -> Result<(), CliError> {
+        let listen = |port| async move {
+            TcpListener::bind(("127.0.0.1", port))
+                .await
+                .map_err(|error| CliError::failed(format!("127.0.0.1:{port}: {error}")))
+        };
+        let [own, providers] = self.ports;
+        tasks.spawn(forward(listen(own).await?, servers));
+        let operators = cluster.pki().ca_path(CaKind::Operator);
+        let failed =
+            |error: &dyn std::error::Error| CliError::failed(format!("the provider: {error}"));
+        let operators =
+            Authority::from_pem_file("operator", &operators).map_err(|error| failed(&error))?;
+        let files = (&*self.file("portal.pem"), &*self.file("portal.key"));
+        let config = browser_port_config(&operators, files).map_err(|error| failed(&error))?;
+        let (sender, config) = watch::channel(config);
+        let (running, ended) = watch::channel(false);
+        let connections = incoming(listen(providers).await?, config, IncomingOptions::default());
+        let pages = provider::router(self.urls()[1].clone())?;
+        tasks.spawn(async move {
+            serve_pages(connections, pages, HttpLimits::INTERNAL, Arc::default(), ended).await;
+            drop((sender, running));
+        });
+        Ok(())
+    }
+
+    /// Makes a certificate for localhost, and the CA of it, unless an earlier start has.
+    pub(crate) fn make_certificate(&self) -> Result<(), CliError> {
+        if self.file("portal.key").exists() {
+            return Ok(());
+        }
+        let made = certificate()
+            .map_err(|error| CliError::failed(format!("the portal's certificate: {error}")))?;
+        std::fs::create_dir_all(&self.dir)
+            .map_err(|error| CliError::failed(format!("{}: {error}", self.dir.display())))?;
+        let [ca, certificate, key] = made;
+        write_atomically(&self.file("ca.pem"), ca.as_bytes())?;
+        write_atomically(&self.file("portal.pem"), certificate.as_bytes())?;
+        let path = self.file("portal.key");
+        replace_private(&path, key.as_bytes())
+            .map_err(|error| CliError::failed(format!("{}: {error}", path.display())))
+    }
+}
+
+/// A CA, a certificate of localhost and its private key, in PEM.
+fn certificate() -> Result<[String; 3], rcgen::Error> {
+    let mut params = CertificateParams::default();
+    params.is_ca = IsCa::Ca(BasicConstraints::Constrained(0));
+    params.key_usages = vec![KeyUsagePurpose::KeyCertSign];
+    params.distinguished_name.push(DnType::CommonName, "holdfast dev");
+    let ca_key = KeyPair::generate_for(&PKCS_ECDSA_P256_SHA256)?;
+    let ca = params.self_signed(&ca_key)?;
+    let issuer = Issuer::new(params, ca_key);
+    let key = KeyPair::generate_for(&PKCS_ECDSA_P256_SHA256)?;
+    let leaf = CertificateParams::new(vec!["localhost".to_owned()])?.signed_by(&key, &issuer)?;
+    Ok([ca.pem(), leaf.pem(), key.serialize_pem()])
+}
+
+/// Takes each connection to the first server that answers, as a load balancer would.
+async fn forward(listener: TcpListener, servers: Vec<String>) {
+    let (servers, mut open) = (Arc::new(servers), JoinSet::new());
+    loop {
+        let accepted = tokio::select! {
+            accepted = listener.accept() => accepted,
+            Some(_) = open.join_next() => continue,
+        };
+        let Ok((mut browser, _)) = accepted else { continue };
+        let servers = Arc::clone(&servers);
+        open.spawn(async move {
+            for server in servers.iter() {
+                if let Ok(mut server) = TcpStream::connect(server).await {
+                    drop(copy_bidirectional(&mut browser, &mut server).await);
+                    return;
+                }
+            }
+        });
+    }
+}

@@ -1,0 +1,175 @@
+//! A provider to log in at, for `holdfast dev` alone: whoever opens its page says who they are.
+
+use std::collections::BTreeMap;
+use std::sync::Arc;
+
+use axum::extract::{Form, Query, State};
+use axum::response::{Html, IntoResponse as _, Redirect, Response};
+use axum::routing::{get, post};
+use axum::{Json, Router};
+use base64::Engine as _;
+use base64::engine::general_purpose::URL_SAFE_NO_PAD;
+use holdfast_client::console::CliError;
+use holdfast_core::clock::{Clock as _, SystemClock};
+use http::StatusCode;
+use jsonwebtoken::{Algorithm, EncodingKey, Header, encode};
+use parking_lot::Mutex;
+use rcgen::{KeyPair, PKCS_ED25519};
+use serde::{Deserialize, Serialize};
+use serde_json::{Value, json};
+use sha2::{Digest as _, Sha256};
+
+/// Whom its tokens are for.
+pub(super) const AUDIENCE: &str = "https://holdfast.localhost";
+/// What the portal is to it.
+pub(super) const CLIENT: &str = "portal";
+/// Who there is, and the group that each is in. There are more like them: `hugo-2` is of the help desk, too.
+pub(super) const PEOPLE: [(&str, &str); 4] =
+    [("alice", "staff"), ("hugo", "help-desk"), ("ada", "auditors"), ("root", "administrators")];
+/// The claim with the name that somebody has in the domain CORP.
+pub(super) const ACCOUNT: &str = "account";
+const KEY_ID: &str = "dev";
+/// How long a token is good, in seconds.
+const LIFE_S: u64 = 900;
+
+pub(super) struct Provider {
+    issuer: String,
+    key: EncodingKey,
+    /// The public part, as a JWK has it.
+    public: String,
+    /// Logins whose code was not redeemed yet.
+    codes: Mutex<BTreeMap<String, (Asked, String)>>,
+}
+
+/// What a login begins with.
+#[derive(Debug, Clone, Deserialize, Serialize)]
+struct Asked {
+    client_id: String,
+    redirect_uri: String,
+    state: String,
+    nonce: String,
+    code_challenge: String,
+}
+
+#[derive(Deserialize)]
+struct Chosen {
+    who: Option<String>,
+}
+
+#[derive(Deserialize)]
+struct Redeemed {
+    code: String,
+    code_verifier: String,
+}
+
+/// The provider's pages.
+pub(super) fn router(issuer: String) -> Result<Router, CliError> {
+    let pair = KeyPair::generate_for(&PKCS_ED25519);
+    let pair = pair.map_err(|error| CliError::failed(format!("a key can't be made: {error}")))?;
+    let provider = Arc::new(Provider {
+        issuer,
+        key: EncodingKey::from_ed_der(&pair.serialize_der()),
+        public: URL_SAFE_NO_PAD.encode(pair.public_key_raw()),
+        codes: Mutex::default(),
+    });
+    Ok(Router::new()
+        .route("/.well-known/openid-configuration", get(describe))
+        .route("/keys", get(keys))
+        .route("/authorize", get(authorize))
+        .route("/token", post(token))
+        .with_state(provider))
+}
+
+async fn describe(State(provider): State<Arc<Provider>>) -> Json<Value> {
+    let issuer = &provider.issuer;
+    Json(json!({
+        "issuer": issuer,
+        "jwks_uri": format!("{issuer}/keys"),
+        "authorization_endpoint": format!("{issuer}/authorize"),
+        "token_endpoint": format!("{issuer}/token"),
+    }))
+}
+
+async fn keys(State(provider): State<Arc<Provider>>) -> Json<Value> {
+    let x = &provider.public;
+    let key = json!({ "kty": "OKP", "crv": "Ed25519", "alg": "EdDSA", "use": "sig", "kid": KEY_ID, "x": x });
+    Json(json!({ "keys": [key] }))
+}
+
+async fn authorize(
+    State(provider): State<Arc<Provider>>,
+    Query(asked): Query<Asked>,
+    Query(Chosen { who }): Query<Chosen>,
+) -> Response {
+    let local = ["https://localhost:", "http://127.0.0.1:"];
+    if !local.iter().any(|local| asked.redirect_uri.starts_with(local)) {
+        return (StatusCode::BAD_REQUEST, "redirect_uri: is not on this machine").into_response();
+    }
+    let query = |pairs: &[(&str, &str)]| {
+        let mut query = form_urlencoded::Serializer::new(String::new());
+        query.extend_pairs(pairs).finish()
+    };
+    let Some(who) = who else {
+        let link = |(name, group): (&str, &str)| {
+            let own = query(&[
+                ("client_id", &asked.client_id),
+                ("redirect_uri", &asked.redirect_uri),
+                ("state", &asked.state),
+                ("nonce", &asked.nonce),
+                ("code_challenge", &asked.code_challenge),
+                ("who", name),
+            ]);
+            let own = own.replace('&', "&amp;");
+            format!("<p><a id=\"{name}\" href=\"/authorize?{own}\">{name}</a> ({group})</p>")
+        };
+        let links: String = PEOPLE.into_iter().map(link).collect();
+        let page = format!(
+            "<!doctype html><html lang=\"en\"><title>Who are you?</title><h1>Who are you?</h1>{links}"
+        );
+        return Html(page).into_response();
+    };
+    let code = holdfast_core::runtime::draw_uuid().to_string();
+    let back = query(&[("code", &code), ("state", &asked.state)]);
+    let back = Redirect::to(&format!("{}?{back}", asked.redirect_uri));
+    provider.codes.lock().insert(code, (asked, who));
+    back.into_response()
+}
+
+async fn token(
+    State(provider): State<Arc<Provider>>,
+    Form(Redeemed { code, code_verifier }): Form<Redeemed>,
+) -> Response {
+    let refused = || (StatusCode::BAD_REQUEST, Json(json!({ "error": "invalid_grant" })));
+    let Some((asked, who)) = provider.codes.lock().remove(&code) else {
+        return refused().into_response();
+    };
+    if URL_SAFE_NO_PAD.encode(Sha256::digest(code_verifier)) != asked.code_challenge {
+        return refused().into_response();
+    }
+    let now = SystemClock.now().as_millis() / 1000;
+    let groups: Vec<_> = PEOPLE
+        .iter()
+        .filter(|(name, _)| who.split('-').next() == Some(name))
+        .map(|(_, group)| group)
+        .collect();
+    let claims = |audience: &str| {
+        json!({
+            "iss": provider.issuer, "aud": audience, "sub": who, "iat": now, "exp": now + LIFE_S,
+        })
+    };
+    let (mut access, mut id) = (claims(AUDIENCE), claims(&asked.client_id));
+    if let (Some(access), Some(id)) = (access.as_object_mut(), id.as_object_mut()) {
+        access.insert("groups".to_owned(), json!(groups));
+        access.insert(ACCOUNT.to_owned(), json!(who));
+        id.insert("nonce".to_owned(), json!(asked.nonce));
+    }
+    let header = Header { kid: Some(KEY_ID.to_owned()), ..Header::new(Algorithm::EdDSA) };
+    let signed = |claims: &Value| encode(&header, claims, &provider.key);
+    match (signed(&access), signed(&id)) {
+        (Ok(access_token), Ok(id_token)) => Json(json!({
+            "access_token": access_token, "id_token": id_token, "token_type": "Bearer",
+        }))
+        .into_response(),
+        _ => StatusCode::INTERNAL_SERVER_ERROR.into_response(),
+    }
+}

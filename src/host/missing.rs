@@ -1,0 +1,102 @@
+//! What a backup lacks, as far as receipts and checkpoints prove that were kept elsewhere.
+
+use std::io::BufReader;
+use std::path::PathBuf;
+
+use holdfast_cli::receipt::{failed, open, read_receipt};
+use holdfast_client::console::{CliError, Sheet, time};
+use holdfast_client::evidence::{Checkpoint, ReceiptWanted};
+use holdfast_core::clock::{Clock as _, SystemClock};
+use holdfast_core::crypto::Authority;
+use holdfast_core::domain::ClusterId;
+use holdfast_state::{Heads, Store, query};
+use serde::Serialize;
+
+/// What was kept elsewhere.
+#[derive(Debug, Default, clap::Args)]
+pub(crate) struct EvidenceArgs {
+    /// Checkpoints of the audit trail that were kept elsewhere: how many records the backup lacks
+    #[arg(long, value_name = "FILE")]
+    checkpoints: Option<PathBuf>,
+    /// A receipt that was kept; several times. Says which of these keys the backup lacks
+    #[arg(long = "receipt", value_name = "FILE")]
+    receipts: Vec<PathBuf>,
+}
+
+/// What is known to be missing.
+#[derive(Serialize)]
+pub(crate) struct Missing {
+    /// Records of the audit trail; `None` if no checkpoints were given.
+    audit_records: Option<u64>,
+    /// When the newest checkpoint was signed.
+    checkpoint_ms: u64,
+    /// Keys with a receipt, as KEY_ID version N.
+    keys: Vec<String>,
+    receipts: usize,
+}
+
+impl EvidenceArgs {
+    /// Holds it against a state.
+    pub(crate) fn hold_against(
+        &self,
+        state: &impl Store,
+        cluster: ClusterId,
+        node_ca: &Authority,
+    ) -> Result<Missing, CliError> {
+        let unread = |error: holdfast_state::StoreError| CliError::failed(error.to_string());
+        let now = SystemClock.now();
+        let mut missing = Missing {
+            audit_records: None,
+            checkpoint_ms: 0,
+            keys: Vec::new(),
+            receipts: self.receipts.len(),
+        };
+        if let Some(path) = &self.checkpoints {
+            let all = Checkpoint::read_all(BufReader::new(open(path)?), node_ca, now);
+            let all = all.map_err(|error| failed(path, "a checkpoint doesn't verify", &error))?;
+            let own = all.iter().filter(|checkpoint| checkpoint.cluster == cluster);
+            let newest = own.max_by_key(|checkpoint| checkpoint.facts.head.sequence);
+            let newest = newest.ok_or_else(|| {
+                CliError::usage(format!("{}: it has none of this cluster", path.display()))
+            })?;
+            let last = Heads::load(state).map_err(unread)?.audit.sequence;
+            missing.audit_records = Some(newest.facts.head.sequence.saturating_sub(last));
+            missing.checkpoint_ms = newest.facts.time.as_millis();
+        }
+        let wanted = ReceiptWanted {
+            cluster: Some(cluster),
+            device: None,
+            volume: None,
+            protector: None,
+            version: None,
+            sealed_digest: None,
+        };
+        for path in &self.receipts {
+            let facts = read_receipt(path, node_ca.clone(), &wanted, now)?.receipt.facts;
+            if query::key(state, facts.protector, facts.version).map_err(unread)?.is_none() {
+                missing.keys.push(format!("{} version {}", facts.protector, facts.version));
+            }
+        }
+        Ok(missing)
+    }
+}
+
+impl Missing {
+    /// Adds what there is to say.
+    pub(crate) fn add_to(&self, sheet: Sheet) -> Sheet {
+        let sheet = match self.audit_records {
+            None => sheet,
+            Some(0) => sheet.line("It has all that the checkpoints have signed."),
+            Some(records) => sheet.line(format!(
+                "It lacks {records} records of the audit trail that were signed by {}.",
+                time(self.checkpoint_ms)
+            )),
+        };
+        let sheet = match (self.receipts, self.keys.len()) {
+            (0, _) => sheet,
+            (all, 0) => sheet.line(format!("It has the keys of all {all} receipts.")),
+            (all, missing) => sheet.line(format!("It lacks {missing} keys of {all} receipts:")),
+        };
+        self.keys.iter().fold(sheet, |sheet, key| sheet.line(format!("  {key}")))
+    }
+}

@@ -1,0 +1,87 @@
+//! `holdfast setup check`: one key goes all the way, from a device to the help desk.
+
+use std::path::PathBuf;
+
+use holdfast_cli::Context;
+use holdfast_cli::pki::{Pki, Subject};
+use holdfast_client::console::Done;
+use holdfast_client::console::{CliError, Exit, Sheet, Show};
+use holdfast_client::{DisclosureRequest, NewEscrow};
+use holdfast_core::clock::{Clock as _, SystemClock};
+use holdfast_core::crypto::system_rng;
+use holdfast_core::domain::{
+    DeviceId, KeyVersion, ProtectorId, ProtectorKind, Reason, RecoveryKey, Text, User, VolumeId,
+    VolumeKind,
+};
+use secrecy::ExposeSecret as _;
+use serde::Serialize;
+use uuid::Uuid;
+
+use super::host;
+
+/// Name of the device that there isn't.
+const DEVICE: &str = "holdfast-check";
+
+/// What it takes to pose as a device.
+#[derive(Debug, clap::Args)]
+pub(crate) struct CheckArgs {
+    /// Directory with the CAs
+    #[arg(long, value_name = "DIR", default_value = "/etc/holdfast/pki")]
+    pki: PathBuf,
+}
+
+pub(super) async fn run(context: &Context, args: &CheckArgs) -> Done {
+    let connection = host::administrator(context)?;
+    let pki = Pki::open(&args.pki)?;
+    let dir = tempfile::tempdir().map_err(|error| CliError::failed(error.to_string()))?;
+    let device = DeviceId::new(Uuid::new_v4());
+    // A certificate that is of no use tomorrow.
+    let identity = pki.issue(&Subject::Agent(device), 1, dir.path(), SystemClock.now())?;
+    let mut agent = connection.clone();
+    (agent.cert, agent.key) = (Some(identity.certificate), Some(identity.private_key));
+
+    let escrow = NewEscrow {
+        device,
+        volume: VolumeId::new(Uuid::new_v4()),
+        volume_kind: VolumeKind::OperatingSystem,
+        protector: ProtectorId::new(Uuid::new_v4()),
+        expected_version: KeyVersion::NONE,
+        host_name: Text::name("host_name", DEVICE)?,
+        users: vec![User::new(DEVICE, "nobody")?],
+    };
+    let key = RecoveryKey::generate(ProtectorKind::Luks2RecoveryKey, &mut system_rng());
+    let receipt = agent.client()?.escrow(&escrow, &key, None).await?;
+    context.printer.progress("escrowed: a majority of the servers has the key on disk");
+    let wanted = DisclosureRequest {
+        protector: escrow.protector,
+        version: KeyVersion::NONE,
+        reason: Reason::new("OTHER", "holdfast setup check")?,
+        user: Some(User::new(DEVICE, "nobody")?),
+        ticket: Text::default(),
+        with_package: false,
+        approval: None,
+    };
+    let disclosed = connection.client()?.disclose(&wanted).await?;
+    if disclosed.recovery_key.expose_secret() != key.expose_secret() {
+        return Err(CliError::failed("another key came back than was escrowed"));
+    }
+    context
+        .printer
+        .print(&CheckView { device: device.to_string(), log_index: receipt.facts.index })?;
+    Ok(Exit::Ok)
+}
+
+#[derive(Serialize)]
+struct CheckView {
+    device: String,
+    log_index: u64,
+}
+
+impl Show for CheckView {
+    fn sheet(&self) -> Sheet {
+        Sheet::new().line(format!(
+            "it works: a key was escrowed and disclosed again. The audit trail has both, for the made-up device {DEVICE} ({})",
+            self.device
+        ))
+    }
+}

@@ -1,0 +1,94 @@
+//! The new server's side of a join.
+
+use std::time::Duration;
+
+use bytes::Bytes;
+use holdfast_client::console::{CliError, Printer};
+use holdfast_core::crypto::{
+    Authority, DeviceKey, Handover, PrivateKey, RootKey, SealedRootKey, system_rng,
+};
+use holdfast_core::domain::{ClusterId, NodeId};
+use holdfast_core::tls::{Connector, client_config};
+use holdfast_proto::setup::v1 as pb;
+use holdfast_proto::setup::v1::join_service_client::JoinServiceClient;
+use tonic::Status;
+use tonic::transport::Endpoint;
+
+use super::protocol::{Invitation, commitment, confirmation_code, random_bytes};
+use super::{INVITATION_LIFETIME, failed};
+
+/// Timeout for connecting to the inviter.
+const CONNECT_TIMEOUT: Duration = Duration::from_secs(20);
+
+/// What a new server gets.
+pub(in crate::setup) struct Admission {
+    /// Its id.
+    pub(in crate::setup) node: NodeId,
+    /// Its certificate, PEM.
+    pub(in crate::setup) certificate: String,
+    /// The CAs of [`holdfast_cli::pki::CaKind::ALL`], PEM.
+    pub(in crate::setup) cas: Vec<String>,
+    /// What all servers have in common in their configurations, TOML.
+    pub(in crate::setup) configuration: String,
+    /// The root key, if servers have it in a file.
+    pub(in crate::setup) root: Option<RootKey>,
+}
+
+/// Asks the inviter for admission, shows the confirmation code, and waits until the administrator
+/// has decided.
+pub(in crate::setup) async fn request_admission(
+    invitation: &Invitation,
+    key: &DeviceKey,
+    printer: Printer,
+) -> Result<Admission, CliError> {
+    let pb::Invitation { address, token, ca, .. } = invitation.0.clone();
+    let ca = Authority::from_der("node", vec![ca.to_vec().into()]).map_err(failed)?;
+    let tls = client_config(&ca, None).map_err(failed)?;
+    let endpoint = Endpoint::from_shared(format!("http://{address}")).map_err(failed)?;
+    let endpoint = endpoint.timeout(INVITATION_LIFETIME);
+    let channel = endpoint.connect_with_connector(Connector::new(tls, CONNECT_TIMEOUT)).await;
+    let mut inviter = JoinServiceClient::new(channel.map_err(failed)?);
+    let refused = |status: Status| CliError::failed(format!("{address}: {}", status.message()));
+
+    let (seal_to, nonce) = (PrivateKey::generate(&mut system_rng()), random_bytes());
+    let introduction = pb::IntroduceRequest {
+        token,
+        csr: key.csr(None).map_err(failed)?.into(),
+        seal_to: Bytes::copy_from_slice(&seal_to.public_key()),
+        commitment: commitment(&nonce),
+    };
+    let answer = inviter.introduce(introduction.clone()).await.map_err(refused)?.into_inner();
+    let code = confirmation_code(invitation, &introduction, &answer.nonce, &nonce);
+    printer.progress(format!("confirmation code: {code}"));
+    let answer = inviter.join(pb::JoinRequest { nonce }).await.map_err(refused)?;
+    open(answer.into_inner(), &seal_to)
+}
+
+fn open(answer: pb::JoinResponse, seal_to: &PrivateKey) -> Result<Admission, CliError> {
+    let pb::JoinResponse {
+        node_id,
+        admitted_by,
+        certificate,
+        cas,
+        configuration,
+        root_key,
+        encapsulated_key,
+    } = answer;
+    let common: toml::Table = configuration
+        .parse()
+        .map_err(|error| CliError::failed(format!("the answer's configuration: {error}")))?;
+    let cluster = common.get("cluster_id").and_then(toml::Value::as_str).unwrap_or_default();
+    let cluster: ClusterId = cluster.parse()?;
+    let node = NodeId::new(node_id);
+    let root = if root_key.is_empty() {
+        None
+    } else {
+        let encapsulated_key = encapsulated_key.as_ref().try_into();
+        let encapsulated_key =
+            encapsulated_key.map_err(|_| CliError::failed("the root key is malformed"))?;
+        let sealed = SealedRootKey { encapsulated_key, ciphertext: root_key };
+        let handover = Handover { cluster, from: NodeId::new(admitted_by), to: node, seals: 0 };
+        Some(handover.open(seal_to, &sealed).map_err(failed)?)
+    };
+    Ok(Admission { node, certificate, cas, configuration, root })
+}

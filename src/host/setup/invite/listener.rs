@@ -1,0 +1,173 @@
+//! The service that a new server calls. It holds neither the root key nor a CA: it only passes
+//! one candidate to the task that asks the administrator.
+
+use std::net::IpAddr;
+
+use bytes::Bytes;
+use holdfast_core::crypto::read_csr;
+use holdfast_core::domain::CertificateKey;
+use holdfast_core::tls::PeerCertificates;
+use holdfast_proto::setup::v1 as pb;
+use holdfast_proto::setup::v1::join_service_server::JoinService;
+use parking_lot::Mutex;
+use subtle::ConstantTimeEq as _;
+use tokio::sync::oneshot;
+use tonic::{Request, Response, Status};
+
+use super::protocol::{Invitation, commitment, confirmation_code, random_bytes};
+
+const USED: &str = "the invitation was used already. If that was not you, somebody else has its text: \
+                    do not confirm the code at `holdfast cluster invite`. Make another invitation";
+
+/// A machine that has presented the invitation and waits for the administrator's decision.
+pub(super) struct Candidate {
+    /// The confirmation code that the machine shows.
+    pub(super) code: String,
+    /// The address that it calls from.
+    pub(super) address: Option<IpAddr>,
+    /// The public key for its certificate.
+    pub(super) key: CertificateKey,
+    /// The X25519 public key that the root key is sealed to.
+    pub(super) seal_to: [u8; 32],
+    /// Takes the answer to its call.
+    pub(super) reply: oneshot::Sender<Result<pb::JoinResponse, Status>>,
+}
+
+/// An introduction whose sender has not revealed its nonce yet.
+struct Introduced {
+    request: pb::IntroduceRequest,
+    key: CertificateKey,
+    seal_to: [u8; 32],
+    inviter_nonce: Bytes,
+    candidate: oneshot::Sender<Candidate>,
+}
+
+/// Accepts one introduction for one invitation.
+pub(super) struct JoinListener {
+    invitation: Invitation,
+    /// The URI of the new server's identity.
+    uri: String,
+    /// Taken by the first valid introduction. A second one would be another try at the code.
+    unused: Mutex<Option<oneshot::Sender<Candidate>>>,
+    introduced: Mutex<Option<Introduced>>,
+}
+
+impl JoinListener {
+    /// Creates the service, and the channel on which the candidate arrives.
+    pub(super) fn new(invitation: Invitation, uri: String) -> (Self, oneshot::Receiver<Candidate>) {
+        let (sender, receiver) = oneshot::channel();
+        let (unused, introduced) = (Mutex::new(Some(sender)), Mutex::default());
+        (Self { invitation, uri, unused, introduced }, receiver)
+    }
+}
+
+#[tonic::async_trait]
+impl JoinService for JoinListener {
+    async fn introduce(
+        &self,
+        request: Request<pb::IntroduceRequest>,
+    ) -> Result<Response<pb::IntroduceResponse>, Status> {
+        let request = request.into_inner();
+        if !bool::from(request.token.as_ref().ct_eq(self.invitation.0.token.as_ref())) {
+            return Err(Status::permission_denied(
+                "the token of the invitation is not the one that is waited for",
+            ));
+        }
+        let key = read_csr(&request.csr, &self.uri)
+            .map_err(|error| Status::invalid_argument(format!("csr: {error}")))?;
+        let seal_to = request.seal_to.as_ref().try_into();
+        let seal_to =
+            seal_to.map_err(|_| Status::invalid_argument("seal_to: must have 32 bytes"))?;
+        let candidate = self.unused.lock().take().ok_or_else(|| Status::permission_denied(USED))?;
+        let nonce = random_bytes();
+        let introduced =
+            Introduced { request, key, seal_to, inviter_nonce: nonce.clone(), candidate };
+        *self.introduced.lock() = Some(introduced);
+        Ok(Response::new(pb::IntroduceResponse { nonce }))
+    }
+
+    async fn join(
+        &self,
+        request: Request<pb::JoinRequest>,
+    ) -> Result<Response<pb::JoinResponse>, Status> {
+        let peer = request.extensions().get::<PeerCertificates>();
+        let address = peer.map(|peer| peer.remote().ip().to_canonical());
+        let nonce = request.into_inner().nonce;
+        let revealed = commitment(&nonce);
+        let introduced =
+            self.introduced.lock().take_if(|known| known.request.commitment == revealed);
+        let Some(Introduced { request, key, seal_to, inviter_nonce, candidate }) = introduced
+        else {
+            return Err(Status::permission_denied("nonce: no introduction has committed to it"));
+        };
+        let code = confirmation_code(&self.invitation, &request, &inviter_nonce, &nonce);
+        let (reply, answer) = oneshot::channel();
+        let ended = || Status::aborted("`holdfast cluster invite` has ended");
+        candidate.send(Candidate { code, address, key, seal_to, reply }).map_err(|_| ended())?;
+        answer.await.map_err(|_| ended())?.map(Response::new)
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use std::collections::BTreeSet;
+
+    use holdfast_core::crypto::DeviceKey;
+    use tonic::Code;
+
+    use super::*;
+
+    fn invitation() -> Invitation {
+        let token = Bytes::from_static(&[7; 32]);
+        Invitation(pb::Invitation { token, host: "keys2".to_owned(), ..Default::default() })
+    }
+
+    fn introduction(nonce: &[u8]) -> pb::IntroduceRequest {
+        pb::IntroduceRequest {
+            token: invitation().0.token,
+            csr: DeviceKey::generate().unwrap().csr(None).unwrap().into(),
+            seal_to: random_bytes(),
+            commitment: commitment(nonce),
+        }
+    }
+
+    #[test]
+    fn the_code_depends_on_the_invitation_both_keys_and_both_nonces() {
+        let (own, other) = (introduction(b"b"), introduction(b"b"));
+        let elsewhere = Invitation(pb::Invitation { host: "keys3".to_owned(), ..invitation().0 });
+        let other_csr = pb::IntroduceRequest { csr: other.csr, ..own.clone() };
+        let other_seal = pb::IntroduceRequest { seal_to: other.seal_to, ..own.clone() };
+        let codes = BTreeSet::from([
+            confirmation_code(&invitation(), &own, b"a", b"b"),
+            confirmation_code(&elsewhere, &own, b"a", b"b"),
+            confirmation_code(&invitation(), &other_csr, b"a", b"b"),
+            confirmation_code(&invitation(), &other_seal, b"a", b"b"),
+            confirmation_code(&invitation(), &own, b"c", b"b"),
+            confirmation_code(&invitation(), &own, b"a", b"c"),
+        ]);
+        assert_eq!(codes.len(), 6);
+        assert!(codes.iter().all(|code| code.len() == 9), "{codes:?}");
+    }
+
+    #[tokio::test]
+    async fn a_caller_has_one_try_and_cannot_change_its_nonce_after_it_knows_the_inviters() {
+        let (listener, candidate) = JoinListener::new(invitation(), String::new());
+        let introduce = |request| listener.introduce(Request::new(request));
+        let join = |nonce: &'static [u8]| {
+            listener.join(Request::new(pb::JoinRequest { nonce: Bytes::from_static(nonce) }))
+        };
+        let stranger = pb::IntroduceRequest { token: random_bytes(), ..introduction(b"own") };
+        assert_eq!(introduce(stranger).await.unwrap_err().code(), Code::PermissionDenied);
+        assert_eq!(join(b"own").await.unwrap_err().code(), Code::PermissionDenied);
+
+        let first = introduction(b"own");
+        let nonce = introduce(first.clone()).await.unwrap().into_inner().nonce;
+        for again in [first.clone(), introduction(b"other")] {
+            assert_eq!(introduce(again).await.unwrap_err().message(), USED);
+        }
+        assert_eq!(join(b"other").await.unwrap_err().code(), Code::PermissionDenied);
+        let (answer, code) = tokio::join!(join(b"own"), async { candidate.await.unwrap().code });
+        assert_eq!(code, confirmation_code(&invitation(), &first, &nonce, b"own"));
+        assert_eq!(answer.unwrap_err().code(), Code::Aborted);
+    }
+}

@@ -1,0 +1,96 @@
+//! The invitation and the confirmation code, which both sides of a join share.
+
+use std::path::Path;
+
+use base64::Engine as _;
+use base64::engine::general_purpose::URL_SAFE_NO_PAD;
+use bytes::Bytes;
+use holdfast_cli::Context;
+use holdfast_client::console::CliError;
+use holdfast_core::crypto::system_rng;
+use holdfast_core::fs::text;
+use holdfast_proto::setup::v1 as pb;
+use prost::Message as _;
+use rand::RngCore as _;
+use sha2::{Digest as _, Sha256};
+
+/// Begins an invitation, so that whoever sees one knows what it is.
+const PREFIX: &str = "holdfast-invitation:";
+/// Longest file with an invitation, in bytes.
+const INVITATION_BYTES: u64 = 16 * 1024;
+
+/// An invitation, as it is pasted.
+#[derive(Clone)]
+pub(in crate::setup) struct Invitation(pub(super) pb::Invitation);
+
+impl Invitation {
+    /// Reads one from a file; `-` is the standard input.
+    pub(in crate::setup) fn read(context: &Context, file: &Path) -> Result<Self, CliError> {
+        let text = if file == Path::new("-") {
+            context.printer.progress("paste the invitation, and press Enter:");
+            let mut line = String::new();
+            std::io::stdin().read_line(&mut line).map(|_| line.into())
+        } else {
+            text::read(file, INVITATION_BYTES)
+        };
+        let text = text.map_err(|error| CliError::usage(format!("{}: {error}", file.display())))?;
+        let bytes = text.trim().strip_prefix(PREFIX);
+        let bytes = bytes.and_then(|text| URL_SAFE_NO_PAD.decode(text).ok());
+        let read = bytes.and_then(|bytes| pb::Invitation::decode(bytes.as_slice()).ok());
+        read.filter(|invitation| !invitation.host.is_empty()).map(Self).ok_or_else(|| {
+            CliError::usage("this is no whole invitation of `holdfast cluster invite`")
+        })
+    }
+
+    pub(in crate::setup) fn address(&self) -> &str {
+        &self.0.address
+    }
+
+    /// Rejects a `--host` other than the invited one, for which the certificate would not be valid.
+    pub(in crate::setup) fn check_host(&self, host: &str) -> Result<(), CliError> {
+        let invited = &self.0.host;
+        if invited.eq_ignore_ascii_case(host) {
+            return Ok(());
+        }
+        Err(CliError::usage(format!(
+            "--host: the invitation is for {invited}, not for {host}. Correct the name, or run `holdfast cluster invite --host {host}`"
+        )))
+    }
+
+    pub(super) fn text(&self) -> String {
+        format!("{PREFIX}{}", URL_SAFE_NO_PAD.encode(self.0.encode_to_vec()))
+    }
+}
+
+/// Returns 32 random bytes, for a token or a nonce.
+pub(super) fn random_bytes() -> Bytes {
+    let mut bytes = vec![0; 32];
+    system_rng().fill_bytes(&mut bytes);
+    bytes.into()
+}
+
+/// Returns the commitment to the new server's nonce.
+pub(super) fn commitment(nonce: &[u8]) -> Bytes {
+    Bytes::copy_from_slice(&Sha256::digest(nonce))
+}
+
+/// Returns the confirmation code: eight digits, such as `4821-0937`.
+///
+/// The code covers both public keys of the new server. The certificate and the sealed root key are
+/// useless without the matching private keys, so relaying the messages gains an attacker nothing.
+/// An attacker who substitutes a key has one try, with a chance of 1 in 10^8 of an equal code.
+pub(super) fn confirmation_code(
+    invitation: &Invitation,
+    introduction: &pb::IntroduceRequest,
+    inviter_nonce: &[u8],
+    joiner_nonce: &[u8],
+) -> String {
+    let (invitation, introduction) = (invitation.0.encode_to_vec(), introduction.encode_to_vec());
+    let mut hash = Sha256::new_with_prefix(b"holdfast join code v1\0");
+    for part in [invitation.as_slice(), introduction.as_slice(), inviter_nonce, joiner_nonce] {
+        hash.update(Sha256::digest(part));
+    }
+    let digest = hash.finalize();
+    let number = digest.iter().fold(0, |rest, byte| (rest * 256 + u64::from(*byte)) % 100_000_000);
+    format!("{:04}-{:04}", number / 10_000, number % 10_000)
+}

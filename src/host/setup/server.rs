@@ -1,0 +1,279 @@
+//! `holdfast setup server`: the first server of a cluster, or one that joins by an invitation.
+
+use std::path::{Path, PathBuf};
+
+use holdfast_cli::Context;
+use holdfast_cli::pki::{CaKind, Pki, Subject};
+use holdfast_client::console::Done;
+use holdfast_client::console::{CliError, Exit, Printer, Sheet, Show};
+use holdfast_client::{Client, with_causes};
+use holdfast_core::clock::{Clock as _, SystemClock};
+use holdfast_core::crypto::{DeviceKey, RootKey, system_rng};
+use holdfast_core::domain::{ClusterId, NodeId, OperatorName, Role};
+use holdfast_proto::v1;
+use serde::Serialize;
+
+use super::host;
+use super::invite::{Admission, Invitation, request_admission};
+use super::steps::Steps;
+use crate::backup::next_server;
+use crate::restore::{RestoreArgs, RestoredView, restore_here};
+
+/// What a server is set up with.
+#[derive(Debug, clap::Args)]
+pub(crate) struct SetupArgs {
+    /// Name or address that agents, operators and the other servers reach this host at
+    #[arg(long, value_name = "HOST")]
+    host: String,
+    /// Join the cluster by an invitation of `holdfast cluster invite`: in this file, or pasted if none is named
+    #[arg(long, value_name = "FILE", num_args = 0..=1, default_missing_value = "-")]
+    join: Option<PathBuf>,
+    /// The first administrator of a new cluster, who may also disclose keys until somebody takes that role away
+    #[arg(long, value_name = "NAME", default_value = "admin", conflicts_with = "join")]
+    admin: OperatorName,
+    #[command(flatten)]
+    restored: RestoredArgs,
+}
+
+/// For the first server of a cluster that lost all others.
+#[derive(Debug, clap::Args)]
+struct RestoredArgs {
+    /// Restore the cluster from this backup: a file, or s3://BUCKET/PREFIX/NAME. Takes --pki, and --root-key unless that is in shares
+    #[arg(long, value_name = "BACKUP", requires = "pki", conflicts_with_all = ["join", "admin"])]
+    restore: Option<String>,
+    /// Directory with the CAs of the cluster
+    #[arg(long, value_name = "DIR", requires = "restore")]
+    pki: Option<PathBuf>,
+    /// File with the root key of when the backup was made
+    #[arg(long, value_name = "FILE", requires = "restore")]
+    root_key: Option<PathBuf>,
+    /// Take a backup that `holdfast recover` made of one disk. What the other servers acknowledged after its end is lost
+    #[arg(long, requires = "restore")]
+    unsigned: bool,
+}
+
+const TAKEN: &str = "this host is a server already. If that one is given up, and its disk not needed: `systemctl disable --now holdfast`, and move /etc/holdfast and \
+                     /var/lib/holdfast away";
+
+pub(super) async fn run(context: &Context, args: SetupArgs) -> Done {
+    if host::has_joined() {
+        Steps::forget();
+    }
+    Steps::check()?;
+    if host::is_set_up() {
+        if args.join.is_some() || args.restored.restore.is_some() {
+            return Err(CliError::new(Exit::Conflict, TAKEN));
+        }
+        context.printer.progress("this host is a server already; nothing was changed");
+        return Ok(Exit::Ok);
+    }
+    host::check()?;
+    let invitation =
+        args.join.as_deref().map(|file| Invitation::read(context, file)).transpose()?;
+    if let Some(invitation) = &invitation {
+        invitation.check_host(&args.host)?;
+    }
+    let mut steps = Steps::begin(context.printer)?;
+    let printer = context.printer;
+    let done = match (invitation, &args.restored) {
+        (Some(invitation), _) => another(&mut steps, printer, &args, &invitation)
+            .await
+            .and_then(|view| printer.print(&view)),
+        (None, RestoredArgs { restore: Some(backup), pki: Some(pki), .. }) => {
+            restored(&mut steps, context, &args, (backup, pki))
+                .await
+                .and_then(|view| printer.print(&view))
+        }
+        (None, _) => first(&mut steps, context, &args).await.and_then(|view| printer.print(&view)),
+    };
+    match done {
+        Ok(()) => steps.complete().map(|()| Exit::Ok),
+        Err(error) => {
+            context.printer.progress(format!("failed: {error}"));
+            steps.undo_all();
+            Err(error)
+        }
+    }
+}
+
+async fn restored(
+    steps: &mut Steps,
+    context: &Context,
+    args: &SetupArgs,
+    (backup, pki): (&str, &Path),
+) -> Result<RestoredView, CliError> {
+    steps.say("checking the backup");
+    let (pki, administrator) = (Pki::open(pki)?, host::certificate_in(pki)?);
+    let root = args.restored.root_key.as_deref().map(RootKey::load_elsewhere).transpose();
+    let root = root.map_err(|error| CliError::usage(with_causes(&error)))?;
+    let (cluster, node) = next_server(backup).await?;
+    let subject = Subject::Node { id: node, hosts: vec![args.host.clone()] };
+    let issued = pki.make(&subject, subject.default_days(), SystemClock.now())?;
+    let admission = Admission {
+        node,
+        certificate: issued.certificate_pem.clone(),
+        cas: pki.ca_texts()?,
+        configuration: format!("cluster_id = \"{cluster}\"\n"),
+        root,
+    };
+    host::user(steps)?;
+    files(steps, args, &admission, issued.private_key_pem().as_bytes())?;
+    steps.say("restoring the state");
+    host::data(steps)?;
+    let mut connection = context.connection.clone();
+    connection.key = Some(administrator.with_extension("key"));
+    connection.cert = Some(administrator);
+    let own = Context { connection, printer: context.printer };
+    let config = host::etc("server.toml");
+    let restore = RestoreArgs::of_new_host(backup, args.restored.unsigned, config);
+    let mut view = restore_here(&own, restore).await?;
+    host::own_data()?;
+    host::service(steps).await?;
+    host::backup_writer(steps)?;
+    view.runs = true;
+    Ok(view)
+}
+
+async fn first(
+    steps: &mut Steps,
+    context: &Context,
+    args: &SetupArgs,
+) -> Result<SetupView, CliError> {
+    host::user(steps)?;
+    steps.say("certificates and the root key");
+    let (dir, now) = (host::etc("pki"), SystemClock.now());
+    steps.directory(&dir, 0o700)?;
+    let pki = Pki::init(&dir, ClusterId::new(uuid::Uuid::new_v4()), now)?;
+    let node = Subject::Node { id: NodeId::new(1), hosts: vec![args.host.clone()] };
+    let issued = pki.make(&node, node.default_days(), now)?;
+    let administrator = Subject::Operator(args.admin.clone());
+    pki.issue(&administrator, administrator.default_days(), &dir.join("administrator"), now)?;
+    let root = RootKey::generate(&mut system_rng());
+    let admission = Admission {
+        node: NodeId::new(1),
+        certificate: issued.certificate_pem.clone(),
+        cas: pki.ca_texts()?,
+        configuration: format!("cluster_id = \"{}\"\n", pki.cluster()),
+        root: Some(root),
+    };
+    files(steps, args, &admission, issued.private_key_pem().as_bytes())?;
+    host::service(steps).await?;
+    host::backup_writer(steps)?;
+    steps.say("cluster");
+    let client = host::administrator(context)?.client()?;
+    let spec = v1::NodeSpec {
+        node_id: 1,
+        client_address: format!("{}:7401", args.host),
+        peer_address: format!("{}:7402", args.host),
+    };
+    client.init_cluster(vec![spec], &args.admin, &pki.signer(now)?).await?;
+    host::joined().await?;
+    grant(&client, &args.admin).await?;
+    Ok(SetupView { node_id: 1, cluster_id: pki.cluster().to_string(), first: true })
+}
+
+/// So that the first key can be disclosed before there is a help desk. Administrators can give themselves any role anyway.
+async fn grant(client: &Client, admin: &OperatorName) -> Result<(), CliError> {
+    Ok(client.grant(admin, Role::HelpDesk).await.map(drop)?)
+}
+
+async fn another(
+    steps: &mut Steps,
+    printer: Printer,
+    args: &SetupArgs,
+    invitation: &Invitation,
+) -> Result<SetupView, CliError> {
+    steps.say(format!("asking {} for admission", invitation.address()));
+    let key = DeviceKey::generate().map_err(|error| CliError::failed(error.to_string()))?;
+    let admission = request_admission(invitation, &key, printer).await?;
+    host::user(steps)?;
+    files(steps, args, &admission, key.expose_pem().as_bytes())?;
+    host::service(steps).await?;
+    host::backup_writer(steps)?;
+    steps.say("waiting until this server has the state and a vote. `cluster invite` says if it can't reach it");
+    host::joined().await?;
+    let cluster_id = host::config()?.cluster_id.to_string();
+    Ok(SetupView { node_id: admission.node.get(), cluster_id, first: false })
+}
+
+/// The files of a server, whoever has issued its certificate.
+fn files(
+    steps: &mut Steps,
+    args: &SetupArgs,
+    admission: &Admission,
+    private_key: &[u8],
+) -> Result<(), CliError> {
+    steps.say("files in /etc/holdfast");
+    for (kind, ca) in CaKind::ALL.iter().zip(&admission.cas) {
+        host::public(steps, &format!("{}-ca.pem", kind.as_str()), ca.as_bytes())?;
+    }
+    host::public(steps, "node.pem", admission.certificate.as_bytes())?;
+    host::secret(steps, "node.key", private_key, 0o600)?;
+    if let Some(root) = &admission.root {
+        host::secret(steps, "root.key", root.expose_file_text().as_bytes(), 0o400)?;
+    }
+    let text = configuration(&args.host, admission)?;
+    host::public(steps, "server.toml", text.as_bytes())
+}
+
+/// The configuration of this server: that of the one that admitted it, with its own names.
+fn configuration(host: &str, admission: &Admission) -> Result<String, CliError> {
+    let mut table: toml::Table = admission.configuration.parse().map_err(|error| {
+        CliError::failed(format!("the configuration that came with the admission: {error}"))
+    })?;
+    let data = Path::new("/var/lib/holdfast/data");
+    let mut set = |key: &str, value: toml::Value| drop(table.insert(key.to_owned(), value));
+    let text = |value: &str| toml::Value::String(value.to_owned());
+    set("node_id", i64::try_from(admission.node.get()).unwrap_or(i64::MAX).into());
+    set("data_dir", text(&data.display().to_string()));
+    for (name, port, at) in
+        [("client", 7401, "0.0.0.0"), ("peer", 7402, "0.0.0.0"), ("http", 7403, "127.0.0.1")]
+    {
+        set(&format!("{name}_listen"), text(&format!("{at}:{port}")));
+        if name != "http" {
+            set(&format!("{name}_address"), text(&format!("{host}:{port}")));
+        }
+    }
+    if admission.root.is_some() {
+        set("auto_unseal_key_file", text("/etc/holdfast/root.key"));
+    }
+    let files = [
+        ("node_ca", "node-ca.pem"),
+        ("agent_ca", "agent-ca.pem"),
+        ("operator_ca", "operator-ca.pem"),
+        ("cert", "node.pem"),
+        ("key", "node.key"),
+    ];
+    let files =
+        files.map(|(key, name)| (key.to_owned(), text(&host::etc(name).display().to_string())));
+    set("tls", toml::Value::Table(files.into_iter().collect()));
+    let table = toml::to_string(&table).map_err(|error| CliError::failed(error.to_string()))?;
+    Ok(format!(
+        "# Written by `holdfast setup server`. All keys: deploy/examples/node1.toml. After a change:\n\
+         # runuser -u holdfast -- holdfast config check --config /etc/holdfast/server.toml && systemctl restart holdfast\n{table}"
+    ))
+}
+
+#[derive(Serialize)]
+struct SetupView {
+    node_id: u64,
+    cluster_id: String,
+    #[serde(skip)]
+    first: bool,
+}
+
+impl Show for SetupView {
+    fn sheet(&self) -> Sheet {
+        let sheet = Sheet::new()
+            .line(format!("this host is server {} of cluster {}", self.node_id, self.cluster_id));
+        if !self.first {
+            return sheet;
+        }
+        sheet
+            .line("Next:")
+            .line("  1. For each of the other two hosts: `holdfast cluster invite --host NAME` here, and there what it prints.")
+            .line("  2. `holdfast setup check`: escrows a made-up key and discloses it.")
+            .line("  3. Copy /etc/holdfast/root.key into a safe: without it no key can ever be opened again.")
+            .line("  4. Move /etc/holdfast/pki to a machine that is no server: whoever has its keys can pose as anybody.")
+    }
+}

@@ -1,0 +1,112 @@
+//! A snapshot that comes from the leader, piece by piece, until it is installed.
+
+use holdfast_core::causes::with_causes;
+use holdfast_core::domain::NodeId;
+use holdfast_core::runtime::blocking;
+use holdfast_proto::peer::v1 as pb;
+use holdfast_state::StateVersion;
+use tonic::{Status, Streaming};
+
+use super::adapter::types::position;
+use super::adapter::wire::{check_own, snapshot_header_from_wire, vote_to_wire};
+use super::api::Refusal;
+use super::guard::snapshots::is_fault;
+use super::peer::PeerHandle;
+use crate::storage::snapshot::{SnapshotError, SnapshotFile};
+
+/// How many times its size a snapshot takes on disk until it is installed: the file, and the new view beside the old one.
+const INSTALL_AMPLIFICATION: u64 = 5;
+
+impl PeerHandle {
+    pub(super) async fn take_in(
+        &self,
+        sender: NodeId,
+        mut chunks: Streaming<pb::SnapshotChunk>,
+    ) -> Result<pb::InstallSnapshotResponse, Status> {
+        let first = chunks.message().await?.ok_or_else(|| malformed("the snapshot is empty"))?;
+        let header =
+            first.header.clone().ok_or_else(|| malformed("the first chunk has no header"))?;
+        // I9: openraft takes a snapshot that can't be installed for the end of the node.
+        let needed = header.size_bytes.saturating_mul(INSTALL_AMPLIFICATION);
+        let free = self.0.0.snapshots.free_bytes().map_err(|error| unavailable(&error))?;
+        if self.0.0.link.disk_low() || free < needed {
+            return Err(Status::resource_exhausted(Refusal::DiskLow.to_string()));
+        }
+        let version = StateVersion::new(header.state_version);
+        let (vote, meta) = snapshot_header_from_wire(header, self.0.0.link.time.now())
+            .map_err(|error| malformed(error.0))?;
+        check_own(&vote, sender, true).map_err(|error| malformed(error.0))?;
+        // There may be records in it that this program can't even check. That it comes from the leader is only its word: the node goes on.
+        version.check(self.0.0.applied.knows).map_err(|newer| {
+            tracing::error!(%newer, "a snapshot was refused: this server falls behind the others");
+            Status::failed_precondition(newer.to_string())
+        })?;
+        // A task of its own goes on to its end also if this call is given up.
+        let file = tokio::spawn(Self(self.0.clone()).receive(first, chunks)).await;
+        let file = file.map_err(|error| unavailable(&error))??;
+        // Openraft believes the header; it must say what the file holds.
+        let membership = super::adapter::wire::decode_stored_membership(&file.meta().membership);
+        let same = membership.is_ok_and(|held| held == meta.last_membership)
+            && file.meta().last == meta.last_log_id.as_ref().map(position)
+            && file.meta().version == version;
+        if !same {
+            let node = self.0.clone();
+            let discarded = blocking(move || node.0.snapshots.discard(&file)).await;
+            discarded.map_err(|error| unavailable(&error))?;
+            return Err(malformed("the header of the snapshot does not describe its file"));
+        }
+        let installed = self.0.0.link.raft.install(vote, meta, file).await;
+        let vote = installed.map_err(|error| unavailable(&error))?;
+        Ok(pb::InstallSnapshotResponse { vote: Some(vote_to_wire(&vote)) })
+    }
+
+    /// Writes the chunks to a file. That is never touched on this thread, not even to remove it: during a freeze that waits, and the call that ends
+    /// the freeze comes over this thread too.
+    async fn receive(
+        self,
+        mut chunk: pb::SnapshotChunk,
+        mut chunks: Streaming<pb::SnapshotChunk>,
+    ) -> Result<SnapshotFile, Status> {
+        let node = self.0.clone();
+        let begun = blocking(move || node.0.snapshots.receiver()).await;
+        let mut receiver =
+            begun.map_err(|error| unavailable(&error))?.map_err(|error| unavailable(&error))?;
+        loop {
+            let done = chunk.done;
+            let write = move || receiver.write_chunk(chunk.offset, &chunk.data).map(|()| receiver);
+            let written = blocking(write).await.map_err(|error| unavailable(&error))?;
+            receiver = written.map_err(|error| self.not_received(&error))?;
+            if done {
+                let file = blocking(move || receiver.finish()).await;
+                let file = file.map_err(|error| unavailable(&error))?;
+                return file.map_err(|error| self.not_received(&error));
+            }
+            let next = chunks.message().await;
+            chunk = match next.and_then(|next| next.ok_or(malformed("the snapshot ends early"))) {
+                Ok(next) => next,
+                Err(status) => {
+                    blocking(move || drop(receiver)).await.map_err(|error| unavailable(&error))?;
+                    return Err(status);
+                }
+            };
+        }
+    }
+
+    /// What the sender hears. After a failed fsync nobody knows what is on this disk, and the next one may say "done" all the same: the node stops.
+    fn not_received(&self, error: &SnapshotError) -> Status {
+        match error {
+            SnapshotError::Damaged { .. } => return Status::data_loss(error.to_string()),
+            SnapshotError::Io(_) if is_fault(error) => self.0.fail(&with_causes(error)),
+            _ => {}
+        }
+        Status::unavailable(error.to_string())
+    }
+}
+
+fn unavailable(error: &dyn std::fmt::Display) -> Status {
+    Status::unavailable(error.to_string())
+}
+
+fn malformed(what: &str) -> Status {
+    Status::invalid_argument(what.to_owned())
+}

@@ -1,0 +1,70 @@
+//! What the engine and the files beside it give back.
+
+use bytes::Bytes;
+use holdfast_core::fuzzing::parts;
+
+use super::directory::Directory;
+use super::sums::Sums;
+use super::values::batch;
+use super::{frozen, record, shelves};
+
+/// Reads an engine key and its value, a batch of the value log, the sums and a piece of a list: parts, by the first byte. The value and the
+/// batch are read as they are, and with their checksums mended.
+pub fn reads(bytes: &[u8]) -> bool {
+    let Some((kind, rest)) = bytes.split_first() else { return false };
+    match kind {
+        0 => pair(rest),
+        1 => whole_batch(rest),
+        2 => shelves::layout::decode_piece(Bytes::copy_from_slice(rest)).is_some_and(|keys| {
+            let directory = Directory::of(keys.iter().flatten().map(AsRef::as_ref).zip(0..));
+            directory.is_some_and(|directory| directory.candidate(b"id").is_some())
+        }),
+        _ => Sums::decode(Bytes::copy_from_slice(rest)).is_some(),
+    }
+}
+
+fn pair(bytes: &[u8]) -> bool {
+    let parts = parts(bytes);
+    let [key, payload, ..] = parts.as_slice() else { return false };
+    let key = Bytes::copy_from_slice(key);
+    let as_it_is = frozen::unpack(&key, &Bytes::copy_from_slice(payload)).is_ok();
+    let records = frozen::unpack(&key, &record::seal(&key, payload));
+    records.is_ok_and(|records| {
+        let keys = records.iter().map(|(_, (key, _))| key);
+        assert!(keys.is_sorted_by(|a, b| a < b), "records of a block are not in order");
+        true
+    }) || as_it_is
+}
+
+fn whole_batch(bytes: &[u8]) -> bool {
+    let as_it_is = batch::take(&mut Bytes::copy_from_slice(bytes)).is_some();
+    let body = bytes.get(..bytes.len().saturating_sub(4)).unwrap_or_default();
+    let mended = [body, &crc32c::crc32c(body).to_le_bytes()].concat();
+    batch::take(&mut mended.into()).is_some() || as_it_is
+}
+
+#[cfg(test)]
+pub(crate) fn seeds() -> Vec<holdfast_core::fuzzing::Seed> {
+    use super::engine::EngineWrite;
+    use super::pack;
+    use holdfast_core::fuzzing::join;
+    use holdfast_state::Table;
+
+    let block = [(64, Bytes::from_static(b"first")), (66, Bytes::from_static(b"third"))].into();
+    let pairs = [
+        ("record", record::engine_key(Table::Keys, &[3; 20]), Bytes::from_static(b"a key")),
+        ("block", pack::block_key(Table::Audit, 64), pack::encode(&block).unwrap()),
+    ];
+    let mut seeds: Vec<holdfast_core::fuzzing::Seed> = Vec::new();
+    for (name, key, payload) in pairs {
+        let bytes = [&[0], join([&key, &payload]).as_slice()].concat();
+        seeds.push(("view", name.to_owned(), bytes));
+    }
+    let writes: Vec<EngineWrite> = vec![("a".into(), Some("1".into())), ("b".into(), None)];
+    let mut whole = vec![1];
+    batch::write(&mut whole, &writes).unwrap();
+    seeds.push(("view", "batch".to_owned(), whole));
+    seeds.push(("view", "directory".to_owned(), b"\x02\x02id\xff\x03key".to_vec()));
+    seeds.push(("view", "sums".to_owned(), vec![3; 18]));
+    seeds
+}

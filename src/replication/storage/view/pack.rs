@@ -1,0 +1,152 @@
+//! Packs neighbours of a sequential table into blocks, so that the engine's cost for a record is 1/16th.
+//!
+//! A block holds the records whose number differs in the lowest four bits only. Its engine key is the tag and the first
+//! of those numbers, eight bytes big-endian. Its payload is, for each record that exists, ascending: its offset in the
+//! block (one byte), the length of its value (four bytes, little-endian), the value. A block without records does not
+//! exist. Nothing here does I/O.
+
+use std::collections::BTreeMap;
+
+use bytes::{BufMut, Bytes, BytesMut};
+use holdfast_state::{StoreError, Table};
+
+use super::record::engine_key;
+
+/// Records in a full block. To read or change one of them costs the whole block.
+pub(super) const BLOCK_RECORDS: u64 = 16;
+
+/// Values of one block by their number.
+pub(super) type Block = BTreeMap<u64, Bytes>;
+
+/// The number that a sequential table's key stands for.
+pub(super) fn sequence(key: &[u8]) -> Option<u64> {
+    Some(u64::from_be_bytes(key.try_into().ok()?))
+}
+
+/// The least number whose key is at or after `from`, which may have any length; `None` if there is none.
+pub(super) fn sequence_at_or_after(from: &[u8]) -> Option<u64> {
+    match from.split_first_chunk::<8>() {
+        Some((number, [])) => Some(u64::from_be_bytes(*number)),
+        Some((number, _)) => u64::from_be_bytes(*number).checked_add(1),
+        None => {
+            let mut number = [0; 8];
+            number.iter_mut().zip(from).for_each(|(to, from)| *to = *from);
+            Some(u64::from_be_bytes(number))
+        }
+    }
+}
+
+/// First number of the block that holds `sequence`.
+pub(super) const fn block_start(sequence: u64) -> u64 {
+    sequence & !(BLOCK_RECORDS - 1)
+}
+
+/// Last number of the block that holds `sequence`.
+pub(super) const fn block_end(sequence: u64) -> u64 {
+    sequence | (BLOCK_RECORDS - 1)
+}
+
+/// The engine key of the block that holds `sequence`.
+pub(super) fn block_key(table: Table, sequence: u64) -> Bytes {
+    engine_key(table, &block_start(sequence).to_be_bytes())
+}
+
+/// The payload of a block.
+pub(super) fn encode(block: &Block) -> Result<Bytes, StoreError> {
+    let length = block.values().map(|value| value.len() + 5).sum();
+    let mut bytes = BytesMut::with_capacity(length);
+    for (sequence, value) in block {
+        let length = u32::try_from(value.len())
+            .map_err(|_| StoreError::Engine("a value is larger than 4 GiB".to_owned()))?;
+        bytes.put_u8((*sequence & (BLOCK_RECORDS - 1)) as u8);
+        bytes.put_u32_le(length);
+        bytes.put_slice(value);
+    }
+    Ok(bytes.freeze())
+}
+
+/// The records of a block. `start` is its first number.
+///
+/// # Errors
+/// [`StoreError::Corrupt`] if the payload is no block.
+pub(super) fn decode(table: Table, start: u64, payload: &Bytes) -> Result<Block, StoreError> {
+    let mut block = Block::new();
+    for record in records(table, payload) {
+        let (offset, value) = record?;
+        block.insert(start + offset, payload.slice_ref(value));
+    }
+    Ok(block)
+}
+
+/// One record of a block, by its offset.
+///
+/// # Errors
+/// As [`decode`].
+pub(super) fn find(
+    table: Table,
+    offset: u64,
+    payload: &Bytes,
+) -> Result<Option<Bytes>, StoreError> {
+    let found = records(table, payload)
+        .find(|record| record.as_ref().map_or(true, |(at, _)| *at == offset));
+    Ok(found.transpose()?.map(|(_, value)| payload.slice_ref(value)))
+}
+
+/// Offsets and values, ascending. Ends with the first error.
+fn records(
+    table: Table,
+    mut payload: &[u8],
+) -> impl Iterator<Item = Result<(u64, &[u8]), StoreError>> {
+    let mut least = 0;
+    std::iter::from_fn(move || {
+        let (offset, rest) = std::mem::take(&mut payload).split_first()?;
+        let offset = u64::from(*offset);
+        let split = rest.split_first_chunk().filter(|_| (least..BLOCK_RECORDS).contains(&offset));
+        let split = split
+            .and_then(|(length, rest)| rest.split_at_checked(u32::from_le_bytes(*length) as usize));
+        let Some((value, rest)) = split else {
+            return Some(Err(StoreError::Corrupt {
+                table,
+                what: "its block can't be decoded".to_owned(),
+            }));
+        };
+        (least, payload) = (offset + 1, rest);
+        Some(Ok((offset, value)))
+    })
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn a_block_reads_back() {
+        let block: Block =
+            [(128, Bytes::from_static(b"")), (130, "two".into()), (143, "last".into())].into();
+        let payload = encode(&block).unwrap();
+        assert_eq!(decode(Table::Audit, 128, &payload).unwrap(), block);
+        for offset in 0..BLOCK_RECORDS {
+            assert_eq!(
+                find(Table::Audit, offset, &payload).unwrap().as_ref(),
+                block.get(&(128 + offset))
+            );
+        }
+        let twice = Bytes::from([&payload[..5], &payload[..5]].concat());
+        assert!(
+            decode(Table::Audit, 128, &twice).is_err() && find(Table::Audit, 2, &twice).is_err()
+        );
+        for length in 1..payload.len() {
+            let cut = decode(Table::Audit, 128, &payload.slice(..length));
+            assert!(cut.map_or(true, |part| part.len() < block.len()), "cut at {length}");
+        }
+    }
+
+    #[test]
+    fn a_bound_of_any_length_finds_its_number() {
+        assert_eq!(sequence_at_or_after(b""), Some(0));
+        assert_eq!(sequence_at_or_after(&[0, 0, 0, 0, 0, 0, 1]), Some(256));
+        assert_eq!(sequence_at_or_after(&7_u64.to_be_bytes()), Some(7));
+        assert_eq!(sequence_at_or_after(&[0, 0, 0, 0, 0, 0, 0, 7, 0]), Some(8));
+        assert_eq!(sequence_at_or_after(&[255; 9]), None);
+    }
+}

@@ -1,0 +1,303 @@
+//! `holdfast.v1.AdminService`: grants, the deny-list, devices and their groups.
+
+use holdfast_auth::Permit;
+use holdfast_core::domain::{
+    DenialSubject, DeviceId, FieldError, GroupName, OperatorName, RequestId, Role, Text,
+};
+use holdfast_proto::v1;
+use holdfast_state::query::{self, Judged};
+use holdfast_state::report::Namesake;
+use holdfast_state::{CommandBody, Denial, Device, Grant, Identity, Volume};
+
+use super::api::{Api, serve};
+use super::gate::{Ask, Change, ask};
+use super::page::{Page, token_after};
+use super::{decode, encode};
+use crate::service::{Changed, KnownDevice, ServiceError};
+
+serve! { admin_service_server::AdminService {
+    grant_role(GrantRoleRequest) -> GrantRoleResponse: GrantRole;
+    revoke_role(RevokeRoleRequest) -> RevokeRoleResponse: RevokeRole;
+    list_grants(ListGrantsRequest) -> ListGrantsResponse: ListGrants => grants;
+    deny_certificate(DenyCertificateRequest) -> DenyCertificateResponse: DenyCertificate => deny;
+    allow_certificate(AllowCertificateRequest) -> AllowCertificateResponse: AllowCertificate;
+    list_denials(ListDenialsRequest) -> ListDenialsResponse: ListDenials => denials;
+    get_device(GetDeviceRequest) -> GetDeviceResponse: GetDevice => device;
+    list_devices(ListDevicesRequest) -> ListDevicesResponse: ListDevices => devices;
+    add_device_to_group(AddDeviceToGroupRequest) -> AddDeviceToGroupResponse: AddDeviceToGroup;
+    remove_device_from_group(RemoveDeviceFromGroupRequest) -> RemoveDeviceFromGroupResponse: RemoveDeviceFromGroup;
+    order_rotation(OrderRotationRequest) -> OrderRotationResponse: OrderRotation;
+    list_namesakes(ListNamesakesRequest) -> ListNamesakesResponse: ListNamesakes => namesakes;
+    join_device(JoinDeviceRequest) -> JoinDeviceResponse: JoinDevice;
+    unjoin_device(UnjoinDeviceRequest) -> UnjoinDeviceResponse: UnjoinDevice;
+    confirm_restore(ConfirmRestoreRequest) -> ConfirmRestoreResponse: ConfirmRestore;
+    list_device_groups(ListDeviceGroupsRequest) -> ListDeviceGroupsResponse: ListDeviceGroups => groups;
+} }
+
+impl Api {
+    async fn grants(
+        &self,
+        permit: Permit,
+        page: Page<(OperatorName, Role)>,
+    ) -> Result<v1::ListGrantsResponse, ServiceError> {
+        let (after, limit) = (page.after.clone(), page.limit());
+        let found =
+            self.context.see(&permit, move |view| query::grants(view, after, limit)).await?;
+        let place = |grant: &Grant| (grant.operator.clone(), grant.role);
+        let (grants, next_page_token) = page.cut(&found, encode_grant, place);
+        Ok(v1::ListGrantsResponse { grants, next_page_token })
+    }
+
+    async fn deny(
+        &self,
+        permit: Permit,
+        (id, subject, reason): (RequestId, DenialSubject, Text),
+    ) -> Result<v1::DenyCertificateResponse, ServiceError> {
+        let Changed { changed, position } = self.context.deny(&permit, id, subject, reason).await?;
+        let position = Some(encode::position(position));
+        Ok(v1::DenyCertificateResponse { changed, position })
+    }
+
+    async fn denials(
+        &self,
+        permit: Permit,
+        page: Page<DenialSubject>,
+    ) -> Result<v1::ListDenialsResponse, ServiceError> {
+        let (after, limit) = (page.after.clone(), page.limit());
+        let found = self
+            .context
+            .see(&permit, move |view| query::denials(view, after.as_ref(), limit))
+            .await?;
+        let (denials, next_page_token) =
+            page.cut(&found, encode_denial, |denial| denial.subject.clone());
+        Ok(v1::ListDenialsResponse { denials, next_page_token })
+    }
+
+    async fn groups(
+        &self,
+        permit: Permit,
+        device: DeviceId,
+    ) -> Result<v1::ListDeviceGroupsResponse, ServiceError> {
+        let groups =
+            self.context.see_device(&permit, device, move |view| query::groups_of(view, device));
+        let groups = groups.await?;
+        Ok(v1::ListDeviceGroupsResponse { groups: encode::names(&groups) })
+    }
+
+    async fn namesakes(
+        &self,
+        permit: Permit,
+        page: Page<DeviceId>,
+    ) -> Result<v1::ListNamesakesResponse, ServiceError> {
+        let found = self.reports.namesakes(&permit, page.after, page.limit()).await?;
+        let encode = |both: &Namesake| v1::Namesake {
+            imported_id: both.imported.to_string(),
+            imported_name: both.imported_name.clone(),
+            device_id: both.device.to_string(),
+            host_name: both.host_name.clone(),
+            ambiguous: both.is_ambiguous,
+        };
+        let (namesakes, next_page_token) = page.cut(&found, encode, |both| both.imported);
+        Ok(v1::ListNamesakesResponse { namesakes, next_page_token })
+    }
+
+    async fn device(
+        &self,
+        permit: Permit,
+        (device, stale): (DeviceId, bool),
+    ) -> Result<v1::GetDeviceResponse, ServiceError> {
+        let (device, read) = self.context.device(&permit, device, stale).await?;
+        Ok(v1::GetDeviceResponse {
+            device: Some(encode_device(&device)),
+            applied_index: read.applied_index,
+            age_ms: encode::age_ms(read.age),
+        })
+    }
+
+    async fn devices(
+        &self,
+        permit: Permit,
+        (page, only, stale): (Page<DeviceId>, Only, bool),
+    ) -> Result<v1::ListDevicesResponse, ServiceError> {
+        let wanted = (page.after, page.limit());
+        let found = self.context.devices(&permit, wanted, only, stale).await?;
+        let (devices, next) = page.cut(&found.devices, encode_device, |known| known.device.id);
+        let looked_to = || found.looked_to.as_ref().map(token_after).unwrap_or_default();
+        Ok(v1::ListDevicesResponse {
+            next_page_token: if next.is_empty() { looked_to() } else { next },
+            devices,
+            applied_index: found.read.applied_index,
+            age_ms: encode::age_ms(found.read.age),
+        })
+    }
+}
+
+ask!(v1::GrantRoleRequest, Change, |request| {
+    let id = decode::request_id(&request.request_id)?;
+    let operator = decode::operator("operator", &request.operator)?;
+    let role = decode::role("role", request.role)?;
+    let reach = decode::reach("groups", &request.groups, role)?;
+    Ok((id, CommandBody::Grant { operator, role, reach }))
+});
+
+ask!(v1::RevokeRoleRequest, Change, |request| {
+    let id = decode::request_id(&request.request_id)?;
+    let operator = decode::operator("operator", &request.operator)?;
+    Ok((id, CommandBody::Revoke { operator, role: decode::role("role", request.role)? }))
+});
+
+ask!(v1::ListGrantsRequest, Page<(OperatorName, Role)>, |request| {
+    Ok(Page::read(request.page_size, &request.page_token)?)
+});
+
+ask!(v1::DenyCertificateRequest, (RequestId, DenialSubject, Text), |request| {
+    let id = decode::request_id(&request.request_id)?;
+    let subject = decode::id("subject", &request.subject)?;
+    Ok((id, subject, decode::why(request.reason)?))
+});
+
+ask!(v1::AllowCertificateRequest, Change, |request| {
+    let id = decode::request_id(&request.request_id)?;
+    Ok((id, CommandBody::Allow { subject: decode::id("subject", &request.subject)? }))
+});
+
+ask!(v1::ListDenialsRequest, Page<DenialSubject>, |request| {
+    Ok(Page::read(request.page_size, &request.page_token)?)
+});
+
+impl Ask for v1::GetDeviceRequest {
+    type Wanted = (DeviceId, bool);
+
+    fn read(self) -> Result<Self::Wanted, ServiceError> {
+        Ok((decode::id("device_id", &self.device_id)?, self.stale))
+    }
+
+    fn stale(&self) -> bool {
+        self.stale
+    }
+}
+
+/// Only devices of this group, and of this host name.
+type Only = (Option<GroupName>, Option<Text>);
+
+impl Ask for v1::ListDevicesRequest {
+    type Wanted = (Page<DeviceId>, Only, bool);
+
+    fn read(self) -> Result<Self::Wanted, ServiceError> {
+        let page = Page::read(self.page_size, &self.page_token)?;
+        let group = decode::optional_id("group", &self.group)?;
+        let host_name = Some(decode::name("host_name", self.host_name)?);
+        Ok((page, (group, host_name.filter(|name| !name.is_empty())), self.stale))
+    }
+
+    fn stale(&self) -> bool {
+        self.stale
+    }
+}
+
+ask!(v1::AddDeviceToGroupRequest, Change, |request| {
+    let (id, device, group) = membership(&request.request_id, &request.device_id, &request.group)?;
+    Ok((id, CommandBody::AddToGroup { device, group }))
+});
+
+ask!(v1::RemoveDeviceFromGroupRequest, Change, |request| {
+    let (id, device, group) = membership(&request.request_id, &request.device_id, &request.group)?;
+    Ok((id, CommandBody::RemoveFromGroup { device, group }))
+});
+
+fn membership(
+    request_id: &str,
+    device: &str,
+    group: &str,
+) -> Result<(RequestId, DeviceId, GroupName), FieldError> {
+    let id = decode::request_id(request_id)?;
+    Ok((id, decode::id("device_id", device)?, decode::id("group", group)?))
+}
+
+ask!(v1::OrderRotationRequest, Change, |request| {
+    let id = decode::request_id(&request.request_id)?;
+    let device = decode::id("device_id", &request.device_id)?;
+    let volume = decode::optional_id("volume_id", &request.volume_id)?;
+    Ok((id, CommandBody::OrderRotation { device, volume }))
+});
+
+ask!(v1::ListNamesakesRequest, Page<DeviceId>, |request| {
+    Ok(Page::read(request.page_size, &request.page_token)?)
+});
+
+ask!(v1::JoinDeviceRequest, Change, |request| {
+    let id = decode::request_id(&request.request_id)?;
+    let imported = decode::id("imported_id", &request.imported_id)?;
+    Ok((
+        id,
+        CommandBody::JoinDevice { imported, device: decode::id("device_id", &request.device_id)? },
+    ))
+});
+
+ask!(v1::UnjoinDeviceRequest, Change, |request| {
+    let id = decode::request_id(&request.request_id)?;
+    let imported = decode::id("imported_id", &request.imported_id)?;
+    Ok((id, CommandBody::UnjoinDevice { imported }))
+});
+
+ask!(v1::ConfirmRestoreRequest, Change, |request| {
+    Ok((decode::request_id(&request.request_id)?, CommandBody::ConfirmRestore))
+});
+
+ask!(v1::ListDeviceGroupsRequest, DeviceId, |request| {
+    Ok(decode::id("device_id", &request.device_id)?)
+});
+
+fn encode_grant(grant: &Grant) -> v1::Grant {
+    v1::Grant {
+        operator: grant.operator.to_string(),
+        role: encode::role(grant.role).into(),
+        granted_by: grant.granted_by.to_string(),
+        granted_at_ms: grant.granted_at.as_millis(),
+        groups: encode::names(grant.reach.groups()),
+    }
+}
+
+fn encode_denial(denial: &Denial) -> v1::Denial {
+    v1::Denial {
+        subject: denial.subject.to_string(),
+        denied_by: denial.denied_by.to_string(),
+        denied_at_ms: denial.denied_at.as_millis(),
+        reason: denial.reason.to_string(),
+    }
+}
+
+fn encode_device(known: &KnownDevice) -> v1::Device {
+    let KnownDevice { device, groups, judged } = known;
+    let volume = |volume| encode_volume(volume, device, judged);
+    v1::Device {
+        device_id: device.id.to_string(),
+        host_name: device.host_name.to_string(),
+        operating_system: device.operating_system.to_string(),
+        manufacturer: device.manufacturer.to_string(),
+        model: device.model.to_string(),
+        users: encode::users(&device.users),
+        volumes: device.volumes.iter().map(volume).collect(),
+        first_seen_ms: device.first_seen.as_millis(),
+        last_contact_ms: device.last_contact.as_millis(),
+        groups: encode::names(groups),
+        shared: device.identity == Identity::Shared,
+        compliance_status: encode::compliance_status(judged.verdict.status).into(),
+        reasons: judged.verdict.codes.iter().collect(),
+    }
+}
+
+fn encode_volume(volume: &Volume, device: &Device, judged: &Judged) -> v1::Volume {
+    let codes = judged.codes_of(device, volume.id);
+    let state = volume.key_state().map(encode::key_state).unwrap_or_default();
+    v1::Volume {
+        volume_id: volume.id.to_string(),
+        volume_kind: encode::volume_kind(volume.kind).into(),
+        key_version: volume.key_version().get(),
+        protector_id: volume.key.map(|key| key.protector.to_string()).unwrap_or_default(),
+        key_state: state.into(),
+        compliance: volume.compliance.as_ref().map(|(report, _)| encode::compliance(report)),
+        reported_at_ms: encode::millis(volume.compliance.as_ref().map(|(_, at)| *at)),
+        reasons: codes.iter().collect(),
+    }
+}

@@ -1,0 +1,62 @@
+//! `holdfast.v1.ChangeService`: pending changes.
+
+use holdfast_auth::Permit;
+use holdfast_core::domain::FieldError;
+use holdfast_proto::v1;
+use holdfast_state::{CommandBody, PendingChange, query};
+
+use super::api::{Api, serve};
+use super::decode;
+use super::gate::{Change, ask};
+use super::page::Page;
+use crate::service::ServiceError;
+
+serve! { change_service_server::ChangeService {
+    list_changes(ListChangesRequest) -> ListChangesResponse: ListChanges => changes;
+    approve_change(ApproveChangeRequest) -> ApproveChangeResponse: ApproveChange;
+    cancel_change(CancelChangeRequest) -> CancelChangeResponse: CancelChange;
+} }
+
+impl Api {
+    async fn changes(
+        &self,
+        permit: Permit,
+        page: Page<u64>,
+    ) -> Result<v1::ListChangesResponse, ServiceError> {
+        let (after, limit) = (page.after.unwrap_or(0), page.limit());
+        let found = self
+            .context
+            .see(&permit, move |view| query::pending_changes(view, after, limit))
+            .await?;
+        let (changes, next_page_token) = page.cut(&found, encode_change, |change| change.id);
+        Ok(v1::ListChangesResponse { changes, next_page_token })
+    }
+}
+
+ask!(v1::ListChangesRequest, Page<u64>, |request| {
+    Ok(Page::read(request.page_size, &request.page_token)?)
+});
+
+ask!(v1::ApproveChangeRequest, Change, |request| {
+    let id = decode::request_id(&request.request_id)?;
+    Ok((id, CommandBody::ApproveChange(change_id(request.change_id)?)))
+});
+
+ask!(v1::CancelChangeRequest, Change, |request| {
+    let id = decode::request_id(&request.request_id)?;
+    Ok((id, CommandBody::CancelChange(change_id(request.change_id)?)))
+});
+
+fn change_id(id: u64) -> Result<u64, FieldError> {
+    if id == 0 { Err(FieldError::new("change_id", "must be 1 or more")) } else { Ok(id) }
+}
+
+fn encode_change(change: &PendingChange) -> v1::PendingChange {
+    v1::PendingChange {
+        change_id: change.id,
+        summary: change.summary.to_string(),
+        proposed_by: change.command.actor.to_string(),
+        proposed_at_ms: change.proposed_at.as_millis(),
+        effective_at_ms: change.effective_at().as_millis(),
+    }
+}

@@ -1,0 +1,286 @@
+//! `holdfast.v1.ClusterService`.
+
+use std::sync::Arc;
+
+use bytes::Bytes;
+use holdfast_auth::Permit;
+use holdfast_core::crypto::{RootKey, Secret, SigningMaterial};
+use holdfast_core::domain::{FieldError, Fingerprint, NodeId, RequestId, Text, limits};
+use holdfast_proto::v1;
+use holdfast_replication::raft::{Member, MemberRole, MemberStatus};
+use holdfast_state::CommandBody;
+
+use super::api::{Api, serve};
+use super::gate::{Ask, Change, ask};
+use super::{decode, encode, operator};
+use crate::service::{self, InitCluster, MOST_NODES, NodeSpec, ServiceError, SplitRootKey};
+
+/// Most certificates of a signer's chain.
+pub(super) const CHAIN_CERTIFICATES: usize = 4;
+/// Largest certificate, in bytes.
+pub(super) const CERTIFICATE_BYTES: usize = 8192;
+/// Largest private key, in bytes.
+pub(super) const PRIVATE_KEY_BYTES: usize = 4096;
+
+serve! { cluster_service_server::ClusterService {
+    init_cluster(InitClusterRequest) -> InitClusterResponse: InitCluster => init;
+    get_status(GetStatusRequest) -> GetStatusResponse: GetStatus => status;
+    admit_node(AdmitNodeRequest) -> AdmitNodeResponse: AdmitNode => admit;
+    add_learner(AddLearnerRequest) -> AddLearnerResponse: AddLearner => add_learner;
+    promote_node(PromoteNodeRequest) -> PromoteNodeResponse: PromoteNode => promote;
+    remove_node(RemoveNodeRequest) -> RemoveNodeResponse: RemoveNode => remove;
+    transfer_leadership(TransferLeadershipRequest) -> TransferLeadershipResponse: TransferLeadership => transfer;
+} }
+
+impl Api {
+    async fn init(
+        &self,
+        permit: Permit,
+        (id, init): (RequestId, InitCluster),
+    ) -> Result<v1::InitClusterResponse, ServiceError> {
+        let epoch = self.cluster.init(&permit, id, init).await?.get();
+        Ok(v1::InitClusterResponse { cluster_id: self.context.cluster().to_string(), epoch })
+    }
+
+    async fn status(
+        &self,
+        permit: Permit,
+        all: bool,
+    ) -> Result<v1::GetStatusResponse, ServiceError> {
+        Ok(encode_status(&self.cluster.status(&permit, all).await?))
+    }
+
+    async fn admit(
+        &self,
+        permit: Permit,
+        (id, command): Change,
+    ) -> Result<v1::AdmitNodeResponse, ServiceError> {
+        let position = self.context.admit_node(&permit, id, command).await?;
+        Ok(v1::AdmitNodeResponse { position: Some(encode::position(position)) })
+    }
+
+    async fn add_learner(
+        &self,
+        permit: Permit,
+        (id, node): (RequestId, NodeSpec),
+    ) -> Result<v1::AddLearnerResponse, ServiceError> {
+        let position = self.cluster.add_learner(&permit, id, node).await?;
+        Ok(v1::AddLearnerResponse { position: Some(encode::position(position)) })
+    }
+
+    async fn promote(
+        &self,
+        permit: Permit,
+        (id, node): (RequestId, NodeId),
+    ) -> Result<v1::PromoteNodeResponse, ServiceError> {
+        let position = self.cluster.promote(&permit, id, node).await?;
+        Ok(v1::PromoteNodeResponse { position: Some(encode::position(position)) })
+    }
+
+    async fn remove(
+        &self,
+        permit: Permit,
+        (id, node): (RequestId, NodeId),
+    ) -> Result<v1::RemoveNodeResponse, ServiceError> {
+        let position = self.cluster.remove(&permit, id, node).await?;
+        Ok(v1::RemoveNodeResponse { position: Some(encode::position(position)) })
+    }
+
+    async fn transfer(
+        &self,
+        permit: Permit,
+        (id, to): (RequestId, Option<NodeId>),
+    ) -> Result<v1::TransferLeadershipResponse, ServiceError> {
+        let leader_id = self.cluster.transfer(&permit, id, to).await?.get();
+        Ok(v1::TransferLeadershipResponse { leader_id })
+    }
+}
+
+impl Ask for v1::InitClusterRequest {
+    type Wanted = (RequestId, InitCluster);
+
+    fn read(self) -> Result<Self::Wanted, ServiceError> {
+        // Taken over first, so that it is wiped whatever else is wrong.
+        let private_key = Secret::new(self.signer_private_key.to_vec());
+        let root_key = Secret::new(self.root_key.to_vec());
+        let request_id = decode::request_id(&self.request_id)?;
+        if self.nodes.is_empty() {
+            return Err(FieldError::new("nodes", "is empty").into());
+        }
+        decode::at_most("nodes", &self.nodes, MOST_NODES)?;
+        operator::check_signer_chain(&self.signer_chain)?;
+        if self.signer_private_key.len() > PRIVATE_KEY_BYTES {
+            let what = format!("has more than {PRIVATE_KEY_BYTES} bytes");
+            return Err(FieldError::new("signer_private_key", what).into());
+        }
+        let split = decode_split(&root_key, self.share_set.as_ref())?;
+        let nodes = self.nodes.into_iter().enumerate();
+        let init = InitCluster {
+            nodes: nodes
+                .map(|(i, node)| decode_node(&format!("nodes[{i}]"), node))
+                .collect::<Result<_, _>>()?,
+            administrator: decode::operator("first_administrator", &self.first_administrator)?,
+            signer: SigningMaterial { chain: self.signer_chain, private_key },
+            split,
+        };
+        Ok((request_id, init))
+    }
+
+    /// There is no quorum yet that the node could have proof of.
+    fn stale(&self) -> bool {
+        true
+    }
+}
+
+impl Ask for v1::GetStatusRequest {
+    /// Whether to ask all members.
+    type Wanted = bool;
+
+    fn read(self) -> Result<bool, ServiceError> {
+        Ok(self.all_members)
+    }
+
+    /// Needed most when there is no quorum.
+    fn stale(&self) -> bool {
+        true
+    }
+}
+
+ask!(v1::AdmitNodeRequest, Change, |request| {
+    let id = decode::request_id(&request.request_id)?;
+    let node = node_id("node_id", request.node_id)?;
+    if request.host.is_empty() {
+        return Err(FieldError::new("host", "is empty").into());
+    }
+    let certificate = Fingerprint::from_slice(&request.certificate_sha256)
+        .map_err(|error| FieldError::new("certificate_sha256", error.what))?;
+    Ok((id, CommandBody::AdmitNode { node, host: Text::name("host", request.host)?, certificate }))
+});
+
+ask!(v1::AddLearnerRequest, (RequestId, NodeSpec), |request| {
+    let id = decode::request_id(&request.request_id)?;
+    Ok((id, decode_node("node", decode::present("node", request.node)?)?))
+});
+
+ask!(v1::PromoteNodeRequest, (RequestId, NodeId), |request| {
+    Ok((decode::request_id(&request.request_id)?, node_id("node_id", request.node_id)?))
+});
+
+ask!(v1::RemoveNodeRequest, (RequestId, NodeId), |request| {
+    Ok((decode::request_id(&request.request_id)?, node_id("node_id", request.node_id)?))
+});
+
+ask!(v1::TransferLeadershipRequest, (RequestId, Option<NodeId>), |request| {
+    let to = (request.node_id != 0).then_some(NodeId::new(request.node_id));
+    Ok((decode::request_id(&request.request_id)?, to))
+});
+
+pub(super) fn node_id(path: &str, id: u64) -> Result<NodeId, FieldError> {
+    if id == 0 {
+        return Err(FieldError::new(path.to_owned(), "must be 1 or more"));
+    }
+    Ok(NodeId::new(id))
+}
+
+fn address(path: String, text: String) -> Result<String, FieldError> {
+    let port = text.rsplit_once(':').and_then(|(host, port)| {
+        let fits = !host.is_empty() && text.len() <= limits::NAME_BYTES;
+        port.parse::<u16>().ok().filter(|port| fits && *port > 0)
+    });
+    let plain = !text.chars().any(|c| c.is_control() || c.is_whitespace());
+    if port.is_some() && plain {
+        Ok(text)
+    } else {
+        Err(FieldError::new(path, "must be host:port of at most 256 bytes"))
+    }
+}
+
+pub(super) fn decode_node(path: &str, node: v1::NodeSpec) -> Result<NodeSpec, FieldError> {
+    Ok(NodeSpec {
+        id: node_id(&format!("{path}.node_id"), node.node_id)?,
+        peer_address: address(format!("{path}.peer_address"), node.peer_address)?,
+        client_address: address(format!("{path}.client_address"), node.client_address)?,
+    })
+}
+
+fn decode_split(
+    root_key: &Secret,
+    set: Option<&v1::ShareSet>,
+) -> Result<Option<SplitRootKey>, FieldError> {
+    let Some(set) = set else {
+        return match root_key.expose_secret() {
+            [] => Ok(None),
+            _ => Err(FieldError::new("share_set", "is missing, although there is a root_key")),
+        };
+    };
+    let root = RootKey::from_slice(root_key.expose_secret())
+        .ok_or_else(|| FieldError::new("root_key", "must have 32 bytes"))?;
+    Ok(Some(SplitRootKey { root: Arc::new(root), set: operator::decode_share_set(set)? }))
+}
+
+fn encode_status(status: &service::Status) -> v1::GetStatusResponse {
+    v1::GetStatusResponse {
+        cluster_id: status.cluster.map(|cluster| cluster.to_string()).unwrap_or_default(),
+        node_id: status.node.get(),
+        leader_id: status.view.leader.map_or(0, NodeId::get),
+        members: status.view.members.iter().map(encode_member).collect(),
+        mass_recovery_until_ms: encode::millis(status.mass_recovery_until),
+        state_version: status.view.state_version.get(),
+        restored: status.restored.map(|last| v1::Restored {
+            state_time_ms: last.state_time.as_millis(),
+            devices: last.devices,
+            called: last.called,
+            newer: last.newer,
+            confirmed: last.confirmed,
+        }),
+    }
+}
+
+fn encode_node(member: &Member) -> v1::NodeSpec {
+    v1::NodeSpec {
+        node_id: member.id.get(),
+        peer_address: member.peer_address.clone(),
+        client_address: member.client_address.clone(),
+    }
+}
+
+/// A member's status as it goes out.
+pub fn encode_member(status: &MemberStatus) -> v1::MemberStatus {
+    let known = v1::MemberStatus {
+        node: Some(encode_node(&status.member)),
+        incarnation: status.member.incarnation.to_string(),
+        voter: status.voter,
+        ..Default::default()
+    };
+    let report = match &status.answer {
+        Ok(report) => report,
+        Err(why) => return v1::MemberStatus { error: why.clone(), ..known },
+    };
+    let role = match report.role {
+        MemberRole::Leader => v1::MemberRole::Leader,
+        MemberRole::Follower => v1::MemberRole::Follower,
+        MemberRole::Candidate => v1::MemberRole::Candidate,
+        MemberRole::Learner => v1::MemberRole::Learner,
+        MemberRole::IsolatedLeader => v1::MemberRole::IsolatedLeader,
+    };
+    v1::MemberStatus {
+        reachable: true,
+        role: role.into(),
+        term: report.term,
+        last_log_index: report.last_log_index,
+        applied_index: report.applied_index,
+        snapshot_index: report.snapshot_index,
+        unsealed: report.unsealed,
+        state_digest: Bytes::copy_from_slice(&report.state_digest),
+        record_count: report.record_count,
+        audit_head: Some(encode::audit_head(&report.audit)),
+        log_bytes: report.log_bytes,
+        version: report.version.clone(),
+        newest_state_version: report.knows.get(),
+        divergence: report.divergence.clone(),
+        disk_low: report.disk_low,
+        copied: report.copied,
+        frozen: report.frozen,
+        ..known
+    }
+}

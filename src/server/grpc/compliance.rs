@@ -1,0 +1,86 @@
+//! `holdfast.v1.ComplianceService`.
+
+use std::collections::BTreeSet;
+
+use holdfast_auth::Permit;
+use holdfast_core::domain::{DeviceId, FieldError, RequestId, Text, VolumeCompliance, VolumeId};
+use holdfast_proto::v1;
+use holdfast_state::{KeyRef, ReportCompliance};
+
+use super::api::{Api, serve};
+use super::gate::Ask;
+use super::{decode, encode};
+use crate::service::ServiceError;
+
+serve! { compliance_service_server::ComplianceService {
+    report_compliance(ReportComplianceRequest) -> ReportComplianceResponse: ReportCompliance => report;
+} }
+
+impl Api {
+    async fn report(
+        &self,
+        permit: Permit,
+        (id, report): (RequestId, ReportCompliance),
+    ) -> Result<v1::ReportComplianceResponse, ServiceError> {
+        let reported = self.context.report(&permit, id, report).await?;
+        Ok(v1::ReportComplianceResponse {
+            rotation_due_volume_ids: reported
+                .rotation_due
+                .iter()
+                .map(ToString::to_string)
+                .collect(),
+            position: Some(encode::position(reported.position)),
+            newest_keys: reported.newest.iter().map(newest_key).collect(),
+            exposed_key_ids: reported.exposed.iter().map(ToString::to_string).collect(),
+            renew_certificate: reported.renew,
+            policy: reported.policy,
+        })
+    }
+}
+
+fn newest_key((volume, key): &(VolumeId, Option<KeyRef>)) -> v1::NewestKey {
+    v1::NewestKey {
+        volume_id: volume.to_string(),
+        protector_id: key.map(|key| key.protector.to_string()).unwrap_or_default(),
+        version: key.map_or(0, |key| key.version.get()),
+    }
+}
+
+impl Ask for v1::ReportComplianceRequest {
+    type Wanted = (RequestId, ReportCompliance);
+
+    fn read(self) -> Result<Self::Wanted, ServiceError> {
+        decode::device_holds(self.users.len(), self.volumes.len())?;
+        let id = decode::request_id(&self.request_id)?;
+        let report = ReportCompliance {
+            device: decode::id("device_id", &self.device_id)?,
+            host_name: Text::host_name("host_name", self.host_name)?,
+            operating_system: decode::name("operating_system", self.operating_system)?,
+            manufacturer: decode::name("manufacturer", self.manufacturer)?,
+            model: decode::name("model", self.model)?,
+            users: decode::users("users", self.users)?,
+            volumes: volumes(self.volumes)?,
+            has_tpm: self.has_tpm,
+            is_portable: self.is_portable,
+        };
+        Ok((id, report))
+    }
+
+    fn device(&self) -> Result<Option<DeviceId>, FieldError> {
+        decode::id("device_id", &self.device_id).map(Some)
+    }
+}
+
+fn volumes(list: Vec<v1::VolumeCompliance>) -> Result<Vec<VolumeCompliance>, FieldError> {
+    let mut seen = BTreeSet::new();
+    let mut volumes = Vec::with_capacity(list.len());
+    for (i, volume) in list.into_iter().enumerate() {
+        let volume = decode::compliance(&format!("volumes[{i}]"), volume)?;
+        if !seen.insert(volume.volume) {
+            let field = format!("volumes[{i}].volume_id");
+            return Err(FieldError::new(field, "is listed before"));
+        }
+        volumes.push(volume);
+    }
+    Ok(volumes)
+}

@@ -1,0 +1,273 @@
+//! `holdfast.v1.DisclosureService`: the limits on disclosures.
+
+use std::collections::BTreeSet;
+
+use holdfast_auth::Permit;
+use holdfast_core::domain::{
+    Actor, ApprovalId, DisclosurePolicy, FieldError, GroupName, KeyVersion, PolicyParts,
+    ProtectorId, RequestId, Timestamp, limits,
+};
+use holdfast_proto::v1;
+use holdfast_state::{
+    Accepted, Approval, ApprovalState, CommandBody, DecideApproval, MassRecovery,
+    ProposeMassRecovery, RequestApproval, SetDisclosurePolicy,
+};
+
+use super::api::{Api, serve};
+use super::gate::{Ask, Change, ask};
+use super::page::{Page, token_after};
+use super::{decode, encode};
+use crate::service::{DisclosureStatus, ServiceError};
+
+serve! { disclosure_service_server::DisclosureService {
+    request_approval(RequestApprovalRequest) -> RequestApprovalResponse: RequestApproval => request_approval;
+    decide_approval(DecideApprovalRequest) -> DecideApprovalResponse: DecideApproval => decide_approval;
+    list_approvals(ListApprovalsRequest) -> ListApprovalsResponse: ListApprovals => approvals;
+    get_disclosure_status(GetDisclosureStatusRequest) -> GetDisclosureStatusResponse: GetDisclosureStatus => disclosure_status;
+    set_disclosure_policy(SetDisclosurePolicyRequest) -> SetDisclosurePolicyResponse: SetDisclosurePolicy;
+    propose_mass_recovery(ProposeMassRecoveryRequest) -> ProposeMassRecoveryResponse: ProposeMassRecovery => propose_mass_recovery;
+    confirm_mass_recovery(ConfirmMassRecoveryRequest) -> ConfirmMassRecoveryResponse: ConfirmMassRecovery => confirm_mass_recovery;
+    end_mass_recovery(EndMassRecoveryRequest) -> EndMassRecoveryResponse: EndMassRecovery => end_mass_recovery;
+} }
+
+impl Api {
+    async fn request_approval(
+        &self,
+        permit: Permit,
+        (id, wanted): Change,
+    ) -> Result<v1::RequestApprovalResponse, ServiceError> {
+        let answer = self.context.propose(&permit, id, wanted).await?;
+        let Accepted::ApprovalRequested { id, expires_at } = answer.accepted else {
+            return Err(ServiceError::Unexpected("a request for approval has another answer"));
+        };
+        Ok(v1::RequestApprovalResponse {
+            approval_id: id.get(),
+            expires_at_ms: expires_at.as_millis(),
+            position: Some(encode::position(answer.position)),
+        })
+    }
+
+    async fn decide_approval(
+        &self,
+        permit: Permit,
+        (id, decide): (RequestId, DecideApproval),
+    ) -> Result<v1::DecideApprovalResponse, ServiceError> {
+        let (until, position) = self.context.decide_approval(&permit, id, decide).await?;
+        let (expires_at_ms, position) = (encode::millis(until), Some(encode::position(position)));
+        Ok(v1::DecideApprovalResponse { expires_at_ms, position })
+    }
+
+    async fn approvals(
+        &self,
+        permit: Permit,
+        page: Page<ApprovalId>,
+    ) -> Result<v1::ListApprovalsResponse, ServiceError> {
+        let found = self.context.approvals(&permit, page.after, page.limit()).await?;
+        let (approvals, next_page_token) = page.cut(&found, encode_approval, |found| found.id);
+        Ok(v1::ListApprovalsResponse { approvals, next_page_token })
+    }
+
+    async fn disclosure_status(
+        &self,
+        permit: Permit,
+        (): (),
+    ) -> Result<v1::GetDisclosureStatusResponse, ServiceError> {
+        Ok(encode_status(&self.context.disclosure_status(&permit).await?))
+    }
+
+    async fn propose_mass_recovery(
+        &self,
+        permit: Permit,
+        (id, propose): Change,
+    ) -> Result<v1::ProposeMassRecoveryResponse, ServiceError> {
+        let answer = self.context.propose(&permit, id, propose).await?;
+        let Accepted::MassRecoveryProposed { number } = answer.accepted else {
+            return Err(ServiceError::Unexpected("a proposal has another answer"));
+        };
+        let position = Some(encode::position(answer.position));
+        Ok(v1::ProposeMassRecoveryResponse { number, position })
+    }
+
+    async fn confirm_mass_recovery(
+        &self,
+        permit: Permit,
+        (id, number): (RequestId, u64),
+    ) -> Result<v1::ConfirmMassRecoveryResponse, ServiceError> {
+        let (until, position) = self.context.confirm_mass_recovery(&permit, id, number).await?;
+        let (until_ms, position) = (until.as_millis(), Some(encode::position(position)));
+        Ok(v1::ConfirmMassRecoveryResponse { until_ms, position })
+    }
+
+    async fn end_mass_recovery(
+        &self,
+        permit: Permit,
+        (id, end): Change,
+    ) -> Result<v1::EndMassRecoveryResponse, ServiceError> {
+        let position = self.context.change(&permit, id, end).await?.position;
+        Ok(v1::EndMassRecoveryResponse { position: Some(encode::position(position)) })
+    }
+}
+
+impl Ask for v1::RequestApprovalRequest {
+    type Wanted = Change;
+
+    fn read(self) -> Result<Self::Wanted, ServiceError> {
+        let id = decode::request_id(&self.request_id)?;
+        let wanted = RequestApproval {
+            protector: decode::id("protector_id", &self.protector_id)?,
+            version: KeyVersion::new(self.version),
+            reason: decode::reason(self.reason)?,
+            user: self.user.map(decode::named_user).transpose()?,
+            ticket: decode::name("ticket", self.ticket)?,
+        };
+        Ok((id, CommandBody::RequestApproval(wanted)))
+    }
+
+    fn key(&self) -> Option<ProtectorId> {
+        self.protector_id.parse().ok()
+    }
+}
+
+ask!(v1::DecideApprovalRequest, (RequestId, DecideApproval), |request| {
+    let id = decode::request_id(&request.request_id)?;
+    let decide = DecideApproval {
+        approval: ApprovalId::new(request.approval_id)?,
+        approve: request.approve,
+        reason: decode::name("reason", request.reason)?,
+    };
+    Ok((id, decide))
+});
+
+ask!(v1::ListApprovalsRequest, Page<ApprovalId>, |request| {
+    Ok(Page::read(request.page_size, &request.page_token)?)
+});
+
+ask!(v1::GetDisclosureStatusRequest, (), |_request| Ok(()));
+
+ask!(v1::SetDisclosurePolicyRequest, Change, |request| {
+    let id = decode::request_id(&request.request_id)?;
+    let policy = decode::present("policy", request.policy)?;
+    let named = "policy.dual_control_groups";
+    // Before they become a set, in which what comes twice is one.
+    decode::at_most(named, &policy.dual_control_groups, limits::DUAL_CONTROL_GROUPS)?;
+    let groups = policy.dual_control_groups.iter().enumerate();
+    let groups = groups.map(|(i, name)| decode::id(format!("{named}[{i}]"), name));
+    let parts = PolicyParts {
+        requester_hour: policy.requester_per_hour,
+        requester_day: policy.requester_per_day,
+        cluster_hour: policy.cluster_per_hour,
+        approval_ms: policy.approval_ms,
+        dual_control: groups.collect::<Result<BTreeSet<GroupName>, _>>()?,
+    };
+    let policy = DisclosurePolicy::new(parts).map_err(|error| {
+        let field = format!("policy.{}", error.field);
+        FieldError::new(field, error.what)
+    })?;
+    let set = SetDisclosurePolicy { revision: request.revision, policy };
+    Ok((id, CommandBody::SetDisclosurePolicy(set)))
+});
+
+ask!(v1::ProposeMassRecoveryRequest, Change, |request| {
+    let id = decode::request_id(&request.request_id)?;
+    let duration_ms = request.duration_ms;
+    if !limits::MASS_RECOVERY_MS.contains(&duration_ms) {
+        return Err(FieldError::new("duration_ms", "must be from five minutes to 24 hours").into());
+    }
+    let propose = ProposeMassRecovery { duration_ms, reason: decode::why(request.reason)? };
+    Ok((id, CommandBody::ProposeMassRecovery(propose)))
+});
+
+ask!(v1::ConfirmMassRecoveryRequest, (RequestId, u64), |request| {
+    Ok((decode::request_id(&request.request_id)?, number(request.number)?))
+});
+
+ask!(v1::EndMassRecoveryRequest, Change, |request| {
+    let id = decode::request_id(&request.request_id)?;
+    Ok((id, CommandBody::EndMassRecovery(number(request.number)?)))
+});
+
+/// The page token with which ListApprovals begins at this request.
+pub fn approvals_from(first: ApprovalId) -> String {
+    let before = ApprovalId::new(first.get().saturating_sub(1));
+    before.map(|before| token_after(&before)).unwrap_or_default()
+}
+
+/// The number of a mass recovery.
+fn number(number: u64) -> Result<u64, FieldError> {
+    if number == 0 { Err(FieldError::new("number", "must be 1 or more")) } else { Ok(number) }
+}
+
+fn encode_approval(approval: &Approval) -> v1::Approval {
+    use v1::ApprovalState as State;
+    let (state, used_at) = match approval.state {
+        ApprovalState::Pending => (State::Pending, None),
+        ApprovalState::Approved => (State::Approved, None),
+        ApprovalState::Denied => (State::Denied, None),
+        ApprovalState::Used { at } => (State::Used, Some(at)),
+    };
+    let decision = approval.decision.as_ref();
+    v1::Approval {
+        approval_id: approval.id.get(),
+        protector_id: approval.key.protector.to_string(),
+        version: approval.key.version.get(),
+        device_id: approval.device.to_string(),
+        volume_id: approval.volume.to_string(),
+        requester: approval.requester.to_string(),
+        requested_at_ms: approval.requested_at.as_millis(),
+        reason: Some(v1::Reason {
+            code: approval.reason.code().to_owned(),
+            text: approval.reason.text().to_owned(),
+        }),
+        user: approval.user.as_ref().map(encode::user),
+        ticket: approval.ticket.to_string(),
+        state: state.into(),
+        expires_at_ms: approval.expires_at.as_millis(),
+        decided_by: decision.map(|decision| decision.by.to_string()).unwrap_or_default(),
+        decided_at_ms: encode::millis(decision.map(|decision| decision.at)),
+        decision: decision.map(|decision| decision.reason.to_string()).unwrap_or_default(),
+        used_at_ms: encode::millis(used_at),
+    }
+}
+
+fn encode_status(status: &DisclosureStatus) -> v1::GetDisclosureStatusResponse {
+    v1::GetDisclosureStatusResponse {
+        policy: Some(encode_policy(&status.policy.policy)),
+        revision: status.policy.revision,
+        set_by: status.policy.set_by.to_string(),
+        set_at_ms: status.policy.set_at.as_millis(),
+        mass_recovery: status.mass_recovery.as_ref().map(encode_mass_recovery),
+        time_ms: status.time.as_millis(),
+    }
+}
+
+fn encode_policy(policy: &DisclosurePolicy) -> v1::DisclosurePolicy {
+    let parts = policy.parts();
+    v1::DisclosurePolicy {
+        requester_per_hour: parts.requester_hour,
+        requester_per_day: parts.requester_day,
+        cluster_per_hour: parts.cluster_hour,
+        approval_ms: parts.approval_ms,
+        dual_control_groups: parts.dual_control.iter().map(ToString::to_string).collect(),
+    }
+}
+
+fn encode_mass_recovery(recovery: &MassRecovery) -> v1::MassRecovery {
+    let who = |done: &Option<(Actor, Timestamp)>| {
+        done.as_ref().map(|(by, _)| by.to_string()).unwrap_or_default()
+    };
+    let when = |done: &Option<(Actor, Timestamp)>| encode::millis(done.as_ref().map(|(_, at)| *at));
+    let proposed_at_ms = recovery.proposed_at.as_millis();
+    v1::MassRecovery {
+        number: recovery.number,
+        duration_ms: recovery.duration_ms,
+        reason: recovery.reason.to_string(),
+        proposed_by: recovery.proposed_by.to_string(),
+        proposed_at_ms,
+        proposal_expires_at_ms: proposed_at_ms.saturating_add(limits::MASS_RECOVERY_PROPOSAL_MS),
+        confirmed_by: who(&recovery.confirmed),
+        confirmed_at_ms: when(&recovery.confirmed),
+        until_ms: encode::millis(recovery.until()),
+        ended_by: who(&recovery.ended),
+        ended_at_ms: when(&recovery.ended),
+    }
+}

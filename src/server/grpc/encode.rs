@@ -1,0 +1,84 @@
+//! Converts types of `domain` to the wire messages that several services share.
+
+use bytes::Bytes;
+use holdfast_core::domain::{GroupName, Timestamp, User, VolumeCompliance};
+use holdfast_proto::v1;
+use holdfast_state::{AuditPosition, KeySummary, Position};
+
+pub(super) use super::words::encode::*;
+
+/// A position.
+pub(super) fn position(position: Position) -> v1::LogPosition {
+    v1::LogPosition { term: position.term, index: position.index }
+}
+
+/// Head of the audit chain.
+pub(super) fn audit_head(audit: &AuditPosition) -> v1::AuditHead {
+    v1::AuditHead { sequence: audit.sequence, hash: Bytes::copy_from_slice(&audit.hash) }
+}
+
+/// A user.
+pub(super) fn user(user: &User) -> v1::User {
+    v1::User { domain: user.domain().to_owned(), name: user.name().to_owned() }
+}
+
+/// Users.
+pub(super) fn users(list: &[User]) -> Vec<v1::User> {
+    list.iter().map(user).collect()
+}
+
+/// Names of groups, in their order.
+pub(super) fn names<'a>(groups: impl IntoIterator<Item = &'a GroupName>) -> Vec<String> {
+    groups.into_iter().map(ToString::to_string).collect()
+}
+
+/// Milliseconds, 0 for never.
+pub(super) fn millis(time: Option<Timestamp>) -> u64 {
+    time.map_or(0, Timestamp::as_millis)
+}
+
+/// A volume's last report.
+pub(super) fn compliance(volume: &VolumeCompliance) -> v1::VolumeCompliance {
+    v1::VolumeCompliance {
+        volume_id: volume.volume.to_string(),
+        volume_kind: volume_kind(volume.kind).into(),
+        mount_point: volume.mount_point.to_string(),
+        encryption_state: encryption_state(volume.encryption).into(),
+        protection_on: volume.protection_on,
+        cipher: volume.cipher.to_string(),
+        cipher_strength: volume.strength.map_or(0, |strength| cipher_strength(strength).into()),
+        unlock_methods: volume.unlocks.iter().map(|way| unlock_method(*way).into()).collect(),
+        recovery_key_ids: volume.recovery_keys.iter().map(ToString::to_string).collect(),
+        proven_key: volume.proven.map(|proven| v1::ProvenKey {
+            protector_id: proven.protector.to_string(),
+            version: proven.version.get(),
+            proven_at_ms: proven.at.as_millis(),
+        }),
+    }
+}
+
+/// A key version without its secret.
+pub(super) fn key_summary(key: &KeySummary) -> v1::KeySummary {
+    v1::KeySummary {
+        protector_id: key.protector.to_string(),
+        version: key.version.get(),
+        device_id: key.device.to_string(),
+        volume_id: key.volume.to_string(),
+        protector_kind: protector_kind(key.protector_kind).into(),
+        volume_kind: volume_kind(key.volume_kind).into(),
+        state: key_state(key.state).into(),
+        escrowed_at_ms: key.escrowed_at.as_millis(),
+        disclosed_at_ms: millis(key.disclosed_at),
+        has_key_package: key.has_package,
+        host_name: key.host_name.to_string(),
+        users: users(&key.users),
+        device_shared: key.device_shared,
+        device_denied: key.device_denied,
+        imported_by: key.imported_by.as_ref().map(ToString::to_string).unwrap_or_default(),
+    }
+}
+
+/// Age of a stale read in milliseconds; the largest number if the node never had proof of a quorum.
+pub(super) fn age_ms(age: std::time::Duration) -> u64 {
+    u64::try_from(age.as_millis()).unwrap_or(u64::MAX)
+}

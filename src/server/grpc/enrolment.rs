@@ -1,0 +1,201 @@
+//! `holdfast.v1.EnrolmentService`, which whoever has a token may call, and `holdfast.v1.CertificateService`.
+
+use bytes::Bytes;
+use holdfast_auth::Permit;
+use holdfast_core::crypto::{CertificateError, EnrolmentToken, not_after};
+use holdfast_core::domain::{DeviceId, FieldError, RequestId, TokenBinding, TokenId, limits};
+use holdfast_core::tls::PeerCertificates;
+use holdfast_proto::v1;
+use holdfast_proto::v1::enrolment_service_server::EnrolmentService as Enrolment;
+use holdfast_proto::v1::issue_token_request::Binding;
+use holdfast_state::{CommandBody, IssueToken, Token, query};
+use tonic::{Request, Response, Status};
+
+use super::api::{Api, serve};
+use super::gate::{Ask, Change, Gate, ask};
+use super::page::Page;
+use super::{decode, encode};
+use crate::service::{AgentCaView, EnrolmentService, ServiceError};
+
+/// Serves devices that are nobody yet.
+pub(super) struct EnrolmentApi {
+    pub(super) gate: Gate,
+    pub(super) service: EnrolmentService,
+}
+
+impl EnrolmentApi {
+    async fn answer(
+        &self,
+        request: Request<v1::EnrolRequest>,
+    ) -> Result<v1::EnrolResponse, ServiceError> {
+        let peer = request.extensions().get::<PeerCertificates>();
+        let address = peer.map(|peer| peer.remote().ip().to_canonical());
+        let (id, device, token, csr) = request.into_inner().read()?;
+        tracing::Span::current().record("action", "Enrol");
+        let issued = self.service.enrol(id, &token, device, address, &csr).await?;
+        Ok(v1::EnrolResponse {
+            not_after_ms: issued.not_after.as_millis(),
+            again: issued.again,
+            position: Some(encode::position(issued.position)),
+            chain: issued.chain.into(),
+        })
+    }
+}
+
+#[tonic::async_trait]
+impl Enrolment for EnrolmentApi {
+    async fn enrol(
+        &self,
+        request: Request<v1::EnrolRequest>,
+    ) -> Result<Response<v1::EnrolResponse>, Status> {
+        let answer = self.answer(request).await;
+        answer.map(Response::new).map_err(|error| self.gate.status(error))
+    }
+}
+
+serve! { certificate_service_server::CertificateService {
+    renew_certificate(RenewCertificateRequest) -> RenewCertificateResponse: RenewCertificate => renew;
+    create_agent_ca(CreateAgentCaRequest) -> CreateAgentCaResponse: CreateAgentCa => create_agent_ca;
+    list_agent_cas(ListAgentCasRequest) -> ListAgentCasResponse: ListAgentCas => agent_cas;
+    issue_token(IssueTokenRequest) -> IssueTokenResponse: IssueToken => issue_token;
+    revoke_token(RevokeTokenRequest) -> RevokeTokenResponse: RevokeToken;
+    list_tokens(ListTokensRequest) -> ListTokensResponse: ListTokens => tokens;
+} }
+
+impl Api {
+    async fn renew(
+        &self,
+        permit: Permit,
+        (id, own_id, csr): (RequestId, Option<DeviceId>, Bytes),
+    ) -> Result<v1::RenewCertificateResponse, ServiceError> {
+        let issued = self.enrolment.renew(&permit, id, own_id, &csr).await?;
+        Ok(v1::RenewCertificateResponse {
+            not_after_ms: issued.not_after.as_millis(),
+            position: Some(encode::position(issued.position)),
+            chain: issued.chain.into(),
+        })
+    }
+
+    async fn create_agent_ca(
+        &self,
+        permit: Permit,
+        (id, number): (RequestId, u32),
+    ) -> Result<v1::CreateAgentCaResponse, ServiceError> {
+        let (ca, position) = self.enrolment.create_agent_ca(&permit, id, number).await?;
+        let (ca, position) = (Some(encode_ca(ca)?), Some(encode::position(position)));
+        Ok(v1::CreateAgentCaResponse { ca, position })
+    }
+
+    async fn agent_cas(
+        &self,
+        permit: Permit,
+        (): (),
+    ) -> Result<v1::ListAgentCasResponse, ServiceError> {
+        let cas = self.enrolment.agent_cas(&permit).await?.into_iter();
+        Ok(v1::ListAgentCasResponse { cas: cas.map(encode_ca).collect::<Result<_, _>>()? })
+    }
+
+    async fn issue_token(
+        &self,
+        permit: Permit,
+        (id, issue): (RequestId, IssueToken),
+    ) -> Result<v1::IssueTokenResponse, ServiceError> {
+        let issued = self.enrolment.issue_token(&permit, id, issue).await?;
+        Ok(v1::IssueTokenResponse {
+            expires_at_ms: issued.expires_at.as_millis(),
+            position: Some(encode::position(issued.position)),
+        })
+    }
+
+    async fn tokens(
+        &self,
+        permit: Permit,
+        page: Page<TokenId>,
+    ) -> Result<v1::ListTokensResponse, ServiceError> {
+        let (after, limit) = (page.after, page.limit());
+        let found =
+            self.context.see(&permit, move |view| query::tokens(view, after, limit)).await?;
+        let (tokens, next_page_token) = page.cut(&found, encode_token, |token| token.id);
+        Ok(v1::ListTokensResponse { tokens, next_page_token })
+    }
+}
+
+ask!(
+    v1::EnrolRequest,
+    (RequestId, (DeviceId, Option<DeviceId>), EnrolmentToken, Bytes),
+    |request| {
+        let id = decode::request_id(&request.request_id)?;
+        let device = decode::id("device_id", &request.device_id)?;
+        let shared_id = decode::optional_id("shared_device_id", &request.shared_device_id)?;
+        Ok((id, (device, shared_id), decode::id("token", &request.token)?, request.csr))
+    }
+);
+
+ask!(v1::RenewCertificateRequest, (RequestId, Option<DeviceId>, Bytes), |request| {
+    let id = decode::request_id(&request.request_id)?;
+    Ok((id, decode::optional_id("device_id", &request.device_id)?, request.csr))
+});
+
+ask!(v1::CreateAgentCaRequest, (RequestId, u32), |request| {
+    let id = decode::request_id(&request.request_id)?;
+    if !(1..=limits::AGENT_CA_NUMBERS).contains(&request.number) {
+        let what = format!("must be 1 to {}", limits::AGENT_CA_NUMBERS);
+        return Err(FieldError::new("number", what).into());
+    }
+    Ok((id, request.number))
+});
+
+ask!(v1::ListAgentCasRequest, (), |_request| Ok(()));
+
+ask!(v1::IssueTokenRequest, (RequestId, IssueToken), |request| {
+    let request_id = decode::request_id(&request.request_id)?;
+    let digest = <[u8; 32]>::try_from(request.digest.as_ref())
+        .map_err(|_| FieldError::new("digest", "must have 32 bytes"))?;
+    if !limits::TOKEN_TTL_MS.contains(&request.ttl_ms) {
+        return Err(FieldError::new("ttl_ms", "must be from a minute to 90 days").into());
+    }
+    let binding = match decode::present("binding", request.binding)? {
+        Binding::DeviceId(device) => TokenBinding::Device(decode::id("device_id", &device)?),
+        Binding::Group(group) => {
+            let name = decode::id("group.name", &group.name)?;
+            TokenBinding::group(name, group.count).map_err(decode::at("group.count"))?
+        }
+    };
+    let id = decode::id("token_id", &request.token_id)?;
+    Ok((request_id, IssueToken { id, digest, binding, ttl_ms: request.ttl_ms }))
+});
+
+ask!(v1::RevokeTokenRequest, Change, |request| {
+    let id = decode::request_id(&request.request_id)?;
+    Ok((id, CommandBody::RevokeToken(decode::id("token_id", &request.token_id)?)))
+});
+
+ask!(v1::ListTokensRequest, Page<TokenId>, |request| {
+    Ok(Page::read(request.page_size, &request.page_token)?)
+});
+
+fn encode_ca(ca: AgentCaView) -> Result<v1::AgentCa, ServiceError> {
+    let end = not_after(&ca.certificate).map_err(|_: CertificateError| {
+        ServiceError::Integrity("an agent CA that is stored is no certificate".to_owned())
+    })?;
+    let certificate: Bytes = ca.certificate;
+    Ok(v1::AgentCa { number: ca.number, certificate, not_after_ms: end.as_millis() })
+}
+
+fn encode_token(token: &Token) -> v1::EnrolmentToken {
+    let (device_id, group) = match &token.binding {
+        TokenBinding::Device(device) => (device.to_string(), String::new()),
+        TokenBinding::Group { name, .. } => (String::new(), name.to_string()),
+    };
+    v1::EnrolmentToken {
+        token_id: token.id.to_string(),
+        device_id,
+        group,
+        count: token.binding.count(),
+        used: token.used,
+        issued_by: token.issued_by.to_string(),
+        issued_at_ms: token.issued_at.as_millis(),
+        expires_at_ms: token.expires_at.as_millis(),
+        revoked: token.revoked,
+    }
+}

@@ -1,0 +1,150 @@
+//! `holdfast.v1.EscrowService`.
+
+use bytes::Bytes;
+use holdfast_auth::Permit;
+use holdfast_core::domain::{DeviceId, FieldError, KeyVersion, RequestId, Text, Timestamp, limits};
+use holdfast_proto::v1;
+use holdfast_state::{Escrow, ImportedKey};
+
+use super::api::{Api, serve};
+use super::gate::{Ask, ask};
+use super::{decode, encode};
+use crate::service::{ImportOutcome, ServiceError, SignedReceipt};
+
+serve! { escrow_service_server::EscrowService {
+    get_escrow_key(GetEscrowKeyRequest) -> GetEscrowKeyResponse: GetEscrowKey => escrow_key;
+    escrow_recovery_key(EscrowRecoveryKeyRequest) -> EscrowRecoveryKeyResponse: EscrowRecoveryKey => escrow;
+    import_keys(ImportKeysRequest) -> ImportKeysResponse: ImportKeys => import;
+} }
+
+impl Api {
+    async fn escrow_key(
+        &self,
+        permit: Permit,
+        (): (),
+    ) -> Result<v1::GetEscrowKeyResponse, ServiceError> {
+        let signed = self.escrow.escrow_key(&permit)?;
+        Ok(v1::GetEscrowKeyResponse {
+            cluster_id: signed.key.cluster.to_string(),
+            epoch: signed.key.epoch.get(),
+            public_key: Bytes::copy_from_slice(&signed.key.key),
+            signature: signed.signature,
+            signer_chain: signed.signer_chain,
+        })
+    }
+
+    async fn escrow(
+        &self,
+        permit: Permit,
+        (id, escrow): (RequestId, Escrow),
+    ) -> Result<v1::EscrowRecoveryKeyResponse, ServiceError> {
+        let receipt = Some(encode_receipt(self.escrow.escrow(&permit, id, escrow).await?));
+        Ok(v1::EscrowRecoveryKeyResponse { receipt })
+    }
+
+    async fn import(
+        &self,
+        permit: Permit,
+        (keys, dry_run): (Vec<ImportedKey>, bool),
+    ) -> Result<v1::ImportKeysResponse, ServiceError> {
+        let outcomes = self.escrow.import(&permit, keys, dry_run).await?.into_iter();
+        let outcomes = outcomes.map(|outcome| match outcome {
+            ImportOutcome::Taken => v1::ImportOutcome::Taken.into(),
+            ImportOutcome::Known => v1::ImportOutcome::Known.into(),
+            ImportOutcome::Different => v1::ImportOutcome::Different.into(),
+        });
+        Ok(v1::ImportKeysResponse { outcomes: outcomes.collect() })
+    }
+}
+
+impl Ask for v1::GetEscrowKeyRequest {
+    type Wanted = ();
+
+    fn read(self) -> Result<(), ServiceError> {
+        Ok(())
+    }
+
+    /// Every agent may, and the key is signed: neither takes recent grants.
+    fn stale(&self) -> bool {
+        true
+    }
+}
+
+ask!(v1::ImportKeysRequest, (Vec<ImportedKey>, bool), |request| {
+    if request.keys.len() > limits::IMPORTED_KEYS {
+        let what = format!("are {}, at most {} fit", request.keys.len(), limits::IMPORTED_KEYS);
+        return Err(FieldError::new("keys", what).into());
+    }
+    let keys = (0..).zip(request.keys).map(|(n, key)| imported(n, key));
+    Ok((keys.collect::<Result<_, _>>()?, request.dry_run))
+});
+
+fn imported(n: usize, key: v1::ImportedKey) -> Result<ImportedKey, FieldError> {
+    let read = || {
+        let package =
+            |sealed| decode::sealed("sealed_key_package", sealed, limits::SEALED_PACKAGE_BYTES);
+        Ok(ImportedKey {
+            device: decode::id("device_id", &key.device_id)?,
+            protector: decode::id("protector_id", &key.protector_id)?,
+            protector_kind: decode::protector_kind("protector_kind", key.protector_kind)?,
+            volume_kind: decode::volume_kind("volume_kind", key.volume_kind)?,
+            key: decode::sealed(
+                "sealed_key",
+                decode::present("sealed_key", key.sealed_key)?,
+                limits::SEALED_KEY_BYTES,
+            )?,
+            package: key.sealed_key_package.map(package).transpose()?,
+            host_name: decode::name("host_name", key.host_name)?,
+            created: Timestamp::from_millis(key.created_ms),
+            disclosed: key.disclosed,
+        })
+    };
+    read().map_err(|FieldError { field, what }| FieldError::new(format!("keys[{n}].{field}"), what))
+}
+
+impl Ask for v1::EscrowRecoveryKeyRequest {
+    type Wanted = (RequestId, Escrow);
+
+    fn read(self) -> Result<Self::Wanted, ServiceError> {
+        decode::device_holds(self.users.len(), 1)?;
+        let id = decode::request_id(&self.request_id)?;
+        let package =
+            |sealed| decode::sealed("sealed_key_package", sealed, limits::SEALED_PACKAGE_BYTES);
+        let key = decode::present("sealed_key", self.sealed_key)?;
+        let escrow = Escrow {
+            device: decode::id("device_id", &self.device_id)?,
+            volume: decode::id("volume_id", &self.volume_id)?,
+            protector: decode::id("protector_id", &self.protector_id)?,
+            protector_kind: decode::protector_kind("protector_kind", self.protector_kind)?,
+            volume_kind: decode::volume_kind("volume_kind", self.volume_kind)?,
+            expected_version: KeyVersion::new(self.expected_version),
+            key: decode::sealed("sealed_key", key, limits::SEALED_KEY_BYTES)?,
+            package: self.sealed_key_package.map(package).transpose()?,
+            host_name: Text::host_name("host_name", self.host_name)?,
+            users: decode::users("users", self.users)?,
+        };
+        Ok((id, escrow))
+    }
+
+    fn device(&self) -> Result<Option<DeviceId>, FieldError> {
+        decode::id("device_id", &self.device_id).map(Some)
+    }
+}
+
+fn encode_receipt(signed: SignedReceipt) -> v1::Receipt {
+    let SignedReceipt { cluster, body, node, signature, signer_chain } = signed;
+    v1::Receipt {
+        cluster_id: cluster.to_string(),
+        device_id: body.device.to_string(),
+        volume_id: body.volume.to_string(),
+        protector_id: body.protector.to_string(),
+        version: body.version.get(),
+        sealed_digest: Bytes::copy_from_slice(&body.sealed_digest),
+        position: Some(encode::position(body.position)),
+        audit_head: Some(encode::audit_head(&body.audit)),
+        escrowed_at_ms: body.escrowed_at.as_millis(),
+        node_id: node.get(),
+        signature,
+        signer_chain,
+    }
+}

@@ -1,0 +1,233 @@
+//! `holdfast.v1.OperatorService`: for those who hold the root key.
+
+use std::sync::Arc;
+
+use bytes::Bytes;
+use holdfast_auth::Permit;
+use holdfast_core::crypto::{RootKey, Secret, Share};
+use holdfast_core::domain::{Epoch, FieldError, RequestId, ShareSet, ShareSetId, Text};
+use holdfast_proto::v1;
+use holdfast_state::KeyRef;
+
+use super::api::{Api, serve};
+use super::cluster::{CERTIFICATE_BYTES, CHAIN_CERTIFICATES};
+use super::gate::{Ask, ask};
+use super::{decode, encode, page};
+use crate::service::{NewRootKey, SealStatus, ServiceError};
+
+serve! { operator_service_server::OperatorService {
+    get_seal_status(GetSealStatusRequest) -> GetSealStatusResponse: GetSealStatus => seal_status;
+    give_share(GiveShareRequest) -> GiveShareResponse: GiveShare => give_share;
+    seal_cluster(SealClusterRequest) -> SealClusterResponse: SealCluster => seal;
+    unseal_cluster(UnsealClusterRequest) -> UnsealClusterResponse: UnsealCluster => unseal;
+    rotate_escrow_key(RotateEscrowKeyRequest) -> RotateEscrowKeyResponse: RotateEscrowKey => rotate;
+    reseal_keys(ResealKeysRequest) -> ResealKeysResponse: ResealKeys => reseal;
+    rekey_root_key(RekeyRootKeyRequest) -> RekeyRootKeyResponse: RekeyRootKey => rekey;
+    renew_escrow_signer(RenewEscrowSignerRequest) -> RenewEscrowSignerResponse: RenewEscrowSigner => renew_signer;
+} }
+
+impl Api {
+    async fn seal_status(
+        &self,
+        permit: Permit,
+        stale: bool,
+    ) -> Result<v1::GetSealStatusResponse, ServiceError> {
+        Ok(encode_status(self.operator.status(&permit, stale).await?))
+    }
+
+    async fn give_share(
+        &self,
+        permit: Permit,
+        (id, share): (RequestId, Share),
+    ) -> Result<v1::GiveShareResponse, ServiceError> {
+        let given = self.operator.give_share(&permit, id, share).await?;
+        Ok(v1::GiveShareResponse {
+            node_id: given.node.get(),
+            unsealed: given.unsealed,
+            shares_given: given.given.into(),
+            threshold: given.threshold.into(),
+        })
+    }
+
+    async fn seal(
+        &self,
+        permit: Permit,
+        (id, reason): (RequestId, Text),
+    ) -> Result<v1::SealClusterResponse, ServiceError> {
+        let done = self.operator.seal(&permit, id, reason).await?;
+        let position = Some(encode::position(done.position));
+        Ok(v1::SealClusterResponse { changed: done.changed, position })
+    }
+
+    async fn unseal(
+        &self,
+        permit: Permit,
+        id: RequestId,
+    ) -> Result<v1::UnsealClusterResponse, ServiceError> {
+        let done = self.operator.unseal(&permit, id).await?;
+        let position = Some(encode::position(done.position));
+        Ok(v1::UnsealClusterResponse { changed: done.changed, position })
+    }
+
+    async fn rotate(
+        &self,
+        permit: Permit,
+        (current, above): (Epoch, Epoch),
+    ) -> Result<v1::RotateEscrowKeyResponse, ServiceError> {
+        let done = self.operator.rotate(&permit, current, above).await?;
+        Ok(v1::RotateEscrowKeyResponse { epoch: done.epoch.get(), changed: done.changed })
+    }
+
+    async fn reseal(
+        &self,
+        permit: Permit,
+        after: Option<KeyRef>,
+    ) -> Result<v1::ResealKeysResponse, ServiceError> {
+        let step = self.operator.reseal(&permit, after).await?;
+        Ok(v1::ResealKeysResponse {
+            looked_at: step.looked_at,
+            resealed: step.resealed,
+            changed_meanwhile: step.changed_meanwhile,
+            failed: step.failed,
+            next_page_token: step.next.as_ref().map(page::token_after).unwrap_or_default(),
+            epoch: step.epoch.map_or(0, Epoch::get),
+        })
+    }
+
+    async fn rekey(
+        &self,
+        permit: Permit,
+        new: NewRootKey,
+    ) -> Result<v1::RekeyRootKeyResponse, ServiceError> {
+        Ok(v1::RekeyRootKeyResponse { changed: self.operator.rekey(&permit, new).await? })
+    }
+
+    async fn renew_signer(
+        &self,
+        permit: Permit,
+        chain: Vec<Bytes>,
+    ) -> Result<v1::RenewEscrowSignerResponse, ServiceError> {
+        let changed = self.operator.renew_signer(&permit, chain).await?;
+        Ok(v1::RenewEscrowSignerResponse { changed })
+    }
+}
+
+impl Ask for v1::GetSealStatusRequest {
+    type Wanted = bool;
+
+    fn read(self) -> Result<bool, ServiceError> {
+        Ok(self.stale())
+    }
+
+    /// Needed most when there is no quorum.
+    fn stale(&self) -> bool {
+        !self.confirmed
+    }
+}
+
+ask!(v1::GiveShareRequest, (RequestId, Share), |request| {
+    // Taken over first, so that it is wiped whatever else is wrong.
+    let text = Secret::new(request.share.to_vec());
+    let id = decode::request_id(&request.request_id)?;
+    let share = Share::parse(text.expose_secret());
+    Ok((id, share.map_err(|fault| FieldError::new("share", fault.to_string()))?))
+});
+
+ask!(v1::SealClusterRequest, (RequestId, Text), |request| {
+    Ok((decode::request_id(&request.request_id)?, decode::why(request.reason)?))
+});
+
+ask!(v1::UnsealClusterRequest, RequestId, |request| {
+    Ok(decode::request_id(&request.request_id)?)
+});
+
+// The newest epoch, and the number that the next one has to be above.
+ask!(v1::RotateEscrowKeyRequest, (Epoch, Epoch), |request| {
+    match (request.current_epoch, request.above_epoch) {
+        (0, _) => Err(FieldError::new("current_epoch", "must be 1 or more").into()),
+        (_, u32::MAX) => Err(FieldError::new("above_epoch", "no number is above it").into()),
+        (current, above) => Ok((Epoch::new(current), Epoch::new(above))),
+    }
+});
+
+ask!(v1::ResealKeysRequest, Option<KeyRef>, |request| Ok(page::place_of(&request.page_token)?));
+
+ask!(v1::RekeyRootKeyRequest, NewRootKey, |request| {
+    // Taken over first, so that it is wiped whatever else is wrong.
+    let (root, current) =
+        (Secret::new(request.root_key.to_vec()), Secret::new(request.current_root_key.to_vec()));
+    let read = |field: &'static str, key: &Secret| {
+        RootKey::from_slice(key.expose_secret())
+            .ok_or_else(|| FieldError::new(field, "must have 32 bytes"))
+    };
+    let root = Arc::new(read("root_key", &root)?);
+    let current = read("current_root_key", &current)?;
+    let shares = request.share_set.as_ref().map(decode_share_set).transpose()?;
+    Ok(NewRootKey { current, root, shares })
+});
+
+// The next certificate of the escrow signer, and its issuers.
+ask!(v1::RenewEscrowSignerRequest, Vec<Bytes>, |request| {
+    if request.signer_chain.is_empty() {
+        return Err(FieldError::new("signer_chain", "is empty").into());
+    }
+    check_signer_chain(&request.signer_chain)?;
+    Ok(request.signer_chain)
+});
+
+/// How a root key is split.
+pub(super) fn decode_share_set(set: &v1::ShareSet) -> Result<ShareSet, FieldError> {
+    let at = |field: &str| format!("share_set.{field}");
+    let mut id = [0; 8];
+    hex::decode_to_slice(&set.id, &mut id)
+        .map_err(|_| FieldError::new(at("id"), "must have 16 hexadecimal digits"))?;
+    // What does not fit into a byte is more than there may be.
+    let byte = |number: u32| u8::try_from(number).unwrap_or(u8::MAX);
+    ShareSet::new(ShareSetId::from_bytes(id), byte(set.shares), byte(set.threshold)).map_err(
+        |error| {
+            let field = if error.field == "key_shares" { "shares" } else { "threshold" };
+            FieldError::new(at(field), error.what)
+        },
+    )
+}
+
+fn encode_share_set(set: &ShareSet) -> v1::ShareSet {
+    v1::ShareSet {
+        id: set.id().to_string(),
+        shares: set.shares().into(),
+        threshold: set.threshold().into(),
+    }
+}
+
+fn encode_status(status: SealStatus) -> v1::GetSealStatusResponse {
+    let seal = status.seal.as_ref();
+    v1::GetSealStatusResponse {
+        node_id: status.node.get(),
+        unsealed: status.sealed_because.is_none(),
+        sealed_because: status.sealed_because.clone().unwrap_or_default(),
+        trouble: status.trouble.clone().unwrap_or_default(),
+        cluster_sealed: seal.is_some(),
+        sealed_by: seal.map(|seal| seal.sealed_by.to_string()).unwrap_or_default(),
+        sealed_at_ms: seal.map_or(0, |seal| seal.sealed_at.as_millis()),
+        reason: seal.map(|seal| seal.reason.to_string()).unwrap_or_default(),
+        share_set: status.shares.as_ref().map(encode_share_set),
+        shares_given: status.given.into(),
+        reads_key_file: status.reads_key_file,
+        epoch: status.epoch.map_or(0, |epoch| epoch.get()),
+        signer_chain: status.signer_chain,
+        applied_index: status.read.applied_index,
+        age_ms: encode::age_ms(status.read.age),
+    }
+}
+
+/// Checks how large an escrow signer's certificate and its issuers are.
+pub(super) fn check_signer_chain(chain: &[Bytes]) -> Result<(), FieldError> {
+    decode::at_most("signer_chain", chain, CHAIN_CERTIFICATES)?;
+    match chain.iter().position(|der| der.len() > CERTIFICATE_BYTES) {
+        Some(i) => {
+            let what = format!("has more than {CERTIFICATE_BYTES} bytes");
+            Err(FieldError::new(format!("signer_chain[{i}]"), what))
+        }
+        None => Ok(()),
+    }
+}

@@ -1,0 +1,120 @@
+//! `holdfast.v1.PolicyService`: what is wanted of devices, and who is exempt from it.
+
+use holdfast_auth::Permit;
+use holdfast_core::domain::{CompliancePolicy, DeviceId, FieldError, PolicyText, User, limits};
+use holdfast_proto::v1;
+use holdfast_state::{
+    CommandBody, DecideExemption, ExemptionRecord, RequestExemption, SetCompliancePolicy,
+};
+
+use super::api::{Api, serve};
+use super::gate::{Ask, Change, ask};
+use super::page::Page;
+use super::{decode, encode};
+use crate::service::{ServiceError, VisiblePolicy};
+
+serve! { policy_service_server::PolicyService {
+    set_compliance_policy(SetCompliancePolicyRequest) -> SetCompliancePolicyResponse: SetCompliancePolicy;
+    list_compliance_policies(ListCompliancePoliciesRequest) -> ListCompliancePoliciesResponse: ListCompliancePolicies => policies;
+    request_exemption(RequestExemptionRequest) -> RequestExemptionResponse: RequestExemption;
+    decide_exemption(DecideExemptionRequest) -> DecideExemptionResponse: DecideExemption;
+    list_exemptions(ListExemptionsRequest) -> ListExemptionsResponse: ListExemptions => exemptions;
+} }
+
+impl Api {
+    async fn policies(
+        &self,
+        permit: Permit,
+        page: Page<u64>,
+    ) -> Result<v1::ListCompliancePoliciesResponse, ServiceError> {
+        let (before, limit) = (page.after, page.limit());
+        let found = self.context.compliance_policies(&permit, before, limit).await?;
+        let (policies, next_page_token) = page.cut(&found, encode_policy, |found| found.version);
+        Ok(v1::ListCompliancePoliciesResponse { policies, next_page_token })
+    }
+
+    async fn exemptions(
+        &self,
+        permit: Permit,
+        page: Page<(Option<DeviceId>, User)>,
+    ) -> Result<v1::ListExemptionsResponse, ServiceError> {
+        let (after, limit) = (page.after.clone(), page.limit());
+        let found = self.context.exemptions(&permit, after, limit).await?;
+        let (exemptions, next_page_token) =
+            page.cut(&found, encode_exemption, |found| (found.scope(), found.user.clone()));
+        Ok(v1::ListExemptionsResponse { exemptions, next_page_token })
+    }
+}
+
+fn encode_policy(policy: &VisiblePolicy) -> v1::CompliancePolicy {
+    v1::CompliancePolicy {
+        version: policy.version,
+        policy: policy.text.clone(),
+        filtered: policy.filtered,
+        set_by: policy.set_by.to_string(),
+        set_at_ms: policy.set_at.as_millis(),
+    }
+}
+
+fn encode_exemption(exemption: &ExemptionRecord) -> v1::Exemption {
+    v1::Exemption {
+        user: Some(encode::user(&exemption.user)),
+        state: encode::exemption_state(exemption.state).into(),
+        until_ms: exemption.until.as_millis(),
+        by: exemption.by.to_string(),
+        at_ms: exemption.at.as_millis(),
+        reason: exemption.reason.to_string(),
+        device_id: exemption.device.map(|device| device.to_string()).unwrap_or_default(),
+        device_only: exemption.device_only,
+    }
+}
+
+ask!(v1::SetCompliancePolicyRequest, Change, |request| {
+    let id = decode::request_id(&request.request_id)?;
+    let text = PolicyText::new(request.policy)?;
+    CompliancePolicy::parse(text.as_str())?;
+    let set = SetCompliancePolicy { replaces: request.replaces, text };
+    Ok((id, CommandBody::SetCompliancePolicy(set)))
+});
+
+ask!(v1::ListCompliancePoliciesRequest, Page<u64>, |request| {
+    Ok(Page::read(request.page_size, &request.page_token)?)
+});
+
+impl Ask for v1::RequestExemptionRequest {
+    type Wanted = Change;
+
+    fn read(self) -> Result<Self::Wanted, ServiceError> {
+        let id = decode::request_id(&self.request_id)?;
+        let request = RequestExemption {
+            user: decode::named_user(decode::present("user", self.user)?)?,
+            device: decode::optional_id("device_id", &self.device_id)?,
+            reason: decode::why(self.reason)?,
+        };
+        Ok((id, CommandBody::RequestExemption(request)))
+    }
+
+    fn device(&self) -> Result<Option<DeviceId>, FieldError> {
+        decode::optional_id("device_id", &self.device_id)
+    }
+}
+
+ask!(v1::DecideExemptionRequest, Change, |request| {
+    let id = decode::request_id(&request.request_id)?;
+    let days = if request.days == 0 { limits::EXEMPTION_DAYS } else { request.days };
+    if days > limits::EXEMPTION_MOST_DAYS {
+        let what = format!("must be 1 to {}", limits::EXEMPTION_MOST_DAYS);
+        return Err(FieldError::new("days", what).into());
+    }
+    let decide = DecideExemption {
+        user: decode::named_user(decode::present("user", request.user)?)?,
+        approve: request.approve,
+        days,
+        reason: decode::why(request.reason)?,
+    };
+    Ok((id, CommandBody::DecideExemption(decide)))
+});
+
+ask!(v1::ListExemptionsRequest, Page<(Option<DeviceId>, User)>, |request| {
+    Ok(Page::read(request.page_size, &request.page_token)?)
+});

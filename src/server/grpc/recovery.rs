@@ -1,0 +1,193 @@
+//! `holdfast.v1.RecoveryService`. The only place where a plaintext becomes part of a message.
+
+use bytes::Bytes;
+use holdfast_auth::Permit;
+use holdfast_core::domain::{
+    DeviceId, KeyVersion, ProtectorId, REASONS, Reason, RequestId, VolumeId,
+};
+use holdfast_proto::v1;
+use holdfast_proto::v1::find_keys_request::Query;
+use holdfast_state::{Accepted, CommandBody, Disclose, FindQuery, KeyRef, KeySummary};
+
+use super::api::{Api, serve};
+use super::gate::{Ask, Change, ask};
+use super::page::{Budget, Page};
+use super::{decode, encode};
+use crate::service::{Answer, Disclosure, ServiceError};
+
+serve! { recovery_service_server::RecoveryService {
+    find_keys(FindKeysRequest) -> FindKeysResponse: FindKeys => find;
+    list_keys(ListKeysRequest) -> ListKeysResponse: ListKeys => keys;
+    disclose_key(DiscloseKeyRequest) -> DiscloseKeyResponse: DiscloseKey => disclose;
+    list_reasons(ListReasonsRequest) -> ListReasonsResponse: ListReasons => reasons;
+    list_own_keys(ListOwnKeysRequest) -> ListOwnKeysResponse: ListOwnKeys => own_keys;
+    disclose_own_key(DiscloseOwnKeyRequest) -> DiscloseOwnKeyResponse: DiscloseOwnKey => disclose_own;
+} }
+
+impl Api {
+    async fn find(
+        &self,
+        permit: Permit,
+        (id, find): Change,
+    ) -> Result<v1::FindKeysResponse, ServiceError> {
+        let prefix = match &find {
+            CommandBody::FindKeys(FindQuery::Prefix(prefix)) => Some(*prefix),
+            _ => None,
+        };
+        let mut found = encode_found(&self.context.propose(&permit, id, find).await?)?;
+        if let Some(prefix) = prefix.filter(|_| found.keys.is_empty()) {
+            let others = self.recovery.sound_alike(&permit, prefix).await?;
+            found.sound_alike = others.iter().map(ToString::to_string).collect();
+        }
+        Ok(found)
+    }
+
+    async fn keys(
+        &self,
+        permit: Permit,
+        (device, volume, page): (DeviceId, Option<VolumeId>, Page<KeyRef>),
+    ) -> Result<v1::ListKeysResponse, ServiceError> {
+        let found = self.recovery.key_history(&permit, (device, volume), page.after, page.limit());
+        let found = found.await?;
+        let place = |key: &KeySummary| KeyRef { protector: key.protector, version: key.version };
+        let (keys, next_page_token) = page.cut(&found, encode::key_summary, place);
+        Ok(v1::ListKeysResponse { keys, next_page_token })
+    }
+
+    async fn disclose(
+        &self,
+        permit: Permit,
+        (id, disclose): (RequestId, Disclose),
+    ) -> Result<v1::DiscloseKeyResponse, ServiceError> {
+        encode(&self.recovery.disclose(&permit, id, disclose).await?)
+    }
+
+    async fn own_keys(
+        &self,
+        permit: Permit,
+        (): (),
+    ) -> Result<v1::ListOwnKeysResponse, ServiceError> {
+        let keys = self.recovery.own_keys(&permit).await?;
+        Ok(v1::ListOwnKeysResponse { keys: keys.iter().map(own_key).collect() })
+    }
+
+    async fn disclose_own(
+        &self,
+        permit: Permit,
+        (id, wanted): (RequestId, (ProtectorId, Reason)),
+    ) -> Result<v1::DiscloseOwnKeyResponse, ServiceError> {
+        let disclosure = self.recovery.disclose_own(&permit, id, wanted).await?;
+        let v1::DiscloseKeyResponse { recovery_key, audit, position, malformed, repeated, .. } =
+            encode(&disclosure)?;
+        let key = Some(own_key(&disclosure.key));
+        Ok(v1::DiscloseOwnKeyResponse { recovery_key, key, audit, position, malformed, repeated })
+    }
+
+    async fn reasons(&self, _: Permit, (): ()) -> Result<v1::ListReasonsResponse, ServiceError> {
+        let reasons = REASONS.iter().map(|reason| v1::ReasonCode {
+            code: reason.code.to_owned(),
+            title: reason.title.to_owned(),
+            text_required: reason.text_required,
+        });
+        Ok(v1::ListReasonsResponse { reasons: reasons.collect() })
+    }
+}
+
+ask!(v1::FindKeysRequest, Change, |request| {
+    let id = decode::request_id(&request.request_id)?;
+    let query = match decode::present("query", request.query)? {
+        Query::KeyIdPrefix(text) => FindQuery::Prefix(decode::id("key_id_prefix", &text)?),
+        Query::KeyId(text) => FindQuery::Protector(decode::id("key_id", &text)?),
+        Query::DeviceId(text) => FindQuery::Device(decode::id("device_id", &text)?),
+        Query::Volume(volume) => FindQuery::Volume(
+            decode::id("volume.device_id", &volume.device_id)?,
+            decode::id("volume.volume_id", &volume.volume_id)?,
+        ),
+    };
+    Ok((id, CommandBody::FindKeys(query)))
+});
+
+ask!(v1::ListKeysRequest, (DeviceId, Option<VolumeId>, Page<KeyRef>), |request| {
+    let device = decode::id("device_id", &request.device_id)?;
+    let volume = decode::optional_id("volume_id", &request.volume_id)?;
+    Ok((device, volume, Page::read(request.page_size, &request.page_token)?))
+});
+
+impl Ask for v1::DiscloseKeyRequest {
+    type Wanted = (RequestId, Disclose);
+
+    fn read(self) -> Result<Self::Wanted, ServiceError> {
+        let id = decode::request_id(&self.request_id)?;
+        let disclose = Disclose {
+            protector: decode::id("protector_id", &self.protector_id)?,
+            version: KeyVersion::new(self.version),
+            reason: decode::reason(self.reason)?,
+            user: self.user.map(decode::named_user).transpose()?,
+            ticket: decode::name("ticket", self.ticket)?,
+            approval: decode::optional_approval(self.approval_id)?,
+            with_package: self.include_key_package,
+        };
+        Ok((id, disclose))
+    }
+
+    fn key(&self) -> Option<ProtectorId> {
+        self.protector_id.parse().ok()
+    }
+}
+
+ask!(v1::ListOwnKeysRequest, (), |_request| Ok(()));
+
+ask!(v1::DiscloseOwnKeyRequest, (RequestId, (ProtectorId, Reason)), |request| {
+    let id = decode::request_id(&request.request_id)?;
+    let protector = decode::id("protector_id", &request.protector_id)?;
+    Ok((id, (protector, decode::reason(request.reason)?)))
+});
+
+impl Ask for v1::ListReasonsRequest {
+    type Wanted = ();
+
+    fn read(self) -> Result<(), ServiceError> {
+        Ok(())
+    }
+
+    fn stale(&self) -> bool {
+        true
+    }
+}
+
+/// The answer, cut to what fits a message.
+pub(super) fn encode_found(answer: &Answer) -> Result<v1::FindKeysResponse, ServiceError> {
+    let Accepted::Found { keys: found, truncated } = &answer.accepted else {
+        return Err(ServiceError::Unexpected("a search has another answer"));
+    };
+    let mut budget = Budget::default();
+    let keys = found.iter().map(encode::key_summary);
+    let keys: Vec<_> = keys.take_while(|key| budget.takes(key)).collect();
+    Ok(v1::FindKeysResponse {
+        truncated: *truncated || keys.len() < found.len(),
+        keys,
+        audit: Some(encode::audit_head(&answer.audit)),
+        position: Some(encode::position(answer.position)),
+        sound_alike: Vec::new(),
+    })
+}
+
+/// A key as the user of its device sees it: who else uses that is not for them.
+fn own_key(key: &KeySummary) -> v1::KeySummary {
+    v1::KeySummary { users: Vec::new(), ..encode::key_summary(key) }
+}
+
+fn encode(disclosure: &Disclosure) -> Result<v1::DiscloseKeyResponse, ServiceError> {
+    let text = std::str::from_utf8(disclosure.recovery_key.expose_secret())
+        .map_err(|_| ServiceError::Unexpected("a recovery key is no text"))?;
+    let package = disclosure.package.as_ref().map(|package| package.expose_secret());
+    Ok(v1::DiscloseKeyResponse {
+        recovery_key: text.to_owned(),
+        key_package: Bytes::copy_from_slice(package.unwrap_or_default()),
+        key: Some(encode::key_summary(&disclosure.key)),
+        audit: Some(encode::audit_head(&disclosure.audit)),
+        position: Some(encode::position(disclosure.position)),
+        malformed: disclosure.malformed,
+        repeated: disclosure.repeated,
+    })
+}

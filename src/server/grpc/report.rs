@@ -1,0 +1,337 @@
+//! `holdfast.v1.ReportService`.
+
+use std::pin::Pin;
+use std::sync::Arc;
+
+use bytes::Bytes;
+use futures::{Stream, TryStreamExt as _};
+use holdfast_auth::Operation;
+use holdfast_core::domain::{
+    AuditRecord, Codes, CompliancePolicy, FieldError, PolicyText, Timestamp, limits,
+};
+use holdfast_core::report::{Cell, Cells, Csv, Lines, Report};
+use holdfast_proto::v1;
+use holdfast_proto::v1::report_service_server::ReportService;
+use holdfast_state::report::{
+    AUDIT_COLUMNS, ExportLine, ExportTable, Filter, KeyType, Mark, Order, Requests, Selection,
+};
+use prost::Message;
+use tonic::{Request, Response, Status};
+
+use super::api::Api;
+use super::gate::{Ask, Gate};
+use super::page::{Budget, Page, token_after};
+use super::{decode, encode};
+use crate::service::{Export, Filter as AuditFilter, Listing, Running, ServiceError};
+
+type Exported = Pin<Box<dyn Stream<Item = Result<v1::ExportReportsResponse, Status>> + Send>>;
+type AuditParts = Pin<Box<dyn Stream<Item = Result<v1::RunRecoveryAuditResponse, Status>> + Send>>;
+type Parts = Pin<Box<dyn Stream<Item = Result<v1::RunReportResponse, Status>> + Send>>;
+
+#[tonic::async_trait]
+impl ReportService for Api {
+    type RunReportStream = Parts;
+
+    async fn run_report(
+        &self,
+        request: Request<v1::RunReportRequest>,
+    ) -> Result<Response<Parts>, Status> {
+        let v1::RunReportRequest { stale, csv, .. } = *request.get_ref();
+        let begin = |permit, wanted: Wanted| async move {
+            let asked = (wanted.report, wanted.selection);
+            self.reports.run(&permit, asked, wanted.policy, stale).await
+        };
+        let running = self.gate.call(request, Operation::RunReport, begin).await?.into_inner();
+        let parts = if csv { report_parts::<Csv> } else { report_parts::<Cells> };
+        Ok(Response::new(parts(running, stale, Arc::clone(&self.gate))))
+    }
+
+    type RunRecoveryAuditStream = AuditParts;
+
+    async fn run_recovery_audit(
+        &self,
+        request: Request<v1::RunRecoveryAuditRequest>,
+    ) -> Result<Response<AuditParts>, Status> {
+        let v1::RunRecoveryAuditRequest { stale, csv, .. } = *request.get_ref();
+        let begin = |permit, (wanted, filter): (Requests, AuditFilter)| async move {
+            Ok((wanted, self.audit.list(&permit, filter, stale).await?))
+        };
+        let begun = self.gate.call(request, Operation::RunRecoveryAudit, begin).await?;
+        let parts = if csv { audit_parts::<Csv> } else { audit_parts::<Cells> };
+        let parts = parts(begun.into_inner(), (self.context.now(), stale), Arc::clone(&self.gate));
+        Ok(Response::new(Box::pin(
+            parts.map_ok(|part| v1::RunRecoveryAuditResponse { part: Some(part) }),
+        )))
+    }
+
+    type ExportReportsStream = Exported;
+
+    async fn export_reports(
+        &self,
+        request: Request<v1::ExportReportsRequest>,
+    ) -> Result<Response<Exported>, Status> {
+        let (context, stale) = (Arc::clone(&self.context), request.get_ref().stale);
+        let begin = |permit, ()| async move { Export::begin(context, &permit, stale).await };
+        let mut export =
+            self.gate.call(request, Operation::ExportReports, begin).await?.into_inner();
+        let gate = Arc::clone(&self.gate);
+        let parts = async_stream::try_stream! {
+            let tables = ExportTable::ALL.iter().map(table).collect();
+            yield v1::ExportReportsResponse { tables, lines: Vec::new() };
+            while let Some(lines) = export.next_lines().await.map_err(|error| gate.status(error))? {
+                for lines in cut(lines.into_iter().map(exported_line)) {
+                    yield v1::ExportReportsResponse { tables: Vec::new(), lines };
+                }
+            }
+        };
+        Ok(Response::new(Box::pin(parts)))
+    }
+}
+
+/// A form in which lines travel.
+trait Form: Lines {
+    /// The first message, but for what the report says of itself.
+    fn head(columns: &[&str]) -> v1::RunReportResponse {
+        let columns = columns.iter().map(ToString::to_string).collect();
+        v1::RunReportResponse { columns, ..Default::default() }
+    }
+
+    /// The lines, in parts that fit a message.
+    fn parts(self) -> Vec<v1::RunReportResponse>;
+}
+
+impl Form for Cells {
+    fn parts(self) -> Vec<v1::RunReportResponse> {
+        let parts = cut(self.lines.into_iter().map(report_line)).into_iter();
+        parts.map(|lines| v1::RunReportResponse { lines, ..Default::default() }).collect()
+    }
+}
+
+impl Form for Csv {
+    fn head(columns: &[&str]) -> v1::RunReportResponse {
+        let csv = Self::head(columns).into_bytes().into();
+        v1::RunReportResponse { csv, ..<Cells as Form>::head(columns) }
+    }
+
+    fn parts(self) -> Vec<v1::RunReportResponse> {
+        let all = Bytes::from(self.into_bytes());
+        let pieces = all.chunks(limits::MESSAGE_BYTES / 2).map(|piece| all.slice_ref(piece));
+        pieces.map(|csv| v1::RunReportResponse { csv, ..Default::default() }).collect()
+    }
+}
+
+fn report_parts<F: Form>(mut running: Running, stale: bool, gate: Arc<Gate>) -> Parts {
+    let heading = running.heading;
+    Box::pin(async_stream::try_stream! {
+        yield v1::RunReportResponse {
+            applied_index: heading.read.applied_index,
+            age_ms: encode::age_ms(heading.read.age),
+            policy_version: heading.policy_version,
+            time_ms: heading.time.as_millis(),
+            linearizable: !stale,
+            ..F::head(running.report().columns())
+        };
+        while let Some(lines) = running.next_lines::<F>().await.map_err(|error| gate.status(error))? {
+            for part in lines.parts() {
+                yield part;
+            }
+        }
+        if let Some(next_page_token) = running.next.as_ref().map(token_after) {
+            yield v1::RunReportResponse { next_page_token, ..Default::default() };
+        }
+    })
+}
+
+fn audit_parts<F: Form>(
+    (wanted, mut listing): (Requests, Listing),
+    (now, stale): (Timestamp, bool),
+    gate: Arc<Gate>,
+) -> Parts {
+    Box::pin(async_stream::try_stream! {
+        yield v1::RunReportResponse {
+            applied_index: listing.head.read.applied_index,
+            age_ms: encode::age_ms(listing.head.read.age),
+            time_ms: now.as_millis(),
+            linearizable: !stale,
+            ..F::head(&AUDIT_COLUMNS)
+        };
+        while let Some(lines) =
+            requests::<F>(&wanted, &mut listing).await.map_err(|error| gate.status(error))?
+        {
+            for part in lines.parts() {
+                yield part;
+            }
+        }
+    })
+}
+
+/// The lines of the next records, possibly none; `None` at the end.
+async fn requests<L: Lines>(
+    wanted: &Requests,
+    listing: &mut Listing,
+) -> Result<Option<L>, ServiceError> {
+    let Some(mut records) = listing.next_page().await? else { return Ok(None) };
+    // Of escrows, which are most of the chain, nobody asks for the device.
+    records.retain(Requests::are_in);
+    let names = listing.host_names(&records).await?;
+    let line = |record: &AuditRecord| {
+        let name = record.device.and_then(|device| names.get(&device));
+        wanted.line(record, name.map_or("", |name| name.as_str()))
+    };
+    let mut lines = L::default();
+    records.iter().filter_map(line).for_each(|line| lines.line(line));
+    Ok(Some(lines))
+}
+
+impl Ask for v1::RunRecoveryAuditRequest {
+    type Wanted = (Requests, AuditFilter);
+
+    fn read(self) -> Result<Self::Wanted, ServiceError> {
+        let [successful, key_type] = [self.result, self.key_type].map(|value| match value {
+            0 => Ok(None),
+            1 => Ok(Some(true)),
+            2 => Ok(Some(false)),
+            _ => Err("must be one of the named values"),
+        });
+        let successful = successful.map_err(|what| FieldError::new("result", what))?;
+        let key_type = key_type.map_err(|what| FieldError::new("key_type", what))?;
+        let wanted = Requests {
+            helpdesk_user: decode::name("helpdesk_user", self.helpdesk_user)?.to_string(),
+            end_user: decode::name("end_user", self.end_user)?.to_string(),
+            computer: decode::name("computer", self.computer)?.to_string(),
+            successful,
+            key_type: key_type.map(|is_key| if is_key { KeyType::Password } else { KeyType::Id }),
+        };
+        let [since, until] = decode::times(self.since_ms, self.until_ms)?;
+        Ok((wanted, AuditFilter { since, until, ..AuditFilter::default() }))
+    }
+
+    fn stale(&self) -> bool {
+        self.stale
+    }
+}
+
+impl Ask for v1::ExportReportsRequest {
+    type Wanted = ();
+
+    fn read(self) -> Result<(), ServiceError> {
+        Ok(())
+    }
+
+    fn stale(&self) -> bool {
+        self.stale
+    }
+}
+
+fn table(table: &ExportTable) -> v1::ExportedTable {
+    let column = |(name, numbers): &(&str, bool)| v1::ExportedColumn {
+        name: (*name).to_owned(),
+        numbers: *numbers,
+    };
+    let columns = table.columns().iter().map(column).collect();
+    v1::ExportedTable { name: table.name().to_owned(), columns }
+}
+
+fn exported_line((table, cells): ExportLine) -> v1::ExportedLine {
+    // There are a dozen of them.
+    v1::ExportedLine { table: table as u32, cells: cells.into_iter().map(cell).collect() }
+}
+
+/// What a report is asked for.
+pub(super) struct Wanted {
+    report: Report,
+    selection: Selection,
+    policy: Option<CompliancePolicy>,
+}
+
+impl Ask for v1::RunReportRequest {
+    type Wanted = Wanted;
+
+    fn read(self) -> Result<Wanted, ServiceError> {
+        let unknown = || {
+            let names: Vec<_> = Report::ALL.iter().map(|report| report.name()).collect();
+            FieldError::new("report", format!("must be one of {}", names.join(", ")))
+        };
+        let report = Report::ALL.iter().find(|report| report.name() == self.report);
+        let report = *report.ok_or_else(unknown)?;
+        let status = match self.compliance_status {
+            0 => None,
+            status => Some(decode::compliance_status("compliance_status", status)?),
+        };
+        if self.reason.is_some_and(|code| code >= Codes::COUNT) {
+            return Err(FieldError::new("reason", "must be a code from 0 to 16").into());
+        }
+        let order = match v1::ReportOrder::try_from(self.order) {
+            Ok(v1::ReportOrder::Unspecified) => Order::Name,
+            Ok(v1::ReportOrder::LastContact) => Order::LastContact,
+            Ok(v1::ReportOrder::Status) => Order::Status,
+            Err(_) => {
+                return Err(FieldError::new("order", "must be one of the named values").into());
+            }
+        };
+        let page = Page::<(Order, Mark)>::read(self.page_size, &self.page_token)?;
+        if page.after.as_ref().is_some_and(|(of, _)| *of != order) {
+            return Err(FieldError::new("page_token", "is of a report in another order").into());
+        }
+        let limit = if self.page_size == 0 { usize::MAX } else { page.size };
+        // Devices report users as DOMAIN\name.
+        let user = match self.user.split_once('@') {
+            Some((name, domain)) => format!("{domain}\\{name}"),
+            None => self.user,
+        };
+        let filter = Filter {
+            status,
+            code: self.reason,
+            computer: decode::name("computer", self.computer)?.to_string(),
+            user: decode::name("user", user)?.to_string(),
+            group: decode::optional_id("group", &self.group)?,
+            silent_days: self.silent_days,
+        };
+        let policy = match (self.policy, report) {
+            (None, _) => None,
+            (Some(text), Report::EnterpriseCompliance) => {
+                Some(CompliancePolicy::parse(PolicyText::new(text)?.as_str())?)
+            }
+            (Some(_), _) => {
+                return Err(FieldError::new("policy", "is only for enterprise-compliance").into());
+            }
+        };
+        let after = page.after.map(|(_, mark)| mark);
+        let selection = Selection { filter, order, after, limit };
+        Ok(Wanted { report, selection, policy })
+    }
+
+    fn stale(&self) -> bool {
+        self.stale
+    }
+}
+
+/// Lines, cut into parts that fit a message.
+fn cut<M: Message>(lines: impl Iterator<Item = M>) -> Vec<Vec<M>> {
+    let (mut out, mut budget, mut part) = (Vec::new(), Budget::default(), Vec::new());
+    for line in lines {
+        if !budget.takes(&line) {
+            out.push(std::mem::take(&mut part));
+            budget = Budget::default();
+            budget.takes(&line);
+        }
+        part.push(line);
+    }
+    out.push(part);
+    out
+}
+
+fn report_line(cells: Vec<Cell>) -> v1::ReportLine {
+    v1::ReportLine { cells: cells.into_iter().map(cell).collect() }
+}
+
+fn cell(cell: Cell) -> v1::ReportCell {
+    use v1::report_cell::Value;
+    let value = match cell {
+        Cell::Text(text) => Value::Text(text),
+        Cell::Number(number) => Value::Number(number),
+        Cell::Percent(percent) => Value::Percent(percent),
+        Cell::Time(time) => Value::TimeMs(time.as_millis()),
+    };
+    v1::ReportCell { value: Some(value) }
+}

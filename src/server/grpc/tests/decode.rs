@@ -1,0 +1,459 @@
+//! Every field is checked, and every limit is exceeded by one.
+
+use bytes::Bytes;
+use holdfast_core::domain::{FieldError, KeyIdPrefix, Role, limits};
+use holdfast_proto::v1;
+use holdfast_proto::v1::find_keys_request::Query;
+use holdfast_state::{Accepted, CommandBody, FindQuery};
+
+use super::valid::*;
+use crate::grpc::cluster::{CERTIFICATE_BYTES, PRIVATE_KEY_BYTES};
+use crate::grpc::decode;
+use crate::grpc::gate::Ask;
+use crate::grpc::recovery::encode_found;
+use crate::service::{Answer, MOST_NODES, ServiceError};
+
+fn read<M: Ask>(request: M) -> Result<M::Wanted, FieldError> {
+    request.read().map_err(|error| match error {
+        ServiceError::Field(error) => error,
+        other => panic!("{other}"),
+    })
+}
+
+fn field<T>(result: Result<T, FieldError>) -> String {
+    let Err(error) = result else { panic!("it is taken") };
+    error.field.into_owned()
+}
+
+#[test]
+fn a_root_key_in_shares_is_taken_at_its_limits_and_refused_beyond_them() {
+    assert!(read(split_init()).unwrap().1.split.is_some());
+    let fault = |change: fn(&mut v1::InitClusterRequest)| {
+        let mut request = split_init();
+        change(&mut request);
+        field(read(request))
+    };
+    assert_eq!(fault(|r| r.share_set = None), "share_set");
+    assert_eq!(fault(|r| r.root_key = Bytes::new()), "root_key");
+    assert_eq!(fault(|r| r.root_key = Bytes::from(vec![1; 33])), "root_key");
+    assert_eq!(fault(|r| r.share_set.as_mut().unwrap().id.clear()), "share_set.id");
+    assert_eq!(fault(|r| r.share_set.as_mut().unwrap().shares = 33), "share_set.shares");
+    assert_eq!(fault(|r| r.share_set.as_mut().unwrap().threshold = 1), "share_set.threshold");
+    assert_eq!(fault(|r| r.share_set.as_mut().unwrap().threshold = 1 << 9), "share_set.threshold");
+}
+
+#[test]
+fn a_share_is_read_and_one_that_is_mistyped_names_the_field_and_not_its_text() {
+    assert_eq!(read(share()).unwrap().1.label().number, 2);
+    for text in ["", "holdfast-share-v1:", "holdfast-root-key-v1:471207"] {
+        let error = read(v1::GiveShareRequest { share: text.into(), ..share() }).unwrap_err();
+        assert_eq!(error.field, "share");
+        assert!(!error.to_string().contains("471207"), "{error}");
+    }
+}
+
+#[test]
+fn a_seal_needs_a_reason() {
+    let seal = |reason: &str| {
+        read(v1::SealClusterRequest { request_id: ID.into(), reason: reason.into() })
+    };
+    assert!(seal(&"r".repeat(limits::NAME_BYTES)).is_ok());
+    assert_eq!(field(seal("")), "reason");
+    assert_eq!(field(seal(&"r".repeat(limits::NAME_BYTES + 1))), "reason");
+}
+
+/// What a change to a valid request makes of it.
+fn escrow_fault(change: impl FnOnce(&mut v1::EscrowRecoveryKeyRequest)) -> String {
+    let mut request = escrow();
+    change(&mut request);
+    field(read(request))
+}
+
+#[test]
+fn an_escrow_at_all_its_limits_is_taken() {
+    assert_eq!(read(escrow()).unwrap().1.users.len(), limits::DEVICE_USERS);
+}
+
+#[test]
+fn more_users_or_volumes_than_a_device_may_have_are_refused_by_the_reason_of_that_rule() {
+    let (users, volumes) = (limits::DEVICE_USERS, limits::DEVICE_VOLUMES);
+    assert_eq!(decode::device_holds(users, volumes), Ok(()));
+    let refused = |users, volumes| decode::device_holds(users, volumes).unwrap_err().reason();
+    assert_eq!(refused(users + 1, volumes), "TOO_MANY_USERS");
+    assert_eq!(refused(users, volumes + 1), "TOO_MANY_VOLUMES");
+}
+
+#[test]
+fn an_escrow_beyond_a_limit_is_refused_with_the_field() {
+    let long = || "x".repeat(limits::NAME_BYTES + 1);
+    for (expected, found) in [
+        ("host_name", escrow_fault(|r| r.host_name = long())),
+        ("users[1].name", escrow_fault(|r| r.users[1].name = long())),
+        ("users[2].domain", escrow_fault(|r| r.users[2].domain = long())),
+        (
+            "sealed_key.ciphertext",
+            escrow_fault(|r| r.sealed_key = Some(sealed(limits::SEALED_KEY_BYTES + 1))),
+        ),
+        (
+            "sealed_key_package.ciphertext",
+            escrow_fault(|r| r.sealed_key_package = Some(sealed(limits::SEALED_PACKAGE_BYTES + 1))),
+        ),
+    ] {
+        assert_eq!(found, expected);
+    }
+}
+
+#[test]
+fn an_escrow_with_a_malformed_field_is_refused_with_the_field() {
+    for (expected, found) in [
+        ("request_id", escrow_fault(|r| r.request_id.clear())),
+        ("request_id", escrow_fault(|r| r.request_id = "0".repeat(32))),
+        ("device_id", escrow_fault(|r| r.device_id = "pc-1".into())),
+        ("volume_id", escrow_fault(|r| r.volume_id.push('0'))),
+        ("protector_id", escrow_fault(|r| r.protector_id = format!("{{{ID}}}"))),
+        ("protector_kind", escrow_fault(|r| r.protector_kind = 0)),
+        ("protector_kind", escrow_fault(|r| r.protector_kind = 4)),
+        ("volume_kind", escrow_fault(|r| r.volume_kind = 0)),
+        ("sealed_key", escrow_fault(|r| r.sealed_key = None)),
+        ("sealed_key.epoch", escrow_fault(|r| r.sealed_key.as_mut().unwrap().epoch = 0)),
+        (
+            "sealed_key.encapsulated_key",
+            escrow_fault(|r| {
+                r.sealed_key.as_mut().unwrap().encapsulated_key = Bytes::from(vec![1; 31]);
+            }),
+        ),
+        ("host_name", escrow_fault(|r| r.host_name = "a\nb".into())),
+        ("users[0].name", escrow_fault(|r| r.users[0].name.clear())),
+    ] {
+        assert_eq!(found, expected);
+    }
+}
+
+fn report_fault(change: impl FnOnce(&mut v1::ReportComplianceRequest)) -> String {
+    let mut request = report();
+    change(&mut request);
+    field(read(request))
+}
+
+#[test]
+fn a_report_at_all_its_limits_is_taken() {
+    assert_eq!(read(report()).unwrap().1.volumes.len(), limits::DEVICE_VOLUMES);
+}
+
+#[test]
+fn a_report_beyond_a_limit_is_refused_with_the_field() {
+    let long = || "x".repeat(limits::NAME_BYTES + 1);
+    for (expected, found) in [
+        ("host_name", report_fault(|r| r.host_name.push('h'))),
+        ("host_name", report_fault(|r| r.host_name = "Call 555 0100 now".into())),
+        ("operating_system", report_fault(|r| r.operating_system = long())),
+        ("manufacturer", report_fault(|r| r.manufacturer = long())),
+        ("model", report_fault(|r| r.model = long())),
+        ("volumes[3].mount_point", report_fault(|r| r.volumes[3].mount_point = long())),
+        ("volumes[4].cipher", report_fault(|r| r.volumes[4].cipher = long())),
+        ("volumes[5].cipher_strength", report_fault(|r| r.volumes[5].cipher_strength = 6)),
+        ("volumes[6].unlock_methods[2]", report_fault(|r| r.volumes[6].unlock_methods[2] = 0)),
+        (
+            "volumes[7].recovery_key_ids",
+            report_fault(|r| r.volumes[7].recovery_key_ids.push("1".repeat(32))),
+        ),
+        ("volumes[8].encryption_state", report_fault(|r| r.volumes[8].encryption_state = 6)),
+        ("volumes[9].volume_kind", report_fault(|r| r.volumes[9].volume_kind = 0)),
+        (
+            "volumes[1].volume_id",
+            report_fault(|r| r.volumes[1].volume_id = r.volumes[0].volume_id.clone()),
+        ),
+    ] {
+        assert_eq!(found, expected);
+    }
+}
+
+#[test]
+fn a_search_takes_a_key_id_with_or_without_dashes() {
+    let find = |query| {
+        let (_, body) = read(v1::FindKeysRequest { request_id: ID.into(), query: Some(query) })?;
+        let CommandBody::FindKeys(query) = body else { panic!("{body:?}") };
+        Ok(query)
+    };
+    let prefix: KeyIdPrefix = "8c9d0e1f".parse().unwrap();
+    assert_eq!(find(Query::KeyIdPrefix("8C9D0E1F".into())), Ok(FindQuery::Prefix(prefix)));
+    let id = FindQuery::Protector(ID.parse().unwrap());
+    assert_eq!(find(Query::KeyId(ID.replace('-', ""))), Ok(id.clone()));
+    assert_eq!(find(Query::KeyId(ID.into())), Ok(id));
+    assert_eq!(field(find(Query::KeyIdPrefix("8c9d0e1".into()))), "key_id_prefix");
+    assert_eq!(field(find(Query::KeyId("8c9d0e1f".into()))), "key_id");
+    let volume = v1::VolumeRef { device_id: ID.into(), volume_id: "x".into() };
+    assert_eq!(field(find(Query::Volume(volume))), "volume.volume_id");
+    let empty = v1::FindKeysRequest { request_id: ID.into(), query: None };
+    assert_eq!(field(read(empty)), "query");
+}
+
+#[test]
+fn a_disclosure_without_a_reason_or_beyond_a_limit_is_refused() {
+    assert!(read(disclose()).is_ok());
+    let fault = |change: fn(&mut v1::DiscloseKeyRequest)| {
+        let mut request = disclose();
+        change(&mut request);
+        field(read(request))
+    };
+    assert_eq!(fault(|r| r.reason = None), "reason");
+    assert_eq!(fault(|r| r.reason.as_mut().unwrap().text.push('x')), "reason.text");
+    assert_eq!(fault(|r| r.reason.as_mut().unwrap().code = "BORED".into()), "reason.code");
+    assert_eq!(fault(|r| r.ticket.push('x')), "ticket");
+    assert_eq!(fault(|r| r.user = Some(user(""))), "user.name");
+    // It has to say who it is, and says nobody.
+    assert_eq!(fault(|r| r.user = Some(user(" "))), "user.name");
+    let of_nowhere = |r: &mut v1::DiscloseKeyRequest| {
+        r.user = Some(v1::User { domain: ".".to_owned(), ..user("eve") });
+    };
+    assert_eq!(fault(of_nowhere), "user.domain");
+    assert_eq!(fault(|r| r.protector_id = "8c9d0e1f".into()), "protector_id");
+}
+
+#[test]
+fn what_bounds_disclosures_is_taken_at_its_limits_and_refused_beyond_them() {
+    assert!(read(approval_request()).is_ok());
+    let mut long = approval_request();
+    long.ticket.push('x');
+    assert_eq!(field(read(long)), "ticket");
+    let nothing = v1::RequestApprovalRequest { reason: None, ..approval_request() };
+    assert_eq!(field(read(nothing)), "reason");
+    assert!(read(decision()).is_ok());
+    let none = v1::DecideApprovalRequest { approval_id: 0, ..decision() };
+    assert_eq!(field(read(none)), "approval_id");
+    let fault = |change: fn(&mut v1::DisclosurePolicy)| {
+        let mut request = policy();
+        change(request.policy.as_mut().unwrap());
+        field(read(request))
+    };
+    assert!(read(policy()).is_ok());
+    assert_eq!(fault(|p| p.requester_per_hour = 0), "policy.requester_per_hour");
+    assert_eq!(fault(|p| p.requester_per_day += 1), "policy.requester_per_day");
+    assert_eq!(fault(|p| p.cluster_per_hour += 1), "policy.cluster_per_hour");
+    assert_eq!(fault(|p| p.approval_ms += 1), "policy.approval_ms");
+    assert_eq!(fault(|p| p.dual_control_groups[1] = "a b".into()), "policy.dual_control_groups[1]");
+    let groups = "policy.dual_control_groups";
+    assert_eq!(fault(|p| p.dual_control_groups.push("vip".into())), groups);
+    let none = v1::SetDisclosurePolicyRequest { policy: None, ..policy() };
+    assert_eq!(field(read(none)), "policy");
+    assert!(read(proposal()).is_ok());
+    for duration_ms in [299_999, limits::MASS_RECOVERY_MS.end() + 1] {
+        let wrong = v1::ProposeMassRecoveryRequest { duration_ms, ..proposal() };
+        assert_eq!(field(read(wrong)), "duration_ms");
+    }
+    let silent = v1::ProposeMassRecoveryRequest { reason: String::new(), ..proposal() };
+    assert_eq!(field(read(silent)), "reason");
+    let none = v1::EndMassRecoveryRequest { request_id: ID.into(), number: 0 };
+    assert_eq!(field(read(none)), "number");
+    let none = v1::ApproveChangeRequest { request_id: ID.into(), change_id: 0 };
+    assert_eq!(field(read(none)), "change_id");
+}
+
+#[test]
+fn a_new_cluster_beyond_a_limit_is_refused() {
+    assert_eq!(read(init()).unwrap().1.nodes.len(), MOST_NODES);
+    let fault = |change: fn(&mut v1::InitClusterRequest)| {
+        let mut request = init();
+        change(&mut request);
+        field(read(request))
+    };
+    assert_eq!(fault(|r| r.nodes.push(node(10))), "nodes");
+    assert_eq!(fault(|r| r.nodes.clear()), "nodes");
+    assert_eq!(fault(|r| r.nodes[2].node_id = 0), "nodes[2].node_id");
+    assert_eq!(fault(|r| r.nodes[1].peer_address = "host".into()), "nodes[1].peer_address");
+    assert_eq!(fault(|r| r.nodes[0].client_address = "host:0".into()), "nodes[0].client_address");
+    assert_eq!(fault(|r| r.first_administrator = "a b".into()), "first_administrator");
+    assert_eq!(fault(|r| r.signer_chain.push(Bytes::new())), "signer_chain");
+    assert_eq!(
+        fault(|r| r.signer_chain[1] = Bytes::from(vec![0; CERTIFICATE_BYTES + 1])),
+        "signer_chain[1]"
+    );
+    assert_eq!(
+        fault(|r| r.signer_private_key = Bytes::from(vec![0; PRIVATE_KEY_BYTES + 1])),
+        "signer_private_key"
+    );
+}
+
+#[test]
+fn grants_and_pages_are_checked() {
+    let revoke = |operator: &str, role| {
+        let request_id = ID.to_owned();
+        read(v1::RevokeRoleRequest { request_id, operator: operator.to_owned(), role })
+    };
+    let (operator, role) = ("alice".parse().unwrap(), Role::Auditor);
+    assert_eq!(revoke("alice", 4).unwrap().1, CommandBody::Revoke { operator, role });
+    assert_eq!(field(revoke("alice", 0)), "role");
+    assert_eq!(field(revoke("", 1)), "operator");
+    assert_eq!(field(revoke(&"o".repeat(limits::NAME_BYTES + 1), 1)), "operator");
+    assert_eq!(decode::page_size(0), Ok(100));
+    assert_eq!(decode::page_size(1000), Ok(limits::PAGE_ITEMS));
+    assert_eq!(field(decode::page_size(1001)), "page_size");
+}
+
+/// A grant for as many groups as it may have.
+#[test]
+fn a_grant_is_limited_to_groups_where_its_role_is_about_devices_and_within_limits() {
+    let reach = |request| match read(request) {
+        Ok((_, CommandBody::Grant { reach, .. })) => reach,
+        other => panic!("{other:?}"),
+    };
+    assert_eq!(reach(grant()).groups().count(), limits::GRANT_GROUPS);
+    let fault = |change: fn(&mut v1::GrantRoleRequest)| {
+        let mut request = grant();
+        change(&mut request);
+        field(read(request))
+    };
+    assert_eq!(fault(|r| r.groups.push("more".into())), "groups");
+    assert_eq!(fault(|r| r.groups[3] = "two words".into()), "groups[3]");
+    assert_eq!(fault(|r| r.groups[9].clear()), "groups[9]");
+    for role in [v1::Role::Auditor, v1::Role::Administrator] {
+        let mut request = v1::GrantRoleRequest { role: role.into(), ..grant() };
+        assert_eq!(field(read(request.clone())), "groups");
+        request.groups.clear();
+        assert!(!reach(request).is_limited());
+    }
+}
+
+#[test]
+fn a_change_of_a_group_names_a_device_and_a_group() {
+    let add = v1::AddDeviceToGroupRequest {
+        request_id: ID.into(),
+        device_id: ID.into(),
+        group: "g".repeat(limits::GROUP_BYTES),
+    };
+    read(add.clone()).unwrap();
+    let with = |change: fn(&mut v1::AddDeviceToGroupRequest)| {
+        let mut changed = add.clone();
+        change(&mut changed);
+        field(read(changed))
+    };
+    assert_eq!(with(|r| r.request_id.clear()), "request_id");
+    assert_eq!(with(|r| r.device_id = "pc-1".into()), "device_id");
+    assert_eq!(with(|r| r.group.push('g')), "group");
+    let remove = v1::RemoveDeviceFromGroupRequest { group: "a/b".into(), ..Default::default() };
+    assert_eq!(field(read(remove.clone())), "request_id");
+    let (request_id, device_id) = (ID.to_owned(), ID.to_owned());
+    let remove = v1::RemoveDeviceFromGroupRequest { request_id, device_id, ..remove };
+    assert_eq!(field(read(remove)), "group");
+}
+
+#[test]
+fn an_order_to_rotate_names_a_device_and_perhaps_a_volume() {
+    let order = v1::OrderRotationRequest {
+        request_id: ID.into(),
+        device_id: ID.into(),
+        volume_id: String::new(),
+    };
+    let (_, body) = read(order.clone()).unwrap();
+    assert!(matches!(body, CommandBody::OrderRotation { volume: None, .. }));
+    let with = |change: fn(&mut v1::OrderRotationRequest)| {
+        let mut changed = order.clone();
+        change(&mut changed);
+        field(read(changed))
+    };
+    assert_eq!(with(|r| r.request_id.clear()), "request_id");
+    assert_eq!(with(|r| r.device_id.clear()), "device_id");
+    assert_eq!(with(|r| r.volume_id = "C:".into()), "volume_id");
+}
+
+#[test]
+fn an_audit_filter_that_can_match_nothing_is_refused() {
+    let fault = |change: fn(&mut v1::ListRecordsRequest)| {
+        let mut request = v1::ListRecordsRequest::default();
+        change(&mut request);
+        field(read(request))
+    };
+    assert!(read(v1::ListRecordsRequest::default()).is_ok());
+    assert_eq!(fault(|r| (r.first_sequence, r.last_sequence) = (5, 4)), "last_sequence");
+    assert_eq!(fault(|r| (r.since_ms, r.until_ms) = (5, 5)), "until_ms");
+    assert_eq!(fault(|r| r.actor = "alice".into()), "actor");
+    assert_eq!(fault(|r| r.action = "steal".into()), "action");
+    assert_eq!(fault(|r| r.protector_id = "x".into()), "protector_id");
+}
+
+#[test]
+fn a_search_that_finds_too_much_for_a_message_says_so() {
+    let users = (0..32)
+        .map(|_| holdfast_core::domain::User::new("d".repeat(256), "u".repeat(256)).unwrap());
+    let key = holdfast_state::KeySummary {
+        protector: ID.parse().unwrap(),
+        version: holdfast_core::domain::KeyVersion::new(1),
+        device: ID.parse().unwrap(),
+        volume: ID.parse().unwrap(),
+        protector_kind: holdfast_core::domain::ProtectorKind::Luks2RecoveryKey,
+        volume_kind: holdfast_core::domain::VolumeKind::FixedData,
+        state: holdfast_core::domain::KeyState::Active,
+        escrowed_at: holdfast_core::domain::Timestamp::from_millis(1),
+        disclosed_at: None,
+        has_package: false,
+        host_name: holdfast_core::domain::Text::default(),
+        users: users.collect(),
+        device_denied: false,
+        device_shared: false,
+        imported_by: None,
+    };
+    let answer = Answer {
+        accepted: Accepted::Found { keys: vec![key; limits::REPLY_KEYS], truncated: false },
+        audit: Default::default(),
+        position: Default::default(),
+    };
+    let reply = encode_found(&answer).unwrap();
+    assert!(reply.truncated);
+    assert!(prost::Message::encoded_len(&reply) <= limits::MESSAGE_BYTES);
+}
+
+#[test]
+fn a_token_is_for_somebody_and_within_its_limits() {
+    use v1::issue_token_request::Binding;
+    let issue = v1::IssueTokenRequest {
+        request_id: ID.into(),
+        token_id: ID.into(),
+        digest: vec![7; 32].into(),
+        ttl_ms: 60_000,
+        binding: Some(Binding::Group(v1::TokenGroup { name: "berlin".into(), count: 100_000 })),
+    };
+    read(issue.clone()).unwrap();
+    let with = |change: fn(&mut v1::IssueTokenRequest)| {
+        let mut changed = issue.clone();
+        change(&mut changed);
+        field(read(changed))
+    };
+    let group =
+        |name: &str, count| Some(Binding::Group(v1::TokenGroup { name: name.into(), count }));
+    assert_eq!(with(|issue| issue.request_id.clear()), "request_id");
+    assert_eq!(with(|issue| issue.token_id.clear()), "token_id");
+    assert_eq!(with(|issue| issue.digest.clear()), "digest");
+    assert_eq!(with(|issue| issue.ttl_ms = 59_999), "ttl_ms");
+    assert_eq!(with(|issue| issue.ttl_ms = 90 * 86_400_000 + 1), "ttl_ms");
+    assert_eq!(with(|issue| issue.binding = None), "binding");
+    let none = Some(Binding::DeviceId(String::new()));
+    let bad = [
+        (group("two words", 1), "group.name"),
+        (group("berlin", 0), "group.count"),
+        (none, "device_id"),
+    ];
+    for (binding, wanted) in bad {
+        let changed = v1::IssueTokenRequest { binding, ..issue.clone() };
+        assert_eq!(field(read(changed)), wanted);
+    }
+}
+
+#[test]
+fn a_denial_names_somebody_and_has_a_reason_of_at_most_256_bytes() {
+    let deny = v1::DenyCertificateRequest {
+        request_id: ID.into(),
+        subject: "operator/bob".into(),
+        reason: "r".repeat(256),
+    };
+    read(deny.clone()).unwrap();
+    let with = |change: fn(&mut v1::DenyCertificateRequest)| {
+        let mut changed = deny.clone();
+        change(&mut changed);
+        field(read(changed))
+    };
+    assert_eq!(with(|deny| deny.request_id.clear()), "request_id");
+    assert_eq!(with(|deny| deny.subject = "bob".into()), "subject");
+    assert_eq!(with(|deny| deny.subject = "sha256:00".into()), "subject");
+    assert_eq!(with(|deny| deny.reason.clear()), "reason");
+    assert_eq!(with(|deny| deny.reason.push('r')), "reason");
+}

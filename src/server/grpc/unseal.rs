@@ -1,0 +1,59 @@
+//! `holdfast.peer.v1.UnsealService` at the peer port: another node asks for the root key.
+
+use std::sync::Arc;
+
+use holdfast_auth::Authorities;
+use holdfast_proto::peer::v1 as pb;
+use holdfast_proto::peer::v1::unseal_service_server::{UnsealService, UnsealServiceServer};
+use holdfast_replication::raft::root_key;
+use tonic::{Request, Response, Status};
+
+use super::peer::sender;
+use super::status;
+use crate::service::{Context, PeerUnsealing, ServiceError};
+
+/// Serves members that were restarted.
+pub struct UnsealApi {
+    context: Arc<Context>,
+    authorities: Arc<Authorities>,
+    service: Arc<PeerUnsealing>,
+}
+
+impl UnsealApi {
+    /// Callers are proven by `authorities`.
+    pub fn new(
+        context: Arc<Context>,
+        authorities: Arc<Authorities>,
+        service: Arc<PeerUnsealing>,
+    ) -> Self {
+        Self { context, authorities, service }
+    }
+
+    /// The service, ready for a tonic server.
+    pub fn into_server(self) -> UnsealServiceServer<Self> {
+        UnsealServiceServer::new(self)
+    }
+
+    fn status(&self, error: &ServiceError) -> Status {
+        if let ServiceError::Store(fault) = error {
+            self.context.report_fault(fault);
+        }
+        status::from_error(error, self.context.now())
+    }
+}
+
+#[tonic::async_trait]
+impl UnsealService for UnsealApi {
+    async fn get_root_key(
+        &self,
+        request: Request<pb::GetRootKeyRequest>,
+    ) -> Result<Response<pb::GetRootKeyResponse>, Status> {
+        let (cluster, now) = (self.context.cluster(), self.context.now());
+        let (sender, caller) = sender(&request, &self.authorities, cluster, now)?;
+        let public_key =
+            root_key::read_request(request.get_ref()).map_err(Status::invalid_argument)?;
+        let given = self.service.give(&sender, &caller, &public_key).await;
+        let given = given.map_err(|error| self.status(&error))?;
+        Ok(Response::new(root_key::write_answer(&given)))
+    }
+}

@@ -1,0 +1,212 @@
+//! Searching: one field for what a locked machine shows, for a computer, and for a user.
+
+use std::collections::BTreeSet;
+use std::sync::Arc;
+
+use askama::Template;
+use axum::extract::{Path, Query, State};
+use axum::response::{IntoResponse as _, Redirect};
+use holdfast_client::views::{KeyView, key_of_path};
+use holdfast_core::domain::{KeyIdPrefix, ProtectorId, REASONS, ReasonCode};
+use holdfast_proto::v1;
+use holdfast_proto::v1::find_keys_request::Query as Wanted;
+use serde::{Deserialize, Serialize};
+
+use super::Portal;
+use super::answer::{Answer, Failure, show};
+use super::disclose::Asked;
+use super::frame::Frame;
+use super::person::Person;
+
+/// The report that a search by name reads, and its columns.
+const REPORT: &str = "computer-compliance";
+const COLUMNS: [&str; 4] = ["Device ID", "Computer Name", "Device Users", "Last Contact"];
+
+#[derive(Deserialize)]
+pub(super) struct Search {
+    #[serde(default)]
+    q: String,
+}
+
+/// A device that a search by name found.
+#[derive(Debug, Serialize)]
+struct Found {
+    device_id: String,
+    host_name: String,
+    users: String,
+    last_contact: String,
+}
+
+#[derive(Template, Serialize)]
+#[template(path = "search.html")]
+struct SearchPage {
+    #[serde(skip)]
+    frame: Frame,
+    #[serde(rename = "query")]
+    wanted: String,
+    keys: Vec<KeyView>,
+    truncated: bool,
+    /// First eight digits of ids that sound like the one that was searched for, and that there are.
+    sound_alike: Vec<String>,
+    devices: Vec<Found>,
+}
+
+/// One key, and the form by which it is asked for.
+#[derive(Template, Serialize)]
+#[template(path = "key.html")]
+struct KeyPage {
+    #[serde(skip)]
+    frame: Frame,
+    key: KeyView,
+    /// The volume's newest key, if this is an older one.
+    newest: Option<KeyView>,
+    #[serde(skip)]
+    asked: Asked,
+    #[serde(skip)]
+    reasons: &'static [ReasonCode],
+    /// What is wrong with the form.
+    #[serde(skip)]
+    fault: String,
+}
+
+impl KeyPage {
+    /// The computer's users, a line each.
+    fn known(&self) -> String {
+        self.key.users.join("\n")
+    }
+}
+
+/// An id as people copy it: with braces and blanks, in any case.
+fn key_query(text: &str) -> Option<Wanted> {
+    let bare: String = text.chars().filter(|c| !c.is_whitespace() && !"{}".contains(*c)).collect();
+    if let Ok(prefix) = bare.parse::<KeyIdPrefix>() {
+        return Some(Wanted::KeyIdPrefix(prefix.to_string()));
+    }
+    bare.parse::<ProtectorId>().ok().map(|id| Wanted::KeyId(id.to_string()))
+}
+
+impl Portal {
+    async fn find_keys(
+        &self,
+        person: &Person,
+        query: Wanted,
+    ) -> Result<v1::FindKeysResponse, Failure> {
+        let request_id = holdfast_core::runtime::draw_uuid().to_string();
+        let request = v1::FindKeysRequest { request_id, query: Some(query) };
+        Ok(self.recovery().find_keys(person.ask(request)).await?.into_inner())
+    }
+
+    /// Devices with this in their names, or of this user.
+    async fn find_devices(&self, person: &Person, text: &str) -> Result<Vec<Found>, Failure> {
+        let report = || v1::RunReportRequest { report: REPORT.to_owned(), ..Default::default() };
+        let by_name = v1::RunReportRequest { computer: text.to_owned(), ..report() };
+        let by_user = v1::RunReportRequest { user: text.to_owned(), ..report() };
+        let mut found = self.devices(person, by_name, COLUMNS).await?;
+        found.extend(self.devices(person, by_user, COLUMNS).await?);
+        let mut seen = BTreeSet::new();
+        found.retain(|[device_id, ..]| seen.insert(device_id.clone()));
+        Ok(found
+            .into_iter()
+            .map(|[device_id, host_name, users, last_contact]| Found {
+                device_id,
+                host_name,
+                users,
+                last_contact,
+            })
+            .collect())
+    }
+
+    /// The page of a key; with what was asked for, if something is wrong with it.
+    pub(super) async fn key_page(
+        &self,
+        person: &Person,
+        key: v1::KeySummary,
+        (asked, fault): (Asked, String),
+    ) -> Answer {
+        let (key, mut newest) = (KeyView::from(key), None);
+        if key.is_older() {
+            let (device_id, volume_id) = (key.device_id.clone(), key.volume_id.clone());
+            let request =
+                v1::ListKeysRequest { device_id, volume_id, page_size: 1, ..Default::default() };
+            let keys = self.recovery().list_keys(person.ask(request)).await?.into_inner().keys;
+            newest = KeyView::newest(keys);
+        }
+        let frame = self.frame(person)?;
+        Ok(show(person, &KeyPage { frame, key, newest, asked, reasons: &REASONS, fault }))
+    }
+
+    /// The key that an address names.
+    pub(super) async fn one_key(
+        &self,
+        person: &Person,
+        id: &str,
+    ) -> Result<v1::KeySummary, Failure> {
+        let (id, version) = key_of_path(id);
+        let found = self.find_keys(person, Wanted::KeyId(id.to_owned())).await?;
+        let unknown = || {
+            let message = "No key has this id: check its digits.";
+            Failure::new(http::StatusCode::NOT_FOUND, "UNKNOWN_KEY", message)
+        };
+        let is_it = |key: &v1::KeySummary| version == 0 || key.version == version;
+        found.keys.into_iter().find(is_it).ok_or_else(unknown)
+    }
+}
+
+pub(super) async fn search(
+    State(portal): State<Arc<Portal>>,
+    person: Person,
+    Query(Search { q }): Query<Search>,
+) -> Answer {
+    let wanted = q.trim().to_owned();
+    let (mut found, mut devices) = (v1::FindKeysResponse::default(), Vec::new());
+    if let Some(query) = key_query(&wanted) {
+        found = portal.find_keys(&person, query).await?;
+        // One id may be that of two devices: of the one that has escrowed it, and of one that an import names.
+        let which = |key: &v1::KeySummary| (key.protector_id.clone(), key.device_id.clone());
+        let keys: BTreeSet<_> = found.keys.iter().map(which).collect();
+        if keys.len() == 1
+            && let Some(key) = found.keys.first()
+        {
+            return portal.key_page(&person, key.clone(), Default::default()).await;
+        }
+    }
+    let frame = portal.frame(&person)?;
+    if wanted.is_empty() && !frame.finds_keys && !person.json {
+        return Ok(Redirect::to(frame.home()).into_response());
+    }
+    if found.keys.is_empty() && !wanted.is_empty() && frame.reads_devices {
+        devices = portal.find_devices(&person, &wanted).await?;
+    }
+    let v1::FindKeysResponse { keys, truncated, sound_alike, .. } = found;
+    let keys = keys.into_iter().map(KeyView::from).collect();
+    Ok(show(&person, &SearchPage { frame, wanted, keys, truncated, sound_alike, devices }))
+}
+
+pub(super) async fn key(
+    State(portal): State<Arc<Portal>>,
+    person: Person,
+    Path(id): Path<String>,
+) -> Answer {
+    let key = portal.one_key(&person, &id).await?;
+    portal.key_page(&person, key, Default::default()).await
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn an_id_is_taken_as_people_copy_it_and_all_else_is_a_name() {
+        for text in ["1854c11f", " 1854C11F ", "{1854C11F}"] {
+            assert_eq!(key_query(text), Some(Wanted::KeyIdPrefix("1854c11f".to_owned())), "{text}");
+        }
+        let id = "1854c11f-6b44-08b0-91db-121a2fbf9ac0";
+        for text in ["{1854C11F-6B44-08B0-91DB-121A2FBF9AC0}", "1854c11f6b4408b0 91db121a2fbf9ac0"]
+        {
+            assert_eq!(key_query(text), Some(Wanted::KeyId(id.to_owned())), "{text}");
+        }
+        for name in ["PC-123", "alice", "1854c1", "CORP\\alice", ""] {
+            assert_eq!(key_query(name), None, "{name}");
+        }
+    }
+}

@@ -1,0 +1,387 @@
+//! Reports as pages: each filter stands in the address, so that it can be sent on.
+
+use std::sync::Arc;
+
+use askama::Template;
+use axum::body::Body;
+use axum::extract::{Path, Query, State};
+use axum::response::{IntoResponse as _, Response};
+use futures::stream::BoxStream;
+use futures::{StreamExt as _, TryStreamExt as _};
+use holdfast_client::console::{read_time, time};
+use holdfast_client::views::{ReportView, report_heading, standing};
+use holdfast_core::domain::FieldError;
+use holdfast_proto::v1;
+use http::HeaderValue;
+use http::header::{CONTENT_DISPOSITION, CONTENT_TYPE};
+use serde::{Deserialize, Serialize};
+use tonic::Status;
+
+use super::Portal;
+use super::answer::{Answer, Failure, show};
+use super::frame::Frame;
+use super::person::Person;
+
+/// Devices on a page: with all columns they take some 40 kB.
+const PAGE: u32 = 80;
+/// Days of silence that the overview counts devices by.
+const SILENT: [u32; 3] = [7, 30, 90];
+/// Reports that show each day or all devices together; the others have a line for each device or drive.
+const SUMMARIES: [&str; 2] = ["enterprise-compliance", "compliance-over-time"];
+const DEVICE: &str = "Device ID";
+
+type Parts = BoxStream<'static, Result<v1::RunReportResponse, Status>>;
+
+/// Which devices, and how to show them. All of it stands in the address.
+#[derive(Debug, Clone, Default, Deserialize, Serialize)]
+#[serde(default)]
+pub(super) struct Wanted {
+    #[serde(skip_serializing_if = "String::is_empty")]
+    computer: String,
+    #[serde(skip_serializing_if = "String::is_empty")]
+    user: String,
+    /// Such as `non-compliant`.
+    #[serde(skip_serializing_if = "String::is_empty")]
+    status: String,
+    /// MBAM's code, 0 to 16.
+    #[serde(skip_serializing_if = "String::is_empty")]
+    error: String,
+    #[serde(skip_serializing_if = "String::is_empty")]
+    group: String,
+    /// Days.
+    #[serde(skip_serializing_if = "String::is_empty")]
+    silent: String,
+    /// `last-contact` or `status`; else by name.
+    #[serde(skip_serializing_if = "String::is_empty")]
+    sort: String,
+    /// Where the page begins.
+    #[serde(skip_serializing_if = "String::is_empty")]
+    after: String,
+    /// `yes` for what this server has, without asking the others.
+    #[serde(skip_serializing_if = "String::is_empty")]
+    stale: String,
+    /// `csv` for a spreadsheet, with all lines.
+    #[serde(skip_serializing)]
+    format: String,
+}
+
+/// A number that may be left out.
+fn number(field: &'static str, text: &str) -> Result<Option<u32>, FieldError> {
+    let bad = |_| FieldError::new(field, "must be a number");
+    if text.is_empty() { Ok(None) } else { text.parse().map(Some).map_err(bad) }
+}
+
+/// The value of an enum of the API by its name here, such as `non-compliant`.
+fn named(
+    field: &'static str,
+    text: &str,
+    value: impl Fn(&str) -> Option<i32>,
+) -> Result<i32, FieldError> {
+    let name = text.to_ascii_uppercase().replace('-', "_");
+    let unknown = || FieldError::new(field, "must be one of the named values");
+    if text.is_empty() { Ok(0) } else { value(&name).ok_or_else(unknown) }
+}
+
+impl Wanted {
+    fn request(&self, report: &str) -> Result<v1::RunReportRequest, FieldError> {
+        let all = self.format == "csv" || SUMMARIES.contains(&report);
+        Ok(v1::RunReportRequest {
+            report: report.to_owned(),
+            compliance_status: named("status", &self.status, |name| {
+                let name = format!("COMPLIANCE_STATUS_{name}");
+                v1::ComplianceStatus::from_str_name(&name).map(Into::into)
+            })?,
+            reason: number("error", &self.error)?,
+            computer: self.computer.clone(),
+            user: self.user.clone(),
+            group: self.group.clone(),
+            silent_days: number("silent", &self.silent)?.unwrap_or_default(),
+            order: named("sort", &self.sort, |name| {
+                let name = format!("REPORT_ORDER_{name}");
+                v1::ReportOrder::from_str_name(&name).map(Into::into)
+            })?,
+            page_size: if all { 0 } else { PAGE },
+            page_token: self.after.clone(),
+            stale: self.stale == "yes",
+            policy: None,
+            csv: self.format == "csv",
+        })
+    }
+
+    /// The same in an address, as CSV or from another place on.
+    fn query(&self, csv: bool, after: &str) -> String {
+        let own = Self { after: after.to_owned(), ..self.clone() };
+        let query = serde_urlencoded::to_string(own).unwrap_or_default();
+        if csv { format!("{query}&format=csv") } else { query }
+    }
+}
+
+#[derive(Template, Serialize)]
+#[template(path = "report.html")]
+struct ReportPage {
+    #[serde(skip)]
+    frame: Frame,
+    #[serde(skip)]
+    name: String,
+    #[serde(flatten)]
+    report: ReportView,
+    #[serde(skip)]
+    wanted: Wanted,
+    /// The rest of the address of the next page; empty on the last.
+    #[serde(skip)]
+    next: String,
+    /// The same for a spreadsheet.
+    #[serde(skip)]
+    csv: String,
+    /// The column of the device's id, which links to its page; past all of them if there is none.
+    #[serde(skip)]
+    device: usize,
+}
+
+/// A number of devices, and the report that shows them.
+struct Count {
+    title: String,
+    count: String,
+    link: String,
+}
+
+#[derive(Template, Serialize)]
+#[template(path = "overview.html")]
+struct OverviewPage {
+    #[serde(skip)]
+    frame: Frame,
+    summary: ReportView,
+    days: ReportView,
+    /// Points of the line of the last days, in a box of 600 by 100.
+    #[serde(skip)]
+    line: String,
+    #[serde(skip)]
+    counts: Vec<Count>,
+}
+
+#[derive(Template, Serialize)]
+#[template(path = "audit.html")]
+struct AuditPage {
+    #[serde(skip)]
+    frame: Frame,
+    #[serde(flatten)]
+    report: ReportView,
+    /// Whether there are older ones that match.
+    #[serde(skip)]
+    more: bool,
+    #[serde(skip)]
+    wanted: Requests,
+    #[serde(skip)]
+    csv: String,
+    /// As in any other report.
+    #[serde(skip)]
+    device: usize,
+}
+
+/// Which requests for keys.
+#[derive(Debug, Clone, Default, Deserialize, Serialize)]
+#[serde(default)]
+pub(super) struct Requests {
+    helpdesk_user: String,
+    end_user: String,
+    computer: String,
+    /// `successful` or `failed`.
+    result: String,
+    /// `password` or `id`.
+    key_type: String,
+    /// Times, or days.
+    since: String,
+    until: String,
+    #[serde(skip_serializing)]
+    format: String,
+}
+
+impl Requests {
+    fn is_empty(&self) -> bool {
+        let Self { helpdesk_user, end_user, computer, result, key_type, since, until, format } =
+            self;
+        let all = [helpdesk_user, end_user, computer, result, key_type, since, until, format];
+        all.into_iter().all(String::is_empty)
+    }
+
+    fn request(&self) -> Result<v1::RunRecoveryAuditRequest, FieldError> {
+        let at = |field, text: &str| {
+            let time = if text.is_empty() { Ok(None) } else { read_time(text).map(Some) };
+            let time = time.map_err(|what| FieldError::new(field, what))?;
+            Ok(time.map_or(0, |time| u64::try_from(time.as_millisecond()).unwrap_or(0).max(1)))
+        };
+        Ok(v1::RunRecoveryAuditRequest {
+            helpdesk_user: self.helpdesk_user.clone(),
+            end_user: self.end_user.clone(),
+            computer: self.computer.clone(),
+            result: named("result", &self.result, |name| {
+                v1::RecoveryResult::from_str_name(&format!("RECOVERY_RESULT_{name}"))
+                    .map(Into::into)
+            })?,
+            key_type: named("key_type", &self.key_type, |name| {
+                let name = format!("RECOVERY_KEY_TYPE_{name}");
+                v1::RecoveryKeyType::from_str_name(&name).map(Into::into)
+            })?,
+            since_ms: at("since", &self.since)?,
+            until_ms: at("until", &self.until)?,
+            stale: false,
+            csv: self.format == "csv",
+        })
+    }
+}
+
+/// Reads a report, and the token of the next page. Only the last lines are kept, at most so many.
+async fn read(
+    mut parts: Parts,
+    heading: impl Fn(&v1::RunReportResponse) -> String,
+    most: usize,
+) -> Result<(ReportView, String), Failure> {
+    let head = parts.try_next().await?.unwrap_or_default();
+    let (mut view, mut next) = (ReportView::new(&head, heading(&head)), String::new());
+    while let Some(part) = parts.try_next().await? {
+        view.extend(&part.lines);
+        view.cells.drain(..view.cells.len().saturating_sub(most));
+        next = part.next_page_token;
+    }
+    Ok((view, next))
+}
+
+/// A report as a file, line by line: nothing of a large one is kept.
+fn as_csv(name: &str, parts: Parts) -> Response {
+    let lines = parts.map_ok(|part| part.csv).map_err(std::io::Error::other);
+    let name = format!("attachment; filename=\"{name}.csv\"");
+    let name = HeaderValue::from_str(&name).unwrap_or(HeaderValue::from_static("attachment"));
+    let kind = HeaderValue::from_static("text/csv; charset=utf-8");
+    ([(CONTENT_TYPE, kind), (CONTENT_DISPOSITION, name)], Body::from_stream(lines)).into_response()
+}
+
+impl Portal {
+    async fn report(
+        &self,
+        person: &Person,
+        request: v1::RunReportRequest,
+    ) -> Result<Parts, Failure> {
+        Ok(self.reports().run_report(person.ask(request)).await?.into_inner().boxed())
+    }
+
+    /// The one line of a summary, or the lines of all days.
+    async fn summary(
+        &self,
+        person: &Person,
+        report: &str,
+        silent_days: u32,
+    ) -> Result<ReportView, Failure> {
+        let report = report.to_owned();
+        let request = v1::RunReportRequest { report, silent_days, ..Default::default() };
+        let parts = self.report(person, request).await?;
+        Ok(read(parts, report_heading, usize::MAX).await?.0)
+    }
+}
+
+pub(super) async fn one(
+    State(portal): State<Arc<Portal>>,
+    person: Person,
+    Path(name): Path<String>,
+    Query(wanted): Query<Wanted>,
+) -> Answer {
+    let request = wanted.request(&name)?;
+    let own = || {
+        format!(
+            "/reports/{name}?{}",
+            Wanted { stale: "yes".into(), ..wanted.clone() }.query(false, &wanted.after)
+        )
+    };
+    let parts = portal.report(&person, request).await.map_err(|failure| failure.or_stale(own()))?;
+    if wanted.format == "csv" {
+        return Ok(as_csv(&name, parts));
+    }
+    let (report, next) = read(parts, report_heading, usize::MAX).await?;
+    let next = if next.is_empty() { next } else { wanted.query(false, &next) };
+    let csv = wanted.query(true, "");
+    let device = report.columns.iter().position(|column| column == DEVICE).unwrap_or(usize::MAX);
+    let frame = portal.frame(&person)?;
+    Ok(show(&person, &ReportPage { frame, name, report, wanted, next, csv, device }))
+}
+
+pub(super) async fn overview(State(portal): State<Arc<Portal>>, person: Person) -> Answer {
+    let [all, over_time] = SUMMARIES;
+    let summary = portal.summary(&person, all, 0).await;
+    let summary =
+        summary.map_err(|failure| failure.or_stale(format!("/reports/{all}?stale=yes")))?;
+    let days = portal.summary(&person, over_time, 0).await?;
+    let mut counts = Vec::new();
+    for silent in SILENT {
+        let found = portal.summary(&person, all, silent).await?;
+        let count = found.cells.first().and_then(|line| line.first().cloned());
+        counts.push(Count {
+            title: format!("silent for {silent} days"),
+            count: count.unwrap_or_default(),
+            link: format!("/reports/silent-devices?silent={silent}"),
+        });
+    }
+    let line = trend(&days);
+    Ok(show(&person, &OverviewPage { frame: portal.frame(&person)?, summary, days, line, counts }))
+}
+
+/// Points of the percentage of compliant devices, day by day.
+fn trend(days: &ReportView) -> String {
+    let at = days.columns.iter().position(|column| column == "% Compliant").unwrap_or_default();
+    let shares = days.cells.iter().filter_map(|line| line.get(at)?.parse::<f64>().ok());
+    let shares: Vec<_> = shares.collect();
+    let step = 600.0 / f64::from(u32::try_from(shares.len()).unwrap_or(u32::MAX).max(2) - 1);
+    let points = (0_u32..).zip(&shares);
+    let points =
+        points.map(|(day, share)| format!("{:.1},{:.1}", f64::from(day) * step, 100.0 - share));
+    points.collect::<Vec<_>>().join(" ")
+}
+
+/// Most requests for keys on a page; a spreadsheet has all.
+const REQUESTS: usize = 500;
+/// Without a filter, requests of this time are shown, in milliseconds.
+const LATELY_MS: u64 = 30 * 24 * 3600 * 1000;
+
+pub(super) async fn audit(
+    State(portal): State<Arc<Portal>>,
+    person: Person,
+    Query(mut wanted): Query<Requests>,
+) -> Answer {
+    if wanted.is_empty() {
+        let since = portal.context.now().as_millis().saturating_sub(LATELY_MS);
+        wanted.since = time(since).chars().take("2026-12-22".len()).collect();
+    }
+    let request = person.ask(wanted.request()?);
+    let parts = portal.reports().run_recovery_audit(request).await?.into_inner();
+    let parts = parts.map_ok(|answer| answer.part.unwrap_or_default()).boxed();
+    if wanted.format == "csv" {
+        return Ok(as_csv("recovery-audit", parts));
+    }
+    let (mut report, _) = read(parts, standing, REQUESTS + 1).await?;
+    report.cells.reverse();
+    let more = report.cells.len() > REQUESTS;
+    report.cells.truncate(REQUESTS);
+    let csv = format!("{}&format=csv", serde_urlencoded::to_string(&wanted).unwrap_or_default());
+    let (frame, device) = (portal.frame(&person)?, usize::MAX);
+    Ok(show(&person, &AuditPage { frame, report, more, wanted, csv, device }))
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn filters_stand_in_the_address_and_a_wrong_one_is_named() {
+        let wanted = Wanted {
+            status: "non-compliant".to_owned(),
+            silent: "30".to_owned(),
+            ..Wanted::default()
+        };
+        let request = wanted.request("silent-devices").unwrap();
+        assert_eq!(request.compliance_status(), v1::ComplianceStatus::NonCompliant);
+        assert_eq!((request.silent_days, request.page_size), (30, PAGE));
+        assert_eq!(wanted.query(true, "x"), "status=non-compliant&silent=30&after=x&format=csv");
+        let bad = Wanted { sort: "colour".to_owned(), ..Wanted::default() };
+        assert_eq!(bad.request("silent-devices").unwrap_err().field, "sort");
+        let bad = Requests { since: "yesterday".to_owned(), ..Requests::default() };
+        assert_eq!(bad.request().unwrap_err().field, "since");
+    }
+}

@@ -1,0 +1,94 @@
+//! The languages of the pages for users: one file each, and the browser chooses.
+
+use std::collections::BTreeMap;
+use std::sync::LazyLock;
+
+use http::HeaderMap;
+use http::header::ACCEPT_LANGUAGE;
+use serde::Deserialize;
+
+const FILES: [(&str, &str); 5] = [
+    ("en", include_str!("languages/en.toml")),
+    ("de", include_str!("languages/de.toml")),
+    ("fr", include_str!("languages/fr.toml")),
+    ("es", include_str!("languages/es.toml")),
+    ("ko", include_str!("languages/ko.toml")),
+];
+
+/// What the pages say.
+#[derive(Debug, Default, Deserialize)]
+#[serde(deny_unknown_fields)]
+pub(super) struct Words {
+    pub(super) title: String,
+    pub(super) log_out: String,
+    pub(super) choose: String,
+    pub(super) choose_newest: String,
+    pub(super) none: String,
+    pub(super) newest: String,
+    pub(super) reason: String,
+    pub(super) reason_choose: String,
+    pub(super) remarks: String,
+    pub(super) show: String,
+    pub(super) typing_bitlocker: String,
+    pub(super) typing_luks2: String,
+    pub(super) typing_snapd: String,
+    pub(super) group: String,
+    pub(super) ending: String,
+    pub(super) longer: String,
+    pub(super) gone: String,
+    pub(super) again: String,
+    pub(super) next: String,
+    pub(super) enough: String,
+    pub(super) later: String,
+    pub(super) unavailable: String,
+    pub(super) retrying: String,
+    pub(super) retry: String,
+    pub(super) help: String,
+    /// By their codes.
+    pub(super) reasons: BTreeMap<String, String>,
+}
+
+static LANGUAGES: LazyLock<Vec<(&str, Words)>> = LazyLock::new(|| {
+    let read = |(tag, text)| Some((tag, toml::from_str(text).ok()?));
+    FILES.into_iter().filter_map(read).collect()
+});
+static NONE: LazyLock<(&str, Words)> = LazyLock::new(Default::default);
+
+/// The first language of the browser's that there is, with its tag; else English. Browsers name the one that they want most first.
+pub(super) fn words(headers: &HeaderMap) -> &'static (&'static str, Words) {
+    let wanted = headers.get(ACCEPT_LANGUAGE).and_then(|wanted| wanted.to_str().ok());
+    let tags = wanted.unwrap_or_default().split(',');
+    let mut tags = tags.filter_map(|tag| tag.trim().split(['-', ';']).next());
+    let found =
+        tags.find_map(|tag| LANGUAGES.iter().find(|(own, _)| tag.eq_ignore_ascii_case(own)));
+    found.unwrap_or_else(english)
+}
+
+/// Returns the English texts, with their language tag.
+pub(super) fn english() -> &'static (&'static str, Words) {
+    LANGUAGES.first().unwrap_or(&NONE)
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+    use holdfast_core::domain::REASONS;
+
+    #[test]
+    fn each_language_says_everything_and_the_browser_chooses() {
+        assert_eq!(LANGUAGES.len(), FILES.len());
+        for (tag, words) in LANGUAGES.iter() {
+            let all = REASONS.iter().all(|reason| words.reasons.contains_key(reason.code));
+            assert!(all && words.reasons.len() == REASONS.len(), "{tag}");
+        }
+        let chosen = |wanted: &'static str| {
+            let header = (ACCEPT_LANGUAGE, http::HeaderValue::from_static(wanted));
+            words(&[header].into_iter().collect()).0
+        };
+        for (wanted, tag) in
+            [("ko-KR,ko;q=0.9,en;q=0.8", "ko"), ("pt, de;q=0.5", "de"), ("*", "en"), ("", "en")]
+        {
+            assert_eq!(chosen(wanted), tag, "{wanted}");
+        }
+    }
+}

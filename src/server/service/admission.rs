@@ -1,0 +1,36 @@
+//! The audit record that precedes the handover of the root key to a new server.
+
+use holdfast_auth::Permit;
+use holdfast_core::domain::{AuditAction, AuditOutcome, RequestId};
+use holdfast_state::{CommandBody, Position};
+
+use super::{Context, ServiceError};
+
+impl Context {
+    /// Commits a [`CommandBody::AdmitNode`], and returns its log position.
+    ///
+    /// The caller releases the root key after this call. So the conditions of a disclosure apply:
+    /// the record must be in this node's own audit chain, and that chain must match its checkpoints.
+    ///
+    /// # Errors
+    /// If the cluster is sealed, the node id was used, the audit chain is in conflict, or the
+    /// outcome is unknown.
+    pub async fn admit_node(
+        &self,
+        permit: &Permit,
+        request_id: RequestId,
+        command: CommandBody,
+    ) -> Result<Position, ServiceError> {
+        self.check_chain()?;
+        let before = self.heads()?.audit.sequence;
+        let answer = self.propose(permit, request_id, command).await?;
+        self.wait_applied(answer.position).await?;
+        self.check_recorded_since(before, |record| {
+            record.action == AuditAction::NodeAdmit
+                && matches!(record.outcome, AuditOutcome::Ok | AuditOutcome::Repeated)
+                && record.actor.as_ref() == Some(permit.actor())
+                && record.request_id == Some(request_id)
+        })?;
+        Ok(answer.position)
+    }
+}

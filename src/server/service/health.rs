@@ -1,0 +1,46 @@
+//! Checks whether this node could answer a disclosure now, without making one.
+
+use std::time::Duration;
+
+use holdfast_replication::raft::{RaftError, Refusal};
+
+use super::{Context, Sealing, ServiceError};
+
+/// How long a probe waits for the quorum and for the local apply. It outlasts a normal election.
+const PROBE_TIMEOUT: Duration = Duration::from_secs(1);
+
+impl Context {
+    /// Checks that a quorum answers and that this node has applied what the quorum has committed.
+    ///
+    /// A follower with a hung disk still receives heartbeats, so only a linearizable read shows
+    /// that it has stopped applying entries.
+    ///
+    /// # Errors
+    /// If the read fails or takes longer than one second.
+    pub async fn check_caught_up(&self) -> Result<(), ServiceError> {
+        self.check_fresh()?;
+        let read = tokio::time::timeout(PROBE_TIMEOUT, self.read(false)).await;
+        read.map_err(|_| RaftError::NoLeader)?.map(drop)
+    }
+
+    /// Checks that this node can commit the audit record of a disclosure and open the key.
+    ///
+    /// # Errors
+    /// The first condition that would make a disclosure at this node fail.
+    pub async fn check_can_disclose(&self, sealing: &Sealing) -> Result<(), ServiceError> {
+        self.consensus().check_running()?;
+        if let Some(why) = sealing.lacks_keys_because() {
+            return Err(ServiceError::Sealed(why));
+        }
+        self.check_chain()?;
+        let node = self.consensus().metrics();
+        if node.disk_low {
+            return Err(RaftError::Refused(Refusal::DiskLow).into());
+        }
+        if node.clock_ahead {
+            return Err(RaftError::Refused(Refusal::ClockAhead).into());
+        }
+        self.check_caught_up().await?;
+        self.refuse_sealed()
+    }
+}

@@ -1,0 +1,44 @@
+//! Converts the keyring between the replicated state and the crypto layer, which doesn't know the state.
+
+use holdfast_core::crypto::{AgentCaParts, EpochParts, KeyringParts, SignerParts};
+use holdfast_state::{EpochRecord, Keyring, Wrapped};
+
+/// The replicated keyring as the crypto layer takes it.
+pub(super) fn keyring_parts(keyring: &Keyring) -> KeyringParts {
+    KeyringParts {
+        root_check: keyring.root_check,
+        signer: SignerParts {
+            chain: keyring.signer.chain.clone(),
+            private_key: keyring.signer.private_key.0.clone(),
+        },
+        epochs: keyring
+            .epochs
+            .iter()
+            .map(|epoch| EpochParts {
+                epoch: epoch.epoch,
+                public_key: epoch.public_key,
+                private_key: epoch.private_key.0.clone(),
+                signature: epoch.signature.clone(),
+            })
+            .collect(),
+        agent_cas: keyring
+            .agent_cas
+            .iter()
+            .map(|ca| AgentCaParts {
+                number: ca.number,
+                certificate: ca.certificate.clone(),
+                private_key: ca.private_key.0.clone(),
+            })
+            .collect(),
+    }
+}
+
+/// A new epoch as it is stored.
+pub(super) fn epoch_record(made: EpochParts) -> EpochRecord {
+    EpochRecord {
+        epoch: made.epoch,
+        public_key: made.public_key,
+        private_key: Wrapped(made.private_key),
+        signature: made.signature,
+    }
+}

@@ -1,0 +1,243 @@
+//! Who may do what, and when nobody may.
+
+use std::time::Duration;
+
+use holdfast_auth::{Caller, Operation};
+use holdfast_core::crypto::testing::{DEVICE, days_from_now, operator};
+use holdfast_core::domain::{
+    Actor, DenialSubject, Fingerprint, GroupName, NodeId, Reach, Role, Text,
+};
+use holdfast_state::{Command, CommandBody, FindQuery, Rejection, Unseal, UnsealedBy, query};
+
+use super::harness::*;
+use crate::service::{FRESH_FOR, ServiceError};
+
+fn berlin() -> GroupName {
+    "berlin".parse().unwrap()
+}
+
+#[tokio::test]
+async fn each_role_may_do_its_part_and_no_more() {
+    use Role::{Administrator, AdvancedHelpDesk, Auditor, DataMigration, HelpDesk, ReportReader};
+    let bench = Bench::ready().await;
+    let actions = [
+        (Operation::DiscloseKey, [HelpDesk, AdvancedHelpDesk].as_slice()),
+        (Operation::FindKeys, &[HelpDesk, AdvancedHelpDesk]),
+        (Operation::GrantRole, &[Administrator]),
+        (Operation::RemoveNode, &[Administrator]),
+        (Operation::GetDevice, &[HelpDesk, AdvancedHelpDesk, ReportReader, Administrator]),
+        (Operation::EscrowRecoveryKey, &[DataMigration]),
+        (Operation::GetEscrowKey, &[DataMigration]),
+        (Operation::ReportCompliance, &[]),
+        (Operation::AddDeviceToGroup, &[Administrator]),
+        (Operation::GetStatus, &[HelpDesk, AdvancedHelpDesk, ReportReader, Auditor, Administrator]),
+    ];
+    for (n, role) in (50..).zip(Role::ALL) {
+        bench.grant(n, role.as_str(), role).await;
+        let caller = caller(operator(role.as_str()));
+        for (action, roles) in actions {
+            let may = bench.permit(&caller, action).is_ok();
+            assert_eq!(may, roles.contains(&role), "{role} {action:?}");
+        }
+    }
+    // The auditor reads the chain and no keys.
+    let auditor = caller(operator(Auditor.as_str()));
+    assert!(bench.permit(&auditor, Operation::ListRecords).is_ok());
+}
+
+#[tokio::test]
+async fn what_a_node_permits_is_what_the_state_machine_accepts() {
+    let bench = Bench::ready().await;
+    bench.escrow(luks2_key().as_bytes()).await;
+    let detail = || Text::free("detail", "x").unwrap();
+    let grant = |role| {
+        let reach = Reach::ALL;
+        CommandBody::Grant { operator: "zoe".parse().unwrap(), role, reach }
+    };
+    let revoke = |role| CommandBody::Revoke { operator: "zoe".parse().unwrap(), role };
+    let unseal = |by| CommandBody::Unseal(Unseal { seals: 0, by });
+    let bodies = [
+        (Operation::FindKeys, CommandBody::FindKeys(FindQuery::Protector(PROTECTOR))),
+        (Operation::DiscloseKey, CommandBody::Disclose(disclosure())),
+        (Operation::GrantRole, grant(Role::HelpDesk)),
+        (Operation::RevokeRole, revoke(Role::HelpDesk)),
+        (Operation::ListRecords, CommandBody::AuditRead { detail: detail() }),
+        (Operation::AddLearner, CommandBody::ClusterChange { detail: detail() }),
+        (Operation::PromoteNode, CommandBody::ClusterChange { detail: detail() }),
+        (Operation::RemoveNode, CommandBody::ClusterChange { detail: detail() }),
+        (Operation::TransferLeadership, CommandBody::ClusterChange { detail: detail() }),
+        (Operation::EscrowRecoveryKey, CommandBody::Escrow(bench.sealed(b"other"))),
+        (
+            Operation::GiveShare,
+            unseal(UnsealedBy::Shares { node: NodeId::new(1), numbers: vec![1] }),
+        ),
+        (Operation::UnsealCluster, unseal(UnsealedBy::Order)),
+        (Operation::SealCluster, CommandBody::Seal { reason: detail() }),
+        (Operation::AddDeviceToGroup, CommandBody::AddToGroup { device: DEVICE, group: berlin() }),
+        (Operation::OrderRotation, CommandBody::OrderRotation { device: DEVICE, volume: None }),
+        (
+            Operation::RemoveDeviceFromGroup,
+            CommandBody::RemoveFromGroup { device: DEVICE, group: berlin() },
+        ),
+    ];
+    let mut callers =
+        vec![caller(operator("nobody")), agent(), caller(Actor::Node(NodeId::new(2)))];
+    for (n, role) in (50..).zip(Role::ALL) {
+        bench.grant(n, role.as_str(), role).await;
+        callers.push(caller(operator(role.as_str())));
+    }
+    let limited = Reach::of(["munich".parse().unwrap()]).unwrap();
+    bench.grant_for(70, "mona", Role::DataMigration, limited).await;
+    callers.push(caller(operator("mona")));
+    for caller in &callers {
+        for (n, (action, body)) in (150..).zip(&bodies) {
+            let permitted = bench.permit(caller, *action).is_ok();
+            let (actor, body) = (caller.actor().clone(), body.clone());
+            let command = Command {
+                address: None,
+                actor,
+                certificate: None,
+                roles: Default::default(),
+                request_id: request(n),
+                time: bench.context.now(),
+                body,
+            };
+            let outcome = bench.node.propose(command).await.unwrap().outcome;
+            let refused = matches!(
+                outcome,
+                Err(Rejection::NotGranted { .. }
+                    | Rejection::ForeignDevice
+                    | Rejection::OutsideGroups)
+            );
+            let accepted = !refused;
+            assert_eq!(permitted, accepted, "{} {action:?}: {outcome:?}", caller.actor());
+        }
+    }
+}
+
+#[tokio::test]
+async fn a_role_that_is_taken_away_counts_no_more() {
+    let bench = Bench::ready().await;
+    bench.grant(50, "bob", Role::HelpDesk).await;
+    let bob = caller(operator("bob"));
+    assert!(bench.permit(&bob, Operation::FindKeys).is_ok());
+    let permit = bench.permit(&alice(), Operation::RevokeRole).unwrap();
+    let revoke = CommandBody::Revoke { operator: "bob".parse().unwrap(), role: Role::HelpDesk };
+    bench.context.change(&permit, request(51), revoke).await.unwrap();
+    assert!(matches!(bench.permit(&bob, Operation::FindKeys), Err(ServiceError::Denied(_))));
+}
+
+#[tokio::test]
+async fn a_stale_permit_is_no_permit() {
+    let bench = Bench::ready().await;
+    *bench.staged().age.lock() = Some(FRESH_FOR);
+    assert!(bench.permit(&alice(), Operation::DiscloseKey).is_ok());
+    *bench.staged().age.lock() = Some(FRESH_FOR + Duration::from_millis(1));
+    for (caller, action) in [
+        (alice(), Operation::DiscloseKey),
+        (alice(), Operation::FindKeys),
+        (alice(), Operation::GrantRole),
+        (agent(), Operation::EscrowRecoveryKey),
+    ] {
+        let refused = bench.permit(&caller, action);
+        assert!(matches!(refused, Err(ServiceError::NoQuorumContact { .. })), "{action:?}");
+    }
+    // A read that is marked as stale itself is served.
+    assert!(bench.permit_stale(&alice(), Operation::GetDevice).is_ok());
+}
+
+#[tokio::test]
+async fn a_node_that_catches_up_shows_nothing_to_whom_the_others_have_shut_out_meanwhile() {
+    let Ok(Actor::Oidc(zoe)) = "oidc/https://idp.example#zoe".parse() else { panic!() };
+    let (shown, roles) = (Fingerprint::from_bytes([7; 32]), [Role::Administrator].into());
+    let by_token = Caller::by_token(zoe, days_from_now(1), roles, Some(shown));
+    let deny = CommandBody::Deny {
+        subject: DenialSubject::Certificate(shown),
+        reason: Text::name("reason", "stolen").unwrap(),
+    };
+    let revoke =
+        CommandBody::Revoke { operator: "zoe".parse().unwrap(), role: Role::Administrator };
+    for (zoe, missed, reason) in
+        [(caller(operator("zoe")), revoke, "ROLE_MISSING"), (by_token, deny, "CERTIFICATE_DENIED")]
+    {
+        let bench = Bench::ready().await;
+        bench.grant(50, "zoe", Role::Administrator).await;
+        let permit = |action| bench.permit(&zoe, action).unwrap();
+        let (grants, denials) = (permit(Operation::ListGrants), permit(Operation::ListDenials));
+        let devices = permit(Operation::ListDevices);
+        bench.staged().missed.lock().push(Command {
+            address: None,
+            actor: alice().actor().clone(),
+            certificate: None,
+            roles: Default::default(),
+            request_id: request(51),
+            time: bench.context.now(),
+            body: missed,
+        });
+        // What is marked as old itself is served by what this node knows.
+        bench.context.devices(&devices, (None, 9), (None, None), true).await.unwrap();
+        for refused in [
+            bench.context.see(&grants, |view| query::grants(view, None, 9)).await.map(drop),
+            bench.context.see(&denials, |view| query::denials(view, None, 9)).await.map(drop),
+            bench.context.devices(&devices, (None, 9), (None, None), false).await.map(drop),
+        ] {
+            let Err(ServiceError::Denied(denied)) = refused else { panic!("{refused:?}") };
+            assert_eq!(denied.reason, reason);
+        }
+        assert_eq!(bench.context.counters().refusals(), 3);
+    }
+}
+
+#[tokio::test]
+async fn before_there_is_a_cluster_only_its_making_is_permitted() {
+    let bench = Bench::empty(true).await;
+    for action in [Operation::GetStatus, Operation::FindKeys, Operation::GrantRole] {
+        let refused = bench.permit_stale(&alice(), action);
+        assert!(matches!(refused, Err(ServiceError::NotInitialised)), "{action:?}");
+    }
+    assert!(bench.permit_stale(&alice(), Operation::InitCluster).is_ok());
+    assert!(bench.permit_stale(&agent(), Operation::InitCluster).is_err());
+}
+
+#[tokio::test]
+async fn who_may_disclose_nothing_is_on_record_with_the_device_of_the_key() {
+    let bench = Bench::ready().await;
+    bench.escrow(luks2_key().as_bytes()).await;
+    let mallory = caller(operator("mallory"));
+    let disclose = |key| {
+        let permit =
+            bench.context.permit(&mallory, Operation::DiscloseKey, (None, Some(key)), false);
+        assert!(matches!(permit, Err(ServiceError::Denied(_))));
+    };
+    disclose(PROTECTOR);
+    disclose(holdfast_core::domain::ProtectorId::from_bytes([9; 16]));
+    bench.context.flush_refusals().await.unwrap();
+    let CommandBody::Refusals(counts) = bench.last_proposal() else { panic!() };
+    let devices: Vec<_> = counts.iter().map(|refusal| refusal.device).collect();
+    assert_eq!(devices, [None, Some(DEVICE)]);
+}
+
+#[tokio::test]
+async fn refusals_become_one_record_with_counts() {
+    let bench = Bench::ready().await;
+    let mallory = caller(operator("mallory"));
+    for _ in 0..7 {
+        assert!(bench.permit(&mallory, Operation::DiscloseKey).is_err());
+    }
+    assert_eq!(bench.context.counters().refusals(), 7);
+    *bench.staged().log.lock() = Log::NoLeader;
+    assert!(bench.context.flush_refusals().await.is_err());
+    let failed = bench.staged().proposed.lock().pop().unwrap();
+    *bench.staged().log.lock() = Log::Commits;
+    bench.context.flush_refusals().await.unwrap();
+    let command = bench.staged().proposed.lock().last().unwrap().clone();
+    assert_eq!(command.request_id, failed.request_id, "the same request is made again");
+    assert_eq!(command.actor, Actor::Node(NodeId::new(1)));
+    let CommandBody::Refusals(counts) = command.body else { panic!("no refusals") };
+    assert_eq!(counts.len(), 1);
+    assert_eq!((counts[0].count, &counts[0].actor), (7, mallory.actor()));
+    assert_eq!(counts[0].reason.as_str(), "ROLE_MISSING");
+    let proposals = bench.staged().proposed.lock().len();
+    bench.context.flush_refusals().await.unwrap();
+    assert_eq!(bench.staged().proposed.lock().len(), proposals, "nothing is recorded twice");
+}

@@ -1,0 +1,248 @@
+//! A key is opened only after its disclosure is committed, and applied here.
+
+use std::sync::Arc;
+use std::sync::atomic::Ordering;
+
+use futures::FutureExt as _;
+use holdfast_auth::Operation;
+use holdfast_core::crypto::testing::{CLUSTER, DEVICE, operator, rng};
+use holdfast_core::crypto::{RootKey, UnlockedKeyring};
+use holdfast_core::domain::{AuditAction, DisclosurePolicy, ProtectorId, Role, VolumeId};
+use holdfast_replication::raft::RaftError;
+use holdfast_state::{
+    Accepted, Applied, Command, CommandBody, DecideApproval, Disclose, Escrow, Rejection,
+    RequestApproval, SetDisclosurePolicy, query,
+};
+
+use super::harness::*;
+use crate::service::{Change, Disclosure, RecoveryService, Sealing, ServiceError, refresh_sealing};
+
+fn text(disclosure: &Disclosure) -> &str {
+    std::str::from_utf8(disclosure.recovery_key.expose_secret()).unwrap()
+}
+
+fn why<T>(result: Result<T, ServiceError>) -> ServiceError {
+    result.map(drop).unwrap_err()
+}
+
+#[tokio::test]
+async fn a_disclosed_key_is_the_one_that_was_sealed() {
+    let bench = Bench::ready().await;
+    let key = luks2_key();
+    bench.escrow(key.as_bytes()).await;
+    let (recovery, spy) = bench.recovery();
+    let permit = bench.permit(&alice(), Operation::DiscloseKey).unwrap();
+    let disclosed = recovery.disclose(&permit, request(20), with_package()).await.unwrap();
+    assert_eq!(text(&disclosed), key);
+    assert_eq!(disclosed.package.as_ref().unwrap().expose_secret(), b"package");
+    assert!(!disclosed.malformed && !disclosed.repeated);
+    assert_eq!(spy.opened.load(Ordering::SeqCst), 2);
+    assert_eq!(bench.context.counters().disclosures(), 1);
+    let again = recovery.disclose(&permit, request(20), disclosure()).await.unwrap();
+    assert!(again.repeated && again.package.is_none());
+    assert_eq!(text(&again), key);
+}
+
+#[tokio::test]
+async fn what_is_above_a_quota_or_not_approved_is_not_opened_and_counted_by_why() {
+    let bench = Bench::ready().await;
+    bench.escrow(luks2_key().as_bytes()).await;
+    bench.grant(120, "bob", Role::AdvancedHelpDesk).await;
+    let mut parts = DisclosurePolicy::default().parts();
+    parts.requester_hour = 1;
+    let policy = DisclosurePolicy::new(parts).unwrap();
+    let permit = bench.permit(&alice(), Operation::SetDisclosurePolicy).unwrap();
+    let set = CommandBody::SetDisclosurePolicy(SetDisclosurePolicy { revision: 0, policy });
+    assert!(bench.context.change(&permit, request(30), set).await.unwrap().changed);
+
+    let (recovery, spy) = bench.recovery();
+    let permit = bench.permit(&alice(), Operation::DiscloseKey).unwrap();
+    recovery.disclose(&permit, request(31), disclosure()).await.unwrap();
+    let over = why(recovery.disclose(&permit, request(32), disclosure()).await);
+    assert!(matches!(over, ServiceError::Rejected(Rejection::QuotaExceeded { .. })), "{over}");
+
+    let Disclose { protector, version, reason, user, ticket, .. } = disclosure();
+    let wanted = RequestApproval { protector, version, reason, user, ticket };
+    let asking = bench.permit(&alice(), Operation::RequestApproval).unwrap();
+    let wanted = CommandBody::RequestApproval(wanted);
+    let asked = bench.context.propose(&asking, request(33), wanted).await.unwrap().accepted;
+    let Accepted::ApprovalRequested { id, .. } = asked else { panic!("{asked:?}") };
+    let by_it = Disclose { approval: Some(id), ..disclosure() };
+    let pending = why(recovery.disclose(&permit, request(34), by_it.clone()).await);
+    assert!(matches!(pending, ServiceError::Rejected(Rejection::ApprovalUnusable(_))), "{pending}");
+    assert_eq!(spy.opened.load(Ordering::SeqCst), 1);
+
+    let bob = bench.permit(&caller(operator("bob")), Operation::DecideApproval).unwrap();
+    let reason = holdfast_core::domain::Text::default();
+    let decide = DecideApproval { approval: id, approve: true, reason };
+    assert!(bench.context.decide_approval(&bob, request(35), decide).await.unwrap().0.is_some());
+    recovery.disclose(&permit, request(36), by_it).await.unwrap();
+    let counters = bench.context.counters();
+    let counted = (counters.over_quota(), counters.unapproved(), counters.by_approval());
+    assert_eq!((counted, counters.disclosures()), ((1, 1, 1), 2));
+    assert_eq!(spy.opened.load(Ordering::SeqCst), 2);
+}
+
+#[tokio::test]
+async fn what_does_not_commit_is_never_opened() {
+    let bench = Bench::ready().await;
+    bench.escrow(luks2_key().as_bytes()).await;
+    let (recovery, spy) = bench.recovery();
+    let permit = bench.permit(&alice(), Operation::DiscloseKey).unwrap();
+    for log in [Log::NoLeader, Log::Stalls, Log::CommitsElsewhere] {
+        *bench.staged().log.lock() = log;
+        let error = why(recovery.disclose(&permit, request(20), with_package()).await);
+        let expected = match log {
+            Log::NoLeader => RaftError::NoLeader,
+            _ => RaftError::OutcomeUnknown,
+        };
+        assert!(matches!(&error, ServiceError::Raft(found) if *found == expected), "{log:?}");
+    }
+    assert_eq!(spy.opened.load(Ordering::SeqCst), 0);
+    assert_eq!(bench.context.counters().disclosures(), 0);
+}
+
+/// Whoever has the key of a node and leads may answer what they like; what they can't do is to write into this node's chain.
+#[tokio::test]
+async fn the_word_of_the_leader_that_a_disclosure_is_recorded_opens_nothing() {
+    let bench = Bench::ready().await;
+    bench.escrow(luks2_key().as_bytes()).await;
+    let (other, volume) = (ProtectorId::from_bytes([4; 16]), VolumeId::from_bytes([5; 16]));
+    let escrow = Escrow { protector: other, volume, ..bench.sealed(b"other") };
+    let permit = bench.permit(&agent(), Operation::EscrowRecoveryKey).unwrap();
+    bench.escrow.escrow(&permit, request(11), escrow).await.unwrap();
+    let (recovery, spy) = bench.recovery();
+    let permit = bench.permit(&alice(), Operation::DiscloseKey).unwrap();
+    let earlier = recovery.disclose(&permit, request(20), disclosure()).await.unwrap();
+    assert_eq!(spy.opened.load(Ordering::SeqCst), 1);
+
+    let (position, audit) = (earlier.position, earlier.audit);
+    let old_record = move |applied: Applied| Applied { position, audit, ..applied };
+    let first_time = move |applied| {
+        let mut applied = old_record(applied);
+        let Ok(Accepted::Disclosed { repeated, .. }) = &mut applied.outcome else { panic!() };
+        *repeated = false;
+        applied
+    };
+    let another_key = move |mut applied: Applied| {
+        let Ok(Accepted::Disclosed { key, .. }) = &mut applied.outcome else { panic!() };
+        (key.protector, key.volume) = (other, volume);
+        applied
+    };
+    let another_hash = |mut applied: Applied| {
+        applied.audit.hash = [0; 32];
+        applied
+    };
+    let (node, now) = (bench.node.clone(), bench.context.now());
+    let another_request = move |_: Applied| {
+        let body = CommandBody::Disclose(disclosure());
+        let (actor, certificate, roles) = (operator("alice"), None, Default::default());
+        let request_id = request(30);
+        let other =
+            Command { address: None, actor, certificate, roles, request_id, time: now, body };
+        let node = node.clone();
+        async move { node.commit_directly(&other).await }.boxed()
+    };
+    fn says(lie: impl Fn(Applied) -> Applied + Send + Sync + 'static) -> Lie {
+        Arc::new(move |applied| std::future::ready(lie(applied)).boxed())
+    }
+    let lies: [(Log, u8, Lie); 5] = [
+        (Log::CommitsElsewhere, 21, says(old_record)),
+        (Log::CommitsElsewhere, 20, says(first_time)),
+        (Log::CommitsElsewhere, 22, Arc::new(another_request)),
+        (Log::Commits, 23, says(another_key)),
+        (Log::Commits, 24, says(another_hash)),
+    ];
+    for (log, n, lie) in lies {
+        *bench.staged().log.lock() = log;
+        *bench.staged().lie.lock() = Some(lie);
+        let error = why(recovery.disclose(&permit, request(n), with_package()).await);
+        assert!(matches!(error, ServiceError::Integrity(_)), "{n}: {error}");
+        assert_eq!(spy.opened.load(Ordering::SeqCst), 1, "{n}");
+    }
+    assert_eq!(bench.context.counters().disclosures(), 1);
+}
+
+#[tokio::test]
+async fn a_sealed_node_refuses_before_it_proposes_anything() {
+    let bench = Bench::ready().await;
+    bench.escrow(luks2_key().as_bytes()).await;
+    let sealing = Arc::new(Sealing::new(CLUSTER, None, "/data".into()));
+    let recovery = RecoveryService::new(Arc::clone(&bench.context), sealing);
+    let permit = bench.permit(&alice(), Operation::DiscloseKey).unwrap();
+    let before = bench.staged().proposed.lock().len();
+    let error = why(recovery.disclose(&permit, request(20), disclosure()).await);
+    assert!(matches!(error, ServiceError::Sealed(_)));
+    assert_eq!(bench.staged().proposed.lock().len(), before);
+}
+
+#[tokio::test]
+async fn a_text_that_is_no_key_of_its_kind_is_given_out_with_a_flag() {
+    for (sealed, shown) in
+        [(b"123-not-a-key".as_slice(), "123-not-a-key"), (&[0xff, 0xfe, 0x01], "hex:fffe01")]
+    {
+        let bench = Bench::ready().await;
+        bench.escrow(sealed).await;
+        let (recovery, _) = bench.recovery();
+        let permit = bench.permit(&alice(), Operation::DiscloseKey).unwrap();
+        let disclosed = recovery.disclose(&permit, request(20), disclosure()).await.unwrap();
+        assert!(disclosed.malformed);
+        assert_eq!(text(&disclosed), shown);
+    }
+}
+
+#[tokio::test]
+async fn a_key_that_was_sealed_to_another_cluster_is_an_integrity_failure() {
+    let bench = Bench::ready().await;
+    bench.escrow(b"x").await;
+    // Another keyring, with an epoch of the same number.
+    let other = Bench::ready().await;
+    let keyring = query::keyring(other.node.view()).unwrap();
+    let parts = crate::service::keyring_parts::keyring_parts(&keyring.unwrap());
+    let root = RootKey::generate(&mut rng());
+    let opener = UnlockedKeyring::unlock(&root, CLUSTER, &parts, &mut rng()).unwrap();
+    let sealing = Sealing::with_opener(CLUSTER, Arc::new(opener));
+    let context = Arc::clone(&bench.context);
+    let recovery = RecoveryService::new(context, Arc::new(sealing));
+    let permit = bench.permit(&alice(), Operation::DiscloseKey).unwrap();
+    let error = why(recovery.disclose(&permit, request(20), disclosure()).await);
+    assert!(matches!(error, ServiceError::Integrity(_)), "{error}");
+    // The record of the disclosure was there first. Another one says that it came to nothing.
+    let head = bench.context.heads().unwrap().audit.sequence;
+    let records = query::audit_records(bench.node.view(), head - 1, head, 2).unwrap();
+    let outcomes: Vec<_> = records.iter().map(|record| record.outcome.as_str()).collect();
+    assert_eq!(outcomes, ["ok", "INTEGRITY_CHECK_FAILED"]);
+    for record in &records {
+        assert_eq!((record.action, record.device), (AuditAction::Disclose, Some(DEVICE)));
+        assert_eq!(record.actor, Some(operator("alice")));
+        assert_eq!(record.request_id, Some(request(20)));
+        assert_eq!(record.protector, Some(PROTECTOR));
+    }
+    let said = format!("the key of record {} did not open: nobody got it", head - 1);
+    assert_eq!(records[1].detail.as_str(), said);
+}
+
+#[tokio::test]
+async fn a_node_unseals_when_the_keyring_appears_and_says_why_if_it_can_not() {
+    let bench = Bench::ready().await;
+    assert_eq!(bench.sealing.sealed_because(), None);
+    let wrong = bench.dir.path().join("wrong.key");
+    {
+        use std::io::Write as _;
+        use std::os::unix::fs::PermissionsExt as _;
+        let mut file = std::fs::File::create(&wrong).unwrap();
+        let text = RootKey::from_bytes([1; 32]).expose_file_text();
+        file.write_all(text.as_bytes()).unwrap();
+        std::fs::set_permissions(&wrong, std::fs::Permissions::from_mode(0o400)).unwrap();
+    }
+    let sealing = Sealing::new(CLUSTER, Some(wrong), bench.dir.path().join("data"));
+    let Change::Sealed(why) = refresh_sealing(&bench.context, &sealing).await.unwrap() else {
+        panic!("a wrong root key unseals nothing");
+    };
+    assert!(
+        why.contains("wrong.key") && why.contains("not this cluster's current root key"),
+        "{why}"
+    );
+    assert_eq!(refresh_sealing(&bench.context, &sealing).await.unwrap(), Change::None);
+    assert_eq!(sealing.sealed_because(), Some(why));
+}

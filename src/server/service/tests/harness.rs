@@ -1,0 +1,459 @@
+//! One node of a cluster, on a disk in memory. What becomes of its log is for a test to say ([`Staged`]).
+
+use std::os::unix::fs::PermissionsExt as _;
+use std::path::{Path, PathBuf};
+use std::sync::Arc;
+use std::sync::atomic::{AtomicU64, AtomicUsize, Ordering};
+use std::time::Duration;
+
+use futures::FutureExt as _;
+use futures::future::BoxFuture;
+use holdfast_auth::{Authorities, Caller, Operation, Permit};
+use holdfast_core::clock::{Clock, SystemClock};
+use holdfast_core::crypto::testing::{
+    CLUSTER, DEVICE, Order, TestCa, days_from_now, operator, rng,
+};
+use holdfast_core::crypto::{
+    AgentCaSigner, Authority, Binding, CryptoError, EscrowPublicKey, NodeSigner, Part, RootKey,
+    Secret, seal,
+};
+use holdfast_core::domain::{
+    Actor, DeviceId, Epoch, Incarnation, KeyVersion, NodeId, ProtectorId, ProtectorKind, Reach,
+    Reason, RecoveryKey, RequestId, Role, Sealed, Text, Timestamp, User, VolumeId, VolumeKind,
+};
+use holdfast_core::fs::sim::SimFs;
+use holdfast_replication::raft::staged::Staged;
+pub(crate) use holdfast_replication::raft::staged::{Lie, Log};
+use holdfast_replication::raft::{
+    Dial, Member, Node, NodeOptions, PeerTls, RaftError, RaftTimes, StorageSizes,
+};
+use holdfast_state::{
+    CommandBody, Disclose, Escrow, Record, ReportCompliance, StateVersion, Store, Table,
+};
+use tokio::sync::watch;
+use tonic::transport::{Channel, Endpoint};
+
+use crate::service::*;
+
+/// Counts what is opened on its way to the real keyring.
+pub(crate) struct Spy {
+    inner: Arc<dyn Opener>,
+    pub(crate) opened: AtomicUsize,
+}
+
+impl Opener for Spy {
+    fn open(&self, binding: &Binding, part: Part, sealed: &Sealed) -> Result<Secret, CryptoError> {
+        self.opened.fetch_add(1, Ordering::SeqCst);
+        self.inner.open(binding, part, sealed)
+    }
+
+    fn has_epoch(&self, epoch: Epoch) -> bool {
+        self.inner.has_epoch(epoch)
+    }
+
+    fn opens_to(&self, key: &EscrowPublicKey) -> bool {
+        self.inner.opens_to(key)
+    }
+
+    fn reseal(
+        &self,
+        to: &EscrowPublicKey,
+        binding: &Binding,
+        part: Part,
+        sealed: &Sealed,
+    ) -> Result<Sealed, CryptoError> {
+        self.inner.reseal(to, binding, part, sealed)
+    }
+
+    fn agent_ca(&self) -> Result<Option<&AgentCaSigner>, &CryptoError> {
+        self.inner.agent_ca()
+    }
+}
+
+/// The machine's clock, which a test may put forward.
+#[derive(Default)]
+pub(crate) struct TestClock(AtomicU64);
+
+impl TestClock {
+    pub(crate) fn forward(&self, time: Duration) {
+        self.0.fetch_add(time.as_millis().try_into().unwrap(), Ordering::Relaxed);
+    }
+}
+
+impl Clock for TestClock {
+    fn now(&self) -> Timestamp {
+        let forward = self.0.load(Ordering::Relaxed);
+        Timestamp::from_millis(SystemClock.now().as_millis() + forward)
+    }
+}
+
+/// A node with all its services.
+pub(crate) struct Bench {
+    pub(crate) clock: Arc<TestClock>,
+    pub(crate) ca: TestCa,
+    disk: SimFs,
+    pub(crate) node: Node,
+    pub(crate) context: Arc<Context>,
+    pub(crate) sealing: Arc<Sealing>,
+    pub(crate) escrow: EscrowService,
+    pub(crate) audit: AuditService,
+    pub(crate) backup: BackupService,
+    pub(crate) cluster: ClusterService,
+    pub(crate) operator: OperatorService,
+    /// The CAs that the node trusts.
+    pub(crate) authorities: Authorities,
+    pub(crate) dir: tempfile::TempDir,
+}
+
+/// The other nodes: there are none.
+struct Nobody;
+
+impl Dial for Nobody {
+    fn channel(&self, _: &Endpoint, to: NodeId, _: Duration) -> Result<Channel, RaftError> {
+        Err(RaftError::Membership(format!("node {to} is not there")))
+    }
+
+    fn knock<'a>(&'a self, _: &'a str) -> BoxFuture<'a, std::io::Result<()>> {
+        std::future::ready(Err(std::io::ErrorKind::ConnectionRefused.into())).boxed()
+    }
+}
+
+fn options(knows: StateVersion) -> NodeOptions {
+    let NodeSpec { id, peer_address, client_address } = node(1);
+    NodeOptions {
+        cluster: CLUSTER,
+        id,
+        knows,
+        data_dir: "/data".into(),
+        peer_address,
+        client_address,
+        tls: PeerTls { node_ca: PathBuf::new(), cert: PathBuf::new(), key: PathBuf::new() },
+        times: RaftTimes {
+            heartbeat: Duration::from_millis(50),
+            election_min: Duration::from_millis(200),
+            election_max: Duration::from_millis(350),
+            snapshot_chunk: Duration::from_secs(10),
+        },
+        sizes: StorageSizes {
+            wal_segment_bytes: 1 << 20,
+            wal_keep_entries: 16,
+            wal_cache_bytes: 1 << 20,
+            overlay_bytes: 1 << 20,
+            overlay_age: Duration::from_secs(1),
+            view_cache_bytes: 1 << 20,
+            snapshot_floor_bytes: 1 << 30,
+        },
+    }
+}
+
+/// The life of the data directory of each other member.
+pub(crate) const INCARNATION: Incarnation = Incarnation::from_bytes([9; 16]);
+pub(crate) const VOLUME: VolumeId = VolumeId::from_bytes([2; 16]);
+pub(crate) const PROTECTOR: ProtectorId = ProtectorId::from_bytes([3; 16]);
+
+pub(crate) fn request(n: u8) -> RequestId {
+    RequestId::from_bytes([n; 16])
+}
+
+pub(crate) fn caller(actor: Actor) -> Caller {
+    Caller::proven(actor, days_from_now(1), "01")
+}
+
+pub(crate) fn alice() -> Caller {
+    caller(operator("alice"))
+}
+
+pub(crate) fn agent() -> Caller {
+    caller(Actor::Agent(DEVICE))
+}
+
+impl Bench {
+    /// A node that is in no cluster; with the root key in a file if `unsealable`.
+    pub(crate) async fn empty(unsealable: bool) -> Self {
+        let dir = tempfile::tempdir().unwrap();
+        if unsealable {
+            write_root_key(&dir.path().join("root.key"));
+        }
+        let ca = TestCa::new("node");
+        let authorities = trusting(ca.authority());
+        Self::start(SimFs::new(), ca, authorities, dir, StateVersion::NEWEST).await
+    }
+
+    /// The same of an older program, which knows no newer version of the state than this.
+    pub(crate) async fn older(self, knows: StateVersion) -> Self {
+        let Self { ca, authorities, dir, .. } = self;
+        Self::start(SimFs::new(), ca, authorities, dir, knows).await
+    }
+
+    /// The node as a new process, on the same disk.
+    pub(crate) async fn started_again(self) -> Self {
+        let Self { disk, ca, authorities, dir, .. } = self;
+        let bench = Self::start(disk.restart(), ca, authorities, dir, StateVersion::NEWEST).await;
+        refresh_sealing(&bench.context, &bench.sealing).await.unwrap();
+        bench
+    }
+
+    async fn start(
+        disk: SimFs,
+        ca: TestCa,
+        authorities: Authorities,
+        dir: tempfile::TempDir,
+        knows: StateVersion,
+    ) -> Self {
+        let key_file = dir.path().join("root.key");
+        let key_file = key_file.exists().then_some(key_file);
+        let clock = Arc::new(TestClock::default());
+        let started =
+            Node::start_simulated(disk.clone(), options(knows), clock.clone(), Arc::new(Nobody));
+        let node = started.await.unwrap();
+        node.staged();
+        let soon = Duration::from_millis(200);
+        let deadlines = Deadlines { propose: soon, apply: soon, ..Deadlines::default() };
+        let context = Context::new(node.clone(), clock.clone(), CLUSTER, NodeId::new(1), deadlines);
+        let context = Arc::new(context);
+        let sealing = Arc::new(Sealing::new(CLUSTER, key_file, dir.path().join("data")));
+        let made = ca.make(&Order::node(1));
+        let signer = NodeSigner::new(CLUSTER, NodeId::new(1), made.chain(), &made.private_key);
+        let signers = watch::Sender::new(Arc::new(signer.unwrap()));
+        let shared = || Arc::clone(&context);
+        Self {
+            clock,
+            escrow: EscrowService::new(shared(), Arc::clone(&sealing), signers.subscribe()),
+            audit: AuditService::new(shared(), signers.subscribe()),
+            backup: BackupService::new(shared(), signers.subscribe()),
+            cluster: ClusterService::new(shared(), Arc::clone(&sealing), ca.authority()),
+            operator: OperatorService::new(shared(), Arc::clone(&sealing), authorities.clone()),
+            authorities,
+            ca,
+            disk,
+            node,
+            context,
+            sealing,
+            dir,
+        }
+    }
+
+    /// A cluster whose administrator is alice, who has every other role too.
+    pub(crate) async fn ready() -> Self {
+        let bench = Self::empty(true).await;
+        bench.init().await.unwrap();
+        for (n, role) in (100..).zip(Role::ALL) {
+            bench.grant(n, "alice", role).await;
+        }
+        bench
+    }
+
+    pub(crate) async fn init(&self) -> Result<holdfast_core::domain::Epoch, ServiceError> {
+        let permit = self.permit_stale(&alice(), Operation::InitCluster).unwrap();
+        self.cluster.init(&permit, request(1), self.init_request(1)).await
+    }
+
+    pub(crate) fn init_request(&self, nodes: u64) -> InitCluster {
+        InitCluster {
+            nodes: (1..=nodes).map(node).collect(),
+            administrator: "alice".parse().unwrap(),
+            signer: self.ca.make(&Order::escrow_signer()).material(),
+            split: None,
+        }
+    }
+
+    /// The root key in the node's file.
+    pub(crate) fn root_key(&self) -> RootKey {
+        let dir = self.dir.path();
+        RootKey::load(&dir.join("root.key"), &dir.join("data")).unwrap()
+    }
+
+    /// The node after a restart: what it had in memory is gone.
+    pub(crate) async fn restart(&mut self) {
+        let path = self.dir.path().join("root.key");
+        let key_file = path.exists().then_some(path);
+        self.sealing = Arc::new(Sealing::new(CLUSTER, key_file, self.dir.path().join("data")));
+        let shared = || (Arc::clone(&self.context), Arc::clone(&self.sealing));
+        let (context, sealing) = shared();
+        self.operator = OperatorService::new(context, sealing, self.authorities.clone());
+        let (context, sealing) = shared();
+        self.cluster = ClusterService::new(context, sealing, self.ca.authority());
+        refresh_sealing(&self.context, &self.sealing).await.unwrap();
+    }
+
+    pub(crate) async fn grant(&self, n: u8, operator: &str, role: Role) {
+        self.grant_for(n, operator, role, Reach::ALL).await;
+    }
+
+    pub(crate) async fn grant_for(&self, n: u8, operator: &str, role: Role, reach: Reach) {
+        let permit = self.permit(&alice(), Operation::GrantRole).unwrap();
+        let grant = CommandBody::Grant { operator: operator.parse().unwrap(), role, reach };
+        self.context.change(&permit, request(n), grant).await.unwrap();
+    }
+
+    pub(crate) fn permit(
+        &self,
+        caller: &Caller,
+        operation: Operation,
+    ) -> Result<Permit, ServiceError> {
+        self.context.permit(caller, operation, (named_device(caller, operation), None), false)
+    }
+
+    pub(crate) fn permit_stale(
+        &self,
+        caller: &Caller,
+        operation: Operation,
+    ) -> Result<Permit, ServiceError> {
+        self.context.permit(caller, operation, (named_device(caller, operation), None), true)
+    }
+
+    /// Seals `secret` as an agent would, and escrows it as version 1 of the volume.
+    pub(crate) async fn escrow(&self, secret: &[u8]) -> SignedReceipt {
+        let permit = self.permit(&agent(), Operation::EscrowRecoveryKey).unwrap();
+        self.escrow.escrow(&permit, request(10), self.sealed(secret)).await.unwrap()
+    }
+
+    /// Reports these users of the domain CORP, as the installation of [`Bench::escrow`].
+    pub(crate) async fn report(&self, id: u8, users: &[&str]) {
+        let report = CommandBody::ReportCompliance(holdfast_state::ReportCompliance {
+            device: DEVICE,
+            host_name: Text::name("host_name", "pc-1").unwrap(),
+            operating_system: Text::default(),
+            manufacturer: Text::default(),
+            model: Text::default(),
+            users: users.iter().map(|name| User::new("CORP", *name).unwrap()).collect(),
+            volumes: Vec::new(),
+            has_tpm: None,
+            is_portable: None,
+        });
+        let permit = self.permit(&agent(), Operation::ReportCompliance).unwrap();
+        self.context.propose(&permit, request(id), report).await.unwrap();
+    }
+
+    pub(crate) fn sealed(&self, secret: &[u8]) -> Escrow {
+        let permit = self.permit_stale(&agent(), Operation::GetEscrowKey).unwrap();
+        let key = self.escrow.escrow_key(&permit).unwrap().key;
+        let binding = Binding {
+            cluster: CLUSTER,
+            device: DEVICE,
+            volume: VOLUME,
+            protector: PROTECTOR,
+            protector_kind: ProtectorKind::Luks2RecoveryKey,
+            version: KeyVersion::new(1),
+        };
+        let seal = |part, secret| seal(&key, &binding, part, secret, &mut rng()).unwrap();
+        Escrow {
+            device: DEVICE,
+            volume: VOLUME,
+            protector: PROTECTOR,
+            protector_kind: ProtectorKind::Luks2RecoveryKey,
+            volume_kind: VolumeKind::OperatingSystem,
+            expected_version: KeyVersion::NONE,
+            key: seal(Part::Key, secret),
+            package: Some(seal(Part::Package, b"package")),
+            host_name: Text::name("host_name", "pc-1").unwrap(),
+            users: vec![User::new("CORP", "bob").unwrap()],
+        }
+    }
+
+    /// The help desk, with a spy in front of the keyring.
+    pub(crate) fn recovery(&self) -> (RecoveryService, Arc<Spy>) {
+        let inner = self.sealing.opener().unwrap();
+        let spy = Arc::new(Spy { inner, opened: AtomicUsize::new(0) });
+        let opener: Arc<dyn Opener> = Arc::<Spy>::clone(&spy);
+        let sealing = Arc::new(Sealing::with_opener(CLUSTER, opener));
+        (RecoveryService::new(Arc::clone(&self.context), sealing), spy)
+    }
+
+    /// What becomes of the log.
+    pub(crate) fn staged(&self) -> &Staged {
+        self.node.staged()
+    }
+
+    /// Adds members without a vote, which are not there.
+    pub(crate) async fn add_members(&self, nodes: &[u64]) {
+        for id in nodes {
+            let NodeSpec { id, peer_address, client_address } = node(*id);
+            let member = Member { id, peer_address, client_address, incarnation: INCARNATION };
+            self.node.add_learner_directly(member).await;
+        }
+    }
+
+    pub(crate) async fn members(&self) -> Vec<u64> {
+        let members = self.node.statuses(false).await.members;
+        members.iter().map(|status| status.member.id.get()).collect()
+    }
+
+    pub(crate) fn last_proposal(&self) -> CommandBody {
+        self.staged().proposed.lock().last().unwrap().body.clone()
+    }
+}
+
+/// All of a state.
+pub(crate) fn records(view: &impl Store) -> Vec<Vec<Record>> {
+    Table::ALL.map(|table| view.scan(table, b"", b"", usize::MAX).unwrap()).into()
+}
+
+/// The device that a request names: an agent's own.
+fn named_device(caller: &Caller, operation: Operation) -> Option<DeviceId> {
+    let named = [Operation::EscrowRecoveryKey, Operation::ReportCompliance].contains(&operation);
+    let own = if let Actor::Agent(own) = caller.actor() { *own } else { DEVICE };
+    named.then_some(own)
+}
+
+/// The CAs of a node whose peers these vouch for.
+pub(crate) fn trusting(node_ca: Authority) -> Authorities {
+    let [agents, operators] = ["agent", "operator"].map(|name| TestCa::new(name).authority());
+    Authorities::new(node_ca, agents, operators).unwrap()
+}
+
+pub(crate) fn node(n: u64) -> NodeSpec {
+    NodeSpec {
+        id: NodeId::new(n),
+        peer_address: format!("host:{n}"),
+        client_address: format!("host:{}", n + 100),
+    }
+}
+
+pub(crate) fn luks2_key() -> String {
+    let key = RecoveryKey::generate(ProtectorKind::Luks2RecoveryKey, &mut rng());
+    key.expose_secret().to_owned()
+}
+
+pub(crate) fn with_package() -> Disclose {
+    Disclose { with_package: true, ..disclosure() }
+}
+
+pub(crate) fn disclosure() -> Disclose {
+    Disclose {
+        protector: PROTECTOR,
+        version: KeyVersion::NONE,
+        reason: Reason::new("LOST_PIN", "").unwrap(),
+        user: Some(User::new("CORP", "bob").unwrap()),
+        ticket: Text::default(),
+        approval: None,
+        with_package: false,
+    }
+}
+
+/// A report of the device that says nothing of its volumes.
+pub(crate) fn empty_report() -> ReportCompliance {
+    ReportCompliance {
+        device: DEVICE,
+        host_name: Text::default(),
+        operating_system: Text::default(),
+        manufacturer: Text::default(),
+        model: Text::default(),
+        users: Vec::new(),
+        volumes: Vec::new(),
+        has_tpm: None,
+        is_portable: None,
+    }
+}
+
+pub(crate) fn other_device() -> DeviceId {
+    DeviceId::from_bytes([0xd2; 16])
+}
+
+fn write_root_key(path: &Path) {
+    use std::io::Write as _;
+    let mut file = std::fs::File::create(path).unwrap();
+    let root = RootKey::generate(&mut rng());
+    file.write_all(root.expose_file_text().as_bytes()).unwrap();
+    std::fs::set_permissions(path, std::fs::Permissions::from_mode(0o400)).unwrap();
+}

@@ -1,0 +1,143 @@
+//! Imports: what is there already is seen by opening it.
+
+use std::sync::Arc;
+
+use holdfast_auth::{Operation, Permit};
+use holdfast_core::crypto::testing::{CLUSTER, DEVICE, rng};
+use holdfast_core::crypto::{Binding, Part, seal};
+use holdfast_core::domain::{
+    Actor, DenialSubject, DeviceId, KeyVersion, ProtectorId, ProtectorKind, Role, Text, Timestamp,
+    VolumeId, VolumeKind,
+};
+use holdfast_state::{CommandBody, ImportedKey, StateVersion};
+
+use super::harness::*;
+use crate::service::{ImportOutcome, Sealing, ServiceError};
+use ImportOutcome::{Different, Known, Taken};
+
+async fn ready() -> (Bench, Permit) {
+    let bench = Bench::ready().await;
+    let permit = may_import(&bench).await;
+    (bench, permit)
+}
+
+/// Raises the state to a version with imports, and lets Alice make them.
+pub(crate) async fn may_import(bench: &Bench) -> Permit {
+    let versions = StateVersion::FIRST.next().get()..=StateVersion::NEWEST.get();
+    for (n, version) in (100..).zip(versions) {
+        let raise = CommandBody::RaiseVersion(StateVersion::new(version));
+        bench.context.propose_as(bench.context.own(), request(n), raise).await.unwrap();
+    }
+    bench.grant(90, "alice", Role::DataMigration).await;
+    bench.permit(&alice(), Operation::ImportKeys).unwrap()
+}
+
+/// A key as the tool that imports seals it.
+pub(crate) fn sealed(
+    bench: &Bench,
+    device: DeviceId,
+    protector: ProtectorId,
+    secret: &str,
+) -> ImportedKey {
+    let permit = bench.permit_stale(&agent(), Operation::GetEscrowKey).unwrap();
+    let to = bench.escrow.escrow_key(&permit).unwrap().key;
+    let kind = ProtectorKind::Luks2RecoveryKey;
+    let binding = Binding {
+        cluster: CLUSTER,
+        device,
+        volume: VolumeId::new(protector.uuid()),
+        protector,
+        protector_kind: kind,
+        version: KeyVersion::IMPORTED,
+    };
+    ImportedKey {
+        device,
+        protector,
+        protector_kind: kind,
+        volume_kind: VolumeKind::OperatingSystem,
+        key: seal(&to, &binding, Part::Key, secret.as_bytes(), &mut rng()).unwrap(),
+        package: None,
+        host_name: Text::name("host_name", "pc-1").unwrap(),
+        created: Timestamp::default(),
+        disclosed: false,
+    }
+}
+
+#[tokio::test]
+async fn an_import_can_be_repeated_and_tells_the_same_key_from_another_one() {
+    let (bench, permit) = ready().await;
+    let by_name = DeviceId::of_name("pc-1");
+    let key =
+        |n: u8, secret: &str| sealed(&bench, by_name, ProtectorId::from_bytes([n; 16]), secret);
+    let (one, other) = (luks2_key(), "another one".to_owned());
+    let import = async |keys, dry_run| bench.escrow.import(&permit, keys, dry_run).await.unwrap();
+    assert_eq!(import(vec![key(7, &one)], true).await, [Taken]);
+    assert_eq!(import(vec![key(7, &one), key(8, &other)], false).await, [Taken, Taken]);
+    // Sealed anew, as a second run does it, and from another source under another name of the device.
+    let elsewhere =
+        sealed(&bench, DeviceId::of_name("pc-1.x"), ProtectorId::from_bytes([7; 16]), &one);
+    let again = vec![elsewhere, key(8, &one), key(9, &one)];
+    assert_eq!(import(again, false).await, [Known, Different, Taken]);
+    // From a source without ids, for which the import makes one up.
+    let made_up = ProtectorId::new(DeviceId::of_name("pc-1/1").uuid());
+    assert_eq!(import(vec![sealed(&bench, by_name, made_up, &one)], false).await, [Known]);
+    assert_eq!(import(vec![sealed(&bench, by_name, made_up, "a third")], false).await, [Taken]);
+}
+
+#[tokio::test]
+async fn a_key_that_its_device_has_escrowed_itself_is_known() {
+    let (mut bench, permit) = ready().await;
+    let secret = luks2_key();
+    bench.escrow(secret.as_bytes()).await;
+    let same = sealed(&bench, DEVICE, PROTECTOR, &secret);
+    assert_eq!(bench.escrow.import(&permit, vec![same.clone()], false).await.unwrap(), [Known]);
+    // Whoever has claimed the id before hides nothing.
+    let other = sealed(&bench, DeviceId::of_name("pc-9"), PROTECTOR, "another one");
+    assert_eq!(bench.escrow.import(&permit, vec![other], false).await.unwrap(), [Taken]);
+    // Nothing can be compared by a server that opens no keys.
+    bench.escrow.sealing = Arc::new(Sealing::new(CLUSTER, None, "/data".into()));
+    let refused = bench.escrow.import(&permit, vec![same], true).await;
+    assert!(matches!(refused, Err(ServiceError::Sealed(_))), "{refused:?}");
+}
+
+#[tokio::test]
+async fn an_imported_key_is_disclosed_by_what_it_was_sealed_for() {
+    let (bench, permit) = ready().await;
+    let secret = luks2_key();
+    let protector = ProtectorId::from_bytes([7; 16]);
+    let key = sealed(&bench, DeviceId::of_name("pc-1"), protector, &secret);
+    bench.escrow.import(&permit, vec![key], false).await.unwrap();
+    let report = bench.permit(&agent(), Operation::ReportCompliance).unwrap();
+    let host_name = Text::name("host_name", "PC-1").unwrap();
+    let report_of = holdfast_state::ReportCompliance { host_name, ..empty_report() };
+    bench.context.report(&report, request(30), report_of).await.unwrap();
+    let join = CommandBody::JoinDevice { imported: DeviceId::of_name("pc-1"), device: DEVICE };
+    bench.context.propose(&permit, request(31), join).await.unwrap();
+    let (recovery, _) = bench.recovery();
+    let permit = bench.permit(&alice(), Operation::DiscloseKey).unwrap();
+    let wanted = holdfast_state::Disclose { protector, ..disclosure() };
+    let disclosed = recovery.disclose(&permit, request(32), wanted).await.unwrap();
+    assert_eq!(disclosed.recovery_key.expose_secret(), secret.as_bytes());
+    assert_eq!((disclosed.key.device, disclosed.key.version), (DEVICE, KeyVersion::IMPORTED));
+}
+
+#[tokio::test]
+async fn an_imported_key_that_does_not_open_fails_the_self_test_until_its_device_escrows_one_or_is_denied()
+ {
+    let (bench, permit) = ready().await;
+    let gone = DeviceId::of_name("pc-1");
+    let key = |device, n| sealed(&bench, device, ProtectorId::from_bytes([n; 16]), &luks2_key());
+    let wrong = |device, n| ImportedKey { key: key(device, 1).key, ..key(device, n) };
+    let keys = vec![key(gone, 7), wrong(gone, 8), wrong(DEVICE, 9)];
+    bench.escrow.import(&permit, keys, false).await.unwrap();
+    let tested = async || bench.context.self_test(&bench.sealing).await.unwrap().unwrap();
+    let test = tested().await;
+    assert_eq!((test.tested, test.failed.len()), (3, 2));
+    bench.escrow(luks2_key().as_bytes()).await;
+    assert_eq!(tested().await.failed, ["08080808"]);
+    let subject = DenialSubject::Identity(Actor::Agent(gone));
+    let deny = CommandBody::Deny { subject, reason: Text::name("reason", "scrapped").unwrap() };
+    let permit = bench.permit(&alice(), Operation::DenyCertificate).unwrap();
+    bench.context.change(&permit, request(91), deny).await.unwrap();
+    assert!(tested().await.passed());
+}

@@ -1,0 +1,249 @@
+//! The root key from one member to another.
+
+use std::sync::Arc;
+
+use futures::FutureExt as _;
+use holdfast_auth::{Caller, Operation};
+use holdfast_core::clock::SystemClock;
+use holdfast_core::crypto::testing::{CLUSTER, days_from_now};
+use holdfast_core::crypto::{Handover, PrivateKey, RootKey, system_rng};
+use holdfast_core::domain::{
+    Actor, AuditAction, AuditOutcome, Incarnation, NodeId, RequestId, Text,
+};
+use holdfast_replication::raft::peer::Sender;
+use holdfast_replication::raft::{GivenRootKey, RaftError};
+use holdfast_state::{Applied, Command, CommandBody, Heads, Position, Rejection, query};
+
+use super::harness::*;
+use crate::service::{
+    Asked, Context, Deadlines, PeerUnsealing, Sealing, ServiceError, refresh_sealing,
+};
+
+const TWO: NodeId = NodeId::new(2);
+
+fn sender(bench: &Bench) -> Sender {
+    let own = bench.node.identity();
+    Sender {
+        cluster: CLUSTER,
+        id: TWO,
+        incarnation: INCARNATION,
+        to: own.id,
+        to_incarnation: Some(own.incarnation),
+    }
+}
+
+fn node_two() -> Caller {
+    Caller::proven(Actor::Node(TWO), days_from_now(1), "02")
+}
+
+/// A cluster of three whose first node can open keys.
+async fn bench() -> Bench {
+    let bench = Bench::ready().await;
+    bench.add_members(&[2, 3]).await;
+    bench
+}
+
+fn giver(bench: &Bench, gives: bool) -> PeerUnsealing {
+    PeerUnsealing::new(Arc::clone(&bench.context), Arc::clone(&bench.sealing), gives)
+}
+
+/// The second node, after a restart, beside the first one's state.
+async fn asker(bench: &Bench) -> (PeerUnsealing, Arc<Sealing>) {
+    let (node, clock) = (bench.node.clone(), Arc::new(SystemClock));
+    let context = Arc::new(Context::new(node, clock, CLUSTER, TWO, Deadlines::default()));
+    let sealing = Sealing::new(CLUSTER, None, "/data".into()).asking_peers(true);
+    let sealing = Arc::new(sealing);
+    refresh_sealing(&context, &sealing).await.unwrap();
+    (PeerUnsealing::new(context, Arc::clone(&sealing), true), sealing)
+}
+
+async fn refused(bench: &Bench, gives: bool) -> ServiceError {
+    let key = PrivateKey::generate(&mut system_rng()).public_key();
+    let asked = giver(bench, gives).give(&sender(bench), &node_two(), &key).await;
+    let before = bench.context.counters().root_keys_given();
+    assert_eq!(before, 0);
+    asked.unwrap_err()
+}
+
+/// The newest audit record, once what was counted is recorded.
+async fn recorded(bench: &Bench) -> (AuditAction, Option<Actor>, AuditOutcome) {
+    bench.context.flush_refusals().await.unwrap();
+    let view = bench.node.view();
+    let head = Heads::load(view).unwrap().audit.sequence;
+    let record = query::audit_records(view, head, head, 1).unwrap().pop().unwrap();
+    (record.action, record.actor, record.outcome)
+}
+
+fn outcome(reason: &'static str) -> AuditOutcome {
+    AuditOutcome::Refused(reason.into())
+}
+
+#[tokio::test]
+async fn a_restarted_member_gets_the_root_key_after_that_is_recorded_and_opens_keys() {
+    let bench = bench().await;
+    let key = luks2_key();
+    bench.escrow(key.as_bytes()).await;
+    let (asker, sealing) = asker(&bench).await;
+    assert!(sealing.sealed_because().unwrap().contains("peer_unseal"));
+    assert_eq!(asker.ask().await.unwrap(), Asked::NobodyHasIt, "all are cold");
+    let private = PrivateKey::generate(&mut system_rng());
+    let to = private.public_key();
+    let given = giver(&bench, true).give(&sender(&bench), &node_two(), &to).await.unwrap();
+    asker.take(NodeId::new(1), &private, given).await.unwrap();
+    assert_eq!(sealing.sealed_because(), None);
+    assert_eq!(
+        recorded(&bench).await,
+        (AuditAction::Unseal, Some(Actor::Node(TWO)), AuditOutcome::Ok)
+    );
+    assert_eq!(bench.context.counters().root_keys_given(), 1);
+    let opener = sealing.opener().unwrap();
+    let stored = query::sealed_keys(bench.node.view(), None, 1).unwrap().remove(0);
+    let binding = crate::service::rotation::binding_of(&stored, CLUSTER);
+    let opened = opener.open(&binding, holdfast_core::crypto::Part::Key, &stored.sealed).unwrap();
+    assert_eq!(opened.expose_secret(), key.as_bytes());
+    assert_eq!(asker.ask().await.unwrap(), Asked::NotNeeded);
+    // It has the root key itself, for the next epoch and for the next member that asks.
+    assert_eq!(sealing.root_key().unwrap().expose_secret(), bench.root_key().expose_secret());
+}
+
+#[tokio::test]
+async fn a_node_that_is_not_configured_for_it_gives_nothing_and_counts_who_asked() {
+    let bench = bench().await;
+    let error = refused(&bench, false).await;
+    assert!(matches!(&error, ServiceError::Denied(denied) if denied.reason == "PEER_UNSEAL_OFF"));
+    let expected = (AuditAction::Refuse, Some(Actor::Node(TWO)), outcome("PEER_UNSEAL_OFF"));
+    assert_eq!(recorded(&bench).await, expected);
+}
+
+#[tokio::test]
+async fn whom_the_membership_does_not_know_so_gets_nothing_and_leaves_a_record() {
+    let other = Incarnation::from_bytes([8; 16]);
+    let (stranger, removed) = (Bench::ready().await, bench().await);
+    removed.node.remove(TWO).await.unwrap();
+    let (renewed, for_another) = (bench().await, bench().await);
+    for (bench, sender, reason) in [
+        (&stranger, sender(&stranger), "NOT_A_MEMBER"),
+        (&removed, sender(&removed), "NODE_REMOVED"),
+        (&renewed, Sender { incarnation: other, ..sender(&renewed) }, "OTHER_INCARNATION"),
+        (
+            &for_another,
+            Sender { to_incarnation: Some(other), ..sender(&for_another) },
+            "OTHER_INCARNATION",
+        ),
+    ] {
+        let key = PrivateKey::generate(&mut system_rng()).public_key();
+        let error = giver(bench, true).give(&sender, &node_two(), &key).await.unwrap_err();
+        assert!(matches!(&error, ServiceError::Denied(denied) if denied.reason == reason));
+        let expected = (AuditAction::Refuse, Some(Actor::Node(TWO)), outcome(reason));
+        assert_eq!(recorded(bench).await, expected);
+    }
+}
+
+async fn seal(bench: &Bench) {
+    let permit = bench.permit(&alice(), Operation::SealCluster).unwrap();
+    let reason = Text::name("reason", "incident").unwrap();
+    bench.operator.seal(&permit, request(20), reason).await.unwrap();
+}
+
+#[tokio::test]
+async fn a_cluster_that_an_operator_sealed_gives_nothing_and_nobody_asks() {
+    let bench = bench().await;
+    let (asker, sealing) = asker(&bench).await;
+    seal(&bench).await;
+    let error = refused(&bench, true).await;
+    assert!(matches!(error, ServiceError::Rejected(Rejection::Sealed)), "{error}");
+    assert_eq!(recorded(&bench).await.2, outcome("CLUSTER_SEALED"));
+    assert_eq!(asker.ask().await.unwrap(), Asked::NotNeeded);
+    assert!(sealing.sealed_because().is_some());
+}
+
+#[tokio::test]
+async fn a_seal_that_comes_before_the_record_is_committed_stops_it() {
+    let bench = bench().await;
+    let alice = alice();
+    let command = Command {
+        address: None,
+        actor: alice.actor().clone(),
+        certificate: None,
+        roles: Default::default(),
+        request_id: RequestId::from_bytes([77; 16]),
+        time: bench.context.now(),
+        body: CommandBody::Seal { reason: Text::name("reason", "x").unwrap() },
+    };
+    bench.staged().meanwhile.lock().push(command);
+    let error = refused(&bench, true).await;
+    assert!(matches!(error, ServiceError::Rejected(Rejection::Sealed)), "{error}");
+}
+
+#[tokio::test]
+async fn without_a_committed_record_nothing_is_given() {
+    for (log, raft) in [
+        (Log::NoLeader, RaftError::NoLeader),
+        (Log::ReadsOnly, RaftError::NoLeader),
+        (Log::StallsWrites, RaftError::OutcomeUnknown),
+    ] {
+        let bench = bench().await;
+        *bench.staged().log.lock() = log;
+        let error = refused(&bench, true).await;
+        assert!(matches!(&error, ServiceError::Raft(found) if *found == raft), "{log:?}: {error}");
+    }
+}
+
+#[tokio::test]
+async fn the_word_of_the_leader_that_it_is_recorded_gives_nothing() {
+    let bench = bench().await;
+    let Heads { position, audit, .. } = Heads::load(bench.node.view()).unwrap();
+    let position = position.unwrap();
+    *bench.staged().log.lock() = Log::CommitsElsewhere;
+    let lie = move |it| std::future::ready(Applied { position, audit, ..it }).boxed();
+    *bench.staged().lie.lock() = Some(Arc::new(lie));
+    let error = refused(&bench, true).await;
+    assert!(matches!(error, ServiceError::Integrity(_)), "{error}");
+}
+
+/// The first leader has committed it, and its answer was lost; the next one is asked again.
+#[tokio::test]
+async fn a_handover_that_was_proposed_twice_has_its_one_record_and_is_done() {
+    let bench = bench().await;
+    let node = bench.node.clone();
+    let lie: Lie = Arc::new(move |_| {
+        let node = node.clone();
+        async move {
+            let unseal = node.staged().proposed.lock().last().unwrap().clone();
+            let body = CommandBody::AuditRead { detail: Text::default() };
+            let (actor, request_id) = (alice().actor().clone(), RequestId::from_bytes([77; 16]));
+            node.commit_directly(&Command { actor, request_id, body, ..unseal.clone() }).await;
+            node.commit_directly(&unseal).await
+        }
+        .boxed()
+    });
+    *bench.staged().lie.lock() = Some(lie);
+    let key = PrivateKey::generate(&mut system_rng()).public_key();
+    giver(&bench, true).give(&sender(&bench), &node_two(), &key).await.unwrap();
+}
+
+#[tokio::test]
+async fn a_node_that_is_sealed_itself_gives_nothing_and_records_nothing() {
+    let mut bench = bench().await;
+    std::fs::remove_file(bench.dir.path().join("root.key")).unwrap();
+    bench.restart().await;
+    let before = bench.staged().proposed.lock().len();
+    assert!(matches!(refused(&bench, true).await, ServiceError::Sealed(_)));
+    assert_eq!(bench.staged().proposed.lock().len(), before);
+}
+
+#[tokio::test]
+async fn an_answer_that_is_no_root_key_of_this_cluster_unseals_nobody() {
+    let bench = bench().await;
+    let (asker, sealing) = asker(&bench).await;
+    let private = PrivateKey::generate(&mut system_rng());
+    let other = RootKey::generate(&mut system_rng());
+    let handover = Handover { cluster: CLUSTER, from: NodeId::new(1), to: TWO, seals: 0 };
+    let sealed = handover.seal(&other, &private.public_key(), &mut system_rng()).unwrap();
+    let position = Position { term: 1, index: 1 };
+    let forged = GivenRootKey { sealed, seals: 0, position };
+    let refused = asker.take(NodeId::new(1), &private, forged).await.unwrap_err();
+    let ServiceError::Sealed(why) = refused else { panic!("{refused}") };
+    assert!(why.contains("replaced by `holdfast operator rekey`"), "{why}");
+    assert!(sealing.sealed_because().is_some());
+}

@@ -1,0 +1,47 @@
+//! The replicated state machine: pure, synchronous, deterministic.
+//!
+//! It reads no clock, draws no randomness and does no I/O of its own: the same log gives the same bytes on every node,
+//! however the log was cut into batches. [`Machine`] is the only way to change the state, [`query`] reads it.
+
+#![forbid(unsafe_code)]
+#![deny(clippy::wildcard_enum_match_arm)]
+
+mod apply;
+pub mod codec;
+mod command;
+mod digest;
+#[cfg(any(test, feature = "testing"))]
+pub mod fuzzing;
+mod heads;
+mod machine;
+pub mod query;
+mod records;
+mod rejection;
+pub mod report;
+mod store;
+#[cfg(test)]
+mod tests;
+mod txn;
+mod version;
+
+pub use codec::CodecError;
+pub use command::{
+    Accepted, AgentCa, Applied, AuditPosition, Bootstrap, Command, CommandBody, DayTotal,
+    DecideApproval, DecideExemption, DeviceCertificate, Disclose, DiscloseOwn, DisclosureFailed,
+    Enrol, Enrolled, EpochRecord, Escrow, FindQuery, Forwarded, Held, ImportedKey, IssueToken,
+    KeepSession, KeySummary, NewAgentCa, Outcome, Position, ProposeMassRecovery, ReceiptBody,
+    RefusalCount, Rekey, Renew, RenewSigner, ReportCompliance, RequestApproval, RequestExemption,
+    Reseal, ResealedKey, Rotate, SetCompliancePolicy, SetDisclosurePolicy, Signer, StoredBackup,
+    Unseal, UnsealedBy, Wrapped,
+};
+pub use digest::Digest;
+pub use heads::{Heads, Restored};
+pub use machine::{Entry, Machine};
+pub use records::{
+    Approval, ApprovalState, BackupRecord, Decision, Denial, Device, Enrolment, ExemptionRecord,
+    ExemptionState, Grant, Identity, InstallationId, KeyRef, Keyring, MassRecovery, Membership,
+    PendingChange, PolicyRecord, PolicyVersion, Seal, SealedKey, Session, StoredKey, Token, Volume,
+};
+pub use rejection::{Rejection, RejectionKind, Unusable};
+pub use store::{MemoryStore, Record, Store, StoreError, Table, WriteSet};
+pub use version::StateVersion;

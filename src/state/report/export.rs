@@ -1,0 +1,341 @@
+//! All that reports are made of, as tables for other programs. Names of tables and columns stay as they are (docs/reports.md).
+
+use std::collections::{BTreeMap, BTreeSet};
+use std::time::Duration;
+
+use holdfast_core::domain::{
+    AuditRecord, ClusterId, Codes, CompliancePolicy, ComplianceStatus, DAY_MS, DeviceId,
+    DevicePolicy, GroupName, ProtectorKind, Timestamp,
+};
+use holdfast_core::report::Cell;
+
+use super::exemptions::Exemptions;
+use super::kinds::{cipher, encryption, kind};
+use super::row::written;
+use crate::query::{Exported, ExportedKey, Judged, parsed_policy};
+use crate::{DayTotal, Device, ExemptionRecord, ExemptionState, PolicyVersion, StoreError, Volume};
+
+macro_rules! sheets {
+    ($($(#[$doc:meta])* $sheet:ident: $name:literal { $($column:ident: $type:ident),+ $(,)? })+) => {
+        /// A table.
+        #[derive(Debug, Clone, Copy, PartialEq, Eq)]
+        pub enum ExportTable { $($(#[$doc])* $sheet),+ }
+
+        impl ExportTable {
+            /// All of them.
+            pub const ALL: &[Self] = &[$(Self::$sheet),+];
+
+            /// Its name.
+            pub const fn name(self) -> &'static str {
+                match self { $(Self::$sheet => $name),+ }
+            }
+
+            /// Its columns, and whether each holds numbers.
+            pub const fn columns(self) -> &'static [(&'static str, bool)] {
+                match self { $(Self::$sheet => &[$((stringify!($column), sheets!($type))),+]),+ }
+            }
+        }
+    };
+    (text) => { false };
+    (number) => { true };
+}
+
+sheets! {
+    /// What the export says of itself, in one line.
+    Export: "export" {
+        made_at: text, cluster_id: text, log_index: number, policy_version: number, stale_seconds: number,
+    }
+    /// Devices.
+    Devices: "devices" {
+        device_id: text, computer: text, operating_system: text, manufacturer: text, model: text,
+        portable: number, tpm: number, status: text, exemption: text, groups: text, first_seen: text,
+        last_contact: text,
+    }
+    /// Why devices don't meet the policy, by MBAM's codes.
+    Reasons: "reasons" { device_id: text, code: number, reason: text }
+    /// Their users.
+    Users: "users" { device_id: text, user: text }
+    /// Their volumes.
+    Volumes: "volumes" {
+        device_id: text, volume_id: text, present: number, drive: text, kind: text, encryption: text, protection_on: number,
+        cipher: text, protectors: text, reported_at: text, key_id: text, key_version: number,
+        rotation_due: number, proven_at: text,
+    }
+    /// Recovery passwords that devices report, whether their keys are here or not.
+    ReportedKeys: "reported_keys" { device_id: text, volume_id: text, key_id: text }
+    /// Keys that are here, old ones too.
+    Keys: "recovery_keys" {
+        key_id: text, version: number, device_id: text, volume_id: text, kind: text, epoch: number,
+        escrowed_at: text, disclosed_at: text, imported_by: text,
+    }
+    /// The audit chain.
+    Audit: "audit" {
+        sequence: number, time: text, actor: text, action: text, outcome: text, count: number,
+        device_id: text, volume_id: text, key_id: text, reason: text, reason_text: text, user: text,
+        ticket: text, detail: text, address: text,
+    }
+    /// Exemptions from the policy.
+    ExemptionsOfUsers: "exemptions" {
+        user: text, state: text, until: text, decided_by: text, decided_at: text, reason: text,
+        only_on_device: text,
+    }
+    /// How many devices met the policy on each day.
+    Days: "days" {
+        day: text, compliant: number, non_compliant: number, exempt: number, temporarily_exempt: number,
+        not_enforced: number, unknown: number, policy_version: number, log_index: number,
+    }
+}
+
+/// A line of a table.
+pub type ExportLine = (ExportTable, Vec<Cell>);
+
+/// What has to be known of all devices before the first can be judged.
+#[derive(Debug)]
+pub struct Exporter {
+    now: Timestamp,
+    policy: Option<PolicyVersion>,
+    exemptions: Exemptions,
+    /// Groups that devices are in together, and what is wanted of them.
+    sets: Vec<(BTreeSet<GroupName>, DevicePolicy)>,
+    set_of: BTreeMap<DeviceId, usize>,
+}
+
+impl Exporter {
+    /// Judges as of this time.
+    pub fn new(now: Timestamp) -> Self {
+        Self {
+            now,
+            policy: None,
+            exemptions: Exemptions::default(),
+            sets: vec![Default::default()],
+            set_of: BTreeMap::new(),
+        }
+    }
+
+    /// Takes a record of what comes after devices in the state. It may have a line of its own.
+    pub fn learn(&mut self, record: Exported) -> Option<ExportLine> {
+        match record {
+            Exported::Groups(device, names) if !names.is_empty() => {
+                let before = self.set_of.get(&device).and_then(|number| self.sets.get(*number));
+                let all = before.into_iter().flat_map(|(names, _)| names.clone()).chain(names);
+                let all: BTreeSet<_> = all.collect();
+                let known = self.sets.iter().position(|(names, _)| *names == all);
+                let number = known.unwrap_or_else(|| {
+                    self.sets.push((all, DevicePolicy::default()));
+                    self.sets.len() - 1
+                });
+                self.set_of.insert(device, number);
+                None
+            }
+            // They come in the order of their versions.
+            Exported::Policy(version) => {
+                self.policy = Some(version);
+                None
+            }
+            Exported::Exemption(record) => {
+                let line = exemption(&record);
+                self.exemptions.add(record);
+                Some((ExportTable::ExemptionsOfUsers, line))
+            }
+            Exported::Total(total) => Some((ExportTable::Days, day(&total))),
+            Exported::Groups(..) | Exported::Device(_) | Exported::Key(_) | Exported::Audit(_) => {
+                None
+            }
+        }
+    }
+
+    /// The line about the export itself, once all is learned.
+    ///
+    /// # Errors
+    /// If this program can't read the policy in force.
+    pub fn begin(
+        &mut self,
+        cluster: ClusterId,
+        index: u64,
+        age: Duration,
+    ) -> Result<ExportLine, StoreError> {
+        let policy = self.policy.as_ref().map(parsed_policy).transpose()?;
+        let policy = policy.unwrap_or_else(CompliancePolicy::usual);
+        for (names, wanted) in &mut self.sets {
+            *wanted = policy.of(names);
+        }
+        let line = vec![
+            self.now.into(),
+            cluster.to_string().into(),
+            index.into(),
+            self.policy.as_ref().map_or(0, |policy| policy.version).into(),
+            // A server that has had no contact to a majority since it started does not know.
+            if age == Duration::MAX { "".into() } else { age.as_secs().into() },
+        ];
+        Ok((ExportTable::Export, line))
+    }
+
+    /// The lines of a record.
+    pub fn lines(&self, record: &Exported) -> Vec<ExportLine> {
+        match record {
+            Exported::Device(device) => self.device(device),
+            Exported::Key(one) => vec![(ExportTable::Keys, key(one))],
+            Exported::Audit(record) => vec![(ExportTable::Audit, audit(record))],
+            Exported::Groups(..)
+            | Exported::Policy(_)
+            | Exported::Exemption(_)
+            | Exported::Total(_) => Vec::new(),
+        }
+    }
+
+    fn device(&self, device: &Device) -> Vec<ExportLine> {
+        let set = self.set_of.get(&device.id).and_then(|number| self.sets.get(*number));
+        let Some((groups, policy)) = set.or(self.sets.first()) else { return Vec::new() };
+        let users: Vec<_> = device.users.iter().map(written).collect();
+        let exemption = self.exemptions.of(device.id, users.iter().map(String::as_str), self.now);
+        let judged = Judged::of(device, policy.clone(), exemption, self.now);
+        let groups: Vec<_> = groups.iter().map(ToString::to_string).collect();
+        let id = || Cell::from(device.id.to_string());
+        let mut lines = vec![(
+            ExportTable::Devices,
+            vec![
+                id(),
+                device.host_name.to_string().into(),
+                device.operating_system.to_string().into(),
+                device.manufacturer.to_string().into(),
+                device.model.to_string().into(),
+                flag(device.is_portable),
+                flag(device.has_tpm),
+                judged.verdict.status.as_str().into(),
+                super::kinds::exemption(exemption).into(),
+                groups.join(" ").into(),
+                device.first_seen.into(),
+                device.last_contact.into(),
+            ],
+        )];
+        lines.extend(judged.verdict.codes.iter().map(|code| {
+            let text = Codes::from_iter([code]).to_string();
+            (ExportTable::Reasons, vec![id(), u64::from(code).into(), text.into()])
+        }));
+        lines.extend(users.into_iter().map(|user| (ExportTable::Users, vec![id(), user.into()])));
+        for one in &device.volumes {
+            let is_present = device.reported().any(|reported| reported.id == one.id);
+            lines.push((ExportTable::Volumes, volume(id(), one, is_present)));
+            let reported = one.compliance.iter().flat_map(|(report, _)| &report.recovery_keys);
+            lines.extend(reported.map(|key| {
+                let cells = vec![id(), one.id.to_string().into(), key.to_string().into()];
+                (ExportTable::ReportedKeys, cells)
+            }));
+        }
+        lines
+    }
+}
+
+/// 1 or 0; nothing if it is not known.
+fn flag(known: Option<bool>) -> Cell {
+    known.map_or_else(|| "".into(), |is| u64::from(is).into())
+}
+
+fn maybe(value: Option<impl ToString>) -> Cell {
+    value.map(|value| value.to_string()).unwrap_or_default().into()
+}
+
+fn volume(device: Cell, volume: &Volume, is_present: bool) -> Vec<Cell> {
+    let mut cells = vec![device, volume.id.to_string().into(), u64::from(is_present).into()];
+    let report = volume.compliance.as_ref().map(|(report, _)| report);
+    cells.extend([
+        maybe(report.map(|report| &report.mount_point)),
+        kind(volume.kind).into(),
+        report.map_or("", |report| encryption(report.encryption)).into(),
+        flag(report.map(|report| report.protection_on)),
+        report.map_or("", cipher).into(),
+    ]);
+    let ways = report.into_iter().flat_map(|report| &report.unlocks);
+    let ways: Vec<_> = ways.map(|way| way.as_str()).collect();
+    let proven = report.and_then(|report| report.proven);
+    cells.extend([
+        ways.join(", ").into(),
+        volume.compliance.as_ref().map(|(_, at)| *at).unwrap_or_default().into(),
+        maybe(volume.key.map(|key| key.protector)),
+        volume.key.map_or_else(|| "".into(), |key| u64::from(key.version.get()).into()),
+        u64::from(volume.rotation_due).into(),
+        proven.map(|proven| proven.at).unwrap_or_default().into(),
+    ]);
+    cells
+}
+
+fn key(key: &ExportedKey) -> Vec<Cell> {
+    vec![
+        key.protector.to_string().into(),
+        u64::from(key.version.get()).into(),
+        key.device.to_string().into(),
+        key.volume.to_string().into(),
+        match key.kind {
+            ProtectorKind::BitLockerRecoveryPassword => "BitLocker recovery password",
+            ProtectorKind::Luks2RecoveryKey => "LUKS2 recovery key",
+            ProtectorKind::SnapdRecoveryKey => "snapd recovery key",
+        }
+        .into(),
+        u64::from(key.epoch.get()).into(),
+        key.escrowed_at.into(),
+        key.disclosed_at.unwrap_or_default().into(),
+        maybe(key.imported_by.as_ref()),
+    ]
+}
+
+fn audit(record: &AuditRecord) -> Vec<Cell> {
+    vec![
+        record.sequence.into(),
+        record.time.into(),
+        maybe(record.actor.as_ref()),
+        record.action.as_str().into(),
+        record.outcome.as_str().into(),
+        record.count.into(),
+        maybe(record.device),
+        maybe(record.volume),
+        maybe(record.protector),
+        record.reason.as_ref().map_or("", |reason| reason.code()).into(),
+        record.reason.as_ref().map_or("", |reason| reason.text()).into(),
+        record.user.as_ref().map(written).unwrap_or_default().into(),
+        record.ticket.to_string().into(),
+        record.detail.to_string().into(),
+        maybe(record.address),
+    ]
+}
+
+fn exemption(record: &ExemptionRecord) -> Vec<Cell> {
+    let state = match record.state {
+        ExemptionState::Requested => "requested",
+        ExemptionState::Approved => "approved",
+        ExemptionState::Refused => "refused",
+    };
+    vec![
+        written(&record.user).into(),
+        state.into(),
+        record.until.into(),
+        record.by.to_string().into(),
+        record.at.into(),
+        record.reason.to_string().into(),
+        maybe(record.scope()),
+    ]
+}
+
+fn day(total: &DayTotal) -> Vec<Cell> {
+    let at = Timestamp::from_millis(u64::from(total.day).saturating_mul(DAY_MS));
+    let counts = total.counts.iter().take(ComplianceStatus::ALL.len()).map(|count| (*count).into());
+    let read = [total.policy_version.into(), total.index.into()];
+    std::iter::once(at.into()).chain(counts).chain(read).collect()
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn the_documentation_has_every_table_and_column() {
+        let documentation = include_str!("../../../docs/reports.md");
+        for table in ExportTable::ALL {
+            let columns = table.columns().iter().map(|(name, _)| format!("`{name}`"));
+            let columns = columns.collect::<Vec<_>>().join(", ");
+            let row = documentation
+                .lines()
+                .find(|line| line.starts_with(&format!("| `{}` |", table.name())));
+            assert!(row.is_some_and(|row| row.ends_with(&format!("| {columns} |"))), "{columns}");
+        }
+    }
+}

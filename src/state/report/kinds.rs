@@ -1,0 +1,282 @@
+//! Builds the lines of each report from the state of the devices.
+
+use holdfast_core::domain::{
+    CipherStrength, ComplianceStatus, DAY_MS, Demand, DeviceId, EncryptionState, Exemption, Reach,
+    Rules, Text, Timestamp, VolumeCompliance, VolumeKind,
+};
+use holdfast_core::report::{Cell, Lines, Report};
+use uuid::Uuid;
+
+use super::fleet::{Counts, Fleet};
+use super::pool::Traits;
+use super::row::{Entry, Row, knows_a_key, written};
+use crate::query::{self, Judged};
+use crate::{DayTotal, Device, Store, StoreError, Volume};
+
+/// Days without a proof that a key opens its drive, after which that is worth a line. Agents prove keys each day,
+/// or each 30 days at most.
+const PROOF_DAYS: u64 = 45;
+
+/// Whether a device may have a line in it.
+pub(super) const fn is_about(which: Report, row: &Row) -> bool {
+    match which {
+        Report::NoKeyHere => row.keyless,
+        Report::NotRotated => row.rotation_due,
+        _ => true,
+    }
+}
+
+/// The line of a summary.
+pub fn summary_line(counts: Counts) -> Vec<Cell> {
+    let of = |status: ComplianceStatus| counts.get(status as usize).copied().unwrap_or_default();
+    let all: u64 = counts.iter().sum();
+    let exempt = of(ComplianceStatus::Exempt) + of(ComplianceStatus::TemporarilyExempt);
+    let (compliant, not) = (of(ComplianceStatus::Compliant), of(ComplianceStatus::NonCompliant));
+    #[allow(clippy::cast_precision_loss, reason = "no fleet has 2^52 devices")]
+    let percent = |part: u64| Cell::Percent(100.0 * part as f64 / all.max(1) as f64);
+    vec![
+        all.into(),
+        percent(compliant),
+        percent(not),
+        percent(exempt),
+        percent(all - exempt),
+        compliant.into(),
+        not.into(),
+        exempt.into(),
+        (all - exempt).into(),
+        of(ComplianceStatus::PolicyNotEnforced).into(),
+        of(ComplianceStatus::Unknown).into(),
+    ]
+}
+
+/// The line of a day.
+pub fn day_line(total: &DayTotal) -> Vec<Cell> {
+    let mut counts = Counts::default();
+    counts.iter_mut().zip(&total.counts).for_each(|(count, kept)| *count = *kept);
+    let summary = summary_line(counts);
+    let at = Timestamp::from_millis(u64::from(total.day).saturating_mul(DAY_MS));
+    // Of the summary: all, % compliant, compliant, non-compliant, exempt, not enforced, unknown.
+    let chosen = [0, 1, 5, 6, 7, 9, 10].into_iter().filter_map(|n| summary.get(n).cloned());
+    let read = [total.policy_version.into(), total.index.into()];
+    std::iter::once(at.into()).chain(chosen).chain(read).collect()
+}
+
+/// Adds the lines of a device; none if it is not within reach any more. What the table lacks is read from the store.
+///
+/// # Errors
+/// A local fault of the store.
+pub fn device_lines(
+    which: Report,
+    fleet: &Fleet,
+    (id, reach): (DeviceId, &Reach),
+    store: &impl Store,
+    now: Timestamp,
+    out: &mut impl Lines,
+) -> Result<(), StoreError> {
+    let Some(row) = fleet.entry(id, reach) else { return Ok(()) };
+    let status = row.status.as_str();
+    match which {
+        Report::EnterpriseCompliance | Report::OverTime => {}
+        Report::EnterpriseComplianceDetails => line(row, out, |out| {
+            let details = row.verdict().details();
+            let texts = [row.domain(), status, exemption(row.exemption), &details];
+            texts.into_iter().for_each(|text| out.text(text));
+        }),
+        Report::SilentDevices => line(row, out, |out| {
+            out.text(row.domain());
+            out.cell(row.silent_days(now).into());
+            out.text(status);
+        }),
+        Report::ComputerCompliance => line(row, out, |out| {
+            computer(row, fleet.policy_of(&row).map(|policy| &policy.rules), out);
+        }),
+        Report::ComputerDrives | Report::NoKeyHere | Report::NotRotated | Report::KeyHealth => {
+            let Some(device) = query::device(store, row.id)? else { return Ok(()) };
+            let policy = fleet.policy_of(&row).cloned().unwrap_or_default();
+            let judged = Judged::of(&device, policy, row.exemption, now);
+            // A key may be here without any report, of a machine that was imported.
+            let reported = |volume: &&Volume| {
+                which == Report::NotRotated
+                    || (which == Report::KeyHealth && device.reported().next().is_none())
+                    || device.reported().any(|one| one.id == volume.id)
+            };
+            for volume in device.volumes.iter().filter(reported) {
+                let cells = match which {
+                    Report::KeyHealth => key_health(fleet, volume, store, now)?,
+                    _ => drive(which, &device, volume, &judged, store)?,
+                };
+                if let Some(cells) = cells {
+                    line(row, out, |out| cells.into_iter().for_each(|cell| out.cell(cell)));
+                }
+            }
+        }
+    }
+    Ok(())
+}
+
+/// What a report says of a drive between the name of its device and the last contact; `None` if it is not about it.
+fn drive(
+    which: Report,
+    device: &Device,
+    volume: &Volume,
+    judged: &Judged,
+    store: &impl Store,
+) -> Result<Option<Vec<Cell>>, StoreError> {
+    let users = || Cell::from(users(device));
+    let letter = volume.compliance.as_ref().map(|(report, _)| report.mount_point.to_string());
+    let letter = Cell::from(letter.unwrap_or_default());
+    Ok(match (which, &volume.compliance) {
+        (Report::NoKeyHere, Some((report, _))) if !knows_a_key(store, device.id, volume)? => {
+            let ids: Vec<_> = report.recovery_keys.iter().map(ToString::to_string).collect();
+            Some(vec![letter, ids.join(" ").into(), users()])
+        }
+        (Report::NotRotated, _) if volume.rotation_due => {
+            let key = match volume.key {
+                Some(key) => query::key(store, key.protector, key.version)?,
+                None => None,
+            };
+            key.map(|key| {
+                let disclosed = key.summary.disclosed_at.unwrap_or_default();
+                vec![letter, key.summary.protector.to_string().into(), disclosed.into(), users()]
+            })
+        }
+        (Report::ComputerDrives, Some((report, _))) if volume.kind != VolumeKind::RemovableData => {
+            let codes = judged.codes_of(device, volume.id);
+            let ways: Vec<_> = report.unlocks.iter().map(|way| way.as_str()).collect();
+            let status = if codes.is_empty() { "Compliant" } else { "Non-compliant" };
+            Some(vec![
+                letter,
+                kind(volume.kind).into(),
+                cipher(report).into(),
+                ways.join(", ").into(),
+                if report.protection_on { "ON" } else { "OFF" }.into(),
+                encryption(report.encryption).into(),
+                status.into(),
+                codes.to_string().into(),
+            ])
+        }
+        _ => None,
+    })
+}
+
+/// What is wrong with the newest key of a drive, between the name of its device and the last contact; `None` if nothing is.
+fn key_health(
+    fleet: &Fleet,
+    volume: &Volume,
+    store: &impl Store,
+    now: Timestamp,
+) -> Result<Option<Vec<Cell>>, StoreError> {
+    let Some(at) = volume.key else { return Ok(None) };
+    let Some(key) = query::key(store, at.protector, at.version)? else { return Ok(None) };
+    let report = volume.compliance.as_ref().map(|(report, _)| report);
+    let proven = report.and_then(|report| report.proven);
+    let proven = proven.filter(|it| (it.protector, it.version) == (at.protector, at.version));
+    // The time of a proof is that of the device's clock.
+    let reported = volume.compliance.as_ref().map_or(0, |(_, at)| at.as_millis());
+    let is_ahead = proven.is_some_and(|it| it.at.as_millis().saturating_sub(reported) > DAY_MS);
+    let since = proven.map(|proven| proven.at).unwrap_or_default().max(key.summary.escrowed_at);
+    let days = now.as_millis().saturating_sub(since.as_millis()) / DAY_MS;
+    let (epoch, newest) = (key.sealed.epoch, fleet.keys().epoch);
+    let mut problems = Vec::new();
+    if fleet.keys().unopened.contains(&at) {
+        problems.push("does not open".to_owned());
+    }
+    if newest.is_some_and(|newest| epoch < newest) {
+        problems.push("sealed to an old epoch".to_owned());
+    }
+    if is_ahead {
+        problems.push("proven at a time in the future: check the device's clock".to_owned());
+    }
+    if days >= PROOF_DAYS {
+        problems.push(format!("not proven for {days} days"));
+    }
+    let letter = report.map(|report| report.mount_point.to_string()).unwrap_or_default();
+    Ok((!problems.is_empty()).then(|| {
+        vec![
+            letter.into(),
+            at.protector.to_string().into(),
+            u64::from(epoch.get()).into(),
+            proven.map(|proven| proven.at).unwrap_or_default().into(),
+            problems.join("; ").into(),
+        ]
+    }))
+}
+
+/// A line of a device: its name, what a report says of it, the last contact and its id.
+fn line<L: Lines>(row: Entry<'_>, out: &mut L, says: impl FnOnce(&mut L)) {
+    out.text(row.host_name());
+    says(out);
+    out.cell(row.last_contact.into());
+    out.text(row.id.uuid().hyphenated().encode_lower(&mut Uuid::encode_buffer()));
+    out.end();
+}
+
+fn computer(row: Entry<'_>, rules: Option<&Rules>, out: &mut impl Lines) {
+    let traits = row.traits();
+    let said = |of: fn(&Traits) -> &Text| traits.map_or("", |it| of(it).as_str());
+    let kind = match traits.and_then(|traits| traits.is_portable) {
+        Some(true) => "Portable",
+        Some(false) => "Non-Portable",
+        None => "Unknown",
+    };
+    let (users, details) = (row.users_in_words(), row.verdict().details());
+    let texts = [
+        row.domain(),
+        kind,
+        said(|traits| &traits.operating_system),
+        row.status.as_str(),
+        rules.and_then(|rules| rules.cipher).map_or("Not configured", CipherStrength::as_str),
+        demand(rules.and_then(|rules| rules.encrypt_operating_system)),
+        demand(rules.and_then(|rules| rules.encrypt_fixed_data)),
+        demand(rules.and_then(|rules| rules.encrypt_removable_data)),
+        &users,
+        exemption(row.exemption),
+        said(|traits| &traits.manufacturer),
+        said(|traits| &traits.model),
+        &details,
+    ];
+    texts.into_iter().for_each(|text| out.text(text));
+}
+
+fn users(device: &Device) -> String {
+    device.users.iter().map(written).collect::<Vec<_>>().join(", ")
+}
+
+const fn demand(demand: Option<Demand>) -> &'static str {
+    match demand {
+        Some(Demand::Required) => "Encrypted",
+        Some(Demand::Forbidden) => "Not encrypted",
+        None => "Not configured",
+    }
+}
+
+pub(super) const fn exemption(exemption: Exemption) -> &'static str {
+    match exemption {
+        Exemption::None => "Non-Exempt",
+        Exemption::Temporary => "Temporarily exempt",
+        Exemption::Granted => "Exempt",
+    }
+}
+
+pub(super) const fn kind(kind: VolumeKind) -> &'static str {
+    match kind {
+        VolumeKind::OperatingSystem => "Operating System Drive",
+        VolumeKind::FixedData => "Fixed Data Drive",
+        VolumeKind::RemovableData => "Removable Data Drive",
+    }
+}
+
+/// The cipher of a volume: by its strength if that is known, else as the device names it.
+pub(super) fn cipher(report: &VolumeCompliance) -> &str {
+    report.strength.map_or(report.cipher.as_str(), |strength| strength.as_str())
+}
+
+pub(super) const fn encryption(state: EncryptionState) -> &'static str {
+    match state {
+        EncryptionState::NotEncrypted => "Not Encrypted",
+        EncryptionState::Encrypting => "Encrypting",
+        EncryptionState::Encrypted => "Encrypted",
+        EncryptionState::Decrypting => "Decrypting",
+        EncryptionState::Unknown => "Unknown",
+    }
+}
