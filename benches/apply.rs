@@ -1,6 +1,7 @@
-//! How many escrows a second the state machine applies, on a store in memory.
+//! Measures how many escrows per second the state machine applies to an in-memory store.
 //!
-//! Each escrow is the first key of a new volume of one of 10,000 devices. Disk and network are no part of it.
+//! Each escrow is the first key of a new volume on one of 10,000 devices. Disk and network are not
+//! involved.
 
 #![forbid(unsafe_code)]
 
@@ -53,7 +54,7 @@ fn bootstrap() -> Result<(Position, Entry), holdfast_core::domain::FieldError> {
     Ok(entry(0, Actor::Operator("root".parse()?), body))
 }
 
-/// The escrow at a log index. The key id is spread like a random one.
+/// Builds the escrow entry for a log index. Key ids are distributed like random ones.
 fn escrow(index: u64) -> Result<(Position, Entry), holdfast_core::domain::FieldError> {
     let number = u128::from(index);
     let device = DeviceId::from_bytes((number % DEVICES).to_be_bytes());
@@ -85,13 +86,13 @@ fn ready() -> Result<Machine<MemoryStore>, Failure> {
     Ok(machine)
 }
 
-/// Time of `rounds` batches. Making the entries is not timed.
+/// Returns the time taken to apply `rounds` batches, excluding the time to build the entries.
 fn timed(rounds: u64, batch: u64) -> Result<Duration, Failure> {
     let mut spent = Duration::ZERO;
     let mut machine = ready()?;
     let mut next = 1;
     for _ in 0..rounds {
-        // 64 volumes of every device are all there is: begin anew before they run out.
+        // There are only 64 volumes per device, so start with a new state before they run out.
         if u128::from(next + batch) > DEVICES * 64 {
             machine = ready()?;
             next = 1;

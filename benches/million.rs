@@ -1,5 +1,5 @@
-//! A million keys on three servers: their import, escrows beside it and after it, an idle cluster, and the way back after all servers were killed.
-//! Prints a table for `docs/performance.md`.
+//! Benchmarks three servers with a million keys: the import, escrows during and after it, an idle
+//! cluster, and recovery after all servers are killed. Prints a table for `docs/develop/benchmarks.md`.
 //!
 //! `cargo bench --bench million -- --keys 1000000 --devices 1000000`
 
@@ -26,31 +26,32 @@ use tokio::process::Command;
 use uuid::Uuid;
 
 const PROGRAM: &str = env!("CARGO_BIN_EXE_holdfast");
-/// Keys of the cluster that the large one is compared with. A file of exactly 10,000 is taken for one that was cut off.
-const FEW: u32 = 10_001;
-/// Clock ticks a second, in which Linux counts the time of processes.
-const TICKS: f64 = 100.0;
+/// Number of keys in the baseline cluster. A file of exactly 10,000 rows would be reported as
+/// truncated.
+const BASELINE_KEYS: u32 = 10_001;
+/// Clock ticks per second, the unit in which Linux reports CPU time.
+const TICKS_PER_SECOND: f64 = 100.0;
 
 #[derive(Debug, clap::Parser)]
 struct Args {
-    /// How many keys are imported
+    /// Number of keys to import
     #[arg(long, default_value_t = 1_000_000)]
     keys: u32,
-    /// How many devices they are of
+    /// Number of devices that the keys belong to
     #[arg(long, default_value_t = 1_000_000)]
     devices: u32,
-    /// How long each load lasts
+    /// Duration of each load, in seconds
     #[arg(long, default_value_t = 20)]
     seconds: u64,
-    /// Directory on the disk that is to be measured
+    /// Directory on the disk to be measured
     #[arg(long)]
     dir: Option<PathBuf>,
-    /// What `cargo bench` passes to every benchmark
+    /// Passed by `cargo bench` to every benchmark
     #[arg(long, hide = true)]
     bench: bool,
 }
 
-/// A file of keys as a spreadsheet would have it.
+/// Writes a CSV file of keys, as exported from a spreadsheet.
 fn write_keys(path: &Path, keys: u32, devices: u32) -> Result<()> {
     let mut file = BufWriter::new(File::create(path)?);
     writeln!(file, "Computer,KeyId,RecoveryPassword")?;
@@ -74,7 +75,7 @@ impl Cluster {
         Ok(Self(cluster))
     }
 
-    /// What the program prints as JSON.
+    /// Runs `holdfast` and returns its JSON output.
     async fn run(&self, arguments: &[&str], path: &Path) -> Result<Value> {
         let mia = self.0.operator(&"mia".parse::<OperatorName>()?)?;
         let mut command = Command::new(PROGRAM);
@@ -82,8 +83,8 @@ impl Cluster {
         command.env("HOLDFAST_ADDR", self.0.endpoints()).env("HOLDFAST_CACERT", self.0.client_ca());
         command.env("HOLDFAST_CERT", &mia.certificate).env("HOLDFAST_KEY", &mia.private_key);
         let output = command.stdin(Stdio::null()).kill_on_drop(true).output().await?;
-        let said = String::from_utf8_lossy(&output.stderr);
-        ensure!(output.status.success(), "{arguments:?}: {}: {said}", output.status);
+        let stderr = String::from_utf8_lossy(&output.stderr);
+        ensure!(output.status.success(), "{arguments:?}: {}: {stderr}", output.status);
         Ok(serde_json::from_slice(&output.stdout)?)
     }
 
@@ -95,7 +96,7 @@ impl Cluster {
         Ok(begun.elapsed())
     }
 
-    /// Escrows a second with 64 in flight, and their p50 in milliseconds.
+    /// Returns the escrows per second with 64 in flight, and their p50 latency in milliseconds.
     async fn load(&self, seconds: u64) -> Result<(f64, f64)> {
         let seconds = seconds.to_string();
         let bench = [
@@ -119,19 +120,22 @@ impl Cluster {
         Ok((self.0.client(&self.0.agent(device)?)?, device))
     }
 
-    /// Of each server the seconds of processor time so far, and the resident memory in MB.
+    /// Returns each server's CPU time so far in seconds, and its resident memory in MB.
     fn usage(&self) -> Result<Vec<(f64, u64)>> {
         let of = |pid: Option<u32>| -> Option<(f64, u64)> {
             let stat = std::fs::read_to_string(format!("/proc/{}/stat", pid?)).ok()?;
-            // The fields behind the program's name begin with the third.
+            // The first field after the program name is field 3.
             let fields: Vec<_> = stat.rsplit_once(") ")?.1.split(' ').collect();
             let field = |number: usize| fields.get(number - 3)?.parse::<u64>().ok();
-            Some(((field(14)? + field(15)?) as f64 / TICKS, field(24)? * 4096 / 1_000_000))
+            Some((
+                (field(14)? + field(15)?) as f64 / TICKS_PER_SECOND,
+                field(24)? * 4096 / 1_000_000,
+            ))
         };
         self.0.nodes().iter().map(|node| of(node.pid()).context("a server has ended")).collect()
     }
 
-    /// The share of a core that each server takes while nobody calls, in per cent.
+    /// Returns the percentage of a core that each server uses while idle.
     async fn idle(&self, seconds: u64) -> Result<Vec<f64>> {
         let before = self.usage()?;
         tokio::time::sleep(Duration::from_secs(seconds)).await;
@@ -139,8 +143,8 @@ impl Cluster {
         Ok(both.map(|(now, before)| 100.0 * (now.0 - before.0) / seconds as f64).collect())
     }
 
-    /// From the start of servers that were all killed to the first acknowledged escrow.
-    async fn after_a_kill(&mut self) -> Result<Duration> {
+    /// Kills all servers, and returns the time from their restart to the first acknowledged escrow.
+    async fn recovery_time(&mut self) -> Result<Duration> {
         let agent = self.agent()?;
         agent.0.escrow_key().await?;
         for id in 1..=3 {
@@ -160,21 +164,21 @@ async fn main() -> Result<()> {
     let Args { keys, devices, seconds, dir, bench: _ } = Args::parse();
     let dir = tempfile::tempdir_in(dir.unwrap_or_else(std::env::temp_dir))?;
     let (few, many) = (dir.path().join("few.csv"), dir.path().join("many.csv"));
-    write_keys(&few, FEW, FEW)?;
+    write_keys(&few, BASELINE_KEYS, BASELINE_KEYS)?;
     write_keys(&many, keys, devices)?;
     println!("| | |\n|---|---|");
 
     let mut small = Cluster::start(dir.path().join("small")).await?;
     println!("| idle, per cent of a core for each server | {:.2?} |", small.idle(seconds).await?);
-    small.import(&few, FEW).await?;
+    small.import(&few, BASELINE_KEYS).await?;
     let (rate, p50) = small.load(seconds).await?;
-    println!("| escrows a second and p50 with {FEW} keys | {rate:.0}, {p50:.1} ms |");
+    println!("| escrows a second and p50 with {BASELINE_KEYS} keys | {rate:.0}, {p50:.1} ms |");
     small.0.stop().await?;
 
     let mut shared = Cluster::start(dir.path().join("shared")).await?;
     let alone = steady::p99(shared.agent()?, seconds).await?;
-    // Not from the start: it reads all keys before it sends one.
-    let beside = async {
+    // Wait for the first write, because the import reads all keys before it sends any.
+    let during_import = async {
         let administrator = shared.0.administrator()?;
         let index = async || {
             let members = administrator.status(false).await?.members;
@@ -186,12 +190,12 @@ async fn main() -> Result<()> {
         }
         steady::p99(shared.agent()?, seconds).await
     };
-    let beside = tokio::select! {
-        beside = beside => beside?,
+    let during_import = tokio::select! {
+        during_import = during_import => during_import?,
         ended = shared.import(&many, keys) => anyhow::bail!("the import has ended too soon: {ended:?}"),
     };
     println!(
-        "| p99 of 100 escrows a second, alone and beside an import | {alone:.1?}, {beside:.1?} |"
+        "| p99 of 100 escrows a second, alone and beside an import | {alone:.1?}, {during_import:.1?} |"
     );
     shared.0.stop().await?;
 
@@ -204,6 +208,6 @@ async fn main() -> Result<()> {
     println!("| escrows a second and p50 with them | {rate:.0}, {p50:.1} ms |");
     let memory: Vec<_> = large.usage()?.into_iter().map(|(_, memory)| memory).collect();
     println!("| memory of each server, MB | {memory:?} |");
-    println!("| first escrow after `kill -9` of all | {:.1?} |", large.after_a_kill().await?);
+    println!("| first escrow after `kill -9` of all | {:.1?} |", large.recovery_time().await?);
     Ok(large.0.stop().await?)
 }

@@ -1,4 +1,5 @@
-//! What sealing, opening, signing and verifying cost: the cryptography of one escrow and one disclosure.
+//! Benchmarks the cryptography of one escrow and one disclosure: encryption, decryption, signing
+//! and verification.
 
 #![forbid(unsafe_code)]
 #![allow(clippy::unwrap_used, clippy::missing_panics_doc, missing_docs, reason = "a benchmark")]
@@ -9,7 +10,7 @@ use criterion::{Criterion, criterion_group, criterion_main};
 use holdfast_cli::pki::{CaKind, Pki, Subject};
 use holdfast_core::clock::{Clock as _, SystemClock};
 use holdfast_core::crypto::{
-    Binding, EscrowPublicKey, Part, PrivateKey, ReceiptFacts, StatementVerifier, open, seal,
+    Binding, EscrowPublicKey, Part, PrivateKey, ReceiptFields, StatementVerifier, open, seal,
     system_rng,
 };
 use holdfast_core::domain::{
@@ -48,11 +49,11 @@ fn receipts(criterion: &mut Criterion) {
     let directory = tempfile::tempdir().unwrap();
     let pki = Pki::init(&directory.path().join("pki"), CLUSTER, now).unwrap();
     let subject = Subject::Node { id: node, hosts: vec!["localhost".to_owned()] };
-    let issued = pki.make(&subject, 1, now).unwrap();
+    let issued = pki.issue_in_memory(&subject, 1, now).unwrap();
     let identity = Identity::new(vec![issued.certificate], issued.private_key).unwrap();
     let signer = identity.node_signer(CLUSTER, node).unwrap();
     let node_ca = pki.authority(CaKind::Node).unwrap();
-    let facts = ReceiptFacts {
+    let fields = ReceiptFields {
         device: DeviceId::from_bytes([2; 16]),
         volume: VolumeId::from_bytes([3; 16]),
         protector: ProtectorId::from_bytes([4; 16]),
@@ -65,17 +66,17 @@ fn receipts(criterion: &mut Criterion) {
         escrowed_at: Timestamp::from_millis(7),
     };
     criterion.bench_function("sign a receipt", |bencher| {
-        bencher.iter(|| signer.sign_receipt(black_box(&facts)).unwrap());
+        bencher.iter(|| signer.sign_receipt(black_box(&fields)).unwrap());
     });
-    let signature = signer.sign_receipt(&facts).unwrap();
+    let signature = signer.sign_receipt(&fields).unwrap();
     let verifier = StatementVerifier::new(CLUSTER, node_ca.clone());
     criterion.bench_function("verify a receipt of a known node", |bencher| {
-        bencher.iter(|| verifier.receipt(&facts, node, signer.chain(), &signature, now).unwrap());
+        bencher.iter(|| verifier.receipt(&fields, node, signer.chain(), &signature, now).unwrap());
     });
     criterion.bench_function("verify a receipt of a new node", |bencher| {
         bencher.iter(|| {
             let verifier = StatementVerifier::new(CLUSTER, node_ca.clone());
-            verifier.receipt(&facts, node, signer.chain(), &signature, now).unwrap();
+            verifier.receipt(&fields, node, signer.chain(), &signature, now).unwrap();
         });
     });
 }

@@ -1,7 +1,8 @@
-//! What an append to the write-ahead log costs on real files: one write and one fdatasync a batch, with its callback.
+//! Benchmarks appends to the write-ahead log on real files: one write and one fdatasync per batch,
+//! including the callback.
 //!
-//! The files lie in the directory for temporary files; name another disk by `TMPDIR`. The number to compare with is the
-//! disk's own fdatasync.
+//! The files are in the temporary directory. Set `TMPDIR` to measure another disk. The baseline is
+//! the disk's own fdatasync latency.
 
 #![forbid(unsafe_code)]
 
@@ -13,10 +14,10 @@ use holdfast_core::fs::StdFs;
 use holdfast_replication::storage::wal::{LogEntry, Payload, Wal, WalOptions};
 use holdfast_state::Position;
 
-/// Bytes of an entry: about those of an escrow.
-const ENTRY: usize = 600;
-/// Entries after which the front of the log is purged, so that the disk does not fill.
-const PURGE: u64 = 200_000;
+/// Size of an entry in bytes, about that of an escrow.
+const ENTRY_BYTES: usize = 600;
+/// Number of entries after which the start of the log is purged, so that the disk does not fill up.
+const PURGE_AFTER_ENTRIES: u64 = 200_000;
 
 fn append(c: &mut Criterion) {
     let mut group = c.benchmark_group("wal_append");
@@ -25,7 +26,7 @@ fn append(c: &mut Criterion) {
         let Ok(wal) = Wal::open(StdFs, &dir.path().join("wal"), WalOptions::default()) else {
             return;
         };
-        let payload = Payload::Command(Bytes::from(vec![7; ENTRY]));
+        let payload = Payload::Command(Bytes::from(vec![7; ENTRY_BYTES]));
         let mut next = 0_u64;
         group.throughput(Throughput::Elements(batch));
         group.bench_function(BenchmarkId::from_parameter(batch), |b| {
@@ -39,7 +40,7 @@ fn append(c: &mut Criterion) {
                 next += batch;
                 let durable = write(|done| wal.append(entries, done));
                 assert!(durable, "the disk failed");
-                if next % PURGE < batch {
+                if next % PURGE_AFTER_ENTRIES < batch {
                     let upto = Position { term: 1, index: next - 1 };
                     assert!(write(|done| wal.purge(upto, done)), "the disk failed");
                 }
@@ -50,11 +51,13 @@ fn append(c: &mut Criterion) {
     group.finish();
 }
 
-/// Asks for something and waits until it is durable.
-fn write<E>(ask: impl FnOnce(holdfast_replication::storage::wal::Done) -> Result<(), E>) -> bool {
+/// Submits a WAL operation and waits until it is durable.
+fn write<E>(
+    submit: impl FnOnce(holdfast_replication::storage::wal::DurableCallback) -> Result<(), E>,
+) -> bool {
     let (sender, receiver) = mpsc::channel();
-    let asked = ask(Box::new(move |result| sender.send(result.is_ok()).unwrap_or_default()));
-    asked.is_ok() && receiver.recv() == Ok(true)
+    let submitted = submit(Box::new(move |result| sender.send(result.is_ok()).unwrap_or_default()));
+    submitted.is_ok() && receiver.recv() == Ok(true)
 }
 
 criterion_group!(benches, append);

@@ -1,5 +1,5 @@
-//! Shows what the agent sees of the BitLocker volumes of a machine. It changes nothing. For the first look at a new version of Windows, as an
-//! administrator: `bitlocker-volumes.exe`.
+//! Prints the BitLocker volumes of a device as the agent sees them, without changing anything. Run
+//! `bitlocker-volumes.exe` as an administrator for a first check of a new Windows version.
 
 #![forbid(unsafe_code)]
 #![allow(clippy::print_stdout, reason = "it is what this program is for")]

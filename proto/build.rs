@@ -34,7 +34,7 @@ fn main() -> Result<(), Box<dyn std::error::Error>> {
     tonic_prost_build::configure()
         .btree_map(".")
         .bytes(".")
-        // Messages that carry secrets or sealed secrets get a hand-written Debug.
+        // Messages that carry plaintext or encrypted secrets get a hand-written `Debug`.
         .skip_debug([
             ".holdfast.v1.DiscloseKeyResponse",
             ".holdfast.v1.EnrolRequest",

@@ -1,5 +1,6 @@
 #!/bin/bash
-# cryptsetup, but for the seconds that it takes to find out what a passphrase should cost on this machine, and that each try costs then.
+# Runs cryptsetup with minimal PBKDF parameters. This avoids the seconds that the PBKDF benchmark
+# and each unlock attempt would take.
 arguments=()
 while [ $# -gt 0 ]; do
     case $1 in

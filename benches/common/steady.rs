@@ -1,4 +1,4 @@
-//! Agents that escrow at a steady rate, whatever the servers have to do besides.
+//! Agents that escrow at a constant rate, regardless of other load on the servers.
 
 use std::time::{Duration, Instant};
 
@@ -12,15 +12,15 @@ use tokio::task::JoinSet;
 use tokio::time::interval;
 use uuid::Uuid;
 
-/// Between two escrows: 100 a second.
-const ESCROWS: Duration = Duration::from_millis(10);
-/// Volumes that take turns, so that none has two keys on their way.
+/// Interval between two escrows: 100 per second.
+const ESCROW_INTERVAL: Duration = Duration::from_millis(10);
+/// Number of volumes used in rotation, so that no volume has two escrows in flight.
 const VOLUMES: u32 = 64;
 
-/// How long 99 of 100 escrows of a new device take at most.
+/// Returns the 99th percentile latency of a new device's escrows.
 pub(crate) async fn p99((client, device): (Client, DeviceId), seconds: u64) -> Result<Duration> {
     let mut running = JoinSet::new();
-    let mut tick = interval(ESCROWS);
+    let mut tick = interval(ESCROW_INTERVAL);
     client.escrow_key().await?;
     for n in 0..u32::try_from(seconds)? * 100 {
         tick.tick().await;
@@ -34,7 +34,7 @@ pub(crate) async fn p99((client, device): (Client, DeviceId), seconds: u64) -> R
     took.get(took.len() * 99 / 100).copied().context("nothing was escrowed")
 }
 
-/// How long the escrow of this number takes, counted from 0.
+/// Performs escrow number `n`, counted from 0, and returns its latency.
 pub(crate) async fn escrow((client, device): (Client, DeviceId), n: u32) -> Result<Duration> {
     let key = RecoveryKey::generate(ProtectorKind::BitLockerRecoveryPassword, &mut system_rng());
     let escrow = NewEscrow {

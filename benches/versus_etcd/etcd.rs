@@ -1,4 +1,4 @@
-//! Three etcd servers on loopback, with mTLS between all, and connections to them.
+//! A cluster of three etcd servers on loopback with mTLS everywhere, and client connections to it.
 
 use std::net::TcpListener;
 use std::path::{Path, PathBuf};
@@ -16,10 +16,10 @@ use tonic::client::Grpc;
 use tonic::transport::{Channel, Endpoint};
 use tonic_prost::ProstCodec;
 
-use crate::load::Through;
+use crate::load::Target;
 use crate::wire::{StatusRequest, StatusResponse};
 
-const READY: Duration = Duration::from_secs(30);
+const READY_TIMEOUT: Duration = Duration::from_secs(30);
 
 struct Member {
     name: String,
@@ -28,7 +28,7 @@ struct Member {
     process: Option<Child>,
 }
 
-/// A running cluster; its processes end when it is dropped.
+/// A running cluster. Its processes are killed on drop.
 pub(crate) struct Etcd {
     dir: tempfile::TempDir,
     members: Vec<Member>,
@@ -38,7 +38,7 @@ pub(crate) struct Etcd {
 impl Drop for Etcd {
     fn drop(&mut self) {
         for process in self.members.iter_mut().filter_map(|member| member.process.as_mut()) {
-            // A process that has ended already needs no end.
+            // Ignore errors: the process may already have exited.
             drop(process.kill());
             drop(process.wait());
         }
@@ -49,7 +49,7 @@ fn free_port() -> Result<u16> {
     Ok(TcpListener::bind("127.0.0.1:0")?.local_addr()?.port())
 }
 
-/// One authority, and one certificate that all servers and clients use.
+/// Generates a CA, and one certificate that all servers and clients share.
 #[allow(clippy::disallowed_methods, reason = "files of a measurement need no fsync")]
 fn certificates(dir: &Path) -> Result<Arc<rustls::ClientConfig>> {
     let mut authority = CertificateParams::default();
@@ -130,17 +130,18 @@ impl Etcd {
             command.arg(flag).arg(value);
         }
         command.args(["--client-cert-auth", "--peer-client-cert-auth"]);
-        // Its defaults, but for the space: 2 GiB would be full before a million keys are in.
+        // Use the defaults except for the quota: 2 GiB would be full before a million keys are
+        // stored.
         command.args(["--quota-backend-bytes", "8589934592"]);
         member.process = Some(command.spawn().context("etcd does not start")?);
         Ok(())
     }
 
-    /// Connections to the members that are to be called, one after the other.
-    pub(crate) async fn connect(&self, count: usize, through: Through) -> Result<Vec<Channel>> {
+    /// Opens `count` connections, distributed round-robin over the members that `through` selects.
+    pub(crate) async fn connect(&self, count: usize, through: Target) -> Result<Vec<Channel>> {
         let leader = self.leader().await?;
         let is_called = |(number, _): &(usize, &Member)| {
-            through == Through::All || (*number == leader) == (through == Through::Leader)
+            through == Target::All || (*number == leader) == (through == Target::Leader)
         };
         let mut channels = Vec::new();
         for (_, member) in self.members.iter().enumerate().filter(is_called).cycle().take(count) {
@@ -165,9 +166,9 @@ impl Etcd {
         Ok(endpoint.connect_with_connector_lazy(connector))
     }
 
-    /// Waits until every live member knows the same leader; its place among the members.
+    /// Waits until all live members agree on the leader, and returns its index among the members.
     pub(crate) async fn leader(&self) -> Result<usize> {
-        let deadline = Instant::now() + READY;
+        let deadline = Instant::now() + READY_TIMEOUT;
         loop {
             let mut known = Vec::new();
             for (number, member) in self.members.iter().enumerate() {
@@ -187,11 +188,11 @@ impl Etcd {
                 return Ok(*number);
             }
             if Instant::now() > deadline {
-                // The log goes with the directory.
+                // Include the log in the error, because it is deleted with the directory.
                 let log = std::fs::read_to_string(self.log())?;
                 let last = log.lines().skip(log.lines().count().saturating_sub(20));
                 let last = last.collect::<Vec<_>>().join("\n");
-                bail!("etcd has no leader after {READY:?}; its log ends:\n{last}");
+                bail!("etcd has no leader after {READY_TIMEOUT:?}; its log ends:\n{last}");
             }
             tokio::time::sleep(Duration::from_millis(50)).await;
         }
@@ -220,7 +221,7 @@ impl Etcd {
     }
 }
 
-/// One call.
+/// Makes a unary gRPC call.
 pub(crate) async fn unary<Q, A>(
     channel: &Channel,
     path: &'static str,

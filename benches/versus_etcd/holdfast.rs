@@ -1,4 +1,4 @@
-//! The same with Holdfast, through its own load generator and its own `dev` cluster.
+//! Runs the same loads against Holdfast, using its own load generator and its `dev` cluster.
 
 use std::path::Path;
 use std::process::Stdio;
@@ -10,11 +10,11 @@ use tempfile::TempDir;
 use tokio::io::{AsyncBufReadExt as _, BufReader};
 use tokio::process::{Child, Command};
 
-use crate::load::{Figures, Load, Through};
+use crate::load::{Load, Measurement, Target};
 
-/// The program under measurement.
+/// The binary being measured.
 pub(crate) const PROGRAM: &str = env!("CARGO_BIN_EXE_holdfast");
-const READY: Duration = Duration::from_secs(60);
+const READY_TIMEOUT: Duration = Duration::from_secs(60);
 
 fn number(value: &Value, at: &str) -> Result<f64> {
     value.pointer(at).and_then(Value::as_f64).with_context(|| format!("no {at} in {value}"))
@@ -32,27 +32,28 @@ async fn json(command: &mut Command) -> Result<Value> {
     Ok(serde_json::from_slice(&output.stdout)?)
 }
 
-/// `holdfast bench WORKLOAD`, against three servers of the same program.
+/// Runs `holdfast bench WORKLOAD` against three servers of the same binary.
 pub(crate) async fn run(
     program: &Path,
     workload: &str,
     load: Load,
     base: &Path,
-) -> Result<Figures> {
+) -> Result<Measurement> {
     let mut command = Command::new(program);
-    // Keys for more escrows than there will be: sealing is the agents' work, and not what is compared.
+    // Prepare more keys than will be escrowed: encryption is the agents' work and not part of the
+    // comparison.
     let rate = if load.clients == 1 { 3000 } else { 20_000 };
     command.args(["bench", workload, "-o", "json", "--rate", &rate.to_string()]);
     command.arg("--clients").arg(load.clients.to_string());
     command.arg("--connections").arg(load.connections.to_string());
     command.arg("--seconds").arg(load.time.as_secs().to_string());
-    let answer = if load.through == Through::All {
+    let answer = if load.through == Target::All {
         let dir = tempfile::tempdir_in(base)?;
         json(command.arg("--local").arg("--dir").arg(dir.path().join("cluster"))).await?
     } else {
-        let dev = Dev::start(program, base).await?;
+        let dev = DevCluster::start(program, base).await?;
         let answer = async {
-            let node = dev.node(load.through == Through::Leader).await?;
+            let node = dev.node(load.through == Target::Leader).await?;
             dev.connect(&mut command).env("HOLDFAST_ADDR", text(node, "/client_address"));
             json(command.arg("--pki").arg(text(&dev.cluster, "/pki_dir"))).await
         };
@@ -61,11 +62,11 @@ pub(crate) async fn run(
         answer?
     };
     let errors = answer.get("errors").and_then(Value::as_object).context("no errors")?;
-    // Only for servers that it started itself does `holdfast bench` know the processor time here.
-    let cpu = (load.through == Through::All)
+    // Here `holdfast bench` knows the CPU time only of servers that it started itself.
+    let cpu = (load.through == Target::All)
         .then(|| number(&answer, "/cpu_micros_per_operation/servers"))
         .transpose()?;
-    Ok(Figures {
+    Ok(Measurement {
         rate: number(&answer, "/operations_per_second")?,
         p50: number(&answer, "/latency_ms/p50")?,
         p99: number(&answer, "/latency_ms/p99")?,
@@ -75,22 +76,22 @@ pub(crate) async fn run(
 }
 
 /// A running `holdfast dev`.
-struct Dev<'a> {
+struct DevCluster<'a> {
     program: &'a Path,
     process: Child,
-    /// What it says of itself.
+    /// The cluster description from `dev.json`.
     cluster: Value,
     _dir: TempDir,
 }
 
-impl<'a> Dev<'a> {
+impl<'a> DevCluster<'a> {
     async fn start(program: &'a Path, base: &Path) -> Result<Self> {
         let dir = tempfile::tempdir_in(base)?;
         let mut command = Command::new(program);
         command.arg("dev").arg("--dir").arg(dir.path()).kill_on_drop(true);
         let mut process =
             command.stdin(Stdio::null()).stdout(Stdio::null()).stderr(Stdio::null()).spawn()?;
-        let deadline = Instant::now() + READY;
+        let deadline = Instant::now() + READY_TIMEOUT;
         loop {
             if let Ok(text) = tokio::fs::read(dir.path().join("dev.json")).await {
                 return Ok(Self {
@@ -112,19 +113,19 @@ impl<'a> Dev<'a> {
         command.env("HOLDFAST_CACERT", text(&self.cluster, "/node_ca"))
     }
 
-    /// The server that leads, or one that doesn't.
+    /// Returns the leader if `leads` is true, and otherwise a follower.
     async fn node(&self, leads: bool) -> Result<&Value> {
         let mut status = Command::new(self.program);
         self.connect(&mut status).args(["cluster", "status", "-o", "json"]);
         status.env("HOLDFAST_CERT", text(&self.cluster, "/administrator/cert"));
         status.env("HOLDFAST_KEY", text(&self.cluster, "/administrator/key"));
         let status = json(&mut status).await?;
-        let leader = status.get("leader_id").context("nobody leads")?;
+        let leader = status.get("leader_id").context("there is no leader")?;
         let nodes = self.cluster.get("nodes").and_then(Value::as_array).context("no nodes")?;
         nodes.iter().find(|node| (node.get("node_id") == Some(leader)) == leads).context("no node")
     }
 
-    /// In order, so that no server is left behind.
+    /// Stops the cluster gracefully, so that no server is left running.
     async fn stop(mut self) -> Result<()> {
         let pid = self.process.id().context("dev has ended")?;
         Command::new("kill").arg("-TERM").arg(pid.to_string()).status().await?;
@@ -133,24 +134,24 @@ impl<'a> Dev<'a> {
     }
 }
 
-/// A cluster that is written to while its leader is killed.
-pub(crate) async fn gap(clients: usize, base: &Path) -> Result<Duration> {
-    let dev = Dev::start(Path::new(PROGRAM), base).await?;
-    let gap = measure(&dev, clients).await;
+/// Kills the leader under write load, and returns the longest time without an acknowledged write.
+pub(crate) async fn failover_gap(clients: usize, base: &Path) -> Result<Duration> {
+    let dev = DevCluster::start(Path::new(PROGRAM), base).await?;
+    let failover_gap = measure(&dev, clients).await;
     dev.stop().await?;
-    gap
+    failover_gap
 }
 
-async fn measure(dev: &Dev<'_>, clients: usize) -> Result<Duration> {
+async fn measure(dev: &DevCluster<'_>, clients: usize) -> Result<Duration> {
     let mut bench = Command::new(dev.program);
     dev.connect(&mut bench).args(["bench", "gap", "-o", "json", "--seconds", "7"]);
     bench.args(["--connections", "3", "--rate", "3000", "--clients", &clients.to_string()]);
     bench.arg("--pki").arg(text(&dev.cluster, "/pki_dir"));
     bench.stdin(Stdio::null()).stdout(Stdio::piped()).stderr(Stdio::piped()).kill_on_drop(true);
     let mut running = bench.spawn()?;
-    let mut said = BufReader::new(running.stderr.take().context("no stderr")?).lines();
-    while let Some(line) = said.next_line().await? {
-        // The last line before the clock starts.
+    let mut stderr = BufReader::new(running.stderr.take().context("no stderr")?).lines();
+    while let Some(line) = stderr.next_line().await? {
+        // This is the last line before the measurement starts.
         if line.contains(" connections for ") {
             break;
         }
@@ -158,7 +159,7 @@ async fn measure(dev: &Dev<'_>, clients: usize) -> Result<Duration> {
     tokio::time::sleep(Duration::from_secs(2)).await;
     let pid = dev.node(true).await?.get("pid").and_then(Value::as_u64).context("no pid")?;
     Command::new("kill").arg("-9").arg(pid.to_string()).status().await?;
-    let drain = tokio::spawn(async move { while let Ok(Some(_)) = said.next_line().await {} });
+    let drain = tokio::spawn(async move { while let Ok(Some(_)) = stderr.next_line().await {} });
     let output = running.wait_with_output().await?;
     drain.await?;
     if !output.status.success() {

@@ -1,4 +1,4 @@
-//! Closed loops against etcd, measured as `holdfast bench` measures.
+//! Closed-loop load against etcd, measured in the same way as by `holdfast bench`.
 
 use std::sync::Arc;
 use std::sync::atomic::{AtomicU64, Ordering};
@@ -13,83 +13,81 @@ use tonic::transport::Channel;
 use crate::etcd::{Etcd, unary};
 use crate::wire::{self, PutResponse, RangeRequest, RangeResponse, TxnResponse};
 
-const MOST_MICROS: u64 = 120_000_000;
-/// As many bytes as an escrow's sealed key and its envelope.
+const MAX_LATENCY_MICROS: u64 = 120_000_000;
+/// The size of an escrow's encrypted key and its envelope.
 const VALUE_BYTES: usize = 600;
 const RECORD_BYTES: usize = 200;
-/// Keys that gets ask for.
+/// Number of distinct keys that the gets request.
 const KEYS: u64 = 256;
-/// How long a write may take before it is given up, with a server dead.
-const GAP_CALL: Duration = Duration::from_millis(500);
+/// Timeout for a write while a server is down.
+const FAILOVER_CALL_TIMEOUT: Duration = Duration::from_millis(500);
 
-/// What all clients do.
+/// The operation that all clients perform.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub(crate) enum Kind {
-    /// Put 600 bytes under a new key.
+pub(crate) enum Operation {
+    /// A put of 600 bytes under a new key.
     Put,
-    /// A transaction that does an escrow's work.
+    /// A transaction equivalent to an escrow.
     Txn,
     /// A linearizable get of one key.
     Get,
 }
 
-/// Which servers are called.
+/// The servers that receive the requests.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub(crate) enum Through {
-    /// All of them, connection by connection.
+pub(crate) enum Target {
+    /// All servers, round-robin by connection.
     All,
-    /// The one that leads.
     Leader,
-    /// One that doesn't.
     Follower,
 }
 
-/// How hard, and for how long.
+/// The intensity and duration of a load.
 #[derive(Debug, Clone, Copy)]
 pub(crate) struct Load {
-    /// Requests in flight.
+    /// Number of requests in flight.
     pub(crate) clients: usize,
     pub(crate) connections: usize,
-    pub(crate) through: Through,
+    pub(crate) through: Target,
     pub(crate) time: Duration,
 }
 
-/// What was measured.
+/// The results of one run.
 #[derive(Debug, Clone, Copy)]
-pub(crate) struct Figures {
-    /// Operations a second.
+pub(crate) struct Measurement {
+    /// Operations per second.
     pub(crate) rate: f64,
-    /// Milliseconds.
+    /// Median latency in milliseconds.
     pub(crate) p50: f64,
-    /// Milliseconds.
+    /// 99th percentile latency in milliseconds.
     pub(crate) p99: f64,
-    /// Microseconds of processor time of all servers for an operation, where that is known.
+    /// CPU time of all servers per operation in microseconds, if known.
     pub(crate) cpu: Option<f64>,
-    /// Failed operations.
+    /// Number of failed operations.
     pub(crate) errors: u64,
 }
 
 async fn step(
-    kind: Kind,
+    kind: Operation,
     channel: &Channel,
     number: u64,
     value: &Bytes,
     record: &Bytes,
 ) -> Result<()> {
     match kind {
-        Kind::Put => {
+        Operation::Put => {
             let key = Bytes::from(format!("/key/{number:032x}"));
             let request = wire::put(key, value.clone());
             let _: PutResponse = unary(channel, "/etcdserverpb.KV/Put", request).await?;
         }
-        Kind::Txn => {
+        Operation::Txn => {
             let request = wire::escrow(number, value.clone(), record.clone());
             let answer: TxnResponse = unary(channel, "/etcdserverpb.KV/Txn", request).await?;
             if !answer.succeeded {
                 bail!("a new key was there already");
             }
         }
-        Kind::Get => {
+        Operation::Get => {
             let key = Bytes::from(format!("/key/{:032x}", number % KEYS));
             let request = RangeRequest { key };
             let answer: RangeResponse = unary(channel, "/etcdserverpb.KV/Range", request).await?;
@@ -105,17 +103,17 @@ fn random(length: usize) -> Bytes {
     (0..length).map(|_| rand::random::<u8>()).collect()
 }
 
-/// Runs closed loops.
-pub(crate) async fn run(etcd: &Etcd, kind: Kind, load: Load) -> Result<Figures> {
+/// Runs a closed-loop load and returns its results.
+pub(crate) async fn run(etcd: &Etcd, kind: Operation, load: Load) -> Result<Measurement> {
     let Load { clients, connections, through, time } = load;
     let channels = etcd.connect(connections, through).await?;
     let (value, record) = (random(VALUE_BYTES), random(RECORD_BYTES));
     let first = channels.first().ok_or_else(|| anyhow::anyhow!("no connection"))?;
     for number in 0..KEYS {
-        step(Kind::Put, first, number, &value, &record).await?;
+        step(Operation::Put, first, number, &value, &record).await?;
     }
     for channel in &channels {
-        step(Kind::Get, channel, 0, &value, &record).await?;
+        step(Operation::Get, channel, 0, &value, &record).await?;
     }
     let next = Arc::new(AtomicU64::new(KEYS));
     let begun = Instant::now();
@@ -127,7 +125,7 @@ pub(crate) async fn run(etcd: &Etcd, kind: Kind, load: Load) -> Result<Figures> 
             let (channel, next) = (channel.clone(), Arc::clone(&next));
             let (value, record) = (value.clone(), record.clone());
             tokio::spawn(async move {
-                let mut latency = Histogram::<u64>::new_with_bounds(1, MOST_MICROS, 3)?;
+                let mut latency = Histogram::<u64>::new_with_bounds(1, MAX_LATENCY_MICROS, 3)?;
                 let mut errors = 0_u64;
                 while begun.elapsed() < time {
                     let number = next.fetch_add(1, Ordering::Relaxed);
@@ -141,7 +139,7 @@ pub(crate) async fn run(etcd: &Etcd, kind: Kind, load: Load) -> Result<Figures> 
             })
         })
         .collect();
-    let mut all = Histogram::<u64>::new_with_bounds(1, MOST_MICROS, 3)?;
+    let mut all = Histogram::<u64>::new_with_bounds(1, MAX_LATENCY_MICROS, 3)?;
     let mut errors = 0;
     for task in tasks {
         let (latency, failed) = task.await??;
@@ -151,16 +149,17 @@ pub(crate) async fn run(etcd: &Etcd, kind: Kind, load: Load) -> Result<Figures> 
     let milliseconds =
         |quantile| Duration::from_micros(all.value_at_quantile(quantile)).as_secs_f64() * 1e3;
     let rate = all.len() as f64 / begun.elapsed().as_secs_f64();
-    Ok(Figures { rate, p50: milliseconds(0.5), p99: milliseconds(0.99), cpu: None, errors })
+    Ok(Measurement { rate, p50: milliseconds(0.5), p99: milliseconds(0.99), cpu: None, errors })
 }
 
 fn micros(time: Duration) -> u64 {
-    u64::try_from(time.as_micros()).unwrap_or(MOST_MICROS)
+    u64::try_from(time.as_micros()).unwrap_or(MAX_LATENCY_MICROS)
 }
 
-/// Puts through all members while the leader is killed; the longest time without an acknowledged put.
-pub(crate) async fn gap(etcd: &mut Etcd, clients: usize) -> Result<Duration> {
-    let channels = etcd.connect(3, Through::All).await?;
+/// Writes through all members while the leader is killed. Returns the longest time without an
+/// acknowledged put.
+pub(crate) async fn failover_gap(etcd: &mut Etcd, clients: usize) -> Result<Duration> {
+    let channels = etcd.connect(3, Target::All).await?;
     let value = random(VALUE_BYTES);
     let (stop, acknowledged) = (Arc::new(AtomicU64::new(0)), Arc::new(Mutex::new(Vec::new())));
     let unique: u64 = rand::random();
@@ -170,16 +169,18 @@ pub(crate) async fn gap(etcd: &mut Etcd, clients: usize) -> Result<Duration> {
             let (stop, acknowledged) = (Arc::clone(&stop), Arc::clone(&acknowledged));
             tokio::spawn(async move {
                 let mut number = unique.wrapping_add((client as u64) << 32);
-                let mut place = client;
+                let mut server = client;
                 while stop.load(Ordering::Relaxed) == 0 {
-                    let Some(channel) = channels.get(place % channels.len().max(1)) else { return };
+                    let Some(channel) = channels.get(server % channels.len().max(1)) else {
+                        return;
+                    };
                     number = number.wrapping_add(1);
-                    let call = step(Kind::Put, channel, number, &value, &value);
-                    match tokio::time::timeout(GAP_CALL, call).await {
+                    let call = step(Operation::Put, channel, number, &value, &value);
+                    match tokio::time::timeout(FAILOVER_CALL_TIMEOUT, call).await {
                         Ok(Ok(())) => acknowledged.lock().push(Instant::now()),
-                        // As any client does: the next server.
+                        // Fail over to the next server, as any client would.
                         Ok(Err(_)) | Err(_) => {
-                            place += 1;
+                            server += 1;
                             tokio::time::sleep(Duration::from_millis(10)).await;
                         }
                     }

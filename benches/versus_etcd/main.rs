@@ -1,5 +1,6 @@
-//! Holdfast and etcd in turns, in one run, on one machine: three servers each, mTLS between all, the same number of clients
-//! and connections. An earlier Holdfast can take turns too. Prints a table for `docs/performance.md`, which says where etcd comes from.
+//! Benchmarks Holdfast and etcd alternately in one run on one machine, each with three servers,
+//! mTLS everywhere, and the same number of clients and connections. An earlier Holdfast build can
+//! be included. Prints a table for `docs/develop/benchmarks.md`, which also explains where to get etcd.
 //!
 //! `cargo bench --bench versus_etcd -- --etcd PROGRAM --before PROGRAM`
 
@@ -19,38 +20,38 @@ use anyhow::{Context as _, Result};
 use clap::Parser as _;
 
 use etcd::Etcd;
-use load::{Figures, Kind, Load, Through};
+use load::{Load, Measurement, Operation, Target};
 
-/// Connections over which requests are spread, if there are that many in flight.
+/// Number of connections over which requests are spread, if at least this many are in flight.
 const CONNECTIONS: usize = 4;
 
 #[derive(Debug, clap::Parser)]
 struct Args {
-    /// How long each load lasts
+    /// Duration of each load, in seconds
     #[arg(long, default_value_t = 10)]
     seconds: u64,
-    /// How often each takes its turn; medians are shown
+    /// Number of rounds per system; medians are shown
     #[arg(long, default_value_t = 5)]
     rounds: usize,
-    /// Requests in flight
+    /// Numbers of requests in flight
     #[arg(long, value_delimiter = ',', default_value = "1,64,256")]
     in_flight: Vec<usize>,
-    /// What is compared
+    /// Workloads to compare
     #[arg(long, value_delimiter = ',', default_value = "escrow,find,disclose,read")]
     loads: Vec<String>,
-    /// How often each leader is killed; 0 to leave that out
+    /// Number of times that each system's leader is killed; 0 skips the failover test
     #[arg(long, default_value_t = 5)]
     gaps: usize,
-    /// etcd's program
+    /// Path of the etcd binary
     #[arg(long, default_value = "/usr/bin/etcd")]
     etcd: PathBuf,
-    /// Directory on the disk that is to be measured
+    /// Directory on the disk to be measured
     #[arg(long, default_value_os_t = std::env::temp_dir())]
     dir: PathBuf,
-    /// An earlier `holdfast`, built with the same settings
+    /// Path of an earlier `holdfast` binary, built with the same settings
     #[arg(long)]
     before: Option<PathBuf>,
-    /// What `cargo bench` passes to every benchmark
+    /// Passed by `cargo bench` to every benchmark
     #[arg(long, hide = true)]
     bench: bool,
 }
@@ -65,12 +66,12 @@ async fn main() -> Result<()> {
     println!("| In flight | Load | Operations/s | p50 ms | p99 ms | CPU us | Errors |");
     println!("|---|---|---|---|---|---|---|");
     for &clients in &args.in_flight {
-        let ways =
-            if clients == 1 { &[Through::Leader, Through::Follower][..] } else { &[Through::All] };
-        for &through in ways {
+        let targets =
+            if clients == 1 { &[Target::Leader, Target::Follower][..] } else { &[Target::All] };
+        for &through in targets {
             let (connections, time) = (clients.min(CONNECTIONS), Duration::from_secs(args.seconds));
             for workload in &args.loads {
-                turns(&args, workload, Load { clients, connections, through, time }).await?;
+                compare(&args, workload, Load { clients, connections, through, time }).await?;
             }
         }
     }
@@ -80,12 +81,13 @@ async fn main() -> Result<()> {
     Ok(())
 }
 
-/// A row for Holdfast, and one for each that it is compared with: there the factor of Holdfast's figure stands behind each figure.
-async fn turns(args: &Args, workload: &str, load: Load) -> Result<()> {
+/// Prints one row for Holdfast and one for each system that it is compared with. In the latter,
+/// each figure is followed by the ratio of Holdfast's figure to it.
+async fn compare(args: &Args, workload: &str, load: Load) -> Result<()> {
     let kind = match workload {
-        "escrow" => Some((Kind::Put, "etcd put")),
-        "find" => Some((Kind::Txn, "etcd transaction")),
-        "read" => Some((Kind::Get, "etcd get")),
+        "escrow" => Some((Operation::Put, "etcd put")),
+        "find" => Some((Operation::Txn, "etcd transaction")),
+        "read" => Some((Operation::Get, "etcd get")),
         _ => None,
     };
     let (mut ours, mut before, mut etcd) = (Vec::new(), Vec::new(), Vec::new());
@@ -107,14 +109,14 @@ async fn turns(args: &Args, workload: &str, load: Load) -> Result<()> {
     Ok(())
 }
 
-fn median(rounds: &[Figures], of: fn(&Figures) -> Option<f64>) -> Option<f64> {
+fn median(rounds: &[Measurement], of: fn(&Measurement) -> Option<f64>) -> Option<f64> {
     let mut all: Vec<_> = rounds.iter().filter_map(of).collect();
     all.sort_unstable_by(f64::total_cmp);
     all.get(all.len() / 2).copied()
 }
 
-fn row(load: Load, name: &str, rounds: &[Figures], ours: &[Figures]) {
-    let cell = |of: fn(&Figures) -> Option<f64>, digits: usize| match (
+fn row(load: Load, name: &str, rounds: &[Measurement], ours: &[Measurement]) {
+    let cell = |of: fn(&Measurement) -> Option<f64>, digits: usize| match (
         median(rounds, of),
         median(ours, of),
     ) {
@@ -126,23 +128,23 @@ fn row(load: Load, name: &str, rounds: &[Figures], ours: &[Figures]) {
     let (p50, p99) = (cell(|it| Some(it.p50), 2), cell(|it| Some(it.p99), 2));
     let errors: u64 = rounds.iter().map(|it| it.errors).sum();
     let through = match load.through {
-        Through::All => "",
-        Through::Leader => ", leader",
-        Through::Follower => ", follower",
+        Target::All => "",
+        Target::Leader => ", leader",
+        Target::Follower => ", follower",
     };
     println!("| {}{through} | {name} | {rate} | {p50} | {p99} | {cpu} | {errors} |", load.clients);
 }
 
-/// Kills leaders under writes, in turns.
+/// Measures failover by killing the leader under write load, alternating between the systems.
 async fn gaps(args: &Args) -> Result<()> {
     const WRITERS: usize = 8;
     let (mut theirs, mut ours) = (Vec::new(), Vec::new());
     let base = &args.dir;
     for _ in 0..args.gaps {
         let mut cluster = Etcd::start(&args.etcd, base).await?;
-        theirs.push(load::gap(&mut cluster, WRITERS).await?);
+        theirs.push(load::failover_gap(&mut cluster, WRITERS).await?);
         drop(cluster);
-        ours.push(holdfast::gap(WRITERS, base).await?);
+        ours.push(holdfast::failover_gap(WRITERS, base).await?);
     }
     println!();
     println!(

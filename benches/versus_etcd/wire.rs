@@ -1,23 +1,23 @@
-//! The few messages of etcd's v3 API that the comparison sends. Field numbers are those of etcd's published `rpc.proto`.
+//! The messages of etcd's v3 API that the comparison uses. Field numbers are from etcd's published
+//! `rpc.proto`.
 
 use bytes::Bytes;
 use prost::Message;
 
-/// `RangeRequest`: here always one key, linearizable.
+/// A `RangeRequest`, here always a linearizable read of one key.
 #[derive(Clone, PartialEq, Message)]
 pub(crate) struct RangeRequest {
     #[prost(bytes = "bytes", tag = "1")]
     pub(crate) key: Bytes,
 }
 
-/// `RangeResponse`, as far as it is looked at.
+/// The fields of `RangeResponse` that the benchmark reads.
 #[derive(Clone, PartialEq, Message)]
 pub(crate) struct RangeResponse {
     #[prost(int64, tag = "4")]
     pub(crate) count: i64,
 }
 
-/// `PutRequest`.
 #[derive(Clone, PartialEq, Message)]
 pub(crate) struct PutRequest {
     #[prost(bytes = "bytes", tag = "1")]
@@ -26,11 +26,12 @@ pub(crate) struct PutRequest {
     pub(crate) value: Bytes,
 }
 
-/// `PutResponse`, of which nothing is looked at.
+/// A `PutResponse`. The benchmark reads none of its fields.
 #[derive(Clone, PartialEq, Message)]
 pub(crate) struct PutResponse {}
 
-/// `Compare` of a key's version with a number: `result` 0 means equal, `target` 0 means version.
+/// A comparison of a key's version with a number: `result` 0 means equal, and `target` 0 means
+/// version.
 #[derive(Clone, PartialEq, Message)]
 pub(crate) struct Compare {
     #[prost(int32, tag = "1")]
@@ -50,7 +51,6 @@ pub(crate) struct PutOp {
     pub(crate) put: Option<PutRequest>,
 }
 
-/// `TxnRequest`.
 #[derive(Clone, PartialEq, Message)]
 pub(crate) struct TxnRequest {
     #[prost(message, repeated, tag = "1")]
@@ -59,7 +59,7 @@ pub(crate) struct TxnRequest {
     pub(crate) success: Vec<PutOp>,
 }
 
-/// `TxnResponse`, as far as it is looked at.
+/// The fields of `TxnResponse` that the benchmark reads.
 #[derive(Clone, PartialEq, Message)]
 pub(crate) struct TxnResponse {
     #[prost(bool, tag = "2")]
@@ -70,7 +70,7 @@ pub(crate) struct TxnResponse {
 #[derive(Clone, PartialEq, Message)]
 pub(crate) struct StatusRequest {}
 
-/// `StatusResponse`, as far as it is looked at.
+/// The fields of `StatusResponse` that the benchmark reads.
 #[derive(Clone, PartialEq, Message)]
 pub(crate) struct StatusResponse {
     #[prost(message, optional, tag = "1")]
@@ -79,19 +79,20 @@ pub(crate) struct StatusResponse {
     pub(crate) leader: u64,
 }
 
-/// `ResponseHeader`, as far as it is looked at.
+/// The fields of `ResponseHeader` that the benchmark reads.
 #[derive(Clone, PartialEq, Message)]
 pub(crate) struct ResponseHeader {
     #[prost(uint64, tag = "2")]
     pub(crate) member_id: u64,
 }
 
-/// A put of a 600-byte key, as small as an escrow.
+/// Builds a put. The benchmark stores 600 bytes, the size of an escrow.
 pub(crate) fn put(key: Bytes, value: Bytes) -> PutRequest {
     PutRequest { key, value }
 }
 
-/// What an escrow does: only if the key is new, store it, its index entry, and a record of that.
+/// Builds a transaction equivalent to an escrow: if the key is new, it stores the key, an index
+/// entry and an audit record.
 pub(crate) fn escrow(number: u64, value: Bytes, record: Bytes) -> TxnRequest {
     let name = |kind: &str| Bytes::from(format!("/{kind}/{number:032x}"));
     let store = |kind, value| PutOp { put: Some(put(name(kind), value)) };

@@ -1,4 +1,5 @@
-//! Three servers, of which this program is one for as long as it fills them: a million devices have no time to call.
+//! A cluster of three Holdfast servers. While it loads the data, this program acts as one of them,
+//! because a million devices calling the API would take too long.
 
 use std::path::{Path, PathBuf};
 use std::process::Stdio;
@@ -17,14 +18,14 @@ use holdfast_core::fs::StdFs;
 use holdfast_devtools::local_cluster::{LocalCluster, LocalOptions};
 use holdfast_proto::v1;
 use holdfast_replication::raft::Node;
-use holdfast_server::config::Sources;
+use holdfast_server::config::ConfigSources;
 use holdfast_server::{Credentials, Listeners, Server};
 use holdfast_state::{Command, CommandBody, ReportCompliance, StateVersion};
 use tempfile::TempDir;
 use uuid::Uuid;
 
 const PROGRAM: &str = env!("CARGO_BIN_EXE_holdfast");
-/// Reports on their way while the servers are filled.
+/// Number of reports in flight while the data is loaded.
 const IN_FLIGHT: usize = 1024;
 
 pub(crate) struct Holdfast {
@@ -40,8 +41,9 @@ fn directory(base: Option<&Path>) -> Result<TempDir> {
     })
 }
 
-/// Reports a second that three servers take, each on the disks of a majority before it is acknowledged.
-pub(crate) async fn taken(seconds: u64, base: Option<&Path>) -> Result<f64> {
+/// Returns the device reports per second that three servers accept. Each is durable on a majority
+/// before it is acknowledged.
+pub(crate) async fn report_throughput(seconds: u64, base: Option<&Path>) -> Result<f64> {
     let dir = directory(base)?;
     let mut command = tokio::process::Command::new(PROGRAM);
     command.args([
@@ -68,7 +70,7 @@ fn text(field: &'static str, text: impl Into<String>) -> Result<Text> {
     Ok(Text::name(field, text)?)
 }
 
-/// What the device of this number reports: the same as PostgreSQL has of it.
+/// Builds the report of device `n`, with the same data as in PostgreSQL.
 fn report(n: u32) -> Result<ReportCompliance> {
     let device = DeviceId::new(Uuid::from_u128(n.into()));
     let encryption =
@@ -103,7 +105,7 @@ fn report(n: u32) -> Result<ReportCompliance> {
 }
 
 async fn serve_and_fill(file: PathBuf, devices: u32) -> Result<()> {
-    let config = Sources { config: Some(file), ..Default::default() }.load()?;
+    let config = ConfigSources { config: Some(file), ..Default::default() }.load()?;
     let credentials = Credentials::load(&config)?;
     let listeners = Listeners::bind(&config).await?;
     let clock = Arc::new(SystemClock);
@@ -154,11 +156,13 @@ impl Holdfast {
         Ok(Self { cluster, client, _dir: dir })
     }
 
-    /// Takes the place of server 1, proposes what devices would report, and gives it back.
+    /// Replaces server 1 with this process, proposes the devices' reports, and then restarts
+    /// server 1.
     pub(crate) async fn fill(&mut self, devices: u32) -> Result<()> {
         self.cluster.stop_node(1).await?;
         let file = self.cluster.node(1)?.config_path();
-        // A runtime of its own: with it end the connections of the other servers, which would keep the data directory open.
+        // Use a separate runtime. Shutting it down closes the other servers' connections, which
+        // would otherwise keep the data directory open.
         let filled = tokio::task::spawn_blocking(move || {
             let runtime = tokio::runtime::Runtime::new()?;
             let filled = runtime.block_on(serve_and_fill(file, devices));
@@ -170,18 +174,18 @@ impl Holdfast {
         self.ready(2).await.map(drop)
     }
 
-    /// Somebody who reads reports.
+    /// Returns a client that may read reports.
     pub(crate) fn client(&self) -> Client {
         self.client.clone()
     }
 
-    /// A new device.
+    /// Returns the client and id of a new device.
     pub(crate) fn agent(&self) -> Result<(Client, DeviceId)> {
         let device = DeviceId::new(Uuid::new_v4());
         Ok((self.cluster.client(&self.cluster.agent(device)?)?, device))
     }
 
-    /// How long a report takes, from the question over mTLS to the last line.
+    /// Returns the time that a report takes, from the request over mTLS to its last line.
     pub(crate) async fn time(&self, request: &v1::RunReportRequest) -> Result<Duration> {
         Self::read(&self.client, request).await
     }
@@ -197,7 +201,7 @@ impl Holdfast {
         Ok(begun.elapsed())
     }
 
-    /// Waits until a server makes reports.
+    /// Waits until a server can generate reports.
     async fn ready(&self, id: u64) -> Result<Duration> {
         let begun = Instant::now();
         let client =
@@ -214,7 +218,7 @@ impl Holdfast {
         Ok(begun.elapsed())
     }
 
-    /// Resident memory of a server, in MiB.
+    /// Returns the resident memory of a server, in MiB.
     fn memory(&self, id: u64) -> Result<u64> {
         let pid = self.cluster.node(id)?.pid().context("it does not run")?;
         let status = std::fs::read_to_string(format!("/proc/{pid}/status"))?;
@@ -223,15 +227,15 @@ impl Holdfast {
         Ok(kib.parse::<u64>()? / 1024)
     }
 
-    /// What becomes of a server that is killed and started again.
-    pub(crate) async fn after_a_kill(&mut self) -> Result<String> {
+    /// Kills and restarts a server, and describes its recovery time and memory use.
+    pub(crate) async fn measure_restart(&mut self) -> Result<String> {
         self.cluster.kill_node(3).await?;
         let begun = Instant::now();
         self.cluster.start_node(3).await?;
         let (live, before) = (begun.elapsed(), self.memory(3)?);
         let reports = self.ready(3).await?;
         let at_once = self.memory(3)?;
-        // What only the filling needed goes back to the system a little later.
+        // Memory that was needed only for loading is returned to the system a little later.
         tokio::time::sleep(Duration::from_secs(10)).await;
         let after = self.memory(3)?;
         Ok(format!(

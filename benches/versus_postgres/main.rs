@@ -1,13 +1,14 @@
-//! Reports over many devices, by Holdfast and by PostgreSQL with the fitting indexes, on the same data, in turns, on one machine. Needs Debian's
-//! `postgresql`; prints a table for `docs/performance.md`.
+//! Benchmarks reports over many devices in Holdfast and in PostgreSQL with suitable indexes,
+//! alternately, on the same data and machine. Requires Debian's `postgresql`. Prints a table for
+//! `docs/develop/benchmarks.md`.
 //!
 //! `cargo bench --bench versus_postgres -- --devices 1000000`
 
 #![forbid(unsafe_code)]
 #![allow(clippy::print_stdout, reason = "the table is what this program is for")]
 
-mod beside;
 mod holdfast;
+mod interference;
 mod postgres;
 #[path = "../common/steady.rs"]
 mod steady;
@@ -22,32 +23,32 @@ use holdfast_proto::v1;
 use holdfast::Holdfast;
 use postgres::Postgres;
 
-/// How often each load takes its turn; medians are shown.
-const TURNS: usize = 5;
+/// Number of times that each load is run. Medians are shown.
+const LOAD_ROUNDS: usize = 5;
 
 #[derive(Debug, clap::Parser)]
 struct Args {
-    /// How many devices there are
+    /// Number of devices
     #[arg(long, default_value_t = 1_000_000)]
     devices: u32,
-    /// How often each query is made
+    /// Number of times that each query is run
     #[arg(long, default_value_t = 5)]
     rounds: usize,
-    /// Seconds that a turn of a load lasts
+    /// Duration of each run of a load, in seconds
     #[arg(long, default_value_t = 10)]
     seconds: u64,
-    /// Directory with PostgreSQL's programs
+    /// Directory of the PostgreSQL binaries
     #[arg(long, default_value = "/usr/lib/postgresql/15/bin")]
     postgres: PathBuf,
-    /// Directory on the disk that is to be measured
+    /// Directory on the disk to be measured
     #[arg(long)]
     dir: Option<PathBuf>,
-    /// What `cargo bench` passes to every benchmark
+    /// Passed by `cargo bench` to every benchmark
     #[arg(long, hide = true)]
     bench: bool,
 }
 
-/// The same question to both.
+/// Equivalent queries for both systems.
 struct Query {
     name: &'static str,
     sql: String,
@@ -65,7 +66,8 @@ fn queries(devices: u32, rounds: usize) -> Vec<Query> {
         ..report("enterprise-compliance-details")
     };
     let middle = devices / 2;
-    // The columns of the report of the same name, as text: PostgreSQL's best way of several to join them.
+    // The columns of the report of the same name, as text. Of several ways to join them, this one
+    // is the fastest in PostgreSQL.
     let everything = "SELECT split_part(d.host_name, '.', 1), substr(d.host_name, strpos(d.host_name, '.') + 1), 'Portable', d.os,
         CASE v.open WHEN 0 THEN 'Compliant' ELSE 'Non-compliant' END, 'Not configured', 'Not configured', 'Not configured', 'Not configured',
         u.names, 'Non-Exempt', d.manufacturer, d.model, v.details, to_char(d.last_contact AT TIME ZONE 'UTC', 'YYYY-MM-DD\"T\"HH24:MI:SS\"Z\"'), d.id
@@ -154,7 +156,7 @@ async fn main() -> Result<()> {
             of_postgres.push(postgres.time(&sql)?);
             of_holdfast.push(holdfast.time(&report).await?);
         }
-        // The first has found the caches cold.
+        // Skip the first round, which ran with cold caches.
         let rest = |times: Vec<Duration>| median(times.into_iter().skip(1).collect());
         let (one, other) = (rest(of_postgres), rest(of_holdfast));
         row(name, one, other, other / one);
@@ -163,9 +165,9 @@ async fn main() -> Result<()> {
         queries(args.devices, args.rounds).into_iter().filter(|query| query.rounds == args.rounds);
     let pages: Vec<_> = pages.map(|query| query.report).collect();
     let (mut alone, mut busy, mut fewest) = (Vec::new(), Vec::new(), u64::MAX);
-    for _ in 0..TURNS {
-        alone.push(beside::p99(&holdfast, args.seconds, Vec::new()).await?.0);
-        let (p99, queries) = beside::p99(&holdfast, args.seconds, pages.clone()).await?;
+    for _ in 0..LOAD_ROUNDS {
+        alone.push(interference::p99(&holdfast, args.seconds, Vec::new()).await?.0);
+        let (p99, queries) = interference::p99(&holdfast, args.seconds, pages.clone()).await?;
         busy.push(p99);
         fewest = fewest.min(queries);
     }
@@ -174,16 +176,16 @@ async fn main() -> Result<()> {
         median(alone),
         median(busy)
     );
-    println!("{}", holdfast.after_a_kill().await?);
+    println!("{}", holdfast.measure_restart().await?);
     drop(holdfast);
     let (mut theirs, mut ours) = (Vec::new(), Vec::new());
-    for _ in 0..TURNS {
-        theirs.push(postgres.taken(args.seconds)?);
-        ours.push(holdfast::taken(args.seconds, args.dir.as_deref()).await?);
+    for _ in 0..LOAD_ROUNDS {
+        theirs.push(postgres.report_throughput(args.seconds)?);
+        ours.push(holdfast::report_throughput(args.seconds, args.dir.as_deref()).await?);
     }
     let [theirs, ours] = [theirs, ours].map(|mut rates| {
         rates.sort_unstable_by(f64::total_cmp);
-        rates.get(TURNS / 2).copied().unwrap_or_default()
+        rates.get(LOAD_ROUNDS / 2).copied().unwrap_or_default()
     });
     println!("\n| | PostgreSQL | Holdfast | |\n|---|---|---|---|");
     row("reports a second", theirs, ours, ours / theirs);

@@ -1,4 +1,4 @@
-//! PostgreSQL on a socket of its own.
+//! A PostgreSQL server on a private Unix socket.
 
 use std::os::unix::fs::PermissionsExt as _;
 use std::path::{Path, PathBuf};
@@ -8,7 +8,7 @@ use std::time::{Duration, Instant};
 use anyhow::{Context as _, Result, bail};
 use tempfile::TempDir;
 
-/// What a report changes; `pgbench` draws the device.
+/// The transaction for one device report. `pgbench` picks the device at random.
 const REPORT: &str = "\\set n random(1, :devices)
 BEGIN;
 UPDATE devices SET last_contact = now(), os = 'Windows 11', status = 1 WHERE id = lpad(to_hex(:n), 32, '0')::uuid;
@@ -38,7 +38,7 @@ CREATE INDEX ON users (name);
 VACUUM ANALYZE;
 ";
 
-/// It ends when this is dropped.
+/// A running server. It is stopped on drop.
 pub(crate) struct Postgres {
     programs: PathBuf,
     dir: TempDir,
@@ -58,7 +58,8 @@ impl Postgres {
         Ok(postgres)
     }
 
-    /// Runs one of its programs, which refuse to be run by root. Where it prints something, nobody reads it.
+    /// Runs a PostgreSQL program, as the user `postgres` if necessary, because these programs
+    /// refuse to run as root. Output goes to files, because it is not read while the program runs.
     fn run(&self, program: &str, arguments: &[&str], input: Option<&str>) -> Result<String> {
         let path = self.programs.join(program);
         let is_root = std::fs::metadata("/proc/self")
@@ -93,7 +94,7 @@ impl Postgres {
         self.run("psql", &options, Some(TABLES)).map(drop)
     }
 
-    /// How long a query takes, by its own clock, with the way over the socket.
+    /// Returns the duration of a query as timed by psql, including the round trip over the socket.
     pub(crate) fn time(&self, sql: &str) -> Result<Duration> {
         let begun = Instant::now();
         if sql.starts_with("COPY") {
@@ -101,14 +102,15 @@ impl Postgres {
             return Ok(begun.elapsed());
         }
         let script = format!("\\timing on\n\\o /dev/null\n{sql};\n");
-        let said = self.run("psql", &[], Some(&script))?;
-        let time = said.lines().find_map(|line| line.strip_prefix("Time: "));
-        let ms = time.and_then(|time| time.split(' ').next()).context("psql says no time")?;
+        let output = self.run("psql", &[], Some(&script))?;
+        let time = output.lines().find_map(|line| line.strip_prefix("Time: "));
+        let ms = time.and_then(|time| time.split(' ').next()).context("psql printed no time")?;
         Ok(Duration::from_secs_f64(ms.parse::<f64>()? / 1000.0))
     }
 
-    /// Reports a second of 16 connections, each on disk before it is acknowledged.
-    pub(crate) fn taken(&self, seconds: u64) -> Result<f64> {
+    /// Returns the device reports per second over 16 connections. Each is durable before it is
+    /// acknowledged.
+    pub(crate) fn report_throughput(&self, seconds: u64) -> Result<f64> {
         let script = self.dir.path().join("report.sql");
         std::io::Write::write_all(&mut std::fs::File::create(&script)?, REPORT.as_bytes())?;
         let seconds = seconds.to_string();
@@ -128,9 +130,10 @@ impl Postgres {
             "report.sql",
             "postgres",
         ];
-        let said = self.run("pgbench", &options, None)?;
-        let rate = said.lines().find_map(|line| line.strip_prefix("tps = "));
-        let rate = rate.and_then(|rate| rate.split(' ').next()).context("pgbench says no rate")?;
+        let output = self.run("pgbench", &options, None)?;
+        let rate = output.lines().find_map(|line| line.strip_prefix("tps = "));
+        let rate =
+            rate.and_then(|rate| rate.split(' ').next()).context("pgbench printed no rate")?;
         Ok(rate.parse()?)
     }
 }

@@ -1,5 +1,6 @@
-//! Does it see anything? Each planted bug of the product (`holdfast_core::planted`) under the harness that is to catch it, and the
-//! same faults without the bug, which must be green.
+//! Positive controls, which verify that the checkers detect bugs. Runs each injected bug
+//! (`holdfast_core::bug_injection`) under the harness that should detect it, and then the same faults without
+//! the bug, which must pass.
 
 mod build;
 mod simulated;
@@ -11,7 +12,7 @@ use std::process::Command;
 use std::sync::Mutex;
 
 use anyhow::Context as _;
-use holdfast_core::planted::Plant;
+use holdfast_core::bug_injection::InjectedBug;
 use serde::Serialize;
 
 use crate::check::{self, Judgement};
@@ -19,82 +20,87 @@ use crate::check::{self, Judgement};
 pub use build::Programs;
 pub use table::{CONTROLS, Control, Harness};
 
-/// The variable that names the bug, for programs that have it.
-pub(crate) const PLANT: &str = "HOLDFAST_PLANT";
+/// Environment variable that selects the injected bug in builds that include them.
+pub(crate) const BUG_ENV: &str = "HOLDFAST_INJECT_BUG";
 
-/// What a run under one seed came to.
+/// The result of a run with one seed.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize)]
-pub struct Seen {
-    /// Checkers that found something; none if all was well.
+pub struct SeedResult {
+    /// The checkers that found an anomaly; empty if the run passed.
     pub checkers: Vec<String>,
-    /// The first thing that was found.
+    /// The first anomaly found.
     pub what: String,
-    /// Operations until then.
+    /// Number of operations executed until then.
     pub operations: u64,
 }
 
-impl Seen {
-    /// Whether one of these checkers has found something.
-    fn is_by(&self, expected: &[&str]) -> bool {
+impl SeedResult {
+    /// Returns true if one of the `expected` checkers found an anomaly.
+    fn detected_by(&self, expected: &[&str]) -> bool {
         self.checkers.iter().any(|name| expected.contains(&name.as_str()))
     }
 }
 
-/// What became of one planted bug.
+/// The result of the control for one injected bug.
 #[derive(Debug, Clone, Serialize)]
-pub struct Outcome {
-    /// The bug.
-    pub plant: &'static str,
-    /// What it does.
+pub struct ControlOutcome {
+    /// Name of the injected bug.
+    pub bug: &'static str,
+    /// Description of the bug.
     pub does: &'static str,
-    /// Where it was looked for.
+    /// The harness that ran the control.
     pub harness: String,
-    /// The checkers that are to see it.
+    /// The checkers that are expected to detect the bug.
     pub expected: &'static [&'static str],
-    /// Seeds that were run until it was seen, or in all.
+    /// Number of seeds run until the bug was detected, or in total.
     pub seeds: u64,
-    /// The last of them.
+    /// The last seed that was run.
     pub seed: u64,
-    /// What was seen under it.
-    pub seen: Seen,
-    /// What was seen under the same faults and seed without the bug.
-    pub without: Seen,
-    /// Why this proves nothing; none if the bug was caught by a checker that is to see it, and all is well without it.
+    /// The result for that seed with the bug.
+    pub seen: SeedResult,
+    /// The result for the same faults and seed without the bug.
+    pub without: SeedResult,
+    /// Why the control failed; `None` if an expected checker detected the bug and the run without
+    /// the bug passed.
     pub fault: Option<String>,
 }
 
-/// What is to be run.
+/// Options for running the controls.
 #[derive(Debug, Clone)]
 pub struct Options {
-    /// Only this bug.
-    pub only: Option<Plant>,
-    /// Directory for what the runs leave.
+    /// Restricts the run to this bug.
+    pub only: Option<InjectedBug>,
+    /// Output directory of the runs.
     pub out: PathBuf,
-    /// The programs with planted bugs.
+    /// The binaries built with injected bugs.
     pub programs: Programs,
-    /// Simulations at the same time.
+    /// Number of simulations to run in parallel.
     pub jobs: usize,
 }
 
-/// The planted bug of a name.
+/// Returns the injected bug with the given name.
 ///
 /// # Errors
-/// If there is none.
-pub fn plant(name: &str) -> Result<Plant, String> {
-    let found = Plant::ALL.iter().copied().find(|plant| plant.name() == name);
-    let names = || Plant::ALL.iter().map(|plant| plant.name()).collect::<Vec<_>>().join(", ");
-    found.ok_or_else(|| format!("there is no planted bug {name:?}; there are {}", names()))
+/// Fails if there is no such bug.
+pub fn parse_bug(name: &str) -> Result<InjectedBug, String> {
+    let found = InjectedBug::ALL.iter().copied().find(|bug| bug.name() == name);
+    let names = || InjectedBug::ALL.iter().map(|bug| bug.name()).collect::<Vec<_>>().join(", ");
+    found.ok_or_else(|| format!("there is no injected bug {name:?}; there are {}", names()))
 }
 
-/// Runs all controls; each outcome is told as soon as it is known.
+/// Runs all controls and passes each outcome to `on_outcome` as soon as it is known.
 ///
 /// # Errors
-/// If a harness can't be run.
-pub fn run(options: &Options, tell: &(dyn Fn(&Outcome) + Sync)) -> anyhow::Result<Vec<Outcome>> {
-    let chosen = |control: &&Control| options.only.is_none_or(|only| only == control.plant);
+/// Fails if a harness cannot be run.
+pub fn run(
+    options: &Options,
+    on_outcome: &(dyn Fn(&ControlOutcome) + Sync),
+) -> anyhow::Result<Vec<ControlOutcome>> {
+    let chosen = |control: &&Control| options.only.is_none_or(|only| only == control.bug);
     let simulated = |control: &&&Control| matches!(control.harness, Harness::Simulation { .. });
     let all: Vec<&Control> = CONTROLS.iter().filter(chosen).collect();
-    let controls = Controls { options, without: Mutex::default(), done: Mutex::default(), tell };
+    let controls =
+        Controls { options, without: Mutex::default(), done: Mutex::default(), on_outcome };
     let todo = Mutex::new(all.iter().filter(simulated));
     let failed = Mutex::new(Vec::new());
     std::thread::scope(|scope| {
@@ -103,7 +109,7 @@ pub fn run(options: &Options, tell: &(dyn Fn(&Outcome) + Sync)) -> anyhow::Resul
                 loop {
                     let next = locked(&todo).next();
                     let Some(control) = next else { return };
-                    if let Err(error) = controls.one(control) {
+                    if let Err(error) = controls.run_control(control) {
                         locked(&failed).push(error);
                     }
                 }
@@ -113,14 +119,14 @@ pub fn run(options: &Options, tell: &(dyn Fn(&Outcome) + Sync)) -> anyhow::Resul
     if let Some(error) = locked(&failed).pop() {
         return Err(error);
     }
-    // Real servers want the machine for themselves.
+    // Runs with real servers need the whole machine, so they run one at a time.
     for control in all.iter().filter(|control| !simulated(control)) {
-        controls.one(control)?;
+        controls.run_control(control)?;
     }
     let Controls { done, .. } = controls;
     let mut outcomes = done.into_inner().unwrap_or_else(std::sync::PoisonError::into_inner);
     outcomes
-        .sort_by_key(|outcome| Plant::ALL.iter().position(|plant| plant.name() == outcome.plant));
+        .sort_by_key(|outcome| InjectedBug::ALL.iter().position(|bug| bug.name() == outcome.bug));
     Ok(outcomes)
 }
 
@@ -130,27 +136,27 @@ fn locked<T>(mutex: &Mutex<T>) -> std::sync::MutexGuard<'_, T> {
 
 struct Controls<'a> {
     options: &'a Options,
-    /// Runs without a bug, which several bugs may share.
-    without: Mutex<BTreeMap<(String, u64), Seen>>,
-    done: Mutex<Vec<Outcome>>,
-    tell: &'a (dyn Fn(&Outcome) + Sync),
+    /// Cached results of runs without a bug, which several controls may share.
+    without: Mutex<BTreeMap<(String, u64), SeedResult>>,
+    done: Mutex<Vec<ControlOutcome>>,
+    on_outcome: &'a (dyn Fn(&ControlOutcome) + Sync),
 }
 
 impl Controls<'_> {
-    fn one(&self, control: &Control) -> anyhow::Result<()> {
-        let plant = control.plant.name();
+    fn run_control(&self, control: &Control) -> anyhow::Result<()> {
+        let bug = control.bug.name();
         let (first, most) = control.harness.seeds();
         let mut seed = first;
-        let mut seen = self.under(control, Some(plant), seed)?;
-        // A bug has more than one symptom, and another one may come first.
-        while !seen.is_by(control.expected) && seed + 1 < first + most {
+        let mut seen = self.run_seed(control, Some(bug), seed)?;
+        // A bug has several symptoms, and an unexpected one may appear first.
+        while !seen.detected_by(control.expected) && seed + 1 < first + most {
             seed += 1;
-            seen = self.under(control, Some(plant), seed)?;
+            seen = self.run_seed(control, Some(bug), seed)?;
         }
         let without = self.without(control, seed)?;
-        let outcome = Outcome {
-            plant,
-            does: control.plant.does(),
+        let outcome = ControlOutcome {
+            bug,
+            does: control.bug.does(),
             harness: control.harness.to_string(),
             expected: control.expected,
             seeds: seed - first + 1,
@@ -159,38 +165,43 @@ impl Controls<'_> {
             seen,
             without,
         };
-        (self.tell)(&outcome);
+        (self.on_outcome)(&outcome);
         locked(&self.done).push(outcome);
         Ok(())
     }
 
-    fn without(&self, control: &Control, seed: u64) -> anyhow::Result<Seen> {
+    fn without(&self, control: &Control, seed: u64) -> anyhow::Result<SeedResult> {
         let key = (control.harness.to_string(), seed);
         if let Some(known) = locked(&self.without).get(&key) {
             return Ok(known.clone());
         }
-        let seen = self.under(control, None, seed)?;
+        let seen = self.run_seed(control, None, seed)?;
         locked(&self.without).insert(key, seen.clone());
         Ok(seen)
     }
 
-    fn under(&self, control: &Control, plant: Option<&str>, seed: u64) -> anyhow::Result<Seen> {
-        let name = format!("{}-{}-{seed}", plant.unwrap_or("none"), control.harness.short());
+    fn run_seed(
+        &self,
+        control: &Control,
+        bug: Option<&str>,
+        seed: u64,
+    ) -> anyhow::Result<SeedResult> {
+        let name = format!("{}-{}-{seed}", bug.unwrap_or("none"), control.harness.short());
         let out = self.options.out.join(name);
         match &control.harness {
             Harness::Simulation { faults, .. } => {
                 let program = &self.options.programs.simulation;
-                simulated::run(program, plant, faults, seed, &out.with_extension("txt"))
+                simulated::run(program, bug, faults, seed, &out.with_extension("txt"))
             }
             Harness::Chaos { faults, seconds, .. } => {
-                chaos(&self.options.programs.server, plant, faults, *seconds, seed, &out)
+                chaos(&self.options.programs.server, bug, faults, *seconds, seed, &out)
             }
         }
     }
 }
 
-/// Why an outcome proves nothing.
-fn fault(expected: &[&str], seen: &Seen, without: &Seen) -> Option<String> {
+/// Returns the reason why a control failed, or `None` if it passed.
+fn fault(expected: &[&str], seen: &SeedResult, without: &SeedResult) -> Option<String> {
     if !without.checkers.is_empty() {
         return Some(format!(
             "without the bug as well: {}: {}",
@@ -201,72 +212,72 @@ fn fault(expected: &[&str], seen: &Seen, without: &Seen) -> Option<String> {
     if seen.checkers.is_empty() {
         return Some("not caught".to_owned());
     }
-    (!seen.is_by(expected)).then(|| {
+    (!seen.detected_by(expected)).then(|| {
         format!("caught by {} instead of {}", seen.checkers.join(", "), expected.join(" or "))
     })
 }
 
-/// A run of this program against servers with the bug.
+/// Runs this program against servers with the injected bug.
 fn chaos(
     server: &Path,
-    plant: Option<&str>,
+    bug: Option<&str>,
     faults: &[&str],
     seconds: u64,
     seed: u64,
     out: &Path,
-) -> anyhow::Result<Seen> {
+) -> anyhow::Result<SeedResult> {
     std::fs::create_dir_all(out).with_context(|| out.display().to_string())?;
-    let said = std::fs::File::create(out.join("said.txt"))?;
+    let output_file = std::fs::File::create(out.join("said.txt"))?;
     let status = Command::new(std::env::current_exe()?)
         .args(["run", "--duration", &format!("{seconds}s"), "--seed", &seed.to_string()])
         .args(["--faults", &faults.join(","), "--server"])
         .arg(server)
         .arg("--out")
         .arg(out)
-        .env(PLANT, plant.unwrap_or_default())
-        .stdout(said.try_clone()?)
-        .stderr(said)
+        .env(BUG_ENV, bug.unwrap_or_default())
+        .stdout(output_file.try_clone()?)
+        .stderr(output_file)
         .status()
         .context("running holdfast-chaos")?;
     let verdict = check::check_dir(out);
     anyhow::ensure!(verdict.begin.is_some(), "no run ({status}): {}", out.display());
     let log = std::fs::read_to_string(out.join("host-1").join("log.txt"))?;
-    let awake = format!("\"bug\":\"{}\"", plant.unwrap_or("none"));
+    let awake = format!("\"bug\":\"{}\"", bug.unwrap_or("none"));
     anyhow::ensure!(log.contains(&awake), "the servers did not run with {awake}");
     let mut checkers: Vec<String> = verdict.violated().into_iter().map(str::to_owned).collect();
-    // Too little load on a slow machine says nothing about the servers.
+    // Insufficient load on a slow machine does not indicate a bug in the servers.
     checkers.retain(|name| name != "valid");
     if checkers.is_empty() && verdict.judgement == Judgement::Red {
         checkers.push("unknown".to_owned());
     }
     let what = verdict.reasons.first().cloned().unwrap_or_default();
-    Ok(Seen { checkers, what, operations: verdict.figures.outcomes.iter().sum() })
+    Ok(SeedResult { checkers, what, operations: verdict.figures.outcomes.iter().sum() })
 }
 
 #[cfg(test)]
 mod tests {
     use super::*;
 
-    fn seen(checkers: &[&str]) -> Seen {
+    fn seen(checkers: &[&str]) -> SeedResult {
         let checkers = checkers.iter().map(|name| (*name).to_owned()).collect();
-        Seen { checkers, what: String::new(), operations: 1 }
+        SeedResult { checkers, what: String::new(), operations: 1 }
     }
 
     #[test]
-    fn only_a_bug_that_the_right_checker_saw_and_that_is_not_seen_without_it_is_caught() {
-        let well = seen(&[]);
-        assert_eq!(fault(&["lost"], &seen(&["lost"]), &well), None);
-        assert_eq!(fault(&["lost"], &seen(&["live", "lost"]), &well), None);
-        assert!(fault(&["lost"], &well, &well).unwrap().contains("not caught"));
+    fn control_passes_only_if_an_expected_checker_sees_only_the_bug() {
+        let passed = seen(&[]);
+        assert_eq!(fault(&["lost"], &seen(&["lost"]), &passed), None);
+        assert_eq!(fault(&["lost"], &seen(&["live", "lost"]), &passed), None);
+        assert!(fault(&["lost"], &passed, &passed).unwrap().contains("not caught"));
         assert!(
-            fault(&["lost"], &seen(&["live"]), &well).unwrap().contains("live instead of lost")
+            fault(&["lost"], &seen(&["live"]), &passed).unwrap().contains("live instead of lost")
         );
         assert!(fault(&["lost"], &seen(&["lost"]), &seen(&["lost"])).unwrap().contains("without"));
     }
 
     #[test]
-    fn a_bug_is_chosen_by_its_name() {
-        assert_eq!(plant("local-read"), Ok(Plant::LocalRead));
-        assert!(plant("lokal-read").unwrap_err().contains("lokal-read"));
+    fn injected_bug_is_selected_by_name() {
+        assert_eq!(parse_bug("local-read"), Ok(InjectedBug::LocalRead));
+        assert!(parse_bug("lokal-read").unwrap_err().contains("lokal-read"));
     }
 }

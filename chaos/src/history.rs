@@ -1,8 +1,9 @@
-//! What happened in a run, one event a line (JSON), in the order in which it was written down.
+//! The history of a run: one JSON event per line, in recording order.
 //!
-//! The file lies outside the servers' disks. A call's [`Event::Invoke`] is written before the call is sent and its
-//! [`Event::Return`] after the answer is there, so the real interval of each call lies within what is recorded.
-//! Everything that a checker needs is here. The recovery keys in it are made for the run and open nothing.
+//! The file is stored outside the servers' disks. An operation's [`Event::Invoke`] is written
+//! before the request is sent and its [`Event::Return`] after the response has arrived, so the
+//! recorded interval contains the real one. The history holds everything that the checkers need.
+//! Its recovery keys are generated for the run and unlock nothing.
 
 mod members;
 
@@ -11,314 +12,285 @@ use uuid::Uuid;
 
 pub use members::{Change, ChangeEvent, Expect, Members};
 
-/// Microseconds since the run began, by the monotonic clock of the harness.
+/// Microseconds since the start of the run, on the harness's monotonic clock.
 pub type Micros = u64;
 
-/// A call's number, unique in a run.
+/// An operation ID, unique within a run.
 pub type OpId = u64;
 
 /// One line of the history.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(tag = "event", rename_all = "snake_case")]
 pub enum Event {
-    /// First line: what was run.
+    /// The first line, with the run's parameters.
     Begin(Begin),
-    /// A call is about to be sent.
+    /// An operation is about to be sent.
     Invoke(Invoke),
-    /// A call came to an end, or was given up.
+    /// An operation completed or timed out.
     Return(Return),
-    /// A fault was put in place or taken away.
+    /// A fault was injected or healed.
     Fault(FaultEvent),
-    /// What one server said of itself.
+    /// A sample of one server's status.
     Sample(Sample),
-    /// A part of the run begins: "warm-up", "faults", "heal", "final".
-    Phase {
-        /// When.
-        at: Micros,
-        /// Which.
-        name: String,
-    },
-    /// A change of the members, or of who leads, was asked for.
+    /// The start of a phase: "warm-up", "faults", "heal" or "final".
+    Phase { at: Micros, name: String },
+    /// A membership change or leadership transfer was requested.
     Change(ChangeEvent),
-    /// Whom a server held for members after a change.
+    /// The membership that a server reported after a change.
     Members(Members),
-    /// A part of the audit chain, written down once however often it is listed.
+    /// A page of the audit log, recorded once however often it is listed.
     AuditPage {
-        /// What [`Reply::AuditList`] names it by.
+        /// The name by which [`Reply::AuditList`] refers to the page.
         page: String,
-        /// Its records.
         records: Vec<Audit>,
     },
-    /// Something was found outside of the calls: a panic in a log, a planted key on a disk.
+    /// A finding outside the operations, such as a panic in a log or a canary key on a disk.
     Finding(Finding),
-    /// Last line; without it the run was cut off.
-    End {
-        /// When.
-        at: Micros,
-    },
+    /// The last line. A history without it is truncated.
+    End { at: Micros },
 }
 
-/// What was run.
+/// The parameters of a run.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Begin {
-    /// Milliseconds since the Unix epoch when the run began.
+    /// Start of the run, in milliseconds since the Unix epoch.
     pub unix_ms: u64,
     /// Version of the servers.
     pub version: String,
-    /// Everything random in the run follows from it.
+    /// The seed of all random choices in the run.
     pub seed: u64,
-    /// Servers at the beginning.
+    /// IDs of the initial nodes.
     pub nodes: Vec<u64>,
-    /// Seconds of faults that were asked for.
+    /// Requested duration of the fault phase, in seconds.
     pub seconds: u64,
-    /// Kinds of faults that were asked for.
+    /// The selected fault kinds.
     pub faults: Vec<String>,
-    /// Kinds of faults that this machine can't do, and why.
+    /// Fault kinds that this machine does not support, each with the reason.
     pub left_out: Vec<(String, String)>,
-    /// The command that repeats the run.
+    /// The command that reproduces the run.
     pub command: String,
 }
 
-/// A call is about to be sent.
+/// The invocation of an operation.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Invoke {
-    /// When.
     pub at: Micros,
-    /// The call.
     pub op: OpId,
-    /// The client that calls; a client makes one call at a time.
+    /// The calling client. A client runs one operation at a time.
     pub client: u64,
-    /// The only server that may answer, or none if the client goes from one to the next.
+    /// The only node that may respond, or `None` if the client fails over between nodes.
     pub node: Option<u64>,
-    /// Whether the call goes to the portal's name, with the failover that a browser does.
+    /// Whether the request goes to the portal's name, with a browser's failover.
     #[serde(default, skip_serializing_if = "std::ops::Not::not")]
     pub browser: bool,
-    /// What is asked.
     pub call: Call,
 }
 
-/// What is asked.
+/// An operation's request.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(tag = "call", rename_all = "snake_case")]
 pub enum Call {
-    /// A recovery key is escrowed. A retry has the same request id and the same bytes.
+    /// Escrows a recovery key. A retry has the same request ID and the same bytes.
     Escrow {
-        /// Made by the client; the same for a retry.
+        /// Generated by the client; the same for a retry.
         request: Uuid,
-        /// Device.
         device: Uuid,
-        /// Volume.
         volume: Uuid,
-        /// Key id.
+        /// Key ID.
         protector: Uuid,
-        /// Version of the volume's key that the caller knows of; 0 if none.
+        /// The volume's key version known to the caller; 0 if none.
         expected: u32,
-        /// The recovery key as it is typed.
+        /// The recovery key in the form that a user types.
         key: String,
-        /// SHA-256 of the sealed bytes, as the receipt must name it, in hexadecimal digits.
+        /// SHA-256 of the encrypted key in hex, which the receipt must contain.
         sealed_digest: String,
     },
     /// A help-desk search; audited.
     Find {
-        /// Made by the client.
+        /// Generated by the client.
         request: Uuid,
-        /// First eight digits, or all 32 with dashes, or `volume DEVICE VOLUME` for all keys of a volume.
+        /// The first eight digits of a key ID, all 32 digits with dashes, or `volume DEVICE VOLUME`
+        /// for all keys of a volume.
         query: String,
     },
-    /// A recovery key is asked for; audited.
+    /// Requests a recovery key; audited.
     Disclose {
-        /// Made by the client; the same for a retry.
+        /// Generated by the client; the same for a retry.
         request: Uuid,
-        /// Key id.
+        /// Key ID.
         protector: Uuid,
-        /// Version; 0 for the newest.
+        /// Key version; 0 for the newest.
         version: u32,
     },
     /// A device reports its state.
     Report {
-        /// Made by the client.
+        /// Generated by the client.
         request: Uuid,
-        /// Device.
         device: Uuid,
     },
     /// A linearizable read of a device and its volumes.
-    ReadDevice {
-        /// Device.
-        device: Uuid,
-    },
-    /// The same where staleness is allowed.
-    ReadDeviceStale {
-        /// Device.
-        device: Uuid,
-    },
-    /// The end of the audit chain, linearizable.
+    ReadDevice { device: Uuid },
+    /// A read of a device and its volumes that may be stale.
+    ReadDeviceStale { device: Uuid },
+    /// A linearizable read of the audit log's head.
     AuditHead,
-    /// The whole audit chain; its records are verified and given in short.
+    /// Lists the whole audit log. Its records are verified and recorded in abbreviated form.
     AuditList,
 }
 
-/// A call came to an end.
+/// The completion of an operation.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Return {
-    /// When.
     pub at: Micros,
-    /// The call.
     pub op: OpId,
-    /// What came of it.
     pub outcome: Outcome,
 }
 
-/// What came of a call.
+/// The outcome of an operation.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(tag = "outcome", rename_all = "snake_case")]
 pub enum Outcome {
-    /// It was done.
-    Ok {
-        /// The answer.
-        reply: Reply,
-    },
-    /// The servers said no: it was not done and never will be under this request id in this form.
+    /// The operation took effect.
+    Ok { reply: Reply },
+    /// The servers refused the operation. It did not take effect, and never will in this form with
+    /// this request ID.
     Refused {
-        /// Reason in UPPER_SNAKE, as docs/errors.md lists it.
+        /// The reason in UPPER_SNAKE_CASE, as listed in the API error reference.
         reason: String,
-        /// For a person.
+        /// Human-readable message.
         message: String,
     },
-    /// Nobody knows: it may have been done, may be done later, or never.
+    /// The outcome is indeterminate: the operation may have taken effect, may do so later, or
+    /// never.
     Unknown {
-        /// For a person.
+        /// Human-readable message.
         message: String,
     },
 }
 
-/// The answer to a call.
+/// The response to a successful operation.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(tag = "reply", rename_all = "snake_case")]
 pub enum Reply {
-    /// The receipt, verified.
+    /// The verified receipt.
     Escrow {
-        /// Version that the key got.
+        /// The version assigned to the key.
         version: u32,
-        /// Entry that stored it.
+        /// Position of the log entry that stored the key.
         position: Position,
-        /// Audit record that it left.
+        /// Sequence number of the escrow's audit record.
         audit: u64,
-        /// The receipt's digest of the sealed bytes, in hexadecimal digits.
+        /// The receipt's digest of the encrypted key, in hex.
         sealed_digest: String,
     },
-    /// Keys found: key id and version of each.
+    /// The result of a search.
     Find {
-        /// Each.
+        /// Key ID and version of each match.
         keys: Vec<(Uuid, u32)>,
-        /// Audit record of the search.
+        /// Sequence number of the search's audit record.
         audit: u64,
-        /// Entry that answered.
+        /// Position of the search's log entry.
         position: Position,
     },
-    /// The key.
+    /// The disclosed key.
     Disclose {
-        /// As it has to be typed.
+        /// The recovery key in the form that a user types.
         key: String,
-        /// Its version.
         version: u32,
-        /// Audit record of this disclosure.
+        /// Sequence number of the disclosure's audit record.
         audit: u64,
-        /// Entry that permitted it.
+        /// Position of the log entry that authorised the disclosure.
         position: Position,
-        /// Whether it answers a retry.
+        /// Whether this is the response to a retry.
         repeated: bool,
     },
-    /// The report was taken.
+    /// The report was accepted.
     Report,
-    /// The device's volumes: volume, version and key id of each. Empty if the device is unknown.
+    /// The device's volumes. Empty if the device is unknown.
     Device {
-        /// Each.
+        /// Volume ID, key version and key ID of each volume.
         volumes: Vec<(Uuid, u32, Uuid)>,
-        /// Log index at which it was read.
+        /// The log index of the read.
         index: u64,
-        /// Age of the answer in milliseconds, 0 for a linearizable one.
+        /// Staleness of the response in milliseconds; 0 for a linearizable read.
         age_ms: u64,
     },
-    /// The end of the audit chain.
+    /// The head of the audit log.
     AuditHead {
         /// Sequence number of the last record.
         sequence: u64,
-        /// Its hash in hexadecimal digits.
+        /// Hash of the last record, in hex.
         hash: String,
-        /// Log index at which it was read.
+        /// The log index of the read.
         index: u64,
     },
-    /// The audit chain, whole, verified up to its head.
+    /// The whole audit log, verified up to its head.
     AuditList {
-        /// The pages with its records, in order.
+        /// Names of the pages that hold the records, in order.
         #[serde(default)]
         pages: Vec<String>,
-        /// Records after those.
+        /// The records that follow those pages.
         #[serde(default)]
         records: Vec<Audit>,
-        /// Hash of the last one in hexadecimal digits.
+        /// Hash of the last record, in hex.
         head: String,
     },
 }
 
-/// Place of an entry in the log.
+/// The position of an entry in the Raft log.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Hash, Serialize, Deserialize)]
 pub struct Position {
-    /// Term.
     pub term: u64,
-    /// Index.
     pub index: u64,
 }
 
-/// An audit record, in short.
+/// An abbreviated audit record.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Audit {
-    /// Place in the chain, from 1.
+    /// Position in the audit log, starting at 1.
     pub sequence: u64,
-    /// What was done, as in docs/formats.md.
+    /// The action, as listed in the format reference.
     pub action: String,
-    /// What came of it.
     pub outcome: String,
-    /// The caller's request id, empty if none.
+    /// The caller's request ID; empty if none.
     pub request: String,
-    /// Key id, empty if none.
+    /// Key ID; empty if none.
     pub protector: String,
-    /// Version, 0 if none.
+    /// Key version; 0 if none.
     pub version: u32,
-    /// How many equal ones it stands for.
+    /// Number of identical events that the record represents.
     pub count: u64,
-    /// Its hash in hexadecimal digits.
+    /// The record's hash, in hex.
     pub hash: String,
 }
 
-/// A fault was put in place or taken away.
+/// The injection or heal of a fault.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 pub struct FaultEvent {
-    /// When the step began.
+    /// Start of the step.
     pub at: Micros,
-    /// When it was done.
+    /// End of the step.
     pub until: Micros,
-    /// Counts the faults of a run: install and heal of one have the same number.
+    /// The fault's sequence number in the run, shared by its injection and its heal.
     pub number: u64,
-    /// Kind, as `holdfast-chaos list` names it.
+    /// The kind, as `holdfast-chaos list` shows it.
     pub kind: String,
-    /// What it hit, for a person: "node 2 (leader)".
+    /// Human-readable target, such as "node 2 (leader)".
     pub target: String,
-    /// Servers that it hit.
+    /// IDs of the affected nodes.
     pub nodes: Vec<u64>,
-    /// Whether it was put in place or taken away.
     pub step: FaultStep,
-    /// Whether that took effect.
+    /// Whether the step took effect.
     pub effect: Effect,
 }
 
-/// Which half of a fault.
+/// A step of a fault.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(rename_all = "snake_case")]
 pub enum FaultStep {
-    /// It is put in place.
+    /// The fault is injected.
     Install,
-    /// It is taken away.
+    /// The fault is removed.
     Heal,
 }
 
@@ -326,66 +298,57 @@ pub enum FaultStep {
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(tag = "effect", rename_all = "snake_case")]
 pub enum Effect {
-    /// It was seen to take effect.
+    /// The effect was observed.
     Installed {
-        /// How that was seen.
+        /// The evidence.
         seen: String,
     },
-    /// It was not tried.
-    Skipped {
-        /// Why.
-        why: String,
-    },
-    /// It was tried, and nobody can say whether it took effect.
-    Indeterminate {
-        /// Why.
-        why: String,
-    },
+    /// The fault was not attempted.
+    Skipped { why: String },
+    /// The fault was attempted, but its effect is unknown.
+    Indeterminate { why: String },
 }
 
-/// What one server said of itself, or that it said nothing.
+/// A sample of one server's status and resource usage.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Sample {
-    /// When.
     pub at: Micros,
-    /// Server.
     pub node: u64,
-    /// Its answer; none if it gave none.
+    /// `None` if the server did not respond.
     pub status: Option<NodeStatus>,
-    /// Its memory in bytes (RSS); none if it doesn't run.
+    /// RSS in bytes; `None` if the server is not running.
     pub rss: Option<u64>,
-    /// Its open file descriptors; none if it doesn't run.
+    /// Number of open file descriptors; `None` if the server is not running.
     pub descriptors: Option<u64>,
 }
 
-/// A server's own word.
+/// The status that a server reports for itself.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 pub struct NodeStatus {
-    /// Term.
     pub term: u64,
-    /// Whether it leads.
+    /// Whether the server is the leader.
     pub leads: bool,
-    /// Whom it holds for the leader; 0 if nobody.
+    /// The leader according to this server; 0 if none.
     pub leader: u64,
-    /// Last entry of its log.
+    /// Index of the last log entry.
     pub last_log: u64,
-    /// Last entry that it applied.
+    /// Index of the last applied entry.
     pub applied: u64,
-    /// The state's digest at `applied`, in hexadecimal digits.
+    /// The state digest at `applied`, in hex.
     pub digest: String,
-    /// The alarm of a state that differs, empty if there is none.
+    /// The state divergence alarm; empty if there is none.
     pub divergence: String,
 }
 
-/// Something that was found outside of the calls.
+/// An observation made outside the operations.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Finding {
-    /// When.
     pub at: Micros,
-    /// Checker that it belongs to: "plaintext", "panic", "leak", "converge", "damage", "backup".
+    /// The check that it belongs to: "plaintext", "panic", "leak", "converge", "damage" or
+    /// "backup".
     pub checker: String,
-    /// False if it is what should be: the scan that found nothing, and where it looked.
+    /// True for an anomaly. False for an expected result, such as a scan that found nothing.
     pub bad: bool,
-    /// For a person.
+    /// Human-readable description. For a clean scan, it states what was scanned.
     pub what: String,
 }

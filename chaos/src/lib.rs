@@ -1,8 +1,10 @@
-//! Chaos: real servers, a load that does what agents, help desk and auditors do, faults, and checkers that read what came of it.
+//! A Jepsen-style fault-injection harness: real servers, a workload that imitates agents, the help
+//! desk and auditors, faults, and checkers that analyse the resulting history.
 //!
-//! `env` knows hosts, links and disks; `fault` breaks and heals them; `workload` calls the servers and writes the
-//! [`history`]; `check` reads the history and nothing else, so that a recorded run can be checked again; `report` tells.
-//! [`simulate`] runs the deterministic simulation instead. [`controls`] proves with planted bugs that all this sees something.
+//! `env` provides hosts, links and disks; `fault` breaks and heals them; `workload` calls the
+//! servers and writes the [`history`]; `check` reads only the history, so that a recorded run can
+//! be checked again; `report` presents the verdict. [`simulate`] runs the deterministic simulation
+//! instead. [`controls`] uses injected bugs to show that the checkers detect anomalies.
 
 #![forbid(unsafe_code)]
 

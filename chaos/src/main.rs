@@ -1,4 +1,4 @@
-//! `holdfast-chaos`: faults against real servers, and what came of it.
+//! `holdfast-chaos`: injects faults into real servers and checks the resulting history.
 
 #![forbid(unsafe_code)]
 
@@ -9,12 +9,15 @@ use std::time::Duration;
 
 use anyhow::Context as _;
 use clap::Parser;
-use holdfast_chaos::controls::{self, Outcome};
-use holdfast_chaos::fault::{CATALOGUE, chosen, delay_packets, lacks, lacks_hosts, lacks_plain};
-use holdfast_chaos::run::{Ended, Options, fresh_out, program, run};
+use holdfast_chaos::controls::{self, ControlOutcome};
+use holdfast_chaos::fault::{
+    CATALOGUE, delay_packets, isolation_unsupported_reason, plain_unsupported_reason, select_kinds,
+    unsupported_reason,
+};
+use holdfast_chaos::run::{Options, RunEnd, create_out_dir, program, run};
 use holdfast_chaos::simulate::{SimulateArgs, simulate};
 use holdfast_chaos::{check, report};
-use holdfast_core::planted::Plant;
+use holdfast_core::bug_injection::InjectedBug;
 
 /// Fault injection against real Holdfast servers
 #[derive(Debug, Parser)]
@@ -26,86 +29,89 @@ struct Cli {
 
 #[derive(Debug, clap::Subcommand)]
 enum Command {
-    /// Run three servers under a load, and break hosts, links and disks
+    /// Run three servers under load, and inject host, network and disk faults
     Run(RunArgs),
-    /// Show all faults, what each does, and whether this machine can do it
+    /// List all faults, what each does, and whether this machine supports it
     List,
     /// Check a recorded run again
     Check {
         /// Directory of the run
         dir: PathBuf,
     },
-    /// Plant bugs in the product, one after another, and see that each is caught
+    /// Inject bugs into the product, one at a time, and verify that each is detected
     Controls(ControlsArgs),
     /// Run many seeds of the deterministic simulation
     Simulate(SimulateArgs),
-    /// Let packets of a queue wait; a part of `run`
+    /// Delay the packets of a netfilter queue; used internally by `run`
     #[command(hide = true)]
     DelayPackets {
-        /// Number of the queue
+        /// Queue number
         queue: u16,
-        /// Milliseconds that each waits at least
+        /// Minimum delay in milliseconds
         base: u64,
-        /// Milliseconds that it may wait longer
+        /// Maximum additional delay in milliseconds
         jitter: u64,
     },
 }
 
 #[derive(Debug, clap::Args)]
 struct RunArgs {
-    /// How long faults go on: 90s, 10m, 1h
+    /// Duration of the fault phase: 90s, 10m, 1h
     #[arg(long, default_value = "120s", value_parser = duration)]
     duration: Duration,
-    /// Each fault once, however long that takes: the duration is only what they share
+    /// Inject each fault exactly once, however long that takes; the duration is only the time that
+    /// the faults share
     #[arg(long)]
     once: bool,
-    /// Everything random follows from it
+    /// Seed of all random choices
     #[arg(long, default_value_t = 1)]
     seed: u64,
-    /// Names or groups of faults, as `list` shows them; all if left out
+    /// Names or groups of faults, as `list` shows them (default: all)
     #[arg(long, value_delimiter = ',')]
     faults: Vec<String>,
-    /// Servers
+    /// Number of servers
     #[arg(long, default_value_t = 3, value_parser = clap::value_parser!(u64).range(3..=9))]
     nodes: u64,
-    /// New directory for history, logs and report; a fresh one below the temporary directory if left out
+    /// New directory for the history, logs and report (default: a new temporary directory)
     #[arg(long)]
     out: Option<PathBuf>,
-    /// The program holdfast; the one beside this program if left out
+    /// Path of the holdfast binary (default: next to this program)
     #[arg(long)]
     server: Option<PathBuf>,
-    /// Calls a second at most
+    /// Maximum number of operations per second
     #[arg(long, default_value_t = 400)]
     rate: u32,
-    /// Clients
+    /// Number of concurrent clients
     #[arg(long, default_value_t = 24)]
     clients: u32,
-    /// Devices that escrow
+    /// Number of devices that escrow keys
     #[arg(long, default_value_t = 12, value_parser = clap::value_parser!(u32).range(1..=200))]
     devices: u32,
-    /// Plain processes on loopback, as without root: what needs more is left out
+    /// Run plain processes on loopback, as without root, and skip faults that need more
     #[arg(long)]
     plain: bool,
-    /// Keep the disks' images
+    /// Keep the disk images
     #[arg(long)]
     keep: bool,
 }
 
 #[derive(Debug, clap::Args)]
 struct ControlsArgs {
-    /// Only this planted bug
-    #[arg(long, value_parser = controls::plant)]
-    only: Option<Plant>,
-    /// New directory for what the runs leave; a fresh one below the temporary directory if left out
+    /// Run only the control for this injected bug
+    #[arg(long, value_parser = controls::parse_bug)]
+    only: Option<InjectedBug>,
+    /// New directory for the output of the runs (default: a new temporary directory)
     #[arg(long)]
     out: Option<PathBuf>,
-    /// The program holdfast with planted bugs; built by cargo in the present directory if left out
+    /// Path of a holdfast binary with injected bugs (default: build it with cargo in the current
+    /// directory)
     #[arg(long)]
     binary: Option<PathBuf>,
-    /// The simulation with planted bugs; built by cargo in the present directory if left out
+    /// Path of a simulation binary with injected bugs (default: build it with cargo in the current
+    /// directory)
     #[arg(long)]
     simulation: Option<PathBuf>,
-    /// Simulations at the same time
+    /// Number of simulations to run in parallel
     #[arg(long, default_value_t = 2)]
     jobs: usize,
 }
@@ -123,42 +129,47 @@ fn duration(text: &str) -> Result<Duration, String> {
     Ok(Duration::from_secs(number.saturating_mul(seconds)))
 }
 
-fn say(line: &str) -> anyhow::Result<()> {
+fn print_line(line: &str) -> anyhow::Result<()> {
     writeln!(std::io::stdout(), "{line}").context("standard output")
 }
 
 fn list() -> anyhow::Result<()> {
-    let plain = lacks_hosts();
+    let plain = isolation_unsupported_reason();
     if let Some(lack) = &plain {
-        say(&format!("Plain processes on loopback behind a proxy: {lack}"))?;
+        print_line(&format!("Plain processes on loopback behind a proxy: {lack}"))?;
     }
-    say(
-        "The seconds are those for which escrow and disclosure may stand still, through the servers that are well.",
+    print_line(
+        "The seconds are the longest allowed outage of escrow and disclosure on the healthy servers.",
     )?;
     for kind in CATALOGUE {
-        let lack = if plain.is_none() { lacks(kind) } else { lacks_plain(kind) };
+        let lack =
+            if plain.is_none() { unsupported_reason(kind) } else { plain_unsupported_reason(kind) };
         let can = lack.map_or_else(|| "yes".to_owned(), |lack| format!("no: {lack}"));
         let bound = kind.bound.map_or_else(|| "any".to_owned(), |bound| format!("{bound} s"));
-        say(&format!("{:10} {:25} {bound:>5}  {can:4} {}", kind.group, kind.name, kind.does))?;
+        print_line(&format!(
+            "{:10} {:25} {bound:>5}  {can:4} {}",
+            kind.group, kind.name, kind.does
+        ))?;
     }
     Ok(())
 }
 
 fn start(args: RunArgs) -> anyhow::Result<ExitCode> {
-    let kinds = chosen(&args.faults).map_err(anyhow::Error::msg)?;
-    let lack = lacks_hosts();
+    let kinds = select_kinds(&args.faults).map_err(anyhow::Error::msg)?;
+    let lack = isolation_unsupported_reason();
     let isolated = !args.plain && lack.is_none();
     if let Some(lack) = lack.filter(|_| !args.plain) {
-        say(&format!("plain processes on loopback behind a proxy: {lack}"))?;
+        print_line(&format!("plain processes on loopback behind a proxy: {lack}"))?;
     }
     if !isolated {
-        let left_out = kinds.iter().filter_map(|kind| Some((kind.name, lacks_plain(kind)?)));
+        let left_out =
+            kinds.iter().filter_map(|kind| Some((kind.name, plain_unsupported_reason(kind)?)));
         for (name, lack) in left_out {
-            say(&format!("left out: {name}: {lack}"))?;
+            print_line(&format!("left out: {name}: {lack}"))?;
         }
     }
     let command = std::env::args().collect::<Vec<_>>().join(" ");
-    let out = args.out.map_or_else(fresh_out, Ok)?;
+    let out = args.out.map_or_else(create_out_dir, Ok)?;
     std::fs::create_dir_all(&out).with_context(|| out.display().to_string())?;
     let options = Options {
         duration: args.duration,
@@ -176,59 +187,60 @@ fn start(args: RunArgs) -> anyhow::Result<ExitCode> {
         keep: args.keep,
         command,
     };
-    say(&format!("run in {}", options.out.display()))?;
+    print_line(&format!("run in {}", options.out.display()))?;
     let out = options.out.clone();
     let ended = run(options);
-    let verdict = judge(&out);
-    if ended? == Ended::Interrupted {
+    let verdict = check_and_report(&out);
+    if ended? == RunEnd::Interrupted {
         return Ok(ExitCode::from(130));
     }
     verdict
 }
 
-fn judge(dir: &std::path::Path) -> anyhow::Result<ExitCode> {
+fn check_and_report(dir: &std::path::Path) -> anyhow::Result<ExitCode> {
     let verdict = check::check_dir(dir);
     report::write(dir, &verdict)?;
     for result in &verdict.results {
         let checked = format!("{} {}", result.checked, result.unit);
-        say(&format!("{:14} {:?}, {checked}", result.name, result.status))?;
+        print_line(&format!("{:14} {:?}, {checked}", result.name, result.status))?;
         for violation in result.violations.iter().take(5) {
-            say(&format!("    {}", violation.what))?;
+            print_line(&format!("    {}", violation.what))?;
         }
     }
     for reason in &verdict.reasons {
-        say(&format!("because {reason}"))?;
+        print_line(&format!("because {reason}"))?;
     }
-    say(&format!("{:?}: {}", verdict.judgement, dir.join("report.html").display()))?;
+    print_line(&format!("{:?}: {}", verdict.judgement, dir.join("report.html").display()))?;
     Ok(if verdict.green() { ExitCode::SUCCESS } else { ExitCode::FAILURE })
 }
 
-fn tell(outcome: &Outcome) {
+fn print_outcome(outcome: &ControlOutcome) {
     let after = format!("{} seeds, {} operations", outcome.seeds, outcome.seen.operations);
     let by = outcome.seen.checkers.join(", ");
     let line = match &outcome.fault {
-        None => format!("{:22} caught by {by} after {after}: {}", outcome.plant, outcome.harness),
+        None => format!("{:22} caught by {by} after {after}: {}", outcome.bug, outcome.harness),
         Some(fault) => {
-            format!("{:22} FAILED after {after}: {}: {fault}", outcome.plant, outcome.harness)
+            format!("{:22} FAILED after {after}: {}: {fault}", outcome.bug, outcome.harness)
         }
     };
-    // Told again at the end, when a closed standard output is an error.
-    drop(say(&line));
+    // Ignore errors here: the outcome is printed again at the end, where a closed stdout is an
+    // error.
+    drop(print_line(&line));
 }
 
 fn run_controls(args: ControlsArgs) -> anyhow::Result<ExitCode> {
-    let out = args.out.map_or_else(fresh_out, Ok)?;
+    let out = args.out.map_or_else(create_out_dir, Ok)?;
     std::fs::create_dir_all(&out).with_context(|| out.display().to_string())?;
     let programs = controls::Programs::find(args.binary, args.simulation)?;
     let options =
         controls::Options { only: args.only, out: out.canonicalize()?, programs, jobs: args.jobs };
-    let outcomes = controls::run(&options, &tell)?;
+    let outcomes = controls::run(&options, &print_outcome)?;
     let path = options.out.join("controls.json");
     holdfast_chaos::env::files::write(&path, &serde_json::to_vec_pretty(&outcomes)?)?;
-    say("")?;
-    outcomes.iter().for_each(tell);
+    print_line("")?;
+    outcomes.iter().for_each(print_outcome);
     let failed = outcomes.iter().filter(|outcome| outcome.fault.is_some()).count();
-    say(&format!("{} planted bugs, {failed} failed: {}", outcomes.len(), path.display()))?;
+    print_line(&format!("{} injected bugs, {failed} failed: {}", outcomes.len(), path.display()))?;
     Ok(if failed == 0 { ExitCode::SUCCESS } else { ExitCode::FAILURE })
 }
 
@@ -239,7 +251,7 @@ fn main() -> anyhow::Result<ExitCode> {
     match Cli::parse().command {
         Command::Run(args) => start(args),
         Command::List => list().map(|()| ExitCode::SUCCESS),
-        Command::Check { dir } => judge(&dir),
+        Command::Check { dir } => check_and_report(&dir),
         Command::Controls(args) => run_controls(args),
         Command::Simulate(args) => simulate(args),
         Command::DelayPackets { queue, base, jitter } => {

@@ -1,4 +1,5 @@
-//! Writes the history of a run: one event a line, in the order of the calls, fsync'ed at a short interval.
+//! Writes the history of a run: one event per line, in recording order, fsynced at a short
+//! interval.
 
 use std::fs::{File, OpenOptions};
 use std::io::Write as _;
@@ -12,13 +13,14 @@ use anyhow::Context as _;
 
 use crate::history::{Event, Micros};
 
-/// How long what was recorded may lie in the page cache only.
+/// Maximum time for which a recorded event is only in the page cache.
 const SYNC_INTERVAL: Duration = Duration::from_millis(50);
 
-/// The history of a run while it is written. Shared by all who record.
+/// The writer of a run's history, shared by all tasks that record events.
 ///
-/// An event is with the kernel when [`Recorder::record`] returns, and on the disk a moment later: the history outlives this
-/// process, and of a crash of the machine at most its last moment.
+/// An event has reached the kernel when [`Recorder::record`] returns, and reaches the disk shortly
+/// afterwards. The history therefore survives a crash of this process, and a machine crash loses
+/// only the most recent events.
 #[derive(Debug)]
 pub struct Recorder {
     began: Instant,
@@ -31,12 +33,13 @@ pub struct Recorder {
 struct Output {
     file: File,
     dirty: bool,
-    /// The first failure. What comes after it is worth nothing.
+    /// The first failure, which invalidates all later events.
     failed: Option<String>,
 }
 
 fn locked<T>(mutex: &Mutex<T>) -> MutexGuard<'_, T> {
-    // Every value behind these locks is whole between two statements.
+    // Every value behind these locks is consistent between any two statements, so poisoning can be
+    // ignored.
     mutex.lock().unwrap_or_else(PoisonError::into_inner)
 }
 
@@ -50,7 +53,8 @@ impl Output {
         }
     }
 
-    /// A copy of the descriptor if there is something to sync: nobody who records waits for the disk.
+    /// Returns a duplicate descriptor if there is unsynced data, so that recording never waits for
+    /// the disk.
     fn take_dirty(&mut self) -> Option<std::io::Result<File>> {
         std::mem::take(&mut self.dirty).then(|| self.file.try_clone())
     }
@@ -64,13 +68,13 @@ fn sync(output: &Mutex<Output>) {
 }
 
 impl Recorder {
-    /// Makes a new history. The run's clock begins now.
+    /// Creates a new history file and starts the run's clock.
     ///
     /// # Errors
-    /// If the file is there already or can't be made.
+    /// Fails if the file already exists or cannot be created.
     pub fn create(path: &Path) -> anyhow::Result<Arc<Self>> {
         let file = OpenOptions::new().append(true).create_new(true).open(path);
-        let file = file.with_context(|| format!("making {}", path.display()))?;
+        let file = file.with_context(|| format!("creating {}", path.display()))?;
         let output = Arc::new(Mutex::new(Output { file, dirty: false, failed: None }));
         let (stop, stopped) = channel();
         let synced = Arc::clone(&output);
@@ -88,18 +92,19 @@ impl Recorder {
         }))
     }
 
-    /// Microseconds since the run began.
+    /// Returns the microseconds since the start of the run.
     pub fn now(&self) -> Micros {
         Micros::try_from(self.began.elapsed().as_micros()).unwrap_or(Micros::MAX)
     }
 
-    /// A moment as microseconds since the run began.
+    /// Converts an instant to microseconds since the start of the run.
     pub fn at(&self, moment: Instant) -> Micros {
         let elapsed = moment.saturating_duration_since(self.began).as_micros();
         Micros::try_from(elapsed).unwrap_or(Micros::MAX)
     }
 
-    /// Writes an event down. A failure is told by [`Recorder::finish`], which a run that counts must come to.
+    /// Records an event. Failures are reported by [`Recorder::finish`], which every valid run must
+    /// call.
     pub fn record(&self, event: &Event) {
         let line = serde_json::to_vec(event).map(|mut line| {
             line.push(b'\n');
@@ -114,15 +119,14 @@ impl Recorder {
         }
     }
 
-    /// The file.
     pub fn path(&self) -> &Path {
         &self.path
     }
 
-    /// Syncs what was recorded. More may follow.
+    /// Syncs the recorded events. More events may be recorded afterwards.
     ///
     /// # Errors
-    /// If any event so far was not written down for good.
+    /// Fails if any event so far was not stored durably.
     pub fn finish(&self) -> anyhow::Result<()> {
         if let Some((stop, thread)) = locked(&self.stop).take() {
             drop(stop);
@@ -133,7 +137,7 @@ impl Recorder {
         sync(&self.file);
         match &locked(&self.file).failed {
             None => Ok(()),
-            Some(why) => anyhow::bail!("{} is not whole: {why}", self.path.display()),
+            Some(why) => anyhow::bail!("{} is incomplete: {why}", self.path.display()),
         }
     }
 }
@@ -143,7 +147,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn events_are_on_file_in_order_one_a_line_and_an_old_history_is_never_written_over() {
+    fn events_are_written_in_order_and_a_history_is_never_overwritten() {
         let dir = tempfile::tempdir().unwrap();
         let path = dir.path().join("history.jsonl");
         let recorder = Recorder::create(&path).unwrap();
@@ -151,7 +155,7 @@ mod tests {
             let at = recorder.now();
             recorder.record(&Event::Phase { at, name: name.to_owned() });
         }
-        // Before anything is finished: the file is as good as the process that wrote it.
+        // Read before `finish`: the file must be up to date while the process is still running.
         let text = std::fs::read_to_string(&path).unwrap();
         let lines: Vec<Event> =
             text.lines().map(|line| serde_json::from_str(line).unwrap()).collect();
@@ -164,11 +168,11 @@ mod tests {
     }
 
     #[test]
-    fn a_history_that_could_not_be_written_is_told_at_the_end() {
+    fn write_failure_is_reported_by_finish() {
         let dir = tempfile::tempdir().unwrap();
         let recorder = Recorder::create(&dir.path().join("history.jsonl")).unwrap();
         locked(&recorder.file).file = File::open("/dev/null").unwrap();
         recorder.record(&Event::End { at: 0 });
-        assert!(recorder.finish().unwrap_err().to_string().contains("not whole"));
+        assert!(recorder.finish().unwrap_err().to_string().contains("is incomplete"));
     }
 }

@@ -1,4 +1,4 @@
-//! A run: hosts, load, faults, and what is looked at from outside meanwhile and after.
+//! Orchestrates a run: hosts, workload, faults, and the external checks during and after it.
 
 mod after;
 mod faults;
@@ -14,61 +14,63 @@ use rand::{Rng as _, SeedableRng as _};
 use tokio::sync::watch;
 
 use crate::env::command::call_blocking;
-use crate::env::{ADMINISTRATOR, AUDITOR, Interrupt, Plan, World};
-use crate::fault::{Kind, lacks, lacks_plain};
+use crate::env::{ADMINISTRATOR, AUDITOR, Interrupt, World, WorldConfig};
+use crate::fault::{Kind, plain_unsupported_reason, unsupported_reason};
 use crate::history::{Begin, Event};
 use crate::recorder::Recorder;
 use crate::sample;
 use crate::workload::{Agent, FinalPass, Operator, Workload, WorkloadOptions};
 
-/// How long all may take to be well again after a fault.
-const WELL: Duration = Duration::from_secs(60);
-/// The file of the history in a run's directory.
-pub const HISTORY: &str = "history.jsonl";
+/// Time allowed for the cluster to become healthy after a fault.
+const RECOVERY_TIMEOUT: Duration = Duration::from_secs(60);
+/// File name of the history in a run's directory.
+pub const HISTORY_FILE: &str = "history.jsonl";
 
-/// What is run.
+/// The options of a run.
 #[derive(Debug, Clone)]
 pub struct Options {
-    /// How long faults go on.
+    /// Duration of the fault phase.
     pub duration: Duration,
-    /// Whether each kind comes once, however long that takes. The duration says then only how long they stay.
+    /// Whether each kind is injected exactly once, however long that takes. `duration` then only
+    /// determines how long each fault lasts.
     pub once: bool,
-    /// Everything random follows from it.
+    /// The seed of all random choices.
     pub seed: u64,
-    /// Kinds of faults.
+    /// The selected fault kinds.
     pub kinds: Vec<&'static Kind>,
-    /// Whether they were asked for by name: then the run proves nothing without each of them. Else those will do that can be done here.
+    /// Whether the kinds were selected by name. If so, the run is invalid unless each takes effect;
+    /// otherwise only those that this machine supports are required.
     pub named: bool,
-    /// Servers.
+    /// Number of servers.
     pub nodes: u64,
-    /// Directory of everything; made new.
+    /// Output directory for all files of the run; it is created.
     pub out: PathBuf,
-    /// The program `holdfast`.
+    /// The `holdfast` binary.
     pub program: PathBuf,
-    /// Whether each host gets a network and a disk of its own.
+    /// Whether each host gets its own network namespace and disk.
     pub isolated: bool,
-    /// Calls a second at most.
+    /// Maximum number of operations per second.
     pub rate: u32,
-    /// Clients.
+    /// Number of clients.
     pub clients: u32,
-    /// Devices.
+    /// Number of devices.
     pub devices: u32,
-    /// Whether disks and data are kept when nothing bad was found.
+    /// Whether the disk images are kept after the run.
     pub keep: bool,
-    /// The command that repeats the run.
+    /// The command that reproduces the run.
     pub command: String,
 }
 
 /// How a run ended.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub enum Ended {
-    /// It came to its end.
+pub enum RunEnd {
+    /// The run completed.
     Complete,
-    /// It was interrupted; everything was healed and taken away.
+    /// The run was interrupted. Its faults were healed and its resources removed.
     Interrupted,
 }
 
-/// What a run is made of while it goes on.
+/// The state of a run in progress.
 struct Run {
     options: Options,
     world: Arc<World>,
@@ -76,41 +78,44 @@ struct Run {
     interrupt: Interrupt,
 }
 
-/// Runs it all. To be called outside of a runtime: the threads of the runtime are to be in the clients' network.
+/// Executes a run. Must be called outside a runtime, because the runtime's threads must be in the
+/// clients' network namespace.
 ///
 /// # Errors
-/// If the hosts can't be made, the cluster doesn't come to life, or the history can't be written.
-pub fn run(options: Options) -> anyhow::Result<Ended> {
-    // First of all: whatever is made from now on is taken away again, however early the end is.
+/// Fails if the hosts cannot be created, the cluster does not start, or the history cannot be
+/// written.
+pub fn run(options: Options) -> anyhow::Result<RunEnd> {
+    // Install the signal handler first, so that every resource is cleaned up however early the run
+    // is interrupted.
     let interrupt = Interrupt::listen()?;
-    let plan = Plan {
+    let plan = WorldConfig {
         program: options.program.clone(),
         out: options.out.clone(),
         nodes: options.nodes,
         isolated: options.isolated,
         interrupt: interrupt.clone(),
     };
-    let made = World::make(plan).and_then(|world| {
-        let cast = Cast::make(&world, &options, &interrupt)?;
-        Ok((world, cast))
+    let created = World::create(plan).and_then(|world| {
+        let identities = Identities::create(&world, &options, &interrupt)?;
+        Ok((world, identities))
     });
-    let (world, cast) = match made {
-        Err(_) if interrupt.happened() => return Ok(Ended::Interrupted),
-        made => made?,
+    let (world, identities) = match created {
+        Err(_) if interrupt.happened() => return Ok(RunEnd::Interrupted),
+        created => created?,
     };
-    let recorder = Recorder::create(&options.out.join(HISTORY))?;
+    let recorder = Recorder::create(&options.out.join(HISTORY_FILE))?;
     world.set_recorder(Arc::clone(&recorder));
     let run = Run { options, world, recorder, interrupt };
     run.begin()?;
     let runtime = tokio::runtime::Builder::new_multi_thread().enable_all().build()?;
-    let driven = runtime.block_on(run.drive(cast));
+    let driven = runtime.block_on(run.drive(identities));
     let stopped = runtime.block_on(run.stop_servers());
-    // Whoever interrupts a run waits for what has to be taken away, and for nothing else.
-    let search = !matches!(driven, Ok(Ended::Interrupted));
+    // After an interruption, the user waits only for the cleanup, so skip the scan.
+    let search = !matches!(driven, Ok(RunEnd::Interrupted));
     let searched = if search { run.search_files() } else { Ok(()) };
-    let ended = runtime.block_on(run.world.end());
+    let ended = runtime.block_on(run.world.tear_down());
     let searched = searched.and_then(|()| run.search_images(search));
-    if matches!(driven, Ok(Ended::Complete)) {
+    if matches!(driven, Ok(RunEnd::Complete)) {
         run.recorder.record(&Event::End { at: run.recorder.now() });
     }
     run.recorder.finish()?;
@@ -121,35 +126,35 @@ pub fn run(options: Options) -> anyhow::Result<Ended> {
     Ok(driven)
 }
 
-/// Everybody who calls the servers.
-struct Cast {
+/// The identities that call the servers.
+struct Identities {
     agents: Vec<Agent>,
     help_desk: Vec<Operator>,
 }
 
-/// Help-desk operators of a run.
-const HELPERS: usize = 40;
+/// Number of help-desk operators in a run.
+const HELP_DESK_OPERATORS: usize = 40;
 
 fn operator(world: &World, name: &str) -> anyhow::Result<Operator> {
-    let (cert, key) = world.papers().operator(name);
+    let (cert, key) = world.credentials().operator(name);
     Ok(Operator { name: name.parse()?, files: IdentityFiles { cert, key } })
 }
 
-impl Cast {
-    fn make(world: &World, options: &Options, interrupt: &Interrupt) -> anyhow::Result<Self> {
+impl Identities {
+    fn create(world: &World, options: &Options, interrupt: &Interrupt) -> anyhow::Result<Self> {
         let mut rng = StdRng::seed_from_u64(options.seed ^ 0x6361_7374);
         let mut agents = Vec::new();
         for _ in 0..options.devices {
             interrupt.check()?;
             let device = uuid::Builder::from_random_bytes(rng.random()).into_uuid();
-            let (cert, key) = world.papers().issue_agent(device)?;
+            let (cert, key) = world.credentials().issue_agent(device)?;
             agents.push(Agent { device, files: IdentityFiles { cert, key } });
         }
         let mut help_desk = Vec::new();
-        for number in 1..=HELPERS {
+        for number in 1..=HELP_DESK_OPERATORS {
             interrupt.check()?;
             let name = format!("helper{number}");
-            world.papers().issue_operator(&name)?;
+            world.credentials().issue_operator(&name)?;
             help_desk.push(operator(world, &name)?);
         }
         Ok(Self { agents, help_desk })
@@ -189,9 +194,13 @@ impl Run {
         Ok(())
     }
 
-    /// Why a kind of fault is left out, if it is.
+    /// Returns the reason why a fault kind is skipped, if it is.
     fn left_out(&self, kind: &Kind) -> Option<String> {
-        if self.options.isolated { lacks(kind) } else { lacks_plain(kind) }
+        if self.options.isolated {
+            unsupported_reason(kind)
+        } else {
+            plain_unsupported_reason(kind)
+        }
     }
 
     fn phase(&self, name: &str) {
@@ -199,46 +208,54 @@ impl Run {
         self.recorder.record(&Event::Phase { at: self.recorder.now(), name: name.to_owned() });
     }
 
-    async fn drive(&self, cast: Cast) -> anyhow::Result<Ended> {
+    async fn drive(&self, identities: Identities) -> anyhow::Result<RunEnd> {
         let (stop, stopped) = watch::channel(false);
         let work = async {
-            let worked = self.work(cast, stopped).await;
-            worked.map(|()| Ended::Complete)
+            let worked = self.work(identities, stopped).await;
+            worked.map(|()| RunEnd::Complete)
         };
         tokio::pin!(work);
         tokio::select! {
             worked = &mut work => worked,
             () = self.interrupt.times(1) => {
-                tracing::warn!("interrupted: healing and taking away");
+                tracing::warn!("interrupted; healing faults and cleaning up");
                 stop.send_replace(true);
-                // What is under way is healed first; a second interruption ends that too.
+                // Heal the current fault first. A second signal aborts that too.
                 tokio::select! {
-                    worked = &mut work => worked.map(|_| Ended::Interrupted),
-                    () = self.interrupt.times(2) => Ok(Ended::Interrupted),
+                    worked = &mut work => worked.map(|_| RunEnd::Interrupted),
+                    () = self.interrupt.times(2) => Ok(RunEnd::Interrupted),
                 }
             }
         }
     }
 
-    async fn work(&self, cast: Cast, stop: watch::Receiver<bool>) -> anyhow::Result<()> {
-        self.world.begin().await.context("the cluster does not come to life")?;
+    async fn work(
+        &self,
+        identities: Identities,
+        stop: watch::Receiver<bool>,
+    ) -> anyhow::Result<()> {
+        self.world.bootstrap().await.context("the cluster did not start")?;
         let sampler = sample::start(&self.world, &self.recorder)?;
-        let outcome = self.work_sampled(cast, stop).await;
+        let outcome = self.work_sampled(identities, stop).await;
         sampler.abort();
         outcome
     }
 
-    async fn work_sampled(&self, cast: Cast, stop: watch::Receiver<bool>) -> anyhow::Result<()> {
+    async fn work_sampled(
+        &self,
+        identities: Identities,
+        stop: watch::Receiver<bool>,
+    ) -> anyhow::Result<()> {
         let options = &self.options;
         let warm_up =
             (options.duration / 10).clamp(Duration::from_secs(3), Duration::from_secs(10));
         self.phase("warm-up");
-        let mut workload = self.workload(cast, warm_up).await?;
+        let mut workload = self.workload(identities, warm_up).await?;
         pause(warm_up, &stop).await;
         self.phase("faults");
         self.faults(&workload, &stop).await?;
         self.phase("heal");
-        if let Err(error) = self.world.healthy(WELL).await {
+        if let Err(error) = self.world.wait_healthy(RECOVERY_TIMEOUT).await {
             self.world.finding("converge", true, format!("after all faults: {error:#}"));
         }
         pause(Duration::from_secs(12), &stop).await;
@@ -255,13 +272,17 @@ impl Run {
         servers.map(|server| (server.id(), server.addresses.client.clone())).collect()
     }
 
-    async fn workload(&self, cast: Cast, warm_up: Duration) -> anyhow::Result<Workload> {
+    async fn workload(
+        &self,
+        identities: Identities,
+        warm_up: Duration,
+    ) -> anyhow::Result<Workload> {
         crate::workload::start(WorkloadOptions {
             endpoints: self.endpoints(),
             portals: self.world.portals(),
-            ca: self.world.papers().client_ca(),
-            agents: cast.agents,
-            help_desk: cast.help_desk,
+            ca: self.world.credentials().client_ca(),
+            agents: identities.agents,
+            help_desk: identities.help_desk,
             auditor: operator(&self.world, AUDITOR)?,
             administrator: operator(&self.world, ADMINISTRATOR)?,
             seed: self.options.seed,
@@ -274,7 +295,7 @@ impl Run {
     }
 }
 
-/// Waits, unless the run is to end.
+/// Sleeps, returning early if the run is stopped.
 async fn pause(how_long: Duration, stop: &watch::Receiver<bool>) {
     let mut stop = stop.clone();
     tokio::select! {
@@ -283,21 +304,21 @@ async fn pause(how_long: Duration, stop: &watch::Receiver<bool>) {
     }
 }
 
-/// A new directory for a run below the temporary one.
+/// Creates a new run directory in the temporary directory.
 ///
 /// # Errors
-/// If it can't be made.
-pub fn fresh_out() -> anyhow::Result<PathBuf> {
+/// Fails if the directory cannot be created.
+pub fn create_out_dir() -> anyhow::Result<PathBuf> {
     let dir = tempfile::Builder::new().prefix("holdfast-chaos-").tempdir()?;
     Ok(dir.keep())
 }
 
-/// The program `holdfast` beside this one.
+/// Returns the given `holdfast` binary, or finds the one next to this program.
 ///
 /// # Errors
-/// If there is none.
+/// Fails if there is none.
 pub fn program(given: Option<&Path>) -> anyhow::Result<PathBuf> {
-    let found = given.map(Path::to_owned).or_else(crate::env::beside);
+    let found = given.map(Path::to_owned).or_else(crate::env::find_server_binary);
     let found = found.context("no program holdfast beside this one; name it with --server")?;
     found.canonicalize().with_context(|| found.display().to_string())
 }

@@ -1,4 +1,4 @@
-//! What each server says of itself, once a second, and whether it ends without being asked to.
+//! Samples each server's status once a second, and detects unexpected exits.
 
 use std::sync::Arc;
 use std::time::Duration;
@@ -10,32 +10,31 @@ use crate::env::{Server, World};
 use crate::history::{Event, Finding, NodeStatus, Sample};
 use crate::recorder::Recorder;
 
-const EVERY: Duration = Duration::from_secs(1);
-/// How often it is looked whether a server ended.
-const WATCH: Duration = Duration::from_millis(100);
+const SAMPLE_INTERVAL: Duration = Duration::from_secs(1);
+/// Interval between checks whether a server has exited.
+const EXIT_POLL_INTERVAL: Duration = Duration::from_millis(100);
 
-/// Samples until it is dropped.
+/// The sampling tasks, which stop when this is dropped.
 pub(crate) struct Sampler(JoinSet<()>);
 
 impl Sampler {
-    /// Ends it.
     pub(crate) fn abort(mut self) {
         self.0.abort_all();
     }
 }
 
-/// Begins to sample all servers.
+/// Starts sampling all servers.
 ///
 /// # Errors
-/// If a certificate can't be read.
+/// Fails if a certificate cannot be read.
 pub(crate) fn start(world: &Arc<World>, recorder: &Arc<Recorder>) -> anyhow::Result<Sampler> {
     let mut tasks = JoinSet::new();
     for (at, server) in world.servers().iter().enumerate() {
-        // A client for each: one that waits for a server that hangs must not hold up the others.
+        // Use one client per server, so that a hung server does not delay the others.
         let client = world.administrator_of(server)?;
         let (world, recorder) = (Arc::clone(world), Arc::clone(recorder));
         tasks.spawn(async move {
-            let mut tick = tokio::time::interval(EVERY);
+            let mut tick = tokio::time::interval(SAMPLE_INTERVAL);
             tick.set_missed_tick_behavior(tokio::time::MissedTickBehavior::Delay);
             loop {
                 tick.tick().await;
@@ -48,9 +47,9 @@ pub(crate) fn start(world: &Arc<World>, recorder: &Arc<Recorder>) -> anyhow::Res
     let (world, recorder) = (Arc::clone(world), Arc::clone(recorder));
     tasks.spawn(async move {
         loop {
-            tokio::time::sleep(WATCH).await;
+            tokio::time::sleep(EXIT_POLL_INTERVAL).await;
             for server in world.servers().iter().filter(|server| !server.at_risk()) {
-                watch(server, &world, &recorder).await;
+                check_unexpected_exit(server, &world, &recorder).await;
             }
         }
     });
@@ -61,8 +60,8 @@ async fn sample(server: &Server, client: &Client, recorder: &Recorder) -> Sample
     let node = server.id();
     let usage = server.usage();
     let status = client.status(false).await.ok();
-    let own = status.as_ref().and_then(crate::env::own_word);
-    // A server that was replaced meanwhile has another id.
+    let own = status.as_ref().and_then(crate::env::own_status);
+    // A server that was replaced in the meantime has a different node ID.
     let own = own.filter(|own| own.node.as_ref().is_some_and(|n| n.node_id == node));
     Sample {
         at: recorder.now(),
@@ -81,13 +80,14 @@ async fn sample(server: &Server, client: &Client, recorder: &Recorder) -> Sample
     }
 }
 
-/// A server that ends while no fault is at work on it has a fault of its own.
-async fn watch(server: &Server, world: &World, recorder: &Recorder) {
+/// Records an anomaly if a server exited while no fault was acting on it, and restarts the server.
+async fn check_unexpected_exit(server: &Server, world: &World, recorder: &Recorder) {
     let Ok(Some(status)) = server.ended().await else { return };
     if server.at_risk() {
         return;
     }
-    let what = format!("node {} ended by itself ({status}): {}", server.id(), server.last_line());
+    let what =
+        format!("node {} exited unexpectedly ({status}): {}", server.id(), server.last_line());
     tracing::error!("{what}");
     let finding = Finding { at: recorder.now(), checker: "panic".to_owned(), bad: true, what };
     recorder.record(&Event::Finding(finding));

@@ -1,4 +1,4 @@
-//! The search for planted keys in every byte that the servers wrote, and for panics in their logs.
+//! Scans every byte that the servers wrote for plaintext recovery keys, and their logs for panics.
 
 use std::fs::File;
 use std::io::{BufRead as _, BufReader, Read as _};
@@ -12,12 +12,13 @@ use holdfast_core::domain::{ProtectorKind, RecoveryKey};
 use crate::env::files;
 use crate::history::{Call, Event};
 
-/// How much of a file is searched at once.
-const CHUNK: usize = 1 << 20;
-/// How many bytes of a form are looked up before all of it is compared.
-const HEAD: usize = 8;
+/// Number of bytes of a file that are scanned at once.
+const CHUNK_BYTES: usize = 1 << 20;
+/// Length of the prefix of an encoding that is looked up before the whole is compared.
+const PREFIX_BYTES: usize = 8;
 
-/// The part of a base64 text that does not depend on what stands before and after, for each way it can be aligned.
+/// Returns, for each alignment, the part of the base64 encoding that does not depend on the
+/// surrounding bytes.
 fn base64_forms(bytes: &[u8]) -> Vec<Vec<u8>> {
     let aligned = (0..3_usize).filter_map(|before| {
         let padded: Vec<u8> = vec![0; before].into_iter().chain(bytes.iter().copied()).collect();
@@ -28,8 +29,8 @@ fn base64_forms(bytes: &[u8]) -> Vec<Vec<u8>> {
     aligned.collect()
 }
 
-/// Every form that a key could stand somewhere in.
-fn forms(key: &str) -> Vec<(&'static str, Vec<u8>)> {
+/// Returns every encoding in which a key might be stored.
+fn encodings(key: &str) -> Vec<(&'static str, Vec<u8>)> {
     let plain = key.replace('-', "");
     let mut all = Vec::new();
     for (text, names) in [
@@ -50,31 +51,32 @@ fn forms(key: &str) -> Vec<(&'static str, Vec<u8>)> {
     all
 }
 
-/// A search for many byte strings in one pass.
+/// A single-pass search for many byte strings.
 ///
-/// A run of an hour has hundreds of thousands of keys with dozens of forms each, so that only the head of each form is kept, and whose
-/// it is. Where a head stands, which is next to nowhere, the key's forms are made again.
+/// A one-hour run has hundreds of thousands of keys with dozens of encodings each, so only the
+/// prefix of each encoding is kept, with its key. When a prefix matches, which is rare, the key's
+/// encodings are regenerated.
 pub(crate) struct Search {
     keys: Vec<String>,
-    /// Heads of forms and the keys that they are of, in order.
-    heads: Vec<([u8; HEAD], u32)>,
-    /// Whether any form may begin with bytes of this hash: most places are passed over by this alone.
+    /// Sorted prefixes of the encodings, each with the index of its key.
+    prefixes: Vec<([u8; PREFIX_BYTES], u32)>,
+    /// Whether any prefix has this hash. This filter alone rejects most positions.
     begins: Vec<bool>,
     longest: usize,
 }
 
-fn hash(head: &[u8; HEAD]) -> usize {
+fn hash(head: &[u8; PREFIX_BYTES]) -> usize {
     let mixed = u64::from_le_bytes(*head).wrapping_mul(0x9e37_79b9_7f4a_7c15) >> 40;
     usize::try_from(mixed).unwrap_or(0)
 }
 
 impl Search {
-    /// For all forms of some keys.
+    /// Creates a search for all encodings of the keys.
     pub(crate) fn new(keys: Vec<String>) -> Self {
         let (mut heads, mut begins, mut longest) = (Vec::new(), vec![false; 1 << 24], 0);
         for (number, key) in (0_u32..).zip(&keys) {
-            for (_, form) in forms(key) {
-                let Some(head) = form.first_chunk::<HEAD>().copied() else { continue };
+            for (_, form) in encodings(key) {
+                let Some(head) = form.first_chunk::<PREFIX_BYTES>().copied() else { continue };
                 if let Some(begins) = begins.get_mut(hash(&head)) {
                     *begins = true;
                 }
@@ -83,13 +85,13 @@ impl Search {
             }
         }
         heads.sort_unstable();
-        Self { keys, heads, begins, longest }
+        Self { keys, prefixes: heads, begins, longest }
     }
 
-    /// The keys of which a form has this head.
-    fn with_head(&self, head: &[u8; HEAD]) -> impl Iterator<Item = &String> {
-        let from = self.heads.partition_point(|(known, _)| known < head);
-        let known = self.heads.get(from..).unwrap_or_default().iter();
+    /// Returns the keys that have an encoding with this prefix.
+    fn keys_with_prefix(&self, head: &[u8; PREFIX_BYTES]) -> impl Iterator<Item = &String> {
+        let from = self.prefixes.partition_point(|(known, _)| known < head);
+        let known = self.prefixes.get(from..).unwrap_or_default().iter();
         let mut of: Vec<u32> =
             known.take_while(|(known, _)| known == head).map(|(_, key)| *key).collect();
         of.dedup();
@@ -97,13 +99,13 @@ impl Search {
     }
 
     fn in_bytes(&self, bytes: &[u8], found: &mut impl FnMut(usize, &'static str)) {
-        for (at, head) in bytes.windows(HEAD).enumerate() {
-            let Ok(head) = <&[u8; HEAD]>::try_from(head) else { continue };
+        for (at, head) in bytes.windows(PREFIX_BYTES).enumerate() {
+            let Ok(head) = <&[u8; PREFIX_BYTES]>::try_from(head) else { continue };
             if self.begins.get(hash(head)) != Some(&true) {
                 continue;
             }
             let rest = bytes.get(at..).unwrap_or_default();
-            for (name, form) in self.with_head(head).flat_map(|key| forms(key)) {
+            for (name, form) in self.keys_with_prefix(head).flat_map(|key| encodings(key)) {
                 if rest.starts_with(&form) {
                     found(at, name);
                 }
@@ -111,78 +113,81 @@ impl Search {
         }
     }
 
-    /// Searches a file; where something was found, and how many bytes other than zeros were looked at.
+    /// Scans a file. Returns the matches and the number of bytes scanned, excluding all-zero
+    /// chunks.
     ///
     /// # Errors
-    /// If it can't be read.
+    /// Fails if the file cannot be read.
     pub(crate) fn in_file(&self, path: &Path) -> anyhow::Result<(Vec<String>, u64)> {
         let mut file = File::open(path).with_context(|| path.display().to_string())?;
-        let (mut found, mut looked, mut offset) = (Vec::new(), 0, 0_usize);
+        let (mut found, mut scanned, mut offset) = (Vec::new(), 0, 0_usize);
         let mut buffer: Vec<u8> = Vec::new();
-        let zeros = vec![0; CHUNK + self.longest];
+        let zeros = vec![0; CHUNK_BYTES + self.longest];
         loop {
-            // What the last chunk ended with may be the beginning of a form.
+            // The end of the previous chunk may be the start of a match.
             let keep = buffer.len().min(self.longest.saturating_sub(1));
             offset += buffer.len() - keep;
             buffer.drain(..buffer.len() - keep);
-            let taken = (&mut file).take(u64::try_from(CHUNK)?).read_to_end(&mut buffer)?;
+            let taken = (&mut file).take(u64::try_from(CHUNK_BYTES)?).read_to_end(&mut buffer)?;
             if taken == 0 {
-                return Ok((found, looked));
+                return Ok((found, scanned));
             }
-            // Most of an image was never written to.
+            // Most of a disk image was never written.
             if zeros.get(..buffer.len()) == Some(&buffer) {
                 continue;
             }
-            looked += u64::try_from(taken)?;
+            scanned += u64::try_from(taken)?;
             self.in_bytes(&buffer, &mut |at, name| {
-                // What lies wholly in the part that was kept was found before.
+                // A match entirely within the retained part was already found.
                 let length = self.longest;
                 if at + length > keep || offset == 0 || keep == 0 {
-                    let place = format!("{}, byte {}: a key {name}", path.display(), offset + at);
-                    if !found.contains(&place) {
-                        found.push(place);
+                    let location =
+                        format!("{}, byte {}: a key {name}", path.display(), offset + at);
+                    if !found.contains(&location) {
+                        found.push(location);
                     }
                 }
             });
         }
     }
 
-    /// Some key that it knows.
+    /// Returns one of the keys, if there are any.
     pub(crate) fn some_key(&self) -> Option<&str> {
         self.keys.first().map(String::as_str)
     }
 
-    /// How many forms it knows.
+    /// Returns the number of encodings searched for.
     const fn count(&self) -> usize {
-        self.heads.len()
+        self.prefixes.len()
     }
 }
 
-/// Shows that the search finds what is there: every form of a key in a file, one of them over the edge of two chunks.
+/// Runs a positive control: verifies that the search finds every encoding of a key in a file, both
+/// inside a chunk and across a chunk boundary.
 ///
 /// # Errors
-/// If it does not.
+/// Fails if an encoding is not found.
 pub(crate) fn control(search: &Search, key: &str, dir: &Path) -> anyhow::Result<String> {
-    let path = dir.join("planted");
-    let all = forms(key);
+    let path = dir.join("canary");
+    let all = encodings(key);
     for (name, form) in &all {
-        for before in [6, CHUNK - form.len() / 2] {
+        for before in [6, CHUNK_BYTES - form.len() / 2] {
             let bytes = [&vec![b'x'; before], form.as_slice(), b"after"].concat();
             files::write(&path, &bytes)?;
             let (found, _) = search.in_file(&path)?;
-            let place = format!("byte {before}: a key {name}");
-            let seen = found.iter().any(|found| found.ends_with(&place));
-            anyhow::ensure!(seen, "a planted key {name} was not found: {found:?}");
+            let location = format!("byte {before}: a key {name}");
+            let seen = found.iter().any(|found| found.ends_with(&location));
+            anyhow::ensure!(seen, "a canary key {name} was not found: {found:?}");
         }
     }
     std::fs::remove_file(&path)?;
-    Ok(format!("{} forms of a planted key were found, each twice", all.len()))
+    Ok(format!("{} forms of a canary key were found, each twice", all.len()))
 }
 
-/// The keys of a history.
+/// Returns the recovery keys in a history.
 ///
 /// # Errors
-/// If it can't be read.
+/// Fails if the history cannot be read.
 pub(crate) fn keys(history: &Path) -> anyhow::Result<Vec<String>> {
     let mut keys = Vec::new();
     for line in BufReader::new(File::open(history)?).lines() {
@@ -197,29 +202,29 @@ pub(crate) fn keys(history: &Path) -> anyhow::Result<Vec<String>> {
     Ok(keys)
 }
 
-/// Searches files; what was found in each, and one line about all.
+/// Scans files. Returns the matches and a one-line summary.
 ///
 /// # Errors
-/// If one can't be read.
+/// Fails if a file cannot be read.
 pub(crate) fn search_files(
     search: &Search,
     paths: &[std::path::PathBuf],
 ) -> anyhow::Result<(Vec<String>, String)> {
     let (mut found, mut bytes) = (Vec::new(), 0);
     for path in paths {
-        let (here, looked) = search.in_file(path)?;
+        let (here, scanned) = search.in_file(path)?;
         found.extend(here);
-        bytes += looked;
+        bytes += scanned;
     }
     let about =
         format!("{} files, {} MiB, {} forms of keys", paths.len(), bytes >> 20, search.count());
     Ok((found, about))
 }
 
-/// Lines of a log that tell of a panic.
+/// Returns the log lines that report a panic.
 pub(crate) fn panics(log: &str) -> Vec<&str> {
-    let tells = |line: &&str| line.contains("panic;") || line.contains("panicked at");
-    log.lines().filter(tells).collect()
+    let is_panic = |line: &&str| line.contains("panic;") || line.contains("panicked at");
+    log.lines().filter(is_panic).collect()
 }
 
 #[cfg(test)]
@@ -230,7 +235,7 @@ mod tests {
     const OTHER: &str = "236808-089419-192665-495704-618299-073414-538373-542366";
 
     #[test]
-    fn every_form_of_a_key_is_found_and_another_key_is_not() {
+    fn every_encoding_of_a_key_is_found_and_other_keys_are_not() {
         let dir = tempfile::tempdir().unwrap();
         let search = Search::new(vec![KEY.to_owned()]);
         let control = control(&search, KEY, dir.path()).unwrap();
@@ -238,7 +243,7 @@ mod tests {
         let path = dir.path().join("other");
         files::write(&path, OTHER.as_bytes()).unwrap();
         assert_eq!(search.in_file(&path).unwrap().0, Vec::<String>::new());
-        // A search that knows nothing of the key fails its control.
+        // A search that does not know the key fails its control.
         let blind = Search::new(vec![OTHER.to_owned()]);
         assert!(super::control(&blind, KEY, dir.path()).is_err());
     }

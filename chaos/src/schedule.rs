@@ -1,4 +1,4 @@
-//! Which fault comes when. Everything follows from the seed but what the servers make of it.
+//! The fault schedule. It is determined entirely by the seed; only the servers' reactions are not.
 
 use std::collections::VecDeque;
 
@@ -8,49 +8,48 @@ use rand::{Rng as _, SeedableRng as _};
 
 use crate::fault::Kind;
 
-/// A fault that is about to come.
+/// The next fault to inject.
 #[derive(Debug, Clone, Copy)]
-pub struct Next {
-    /// Which.
+pub struct ScheduledFault {
     pub kind: &'static Kind,
-    /// How long it stays, in milliseconds.
+    /// Duration of the fault, in milliseconds.
     pub hold: u64,
-    /// How long all is well after it, in milliseconds.
+    /// Fault-free time after the heal, in milliseconds.
     pub rest: u64,
-    /// What its own choices follow from.
+    /// The seed of the fault's own random choices.
     pub seed: u64,
 }
 
-/// Faults without end: each kind once in some order, then each once more in another.
+/// An endless sequence of faults in rounds. Each round has every kind once, in a new random order.
 #[derive(Debug)]
 pub struct Schedule {
     kinds: Vec<&'static Kind>,
     rng: StdRng,
     round: VecDeque<&'static Kind>,
-    /// The most that a fault of the first round may stay, so that each kind gets its turn.
-    most: u64,
+    /// Maximum duration of a fault in milliseconds, so that every kind fits into the first round.
+    max_hold: u64,
 }
 
 impl Schedule {
-    /// The faults of a seed. `millis` is how long they go on: with many kinds and little time each stays shorter.
+    /// Creates the schedule for a seed. `millis` is the length of the fault phase: with many kinds
+    /// and little time, each fault is shorter.
     pub fn new(kinds: Vec<&'static Kind>, seed: u64, millis: u64) -> Self {
         let count = u64::try_from(kinds.len().max(1)).unwrap_or(1);
-        // The rest of a turn goes to putting in place, healing and recovery.
-        let most = (millis / count / 3).max(300);
+        // The rest of each fault's share is for injection, healing and recovery.
+        let max_hold = (millis / count / 3).max(300);
         let rng = StdRng::seed_from_u64(seed ^ 0x6368_616f_735f_6e65);
-        Self { kinds, rng, round: VecDeque::new(), most }
+        Self { kinds, rng, round: VecDeque::new(), max_hold }
     }
 
-    /// The kinds.
     pub fn kinds(&self) -> &[&'static Kind] {
         &self.kinds
     }
 }
 
 impl Iterator for Schedule {
-    type Item = Next;
+    type Item = ScheduledFault;
 
-    fn next(&mut self) -> Option<Next> {
+    fn next(&mut self) -> Option<ScheduledFault> {
         if self.round.is_empty() {
             let mut round = self.kinds.clone();
             round.shuffle(&mut self.rng);
@@ -59,9 +58,9 @@ impl Iterator for Schedule {
         let kind = self.round.pop_front()?;
         let (least, longest) = kind.hold;
         let drawn = self.rng.random_range(least..=longest.max(least));
-        let hold = drawn.min(self.most.max(least));
-        let rest = self.rng.random_range(500..1500).min(self.most.max(500));
-        Some(Next { kind, hold, rest, seed: self.rng.random() })
+        let hold = drawn.min(self.max_hold.max(least));
+        let rest = self.rng.random_range(500..1500).min(self.max_hold.max(500));
+        Some(ScheduledFault { kind, hold, rest, seed: self.rng.random() })
     }
 }
 
@@ -78,13 +77,13 @@ mod tests {
     }
 
     #[test]
-    fn a_seed_gives_the_same_faults_again_and_another_seed_gives_others() {
+    fn schedule_is_determined_by_the_seed() {
         assert_eq!(names(7, 200), names(7, 200));
         assert_ne!(names(7, 200), names(8, 200));
     }
 
     #[test]
-    fn each_kind_comes_once_before_any_comes_again() {
+    fn each_kind_occurs_once_per_round() {
         let count = CATALOGUE.len();
         let all = names(7, 2 * count);
         for round in all.chunks(count) {
@@ -94,7 +93,7 @@ mod tests {
     }
 
     #[test]
-    fn with_little_time_for_many_kinds_each_stays_no_longer_than_its_share_or_its_least() {
+    fn fault_duration_is_capped_by_its_share_or_its_minimum() {
         for (name, hold, _) in names(7, CATALOGUE.len()) {
             let kind = crate::fault::find_kind(name).unwrap();
             let share = 120_000 / u64::try_from(CATALOGUE.len()).unwrap() / 3;

@@ -1,4 +1,5 @@
-//! Many seeds of the deterministic simulation (`tests/simulation`), each in a process of its own.
+//! Runs many seeds of the deterministic simulation (`tests/simulation`), each in a separate
+//! process.
 
 use std::collections::BTreeMap;
 use std::fs::File;
@@ -15,37 +16,38 @@ use tokio::task::JoinSet;
 
 use crate::env::Interrupt;
 
-/// How long a seed may take on the wall. It simulates some ten seconds; one that runs on does not end by itself.
-const PATIENCE: Duration = Duration::from_secs(180);
-/// How often progress is told.
-const PROGRESS: Duration = Duration::from_secs(10);
-/// With that many seeds, everything that is counted is to have happened in one or another.
-const MANY: u64 = 200;
-/// The test of one seed, and how it is asked to run.
-const TEST: [&str; 5] =
+/// Wall-clock timeout for one seed. A seed simulates about ten seconds, so one that exceeds this
+/// will never finish.
+const SEED_TIMEOUT: Duration = Duration::from_secs(180);
+/// Interval between progress reports.
+const PROGRESS_INTERVAL: Duration = Duration::from_secs(10);
+/// From this number of seeds, every counted event must have occurred in at least one seed.
+const MIN_SEEDS_FOR_COVERAGE: u64 = 200;
+/// Arguments that run the single-seed test.
+const TEST_ARGS: [&str; 5] =
     ["--ignored", "--exact", "seeds::one_seed", "--nocapture", "--test-threads=1"];
-const SEED: &str = "HOLDFAST_SIM_SEED";
+const SEED_ENV: &str = "HOLDFAST_SIM_SEED";
 
-/// What is run.
+/// Options of the `simulate` command.
 #[derive(Debug, clap::Args)]
 pub struct SimulateArgs {
-    /// Seeds: A..B without B, or one
+    /// Seeds to run: a range A..B (excluding B), or a single seed
     #[arg(long, value_parser = seeds)]
     seeds: Range<u64>,
-    /// Seeds at the same time
+    /// Number of seeds to run in parallel
     #[arg(long, default_value_t = 1, value_parser = clap::value_parser!(u8).range(1..))]
     jobs: u8,
-    /// New file with one JSON line a seed, and one for the whole at the end
+    /// New file for one JSON line per seed, followed by a summary line
     #[arg(long)]
     out: Option<PathBuf>,
-    /// The built test; if left out, cargo builds it here, optimised
+    /// Path of the simulation test binary (default: build it with cargo in release mode)
     #[arg(long)]
     binary: Option<PathBuf>,
 }
 
-/// `A..B` or one number.
+/// Parses `A..B` or a single number.
 fn seeds(text: &str) -> Result<Range<u64>, String> {
-    let number = |text: &str| text.parse::<u64>().map_err(|_| format!("{text:?} is no number"));
+    let number = |text: &str| text.parse::<u64>().map_err(|_| format!("{text:?} is not a number"));
     let range = match text.split_once("..") {
         Some((from, to)) => number(from)?..number(to)?,
         None => number(text)?..number(text)?.saturating_add(1),
@@ -53,26 +55,27 @@ fn seeds(text: &str) -> Result<Range<u64>, String> {
     if range.is_empty() { Err(format!("{text:?} has no seeds")) } else { Ok(range) }
 }
 
-/// What became of a seed.
+/// The result of one seed.
 #[derive(Debug, Clone, PartialEq, Serialize)]
 struct Outcome {
     seed: u64,
-    /// Why it failed.
+    /// The reason for the failure; `None` if the seed passed.
     failed: Option<String>,
-    /// Number of the whole run: the same seed and program give the same one.
+    /// Hash of the whole run, which is the same for the same seed and binary.
     hash: String,
     simulated_seconds: f64,
-    /// Time that a processor worked on it.
+    /// CPU time used.
     processor_seconds: f64,
-    /// How often what was seen.
+    /// Number of occurrences of each counted event.
     seen: BTreeMap<String, u64>,
 }
 
 impl Outcome {
-    /// Reads what the test printed. `well` is whether it ended without a failure.
-    fn read(seed: u64, well: bool, stdout: &str, stderr: &str) -> Self {
+    /// Parses the test's output. `passed` is whether the test exited successfully.
+    fn read(seed: u64, passed: bool, stdout: &str, stderr: &str) -> Self {
         let line = stdout.lines().find_map(|line| line.split_once("SIMULATED "));
-        let (facts, verdict) = line.and_then(|(_, line)| line.split_once("; ")).unwrap_or_default();
+        let (fields, verdict) =
+            line.and_then(|(_, line)| line.split_once("; ")).unwrap_or_default();
         let mut outcome = Self {
             seed,
             failed: None,
@@ -81,7 +84,7 @@ impl Outcome {
             processor_seconds: 0.0,
             seen: BTreeMap::new(),
         };
-        for (name, value) in facts.split_whitespace().filter_map(|word| word.split_once('=')) {
+        for (name, value) in fields.split_whitespace().filter_map(|word| word.split_once('=')) {
             let seconds = || value.trim_end_matches('s').parse().unwrap_or_default();
             match name {
                 "seed" | "speed" | "wall" => {}
@@ -97,14 +100,14 @@ impl Outcome {
         if outcome.hash.is_empty() {
             let last = stderr.trim().lines().last().unwrap_or("it printed nothing");
             outcome.failed = Some(format!("no result: {last}"));
-        } else if !well {
+        } else if !passed {
             outcome.failed = Some(verdict.to_owned());
         }
         outcome
     }
 }
 
-/// All seeds so far.
+/// Totals over all seeds so far.
 #[derive(Debug, Default, Serialize)]
 struct Totals {
     seeds: u64,
@@ -125,20 +128,20 @@ impl Totals {
         }
     }
 
-    /// What no seed had, although there were many.
-    fn never(&self) -> Vec<&str> {
-        let many = self.seeds >= MANY;
+    /// Returns the events that occurred in no seed, provided that enough seeds were run.
+    fn uncovered_events(&self) -> Vec<&str> {
+        let many = self.seeds >= MIN_SEEDS_FOR_COVERAGE;
         let never = self.seen.iter().filter(|(_, times)| many && **times == 0);
         never.map(|(name, _)| name.as_str()).collect()
     }
 
-    /// Simulated seconds in a second of one processor.
+    /// Returns the simulated seconds per CPU second.
     fn speed(&self) -> f64 {
         self.simulated_seconds / self.processor_seconds.max(0.001)
     }
 }
 
-/// Builds the test, and says where it lies.
+/// Builds the test binary and returns its path.
 async fn build() -> anyhow::Result<PathBuf> {
     let cargo = std::env::var_os("CARGO").unwrap_or_else(|| "cargo".into());
     let built = Command::new(cargo)
@@ -152,47 +155,48 @@ async fn build() -> anyhow::Result<PathBuf> {
         bail!("cargo could not build the simulation: {}", built.status);
     }
     let text = String::from_utf8_lossy(&built.stdout);
-    text.lines().find_map(executable).context("cargo did not say where the test lies")
+    text.lines().find_map(executable).context("cargo did not report the path of the test binary")
 }
 
-/// The program that a line of cargo's JSON tells of, if it is the simulation.
+/// Returns the executable in a cargo JSON message if it is the simulation.
 fn executable(line: &str) -> Option<PathBuf> {
     let message: serde_json::Value = serde_json::from_str(line).ok()?;
     let simulation = message.pointer("/target/name")?.as_str()? == "simulation";
     message.get("executable")?.as_str().filter(|_| simulation).map(PathBuf::from)
 }
 
-/// Runs one seed. The process ends with the future.
-async fn one(binary: PathBuf, seed: u64) -> anyhow::Result<Outcome> {
+/// Runs one seed. The process is killed if the future is dropped.
+async fn run_seed(binary: PathBuf, seed: u64) -> anyhow::Result<Outcome> {
     let child = Command::new(&binary)
-        .args(TEST)
-        .env(SEED, seed.to_string())
+        .args(TEST_ARGS)
+        .env(SEED_ENV, seed.to_string())
         .stdin(Stdio::null())
         .stdout(Stdio::piped())
         .stderr(Stdio::piped())
-        // An interruption from the terminal is for this process; what it means for a seed is decided here.
+        // Ctrl-C in a terminal must reach only this process, which decides what happens to the
+        // seed.
         .process_group(0)
         .kill_on_drop(true)
         .spawn()
         .with_context(|| format!("running {}", binary.display()))?;
-    let outcome = match tokio::time::timeout(PATIENCE, child.wait_with_output()).await {
+    let outcome = match tokio::time::timeout(SEED_TIMEOUT, child.wait_with_output()).await {
         Ok(output) => {
             let output = output.context("waiting for a seed")?;
             let text = |bytes: &[u8]| String::from_utf8_lossy(bytes).into_owned();
             let (stdout, stderr) = (text(&output.stdout), text(&output.stderr));
             Outcome::read(seed, output.status.success(), &stdout, &stderr)
         }
-        Err(_) => Outcome::read(seed, false, "", &format!("not at its end after {PATIENCE:?}")),
+        Err(_) => Outcome::read(seed, false, "", &format!("timed out after {SEED_TIMEOUT:?}")),
     };
     Ok(outcome)
 }
 
-/// Runs what is asked for, and tells.
+/// Runs the requested seeds and reports the results.
 struct Run {
     seeds: Range<u64>,
     binary: PathBuf,
-    /// How a seed is run again.
-    again: String,
+    /// The command that reproduces a seed.
+    repro_command: String,
     out: Option<File>,
     running: JoinSet<anyhow::Result<Outcome>>,
     totals: Totals,
@@ -200,7 +204,7 @@ struct Run {
 }
 
 impl Run {
-    fn say(line: &str) -> anyhow::Result<()> {
+    fn print_line(line: &str) -> anyhow::Result<()> {
         writeln!(std::io::stdout(), "{line}").context("standard output")
     }
 
@@ -215,8 +219,11 @@ impl Run {
         self.record(outcome)?;
         let Some(why) = &outcome.failed else { return Ok(()) };
         let seed = outcome.seed;
-        Self::say(&format!("seed {seed} FAILED: {why}"))?;
-        Self::say(&format!("    {SEED}={seed} HOLDFAST_SIM_ECHO=1 {}", self.again))
+        Self::print_line(&format!("seed {seed} FAILED: {why}"))?;
+        Self::print_line(&format!(
+            "    {SEED_ENV}={seed} HOLDFAST_SIM_ECHO=1 {}",
+            self.repro_command
+        ))
     }
 
     fn progress(&self) -> anyhow::Result<()> {
@@ -226,20 +233,20 @@ impl Run {
         #[allow(clippy::cast_precision_loss, reason = "an estimate for a person")]
         let left = took / (done.max(1) as f64) * ((all - done) as f64);
         let simulated = self.totals.simulated_seconds;
-        Self::say(&format!(
+        Self::print_line(&format!(
             "{done} of {all} seeds, {failed} failed, {simulated:.0} s simulated, about {left:.0} s left"
         ))
     }
 
     async fn all(&mut self, jobs: usize) -> anyhow::Result<()> {
         let mut todo = self.seeds.clone();
-        let mut progress = tokio::time::interval(PROGRESS);
+        let mut progress = tokio::time::interval(PROGRESS_INTERVAL);
         progress.tick().await;
         loop {
             while self.running.len() < jobs
                 && let Some(seed) = todo.next()
             {
-                self.running.spawn(one(self.binary.clone(), seed));
+                self.running.spawn(run_seed(self.binary.clone(), seed));
             }
             tokio::select! {
                 outcome = self.running.join_next() => match outcome {
@@ -251,16 +258,16 @@ impl Run {
         }
     }
 
-    /// Says what came of it; whether all is well.
-    fn tell(&mut self) -> anyhow::Result<bool> {
+    /// Prints the summary. Returns true if the run passed.
+    fn print_summary(&mut self) -> anyhow::Result<bool> {
         let totals = std::mem::take(&mut self.totals);
         self.record(&totals)?;
         let count = |name: &str| totals.seen.get(name).copied().unwrap_or(0);
         let seen: Vec<_> =
             totals.seen.iter().map(|(name, times)| format!("{name} {times}")).collect();
-        Self::say(&format!("seen: {}", seen.join(", ")))?;
-        Self::say(&format!(
-            "{} seeds, {:.0} s simulated in {:.0} s ({:.1} a processor's second), {} operations acknowledged, {} changes of the leader, \
+        Self::print_line(&format!("seen: {}", seen.join(", ")))?;
+        Self::print_line(&format!(
+            "{} seeds, {:.0} s simulated in {:.0} s ({:.1} per CPU second), {} operations acknowledged, {} changes of the leader, \
              {} power cuts",
             totals.seeds,
             totals.simulated_seconds,
@@ -270,14 +277,14 @@ impl Run {
             count("leader_changes"),
             count("power_cuts"),
         ))?;
-        let never = totals.never();
+        let never = totals.uncovered_events();
         if !never.is_empty() {
-            Self::say(&format!("never seen, so nothing is known of it: {}", never.join(", ")))?;
+            Self::print_line(&format!("not covered by any seed: {}", never.join(", ")))?;
         }
         if totals.failed.is_empty() {
-            Self::say("all seeds are well")?;
+            Self::print_line("all seeds are well")?;
         } else {
-            Self::say(&format!("failing seeds: {:?}", totals.failed))?;
+            Self::print_line(&format!("failing seeds: {:?}", totals.failed))?;
         }
         Ok(totals.failed.is_empty() && never.is_empty())
     }
@@ -291,10 +298,10 @@ fn repeat(binary: Option<&Path>) -> String {
     }
 }
 
-/// Runs the seeds; 1 if one failed, 130 if it was interrupted.
+/// Runs the seeds. The exit code is 1 if one failed, and 130 if the run was interrupted.
 ///
 /// # Errors
-/// If the test can't be built or run, or the file can't be written.
+/// Fails if the test cannot be built or run, or the output file cannot be written.
 pub fn simulate(args: SimulateArgs) -> anyhow::Result<ExitCode> {
     let out = args
         .out
@@ -311,7 +318,7 @@ pub fn simulate(args: SimulateArgs) -> anyhow::Result<ExitCode> {
         let mut run = Run {
             seeds: args.seeds,
             binary,
-            again: repeat(args.binary.as_deref()),
+            repro_command: repeat(args.binary.as_deref()),
             out,
             running: JoinSet::new(),
             totals: Totals::default(),
@@ -321,18 +328,18 @@ pub fn simulate(args: SimulateArgs) -> anyhow::Result<ExitCode> {
             ran = run.all(args.jobs.into()) => Some(ran),
             () = interrupt.times(1) => None,
         };
-        // What still runs is killed, each by its process id.
+        // Kill the seeds that are still running, each by its PID.
         run.running.shutdown().await;
         if let Some(Err(error)) = ran {
             return Err(error);
         }
-        let well = run.tell()?;
+        let passed = run.print_summary()?;
         Ok(match ran {
             None => {
-                Run::say("interrupted")?;
+                Run::print_line("interrupted")?;
                 ExitCode::from(130)
             }
-            Some(_) if well => ExitCode::SUCCESS,
+            Some(_) if passed => ExitCode::SUCCESS,
             Some(_) => ExitCode::FAILURE,
         })
     })
@@ -345,11 +352,11 @@ mod tests {
     const LINE: &str = "test x ... \nSIMULATED seed=7 hash=00ff simulated=10.5s wall=0.9s processor=0.5s speed=21.0 escrows=3 kills=0; ";
 
     #[test]
-    fn a_seed_is_judged_by_what_it_printed_and_how_it_ended() {
-        let well = Outcome::read(7, true, &format!("{LINE}all is well\n"), "");
-        assert_eq!((well.failed.clone(), well.hash.as_str()), (None, "00ff"));
-        assert!((well.simulated_seconds - 10.5).abs() < 1e-9, "{well:?}");
-        assert_eq!(well.seen, BTreeMap::from([("escrows".into(), 3), ("kills".into(), 0)]));
+    fn seed_result_depends_on_output_and_exit_status() {
+        let passed = Outcome::read(7, true, &format!("{LINE}all is well\n"), "");
+        assert_eq!((passed.failed.clone(), passed.hash.as_str()), (None, "00ff"));
+        assert!((passed.simulated_seconds - 10.5).abs() < 1e-9, "{passed:?}");
+        assert_eq!(passed.seen, BTreeMap::from([("escrows".into(), 3), ("kills".into(), 0)]));
         let bad = Outcome::read(7, false, &format!("{LINE}n1 lost the escrow at 9\n"), "");
         assert_eq!(bad.failed.as_deref(), Some("n1 lost the escrow at 9"));
         let silent = Outcome::read(7, true, "", "");
@@ -359,25 +366,25 @@ mod tests {
     }
 
     #[test]
-    fn what_no_seed_of_many_had_is_told() {
+    fn events_that_no_seed_covered_are_reported() {
         let mut totals = Totals::default();
-        for seed in 0..MANY {
-            assert_eq!(totals.never(), [""; 0]);
+        for seed in 0..MIN_SEEDS_FOR_COVERAGE {
+            assert_eq!(totals.uncovered_events(), [""; 0]);
             totals.add(&Outcome::read(seed, true, &format!("{LINE}all is well"), ""));
         }
-        assert_eq!(totals.never(), ["kills"]);
+        assert_eq!(totals.uncovered_events(), ["kills"]);
         assert!((totals.speed() - 21.0).abs() < 1e-6);
     }
 
     #[test]
-    fn seeds_are_a_range_or_one() {
+    fn seeds_are_a_range_or_a_single_number() {
         assert_eq!(seeds("3..5"), Ok(3..5));
         assert_eq!(seeds("3"), Ok(3..4));
         assert!(seeds("5..5").is_err() && seeds("x").is_err() && seeds("1..").is_err());
     }
 
     #[test]
-    fn the_built_test_is_found_in_what_cargo_says() {
+    fn test_binary_is_found_in_cargo_messages() {
         let other =
             r#"{"reason":"compiler-artifact","target":{"name":"holdfast"},"executable":null}"#;
         let right = r#"{"target":{"name":"simulation"},"executable":"/t/simulation-1"}"#;

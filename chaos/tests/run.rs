@@ -1,4 +1,4 @@
-//! A short run for real, after one whose harness was killed in the middle.
+//! End-to-end tests of short runs, including cleanup after a harness that was killed.
 
 #![forbid(unsafe_code)]
 #![allow(
@@ -6,7 +6,7 @@
     clippy::expect_used,
     clippy::panic,
     clippy::indexing_slicing,
-    reason = "a test that can't go on has failed"
+    reason = "a panic fails the test"
 )]
 
 use std::collections::BTreeSet;
@@ -20,15 +20,16 @@ use holdfast_chaos::env::disk::{Disk, unmount_all_below};
 use holdfast_chaos::fault::{CATALOGUE, Kind, find_kind};
 use holdfast_chaos::history::{Effect, Event, FaultStep};
 
-/// The longest run takes half of it.
-const LIMIT: Duration = Duration::from_secs(900);
+/// Twice the duration of the longest run.
+const WAIT_TIMEOUT: Duration = Duration::from_secs(900);
 
-/// Whether hosts with networks and disks of their own can be made; `HOLDFAST_REQUIRE=all` says that they have to.
-fn can() -> bool {
+/// Returns true if isolated hosts can be created. With `HOLDFAST_REQUIRE=all`, panics if they
+/// cannot.
+fn isolation_available() -> bool {
     let kinds = ["partition-follower", "kill-follower", "delay"];
     let lack = kinds.iter().find_map(|name| {
         let kind = find_kind(name).unwrap();
-        holdfast_chaos::fault::lacks(kind)
+        holdfast_chaos::fault::unsupported_reason(kind)
     });
     let Some(lack) = lack else { return true };
     let required = std::env::var_os("HOLDFAST_REQUIRE").is_some_and(|value| value == "all");
@@ -37,8 +38,8 @@ fn can() -> bool {
     false
 }
 
-/// One test at a time: each looks at what the machine has.
-fn alone() -> MutexGuard<'static, ()> {
+/// Serialises the tests, because each inspects machine-wide resources.
+fn test_lock() -> MutexGuard<'static, ()> {
     static ALONE: Mutex<()> = Mutex::new(());
     ALONE.lock().unwrap_or_else(PoisonError::into_inner)
 }
@@ -60,14 +61,14 @@ fn events(out: &Path) -> Vec<Event> {
 }
 
 fn wait_until(what: &str, mut condition: impl FnMut() -> bool) {
-    let deadline = Instant::now() + LIMIT;
+    let deadline = Instant::now() + WAIT_TIMEOUT;
     while !condition() {
-        assert!(Instant::now() < deadline, "{what}: not within {LIMIT:?}");
+        assert!(Instant::now() < deadline, "{what}: not within {WAIT_TIMEOUT:?}");
         std::thread::park_timeout(Duration::from_millis(50));
     }
 }
 
-/// What a run has on the machine: mounts, and processes.
+/// Returns a run's remaining mounts and processes.
 fn left(out: &Path) -> Vec<String> {
     let out = out.display().to_string();
     let mounts = std::fs::read_to_string("/proc/self/mountinfo").unwrap();
@@ -87,7 +88,7 @@ fn networks() -> BTreeSet<String> {
     all.flatten().map(|entry| entry.file_name().to_string_lossy().into_owned()).collect()
 }
 
-/// Processes that delay packets. They have no file of a run open.
+/// Returns the PIDs of the packet delayers, which have no file of a run open.
 fn delayers() -> BTreeSet<String> {
     let mut found = BTreeSet::new();
     for process in std::fs::read_dir("/proc").unwrap().flatten() {
@@ -105,14 +106,14 @@ fn groups() -> BTreeSet<String> {
     names.filter(|name| name.starts_with("hfc-")).collect()
 }
 
-/// What runs have on the machine outside of their directories.
+/// Returns the resources of all runs outside their directories.
 fn outside() -> BTreeSet<String> {
     networks().into_iter().chain(delayers()).chain(groups()).collect()
 }
 
-fn took_effect(events: &[Event], kind: &str, wanted: FaultStep) -> bool {
+fn took_effect(events: &[Event], kind: &str, expected: FaultStep) -> bool {
     events.iter().any(|event| match event {
-        Event::Fault(fault) if fault.kind == kind && fault.step == wanted => {
+        Event::Fault(fault) if fault.kind == kind && fault.step == expected => {
             matches!(fault.effect, Effect::Installed { .. })
         }
         _ => false,
@@ -124,7 +125,7 @@ fn interrupt(harness: &Child) {
     assert!(Command::new("kill").args(["-INT", &pid]).status().unwrap().success());
 }
 
-/// Waits for the end of a harness, which nobody lets wait for ever.
+/// Waits, with a timeout, for a harness to exit, and returns its exit code.
 fn ended(harness: &mut Child) -> Option<i32> {
     let mut status = None;
     wait_until("the harness ends", || {
@@ -134,21 +135,22 @@ fn ended(harness: &mut Child) -> Option<i32> {
     status.unwrap().code()
 }
 
-fn nothing_is_left(out: &Path, before: &BTreeSet<String>) {
+fn assert_cleaned_up(out: &Path, before: &BTreeSet<String>) {
     let log = std::fs::read_to_string(out.with_extension("txt")).unwrap();
     assert_eq!(left(out), Vec::<String>::new(), "{log}");
     let more: Vec<_> = outside().difference(before).cloned().collect();
     assert_eq!(more, Vec::<String>::new(), "{log}");
 }
 
-/// All faults took effect and were healed, and nothing bad was found.
-fn came_to_its_end(out: &Path, faults: &[&str]) {
+/// Asserts that the run completed, that all faults took effect and were healed, and that it has no
+/// bad findings.
+fn assert_completed(out: &Path, faults: &[&str]) {
     let log = std::fs::read_to_string(out.with_extension("txt")).unwrap();
     let events = events(out);
     assert!(matches!(events.last(), Some(Event::End { .. })), "it came to its end\n{log}");
-    for wanted in faults {
+    for expected in faults {
         for step in [FaultStep::Install, FaultStep::Heal] {
-            assert!(took_effect(&events, wanted, step), "{wanted}, {step:?}\n{log}");
+            assert!(took_effect(&events, expected, step), "{expected}, {step:?}\n{log}");
         }
     }
     for event in &events {
@@ -160,11 +162,11 @@ fn came_to_its_end(out: &Path, faults: &[&str]) {
 }
 
 #[test]
-fn a_run_after_one_that_was_killed_sees_its_faults_and_leaves_nothing_of_either_behind() {
-    if !can() {
+fn run_after_a_killed_run_injects_faults_and_cleans_up_both() {
+    if !isolation_available() {
         return;
     }
-    let _alone = alone();
+    let _alone = test_lock();
     let dir = tempfile::tempdir().unwrap();
     let before = outside();
     let killed = dir.path().join("killed");
@@ -181,7 +183,7 @@ fn a_run_after_one_that_was_killed_sees_its_faults_and_leaves_nothing_of_either_
     let faults = ["kill-follower", "partition-follower"];
     let mut harness = start(&out, &faults.join(","), "6s", &[]);
     ended(&mut harness);
-    came_to_its_end(&out, &faults);
+    assert_completed(&out, &faults);
     let images = |event: &&Event| match event {
         Event::Finding(finding) => {
             finding.checker == "plaintext" && finding.what.starts_with("disk images")
@@ -189,16 +191,16 @@ fn a_run_after_one_that_was_killed_sees_its_faults_and_leaves_nothing_of_either_
         _ => false,
     };
     assert_eq!(events(&out).iter().filter(images).count(), 1, "the disks were searched");
-    nothing_is_left(&killed, &before);
-    nothing_is_left(&out, &before);
+    assert_cleaned_up(&killed, &before);
+    assert_cleaned_up(&out, &before);
 }
 
 #[test]
-fn a_run_that_is_interrupted_heals_and_takes_everything_away_at_whatever_moment() {
-    if !can() {
+fn interrupted_run_heals_and_cleans_up_at_any_point() {
+    if !isolation_available() {
         return;
     }
-    let _alone = alone();
+    let _alone = test_lock();
     let dir = tempfile::tempdir().unwrap();
     let before = outside();
 
@@ -207,7 +209,7 @@ fn a_run_that_is_interrupted_heals_and_takes_everything_away_at_whatever_moment(
     wait_until("hosts are being made", || outside().len() > before.len());
     interrupt(&harness);
     assert_eq!(ended(&mut harness), Some(130));
-    nothing_is_left(&early, &before);
+    assert_cleaned_up(&early, &before);
 
     let late = dir.path().join("late");
     let mut harness = start(&late, "pause-follower", "30s", &[]);
@@ -217,38 +219,39 @@ fn a_run_that_is_interrupted_heals_and_takes_everything_away_at_whatever_moment(
     interrupt(&harness);
     assert_eq!(ended(&mut harness), Some(130));
     assert!(took_effect(&events(&late), "pause-follower", FaultStep::Heal), "it is healed first");
-    nothing_is_left(&late, &before);
+    assert_cleaned_up(&late, &before);
 }
 
-/// Faults that a short run leaves to long ones.
+/// Returns true for faults that only long runs include.
 fn takes_long(kind: &Kind) -> bool {
-    // Members change under one other fault here. Only after much data does a server reach its limit of memory.
+    // Only one fault with membership changes is included here. A server reaches its memory limit
+    // only after a lot of data.
     (kind.group == "change" && kind.name != "change-under-kill") || kind.name == "memory-limit"
 }
 
-/// Checkers that measure time, or how much was done: debug builds on a busy machine say nothing about these.
-const TIMED: [&str; 4] = ["valid", "available", "live", "leak"];
+/// Checkers of timing or throughput, which are meaningless for debug builds on a busy machine.
+const TIMING_CHECKERS: [&str; 4] = ["valid", "available", "live", "leak"];
 
-/// The checkers that did not hold, but for those that measure time.
+/// Returns the checkers that did not pass, except those that measure time.
 fn broken(out: &Path) -> Vec<serde_json::Value> {
     let report = std::fs::read(out.join("report.json")).unwrap();
     let report: serde_json::Value = serde_json::from_slice(&report).unwrap();
     let results = report["results"].as_array().unwrap();
-    assert!(results.len() > TIMED.len());
-    // What never came up in a run is not applicable.
-    let is_well = |status: &serde_json::Value| status == "held" || status == "not_applicable";
+    assert!(results.len() > TIMING_CHECKERS.len());
+    // A property that the run never exercised is not applicable.
+    let passed = |status: &serde_json::Value| status == "held" || status == "not_applicable";
     let is_broken = |result: &&serde_json::Value| {
-        !is_well(&result["status"]) && !TIMED.iter().any(|timed| result["name"] == *timed)
+        !passed(&result["status"]) && !TIMING_CHECKERS.iter().any(|timed| result["name"] == *timed)
     };
     results.iter().filter(is_broken).cloned().collect()
 }
 
 #[test]
-fn no_promise_is_broken_by_any_fault() {
-    if !can() {
+fn no_fault_violates_a_guarantee() {
+    if !isolation_available() {
         return;
     }
-    let _alone = alone();
+    let _alone = test_lock();
     let dir = tempfile::tempdir().unwrap();
     let out = dir.path().join("breadth");
     let before = outside();
@@ -256,25 +259,26 @@ fn no_promise_is_broken_by_any_fault() {
         CATALOGUE.iter().filter(|kind| !takes_long(kind)).map(|kind| kind.name).collect();
     let mut harness = start(&out, &kinds.join(","), "120s", &["--once"]);
     ended(&mut harness);
-    came_to_its_end(&out, &kinds);
+    assert_completed(&out, &kinds);
     assert_eq!(broken(&out), Vec::<serde_json::Value>::new());
-    nothing_is_left(&out, &before);
+    assert_cleaned_up(&out, &before);
 }
 
 #[test]
 fn without_root_links_are_cut_and_slowed_by_a_proxy() {
-    let _alone = alone();
+    let _alone = test_lock();
     let dir = tempfile::tempdir().unwrap();
     let out = dir.path().join("plain");
     let before = outside();
     let faults = ["partition-leader", "delay"];
     let mut harness = start(&out, &faults.join(","), "20s", &["--plain"]);
     ended(&mut harness);
-    came_to_its_end(&out, &faults);
-    nothing_is_left(&out, &before);
+    assert_completed(&out, &faults);
+    assert_cleaned_up(&out, &before);
 }
 
-/// A program that has the mounts below a directory for itself too. Neither outlives the test, however that ends.
+/// A process that holds a directory's mounts in its own mount namespace. Neither the process nor
+/// the mounts outlive the test, even if it fails.
 struct Holder<'a> {
     program: Child,
     dir: &'a Path,
@@ -295,23 +299,23 @@ impl<'a> Holder<'a> {
 
 impl Drop for Holder<'_> {
     fn drop(&mut self) {
-        // What fails here was looked at by the test, or is not why it failed.
+        // Errors here were either checked by the test or are not the cause of its failure.
         drop(self.program.kill());
         drop(self.program.wait());
         drop(unmount_all_below(self.dir));
     }
 }
 
-/// What a run takes for lost would still be there.
+/// Guards against data that a run considers lost remaining on the disk.
 #[test]
-fn a_disk_that_somebody_else_has_mounted_too_is_lost_all_the_same() {
-    if !can() {
+fn disk_loses_data_even_if_another_namespace_mounts_it() {
+    if !isolation_available() {
         return;
     }
     let dir = tempfile::tempdir().unwrap();
     let dir = dir.path().canonicalize().unwrap();
-    let disk = Disk::make(dir.join("disk.img"), dir.join("disk"), 64).unwrap();
-    let (kept, lost) = (disk.point().join("kept"), disk.point().join("lost"));
+    let disk = Disk::create(dir.join("disk.img"), dir.join("disk"), 64).unwrap();
+    let (kept, lost) = (disk.mount_point().join("kept"), disk.mount_point().join("lost"));
     let mut file = std::fs::File::create(&kept).unwrap();
     file.write_all(b"kept").unwrap();
     file.sync_all().unwrap();

@@ -1,5 +1,6 @@
-# Backs one server's files up with borgmatic 2, as root. The server holds still meanwhile. Not on two servers at the same time. The root key and the
-# CAs are left out: they belong into another place.
+# Backs up one server's files with borgmatic 2, as root. The server is frozen during the backup.
+# Never back up two servers at the same time. The root key and the CAs are excluded: store them
+# separately.
 repositories:
     - path: ssh://backup@backup.example.org/./keys1.borg
 source_directories:
@@ -14,11 +15,13 @@ exclude_patterns:
 keep_daily: 7
 keep_weekly: 4
 commands:
-    # Let no other command before `create` follow: if that exits with 75, borgmatic skips the backup, and the thaw too.
+    # Do not add another "before create" command after this one. If that command exits with 75,
+    # borgmatic skips both the backup and the thaw.
     - before: action
       when: [create]
       run: [holdfast backup-writer freeze --for 5m --config /etc/holdfast/server.toml]
-    # It fails if the server went on by itself before the end, and has changed its files: the newest archive is no backup then.
+    # This command fails if the freeze expired before the backup finished, so that the server has
+    # changed its files. The newest archive is then not a valid backup.
     - after: action
       when: [create]
       run: [holdfast backup-writer thaw --config /etc/holdfast/server.toml | grep 'goes on']

@@ -1,5 +1,7 @@
-# Three servers on one machine: one may fail or be upgraded while the others go on. If the machine is lost, so are all three: back up to another one
-# (docs/backup.md). The directories keys-1, keys-2 and keys-3 beside this file are made in docs/install.md.
+# Three servers on one machine. One may fail or be upgraded while the others stay available. Losing
+# the machine loses all three, so back up to another machine (docs/operate/backup.md).
+# docs/install/containers.md explains how to create the directories keys-1, keys-2 and keys-3 next
+# to this file.
 name: keys
 x-server: &server
   image: holdfast:0.1.0

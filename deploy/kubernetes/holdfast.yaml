@@ -1,4 +1,5 @@
-# Three servers on three nodes of Kubernetes 1.27 or later. Their certificates and keys are in the Secrets keys-1, keys-2 and keys-3: docs/install.md.
+# Three servers on three Kubernetes nodes (version 1.27 or later). Their certificates and keys are
+# in the Secrets keys-1, keys-2 and keys-3. See docs/install/containers.md.
 apiVersion: apps/v1
 kind: StatefulSet
 metadata: {name: keys}
@@ -6,10 +7,11 @@ spec:
   serviceName: keys
   replicas: 3
   ordinals: {start: 1}
-  # None is ready before all three run and the cluster is made.
+  # No pod is ready until all three are running and the cluster is initialised.
   podManagementPolicy: Parallel
-  # An upgrade restarts one after the other. Each has this long to read its root key before the next one stops. If that is in shares, set
-  # peer_unseal in server.toml: otherwise all servers are sealed afterwards.
+  # An upgrade restarts one server at a time. Each has this many seconds to load its root key before
+  # the next one stops. If the root key is in shares, set peer_unseal in server.toml; otherwise all
+  # servers are sealed after the upgrade.
   minReadySeconds: 10
   selector: {matchLabels: {app: holdfast}}
   template:
@@ -29,7 +31,8 @@ spec:
         fsGroupChangePolicy: OnRootMismatch
         seccompProfile: {type: RuntimeDefault}
       initContainers:
-        # Each server gets its own Secret alone, as files that nobody else may read: it takes keys from no others.
+        # Copies only this server's Secret, as files that no other user can read. The server rejects
+        # key files with wider permissions.
         - name: secret
           image: &image holdfast:0.1.0
           command: [sh, -c, "umask 077 && cp -f /secrets/$HOSTNAME/* /etc/holdfast/"]
@@ -54,16 +57,18 @@ spec:
           volumeMounts:
             - {name: etc, mountPath: /etc/holdfast, readOnly: true}
             - {name: data, mountPath: /var/lib/holdfast}
-          # After a crash a server checks all that it has before it answers. If it were killed meanwhile, it would begin anew. It has an hour.
+          # After a crash, a server verifies its data before it responds. Killing it would restart
+          # the verification, so allow one hour.
           startupProbe:
             httpGet: {path: /livez, port: 7403}
             failureThreshold: 360
-          # Only whether the process answers at all. A server without a majority, or a sealed one, is not helped by a restart.
+          # Checks only that the process responds. A restart does not help a server that is sealed
+          # or has no quorum.
           livenessProbe:
             httpGet: {path: /livez, port: 7403}
             timeoutSeconds: 10
             failureThreshold: 6
-          # Whether it can take writes: it knows a leader and hears of a majority.
+          # Checks that the server can accept writes: it knows a leader and has a recent quorum.
           readinessProbe:
             httpGet: {path: /readyz, port: 7403}
             periodSeconds: 5
@@ -79,7 +84,8 @@ spec:
         accessModes: [ReadWriteOncePod]
         resources: {requests: {storage: 20Gi}}
 ---
-# The servers reach each other by name before they are ready: they are ready only once they have.
+# The servers must resolve each other's names before they are ready, because they become ready only
+# after they have connected.
 apiVersion: v1
 kind: Service
 metadata: {name: keys}
@@ -89,7 +95,7 @@ spec:
   selector: {app: holdfast}
   ports: [{port: 7402}]
 ---
-# Agents and operators.
+# Endpoint for agents and users.
 apiVersion: v1
 kind: Service
 metadata: {name: holdfast}

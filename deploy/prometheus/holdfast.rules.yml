@@ -1,10 +1,12 @@
-# Alerting rules for Prometheus, over /metrics of all servers (job "holdfast"; with several clusters a job for each, whose name
-# begins so). What each one means and what to do: docs/operations.md.
+# Prometheus alerting rules for the /metrics of all servers. The scrape job must be named "holdfast".
+# With several clusters, use one job per cluster, with a name that begins with "holdfast".
+# Each "runbook" annotation is relative to the root of the manual (docs/troubleshoot/alerts.md).
 #
 #   promtool check rules holdfast.rules.yml
 #   promtool test rules holdfast.test.yml
 #
-# severity "page": somebody gets up at night, since users wait or keys are in danger. "ticket": it can wait for the morning.
+# Severity "page" needs an immediate response, because users are waiting or keys are at risk.
+# Severity "ticket" can wait until the morning.
 groups:
   - name: holdfast-service
     rules:
@@ -13,61 +15,71 @@ groups:
         for: 5m
         labels: { severity: ticket }
         annotations:
-          summary: "{{ $labels.instance }} does not answer. The others go on; a second one must not fail."
+          summary: "{{ $labels.instance }} is unreachable. Repair it before a second server fails."
+          runbook: "troubleshoot/alerts.html#holdfastserverdown"
       - alert: HoldfastNoQuorum
-        # Servers that don't answer either have no age.
+        # An unreachable server reports no quorum age.
         expr: min by (job) (holdfast_quorum_age_seconds) > 15 or max by (job) (up{job=~"holdfast.*"}) == 0
         for: 1m
         labels: { severity: page }
         annotations:
-          summary: "No server has heard of a majority: nothing is escrowed or disclosed. Agents wait and keep their keys."
+          summary: "No server has a quorum, so keys can be neither escrowed nor disclosed. Agents keep their keys and wait."
+          runbook: "troubleshoot/alerts.html#holdfastnoquorum"
       - alert: HoldfastNobodyCanOpenKeys
         expr: max by (job) (holdfast_unsealed) == 0
         for: 2m
         labels: { severity: page }
         annotations:
-          summary: "All servers are sealed: the help desk gets no keys (holdfast operator status)."
+          summary: "All servers are sealed, so the help desk cannot retrieve keys (holdfast operator status)."
+          runbook: "troubleshoot/alerts.html#holdfastnobodycanopenkeys"
       - alert: HoldfastServerSealed
         expr: holdfast_unsealed == 0
         for: 15m
         labels: { severity: ticket }
         annotations:
-          summary: "{{ $labels.instance }} can't open keys (holdfast operator status says why)."
+          summary: "{{ $labels.instance }} cannot decrypt keys (holdfast operator status gives the reason)."
+          runbook: "troubleshoot/alerts.html#holdfastserversealed"
       - alert: HoldfastDiskLow
         expr: holdfast_disk_low == 1
         for: 1m
         labels: { severity: page }
         annotations:
-          summary: "{{ $labels.instance }} refuses writes for want of room on its disk."
+          summary: "{{ $labels.instance }} is low on disk space and rejects writes."
+          runbook: "troubleshoot/alerts.html#holdfastdisklow"
       - alert: HoldfastBehind
         expr: max by (job) (holdfast_raft_applied_index) - on (job) group_right () holdfast_raft_applied_index > 100000
         for: 15m
         labels: { severity: ticket }
         annotations:
-          summary: "{{ $labels.instance }} does not catch up with the others."
+          summary: "{{ $labels.instance }} is not catching up with the other servers."
+          runbook: "troubleshoot/alerts.html#holdfastbehind"
       - alert: HoldfastElections
         expr: increase(holdfast_raft_elections_total[1h]) > 10
         labels: { severity: ticket }
         annotations:
-          summary: "{{ $labels.instance }} stood in more than ten elections in an hour: look at its network and disk."
+          summary: "{{ $labels.instance }} started more than ten elections in an hour. Check its network and disk."
+          runbook: "troubleshoot/alerts.html#holdfastelections"
       - alert: HoldfastOverload
         expr: increase(holdfast_rpc_shed_total[5m]) > 0
         for: 15m
         labels: { severity: ticket }
         annotations:
-          summary: "{{ $labels.instance }} has refused calls for overload for a quarter of an hour."
+          summary: "{{ $labels.instance }} has been rejecting calls because of overload for 15 minutes."
+          runbook: "troubleshoot/alerts.html#holdfastoverload"
       - alert: HoldfastClockAhead
         expr: holdfast_clock_ahead == 1
         for: 1m
         labels: { severity: ticket }
         annotations:
-          summary: "The clock of {{ $labels.instance }} is far ahead: it writes nothing until that is right."
+          summary: "The clock of {{ $labels.instance }} is far ahead. The server proposes no writes until it is corrected."
+          runbook: "troubleshoot/alerts.html#holdfastclockahead"
       - alert: HoldfastClockBehind
         expr: holdfast_clock_behind == 1
         for: 1m
         labels: { severity: ticket }
         annotations:
-          summary: "The clock of {{ $labels.instance }} is far behind: certificates may not be valid yet to it, and it lets nobody in."
+          summary: "The clock of {{ $labels.instance }} is far behind. The server may reject all certificates as not yet valid."
+          runbook: "troubleshoot/alerts.html#holdfastclockbehind"
 
   - name: holdfast-integrity
     rules:
@@ -75,41 +87,48 @@ groups:
         expr: holdfast_state_divergence == 1
         labels: { severity: page }
         annotations:
-          summary: "{{ $labels.instance }} has another state than the others at the same place in the log."
+          summary: "The state of {{ $labels.instance }} differs from that of the other servers at the same log index."
+          runbook: "troubleshoot/alerts.html#holdfaststatedivergence"
       - alert: HoldfastAuditChainConflict
         expr: holdfast_audit_chain_conflict == 1
         labels: { severity: page }
         annotations:
-          summary: "The audit chain of {{ $labels.instance }} is not the one that was signed before. It discloses nothing."
+          summary: "The audit log of {{ $labels.instance }} does not match a signed checkpoint. The server discloses no keys."
+          runbook: "troubleshoot/alerts.html#holdfastauditchainconflict"
       - alert: HoldfastSelfTestFailed
         expr: holdfast_self_test_failed == 1
         labels: { severity: page }
         annotations:
-          summary: "The newest key of a volume, or the escrow key, does not open at {{ $labels.instance }}."
+          summary: "The newest key of a volume, or the escrow key, fails the decryption self-test on {{ $labels.instance }}."
+          runbook: "troubleshoot/alerts.html#holdfastselftestfailed"
       - alert: HoldfastBackupOverdue
-        # A server that fails leaves its turn to another one after an hour.
+        # If a server fails to make the backup, another one tries an hour later.
         expr: max by (job) (holdfast_backup_overdue_seconds) > 3 * 3600
         labels: { severity: ticket }
         annotations:
-          summary: "The scheduled backup of the cluster has been due for three hours."
+          summary: "The scheduled backup of the cluster is three hours overdue."
+          runbook: "troubleshoot/alerts.html#holdfastbackupoverdue"
       - alert: HoldfastAuditNotExported
         expr: holdfast_audit_syslog_failing == 1 or holdfast_audit_checkpoint_failing == 1 or increase(holdfast_audit_syslog_lost_total[1d]) > 0
         for: 15m
         labels: { severity: ticket }
         annotations:
-          summary: "{{ $labels.instance }} can't hand on what vouches for its audit chain, or some of it was lost in its spool."
+          summary: "{{ $labels.instance }} cannot deliver its audit checkpoints, or has lost some from its spool."
+          runbook: "troubleshoot/alerts.html#holdfastauditnotexported"
       - alert: HoldfastAuditNotForwarded
-        # All servers say the same: the one that leads sends.
+        # All servers report the same lag; only the leader sends.
         expr: max by (job, to) (holdfast_audit_forward_lag_seconds) > 600
         labels: { severity: ticket }
         annotations:
           summary: "Audit records have been waiting for 10 minutes to be forwarded ({{ $labels.to }})."
+          runbook: "troubleshoot/alerts.html#holdfastauditnotforwarded"
       - alert: HoldfastAuditUnconfirmed
-        # A collector that never ends TLS (docs/operations.md) does so each time: leave this rule out, or have it end TLS.
+        # A syslog server that never closes TLS always triggers this rule: fix it, or omit the rule.
         expr: increase(holdfast_audit_syslog_unconfirmed_total[1h]) > 0
         labels: { severity: ticket }
         annotations:
-          summary: "Nothing shows that the collector has what {{ $labels.instance }} sent: somebody on the way could have dropped it."
+          summary: "The syslog server did not confirm the checkpoints from {{ $labels.instance }}. They may have been dropped in transit."
+          runbook: "troubleshoot/alerts.html#holdfastauditunconfirmed"
 
   - name: holdfast-trust
     rules:
@@ -117,55 +136,65 @@ groups:
         expr: holdfast_certificate_not_after_seconds - time() < 21 * 86400
         labels: { severity: ticket }
         annotations:
-          summary: "The certificate of {{ $labels.instance }} ends in less than three weeks."
+          summary: "The certificate of {{ $labels.instance }} expires in less than three weeks."
+          runbook: "troubleshoot/alerts.html#holdfastcertificateexpires"
       - alert: HoldfastEscrowSignerExpires
         expr: holdfast_escrow_signer_not_after_seconds - time() < 180 * 86400
         labels: { severity: ticket }
         annotations:
-          summary: "The escrow signer's certificate ends in less than half a year. Renew it: holdfast operator renew-signer."
+          summary: "The escrow signer's certificate expires in less than half a year. Renew it: holdfast operator renew-signer."
+          runbook: "troubleshoot/alerts.html#holdfastescrowsignerexpires"
       - alert: HoldfastEscrowSignerRefused
         expr: holdfast_escrow_signer_not_after_seconds == 0
         for: 5m
         labels: { severity: page }
         annotations:
-          summary: "Devices that trust the node CAs of {{ $labels.instance }} refuse the escrow signer's certificate, and escrow nothing."
+          summary: "Devices that trust the node CAs of {{ $labels.instance }} reject the escrow signer's certificate and escrow no keys."
+          runbook: "troubleshoot/alerts.html#holdfastescrowsignerrefused"
       - alert: HoldfastCaExpires
         expr: holdfast_ca_not_after_seconds - time() < 180 * 86400
         labels: { severity: ticket }
         annotations:
-          summary: "A CA ({{ $labels.ca }}) that {{ $labels.instance }} trusts ends in less than half a year. Replace it, or take it out of its file."
+          summary: "A CA ({{ $labels.ca }}) that {{ $labels.instance }} trusts expires in less than half a year. Replace it, or remove it from its file."
+          runbook: "troubleshoot/alerts.html#holdfastcaexpires"
       - alert: HoldfastCertificateReloadFailed
         expr: holdfast_certificate_reload_failed == 1
         for: 5m
         labels: { severity: ticket }
         annotations:
-          summary: "{{ $labels.instance }} can't use its new certificate files, and goes on with the old ones."
+          summary: "{{ $labels.instance }} cannot use its new certificate files and keeps using the previous ones."
+          runbook: "troubleshoot/alerts.html#holdfastcertificatereloadfailed"
       - alert: HoldfastRootKeyGiven
         expr: increase(holdfast_root_keys_given_total[10m]) > 0
         labels: { severity: page }
         annotations:
-          summary: "{{ $labels.instance }} gave the root key to another server. If nobody has restarted one, deny that server (peer_unseal)."
+          summary: "{{ $labels.instance }} sent the root key to another server. If no server was restarted, deny the recipient (peer_unseal)."
+          runbook: "troubleshoot/alerts.html#holdfastrootkeygiven"
       - alert: HoldfastDeviceEnrolledAgain
-        # The cluster's own number: that of a new server begins at 0 and jumps.
+        # Use the cluster-wide maximum: a new server's value starts at 0 and then jumps.
         expr: max by (job) (holdfast_enrolled_again) > max by (job) (holdfast_enrolled_again offset 1h)
         labels: { severity: ticket }
         annotations:
-          summary: "A device has enrolled that had enrolled before. If nobody reinstalled it, its identity may be in other hands."
+          summary: "A device has enrolled again. If it was not reinstalled, its identity may have been stolen."
+          runbook: "troubleshoot/alerts.html#holdfastdeviceenrolledagain"
       - alert: HoldfastDeviceLeavesTooMuch
         expr: increase(holdfast_records_refused_total[1h]) > 0
         labels: { severity: ticket }
         annotations:
-          summary: "{{ $labels.instance }} refuses a device that escrows without end, or a spent enrolment token that comes again and again."
+          summary: "{{ $labels.instance }} is rate-limiting a device that causes too many audit records, or a used-up enrolment token."
+          runbook: "troubleshoot/alerts.html#holdfastdeviceleavestoomuch"
       - alert: HoldfastDisclosureQuota
         expr: increase(holdfast_disclosures_over_quota_total[1h]) > 0
         labels: { severity: ticket }
         annotations:
-          summary: "Somebody asks for more keys than the quota allows."
+          summary: "A user has requested more keys than the quota allows."
+          runbook: "troubleshoot/alerts.html#holdfastdisclosurequota"
       - alert: HoldfastMassRecovery
         expr: max by (job) (holdfast_mass_recovery) == 1
         labels: { severity: ticket }
         annotations:
-          summary: "Quotas of disclosures are lifted."
+          summary: "The disclosure quotas are lifted for a mass recovery."
+          runbook: "troubleshoot/alerts.html#holdfastmassrecovery"
       - alert: HoldfastDualControlLoosening
         # The second half catches a change that was proposed and approved between two scrapes.
         expr: >
@@ -174,10 +203,12 @@ groups:
         labels: { severity: page }
         annotations:
           summary: "An administrator has proposed to loosen dual control. Unless it is cancelled, the change takes effect within 24 hours."
+          runbook: "troubleshoot/alerts.html#holdfastdualcontrolloosening"
       - alert: HoldfastProviderKeysOld
-        # A server that has read none since its start has no age.
+        # A server that has fetched no keys since it started reports no age.
         expr: holdfast_oidc_keys_age_seconds > 900 or (holdfast_oidc_key_failures_total > 0 unless holdfast_oidc_keys_age_seconds)
         for: 5m
         labels: { severity: ticket }
         annotations:
-          summary: "{{ $labels.instance }} can't read the keys of the OIDC provider: people with tokens are shut out, or about to be."
+          summary: "{{ $labels.instance }} cannot fetch the keys of the OIDC provider. Users with access tokens are locked out, or soon will be."
+          runbook: "troubleshoot/alerts.html#holdfastproviderkeysold"

@@ -1,4 +1,4 @@
-# What the rules that compare series do: promtool test rules holdfast.test.yml
+# Tests for the rules that compare series: promtool test rules holdfast.test.yml
 rule_files: [holdfast.rules.yml]
 evaluation_interval: 1m
 
@@ -16,7 +16,9 @@ tests:
         alertname: HoldfastBehind
         exp_alerts:
           - exp_labels: { severity: ticket, job: holdfast, instance: b }
-            exp_annotations: { summary: "b does not catch up with the others." }
+            exp_annotations:
+              summary: "b is not catching up with the other servers."
+              runbook: "troubleshoot/alerts.html#holdfastbehind"
 
   - name: one cluster has no quorum, another one's servers are gone, and the third is well
     interval: 1m
@@ -34,7 +36,8 @@ tests:
         exp_alerts:
           - exp_labels: { severity: page, job: holdfast-1 }
             exp_annotations: &no_quorum
-              summary: "No server has heard of a majority: nothing is escrowed or disclosed. Agents wait and keep their keys."
+              summary: "No server has a quorum, so keys can be neither escrowed nor disclosed. Agents keep their keys and wait."
+              runbook: "troubleshoot/alerts.html#holdfastnoquorum"
           - exp_labels: { severity: page, job: holdfast-2 }
             exp_annotations: *no_quorum
 
@@ -50,7 +53,8 @@ tests:
         exp_alerts:
           - exp_labels: { severity: ticket, job: holdfast }
             exp_annotations:
-              summary: "A device has enrolled that had enrolled before. If nobody reinstalled it, its identity may be in other hands."
+              summary: "A device has enrolled again. If it was not reinstalled, its identity may have been stolen."
+              runbook: "troubleshoot/alerts.html#holdfastdeviceenrolledagain"
       - { eval_time: 161m, alertname: HoldfastDeviceEnrolledAgain }
 
   - name: a provider's keys are old, or were never there
@@ -68,10 +72,12 @@ tests:
         exp_alerts:
           - exp_labels: { severity: ticket, job: holdfast, instance: old }
             exp_annotations:
-              summary: "old can't read the keys of the OIDC provider: people with tokens are shut out, or about to be."
+              summary: "old cannot fetch the keys of the OIDC provider. Users with access tokens are locked out, or soon will be."
+              runbook: "troubleshoot/alerts.html#holdfastproviderkeysold"
           - exp_labels: { severity: ticket, job: holdfast, instance: none }
             exp_annotations:
-              summary: "none can't read the keys of the OIDC provider: people with tokens are shut out, or about to be."
+              summary: "none cannot fetch the keys of the OIDC provider. Users with access tokens are locked out, or soon will be."
+              runbook: "troubleshoot/alerts.html#holdfastproviderkeysold"
 
   - name: a device has sealed a key wrongly, and escrows another one two hours later
     interval: 1m
@@ -84,7 +90,8 @@ tests:
         exp_alerts:
           - exp_labels: { severity: page, job: holdfast, instance: a }
             exp_annotations:
-              summary: "The newest key of a volume, or the escrow key, does not open at a."
+              summary: "The newest key of a volume, or the escrow key, fails the decryption self-test on a."
+              runbook: "troubleshoot/alerts.html#holdfastselftestfailed"
       - { eval_time: 125m, alertname: HoldfastSelfTestFailed }
 
   - name: a webhook takes no records
@@ -99,6 +106,7 @@ tests:
           - exp_labels: { severity: ticket, job: holdfast, to: webhook }
             exp_annotations:
               summary: "Audit records have been waiting for 10 minutes to be forwarded (webhook)."
+              runbook: "troubleshoot/alerts.html#holdfastauditnotforwarded"
       - { eval_time: 5m, alertname: HoldfastAuditNotForwarded }
 
   - name: checkpoints are lost in the spool or on the way
@@ -115,13 +123,15 @@ tests:
         exp_alerts:
           - exp_labels: { severity: ticket, job: holdfast, instance: a }
             exp_annotations:
-              summary: "a can't hand on what vouches for its audit chain, or some of it was lost in its spool."
+              summary: "a cannot deliver its audit checkpoints, or has lost some from its spool."
+              runbook: "troubleshoot/alerts.html#holdfastauditnotexported"
       - eval_time: 30m
         alertname: HoldfastAuditUnconfirmed
         exp_alerts:
           - exp_labels: { severity: ticket, job: holdfast, instance: a }
             exp_annotations:
-              summary: "Nothing shows that the collector has what a sent: somebody on the way could have dropped it."
+              summary: "The syslog server did not confirm the checkpoints from a. They may have been dropped in transit."
+              runbook: "troubleshoot/alerts.html#holdfastauditunconfirmed"
 
   - name: one change waits for two hours, and a later one is approved between two scrapes
     interval: 1m
@@ -136,6 +146,7 @@ tests:
           - exp_labels: { severity: page, job: holdfast }
             exp_annotations:
               summary: "An administrator has proposed to loosen dual control. Unless it is cancelled, the change takes effect within 24 hours."
+              runbook: "troubleshoot/alerts.html#holdfastdualcontrolloosening"
       - { eval_time: 190m, alertname: HoldfastDualControlLoosening }
       - eval_time: 250m
         alertname: HoldfastDualControlLoosening
@@ -143,6 +154,7 @@ tests:
           - exp_labels: { severity: page, job: holdfast }
             exp_annotations:
               summary: "An administrator has proposed to loosen dual control. Unless it is cancelled, the change takes effect within 24 hours."
+              runbook: "troubleshoot/alerts.html#holdfastdualcontrolloosening"
       - { eval_time: 310m, alertname: HoldfastDualControlLoosening }
 
   - name: no server can reach the place for backups
@@ -157,5 +169,6 @@ tests:
         exp_alerts:
           - exp_labels: { severity: ticket, job: holdfast }
             exp_annotations:
-              summary: "The scheduled backup of the cluster has been due for three hours."
+              summary: "The scheduled backup of the cluster is three hours overdue."
+              runbook: "troubleshoot/alerts.html#holdfastbackupoverdue"
       - { eval_time: 5h, alertname: HoldfastBackupOverdue }

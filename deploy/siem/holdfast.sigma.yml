@@ -1,8 +1,10 @@
-# Rules for the audit records that Holdfast forwards (docs/siem.md). For your SIEM: sigma convert --without-pipeline -t splunk holdfast.sigma.yml
+# Sigma rules for the audit records that Holdfast forwards (docs/operate/siem.md). Convert them for
+# your SIEM, for example:
+#   sigma convert --without-pipeline -t splunk holdfast.sigma.yml
 title: A recovery key was disclosed
 name: holdfast_disclosed
 id: 0d0c1c70-5a0a-4d3a-a6c1-3f7d4b1f6a01
-description: On its own this is the daily work of a help desk.
+description: A single disclosure is routine help-desk work.
 status: stable
 logsource: { product: holdfast, service: audit }
 detection:
@@ -13,7 +15,7 @@ level: informational
 title: A recovery key was refused
 name: holdfast_refused
 id: 0d0c1c70-5a0a-4d3a-a6c1-3f7d4b1f6a02
-description: For want of a permission or an approval, or because a quota was used up.
+description: A permission or an approval was missing, or a quota was exhausted.
 status: stable
 logsource: { product: holdfast, service: audit }
 detection:
@@ -26,7 +28,8 @@ level: informational
 ---
 title: One person reads the recovery keys of many machines
 id: 0d0c1c70-5a0a-4d3a-a6c1-3f7d4b1f6a03
-description: Who copies keys reads many of them at once. Set the number above what your busiest help desk needs.
+description: An attacker who copies keys reads many in a short time. Set the threshold above what
+  your busiest help desk needs.
 status: stable
 correlation:
   type: value_count
@@ -38,7 +41,8 @@ level: high
 ---
 title: A recovery key was refused, and disclosed on the same day
 id: 0d0c1c70-5a0a-4d3a-a6c1-3f7d4b1f6a04
-description: Somebody has found another way to the key of this machine. It may be a colleague with more rights, or a grant that was made for it.
+description: The requester has found another way to this device's key, such as a colleague with
+  more permissions or a grant that was created for the purpose.
 status: stable
 correlation:
   type: temporal
@@ -49,7 +53,7 @@ level: medium
 ---
 title: A recovery key was disclosed outside working hours
 id: 0d0c1c70-5a0a-4d3a-a6c1-3f7d4b1f6a05
-description: Here from 20 to 6 o'clock UTC. Times are UTC, so put in the hours of your own night.
+description: Matches 20:00 to 06:00 UTC. Records use UTC, so adjust the hours to your time zone.
 status: stable
 logsource: { product: holdfast, service: audit }
 detection:
@@ -61,7 +65,8 @@ level: medium
 ---
 title: An administrator proposed to loosen dual control
 id: 0d0c1c70-5a0a-4d3a-a6c1-3f7d4b1f6a06
-description: The change takes effect after 24 hours unless an administrator cancels it (holdfast change list).
+description: The change takes effect after 24 hours unless an administrator cancels it
+  (holdfast change list).
 status: stable
 logsource: { product: holdfast, service: audit }
 detection:

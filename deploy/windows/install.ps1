@@ -1,17 +1,18 @@
 <#
 .SYNOPSIS
-Installs the agent of Holdfast as a service, or brings it up to date.
+Installs or updates the Holdfast agent service.
 
 .DESCRIPTION
-Takes holdfast-agent.exe, agent.toml, node-ca.pem and token from its own directory. It may run at each start of Windows: where nothing is new,
-it only sees to it that the service runs. See docs/windows-fleet.md.
+Reads holdfast-agent.exe, agent.toml, node-ca.pem and token from the script's directory. The script
+can run at every Windows startup: if no file has changed, it only ensures that the service is
+running. See docs/install/windows-fleet.md.
 #>
 #Requires -Version 5.1
 #Requires -RunAsAdministrator
 $ErrorActionPreference = 'Stop'
 Set-StrictMode -Version 3
 
-# Intune starts a PowerShell of 32 bits, for which ProgramFiles is another directory.
+# Intune starts a 32-bit PowerShell, in which ProgramFiles is a different directory.
 $programs = Join-Path $env:ProgramW6432 'Holdfast'
 $agent = Join-Path $programs 'holdfast-agent.exe'
 $state = 'C:\ProgramData\holdfast-agent'
@@ -21,7 +22,8 @@ function Invoke-Agent {
     if ($LASTEXITCODE -ne 0) { throw "holdfast-agent $args has ended with $LASTEXITCODE" }
 }
 
-# Any user may make a directory in ProgramData, and put files into those of others: this one is shut from its first moment, or refused.
+# Any user can create a directory in ProgramData and add files to other users' directories there.
+# Create this directory with a restrictive ACL, and reject an existing one that lacks it.
 $access = New-Object Security.AccessControl.DirectorySecurity
 $access.SetSecurityDescriptorSddlForm('O:BAD:P(A;OICI;FA;;;SY)(A;OICI;FA;;;BA)')
 $directory = [IO.Directory]::CreateDirectory($state, $access)
@@ -41,7 +43,8 @@ $new = @(foreach ($name in $places.Keys) {
 
 $service = Get-CimInstance Win32_Service -Filter "Name = 'holdfast-agent'"
 if ($new -and $service -and $service.ProcessId) {
-    # Its file can be written only once the process is gone, a moment after the service has stopped.
+    # The executable can be overwritten only after the process has exited, which is shortly after
+    # the service has stopped.
     $process = Get-Process -Id $service.ProcessId
     Stop-Service holdfast-agent
     if (-not $process.WaitForExit(30000)) { throw 'the agent has not ended' }

@@ -1,20 +1,22 @@
 <#
 .SYNOPSIS
-Tries the agent of Holdfast with the BitLocker of this machine, on a virtual disk of its own. Ten minutes.
+Tests the Holdfast agent with this machine's BitLocker on a separate virtual disk, in ten minutes.
 
 .DESCRIPTION
-Takes holdfast-agent.exe, node-ca.pem, token and the servers of agent.toml from its own directory. Each line says PASS, FAIL or SKIP, and the exit
-code is 1 if any has failed. Once it asks for a key from the help desk.
+Reads holdfast-agent.exe, node-ca.pem, token and the server addresses in agent.toml from the
+script's directory. Each check prints PASS, FAIL or SKIP, and the exit code is 1 if any check fails.
+One check prompts for a key from the help desk.
 
-Other drives are only looked at. The disk, the service and all files are removed at the end. On the servers a device COMPUTER-trial stays, with the
-keys of the virtual disk. See docs/agent-bitlocker.md.
+Other volumes are inspected but not changed. The disk, the service and all files are removed at the
+end. A device named COMPUTER-trial remains on the servers, with the keys of the virtual disk. See
+docs/install/agent-windows.md.
 #>
 #Requires -Version 5.1
 #Requires -RunAsAdministrator
 #Requires -Modules BitLocker, Storage
 $ErrorActionPreference = 'Stop'
 $ProgressPreference = 'SilentlyContinue'
-# BitLocker's commands show new recovery passwords in warnings.
+# The BitLocker cmdlets print new recovery passwords in warnings.
 $WarningPreference = 'SilentlyContinue'
 
 $work = Join-Path $env:ProgramData "holdfast-trial-$([guid]::NewGuid())"
@@ -23,10 +25,11 @@ $config = Join-Path $work 'agent.toml'
 $state = Join-Path $work 'state'
 $image = Join-Path $work 'disk.vhdx'
 $masters = 'S-1-5-18', 'S-1-5-32-544'
-# What one line leaves for the next. Plain and Encrypted are the letters of the disk's two volumes.
+# State shared between the checks. Plain and Encrypted are the drive letters of the two volumes.
 $trial = @{ Failed = 0; Plain = $null; Encrypted = $null; Theirs = @(); Passwords = @() }
 
-# Says how a line has gone. After a needed one that has failed, the others would show nothing.
+# Runs one check and prints its result. A failed -Needed check aborts the trial, because the
+# remaining checks would be meaningless.
 function Test-Line([string]$What, [scriptblock]$Test, [switch]$Needed) {
     try {
         $null = & $Test
@@ -50,9 +53,9 @@ function Wait-Until([string]$What, [scriptblock]$Condition) {
     }
 }
 
-# What the agent prints. Exit code 7 is no failure: something is not finished yet.
+# Runs the agent and returns its parsed output. Exit code 7 means "unfinished" and is no failure.
 function Invoke-Agent {
-    # Otherwise PowerShell 5.1 takes the first line on standard error for a failure.
+    # Otherwise PowerShell 5.1 treats the first line on standard error as a failure.
     $ErrorActionPreference = 'Continue'
     $lines = @(& $agent --config $config --output json @args 2>&1)
     if ($LASTEXITCODE -notin 0, 7) { throw "holdfast-agent $args has ended with ${LASTEXITCODE}: $lines" }
@@ -67,7 +70,7 @@ function Get-RecoveryPassword([string]$Drive) {
     (Get-BitLockerVolume -MountPoint $Drive).KeyProtector | Where-Object { $_.KeyProtectorType -eq 'RecoveryPassword' }
 }
 
-# Waits until the agent is done with a drive, and answers its key as Windows has it.
+# Waits until the agent has protected a volume, and returns the key protector that Windows reports.
 function Wait-Protected([string]$Drive) {
     try {
         Wait-Until "$Drive is protected" { (Get-Standing $Drive).finished }
@@ -92,7 +95,7 @@ function Get-AgentService {
     Get-CimInstance Win32_Service -Filter "Name = 'holdfast-agent'"
 }
 
-# All drives that are not the trial's, and what opens them.
+# Lists all volumes outside the trial, with their key protectors.
 function Get-OtherDrive {
     Get-BitLockerVolume | Where-Object { $_.MountPoint -notin $trial.Plain, $trial.Encrypted } | Sort-Object MountPoint | ForEach-Object {
         "$($_.MountPoint) $($_.ProtectionStatus) $($_.EncryptionMethod) $($_.KeyProtector.KeyProtectorId | Sort-Object)"
@@ -116,7 +119,8 @@ function Test-Preparation {
         foreach ($name in 'holdfast-agent.exe', 'agent.toml', 'node-ca.pem', 'token') { Copy-Item -LiteralPath (Join-Path $PSScriptRoot $name) $work }
         $ca = Join-Path $work 'node-ca.pem'
         $given = Invoke-Agent config show --node-ca $ca
-        # Only the servers are taken over. Above all no volumes are, and nothing by which it would enrol as this machine.
+        # Copy only the server addresses. In particular, copy no volumes and no setting that would
+        # enrol the agent as this machine.
         Set-Content -Path $config -Encoding UTF8 -Value @(
             "servers = ['$($given.servers -join "', '")']"
             "enrolment_servers = ['$($given.enrolment_servers -join "', '")']"
@@ -140,7 +144,7 @@ function Test-Preparation {
         Assert-That ("$said" -match 'belongs to S-1-5-32-545') "it says: $said"
     }
     Test-Line -Needed 'a virtual disk is made, with a plain volume and one that has a password and two recovery passwords' {
-        # Of a fixed size: BitLocker doesn't encrypt all of a disk that grows.
+        # Use a fixed size, because BitLocker does not fully encrypt a dynamically expanding disk.
         $orders = Join-Path $work 'diskpart.txt'
         Set-Content -Path $orders -Encoding Ascii -Value "create vdisk file=`"$image`" maximum=512 type=fixed"
         $said = diskpart.exe /s $orders
@@ -220,7 +224,7 @@ function Test-Volume {
     Test-Line -Needed 'the key from the help desk unlocks it' {
         Assert-That ((Get-BitLockerVolume -MountPoint $drive).LockStatus -eq 'Locked') 'it is not locked'
         $typed = Read-Host -AsSecureString "      Have the help desk disclose the key $($trial.Key.KeyProtectorId.Substring(1, 8)), and type or paste it"
-        # Compared first: an error of Windows might repeat what was typed.
+        # Compare first, because a Windows error message might echo the input.
         $digits = [Net.NetworkCredential]::new('', $typed).Password -replace '\D'
         Assert-That ($digits -eq ($trial.Key.RecoveryPassword -replace '\D')) 'that is not the recovery password of the volume'
         Unlock-BitLocker -MountPoint $drive -RecoveryPassword $trial.Key.RecoveryPassword
@@ -253,7 +257,7 @@ function Remove-Trial {
         if (Get-AgentService) { Invoke-Agent service uninstall }
         Wait-Until 'it is gone' { -not (Get-AgentService) -and -not (Get-Process | Where-Object { $_.Path -eq $agent }) }
     }
-    # Windows would keep the key that unlocks it in the registry.
+    # Otherwise Windows keeps the auto-unlock key in the registry.
     Test-Line 'Windows forgets how to unlock the virtual disk' {
         if ($trial.Plain -and (Get-BitLockerVolume -MountPoint $trial.Plain).AutoUnlockEnabled) { Disable-BitLockerAutoUnlock -MountPoint $trial.Plain }
     }
@@ -263,7 +267,7 @@ function Remove-Trial {
     }
 }
 
-# An agent that is there, or variables that it reads, could have other drives in their care.
+# An existing agent, or the agent's environment variables, could cause other volumes to be managed.
 if ((Get-AgentService) -or (Get-Process | Where-Object { $_.Name -eq 'holdfast-agent' }) -or (Test-Path Env:HOLDFAST_AGENT_*)) {
     throw 'this machine has an agent already, or variables HOLDFAST_AGENT_*: take another one'
 }
@@ -276,7 +280,7 @@ try {
 } catch [OperationCanceledException] {
     Write-Host 'SKIP  all that needs this'
 } finally {
-    # It goes with the directory.
+    # Print the log now, because it is deleted with the directory.
     $logs = Join-Path $state 'log'
     try {
         if ($trial.Failed -and (Test-Path $logs)) { Get-ChildItem $logs | Get-Content -Tail 30 | Write-Host }

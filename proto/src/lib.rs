@@ -43,9 +43,9 @@ pub mod v1 {
     }
 }
 
-/// Between a new server and whoever lets it in.
+/// The protocol between a new server and the administrator's command that admits it.
 pub mod setup {
-    /// The only version.
+    /// Version 1.
     pub mod v1 {
         tonic::include_proto!("holdfast.setup.v1");
 
@@ -69,7 +69,7 @@ pub mod setup {
     }
 }
 
-/// Node to node.
+/// The protocol between nodes.
 pub mod peer {
     /// Version 1.
     pub mod v1 {
@@ -77,7 +77,7 @@ pub mod peer {
     }
 }
 
-/// What is written to the log, the view and snapshots.
+/// The storage formats of the log, the state store and snapshots.
 pub mod store {
     /// Version 1.
     pub mod v1 {
@@ -85,8 +85,8 @@ pub mod store {
     }
 }
 
-/// All descriptors, for gRPC reflection.
+/// The encoded file descriptor set, for gRPC reflection.
 pub const DESCRIPTORS: &[u8] = include_bytes!(concat!(env!("OUT_DIR"), "/holdfast.bin"));
 
-/// Name of a service, for health checks.
+/// The full name of the escrow service, for health checks.
 pub const ESCROW_SERVICE: &str = "holdfast.v1.EscrowService";

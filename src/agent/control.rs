@@ -1,8 +1,9 @@
-//! How the commands reach the agent that runs: by a socket, on Windows by a named pipe.
+//! The control protocol between commands and the running agent, over a Unix socket or, on Windows,
+//! a named pipe.
 //!
-//! It is for root and for the agent's own user, on Windows for administrators and the system. A question is two frames, the order as
-//! JSON and a secret (which may be empty), an answer is one; a frame is its length in four bytes, most significant first, and that many
-//! bytes.
+//! Access is limited to root and the agent's own user, or on Windows to administrators and SYSTEM.
+//! A request is two frames: the command as JSON, and a secret, which may be empty. A response is
+//! one frame. A frame is a 4-byte big-endian length followed by that many bytes.
 
 use std::io;
 use std::path::Path;
@@ -17,46 +18,50 @@ use tokio::sync::{Semaphore, mpsc, oneshot};
 use tokio::time::timeout;
 use zeroize::Zeroizing;
 
-use super::engine::{Order, SharedStatus};
-use super::keeper::Given;
+use super::engine::{ControlRequest, SharedStatus};
 use super::platform::{self, Listener, Stream};
+use super::reconciler::UnlockInput;
 use super::status::Status;
-use super::volume::{UNLOCK_SECRET_BYTES, UnlockOrigin, UnlockSecret};
+use super::volume::{MAX_UNLOCK_SECRET_BYTES, UnlockOrigin, UnlockSecret};
 
-/// Largest order, in bytes.
-const ORDER_BYTES: usize = 16 * 1024;
-/// Largest answer, in bytes: the status of 64 volumes is far below.
-const ANSWER_BYTES: usize = 1024 * 1024;
-/// Most callers at a time.
-const CALLERS: usize = 16;
-/// How long a caller may take to say what it wants.
-const ASKING: Duration = Duration::from_secs(10);
+/// Maximum size of a request's JSON frame, in bytes.
+const MAX_REQUEST_BYTES: usize = 16 * 1024;
+/// Maximum size of a response, in bytes. The status of 64 volumes is far smaller.
+const MAX_RESPONSE_BYTES: usize = 1024 * 1024;
+/// Maximum number of concurrent connections.
+const MAX_CONNECTIONS: usize = 16;
+/// Timeout for a client to send its request.
+const REQUEST_READ_TIMEOUT: Duration = Duration::from_secs(10);
 
-/// An order with whom to answer.
-pub(super) struct Task {
-    pub(super) order: Order,
-    pub(super) given: Given,
-    pub(super) answer: oneshot::Sender<Result<(), CliError>>,
+/// A control request, with the channel for its response.
+pub(super) struct ControlTask {
+    pub(super) request: ControlRequest,
+    pub(super) input: UnlockInput,
+    pub(super) reply: oneshot::Sender<Result<(), CliError>>,
 }
 
-/// What comes back.
+/// The response to a control request.
 #[derive(Debug, Serialize, Deserialize)]
-struct Answer {
-    /// Exit code and reason, if it was not done.
+struct ControlResponse {
+    /// Exit code and error message, if the request failed.
     refusal: Option<(u8, String)>,
     status: Status,
 }
 
-/// Answers callers, for ever.
-pub(super) async fn serve(mut listener: Listener, status: SharedStatus, tasks: mpsc::Sender<Task>) {
-    let callers = Arc::new(Semaphore::new(CALLERS));
+/// Serves control connections until the task is aborted.
+pub(super) async fn serve(
+    mut listener: Listener,
+    status: SharedStatus,
+    tasks: mpsc::Sender<ControlTask>,
+) {
+    let callers = Arc::new(Semaphore::new(MAX_CONNECTIONS));
     loop {
         let Ok(caller) = Arc::clone(&callers).acquire_owned().await else { return };
         let stream = match listener.accept().await {
             Ok(stream) => stream,
             Err(error) => {
-                tracing::warn!(%error, "a command can't be answered");
-                // Too many open files, mostly: they don't get fewer by trying.
+                tracing::warn!(%error, event = "agent.control_accept_failed", "failed to accept a connection on the control socket");
+                // Usually caused by too many open files, which an immediate retry does not fix.
                 tokio::time::sleep(Duration::from_secs(1)).await;
                 continue;
             }
@@ -74,56 +79,62 @@ pub(super) async fn serve(mut listener: Listener, status: SharedStatus, tasks: m
 async fn answer(
     mut stream: Stream,
     status: &SharedStatus,
-    tasks: &mpsc::Sender<Task>,
+    tasks: &mpsc::Sender<ControlTask>,
 ) -> io::Result<()> {
-    if !platform::may_command(&stream) {
+    if !platform::is_authorised(&stream) {
         return Ok(());
     }
-    let asked = timeout(ASKING, async {
-        let order = read_frame(&mut stream, ORDER_BYTES).await?;
-        let secret = read_frame(&mut stream, UNLOCK_SECRET_BYTES).await?;
+    let asked = timeout(REQUEST_READ_TIMEOUT, async {
+        let order = read_frame(&mut stream, MAX_REQUEST_BYTES).await?;
+        let secret = read_frame(&mut stream, MAX_UNLOCK_SECRET_BYTES).await?;
         Ok::<_, io::Error>((order, secret))
     });
     let (order, secret) = asked.await.map_err(|_| io::ErrorKind::TimedOut)??;
     let done = match serde_json::from_slice(&order) {
-        Ok(Order::Status) => Ok(()),
-        Ok(order) => hand_on(order, secret, tasks).await,
-        Err(error) => Err(CliError::usage(format!("the agent does not know this order: {error}"))),
+        Ok(ControlRequest::Status) => Ok(()),
+        Ok(order) => forward_request(order, secret, tasks).await,
+        Err(error) => {
+            Err(CliError::usage(format!("the agent does not support this request: {error}")))
+        }
     };
     let refusal = done.err().map(|error| (error.exit() as u8, error.to_string()));
-    let answer = Answer { refusal, status: status.lock().clone() };
+    let answer = ControlResponse { refusal, status: status.lock().clone() };
     let text = serde_json::to_vec(&answer).map_err(io::Error::other)?;
     write_frame(&mut stream, &text).await
 }
 
-async fn hand_on(
-    order: Order,
+async fn forward_request(
+    order: ControlRequest,
     secret: Zeroizing<Vec<u8>>,
-    tasks: &mpsc::Sender<Task>,
+    tasks: &mpsc::Sender<ControlTask>,
 ) -> Result<(), CliError> {
-    let ending = || CliError::new(Exit::Unavailable, "the agent is ending");
+    let ending = || CliError::new(Exit::Unavailable, "the agent is shutting down");
     let secret = if secret.is_empty() { None } else { Some(secret_of(secret)?) };
     let (answer, answered) = oneshot::channel();
-    let soon = order == Order::Look;
-    let tpm2 = matches!(order, Order::Protect { tpm2: true, .. });
-    let given = Given { secret, tpm2 };
-    tasks.send(Task { order, given, answer }).await.map_err(|_| ending())?;
+    let soon = order == ControlRequest::Look;
+    let tpm2 = matches!(order, ControlRequest::Protect { tpm2: true, .. });
+    let given = UnlockInput { secret, tpm2 };
+    tasks
+        .send(ControlTask { request: order, input: given, reply: answer })
+        .await
+        .map_err(|_| ending())?;
     if soon {
         return Ok(());
     }
     answered.await.unwrap_or_else(|_| Err(ending()))
 }
 
-/// A secret as a person has given it.
+/// Wraps bytes supplied by a user as a passphrase.
 pub(super) fn secret_of(mut bytes: Zeroizing<Vec<u8>>) -> Result<UnlockSecret, CliError> {
     let secret = Secret::new(std::mem::take(&mut *bytes));
     Ok(UnlockSecret::new(UnlockOrigin::Passphrase, secret)?)
 }
 
-/// Has an agent that runs do something. `None` if none runs; then nothing was done with the secret.
-pub(super) async fn ask(
+/// Sends a request to the running agent. Returns `None` if no agent is running; the secret has then
+/// not been used.
+pub(super) async fn send_request(
     socket: &Path,
-    order: &Order,
+    order: &ControlRequest,
     secret: Option<&UnlockSecret>,
 ) -> Result<Option<(Result<(), CliError>, Status)>, CliError> {
     let mut stream = match platform::connect(socket).await {
@@ -132,8 +143,8 @@ pub(super) async fn ask(
             return match error.kind() {
                 io::ErrorKind::NotFound | io::ErrorKind::ConnectionRefused => Ok(None),
                 io::ErrorKind::PermissionDenied => {
-                    let who = platform::COMMANDER;
-                    let what = format!("{}: {error}; be {who}", socket.display());
+                    let who = platform::PRIVILEGED_USER;
+                    let what = format!("{}: {error}; run this command as {who}", socket.display());
                     Err(CliError::new(Exit::Denied, what))
                 }
                 _ => Err(CliError::failed(format!("{}: {error}", socket.display()))),
@@ -144,14 +155,14 @@ pub(super) async fn ask(
     let talk = async {
         write_frame(&mut stream, &order).await?;
         write_frame(&mut stream, secret.map_or(&[], UnlockSecret::expose_secret)).await?;
-        let answer = read_frame(&mut stream, ANSWER_BYTES).await?;
-        serde_json::from_slice::<Answer>(&answer).map_err(io::Error::other)
+        let answer = read_frame(&mut stream, MAX_RESPONSE_BYTES).await?;
+        serde_json::from_slice::<ControlResponse>(&answer).map_err(io::Error::other)
     };
     let answer = talk.await.map_err(|error| {
-        let what = format!("the agent that runs does not answer ({error}): is this its user?");
+        let what = format!("the running agent does not answer ({error}): is this command running as the agent's user?");
         CliError::new(Exit::Unavailable, what)
     })?;
-    let refusal = answer.refusal.map(|(exit, what)| CliError::new(Exit::of_number(exit), what));
+    let refusal = answer.refusal.map(|(exit, what)| CliError::new(Exit::from_code(exit), what));
     Ok(Some((refusal.map_or(Ok(()), Err), answer.status)))
 }
 
@@ -181,7 +192,7 @@ async fn write_frame(stream: &mut (impl AsyncWriteExt + Unpin), bytes: &[u8]) ->
     clippy::unwrap_used,
     clippy::panic,
     clippy::indexing_slicing,
-    reason = "a test that can't go on has failed"
+    reason = "a panic fails the test"
 )]
 mod tests {
     use std::os::unix::fs::PermissionsExt as _;
@@ -191,8 +202,8 @@ mod tests {
     use super::platform::{connect, listen};
     use super::*;
 
-    /// A socket that answers; orders go where the receiver is.
-    async fn served(dir: &Path) -> (std::path::PathBuf, mpsc::Receiver<Task>) {
+    /// Starts a control server. Returns its socket path and the receiver of its requests.
+    async fn start_server(dir: &Path) -> (std::path::PathBuf, mpsc::Receiver<ControlTask>) {
         let path = dir.join("run/agent.sock");
         let listener = listen(&path).await.unwrap();
         let (tasks, inbox) = mpsc::channel(1);
@@ -203,23 +214,24 @@ mod tests {
     }
 
     #[tokio::test]
-    async fn the_status_is_answered_while_an_order_is_done_and_the_order_when_it_is_done() {
+    async fn status_is_served_while_another_request_is_in_progress() {
         let dir = tempfile::tempdir().unwrap();
-        let (path, mut inbox) = served(dir.path()).await;
+        let (path, mut inbox) = start_server(dir.path()).await;
         let mode = std::fs::metadata(&path).unwrap().permissions().mode() & 0o777;
         assert_eq!(mode, 0o600);
         let secret = secret_of(Zeroizing::new(b"correct horse".to_vec())).unwrap();
-        let protect = Order::Protect { path: "/dev/vdb".into(), tpm2: false };
+        let protect = ControlRequest::Protect { path: "/dev/vdb".into(), tpm2: false };
         let asked = tokio::spawn({
             let (path, protect) = (path.clone(), protect.clone());
-            async move { ask(&path, &protect, Some(&secret)).await }
+            async move { send_request(&path, &protect, Some(&secret)).await }
         });
         let task = inbox.recv().await.unwrap();
-        assert_eq!(task.order, protect);
-        assert_eq!(task.given.secret.unwrap().expose_secret(), b"correct horse");
-        let (done, status) = ask(&path, &Order::Status, None).await.unwrap().unwrap();
+        assert_eq!(task.request, protect);
+        assert_eq!(task.input.secret.unwrap().expose_secret(), b"correct horse");
+        let (done, status) =
+            send_request(&path, &ControlRequest::Status, None).await.unwrap().unwrap();
         assert!(done.is_ok() && status.host_name == "fd-0007");
-        task.answer.send(Err(CliError::new(Exit::Conflict, "it is mounted"))).unwrap();
+        task.reply.send(Err(CliError::new(Exit::Conflict, "it is mounted"))).unwrap();
         let (done, _) = asked.await.unwrap().unwrap().unwrap();
         let refused = done.unwrap_err();
         assert_eq!(
@@ -229,26 +241,26 @@ mod tests {
     }
 
     #[tokio::test]
-    async fn one_agent_answers_at_a_socket_and_one_that_was_left_behind_is_replaced() {
+    async fn second_listener_is_refused_and_stale_socket_is_replaced() {
         let dir = tempfile::tempdir().unwrap();
         let path = dir.path().join("agent.sock");
-        assert!(ask(&path, &Order::Status, None).await.unwrap().is_none());
+        assert!(send_request(&path, &ControlRequest::Status, None).await.unwrap().is_none());
         let listener = listen(&path).await.unwrap();
         assert_eq!(listen(&path).await.unwrap_err().exit(), Exit::Conflict);
         drop(listener);
-        assert!(ask(&path, &Order::Status, None).await.unwrap().is_none());
+        assert!(send_request(&path, &ControlRequest::Status, None).await.unwrap().is_none());
         listen(&path).await.unwrap();
     }
 
     #[tokio::test]
-    async fn a_caller_that_makes_no_sense_is_told_so_or_hung_up_on() {
+    async fn invalid_request_gets_an_error_or_a_closed_connection() {
         let dir = tempfile::tempdir().unwrap();
-        let (path, mut inbox) = served(dir.path()).await;
+        let (path, mut inbox) = start_server(dir.path()).await;
         let mut stream = connect(&path).await.unwrap();
         write_frame(&mut stream, br#"{"order":"decrypt"}"#).await.unwrap();
         write_frame(&mut stream, b"").await.unwrap();
-        let answer = read_frame(&mut stream, ANSWER_BYTES).await.unwrap();
-        let answer: Answer = serde_json::from_slice(&answer).unwrap();
+        let answer = read_frame(&mut stream, MAX_RESPONSE_BYTES).await.unwrap();
+        let answer: ControlResponse = serde_json::from_slice(&answer).unwrap();
         assert_eq!(answer.refusal.unwrap().0, Exit::Usage as u8);
         let mut stream = connect(&path).await.unwrap();
         stream.write_u32(u32::MAX).await.unwrap();

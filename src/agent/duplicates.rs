@@ -1,7 +1,9 @@
-//! Several volumes with one id: a disk and its copy (a clone, a snapshot), or a file and the loop device that shows it.
+//! Handles several volumes with the same id: a disk and its copy (a clone or snapshot), or a file
+//! and the loop device that it backs.
 //!
-//! The servers know a volume by its id alone. Two that go by one would take away each other's keys without end, so that one of them is
-//! looked after and reported, and nothing is done to the others.
+//! The servers identify a volume only by its id. Two volumes with one id would supersede each
+//! other's keys endlessly, so only one of them is managed and reported, and the others are left
+//! unchanged.
 
 use std::collections::BTreeMap;
 use std::fmt;
@@ -9,18 +11,18 @@ use std::path::{Path, PathBuf};
 
 use holdfast_core::domain::VolumeId;
 
-use super::ledger::VolumeRecord;
-use super::volume::{Standing, Volume, VolumeState};
+use super::volume::{KeyStatus, Volume, VolumeState};
+use super::volume_store::VolumeRecord;
 
-/// A volume that another one has the id of.
+/// A volume that has the same id as another volume.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub(super) struct Duplicate {
-    /// Its device or file.
+    /// The duplicate's device or file.
     pub(super) path: PathBuf,
-    /// The one that is looked after.
+    /// The volume that is managed instead.
     pub(super) of: PathBuf,
-    /// Whether both are the same bytes: a file, and the loop device that shows it.
-    pub(super) is_same: bool,
+    /// True if both are the same storage: a file and the loop device that it backs.
+    pub(super) is_same_storage: bool,
 }
 
 impl fmt::Display for Duplicate {
@@ -33,9 +35,10 @@ impl fmt::Display for Duplicate {
     }
 }
 
-/// Leaves one volume of each id in the list, and answers the others. It is the one in use; among several, the one with the key that was
-/// proven last, and then the one that was where the last one was: names of disks change. `file_of` says which file a loop device shows.
-pub(super) fn set_apart<'a>(
+/// Keeps one volume per id in `found`, and returns the others. Prefers the volume that is in use,
+/// then the one with the last verified key, and only then the one at the last known path, because
+/// disk names change. `file_of` returns the backing file of a loop device.
+pub(super) fn remove_duplicates<'a>(
     found: &mut Vec<Volume>,
     record_of: impl Fn(VolumeId) -> Option<&'a VolumeRecord>,
     file_of: impl Fn(&Path) -> Option<PathBuf>,
@@ -43,12 +46,13 @@ pub(super) fn set_apart<'a>(
     let mut chosen = BTreeMap::new();
     for volume in found.iter() {
         let Some(id) = volume.id else { continue };
-        // While cryptsetup encrypts a file, it has a loop device of its own for that.
+        // Being attached does not count as in use: while cryptsetup encrypts a file, it attaches a
+        // loop device of its own.
         let in_use = volume.state == VolumeState::Protected || !volume.mount_points.is_empty();
         let record = record_of(id);
         let proof = record.and_then(|record| record.proof.as_ref());
-        let has_key =
-            proof.is_some_and(|proof| volume.standing(proof.protector) == Some(Standing::Present));
+        let has_key = proof
+            .is_some_and(|proof| volume.key_status(proof.protector) == Some(KeyStatus::Present));
         let rank = (in_use, has_key, record.is_some_and(|record| record.path == volume.path));
         let (best, path) = chosen.entry(id).or_insert_with(|| (rank, volume.path.clone()));
         if rank > *best {
@@ -61,18 +65,18 @@ pub(super) fn set_apart<'a>(
         let of = volume.id.and_then(|id| chosen.get(&id)).map(|(_, path)| path);
         let Some(of) = of.filter(|of| **of != volume.path) else { return true };
         let (path, is_same) = (volume.path.clone(), bytes_of(&volume.path) == bytes_of(of));
-        duplicates.push(Duplicate { path, of: of.clone(), is_same });
+        duplicates.push(Duplicate { path, of: of.clone(), is_same_storage: is_same });
         false
     });
     duplicates
 }
 
-/// The paths of the volumes that are to be looked after, without copies.
-pub(super) fn without(paths: Vec<PathBuf>, duplicates: &[Duplicate]) -> Vec<PathBuf> {
+/// Returns the paths of the volumes to manage, without duplicates.
+pub(super) fn without_duplicates(paths: Vec<PathBuf>, duplicates: &[Duplicate]) -> Vec<PathBuf> {
     let mut kept = Vec::with_capacity(paths.len());
     for path in paths {
         let path = match duplicates.iter().find(|duplicate| duplicate.path == path) {
-            Some(duplicate) if duplicate.is_same => duplicate.of.clone(),
+            Some(duplicate) if duplicate.is_same_storage => duplicate.of.clone(),
             Some(_) => continue,
             None => path,
         };
@@ -83,9 +87,9 @@ pub(super) fn without(paths: Vec<PathBuf>, duplicates: &[Duplicate]) -> Vec<Path
     kept
 }
 
-/// What a person is to know of copies, if there are any.
+/// Returns a message for the user if any volume is a copy of another.
 pub(super) fn fault(duplicates: &[Duplicate]) -> Option<String> {
-    let copies = duplicates.iter().filter(|duplicate| !duplicate.is_same);
+    let copies = duplicates.iter().filter(|duplicate| !duplicate.is_same_storage);
     let copies: Vec<String> = copies.map(ToString::to_string).collect();
     (!copies.is_empty()).then(|| copies.join("; "))
 }
@@ -93,8 +97,8 @@ pub(super) fn fault(duplicates: &[Duplicate]) -> Option<String> {
 #[cfg(test)]
 mod tests {
     use super::*;
-    use crate::ledger::ProofRecord;
     use crate::volume::{KeyName, Protector, ProtectorType};
+    use crate::volume_store::VerificationRecord;
     use holdfast_core::domain::{KeyVersion, ProtectorId};
 
     const ID: VolumeId = VolumeId::from_bytes([7; 16]);
@@ -105,52 +109,59 @@ mod tests {
         Volume::bare(Path::new(path), Some(ID), state)
     }
 
-    /// What stays of these volumes with one id, and what is set apart. The disk at `/dev/vdb` was looked after before, and had the key.
-    fn apart(volumes: [Volume; 2]) -> (PathBuf, Duplicate) {
+    /// Returns the path that is kept and the duplicate, for two volumes with one id. The disk at
+    /// `/dev/vdb` was managed before and had the key.
+    fn deduplicate(volumes: [Volume; 2]) -> (PathBuf, Duplicate) {
         let mut found = Vec::from(volumes);
         let file_of = |path: &Path| path.ends_with("loop0").then(|| "/srv/disk.img".into());
         let (fingerprint, proven_at_ms) = (String::new(), 0);
-        let proof = ProofRecord { protector: KEY, version: 1, fingerprint, proven_at_ms };
+        let proof = VerificationRecord { protector: KEY, version: 1, fingerprint, proven_at_ms };
         let mut record = VolumeRecord::new(ID, Path::new("/dev/vdb"));
         record.proof = Some(proof);
-        let mut apart = set_apart(&mut found, |_| Some(&record), file_of);
-        assert_eq!((found.len(), apart.len()), (1, 1));
-        (found.remove(0).path, apart.remove(0))
+        let mut deduplicate = remove_duplicates(&mut found, |_| Some(&record), file_of);
+        assert_eq!((found.len(), deduplicate.len()), (1, 1));
+        (found.remove(0).path, deduplicate.remove(0))
     }
 
     #[test]
-    fn of_a_disk_and_its_copy_the_one_in_use_is_looked_after_and_the_other_left_alone() {
+    fn disk_in_use_is_managed_and_its_copy_is_left_alone() {
         use VolumeState::{Locked, Protected};
         for (volumes, kept, copy) in [
             ([("/dev/vda", Locked), ("/dev/vdb", Locked)], "/dev/vdb", "/dev/vda"),
             ([("/dev/vdb", Locked), ("/dev/vdc", Protected)], "/dev/vdc", "/dev/vdb"),
             ([("/dev/vdc", Protected), ("/dev/vdb", Protected)], "/dev/vdb", "/dev/vdc"),
         ] {
-            let (path, duplicate) = apart(volumes.map(volume));
+            let (path, duplicate) = deduplicate(volumes.map(volume));
             assert_eq!((path.as_path(), duplicate.path.as_path()), (kept.as_ref(), copy.as_ref()));
-            let paths = without(vec![copy.into(), kept.into()], std::slice::from_ref(&duplicate));
+            let paths = without_duplicates(
+                vec![copy.into(), kept.into()],
+                std::slice::from_ref(&duplicate),
+            );
             assert_eq!(paths, [path]);
             assert!(fault(&[duplicate]).unwrap().contains("another disk has the same id"));
         }
     }
 
     #[test]
-    fn a_copy_that_has_the_name_of_its_disk_now_does_not_take_its_place() {
+    fn copy_at_the_originals_path_does_not_replace_the_original() {
         let [mut disk, copy] =
             ["/dev/vda", "/dev/vdb"].map(|path| volume((path, VolumeState::Locked)));
         let name = KeyName { id: KEY, version: KeyVersion::new(1) };
-        let own = Some((name, Standing::Present));
+        let own = Some((name, KeyStatus::Present));
         disk.protectors.push(Protector { kind: ProtectorType::RecoveryKey, own, slot: None });
-        assert_eq!(apart([copy, disk]).0, Path::new("/dev/vda"));
+        assert_eq!(deduplicate([copy, disk]).0, Path::new("/dev/vda"));
     }
 
     #[test]
-    fn a_file_and_its_loop_device_are_one_volume_and_no_fault() {
+    fn file_and_its_loop_device_are_one_volume_without_a_fault() {
         let volumes =
             [("/srv/disk.img", VolumeState::Locked), ("/dev/loop0", VolumeState::Protected)];
-        let (path, duplicate) = apart(volumes.map(volume));
+        let (path, duplicate) = deduplicate(volumes.map(volume));
         assert_eq!(path, Path::new("/dev/loop0"));
-        assert_eq!(without(vec!["/srv/disk.img".into()], std::slice::from_ref(&duplicate)), [path]);
+        assert_eq!(
+            without_duplicates(vec!["/srv/disk.img".into()], std::slice::from_ref(&duplicate)),
+            [path]
+        );
         assert_eq!(fault(&[duplicate]), None);
     }
 }

@@ -1,11 +1,11 @@
-//! The agent of one machine, put together: what a round of it does, and what people order.
+//! The agent of one machine, assembled from its parts: reconciliation rounds and control requests.
 //!
-//! The daemon has one for as long as it runs; a command has one for itself while no daemon does. The spool sees to it that there are
-//! never two.
+//! The daemon owns an agent for as long as it runs. A command creates its own when no daemon is
+//! running. The spool's lock ensures that there are never two.
 
 mod certificate;
-mod obstacle;
-mod order;
+mod delivery_error;
+mod request;
 
 use std::path::{Path, PathBuf};
 use std::sync::Arc;
@@ -20,35 +20,38 @@ use holdfast_core::fs::private::create_private_dir;
 use parking_lot::Mutex;
 
 use super::VolumeError;
-use super::care::Care;
 use super::config::Config;
-use super::courier::Obstacle;
 use super::duplicates::{self, Duplicate};
-use super::keeper::{Given, Keeper, KeeperError, Parts, Rules, VolumeReport, Waiting};
-use super::ledger::Ledger;
-use super::machine::{Machine, MachineError, Traits};
+use super::machine::{DeviceProfile, Machine, MachineError};
+use super::managed_volumes::ManagedVolumes;
 use super::platform;
+use super::reconciler::{
+    ReconcileError, Reconciler, ReconcilerOptions, ReconcilerParts, UnlockInput, VolumeReport,
+    WaitReason,
+};
 use super::report::compliance;
-use super::servers::Link;
+use super::servers::ServerLink;
 use super::spool::{Spool, SpoolError, SpooledEscrow};
-use super::status::{SpoolStatus, SpooledKey, Standing, Status, VolumeStatus};
+use super::status::{ProtectionStatus, SpoolStatus, SpooledKey, Status, VolumeStatus};
+use super::uploader::DeliveryError;
 use super::volume::{Volume, VolumeProvider as _};
+use super::volume_store::VolumeStateStore;
 
-pub(super) use order::Order;
+pub(super) use request::ControlRequest;
 
-/// What is so now, for whoever asks while a round is under way.
+/// The current status, readable while a round is in progress.
 pub(super) type SharedStatus = Arc<Mutex<Status>>;
 
-/// Why there is no agent at work.
+/// An error that prevents the agent from starting.
 #[derive(Debug, thiserror::Error)]
 pub(super) enum EngineError {
-    /// Another one is.
+    /// Another agent is running.
     #[error("another agent is running: {0}")]
     InUse(SpoolError),
-    /// It isn't known which machine this is.
+    /// The machine cannot be identified.
     #[error(transparent)]
     Machine(#[from] MachineError),
-    /// What it keeps can't be read or written.
+    /// The agent's state cannot be read or written.
     #[error("the agent's state can't be read or written: {0}")]
     State(String),
 }
@@ -64,60 +67,61 @@ impl From<EngineError> for CliError {
     }
 }
 
-/// The agent.
+/// The agent of this machine.
 pub(super) struct Agent {
     config: Config,
     machine: Machine,
-    traits: Traits,
-    link: Link,
+    profile: DeviceProfile,
+    link: ServerLink,
     finder: platform::Provider,
-    keeper: Keeper<platform::Provider, Link, platform::DayToDay>,
-    care: Care,
+    reconciler: Reconciler<platform::Provider, ServerLink, platform::PlatformUnlocks>,
+    managed: ManagedVolumes,
     status: SharedStatus,
 }
 
-/// The volumes of this machine, each id once.
-struct Found {
+/// The discovered volumes of this machine, one per id.
+struct DiscoveredVolumes {
     volumes: Vec<Volume>,
-    /// Where those in the agent's care are.
+    /// The paths of the managed volumes.
     paths: Vec<PathBuf>,
-    /// Those whose id another one has.
-    apart: Vec<Duplicate>,
+    /// Volumes that have the same id as another volume.
+    duplicate_volumes: Vec<Duplicate>,
 }
 
-/// What a round leaves to be done.
+/// The work that remains after a round.
 #[derive(Debug, Clone, PartialEq, Eq)]
-pub(super) struct Rest {
-    /// What is in the way of something that waits for the servers.
-    pub(super) obstacle: Option<Obstacle>,
-    /// Whether a volume is being encrypted.
+pub(super) struct RoundOutcome {
+    /// The error that keeps pending entries from reaching the servers.
+    pub(super) delivery_error: Option<DeliveryError>,
+    /// True if a volume is being encrypted.
     pub(super) encrypting: bool,
-    /// Whether something has failed on this machine that another attempt may cure.
+    /// True if a local operation failed and a retry may succeed.
     pub(super) failed: bool,
 }
 
-fn rules(config: &Config) -> Rules {
+fn reconciler_options(config: &Config) -> ReconcilerOptions {
     let day = Duration::from_secs(24 * 3600);
     let days = |days| day.saturating_mul(u32::try_from(days).unwrap_or(u32::MAX));
-    Rules {
-        keys: platform::KEYS,
-        prove_every: Duration::from_secs(config.keys.prove_every_s),
+    ReconcilerOptions {
+        key_kind: platform::KEY_KIND,
+        verify_interval: Duration::from_secs(config.keys.prove_every_s),
         rotate_after: config.keys.rotate_after_days.map(days),
     }
 }
 
 impl Agent {
-    /// Takes what this machine keeps, for itself alone.
+    /// Opens the agent's local state for exclusive use.
     pub(super) fn open(config: &Config, status: SharedStatus) -> Result<Self, EngineError> {
-        // First, so that what is known is told also while the machine is slow to say what it is, and where the disk takes nothing.
+        // Load the saved status first, so that it is available while the machine is slow to
+        // identify itself, and when the disk is not writable.
         if let Some(mut known) = Status::read(&config.state_dir) {
-            // It is looked for anew, so that the log has it also if a command has found it first.
+            // Detect the notice again, so that it is logged even if a command found it first.
             known.notice = None;
             *status.lock() = known;
         }
-        let facts = platform::machine().map_err(MachineError::from)?;
-        let machine = Machine::identify(config, &facts)?;
-        let traits = Traits::of(config, machine.device, &facts);
+        let machine_info = platform::machine().map_err(MachineError::from)?;
+        let machine = Machine::identify(config, &machine_info)?;
+        let profile = DeviceProfile::of(config, machine.device, &machine_info);
         let state = |error: std::io::Error| EngineError::State(error.to_string());
         create_private_dir(&config.state_dir).map_err(state)?;
         let spool = Spool::open(StdFs, &config.state_dir.join("spool"), machine.device);
@@ -125,202 +129,220 @@ impl Agent {
             SpoolError::InUse { .. } => EngineError::InUse(error),
             other => EngineError::State(other.to_string()),
         })?;
-        let ledger = Ledger::open(StdFs, &config.state_dir.join("volumes")).map_err(state)?;
-        let link = Link::new(config.clone());
-        let parts = Parts {
+        let volume_store =
+            VolumeStateStore::open(StdFs, &config.state_dir.join("volumes")).map_err(state)?;
+        let link = ServerLink::new(config.clone());
+        let parts = ReconcilerParts {
             provider: platform::provider(config),
             servers: link.clone(),
-            unlocks: platform::day_to_day(config),
+            unlocks: platform::unlock_provider(config),
             spool,
-            ledger,
+            volume_store,
             clock: Arc::new(SystemClock),
         };
         let agent = Self {
-            care: Care::open(&config.state_dir),
-            keeper: Keeper::new(traits.device.clone(), rules(config), parts),
+            managed: ManagedVolumes::open(&config.state_dir),
+            reconciler: Reconciler::new(profile.device.clone(), reconciler_options(config), parts),
             finder: platform::provider(config),
             config: config.clone(),
             machine,
-            traits,
+            profile,
             link,
             status,
         };
-        agent.note_enrolment();
+        agent.publish_enrolment();
         Ok(agent)
     }
 
-    /// Puts right what an agent that ended has left half-done, and looks at the machine's policies.
-    pub(super) async fn settle(&self) {
+    /// Recovers from operations that a previous agent left incomplete, and checks the machine's
+    /// policies.
+    pub(super) async fn recover(&self) {
         let paths = self.discover(None).await.paths;
         let paths: Vec<&Path> = paths.iter().map(PathBuf::as_path).collect();
-        self.keeper.settle(&paths).await;
-        self.note_notice().await;
+        self.reconciler.recover(&paths).await;
+        self.update_notice().await;
     }
 
-    /// All volumes that there are, with the one that a person has named, and the paths of those in the agent's care.
-    async fn discover(&self, named: Option<&Volume>) -> Found {
+    /// Discovers all volumes, including the one that a user named, and the paths of the managed
+    /// volumes.
+    async fn discover(&self, named: Option<&Volume>) -> DiscoveredVolumes {
         let found = self.finder.discover().await;
         self.fault("volumes", found.as_ref().err().map(ToString::to_string));
         let mut found = found.unwrap_or_default();
         found.extend(named.filter(|named| found.iter().all(|one| one.path != named.path)).cloned());
-        self.fault("care", self.care.fault());
-        let paths = self.care.paths(&self.config.volumes, &found, self.keeper.ledger());
+        self.fault("care", self.managed.fault());
+        let paths =
+            self.managed.paths(&self.config.volumes, &found, self.reconciler.volume_store());
         for path in &paths {
-            // Files are found by nobody.
+            // Discovery does not find volumes in files.
             if !found.iter().any(|volume| volume.path == *path)
                 && let Ok(volume) = self.finder.inspect(path).await
             {
                 found.push(volume);
             }
         }
-        let record_of = |id| self.keeper.ledger().get(id);
-        let apart = duplicates::set_apart(&mut found, record_of, platform::file_of);
-        self.fault("copies", duplicates::fault(&apart));
-        Found { volumes: found, paths: duplicates::without(paths, &apart), apart }
+        let record_of = |id| self.reconciler.volume_store().get(id);
+        let duplicate_volumes =
+            duplicates::remove_duplicates(&mut found, record_of, platform::file_of);
+        self.fault("copies", duplicates::fault(&duplicate_volumes));
+        DiscoveredVolumes {
+            volumes: found,
+            paths: duplicates::without_duplicates(paths, &duplicate_volumes),
+            duplicate_volumes,
+        }
     }
 
-    /// Keeps what is wrong with a part of the agent, and logs it when it is news.
+    /// Records or clears a fault of one component, and logs when the fault appears or clears.
     fn fault(&self, of: &str, what: Option<String>) {
-        let is_news = self.status.lock().fault(of, what.clone(), SystemClock.now());
-        match (is_news, what) {
-            (true, Some(what)) => tracing::warn!(of, what, "fault"),
+        let changed = self.status.lock().fault(of, what.clone(), SystemClock.now());
+        match (changed, what) {
+            (true, Some(what)) => tracing::warn!(of, what, event = "agent.fault", "fault"),
             (true, None) => tracing::info!(of, "recovered"),
             (false, _) => {}
         }
     }
 
-    /// Keeps what an administrator should know of this machine, and logs it when it is news.
-    async fn note_notice(&self) {
+    /// Records the notice for administrators about this machine, and logs it when it changes.
+    async fn update_notice(&self) {
         let notice = match platform::notice().await {
             Ok(notice) => notice,
-            Err(error) => return tracing::warn!(%error, "this machine's policies can't be read"),
+            Err(error) => {
+                return tracing::warn!(%error, event = "agent.machine_policy_unreadable", "this machine's policies can't be read");
+            }
         };
         let before = std::mem::replace(&mut self.status.lock().notice, notice.clone());
         if let Some(news) = notice.filter(|notice| before.as_ref() != Some(notice)) {
-            tracing::warn!("{news}");
+            tracing::warn!(event = "agent.mbam_policy_present", "{news}");
         }
     }
 
-    /// Looks at everything, does all that may be done, and says what is left.
-    pub(super) async fn round(&mut self, report: bool) -> Result<Rest, KeeperError> {
-        let (mut certificate, mut unanswered) = self.certify().await;
-        self.note_certificate(certificate.as_ref());
-        let wanted = self.link.wants_another();
-        let mut done = self.tend(report).await;
-        // The answer to the report has asked for it.
-        if !wanted && self.link.wants_another() && done.as_ref().is_ok_and(|(of, _)| !encrypts(of))
+    /// Runs one reconciliation round over all volumes, and returns the work that remains.
+    pub(super) async fn round(&mut self, report: bool) -> Result<RoundOutcome, ReconcileError> {
+        let (mut certificate, mut unanswered) = self.ensure_certificate().await;
+        self.publish_certificate(certificate.as_ref());
+        let requested = self.link.needs_new_certificate();
+        let mut done = self.reconcile(report).await;
+        // The response to the report requested a new certificate.
+        if !requested
+            && self.link.needs_new_certificate()
+            && done.as_ref().is_ok_and(|(of, _)| !is_encrypting(of))
         {
             let before = self.machine.device;
-            (certificate, unanswered) = self.certify().await;
-            self.note_certificate(certificate.as_ref());
+            (certificate, unanswered) = self.ensure_certificate().await;
+            self.publish_certificate(certificate.as_ref());
             if self.machine.device != before {
-                done = self.tend(report).await;
+                done = self.reconcile(report).await;
             }
         }
-        let pause = self.link.asked_pause();
-        self.link.hang_up();
+        let pause = self.link.requested_delay();
+        self.link.disconnect();
         self.fault("state", done.as_ref().err().map(ToString::to_string));
         let (reports, found) = done?;
-        self.note_delivery(self.keeper.obstacle());
-        self.note_report(self.keeper.report_taken());
-        self.note_spool();
+        self.update_delivery_fault(self.reconciler.delivery_error());
+        self.update_report_fault(self.reconciler.last_report_outcome());
+        self.update_spool_fault();
         if report {
-            self.note_notice().await;
+            self.update_notice().await;
         }
-        self.note(&reports, &found);
-        Ok(Rest {
-            obstacle: match (unanswered, certificate) {
-                (None, Some(_)) => self.obstacle(&reports, pause),
-                // Also where there is nothing to deliver: the certificate is to be renewed.
+        self.update_status(&reports, &found);
+        Ok(RoundOutcome {
+            delivery_error: match (unanswered, certificate) {
+                (None, Some(_)) => self.delivery_error(&reports, pause),
+                // This applies even if there is nothing to deliver, because the certificate must be
+                // renewed.
                 (unanswered, _) => unanswered,
             },
-            encrypting: encrypts(&reports),
+            encrypting: is_encrypting(&reports),
             failed: reports
                 .iter()
-                .any(|report| matches!(report.waiting, Waiting::Retry(_) | Waiting::Look(_))),
+                .any(|report| matches!(report.waiting, WaitReason::Retry(_) | WaitReason::Look(_))),
         })
     }
 
-    /// Does with the volumes all that may be done, and reports. What the servers order in their answer is done at once.
-    async fn tend(
+    /// Reconciles the managed volumes, and sends a report if `report` is set. Rotations requested
+    /// in the response are performed immediately.
+    async fn reconcile(
         &mut self,
         report: bool,
-    ) -> Result<(Vec<VolumeReport>, Vec<Volume>), KeeperError> {
+    ) -> Result<(Vec<VolumeReport>, Vec<Volume>), ReconcileError> {
         let paths = self.discover(None).await.paths;
         let paths: Vec<&Path> = paths.iter().map(PathBuf::as_path).collect();
-        self.keeper.report_follows = report;
-        let mut reports = self.keeper.round(&paths).await?;
-        self.keeper.report_follows = false;
-        // What was done has changed what was found.
+        self.reconciler.report_follows = report;
+        let mut reports = self.reconciler.round(&paths).await?;
+        self.reconciler.report_follows = false;
+        // Discover again, because the round may have changed the volumes.
         let found = self.discover(None).await.volumes;
         if report {
-            self.keeper.put_report(compliance(&self.traits, &found, &reports))?;
-            // Where nobody took a key just now, nobody takes a report either: it waits.
-            if self.keeper.obstacle().is_none_or(|obstacle| obstacle.partial) {
-                reports = self.keeper.round(&paths).await?;
+            self.reconciler.put_report(compliance(&self.profile, &found, &reports))?;
+            // If no server accepted a key just now, none will accept the report either: leave it in
+            // the spool.
+            if self.reconciler.delivery_error().is_none_or(|delivery_error| delivery_error.partial)
+            {
+                reports = self.reconciler.round(&paths).await?;
             }
         }
         Ok((reports, found))
     }
 
-    /// Whether the disk has failed so that nothing is taken any more until everything is opened anew.
+    /// Returns true if a disk failure has broken the spool, so that the agent must be reopened.
     pub(super) fn is_broken(&self) -> bool {
-        self.keeper.spool().broken().is_some()
+        self.reconciler.spool().broken().is_some()
     }
 
-    /// Waits until an encryption has ended; for ever, if there is none.
-    pub(super) async fn work_done(&mut self) {
-        self.keeper.work_done().await;
+    /// Waits until an encryption finishes. Never completes if none is running.
+    pub(super) async fn encryption_finished(&mut self) {
+        self.reconciler.encryption_finished().await;
     }
 
-    fn note(&self, reports: &[VolumeReport], found: &[Volume]) {
+    fn update_status(&self, reports: &[VolumeReport], found: &[Volume]) {
         let now = SystemClock.now();
         let mut status = self.status.lock();
         if let Some(at) = self.link.answered_at() {
             status.served_at_ms = Some(at.as_millis());
         }
-        status.spool = spool_status(self.keeper.spool());
-        for volume in status.take(reports, found, now) {
+        status.spool = spool_status(self.reconciler.spool());
+        for volume in status.update_volumes(reports, found, now) {
             log_change(&volume);
         }
         if let Err(error) = status.write(&self.config.state_dir) {
-            tracing::warn!(%error, "the status can't be saved");
+            tracing::warn!(%error, event = "agent.status_save_failed", "the status can't be saved");
         }
     }
 
-    /// Why no server may be called now, if none may: then rounds do what needs none.
-    pub(super) fn hold_back(&self, why: Option<&str>) {
-        self.link.hold_back(why);
+    /// Sets or clears the reason why the servers may not be called. While it is set, rounds do only
+    /// local work.
+    pub(super) fn defer_calls(&self, why: Option<&str>) {
+        self.link.defer_calls(why);
     }
 
-    /// How long to wait between two reports: as the configuration says, and no longer than the cluster's policy wants.
-    pub(super) fn report_every(&self) -> Duration {
+    /// Returns the report interval: the configured value, capped by the cluster's policy.
+    pub(super) fn report_interval(&self) -> Duration {
         let own = Duration::from_secs(self.config.report.every_s);
-        let wanted = self.link.rules().report_minutes;
-        wanted.map_or(own, |minutes| own.min(Duration::from_secs(60 * u64::from(minutes))))
+        let requested = self.link.rules().report_minutes;
+        requested.map_or(own, |minutes| own.min(Duration::from_secs(60 * u64::from(minutes))))
     }
 
-    /// Notes when the next round is.
-    pub(super) fn tell_next(&self, pause: Duration) {
+    /// Records the time of the next round in the status.
+    pub(super) fn set_next_round(&self, pause: Duration) {
         let pause = u64::try_from(pause.as_millis()).unwrap_or(u64::MAX);
         let next = SystemClock.now().as_millis().saturating_add(pause);
         self.status.lock().next_round_ms = Some(next);
     }
 
-    /// Does what a person orders. Says what is left if it has looked for that.
+    /// Executes a control request. Returns the remaining work if the request ran a round.
     pub(super) async fn execute(
         &mut self,
-        order: Order,
-        given: Given,
-    ) -> Result<Option<Rest>, CliError> {
-        let reports = order.reports();
-        match order {
-            Order::Status | Order::Look => {}
-            Order::Protect { path, .. } => self.take_into_care(&path, given).await?,
-            Order::Rotate { path } => self.order_rotation(path.as_deref()).await?,
-            Order::Prove => self.keeper.order_proof(),
-            Order::Report => {}
-            Order::RequestExemption { user, reason } => {
+        request: ControlRequest,
+        input: UnlockInput,
+    ) -> Result<Option<RoundOutcome>, CliError> {
+        let reports = request.sends_report();
+        match request {
+            ControlRequest::Status | ControlRequest::Look => {}
+            ControlRequest::Protect { path, .. } => self.add_managed_volume(&path, input).await?,
+            ControlRequest::Rotate { path } => self.request_rotation(path.as_deref()).await?,
+            ControlRequest::Prove => self.reconciler.request_verification(),
+            ControlRequest::Report => {}
+            ControlRequest::RequestExemption { user, reason } => {
                 self.request_exemption(user, &reason).await?;
                 return Ok(None);
             }
@@ -330,17 +352,17 @@ impl Agent {
     }
 
     async fn request_exemption(&self, user: Option<String>, reason: &str) -> Result<(), CliError> {
-        let device = &self.traits.device;
-        let wanted = user.map(|user| wire::parse_user(&user)).transpose()?;
+        let device = &self.profile.device;
+        let requested = user.map(|user| wire::parse_user(&user)).transpose()?;
         let mut users = device.users.clone();
-        let is_it = |user: &User, wanted: &User| {
-            user.name().eq_ignore_ascii_case(wanted.name())
-                && user.domain().eq_ignore_ascii_case(wanted.domain())
+        let is_match = |user: &User, requested: &User| {
+            user.name().eq_ignore_ascii_case(requested.name())
+                && user.domain().eq_ignore_ascii_case(requested.domain())
         };
-        users.retain(|user| wanted.as_ref().is_none_or(|wanted| is_it(user, wanted)));
+        users.retain(|user| requested.as_ref().is_none_or(|requested| is_match(user, requested)));
         if users.is_empty() {
             return Err(CliError::usage(
-                "only users whom this machine reports can be exempt at it: name them in the configuration (`users`), and run `holdfast-agent report`",
+                "an exemption can only be requested for users that this machine reports: list them in the configuration (`users`), and run `holdfast-agent report`",
             ));
         }
         let client = self.link.client()?;
@@ -351,56 +373,65 @@ impl Agent {
             Ok(())
         };
         let asked: Result<_, CliError> = asked.await;
-        self.link.hang_up();
+        self.link.disconnect();
         asked
     }
 
-    async fn take_into_care(&mut self, path: &Path, given: Given) -> Result<(), CliError> {
-        let named = self.finder.inspect(path).await.map_err(of_volume)?;
-        let Found { volumes, apart, .. } = self.discover(Some(&named)).await;
-        let duplicate = apart.iter().find(|duplicate| duplicate.path == named.path);
-        if let Some(copy) = duplicate.filter(|duplicate| !duplicate.is_same) {
+    async fn add_managed_volume(
+        &mut self,
+        path: &Path,
+        input: UnlockInput,
+    ) -> Result<(), CliError> {
+        let named = self.finder.inspect(path).await.map_err(volume_cli_error)?;
+        let DiscoveredVolumes { volumes, duplicate_volumes, .. } =
+            self.discover(Some(&named)).await;
+        let duplicate = duplicate_volumes.iter().find(|duplicate| duplicate.path == named.path);
+        if let Some(copy) = duplicate.filter(|duplicate| !duplicate.is_same_storage) {
             return Err(CliError::new(Exit::Conflict, copy.to_string()));
         }
-        // What is given for a file is for the loop device by which it is in use.
+        // A secret supplied for a file applies to the loop device through which the file is in use.
         let volume = duplicate.and_then(|one| volumes.iter().find(|volume| volume.path == one.of));
         let volume = volume.unwrap_or(&named);
         if let Some(secret) =
-            given.secret.as_ref().filter(|_| volume.changed_keys().next().is_some())
+            input.secret.as_ref().filter(|_| volume.changed_keys().next().is_some())
         {
-            self.finder.take_back(&volume.path, secret).await.map_err(of_volume)?;
+            self.finder
+                .reclaim_changed_slot(&volume.path, secret)
+                .await
+                .map_err(volume_cli_error)?;
         }
-        self.keeper.unlocks().give(volume, given).await.map_err(of_volume)?;
-        self.keeper.try_again();
-        self.care.take(&named.path, named.id).map_err(|error| CliError::failed(error.to_string()))
+        self.reconciler.unlocks().supply(volume, input).await.map_err(volume_cli_error)?;
+        self.reconciler.try_again();
+        self.managed.add(&named.path, named.id).map_err(|error| CliError::failed(error.to_string()))
     }
 
-    async fn order_rotation(&mut self, path: Option<&Path>) -> Result<(), CliError> {
+    async fn request_rotation(&mut self, path: Option<&Path>) -> Result<(), CliError> {
         let volumes: Vec<VolumeId> = match path {
             Some(path) => {
-                let volume = self.finder.inspect(path).await.map_err(of_volume)?;
+                let volume = self.finder.inspect(path).await.map_err(volume_cli_error)?;
                 volume.id.into_iter().collect()
             }
-            None => self.keeper.ledger().records().map(|record| record.volume).collect(),
+            None => self.reconciler.volume_store().records().map(|record| record.volume).collect(),
         };
         let mut ordered = false;
         for volume in volumes {
-            let taken = self.keeper.order_rotation(volume);
+            let taken = self.reconciler.request_rotation(volume);
             ordered |= taken.map_err(|error| CliError::failed(error.to_string()))?;
         }
-        let none =
-            || CliError::new(Exit::NotFound, "the agent has no key there that could be replaced");
+        let none = || {
+            CliError::new(Exit::NotFound, "the agent manages no key there that could be rotated")
+        };
         if ordered { Ok(()) } else { Err(none()) }
     }
 }
 
-/// Whether a volume is being encrypted.
-fn encrypts(reports: &[VolumeReport]) -> bool {
-    reports.iter().any(|report| matches!(report.waiting, Waiting::Encryption { .. }))
+/// Returns true if a volume is being encrypted.
+fn is_encrypting(reports: &[VolumeReport]) -> bool {
+    reports.iter().any(|report| matches!(report.waiting, WaitReason::Encryption { .. }))
 }
 
 fn spool_status(spool: &Spool) -> SpoolStatus {
-    // Somebody may have removed one since.
+    // Skip damaged files that have been removed since.
     let damaged = spool.damaged().iter().filter(|file| file.path.exists());
     let damaged = damaged.map(|file| format!("{}: {}", file.path.display(), file.damage));
     let key = |entry: &SpooledEscrow, refused| SpooledKey {
@@ -420,23 +451,25 @@ fn spool_status(spool: &Spool) -> SpoolStatus {
 fn log_change(volume: &VolumeStatus) {
     let path = volume.path.display();
     match volume.standing {
-        Standing::Protected | Standing::Encrypting => tracing::info!(%path, "{}", volume.says),
-        Standing::NotInCare => tracing::debug!(%path, "{}", volume.says),
-        Standing::WaitingForEscrow
-        | Standing::WaitingForPerson
-        | Standing::Blocked
-        | Standing::Retrying => {
-            tracing::warn!(%path, "{}", volume.says);
+        ProtectionStatus::Protected | ProtectionStatus::Encrypting => {
+            tracing::info!(%path, "{}", volume.says)
+        }
+        ProtectionStatus::NotInCare => tracing::debug!(%path, "{}", volume.says),
+        ProtectionStatus::WaitingForEscrow
+        | ProtectionStatus::WaitingForPerson
+        | ProtectionStatus::Blocked
+        | ProtectionStatus::Retrying => {
+            tracing::warn!(%path, event = "agent.volume_needs_attention", "{}", volume.says);
         }
     }
 }
 
-pub(super) fn of_volume(error: VolumeError) -> CliError {
+pub(super) fn volume_cli_error(error: VolumeError) -> CliError {
     let exit = match &error {
         VolumeError::Unreachable { .. } => Exit::NotFound,
         VolumeError::Unsupported { .. }
         | VolumeError::Damaged { .. }
-        | VolumeError::Obstacle { .. }
+        | VolumeError::Blocked { .. }
         | VolumeError::Replaced { .. }
         | VolumeError::WrongState { .. } => Exit::Conflict,
         _ => Exit::Failed,

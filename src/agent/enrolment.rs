@@ -1,11 +1,12 @@
-//! The device's certificate: how it is got with a one-time token, renewed, and kept.
+//! The device certificate: enrolment with a one-time token, renewal, and storage.
 //!
-//! The private key is made here and never leaves. Key and certificate are in one file that is replaced as a whole, so that there
-//! is no moment when they don't fit. A key is kept before the cluster is asked for its certificate: whoever is cut off asks again
-//! with the same key, and gets the same certificate.
+//! The private key is generated locally and never leaves the machine. Key and certificate share one
+//! file that is replaced atomically, so they always match. A key is saved before its certificate is
+//! requested: an interrupted request is repeated with the same key, and gets the same certificate.
 //!
-//! The device does not know the CA of devices, so that a server that lies can renew a certificate by one that nobody else takes. The one
-//! before is therefore kept, and used again if the servers refuse its successor.
+//! The device does not know the device CA, so a malicious server could renew a certificate with one
+//! that no other server accepts. The previous certificate is therefore kept, and used again if the
+//! servers reject its successor.
 
 use std::io;
 use std::path::{Path, PathBuf};
@@ -24,86 +25,88 @@ use super::config::Config;
 use super::machine::Machine;
 use super::platform;
 
-/// Largest file with a key or a token, in bytes.
-const FILE_BYTES: u64 = 64 * 1024;
+/// Maximum size of a key or token file, in bytes.
+const MAX_FILE_BYTES: u64 = 64 * 1024;
 
-/// Why a device has no certificate, or no newer one.
+/// An error from enrolment or renewal.
 #[derive(Debug, thiserror::Error)]
 pub enum EnrolmentError {
     /// No enrolment port is configured.
     #[error("enrolment_servers: is missing")]
     NoServers,
-    /// What the token file holds is none.
+    /// The token file does not contain a valid token.
     #[error("{}: {source}", path.display())]
     Token {
-        /// The file.
+        /// The token file.
         path: PathBuf,
-        /// What is wrong.
+        /// The parse error.
         source: FieldError,
     },
     /// A file can't be read or written.
     #[error(transparent)]
     Io(#[from] io::Error),
-    /// A key can't be made or read.
+    /// The private key can't be generated or read.
     #[error("the device's private key: {0}")]
     Key(#[from] CryptoError),
-    /// The certificate is due to be renewed by the clock of this machine, and not by those of the servers.
+    /// The certificate is due for renewal according to the local clock, but not according to the
+    /// servers' clocks.
     #[error(
-        "this machine's clock is ahead: it says {}, and by the servers' clocks it is too early to renew the certificate. Set the clock",
+        "this machine's clock is ahead: it shows {}, and by the servers' clocks it is too early to renew the certificate. Set the clock",
         time(.0.as_millis())
     )]
     ClockAhead(Timestamp),
-    /// The certificate has ended by the clock of this machine, and there is no token for another one. No server could say whether that
-    /// is right.
-    #[error("{}. {}", has_ended(*.at), with_causes(.unanswered))]
-    Ended {
-        /// When it has.
+    /// The certificate has expired according to the local clock, and there is no token for a new
+    /// one. No server could confirm the expiry.
+    #[error("{}. {}", expired_message(*.at), with_causes(.unanswered))]
+    Expired {
+        /// The expiry time.
         at: Timestamp,
-        /// Why no server has answered.
+        /// The error from calling the servers.
         unanswered: ClientError,
     },
-    /// Other machines go by the device's id as well, and this one has no other that it could take.
+    /// Other machines use the same device id, and this machine has no alternative id.
     #[error(
         "other machines use the device id {0} as well, and the help desk can't tell them apart: give each a device_id of its own in the configuration, then enrol them (holdfast-agent enrol --again)"
     )]
-    Shared(DeviceId),
-    /// Other machines go by the device's id as well, and the servers don't let this one have its other one.
+    SharedDeviceId(DeviceId),
+    /// Other machines use the same device id, and the servers reject this machine's alternative id.
     #[error(
-        "other machines have the same firmware UUID, so this one needs the device id {own}, made from its machine id: {}{}",
+        "other machines have the same firmware UUID, so this one needs the device id {own}, derived from its machine id: {}{}",
         with_causes(.source),
         hint(.source)
     )]
-    NotOwn {
-        /// The id that follows from its machine id.
+    AlternativeIdRejected {
+        /// The id derived from the machine id.
         own: DeviceId,
-        /// Why it can't have it.
+        /// The servers' rejection.
         source: ClientError,
     },
-    /// The servers refuse, or don't answer.
+    /// The servers rejected the request or did not respond.
     #[error("{}", with_causes(.0))]
     Servers(#[from] ClientError),
 }
 
-fn not_own(own: DeviceId, source: ClientError) -> EnrolmentError {
+fn alternative_id_error(own: DeviceId, source: ClientError) -> EnrolmentError {
     match source {
-        source @ ClientError::Refused(_) => EnrolmentError::NotOwn { own, source },
+        source @ ClientError::Refused(_) => EnrolmentError::AlternativeIdRejected { own, source },
         source => source.into(),
     }
 }
 
-/// What a person has to do so that a machine can go by its machine id.
+/// Returns advice on what the administrator must do so that the machine can use the id derived from
+/// its machine id.
 fn hint(error: &ClientError) -> &'static str {
     match error.reason() {
         "DEVICE_ID_TAKEN" => {
-            ". Its system was copied with its machine id: give it another one (on Linux see docs/agent.md, \"Enrol\"), then enrol it (holdfast-agent enrol --again)"
+            ". Its system was copied with its machine id: give it another one (on Linux see docs/install/agent.md, \"Enrol\"), then enrol it (holdfast-agent enrol --again)"
         }
-        "TOKEN_FOREIGN_DEVICE" => ". It takes a token for that id, or for a group",
+        "TOKEN_FOREIGN_DEVICE" => ". It needs a token for that id, or for a group",
         _ => "",
     }
 }
 
-/// What is to be done about a certificate that has ended at this time.
-pub(crate) fn has_ended(at: Timestamp) -> String {
+/// Returns the message, with advice, for a certificate that expired at the given time.
+pub(crate) fn expired_message(at: Timestamp) -> String {
     format!(
         "it expired at {} by this machine's clock: if that is right, enrol again (holdfast-agent enrol)",
         time(at.as_millis())
@@ -113,22 +116,23 @@ pub(crate) fn has_ended(at: Timestamp) -> String {
 /// A certificate of this device.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct Certificate {
-    /// The device.
+    /// The device that the certificate identifies.
     pub device: DeviceId,
-    /// Until when it is valid.
+    /// The expiry time.
     pub not_after: Timestamp,
-    /// From when the next one is to be had.
+    /// The earliest time at which the certificate can be renewed.
     pub renewable_from: Timestamp,
-    /// Its fingerprint.
+    /// The certificate's fingerprint.
     pub fingerprint: Fingerprint,
 }
 
-/// The file with key and certificate.
+/// Returns the path of the file with the key and the certificate.
 pub(crate) fn identity_path(state_dir: &Path) -> PathBuf {
     state_dir.join("identity.pem")
 }
 
-/// The same with the ones before. While both are refused, they change places each time.
+/// Returns the path of the file with the previous key and certificate. While the servers reject
+/// both certificates, the two files are swapped after each rejection.
 fn previous_path(state_dir: &Path) -> PathBuf {
     state_dir.join("identity.previous.pem")
 }
@@ -137,16 +141,16 @@ fn next_key_path(state_dir: &Path) -> PathBuf {
     state_dir.join("identity.next.key")
 }
 
-/// The certificate that this device has; `None` if it has none of its own.
+/// Returns this device's certificate; `None` if it has no certificate of its own.
 ///
 /// # Errors
-/// If there is one that can't be used.
+/// Fails if a certificate exists but cannot be loaded.
 pub fn certificate(
     config: &Config,
     machine: &Machine,
 ) -> Result<Option<Certificate>, EnrolmentError> {
     let path = identity_path(&config.state_dir);
-    if machine.double().is_some() || !path.try_exists()? {
+    if machine.identity_conflict().is_some() || !path.try_exists()? {
         return Ok(None);
     }
     let device = machine.device;
@@ -155,7 +159,7 @@ pub fn certificate(
         EnrolmentError::Servers(ClientError::File { path: path.clone(), what })
     })?;
     let leaf = identity.leaf();
-    // One that was copied here with the disk is not this device's.
+    // A certificate that was copied here with the disk belongs to another device.
     let own = leaf.uri.ends_with(&format!("/{}", Actor::Agent(device)));
     let der = identity.chain().first().filter(|_| own);
     Ok(der.map(|der| Certificate {
@@ -166,36 +170,36 @@ pub fn certificate(
     }))
 }
 
-/// The files of the device's certificate, for a client.
+/// Returns the paths of the device's key and certificate, for a client.
 pub(crate) fn identity_files(config: &Config) -> IdentityFiles {
     let path = identity_path(&config.state_dir);
     IdentityFiles { cert: path.clone(), key: path }
 }
 
-/// The cluster that the certificate is of. `None` if there is none that can be read.
+/// Returns the cluster named in the certificate; `None` if there is no readable certificate.
 pub fn cluster(config: &Config) -> Option<ClusterId> {
-    named(config).map(|(cluster, _)| cluster)
+    certificate_subject(config).map(|(cluster, _)| cluster)
 }
 
-/// The device that the certificate is of. `None` if there is none that can be read.
-pub(crate) fn certified(config: &Config) -> Option<DeviceId> {
-    match named(config)? {
+/// Returns the device named in the certificate; `None` if there is no readable certificate.
+pub(crate) fn certified_device(config: &Config) -> Option<DeviceId> {
+    match certificate_subject(config)? {
         (_, Actor::Agent(device)) => Some(device),
         (_, Actor::Node(_) | Actor::Operator(_) | Actor::Oidc(_)) => None,
     }
 }
 
-fn named(config: &Config) -> Option<(ClusterId, Actor)> {
+fn certificate_subject(config: &Config) -> Option<(ClusterId, Actor)> {
     let path = identity_path(&config.state_dir);
     let identity = Identity::load(&path, &path).ok()?;
-    Actor::with_cluster(&identity.leaf().uri).ok()
+    Actor::parse_spiffe_uri(&identity.leaf().uri).ok()
 }
 
-/// Enrols this device with the token of a file, and says which one it is then: where other machines have the same id, another one. Asking
-/// again with the same token is safe.
+/// Enrols this device with a token, and returns its resulting identity, which has a different id if
+/// other machines share the original one. Repeating the call with the same token is safe.
 ///
 /// # Errors
-/// If the token does not let the device in, no server answers, or the certificate can't be kept.
+/// Fails if the token is rejected, no server responds, or the certificate cannot be saved.
 pub async fn enrol(
     config: &Config,
     machine: &Machine,
@@ -209,26 +213,27 @@ pub async fn enrol(
     let client = Client::open(config.client_options(&config.enrolment_servers, None))?;
     let (machine, got) = match client.enrol(token, machine.device, None, &key).await {
         Err(error) if error.reason() == DEVICE_ID_SHARED => {
-            let (shared_id, machine) = (Some(machine.device), machine.apart()?);
+            let (shared_id, machine) = (Some(machine.device), machine.with_alternative_id()?);
             let got = client.enrol(token, machine.device, shared_id, &key).await;
-            (machine, got.map_err(|error| not_own(machine.device, error))?)
+            (machine, got.map_err(|error| alternative_id_error(machine.device, error))?)
         }
         got => (*machine, got?),
     };
-    // A token has taken the place of whatever was there.
+    // Enrolment with a token supersedes all earlier certificates.
     match std::fs::remove_file(previous_path(&config.state_dir)) {
         Err(error) if error.kind() != io::ErrorKind::NotFound => return Err(error.into()),
         Ok(()) | Err(_) => {}
     }
-    keep(config, &key, &got)?;
-    machine.keep(config, &platform::machine()?)?;
+    save_identity(config, &key, &got)?;
+    machine.save(config, &platform::machine()?)?;
     Ok((machine, got))
 }
 
-/// Gets the next certificate by the one that the device has.
+/// Renews the certificate, authenticating with the current one.
 ///
 /// # Errors
-/// If it is too early, no server answers, or the certificate can't be kept: then the old one stays in use.
+/// Fails if it is too early, no server responds, or the certificate cannot be saved. The old
+/// certificate then stays in use.
 pub async fn renew(
     config: &Config,
     client: &Client,
@@ -236,31 +241,33 @@ pub async fn renew(
 ) -> Result<NewCertificate, EnrolmentError> {
     let key = next_key(&config.state_dir)?;
     let got = client.renew_certificate(old.device, old.fingerprint, &key).await?;
-    succeed(config, old, &key, &got)?;
+    install_renewed(config, old, &key, &got)?;
     Ok(got)
 }
 
-/// Gets a certificate for the id that this machine has besides the one that others have as well.
+/// Obtains a certificate for this machine's alternative id, to replace the id that it shares with
+/// other machines.
 ///
 /// # Errors
-/// If it has no other, no server answers, or the certificate can't be kept: then the old one stays in use.
+/// Fails if there is no alternative id, no server responds, or the certificate cannot be saved. The
+/// old certificate then stays in use.
 pub(crate) async fn leave_shared_id(
     config: &Config,
     client: &Client,
     machine: &Machine,
     old: &Certificate,
 ) -> Result<Machine, EnrolmentError> {
-    let machine = machine.apart()?;
+    let machine = machine.with_alternative_id()?;
     let key = next_key(&config.state_dir)?;
     let got = client.leave_shared_id(machine.device, old.fingerprint, &key).await;
-    let got = got.map_err(|error| not_own(machine.device, error))?;
-    succeed(config, old, &key, &got)?;
-    machine.keep(config, &platform::machine()?)?;
+    let got = got.map_err(|error| alternative_id_error(machine.device, error))?;
+    install_renewed(config, old, &key, &got)?;
+    machine.save(config, &platform::machine()?)?;
     Ok(machine)
 }
 
-/// Puts a certificate in the place of the one that it was got by, and keeps that one.
-pub(crate) fn succeed(
+/// Installs a renewed certificate, and keeps the one that it replaces as the previous certificate.
+pub(crate) fn install_renewed(
     config: &Config,
     old: &Certificate,
     key: &DeviceKey,
@@ -268,46 +275,47 @@ pub(crate) fn succeed(
 ) -> Result<(), EnrolmentError> {
     if got.not_after_ms < old.not_after.as_millis() {
         let what = "the new certificate ends before the one that it is to follow".to_owned();
-        return Err(ClientError::Answer(what).into());
+        return Err(ClientError::BadResponse(what).into());
     }
-    let before = read_private(&identity_path(&config.state_dir), FILE_BYTES)?;
+    let before = read_private(&identity_path(&config.state_dir), MAX_FILE_BYTES)?;
     replace_private(&previous_path(&config.state_dir), &before)?;
-    keep(config, key, got)
+    save_identity(config, key, got)
 }
 
-/// Takes up the certificate before the newest one again, since the servers refuse that, and keeps the newest in its place. Says whether there
-/// was one that has not ended.
+/// Swaps the newest certificate, which the servers reject, with the previous one. Returns false if
+/// there is no unexpired previous certificate.
 ///
 /// # Errors
-/// If they can't be read or written.
+/// Fails if the files cannot be read or written.
 pub(crate) fn fall_back(config: &Config, now: Timestamp) -> io::Result<bool> {
     let (path, previous) = (identity_path(&config.state_dir), previous_path(&config.state_dir));
     if !Identity::load(&previous, &previous).is_ok_and(|known| now < known.leaf().not_after) {
         return Ok(false);
     }
-    let [newest, before] = [read_private(&path, FILE_BYTES)?, read_private(&previous, FILE_BYTES)?];
+    let [newest, before] =
+        [read_private(&path, MAX_FILE_BYTES)?, read_private(&previous, MAX_FILE_BYTES)?];
     replace_private(&path, &before)?;
     replace_private(&previous, &newest)?;
     Ok(true)
 }
 
-/// Reads an enrolment token from its file, which is for its owner alone.
+/// Reads an enrolment token from its file, which must be accessible only to its owner.
 ///
 /// # Errors
-/// If it can't be read or is no token.
+/// Fails if the file cannot be read or does not contain a token.
 pub fn read_token(path: &Path) -> Result<EnrolmentToken, EnrolmentError> {
-    let text = read_private_text(path, FILE_BYTES)?;
+    let text = read_private_text(path, MAX_FILE_BYTES)?;
     text.trim().parse().map_err(|source| EnrolmentError::Token { path: path.to_owned(), source })
 }
 
 fn next_key(state_dir: &Path) -> Result<DeviceKey, EnrolmentError> {
     let path = next_key_path(state_dir);
     if path.try_exists()? {
-        let pem = read_private(&path, FILE_BYTES)?;
+        let pem = read_private(&path, MAX_FILE_BYTES)?;
         match DeviceKey::from_pem(&pem) {
             Ok(key) => return Ok(key),
             Err(error) => {
-                tracing::warn!(path = %path.display(), %error, "the saved key for the next certificate is not valid: making a new one")
+                tracing::warn!(path = %path.display(), %error, event = "agent.next_key_invalid", "the saved key for the next certificate is not valid: generating a new one")
             }
         }
     }
@@ -316,12 +324,16 @@ fn next_key(state_dir: &Path) -> Result<DeviceKey, EnrolmentError> {
     Ok(key)
 }
 
-fn keep(config: &Config, key: &DeviceKey, got: &NewCertificate) -> Result<(), EnrolmentError> {
+fn save_identity(
+    config: &Config,
+    key: &DeviceKey,
+    got: &NewCertificate,
+) -> Result<(), EnrolmentError> {
     let Some(first) = got.chain.first() else {
-        return Err(ClientError::Answer("there is no certificate in it".to_owned()).into());
+        return Err(ClientError::BadResponse("there is no certificate in it".to_owned()).into());
     };
     let mut pem = key.expose_pem();
-    // Grown at once, so that no part of the key is left behind.
+    // Allocate the full size up front, so that no reallocation leaves part of the key in memory.
     let certificate = certificate_pem(first);
     let mut both = zeroize::Zeroizing::new(String::with_capacity(pem.len() + certificate.len()));
     both.push_str(&pem);
@@ -329,7 +341,7 @@ fn keep(config: &Config, key: &DeviceKey, got: &NewCertificate) -> Result<(), En
     zeroize::Zeroize::zeroize(&mut *pem);
     replace_private(&identity_path(&config.state_dir), both.as_bytes())?;
     if let Err(error) = std::fs::remove_file(next_key_path(&config.state_dir)) {
-        tracing::warn!(%error, "the file of the next certificate's key can't be removed");
+        tracing::warn!(%error, event = "agent.next_key_remove_failed", "the file of the next certificate's key can't be removed");
     }
     Ok(())
 }

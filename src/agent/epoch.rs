@@ -1,7 +1,8 @@
-//! The newest escrow key that servers have named to this device, also over restarts.
+//! The newest escrow key epoch that this device has seen, persisted across restarts.
 //!
-//! Whoever has the private key of an old epoch reads what is sealed to it. So a server that names an older key than another one did gets
-//! no recovery key; and it must not be enough to wait until the agent starts anew.
+//! An attacker who has the private key of an old epoch can read everything encrypted to it. A
+//! server that presents an older escrow key than one seen before therefore gets no recovery key,
+//! and waiting for the agent to restart must not defeat this check.
 
 use std::io;
 use std::path::{Path, PathBuf};
@@ -16,13 +17,13 @@ const FORMAT: &str = "holdfast agent escrow key v1";
 
 #[derive(Debug, Serialize, Deserialize)]
 #[serde(deny_unknown_fields)]
-struct Kept {
+struct EpochFile {
     format: String,
     cluster: ClusterId,
     epoch: u32,
 }
 
-/// Which escrow key was the newest.
+/// The newest escrow key epoch seen so far.
 #[derive(Debug)]
 pub(super) struct NewestEpoch {
     file: PathBuf,
@@ -30,30 +31,32 @@ pub(super) struct NewestEpoch {
 }
 
 impl NewestEpoch {
-    /// Reads it. A file that can't be read is as good as none: keys can be escrowed all the same, to whatever key the servers name next.
+    /// Loads the saved epoch. An unreadable file is treated as missing: keys can still be escrowed,
+    /// to whichever escrow key the servers present next.
     pub(super) fn open(state_dir: &Path) -> Self {
         let file = state_dir.join("escrow-key.json");
         let seen = read(&file).unwrap_or_else(|error| {
-            tracing::error!(path = %file.display(), %error, "the saved epoch of the newest escrow key can't be read: the next one that a server names is accepted");
+            tracing::error!(path = %file.display(), %error, event = "agent.escrow_epoch_unreadable", "the saved epoch of the newest escrow key can't be read: the next one that a server presents is accepted");
             None
         });
         Self { file, seen: Mutex::new(seen) }
     }
 
-    /// The newest one of this cluster, which the device has its certificate from; epoch 0 if none was seen. Of a cluster that the device
-    /// has left nothing counts any more.
+    /// Returns the newest epoch seen for the cluster that issued the device's certificate, or epoch
+    /// 0 if there is none. Epochs of a cluster that the device has left are ignored.
     pub(super) fn of(&self, cluster: ClusterId) -> EscrowEpoch {
         let seen = self.seen.lock().filter(|seen| seen.cluster == cluster);
         seen.unwrap_or(EscrowEpoch { cluster, epoch: Epoch::new(0) })
     }
 
-    /// Keeps which one servers name now, which was checked against the one before. A disk that doesn't take it is no reason to leave a
-    /// volume without a key: it is tried again with the next one.
-    pub(super) fn keep(&self, named: EscrowEpoch) {
+    /// Saves the epoch that the servers now present, which has been checked against the previous
+    /// one. A write failure must not leave a volume without a key, so it is only logged, and the
+    /// write is retried with the next key.
+    pub(super) fn save(&self, named: EscrowEpoch) {
         *self.seen.lock() = Some(named);
         let is_kept = read(&self.file).is_ok_and(|kept| kept == Some(named));
         if !is_kept && let Err(error) = write(&self.file, named) {
-            tracing::warn!(path = %self.file.display(), %error, "the epoch of the newest escrow key can't be saved");
+            tracing::warn!(path = %self.file.display(), %error, event = "agent.escrow_epoch_save_failed", "the epoch of the newest escrow key can't be saved");
         }
     }
 }
@@ -64,7 +67,7 @@ fn read(file: &Path) -> io::Result<Option<EscrowEpoch>> {
         Err(error) if error.kind() == io::ErrorKind::NotFound => return Ok(None),
         Err(error) => return Err(error),
     };
-    let kept: Kept = serde_json::from_slice(&text).map_err(io::Error::other)?;
+    let kept: EpochFile = serde_json::from_slice(&text).map_err(io::Error::other)?;
     if kept.format != FORMAT {
         return Err(io::Error::other(format!("its format is {:?}", kept.format)));
     }
@@ -73,7 +76,7 @@ fn read(file: &Path) -> io::Result<Option<EscrowEpoch>> {
 
 fn write(file: &Path, named: EscrowEpoch) -> io::Result<()> {
     let (format, cluster) = (FORMAT.to_owned(), named.cluster);
-    let kept = Kept { format, cluster, epoch: named.epoch.get() };
+    let kept = EpochFile { format, cluster, epoch: named.epoch.get() };
     let text = serde_json::to_vec_pretty(&kept).map_err(io::Error::other)?;
     StdFs.write_atomically(file, &text)
 }
@@ -89,12 +92,12 @@ mod tests {
     }
 
     #[test]
-    fn the_newest_escrow_key_is_known_after_a_restart() {
+    fn newest_epoch_survives_a_restart() {
         let dir = tempfile::tempdir().unwrap();
         let first = NewestEpoch::open(dir.path());
         assert_eq!(first.of(CLUSTER), epoch(0));
         for number in [1, 2] {
-            first.keep(epoch(number));
+            first.save(epoch(number));
             for newest in [&first, &NewestEpoch::open(dir.path())] {
                 assert_eq!(newest.of(CLUSTER), epoch(number));
             }
@@ -104,16 +107,16 @@ mod tests {
     }
 
     #[test]
-    fn a_file_that_is_damaged_or_of_a_later_version_is_as_good_as_none_and_is_replaced() {
+    fn damaged_or_newer_format_file_is_ignored_and_replaced() {
         let dir = tempfile::tempdir().unwrap();
         let newest = NewestEpoch::open(dir.path());
-        newest.keep(epoch(3));
+        newest.save(epoch(3));
         let good = std::fs::read_to_string(&newest.file).unwrap();
         for bad in ["", "{", &good.replace("v1", "v2"), &good.replace("3", "-3")] {
             crate::config::tests::write(&newest.file, bad);
             let again = NewestEpoch::open(dir.path());
             assert_eq!(again.of(CLUSTER), epoch(0), "{bad}");
-            again.keep(epoch(1));
+            again.save(epoch(1));
             assert_eq!(NewestEpoch::open(dir.path()).of(CLUSTER), epoch(1));
         }
     }

@@ -1,26 +1,28 @@
-//! The client machine: no receipt, no encryption; no server, no prompt.
+//! The agent on a client machine. It never encrypts a volume without an escrow receipt, and never
+//! prompts the user when the servers are down.
 //!
-//! - [`gate`] says what may be done to a volume next, and what must come before it.
-//! - [`keeper`] carries it out, and holds the only plaintext there is.
-//! - [`spool`] keeps what has to be delivered until a server has it; [`courier`] delivers it, at a [`pace`] that an outage does
-//!   not turn into a flood.
-//! - [`ledger`] keeps what is known of the volumes, and [`report`] tells it to the servers.
-//! - `duplicates` sees to it that one volume of each id is looked after, whatever copies there are.
-//! - `unlocks` has what opens the volumes besides the recovery keys, by systemd's means.
-//! - `fleet` is a device without a machine, for load tests; the agent's program has nothing of it.
-//! - [`volume`] says in the terms of whoever protects them what LUKS2 and BitLocker have in common; `luks2` does it with
-//!   the cryptsetup of the machine, and [`bitlocker`] with the WMI of Windows.
-//! - `platform` is what the rest needs of the system that it runs on: one module for each, with the same names in it.
+//! - [`planner`] decides which step may be taken next on a volume, and enforces the order of steps.
+//! - [`reconciler`] executes those steps, and holds the only plaintext keys.
+//! - [`spool`] stores keys and reports until a server has them. [`uploader`] delivers them, with a
+//!   backoff ([`backoff`]) that keeps an outage from causing a flood of retries.
+//! - [`volume_store`] stores the state of the volumes, and [`report`] reports it to the servers.
+//! - `duplicates` ensures that only one volume per id is managed, whatever copies exist.
+//! - `unlocks` provides the secrets other than recovery keys, using systemd.
+//! - `fleet` simulates devices for load tests; it is not part of the agent binary.
+//! - [`volume`] defines the abstraction shared by LUKS2 and BitLocker. `luks2` implements it with
+//!   the machine's cryptsetup, and [`bitlocker`] with WMI on Windows.
+//! - `platform` contains the operating system interface: one module per system, each with the same
+//!   names.
 //!
-//! A recovery key exists here in memory alone, in types that wipe it, and never in an argument, a file, a log line or an error.
+//! A plaintext recovery key exists only in memory, in types that zeroise it, and never in an
+//! argument, a file, a log line or an error.
 
 #![forbid(unsafe_code)]
 
+pub mod backoff;
 pub mod bitlocker;
-mod care;
 pub mod config;
 mod control;
-pub mod courier;
 mod daemon;
 mod duplicates;
 mod engine;
@@ -29,25 +31,26 @@ mod epoch;
 mod error;
 #[cfg(target_os = "linux")]
 pub mod fleet;
-pub mod gate;
-pub mod keeper;
-pub mod ledger;
 #[cfg(target_os = "linux")]
 pub mod luks2;
 pub mod machine;
-pub mod pace;
+mod managed_volumes;
+pub mod planner;
 #[cfg_attr(target_os = "linux", path = "platform/linux/mod.rs")]
 #[cfg_attr(windows, path = "platform/windows/mod.rs")]
 mod platform;
+mod policy_cache;
 pub mod program;
+pub mod reconciler;
 pub mod report;
 pub mod servers;
 pub mod spool;
 pub mod status;
 #[cfg(target_os = "linux")]
 pub mod unlocks;
+pub mod uploader;
 pub mod volume;
-mod wanted;
+pub mod volume_store;
 
 #[cfg(test)]
 mod testing;

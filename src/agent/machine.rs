@@ -1,11 +1,13 @@
-//! Which machine this is, and what it says of itself.
+//! The identity of this machine, and the details that it reports.
 //!
-//! Its id is the UUID that the firmware has; where there is none, or the servers have found that other machines have the same, one that
-//! follows from the machine id (on Windows the `MachineGuid`), which is confidential and can't be found from it. Host names change and
-//! repeat, and are only reported.
+//! The device id is the firmware UUID. If there is none, or the servers have found that other
+//! machines share it, the id is derived from the machine id (on Windows, the `MachineGuid`), which
+//! is confidential and cannot be recovered from the result. Host names change and are not unique,
+//! so they are only reported.
 //!
-//! What the firmware and the system went by when the device enrolled is remembered. Where either is another one now, this is another
-//! machine with a copy of the disk, or the same one with a new mainboard; no program can tell, so a person has to.
+//! The firmware and system ids are saved at enrolment. If either differs later, this is another
+//! machine with a copy of the disk, or the same machine with a new mainboard. No program can tell
+//! which, so an administrator must decide.
 
 use std::io;
 use std::path::{Path, PathBuf};
@@ -17,68 +19,68 @@ use sha2::{Digest as _, Sha256};
 use uuid::Uuid;
 
 use super::config::Config;
-use super::enrolment::{EnrolmentError, certified};
-use super::keeper::Device;
+use super::enrolment::{EnrolmentError, certified_device};
+use super::reconciler::DeviceIdentity;
 
 const FORMAT: &str = "holdfast agent device v1";
 
-/// UUIDs that makers of boards have left as they came, in either order of their first bytes. No list of them is ever complete; machines
-/// with one of these need not meet first.
-const MEANINGLESS: [Uuid; 4] = [
+/// Placeholder UUIDs that board manufacturers have left unchanged, matched in either byte order. No
+/// such list is complete, but machines with one of these need not collide on the servers first.
+const PLACEHOLDER_UUIDS: [Uuid; 4] = [
     Uuid::nil(),
     Uuid::max(),
     uuid::uuid!("03000200-0400-0500-0006-000700080009"),
     uuid::uuid!("12345678-1234-5678-90ab-cddeefaabbcc"),
 ];
 
-/// Why it isn't known which machine this is.
+/// An error from identifying the machine.
 #[derive(Debug, thiserror::Error)]
 pub enum MachineError {
     /// Neither the firmware nor the system has an id.
     #[error(
         "this machine has neither a firmware UUID nor a machine id: set device_id in the configuration"
     )]
-    Nameless,
-    /// What was known of it can't be kept.
+    NoDeviceId,
+    /// The machine's saved identity cannot be read or written.
     #[error("{0}")]
     Io(#[from] io::Error),
 }
 
-/// What the firmware and the system say of this machine, as they say it.
+/// Raw information about this machine from the firmware and the operating system.
 #[derive(Debug, Clone, Default, PartialEq, Eq)]
-pub struct Facts {
-    /// UUID of the firmware.
+pub struct MachineInfo {
+    /// The firmware UUID.
     pub firmware_id: Option<String>,
-    /// What this installation of the system goes by: 32 hexadecimal digits, with or without dashes.
+    /// The id of this operating system installation: 32 hexadecimal digits, with or without dashes.
     pub system_id: Option<String>,
-    /// Host name.
+    /// The host name.
     pub host_name: Option<String>,
-    /// Operating system, as it calls itself.
+    /// The operating system's own name.
     pub operating_system: Option<String>,
-    /// Who made the machine.
+    /// The machine's manufacturer.
     pub manufacturer: Option<String>,
-    /// Its model.
+    /// The machine's model.
     pub model: Option<String>,
-    /// Whether it has a TPM; `None` if that is not known.
+    /// Whether the machine has a TPM; `None` if unknown.
     pub has_tpm: Option<bool>,
-    /// Whether it is a portable computer; `None` if that is not known.
+    /// Whether the machine is portable; `None` if unknown.
     pub is_portable: Option<bool>,
 }
 
-/// What a machine goes by, as far as it is known.
+/// The candidate device ids of a machine, where available.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-struct Marks {
-    /// The UUID of its firmware.
+struct CandidateIds {
+    /// The firmware UUID.
     firmware: Option<DeviceId>,
-    /// What follows from its machine id.
+    /// The id derived from the machine id.
     system: Option<DeviceId>,
 }
 
-impl Marks {
-    fn of(facts: &Facts) -> Self {
+impl CandidateIds {
+    fn of(info: &MachineInfo) -> Self {
         Self {
-            firmware: facts.firmware_id.as_deref().and_then(firmware_id),
-            system: facts.system_id.as_deref().and_then(system_id),
+            firmware: info.firmware_id.as_deref().and_then(firmware_id),
+            system: info.system_id.as_deref().and_then(system_id),
         }
     }
 
@@ -87,7 +89,7 @@ impl Marks {
     }
 }
 
-/// What the device was when it enrolled, kept with its certificate.
+/// The machine's ids at enrolment, saved next to its certificate.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(deny_unknown_fields)]
 struct EnrolledMachine {
@@ -98,8 +100,9 @@ struct EnrolledMachine {
 }
 
 impl EnrolledMachine {
-    /// Whether it was another machine. What was not known then, or can't be read now, says nothing.
-    fn is_other_than(&self, now: Marks) -> bool {
+    /// Returns true if another machine enrolled. An id that was unknown then, or is unreadable now,
+    /// is ignored.
+    fn is_other_than(&self, now: CandidateIds) -> bool {
         let differs = |was: Option<DeviceId>, is: Option<DeviceId>| {
             was.is_some_and(|was| is.is_some_and(|is| was != is))
         };
@@ -107,82 +110,87 @@ impl EnrolledMachine {
     }
 }
 
-/// The device that this agent is.
+/// The device identity of this agent.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub struct Machine {
-    /// Its id.
+    /// The device id.
     pub device: DeviceId,
-    /// The device whose state was found here, if it was another machine that enrolled as it.
+    /// The device whose state was found on this disk, if a different machine enrolled as that
+    /// device.
     pub copied_from: Option<DeviceId>,
-    /// Its id by its machine id, which it takes if other machines have the UUID of its firmware as well. `None` if it goes by that already,
-    /// has none, or the configuration says who it is.
-    pub instead: Option<DeviceId>,
+    /// The id derived from the machine id, which is used if other machines share the firmware UUID.
+    /// `None` if it is already in use or unavailable, or if the device id is configured.
+    pub alternative_id: Option<DeviceId>,
 }
 
 impl From<DeviceId> for Machine {
-    /// A machine that is this device, whatever else is so.
+    /// Creates an identity with this device id, without any checks.
     fn from(device: DeviceId) -> Self {
-        Self { device, copied_from: None, instead: None }
+        Self { device, copied_from: None, alternative_id: None }
     }
 }
 
-/// What a person has to decide when a machine goes by the id of another one.
-const DOUBLE: &str = "two machines can't share one identity. If this one is a copy, give it a device_id of its own in the configuration, then enrol it; if it is the same one with a new mainboard or machine id, enrol it again (holdfast-agent enrol --again)";
+/// Instructions for the administrator when a machine uses another machine's id.
+const IDENTITY_CONFLICT_ADVICE: &str = "two machines can't share one identity. If this one is a copy, give it a device_id of its own in the configuration, then enrol it; if it is the same one with a new mainboard or machine id, enrol it again (holdfast-agent enrol --again)";
 
 impl Machine {
-    /// Finds out which device this is. The state of another machine is noticed, and not acted on as that machine.
+    /// Determines the device identity. State copied from another machine is detected, and is not
+    /// used to act as that machine.
     ///
     /// # Errors
-    /// If nothing says which machine this is, or that can't be kept.
-    pub fn identify(config: &Config, facts: &Facts) -> Result<Self, MachineError> {
-        let marks = Marks::of(facts);
+    /// Fails if the machine has no usable id, or its identity cannot be saved.
+    pub fn identify(config: &Config, info: &MachineInfo) -> Result<Self, MachineError> {
+        let candidates = CandidateIds::of(info);
         let path = file(&config.state_dir);
         let known = match read_known(&path) {
             Ok(known) => known,
             Err(error) => {
-                tracing::warn!(path = %path.display(), %error, "the saved identity of this device can't be read: determining it again");
+                tracing::warn!(path = %path.display(), %error, event = "agent.device_identity_unreadable", "the saved identity of this device can't be read: determining it again");
                 None
             }
         };
         let before = known.as_ref().map(|known| known.device);
-        // A configured id may have been copied as well; the hardware was not.
-        let copied_from = known.filter(|known| known.is_other_than(marks)).map(|it| it.device);
-        // The certificate says whether it has taken that id: it is there before anything else is kept.
-        let by_system =
-            marks.system.filter(|own| copied_from.is_none() && certified(config) == Some(*own));
-        let device = config.device_id.or(by_system).or(marks.device()).or(before);
-        let device = device.ok_or(MachineError::Nameless)?;
-        let instead = marks.system.filter(|own| *own != device && config.device_id.is_none());
-        Ok(Self { device, copied_from, instead })
+        // A configured id may have been copied with the disk, but the hardware was not.
+        let copied_from = known.filter(|known| known.is_other_than(candidates)).map(|it| it.device);
+        // The certificate shows whether the machine has switched to that id, because it is saved
+        // before anything else.
+        let by_system = candidates
+            .system
+            .filter(|own| copied_from.is_none() && certified_device(config) == Some(*own));
+        let device = config.device_id.or(by_system).or(candidates.device()).or(before);
+        let device = device.ok_or(MachineError::NoDeviceId)?;
+        let alternative_id =
+            candidates.system.filter(|own| *own != device && config.device_id.is_none());
+        Ok(Self { device, copied_from, alternative_id })
     }
 
-    /// Why this machine may not go on as the device that it would be, for a person: it is not the one that enrolled as it. `None` if
-    /// it may.
-    pub fn double(&self) -> Option<String> {
-        let double = self.copied_from == Some(self.device);
-        double.then(|| {
+    /// Returns a message for the user if this machine must not act as its device, because a
+    /// different machine enrolled under that id. Returns `None` otherwise.
+    pub fn identity_conflict(&self) -> Option<String> {
+        let identity_conflict = self.copied_from == Some(self.device);
+        identity_conflict.then(|| {
             format!(
-                "this is not the machine that enrolled as the device {}, and {DOUBLE}",
+                "this is not the machine that enrolled as the device {}, and {IDENTITY_CONFLICT_ADVICE}",
                 self.device
             )
         })
     }
 
-    /// The same machine by the id that no other one has.
+    /// Returns this machine's identity under its alternative, unique id.
     ///
     /// # Errors
-    /// [`EnrolmentError::Shared`] if it has none.
-    pub(crate) fn apart(&self) -> Result<Self, EnrolmentError> {
-        let own = self.instead.ok_or(EnrolmentError::Shared(self.device))?;
-        Ok(Self { device: own, instead: None, ..*self })
+    /// Returns [`EnrolmentError::SharedDeviceId`] if there is no alternative id.
+    pub(crate) fn with_alternative_id(&self) -> Result<Self, EnrolmentError> {
+        let own = self.alternative_id.ok_or(EnrolmentError::SharedDeviceId(self.device))?;
+        Ok(Self { device: own, alternative_id: None, ..*self })
     }
 
-    /// Keeps which device has enrolled here, so that a copy of this disk is known for one.
+    /// Saves which device enrolled on this machine, so that a copy of the disk can be detected.
     ///
     /// # Errors
-    /// If the disk doesn't take it.
-    pub fn keep(&self, config: &Config, facts: &Facts) -> io::Result<()> {
-        let Marks { firmware, system } = Marks::of(facts);
+    /// Fails if the file cannot be written.
+    pub fn save(&self, config: &Config, info: &MachineInfo) -> io::Result<()> {
+        let CandidateIds { firmware, system } = CandidateIds::of(info);
         let (format, device) = (FORMAT.to_owned(), self.device);
         let known = EnrolledMachine { format, device, firmware, system };
         let text = serde_json::to_string_pretty(&known).map_err(io::Error::other)?;
@@ -211,7 +219,7 @@ fn read_known(path: &Path) -> io::Result<Option<EnrolledMachine>> {
 fn firmware_id(uuid: &str) -> Option<DeviceId> {
     let id: DeviceId = uuid.to_lowercase().parse().ok()?;
     let orders = [Uuid::from_bytes(*id.as_bytes()), Uuid::from_bytes_le(*id.as_bytes())];
-    let is_one = !orders.iter().any(|uuid| MEANINGLESS.contains(uuid));
+    let is_one = !orders.iter().any(|uuid| PLACEHOLDER_UUIDS.contains(uuid));
     is_one.then_some(id)
 }
 
@@ -225,46 +233,46 @@ fn system_id(id: &str) -> Option<DeviceId> {
     Some(DeviceId::new(uuid::Builder::from_custom_bytes(bytes).into_uuid()))
 }
 
-/// What a device reports of itself besides its volumes.
+/// The details that a device reports in addition to its volumes.
 #[derive(Debug, Clone, PartialEq, Eq)]
-pub struct Traits {
-    /// Its id, name and users.
-    pub device: Device,
-    /// Operating system, as it calls itself.
+pub struct DeviceProfile {
+    /// The device's id, host name and users.
+    pub device: DeviceIdentity,
+    /// The operating system's own name.
     pub operating_system: Text,
-    /// Who made the machine.
+    /// The machine's manufacturer.
     pub manufacturer: Text,
-    /// Its model.
+    /// The machine's model.
     pub model: Text,
-    /// Whether it has a TPM; `None` if that is not known.
+    /// Whether the machine has a TPM; `None` if unknown.
     pub has_tpm: Option<bool>,
-    /// Whether it is a portable computer; `None` if that is not known.
+    /// Whether the machine is portable; `None` if unknown.
     pub is_portable: Option<bool>,
 }
 
-impl Traits {
-    /// Of a device of this id; what is not known stays empty.
-    pub fn of(config: &Config, id: DeviceId, facts: &Facts) -> Self {
-        let host_name = config.host_name.as_ref().or(facts.host_name.as_ref());
+impl DeviceProfile {
+    /// Builds the profile of the device with this id. Unknown values stay empty.
+    pub fn of(config: &Config, id: DeviceId, info: &MachineInfo) -> Self {
+        let host_name = config.host_name.as_ref().or(info.host_name.as_ref());
         // The servers reject other names, and an odd name must not stop an escrow.
         let host_name = Text::host_name_lossy(host_name.map_or("", String::as_str));
         Self {
-            device: Device { id, host_name, users: config.known_users() },
-            operating_system: text(facts.operating_system.as_ref()),
-            manufacturer: text(facts.manufacturer.as_ref()),
-            model: text(facts.model.as_ref()),
-            has_tpm: facts.has_tpm,
-            is_portable: facts.is_portable,
+            device: DeviceIdentity { id, host_name, users: config.known_users() },
+            operating_system: text(info.operating_system.as_ref()),
+            manufacturer: text(info.manufacturer.as_ref()),
+            model: text(info.model.as_ref()),
+            has_tpm: info.has_tpm,
+            is_portable: info.is_portable,
         }
     }
 }
 
-/// As much of a name as servers take.
+/// Strips control characters from a name, and truncates it to the servers' limit.
 fn text(name: Option<&String>) -> Text {
     let mut kept = String::new();
     let name = name.map_or("", String::as_str);
     for letter in name.chars().filter(|letter| !letter.is_control()) {
-        if kept.len().saturating_add(letter.len_utf8()) > limits::NAME_BYTES {
+        if kept.len().saturating_add(letter.len_utf8()) > limits::MAX_NAME_BYTES {
             break;
         }
         kept.push(letter);
@@ -277,12 +285,12 @@ mod tests {
     use super::*;
     use crate::config::tests::{config, write};
     use crate::platform::machine_at;
-    use holdfast_core::crypto::testing::{Order, TestCa};
+    use holdfast_core::crypto::testing::{CertificateSpec, TestCa};
     use holdfast_core::domain::Actor;
 
     const FIRMWARE: &str = "4C4C4544-0042-3510-8058-B9C04F4E5232";
 
-    fn machine(dir: &Path, uuid: &str, id: &str) -> Facts {
+    fn machine(dir: &Path, uuid: &str, id: &str) -> MachineInfo {
         let root = dir.join(format!("root-{}", uuid::Uuid::new_v4()));
         write(&root.join("sys/class/dmi/id/product_uuid"), uuid);
         write(&root.join("etc/machine-id"), id);
@@ -290,7 +298,7 @@ mod tests {
     }
 
     #[test]
-    fn a_device_is_its_firmware_s_uuid_or_follows_from_the_machine_id_without_telling_it() {
+    fn device_id_is_the_firmware_uuid_or_a_hash_of_the_machine_id() {
         let (dir, config) = config();
         let id = "3d1219c7c4c5404aaa1f6d2a48adfda4";
         let with = |uuid: &str, id: &str| {
@@ -300,7 +308,7 @@ mod tests {
         let derived = with("", id).unwrap();
         for placeholder in [
             "03000200-0400-0500-0006-000700080009",
-            // The same in the byte order of the firmware's table.
+            // The same UUID in the byte order of the firmware's table.
             "00020003-0004-0005-0006-000700080009",
             "FFFFFFFF-FFFF-FFFF-FFFF-FFFFFFFFFFFF",
         ] {
@@ -309,29 +317,31 @@ mod tests {
         assert_eq!(derived, with("", "3d1219c7-c4c5-404a-aa1f-6d2a48adfda4").unwrap());
         assert_ne!(derived, with("", "3d1219c7c4c5404aaa1f6d2a48adfda5").unwrap());
         assert!(!derived.to_string().replace('-', "").contains(&id[..8]));
-        assert!(matches!(with("", ""), Err(MachineError::Nameless)));
+        assert!(matches!(with("", ""), Err(MachineError::NoDeviceId)));
     }
 
     #[test]
-    fn a_machine_that_others_share_the_uuid_of_their_firmware_with_goes_by_its_machine_id() {
+    fn machine_with_a_shared_firmware_uuid_uses_its_machine_id() {
         let (dir, mut config) = config();
-        let facts = machine(dir.path(), FIRMWARE, "3d1219c7c4c5404aaa1f6d2a48adfda4");
-        let shared = Machine::identify(&config, &facts).unwrap();
+        let info = machine(dir.path(), FIRMWARE, "3d1219c7c4c5404aaa1f6d2a48adfda4");
+        let shared = Machine::identify(&config, &info).unwrap();
         assert_eq!(shared.device.to_string(), FIRMWARE.to_lowercase());
-        shared.keep(&config, &facts).unwrap();
-        let own = shared.apart().unwrap();
+        shared.save(&config, &info).unwrap();
+        let own = shared.with_alternative_id().unwrap();
         assert_ne!(own.device, shared.device);
-        assert!(matches!(own.apart(), Err(EnrolmentError::Shared(device)) if device == own.device));
+        assert!(
+            matches!(own.with_alternative_id(), Err(EnrolmentError::SharedDeviceId(device)) if device == own.device)
+        );
 
-        // From the moment on that it has the certificate for it: nothing else was kept yet.
-        let order = Order::actor(&Actor::Agent(own.device));
+        // The new id applies as soon as its certificate exists, even before anything else is saved.
+        let order = CertificateSpec::actor(&Actor::Agent(own.device));
         let path = config.state_dir.join("identity.pem");
-        replace_private(&path, TestCa::new("agent").make(&order).pem().as_bytes()).unwrap();
-        assert_eq!(Machine::identify(&config, &facts).unwrap(), own);
-        own.keep(&config, &facts).unwrap();
-        assert_eq!(Machine::identify(&config, &facts).unwrap(), own);
+        replace_private(&path, TestCa::new("agent").issue(&order).pem().as_bytes()).unwrap();
+        assert_eq!(Machine::identify(&config, &info).unwrap(), own);
+        own.save(&config, &info).unwrap();
+        assert_eq!(Machine::identify(&config, &info).unwrap(), own);
 
-        // The disk in another machine.
+        // The disk is moved to another machine.
         let other = FIRMWARE.replace('4', "5");
         let copy = machine(dir.path(), &other, "3d1219c7c4c5404aaa1f6d2a48adfda4");
         let copy = Machine::identify(&config, &copy).unwrap();
@@ -340,43 +350,43 @@ mod tests {
             (other.to_lowercase(), Some(own.device))
         );
 
-        // Whoever has said who it is has to say something else.
+        // A configured id has no alternative: the administrator must configure a different one.
         config.device_id = Some(shared.device);
-        let configured = Machine::identify(&config, &facts).unwrap();
-        let refused = configured.apart().unwrap_err().to_string();
+        let configured = Machine::identify(&config, &info).unwrap();
+        let refused = configured.with_alternative_id().unwrap_err().to_string();
         assert!(refused.contains("device_id of its own"), "{refused}");
     }
 
     #[test]
-    fn a_copied_disk_is_noticed_and_the_copy_is_a_device_of_its_own() {
+    fn copied_disk_is_detected_and_becomes_a_separate_device() {
         let (dir, config) = config();
         let (one, other) = ("3d1219c7c4c5404aaa1f6d2a48adfda4", "aaaa19c7c4c5404aaa1f6d2a48adfda4");
         let original = machine(dir.path(), "", one);
         let first = Machine::identify(&config, &original).unwrap();
-        first.keep(&config, &original).unwrap();
+        first.save(&config, &original).unwrap();
         assert_eq!(Machine::identify(&config, &original).unwrap(), first);
         let copy = Machine::identify(&config, &machine(dir.path(), "", other)).unwrap();
         assert_eq!(copy.copied_from, Some(first.device));
         assert_ne!(copy.device, first.device);
-        assert_eq!(copy.double(), None);
+        assert_eq!(copy.identity_conflict(), None);
     }
 
     #[test]
-    fn a_machine_that_is_not_the_one_that_enrolled_is_told_from_it_by_its_firmware_or_its_system() {
+    fn clone_is_detected_by_its_firmware_uuid_or_machine_id() {
         let (dir, mut config) = config();
         let device = DeviceId::from_bytes([7; 16]);
         config.device_id = Some(device);
         let other = FIRMWARE.replace('4', "5");
         let (one, two) = ("3d1219c7c4c5404aaa1f6d2a48adfda4", "aaaa19c7c4c5404aaa1f6d2a48adfda4");
         let original = machine(dir.path(), FIRMWARE, one);
-        let is_double = |facts: &Facts| {
-            let found = Machine::identify(&config, facts).unwrap();
+        let has_conflict = |info: &MachineInfo| {
+            let found = Machine::identify(&config, info).unwrap();
             assert_eq!(found.device, device, "the configuration says so");
-            found.double().is_some()
+            found.identity_conflict().is_some()
         };
-        assert!(!is_double(&original), "nobody has enrolled yet");
-        Machine::identify(&config, &original).unwrap().keep(&config, &original).unwrap();
-        for (uuid, id, double) in [
+        assert!(!has_conflict(&original), "nobody has enrolled yet");
+        Machine::identify(&config, &original).unwrap().save(&config, &original).unwrap();
+        for (uuid, id, identity_conflict) in [
             (FIRMWARE, one, false),
             (other.as_str(), one, true),
             (FIRMWARE, two, true),
@@ -384,16 +394,20 @@ mod tests {
             (FIRMWARE, "", false),
             ("", two, true),
         ] {
-            assert_eq!(is_double(&machine(dir.path(), uuid, id)), double, "{uuid} {id}");
+            assert_eq!(
+                has_conflict(&machine(dir.path(), uuid, id)),
+                identity_conflict,
+                "{uuid} {id}"
+            );
         }
-        // A new mainboard: whoever has put it in has the machine enrol once more.
+        // After a mainboard replacement, the administrator enrols the machine again.
         let repaired = machine(dir.path(), &other, one);
-        Machine::identify(&config, &repaired).unwrap().keep(&config, &repaired).unwrap();
-        assert!(!is_double(&repaired) && is_double(&original));
+        Machine::identify(&config, &repaired).unwrap().save(&config, &repaired).unwrap();
+        assert!(!has_conflict(&repaired) && has_conflict(&original));
     }
 
     #[test]
-    fn what_a_device_says_of_itself_fits_whatever_the_system_holds() {
+    fn device_profile_fits_the_server_limits_for_any_system_values() {
         let (dir, config) = config();
         let root = dir.path().join("root");
         write(&root.join("etc/os-release"), "ID=x\nPRETTY_NAME=\"Debian GNU/Linux 12\"\n");
@@ -401,14 +415,14 @@ mod tests {
         write(&root.join("sys/class/dmi/id/sys_vendor"), &"ä".repeat(400));
         write(&root.join("sys/class/dmi/id/chassis_type"), "10\n");
         let id = DeviceId::from_bytes([1; 16]);
-        let traits = Traits::of(&config, id, &machine_at(&root));
-        assert_eq!(traits.operating_system.as_str(), "Debian GNU/Linux 12");
-        assert_eq!(traits.device.host_name.as_str(), "fd-0007");
-        assert_eq!(traits.manufacturer.as_str().len(), limits::NAME_BYTES);
-        assert!(traits.model.is_empty());
-        assert_eq!((traits.is_portable, traits.has_tpm), (Some(true), Some(false)));
+        let profile = DeviceProfile::of(&config, id, &machine_at(&root));
+        assert_eq!(profile.operating_system.as_str(), "Debian GNU/Linux 12");
+        assert_eq!(profile.device.host_name.as_str(), "fd-0007");
+        assert_eq!(profile.manufacturer.as_str().len(), limits::MAX_NAME_BYTES);
+        assert!(profile.model.is_empty());
+        assert_eq!((profile.is_portable, profile.has_tpm), (Some(true), Some(false)));
         write(&root.join("proc/sys/kernel/hostname"), "Jörg's PC_1.\n");
-        let odd = Traits::of(&config, id, &machine_at(&root));
+        let odd = DeviceProfile::of(&config, id, &machine_at(&root));
         assert_eq!(odd.device.host_name.as_str(), "Jörg-s-PC_1");
     }
 }

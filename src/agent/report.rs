@@ -1,7 +1,8 @@
-//! The compliance report of this device: its volumes as they were found. Whether that is enough is for the servers to say.
+//! The compliance report of this device, which describes its volumes as observed. The servers
+//! decide whether they comply.
 //!
-//! It has every volume that the agent protects, and all others that are in use or encrypted, but for removable ones and those that the machine
-//! starts from.
+//! The report includes every managed volume, and all other volumes that are in use or encrypted,
+//! except removable volumes and boot partitions.
 
 use std::collections::BTreeSet;
 use std::path::{Path, PathBuf};
@@ -11,68 +12,73 @@ use holdfast_core::domain::{VolumeId, VolumeKind, limits};
 use holdfast_proto::v1;
 use sha2::{Digest as _, Sha256};
 
-use super::keeper::VolumeReport;
-use super::machine::Traits;
+use super::machine::DeviceProfile;
+use super::reconciler::VolumeReport;
 use super::volume::{Protector, ProtectorType, Volume, VolumeState};
 
-/// The report, from the volumes that were found and from what the keeper said of those that it protects.
+/// Builds the report from the discovered volumes and the reconciler's reports on the managed
+/// volumes.
 pub fn compliance(
-    about: &Traits,
+    profile: &DeviceProfile,
     volumes: &[Volume],
     reports: &[VolumeReport],
 ) -> v1::ReportComplianceRequest {
-    // What has an id of its own comes before what is only known to have been at that path: the servers take each id once.
+    // The servers accept each id only once, so a volume with its own id takes precedence over an id
+    // that is only known to have been at a path.
     let (named, others): (Vec<_>, Vec<_>) = volumes.iter().partition(|one| one.id.is_some());
     let mut ids = BTreeSet::new();
     let listed = named.into_iter().chain(others).filter_map(|volume| {
         let here = reports.iter().find(|report| report.path == volume.path);
-        // A file that was opened since is seen by its loop device.
-        let is_it = |report: &&VolumeReport| volume.id.is_some() && report.volume_id == volume.id;
-        compliance_of(volume, here.or_else(|| reports.iter().find(is_it)))
+        // A file that has since been unlocked appears as its loop device.
+        let is_match =
+            |report: &&VolumeReport| volume.id.is_some() && report.volume_id == volume.id;
+        compliance_of(volume, here.or_else(|| reports.iter().find(is_match)))
     });
     let listed = listed.filter(|volume| ids.insert(volume.volume_id.clone()));
     v1::ReportComplianceRequest {
         request_id: new_request_id(),
-        device_id: about.device.id.to_string(),
-        host_name: about.device.host_name.to_string(),
-        operating_system: about.operating_system.to_string(),
-        manufacturer: about.manufacturer.to_string(),
-        model: about.model.to_string(),
-        users: about.device.users.iter().take(limits::DEVICE_USERS).map(wire::user).collect(),
-        volumes: listed.take(limits::DEVICE_VOLUMES).collect(),
-        has_tpm: about.has_tpm,
-        is_portable: about.is_portable,
+        device_id: profile.device.id.to_string(),
+        host_name: profile.device.host_name.to_string(),
+        operating_system: profile.operating_system.to_string(),
+        manufacturer: profile.manufacturer.to_string(),
+        model: profile.model.to_string(),
+        users: profile.device.users.iter().take(limits::MAX_DEVICE_USERS).map(wire::user).collect(),
+        volumes: listed.take(limits::MAX_DEVICE_VOLUMES).collect(),
+        has_tpm: profile.has_tpm,
+        is_portable: profile.is_portable,
     }
 }
 
 fn compliance_of(volume: &Volume, report: Option<&VolumeReport>) -> Option<v1::VolumeCompliance> {
     let mount_point = volume.mount_points.first();
     let id = report.and_then(|report| report.volume_id).or(volume.id);
-    if report.is_none() && !is_anybodys_concern(volume) {
+    if report.is_none() && !is_subject_to_policy(volume) {
         return None;
     }
     let id = id.or_else(|| mount_point.map(|at| plain_id(at)))?;
     let mount_point = mount_point.unwrap_or(&volume.path);
     let bits = volume.key_bits.map(|bits| format!(", {bits} bits")).unwrap_or_default();
     let cipher = volume.cipher.as_ref().map(|cipher| format!("{cipher}{bits}"));
-    let ways: BTreeSet<_> = volume.protectors.iter().map(|one| unlock_method(&one.kind)).collect();
+    let methods: BTreeSet<_> =
+        volume.protectors.iter().map(|one| unlock_method(&one.kind)).collect();
     let keys: BTreeSet<_> = volume.protectors.iter().filter_map(recovery_key).collect();
     Some(v1::VolumeCompliance {
         volume_id: id.to_string(),
         volume_kind: wire::volume_kind(volume.kind).into(),
-        mount_point: fitting(&mount_point.to_string_lossy()),
+        mount_point: truncate_name(&mount_point.to_string_lossy()),
         encryption_state: encryption(&volume.state).into(),
         protection_on: matches!(volume.state, VolumeState::Protected | VolumeState::Locked),
-        cipher: fitting(&cipher.unwrap_or_default()),
+        cipher: truncate_name(&cipher.unwrap_or_default()),
         cipher_strength: strength(volume).into(),
-        unlock_methods: ways.into_iter().map(Into::into).collect(),
-        recovery_key_ids: keys.iter().take(limits::VOLUME_RECOVERY_KEYS).cloned().collect(),
-        proven_key: report.filter(|report| report.protected).and_then(proven_key),
+        unlock_methods: methods.into_iter().map(Into::into).collect(),
+        recovery_key_ids: keys.iter().take(limits::MAX_VOLUME_RECOVERY_KEYS).cloned().collect(),
+        proven_key: report.filter(|report| report.protected).and_then(verified_key),
     })
 }
 
-/// Whether a policy may say something about a volume that is not in the agent's care. What a machine starts from is never encrypted.
-fn is_anybodys_concern(volume: &Volume) -> bool {
+/// Returns true if a policy may apply to this unmanaged volume. Boot partitions are never
+/// encrypted.
+fn is_subject_to_policy(volume: &Volume) -> bool {
     let starts = ["/boot", "/efi"];
     let is_start = |at: &PathBuf| starts.iter().any(|start| at.starts_with(start));
     let is_plain = matches!(volume.state, VolumeState::Plain { .. });
@@ -80,7 +86,8 @@ fn is_anybodys_concern(volume: &Volume) -> bool {
     volume.kind != VolumeKind::RemovableData && (!is_plain || is_used)
 }
 
-/// An id for a plain volume that has none: it stays the same as long as the volume is used for the same.
+/// Derives an id for an unencrypted volume that has none. The id is stable for as long as the mount
+/// point is.
 fn plain_id(mount_point: &Path) -> VolumeId {
     let hash = Sha256::new()
         .chain_update(b"holdfast plain volume v1\0")
@@ -93,7 +100,8 @@ fn plain_id(mount_point: &Path) -> VolumeId {
     VolumeId::new(uuid::Builder::from_custom_bytes(bytes).into_uuid())
 }
 
-/// XTS takes two keys, which LUKS2 counts together and BitLocker does not.
+/// Returns the cipher strength. XTS uses two keys, which LUKS2 counts together and BitLocker does
+/// not.
 fn strength(volume: &Volume) -> v1::CipherStrength {
     let Some(cipher) = volume.cipher.as_deref() else { return v1::CipherStrength::Unspecified };
     match (cipher, volume.key_bits) {
@@ -130,7 +138,7 @@ const fn unlock_method(kind: &ProtectorType) -> v1::UnlockMethod {
     }
 }
 
-/// The id by which somebody could look for a recovery password.
+/// Returns the id by which a recovery password can be looked up.
 fn recovery_key(protector: &Protector) -> Option<String> {
     match (&protector.kind, protector.own) {
         (ProtectorType::RecoveryPassword(id), _) => Some(id.to_string()),
@@ -139,7 +147,7 @@ fn recovery_key(protector: &Protector) -> Option<String> {
     }
 }
 
-fn proven_key(report: &VolumeReport) -> Option<v1::ProvenKey> {
+fn verified_key(report: &VolumeReport) -> Option<v1::ProvenKey> {
     Some(v1::ProvenKey {
         protector_id: report.key_id?.to_string(),
         version: report.version,
@@ -147,7 +155,8 @@ fn proven_key(report: &VolumeReport) -> Option<v1::ProvenKey> {
     })
 }
 
-/// A LUKS2 header says whether all is encrypted also while the volume is locked.
+/// Returns the encryption state. A LUKS2 header shows whether the volume is fully encrypted even
+/// while it is locked.
 const fn encryption(state: &VolumeState) -> v1::EncryptionState {
     match state {
         VolumeState::Plain { .. } => v1::EncryptionState::NotEncrypted,
@@ -159,11 +168,11 @@ const fn encryption(state: &VolumeState) -> v1::EncryptionState {
     }
 }
 
-/// As much of a text as the servers take for a name.
-fn fitting(text: &str) -> String {
+/// Strips control characters from a text, and truncates it to the servers' limit for names.
+fn truncate_name(text: &str) -> String {
     let mut kept = String::new();
     for letter in text.chars().filter(|letter| !letter.is_control()) {
-        if kept.len().saturating_add(letter.len_utf8()) > limits::NAME_BYTES {
+        if kept.len().saturating_add(letter.len_utf8()) > limits::MAX_NAME_BYTES {
             break;
         }
         kept.push(letter);
@@ -176,7 +185,7 @@ fn fitting(text: &str) -> String {
     clippy::unwrap_used,
     clippy::panic,
     clippy::indexing_slicing,
-    reason = "a test that can't go on has failed"
+    reason = "a panic fails the test"
 )]
 mod tests {
     use std::path::PathBuf;
@@ -184,9 +193,9 @@ mod tests {
     use holdfast_core::domain::{KeyVersion, ProtectorId, Text};
 
     use super::*;
-    use crate::keeper::{Device, Waiting};
+    use crate::reconciler::{DeviceIdentity, WaitReason};
     use crate::testing::{DEVICE, volume as id};
-    use crate::volume::{KeyName, Obstacle, Progress, Slots, Standing, Unsupported};
+    use crate::volume::{EncryptionBlocker, KeyName, KeyStatus, Progress, Slots, Unsupported};
 
     fn volume(number: u8, state: VolumeState) -> Volume {
         let plain = matches!(state, VolumeState::Plain { .. });
@@ -208,7 +217,7 @@ mod tests {
         }
     }
 
-    fn cared(volume: &Volume, number: u8, protected: bool) -> VolumeReport {
+    fn managed(volume: &Volume, number: u8, protected: bool) -> VolumeReport {
         VolumeReport {
             path: volume.path.clone(),
             volume_id: Some(id(number)),
@@ -220,14 +229,14 @@ mod tests {
             opened_by: Vec::new(),
             needs_person: None,
             news: None,
-            waiting: Waiting::Nothing,
+            waiting: WaitReason::Nothing,
         }
     }
 
     fn report(volumes: &[Volume], reports: &[VolumeReport]) -> v1::ReportComplianceRequest {
-        let device = Device { id: DEVICE, host_name: Text::default(), users: Vec::new() };
+        let device = DeviceIdentity { id: DEVICE, host_name: Text::default(), users: Vec::new() };
         let text = Text::name("model", "T14").unwrap();
-        let about = Traits {
+        let profile = DeviceProfile {
             device,
             operating_system: text.clone(),
             manufacturer: text.clone(),
@@ -235,13 +244,13 @@ mod tests {
             has_tpm: Some(true),
             is_portable: None,
         };
-        compliance(&about, volumes, reports)
+        compliance(&profile, volumes, reports)
     }
 
     #[test]
-    fn every_volume_in_care_is_reported_as_it_is() {
+    fn every_managed_volume_is_reported_with_its_state() {
         use v1::EncryptionState::{Encrypted, Encrypting, NotEncrypted, Unknown};
-        let plain = VolumeState::Plain { obstacle: Some(Obstacle::NotClean) };
+        let plain = VolumeState::Plain { blocker: Some(EncryptionBlocker::NotClean) };
         let half = VolumeState::Encrypting(Progress { done: 1, total: 2 });
         for (state, encryption) in [
             (VolumeState::Locked, Encrypted),
@@ -252,7 +261,7 @@ mod tests {
             (VolumeState::Unsupported(Unsupported::Luks1), Unknown),
         ] {
             let volume = volume(1, state);
-            let sent = report(std::slice::from_ref(&volume), &[cared(&volume, 1, false)]);
+            let sent = report(std::slice::from_ref(&volume), &[managed(&volume, 1, false)]);
             let [one] = &sent.volumes[..] else { panic!("{sent:?}") };
             assert_eq!(one.encryption_state(), encryption, "{:?}", volume.state);
             assert_eq!(one.volume_id, id(1).to_string());
@@ -263,9 +272,8 @@ mod tests {
     }
 
     #[test]
-    fn what_is_in_use_or_encrypted_is_reported_and_what_a_machine_starts_from_or_is_removable_is_not()
-     {
-        let plain = |number| volume(number, VolumeState::Plain { obstacle: None });
+    fn used_or_encrypted_volumes_are_reported_except_boot_and_removable() {
+        let plain = |number| volume(number, VolumeState::Plain { blocker: None });
         let at = |mount: &str, volume| Volume { mount_points: vec![mount.into()], ..volume };
         let stick = Volume { kind: VolumeKind::RemovableData, ..volume(3, VolumeState::Locked) };
         let unused = Volume { mount_points: Vec::new(), ..plain(4) };
@@ -290,7 +298,7 @@ mod tests {
         let own = KeyName { id: ours, version: KeyVersion::new(1) };
         let protector = |kind, own| Protector { kind, own, slot: None };
         let protectors = vec![
-            protector(ProtectorType::RecoveryKey, Some((own, Standing::Present))),
+            protector(ProtectorType::RecoveryKey, Some((own, KeyStatus::Present))),
             protector(ProtectorType::RecoveryPassword(theirs), None),
             protector(ProtectorType::TpmPin, None),
         ];
@@ -302,11 +310,11 @@ mod tests {
     }
 
     #[test]
-    fn each_id_is_reported_once_whatever_was_at_its_path_before() {
+    fn each_volume_id_is_reported_once() {
         let found = volume(1, VolumeState::Protected);
         let gone = VolumeState::Unknown("it has vanished".to_owned());
         let before = Volume { id: None, ..volume(2, gone) };
-        let reports = [cared(&before, 1, false), cared(&found, 1, true)];
+        let reports = [managed(&before, 1, false), managed(&found, 1, true)];
         for volumes in [[found.clone(), before.clone()], [before, found.clone()]] {
             let sent = report(&volumes, &reports);
             let [one] = &sent.volumes[..] else { panic!("{sent:?}") };
@@ -315,17 +323,17 @@ mod tests {
     }
 
     #[test]
-    fn whatever_a_machine_has_the_report_keeps_to_what_the_servers_take() {
+    fn report_stays_within_the_server_limits() {
         let long = |number| Volume {
             mount_points: vec!["/ä\n".repeat(300).into()],
             ..volume(number, VolumeState::Protected)
         };
         let volumes: Vec<_> = (0..100).map(long).collect();
         let sent = report(&volumes, &[]);
-        assert_eq!(sent.volumes.len(), limits::DEVICE_VOLUMES);
+        assert_eq!(sent.volumes.len(), limits::MAX_DEVICE_VOLUMES);
         for volume in sent.volumes {
             let taken = Text::name("mount_point", volume.mount_point).unwrap();
-            assert!(taken.as_str().len() >= limits::NAME_BYTES - 1, "{taken}");
+            assert!(taken.as_str().len() >= limits::MAX_NAME_BYTES - 1, "{taken}");
         }
     }
 }

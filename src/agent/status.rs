@@ -1,6 +1,7 @@
-//! The status of this machine, in plain words: what is protected, what waits, why, and since when.
+//! The status of this machine: what is protected, what is pending, why, and since when.
 //!
-//! The daemon keeps it in memory for whoever asks, and on disk for whoever asks when no agent runs. It holds no secret.
+//! The daemon keeps the status in memory for control requests, and on disk for when no agent is
+//! running. It contains no secrets.
 
 mod view;
 
@@ -11,36 +12,37 @@ use holdfast_core::domain::{DeviceId, ProtectorId, Timestamp, VolumeId, VolumeKi
 use holdfast_core::fs::{FileSystem as _, StdFs};
 use serde::{Deserialize, Serialize};
 
-use super::keeper::{VolumeReport, Waiting};
-use super::ledger::News;
 use super::platform;
+use super::reconciler::{VolumeReport, WaitReason};
 use super::volume::{Volume, VolumeState};
+use super::volume_store::KeyEvent;
 
 pub(super) use view::StatusView;
 
 const FORMAT: &str = "holdfast agent status v1";
 
-/// How it stands with a volume.
+/// The protection status of a volume.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(rename_all = "kebab-case")]
-pub enum Standing {
-    /// Encrypted, and a key that opens it is escrowed and proven.
+pub enum ProtectionStatus {
+    /// Encrypted, and a key that unlocks it is escrowed and verified.
     Protected,
-    /// Being encrypted, with a key that is escrowed and proven.
+    /// Being encrypted, with a key that is escrowed and verified.
     Encrypting,
-    /// It stays as it is until the servers have its key.
+    /// Left unchanged until the servers have its key.
     WaitingForEscrow,
-    /// It is not known what is to open it day to day, or nothing at hand opens it: a person has to say so once.
+    /// The volume has no regular unlock method, or no available secret unlocks it: a user must
+    /// supply one once.
     WaitingForPerson,
-    /// Something about the volume is in the way.
+    /// A problem with the volume prevents progress.
     Blocked,
-    /// Something has failed, and is tried again.
+    /// An operation failed and will be retried.
     Retrying,
-    /// Nobody has told the agent to protect it.
+    /// The volume is not managed by the agent.
     NotInCare,
 }
 
-impl Standing {
+impl ProtectionStatus {
     const fn as_str(self) -> &'static str {
         match self {
             Self::Protected => "protected",
@@ -49,105 +51,106 @@ impl Standing {
             Self::WaitingForPerson => "waiting for a secret",
             Self::Blocked => "blocked",
             Self::Retrying => "retrying",
-            Self::NotInCare => "not in care",
+            Self::NotInCare => "not managed",
         }
     }
 }
 
-/// A volume.
+/// The status of one volume.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 pub struct VolumeStatus {
-    /// Its device or file.
+    /// The volume's device or file.
     pub path: PathBuf,
-    /// Its id, once it has one.
+    /// The volume's id, once it has one.
     pub volume_id: Option<VolumeId>,
-    /// How it stands.
-    pub standing: Standing,
-    /// Since when, in milliseconds since the Unix epoch.
+    /// The protection status.
+    pub standing: ProtectionStatus,
+    /// The time at which the status last changed, in milliseconds since the Unix epoch.
     pub since_ms: u64,
-    /// The same in a sentence, with the reason.
+    /// The status as a sentence, with the reason.
     pub says: String,
-    /// Whether nothing is left to be done with it.
+    /// True if no work remains for the volume.
     pub finished: bool,
-    /// Why its key can't be replaced without a person; absent if it can.
+    /// The reason why rotating the key needs user interaction; absent if it does not.
     pub needs_person: Option<String>,
-    /// What was last out of the ordinary with its key, and when.
-    pub news: Option<News>,
-    /// What opens it besides recovery keys of the agent.
+    /// The last unusual event concerning the volume's key, with its time.
+    pub news: Option<KeyEvent>,
+    /// The volume's unlock methods, other than the agent's keys.
     pub opened_by: Vec<String>,
-    /// The id of its key, by whose first eight digits the help desk finds it.
+    /// The id of the recovery key. The help desk looks it up by its first eight digits.
     pub key_id: Option<ProtectorId>,
-    /// Version of its key.
+    /// The version of the recovery key.
     pub version: u32,
-    /// When its key was last proven to open it.
+    /// The time of the key's last verification, in milliseconds since the Unix epoch.
     pub proven_at_ms: Option<u64>,
 }
 
 /// The device's certificate.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 pub struct CertificateStatus {
-    /// Until when it is valid.
+    /// The expiry time, in milliseconds since the Unix epoch.
     pub not_after_ms: u64,
 }
 
-/// A sealed key in the spool.
+/// An encrypted key in the spool.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 pub struct SpooledKey {
-    /// The volume that it opens.
+    /// The volume that the key is for.
     pub volume_id: VolumeId,
-    /// Its version.
+    /// The key's version.
     pub version: u32,
-    /// When it was made, in milliseconds since the Unix epoch.
+    /// Creation time, in milliseconds since the Unix epoch.
     pub made_at_ms: u64,
-    /// Whether the servers will never take it; otherwise it waits for them.
+    /// True if the servers rejected the key permanently; otherwise it is pending.
     pub refused: bool,
 }
 
-/// What is in the spool.
+/// The contents of the spool.
 #[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize)]
 pub struct SpoolStatus {
-    /// Sealed keys, oldest first.
+    /// Encrypted keys, oldest first.
     pub keys: Vec<SpooledKey>,
-    /// Whether a compliance report waits.
+    /// True if a compliance report is pending.
     pub report: bool,
-    /// Files that are of no use, with the reason.
+    /// Unusable files, each with the reason.
     pub damaged: Vec<String>,
 }
 
-/// Something that is wrong with the agent itself.
+/// A fault of the agent itself.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Fault {
-    /// What it concerns, such as `certificate`.
+    /// The affected component, such as `certificate`.
     pub of: String,
-    /// What is wrong, for a person.
+    /// A description for the user.
     pub what: String,
-    /// Since when.
+    /// The time at which the fault appeared, in milliseconds since the Unix epoch.
     pub since_ms: u64,
 }
 
-/// What is so with this machine.
+/// The status of this machine.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Status {
     format: String,
-    /// When this was so.
+    /// The time of this status, in milliseconds since the Unix epoch.
     pub as_of_ms: u64,
-    /// The device.
+    /// The device id.
     pub device_id: Option<DeviceId>,
-    /// Its name.
+    /// The host name.
     pub host_name: String,
-    /// Its certificate; without one no server takes anything from it.
+    /// The device's certificate. Without one, the servers accept nothing from the device.
     pub certificate: Option<CertificateStatus>,
-    /// When a server last answered.
+    /// The time of the last response from a server, in milliseconds since the Unix epoch.
     pub served_at_ms: Option<u64>,
-    /// When the agent looks at everything next, if it runs.
+    /// The time of the next round, if the agent is running, in milliseconds since the Unix epoch.
     pub next_round_ms: Option<u64>,
-    /// What waits.
+    /// The pending keys and report.
     pub spool: SpoolStatus,
-    /// What is wrong with the agent itself.
+    /// The faults of the agent itself.
     pub faults: Vec<Fault>,
-    /// What an administrator should know of this machine, and is no fault: that MBAM's policy is set, as it is while both run side by side.
+    /// A notice for administrators that is not a fault: the MBAM policy is set, as it is while MBAM
+    /// and Holdfast run side by side.
     pub notice: Option<String>,
-    /// The volumes.
+    /// The status of each volume.
     pub volumes: Vec<VolumeStatus>,
 }
 
@@ -170,27 +173,28 @@ impl Default for Status {
 }
 
 impl Status {
-    /// What the last agent has left; `None` if there is nothing, or nothing that can be read.
+    /// Reads the status that the last agent saved; `None` if it is missing or unreadable.
     pub fn read(state_dir: &Path) -> Option<Self> {
         let text = std::fs::read(file(state_dir)).ok()?;
         serde_json::from_slice(&text).ok().filter(|status: &Self| status.format == FORMAT)
     }
 
-    /// Leaves it for later.
+    /// Saves the status to disk.
     ///
     /// # Errors
-    /// If the disk doesn't take it.
+    /// Fails if the file cannot be written.
     pub fn write(&self, state_dir: &Path) -> io::Result<()> {
         let text = serde_json::to_vec_pretty(self).map_err(io::Error::other)?;
         StdFs.write_atomically(&file(state_dir), &text)
     }
 
-    /// Notes what is wrong with a part of the agent, or that nothing is. Says whether that is news.
+    /// Sets or clears the fault of a component. Returns true if the fault appeared or cleared.
     pub fn fault(&mut self, of: &str, what: Option<String>, now: Timestamp) -> bool {
         let known = self.faults.iter().position(|fault| fault.of == of);
         match (known.and_then(|at| self.faults.get_mut(at)), what) {
             (Some(fault), Some(what)) => {
-                // The same trouble in other words (another server was asked first) is no news.
+                // A different message for the same fault (because another server was tried first)
+                // is not a change.
                 fault.what = what;
                 false
             }
@@ -206,25 +210,26 @@ impl Status {
         }
     }
 
-    /// Takes what a round has found. Answers the volumes that stand otherwise than before.
-    pub(super) fn take(
+    /// Updates the status with the results of a round. Returns the volumes whose protection status
+    /// changed.
+    pub(super) fn update_volumes(
         &mut self,
         reports: &[VolumeReport],
         found: &[Volume],
         now: Timestamp,
     ) -> Vec<VolumeStatus> {
         let before = std::mem::take(&mut self.volumes);
-        let cared = reports.iter().map(VolumeStatus::of);
-        let in_care = |volume: &&Volume| reports.iter().any(|report| report.path == volume.path);
-        let others = found.iter().filter(|volume| !in_care(volume) && is_anybodys(volume));
-        self.volumes = cared.chain(others.map(VolumeStatus::not_in_care)).collect();
+        let managed = reports.iter().map(VolumeStatus::of);
+        let is_managed = |volume: &&Volume| reports.iter().any(|report| report.path == volume.path);
+        let others = found.iter().filter(|volume| !is_managed(volume) && is_protectable(volume));
+        self.volumes = managed.chain(others.map(VolumeStatus::unmanaged)).collect();
         let mut changed = Vec::new();
         for volume in &mut self.volumes {
-            let is_it = |known: &&VolumeStatus| {
+            let is_match = |known: &&VolumeStatus| {
                 known.volume_id.is_some() && known.volume_id == volume.volume_id
             };
             let here = || before.iter().find(|known| known.path == volume.path);
-            let known = before.iter().find(is_it).or_else(here);
+            let known = before.iter().find(is_match).or_else(here);
             match known.filter(|known| known.standing == volume.standing) {
                 Some(known) => volume.since_ms = known.since_ms,
                 None => {
@@ -237,28 +242,30 @@ impl Status {
         changed
     }
 
-    /// Whether everything that the agent is to protect is.
-    pub fn is_well(&self) -> bool {
-        let cared =
-            |volume: &&VolumeStatus| volume.standing != Standing::NotInCare || !volume.finished;
-        // What only a recovery key opens is encrypted, but nobody can use it after a restart.
-        let is_well = |volume: &VolumeStatus| {
-            volume.standing == Standing::Protected && !volume.opened_by.is_empty()
+    /// Returns true if there are no faults, and every volume that the agent should protect is
+    /// protected.
+    pub fn is_healthy(&self) -> bool {
+        let managed = |volume: &&VolumeStatus| {
+            volume.standing != ProtectionStatus::NotInCare || !volume.finished
         };
-        self.faults.is_empty() && self.volumes.iter().filter(cared).all(is_well)
+        // A volume that only a recovery key unlocks is encrypted, but unusable after a reboot.
+        let is_healthy = |volume: &VolumeStatus| {
+            volume.standing == ProtectionStatus::Protected && !volume.opened_by.is_empty()
+        };
+        self.faults.is_empty() && self.volumes.iter().filter(managed).all(is_healthy)
     }
 
-    /// The volume at a path, as it was given or as the system calls it.
+    /// Returns the volume at a path, either as given or in its canonical form.
     pub fn volume(&self, path: &Path) -> Option<&VolumeStatus> {
         let canonical = platform::volume_path(path).unwrap_or_else(|_| path.to_owned());
         let named = self.volumes.iter().find(|one| one.path == canonical || one.path == path);
-        // A file that is in use is known by the loop device that shows it.
+        // A file that is in use appears as its loop device.
         let shown = |one: &&VolumeStatus| platform::file_of(&one.path).as_ref() == Some(&canonical);
-        // And a drive of Windows by its letter, also if its GUID was given.
-        let lasting = |one: &&VolumeStatus| {
-            platform::lasting_name(&one.path, one.volume_id).as_ref() == Some(&canonical)
+        // A Windows volume appears under its drive letter, even if its GUID was given.
+        let has_persistent_name = |one: &&VolumeStatus| {
+            platform::persistent_name(&one.path, one.volume_id).as_ref() == Some(&canonical)
         };
-        named.or_else(|| self.volumes.iter().find(|one| shown(one) || lasting(one)))
+        named.or_else(|| self.volumes.iter().find(|one| shown(one) || has_persistent_name(one)))
     }
 }
 
@@ -266,11 +273,12 @@ fn file(state_dir: &Path) -> PathBuf {
     state_dir.join("status.json")
 }
 
-/// Disks without anything that could be protected (a loop device, a swap area) are left out.
-fn is_anybodys(volume: &Volume) -> bool {
+/// Returns false for disks that contain nothing that could be protected (a loop device, a swap
+/// area).
+fn is_protectable(volume: &Volume) -> bool {
     match &volume.state {
-        VolumeState::Plain { obstacle } => {
-            !matches!(obstacle, Some(super::volume::Obstacle::FileSystem))
+        VolumeState::Plain { blocker: obstacle } => {
+            !matches!(obstacle, Some(super::volume::EncryptionBlocker::FileSystem))
         }
         _ => true,
     }
@@ -279,25 +287,27 @@ fn is_anybodys(volume: &Volume) -> bool {
 impl VolumeStatus {
     fn of(report: &VolumeReport) -> Self {
         let standing = match &report.waiting {
-            // Also if it is encrypted: nothing opens it day to day, or its key can't be replaced.
-            Waiting::Person(_) => Standing::WaitingForPerson,
-            // Likewise: a key that was disclosed opens it until there is room for another one.
-            Waiting::Volume(_) => Standing::Blocked,
-            // It may be that a disclosed key can't be replaced.
-            Waiting::Retry(_) => Standing::Retrying,
-            // What waits then is a newer key.
-            _ if report.protected => Standing::Protected,
-            Waiting::Encryption { .. } => Standing::Encrypting,
-            Waiting::Escrow(_) => Standing::WaitingForEscrow,
-            Waiting::Nothing | Waiting::Look(_) => Standing::Retrying,
+            // This applies even if the volume is encrypted: it has no regular unlock method, or its
+            // key cannot be rotated.
+            WaitReason::Person(_) => ProtectionStatus::WaitingForPerson,
+            // This also applies to an encrypted volume: a disclosed key still unlocks it until
+            // there is space for another key.
+            WaitReason::Volume(_) => ProtectionStatus::Blocked,
+            // The failure may be preventing the rotation of a disclosed key.
+            WaitReason::Retry(_) => ProtectionStatus::Retrying,
+            // If a protected volume is waiting for anything else, it is for a newer key.
+            _ if report.protected => ProtectionStatus::Protected,
+            WaitReason::Encryption { .. } => ProtectionStatus::Encrypting,
+            WaitReason::Escrow(_) => ProtectionStatus::WaitingForEscrow,
+            WaitReason::Nothing | WaitReason::Look(_) => ProtectionStatus::Retrying,
         };
         Self {
             path: report.path.clone(),
             volume_id: report.volume_id,
             standing,
             since_ms: 0,
-            says: report.sentence(),
-            finished: report.protected && report.waiting == Waiting::Nothing,
+            says: report.summary(),
+            finished: report.protected && report.waiting == WaitReason::Nothing,
             needs_person: report.needs_person.clone(),
             news: report.news.clone(),
             opened_by: report.opened_by.clone(),
@@ -307,20 +317,20 @@ impl VolumeStatus {
         }
     }
 
-    fn not_in_care(volume: &Volume) -> Self {
+    fn unmanaged(volume: &Volume) -> Self {
         let path = volume.path.display();
-        // An agent has protected it. Either this one has lost what it knew, or the disk is another machine's: then its keys are not to be
-        // replaced by this one's, unless a person says so.
+        // An agent has protected this volume. Either this agent has lost its state, or the disk
+        // belongs to another machine, whose keys must not be replaced unless a user requests it.
         let has_key = volume.protectors.iter().any(|protector| protector.own.is_some());
         let is_lost = has_key && volume.kind != VolumeKind::RemovableData;
         let but = if is_lost { ", though it has a recovery key of an agent" } else { "" };
         Self {
             path: volume.path.clone(),
             volume_id: volume.id,
-            standing: Standing::NotInCare,
+            standing: ProtectionStatus::NotInCare,
             since_ms: 0,
             says: format!(
-                "{path} is not in the agent's care{but}: holdfast-agent protect {path}, or name it in the configuration"
+                "{path} is not managed by the agent{but}: holdfast-agent protect {path}, or name it in the configuration"
             ),
             finished: !is_lost,
             needs_person: None,
@@ -336,29 +346,29 @@ impl VolumeStatus {
 #[cfg(test)]
 mod tests {
     use super::*;
-    use crate::volume::{KeyName, Protector, ProtectorType, Standing as KeyStanding};
+    use crate::volume::{KeyName, KeyStatus as KeyStanding, Protector, ProtectorType};
     use holdfast_core::domain::KeyVersion;
 
     #[test]
-    fn a_machine_is_not_well_while_a_volume_with_a_key_of_an_agent_is_in_nobodys_care() {
+    fn unmanaged_volume_with_an_agent_key_makes_the_status_unhealthy() {
         let id = Some(VolumeId::from_bytes([7; 16]));
         let mut volume = Volume::bare("/dev/vdb1".as_ref(), id, VolumeState::Locked);
-        let is_well = |volume: &Volume| {
-            let volumes = vec![VolumeStatus::not_in_care(volume)];
-            Status { volumes, ..Status::default() }.is_well()
+        let is_healthy = |volume: &Volume| {
+            let volumes = vec![VolumeStatus::unmanaged(volume)];
+            Status { volumes, ..Status::default() }.is_healthy()
         };
-        assert!(is_well(&volume), "somebody has encrypted it without the agent");
+        assert!(is_healthy(&volume), "somebody has encrypted it without the agent");
         let name = KeyName { id: ProtectorId::from_bytes([1; 16]), version: KeyVersion::new(1) };
         let own = Some((name, KeyStanding::Present));
         volume.protectors =
             vec![Protector { kind: ProtectorType::RecoveryKey, own, slot: Some(1) }];
-        assert!(!is_well(&volume));
+        assert!(!is_healthy(&volume));
         volume.kind = VolumeKind::RemovableData;
-        assert!(is_well(&volume), "whose it is can't be known");
+        assert!(is_healthy(&volume), "whose it is can't be known");
     }
 
     #[test]
-    fn a_machine_is_not_well_while_an_encrypted_volume_waits_for_a_person_or_nothing_opens_it() {
+    fn volume_needing_a_user_or_an_unlock_method_makes_the_status_unhealthy() {
         let report = |waiting, opened_by: &[&str]| VolumeReport {
             path: "/dev/vdb1".into(),
             volume_id: None,
@@ -372,16 +382,16 @@ mod tests {
             news: None,
             waiting,
         };
-        let is_well = |report| {
+        let is_healthy = |report| {
             let volumes = vec![VolumeStatus::of(&report)];
-            Status { volumes, ..Status::default() }.is_well()
+            Status { volumes, ..Status::default() }.is_healthy()
         };
-        assert!(is_well(report(Waiting::Nothing, &["passphrase"])));
-        assert!(is_well(report(Waiting::Escrow(None), &["passphrase"])));
-        assert!(!is_well(report(Waiting::Person("a secret".to_owned()), &["passphrase"])));
-        assert!(!is_well(report(Waiting::Volume("no room".to_owned()), &["passphrase"])));
+        assert!(is_healthy(report(WaitReason::Nothing, &["passphrase"])));
+        assert!(is_healthy(report(WaitReason::Escrow(None), &["passphrase"])));
+        assert!(!is_healthy(report(WaitReason::Person("a secret".to_owned()), &["passphrase"])));
+        assert!(!is_healthy(report(WaitReason::Volume("no room".to_owned()), &["passphrase"])));
         for opened_by in [&[][..], &["passphrase"]] {
-            assert!(!is_well(report(Waiting::Retry("no TPM2".to_owned()), opened_by)));
+            assert!(!is_healthy(report(WaitReason::Retry("no TPM2".to_owned()), opened_by)));
         }
     }
 }

@@ -1,12 +1,12 @@
-//! What the tests of this module share: one device, its disk, and what it escrows.
+//! Test fixtures shared by the agent's modules: one device, its disk, and its escrows.
 
-#![allow(clippy::unwrap_used, clippy::panic, reason = "a test that can't go on has failed")]
+#![allow(clippy::unwrap_used, clippy::panic, reason = "a panic fails the test")]
 
 use std::path::Path;
 
 use bytes::Bytes;
 use holdfast_client::{Receipt, SealedEscrow};
-use holdfast_core::crypto::ReceiptFacts;
+use holdfast_core::crypto::ReceiptFields;
 use holdfast_core::domain::{
     ClusterId, DeviceId, Epoch, NodeId, ProtectorId, Sealed, Timestamp, VolumeId, sealed_digest,
 };
@@ -50,7 +50,7 @@ pub(crate) fn sealed_part(fill: u8, bytes: usize) -> v1::SealedKey {
     }
 }
 
-/// An escrow of this version of the key of a volume.
+/// Returns an escrow request for this version of a volume's key.
 pub fn request(of: u8, version: u8) -> v1::EscrowRecoveryKeyRequest {
     v1::EscrowRecoveryKeyRequest {
         request_id: holdfast_client::new_request_id(),
@@ -71,7 +71,7 @@ pub(crate) fn sealed(of: u8, version: u8) -> SealedEscrow {
     SealedEscrow::from_message(CLUSTER, request(of, version)).unwrap()
 }
 
-/// A receipt as the client gives it out after it was checked.
+/// Returns a receipt as the client returns it after verification.
 pub fn receipt(escrow: &SealedEscrow) -> Receipt {
     let key = escrow.message().sealed_key.as_ref().unwrap();
     let part = Sealed::new(
@@ -81,7 +81,7 @@ pub fn receipt(escrow: &SealedEscrow) -> Receipt {
         key.ciphertext.clone(),
         1024,
     );
-    let facts = ReceiptFacts {
+    let facts = ReceiptFields {
         device: escrow.device(),
         volume: escrow.volume(),
         protector: escrow.protector(),
@@ -94,7 +94,7 @@ pub fn receipt(escrow: &SealedEscrow) -> Receipt {
         escrowed_at: NOW,
     };
     let message = v1::Receipt::default();
-    Receipt { cluster: escrow.cluster(), facts, node: NodeId::new(1), message }
+    Receipt { cluster: escrow.cluster(), fields: facts, node: NodeId::new(1), message }
 }
 
 pub fn report(host: &str) -> v1::ReportComplianceRequest {

@@ -1,7 +1,8 @@
-//! Volumes in the terms of whoever protects them: what LUKS2 and BitLocker have in common.
+//! The volume model that LUKS2 and BitLocker share.
 //!
-//! The order of things is in the types. [`VolumeProvider::remove_protector`] wants a [`Proof`], and only
-//! [`VolumeProvider::prove`] (or an encryption that was begun with a key, which proves it) makes one.
+//! The types enforce the order of operations: [`VolumeProvider::remove_protector`] requires a
+//! [`KeyVerification`], which only [`VolumeProvider::verify_key`] creates (or starting an encryption with a key,
+//! which verifies that key).
 
 mod provider;
 mod secret;
@@ -16,65 +17,67 @@ use holdfast_core::domain::{
 
 pub use provider::VolumeProvider;
 pub(crate) use secret::without_line_end;
-pub use secret::{UNLOCK_SECRET_BYTES, UnlockOrigin, UnlockSecret};
+pub use secret::{MAX_UNLOCK_SECRET_BYTES, UnlockOrigin, UnlockSecret};
 
-/// Which recovery key of a volume: what was escrowed under this id and version. The key that the agent keeps for itself is never
-/// escrowed, and its version is [`KeyVersion::NONE`].
+/// Identifies a recovery key of a volume by the id and version under which it was escrowed. The
+/// agent's admin key is never escrowed, and has the version [`KeyVersion::NONE`].
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
 pub struct KeyName {
-    /// Its id.
+    /// The key's id.
     pub id: ProtectorId,
-    /// Its version.
+    /// The key's version.
     pub version: KeyVersion,
 }
 
 impl KeyName {
-    /// Whether it is the key that the agent keeps for itself.
+    /// Returns true for the agent's admin key.
     pub const fn is_admin(self) -> bool {
         self.version.get() == 0
     }
 }
 
-/// A recovery key that nobody has escrowed yet.
+/// A recovery key that has not been escrowed yet.
 #[derive(Debug)]
 pub struct NewKey {
-    /// What it is to be escrowed as.
+    /// The id and version under which the key will be escrowed.
     pub name: KeyName,
-    /// The key.
+    /// The plaintext key.
     pub key: RecoveryKey,
-    /// BitLocker's key package, if there is one: it is escrowed with the key.
+    /// The BitLocker key package, if there is one. It is escrowed with the key.
     pub package: Option<Secret>,
 }
 
 impl NewKey {
-    /// A key of random bytes, with a random id.
+    /// Generates a random key with a random id.
     pub fn generate(kind: ProtectorKind, version: KeyVersion) -> Self {
         let name = KeyName { id: ProtectorId::new(uuid::Uuid::new_v4()), version };
         Self { name, key: RecoveryKey::generate(kind, &mut system_rng()), package: None }
     }
 }
 
-/// What a protector of ours has come to.
+/// The status of a protector that the agent created.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub enum Standing {
-    /// It is there as the agent made it.
+pub enum KeyStatus {
+    /// The protector is present and unchanged.
     Present,
-    /// It was not added in full, or its slot was removed or is not tried first any more; [`VolumeProvider::settle`] puts that right.
-    Unsettled,
-    /// Somebody changed its slot: it may still open the volume, and nothing but the key itself could tell. A new key has to be escrowed.
+    /// The protector was only partly added, or its slot was removed or has lost its priority.
+    /// [`VolumeProvider::recover`] repairs this.
+    Incomplete,
+    /// The slot was changed externally. The key may still unlock the volume, but only the key
+    /// itself could show that. A new key must be escrowed.
     Changed,
 }
 
-/// How a volume can be unlocked.
+/// The type of an unlock method.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub enum ProtectorType {
     /// A recovery key.
     RecoveryKey,
-    /// The key that the agent keeps for itself.
+    /// The agent's admin key.
     AdminKey,
-    /// A passphrase or a key file: nothing tells them apart.
+    /// A passphrase or a key file, which are indistinguishable.
     Passphrase,
-    /// A recovery password that somebody else has added.
+    /// A recovery password that the agent did not add.
     RecoveryPassword(ProtectorId),
     /// The machine's TPM alone.
     Tpm,
@@ -84,15 +87,15 @@ pub enum ProtectorType {
     TpmStartupKey,
     /// The TPM, a PIN and a startup key.
     TpmPinStartupKey,
-    /// A key in a file, also that by which a data volume unlocks automatically.
+    /// A key in a file, including the key with which a data volume is unlocked automatically.
     ExternalKey,
     /// A FIDO2 security key.
     Fido2,
     /// A smart card.
     SmartCard,
-    /// A server in the network.
+    /// A network unlock server.
     Network,
-    /// Something that goes by this name.
+    /// Another type, with its name.
     Other(String),
 }
 
@@ -116,27 +119,27 @@ impl fmt::Display for ProtectorType {
     }
 }
 
-/// One way to unlock a volume.
+/// One unlock method of a volume.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct Protector {
-    /// How.
+    /// The protector's type.
     pub kind: ProtectorType,
-    /// If the agent made it: which key it is, and what has become of it.
-    pub own: Option<(KeyName, Standing)>,
-    /// Its key slot, where it has one.
+    /// The key's name and status, if the agent created the protector.
+    pub own: Option<(KeyName, KeyStatus)>,
+    /// The key slot, if the protector has one.
     pub slot: Option<u8>,
 }
 
-/// How far an encryption has come.
+/// The progress of an encryption.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub struct Progress {
-    /// Bytes that are encrypted; 0 only while every one is plain.
+    /// Bytes encrypted so far; 0 only while no data is encrypted.
     pub done: u64,
-    /// All bytes.
+    /// Total bytes.
     pub total: u64,
 }
 
-/// Why a volume can't be protected at all.
+/// The reason why a volume cannot be protected at all.
 #[derive(Debug, Clone, PartialEq, Eq, thiserror::Error)]
 pub enum Unsupported {
     /// LUKS1 has no tokens.
@@ -144,148 +147,153 @@ pub enum Unsupported {
         "it is LUKS1, which has no room for the id of a recovery key: convert it (cryptsetup convert --type luks2)"
     )]
     Luks1,
-    /// Another system's encryption.
+    /// The volume is encrypted with BitLocker, and the agent is not running on Windows.
     #[error("it is a BitLocker volume: protect it from Windows")]
     BitLocker,
-    /// Its LUKS UUID is none.
+    /// The LUKS UUID is not a valid UUID.
     #[error("its LUKS UUID is not a UUID: give it one (cryptsetup luksUUID --uuid)")]
     Uuid,
-    /// Another conversion than an encryption is under way.
+    /// A decryption or re-encryption is in progress.
     #[error(
         "it is being decrypted or re-encrypted: let that finish first (cryptsetup reencrypt --resume-only)"
     )]
     Conversion,
-    /// Its header wants what the agent does not know.
+    /// The header has a requirement that the agent does not know.
     #[error("its header requires {0}, which this agent does not know")]
     Requirement(String),
-    /// Windows decrypts it.
+    /// Windows is decrypting the volume.
     #[error("Windows is decrypting it: let that finish, or turn it on again (manage-bde -on)")]
     Decrypting,
-    /// Its key lies on it in the clear, so that anybody can read it, and nobody needs a recovery key.
+    /// Protection is suspended: the key is stored on the volume in the clear, so the data is
+    /// readable without a recovery key.
     #[error(
         "its protection is suspended, and its key is on it unencrypted: resume protection (manage-bde -protectors -enable)"
     )]
     Suspended,
 }
 
-/// Why a plain volume can't be encrypted in place as it is.
+/// The reason why an unencrypted volume cannot currently be encrypted in place.
 #[derive(Debug, Clone, PartialEq, Eq, thiserror::Error)]
-pub enum Obstacle {
-    /// Something uses it.
+pub enum EncryptionBlocker {
+    /// The volume is in use.
     #[error("it is in use ({0}): unmount or detach it first")]
     InUse(String),
-    /// It can't be written.
+    /// The volume is read-only.
     #[error("it is read-only")]
     ReadOnly,
-    /// Only ext2, ext3 and ext4 say reliably where they end.
+    /// The file system is not ext2, ext3 or ext4, the only ones whose size can be determined
+    /// reliably.
     #[error(
         "it has no ext2, ext3 or ext4 file system, and the agent can't tell the size of others"
     )]
     FileSystem,
-    /// The file system was not unmounted.
+    /// The file system was not unmounted cleanly.
     #[error("its file system was not unmounted cleanly: check it first (e2fsck -f)")]
     NotClean,
-    /// The file system reaches into the room that the header needs.
+    /// The file system extends into the space that the header needs.
     #[error(
         "its file system has {has} bytes and may have {may} at most, to leave room for the header: shrink it (resize2fs)"
     )]
-    NoRoom {
-        /// Bytes of the file system.
+    NoSpace {
+        /// The size of the file system, in bytes.
         has: u64,
-        /// Most bytes that it may have.
+        /// The maximum allowed size, in bytes.
         may: u64,
     },
-    /// Whoever uses a removable drive decides what opens it elsewhere.
-    #[error("it is removable: whoever uses it has to encrypt it (BitLocker To Go)")]
+    /// The drive is removable, so its user decides how it is unlocked on other machines.
+    #[error("it is removable: its user has to encrypt it (BitLocker To Go)")]
     Removable,
-    /// Windows keeps such volumes for itself: to start from, or for recovery.
+    /// Windows reserves volumes without a drive letter for booting and recovery.
     #[error(
         "it has no drive letter: Windows starts or recovers from such volumes, which are not encrypted"
     )]
     NoDriveLetter,
-    /// What unlocks a data volume is kept on that of Windows.
+    /// The key that unlocks a data volume is stored on the operating system volume, which must be
+    /// encrypted first.
     #[error(
         "the Windows volume has to be encrypted first, since the key that unlocks this one is saved there"
     )]
     SystemFirst,
-    /// It was protected once, and somebody may just be replacing its PIN: the TPM alone would be a way in without that.
+    /// The volume was protected before, and its PIN may be in the middle of being replaced. Adding
+    /// a TPM-only protector would bypass the PIN.
     #[error(
-        "its protection is off, and nothing unlocks it day to day any more: add the TPM, a PIN or a password (manage-bde -protectors -add), then resume protection (manage-bde -protectors -enable)"
+        "its protection is off, and it no longer has a regular unlock method: add the TPM, a PIN or a password (manage-bde -protectors -add), then resume protection (manage-bde -protectors -enable)"
     )]
     UnlockRemoved,
 }
 
-/// What state a volume is in.
+/// The encryption state of a volume.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub enum VolumeState {
     /// Not encrypted.
     Plain {
-        /// What keeps it from being encrypted in place.
-        obstacle: Option<Obstacle>,
+        /// The condition that prevents in-place encryption, if any.
+        blocker: Option<EncryptionBlocker>,
     },
-    /// Being encrypted, or to be: an encryption that waits counts as well.
+    /// Being encrypted, including an encryption that is paused or has not processed any data yet.
     Encrypting(Progress),
-    /// Encrypted, and unlocked.
+    /// Encrypted and unlocked.
     Protected,
-    /// Encrypted, and not unlocked.
+    /// Encrypted and locked.
     Locked,
     /// Of a kind that can't be protected.
     Unsupported(Unsupported),
-    /// Encrypted once, but its header is damaged.
+    /// Encrypted, but the header is damaged.
     Damaged,
-    /// It could not be found out.
+    /// The state could not be determined, with the reason.
     Unknown(String),
 }
 
-/// Key slots, and room for them.
+/// The key slot usage of a volume.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Default)]
 pub struct Slots {
-    /// Used.
+    /// The number of slots in use.
     pub used: u8,
-    /// Free, as far as there is room for them.
+    /// The number of free slots for which there is space.
     pub free: u8,
 }
 
-/// A volume as it was found.
+/// A discovered volume.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct Volume {
-    /// Its device or file.
+    /// The volume's device or file.
     pub path: PathBuf,
-    /// Its id; a plain volume has none yet.
+    /// The volume's id. On Linux, an unencrypted volume has none yet.
     pub id: Option<VolumeId>,
-    /// What it is used for.
+    /// The volume's role.
     pub kind: VolumeKind,
-    /// Its size.
+    /// The size in bytes.
     pub bytes: u64,
-    /// Where it is mounted, itself or unlocked.
+    /// Mount points of the volume itself or of its unlocked mapping.
     pub mount_points: Vec<PathBuf>,
-    /// What state it is in.
+    /// The encryption state.
     pub state: VolumeState,
     /// Cipher and mode, as the volume names them.
     pub cipher: Option<String>,
-    /// Bits of the volume key.
+    /// The size of the volume key, in bits.
     pub key_bits: Option<u32>,
-    /// How it can be unlocked.
+    /// The volume's unlock methods.
     pub protectors: Vec<Protector>,
-    /// Its key slots.
+    /// The key slot usage.
     pub slots: Slots,
 }
 
 impl Volume {
-    /// What has become of a key of ours on it; `None` if it never stood there.
-    pub(crate) fn standing(&self, key: ProtectorId) -> Option<Standing> {
+    /// Returns the status of one of the agent's keys; `None` if the volume has no trace of it.
+    pub(crate) fn key_status(&self, key: ProtectorId) -> Option<KeyStatus> {
         let mut own = self.protectors.iter().filter_map(|protector| protector.own);
-        own.find(|(name, _)| name.id == key).map(|(_, standing)| standing)
+        own.find(|(name, _)| name.id == key).map(|(_, key_status)| key_status)
     }
 
-    /// Recovery keys that are only in slots that somebody has changed: they may still open it.
+    /// Returns the recovery keys that are only in externally changed slots. They may still unlock
+    /// the volume.
     pub(crate) fn changed_keys(&self) -> impl Iterator<Item = (KeyName, Option<u8>)> {
         let present = |key: KeyName| {
-            self.protectors.iter().any(|one| one.own == Some((key, Standing::Present)))
+            self.protectors.iter().any(|one| one.own == Some((key, KeyStatus::Present)))
         };
         let recovery = self.protectors.iter().filter(|one| one.kind == ProtectorType::RecoveryKey);
         recovery.filter_map(move |protector| match protector.own {
-            Some((name, Standing::Changed)) if !present(name) => Some((name, protector.slot)),
+            Some((name, KeyStatus::Changed)) if !present(name) => Some((name, protector.slot)),
             _ => None,
         })
     }
@@ -293,7 +301,7 @@ impl Volume {
 
 #[cfg(test)]
 impl Volume {
-    /// A volume for data of which nothing more is known.
+    /// Creates a data volume with default values for all other fields.
     pub(crate) fn bare(path: &std::path::Path, id: Option<VolumeId>, state: VolumeState) -> Self {
         Self {
             path: path.to_owned(),
@@ -310,7 +318,8 @@ impl Volume {
     }
 }
 
-/// Everything that a slot holds, in 32 bytes: other keys, tokens and labels may come and go without changing it.
+/// A 32-byte hash of a key slot's contents. Adding or removing other keys, tokens and labels does
+/// not change it.
 #[derive(Clone, Copy, PartialEq, Eq)]
 pub struct Fingerprint([u8; 32]);
 
@@ -319,7 +328,7 @@ impl Fingerprint {
         Self(bytes)
     }
 
-    /// Its bytes.
+    /// Returns the hash bytes.
     pub const fn as_bytes(&self) -> &[u8; 32] {
         &self.0
     }
@@ -331,60 +340,62 @@ impl fmt::Debug for Fingerprint {
     }
 }
 
-/// A recovery key was seen to open a volume.
+/// Evidence that a recovery key was verified to unlock a volume.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub struct Proof {
+pub struct KeyVerification {
     volume: VolumeId,
     key: KeyName,
     fingerprint: Fingerprint,
 }
 
-impl Proof {
-    /// Only a provider that has just seen it.
+impl KeyVerification {
+    /// Creates the evidence. Only a provider that has just verified the key may call this.
     pub const fn new(volume: VolumeId, key: KeyName, fingerprint: Fingerprint) -> Self {
         Self { volume, key, fingerprint }
     }
 
-    /// The volume.
+    /// Returns the volume that the key unlocked.
     pub const fn volume(&self) -> VolumeId {
         self.volume
     }
 
-    /// The key.
+    /// Returns the verified key's name.
     pub const fn key(&self) -> KeyName {
         self.key
     }
 
-    /// What the slot looked like when the key opened it.
+    /// Returns the fingerprint of the key's slot at verification.
     pub const fn fingerprint(&self) -> Fingerprint {
         self.fingerprint
     }
 }
 
-/// What an encryption in place begins with: both ids are minted by the agent, since a key is escrowed before there is a header.
+/// The ids for an in-place encryption. The agent generates both, because the key is escrowed before
+/// the header exists.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub struct EncryptionPlan {
-    /// The id that the volume gets.
+    /// The id that the volume will get.
     pub volume: VolumeId,
-    /// The key that it gets.
+    /// The key that the volume will get.
     pub key: KeyName,
 }
 
-/// What was left half-done by an agent that ended, and what was made of it.
+/// The outcome of recovering from an operation that a previous agent left incomplete.
 #[derive(Debug, Clone, PartialEq, Eq)]
-pub enum Settled {
-    /// A key was in no slot, since it was never added or somebody has removed its slot: nothing is left of it.
+pub enum RecoveryOutcome {
+    /// A key had no slot, because it was never added or its slot was removed. Its token has been
+    /// removed.
     NoSlot(KeyName),
-    /// A key had been added: it is a protector of ours now, which nobody has proven.
+    /// A key had been added. It is now one of the agent's protectors, but is not verified.
     Added(KeyName),
-    /// The slot of a key was not tried before others, as it has to be.
+    /// A key's slot had lost its required priority, which has been restored.
     Preferred(KeyName),
-    /// An encryption was about to begin: the volume is plain, as it was.
+    /// An encryption was about to start. The volume is unencrypted, as before.
     NeverBegun(EncryptionPlan),
-    /// An encryption had begun: its header is whole again.
+    /// An encryption had started, and its header has been restored.
     Begun(EncryptionPlan),
-    /// An encryption is complete: its key has its tokens now.
+    /// An encryption is complete, and its key now has its token.
     Encrypted(KeyName),
-    /// A suspension that had no end was ended: the volume is protected again.
+    /// An indefinite suspension was ended, and the volume is protected again.
     Resumed,
 }

@@ -1,5 +1,5 @@
-//! Asking somebody else's server over HTTPS: with a limit on the time and on the size, without redirects, and believing no CA but those
-//! of one file.
+//! An HTTPS client for third-party servers. It limits time and response size, follows no redirects,
+//! and trusts only the CAs of one file.
 
 use std::io;
 use std::path::Path;
@@ -19,30 +19,30 @@ const JSON: HeaderValue = HeaderValue::from_static("application/json");
 const FORM: HeaderValue = HeaderValue::from_static("application/x-www-form-urlencoded");
 const HTTPS_PORT: u16 = 443;
 
-/// Why there was no answer.
+/// The reason why a request failed.
 #[derive(Debug, thiserror::Error)]
 pub enum FetchError {
-    /// It is not asked at such an address.
+    /// The URL is not an acceptable `https://` URL.
     #[error("{0} is not an https:// URL")]
     Url(String),
-    /// There is no connection, or none to be trusted.
+    /// The connection failed, or the server's certificate is not trusted.
     #[error("no connection: {0}")]
     Connect(#[source] io::Error),
-    /// The connection broke, or what came is no HTTP.
+    /// The connection broke, or the response is not HTTP.
     #[error("no answer: {0}")]
     Http(String),
-    /// It answered something else than 200.
+    /// The response status is not 200.
     #[error("the answer is {0}")]
     Status(StatusCode),
-    /// The answer is too long.
+    /// The response body exceeds the size limit.
     #[error("the answer has more than {0} bytes")]
     TooLarge(usize),
-    /// It took too long.
+    /// The request timed out.
     #[error("no answer within {0:?}")]
     Timeout(Duration),
 }
 
-/// Asks one server, or several with certificates of the same CAs.
+/// An HTTPS client for one or more servers whose certificates come from the same CAs.
 #[derive(Clone)]
 pub struct Fetcher {
     connector: Connector,
@@ -56,70 +56,70 @@ impl std::fmt::Debug for Fetcher {
 }
 
 impl Fetcher {
-    /// Believes the CAs of a PEM file; a question may take as long as `timeout`, all in all.
+    /// Creates a client that trusts the CAs of a PEM file. `timeout` covers each whole request.
     ///
     /// # Errors
-    /// If the file can't be read, or holds no CA.
+    /// Fails if the file is unreadable or contains no CA.
     pub fn new(ca_file: &Path, timeout: Duration) -> Result<Self, TlsError> {
         let roots = read_pem_certificates(ca_file)?;
-        Ok(Self::over(Connector::new(provider_config(&roots)?, timeout), timeout))
+        Ok(Self::with_connector(Connector::new(provider_config(&roots)?, timeout), timeout))
     }
 
-    /// Asks whoever `connector` trusts.
-    pub const fn over(connector: Connector, timeout: Duration) -> Self {
+    /// Creates a client that trusts the servers that `connector` trusts.
+    pub const fn with_connector(connector: Connector, timeout: Duration) -> Self {
         Self { connector, timeout }
     }
 
-    /// Whether a URL is one that can be asked: `https://`, without a user's name.
-    pub fn takes(url: &str) -> bool {
-        Target::of(url).is_some()
+    /// Returns true if `url` is an `https://` URL without user information.
+    pub fn accepts_url(url: &str) -> bool {
+        Target::parse(url).is_some()
     }
 
-    /// Gets what is at a URL, if it is at most `most` bytes.
+    /// Sends a GET request and returns a body of at most `max_bytes` bytes.
     ///
     /// # Errors
-    /// If there is no such answer in time.
-    pub async fn get(&self, url: &str, most: usize) -> Result<Bytes, FetchError> {
+    /// Fails unless such a response arrives in time with status 200.
+    pub async fn get(&self, url: &str, max_bytes: usize) -> Result<Bytes, FetchError> {
         let request = Request::builder().method(Method::GET).header(ACCEPT, JSON);
-        match self.ask(url, request, Bytes::new(), most).await? {
+        match self.send(url, request, Bytes::new(), max_bytes).await? {
             (StatusCode::OK, body) => Ok(body),
             (status, _) => Err(FetchError::Status(status)),
         }
     }
 
-    /// Sends a form to a URL. What comes with a refusal says why.
+    /// Posts a form. Returns the body for any status, because an error response carries the reason.
     ///
     /// # Errors
-    /// If there is no answer in time.
+    /// Fails if no response arrives in time.
     pub async fn post(
         &self,
         url: &str,
         form: String,
-        most: usize,
+        max_bytes: usize,
     ) -> Result<(StatusCode, Bytes), FetchError> {
         let request = Request::builder().method(Method::POST).header(ACCEPT, JSON);
-        self.ask(url, request.header(CONTENT_TYPE, FORM), form.into(), most).await
+        self.send(url, request.header(CONTENT_TYPE, FORM), form.into(), max_bytes).await
     }
 
-    /// Sends a request to a URL. Redirects are answers like any other.
+    /// Sends a request. A redirect is returned like any other response.
     ///
     /// # Errors
-    /// If there is no answer in time.
-    pub async fn ask(
+    /// Fails if no response arrives in time.
+    pub async fn send(
         &self,
         url: &str,
         request: http::request::Builder,
         body: Bytes,
-        most: usize,
+        max_bytes: usize,
     ) -> Result<(StatusCode, Bytes), FetchError> {
-        let target = Target::of(url).ok_or_else(|| FetchError::Url(url.to_owned()))?;
+        let target = Target::parse(url).ok_or_else(|| FetchError::Url(url.to_owned()))?;
         let request = request
             .uri(target.path)
             .header(HOST, target.authority)
             .body(Full::new(body))
             .map_err(|error| FetchError::Http(error.to_string()))?;
-        let asking = self.exchange(&target.host, target.port, request, most);
-        match tokio::time::timeout(self.timeout, asking).await {
+        let exchange = self.exchange(&target.host, target.port, request, max_bytes);
+        match tokio::time::timeout(self.timeout, exchange).await {
             Ok(answer) => answer,
             Err(_) => Err(FetchError::Timeout(self.timeout)),
         }
@@ -130,27 +130,27 @@ impl Fetcher {
         host: &str,
         port: u16,
         request: Request<Full<Bytes>>,
-        most: usize,
+        max_bytes: usize,
     ) -> Result<(StatusCode, Bytes), FetchError> {
         let http = |error: hyper::Error| FetchError::Http(error.to_string());
         let stream = self.connector.connect(host, port).await.map_err(FetchError::Connect)?;
         let (mut sender, connection) =
             http1::handshake(TokioIo::new(stream)).await.map_err(http)?;
-        // The connection ends with this set, whatever becomes of the question.
+        // Dropping this set closes the connection, however the request ends.
         let mut driver = JoinSet::new();
         driver.spawn(async move { drop(connection.await) });
         let response = sender.send_request(request).await.map_err(http)?;
         let status = response.status();
-        match Limited::new(response.into_body(), most).collect().await {
+        match Limited::new(response.into_body(), max_bytes).collect().await {
             Ok(body) => Ok((status, body.to_bytes())),
             Err(_) if status != StatusCode::OK => Err(FetchError::Status(status)),
-            Err(error) if error.is::<LengthLimitError>() => Err(FetchError::TooLarge(most)),
+            Err(error) if error.is::<LengthLimitError>() => Err(FetchError::TooLarge(max_bytes)),
             Err(error) => Err(FetchError::Http(error.to_string())),
         }
     }
 }
 
-/// Where a URL leads.
+/// The parts of a URL that a request needs.
 struct Target {
     host: String,
     port: u16,
@@ -159,14 +159,15 @@ struct Target {
 }
 
 impl Target {
-    /// `None` if it is no `https://` URL with a host, has a user's name in it, or a port that there isn't.
-    fn of(url: &str) -> Option<Self> {
+    /// Parses a URL. Returns `None` if it is not an `https://` URL with a host, contains user
+    /// information, or has an invalid port.
+    fn parse(url: &str) -> Option<Self> {
         let uri: Uri = url.parse().ok()?;
         let authority = uri.authority()?;
         if uri.scheme_str() != Some("https") || authority.as_str().contains('@') {
             return None;
         }
-        // What is no port number counts as a part of nothing.
+        // An invalid port is parsed as part of neither the port nor the host.
         if authority.port().is_none() && authority.as_str() != authority.host() {
             return None;
         }
@@ -185,14 +186,14 @@ mod tests {
     use super::*;
 
     #[test]
-    fn only_https_urls_without_a_user_are_asked() {
-        let target = Target::of("https://idp.example/keys?a=1").unwrap();
+    fn only_https_urls_without_user_information_are_accepted() {
+        let target = Target::parse("https://idp.example/keys?a=1").unwrap();
         assert_eq!((target.host.as_str(), target.port), ("idp.example", 443));
         assert_eq!(target.path, "/keys?a=1");
-        assert_eq!(Target::of("https://[::1]:8443").unwrap().port, 8443);
+        assert_eq!(Target::parse("https://[::1]:8443").unwrap().port, 8443);
         let bad = ["http://idp.example/", "file:///etc/passwd", "/keys", "", "https://u@h/"];
         for bad in bad.into_iter().chain(["https://h:99999/", "https://[::1]:x/"]) {
-            assert!(Target::of(bad).is_none(), "{bad}");
+            assert!(Target::parse(bad).is_none(), "{bad}");
         }
     }
 }

@@ -1,20 +1,20 @@
-//! Certificates of whoever connects.
+//! Fuzz targets for client certificates.
 
 use std::net::SocketAddr;
 
-use holdfast_core::crypto::{Leaf, chain_begins};
+use holdfast_core::crypto::{Leaf, chain_not_before};
 use holdfast_core::domain::Actor;
 use holdfast_core::fuzzing::{CLUSTER, NOW, authority, node_ca, parts};
 use holdfast_core::tls::PeerCertificates;
 
 use super::identity::identify;
 
-/// Identifies whoever shows this chain, whose certificates are parts. Who is identified was vouched for by the CA of its kind,
-/// and its first certificate carries exactly its name.
+/// Splits the input into a certificate chain and identifies its holder. A caller is identified only
+/// through the CA of its kind, and its leaf certificate must carry exactly its name.
 pub fn certificate(bytes: &[u8]) -> bool {
     let chain: Vec<Vec<u8>> = parts(bytes).into_iter().map(<[u8]>::to_vec).collect();
-    // Who keeps evidence asks this of chains that nobody has verified yet.
-    drop(chain_begins(&chain));
+    // Code that stores evidence calls this on unverified chains.
+    drop(chain_not_before(&chain));
     let first = chain.first().map(|first| Leaf::read(first));
     let peer = PeerCertificates::new(chain, SocketAddr::from(([127, 0, 0, 1], 1)));
     let Ok(caller) = identify(&peer, authorities(), CLUSTER, NOW) else { return false };
@@ -23,7 +23,7 @@ pub fn certificate(bytes: &[u8]) -> bool {
     true
 }
 
-/// Reads the one URI of a certificate. What is taken is spelled as we spell it.
+/// Parses a certificate's URI. An accepted URI must be in canonical form.
 pub(crate) fn certificate_name(bytes: &[u8]) -> bool {
     let Ok(uri) = std::str::from_utf8(bytes) else { return false };
     let actor = Actor::from_spiffe_uri(uri, CLUSTER);

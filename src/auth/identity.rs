@@ -1,7 +1,8 @@
-//! From a certificate, or a token that was checked, to a caller.
+//! Authentication: derives a caller from a certificate or a verified token.
 //!
-//! The URI in a certificate says what its holder claims to be; the CA says whether it may claim that. So a chain has to
-//! end at exactly the CA of its kind: the agent CA makes no operators.
+//! A certificate's URI states the claimed identity, and the issuing CA determines whether the claim
+//! is allowed. A chain must therefore end at the CA for its kind: the agent CA cannot issue
+//! operator certificates.
 
 use std::collections::BTreeSet;
 use std::net::{IpAddr, SocketAddr};
@@ -9,7 +10,7 @@ use std::sync::Arc;
 
 use holdfast_core::crypto::{Authority, CertificateError, Leaf, Purpose};
 use holdfast_core::domain::{
-    Actor, ClusterId, Fingerprint, OidcSubject, Role, ShownCertificate, SpiffeError, Timestamp,
+    Actor, ClusterId, Fingerprint, OidcSubject, PresentedCertificate, Role, SpiffeError, Timestamp,
     User,
 };
 use holdfast_core::tls::PeerCertificates;
@@ -18,31 +19,31 @@ use rustls_pki_types::CertificateDer;
 
 use super::token::TokenError;
 
-/// The CAs of the three kinds of actors. Clones share them, also when they are replaced.
+/// The CAs of the three kinds of actors. Clones share the CAs and see replacements.
 #[derive(Debug, Clone)]
-pub struct Authorities(Arc<RwLock<Kinds>>);
+pub struct Authorities(Arc<RwLock<AuthoritySet>>);
 
 #[derive(Debug, Clone)]
-struct Kinds {
+struct AuthoritySet {
     node: Authority,
-    /// The one that is configured.
+    /// The configured agent CA.
     agent: Authority,
-    /// What the cluster has made itself.
+    /// The agent CAs that the cluster created.
     own_agents: Vec<CertificateDer<'static>>,
-    /// Both together.
+    /// The union of `agent` and `own_agents`.
     agents: Authority,
     operator: Authority,
-    /// How often they were replaced.
-    replaced: u64,
+    /// Incremented each time the CAs are replaced.
+    generation: u64,
 }
 
-impl Kinds {
-    /// The same with other CAs of the cluster's own.
+impl AuthoritySet {
+    /// Replaces the cluster's own agent CAs.
     fn with_own_agents(
         self,
         own_agents: Vec<CertificateDer<'static>>,
     ) -> Result<Self, IdentityError> {
-        let agents = self.agent.and(&own_agents)?;
+        let agents = self.agent.extended_with(&own_agents)?;
         if agents.overlaps(&self.node) || agents.overlaps(&self.operator) {
             return Err(IdentityError::SharedCa);
         }
@@ -51,10 +52,10 @@ impl Kinds {
 }
 
 impl Authorities {
-    /// Three CAs that have no key in common.
+    /// Creates the set from three CAs, which must not share a key.
     ///
     /// # Errors
-    /// [`IdentityError::SharedCa`] if two of them do.
+    /// Returns [`IdentityError::SharedCa`] if two of them do.
     pub fn new(
         node: Authority,
         agent: Authority,
@@ -64,67 +65,72 @@ impl Authorities {
             return Err(IdentityError::SharedCa);
         }
         let agents = agent.clone();
-        let kinds = Kinds { node, agent, own_agents: Vec::new(), agents, operator, replaced: 0 };
+        let kinds =
+            AuthoritySet { node, agent, own_agents: Vec::new(), agents, operator, generation: 0 };
         Ok(Self(Arc::new(RwLock::new(kinds))))
     }
 
-    /// Takes the CAs of `others` from now on, beside those that the cluster has made. Whoever was known by the ones before has to prove
-    /// itself again, on open connections too.
+    /// Replaces the configured CAs with those of `others`, and keeps the cluster's own agent CAs.
+    /// All callers are authenticated again, including those on open connections.
     ///
     /// # Errors
-    /// [`IdentityError::SharedCa`] if one of the cluster's own is among them in another place; nothing is changed then.
+    /// Returns [`IdentityError::SharedCa`], and changes nothing, if one of the cluster's own agent
+    /// CAs is among the new node or operator CAs.
     pub fn replace(&self, others: &Self) -> Result<(), IdentityError> {
         let others = others.0.read().clone();
         let mut kinds = self.0.write();
-        let replaced = kinds.replaced.saturating_add(1);
-        *kinds = Kinds { replaced, ..others.with_own_agents(kinds.own_agents.clone())? };
+        let generation = kinds.generation.saturating_add(1);
+        *kinds = AuthoritySet { generation, ..others.with_own_agents(kinds.own_agents.clone())? };
         Ok(())
     }
 
-    /// How often they were replaced since the start.
-    pub fn replaced(&self) -> u64 {
-        self.0.read().replaced
+    /// Returns the number of times the CAs have been replaced since startup.
+    pub fn generation(&self) -> u64 {
+        self.0.read().generation
     }
 
-    /// Takes agents that these CAs vouch for, which the cluster has made, beside those of the configured one.
+    /// Sets the cluster's own agent CAs, which are trusted in addition to the configured one.
     ///
     /// # Errors
-    /// If one is no CA, or is the CA of nodes or operators too; nothing is changed then.
+    /// Fails, and changes nothing, if a certificate is not a CA's or is also the node CA or the
+    /// operator CA.
     pub fn set_own_agents(&self, own: Vec<CertificateDer<'static>>) -> Result<(), IdentityError> {
         let mut kinds = self.0.write();
         *kinds = kinds.clone().with_own_agents(own)?;
         Ok(())
     }
 
-    /// The CA of nodes.
+    /// Returns the node CA.
     pub fn node(&self) -> Authority {
         self.0.read().node.clone()
     }
 
-    /// The CA of agents: the configured one, and those that the cluster has made.
+    /// Returns all agent CAs: the configured one and those that the cluster created.
     pub fn agent(&self) -> Authority {
         self.0.read().agents.clone()
     }
 
-    /// The CA of agents that is configured, without those that the cluster has made.
+    /// Returns the configured agent CA, without those that the cluster created.
     pub fn configured_agent(&self) -> Authority {
         self.0.read().agent.clone()
     }
 
-    /// The CA of operators.
+    /// Returns the operator CA.
     pub fn operator(&self) -> Authority {
         self.0.read().operator.clone()
     }
 
-    /// The number of the CA of the cluster's own at this place of [`Authorities::agent`]; 0 for a configured one.
-    fn number_of(&self, place: usize) -> u32 {
+    /// Maps an index into [`Authorities::agent`] to the number of the cluster's own CA, or to 0 for
+    /// a configured CA.
+    fn agent_ca_number(&self, anchor_index: usize) -> u32 {
         let configured = self.0.read().agent.certificates().len();
-        let own = place.saturating_add(1).saturating_sub(configured);
+        let own = anchor_index.saturating_add(1).saturating_sub(configured);
         u32::try_from(own).unwrap_or(u32::MAX)
     }
 
-    /// Who may vouch for this actor by a certificate; nobody does for whom a provider has to.
-    fn of(&self, actor: &Actor) -> Option<Authority> {
+    /// Returns the CA that may certify `actor`, or `None` for an OIDC subject, which only its
+    /// provider can authenticate.
+    fn for_actor(&self, actor: &Actor) -> Option<Authority> {
         match actor {
             Actor::Node(_) => Some(self.node()),
             Actor::Agent(_) => Some(self.agent()),
@@ -134,42 +140,43 @@ impl Authorities {
     }
 }
 
-/// Why nobody is known to be at the other end.
+/// The reason why a caller could not be authenticated.
 #[derive(Debug, Clone, PartialEq, Eq, thiserror::Error)]
 pub enum IdentityError {
-    /// No certificate, or one that is not valid for its kind.
+    /// The certificate is missing or not valid for its kind.
     #[error("{0}")]
     Certificate(#[from] CertificateError),
-    /// Its URI is not one of ours.
+    /// The certificate's URI is not a valid identity in this cluster.
     #[error("{0}")]
     Name(#[from] SpiffeError),
-    /// Two CAs are the same, so that kinds can't be told apart.
+    /// Two CAs share a key, so the kinds of actors cannot be distinguished.
     #[error("the CAs of nodes, agents and operators must be different")]
     SharedCa,
-    /// The certificate was valid when the connection was made and is not any more.
+    /// The certificate was valid when the connection was opened and has since expired.
     #[error("the certificate has expired")]
     Expired,
-    /// A token that was shown is not good, whatever certificate came with it.
+    /// The caller presented an invalid token, regardless of any certificate.
     #[error("{0}")]
     Token(#[from] TokenError),
 }
 
-/// A proven caller.
+/// An authenticated caller.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct Caller {
     actor: Actor,
     not_before: Timestamp,
     not_after: Timestamp,
     serial: String,
-    certificate: Option<ShownCertificate>,
+    certificate: Option<PresentedCertificate>,
     address: Option<IpAddr>,
     roles: BTreeSet<Role>,
     accounts: Vec<User>,
 }
 
 impl Caller {
-    /// A caller that was proven by other means than a certificate, as in a simulation. The server uses [`identify`] only.
-    pub fn proven(actor: Actor, not_after: Timestamp, serial: impl Into<String>) -> Self {
+    /// Creates a caller that was authenticated without a certificate, as in a simulation. For
+    /// certificates, the server uses only [`identify`].
+    pub fn authenticated(actor: Actor, not_after: Timestamp, serial: impl Into<String>) -> Self {
         let not_before = Timestamp::default();
         let (certificate, address, roles) = (None, None, BTreeSet::new());
         let serial = serial.into();
@@ -177,99 +184,105 @@ impl Caller {
         Self { actor, not_before, not_after, serial, certificate, address, roles, accounts }
     }
 
-    /// Somebody whose token was checked: until when it is good, the roles that it gives, and the certificate that it came with, if
-    /// it came with one.
-    pub fn by_token(
+    /// Creates a caller from a verified token: its expiry, the roles that it grants, and the
+    /// connection's certificate, if any.
+    pub fn from_token(
         subject: OidcSubject,
         not_after: Timestamp,
         roles: BTreeSet<Role>,
         certificate: Option<Fingerprint>,
     ) -> Self {
-        let certificate = certificate.map(ShownCertificate::from);
-        Self { certificate, roles, ..Self::proven(Actor::Oidc(subject), not_after, String::new()) }
+        let certificate = certificate.map(PresentedCertificate::from);
+        Self {
+            certificate,
+            roles,
+            ..Self::authenticated(Actor::Oidc(subject), not_after, String::new())
+        }
     }
 
-    /// The same, with accounts that the provider says are theirs.
+    /// Adds the accounts that the provider attributes to the user.
     #[must_use]
     pub fn with_accounts(self, accounts: Vec<User>) -> Self {
         Self { accounts, ..self }
     }
 
-    /// The same, with the beginning of its validity.
+    /// Creates a caller like [`Caller::authenticated`], with a start of validity.
     #[cfg(any(test, feature = "testing"))]
-    pub fn proven_between(
+    pub fn authenticated_between(
         actor: Actor,
         not_before: Timestamp,
         not_after: Timestamp,
         serial: &str,
     ) -> Self {
-        Self { not_before, ..Self::proven(actor, not_after, serial) }
+        Self { not_before, ..Self::authenticated(actor, not_after, serial) }
     }
 
-    /// The same, calling from this place.
+    /// Sets the client address.
     #[must_use]
-    pub fn from_place(self, place: SocketAddr) -> Self {
-        Self { address: Some(place.ip().to_canonical()), ..self }
+    pub fn with_address(self, remote: SocketAddr) -> Self {
+        Self { address: Some(remote.ip().to_canonical()), ..self }
     }
 
-    /// Who.
     pub const fn actor(&self) -> &Actor {
         &self.actor
     }
 
-    /// From when the certificate is valid.
+    /// Returns the start of the certificate's validity.
     pub const fn not_before(&self) -> Timestamp {
         self.not_before
     }
 
-    /// Until when the certificate is valid.
+    /// Returns the end of the certificate's validity.
     pub const fn not_after(&self) -> Timestamp {
         self.not_after
     }
 
-    /// Serial number of the certificate, in hexadecimal digits.
+    /// Returns the certificate's serial number in hexadecimal.
     pub fn serial(&self) -> &str {
         &self.serial
     }
 
-    /// The certificate that proved it, or came with the token that did; none if there was none.
-    pub const fn certificate(&self) -> Option<ShownCertificate> {
+    /// Returns the certificate that authenticated the caller or accompanied its token, if any.
+    pub const fn certificate(&self) -> Option<PresentedCertificate> {
         self.certificate
     }
 
-    /// Where the connection comes from; none if it is not known.
+    /// Returns the client address, if known.
     pub const fn address(&self) -> Option<IpAddr> {
         self.address
     }
 
-    /// Who, and from where.
+    /// Returns the actor and the client address.
     pub const fn origin(&self) -> (&Actor, Option<IpAddr>) {
         (&self.actor, self.address)
     }
 
-    /// Roles that the token gave; empty for whom a certificate proved, whose roles are grants.
+    /// Returns the roles from the token. Empty for a caller with a certificate, whose roles come
+    /// from grants.
     pub const fn roles(&self) -> &BTreeSet<Role> {
         &self.roles
     }
 
-    /// Accounts that the provider says are theirs; none of whom a certificate proved.
+    /// Returns the accounts that the provider attributes to the user. Empty for a caller with a
+    /// certificate.
     pub fn accounts(&self) -> &[User] {
         &self.accounts
     }
 
-    /// Checks that the certificate is still valid; for each request, since a connection may outlive its certificate.
+    /// Checks that the certificate is still valid. Called for each request, because a connection
+    /// may outlive its certificate.
     ///
     /// # Errors
-    /// [`IdentityError::Expired`].
+    /// Returns [`IdentityError::Expired`].
     pub fn check_valid(&self, now: Timestamp) -> Result<(), IdentityError> {
         if now <= self.not_after { Ok(()) } else { Err(IdentityError::Expired) }
     }
 }
 
-/// Tells who is at the other end of a connection.
+/// Authenticates the peer of a connection by its certificate chain.
 ///
 /// # Errors
-/// If the chain does not prove it.
+/// Fails if the chain does not establish an identity.
 pub fn identify(
     peer: &PeerCertificates,
     authorities: &Authorities,
@@ -277,38 +290,40 @@ pub fn identify(
     now: Timestamp,
 ) -> Result<Caller, IdentityError> {
     let first = peer.chain().first().ok_or(CertificateError::Missing)?;
-    // The claim is read first, since it decides which CA has to vouch for it.
+    // Read the claimed identity first, because it determines which CA must have issued the
+    // certificate.
     let claimed = Actor::from_spiffe_uri(&Leaf::read(first)?.uri, cluster)?;
-    let authority = authorities.of(&claimed).ok_or(SpiffeError::Malformed)?;
-    let (leaf, place) = authority.verify_by(peer.chain(), Purpose::Client, now)?;
-    let agent_ca = matches!(claimed, Actor::Agent(_)).then(|| authorities.number_of(place));
+    let authority = authorities.for_actor(&claimed).ok_or(SpiffeError::Malformed)?;
+    let (leaf, anchor_index) = authority.verify_with_anchor(peer.chain(), Purpose::Client, now)?;
+    let agent_ca =
+        matches!(claimed, Actor::Agent(_)).then(|| authorities.agent_ca_number(anchor_index));
     let fingerprint = Fingerprint::of(first);
     let caller = Caller {
         actor: claimed,
         not_before: leaf.not_before,
         not_after: leaf.not_after,
         serial: leaf.serial,
-        certificate: Some(ShownCertificate { fingerprint, agent_ca }),
+        certificate: Some(PresentedCertificate { fingerprint, agent_ca }),
         address: None,
         roles: BTreeSet::new(),
         accounts: Vec::new(),
     };
-    Ok(caller.from_place(peer.remote()))
+    Ok(caller.with_address(peer.remote()))
 }
 
-/// As [`identify`], once for a connection, and again when the CAs were replaced: other calls repeat the answer, and check that the
-/// certificate is still valid.
+/// Calls [`identify`] once per connection, and again after the CAs are replaced. Other calls return
+/// the cached result after checking that the certificate is still valid.
 ///
 /// # Errors
-/// As [`identify`], or [`IdentityError::Expired`].
-pub fn identify_once(
+/// Returns the errors of [`identify`], or [`IdentityError::Expired`].
+pub fn identify_cached(
     peer: &PeerCertificates,
     authorities: &Authorities,
     cluster: ClusterId,
     now: Timestamp,
 ) -> Result<Arc<Caller>, IdentityError> {
     let identified = || identify(peer, authorities, cluster, now).map(Arc::new);
-    let caller = peer.memo(authorities.replaced(), identified)?;
+    let caller = peer.memo(authorities.generation(), identified)?;
     caller.check_valid(now)?;
     Ok(caller)
 }

@@ -1,9 +1,10 @@
-//! Who asks, and what they may do: certificate or token -> [`Caller`] -> [`Permit`].
+//! Authentication and authorisation: certificate or token -> [`Caller`] -> [`Permit`].
 //!
-//! A [`Permit`] is the proof that a caller may do one operation, given the grants that this node has applied. It is no
-//! promise: the state machine checks the same again when it applies the command, since grants may have changed by then.
+//! A [`Permit`] shows that a caller may perform one operation, given the grants that this node has
+//! applied. It is not a guarantee: the state machine repeats the check when it applies the command,
+//! because grants may have changed by then.
 //!
-//! This module reads no clock, holds no grants and writes no audit record.
+//! This module reads no clock, stores no grants and writes no audit records.
 
 #![forbid(unsafe_code)]
 
@@ -16,7 +17,7 @@ mod operation;
 mod permit;
 mod token;
 
-pub use identity::{Authorities, Caller, IdentityError, identify, identify_once};
+pub use identity::{Authorities, Caller, IdentityError, identify, identify_cached};
 pub use operation::Operation;
 pub use permit::{Denied, Permit, authorize};
 pub use token::TokenError;

@@ -1,38 +1,39 @@
-//! All operations of the public API, a line each: the RPC, and who may call it. Which roles have a right is [`Right`]'s table.
+//! The access rule of every RPC of the public API, one per line. [`Right`] defines which roles hold
+//! each permission.
 
 use holdfast_core::domain::Right;
 
-/// Who may call an operation.
+/// The callers that may invoke an operation.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub(super) enum Rule {
     /// Any agent.
     AnyAgent,
-    /// Any agent, or an operator with this right.
+    /// Any agent, or a user with this permission.
     AnyAgentOr(Right),
     /// The agent of the device that the request names.
     OwnAgent,
-    /// The agent of the device that the request names, or an operator whose right reaches that device.
+    /// The agent of the device that the request names, or a user who has this permission with that
+    /// device in scope.
     OwnAgentOr(Right),
-    /// Any operator, granted anything or not.
+    /// Any user, with or without a grant.
     AnyOperator,
-    /// A person with an access token, whatever roles it gives.
+    /// A user with an access token, regardless of its roles.
     Person,
-    /// An operator with this right.
+    /// A user with this permission.
     Has(Right),
 }
 
 macro_rules! operations {
     ($($name:ident: $rule:expr;)+) => {
-        /// What a caller may ask for: an RPC of the public API, by its name.
+        /// An RPC of the public API, identified by its name.
         #[allow(missing_docs, reason = "the .proto files explain each")]
         #[derive(Debug, Clone, Copy, PartialEq, Eq)]
         pub enum Operation { $($name),+ }
 
         impl Operation {
-            /// All operations.
             pub const ALL: &[Self] = &[$(Self::$name),+];
 
-            /// The RPC's name, as refusals and their audit records show it.
+            /// Returns the RPC's name, as shown in refusals and their audit records.
             pub const fn name(self) -> &'static str {
                 match self { $(Self::$name => stringify!($name)),+ }
             }
@@ -108,7 +109,7 @@ operations! {
     RevokeToken: Has(ChangeEnrolment);
 
     GetSealStatus: Has(ReadStatus);
-    GiveShare: Has(GiveShares);
+    GiveShare: Has(SubmitShares);
     SealCluster: Has(ChangeKeyring);
     UnsealCluster: Has(ChangeKeyring);
     RotateEscrowKey: Has(ChangeKeyring);
@@ -117,7 +118,7 @@ operations! {
     RenewEscrowSigner: Has(ChangeKeyring);
 
     GetStatus: Has(ReadStatus);
-    // There are no grants yet; that it happens once only is for the state machine to see.
+    // No grants exist yet. The state machine ensures that initialisation happens only once.
     InitCluster: AnyOperator;
     AdmitNode: Has(ChangeCluster);
     AddLearner: Has(ChangeCluster);
@@ -127,7 +128,8 @@ operations! {
 }
 
 impl Operation {
-    /// The right that it takes of an operator; `None` if none may call it, or all.
+    /// Returns the permission that a user needs, or `None` if the operation does not depend on a
+    /// permission.
     pub const fn right(self) -> Option<Right> {
         match self.rule() {
             Rule::Has(right) | Rule::AnyAgentOr(right) | Rule::OwnAgentOr(right) => Some(right),

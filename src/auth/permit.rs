@@ -1,58 +1,62 @@
-//! Whether a caller may do what is asked, and the proof of it.
+//! Authorisation of an operation, and the [`Permit`] that results from it.
 
 use std::collections::BTreeSet;
 use std::fmt;
 
+use holdfast_core::bug_injection::{self, InjectedBug};
 use holdfast_core::domain::{
-    Actor, DenialSubject, DeviceId, Right, Role, denied_words, withdrawn_words,
+    Actor, DenialSubject, DeviceId, Right, Role, ca_withdrawn_message, denied_message,
 };
-use holdfast_core::planted::{self, Plant};
 
 use super::operation::Rule;
 use super::{Caller, Operation};
 
-/// Why a caller may not do it.
+/// The reason why a caller is not authorised.
 #[derive(Debug, Clone, PartialEq, Eq, thiserror::Error)]
 #[error("{message}")]
 pub struct Denied {
-    /// Why, in UPPER_SNAKE: `NOT_AN_AGENT`, `NOT_AN_OPERATOR`, `NOT_A_PERSON`, `FOREIGN_DEVICE`, `ROLE_MISSING`, `OUTSIDE_GROUPS`,
-    /// `CERTIFICATE_DENIED` or `AGENT_CA_WITHDRAWN`; or why another node may not have the root key.
+    /// The reason code in UPPER_SNAKE: `NOT_AN_AGENT`, `NOT_AN_OPERATOR`, `NOT_A_PERSON`,
+    /// `FOREIGN_DEVICE`, `ROLE_MISSING`, `OUTSIDE_GROUPS`, `CERTIFICATE_DENIED` or
+    /// `AGENT_CA_WITHDRAWN`; or the reason why another node may not have the root key.
     pub reason: &'static str,
-    /// Why, for a person.
+    /// The human-readable reason.
     pub message: String,
 }
 
 impl Denied {
-    /// The caller, its certificate or the CA of that is on the deny-list. Who did that and why is not for the caller.
-    pub fn by_list(actor: &Actor, entry: &DenialSubject) -> Self {
+    /// Returns the error for a caller whose identity, certificate or CA is on the deny-list. It
+    /// deliberately omits who added the entry and why.
+    pub fn by_deny_list(actor: &Actor, entry: &DenialSubject) -> Self {
         match entry {
             DenialSubject::AgentCa(number) => {
-                Self { reason: "AGENT_CA_WITHDRAWN", message: withdrawn_words(*number) }
+                Self { reason: "AGENT_CA_WITHDRAWN", message: ca_withdrawn_message(*number) }
             }
             DenialSubject::Identity(_) | DenialSubject::Certificate(_) => {
-                Self { reason: "CERTIFICATE_DENIED", message: denied_words(actor) }
+                Self { reason: "CERTIFICATE_DENIED", message: denied_message(actor) }
             }
         }
     }
 
-    /// There is nothing of what was asked for in the groups that the caller's grants are limited to. It may be elsewhere, or
-    /// nowhere.
+    /// Returns the error for a request that matches nothing within the caller's scope. The target
+    /// may exist outside the scope, or not at all.
     pub fn outside_groups(actor: &Actor) -> Self {
         let message = format!(
-            "there is nothing of this id or name in the groups of devices that the grants of {actor} are limited to"
+            "nothing matches this id or name in the device groups that the grants of {actor} are limited to"
         );
         Self { reason: "OUTSIDE_GROUPS", message }
     }
 
-    /// What was asked for is about all devices, and the caller's grants are limited to groups.
+    /// Returns the error for a request that concerns all devices, from a caller whose scope is
+    /// limited to groups.
     pub fn not_all_devices(actor: &Actor) -> Self {
-        let message =
-            format!("this is about all devices, and the grants of {actor} are limited to groups");
+        let message = format!(
+            "this request covers all devices, but the grants of {actor} are limited to groups"
+        );
         Self { reason: "OUTSIDE_GROUPS", message }
     }
 }
 
-/// The proof that a caller may do one operation. Only [`authorize`] makes one.
+/// Evidence that a caller is authorised for one operation. Only [`authorize`] creates one.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct Permit {
     caller: Caller,
@@ -61,40 +65,38 @@ pub struct Permit {
 }
 
 impl Permit {
-    /// Who may.
     pub const fn caller(&self) -> &Caller {
         &self.caller
     }
 
-    /// The name of who may.
     pub const fn actor(&self) -> &Actor {
         self.caller.actor()
     }
 
-    /// What.
     pub const fn operation(&self) -> Operation {
         self.operation
     }
 
-    /// The device that it is for, where it matters which.
+    /// Returns the device that the permit is for, if the operation concerns a specific device.
     pub const fn device(&self) -> Option<DeviceId> {
         self.device
     }
 
-    /// Decides again, given the roles that the caller is granted by now.
+    /// Repeats the authorisation with the caller's current roles.
     ///
     /// # Errors
-    /// [`Denied`] says why it is a permit no more.
+    /// Returns [`Denied`] if the caller is no longer authorised.
     pub fn check(&self, roles: &BTreeSet<Role>) -> Result<(), Denied> {
         decide(self.actor(), (self.operation, self.device), roles)
     }
 }
 
-/// Decides whether a caller may do an operation, for the device that the request names if that matters, given the roles that it is
-/// granted. Whether its certificate is still valid is checked before, by [`Caller::check_valid`], and so is the deny-list.
+/// Decides whether a caller with `roles` may perform an operation, on the device that the request
+/// names if that is relevant. The certificate's validity ([`Caller::check_valid`]) and the
+/// deny-list must be checked beforehand.
 ///
 /// # Errors
-/// [`Denied`] says why not.
+/// Returns [`Denied`] with the reason.
 pub fn authorize(
     caller: &Caller,
     (operation, device): (Operation, Option<DeviceId>),
@@ -104,13 +106,13 @@ pub fn authorize(
     Ok(Permit { caller: caller.clone(), operation, device })
 }
 
-/// What an operation is to somebody who doesn't know its name.
-fn in_words(operation: Operation) -> String {
+/// Describes an operation for users who do not know the RPC's name.
+fn describe_operation(operation: Operation) -> String {
     match operation.rule() {
         Rule::Has(right) | Rule::AnyAgentOr(right) | Rule::OwnAgentOr(right) => {
-            right.in_words().to_owned()
+            right.description().to_owned()
         }
-        Rule::Person => "have keys of their own computers shown".to_owned(),
+        Rule::Person => "use self-service recovery".to_owned(),
         Rule::AnyAgent | Rule::OwnAgent | Rule::AnyOperator => format!("call {}", operation.name()),
     }
 }
@@ -122,7 +124,7 @@ fn decide(
 ) -> Result<(), Denied> {
     let denied = |reason, what: &dyn fmt::Display| Denied {
         reason,
-        message: format!("{actor} may not {}: {what}", in_words(operation)),
+        message: format!("{actor} may not {}: {what}", describe_operation(operation)),
     };
     let missing = |what: &dyn fmt::Display| Err(denied("ROLE_MISSING", what));
     match (operation.rule(), actor) {
@@ -130,35 +132,37 @@ fn decide(
         | (Rule::AnyOperator, Actor::Operator(_) | Actor::Oidc(_))
         | (Rule::Person, Actor::Oidc(_)) => Ok(()),
         (Rule::Person, Actor::Operator(_) | Actor::Agent(_) | Actor::Node(_)) => {
-            Err(denied("NOT_A_PERSON", &"that is for people who log in at the provider"))
+            Err(denied("NOT_A_PERSON", &"this requires an identity provider login"))
         }
         (Rule::OwnAgent | Rule::OwnAgentOr(_), Actor::Agent(own)) if device == Some(*own) => Ok(()),
         (Rule::OwnAgent | Rule::OwnAgentOr(_), Actor::Agent(_)) => {
-            Err(denied("FOREIGN_DEVICE", &"the device is not its own"))
+            Err(denied("FOREIGN_DEVICE", &"an agent may act only for its own device"))
         }
-        // A key remembers who imported it by the name in a certificate.
+        // An imported key records its importer by the name in a certificate.
         (
             Rule::AnyAgentOr(Right::ImportKeys) | Rule::OwnAgentOr(Right::ImportKeys),
             Actor::Oidc(_),
-        ) => Err(denied("NOT_AN_AGENT", &"only agents may")),
+        ) => Err(denied("NOT_AN_AGENT", &"only agents may do this")),
         (
             Rule::Has(right) | Rule::AnyAgentOr(right) | Rule::OwnAgentOr(right),
             Actor::Operator(_) | Actor::Oidc(_),
         ) => {
             let any = right.roles();
             let named = any.iter().map(|role| role.as_str()).collect::<Vec<_>>().join(" or ");
-            if any.iter().any(|role| roles.contains(role)) || planted::is(Plant::RolesUnchecked) {
+            if any.iter().any(|role| roles.contains(role))
+                || bug_injection::is(InjectedBug::RolesUnchecked)
+            {
                 Ok(())
             } else {
-                missing(&format_args!("it takes the role {named}"))
+                missing(&format_args!("this requires the role {named}"))
             }
         }
         (Rule::AnyAgent | Rule::OwnAgent, Actor::Node(_) | Actor::Operator(_) | Actor::Oidc(_))
         | (Rule::AnyAgentOr(_) | Rule::OwnAgentOr(_), Actor::Node(_)) => {
-            Err(denied("NOT_AN_AGENT", &"only agents may"))
+            Err(denied("NOT_AN_AGENT", &"only agents may do this"))
         }
         (Rule::AnyOperator | Rule::Has(_), Actor::Node(_) | Actor::Agent(_)) => {
-            Err(denied("NOT_AN_OPERATOR", &"only operators may"))
+            Err(denied("NOT_AN_OPERATOR", &"only users may do this"))
         }
     }
 }

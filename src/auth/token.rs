@@ -1,80 +1,81 @@
-//! Why a token is refused.
+//! Errors of access token validation.
 
 use holdfast_core::domain::FieldError;
 
-/// A token proves nobody, or somebody who may do nothing. None of these shows any of what the token holds.
+/// The reason why an access token is rejected: it authenticates no user, or a user without any
+/// permission. No variant reveals any of the token's content.
 #[derive(Debug, Clone, PartialEq, Eq, thiserror::Error)]
 pub enum TokenError {
-    /// This server takes certificates only.
+    /// This server accepts only certificates.
     #[error("this server takes no access tokens: it has no [oidc] in its configuration")]
     Off,
-    /// Not one `authorization: Bearer <JWT>`, or not of the form of a signed JWT.
+    /// The call does not have exactly one `authorization: Bearer <JWT>` header, or the token is not
+    /// a signed JWT.
     #[error("the access token is malformed: {0}")]
     Malformed(&'static str),
-    /// Longer than any token of use.
+    /// The token exceeds the size limit.
     #[error("the access token has {0} bytes, more than are allowed: too many groups?")]
     TooLarge(usize),
-    /// It was not signed, or in a way that is not allowed.
+    /// The token is unsigned, or signed with an algorithm that is not allowed.
     #[error("the access token is signed with an algorithm that is not allowed here")]
     Algorithm,
-    /// No key of the provider has the id that it names.
+    /// The provider has no key with the token's key id.
     #[error("the access token is signed by a key that the provider does not publish")]
     UnknownKey,
-    /// There are no keys of the provider that are young enough.
+    /// The provider's keys are unavailable, or the cached keys are too old.
     #[error("the provider's keys could not be read for too long")]
     NoKeys,
-    /// The signature is not that of the key.
+    /// The signature does not verify with the key.
     #[error("the access token's signature is not valid")]
     Signature,
-    /// It is no access token, such as an ID token.
+    /// The token is of another type, such as an ID token.
     #[error("the token is not an access token")]
     NotAnAccessToken,
-    /// A claim that has to be there is missing, or has no sense.
+    /// A required claim is missing or malformed.
     #[error("the access token's claim {0} is missing or malformed")]
     Claim(&'static str),
-    /// Another issuer.
+    /// The token is from another issuer.
     #[error("the access token is from another issuer")]
     Issuer,
-    /// For somebody else.
+    /// The token is for another audience.
     #[error("the access token is for another audience")]
     Audience,
-    /// Its time is over.
     #[error("the access token has expired; log in again")]
     Expired,
-    /// It was issued too long ago, whatever it says itself.
+    /// The token exceeds the maximum age, regardless of its own expiry.
     #[error("the access token was issued too long ago; log in again")]
     TooOld,
-    /// It is not valid yet, or was issued in the future.
+    /// The token is not valid yet, or was issued in the future.
     #[error("the access token is not valid yet: check the clocks")]
     NotYetValid,
-    /// The claim that says who a person is, is not there.
+    /// The configured subject claim is missing.
     #[error(
         "the access token doesn't say whose it is: it has no claim {0:?}. The provider has to add it, or oidc.subject_claim on the servers \
          has to name another one"
     )]
     NoSubject(String),
-    /// The subject is no name that could be recorded.
+    /// The subject is not a name that can be recorded.
     #[error("the access token's subject: {0}")]
     Subject(#[from] FieldError),
-    /// It is bound to a certificate, and not to the one of this connection.
+    /// The token is bound to a certificate other than this connection's.
     #[error("the access token is bound to another client certificate than that of this connection")]
     Binding,
-    /// It came over a connection of a device or a server.
+    /// The token arrived on a connection from a device or a server.
     #[error("access tokens are for people: this connection's certificate is not an operator's")]
     ForeignCertificate,
-    /// None of its groups has a role here.
+    /// None of the token's groups maps to a role.
     #[error("none of the access token's groups has a role here")]
     NoRole,
-    /// Its groups are not in it.
+    /// The provider omitted the groups from the token.
     #[error(
         "the provider has left the groups out of the access token, because there are too many (Entra ID: more than 200). Have it include only \
          those that are assigned to the application, or roles of the application instead"
     )]
-    GroupsLeftOut,
+    GroupsOmitted,
 }
 
 impl TokenError {
-    /// Why, in UPPER_SNAKE.
+    /// Returns the reason code in UPPER_SNAKE.
     pub const fn reason(&self) -> &'static str {
         match self {
             Self::Off => "OIDC_OFF",
@@ -95,7 +96,7 @@ impl TokenError {
             Self::Binding => "OIDC_BINDING",
             Self::ForeignCertificate => "OIDC_FOREIGN_CERTIFICATE",
             Self::NoRole => "OIDC_NO_ROLE",
-            Self::GroupsLeftOut => "OIDC_GROUPS_LEFT_OUT",
+            Self::GroupsOmitted => "OIDC_GROUPS_LEFT_OUT",
         }
     }
 }

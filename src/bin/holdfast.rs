@@ -4,8 +4,9 @@
 
 use std::process::ExitCode;
 
-/// glibc's allocator gives memory back to the kernel and faults it in again many times a second under load
-/// (docs/performance.md). Without transparent huge pages, because to clear one stops a thread for longer than an escrow takes.
+/// Uses mimalloc, because under load glibc's allocator returns memory to the kernel and faults it
+/// in again many times a second (docs/develop/benchmarks.md). Transparent huge pages are disabled, because
+/// zeroing one stalls a thread for longer than an escrow takes.
 #[global_allocator]
 static ALLOCATOR: mimalloc::MiMalloc = mimalloc::MiMalloc;
 

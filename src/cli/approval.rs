@@ -1,54 +1,66 @@
-//! `holdfast approval`: what takes a second person.
+//! `holdfast approval`: requests and decisions for disclosures that need a second person's
+//! approval.
 
-use holdfast_client::console::Done;
-use holdfast_client::console::{Exit, Sheet, Show, time};
+use holdfast_client::console::CommandResult;
+use holdfast_client::console::{Exit, Show, TextOutput, time};
 use holdfast_client::views::{ApprovalView, ApprovalsView};
 use holdfast_core::clock::{Clock as _, SystemClock};
 use holdfast_core::domain::ApprovalId;
 use serde::Serialize;
 
 use crate::Context;
-use crate::key::WantedArgs;
+use crate::key::KeyRequestArgs;
 
-/// What to do with approvals.
+/// Subcommands of `holdfast approval`.
 #[derive(Debug, clap::Subcommand)]
 pub enum ApprovalCommand {
-    /// Ask another person to approve the disclosure of a key: for a device under dual control, or above a quota
-    Request(WantedArgs),
-    /// Approve a request of somebody else: they may disclose that key once
+    /// Request another person's approval to disclose a key
+    ///
+    /// An approval is needed for a device under dual control, and for a disclosure above a quota.
+    ///
+    /// Example: `holdfast approval request 1854c11f-6b44-08b0-91db-121a2fbf9ac0 --reason LOST_PIN
+    /// --user alice@corp.example`
+    Request(KeyRequestArgs),
+    /// Approve another person's request to disclose a key
+    ///
+    /// The requester can then disclose that key once.
+    ///
+    /// Example: `holdfast approval approve 12 --reason INC-4711`
     Grant {
-        /// Number of the request
+        /// Number of the request, as shown by `holdfast approval list`
         number: ApprovalId,
-        /// Why; it is listed and audited
+        /// Reason for the decision; shown in listings and the audit log
         #[arg(long, default_value = "")]
         reason: String,
     },
-    /// Refuse a request, or withdraw an approval that was not used yet
+    /// Deny a request, or withdraw an approval that has not been used
+    ///
+    /// Example: `holdfast approval deny 12 --reason INC-4711`
     Deny {
-        /// Number of the request
+        /// Number of the request, as shown by `holdfast approval list`
         number: ApprovalId,
-        /// Why; it is listed and audited
+        /// Reason for the decision; shown in listings and the audit log
         #[arg(long, default_value = "")]
         reason: String,
     },
-    /// List requests for approval
+    /// List approval requests
     List {
-        /// Also those that were used or refused, or have expired
+        /// Include used, denied and expired requests
         #[arg(long)]
         all: bool,
     },
 }
 
-pub async fn run(context: &Context, command: ApprovalCommand) -> Done {
+pub async fn run(context: &Context, command: ApprovalCommand) -> CommandResult {
     let client = context.connection.client()?;
     match command {
         ApprovalCommand::Request(args) => {
-            let wanted = args.request()?;
-            let made = client.request_approval(&wanted).await?;
+            let request = args.request()?;
+            let created = client.request_approval(&request).await?;
             context.printer.print(&RequestedView {
-                approval_id: made.approval_id,
-                key_id: wanted.protector.to_string(),
-                expires_at_ms: made.expires_at_ms,
+                approval_id: created.approval_id,
+                key_id: request.protector.to_string(),
+                expires_at_ms: created.expires_at_ms,
             })?;
         }
         ApprovalCommand::Grant { number, reason } => {
@@ -80,11 +92,14 @@ struct RequestedView {
 }
 
 impl Show for RequestedView {
-    fn sheet(&self) -> Sheet {
+    fn text_output(&self) -> TextOutput {
         let number = self.approval_id;
-        Sheet::new()
-            .facts([("approval", number.to_string()), ("waits until", time(self.expires_at_ms))])
-            .line(format!("Another person approves it: holdfast approval grant {number}"))
+        TextOutput::new()
+            .key_values([
+                ("approval", number.to_string()),
+                ("waits until", time(self.expires_at_ms)),
+            ])
+            .line(format!("Another person approves it: holdfast approval approve {number}"))
             .line(format!(
                 "Then disclose by it, once: holdfast key disclose {} --approval {number} ...",
                 self.key_id
@@ -100,9 +115,9 @@ struct DecidedView {
 }
 
 impl Show for DecidedView {
-    fn sheet(&self) -> Sheet {
+    fn text_output(&self) -> TextOutput {
         let number = self.approval_id;
-        Sheet::new().line(if self.approved {
+        TextOutput::new().line(if self.approved {
             format!("request {number} is approved until {}", time(self.expires_at_ms))
         } else {
             format!("request {number} is refused")

@@ -1,4 +1,4 @@
-//! `holdfast audit`: reading the audit chain, and verifying it on this machine.
+//! `holdfast audit`: reads the audit log and verifies its hash chain locally.
 
 mod evidence;
 mod export;
@@ -12,71 +12,85 @@ use serde::Serialize;
 use self::evidence::VerifyArgs;
 use self::export::ExportArgs;
 pub(crate) use self::times::TimeArgs;
-use holdfast_client::console::Done;
-use holdfast_client::console::{CliError, Exit, Sheet, Show, dash, time};
+use holdfast_client::console::CommandResult;
+use holdfast_client::console::{CliError, Exit, Show, TextOutput, dash, time};
 use holdfast_client::views::user_text;
 use holdfast_client::{AuditFilter, ChainVerifier, Client};
-use holdfast_core::domain::{AuditAction, ProtectorId, is_called};
+use holdfast_core::domain::{AuditAction, ProtectorId, host_name_matches};
 
 use crate::Context;
 use crate::named::{self, NamedDevice};
 use crate::values::guid;
 
-/// What to do with the audit chain.
+/// Subcommands of `holdfast audit`.
 #[derive(Debug, clap::Subcommand)]
 pub enum AuditCommand {
-    /// List records; all filters that are given must match
+    /// List audit records
+    ///
+    /// A record is listed only if it matches all given filters.
+    ///
+    /// Example: `holdfast audit list --action disclose --since 2026-11-01`
     List(ListArgs),
-    /// Show the newest record's number and hash
+    /// Show the sequence number and hash of the newest audit record
     Head {
-        /// Read the state of the called node, without asking the others whether it is current
+        /// Read the contacted server's local state, which may be out of date
         #[arg(long)]
         stale: bool,
     },
-    /// Verify the hash chain here: that of a file or of the servers, also against a record that you know from elsewhere
+    /// Verify the hash chain of the audit log or of an exported file
+    ///
+    /// The verification runs on this machine. It can also check that the chain contains a record
+    /// that you know from another source.
+    ///
+    /// Example: `holdfast audit verify audit.jsonl --checkpoint checkpoint.json`
     Verify(VerifyArgs),
-    /// Export the chain into a file that can be verified without any server
+    /// Export the audit log to a file that can be verified offline
+    ///
+    /// Example: `holdfast audit export --out audit.jsonl`
     Export(ExportArgs),
-    /// Save the signed head of the chain: kept off the servers, it proves later whether the chain was rewritten or cut off
+    /// Save a signed checkpoint of the audit log
+    ///
+    /// The checkpoint is the signed head of the hash chain. Store it outside the servers: it later
+    /// proves whether the audit log has been rewritten or truncated.
     Checkpoint {
-        /// File to make (must not exist)
+        /// Output file (must not exist)
         #[arg(long, value_name = "FILE")]
         out: PathBuf,
-        /// Read the state of the called node, without asking the others whether it is current
+        /// Read the contacted server's local state, which may be out of date
         #[arg(long)]
         stale: bool,
     },
 }
 
-/// Which records to list.
+/// Arguments of `holdfast audit list`.
 #[derive(Debug, clap::Args)]
 pub struct ListArgs {
-    /// First number
+    /// Start at this sequence number
     #[arg(long, default_value_t = 1)]
     from: u64,
-    /// Last number, itself included; 0 for the newest
+    /// End at this sequence number (inclusive); 0 means the newest record
     #[arg(long, default_value_t = 0)]
     to: u64,
-    /// Only this actor, such as operator/alice or agent/PC-123
+    /// Filter by actor, such as operator/alice or agent/PC-123
     #[arg(long, default_value = "")]
     actor: String,
-    /// Only this action
+    /// Filter by action
     #[arg(long, value_parser = clap::builder::PossibleValuesParser::new(AuditAction::ALL.map(AuditAction::as_str)))]
     action: Option<String>,
-    /// Only this device: its id or host name
+    /// Filter by device id or host name
     #[arg(long, value_name = "DEVICE", value_parser = named::device)]
     device: Option<NamedDevice>,
-    /// Only this key id
+    /// Filter by key id
     #[arg(long, value_name = "UUID", value_parser = guid::<ProtectorId>)]
     protector: Option<ProtectorId>,
     #[command(flatten)]
     times: TimeArgs,
-    /// Read the state of the called node, without asking the others whether it is current
+    /// Read the contacted server's local state, which may be out of date
     #[arg(long)]
     stale: bool,
 }
 
-pub async fn run(context: &Context, command: AuditCommand) -> Done {
+pub async fn run(context: &Context, command: AuditCommand) -> CommandResult {
     if let AuditCommand::Verify(args) = &command
         && let Some(path) = &args.file
     {
@@ -110,7 +124,8 @@ pub async fn run(context: &Context, command: AuditCommand) -> Done {
 
 async fn list(client: &Client, args: ListArgs) -> Result<Vec<RecordView>, CliError> {
     let [since_ms, until_ms] = args.times.millis();
-    // An auditor may see no list of devices: a host name is looked for among those that come with the records.
+    // An auditor may lack permission to list devices, so a host name is matched against the host
+    // names that are returned with the records.
     let (device, host_name) = match args.device {
         Some(NamedDevice::Id(id)) => (id.to_string(), None),
         Some(NamedDevice::HostName(name)) => (String::new(), Some(name)),
@@ -138,7 +153,7 @@ async fn list(client: &Client, args: ListArgs) -> Result<Vec<RecordView>, CliErr
         record.host_name = name.cloned().unwrap_or_default();
     }
     if let Some(wanted) = host_name {
-        records.retain(|record| is_called(&record.host_name, &wanted));
+        records.retain(|record| host_name_matches(&record.host_name, &wanted));
     }
     Ok(records)
 }
@@ -155,7 +170,8 @@ fn parse_known(text: &str) -> Result<(u64, [u8; 32]), CliError> {
     Ok((number.parse().map_err(|_| bad())?, bytes))
 }
 
-/// Streams all records and follows the chain; `known` must be on it.
+/// Streams all audit records and verifies the hash chain, which must contain the record `known`
+/// (sequence number and hash).
 pub async fn verify(
     client: &Client,
     known: Option<(u64, [u8; 32])>,
@@ -164,7 +180,7 @@ pub async fn verify(
     let mut chain = ChainVerifier::new();
     while let Some(page) = listing.next().await? {
         for record in &page {
-            chain.take(record)?;
+            chain.verify_next(record)?;
             if let Some((number, hash)) = known
                 && number == record.sequence
                 && chain.head().hash != hash
@@ -186,7 +202,7 @@ pub async fn verify(
     Ok(VerifiedView { verified: true, records: end.sequence, head_hash: hex::encode(end.hash) })
 }
 
-/// The head of the chain.
+/// Output of `holdfast audit head`.
 #[derive(Debug, Serialize)]
 struct HeadView {
     sequence: u64,
@@ -195,8 +211,8 @@ struct HeadView {
 }
 
 impl Show for HeadView {
-    fn sheet(&self) -> Sheet {
-        Sheet::new().facts([
+    fn text_output(&self) -> TextOutput {
+        TextOutput::new().key_values([
             ("record", self.sequence.to_string()),
             ("hash", self.hash.clone()),
             ("log index", self.applied_index.to_string()),
@@ -204,7 +220,7 @@ impl Show for HeadView {
     }
 }
 
-/// A chain that holds.
+/// The result of a successful hash chain verification.
 #[derive(Debug, Serialize)]
 pub struct VerifiedView {
     verified: bool,
@@ -213,13 +229,13 @@ pub struct VerifiedView {
 }
 
 impl Show for VerifiedView {
-    fn sheet(&self) -> Sheet {
-        Sheet::new()
+    fn text_output(&self) -> TextOutput {
+        TextOutput::new()
             .line(format!("the chain holds: {} records, head {}", self.records, self.head_hash))
     }
 }
 
-/// One record.
+/// An audit record in the command output.
 #[derive(Debug, Serialize)]
 pub struct RecordView {
     sequence: u64,
@@ -229,7 +245,8 @@ pub struct RecordView {
     outcome: String,
     request_id: String,
     device_id: String,
-    /// What the device calls itself now; empty if that is not known. No part of the record.
+    /// The host name that the device currently reports; empty if unknown. It is not part of the
+    /// audit record.
     host_name: String,
     volume_id: String,
     protector_id: String,
@@ -274,8 +291,8 @@ impl From<v1::AuditRecord> for RecordView {
 }
 
 impl RecordView {
-    /// What the record is about, in a few words.
-    fn about(&self) -> String {
+    /// Returns a short summary of the record's subject and details.
+    fn summary(&self) -> String {
         let mut parts = Vec::new();
         if !self.protector_id.is_empty() {
             parts.push(format!("key {}", self.protector_id.get(..8).unwrap_or_default()));
@@ -310,14 +327,14 @@ impl RecordView {
     }
 }
 
-/// Some records.
+/// Output of `holdfast audit list`.
 #[derive(Debug, Serialize)]
 pub struct RecordsView {
     pub records: Vec<RecordView>,
 }
 
 impl Show for RecordsView {
-    fn sheet(&self) -> Sheet {
+    fn text_output(&self) -> TextOutput {
         let rows = self.records.iter().map(|record| {
             [
                 record.sequence.to_string(),
@@ -325,10 +342,10 @@ impl Show for RecordsView {
                 record.actor.clone(),
                 record.action.clone(),
                 record.outcome.clone(),
-                dash(&record.about()),
+                dash(&record.summary()),
                 record.hash.get(..12).unwrap_or_default().to_owned(),
             ]
         });
-        Sheet::new().table(["#", "time", "who", "what", "outcome", "about", "hash"], rows)
+        TextOutput::new().table(["#", "time", "who", "what", "outcome", "about", "hash"], rows)
     }
 }

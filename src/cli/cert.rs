@@ -4,7 +4,7 @@ use std::path::PathBuf;
 
 use holdfast_client::Client;
 use holdfast_client::console::Exit;
-use holdfast_client::console::{CliError, Done};
+use holdfast_client::console::{CliError, CommandResult};
 use holdfast_client::views::{ChangedView, DenialsView};
 use holdfast_core::crypto::read_pem_chain;
 use holdfast_core::domain::{DenialSubject, Fingerprint};
@@ -12,34 +12,44 @@ use holdfast_core::domain::{DenialSubject, Fingerprint};
 use crate::named::{self, NamedSubject};
 use crate::{Context, known};
 
-/// What to do with the deny-list.
+/// Subcommands of `holdfast cert`.
 #[derive(Debug, clap::Subcommand)]
 pub enum CertCommand {
-    /// Deny an identity or a certificate: within a second it is refused everywhere
+    /// Add an identity or a certificate to the deny-list
+    ///
+    /// All servers reject it within a second.
+    ///
+    /// Example: `holdfast cert deny operator/bob --reason INC-4711`
     Deny {
         #[command(flatten)]
         subject: SubjectArgs,
-        /// Why; it is listed and audited
+        /// Reason for the denial; shown in listings and the audit log
         #[arg(long)]
         reason: String,
     },
-    /// Allow an identity or a certificate again
+    /// Remove an identity or a certificate from the deny-list
+    ///
+    /// Example: `holdfast cert allow operator/bob`
     Allow {
         #[command(flatten)]
         subject: SubjectArgs,
     },
-    /// List what is denied
+    /// List the denied identities and certificates
     List,
 }
 
-/// Whom or what.
+/// The subject of a deny-list entry.
 #[derive(Debug, clap::Args)]
 #[group(required = true, multiple = false)]
 pub struct SubjectArgs {
-    /// All certificates of agent/DEVICE (its id or host name), operator/NAME or node/ID, or that agent-ca/NUMBER signed; all tokens of oidc/ISSUER#SUBJECT; or one certificate: sha256:FINGERPRINT
+    /// Identity or certificate, such as operator/NAME or sha256:FINGERPRINT
+    ///
+    /// agent/DEVICE (id or host name), operator/NAME and node/ID select all certificates of that
+    /// identity. agent-ca/NUMBER selects all certificates signed by that CA. oidc/ISSUER#SUBJECT
+    /// selects all access tokens of that user. sha256:FINGERPRINT selects one certificate.
     #[arg(value_parser = named::subject)]
     subject: Option<NamedSubject>,
-    /// The certificate in this PEM file; the first one if there are several, as in a chain
+    /// Select the certificate in this PEM file (the first one of a chain)
     #[arg(long)]
     file: Option<PathBuf>,
 }
@@ -59,7 +69,7 @@ impl SubjectArgs {
     }
 }
 
-pub async fn run(context: &Context, command: CertCommand) -> Done {
+pub async fn run(context: &Context, command: CertCommand) -> CommandResult {
     match command {
         CertCommand::Deny { subject, reason } => {
             let client = context.connection.client()?;

@@ -1,33 +1,33 @@
 //! `holdfast change`: pending changes, which wait for a second administrator or for 24 hours.
 
 use holdfast_client::Client;
-use holdfast_client::console::{CliError, Done};
-use holdfast_client::console::{Exit, Sheet, Show, time};
+use holdfast_client::console::{CliError, CommandResult};
+use holdfast_client::console::{Exit, Show, TextOutput, time};
 use holdfast_proto::v1;
 use serde::Serialize;
 
 use crate::Context;
 
-/// What to do with pending changes.
+/// Subcommands of `holdfast change`.
 #[derive(Debug, clap::Subcommand)]
 pub enum ChangeCommand {
-    /// List the changes that are not in force yet
+    /// List the changes that have not taken effect yet
     List,
-    /// Apply changes that another administrator has proposed, without waiting for their delay
+    /// Apply another administrator's pending changes without the delay
     Approve(ChangeArgs),
-    /// Discard changes, so that they never take effect
+    /// Cancel pending changes, so that they never take effect
     Cancel(ChangeArgs),
 }
 
 /// One or more pending changes.
 #[derive(Debug, clap::Args)]
 pub struct ChangeArgs {
-    /// Numbers of the changes, as `holdfast change list` shows them
+    /// Numbers of the changes, as shown by `holdfast change list`
     #[arg(required = true, value_name = "NUMBER")]
     numbers: Vec<u64>,
 }
 
-pub async fn run(context: &Context, command: ChangeCommand) -> Done {
+pub async fn run(context: &Context, command: ChangeCommand) -> CommandResult {
     let client = context.connection.client()?;
     let changes = match command {
         ChangeCommand::List => {
@@ -59,7 +59,10 @@ async fn decide(
         answer.map_err(|error| {
             let mut error = CliError::from(error).about(&format!("change {number}"));
             if numbers.len() > 1 {
-                error.add(format!("the first {done} of {} changes are {state}", numbers.len()));
+                error.add_advice(format!(
+                    "the first {done} of {} changes are {state}",
+                    numbers.len()
+                ));
             }
             error
         })?;
@@ -101,9 +104,9 @@ impl ChangeView {
 }
 
 impl Show for ChangesView {
-    fn sheet(&self) -> Sheet {
+    fn text_output(&self) -> TextOutput {
         if self.changes.is_empty() {
-            return Sheet::new().line("no change is pending");
+            return TextOutput::new().line("no change is pending");
         }
         let rows = self.changes.iter().map(|change| {
             let state = match change.effective_at_ms {
@@ -117,6 +120,6 @@ impl Show for ChangesView {
                 change.summary.clone(),
             ]
         });
-        Sheet::new().table(["change", "state", "proposed by", "summary"], rows)
+        TextOutput::new().table(["change", "state", "proposed by", "summary"], rows)
     }
 }

@@ -1,4 +1,4 @@
-//! `holdfast cluster`: making the cluster, looking at it, changing it.
+//! `holdfast cluster`: initialises the cluster, shows its status, and changes its membership.
 
 mod change;
 mod replace;
@@ -7,8 +7,8 @@ mod status;
 use std::path::PathBuf;
 use std::time::Duration;
 
-use holdfast_client::console::Done;
-use holdfast_client::console::{Exit, Sheet, Show};
+use holdfast_client::console::CommandResult;
+use holdfast_client::console::{Exit, Show, TextOutput};
 use holdfast_client::views::ChangedView;
 use holdfast_client::{Address, Client, ErrorKind};
 use holdfast_core::clock::{Clock as _, SystemClock};
@@ -20,53 +20,70 @@ use crate::Context;
 use crate::pki::Pki;
 use change::Change;
 
-/// What to do with the cluster.
+/// Subcommands of `holdfast cluster`.
 #[derive(Debug, clap::Subcommand)]
 pub enum ClusterCommand {
-    /// Make a cluster of servers that run and are empty; once in its life
+    /// Initialise a new cluster from running, empty servers (run once)
     Init(InitArgs),
-    /// Show every configured member; exit code 7 if one doesn't answer, is sealed or low on disk space, 3 without a leader, 1 if
-    /// states differ
+    /// Show the status of every server in the cluster
+    ///
+    /// The exit code is 7 if a server is unreachable, sealed or low on disk space, 3 if there is no
+    /// leader, and 1 if the servers' states have diverged.
+    ///
+    /// Example: `holdfast cluster status`
     Status,
     /// Add an empty server as a learner: it gets the log and has no vote. May take a minute, whatever --timeout says
     AddNode {
-        /// The server: ID=CLIENT_HOST:PORT,PEER_HOST:PORT
+        /// Server to add, as ID=CLIENT_HOST:PORT,PEER_HOST:PORT
         node: NodeArg,
     },
-    /// Give a learner a vote, once it has caught up. May take a minute, whatever --timeout says
+    /// Promote a learner that has caught up to a voter
+    ///
+    /// The command can take up to a minute, regardless of --timeout.
     Promote {
-        /// Its id
+        /// Node id of the learner
         node: u64,
     },
-    /// Remove a server permanently; its id must not be used again. May take a minute, whatever --timeout says
+    /// Remove a server from the cluster permanently
+    ///
+    /// Its node id must never be used again. The command can take up to a minute, regardless of
+    /// --timeout.
     RemoveNode {
-        /// Its id
+        /// Node id of the server
         node: u64,
     },
-    /// Replace a dead server: add a new one under a new id, give it a vote, remove the old one. Waits up to an hour for it
-    /// to catch up; can be repeated after an interruption
+    /// Replace a failed server with a new one
+    ///
+    /// Adds the new server under a new node id, promotes it to a voter, and removes the old server.
+    /// Waits up to an hour for the new server to catch up. The command can be run again after an
+    /// interruption.
+    ///
+    /// Example: `holdfast cluster replace 2 4=keys4.corp.example:7401,keys4.corp.example:7402`
     Replace {
-        /// Id of the dead server
+        /// Node id of the failed server
         old: u64,
-        /// The new server: ID=CLIENT_HOST:PORT,PEER_HOST:PORT
+        /// New server, as ID=CLIENT_HOST:PORT,PEER_HOST:PORT
         node: NodeArg,
     },
-    /// After a restore: confirm that denials, revoked roles and seals since the backup were repeated. Until then no server can be unsealed
+    /// Confirm a restore, so that the servers can be unsealed
+    ///
+    /// This confirms that you have repeated all deny-list entries, role revocations and seals made
+    /// since the backup. Until then, no server can be unsealed.
     ConfirmRestore,
-    /// Hand leadership to another server
+    /// Transfer leadership to another server
     Transfer {
-        /// Its id; the server with the newest log if left out
+        /// Node id of the new leader (default: the server with the newest log)
         node: Option<u64>,
     },
 }
 
-/// How to make a cluster.
+/// Arguments of `holdfast cluster init`.
 #[derive(Debug, clap::Args)]
 pub struct InitArgs {
-    /// Directory that `holdfast pki init` made
+    /// PKI directory created by `holdfast pki init`
     #[arg(long, value_name = "DIR")]
     pub pki: PathBuf,
-    /// A server: ID=CLIENT_HOST:PORT,PEER_HOST:PORT; several times
+    /// Server, as ID=CLIENT_HOST:PORT,PEER_HOST:PORT (repeat for each server)
     #[arg(long = "node", value_name = "ID=CLIENT,PEER", required = true)]
     pub nodes: Vec<NodeArg>,
     /// Operator who becomes the first administrator
@@ -74,8 +91,9 @@ pub struct InitArgs {
     pub admin: OperatorName,
 }
 
-/// How long a new cluster is waited for at most. A server that can't open keys is named by `cluster status`.
-const SETTLES: Duration = Duration::from_secs(5);
+/// Maximum wait for the servers of a new cluster to unseal. `cluster status` reports any server
+/// that is still sealed.
+const UNSEAL_TIMEOUT: Duration = Duration::from_secs(5);
 
 /// A server and its addresses, as written on the command line.
 #[derive(Debug, Clone)]
@@ -98,7 +116,7 @@ impl std::str::FromStr for NodeArg {
     }
 }
 
-pub async fn run(context: &Context, command: ClusterCommand) -> Done {
+pub async fn run(context: &Context, command: ClusterCommand) -> CommandResult {
     let change = match command {
         ClusterCommand::Init(args) => {
             return init(context, &context.connection.client()?, args).await;
@@ -120,27 +138,28 @@ pub async fn run(context: &Context, command: ClusterCommand) -> Done {
         ClusterCommand::RemoveNode { node } => Change::Remove(node),
         ClusterCommand::Transfer { node } => Change::Transfer(node),
     };
-    context.printer.print(&change.make(&context.connection.client()?).await?)?;
+    context.printer.print(&change.apply(&context.connection.client()?).await?)?;
     Ok(Exit::Ok)
 }
 
-async fn init(context: &Context, client: &Client, args: InitArgs) -> Done {
+async fn init(context: &Context, client: &Client, args: InitArgs) -> CommandResult {
     let signer = Pki::open(&args.pki)?.signer(SystemClock.now())?;
     let nodes = args.nodes.into_iter().map(|NodeArg(node)| node).collect();
-    let made = client.init_cluster(nodes, &args.admin, &signer).await?;
+    let created = client.init_cluster(nodes, &args.admin, &signer).await?;
     context.printer.print(&InitView {
-        cluster_id: made.cluster_id,
-        epoch: made.epoch,
+        cluster_id: created.cluster_id,
+        epoch: created.epoch,
         first_administrator: args.admin.to_string(),
     })?;
     note_caller(context, &args.admin);
-    drop(tokio::time::timeout(SETTLES, settled(client)).await);
+    drop(tokio::time::timeout(UNSEAL_TIMEOUT, wait_until_unsealed(client)).await);
     Ok(Exit::Ok)
 }
 
-/// Done when all servers can open keys: the others read their root key a moment after the first, and `cluster status` would take
-/// that for a fault. Whoever may not ask doesn't wait.
-async fn settled(client: &Client) {
+/// Waits until all servers are unsealed. The other servers load their root key shortly after the
+/// first, and `cluster status` would report that delay as a fault. Returns at once if the caller
+/// may not read the status.
+async fn wait_until_unsealed(client: &Client) {
     loop {
         match client.status(true).await {
             Ok(status) if status.members.iter().all(|member| member.unsealed) => return,
@@ -150,7 +169,7 @@ async fn settled(client: &Client) {
     }
 }
 
-/// Says so if whoever made the cluster has no role in it.
+/// Prints a note if the operator who initialised the cluster has no role in it.
 pub(crate) fn note_caller(context: &Context, admin: &OperatorName) {
     if let Some(caller) = context.connection.caller()
         && caller != admin.as_str()
@@ -169,8 +188,8 @@ struct InitView {
 }
 
 impl Show for InitView {
-    fn sheet(&self) -> Sheet {
-        Sheet::new().facts([
+    fn text_output(&self) -> TextOutput {
+        TextOutput::new().key_values([
             ("cluster", self.cluster_id.clone()),
             ("escrow key epoch", self.epoch.to_string()),
             ("first administrator", self.first_administrator.clone()),
@@ -183,7 +202,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn a_server_is_written_as_id_client_address_and_peer_address() {
+    fn node_argument_parses_id_client_address_and_peer_address() {
         let NodeArg(node) = "4=db4.example:7900,[::1]:7901".parse().unwrap();
         assert_eq!((node.node_id, node.peer_address.as_str()), (4, "[::1]:7901"));
         for bad in ["4", "0=a:1,b:2", "x=a:1,b:2", "4=a:1", "4=a,b:2"] {

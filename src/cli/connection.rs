@@ -1,4 +1,4 @@
-//! Flags by which a command reaches a cluster, and the client that they make.
+//! The flags that connect a command to a cluster, and the client built from them.
 
 use std::path::PathBuf;
 use std::time::Duration;
@@ -9,11 +9,13 @@ use holdfast_core::tls::Identity;
 
 use crate::token_file;
 
-/// Where the servers are and who is calling. Flags win over the environment.
+/// Server addresses and caller credentials. Flags override the environment.
 #[derive(Debug, Clone, Default, clap::Args)]
 #[command(next_help_heading = "Connection")]
 pub struct ConnectionArgs {
-    /// Servers as host:port, several separated by commas; another one is asked when one doesn't answer
+    /// Server addresses as host:port, separated by commas
+    ///
+    /// If one server does not respond, another is tried.
     #[arg(
         id = "client-addr",
         long = "addr",
@@ -22,7 +24,7 @@ pub struct ConnectionArgs {
         value_name = "HOST:PORT,..."
     )]
     pub addr: Option<String>,
-    /// CA that the servers' certificates, the escrow key and receipts must chain to (PEM)
+    /// CA certificate (PEM) for verifying servers, the escrow key and receipts
     #[arg(
         id = "client-cacert",
         long = "cacert",
@@ -32,7 +34,7 @@ pub struct ConnectionArgs {
         value_name = "FILE"
     )]
     pub cacert: Option<PathBuf>,
-    /// The caller's certificate (PEM)
+    /// Client certificate (PEM)
     #[arg(
         id = "client-cert",
         long = "cert",
@@ -41,7 +43,7 @@ pub struct ConnectionArgs {
         value_name = "FILE"
     )]
     pub cert: Option<PathBuf>,
-    /// The caller's private key (PEM)
+    /// Client private key (PEM)
     #[arg(
         id = "client-key",
         long = "key",
@@ -50,8 +52,9 @@ pub struct ConnectionArgs {
         value_name = "FILE"
     )]
     pub key: Option<PathBuf>,
-    /// File with an access token, instead of a certificate or beside one; by default the one that `holdfast login` left, if there
-    /// is no certificate
+    /// File with an access token, used instead of or with a certificate
+    ///
+    /// Without a certificate, the default is the token saved by `holdfast login`.
     #[arg(
         id = "client-access-token-file",
         long = "access-token-file",
@@ -60,7 +63,9 @@ pub struct ConnectionArgs {
         value_name = "FILE"
     )]
     pub access_token_file: Option<PathBuf>,
-    /// Seconds to keep trying a call, over all servers; membership changes may take up to a minute regardless
+    /// Seconds to keep retrying a request, across all servers
+    ///
+    /// Membership changes can take up to a minute regardless.
     #[arg(
         id = "client-timeout",
         long = "timeout",
@@ -73,12 +78,12 @@ pub struct ConnectionArgs {
 }
 
 impl ConnectionArgs {
-    /// What a client needs.
+    /// Returns the client options, including the caller's credentials.
     ///
     /// # Errors
-    /// If a flag is missing or not well-formed.
+    /// Fails if a flag is missing or malformed.
     pub fn options(&self) -> Result<ClientOptions, CliError> {
-        let options = self.nameless_options()?;
+        let options = self.anonymous_options()?;
         let options = match &self.access_token_file {
             Some(file) => options.with_access_token(file),
             None => options,
@@ -88,42 +93,42 @@ impl ConnectionArgs {
             (None, Some(_)) => Err(missing("--cert", "HOLDFAST_CERT")),
             (Some(_), None) => Err(missing("--key", "HOLDFAST_KEY")),
             (None, None) if options.access_token.is_some() => Ok(options),
-            (None, None) => match token_file::left_by_login() {
+            (None, None) => match token_file::saved_by_login() {
                 Some(file) => Ok(options.with_access_token(file)),
                 None => Err(missing("--cert and --key", "HOLDFAST_CERT and HOLDFAST_KEY")),
             },
         }
     }
 
-    /// What a client needs that has no certificate.
+    /// Returns the client options without any credentials.
     ///
     /// # Errors
-    /// If a flag is missing or not well-formed.
-    pub fn nameless_options(&self) -> Result<ClientOptions, CliError> {
+    /// Fails if a flag is missing or malformed.
+    pub fn anonymous_options(&self) -> Result<ClientOptions, CliError> {
         let addr = self.addr.as_deref().ok_or_else(|| missing("--addr", "HOLDFAST_ADDR"))?;
         let ca = self.cacert.clone().ok_or_else(|| missing("--cacert", "HOLDFAST_CACERT"))?;
         let deadline = Duration::from_secs(self.timeout.clamp(1, 3600));
         Ok(ClientOptions::new(addr, ca)?.with_deadline(deadline))
     }
 
-    /// Name of the operator whose certificate is used, if it is an operator's.
+    /// Returns the operator name in the client certificate, or `None` if it is not an operator's.
     pub fn caller(&self) -> Option<String> {
         let identity = Identity::load(self.cert.as_deref()?, self.key.as_deref()?).ok()?;
         identity.leaf().uri.split_once("/operator/").map(|(_, name)| name.to_owned())
     }
 
-    /// A client of one server, which is asked and no other one.
+    /// Creates a client that contacts only the server at `address`.
     ///
     /// # Errors
-    /// If a flag is missing, the address is none, or a file can't be read.
+    /// Fails if a flag is missing, the address is invalid, or a file cannot be read.
     pub fn client_of(&self, address: &str) -> Result<Client, CliError> {
         Self { addr: Some(address.to_owned()), ..self.clone() }.client()
     }
 
-    /// A client.
+    /// Creates a client.
     ///
     /// # Errors
-    /// If a flag is missing, or a file can't be read.
+    /// Fails if a flag is missing or a file cannot be read.
     pub fn client(&self) -> Result<Client, CliError> {
         Ok(Client::open(self.options()?)?)
     }
@@ -131,6 +136,6 @@ impl ConnectionArgs {
 
 fn missing(flag: &str, variable: &str) -> CliError {
     CliError::usage(format!(
-        "give {flag} or set {variable}; `holdfast dev` prints all four for a try, and `holdfast login` does without a certificate"
+        "give {flag} or set {variable}; `holdfast dev` prints all four for a test cluster, and `holdfast login` needs no certificate"
     ))
 }

@@ -1,7 +1,8 @@
-//! `holdfast device`: devices, their volumes and groups, and reporting as one of them.
+//! `holdfast device`: manages devices, their volumes and their groups, and sends reports as a
+//! device.
 
-use holdfast_client::console::Done;
-use holdfast_client::console::{CliError, Exit, Sheet, Show};
+use holdfast_client::console::CommandResult;
+use holdfast_client::console::{CliError, Exit, Show, TextOutput};
 use holdfast_client::views::{DeviceAnswerView, DeviceView, DevicesView};
 use holdfast_core::domain::{GroupName, VolumeId};
 use holdfast_proto::v1;
@@ -11,54 +12,66 @@ use crate::named::{self, NamedDevice};
 use crate::values::guid;
 use crate::{Context, device_report, group, join};
 
-/// Devices on one page of a listing.
-const PAGE: u32 = 1000;
+/// Number of devices per page of a listing.
+const PAGE_SIZE: u32 = 1000;
 
-/// What to do with devices.
+/// Subcommands of `holdfast device`.
 #[derive(Debug, clap::Subcommand)]
 pub enum DeviceCommand {
     /// Show a device and its volumes, without secrets
+    ///
+    /// Example: `holdfast device show laptop-0042`
     Show {
-        /// The device: its id or host name
+        /// Device id or host name
         #[arg(value_parser = named::device)]
         device: NamedDevice,
-        /// Read the state of the called node, without asking the others whether it is current
+        /// Read the contacted server's local state, which may be out of date
         #[arg(long)]
         stale: bool,
     },
-    /// List all devices that your grants reach, in the order of their ids
+    /// List the devices in your scope, ordered by id
+    ///
+    /// Example: `holdfast device list --group finance --limit 50`
     List {
-        /// Only those of this group
+        /// List only the devices in this group
         #[arg(long, value_name = "NAME")]
         group: Option<GroupName>,
-        /// At most so many; 0 for all
+        /// Maximum number of devices to list; 0 means no limit
         #[arg(long, default_value_t = 0)]
         limit: usize,
-        /// Read the state of the called node, without asking the others whether it is current
+        /// Read the contacted server's local state, which may be out of date
         #[arg(long)]
         stale: bool,
     },
-    /// Order a device to replace its recovery keys; it does so after its next report
+    /// Order a device to rotate its recovery keys
+    ///
+    /// The device rotates them after its next report.
+    ///
+    /// Example: `holdfast device rotate laptop-0042`
     Rotate {
-        /// The device: its id or host name
+        /// Device id or host name
         #[arg(value_parser = named::device)]
         device: NamedDevice,
-        /// Only the key of this volume
+        /// Rotate only the key of this volume
         #[arg(long, value_name = "ID", value_parser = guid::<VolumeId>)]
         volume: Option<VolumeId>,
     },
-    /// List imported devices that an agent of the same name may be, or say that they are the same
+    /// Match imported devices to enrolled devices by host name, and join them
+    ///
+    /// Without --yes or --device, the matches are only listed.
     Join(join::JoinArgs),
-    /// Revert a join: move imported keys back to the name that they were imported under
+    /// Revert a join
+    ///
+    /// Moves the imported keys back to the name under which they were imported.
     Unjoin(join::UnjoinArgs),
-    /// Put devices into groups, take them out, and show which they are in
+    /// Manage the group membership of devices
     #[command(subcommand)]
     Group(group::GroupCommand),
-    /// Report the compliance of a device's volumes, as its agent does
+    /// Send a compliance report for a device's volumes, as its agent does
     Report(device_report::ReportArgs),
 }
 
-pub async fn run(context: &Context, command: DeviceCommand) -> Done {
+pub async fn run(context: &Context, command: DeviceCommand) -> CommandResult {
     match command {
         DeviceCommand::Show { device, stale } => {
             let client = context.connection.client()?;
@@ -88,27 +101,32 @@ pub async fn run(context: &Context, command: DeviceCommand) -> Done {
     }
 }
 
-/// New keys are ordered.
+/// Output of `holdfast device rotate`.
 #[derive(Debug, Serialize)]
 struct OrderView {
     device_id: String,
-    /// Whether this call ordered them.
+    /// False if a rotation had already been ordered.
     changed: bool,
 }
 
 impl Show for OrderView {
-    fn sheet(&self) -> Sheet {
+    fn text_output(&self) -> TextOutput {
         let note = if self.changed { "" } else { " (as it was before)" };
-        Sheet::new().line(format!("{} is to escrow new recovery keys{note}", self.device_id))
+        TextOutput::new().line(format!("{} is to escrow new recovery keys{note}", self.device_id))
     }
 }
 
-async fn list(context: &Context, group: Option<GroupName>, limit: usize, stale: bool) -> Done {
+async fn list(
+    context: &Context,
+    group: Option<GroupName>,
+    limit: usize,
+    stale: bool,
+) -> CommandResult {
     let client = context.connection.client()?;
     let mut devices: Vec<DeviceView> = Vec::new();
     let group = group.map(|group| group.to_string()).unwrap_or_default();
     let mut message =
-        v1::ListDevicesRequest { page_size: PAGE, stale, group, ..Default::default() };
+        v1::ListDevicesRequest { page_size: PAGE_SIZE, stale, group, ..Default::default() };
     loop {
         let page = client.devices_page(message.clone()).await?;
         devices.extend(page.devices.into_iter().map(DeviceView::from));

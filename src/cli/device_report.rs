@@ -2,8 +2,8 @@
 
 use std::path::PathBuf;
 
-use holdfast_client::console::Done;
-use holdfast_client::console::{CliError, Exit, Sheet, Show};
+use holdfast_client::console::CommandResult;
+use holdfast_client::console::{CliError, Exit, Show, TextOutput};
 use holdfast_client::wire;
 use holdfast_core::domain::{DeviceId, VolumeId};
 use holdfast_core::fs::text;
@@ -13,31 +13,31 @@ use serde::{Deserialize, Serialize};
 use crate::Context;
 use crate::values::guid;
 
-/// Longest report that is read from a file, in bytes: as long as a request may be.
-const REPORT_BYTES: u64 = 1024 * 1024;
+/// Maximum size of a report file in bytes, which is the maximum size of a request.
+const MAX_REPORT_BYTES: u64 = 1024 * 1024;
 
-/// What to report.
+/// Arguments of `holdfast device report`.
 #[derive(Debug, clap::Args)]
 pub struct ReportArgs {
-    /// The device; the certificate must be its own
+    /// Device id; must match the client certificate
     #[arg(long, value_name = "UUID", required_unless_present = "file", value_parser = guid::<DeviceId>)]
     device: Option<DeviceId>,
-    /// Whole report as JSON instead of the flags
+    /// Read the whole report from this JSON file instead of the flags
     #[arg(long, value_name = "FILE", conflicts_with_all = ["device", "volumes"])]
     file: Option<PathBuf>,
-    /// Name of the device
+    /// Host name of the device
     #[arg(long, default_value = "")]
     host_name: String,
-    /// Operating system
+    /// Operating system of the device
     #[arg(long = "os", default_value = "")]
     operating_system: String,
-    /// User of the device: name, domain\name or name@domain; several times for several
+    /// User of the device: name, domain\name or name@domain (repeatable)
     #[arg(long = "user")]
     users: Vec<String>,
-    /// A volume; several times for several
+    /// Id of a volume to report (repeatable)
     #[arg(long = "volume", value_name = "UUID", value_parser = guid::<VolumeId>)]
     volumes: Vec<VolumeId>,
-    /// All volumes named by --volume are not encrypted
+    /// Report all volumes given with --volume as not encrypted
     #[arg(long)]
     not_encrypted: bool,
 }
@@ -62,7 +62,7 @@ enum FileEncryption {
     Unknown,
 }
 
-/// A report as a file holds it.
+/// The JSON format of a report file.
 #[derive(Debug, Deserialize)]
 #[serde(deny_unknown_fields)]
 struct FileReport {
@@ -118,13 +118,14 @@ impl From<FileVolume> for v1::VolumeCompliance {
             encryption_state: encryption.into(),
             protection_on: volume.protection_on,
             cipher: volume.cipher,
-            // Whoever writes the file has opened no volume, and looked into none.
+            // The remaining fields stay empty: the file's author has not unlocked or inspected any
+            // volume.
             ..Default::default()
         }
     }
 }
 
-/// What the server asks the agent to do next.
+/// The server's response to a report, with the key rotations that it requests.
 #[derive(Debug, Serialize)]
 struct ReportedView {
     rotation_due_volume_ids: Vec<String>,
@@ -132,15 +133,16 @@ struct ReportedView {
 }
 
 impl Show for ReportedView {
-    fn sheet(&self) -> Sheet {
-        let sheet = Sheet::new().line(format!("the report is stored at log index {}", self.index));
+    fn text_output(&self) -> TextOutput {
+        let sheet =
+            TextOutput::new().line(format!("the report is stored at log index {}", self.index));
         self.rotation_due_volume_ids
             .iter()
             .fold(sheet, |sheet, volume| sheet.line(format!("rotate the key of volume {volume}")))
     }
 }
 
-pub async fn run(context: &Context, args: ReportArgs) -> Done {
+pub async fn run(context: &Context, args: ReportArgs) -> CommandResult {
     let report = message(args)?;
     let answer = context.connection.client()?.report_compliance(report).await?;
     context.printer.print(&ReportedView {
@@ -153,7 +155,7 @@ pub async fn run(context: &Context, args: ReportArgs) -> Done {
 fn message(args: ReportArgs) -> Result<v1::ReportComplianceRequest, CliError> {
     let report = match args.file {
         Some(path) => {
-            let text = text::read(&path, REPORT_BYTES)
+            let text = text::read(&path, MAX_REPORT_BYTES)
                 .map_err(|error| CliError::usage(format!("{}: {error}", path.display())))?;
             serde_json::from_str::<FileReport>(&text)
                 .map_err(|error| CliError::usage(format!("{}: {error}", path.display())))?

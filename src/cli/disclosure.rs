@@ -1,9 +1,9 @@
-//! `holdfast disclosure`: how much may be disclosed, what takes a second person, and the day on which quotas are lifted.
+//! `holdfast disclosure`: disclosure quotas, dual control, and mass recovery.
 
 use std::time::Duration;
 
-use holdfast_client::console::{CliError, Done};
-use holdfast_client::console::{Exit, Sheet, Show, dash, time};
+use holdfast_client::console::{CliError, CommandResult};
+use holdfast_client::console::{Exit, Show, TextOutput, dash, time};
 use holdfast_client::views::ChangedView;
 use holdfast_client::{ClientError, wire};
 use holdfast_core::domain::{DisclosurePolicy, GroupName, limits};
@@ -13,44 +13,50 @@ use serde::Serialize;
 use crate::token::ttl;
 use crate::{Context, known};
 
-/// What to do with the bounds of disclosures.
+/// Subcommands of `holdfast disclosure`.
 #[derive(Debug, clap::Subcommand)]
 pub enum DisclosureCommand {
-    /// Show the quotas, which devices are under dual control, and whether a mass recovery is on
+    /// Show the quotas, dual control groups and mass recovery status
     Status,
-    /// Set quotas and dual control; what is not given stays unchanged
+    /// Set disclosure quotas and dual control
+    ///
+    /// Settings that you do not give stay unchanged.
     Policy(PolicyArgs),
-    /// Lift the quotas for a while, on a day when half of the machines need their keys; it takes two administrators
+    /// Lift the quotas temporarily when many devices need their keys
+    ///
+    /// A mass recovery needs two administrators.
     #[command(subcommand)]
     MassRecovery(MassRecoveryCommand),
 }
 
-/// What to change.
+/// Arguments of `holdfast disclosure policy`.
 #[derive(Debug, clap::Args)]
 #[group(required = true, multiple = true)]
 pub struct PolicyArgs {
-    /// Disclosures of one requester in an hour
-    #[arg(long, value_name = "N", value_parser = clap::value_parser!(u32).range(1..=i64::from(limits::REQUESTER_HOUR)))]
+    /// Maximum disclosures per requester per hour
+    #[arg(long, value_name = "N", value_parser = clap::value_parser!(u32).range(1..=i64::from(limits::MAX_REQUESTER_PER_HOUR)))]
     per_hour: Option<u32>,
-    /// Disclosures of one requester in a day
-    #[arg(long, value_name = "N", value_parser = clap::value_parser!(u32).range(1..=i64::from(limits::REQUESTER_DAY)))]
+    /// Maximum disclosures per requester per day
+    #[arg(long, value_name = "N", value_parser = clap::value_parser!(u32).range(1..=i64::from(limits::MAX_REQUESTER_PER_DAY)))]
     per_day: Option<u32>,
-    /// Disclosures of all requesters in an hour
-    #[arg(long, value_name = "N", value_parser = clap::value_parser!(u32).range(1..=i64::from(limits::CLUSTER_HOUR)))]
+    /// Maximum disclosures per hour, over all requesters
+    #[arg(long, value_name = "N", value_parser = clap::value_parser!(u32).range(1..=i64::from(limits::MAX_CLUSTER_PER_HOUR)))]
     cluster_per_hour: Option<u32>,
-    /// How long an approval may be used: 5m, 1h; a minute to 24 hours
+    /// How long an approval stays valid, such as 5m or 1h (1m to 24h)
     #[arg(long, value_name = "TIME", value_parser = ttl)]
     approval_ttl: Option<Duration>,
-    /// Groups of devices whose keys need the approval of another person; replaces the groups set before
+    /// Device groups whose keys need a second person's approval
+    ///
+    /// Replaces the previous list of groups.
     #[arg(long, value_name = "GROUP,...", value_delimiter = ',')]
     dual_control: Option<Vec<GroupName>>,
-    /// No device needs the approval of another person
+    /// Turn off dual control for all devices
     #[arg(long, conflicts_with = "dual_control")]
     no_dual_control: bool,
 }
 
 impl PolicyArgs {
-    fn over(self, policy: &DisclosurePolicy) -> Result<DisclosurePolicy, CliError> {
+    fn apply_to(self, policy: &DisclosurePolicy) -> Result<DisclosurePolicy, CliError> {
         let mut parts = policy.parts();
         parts.requester_hour = self.per_hour.unwrap_or(parts.requester_hour);
         parts.requester_day = self.per_day.unwrap_or(parts.requester_day);
@@ -68,28 +74,30 @@ impl PolicyArgs {
     }
 }
 
-/// What to do with a mass recovery.
+/// Subcommands of `holdfast disclosure mass-recovery`.
 #[derive(Debug, clap::Subcommand)]
 pub enum MassRecoveryCommand {
-    /// Propose to lift the quotas; another administrator confirms it within the hour
+    /// Propose to lift the quotas
+    ///
+    /// Another administrator must confirm the proposal within an hour.
     Propose {
-        /// For how long, from the confirmation on: 30m, 4h; five minutes to 24 hours
+        /// Duration from the confirmation, such as 30m or 4h (5m to 24h)
         #[arg(long = "for", value_name = "TIME", default_value = "4h", value_parser = ttl)]
         duration: Duration,
-        /// Why; it is shown and audited
+        /// Reason for the mass recovery; shown in the status and the audit log
         #[arg(long)]
         reason: String,
     },
-    /// Confirm what another administrator has proposed: quotas are lifted from now on
+    /// Confirm another administrator's proposal and lift the quotas now
     Confirm {
-        /// Number of the proposal; `holdfast disclosure status` shows it
+        /// Number of the proposal, as shown by `holdfast disclosure status`
         number: u64,
     },
     /// End the mass recovery early, or withdraw the proposal
     End,
 }
 
-pub async fn run(context: &Context, command: DisclosureCommand) -> Done {
+pub async fn run(context: &Context, command: DisclosureCommand) -> CommandResult {
     let client = context.connection.client()?;
     match command {
         DisclosureCommand::Status => {
@@ -99,7 +107,7 @@ pub async fn run(context: &Context, command: DisclosureCommand) -> Done {
             let status = client.disclosure_status().await?;
             let old = wire::parse_policy(&status.policy.ok_or_else(no_policy)?)?;
             let named = args.dual_control.clone().unwrap_or_default();
-            let policy = args.over(&old)?;
+            let policy = args.apply_to(&old)?;
             let changed = client.set_disclosure_policy(status.revision, &policy).await?;
             let unknown = known::unknown_groups(&client, &named).await;
             known::print(context, ChangedView { what: policy.to_string(), changed }, unknown)?;
@@ -139,9 +147,9 @@ struct ProposedView {
 }
 
 impl Show for ProposedView {
-    fn sheet(&self) -> Sheet {
+    fn text_output(&self) -> TextOutput {
         let number = self.number;
-        Sheet::new()
+        TextOutput::new()
             .line(format!("mass recovery {number} is proposed; nothing is lifted yet"))
             .line(format!(
                 "Another administrator confirms it within the hour: holdfast disclosure mass-recovery confirm {number}"
@@ -156,20 +164,21 @@ struct LiftedView {
 }
 
 impl Show for LiftedView {
-    fn sheet(&self) -> Sheet {
+    fn text_output(&self) -> TextOutput {
         let (number, until) = (self.number, time(self.until_ms));
-        Sheet::new().line(format!("mass recovery {number} is on: no quota counts until {until}"))
+        TextOutput::new()
+            .line(format!("mass recovery {number} is on: no quota counts until {until}"))
     }
 }
 
-/// The bounds of disclosures.
+/// Output of `holdfast disclosure status`.
 #[derive(Debug, Serialize)]
 struct StatusView {
     policy: PolicyView,
     revision: u64,
     set_by: String,
     set_at_ms: u64,
-    /// Null if there never was one.
+    /// Null if there has never been a mass recovery.
     mass_recovery: Option<MassRecoveryView>,
 }
 
@@ -185,7 +194,7 @@ struct PolicyView {
 #[derive(Debug, Serialize)]
 struct MassRecoveryView {
     number: u64,
-    /// proposed, lapsed, on, over or ended
+    /// `proposed`, `lapsed`, `on`, `apply_to` or `ended`.
     state: &'static str,
     reason: String,
     duration_ms: u64,
@@ -200,7 +209,7 @@ struct MassRecoveryView {
 }
 
 fn no_policy() -> ClientError {
-    ClientError::Answer("there is no policy in it".to_owned())
+    ClientError::BadResponse("there is no policy in it".to_owned())
 }
 
 impl StatusView {
@@ -250,7 +259,7 @@ impl MassRecoveryView {
         }
     }
 
-    fn said(&self) -> String {
+    fn describe(&self) -> String {
         let Self { number, reason, proposed_by, confirmed_by, ended_by, .. } = self;
         let minutes = self.duration_ms / 60_000;
         match self.state {
@@ -273,11 +282,12 @@ impl MassRecoveryView {
 }
 
 impl Show for StatusView {
-    fn sheet(&self) -> Sheet {
+    fn text_output(&self) -> TextOutput {
         let off = || "off; there never was one".to_owned();
-        let mass_recovery = self.mass_recovery.as_ref().map_or_else(off, MassRecoveryView::said);
+        let mass_recovery =
+            self.mass_recovery.as_ref().map_or_else(off, MassRecoveryView::describe);
         let policy = &self.policy;
-        Sheet::new().facts([
+        TextOutput::new().key_values([
             ("one requester in an hour", policy.requester_per_hour.to_string()),
             ("one requester in a day", policy.requester_per_day.to_string()),
             ("all requesters in an hour", policy.cluster_per_hour.to_string()),
@@ -305,23 +315,23 @@ mod tests {
     }
 
     #[test]
-    fn what_is_not_named_stays_as_it_is() {
+    fn omitted_settings_stay_unchanged() {
         let old = DisclosurePolicy::default();
-        assert_eq!(nothing().over(&old).unwrap(), old);
+        assert_eq!(nothing().apply_to(&old).unwrap(), old);
         let groups = vec!["vip".parse().unwrap()];
         let args = PolicyArgs { per_hour: Some(7), dual_control: Some(groups), ..nothing() };
-        let new = args.over(&old).unwrap().parts();
+        let new = args.apply_to(&old).unwrap().parts();
         assert_eq!((new.requester_hour, new.requester_day), (7, old.parts().requester_day));
         let new = DisclosurePolicy::new(new).unwrap();
-        assert!(new.marks_any());
+        assert!(new.has_dual_control());
         let args = PolicyArgs { no_dual_control: true, ..nothing() };
-        assert!(!args.over(&new).unwrap().marks_any());
+        assert!(!args.apply_to(&new).unwrap().has_dual_control());
         let args = PolicyArgs { approval_ttl: Some(Duration::from_secs(1)), ..nothing() };
-        assert!(args.over(&old).is_err());
+        assert!(args.apply_to(&old).is_err());
     }
 
     #[test]
-    fn a_mass_recovery_is_told_in_each_of_its_states() {
+    fn mass_recovery_is_described_in_each_state() {
         let proposed = v1::MassRecovery {
             number: 3,
             proposed_at_ms: 100,
@@ -339,7 +349,7 @@ mod tests {
         ] {
             let view = MassRecoveryView::new(last.clone(), now);
             assert_eq!(view.state, state);
-            assert!(view.said().contains(said), "{}", view.said());
+            assert!(view.describe().contains(said), "{}", view.describe());
         }
     }
 }

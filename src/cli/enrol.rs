@@ -1,9 +1,10 @@
-//! `holdfast enrol`: a device gets its certificate; administrators issue the tokens for that.
+//! `holdfast enrol`: obtains a device's certificate, and manages the enrolment tokens that
+//! administrators issue for that.
 
 use std::path::{Path, PathBuf};
 
-use holdfast_client::console::Done;
-use holdfast_client::console::{CliError, Exit, Sheet, Show, time};
+use holdfast_client::console::CommandResult;
+use holdfast_client::console::{CliError, Exit, Show, TextOutput, time};
 use holdfast_client::{Client, ClientError, NewCertificate};
 use holdfast_core::crypto::{DeviceKey, EnrolmentToken, Leaf, certificate_pem};
 use holdfast_core::domain::{DeviceId, Fingerprint};
@@ -16,7 +17,7 @@ use crate::token::TokenCommand;
 use crate::values::guid;
 use crate::{Context, token};
 
-/// Enrols this device, or what is needed for that.
+/// Arguments of `holdfast enrol`.
 #[derive(Debug, clap::Args)]
 #[command(args_conflicts_with_subcommands = true)]
 pub struct EnrolArgs {
@@ -31,29 +32,33 @@ enum EnrolCommand {
     /// Issue, list and revoke enrolment tokens
     #[command(subcommand)]
     Token(TokenCommand),
-    /// Renew the certificate given by --cert and --key; possible in the last third of its life
+    /// Renew the device certificate given by --cert and --key
+    ///
+    /// A certificate can be renewed in the last third of its validity period.
     Renew {
-        /// Directory for the new certificate and its new private key
+        /// Output directory for the new certificate and its new private key
         #[arg(long, value_name = "DIR")]
         out: PathBuf,
     },
 }
 
-/// What a device enrols with. --addr is the enrolment port.
+/// The arguments for enrolling a device. --addr must be the enrolment port.
 #[derive(Debug, clap::Args)]
 struct DeviceArgs {
-    /// File with the token that an administrator issued
+    /// File with the enrolment token that an administrator issued
     #[arg(long, value_name = "FILE")]
     token_file: PathBuf,
     /// Id of this device
     #[arg(long, value_name = "UUID", value_parser = guid::<DeviceId>)]
     device: DeviceId,
-    /// Directory for the certificate and its private key, which is made here and never sent
+    /// Output directory for the certificate and its private key
+    ///
+    /// The private key is generated locally and never sent.
     #[arg(long, value_name = "DIR")]
     out: PathBuf,
 }
 
-pub async fn run(context: &Context, args: EnrolArgs) -> Done {
+pub async fn run(context: &Context, args: EnrolArgs) -> CommandResult {
     match (args.command, args.device) {
         (Some(EnrolCommand::Token(command)), _) => token::run(context, command).await,
         (Some(EnrolCommand::Renew { out }), _) => renew(context, &out).await,
@@ -62,16 +67,17 @@ pub async fn run(context: &Context, args: EnrolArgs) -> Done {
     }
 }
 
-async fn enrol(context: &Context, args: &DeviceArgs) -> Done {
+async fn enrol(context: &Context, args: &DeviceArgs) -> CommandResult {
     let text = read_private(&args.token_file)?;
     let token: EnrolmentToken = text.trim().parse()?;
-    let client = Client::open(context.connection.nameless_options()?)?;
-    let place = Place::prepare(&args.out, args.device)?;
-    let got = client.enrol(&token, args.device, None, &place.key).await.map_err(not_certified)?;
-    finish(context, place, args.device, got)
+    let client = Client::open(context.connection.anonymous_options()?)?;
+    let target = CertificateTarget::prepare(&args.out, args.device)?;
+    let got =
+        client.enrol(&token, args.device, None, &target.key).await.map_err(with_retry_hint)?;
+    finish(context, target, args.device, got)
 }
 
-async fn renew(context: &Context, out: &Path) -> Done {
+async fn renew(context: &Context, out: &Path) -> CommandResult {
     let options = context.connection.options()?;
     let files = options.identity.clone();
     let files = files.ok_or_else(|| CliError::usage("give --cert and --key"))?;
@@ -81,25 +87,29 @@ async fn renew(context: &Context, out: &Path) -> Done {
     let old = identity.chain().first().map(|der| Fingerprint::of(der));
     let old = old.ok_or_else(|| CliError::usage("--cert holds no certificate"))?;
     let client = Client::open(options)?;
-    let place = Place::prepare(out, device)?;
-    let got = client.renew_certificate(device, old, &place.key).await.map_err(not_certified);
+    let target = CertificateTarget::prepare(out, device)?;
+    let got = client.renew_certificate(device, old, &target.key).await.map_err(with_retry_hint);
     let got = got.map_err(|mut error| {
         if error.reason() == "RENEWAL_TOO_EARLY" {
-            error.add(format!("from {} on", time(identity.leaf().renewable_from().as_millis())));
+            error.add_advice(format!(
+                "from {} on",
+                time(identity.leaf().renewable_from().as_millis())
+            ));
         }
         error
     })?;
-    finish(context, place, device, got)
+    finish(context, target, device, got)
 }
 
-/// A repeat is safe: it is for the key that is kept.
-fn not_certified(error: ClientError) -> CliError {
+/// Adds a retry hint if the outcome is unknown. A retry is safe, because it uses the saved private
+/// key.
+fn with_retry_hint(error: ClientError) -> CliError {
     let unknown = matches!(error, ClientError::Unreachable { outcome_unknown: true, .. });
     let mut error = CliError::from(error);
     if unknown {
         let what =
             "or just run the same command again: with the same key it gets the same certificate";
-        error.add(what.to_owned());
+        error.add_advice(what.to_owned());
     }
     error
 }
@@ -109,16 +119,16 @@ fn device_of(leaf: &Leaf) -> Result<DeviceId, CliError> {
     device.ok_or_else(|| CliError::usage(format!("--cert is not a device's: {}", leaf.uri)))
 }
 
-/// Where a new certificate goes, and the key that it is for.
-struct Place {
+/// The output paths of a new certificate, and its key pair.
+struct CertificateTarget {
     certificate: PathBuf,
     private_key: PathBuf,
     key: DeviceKey,
 }
 
-impl Place {
-    /// Makes the key, or finds the one of a try that was cut off: with it, the cluster gives the same certificate again. The
-    /// certificate must not be there yet.
+impl CertificateTarget {
+    /// Generates the key, or loads the key of an interrupted attempt, for which the cluster returns
+    /// the same certificate again. The certificate file must not exist yet.
     fn prepare(out: &Path, device: DeviceId) -> Result<Self, CliError> {
         create_private_dir(out)?;
         let certificate = out.join(format!("agent-{device}.pem"));
@@ -137,24 +147,29 @@ impl Place {
     }
 }
 
-fn finish(context: &Context, place: Place, device: DeviceId, got: NewCertificate) -> Done {
+fn finish(
+    context: &Context,
+    target: CertificateTarget,
+    device: DeviceId,
+    got: NewCertificate,
+) -> CommandResult {
     let Some(first) = got.chain.first() else {
         return Err(CliError::failed("the answer holds no certificate"));
     };
-    let file = OutFile::create(&place.certificate)?;
+    let file = OutFile::create(&target.certificate)?;
     file.write(certificate_pem(first).as_bytes())?;
     context.printer.print(&EnrolledView {
         device,
-        certificate: place.certificate,
-        private_key: place.private_key,
+        certificate: target.certificate,
+        private_key: target.private_key,
         fingerprint: Fingerprint::of(first).to_string(),
         not_after_ms: got.not_after_ms,
-        again: got.again,
+        again: got.re_enrolled,
     })?;
     Ok(Exit::Ok)
 }
 
-/// A new certificate.
+/// The result of an enrolment or a renewal.
 #[derive(Debug, Serialize)]
 struct EnrolledView {
     device: DeviceId,
@@ -167,8 +182,8 @@ struct EnrolledView {
 }
 
 impl Show for EnrolledView {
-    fn sheet(&self) -> Sheet {
-        let sheet = Sheet::new().facts([
+    fn text_output(&self) -> TextOutput {
+        let sheet = TextOutput::new().key_values([
             ("device", self.device.to_string()),
             ("certificate", self.certificate.display().to_string()),
             ("private key", self.private_key.display().to_string()),

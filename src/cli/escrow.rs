@@ -1,11 +1,12 @@
-//! `holdfast key escrow`: seals a recovery key and escrows it, as a device's agent does, or whoever imports keys of devices.
+//! `holdfast key escrow`: encrypts and escrows a recovery key, either as the device's agent or as
+//! an operator who imports keys.
 
 use std::io::IsTerminal as _;
 use std::os::unix::fs::PermissionsExt as _;
 use std::path::{Path, PathBuf};
 
-use holdfast_client::console::Done;
-use holdfast_client::console::{CliError, Exit, Sheet, Show, time};
+use holdfast_client::console::CommandResult;
+use holdfast_client::console::{CliError, Exit, Show, TextOutput, time};
 use holdfast_client::{Client, ClientError, NewEscrow, Receipt, wire};
 use holdfast_core::domain::{
     DeviceId, KeyVersion, ProtectorId, ProtectorKind, RecoveryKey, Text, VolumeId, VolumeKind,
@@ -18,43 +19,50 @@ use crate::Context;
 use crate::out_file::OutFile;
 use crate::values::guid;
 
-/// Longest key file that is read, in bytes; a recovery key has 71 characters at most.
-const KEY_FILE_BYTES: u64 = 4096;
+/// Maximum size of a key file in bytes. A recovery key has at most 71 characters.
+const MAX_KEY_FILE_BYTES: u64 = 4096;
 
-/// What to escrow. The key itself is read from a file or from standard input.
+/// Arguments of `holdfast key escrow`. The key itself is read from a file or from standard input.
 #[derive(Debug, clap::Args)]
 pub struct EscrowArgs {
-    /// The device; the certificate must be its own, or that of an operator with the role data-migration
+    /// Device id
+    ///
+    /// The client certificate must belong to this device, or to an operator with the role
+    /// data-migration.
     #[arg(long, value_name = "UUID", value_parser = guid::<DeviceId>)]
     device: DeviceId,
-    /// The volume
+    /// Volume id
     #[arg(long, value_name = "UUID", value_parser = guid::<VolumeId>)]
     volume: VolumeId,
-    /// The key's id: BitLocker's key protector GUID
+    /// Key id (for BitLocker, the key protector GUID)
     #[arg(long, value_name = "UUID", value_parser = guid::<ProtectorId>)]
     protector: ProtectorId,
-    /// Format of the key
+    /// Format of the recovery key
     #[arg(long, value_enum, default_value_t)]
     kind: KeyKind,
-    /// What the volume is used for
+    /// Type of the volume
     #[arg(long, value_enum, default_value_t)]
     volume_kind: VolumeUse,
-    /// The volume's key version that this one follows; 0 for the first
+    /// Current key version of the volume; 0 for its first key
     #[arg(long, default_value_t = 0)]
     expected_version: u32,
-    /// File that holds the recovery key and nothing else; standard input if left out
+    /// File that contains only the recovery key (default: standard input)
     #[arg(long, value_name = "FILE")]
     key_file: Option<PathBuf>,
     /// File with the BitLocker key package
     #[arg(long, value_name = "FILE")]
     package_file: Option<PathBuf>,
-    /// Name of the device; the known one stays if left out
+    /// Host name of the device (default: keep the current name)
     #[arg(long, default_value = "")]
     host_name: String,
-    /// User of the device: name, domain\name or name@domain; several times for several; the known ones stay if left out
+    /// User of the device: name, domain\name or name@domain (repeatable)
+    ///
+    /// If omitted, the current users are kept.
     #[arg(long = "user")]
     users: Vec<String>,
-    /// Keep the receipt in this file, to be verified by `receipt verify` at any later time (must not exist)
+    /// Save the receipt to this file (must not exist)
+    ///
+    /// `holdfast receipt verify` can verify it at any later time.
     #[arg(long, value_name = "FILE")]
     receipt_out: Option<PathBuf>,
 }
@@ -62,12 +70,12 @@ pub struct EscrowArgs {
 /// Formats of recovery keys.
 #[derive(Debug, Clone, Copy, Default, clap::ValueEnum)]
 enum KeyKind {
-    /// A BitLocker numerical password
+    /// BitLocker numerical password
     #[default]
     Bitlocker,
-    /// A LUKS2 recovery key of systemd-cryptenroll
+    /// LUKS2 recovery key from systemd-cryptenroll
     Luks2,
-    /// A recovery key of snapd, as `snap recovery --show-keys` shows it
+    /// snapd recovery key, as shown by `snap recovery --show-keys`
     Snapd,
 }
 
@@ -81,15 +89,15 @@ impl From<KeyKind> for ProtectorKind {
     }
 }
 
-/// Uses of volumes.
+/// Volume types.
 #[derive(Debug, Clone, Copy, Default, clap::ValueEnum)]
 enum VolumeUse {
-    /// The operating system starts from it
+    /// Operating system volume
     #[default]
     OperatingSystem,
-    /// A fixed data drive
+    /// Fixed data volume
     FixedData,
-    /// A removable data drive
+    /// Removable data volume
     RemovableData,
 }
 
@@ -103,9 +111,9 @@ impl From<VolumeUse> for VolumeKind {
     }
 }
 
-pub async fn run(context: &Context, client: &Client, args: EscrowArgs) -> Done {
+pub async fn run(context: &Context, client: &Client, args: EscrowArgs) -> CommandResult {
     for path in [&args.key_file, &args.package_file].into_iter().flatten() {
-        if let Some(warning) = others_may_read(path) {
+        if let Some(warning) = permission_warning(path) {
             context.printer.progress(warning);
         }
     }
@@ -123,40 +131,41 @@ pub async fn run(context: &Context, client: &Client, args: EscrowArgs) -> Done {
         host_name: Text::host_name("host_name", args.host_name)?,
         users: users.collect::<Result<_, _>>()?,
     };
-    // Before the call: a receipt has to have a place to go.
+    // Create the file before the call, so that the receipt can be saved.
     let receipt_out = args.receipt_out.as_deref().map(OutFile::create).transpose()?;
     let sent = client.escrow(&escrow, &key, package.as_deref().map(Vec::as_slice)).await;
-    let receipt = sent.map_err(|error| not_escrowed(error, &escrow))?;
-    let kept = receipt_out.map(|file| keep(&receipt, file));
+    let receipt = sent.map_err(|error| with_recovery_hint(error, &escrow))?;
+    let kept = receipt_out.map(|file| save_receipt(&receipt, file));
     context.printer.print(&ReceiptView::from(&receipt))?;
     kept.transpose()?;
     Ok(Exit::Ok)
 }
 
-fn keep(receipt: &Receipt, file: OutFile) -> Result<(), CliError> {
+fn save_receipt(receipt: &Receipt, file: OutFile) -> Result<(), CliError> {
     let text = receipt.to_file();
     let text = text.map_err(|error| CliError::failed(format!("making JSON: {error}")))?;
     file.write(text.as_bytes()).map_err(|mut error| {
-        error.add(
+        error.add_advice(
             "the key is escrowed and its receipt verified, but the receipt is not kept".into(),
         );
         error
     })
 }
 
-/// A repeat seals anew, and other sealed bytes are another request: so the state has to be looked at first.
-fn not_escrowed(error: ClientError, escrow: &NewEscrow) -> CliError {
+/// Adds recovery advice to an error. A retry encrypts the key again, and a different ciphertext is
+/// a different request, so the user must check the stored state first.
+fn with_recovery_hint(error: ClientError, escrow: &NewEscrow) -> CliError {
     let unknown = matches!(error, ClientError::Unreachable { outcome_unknown: true, .. });
     let stale = error.reason() == "STALE_VERSION";
     let mut error = CliError::from(error);
     let (id, next) = (escrow.protector, escrow.expected_version.get().saturating_add(1));
     if unknown {
-        error.add(format!(
+        error.add_advice(format!(
             "there is no receipt, so don't rely on this key: `holdfast key find {id}` (help desk) shows whether version {next} \
              was stored; if it was, escrow again with a new --protector and --expected-version {next}, if not, repeat this"
         ));
     } else if stale {
-        error.add("give the volume's newest version as --expected-version".to_owned());
+        error.add_advice("give the volume's newest version as --expected-version".to_owned());
     }
     error
 }
@@ -164,14 +173,15 @@ fn not_escrowed(error: ClientError, escrow: &NewEscrow) -> CliError {
 /// Reads a recovery key from a file or from standard input.
 fn read_key(path: Option<&Path>) -> Result<Zeroizing<String>, CliError> {
     let (name, text) = match path {
-        Some(path) => (path.display().to_string(), text::read(path, KEY_FILE_BYTES)),
+        Some(path) => (path.display().to_string(), text::read(path, MAX_KEY_FILE_BYTES)),
         None if std::io::stdin().is_terminal() => {
-            // What is typed is echoed and stays in the terminal's history; and nobody would know what to type.
+            // Do not read from a terminal: the key would be echoed and stay in the scrollback, and
+            // there is no prompt that explains what to type.
             return Err(CliError::usage("give --key-file, or the recovery key on standard input"));
         }
         None => {
             let stdin = std::io::stdin().lock();
-            ("standard input".to_owned(), text::read_from(stdin, KEY_FILE_BYTES))
+            ("standard input".to_owned(), text::read_from(stdin, MAX_KEY_FILE_BYTES))
         }
     };
     let text = text.map_err(|error| CliError::usage(format!("{name}: {error}")))?;
@@ -186,9 +196,10 @@ fn read_secret_file(path: &Path) -> Result<Zeroizing<Vec<u8>>, CliError> {
     bytes.map(Zeroizing::new).map_err(|e| CliError::usage(format!("{}: {e}", path.display())))
 }
 
-/// A warning if others than its owner may read a file that holds a secret. It is no reason to stop: the key is wanted in escrow
-/// all the more then. What can't be looked at can't be read either, and that is said where it is.
-fn others_may_read(path: &Path) -> Option<String> {
+/// Returns a warning if a secret file is accessible to users other than its owner. This is not an
+/// error, because an exposed key needs escrow all the more. If the metadata is unreadable, so is
+/// the file, and the read reports that.
+fn permission_warning(path: &Path) -> Option<String> {
     let metadata = std::fs::metadata(path).ok().filter(std::fs::Metadata::is_file)?;
     let mode = metadata.permissions().mode() & 0o7777;
     (mode & 0o077 != 0).then(|| {
@@ -197,7 +208,7 @@ fn others_may_read(path: &Path) -> Option<String> {
     })
 }
 
-/// A receipt that was verified.
+/// A verified receipt.
 #[derive(Serialize)]
 pub(crate) struct ReceiptView {
     pub cluster_id: String,
@@ -216,7 +227,7 @@ pub(crate) struct ReceiptView {
 
 impl From<&Receipt> for ReceiptView {
     fn from(receipt: &Receipt) -> Self {
-        let facts = &receipt.facts;
+        let facts = &receipt.fields;
         Self {
             cluster_id: receipt.cluster.to_string(),
             device_id: facts.device.to_string(),
@@ -229,15 +240,15 @@ impl From<&Receipt> for ReceiptView {
             audit_sequence: facts.audit_sequence,
             escrowed_at_ms: facts.escrowed_at.as_millis(),
             signed_by_node: receipt.node.get(),
-            // There is no other kind of receipt: the client refuses what doesn't verify.
+            // Always true: the client rejects any receipt that does not verify.
             verified: true,
         }
     }
 }
 
 impl Show for ReceiptView {
-    fn sheet(&self) -> Sheet {
-        Sheet::new().facts([
+    fn text_output(&self) -> TextOutput {
+        TextOutput::new().key_values([
             ("key id", self.protector_id.clone()),
             ("version", self.version.to_string()),
             ("escrowed", time(self.escrowed_at_ms)),
@@ -253,7 +264,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn a_key_file_that_others_may_read_is_warned_of_by_name() {
+    fn world_readable_key_file_causes_a_warning_with_its_name() {
         let dir = tempfile::tempdir().unwrap();
         let path = dir.path().join("recovery-key");
         std::fs::File::create(&path).unwrap();
@@ -261,10 +272,10 @@ mod tests {
             std::fs::set_permissions(&path, std::fs::Permissions::from_mode(mode)).unwrap();
         };
         chmod(0o644);
-        let warning = others_may_read(&path).unwrap();
+        let warning = permission_warning(&path).unwrap();
         assert!(warning.contains("recovery-key has mode 0644"), "{warning}");
         chmod(0o600);
-        assert_eq!(others_may_read(&path), None);
-        assert_eq!(others_may_read(&dir.path().join("none")), None);
+        assert_eq!(permission_warning(&path), None);
+        assert_eq!(permission_warning(&dir.path().join("none")), None);
     }
 }

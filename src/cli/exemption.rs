@@ -1,7 +1,7 @@
-//! `holdfast exemption`: who need not have an encrypted machine, and until when.
+//! `holdfast exemption`: temporary exemptions of users from the encryption policy.
 
-use holdfast_client::console::Done;
-use holdfast_client::console::{Exit, Sheet, Show, dash, time};
+use holdfast_client::console::CommandResult;
+use holdfast_client::console::{Exit, Show, TextOutput, dash, time};
 use holdfast_client::views::{ChangedView, user_text};
 use holdfast_client::wire;
 use holdfast_core::clock::{Clock as _, SystemClock};
@@ -16,39 +16,51 @@ fn user(text: &str) -> Result<User, FieldError> {
     wire::parse_user(text)
 }
 
-/// What to do with exemptions.
+/// Subcommands of `holdfast exemption`.
 #[derive(Debug, clap::Subcommand)]
 pub enum ExemptionCommand {
-    /// Ask for an exemption of a user, who is temporarily exempt until somebody decides, at most for 7 days
+    /// Request an exemption from the encryption policy for a user
+    ///
+    /// The user is temporarily exempt until the request is decided, for at most 7 days.
+    ///
+    /// Example: `holdfast exemption request alice@corp.example --device laptop-0042 --reason
+    /// INC-4711`
     Request {
-        /// The user: domain\name or name@domain
+        /// User, as domain\name or name@domain
         #[arg(value_parser = user)]
         user: User,
-        /// A device that they use, for whoever decides: its id or host name. If your grant is limited to groups, it is required, and the request counts on that device only
+        /// Id or host name of one of the user's devices, shown to the approver
+        ///
+        /// Required if your grant is limited to groups. The request then applies to this device
+        /// only.
         #[arg(long, value_parser = named::device)]
         device: Option<NamedDevice>,
-        /// Why
+        /// Reason for the request
         #[arg(long)]
         reason: String,
     },
-    /// Exempt a user. A machine is exempt only if all its users are
+    /// Exempt a user from the encryption policy
+    ///
+    /// A device is exempt only if all its users are.
+    ///
+    /// Example: `holdfast exemption approve alice@corp.example --days 30 --reason INC-4711`
     Approve {
-        /// The user: domain\name or name@domain
+        /// User, as domain\name or name@domain
         #[arg(value_parser = user)]
         user: User,
-        /// For how many days
-        #[arg(long, value_name = "N", default_value_t = limits::EXEMPTION_DAYS, value_parser = clap::value_parser!(u32).range(1..=i64::from(limits::EXEMPTION_MOST_DAYS)))]
+        /// Duration of the exemption in days
+        #[arg(long, value_name = "N", default_value_t = limits::DEFAULT_EXEMPTION_DAYS, value_parser = clap::value_parser!(u32).range(1..=i64::from(limits::MAX_EXEMPTION_DAYS)))]
         days: u32,
-        /// Why
+        /// Reason for the decision
         #[arg(long)]
         reason: String,
     },
-    /// Refuse an exemption, or end one
+    /// Deny an exemption request, or end an exemption
     Refuse {
-        /// The user: domain\name or name@domain
+        /// User, as domain\name or name@domain
         #[arg(value_parser = user)]
         user: User,
-        /// Why
+        /// Reason for the decision
         #[arg(long)]
         reason: String,
     },
@@ -56,7 +68,7 @@ pub enum ExemptionCommand {
     List,
 }
 
-pub async fn run(context: &Context, command: ExemptionCommand) -> Done {
+pub async fn run(context: &Context, command: ExemptionCommand) -> CommandResult {
     let client = context.connection.client()?;
     let named = |user: &User| user_text(&wire::user(user));
     match command {
@@ -102,7 +114,7 @@ struct ExemptionView {
     at_ms: u64,
     reason: String,
     device_id: String,
-    /// Whether the exemption counts on that device only.
+    /// Whether the exemption applies only to the device `device_id`.
     device_only: bool,
 }
 
@@ -129,7 +141,7 @@ impl From<v1::Exemption> for ExemptionView {
 }
 
 impl Show for ExemptionsView {
-    fn sheet(&self) -> Sheet {
+    fn text_output(&self) -> TextOutput {
         let rows = self.exemptions.iter().map(|one| {
             [
                 one.user.clone(),
@@ -141,6 +153,7 @@ impl Show for ExemptionsView {
                 if one.device_only { "that device" } else { "all devices" }.to_owned(),
             ]
         });
-        Sheet::new().table(["user", "state", "until", "by", "reason", "device", "counts on"], rows)
+        TextOutput::new()
+            .table(["user", "state", "until", "by", "reason", "device", "counts on"], rows)
     }
 }

@@ -1,19 +1,23 @@
-//! `holdfast grant`: who may do what.
+//! `holdfast grant`: manages the roles of operators.
 
 use clap::builder::{PossibleValuesParser, TypedValueParser as _};
-use holdfast_client::console::Done;
+use holdfast_client::console::CommandResult;
 use holdfast_client::console::Exit;
 use holdfast_client::views::{ChangedView, GrantsView};
-use holdfast_core::domain::{GroupName, OperatorName, Reach, Role};
+use holdfast_core::domain::{DeviceScope, GroupName, OperatorName, Role};
 
 use crate::Context;
 
-/// What to do with grants.
+/// Subcommands of `holdfast grant`.
 #[derive(Debug, clap::Subcommand)]
 pub enum GrantCommand {
-    /// Grant a role to an operator, for all devices or for those of some groups
+    /// Grant a role to an operator, for all devices or for device groups
+    ///
+    /// Example: `holdfast grant add helen help-desk --group finance`
     Add(AddArgs),
-    /// Take a role away from an operator
+    /// Revoke a role from an operator
+    ///
+    /// Example: `holdfast grant remove helen help-desk`
     Remove(GrantArgs),
     /// List all grants
     List,
@@ -22,29 +26,31 @@ pub enum GrantCommand {
 /// An operator and a role.
 #[derive(Debug, clap::Args)]
 pub struct GrantArgs {
-    /// Operator's name, as in the certificate
+    /// Operator name, as in the certificate
     operator: OperatorName,
-    /// What the operator may do
+    /// Role to grant or revoke
     #[arg(value_parser = PossibleValuesParser::new(Role::ALL.map(Role::as_str)).try_map(|role| role.parse::<Role>()))]
     role: Role,
 }
 
-/// An operator, a role, and for which devices.
+/// An operator, a role, and the scope of the grant.
 #[derive(Debug, clap::Args)]
 pub struct AddArgs {
     #[command(flatten)]
     grant: GrantArgs,
-    /// Only for devices of this group; may be given several times. These replace the groups that were granted before;
-    /// without any the grant is for all devices
+    /// Limit the grant to the devices of this group (repeatable)
+    ///
+    /// The groups replace those granted before. Without any group, the grant applies to all
+    /// devices.
     #[arg(long = "group", value_name = "NAME")]
     groups: Vec<GroupName>,
 }
 
-pub async fn run(context: &Context, command: GrantCommand) -> Done {
+pub async fn run(context: &Context, command: GrantCommand) -> CommandResult {
     let client = context.connection.client()?;
     match command {
         GrantCommand::Add(AddArgs { grant: GrantArgs { operator, role }, groups }) => {
-            let reach = Reach::of(groups)?;
+            let reach = DeviceScope::of(groups)?;
             reach.check(role)?;
             let changed = client.grant_for(&operator, role, &reach).await?;
             let what = format!("{operator} has the role {role} for {reach}");

@@ -1,40 +1,47 @@
-//! `holdfast device group`: which groups devices are in. Grants may be limited to them.
+//! `holdfast device group`: manages the group membership of devices. Grants can be limited to
+//! groups.
 
 use holdfast_client::Client;
-use holdfast_client::console::Done;
-use holdfast_client::console::{CliError, Exit, Sheet, Show};
+use holdfast_client::console::CommandResult;
+use holdfast_client::console::{CliError, Exit, Show, TextOutput};
 use holdfast_core::domain::GroupName;
 use serde::Serialize;
 
 use crate::Context;
 use crate::named::{self, NamedDevice};
 
-/// What to do with groups of devices.
+/// Subcommands of `holdfast device group`.
 #[derive(Debug, clap::Subcommand)]
 pub enum GroupCommand {
-    /// Put devices into a group, also devices that have not called yet
+    /// Add devices to a group
+    ///
+    /// This also works for devices that have not checked in yet.
     Add(GroupArgs),
-    /// Take devices out of a group, whether an administrator or an enrolment put them there
+    /// Remove devices from a group
+    ///
+    /// This works whether an administrator or an enrolment added them.
     Remove(GroupArgs),
-    /// Show the groups of a device, also of one that has not called yet
+    /// List the groups of a device
+    ///
+    /// This also works for a device that has not checked in yet.
     List {
-        /// The device: its id, or its host name if it has called
+        /// Device id, or host name if the device has checked in
         #[arg(value_parser = named::device)]
         device: NamedDevice,
     },
 }
 
-/// A group and some devices.
+/// A group and a list of devices.
 #[derive(Debug, clap::Args)]
 pub struct GroupArgs {
-    /// Name of the group: 1 to 64 letters, digits and any of . - _
+    /// Group name: 1 to 64 letters, digits and any of . - _
     group: GroupName,
-    /// The devices: their ids, or their host names if they have called
+    /// Device ids, or host names of devices that have checked in
     #[arg(required = true, value_parser = named::device)]
     devices: Vec<NamedDevice>,
 }
 
-pub async fn run(context: &Context, command: GroupCommand) -> Done {
+pub async fn run(context: &Context, command: GroupCommand) -> CommandResult {
     let client = context.connection.client()?;
     match command {
         GroupCommand::Add(args) => return change(context, &client, args, true).await,
@@ -48,16 +55,16 @@ pub async fn run(context: &Context, command: GroupCommand) -> Done {
     Ok(Exit::Ok)
 }
 
-/// Puts devices into a group or takes them out, one after the other.
+/// Adds devices to a group or removes them, one at a time.
 async fn change(
     context: &Context,
     client: &Client,
     GroupArgs { group, devices }: GroupArgs,
     into: bool,
-) -> Done {
+) -> CommandResult {
     let mut done = ChangesView { group: group.to_string(), into, devices: Vec::new() };
     let all = devices.len();
-    // All names first: nothing is done if one of them is nobody's.
+    // Resolve all names first, so that nothing is changed if one of them is unknown.
     let mut ids = Vec::with_capacity(all);
     for device in devices {
         ids.push(device.id(client).await?);
@@ -73,7 +80,10 @@ async fn change(
             Err(error) if error.is_pending() => (false, Some(error.to_string())),
             Err(error) => {
                 let mut error = CliError::from(error);
-                error.add(format!("{} of {all} devices are done: repeat it", done.devices.len()));
+                error.add_advice(format!(
+                    "{} of {all} devices are done: repeat it",
+                    done.devices.len()
+                ));
                 return Err(error);
             }
         };
@@ -84,7 +94,7 @@ async fn change(
     Ok(if is_pending { Exit::Pending } else { Exit::Ok })
 }
 
-/// Devices that are in a group now, or are not in it any more.
+/// The result of adding devices to a group or removing them.
 #[derive(Debug, Serialize)]
 struct ChangesView {
     group: String,
@@ -95,7 +105,7 @@ struct ChangesView {
 #[derive(Debug, Serialize)]
 struct ChangeView {
     device_id: String,
-    /// Whether this call changed it.
+    /// Whether this call changed the membership.
     changed: bool,
     /// The server's message if the change is pending instead of applied.
     #[serde(skip_serializing_if = "Option::is_none")]
@@ -103,9 +113,9 @@ struct ChangeView {
 }
 
 impl Show for ChangesView {
-    fn sheet(&self) -> Sheet {
+    fn text_output(&self) -> TextOutput {
         let is = if self.into { "is" } else { "is not" };
-        self.devices.iter().fold(Sheet::new(), |sheet, device| {
+        self.devices.iter().fold(TextOutput::new(), |sheet, device| {
             if let Some(pending) = &device.pending {
                 return sheet.line(format!("{}: {pending}", device.device_id));
             }
@@ -123,8 +133,8 @@ struct GroupsView {
 }
 
 impl Show for GroupsView {
-    fn sheet(&self) -> Sheet {
+    fn text_output(&self) -> TextOutput {
         let rows = self.groups.iter().map(|group| [group.clone()]);
-        Sheet::new().table(["group"], rows)
+        TextOutput::new().table(["group"], rows)
     }
 }

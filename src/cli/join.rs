@@ -1,26 +1,30 @@
-//! `holdfast device join`: which device it is whose keys were imported by its name.
+//! `holdfast device join`: links keys that were imported under a host name to an enrolled device.
 //!
-//! Key ids are no secret, and a device gives itself any name: so a person says that two are one.
+//! Key ids are not secret and a device can report any name, so a person must confirm the match.
 
-use holdfast_client::console::Done;
-use holdfast_client::console::{CliError, Exit, Sheet, Show};
+use holdfast_client::console::CommandResult;
+use holdfast_client::console::{CliError, Exit, Show, TextOutput};
 use holdfast_core::domain::DeviceId;
 use serde::Serialize;
 
 use crate::Context;
 use crate::values::guid;
 
-/// Which devices.
+/// Arguments of `holdfast device join`.
 #[derive(Debug, clap::Args)]
 pub struct JoinArgs {
-    /// Only those of this name
+    /// Consider only the imported devices with this host name
     host_name: Option<String>,
-    /// Join every imported name that exactly one device reports, together with one of its key ids.
-    /// A device can report any name and key id. A join gives the help desk of the device's group
-    /// access to the imported keys; they never appear in self-service
+    /// Join all unambiguous matches
+    ///
+    /// A match is unambiguous if exactly one device reports the imported name together with one of
+    /// its key ids. A device can report any name and key id. A join gives the help desk of the
+    /// device's group access to the imported keys; they never appear in self-service.
     #[arg(long)]
     yes: bool,
-    /// Join the device with this id although the match is ambiguous. Verify the machine first
+    /// Join the device with this id even if the match is ambiguous
+    ///
+    /// Verify the machine first.
     #[arg(long, value_name = "ID", value_parser = guid::<DeviceId>, requires = "host_name")]
     device: Option<DeviceId>,
 }
@@ -28,8 +32,10 @@ pub struct JoinArgs {
 /// Arguments of `holdfast device unjoin`.
 #[derive(Debug, clap::Args)]
 pub struct UnjoinArgs {
-    /// The full name that the keys were imported under (the column "imported as" of `device join`),
-    /// or the id in the audit record of the join
+    /// Full name under which the keys were imported
+    ///
+    /// See the column "imported as" of `holdfast device join`. You can also give the id in the
+    /// audit record of the join.
     imported: String,
 }
 
@@ -43,9 +49,9 @@ struct UnjoinView {
 }
 
 impl Show for UnjoinView {
-    fn sheet(&self) -> Sheet {
+    fn text_output(&self) -> TextOutput {
         let Self { imported, imported_id, changed } = self;
-        Sheet::new().line(if *changed {
+        TextOutput::new().line(if *changed {
             format!("the keys imported as {imported} were moved back to device {imported_id}")
         } else {
             format!("{imported} was not joined; nothing was changed")
@@ -53,32 +59,35 @@ impl Show for UnjoinView {
     }
 }
 
-pub(crate) async fn unjoin(context: &Context, UnjoinArgs { imported }: UnjoinArgs) -> Done {
+pub(crate) async fn unjoin(
+    context: &Context,
+    UnjoinArgs { imported }: UnjoinArgs,
+) -> CommandResult {
     let id = imported.parse().unwrap_or_else(|_| DeviceId::of_name(&imported));
     let changed = context.connection.client()?.unjoin_device(id).await?;
     context.printer.print(&UnjoinView { imported, imported_id: id.to_string(), changed })?;
     Ok(Exit::Ok)
 }
 
-/// Devices of one name.
+/// Imported and enrolled devices whose host names match.
 #[derive(Serialize)]
-struct NamesakesView {
-    devices: Vec<NamesakeView>,
+struct HostNameMatchesView {
+    devices: Vec<HostNameMatchView>,
 }
 
 #[derive(Serialize)]
-struct NamesakeView {
+struct HostNameMatchView {
     imported_name: String,
     imported_id: String,
     host_name: String,
     device_id: String,
-    /// Whether it takes a look at the machine.
+    /// True if the machine must be verified before the join.
     ambiguous: bool,
     joined: bool,
 }
 
-impl Show for NamesakesView {
-    fn sheet(&self) -> Sheet {
+impl Show for HostNameMatchesView {
+    fn text_output(&self) -> TextOutput {
         let rows = self.devices.iter().map(|both| {
             let which = if both.joined {
                 "joined"
@@ -94,7 +103,7 @@ impl Show for NamesakesView {
                 which.to_owned(),
             ]
         });
-        let sheet = Sheet::new().table(["imported as", "agent's name", "device id", ""], rows);
+        let sheet = TextOutput::new().table(["imported as", "agent's name", "device id", ""], rows);
         if self.devices.iter().all(|both| both.joined || both.ambiguous) {
             return sheet;
         }
@@ -102,9 +111,9 @@ impl Show for NamesakesView {
     }
 }
 
-pub async fn run(context: &Context, args: JoinArgs) -> Done {
+pub async fn run(context: &Context, args: JoinArgs) -> CommandResult {
     let client = context.connection.client()?;
-    let mut found = client.namesakes().await?;
+    let mut found = client.host_name_matches().await?;
     if let Some(name) = &args.host_name {
         let is_it = |other: &str| {
             let short = other.split_once('.').map_or(other, |(short, _)| short);
@@ -124,7 +133,7 @@ pub async fn run(context: &Context, args: JoinArgs) -> Done {
     for both in found.iter().filter(|both| joins(both.ambiguous)) {
         client.join_device(both.imported_id.clone(), both.device_id.clone()).await?;
     }
-    let devices = found.into_iter().map(|both| NamesakeView {
+    let devices = found.into_iter().map(|both| HostNameMatchView {
         imported_name: both.imported_name,
         imported_id: both.imported_id,
         host_name: both.host_name,
@@ -132,6 +141,6 @@ pub async fn run(context: &Context, args: JoinArgs) -> Done {
         ambiguous: both.ambiguous,
         joined: joins(both.ambiguous),
     });
-    context.printer.print(&NamesakesView { devices: devices.collect() })?;
+    context.printer.print(&HostNameMatchesView { devices: devices.collect() })?;
     Ok(Exit::Ok)
 }

@@ -4,8 +4,8 @@ use std::collections::BTreeMap;
 use std::path::PathBuf;
 use std::str::FromStr as _;
 
-use holdfast_client::console::Done;
-use holdfast_client::console::{CliError, Exit, Sheet, Show, dash, time};
+use holdfast_client::console::CommandResult;
+use holdfast_client::console::{CliError, Exit, Show, TextOutput, dash, time};
 use holdfast_client::views::{FoundView, KeyView, key_version};
 use holdfast_client::{
     ApprovalRequest, Client, ClientError, Disclosure, DisclosureRequest, KeyQuery, wire,
@@ -20,73 +20,92 @@ use crate::Context;
 use crate::escrow::{self, EscrowArgs};
 use crate::named::{self, NamedDevice};
 use crate::secret_file::SecretFile;
-use crate::values::{bare, guid};
+use crate::values::{guid, strip_braces};
 
-/// What to do with recovery keys.
+/// Subcommands of `holdfast key`.
 #[derive(Debug, clap::Subcommand)]
 pub enum KeyCommand {
-    /// Find keys by the digits that the locked machine shows, by volume or by device; the search is audited
+    /// Find recovery keys by key id, device or volume
+    ///
+    /// The first 8 digits of the key id, which the locked device shows, are enough. The search is
+    /// audited.
+    ///
+    /// Example: `holdfast key find 1854c11f`
     Find(FindArgs),
-    /// List all keys that a device ever had, without their secrets
+    /// List all current and past keys of a device, without their secrets
+    ///
+    /// Example: `holdfast key history --device laptop-0042`
     History(HistoryArgs),
-    /// Disclose one key; the audit record is written first
+    /// Disclose a recovery key
+    ///
+    /// The audit record is written before the key is shown.
+    ///
+    /// Example: `holdfast key disclose 1854c11f-6b44-08b0-91db-121a2fbf9ac0 --reason LOST_PIN
+    /// --user alice@corp.example`
     Disclose(DiscloseArgs),
-    /// Seal a recovery key and escrow it, as the device's agent does, or as an operator who imports it for the device
+    /// Encrypt a recovery key and escrow it
+    ///
+    /// Run this with the device's certificate, as its agent does, or as an operator who imports the
+    /// key for the device.
+    ///
+    /// Example: `holdfast key escrow --device 4812e034-2a5d-4c1b-8f0e-63d17ab295c4 --volume
+    /// 0b9f9d8e-5d0b-4a0e-9d57-6c1f0c6f3a10 --protector 1854c11f-6b44-08b0-91db-121a2fbf9ac0
+    /// --key-file recovery-key.txt`
     Escrow(EscrowArgs),
     /// List the reason codes for a disclosure
     Reasons,
 }
 
-/// What to search for.
+/// Arguments of `holdfast key find`.
 #[derive(Debug, clap::Args)]
 #[command(group = clap::ArgGroup::new("query").required(true).args(["id", "device"]))]
 pub struct FindArgs {
-    /// First 8 digits of the key id, or all 32, or the host name of the device
+    /// Key id (the first 8 digits or all 32), or the device's host name
     id: Option<String>,
-    /// All keys of this device: its id or host name
+    /// Find all keys of this device (id or host name)
     #[arg(long, value_name = "DEVICE", value_parser = named::device)]
     device: Option<NamedDevice>,
-    /// Only keys of this volume of the device
+    /// Find only the keys of this volume of the device
     #[arg(long, value_name = "UUID", value_parser = guid::<VolumeId>, requires = "device")]
     volume: Option<VolumeId>,
 }
 
-/// Whose keys to list.
+/// Arguments of `holdfast key history`.
 #[derive(Debug, clap::Args)]
 pub struct HistoryArgs {
-    /// The device: its id or host name
+    /// Device id or host name
     #[arg(long, value_name = "DEVICE", value_parser = named::device)]
     device: NamedDevice,
-    /// Only keys of this volume of the device
+    /// List only the keys of this volume of the device
     #[arg(long, value_name = "UUID", value_parser = guid::<VolumeId>)]
     volume: Option<VolumeId>,
 }
 
-/// Which key is wanted, for whom, and why.
+/// The key, user and reason of a disclosure or an approval request.
 #[derive(Debug, clap::Args)]
-pub struct WantedArgs {
-    /// Key id, all 32 digits; `holdfast key find` shows it
+pub struct KeyRequestArgs {
+    /// Full key id (32 digits), as shown by `holdfast key find`
     #[arg(value_parser = key_id)]
     id: ProtectorId,
-    /// Version of the key, or "imported"; the newest if left out
+    /// Key version, or "imported" (default: the newest)
     #[arg(long, default_value = "0", value_parser = version)]
     key_version: KeyVersion,
-    /// Reason code; `holdfast key reasons` lists them
+    /// Reason code, as listed by `holdfast key reasons`
     #[arg(long, default_value = "")]
     reason: String,
-    /// Reason in words; required without a code or with OTHER
+    /// Free-text reason; required without a reason code or with OTHER
     #[arg(long, default_value = "")]
     reason_text: String,
-    /// User that the key is for: name, domain\name or name@domain
+    /// User who needs the key: name, domain\name or name@domain
     #[arg(long)]
     user: Option<String>,
-    /// Ticket number in your own system
+    /// Ticket number in your ticketing system
     #[arg(long, default_value = "")]
     ticket: String,
 }
 
-impl WantedArgs {
-    /// The same in the words of a request.
+impl KeyRequestArgs {
+    /// Converts the arguments to a request.
     pub fn request(self) -> Result<ApprovalRequest, CliError> {
         Ok(ApprovalRequest {
             protector: self.id,
@@ -98,7 +117,7 @@ impl WantedArgs {
     }
 }
 
-/// A version as listings show it.
+/// Parses a key version as shown in listings.
 fn version(text: &str) -> Result<KeyVersion, String> {
     match text {
         "imported" => Ok(KeyVersion::IMPORTED),
@@ -109,7 +128,8 @@ fn version(text: &str) -> Result<KeyVersion, String> {
     }
 }
 
-/// The whole id of a key. Whoever has only the eight digits that a user reads out is told where the rest is found.
+/// Parses a full key id. If only the eight digits that a user reads out are given, the error
+/// explains how to find the rest.
 fn key_id(text: &str) -> Result<ProtectorId, String> {
     guid::<ProtectorId>(text).map_err(|error| match KeyIdPrefix::from_str(text) {
         Ok(prefix) => format!("{error}; `holdfast key find {prefix}` shows the rest of it"),
@@ -117,20 +137,20 @@ fn key_id(text: &str) -> Result<ProtectorId, String> {
     })
 }
 
-/// Which key to disclose, and why.
+/// Arguments of `holdfast key disclose`.
 #[derive(Debug, clap::Args)]
 pub struct DiscloseArgs {
     #[command(flatten)]
-    wanted: WantedArgs,
-    /// Number of the approval for it; each can be used once
+    wanted: KeyRequestArgs,
+    /// Number of the approval to use; an approval can be used once
     #[arg(long, value_name = "N")]
     approval: Option<ApprovalId>,
-    /// Write the key package to this file, if there is one (mode 0600; must not exist)
+    /// Write the key package, if any, to this file (mode 0600; must not exist)
     #[arg(long, value_name = "FILE")]
     package_out: Option<PathBuf>,
 }
 
-pub async fn run(context: &Context, command: KeyCommand) -> Done {
+pub async fn run(context: &Context, command: KeyCommand) -> CommandResult {
     let client = context.connection.client()?;
     match command {
         KeyCommand::Find(args) => find(context, &client, &args).await,
@@ -149,21 +169,22 @@ pub async fn run(context: &Context, command: KeyCommand) -> Done {
     }
 }
 
-/// What somebody searches for.
+/// The target of a key search.
 #[derive(Debug)]
-enum Wanted {
+enum SearchTerm {
     Key(KeyQuery),
     Device(NamedDevice),
 }
 
-/// Digits are those of a key id, so that a mistyped one is not looked for among the host names.
-fn wanted(text: &str) -> Result<Wanted, CliError> {
-    let id = bare(text);
+/// Parses a search term. Hexadecimal digits are always treated as a key id, so that a mistyped id
+/// is not searched for as a host name.
+fn wanted(text: &str) -> Result<SearchTerm, CliError> {
+    let id = strip_braces(text);
     if let Ok(prefix) = id.parse::<KeyIdPrefix>() {
-        return Ok(Wanted::Key(KeyQuery::Prefix(prefix)));
+        return Ok(SearchTerm::Key(KeyQuery::Prefix(prefix)));
     }
     if let Ok(protector) = id.parse::<ProtectorId>() {
-        return Ok(Wanted::Key(KeyQuery::Protector(protector)));
+        return Ok(SearchTerm::Key(KeyQuery::Protector(protector)));
     }
     let digits = id.chars().filter(|c| *c != '-').count();
     if id.chars().all(|c| c.is_ascii_hexdigit() || c == '-') {
@@ -171,20 +192,20 @@ fn wanted(text: &str) -> Result<Wanted, CliError> {
             "a key id has 8 or 32 digits, not {digits}; the keys of a device with such a name are found by --device"
         )));
     }
-    named::device(text).map(Wanted::Device).map_err(CliError::usage)
+    named::device(text).map(SearchTerm::Device).map_err(CliError::usage)
 }
 
-async fn find(context: &Context, client: &Client, args: &FindArgs) -> Done {
-    // Of 32 digits nobody knows whether they are a key's or a device's.
+async fn find(context: &Context, client: &Client, args: &FindArgs) -> CommandResult {
+    // A 32-digit id could be a key id or a device id, so the hint depends on the query.
     let mut hint = "no key matches; check the digits";
     let query = match (args.id.as_deref().map(wanted).transpose()?, &args.device) {
-        (Some(Wanted::Key(query)), _) => {
+        (Some(SearchTerm::Key(query)), _) => {
             if matches!(query, KeyQuery::Protector(_)) {
                 hint = "no key has that id; the keys of a device are found by --device";
             }
             query
         }
-        (Some(Wanted::Device(device)), _) => KeyQuery::Device(device.id(client).await?),
+        (Some(SearchTerm::Device(device)), _) => KeyQuery::Device(device.id(client).await?),
         (None, Some(device)) => {
             let device = device.id(client).await?;
             args.volume.map_or(KeyQuery::Device(device), |volume| KeyQuery::Volume(device, volume))
@@ -195,7 +216,7 @@ async fn find(context: &Context, client: &Client, args: &FindArgs) -> Done {
     let found = client.find_keys(query).await?;
     let keys: Vec<_> = found.keys.into_iter().map(KeyView::from).collect();
     let view = FoundView {
-        // Among all keys of a device, the newest ones stand anyway.
+        // A search by device already includes the newest keys.
         newest: if is_by_id { newest(client, &keys).await? } else { BTreeMap::new() },
         keys,
         truncated: found.truncated,
@@ -214,7 +235,7 @@ async fn find(context: &Context, client: &Client, args: &FindArgs) -> Done {
     Ok(Exit::Ok)
 }
 
-/// For each older key, the id of the newest key of its volume.
+/// Maps the id of each superseded key to the id of the newest key of its volume.
 async fn newest(
     client: &Client,
     keys: &[KeyView],
@@ -222,7 +243,7 @@ async fn newest(
     let mut all = BTreeMap::new();
     for key in keys.iter().filter(|key| key.is_older()) {
         let (Ok(device), Ok(volume)) = (key.device_id.parse(), key.volume_id.parse()) else {
-            return Err(ClientError::Answer("a key's device or volume has no id".to_owned()));
+            return Err(ClientError::BadResponse("a key's device or volume has no id".to_owned()));
         };
         let newest = KeyView::newest(client.key_history(device, Some(volume)).await?);
         let other = newest.filter(|newest| newest.protector_id != key.protector_id);
@@ -231,7 +252,7 @@ async fn newest(
     Ok(all)
 }
 
-async fn history(context: &Context, client: &Client, args: &HistoryArgs) -> Done {
+async fn history(context: &Context, client: &Client, args: &HistoryArgs) -> CommandResult {
     let device = args.device.id(client).await?;
     let keys = client.key_history(device, args.volume).await?.into_iter();
     let view = HistoryView { keys: keys.map(KeyView::from).collect() };
@@ -243,7 +264,7 @@ async fn history(context: &Context, client: &Client, args: &HistoryArgs) -> Done
     Ok(Exit::Ok)
 }
 
-async fn disclose(context: &Context, client: &Client, args: DiscloseArgs) -> Done {
+async fn disclose(context: &Context, client: &Client, args: DiscloseArgs) -> CommandResult {
     let ApprovalRequest { protector, version, reason, user, ticket } = args.wanted.request()?;
     let wanted = DisclosureRequest {
         protector,
@@ -254,7 +275,7 @@ async fn disclose(context: &Context, client: &Client, args: DiscloseArgs) -> Don
         with_package: args.package_out.is_some(),
         approval: args.approval,
     };
-    // Before the call: a file that can't be made must not cost a disclosure.
+    // Create the file before the call, so that a file error does not waste a disclosure.
     let file = args.package_out.as_deref().map(SecretFile::create).transpose()?;
     let disclosure = match client.disclose(&wanted).await {
         Ok(disclosure) => disclosure,
@@ -265,7 +286,8 @@ async fn disclose(context: &Context, client: &Client, args: DiscloseArgs) -> Don
             return Err(error.into());
         }
     };
-    // The key is printed whatever becomes of the package: it is on record as disclosed.
+    // Print the key even if the package cannot be written, because the disclosure has been
+    // recorded.
     let package = match (file, &disclosure.package) {
         (Some(file), Some(package)) => file.write(package).map(Some),
         (Some(file), None) => {
@@ -282,20 +304,20 @@ async fn disclose(context: &Context, client: &Client, args: DiscloseArgs) -> Don
         context.printer.progress(format!("warning: {}", holdfast_client::views::DENIED));
     }
     context.printer.print(&DisclosureView::from(&disclosure))?;
-    if let Some(said) = package? {
-        context.printer.progress(said);
+    if let Some(message) = package? {
+        context.printer.progress(message);
     }
     Ok(Exit::Ok)
 }
 
-/// All keys of a device.
+/// Output of `holdfast key history`.
 #[derive(Serialize)]
 struct HistoryView {
     keys: Vec<KeyView>,
 }
 
 impl Show for HistoryView {
-    fn sheet(&self) -> Sheet {
+    fn text_output(&self) -> TextOutput {
         let rows = self.keys.iter().map(|key| {
             [
                 key.volume_id.clone(),
@@ -306,11 +328,12 @@ impl Show for HistoryView {
                 time(key.disclosed_at_ms),
             ]
         });
-        Sheet::new().table(["volume", "version", "key id", "state", "escrowed", "disclosed"], rows)
+        TextOutput::new()
+            .table(["volume", "version", "key id", "state", "escrowed", "disclosed"], rows)
     }
 }
 
-/// A disclosed key. It is made to be printed, once, to whoever asked for it.
+/// A disclosed key. It exists only to be printed once to the requester.
 #[derive(Serialize)]
 struct DisclosureView<'a> {
     recovery_key: &'a str,
@@ -333,8 +356,8 @@ impl<'a> From<&'a Disclosure> for DisclosureView<'a> {
 }
 
 impl Show for DisclosureView<'_> {
-    fn sheet(&self) -> Sheet {
-        let sheet = Sheet::new().line(self.recovery_key).line("").facts([
+    fn text_output(&self) -> TextOutput {
+        let sheet = TextOutput::new().line(self.recovery_key).line("").key_values([
             ("key id", self.key.protector_id.clone()),
             ("version", key_version(self.key.version)),
             ("state", self.key.state.to_owned()),
@@ -362,12 +385,12 @@ struct ReasonView {
 }
 
 impl Show for ReasonsView {
-    fn sheet(&self) -> Sheet {
+    fn text_output(&self) -> TextOutput {
         let rows = self.reasons.iter().map(|reason| {
             let needs = if reason.text_required { "with --reason-text" } else { "" };
             [reason.code.clone(), reason.title.clone(), needs.to_owned()]
         });
-        Sheet::new().table(["code", "reason", ""], rows)
+        TextOutput::new().table(["code", "reason", ""], rows)
     }
 }
 
@@ -376,11 +399,11 @@ mod tests {
     use super::*;
 
     #[test]
-    fn a_search_is_for_digits_of_a_key_id_or_for_a_host_name() {
+    fn search_term_is_a_key_id_or_a_host_name() {
         let id = "{1854C11F-6B44-08B0-91DB-121A2FBF9AC0}";
-        assert!(matches!(wanted("1854C11F"), Ok(Wanted::Key(KeyQuery::Prefix(_)))));
-        assert!(matches!(wanted(id), Ok(Wanted::Key(KeyQuery::Protector(_)))));
-        assert!(matches!(wanted("PC-123"), Ok(Wanted::Device(NamedDevice::HostName(_)))));
+        assert!(matches!(wanted("1854C11F"), Ok(SearchTerm::Key(KeyQuery::Prefix(_)))));
+        assert!(matches!(wanted(id), Ok(SearchTerm::Key(KeyQuery::Protector(_)))));
+        assert!(matches!(wanted("PC-123"), Ok(SearchTerm::Device(NamedDevice::HostName(_)))));
         for mistyped in ["1854C1", "1854C11F-6B44"] {
             let error = wanted(mistyped).unwrap_err();
             assert_eq!(error.exit(), Exit::Usage);

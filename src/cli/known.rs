@@ -1,7 +1,8 @@
-//! Warns if the cluster does not know the name in a command. A mistyped name is accepted, because a certificate may come from
-//! another CA and a device may call later; so whoever typed it has to be told.
+//! Warns if the cluster does not know a name given in a command. Unknown names are accepted,
+//! because a certificate may come from another CA and a device may check in later. A typo would
+//! therefore go unnoticed without a warning.
 
-use holdfast_client::console::{CliError, Sheet, Show};
+use holdfast_client::console::{CliError, Show, TextOutput};
 use holdfast_client::views::ChangedView;
 use holdfast_client::{Client, ClientError, ErrorKind};
 use holdfast_core::domain::{Actor, DenialSubject, DeviceId, GroupName};
@@ -12,32 +13,33 @@ use crate::Context;
 
 /// A name that the cluster does not know.
 #[derive(Debug, Serialize)]
-pub struct Unknown {
+pub struct UnknownName {
     name: String,
-    /// What that means, for a person.
+    /// A human-readable explanation.
     note: String,
 }
 
-/// Something that was changed, with the names in it that nobody is known by.
+/// The result of a change, with the names in it that the cluster does not know.
 #[derive(Debug, Serialize)]
 pub(crate) struct NamedView {
     #[serde(flatten)]
     changed: ChangedView,
-    unknown: Vec<Unknown>,
+    unknown: Vec<UnknownName>,
 }
 
 impl Show for NamedView {
-    fn sheet(&self) -> Sheet {
+    fn text_output(&self) -> TextOutput {
         let notes = self.unknown.iter().map(|unknown| format!("BUT {}", unknown.note));
-        notes.fold(self.changed.sheet(), Sheet::line)
+        notes.fold(self.changed.text_output(), TextOutput::line)
     }
 }
 
-/// Prints what was done, and which names in it are unknown. That these can't be looked up is said, and undoes nothing.
+/// Prints the result of a change and its unknown names. A failed lookup is reported, but does not
+/// undo the change.
 pub fn print(
     context: &Context,
     changed: ChangedView,
-    unknown: Result<Vec<Unknown>, ClientError>,
+    unknown: Result<Vec<UnknownName>, ClientError>,
 ) -> Result<(), CliError> {
     let unknown = unknown.unwrap_or_else(|error| {
         let what = "it is done, but whether anybody is known by that name can't be looked up";
@@ -47,12 +49,12 @@ pub fn print(
     context.printer.print(&NamedView { changed, unknown })
 }
 
-/// Whom a denial is for, if the cluster knows nobody of that name. Nothing is known of people with access tokens and of single
-/// certificates, so that nothing is said of them.
+/// Returns the subject of a denial if the cluster does not know it. The cluster has no list of
+/// access token users or of individual certificates, so those are never reported.
 pub(crate) async fn unknown_subject(
     client: &Client,
     subject: &DenialSubject,
-) -> Result<Vec<Unknown>, ClientError> {
+) -> Result<Vec<UnknownName>, ClientError> {
     let DenialSubject::Identity(actor) = subject else { return Ok(Vec::new()) };
     let note = match actor {
         Actor::Operator(name) => unknown_operator(&client.grants().await?, name.as_str()),
@@ -71,12 +73,12 @@ pub(crate) async fn unknown_subject(
     };
     let name = subject.to_string();
     Ok(note
-        .map(|note| Unknown { note: format!("{name} is not known here: {note}"), name })
+        .map(|note| UnknownName { note: format!("{name} is not known here: {note}"), name })
         .into_iter()
         .collect())
 }
 
-/// What to say of an operator without a role; names are told apart by case.
+/// Returns a note if the operator has no role. Names are case-sensitive.
 fn unknown_operator(grants: &[v1::Grant], name: &str) -> Option<String> {
     if grants.iter().any(|grant| grant.operator == name) {
         return None;
@@ -97,7 +99,7 @@ async fn knows_device(client: &Client, device: DeviceId) -> Result<bool, ClientE
         Err(error) if error.kind() == ErrorKind::NotFound => {}
         Err(error) => return Err(error),
     }
-    // One that has enrolled and not called since has the group or the token that it came with.
+    // A device that has enrolled but not checked in since is known by its enrolment group or token.
     if !client.device_groups(device).await?.is_empty() {
         return Ok(true);
     }
@@ -105,17 +107,17 @@ async fn knows_device(client: &Client, device: DeviceId) -> Result<bool, ClientE
     Ok(client.tokens().await?.iter().any(|token| token.device_id == id))
 }
 
-/// Those groups in which there is no device that has called.
+/// Returns the groups that contain no device that has checked in.
 pub(crate) async fn unknown_groups(
     client: &Client,
     groups: impl IntoIterator<Item = &GroupName>,
-) -> Result<Vec<Unknown>, ClientError> {
+) -> Result<Vec<UnknownName>, ClientError> {
     let mut unknown = Vec::new();
     for group in groups {
         if !has_device(client, group).await? {
             let name = group.to_string();
             let note = format!("no device that has called is in group {name}: check the name");
-            unknown.push(Unknown { name, note });
+            unknown.push(UnknownName { name, note });
         }
     }
     Ok(unknown)
@@ -143,7 +145,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn an_operator_without_a_role_is_named_with_who_is_called_nearly_so() {
+    fn note_for_unknown_operator_names_a_match_that_differs_in_case() {
         let grants = [v1::Grant { operator: "bob".to_owned(), ..Default::default() }];
         assert_eq!(unknown_operator(&grants, "bob"), None);
         assert!(unknown_operator(&grants, "Bob").unwrap().contains("operator/bob, who is NOT"));

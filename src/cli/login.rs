@@ -1,7 +1,8 @@
-//! `holdfast login` and `holdfast logout`: a person's access token, from their OIDC provider into a file of theirs.
+//! `holdfast login` and `holdfast logout`: fetch a user's access token from the OIDC provider into
+//! a private file, and remove it.
 //!
-//! The browser comes back to a port of this machine that is open for a limited time. No secret comes from or goes to an argument list, a
-//! log or a terminal.
+//! The browser is redirected to a loopback port that is open for a limited time. No secret is read
+//! from or written to an argument list, a log or a terminal.
 
 mod callback;
 
@@ -10,42 +11,45 @@ use std::time::Duration;
 
 use holdfast_auth::fetch::Fetcher;
 use holdfast_auth::oidc::{Login, LoginClient, LoginError, LoginSecret, Metadata, ProviderError};
-use holdfast_client::console::Done;
-use holdfast_client::console::{CliError, Exit, Sheet, Show, time};
+use holdfast_client::console::CommandResult;
+use holdfast_client::console::{CliError, Exit, Show, TextOutput, time};
 use holdfast_client::with_causes;
 use holdfast_core::domain::{FieldError, Issuer};
 use serde::Serialize;
 use tokio::sync::mpsc;
 
-use self::callback::{Answer, Callback};
+use self::callback::{AuthorizationResponse, Callback};
 use crate::Context;
 use crate::token_file;
 
-/// How long a question to the provider may take.
-const ASKING: Duration = Duration::from_secs(10);
-/// How long browsers are answered after a login: one that has loaded the page ahead asks again once its person opens it.
-const AFTERWARDS: Duration = Duration::from_secs(3);
+/// Timeout for a request to the provider.
+const PROVIDER_TIMEOUT: Duration = Duration::from_secs(10);
+/// How long the callback is still served after a login. A browser that has prefetched the page
+/// requests it again when the user opens it.
+const CALLBACK_LINGER_WINDOW: Duration = Duration::from_secs(3);
 
-/// Where and as what to log in.
+/// Arguments of `holdfast login`.
 #[derive(Debug, clap::Args)]
 pub struct LoginArgs {
-    /// URL of the OIDC provider, as the servers have it
+    /// Issuer URL of the OIDC provider, as configured on the servers
     #[arg(long, env = "HOLDFAST_LOGIN_ISSUER", value_name = "URL")]
     issuer: String,
-    /// Client id of this program at the provider: a public client, without a secret
+    /// OAuth client id of this program (a public client, without a secret)
     #[arg(long, env = "HOLDFAST_LOGIN_CLIENT_ID", value_name = "ID")]
     client_id: String,
-    /// CA of the provider's certificate (PEM); no other one is trusted
+    /// CA (PEM) of the provider's certificate; no other CA is trusted
     #[arg(long, env = "HOLDFAST_LOGIN_CA", value_name = "FILE")]
     provider_ca: PathBuf,
-    /// Scopes to ask for
+    /// OAuth scopes to request
     #[arg(long, env = "HOLDFAST_LOGIN_SCOPE", value_name = "WORDS", default_value = "openid")]
     scope: String,
-    /// The service that the token is to be for, if the provider has to be told (RFC 8707)
+    /// Resource indicator for the token, if the provider needs one (RFC 8707)
     #[arg(long, env = "HOLDFAST_LOGIN_RESOURCE", value_name = "URI")]
     resource: Option<String>,
-    /// Port of this machine that the browser is redirected to, for a provider that has to know it (AD FS) or a browser on another machine (ssh -L
-    /// PORT:127.0.0.1:PORT); any free one by default
+    /// Local port for the browser redirect (default: any free port)
+    ///
+    /// Set it if the provider needs a fixed port (AD FS), or if the browser runs on another machine
+    /// (ssh -L PORT:127.0.0.1:PORT).
     #[arg(
         long,
         env = "HOLDFAST_LOGIN_PORT",
@@ -60,7 +64,7 @@ pub struct LoginArgs {
     wait: u64,
 }
 
-/// What came of a login.
+/// Output of `holdfast login`.
 #[derive(Debug, Serialize)]
 struct LoggedIn {
     #[serde(skip_serializing_if = "Option::is_none")]
@@ -70,9 +74,9 @@ struct LoggedIn {
 }
 
 impl Show for LoggedIn {
-    fn sheet(&self) -> Sheet {
+    fn text_output(&self) -> TextOutput {
         let subject = self.subject.clone();
-        Sheet::new().facts([
+        TextOutput::new().key_values([
             ("subject", subject.unwrap_or_else(|| "the token has no sub".to_owned())),
             ("expires", time(self.expires_ms)),
             ("access token", self.file.display().to_string()),
@@ -80,7 +84,7 @@ impl Show for LoggedIn {
     }
 }
 
-/// What came of a logout.
+/// Output of `holdfast logout`.
 #[derive(Debug, Serialize)]
 struct LoggedOut {
     removed: bool,
@@ -88,9 +92,9 @@ struct LoggedOut {
 }
 
 impl Show for LoggedOut {
-    fn sheet(&self) -> Sheet {
+    fn text_output(&self) -> TextOutput {
         let file = self.file.display();
-        Sheet::new().line(if self.removed {
+        TextOutput::new().line(if self.removed {
             format!("{file} is removed; a copy of the token is good until it expires")
         } else {
             format!("there is no {file}: nobody was logged in")
@@ -98,13 +102,13 @@ impl Show for LoggedOut {
     }
 }
 
-pub async fn run(context: &Context, args: LoginArgs) -> Done {
+pub async fn run(context: &Context, args: LoginArgs) -> CommandResult {
     let file = token_file::path(&context.connection)?;
     let issuer: Issuer = args
         .issuer
         .parse()
         .map_err(|error: FieldError| CliError::usage(format!("--issuer: {}", error.what)))?;
-    let fetcher = Fetcher::new(&args.provider_ca, ASKING)
+    let fetcher = Fetcher::new(&args.provider_ca, PROVIDER_TIMEOUT)
         .map_err(|error| CliError::usage(format!("--provider-ca: {}", with_causes(&error))))?;
     let metadata = Metadata::discover(&fetcher, &issuer).await.map_err(provider_failed)?;
     let port = args.port;
@@ -112,7 +116,7 @@ pub async fn run(context: &Context, args: LoginArgs) -> Done {
     let callback = Callback::listen(port).await.map_err(listening)?;
     let LoginArgs { client_id, scope, resource, wait, .. } = args;
     let client = LoginClient { issuer, client_id, scope, resource };
-    let secret = LoginSecret::draw();
+    let secret = LoginSecret::generate();
     let login = Login::new(&secret, &metadata, client, callback.url().to_owned());
     let login = login.map_err(login_failed)?;
     context.printer.progress("open this address in a browser on this machine, and log in there:");
@@ -127,7 +131,7 @@ pub async fn run(context: &Context, args: LoginArgs) -> Done {
             expires_ms: token.expires_s.unwrap_or_default().saturating_mul(1000),
             file,
         })?;
-        tokio::time::sleep(AFTERWARDS).await;
+        tokio::time::sleep(CALLBACK_LINGER_WINDOW).await;
         Ok(Exit::Ok)
     };
     tokio::select! {
@@ -136,8 +140,11 @@ pub async fn run(context: &Context, args: LoginArgs) -> Done {
     }
 }
 
-/// What a browser brings within so many seconds.
-async fn answer(mut answers: mpsc::Receiver<Answer>, wait: u64) -> Result<Answer, CliError> {
+/// Waits up to `wait` seconds for the authorization response from the browser.
+async fn answer(
+    mut answers: mpsc::Receiver<AuthorizationResponse>,
+    wait: u64,
+) -> Result<AuthorizationResponse, CliError> {
     let first = tokio::time::timeout(Duration::from_secs(wait), answers.recv()).await;
     first.ok().flatten().ok_or_else(|| {
         let what = format!(
@@ -147,7 +154,7 @@ async fn answer(mut answers: mpsc::Receiver<Answer>, wait: u64) -> Result<Answer
     })
 }
 
-pub fn log_out(context: &Context) -> Done {
+pub fn log_out(context: &Context) -> CommandResult {
     let file = token_file::path(&context.connection)?;
     let removed = remove(&file)?;
     context.printer.print(&LoggedOut { removed, file })?;

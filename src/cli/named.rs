@@ -1,4 +1,5 @@
-//! Devices as people name them: by id, or by host name. Whoever sits before a locked laptop knows what it is called, not its UUID.
+//! Device references on the command line: an id or a host name. A user at a locked laptop knows its
+//! name, not its UUID.
 
 use std::str::FromStr as _;
 
@@ -9,19 +10,19 @@ use holdfast_proto::v1;
 
 use crate::values::guid;
 
-/// What an actor that is a device begins with.
-const AGENT: &str = "agent/";
+/// The prefix of a device's actor name.
+const AGENT_PREFIX: &str = "agent/";
 
-/// A device on the command line.
+/// A device as given on the command line.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub enum NamedDevice {
-    /// Its id.
+    /// The device id.
     Id(DeviceId),
-    /// What it calls itself.
+    /// The host name that the device reports.
     HostName(String),
 }
 
-/// Takes an id, with or without braces, and anything else for a host name.
+/// Parses a device id, with or without braces. Any other text is treated as a host name.
 pub fn device(text: &str) -> Result<NamedDevice, String> {
     let text = text.trim();
     match guid::<DeviceId>(text) {
@@ -32,18 +33,20 @@ pub fn device(text: &str) -> Result<NamedDevice, String> {
 }
 
 impl NamedDevice {
-    /// Its id. That of a host name is looked up among the devices that the caller's grants reach.
+    /// Returns the device id. A host name is looked up among the devices in the caller's scope.
     pub async fn id(&self, client: &Client) -> Result<DeviceId, CliError> {
         match self {
             Self::Id(id) => Ok(*id),
-            Self::HostName(name) => one(name, client.devices_called(name).await?),
+            Self::HostName(name) => unique_device(name, client.devices_by_host_name(name).await?),
         }
     }
 }
 
-/// The only one of the devices with a host name. Which of several is meant is for whoever asks to say.
-fn one(name: &str, mut found: Vec<v1::Device>) -> Result<DeviceId, CliError> {
-    // An id that several machines had keeps the name of one of them, which has an id of its own by now.
+/// Returns the only device with this host name. If there are several, the caller must choose one by
+/// id.
+fn unique_device(name: &str, mut found: Vec<v1::Device>) -> Result<DeviceId, CliError> {
+    // An id that several machines shared keeps the host name of one of them, which has its own id
+    // by now.
     if found.iter().any(|device| !device.shared) {
         found.retain(|device| !device.shared);
     }
@@ -53,11 +56,11 @@ fn one(name: &str, mut found: Vec<v1::Device>) -> Result<DeviceId, CliError> {
             let what = format!(
                 "no device that you may see is called {name:?}; `holdfast device list` shows their names"
             );
-            Err(CliError::new(Exit::NotFound, what).because("UNKNOWN_DEVICE"))
+            Err(CliError::new(Exit::NotFound, what).with_reason("UNKNOWN_DEVICE"))
         }
         [device] => {
             let id: Result<DeviceId, _> = device.device_id.parse();
-            Ok(id.map_err(|error| ClientError::Answer(format!("{error}")))?)
+            Ok(id.map_err(|error| ClientError::BadResponse(format!("{error}")))?)
         }
         several => {
             let each = several.iter().map(|device| {
@@ -73,25 +76,25 @@ fn one(name: &str, mut found: Vec<v1::Device>) -> Result<DeviceId, CliError> {
     }
 }
 
-/// Whom a denial is for.
+/// The subject of a deny-list entry, as given on the command line.
 #[derive(Debug, Clone)]
 pub enum NamedSubject {
-    /// As the deny-list has it.
+    /// A subject in the deny-list's own format.
     Known(DenialSubject),
-    /// A device by its host name.
+    /// A device given by host name.
     Device(NamedDevice),
 }
 
-/// Takes what the deny-list takes, and `agent/` with a host name.
+/// Parses a deny-list subject, or `agent/` followed by a host name.
 pub fn subject(text: &str) -> Result<NamedSubject, String> {
     DenialSubject::from_str(text).map(NamedSubject::Known).or_else(|error| {
-        let device = text.strip_prefix(AGENT).map(device);
+        let device = text.strip_prefix(AGENT_PREFIX).map(device);
         device.and_then(Result::ok).map(NamedSubject::Device).ok_or_else(|| error.to_string())
     })
 }
 
 impl NamedSubject {
-    /// The same as the deny-list has it.
+    /// Resolves a host name, if any, and returns the deny-list subject.
     pub(crate) async fn resolve(self, client: &Client) -> Result<DenialSubject, CliError> {
         match self {
             Self::Known(subject) => Ok(subject),
@@ -109,7 +112,7 @@ mod tests {
     const ID: &str = "1854c11f-6b44-08b0-91db-121a2fbf9ac0";
 
     #[test]
-    fn a_host_name_stands_for_the_one_device_that_has_it() {
+    fn host_name_resolves_only_if_it_matches_one_device() {
         let known = |id: &str, last_contact_ms| v1::Device {
             device_id: id.to_owned(),
             last_contact_ms,
@@ -119,20 +122,20 @@ mod tests {
         assert_eq!(device(&format!("{{{ID}}}")), Ok(NamedDevice::Id(id)));
         assert_eq!(device("PC-123"), Ok(NamedDevice::HostName("PC-123".to_owned())));
         assert!(device(" ").is_err());
-        assert_eq!(one("PC-123", vec![known(ID, 1)]).unwrap(), id);
-        assert_eq!(one("PC-123", vec![]).unwrap_err().exit(), Exit::NotFound);
+        assert_eq!(unique_device("PC-123", vec![known(ID, 1)]).unwrap(), id);
+        assert_eq!(unique_device("PC-123", vec![]).unwrap_err().exit(), Exit::NotFound);
         let other = ID.replace('1', "2");
-        let error = one("PC-123", vec![known(ID, 1), known(&other, 2)]).unwrap_err();
+        let error = unique_device("PC-123", vec![known(ID, 1), known(&other, 2)]).unwrap_err();
         assert_eq!(error.exit(), Exit::Conflict);
         let said = error.to_string();
         assert!(said.find(&other) < said.find(ID), "the one that called last comes first: {said}");
         let shared = v1::Device { shared: true, ..known(&other, 2) };
-        assert_eq!(one("PC-123", vec![shared.clone(), known(ID, 1)]).unwrap(), id);
-        assert_eq!(one("PC-123", vec![shared]).unwrap().to_string(), other);
+        assert_eq!(unique_device("PC-123", vec![shared.clone(), known(ID, 1)]).unwrap(), id);
+        assert_eq!(unique_device("PC-123", vec![shared]).unwrap().to_string(), other);
     }
 
     #[test]
-    fn a_stolen_laptop_is_denied_by_its_name() {
+    fn denial_subject_accepts_agent_with_host_name() {
         assert!(matches!(subject(&format!("agent/{ID}")), Ok(NamedSubject::Known(_))));
         assert!(matches!(subject("agent/PC-123"), Ok(NamedSubject::Device(_))));
         for wrong in ["PC-123", "agent/", "node/PC-123", "sha256:12"] {

@@ -1,4 +1,4 @@
-//! Writes a result to a new file: completely or not at all, and never over an existing one.
+//! Writes a result to a new file atomically, and never overwrites an existing file.
 
 use std::fs::File;
 use std::io::Write as _;
@@ -7,14 +7,14 @@ use std::path::{Path, PathBuf};
 use holdfast_client::console::{CliError, Exit};
 use tempfile::NamedTempFile;
 
-/// A file that is being written under another name.
+/// A file that is written under a temporary name.
 pub struct OutFile {
     path: PathBuf,
     file: NamedTempFile,
 }
 
 impl OutFile {
-    /// Makes room for it, before anything is asked for; it must not exist.
+    /// Creates the temporary file. Call this before making any request. `path` must not exist.
     pub fn create(path: &Path) -> Result<Self, CliError> {
         refuse_existing(path)?;
         let file = NamedTempFile::new_in(directory_of(path));
@@ -22,29 +22,29 @@ impl OutFile {
         Ok(Self { path: path.to_owned(), file })
     }
 
-    /// Writes it and gives it its name.
+    /// Writes the content and renames the file to its final path.
     pub fn write(mut self, bytes: &[u8]) -> Result<(), CliError> {
         let written = self.file.write_all(bytes);
         written.map_err(|error| CliError::failed(format!("{}: {error}", self.path.display())))?;
         self.finish()
     }
 
-    /// Where it is once it is whole.
+    /// Returns the final path.
     pub fn path(&self) -> &Path {
         &self.path
     }
 
-    /// Where that is until then, for who writes by a path.
+    /// Returns the temporary path, for writers that need a path.
     pub(crate) fn content_path(&self) -> &Path {
         self.file.path()
     }
 
-    /// What is to be in it.
+    /// Returns a writer for the content.
     pub fn content(&mut self) -> &mut impl std::io::Write {
         &mut self.file
     }
 
-    /// Gives it its name, now that all is written.
+    /// Syncs the completed file and renames it to its final path.
     pub fn finish(self) -> Result<(), CliError> {
         let path = self.path;
         let failed = |error| CliError::failed(format!("{}: {error}", path.display()));
@@ -54,7 +54,7 @@ impl OutFile {
     }
 }
 
-/// Says so if the name is taken.
+/// Fails if `path` exists.
 pub fn refuse_existing(path: &Path) -> Result<(), CliError> {
     match std::fs::symlink_metadata(path) {
         Ok(_) => {
@@ -66,12 +66,12 @@ pub fn refuse_existing(path: &Path) -> Result<(), CliError> {
     }
 }
 
-/// Makes a new name in a directory durable.
+/// Syncs the directory that contains `path`, which makes a new entry durable.
 pub(crate) fn sync_directory(path: &Path) -> std::io::Result<()> {
     File::open(directory_of(path))?.sync_all()
 }
 
-/// The directory that a name is in.
+/// Returns the directory that contains `path`.
 pub(crate) fn directory_of(path: &Path) -> &Path {
     match path.parent() {
         Some(parent) if !parent.as_os_str().is_empty() => parent,
@@ -84,7 +84,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn a_file_has_its_name_only_when_it_is_whole_and_never_replaces_another() {
+    fn file_appears_only_when_complete_and_never_overwrites() {
         let dir = tempfile::tempdir().unwrap();
         let path = dir.path().join("out");
         let begun = OutFile::create(&path).unwrap();
@@ -93,7 +93,7 @@ mod tests {
         assert_eq!(std::fs::read(&path).unwrap(), b"all of it");
         let taken = OutFile::create(&path).err().unwrap();
         assert_eq!(taken.exit(), Exit::Conflict);
-        // Also if somebody makes it meanwhile.
+        // This also holds if another process creates the file in the meantime.
         let late = dir.path().join("late");
         let begun = OutFile::create(&late).unwrap();
         std::fs::File::create(&late).unwrap();

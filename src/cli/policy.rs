@@ -1,11 +1,11 @@
-//! `holdfast policy`: what is wanted of devices, and why one does not meet it.
+//! `holdfast policy`: manages the compliance policy, and explains why a device does not comply.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::path::{Path, PathBuf};
 
 use holdfast_client::Client;
-use holdfast_client::console::Done;
-use holdfast_client::console::{CliError, Exit, Sheet, Show, time};
+use holdfast_client::console::CommandResult;
+use holdfast_client::console::{CliError, Exit, Show, TextOutput, time};
 use holdfast_client::views::{ChangedView, DeviceView};
 use holdfast_core::domain::{CompliancePolicy, limits};
 use holdfast_core::fs::text;
@@ -17,54 +17,63 @@ use crate::Context;
 use crate::named::{self, NamedDevice};
 
 /// The column of a summary that counts all devices.
-const ALL: &str = "Managed Computers";
+const ALL_DEVICES_COLUMN: &str = "Managed Computers";
 /// MBAM's code for rules that contradict each other.
 const CONTRADICTION: u32 = 11;
 /// Shown with a policy that the server has filtered for a caller who is limited to groups.
 const FILTERED: &str = "Rules of groups outside your grants are not shown.";
 
-/// What to do with the compliance policy.
+/// Subcommands of `holdfast policy`.
 #[derive(Debug, clap::Subcommand)]
 pub enum PolicyCommand {
-    /// Show the policy in force, as it was written
+    /// Show the current policy as it was written
     Show,
-    /// Set the policy of all devices and groups
+    /// Set the compliance policy for all devices and groups
+    ///
+    /// Example: `holdfast policy set policy.toml --dry-run`
     Set {
-        /// The policy (TOML)
+        /// Policy file (TOML)
         file: PathBuf,
-        /// Only show how many devices would comply, how many do now, and what may be a mistake
+        /// Preview the effect of the policy without setting it
+        ///
+        /// Shows how many devices comply now, how many would comply, and possible mistakes in the
+        /// policy.
         #[arg(long)]
         dry_run: bool,
     },
     /// Show which rules differ between two policies
     Diff {
-        /// A file, or the number of a version. Alone it is compared with the policy in force: what would change by it
+        /// Policy file or version number
+        ///
+        /// If it is the only argument, shows what would change compared with the current policy.
         one: String,
-        /// The newer one of two
+        /// Newer policy file or version number to compare with
         other: Option<String>,
     },
     /// List the versions of the policy
     History,
-    /// Show why a device does not meet its policy
+    /// Show why a device does not comply with its policy
+    ///
+    /// Example: `holdfast policy test laptop-0042`
     Test {
-        /// The device: its id or host name
+        /// Device id or host name
         #[arg(value_parser = named::device)]
         device: NamedDevice,
     },
 }
 
-pub async fn run(context: &Context, command: PolicyCommand) -> Done {
+pub async fn run(context: &Context, command: PolicyCommand) -> CommandResult {
     let client = context.connection.client()?;
     match command {
         PolicyCommand::Show => {
-            context.printer.print(&PolicyView::from(in_force(&client).await?))?
+            context.printer.print(&PolicyView::from(current_policy(&client).await?))?
         }
         PolicyCommand::Set { file, dry_run: true } => {
             context.printer.print(&dry_run(&client, read(&file)?).await?)?;
         }
         PolicyCommand::Set { file, dry_run: false } => {
             let text = read(&file)?;
-            let replaces = in_force(&client).await?.version;
+            let replaces = current_policy(&client).await?.version;
             let changed = client.set_compliance_policy(replaces, &text).await?;
             let version = replaces + u64::from(changed);
             let what = format!("version {version} of the policy is in force");
@@ -74,7 +83,7 @@ pub async fn run(context: &Context, command: PolicyCommand) -> Done {
             let one = named_text(&client, &one).await?;
             let (from, to) = match other {
                 Some(other) => (one, named_text(&client, &other).await?),
-                None => (in_force(&client).await?.policy, one),
+                None => (current_policy(&client).await?.policy, one),
             };
             context.printer.print(&DiffView::between(&rules(&from)?, &rules(&to)?))?;
         }
@@ -89,8 +98,8 @@ pub async fn run(context: &Context, command: PolicyCommand) -> Done {
             let device = answer.device.ok_or_else(none)?;
             let groups = device.groups.iter().filter_map(|group| group.parse().ok());
             let groups: BTreeSet<_> = groups.collect();
-            let policy = in_force(&client).await?;
-            let own = CompliancePolicy::parse(&policy.policy)?.of(&groups);
+            let policy = current_policy(&client).await?;
+            let own = CompliancePolicy::parse(&policy.policy)?.for_groups(&groups);
             context.printer.print(&TestView {
                 policy_version: policy.version,
                 filtered: policy.filtered,
@@ -102,35 +111,36 @@ pub async fn run(context: &Context, command: PolicyCommand) -> Done {
     Ok(Exit::Ok)
 }
 
-/// The policy that counts: the usual one where nobody has set another.
-async fn in_force(client: &Client) -> Result<v1::CompliancePolicy, CliError> {
+/// Returns the current policy, or the default policy if none has been set.
+async fn current_policy(client: &Client) -> Result<v1::CompliancePolicy, CliError> {
     let newest = client.compliance_policies(true).await?.pop();
     Ok(newest.unwrap_or_else(|| v1::CompliancePolicy {
-        policy: CompliancePolicy::usual().to_string(),
+        policy: CompliancePolicy::built_in().to_string(),
         ..Default::default()
     }))
 }
 
-/// What a policy would make of the devices, and what may be a mistake in it.
+/// Evaluates a policy against all devices, and collects warnings about possible mistakes.
 async fn dry_run(client: &Client, text: String) -> Result<DryRunView, CliError> {
     let policy = CompliancePolicy::parse(&text)?;
     let under_it = v1::RunReportRequest { policy: Some(text), ..Default::default() };
     let now = summary(client, v1::RunReportRequest::default()).await?;
     let then = summary(client, under_it.clone()).await?;
-    let count =
-        async |request| Ok::<_, CliError>(summary(client, request).await?.get(ALL).copied());
+    let count = async |request| {
+        Ok::<_, CliError>(summary(client, request).await?.get(ALL_DEVICES_COLUMN).copied())
+    };
     let mut warnings = Vec::new();
-    if let (Some(0), Some(1..)) = (then.get("Compliant"), then.get(ALL)) {
+    if let (Some(0), Some(1..)) = (then.get("Compliant"), then.get(ALL_DEVICES_COLUMN)) {
         warnings.push("NO DEVICE MEETS THIS POLICY".to_owned());
     }
-    let torn = v1::RunReportRequest { reason: Some(CONTRADICTION), ..under_it };
-    if let Some(devices @ 1..) = count(torn).await? {
+    let contradictory = v1::RunReportRequest { reason: Some(CONTRADICTION), ..under_it };
+    if let Some(devices @ 1..) = count(contradictory).await? {
         warnings.push(format!(
             "devices that can never meet it: {devices}. One section requires of them what another forbids (code {CONTRADICTION})"
         ));
     }
     for group in policy.groups() {
-        if policy.of(&[group.clone()].into()).conflict {
+        if policy.for_groups(&[group.clone()].into()).conflict {
             warnings.push(format!(
                 "[groups.{group}] contradicts [all]: no device of that group can meet both"
             ));
@@ -146,7 +156,7 @@ async fn dry_run(client: &Client, text: String) -> Result<DryRunView, CliError> 
     Ok(DryRunView { now, then, warnings })
 }
 
-/// How many of the devices that a request is about there are of each kind.
+/// Returns the number of devices per compliance status, among those that `request` selects.
 async fn summary(
     client: &Client,
     request: v1::RunReportRequest,
@@ -167,7 +177,7 @@ async fn summary(
     Ok(counts)
 }
 
-/// The text of a version, or of a file.
+/// Returns the policy text of a version number or a file.
 async fn named_text(client: &Client, name: &str) -> Result<String, CliError> {
     let Ok(version) = name.parse::<u64>() else { return read(Path::new(name)) };
     let versions = client.compliance_policies(false).await?;
@@ -180,12 +190,12 @@ async fn named_text(client: &Client, name: &str) -> Result<String, CliError> {
 }
 
 fn read(path: &Path) -> Result<String, CliError> {
-    text::read(path, limits::POLICY_BYTES as u64)
+    text::read(path, limits::MAX_POLICY_BYTES as u64)
         .map(|text| text.to_string())
         .map_err(|error| CliError::usage(format!("{}: {error}", path.display())))
 }
 
-/// All rules of a policy by section and name.
+/// Returns all rules of a policy, keyed by section and name.
 fn rules(text: &str) -> Result<BTreeMap<String, String>, CliError> {
     let policy = CompliancePolicy::parse(text)?;
     let named = policy.sections().flat_map(|(section, rules)| {
@@ -197,7 +207,7 @@ fn rules(text: &str) -> Result<BTreeMap<String, String>, CliError> {
 
 #[derive(Serialize)]
 struct PolicyView {
-    /// 0 for the usual one, which counts where nobody has set another.
+    /// 0 for the default policy, which applies if none has been set.
     version: u64,
     policy: String,
     /// Whether the rules of groups outside the caller's grants are left out.
@@ -214,20 +224,20 @@ impl From<v1::CompliancePolicy> for PolicyView {
 }
 
 impl Show for PolicyView {
-    /// A file that `set` takes.
-    fn sheet(&self) -> Sheet {
+    /// Prints the policy in a form that `policy set` accepts.
+    fn text_output(&self) -> TextOutput {
         let head = match self.version {
-            0 => "# Nobody has set a policy. This one counts:".to_owned(),
+            0 => "# No policy has been set. This default applies:".to_owned(),
             version => {
                 format!("# Version {version}, set by {} at {}", self.set_by, time(self.set_at_ms))
             }
         };
         let head = if self.filtered { format!("{head}\n# {FILTERED}") } else { head };
-        Sheet::new().line(head).line(self.policy.trim_end().replace("\r\n", "\n"))
+        TextOutput::new().line(head).line(self.policy.trim_end().replace("\r\n", "\n"))
     }
 }
 
-/// How many devices there are of each kind.
+/// The number of devices per compliance status, under the current and the proposed policy.
 #[derive(Serialize)]
 struct DryRunView {
     now: BTreeMap<String, u64>,
@@ -236,7 +246,7 @@ struct DryRunView {
 }
 
 impl Show for DryRunView {
-    fn sheet(&self) -> Sheet {
+    fn text_output(&self) -> TextOutput {
         let of = |counts: &BTreeMap<String, u64>, column: &str| {
             counts.get(column).copied().unwrap_or_default().to_string()
         };
@@ -244,7 +254,7 @@ impl Show for DryRunView {
             .now
             .keys()
             .map(|column| [column.clone(), of(&self.now, column), of(&self.then, column)]);
-        let sheet = Sheet::new().table(["devices", "now", "with this policy"], rows);
+        let sheet = TextOutput::new().table(["devices", "now", "with this policy"], rows);
         self.warnings.iter().fold(sheet, |sheet, warning| sheet.line(format!("warning: {warning}")))
     }
 }
@@ -255,15 +265,15 @@ struct HistoryView {
 }
 
 impl Show for HistoryView {
-    fn sheet(&self) -> Sheet {
+    fn text_output(&self) -> TextOutput {
         let rows = self.versions.iter().map(|policy| {
             [policy.version.to_string(), time(policy.set_at_ms), policy.set_by.clone()]
         });
-        Sheet::new().table(["version", "set", "by"], rows)
+        TextOutput::new().table(["version", "set", "by"], rows)
     }
 }
 
-/// A rule that differs; empty where there is none.
+/// A rule that differs between two policies. `from` or `to` is empty if that policy lacks the rule.
 #[derive(Debug, PartialEq, Eq, Serialize)]
 struct Difference {
     rule: String,
@@ -291,11 +301,11 @@ impl DiffView {
 }
 
 impl Show for DiffView {
-    fn sheet(&self) -> Sheet {
+    fn text_output(&self) -> TextOutput {
         if self.differences.is_empty() {
-            return Sheet::new().line("both have the same rules");
+            return TextOutput::new().line("both have the same rules");
         }
-        self.differences.iter().fold(Sheet::new(), |sheet, one| {
+        self.differences.iter().fold(TextOutput::new(), |sheet, one| {
             let sheet = match one.from.as_str() {
                 "" => sheet,
                 from => sheet.line(format!("- {} = {from}", one.rule)),
@@ -311,7 +321,7 @@ impl Show for DiffView {
 #[derive(Serialize)]
 struct TestView {
     policy_version: u64,
-    /// What is wanted of this device.
+    /// The rules that apply to this device.
     rules: BTreeMap<String, String>,
     /// Whether the rules of groups outside the caller's grants are left out.
     filtered: bool,
@@ -319,17 +329,17 @@ struct TestView {
 }
 
 impl Show for TestView {
-    fn sheet(&self) -> Sheet {
+    fn text_output(&self) -> TextOutput {
         let rules = self.rules.iter().map(|(key, value)| format!("{key} = {value}"));
         let rules = match self.rules.len() {
             0 => "none".to_owned(),
             _ => rules.collect::<Vec<_>>().join(", "),
         };
-        let sheet = Sheet::new()
+        let sheet = TextOutput::new()
             .line(self.device.compliance_in_words())
-            .line(format!("Version {} of the policy wants of it: {rules}", self.policy_version));
+            .line(format!("Version {} of the policy requires: {rules}", self.policy_version));
         let sheet = if self.filtered { sheet.line(FILTERED) } else { sheet };
-        self.device.volumes_in_words().into_iter().fold(sheet, Sheet::line)
+        self.device.volume_summaries().into_iter().fold(sheet, TextOutput::line)
     }
 }
 
@@ -342,7 +352,7 @@ mod tests {
         let old = rules("[all]\ncipher = \"aes-128\"\ngrace_days = 7\n").unwrap();
         let new = rules("# Stricter.\n[all]\ngrace_days = 7\ncipher = \"aes-256\"\n[groups.lab]\ntpm = \"required\"").unwrap();
         let diff = DiffView::between(&old, &new);
-        let sheet = diff.sheet();
+        let sheet = diff.text_output();
         assert_eq!(
             sheet.as_str(),
             "- all.cipher = \"aes-128\"\n+ all.cipher = \"aes-256\"\n+ groups.lab.tpm = \"required\"\n"

@@ -1,11 +1,13 @@
-//! `holdfast receipt`: receipts that were kept, verified without any server.
+//! `holdfast receipt`: verifies saved receipts offline.
 
 use std::fs::File;
 use std::path::{Path, PathBuf};
 
-use holdfast_client::console::Done;
-use holdfast_client::console::{CliError, Exit, Sheet, Show, time};
-use holdfast_client::evidence::{EvidenceError, ReceiptWanted, SavedReceipt, VerifiedReceipt};
+use holdfast_client::console::CommandResult;
+use holdfast_client::console::{CliError, Exit, Show, TextOutput, time};
+use holdfast_client::evidence::{
+    EvidenceError, ReceiptExpectations, SavedReceipt, VerifiedReceipt,
+};
 use holdfast_client::with_causes;
 use holdfast_core::clock::{Clock as _, SystemClock};
 use holdfast_core::crypto::Authority;
@@ -16,37 +18,45 @@ use crate::Context;
 use crate::escrow::ReceiptView;
 use crate::values::guid;
 
-/// What to do with receipts.
+/// Subcommands of `holdfast receipt`.
 #[derive(Debug, clap::Subcommand)]
 pub enum ReceiptCommand {
-    /// Verify a receipt that `key escrow --receipt-out` kept, from the file and --cacert alone, however old it is
+    /// Verify a saved escrow receipt offline
+    ///
+    /// Needs only the file from `holdfast key escrow --receipt-out` and --cacert. Receipts of any
+    /// age can be verified.
     Verify(VerifyArgs),
 }
 
-/// Which receipt to verify, and what it must be about.
+/// The receipt to verify, and the values that it must match.
 #[derive(Debug, clap::Args)]
 pub struct VerifyArgs {
-    /// The receipt
+    /// Receipt file
     file: PathBuf,
-    /// It must be of this cluster
+    /// Require this cluster id
     #[arg(long, value_name = "UUID", value_parser = guid::<ClusterId>)]
     cluster: Option<ClusterId>,
-    /// It must be for this device
+    /// Require this device id
     #[arg(long, value_name = "UUID", value_parser = guid::<DeviceId>)]
     device: Option<DeviceId>,
-    /// It must be for this volume
+    /// Require this volume id
     #[arg(long, value_name = "UUID", value_parser = guid::<VolumeId>)]
     volume: Option<VolumeId>,
-    /// It must be for this key id
+    /// Require this key id
     #[arg(long, value_name = "UUID", value_parser = guid::<ProtectorId>)]
     protector: Option<ProtectorId>,
-    /// It must be for this version of the key
+    /// Require this key version
     #[arg(long)]
     key_version: Option<u32>,
-    /// It must be for sealed bytes with this SHA-256, as `key escrow -o json` prints it (64 hexadecimal digits)
+    /// Require this SHA-256 of the encrypted key (64 hexadecimal digits)
+    ///
+    /// `holdfast key escrow -o json` prints the digest.
     #[arg(long, value_name = "HEX", value_parser = digest)]
     sealed_digest: Option<[u8; 32]>,
-    /// It must be for exactly this: the encoded EscrowRecoveryKeyRequest that an agent keeps until it has the receipt
+    /// Require the receipt to match exactly this escrow request
+    ///
+    /// The file holds the encoded EscrowRecoveryKeyRequest that an agent keeps until it has the
+    /// receipt.
     #[arg(
         long,
         value_name = "FILE",
@@ -55,13 +65,13 @@ pub struct VerifyArgs {
     sealed_key: Option<PathBuf>,
 }
 
-pub fn run(context: &Context, command: ReceiptCommand) -> Done {
+pub fn run(context: &Context, command: ReceiptCommand) -> CommandResult {
     let ReceiptCommand::Verify(args) = command;
     let ca = pinned_ca(context)?;
-    let wanted = match &args.sealed_key {
-        Some(path) => ReceiptWanted::of_request(open(path)?)
+    let expected = match &args.sealed_key {
+        Some(path) => ReceiptExpectations::of_request(open(path)?)
             .map_err(|error| failed(path, "nothing is verified", &error))?,
-        None => ReceiptWanted {
+        None => ReceiptExpectations {
             cluster: None,
             device: args.device,
             volume: args.volume,
@@ -70,9 +80,9 @@ pub fn run(context: &Context, command: ReceiptCommand) -> Done {
             sealed_digest: args.sealed_digest,
         },
     };
-    let wanted = ReceiptWanted { cluster: args.cluster, ..wanted };
+    let expected = ReceiptExpectations { cluster: args.cluster, ..expected };
     let now = SystemClock.now();
-    let verified = read_receipt(&args.file, ca, &wanted, now)?;
+    let verified = read_receipt(&args.file, ca, &expected, now)?;
     context.printer.print(&VerifiedView::new(&verified, now))?;
     Ok(Exit::Ok)
 }
@@ -81,14 +91,15 @@ pub fn run(context: &Context, command: ReceiptCommand) -> Done {
 pub fn read_receipt(
     path: &Path,
     ca: Authority,
-    wanted: &ReceiptWanted,
+    expected: &ReceiptExpectations,
     now: Timestamp,
 ) -> Result<VerifiedReceipt, CliError> {
-    let verified = SavedReceipt::read(open(path)?).and_then(|saved| saved.verify(ca, wanted, now));
+    let verified =
+        SavedReceipt::read(open(path)?).and_then(|saved| saved.verify(ca, expected, now));
     verified.map_err(|error| failed(path, "the receipt doesn't verify", &error))
 }
 
-/// The CA that everything offline is verified against.
+/// Loads the CA that all offline verification trusts.
 pub fn pinned_ca(context: &Context) -> Result<Authority, CliError> {
     let path = context.connection.cacert.as_deref().ok_or_else(|| {
         CliError::usage(
@@ -108,7 +119,7 @@ pub fn open(path: &Path) -> Result<File, CliError> {
     Ok(file)
 }
 
-/// What is wrong with a file, and what that means.
+/// Builds an error from a verdict, the file's path and the cause.
 pub fn failed(path: &Path, verdict: &str, error: &EvidenceError) -> CliError {
     CliError::failed(format!("{verdict}: {}: {}", path.display(), with_causes(error)))
 }
@@ -120,7 +131,7 @@ fn digest(text: &str) -> Result<[u8; 32], String> {
     Ok(bytes)
 }
 
-/// A receipt that holds.
+/// The result of successfully verifying a receipt.
 #[derive(Serialize)]
 struct VerifiedView {
     #[serde(flatten)]
@@ -147,11 +158,11 @@ impl VerifiedView {
 }
 
 impl Show for VerifiedView {
-    fn sheet(&self) -> Sheet {
+    fn text_output(&self) -> TextOutput {
         let until = time(self.certificate_not_after_ms);
         let expired = if self.certificate_expired_since { ", expired since" } else { "" };
         let valid = format!("{} to {until}{expired}", time(self.certificate_not_before_ms));
-        Sheet::new().line("the receipt holds").facts([
+        TextOutput::new().line("the receipt holds").key_values([
             ("cluster", self.receipt.cluster_id.clone()),
             ("device", self.receipt.device_id.clone()),
             ("volume", self.receipt.volume_id.clone()),

@@ -1,111 +1,122 @@
-//! `holdfast report`: reports over all devices, as a table, as JSON or for a spreadsheet.
+//! `holdfast report`: reports over all devices, as a table, JSON or CSV.
 
 mod export;
 mod recovery_audit;
 
-use holdfast_client::console::Done;
+use holdfast_client::console::CommandResult;
 use holdfast_client::console::{CliError, Exit, Format};
 use holdfast_client::views::{ReportView, report_heading};
 use holdfast_client::{ClientError, ReportStream};
-use holdfast_core::domain::{Codes, GroupName, limits};
+use holdfast_core::domain::{GroupName, ViolationCodes, limits};
 use holdfast_core::report::Report;
 use holdfast_proto::v1;
 
 use crate::Context;
 
-/// Which report. Those that MBAM has bear its names and columns.
+/// The available reports. Those that also exist in MBAM have its names and columns.
 #[derive(Debug, clap::Subcommand)]
 pub enum ReportCommand {
-    /// How many devices meet their policy
+    /// Count the devices that comply with their policy
+    ///
+    /// Example: `holdfast report enterprise-compliance --group finance`
     EnterpriseCompliance(DeviceArgs),
-    /// Which devices do, and which don't
+    /// List devices with their compliance status
+    ///
+    /// Example: `holdfast report enterprise-compliance-details --status non-compliant -o csv`
     EnterpriseComplianceDetails(DeviceArgs),
-    /// Everything about devices
+    /// List the full compliance details of devices
     ComputerCompliance(DeviceArgs),
-    /// The drives of devices, but for removable ones
+    /// List the volumes of devices, except removable ones
     ComputerDrives(DeviceArgs),
-    /// Drives that are encrypted, and whose keys are not here
+    /// List encrypted volumes that have no escrowed key
     EncryptedWithoutKey(DeviceArgs),
-    /// Drives that a key still opens which was disclosed
+    /// List volumes whose disclosed key has not been rotated
     DisclosedNotRotated(DeviceArgs),
-    /// Drives whose newest key does not open, is sealed to an old epoch, or was not proven for long
+    /// List volumes whose newest key needs attention
+    ///
+    /// A key is listed if it does not open, is encrypted to an old epoch, or has not been verified
+    /// for a long time.
     KeyHealth(DeviceArgs),
-    /// How many devices have met their policy on each day, for five years
+    /// Show the daily number of compliant devices for the last five years
     ComplianceOverTime(StaleArgs),
-    /// Devices that have not called for so many days as --silent says, or for one
+    /// List devices that have not checked in for --silent days (default: 1)
     SilentDevices(DeviceArgs),
-    /// Who has searched for recovery keys and has got them, refused attempts included; for auditors
+    /// List key searches and disclosures, including denied ones (for auditors)
     RecoveryAudit(recovery_audit::AuditArgs),
-    /// Write all that reports are made of to a SQLite database or to CSV files, as of one log index
+    /// Export all report data to a SQLite database or to CSV files
+    ///
+    /// The export is a consistent snapshot at one log index.
     Export(export::ExportArgs),
 }
 
-/// Which devices.
+/// Filters and ordering of a device report.
 #[derive(Debug, clap::Args)]
 pub struct DeviceArgs {
-    /// Only devices of this status
+    /// Filter by compliance status
     #[arg(long, value_enum)]
     status: Option<Status>,
-    /// Only devices with this code among the reasons (0 to 16, MBAM's non-compliance codes)
-    #[arg(long, value_name = "CODE", value_parser = clap::value_parser!(u32).range(..=i64::from(Codes::COUNT - 1)))]
+    /// Filter by MBAM non-compliance code (0 to 16)
+    #[arg(long, value_name = "CODE", value_parser = clap::value_parser!(u32).range(..=i64::from(ViolationCodes::COUNT - 1)))]
     error: Option<u32>,
-    /// Only devices with this in their names
+    /// Filter by text contained in the host name
     #[arg(long, value_name = "TEXT", default_value = "", hide_default_value = true)]
     computer: String,
-    /// Only devices of this user, with or without the domain
+    /// Filter by user, with or without the domain
     #[arg(long, default_value = "", hide_default_value = true)]
     user: String,
-    /// Only devices of this group
+    /// Filter by device group
     #[arg(long, value_name = "NAME")]
     group: Option<GroupName>,
-    /// Only devices that have not called for so many days
+    /// Include only devices that have not checked in for this many days
     #[arg(long, value_name = "DAYS", default_value_t = 0, hide_default_value = true)]
     silent: u32,
-    /// What devices are sorted by
+    /// Sort devices by this field
     #[arg(long, value_enum, default_value_t)]
     sort: Sort,
-    /// At most so many devices; all if left out
-    #[arg(long, value_name = "N", value_parser = clap::value_parser!(u32).range(1..=limits::PAGE_ITEMS as i64))]
+    /// Maximum number of devices to list (default: all)
+    #[arg(long, value_name = "N", value_parser = clap::value_parser!(u32).range(1..=limits::MAX_PAGE_ITEMS as i64))]
     limit: Option<u32>,
-    /// Take what the called server has, without asking the others whether it is current. Works with two of three servers dead
+    /// Read the contacted server's local state, which may be out of date
+    ///
+    /// This works even if two of three servers are down.
     #[arg(long)]
     stale: bool,
 }
 
-/// How new a report has to be.
+/// The read consistency of a report.
 #[derive(Debug, clap::Args)]
 pub struct StaleArgs {
-    /// Take what the called server has, without asking the others whether it is current
+    /// Read the contacted server's local state, which may be out of date
     #[arg(long)]
     stale: bool,
 }
 
-/// Whether a device meets its policy.
+/// The compliance status of a device.
 #[derive(Debug, Clone, Copy, clap::ValueEnum)]
 enum Status {
-    /// It does
+    /// The device complies with its policy
     Compliant,
-    /// It doesn't
+    /// The device does not comply
     NonCompliant,
-    /// It doesn't, and its users are exempt
+    /// The device does not comply, but its users are exempt
     Exempt,
-    /// It doesn't, and its users wait for an exemption
+    /// The device does not comply, and its users have a pending exemption
     TemporarilyExempt,
-    /// Not yet: there are days of grace left, or nobody has its key
+    /// The grace period has not ended, or an encrypted volume has no escrowed key
     PolicyNotEnforced,
-    /// It has not reported
+    /// The device has not reported
     Unknown,
 }
 
-/// What devices are sorted by.
+/// The sort order of a device report.
 #[derive(Debug, Clone, Copy, Default, clap::ValueEnum)]
 enum Sort {
-    /// The name
+    /// Host name
     #[default]
     Name,
-    /// The last contact, the newest first
+    /// Last contact, most recent first
     LastContact,
-    /// The status
+    /// Compliance status
     Status,
 }
 
@@ -141,7 +152,7 @@ impl DeviceArgs {
     }
 }
 
-pub async fn run(context: &Context, command: ReportCommand) -> Done {
+pub async fn run(context: &Context, command: ReportCommand) -> CommandResult {
     let (report, args) = match command {
         ReportCommand::EnterpriseCompliance(args) => (Report::EnterpriseCompliance, args),
         ReportCommand::EnterpriseComplianceDetails(args) => {
@@ -154,8 +165,11 @@ pub async fn run(context: &Context, command: ReportCommand) -> Done {
         ReportCommand::KeyHealth(args) => (Report::KeyHealth, args),
         ReportCommand::ComplianceOverTime(StaleArgs { stale }) => {
             let report = Report::OverTime.name().to_owned();
-            return make(context, v1::RunReportRequest { report, stale, ..Default::default() })
-                .await;
+            return run_report(
+                context,
+                v1::RunReportRequest { report, stale, ..Default::default() },
+            )
+            .await;
         }
         ReportCommand::SilentDevices(mut args) => {
             args.silent = args.silent.max(1);
@@ -164,18 +178,18 @@ pub async fn run(context: &Context, command: ReportCommand) -> Done {
         ReportCommand::RecoveryAudit(args) => return recovery_audit::run(context, args).await,
         ReportCommand::Export(args) => return export::run(context, args).await,
     };
-    make(context, args.request(report)).await
+    run_report(context, args.request(report)).await
 }
 
-async fn make(context: &Context, request: v1::RunReportRequest) -> Done {
+async fn run_report(context: &Context, request: v1::RunReportRequest) -> CommandResult {
     let request = v1::RunReportRequest { csv: context.printer.format() == Format::Csv, ..request };
     let report = context.connection.client()?.report(&request).await;
-    let report = report.map_err(|error| or_stale(error, request.stale))?;
+    let report = report.map_err(|error| with_stale_hint(error, request.stale))?;
     let heading = report_heading(&report.head);
     show(context, report, heading).await
 }
 
-async fn show(context: &Context, report: ReportStream, heading: String) -> Done {
+async fn show(context: &Context, report: ReportStream, heading: String) -> CommandResult {
     match context.printer.format() {
         Format::Csv => write_csv(context, report, heading).await?,
         Format::Table | Format::Json => {
@@ -185,16 +199,18 @@ async fn show(context: &Context, report: ReportStream, heading: String) -> Done 
     Ok(Exit::Ok)
 }
 
-/// Without a majority there are still reports.
-fn or_stale(error: ClientError, stale: bool) -> CliError {
+/// Suggests `--stale` if the cluster is unavailable, because reports also work without a quorum.
+fn with_stale_hint(error: ClientError, stale: bool) -> CliError {
     let mut error = CliError::from(error);
     if error.exit() == Exit::Unavailable && !stale {
-        error.add("a server that answers has the last state that it knows of (--stale)".to_owned());
+        error.add_advice(
+            "a server that answers has the last state that it knows of (--stale)".to_owned(),
+        );
     }
     error
 }
 
-/// Part by part: nothing of a large report is kept.
+/// Streams the report part by part, so that a large report is never held in memory.
 async fn write_csv(
     context: &Context,
     mut report: ReportStream,

@@ -1,4 +1,5 @@
-//! A file for a secret: made before the secret is asked for, so that nothing is disclosed that has no place to go.
+//! An output file for a secret. It is created before the secret is requested, so that nothing is
+//! disclosed that cannot be saved.
 
 use std::fs::File;
 use std::io::Write as _;
@@ -7,14 +8,14 @@ use std::path::{Path, PathBuf};
 
 use holdfast_client::console::CliError;
 
-/// An empty file that is for its owner alone.
+/// An empty owner-only file.
 pub(crate) struct SecretFile {
     path: PathBuf,
     file: File,
 }
 
 impl SecretFile {
-    /// Makes it; it must not exist.
+    /// Creates the file, which must not exist.
     pub fn create(path: &Path) -> Result<Self, CliError> {
         let file = std::fs::OpenOptions::new().write(true).create_new(true).mode(0o600).open(path);
         match file {
@@ -26,7 +27,7 @@ impl SecretFile {
         }
     }
 
-    /// Writes the secret, and says where it is.
+    /// Writes the secret, and returns a message that names the file.
     pub fn write(mut self, bytes: &[u8]) -> Result<String, CliError> {
         let written = self.file.write_all(bytes).and_then(|()| self.file.sync_all());
         match written {
@@ -38,7 +39,7 @@ impl SecretFile {
         }
     }
 
-    /// Takes the empty file away again; what to tell the caller if it stays.
+    /// Removes the empty file. Returns a message for the user if that fails.
     pub(crate) fn discard(self) -> Option<String> {
         let removed = std::fs::remove_file(&self.path);
         removed.err().map(|error| format!("{} was not removed: {error}", self.path.display()))

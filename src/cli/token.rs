@@ -1,10 +1,11 @@
-//! `holdfast enrol token` and `holdfast agent-ca`: what administrators do so that devices can enrol.
+//! `holdfast enrol token` and `holdfast agent-ca`: the administrator commands that enable devices
+//! to enrol.
 
 use std::path::PathBuf;
 use std::time::Duration;
 
-use holdfast_client::console::Done;
-use holdfast_client::console::{CliError, Exit, Sheet, Show, dash, time};
+use holdfast_client::console::CommandResult;
+use holdfast_client::console::{CliError, Exit, Show, TextOutput, dash, time};
 use holdfast_client::views::ChangedView;
 use holdfast_client::{Client, NewToken};
 use holdfast_core::clock::{Clock as _, SystemClock};
@@ -18,38 +19,46 @@ use crate::named::{self, NamedDevice};
 use crate::pki::write_private;
 use crate::values::guid;
 
-/// What to do with tokens.
+/// Subcommands of `holdfast enrol token`.
 #[derive(Debug, clap::Subcommand)]
 pub enum TokenCommand {
-    /// Issue a token. It is made here, shown once, and kept by nobody: the cluster gets a hash of it
+    /// Create an enrolment token
+    ///
+    /// The token is generated locally and shown once. The cluster stores only its hash.
+    ///
+    /// Example: `holdfast enrol token create --group finance --count 50 --ttl 7d`
     Create(CreateArgs),
-    /// List tokens, without their secrets
+    /// List enrolment tokens, without their secrets
     List,
-    /// Revoke a token; certificates that were issued with it stay valid
+    /// Revoke an enrolment token
+    ///
+    /// Certificates that were issued with it stay valid.
     Revoke {
-        /// Its id
+        /// Token id
         #[arg(value_parser = guid::<TokenId>)]
         token: TokenId,
     },
 }
 
-/// Whom a token is for.
+/// Arguments of `holdfast enrol token create`.
 #[derive(Debug, clap::Args)]
 pub struct CreateArgs {
-    /// The one device that may enrol with it: its id, or its host name if it has called before.
-    /// The keys that it then escrows are only in the groups that `device group add` assigns
+    /// Limit the token to one device (id, or host name if it has checked in)
+    ///
+    /// The keys that the device then escrows are only in the groups that `holdfast device group
+    /// add` assigns.
     #[arg(long, value_name = "DEVICE", value_parser = named::device, required_unless_present = "group")]
     device: Option<NamedDevice>,
-    /// Group of the devices that may enrol with it
+    /// Group of the devices that enrol with the token
     #[arg(long, value_name = "NAME", requires = "count", conflicts_with = "device")]
     group: Option<GroupName>,
-    /// How many devices may enrol with it
+    /// Maximum number of devices that can enrol with the token
     #[arg(long, value_name = "N", requires = "group", conflicts_with = "device")]
     count: Option<u32>,
-    /// How long it is valid: 30m, 24h or 7d; a minute to 90 days
+    /// Lifetime of the token, such as 30m, 24h or 7d (1m to 90d)
     #[arg(long, default_value = "24h", value_parser = ttl)]
     ttl: Duration,
-    /// File for the token, for its owner alone; without it the token is printed
+    /// Write the token to this owner-only file instead of printing it
     #[arg(long, value_name = "FILE")]
     out: Option<PathBuf>,
 }
@@ -64,7 +73,7 @@ impl CreateArgs {
     }
 }
 
-/// A number and a unit.
+/// Parses a duration: a number followed by `s`, `m`, `h` or `d`.
 pub fn ttl(text: &str) -> Result<Duration, String> {
     let bad = || "must be a number and s, m, h or d, such as 24h".to_owned();
     let (number, unit) = text.split_at_checked(text.len().saturating_sub(1)).ok_or_else(bad)?;
@@ -79,13 +88,13 @@ pub fn ttl(text: &str) -> Result<Duration, String> {
     number.checked_mul(seconds).map(Duration::from_secs).ok_or_else(bad)
 }
 
-pub async fn run(context: &Context, command: TokenCommand) -> Done {
+pub async fn run(context: &Context, command: TokenCommand) -> CommandResult {
     let client = context.connection.client()?;
     match command {
         TokenCommand::Create(args) => {
             let token = EnrolmentToken::generate(&mut system_rng());
             let new = NewToken { binding: args.binding(&client).await?, ttl: args.ttl, token };
-            // Before the call: a token that is issued has to have a place to go.
+            // Write the file before the call, so that an issued token cannot be lost.
             if let Some(path) = &args.out {
                 let text = format!("{}\n", new.token.expose_text().as_str());
                 write_private(path, zeroize::Zeroizing::new(text).as_bytes())?;
@@ -93,7 +102,7 @@ pub async fn run(context: &Context, command: TokenCommand) -> Done {
             let issued = client.issue_token(&new).await.map_err(CliError::from);
             let expires_at_ms = issued.map_err(|mut error| {
                 if let Some(Err(kept)) = args.out.as_ref().map(std::fs::remove_file) {
-                    error.add(format!("the file of the token can't be removed: {kept}"));
+                    error.add_advice(format!("the file of the token can't be removed: {kept}"));
                 }
                 error
             })?;
@@ -133,8 +142,8 @@ struct NewTokenView {
 }
 
 impl Show for NewTokenView {
-    fn sheet(&self) -> Sheet {
-        let sheet = Sheet::new().facts([
+    fn text_output(&self) -> TextOutput {
+        let sheet = TextOutput::new().key_values([
             ("token id", self.token_id.to_string()),
             ("for", self.binding.clone()),
             ("valid until", time(self.expires_at_ms)),
@@ -188,7 +197,7 @@ impl TokenView {
 }
 
 impl Show for TokensView {
-    fn sheet(&self) -> Sheet {
+    fn text_output(&self) -> TextOutput {
         let rows = self.tokens.iter().map(|token| {
             [
                 token.token_id.clone(),
@@ -201,37 +210,44 @@ impl Show for TokensView {
             ]
         });
         let header = ["token", "device", "group", "used", "issued by", "valid until", "state"];
-        Sheet::new().table(header, rows)
+        TextOutput::new().table(header, rows)
     }
 }
 
-/// What to do with the CA of devices.
+/// Subcommands of `holdfast agent-ca`.
 #[derive(Debug, clap::Subcommand)]
 pub enum AgentCaCommand {
-    /// Make the CA that signs the certificates of devices. Its private key stays in the cluster
+    /// Create the CA that signs device certificates
+    ///
+    /// Its private key never leaves the cluster.
     Create {
-        /// Make another one that signs from now on; certificates of the previous one stay valid, and can be renewed at any time
+        /// Create a new CA that signs from now on
+        ///
+        /// Certificates from the previous CA stay valid and can be renewed at any time.
         #[arg(long)]
         replace: bool,
     },
-    /// Withdraw a CA: within a second, devices with a certificate of it are refused. Not possible for the CA that signs now
+    /// Withdraw a CA, so that its certificates are rejected
+    ///
+    /// All servers reject devices with such a certificate within a second. The CA that currently
+    /// signs cannot be withdrawn.
     Withdraw {
-        /// Its number; 0 for those of tls.agent_ca
+        /// Number of the CA; 0 means the CAs in tls.agent_ca
         number: u32,
-        /// Why; it is listed and audited
+        /// Reason for the withdrawal; shown in listings and the audit log
         #[arg(long)]
         reason: String,
     },
-    /// Restore a withdrawn CA: its certificates are valid again
+    /// Restore a withdrawn CA, so that its certificates are valid again
     Restore {
-        /// Its number; 0 for those of tls.agent_ca
+        /// Number of the CA; 0 means the CAs in tls.agent_ca
         number: u32,
     },
-    /// List these CAs, with their certificates
+    /// List the agent CAs and their certificates
     List,
 }
 
-pub async fn run_agent_ca(context: &Context, command: AgentCaCommand) -> Done {
+pub async fn run_agent_ca(context: &Context, command: AgentCaCommand) -> CommandResult {
     let client = context.connection.client()?;
     match command {
         AgentCaCommand::Create { replace } => {
@@ -240,7 +256,9 @@ pub async fn run_agent_ca(context: &Context, command: AgentCaCommand) -> Done {
             let made = client.create_agent_ca(number).await.map_err(CliError::from);
             let made = made.map_err(|mut error| {
                 if error.reason() == "AGENT_CA_NUMBER" && !replace {
-                    error.add("there is one already: --replace makes the next one".to_owned());
+                    error.add_advice(
+                        "there is one already: --replace makes the next one".to_owned(),
+                    );
                 }
                 error
             })?;
@@ -295,8 +313,8 @@ impl From<v1::AgentCa> for AgentCaView {
 }
 
 impl Show for AgentCaView {
-    fn sheet(&self) -> Sheet {
-        Sheet::new().facts([
+    fn text_output(&self) -> TextOutput {
+        TextOutput::new().key_values([
             ("agent CA", self.number.to_string()),
             ("fingerprint", self.fingerprint.clone()),
             ("valid until", time(self.not_after_ms)),
@@ -306,15 +324,15 @@ impl Show for AgentCaView {
 
 #[derive(Debug, Serialize)]
 struct AgentCasView {
-    /// Whether certificates of `tls.agent_ca` are good for nothing.
+    /// True if the CAs in `tls.agent_ca` are withdrawn.
     configured_withdrawn: bool,
     agent_cas: Vec<AgentCaView>,
 }
 
 impl Show for AgentCasView {
-    fn sheet(&self) -> Sheet {
-        let rows = self.agent_cas.iter().zip(1..).map(|(ca, place)| {
-            let state = match (ca.withdrawn, place == self.agent_cas.len()) {
+    fn text_output(&self) -> TextOutput {
+        let rows = self.agent_cas.iter().zip(1..).map(|(ca, position)| {
+            let state = match (ca.withdrawn, position == self.agent_cas.len()) {
                 (true, _) => "withdrawn",
                 (false, true) => "signs",
                 (false, false) => "good",
@@ -322,8 +340,8 @@ impl Show for AgentCasView {
             let until = time(ca.not_after_ms);
             [ca.number.to_string(), ca.fingerprint.clone(), until, state.to_owned()]
         });
-        let sheet =
-            Sheet::new().table(["agent ca", "fingerprint", "valid until", "certificates"], rows);
+        let sheet = TextOutput::new()
+            .table(["agent ca", "fingerprint", "valid until", "certificates"], rows);
         if self.configured_withdrawn {
             sheet.line("The CA of tls.agent_ca (0) is withdrawn.")
         } else {
@@ -337,7 +355,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn a_time_is_a_number_and_a_unit() {
+    fn duration_is_a_number_and_a_unit() {
         assert_eq!(ttl("24h"), Ok(Duration::from_secs(86_400)));
         assert_eq!(ttl("7d"), Ok(Duration::from_secs(7 * 86_400)));
         assert_eq!(ttl("90s"), Ok(Duration::from_secs(90)));

@@ -1,5 +1,6 @@
-//! The file that an access token is kept in between `login` and `logout`: in the user's runtime directory, which is gone when
-//! they have logged out of the machine, or in that for state, and for its owner alone.
+//! The owner-only file that stores an access token between `login` and `logout`. It is in the
+//! user's runtime directory, which is removed when the user logs out of the machine, or else in the
+//! user's state directory.
 
 use std::path::{Path, PathBuf};
 
@@ -12,7 +13,7 @@ use crate::pki::create_private_dir;
 
 const NAME: &str = "holdfast/access-token";
 
-/// Where the token is, or is to be: where the command line says, else where it is by default.
+/// Returns the path of the token file: the one given on the command line, or the default.
 pub fn path(connection: &ConnectionArgs) -> Result<PathBuf, CliError> {
     let path = connection.access_token_file.clone().or_else(default_path);
     path.ok_or_else(|| {
@@ -20,16 +21,16 @@ pub fn path(connection: &ConnectionArgs) -> Result<PathBuf, CliError> {
     })
 }
 
-/// The token that a login has left, if there is one.
-pub(crate) fn left_by_login() -> Option<PathBuf> {
+/// Returns the path of the token saved by a login, if it exists.
+pub(crate) fn saved_by_login() -> Option<PathBuf> {
     default_path().filter(|path| path.exists())
 }
 
 fn default_path() -> Option<PathBuf> {
-    place(|name| std::env::var_os(name).map(PathBuf::from))
+    path_from_env(|name| std::env::var_os(name).map(PathBuf::from))
 }
 
-fn place(variable: impl Fn(&str) -> Option<PathBuf>) -> Option<PathBuf> {
+fn path_from_env(variable: impl Fn(&str) -> Option<PathBuf>) -> Option<PathBuf> {
     let absolute = |name| variable(name).filter(|path| path.is_absolute());
     absolute("XDG_RUNTIME_DIR")
         .or_else(|| absolute("XDG_STATE_HOME"))
@@ -37,7 +38,7 @@ fn place(variable: impl Fn(&str) -> Option<PathBuf>) -> Option<PathBuf> {
         .map(|dir| dir.join(NAME))
 }
 
-/// Writes the token; one that was there before is replaced.
+/// Writes the token, replacing any previous one.
 pub fn write(path: &Path, token: &str) -> Result<(), CliError> {
     let dir = parent(path);
     if !dir.exists() {
@@ -53,21 +54,21 @@ mod tests {
     use super::*;
 
     #[test]
-    fn the_runtime_directory_comes_before_the_one_for_state_and_the_home() {
+    fn runtime_dir_takes_precedence_over_state_dir_and_home() {
         let set = [("XDG_RUNTIME_DIR", "/run/user/7"), ("XDG_STATE_HOME", "/s"), ("HOME", "/h")];
         let from = |skip: usize| {
             let set = &set[skip..];
-            place(|name| set.iter().find(|(n, _)| *n == name).map(|(_, path)| path.into()))
+            path_from_env(|name| set.iter().find(|(n, _)| *n == name).map(|(_, path)| path.into()))
         };
         assert_eq!(from(0).unwrap(), Path::new("/run/user/7/holdfast/access-token"));
         assert_eq!(from(1).unwrap(), Path::new("/s/holdfast/access-token"));
         assert_eq!(from(2).unwrap(), Path::new("/h/.local/state/holdfast/access-token"));
         assert_eq!(from(3), None);
-        assert_eq!(place(|_| Some("relative".into())), None);
+        assert_eq!(path_from_env(|_| Some("relative".into())), None);
     }
 
     #[test]
-    fn a_token_is_for_its_owner_alone_and_replaces_the_one_before() {
+    fn token_file_is_owner_only_and_replaces_the_previous_one() {
         let dir = tempfile::tempdir().unwrap();
         let path = dir.path().join("holdfast/access-token");
         for token in ["first", "second"] {

@@ -1,16 +1,16 @@
-//! How values are written on the command line.
+//! Parsers for values on the command line.
 
 use std::str::FromStr;
 
-/// An id as other programs print it: manage-bde puts GUIDs into braces.
-pub fn bare(text: &str) -> &str {
+/// Strips the braces that other programs, such as manage-bde, print around GUIDs.
+pub fn strip_braces(text: &str) -> &str {
     let text = text.trim();
     text.strip_prefix('{').and_then(|rest| rest.strip_suffix('}')).unwrap_or(text)
 }
 
 /// Parses an id, with or without braces.
 pub(crate) fn guid<T: FromStr>(text: &str) -> Result<T, T::Err> {
-    bare(text).parse()
+    strip_braces(text).parse()
 }
 
 #[cfg(test)]
@@ -19,7 +19,7 @@ mod tests {
     use holdfast_core::domain::ProtectorId;
 
     #[test]
-    fn an_id_may_stand_in_braces_and_in_nothing_else() {
+    fn id_may_be_enclosed_in_braces_only() {
         let id: ProtectorId = "1854c11f-6b44-08b0-91db-121a2fbf9ac0".parse().unwrap();
         for text in
             ["1854c11f-6b44-08b0-91db-121a2fbf9ac0", "{1854C11F-6B44-08B0-91DB-121A2FBF9AC0}"]

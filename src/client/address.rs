@@ -1,11 +1,11 @@
-//! Addresses of servers: `host:port`, several separated by commas.
+//! Server addresses: `host:port`, or a comma-separated list of them.
 
 use std::fmt;
 use std::str::FromStr;
 
 use holdfast_core::domain::FieldError;
 
-/// One server's address.
+/// The host and port of one server.
 #[derive(Debug, Clone, PartialEq, Eq, PartialOrd, Ord)]
 pub struct Address {
     host: String,
@@ -16,7 +16,7 @@ impl Address {
     /// Parses `host:port,host:port,...`.
     ///
     /// # Errors
-    /// If there is none, or one is not `host:port`.
+    /// Fails if the list is empty or an entry is not `host:port`.
     pub fn parse_list(text: &str) -> Result<Vec<Self>, FieldError> {
         let parts = text.split(',').map(str::trim).filter(|part| !part.is_empty());
         let addresses = parts.map(str::parse).collect::<Result<Vec<Self>, FieldError>>()?;
@@ -26,12 +26,11 @@ impl Address {
         Ok(addresses)
     }
 
-    /// Host name or IP address, the latter without brackets.
+    /// Returns the host name or IP address. An IPv6 address has no brackets.
     pub fn host(&self) -> &str {
         &self.host
     }
 
-    /// Port.
     pub const fn port(&self) -> u16 {
         self.port
     }

@@ -1,32 +1,34 @@
 //! Grants and the deny-list.
 
-use holdfast_core::domain::{DenialSubject, OperatorName, Reach, Role};
+use holdfast_core::domain::{DenialSubject, DeviceScope, OperatorName, Role};
 use holdfast_proto::v1;
 use holdfast_proto::v1::admin_service_client::AdminServiceClient;
 
 use super::error::ClientError;
-use super::pages::{self, PAGE};
+use super::pages::{self, PAGE_SIZE};
 use super::wire;
 use super::{Client, new_request_id};
 
 impl Client {
-    /// Grants a role for all devices. Answers whether that was new.
+    /// Grants a role for all devices. Returns whether the grant changed.
     ///
     /// # Errors
-    /// If the caller is no administrator, or no server answers.
+    /// Fails if the caller is not an administrator or no server responds.
     pub async fn grant(&self, operator: &OperatorName, role: Role) -> Result<bool, ClientError> {
-        self.grant_for(operator, role, &Reach::ALL).await
+        self.grant_for(operator, role, &DeviceScope::ALL).await
     }
 
-    /// Grants a role for some devices, in the place of whichever it was granted for before. Answers whether that was new.
+    /// Grants a role for the devices in `reach`, replacing the scope of any earlier grant of that
+    /// role. Returns whether the grant changed.
     ///
     /// # Errors
-    /// If the caller is no administrator, the role is not about devices, or no server answers.
+    /// Fails if the caller is not an administrator, the role cannot be limited to devices, or no
+    /// server responds.
     pub async fn grant_for(
         &self,
         operator: &OperatorName,
         role: Role,
-        reach: &Reach,
+        reach: &DeviceScope,
     ) -> Result<bool, ClientError> {
         let message = v1::GrantRoleRequest {
             request_id: new_request_id(),
@@ -42,10 +44,11 @@ impl Client {
         Ok(answer.changed)
     }
 
-    /// Takes a role away. Answers whether there was one.
+    /// Revokes a role. Returns whether the user had the role.
     ///
     /// # Errors
-    /// If the caller is no administrator, the grant is the last administrator's, or no server answers.
+    /// Fails if the caller is not an administrator, the grant is the last administrator's, or no
+    /// server responds.
     pub async fn revoke(&self, operator: &OperatorName, role: Role) -> Result<bool, ClientError> {
         let message = v1::RevokeRoleRequest {
             request_id: new_request_id(),
@@ -60,13 +63,13 @@ impl Client {
         Ok(answer.changed)
     }
 
-    /// All grants, page by page.
+    /// Returns all grants, following pagination.
     ///
     /// # Errors
-    /// If the caller may not read them, or no server answers.
+    /// Fails if the caller may not read grants or no server responds.
     pub async fn grants(&self) -> Result<Vec<v1::Grant>, ClientError> {
         pages::all(|page_token| async move {
-            let message = v1::ListGrantsRequest { page_size: PAGE, page_token };
+            let message = v1::ListGrantsRequest { page_size: PAGE_SIZE, page_token };
             let page = self.read(&message, |channel, request| async move {
                 AdminServiceClient::new(channel).list_grants(request).await
             });
@@ -76,10 +79,11 @@ impl Client {
         .await
     }
 
-    /// Confirms that denials, revoked roles and seals were repeated, which a restore has undone. Answers whether that was still to be confirmed.
+    /// Confirms that the deny-list entries, role revocations and seals that a restore undid have
+    /// been repeated. Returns whether the confirmation was still outstanding.
     ///
     /// # Errors
-    /// If the caller is no administrator, or no server answers.
+    /// Fails if the caller is not an administrator or no server responds.
     pub async fn confirm_restore(&self) -> Result<bool, ClientError> {
         let message = v1::ConfirmRestoreRequest { request_id: new_request_id() };
         let answer = self
@@ -90,10 +94,11 @@ impl Client {
         Ok(answer.changed)
     }
 
-    /// Denies an identity or a certificate. Answers whether it was not denied before.
+    /// Adds an identity or a certificate to the deny-list. Returns whether the entry is new.
     ///
     /// # Errors
-    /// If the caller is no administrator, nobody or no quorum would be left, or no server answers.
+    /// Fails if the caller is not an administrator, no administrator or no quorum would be left, or
+    /// no server responds.
     pub async fn deny(&self, subject: &DenialSubject, reason: &str) -> Result<bool, ClientError> {
         let message = v1::DenyCertificateRequest {
             request_id: new_request_id(),
@@ -108,10 +113,10 @@ impl Client {
         Ok(answer.changed)
     }
 
-    /// Allows an identity or a certificate again. Answers whether it was denied.
+    /// Removes an identity or a certificate from the deny-list. Returns whether it was listed.
     ///
     /// # Errors
-    /// If the caller is no administrator, or no server answers.
+    /// Fails if the caller is not an administrator or no server responds.
     pub async fn allow(&self, subject: &DenialSubject) -> Result<bool, ClientError> {
         let message = v1::AllowCertificateRequest {
             request_id: new_request_id(),
@@ -125,13 +130,13 @@ impl Client {
         Ok(answer.changed)
     }
 
-    /// The whole deny-list, page by page.
+    /// Returns the whole deny-list, following pagination.
     ///
     /// # Errors
-    /// If the caller may not read it, or no server answers.
+    /// Fails if the caller may not read the deny-list or no server responds.
     pub async fn denials(&self) -> Result<Vec<v1::Denial>, ClientError> {
         pages::all(|page_token| async move {
-            let message = v1::ListDenialsRequest { page_size: PAGE, page_token };
+            let message = v1::ListDenialsRequest { page_size: PAGE_SIZE, page_token };
             let page = self.read(&message, |channel, request| async move {
                 AdminServiceClient::new(channel).list_denials(request).await
             });

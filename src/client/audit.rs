@@ -1,7 +1,8 @@
-//! Reading the audit chain.
+//! Reading the audit log.
 //!
-//! A listing survives the loss of the server that it came from: it goes on at the next record from another one. The
-//! chain is verified by [`super::chain`], from the bytes that were hashed, not from what a server says about them.
+//! A listing survives the loss of its server: it resumes at the next record on another server.
+//! [`super::chain`] verifies the hash chain from the bytes that were hashed, without trusting what
+//! a server reports about them.
 
 use std::collections::BTreeMap;
 
@@ -15,15 +16,15 @@ use super::error::ClientError;
 use super::evidence::Checkpoint;
 use super::{wire, with_causes};
 
-/// How often a listing that broke is opened again without a single new record.
-const BARREN_REOPENS: u32 = 5;
+/// Maximum number of times that a broken stream is reopened without receiving a new record.
+const MAX_REOPENS_WITHOUT_PROGRESS: u32 = 5;
 
-/// Which records to list; what is `None` or empty matches all.
+/// Filter for audit records. A field that is zero or empty matches every record.
 #[derive(Debug, Clone, PartialEq, Eq, Default)]
 pub struct AuditFilter {
-    /// First number; 0 for the first record.
+    /// First sequence number; 0 for the start of the log.
     pub first: u64,
-    /// Last number, itself included; 0 for the newest at the time of the call.
+    /// Last sequence number, inclusive; 0 for the newest record at the time of the call.
     pub last: u64,
     /// Only this actor, such as `operator/alice`.
     pub actor: String,
@@ -37,20 +38,20 @@ pub struct AuditFilter {
     pub since_ms: u64,
     /// Only records before this time, in milliseconds since the Unix epoch; 0 for no bound.
     pub until_ms: u64,
-    /// Serve what the called node has, without asking the cluster.
+    /// Read the called node's local state, which may be stale, without contacting the cluster.
     pub stale: bool,
-    /// Get the host names of the devices, too.
+    /// Also fetch the host names of the devices.
     pub host_names: bool,
 }
 
-/// A listing under way.
+/// A resumable stream of audit records.
 pub struct AuditListing {
     client: Client,
     request: v1::ListRecordsRequest,
     stream: Option<Streaming<v1::ListRecordsResponse>>,
     head: Option<v1::AuditHead>,
     host_names: BTreeMap<String, String>,
-    barren: u32,
+    reopens_without_progress: u32,
 }
 
 impl std::fmt::Debug for AuditListing {
@@ -62,7 +63,7 @@ impl std::fmt::Debug for AuditListing {
 }
 
 impl Client {
-    /// Lists records in the order of their numbers. Nothing is asked before the first [`AuditListing::next`].
+    /// Lists records in sequence order. No request is sent before the first [`AuditListing::next`].
     pub fn audit_records(&self, filter: &AuditFilter) -> AuditListing {
         let request = v1::ListRecordsRequest {
             first_sequence: filter.first.max(1),
@@ -77,13 +78,20 @@ impl Client {
             host_names: filter.host_names,
         };
         let (client, host_names) = (self.clone(), BTreeMap::new());
-        AuditListing { client, request, stream: None, head: None, host_names, barren: 0 }
+        AuditListing {
+            client,
+            request,
+            stream: None,
+            head: None,
+            host_names,
+            reopens_without_progress: 0,
+        }
     }
 
-    /// Number and hash of the newest record.
+    /// Returns the sequence number and hash of the newest record.
     ///
     /// # Errors
-    /// If the caller is no auditor, or no server answers.
+    /// Fails if the caller is not an auditor or no server responds.
     pub async fn audit_head(&self, stale: bool) -> Result<v1::GetHeadResponse, ClientError> {
         self.read(&v1::GetHeadRequest { stale }, |channel, request| async move {
             AuditServiceClient::new(channel).get_head(request).await
@@ -93,37 +101,42 @@ impl Client {
 }
 
 impl Client {
-    /// The head of the chain, signed by the node that answered, and verified against the pinned CA.
+    /// Returns the head of the audit log, signed by the responding node and verified against the
+    /// pinned CA.
     ///
     /// # Errors
-    /// If the caller is no auditor, no server answers, or the signature doesn't verify.
+    /// Fails if the caller is not an auditor, no server responds, or the signature does not verify.
     pub async fn audit_checkpoint(&self, stale: bool) -> Result<Checkpoint, ClientError> {
         let answer = self.audit_head(stale).await?;
         let message = wire::present(answer.checkpoint, "checkpoint")?;
         let checkpoint = wire::well_formed(Checkpoint::from_message(message))?;
         let verified = checkpoint.verify(&self.inner.anchors, self.inner.clock.now());
         verified.map_err(|error| {
-            ClientError::Answer(format!("the checkpoint doesn't verify: {}", with_causes(&error)))
+            ClientError::BadResponse(format!(
+                "the checkpoint doesn't verify: {}",
+                with_causes(&error)
+            ))
         })?;
         Ok(checkpoint)
     }
 }
 
 impl AuditListing {
-    /// Head of the chain when the listing began; `None` before the first records.
+    /// Returns the head of the audit log when the listing began; `None` before the first response.
     pub const fn head(&self) -> Option<&v1::AuditHead> {
         self.head.as_ref()
     }
 
-    /// What the devices of the records so far call themselves, by their ids, if it was asked for.
+    /// Returns the host names, by device id, for the records received so far. Empty unless the
+    /// filter requested host names.
     pub const fn host_names(&self) -> &BTreeMap<String, String> {
         &self.host_names
     }
 
-    /// The next records; `None` after the last.
+    /// Returns the next batch of records, or `None` at the end.
     ///
     /// # Errors
-    /// If the caller is no auditor, or no server goes on with it.
+    /// Fails if the caller is not an auditor or no server can resume the listing.
     pub async fn next(&mut self) -> Result<Option<Vec<v1::AuditRecord>>, ClientError> {
         loop {
             let mut stream = match self.stream.take() {
@@ -133,7 +146,7 @@ impl AuditListing {
             match stream.message().await {
                 Ok(None) => return Ok(None),
                 Ok(Some(mut page)) => {
-                    self.took(&page);
+                    self.record_progress(&page);
                     let named = std::mem::take(&mut page.host_names).into_iter();
                     self.host_names.extend(named.map(|named| (named.device_id, named.host_name)));
                     self.stream = Some(stream);
@@ -141,16 +154,16 @@ impl AuditListing {
                         return Ok(Some(page.records));
                     }
                 }
-                Err(status) => self.broke(&status)?,
+                Err(status) => self.handle_stream_error(&status)?,
             }
         }
     }
 
-    /// Remembers where to go on, and up to where: a listing that is opened again must not grow.
-    fn took(&mut self, page: &v1::ListRecordsResponse) {
+    /// Records where to resume and where to stop, so that a reopened listing does not grow.
+    fn record_progress(&mut self, page: &v1::ListRecordsResponse) {
         if let Some(last) = page.records.last() {
             self.request.first_sequence = last.sequence.saturating_add(1);
-            self.barren = 0;
+            self.reopens_without_progress = 0;
         }
         if self.head.is_none()
             && let Some(head) = page.head.clone()
@@ -162,14 +175,18 @@ impl AuditListing {
         }
     }
 
-    fn broke(&mut self, status: &tonic::Status) -> Result<(), ClientError> {
+    fn handle_stream_error(&mut self, status: &tonic::Status) -> Result<(), ClientError> {
         let Some(endpoint) = self.client.pool().preferred() else {
-            return Err(ClientError::Answer("there is no endpoint to call".to_owned()));
+            return Err(ClientError::BadResponse("there is no endpoint to call".to_owned()));
         };
         let (error, again) = stream_error(status, endpoint);
-        let error = error.of_read();
-        self.barren = self.barren.saturating_add(1);
-        if again && self.barren <= BARREN_REOPENS { Ok(()) } else { Err(error) }
+        let error = error.for_read_only_call();
+        self.reopens_without_progress = self.reopens_without_progress.saturating_add(1);
+        if again && self.reopens_without_progress <= MAX_REOPENS_WITHOUT_PROGRESS {
+            Ok(())
+        } else {
+            Err(error)
+        }
     }
 
     async fn open(&self) -> Result<Streaming<v1::ListRecordsResponse>, ClientError> {

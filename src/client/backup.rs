@@ -11,43 +11,46 @@ use super::{Client, new_request_id, wire};
 /// A backup that is being received.
 pub struct IncomingBackup {
     client: Client,
-    /// What it holds, and who vouches for it.
+    /// The signed description of the backup's contents.
     pub manifest: v1::BackupManifest,
-    pieces: Streaming<v1::CreateBackupResponse>,
+    chunks: Streaming<v1::CreateBackupResponse>,
 }
 
 impl Client {
-    /// Asks for the state of the cluster. What is received in part is no backup: nothing goes on where it broke off.
+    /// Requests a backup of the cluster's state. A partial download is not a backup and cannot be
+    /// resumed.
     ///
     /// # Errors
-    /// If the caller is no administrator, no majority records the call, or the server can't take a snapshot.
+    /// Fails if the caller is not an administrator, no quorum records the call, or the server
+    /// cannot take a snapshot.
     pub async fn create_backup(&self) -> Result<IncomingBackup, ClientError> {
         let request = v1::CreateBackupRequest { request_id: new_request_id() };
         let open = |channel, request| async move {
             BackupServiceClient::new(channel).create_backup(request).await
         };
         let mut pieces = self.read_stream(&request, open).await?;
-        let first = pieces.message().await.map_err(|status| self.broken(&status))?;
+        let first = pieces.message().await.map_err(|status| self.read_stream_error(&status))?;
         let manifest = wire::present(first.and_then(|first| first.manifest), "manifest")?;
-        Ok(IncomingBackup { client: self.clone(), manifest, pieces })
+        Ok(IncomingBackup { client: self.clone(), manifest, chunks: pieces })
     }
 
-    /// Why a stream that only reads has broken off.
-    pub(super) fn broken(&self, status: &tonic::Status) -> ClientError {
+    /// Converts the status of a broken read-only stream into an error.
+    pub(super) fn read_stream_error(&self, status: &tonic::Status) -> ClientError {
         match self.pool().preferred() {
-            Some(endpoint) => stream_error(status, endpoint).0.of_read(),
-            None => ClientError::Answer("there is no endpoint to call".to_owned()),
+            Some(endpoint) => stream_error(status, endpoint).0.for_read_only_call(),
+            None => ClientError::BadResponse("there is no endpoint to call".to_owned()),
         }
     }
 }
 
 impl IncomingBackup {
-    /// The next bytes of the snapshot; `None` at its end.
+    /// Returns the next chunk of the snapshot, or `None` at the end.
     ///
     /// # Errors
-    /// If the server ended or the connection broke.
+    /// Fails if the server stopped or the connection broke.
     pub async fn next(&mut self) -> Result<Option<bytes::Bytes>, ClientError> {
-        let piece = self.pieces.message().await.map_err(|status| self.client.broken(&status))?;
+        let piece =
+            self.chunks.message().await.map_err(|status| self.client.read_stream_error(&status))?;
         Ok(piece.map(|piece| piece.data))
     }
 }

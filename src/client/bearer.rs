@@ -1,27 +1,29 @@
-//! An access token from a file, as calls carry it.
+//! Reads a bearer access token from a file into a gRPC metadata value.
 
 use std::path::Path;
 
-use holdfast_core::domain::limits::ACCESS_TOKEN_BYTES;
+use holdfast_core::domain::limits::MAX_ACCESS_TOKEN_BYTES;
 use holdfast_core::fs::text::read_private_text;
 use tonic::metadata::{Ascii, MetadataValue};
 use zeroize::Zeroizing;
 
 use super::ClientError;
 
-/// Longest file that is read: the longest token, in UTF-16 at worst, and blanks around it.
-const FILE_BYTES: u64 = 3 * ACCESS_TOKEN_BYTES as u64;
+/// Maximum file size: the longest token, in UTF-16 at worst, plus surrounding whitespace.
+const MAX_FILE_BYTES: u64 = 3 * MAX_ACCESS_TOKEN_BYTES as u64;
 
-/// Reads a token. The file must be for its owner alone: whoever has the token is whom it names.
+/// Reads a token. Only the file's owner may have access, because anyone who holds the token can act
+/// as its subject.
 pub(super) fn read(path: &Path) -> Result<MetadataValue<Ascii>, ClientError> {
     let failed = |what: String| ClientError::File { path: path.to_owned(), what };
-    let text = read_private_text(path, FILE_BYTES).map_err(|error| failed(error.to_string()))?;
+    let text =
+        read_private_text(path, MAX_FILE_BYTES).map_err(|error| failed(error.to_string()))?;
     let token = text.trim();
     if token.is_empty() || !token.bytes().all(|byte| byte.is_ascii_graphic()) {
         return Err(failed("holds no access token".to_owned()));
     }
-    if token.len() > ACCESS_TOKEN_BYTES {
-        let what = format!("holds more than the {ACCESS_TOKEN_BYTES} bytes that servers take");
+    if token.len() > MAX_ACCESS_TOKEN_BYTES {
+        let what = format!("holds more than the {MAX_ACCESS_TOKEN_BYTES} bytes that servers take");
         return Err(failed(what));
     }
     let value = Zeroizing::new(format!("Bearer {token}"));
@@ -45,16 +47,16 @@ mod tests {
     }
 
     #[test]
-    fn the_longest_token_is_read_whole_and_a_longer_one_is_named() {
-        let longest = "x".repeat(ACCESS_TOKEN_BYTES);
+    fn longest_token_is_read_and_a_longer_one_is_rejected() {
+        let longest = "x".repeat(MAX_ACCESS_TOKEN_BYTES);
         let value = written(&format!("\u{feff}{longest}\r\n"), 0o600).unwrap();
-        assert_eq!(value.len(), "Bearer ".len() + ACCESS_TOKEN_BYTES);
+        assert_eq!(value.len(), "Bearer ".len() + MAX_ACCESS_TOKEN_BYTES);
         let error = written(&format!("{longest}x"), 0o600).unwrap_err();
         assert!(error.to_string().contains("16384 bytes"), "{error}");
     }
 
     #[test]
-    fn a_token_is_read_from_a_file_of_ones_own_and_never_printed() {
+    fn token_is_read_from_a_private_file_and_never_printed() {
         let value = written("a.b.c\n", 0o600).unwrap();
         assert_eq!(value.to_str().unwrap(), "Bearer a.b.c");
         assert_eq!(format!("{value:?}"), "Sensitive");

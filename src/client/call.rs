@@ -1,10 +1,11 @@
-//! The one loop that every call goes through: attempt, fail over, wait, try again, give up.
+//! The retry loop that every call uses: attempt, fail over, back off, retry until the deadline.
 //!
-//! A retry repeats the very same message, request id and all, so the servers recognise it: nothing is done twice. Only
-//! failures that say nothing about the request itself are retried; a refusal never is.
+//! A retry resends the identical message, including the request id, so servers can deduplicate it
+//! and the call is idempotent. Only failures that are unrelated to the request itself are retried;
+//! a refusal never is.
 
 mod backoff;
-mod tried;
+mod retry_state;
 
 use std::future::Future;
 use std::time::Duration;
@@ -16,44 +17,46 @@ use tonic::transport::Channel;
 use tonic::{Code, Request, Response, Status};
 
 use self::backoff::Backoff;
-use self::tried::{Answers, Failure, Line, SEALED, Said, TOO_MANY_RECORDS, Tried};
+use self::retry_state::{
+    ConnectionState, Failure, LastErrors, RetryState, SEALED, ServerError, TOO_MANY_RECORDS,
+};
 use super::endpoint::{Endpoint, LocalFailure, local_failure};
 use super::error::{ClientError, Refusal};
 
-/// Where an access token stands.
+/// Metadata key that carries the access token.
 const AUTHORIZATION: &str = "authorization";
-/// A server's reason when it takes no more calls for the moment.
+/// Error reason of a server that temporarily accepts no more calls.
 const OVERLOADED: &str = "OVERLOADED";
-/// Reason of a server that has failed.
+/// Error reason of a server that has failed.
 const NODE_STOPPED: &str = "NODE_STOPPED";
 
-/// The servers, and which of them answered last.
+/// The configured servers, and the one that is currently preferred.
 pub(super) struct Pool {
     endpoints: Vec<Endpoint>,
-    /// What goes with every call beside the certificate, if anything.
+    /// The bearer token sent with every call in addition to the client certificate, if any.
     bearer: Option<MetadataValue<Ascii>>,
     preferred: Mutex<Preferred>,
 }
 
-/// The server that is asked next, and the one connection that there is.
+/// The server that is called next, and the pool's only connection.
 struct Preferred {
     index: usize,
     channel: Option<Channel>,
 }
 
-/// How long a call is tried.
+/// The time limits of a call.
 #[derive(Clone, Copy)]
-pub(super) struct Patience {
-    /// Over all servers and attempts.
+pub(super) struct CallTimeouts {
+    /// Total limit across all servers and attempts.
     pub(super) deadline: Duration,
-    /// For one attempt.
+    /// Limit for a single attempt.
     pub(super) attempt: Duration,
 }
 
-/// Reason of a server that is in no cluster yet.
+/// Error reason of a server that is not yet part of a cluster.
 const NOT_INITIALISED: &str = "CLUSTER_NOT_INITIALISED";
 impl Pool {
-    /// A pool that prefers the first endpoint.
+    /// Creates a pool that prefers the first endpoint.
     pub(super) const fn new(
         endpoints: Vec<Endpoint>,
         bearer: Option<MetadataValue<Ascii>>,
@@ -62,12 +65,12 @@ impl Pool {
         Self { endpoints, bearer, preferred }
     }
 
-    /// The endpoint that answered last.
+    /// Returns the preferred endpoint, normally the one that responded last.
     pub(super) fn preferred(&self) -> Option<&Endpoint> {
         self.endpoints.get(self.preferred.lock().index)
     }
 
-    /// The same, with its place in the pool and the connection to it.
+    /// Returns the preferred endpoint with its index and its connection.
     fn connection(&self) -> Option<(usize, &Endpoint, Channel)> {
         let mut preferred = self.preferred.lock();
         let endpoint = self.endpoints.get(preferred.index)?;
@@ -75,9 +78,10 @@ impl Pool {
         Some((preferred.index, endpoint, channel))
     }
 
-    /// Prefers the next endpoint, unless another call already turned away from `failed`. The connection to that one closes as soon as
-    /// no call is left on it: a fleet that goes on from a server to the next must not fill the ports of both.
-    fn turn_from(&self, failed: usize) {
+    /// Prefers the next endpoint, unless another call has already failed over from `failed`. The
+    /// old connection closes as soon as no call uses it, so that a fleet that fails over does not
+    /// fill the ports of both servers.
+    fn fail_over_from(&self, failed: usize) {
         let next = failed.saturating_add(1).checked_rem(self.endpoints.len()).unwrap_or(0);
         let mut preferred = self.preferred.lock();
         if preferred.index == failed && next != failed {
@@ -85,27 +89,28 @@ impl Pool {
         }
     }
 
-    /// What each server answered last, servers that said the same together.
-    fn told(&self, said: &Answers) -> String {
-        let mut told: Vec<(&str, Vec<String>)> = Vec::new();
-        for (index, Said { what, .. }) in said {
+    /// Formats each server's last error, grouping servers that returned the same error.
+    fn summarise_errors(&self, reported: &LastErrors) -> String {
+        let mut summary: Vec<(&str, Vec<String>)> = Vec::new();
+        for (index, ServerError { what, .. }) in reported {
             let address = self.endpoints.get(*index).map(|endpoint| endpoint.address().to_string());
-            match told.iter_mut().find(|(before, _)| before == what) {
+            match summary.iter_mut().find(|(before, _)| before == what) {
                 Some((_, addresses)) => addresses.extend(address),
-                None => told.push((what, address.into_iter().collect())),
+                None => summary.push((what, address.into_iter().collect())),
             }
         }
-        let told = told.iter().map(|(what, who)| format!("{}: {what}", who.join(", ")));
-        told.collect::<Vec<_>>().join("; ")
+        let summary = summary.iter().map(|(what, who)| format!("{}: {what}", who.join(", ")));
+        summary.collect::<Vec<_>>().join("; ")
     }
 
-    /// Makes a call until it is answered, refused, or out of time. `attempt` gets a clone of `message` each time. With
-    /// `tell_limit` the server learns how long it may take; a stream must not be cut off by that.
+    /// Retries a call until it succeeds, is refused, or reaches its deadline. `attempt` receives a
+    /// clone of `message` each time. If `send_timeout` is set, the attempt's timeout is sent to the
+    /// server. Streams leave it unset, because the timeout would cut them off.
     pub(super) async fn call<Q, R, F, Fut>(
         &self,
-        patience: Patience,
+        timeouts: CallTimeouts,
         message: &Q,
-        tell_limit: bool,
+        send_timeout: bool,
         attempt: F,
     ) -> Result<R, ClientError>
     where
@@ -114,29 +119,29 @@ impl Pool {
         Fut: Future<Output = Result<Response<R>, Status>>,
     {
         let started = Instant::now();
-        let end = started.checked_add(patience.deadline).unwrap_or(started);
+        let end = started.checked_add(timeouts.deadline).unwrap_or(started);
         let mut attempts: u32 = 0;
-        let mut tried = Tried::new(self.endpoints.len());
+        let mut retry_state = RetryState::new(self.endpoints.len());
         let mut backoff = Backoff::new(self.endpoints.len());
         loop {
             let Some((index, endpoint, channel)) = self.connection() else {
-                return Err(ClientError::Answer("there is no endpoint to call".to_owned()));
+                return Err(ClientError::BadResponse("there is no endpoint to call".to_owned()));
             };
-            let limit = patience.attempt.min(end.saturating_duration_since(Instant::now()));
+            let limit = timeouts.attempt.min(end.saturating_duration_since(Instant::now()));
             attempts = attempts.saturating_add(1);
             let mut request = Request::new(message.clone());
             if let Some(bearer) = &self.bearer {
                 request.metadata_mut().insert(AUTHORIZATION, bearer.clone());
             }
-            if tell_limit {
+            if send_timeout {
                 request.set_timeout(limit);
             }
-            let failure = match once(endpoint, limit, attempt(channel, request)).await {
+            let failure = match attempt_once(endpoint, limit, attempt(channel, request)).await {
                 Ok(response) => return Ok(response),
                 Err(failure) => failure,
             };
-            let after = tried.note(index, failure, limit < patience.attempt)?;
-            self.turn_from(index);
+            let after = retry_state.record_failure(index, failure, limit < timeouts.attempt)?;
+            self.fail_over_from(index);
             let pause = backoff.next(after);
             let rest = end.saturating_duration_since(Instant::now());
             if pause >= rest {
@@ -144,9 +149,13 @@ impl Pool {
                 return Err(ClientError::Unreachable {
                     waited,
                     attempts,
-                    answers: self.told(&tried.said),
-                    outcome_unknown: tried.unknown,
-                    retry_after: tried.said.values().filter_map(|said| said.pause).max(),
+                    answers: self.summarise_errors(&retry_state.last_errors),
+                    outcome_unknown: retry_state.outcome_unknown,
+                    retry_after: retry_state
+                        .last_errors
+                        .values()
+                        .filter_map(|reported| reported.retry_after)
+                        .max(),
                 });
             }
             if !pause.is_zero() {
@@ -156,7 +165,7 @@ impl Pool {
     }
 }
 
-async fn once<R>(
+async fn attempt_once<R>(
     endpoint: &Endpoint,
     limit: Duration,
     attempt: impl Future<Output = Result<Response<R>, Status>>,
@@ -166,7 +175,12 @@ async fn once<R>(
         Ok(Err(status)) => Err(failure_of(&status, endpoint)),
         Err(_) => {
             let what = format!("no answer within {limit:.1?}");
-            Err(Failure::Retry { what, outcome_unknown: true, after: None, line: Line::Fine })
+            Err(Failure::Retry {
+                what,
+                outcome_unknown: true,
+                after: None,
+                connection: ConnectionState::Healthy,
+            })
         }
     }
 }
@@ -177,26 +191,27 @@ fn failure_of(status: &Status, endpoint: &Endpoint) -> Failure {
         let refusal = Refusal::from_status(status);
         if [NOT_INITIALISED, SEALED, TOO_MANY_RECORDS].contains(&refusal.reason.as_str()) {
             let after = refusal.retry_after;
-            return Failure::PassOver(ClientError::Refused(refusal), after);
+            return Failure::SkipServer(ClientError::Refused(refusal), after);
         }
     }
     match classify(status, endpoint) {
         Ok(
             error @ (ClientError::IdentityRefused { .. } | ClientError::ServerNotTrusted { .. }),
-        ) => Failure::PassOver(error, None),
+        ) => Failure::SkipServer(error, None),
         Ok(error) => Failure::Final(error),
         Err((what, outcome_unknown, after)) => {
             let line = match local {
-                Some(LocalFailure::Transport { sent: false, .. }) => Line::Away,
-                Some(LocalFailure::Transport { sent: true, .. }) => Line::Broken,
-                _ => Line::Fine,
+                Some(LocalFailure::Transport { sent: false, .. }) => ConnectionState::Unreachable,
+                Some(LocalFailure::Transport { sent: true, .. }) => ConnectionState::Dropped,
+                _ => ConnectionState::Healthy,
             };
-            Failure::Retry { what, outcome_unknown, after, line }
+            Failure::Retry { what, outcome_unknown, after, connection: line }
         }
     }
 }
 
-/// The error that a status stands for, or why the call should be tried again.
+/// Classifies a status as a final error (`Ok`) or as retryable (`Err`: the description, whether the
+/// outcome is unknown, and the requested delay).
 fn classify(
     status: &Status,
     endpoint: &Endpoint,
@@ -215,18 +230,19 @@ fn classify(
             let refusal = Refusal::from_status(status);
             match status.code() {
                 Code::Unavailable => {
-                    // It may have stopped after the request was done.
+                    // The node may have stopped after it executed the request.
                     let has_stopped = refusal.reason == NODE_STOPPED;
                     Err((refusal.to_string(), has_stopped, refusal.retry_after))
                 }
                 Code::DeadlineExceeded | Code::Cancelled | Code::Aborted => {
                     Err((refusal.to_string(), true, refusal.retry_after))
                 }
-                // A server that waits to be added says this of itself; the others are in the cluster already.
+                // Only a server that is waiting to be added returns this. The others are already in
+                // the cluster.
                 Code::FailedPrecondition if refusal.reason == NOT_INITIALISED => {
                     Err((refusal.to_string(), false, refusal.retry_after))
                 }
-                // A node that serves as much as it may names no fault of the request: another one may be free.
+                // Overload is not a fault of the request, and another node may have capacity.
                 Code::ResourceExhausted if refusal.reason == OVERLOADED => {
                     Err((refusal.to_string(), false, refusal.retry_after))
                 }
@@ -236,7 +252,7 @@ fn classify(
     }
 }
 
-/// The error for a stream that broke, and whether it makes sense to open it again.
+/// Returns the error for a broken stream, and whether the stream is worth reopening.
 pub(super) fn stream_error(status: &Status, endpoint: &Endpoint) -> (ClientError, bool) {
     match classify(status, endpoint) {
         Ok(error) => (error, false),
@@ -268,7 +284,7 @@ mod tests {
     use super::*;
     use crate::ErrorKind;
 
-    /// A pool of servers on this machine.
+    /// Creates a pool of servers on localhost.
     fn pool(ports: &[u16]) -> Pool {
         let ca = holdfast_core::crypto::testing::TestCa::new("node").authority();
         let tls = holdfast_core::tls::client_config(&ca, None).unwrap();
@@ -277,11 +293,11 @@ mod tests {
         Pool::new(endpoints.collect::<Result<_, _>>().unwrap(), None)
     }
 
-    const PATIENCE: Patience =
-        Patience { deadline: Duration::from_secs(15), attempt: Duration::from_secs(5) };
+    const TIMEOUTS: CallTimeouts =
+        CallTimeouts { deadline: Duration::from_secs(15), attempt: Duration::from_secs(5) };
 
     #[tokio::test(start_paused = true)]
-    async fn whoever_gives_up_is_told_the_longest_pause_that_servers_asked_for_last() {
+    async fn deadline_error_carries_the_longest_requested_retry_delay() {
         let refusals = [
             (Code::Unavailable, "NO_LEADER", 1),
             (Code::ResourceExhausted, "OVERLOADED", 30),
@@ -295,13 +311,13 @@ mod tests {
             let status = Status::with_error_details(code, "not now", details);
             std::future::ready(Err::<Response<()>, _>(status))
         };
-        let failed = pool(&[1, 2, 3]).call(PATIENCE, &(), true, attempt).await.unwrap_err();
+        let failed = pool(&[1, 2, 3]).call(TIMEOUTS, &(), true, attempt).await.unwrap_err();
         assert!(matches!(failed, ClientError::Unreachable { .. }), "{failed}");
         assert_eq!(failed.retry_after(), Some(Duration::from_secs(30)));
     }
 
     #[tokio::test]
-    async fn whoever_finds_all_servers_sealed_hears_it_at_once_also_if_one_of_them_is_down() {
+    async fn all_servers_sealed_fails_fast_even_if_one_is_down() {
         let closed = TcpListener::bind("127.0.0.1:0").await.unwrap().local_addr().unwrap().port();
         for first_is_down in [false, true] {
             let tries = AtomicUsize::new(0);
@@ -317,16 +333,15 @@ mod tests {
                 }
             };
             let message = v1::GetEscrowKeyRequest {};
-            let failed = pool(&[closed, 2, 3]).call(PATIENCE, &message, true, attempt).await;
+            let failed = pool(&[closed, 2, 3]).call(TIMEOUTS, &message, true, attempt).await;
             assert_eq!(failed.unwrap_err().reason(), SEALED);
             assert_eq!(tries.load(Ordering::Relaxed), 3, "each is asked once");
         }
     }
 
     #[tokio::test]
-    async fn a_device_that_has_left_too_much_at_one_server_is_served_by_the_next_or_hears_it_at_once()
-     {
-        for others_have_room in [true, false] {
+    async fn record_quota_error_fails_over_and_fails_fast_if_all_return_it() {
+        for others_have_quota in [true, false] {
             let tries = AtomicUsize::new(0);
             let attempt = |_, _: Request<()>| {
                 let is_first = tries.fetch_add(1, Ordering::Relaxed) == 0;
@@ -334,11 +349,11 @@ mod tests {
                 details.set_error_info(TOO_MANY_RECORDS, "holdfast", [] as [(String, String); 0]);
                 let refusal =
                     Status::with_error_details(Code::ResourceExhausted, "enough", details);
-                let served = others_have_room && !is_first;
+                let served = others_have_quota && !is_first;
                 std::future::ready(if served { Ok(Response::new(())) } else { Err(refusal) })
             };
-            let called = pool(&[1, 2, 3]).call(PATIENCE, &(), true, attempt).await;
-            if others_have_room {
+            let called = pool(&[1, 2, 3]).call(TIMEOUTS, &(), true, attempt).await;
+            if others_have_quota {
                 called.unwrap();
             } else {
                 let error = called.unwrap_err();
@@ -353,7 +368,7 @@ mod tests {
     }
 
     #[tokio::test]
-    async fn whose_certificate_is_refused_by_all_that_run_hears_it_at_once() {
+    async fn certificate_rejected_by_all_running_servers_fails_fast() {
         let closed = TcpListener::bind("127.0.0.1:0").await.unwrap().local_addr().unwrap().port();
         let tries = AtomicUsize::new(0);
         let attempt = |channel, request| {
@@ -367,35 +382,34 @@ mod tests {
             }
         };
         let message = v1::GetEscrowKeyRequest {};
-        let failed = pool(&[closed, 2, 3]).call(PATIENCE, &message, true, attempt).await;
+        let failed = pool(&[closed, 2, 3]).call(TIMEOUTS, &message, true, attempt).await;
         let failed = failed.unwrap_err();
         assert!(matches!(failed, ClientError::IdentityRefused { .. }), "{failed}");
         assert_eq!(tries.load(Ordering::Relaxed), 3, "each is asked once");
     }
 
     #[tokio::test(start_paused = true)]
-    async fn whose_certificate_is_refused_hears_it_also_if_most_connections_end_before_they_say_so()
-    {
+    async fn certificate_rejection_is_reported_even_if_most_alerts_are_lost() {
         let tries = AtomicUsize::new(0);
         let attempt = |_, _: Request<()>| {
             let turn = tries.fetch_add(1, Ordering::Relaxed);
-            // In each round another one of the three gets its reason through.
+            // In each round, a different one of the three servers gets its alert through.
             let (round, server) = (turn / 3, turn % 3);
-            let said = if round % 3 == server {
+            let reported = if round % 3 == server {
                 "received fatal alert: CertificateExpired"
             } else {
                 "broken pipe"
             };
-            let error = Status::from_error(Box::new(std::io::Error::other(said)));
+            let error = Status::from_error(Box::new(std::io::Error::other(reported)));
             std::future::ready(Err::<Response<()>, _>(error))
         };
-        let failed = pool(&[1, 2, 3]).call(PATIENCE, &(), true, attempt).await.unwrap_err();
+        let failed = pool(&[1, 2, 3]).call(TIMEOUTS, &(), true, attempt).await.unwrap_err();
         assert_eq!(failed.kind(), ErrorKind::Denied, "{failed}");
         assert_eq!(tries.load(Ordering::Relaxed), 9);
     }
 
     #[tokio::test(start_paused = true)]
-    async fn a_server_that_never_answers_costs_one_attempt_and_the_next_one_is_asked() {
+    async fn unresponsive_server_costs_one_attempt_before_failover() {
         let (begun, tries) = (Instant::now(), AtomicUsize::new(0));
         let attempt = |_, _: Request<()>| {
             let is_first = tries.fetch_add(1, Ordering::Relaxed) == 0;
@@ -407,35 +421,35 @@ mod tests {
             }
         };
         let pool = pool(&[1, 2]);
-        pool.call(PATIENCE, &(), true, attempt).await.unwrap();
-        assert_eq!(begun.elapsed(), PATIENCE.attempt);
+        pool.call(TIMEOUTS, &(), true, attempt).await.unwrap();
+        assert_eq!(begun.elapsed(), TIMEOUTS.attempt);
         assert_eq!(pool.preferred().unwrap().address().port(), 2);
     }
 
     #[tokio::test(start_paused = true)]
-    async fn a_server_that_has_stopped_may_have_done_it_before() {
+    async fn stopped_server_makes_the_outcome_unknown() {
         let attempt = |_, _: Request<()>| {
             let mut details = ErrorDetails::new();
             details.set_error_info(NODE_STOPPED, "holdfast", [] as [(String, String); 0]);
             let status = Status::with_error_details(Code::Unavailable, "it failed", details);
             std::future::ready(Err::<Response<()>, _>(status))
         };
-        let failed = pool(&[1]).call(PATIENCE, &(), true, attempt).await.unwrap_err();
+        let failed = pool(&[1]).call(TIMEOUTS, &(), true, attempt).await.unwrap_err();
         assert!(failed.outcome_unknown(), "{failed}");
     }
 
     #[tokio::test]
-    async fn of_servers_that_accept_and_then_say_nothing_each_is_asked() {
+    async fn every_server_that_accepts_but_never_responds_is_tried() {
         let bind = async || TcpListener::bind("127.0.0.1:0").await.unwrap();
         let silent = [bind().await, bind().await];
         let pool = pool(&silent.each_ref().map(|server| server.local_addr().unwrap().port()));
-        let patience =
-            Patience { deadline: Duration::from_secs(1), attempt: Duration::from_millis(400) };
+        let timeouts =
+            CallTimeouts { deadline: Duration::from_secs(1), attempt: Duration::from_millis(400) };
         let attempt = |channel, request| async move {
             EscrowServiceClient::new(channel).get_escrow_key(request).await
         };
         let message = v1::GetEscrowKeyRequest {};
-        let failed = pool.call(patience, &message, true, attempt).await.unwrap_err();
+        let failed = pool.call(timeouts, &message, true, attempt).await.unwrap_err();
         assert_eq!(failed.kind(), ErrorKind::Unavailable, "{failed}");
         for server in silent {
             let asked = tokio::time::timeout(Duration::from_secs(5), server.accept()).await;

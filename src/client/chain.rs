@@ -1,7 +1,8 @@
-//! Verifying the audit chain as its records stream in.
+//! Verifies the audit log's hash chain as records stream in.
 //!
-//! The hash of each record is computed here from its own fields, laid out as `docs/formats-audit.md` says; neither the
-//! server's hashes nor its canonical bytes are believed, they must agree.
+//! Each record's hash is computed here from its fields, encoded as `docs/reference/formats-audit.md`
+//! specifies. The server's hashes and canonical bytes are not trusted: they must match the computed
+//! ones.
 
 use std::net::IpAddr;
 
@@ -13,7 +14,7 @@ use holdfast_proto::v1;
 
 use super::error::ClientError;
 
-/// Follows a chain record by record.
+/// An incremental verifier of the hash chain.
 #[derive(Debug, Clone, Default)]
 pub struct ChainVerifier {
     head: AuditPosition,
@@ -21,47 +22,48 @@ pub struct ChainVerifier {
 }
 
 impl ChainVerifier {
-    /// From the chain's beginning.
+    /// Creates a verifier that starts at the beginning of the chain.
     pub fn new() -> Self {
         Self::default()
     }
 
-    /// After this place, which is trusted.
+    /// Creates a verifier that starts after the trusted position `head`.
     pub const fn after(head: AuditPosition) -> Self {
         Self { head, last_time: 0 }
     }
 
-    /// The last record that held.
+    /// Returns the position of the last verified record.
     pub const fn head(&self) -> AuditPosition {
         self.head
     }
 
-    /// Takes the next record.
+    /// Verifies the next record.
     ///
     /// # Errors
-    /// If it doesn't continue the chain, or its fields are not what was hashed.
-    pub fn take(&mut self, record: &v1::AuditRecord) -> Result<(), ClientError> {
-        self.take_message(record).map(drop)
+    /// Fails if the record does not continue the chain, or its fields differ from the bytes that
+    /// were hashed.
+    pub fn verify_next(&mut self, record: &v1::AuditRecord) -> Result<(), ClientError> {
+        self.verify_message(record).map(drop)
     }
 
-    /// Takes the next record and gives it in our own terms.
-    pub(super) fn take_message(
+    /// Verifies the next record and returns it as a domain type.
+    pub(super) fn verify_message(
         &mut self,
         record: &v1::AuditRecord,
     ) -> Result<AuditRecord, ClientError> {
         let broken = |what: String| broken(record.sequence, &what);
-        let typed = typed(record).map_err(|error| broken(error.to_string()))?;
-        if typed.canonical() != record.canonical {
+        let parse_record = parse_record(record).map_err(|error| broken(error.to_string()))?;
+        if parse_record.canonical() != record.canonical {
             return Err(broken("its fields are not the bytes that were hashed".to_owned()));
         }
         let hash = record.hash.as_ref().try_into();
-        let hash = hash.map_err(|_| broken("its hash has not 32 bytes".to_owned()))?;
-        self.take_record(&typed, hash)?;
-        Ok(typed)
+        let hash = hash.map_err(|_| broken("its hash is not 32 bytes long".to_owned()))?;
+        self.verify_record(&parse_record, hash)?;
+        Ok(parse_record)
     }
 
-    /// Takes the next record, of which nothing is known but its fields and the hash that it should have.
-    pub(super) fn take_record(
+    /// Verifies the next record, given only its fields and its expected hash.
+    pub(super) fn verify_record(
         &mut self,
         record: &AuditRecord,
         hash: [u8; 32],
@@ -76,10 +78,10 @@ impl ChainVerifier {
         Ok(())
     }
 
-    /// Ends at the head that a server named.
+    /// Checks that the chain ends at the head that a server reported, and returns that position.
     ///
     /// # Errors
-    /// If the chain ends elsewhere.
+    /// Fails if the chain ends elsewhere.
     pub fn finish(&self, head: &v1::AuditHead) -> Result<AuditPosition, ClientError> {
         if self.head.sequence == head.sequence && self.head.hash.as_slice() == head.hash.as_ref() {
             return Ok(self.head);
@@ -107,8 +109,9 @@ fn address(text: &str) -> Result<Option<IpAddr>, FieldError> {
     parsed.map_err(|_| FieldError::new("address", "must be an IP address"))
 }
 
-/// A record in our own terms. Nobody vouches for it before it is found on the chain.
-pub(super) fn typed(record: &v1::AuditRecord) -> Result<AuditRecord, FieldError> {
+/// Converts a record to the domain type. The result is unverified until it has been checked against
+/// the chain.
+pub(super) fn parse_record(record: &v1::AuditRecord) -> Result<AuditRecord, FieldError> {
     let position = record.position.unwrap_or_default();
     let actor: Option<Actor> = optional(&record.actor)?;
     let reason = match &record.reason {

@@ -4,7 +4,7 @@ use holdfast_proto::v1;
 use holdfast_proto::v1::change_service_client::ChangeServiceClient;
 
 use super::error::ClientError;
-use super::pages::{self, PAGE};
+use super::pages::{self, PAGE_SIZE};
 use super::{Client, new_request_id};
 
 impl ClientError {
@@ -21,7 +21,7 @@ impl Client {
     /// If the caller is neither an administrator nor an auditor, or no server answers.
     pub async fn pending_changes(&self) -> Result<Vec<v1::PendingChange>, ClientError> {
         pages::all(|page_token| async move {
-            let message = v1::ListChangesRequest { page_size: PAGE, page_token };
+            let message = v1::ListChangesRequest { page_size: PAGE_SIZE, page_token };
             let page = self.read(&message, |channel, request| async move {
                 ChangeServiceClient::new(channel).list_changes(request).await
             });

@@ -1,4 +1,4 @@
-//! Making a cluster, looking at it and changing it.
+//! Cluster initialisation, status and membership changes.
 
 use std::time::Duration;
 
@@ -9,28 +9,28 @@ use holdfast_proto::v1;
 use holdfast_proto::v1::cluster_service_client::ClusterServiceClient;
 use zeroize::Zeroizing;
 
-use super::call::Patience;
+use super::call::CallTimeouts;
 use super::error::ClientError;
 use super::{Client, new_request_id, wire};
 
-/// How long a membership change may take at one server: it waits for snapshots and catching up.
-const CHANGE_ATTEMPT: Duration = Duration::from_secs(60);
+/// Timeout of one attempt at a membership change, which waits for snapshots and for catch-up.
+const MEMBERSHIP_CHANGE_TIMEOUT: Duration = Duration::from_secs(60);
 
-/// A secret as a message takes it; wiped when the last copy of the message is gone.
-pub(super) fn wiped(secret: &[u8]) -> Bytes {
+/// Copies a secret into `Bytes` that are zeroised when the last copy of the message is dropped.
+pub(super) fn zeroizing_bytes(secret: &[u8]) -> Bytes {
     Bytes::from_owner(Zeroizing::new(secret.to_vec()))
 }
 
 impl Client {
-    fn change_patience(&self) -> Patience {
-        let deadline = self.patience().deadline.max(CHANGE_ATTEMPT);
-        Patience { deadline, attempt: CHANGE_ATTEMPT }
+    fn membership_change_timeouts(&self) -> CallTimeouts {
+        let deadline = self.timeouts().deadline.max(MEMBERSHIP_CHANGE_TIMEOUT);
+        CallTimeouts { deadline, attempt: MEMBERSHIP_CHANGE_TIMEOUT }
     }
 
-    /// Makes a cluster of nodes that have never been in one.
+    /// Initialises a cluster from nodes that have never been part of one.
     ///
     /// # Errors
-    /// If it was already made, a node can't be reached, or no server answers.
+    /// Fails if the cluster is already initialised, a node is unreachable, or no server responds.
     pub async fn init_cluster(
         &self,
         nodes: Vec<v1::NodeSpec>,
@@ -40,10 +40,12 @@ impl Client {
         self.init(nodes, administrator, signer, None).await
     }
 
-    /// The same with a root key that is split into shares. Asked again with the same root key it answers again.
+    /// Initialises a cluster whose root key is split into key shares. The call is idempotent for
+    /// the same root key.
     ///
     /// # Errors
-    /// If it was already made with another root key, a node can't be reached, or no server answers.
+    /// Fails if the cluster is already initialised with another root key, a node is unreachable, or
+    /// no server responds.
     pub async fn init_split_cluster(
         &self,
         nodes: Vec<v1::NodeSpec>,
@@ -62,7 +64,9 @@ impl Client {
         split: Option<(&RootKey, ShareSet)>,
     ) -> Result<v1::InitClusterResponse, ClientError> {
         let (root_key, share_set) = match split {
-            Some((root, set)) => (wiped(root.expose_secret()), Some(wire::share_set(&set))),
+            Some((root, set)) => {
+                (zeroizing_bytes(root.expose_secret()), Some(wire::share_set(&set)))
+            }
             None => (Bytes::new(), None),
         };
         let message = v1::InitClusterRequest {
@@ -74,16 +78,17 @@ impl Client {
             root_key,
             share_set,
         };
-        self.call_with(self.change_patience(), &message, |channel, request| async move {
+        self.call_with(self.membership_change_timeouts(), &message, |channel, request| async move {
             ClusterServiceClient::new(channel).init_cluster(request).await
         })
         .await
     }
 
-    /// What the answering node knows; with `all_members`, what every member says or why it doesn't.
+    /// Returns the responding node's status. With `all_members`, also returns each member's status
+    /// or the reason why it is missing.
     ///
     /// # Errors
-    /// If the caller may not ask, or no server answers.
+    /// Fails if the caller is not authorised or no server responds.
     pub async fn status(&self, all_members: bool) -> Result<v1::GetStatusResponse, ClientError> {
         self.read(&v1::GetStatusRequest { all_members }, |channel, request| async move {
             ClusterServiceClient::new(channel).get_status(request).await
@@ -115,59 +120,62 @@ impl Client {
         .await
     }
 
-    /// Adds a node that gets the log but has no vote.
+    /// Adds a learner: a node that receives the log but does not vote.
     ///
     /// # Errors
-    /// If the caller is no administrator, the node is not new or not reachable, or no server answers.
+    /// Fails if the caller is not an administrator, the node is not new or is unreachable, or no
+    /// server responds.
     pub async fn add_learner(
         &self,
         node: v1::NodeSpec,
     ) -> Result<v1::AddLearnerResponse, ClientError> {
         let message = v1::AddLearnerRequest { request_id: new_request_id(), node: Some(node) };
-        self.call_with(self.change_patience(), &message, |channel, request| async move {
+        self.call_with(self.membership_change_timeouts(), &message, |channel, request| async move {
             ClusterServiceClient::new(channel).add_learner(request).await
         })
         .await
     }
 
-    /// Gives a learner a vote.
+    /// Promotes a learner to a voter.
     ///
     /// # Errors
-    /// If the caller is no administrator, the node has not caught up, or no server answers.
+    /// Fails if the caller is not an administrator, the node has not caught up, or no server
+    /// responds.
     pub async fn promote(&self, node: NodeId) -> Result<v1::PromoteNodeResponse, ClientError> {
         let message = v1::PromoteNodeRequest { request_id: new_request_id(), node_id: node.get() };
-        self.call_with(self.change_patience(), &message, |channel, request| async move {
+        self.call_with(self.membership_change_timeouts(), &message, |channel, request| async move {
             ClusterServiceClient::new(channel).promote_node(request).await
         })
         .await
     }
 
-    /// Removes a node for ever.
+    /// Removes a node permanently.
     ///
     /// # Errors
-    /// If the caller is no administrator, there is no such node, or no server answers.
+    /// Fails if the caller is not an administrator, the node does not exist, or no server responds.
     pub async fn remove_node(&self, node: NodeId) -> Result<v1::RemoveNodeResponse, ClientError> {
         let message = v1::RemoveNodeRequest { request_id: new_request_id(), node_id: node.get() };
-        self.call_with(self.change_patience(), &message, |channel, request| async move {
+        self.call_with(self.membership_change_timeouts(), &message, |channel, request| async move {
             ClusterServiceClient::new(channel).remove_node(request).await
         })
         .await
     }
 
-    /// Hands leadership on; to the voter that is furthest ahead if `to` is `None`. Answers the new leader.
+    /// Transfers leadership to `to`, or to the most up-to-date voter if `to` is `None`. Returns the
+    /// new leader.
     ///
     /// # Errors
-    /// If the caller is no administrator, the node is no voter, or no server answers.
+    /// Fails if the caller is not an administrator, the node is not a voter, or no server responds.
     pub async fn transfer_leadership(&self, to: Option<NodeId>) -> Result<NodeId, ClientError> {
         let message = v1::TransferLeadershipRequest {
             request_id: new_request_id(),
             node_id: to.map_or(0, NodeId::get),
         };
-        // It waits for nothing but an election, so the caller's own patience holds.
-        let deadline = self.patience().deadline;
-        let patience = Patience { deadline, attempt: deadline };
+        // A transfer waits only for an election, so the caller's own deadline applies.
+        let deadline = self.timeouts().deadline;
+        let timeouts = CallTimeouts { deadline, attempt: deadline };
         let answer = self
-            .call_with(patience, &message, |channel, request| async move {
+            .call_with(timeouts, &message, |channel, request| async move {
                 ClusterServiceClient::new(channel).transfer_leadership(request).await
             })
             .await?;

@@ -1,4 +1,4 @@
-//! Compliance: reports of devices, the policy, and exemptions from it.
+//! Device compliance reports, the compliance policy, and exemptions from it.
 
 use holdfast_core::domain::{DeviceId, User};
 use holdfast_proto::v1;
@@ -6,15 +6,16 @@ use holdfast_proto::v1::compliance_service_client::ComplianceServiceClient;
 use holdfast_proto::v1::policy_service_client::PolicyServiceClient;
 
 use super::error::ClientError;
-use super::pages::{self, PAGE};
+use super::pages::{self, PAGE_SIZE};
 use super::wire;
 use super::{Client, new_request_id};
 
 impl Client {
-    /// Replaces the calling device's compliance report. A request id is made if the message has none.
+    /// Replaces the calling device's compliance report. Generates a request id if the message has
+    /// none.
     ///
     /// # Errors
-    /// If a field is not well-formed, the device is not the caller's, or no server answers.
+    /// Fails if a field is malformed, the device is not the caller, or no server responds.
     pub async fn report_compliance(
         &self,
         mut report: v1::ReportComplianceRequest,
@@ -28,10 +29,12 @@ impl Client {
         .await
     }
 
-    /// Sets the compliance policy in the place of a version of it, 0 for the first. Answers whether it is another one than before.
+    /// Sets the compliance policy, replacing version `replaces` (0 if there is none yet). Returns
+    /// whether the policy changed.
     ///
     /// # Errors
-    /// If it is not well-formed, somebody else has set one meanwhile, the caller is no administrator, or no server answers.
+    /// Fails if the policy is malformed, it was changed concurrently, the caller is not an
+    /// administrator, or no server responds.
     pub async fn set_compliance_policy(
         &self,
         replaces: u64,
@@ -50,31 +53,33 @@ impl Client {
         Ok(answer.changed)
     }
 
-    /// Versions of the compliance policy, the newest first: all that are kept, or the newest alone. None if nobody has set one.
+    /// Returns the retained versions of the compliance policy, newest first, or only the newest.
+    /// The result is empty if no policy has been set.
     ///
     /// # Errors
-    /// If the caller may not read them, or no server answers.
+    /// Fails if the caller may not read the policy or no server responds.
     pub async fn compliance_policies(
         &self,
-        newest_alone: bool,
+        latest_only: bool,
     ) -> Result<Vec<v1::CompliancePolicy>, ClientError> {
-        let page_size = if newest_alone { 1 } else { PAGE };
+        let page_size = if latest_only { 1 } else { PAGE_SIZE };
         pages::all(|page_token| async move {
             let message = v1::ListCompliancePoliciesRequest { page_size, page_token };
             let page = self.read(&message, |channel, request| async move {
                 PolicyServiceClient::new(channel).list_compliance_policies(request).await
             });
             let page = page.await?;
-            let next = if newest_alone { String::new() } else { page.next_page_token };
+            let next = if latest_only { String::new() } else { page.next_page_token };
             Ok((page.policies, next))
         })
         .await
     }
 
-    /// Asks for an exemption of a user, who may use a device. Answers whether nobody had asked before.
+    /// Requests an exemption for a user, optionally naming a device that they use. Returns whether
+    /// the request is new.
     ///
     /// # Errors
-    /// If the caller may not, or no server answers.
+    /// Fails if the caller is not authorised or no server responds.
     pub async fn request_exemption(
         &self,
         user: &User,
@@ -95,10 +100,10 @@ impl Client {
         Ok(answer.changed)
     }
 
-    /// Approves an exemption of a user for so many days, or refuses it where there are none.
+    /// Approves a user's exemption for `days` days, or denies it if `days` is `None`.
     ///
     /// # Errors
-    /// If the caller is no administrator, or no server answers.
+    /// Fails if the caller is not an administrator or no server responds.
     pub async fn decide_exemption(
         &self,
         user: &User,
@@ -118,13 +123,13 @@ impl Client {
         answer.await.map(drop)
     }
 
-    /// All exemptions, in the order of their users.
+    /// Returns all exemptions, ordered by user.
     ///
     /// # Errors
-    /// If the caller may not read them, or no server answers.
+    /// Fails if the caller may not read exemptions or no server responds.
     pub async fn exemptions(&self) -> Result<Vec<v1::Exemption>, ClientError> {
         pages::all(|page_token| async move {
-            let message = v1::ListExemptionsRequest { page_size: PAGE, page_token };
+            let message = v1::ListExemptionsRequest { page_size: PAGE_SIZE, page_token };
             let page = self.read(&message, |channel, request| async move {
                 PolicyServiceClient::new(channel).list_exemptions(request).await
             });

@@ -9,40 +9,39 @@ use holdfast_proto::v1;
 use holdfast_proto::v1::disclosure_service_client::DisclosureServiceClient;
 
 use super::error::ClientError;
-use super::pages::{self, PAGE};
+use super::pages::{self, PAGE_SIZE};
 use super::{Client, new_request_id, wire};
 
-/// Which key somebody wants to disclose, and why.
+/// A request for approval to disclose one key.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct ApprovalRequest {
-    /// The key's id.
     pub protector: ProtectorId,
-    /// Its version; [`KeyVersion::NONE`] for the newest of this id.
+    /// The key version; [`KeyVersion::NONE`] for the newest with this id.
     pub version: KeyVersion,
-    /// Why.
     pub reason: Reason,
-    /// For whom; help-desk must name the user.
+    /// The user who needs the key. Required for the help-desk role.
     pub user: Option<User>,
     /// Ticket number; may be empty.
     pub ticket: Text,
 }
 
 impl Client {
-    /// Asks for an approval to disclose one key.
+    /// Requests approval to disclose one key.
     ///
     /// # Errors
-    /// If there is no such key, the caller may not disclose it or has too many requests open, or no server answers.
+    /// Fails if the key does not exist, the caller may not disclose it or has too many open
+    /// requests, or no server responds.
     pub async fn request_approval(
         &self,
-        wanted: &ApprovalRequest,
+        approval: &ApprovalRequest,
     ) -> Result<v1::RequestApprovalResponse, ClientError> {
         let message = v1::RequestApprovalRequest {
             request_id: new_request_id(),
-            protector_id: wanted.protector.to_string(),
-            version: wanted.version.get(),
-            reason: Some(wire::reason(&wanted.reason)),
-            user: wanted.user.as_ref().map(wire::user),
-            ticket: wanted.ticket.as_str().to_owned(),
+            protector_id: approval.protector.to_string(),
+            version: approval.version.get(),
+            reason: Some(wire::reason(&approval.reason)),
+            user: approval.user.as_ref().map(wire::user),
+            ticket: approval.ticket.as_str().to_owned(),
         };
         self.call(&message, |channel, request| async move {
             DisclosureServiceClient::new(channel).request_approval(request).await
@@ -50,11 +49,12 @@ impl Client {
         .await
     }
 
-    /// Approves or refuses a request of somebody else. Answers until when the approval may be used, in milliseconds since the Unix
-    /// epoch.
+    /// Approves or denies another user's request. Returns the approval's expiry time, in
+    /// milliseconds since the Unix epoch.
     ///
     /// # Errors
-    /// If the caller may not, has asked for it themselves, it was decided on before or is over, or no server answers.
+    /// Fails if the caller is not authorised or is the requester, the request was already decided
+    /// or has expired, or no server responds.
     pub async fn decide_approval(
         &self,
         approval: ApprovalId,
@@ -75,13 +75,13 @@ impl Client {
         Ok(answer.expires_at_ms)
     }
 
-    /// All requests for approval that are kept, page by page.
+    /// Returns all retained approval requests, following pagination.
     ///
     /// # Errors
-    /// If the caller may not see them, or no server answers.
+    /// Fails if the caller may not read approvals or no server responds.
     pub async fn approvals(&self) -> Result<Vec<v1::Approval>, ClientError> {
         pages::all(|page_token| async move {
-            let message = v1::ListApprovalsRequest { page_size: PAGE, page_token };
+            let message = v1::ListApprovalsRequest { page_size: PAGE_SIZE, page_token };
             let page = self.read(&message, |channel, request| async move {
                 DisclosureServiceClient::new(channel).list_approvals(request).await
             });
@@ -91,10 +91,10 @@ impl Client {
         .await
     }
 
-    /// The policy in force, and whether quotas are lifted.
+    /// Returns the current disclosure policy and whether quotas are lifted.
     ///
     /// # Errors
-    /// If the caller has no role, or no server answers.
+    /// Fails if the caller has no role or no server responds.
     pub async fn disclosure_status(&self) -> Result<v1::GetDisclosureStatusResponse, ClientError> {
         self.read(&v1::GetDisclosureStatusRequest {}, |channel, request| async move {
             DisclosureServiceClient::new(channel).get_disclosure_status(request).await
@@ -102,10 +102,12 @@ impl Client {
         .await
     }
 
-    /// Sets the policy in the place of the one of this revision. Answers whether it was another one.
+    /// Sets the disclosure policy, replacing revision `revision`. Returns whether the policy
+    /// changed.
     ///
     /// # Errors
-    /// If the caller is no administrator, somebody else has set it meanwhile, or no server answers.
+    /// Fails if the caller is not an administrator, the policy was changed concurrently, or no
+    /// server responds.
     pub async fn set_disclosure_policy(
         &self,
         revision: u64,
@@ -124,10 +126,12 @@ impl Client {
         Ok(answer.changed)
     }
 
-    /// Proposes to lift the quotas for a while. Answers the number for whoever confirms it.
+    /// Proposes lifting the quotas for `duration`. Returns the proposal number, which a second
+    /// administrator confirms.
     ///
     /// # Errors
-    /// If the caller is no administrator, quotas are lifted already, or no server answers.
+    /// Fails if the caller is not an administrator, quotas are already lifted, or no server
+    /// responds.
     pub async fn propose_mass_recovery(
         &self,
         duration: Duration,
@@ -146,10 +150,12 @@ impl Client {
         Ok(answer.number)
     }
 
-    /// Confirms a proposal of another administrator. Answers until when quotas are lifted, in milliseconds since the Unix epoch.
+    /// Confirms another administrator's proposal. Returns the time until which quotas are lifted,
+    /// in milliseconds since the Unix epoch.
     ///
     /// # Errors
-    /// If the caller is no administrator or has proposed it, there is no such proposal, or no server answers.
+    /// Fails if the caller is not an administrator or is the proposer, the proposal does not exist,
+    /// or no server responds.
     pub async fn confirm_mass_recovery(&self, number: u64) -> Result<u64, ClientError> {
         let message = v1::ConfirmMassRecoveryRequest { request_id: new_request_id(), number };
         let answer = self
@@ -160,10 +166,11 @@ impl Client {
         Ok(answer.until_ms)
     }
 
-    /// Ends a mass recovery before its time, or takes a proposal back.
+    /// Ends a mass recovery early, or withdraws a proposal.
     ///
     /// # Errors
-    /// If the caller is no administrator, there is none of this number, or no server answers.
+    /// Fails if the caller is not an administrator, no mass recovery has this number, or no server
+    /// responds.
     pub async fn end_mass_recovery(&self, number: u64) -> Result<(), ClientError> {
         let message = v1::EndMassRecoveryRequest { request_id: new_request_id(), number };
         self.call(&message, |channel, request| async move {

@@ -1,4 +1,5 @@
-//! One server, as the client reaches it: TCP, TLS 1.3 and HTTP/2, connected on first use and again after a failure.
+//! The connection to one server: TCP, TLS 1.3 and HTTP/2. It is established on first use and again
+//! after a failure.
 
 use std::error::Error;
 use std::sync::Arc;
@@ -14,17 +15,17 @@ use tonic::Status;
 use tonic::transport::{Channel, Uri};
 
 use super::address::Address;
-use super::evidence::when;
-use super::gathered::Gathered;
+use super::evidence::format_time;
+use super::non_vectored::NonVectoredStream;
 
-/// How long TCP and TLS may take together.
+/// Timeout for the TCP connect and the TLS handshake together.
 const CONNECT_TIMEOUT: Duration = Duration::from_secs(3);
-/// How often an HTTP/2 ping is sent while calls are open.
+/// Interval between HTTP/2 pings while calls are open.
 const KEEPALIVE_INTERVAL: Duration = Duration::from_secs(2);
-/// How long the answer to a ping may take before the connection counts as dead.
+/// Time to wait for a ping acknowledgement before the connection is considered dead.
 const KEEPALIVE_TIMEOUT: Duration = Duration::from_secs(3);
 
-/// A server, and how it is connected to.
+/// A server's address and TLS configuration.
 pub(super) struct Endpoint {
     address: Address,
     uri: Uri,
@@ -32,7 +33,7 @@ pub(super) struct Endpoint {
     tls: Arc<rustls::ClientConfig>,
 }
 
-/// Why no connection came to be.
+/// A failure to establish a connection.
 #[derive(Debug, thiserror::Error)]
 pub(super) enum ConnectError {
     #[error("connecting failed: {0}")]
@@ -47,19 +48,20 @@ pub(super) enum ConnectError {
     Protocol,
 }
 
-/// What a failure that no server sent was.
+/// A failure detected by the client, as opposed to a status returned by a server.
 #[derive(Debug, PartialEq, Eq)]
 pub(super) enum LocalFailure {
-    /// The connection could not be made or broke; another server or another moment may do.
+    /// The connection could not be established, or it broke. Another server or a later attempt may
+    /// succeed.
     Transport { what: String, sent: bool },
-    /// The server's certificate is not trusted: no retry helps.
+    /// The server's certificate is not trusted. Retrying does not help.
     Untrusted(String),
-    /// The server refused our certificate: no retry helps.
+    /// The server rejected the client's certificate. Retrying does not help.
     IdentityRefused(String),
 }
 
 impl Endpoint {
-    /// A server, not connected yet.
+    /// Creates an endpoint without connecting.
     pub(super) fn new(
         address: Address,
         tls: Arc<rustls::ClientConfig>,
@@ -72,18 +74,20 @@ impl Endpoint {
         Ok(Self { address, uri, name, tls })
     }
 
-    /// Its address.
     pub(super) const fn address(&self) -> &Address {
         &self.address
     }
 
-    /// A new connection, made by the first call on it. Clones share it; it closes when the last one and all calls on it have ended.
+    /// Creates a channel that connects on its first call. Clones share the connection, which closes
+    /// once the last clone is dropped and all calls have ended.
     pub(super) fn channel(&self) -> Channel {
         let connector = TlsConnector::from(Arc::clone(&self.tls));
         let (name, target) = (self.name.clone(), self.address.clone());
         let connect = tower::service_fn(move |_: Uri| {
             let (connector, name, target) = (connector.clone(), name.clone(), target.clone());
-            async move { connect(connector, name, target).await.map(Gathered).map(TokioIo::new) }
+            async move {
+                connect(connector, name, target).await.map(NonVectoredStream).map(TokioIo::new)
+            }
         });
         tonic::transport::Endpoint::from(self.uri.clone())
             .http2_keep_alive_interval(KEEPALIVE_INTERVAL)
@@ -119,7 +123,9 @@ async fn connect(
 fn handshake_error(error: std::io::Error) -> ConnectError {
     let rustls = error.get_ref().and_then(|inner| inner.downcast_ref::<rustls::Error>());
     match rustls {
-        Some(rustls::Error::InvalidCertificate(why)) => ConnectError::Untrusted(in_words(why)),
+        Some(rustls::Error::InvalidCertificate(why)) => {
+            ConnectError::Untrusted(describe_certificate_error(why))
+        }
         Some(rustls::Error::NoCertificatesPresented) => {
             ConnectError::Untrusted("it presented no certificate".to_owned())
         }
@@ -127,12 +133,12 @@ fn handshake_error(error: std::io::Error) -> ConnectError {
     }
 }
 
-/// What is wrong with a server's certificate, and what to look at.
-fn in_words(why: &CertificateError) -> String {
+/// Describes what is wrong with a server's certificate and what to check.
+fn describe_certificate_error(why: &CertificateError) -> String {
     let by_clock = |is: &str| {
-        let now = when(SystemClock.now());
+        let now = format_time(SystemClock.now());
         format!(
-            "its certificate {is} by this machine's clock, which says {now}: set that if it is wrong"
+            "its certificate {is} by this machine's clock, which says {now}: correct the clock if it is wrong"
         )
     };
     match why {
@@ -150,8 +156,8 @@ fn in_words(why: &CertificateError) -> String {
     }
 }
 
-/// Tells a failure of the connection from a server's answer: a status that a server sent has no source. `None` for an
-/// answer.
+/// Returns the connection failure behind a status, or `None` if a server sent the status. A status
+/// sent by a server has no source.
 pub(super) fn local_failure(status: &Status) -> Option<LocalFailure> {
     let mut cause: Option<&(dyn Error + 'static)> = Some(Error::source(status)?);
     let mut connecting = false;
@@ -167,18 +173,19 @@ pub(super) fn local_failure(status: &Status) -> Option<LocalFailure> {
         if let Some(alert) = text.split("received fatal alert: ").nth(1)
             && is_identity_alert(alert)
         {
-            return Some(LocalFailure::IdentityRefused(alert_in_words(alert)));
+            return Some(LocalFailure::IdentityRefused(describe_alert(alert)));
         }
         texts.push(text);
         cause = error.source();
     }
-    // The innermost text says most; the outer ones are "transport error" and the like.
+    // The innermost error is the most specific. The outer ones are "transport error" and similar.
     let what = texts.pop().unwrap_or_else(|| status.message().to_owned());
     Some(LocalFailure::Transport { what, sent: !connecting })
 }
 
-/// Alerts of TLS 1.3 by which a server says that it doesn't take the client's certificate. After the client's half of
-/// the handshake they arrive as text only: HTTP/2 keeps no typed cause.
+/// Returns true for the TLS 1.3 alerts with which a server rejects the client's certificate. After
+/// the client's half of the handshake, alerts arrive only as text, because HTTP/2 keeps no typed
+/// cause.
 fn is_identity_alert(alert: &str) -> bool {
     [
         "BadCertificate",
@@ -195,11 +202,12 @@ fn is_identity_alert(alert: &str) -> bool {
     .any(|name| alert.starts_with(name))
 }
 
-/// The alert, with what else it may mean: TLS has one for a certificate that has ended and one that has not begun yet.
-fn alert_in_words(alert: &str) -> String {
+/// Describes an alert. TLS uses the same alert for an expired certificate and for one that is not
+/// yet valid.
+fn describe_alert(alert: &str) -> String {
     if alert.starts_with("CertificateExpired") {
         format!(
-            "{alert}: by its clock the certificate has ended, or has not begun yet. If `holdfast pki show` says that it is valid \
+            "{alert}: by the server's clock the certificate has expired or is not valid yet. If `holdfast pki show` reports that it is valid \
              today, that server's clock is wrong"
         )
     } else {

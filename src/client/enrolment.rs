@@ -1,4 +1,4 @@
-//! Certificates of devices: enrolment, renewal, and what administrators do for them.
+//! Device certificates: enrolment, renewal, and the administration of device CAs and tokens.
 
 use std::time::Duration;
 
@@ -13,43 +13,44 @@ use holdfast_proto::v1::enrolment_service_client::EnrolmentServiceClient;
 use sha2::{Digest as _, Sha256};
 
 use super::error::ClientError;
-use super::pages::{self, PAGE};
+use super::pages::{self, PAGE_SIZE};
 use super::{Client, new_request_id};
 
-/// Longest life of a certificate that is taken: four times what clusters give now, in case that later ones give more.
-const MOST_LIFE_MS: u64 = 4 * limits::AGENT_CERTIFICATE_DAYS as u64 * 24 * 3600 * 1000;
+/// Maximum certificate lifetime that the client accepts: four times what clusters issue now, in
+/// case later versions issue longer ones.
+const MAX_LIFETIME_MS: u64 = 4 * limits::AGENT_CERTIFICATE_DAYS as u64 * 24 * 3600 * 1000;
 
-/// The servers' reason to give no certificate for an id that several machines go by.
+/// Error reason with which servers refuse a certificate for a device id that several machines use.
 pub const DEVICE_ID_SHARED: &str = "DEVICE_ID_SHARED";
 
-/// A certificate that the cluster gave to a device.
+/// A certificate that the cluster issued to a device.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct NewCertificate {
     /// The certificate and its issuer, DER.
     pub chain: Vec<Bytes>,
-    /// Until when it is valid, in milliseconds since the Unix epoch.
+    /// Expiry time, in milliseconds since the Unix epoch.
     pub not_after_ms: u64,
     /// Whether the device had enrolled before.
-    pub again: bool,
+    pub re_enrolled: bool,
 }
 
 /// An enrolment token to be issued.
 #[derive(Debug)]
 pub struct NewToken {
-    /// The token.
     pub token: EnrolmentToken,
-    /// Whom it is for.
+    /// The device or group that may use the token.
     pub binding: TokenBinding,
-    /// How long it is valid.
     pub ttl: Duration,
 }
 
 impl Client {
-    /// Enrols a device at the enrolment port. The same token and key give the same certificate, however often it is asked for.
-    /// `shared_id` is the id that this machine was refused with [`DEVICE_ID_SHARED`], if any.
+    /// Enrols a device at the enrolment port. The call is idempotent: the same token and key yield
+    /// the same certificate. `shared_id` is the id for which this machine was refused with
+    /// [`DEVICE_ID_SHARED`], if any.
     ///
     /// # Errors
-    /// If the token does not let the device in, the answer is no certificate of this key, or no server answers.
+    /// Fails if the token does not admit the device, the response is not a certificate for this
+    /// key, or no server responds.
     pub async fn enrol(
         &self,
         token: &EnrolmentToken,
@@ -71,14 +72,16 @@ impl Client {
             .await?;
         let v1::EnrolResponse { chain, not_after_ms: _, again, position: _ } = answer;
         let not_after_ms = check(&chain, device, key)?;
-        Ok(NewCertificate { chain, not_after_ms, again })
+        Ok(NewCertificate { chain, not_after_ms, re_enrolled: again })
     }
 
-    /// Renews the certificate that the client calls with, which is that of `device` and has this fingerprint.
+    /// Renews the client's current certificate, which belongs to `device` and has the fingerprint
+    /// `old`.
     ///
     /// # Errors
-    /// If it is too early, other machines go by the device's id as well ([`DEVICE_ID_SHARED`]), the answer is no certificate of this key, or
-    /// no server answers.
+    /// Fails if it is too early to renew, other machines also use the device id
+    /// ([`DEVICE_ID_SHARED`]), the response is not a certificate for this key, or no server
+    /// responds.
     pub async fn renew_certificate(
         &self,
         device: DeviceId,
@@ -88,11 +91,12 @@ impl Client {
         self.next_certificate(device, String::new(), old, key).await
     }
 
-    /// Gets a certificate for an id of this machine's own, by that of an id which others have as well.
+    /// Obtains a certificate for a new id unique to this machine, authenticating with the
+    /// certificate of an id that other machines also use.
     ///
     /// # Errors
-    /// If the old id is this machine's alone, another machine has the new one, the answer is no certificate of this key, or no server
-    /// answers.
+    /// Fails if the old id is not shared, another machine has the new id, the response is not a
+    /// certificate for this key, or no server responds.
     pub async fn leave_shared_id(
         &self,
         own: DeviceId,
@@ -119,13 +123,14 @@ impl Client {
             .await?;
         let v1::RenewCertificateResponse { chain, not_after_ms: _, position: _ } = answer;
         let not_after_ms = check(&chain, device, key)?;
-        Ok(NewCertificate { chain, not_after_ms, again: false })
+        Ok(NewCertificate { chain, not_after_ms, re_enrolled: false })
     }
 
-    /// Makes the CA of devices with this number.
+    /// Creates the device CA with this number.
     ///
     /// # Errors
-    /// If the caller is no administrator, the number is not the next one, the server is sealed, or no server answers.
+    /// Fails if the caller is not an administrator, the number is not the next in sequence, the
+    /// server is sealed, or no server responds.
     pub async fn create_agent_ca(&self, number: u32) -> Result<v1::AgentCa, ClientError> {
         let message = v1::CreateAgentCaRequest { request_id: new_request_id(), number };
         let answer = self
@@ -133,13 +138,13 @@ impl Client {
                 CertificateServiceClient::new(channel).create_agent_ca(request).await
             })
             .await?;
-        answer.ca.ok_or_else(|| ClientError::Answer("ca is missing".to_owned()))
+        answer.ca.ok_or_else(|| ClientError::BadResponse("ca is missing".to_owned()))
     }
 
-    /// The CAs of devices, the first one first.
+    /// Returns the device CAs, oldest first.
     ///
     /// # Errors
-    /// If the caller may not see them, or no server answers.
+    /// Fails if the caller may not read the CAs or no server responds.
     pub async fn agent_cas(&self) -> Result<Vec<v1::AgentCa>, ClientError> {
         let message = v1::ListAgentCasRequest {};
         let answer = self
@@ -150,11 +155,11 @@ impl Client {
         Ok(answer.cas)
     }
 
-    /// Issues an enrolment token. Its secret is not sent. Answers until when it is valid, in milliseconds since the Unix
-    /// epoch.
+    /// Issues an enrolment token without sending its secret. Returns the expiry time, in
+    /// milliseconds since the Unix epoch.
     ///
     /// # Errors
-    /// If the caller is no administrator, a value is out of its limits, or no server answers.
+    /// Fails if the caller is not an administrator, a value is out of range, or no server responds.
     pub async fn issue_token(&self, new: &NewToken) -> Result<u64, ClientError> {
         use v1::issue_token_request::Binding;
         let binding = match &new.binding {
@@ -178,10 +183,11 @@ impl Client {
         Ok(answer.expires_at_ms)
     }
 
-    /// Revokes an enrolment token. Answers whether it was not revoked before.
+    /// Revokes an enrolment token. Returns false if it was already revoked.
     ///
     /// # Errors
-    /// If the caller is no administrator, there is no such token, or no server answers.
+    /// Fails if the caller is not an administrator, the token does not exist, or no server
+    /// responds.
     pub async fn revoke_token(&self, token: TokenId) -> Result<bool, ClientError> {
         let message =
             v1::RevokeTokenRequest { request_id: new_request_id(), token_id: token.to_string() };
@@ -193,13 +199,13 @@ impl Client {
         Ok(answer.changed)
     }
 
-    /// All enrolment tokens, page by page.
+    /// Returns all enrolment tokens, following pagination.
     ///
     /// # Errors
-    /// If the caller may not see them, or no server answers.
+    /// Fails if the caller may not read tokens or no server responds.
     pub async fn tokens(&self) -> Result<Vec<v1::EnrolmentToken>, ClientError> {
         pages::all(|page_token| async move {
-            let message = v1::ListTokensRequest { page_size: PAGE, page_token };
+            let message = v1::ListTokensRequest { page_size: PAGE_SIZE, page_token };
             let page = self.read(&message, |channel, request| async move {
                 CertificateServiceClient::new(channel).list_tokens(request).await
             });
@@ -210,7 +216,8 @@ impl Client {
     }
 }
 
-/// A request id that follows from what is asked: also a process that begins anew after a crash asks for the same.
+/// Derives the request id from the request's contents, so that a process that restarts after a
+/// crash repeats the same request.
 fn derived_id(with: &[u8; 32], key: &DeviceKey) -> String {
     let hash = Sha256::new()
         .chain_update(b"holdfast certificate request v1\0")
@@ -224,42 +231,44 @@ fn derived_id(with: &[u8; 32], key: &DeviceKey) -> String {
     RequestId::new(uuid::Builder::from_custom_bytes(id).into_uuid()).to_string()
 }
 
-/// Checks that the cluster gave the device's own certificate, as far as that can be seen without the CA. Answers until when it is valid, in
-/// milliseconds since the Unix epoch.
+/// Checks that the certificate belongs to this device and key, as far as that is possible without
+/// the CA. Returns the expiry time, in milliseconds since the Unix epoch.
 fn check(chain: &[Bytes], device: DeviceId, key: &DeviceKey) -> Result<u64, ClientError> {
-    let fault = |what: &str| Err(ClientError::Answer(what.to_owned()));
+    let fault = |what: &str| Err(ClientError::BadResponse(what.to_owned()));
     let Some(first) = chain.first() else { return fault("there is no certificate in it") };
-    let Ok(leaf) = Leaf::read(first) else { return fault("what it holds is no certificate") };
+    let Ok(leaf) = Leaf::read(first) else {
+        return fault("it does not contain a valid certificate");
+    };
     if leaf.public_key != *key.public_key() {
-        return fault("the certificate is of another key");
+        return fault("the certificate is for another key");
     }
     let path = format!("/{}", Actor::Agent(device));
     if !leaf.uri.starts_with("spiffe://") || !leaf.uri.ends_with(&path) {
-        return fault("the certificate is of another device");
+        return fault("the certificate is for another device");
     }
     let (begin, end) = (leaf.not_before.as_millis(), leaf.not_after.as_millis());
     match end.checked_sub(begin) {
-        Some(1..=MOST_LIFE_MS) => Ok(end),
-        _ => fault("the certificate is valid for a time that no cluster gives"),
+        Some(1..=MAX_LIFETIME_MS) => Ok(end),
+        _ => fault("the certificate's lifetime is out of range"),
     }
 }
 
 #[cfg(test)]
-#[allow(clippy::unwrap_used, reason = "a test that can't go on has failed")]
+#[allow(clippy::unwrap_used, reason = "a panic fails the test")]
 mod tests {
     use super::*;
-    use holdfast_core::crypto::testing::{DEVICE, Order, TestCa};
+    use holdfast_core::crypto::testing::{CertificateSpec, DEVICE, TestCa};
     use holdfast_core::domain::Timestamp;
 
     #[test]
     fn a_certificate_that_would_never_have_to_be_renewed_is_refused() {
-        let check = |order: Order| {
-            let made = TestCa::new("agent").make(&order);
+        let check = |order: CertificateSpec| {
+            let made = TestCa::new("agent").issue(&order);
             check(&made.chain(), DEVICE, &DeviceKey::from_pem(made.pem().as_bytes()).unwrap())
         };
-        let order = || Order::actor(&Actor::Agent(DEVICE));
+        let order = || CertificateSpec::actor(&Actor::Agent(DEVICE));
         assert!(check(order()).is_ok());
         let refused = check(order().valid_from(Timestamp::from_millis(0))).unwrap_err();
-        assert!(refused.to_string().contains("no cluster gives"), "{refused}");
+        assert!(refused.to_string().contains("lifetime is out of range"), "{refused}");
     }
 }

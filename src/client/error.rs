@@ -1,7 +1,8 @@
-//! Why a call failed, in the terms of whoever has to do something about it.
+//! Client errors, classified by what the caller has to do about them.
 //!
-//! A status is turned into a [`Refusal`] once, here; nothing further out looks at gRPC codes. Never holds key material:
-//! servers put none into errors, and the client's own errors name fields, not values.
+//! A gRPC status is converted into a [`Refusal`] once, here, and no outer layer inspects gRPC
+//! codes. Errors never hold key material: servers put none into errors, and the client's own errors
+//! name fields, not values.
 
 use std::fmt;
 use std::path::{Path, PathBuf};
@@ -11,32 +12,34 @@ use holdfast_core::domain::{FieldError, KeyVersion};
 use tonic::{Code, Status};
 use tonic_types::StatusExt as _;
 
-/// Name of the fact that goes with a stale version, as `docs/errors.md` lists it.
+/// Key of the error metadata that accompanies a stale version, as listed in `docs/reference/errors.md`.
 const CURRENT_VERSION: &str = "current_version";
 
-/// What a failure means to the caller. Commands turn it into their exit code.
+/// The category of a failure. Commands map it to their exit code.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Hash)]
 pub enum ErrorKind {
-    /// No server answered, or none could: no quorum, no leader, a time limit. Try again later.
+    /// No server responded or could serve the request: no quorum, no leader, or a timeout. Retry
+    /// later.
     Unavailable,
-    /// The thing asked for doesn't exist.
+    /// The requested object does not exist.
     NotFound,
     /// The caller has no grant or no valid certificate.
     Denied,
-    /// The state is another than the caller expected: a stale version, a request id used twice.
+    /// The state differs from what the caller expected, for example a stale version or a reused
+    /// request id.
     Conflict,
-    /// A field of the request is not well-formed.
+    /// A field of the request is malformed.
     Invalid,
     /// A quota or the server's capacity is used up.
     Exhausted,
-    /// A signature, receipt or digest doesn't verify. Trust nothing that came with it.
+    /// A signature, receipt or digest does not verify. Nothing that came with it can be trusted.
     Integrity,
-    /// A fault of this machine's files or of the server.
+    /// A local file error or an internal server error.
     Internal,
 }
 
 impl ErrorKind {
-    /// Its name in reports, such as those of the load generator.
+    /// Returns the name used in reports, such as those of the load generator.
     pub const fn as_str(self) -> &'static str {
         match self {
             Self::Unavailable => "unavailable",
@@ -51,27 +54,27 @@ impl ErrorKind {
     }
 }
 
-/// An error that a server answered with.
+/// An error returned by a server.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct Refusal {
-    /// What it means.
     pub kind: ErrorKind,
-    /// Reason in UPPER_SNAKE, as `docs/errors.md` lists it; empty if the server gave none.
+    /// Reason in UPPER_SNAKE, as listed in `docs/reference/errors.md`; empty if the server sent none.
     pub reason: String,
-    /// For a person.
+    /// Human-readable description.
     pub message: String,
-    /// Fields that are not well-formed: name, what is wrong.
+    /// Malformed fields, as pairs of name and description.
     pub fields: Box<[(String, String)]>,
-    /// With `STALE_VERSION`: the version of the volume's key that the servers have.
+    /// With `STALE_VERSION`: the current version of the volume's key on the servers.
     pub current_version: Option<KeyVersion>,
-    /// When a retry may help.
+    /// The delay after which a retry may succeed.
     pub retry_after: Option<Duration>,
-    /// Whether an earlier attempt may have been carried out, so that this says nothing of that one.
+    /// Whether an earlier attempt may have been executed. If so, this refusal does not apply to
+    /// that attempt.
     pub outcome_unknown: bool,
 }
 
 impl Refusal {
-    /// Reads a status with its google.rpc details.
+    /// Converts a status, including its google.rpc details.
     pub fn from_status(status: &Status) -> Self {
         let details = status.get_error_details();
         let info = details.error_info();
@@ -100,7 +103,7 @@ impl fmt::Display for Refusal {
             f.write_str(&self.message)?;
         }
         for (field, what) in &self.fields {
-            // The message of a single bad field usually says it already.
+            // With a single bad field, the message usually contains the description already.
             if !self.message.contains(what.as_str()) {
                 write!(f, "; {field}: {what}")?;
             }
@@ -109,7 +112,7 @@ impl fmt::Display for Refusal {
     }
 }
 
-/// What each gRPC code means to the caller.
+/// Maps a gRPC code to an error category.
 const fn kind_of(code: Code) -> ErrorKind {
     match code {
         Code::Unavailable | Code::DeadlineExceeded | Code::Cancelled | Code::Aborted => {
@@ -125,92 +128,91 @@ const fn kind_of(code: Code) -> ErrorKind {
     }
 }
 
-/// Why a call failed.
+/// The error of a client call.
 #[derive(Debug, thiserror::Error)]
 pub enum ClientError {
-    /// A server answered with an error.
+    /// A server returned an error.
     #[error("{0}")]
     Refused(Refusal),
-    /// No server did it within the deadline.
+    /// No server completed the request before the deadline.
     #[error(
         "{}: {answers}{}",
-        tried(*waited, *attempts),
+        describe_attempts(*waited, *attempts),
         unknown(*outcome_unknown)
     )]
     Unreachable {
-        /// How long it was tried.
+        /// Total time spent on the call.
         waited: Duration,
-        /// How many attempts were made.
         attempts: u32,
-        /// What each server answered last, or why it did not, with its address.
+        /// Each server's address with its last error.
         answers: String,
-        /// Whether a server may have carried the request out although its answer never came.
+        /// Whether a server may have executed the request although no response arrived.
         outcome_unknown: bool,
-        /// The longest pause that a server asked for with its last answer.
+        /// The longest retry delay requested in the servers' last responses.
         retry_after: Option<Duration>,
     },
     /// A server refused the client's certificate in the TLS handshake.
     #[error("{endpoint} refused this client's certificate: {what}")]
     IdentityRefused {
-        /// Which server.
+        /// The server's address.
         endpoint: String,
-        /// The alert.
+        /// The TLS alert.
         what: String,
-        /// Whether an earlier attempt may have been carried out.
+        /// Whether an earlier attempt may have been executed.
         outcome_unknown: bool,
     },
     /// A server's certificate doesn't chain to the pinned node CA, or isn't for the address that was dialled.
     #[error("{endpoint} is not trusted: {what}")]
     ServerNotTrusted {
-        /// Which server.
+        /// The server's address.
         endpoint: String,
-        /// What is wrong with it.
+        /// What is wrong with the certificate.
         what: String,
-        /// Whether an earlier attempt may have been carried out.
+        /// Whether an earlier attempt may have been executed.
         outcome_unknown: bool,
     },
-    /// The caller does not call yet; why, for a person. Nothing was sent.
+    /// The caller is deferring the call, for the given human-readable reason. Nothing was sent.
     #[error("{0}")]
-    NotYet(String),
-    /// A file of this client can't be read or used.
-    #[error("{}", of_file(path, what))]
+    Deferred(String),
+    /// A local file cannot be read or used.
+    #[error("{}", describe_file_error(path, what))]
     File {
-        /// The file.
         path: PathBuf,
-        /// What is wrong with it.
+        /// What is wrong with the file.
         what: String,
     },
-    /// A field is not well-formed; nothing was sent.
+    /// A field is malformed. Nothing was sent.
     #[error(transparent)]
     Field(#[from] FieldError),
-    /// The recovery key is not well-formed; nothing was sent.
+    /// The recovery key is malformed. Nothing was sent.
     #[error("the recovery key is not well-formed: {0}")]
     Format(#[from] holdfast_core::domain::FormatError),
-    /// Sealing failed; nothing was sent.
-    #[error("sealing failed: {0}")]
-    Seal(#[from] holdfast_core::crypto::CryptoError),
-    /// The escrow key that a server gave is not the cluster's; nothing was sealed to it.
+    /// Encryption failed. Nothing was sent.
+    #[error("encryption failed: {0}")]
+    Encryption(#[from] holdfast_core::crypto::CryptoError),
+    /// The escrow key that a server returned is not the cluster's. Nothing was encrypted to it.
     #[error("the escrow key doesn't verify: {0}")]
     EscrowKey(String),
     /// The receipt doesn't prove that the key is stored. Don't use the key for encryption.
     #[error("the receipt doesn't verify: {0}")]
     Receipt(String),
-    /// The audit chain doesn't hold.
+    /// The audit log's hash chain does not verify.
     #[error("the audit chain doesn't verify: {0}")]
     AuditChain(String),
-    /// A server's answer is not well-formed.
+    /// A server's response is malformed.
     #[error("the server's answer is not well-formed: {0}")]
-    Answer(String),
+    BadResponse(String),
 }
 
-/// What is wrong with a file often names it already.
-fn of_file(path: &Path, what: &str) -> String {
+/// Formats a file error, adding the path unless the description already contains it.
+fn describe_file_error(path: &Path, what: &str) -> String {
     let path = path.display().to_string();
     if what.contains(&path) { what.to_owned() } else { format!("{path}: {what}") }
 }
 
-/// A stream that broke off was not tried again.
-fn tried(waited: Duration, attempts: u32) -> String {
+/// Describes how long a call was retried. A zero duration means a broken stream, which is not
+/// retried.
+fn describe_attempts(waited: Duration, attempts: u32) -> String {
     if waited.is_zero() {
         return "the server ended before its answer was complete".to_owned();
     }
@@ -222,23 +224,24 @@ const fn unknown(outcome_unknown: bool) -> &'static str {
 }
 
 impl ClientError {
-    /// What the failure means to the caller.
+    /// Returns the category of the failure.
     pub const fn kind(&self) -> ErrorKind {
         match self {
             Self::Refused(refusal) => refusal.kind,
-            Self::Unreachable { .. } | Self::NotYet(_) => ErrorKind::Unavailable,
+            Self::Unreachable { .. } | Self::Deferred(_) => ErrorKind::Unavailable,
             Self::IdentityRefused { .. } => ErrorKind::Denied,
             Self::Field(_) | Self::Format(_) => ErrorKind::Invalid,
             Self::ServerNotTrusted { .. }
             | Self::EscrowKey(_)
             | Self::Receipt(_)
             | Self::AuditChain(_)
-            | Self::Answer(_) => ErrorKind::Integrity,
-            Self::File { .. } | Self::Seal(_) => ErrorKind::Internal,
+            | Self::BadResponse(_) => ErrorKind::Integrity,
+            Self::File { .. } | Self::Encryption(_) => ErrorKind::Internal,
         }
     }
 
-    /// Whether a server may have carried the request out all the same, in this attempt or in an earlier one.
+    /// Returns whether a server may have executed the request despite the error, in this attempt or
+    /// an earlier one.
     pub const fn outcome_unknown(&self) -> bool {
         match self {
             Self::Refused(Refusal { outcome_unknown, .. })
@@ -249,7 +252,8 @@ impl ClientError {
         }
     }
 
-    /// The same after an attempt that may have been carried out, if `unknown`.
+    /// Marks the outcome as unknown if `unknown` is set, that is, if an earlier attempt may have
+    /// been executed.
     pub(super) fn after_attempt(mut self, unknown: bool) -> Self {
         if let Some(outcome_unknown) = self.outcome_unknown_mut() {
             *outcome_unknown |= unknown;
@@ -257,8 +261,8 @@ impl ClientError {
         self
     }
 
-    /// The same for a call that only reads: there is nothing that may have been carried out.
-    pub(super) fn of_read(mut self) -> Self {
+    /// Clears the unknown-outcome flag, because a read-only call has no effects.
+    pub(super) fn for_read_only_call(mut self) -> Self {
         if let Some(outcome_unknown) = self.outcome_unknown_mut() {
             *outcome_unknown = false;
         }
@@ -279,7 +283,7 @@ impl ClientError {
         if let Self::Refused(refusal) = self { Some(refusal) } else { None }
     }
 
-    /// How long servers want to be left alone before another attempt, if they said so.
+    /// Returns the retry delay that the servers requested, if any.
     pub fn retry_after(&self) -> Option<Duration> {
         match self {
             Self::Unreachable { retry_after, .. } => *retry_after,
@@ -287,7 +291,7 @@ impl ClientError {
         }
     }
 
-    /// The server's reason in UPPER_SNAKE; empty if no server answered.
+    /// Returns the server's error reason in UPPER_SNAKE; empty if no server responded.
     pub fn reason(&self) -> &str {
         self.refusal().map_or("", |refusal| &refusal.reason)
     }

@@ -1,7 +1,7 @@
-//! Escrowing a recovery key: seal it, send it, check the receipt.
+//! Escrowing a recovery key: encrypt it, send it, and verify the receipt.
 //!
-//! Sealing stands apart from sending, so that an agent can write the sealed request to disk before it goes anywhere, and
-//! repeat it byte for byte. The plaintext is read here and in `crypto`, and nowhere else.
+//! Encryption is separate from sending, so that an agent can write the encrypted request to disk
+//! before sending it, and resend it byte for byte. The plaintext is read only here and in `crypto`.
 
 use std::sync::Arc;
 
@@ -17,11 +17,11 @@ use holdfast_proto::v1;
 use holdfast_proto::v1::escrow_service_client::EscrowServiceClient;
 
 use super::error::ClientError;
-use super::receipt::{Expected, Receipt};
+use super::receipt::{ExpectedReceipt, Receipt};
 use super::wire;
 use super::{Client, new_request_id, with_causes};
 
-/// The server's reason when an epoch is not known to it.
+/// Error reason of a server that does not know the epoch.
 pub(super) const UNKNOWN_EPOCH: &str = "UNKNOWN_EPOCH";
 
 /// An escrow key whose signature and chain were verified against the pinned CA.
@@ -37,68 +37,64 @@ impl std::fmt::Debug for EscrowKey {
     }
 }
 
-/// Which escrow key it is, without the key.
+/// The identity of an escrow key, without the key itself.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub struct EscrowEpoch {
-    /// The cluster that it belongs to.
     pub cluster: ClusterId,
-    /// Its epoch.
     pub epoch: Epoch,
 }
 
 impl EscrowKey {
-    /// Which one it is.
-    pub const fn which(&self) -> EscrowEpoch {
+    /// Returns the cluster and epoch that identify this key.
+    pub const fn identity(&self) -> EscrowEpoch {
         EscrowEpoch { cluster: self.public.cluster, epoch: self.public.epoch }
     }
 
-    /// The cluster that it belongs to.
     pub const fn cluster(&self) -> ClusterId {
         self.public.cluster
     }
 
-    /// Its epoch.
     pub const fn epoch(&self) -> Epoch {
         self.public.epoch
     }
 
-    /// The X25519 public key.
+    /// Returns the X25519 public key.
     pub const fn public_key(&self) -> &[u8; 32] {
         &self.public.key
     }
 }
 
-/// What is escrowed, without the key itself.
+/// The metadata of a key to be escrowed, without the key itself.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct NewEscrow {
     /// The device: the caller itself, or one that the caller imports for.
     pub device: DeviceId,
-    /// The volume that the key opens.
+    /// The volume that the key unlocks.
     pub volume: VolumeId,
-    /// What the volume is used for.
     pub volume_kind: VolumeKind,
-    /// The key's id.
     pub protector: ProtectorId,
-    /// The volume's key version that this one follows; [`KeyVersion::NONE`] for the first.
+    /// The volume's current key version, which the new key succeeds; [`KeyVersion::NONE`] for the
+    /// first key.
     pub expected_version: KeyVersion,
     /// Name of the device; may be empty.
     pub host_name: Text,
-    /// Users of the device, at most [`holdfast_core::domain::limits::DEVICE_USERS`].
+    /// Users of the device, at most [`holdfast_core::domain::limits::MAX_DEVICE_USERS`].
     pub users: Vec<User>,
 }
 
-/// A sealed escrow, ready to be sent, again and again with the same bytes.
+/// An encrypted escrow request that can be sent repeatedly with identical bytes.
 #[derive(Debug, Clone, PartialEq)]
 pub struct SealedEscrow {
     message: v1::EscrowRecoveryKeyRequest,
-    expected: Expected,
+    expected: ExpectedReceipt,
 }
 
 impl SealedEscrow {
-    /// Seals a recovery key, and a key package if there is one, to the escrow key. Nothing is sent.
+    /// Encrypts a recovery key, and its key package if there is one, to the escrow key. Nothing is
+    /// sent.
     ///
     /// # Errors
-    /// If a value doesn't fit, or the key can't be sealed.
+    /// Fails if a value is out of range or encryption fails.
     pub fn seal(
         to: &EscrowKey,
         escrow: &NewEscrow,
@@ -117,12 +113,13 @@ impl SealedEscrow {
         };
         let mut rng = system_rng();
         let secret = key.expose_secret().as_bytes();
-        let sealed = seal(&to.public, &binding, Part::Key, secret, &mut rng).map_err(sealing)?;
+        let sealed =
+            seal(&to.public, &binding, Part::Key, secret, &mut rng).map_err(encryption_error)?;
         let package = package
             .map(|package| seal(&to.public, &binding, Part::Package, package, &mut rng))
             .transpose()
-            .map_err(sealing)?;
-        let expected = Expected {
+            .map_err(encryption_error)?;
+        let expected = ExpectedReceipt {
             cluster: to.public.cluster,
             device: escrow.device,
             volume: escrow.volume,
@@ -134,62 +131,59 @@ impl SealedEscrow {
         Ok(Self { message, expected })
     }
 
-    /// A sealed escrow from the request as it was kept, for the cluster that it was sealed for.
+    /// Rebuilds an escrow from a stored request and the cluster that it was encrypted for.
     ///
     /// # Errors
-    /// If it is no request that [`SealedEscrow::seal`] makes; the field is named.
+    /// Fails, naming the field, if [`SealedEscrow::seal`] cannot have produced the request.
     pub fn from_message(
         cluster: ClusterId,
         message: v1::EscrowRecoveryKeyRequest,
     ) -> Result<Self, FieldError> {
         message.request_id.parse::<RequestId>()?;
-        let expected = Expected::of_request(cluster, &message)?;
+        let expected = ExpectedReceipt::of_request(cluster, &message)?;
         Ok(Self { message, expected })
     }
 
-    /// The cluster that it is sealed for.
+    /// Returns the cluster that the key is encrypted for.
     pub const fn cluster(&self) -> ClusterId {
         self.expected.cluster
     }
 
-    /// The device that escrows.
     pub const fn device(&self) -> DeviceId {
         self.expected.device
     }
 
-    /// The volume that the key opens.
     pub const fn volume(&self) -> VolumeId {
         self.expected.volume
     }
 
-    /// The key's id.
     pub const fn protector(&self) -> ProtectorId {
         self.expected.protector
     }
 
-    /// Whether a receipt that was checked is for exactly this escrow.
-    pub fn is_answered_by(&self, receipt: &Receipt) -> bool {
-        Expected::of_receipt(receipt) == self.expected
+    /// Returns whether a verified receipt is for exactly this escrow.
+    pub fn matches_receipt(&self, receipt: &Receipt) -> bool {
+        ExpectedReceipt::of_receipt(receipt) == self.expected
     }
 
-    /// The request as it is sent.
+    /// Returns the request as it is sent.
     pub const fn message(&self) -> &v1::EscrowRecoveryKeyRequest {
         &self.message
     }
 
-    /// The version that the key gets.
+    /// Returns the version that the key will have once stored.
     pub const fn version(&self) -> KeyVersion {
         self.expected.version
     }
 
-    pub(super) const fn expected(&self) -> &Expected {
+    pub(super) const fn expected(&self) -> &ExpectedReceipt {
         &self.expected
     }
 }
 
-/// Sealing fails for what the caller gave, or not at all.
-pub(super) fn sealing(error: CryptoError) -> ClientError {
-    ClientError::Seal(error)
+/// Wraps an encryption error. Encryption can fail only because of the caller's input.
+pub(super) fn encryption_error(error: CryptoError) -> ClientError {
+    ClientError::Encryption(error)
 }
 
 fn message(
@@ -221,8 +215,11 @@ pub(super) fn sealed_message(sealed: &Sealed) -> v1::SealedKey {
     }
 }
 
-/// The escrow key that a server names. Nobody vouches for it before its signature is verified.
-pub(super) fn stated(answer: &v1::GetEscrowKeyResponse) -> Result<EscrowPublicKey, ClientError> {
+/// Parses the escrow key in a server's response. The key is untrusted until its signature is
+/// verified.
+pub(super) fn parse_escrow_key(
+    answer: &v1::GetEscrowKeyResponse,
+) -> Result<EscrowPublicKey, ClientError> {
     Ok(EscrowPublicKey {
         cluster: wire::well_formed(answer.cluster_id.parse())?,
         epoch: Epoch::new(answer.epoch),
@@ -231,10 +228,11 @@ pub(super) fn stated(answer: &v1::GetEscrowKeyResponse) -> Result<EscrowPublicKe
 }
 
 impl Client {
-    /// The escrow key: the remembered one, or the one that a server gives and that verifies.
+    /// Returns the cached escrow key, or fetches and verifies it.
     ///
     /// # Errors
-    /// If no server answers, or the key is not signed by the cluster's signer under the pinned CA.
+    /// Fails if no server responds, or the key is not signed by the cluster's signer under the
+    /// pinned CA.
     pub async fn escrow_key(&self) -> Result<EscrowKey, ClientError> {
         let known = self.inner.escrow_key.lock().clone();
         match known {
@@ -243,22 +241,23 @@ impl Client {
         }
     }
 
-    /// The escrow key as servers give it now.
+    /// Fetches and verifies the current escrow key, replacing the cached one.
     ///
     /// # Errors
-    /// As [`Client::escrow_key`].
+    /// The same as [`Client::escrow_key`].
     pub async fn refresh_escrow_key(&self) -> Result<EscrowKey, ClientError> {
         let answer = self
             .read(&v1::GetEscrowKeyRequest {}, |channel, request| async move {
                 EscrowServiceClient::new(channel).get_escrow_key(request).await
             })
             .await?;
-        let key = self.verified(&answer)?;
+        let key = self.verify_escrow_key(&answer)?;
         *self.inner.escrow_key.lock() = Some(key.clone());
         Ok(key)
     }
 
-    /// Checks what a cluster's signers have signed, by the pinned CA; the one that has seen their certificates if there is one.
+    /// Returns a verifier for the statements of a cluster's signers under the pinned CA. Reuses the
+    /// cached verifier, which has already seen their certificates, if there is one.
     fn verifier(&self, cluster: ClusterId) -> Arc<StatementVerifier> {
         let known = self.inner.escrow_key.lock();
         match known.as_ref().filter(|known| known.cluster() == cluster) {
@@ -267,18 +266,21 @@ impl Client {
         }
     }
 
-    fn verified(&self, answer: &v1::GetEscrowKeyResponse) -> Result<EscrowKey, ClientError> {
-        let public = stated(answer)?;
+    fn verify_escrow_key(
+        &self,
+        answer: &v1::GetEscrowKeyResponse,
+    ) -> Result<EscrowKey, ClientError> {
+        let public = parse_escrow_key(answer)?;
         let refused = |what: String| Err(ClientError::EscrowKey(what));
-        let known = self.inner.escrow_key.lock().as_ref().map(EscrowKey::which);
-        match known.or(self.inner.seen) {
+        let known = self.inner.escrow_key.lock().as_ref().map(EscrowKey::identity);
+        match known.or(self.inner.previously_seen_epoch) {
             Some(seen) if seen.cluster != public.cluster => {
-                return refused("it is of another cluster".to_owned());
+                return refused("it belongs to another cluster".to_owned());
             }
             Some(seen) if seen.epoch > public.epoch => {
                 let (seen, named) = (seen.epoch, public.epoch);
                 return refused(format!(
-                    "its epoch {named} is older than {seen}, which was named before"
+                    "its epoch {named} is older than {seen}, which was seen before"
                 ));
             }
             Some(_) | None => {}
@@ -290,10 +292,11 @@ impl Client {
         Ok(EscrowKey { public, verifier })
     }
 
-    /// Seals a recovery key to the cluster's escrow key. Nothing but the escrow key is asked for.
+    /// Encrypts a recovery key to the cluster's escrow key. The only request sent is for the escrow
+    /// key.
     ///
     /// # Errors
-    /// If the escrow key can't be had or doesn't verify, or a value doesn't fit.
+    /// Fails if the escrow key is unavailable or does not verify, or a value is out of range.
     pub async fn seal(
         &self,
         escrow: &NewEscrow,
@@ -303,10 +306,11 @@ impl Client {
         SealedEscrow::seal(&self.escrow_key().await?, escrow, key, package)
     }
 
-    /// Sends a sealed escrow and checks the receipt. Sending it again gives the same receipt.
+    /// Sends an encrypted escrow and verifies the receipt. The call is idempotent: resending
+    /// returns the same receipt.
     ///
     /// # Errors
-    /// If it is refused, no server answers, or the receipt doesn't verify.
+    /// Fails if the request is refused, no server responds, or the receipt does not verify.
     pub async fn send(&self, sealed: &SealedEscrow) -> Result<Receipt, ClientError> {
         let answer = self
             .call(sealed.message(), |channel, request| async move {
@@ -318,11 +322,11 @@ impl Client {
         Receipt::check(receipt, sealed.expected(), &verifier, self.inner.clock.now())
     }
 
-    /// Seals, sends and checks the receipt. If the epoch is unknown to the servers, the escrow key is fetched anew and the
-    /// recovery key is sealed once more, as a new request.
+    /// Encrypts and sends a key, and verifies the receipt. If the servers do not know the epoch,
+    /// fetches the escrow key again and re-encrypts the recovery key as a new request.
     ///
     /// # Errors
-    /// If it is refused, no server answers, or the receipt doesn't verify.
+    /// Fails if the request is refused, no server responds, or the receipt does not verify.
     pub async fn escrow(
         &self,
         escrow: &NewEscrow,

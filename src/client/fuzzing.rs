@@ -1,4 +1,4 @@
-//! Files and answers that a client does not trust.
+//! Fuzz targets for the files and server responses that a client does not trust.
 
 use std::sync::Arc;
 
@@ -11,13 +11,13 @@ use prost::Message;
 use tonic::{Code, Status};
 
 use super::chain::ChainVerifier;
-use super::escrow::stated;
-use super::evidence::{Checkpoint, ReceiptWanted, SavedReceipt, resumable, verify_export};
-use super::receipt::{Expected, Receipt};
+use super::escrow::parse_escrow_key;
+use super::evidence::{Checkpoint, ReceiptExpectations, SavedReceipt, resumable, verify_export};
+use super::receipt::{ExpectedReceipt, Receipt};
 use super::{Refusal, with_causes};
 
-/// What every receipt here is for.
-const EXPECTED: Expected = Expected {
+/// The escrow that every receipt here is checked against.
+const EXPECTED: ExpectedReceipt = ExpectedReceipt {
     cluster: CLUSTER,
     device: DeviceId::from_bytes([0xd1; 16]),
     volume: VolumeId::from_bytes([2; 16]),
@@ -26,7 +26,8 @@ const EXPECTED: Expected = Expected {
     sealed_digest: [5; 32],
 };
 
-/// An export that verifies is complete; one that can be resumed is no longer than its file.
+/// Checks that an export that verifies is complete, and that a resumable prefix is no longer than
+/// the file.
 pub(crate) fn audit_export(bytes: &[u8]) -> bool {
     let left = resumable(bytes);
     let verified = verify_export(bytes, &[]);
@@ -44,22 +45,22 @@ pub(crate) fn audit_export(bytes: &[u8]) -> bool {
     })
 }
 
-/// A file of checkpoints.
+/// Fuzzes the parsing and verification of a checkpoint file.
 pub(crate) fn audit_checkpoints(bytes: &[u8]) -> bool {
     Checkpoint::read_all(bytes, node_ca(), NOW).is_ok()
 }
 
-/// A receipt in a file, and the request that it should be for.
+/// Fuzzes a receipt file, and the escrow request that a receipt is checked against.
 pub fn receipt(bytes: &[u8]) -> bool {
-    let wanted = ReceiptWanted::of_request(bytes);
+    let wanted = ReceiptExpectations::of_request(bytes);
     let read = SavedReceipt::read(bytes);
     let verified = read
-        .and_then(|saved| saved.verify(node_ca().clone(), &ReceiptWanted::default(), NOW))
+        .and_then(|saved| saved.verify(node_ca().clone(), &ReceiptExpectations::default(), NOW))
         .is_ok();
     verified || wanted.is_ok()
 }
 
-/// A server's escrow key, its answer to an escrow or to a question for records, or its refusal.
+/// Fuzzes server responses: an escrow key, a receipt, audit records, a checkpoint or an error.
 pub(crate) fn server_answer(bytes: &[u8]) -> bool {
     [escrow_key(bytes), escrowed(bytes), records(bytes), checkpoint(bytes), refused(bytes)]
         .contains(&true)
@@ -67,7 +68,7 @@ pub(crate) fn server_answer(bytes: &[u8]) -> bool {
 
 fn escrow_key(bytes: &[u8]) -> bool {
     let Ok(answer) = v1::GetEscrowKeyResponse::decode(bytes) else { return false };
-    let Ok(key) = stated(&answer) else { return false };
+    let Ok(key) = parse_escrow_key(&answer) else { return false };
     verifier().escrow_key(&key, &answer.signer_chain, &answer.signature, NOW).is_ok()
 }
 
@@ -78,12 +79,13 @@ fn verifier() -> Arc<StatementVerifier> {
 fn escrowed(bytes: &[u8]) -> bool {
     let Ok(message) = v1::Receipt::decode(bytes) else { return false };
     Receipt::check(message, &EXPECTED, &verifier(), NOW).is_ok_and(|receipt| {
-        assert_eq!(receipt.facts.sealed_digest, EXPECTED.sealed_digest);
+        assert_eq!(receipt.fields.sealed_digest, EXPECTED.sealed_digest);
         let file = receipt.to_file().unwrap_or_default();
-        let later = receipt.facts.escrowed_at.max(NOW);
+        let later = receipt.fields.escrowed_at.max(NOW);
         let kept = SavedReceipt::read(file.as_bytes());
-        let kept =
-            kept.and_then(|kept| kept.verify(node_ca().clone(), &ReceiptWanted::default(), later));
+        let kept = kept.and_then(|kept| {
+            kept.verify(node_ca().clone(), &ReceiptExpectations::default(), later)
+        });
         assert!(kept.is_ok(), "it was taken, and does not hold later: {kept:?}");
         true
     })
@@ -92,7 +94,7 @@ fn escrowed(bytes: &[u8]) -> bool {
 fn records(bytes: &[u8]) -> bool {
     let Ok(page) = v1::ListRecordsResponse::decode(bytes) else { return false };
     let mut chain = ChainVerifier::new();
-    let holds = page.records.iter().all(|record| match chain.take(record) {
+    let holds = page.records.iter().all(|record| match chain.verify_next(record) {
         Ok(()) => true,
         Err(error) => {
             assert!(!with_causes(&error).is_empty());

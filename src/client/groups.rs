@@ -1,4 +1,4 @@
-//! Devices, and the groups that they are in.
+//! Devices and their group membership.
 
 use holdfast_core::domain::{DeviceId, GroupName, VolumeId};
 use holdfast_proto::v1;
@@ -9,10 +9,11 @@ use super::pages;
 use super::{Client, new_request_id};
 
 impl Client {
-    /// Puts a device into a group. Answers whether it was not in it before.
+    /// Adds a device to a group. Returns false if it was already a member.
     ///
     /// # Errors
-    /// If the caller is no administrator, the device is in too many groups, or no server answers.
+    /// Fails if the caller is not an administrator, the device is in too many groups, or no server
+    /// responds.
     pub async fn add_to_group(
         &self,
         device: DeviceId,
@@ -31,10 +32,10 @@ impl Client {
         Ok(answer.changed)
     }
 
-    /// Takes a device out of a group. Answers whether it was in it.
+    /// Removes a device from a group. Returns whether it was a member.
     ///
     /// # Errors
-    /// If the caller is no administrator, or no server answers.
+    /// Fails if the caller is not an administrator or no server responds.
     pub async fn remove_from_group(
         &self,
         device: DeviceId,
@@ -53,10 +54,12 @@ impl Client {
         Ok(answer.changed)
     }
 
-    /// Has a device replace its recovery key of one volume, or of all, by new ones. Answers whether that was not ordered before.
+    /// Orders a device to rotate the recovery key of one volume, or of all volumes. Returns whether
+    /// the order is new.
     ///
     /// # Errors
-    /// If the caller is no administrator, there is no such device or volume, or no server answers.
+    /// Fails if the caller is not an administrator, the device or volume does not exist, or no
+    /// server responds.
     pub async fn order_rotation(
         &self,
         device: DeviceId,
@@ -75,11 +78,12 @@ impl Client {
         Ok(answer.changed)
     }
 
-    /// Devices that an import knows by their names alone, each with one of the same name that has reported.
+    /// Returns the imported devices that are known only by host name, each paired with a reporting
+    /// device of the same name.
     ///
     /// # Errors
-    /// If the caller is no administrator, or no server answers.
-    pub async fn namesakes(&self) -> Result<Vec<v1::Namesake>, ClientError> {
+    /// Fails if the caller is not an administrator or no server responds.
+    pub async fn host_name_matches(&self) -> Result<Vec<v1::Namesake>, ClientError> {
         pages::all(|page_token| async move {
             let message = v1::ListNamesakesRequest { page_size: 0, page_token };
             let page = self.read(&message, |channel, request| async move {
@@ -91,10 +95,12 @@ impl Client {
         .await
     }
 
-    /// Says that two devices of one name are one. Answers whether that was not known before.
+    /// Joins an imported device to the device with the same host name. Returns false if they were
+    /// already joined.
     ///
     /// # Errors
-    /// If the caller is no administrator, they are no such devices, or no server answers.
+    /// Fails if the caller is not an administrator, the devices are not such a pair, or no server
+    /// responds.
     pub async fn join_device(
         &self,
         imported_id: String,
@@ -122,10 +128,10 @@ impl Client {
         Ok(answer.await?.changed)
     }
 
-    /// The groups of a device, ascending.
+    /// Returns a device's groups in ascending order.
     ///
     /// # Errors
-    /// If the caller may not read them, or no server answers.
+    /// Fails if the caller may not read them or no server responds.
     pub async fn device_groups(&self, device: DeviceId) -> Result<Vec<String>, ClientError> {
         let message = v1::ListDeviceGroupsRequest { device_id: device.to_string() };
         let answer = self
@@ -136,10 +142,11 @@ impl Client {
         Ok(answer.groups)
     }
 
-    /// A device and its volumes. `stale` serves what the called node has, without asking the cluster.
+    /// Returns a device and its volumes. With `stale`, the called node serves its local state
+    /// without contacting the cluster.
     ///
     /// # Errors
-    /// If there is no such device, the caller may not read it, or no server answers.
+    /// Fails if the device does not exist, the caller may not read it, or no server responds.
     pub async fn device(
         &self,
         device: DeviceId,
@@ -152,10 +159,11 @@ impl Client {
         .await
     }
 
-    /// A page of devices that the caller's grants reach. `page_token` is empty for the first page.
+    /// Returns a page of the devices in the caller's scope. `page_token` is empty for the first
+    /// page.
     ///
     /// # Errors
-    /// If the caller may not read them, or no server answers.
+    /// Fails if the caller may not read devices or no server responds.
     pub async fn devices(
         &self,
         page_size: u32,
@@ -171,11 +179,15 @@ impl Client {
         .await
     }
 
-    /// All devices of this host name that the caller's grants reach. Case doesn't count, and the domain may be left out.
+    /// Returns all devices in the caller's scope that have this host name. The match is
+    /// case-insensitive, and the domain may be omitted.
     ///
     /// # Errors
-    /// If the caller may not read them, or no server answers.
-    pub async fn devices_called(&self, host_name: &str) -> Result<Vec<v1::Device>, ClientError> {
+    /// Fails if the caller may not read devices or no server responds.
+    pub async fn devices_by_host_name(
+        &self,
+        host_name: &str,
+    ) -> Result<Vec<v1::Device>, ClientError> {
         pages::all(|page_token| async move {
             let host_name = host_name.to_owned();
             let message = v1::ListDevicesRequest { host_name, page_token, ..Default::default() };
@@ -185,10 +197,10 @@ impl Client {
         .await
     }
 
-    /// A page of devices, as the message asks for it: it may be limited to a group.
+    /// Returns the page of devices that `message` requests, which may be limited to a group.
     ///
     /// # Errors
-    /// If the caller may not read them, or no server answers.
+    /// Fails if the caller may not read devices or no server responds.
     pub async fn devices_page(
         &self,
         message: v1::ListDevicesRequest,

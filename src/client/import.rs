@@ -1,4 +1,4 @@
-//! Importing keys that another system has had: many are sealed here and go together.
+//! Importing keys from another system. Keys are encrypted here and sent in batches.
 
 use std::sync::Arc;
 
@@ -11,33 +11,30 @@ use holdfast_proto::v1::escrow_service_client::EscrowServiceClient;
 use prost::Message as _;
 use zeroize::Zeroizing;
 
-use super::escrow::{UNKNOWN_EPOCH, sealed_message, sealing};
+use super::escrow::{UNKNOWN_EPOCH, encryption_error, sealed_message};
 use super::{Client, ClientError, EscrowKey, wire};
 pub use v1::ImportOutcome;
 
-/// A key that another system has had.
+/// A key to import from another system.
 #[derive(Debug)]
 pub struct NewImport {
-    /// The device: [`DeviceId::of_name`] where the other system has no UUID of it.
+    /// The device id: [`DeviceId::of_name`] if the source system has no UUID for the device.
     pub device: DeviceId,
-    /// Its name, with its domain if that is known.
+    /// The device's host name, with its domain if known.
     pub host_name: Text,
-    /// The key's id.
     pub protector: ProtectorId,
-    /// What the volume is used for.
     pub volume_kind: VolumeKind,
-    /// The key.
     pub key: RecoveryKey,
     /// BitLocker's key package.
     pub package: Option<Zeroizing<Vec<u8>>>,
-    /// When the other system got it; zero if it doesn't say.
+    /// When the source system received the key; zero if unknown.
     pub created: Timestamp,
-    /// Whether somebody has got it there, and no newer one was made since.
+    /// Whether the key was disclosed in the source system and has not been replaced since.
     pub disclosed: bool,
 }
 
 impl NewImport {
-    fn sealed(&self, to: &EscrowKey) -> Result<v1::ImportedKey, ClientError> {
+    fn encrypt(&self, to: &EscrowKey) -> Result<v1::ImportedKey, ClientError> {
         let binding = Binding {
             cluster: to.public.cluster,
             device: self.device,
@@ -47,7 +44,7 @@ impl NewImport {
             version: KeyVersion::IMPORTED,
         };
         let seal = |part, secret: &[u8]| {
-            seal_imported(&to.public, &binding, part, secret).map_err(sealing)
+            seal_imported(&to.public, &binding, part, secret).map_err(encryption_error)
         };
         let key = seal(Part::Key, self.key.expose_secret().as_bytes())?;
         let package = self.package.as_ref().map(|package| seal(Part::Package, package));
@@ -66,10 +63,12 @@ impl NewImport {
 }
 
 impl Client {
-    /// Stores keys, and says what became of each. A dry run says what would become of them.
+    /// Imports keys and returns the outcome for each. A dry run returns the outcomes without
+    /// storing anything.
     ///
     /// # Errors
-    /// If the caller may not import, a value doesn't fit, or no server answers. What was stored before that stays, and is known to the next try.
+    /// Fails if the caller may not import, a value is out of range, or no server responds. Keys
+    /// stored before the failure remain, and the next attempt recognises them.
     pub async fn import(
         &self,
         keys: Arc<Vec<NewImport>>,
@@ -91,18 +90,21 @@ impl Client {
     ) -> Result<Vec<ImportOutcome>, ClientError> {
         let to = self.escrow_key().await?;
         let sealed = tokio::task::spawn_blocking(move || {
-            keys.iter().map(|key| key.sealed(&to)).collect::<Result<Vec<_>, _>>()
+            keys.iter().map(|key| key.encrypt(&to)).collect::<Result<Vec<_>, _>>()
         });
-        let sealed = sealed.await.map_err(|error| ClientError::Answer(error.to_string()))??;
+        let sealed =
+            sealed.await.map_err(|error| ClientError::BadResponse(error.to_string()))??;
         let mut outcomes = Vec::with_capacity(sealed.len());
-        for keys in cut(sealed) {
+        for keys in into_batches(sealed) {
             let message = v1::ImportKeysRequest { keys, dry_run };
             let answer = self.call(&message, |channel, request| async move {
                 EscrowServiceClient::new(channel).import_keys(request).await
             });
             let answer = answer.await?;
             if answer.outcomes.len() != message.keys.len() {
-                return Err(ClientError::Answer("an import has other keys".to_owned()));
+                return Err(ClientError::BadResponse(
+                    "the number of import outcomes differs from the number of keys".to_owned(),
+                ));
             }
             outcomes.extend(answer.outcomes());
         }
@@ -110,13 +112,14 @@ impl Client {
     }
 }
 
-/// Keys, cut into what fits a message.
-fn cut(keys: Vec<v1::ImportedKey>) -> Vec<Vec<v1::ImportedKey>> {
+/// Splits keys into batches that each fit in one message.
+fn into_batches(keys: Vec<v1::ImportedKey>) -> Vec<Vec<v1::ImportedKey>> {
     let (mut parts, mut part, mut bytes) = (Vec::new(), Vec::new(), 0);
     for key in keys {
-        // With tag and length.
+        // Allow for the protobuf tag and length prefix.
         let more = key.encoded_len().saturating_add(8);
-        let is_full = part.len() >= limits::IMPORTED_KEYS || bytes + more > limits::MESSAGE_BYTES;
+        let is_full =
+            part.len() >= limits::MAX_IMPORTED_KEYS || bytes + more > limits::MAX_MESSAGE_BYTES;
         if is_full {
             parts.push(std::mem::take(&mut part));
             bytes = 0;

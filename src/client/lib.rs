@@ -1,9 +1,10 @@
-//! The client of the API that everyone outside uses: agents, the command line, tests.
+//! The API client that agents, the command line and tests use.
 //!
-//! It knows several servers, asks another one when one doesn't answer, and repeats a request byte for byte with the same
-//! request id, so that nothing is done twice. It trusts one thing, the pinned node CA: servers, the escrow key and every
-//! receipt must chain to it. Secrets are sealed here, before anything is sent; a recovery key never leaves in the clear,
-//! is never logged, and stands in no error.
+//! The client knows several servers and fails over when one does not respond. It repeats a request
+//! byte for byte with the same request id, so retries are idempotent. Its only trust anchor is the
+//! pinned node CA: servers, the escrow key and every receipt must chain to it. Secrets are
+//! encrypted here before anything is sent. A recovery key is never sent in plaintext, never logged,
+//! and never included in an error.
 
 #![forbid(unsafe_code)]
 
@@ -26,9 +27,9 @@ mod escrow;
 pub mod evidence;
 #[cfg(any(test, feature = "testing"))]
 pub mod fuzzing;
-mod gathered;
 mod groups;
 mod import;
+mod non_vectored;
 mod operator;
 mod options;
 mod pages;
@@ -68,10 +69,10 @@ use holdfast_core::crypto::Authority;
 use holdfast_core::domain::RequestId;
 use holdfast_core::tls::{Identity, TlsError, client_config};
 
-use call::{Patience, Pool};
+use call::{CallTimeouts, Pool};
 use endpoint::Endpoint;
 
-/// A client of a cluster. A clone shares connections and what was learned.
+/// A client of a cluster. Clones share the connection and cached state.
 #[derive(Clone)]
 pub struct Client {
     inner: Arc<Inner>,
@@ -79,14 +80,15 @@ pub struct Client {
 
 struct Inner {
     pool: Pool,
-    patience: Patience,
+    timeouts: CallTimeouts,
     /// The pinned node CA.
     anchors: Authority,
     clock: SharedClock,
-    /// The newest escrow key that verified.
+    /// The newest verified escrow key.
     escrow_key: Mutex<Option<EscrowKey>>,
-    /// The newest one that was seen before there was this client; see [`ClientOptions::escrow_epoch`].
-    seen: Option<EscrowEpoch>,
+    /// The newest escrow epoch seen before this client was created; see
+    /// [`ClientOptions::escrow_epoch`].
+    previously_seen_epoch: Option<EscrowEpoch>,
 }
 
 impl std::fmt::Debug for Client {
@@ -117,16 +119,17 @@ fn tls_config(
     })
 }
 
-/// A new request id, as messages carry it.
+/// Generates a request id in its wire format.
 pub fn new_request_id() -> String {
     RequestId::new(Uuid::new_v4()).to_string()
 }
 
 impl Client {
-    /// Reads the files that the options name. Nothing is connected before the first call.
+    /// Creates a client, reading the files that the options name. It connects on the first call.
     ///
     /// # Errors
-    /// If a file can't be read or is no certificate or key, or an address has no valid host name.
+    /// Fails if a file cannot be read or is not a certificate or key, or an address has no valid
+    /// host name.
     pub fn open(options: ClientOptions) -> Result<Self, ClientError> {
         let anchors = Authority::from_pem_file("node", &options.ca).map_err(|error| {
             ClientError::File { path: options.ca.clone(), what: with_causes(&error) }
@@ -136,9 +139,16 @@ impl Client {
         let endpoints = endpoints.map(|address| Endpoint::new(address, Arc::clone(&config)));
         let bearer = options.access_token.as_deref().map(bearer::read).transpose()?;
         let pool = Pool::new(endpoints.collect::<Result<_, _>>()?, bearer);
-        let patience = Patience { deadline: options.deadline, attempt: options.attempt };
+        let timeouts = CallTimeouts { deadline: options.deadline, attempt: options.attempt };
         let (clock, seen): (SharedClock, _) = (Arc::new(SystemClock), options.escrow_epoch);
-        let inner = Inner { pool, patience, anchors, clock, escrow_key: Mutex::new(None), seen };
+        let inner = Inner {
+            pool,
+            timeouts,
+            anchors,
+            clock,
+            escrow_key: Mutex::new(None),
+            previously_seen_epoch: seen,
+        };
         Ok(Self { inner: Arc::new(inner) })
     }
 
@@ -146,33 +156,34 @@ impl Client {
         &self.inner.pool
     }
 
-    fn patience(&self) -> Patience {
-        self.inner.patience
+    fn timeouts(&self) -> CallTimeouts {
+        self.inner.timeouts
     }
 
-    /// A call with the client's own time limits.
+    /// Makes a call with the client's configured timeouts.
     async fn call<Q, R, F, Fut>(&self, message: &Q, attempt: F) -> Result<R, ClientError>
     where
         Q: Clone,
         F: Fn(Channel, Request<Q>) -> Fut,
         Fut: Future<Output = Result<Response<R>, Status>>,
     {
-        self.call_with(self.patience(), message, attempt).await
+        self.call_with(self.timeouts(), message, attempt).await
     }
 
-    /// A call that only reads. That it failed says all: whether a server has read something before doesn't matter to anybody.
+    /// Makes a read-only call. Its errors never report an unknown outcome, because it does not
+    /// matter whether a server executed the read.
     async fn read<Q, R, F, Fut>(&self, message: &Q, attempt: F) -> Result<R, ClientError>
     where
         Q: Clone,
         F: Fn(Channel, Request<Q>) -> Fut,
         Fut: Future<Output = Result<Response<R>, Status>>,
     {
-        self.call(message, attempt).await.map_err(ClientError::of_read)
+        self.call(message, attempt).await.map_err(ClientError::for_read_only_call)
     }
 
     async fn call_with<Q, R, F, Fut>(
         &self,
-        patience: Patience,
+        timeouts: CallTimeouts,
         message: &Q,
         attempt: F,
     ) -> Result<R, ClientError>
@@ -181,10 +192,10 @@ impl Client {
         F: Fn(Channel, Request<Q>) -> Fut,
         Fut: Future<Output = Result<Response<R>, Status>>,
     {
-        self.pool().call(patience, message, true, attempt).await
+        self.pool().call(timeouts, message, true, attempt).await
     }
 
-    /// Opens a stream that only reads; the time limit is for its beginning, not for all of it.
+    /// Opens a read-only stream. The timeout applies only to opening the stream.
     async fn read_stream<Q, R, F, Fut>(
         &self,
         message: &Q,
@@ -195,7 +206,7 @@ impl Client {
         F: Fn(Channel, Request<Q>) -> Fut,
         Fut: Future<Output = Result<Response<Streaming<R>>, Status>>,
     {
-        let opened = self.pool().call(self.patience(), message, false, attempt).await;
-        opened.map_err(ClientError::of_read)
+        let opened = self.pool().call(self.timeouts(), message, false, attempt).await;
+        opened.map_err(ClientError::for_read_only_call)
     }
 }

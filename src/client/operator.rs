@@ -1,23 +1,24 @@
-//! The seal: asking for it, sealing, and giving shares.
+//! Root key operations: seal status, sealing and unsealing, key shares and key rotation.
 
 use bytes::Bytes;
 use holdfast_core::crypto::{
-    Authority, CertificateError, Leaf, Purpose, RootKey, Share, chain_begins,
+    Authority, CertificateError, Leaf, Purpose, RootKey, Share, chain_not_before,
 };
 use holdfast_core::domain::{Epoch, ShareSet};
 use holdfast_proto::v1;
 use holdfast_proto::v1::operator_service_client::OperatorServiceClient;
 
-use super::cluster::wiped;
+use super::cluster::zeroizing_bytes;
 use super::error::ClientError;
 use super::{Client, new_request_id, wire};
 
 impl Client {
-    /// Whether the answering node can open keys, and how the root key is split. Make the client of one address to ask a certain one. Who decides
-    /// by the answer has it `confirmed` by a majority.
+    /// Returns whether the responding node can decrypt keys, and how the root key is split. To
+    /// query a specific node, create the client with only its address. A caller that bases a
+    /// decision on the result sets `confirmed`, so that a quorum confirms it.
     ///
     /// # Errors
-    /// If the caller may not ask, or no server answers.
+    /// Fails if the caller is not authorised or no server responds.
     pub async fn seal_status(
         &self,
         confirmed: bool,
@@ -28,24 +29,29 @@ impl Client {
         .await
     }
 
-    /// Gives a share to the server of this client, which should have one address only: each server needs its own shares.
+    /// Submits a key share. The client should have only one address, because each server needs its
+    /// own shares.
     ///
     /// # Errors
-    /// What is wrong with the share; if the caller has no role, or the server doesn't answer.
+    /// Fails if the share is rejected, the caller has no role, or the server does not respond.
     pub async fn give_share(&self, share: &Share) -> Result<v1::GiveShareResponse, ClientError> {
         let text = share.expose_text();
-        let message =
-            v1::GiveShareRequest { request_id: new_request_id(), share: wiped(text.as_bytes()) };
+        let message = v1::GiveShareRequest {
+            request_id: new_request_id(),
+            share: zeroizing_bytes(text.as_bytes()),
+        };
         self.call(&message, |channel, request| async move {
             OperatorServiceClient::new(channel).give_share(request).await
         })
         .await
     }
 
-    /// Makes the epoch after `current`, with a number above `above` too; answers the newest epoch, and whether this made it.
+    /// Creates the epoch after `current`, with a number that is also greater than `above`. Returns
+    /// the newest epoch and whether this call created it.
     ///
     /// # Errors
-    /// If the caller is no administrator, the newest epoch is another one, or no server answers that is unsealed.
+    /// Fails if the caller is not an administrator, `current` is not the newest epoch, or no
+    /// unsealed server responds.
     pub async fn rotate_escrow_key(
         &self,
         current: Epoch,
@@ -59,10 +65,12 @@ impl Client {
         .await
     }
 
-    /// Has everything that the root key wraps wrapped by another one. Answers whether this changed it.
+    /// Re-wraps everything under the root key with a new root key. Returns whether the root key
+    /// changed.
     ///
     /// # Errors
-    /// If the caller is no administrator, `current` is not the root key that counts, or no server answers that has it.
+    /// Fails if the caller is not an administrator, `current` is not the current root key, or no
+    /// server that has the root key responds.
     pub async fn rekey(
         &self,
         current: &RootKey,
@@ -70,9 +78,9 @@ impl Client {
         shares: Option<ShareSet>,
     ) -> Result<bool, ClientError> {
         let message = v1::RekeyRootKeyRequest {
-            root_key: wiped(root.expose_secret()),
+            root_key: zeroizing_bytes(root.expose_secret()),
             share_set: shares.as_ref().map(wire::share_set),
-            current_root_key: wiped(current.expose_secret()),
+            current_root_key: zeroizing_bytes(current.expose_secret()),
         };
         let answer = self
             .call(&message, |channel, request| async move {
@@ -82,21 +90,24 @@ impl Client {
         Ok(answer.changed)
     }
 
-    /// The escrow signer as its certificate says. The pinned node CA has vouched for it, even if that certificate has ended since: no server can name a
-    /// key of its own.
+    /// Returns the escrow signer's certificate. It must have been issued by the pinned node CA,
+    /// although it may have expired since, so a server cannot substitute its own key.
     ///
     /// # Errors
-    /// If the caller has no role, no server answers, or the pinned CA did not issue the certificate.
+    /// Fails if the caller has no role, no server responds, or the pinned CA did not issue the
+    /// certificate.
     pub async fn escrow_signer(&self) -> Result<Leaf, ClientError> {
         let chain = self.seal_status(true).await?.signer_chain;
-        vouched_signer(&self.inner.anchors, &chain)
+        verify_signer_chain(&self.inner.anchors, &chain)
             .map_err(|error| ClientError::EscrowKey(format!("its signer: {error}")))
     }
 
-    /// Gives the escrow signer another certificate for the key that it has: DER, with its issuers behind it. Answers whether this changed it.
+    /// Installs a new certificate for the escrow signer's existing key. `signer_chain` is the
+    /// certificate followed by its issuers, DER. Returns whether the certificate changed.
     ///
     /// # Errors
-    /// What is wrong with the certificate; if the caller is no administrator, or no server answers.
+    /// Fails if the certificate is rejected, the caller is not an administrator, or no server
+    /// responds.
     pub async fn renew_escrow_signer(&self, signer_chain: Vec<Bytes>) -> Result<bool, ClientError> {
         let message = v1::RenewEscrowSignerRequest { signer_chain };
         let answer = self
@@ -107,10 +118,11 @@ impl Client {
         Ok(answer.changed)
     }
 
-    /// Seals the next keys to the newest epoch. `page_token` is empty to begin, and comes from the answer before.
+    /// Re-encrypts the next batch of keys to the newest epoch. `page_token` is empty at first, and
+    /// then comes from the previous response.
     ///
     /// # Errors
-    /// If the caller is no administrator, or no server answers that is unsealed.
+    /// Fails if the caller is not an administrator or no unsealed server responds.
     pub async fn reseal_keys(
         &self,
         page_token: &str,
@@ -122,10 +134,10 @@ impl Client {
         .await
     }
 
-    /// Seals all nodes. Answers whether they were not sealed before.
+    /// Seals all nodes. Returns false if the cluster was already sealed.
     ///
     /// # Errors
-    /// If the caller is no administrator, or no server answers.
+    /// Fails if the caller is not an administrator or no server responds.
     pub async fn seal_cluster(&self, reason: &str) -> Result<bool, ClientError> {
         let message =
             v1::SealClusterRequest { request_id: new_request_id(), reason: reason.to_owned() };
@@ -137,10 +149,11 @@ impl Client {
         Ok(answer.changed)
     }
 
-    /// Lets nodes read the root key from their files again. Answers whether the cluster was sealed.
+    /// Allows nodes to read the root key from their files again. Returns whether the cluster was
+    /// sealed.
     ///
     /// # Errors
-    /// If the caller is no administrator, or no server answers.
+    /// Fails if the caller is not an administrator or no server responds.
     pub async fn unseal_cluster(&self) -> Result<bool, ClientError> {
         let message = v1::UnsealClusterRequest { request_id: new_request_id() };
         let answer = self
@@ -152,31 +165,31 @@ impl Client {
     }
 }
 
-/// The escrow signer that this CA has vouched for, as of when it did.
-fn vouched_signer(node_ca: &Authority, chain: &[Bytes]) -> Result<Leaf, CertificateError> {
-    node_ca.verify(chain, Purpose::EscrowSigner, chain_begins(chain)?)
+/// Verifies the escrow signer's chain against the CA, as of the time when the chain became valid.
+fn verify_signer_chain(node_ca: &Authority, chain: &[Bytes]) -> Result<Leaf, CertificateError> {
+    node_ca.verify(chain, Purpose::EscrowSigner, chain_not_before(chain)?)
 }
 
 #[cfg(test)]
 mod tests {
     use super::*;
-    use holdfast_core::crypto::testing::{Order, TestCa};
+    use holdfast_core::crypto::testing::{CertificateSpec, TestCa};
 
     #[test]
-    fn a_signer_whose_certificate_has_ended_is_still_known_by_its_ca() {
+    fn expired_signer_certificate_still_verifies_against_its_ca() {
         let ca = TestCa::new("node");
-        let ended = ca.make(&Order::escrow_signer().expired()).chain();
-        let known = vouched_signer(&ca.authority(), &ended).unwrap();
+        let ended = ca.issue(&CertificateSpec::escrow_signer().expired()).chain();
+        let known = verify_signer_chain(&ca.authority(), &ended).unwrap();
         assert_eq!(known, Leaf::read(&ended[0]).unwrap());
     }
 
     #[test]
-    fn a_key_that_only_a_server_vouches_for_is_no_signer() {
+    fn signer_not_issued_as_such_by_the_pinned_ca_is_rejected() {
         let ca = TestCa::new("node");
-        let refused = |chain: &[Bytes]| vouched_signer(&ca.authority(), chain).unwrap_err();
-        let forged = TestCa::new("node").make(&Order::escrow_signer()).chain();
+        let refused = |chain: &[Bytes]| verify_signer_chain(&ca.authority(), chain).unwrap_err();
+        let forged = TestCa::new("node").issue(&CertificateSpec::escrow_signer()).chain();
         assert_eq!(refused(&forged), CertificateError::ForeignCa("node"));
-        let own = ca.make(&Order::node(1)).chain();
+        let own = ca.issue(&CertificateSpec::node(1)).chain();
         assert_eq!(refused(&own), CertificateError::WrongPurpose);
         assert_eq!(refused(&[]), CertificateError::Missing);
     }

@@ -1,4 +1,4 @@
-//! What a client has to know before it can call.
+//! Client configuration.
 
 use std::path::PathBuf;
 use std::time::Duration;
@@ -17,31 +17,32 @@ pub struct IdentityFiles {
     pub key: PathBuf,
 }
 
-/// Where the servers are, who the client is, and how long it tries.
+/// The server addresses, credentials and timeouts of a client.
 #[derive(Debug, Clone)]
 pub struct ClientOptions {
-    /// Servers, in the order in which they are tried at first.
+    /// Servers, in the order in which they are first tried.
     pub endpoints: Vec<Address>,
     /// The node CA, PEM: servers, receipts and the escrow key must chain to it.
     pub ca: PathBuf,
-    /// The client's certificate; without one only what needs no identity works.
+    /// The client's certificate. Without one, only calls that need no identity succeed.
     pub identity: Option<IdentityFiles>,
-    /// File with an access token that goes with every call; for its owner alone.
+    /// File with an access token that is sent with every call. Only its owner may have access.
     pub access_token: Option<PathBuf>,
-    /// How long a call is tried over all servers.
+    /// Total time limit of a call across all servers.
     pub deadline: Duration,
-    /// How long one server may take to answer before another one is asked.
+    /// Timeout of one attempt, after which the next server is tried.
     pub attempt: Duration,
-    /// The newest escrow key that was seen before: none of another cluster is taken, and none of an older epoch. Epoch 0 is older than
-    /// all.
+    /// The newest escrow key seen before. Escrow keys of another cluster or an older epoch are
+    /// rejected. Epoch 0 is older than all others.
     pub escrow_epoch: Option<EscrowEpoch>,
 }
 
 impl ClientOptions {
-    /// Options for the servers of a comma-separated list, with a deadline of 15 s and 5 s for each attempt.
+    /// Creates options for a comma-separated list of servers, with a deadline of 15 s and 5 s per
+    /// attempt.
     ///
     /// # Errors
-    /// If the list is empty or an address is not `host:port`.
+    /// Fails if the list is empty or an address is not `host:port`.
     pub fn new(addresses: &str, ca: impl Into<PathBuf>) -> Result<Self, FieldError> {
         Ok(Self {
             endpoints: Address::parse_list(addresses)?,
@@ -54,21 +55,21 @@ impl ClientOptions {
         })
     }
 
-    /// The same with a client certificate.
+    /// Sets the client certificate and its private key.
     #[must_use]
     pub fn with_identity(mut self, cert: impl Into<PathBuf>, key: impl Into<PathBuf>) -> Self {
         self.identity = Some(IdentityFiles { cert: cert.into(), key: key.into() });
         self
     }
 
-    /// The same with an access token.
+    /// Sets the access token file.
     #[must_use]
     pub fn with_access_token(mut self, file: impl Into<PathBuf>) -> Self {
         self.access_token = Some(file.into());
         self
     }
 
-    /// The same with another deadline for each call.
+    /// Sets the deadline of each call.
     #[must_use]
     pub const fn with_deadline(mut self, deadline: Duration) -> Self {
         self.deadline = deadline;

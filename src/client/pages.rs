@@ -1,11 +1,12 @@
-//! Listings come in pages.
+//! Pagination of list calls.
 
 use super::ClientError;
 
-/// Items that a page may have at most.
-pub(super) const PAGE: u32 = 1000;
+/// The page size that list calls request.
+pub(super) const PAGE_SIZE: u32 = 1000;
 
-/// All items of a listing. `page` gets the token that the page before it gave, and answers its items and the next token.
+/// Collects all items of a listing. `page` receives the previous page's token, and returns its
+/// items and the next token.
 pub(super) async fn all<T, F: Future<Output = Result<(Vec<T>, String), ClientError>>>(
     page: impl Fn(String) -> F,
 ) -> Result<Vec<T>, ClientError> {
@@ -16,9 +17,9 @@ pub(super) async fn all<T, F: Future<Output = Result<(Vec<T>, String), ClientErr
         if next.is_empty() {
             return Ok(items);
         }
-        // A server that gives the same token again would keep us for ever.
+        // A server that repeats a token would cause an infinite loop.
         if next == token {
-            return Err(ClientError::Answer("the same page_token twice".to_owned()));
+            return Err(ClientError::BadResponse("the same page_token twice".to_owned()));
         }
         token = next;
     }

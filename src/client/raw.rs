@@ -1,6 +1,8 @@
-//! Calls whose messages are encoded already, for whoever makes many of them: the load generator and the agent's spool.
+//! Calls with pre-encoded messages, for high-volume callers: the load generator and the agent's
+//! spool.
 //!
-//! They go through the same loop as all others, with the same failover and the same bytes on every attempt.
+//! They use the same retry loop as all other calls, with the same failover and identical bytes on
+//! every attempt.
 
 use bytes::{Buf as _, BufMut as _, Bytes};
 use holdfast_core::domain::Timestamp;
@@ -12,7 +14,7 @@ use tonic::{Request, Status};
 
 use super::error::ClientError;
 use super::escrow::{EscrowKey, SealedEscrow};
-use super::receipt::{Expected, Receipt};
+use super::receipt::{ExpectedReceipt, Receipt};
 use super::{Client, wire};
 
 /// A method that takes an encoded message.
@@ -42,29 +44,29 @@ impl Method {
     }
 }
 
-/// A sealed escrow in the bytes that are sent, and what its receipt must say.
+/// An encoded escrow request, with the values that its receipt must contain.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct EncodedEscrow {
     bytes: Bytes,
-    expected: Expected,
+    expected: ExpectedReceipt,
 }
 
 impl EncodedEscrow {
-    /// Encodes a sealed escrow.
+    /// Encodes an encrypted escrow.
     pub fn new(sealed: &SealedEscrow) -> Self {
         let bytes = Bytes::from(sealed.message().encode_to_vec());
         Self { bytes, expected: *sealed.expected() }
     }
 
-    /// The message for [`Client::exchange`] with [`Method::EscrowRecoveryKey`].
+    /// Returns the message for [`Client::exchange`] with [`Method::EscrowRecoveryKey`].
     pub fn bytes(&self) -> Bytes {
         self.bytes.clone()
     }
 
-    /// Checks the receipt in an answer.
+    /// Verifies the receipt in an encoded response.
     ///
     /// # Errors
-    /// If the answer is not well-formed, or the receipt doesn't verify.
+    /// Fails if the response is malformed or the receipt does not verify.
     pub fn check(
         &self,
         answer: Bytes,
@@ -72,33 +74,33 @@ impl EncodedEscrow {
         now: Timestamp,
     ) -> Result<Receipt, ClientError> {
         let answer = v1::EscrowRecoveryKeyResponse::decode(answer)
-            .map_err(|error| ClientError::Answer(error.to_string()))?;
+            .map_err(|error| ClientError::BadResponse(error.to_string()))?;
         let receipt = wire::present(answer.receipt, "receipt")?;
         Receipt::check(receipt, &self.expected, &key.verifier, now)
     }
 }
 
 impl Client {
-    /// Sends an encoded message and gives the encoded answer.
+    /// Sends an encoded message and returns the encoded response.
     ///
     /// # Errors
-    /// If it is refused, or no server answers.
+    /// Fails if the request is refused or no server responds.
     pub async fn exchange(&self, method: Method, message: Bytes) -> Result<Bytes, ClientError> {
         self.call(&message, |channel, request: Request<Bytes>| async move {
             let mut grpc = tonic::client::Grpc::new(channel);
             let path = PathAndQuery::from_static(method.path());
             grpc.ready().await.map_err(|error| Status::from_error(error.into()))?;
-            grpc.unary(request, path, Raw).await
+            grpc.unary(request, path, RawCodec).await
         })
         .await
     }
 }
 
-/// Bytes as they are.
+/// A gRPC codec that passes bytes through unchanged.
 #[derive(Debug, Clone, Copy, Default)]
-struct Raw;
+struct RawCodec;
 
-impl Codec for Raw {
+impl Codec for RawCodec {
     type Encode = Bytes;
     type Decode = Bytes;
     type Encoder = Self;
@@ -113,7 +115,7 @@ impl Codec for Raw {
     }
 }
 
-impl Encoder for Raw {
+impl Encoder for RawCodec {
     type Item = Bytes;
     type Error = Status;
 
@@ -123,7 +125,7 @@ impl Encoder for Raw {
     }
 }
 
-impl Decoder for Raw {
+impl Decoder for RawCodec {
     type Item = Bytes;
     type Error = Status;
 

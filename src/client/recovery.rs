@@ -9,11 +9,11 @@ use secrecy::SecretString;
 use zeroize::Zeroizing;
 
 use super::error::ClientError;
-use super::pages::{self, PAGE};
+use super::pages::{self, PAGE_SIZE};
 use super::wire;
 use super::{Client, new_request_id};
 
-/// What keys to search for.
+/// The criterion of a key search.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub enum KeyQuery {
     /// First eight digits of the key id.
@@ -26,38 +26,36 @@ pub enum KeyQuery {
     Volume(DeviceId, VolumeId),
 }
 
-/// Which key to disclose, and why.
+/// A request to disclose one key.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct DisclosureRequest {
-    /// The key's id.
     pub protector: ProtectorId,
-    /// Its version; [`KeyVersion::NONE`] for the newest of this id.
+    /// The key version; [`KeyVersion::NONE`] for the newest with this id.
     pub version: KeyVersion,
-    /// Why.
     pub reason: Reason,
-    /// For whom; help-desk must name the user.
+    /// The user who needs the key. Required for the help-desk role.
     pub user: Option<User>,
     /// Ticket number; may be empty.
     pub ticket: Text,
-    /// Whether the key package is wanted too.
+    /// Whether to return the key package too.
     pub with_package: bool,
-    /// The approval that it is made by; it is used up by it.
+    /// The approval that authorises the disclosure. The disclosure consumes it.
     pub approval: Option<ApprovalId>,
 }
 
-/// A disclosed key. Its audit record was committed before it was opened.
+/// A disclosed key. Its audit record was committed before the key was decrypted.
 pub struct Disclosure {
     /// The recovery key exactly as it has to be typed.
     pub recovery_key: SecretString,
-    /// The key package, if it was asked for and escrowed.
+    /// The key package, if it was requested and has been escrowed.
     pub package: Option<Zeroizing<Vec<u8>>>,
-    /// The key version, as it stands after this disclosure.
+    /// The state of the key version after this disclosure.
     pub key: v1::KeySummary,
-    /// The audit record.
+    /// The position of the disclosure's audit record.
     pub audit: v1::AuditHead,
     /// Whether the text is not a well-formed key of its kind.
     pub malformed: bool,
-    /// Whether this answers a retry of an earlier request.
+    /// Whether this is the response to a retry of an earlier request.
     pub repeated: bool,
 }
 
@@ -68,10 +66,10 @@ impl std::fmt::Debug for Disclosure {
 }
 
 impl Client {
-    /// Finds key versions, without their secrets. The search itself is audited.
+    /// Finds key versions, without their secrets. The search is audited.
     ///
     /// # Errors
-    /// If the caller may not search, or no server answers.
+    /// Fails if the caller may not search or no server responds.
     pub async fn find_keys(&self, query: KeyQuery) -> Result<v1::FindKeysResponse, ClientError> {
         use v1::find_keys_request::Query;
         let query = match query {
@@ -90,10 +88,11 @@ impl Client {
         .await
     }
 
-    /// All key versions that a device has ever escrowed, of one volume or of all, without their secrets.
+    /// Returns all key versions that a device has ever escrowed, for one volume or all, without
+    /// their secrets.
     ///
     /// # Errors
-    /// If the caller may not read the device, or no server answers.
+    /// Fails if the caller may not read the device or no server responds.
     pub async fn key_history(
         &self,
         device: DeviceId,
@@ -103,7 +102,7 @@ impl Client {
             let message = v1::ListKeysRequest {
                 device_id: device.to_string(),
                 volume_id: volume.map(|volume| volume.to_string()).unwrap_or_default(),
-                page_size: PAGE,
+                page_size: PAGE_SIZE,
                 page_token,
             };
             let page = self.read(&message, |channel, request| async move {
@@ -115,20 +114,24 @@ impl Client {
         .await
     }
 
-    /// Discloses one key, after its audit record is committed on a majority.
+    /// Discloses one key, after a quorum has committed the audit record.
     ///
     /// # Errors
-    /// If there is no such key, the caller may not have it or has used up the quota, or no server answers.
-    pub async fn disclose(&self, wanted: &DisclosureRequest) -> Result<Disclosure, ClientError> {
+    /// Fails if the key does not exist, the caller is not authorised or has used up the quota, or
+    /// no server responds.
+    pub async fn disclose(
+        &self,
+        disclosure: &DisclosureRequest,
+    ) -> Result<Disclosure, ClientError> {
         let message = v1::DiscloseKeyRequest {
             request_id: new_request_id(),
-            protector_id: wanted.protector.to_string(),
-            version: wanted.version.get(),
-            reason: Some(wire::reason(&wanted.reason)),
-            user: wanted.user.as_ref().map(wire::user),
-            ticket: wanted.ticket.as_str().to_owned(),
-            include_key_package: wanted.with_package,
-            approval_id: wanted.approval.map_or(0, ApprovalId::get),
+            protector_id: disclosure.protector.to_string(),
+            version: disclosure.version.get(),
+            reason: Some(wire::reason(&disclosure.reason)),
+            user: disclosure.user.as_ref().map(wire::user),
+            ticket: disclosure.ticket.as_str().to_owned(),
+            include_key_package: disclosure.with_package,
+            approval_id: disclosure.approval.map_or(0, ApprovalId::get),
         };
         let answer = self
             .call(&message, |channel, request| async move {
@@ -147,10 +150,10 @@ impl Client {
         })
     }
 
-    /// The reason codes that a disclosure takes.
+    /// Returns the reason codes that a disclosure accepts.
     ///
     /// # Errors
-    /// If no server answers.
+    /// Fails if no server responds.
     pub async fn reasons(&self) -> Result<Vec<v1::ReasonCode>, ClientError> {
         let answer = self
             .read(&v1::ListReasonsRequest {}, |channel, request| async move {

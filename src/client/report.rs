@@ -11,19 +11,19 @@ use super::error::ClientError;
 
 type Parts = BoxStream<'static, Result<v1::RunReportResponse, Status>>;
 
-/// A report, line by line.
+/// A streamed report.
 pub struct ReportStream {
     client: Client,
     parts: Parts,
-    /// What it says of itself, with its columns.
+    /// The first response, with the report's metadata and columns.
     pub head: v1::RunReportResponse,
 }
 
 impl Client {
-    /// Begins a report.
+    /// Starts a report.
     ///
     /// # Errors
-    /// If there is no such report, the caller may not read it, or no server answers.
+    /// Fails if the report does not exist, the caller may not read it, or no server responds.
     pub async fn report(
         &self,
         message: &v1::RunReportRequest,
@@ -31,13 +31,13 @@ impl Client {
         let parts = self.read_stream(message, |channel, request| async move {
             ReportServiceClient::new(channel).run_report(request).await
         });
-        self.begun(parts.await?.boxed()).await
+        self.read_report_header(parts.await?.boxed()).await
     }
 
-    /// Begins the report Recovery Audit.
+    /// Starts the Recovery Audit report.
     ///
     /// # Errors
-    /// If the caller is no auditor, or no server answers.
+    /// Fails if the caller is not an auditor or no server responds.
     pub async fn recovery_audit(
         &self,
         message: &v1::RunRecoveryAuditRequest,
@@ -46,29 +46,29 @@ impl Client {
             ReportServiceClient::new(channel).run_recovery_audit(request).await
         });
         let parts = parts.await?.map_ok(|answer| answer.part.unwrap_or_default());
-        self.begun(parts.boxed()).await
+        self.read_report_header(parts.boxed()).await
     }
 
-    async fn begun(&self, mut parts: Parts) -> Result<ReportStream, ClientError> {
-        let head = parts.try_next().await.map_err(|status| self.broken(&status))?;
-        let head = head.ok_or_else(|| ClientError::Answer("a report without a head".to_owned()))?;
+    async fn read_report_header(&self, mut parts: Parts) -> Result<ReportStream, ClientError> {
+        let head = parts.try_next().await.map_err(|status| self.read_stream_error(&status))?;
+        let head =
+            head.ok_or_else(|| ClientError::BadResponse("a report without a head".to_owned()))?;
         Ok(ReportStream { client: self.clone(), parts, head })
     }
 }
 
-/// All that reports are made of, part by part.
+/// A streamed export of the data that reports are built from.
 pub struct ExportStream {
     client: Client,
     parts: tonic::Streaming<v1::ExportReportsResponse>,
-    /// Its tables.
     pub tables: Vec<v1::ExportedTable>,
 }
 
 impl Client {
-    /// Begins an export.
+    /// Starts an export of the report data.
     ///
     /// # Errors
-    /// If the caller may not read all devices, or no server answers.
+    /// Fails if the caller may not read all devices or no server responds.
     pub async fn export_reports(&self, stale: bool) -> Result<ExportStream, ClientError> {
         let message = v1::ExportReportsRequest { stale };
         let mut parts = self
@@ -76,30 +76,31 @@ impl Client {
                 ReportServiceClient::new(channel).export_reports(request).await
             })
             .await?;
-        let head = parts.message().await.map_err(|status| self.broken(&status))?;
+        let head = parts.message().await.map_err(|status| self.read_stream_error(&status))?;
         let head =
-            head.ok_or_else(|| ClientError::Answer("an export without a head".to_owned()))?;
+            head.ok_or_else(|| ClientError::BadResponse("an export without a head".to_owned()))?;
         Ok(ExportStream { client: self.clone(), parts, tables: head.tables })
     }
 }
 
 impl ExportStream {
-    /// The next lines, possibly none; `None` at the end.
+    /// Returns the next batch of rows, which may be empty, or `None` at the end.
     ///
     /// # Errors
-    /// If the server ends it before.
+    /// Fails if the stream ends prematurely.
     pub async fn next(&mut self) -> Result<Option<Vec<v1::ExportedLine>>, ClientError> {
-        let part = self.parts.message().await.map_err(|status| self.client.broken(&status))?;
+        let part =
+            self.parts.message().await.map_err(|status| self.client.read_stream_error(&status))?;
         Ok(part.map(|part| part.lines))
     }
 }
 
 impl ReportStream {
-    /// The next lines, possibly none; `None` at the end.
+    /// Returns the next batch of rows, which may be empty, or `None` at the end.
     ///
     /// # Errors
-    /// If the server ends it before.
+    /// Fails if the stream ends prematurely.
     pub async fn next(&mut self) -> Result<Option<v1::RunReportResponse>, ClientError> {
-        self.parts.try_next().await.map_err(|status| self.client.broken(&status))
+        self.parts.try_next().await.map_err(|status| self.client.read_stream_error(&status))
     }
 }

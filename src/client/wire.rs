@@ -8,7 +8,6 @@ use holdfast_proto::v1;
 
 use super::error::ClientError;
 
-/// A kind of protector on the wire.
 pub const fn protector_kind(kind: ProtectorKind) -> v1::ProtectorKind {
     match kind {
         ProtectorKind::BitLockerRecoveryPassword => v1::ProtectorKind::BitlockerRecoveryPassword,
@@ -17,7 +16,6 @@ pub const fn protector_kind(kind: ProtectorKind) -> v1::ProtectorKind {
     }
 }
 
-/// A kind of volume on the wire.
 pub const fn volume_kind(kind: VolumeKind) -> v1::VolumeKind {
     match kind {
         VolumeKind::OperatingSystem => v1::VolumeKind::OperatingSystem,
@@ -26,7 +24,6 @@ pub const fn volume_kind(kind: VolumeKind) -> v1::VolumeKind {
     }
 }
 
-/// A role on the wire.
 pub const fn role(role: Role) -> v1::Role {
     match role {
         Role::HelpDesk => v1::Role::HelpDesk,
@@ -38,7 +35,6 @@ pub const fn role(role: Role) -> v1::Role {
     }
 }
 
-/// How a root key is split, on the wire.
 pub fn share_set(set: &ShareSet) -> v1::ShareSet {
     v1::ShareSet {
         id: set.id().to_string(),
@@ -47,17 +43,14 @@ pub fn share_set(set: &ShareSet) -> v1::ShareSet {
     }
 }
 
-/// A user on the wire.
 pub fn user(user: &User) -> v1::User {
     v1::User { domain: user.domain().to_owned(), name: user.name().to_owned() }
 }
 
-/// A reason on the wire.
 pub fn reason(reason: &Reason) -> v1::Reason {
     v1::Reason { code: reason.code().to_owned(), text: reason.text().to_owned() }
 }
 
-/// What bounds disclosures, on the wire.
 pub fn disclosure_policy(policy: &DisclosurePolicy) -> v1::DisclosurePolicy {
     let parts = policy.parts();
     v1::DisclosurePolicy {
@@ -69,10 +62,10 @@ pub fn disclosure_policy(policy: &DisclosurePolicy) -> v1::DisclosurePolicy {
     }
 }
 
-/// What bounds disclosures, from the wire.
+/// Converts a disclosure policy from its wire form.
 ///
 /// # Errors
-/// If a part is out of its limits.
+/// Fails if a value is out of range.
 pub fn parse_policy(policy: &v1::DisclosurePolicy) -> Result<DisclosurePolicy, FieldError> {
     let groups = policy.dual_control_groups.iter().map(|name| name.parse());
     DisclosurePolicy::new(PolicyParts {
@@ -84,10 +77,10 @@ pub fn parse_policy(policy: &v1::DisclosurePolicy) -> Result<DisclosurePolicy, F
     })
 }
 
-/// A user from `domain\name`, `name@domain` or `name`.
+/// Parses a user from `domain\name`, `name@domain` or `name`.
 ///
 /// # Errors
-/// If the name is empty or too long.
+/// Fails if the name is empty or too long.
 pub fn parse_user(text: &str) -> Result<User, FieldError> {
     if let Some((domain, name)) = text.split_once('\\') {
         return User::new(domain, name);
@@ -98,17 +91,17 @@ pub fn parse_user(text: &str) -> Result<User, FieldError> {
     }
 }
 
-/// A part of an answer that must be there.
+/// Unwraps a required field of a response.
 pub(super) fn present<T>(part: Option<T>, name: &'static str) -> Result<T, ClientError> {
-    part.ok_or_else(|| ClientError::Answer(format!("{name} is missing")))
+    part.ok_or_else(|| ClientError::BadResponse(format!("{name} is missing")))
 }
 
-/// A field of an answer that must be well-formed.
+/// Reports a field that failed to parse as a malformed response.
 pub(super) fn well_formed<T>(field: Result<T, FieldError>) -> Result<T, ClientError> {
-    field.map_err(|error| ClientError::Answer(error.to_string()))
+    field.map_err(|error| ClientError::BadResponse(error.to_string()))
 }
 
-/// A digest or a hash of an answer.
+/// Parses a 32-byte digest or hash in a response.
 pub(super) fn bytes32(bytes: &[u8], name: &'static str) -> Result<[u8; 32], ClientError> {
-    bytes.try_into().map_err(|_| ClientError::Answer(format!("{name} has not 32 bytes")))
+    bytes.try_into().map_err(|_| ClientError::BadResponse(format!("{name} is not 32 bytes long")))
 }

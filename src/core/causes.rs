@@ -1,8 +1,9 @@
-//! An error with all its causes, on one line.
+//! Single-line formatting of error chains.
 
 use std::error::Error;
 
-/// An error with all its causes, on one line. What an error says of its cause itself is not said twice.
+/// Formats an error and all its sources on one line. A source that an outer message already
+/// includes is not repeated.
 pub fn with_causes(error: &dyn Error) -> String {
     let mut text = error.to_string();
     let mut cause = error.source();
@@ -29,7 +30,7 @@ mod tests {
     }
 
     #[test]
-    fn each_cause_is_said_once() {
+    fn each_cause_appears_once() {
         let layer = |what, source: Option<Layer>| Layer { what, source: source.map(Box::new) };
         let disk = layer("no space", None);
         let file = layer("writing a file: no space", Some(disk));

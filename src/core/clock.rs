@@ -1,7 +1,7 @@
-//! The only place that reads the wall clock.
+//! The only module that reads the wall clock.
 //!
-//! Everything else is handed a [`Clock`] (or a [`Timestamp`] taken from one), so that time is a parameter: the state
-//! machine never reads it, and a test or a simulation decides what time it is.
+//! All other code receives a [`Clock`] (or a [`Timestamp`] taken from one), so that time is a
+//! parameter: the state machine never reads the clock, and tests and simulations control it.
 
 use std::sync::Arc;
 use std::time::{SystemTime, UNIX_EPOCH};
@@ -10,14 +10,14 @@ use crate::domain::Timestamp;
 
 /// A source of wall-clock time.
 pub trait Clock: Send + Sync + 'static {
-    /// Milliseconds since the Unix epoch. A clock before the epoch reads 0.
+    /// Returns the time in milliseconds since the Unix epoch, or 0 if the clock is set earlier than
+    /// that.
     fn now(&self) -> Timestamp;
 }
 
-/// A shared clock.
 pub type SharedClock = Arc<dyn Clock>;
 
-/// The machine's clock.
+/// The operating system's clock.
 #[derive(Debug, Clone, Copy, Default)]
 pub struct SystemClock;
 

@@ -1,4 +1,5 @@
-//! Keeps what is in a process's memory from its user's other processes and from the disk.
+//! Process hardening: keeps a process's memory away from the same user's other processes and off
+//! the disk.
 
 use std::io;
 
@@ -7,23 +8,24 @@ use rustix::mm::{MlockAllFlags, mlockall};
 #[cfg(unix)]
 use rustix::process::{DumpableBehavior, Resource, Rlimit, set_dumpable_behavior, setrlimit};
 
-/// With this variable set to `1`, the user of a process may trace it: for debuggers and fault injection. A server says so in its
-/// log.
+/// Environment variable that, if set to `1`, lets the process's user trace it with ptrace, for
+/// debuggers and fault injection. A server logs that it is set.
 pub const ALLOW_TRACING: &str = "HOLDFAST_ALLOW_TRACING";
 
-/// Whether the user of this process may trace it, because [`ALLOW_TRACING`] says so.
+/// Returns true if [`ALLOW_TRACING`] lets the process's user trace it.
 pub fn tracing_allowed() -> bool {
     std::env::var_os(ALLOW_TRACING).is_some_and(|value| value == "1")
 }
 
-/// From now on the process leaves no core when it crashes, and only root can trace it or read its memory, unless
-/// [`tracing_allowed`]. Processes that it starts begin without the latter.
+/// Disables core dumps and, unless [`tracing_allowed`], prevents every user but root from tracing
+/// the process or reading its memory. Child processes do not inherit the tracing restriction.
 ///
 /// # Errors
-/// If the system refuses.
+/// Fails if a system call fails.
 #[cfg(unix)]
 pub fn keep_memory_private() -> io::Result<()> {
-    // A program that the kernel hands cores to (`core_pattern` with a pipe) disregards this limit, and is stopped by the other.
+    // A core dump handler (`core_pattern` with a pipe) ignores this limit. The non-dumpable flag
+    // below covers that case.
     setrlimit(Resource::Core, Rlimit { current: Some(0), maximum: Some(0) })?;
     if !tracing_allowed() {
         set_dumpable_behavior(DumpableBehavior::NotDumpable)?;
@@ -31,8 +33,8 @@ pub fn keep_memory_private() -> io::Result<()> {
     Ok(())
 }
 
-/// Adds `bits` to the umask, so that a lax umask of the caller does not open new files to others.
-/// Call it before any thread is started.
+/// Adds `bits` to the umask, so that a lax inherited umask does not expose new files to other
+/// users. Call this before any thread is started.
 #[cfg(unix)]
 pub fn restrict_umask(bits: u32) {
     let bits = rustix::fs::Mode::from_raw_mode(bits);
@@ -41,42 +43,47 @@ pub fn restrict_umask(bits: u32) {
     rustix::process::umask(inherited | bits);
 }
 
-/// From now on no page of the process goes to swap. What the allocator has once had it can't give back then.
+/// Locks all current and future pages, so that none is swapped out. The allocator can then no
+/// longer return memory to the kernel.
 ///
 /// # Errors
-/// If the system refuses, most often because less may be locked (`RLIMIT_MEMLOCK`).
+/// Fails if the system call fails, usually because `RLIMIT_MEMLOCK` is too low.
 #[cfg(unix)]
 pub fn lock_memory() -> io::Result<()> {
-    // As pages come into use: threads have large stacks that they hardly touch.
+    // Lock pages only when they are first used, because threads have large stacks that they barely
+    // touch.
     let flags = MlockAllFlags::CURRENT | MlockAllFlags::FUTURE | MlockAllFlags::ONFAULT;
     Ok(mlockall(flags)?)
 }
 
-/// [`lock_memory`] for a process that has to go on without it. Nothing is locked where the process may not lift the limit on it: memory
-/// that is wanted later could not be had then.
+/// Best-effort [`lock_memory`] for a process that must keep running without it. Locks nothing
+/// unless the process may remove its `RLIMIT_MEMLOCK` limit, because later allocations could
+/// otherwise fail.
 ///
 /// # Errors
-/// If the system refuses; then nothing has changed.
+/// Fails if a system call fails. No memory is locked in that case.
 #[cfg(unix)]
 pub fn lock_memory_if_unlimited() -> io::Result<()> {
     setrlimit(Resource::Memlock, Rlimit { current: None, maximum: None })?;
     lock_memory()
 }
 
-/// On Windows nothing is left to do for a service of the system: only administrators can read its memory. Whether dumps of it are kept is a
-/// setting of Windows Error Reporting (`LocalDumps`; without it none are), which is not looked at.
+/// Does nothing on Windows, where only administrators can read the memory of a system service.
+/// Crash dumps depend on a Windows Error Reporting setting (`LocalDumps`; without it none are
+/// kept), which is not checked.
 ///
 /// # Errors
-/// Never.
+/// Never fails.
 #[cfg(windows)]
 pub const fn keep_memory_private() -> io::Result<()> {
     Ok(())
 }
 
-/// On Windows only single pages can be locked. What goes to the page file lies on the volume of Windows, which the agent protects first.
+/// Does nothing on Windows, where only individual pages can be locked. The page file is on the
+/// Windows volume, which the agent protects first.
 ///
 /// # Errors
-/// Never.
+/// Never fails.
 #[cfg(windows)]
 pub const fn lock_memory_if_unlimited() -> io::Result<()> {
     Ok(())
@@ -103,12 +110,12 @@ mod tests {
         let status = std::fs::read_to_string("/proc/self/status").unwrap();
         let line = status.lines().find_map(|line| line.strip_prefix("VmLck:")).unwrap();
         let kibibytes: u64 = line.trim().trim_end_matches(" kB").parse().unwrap();
-        // An ordinary user may not be allowed to, and hears of that.
+        // An unprivileged user may not be allowed to lock memory, and then gets an error.
         assert_eq!(locked.is_ok(), kibibytes > 0, "{locked:?}, {line}");
     }
 
     #[test]
-    fn a_process_leaves_no_core_and_can_not_be_traced_unless_that_is_allowed() {
+    fn core_dumps_are_disabled_and_tracing_needs_an_opt_in() {
         let name = "hardening::tests::in_a_process_of_its_own";
         for allow in ["", "1"] {
             let mut child = Command::new(std::env::current_exe().unwrap());

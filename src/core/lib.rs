@@ -6,6 +6,7 @@
 
 #![forbid(unsafe_code)]
 
+pub mod bug_injection;
 pub mod causes;
 pub mod clock;
 pub mod crypto;
@@ -14,7 +15,6 @@ pub mod fs;
 #[cfg(any(test, feature = "testing"))]
 pub mod fuzzing;
 pub mod hardening;
-pub mod planted;
 pub mod report;
 pub mod runtime;
 pub mod settings;

@@ -1,10 +1,11 @@
-//! Threads and randomness, which a simulation controls so that a run can be repeated.
+//! Threads and randomness, which a simulation controls to make its runs deterministic.
 //!
-//! In a server blocking work goes to threads of its own, and chance comes from the machine. On a thread that was given to a
-//! simulation ([`simulate`]) everything happens in turn on that thread, and chance comes from the simulation's seed.
-//! Nothing but `tests/simulation` calls that (`tests/architecture`).
+//! In a server, blocking work runs on dedicated threads and randomness is seeded by the operating
+//! system. On a simulation thread ([`simulate`]), everything runs sequentially on that thread and
+//! randomness comes from the simulation's seed. Only `tests/simulation` calls that function, which
+//! `tests/architecture` enforces.
 //!
-//! No key and no nonce is drawn here: those come from the operating system, always.
+//! Keys and nonces are never generated here: they always come from the operating system.
 
 use std::cell::{Cell, RefCell};
 
@@ -12,65 +13,67 @@ use rand::rngs::StdRng;
 use rand::{RngCore as _, SeedableRng as _};
 use uuid::Uuid;
 
-/// How late a write of a slow disk may be, in milliseconds.
-const LATEST: u64 = 30;
+/// Maximum delay of a write to a simulated slow disk, in milliseconds.
+const MAX_WRITE_DELAY_MS: u64 = 30;
 
 thread_local! {
     static SLOW: Cell<bool> = const { Cell::new(false) };
-    static CHANCE: RefCell<Option<StdRng>> = const { RefCell::new(None) };
+    static SIMULATION_RNG: RefCell<Option<StdRng>> = const { RefCell::new(None) };
 }
 
-/// Gives this thread to a simulation, for ever.
+/// Permanently turns the current thread into a simulation thread.
 pub fn simulate(seed: u64) {
-    CHANCE.with_borrow_mut(|chance| *chance = Some(StdRng::seed_from_u64(seed)));
+    SIMULATION_RNG.with_borrow_mut(|rng| *rng = Some(StdRng::seed_from_u64(seed)));
 }
 
-/// Lets the disks of the simulation on this thread be slow: what is written to a log is written a little later.
+/// Enables slow disks for the simulation on this thread: log writes are delayed slightly.
 pub fn slow_disks() {
     SLOW.set(true);
 }
 
-/// How late something is written; none unless this is a simulation of slow disks.
-pub fn late() -> Option<std::time::Duration> {
-    (SLOW.get() && simulated()).then(|| std::time::Duration::from_millis(1 + draw() % LATEST))
+/// Returns the delay for a write, or `None` unless this is a simulation with slow disks.
+pub fn simulated_write_delay() -> Option<std::time::Duration> {
+    (SLOW.get() && simulated())
+        .then(|| std::time::Duration::from_millis(1 + random_u64() % MAX_WRITE_DELAY_MS))
 }
 
-/// Whether this thread is a simulation's.
+/// Returns true if the current thread runs a simulation.
 pub fn simulated() -> bool {
-    CHANCE.with_borrow(Option::is_some)
+    SIMULATION_RNG.with_borrow(Option::is_some)
 }
 
-/// A random number, for anything but secrets.
-pub fn draw() -> u64 {
-    CHANCE.with_borrow_mut(|chance| match chance {
-        Some(chance) => chance.next_u64(),
+/// Returns a random number. It must not be used for secrets.
+pub fn random_u64() -> u64 {
+    SIMULATION_RNG.with_borrow_mut(|rng| match rng {
+        Some(rng) => rng.next_u64(),
         None => rand::rng().next_u64(),
     })
 }
 
-/// A random UUID (version 4).
-pub fn draw_uuid() -> Uuid {
-    let (high, low) = (draw(), draw());
+/// Returns a random UUID (version 4).
+pub fn random_uuid() -> Uuid {
+    let (high, low) = (random_u64(), random_u64());
     uuid::Builder::from_random_bytes((u128::from(high) << 64 | u128::from(low)).to_be_bytes())
         .into_uuid()
 }
 
-/// The work panicked, or the runtime ended before it was done.
+/// The error for blocking work that panicked, or that the runtime's shutdown cancelled.
 #[derive(Debug, thiserror::Error)]
 #[error("the work was interrupted")]
-pub struct CutOff;
+pub struct TaskInterrupted;
 
-/// Does what blocks away from the threads that serve, and waits for it. In a simulation it is done at once.
+/// Runs blocking work off the async worker threads, and waits for it. In a simulation the work runs
+/// inline.
 ///
 /// # Errors
-/// If it was cut off.
+/// Fails if the work panics or the runtime shuts down first.
 pub async fn blocking<T: Send + 'static>(
     work: impl FnOnce() -> T + Send + 'static,
-) -> Result<T, CutOff> {
+) -> Result<T, TaskInterrupted> {
     if simulated() {
         return Ok(work());
     }
-    tokio::task::spawn_blocking(work).await.map_err(|_| CutOff)
+    tokio::task::spawn_blocking(work).await.map_err(|_| TaskInterrupted)
 }
 
 #[cfg(test)]
@@ -78,11 +81,11 @@ mod tests {
     use super::*;
 
     #[test]
-    fn chance_repeats_itself_only_on_a_thread_of_a_simulation() {
+    fn randomness_is_deterministic_only_on_a_simulation_thread() {
         let draws = |seed: Option<u64>| {
             let thread = std::thread::spawn(move || {
                 seed.into_iter().for_each(simulate);
-                (draw(), draw_uuid())
+                (random_u64(), random_uuid())
             });
             thread.join().unwrap()
         };
@@ -93,7 +96,7 @@ mod tests {
     }
 
     #[tokio::test]
-    async fn what_blocks_leaves_the_thread_that_serves_unless_it_is_simulated() {
+    async fn blocking_work_runs_on_another_thread_unless_simulated() {
         let here = std::thread::current().id();
         assert_ne!(blocking(move || std::thread::current().id()).await.unwrap(), here);
         simulate(1);

@@ -1,5 +1,5 @@
-//! What the configurations of server and agent have in common: flags over environment over a TOML file over defaults, unknown keys
-//! refused, every fault with its key.
+//! Configuration handling shared by the server and the agent. The order of precedence is flags,
+//! environment, TOML file, defaults. Unknown keys are rejected, and every error names its key.
 
 use std::path::{Path, PathBuf};
 
@@ -7,10 +7,11 @@ use serde::de::DeserializeOwned;
 
 use crate::fs::text;
 
-/// Longest file of a configuration, in bytes.
-const FILE_BYTES: u64 = 1024 * 1024;
+/// Maximum size of a configuration file, in bytes.
+const MAX_FILE_BYTES: u64 = 1024 * 1024;
 
-/// One layer of a configuration: a struct whose every key may be missing, and that another one can be laid over.
+/// Defines one configuration layer: a struct in which every key is optional, and that can be merged
+/// with another layer.
 #[macro_export]
 macro_rules! layer {
     ($(#[$meta:meta])* $name:ident { $($(#[$field_meta:meta])* $field:ident: $type:ty,)* }
@@ -27,7 +28,7 @@ macro_rules! layer {
         }
 
         impl $name {
-            /// Fills what is missing from `lower`.
+            /// Merges two layers, taking the values that `self` lacks from `lower`.
             #[must_use]
             pub fn over(self, lower: Self) -> Self {
                 Self {
@@ -41,54 +42,48 @@ macro_rules! layer {
 
 pub use crate::layer;
 
-/// What is wrong with the configuration.
+/// A configuration error.
 #[derive(Debug, thiserror::Error)]
 pub enum ConfigError {
-    /// A key has no valid value.
+    /// A key is missing or has an invalid value.
     #[error("{key}: {what}")]
     Key {
         /// The key, such as `tls.cert`.
         key: &'static str,
-        /// What is wrong, for a person.
+        /// A human-readable description of the problem.
         what: String,
     },
-    /// The file can't be read.
+    /// The file cannot be read.
     #[error("{}: {source}", path.display())]
-    Read {
-        /// The file.
-        path: PathBuf,
-        /// Why.
-        source: std::io::Error,
-    },
-    /// The file is no configuration.
+    Read { path: PathBuf, source: std::io::Error },
+    /// The file is not a valid configuration.
     #[error("{}: {}", path.display(), source.to_string().trim_end())]
     Parse {
-        /// The file.
         path: PathBuf,
-        /// Where and why.
+        /// The parse error, with its position.
         source: Box<toml::de::Error>,
     },
 }
 
-/// Reads a file of a configuration.
+/// Reads and parses a configuration file.
 pub fn read_file<T: DeserializeOwned>(path: &Path) -> Result<T, ConfigError> {
-    let text = text::read(path, FILE_BYTES)
+    let text = text::read(path, MAX_FILE_BYTES)
         .map_err(|source| ConfigError::Read { path: path.to_owned(), source })?;
     toml::from_str(&text)
         .map_err(|source| ConfigError::Parse { path: path.to_owned(), source: Box::new(source) })
 }
 
-/// A key has no valid value.
-pub fn fault(key: &'static str, what: impl Into<String>) -> ConfigError {
+/// Creates the error for a key without a valid value.
+pub fn invalid_setting(key: &'static str, what: impl Into<String>) -> ConfigError {
     ConfigError::Key { key, what: what.into() }
 }
 
-/// The value of a key that has no default.
+/// Returns the value of a key that has no default, or an error if it is missing.
 pub fn required<T>(key: &'static str, value: Option<T>) -> Result<T, ConfigError> {
-    value.ok_or_else(|| fault(key, "is missing"))
+    value.ok_or_else(|| invalid_setting(key, "is missing"))
 }
 
-/// Checks `host:port` with a port from 1.
+/// Returns true if `text` is a valid `host:port` with a non-zero port.
 pub fn is_host_and_port(text: &str) -> bool {
     let Some((host, port)) = text.rsplit_once(':') else { return false };
     let bare = host.strip_prefix('[').and_then(|rest| rest.strip_suffix(']'));
@@ -102,7 +97,7 @@ pub fn is_host_and_port(text: &str) -> bool {
     host_fits && port.parse::<u16>().is_ok_and(|port| port > 0)
 }
 
-/// The path of a file that is there and can be read.
+/// Returns the configured path after checking that it is a readable file.
 pub fn readable(key: &'static str, value: Option<PathBuf>) -> Result<PathBuf, ConfigError> {
     let path = required(key, value)?;
     check_readable(key, &path)?;
@@ -113,12 +108,12 @@ fn check_readable(key: &'static str, path: &Path) -> Result<(), ConfigError> {
     let opened = std::fs::File::open(path).and_then(|file| file.metadata());
     match opened {
         Ok(metadata) if metadata.is_file() => Ok(()),
-        Ok(_) => Err(fault(key, format!("{} is not a file", path.display()))),
-        Err(error) => Err(fault(key, format!("{}: {error}", path.display()))),
+        Ok(_) => Err(invalid_setting(key, format!("{} is not a file", path.display()))),
+        Err(error) => Err(invalid_setting(key, format!("{}: {error}", path.display()))),
     }
 }
 
-/// A number within its limits.
+/// Returns `value` or `default` after checking that it is within `range`.
 pub fn between(
     key: &'static str,
     value: Option<u64>,
@@ -129,6 +124,9 @@ pub fn between(
     if range.contains(&value) {
         Ok(value)
     } else {
-        Err(fault(key, format!("is {value}, must be {} to {}", range.start(), range.end())))
+        Err(invalid_setting(
+            key,
+            format!("is {value}, must be {} to {}", range.start(), range.end()),
+        ))
     }
 }

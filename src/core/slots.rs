@@ -6,70 +6,70 @@ use std::sync::Arc;
 
 use parking_lot::Mutex;
 
-/// Places for whom `K` tells apart. Clones share them.
+/// A concurrency limiter with a total limit and a limit for each key `K`. Clones share the counts.
 #[derive(Debug, Clone)]
 pub struct Slots<K> {
     total: usize,
-    each: usize,
-    taken: Arc<Mutex<Taken<K>>>,
+    per_key: usize,
+    taken: Arc<Mutex<SlotCounts<K>>>,
 }
 
 #[derive(Debug)]
-struct Taken<K> {
+struct SlotCounts<K> {
     all: usize,
-    by: BTreeMap<K, usize>,
+    by_key: BTreeMap<K, usize>,
 }
 
-/// A place that is taken until this is dropped.
+/// An occupied slot, which is released when dropped.
 #[derive(Debug)]
 pub struct Slot<K: Ord> {
-    by: K,
-    /// How many the same one had before this.
+    key: K,
+    /// Number of slots that the same key held before this one was taken.
     pub others: usize,
-    taken: Arc<Mutex<Taken<K>>>,
+    taken: Arc<Mutex<SlotCounts<K>>>,
 }
 
-/// Why there is no place.
+/// The limit that prevented taking a slot.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub enum Full {
-    /// All are taken.
-    All,
-    /// The same one has as many as may be.
-    Each,
+pub enum SlotLimit {
+    /// The total limit is reached.
+    Total,
+    /// The limit for this key is reached.
+    PerKey,
 }
 
 impl<K: Ord + Clone> Slots<K> {
-    /// So many places in total, and so many of them for each.
-    pub fn new(total: usize, each: usize) -> Self {
-        let taken = Taken { all: 0, by: BTreeMap::new() };
-        Self { total, each, taken: Arc::new(Mutex::new(taken)) }
+    /// Creates a limiter with `total` slots, of which one key may hold at most `per_key`.
+    pub fn new(total: usize, per_key: usize) -> Self {
+        let taken = SlotCounts { all: 0, by_key: BTreeMap::new() };
+        Self { total, per_key, taken: Arc::new(Mutex::new(taken)) }
     }
 
-    /// A place for this one.
+    /// Takes a slot for the key `by`.
     ///
     /// # Errors
-    /// If there is none.
-    pub fn take(&self, by: K) -> Result<Slot<K>, Full> {
-        self.take_up_to(by, self.each)
+    /// Fails if the key's limit or the total limit is reached.
+    pub fn take(&self, by: K) -> Result<Slot<K>, SlotLimit> {
+        self.take_up_to(by, self.per_key)
     }
 
-    /// Takes a slot like [`Self::take`], with `each` as the limit for this key.
+    /// Takes a slot like [`Self::take`], with `per_key` as the limit for this key.
     ///
     /// # Errors
-    /// If that limit or the total is reached.
-    pub(crate) fn take_up_to(&self, by: K, each: usize) -> Result<Slot<K>, Full> {
+    /// Fails if that limit or the total limit is reached.
+    pub(crate) fn take_up_to(&self, by: K, per_key: usize) -> Result<Slot<K>, SlotLimit> {
         let mut taken = self.taken.lock();
-        let others = taken.by.get(&by).copied().unwrap_or_default();
-        if others >= each {
-            return Err(Full::Each);
+        let others = taken.by_key.get(&by).copied().unwrap_or_default();
+        if others >= per_key {
+            return Err(SlotLimit::PerKey);
         }
         if taken.all >= self.total {
-            return Err(Full::All);
+            return Err(SlotLimit::Total);
         }
         taken.all = taken.all.saturating_add(1);
-        taken.by.insert(by.clone(), others.saturating_add(1));
+        taken.by_key.insert(by.clone(), others.saturating_add(1));
         drop(taken);
-        Ok(Slot { by, others, taken: Arc::clone(&self.taken) })
+        Ok(Slot { key: by, others, taken: Arc::clone(&self.taken) })
     }
 }
 
@@ -77,15 +77,16 @@ impl<K: Ord> Drop for Slot<K> {
     fn drop(&mut self) {
         let mut taken = self.taken.lock();
         taken.all = taken.all.saturating_sub(1);
-        let Some(left) = taken.by.get_mut(&self.by) else { return };
+        let Some(left) = taken.by_key.get_mut(&self.key) else { return };
         *left = left.saturating_sub(1);
         if *left == 0 {
-            taken.by.remove(&self.by);
+            taken.by_key.remove(&self.key);
         }
     }
 }
 
-/// What counts as one address: of IPv6 the network of 64 bits, of which a single host can use as many addresses as it likes.
+/// Returns the address that limits are counted against. IPv6 addresses are reduced to their /64
+/// prefix, because a single host can use any number of addresses in it.
 pub fn origin(remote: SocketAddr) -> IpAddr {
     match remote.ip().to_canonical() {
         IpAddr::V6(v6) => {
@@ -100,27 +101,27 @@ pub fn origin(remote: SocketAddr) -> IpAddr {
 mod tests {
     use super::*;
 
-    fn take(slots: &Slots<IpAddr>, from: &str) -> Result<Slot<IpAddr>, Full> {
+    fn take(slots: &Slots<IpAddr>, from: &str) -> Result<Slot<IpAddr>, SlotLimit> {
         slots.take(origin(SocketAddr::new(from.parse().unwrap(), 1)))
     }
 
     #[test]
-    fn who_comes_from_one_address_leaves_places_for_others() {
+    fn per_address_limit_leaves_slots_for_other_addresses() {
         let slots = Slots::new(3, 2);
         let one = take(&slots, "10.0.0.1").unwrap();
         let two = take(&slots, "::ffff:10.0.0.1").unwrap();
         let same = take(&slots, "10.0.0.1");
-        assert_eq!(same.unwrap_err(), Full::Each, "the same address, however it is written");
+        assert_eq!(same.unwrap_err(), SlotLimit::PerKey, "the same address, however it is written");
         let three = take(&slots, "10.0.0.2").unwrap();
-        assert_eq!(take(&slots, "10.0.0.3").unwrap_err(), Full::All, "all places are taken");
+        assert_eq!(take(&slots, "10.0.0.3").unwrap_err(), SlotLimit::Total, "all places are taken");
         drop(two);
         assert!(take(&slots, "10.0.0.1").is_ok());
         drop((one, three));
-        assert!(slots.taken.lock().by.is_empty(), "who is gone takes no memory");
+        assert!(slots.taken.lock().by_key.is_empty(), "who is gone takes no memory");
     }
 
     #[test]
-    fn a_network_of_ipv6_counts_as_one_address() {
+    fn ipv6_64_prefix_counts_as_one_address() {
         let slots = Slots::new(9, 1);
         let one = take(&slots, "2001:db8:1:2::1").unwrap();
         assert!(take(&slots, "2001:db8:1:2:ffff::9").is_err());

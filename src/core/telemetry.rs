@@ -1,7 +1,7 @@
-//! Logs on stderr, as text or as JSON lines.
+//! Logging to stderr, as text or as JSON lines.
 //!
-//! A log line never carries a payload, a secret, or more than the first eight digits of a key id. Logs are not the audit
-//! record.
+//! A log line never contains a payload, a secret, or more than the first eight digits of a key id.
+//! These logs are not the audit log.
 
 use std::cell::Cell;
 use std::io::{self, Write};
@@ -14,14 +14,14 @@ use tracing_subscriber::EnvFilter;
 use tracing_subscriber::filter::LevelFilter;
 use tracing_subscriber::fmt::MakeWriter;
 
-/// How log lines look.
+/// The format of log lines.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Default, Serialize, Deserialize)]
 #[serde(rename_all = "lowercase")]
 pub enum LogFormat {
-    /// For a person.
+    /// Human-readable text.
     #[default]
     Text,
-    /// One JSON object a line.
+    /// One JSON object per line.
     Json,
 }
 
@@ -37,28 +37,29 @@ impl FromStr for LogFormat {
     }
 }
 
-/// Why logging could not be set up.
+/// An error in setting up logging.
 #[derive(Debug, thiserror::Error)]
 pub enum TelemetryError {
-    /// The level or filter can't be read.
+    /// The level or filter cannot be parsed.
     #[error("log.level: {0}")]
     Filter(#[source] tracing_subscriber::filter::ParseError),
-    /// A word stands alone and is no level: taken for the name of a module, it would silence everything else.
+    /// A bare word is not a level. If it were treated as a module name, it would silence all other
+    /// logging.
     #[error(
         "log.level: {0:?} is not a level (off, error, warn, info, debug, trace); for one part of the program \
          it is written as in 'info,holdfast_replication::raft=debug'"
     )]
     Level(String),
-    /// The files of the log can't be written.
+    /// The log files cannot be written.
     #[error("the log can't be written to {}: {}", .0.display(), .1)]
     Files(PathBuf, String),
-    /// A subscriber was installed before.
+    /// A subscriber is already installed.
     #[error("logging is already set up: {0}")]
     Installed(String),
 }
 
-/// A bare level is one for our own lines; libraries that say more than an operator can use are held to `quieter` then. A filter
-/// is taken as it is.
+/// Builds the log filter. A bare level applies to Holdfast's own lines, and libraries that are too
+/// verbose for operators are then limited by `quieter`. A full filter is used unchanged.
 fn filter(level: &str, quieter: &str) -> Result<EnvFilter, TelemetryError> {
     let mut words = level.split(',').map(str::trim);
     if let Some(word) = words.find(|word| {
@@ -71,26 +72,27 @@ fn filter(level: &str, quieter: &str) -> Result<EnvFilter, TelemetryError> {
     EnvFilter::try_new(text).map_err(TelemetryError::Filter)
 }
 
-/// Checks a level such as `info`, or a filter such as `info,holdfast_replication::raft=debug`.
+/// Validates a level such as `info`, or a filter such as `info,holdfast_replication::raft=debug`.
 ///
 /// # Errors
-/// If it can't be read.
+/// Fails if it cannot be parsed.
 pub fn check_filter(level: &str) -> Result<(), TelemetryError> {
     filter(level, "").map(drop)
 }
 
-/// Sends logs of the whole process to stderr, once. `quieter` is a filter for libraries, which counts at a bare level.
+/// Sends the logs of the whole process to stderr. Call this once. `quieter` is a filter for
+/// libraries that applies if `level` is a bare level.
 ///
 /// # Errors
-/// If the filter can't be read, or logging was set up before.
+/// Fails if the filter cannot be parsed or logging is already set up.
 pub fn init(format: LogFormat, level: &str, quieter: &str) -> Result<(), TelemetryError> {
-    init_to(|| Gate(io::stderr()), format, level, quieter)
+    init_to(|| FinalLineWriter(io::stderr()), format, level, quieter)
 }
 
-/// Sends them to what this makes instead.
+/// Like [`init`], but sends the logs to `writer`.
 ///
 /// # Errors
-/// As [`init`].
+/// See [`init`].
 pub fn init_to(
     writer: impl for<'a> MakeWriter<'a> + Send + Sync + 'static,
     format: LogFormat,
@@ -106,28 +108,29 @@ pub fn init_to(
     installed.map_err(|error| TelemetryError::Installed(error.to_string()))
 }
 
-/// Whether the last word is being said: then only the thread that says it is heard.
-static LAST_WORD: Mutex<bool> = Mutex::new(false);
+/// Set once the final log line is being written. Output of other threads is dropped from then on.
+static FINAL_LINE_STARTED: Mutex<bool> = Mutex::new(false);
 
 thread_local! {
-    static SAYS_IT: Cell<bool> = const { Cell::new(false) };
+    static WRITES_FINAL_LINE: Cell<bool> = const { Cell::new(false) };
 }
 
-/// Says why the process ends. Whatever other threads log from now on, while they break off, is dropped, so that the log ends
-/// with its reason.
-pub fn last_word(say: impl FnOnce()) {
-    SAYS_IT.set(true);
-    *LAST_WORD.lock() = true;
-    say();
+/// Runs `log` to log why the process is exiting. Anything that other threads log from now on, while
+/// they shut down, is dropped, so that the log ends with the reason.
+pub fn log_final_line(log: impl FnOnce()) {
+    WRITES_FINAL_LINE.set(true);
+    *FINAL_LINE_STARTED.lock() = true;
+    log();
 }
 
-/// Lets lines through until the last word. Each is written in one piece, under the lock.
-struct Gate<W>(W);
+/// A writer that drops other threads' lines once the final line has begun. Each line is written in
+/// one piece, under the lock.
+struct FinalLineWriter<W>(W);
 
-impl<W: Write> Write for Gate<W> {
+impl<W: Write> Write for FinalLineWriter<W> {
     fn write(&mut self, line: &[u8]) -> io::Result<usize> {
-        let ending = LAST_WORD.lock();
-        if *ending && !SAYS_IT.get() {
+        let ending = FINAL_LINE_STARTED.lock();
+        if *ending && !WRITES_FINAL_LINE.get() {
             return Ok(line.len());
         }
         self.0.write_all(line)?;
@@ -144,18 +147,19 @@ mod tests {
     use super::*;
 
     #[test]
-    fn nobody_else_is_heard_after_the_last_word() {
-        let mut lines = Gate(Vec::new());
-        // In a thread of its own: what it says here must not be said by the tests' others.
-        let said = std::thread::spawn(|| {
-            let mut lines = Gate(Vec::new());
-            last_word(|| lines.write_all(b"why").unwrap());
+    fn other_threads_are_silenced_after_the_final_line() {
+        let mut lines = FinalLineWriter(Vec::new());
+        // Use a separate thread, so that its thread-local flag does not apply to the rest of the
+        // test.
+        let output = std::thread::spawn(|| {
+            let mut lines = FinalLineWriter(Vec::new());
+            log_final_line(|| lines.write_all(b"why").unwrap());
             lines.0
         });
-        assert_eq!(said.join().unwrap(), b"why");
+        assert_eq!(output.join().unwrap(), b"why");
         lines.write_all(b"openraft: gone").unwrap();
         assert!(lines.0.is_empty());
-        *LAST_WORD.lock() = false;
+        *FINAL_LINE_STARTED.lock() = false;
         lines.write_all(b"as ever").unwrap();
         assert_eq!(lines.0, b"as ever");
     }
@@ -171,7 +175,7 @@ mod tests {
     }
 
     #[test]
-    fn a_word_that_is_no_level_is_refused_and_does_not_silence_the_log() {
+    fn unknown_level_is_rejected_instead_of_silencing_the_log() {
         for typo in ["infoo", "", "info,hodlfast", "inf,holdfast=debug"] {
             assert!(matches!(check_filter(typo), Err(TelemetryError::Level(_))), "{typo}");
         }

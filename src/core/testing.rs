@@ -1,4 +1,4 @@
-//! Bytes that nobody meant to send, for the tests of every decoder that the network reaches.
+//! Malformed input for the property tests of every decoder that is reachable from the network.
 
 #![allow(
     clippy::unwrap_used,
@@ -10,56 +10,56 @@
 
 use proptest::prelude::*;
 
-/// Cases that each decoder is tried with, for each of its messages.
+/// Number of test cases for each message of each decoder.
 pub const CASES: u32 = 2000;
 
-/// What is done to a message that was well-formed.
+/// A mutation of a well-formed message.
 #[derive(Debug, Clone)]
-enum Damage {
+enum Mutation {
     Flip(prop::sample::Index, u8),
     Cut(prop::sample::Index),
     Insert(prop::sample::Index, Vec<u8>),
-    /// A part of it once more, somewhere else: fields appear twice, or in the wrong place.
+    /// Copies a range to another offset, so that fields appear twice or in the wrong position.
     Copy(prop::sample::Index, prop::sample::Index, prop::sample::Index),
 }
 
-impl Damage {
+impl Mutation {
     fn apply(&self, bytes: &mut Vec<u8>) {
-        // One past the end is a place too.
-        let room = bytes.len() + 1;
+        // One past the end is also a valid offset.
+        let offsets = bytes.len() + 1;
         match self {
             Self::Flip(at, with) if !bytes.is_empty() => {
                 let at = at.index(bytes.len());
                 bytes.get_mut(at).into_iter().for_each(|byte| *byte ^= *with);
             }
             Self::Flip(..) => {}
-            Self::Cut(at) => bytes.truncate(at.index(room)),
+            Self::Cut(at) => bytes.truncate(at.index(offsets)),
             Self::Insert(at, more) => {
-                let at = at.index(room);
+                let at = at.index(offsets);
                 bytes.splice(at..at, more.iter().copied());
             }
             Self::Copy(from, to, at) => {
-                let (from, to) = (from.index(room), to.index(room));
+                let (from, to) = (from.index(offsets), to.index(offsets));
                 let part = bytes.get(from.min(to)..from.max(to)).unwrap_or_default().to_vec();
-                let at = at.index(room);
+                let at = at.index(offsets);
                 bytes.splice(at..at, part);
             }
         }
     }
 }
 
-fn damage() -> impl Strategy<Value = Damage> {
+fn damage() -> impl Strategy<Value = Mutation> {
     let index = any::<prop::sample::Index>;
     prop_oneof![
-        4 => (index(), 1_u8..).prop_map(|(at, with)| Damage::Flip(at, with)),
-        1 => index().prop_map(Damage::Cut),
+        4 => (index(), 1_u8..).prop_map(|(at, with)| Mutation::Flip(at, with)),
+        1 => index().prop_map(Mutation::Cut),
         2 => (index(), prop::collection::vec(any::<u8>(), 1..12))
-            .prop_map(|(at, more)| Damage::Insert(at, more)),
-        2 => (index(), index(), index()).prop_map(|(from, to, at)| Damage::Copy(from, to, at)),
+            .prop_map(|(at, more)| Mutation::Insert(at, more)),
+        2 => (index(), index(), index()).prop_map(|(from, to, at)| Mutation::Copy(from, to, at)),
     ]
 }
 
-/// Arbitrary bytes, or one of these messages with a little damage.
+/// Generates arbitrary bytes, or one of the `valid` messages with a few mutations.
 pub fn hostile(valid: Vec<Vec<u8>>) -> impl Strategy<Value = Vec<u8>> {
     let damaged = (prop::sample::select(valid), prop::collection::vec(damage(), 0..4)).prop_map(
         |(mut bytes, damage)| {
@@ -70,7 +70,8 @@ pub fn hostile(valid: Vec<Vec<u8>>) -> impl Strategy<Value = Vec<u8>> {
     prop_oneof![1 => prop::collection::vec(any::<u8>(), 0..200), 4 => damaged]
 }
 
-/// Hands each case to `decode`, which must not panic. Fails if no case at all came through, for then nothing was tried.
+/// Passes each generated case to `decode`, which must not panic. Fails unless more than 1% of the
+/// cases are accepted, because the decoder would otherwise barely have been exercised.
 pub fn survives(valid: Vec<Vec<u8>>, decode: impl Fn(&[u8]) -> bool) {
     let taken = std::cell::Cell::new(0_u32);
     let config =

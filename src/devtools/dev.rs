@@ -1,4 +1,5 @@
-//! `holdfast dev`: a cluster of three servers on this machine, to try things out. It stays until it is told to stop.
+//! `holdfast dev`: a three-server cluster on this machine for evaluation and development. It runs
+//! until it is stopped.
 
 mod environment;
 mod portal;
@@ -10,8 +11,8 @@ use std::time::{Duration, Instant};
 
 use holdfast_cli::Context;
 use holdfast_cli::pki::{CaKind, IssuedPaths};
-use holdfast_client::console::Done;
-use holdfast_client::console::{CliError, Exit, Printer, Sheet, Show, Stop};
+use holdfast_client::console::CommandResult;
+use holdfast_client::console::{CliError, Exit, Printer, Show, ShutdownSignal, TextOutput};
 use holdfast_client::{ClientError, ErrorKind, wire};
 use holdfast_core::domain::{DeviceId, OperatorName, ProtectorId, Role, VolumeId};
 use holdfast_proto::v1;
@@ -26,23 +27,25 @@ use crate::local_cluster::{
 use environment::environment;
 pub(crate) use portal::DevPortal;
 
-/// How often it is looked whether all servers still run.
-const WATCH: Duration = Duration::from_millis(200);
-/// How long a server that has ended stays away: long enough to see the other two go on without it.
-const RESTART: Duration = Duration::from_secs(10);
-/// The volume and the key of the first start's printed commands; docs/ use them too.
+/// Interval between checks that all servers are still running.
+const SUPERVISE_INTERVAL: Duration = Duration::from_millis(200);
+/// Delay before an exited server is restarted: long enough to see the other two continue without
+/// it.
+const RESTART_DELAY: Duration = Duration::from_secs(10);
+/// Volume id and key id in the commands printed on the first start. The documentation uses them
+/// too.
 const VOLUME: u128 = 0x0b9f_9d8e_5d0b_4a0e_9d57_6c1f_0c6f_3a10;
 const PROTECTOR: u128 = 0x1854_c11f_6b44_08b0_91db_121a_2fbf_9ac0;
-/// Device, volume and key that the portal is tried with.
+/// Device id, volume id and key id of the sample key for the portal.
 const SAMPLE: u128 = 0x4812_e034_2a5d_4c1b_8f0e_63d1_7ab2_95c4;
 
-/// Where the cluster lies.
+/// Arguments of `holdfast dev`.
 #[derive(Debug, clap::Args)]
 pub struct DevArgs {
-    /// Directory of everything; a second start on it brings the same data back
+    /// Directory for all cluster files; the data is kept across restarts
     #[arg(long, value_name = "DIR")]
     dir: PathBuf,
-    /// What the servers log, such as info,holdfast_replication::raft=debug
+    /// Log filter of the servers, such as info,holdfast_replication::raft=debug
     #[arg(long, default_value = "info")]
     server_log: String,
 }
@@ -60,22 +63,22 @@ impl From<LocalError> for CliError {
             | LocalError::Description { .. }
             | LocalError::NoPorts
             | LocalError::NoNode(_)
-            | LocalError::Ended { .. }
+            | LocalError::Exited { .. }
             | LocalError::NotStopped { .. } => Self::failed(error.to_string()),
         }
     }
 }
 
-pub async fn run(context: &Context, args: DevArgs) -> Done {
+pub async fn run(context: &Context, args: DevArgs) -> CommandResult {
     let printer = context.printer;
-    let mut stop = Stop::new()?;
+    let mut stop = ShutdownSignal::new()?;
     let mut options = LocalOptions::of_this_program(&args.dir)?;
     options.extra.insert("log".to_owned(), log_table(&args.server_log));
     let portal = DevPortal::new(&options.dir)?;
     options.extra.extend(portal.tables());
     let mut cluster = LocalCluster::prepare(options)?;
-    portal.make_certificate()?;
-    let doors = Doors {
+    portal.ensure_certificate()?;
+    let public = PublicEndpoints {
         enrolment: cluster.open_ports("enrolment_listen")?.join(","),
         portal: portal.url(),
     };
@@ -90,7 +93,7 @@ pub async fn run(context: &Context, args: DevArgs) -> Done {
     ));
     let example = Example::new(again);
     let outcome = tokio::select! {
-        served = serve(&mut cluster, printer, &doors, &example) => served,
+        served = serve(&mut cluster, printer, &public, &example) => served,
         () = stop.wait() => Ok(()),
     };
     printer.progress("stopping the servers");
@@ -103,19 +106,19 @@ pub async fn run(context: &Context, args: DevArgs) -> Done {
     Ok(Exit::Ok)
 }
 
-/// Starts everything and watches it; ends only with an error. A server that ends by itself, or is killed to see what
-/// happens then, is started again after a while, as systemd would.
+/// Starts and supervises the cluster. Returns only on error. A server that exits, or is killed as
+/// an experiment, is restarted after a delay, as systemd would do.
 async fn serve(
     cluster: &mut LocalCluster,
     printer: Printer,
-    doors: &Doors,
+    public: &PublicEndpoints,
     example: &Example,
 ) -> Result<(), CliError> {
     cluster.start().await?;
-    let identities = Identities::make(cluster).await?;
+    let identities = Identities::create(cluster).await?;
     escrow_sample(cluster).await?;
     let describe = |cluster: &LocalCluster| {
-        let view = DevView::new(cluster, &identities, doors, example);
+        let view = DevView::new(cluster, &identities, public, example);
         write_atomically(&cluster.dir().join("environment"), environment(&view).as_bytes())?;
         write_json(&cluster.dir().join("dev.json"), &view)?;
         Ok::<_, LocalError>(view)
@@ -125,23 +128,26 @@ async fn serve(
     loop {
         match cluster.check_running() {
             Ok(()) => {}
-            Err(LocalError::Ended { node, status, .. }) => {
+            Err(LocalError::Exited { node, status, .. }) => {
                 printer.progress(format!(
                     "server {node} has ended ({status}); it is started again in {} seconds",
-                    RESTART.as_secs()
+                    RESTART_DELAY.as_secs()
                 ));
                 ended.insert(node, Instant::now());
-                // Its process id may soon be somebody else's.
+                // Rewrite the files now, because the server's process id may soon be reused.
                 describe(cluster)?;
             }
             Err(error) => return Err(error.into()),
         }
-        let due: Vec<u64> =
-            ended.iter().filter(|(_, at)| at.elapsed() >= RESTART).map(|(node, _)| *node).collect();
+        let due: Vec<u64> = ended
+            .iter()
+            .filter(|(_, at)| at.elapsed() >= RESTART_DELAY)
+            .map(|(node, _)| *node)
+            .collect();
         for node in due {
             match cluster.start_node(node).await {
                 Ok(()) => ended.remove(&node),
-                Err(LocalError::Ended { .. }) => ended.insert(node, Instant::now()),
+                Err(LocalError::Exited { .. }) => ended.insert(node, Instant::now()),
                 Err(error) => return Err(error.into()),
             };
             let view = describe(cluster)?;
@@ -151,7 +157,7 @@ async fn serve(
                 pid => format!("server {node} is started again, process id {pid}"),
             });
         }
-        tokio::time::sleep(WATCH).await;
+        tokio::time::sleep(SUPERVISE_INTERVAL).await;
     }
 }
 
@@ -161,15 +167,15 @@ fn log_table(level: &str) -> toml::Value {
     table.into()
 }
 
-/// Where people and devices come in who have no certificate.
-struct Doors {
-    /// Devices that enrol.
+/// The endpoints for users and devices that have no certificate.
+struct PublicEndpoints {
+    /// Enrolment addresses, separated by commas.
     enrolment: String,
-    /// The portal.
+    /// URL of the portal.
     portal: String,
 }
 
-/// Has a device escrow the key that the portal is tried with. A later start finds it there.
+/// Escrows the sample key for the portal. On a later start, the key already exists.
 async fn escrow_sample(cluster: &LocalCluster) -> Result<(), CliError> {
     let device = DeviceId::new(Uuid::from_u128(SAMPLE));
     let Some(mut sample) = keys::all(device)?.into_iter().next() else { return Ok(()) };
@@ -201,7 +207,7 @@ async fn escrow_sample(cluster: &LocalCluster) -> Result<(), CliError> {
     }
 }
 
-/// The key of the printed commands.
+/// The key used in the printed example commands.
 #[derive(Debug, Clone)]
 struct Example {
     volume: VolumeId,
@@ -209,7 +215,7 @@ struct Example {
 }
 
 impl Example {
-    /// A new one for each later start: the volume of an earlier one has its key already.
+    /// Uses new ids on each later start, because the volume of an earlier start already has a key.
     fn new(again: bool) -> Self {
         let (volume, protector) = if again {
             (Uuid::new_v4(), Uuid::new_v4())
@@ -220,7 +226,7 @@ impl Example {
     }
 }
 
-/// The identities that a try needs.
+/// The identities needed to try out the cluster.
 struct Identities {
     administrator: IssuedPaths,
     help_desk: IssuedPaths,
@@ -229,7 +235,7 @@ struct Identities {
 }
 
 impl Identities {
-    async fn make(cluster: &LocalCluster) -> Result<Self, CliError> {
+    async fn create(cluster: &LocalCluster) -> Result<Self, CliError> {
         let administrator: OperatorName = ADMINISTRATOR.parse()?;
         let help_desk: OperatorName = "helpdesk".parse()?;
         let auditor: OperatorName = "auditor".parse()?;
@@ -263,16 +269,16 @@ struct IdentityView {
     key: PathBuf,
 }
 
-/// Everything that somebody needs to use the cluster; `dev.json` has the same.
+/// Everything needed to use the cluster. `dev.json` has the same content.
 #[derive(Debug, Serialize)]
 struct DevView {
     cluster_id: String,
-    /// The program that runs the servers.
+    /// The executable that runs the servers.
     program: PathBuf,
     endpoints: String,
-    /// Where devices enrol.
+    /// Enrolment addresses, separated by commas.
     enrolment: String,
-    /// Address of the portal.
+    /// URL of the portal.
     portal: String,
     node_ca: PathBuf,
     agent_ca: PathBuf,
@@ -295,7 +301,7 @@ impl DevView {
     fn new(
         cluster: &LocalCluster,
         identities: &Identities,
-        doors: &Doors,
+        public: &PublicEndpoints,
         example: &Example,
     ) -> Self {
         let node = |node: &crate::local_cluster::LocalNode| NodeView {
@@ -319,8 +325,8 @@ impl DevView {
             cluster_id: pki.cluster().to_string(),
             program: cluster.program().to_owned(),
             endpoints: cluster.endpoints(),
-            enrolment: doors.enrolment.clone(),
-            portal: doors.portal.clone(),
+            enrolment: public.enrolment.clone(),
+            portal: public.portal.clone(),
             node_ca: pki.ca_path(CaKind::Node),
             agent_ca: pki.ca_path(CaKind::Agent),
             operator_ca: pki.ca_path(CaKind::Operator),
@@ -342,7 +348,7 @@ impl DevView {
     }
 }
 
-/// A path as a shell takes it.
+/// Quotes a path for a POSIX shell.
 fn quoted(path: &Path) -> String {
     let text = path.display().to_string();
     let plain = text.bytes().all(|b| b.is_ascii_alphanumeric() || b"/._-+@".contains(&b));
@@ -350,7 +356,7 @@ fn quoted(path: &Path) -> String {
 }
 
 impl Show for DevView {
-    fn sheet(&self) -> Sheet {
+    fn text_output(&self) -> TextOutput {
         let rows = self.nodes.iter().map(|node| {
             [
                 node.node_id.to_string(),
@@ -362,7 +368,7 @@ impl Show for DevView {
             ]
         });
         let Example { volume, protector } = &self.example;
-        Sheet::new()
+        TextOutput::new()
             .line(format!("cluster {} works", self.cluster_id))
             .line("")
             .table(["node", "pid", "clients", "peers", "metrics", "log"], rows)
@@ -397,7 +403,7 @@ alice, whose computer is locked, at /me.")
             .line("holdfast audit list")
             .line("holdfast audit verify")
             .line("")
-            .line("# as a client machine whose disk is encrypted: docs/agent.md, \"The whole story by hand\"")
+            .line("# as a client machine whose disk is encrypted: docs/install/agent.md, \"The whole story by hand\"")
             .line("")
             .line("# kill a server (kill -9 PID): the others go on, and it is started again after 10 seconds; Ctrl-C stops all")
     }

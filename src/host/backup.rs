@@ -1,4 +1,4 @@
-//! `holdfast backup`: the state of the cluster in a file, and such files checked without any server.
+//! `holdfast backup`: writes the cluster state to a file, and verifies backup files offline.
 
 use std::path::{Path, PathBuf};
 use std::time::{Duration, Instant};
@@ -9,64 +9,80 @@ use holdfast_cli::Context;
 use holdfast_cli::operator::read_share;
 use holdfast_cli::out_file::refuse_existing;
 use holdfast_cli::receipt::pinned_ca;
-use holdfast_client::console::Done;
-use holdfast_client::console::{CliError, Exit, Sheet, Show, time};
+use holdfast_client::console::CommandResult;
+use holdfast_client::console::{CliError, Exit, Show, TextOutput, time};
 use holdfast_client::{IncomingBackup, with_causes};
-use holdfast_core::crypto::{Authority, BackupFacts, RootKey, Share, StatementVerifier};
+use holdfast_core::crypto::{Authority, BackupFields, RootKey, Share, StatementVerifier};
 use holdfast_core::domain::{ClusterId, NodeId, Timestamp};
 use holdfast_core::fs::StdFs;
 use holdfast_proto::v1::BackupManifest;
-use holdfast_replication::raft::{Founder, RestoreError, Restoring};
+use holdfast_replication::raft::{PendingRestore, RestoreError, RestoreTarget};
 use holdfast_replication::storage::backup::BackupReader;
-use holdfast_server::backups::{BackupName, Found, Kept, Place, open_backup};
+use holdfast_server::backups::{
+    BackupLocation, BackupName, ListedBackup, OpenedBackup, open_backup,
+};
 use holdfast_server::service::{check_chain, check_keys};
-use holdfast_state::{Heads, query};
+use holdfast_state::{StateMeta, query};
 use serde::Serialize;
 
 use crate::missing::{EvidenceArgs, Missing};
 
-/// How often it is said how far a backup is.
-const PROGRESS: Duration = Duration::from_secs(2);
+/// Interval between progress messages during a backup.
+const PROGRESS_INTERVAL: Duration = Duration::from_secs(2);
 
-/// What to do with backups.
+/// Subcommands of `holdfast backup`.
 #[derive(Debug, clap::Subcommand)]
 pub(crate) enum BackupCommand {
-    /// Write the whole state to a new file, while the servers go on. Without the root key nobody can open a key in it
+    /// Back up the cluster state to a new file
+    ///
+    /// The servers stay available during the backup. The recovery keys in a backup cannot be
+    /// decrypted without the root key.
+    ///
+    /// Example: `holdfast backup create --to /var/backups/holdfast`
     Create(CreateArgs),
-    /// Show the backups at a place, and which of them were ever verified
+    /// List the backups in a directory or bucket, and whether they were verified
     List {
-        /// A directory, or s3://BUCKET/PREFIX
+        /// Directory, or s3://BUCKET/PREFIX
         #[arg(value_name = "DIR|s3://...")]
         place: String,
     },
-    /// Check a backup without any server: restore it into a temporary directory (TMPDIR), and check every record, the audit chain and who signed it
+    /// Verify a backup offline
+    ///
+    /// Restores the backup into a temporary directory (TMPDIR), and checks every record, the audit
+    /// log's hash chain and the signature.
+    ///
+    /// Example: `holdfast backup verify nightly.backup --key-file root.key`
     Verify(VerifyArgs),
 }
 
-/// Where to put it.
+/// Arguments of `holdfast backup create`.
 #[derive(Debug, clap::Args)]
 pub(crate) struct CreateArgs {
-    /// A new file, a directory or s3://BUCKET/PREFIX for one with the time in its name, or - for standard output
+    /// Destination: a new file, a directory, s3://BUCKET/PREFIX, or - for stdout
+    ///
+    /// In a directory or bucket, the backup gets a file name that contains the time.
     #[arg(long, value_name = "FILE|DIR|s3://...|-")]
     to: PathBuf,
 }
 
-/// What to check.
+/// Arguments of `holdfast backup verify`.
 #[derive(Debug, clap::Args)]
 pub(crate) struct VerifyArgs {
-    /// The backup: a file, or s3://BUCKET/PREFIX/NAME
+    /// Backup to verify: a file, or s3://BUCKET/PREFIX/NAME
     file: String,
-    /// File that holds the root key: some keys are opened with it, and shown to nobody
+    /// Root key file, used to test that recovery keys can be decrypted
+    ///
+    /// A sample of the keys is decrypted. No key is shown.
     #[arg(long, value_name = "FILE")]
     key_file: Option<PathBuf>,
-    /// File with a share of the root key, instead of --key-file; once for each that it takes
+    /// File with a key share, instead of --key-file (repeat for each share)
     #[arg(long = "share-file", value_name = "FILE", conflicts_with = "key_file")]
     share_files: Vec<PathBuf>,
     #[command(flatten)]
     evidence: EvidenceArgs,
 }
 
-pub(crate) async fn run(context: &Context, command: BackupCommand) -> Done {
+pub(crate) async fn run(context: &Context, command: BackupCommand) -> CommandResult {
     match command {
         BackupCommand::Create(args) => create(context, &args.to).await,
         BackupCommand::List { place } => list(context, &place).await,
@@ -74,18 +90,18 @@ pub(crate) async fn run(context: &Context, command: BackupCommand) -> Done {
     }
 }
 
-async fn create(context: &Context, to: &Path) -> Done {
+async fn create(context: &Context, to: &Path) -> CommandResult {
     let (place, named) = place(to)?;
     let backup = context.connection.client()?.create_backup().await?;
     let manifest = backup.manifest.clone();
     let name = match named {
         Some(name) => name,
-        None => BackupName::of(&manifest)
+        None => BackupName::from_manifest(&manifest)
             .ok_or_else(|| CliError::failed("the backup's manifest is malformed"))?
             .to_string(),
     };
     place.put(&name, &manifest, received(context, backup)).await?;
-    if matches!(place, Place::Output) {
+    if matches!(place, BackupLocation::Stdout) {
         return Ok(Exit::Ok);
     }
     let directory = if to.ends_with(&name) { None } else { Some(to.join(&name)) };
@@ -98,21 +114,21 @@ async fn create(context: &Context, to: &Path) -> Done {
     Ok(Exit::Ok)
 }
 
-/// Where a backup goes, and its name if that is given.
-fn place(to: &Path) -> Result<(Place, Option<String>), CliError> {
+/// Parses `--to` into the backup location and, if one is given, the file name.
+fn place(to: &Path) -> Result<(BackupLocation, Option<String>), CliError> {
     let text = to.to_string_lossy();
     if text == "-" {
-        return Ok((Place::Output, Some(String::new())));
+        return Ok((BackupLocation::Stdout, Some(String::new())));
     }
     if to.is_dir() || text.starts_with("s3://") {
-        return Ok((Place::open(&text)?, None));
+        return Ok((BackupLocation::open(&text)?, None));
     }
     if text.ends_with('/') {
         return Err(CliError::usage(format!("--to: there is no directory {text}")));
     }
     refuse_existing(to)?;
     let name = to.file_name().unwrap_or_default().to_string_lossy().into_owned();
-    Ok((Place::open(&holdfast_core::fs::parent(to).to_string_lossy())?, Some(name)))
+    Ok((BackupLocation::open(&holdfast_core::fs::parent(to).to_string_lossy())?, Some(name)))
 }
 
 /// What comes from a server. Now and then it is said how far that is.
@@ -124,13 +140,13 @@ fn received(
     let begun = (Instant::now(), Instant::now(), 0_u64);
     futures::stream::try_unfold((backup, begun), move |(mut backup, begun)| async move {
         let Some(data) = backup.next().await? else { return Ok(None) };
-        let (begun, mut said, received) = begun;
+        let (begun, mut last_report, received) = begun;
         let received = received.saturating_add(data.len() as u64);
-        if said.elapsed() > PROGRESS {
-            said = Instant::now();
+        if last_report.elapsed() > PROGRESS_INTERVAL {
+            last_report = Instant::now();
             printer.progress(progress(received, all, begun.elapsed()));
         }
-        Ok(Some((data, (backup, (begun, said, received)))))
+        Ok(Some((data, (backup, (begun, last_report, received)))))
     })
 }
 
@@ -141,9 +157,9 @@ fn progress(received: u64, all: u64, taken: Duration) -> String {
     format!("{} of {} MB, {} MB/s, {left} s left", received / MB, all / MB, rate * 1000 / MB)
 }
 
-async fn list(context: &Context, place: &str) -> Done {
-    let kept = Place::open(place)?.list(None).await?;
-    let row = |kept: &Kept| KeptView {
+async fn list(context: &Context, place: &str) -> CommandResult {
+    let kept = BackupLocation::open(place)?.list(None).await?;
+    let row = |kept: &ListedBackup| KeptView {
         name: kept.name.to_string(),
         cluster_id: kept.name.cluster.to_string(),
         node_id: kept.name.node.get(),
@@ -160,7 +176,8 @@ fn cluster_of(manifest: &BackupManifest) -> Result<ClusterId, CliError> {
     cluster.map_err(|error| CliError::failed(format!("the backup's manifest: {error}")))
 }
 
-/// Who vouches for a backup; `None` if no server has signed it.
+/// Verifies the manifest's signature and returns the signing node, or `None` if no server signed
+/// the backup.
 pub(crate) fn signer_of(
     manifest: &BackupManifest,
     node_ca: Authority,
@@ -172,7 +189,7 @@ pub(crate) fn signer_of(
     }
     let sha256 = <[u8; 32]>::try_from(&*manifest.sha256);
     let sha256 = sha256.map_err(|_| failed("its SHA-256 is malformed".to_owned()))?;
-    let facts = BackupFacts { sha256, created_at: Timestamp::from_millis(manifest.created_at_ms) };
+    let facts = BackupFields { sha256, created_at: Timestamp::from_millis(manifest.created_at_ms) };
     let node = NodeId::new(manifest.node_id);
     let verifier = StatementVerifier::new(cluster, node_ca);
     let verified = verifier.backup(&facts, node, &manifest.signer_chain, &manifest.signature);
@@ -182,15 +199,15 @@ pub(crate) fn signer_of(
     Ok(Some(node))
 }
 
-/// Takes a backup into a data directory, and holds it against what its signer has signed.
-pub(crate) fn take_in(
+/// Loads a backup into a data directory and checks its SHA-256 against the signed manifest.
+pub(crate) fn load_backup(
     mut backup: BackupReader<std::fs::File>,
-    founder: Founder,
+    founder: RestoreTarget,
     file: &str,
-) -> Result<Restoring, CliError> {
+) -> Result<PendingRestore, CliError> {
     let failed = |error: RestoreError| CliError::failed(format!("{file}: {}", with_causes(&error)));
     let manifest = backup.manifest().clone();
-    let restoring = Restoring::begin(StdFs, founder, (manifest.size_bytes, &mut backup));
+    let restoring = PendingRestore::begin(StdFs, founder, (manifest.size_bytes, &mut backup));
     let restoring = restoring.map_err(failed)?;
     let sha256 = restoring.received().sha256().map_err(|error| failed(error.into()))?;
     if sha256[..] != manifest.sha256[..] {
@@ -199,33 +216,33 @@ pub(crate) fn take_in(
     Ok(restoring)
 }
 
-/// A backup that was taken into a temporary directory.
-struct TriedOut {
-    found: Found,
+/// A backup that has been restored into a temporary directory.
+struct TrialRestore {
+    found: OpenedBackup,
     manifest: BackupManifest,
-    restoring: Restoring,
+    restoring: PendingRestore,
     _work: tempfile::TempDir,
 }
 
-/// Restores a backup as a server that there will never be.
-async fn try_out(file: &str) -> Result<TriedOut, CliError> {
+/// Restores a backup into a temporary directory, under a node id that no real server has.
+async fn trial_restore(file: &str) -> Result<TrialRestore, CliError> {
     let failed = |error: std::io::Error| CliError::failed(format!("{file}: {error}"));
     let found = open_backup(file).await?;
     let backup = found.file.try_clone().and_then(BackupReader::open).map_err(failed)?;
     let manifest = backup.manifest().clone();
     let work = tempfile::tempdir().map_err(failed)?;
-    let founder = Founder {
+    let founder = RestoreTarget {
         cluster: cluster_of(&manifest)?,
         id: NodeId::new(u64::MAX),
         data_dir: work.path().join("data"),
         peer_address: String::new(),
         client_address: String::new(),
     };
-    let restoring = take_in(backup, founder, file)?;
-    Ok(TriedOut { found, manifest, restoring, _work: work })
+    let restoring = load_backup(backup, founder, file)?;
+    Ok(TrialRestore { found, manifest, restoring, _work: work })
 }
 
-/// The cluster of a backup, and the node id of the server that it may be restored on.
+/// Returns a backup's cluster id and the node id of the server on which it can be restored.
 pub(crate) async fn next_server(file: &str) -> Result<(ClusterId, NodeId), CliError> {
     let named = |error| CliError::failed(format!("{file}: {error}"));
     let backup = BackupReader::open(open_backup(file).await?.file).map_err(named)?;
@@ -233,13 +250,13 @@ pub(crate) async fn next_server(file: &str) -> Result<(ClusterId, NodeId), CliEr
     Ok((cluster_of(manifest)?, NodeId::new(manifest.free_node_id)))
 }
 
-async fn verify(context: &Context, args: &VerifyArgs) -> Done {
+async fn verify(context: &Context, args: &VerifyArgs) -> CommandResult {
     let ca = pinned_ca(context)?;
     let failed = |what: String| CliError::failed(format!("{}: {what}", args.file));
-    let TriedOut { found, manifest, restoring, _work } = try_out(&args.file).await?;
+    let TrialRestore { found, manifest, restoring, _work } = trial_restore(&args.file).await?;
     let signer = signer_of(&manifest, ca.clone())?;
-    let (cluster, view) = (cluster_of(&manifest)?, restoring.view());
-    let broken = |error: holdfast_server::service::Unsound| failed(with_causes(&error));
+    let (cluster, view) = (cluster_of(&manifest)?, restoring.state_store());
+    let broken = |error: holdfast_server::service::BackupCheckError| failed(with_causes(&error));
     check_chain(view).map_err(broken)?;
     let opened = match root_key(args)? {
         None => None,
@@ -252,7 +269,7 @@ async fn verify(context: &Context, args: &VerifyArgs) -> Done {
         }
     };
     let unread = |error: holdfast_state::StoreError| failed(error.to_string());
-    let heads = Heads::load(view).map_err(unread)?;
+    let heads = StateMeta::load(view).map_err(unread)?;
     let keyring = query::keyring(view).map_err(unread)?;
     let newest = keyring.and_then(|keyring| keyring.epochs.last().map(|last| last.epoch.get()));
     if let Err(error) = found.mark_verified().await {
@@ -269,16 +286,16 @@ async fn verify(context: &Context, args: &VerifyArgs) -> Done {
         audit_hash: hex::encode(heads.audit.hash),
         newest_epoch: newest.unwrap_or_default(),
         keys_opened: opened,
-        missing: args.evidence.hold_against(view, cluster, &ca)?,
+        missing: args.evidence.check_against(view, cluster, &ca)?,
     })?;
     Ok(Exit::Ok)
 }
 
-/// The root key of a file, or of as many shares as are given.
+/// Loads the root key from `--key-file`, or combines it from the given key shares.
 fn root_key(args: &VerifyArgs) -> Result<Option<RootKey>, CliError> {
     let wrong = |error: &dyn std::error::Error| CliError::usage(with_causes(error));
     if let Some(path) = &args.key_file {
-        return RootKey::load_elsewhere(path).map(Some).map_err(|error| wrong(&error));
+        return RootKey::load_without_data_dir(path).map(Some).map_err(|error| wrong(&error));
     }
     let shares = args.share_files.iter().map(|path| read_share(Some(path)));
     let shares = shares.collect::<Result<Vec<_>, _>>()?;
@@ -298,8 +315,8 @@ struct CreatedView {
 }
 
 impl Show for CreatedView {
-    fn sheet(&self) -> Sheet {
-        Sheet::new().line(format!(
+    fn text_output(&self) -> TextOutput {
+        TextOutput::new().line(format!(
             "{}: the state at {}, from node {}. Check it with `holdfast backup verify`",
             self.file,
             time(self.created_at_ms),
@@ -324,13 +341,13 @@ struct KeptView {
 }
 
 impl Show for ListView {
-    fn sheet(&self) -> Sheet {
+    fn text_output(&self) -> TextOutput {
         let rows = self.backups.iter().map(|kept| {
             let verified = if kept.verified { "yes" } else { "never" };
             let megabytes = kept.size_bytes.div_ceil(1_000_000).to_string();
             [kept.name.clone(), time(kept.taken_at_ms), megabytes, verified.to_owned()]
         });
-        Sheet::new().table(["name", "taken", "MB", "verified"], rows)
+        TextOutput::new().table(["name", "taken", "MB", "verified"], rows)
     }
 }
 
@@ -350,7 +367,7 @@ struct VerifiedView {
 }
 
 impl Show for VerifiedView {
-    fn sheet(&self) -> Sheet {
+    fn text_output(&self) -> TextOutput {
         let signer = self.signed_by.map_or_else(
             || "nobody: it was made by `holdfast recover`".to_owned(),
             |node| format!("node {node}"),
@@ -359,7 +376,7 @@ impl Show for VerifiedView {
             || "not tried: give --key-file or --share-file".to_owned(),
             |opened| format!("{opened} of {opened} tried"),
         );
-        let sheet = Sheet::new().line("the backup is whole").facts([
+        let sheet = TextOutput::new().line("the backup is intact").key_values([
             ("cluster", self.cluster_id.clone()),
             ("made", time(self.created_at_ms)),
             ("signed by", signer),

@@ -1,4 +1,5 @@
-//! `holdfast backup-writer`: what tools call that copy a server's files or disk, and know nothing of it. docs/backup.md, "Copies by other tools".
+//! `holdfast backup-writer`: hooks for third-party tools that copy a server's files or disk without
+//! knowing about Holdfast. See docs/operate/backup.md.
 
 use std::net::{IpAddr, Ipv4Addr, Ipv6Addr, SocketAddr};
 use std::path::Path;
@@ -7,57 +8,62 @@ use std::time::Duration;
 
 use holdfast_cli::Context;
 use holdfast_cli::token::ttl;
-use holdfast_client::console::Done;
-use holdfast_client::console::{CliError, Exit, Sheet, Show, time};
+use holdfast_client::console::CommandResult;
+use holdfast_client::console::{CliError, Exit, Show, TextOutput, time};
 use holdfast_client::with_causes;
 use holdfast_core::clock::SystemClock;
 use holdfast_core::fs::{Fs, StdFs};
-use holdfast_replication::raft::{LONGEST_FREEZE, ask_own};
+use holdfast_replication::raft::{MAX_FREEZE_DURATION, request_local_freeze};
 use holdfast_replication::storage::layout::DataDir;
-use holdfast_server::config::{Config, Sources};
+use holdfast_server::config::{Config, ConfigSources};
 use holdfast_state::StateVersion;
 use serde::Serialize;
 
-/// What a tool asks for.
+/// Subcommands of `holdfast backup-writer`.
 #[derive(Debug, clap::Subcommand)]
 pub(crate) enum WriterCommand {
-    /// Hold this host's server still, so that its files can be copied. The other servers go on
+    /// Freeze this host's server so that its files can be copied consistently
+    ///
+    /// The other servers stay available.
     Freeze {
-        /// When it goes on by itself, if nobody says so before; 10m at most
+        /// Thaw automatically after this time (at most 10m)
         #[arg(long = "for", value_name = "TIME", default_value = "60s", value_parser = ttl)]
         at_most: Duration,
         #[command(flatten)]
-        sources: Box<Sources>,
+        sources: Box<ConfigSources>,
     },
-    /// Let the server go on. That it was not frozen is no error
-    Thaw(Box<Sources>),
-    /// Say whether the server holds still
-    Status(Box<Sources>),
-    /// Say what belongs to this server: paths to copy and to leave out, in the order of restoring
-    Identify(Box<Sources>),
+    /// Resume writes after a freeze
+    ///
+    /// Succeeds if the server is not frozen.
+    Thaw(Box<ConfigSources>),
+    /// Show whether the server is frozen
+    Status(Box<ConfigSources>),
+    /// List this server's paths to back up and to exclude, in restore order
+    Identify(Box<ConfigSources>),
 }
 
-pub(crate) async fn run(context: &Context, command: WriterCommand) -> Done {
-    let load =
-        |sources: Box<Sources>| sources.load().map_err(|error| CliError::usage(error.to_string()));
+pub(crate) async fn run(context: &Context, command: WriterCommand) -> CommandResult {
+    let load = |sources: Box<ConfigSources>| {
+        sources.load().map_err(|error| CliError::usage(error.to_string()))
+    };
     match command {
         WriterCommand::Freeze { at_most, sources } => {
-            if at_most > LONGEST_FREEZE {
+            if at_most > MAX_FREEZE_DURATION {
                 return Err(CliError::usage("--for: must be at most 10m"));
             }
             let config = load(sources)?;
-            if !runs(&config)? {
+            if !is_running(&config)? {
                 let what = "the server does not run: its files don't change";
                 context.printer.print(&WriterView { frozen: false, since_ms: 0, what })?;
                 return Ok(Exit::Ok);
             }
-            ask(&config, Some(at_most)).await?;
+            request_freeze(&config, Some(at_most)).await?;
             show(context, &config)
         }
         WriterCommand::Thaw(sources) => {
             let config = load(sources)?;
-            let was = runs(&config)? && ask(&config, None).await?;
-            // The examples in `deploy/backup` look for the first one.
+            let was = is_running(&config)? && request_freeze(&config, None).await?;
+            // The examples in `deploy/backup` match on the first of these two messages.
             let what = if was { "the server goes on" } else { "the server was not frozen" };
             context.printer.print(&WriterView { frozen: false, since_ms: 0, what })?;
             Ok(Exit::Ok)
@@ -72,13 +78,14 @@ pub(crate) async fn run(context: &Context, command: WriterCommand) -> Done {
     }
 }
 
-fn runs(config: &Config) -> Result<bool, CliError> {
+fn is_running(config: &Config) -> Result<bool, CliError> {
     let used = DataDir::is_in_use(&Fs::from(StdFs), &config.data_dir);
     used.map_err(|error| CliError::failed(error.to_string()))
 }
 
-/// Asks the server over its peer port, as itself: whoever can read its key may.
-async fn ask(config: &Config, at_most: Option<Duration>) -> Result<bool, CliError> {
+/// Sends a freeze or thaw request to the server's peer port, using the server's own certificate.
+/// Any user who can read the server's private key is therefore authorised.
+async fn request_freeze(config: &Config, at_most: Option<Duration>) -> Result<bool, CliError> {
     let listen = config.peer_listen;
     let ip = match listen.ip() {
         IpAddr::V4(ip) if ip.is_unspecified() => Ipv4Addr::LOCALHOST.into(),
@@ -87,16 +94,16 @@ async fn ask(config: &Config, at_most: Option<Duration>) -> Result<bool, CliErro
     };
     let address = SocketAddr::new(ip, listen.port()).to_string();
     let options = config.node_options(StateVersion::NEWEST);
-    let asked = ask_own(&options, address, Arc::new(SystemClock), at_most).await;
+    let asked = request_local_freeze(&options, address, Arc::new(SystemClock), at_most).await;
     asked.map_err(|error| CliError::failed(with_causes(&error)))
 }
 
-fn show(context: &Context, config: &Config) -> Done {
+fn show(context: &Context, config: &Config) -> CommandResult {
     let since = DataDir::frozen_since(&Fs::from(StdFs), &config.data_dir);
     let since = since.map_err(|error| CliError::failed(error.to_string()))?;
     let what = match since {
-        Some(_) if runs(config)? => "the server holds still",
-        Some(_) => "this is a copy, or the server was killed while it held still",
+        Some(_) if is_running(config)? => "the server is frozen",
+        Some(_) => "this is a copy, or the server was killed while frozen",
         None => "the server is not frozen",
     };
     let since_ms = since.map_or(0, |since| since.as_millis());
@@ -113,10 +120,10 @@ struct WriterView {
 }
 
 impl Show for WriterView {
-    fn sheet(&self) -> Sheet {
+    fn text_output(&self) -> TextOutput {
         let since =
             if self.frozen { format!(", since {}", time(self.since_ms)) } else { String::new() };
-        Sheet::new().line(format!("{}{since}", self.what))
+        TextOutput::new().line(format!("{}{since}", self.what))
     }
 }
 
@@ -125,7 +132,7 @@ struct IdentifyView {
     components: Vec<Component>,
 }
 
-/// What is restored together. They are in the order of restoring.
+/// A set of paths that are restored together. Components are listed in restore order.
 #[derive(Serialize)]
 struct Component {
     name: &'static str,
@@ -152,7 +159,8 @@ impl IdentifyView {
                 name: "state",
                 what: "recovery keys (sealed), compliance, audit trail, roles. Freeze before copying, thaw afterwards",
                 paths: vec![text(&config.data_dir)],
-                // The first is made anew from the rest; the others are of no use in a copy.
+                // The state store is rebuilt from the other files. The lock file and temporary
+                // files are useless in a copy.
                 leave_out: vec![data("view"), data("LOCK"), data("*.tmp")],
             },
         ];
@@ -167,8 +175,8 @@ impl IdentifyView {
 }
 
 impl Show for IdentifyView {
-    fn sheet(&self) -> Sheet {
-        self.components.iter().fold(Sheet::new(), |sheet, component| {
+    fn text_output(&self) -> TextOutput {
+        self.components.iter().fold(TextOutput::new(), |sheet, component| {
             let sheet = sheet.line(format!("{}: {}", component.name, component.what));
             let sheet =
                 component.paths.iter().fold(sheet, |sheet, path| sheet.line(format!("  {path}")));

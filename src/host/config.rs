@@ -1,42 +1,49 @@
 //! `holdfast config`: checks or shows a server's configuration.
 
-use holdfast_client::console::Done;
-use holdfast_client::console::{CliError, Exit, Format, Printer, Sheet, Show};
+use holdfast_client::console::CommandResult;
+use holdfast_client::console::{CliError, Exit, Format, Printer, Show, TextOutput};
 use holdfast_client::with_causes;
 use holdfast_core::fs::{StdFs, parent};
 use holdfast_replication::storage::addresses::Addresses;
 use holdfast_server::Credentials;
-use holdfast_server::config::{Config, Sources};
+use holdfast_server::config::{Config, ConfigSources};
 use serde::Serialize;
 
-/// What to do with the configuration.
+/// Subcommands of `holdfast config`.
 #[derive(Debug, clap::Subcommand)]
 pub(crate) enum ConfigCommand {
-    /// Check a configuration (--config FILE) and the files that it names, as the server does at start, and say what is wrong
-    Check(Box<Sources>),
-    /// Print what is in effect: flags over environment over file over defaults. Secrets are named by path only
-    Show(Box<Sources>),
+    /// Validate a server configuration and the files that it refers to
+    ///
+    /// Runs the checks that the server runs at startup on the configuration given by --config FILE,
+    /// and reports any error.
+    Check(Box<ConfigSources>),
+    /// Print the effective server configuration
+    ///
+    /// Flags override the environment, which overrides the file, which overrides the defaults.
+    /// Secrets appear only as file paths.
+    Show(Box<ConfigSources>),
 }
 
-/// What a check found; if there is a fault, it is the error instead.
+/// The result of a successful check. A failed check returns an error instead.
 #[derive(Serialize)]
 struct ValidView {
     valid: bool,
     node_id: u64,
-    /// Where the cluster knows this server, if that is not its `peer_address`.
+    /// The address that the cluster has recorded for this server, if it differs from
+    /// `peer_address`.
     #[serde(skip_serializing_if = "Option::is_none")]
     known_at: Option<String>,
     #[serde(skip)]
     peer_address: String,
-    /// What Windows' recovery screen can show users, if they can get a key at the portal.
+    /// The URL for the Windows recovery screen, if users can get their key from the portal.
     #[serde(skip_serializing_if = "Option::is_none")]
     recovery_url: Option<String>,
 }
 
 impl Show for ValidView {
-    fn sheet(&self) -> Sheet {
+    fn text_output(&self) -> TextOutput {
         let mut sheet =
-            Sheet::new().line(format!("the configuration of node {} is valid", self.node_id));
+            TextOutput::new().line(format!("the configuration of node {} is valid", self.node_id));
         if let Some(url) = &self.recovery_url {
             sheet = sheet
                 .line("Windows' recovery screen can name the portal. Paste as \"Custom recovery URL\" into the Group Policy \"Configure pre-boot recovery message and URL\":")
@@ -49,25 +56,25 @@ impl Show for ValidView {
         let Some(known_at) = &self.known_at else { return sheet };
         sheet.line(format!(
             "the other servers know it at {known_at}, and its peer_address is {}: when it starts there it tells them. If most servers move \
-             at once, see \"Move to another site\" in docs/operations.md",
+             at once, see \"Move to another site\" in docs/troubleshoot/index.md",
             self.peer_address
         ))
     }
 }
 
-pub(crate) fn run(command: ConfigCommand, printer: Printer) -> Done {
+pub(crate) fn run(command: ConfigCommand, printer: Printer) -> CommandResult {
     match command {
         ConfigCommand::Check(sources) => {
             let config = load(*sources)?;
-            // Just what the server does with them before it starts.
+            // Load the credentials exactly as the server does at startup.
             Credentials::load(&config).map_err(|error| CliError::usage(with_causes(&error)))?;
             check_records_file(&config)?;
             for address in config.privileged_addresses() {
                 printer.progress(format!(
-                    "note: to listen on {address}, the server needs CAP_NET_BIND_SERVICE, which the shipped unit does not grant (docs/portal.md, \"Set it up\")"
+                    "note: to listen on {address}, the server needs CAP_NET_BIND_SERVICE, which the shipped unit does not grant (docs/install/portal.md, \"Set it up\")"
                 ));
             }
-            let known_at = known_elsewhere(&config)?;
+            let known_at = differing_recorded_address(&config)?;
             let recovery_url = recovery_url(&config);
             let (node_id, peer_address) = (config.node_id.get(), config.peer_address);
             let valid = true;
@@ -88,8 +95,9 @@ pub(crate) fn run(command: ConfigCommand, printer: Printer) -> Done {
     Ok(Exit::Ok)
 }
 
-/// Where the cluster knows this server, if that is another address than the configured one.
-fn known_elsewhere(config: &Config) -> Result<Option<String>, CliError> {
+/// Returns the address that the cluster has recorded for this server, if it differs from the
+/// configured one.
+fn differing_recorded_address(config: &Config) -> Result<Option<String>, CliError> {
     let addresses = Addresses::read(&StdFs.into(), &config.data_dir);
     let addresses = addresses.map_err(|error| CliError::failed(error.to_string()))?;
     let addresses = addresses.unwrap_or_default();
@@ -98,13 +106,14 @@ fn known_elsewhere(config: &Config) -> Result<Option<String>, CliError> {
     Ok(own.filter(|address| *address != config.peer_address))
 }
 
-/// Where users get the key of their own computer.
+/// Returns the self-service URL where users get the key of their own device.
 fn recovery_url(config: &Config) -> Option<String> {
     let portal = config.portal.as_ref().filter(|_| config.self_service.is_some())?;
     Some(portal.self_service_url.clone().unwrap_or_else(|| format!("{}/me", portal.url)))
 }
 
-/// A server without it serves, and says so in its log only.
+/// Checks that the directory of `audit.records_file` exists. Without it, the server still runs and
+/// reports the problem only in its log.
 fn check_records_file(config: &Config) -> Result<(), CliError> {
     let path = config.audit.records_file.as_ref();
     match path.filter(|path| path.is_dir() || !parent(path).is_dir()) {
@@ -118,6 +127,6 @@ fn check_records_file(config: &Config) -> Result<(), CliError> {
     }
 }
 
-fn load(sources: Sources) -> Result<Config, CliError> {
+fn load(sources: ConfigSources) -> Result<Config, CliError> {
     sources.load().map_err(|error| CliError::usage(error.to_string()))
 }

@@ -18,7 +18,9 @@ use holdfast_cli::{
     ConnectionArgs, Context, approval, audit, cert, change, cluster, device, disclosure, enrol,
     exemption, grant, import, key, login, operator, pki, policy, receipt, report, token,
 };
-use holdfast_client::console::{CliError, Done, Exit, Format, Printer, finish, parsed};
+use holdfast_client::console::{
+    CliError, CommandResult, Exit, Format, Printer, finish, parse_args,
+};
 use holdfast_core::clock::{Clock as _, SystemClock};
 use holdfast_devtools::{bench, demo, dev};
 
@@ -26,12 +28,12 @@ use holdfast_devtools::{bench, demo, dev};
 #[derive(Debug, clap::Parser)]
 #[command(
     name = "holdfast",
-    version = holdfast_core::planted::VERSION,
+    version = holdfast_core::bug_injection::VERSION,
     propagate_version = true,
     arg_required_else_help = true
 )]
 struct Cli {
-    /// How results are printed
+    /// Output format
     #[arg(
         id = "output-format",
         short = 'o',
@@ -53,98 +55,117 @@ enum Command {
     /// Find, disclose and escrow recovery keys
     #[command(subcommand)]
     Key(key::KeyCommand),
-    /// Ask for an approval to disclose a key, and approve what others ask for
+    /// Request, approve and deny approvals for key disclosures
     #[command(subcommand)]
     Approval(approval::ApprovalCommand),
-    /// Show and set how much may be disclosed; lift the quotas on a day of mass recovery
+    /// Manage disclosure quotas, dual control and mass recovery
     #[command(subcommand)]
     Disclosure(disclosure::DisclosureCommand),
-    /// List, approve and cancel pending changes: those that loosen dual control
+    /// List, approve and cancel pending changes that weaken dual control
     #[command(subcommand)]
     Change(change::ChangeCommand),
-    /// Import recovery keys from Active Directory, MBAM, ConfigMgr, Entra and other systems
+    /// Import recovery keys from Active Directory, MBAM, Entra ID or files
+    ///
+    /// ConfigMgr databases and the exports of other systems are also supported. Without --yes, the
+    /// command only shows what it would import.
+    ///
+    /// Example: `holdfast import ldaps://dc1.corp.example --user importer@corp.example --yes`
     Import(import::ImportArgs),
-    /// Verify receipts that were kept, without any server
+    /// Verify saved escrow receipts offline
     #[command(subcommand)]
     Receipt(receipt::ReceiptCommand),
-    /// Read, export and verify the audit chain
+    /// Read, export and verify the audit log
     #[command(subcommand)]
     Audit(audit::AuditCommand),
-    /// Write the state of the cluster to a file, and check such files
+    /// Create, list and verify backups of the cluster state
     #[command(subcommand)]
     Backup(backup::BackupCommand),
-    /// Hold a server still for tools that copy its files or its disk
+    /// Freeze and thaw a server for tools that copy its files or its disk
     #[command(subcommand)]
     BackupWriter(backup_writer::WriterCommand),
-    /// Make a cluster from a backup, when all servers but one are lost or all. Run it on the first server, before that is started
+    /// Restore a cluster from a backup after losing two or all three servers
+    ///
+    /// Run this on the first server, before you start it.
+    ///
+    /// Example: `holdfast restore nightly.backup --config /etc/holdfast/server.toml --cert
+    /// admin.pem --key admin.key`
     Restore(Box<restore::RestoreArgs>),
-    /// Make a backup from the data directory of a server that is left, when no majority is
+    /// Create a backup from a surviving server's data after quorum is lost
     Recover(restore::RecoverArgs),
-    /// Make, show and change the cluster
+    /// Initialise the cluster, show its status and manage its members
     #[command(subcommand)]
     Cluster(ClusterCommand),
-    /// Show devices, put them into groups, and report as one
+    /// Show devices, manage their groups, rotate keys and send reports
     #[command(subcommand)]
     Device(device::DeviceCommand),
-    /// Make reports over all devices: who complies, which keys are missing, who is silent
+    /// Run reports on compliance, missing keys and inactive devices
     #[command(subcommand)]
     Report(report::ReportCommand),
-    /// Show and set what is wanted of devices, and why one does not comply
+    /// Manage the compliance policy, and test a device against it
     #[command(subcommand)]
     Policy(policy::PolicyCommand),
-    /// Exempt users from that for a while
+    /// Manage temporary exemptions from the encryption policy
     #[command(subcommand)]
     Exemption(exemption::ExemptionCommand),
-    /// Show and change who may do what
+    /// Grant, revoke and list the roles of operators
     #[command(subcommand)]
     Grant(grant::GrantCommand),
-    /// Deny certificates that were lost or stolen, and allow them again
+    /// Manage the deny-list of lost or stolen certificates
     #[command(subcommand)]
     Cert(cert::CertCommand),
-    /// Seal and unseal servers: the root key and its shares
+    /// Seal and unseal servers, and manage the root key and its shares
     #[command(subcommand)]
     Operator(operator::OperatorCommand),
-    /// Enrol this device with a one-time token, or issue such tokens
+    /// Enrol this device with a one-time token, or manage enrolment tokens
     Enrol(enrol::EnrolArgs),
-    /// Make and show the CA that signs the certificates of devices that enrol
+    /// Manage the CAs that sign the certificates of enrolling devices
     #[command(subcommand)]
     AgentCa(token::AgentCaCommand),
-    /// Log in at an OIDC provider, to work without a certificate for some minutes
+    /// Log in with an OIDC provider, to work without a certificate
+    ///
+    /// The access token is saved in a file and is valid for a few minutes.
+    ///
+    /// Example: `holdfast login --issuer https://login.corp.example --client-id holdfast-cli
+    /// --provider-ca provider-ca.pem`
     Login(login::LoginArgs),
-    /// Forget the access token of the last login
+    /// Delete the access token of the last login
     Logout,
-    /// Make this host a server, step by step; undone if a step fails
+    /// Set up this host as a server, and test the installation
     #[command(subcommand)]
     Setup(setup::SetupCommand),
-    /// Make the certificate authorities, certificates and the root key
+    /// Create the certificate authorities, certificates and the root key
     #[command(subcommand)]
     Pki(pki::PkiCommand),
-    /// Check or show a server's configuration
+    /// Validate or show a server's configuration
     #[command(subcommand)]
     Config(config::ConfigCommand),
     /// Run one server of a cluster
     Server(Box<server::ServerArgs>),
-    /// Run a cluster of three servers on this machine, to try things out
+    /// Run a three-server test cluster on this machine
+    ///
+    /// Example: `holdfast dev --dir /tmp/holdfast-dev`
     Dev(dev::DevArgs),
-    /// Show the whole story on this machine: escrow, failover, audited disclosure, recovery
+    /// Run a local demo of escrow, failover, audited disclosure and recovery
     Demo(demo::DemoArgs),
-    /// Measure a cluster
+    /// Benchmark a cluster
     Bench(bench::BenchArgs),
-    /// The agent of this machine, as `holdfast-agent` is; for the demonstration, which has one program only
+    /// Run the agent, like `holdfast-agent`
+    ///
+    /// Used by the demo, which has only one executable.
     #[command(hide = true, disable_help_flag = true)]
     Agent {
         #[arg(trailing_var_arg = true, allow_hyphen_values = true)]
         args: Vec<std::ffi::OsString>,
     },
-    /// Write the manual pages, for packages
+    /// Write the manual pages, for packaging
     #[command(hide = true)]
     Man {
-        /// Directory to write them to
+        /// Output directory
         dir: std::path::PathBuf,
     },
-    /// Print completions for a shell
+    /// Print a shell completion script
     Completions {
-        /// The shell
+        /// Shell to generate the script for
         #[arg(value_enum)]
         shell: clap_complete::Shell,
     },
@@ -163,19 +184,20 @@ enum ClusterCommand {
     Invite(setup::InviteArgs),
 }
 
-/// Runs the command that the process was started with.
+/// Parses the process's arguments and runs the command.
 pub fn run() -> ExitCode {
-    let cli: Cli = match parsed(std::env::args_os()) {
+    let cli: Cli = match parse_args(std::env::args_os()) {
         Ok(cli) => cli,
         Err(code) => return code,
     };
     let context = Context { connection: cli.connection, printer: Printer::new(cli.output) };
-    // Keys pass through clients as well as servers.
+    // Clients handle plaintext keys too, not only servers.
     if let Err(error) = holdfast_core::hardening::keep_memory_private() {
         let what = format!("this process's memory can't be kept private: {error}");
         return finish(Err(CliError::failed(what)), context.printer);
     }
-    // Nobody else may change what a command writes, such as a CA certificate or an export.
+    // Other users must not be able to modify what a command writes, such as a CA certificate or an
+    // export.
     holdfast_core::hardening::restrict_umask(0o022);
     match cli.command {
         Command::Server(args) => server::run(*args, context.printer),
@@ -187,7 +209,7 @@ pub fn run() -> ExitCode {
     }
 }
 
-fn run_command(context: Context, command: Command) -> Done {
+fn run_command(context: Context, command: Command) -> CommandResult {
     match command {
         Command::Pki(command) => run_pki(command, context.printer),
         Command::Config(command) => config::run(command, context.printer),
@@ -200,7 +222,7 @@ fn run_command(context: Context, command: Command) -> Done {
     }
 }
 
-fn run_async(context: Context, command: Command) -> Done {
+fn run_async(context: Context, command: Command) -> CommandResult {
     let runtime = tokio::runtime::Builder::new_multi_thread()
         .enable_all()
         .build()
@@ -208,7 +230,7 @@ fn run_async(context: Context, command: Command) -> Done {
     runtime.block_on(dispatch(context, command))
 }
 
-async fn dispatch(context: Context, command: Command) -> Done {
+async fn dispatch(context: Context, command: Command) -> CommandResult {
     match command {
         Command::Key(command) => key::run(&context, command).await,
         Command::Approval(command) => approval::run(&context, command).await,
@@ -247,24 +269,25 @@ async fn dispatch(context: Context, command: Command) -> Done {
     }
 }
 
-fn run_pki(command: pki::PkiCommand, printer: Printer) -> Done {
+fn run_pki(command: pki::PkiCommand, printer: Printer) -> CommandResult {
     printer.print(&pki::run(command, SystemClock.now())?)?;
     Ok(Exit::Ok)
 }
 
-fn completions(shell: clap_complete::Shell, printer: Printer) -> Done {
+fn completions(shell: clap_complete::Shell, printer: Printer) -> CommandResult {
     let mut script = Vec::new();
     clap_complete::generate(shell, &mut Cli::command(), "holdfast", &mut script);
     printer.raw(&script)?;
     Ok(Exit::Ok)
 }
 
-fn manual(dir: &std::path::Path) -> Done {
+fn manual(dir: &std::path::Path) -> CommandResult {
     let write = |name: &str, program: clap::Command| {
         let dir = dir.join(name);
         std::fs::create_dir_all(&dir).and_then(|()| clap_mangen::generate_to(program, dir))
     };
-    // The agent's pages have names that this program's hidden command would take.
+    // Rename the hidden `agent` command, whose page names would collide with those of
+    // `holdfast-agent`.
     let own = Cli::command().mut_subcommands(|command| match command.get_name() {
         "agent" => command.name("agent-of-demo"),
         _ => command,
@@ -287,7 +310,7 @@ mod tests {
     }
 
     #[test]
-    fn the_output_format_is_taken_after_subcommands_and_their_arguments() {
+    fn output_flag_is_accepted_at_any_position() {
         for line in [
             "holdfast -o json key find 1854c11f",
             "holdfast key -o json find 1854c11f",
@@ -300,7 +323,7 @@ mod tests {
     }
 
     #[test]
-    fn enrol_is_a_command_of_the_device_and_of_administrators() {
+    fn enrol_parses_device_arguments_and_token_subcommands() {
         let device = "8c9d0e1f-2a3b-4c5d-6e7f-8091a2b3c4d5";
         let enrol = format!("holdfast enrol --token-file t --device {device} --out o");
         let token = format!("holdfast enrol token create --device {device}");
@@ -332,7 +355,7 @@ mod tests {
     }
 
     #[test]
-    fn a_grant_may_name_groups_and_a_change_of_a_group_several_devices() {
+    fn grant_accepts_groups_and_group_commands_accept_devices() {
         let device = "8c9d0e1f-2a3b-4c5d-6e7f-8091a2b3c4d5";
         for line in [
             "holdfast grant add bob help-desk".to_owned(),
@@ -358,11 +381,11 @@ mod tests {
     }
 
     #[test]
-    fn quotas_and_approvals_are_commands_of_their_own() {
+    fn approval_and_disclosure_commands_parse() {
         let key = "8c9d0e1f-2a3b-4c5d-6e7f-8091a2b3c4d5";
         for line in [
             format!("holdfast approval request {key} --reason LOST_PIN --user eve@corp"),
-            "holdfast approval grant 17".to_owned(),
+            "holdfast approval approve 17".to_owned(),
             "holdfast approval deny 17 --reason no".to_owned(),
             "holdfast approval list --all -o json".to_owned(),
             format!("holdfast key disclose {key} --reason LOST_PIN --approval 17"),
@@ -377,7 +400,7 @@ mod tests {
             assert!(parsed.is_ok(), "{line}: {:?}", parsed.err());
         }
         for line in [
-            "holdfast approval grant 0",
+            "holdfast approval approve 0",
             "holdfast disclosure policy",
             "holdfast disclosure policy --per-hour 0",
             "holdfast disclosure policy --per-hour 1001",

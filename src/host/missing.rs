@@ -1,43 +1,43 @@
-//! What a backup lacks, as far as receipts and checkpoints prove that were kept elsewhere.
+//! Determines what a backup lacks, as far as externally stored receipts and checkpoints prove it.
 
 use std::io::BufReader;
 use std::path::PathBuf;
 
 use holdfast_cli::receipt::{failed, open, read_receipt};
-use holdfast_client::console::{CliError, Sheet, time};
-use holdfast_client::evidence::{Checkpoint, ReceiptWanted};
+use holdfast_client::console::{CliError, TextOutput, time};
+use holdfast_client::evidence::{Checkpoint, ReceiptExpectations};
 use holdfast_core::clock::{Clock as _, SystemClock};
 use holdfast_core::crypto::Authority;
 use holdfast_core::domain::ClusterId;
-use holdfast_state::{Heads, Store, query};
+use holdfast_state::{StateMeta, Store, query};
 use serde::Serialize;
 
-/// What was kept elsewhere.
+/// Checkpoints and receipts that were stored outside the cluster.
 #[derive(Debug, Default, clap::Args)]
 pub(crate) struct EvidenceArgs {
-    /// Checkpoints of the audit trail that were kept elsewhere: how many records the backup lacks
+    /// Saved audit checkpoints; reports how many records the backup lacks
     #[arg(long, value_name = "FILE")]
     checkpoints: Option<PathBuf>,
-    /// A receipt that was kept; several times. Says which of these keys the backup lacks
+    /// Saved receipt; reports whether the backup lacks its key (repeatable)
     #[arg(long = "receipt", value_name = "FILE")]
     receipts: Vec<PathBuf>,
 }
 
-/// What is known to be missing.
+/// The data that a backup is known to lack.
 #[derive(Serialize)]
 pub(crate) struct Missing {
-    /// Records of the audit trail; `None` if no checkpoints were given.
+    /// Number of missing audit records; `None` if no checkpoints were given.
     audit_records: Option<u64>,
     /// When the newest checkpoint was signed.
     checkpoint_ms: u64,
-    /// Keys with a receipt, as KEY_ID version N.
+    /// Missing keys that have a receipt, formatted as `KEY_ID version N`.
     keys: Vec<String>,
     receipts: usize,
 }
 
 impl EvidenceArgs {
-    /// Holds it against a state.
-    pub(crate) fn hold_against(
+    /// Compares the checkpoints and receipts with a restored state.
+    pub(crate) fn check_against(
         &self,
         state: &impl Store,
         cluster: ClusterId,
@@ -55,15 +55,15 @@ impl EvidenceArgs {
             let all = Checkpoint::read_all(BufReader::new(open(path)?), node_ca, now);
             let all = all.map_err(|error| failed(path, "a checkpoint doesn't verify", &error))?;
             let own = all.iter().filter(|checkpoint| checkpoint.cluster == cluster);
-            let newest = own.max_by_key(|checkpoint| checkpoint.facts.head.sequence);
+            let newest = own.max_by_key(|checkpoint| checkpoint.fields.head.sequence);
             let newest = newest.ok_or_else(|| {
                 CliError::usage(format!("{}: it has none of this cluster", path.display()))
             })?;
-            let last = Heads::load(state).map_err(unread)?.audit.sequence;
-            missing.audit_records = Some(newest.facts.head.sequence.saturating_sub(last));
-            missing.checkpoint_ms = newest.facts.time.as_millis();
+            let last = StateMeta::load(state).map_err(unread)?.audit.sequence;
+            missing.audit_records = Some(newest.fields.head.sequence.saturating_sub(last));
+            missing.checkpoint_ms = newest.fields.time.as_millis();
         }
-        let wanted = ReceiptWanted {
+        let expected = ReceiptExpectations {
             cluster: Some(cluster),
             device: None,
             volume: None,
@@ -72,7 +72,7 @@ impl EvidenceArgs {
             sealed_digest: None,
         };
         for path in &self.receipts {
-            let facts = read_receipt(path, node_ca.clone(), &wanted, now)?.receipt.facts;
+            let facts = read_receipt(path, node_ca.clone(), &expected, now)?.receipt.fields;
             if query::key(state, facts.protector, facts.version).map_err(unread)?.is_none() {
                 missing.keys.push(format!("{} version {}", facts.protector, facts.version));
             }
@@ -82,8 +82,8 @@ impl EvidenceArgs {
 }
 
 impl Missing {
-    /// Adds what there is to say.
-    pub(crate) fn add_to(&self, sheet: Sheet) -> Sheet {
+    /// Appends the findings to the text output.
+    pub(crate) fn add_to(&self, sheet: TextOutput) -> TextOutput {
         let sheet = match self.audit_records {
             None => sheet,
             Some(0) => sheet.line("It has all that the checkpoints have signed."),

@@ -1,4 +1,5 @@
-//! `holdfast restore` and `holdfast recover`: what is left when a majority of the servers is lost for good.
+//! `holdfast restore` and `holdfast recover`: disaster recovery after the permanent loss of a
+//! majority of the servers.
 
 use std::collections::BTreeSet;
 use std::net::{Ipv4Addr, SocketAddr};
@@ -8,8 +9,8 @@ use bytes::Bytes;
 use holdfast_auth::{Caller, identify};
 use holdfast_cli::Context;
 use holdfast_cli::out_file::OutFile;
-use holdfast_client::console::Done;
-use holdfast_client::console::{CliError, Exit, Sheet, Show, time};
+use holdfast_client::console::CommandResult;
+use holdfast_client::console::{CliError, Exit, Show, TextOutput, time};
 use holdfast_client::with_causes;
 use holdfast_core::clock::{Clock as _, SystemClock};
 use holdfast_core::crypto::RootKey;
@@ -17,62 +18,66 @@ use holdfast_core::domain::{Actor, Epoch, RequestId, Text};
 use holdfast_core::fs::StdFs;
 use holdfast_core::tls::{Identity, PeerCertificates};
 use holdfast_proto::v1::BackupManifest;
-use holdfast_replication::raft::{Founder, Restoring, salvage};
+use holdfast_replication::raft::{PendingRestore, RestoreTarget, salvage};
 use holdfast_replication::storage::backup::{BackupReader, BackupWriter};
 use holdfast_server::Credentials;
-use holdfast_server::backups::{BackupName, Found, open_backup};
-use holdfast_server::config::{Config, Sources};
+use holdfast_server::backups::{BackupName, OpenedBackup, open_backup};
+use holdfast_server::config::{Config, ConfigSources};
 use holdfast_server::service::{count_keys, next_epoch};
-use holdfast_state::{Command, CommandBody, Heads, StateVersion, Unseal, UnsealedBy, query};
+use holdfast_state::{Command, CommandBody, StateMeta, StateVersion, Unseal, UnsealedBy, query};
 use serde::Serialize;
 use uuid::Uuid;
 
-use crate::backup::{signer_of, take_in};
+use crate::backup::{load_backup, signer_of};
 use crate::missing::{EvidenceArgs, Missing};
 use crate::server::check_user;
 
-/// Bytes that are copied at once.
-const PIECE_BYTES: usize = 1024 * 1024;
+/// Number of bytes copied at a time.
+const COPY_CHUNK_BYTES: usize = 1024 * 1024;
 
-/// What a cluster is restored from, and on which server.
+/// The backup to restore, and the configuration of the target server.
 #[derive(Debug, clap::Args)]
 pub(crate) struct RestoreArgs {
-    /// The backup: a file, or s3://BUCKET/PREFIX/NAME
+    /// Backup to restore: a file, or s3://BUCKET/PREFIX/NAME
     file: String,
-    /// Take a backup that no server has signed, as `holdfast recover` makes it. What other servers acknowledged after its end is lost
+    /// Accept an unsigned backup, as created by `holdfast recover`
+    ///
+    /// Writes that other servers acknowledged after the end of this backup are lost.
     #[arg(long)]
     unsigned: bool,
     #[command(flatten)]
     evidence: EvidenceArgs,
     #[command(flatten)]
-    sources: Sources,
+    sources: ConfigSources,
 }
 
-/// Which disk a backup is made from.
+/// Arguments of `holdfast recover`.
 #[derive(Debug, clap::Args)]
 pub(crate) struct RecoverArgs {
-    /// The data directory of a server that doesn't run. It is only read
+    /// Data directory of a stopped server; it is not modified
     #[arg(long, value_name = "DIR")]
     from_data_dir: PathBuf,
-    /// A new file for the backup. Beside it there must be room for a copy of the data
+    /// Output file for the backup (must not exist)
+    ///
+    /// Its directory needs additional free space for a copy of the data.
     #[arg(long, value_name = "FILE")]
     to: PathBuf,
 }
 
 impl RestoreArgs {
-    /// For a server that was set up a moment ago, with this configuration.
-    pub(crate) fn of_new_host(file: &str, unsigned: bool, config: PathBuf) -> Self {
-        let sources = Sources { config: Some(config), ..Sources::default() };
+    /// Returns the arguments for a newly set up server with the configuration file `config`.
+    pub(crate) fn for_new_host(file: &str, unsigned: bool, config: PathBuf) -> Self {
+        let sources = ConfigSources { config: Some(config), ..ConfigSources::default() };
         Self { file: file.to_owned(), unsigned, evidence: EvidenceArgs::default(), sources }
     }
 }
 
-pub(crate) async fn restore(context: &Context, args: RestoreArgs) -> Done {
+pub(crate) async fn restore(context: &Context, args: RestoreArgs) -> CommandResult {
     context.printer.print(&restore_here(context, args).await?)?;
     Ok(Exit::Ok)
 }
 
-/// Restores a backup into the data directory of this host's server, which does not run.
+/// Restores a backup into the data directory of this host's server, which must be stopped.
 pub(crate) async fn restore_here(
     context: &Context,
     args: RestoreArgs,
@@ -98,14 +103,14 @@ pub(crate) async fn restore_here(
     let root = config.auto_unseal_key_file.as_deref();
     let root = root.map(|path| RootKey::load(path, &config.data_dir)).transpose();
     let root = root.map_err(|error| CliError::usage(with_causes(&error)))?;
-    let founder = Founder {
+    let founder = RestoreTarget {
         cluster: config.cluster_id,
         id: config.node_id,
         data_dir: config.data_dir.clone(),
         peer_address: config.peer_address.clone(),
         client_address: config.client_address.clone(),
     };
-    let restoring = take_in(backup, founder, &args.file)?;
+    let restoring = load_backup(backup, founder, &args.file)?;
     let meta = restoring.received().meta().clone();
     let source = signer.map_or_else(|| "one disk".to_owned(), |node| format!("node {node}"));
     let index = meta.last.map_or(0, |last| last.index);
@@ -115,14 +120,14 @@ pub(crate) async fn restore_here(
         source,
         time(manifest.created_at_ms)
     );
-    let missing = args.evidence.hold_against(
-        restoring.view(),
+    let missing = args.evidence.check_against(
+        restoring.state_store(),
         config.cluster_id,
         &credentials.authorities.node(),
     )?;
     let newer_backups = newer_backups(context, &found, &manifest, &restoring).await?;
-    let (devices, keys) =
-        count_keys(restoring.view()).map_err(|error| CliError::failed(with_causes(&error)))?;
+    let (devices, keys) = count_keys(restoring.state_store())
+        .map_err(|error| CliError::failed(with_causes(&error)))?;
     let restore = CommandBody::Restore { detail: text(detail)?, state_time: meta.time, devices };
     let commands = first_commands(&restoring, &config, &administrator, root.as_ref(), restore)?;
     let finished = restoring.finish(&commands);
@@ -142,17 +147,18 @@ pub(crate) async fn restore_here(
     })
 }
 
-/// Returns the file names of the cluster's backups beside the chosen one that hold changes which
-/// it lacks, newest first. A place that can't be listed is reported and does not stop the restore.
+/// Returns the file names of the cluster's backups, in the same location as the chosen one, that
+/// hold changes which it lacks, newest first. A location that cannot be listed is reported and does
+/// not stop the restore.
 async fn newer_backups(
     context: &Context,
-    found: &Found,
+    found: &OpenedBackup,
     manifest: &BackupManifest,
-    restoring: &Restoring,
+    restoring: &PendingRestore,
 ) -> Result<Vec<String>, CliError> {
-    let chosen = BackupName::of(manifest);
+    let chosen = BackupName::from_manifest(manifest);
     let chosen = chosen.ok_or_else(|| CliError::failed("the backup's manifest is malformed"))?;
-    let mut neighbours = found.neighbours().await.unwrap_or_else(|error| {
+    let mut neighbours = found.siblings().await.unwrap_or_else(|error| {
         context.printer.progress(format!(
             "WARNING: could not check for newer backups beside this one: {}",
             with_causes(&error)
@@ -163,7 +169,7 @@ async fn newer_backups(
     neighbours.sort_unstable();
     let mut newer = Vec::new();
     for (name, file) in neighbours.into_iter().rev() {
-        let record = name.record_in(restoring.view());
+        let record = name.record_in(restoring.state_store());
         if record.map_err(|error| CliError::failed(error.to_string()))?.is_none() {
             newer.push(file);
         }
@@ -171,7 +177,8 @@ async fn newer_backups(
     Ok(newer)
 }
 
-/// Who restores: the state knows whether they are an administrator.
+/// Identifies the caller from `--cert` and `--key`. The restored state decides whether the caller
+/// is an administrator.
 fn administrator(
     context: &Context,
     config: &Config,
@@ -191,18 +198,20 @@ fn administrator(
     caller.map_err(|error| CliError::usage(format!("{}: {}", cert.display(), with_causes(&error))))
 }
 
-/// What the restored state takes before anybody can reach it: the record of all this, a new epoch, and the seal.
+/// Returns the commands to apply to the restored state before it becomes reachable: the audit
+/// record of the restore, a new epoch, and the seal.
 fn first_commands(
-    restoring: &Restoring,
+    restoring: &PendingRestore,
     config: &Config,
     administrator: &Caller,
     root: Option<&RootKey>,
     restore: CommandBody,
 ) -> Result<Vec<Command>, CliError> {
-    let heads = Heads::load(restoring.view());
+    let heads = StateMeta::load(restoring.state_store());
     let heads = heads.map_err(|error| CliError::failed(error.to_string()))?;
     let mut bodies = Vec::new();
-    // There is no other member that would have to know them.
+    // The state version can be raised at once, because there is no other member that would have to
+    // support it.
     let mut version = heads.version;
     while version < StateVersion::NEWEST {
         version = version.next();
@@ -210,8 +219,9 @@ fn first_commands(
     }
     let mut reason = "restored from a backup".to_owned();
     if heads.sealed {
-        // A sealed cluster takes no new epoch. Nobody can reach this one before it is sealed again.
-        let seal = query::seal(restoring.view());
+        // A sealed cluster rejects a new epoch. Unsealing is safe, because the cluster is sealed
+        // again before it is reachable.
+        let seal = query::seal(restoring.state_store());
         let seal = seal.map_err(|error| CliError::failed(error.to_string()))?;
         reason = seal.map_or(reason, |seal| seal.reason.to_string());
         let (seals, by) = (heads.seals, UnsealedBy::Order);
@@ -219,7 +229,7 @@ fn first_commands(
     }
     bodies.push(restore);
     if let Some(root) = root {
-        let keyring = query::keyring(restoring.view());
+        let keyring = query::keyring(restoring.state_store());
         let keyring = keyring.map_err(|error| CliError::failed(error.to_string()))?;
         let keyring = keyring.ok_or_else(|| CliError::failed("the backup has no keyring"))?;
         let made = next_epoch(&keyring, lost_epochs(), root, config.cluster_id);
@@ -248,9 +258,10 @@ fn first_commands(
     Ok(bodies.into_iter().map(command).collect())
 }
 
-/// A number above those of all epochs that may have been made after the backup, also after an earlier restore of it: the seconds since 1970, as
-/// nobody makes one a second. Agents refuse an epoch that is older than one that they have seen, and a key that was sealed to a lost epoch must not be
-/// taken for one of the new one.
+/// Returns a number above every epoch that may have been created after the backup, including after
+/// an earlier restore of it. It is the Unix time in seconds, because epochs are never created once
+/// per second. Agents reject an epoch older than one that they have seen, and a key encrypted to a
+/// lost epoch must not be mistaken for a key of the new one.
 fn lost_epochs() -> Epoch {
     let seconds = SystemClock.now().as_millis() / 1000;
     Epoch::new(u32::try_from(seconds).unwrap_or(u32::MAX - 1))
@@ -260,7 +271,7 @@ fn text(text: String) -> Result<Text, CliError> {
     Text::free("detail", text).map_err(|error| CliError::failed(error.to_string()))
 }
 
-pub(crate) fn recover(context: &Context, args: &RecoverArgs) -> Done {
+pub(crate) fn recover(context: &Context, args: &RecoverArgs) -> CommandResult {
     let failed = |error: std::io::Error| CliError::failed(error.to_string());
     let mut out = OutFile::create(&args.to)?;
     let beside = args.to.parent().filter(|parent| !parent.as_os_str().is_empty());
@@ -282,7 +293,7 @@ pub(crate) fn recover(context: &Context, args: &RecoverArgs) -> Done {
     let mut writer = BackupWriter::begin(out.content(), &manifest).map_err(failed)?;
     let mut offset = 0;
     while offset < file.bytes() {
-        let piece = file.read_chunk(offset, PIECE_BYTES).map_err(failed)?;
+        let piece = file.read_chunk(offset, COPY_CHUNK_BYTES).map_err(failed)?;
         writer.write(&piece).map_err(failed)?;
         offset = offset.saturating_add(piece.len() as u64);
     }
@@ -303,24 +314,25 @@ pub(crate) fn recover(context: &Context, args: &RecoverArgs) -> Done {
 
 #[derive(Serialize)]
 pub(crate) struct RestoredView {
-    /// Whether the server was started since.
+    /// Whether the server has been started since the restore.
     #[serde(skip)]
     pub(crate) runs: bool,
     node_id: u64,
     log_index: u64,
     newest_command_ms: u64,
-    /// Whether agents can go on at once; else a new epoch has to be made when the cluster is unsealed.
+    /// Whether agents can continue immediately. Otherwise a new epoch must be created after
+    /// unsealing.
     epoch_made: bool,
     devices: u64,
     keys: u64,
     missing: Missing,
-    /// Backups beside the chosen one that are newer or of another history, newest first.
+    /// Backups in the same location that are newer or from another history, newest first.
     newer_backups: Vec<String>,
 }
 
 impl Show for RestoredView {
-    fn sheet(&self) -> Sheet {
-        let mut sheet = Sheet::new();
+    fn text_output(&self) -> TextOutput {
+        let mut sheet = TextOutput::new();
         if !self.newer_backups.is_empty() {
             sheet = sheet.line(
                 "WARNING: these backups beside the chosen one are newer or of another history. They may hold keys that the restored state lacks:",
@@ -329,7 +341,7 @@ impl Show for RestoredView {
                 sheet = sheet.line(format!("  {file}"));
             }
             sheet = sheet.line(
-                "Keep them. To restore one of them instead, see docs/backup.md, \"Several histories\".",
+                "Keep them. To restore one of them instead, see docs/operate/backup.md, \"Several histories\".",
             );
         }
         let sheet = sheet
@@ -355,7 +367,7 @@ impl Show for RestoredView {
                 lost_epochs()
             ))
         };
-        sheet.line("  4. Keys can be disclosed now. Add two servers with new ids (docs/backup.md, \"Restore\").")
+        sheet.line("  4. Keys can be disclosed now. Add two servers with new ids (docs/operate/backup.md, \"Restore\").")
     }
 }
 
@@ -368,9 +380,9 @@ struct RecoveredView {
 }
 
 impl Show for RecoveredView {
-    fn sheet(&self) -> Sheet {
-        Sheet::new().line(format!(
-            "{}: the state to term {}, log index {}, of {}. The other servers may have acknowledged more. docs/backup.md says how to restore it: with --unsigned",
+    fn text_output(&self) -> TextOutput {
+        TextOutput::new().line(format!(
+            "{}: the state to term {}, log index {}, of {}. The other servers may have acknowledged more. docs/operate/restore.md says how to restore it: with --unsigned",
             self.file,
             self.log_term,
             self.log_index,

@@ -1,24 +1,24 @@
-//! `holdfast server`: runs one, or tells a stopped one where the others are.
+//! `holdfast server`: runs a server, or updates the peer addresses of a stopped one.
 
 use std::collections::BTreeMap;
 use std::os::unix::fs::MetadataExt as _;
 use std::process::ExitCode;
 
-use holdfast_client::console::Done;
-use holdfast_client::console::{CliError, Exit, Printer, Sheet, Show, finish};
+use holdfast_client::console::CommandResult;
+use holdfast_client::console::{CliError, Exit, Printer, Show, TextOutput, finish};
 use holdfast_client::{Address, with_causes};
 use holdfast_core::domain::NodeId;
 use holdfast_core::fs::StdFs;
 use holdfast_replication::storage::addresses::Addresses;
 use holdfast_replication::storage::layout::{DataDir, ExpectedIdentity};
-use holdfast_server::config::{Config, Sources};
+use holdfast_server::config::{Config, ConfigSources};
 use holdfast_state::StateVersion;
 use serde::Serialize;
 
-/// What to do with a server of this machine.
+/// Arguments of `holdfast server`.
 #[derive(Debug, clap::Args)]
 #[command(args_conflicts_with_subcommands = true)]
-// The arguments below are of a type with the same name, and clap wants one group of each name.
+// The flattened type below has the same name, and clap requires group names to be unique.
 #[group(skip)]
 pub(crate) struct ServerArgs {
     #[command(subcommand)]
@@ -29,25 +29,27 @@ pub(crate) struct ServerArgs {
 
 #[derive(Debug, clap::Subcommand)]
 enum ServerCommand {
-    /// Tell a stopped server the new addresses of the servers of its cluster. Only needed when most of them have moved, so that nobody
-    /// leads; a single server that moves tells the others by itself
+    /// Update the peer addresses that a stopped server has for its cluster
+    ///
+    /// This is only needed if a majority of the servers has moved, so that no leader can be
+    /// elected. A single server that moves notifies the others automatically.
     SetAddress(Box<SetAddressArgs>),
 }
 
 #[derive(Debug, clap::Args)]
 struct SetAddressArgs {
-    /// A server and where the others reach it: ID=PEER_HOST:PORT; several times
+    /// Server and its new peer address, as ID=PEER_HOST:PORT (one or more)
     #[arg(required = true, value_name = "ID=PEER")]
-    nodes: Vec<PlaceArg>,
+    nodes: Vec<PeerAddressArg>,
     #[command(flatten)]
-    sources: Sources,
+    sources: ConfigSources,
 }
 
 /// A server and its peer address, as written on the command line.
 #[derive(Debug, Clone)]
-struct PlaceArg(NodeId, String);
+struct PeerAddressArg(NodeId, String);
 
-impl std::str::FromStr for PlaceArg {
+impl std::str::FromStr for PeerAddressArg {
     type Err = String;
 
     fn from_str(text: &str) -> Result<Self, String> {
@@ -59,7 +61,7 @@ impl std::str::FromStr for PlaceArg {
     }
 }
 
-/// Runs it; the exit code.
+/// Runs the command and returns the exit code.
 pub(crate) fn run(args: ServerArgs, printer: Printer) -> ExitCode {
     match args.command {
         None => holdfast_server::run(args.run, StateVersion::NEWEST),
@@ -67,7 +69,7 @@ pub(crate) fn run(args: ServerArgs, printer: Printer) -> ExitCode {
     }
 }
 
-fn set_address(args: SetAddressArgs, printer: Printer) -> Done {
+fn set_address(args: SetAddressArgs, printer: Printer) -> CommandResult {
     let config = args.sources.load().map_err(|error| CliError::usage(error.to_string()))?;
     check_user(&config)?;
     let failed = |error: &dyn std::error::Error| CliError::failed(with_causes(error));
@@ -76,11 +78,11 @@ fn set_address(args: SetAddressArgs, printer: Printer) -> Done {
         return Err(CliError::failed(what));
     }
     let expected = ExpectedIdentity { cluster: config.cluster_id, node: config.node_id };
-    // A server that runs has it locked.
+    // Fails if the server is running, because it holds the directory's lock.
     let data_dir = DataDir::open_or_create(StdFs, &config.data_dir, expected);
     let data_dir = data_dir.map_err(|error| failed(&error))?;
     let mut addresses = data_dir.addresses().map_err(|error| failed(&error))?;
-    for PlaceArg(id, address) in args.nodes {
+    for PeerAddressArg(id, address) in args.nodes {
         if id == config.node_id && address != config.peer_address {
             let what = format!(
                 "this server is node {id}, and its configuration says peer_address = {:?}: correct one of them",
@@ -88,19 +90,20 @@ fn set_address(args: SetAddressArgs, printer: Printer) -> Done {
             );
             return Err(CliError::usage(what));
         }
-        if !addresses.set(id, &address) {
+        if !addresses.set_override(id, &address) {
             let members: Vec<_> = addresses.recorded().map(|(id, _)| id.to_string()).collect();
             let what = format!("node {id} is not a member; the members are {}", members.join(", "));
             return Err(CliError::new(Exit::NotFound, what));
         }
     }
-    let members = places(&addresses)?;
-    data_dir.keep_addresses(&addresses).map_err(|error| failed(&error))?;
-    printer.print(&PlacesView { members })?;
+    let members = member_addresses(&addresses)?;
+    data_dir.save_addresses(&addresses).map_err(|error| failed(&error))?;
+    printer.print(&MemberAddressesView { members })?;
     Ok(Exit::Ok)
 }
 
-/// What root writes the server could not read.
+/// Fails unless the current user owns the data directory. The server could not read files written
+/// by root.
 pub(crate) fn check_user(config: &Config) -> Result<(), CliError> {
     let path = config.data_dir.display();
     let owner = std::fs::metadata(&config.data_dir)
@@ -115,40 +118,40 @@ pub(crate) fn check_user(config: &Config) -> Result<(), CliError> {
     Err(CliError::failed(what))
 }
 
-/// All members with where they are now; no two are at one address.
-fn places(addresses: &Addresses) -> Result<Vec<PlaceView>, CliError> {
+/// Returns all members with their current addresses. Fails if two have the same address.
+fn member_addresses(addresses: &Addresses) -> Result<Vec<MemberAddressView>, CliError> {
     let mut taken = BTreeMap::new();
     addresses
         .recorded()
         .map(|(id, recorded)| {
-            let address = addresses.set_instead_of(id, recorded).unwrap_or(recorded);
+            let address = addresses.override_for(id, recorded).unwrap_or(recorded);
             if let Some(other) = taken.insert(address.to_owned(), id) {
                 let what = format!("node {other} and node {id} can't both be at {address}");
                 return Err(CliError::usage(what));
             }
             let (peer_address, recorded) = (address.to_owned(), recorded.to_owned());
-            Ok(PlaceView { node_id: id.get(), peer_address, recorded })
+            Ok(MemberAddressView { node_id: id.get(), peer_address, recorded })
         })
         .collect()
 }
 
 #[derive(Debug, Serialize)]
-struct PlacesView {
-    members: Vec<PlaceView>,
+struct MemberAddressesView {
+    members: Vec<MemberAddressView>,
 }
 
 #[derive(Debug, Serialize)]
-struct PlaceView {
+struct MemberAddressView {
     node_id: u64,
     peer_address: String,
     recorded: String,
 }
 
-impl Show for PlacesView {
-    fn sheet(&self) -> Sheet {
+impl Show for MemberAddressesView {
+    fn text_output(&self) -> TextOutput {
         let rows = self.members.iter().map(|member| {
             [member.node_id.to_string(), member.peer_address.clone(), member.recorded.clone()]
         });
-        Sheet::new().table(["node", "peer address", "in the log"], rows)
+        TextOutput::new().table(["node", "peer address", "in the log"], rows)
     }
 }

@@ -1,4 +1,4 @@
-//! Tables as text: separated by commas, semicolons, tabs or bars.
+//! Reader for delimited text tables, separated by commas, semicolons, tabs or vertical bars.
 
 use std::io::{self, BufRead as _};
 use std::sync::Arc;
@@ -6,59 +6,63 @@ use std::sync::Arc;
 use csv::{ByteRecord, ReaderBuilder};
 use zeroize::Zeroizing;
 
-use super::table::{Columns, Table};
-use super::text::{Meter, Metered, Text};
-use super::{Harvest, Place, ReadError, Row};
+use super::table::{ColumnOverrides, TableImporter};
+use super::text::{RecordLimiter, RecordSize, TextReader};
+use super::{ImportResult, ReadError, Row, SourceLocation};
 
 /// Reads all rows of a file.
 pub(super) fn read(
     source: &Arc<str>,
-    mut text: Text<'_>,
-    chosen: &Columns,
-    harvest: &mut Harvest,
+    mut text: TextReader<'_>,
+    overrides: &ColumnOverrides,
+    results: &mut ImportResult,
 ) -> Result<(), ReadError> {
-    let place = |line| Place { source: Arc::clone(source), line };
+    let location = |line| SourceLocation { source: Arc::clone(source), line };
     let failed = |error| ReadError::Io { name: Arc::clone(source), error };
-    let Head { skipped, delimiter, is_windows } = before_head(&mut text).map_err(failed)?;
-    let meter = Meter::default();
+    let Header { skipped, delimiter, is_crlf } = skip_to_header(&mut text).map_err(failed)?;
+    let meter = RecordSize::default();
     let mut rows = ReaderBuilder::new()
         .delimiter(delimiter)
         .has_headers(false)
         .flexible(true)
-        .from_reader(Metered(text, meter.clone()));
-    let (mut table, mut record) = (Table::new(Arc::clone(source), chosen), ByteRecord::new());
-    let mut is_head = true;
+        .from_reader(RecordLimiter(text, meter.clone()));
+    let (mut table, mut record) =
+        (TableImporter::new(Arc::clone(source), overrides), ByteRecord::new());
+    let mut is_header = true;
     while rows.read_byte_record(&mut record).map_err(|error| failed(error.into()))? {
         meter.reset();
-        // The parser counts a line once it has read its last byte, which of "\r\n" is the next record's.
-        let late = u64::from(is_windows && !is_head);
+        // The parser counts a line after reading its last byte. With "\r\n" line endings, it reads
+        // that byte as part of the next record.
+        let late = u64::from(is_crlf && !is_header);
         let line = record.position().map_or(0, csv::Position::line).saturating_add(skipped + late);
-        let cells: Vec<_> = record.iter().map(|cell| Zeroizing::new(text_of(cell))).collect();
-        if is_head {
+        let cells: Vec<_> = record.iter().map(|cell| Zeroizing::new(decode_cell(cell))).collect();
+        if is_header {
             let names: Vec<&str> = cells.iter().map(|cell| cell.as_str()).collect();
-            table.head(&names).map_err(|what| ReadError::Format { place: place(line), what })?;
-            is_head = false;
-        } else if !is_ornament(&cells) {
+            table
+                .set_header(&names)
+                .map_err(|what| ReadError::Format { place: location(line), what })?;
+            is_header = false;
+        } else if !is_sqlcmd_decoration(&cells) {
             let cells = cells.into_iter().map(Some).collect();
-            table.take(&Row { place: place(line), cells }, harvest);
+            table.add_row(&Row { location: location(line), cells }, results);
         }
     }
-    table.finish(harvest);
+    table.finish(results);
     Ok(())
 }
 
-/// The line with the names of the columns.
-struct Head {
-    /// Lines before it.
+/// Properties of the header line, which holds the column names.
+struct Header {
+    /// Number of lines before the header.
     skipped: u64,
-    /// What separates the columns.
     delimiter: u8,
-    /// Whether it ends as lines do on Windows.
-    is_windows: bool,
+    /// True if the header ends with CRLF.
+    is_crlf: bool,
 }
 
-/// Passes over what stands before the names of the columns: `#TYPE ...` of PowerShell, `sep=;` of Excel.
-fn before_head(text: &mut Text<'_>) -> io::Result<Head> {
+/// Skips the lines before the header (PowerShell's `#TYPE ...`, Excel's `sep=;`), and detects the
+/// delimiter and the line ending.
+fn skip_to_header(text: &mut TextReader<'_>) -> io::Result<Header> {
     let mut skipped = 0;
     loop {
         let head = text.fill_buf()?;
@@ -76,24 +80,25 @@ fn before_head(text: &mut Text<'_>) -> io::Result<Head> {
                     *count = count.saturating_add(usize::from(byte == separator && !is_quoted));
                 }
             }
-            // The first of the most frequent.
+            // Choose the most frequent separator, or the first one if there is a tie.
             let best = counts.iter().rev().max_by_key(|(count, _)| count);
             let delimiter = best.map_or(b',', |(_, separator)| *separator);
-            return Ok(Head { skipped, delimiter, is_windows: line.ends_with(b"\r\n") });
+            return Ok(Header { skipped, delimiter, is_crlf: line.ends_with(b"\r\n") });
         }
         text.consume(end);
         skipped = skipped.saturating_add(1);
     }
 }
 
-/// What sqlcmd adds: a line of dashes below the names, and how many rows there were.
-fn is_ornament(cells: &[Zeroizing<String>]) -> bool {
+/// Returns true for the decoration that sqlcmd adds: a line of dashes below the header, and the row
+/// count.
+fn is_sqlcmd_decoration(cells: &[Zeroizing<String>]) -> bool {
     cells.iter().all(|cell| cell.trim().bytes().all(|byte| byte == b'-'))
         || matches!(cells, [cell] if cell.starts_with('(') && cell.ends_with(')'))
 }
 
-/// UTF-8, or else what Excel writes in the west.
-fn text_of(cell: &[u8]) -> String {
+/// Decodes a cell as UTF-8, falling back to Latin-1, as Excel writes in Western locales.
+fn decode_cell(cell: &[u8]) -> String {
     std::str::from_utf8(cell)
         .map_or_else(|_| cell.iter().copied().map(char::from).collect(), str::to_owned)
 }

@@ -1,23 +1,23 @@
-//! Entries of Active Directory: recovery objects, and the computers above them.
+//! Interprets Active Directory entries: BitLocker recovery objects and their parent computers.
 
 use std::sync::Arc;
 
 use holdfast_core::domain::ProtectorId;
 use zeroize::Zeroizing;
 
-use super::key::{self, About};
-use super::names::{self, Named};
-use super::{Computer, Entry, Harvest, Shortfall};
+use super::key::{self, KeyMetadata};
+use super::names::{self, ParsedDn};
+use super::{Computer, Entry, ImportResult, IncompleteSource};
 
-/// The right that an account needs to read recovery passwords.
-pub(super) const RIGHT: &str = "the rights \"read all properties\" and \"control access\" on msFVE-RecoveryInformation objects, which only domain \
-    administrators have by themselves; and a domain controller on port 389 or 636, since a global catalogue (3268, 3269) has no passwords";
+/// The permissions that an account needs to read recovery passwords.
+pub(super) const REQUIRED_RIGHTS: &str = "the rights \"read all properties\" and \"control access\" on msFVE-RecoveryInformation objects, which only domain \
+    administrators have by default; and a domain controller on port 389 or 636, since a global catalogue (3268, 3269) has no passwords";
 
 const PASSWORD: &str = "msfve-recoverypassword";
 const GUID: &str = "msfve-recoveryguid";
-const SEVERAL: &str = "is in an entry with several recovery passwords or ids, and none of them is imported: export whole entries, each with its dn";
+const MULTIPLE_KEYS_REASON: &str = "is in an entry with several recovery passwords or ids, and none of them is imported: export whole entries, each with its dn";
 
-/// The attributes that are read, in lower case. Sources may leave out others.
+/// The attributes that the importer uses, in lower case. Sources may omit all others.
 pub const ATTRIBUTES: [&str; 12] = [
     "cn",
     "distinguishedname",
@@ -33,30 +33,31 @@ pub const ATTRIBUTES: [&str; 12] = [
     "whencreated",
 ];
 
-/// Entries at which servers cut an answer off: what one page and one attribute may have in Active Directory.
+/// Entry counts at which servers truncate a response: Active Directory's limits for one page and
+/// for one attribute.
 const SERVER_LIMITS: [u64; 2] = [1000, 1500];
 
-/// What one directory has: over a network, or in a file.
+/// Importer for the entries of one directory, read over LDAP or from a file.
 #[derive(Debug)]
-pub struct Directory {
+pub struct DirectoryImporter {
     source: Arc<str>,
     entries: u64,
     objects: u64,
 }
 
-impl Directory {
-    /// A directory, or the file of one.
+impl DirectoryImporter {
+    /// Creates an importer. `source` is the server address or the file name.
     pub fn new(source: Arc<str>) -> Self {
         Self { source, entries: 0, objects: 0 }
     }
 
-    /// Takes an entry: a key, a computer, or neither.
-    pub fn take(&mut self, entry: Entry, harvest: &mut Harvest) {
+    /// Imports an entry, which may be a recovery key, a computer, or neither.
+    pub fn add_entry(&mut self, entry: Entry, results: &mut ImportResult) {
         self.entries = self.entries.saturating_add(1);
         let text =
             |name: &str| value(&entry, name).and_then(|value| std::str::from_utf8(value).ok());
         let dn = if entry.dn.is_empty() { text("distinguishedname") } else { Some(&*entry.dn) };
-        let named = Named::new(dn.unwrap_or_default());
+        let named = ParsedDn::new(dn.unwrap_or_default());
         let is = |class: &str| {
             entry.attributes.iter().any(|(name, value)| {
                 name == "objectclass" && value.eq_ignore_ascii_case(class.as_bytes())
@@ -67,98 +68,103 @@ impl Directory {
         if has(PASSWORD) || has(GUID) || named.id.is_some() || is("msFVE-RecoveryInformation") {
             self.objects = self.objects.saturating_add(1);
             let in_name = ["name", "cn"].iter().find_map(|name| names::id_in_name(text(name)?));
-            self.take_key(&entry, named, in_name, password, harvest);
+            self.add_recovery_object(&entry, named, in_name, password, results);
             return;
         }
         let account = text("samaccountname").unwrap_or_default();
-        // A service account has the class of computers as well.
+        // Service accounts also have the object class "computer".
         let is_service = is("msDS-GroupManagedServiceAccount") || is("msDS-ManagedServiceAccount");
         let host = text("dnshostname").unwrap_or_default().split('.').next().unwrap_or_default();
         if is_service || !(is("computer") || account.ends_with('$') || !host.is_empty()) {
             return;
         }
-        // The directory's own name of a computer ends after 15 characters.
+        // The directory truncates a computer's name to 15 characters, so prefer the DNS host name.
         if !host.is_empty() && !host.eq_ignore_ascii_case(&named.computer.name) {
             let known = Computer { name: host.to_owned(), ..named.computer.clone() };
-            harvest.known_as.insert(named.computer.clone(), known);
+            results.aliases.insert(named.computer.clone(), known);
         }
-        harvest.see(&named.computer);
+        results.add_computer(&named.computer);
     }
 
-    fn take_key(
+    fn add_recovery_object(
         &mut self,
         entry: &Entry,
-        named: Named,
+        named: ParsedDn,
         in_name: Option<ProtectorId>,
         password: Option<&str>,
-        harvest: &mut Harvest,
+        results: &mut ImportResult,
     ) {
         let text =
             |name: &str| value(entry, name).and_then(|value| std::str::from_utf8(value).ok());
         let in_name = named.id.or(in_name);
         let guid = value(entry, GUID).filter(|guid| !guid.is_empty()).map(names::id_of_attribute);
         let id = if [PASSWORD, GUID].iter().any(|name| values(entry, name).nth(1).is_some()) {
-            Err(SEVERAL)
+            Err(MULTIPLE_KEYS_REASON)
         } else if guid == Some(None) && in_name.is_none() {
-            Err(names::BROKEN_ID)
+            Err(names::INCOMPLETE_ID_REASON)
         } else {
             names::same_id(guid.flatten(), in_name)
         };
-        // Of a deleted object, only this says where it was.
-        let parent = text("lastknownparent").map(|parent| Named::new(parent).computer);
+        // For a deleted object, only this attribute identifies the former parent.
+        let parent = text("lastknownparent").map(|parent| ParsedDn::new(parent).computer);
         let computer = parent.unwrap_or(named.computer);
-        let about = About {
+        let about = KeyMetadata {
             created: text("whencreated").and_then(names::time).or(named.created),
             package: value(entry, "msfve-keypackage")
                 .map(|package| Zeroizing::new(package.to_vec())),
-            ..About::new(entry.place.clone(), computer, id.unwrap_or(in_name))
+            ..KeyMetadata::new(entry.location.clone(), computer, id.unwrap_or(in_name))
         };
         match (id, password, about.protector) {
             (Err(why), ..) => {
                 for password in values(entry, PASSWORD).filter_map(|key| str::from_utf8(key).ok()) {
-                    harvest.handled.add(password);
+                    results.handled.add(password);
                 }
-                about.refuse(why, harvest);
+                about.refuse(why, results);
             }
-            (Ok(_), Some(password), _) => key::take_folded(about, password, harvest),
-            (Ok(_), None, Some(id)) => about.list(id, RIGHT, harvest),
+            (Ok(_), Some(password), _) => key::add_folded(about, password, results),
+            (Ok(_), None, Some(id)) => about.record_listed(id, REQUIRED_RIGHTS, results),
             (Ok(_), None, None) => {
-                about.refuse("has neither a recovery password nor an id that may be read", harvest);
+                about.refuse("has neither a readable recovery password nor a readable id", results);
             }
         }
     }
 
-    /// Says what is missing, when all was read. `complete`: the server has said that this is all.
-    pub fn finish(self, complete: bool, harvest: &mut Harvest) {
-        let mut short = |what: String, wanted: &str| {
+    /// Reports signs of missing data after the last entry. `complete` is true if the server
+    /// confirmed that its response is complete.
+    pub fn finish(self, complete: bool, results: &mut ImportResult) {
+        let mut short = |what: String, remedy: &str| {
             let source = Arc::clone(&self.source);
-            harvest.short.push(Shortfall { source, what, wanted: wanted.to_owned() });
+            results.incomplete.push(IncompleteSource {
+                source,
+                symptom: what,
+                remedy: remedy.to_owned(),
+            });
         };
         if self.entries == 0 {
             short(
-                "it has no entries: an account without rights gets an empty answer, and no error"
+                "it has no entries: an account without rights gets an empty response instead of an error"
                     .to_owned(),
-                RIGHT,
+                REQUIRED_RIGHTS,
             );
         } else if !complete && SERVER_LIMITS.contains(&self.entries) {
             short(
                 format!(
-                    "it has exactly {} entries, at which servers cut an answer off",
+                    "it has exactly {} entries, a limit at which servers truncate a response",
                     self.entries
                 ),
-                "an answer in pages (ldapsearch -E pr=1000/noprompt)",
+                "a paged search (ldapsearch -E pr=1000/noprompt)",
             );
         }
         if self.entries > 0 && self.objects == 0 {
-            harvest.notes.push(format!(
-                "{}: no recovery keys are among its {} entries. If some should be, the account lacks {RIGHT}.",
+            results.notes.push(format!(
+                "{}: no recovery keys are among its {} entries. If some should be, the account lacks {REQUIRED_RIGHTS}.",
                 self.source, self.entries
             ));
         }
     }
 }
 
-/// The first value of an attribute.
+/// Returns the first value of an attribute.
 fn value<'a>(entry: &'a Entry, name: &str) -> Option<&'a [u8]> {
     values(entry, name).next()
 }

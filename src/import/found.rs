@@ -1,4 +1,4 @@
-//! What a source had.
+//! The result of reading import sources.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::fmt;
@@ -7,115 +7,109 @@ use std::sync::Arc;
 use holdfast_core::domain::{DeviceId, ProtectorId, RecoveryKey, Timestamp, VolumeKind};
 use zeroize::Zeroizing;
 
-use super::unread::Handled;
+use super::unread::HandledKeys;
 
-/// All that was read from all sources.
+/// Everything that was read from all sources.
 #[derive(Debug, Default)]
-pub struct Harvest {
-    /// Recovery keys.
-    pub keys: Vec<Found>,
-    /// Every computer that was seen, with a key or without one.
+pub struct ImportResult {
+    pub keys: Vec<FoundKey>,
+    /// Every computer that was seen, with or without a key.
     pub computers: BTreeSet<Computer>,
-    /// What should have been a key and can't be taken.
-    pub refused: Vec<Refused>,
-    /// Signs that a source has more than it gave.
-    pub short: Vec<Shortfall>,
-    /// What an administrator should know besides, a sentence each.
+    /// Records that should hold a key but cannot be imported.
+    pub refused: Vec<RefusedKey>,
+    /// Signs that a source holds more keys than it returned.
+    pub incomplete: Vec<IncompleteSource>,
+    /// Additional information for the administrator, one sentence each.
     pub notes: Vec<String>,
-    /// Keys that a source names without giving them. [`super::merge`] makes a [`Shortfall`] of those that no source has.
-    pub listed: BTreeMap<ProtectorId, Listed>,
-    /// The names of computers that a source calls otherwise, such as by Entra's device id. [`super::merge`] puts them in.
-    pub known_as: BTreeMap<Computer, Computer>,
-    /// The keys of the current file that were taken or refused.
-    pub(super) handled: Handled,
+    /// Keys that a source lists without their secret. [`super::merge`] reports a [`IncompleteSource`] for
+    /// those that no source provides.
+    pub listed: BTreeMap<ProtectorId, ListedKey>,
+    /// Maps a source's alias for a computer, such as an Entra device id, to the computer's name.
+    /// [`super::merge`] applies the mapping.
+    pub aliases: BTreeMap<Computer, Computer>,
+    /// The keys of the current file that were accepted or refused.
+    pub(super) handled: HandledKeys,
 }
 
-/// A key that a source names without giving it.
+/// A key that a source lists without its secret.
 #[derive(Debug)]
-pub struct Listed {
-    /// Where it stands.
-    pub place: Place,
-    /// Whose it is.
+pub struct ListedKey {
+    pub location: SourceLocation,
     pub computer: Computer,
-    /// What kind of volume it opens.
     pub volume_kind: VolumeKind,
-    /// When it was stored there.
+    /// When the key was stored in the source.
     pub created: Option<Timestamp>,
-    /// What is wanted to get the key: a right, a request.
-    pub wanted: &'static str,
+    /// What is needed to obtain the key, such as a permission or a further request.
+    pub remedy: &'static str,
 }
 
-/// A recovery key.
+/// A recovery key that was read from a source.
 #[derive(Debug)]
-pub struct Found {
-    /// Where it stands.
-    pub place: Place,
-    /// Whose it is.
+pub struct FoundKey {
+    pub location: SourceLocation,
     pub computer: Computer,
-    /// Its id; `None` if the source has none.
+    /// The key protector id, or `None` if the source has none.
     pub protector: Option<ProtectorId>,
-    /// What kind of volume it opens; operating system where the source doesn't say.
+    /// Defaults to the operating system volume if the source does not specify a kind.
     pub volume_kind: VolumeKind,
-    /// When it was stored there.
+    /// When the key was stored in the source.
     pub created: Option<Timestamp>,
-    /// The key.
     pub key: RecoveryKey,
-    /// What was lost of it and has been put back, in words; `None` if it was whole.
+    /// Describes the damage that was repaired, or `None` if the key was intact.
     pub repaired: Option<&'static str>,
     /// BitLocker's key package.
     pub package: Option<Zeroizing<Vec<u8>>>,
-    /// Whether somebody has got it there and no newer one was made since.
+    /// True if the source has disclosed the key and the key has not been replaced since.
     pub disclosed: bool,
 }
 
-/// A computer, as a source names it.
+/// A computer as identified by a source.
 #[derive(Debug, Clone, Default, PartialEq, Eq, PartialOrd, Ord)]
 pub struct Computer {
-    /// Its domain as the source has it: `corp.example` or `CORP`; empty if unknown.
+    /// The domain as the source writes it (`corp.example` or `CORP`); empty if unknown.
     pub domain: String,
-    /// Its name without the domain; empty if unknown.
+    /// The host name without the domain; empty if unknown.
     pub name: String,
-    /// Its firmware's UUID, if the source has that.
+    /// The firmware UUID, if the source has it.
     pub device: Option<DeviceId>,
-    /// Whether it was deleted there.
+    /// True if the computer was deleted in the source.
     pub deleted: bool,
 }
 
-/// Where something stands in a source.
+/// The location of a record in a source.
 #[derive(Debug, Clone, PartialEq, Eq)]
-pub struct Place {
-    /// Name of the file, or address of the server.
+pub struct SourceLocation {
+    /// The file name or the server address.
     pub source: Arc<str>,
-    /// Line in a text file from 1, or number of the record where there are no lines.
+    /// The 1-based line number in a text file, or the record number if the source has no lines.
     pub line: u64,
 }
 
-impl fmt::Display for Place {
+impl fmt::Display for SourceLocation {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         write!(f, "{}, line {}", self.source, self.line)
     }
 }
 
-/// A key that can't be taken.
+/// A key that cannot be imported.
 #[derive(Debug)]
-pub struct Refused {
-    /// Where it stands.
-    pub place: Place,
-    /// Name of its computer, if known.
+pub struct RefusedKey {
+    pub location: SourceLocation,
+    /// The computer's name; empty if unknown.
     pub computer: String,
-    /// Its id, if known.
     pub protector: Option<ProtectorId>,
-    /// Why, in words that follow the place: "group 8 has 5 digits: the line was folded by ldapsearch".
-    pub why: String,
+    /// The reason, as a predicate that follows the location and "the key": "is wrong: group 8 has 5
+    /// digits, not 6".
+    pub reason: String,
 }
 
-/// A sign that a source has more than it gave: the import ends with exit code 7.
+/// A sign that a source holds more keys than it returned. The import then ends with exit code 7.
 #[derive(Debug)]
-pub struct Shortfall {
-    /// Name of the file, or address of the server.
+pub struct IncompleteSource {
+    /// The file name or the server address.
     pub source: Arc<str>,
-    /// What was seen.
-    pub what: String,
-    /// What is wanted instead: a right, an option, another server.
-    pub wanted: String,
+    /// What was observed.
+    pub symptom: String,
+    /// What is needed for a complete import, such as a permission, an option or another server.
+    pub remedy: String,
 }

@@ -1,4 +1,5 @@
-//! JSON of Entra (Graph), ldap3, Fleet, Crypt-Server, Cauliflower Vest, and of whoever writes a table that way.
+//! Reader for the JSON of Entra (Graph), ldap3, Fleet, Crypt-Server and Cauliflower Vest, and for
+//! any table written as JSON.
 
 use std::fmt;
 use std::io::{self, BufRead as _, Cursor, Read};
@@ -12,66 +13,69 @@ use serde_json::error::Category;
 use serde_json::{Map, Value};
 use zeroize::Zeroizing;
 
-use super::directory::{ATTRIBUTES, Directory};
-use super::names::shown;
-use super::table::{Columns, Table};
-use super::text::{Meter, Metered, Text};
-use super::{Entry, Harvest, Place, ReadError, Row, Shortfall};
+use super::directory::{ATTRIBUTES, DirectoryImporter};
+use super::names::displayable;
+use super::table::{ColumnOverrides, TableImporter};
+use super::text::{RecordLimiter, RecordSize, TextReader};
+use super::{Entry, ImportResult, IncompleteSource, ReadError, Row, SourceLocation};
 
-/// Fields that hold the objects which a document is about.
-const LISTS: [&str; 9] =
+/// Fields of a wrapper object that hold the actual records.
+const WRAPPER_FIELDS: [&str; 9] =
     ["value", "entries", "hosts", "host", "result", "results", "data", "responses", "body"];
 
-/// Reads all objects of a file: one document or several, each a list of objects, or an object with a list in it.
+/// Reads all objects of a file. The file holds one or more documents, each either a list of objects
+/// or an object that contains such a list.
 pub(super) fn read(
     source: &Arc<str>,
-    mut text: Text<'_>,
-    chosen: &Columns,
-    harvest: &mut Harvest,
+    mut text: TextReader<'_>,
+    overrides: &ColumnOverrides,
+    results: &mut ImportResult,
 ) -> Result<(), ReadError> {
     let head =
         text.fill_buf().map_err(|error| ReadError::Io { name: Arc::clone(source), error })?;
-    // Cauliflower Vest puts this in front, so that no browser takes it for a script.
+    // Cauliflower Vest adds this prefix so that a browser cannot run the response as a script.
     if head.starts_with(b")]}'") {
         let end = head.iter().position(|byte| *byte == b'\n').unwrap_or(head.len());
         text.consume(end);
     }
-    let meter = Meter::default();
-    let mut objects = Objects {
+    let meter = RecordSize::default();
+    let mut objects = ObjectImporter {
         source: Arc::clone(source),
         meter: meter.clone(),
         number: 0,
         has_more: false,
-        table: Table::new(Arc::clone(source), chosen),
+        table: TableImporter::new(Arc::clone(source), overrides),
         rows: 0,
         directory: None,
         fault: None,
-        harvest,
+        results,
     };
-    let mut input = serde_json::Deserializer::from_reader(Quoted::new(Metered(text, meter)));
+    let mut input =
+        serde_json::Deserializer::from_reader(LongNumberQuoter::new(RecordLimiter(text, meter)));
     while input.end().is_err() {
-        let read = Document { objects: &mut objects, is_top: true }.deserialize(&mut input);
-        let place = |line| Place { source: Arc::clone(source), line };
+        let read = DocumentVisitor { objects: &mut objects, is_top: true }.deserialize(&mut input);
+        let location = |line| SourceLocation { source: Arc::clone(source), line };
         if let Some(what) = objects.fault.take() {
-            return Err(ReadError::Format { place: place(objects.number), what });
+            return Err(ReadError::Format { place: location(objects.number), what });
         }
         if let Err(error) = read {
-            // Its own words may hold a part of a key.
+            // Do not show the parser's message: it may contain part of a key.
             let what = match error.classify() {
                 Category::Io => "an object is longer than 1 MiB, or the file can't be read",
                 Category::Eof => "the file ends in the middle of an object",
-                Category::Syntax | Category::Data => "this is no JSON",
+                Category::Syntax | Category::Data => "this is not valid JSON",
             };
             let line = u64::try_from(error.line()).unwrap_or(u64::MAX);
-            return Err(ReadError::Format { place: place(line), what: what.to_owned() });
+            return Err(ReadError::Format { place: location(line), what: what.to_owned() });
         }
     }
     objects.finish();
     Ok(())
 }
 
-/// Makes text of numbers with 40 digits and more. Python writes a key without dashes as one, and a JSON parser keeps 17 digits of it.
-struct Quoted<R> {
+/// A reader that puts quotes around numbers of 40 or more digits. Python writes a key without
+/// dashes as a number, of which a JSON parser would keep only 17 digits.
+struct LongNumberQuoter<R> {
     input: R,
     output: Cursor<Vec<u8>>,
     number: Vec<u8>,
@@ -79,7 +83,7 @@ struct Quoted<R> {
     is_escaped: bool,
 }
 
-impl<R> Quoted<R> {
+impl<R> LongNumberQuoter<R> {
     fn new(input: R) -> Self {
         let (output, number) = (Cursor::default(), Vec::new());
         Self { input, output, number, is_text: false, is_escaped: false }
@@ -94,7 +98,7 @@ impl<R> Quoted<R> {
     }
 }
 
-impl<R: Read> Read for Quoted<R> {
+impl<R: Read> Read for LongNumberQuoter<R> {
     fn read(&mut self, buffer: &mut [u8]) -> io::Result<usize> {
         loop {
             let read = self.output.read(buffer)?;
@@ -125,13 +129,13 @@ impl<R: Read> Read for Quoted<R> {
     }
 }
 
-/// Hands on each object of a document as soon as it was read.
-struct Document<'o, 'a> {
-    objects: &'o mut Objects<'a>,
+/// A streaming visitor that passes on each object of a document as soon as it is parsed.
+struct DocumentVisitor<'o, 'a> {
+    objects: &'o mut ObjectImporter<'a>,
     is_top: bool,
 }
 
-impl<'de> DeserializeSeed<'de> for Document<'_, '_> {
+impl<'de> DeserializeSeed<'de> for DocumentVisitor<'_, '_> {
     type Value = ();
 
     fn deserialize<D: Deserializer<'de>>(self, input: D) -> Result<(), D::Error> {
@@ -139,7 +143,7 @@ impl<'de> DeserializeSeed<'de> for Document<'_, '_> {
     }
 }
 
-impl<'de> Visitor<'de> for Document<'_, '_> {
+impl<'de> Visitor<'de> for DocumentVisitor<'_, '_> {
     type Value = ();
 
     fn expecting(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
@@ -148,7 +152,7 @@ impl<'de> Visitor<'de> for Document<'_, '_> {
 
     fn visit_seq<A: SeqAccess<'de>>(self, mut list: A) -> Result<(), A::Error> {
         while let Some(value) = list.next_element::<Value>()? {
-            self.objects.take(value).map_err(A::Error::custom)?;
+            self.objects.add_value(value).map_err(A::Error::custom)?;
         }
         Ok(())
     }
@@ -157,8 +161,11 @@ impl<'de> Visitor<'de> for Document<'_, '_> {
         let object = if self.is_top {
             let mut rest = Map::new();
             while let Some(name) = map.next_key::<String>()? {
-                if LISTS.contains(&name.as_str()) {
-                    map.next_value_seed(Document { objects: &mut *self.objects, is_top: false })?;
+                if WRAPPER_FIELDS.contains(&name.as_str()) {
+                    map.next_value_seed(DocumentVisitor {
+                        objects: &mut *self.objects,
+                        is_top: false,
+                    })?;
                 } else {
                     rest.insert(name, map.next_value()?);
                 }
@@ -167,7 +174,7 @@ impl<'de> Visitor<'de> for Document<'_, '_> {
         } else {
             Value::deserialize(MapAccessDeserializer::new(map))?
         };
-        self.objects.take(object).map_err(A::Error::custom)
+        self.objects.add_value(object).map_err(A::Error::custom)
     }
 
     fn visit_str<E>(self, _: &str) -> Result<(), E> {
@@ -179,60 +186,66 @@ impl<'de> Visitor<'de> for Document<'_, '_> {
     }
 }
 
-/// What to do with the objects of a file.
-struct Objects<'a> {
+/// Imports the objects of one file.
+struct ObjectImporter<'a> {
     source: Arc<str>,
-    meter: Meter,
+    meter: RecordSize,
     number: u64,
-    /// Whether the last page says that there are more.
+    /// True if the last page read has a link to a further page.
     has_more: bool,
-    table: Table<'a>,
+    table: TableImporter<'a>,
     rows: u64,
-    directory: Option<Directory>,
+    directory: Option<DirectoryImporter>,
     fault: Option<String>,
-    harvest: &'a mut Harvest,
+    results: &'a mut ImportResult,
 }
 
-impl Objects<'_> {
-    /// Fails if the rest needn't be read; [`Self::fault`] says why.
-    fn take(&mut self, value: Value) -> Result<(), &'static str> {
+impl ObjectImporter<'_> {
+    /// Imports a value. Fails if the rest of the file need not be read; [`Self::fault`] then holds
+    /// the reason.
+    fn add_value(&mut self, value: Value) -> Result<(), &'static str> {
         self.meter.reset();
         let mut object = match value {
             Value::Object(object) => object,
-            Value::Array(list) => return list.into_iter().try_for_each(|value| self.take(value)),
+            Value::Array(list) => {
+                return list.into_iter().try_for_each(|value| self.add_value(value));
+            }
             _ => return Ok(()),
         };
-        for list in LISTS {
+        for list in WRAPPER_FIELDS {
             if matches!(object.get(list), Some(Value::Object(_) | Value::Array(_))) {
-                self.take(object.remove(list).unwrap_or_default())?;
+                self.add_value(object.remove(list).unwrap_or_default())?;
             }
         }
-        // PowerShell's Get-BitLockerVolume: a volume with its protectors, of which some are recovery passwords.
+        // Output of PowerShell's Get-BitLockerVolume: a volume with its key protectors, some of
+        // which are recovery passwords.
         if let Some(Value::Array(protectors)) = object.remove("KeyProtector") {
-            return self.take_volume(object, protectors);
+            return self.add_volume(object, protectors);
         }
         let has_more = object.contains_key("@odata.nextLink");
         self.has_more |= has_more;
         object.retain(|name, _| !name.starts_with('@'));
         match object.get("error") {
             Some(Value::Object(error)) if !error.is_empty() => {
-                self.error(&error.get("code").and_then(text).unwrap_or_default());
+                self.report_error(&error.get("code").and_then(text).unwrap_or_default());
                 return Ok(());
             }
-            // This may be the column of a row that has a key as well.
-            Some(Value::String(error)) if !error.is_empty() => self.error(error),
+            // This may be a column of a row that also has a key, so continue.
+            Some(Value::String(error)) if !error.is_empty() => self.report_error(error),
             _ => {}
         }
-        // Fleet answers so for a host that has no key, and to an account that may not read it.
+        // Fleet responds like this for a host without a key, and to an account that may not read
+        // the key.
         if let (Some(Value::String(message)), Some(_)) =
             (object.get("message"), object.get("errors"))
         {
             if message != "Resource Not Found" {
-                self.error(message);
+                self.report_error(message);
             }
             return Ok(());
         }
-        // Crypt-Server's record of who has asked for a key: its "secret" is the number of one.
+        // Crypt-Server's record of a request for a key. Its "secret" field is a key's row number,
+        // not a key.
         if object.get("model").is_some_and(|model| model == "server.request") {
             return Ok(());
         }
@@ -241,35 +254,35 @@ impl Objects<'_> {
             return Ok(());
         }
         self.number = self.number.saturating_add(1);
-        let place = Place { source: Arc::clone(&self.source), line: self.number };
+        let location = SourceLocation { source: Arc::clone(&self.source), line: self.number };
         if let (Some(Value::String(dn)), Some(Value::Object(attributes))) =
             (object.get("dn"), object.get("attributes"))
         {
-            let entry = Entry { place, dn: dn.clone(), attributes: attributes_of(attributes) };
-            let directory = || Directory::new(Arc::clone(&self.source));
-            self.directory.get_or_insert_with(directory).take(entry, self.harvest);
+            let entry = Entry { location, dn: dn.clone(), attributes: attributes_of(attributes) };
+            let directory = || DirectoryImporter::new(Arc::clone(&self.source));
+            self.directory.get_or_insert_with(directory).add_entry(entry, self.results);
             return Ok(());
         }
-        let object = plain(object);
+        let object = flatten_object(object);
         let names: Vec<&str> = object.keys().map(String::as_str).collect();
-        if let Err(what) = self.table.head(&names) {
+        if let Err(what) = self.table.set_header(&names) {
             self.fault = Some(what);
             return Err("no such column");
         }
         let cells = object.values().map(|value| text(value).map(Zeroizing::new)).collect();
         self.rows = self.rows.saturating_add(1);
-        self.table.take(&Row { place, cells }, self.harvest);
+        self.table.add_row(&Row { location, cells }, self.results);
         Ok(())
     }
 
-    /// Takes the recovery passwords of a volume, or only its computer if it has none.
-    fn take_volume(
+    /// Imports the recovery passwords of a volume, or only its computer if it has none.
+    fn add_volume(
         &mut self,
         volume: Map<String, Value>,
         protectors: Vec<Value>,
     ) -> Result<(), &'static str> {
         let rows = self.rows;
-        // PowerShell writes the type by its name or by its number.
+        // PowerShell writes the protector type either by name or by number.
         let is_password = |kind: &Value| kind == "RecoveryPassword" || kind == 3;
         for protector in protectors {
             match protector {
@@ -280,51 +293,56 @@ impl Objects<'_> {
                     {
                         let mut both = volume.clone();
                         both.extend(protector);
-                        self.take(Value::Object(both))?;
+                        self.add_value(Value::Object(both))?;
                     }
                 }
-                name if is_password(&name) => self.short(
+                name if is_password(&name) => self.report_incomplete(
                     "a volume has only the names of the protectors".to_owned(),
                     "the protectors themselves: ConvertTo-Json -Depth 4",
                 ),
                 _ => {}
             }
         }
-        if self.rows == rows { self.take(Value::Object(volume)) } else { Ok(()) }
+        if self.rows == rows { self.add_value(Value::Object(volume)) } else { Ok(()) }
     }
 
-    fn error(&mut self, error: &str) {
-        let what = format!("it holds an error instead of an answer: {}", shown(error));
-        self.short(what, "an account that may read keys");
+    fn report_error(&mut self, error: &str) {
+        let what = format!("it contains an error instead of a result: {}", displayable(error));
+        self.report_incomplete(what, "an account that may read keys");
     }
 
-    fn short(&mut self, what: String, wanted: &str) {
+    fn report_incomplete(&mut self, what: String, remedy: &str) {
         let source = Arc::clone(&self.source);
-        self.harvest.short.push(Shortfall { source, what, wanted: wanted.to_owned() });
+        self.results.incomplete.push(IncompleteSource {
+            source,
+            symptom: what,
+            remedy: remedy.to_owned(),
+        });
     }
 
     fn finish(mut self) {
         if self.has_more {
-            self.short(
-                "it is a page with more behind it".to_owned(),
+            self.report_incomplete(
+                "it ends with a link to a further page".to_owned(),
                 "all pages: each one's @odata.nextLink is the address of the next",
             );
         }
         let is_directory = self.directory.is_some();
         if let Some(directory) = self.directory {
-            directory.finish(false, self.harvest);
+            directory.finish(false, self.results);
         }
         if self.rows > 0 || !is_directory {
-            self.table.finish(self.harvest);
+            self.table.finish(self.results);
         }
     }
 }
 
-/// An object whose fields are columns of a table. Computers that others name by a number get an id that says whose number it is.
-fn plain(mut object: Map<String, Value>) -> Map<String, Value> {
+/// Flattens an object so that its fields are table columns. A computer that is referenced by number
+/// gets an id prefixed with the system that assigned the number.
+fn flatten_object(mut object: Map<String, Value>) -> Map<String, Value> {
     let id = |of: &str, number: &Value| Value::String(format!("{of} {number}"));
     if let Some(Value::Object(key)) = object.remove("encryption_key") {
-        // Fleet's answer for a host.
+        // Fleet's response for one host.
         let host = id("fleet host", object.get("host_id").unwrap_or(&Value::Null));
         object.extend(key);
         object.insert("host_id".to_owned(), host);
@@ -336,7 +354,8 @@ fn plain(mut object: Map<String, Value>) -> Map<String, Value> {
     } else if let (Some(number), Some(Value::Object(mut fields))) =
         (object.remove("pk"), object.remove("fields"))
     {
-        // Django's dumpdata, as of Crypt-Server: a computer, or a secret that refers to one.
+        // Django's dumpdata format, as used by Crypt-Server: a computer, or a secret that
+        // references a computer.
         let number = fields.remove("computer").unwrap_or(number);
         fields.insert("device_id".to_owned(), id("crypt-server computer", &number));
         return fields;
@@ -344,21 +363,22 @@ fn plain(mut object: Map<String, Value>) -> Map<String, Value> {
     object
 }
 
-/// A value as the cell of a table.
+/// Converts a JSON value to a table cell.
 fn text(value: &Value) -> Option<String> {
     match value {
         Value::Null => None,
         Value::String(text) => Some(text.clone()),
         Value::Bool(_) | Value::Number(_) => Some(value.to_string()),
         Value::Array(list) => Some(list.iter().filter_map(text).collect::<Vec<_>>().join(" ")),
-        // Bytes, by ldap3 or by PowerShell.
+        // Binary data as written by ldap3 or PowerShell.
         Value::Object(object) => {
             object.get("encoded").or_else(|| object.get("value")).and_then(text)
         }
     }
 }
 
-/// The attributes of an entry of ldap3: one value or a list, bytes in base64.
+/// Converts the attributes of an ldap3 entry. Each has one value or a list, with binary values in
+/// base64.
 fn attributes_of(attributes: &Map<String, Value>) -> Vec<(String, Zeroizing<Vec<u8>>)> {
     let bytes = |value: &Value| {
         let encoded = value.get("encoded").and_then(Value::as_str);

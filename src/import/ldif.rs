@@ -1,4 +1,5 @@
-//! LDIF as programs write it (RFC 2849, and what ldapsearch, ldbsearch, ldifde and ldap3 add), and the lists of AdFind and PowerShell.
+//! Reader for LDIF (RFC 2849, with the additions of ldapsearch, ldbsearch, ldifde and ldap3), and
+//! for the listings of AdFind and PowerShell.
 
 use std::io::{self, BufRead};
 use std::mem;
@@ -8,80 +9,81 @@ use base64::Engine as _;
 use base64::engine::general_purpose::STANDARD;
 use zeroize::Zeroizing;
 
-use super::directory::{ATTRIBUTES, Directory};
-use super::names::{Named, other_domain, shown};
-use super::text::{self, RECORD_BYTES};
-use super::{Entry, Harvest, Place, Refused, Shortfall};
+use super::directory::{ATTRIBUTES, DirectoryImporter};
+use super::names::{ParsedDn, displayable, other_domain};
+use super::text::{self, MAX_RECORD_BYTES};
+use super::{Entry, ImportResult, IncompleteSource, RefusedKey, SourceLocation};
 
-const PAGES: &str = "an answer in pages (ldapsearch -E pr=1000/noprompt)";
+const PAGED_SEARCH_REMEDY: &str = "a paged search (ldapsearch -E pr=1000/noprompt)";
 
 /// Reads all entries of a file.
 pub(super) fn read(
     source: &Arc<str>,
     text: &mut impl BufRead,
-    harvest: &mut Harvest,
+    results: &mut ImportResult,
 ) -> io::Result<()> {
-    let mut ldif = Ldif::new(source);
-    // A line with those that continue it, and the number of its first one.
+    let mut ldif = LdifParser::new(source);
+    // The current line joined with its continuation lines, and the number of its first line.
     let (mut whole, mut begin) = (Zeroizing::new(Vec::new()), 0);
     for number in 1.. {
         let Some(line) = text::line(text)? else { break };
         match line.strip_prefix(b" ") {
             Some(rest) if !whole.is_empty() => whole.extend_from_slice(rest),
             _ => {
-                ldif.line(begin, &whole, harvest);
+                ldif.line(begin, &whole, results);
                 (whole, begin) = (line, number);
             }
         }
-        if whole.len().saturating_add(ldif.bytes) >= RECORD_BYTES {
+        if whole.len().saturating_add(ldif.bytes) >= MAX_RECORD_BYTES {
             return Err(io::Error::other(format!(
                 "the entry at line {begin} is longer than 1 MiB"
             )));
         }
     }
-    ldif.line(begin, &whole, harvest);
-    ldif.finish(harvest);
+    ldif.line(begin, &whole, results);
+    ldif.finish(results);
     Ok(())
 }
 
-struct Ldif {
+struct LdifParser {
     source: Arc<str>,
-    directory: Directory,
+    directory: DirectoryImporter,
     entry: Entry,
-    /// Bytes of the entry so far.
+    /// Size of the current entry so far, in bytes.
     bytes: usize,
-    /// Whether the entry's password stands in a file of its own.
-    is_elsewhere: bool,
-    /// Key packages that do.
-    packages: u64,
-    /// Whether the last answer has ended without an error.
+    /// True if the current entry's password is stored in a separate file.
+    is_password_external: bool,
+    /// Number of key packages that were skipped because they are in separate files or in AdFind's
+    /// format.
+    skipped_packages: u64,
+    /// True if the last search result reported success.
     is_complete: bool,
-    /// Whether the last page says that there are more.
+    /// True if the last page indicates that more pages follow.
     has_more: bool,
 }
 
-impl Ldif {
+impl LdifParser {
     fn new(source: &Arc<str>) -> Self {
         Self {
             source: Arc::clone(source),
-            directory: Directory::new(Arc::clone(source)),
+            directory: DirectoryImporter::new(Arc::clone(source)),
             entry: entry(source),
             bytes: 0,
-            is_elsewhere: false,
-            packages: 0,
+            is_password_external: false,
+            skipped_packages: 0,
             is_complete: false,
             has_more: false,
         }
     }
 
-    fn line(&mut self, number: u64, line: &[u8], harvest: &mut Harvest) {
+    fn line(&mut self, number: u64, line: &[u8], results: &mut ImportResult) {
         if line.trim_ascii().is_empty() {
-            return self.end(harvest);
+            return self.end_entry(results);
         }
         if let Some(url) = line.strip_prefix(b"ref:").or_else(|| line.strip_prefix(b"# ref")) {
-            return self.referral(&String::from_utf8_lossy(url), harvest);
+            return self.referral(&String::from_utf8_lossy(url), results);
         }
-        // With -L, ldapsearch writes what isn't LDIF as comments.
+        // With -L, ldapsearch writes everything that is not LDIF as comments.
         let line =
             line.strip_prefix(b"# pagedresults").map_or(line, |_| line.get(2..).unwrap_or(line));
         let Some(colon) =
@@ -90,7 +92,7 @@ impl Ldif {
             return;
         };
         let (name, value) = line.split_at(colon);
-        // AdFind writes this in front of attributes, and bytes as it likes.
+        // AdFind prefixes attributes with ">" and has its own format for binary values.
         let is_adfind = name.starts_with(b">");
         let name = String::from_utf8_lossy(name).trim_matches(['>', ' ']).to_ascii_lowercase();
         let name = name.split(';').next().unwrap_or_default();
@@ -98,10 +100,12 @@ impl Ldif {
             [b':', b':', value @ ..] => {
                 let decoded = STANDARD.decode(value.trim_ascii());
                 if decoded.is_err() && (name == "dn" || ATTRIBUTES.contains(&name)) {
-                    harvest.short.push(Shortfall {
+                    results.incomplete.push(IncompleteSource {
                         source: Arc::clone(&self.source),
-                        what: format!("the value of {name} in line {number} is not valid base64"),
-                        wanted: "the file as it was exported".to_owned(),
+                        symptom: format!(
+                            "the value of {name} in line {number} is not valid base64"
+                        ),
+                        remedy: "the file as it was exported".to_owned(),
                     });
                 }
                 (false, decoded.unwrap_or_default())
@@ -114,15 +118,15 @@ impl Ldif {
         let text = || String::from_utf8_lossy(&value).into_owned();
         match name {
             "dn" => {
-                // Lines that grep has picked have no empty ones between them.
-                self.end(harvest);
+                // Lines filtered by grep have no empty lines between entries.
+                self.end_entry(results);
                 self.entry.dn = text();
             }
-            "result" if self.entry.dn.is_empty() => self.result(&text(), harvest),
+            "result" if self.entry.dn.is_empty() => self.result(&text(), results),
             "pagedresults" => self.has_more = !value.ends_with(b"cookie="),
-            "msfve-recoverypassword" if is_file => self.is_elsewhere = true,
+            "msfve-recoverypassword" if is_file => self.is_password_external = true,
             "msfve-keypackage" if is_file || is_adfind => {
-                self.packages = self.packages.saturating_add(1)
+                self.skipped_packages = self.skipped_packages.saturating_add(1)
             }
             name if !is_file && ATTRIBUTES.contains(&name) => {
                 self.bytes = self.bytes.saturating_add(value.len()).saturating_add(name.len());
@@ -130,73 +134,84 @@ impl Ldif {
             }
             _ => return,
         }
-        if self.entry.place.line == 0 {
-            self.entry.place.line = number;
+        if self.entry.location.line == 0 {
+            self.entry.location.line = number;
         }
     }
 
-    /// Notes that another domain has entries of its own, as the live reader does.
-    fn referral(&self, url: &str, harvest: &mut Harvest) {
+    /// Adds a note that another domain has its own entries, as the LDAP reader does.
+    fn referral(&self, url: &str, results: &mut ImportResult) {
         let Some(domain) = other_domain(url.trim()) else { return };
-        let (source, domain) = (&self.source, shown(&domain));
+        let (source, domain) = (&self.source, displayable(&domain));
         let note = format!("{source} has no keys of {domain}: ask a domain controller there too");
-        if !harvest.notes.contains(&note) {
-            harvest.notes.push(note);
+        if !results.notes.contains(&note) {
+            results.notes.push(note);
         }
     }
 
-    /// An answer ends, though maybe not the file: each page has such an end.
-    fn result(&mut self, result: &str, harvest: &mut Harvest) {
+    /// Handles the result line that ends a response. The file may continue, because each page has
+    /// such a line.
+    fn result(&mut self, result: &str, results: &mut ImportResult) {
         self.is_complete = result.split(' ').next() == Some("0");
         if !self.is_complete {
             let is_limit = ["3 ", "4 ", "11 "].iter().any(|code| result.starts_with(code));
-            harvest.short.push(Shortfall {
+            results.incomplete.push(IncompleteSource {
                 source: Arc::clone(&self.source),
-                what: format!("the server has ended the answer early: {}", shown(result)),
-                wanted: if is_limit { PAGES } else { "an answer without an error" }.to_owned(),
+                symptom: format!("the server ended the search early: {}", displayable(result)),
+                remedy: if is_limit {
+                    PAGED_SEARCH_REMEDY
+                } else {
+                    "a search that ends without an error"
+                }
+                .to_owned(),
             });
         }
     }
 
-    /// An entry ends.
-    fn end(&mut self, harvest: &mut Harvest) {
+    /// Imports the current entry and starts a new one.
+    fn end_entry(&mut self, results: &mut ImportResult) {
         let entry = mem::replace(&mut self.entry, entry(&self.source));
         self.bytes = 0;
-        if mem::take(&mut self.is_elsewhere) {
-            let Named { id, computer, .. } = Named::new(&entry.dn);
-            let why = "its password stands in a file of its own: export it without -t and -tt";
-            let (place, computer) = (entry.place, computer.name);
-            harvest.refused.push(Refused { place, computer, protector: id, why: why.to_owned() });
+        if mem::take(&mut self.is_password_external) {
+            let ParsedDn { id, computer, .. } = ParsedDn::new(&entry.dn);
+            let why = "has its password in a separate file: export it without -t and -tt";
+            let (location, computer) = (entry.location, computer.name);
+            results.refused.push(RefusedKey {
+                location,
+                computer,
+                protector: id,
+                reason: why.to_owned(),
+            });
         } else if !entry.dn.is_empty()
             || entry.attributes.iter().any(|(name, _)| {
                 ["distinguishedname", "msfve-recoverypassword", "msfve-recoveryguid"]
                     .contains(&&**name)
             })
         {
-            self.directory.take(entry, harvest);
+            self.directory.add_entry(entry, results);
         }
     }
 
-    fn finish(mut self, harvest: &mut Harvest) {
-        self.end(harvest);
+    fn finish(mut self, results: &mut ImportResult) {
+        self.end_entry(results);
         if self.has_more {
-            harvest.short.push(Shortfall {
+            results.incomplete.push(IncompleteSource {
                 source: Arc::clone(&self.source),
-                what: "it ends after a page that isn't the last one".to_owned(),
-                wanted: PAGES.to_owned(),
+                symptom: "it ends after a page that isn't the last one".to_owned(),
+                remedy: PAGED_SEARCH_REMEDY.to_owned(),
             });
         }
-        if self.packages > 0 {
-            harvest.notes.push(format!(
-                "{}: {} key packages are left out, as they don't stand in it as base64 (ldapsearch: without -t).",
-                self.source, self.packages
+        if self.skipped_packages > 0 {
+            results.notes.push(format!(
+                "{}: {} key packages are skipped because the file does not contain them as base64 (ldapsearch: without -t).",
+                self.source, self.skipped_packages
             ));
         }
-        self.directory.finish(self.is_complete, harvest);
+        self.directory.finish(self.is_complete, results);
     }
 }
 
 fn entry(source: &Arc<str>) -> Entry {
-    let place = Place { source: Arc::clone(source), line: 0 };
-    Entry { place, dn: String::new(), attributes: Vec::new() }
+    let location = SourceLocation { source: Arc::clone(source), line: 0 };
+    Entry { location, dn: String::new(), attributes: Vec::new() }
 }

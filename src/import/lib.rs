@@ -1,6 +1,8 @@
-//! Recovery keys out of other systems: a reader for each format, and one shape behind all of them ([`Harvest`]).
+//! Imports recovery keys from other systems. Each format has a reader, and all readers produce a
+//! [`ImportResult`].
 //!
-//! No error and no note holds any part of a key: they name its place, the group and the cause.
+//! Errors and notes never contain any part of a key. They give only its location, the group number
+//! and the cause.
 
 #![forbid(unsafe_code)]
 
@@ -24,67 +26,71 @@ mod table;
 mod text;
 mod unread;
 
-pub use directory::{ATTRIBUTES, Directory};
-pub use found::{Computer, Found, Harvest, Listed, Place, Refused, Shortfall};
-pub use merge::{merge, without_key};
+pub use directory::{ATTRIBUTES, DirectoryImporter};
+pub use found::{
+    Computer, FoundKey, ImportResult, IncompleteSource, ListedKey, RefusedKey, SourceLocation,
+};
+pub use merge::{computers_without_key, merge};
 pub use raw::{Entry, Row};
-pub use table::{Columns, Table};
+pub use table::{ColumnOverrides, TableImporter};
 
-/// Why a file can't be read, or not to its end. What stood before is in the harvest.
+/// An error that stops the reading of a file. The records before the error remain in the
+/// [`ImportResult`].
 #[derive(Debug, thiserror::Error)]
 pub enum ReadError {
-    /// The file itself.
+    /// An I/O error.
     #[error("cannot read {name}")]
     Io {
-        /// Its name.
+        /// The file name.
         name: Arc<str>,
-        /// The cause.
         #[source]
         error: io::Error,
     },
-    /// What stands in it.
+    /// The content of the file is invalid.
     #[error("{place}: {what}")]
     Format {
-        /// Where.
-        place: Place,
-        /// What is wrong, and what to do.
+        place: SourceLocation,
+        /// The problem and how to fix it.
         what: String,
     },
 }
 
-/// Reads a file of any format that [`Harvest`] can come from. `columns` says what the names of a table's columns don't.
+/// Reads a file in any supported format into `results`. `columns` identifies table columns that
+/// cannot be recognised by their names.
 ///
 /// # Errors
-/// If the file can't be read, is in no such format, or has a record of more than 1 MiB.
+/// Fails if the file cannot be read, has an unsupported format, or contains a record of more than 1
+/// MiB.
 pub fn read(
     name: &str,
     mut reader: impl Read,
-    columns: &Columns,
-    harvest: &mut Harvest,
+    columns: &ColumnOverrides,
+    results: &mut ImportResult,
 ) -> Result<(), ReadError> {
     let name: Arc<str> = name.into();
     let failed = |error| ReadError::Io { name: Arc::clone(&name), error };
-    // Before it is taken for text: a key of 16 bytes may begin like any encoding.
+    // Check this before decoding the file as text: a binary key of 16 bytes may start like any
+    // encoding.
     let head = text::head(&mut reader).map_err(failed)?;
-    if let Some(keys) = snapd::Keys::of(&name, &head) {
-        keys.take(&name, harvest);
+    if let Some(keys) = snapd::SnapdKeys::parse(&name, &head) {
+        keys.add_to(&name, results);
         return Ok(());
     }
-    let seen = unread::Seen::default();
-    harvest.handled = unread::Handled::default();
+    let seen = unread::SeenKeys::default();
+    results.handled = unread::HandledKeys::default();
     let mut text = text::open(head, reader, &seen);
-    match format(text.fill_buf().map_err(failed)?) {
-        Ok(Format::Json) => json::read(&name, text, columns, harvest),
-        Ok(Format::List) => list::read(&name, text, columns, harvest),
-        Ok(Format::Ldif) => ldif::read(&name, &mut text, harvest).map_err(failed),
-        Ok(Format::Saved) => saved::read(&name, &mut text, harvest).map_err(failed),
-        Ok(Format::Csv) => csv::read(&name, text, columns, harvest),
+    match detect_format(text.fill_buf().map_err(failed)?) {
+        Ok(Format::Json) => json::read(&name, text, columns, results),
+        Ok(Format::List) => list::read(&name, text, columns, results),
+        Ok(Format::Ldif) => ldif::read(&name, &mut text, results).map_err(failed),
+        Ok(Format::Saved) => saved::read(&name, &mut text, results).map_err(failed),
+        Ok(Format::Csv) => csv::read(&name, text, columns, results),
         Err(what) => {
-            let place = Place { source: Arc::clone(&name), line: 1 };
+            let place = SourceLocation { source: Arc::clone(&name), line: 1 };
             Err(ReadError::Format { place, what: what.to_owned() })
         }
     }?;
-    harvest.short.extend(seen.unread(&name, &harvest.handled));
+    results.incomplete.extend(seen.unread(&name, &results.handled));
     Ok(())
 }
 
@@ -96,13 +102,13 @@ enum Format {
     Csv,
 }
 
-/// The format of a file that begins like this.
-fn format(head: &[u8]) -> Result<Format, &'static str> {
+/// Detects the format of a file from its first bytes.
+fn detect_format(head: &[u8]) -> Result<Format, &'static str> {
     if head.starts_with(b"PK") {
         return Err("this is a workbook or an archive: save the table as CSV");
     }
     if head.contains(&0) {
-        return Err("this is no text: LDIF, CSV or JSON is wanted");
+        return Err("this is not a text file: expected LDIF, CSV or JSON");
     }
     if matches!(head.trim_ascii_start(), [b'{' | b'[', ..] | [b')', b']', b'}', ..]) {
         return Ok(Format::Json);
@@ -114,7 +120,8 @@ fn format(head: &[u8]) -> Result<Format, &'static str> {
     if lines.any(|line| line.get(..3).is_some_and(|name| name.eq_ignore_ascii_case(b"dn:"))) {
         return Ok(Format::Ldif);
     }
-    // Comments of LDIF, with the lines that continue them; but PowerShell begins CSV with "#TYPE".
+    // Skip LDIF comments and their continuation lines. They do not prove that the file is LDIF,
+    // because PowerShell starts CSV with "#TYPE".
     let mut is_comment = false;
     let line = head.split(|byte| *byte == b'\n').find(|line| {
         is_comment = line.starts_with(b"#") || is_comment && line.starts_with(b" ");
@@ -131,7 +138,8 @@ fn format(head: &[u8]) -> Result<Format, &'static str> {
         return Ok(Format::Saved);
     }
     let is_attribute = |byte: &u8| byte.is_ascii_alphanumeric() || b"-;. ".contains(byte);
-    // What snapd has printed on several machines looks like LDIF; a table says what is wanted instead.
+    // The concatenated snapd output of several devices looks like LDIF. Read it as a table, because
+    // that reader reports which format is needed.
     let is_ldif = !name.is_empty() && name != b"recovery" && name.iter().all(is_attribute);
     Ok(if is_ldif { Format::Ldif } else { Format::Csv })
 }

@@ -1,14 +1,15 @@
-//! PowerShell's `Format-List`, which is also what it shows of objects with many properties: a property a line, objects apart by empty lines.
+//! Reader for PowerShell's `Format-List`, its default output for objects with many properties: one
+//! property per line, with empty lines between objects.
 
 use std::sync::Arc;
 
 use zeroize::Zeroizing;
 
-use super::table::{Columns, Table};
-use super::text::{self, Text};
-use super::{Harvest, Place, ReadError, Row};
+use super::table::{ColumnOverrides, TableImporter};
+use super::text::{self, TextReader};
+use super::{ImportResult, ReadError, Row, SourceLocation};
 
-/// Whether a line is a property: its name, blanks, a colon, and what it holds.
+/// Returns true if a line is a property: a name, spaces, a colon and the value.
 pub(super) fn is_property(line: &[u8]) -> bool {
     let mut parts = line.splitn(2, |byte| *byte == b':');
     let (name, value) = (parts.next().unwrap_or_default(), parts.next());
@@ -24,11 +25,11 @@ pub(super) fn is_property(line: &[u8]) -> bool {
 /// Reads all objects of a file.
 pub(super) fn read(
     source: &Arc<str>,
-    mut text: Text<'_>,
-    chosen: &Columns,
-    harvest: &mut Harvest,
+    mut text: TextReader<'_>,
+    overrides: &ColumnOverrides,
+    results: &mut ImportResult,
 ) -> Result<(), ReadError> {
-    let mut table = Table::new(Arc::clone(source), chosen);
+    let mut table = TableImporter::new(Arc::clone(source), overrides);
     let (mut names, mut cells): (Vec<String>, Vec<Zeroizing<String>>) = Default::default();
     for number in 1.. {
         let line = text::line(&mut text);
@@ -42,18 +43,18 @@ pub(super) fn read(
                     names.push(name.trim().to_owned());
                     cells.push(Zeroizing::new(value.trim().to_owned()));
                 } else if let Some(last) = cells.last_mut() {
-                    // What is longer than the window goes on in the next line.
+                    // A value that is wider than the console window continues on the next line.
                     last.push_str(part);
                 }
             }
             end => {
                 if !names.is_empty() {
-                    let place = Place { source: Arc::clone(source), line: number };
+                    let location = SourceLocation { source: Arc::clone(source), line: number };
                     let heads: Vec<&str> = names.iter().map(String::as_str).collect();
-                    let head = table.head(&heads);
-                    head.map_err(|what| ReadError::Format { place: place.clone(), what })?;
+                    let head = table.set_header(&heads);
+                    head.map_err(|what| ReadError::Format { place: location.clone(), what })?;
                     let cells = std::mem::take(&mut cells).into_iter().map(Some).collect();
-                    table.take(&Row { place, cells }, harvest);
+                    table.add_row(&Row { location, cells }, results);
                     names.clear();
                 }
                 if end.is_none() {
@@ -62,6 +63,6 @@ pub(super) fn read(
             }
         }
     }
-    table.finish(harvest);
+    table.finish(results);
     Ok(())
 }

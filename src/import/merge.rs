@@ -1,4 +1,4 @@
-//! One harvest out of all sources.
+//! Merges the results of all sources.
 
 use std::cmp::Reverse;
 use std::collections::{BTreeMap, BTreeSet};
@@ -7,61 +7,64 @@ use std::sync::Arc;
 
 use holdfast_core::domain::{ProtectorId, Timestamp, VolumeKind};
 
-use super::directory::RIGHT;
-use super::{Computer, Found, Harvest, Place, Refused, Shortfall};
+use super::directory::REQUIRED_RIGHTS;
+use super::{Computer, FoundKey, ImportResult, IncompleteSource, RefusedKey, SourceLocation};
 
-/// Puts together what all sources have, after the last one was read: names of computers, and keys that several sources have or one has twice.
-/// An id with two keys is refused at each of its places. Keys are in the order of their ids afterwards.
-pub fn merge(harvest: &mut Harvest) {
-    name_computers(harvest);
-    name_domains(harvest);
-    let keys = &mut harvest.keys;
-    // The same key once, under its id if a source has one, and as the best of them has it.
-    keys.sort_unstable_by(|one, other| order(one).cmp(&order(other)));
+/// Merges the results after the last source was read: resolves computer names, and removes
+/// duplicate keys within and across sources. An id with two different keys is refused at each of
+/// its locations. Afterwards the keys are sorted by id.
+pub fn merge(results: &mut ImportResult) {
+    resolve_computer_names(results);
+    normalise_domains(results);
+    let keys = &mut results.keys;
+    // Keep one copy of each key: with its id if any source has one, and with the most complete
+    // metadata.
+    keys.sort_unstable_by(|one, other| dedup_order(one).cmp(&dedup_order(other)));
     keys.dedup_by(|next, kept| {
         let is_same =
             next.key == kept.key && (next.protector == kept.protector || next.protector.is_none());
         if is_same {
-            kept.absorb(next);
+            kept.fill_from(next);
         }
         is_same
     });
-    keys.sort_unstable_by_key(|found| (found.protector, found.place.line));
-    refuse_ambiguous(harvest);
-    forget_old_disclosures(&mut harvest.keys);
-    let is_alone = |found: &&Found| found.computer.name.is_empty() && found.protector.is_some();
-    let alone = harvest.keys.iter().filter(is_alone).count();
+    keys.sort_unstable_by_key(|found| (found.protector, found.location.line));
+    refuse_ambiguous(results);
+    clear_superseded_disclosures(&mut results.keys);
+    let is_alone = |found: &&FoundKey| found.computer.name.is_empty() && found.protector.is_some();
+    let alone = results.keys.iter().filter(is_alone).count();
     if alone > 0 {
-        harvest.notes.push(format!(
-            "keys that name no computer, and are found by their ids alone: {alone}."
+        results.notes.push(format!(
+            "keys without a computer, which can be found only by their ids: {alone}."
         ));
     }
     let mut missing: BTreeMap<(Arc<str>, &str), u64> = BTreeMap::new();
-    for listed in mem::take(&mut harvest.listed).into_values() {
-        let count = missing.entry((listed.place.source, listed.wanted)).or_default();
+    for listed in mem::take(&mut results.listed).into_values() {
+        let count = missing.entry((listed.location.source, listed.remedy)).or_default();
         *count = count.saturating_add(1);
     }
-    let missing = missing.into_iter().map(|((source, wanted), count)| Shortfall {
+    let missing = missing.into_iter().map(|((source, remedy), count)| IncompleteSource {
         source,
-        what: format!("recovery keys that it names and doesn't give: {count}"),
-        wanted: wanted.to_owned(),
+        symptom: format!("recovery keys that it lists without their secret: {count}"),
+        remedy: remedy.to_owned(),
     });
-    harvest.short.extend(missing);
-    if harvest.keys.is_empty() && harvest.refused.is_empty() && harvest.short.is_empty() {
-        let what = "there is not one recovery key".to_owned();
-        harvest.short.push(Shortfall {
+    results.incomplete.extend(missing);
+    if results.keys.is_empty() && results.refused.is_empty() && results.incomplete.is_empty() {
+        let what = "no recovery keys were found".to_owned();
+        results.incomplete.push(IncompleteSource {
             source: "all sources".into(),
-            what,
-            wanted: RIGHT.to_owned(),
+            symptom: what,
+            remedy: REQUIRED_RIGHTS.to_owned(),
         });
     }
 }
 
-/// Computers that have no key, in a harvest that was merged. Sources write domains in two ways, `CORP` and `corp.example`, or not at all.
-pub fn without_key(harvest: &Harvest) -> Vec<&Computer> {
+/// Returns the computers that have no key, given a merged result. Sources write a domain as `CORP`
+/// or as `corp.example`, or omit it.
+pub fn computers_without_key(results: &ImportResult) -> Vec<&Computer> {
     let plain =
         |computer: &Computer| (computer.name.to_lowercase(), computer.domain.to_lowercase());
-    let with_key: BTreeSet<_> = harvest.keys.iter().map(|found| plain(&found.computer)).collect();
+    let with_key: BTreeSet<_> = results.keys.iter().map(|found| plain(&found.computer)).collect();
     let begins = |name: &str, domain: String| {
         let from = (name.to_owned(), domain);
         let next = with_key.range(&from..).next();
@@ -78,17 +81,18 @@ pub fn without_key(harvest: &Harvest) -> Vec<&Computer> {
                 None => begins(&name, format!("{domain}.")),
             }
     };
-    harvest.computers.iter().filter(|computer| !computer.deleted && !has_key(computer)).collect()
+    results.computers.iter().filter(|computer| !computer.deleted && !has_key(computer)).collect()
 }
 
-/// Writes the domain of each computer in one way: sources have `CORP` and `corp.example` for the same, or none. Else a computer would be several
-/// devices, and the help desk would have to choose.
-fn name_domains(harvest: &mut Harvest) {
+/// Normalises the domain of each computer, because sources write the same domain as `CORP` or
+/// `corp.example`, or omit it. Otherwise one computer would become several devices, and the help
+/// desk would have to choose between them.
+fn normalise_domains(results: &mut ImportResult) {
     let short = |domain: &str| domain.split('.').next().unwrap_or_default().to_lowercase();
-    let long = harvest.computers.iter().filter(|computer| computer.domain.contains('.'));
+    let long = results.computers.iter().filter(|computer| computer.domain.contains('.'));
     let names = long.map(|one| ((one.name.to_lowercase(), short(&one.domain)), one.domain.clone()));
     let names: BTreeMap<_, _> = names.collect();
-    rename_all(harvest, |computer| {
+    rename_all(results, |computer| {
         if !computer.domain.contains('.')
             && let Some(domain) =
                 names.get(&(computer.name.to_lowercase(), short(&computer.domain)))
@@ -97,17 +101,17 @@ fn name_domains(harvest: &mut Harvest) {
         }
     });
     let (plain, named): (Vec<_>, Vec<_>) =
-        harvest.computers.iter().partition(|one| one.domain.is_empty());
+        results.computers.iter().partition(|one| one.domain.is_empty());
     if plain.is_empty() || named.is_empty() {
         return;
     }
-    // `None` for a name that several domains have.
+    // `None` marks a name that occurs in several domains.
     let mut only: BTreeMap<String, Option<Computer>> = BTreeMap::new();
     for one in named {
         let known = only.entry(one.name.to_lowercase()).or_insert_with(|| Some(one.clone()));
         known.take_if(|known| !known.domain.eq_ignore_ascii_case(&one.domain));
     }
-    rename_all(harvest, |computer| {
+    rename_all(results, |computer| {
         if computer.domain.is_empty()
             && let Some(Some(known)) = only.get(&computer.name.to_lowercase())
         {
@@ -117,23 +121,23 @@ fn name_domains(harvest: &mut Harvest) {
     });
 }
 
-fn rename_all(harvest: &mut Harvest, rename: impl Fn(&mut Computer)) {
-    let computers = mem::take(&mut harvest.computers).into_iter().map(|mut computer| {
+fn rename_all(results: &mut ImportResult, rename: impl Fn(&mut Computer)) {
+    let computers = mem::take(&mut results.computers).into_iter().map(|mut computer| {
         rename(&mut computer);
         computer
     });
-    harvest.computers = computers.collect();
-    harvest.keys.iter_mut().for_each(|found| rename(&mut found.computer));
+    results.computers = computers.collect();
+    results.keys.iter_mut().for_each(|found| rename(&mut found.computer));
 }
 
-fn name_computers(harvest: &mut Harvest) {
-    let known_as = mem::take(&mut harvest.known_as);
+fn resolve_computer_names(results: &mut ImportResult) {
+    let known_as = mem::take(&mut results.aliases);
     let rename = |computer: Computer| known_as.get(&computer).cloned().unwrap_or(computer);
     if !known_as.is_empty() {
-        harvest.computers = mem::take(&mut harvest.computers).into_iter().map(rename).collect();
+        results.computers = mem::take(&mut results.computers).into_iter().map(rename).collect();
     }
-    for found in &mut harvest.keys {
-        if let Some(listed) = found.protector.and_then(|id| harvest.listed.remove(&id))
+    for found in &mut results.keys {
+        if let Some(listed) = found.protector.and_then(|id| results.listed.remove(&id))
             && found.computer.name.is_empty()
         {
             found.computer = listed.computer;
@@ -142,23 +146,24 @@ fn name_computers(harvest: &mut Harvest) {
         }
         found.computer = rename(mem::take(&mut found.computer));
     }
-    for refused in &mut harvest.refused {
+    for refused in &mut results.refused {
         let computer = Computer { name: mem::take(&mut refused.computer), ..Computer::default() };
         refused.computer = rename(computer).name;
     }
 }
 
-/// By key; of the same key with and without an id, with one first; and then what is known best and newest.
-fn order(found: &Found) -> impl Ord {
+/// Returns the sort key for deduplication: the secret first, then records with an id before those
+/// without, then the most complete and the newest record.
+fn dedup_order(found: &FoundKey) -> impl Ord {
     let Computer { name, domain, deleted, .. } = &found.computer;
     let lacks = (*deleted, name.is_empty(), domain.is_empty(), found.repaired.is_some());
     let id = (found.protector.is_none(), found.protector);
     (found.key.expose_secret(), id, lacks, Reverse(found.created))
 }
 
-impl Found {
-    /// Takes from the same key in another place what isn't known here.
-    fn absorb(&mut self, other: &mut Self) {
+impl FoundKey {
+    /// Fills in missing metadata from a duplicate of the same key.
+    fn fill_from(&mut self, other: &mut Self) {
         self.package = self.package.take().or(other.package.take());
         self.created = self.created.or(other.created);
         self.disclosed |= other.disclosed;
@@ -168,36 +173,38 @@ impl Found {
     }
 }
 
-/// Refuses ids that stand with several keys. The keys are sorted by their ids.
-fn refuse_ambiguous(harvest: &mut Harvest) {
-    let mut places: BTreeMap<ProtectorId, [Place; 2]> = BTreeMap::new();
-    for (one, other) in harvest.keys.iter().zip(harvest.keys.iter().skip(1)) {
+/// Refuses ids that appear with several different keys. The keys must be sorted by id.
+fn refuse_ambiguous(results: &mut ImportResult) {
+    let mut locations: BTreeMap<ProtectorId, [SourceLocation; 2]> = BTreeMap::new();
+    for (one, other) in results.keys.iter().zip(results.keys.iter().skip(1)) {
         if let Some(id) = one.protector.filter(|_| one.protector == other.protector) {
-            places.entry(id).or_insert_with(|| [one.place.clone(), other.place.clone()]);
+            locations.entry(id).or_insert_with(|| [one.location.clone(), other.location.clone()]);
         }
     }
-    harvest.keys.retain(|found| {
+    results.keys.retain(|found| {
         let Some((id, [first, second])) =
-            found.protector.and_then(|id| Some((id, places.get(&id)?)))
+            found.protector.and_then(|id| Some((id, locations.get(&id)?)))
         else {
             return true;
         };
-        let other = if found.place == *first { second } else { first };
-        harvest.refused.push(Refused {
-            place: found.place.clone(),
+        let other = if found.location == *first { second } else { first };
+        results.refused.push(RefusedKey {
+            location: found.location.clone(),
             computer: found.computer.name.clone(),
             protector: Some(id),
-            why: format!(
-                "is another one than that of {other}, by the same id: find out which one is right"
+            reason: format!(
+                "differs from the key with the same id at {other}: find out which one is right"
             ),
         });
         false
     });
 }
 
-/// A key that was disclosed and has been replaced since needs no new one. Known for the system's volume only: of others there may be several.
-fn forget_old_disclosures(keys: &mut [Found]) {
-    let is_system = |found: &Found| found.volume_kind == VolumeKind::OperatingSystem;
+/// Clears the disclosed flag of keys that have since been replaced, because they need no rotation.
+/// This is known only for the operating system volume: a computer may have several volumes of the
+/// other kinds.
+fn clear_superseded_disclosures(keys: &mut [FoundKey]) {
+    let is_system = |found: &FoundKey| found.volume_kind == VolumeKind::OperatingSystem;
     let mut newest: BTreeMap<Computer, Option<Timestamp>> =
         keys.iter().filter(|key| key.disclosed).map(|key| (key.computer.clone(), None)).collect();
     for found in keys.iter().filter(|found| is_system(found)) {

@@ -1,4 +1,4 @@
-//! Names, ids and times, in the many ways in which programs write them.
+//! Parsers for names, ids and timestamps in the many formats that programs use.
 
 use base64::Engine as _;
 use base64::engine::general_purpose::STANDARD;
@@ -8,22 +8,23 @@ use uuid::Uuid;
 use super::Computer;
 use super::unread::holds_key;
 
-/// Why a key is refused whose id can't be read, in words that follow a place.
-pub(super) const BROKEN_ID: &str = "has an id that isn't whole: export all 32 digits of it";
+/// The refusal reason for a key whose id cannot be parsed, worded to follow its location.
+pub(super) const INCOMPLETE_ID_REASON: &str = "has an incomplete id: export all 32 digits of it";
 
-/// What a distinguished name says.
+/// The information in a distinguished name.
 #[derive(Debug, Default, PartialEq, Eq)]
-pub(super) struct Named {
-    /// Key id in the name of a recovery object; `None` for others.
+pub(super) struct ParsedDn {
+    /// The key id in the name of a recovery object; `None` for other objects.
     pub(super) id: Option<ProtectorId>,
     /// When the key was stored, if this is a recovery object.
     pub(super) created: Option<Timestamp>,
-    /// The object itself, or the computer above a recovery object. Without a name if that was cut off.
+    /// The object itself, or the parent computer of a recovery object. Its name is empty if the
+    /// distinguished name was truncated.
     pub(super) computer: Computer,
 }
 
-impl Named {
-    /// Reads a distinguished name (RFC 4514).
+impl ParsedDn {
+    /// Parses a distinguished name (RFC 4514).
     pub(super) fn new(dn: &str) -> Self {
         let parts = parts(dn);
         let id = parts.first().and_then(|(_, name)| id_in_name(name));
@@ -35,14 +36,16 @@ impl Named {
             .collect();
         let named = parts.get(usize::from(id.is_some())).filter(|(kind, _)| kind == "cn");
         let computer = match named {
-            // A name that doesn't end with the domain has been cut, maybe in this very part.
+            // A name that does not end with the domain was truncated, possibly within this
+            // component.
             Some((_, name)) if !domain.is_empty() => {
                 let (name, mark) = name.split_once('\n').unwrap_or((name, ""));
                 let is_container = name == "Deleted Objects";
                 let name = if is_container { "" } else { name };
                 let deleted = is_container || mark.starts_with("DEL:");
                 let domain = domain.join(".");
-                let (domain, name) = (shown(&domain).to_owned(), shown(name).to_owned());
+                let (domain, name) =
+                    (displayable(&domain).to_owned(), displayable(name).to_owned());
                 Computer { domain, name, device: None, deleted }
             }
             _ => Computer::default(),
@@ -51,7 +54,7 @@ impl Named {
     }
 }
 
-/// The parts of a distinguished name: attribute in lower case, and value without escapes.
+/// Splits a distinguished name into pairs of lower-case attribute and unescaped value.
 fn parts(dn: &str) -> Vec<(String, String)> {
     let mut parts = Vec::new();
     let (mut part, mut bytes) = (Vec::new(), dn.bytes().peekable());
@@ -84,52 +87,54 @@ fn parts(dn: &str) -> Vec<(String, String)> {
     parts
 }
 
-/// The key id in the name of a recovery object: `2026-03-29T03:15:00+02:00{F52D6323-1EB0-4BAA-8689-EC9147E4B131}`.
+/// Returns the key id in the name of a recovery object:
+/// `2026-03-29T03:15:00+02:00{F52D6323-1EB0-4BAA-8689-EC9147E4B131}`.
 pub(super) fn id_in_name(text: &str) -> Option<ProtectorId> {
     let (before, rest) = text.split_once('{')?;
     let (id, _) = rest.split_once('}')?;
     before.contains("T").then(|| id.parse().ok()).flatten()
 }
 
-/// A name as it may be shown: not what stands in a wrong column and may be a key, and nothing that isn't a name.
-pub(super) fn shown(text: &str) -> &str {
+/// Returns `text` if it is safe to display as a name. Returns an empty string if it is not a valid
+/// name, or may be a key from a misplaced column.
+pub(super) fn displayable(text: &str) -> &str {
     let digits = text.bytes().filter(u8::is_ascii_digit).count();
     if digits < 40 && !holds_key(text) && Text::name("name", text).is_ok() { text } else { "" }
 }
 
-fn of_bytes(bytes: &[u8]) -> Option<ProtectorId> {
+fn id_from_bytes(bytes: &[u8]) -> Option<ProtectorId> {
     <[u8; 16]>::try_from(bytes).ok().map(|bytes| ProtectorId::new(Uuid::from_bytes_le(bytes)))
 }
 
-/// Returns the key id in an attribute of a directory: 16 bytes in Microsoft's order, or text as for
-/// [`id`]. The first 16 characters of a GUID are not taken for its bytes.
+/// Returns the key id in a directory attribute: 16 bytes in Microsoft's byte order, or text as for
+/// [`id`]. The first 16 characters of a GUID are not mistaken for its bytes.
 pub(super) fn id_of_attribute(value: &[u8]) -> Option<ProtectorId> {
     let is_text = value.iter().all(|byte| byte.is_ascii_hexdigit() || b"{-".contains(byte));
-    of_bytes(value).filter(|_| !is_text).or_else(|| id(std::str::from_utf8(value).ok()?))
+    id_from_bytes(value).filter(|_| !is_text).or_else(|| id(std::str::from_utf8(value).ok()?))
 }
 
-/// A key id: text with or without braces, or 16 bytes in Microsoft's order as programs write bytes: base64, csvde's `X'23632d...'`, or numbers
-/// (`35 99 45 ...`).
+/// Parses a key id: a GUID with or without braces, or 16 bytes in Microsoft's byte order written as
+/// base64, as csvde's `X'23632d...'`, or as decimal numbers (`35 99 45 ...`).
 pub(super) fn id(text: &str) -> Option<ProtectorId> {
     let text = text.trim_matches(|c: char| c.is_whitespace() || "{}\"".contains(c));
     if let Some(hex) = text.strip_prefix("X'").and_then(|text| text.strip_suffix('\'')) {
-        return of_bytes(&hex::decode(hex).ok()?);
+        return id_from_bytes(&hex::decode(hex).ok()?);
     }
     if let Ok(id) = text.parse() {
         return Some(id);
     }
-    if let Some(id) = STANDARD.decode(text).ok().and_then(|bytes| of_bytes(&bytes)) {
+    if let Some(id) = STANDARD.decode(text).ok().and_then(|bytes| id_from_bytes(&bytes)) {
         return Some(id);
     }
     let numbers = text.split(|c: char| !c.is_ascii_digit()).filter(|number| !number.is_empty());
     let bytes: Result<Vec<u8>, _> = numbers.take(17).map(str::parse).collect();
-    of_bytes(&bytes.ok()?)
+    id_from_bytes(&bytes.ok()?)
 }
 
-/// The id that both the object's name and its own attribute give.
+/// Returns the key id from an object's attribute or its name, which must agree if both have one.
 ///
 /// # Errors
-/// If they differ, in words that follow a place.
+/// Returns a refusal reason, worded to follow a location, if the ids differ.
 pub(super) fn same_id(
     attribute: Option<ProtectorId>,
     name: Option<ProtectorId>,
@@ -137,16 +142,17 @@ pub(super) fn same_id(
     match (attribute, name) {
         (Some(one), Some(other)) if one != other => {
             Err(if Uuid::from_bytes_le(*one.as_bytes()) == other.uuid() {
-                "the bytes of its id are in another order than in the object's name: export the id as text, or leave it out"
+                "has an id with a different byte order than in the object's name: export the id as text, or leave it out"
             } else {
-                "its id is another one than in the object's name"
+                "has a different id than in the object's name"
             })
         }
         (one, other) => Ok(one.or(other)),
     }
 }
 
-/// A time as LDAP, SQL, JSON or PowerShell write it. Without an offset it is taken for UTC. `None` if it can't be read for certain, as `3/4/2026`.
+/// Parses a timestamp as written by LDAP, SQL, JSON or PowerShell. A time without an offset is
+/// treated as UTC. Returns `None` if the text is invalid or ambiguous, such as `3/4/2026`.
 pub(super) fn time(text: &str) -> Option<Timestamp> {
     let text = text.split('{').next()?.trim();
     let civil = |time: jiff::civil::DateTime| {
@@ -166,7 +172,8 @@ pub(super) fn time(text: &str) -> Option<Timestamp> {
     u64::try_from(time?.as_millisecond()).ok().map(Timestamp::from_millis)
 }
 
-/// What a volume is used for, in the words or numbers of MBAM and Entra; `None` for other text.
+/// Parses a volume kind from the names or numbers that MBAM and Entra use. Returns `None` for other
+/// text.
 pub(super) fn volume_kind(text: &str) -> Option<VolumeKind> {
     let text = text.trim().to_ascii_lowercase();
     if text == "2" || text.contains("fixed") {
@@ -180,7 +187,7 @@ pub(super) fn volume_kind(text: &str) -> Option<VolumeKind> {
     }
 }
 
-/// Returns the value of a column that holds yes or no; `None` for other text.
+/// Parses a boolean cell. Returns `None` for other text.
 pub(super) fn flag(text: &str) -> Option<bool> {
     match text.to_ascii_lowercase().as_str() {
         "1" | "true" | "yes" => Some(true),
@@ -189,7 +196,8 @@ pub(super) fn flag(text: &str) -> Option<bool> {
     }
 }
 
-/// The domain that a reference leads to; `None` if it is one of the partitions without computers, which each domain has.
+/// Returns the domain that a referral points to, or `None` for the partitions that every domain has
+/// and that hold no computers.
 pub(super) fn other_domain(url: &str) -> Option<String> {
     let (_, dn) = url.split_once("://")?.1.split_once('/')?;
     let dn = dn.split('?').next()?.replace("dc=", "DC=");

@@ -1,26 +1,26 @@
-//! What sources give before it is understood: the same over a network and out of a file.
+//! Raw records before interpretation. They are the same for network sources and for files.
 
 use zeroize::Zeroizing;
 
-use super::Place;
+use super::SourceLocation;
 
-/// An entry of a directory.
+/// A directory entry.
 #[derive(Debug)]
 pub struct Entry {
-    /// Where it stands; over LDAP its number.
-    pub place: Place,
-    /// Its distinguished name (RFC 4514).
+    /// The entry's location. Over LDAP, this is its sequence number.
+    pub location: SourceLocation,
+    /// The distinguished name (RFC 4514).
     pub dn: String,
-    /// Attributes in their order, one for each value: names in lower case and without options such as `;binary`. A GUID has 16 bytes
-    /// in Microsoft's order, or is text of 36 characters.
+    /// The attributes in source order, with one pair per value. Names are in lower case and without
+    /// options such as `;binary`. A GUID is either 16 bytes in Microsoft's byte order or 36
+    /// characters of text.
     pub attributes: Vec<(String, Zeroizing<Vec<u8>>)>,
 }
 
-/// A row of a table: a CSV file's, or an answer's to a query. Its columns are known by whoever reads the rows.
+/// A row of a CSV file or of a query result. The consumer of the rows knows the column names.
 #[derive(Debug)]
 pub struct Row {
-    /// Where it stands.
-    pub place: Place,
-    /// Its cells in the order of the columns; `None` for SQL's NULL.
+    pub location: SourceLocation,
+    /// The cells in column order; `None` for SQL NULL.
     pub cells: Vec<Option<Zeroizing<String>>>,
 }

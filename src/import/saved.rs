@@ -1,16 +1,18 @@
-//! Keys on lines of their own, each below its id: the file that Windows offers to save, and what `manage-bde -protectors -get` prints.
+//! Reader for text with each key on its own line below its id: the recovery key file that Windows
+//! saves, and the output of `manage-bde -protectors -get`.
 
 use std::io::{self, BufRead};
 use std::sync::Arc;
 
-use super::key::{self, About, is_key};
-use super::{Computer, Harvest, Place, names, text};
+use super::key::{self, KeyMetadata, is_key};
+use super::{Computer, ImportResult, SourceLocation, names, text};
 
-/// What an English `manage-bde` prints above the id of a recovery password.
+/// The heading that an English `manage-bde` prints above the id of a recovery password.
 const HEADING: &str = "Numerical Password:";
-const UNLOCKED: &str = "the output of manage-bde for the unlocked volume, run as an administrator";
+const UNLOCKED_VOLUME_REMEDY: &str =
+    "the output of manage-bde for the unlocked volume, run as an administrator";
 
-/// Returns whether a line is a BitLocker recovery password, whole or damaged.
+/// Returns whether a line is a BitLocker recovery password, intact or damaged.
 pub(super) fn is_key_line(line: &str) -> bool {
     let line = line.trim();
     let is_groups = line.bytes().all(|byte| byte.is_ascii_digit() || byte == b'-')
@@ -24,23 +26,28 @@ fn is_like_id(word: &str) -> bool {
     first.len() == 8 && first.bytes().all(|byte| byte.is_ascii_hexdigit())
 }
 
-/// Reads all keys of a file. Whose they are doesn't stand there.
+/// Reads all keys of a file. This format does not identify the computer.
 pub(super) fn read(
     source: &Arc<str>,
     text: &mut impl BufRead,
-    harvest: &mut Harvest,
+    results: &mut ImportResult,
 ) -> io::Result<()> {
     // The id of the next key; `Err` if it is damaged.
     let (mut id, mut is_password) = (Ok(None), false);
     for line in 1.. {
         let Some(bytes) = text::line(text)? else { break };
         let words = String::from_utf8_lossy(&bytes);
-        let about =
-            |id| About::new(Place { source: Arc::clone(source), line }, Computer::default(), id);
+        let metadata = |id| {
+            KeyMetadata::new(
+                SourceLocation { source: Arc::clone(source), line },
+                Computer::default(),
+                id,
+            )
+        };
         if is_key_line(&words) {
             match std::mem::replace(&mut id, Ok(None)) {
-                Ok(id) => key::take(about(id), &words, harvest),
-                Err(why) => about(None).refuse_key(&words, why, harvest),
+                Ok(id) => key::add(metadata(id), &words, results),
+                Err(why) => metadata(None).refuse_key(&words, why, results),
             }
         } else if words.trim() == HEADING {
             (id, is_password) = (Ok(None), true);
@@ -48,12 +55,14 @@ pub(super) fn read(
             match names::id(word) {
                 Some(found) => {
                     id = Ok(Some(found));
-                    // Reported unless a source has this key.
+                    // Reported as missing unless a source provides this key.
                     if std::mem::take(&mut is_password) {
-                        about(Some(found)).list(found, UNLOCKED, harvest);
+                        metadata(Some(found)).record_listed(found, UNLOCKED_VOLUME_REMEDY, results);
                     }
                 }
-                None if is_like_id(word) => (id, is_password) = (Err(names::BROKEN_ID), false),
+                None if is_like_id(word) => {
+                    (id, is_password) = (Err(names::INCOMPLETE_ID_REASON), false)
+                }
                 None => {}
             }
         }

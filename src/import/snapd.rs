@@ -1,7 +1,9 @@
-//! What snapd gives of one machine: its file `recovery.key`, what `snap recovery --show-keys` prints, and the answers of its REST API.
+//! Reader for snapd's keys of one device: the file `recovery.key`, the output of `snap recovery
+//! --show-keys`, and responses of the REST API.
 //!
-//! None of them names the machine, and the key has no id: so the name of the file is that of the computer. The `key-id` of the API is left
-//! out: it is made of a digest of the key, and snapd forgets it after five minutes.
+//! None of these identifies the device, and the key has no id, so the file name is used as the
+//! computer name. The API's `key-id` is ignored: it is derived from a digest of the key, and snapd
+//! discards it after five minutes.
 
 use std::path::Path;
 use std::sync::Arc;
@@ -10,36 +12,37 @@ use holdfast_core::domain::{RecoveryKey, VolumeKind};
 use serde::Deserialize;
 use zeroize::Zeroizing;
 
-use super::key::{self, About, is_snapd};
-use super::{Computer, Harvest, Place, names};
+use super::key::{self, KeyMetadata, is_snapd};
+use super::{Computer, ImportResult, SourceLocation, names};
 
-/// What snapd and Ubuntu's installer call their files on every machine.
+/// The file names that snapd and Ubuntu's installer use on every device.
 const COMMON_NAMES: [&str; 3] = ["recovery", "reinstall", "recovery-key"];
-const NAMED: &str = "the names of snapd's files are taken for those of their computers";
+const FILE_NAME_NOTE: &str = "the names of snapd key files are used as computer names";
 
-/// The keys of one machine.
-pub(super) struct Keys {
+/// The keys of one device.
+pub(super) struct SnapdKeys {
     recovery: Zeroizing<String>,
-    /// Of the partition `ubuntu-save`, on early Ubuntu Core 20.
+    /// The key of the `ubuntu-save` partition, on early Ubuntu Core 20.
     reinstall: Option<Zeroizing<String>>,
 }
 
 #[derive(Deserialize)]
-struct Answer<'a> {
+struct ApiResponse<'a> {
     #[serde(borrow)]
-    result: Answered<'a>,
+    result: ApiResult<'a>,
 }
 
 #[derive(Deserialize)]
 #[serde(rename_all = "kebab-case")]
-struct Answered<'a> {
+struct ApiResult<'a> {
     recovery_key: &'a str,
     reinstall_key: Option<&'a str>,
 }
 
-impl Keys {
-    /// The keys of a file; `None` if it is something else. Any 16 bytes are a key, so there the file's name has to say it too.
-    pub(super) fn of(name: &str, file: &[u8]) -> Option<Self> {
+impl SnapdKeys {
+    /// Parses the keys in a file, or returns `None` if the file has another format. Any 16 bytes
+    /// are a valid key, so a binary key is accepted only if the file name ends in `.key`.
+    pub(super) fn parse(name: &str, file: &[u8]) -> Option<Self> {
         let owned = |text: &str| Zeroizing::new(text.to_owned());
         let keys = |recovery, reinstall: Option<&str>| {
             Some(Self { recovery: owned(recovery), reinstall: reinstall.map(owned) })
@@ -47,10 +50,10 @@ impl Keys {
         if let Ok(bytes) = file.try_into()
             && Path::new(name).extension().is_some_and(|ending| ending == "key")
         {
-            let recovery = owned(RecoveryKey::of_snapd(bytes).expose_secret());
+            let recovery = owned(RecoveryKey::from_snapd_bytes(bytes).expose_secret());
             return Some(Self { recovery, reinstall: None });
         }
-        if let Ok(Answer { result }) = serde_json::from_slice(file) {
+        if let Ok(ApiResponse { result }) = serde_json::from_slice(file) {
             return keys(result.recovery_key, result.reinstall_key);
         }
         let words: Vec<&str> = std::str::from_utf8(file).ok()?.split_whitespace().take(5).collect();
@@ -62,30 +65,32 @@ impl Keys {
         }
     }
 
-    /// Takes them as those of the computer that the file is called after.
-    pub(super) fn take(self, source: &Arc<str>, harvest: &mut Harvest) {
+    /// Imports the keys for the computer after which the file is named.
+    pub(super) fn add_to(self, source: &Arc<str>, results: &mut ImportResult) {
         let file = Path::new(&**source).file_name().and_then(|name| name.to_str());
         let file = file.unwrap_or_default();
         let host = [".key", ".txt", ".json"].iter().find_map(|ending| file.strip_suffix(ending));
-        let host = names::shown(host.unwrap_or(file));
-        let about =
-            |line, computer| About::new(Place { source: Arc::clone(source), line }, computer, None);
+        let host = names::displayable(host.unwrap_or(file));
+        let metadata = |line, computer| {
+            KeyMetadata::new(SourceLocation { source: Arc::clone(source), line }, computer, None)
+        };
         if host.is_empty() || COMMON_NAMES.contains(&host) {
             let why =
-                "doesn't say whose it is: call the file after its computer, such as laptop-7.key";
-            return about(1, Computer::default()).refuse(why, harvest);
+                "has no computer name: name the file after its computer, such as laptop-7.key";
+            return metadata(1, Computer::default()).refuse(why, results);
         }
-        // Once: a note for each of thousands of files would hide all others.
-        if !harvest.notes.iter().any(|note| note.starts_with(NAMED)) {
-            harvest.notes.push(format!("{NAMED}, such as {host} for {source}."));
+        // Add the note only once: one for each of thousands of files would hide all other notes.
+        if !results.notes.iter().any(|note| note.starts_with(FILE_NAME_NOTE)) {
+            results.notes.push(format!("{FILE_NAME_NOTE}, such as {host} for {source}."));
         }
         let (name, domain) = host.split_once('.').unwrap_or((host, ""));
         let (name, domain) = (name.to_owned(), domain.to_owned());
         let computer = Computer { domain, name, ..Computer::default() };
-        key::take(about(1, computer.clone()), &self.recovery, harvest);
+        key::add(metadata(1, computer.clone()), &self.recovery, results);
         if let Some(key) = self.reinstall {
-            let about = About { volume_kind: VolumeKind::FixedData, ..about(2, computer) };
-            key::take(about, &key, harvest);
+            let metadata =
+                KeyMetadata { volume_kind: VolumeKind::FixedData, ..metadata(2, computer) };
+            key::add(metadata, &key, results);
         }
     }
 }

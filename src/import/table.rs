@@ -1,16 +1,18 @@
-//! Tables: files, answers of databases, and lists of objects, whose columns are known by their names.
+//! Importer for tables whose columns are identified by name: files, query results and lists of
+//! objects.
 
 use std::collections::BTreeMap;
 use std::sync::Arc;
 
 use holdfast_core::domain::{ProtectorId, VolumeKind};
 
-use super::directory::RIGHT;
-use super::key::{self, About, is_key, is_number, is_snapd};
-use super::names::{self, Named};
-use super::{Computer, Harvest, Row, Shortfall};
+use super::directory::REQUIRED_RIGHTS;
+use super::key::{self, KeyMetadata, is_key, is_scientific_notation, is_snapd};
+use super::names::{self, ParsedDn};
+use super::{Computer, ImportResult, IncompleteSource, Row};
 
-/// What is looked for, and the columns that hold it in exports that were seen, best first: in lower case, letters and digits only.
+/// Each field with the column names that hold it in known exports, in order of preference. The
+/// names are in lower case, with only letters and digits.
 const FIELDS: [(&str, &[&str]); 11] = [
     (
         "key",
@@ -88,58 +90,62 @@ const FIELDS: [(&str, &[&str]); 11] = [
     ("class", &["objectclass"]),
 ];
 
-/// Rows at which scripts and servers cut a table off.
-const LIMITS: [u64; 2] = [1000, 10_000];
+/// Row counts at which scripts and servers truncate a table.
+const TRUNCATION_LIMITS: [u64; 2] = [1000, 10_000];
 
-/// Most keys in one cell. What has more parts is something else.
-const CELL_KEYS: usize = 100;
+/// Maximum number of keys in one cell. A cell with more parts is not a list of keys.
+const MAX_KEYS_PER_CELL: usize = 100;
 
-const MORE_CELLS: &str = "is in a row with more cells than the table has columns: put cells that hold the separator in quotes";
-const TYPE_NAME: &str = "has the name of a type, such as System.Byte[], for its id: export the id as text, or the object's name";
-const OPEN: &str = "ConfigMgr: the node on which the database's master key is open, as after a failover it isn't; else an account that may read keys";
-const SELECT: &str = "a request for each key: GET /informationProtection/bitlocker/recoveryKeys/{id}?$select=key, as the list has none";
+const EXTRA_CELLS_REASON: &str = "is in a row with more cells than the table has columns: put cells that hold the separator in quotes";
+const TYPE_NAME_REASON: &str = "has the name of a type, such as System.Byte[], for its id: export the id as text, or the object's name";
+const MASTER_KEY_REMEDY: &str = "ConfigMgr: the node on which the database's master key is open (it is closed after a failover); otherwise an account that may read keys";
+const SELECT_KEY_REMEDY: &str = "a request for each key: GET /informationProtection/bitlocker/recoveryKeys/{id}?$select=key, as the list has none";
 
-/// Which column holds what, where its name doesn't say so: the name of a column by `id`, `key`, `computer`, `domain`, `time`, `kind` or
-/// `disclosed`.
-pub type Columns = BTreeMap<String, String>;
+/// Overrides for columns that cannot be recognised by name. Maps a field (`id`, `key`, `computer`,
+/// `domain`, `time`, `kind` or `disclosed`) to a column name.
+pub type ColumnOverrides = BTreeMap<String, String>;
 
-/// The keys of one table.
+/// Importer for the rows of one table.
 #[derive(Debug)]
-pub struct Table<'a> {
+pub struct TableImporter<'a> {
     source: Arc<str>,
-    chosen: &'a Columns,
+    overrides: &'a ColumnOverrides,
     names: Vec<String>,
     columns: BTreeMap<&'static str, usize>,
     rows: u64,
     with_key: u64,
-    /// For each column with values that can't be interpreted: how many, and the first one's line.
+    /// For each column with values that cannot be interpreted: their count, and the line of the
+    /// first.
     ignored: BTreeMap<String, (u64, u64)>,
 }
 
-impl<'a> Table<'a> {
-    /// A table whose columns are not known yet.
-    pub fn new(source: Arc<str>, chosen: &'a Columns) -> Self {
+impl<'a> TableImporter<'a> {
+    /// Creates an importer whose columns are not yet known.
+    pub fn new(source: Arc<str>, overrides: &'a ColumnOverrides) -> Self {
         let (names, columns) = (Vec::new(), BTreeMap::new());
-        Self { source, chosen, names, columns, rows: 0, with_key: 0, ignored: BTreeMap::new() }
+        Self { source, overrides, names, columns, rows: 0, with_key: 0, ignored: BTreeMap::new() }
     }
 
-    /// Takes the names of the columns of all rows that follow.
+    /// Sets the column names for the rows that follow.
     ///
     /// # Errors
-    /// If a chosen column isn't there, or these are no names, in words that follow the source's name.
-    pub fn head(&mut self, names: &[&str]) -> Result<(), String> {
+    /// Fails if an overridden column is missing, or if `names` contains a key instead of column
+    /// names. The message is worded to follow the source's name.
+    pub fn set_header(&mut self, names: &[&str]) -> Result<(), String> {
         if names == self.names {
             return Ok(());
         }
         if names.iter().any(|name| is_key(name) || is_snapd(name)) {
-            return Err("it begins with a key, not with the names of its columns: put a line with them in front".to_owned());
+            return Err(
+                "it begins with a key instead of column names: add a header line".to_owned()
+            );
         }
         let plain: Vec<String> = names.iter().map(|name| plain(name)).collect();
         let find = |name: &str| plain.iter().position(|other| other == name);
         self.columns.clear();
         for (field, guesses) in FIELDS {
-            let column = match self.chosen.get(field) {
-                // An object may lack a field that others have.
+            let column = match self.overrides.get(field) {
+                // A later object may lack a field that others have.
                 Some(name) => match find(&self::plain(name)) {
                     None if self.names.is_empty() => {
                         return Err(format!(
@@ -156,8 +162,8 @@ impl<'a> Table<'a> {
         Ok(())
     }
 
-    /// Takes a row: one key, several, or a computer without one.
-    pub fn take(&mut self, row: &Row, harvest: &mut Harvest) {
+    /// Imports a row, which holds one key, several keys, or a computer without a key.
+    pub fn add_row(&mut self, row: &Row, results: &mut ImportResult) {
         self.rows = self.rows.saturating_add(1);
         if !self.columns.contains_key("key") {
             let key = row
@@ -168,47 +174,47 @@ impl<'a> Table<'a> {
         }
         self.count_ignored(row);
         let cell = |field: &str| cell(&self.columns, row, field);
-        let dn = Named::new(cell("dn").unwrap_or_default());
+        let dn = ParsedDn::new(cell("dn").unwrap_or_default());
         let name = row.cells.iter().flatten().find(|cell| names::id_in_name(cell).is_some());
         let name = name.map(|name| name.as_str()).unwrap_or_default();
         let in_name = dn.id.or_else(|| names::id_in_name(name));
         let created = cell("time").and_then(names::time).or(dn.created);
-        let about = |protector| About {
+        let metadata = |protector| KeyMetadata {
             volume_kind: cell("kind")
                 .and_then(names::volume_kind)
                 .unwrap_or(VolumeKind::OperatingSystem),
             created: created.or_else(|| names::time(name)),
             disclosed: cell("disclosed").and_then(names::flag).unwrap_or(false),
-            ..About::new(row.place.clone(), computer(&cell, &dn.computer), protector)
+            ..KeyMetadata::new(row.location.clone(), computer(&cell, &dn.computer), protector)
         };
         let Some(text) = cell("key") else {
             return match self.listed_ids(row, in_name) {
-                Ok(ids) if ids.is_empty() => self.without_key(&about(None), row, harvest),
-                Ok(ids) => {
-                    ids.into_iter().for_each(|id| about(Some(id)).list(id, self.wanted(), harvest))
-                }
-                Err(why) => about(None).refuse(format!("is missing, and {why}"), harvest),
+                Ok(ids) if ids.is_empty() => self.add_keyless_row(&metadata(None), row, results),
+                Ok(ids) => ids
+                    .into_iter()
+                    .for_each(|id| metadata(Some(id)).record_listed(id, self.remedy(), results)),
+                Err(why) => metadata(None).refuse(format!("is missing, and {why}"), results),
             };
         };
         self.with_key = self.with_key.saturating_add(1);
         if text.ends_with("...}") || text.ends_with("…}") {
-            harvest.short.push(Shortfall {
+            results.incomplete.push(IncompleteSource {
                 source: Arc::clone(&self.source),
-                what: format!("the list of keys in line {} is cut off", row.place.line),
-                wanted: "all of it (PowerShell: $FormatEnumerationLimit = -1)".to_owned(),
+                symptom: format!("the list of keys in line {} is cut off", row.location.line),
+                remedy: "all of it (PowerShell: $FormatEnumerationLimit = -1)".to_owned(),
             });
         }
         let keys = split(text);
-        let ids = self.pair(row, &keys, in_name);
+        let ids = self.pair_ids(row, &keys, in_name);
         for (at, key) in keys.iter().enumerate() {
             match &ids {
-                Ok(ids) => key::take(about(ids.get(at).copied()), key, harvest),
-                Err(why) => about(in_name).refuse_key(key, why, harvest),
+                Ok(ids) => key::add(metadata(ids.get(at).copied()), key, results),
+                Err(why) => metadata(in_name).refuse_key(key, why, results),
             }
         }
     }
 
-    /// Counts the values of a row that describe its key and can't be interpreted.
+    /// Counts the metadata values of a row that cannot be interpreted.
     fn count_ignored(&mut self, row: &Row) {
         let cell = |field: &str| cell(&self.columns, row, field);
         for (field, is_ignored) in [
@@ -217,8 +223,8 @@ impl<'a> Table<'a> {
             ("disclosed", cell("disclosed").is_some_and(|text| names::flag(text).is_none())),
         ] {
             if is_ignored && cell("key").is_some() {
-                let column = names::shown(self.name_of(field)).to_owned();
-                self.ignored.entry(column).or_insert((0, row.place.line)).0 += 1;
+                let column = names::displayable(self.name_of(field)).to_owned();
+                self.ignored.entry(column).or_insert((0, row.location.line)).0 += 1;
             }
         }
     }
@@ -228,9 +234,10 @@ impl<'a> Table<'a> {
         self.columns.get(field).and_then(|at| self.names.get(*at)).map_or("", String::as_str)
     }
 
-    /// Returns whether the id column is just called "id", so that it may identify something else.
+    /// Returns whether the id column is just called "id", in which case it may identify something
+    /// other than a key.
     fn has_generic_id(&self) -> bool {
-        !self.chosen.contains_key("id") && plain(self.name_of("id")) == "id"
+        !self.overrides.contains_key("id") && plain(self.name_of("id")) == "id"
     }
 
     /// Returns the key ids of a row, from the id column and from the name of its directory object.
@@ -253,24 +260,24 @@ impl<'a> Table<'a> {
             Some(ids) if in_name.is_none_or(|id| ids.contains(&id)) => Ok(ids),
             Some(ids) => names::same_id(ids.first().copied(), in_name).map(|_| ids),
             None if in_name.is_some() || is_row_number() => Ok(Vec::from_iter(in_name)),
-            None if text.starts_with("System.") => Err(TYPE_NAME),
-            None => Err(names::BROKEN_ID),
+            None if text.starts_with("System.") => Err(TYPE_NAME_REASON),
+            None => Err(names::INCOMPLETE_ID_REASON),
         }
     }
 
     /// Returns one id for each of a row's keys, or none at all if the row has no ids. An error is
     /// the reason to refuse all of its keys: a guess could store a key under another key's id.
-    fn pair(
+    fn pair_ids(
         &self,
         row: &Row,
         keys: &[&str],
         in_name: Option<ProtectorId>,
     ) -> Result<Vec<ProtectorId>, String> {
         if row.cells.iter().skip(self.names.len()).flatten().any(|cell| !cell.trim().is_empty()) {
-            return Err(MORE_CELLS.to_owned());
+            return Err(EXTRA_CELLS_REASON.to_owned());
         }
         let ids = match self.ids(row, in_name) {
-            // What snapd calls a key's id is none that anybody asks by.
+            // Ignore snapd's key ids: users never look up a key by them.
             Err(_) if keys.iter().all(|key| is_snapd(key)) => Vec::new(),
             ids => ids?,
         };
@@ -284,7 +291,7 @@ impl<'a> Table<'a> {
         ))
     }
 
-    /// Returns the ids of the keys that a row without a key names.
+    /// Returns the key ids that a row without a key lists.
     fn listed_ids(
         &self,
         row: &Row,
@@ -299,74 +306,79 @@ impl<'a> Table<'a> {
         Ok(ids.ok().filter(|_| is_of_keys).unwrap_or_else(|| Vec::from_iter(in_name)))
     }
 
-    /// Returns what it takes to get the keys that this table names without giving them.
-    fn wanted(&self) -> &'static str {
+    /// Returns what is needed to obtain the keys that this table lists without their secrets.
+    fn remedy(&self) -> &'static str {
         if self.columns.contains_key("dn") {
-            RIGHT
+            REQUIRED_RIGHTS
         } else if self.columns.contains_key("device") {
-            SELECT
+            SELECT_KEY_REMEDY
         } else if self.columns.contains_key("key") {
-            OPEN
+            MASTER_KEY_REMEDY
         } else {
             "a column with the keys; name it with --column key=NAME"
         }
     }
 
-    fn without_key(&self, about: &About, row: &Row, harvest: &mut Harvest) {
+    fn add_keyless_row(&self, metadata: &KeyMetadata, row: &Row, results: &mut ImportResult) {
         let has = |field: &str| self.columns.contains_key(field);
         let cell = |field: &str| cell(&self.columns, row, field);
         if let Some(device) = cell("device") {
-            harvest.known_as.insert(unnamed(device), about.computer.clone());
+            results.aliases.insert(placeholder_computer(device), metadata.computer.clone());
         }
-        // Entra knows telephones as well, and a directory everything.
+        // Entra also lists phones, and a directory lists objects of every class.
         let is_other =
             |field, word| cell(field).is_some_and(|cell| !cell.to_lowercase().contains(word));
         if has("device") && is_other("system", "windows") || is_other("class", "computer") {
             return;
         }
-        harvest.see(&about.computer);
+        results.add_computer(&metadata.computer);
     }
 
-    /// Says what is missing, when all rows were read.
-    pub fn finish(self, harvest: &mut Harvest) {
-        let mut short = |what: String, wanted: &str| {
+    /// Reports signs of missing data after the last row.
+    pub fn finish(self, results: &mut ImportResult) {
+        let mut short = |what: String, remedy: &str| {
             let source = Arc::clone(&self.source);
-            harvest.short.push(Shortfall { source, what, wanted: wanted.to_owned() });
+            results.incomplete.push(IncompleteSource {
+                source,
+                symptom: what,
+                remedy: remedy.to_owned(),
+            });
         };
         if self.rows == 0 {
             short("it has no rows".to_owned(), "an account that may read keys");
         } else if self.columns.contains_key("key") && self.with_key == 0 {
-            let right = if self.columns.contains_key("dn") { RIGHT } else { OPEN };
+            let right =
+                if self.columns.contains_key("dn") { REQUIRED_RIGHTS } else { MASTER_KEY_REMEDY };
             short(format!("all {} rows lack the key", self.rows), right);
         } else if !["key", "device", "kind"].iter().any(|field| self.columns.contains_key(field)) {
-            harvest.notes.push(format!(
-                "{}: no column has a name or content by which it holds keys, so that this is taken for a list of computers. If one does, name it \
+            results.notes.push(format!(
+                "{}: no key column was recognised, so this is treated as a list of computers. If a column holds keys, name it \
                  with --column key=NAME.",
                 self.source
             ));
         }
         let names = |fields: &[&str]| fields.iter().any(|field| self.columns.contains_key(field));
         if self.with_key > 0 && !names(&["computer", "dn", "device"]) {
-            harvest.notes.push(format!(
-                "{}: no column says whose keys these are. If one does, name it with --column computer=NAME.",
+            results.notes.push(format!(
+                "{}: no computer column was recognised. If there is one, name it with --column computer=NAME.",
                 self.source
             ));
         }
         if self.with_key > 0 && !names(&["id", "dn"]) {
-            harvest.notes.push(format!(
-                "{}: no column has the ids of the keys, by which users ask for them. If one does, name it with --column id=NAME.",
+            results.notes.push(format!(
+                "{}: no column has the key ids, by which users request their keys. If there is one, name it with --column id=NAME.",
                 self.source
             ));
         }
         for (column, (count, line)) in &self.ignored {
-            harvest.notes.push(format!(
+            results.notes.push(format!(
                 "{}: values in the column {column:?} that can't be interpreted and are ignored: {count}, the first in line {line}.",
                 self.source
             ));
         }
-        if LIMITS.contains(&self.rows) {
+        if TRUNCATION_LIMITS.contains(&self.rows) {
             let what = format!(
-                "it has exactly {} rows, at which scripts and servers cut a table off",
+                "it has exactly {} rows, a limit at which scripts and servers truncate a table",
                 self.rows
             );
             short(what, "a query without a limit, such as TOP (1000)");
@@ -378,13 +390,15 @@ fn plain(name: &str) -> String {
     name.chars().filter(|c| c.is_alphanumeric()).flat_map(char::to_lowercase).collect()
 }
 
-/// What stands in the column for a field; `None` for nothing, and for NULL as databases write it into files.
+/// Returns the cell of a field's column. Returns `None` if it is absent, empty, or the text NULL
+/// that databases write to files.
 fn cell<'r>(columns: &BTreeMap<&'static str, usize>, row: &'r Row, field: &str) -> Option<&'r str> {
     let cell = row.cells.get(*columns.get(field)?)?.as_ref()?.trim();
     Some(cell).filter(|cell| !cell.is_empty() && !cell.eq_ignore_ascii_case("null"))
 }
 
-/// The parts of a cell that holds several keys or ids. PowerShell joins them with blanks, scripts with commas or semicolons.
+/// Splits a cell that holds several keys or ids. PowerShell joins them with spaces, and scripts
+/// with commas or semicolons.
 fn split(text: &str) -> Vec<&str> {
     let parts = |between: fn(char) -> bool| -> Vec<&str> {
         text.split(between).map(str::trim).filter(|part| !part.is_empty()).collect()
@@ -393,30 +407,34 @@ fn split(text: &str) -> Vec<&str> {
     if !words.is_empty() && words.iter().all(|word| matches!(word.matches('-').count(), 4 | 7)) {
         return words;
     }
-    if words.is_empty() || is_number(text) || is_key(text) || words.len() > CELL_KEYS {
+    if words.is_empty()
+        || is_scientific_notation(text)
+        || is_key(text)
+        || words.len() > MAX_KEYS_PER_CELL
+    {
         vec![text]
     } else {
         parts(|c| ",;|".contains(c))
     }
 }
 
-/// A computer that a source knows by an id of its own.
-fn unnamed(device: &str) -> Computer {
-    Computer { name: names::shown(device).to_lowercase(), ..Computer::default() }
+/// Returns a placeholder for a computer that the source identifies only by its own device id.
+fn placeholder_computer(device: &str) -> Computer {
+    Computer { name: names::displayable(device).to_lowercase(), ..Computer::default() }
 }
 
 fn computer<'r>(cell: &impl Fn(&str) -> Option<&'r str>, dn: &Computer) -> Computer {
-    // A directory's "name" may be that of anything.
+    // Prefer the distinguished name: a directory's "name" column may refer to any object.
     if !dn.name.is_empty() {
         return dn.clone();
     }
     let Some(name) = cell("computer").filter(|name| names::id_in_name(name).is_none()) else {
-        return cell("device").map(unnamed).unwrap_or_default();
+        return cell("device").map(placeholder_computer).unwrap_or_default();
     };
     let (domain, name) = name.rsplit_once('\\').unwrap_or(("", name));
     let (name, suffix) = name.split_once('.').unwrap_or((name, ""));
     let domain = [cell("domain").unwrap_or_default(), domain, suffix];
     let domain = domain.into_iter().find(|domain| !domain.is_empty()).unwrap_or_default();
-    let name = names::shown(name.trim_end_matches('$')).to_owned();
-    Computer { domain: names::shown(domain).to_owned(), name, ..Computer::default() }
+    let name = names::displayable(name.trim_end_matches('$')).to_owned();
+    Computer { domain: names::displayable(domain).to_owned(), name, ..Computer::default() }
 }

@@ -5,7 +5,7 @@ use proptest::prelude::*;
 
 use super::*;
 
-mod misfits;
+mod malformed;
 mod snapd;
 mod tables;
 
@@ -14,32 +14,33 @@ const ID: &str = "f52d6323-1eb0-4baa-8689-ec9147e4b131";
 const OTHER: &str = "484616-324522-676577-386034-228228-414106-151987-048290";
 const OTHER_ID: &str = "2b881443-1183-4d59-af13-8600c90be12a";
 
-/// Files that the real tools wrote, asked an OpenLDAP and a Samba database with the same six keys of three computers, and a fourth one without.
+/// Includes a sample file. The real tools wrote the samples by querying an OpenLDAP and a Samba
+/// database, each with the same six keys of three computers and a fourth computer without a key.
 macro_rules! sample {
     ($name:literal) => {
         include_str!(concat!("samples/", $name))
     };
 }
 
-fn harvest(files: &[&str]) -> Harvest {
-    let mut harvest = Harvest::default();
+fn imported(files: &[&str]) -> ImportResult {
+    let mut imported = ImportResult::default();
     for (number, file) in files.iter().enumerate() {
         let name = format!("file{number}");
-        read(&name, file.as_bytes(), &Columns::new(), &mut harvest).unwrap();
+        read(&name, file.as_bytes(), &ColumnOverrides::new(), &mut imported).unwrap();
     }
-    merge(&mut harvest);
-    let shown = format!("{harvest:?}");
+    merge(&mut imported);
+    let shown = format!("{imported:?}");
     assert!(!shown.contains("052107") && !shown.contains("324522"), "{shown}");
-    harvest
+    imported
 }
 
-/// Computer, id and key of all, as the list of what is expected has them.
-fn keys(harvest: &Harvest) -> Vec<String> {
-    let line = |found: &Found| {
+/// Returns the computer, id and secret of each key, in the format of `expected.txt`.
+fn keys(imported: &ImportResult) -> Vec<String> {
+    let line = |found: &FoundKey| {
         let id = found.protector.map_or_else(|| "-".to_owned(), |id| id.to_string());
         format!("{} {id} {}", found.computer.name, found.key.expose_secret())
     };
-    let mut lines: Vec<String> = harvest.keys.iter().map(line).collect();
+    let mut lines: Vec<String> = imported.keys.iter().map(line).collect();
     lines.sort();
     lines
 }
@@ -48,12 +49,12 @@ fn expected() -> Vec<String> {
     sample!("expected.txt").lines().map(str::to_owned).collect()
 }
 
-fn why(harvest: &Harvest) -> Vec<&str> {
-    harvest.refused.iter().map(|refused| refused.why.as_str()).collect()
+fn reasons(imported: &ImportResult) -> Vec<&str> {
+    imported.refused.iter().map(|refused| refused.reason.as_str()).collect()
 }
 
 #[test]
-fn every_key_is_read_of_each_way_in_which_ldapsearch_and_ldbsearch_write_ldif() {
+fn all_ldif_variants_of_ldapsearch_and_ldbsearch_are_read() {
     for file in [
         sample!("ldapsearch-plain.ldif"),
         sample!("ldapsearch-L.ldif"),
@@ -62,65 +63,73 @@ fn every_key_is_read_of_each_way_in_which_ldapsearch_and_ldbsearch_write_ldif() 
         sample!("ldapsearch-t.ldif"),
         sample!("ldbsearch.ldif"),
     ] {
-        let harvest = harvest(&[file, &file.replace('\n', "\r\n")]);
-        assert_eq!(keys(&harvest), expected());
-        assert!(harvest.short.is_empty() && harvest.refused.is_empty(), "{harvest:?}");
-        let without: Vec<_> = without_key(&harvest).into_iter().map(|c| c.name.as_str()).collect();
+        let imported = imported(&[file, &file.replace('\n', "\r\n")]);
+        assert_eq!(keys(&imported), expected());
+        assert!(imported.incomplete.is_empty() && imported.refused.is_empty(), "{imported:?}");
+        let without: Vec<_> =
+            computers_without_key(&imported).into_iter().map(|c| c.name.as_str()).collect();
         assert_eq!(without, ["PC-0003"]);
-        assert!(harvest.keys.iter().all(|key| key.repaired.is_none() && key.created.is_some()));
-        assert!(harvest.keys.iter().all(|key| key.computer.domain == "corp.example"));
+        assert!(imported.keys.iter().all(|key| key.repaired.is_none() && key.created.is_some()));
+        assert!(imported.keys.iter().all(|key| key.computer.domain == "corp.example"));
     }
 }
 
 #[test]
-fn an_answer_that_has_less_than_the_directory_says_so() {
-    let cut = harvest(&[sample!("ldapsearch-cut.ldif")]);
-    assert!(cut.short[0].what.contains("4 Size limit exceeded"), "{cut:?}");
+fn incomplete_directory_export_is_reported() {
+    let cut = imported(&[sample!("ldapsearch-cut.ldif")]);
+    assert!(cut.incomplete[0].symptom.contains("4 Size limit exceeded"), "{cut:?}");
     let first_page = sample!("ldapsearch-paged.ldif").split("# extended").nth(1).unwrap();
-    assert!(harvest(&[&format!("#{first_page}")]).short[0].what.contains("isn't the last"));
-    // Names, but no right to read the passwords.
-    let names = harvest(&[sample!("ldapsearch-nopw.ldif")]);
     assert!(
-        names.short[0].what.ends_with(": 6") && names.short[0].wanted.contains("control access")
+        imported(&[&format!("#{first_page}")]).incomplete[0].symptom.contains("isn't the last")
+    );
+    // The account can list the names but may not read the passwords.
+    let names = imported(&[sample!("ldapsearch-nopw.ldif")]);
+    assert!(
+        names.incomplete[0].symptom.ends_with(": 6")
+            && names.incomplete[0].remedy.contains("control access")
     );
     for empty in [sample!("ldapsearch-empty.ldif"), ""] {
-        assert!(harvest(&[empty]).short[0].wanted.contains("control access"));
+        assert!(imported(&[empty]).incomplete[0].remedy.contains("control access"));
     }
-    let elsewhere = harvest(&[sample!("ldapsearch-tt.ldif")]);
+    let elsewhere = imported(&[sample!("ldapsearch-tt.ldif")]);
     assert_eq!(elsewhere.refused.len(), 6);
-    assert!(elsewhere.refused[0].why.contains("without -t"));
+    assert!(elsewhere.refused[0].reason.contains("without -t"));
     let entry = |n| format!("dn: CN=PC-{n},DC=corp,DC=example\nobjectClass: computer\n\n");
     let computers: String = (0..1000).map(entry).collect();
-    assert!(harvest(&[&computers]).short[0].what.contains("exactly 1000"));
-    assert!(harvest(&[&format!("{computers}{}", entry(1000))]).short[0].what.contains("not one"));
+    assert!(imported(&[&computers]).incomplete[0].symptom.contains("exactly 1000"));
+    assert!(
+        imported(&[&format!("{computers}{}", entry(1000))]).incomplete[0]
+            .symptom
+            .contains("no recovery keys were found")
+    );
 }
 
 #[test]
-fn a_lost_last_digit_and_lost_zeros_in_front_are_put_back_and_said() {
-    let grep = harvest(&[sample!("ldapsearch-grep.ldif")]);
+fn lost_last_digit_and_leading_zeros_are_repaired_and_reported() {
+    let grep = imported(&[sample!("ldapsearch-grep.ldif")]);
     let whole = |line: &String| line.split_once(' ').map(|(_, rest)| rest.to_owned());
     let found: Vec<_> = keys(&grep).iter().filter_map(whole).collect();
-    let mut wanted: Vec<_> = expected().iter().filter_map(whole).collect();
-    wanted.sort();
-    assert_eq!(found, wanted);
+    let mut expected_keys: Vec<_> = expected().iter().filter_map(whole).collect();
+    expected_keys.sort();
+    assert_eq!(found, expected_keys);
     assert!(grep.keys.iter().all(|key| key.repaired.is_some() && key.computer.name.is_empty()));
     let zeros =
         KEY.split('-').map(|group| group.trim_start_matches('0')).collect::<Vec<_>>().join("-");
     assert_ne!(zeros, KEY);
     let third = "471207-278498-422125-177177-561902-537405-468006-693451";
     let file = format!("Computer,Key\nPC1,{zeros}\nPC2,{}\nPC3,{}\n", &third[..54], &OTHER[..54]);
-    let mixed = harvest(&[&file]);
+    let mixed = imported(&[&file]);
     let mut found: Vec<_> = mixed.keys.iter().map(|key| key.key.expose_secret()).collect();
     found.sort_unstable();
-    let mut wanted = [KEY, third];
-    wanted.sort_unstable();
-    assert_eq!(found, wanted);
+    let mut expected_keys = [KEY, third];
+    expected_keys.sort_unstable();
+    assert_eq!(found, expected_keys);
     assert!(mixed.keys.iter().all(|key| key.repaired.is_some()));
-    assert!(why(&mixed)[0].contains("both would fit"), "{:?}", why(&mixed));
+    assert!(reasons(&mixed)[0].contains("both would fit"), "{:?}", reasons(&mixed));
 }
 
 #[test]
-fn one_digit_fits_at_the_end_of_each_group() {
+fn exactly_one_last_digit_fits_each_group() {
     for number in 0..65_536 {
         let group = format!("{:06}", 11 * number);
         let rest: u32 = group[..5].parse().unwrap();
@@ -131,7 +140,7 @@ fn one_digit_fits_at_the_end_of_each_group() {
 }
 
 #[test]
-fn a_deleted_object_belongs_to_the_computer_that_it_was_below() {
+fn deleted_object_belongs_to_its_last_known_parent() {
     let entry = |dn: &str, more: &str| {
         format!(
             "dn: {dn}\nobjectClass: msFVE-RecoveryInformation\nmsFVE-RecoveryPassword: {KEY}\n{more}\n"
@@ -147,8 +156,8 @@ fn a_deleted_object_belongs_to_the_computer_that_it_was_below() {
         (entry(&deleted, parent), "PC, 1", true),
         (entry(&deleted, ""), "", true),
     ] {
-        let harvest = harvest(&[&file]);
-        let found = &harvest.keys[0];
+        let imported = imported(&[&file]);
+        let found = &imported.keys[0];
         assert_eq!((&*found.computer.name, found.computer.deleted), (computer, is_deleted));
         assert_eq!(found.protector.unwrap().to_string(), ID);
         assert_eq!(found.created.unwrap().as_millis(), 1_774_746_900_000);
@@ -157,11 +166,11 @@ fn a_deleted_object_belongs_to_the_computer_that_it_was_below() {
         &format!("{name},CN=PC,DC=corp,DC=example"),
         "msFVE-RecoveryGuid:: 9S1jIx6wS6qGiexkR+SxMQ==\n",
     );
-    assert!(why(&harvest(&[&other]))[0].contains("than in the object's name"));
+    assert!(reasons(&imported(&[&other]))[0].contains("than in the object's name"));
 }
 
 #[test]
-fn an_id_is_the_same_as_text_and_as_bytes_in_any_spelling() {
+fn id_is_parsed_from_every_text_and_byte_format() {
     for text in [
         "{F52D6323-1EB0-4BAA-8689-EC9147E4B131}",
         "X'23632df5b01eaa4b8689ec9147e4b131'",
@@ -189,14 +198,14 @@ fn text_of_any_encoding_is_read() {
         (big, "MÜLLER-😀"),
         (latin1, "MÜLLER-1"),
     ] {
-        let mut harvest = Harvest::default();
-        read("f", &*bytes, &Columns::new(), &mut harvest).unwrap();
-        assert_eq!(keys(&harvest), [format!("{name} {ID} {KEY}")]);
+        let mut imported = ImportResult::default();
+        read("f", &*bytes, &ColumnOverrides::new(), &mut imported).unwrap();
+        assert_eq!(keys(&imported), [format!("{name} {ID} {KEY}")]);
     }
 }
 
 #[test]
-fn times_are_read_where_they_are_clear() {
+fn unambiguous_timestamps_are_parsed() {
     for text in [
         "20260329011501.0Z",
         "2026-03-29T03:15:01+02:00",
@@ -218,7 +227,7 @@ fn times_are_read_where_they_are_clear() {
 }
 
 #[test]
-fn entra_names_its_devices_in_another_file() {
+fn entra_device_names_are_resolved_from_another_file() {
     let device = "1ab40ab2-32a8-4b00-b6b5-ba724e407de9";
     let page = |key: &str, next: &str| {
         format!(
@@ -235,15 +244,21 @@ fn entra_names_its_devices_in_another_file() {
         [[&whole, &devices, ""], [&devices, &whole, &whole], [&page("", ""), &single, &devices]]
     {
         let files: Vec<&str> = files.into_iter().filter(|file| !file.is_empty()).collect();
-        let harvest = harvest(&files);
-        assert_eq!(keys(&harvest), [format!("PC-0042 {ID} {KEY}")]);
-        assert_eq!(harvest.keys[0].volume_kind, VolumeKind::FixedData);
-        assert!(harvest.short.is_empty() && without_key(&harvest).is_empty(), "{harvest:?}");
+        let imported = imported(&files);
+        assert_eq!(keys(&imported), [format!("PC-0042 {ID} {KEY}")]);
+        assert_eq!(imported.keys[0].volume_kind, VolumeKind::FixedData);
+        assert!(
+            imported.incomplete.is_empty() && computers_without_key(&imported).is_empty(),
+            "{imported:?}"
+        );
     }
-    assert!(harvest(&[&page("", "")]).short[0].wanted.contains("$select=key"));
+    assert!(imported(&[&page("", "")]).incomplete[0].remedy.contains("$select=key"));
     let next = page(&format!(",\"key\":\"{KEY}\""), "\"@odata.nextLink\":\"https://graph\",");
-    assert!(harvest(&[&next]).short[0].wanted.contains("all pages"));
-    assert!(harvest(&[&format!("{next}\n{whole}")]).short.is_empty(), "the last page is there");
+    assert!(imported(&[&next]).incomplete[0].remedy.contains("all pages"));
+    assert!(
+        imported(&[&format!("{next}\n{whole}")]).incomplete.is_empty(),
+        "the last page is there"
+    );
 }
 
 #[test]
@@ -255,20 +270,20 @@ fn dumps_of_other_key_servers_are_read() {
         vec![format!("[{{\"serial\":\"X\",\"computername\":\"PC-0042\",\"secret\":\"{KEY}\"}}]")],
     ] {
         let files: Vec<&str> = files.iter().map(String::as_str).collect();
-        assert_eq!(keys(&harvest(&files)), [format!("PC-0042 - {KEY}")]);
+        assert_eq!(keys(&imported(&files)), [format!("PC-0042 - {KEY}")]);
     }
-    let vest = harvest(&[&format!(
+    let vest = imported(&[&format!(
         ")]}}',\n[{{\"hostname\":\"PC-0042\",\"recovery_guid\":\"{ID}\",\"recovery_key\":\"{KEY}\",\"volume_uuid\":\"{OTHER_ID}\",\"id\":\"agx\",\"when_created\":\"2019-01-01 00:00:00\",\"force_rekeying\":\"True\"}}]"
     )]);
     assert_eq!(keys(&vest), [format!("PC-0042 {ID} {KEY}")]);
     assert!(vest.keys[0].disclosed);
-    let ldap3 = harvest(&[sample!("ldap3.json")]);
+    let ldap3 = imported(&[sample!("ldap3.json")]);
     assert_eq!(keys(&ldap3), [format!("PC-0042 {ID} {KEY}")]);
     assert_eq!(ldap3.keys[0].package.as_ref().unwrap().as_slice(), [0, 1, 255]);
 }
 
 #[test]
-fn what_else_stands_in_those_dumps_is_neither_a_key_nor_a_computer() {
+fn other_records_in_dumps_are_neither_keys_nor_computers() {
     let crypt = format!(
         r#"[{{"model":"server.computer","pk":1,"fields":{{"computername":"PC-0042"}}}},
             {{"model":"server.secret","pk":5,"fields":{{"computer":1,"secret":"{KEY}"}}}},
@@ -280,37 +295,44 @@ fn what_else_stands_in_those_dumps_is_neither_a_key_nor_a_computer() {
            {{"message":"Resource Not Found","errors":[{{"name":"base","reason":"not set"}}]}}"#
     );
     for file in [&crypt, &fleet] {
-        let harvest = harvest(&[file]);
-        assert_eq!(keys(&harvest), [format!("PC-0042 - {KEY}")]);
-        assert_eq!((why(&harvest), harvest.computers.len()), (vec![], 1), "{harvest:?}");
-        assert!(harvest.short.is_empty(), "{harvest:?}");
+        let imported = imported(&[file]);
+        assert_eq!(keys(&imported), [format!("PC-0042 - {KEY}")]);
+        assert_eq!((reasons(&imported), imported.computers.len()), (vec![], 1), "{imported:?}");
+        assert!(imported.incomplete.is_empty(), "{imported:?}");
         assert!(
-            harvest.notes.iter().all(|note| !note.contains("list of computers")),
-            "{harvest:?}"
+            imported.notes.iter().all(|note| !note.contains("list of computers")),
+            "{imported:?}"
         );
-        assert!(harvest.notes.iter().all(|note| !note.contains("whose keys")), "{harvest:?}");
+        assert!(
+            imported.notes.iter().all(|note| !note.contains("no computer column")),
+            "{imported:?}"
+        );
     }
-    let denied = harvest(&[&fleet.replace("Resource Not Found", "forbidden")]);
-    assert!(denied.short.iter().any(|short| short.what.contains("forbidden")), "{denied:?}");
-}
-
-#[test]
-fn one_id_has_one_key_whatever_the_sources_say() {
-    let table = |id: &str, key: &str| format!("Name,RecoveryKeyId,RecoveryKey\nPC1,{id},{key}\n");
-    let same = harvest(&[&table(ID, KEY), &table(ID, &KEY.replace('-', "")), &table("", KEY)]);
-    assert_eq!(keys(&same), [format!("PC1 {ID} {KEY}")]);
-    let other = harvest(&[&table(ID, KEY), &table(ID, OTHER), &table(OTHER_ID, OTHER)]);
-    assert_eq!(keys(&other), [format!("PC1 {OTHER_ID} {OTHER}")]);
-    let mut places: Vec<_> =
-        why(&other).into_iter().map(|why| why.split(':').next().unwrap()).collect();
-    places.sort_unstable();
+    let denied = imported(&[&fleet.replace("Resource Not Found", "forbidden")]);
     assert!(
-        places[0].contains("that of file0, line 2") && places[1].contains("that of file1, line 2")
+        denied.incomplete.iter().any(|short| short.symptom.contains("forbidden")),
+        "{denied:?}"
     );
 }
 
 #[test]
-fn a_computer_is_the_same_by_either_name_of_its_domain() {
+fn duplicates_are_merged_and_conflicting_keys_are_refused() {
+    let table = |id: &str, key: &str| format!("Name,RecoveryKeyId,RecoveryKey\nPC1,{id},{key}\n");
+    let same = imported(&[&table(ID, KEY), &table(ID, &KEY.replace('-', "")), &table("", KEY)]);
+    assert_eq!(keys(&same), [format!("PC1 {ID} {KEY}")]);
+    let other = imported(&[&table(ID, KEY), &table(ID, OTHER), &table(OTHER_ID, OTHER)]);
+    assert_eq!(keys(&other), [format!("PC1 {OTHER_ID} {OTHER}")]);
+    let mut locations: Vec<_> =
+        reasons(&other).into_iter().map(|reasons| reasons.split(':').next().unwrap()).collect();
+    locations.sort_unstable();
+    assert!(
+        locations[0].contains("id at file0, line 2")
+            && locations[1].contains("id at file1, line 2")
+    );
+}
+
+#[test]
+fn netbios_and_dns_domain_names_match_the_same_computer() {
     for (domain, without) in
         [("CORP", 1), ("corp.example", 1), ("", 0), ("corp.other", 2), ("OTHER", 2)]
     {
@@ -319,16 +341,20 @@ fn a_computer_is_the_same_by_either_name_of_its_domain() {
             format!("dn: CN=PC1,OU=a,{domain}\nobjectClass: computer\nsAMAccountName: PC1$\n\n")
         };
         let directory = computer("DC=corp,DC=example") + &computer("DC=lab,DC=example");
-        assert_eq!(without_key(&harvest(&[&table, &directory])).len(), without, "{domain}");
+        assert_eq!(
+            computers_without_key(&imported(&[&table, &directory])).len(),
+            without,
+            "{domain}"
+        );
     }
 }
 
 #[test]
-fn a_computer_without_a_domain_is_the_one_of_its_name_if_there_is_only_one() {
+fn computer_without_domain_is_matched_by_unique_name() {
     let plain = format!("Name,KeyId,Key\npc1,{ID},{KEY}\n");
     let domain = |others: &str| {
-        let harvest = harvest(&[&plain, &format!("Name,Domain\n{others}")]);
-        (harvest.keys[0].computer.domain.clone(), harvest.computers.len())
+        let imported = imported(&[&plain, &format!("Name,Domain\n{others}")]);
+        (imported.keys[0].computer.domain.clone(), imported.computers.len())
     };
     assert_eq!(domain("PC1,corp.example\n"), ("corp.example".to_owned(), 1));
     assert_eq!(domain("PC1,corp.example\nPC1,CORP\n"), ("corp.example".to_owned(), 1));
@@ -336,21 +362,25 @@ fn a_computer_without_a_domain_is_the_one_of_its_name_if_there_is_only_one() {
 }
 
 #[test]
-fn keys_that_name_no_computer_are_counted() {
-    let harvest = harvest(&[&format!("Name,KeyId,Key\nNULL,{ID},{KEY}\nPC1,{OTHER_ID},{OTHER}\n")]);
-    assert_eq!(harvest.notes, ["keys that name no computer, and are found by their ids alone: 1."]);
+fn keys_without_a_computer_are_counted() {
+    let imported =
+        imported(&[&format!("Name,KeyId,Key\nNULL,{ID},{KEY}\nPC1,{OTHER_ID},{OTHER}\n")]);
+    assert_eq!(
+        imported.notes,
+        ["keys without a computer, which can be found only by their ids: 1."]
+    );
 }
 
 #[test]
-fn a_key_that_was_disclosed_and_replaced_needs_no_new_one() {
+fn disclosed_key_that_was_replaced_needs_no_rotation() {
     let table = |second: &str| {
         format!(
             "Name,RecoveryKeyId,RecoveryKey,LastUpdateTime,Disclosed\nPC1,{ID},{KEY},2025-01-01,1\nPC1,{OTHER_ID},{OTHER},{second},0\n"
         )
     };
-    let due = |harvest: Harvest| harvest.keys.iter().any(|key| key.disclosed);
-    assert!(!due(harvest(&[&table("2025-02-01")])));
-    assert!(due(harvest(&[&table("2024-02-01")])));
+    let due = |imported: ImportResult| imported.keys.iter().any(|key| key.disclosed);
+    assert!(!due(imported(&[&table("2025-02-01")])));
+    assert!(due(imported(&[&table("2024-02-01")])));
 }
 
 #[test]
@@ -364,17 +394,26 @@ fn a_record_of_more_than_a_mebibyte_ends_the_import() {
         format!("[{{\"a\":\"{long}\"}}]"),
         format!("[{long}"),
     ] {
-        let error = read("f", file.as_bytes(), &Columns::new(), &mut Harvest::default());
+        let error =
+            read("f", file.as_bytes(), &ColumnOverrides::new(), &mut ImportResult::default());
         assert!(error.is_err(), "{}", &file[..30]);
     }
-    assert!(read("f", &b"PK\x03\x04"[..], &Columns::new(), &mut Harvest::default()).is_err());
     assert!(
-        read("f", "[".repeat(100_000).as_bytes(), &Columns::new(), &mut Harvest::default())
+        read("f", &b"PK\x03\x04"[..], &ColumnOverrides::new(), &mut ImportResult::default())
             .is_err()
+    );
+    assert!(
+        read(
+            "f",
+            "[".repeat(100_000).as_bytes(),
+            &ColumnOverrides::new(),
+            &mut ImportResult::default()
+        )
+        .is_err()
     );
 }
 
-/// Pieces that mean something to a reader, in any order.
+/// Generates text from tokens that are significant to a reader, in random order.
 fn pieces(of: &'static [&'static str]) -> impl Strategy<Value = String> {
     let piece =
         prop_oneof![4 => proptest::sample::select(of).prop_map(str::to_owned), 1 => ".{0,6}"];
@@ -382,28 +421,28 @@ fn pieces(of: &'static [&'static str]) -> impl Strategy<Value = String> {
 }
 
 fn survives(text: &str) {
-    let mut harvest = Harvest::default();
-    if let Err(error) = read("f", text.as_bytes(), &Columns::new(), &mut harvest) {
+    let mut imported = ImportResult::default();
+    if let Err(error) = read("f", text.as_bytes(), &ColumnOverrides::new(), &mut imported) {
         assert!(!format!("{error:?}{error}").contains("052107"));
     }
-    merge(&mut harvest);
-    without_key(&harvest);
-    assert!(!format!("{harvest:?}").contains("052107"));
+    merge(&mut imported);
+    computers_without_key(&imported);
+    assert!(!format!("{imported:?}").contains("052107"));
 }
 
 proptest! {
     #[test]
-    fn any_ldif_ends_in_a_harvest_or_an_error(text in pieces(&["dn: ", "dn:: ", "\n", "\n ", "\n\n", ":", ":<", "#", "CN=2026-01-01T00:00:00{", ID, "}", "\\", "\\0ADEL:", ",DC=a", "result: ", "4", "pagedresults: cookie=", "msFVE-RecoveryPassword: ", KEY, "msFVE-RecoveryGuid:: "])) {
+    fn arbitrary_ldif_never_panics_or_leaks_a_key(text in pieces(&["dn: ", "dn:: ", "\n", "\n ", "\n\n", ":", ":<", "#", "CN=2026-01-01T00:00:00{", ID, "}", "\\", "\\0ADEL:", ",DC=a", "result: ", "4", "pagedresults: cookie=", "msFVE-RecoveryPassword: ", KEY, "msFVE-RecoveryGuid:: "])) {
         survives(&format!("dn: x{text}"));
     }
 
     #[test]
-    fn any_table_ends_in_a_harvest_or_an_error(text in pieces(&["Name", "Key", "Id", "DN", ",", ";", "\t", "\"", "\n", "\r", KEY, ID, "4.2E+47", "sep=", "X'", "System.Byte[]", "-"])) {
+    fn arbitrary_table_never_panics_or_leaks_a_key(text in pieces(&["Name", "Key", "Id", "DN", ",", ";", "\t", "\"", "\n", "\r", KEY, ID, "4.2E+47", "sep=", "X'", "System.Byte[]", "-"])) {
         survives(&text);
     }
 
     #[test]
-    fn any_json_ends_in_a_harvest_or_an_error(text in pieces(&["{", "}", "[", "]", "\"", "\":", ",", "\"value\":", "\"key\":\"", "\"id\":\"", "\"dn\":", "\"attributes\":{", "\"encryption_key\":{", "\"fields\":{", KEY, ID, "1", "null"])) {
+    fn arbitrary_json_never_panics_or_leaks_a_key(text in pieces(&["{", "}", "[", "]", "\"", "\":", ",", "\"value\":", "\"key\":\"", "\"id\":\"", "\"dn\":", "\"attributes\":{", "\"encryption_key\":{", "\"fields\":{", KEY, ID, "1", "null"])) {
         survives(&format!("[{text}"));
     }
 }
@@ -438,11 +477,11 @@ fn a_million_keys_are_read_in_seconds() {
             format!("{{\"id\":\"{}\",\"deviceId\":\"{}\",\"key\":\"{key}\"}}\n", id(n), id(n))
         }),
     ] {
-        let (start, mut harvest) = (std::time::Instant::now(), Harvest::default());
-        read("f", &*file, &Columns::new(), &mut harvest).unwrap();
+        let (start, mut imported) = (std::time::Instant::now(), ImportResult::default());
+        read("f", &*file, &ColumnOverrides::new(), &mut imported).unwrap();
         let read = start.elapsed();
-        merge(&mut harvest);
+        merge(&mut imported);
         println!("{} bytes: read in {read:?}, merged after {:?}", file.len(), start.elapsed());
-        assert_eq!((harvest.keys.len(), harvest.refused.len()), (1_000_000, 0));
+        assert_eq!((imported.keys.len(), imported.refused.len()), (1_000_000, 0));
     }
 }

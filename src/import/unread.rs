@@ -1,6 +1,6 @@
-//! The safety net behind all readers: a key that is in a file and that its reader neither took nor
-//! refused is reported, wherever it is. That covers a second key column, an unknown JSON field, a
-//! comment, and whatever a reader does not expect.
+//! A safety net for all readers: any key in a file that its reader neither accepted nor refused is
+//! reported. This covers a second key column, an unknown JSON field, a comment, and anything else
+//! that a reader does not expect.
 
 use std::cell::RefCell;
 use std::collections::{BTreeMap, BTreeSet};
@@ -12,12 +12,12 @@ use std::sync::Arc;
 
 use zeroize::Zeroizing;
 
-use super::Shortfall;
+use super::IncompleteSource;
 use super::key::is_key;
 
 /// The length of the longest key, which is systemd's, in bytes.
 const MAX_KEY_BYTES: usize = 71;
-/// The most line numbers that a report lists.
+/// Maximum number of line numbers in a report.
 const MAX_LINES: usize = 20;
 
 /// Returns a hash of a word that has the shape of a recovery key, valid or not. The first and last
@@ -44,16 +44,16 @@ fn fingerprint(word: &[u8]) -> Option<u64> {
 
 /// Splits a stream of bytes into words, and calls back for those that look like keys.
 #[derive(Default)]
-struct Words {
+struct KeyScanner {
     word: Zeroizing<Vec<u8>>,
     lines: u64,
     is_escaped: bool,
 }
 
-impl Words {
+impl KeyScanner {
     fn push(&mut self, bytes: &[u8], mut found: impl FnMut(u64, u64)) {
         for byte in bytes {
-            // JSON writes a line break as `\n`, whose letter is no part of the next word.
+            // JSON writes a line break as `\n`, and that letter is not part of the next word.
             let is_escape = self.is_escaped && b"nrt".contains(byte);
             self.is_escaped = *byte == b'\\';
             if (byte.is_ascii_alphanumeric() || *byte == b'-') && !is_escape {
@@ -72,7 +72,7 @@ impl Words {
 }
 
 fn each_key(text: &str, mut found: impl FnMut(u64)) {
-    let mut words = Words::default();
+    let mut words = KeyScanner::default();
     words.push(text.as_bytes(), |key, _| found(key));
     words.push(b" ", |key, _| found(key));
 }
@@ -84,11 +84,11 @@ pub(super) fn holds_key(text: &str) -> bool {
     holds
 }
 
-/// The keys that a reader has taken or refused.
+/// The keys that a reader has accepted or refused.
 #[derive(Default)]
-pub(super) struct Handled(BTreeSet<u64>);
+pub(super) struct HandledKeys(BTreeSet<u64>);
 
-impl Handled {
+impl HandledKeys {
     /// Adds every key in `text`.
     pub(super) fn add(&mut self, text: &str) {
         each_key(text, |key| {
@@ -97,7 +97,7 @@ impl Handled {
     }
 }
 
-impl fmt::Debug for Handled {
+impl fmt::Debug for HandledKeys {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         write!(f, "{} keys", self.0.len())
     }
@@ -105,39 +105,43 @@ impl fmt::Debug for Handled {
 
 /// The keys in the text of a file, each with its first line.
 #[derive(Clone, Default)]
-pub(super) struct Seen(Rc<RefCell<BTreeMap<u64, u64>>>);
+pub(super) struct SeenKeys(Rc<RefCell<BTreeMap<u64, u64>>>);
 
-impl Seen {
+impl SeenKeys {
     /// Wraps UTF-8 text, so that the keys in it are noted while it is read.
     pub(super) fn watch<R: Read>(&self, text: R) -> impl Read + use<R> {
-        Watched { text, words: Words::default(), seen: self.clone() }
+        ScanningReader { text, words: KeyScanner::default(), seen: self.clone() }
     }
 
     /// Returns the report on the keys that were seen and not handled, if there are any.
-    pub(super) fn unread(&self, source: &Arc<str>, handled: &Handled) -> Option<Shortfall> {
+    pub(super) fn unread(
+        &self,
+        source: &Arc<str>,
+        handled: &HandledKeys,
+    ) -> Option<IncompleteSource> {
         let seen = self.0.borrow();
         let unread = seen.iter().filter(|(key, _)| !handled.0.contains(key));
         let count = unread.clone().count();
         let lines: BTreeSet<u64> = unread.map(|(_, line)| *line).collect();
         let lines: Vec<String> = lines.iter().take(MAX_LINES).map(u64::to_string).collect();
-        (count > 0).then(|| Shortfall {
+        (count > 0).then(|| IncompleteSource {
             source: Arc::clone(source),
-            what: format!(
+            symptom: format!(
                 "recovery keys that were not read, because they are in no column of their own or in a second one: {count} (line {})",
                 lines.join(", ")
             ),
-            wanted: "a CSV with one row for each key, and the key, its id and the computer in columns with names".to_owned(),
+            remedy: "a CSV with one row for each key, and the key, its id and the computer in columns with names".to_owned(),
         })
     }
 }
 
-struct Watched<R> {
+struct ScanningReader<R> {
     text: R,
-    words: Words,
-    seen: Seen,
+    words: KeyScanner,
+    seen: SeenKeys,
 }
 
-impl<R: Read> Read for Watched<R> {
+impl<R: Read> Read for ScanningReader<R> {
     fn read(&mut self, buffer: &mut [u8]) -> io::Result<usize> {
         let count = self.text.read(buffer)?;
         let is_end = count == 0 && !buffer.is_empty();

@@ -1,10 +1,13 @@
-//! Signed checkpoints of the audit chain, for places off the servers: what is kept there shows that their chain was rewritten.
+//! Writes signed checkpoints of the audit log, to be stored away from the servers. A stored
+//! checkpoint reveals a later rewrite of the log.
 //!
-//! One is kept when the chain has grown by so many records, and within a minute if it has grown at all. At least once: what
-//! could not be written is tried again, and after a restart the place says where it stands.
+//! A checkpoint is written when the log has grown by the configured number of records, and within a
+//! minute of any new record. Delivery is at least once: a failed write is retried, and after a
+//! restart the writer resumes from the newest checkpoint in the sink.
 //!
-//! What was kept is also held against this node's own chain: at the start, and before anything is added. A chain that lacks
-//! what was signed before is vouched for no more, and no key is opened on its account (`service::chain`).
+//! The newest stored checkpoint is also compared with this node's audit log, at startup and before
+//! each new checkpoint. If the log does not contain what was signed earlier, the node stops signing
+//! checkpoints and decrypting keys (`service::chain`).
 
 mod file;
 #[cfg(test)]
@@ -16,104 +19,97 @@ use std::sync::atomic::{AtomicBool, Ordering};
 use std::time::Duration;
 
 use holdfast_auth::Authorities;
-use holdfast_client::evidence::{Checkpoint, EvidenceError, when};
+use holdfast_client::evidence::{Checkpoint, EvidenceError, format_time};
 use holdfast_core::crypto::NodeSigner;
 use holdfast_core::domain::ClusterId;
 use tokio::sync::watch;
 use tokio::time::Instant;
 
 use crate::service::{
-    Contained, Context, Missing, ServiceError, SignedCheckpoint, local_checkpoint,
+    ChainMismatch, Context, RecordPresence, ServiceError, SignedCheckpoint, local_checkpoint,
 };
 
-pub(super) use file::{CheckpointFile, open_or_make};
+pub(super) use file::{CheckpointFile, open_or_create};
 
-/// How often the chain is looked at.
-const LOOK: Duration = Duration::from_secs(1);
-/// How long a record may wait for a checkpoint.
-const INTERVAL: Duration = Duration::from_secs(60);
-/// How often it is said that the chain is not the one that was signed.
-const REMIND: Duration = Duration::from_secs(60 * 60);
+/// Interval between polls of the audit log.
+const POLL_INTERVAL: Duration = Duration::from_secs(1);
+/// Maximum time for which a record waits for a checkpoint.
+const MAX_CHECKPOINT_DELAY: Duration = Duration::from_secs(60);
+/// Interval at which the error about an audit log conflict is logged again.
+const CONFLICT_LOG_INTERVAL: Duration = Duration::from_secs(60 * 60);
 
-/// Why checkpoints can't be kept in a place.
+/// Error from storing checkpoints in a sink.
 #[derive(Debug, thiserror::Error)]
 pub enum CheckpointFileError {
-    /// The system refuses.
+    /// An I/O operation failed.
     #[error("{}: {source}", path.display())]
-    Io {
-        /// The file.
-        path: PathBuf,
-        /// Why.
-        source: std::io::Error,
-    },
-    /// What it holds is no checkpoint: it is something else.
-    #[error("{}: it holds no checkpoint: {source}", path.display())]
-    Content {
-        /// The file.
-        path: PathBuf,
-        /// What is wrong.
-        source: EvidenceError,
-    },
-    /// It is another cluster's.
+    Io { path: PathBuf, source: std::io::Error },
+    /// The file contains something other than checkpoints.
+    #[error("{}: not a checkpoint file: {source}", path.display())]
+    Content { path: PathBuf, source: EvidenceError },
+    /// The file belongs to another cluster.
     #[error("{}: it has the checkpoints of another cluster, {found}", path.display())]
-    Foreign {
-        /// The file.
+    WrongCluster {
         path: PathBuf,
-        /// Whose it is.
+        /// The cluster that the file belongs to.
         found: ClusterId,
     },
-    /// A checkpoint with the time of a wrong clock would make the others in its file useless too.
+    /// This server's clock is wrong. A checkpoint with a wrong time would invalidate the other
+    /// checkpoints in its file too.
     #[error("this server's clock is wrong: set it")]
     Clock,
-    /// The same, where the other servers' clocks are not known.
-    #[error("what this server signs now doesn't verify (is its clock right?): {0}")]
-    Void(EvidenceError),
+    /// The new checkpoint fails verification. This detects a wrong clock when the other servers'
+    /// clocks are unknown.
+    #[error("this server's new checkpoint fails verification (check its clock): {0}")]
+    Unverifiable(EvidenceError),
 }
 
-/// A place where checkpoints are kept.
-pub(super) trait Sink: Send + Sync + 'static {
-    /// Where it is.
+/// A destination that stores checkpoints.
+pub(super) trait CheckpointSink: Send + Sync + 'static {
+    /// Returns the path of the sink's file or directory.
     fn path(&self) -> &Path;
 
-    /// Adds a checkpoint, and brings it to disk.
+    /// Appends a checkpoint and syncs it to disk.
     fn append(&self, checkpoint: &Checkpoint) -> Result<(), CheckpointFileError>;
 
-    /// Whether the newest checkpoint could not be added.
+    /// Returns the flag that is set while the newest checkpoint cannot be appended.
     fn failing(&self) -> &AtomicBool;
 }
 
-/// When a checkpoint is due.
+/// Decides when the next checkpoint is due.
 #[derive(Debug)]
-struct Pace {
+struct CheckpointSchedule {
     records: u64,
     last: u64,
     written: Instant,
 }
 
-impl Pace {
+impl CheckpointSchedule {
     fn is_due(&self, head: u64, now: Instant) -> bool {
         let grown = head.saturating_sub(self.last);
-        grown >= self.records || (grown > 0 && now.duration_since(self.written) >= INTERVAL)
+        grown >= self.records
+            || (grown > 0 && now.duration_since(self.written) >= MAX_CHECKPOINT_DELAY)
     }
 }
 
-/// Keeps checkpoints in one place.
-pub(super) struct Keeper<S> {
+/// Background task that writes checkpoints to one sink.
+pub(super) struct CheckpointWriter<S> {
     context: Arc<Context>,
     signer: watch::Receiver<Arc<NodeSigner>>,
     authorities: Arc<Authorities>,
     sink: Arc<S>,
-    /// The newest that was kept.
+    /// The newest checkpoint in the sink.
     newest: Option<Checkpoint>,
-    /// Whether the chain was found to contain it since the start.
+    /// Whether the audit log has been confirmed to contain `newest` since startup.
     compared: bool,
-    pace: Pace,
-    /// When it was last said that the chain is not the one that was signed.
-    said: Option<Instant>,
+    schedule: CheckpointSchedule,
+    /// When the audit log conflict was last logged.
+    conflict_logged_at: Option<Instant>,
 }
 
-impl<S: Sink> Keeper<S> {
-    /// For a place whose newest checkpoint is `newest`; another one is due after so many records.
+impl<S: CheckpointSink> CheckpointWriter<S> {
+    /// Creates a writer for a sink whose newest checkpoint is `newest`. A new checkpoint is due
+    /// after `records` audit records.
     pub(super) fn new(
         context: Arc<Context>,
         signer: watch::Receiver<Arc<NodeSigner>>,
@@ -121,23 +117,32 @@ impl<S: Sink> Keeper<S> {
         (sink, newest): (Arc<S>, Option<Checkpoint>),
         records: u64,
     ) -> Self {
-        let last = newest.as_ref().map_or(0, |newest| newest.facts.head.sequence);
-        let pace = Pace { records, last, written: Instant::now() };
+        let last = newest.as_ref().map_or(0, |newest| newest.fields.head.sequence);
+        let pace = CheckpointSchedule { records, last, written: Instant::now() };
         let compared = newest.is_none();
         if !compared {
             context.expect_comparison();
         }
-        Self { context, signer, authorities, sink, newest, compared, pace, said: None }
+        Self {
+            context,
+            signer,
+            authorities,
+            sink,
+            newest,
+            compared,
+            schedule: pace,
+            conflict_logged_at: None,
+        }
     }
 
-    /// For ever.
+    /// Writes checkpoints when they are due. Runs until the audit log cannot be read.
     pub(super) async fn run(mut self) {
-        let mut tick = tokio::time::interval(LOOK);
+        let mut tick = tokio::time::interval(POLL_INTERVAL);
         tick.set_missed_tick_behavior(tokio::time::MissedTickBehavior::Delay);
         loop {
             tick.tick().await;
-            if let Err(error) = self.look().await {
-                tracing::error!(%error, "the audit chain can't be read");
+            if let Err(error) = self.poll().await {
+                tracing::error!(%error, event = "checkpoint.audit_log_unreadable", "the audit log can't be read");
                 if let ServiceError::Store(fault) = &error {
                     self.context.report_fault(fault);
                 }
@@ -146,15 +151,19 @@ impl<S: Sink> Keeper<S> {
         }
     }
 
-    async fn look(&mut self) -> Result<(), ServiceError> {
+    async fn poll(&mut self) -> Result<(), ServiceError> {
         if let Some(why) = self.context.chain_conflict() {
             let now = Instant::now();
-            if self.said.is_none_or(|said| now.duration_since(said) >= REMIND) {
+            if self
+                .conflict_logged_at
+                .is_none_or(|said| now.duration_since(said) >= CONFLICT_LOG_INTERVAL)
+            {
                 tracing::error!(
                     why,
-                    "THE AUDIT CHAIN IS NOT THE ONE THAT WAS SIGNED: this server opens no key and adds no checkpoint"
+                    event = "checkpoint.audit_log_conflict",
+                    "the audit log conflicts with a signed checkpoint; this server discloses no keys and writes no checkpoints"
                 );
-                self.said = Some(now);
+                self.conflict_logged_at = Some(now);
             }
             return Ok(());
         }
@@ -167,7 +176,7 @@ impl<S: Sink> Keeper<S> {
         }
         let signer = Arc::clone(&self.signer.borrow());
         let Some(signed) = local_checkpoint(&self.context, &signer)? else { return Ok(()) };
-        if self.pace.is_due(signed.facts.head.sequence, Instant::now())
+        if self.schedule.is_due(signed.facts.head.sequence, Instant::now())
             && self.is_contained().await?
         {
             self.add(signed).await;
@@ -175,21 +184,22 @@ impl<S: Sink> Keeper<S> {
         Ok(())
     }
 
-    /// Whether the chain contains the newest checkpoint that was kept. That it never will is noted for all to see.
+    /// Returns whether the audit log contains the newest stored checkpoint. If it never will,
+    /// reports a conflict to the shared context.
     async fn is_contained(&self) -> Result<bool, ServiceError> {
         let Some(newest) = &self.newest else { return Ok(true) };
-        Ok(match self.context.chain_contains(newest.facts.head).await? {
-            Contained::Yes => true,
-            Contained::NotYet => false,
-            Contained::No(missing) => {
+        Ok(match self.context.chain_contains(newest.fields.head).await? {
+            RecordPresence::Yes => true,
+            RecordPresence::NotYet => false,
+            RecordPresence::No(missing) => {
                 self.context.report_chain_conflict(self.describe(newest, missing));
                 false
             }
         })
     }
 
-    fn describe(&self, kept: &Checkpoint, missing: Missing) -> String {
-        let (head, node, time) = (kept.facts.head, kept.node, when(kept.facts.time));
+    fn describe(&self, kept: &Checkpoint, missing: ChainMismatch) -> String {
+        let (head, node, time) = (kept.fields.head, kept.node, format_time(kept.fields.time));
         let verified = kept.verify(&self.authorities.node(), self.context.now());
         let doubt = verified.err().map(|error| format!(" (which does not verify: {error})"));
         format!(
@@ -201,44 +211,44 @@ impl<S: Sink> Keeper<S> {
         )
     }
 
-    /// Whether a checkpoint is of use: once it is kept nobody takes it out again.
+    /// Validates a checkpoint before it is stored, because a stored checkpoint is never removed.
     fn check(&self, checkpoint: &Checkpoint) -> Result<(), CheckpointFileError> {
         let node = self.context.consensus().metrics();
         if node.clock_ahead || node.clock_behind {
             return Err(CheckpointFileError::Clock);
         }
         let verified = checkpoint.verify(&self.authorities.node(), self.context.now());
-        verified.map_err(CheckpointFileError::Void)
+        verified.map_err(CheckpointFileError::Unverifiable)
     }
 
     async fn add(&mut self, signed: SignedCheckpoint) {
         let now = Instant::now();
         let SignedCheckpoint { cluster, facts, node, signature, signer_chain } = signed;
-        let checkpoint = Checkpoint { cluster, facts, node, signature, signer_chain };
+        let checkpoint = Checkpoint { cluster, fields: facts, node, signature, signer_chain };
         let (sink, adding) = (Arc::clone(&self.sink), checkpoint.clone());
         let added = match self.check(&checkpoint) {
             Ok(()) => holdfast_core::runtime::blocking(move || sink.append(&adding)).await,
             unfit => Ok(unfit),
         };
         let Ok(added) = added else { return };
-        report(self.sink.as_ref(), added.as_ref().err());
+        log_sink_status(self.sink.as_ref(), added.as_ref().err());
         if added.is_ok() {
-            self.pace.last = facts.head.sequence;
-            self.pace.written = now;
+            self.schedule.last = facts.head.sequence;
+            self.schedule.written = now;
             self.newest = Some(checkpoint);
         }
     }
 }
 
-/// Says once that it fails, and once that it works again.
-fn report(sink: &impl Sink, error: Option<&CheckpointFileError>) {
+/// Logs once when the sink starts to fail, and once when it recovers.
+fn log_sink_status(sink: &impl CheckpointSink, error: Option<&CheckpointFileError>) {
     let failed_before = sink.failing().swap(error.is_some(), Ordering::Relaxed);
     match error {
         Some(error) if !failed_before => {
-            tracing::error!(%error, "checkpoints of the audit chain can't be saved; retrying");
+            tracing::error!(%error, event = "checkpoint.write_failed", "audit checkpoints can't be saved; retrying");
         }
         None if failed_before => {
-            tracing::info!(path = %sink.path().display(), "checkpoints of the audit chain are saved again");
+            tracing::info!(path = %sink.path().display(), "saving audit checkpoints has recovered");
         }
         Some(_) | None => {}
     }

@@ -1,32 +1,31 @@
-//! The server's certificate and the CAs that it trusts: read from files, and checked as a whole.
+//! Loads the server's certificate and trusted CAs from files, and validates them together.
 
 use std::sync::Arc;
 
 use holdfast_auth::Authorities;
-use holdfast_core::crypto::{Authority, Purpose, chain_begins};
+use holdfast_core::crypto::{Authority, Purpose, chain_not_before};
 use holdfast_core::domain::Actor;
 use holdfast_core::tls::{
-    Identity, Nameless, browser_port_config, client_port_config, peer_port_config,
+    ClientCertificate, Identity, browser_port_config, client_port_config, peer_port_config,
 };
 
 use super::config::Config;
 use super::error::ServeError;
 use super::webhook::Webhook;
 
-/// The node's certificate and those who may vouch for others.
+/// The node's TLS identity and its trusted CAs.
 pub struct Credentials {
-    /// The node's own.
     pub identity: Identity,
-    /// The three CAs.
+    /// The node, agent and operator CAs.
     pub authorities: Arc<Authorities>,
 }
 
 impl Credentials {
-    /// Reads them from their files, and checks that they are those of this node and can be used for all that the server
-    /// uses them for. `config check` does the same.
+    /// Loads the credentials from their files. Checks that they belong to this node and are valid
+    /// for every purpose that the server uses them for. `config check` runs the same checks.
     ///
     /// # Errors
-    /// Names the key of what can't be used.
+    /// The error names the setting whose file cannot be used.
     pub fn load(config: &Config) -> Result<Self, ServeError> {
         let authority = |key, name, path| {
             Authority::from_pem_file(name, path)
@@ -44,15 +43,16 @@ impl Credentials {
             .expect(config.cluster_id, &Actor::Node(config.node_id))
             .map_err(ServeError::Identity)?;
         identity.node_signer(config.cluster_id, config.node_id).map_err(ServeError::Identity)?;
-        // The others trust the same CA. As of when it began: that it has ended is said by the alarm for that.
-        let vouched = chain_begins(identity.chain())
+        // The other nodes trust the same CA. Verify as of the start of the validity period, because
+        // expiry is reported by a separate alert.
+        let verified = chain_not_before(identity.chain())
             .and_then(|begin| authorities.node().verify(identity.chain(), Purpose::Server, begin));
-        vouched.map_err(|error| ServeError::Identity(error.into()))?;
+        verified.map_err(|error| ServeError::Identity(error.into()))?;
         client_port_config(
             &authorities.agent(),
             &authorities.operator(),
             &identity,
-            Nameless::Refused,
+            ClientCertificate::Required,
         )
         .map_err(ServeError::Identity)?;
         peer_port_config(&authorities.node(), &identity).map_err(ServeError::Identity)?;

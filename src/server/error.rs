@@ -1,4 +1,4 @@
-//! Why a server can't serve.
+//! Server startup errors.
 
 use std::net::SocketAddr;
 
@@ -9,36 +9,32 @@ use holdfast_core::tls::TlsError;
 
 use super::checkpoints::CheckpointFileError;
 
-/// Why a server can't begin to serve.
+/// Error that prevents a server from starting.
 #[derive(Debug, thiserror::Error)]
 pub enum ServeError {
-    /// An address can't be listened on.
+    /// A listen address cannot be bound.
     #[error("{key}: can't listen on {address}")]
     Listen {
-        /// The configuration's key.
+        /// The name of the setting.
         key: &'static str,
-        /// The address.
         address: SocketAddr,
-        /// Why.
         #[source]
         source: std::io::Error,
     },
     /// The process lacks the capability for a port below 1024. A restart does not help.
     #[error(
-        "{key}: no permission to listen on {address}. A port below 1024 needs CAP_NET_BIND_SERVICE in both CapabilityBoundingSet= and AmbientCapabilities= of the unit (docs/portal.md, \"Set it up\")"
+        "{key}: no permission to listen on {address}. A port below 1024 needs CAP_NET_BIND_SERVICE in both CapabilityBoundingSet= and AmbientCapabilities= of the unit (docs/install/portal.md, \"Set it up\")"
     )]
     PrivilegedPort {
-        /// The configuration's key.
+        /// The name of the setting.
         key: &'static str,
-        /// The address.
         address: SocketAddr,
     },
     /// A CA can't be used.
     #[error("{key}: the CA can't be used")]
     Authority {
-        /// The configuration's key.
+        /// The name of the setting.
         key: &'static str,
-        /// Why.
         #[source]
         source: CertificateError,
     },
@@ -48,7 +44,7 @@ pub enum ServeError {
     /// The node's certificate or key can't be used.
     #[error("tls.cert, tls.key: the node's certificate can't be used")]
     Identity(#[source] TlsError),
-    /// The file for checkpoints can't be used.
+    /// The checkpoint file cannot be used.
     #[error("audit.checkpoint_file: it can't be used")]
     Checkpoints(#[source] CheckpointFileError),
     /// The CA of the OIDC provider can't be used.
@@ -57,13 +53,13 @@ pub enum ServeError {
     /// The portal's certificate can't be used.
     #[error("portal.cert, portal.key: they can't be used")]
     Portal(#[source] TlsError),
-    /// The directory of checkpoints that wait for the collector can't be used.
+    /// The syslog spool directory cannot be used.
     #[error("audit.syslog_spool: it can't be used")]
     Spool(#[source] CheckpointFileError),
-    /// A file that the configuration names can't be used.
+    /// A file named in the configuration cannot be used.
     #[error(transparent)]
     Config(#[from] ConfigError),
-    /// What was compiled in is damaged.
+    /// The protobuf descriptors embedded in the binary are corrupt.
     #[error("descriptors: {0}")]
     Descriptors(String),
 }

@@ -1,170 +1,177 @@
-//! Warns in time that a certificate has to be renewed, or a CA replaced: once a day when a third of its life is left, or half a
-//! year of a long one, and every hour in its last three days.
+//! Warns before a certificate or CA expires. The warning is logged daily once a third of the
+//! lifetime is left, but no earlier than half a year before expiry, and hourly in the last three
+//! days.
 
 use std::sync::Arc;
 use std::time::Duration;
 
 use holdfast_auth::Authorities;
 use holdfast_core::crypto::{
-    Authority, CertificateError, Leaf, Purpose, chain_begins, escrow_signer_uri, not_after,
+    Authority, CertificateError, Leaf, Purpose, chain_not_before, escrow_signer_uri, not_after,
 };
 use holdfast_core::domain::{DAY_MS, Timestamp};
 use holdfast_state::{Keyring, StoreError, query};
 use rustls_pki_types::CertificateDer;
 
-use super::renewal::Renewal;
+use super::tls_reload::TlsReloader;
 use crate::service::Context;
 
-/// How often certificates are looked at.
-const LOOK: Duration = Duration::from_secs(60 * 60);
-/// Looks between two words while there is time.
-const LOOKS_A_DAY: u64 = 24;
-/// When it is said with every look.
-const LAST_DAYS_MS: u64 = 3 * DAY_MS;
-/// A third of the life of a CA would be years: nobody reads a line that comes every day for so long.
-const HALF_YEAR_MS: u64 = 180 * DAY_MS;
+/// Interval between expiry checks.
+const CHECK_INTERVAL: Duration = Duration::from_secs(60 * 60);
+/// Number of checks between two warnings while expiry is not imminent.
+const CHECKS_PER_DAY: u64 = 24;
+/// Remaining lifetime at which every check logs an error.
+const IMMINENT_WINDOW_MS: u64 = 3 * DAY_MS;
+/// Upper bound on the warning period. A third of a CA's lifetime would be years, and a daily
+/// warning for that long would be ignored.
+const MAX_WARNING_WINDOW_MS: u64 = 180 * DAY_MS;
 
-/// How much of its life a certificate has left.
+/// How close a certificate is to expiry.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-enum Left {
-    /// More than a third, or than half a year.
-    Enough,
-    /// A third or half a year, or less.
-    Third,
-    /// Three days or less, or nothing.
-    LastDays,
+enum ExpiryStage {
+    /// More than a third of the lifetime, or more than half a year, is left.
+    Distant,
+    /// At most a third of the lifetime, and at most half a year, is left.
+    RenewalDue,
+    /// At most three days are left, or the certificate has expired.
+    Imminent,
 }
 
-/// When a certificate is valid.
+/// A certificate's validity period.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub(super) struct Life {
+pub(super) struct ValidityPeriod {
     begin: Timestamp,
     pub(super) end: Timestamp,
 }
 
-impl Life {
+impl ValidityPeriod {
     fn of_ca(der: &CertificateDer<'_>) -> Result<Self, CertificateError> {
-        Ok(Self { begin: chain_begins(&[der])?, end: not_after(der)? })
+        Ok(Self { begin: chain_not_before(&[der])?, end: not_after(der)? })
     }
 
-    fn left(self, now: Timestamp) -> Left {
-        let life = self.end.as_millis().saturating_sub(self.begin.as_millis());
+    fn stage(self, now: Timestamp) -> ExpiryStage {
+        let validity = self.end.as_millis().saturating_sub(self.begin.as_millis());
         match self.end.as_millis().saturating_sub(now.as_millis()) {
-            0..=LAST_DAYS_MS => Left::LastDays,
-            rest if rest <= HALF_YEAR_MS.min(life / 3) => Left::Third,
-            _ => Left::Enough,
+            0..=IMMINENT_WINDOW_MS => ExpiryStage::Imminent,
+            rest if rest <= MAX_WARNING_WINDOW_MS.min(validity / 3) => ExpiryStage::RenewalDue,
+            _ => ExpiryStage::Distant,
         }
     }
 }
 
-impl From<&Leaf> for Life {
+impl From<&Leaf> for ValidityPeriod {
     fn from(leaf: &Leaf) -> Self {
         Self { begin: leaf.not_before, end: leaf.not_after }
     }
 }
 
-/// Whether it is to be said at this look, counted from the start of the server.
-const fn is_due(left: Left, look: u64) -> bool {
+/// Returns whether to log a warning at check number `check`, counted from server startup.
+const fn is_due(left: ExpiryStage, check: u64) -> bool {
     match left {
-        Left::Enough => false,
-        Left::Third => look.is_multiple_of(LOOKS_A_DAY),
-        Left::LastDays => true,
+        ExpiryStage::Distant => false,
+        ExpiryStage::RenewalDue => check.is_multiple_of(CHECKS_PER_DAY),
+        ExpiryStage::Imminent => true,
     }
 }
 
-/// The certificates that outlive those of servers, and that all devices need.
+/// Validity of the long-lived certificates, which outlive server certificates and which all devices
+/// depend on.
 #[derive(Debug)]
-pub(super) struct Lasting {
-    /// The escrow signer's, or why devices that trust the same node CAs refuse it; `None` before the cluster was made.
-    pub(super) signer: Option<Result<Life, CertificateError>>,
-    /// The CAs by name: of each file the one that ends first, since what it has issued ends with it. `enrolment` is the one that the cluster itself
-    /// issues certificates of devices with.
-    pub(super) cas: Vec<(&'static str, Life)>,
+pub(super) struct LongLivedCertificates {
+    /// Validity of the escrow signer's certificate, or the reason why devices that trust the same
+    /// node CAs reject it. `None` before the cluster is initialised.
+    pub(super) signer: Option<Result<ValidityPeriod, CertificateError>>,
+    /// The CAs by name. For each file, this is the CA that expires first, because the certificates
+    /// that it issued become invalid with it. `enrolment` is the CA with which the cluster itself
+    /// issues device certificates.
+    pub(super) cas: Vec<(&'static str, ValidityPeriod)>,
 }
 
-impl Lasting {
-    /// As this node knows them now.
+impl LongLivedCertificates {
+    /// Returns the validity periods as this node currently knows them.
     ///
     /// # Errors
-    /// If the local store fails.
-    pub(super) fn of(context: &Context, renewal: &Renewal) -> Result<Self, StoreError> {
-        let keyring = query::keyring(context.consensus().view())?;
-        Ok(Self::known(keyring.as_ref(), renewal.authorities(), context.now()))
+    /// Fails if the state store cannot be read.
+    pub(super) fn load(context: &Context, renewal: &TlsReloader) -> Result<Self, StoreError> {
+        let keyring = query::keyring(context.consensus().state_store())?;
+        Ok(Self::from_keyring(keyring.as_ref(), renewal.authorities(), context.now()))
     }
 
-    fn known(keyring: Option<&Keyring>, trusted: &Authorities, now: Timestamp) -> Self {
+    fn from_keyring(keyring: Option<&Keyring>, trusted: &Authorities, now: Timestamp) -> Self {
         let configured = [
             ("node", trusted.node()),
             ("agent", trusted.configured_agent()),
             ("operator", trusted.operator()),
         ];
-        let first = |ca: &Authority| first_to_end(ca.certificates());
+        let first = |ca: &Authority| first_to_expire(ca.certificates());
         let cas = configured.iter().filter_map(|(name, ca)| Some((*name, first(ca)?)));
         let own = keyring.and_then(|keyring| keyring.agent_cas.last());
-        let own = own.and_then(|ca| Life::of_ca(&CertificateDer::from(&*ca.certificate)).ok());
+        let own =
+            own.and_then(|ca| ValidityPeriod::of_ca(&CertificateDer::from(&*ca.certificate)).ok());
         Self {
             signer: keyring.map(|keyring| accepted_signer(keyring, &trusted.node(), now)),
-            cas: cas.chain(own.map(|life| ("enrolment", life))).collect(),
+            cas: cas.chain(own.map(|validity| ("enrolment", validity))).collect(),
         }
     }
 }
 
-/// Of several CAs the one that ends first. Those that are malformed were refused when they were read.
-fn first_to_end(certificates: &[CertificateDer<'_>]) -> Option<Life> {
-    let lives = certificates.iter().filter_map(|der| Life::of_ca(der).ok());
-    lives.min_by_key(|life| life.end)
+/// Returns the validity of the CA that expires first. Malformed certificates were already rejected
+/// when they were loaded.
+fn first_to_expire(certificates: &[CertificateDer<'_>]) -> Option<ValidityPeriod> {
+    let lives = certificates.iter().filter_map(|der| ValidityPeriod::of_ca(der).ok());
+    lives.min_by_key(|validity| validity.end)
 }
 
-/// The escrow signer's certificate, looked at as a device does.
+/// Verifies the escrow signer's certificate as a device would, and returns its validity.
 fn accepted_signer(
     keyring: &Keyring,
     node_ca: &Authority,
     now: Timestamp,
-) -> Result<Life, CertificateError> {
+) -> Result<ValidityPeriod, CertificateError> {
     let leaf = node_ca.verify(&keyring.signer.chain, Purpose::EscrowSigner, now)?;
     if leaf.uri == escrow_signer_uri(keyring.cluster) {
-        Ok(Life::from(&leaf))
+        Ok(ValidityPeriod::from(&leaf))
     } else {
         Err(CertificateError::WrongPurpose)
     }
 }
 
-/// Looks at the certificates that this server needs; for ever.
-pub(super) async fn watch(context: Arc<Context>, renewal: Arc<Renewal>) {
-    let mut tick = tokio::time::interval(LOOK);
-    for look in 0.. {
+/// Periodically checks the certificates that this server depends on for expiry.
+pub(super) async fn watch(context: Arc<Context>, renewal: Arc<TlsReloader>) {
+    let mut tick = tokio::time::interval(CHECK_INTERVAL);
+    for check in 0.. {
         tick.tick().await;
         let now = context.now();
-        say("this server's certificate", Life::from(&renewal.leaf()), now, look);
-        // A store that can't be read stops the node elsewhere, and says so there.
-        let Ok(lasting) = Lasting::of(&context, &renewal) else { continue };
+        log_expiry("this server's certificate", ValidityPeriod::from(&renewal.leaf()), now, check);
+        // A state store failure stops the node elsewhere, and is logged there.
+        let Ok(lasting) = LongLivedCertificates::load(&context, &renewal) else { continue };
         match lasting.signer {
-            Some(Ok(life)) => say(SIGNER, life, now, look),
+            Some(Ok(validity)) => log_expiry(SIGNER_DESCRIPTION, validity, now, check),
             Some(Err(error)) => {
-                tracing::error!(%error, "devices refuse the escrow signer's certificate, and can't escrow: run holdfast operator renew-signer");
+                tracing::error!(%error, event = "certificate.escrow_signer_rejected", "devices refuse the escrow signer's certificate, and can't escrow: run holdfast operator renew-signer");
             }
             None => {}
         }
-        for (name, life) in lasting.cas {
-            say(&format!("the {name} CA, or one of several,"), life, now, look);
+        for (name, validity) in lasting.cas {
+            log_expiry(&format!("the {name} CA, or one of several,"), validity, now, check);
         }
     }
 }
 
-/// The signer and what renews it.
-const SIGNER: &str = "the escrow signer's certificate (holdfast operator renew-signer)";
+/// Description of the escrow signer's certificate in log messages, with the command that renews it.
+const SIGNER_DESCRIPTION: &str = "the escrow signer's certificate (holdfast operator renew-signer)";
 
-fn say(what: &str, life: Life, now: Timestamp, look: u64) {
-    let left = life.left(now);
-    if !is_due(left, look) {
+fn log_expiry(what: &str, validity: ValidityPeriod, now: Timestamp, check: u64) {
+    let left = validity.stage(now);
+    if !is_due(left, check) {
         return;
     }
-    let until = life.end;
+    let until = validity.end;
     let hours = until.as_millis().saturating_sub(now.as_millis()) / 3_600_000;
-    if left == Left::LastDays {
-        tracing::error!(hours, %until, "{what} expires soon: renew it now");
+    if left == ExpiryStage::Imminent {
+        tracing::error!(hours, %until, event = "certificate.expiry_imminent", "{what} expires soon: renew it now");
     } else {
-        tracing::warn!(hours, %until, "{what} has to be renewed");
+        tracing::warn!(hours, %until, event = "certificate.renewal_due", "{what} has to be renewed");
     }
 }
 

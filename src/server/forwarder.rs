@@ -1,7 +1,8 @@
-//! Audit records on their way to whoever watches them: a file, the collector of logs, a webhook.
+//! Forwards audit records to external destinations: a file, a syslog server or a webhook.
 //!
-//! The server that leads sends them, in order. A destination that fails gets them later, and holds up no other. Each record gets there at
-//! least once: what a leader had sent when it was lost may come again from the next one.
+//! The leader sends the records in order. A destination that fails receives them later and does not
+//! block the others. Delivery is at least once: after a change of leader, the new leader may resend
+//! records that the previous one had sent.
 
 use std::io::{ErrorKind, Write as _};
 use std::os::unix::fs::FileExt as _;
@@ -17,230 +18,252 @@ use rustix::fs::{FallocateFlags, fallocate};
 use rustix::io::Errno;
 use tokio::time::MissedTickBehavior;
 
-use super::checkpoints::open_or_make;
+use super::checkpoints::open_or_create;
 use super::mailer::{Delivery, MailError, Mailer};
-use super::renewal::Renewal;
-use super::syslog::{Backoff, Collector, CollectorError, Origin};
+use super::syslog::{Backoff, SyslogClient, SyslogClientError, SyslogOrigin};
+use super::tls_reload::TlsReloader;
 use super::webhook::{Webhook, WebhookError};
 use crate::service::{Context, Destination, ServiceError};
 
-/// How often the chain is looked at.
-const LOOK: Duration = Duration::from_secs(1);
-/// Most bytes that are sent at once, but for a single record that is longer: less than web servers commonly take.
-const BATCH_BYTES: usize = 512 * 1024;
+/// Interval between polls of the audit log.
+const POLL_INTERVAL: Duration = Duration::from_secs(1);
+/// Maximum size of a batch, unless a single record is larger. This is below the usual request size
+/// limit of web servers.
+const MAX_BATCH_BYTES: usize = 512 * 1024;
 
-/// Why records were not forwarded.
+/// Error from forwarding audit records.
 #[derive(Debug, thiserror::Error)]
-enum Failure {
-    #[error("the audit chain can't be read, or how far it was forwarded can't be recorded")]
+enum ForwardError {
+    #[error("failed to read the audit log or to record the forwarding position")]
     Service(#[from] ServiceError),
     #[error("{}", .0.display())]
     File(PathBuf, #[source] std::io::Error),
-    #[error("the collector doesn't get them")]
-    Collector(#[from] CollectorError),
-    #[error("the webhook doesn't take them")]
+    #[error("failed to send audit records to the syslog server")]
+    Syslog(#[from] SyslogClientError),
+    #[error("failed to post audit records to the webhook")]
     Webhook(#[from] WebhookError),
-    #[error("users can't be told of disclosures")]
+    #[error("failed to notify users of disclosures")]
     Mail(#[from] Arc<MailError>),
     #[error("a record can't be written as JSON")]
     Format(#[from] serde_json::Error),
     #[error("the server is stopping")]
-    CutOff(#[from] holdfast_core::runtime::CutOff),
+    ShuttingDown(#[from] holdfast_core::runtime::TaskInterrupted),
 }
 
-/// How a destination is reached.
-pub(super) enum Way {
-    /// Lines are appended to this file.
+/// The transport to a destination.
+pub(super) enum ForwardTransport {
+    /// Appends JSON lines to this file.
     File(PathBuf),
-    /// Messages go to the collector.
-    Syslog(Arc<Collector>, Origin),
-    /// A list is posted.
+    /// Sends messages to the syslog server.
+    Syslog(Arc<SyslogClient>, SyslogOrigin),
+    /// Posts a JSON array.
     Webhook(Box<Webhook>),
-    /// Users are told of disclosures.
+    /// Notifies users of disclosures by email.
     Mail(Arc<Mailer>),
 }
 
-/// How far this server has come.
+/// This server's forwarding position, as audit sequence numbers.
 #[derive(Default)]
-struct Progress {
+struct ForwardProgress {
     sent: u64,
-    /// What the cluster knows of it.
-    noted: u64,
-    /// The mail that this server has to send, while it leads.
+    /// The position that has been replicated to the cluster.
+    replicated: u64,
+    /// The state of mail delivery, while this server is the leader.
     mail: Option<Delivery>,
 }
 
-/// What became of looking for records.
+/// Outcome of one forwarding step.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-enum Sent {
-    /// There was nothing for this server to send.
+enum ForwardOutcome {
+    /// This server had nothing to send.
     Nothing,
-    /// Some were sent, and there may be more.
+    /// Records were sent. `more` is set if others may be waiting.
     Some { more: bool },
 }
 
-/// The next records, as they are sent.
+/// A batch of records, encoded for the destination.
 struct Batch {
     last: AuditPosition,
     bytes: Vec<u8>,
 }
 
-/// Forwards to one destination.
+/// Background task that forwards audit records to one destination.
 pub(super) struct Forwarder {
     context: Arc<Context>,
-    way: Way,
-    /// Why this server's last try failed.
+    transport: ForwardTransport,
+    /// The error of this server's last attempt, if it failed.
     failure: Mutex<Option<String>>,
 }
 
 impl Forwarder {
-    pub(super) fn new(context: Arc<Context>, way: Way) -> Self {
-        Self { context, way, failure: Mutex::default() }
+    pub(super) fn new(context: Arc<Context>, transport: ForwardTransport) -> Self {
+        Self { context, transport, failure: Mutex::default() }
     }
 
-    /// Where it forwards to.
-    pub(super) const fn to(&self) -> Destination {
-        match self.way {
-            Way::File(_) => Destination::File,
-            Way::Syslog(..) => Destination::Syslog,
-            Way::Webhook(_) => Destination::Webhook,
-            Way::Mail(_) => Destination::Mail,
+    pub(super) const fn destination(&self) -> Destination {
+        match self.transport {
+            ForwardTransport::File(_) => Destination::File,
+            ForwardTransport::Syslog(..) => Destination::Syslog,
+            ForwardTransport::Webhook(_) => Destination::Webhook,
+            ForwardTransport::Mail(_) => Destination::Mail,
         }
     }
 
-    /// Whether this server's last try failed.
+    /// Returns whether this server's last attempt failed.
     pub(super) fn failing(&self) -> bool {
         self.failure.lock().is_some()
     }
 
-    /// For how long the oldest record has been waiting that the destination lacks, whichever server sends it.
+    /// Returns the age of the oldest record that no server has forwarded to this destination yet.
     ///
     /// # Errors
-    /// If the state can't be read.
+    /// Fails if the state cannot be read.
     pub(super) fn lag(&self) -> Result<Duration, ServiceError> {
-        self.context.forwarding_lag(self.to())
+        self.context.forwarding_lag(self.destination())
     }
 
-    /// For ever.
-    pub(super) async fn run(self: Arc<Self>, renewal: Arc<Renewal>) {
-        let mut tick = tokio::time::interval(LOOK);
+    /// Forwards records until the state store fails.
+    pub(super) async fn run(self: Arc<Self>, renewal: Arc<TlsReloader>) {
+        let mut tick = tokio::time::interval(POLL_INTERVAL);
         tick.set_missed_tick_behavior(MissedTickBehavior::Delay);
-        let (mut progress, mut backoff) = (Progress::default(), Backoff::new());
+        let (mut progress, mut backoff) = (ForwardProgress::default(), Backoff::new());
         let mut more = false;
         loop {
-            // A long backlog doesn't wait for the clock.
+            // Work through a backlog without waiting for the next tick.
             if !more {
                 tick.tick().await;
             }
             let sent = self.forward(&renewal, &mut progress).await;
-            if let Err(Failure::Service(ServiceError::Store(fault))) = &sent {
+            if let Err(ForwardError::Service(ServiceError::Store(fault))) = &sent {
                 self.context.report_fault(fault);
                 return;
             }
-            more = matches!(sent, Ok(Sent::Some { more: true }));
-            self.report(&sent);
+            more = matches!(sent, Ok(ForwardOutcome::Some { more: true }));
+            self.log_status(&sent);
             match sent {
                 Ok(_) => backoff = Backoff::new(),
-                Err(_) => tokio::time::sleep(backoff.next(holdfast_core::runtime::draw())).await,
+                Err(_) => {
+                    tokio::time::sleep(backoff.next(holdfast_core::runtime::random_u64())).await
+                }
             }
         }
     }
 
-    /// Sends the next records, if this server leads.
-    async fn forward(&self, renewal: &Renewal, progress: &mut Progress) -> Result<Sent, Failure> {
-        if let Way::Mail(mailer) = &self.way {
+    /// Sends the next batch, if this server is the leader.
+    async fn forward(
+        &self,
+        renewal: &TlsReloader,
+        progress: &mut ForwardProgress,
+    ) -> Result<ForwardOutcome, ForwardError> {
+        if let ForwardTransport::Mail(mailer) = &self.transport {
             return self.mail(mailer, progress).await;
         }
-        let waiting = self.context.to_forward(self.to(), progress.sent).await?;
+        let waiting = self.context.records_to_forward(self.destination(), progress.sent).await?;
         let batch = self.batch(&waiting)?;
         if let Some(batch) = &batch {
             self.send(renewal, batch).await?;
             progress.sent = batch.last.sequence;
         }
-        if progress.sent > progress.noted {
-            self.context.note_forwarded(self.to(), progress.sent).await?;
-            progress.noted = progress.sent;
+        if progress.sent > progress.replicated {
+            self.context.note_forwarded(self.destination(), progress.sent).await?;
+            progress.replicated = progress.sent;
         }
-        let Some(batch) = batch else { return Ok(Sent::Nothing) };
+        let Some(batch) = batch else { return Ok(ForwardOutcome::Nothing) };
         let all = waiting.last().map(|(record, _)| record.sequence);
-        let more = waiting.len() == limits::PAGE_ITEMS || all != Some(batch.last.sequence);
-        Ok(Sent::Some { more })
+        let more = waiting.len() == limits::MAX_PAGE_ITEMS || all != Some(batch.last.sequence);
+        Ok(ForwardOutcome::Some { more })
     }
 
-    /// Takes one step of mail delivery, if this server leads.
-    async fn mail(&self, mailer: &Arc<Mailer>, progress: &mut Progress) -> Result<Sent, Failure> {
-        if !self.context.forwards()? {
+    /// Takes one step of mail delivery, if this server is the leader.
+    async fn mail(
+        &self,
+        mailer: &Arc<Mailer>,
+        progress: &mut ForwardProgress,
+    ) -> Result<ForwardOutcome, ForwardError> {
+        if !self.context.is_forwarder()? {
             progress.mail = None;
-            return Ok(Sent::Nothing);
+            return Ok(ForwardOutcome::Nothing);
         }
         let delivery = match &mut progress.mail {
             Some(delivery) => delivery,
             none => none.insert(Delivery::resume(&self.context, mailer).await?),
         };
         let more = delivery.step(&self.context).await?;
-        delivery.outage().map_or(Ok(Sent::Some { more }), |error| Err(error.into()))
+        delivery.outage().map_or(Ok(ForwardOutcome::Some { more }), |error| Err(error.into()))
     }
 
-    /// As many records as are sent at once; `None` if there are none.
-    fn batch(&self, waiting: &[(AuditRecord, Text)]) -> Result<Option<Batch>, Failure> {
+    /// Encodes as many waiting records as fit in one batch. Returns `None` if none are waiting.
+    fn batch(&self, waiting: &[(AuditRecord, Text)]) -> Result<Option<Batch>, ForwardError> {
         let Some((first, _)) = waiting.first() else { return Ok(None) };
         let mut batch = Batch { last: first.head(), bytes: Vec::new() };
         for (record, host_name) in waiting {
             let line = event(record, self.context.cluster(), host_name.as_str())?;
             let begins = batch.bytes.is_empty();
-            let piece = match &self.way {
-                Way::Syslog(_, origin) => origin.record(self.context.cluster(), record, &line),
-                Way::File(_) | Way::Mail(_) => [line.as_bytes(), b"\n"].concat(),
-                Way::Webhook(_) => [if begins { b"[" } else { b"," }, line.as_bytes()].concat(),
+            let piece = match &self.transport {
+                ForwardTransport::Syslog(_, origin) => {
+                    origin.record(self.context.cluster(), record, &line)
+                }
+                ForwardTransport::File(_) | ForwardTransport::Mail(_) => {
+                    [line.as_bytes(), b"\n"].concat()
+                }
+                ForwardTransport::Webhook(_) => {
+                    [if begins { b"[" } else { b"," }, line.as_bytes()].concat()
+                }
             };
-            if !begins && batch.bytes.len() + piece.len() > BATCH_BYTES {
+            if !begins && batch.bytes.len() + piece.len() > MAX_BATCH_BYTES {
                 break;
             }
             batch.bytes.extend(piece);
             batch.last = record.head();
         }
-        if matches!(self.way, Way::Webhook(_)) {
+        if matches!(self.transport, ForwardTransport::Webhook(_)) {
             batch.bytes.push(b']');
         }
         Ok(Some(batch))
     }
 
-    async fn send(&self, renewal: &Renewal, batch: &Batch) -> Result<(), Failure> {
-        match &self.way {
-            Way::File(path) => {
+    async fn send(&self, renewal: &TlsReloader, batch: &Batch) -> Result<(), ForwardError> {
+        match &self.transport {
+            ForwardTransport::File(path) => {
                 let (path, lines) = (path.clone(), batch.bytes.clone());
                 let (path, written) = holdfast_core::runtime::blocking(move || {
                     let written = append(&path, &lines);
                     (path, written)
                 })
                 .await?;
-                written.map_err(|error| Failure::File(path, error))
+                written.map_err(|error| ForwardError::File(path, error))
             }
-            Way::Syslog(collector, _) => {
+            ForwardTransport::Syslog(collector, _) => {
                 collector.deliver(&renewal.identity(), &batch.bytes).await?;
                 Ok(())
             }
-            Way::Webhook(webhook) => {
-                // By the hash: after a restore from a backup, numbers are used again for other records.
+            ForwardTransport::Webhook(webhook) => {
+                // Use the hash as the id, because sequence numbers are reused for other records
+                // after a restore from a backup.
                 let id = hex::encode(batch.last.hash);
                 Ok(webhook.post(&id, self.context.now(), &batch.bytes).await?)
             }
             // Mail is sent per recipient: see `mail`.
-            Way::Mail(_) => Ok(()),
+            ForwardTransport::Mail(_) => Ok(()),
         }
     }
 
-    /// Says once why it fails, and once that it works again. Where there is nothing to send, perhaps because another server leads by now,
-    /// nothing fails and nothing is shown to work.
-    fn report(&self, sent: &Result<Sent, Failure>) {
+    /// Logs each new error once, and logs recovery once. A step with nothing to send, for example
+    /// because another server is now the leader, counts as neither a failure nor a recovery.
+    fn log_status(&self, sent: &Result<ForwardOutcome, ForwardError>) {
         let (to, failure) =
-            (self.to().as_str(), sent.as_ref().err().map(|error| with_causes(error)));
+            (self.destination().as_str(), sent.as_ref().err().map(|error| with_causes(error)));
         let before = std::mem::replace(&mut *self.failure.lock(), failure.clone());
         match (sent, failure) {
             (_, Some(error)) if before.as_ref() != Some(&error) => {
-                tracing::error!(error, to, "audit records can't be forwarded; retrying");
+                tracing::error!(
+                    error,
+                    to,
+                    event = "audit.forward_failed",
+                    "audit records can't be forwarded; retrying"
+                );
             }
-            (Ok(Sent::Some { .. }), _) if before.is_some() => {
+            (Ok(ForwardOutcome::Some { .. }), _) if before.is_some() => {
                 tracing::info!(to, "audit records are forwarded again");
             }
             _ => {}
@@ -248,22 +271,24 @@ impl Forwarder {
     }
 }
 
-/// Appends lines and brings them to disk. The file is opened anew each time, so that it may be moved away.
+/// Appends lines and syncs them to disk. Reopens the file on each call, so that the file can be
+/// rotated.
 fn append(path: &Path, lines: &[u8]) -> std::io::Result<()> {
-    let (mut file, _) = open_or_make(path)?;
+    let (mut file, _) = open_or_create(path)?;
     let before = file.metadata()?.len();
     let mut last = [b'\n'];
     match file.read_exact_at(&mut last, before.saturating_sub(1)) {
         Err(error) if error.kind() != ErrorKind::UnexpectedEof => return Err(error),
         Ok(()) | Err(_) => {}
     }
-    // Nothing is written that doesn't fit: whoever follows the file would take it for another one if it were cut off again.
+    // Reserve the space first, to avoid a partial write. Truncating one afterwards would make a
+    // program that tails the file treat it as a new file.
     let length = u64::try_from(lines.len()).unwrap_or(u64::MAX).saturating_add(1);
     match fallocate(&file, FallocateFlags::KEEP_SIZE, before, length) {
         Err(error) if error != Errno::OPNOTSUPP => return Err(error.into()),
         Ok(()) | Err(_) => {}
     }
-    // A crash has left half a line, which comes again as a whole one.
+    // Terminate a partial line left by a crash. Its record is written again in full.
     let ended = if last == *b"\n" { Ok(()) } else { file.write_all(b"\n") };
     ended.and_then(|()| file.write_all(lines)).and_then(|()| file.sync_data())
 }
@@ -273,7 +298,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn lines_follow_one_another_also_after_half_a_one() {
+    fn appended_lines_start_on_a_new_line_after_a_torn_one() {
         let dir = tempfile::tempdir().unwrap();
         let path = dir.path().join("audit.jsonl");
         append(&path, b"one\n").unwrap();

@@ -1,4 +1,5 @@
-//! gRPC health: `""` is the process, each service of the API is SERVING only while the node can take writes.
+//! gRPC health checking. The service `""` stands for the process. Each API service is SERVING only
+//! while the node can accept writes.
 
 use std::collections::BTreeSet;
 use std::time::Duration;
@@ -8,36 +9,38 @@ use tonic_health::ServingStatus;
 use tonic_health::server::HealthReporter;
 
 use super::readiness::Readiness;
-use crate::service::FRESH_FOR;
+use crate::service::QUORUM_FRESHNESS_WINDOW;
 
-/// How often readiness is looked at while it may change. Shorter than an election, so that clients learn of one.
-const EVERY: Duration = Duration::from_millis(100);
+/// Interval between readiness checks while readiness may change. Shorter than an election, so that
+/// clients notice one.
+const POLL_INTERVAL: Duration = Duration::from_millis(100);
 
-/// Keeps the health of `services` true until the server is told to stop. Then all of it is NOT_SERVING, and once the server drains,
-/// whoever watches it is let go: they would watch for ever, and the server would wait for them.
-pub(super) async fn keep(
+/// Keeps the health status of `services` up to date until shutdown begins, and then sets all of
+/// them to NOT_SERVING. Once the server drains, ends all watch streams. They would otherwise stay
+/// open indefinitely and block the shutdown.
+pub(super) async fn report_health(
     mut reporter: HealthReporter,
     readiness: Readiness,
     services: BTreeSet<String>,
     mut drain: watch::Receiver<bool>,
 ) {
     let mut stop = readiness.stopping.clone();
-    let mut shown: Option<bool> = None;
+    let mut reported: Option<bool> = None;
     while !readiness.stopping() {
-        let judged = readiness.check();
-        let ready = judged.is_ok();
-        if shown != Some(ready) {
-            show(&reporter, &services, ready).await;
-            match judged {
+        let checked = readiness.check();
+        let ready = checked.is_ok();
+        if reported != Some(ready) {
+            set_status(&reporter, &services, ready).await;
+            match checked {
                 Ok(()) => tracing::info!("ready to serve"),
-                Err(why) => tracing::warn!(why, "not ready to serve"),
+                Err(why) => tracing::warn!(why, event = "server.not_ready", "not ready to serve"),
             }
-            shown = Some(ready);
+            reported = Some(ready);
         }
         let may_have_changed = async {
-            let not_before = tokio::time::Instant::now() + EVERY;
+            let not_before = tokio::time::Instant::now() + POLL_INTERVAL;
             if ready {
-                readiness.context.consensus().while_led(FRESH_FOR).await;
+                readiness.context.consensus().wait_for_leader_change(QUORUM_FRESHNESS_WINDOW).await;
             }
             tokio::time::sleep_until(not_before).await;
         };
@@ -46,7 +49,7 @@ pub(super) async fn keep(
             changed = stop.changed() => if changed.is_err() { return },
         }
     }
-    show(&reporter, &services, false).await;
+    set_status(&reporter, &services, false).await;
     reporter.set_service_status("", ServingStatus::NotServing).await;
     if drain.wait_for(|drained| *drained).await.is_ok() {
         for service in services.iter().map(String::as_str).chain([""]) {
@@ -55,7 +58,7 @@ pub(super) async fn keep(
     }
 }
 
-async fn show(reporter: &HealthReporter, services: &BTreeSet<String>, ready: bool) {
+async fn set_status(reporter: &HealthReporter, services: &BTreeSet<String>, ready: bool) {
     let status = if ready { ServingStatus::Serving } else { ServingStatus::NotServing };
     for service in services {
         reporter.set_service_status(service, status).await;

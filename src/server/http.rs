@@ -1,5 +1,5 @@
-//! The third port: `/metrics`, `/livez`, `/readyz` over plain HTTP/1, for monitoring on an internal network. No secret and
-//! no personal data is shown, and nothing can be changed here.
+//! The monitoring port: `/metrics`, `/livez` and `/readyz` over plain HTTP/1, for use on an
+//! internal network. It is read-only and exposes no secrets or personal data.
 
 use std::convert::Infallible;
 use std::sync::Arc;
@@ -19,32 +19,32 @@ use tokio::sync::Semaphore;
 
 use super::readiness::Readiness;
 
-/// Most connections at a time; a monitoring system needs a few.
-const CONNECTIONS: usize = 64;
-/// How long a request's header may take.
-const HEADER: Duration = Duration::from_secs(5);
-/// Pause after a failed accept, so that the loop does not spin.
-const PAUSE: Duration = Duration::from_millis(50);
+/// Maximum number of concurrent connections. A monitoring system needs only a few.
+const MAX_CONNECTIONS: usize = 64;
+/// Timeout for reading a request's headers.
+const HEADER_TIMEOUT: Duration = Duration::from_secs(5);
+/// Delay after a failed accept, so that the loop does not spin.
+const ACCEPT_RETRY_DELAY: Duration = Duration::from_millis(50);
 const OPENMETRICS: HeaderValue =
     HeaderValue::from_static("application/openmetrics-text; version=1.0.0; charset=utf-8");
 const TEXT: HeaderValue = HeaderValue::from_static("text/plain; charset=utf-8");
 
-/// What the port shows.
-pub(super) struct Pages {
+/// The data sources of the monitoring endpoints.
+pub(super) struct MonitoringEndpoints {
     pub(super) registry: Registry,
     pub(super) readiness: Readiness,
 }
 
-/// Serves until it is dropped.
-pub(super) async fn serve(listener: TcpListener, pages: Pages) {
+/// Serves the monitoring endpoints until the future is dropped.
+pub(super) async fn serve(listener: TcpListener, pages: MonitoringEndpoints) {
     let pages = Arc::new(pages);
-    let slots = Arc::new(Semaphore::new(CONNECTIONS));
+    let slots = Arc::new(Semaphore::new(MAX_CONNECTIONS));
     loop {
         let stream = match listener.accept().await {
             Ok((stream, _)) => stream,
             Err(error) => {
-                tracing::warn!(%error, "accepting a connection on the HTTP port failed");
-                tokio::time::sleep(PAUSE).await;
+                tracing::warn!(%error, event = "monitoring.accept_failed", "accepting a connection on the HTTP port failed");
+                tokio::time::sleep(ACCEPT_RETRY_DELAY).await;
                 continue;
             }
         };
@@ -52,12 +52,12 @@ pub(super) async fn serve(listener: TcpListener, pages: Pages) {
         let pages = Arc::clone(&pages);
         tokio::spawn(async move {
             let answer = service_fn(|request| {
-                let response = pages.answer(&request);
+                let response = pages.handle(&request);
                 async move { Ok::<_, Infallible>(response) }
             });
             let served = http1::Builder::new()
                 .timer(TokioTimer::new())
-                .header_read_timeout(HEADER)
+                .header_read_timeout(HEADER_TIMEOUT)
                 .serve_connection(TokioIo::new(stream), answer)
                 .await;
             if let Err(error) = served {
@@ -68,8 +68,8 @@ pub(super) async fn serve(listener: TcpListener, pages: Pages) {
     }
 }
 
-impl Pages {
-    fn answer(&self, request: &Request<Incoming>) -> Response<Full<Bytes>> {
+impl MonitoringEndpoints {
+    fn handle(&self, request: &Request<Incoming>) -> Response<Full<Bytes>> {
         if request.method() != Method::GET && request.method() != Method::HEAD {
             return page(StatusCode::METHOD_NOT_ALLOWED, TEXT, "only GET\n".to_owned());
         }
@@ -98,7 +98,7 @@ impl Pages {
         match prometheus_client::encoding::text::encode(&mut text, &self.registry) {
             Ok(()) => page(StatusCode::OK, OPENMETRICS, text),
             Err(error) => {
-                tracing::error!(%error, "the metrics can't be written");
+                tracing::error!(%error, event = "monitoring.metrics_encoding_failed", "the metrics can't be written");
                 page(StatusCode::INTERNAL_SERVER_ERROR, TEXT, "no metrics\n".to_owned())
             }
         }

@@ -1,10 +1,11 @@
-//! The composition root: configuration, listeners, health, metrics and shutdown. Nothing here decides anything about keys.
+//! The composition root: configuration, listeners, health checks, metrics and shutdown. This module
+//! makes no decisions about keys.
 
 #![forbid(unsafe_code)]
 
+mod background_tasks;
 pub mod backups;
 mod checkpoints;
-mod chores;
 pub mod config;
 mod credentials;
 mod error;
@@ -20,13 +21,13 @@ mod metrics;
 mod portal;
 mod process;
 mod readiness;
-mod renewal;
 mod serve;
 pub mod service;
 mod syslog;
 #[cfg(test)]
 mod tests;
 mod threads;
+mod tls_reload;
 mod webhook;
 
 pub use checkpoints::CheckpointFileError;

@@ -1,4 +1,5 @@
-//! Numbers for Prometheus, as OpenMetrics text. No label names a device, a person or a key.
+//! Prometheus metrics in the OpenMetrics text format. No label identifies a device, a user or a
+//! key.
 
 mod changes;
 mod ports;
@@ -7,10 +8,10 @@ use std::fmt;
 use std::sync::Arc;
 use std::sync::atomic::Ordering;
 
-use holdfast_auth::oidc::Tokens;
+use holdfast_auth::oidc::TokenVerifier;
 use holdfast_core::domain::limits;
 use holdfast_core::tls::ConnectionCounters;
-use holdfast_state::{Heads, query};
+use holdfast_state::{StateMeta, query};
 use prometheus_client::collector::Collector;
 use prometheus_client::encoding::{DescriptorEncoder, EncodeMetric as _};
 use prometheus_client::metrics::MetricType;
@@ -19,16 +20,16 @@ use prometheus_client::metrics::gauge::ConstGauge;
 use prometheus_client::metrics::info::Info;
 use prometheus_client::registry::Registry;
 
-use super::backups::Schedule;
-use super::checkpoints::Sink as _;
-use super::expiry::{Lasting, Life};
-use super::renewal::Renewal;
-use super::serve::Checkpoints;
+use super::backups::BackupScheduler;
+use super::checkpoints::CheckpointSink as _;
+use super::expiry::{LongLivedCertificates, ValidityPeriod};
+use super::serve::AuditExports;
+use super::tls_reload::TlsReloader;
 use crate::grpc::{RpcMetrics, TokenMetrics};
 use crate::portal::PortCounters;
 use crate::service::{Context, Sealing};
 
-/// Where the numbers come from.
+/// The components that metrics are collected from.
 pub(super) struct Sources {
     pub(super) context: Arc<Context>,
     pub(super) sealing: Arc<Sealing>,
@@ -37,17 +38,17 @@ pub(super) struct Sources {
     pub(super) enrolment_port: Arc<ConnectionCounters>,
     /// The internal port of the portal, and the self-service port.
     pub(super) portal_ports: [Arc<PortCounters>; 2],
-    pub(super) renewal: Arc<Renewal>,
-    pub(super) checkpoints: Checkpoints,
-    pub(super) backups: Option<Arc<Schedule>>,
-    pub(super) tokens: Option<Arc<Tokens>>,
+    pub(super) renewal: Arc<TlsReloader>,
+    pub(super) checkpoints: AuditExports,
+    pub(super) backups: Option<Arc<BackupScheduler>>,
+    pub(super) tokens: Option<Arc<TokenVerifier>>,
 }
 
-/// All numbers of a server.
+/// Creates the registry with all of a server's metrics.
 pub(super) fn registry(sources: Sources, rpc: &RpcMetrics, tokens: &TokenMetrics) -> Registry {
     let mut registry = Registry::with_prefix("holdfast");
     let build = Info::new(vec![("version", env!("CARGO_PKG_VERSION"))]);
-    registry.register("build", "The program", build);
+    registry.register("build", "Version of the Holdfast binary", build);
     rpc.register(&mut registry);
     if sources.tokens.is_some() {
         tokens.register(&mut registry);
@@ -62,10 +63,10 @@ impl fmt::Debug for Sources {
     }
 }
 
-/// Writes metrics one by one.
-struct Writer<'a>(DescriptorEncoder<'a>);
+/// Helper that encodes metrics one at a time.
+struct MetricWriter<'a>(DescriptorEncoder<'a>);
 
-impl Writer<'_> {
+impl MetricWriter<'_> {
     fn counter(&mut self, name: &str, help: &str, value: u64) -> fmt::Result {
         let counter = ConstCounter::new(value);
         let encoder = self.0.encode_descriptor(
@@ -81,7 +82,7 @@ impl Writer<'_> {
         self.seconds(name, help, value as f64)
     }
 
-    /// One series for each value of a label.
+    /// Encodes a gauge with one series for each value of `label`.
     fn gauges(
         &mut self,
         name: &str,
@@ -110,37 +111,49 @@ impl Writer<'_> {
 }
 
 impl Sources {
-    fn raft(&self, out: &mut Writer<'_>) -> fmt::Result {
+    fn raft(&self, out: &mut MetricWriter<'_>) -> fmt::Result {
         let node = self.context.consensus().metrics();
         let fresh = self.context.consensus().freshness();
-        out.gauge("raft_term", "Current term", node.term)?;
+        out.gauge("raft_term", "Current Raft term", node.term)?;
         out.gauge(
             "raft_leader",
-            "Id of the leader, 0 if none was known to have a quorum within the last second",
+            "Node id of the leader, or 0 if no leader was known to have a quorum within the last second",
             node.leader,
         )?;
         out.gauge(
             "raft_is_leader",
-            "Whether this node is the leader, with a quorum within the last second",
+            "Whether this node is the leader and had a quorum within the last second",
             node.is_leader.into(),
         )?;
         out.gauge(
             "clock_ahead",
-            "Whether this node's clock is far ahead of a majority's, so that it proposes nothing",
+            "Whether this server's clock is far ahead of the majority's, in which case it proposes no writes",
             node.clock_ahead.into(),
         )?;
         out.gauge(
             "clock_behind",
-            "Whether this node's clock is far behind a majority's, or the time of what is recorded",
+            "Whether this server's clock is far behind the majority's or behind the time recorded in the state",
             node.clock_behind.into(),
         )?;
-        out.gauge("raft_committed_index", "Last committed entry known", node.committed_index)?;
-        out.gauge("raft_applied_index", "Last applied entry", node.applied_index)?;
-        out.gauge("raft_last_log_index", "Last entry in the log", node.last_log_index)?;
-        out.counter("raft_elections", "Elections that this node stood in", node.elections)?;
+        out.gauge(
+            "raft_committed_index",
+            "Highest log index known to be committed",
+            node.committed_index,
+        )?;
+        out.gauge("raft_applied_index", "Index of the last applied log entry", node.applied_index)?;
+        out.gauge(
+            "raft_last_log_index",
+            "Index of the last entry in the Raft log",
+            node.last_log_index,
+        )?;
+        out.counter(
+            "raft_elections",
+            "Elections in which this node was a candidate",
+            node.elections,
+        )?;
         out.seconds(
             "quorum_age_seconds",
-            "Time since the last proof of a quorum; infinite if there was none",
+            "Time since contact with a quorum was last confirmed; infinite if it never was",
             if fresh.age == std::time::Duration::MAX {
                 f64::INFINITY
             } else {
@@ -149,108 +162,126 @@ impl Sources {
         )
     }
 
-    fn storage(&self, out: &mut Writer<'_>) -> fmt::Result {
+    fn storage(&self, out: &mut MetricWriter<'_>) -> fmt::Result {
         let node = self.context.consensus().metrics();
-        out.counter("wal_fsyncs", "Times that the log was brought to disk", node.wal_fsyncs)?;
-        out.counter("wal_written_bytes", "Bytes written to the log", node.wal_written_bytes)?;
-        out.gauge("wal_disk_bytes", "Bytes of the log on disk", node.wal_disk_bytes)?;
-        out.gauge("view_overlay_bytes", "Applied bytes not yet in the engine", node.overlay_bytes)?;
+        out.counter("wal_fsyncs", "Syncs of the WAL to disk", node.wal_fsyncs)?;
+        out.counter("wal_written_bytes", "Bytes written to the WAL", node.wal_written_bytes)?;
+        out.gauge("wal_disk_bytes", "Size of the WAL on disk, in bytes", node.wal_disk_bytes)?;
+        out.gauge(
+            "view_overlay_bytes",
+            "Bytes of applied changes not yet written to the state store's database",
+            node.overlay_bytes,
+        )?;
         out.gauge(
             "view_lag_entries",
-            "Applied entries not yet in the engine",
+            "Applied log entries not yet written to the state store's database",
             node.view_lag_entries,
         )?;
         if let Some(age) = node.snapshot_age_ms {
             let seconds = age as f64 / 1000.0;
             out.seconds(
                 "snapshot_age_seconds",
-                "Time since the newest command in the newest snapshot; absent without one",
+                "Time since the newest command in the newest snapshot; absent if there is no snapshot",
                 seconds,
             )?;
         }
         out.gauge(
             "state_divergence",
-            "Whether the state was found to differ from another member's at the same log index",
+            "Whether this node's state was found to differ from another node's at the same log index",
             node.divergence.into(),
         )?;
-        out.gauge("disk_low", "Whether writes are refused for want of room", node.disk_low.into())
+        out.gauge(
+            "disk_low",
+            "Whether writes are rejected because disk space is low",
+            node.disk_low.into(),
+        )
     }
 
-    fn service(&self, out: &mut Writer<'_>) -> fmt::Result {
+    fn service(&self, out: &mut MetricWriter<'_>) -> fmt::Result {
         let counters = self.context.counters();
-        out.counter("disclosures", "Keys that this node opened", counters.disclosures())?;
-        out.counter("refusals", "Calls refused for want of a right", counters.refusals())?;
+        out.counter("disclosures", "Keys disclosed by this server", counters.disclosures())?;
+        out.counter(
+            "refusals",
+            "Calls refused because the caller lacked permission",
+            counters.refusals(),
+        )?;
         out.counter(
             "records_refused",
-            "Calls refused because their device, or their enrolment token, had left too many records",
+            "Calls refused because the device or enrolment token exceeded its limit of permanent records",
             self.context.records_refused(),
         )?;
         let until = self.renewal.leaf().not_after.as_millis() / 1000;
         out.gauge(
             "certificate_not_after_seconds",
-            "When the certificate of both ports ends, in seconds since the Unix epoch",
+            "Expiry time of this server's certificate, in seconds since the Unix epoch",
             until,
         )?;
         out.gauge(
             "certificate_reload_failed",
-            "Whether changed certificate files could not be used, so that older ones are in use",
+            "Whether the last certificate reload failed, so that the previous certificates are still in use",
             self.renewal.failed().into(),
         )?;
         out.counter(
             "self_test_keys",
-            "Stored keys that were opened to see whether they open",
+            "Stored keys checked by the decryption self-test",
             counters.self_tested_keys(),
         )?;
         out.gauge(
             "self_test_failed",
-            "Whether a volume's newest key or the escrow key did not open when that was last tested",
+            "Whether the last self-test failed to decrypt a volume's newest key or the escrow key",
             counters.self_test_failed().into(),
         )?;
         out.gauge(
             "self_test_replaced_keys_failed",
-            "Keys that others have replaced and that did not open when a sample of them was last tested",
+            "Superseded keys that could not be decrypted in the last self-test's sample",
             counters.replaced_keys_failed(),
         )?;
         out.counter(
             "root_keys_given",
-            "Times that this node gave the root key to another server that asked for it",
+            "Times that this server sent the root key to another server on request",
             counters.root_keys_given(),
         )?;
         let unsealed = self.sealing.lacks_keys_because().is_none();
-        out.gauge("unsealed", "Whether this node can open all keys", unsealed.into())
+        out.gauge(
+            "unsealed",
+            "Whether this server is unsealed and can decrypt all keys",
+            unsealed.into(),
+        )
     }
 
-    fn certificates(&self, out: &mut Writer<'_>) -> fmt::Result {
-        // A store that can't be read stops the node elsewhere, and says so there.
-        let Ok(Lasting { signer, cas }) = Lasting::of(&self.context, &self.renewal) else {
+    fn certificates(&self, out: &mut MetricWriter<'_>) -> fmt::Result {
+        // A state store failure stops the node elsewhere, and is logged there.
+        let Ok(LongLivedCertificates { signer, cas }) =
+            LongLivedCertificates::load(&self.context, &self.renewal)
+        else {
             return Ok(());
         };
-        let seconds = |life: Life| life.end.as_millis() / 1000;
+        let seconds = |life: ValidityPeriod| life.end.as_millis() / 1000;
         if let Some(signer) = signer {
             out.gauge(
                 "escrow_signer_not_after_seconds",
-                "When the certificate of the escrow signer ends, in seconds since the Unix epoch; 0 if devices refuse it already, so that they can't escrow",
+                "Expiry time of the escrow signer's certificate, in seconds since the Unix epoch; 0 if devices already reject it and cannot escrow",
                 signer.map_or(0, seconds),
             )?;
         }
         out.gauges(
             "ca_not_after_seconds",
-            "When a CA that this server trusts ends, the first of several of a kind, in seconds since the Unix epoch",
+            "Earliest expiry time among the trusted CAs of each kind, in seconds since the Unix epoch",
             "ca",
             cas.into_iter().map(|(name, life)| (name, seconds(life))),
         )
     }
 
-    fn audit(&self, out: &mut Writer<'_>) -> fmt::Result {
+    fn audit(&self, out: &mut MetricWriter<'_>) -> fmt::Result {
         out.gauge(
             "audit_chain_conflict",
-            "Whether the audit chain here is not the one that was signed before, so that no key is opened",
+            "Whether this server's audit log conflicts with a signed checkpoint, in which case it discloses no keys",
             self.context.chain_conflict().is_some().into(),
         )?;
         if let Some(file) = &self.checkpoints.file {
             out.gauge(
                 "audit_checkpoint_failing",
-                "Whether checkpoints of the audit chain can't be written; absent without a file for them",
+                "Whether writing to the audit checkpoint file is failing; absent if no file is configured",
                 file.failing().load(Ordering::Relaxed).into(),
             )?;
         }
@@ -258,162 +289,172 @@ impl Sources {
         let Some(syslog) = &self.checkpoints.syslog else { return Ok(()) };
         out.gauge(
             "audit_syslog_failing",
-            "Whether checkpoints don't reach the collector, or can't be kept for it; absent without one",
+            "Whether spooling checkpoints or sending them to the syslog server is failing; absent if syslog is not configured",
             syslog.failing().into(),
         )?;
-        out.gauge("audit_syslog_waiting", "Checkpoints that wait", syslog.waiting())?;
+        out.gauge(
+            "audit_syslog_waiting",
+            "Checkpoints waiting in the syslog spool",
+            syslog.waiting(),
+        )?;
         out.seconds(
             "audit_syslog_lag_seconds",
-            "For how long the oldest checkpoint that the collector lacks has been waiting; 0 if it has all",
+            "Age of the oldest checkpoint not yet sent to the syslog server; 0 if all were sent",
             syslog.lag().as_secs_f64(),
         )?;
-        out.counter("audit_syslog_sent", "Checkpoints handed over", syslog.sent())?;
+        out.counter("audit_syslog_sent", "Checkpoints sent to the syslog server", syslog.sent())?;
         out.counter(
             "audit_syslog_unconfirmed",
-            "Those among them after which the collector ended its connection without the end of TLS",
-            syslog.unsaid(),
+            "Sent checkpoints after which the syslog server closed the connection without a TLS close_notify",
+            syslog.unconfirmed(),
         )?;
-        out.counter("audit_syslog_failures", "Tries that failed", syslog.failures())?;
+        out.counter(
+            "audit_syslog_failures",
+            "Failed attempts to send checkpoints to the syslog server",
+            syslog.failures(),
+        )?;
         out.counter(
             "audit_syslog_replaced",
-            "Checkpoints that gave their place to a newer one because too many waited",
+            "Spooled checkpoints replaced by a newer one because the spool was full",
             syslog.replaced(),
         )?;
         out.counter(
             "audit_syslog_lost",
-            "Checkpoints that were damaged or taken away while they waited",
+            "Spooled checkpoints that were corrupted or deleted before they were sent",
             syslog.lost(),
         )
     }
 
-    fn forwarding(&self, out: &mut Writer<'_>) -> fmt::Result {
+    fn forwarding(&self, out: &mut MetricWriter<'_>) -> fmt::Result {
         let forwarders = &self.checkpoints.forwarders;
         if forwarders.is_empty() {
             return Ok(());
         }
         out.gauges(
             "audit_forward_failing",
-            "Whether audit records could not be forwarded when this server last tried",
+            "Whether this server's last attempt to forward audit records failed, by destination",
             "to",
-            forwarders.iter().map(|one| (one.to().as_str(), one.failing().into())),
+            forwarders.iter().map(|one| (one.destination().as_str(), one.failing().into())),
         )?;
-        // A store that can't be read stops the node elsewhere, and says so there.
-        let lags = forwarders.iter().filter_map(|one| Some((one.to(), one.lag().ok()?)));
+        // A state store failure stops the node elsewhere, and is logged there.
+        let lags = forwarders.iter().filter_map(|one| Some((one.destination(), one.lag().ok()?)));
         out.gauges(
             "audit_forward_lag_seconds",
-            "For how long the oldest audit record has been waiting that was not forwarded yet; 0 if all were",
+            "Age of the oldest audit record not yet forwarded, by destination; 0 if all were forwarded",
             "to",
             lags.map(|(to, lag)| (to.as_str(), lag.as_secs())),
         )
     }
 
-    fn backups(&self, out: &mut Writer<'_>) -> fmt::Result {
+    fn backups(&self, out: &mut MetricWriter<'_>) -> fmt::Result {
         let Some(backups) = &self.backups else { return Ok(()) };
         out.gauge(
             "backup_failing",
-            "Whether the last scheduled backup that this server began failed; absent where none are configured",
+            "Whether this server's last scheduled backup attempt failed; absent if scheduled backups are not configured",
             backups.failing().into(),
         )?;
-        // A store that can't be read stops the node elsewhere, and says so there.
+        // A state store failure stops the node elsewhere, and is logged there.
         let Ok((newest, late)) = backups.age() else { return Ok(()) };
         out.gauge(
             "backup_newest_seconds",
-            "When the cluster's newest scheduled backup was taken, in seconds since the Unix epoch; 0 if there is none",
+            "Time of the cluster's newest scheduled backup, in seconds since the Unix epoch; 0 if there is none",
             newest.as_millis() / 1000,
         )?;
         out.seconds(
             "backup_overdue_seconds",
-            "For how long a scheduled backup of the cluster has been due; 0 if there is one since",
+            "Time for which the cluster's scheduled backup has been overdue; 0 if it is up to date",
             late.as_secs_f64(),
         )
     }
 
-    fn disclosure(&self, out: &mut Writer<'_>) -> fmt::Result {
+    fn disclosure(&self, out: &mut MetricWriter<'_>) -> fmt::Result {
         let counters = self.context.counters();
         out.counter(
             "disclosures_by_approval",
-            "Keys that this node opened by the approval of another person",
+            "Keys disclosed by this server with a second user's approval",
             counters.by_approval(),
         )?;
         out.counter(
             "disclosures_over_quota",
-            "Disclosures that were refused at this node because a quota was used up",
+            "Disclosures refused by this server because a quota was exhausted",
             counters.over_quota(),
         )?;
         out.counter(
             "disclosures_unapproved",
-            "Disclosures that were refused at this node for want of an approval",
+            "Disclosures refused by this server because a required approval was missing",
             counters.unapproved(),
         )?;
-        let view = self.context.consensus().view();
-        // A store that can't be read stops the node elsewhere, and says so there.
-        let Ok(heads) = Heads::load(view) else { return Ok(()) };
+        let view = self.context.consensus().state_store();
+        // A state store failure stops the node elsewhere, and is logged there.
+        let Ok(heads) = StateMeta::load(view) else { return Ok(()) };
         let now = self.context.now().max(heads.time);
         let until = heads.mass_recovery_until;
         out.gauge(
             "mass_recovery",
-            "Whether disclosure quotas are lifted in the cluster",
+            "Whether mass recovery is active, which lifts the cluster's disclosure quotas",
             (now < until).into(),
         )?;
         out.gauge(
             "mass_recovery_until_seconds",
-            "When the last mass recovery ends or ended by itself, in seconds since the Unix epoch; 0 if it was ended early",
+            "Expiry time of the most recent mass recovery, in seconds since the Unix epoch; 0 if it was ended early",
             until.as_millis() / 1000,
         )?;
-        let most = usize::try_from(limits::APPROVALS).unwrap_or(usize::MAX);
-        let Ok(approvals) = query::approvals(view, None, most) else { return Ok(()) };
+        let limit = usize::try_from(limits::MAX_APPROVALS).unwrap_or(usize::MAX);
+        let Ok(approvals) = query::approvals(view, None, limit) else { return Ok(()) };
         let waiting = approvals.iter().filter(|of| of.is_open(now) && of.decision.is_none());
         out.gauge(
             "approvals_waiting",
-            "Requests for approval in the cluster that nobody has decided on",
+            "Approval requests in the cluster that await a decision",
             u64::try_from(waiting.count()).unwrap_or(u64::MAX),
         )
     }
 
-    fn enrolment(&self, out: &mut Writer<'_>) -> fmt::Result {
+    fn enrolment(&self, out: &mut MetricWriter<'_>) -> fmt::Result {
         let counters = self.context.counters();
-        out.counter("enrolments", "Devices that this node enrolled", counters.enrolments())?;
+        out.counter("enrolments", "Devices enrolled by this server", counters.enrolments())?;
         out.counter(
             "enrolments_again",
-            "Devices that this node enrolled which had enrolled before",
-            counters.enrolments_again(),
+            "Previously enrolled devices that this server enrolled again",
+            counters.reenrolments(),
         )?;
         out.counter(
             "enrolments_refused",
-            "Enrolments and renewals of certificates that this node refused",
+            "Enrolments and certificate renewals refused by this server",
             counters.enrolments_refused(),
         )?;
         out.counter(
             "certificate_renewals",
-            "Certificates of devices that this node renewed",
+            "Device certificates renewed by this server",
             counters.renewals(),
         )?;
-        // A store that can't be read stops the node elsewhere, and says so there.
-        let Ok(heads) = Heads::load(self.context.consensus().view()) else { return Ok(()) };
+        // A state store failure stops the node elsewhere, and is logged there.
+        let Ok(heads) = StateMeta::load(self.context.consensus().state_store()) else {
+            return Ok(());
+        };
         out.gauge(
             "enrolled_devices",
-            "Devices with a certificate of the cluster's CA",
+            "Devices with a certificate issued by the cluster's own CA",
             heads.enrolled,
         )?;
         out.gauge(
             "enrolled_again",
-            "How often a device of the cluster enrolled that had enrolled before",
+            "Re-enrolments of previously enrolled devices in the whole cluster",
             heads.enrolled_again,
         )
     }
 
-    fn oidc(&self, out: &mut Writer<'_>) -> fmt::Result {
+    fn oidc(&self, out: &mut MetricWriter<'_>) -> fmt::Result {
         let Some(tokens) = &self.tokens else { return Ok(()) };
         if let Some(age) = tokens.keys_age() {
             out.seconds(
                 "oidc_keys_age_seconds",
-                "Time since the keys of the OIDC provider were read; absent before",
+                "Time since the OIDC provider's signing keys were last fetched; absent before the first fetch",
                 age.as_secs_f64(),
             )?;
         }
         out.counter(
             "oidc_key_failures",
-            "Times that the keys of the OIDC provider could not be read",
+            "Failed attempts to fetch the OIDC provider's signing keys",
             tokens.failures(),
         )
     }
@@ -421,7 +462,7 @@ impl Sources {
 
 impl Collector for Sources {
     fn encode(&self, encoder: DescriptorEncoder<'_>) -> fmt::Result {
-        let mut out = Writer(encoder);
+        let mut out = MetricWriter(encoder);
         self.raft(&mut out)?;
         self.storage(&mut out)?;
         self.service(&mut out)?;

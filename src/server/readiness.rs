@@ -1,44 +1,44 @@
-//! Whether the node can serve, and why not.
+//! The readiness check: whether the node can serve requests, and if not, why.
 
 use std::sync::Arc;
 use std::time::Duration;
 
 use tokio::sync::watch;
 
-use crate::service::{Context, FRESH_FOR, Sealing};
+use crate::service::{Context, QUORUM_FRESHNESS_WINDOW, Sealing};
 
-/// Judges one node.
+/// Readiness checker for one node.
 #[derive(Clone)]
 pub(super) struct Readiness {
     pub(super) context: Arc<Context>,
     pub(super) sealing: Arc<Sealing>,
-    /// Whether the server was told to stop.
+    /// Set once shutdown has been requested.
     pub(super) stopping: watch::Receiver<bool>,
 }
 
 impl Readiness {
-    /// Whether the node can take writes: it was not told to stop, is in a cluster, knows a leader and has just had proof of a
-    /// quorum.
+    /// Checks that the node can accept writes: it is not shutting down, is in a cluster, knows a
+    /// leader and has recently confirmed contact with a quorum.
     ///
     /// # Errors
-    /// Why not, for a person.
+    /// Returns a human-readable reason if the node is not ready.
     pub(super) fn check(&self) -> Result<(), String> {
         if self.stopping() {
             return Err("stopping: finishing open requests, accepting no new ones".to_owned());
         }
         let node = self.context.consensus();
         if !node.initialized() {
-            let why = node.shut_out();
+            let why = node.rejection_reason();
             return Err(
                 why.unwrap_or_else(|| "not initialised: the node is in no cluster yet".to_owned())
             );
         }
         if !node.knows_leader() {
-            let why = node.shut_out().map(|why| format!("; {why}")).unwrap_or_default();
+            let why = node.rejection_reason().map(|why| format!("; {why}")).unwrap_or_default();
             return Err(format!("no leader is known{why}"));
         }
         let age = node.freshness().age;
-        if age > FRESH_FOR {
+        if age > QUORUM_FRESHNESS_WINDOW {
             return Err(match age {
                 Duration::MAX => "no contact with a quorum yet".to_owned(),
                 age => format!("no contact with a quorum for {} ms", age.as_millis()),
@@ -47,19 +47,19 @@ impl Readiness {
         Ok(())
     }
 
-    /// Whether the server was told to stop.
+    /// Returns whether shutdown has been requested.
     pub(super) fn stopping(&self) -> bool {
         *self.stopping.borrow()
     }
 
-    /// What else is worth knowing; none of it makes the node unready.
+    /// Returns warnings about conditions that do not affect readiness.
     pub(super) fn notes(&self) -> Vec<String> {
         let sealed = self.sealing.lacks_keys_because().map(|why| format!("sealed: {why}"));
         let disk = self.context.consensus().metrics().disk_low;
         let disk = disk.then(|| "too little disk space is left: writes are refused".to_owned());
         let chain = self.context.chain_conflict();
         let chain =
-            chain.map(|why| format!("the audit chain is not the one that was signed: {why}"));
+            chain.map(|why| format!("the audit log conflicts with a signed checkpoint: {why}"));
         sealed.into_iter().chain(disk).chain(chain).collect()
     }
 }

@@ -1,8 +1,8 @@
-//! From a running node to a serving process, and back down in order.
+//! Starts the listeners and background tasks around a running node, and shuts them down gracefully.
 
 mod checkpoints;
 mod enrolment;
-mod people;
+mod oidc;
 mod portal;
 mod ports;
 mod unsealing;
@@ -14,7 +14,7 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use futures::FutureExt as _;
-use holdfast_auth::oidc::Tokens;
+use holdfast_auth::oidc::TokenVerifier;
 use holdfast_core::clock::SharedClock;
 use holdfast_core::domain::limits;
 use holdfast_core::tls::ConnectionCounters;
@@ -27,53 +27,54 @@ use tokio::task::{JoinHandle, JoinSet};
 use tonic::service::Routes;
 use tonic_health::server::HealthReporter;
 
-use super::backups::Schedule;
+use super::backups::BackupScheduler;
 use super::config::Config;
 use super::credentials::Credentials;
 use super::error::ServeError;
 use super::readiness::Readiness;
-use super::renewal::Renewal;
-use super::{chores, expiry, health, http, metrics, renewal};
+use super::tls_reload::TlsReloader;
+use super::{background_tasks, expiry, health, http, metrics, tls_reload};
 use crate::grpc::{RpcMetrics, TokenMetrics, method_names, public_descriptors};
 use crate::portal::PortCounters;
 use crate::service::{BackupService, Context, Deadlines, ReportService, Sealing};
 
-pub(super) use checkpoints::Checkpoints;
+pub(super) use checkpoints::AuditExports;
 pub use portal::{HttpLimits, serve_pages};
 
-/// How often an idle connection is asked whether it is still there, and how long it may take to answer.
-const KEEPALIVE: Duration = Duration::from_secs(20);
-/// All headers of a request together, in bytes, where no access tokens come.
-const HEADER_BYTES: u32 = 16 * 1024;
-/// The same with room for an access token.
-const TOKEN_HEADER_BYTES: u32 = 32 * 1024;
-const _: () = assert!(TOKEN_HEADER_BYTES as usize == 2 * limits::ACCESS_TOKEN_BYTES);
-/// How long refusals may take to be recorded at the end.
-const LAST_REFUSALS: Duration = Duration::from_secs(2);
-/// How long leadership may take to be handed on at the end.
-const HAND_OVER: Duration = Duration::from_secs(2);
+/// Interval between HTTP/2 keepalive pings on an idle connection, and the timeout for the reply.
+const KEEPALIVE_INTERVAL: Duration = Duration::from_secs(20);
+/// Maximum total size of a request's headers, in bytes, on ports that receive no access tokens.
+const MAX_HEADER_BYTES: u32 = 16 * 1024;
+/// Maximum total size of a request's headers, in bytes, on ports that accept access tokens.
+const MAX_TOKEN_HEADER_BYTES: u32 = 32 * 1024;
+const _: () = assert!(MAX_TOKEN_HEADER_BYTES as usize == 2 * limits::MAX_ACCESS_TOKEN_BYTES);
+/// Timeout for writing the remaining refused calls to the audit log during shutdown.
+const REFUSAL_FLUSH_TIMEOUT: Duration = Duration::from_secs(2);
+/// Timeout for transferring leadership during shutdown.
+const LEADERSHIP_TRANSFER_TIMEOUT: Duration = Duration::from_secs(2);
 
-/// The ports, listening but not yet serving.
+/// The server's sockets, bound but not yet serving.
 pub struct Listeners {
-    /// For agents and operators.
+    /// The port for agents and users.
     pub client: TcpListener,
-    /// For the other nodes.
+    /// The port for the other nodes.
     pub peer: TcpListener,
-    /// For monitoring.
+    /// The monitoring port.
     pub http: TcpListener,
-    /// For devices that enrol, if they can.
+    /// The port for enrolling devices, if enrolment is enabled.
     pub enrolment: Option<TcpListener>,
-    /// For browsers, if there is a portal.
+    /// The portal's port, if the portal is enabled.
     pub portal: Option<TcpListener>,
-    /// For users' browsers alone.
+    /// The port that serves only the self-service pages, if it is enabled.
     pub self_service: Option<TcpListener>,
 }
 
 impl Listeners {
-    /// Binds all of them, before anything is opened that would have to be closed again.
+    /// Binds all ports. Call this before opening anything that would have to be closed again on
+    /// failure.
     ///
     /// # Errors
-    /// Names the key of the address that can't be listened on.
+    /// The error names the setting whose address cannot be bound.
     pub async fn bind(config: &Config) -> Result<Self, ServeError> {
         Ok(Self {
             client: listen("client_listen", config.client_listen).await?,
@@ -112,16 +113,17 @@ async fn listen(key: &'static str, address: SocketAddr) -> Result<TcpListener, S
     })
 }
 
-/// How a server ended.
+/// The reason why a server stopped serving.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub enum Outcome {
-    /// It was asked to stop, and everything is closed.
+    /// The server shut down gracefully on request, and everything is closed.
     Stopped,
-    /// It can't go on, for this reason. Nothing was drained or closed: what is in memory can't be trusted.
+    /// A fatal error occurred. Nothing was drained or closed, because the in-memory state cannot be
+    /// trusted.
     Failed(String),
 }
 
-/// A node with everything that serves around it.
+/// A Raft node together with the services that run on top of it.
 pub struct Server {
     config: Config,
     node: Node,
@@ -133,7 +135,7 @@ pub struct Server {
 }
 
 impl Server {
-    /// Wires a node up.
+    /// Creates the services for a running node.
     pub fn new(config: Config, node: Node, credentials: Credentials, clock: SharedClock) -> Self {
         let deadlines = Deadlines {
             propose: Duration::from_millis(config.raft.propose_ms),
@@ -154,10 +156,10 @@ impl Server {
         Self { config, node, context, sealing, reports, credentials, clock }
     }
 
-    /// Serves until `stop` is done or the node fails.
+    /// Serves until `stop` completes or the node fails.
     ///
     /// # Errors
-    /// If serving can't begin.
+    /// Fails if serving cannot start.
     pub async fn serve(
         self,
         listeners: Listeners,
@@ -178,19 +180,19 @@ impl Server {
         };
 
         let mut background = JoinSet::new();
-        background.spawn(health::keep(
+        background.spawn(health::report_health(
             reporter.clone(),
             readiness.clone(),
             service_names(&descriptors),
             drain.clone(),
         ));
-        self.begin_chores(&mut background);
-        let renewal = Arc::new(Renewal::new(&self.config, &self.credentials)?);
-        background.spawn(self.renewals(&renewal));
-        background.spawn(self.agent_cas(&renewal));
+        self.spawn_background_tasks(&mut background);
+        let renewal = Arc::new(TlsReloader::new(&self.config, &self.credentials)?);
+        background.spawn(self.watch_tls_files(&renewal));
+        background.spawn(self.watch_agent_cas(&renewal));
         background.spawn(expiry::watch(Arc::clone(&self.context), Arc::clone(&renewal)));
-        let checkpoints = self.keep_checkpoints(&mut background, &renewal)?;
-        let (tokens, token_metrics) = self.keep_tokens(&mut background)?;
+        let checkpoints = self.spawn_audit_exports(&mut background, &renewal)?;
+        let (tokens, token_metrics) = self.spawn_oidc_key_refresh(&mut background)?;
         let sources = metrics::Sources {
             context: Arc::clone(&self.context),
             sealing: Arc::clone(&self.sealing),
@@ -204,7 +206,8 @@ impl Server {
             tokens: tokens.clone(),
         };
         let registry = metrics::registry(sources, &rpc, &token_metrics);
-        background.spawn(http::serve(listeners.http, http::Pages { registry, readiness }));
+        background
+            .spawn(http::serve(listeners.http, http::MonitoringEndpoints { registry, readiness }));
         let peer = self.peer_routes(&mut background);
         let peer = self.peer_server((listeners.peer, peer), peer_port, &renewal);
         background.spawn_on(peer, self.node.runtime());
@@ -216,10 +219,12 @@ impl Server {
         let callers = (rpc, tokens, token_metrics);
         let pages = [(listeners.portal, portal_port), (listeners.self_service, self_service_port)];
         let ports = (listeners.client, pages);
-        let clients = self.callers(ports, (&renewal, client_port), callers, api, drain)?;
+        let clients =
+            self.spawn_client_ports(ports, (&renewal, client_port), callers, api, drain)?;
         self.announce();
 
-        let mut failed = Box::pin(first_of(self.node.failed(), self.context.faulted()).fuse());
+        let mut failed =
+            Box::pin(first_of(self.node.failed(), self.context.wait_for_fault()).fuse());
         tokio::select! {
             why = &mut failed => return Ok(Outcome::Failed(why)),
             () = stop => {}
@@ -229,19 +234,20 @@ impl Server {
             why = &mut failed => return Ok(Outcome::Failed(why)),
             () = closing => {}
         }
-        // Whatever looks at the store now and then ends before the store does: it would take that for a fault.
+        // Stop the tasks that poll the state store before closing it. They would otherwise report
+        // the closed store as a fault.
         background.shutdown().await;
         self.node.shutdown().await;
         tracing::info!("stopped");
         Ok(Outcome::Stopped)
     }
 
-    /// Begins to serve clients and browsers.
-    fn callers(
+    /// Starts serving the client port and the portal's ports.
+    fn spawn_client_ports(
         &self,
-        (clients, browsers): (TcpListener, portal::Browsers),
-        (renewal, counters): (&Renewal, Arc<ConnectionCounters>),
-        (rpc, tokens, token_metrics): (RpcMetrics, Option<Arc<Tokens>>, TokenMetrics),
+        (clients, browsers): (TcpListener, portal::PortalListeners),
+        (renewal, counters): (&TlsReloader, Arc<ConnectionCounters>),
+        (rpc, tokens, token_metrics): (RpcMetrics, Option<Arc<TokenVerifier>>, TokenMetrics),
         api: Routes,
         drain: watch::Receiver<bool>,
     ) -> Result<JoinHandle<()>, ServeError> {
@@ -255,29 +261,30 @@ impl Server {
         }))
     }
 
-    /// Begins what is done now and then, whoever calls.
-    fn begin_chores(&self, background: &mut JoinSet<()>) {
+    /// Spawns the periodic background tasks.
+    fn spawn_background_tasks(&self, background: &mut JoinSet<()>) {
         let (context, sealing) = (&self.context, &self.sealing);
-        background.spawn(chores::keep_unsealed(Arc::clone(context), Arc::clone(sealing)));
-        background.spawn(chores::heed_seals(Arc::clone(context), Arc::clone(sealing)));
-        background.spawn(chores::test_keys(Arc::clone(context), Arc::clone(sealing)));
-        background.spawn(chores::record_refusals(Arc::clone(context)));
-        background.spawn(chores::apply_due_changes(Arc::clone(context)));
+        background.spawn(background_tasks::keep_unsealed(Arc::clone(context), Arc::clone(sealing)));
+        background.spawn(background_tasks::watch_seals(Arc::clone(context), Arc::clone(sealing)));
+        background
+            .spawn(background_tasks::run_self_tests(Arc::clone(context), Arc::clone(sealing)));
+        background.spawn(background_tasks::record_refusals(Arc::clone(context)));
+        background.spawn(background_tasks::apply_due_changes(Arc::clone(context)));
         let reports = Arc::clone(&self.reports);
-        background.spawn(chores::keep_reports(Arc::clone(context), reports));
+        background.spawn(background_tasks::refresh_reports(Arc::clone(context), reports));
         let authorities = Arc::clone(&self.credentials.authorities);
-        background.spawn(chores::watch_denials(Arc::clone(context), authorities));
+        background.spawn(background_tasks::watch_denials(Arc::clone(context), authorities));
     }
 
-    /// Begins to make backups, if they are configured.
+    /// Spawns the backup scheduler, if scheduled backups are configured.
     fn schedule_backups(
         &self,
         background: &mut JoinSet<()>,
-        renewal: &Renewal,
-    ) -> Option<Arc<Schedule>> {
+        renewal: &TlsReloader,
+    ) -> Option<Arc<BackupScheduler>> {
         let config = self.config.backup.clone()?;
         let service = BackupService::new(Arc::clone(&self.context), renewal.signer());
-        let schedule = Arc::new(Schedule::new(Arc::clone(&self.context), service, config));
+        let schedule = Arc::new(BackupScheduler::new(Arc::clone(&self.context), service, config));
         background.spawn(Arc::clone(&schedule).run());
         Some(schedule)
     }
@@ -293,7 +300,8 @@ impl Server {
         );
     }
 
-    /// Down again: no new work, and nothing lost of what was begun. The files are closed after that.
+    /// Shuts down gracefully: accepts no new work and lets running work finish. The caller closes
+    /// the files afterwards.
     async fn close(
         &self,
         stopping: watch::Sender<bool>,
@@ -302,25 +310,39 @@ impl Server {
     ) {
         tracing::info!("stopping: no new requests are accepted");
         stopping.send_replace(true);
-        match tokio::time::timeout(LAST_REFUSALS, self.context.flush_refusals()).await {
+        match tokio::time::timeout(REFUSAL_FLUSH_TIMEOUT, self.context.flush_refusals()).await {
             Ok(Ok(())) => {}
-            Ok(Err(error)) => tracing::warn!(%error, "recording the last refusals failed"),
-            Err(_) => tracing::warn!("recording the last refusals timed out"),
+            Ok(Err(error)) => {
+                tracing::warn!(%error, event = "shutdown.refusals_flush_failed", "recording the last refusals failed")
+            }
+            Err(_) => tracing::warn!(
+                event = "shutdown.refusals_flush_timeout",
+                "recording the last refusals timed out"
+            ),
         }
-        if tokio::time::timeout(HAND_OVER, self.node.drain()).await.is_err() {
-            tracing::warn!("transferring leadership timed out");
+        if tokio::time::timeout(LEADERSHIP_TRANSFER_TIMEOUT, self.node.drain()).await.is_err() {
+            tracing::warn!(
+                event = "shutdown.leadership_transfer_timeout",
+                "transferring leadership timed out"
+            );
         }
         drained.send_replace(true);
         let drain = Duration::from_millis(self.config.limits.drain_ms);
         if tokio::time::timeout(drain, &mut clients).await.is_err() {
-            tracing::warn!("aborting calls that are still running");
+            tracing::warn!(
+                event = "shutdown.drain_timeout",
+                "aborting calls that are still running"
+            );
             clients.abort();
         }
     }
 
-    /// Has the files of certificates read again when they change.
-    fn renewals(&self, renewal: &Arc<Renewal>) -> impl Future<Output = ()> + Send + use<> {
-        renewal::watch(
+    /// Returns the task that reloads the certificate files when they change.
+    fn watch_tls_files(
+        &self,
+        renewal: &Arc<TlsReloader>,
+    ) -> impl Future<Output = ()> + Send + use<> {
+        tls_reload::watch(
             Arc::clone(renewal),
             self.config.clone(),
             Arc::clone(&self.credentials.authorities),
@@ -328,9 +350,12 @@ impl Server {
         )
     }
 
-    /// Has devices believed by the CAs that the cluster has made.
-    fn agent_cas(&self, renewal: &Arc<Renewal>) -> impl Future<Output = ()> + Send + use<> {
-        chores::watch_agent_cas(
+    /// Returns the task that makes the server trust the agent CAs that the cluster has created.
+    fn watch_agent_cas(
+        &self,
+        renewal: &Arc<TlsReloader>,
+    ) -> impl Future<Output = ()> + Send + use<> {
+        background_tasks::watch_agent_cas(
             Arc::clone(&self.context),
             Arc::clone(renewal),
             self.config.clone(),
@@ -349,7 +374,7 @@ async fn first_of(
     }
 }
 
-/// Names of the services of the API.
+/// Returns the names of the API's gRPC services.
 fn service_names(descriptors: &FileDescriptorSet) -> BTreeSet<String> {
     let methods = method_names(descriptors);
     let mut names: BTreeSet<String> = methods

@@ -1,16 +1,19 @@
-//! Checkpoints of the audit chain to a collector of logs: syslog (RFC 5424) over TLS (RFC 5425) or TCP (RFC 6587, octet counting).
+//! Sends audit checkpoints to a syslog server (RFC 5424) over TLS (RFC 5425) or TCP (RFC 6587,
+//! octet counting).
 //!
-//! Syslog has no acknowledgement, and what is written to a connection may be lost with it. So checkpoints wait in a spool on disk
-//! ([`spool`]), and count as handed over only when the collector has ended the connection in order after all of them: they are
-//! written, this side says that it is done (close_notify, FIN), and the other side's end is waited for. A collector that died, or
-//! closed with something unread, resets the connection or ends it too early; everything is written once more then, to the next one.
-//! So it is if the end of TLS is missing, unless this collector was never heard to say it: anybody on the way can end a TCP connection.
-//! So each checkpoint gets there at least once, and may get there several times.
+//! Syslog has no acknowledgements, and data written to a connection may be lost with it.
+//! Checkpoints therefore wait in a spool on disk ([`spool`]), and count as sent only once the
+//! syslog server has closed the connection cleanly after all of them: the sender writes them, shuts
+//! down its side (close_notify, FIN) and waits for the other side to close. A syslog server that
+//! crashed, or closed with unread data, resets the connection or closes it too early, and the whole
+//! batch is resent on the next connection. The batch is also resent if the TLS close_notify is
+//! missing, unless this syslog server has never sent one, because any on-path attacker can close a
+//! TCP connection. Delivery is therefore at least once, and duplicates are possible.
 //!
-//! Not over UDP, where it would be lost without anybody noticing, and not to the host's own `/dev/log`, which whoever has this host
-//! has too.
+//! UDP is not supported because it loses messages silently. The local `/dev/log` is not supported
+//! because an attacker who controls this host controls that too.
 //!
-//! Nothing waits for any of this: the spool is written beside the use cases, and is bounded.
+//! No request waits for syslog: the spool is written in the background, and its size is bounded.
 
 mod collector;
 mod format;
@@ -26,93 +29,93 @@ use holdfast_core::clock::SharedClock;
 use holdfast_core::domain::Timestamp;
 use holdfast_core::tls::Identity;
 
-use super::checkpoints::{CheckpointFileError, Sink as _};
-use super::renewal::Renewal;
-use collector::End;
-pub(super) use collector::{Collector, CollectorError};
-pub(super) use format::Origin;
+use super::checkpoints::{CheckpointFileError, CheckpointSink as _};
+use super::tls_reload::TlsReloader;
+use collector::CloseKind;
+pub(super) use collector::{SyslogClient, SyslogClientError};
+pub(super) use format::SyslogOrigin;
 pub(super) use spool::Spool;
 
-/// Most checkpoints of one connection.
-const BATCH: usize = 64;
-/// Pause after the first failure, and the longest one.
-const PAUSES: (Duration, Duration) = (Duration::from_secs(1), Duration::from_secs(60));
+/// Maximum number of checkpoints sent over one connection.
+const MAX_BATCH_CHECKPOINTS: usize = 64;
+/// Initial and maximum backoff after a failure.
+const RETRY_DELAY_RANGE: (Duration, Duration) = (Duration::from_secs(1), Duration::from_secs(60));
 
-/// Why checkpoints were not handed over.
+/// Error from sending checkpoints to the syslog server.
 #[derive(Debug, thiserror::Error)]
-enum HandOver {
+enum CheckpointSendError {
     #[error("{0}")]
     Spool(#[from] CheckpointFileError),
     #[error("{0}")]
-    Collector(#[from] CollectorError),
-    #[error("a checkpoint can't be written down: {0}")]
+    Collector(#[from] SyslogClientError),
+    #[error("failed to serialise a checkpoint: {0}")]
     Format(#[from] serde_json::Error),
     #[error("the server is stopping")]
-    CutOff(#[from] holdfast_core::runtime::CutOff),
+    ShuttingDown(#[from] holdfast_core::runtime::TaskInterrupted),
 }
 
-/// The way to one collector.
-pub(super) struct Syslog {
+/// Sends spooled checkpoints to one syslog server.
+pub(super) struct SyslogSender {
     spool: Arc<Spool>,
-    collector: Arc<Collector>,
-    origin: Origin,
+    collector: Arc<SyslogClient>,
+    origin: SyslogOrigin,
     clock: SharedClock,
     failing: AtomicBool,
     failures: AtomicU64,
     sent: AtomicU64,
-    unsaid: AtomicU64,
+    unconfirmed: AtomicU64,
 }
 
-impl Syslog {
-    /// To this collector.
+impl SyslogSender {
     pub(super) fn new(
         spool: Arc<Spool>,
-        collector: Arc<Collector>,
-        origin: Origin,
+        collector: Arc<SyslogClient>,
+        origin: SyslogOrigin,
         clock: SharedClock,
     ) -> Self {
         let none = || AtomicU64::new(0);
-        let (failures, sent, unsaid) = (none(), none(), none());
+        let (failures, sent, unconfirmed) = (none(), none(), none());
         let failing = AtomicBool::new(false);
-        Self { spool, collector, origin, clock, failing, failures, sent, unsaid }
+        Self { spool, collector, origin, clock, failing, failures, sent, unconfirmed }
     }
 
-    /// Whether checkpoints can't be kept for the collector, or could not be handed over when that was last tried.
+    /// Returns whether checkpoints cannot be spooled, or the last attempt to send them failed.
     pub(super) fn failing(&self) -> bool {
         self.failing.load(Ordering::Relaxed) || self.spool.failing().load(Ordering::Relaxed)
     }
 
-    /// How often handing over failed since the start.
+    /// Returns the number of failed attempts since startup.
     pub(super) fn failures(&self) -> u64 {
         self.failures.load(Ordering::Relaxed)
     }
 
-    /// Checkpoints that were handed over since the start.
+    /// Returns the number of checkpoints sent since startup.
     pub(super) fn sent(&self) -> u64 {
         self.sent.load(Ordering::Relaxed)
     }
 
-    /// Those among them whose collector ended the connection without the end of TLS.
-    pub(super) fn unsaid(&self) -> u64 {
-        self.unsaid.load(Ordering::Relaxed)
+    /// Returns the number of sent checkpoints after which the syslog server closed the connection
+    /// without a TLS close_notify.
+    pub(super) fn unconfirmed(&self) -> u64 {
+        self.unconfirmed.load(Ordering::Relaxed)
     }
 
-    /// Checkpoints that wait.
+    /// Returns the number of checkpoints waiting in the spool.
     pub(super) fn waiting(&self) -> u64 {
         u64::try_from(self.spool.waiting()).unwrap_or(u64::MAX)
     }
 
-    /// Checkpoints that gave their place to newer ones since the start.
+    /// Returns the number of spooled checkpoints that were replaced by newer ones since startup.
     pub(super) fn replaced(&self) -> u64 {
         self.spool.replaced()
     }
 
-    /// Checkpoints that were damaged or taken away while they waited, since the start.
+    /// Returns the number of spooled checkpoints that were found corrupt or deleted since startup.
     pub(super) fn lost(&self) -> u64 {
         self.spool.lost()
     }
 
-    /// For how long the oldest checkpoint that was not handed over has been waiting.
+    /// Returns the age of the oldest checkpoint that has not been sent.
     pub(super) fn lag(&self) -> Duration {
         let waited = |signed: Timestamp| {
             Duration::from_millis(self.clock.now().as_millis().saturating_sub(signed.as_millis()))
@@ -120,27 +123,31 @@ impl Syslog {
         self.spool.oldest_signed().map_or(Duration::ZERO, waited)
     }
 
-    /// Hands over what waits, whenever something does; for ever.
-    pub(super) async fn forward(self: Arc<Self>, renewal: Arc<Renewal>) {
-        let lock = self.spool.give_lock();
+    /// Sends checkpoints whenever the spool has any.
+    pub(super) async fn forward(self: Arc<Self>, renewal: Arc<TlsReloader>) {
+        let lock = self.spool.take_lock();
         let mut count = self.spool.count();
         let mut backoff = Backoff::new();
         // The sender lives as long as the spool.
         while count.wait_for(|waiting| *waiting > 0).await.is_ok() {
-            let handed = self.hand_over(renewal.identity()).await;
-            self.report(handed.as_ref().err());
-            match handed {
+            let result = self.send_batch(renewal.identity()).await;
+            self.log_status(result.as_ref().err());
+            match result {
                 Ok(()) => backoff = Backoff::new(),
-                Err(_) => tokio::time::sleep(backoff.next(holdfast_core::runtime::draw())).await,
+                Err(_) => {
+                    tokio::time::sleep(backoff.next(holdfast_core::runtime::random_u64())).await
+                }
             }
         }
         drop(lock);
     }
 
-    /// One connection with the oldest that wait.
-    async fn hand_over(self: &Arc<Self>, identity: Identity) -> Result<(), HandOver> {
+    /// Sends the oldest waiting checkpoints over one connection.
+    async fn send_batch(self: &Arc<Self>, identity: Identity) -> Result<(), CheckpointSendError> {
         let this = Arc::clone(self);
-        let batch = holdfast_core::runtime::blocking(move || this.spool.oldest(BATCH)).await??;
+        let batch =
+            holdfast_core::runtime::blocking(move || this.spool.oldest(MAX_BATCH_CHECKPOINTS))
+                .await??;
         let mut frames = Vec::new();
         for (_, checkpoint) in &batch {
             frames.extend(format::framed(&self.origin.message(checkpoint)?));
@@ -152,16 +159,16 @@ impl Syslog {
         let numbers: Vec<u64> = batch.iter().map(|(number, _)| *number).collect();
         let count = u64::try_from(numbers.len()).unwrap_or(u64::MAX);
         let this = Arc::clone(self);
-        holdfast_core::runtime::blocking(move || this.spool.handed_over(&numbers)).await??;
+        holdfast_core::runtime::blocking(move || this.spool.mark_sent(&numbers)).await??;
         self.sent.fetch_add(count, Ordering::Relaxed);
-        if end == End::Unsaid {
-            self.unsaid.fetch_add(count, Ordering::Relaxed);
+        if end == CloseKind::WithoutCloseNotify {
+            self.unconfirmed.fetch_add(count, Ordering::Relaxed);
         }
         Ok(())
     }
 
-    /// Says once that it fails, and once that it works again.
-    fn report(&self, error: Option<&HandOver>) {
+    /// Logs once when sending starts to fail, and once when it recovers.
+    fn log_status(&self, error: Option<&CheckpointSendError>) {
         let failed_before = self.failing.swap(error.is_some(), Ordering::Relaxed);
         let collector = self.collector.target();
         if let Some(error) = error {
@@ -169,29 +176,30 @@ impl Syslog {
             if !failed_before {
                 tracing::error!(
                     %error, %collector,
-                    "checkpoints of the audit chain don't reach the collector; they are saved, and sent again later"
+                    event = "syslog.send_failed", "failed to send audit checkpoints to the syslog server; they stay in the spool and will be retried"
                 );
             }
         } else if failed_before {
-            tracing::info!(%collector, "checkpoints of the audit chain reach the collector again");
+            tracing::info!(%collector, "sending audit checkpoints to the syslog server has recovered");
         }
     }
 }
 
-/// Pauses that double, each of a random length from half of it on, so that servers don't come back all at once.
+/// Exponential backoff with jitter. Each delay is random, between half of the nominal delay and all
+/// of it, so that servers do not all retry at once.
 pub(super) struct Backoff {
-    whole: Duration,
+    nominal: Duration,
 }
 
 impl Backoff {
     pub(super) const fn new() -> Self {
-        Self { whole: PAUSES.0 }
+        Self { nominal: RETRY_DELAY_RANGE.0 }
     }
 
-    pub(super) fn next(&mut self, chance: u64) -> Duration {
-        let whole = self.whole;
-        self.whole = whole.saturating_mul(2).min(PAUSES.1);
-        let half = u64::try_from(whole.as_millis()).unwrap_or(u64::MAX) / 2;
-        Duration::from_millis(half.saturating_add(chance % half.saturating_add(1)))
+    pub(super) fn next(&mut self, random: u64) -> Duration {
+        let nominal = self.nominal;
+        self.nominal = nominal.saturating_mul(2).min(RETRY_DELAY_RANGE.1);
+        let half = u64::try_from(nominal.as_millis()).unwrap_or(u64::MAX) / 2;
+        Duration::from_millis(half.saturating_add(random % half.saturating_add(1)))
     }
 }

@@ -1,5 +1,6 @@
-//! A whole server over real sockets and TLS, around a consensus of one.
+//! Tests of a complete server over real sockets and TLS, with a single-node cluster.
 
+mod caller_limits;
 mod checkpoints;
 mod denials;
 mod enrolment;
@@ -7,10 +8,9 @@ mod forwarding;
 mod groups;
 mod mail;
 mod oidc;
+mod permissions;
 mod portal;
-mod rights;
-mod shares;
-mod stopping;
+mod shutdown;
 mod syslog;
 mod wire;
 
@@ -19,7 +19,9 @@ use std::time::{Duration, Instant};
 
 use holdfast_auth::Authorities;
 use holdfast_core::crypto::Secret;
-use holdfast_core::crypto::testing::{CLUSTER, DEVICE, Made, Order, TestCa, operator};
+use holdfast_core::crypto::testing::{
+    CLUSTER, CertificateSpec, DEVICE, TestCa, TestCertificate, operator,
+};
 use holdfast_core::domain::{Actor, NodeId};
 use holdfast_core::telemetry::LogFormat;
 use holdfast_core::tls::{Connector, Identity, client_config};
@@ -28,7 +30,7 @@ use holdfast_proto::v1::admin_service_client::AdminServiceClient;
 use holdfast_proto::v1::escrow_service_client::EscrowServiceClient;
 use holdfast_proto::v1::recovery_service_client::RecoveryServiceClient;
 use holdfast_replication::raft::{RaftError, Refusal};
-use holdfast_state::Heads;
+use holdfast_state::StateMeta;
 use tokio::io::{AsyncReadExt as _, AsyncWriteExt as _};
 use tokio::sync::oneshot;
 use tokio::task::JoinHandle;
@@ -63,10 +65,10 @@ const SERVICES: [&str; 14] = [
     "holdfast.v1.RecoveryService",
     "holdfast.v1.ReportService",
 ];
-const LONG: Duration = Duration::from_secs(20);
+const WAIT_TIMEOUT: Duration = Duration::from_secs(20);
 
-/// A running server and those who may call it.
-struct Running {
+/// A running server, with the CAs that issue its callers' certificates.
+struct TestServer {
     bench: Bench,
     agents: TestCa,
     operators: TestCa,
@@ -147,11 +149,11 @@ fn config(bench: &Bench, max_requests: usize) -> Config {
     }
 }
 
-fn identity(made: Made) -> Identity {
+fn identity(made: TestCertificate) -> Identity {
     Identity::new(vec![made.certificate], Secret::new(made.private_key)).unwrap()
 }
 
-impl Running {
+impl TestServer {
     async fn start(max_requests: usize) -> Self {
         let bench = Bench::ready().await;
         let config = config(&bench, max_requests);
@@ -164,7 +166,7 @@ impl Running {
             Authorities::new(bench.ca.authority(), agents.authority(), operators.authority());
         let authorities = Arc::new(authorities.unwrap());
         let credentials = Credentials {
-            identity: identity(bench.ca.make(&Order::node(1))),
+            identity: identity(bench.ca.issue(&CertificateSpec::node(1))),
             authorities: Arc::clone(&authorities),
         };
         let listeners = Listeners::bind(&config).await.unwrap();
@@ -195,15 +197,15 @@ impl Running {
     }
 
     async fn connect(&self, ca: &TestCa, actor: &Actor) -> Channel {
-        self.connect_with(ca.make(&Order::actor(actor))).await
+        self.connect_with(ca.issue(&CertificateSpec::actor(actor))).await
     }
 
-    async fn connect_with(&self, made: Made) -> Channel {
+    async fn connect_with(&self, made: TestCertificate) -> Channel {
         let identity = identity(made);
         let config = client_config(&self.bench.ca.authority(), Some(&identity)).unwrap();
         let uri = format!("http://localhost:{}", self.port);
         let connector = Connector::new(config, SECOND * 5);
-        // A small window, so that a long answer waits for who reads it.
+        // Use a small flow control window, so that a long response is held back by its reader.
         let endpoint = Endpoint::from_shared(uri).unwrap().initial_stream_window_size(64 * 1024);
         endpoint.connect_with_connector(connector).await.unwrap()
     }
@@ -222,12 +224,12 @@ impl Running {
 
     async fn stop(self) -> (Bench, Outcome) {
         self.stop.send(()).unwrap();
-        let outcome = tokio::time::timeout(LONG, self.ended).await.unwrap().unwrap();
+        let outcome = tokio::time::timeout(WAIT_TIMEOUT, self.ended).await.unwrap().unwrap();
         (self.bench, outcome)
     }
 }
 
-/// Status and body of a page of the port for monitoring.
+/// Returns the status and body of a GET request to the monitoring port.
 async fn get(port: u16, path: &str) -> (u16, String) {
     let mut stream = tokio::net::TcpStream::connect(("127.0.0.1", port)).await.unwrap();
     let request = format!("GET {path} HTTP/1.1\r\nHost: x\r\nConnection: close\r\n\r\n");
@@ -242,23 +244,23 @@ fn reason(status: &tonic::Status) -> String {
     status.get_details_error_info().unwrap().reason
 }
 
-/// Asks until the answer is right.
-async fn health(client: &mut HealthClient<Channel>, service: &str, wanted: ServingStatus) {
-    let deadline = Instant::now() + LONG;
+/// Polls the health of `service` until it is `expected`.
+async fn health(client: &mut HealthClient<Channel>, service: &str, expected: ServingStatus) {
+    let deadline = Instant::now() + WAIT_TIMEOUT;
     loop {
         let request = HealthCheckRequest { service: service.to_owned() };
         let found = client.check(request).await.unwrap().into_inner().status();
-        if found == wanted {
+        if found == expected {
             return;
         }
-        assert!(Instant::now() < deadline, "{service:?} is {found:?}, not {wanted:?}");
+        assert!(Instant::now() < deadline, "{service:?} is {found:?}, not {expected:?}");
         tokio::time::sleep(Duration::from_millis(20)).await;
     }
 }
 
 #[tokio::test]
-async fn callers_are_known_by_their_certificates_and_their_request_ids_come_back() {
-    let running = Running::start(100).await;
+async fn callers_are_identified_by_certificate_and_request_ids_are_echoed() {
+    let running = TestServer::start(100).await;
     let mut escrow = EscrowServiceClient::new(running.agent().await);
     let mut request = Request::new(v1::GetEscrowKeyRequest {});
     request.metadata_mut().insert("x-request-id", "call-7".parse().unwrap());
@@ -288,8 +290,8 @@ async fn callers_are_known_by_their_certificates_and_their_request_ids_come_back
 }
 
 #[tokio::test]
-async fn an_operator_name_from_the_agent_ca_is_nobody() {
-    let running = Running::start(100).await;
+async fn operator_name_signed_by_the_agent_ca_is_unauthenticated() {
+    let running = TestServer::start(100).await;
     let forged = running.connect(&running.agents, &operator("alice")).await;
     let refused = RecoveryServiceClient::new(forged)
         .list_reasons(v1::ListReasonsRequest {})
@@ -301,7 +303,7 @@ async fn an_operator_name_from_the_agent_ca_is_nobody() {
 
 #[tokio::test]
 async fn a_message_above_one_mebibyte_is_refused() {
-    let running = Running::start(100).await;
+    let running = TestServer::start(100).await;
     let mut escrow = EscrowServiceClient::new(running.agent().await);
     let request =
         v1::EscrowRecoveryKeyRequest { host_name: "x".repeat(1024 * 1024), ..Default::default() };
@@ -311,7 +313,7 @@ async fn a_message_above_one_mebibyte_is_refused() {
 
 #[tokio::test]
 async fn health_and_readiness_follow_the_quorum() {
-    let running = Running::start(100).await;
+    let running = TestServer::start(100).await;
     let mut client = HealthClient::new(running.agent().await);
     for service in SERVICES {
         health(&mut client, service, ServingStatus::Serving).await;
@@ -334,7 +336,7 @@ async fn health_and_readiness_follow_the_quorum() {
 
 #[tokio::test]
 async fn the_metrics_show_calls_consensus_and_ports() {
-    let running = Running::start(100).await;
+    let running = TestServer::start(100).await;
     let mut admin = AdminServiceClient::new(running.alice().await);
     let absent = v1::GetDeviceRequest { device_id: DEVICE.to_string(), stale: false };
     assert_eq!(admin.get_device(absent).await.unwrap_err().code(), Code::NotFound);
@@ -364,12 +366,12 @@ async fn the_metrics_show_calls_consensus_and_ports() {
 }
 
 #[tokio::test]
-async fn reflection_shows_the_public_api_and_nothing_of_the_nodes_own() {
+async fn reflection_lists_only_the_public_api() {
     use tonic_reflection::pb::v1::ServerReflectionRequest;
     use tonic_reflection::pb::v1::server_reflection_client::ServerReflectionClient;
     use tonic_reflection::pb::v1::server_reflection_request::MessageRequest;
     use tonic_reflection::pb::v1::server_reflection_response::MessageResponse;
-    let running = Running::start(100).await;
+    let running = TestServer::start(100).await;
     let mut client = ServerReflectionClient::new(running.alice().await);
     let ask = ServerReflectionRequest {
         host: String::new(),
@@ -404,8 +406,8 @@ fn escrow_request(bench: &Bench) -> v1::EscrowRecoveryKeyRequest {
 }
 
 #[tokio::test]
-async fn calls_beyond_the_bound_are_shed_and_health_is_still_answered() {
-    let running = Running::start(1).await;
+async fn calls_over_the_limit_are_shed_but_health_checks_are_answered() {
+    let running = TestServer::start(1).await;
     *running.bench.staged().log.lock() = Log::Stalls;
     let channel = running.agent().await;
     let request = escrow_request(&running.bench);
@@ -414,7 +416,7 @@ async fn calls_beyond_the_bound_are_shed_and_health_is_still_answered() {
         let mut escrow = EscrowServiceClient::new(channel.clone());
         async move { escrow.escrow_recovery_key(request).await }
     });
-    let deadline = Instant::now() + LONG;
+    let deadline = Instant::now() + WAIT_TIMEOUT;
     while running.bench.staged().proposed.lock().len() == before {
         assert!(Instant::now() < deadline, "the first call was not proposed");
         tokio::task::yield_now().await;
@@ -425,7 +427,7 @@ async fn calls_beyond_the_bound_are_shed_and_health_is_still_answered() {
     let mut client = HealthClient::new(channel);
     health(&mut client, "holdfast.v1.EscrowService", ServingStatus::Serving).await;
     first.abort();
-    // Given up by its caller, the first call gives its place back.
+    // Once its caller cancels it, the first call releases its slot.
     loop {
         match escrow.get_escrow_key(v1::GetEscrowKeyRequest {}).await {
             Ok(_) => break,
@@ -435,10 +437,10 @@ async fn calls_beyond_the_bound_are_shed_and_health_is_still_answered() {
 }
 
 #[tokio::test]
-async fn a_stopped_server_says_so_hands_over_drains_and_closes_in_this_order() {
-    let running = Running::start(100).await;
+async fn graceful_shutdown_drains_the_node_and_closes_the_state_store() {
+    let running = TestServer::start(100).await;
     let channel = running.agent().await;
-    // A call that never ends may hold it up no longer than the deadline.
+    // A call that never ends may delay the shutdown only until the drain timeout.
     *running.bench.staged().log.lock() = Log::Stalls;
     let request = escrow_request(&running.bench);
     let mut escrow = EscrowServiceClient::new(channel.clone());
@@ -448,16 +450,16 @@ async fn a_stopped_server_says_so_hands_over_drains_and_closes_in_this_order() {
     let (bench, outcome) = running.stop().await;
     assert_eq!(outcome, Outcome::Stopped);
     assert_eq!(bench.node.check_running(), Err(RaftError::Refused(Refusal::Draining)));
-    assert!(Heads::load(bench.node.view()).is_err(), "the state is closed");
+    assert!(StateMeta::load(bench.node.state_store()).is_err(), "the state is closed");
     hanging.abort();
 }
 
 #[tokio::test]
-async fn a_failed_node_ends_the_server_at_once_and_nothing_is_closed() {
-    let running = Running::start(100).await;
+async fn node_failure_stops_the_server_immediately_without_closing_the_store() {
+    let running = TestServer::start(100).await;
     running.bench.node.fail("fsync failed");
-    let outcome = tokio::time::timeout(LONG, running.ended).await.unwrap().unwrap();
+    let outcome = tokio::time::timeout(WAIT_TIMEOUT, running.ended).await.unwrap().unwrap();
     assert_eq!(outcome, Outcome::Failed("fsync failed".into()));
-    assert!(Heads::load(running.bench.node.view()).is_ok());
+    assert!(StateMeta::load(running.bench.node.state_store()).is_ok());
     drop(running.stop);
 }

@@ -1,7 +1,9 @@
-//! The threads of a server: one for the consensus and all that it says to the other servers, and the rest of the processors for callers.
+//! The server's threads: one for Raft and all communication with the other servers, and the
+//! remaining CPUs for client requests.
 //!
-//! Within a thread one task hands work to the next for nothing; waking another thread costs as much as a whole escrow. And no crowd of callers
-//! makes a heartbeat late.
+//! Passing work between tasks on one thread is almost free, whereas waking another thread costs as
+//! much as a whole escrow. The separation also keeps a burst of client requests from delaying
+//! heartbeats.
 
 use std::convert::Infallible;
 use std::future::Future;
@@ -11,20 +13,21 @@ use std::num::NonZero;
 use tokio::runtime::{Builder, Handle, Runtime};
 use tokio::sync::oneshot;
 
-/// Both runtimes.
+/// The two Tokio runtimes: one for client requests and one for Raft.
 pub(super) struct Threads {
     callers: Runtime,
     consensus: Handle,
-    /// The thread of the consensus ends when this is dropped.
+    /// The Raft thread exits when this is dropped.
     running: oneshot::Sender<Infallible>,
 }
 
 impl Threads {
     pub(super) fn start() -> io::Result<Self> {
-        let processors = std::thread::available_parallelism().map_or(1, NonZero::get);
+        let cpus = std::thread::available_parallelism().map_or(1, NonZero::get);
         let mut callers = Builder::new_multi_thread();
-        let callers = callers.worker_threads(processors.saturating_sub(1).max(1));
-        // With it a connection sends each answer by itself, as soon as that is ready; without, all of a batch in one system call.
+        let callers = callers.worker_threads(cpus.saturating_sub(1).max(1));
+        // With the LIFO slot, a connection writes each response separately as soon as it is ready.
+        // Without it, a whole batch is written in one system call.
         #[cfg(tokio_unstable)]
         callers.disable_lifo_slot();
         let callers = callers.thread_name("callers").enable_all().build()?;
@@ -37,12 +40,14 @@ impl Threads {
         Ok(Self { callers, consensus, running })
     }
 
-    /// Where the node is to be started.
+    /// Returns the runtime on which the Raft node must be started.
     pub(super) const fn consensus(&self) -> &Handle {
         &self.consensus
     }
 
-    /// Runs a server to its end. Nothing is waited for then: in order, everything is closed by now; after a fault, nothing may go on.
+    /// Runs `server` to completion, and then shuts down both runtimes without waiting. After a
+    /// graceful shutdown everything is already closed, and after a fatal error nothing may
+    /// continue.
     pub(super) fn run<T>(self, server: impl Future<Output = T>) -> T {
         let ended = self.callers.block_on(server);
         drop(self.running);

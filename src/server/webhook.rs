@@ -1,4 +1,4 @@
-//! Audit records over HTTPS, signed as "Standard Webhooks" lays down.
+//! Posts audit records over HTTPS, signed according to the Standard Webhooks specification.
 
 use std::time::Duration;
 
@@ -8,34 +8,35 @@ use holdfast_core::causes::with_causes;
 use holdfast_core::crypto::WebhookKey;
 use holdfast_core::domain::Timestamp;
 use holdfast_core::fs::private::read_private;
-use holdfast_core::settings::{ConfigError, fault};
+use holdfast_core::settings::{ConfigError, invalid_setting};
 use http::header::CONTENT_TYPE;
 use http::{Method, Request, StatusCode};
 
 use crate::config::WebhookConfig;
 
-/// How long the receiver may take.
-const PATIENCE: Duration = Duration::from_secs(30);
-/// Most bytes of an answer, which nobody reads.
-const ANSWER_BYTES: usize = 64 * 1024;
-/// Most bytes of the file with the secret.
-const SECRET_BYTES: u64 = 1024;
+/// Timeout for a request to the receiver.
+const REQUEST_TIMEOUT: Duration = Duration::from_secs(30);
+/// Maximum size of a response body, which is ignored.
+const MAX_RESPONSE_BYTES: usize = 64 * 1024;
+/// Maximum size of the secret file.
+const MAX_SECRET_BYTES: u64 = 1024;
 
-/// Why records were not taken.
+/// Error from posting records to the webhook.
 #[derive(Debug, thiserror::Error)]
 pub(crate) enum WebhookError {
-    /// It can't be asked.
+    /// The request could not be completed.
     #[error("{0}")]
     Fetch(#[from] FetchError),
-    /// It sends the records elsewhere, where nobody has said that they may go.
-    #[error("it answers {0}, and redirects are not followed")]
+    /// The receiver redirected the request. Records are never sent to a URL that was not
+    /// configured.
+    #[error("the receiver returned {0}, and redirects are not followed")]
     Redirect(StatusCode),
-    /// It refuses them.
-    #[error("it answers {0}")]
+    /// The receiver returned an error status.
+    #[error("the receiver returned {0}")]
     Refused(StatusCode),
 }
 
-/// A receiver.
+/// Client for one webhook receiver.
 pub(crate) struct Webhook {
     url: String,
     fetcher: Fetcher,
@@ -43,25 +44,26 @@ pub(crate) struct Webhook {
 }
 
 impl Webhook {
-    /// With the CA and the secret out of their files.
+    /// Creates the client, loading the CA and the secret from their files.
     ///
     /// # Errors
-    /// Names the key of the file that can't be used.
+    /// The error names the setting whose file cannot be used.
     pub fn new(config: &WebhookConfig) -> Result<Self, ConfigError> {
         let WebhookConfig { url, ca, secret_file } = config;
-        let fetcher = Fetcher::new(ca, PATIENCE);
-        let fetcher = fetcher.map_err(|error| fault("audit.webhook_ca", with_causes(&error)))?;
-        let of_secret = |error: String| fault("audit.webhook_secret_file", error);
-        let key = read_private(secret_file, SECRET_BYTES)
+        let fetcher = Fetcher::new(ca, REQUEST_TIMEOUT);
+        let fetcher =
+            fetcher.map_err(|error| invalid_setting("audit.webhook_ca", with_causes(&error)))?;
+        let of_secret = |error: String| invalid_setting("audit.webhook_secret_file", error);
+        let key = read_private(secret_file, MAX_SECRET_BYTES)
             .map_err(|error| of_secret(error.to_string()))?;
         let key = WebhookKey::parse(&key).map_err(|error| of_secret(error.to_string()))?;
         Ok(Self { url: url.clone(), fetcher, key })
     }
 
-    /// Posts a list in JSON.
+    /// Posts a JSON array of records.
     ///
     /// # Errors
-    /// If the receiver doesn't say that it has them.
+    /// Fails unless the receiver returns a success status.
     pub(crate) async fn post(
         &self,
         id: &str,
@@ -75,9 +77,9 @@ impl Webhook {
             .header("webhook-timestamp", time.as_millis() / 1000)
             .header("webhook-signature", self.key.sign(id, time, list));
         let list = Bytes::copy_from_slice(list);
-        let status = match self.fetcher.ask(&self.url, request, list, ANSWER_BYTES).await {
+        let status = match self.fetcher.send(&self.url, request, list, MAX_RESPONSE_BYTES).await {
             Ok((status, _)) | Err(FetchError::Status(status)) => status,
-            // It comes with a 200.
+            // This error occurs only with status 200, so the records were accepted.
             Err(FetchError::TooLarge(_)) => return Ok(()),
             Err(error) => return Err(error.into()),
         };
@@ -97,7 +99,7 @@ mod tests {
     use holdfast_core::fs::private::replace_private;
 
     #[test]
-    fn a_ca_or_a_secret_that_is_of_no_use_is_named_by_its_key() {
+    fn unusable_ca_or_secret_is_reported_with_its_key() {
         let dir = tempfile::tempdir().unwrap();
         let (ca, secret_file) = (dir.path().join("ca.pem"), dir.path().join("secret"));
         let authority = TestCa::new("receiver").authority();

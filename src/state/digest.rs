@@ -1,6 +1,8 @@
-//! The digest of a state: a sum that is kept up to date record by record, whatever the order of changes.
+//! The state digest: a sum that is updated incrementally per record and does not depend on the
+//! order of changes.
 //!
-//! It finds damage and divergence, not forgery: who can write records can also make the sum fit.
+//! The digest detects corruption and divergence, but not forgery: an attacker who can write records
+//! can also adjust the sum.
 
 use std::fmt;
 
@@ -8,8 +10,9 @@ use sha2::{Digest as _, Sha256};
 
 use super::{Record, Table};
 
-/// Sum, modulo 2^256, of the SHA-256 of each record: of the table's tag (1 byte), the key's length (4 bytes, big-endian),
-/// the key, and the value. A sum and not an exclusive or: a record counted twice doesn't cancel itself out.
+/// The sum, modulo 2^256, of the SHA-256 of each record. The hash covers the table's tag (1 byte),
+/// the key's length (4 bytes, big-endian), the key and the value. Unlike with XOR, a record that is
+/// counted twice does not cancel itself out.
 #[derive(Clone, Copy, PartialEq, Eq, Default)]
 pub struct Digest([u64; 4]); // least significant first
 
@@ -17,14 +20,15 @@ impl Digest {
     /// The sum of no records.
     pub const ZERO: Self = Self([0; 4]);
 
-    /// The digest of one record; zero for [`Table::Meta`], which is left out of the sum.
+    /// Returns the digest of one record, or zero for [`Table::Meta`], which is excluded from the
+    /// sum.
     pub fn of_record(table: Table, key: &[u8], value: &[u8]) -> Self {
         if table == Table::Meta {
             return Self::ZERO;
         }
         let mut hash = Sha256::new();
         hash.update([table.tag()]);
-        // Keys are at most some hundred bytes.
+        // Keys are at most a few hundred bytes long.
         hash.update(u32::try_from(key.len()).unwrap_or(u32::MAX).to_be_bytes());
         hash.update(key);
         hash.update(value);
@@ -42,7 +46,7 @@ impl Digest {
         }
     }
 
-    /// Takes a record's digest, or another sum, away.
+    /// Subtracts a record's digest, or another sum.
     pub fn remove(&mut self, other: Self) {
         let mut borrow = false;
         for (mine, theirs) in self.0.iter_mut().zip(other.0) {
@@ -53,7 +57,7 @@ impl Digest {
         }
     }
 
-    /// Its 32 bytes, big-endian.
+    /// Returns the digest as 32 big-endian bytes.
     pub fn to_bytes(self) -> [u8; 32] {
         let mut bytes = [0; 32];
         for (chunk, limb) in bytes.rchunks_exact_mut(8).zip(self.0) {
@@ -62,7 +66,7 @@ impl Digest {
         bytes
     }
 
-    /// From 32 bytes, big-endian.
+    /// Creates a digest from 32 big-endian bytes.
     pub fn from_bytes(bytes: &[u8; 32]) -> Self {
         let mut limbs = [0; 4];
         for (limb, chunk) in limbs.iter_mut().zip(bytes.rchunks_exact(8)) {
@@ -73,7 +77,8 @@ impl Digest {
         Self(limbs)
     }
 
-    /// Sum and number of all records, [`Table::Meta`] left out: what [`super::Heads`] must say about them.
+    /// Returns the digest sum and the number of all records outside [`Table::Meta`]. Both must
+    /// match the values in [`super::Heads`].
     pub fn recount(records: impl IntoIterator<Item = (Table, Record)>) -> (Self, u64) {
         let mut sum = Self::ZERO;
         let mut count = 0;
@@ -98,7 +103,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn what_was_added_can_be_removed_in_any_order() {
+    fn digests_can_be_removed_in_any_order() {
         let a = Digest::of_record(Table::Keys, b"a", b"1");
         let b = Digest::from_bytes(&[0xff; 32]);
         let mut sum = Digest::ZERO;
@@ -131,7 +136,7 @@ mod tests {
     }
 
     #[test]
-    fn a_record_is_told_from_one_whose_key_ends_elsewhere_and_one_of_another_table() {
+    fn digest_depends_on_table_and_key_boundary() {
         let a = Digest::of_record(Table::Keys, b"ab", b"c");
         assert_ne!(a, Digest::of_record(Table::Keys, b"a", b"bc"));
         assert_ne!(a, Digest::of_record(Table::Devices, b"ab", b"c"));

@@ -1,4 +1,4 @@
-//! The state under bytes that other nodes and the disk give it.
+//! Fuzz targets that feed the state machine arbitrary bytes, as other nodes or the disk could.
 
 use std::sync::Arc;
 
@@ -13,20 +13,20 @@ use super::{
 };
 use super::{codec, query};
 
-/// Entries or records of one input; more only take time.
-const MOST: usize = 256;
-/// First byte of an entry that is a membership; any other is a command.
+/// Maximum number of entries or records per input. More would only cost time.
+const MAX_ITEMS: usize = 256;
+/// The first byte of a membership entry. Any other first byte marks a command.
 pub(super) const MEMBERSHIP: u8 = 0xff;
-/// Stands for the tag of a table, of which there is none with this one.
+/// A tag that no table uses. It marks a record as a command.
 pub(super) const COMMAND: u8 = 0xff;
 
-/// Applies entries one after another to an empty state. Whatever they are, the state agrees with its digest, the audit chain
-/// holds, and what was answered can be read by the node that asked.
+/// Applies entries in order to an empty state. For any input, the state must match its digest, the
+/// audit hash chain must verify, and the requesting node must be able to decode every response.
 pub fn entries(bytes: &[u8]) -> bool {
     let Ok(machine) = Machine::open(Arc::new(MemoryStore::default())) else { return false };
-    let mut machine = machine.knowing(StateVersion::new(u32::MAX));
+    let mut machine = machine.with_supported_version(StateVersion::new(u32::MAX));
     let mut taken = false;
-    for (index, part) in (1..).zip(parts(bytes).into_iter().take(MOST)) {
+    for (index, part) in (1..).zip(parts(bytes).into_iter().take(MAX_ITEMS)) {
         let entry = match part.split_first() {
             None => Entry::Blank,
             Some((&MEMBERSHIP, rest)) => Entry::Membership {
@@ -36,7 +36,7 @@ pub fn entries(bytes: &[u8]) -> bool {
             Some(_) => Entry::Command(Bytes::copy_from_slice(part)),
         };
         let applied = machine.apply([(Position { term: 1, index }, entry)]);
-        // A local fault: this store has none.
+        // An error would be a local fault, which the in-memory store never has.
         assert!(applied.is_ok(), "{applied:?}");
         for applied in applied.unwrap_or_default() {
             taken |= applied.outcome.is_ok();
@@ -44,24 +44,25 @@ pub fn entries(bytes: &[u8]) -> bool {
             assert!(read.is_ok_and(|read| read == applied), "an answer changed on its way");
         }
     }
-    let heads = machine.heads();
+    let meta = machine.meta();
     let store = machine.store();
-    assert_eq!(Digest::recount(store.records()), (heads.sum, heads.records));
+    assert_eq!(Digest::recount(store.records()), (meta.sum, meta.records));
     let chain = query::audit_records(store.as_ref(), 1, u64::MAX, usize::MAX);
     let verified = verify_chain(AuditPosition::default(), &chain.unwrap_or_default());
-    assert_eq!(verified, Ok(heads.audit));
+    assert_eq!(verified, Ok(meta.audit));
     taken
 }
 
-/// Opens a state that holds these records, asks it everything, and applies commands to it. It may be refused as damaged at any
-/// step. True if it was whole.
+/// Opens a state that contains these records, runs every query, and applies commands. Any step may
+/// reject the state as corrupt. Returns true if none did.
 ///
-/// Records are parts, in turn: the table's tag and the key, then the value. With [`COMMAND`] for a tag the value is a command.
+/// The input's parts alternate between the table tag with the key, and the value. If the tag is
+/// [`COMMAND`], the value is a command.
 pub fn records(bytes: &[u8]) -> bool {
     let store = Arc::new(MemoryStore::default());
     let mut records = WriteSet::default();
     let mut commands = vec![Bytes::from_static(b"no command")];
-    for record in parts(bytes).chunks_exact(2).take(MOST) {
+    for record in parts(bytes).chunks_exact(2).take(MAX_ITEMS) {
         let [key, value] = record else { continue };
         let (value, Some((tag, key))) = (Bytes::copy_from_slice(value), key.split_first()) else {
             continue;
@@ -78,27 +79,27 @@ pub fn records(bytes: &[u8]) -> bool {
     if store.commit(records).is_err() {
         return false;
     }
-    let asked = ask(&store, &keys);
+    let queries_ok = run_queries(&store, &keys);
     let Ok(mut machine) = Machine::open(store) else { return false };
-    let first = machine.heads().position.map_or(0, |last| last.index.saturating_add(1));
+    let first = machine.meta().position.map_or(0, |last| last.index.saturating_add(1));
     let entries = (0..).zip(commands).map(|(n, command)| {
         (Position { term: u64::MAX, index: first.saturating_add(n) }, Entry::Command(command))
     });
-    asked && machine.apply(entries).is_ok()
+    queries_ok && machine.apply(entries).is_ok()
 }
 
-/// Whether everything that can be asked is answered.
-fn ask(store: &MemoryStore, keys: &[(Table, Bytes)]) -> bool {
+/// Runs the queries and returns true if all of them succeed.
+fn run_queries(store: &MemoryStore, keys: &[(Table, Bytes)]) -> bool {
     let listed = [
-        query::devices(store, None, MOST).is_ok(),
-        query::grants(store, None, MOST).is_ok(),
-        query::denials(store, None, MOST).is_ok(),
+        query::devices(store, None, MAX_ITEMS).is_ok(),
+        query::grants(store, None, MAX_ITEMS).is_ok(),
+        query::denials(store, None, MAX_ITEMS).is_ok(),
         query::keyring(store).is_ok(),
         query::disclosure_policy(store).is_ok(),
         query::mass_recovery(store).is_ok(),
-        query::approvals(store, None, MOST).is_ok(),
-        query::pending_changes(store, 0, MOST).is_ok(),
-        query::audit_records(store, 1, u64::MAX, MOST).is_ok(),
+        query::approvals(store, None, MAX_ITEMS).is_ok(),
+        query::pending_changes(store, 0, MAX_ITEMS).is_ok(),
+        query::audit_records(store, 1, u64::MAX, MAX_ITEMS).is_ok(),
     ];
     let mut all = listed.iter().all(|answered| *answered);
     for (_, key) in keys.iter().filter(|(table, _)| matches!(table, Table::DeviceGroups)) {

@@ -1,6 +1,6 @@
-//! The replicated state machine: pure, synchronous, deterministic.
+//! The replicated state machine: pure, synchronous and deterministic.
 //!
-//! It reads no clock, draws no randomness and does no I/O of its own: the same log gives the same bytes on every node,
+//! It reads no clock, uses no randomness and performs no I/O itself. The same log produces the same
 //! however the log was cut into batches. [`Machine`] is the only way to change the state, [`query`] reads it.
 
 #![forbid(unsafe_code)]
@@ -12,8 +12,8 @@ mod command;
 mod digest;
 #[cfg(any(test, feature = "testing"))]
 pub mod fuzzing;
-mod heads;
 mod machine;
+mod meta;
 pub mod query;
 mod records;
 mod rejection;
@@ -35,8 +35,8 @@ pub use command::{
     Unseal, UnsealedBy, Wrapped,
 };
 pub use digest::Digest;
-pub use heads::{Heads, Restored};
 pub use machine::{Entry, Machine};
+pub use meta::{RestoreStatus, StateMeta};
 pub use records::{
     Approval, ApprovalState, BackupRecord, Decision, Denial, Device, Enrolment, ExemptionRecord,
     ExemptionState, Grant, Identity, InstallationId, KeyRef, Keyring, MassRecovery, Membership,

@@ -1,4 +1,5 @@
-//! The entry point of the state: entries go in, answers come out, and a whole batch becomes visible at once.
+//! The entry point of the state machine: applies log entries, returns their responses, and commits
+//! each batch atomically.
 
 use std::collections::{BTreeMap, BTreeSet, VecDeque};
 use std::sync::Arc;
@@ -7,49 +8,51 @@ use bytes::Bytes;
 use holdfast_core::domain::{Actor, NodeId, RequestId, limits};
 
 use super::apply::Batch;
-use super::query::{SCAN_RECORDS, corrupt};
+use super::query::{SCAN_RECORDS, corruption_error};
 use super::records::RequestRecord;
-use super::{Applied, Digest, Heads, Position, StateVersion, Store, StoreError, Table, codec};
+use super::{Applied, Digest, Position, StateMeta, StateVersion, Store, StoreError, Table, codec};
 
-/// What an entry of the log holds.
+/// The content of a log entry.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub enum Entry {
-    /// Nothing: a new leader's first entry.
+    /// An empty entry, which a new leader writes first.
     Blank,
-    /// A command, as [`codec::encode_command`] wrote it.
+    /// A command, encoded by [`codec::encode_command`].
     Command(Bytes),
-    /// A membership.
+    /// A membership change.
     Membership {
-        /// With its own position, opaque.
+        /// The membership with its log position, as opaque bytes.
         bytes: Bytes,
-        /// The nodes that it names, with and without a vote.
+        /// The nodes in the membership, both voters and learners.
         members: BTreeSet<NodeId>,
     },
 }
 
-/// Remembered requests: what is needed to know one again, and to forget the oldest without reading its record.
+/// The in-memory index of remembered requests. It recognises a retry, and allows the oldest request
+/// to be evicted without reading its record.
 #[derive(Debug, Default)]
 pub(super) struct RequestIndex {
-    /// Where their records are, by their ids and who made them: the id first, which is compared faster.
+    /// The sequence number of each request, by request id and actor. The id comes first because it
+    /// is faster to compare.
     sequences: BTreeMap<(RequestId, Actor), u64>,
-    /// In the order of their sequences: who made them, and the digests of their records.
+    /// The actor, id and record digest of each request, in sequence order.
     in_order: VecDeque<(Actor, RequestId, Digest)>,
 }
 
 impl RequestIndex {
-    /// Where the record of a request is.
+    /// Returns the sequence number of a request's record.
     pub(super) fn sequence(&self, actor: &Actor, request_id: RequestId) -> Option<u64> {
         self.sequences.get(&(request_id, actor.clone())).copied()
     }
 
-    /// Adds the newest.
+    /// Adds the newest request.
     pub(super) fn push(&mut self, sequence: u64, request: RequestRecord, digest: Digest) {
         let RequestRecord { actor, request_id, .. } = request;
         self.sequences.insert((request_id, actor.clone()), sequence);
         self.in_order.push_back((actor, request_id, digest));
     }
 
-    /// Removes the oldest, and gives the digest of its record.
+    /// Removes the oldest request and returns the digest of its record.
     pub(super) fn pop(&mut self) -> Option<Digest> {
         let (actor, request_id, digest) = self.in_order.pop_front()?;
         self.sequences.remove(&(request_id, actor));
@@ -57,60 +60,69 @@ impl RequestIndex {
     }
 }
 
-/// The replicated state machine over a store. The only writer of that store.
+/// The replicated state machine. It is the only writer of its store.
 #[derive(Debug)]
 pub struct Machine<S: Store> {
     store: Arc<S>,
-    heads: Heads,
+    meta: StateMeta,
     requests: RequestIndex,
-    remembered: u64,
-    knows: StateVersion,
+    max_remembered_requests: u64,
+    supported_version: StateVersion,
     failed: bool,
 }
 
 impl<S: Store> Machine<S> {
-    /// The machine of a store, where the store's last commit left it. Reads the remembered requests
-    /// ([`limits::REMEMBERED_REQUESTS`] at most).
+    /// Opens the state machine at the store's last commit, and loads the remembered requests (at
+    /// most [`limits::MAX_REMEMBERED_REQUESTS`]).
     ///
     /// # Errors
-    /// A local fault: a record can't be read or is damaged.
+    /// Returns a local fault if a record cannot be read or is corrupt.
     pub fn open(store: Arc<S>) -> Result<Self, StoreError> {
-        let heads = Heads::load(store.as_ref())?;
-        let requests = load_requests(store.as_ref(), &heads)?;
-        let remembered = limits::REMEMBERED_REQUESTS;
-        let knows = StateVersion::NEWEST;
-        Ok(Self { store, heads, requests, remembered, knows, failed: false })
+        let meta = StateMeta::load(store.as_ref())?;
+        let requests = load_requests(store.as_ref(), &meta)?;
+        let max_remembered_requests = limits::MAX_REMEMBERED_REQUESTS;
+        let supported_version = StateVersion::NEWEST;
+        Ok(Self {
+            store,
+            meta,
+            requests,
+            max_remembered_requests,
+            supported_version,
+            failed: false,
+        })
     }
 
-    /// With another newest version of the state that it knows: it stops where the log raises the version above that.
+    /// Overrides the newest supported state version. The state machine stops at a log entry that
+    /// raises the version above it.
     #[must_use]
-    pub const fn knowing(mut self, version: StateVersion) -> Self {
-        self.knows = version;
+    pub const fn with_supported_version(mut self, version: StateVersion) -> Self {
+        self.supported_version = version;
         self
     }
 
-    /// Remembers fewer requests. Only for tests: all nodes of a cluster have to agree on the number.
+    /// Lowers the number of remembered requests. This is for tests only, because all nodes of a
+    /// cluster must agree on the number.
     #[cfg(test)]
-    pub(super) const fn remembering(mut self, requests: u64) -> Self {
-        self.remembered = requests;
+    pub(super) const fn with_max_remembered_requests(mut self, requests: u64) -> Self {
+        self.max_remembered_requests = requests;
         self
     }
 
-    /// Where the state stands.
-    pub const fn heads(&self) -> &Heads {
-        &self.heads
+    /// Returns the current state metadata.
+    pub const fn meta(&self) -> &StateMeta {
+        &self.meta
     }
 
-    /// The store.
     pub const fn store(&self) -> &Arc<S> {
         &self.store
     }
 
-    /// Applies entries, each following the last, in one [`Store::commit`]. One answer for each. An empty batch commits
-    /// nothing.
+    /// Applies consecutive entries in one [`Store::commit`], and returns one response per entry. An
+    /// empty batch commits nothing.
     ///
     /// # Errors
-    /// A local fault. Then nothing of the batch is visible, and the machine has to be opened again.
+    /// Returns a local fault. In that case no part of the batch is visible, and the state machine
+    /// must be reopened.
     pub fn apply(
         &mut self,
         batch: impl IntoIterator<Item = (Position, Entry)>,
@@ -118,11 +130,12 @@ impl<S: Store> Machine<S> {
         self.run(batch, true)
     }
 
-    /// The same where nobody waits for the answers, as on a follower. It comes to the same state, and reads less.
+    /// Applies entries whose responses are not needed, as on a follower. This reaches the same
+    /// state as [`Machine::apply`] with fewer reads.
     ///
     /// # Errors
-    /// As [`Machine::apply`].
-    pub fn follow(
+    /// See [`Machine::apply`].
+    pub fn apply_without_responses(
         &mut self,
         batch: impl IntoIterator<Item = (Position, Entry)>,
     ) -> Result<(), StoreError> {
@@ -134,17 +147,17 @@ impl<S: Store> Machine<S> {
         batch: impl IntoIterator<Item = (Position, Entry)>,
         is_awaited: bool,
     ) -> Result<Vec<Applied>, StoreError> {
-        // Until the end it counts as failed.
+        // The state machine counts as failed until the batch has completed.
         if std::mem::replace(&mut self.failed, true) {
             return Err(StoreError::Failed);
         }
-        let heads = self.heads.clone();
+        let meta = self.meta.clone();
         let mut work = Batch::new(
             &*self.store,
-            heads,
+            meta,
             &mut self.requests,
-            self.remembered,
-            self.knows,
+            self.max_remembered_requests,
+            self.supported_version,
             is_awaited,
         );
         let mut answers = Vec::new();
@@ -152,26 +165,26 @@ impl<S: Store> Machine<S> {
             answers.push(work.entry(position, entry)?);
         }
         if !answers.is_empty() {
-            self.heads = work.commit()?;
+            self.meta = work.commit()?;
         }
         self.failed = false;
         Ok(answers)
     }
 }
 
-/// Builds the index of remembered requests; a gap is damage.
-fn load_requests(store: &impl Store, heads: &Heads) -> Result<RequestIndex, StoreError> {
+/// Builds the index of remembered requests. A gap in the sequence is corruption.
+fn load_requests(store: &impl Store, meta: &StateMeta) -> Result<RequestIndex, StoreError> {
     let mut index = RequestIndex::default();
-    let mut next = heads.requests.start;
-    while next < heads.requests.end {
+    let mut next = meta.requests.start;
+    while next < meta.requests.end {
         let records = store.scan(Table::Requests, &[], &next.to_be_bytes(), SCAN_RECORDS)?;
         for (key, value) in &records {
-            let sequence = codec::sequence_from(key).map_err(corrupt(Table::Requests))?;
-            if sequence != next || sequence >= heads.requests.end {
-                let what = format!("request {sequence} stands where {next} should");
+            let sequence = codec::sequence_from(key).map_err(corruption_error(Table::Requests))?;
+            if sequence != next || sequence >= meta.requests.end {
+                let what = format!("found request {sequence}, expected request {next}");
                 return Err(StoreError::Corrupt { table: Table::Requests, what });
             }
-            let request = codec::decode(key, value).map_err(corrupt(Table::Requests))?;
+            let request = codec::decode(key, value).map_err(corruption_error(Table::Requests))?;
             index.push(sequence, request, Digest::of_record(Table::Requests, key, value));
             next += 1;
         }

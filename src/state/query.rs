@@ -1,5 +1,5 @@
-//! Reads of the state, for use cases and reports. They see the last commit of the store that they are given, change
-//! nothing, and ask nobody for permission: that is the affair of those who call them.
+//! Read-only queries of the state, for services and reports. A query sees the last commit of the
+//! given store. It performs no authorisation: that is the caller's responsibility.
 
 mod audit;
 mod backups;
@@ -12,16 +12,16 @@ mod grants;
 mod groups;
 mod imports;
 mod keyring;
-mod own;
 mod ownership;
 mod sealed;
+mod self_service;
 mod session;
 
 use std::collections::BTreeMap;
 
 use bytes::Bytes;
 use holdfast_core::domain::{
-    DeviceId, KeyIdPrefix, KeyVersion, ProtectorId, Reach, Sealed, VolumeId,
+    DeviceId, DeviceScope, KeyIdPrefix, KeyVersion, ProtectorId, Sealed, VolumeId,
 };
 
 use super::codec::{self, CodecError, TableValue};
@@ -33,8 +33,8 @@ pub use audit::{audit_records, first_audit_record_since, forwarded};
 pub use backups::backups;
 pub(super) use backups::backups_from;
 pub use compliance::{
-    Judged, compliance_policies, compliance_policy, exemption_of, exemptions, parsed_policy,
-    totals, verdict,
+    DeviceEvaluation, compliance_policies, compliance_policy, exemption_of, exemptions,
+    parsed_policy, totals, verdict,
 };
 pub(super) use compliance::{exemption_from, exemptions_from, policy_version_from};
 pub(super) use controls::{
@@ -44,30 +44,31 @@ pub use controls::{approval, approvals, disclosure_policy, mass_recovery, pendin
 pub(super) use denials::{agent_ca_withdrawn, denied_by};
 pub use denials::{denial_of, denials};
 pub(super) use enrolment::{
-    agent_ca_count, agent_cas_from, enrolment_from, moves_from, token_from, tokens_from,
+    agent_ca_count, agent_cas_from, enrolment_from, needs_ca_migration_from, token_from,
+    tokens_from,
 };
-pub use enrolment::{agent_cas, enrolment, moves, token, tokens};
-pub use export::{Exported, ExportedKey, exported};
+pub use enrolment::{agent_cas, enrolment, needs_ca_migration, token, tokens};
+pub use export::{ExportedKey, ExportedRecord, exported};
 pub use grants::{granted, grants, roles_of};
 pub(super) use grants::{granted_from, grants_from};
 pub(super) use groups::{assigned_groups_from, groups_from};
 pub use groups::{devices_in, groups_of};
 pub(super) use imports::{imports_from, summaries_of_imports};
-pub use imports::{keys_at, reports_import};
+pub use imports::{keys_of_device, reports_import};
 pub(super) use keyring::keyring_from;
 pub use keyring::{keyring, seal};
-pub(super) use own::own_account;
-pub use own::own_keys;
 pub use ownership::covers_key;
 pub(super) use ownership::{installation_from, is_in_scope, key_scope, needs_approval, summary_of};
 pub use sealed::{is_needed, sealed_key, sealed_keys};
+pub(super) use self_service::self_service_account;
+pub use self_service::self_service_keys;
 pub use session::session;
 pub(super) use session::session_from;
 
-/// Records that are read from the store at once.
+/// Maximum number of records that one scan reads from the store.
 pub(super) const SCAN_RECORDS: usize = 1000;
 
-/// What a read goes to: a store, or a batch on top of one.
+/// A source of records: a store, or a batch's transaction on top of a store.
 pub(super) trait Source {
     fn value(&self, table: Table, key: &[u8]) -> Result<Option<Bytes>, StoreError>;
     fn range(
@@ -95,8 +96,8 @@ impl<S: Store> Source for S {
     }
 }
 
-/// A damaged record of `table`.
-pub(super) fn corrupt(table: Table) -> impl Fn(CodecError) -> StoreError {
+/// Returns a function that converts a decoding error into a corruption error for `table`.
+pub(super) fn corruption_error(table: Table) -> impl Fn(CodecError) -> StoreError {
     move |error| {
         let what = std::error::Error::source(&error)
             .map_or_else(|| error.to_string(), |source| format!("{error}: {source}"));
@@ -104,52 +105,52 @@ pub(super) fn corrupt(table: Table) -> impl Fn(CodecError) -> StoreError {
     }
 }
 
-/// What a record of `table` holds.
-pub(super) fn record<T: TableValue>(
+/// Reads and decodes one record of `table`.
+pub(super) fn read_record<T: TableValue>(
     source: &impl Source,
     table: Table,
     key: &[u8],
 ) -> Result<Option<T>, StoreError> {
     let value = source.value(table, key)?;
-    value.map(|value| codec::decode(key, &value)).transpose().map_err(corrupt(table))
+    value.map(|value| codec::decode(key, &value)).transpose().map_err(corruption_error(table))
 }
 
-/// What these records of `table` hold.
-pub(super) fn decoded<T: TableValue>(
+/// Decodes records of `table`.
+pub(super) fn decode_records<T: TableValue>(
     table: Table,
     records: &[Record],
 ) -> Result<Vec<T>, StoreError> {
     let values = records.iter().map(|(key, value)| codec::decode(key, value));
-    values.collect::<Result<_, _>>().map_err(corrupt(table))
+    values.collect::<Result<_, _>>().map_err(corruption_error(table))
 }
 
-/// A device.
+/// Returns a device by id.
 ///
 /// # Errors
-/// A local fault of the store.
+/// Returns an error if the store cannot be read.
 pub fn device(store: &impl Store, id: DeviceId) -> Result<Option<Device>, StoreError> {
     device_from(store, id)
 }
 
-/// A device from its record.
+/// Decodes a device record.
 ///
 /// # Errors
-/// If the record is damaged.
-pub fn device_of(key: &[u8], value: &Bytes) -> Result<Device, StoreError> {
-    codec::decode(key, value).map_err(corrupt(Table::Devices))
+/// Returns an error if the record is corrupt.
+pub fn decode_device(key: &[u8], value: &Bytes) -> Result<Device, StoreError> {
+    codec::decode(key, value).map_err(corruption_error(Table::Devices))
 }
 
 pub(super) fn device_from(
     source: &impl Source,
     id: DeviceId,
 ) -> Result<Option<Device>, StoreError> {
-    record(source, Table::Devices, id.as_bytes())
+    read_record(source, Table::Devices, id.as_bytes())
 }
 
-/// At most `limit` devices in the order of their ids, beginning with `from` (or the first).
+/// Returns at most `limit` devices in id order, starting at `from` or at the first device.
 ///
 /// # Errors
-/// A local fault of the store.
+/// Returns an error if the store cannot be read.
 pub fn devices(
     store: &impl Store,
     from: Option<DeviceId>,
@@ -157,13 +158,14 @@ pub fn devices(
 ) -> Result<Vec<Device>, StoreError> {
     let start = from.as_ref().map_or(&[][..], |id| id.as_bytes());
     let records = store.scan(Table::Devices, &[], start, limit)?;
-    decoded(Table::Devices, &records)
+    decode_records(Table::Devices, &records)
 }
 
-/// A key version with its sealed key; [`KeyVersion::NONE`] for the newest of this id.
+/// Returns a key version with its ciphertext. [`KeyVersion::NONE`] selects the newest version with
+/// this id.
 ///
 /// # Errors
-/// A local fault of the store.
+/// Returns an error if the store cannot be read.
 pub fn key(
     store: &impl Store,
     protector: ProtectorId,
@@ -172,7 +174,7 @@ pub fn key(
     let Some(key) = key_record(store, protector, version)? else {
         return Ok(None);
     };
-    let device = owner(store, &key)?;
+    let device = device_of_key(store, &key)?;
     Ok(Some(StoredKey {
         summary: summary_of(store, &key, &device)?,
         receipt: key.receipt(),
@@ -190,69 +192,72 @@ pub(super) fn key_record(
 ) -> Result<Option<KeyRecord>, StoreError> {
     if version == KeyVersion::NONE {
         let newest = source.range(Table::Keys, protector.as_bytes(), &[], 1)?;
-        Ok(decoded(Table::Keys, &newest)?.pop())
+        Ok(decode_records(Table::Keys, &newest)?.pop())
     } else {
-        record(source, Table::Keys, &keys::key(KeyRef { protector, version }))
+        read_record(source, Table::Keys, &keys::key(KeyRef { protector, version }))
     }
 }
 
-/// The device of a key; a key without one is damage.
-pub(super) fn owner(source: &impl Source, key: &KeyRecord) -> Result<Device, StoreError> {
+/// Returns the device of a key. A key without a device is corruption.
+pub(super) fn device_of_key(source: &impl Source, key: &KeyRecord) -> Result<Device, StoreError> {
     device_from(source, key.device)?.ok_or_else(|| StoreError::Corrupt {
         table: Table::Devices,
         what: format!("device {} of key {} is missing", key.device, key.at.protector.prefix()),
     })
 }
 
-/// A key package.
+/// Returns the encrypted key package of a key version, if there is one.
 ///
 /// # Errors
-/// A local fault of the store.
+/// Returns an error if the store cannot be read.
 pub fn package(
     store: &impl Store,
     protector: ProtectorId,
     version: KeyVersion,
 ) -> Result<Option<Sealed>, StoreError> {
-    record(store, Table::Packages, &keys::key(KeyRef { protector, version }))
+    read_record(store, Table::Packages, &keys::key(KeyRef { protector, version }))
 }
 
-/// Beginnings of key ids that there are within reach, and for which `prefix` may have been misheard.
+/// Returns the key id prefixes that exist within the given scope and could have been misheard as
+/// `prefix`.
 ///
 /// # Errors
-/// A local fault of the store.
-pub fn sound_alike(
+/// Returns an error if the store cannot be read.
+pub fn similar_sounding_prefixes(
     store: &impl Store,
     prefix: KeyIdPrefix,
-    reach: &Reach,
+    scope: &DeviceScope,
 ) -> Result<Vec<KeyIdPrefix>, StoreError> {
     let mut found = Vec::new();
     for other in prefix.misheard() {
-        if !summaries_by_prefix(store, other.as_bytes(), 1, reach)?.0.is_empty() {
+        if !summaries_by_prefix(store, other.as_bytes(), 1, scope)?.0.is_empty() {
             found.push(other);
         }
     }
     Ok(found)
 }
 
-/// At most `limit` key versions of a device, of one volume or of all: volume by volume, the newest first, and then those from other systems
-/// by their ids; from the first on, or from after `after_key`. Keys outside `scope` are omitted. Empty if there is no such device or volume.
+/// Returns at most `limit` key versions of a device, for one volume or for all. Escrowed keys come
+/// first, volume by volume and newest first, followed by imported keys in id order. The list starts
+/// after `after_key`, if given. Keys outside `scope` are omitted. The result is empty if the device
+/// or volume does not exist.
 ///
 /// # Errors
-/// A local fault of the store.
+/// Returns an error if the store cannot be read.
 pub fn key_history(
     store: &impl Store,
     device: DeviceId,
     volume: Option<VolumeId>,
     after_key: Option<KeyRef>,
     limit: usize,
-    scope: &Reach,
+    scope: &DeviceScope,
 ) -> Result<Vec<KeySummary>, StoreError> {
     let Some(device) = device_from(store, device)? else {
         return Ok(Vec::new());
     };
     let last = match after_key {
         None => None,
-        // A client names it: it may be made up, or another device's.
+        // The client supplies this key, so it may not exist or may belong to another device.
         Some(at) => match key_record(store, at.protector, at.version)? {
             Some(key) if key.device == device.id => Some(key),
             Some(_) | None => return Ok(Vec::new()),
@@ -271,21 +276,21 @@ pub fn key_history(
         while let Some(at) = next
             && found.len() < limit
         {
-            let key = linked(store, at)?;
+            let key = referenced_key(store, at)?;
             next = key.previous;
             if is_in_scope(store, &key, scope)? {
                 found.push(summary_of(store, &key, &device)?);
             }
         }
     }
-    let wanted = |id| volume.is_none_or(|volume| volume == id);
+    let matches_volume = |id| volume.is_none_or(|volume| volume == id);
     let left = limit.saturating_sub(found.len());
-    found.extend(summaries_of_imports(store, &device, wanted, imported, left, scope)?);
+    found.extend(summaries_of_imports(store, &device, matches_volume, imported, left, scope)?);
     Ok(found)
 }
 
-/// A key that a volume or another key points to; a missing one is damage.
-pub(super) fn linked(source: &impl Source, at: KeyRef) -> Result<KeyRecord, StoreError> {
+/// Returns a key that a volume or another key refers to. A missing key is corruption.
+pub(super) fn referenced_key(source: &impl Source, at: KeyRef) -> Result<KeyRecord, StoreError> {
     let key = if at.version == KeyVersion::NONE {
         None
     } else {
@@ -297,23 +302,24 @@ pub(super) fn linked(source: &impl Source, at: KeyRef) -> Result<KeyRecord, Stor
     })
 }
 
-/// Key versions within reach whose ids begin with `prefix`: by id, then newest first; at most `limit`, and whether there are
-/// more. With a limited reach at most [`SCAN_RECORDS`] are looked at, so that there may be more than were seen.
+/// Returns at most `limit` key versions in scope whose ids start with `prefix`, ordered by id and
+/// then newest first, and whether there are more. With a limited scope, at most [`SCAN_RECORDS`]
+/// records are scanned, so further matches may exist.
 pub(super) fn summaries_by_prefix(
     source: &impl Source,
     prefix: &[u8],
     limit: usize,
-    reach: &Reach,
+    scope: &DeviceScope,
 ) -> Result<(Vec<KeySummary>, bool), StoreError> {
-    let most = if reach.is_limited() { SCAN_RECORDS } else { limit };
-    let mut records = source.range(Table::Keys, prefix, &[], most.saturating_add(1))?;
-    let mut truncated = records.len() > most;
-    records.truncate(most);
+    let max_scanned = if scope.is_limited() { SCAN_RECORDS } else { limit };
+    let mut records = source.range(Table::Keys, prefix, &[], max_scanned.saturating_add(1))?;
+    let mut truncated = records.len() > max_scanned;
+    records.truncate(max_scanned);
     let mut devices: BTreeMap<DeviceId, Device> = BTreeMap::new();
     let mut summaries = Vec::with_capacity(records.len().min(limit));
     for (key, value) in &records {
-        let key: KeyRecord = codec::decode(key, value).map_err(corrupt(Table::Keys))?;
-        if !is_in_scope(source, &key, reach)? {
+        let key: KeyRecord = codec::decode(key, value).map_err(corruption_error(Table::Keys))?;
+        if !is_in_scope(source, &key, scope)? {
             continue;
         }
         if summaries.len() >= limit {
@@ -322,24 +328,26 @@ pub(super) fn summaries_by_prefix(
         }
         let device = match devices.entry(key.device) {
             std::collections::btree_map::Entry::Occupied(known) => known.into_mut(),
-            std::collections::btree_map::Entry::Vacant(new) => new.insert(owner(source, &key)?),
+            std::collections::btree_map::Entry::Vacant(new) => {
+                new.insert(device_of_key(source, &key)?)
+            }
         };
         summaries.push(summary_of(source, &key, device)?);
     }
     Ok((summaries, truncated))
 }
 
-/// Key versions of some volumes of a device: by id, then newest first; at most `limit`, and whether there are more. What is
-/// left out are the oldest: the newest key of every volume is taken first, then the one before it of every volume, and
-/// so on.
+/// Returns at most `limit` key versions of the selected volumes of a device, ordered by id and then
+/// newest first, and whether there are more. The oldest keys are omitted first: the newest key of
+/// every volume is taken, then the previous key of every volume, and so on.
 pub(super) fn summaries_of_volumes(
     source: &impl Source,
     device: &Device,
-    wanted: impl Fn(VolumeId) -> bool,
+    matches_volume: impl Fn(VolumeId) -> bool,
     limit: usize,
-    scope: &Reach,
+    scope: &DeviceScope,
 ) -> Result<(Vec<KeySummary>, bool), StoreError> {
-    let volumes = device.volumes.iter().filter(|volume| wanted(volume.id));
+    let volumes = device.volumes.iter().filter(|volume| matches_volume(volume.id));
     let mut round: Vec<KeyRef> = volumes.filter_map(|volume| volume.key).collect();
     let mut summaries: Vec<KeySummary> = Vec::new();
     let mut truncated = false;
@@ -350,7 +358,7 @@ pub(super) fn summaries_of_volumes(
                 truncated = true;
                 break;
             }
-            let key = linked(source, at)?;
+            let key = referenced_key(source, at)?;
             next.extend(key.previous);
             if is_in_scope(source, &key, scope)? {
                 summaries.push(summary_of(source, &key, device)?);
@@ -360,15 +368,15 @@ pub(super) fn summaries_of_volumes(
     }
     let left = limit.saturating_sub(summaries.len());
     let imported =
-        summaries_of_imports(source, device, wanted, None, left.saturating_add(1), scope)?;
+        summaries_of_imports(source, device, matches_volume, None, left.saturating_add(1), scope)?;
     truncated |= imported.len() > left;
     summaries.extend(imported.into_iter().take(left));
     summaries.sort_by_key(|key| (key.protector, std::cmp::Reverse(key.version)));
     Ok((summaries, truncated))
 }
 
-/// The first key after `key`.
-pub(super) fn after(key: &[u8]) -> Vec<u8> {
+/// Returns the smallest record key that is greater than `key`.
+pub(super) fn key_successor(key: &[u8]) -> Vec<u8> {
     let mut next = Vec::with_capacity(key.len() + 1);
     next.extend_from_slice(key);
     next.push(0);

@@ -1,4 +1,4 @@
-//! What the tables hold, as values. How they are stored is the codec's affair.
+//! The values stored in the tables. The codec defines their encoding.
 
 mod backups;
 mod compliance;
@@ -13,8 +13,8 @@ use std::collections::BTreeSet;
 
 use bytes::Bytes;
 use holdfast_core::domain::{
-    Actor, ApprovalId, ClusterId, DenialSubject, DeviceId, KeyState, KeyVersion, NodeId,
-    OperatorName, ProtectorId, ProtectorKind, Reach, RequestId, Role, Sealed, ShareSet, Text,
+    Actor, ApprovalId, ClusterId, DenialSubject, DeviceId, DeviceScope, KeyState, KeyVersion,
+    NodeId, OperatorName, ProtectorId, ProtectorKind, RequestId, Role, Sealed, ShareSet, Text,
     Timestamp, User, VolumeCompliance, VolumeId, VolumeKind,
 };
 
@@ -25,7 +25,7 @@ use super::{
 pub use backups::BackupRecord;
 pub use compliance::{ExemptionRecord, ExemptionState, PolicyVersion};
 pub use controls::{Approval, ApprovalState, Decision, MassRecovery, PolicyRecord};
-pub(super) use controls::{Tallies, Tally, Window};
+pub(super) use controls::{QuotaWindow, Tallies, Tally};
 pub(super) use enrolment::Replaced;
 pub use enrolment::{Enrolment, Membership, Token};
 pub use installation::InstallationId;
@@ -36,31 +36,31 @@ pub use session::Session;
 /// A device with its volumes.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct Device {
-    /// Its id.
     pub id: DeviceId,
-    /// Name that it last gave itself.
+    /// The most recently reported host name.
     pub host_name: Text,
-    /// Operating system that it last reported; empty before the first report.
+    /// The most recently reported operating system; empty before the first report.
     pub operating_system: Text,
-    /// Manufacturer that it last reported; empty before the first report.
+    /// The most recently reported manufacturer; empty before the first report.
     pub manufacturer: Text,
-    /// Model that it last reported; empty before the first report.
+    /// The most recently reported model; empty before the first report.
     pub model: Text,
-    /// Users that it last reported, at most 32.
+    /// The most recently reported users, at most 32.
     pub users: Vec<User>,
-    /// Its volumes, ascending by id, at most 64.
+    /// The volumes in ascending id order, at most 64.
     pub volumes: Vec<Volume>,
-    /// When it first wrote, or a key was imported for it.
+    /// The time of the device's first write, or of the first import of a key for it.
     pub first_seen: Timestamp,
-    /// When it last wrote; zero if only others have for it.
+    /// The time of the device's last write; zero if only operators have written for it.
     pub last_contact: Timestamp,
-    /// Whether its id is one machine's alone.
+    /// Whether the device id belongs to a single machine.
     pub identity: Identity,
-    /// Whether it has a TPM; `None` if it has not said so.
+    /// Whether the device has a TPM; `None` if not reported.
     pub has_tpm: Option<bool>,
-    /// Whether it is a portable computer; `None` if it has not said so.
+    /// Whether the device is portable; `None` if not reported.
     pub is_portable: Option<bool>,
-    /// The device that it turned out to be, if an import alone knew it, by its name. That one has its keys now.
+    /// For a device that an import knew only by host name, the device into which it was merged and
+    /// which now has its keys.
     pub joined: Option<DeviceId>,
     /// The membership that its keys received when it was joined ([`Membership::since`]). Keys that
     /// are imported under its name later receive the same one.
@@ -69,46 +69,48 @@ pub struct Device {
     pub installation: Option<InstallationId>,
 }
 
-/// Whether a device id is one machine's alone.
+/// Whether a device id belongs to a single machine.
 #[derive(Debug, Clone, Copy, Default, PartialEq, Eq)]
 pub enum Identity {
-    /// As far as anybody knows.
+    /// The id belongs to one machine, as far as is known.
     #[default]
     Own,
-    /// It has enrolled more than once: installed anew, or another machine that has the same id.
+    /// The device has enrolled more than once: it was reinstalled, or another machine has the same
+    /// id.
     EnrolledAgain,
-    /// Several machines that are at work go by it, or did: what is known of the device may be of any of them.
+    /// Several active machines use the id, or once did. The device's data may come from any of
+    /// them.
     Shared,
 }
 
 /// A volume of a device.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct Volume {
-    /// Its id; unique within its device only.
+    /// The volume id, which is unique only within its device.
     pub id: VolumeId,
-    /// What it is used for.
     pub kind: VolumeKind,
-    /// Its newest key; `None` if none was escrowed.
+    /// The newest key; `None` if none was escrowed.
     pub key: Option<KeyRef>,
-    /// Whether its newest key has to be replaced by a new one: it was disclosed, or an administrator has ordered it.
+    /// Whether the newest key must be rotated, because it was disclosed or an administrator ordered
+    /// a rotation.
     pub rotation_due: bool,
-    /// Its last report and when that came.
+    /// The last compliance report and the time at which it was received.
     pub compliance: Option<(VolumeCompliance, Timestamp)>,
-    /// Other recovery passwords on it that were disclosed. The agent removes them: each opens the volume.
+    /// Other recovery passwords on the volume that were disclosed. The agent removes them, because
+    /// each one unlocks the volume.
     pub exposed: BTreeSet<ProtectorId>,
 }
 
-/// Names a key version.
+/// A reference to a key version.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
 pub struct KeyRef {
-    /// The key's id.
+    /// The key id.
     pub protector: ProtectorId,
-    /// Its version.
     pub version: KeyVersion,
 }
 
 impl Device {
-    /// A volume.
+    /// Returns the volume with this id.
     pub fn volume(&self, id: VolumeId) -> Option<&Volume> {
         let at = self.volumes.binary_search_by_key(&id, |volume| volume.id).ok()?;
         self.volumes.get(at)
@@ -119,7 +121,7 @@ impl Device {
         self.volumes.get_mut(at)
     }
 
-    /// A volume; put in its place if there is none.
+    /// Returns the volume with this id, inserting it in sorted order if it does not exist.
     pub(super) fn volume_or_insert(
         &mut self,
         id: VolumeId,
@@ -136,7 +138,7 @@ impl Device {
         &mut self.volumes[at]
     }
 
-    /// The volume on which it has last reported this recovery password.
+    /// Returns the volume whose last report lists this recovery password.
     pub(super) fn volume_with(&self, protector: ProtectorId) -> Option<VolumeId> {
         let has = |volume: &&Volume| {
             let report = volume.compliance.as_ref().map(|(report, _)| report);
@@ -145,61 +147,61 @@ impl Device {
         self.volumes.iter().find(has).map(|volume| volume.id)
     }
 
-    /// Volumes whose newest key has to be replaced.
+    /// Returns the volumes whose newest key must be rotated.
     pub fn rotation_due(&self) -> Vec<VolumeId> {
         self.volumes.iter().filter(|volume| volume.rotation_due).map(|volume| volume.id).collect()
     }
 }
 
 impl Volume {
-    /// Version of its newest key; [`KeyVersion::NONE`] if none was escrowed.
+    /// Returns the version of the newest key, or [`KeyVersion::NONE`] if none was escrowed.
     pub fn key_version(&self) -> KeyVersion {
         self.key.map_or(KeyVersion::NONE, |key| key.version)
     }
 
-    /// State of its newest key.
+    /// Returns the state of the newest key, if there is one.
     pub fn key_state(&self) -> Option<KeyState> {
         let state = if self.rotation_due { KeyState::RotationDue } else { KeyState::Active };
         self.key.map(|_| state)
     }
 }
 
-/// A key version with its secret still sealed.
+/// A key version with its secret still encrypted.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct StoredKey {
-    /// What a search shows of it.
+    /// The summary that a search shows.
     pub summary: KeySummary,
-    /// The sealed key.
+    /// The encrypted key.
     pub sealed: Sealed,
-    /// The facts of its receipt.
+    /// The fields of the key's receipt.
     pub receipt: ReceiptBody,
-    /// Request that stored it.
+    /// The request that stored the key.
     pub request_id: RequestId,
-    /// The volume's key before it.
+    /// The volume's previous key.
     pub previous: Option<KeyRef>,
     /// The users who were known when the key was stored.
     pub users_at_escrow: Vec<User>,
 }
 
-/// A key version as it is sealed at the moment, for who opens it, seals it anew or tests whether it opens.
+/// A key version with its current ciphertext, for decryption, re-encryption or checking that it can
+/// be decrypted.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct SealedKey {
-    /// Which one.
+    /// The key id and version.
     pub at: KeyRef,
-    /// Device that it is sealed for.
+    /// The device for which the key is encrypted.
     pub device: DeviceId,
-    /// Volume that it is sealed for.
+    /// The volume for which the key is encrypted.
     pub volume: VolumeId,
-    /// What kind of secret it is.
     pub protector_kind: ProtectorKind,
-    /// The key.
+    /// The encrypted recovery key.
     pub sealed: Sealed,
-    /// Its package, if it has one.
+    /// The encrypted key package, if any.
     pub package: Option<Sealed>,
 }
 
-/// The record of a key version. It never changes with its successors: whether it is superseded follows from the volume, so
-/// that an escrow writes one key record and not two.
+/// The record of a key version. A newer version does not modify it: whether a key is superseded is
+/// derived from the volume, so that an escrow writes one key record instead of two.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub(super) struct KeyRecord {
     pub(super) at: KeyRef,
@@ -217,9 +219,9 @@ pub(super) struct KeyRecord {
     pub(super) disclosed_at: Option<Timestamp>,
     pub(super) disclosed_superseded: bool,
     pub(super) previous: Option<KeyRef>,
-    /// Who imported it; `None` if the device escrowed it itself.
+    /// The operator who imported the key; `None` if the device escrowed it.
     pub(super) imported_by: Option<OperatorName>,
-    /// The device that it was sealed for, if it came from another system.
+    /// For a key from another system, the device for which it was encrypted.
     pub(super) sealed_for: Option<DeviceId>,
     /// The installation that escrowed the key. For an imported key, the installation that had
     /// written last when the key was imported or joined, if any.
@@ -233,7 +235,7 @@ pub(super) struct KeyRecord {
 }
 
 impl KeyRecord {
-    /// The facts of its receipt, the same for ever.
+    /// Returns the fields of the key's receipt, which never change.
     pub(super) fn receipt(&self) -> ReceiptBody {
         ReceiptBody {
             device: self.device,
@@ -252,31 +254,33 @@ impl KeyRecord {
         self.imported_by.is_some() || self.sealed_for.is_some()
     }
 
-    /// The device and the volume that it is sealed for. A key from another system may belong to others by now.
-    pub(super) fn sealed_as(&self) -> (DeviceId, VolumeId) {
+    /// Returns the device and volume for which the key is encrypted. An imported key may since have
+    /// been assigned to a different device or volume.
+    pub(super) fn encrypted_for(&self) -> (DeviceId, VolumeId) {
         match self.sealed_for {
             Some(device) => (device, VolumeId::new(self.at.protector.uuid())),
             None => (self.device, self.volume),
         }
     }
 
-    /// Whether it is the newest key of its volume.
+    /// Returns true if this is the newest key of its volume.
     pub(super) fn is_newest(&self, device: &Device) -> bool {
         device.volume(self.volume).is_some_and(|volume| volume.key == Some(self.at))
     }
 
-    /// Whether it was imported for a machine that has no agent yet: nobody knows a newer one.
-    pub(super) fn is_alone(&self, device: &Device) -> bool {
+    /// Returns true if the key was imported for a machine that has no agent yet, so that no newer
+    /// key is known.
+    pub(super) fn is_import_without_escrow(&self, device: &Device) -> bool {
         self.sealed_for.is_some() && device.volumes.iter().all(|volume| volume.key.is_none())
     }
 
-    /// Where it is in its life, given its device.
+    /// Returns the key's lifecycle state, given its device.
     pub(super) fn state(&self, device: &Device) -> KeyState {
         let newest = device.volume(self.volume).filter(|volume| volume.key == Some(self.at));
         match (newest, self.disclosed_superseded) {
             (Some(volume), _) if volume.rotation_due => KeyState::RotationDue,
             (Some(_), _) => KeyState::Active,
-            (None, false) if self.is_alone(device) => KeyState::Active,
+            (None, false) if self.is_import_without_escrow(device) => KeyState::Active,
             (None, true) => KeyState::Disclosed,
             (None, false) => KeyState::Superseded,
         }
@@ -290,31 +294,31 @@ pub(super) struct RequestRecord {
     pub(super) request_id: RequestId,
     pub(super) body_digest: [u8; 32],
     pub(super) time: Timestamp,
-    pub(super) answer: Remembered,
+    pub(super) answer: RememberedResponse,
 }
 
 impl RequestRecord {
-    /// The answer to a change that is asked for again.
-    pub(super) const fn change(&self) -> Accepted {
-        if let Remembered::Held(held) = self.answer {
+    /// Returns the response to a repeated change request.
+    pub(super) const fn repeated_change_response(&self) -> Accepted {
+        if let RememberedResponse::Held(held) = self.answer {
             return Accepted::Held(held);
         }
-        Accepted::Done { changed: matches!(self.answer, Remembered::GrantedChanged(true)) }
+        Accepted::Done { changed: matches!(self.answer, RememberedResponse::GrantedChanged(true)) }
     }
 }
 
-/// What is needed to answer a request again, beside its body.
+/// The data, in addition to the request body, that is needed to answer a repeated request.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub(super) enum Remembered {
-    /// The body is enough.
+pub(super) enum RememberedResponse {
+    /// The body is sufficient.
     Body,
     /// The key that was stored or disclosed.
     Key(KeyRef),
-    /// Whether a grant, a revocation, a denial, a seal or the end of one changed anything.
+    /// Whether a change, such as a grant, revocation, denial, seal or unseal, modified the state.
     GrantedChanged(bool),
-    /// How many keys were sealed anew.
+    /// The number of re-encrypted keys.
     Resealed(u32),
-    /// The request for approval that was made.
+    /// The approval request that was created.
     Approval(ApprovalId),
     /// The mass recovery that was proposed.
     MassRecovery(u64),
@@ -322,60 +326,52 @@ pub(super) enum Remembered {
     Held(Held),
 }
 
-/// A role that an operator has.
+/// A role granted to an operator.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct Grant {
-    /// Who has it.
     pub operator: OperatorName,
-    /// What they have.
     pub role: Role,
-    /// For which devices.
-    pub reach: Reach,
-    /// Who granted it.
+    /// The devices to which the grant applies.
+    pub reach: DeviceScope,
     pub granted_by: Actor,
-    /// When.
     pub granted_at: Timestamp,
 }
 
 /// An entry of the deny-list.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct Denial {
-    /// Whom or what it shuts out.
+    /// The identity, certificate or CA that is blocked.
     pub subject: DenialSubject,
-    /// Who denied it.
     pub denied_by: Actor,
-    /// When.
     pub denied_at: Timestamp,
-    /// Why, in words.
     pub reason: Text,
-    /// The new server that the certificate was issued to, if its admission has denied it.
+    /// The new server to which the certificate was issued, if the denial was created by that
+    /// server's admission.
     pub joining_node: Option<NodeId>,
 }
 
-/// All that is stored about the escrow keys. Private parts are encrypted by the root key.
+/// The stored escrow keys and related keys. Private keys are encrypted with the root key.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct Keyring {
-    /// The cluster.
     pub cluster: ClusterId,
-    /// What a right root key derives to.
+    /// The check value derived from the root key.
     pub root_check: [u8; 32],
     /// The signer of escrow keys.
     pub signer: Signer,
     /// All epochs, ascending; the last is the current one.
     pub epochs: Vec<EpochRecord>,
-    /// How the root key is split; `None` if it is not, so that each node has it in a file.
+    /// How the root key is split into key shares; `None` if it is not split and each node has it in
+    /// a file.
     pub shares: Option<ShareSet>,
-    /// The CAs of devices, ascending; the last one signs. None before an administrator has made one.
+    /// The agent CAs in ascending order; the last one signs. Empty until an administrator creates
+    /// one.
     pub agent_cas: Vec<AgentCa>,
 }
 
-/// Who sealed the cluster.
+/// The record of who sealed the cluster, when and why.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct Seal {
-    /// Who.
     pub sealed_by: Actor,
-    /// When.
     pub sealed_at: Timestamp,
-    /// Why, in words.
     pub reason: Text,
 }

@@ -1,4 +1,4 @@
-//! The ordered key-value store that the state machine is written against.
+//! The ordered key-value store interface that the state machine uses.
 
 use std::collections::BTreeMap;
 
@@ -14,14 +14,16 @@ pub type Record = (Bytes, Bytes);
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Hash)]
 #[repr(u8)]
 pub enum Table {
-    /// Single records about the state itself. Not part of the digest's sum, and not exported record by record.
+    /// Individual records about the state itself. They are excluded from the digest sum and from
+    /// the record-by-record export.
     Meta = 0,
     /// Devices with their volumes, users and latest compliance; key: device id (16 bytes).
     Devices = 1,
-    /// Key versions; key: protector id (16 bytes), then 2^32-1 minus the version (4 bytes, big-endian), so that the
-    /// newest version of an id comes first. One from another system comes last, as if its version were 0.
+    /// Key versions; key: protector id (16 bytes), then 2^32-1 minus the version (4 bytes,
+    /// big-endian), so that the newest version of an id comes first. An imported key comes last, as
+    /// if its version were 0.
     Keys = 2,
-    /// Sealed key packages, keyed like [`Table::Keys`].
+    /// Encrypted key packages, keyed like [`Table::Keys`].
     Packages = 3,
     /// Audit records; key: sequence (8 bytes, big-endian).
     Audit = 4,
@@ -29,35 +31,40 @@ pub enum Table {
     Requests = 5,
     /// Role grants; key: operator, a zero byte, the role's number in store.proto (1 byte).
     Grants = 6,
-    /// Keys: `root`, `signer`, `epoch` with its number (4 bytes, big-endian), `shares` if the root key is split, and `seal`
-    /// while the cluster is sealed.
-    /// Keys: `root`, `signer`, and `epoch` and `agent-ca`, each with its number (4 bytes, big-endian).
+    /// The keyring; keys: `root`, `signer`, `epoch` and `agent-ca` (the last two followed by a
+    /// number, 4 bytes, big-endian), `shares` if the root key is split, and `seal` while the
+    /// cluster is sealed.
     Keyring = 7,
-    /// The deny-list; key: 1 and an actor as printed, or 2 and the SHA-256 of a certificate (32 bytes).
+    /// The deny-list; key: 1 and an actor's display form, 2 and the SHA-256 of a certificate (32
+    /// bytes), or 3 and the number of an agent CA (4 bytes, big-endian).
     Denials = 9,
     /// Enrolment tokens; key: token id (16 bytes).
     Tokens = 10,
-    /// Devices that have certificates of the cluster's CA; key: device id (16 bytes).
+    /// Devices that have certificates from the cluster's CA; key: device id (16 bytes).
     Enrolments = 11,
-    /// Groups that devices are in besides that of their enrolment; key: device id (16 bytes).
+    /// Groups assigned to devices in addition to those from enrolment; key: device id (16 bytes).
     DeviceGroups = 12,
-    /// Requests for approval; key: number from 1 (8 bytes, big-endian).
+    /// Approval requests; key: number from 1 (8 bytes, big-endian).
     Approvals = 14,
-    /// Disclosures counted by spans of time; key: actor as printed, or `cluster` for all together.
+    /// Disclosure counters in time buckets; key: the actor's display form, or `cluster` for the
+    /// cluster-wide counters.
     Tallies = 15,
-    /// What bounds disclosures: `policy`, and `mass-recovery` once one was proposed. And `backups` once a scheduled one was begun, and
-    /// `forwarded` once audit records were. Pending changes: `change` and the number (8 bytes, big-endian).
+    /// Disclosure controls and other single records; keys: `policy`, `mass-recovery` once one was
+    /// proposed, `backups` once a scheduled backup was started, and `forwarded` once audit records
+    /// were forwarded. Pending changes use `change` and their number (8 bytes, big-endian).
     Controls = 16,
     /// Versions of the compliance policy; key: number from 1 (8 bytes, big-endian).
     Policies = 17,
-    /// Exemptions from it; key: the user's domain, a zero byte and the user's name, all in lower case.
-    /// For one that counts on one device only, the byte 255 and the device id (16 bytes) come first.
+    /// Exemptions from the compliance policy; key: the user's domain, a zero byte and the user's
+    /// name, all in lower case. For an exemption that applies to one device only, the byte 255 and
+    /// the device id (16 bytes) come first.
     Exemptions = 18,
-    /// How many devices complied on each day; key: days since the Unix epoch (4 bytes, big-endian).
+    /// Daily compliance totals; key: days since the Unix epoch (4 bytes, big-endian).
     Totals = 19,
-    /// Who is logged in at the portal; key: log index of the entry that began it (8 bytes, big-endian).
+    /// Portal sessions; key: log index of the entry that created the session (8 bytes, big-endian).
     Sessions = 20,
-    /// Which keys of a device came from another system; key: device id, protector id (16 bytes each). The values are empty.
+    /// Index of each device's imported keys; key: device id, protector id (16 bytes each). The
+    /// values are empty.
     Imports = 21,
     /// What each installation last reported; key: device id (16 bytes), installation id (32 bytes).
     Installations = 30,
@@ -93,85 +100,86 @@ impl Table {
         Self::Claims,
     ];
 
-    /// Its stored tag.
+    /// Returns the table's stored tag.
     pub const fn tag(self) -> u8 {
         self as u8
     }
 
-    /// The table of a stored tag.
+    /// Returns the table with this stored tag.
     pub fn from_tag(tag: u8) -> Option<Self> {
         Self::ALL.into_iter().find(|table| table.tag() == tag)
     }
 
-    /// Whether keys are dense 8-byte numbers that are appended at the end and removed at the front only, so that a
-    /// store may pack neighbours together.
+    /// Returns true if the keys are dense 8-byte numbers that are only appended at the end and
+    /// removed at the front, so that a store may pack neighbouring records together.
     pub const fn is_sequential(self) -> bool {
         matches!(self, Self::Audit | Self::Requests)
     }
 }
 
-/// The store failed. Always a local fault: the node stops, because its state can't be trusted or kept.
+/// A failure of the store. This is always a local fault: the node stops, because its state cannot
+/// be trusted or persisted.
 #[derive(Debug, thiserror::Error)]
 pub enum StoreError {
     /// The disk or the engine failed.
     #[error("the store failed: {0}")]
     Engine(String),
-    /// The disk has too little room left; nothing was changed, and it can be tried again.
+    /// There is too little free disk space. Nothing was changed, and the operation can be retried.
     #[error("too little disk space is left for the store")]
-    NoRoom,
-    /// The store was closed in order: the process ends.
+    LowDiskSpace,
+    /// The store was closed cleanly because the process is shutting down.
     #[error("the store is closed")]
     Closed,
-    /// An export of all records was given up; the store itself is sound, and it can be tried again.
+    /// An export of all records was aborted. The store is intact, and the export can be retried.
     #[error("the export of the store was abandoned: {0}")]
     Abandoned(&'static str),
-    /// A record is damaged.
+    /// A record is corrupt.
     #[error("record of table {table:?} is damaged: {what}")]
     Corrupt {
-        /// Its table.
         table: Table,
-        /// What is wrong.
+        /// A description of the corruption.
         what: String,
     },
-    /// Entries were handed over out of order: a fault of the layer above.
+    /// Entries were submitted out of order, which is a bug in the calling layer.
     #[error("entry {next} was applied after entry {last}")]
     OutOfOrder {
         /// Index of the last entry.
         last: u64,
-        /// Index of the entry that should have followed it.
+        /// Index of the entry that was submitted next.
         next: u64,
     },
-    /// The state has a version that this program does not know.
+    /// The state has a version that this program does not support.
     #[error(
         "the cluster's state has version {needs}, and this program knows versions up to {knows}: install a newer one on this server"
     )]
     NewerState {
-        /// The state's.
+        /// The version of the state.
         needs: StateVersion,
-        /// The newest that this program knows.
+        /// The newest version that this program supports.
         knows: StateVersion,
     },
-    /// An earlier call failed, so that nothing in memory can be trusted.
+    /// An earlier call failed, so the in-memory state cannot be trusted.
     #[error("the state machine failed before; open it again")]
     Failed,
 }
 
-/// Changes that become visible, and later durable, all at once. `None` removes a record.
+/// A set of changes that become visible, and later durable, atomically. `None` deletes a record.
 #[derive(Debug, Clone, Default, PartialEq, Eq)]
 pub struct WriteSet(pub BTreeMap<(Table, Bytes), Option<Bytes>>);
 
-/// An ordered key-value store. Reads see the last commit. One writer, many readers.
+/// An ordered key-value store with one writer and many readers. Reads see the last commit.
 pub trait Store: Send + Sync + 'static {
-    /// The value of `key`.
+    /// Returns the value of `key`.
     ///
     /// # Errors
-    /// A local fault: the record can't be read or is damaged.
+    /// Returns a local fault if the record cannot be read or is corrupt.
     fn get(&self, table: Table, key: &[u8]) -> Result<Option<Bytes>, StoreError>;
 
-    /// The first `limit` records whose key begins with `prefix` and is at or after `from`, ascending.
+    /// Returns the first `limit` records, in ascending order, whose key starts with `prefix` and is
+    /// at or after `from`.
     ///
     /// # Errors
-    /// A local fault: a record can't be read or is damaged.
+    /// Returns a local fault if a record cannot be read or is corrupt.
     fn scan(
         &self,
         table: Table,
@@ -180,19 +188,20 @@ pub trait Store: Send + Sync + 'static {
         limit: usize,
     ) -> Result<Vec<Record>, StoreError>;
 
-    /// Makes all changes visible at once. May wait while too much is not yet on disk.
+    /// Makes all changes visible atomically. May block while too much data is waiting to be written
+    /// to disk.
     ///
     /// # Errors
-    /// A local fault: what was committed before can't be brought to disk.
+    /// Returns a local fault if earlier commits cannot be written to disk.
     fn commit(&self, changes: WriteSet) -> Result<(), StoreError>;
 }
 
-/// A store in memory, for models, tests and simulations of the state machine alone.
+/// An in-memory store, for models, tests and simulations of the state machine alone.
 #[derive(Debug, Default)]
 pub struct MemoryStore(RwLock<BTreeMap<(Table, Bytes), Bytes>>);
 
 impl MemoryStore {
-    /// All records, in order.
+    /// Returns all records in order.
     pub fn records(&self) -> Vec<(Table, Record)> {
         self.0
             .read()

@@ -1,4 +1,5 @@
-//! One batch on top of a store: reads see the batch's own changes, and the store sees them all at once or not at all.
+//! A transaction for one batch on top of a store. Reads see the batch's own changes, and the store
+//! receives them atomically.
 
 use std::collections::BTreeMap;
 use std::ops::Bound;
@@ -6,29 +7,29 @@ use std::ops::Bound;
 use bytes::Bytes;
 
 use super::codec::{self, TableValue};
-use super::query::{Source, corrupt};
+use super::query::{Source, corruption_error};
 use super::records::keys;
-use super::{Digest, Heads, Record, Store, StoreError, Table, WriteSet};
+use super::{Digest, Record, StateMeta, Store, StoreError, Table, WriteSet};
 
 /// A record that the batch has read or changed.
 #[derive(Debug)]
-struct Cell {
-    /// What the store holds.
+struct CachedRecord {
+    /// The record in the store.
     stored: Stored,
-    /// What the batch has made of it; `None` within if it removed it.
+    /// The batch's change, if any; `Some(None)` if the batch deleted the record.
     changed: Option<Option<Bytes>>,
 }
 
-/// A record as the store holds it.
+/// What is known about a record in the store.
 #[derive(Debug)]
 enum Stored {
-    /// It was read, or is known not to be there.
+    /// The record was read, or is known to be absent.
     Read(Option<Bytes>),
-    /// It was not read, but this is its digest.
+    /// The record was not read, but its digest is known.
     Unread(Digest),
 }
 
-impl Cell {
+impl CachedRecord {
     fn current(&self) -> Option<&Bytes> {
         match (&self.changed, &self.stored) {
             (Some(value), _) => value.as_ref(),
@@ -39,32 +40,32 @@ impl Cell {
     }
 }
 
-/// A batch that was not committed yet.
+/// The uncommitted changes of a batch.
 #[derive(Debug)]
 pub(super) struct Txn<'a, S> {
     store: &'a S,
-    cells: BTreeMap<(Table, Bytes), Cell>,
+    cells: BTreeMap<(Table, Bytes), CachedRecord>,
 }
 
 impl<'a, S: Store> Txn<'a, S> {
-    /// An empty batch.
+    /// Creates an empty transaction.
     pub(super) const fn new(store: &'a S) -> Self {
         Self { store, cells: BTreeMap::new() }
     }
 
-    /// The value of a record, which stays in memory until the end of the batch.
+    /// Returns the value of a record, and caches it until the end of the batch.
     pub(super) fn get(&mut self, table: Table, key: &Bytes) -> Result<Option<Bytes>, StoreError> {
         Ok(self.cell(table, key)?.current().cloned())
     }
 
-    /// What a record holds.
+    /// Reads and decodes a record.
     pub(super) fn record<T: TableValue>(
         &mut self,
         table: Table,
         key: &Bytes,
     ) -> Result<Option<T>, StoreError> {
         let value = self.get(table, key)?;
-        value.map(|value| codec::decode(key, &value)).transpose().map_err(corrupt(table))
+        value.map(|value| codec::decode(key, &value)).transpose().map_err(corruption_error(table))
     }
 
     /// Writes a record.
@@ -78,14 +79,15 @@ impl<'a, S: Store> Txn<'a, S> {
         Ok(())
     }
 
-    /// Writes a record that is known not to be in the store, without asking it. Of the sequential tables that follows from
-    /// the heads, of others from an earlier read.
+    /// Writes a record that is known to be absent from the store, without reading the store. For
+    /// sequential tables the absence follows from the state metadata, and for other tables from an
+    /// earlier read.
     pub(super) fn insert(&mut self, table: Table, key: Bytes, value: Bytes) {
         let changed = Some(Some(value));
         self.cells
             .entry((table, key))
             .and_modify(|cell| cell.changed.clone_from(&changed))
-            .or_insert(Cell { stored: Stored::Read(None), changed });
+            .or_insert(CachedRecord { stored: Stored::Read(None), changed });
     }
 
     /// Removes a record.
@@ -96,24 +98,24 @@ impl<'a, S: Store> Txn<'a, S> {
 
     /// Removes a record whose digest is known, without reading it.
     pub(super) fn remove_known(&mut self, table: Table, key: Bytes, digest: Digest) {
-        let unread = Cell { stored: Stored::Unread(digest), changed: None };
+        let unread = CachedRecord { stored: Stored::Unread(digest), changed: None };
         self.cells.entry((table, key)).or_insert(unread).changed = Some(None);
     }
 
-    fn cell(&mut self, table: Table, key: &Bytes) -> Result<&mut Cell, StoreError> {
+    fn cell(&mut self, table: Table, key: &Bytes) -> Result<&mut CachedRecord, StoreError> {
         use std::collections::btree_map::Entry;
         match self.cells.entry((table, key.clone())) {
             Entry::Occupied(cell) => Ok(cell.into_mut()),
             Entry::Vacant(empty) => {
                 let stored = self.store.get(table, key)?;
-                Ok(empty.insert(Cell { stored: Stored::Read(stored), changed: None }))
+                Ok(empty.insert(CachedRecord { stored: Stored::Read(stored), changed: None }))
             }
         }
     }
 
-    /// Brings sum and count of `heads` up to date, and commits all changes with them. Each changed record is hashed once,
-    /// however often the batch changed it.
-    pub(super) fn commit(self, heads: &mut Heads) -> Result<(), StoreError> {
+    /// Updates the digest sum and the record count in `meta`, and commits the metadata together
+    /// with all changes. Each changed record is hashed once, however often the batch changed it.
+    pub(super) fn commit(self, meta: &mut StateMeta) -> Result<(), StoreError> {
         let mut changes = Vec::with_capacity(self.cells.len() + 1);
         for ((table, key), cell) in self.cells {
             let Some(value) = cell.changed else { continue };
@@ -123,20 +125,20 @@ impl<'a, S: Store> Txn<'a, S> {
                 Stored::Unread(digest) => Some(*digest),
             };
             if let Some(old) = old {
-                heads.sum.remove(old);
-                heads.records = heads.records.checked_sub(1).ok_or_else(|| {
+                meta.sum.remove(old);
+                meta.records = meta.records.checked_sub(1).ok_or_else(|| {
                     let what = "there are more records than it counts".to_owned();
                     StoreError::Corrupt { table: Table::Meta, what }
                 })?;
             }
             if let Some(new) = &value {
-                heads.sum.add(Digest::of_record(table, &key, new));
-                heads.records += 1;
+                meta.sum.add(Digest::of_record(table, &key, new));
+                meta.records += 1;
             }
             changes.push(((table, key), value));
         }
-        let key = (Table::Meta, Bytes::from_static(keys::HEADS));
-        changes.push((key, Some(heads.encode())));
+        let key = (Table::Meta, Bytes::from_static(keys::STATE_META));
+        changes.push((key, Some(meta.encode())));
         self.store.commit(WriteSet(changes.into_iter().collect()))
     }
 }
@@ -157,20 +159,21 @@ impl<S: Store> Source for Txn<'_, S> {
         limit: usize,
     ) -> Result<Vec<Record>, StoreError> {
         let start = (table, Bytes::copy_from_slice(prefix.max(from)));
-        let mine: Vec<(&Bytes, &Option<Bytes>)> = self
+        let own_changes: Vec<(&Bytes, &Option<Bytes>)> = self
             .cells
             .range((Bound::Included(start), Bound::Unbounded))
             .take_while(|((of, key), _)| *of == table && key.starts_with(prefix))
             .filter_map(|((_, key), cell)| cell.changed.as_ref().map(|value| (key, value)))
             .collect();
-        if mine.is_empty() {
+        if own_changes.is_empty() {
             return self.store.scan(table, prefix, from, limit);
         }
-        // Whatever the batch removed is missing from what the store gives, so ask for as much more.
-        let removed = mine.iter().filter(|(_, value)| value.is_none()).count();
+        // Records that the batch deleted are dropped from the store's result, so request that many
+        // more.
+        let removed = own_changes.iter().filter(|(_, value)| value.is_none()).count();
         let stored = self.store.scan(table, prefix, from, limit.saturating_add(removed))?;
         let mut merged: BTreeMap<Bytes, Bytes> = stored.into_iter().collect();
-        for (key, value) in mine {
+        for (key, value) in own_changes {
             match value {
                 Some(value) => merged.insert(key.clone(), value.clone()),
                 None => merged.remove(key),
@@ -189,15 +192,15 @@ mod tests {
         Bytes::copy_from_slice(text.as_bytes())
     }
 
-    fn stored(records: &[(&str, &str)]) -> (MemoryStore, Heads) {
+    fn stored(records: &[(&str, &str)]) -> (MemoryStore, StateMeta) {
         let store = MemoryStore::default();
-        let mut heads = Heads::default();
+        let mut meta = StateMeta::default();
         let mut txn = Txn::new(&store);
         for (key, value) in records {
             txn.put(Table::Grants, &bytes(key), bytes(value)).unwrap();
         }
-        txn.commit(&mut heads).unwrap();
-        (store, heads)
+        txn.commit(&mut meta).unwrap();
+        (store, meta)
     }
 
     #[test]
@@ -216,7 +219,7 @@ mod tests {
 
     #[test]
     fn the_sum_follows_changes_removals_and_writes_that_change_nothing() {
-        let (store, mut heads) = stored(&[("a", "1"), ("b", "2"), ("c", "3")]);
+        let (store, mut meta) = stored(&[("a", "1"), ("b", "2"), ("c", "3")]);
         let mut txn = Txn::new(&store);
         txn.put(Table::Grants, &bytes("a"), bytes("x")).unwrap();
         txn.put(Table::Grants, &bytes("a"), bytes("10")).unwrap();
@@ -224,9 +227,9 @@ mod tests {
         txn.remove(Table::Grants, &bytes("c")).unwrap();
         txn.put(Table::Grants, &bytes("d"), bytes("4")).unwrap();
         txn.remove(Table::Grants, &bytes("d")).unwrap();
-        txn.commit(&mut heads).unwrap();
-        assert_eq!(Digest::recount(store.records()), (heads.sum, heads.records));
-        assert_eq!(heads.records, 2);
-        assert_eq!(Heads::load(&store).unwrap(), heads);
+        txn.commit(&mut meta).unwrap();
+        assert_eq!(Digest::recount(store.records()), (meta.sum, meta.records));
+        assert_eq!(meta.records, 2);
+        assert_eq!(StateMeta::load(&store).unwrap(), meta);
     }
 }

@@ -1,4 +1,4 @@
-//! The state's version: what may be written while the servers are upgraded one after another.
+//! The state version, which determines what may be written during a rolling upgrade.
 
 use std::fmt;
 
@@ -6,51 +6,58 @@ use holdfast_core::domain::{NOT_KNOWN_YET, ProtectorKind};
 
 use super::{CommandBody, StoreError};
 
-/// Version of the replicated state. It says which commands and fields may be written, and rises by one when all members know the next
-/// one (docs/decisions, "The state has a version").
+/// The version of the replicated state. It determines which commands and fields may be written, and
+/// is raised by one when all members support the next version (docs/decisions, "The state has a
+/// version").
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
 pub struct StateVersion(u32);
 
 impl StateVersion {
-    /// The first one, without scheduled backups.
+    /// The first version, without scheduled backups.
     pub const FIRST: Self = Self(1);
-    /// With scheduled backups and restores.
+    /// Adds scheduled backups and restores.
     const BACKUPS: Self = Self(2);
-    /// With compliance policies and exemptions, with addresses and a cursor for forwarding in the audit chain, and with people who are logged in
-    /// at the portal.
+    /// Adds compliance policies and exemptions, client addresses and a forwarding cursor for the
+    /// audit log, and portal sessions.
     pub const COMPLIANCE: Self = Self(3);
-    /// With keys from other systems, and those of snapd.
+    /// Adds keys imported from other systems, and snapd recovery keys.
     pub const IMPORTS: Self = Self(4);
-    /// The newest that this program knows. Whoever changes what any entry does to the state (a command, a field, a value of an enum, a limit,
-    /// a rule, a text in a record) raises it by one, keeps the old way as long as the state has an older version, and names new commands in
-    /// [`CommandBody::needs`].
+    /// The newest version that this program supports. Any change to the effect of a log entry on
+    /// the state (a command, a field, an enum value, a limit, a rule, or a text in a record) must
+    /// raise this by one, keep the old behaviour while the state has an older version, and list new
+    /// commands in [`CommandBody::required_version`].
     pub const NEWEST: Self = Self::IMPORTS;
 
-    /// The version of a number; 0, which is what an absent field reads as, is the first.
+    /// Creates a version from its number. 0, the value of an absent field, means the first version.
     pub const fn new(number: u32) -> Self {
         if number == 0 { Self::FIRST } else { Self(number) }
     }
 
-    /// Its number, from 1.
+    /// Returns the version number, which starts at 1.
     pub const fn get(self) -> u32 {
         self.0
     }
 
-    /// The one after it.
+    /// Returns the next version.
     #[must_use]
     pub const fn next(self) -> Self {
         Self(self.0.saturating_add(1))
     }
 
-    /// Refuses a state of this version to a program that does not know it.
+    /// Checks that a program that supports versions up to `supported` can use a state of this version.
     ///
     /// # Errors
-    /// [`StoreError::NewerState`], which says what is needed.
-    pub fn check(self, knows: Self) -> Result<(), StoreError> {
-        if self > knows { Err(StoreError::NewerState { needs: self, knows }) } else { Ok(()) }
+    /// Returns [`StoreError::NewerState`], which names the required version.
+    pub fn check(self, supported: Self) -> Result<(), StoreError> {
+        if self > supported {
+            Err(StoreError::NewerState { needs: self, knows: supported })
+        } else {
+            Ok(())
+        }
     }
 
-    /// Its number as a field, which the first version leaves out.
+    /// Returns the number to store in a field. The first version is stored as 0, which omits the
+    /// field.
     pub(super) const fn stored(self) -> u32 {
         if self.0 == Self::FIRST.0 { 0 } else { self.0 }
     }
@@ -69,8 +76,9 @@ impl fmt::Display for StateVersion {
 }
 
 impl CommandBody {
-    /// The version of the state from which on it may be written: the one place that says so.
-    pub fn needs(&self) -> StateVersion {
+    /// Returns the lowest state version at which this command may be written. This is the only
+    /// place that defines it.
+    pub fn required_version(&self) -> StateVersion {
         match self {
             Self::RaiseVersion(to) => *to,
             Self::BeginBackup
@@ -85,10 +93,10 @@ impl CommandBody {
             | Self::KeepSession(_)
             | Self::EndSession(_)
             | Self::DiscloseOwn(_) => StateVersion::COMPLIANCE,
-            Self::Disclose(asked) if asked.reason.code() == NOT_KNOWN_YET => {
+            Self::Disclose(request) if request.reason.code() == NOT_KNOWN_YET => {
                 StateVersion::COMPLIANCE
             }
-            Self::RequestApproval(asked) if asked.reason.code() == NOT_KNOWN_YET => {
+            Self::RequestApproval(request) if request.reason.code() == NOT_KNOWN_YET => {
                 StateVersion::COMPLIANCE
             }
             Self::Escrow(escrow) if escrow.protector_kind == ProtectorKind::SnapdRecoveryKey => {
@@ -98,7 +106,8 @@ impl CommandBody {
                 StateVersion::IMPORTS
             }
             Self::AdmitNode { .. } => StateVersion::IMPORTS,
-            // It stays so: it says itself which version the cluster begins with.
+            // `Bootstrap` must stay at the first version, because the command itself specifies the
+            // cluster's initial version.
             Self::Bootstrap(_)
             | Self::Escrow(_)
             | Self::ReportCompliance(_)

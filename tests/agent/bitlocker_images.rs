@@ -1,25 +1,28 @@
-//! Volumes that Windows has encrypted, where there are some: the recovery passwords of cryptsetup's own tests.
+//! Tests with volumes that Windows encrypted, using the images and recovery passwords of
+//! cryptsetup's test suite, if available.
 //!
-//! The images belong to another project and are not in this repository. `HOLDFAST_BITLK_IMAGES` names the directory that
-//! `tests/bitlk-images.tar.xz` of <https://gitlab.com/cryptsetup/cryptsetup> was unpacked into, as `.ci/bitlk-images` does.
+//! The images belong to another project and are not in this repository. Set `HOLDFAST_BITLK_IMAGES`
+//! to the directory into which `tests/bitlk-images.tar.xz` of
+//! <https://gitlab.com/cryptsetup/cryptsetup> was unpacked, as `.ci/bitlk-images` does.
 
 use std::collections::BTreeMap;
 use std::path::{Path, PathBuf};
 
 use holdfast_core::domain::{ProtectorId, ProtectorKind, RecoveryKey};
 
+use crate::fixture::{CRYPTSETUP, cryptsetup, path_str};
 use crate::require;
-use crate::rig::{CRYPTSETUP, cryptsetup, text};
 
 const IMAGES: &str = "HOLDFAST_BITLK_IMAGES";
-/// Volumes that cryptsetup 2.6 opens with no password: partly encrypted ones, and those that are encrypted on write.
-const CLOSED: [&str; 3] = [
+/// Volumes that cryptsetup 2.6 cannot unlock with any password: partially encrypted and
+/// encrypt-on-write volumes.
+const UNSUPPORTED_IMAGES: [&str; 3] = [
     "bitlk-aes-xts-128-eow",
     "bitlk-clearkey-aes-cbc-128",
     "bitlk-partially-encrypted-aes-cbc-128",
 ];
 
-/// The images that are described in `images.conf`, each with its fields.
+/// Returns the images described in `images.conf`, each with its fields.
 fn images(directory: &Path) -> Vec<(PathBuf, BTreeMap<String, String>)> {
     let text = std::fs::read_to_string(directory.join("images.conf")).unwrap();
     let mut images: Vec<(PathBuf, BTreeMap<_, _>)> = Vec::new();
@@ -34,7 +37,7 @@ fn images(directory: &Path) -> Vec<(PathBuf, BTreeMap<String, String>)> {
 }
 
 #[test]
-fn recovery_passwords_and_ids_of_windows_are_what_we_take_them_for_and_open_its_volumes() {
+fn windows_recovery_passwords_and_ids_parse_and_unlock_their_volumes() {
     let Some(directory) = std::env::var_os(IMAGES) else {
         require::lacks(&format!("{IMAGES} has to say where volumes of Windows are"));
         return;
@@ -44,7 +47,7 @@ fn recovery_passwords_and_ids_of_windows_are_what_we_take_them_for_and_open_its_
     }
     let mut opened = 0;
     for (image, fields) in images(Path::new(&directory)) {
-        let header = cryptsetup(&["bitlkDump", text(&image)], b"");
+        let header = cryptsetup(&["bitlkDump", path_str(&image)], b"");
         let header = String::from_utf8(header.stdout).unwrap();
         for (password, id) in [("RP", "RP_VMK_GUID"), ("RP2", "RP2_VMK_GUID")] {
             let Some(password) = fields.get(password).filter(|password| !password.is_empty())
@@ -55,10 +58,10 @@ fn recovery_passwords_and_ids_of_windows_are_what_we_take_them_for_and_open_its_
             let key = RecoveryKey::parse(kind, password).unwrap();
             let id: ProtectorId = fields[id].parse().unwrap();
             assert!(header.contains(&id.to_string()), "{}: {id}", image.display());
-            if CLOSED.iter().any(|name| image.file_stem().unwrap() == *name) {
+            if UNSUPPORTED_IMAGES.iter().any(|name| image.file_stem().unwrap() == *name) {
                 continue;
             }
-            let args = ["open", "--type", "bitlk", "-r", "--test-passphrase", text(&image)];
+            let args = ["open", "--type", "bitlk", "-r", "--test-passphrase", path_str(&image)];
             let output = cryptsetup(&args, key.expose_secret().as_bytes());
             assert!(output.status.success(), "{}: {output:?}", image.display());
             opened += 1;

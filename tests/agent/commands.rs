@@ -1,4 +1,5 @@
-//! The commands of `holdfast-agent` on a machine where no service runs: each does the work itself, for several volumes.
+//! Tests of the `holdfast-agent` commands with several volumes on a device where the service is not
+//! running, so that each command does the work itself.
 
 use std::io::Write as _;
 use std::path::{Path, PathBuf};
@@ -7,19 +8,19 @@ use std::process::{Command, Stdio};
 use holdfast_core::fs::private::{create_private_dir, replace_private};
 use serde_json::Value;
 
-use crate::rig::{PASSPHRASE, add_key, cryptsetup, damage, dump, ok, opens};
-use crate::story::World;
+use crate::end_to_end::TestEnvironment;
+use crate::fixture::{PASSPHRASE, add_key, assert_success, cryptsetup, damage, dump, opens};
 
-/// An enrolled device with its own state.
+/// An enrolled device with its own state directory.
 struct Machine {
-    world: World,
+    world: TestEnvironment,
     config: PathBuf,
 }
 
 impl Machine {
-    /// `None`, and the test is skipped, where no volume can be protected.
+    /// Returns `None`, which skips the test, if this host cannot protect volumes.
     async fn start(volumes: &[&str]) -> Option<Self> {
-        let world = World::start().await?;
+        let world = TestEnvironment::start().await?;
         let dir = world.rig.path("machine");
         let state = dir.join("state");
         create_private_dir(&dir).unwrap();
@@ -41,13 +42,13 @@ impl Machine {
         Some(Self { world, config })
     }
 
-    /// What a command prints, once it has ended with this code.
+    /// Runs a command, asserts its exit code, and returns its JSON output.
     fn run(&self, args: &[&str], input: &[u8], code: i32) -> Value {
         let mut command = Command::new(env!("CARGO_BIN_EXE_holdfast-agent"));
         command.arg("--config").arg(&self.config).args(["-o", "json"]).args(args);
         command.stdin(Stdio::piped()).stdout(Stdio::piped()).stderr(Stdio::piped());
         let mut child = command.spawn().unwrap();
-        // It may end without wanting it.
+        // The command may exit without reading its input.
         drop(child.stdin.take().unwrap().write_all(input));
         let output = child.wait_with_output().unwrap();
         assert_eq!(output.status.code(), Some(code), "{args:?}: {output:?}");
@@ -58,28 +59,30 @@ impl Machine {
         self.world.rig.path(name).to_str().unwrap().to_owned()
     }
 
-    /// Of what a command has printed, that of one volume.
-    fn volume(&self, told: &Value, name: &str) -> Value {
+    /// Returns the entry for one volume from a command's output.
+    fn volume(&self, printed: &Value, name: &str) -> Value {
         let path = self.path(name);
-        let volumes = told["volumes"].as_array().unwrap();
+        let volumes = printed["volumes"].as_array().unwrap();
         volumes.iter().find(|volume| volume["path"] == path.as_str()).unwrap().clone()
     }
 }
 
 #[tokio::test]
-async fn a_volume_that_can_not_be_protected_holds_up_none_before_or_after_it() {
+async fn unprotectable_volume_does_not_block_other_volumes() {
     let Some(machine) = Machine::start(&["first", "full", "last"]).await else { return };
     for slot in 1..32 {
         add_key(&machine.world.rig.path("full"), slot, b"full", 1000, "sha256");
     }
     let before = dump(&machine.world.rig.path("full"));
-    // By a key file (with a line end that the slot has not), and by standard input as one.
+    // Pass the secret in a key file (with a line ending that is not part of the passphrase), and as
+    // a key file on standard input.
     let key_file = machine.path("key-file");
     replace_private(Path::new(&key_file), &[PASSPHRASE, b"\r\n"].concat()).unwrap();
     machine.run(&["protect", &machine.path("first"), "--key-file", &key_file], b"", 0);
-    let told = machine.run(&["protect", &machine.path("full"), "--key-file", "-"], PASSPHRASE, 7);
-    let says = machine.volume(&told, "full")["says"].to_string();
-    assert!(says.contains("no key slot of") && says.contains("is free"), "{says}");
+    let printed =
+        machine.run(&["protect", &machine.path("full"), "--key-file", "-"], PASSPHRASE, 7);
+    let message = machine.volume(&printed, "full")["says"].to_string();
+    assert!(message.contains("no key slot of") && message.contains("is free"), "{message}");
     machine.run(&["protect", &machine.path("last"), "--key-file", &key_file], b"", 0);
     let wrong = machine.path("wrong");
     replace_private(Path::new(&wrong), b"wrong").unwrap();
@@ -87,16 +90,17 @@ async fn a_volume_that_can_not_be_protected_holds_up_none_before_or_after_it() {
     machine.run(&["protect", &machine.path("full"), "--key-file", "/nowhere"], b"", 2);
     assert_eq!(dump(&machine.world.rig.path("full")), before);
 
-    // Each is proven, and the one whose slot was damaged gets another key.
-    let told = machine.run(&["status"], b"", 0);
-    let (first, last) = (machine.volume(&told, "first"), machine.volume(&told, "last"));
+    // Every key is verified, and the volume whose key slot was damaged gets a new key.
+    let printed = machine.run(&["status"], b"", 0);
+    let (first, last) = (machine.volume(&printed, "first"), machine.volume(&printed, "last"));
     let path = machine.world.rig.path("first");
     let slots = dump(&path)["keyslots"].clone();
     let at = slots["31"]["area"]["offset"].as_str().unwrap().parse().unwrap();
     damage(&path, at, b"a bad sector");
-    let told = machine.run(&["prove"], b"", 7);
-    assert_eq!(machine.volume(&told, "full")["standing"], "blocked", "{told}");
-    let (first_now, last_now) = (machine.volume(&told, "first"), machine.volume(&told, "last"));
+    let printed = machine.run(&["prove"], b"", 7);
+    assert_eq!(machine.volume(&printed, "full")["standing"], "blocked", "{printed}");
+    let (first_now, last_now) =
+        (machine.volume(&printed, "first"), machine.volume(&printed, "last"));
     assert_eq!((&first_now["standing"], &first_now["version"]), (&"protected".into(), &2.into()));
     assert_ne!(first_now["key_id"], first["key_id"]);
     assert_eq!(last_now["key_id"], last["key_id"]);
@@ -105,26 +109,29 @@ async fn a_volume_that_can_not_be_protected_holds_up_none_before_or_after_it() {
 }
 
 #[tokio::test]
-async fn a_disclosed_key_whose_slot_was_changed_is_named_until_it_is_given_and_gone() {
+async fn disclosed_key_with_changed_slot_is_reported_until_entered_and_removed() {
     let Some(machine) = Machine::start(&["volume"]).await else { return };
     let (path, volume) = (machine.world.rig.path("volume"), machine.path("volume"));
-    let told = machine.run(&["protect", &volume, "--key-file", "-"], PASSPHRASE, 0);
-    let before = machine.volume(&told, "volume");
+    let printed = machine.run(&["protect", &volume, "--key-file", "-"], PASSPHRASE, 0);
+    let before = machine.volume(&printed, "volume");
     let id = before["volume_id"].as_str().unwrap().parse().unwrap();
     let disclosed = machine.world.disclosed(id).await;
     let disclosed = disclosed.expose_secret().as_bytes();
     let convert = ["luksConvertKey", "-q", "--key-file", "-", "--pbkdf", "pbkdf2"];
     let derive = ["--pbkdf-force-iterations", "1000", &volume];
-    ok(&cryptsetup(&[&convert[..], &derive].concat(), disclosed));
+    assert_success(&cryptsetup(&[&convert[..], &derive].concat(), disclosed));
 
-    // The agent has a key of its own, and replaces this one.
+    // The agent has its own admin key, and rotates the disclosed key.
     machine.run(&["report"], b"", 7);
-    let told = machine.run(&["status"], b"", 0);
-    let now = machine.volume(&told, "volume");
+    let printed = machine.run(&["status"], b"", 0);
+    let now = machine.volume(&printed, "volume");
     assert_eq!(now["standing"], "waiting-for-person", "`status --check` ends with 7: {now}");
-    let (says, key) = (now["says"].as_str().unwrap(), &before["key_id"].as_str().unwrap()[..8]);
-    assert!(says.contains("is protected: version 2"), "{says}");
-    assert!(says.contains(&format!("earlier key {key} (version 1) may still open it")), "{says}");
+    let (message, key) = (now["says"].as_str().unwrap(), &before["key_id"].as_str().unwrap()[..8]);
+    assert!(message.contains("is protected: version 2"), "{message}");
+    assert!(
+        message.contains(&format!("earlier key {key} (version 1) may still open it")),
+        "{message}"
+    );
     assert!(opens(&path, None, disclosed));
     machine.run(&["protect", &volume, "--key-file", "-"], disclosed, 0);
     assert!(!opens(&path, None, disclosed));
@@ -132,7 +139,7 @@ async fn a_disclosed_key_whose_slot_was_changed_is_named_until_it_is_given_and_g
 }
 
 #[tokio::test]
-async fn what_waits_for_a_majority_is_shown_until_it_is_delivered() {
+async fn spool_lists_items_waiting_for_quorum_until_delivered() {
     let Some(mut machine) = Machine::start(&["volume"]).await else { return };
     let volume = machine.path("volume");
     machine.run(&["spool"], b"", 4);

@@ -1,4 +1,4 @@
 #!/bin/sh
-# systemd-cryptenroll as the agent's unit lets it run: root, without the right to look into other processes. And as it is since systemd
-# 259: it binds to no PCR that is not named.
+# Runs systemd-cryptenroll as the agent's unit does: as root, without CAP_SYS_PTRACE. Also emulates
+# systemd 259 and later, which bind only to explicitly named PCRs.
 exec setpriv --bounding-set=-sys_ptrace --inh-caps=-sys_ptrace systemd-cryptenroll --tpm2-pcrs= "$@"

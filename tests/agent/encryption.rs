@@ -1,4 +1,4 @@
-//! Encryption in place, of real file systems in files and loop devices.
+//! Tests of in-place encryption with real file systems in image files and loop devices.
 
 use std::path::{Path, PathBuf};
 use std::process::Command;
@@ -6,57 +6,58 @@ use std::sync::Mutex;
 
 use holdfast_agent::VolumeError;
 use holdfast_agent::volume::{
-    EncryptionPlan, Obstacle, Progress, Proof, Standing, UnlockSecret, VolumeProvider, VolumeState,
+    EncryptionBlocker, EncryptionPlan, KeyStatus, KeyVerification, Progress, UnlockSecret,
+    VolumeProvider, VolumeState,
 };
 use holdfast_core::domain::{RecoveryKey, VolumeId};
 use uuid::Uuid;
 
-use crate::require;
-use crate::rig::{
-    PASSPHRASE, Rig, cryptsetup, damage, dump, new_key, new_name, ok, opens, own_token, passphrase,
-    secret, text, tokens,
+use crate::fixture::{
+    Fixture, PASSPHRASE, assert_success, cryptsetup, damage, dump, new_key, new_name, opens,
+    own_token, passphrase, path_str, secret, tokens,
 };
+use crate::require;
 
-/// Bytes of the file systems that are encrypted here.
-const FILE_SYSTEM: usize = 8 * 1024 * 1024;
+/// Size in bytes of the file systems that these tests encrypt.
+const FILE_SYSTEM_BYTES: usize = 8 * 1024 * 1024;
 const MIB: u64 = 1024 * 1024;
 
 pub(crate) fn new_plan() -> EncryptionPlan {
     EncryptionPlan { volume: VolumeId::new(Uuid::new_v4()), key: new_name(1) }
 }
 
-/// Where cryptsetup keeps its locks only root may.
-pub(crate) fn rig() -> Option<Rig> {
-    if require::root() && require::tool("mkfs.ext4") { Rig::new() } else { None }
+/// Returns the fixture, or `None` without root: only root can use cryptsetup's lock directory.
+pub(crate) fn rig() -> Option<Fixture> {
+    if require::root() && require::tool("mkfs.ext4") { Fixture::new() } else { None }
 }
 
-/// The file system of a plain volume.
+/// Reads the file system of an unencrypted volume.
 pub(crate) fn file_system(path: &Path) -> Vec<u8> {
     let mut bytes = std::fs::read(path).unwrap();
-    bytes.truncate(FILE_SYSTEM);
+    bytes.truncate(FILE_SYSTEM_BYTES);
     bytes
 }
 
-/// Decrypts a volume for good, and looks at what was in it.
+/// Permanently decrypts a volume and returns its file system.
 pub(crate) fn decrypted(path: &Path, key: &RecoveryKey) -> Vec<u8> {
     let header = path.with_extension("header");
     let args = ["reencrypt", "-q", "--decrypt", "--force-offline-reencrypt", "--key-file", "-"];
-    let args = [&args[..], &["--header", text(&header), text(path)]].concat();
-    ok(&cryptsetup(&args, key.expose_secret().as_bytes()));
+    let args = [&args[..], &["--header", path_str(&header), path_str(path)]].concat();
+    assert_success(&cryptsetup(&args, key.expose_secret().as_bytes()));
     file_system(path)
 }
 
 pub(crate) async fn begin(
     provider: &impl VolumeProvider,
     path: &Path,
-) -> (RecoveryKey, EncryptionPlan, Proof) {
+) -> (RecoveryKey, EncryptionPlan, KeyVerification) {
     let (key, plan) = (new_key(), new_plan());
     let proof = provider.begin_encryption(path, &plan, &key).await.unwrap();
     (key, plan, proof)
 }
 
 #[tokio::test]
-async fn a_file_system_is_encrypted_in_place_with_its_recovery_key_proven_before() {
+async fn file_system_is_encrypted_in_place_after_its_key_is_verified() {
     let Some(rig) = rig() else { return };
     let path = rig.ext4("volume", 48);
     let original = file_system(&path);
@@ -66,7 +67,7 @@ async fn a_file_system_is_encrypted_in_place_with_its_recovery_key_proven_before
     let volume = rig.provider.inspect(&path).await.unwrap();
     assert_eq!(volume.id, Some(plan.volume));
     assert_eq!(volume.state, VolumeState::Encrypting(Progress { done: 0, total: 16 * MIB }));
-    assert_eq!(volume.protectors[0].own, Some((plan.key, Standing::Present)));
+    assert_eq!(volume.protectors[0].own, Some((plan.key, KeyStatus::Present)));
 
     let seen = Mutex::new(Vec::new());
     let unlock = UnlockSecret::of_recovery_key(&key);
@@ -80,20 +81,20 @@ async fn a_file_system_is_encrypted_in_place_with_its_recovery_key_proven_before
     assert_eq!((volume.cipher.as_deref(), volume.key_bits), (Some("aes-xts-plain64"), Some(512)));
     assert_eq!(tokens(&path), [own_token(plan.key, &["0"])]);
     assert_eq!(dump(&path)["keyslots"]["0"]["priority"], 2);
-    let again = rig.provider.prove(&path, &key, plan.key).await.unwrap();
+    let again = rig.provider.verify_key(&path, &key, plan.key).await.unwrap();
     assert_eq!(again, proof, "the proof from before holds on");
     rig.provider.add_unlock(&path, &unlock, &passphrase()).await.unwrap();
     assert!(opens(&path, None, PASSPHRASE));
-    assert_eq!(rig.provider.settle(&path).await.unwrap(), []);
-    ok(&cryptsetup(
-        &["luksKillSlot", "-q", "--key-file", "-", text(&path), "1"],
+    assert_eq!(rig.provider.recover(&path).await.unwrap(), []);
+    assert_success(&cryptsetup(
+        &["luksKillSlot", "-q", "--key-file", "-", path_str(&path), "1"],
         key.expose_secret().as_bytes(),
     ));
     assert!(decrypted(&path, &key) == original);
 }
 
 #[tokio::test]
-async fn while_a_volume_is_encrypted_its_keys_stay_as_they_are() {
+async fn keys_cannot_change_during_encryption() {
     let Some(rig) = rig() else { return };
     let path = rig.ext4("volume", 48);
     let (key, plan, proof) = begin(&rig.provider, &path).await;
@@ -112,7 +113,7 @@ async fn while_a_volume_is_encrypted_its_keys_stay_as_they_are() {
 }
 
 #[tokio::test]
-async fn what_can_not_be_encrypted_is_refused_with_the_reason_and_not_written_to() {
+async fn unsuitable_volume_is_refused_with_a_reason_and_not_modified() {
     let Some(rig) = rig() else { return };
     let small = rig.ext4("small", 39);
     let unclean = rig.ext4("unclean", 48);
@@ -122,16 +123,16 @@ async fn what_can_not_be_encrypted_is_refused_with_the_reason_and_not_written_to
     let mut permissions = read_only.metadata().unwrap().permissions();
     permissions.set_readonly(true);
     std::fs::set_permissions(&read_only, permissions).unwrap();
-    for (path, wanted) in [
-        (small, Obstacle::NoRoom { has: 8 * MIB, may: 7 * MIB }),
-        (unclean, Obstacle::NotClean),
-        (empty, Obstacle::FileSystem),
-        (read_only, Obstacle::ReadOnly),
+    for (path, expected) in [
+        (small, EncryptionBlocker::NoSpace { has: 8 * MIB, may: 7 * MIB }),
+        (unclean, EncryptionBlocker::NotClean),
+        (empty, EncryptionBlocker::FileSystem),
+        (read_only, EncryptionBlocker::ReadOnly),
     ] {
         let before = std::fs::read(&path).unwrap();
         let refused = rig.provider.begin_encryption(&path, &new_plan(), &new_key()).await;
-        let Err(VolumeError::Obstacle { obstacle, .. }) = &refused else { panic!("{refused:?}") };
-        assert_eq!(*obstacle, wanted);
+        let Err(VolumeError::Blocked { obstacle, .. }) = &refused else { panic!("{refused:?}") };
+        assert_eq!(*obstacle, expected);
         assert!(std::fs::read(&path).unwrap() == before);
     }
     let luks2 = rig.luks2("luks2");
@@ -147,7 +148,7 @@ async fn what_can_not_be_encrypted_is_refused_with_the_reason_and_not_written_to
 }
 
 #[tokio::test]
-async fn an_encryption_of_which_nothing_is_done_is_taken_back_without_a_key() {
+async fn encryption_without_progress_can_be_abandoned_without_a_key() {
     let Some(rig) = rig() else { return };
     let path = rig.ext4("volume", 48);
     let original = file_system(&path);
@@ -156,10 +157,10 @@ async fn an_encryption_of_which_nothing_is_done_is_taken_back_without_a_key() {
     rig.provider.abandon_encryption(&path).await.unwrap();
     assert!(file_system(&path) == original);
     let state = rig.provider.inspect(&path).await.unwrap().state;
-    assert_eq!(state, VolumeState::Plain { obstacle: None });
+    assert_eq!(state, VolumeState::Plain { blocker: None });
     assert_eq!(std::fs::read_dir(rig.path("work")).unwrap().count(), 0, "nothing stays behind");
     assert!(!opens(&path, None, key.expose_secret().as_bytes()));
-    // And anew, with the next key.
+    // Start again with a new key.
     let (key, _, _) = begin(&rig.provider, &path).await;
     let unlock = UnlockSecret::of_recovery_key(&key);
     rig.provider.resume_encryption(&path, &unlock, &|_| {}).await.unwrap();
@@ -168,36 +169,36 @@ async fn an_encryption_of_which_nothing_is_done_is_taken_back_without_a_key() {
     assert!(decrypted(&path, &key) == original);
 }
 
-/// A loop device on a file, which ends with it.
-pub(crate) struct Loop(PathBuf);
+/// A loop device backed by a file. It is detached on drop.
+pub(crate) struct LoopDevice(PathBuf);
 
-impl Loop {
-    pub(crate) fn on(file: &Path) -> Self {
+impl LoopDevice {
+    pub(crate) fn attach(file: &Path) -> Self {
         let output = Command::new("losetup").args(["--find", "--show"]).arg(file).output().unwrap();
-        ok(&output);
+        assert_success(&output);
         Self(String::from_utf8(output.stdout).unwrap().trim().into())
     }
 }
 
-impl Drop for Loop {
+impl Drop for LoopDevice {
     fn drop(&mut self) {
         drop(Command::new("losetup").arg("--detach").arg(&self.0).status());
     }
 }
 
 #[tokio::test]
-async fn a_device_is_encrypted_as_a_file_is_and_a_file_under_a_device_is_in_use() {
+async fn loop_device_is_encrypted_and_its_backing_file_counts_as_in_use() {
     let Some(rig) = rig() else { return };
     let file = rig.ext4("volume", 48);
     let original = file_system(&file);
-    let device = Loop::on(&file);
+    let device = LoopDevice::attach(&file);
     let refused = rig.provider.begin_encryption(&file, &new_plan(), &new_key()).await;
-    let Err(VolumeError::Obstacle { obstacle: Obstacle::InUse(_), .. }) = refused else {
+    let Err(VolumeError::Blocked { obstacle: EncryptionBlocker::InUse(_), .. }) = refused else {
         panic!("{refused:?}")
     };
     let found = rig.provider.discover().await.unwrap();
     let volume = found.iter().find(|volume| volume.path == device.0).unwrap();
-    assert_eq!(volume.state, VolumeState::Plain { obstacle: None });
+    assert_eq!(volume.state, VolumeState::Plain { blocker: None });
     assert_eq!(volume.bytes, 48 * MIB);
     begin(&rig.provider, &device.0).await;
     rig.provider.abandon_encryption(&device.0).await.unwrap();
@@ -206,7 +207,7 @@ async fn a_device_is_encrypted_as_a_file_is_and_a_file_under_a_device_is_in_use(
     let busy = rig.provider.resume_encryption(&file, &unlock, &|_| {}).await;
     assert!(matches!(busy, Err(VolumeError::Busy { .. })), "{busy:?}");
     rig.provider.resume_encryption(&device.0, &unlock, &|_| {}).await.unwrap();
-    rig.provider.prove(&device.0, &key, plan.key).await.unwrap();
+    rig.provider.verify_key(&device.0, &key, plan.key).await.unwrap();
     drop(device);
     assert!(decrypted(&file, &key) == original);
 }
@@ -215,14 +216,14 @@ async fn a_device_is_encrypted_as_a_file_is_and_a_file_under_a_device_is_in_use(
 async fn a_mounted_file_system_is_not_encrypted() {
     let Some(rig) = rig() else { return };
     let file = rig.ext4("volume", 48);
-    let device = Loop::on(&file);
+    let device = LoopDevice::attach(&file);
     let at = rig.path("mounted");
     std::fs::create_dir(&at).unwrap();
-    ok(&Command::new("mount").arg(&device.0).arg(&at).output().unwrap());
+    assert_success(&Command::new("mount").arg(&device.0).arg(&at).output().unwrap());
     let refused = rig.provider.begin_encryption(&device.0, &new_plan(), &new_key()).await;
     let mounted = rig.provider.inspect(&device.0).await;
-    ok(&Command::new("umount").arg(&at).output().unwrap());
-    let Err(VolumeError::Obstacle { obstacle: Obstacle::InUse(by), .. }) = refused else {
+    assert_success(&Command::new("umount").arg(&at).output().unwrap());
+    let Err(VolumeError::Blocked { obstacle: EncryptionBlocker::InUse(by), .. }) = refused else {
         panic!("{refused:?}")
     };
     assert_eq!(by, format!("mounted on {}", at.display()));

@@ -1,6 +1,6 @@
 #!/bin/sh
-# A cryptsetup that does what the file `behaviour` in its own directory says. It is never written to while it runs: each test links to
-# it, and writes the files beside the link.
+# A fake cryptsetup that runs the file `behaviour` in its directory. This script is never written to
+# while it runs: each test links to it, and writes its files next to the link.
 here=$(dirname "$0")
 echo "$*" >>"$here/calls"
 env >>"$here/environment"

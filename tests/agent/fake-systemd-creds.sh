@@ -1,6 +1,7 @@
 #!/bin/sh
-# A systemd-creds that seals with the file `key` of the directory that --tpm2-device names, and fails while there is a file `busy`. It binds to
-# PCR 7 (the file `pcr7`) only if that is named, as since systemd 259.
+# A fake systemd-creds that encrypts with the file `key` in the directory given by --tpm2-device,
+# and fails while the file `busy` exists. Like systemd 259 and later, it binds to PCR 7 (the file
+# `pcr7`) only if that PCR is named.
 policy=any
 for arg in "$@"; do
     case $arg in

@@ -1,4 +1,4 @@
-//! A cryptsetup that does as it is told, and a volume that it may claim to know.
+//! A scriptable fake cryptsetup, and a fake volume for it.
 
 use std::path::{Path, PathBuf};
 use std::time::Duration;
@@ -6,9 +6,9 @@ use std::time::Duration;
 use holdfast_agent::luks2::{Luks2, Luks2Options};
 use sha2::{Digest as _, Sha256};
 
-use crate::rig;
+use crate::fixture;
 
-/// A header with one slot, as cryptsetup prints it.
+/// The metadata of a header with one key slot, as cryptsetup prints it.
 pub(crate) const METADATA: &str = r#"{
   "keyslots": { "0": { "type": "luks2", "key_size": 64,
     "area": { "type": "raw", "offset": "32768", "size": "258048" },
@@ -20,7 +20,7 @@ pub(crate) const METADATA: &str = r#"{
   "config": { "json_size": "12288", "keyslots_size": "16744448" }
 }"#;
 
-/// The same, being encrypted.
+/// Returns [`METADATA`] for a volume whose encryption is in progress.
 pub(crate) fn encrypting() -> String {
     let slot = r#""keyslots": { "1": { "type": "reencrypt", "mode": "encrypt", "key_size": 1,
       "area": { "type": "datashift", "offset": "290816", "size": "4096" } }, "#;
@@ -31,15 +31,16 @@ pub(crate) fn encrypting() -> String {
         .replace(r#""type": "crypt", "offset""#, r#""type": "linear", "offset""#)
 }
 
-/// A directory with the program and a volume in it.
-pub(crate) struct Fake {
+/// A directory that contains the fake program and a volume.
+pub(crate) struct FakeCryptsetup {
     dir: PathBuf,
-    /// Removes the directory; not of a process that only uses it.
+    /// Removes the directory on drop. `None` in a process that only borrows the directory.
     _guard: Option<tempfile::TempDir>,
 }
 
-impl Fake {
-    /// It behaves as the lines of shell say; but for `luksDump`, which prints `metadata`.
+impl FakeCryptsetup {
+    /// Creates a fake that runs the shell script `behaviour`, except for `luksDump`, which prints
+    /// `metadata`.
     pub(crate) fn new(metadata: &str, behaviour: &str) -> Self {
         let dir = tempfile::tempdir().unwrap();
         let fake = Self { dir: dir.path().to_owned(), _guard: Some(dir) };
@@ -56,7 +57,7 @@ impl Fake {
         fake
     }
 
-    /// One that another process has made.
+    /// Opens a fake that another process created.
     pub(crate) fn existing(dir: PathBuf) -> Self {
         Self { dir, _guard: None }
     }
@@ -70,7 +71,7 @@ impl Fake {
         std::fs::File::create(self.path(name)).unwrap().write_all(bytes).unwrap();
     }
 
-    /// What a file beside the program holds; nothing, if it is not there.
+    /// Returns the content of a file next to the program, or an empty string if it does not exist.
     pub(crate) fn read(&self, name: &str) -> String {
         let bytes = std::fs::read(self.path(name)).unwrap_or_default();
         String::from_utf8_lossy(&bytes).into_owned()
@@ -78,22 +79,22 @@ impl Fake {
 
     pub(crate) fn options(&self) -> Luks2Options {
         let volume = vec![self.path("volume")];
-        Luks2Options { files: volume, ..rig::options(&self.path(""), self.path("cryptsetup")) }
+        Luks2Options { files: volume, ..fixture::options(&self.path(""), self.path("cryptsetup")) }
     }
 
     pub(crate) fn provider(&self) -> Luks2 {
         Luks2::new(self.options())
     }
 
-    /// One that does not wait long.
-    pub(crate) fn impatient(&self) -> Luks2 {
-        // Yet longer than any of its calls takes on a busy machine.
-        let soon = Duration::from_secs(5);
-        Luks2::new(Luks2Options { deadline: soon, stall: soon, ..self.options() })
+    /// Returns a provider with short timeouts.
+    pub(crate) fn short_timeout_provider(&self) -> Luks2 {
+        // This is still longer than any call takes on a busy machine.
+        let timeout = Duration::from_secs(5);
+        Luks2::new(Luks2Options { deadline: timeout, stall_timeout: timeout, ..self.options() })
     }
 }
 
-/// One copy of a binary header, with its checksum.
+/// Builds one copy of a binary header, with its checksum.
 fn header(magic: &[u8]) -> Vec<u8> {
     let mut copy = vec![0; 0x4000];
     copy[..6].copy_from_slice(magic);

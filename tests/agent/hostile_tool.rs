@@ -1,4 +1,5 @@
-//! A cryptsetup that is missing, too old, hangs, floods or makes no sense: each is a clear error, and nothing of a secret gets out.
+//! Tests with a cryptsetup that is missing, is too old, hangs, floods its output or prints garbage.
+//! Each case must give a clear error and leak no secret.
 
 use std::os::unix::process::ExitStatusExt as _;
 use std::path::Path;
@@ -8,29 +9,29 @@ use holdfast_agent::VolumeError;
 use holdfast_agent::luks2::{Luks2, Luks2Options};
 use holdfast_agent::volume::{VolumeProvider as _, VolumeState};
 
-use crate::fake::{Fake, METADATA, encrypting};
-use crate::rig::{PASSPHRASE, new_key, new_name, passphrase, secret};
+use crate::fake::{FakeCryptsetup, METADATA, encrypting};
+use crate::fixture::{PASSPHRASE, new_key, new_name, passphrase, secret};
 
-/// Long enough for any of the calls, and short of the deadline of a good provider.
-const SOON: Duration = Duration::from_secs(60);
+/// Long enough for any call, and shorter than the deadline of a normal provider.
+const WAIT_TIMEOUT: Duration = Duration::from_secs(60);
 
 fn is_running(pid: &str) -> bool {
     let status = std::fs::read_to_string(Path::new("/proc").join(pid.trim()).join("stat"));
-    // One that has ended and nobody has waited for is as good as gone.
+    // A zombie process counts as terminated.
     status.is_ok_and(|status| !status.contains(") Z "))
 }
 
-async fn until(what: &str, condition: impl Fn() -> bool) {
+async fn wait_until(what: &str, condition: impl Fn() -> bool) {
     let begun = Instant::now();
     while !condition() {
-        assert!(begun.elapsed() < SOON, "{what}");
+        assert!(begun.elapsed() < WAIT_TIMEOUT, "{what}");
         tokio::time::sleep(Duration::from_millis(10)).await;
     }
 }
 
 #[tokio::test]
-async fn a_missing_cryptsetup_is_named_with_its_package() {
-    let fake = Fake::new(METADATA, "");
+async fn missing_cryptsetup_error_names_its_package() {
+    let fake = FakeCryptsetup::new(METADATA, "");
     let program = fake.path("none");
     let provider = Luks2::new(Luks2Options { program: program.clone(), ..fake.options() });
     let error = provider.discover().await.unwrap_err();
@@ -40,8 +41,8 @@ async fn a_missing_cryptsetup_is_named_with_its_package() {
 }
 
 #[tokio::test]
-async fn one_that_is_too_old_is_refused_until_it_is_upgraded() {
-    let fake = Fake::new(METADATA, "");
+async fn old_cryptsetup_is_refused_until_it_is_upgraded() {
+    let fake = FakeCryptsetup::new(METADATA, "");
     fake.put("version", b"cryptsetup 2.4.3\n");
     let provider = fake.provider();
     let error = provider.inspect(&fake.path("volume")).await.unwrap_err();
@@ -56,68 +57,68 @@ async fn one_that_is_too_old_is_refused_until_it_is_upgraded() {
 }
 
 #[tokio::test]
-async fn what_is_no_version_is_none() {
+async fn unparsable_version_is_an_error() {
     for nonsense in [&b""[..], b"\xff\xfe\x00", b"cryptsetup", b"version 2.6.1", b"cryptsetup x.y"]
     {
-        let fake = Fake::new(METADATA, "");
+        let fake = FakeCryptsetup::new(METADATA, "");
         fake.put("version", nonsense);
         let error = fake.provider().discover().await.unwrap_err();
-        assert!(matches!(error, VolumeError::ToolGarbled { .. }), "{error:?}");
+        assert!(matches!(error, VolumeError::UnexpectedToolOutput { .. }), "{error:?}");
     }
 }
 
 #[tokio::test]
-async fn one_that_hangs_is_killed_with_everything_it_started() {
-    let fake = Fake::new(METADATA, "sleep 600 & echo $! > \"$here/child\"; wait");
-    let provider = fake.impatient();
+async fn hung_cryptsetup_is_killed_with_its_children() {
+    let fake = FakeCryptsetup::new(METADATA, "sleep 600 & echo $! > \"$here/child\"; wait");
+    let provider = fake.short_timeout_provider();
     let error = provider
         .add_unlock(&fake.path("volume"), &passphrase(), &secret(b"new"))
         .await
         .unwrap_err();
-    assert!(matches!(error, VolumeError::ToolHung { .. }), "{error:?}");
+    assert!(matches!(error, VolumeError::ToolTimedOut { .. }), "{error:?}");
     let child = fake.read("child");
     assert!(!child.is_empty());
-    until("what it started runs on", || !is_running(&child)).await;
+    wait_until("what it started runs on", || !is_running(&child)).await;
 }
 
-/// An encryption that takes its time to end when it is asked to, and says what became of it.
-const AT_WORK: &str = "[ $1 = repair ] && exit 0
+/// Script for an encryption that is slow to exit on SIGTERM, and records how it ended.
+const SLOW_ENCRYPTION: &str = "[ $1 = repair ] && exit 0
     trap 'sleep 1; echo in order >\"$here/ended\"; exit 1' TERM
     echo $$ >\"$here/child\"
     until [ -e \"$here/enough\" ]; do echo '{\"device_bytes\":\"5\",\"device_size\":\"10\"}'; sleep 0.1; done
     echo in full >\"$here/ended\"";
 
 #[tokio::test]
-async fn an_encryption_that_nobody_waits_for_any_more_ends_in_order_and_is_not_killed() {
-    let behaviour = AT_WORK;
-    let fake = Fake::new(&encrypting(), behaviour);
+async fn cancelled_encryption_is_terminated_gracefully() {
+    let behaviour = SLOW_ENCRYPTION;
+    let fake = FakeCryptsetup::new(&encrypting(), behaviour);
     let provider = fake.provider();
     let path = fake.path("volume");
     {
         let (secret, quiet) = (passphrase(), |_| {});
         let resume = provider.resume_encryption(&path, &secret, &quiet);
         tokio::pin!(resume);
-        let started = until("it was not started", || fake.read("child").ends_with('\n'));
+        let started = wait_until("it was not started", || fake.read("child").ends_with('\n'));
         tokio::select! {
             outcome = &mut resume => panic!("{outcome:?}"),
             () = started => {}
         }
     }
     let child = fake.read("child");
-    until("it runs on", || !is_running(&child)).await;
+    wait_until("it runs on", || !is_running(&child)).await;
     assert_eq!(fake.read("ended"), "in order\n");
 }
 
 #[test]
-fn an_encryption_goes_on_when_the_agent_is_killed_and_the_next_agent_waits_for_it() {
-    let fake = Fake::new(&encrypting(), AT_WORK);
-    // The agent is a process of its own, to be killed without a word.
+fn encryption_survives_a_killed_agent_and_the_next_agent_waits_for_it() {
+    let fake = FakeCryptsetup::new(&encrypting(), SLOW_ENCRYPTION);
+    // The agent runs in its own process, so that it can be killed without warning.
     let mut agent = std::process::Command::new(std::env::current_exe().unwrap());
     agent.args(["--ignored", "--exact", "hostile_tool::an_agent_that_is_killed"]);
     let mut agent = agent.env("FAKE_DIR", fake.path("")).spawn().unwrap();
     let runtime = tokio::runtime::Runtime::new().unwrap();
     runtime.block_on(async {
-        until("it was not started", || fake.read("child").ends_with('\n')).await;
+        wait_until("it was not started", || fake.read("child").ends_with('\n')).await;
         agent.kill().unwrap();
         assert_eq!(agent.wait().unwrap().signal(), Some(9), "it had ended by itself");
         let (path, provider) = (fake.path("volume"), fake.provider());
@@ -126,9 +127,10 @@ fn an_encryption_goes_on_when_the_agent_is_killed_and_the_next_agent_waits_for_i
             seen.lock().unwrap().push(progress);
             fake.put("enough", b"");
         };
-        // It claims to be done, and the header says that it is not: after it has ended the next one tries anew.
+        // The fake claims success, but the header shows that the encryption is unfinished. After
+        // the first process exits, the next agent tries again.
         let next = provider.resume_encryption(&path, &passphrase(), &progress).await;
-        assert!(matches!(next, Err(VolumeError::ToolGarbled { .. })), "{next:?}");
+        assert!(matches!(next, Err(VolumeError::UnexpectedToolOutput { .. })), "{next:?}");
         assert_eq!(fake.read("ended"), "in full\n");
         assert!(!seen.lock().unwrap().is_empty());
     });
@@ -142,27 +144,27 @@ fn an_encryption_goes_on_when_the_agent_is_killed_and_the_next_agent_waits_for_i
 #[tokio::test]
 #[ignore = "for a process of its own; the test above starts it"]
 async fn an_agent_that_is_killed() {
-    let fake = Fake::existing(std::env::var_os("FAKE_DIR").unwrap().into());
+    let fake = FakeCryptsetup::existing(std::env::var_os("FAKE_DIR").unwrap().into());
     let path = fake.path("volume");
     fake.provider().resume_encryption(&path, &passphrase(), &|_| {}).await.unwrap();
 }
 
 #[tokio::test]
-async fn an_encryption_that_shows_no_progress_is_asked_to_end() {
+async fn stalled_encryption_is_terminated() {
     let behaviour = "[ $1 = repair ] && exit 0\n\
         trap 'echo interrupted >&2; echo asked > \"$here/asked\"; exit 1' TERM\n\
         echo '{\"device\":\"x\",\"device_bytes\":\"5\",\"device_size\":\"10\",\"speed\":\"1\"}'\n\
         echo nonsense\n\
         while :; do sleep 0.1; done";
-    let fake = Fake::new(&encrypting(), behaviour);
+    let fake = FakeCryptsetup::new(&encrypting(), behaviour);
     let seen = std::sync::Mutex::new(Vec::new());
     let progress = |progress| seen.lock().unwrap().push(progress);
     let error = fake
-        .impatient()
+        .short_timeout_provider()
         .resume_encryption(&fake.path("volume"), &passphrase(), &progress)
         .await
         .unwrap_err();
-    assert!(matches!(error, VolumeError::ToolHung { .. }), "{error:?}");
+    assert!(matches!(error, VolumeError::ToolTimedOut { .. }), "{error:?}");
     assert_eq!(fake.read("asked"), "asked\n");
     let seen = seen.into_inner().unwrap();
     assert_eq!(seen.len(), 1, "a line that is none is left out: {seen:?}");
@@ -170,32 +172,35 @@ async fn an_encryption_that_shows_no_progress_is_asked_to_end() {
 }
 
 #[tokio::test]
-async fn an_encryption_that_claims_to_be_done_is_not_believed() {
-    let fake = Fake::new(&encrypting(), "exit 0");
+async fn false_claim_of_finished_encryption_is_detected() {
+    let fake = FakeCryptsetup::new(&encrypting(), "exit 0");
     let path = fake.path("volume");
     let error = fake.provider().resume_encryption(&path, &passphrase(), &|_| {}).await.unwrap_err();
-    assert!(matches!(error, VolumeError::ToolGarbled { .. }), "{error:?}");
+    assert!(matches!(error, VolumeError::UnexpectedToolOutput { .. }), "{error:?}");
 }
 
 #[tokio::test]
-async fn one_that_floods_is_cut_off_at_once() {
+async fn output_flood_is_cut_off_immediately() {
     for behaviour in ["exec yes", "exec yes >&2", "exec yes | tr -d '\\n'"] {
-        let fake = Fake::new(METADATA, "");
+        let fake = FakeCryptsetup::new(METADATA, "");
         fake.put("behaviour", behaviour.as_bytes());
         let begun = Instant::now();
-        let error = fake.provider().settle(&fake.path("volume")).await.unwrap_err();
-        assert!(matches!(error, VolumeError::ToolGarbled { .. }), "{behaviour}: {error:?}");
-        assert!(begun.elapsed() < SOON);
+        let error = fake.provider().recover(&fake.path("volume")).await.unwrap_err();
+        assert!(
+            matches!(error, VolumeError::UnexpectedToolOutput { .. }),
+            "{behaviour}: {error:?}"
+        );
+        assert!(begun.elapsed() < WAIT_TIMEOUT);
     }
 }
 
 #[tokio::test]
-async fn garbage_for_a_header_is_refused_and_not_repeated() {
+async fn garbled_metadata_is_refused_and_not_echoed() {
     let long = format!("{{\"keyslots\":\"{}\"}}", "x".repeat(100_000));
     for garbage in ["", "{", "LUKS header information", "{\"keyslots\": []}", "\u{0}", &long] {
-        let fake = Fake::new(garbage, "");
-        let error = fake.provider().settle(&fake.path("volume")).await.unwrap_err();
-        assert!(matches!(error, VolumeError::ToolGarbled { .. }), "{error:?}");
+        let fake = FakeCryptsetup::new(garbage, "");
+        let error = fake.provider().recover(&fake.path("volume")).await.unwrap_err();
+        assert!(matches!(error, VolumeError::UnexpectedToolOutput { .. }), "{error:?}");
         assert!(error.to_string().len() < 1000, "{error}");
         let found = fake.provider().discover().await.unwrap();
         let file = found.iter().find(|volume| volume.path == fake.path("volume")).unwrap();
@@ -204,8 +209,8 @@ async fn garbage_for_a_header_is_refused_and_not_repeated() {
 }
 
 #[tokio::test]
-async fn each_exit_code_means_what_the_manual_says() {
-    for (code, wanted) in [
+async fn exit_codes_map_to_their_documented_errors() {
+    for (code, expected) in [
         (1, "ToolFailed"),
         (2, "WrongSecret"),
         (3, "OutOfMemory"),
@@ -214,16 +219,16 @@ async fn each_exit_code_means_what_the_manual_says() {
         (6, "ToolFailed"),
         (255, "ToolFailed"),
     ] {
-        let fake = Fake::new(METADATA, &format!("echo some words >&2; exit {code}"));
+        let fake = FakeCryptsetup::new(METADATA, &format!("echo some words >&2; exit {code}"));
         let provider = fake.provider();
         let path = fake.path("volume");
         let error = provider.add_unlock(&path, &passphrase(), &secret(b"new")).await.unwrap_err();
-        assert!(format!("{error:?}").starts_with(wanted), "{code}: {error:?}");
-        if wanted == "ToolFailed" {
+        assert!(format!("{error:?}").starts_with(expected), "{code}: {error:?}");
+        if expected == "ToolFailed" {
             assert!(error.to_string().contains("some words"), "{error}");
         }
     }
-    let fake = Fake::new(METADATA, "kill -9 $$");
+    let fake = FakeCryptsetup::new(METADATA, "kill -9 $$");
     let path = fake.path("volume");
     let killed = fake.provider().add_unlock(&path, &passphrase(), &secret(b"new")).await;
     let killed = killed.unwrap_err();
@@ -231,8 +236,8 @@ async fn each_exit_code_means_what_the_manual_says() {
 }
 
 #[tokio::test]
-async fn words_are_cut_and_cleaned_before_anybody_reads_them() {
-    let fake = Fake::new(
+async fn error_output_is_truncated_and_sanitised() {
+    let fake = FakeCryptsetup::new(
         METADATA,
         "printf '\\033[31mred\\r\\n\\007' >&2; yes word | head -n 5000 >&2; exit 1",
     );
@@ -245,13 +250,14 @@ async fn words_are_cut_and_cleaned_before_anybody_reads_them() {
 
 #[tokio::test]
 async fn secrets_go_to_the_standard_input_and_nowhere_else() {
-    let fake = Fake::new(METADATA, "cat >> \"$here/input\"; echo >> \"$here/input\"; exit 1");
+    let fake =
+        FakeCryptsetup::new(METADATA, "cat >> \"$here/input\"; echo >> \"$here/input\"; exit 1");
     let (key, path) = (new_key(), fake.path("volume"));
     let provider = fake.provider();
     let error = provider.add_recovery_key(&path, &passphrase(), &key, new_name(1)).await;
     let shown = format!("{:?}", error.unwrap_err());
     let passphrase = std::str::from_utf8(PASSPHRASE).unwrap();
-    // The planned token is refused already; let it be taken.
+    // That call already failed at the planned token. Now accept the token.
     fake.put(
         "behaviour",
         b"if [ \"$1\" = luksDump ]; then cat \"$here/metadata\"; exit 0; fi\n\
@@ -268,8 +274,8 @@ async fn secrets_go_to_the_standard_input_and_nowhere_else() {
 }
 
 #[tokio::test]
-async fn a_secret_that_it_does_not_want_to_read_blocks_nothing() {
-    let fake = Fake::new(METADATA, "exit 2");
+async fn unread_secret_does_not_block_the_caller() {
+    let fake = FakeCryptsetup::new(METADATA, "exit 2");
     let path = fake.path("volume");
     let large = secret(&vec![b'x'; 1024 * 1024]);
     let error = fake.provider().add_unlock(&path, &large, &secret(b"new")).await.unwrap_err();

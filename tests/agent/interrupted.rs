@@ -1,104 +1,116 @@
-//! What an agent that ended between two steps has left, laid out step by step, and what the next start makes of it.
+//! Tests of crash recovery. Each test constructs the state that an agent leaves when it stops
+//! between two steps, and checks how the next start recovers.
 
 use std::io::Write as _;
 use std::path::Path;
 
 use holdfast_agent::VolumeError;
 use holdfast_agent::volume::{
-    EncryptionPlan, KeyName, Settled, Standing, UnlockSecret, VolumeProvider as _, VolumeState,
+    EncryptionPlan, KeyName, KeyStatus, RecoveryOutcome, UnlockSecret, VolumeProvider as _,
+    VolumeState,
 };
 use holdfast_core::domain::RecoveryKey;
 use serde_json::json;
 
-use crate::encryption::{Loop, begin, decrypted, file_system, new_plan, rig};
-use crate::require;
-use crate::rig::{
-    CRYPTSETUP, PASSPHRASE, Rig, add_key, cryptsetup, damage, dump, import_token, mark, new_key,
-    new_name, ok, opens, own_token, passphrase, slots, text, tokens,
+use crate::encryption::{LoopDevice, begin, decrypted, file_system, new_plan, rig};
+use crate::fixture::{
+    CRYPTSETUP, Fixture, PASSPHRASE, add_key, assert_success, cryptsetup, damage, dump,
+    import_token, mark, new_key, new_name, opens, own_token, passphrase, path_str, slots, tokens,
 };
+use crate::require;
 
-/// The key and its mark in slot 31, added by cryptsetup itself.
+/// Adds the key to slot 31 with its marker iteration count, using cryptsetup directly.
 fn add_marked(path: &Path, key: &RecoveryKey, name: KeyName) {
     add_key(path, 31, key.expose_secret().as_bytes(), mark(name), "sha512");
 }
 
 #[tokio::test]
-async fn a_key_that_was_planned_and_never_added_leaves_nothing() {
-    let Some(rig) = Rig::new() else { return };
+async fn planned_key_that_was_never_added_is_cleaned_up() {
+    let Some(rig) = Fixture::new() else { return };
     let path = rig.luks2("volume");
     let name = new_name(3);
     import_token(&path, &own_token(name, &[]));
     let volume = rig.provider.inspect(&path).await.unwrap();
-    assert_eq!(volume.protectors[1].own, Some((name, Standing::Unsettled)));
-    assert_eq!(rig.provider.settle(&path).await.unwrap(), [Settled::NoSlot(name)]);
+    assert_eq!(volume.protectors[1].own, Some((name, KeyStatus::Incomplete)));
+    assert_eq!(rig.provider.recover(&path).await.unwrap(), [RecoveryOutcome::NoSlot(name)]);
     assert_eq!(tokens(&path).len(), 0);
     assert_eq!(slots(&path), ["0"]);
 }
 
 #[tokio::test]
-async fn a_key_that_was_added_and_not_yet_bound_is_bound_wherever_it_is() {
-    let Some(rig) = Rig::new() else { return };
+async fn added_but_unbound_key_is_bound_to_its_token() {
+    let Some(rig) = Fixture::new() else { return };
     let path = rig.luks2("volume");
     let (key, name) = (new_key(), new_name(3));
     import_token(&path, &own_token(name, &[]));
     add_marked(&path, &key, name);
     let volume = rig.provider.inspect(&path).await.unwrap();
-    assert_eq!(volume.protectors[1].own, Some((name, Standing::Unsettled)));
-    assert_eq!(rig.provider.settle(&path).await.unwrap(), [Settled::Added(name)]);
+    assert_eq!(volume.protectors[1].own, Some((name, KeyStatus::Incomplete)));
+    assert_eq!(rig.provider.recover(&path).await.unwrap(), [RecoveryOutcome::Added(name)]);
     assert_eq!(tokens(&path), [own_token(name, &["31"])]);
-    rig.provider.prove(&path, &key, name).await.unwrap();
+    rig.provider.verify_key(&path, &key, name).await.unwrap();
 }
 
 #[tokio::test]
 async fn a_key_whose_slot_was_removed_is_added_again() {
-    let Some(rig) = Rig::new() else { return };
+    let Some(rig) = Fixture::new() else { return };
     let path = rig.luks2("volume");
     let (key, proof) = rig.protect(&path).await;
     let name = proof.key();
     let again = rig.provider.add_recovery_key(&path, &passphrase(), &key, name).await;
     assert!(matches!(again, Err(VolumeError::WrongState { .. })), "{again:?}");
-    ok(&cryptsetup(&["luksKillSlot", "-q", "--key-file", "-", text(&path), "31"], PASSPHRASE));
+    assert_success(&cryptsetup(
+        &["luksKillSlot", "-q", "--key-file", "-", path_str(&path), "31"],
+        PASSPHRASE,
+    ));
     rig.provider.add_recovery_key(&path, &passphrase(), &key, name).await.unwrap();
-    rig.provider.prove(&path, &key, name).await.unwrap();
+    rig.provider.verify_key(&path, &key, name).await.unwrap();
 }
 
 #[tokio::test]
-async fn a_slot_that_somebody_else_has_filled_is_theirs() {
-    let Some(rig) = Rig::new() else { return };
+async fn slot_filled_by_another_program_is_not_claimed() {
+    let Some(rig) = Fixture::new() else { return };
     let path = rig.luks2("volume");
     let name = new_name(3);
     import_token(&path, &own_token(name, &[]));
-    // The same derivation, but for the mark; and a mark, but of another hash.
+    // First the same key derivation without the marker, then the marker with a different hash.
     for (iterations, hash) in [(mark(name) + 1, "sha512"), (mark(name), "sha256")] {
         add_key(&path, 31, b"somebody else's", iterations, hash);
-        let settled = rig.provider.settle(&path).await.unwrap();
-        assert_eq!(settled, [Settled::NoSlot(name)]);
+        let settled = rig.provider.recover(&path).await.unwrap();
+        assert_eq!(settled, [RecoveryOutcome::NoSlot(name)]);
         assert!(opens(&path, Some(31), b"somebody else's"));
         assert_eq!(tokens(&path).len(), 0);
-        ok(&cryptsetup(&["luksKillSlot", "-q", "--key-file", "-", text(&path), "31"], PASSPHRASE));
+        assert_success(&cryptsetup(
+            &["luksKillSlot", "-q", "--key-file", "-", path_str(&path), "31"],
+            PASSPHRASE,
+        ));
         import_token(&path, &own_token(name, &[]));
     }
 }
 
 #[tokio::test]
-async fn a_slot_that_was_removed_leaves_no_token() {
-    let Some(rig) = Rig::new() else { return };
+async fn token_of_a_removed_slot_is_removed() {
+    let Some(rig) = Fixture::new() else { return };
     let path = rig.luks2("volume");
     let (_, old) = rig.protect(&path).await;
     let (key, proof) = rig.protect(&path).await;
-    ok(&cryptsetup(&["luksKillSlot", "-q", "--key-file", "-", text(&path), "31"], PASSPHRASE));
-    // As a removal that was interrupted there.
+    assert_success(&cryptsetup(
+        &["luksKillSlot", "-q", "--key-file", "-", path_str(&path), "31"],
+        PASSPHRASE,
+    ));
+    // This is the state after a removal that was interrupted at this point.
     let before = std::fs::read(&path).unwrap();
     rig.provider.remove_protector(&path, old.key().id, &proof, &key).await.unwrap();
     assert_eq!(tokens(&path), [own_token(proof.key(), &["30"])]);
     write(&path, &before);
-    let settled = rig.provider.settle(&path).await.unwrap();
-    assert_eq!(settled, [Settled::NoSlot(old.key())]);
+    let settled = rig.provider.recover(&path).await.unwrap();
+    assert_eq!(settled, [RecoveryOutcome::NoSlot(old.key())]);
     assert_eq!(tokens(&path), [own_token(proof.key(), &["30"])]);
 }
 
-/// A header that was being made: cryptsetup has done everything but write it over the volume.
-fn half_begun(rig: &Rig, path: &Path) -> (RecoveryKey, EncryptionPlan, Vec<u8>) {
+/// Simulates an interrupted start of encryption: cryptsetup has done everything except write the
+/// new header to the volume.
+fn interrupted_start(rig: &Fixture, path: &Path) -> (RecoveryKey, EncryptionPlan, Vec<u8>) {
     let (key, plan) = (new_key(), new_plan());
     let directory = rig.path("work").join(plan.volume.to_string());
     std::fs::create_dir_all(&directory).unwrap();
@@ -111,11 +123,12 @@ fn half_begun(rig: &Rig, path: &Path) -> (RecoveryKey, EncryptionPlan, Vec<u8>) 
         ["reencrypt", "-q", "--encrypt", "--init-only", "--type", "luks2", "--key-file", "-"];
     let reduce = ["--reduce-device-size", "32M", "--uuid", &uuid, "--subsystem", &label];
     let derive = ["--pbkdf", "pbkdf2", "--hash", "sha512", "--pbkdf-force-iterations", &iterations];
-    let args = [&begin[..], &reduce, &derive, &[text(&copy)]].concat();
-    ok(&cryptsetup(&args, key.expose_secret().as_bytes()));
+    let args = [&begin[..], &reduce, &derive, &[path_str(&copy)]].concat();
+    assert_success(&cryptsetup(&args, key.expose_secret().as_bytes()));
     let begun = std::fs::read(&copy).unwrap();
     let (head, tail) = (&begun[..16 << 20], &begun[begun.len() - (16 << 20)..]);
-    // The copy of the beginning is at the end, and the header in its file.
+    // The copy of the first sectors is at the end of the volume, and the header is in its temporary
+    // file.
     damage(path, (begun.len() - tail.len()) as u64, tail);
     write(&directory.join(format!("LUKS2-temp-{uuid}.new")), head);
     let note = note(path, plan, &original_uuid(tail), None);
@@ -144,47 +157,51 @@ fn note(
 }
 
 #[tokio::test]
-async fn a_header_that_was_never_written_over_the_volume_is_dropped() {
+async fn header_never_written_to_the_volume_is_discarded() {
     let Some(rig) = rig() else { return };
     let path = rig.ext4("volume", 48);
     let original = file_system(&path);
-    let (_, plan, _) = half_begun(&rig, &path);
-    assert_eq!(rig.provider.settle(&path).await.unwrap(), [Settled::NeverBegun(plan)]);
+    let (_, plan, _) = interrupted_start(&rig, &path);
+    assert_eq!(rig.provider.recover(&path).await.unwrap(), [RecoveryOutcome::NeverBegun(plan)]);
     assert!(file_system(&path) == original);
     assert_eq!(std::fs::read_dir(rig.path("work")).unwrap().count(), 0);
     begin(&rig.provider, &path).await;
 }
 
 #[tokio::test]
-async fn a_header_that_was_not_complete_is_dropped() {
+async fn incomplete_header_is_discarded() {
     let Some(rig) = rig() else { return };
     let path = rig.ext4("volume", 48);
     for complete in [0, 4096, 20_000] {
-        let (_, plan, head) = half_begun(&rig, &path);
+        let (_, plan, head) = interrupted_start(&rig, &path);
         let directory = rig.path("work").join(plan.volume.to_string());
         let mut incomplete = vec![0; head.len()];
         if complete == 20_000 {
-            // A whole header, that of a volume that is not being encrypted yet.
+            // A complete header, but of a volume whose encryption has not started.
             let fresh = rig.luks2("fresh");
             incomplete = std::fs::read(fresh).unwrap();
         } else {
             incomplete[..complete].copy_from_slice(&head[..complete]);
         }
         write(&directory.join(format!("LUKS2-temp-{}.new", plan.volume)), &incomplete);
-        assert_eq!(rig.provider.settle(&path).await.unwrap(), [Settled::NeverBegun(plan)]);
+        assert_eq!(rig.provider.recover(&path).await.unwrap(), [RecoveryOutcome::NeverBegun(plan)]);
     }
 }
 
 #[tokio::test]
-async fn a_header_that_was_written_in_part_is_written_again() {
+async fn partially_written_header_is_rewritten() {
     let Some(rig) = rig() else { return };
     for written in [512, 4096, 20_000, 300_000, (16 << 20) - 512] {
         let path = rig.ext4("volume", 48);
         let original = file_system(&path);
-        let (key, plan, head) = half_begun(&rig, &path);
+        let (key, plan, head) = interrupted_start(&rig, &path);
         damage(&path, 0, &head[..written]);
-        assert_eq!(rig.provider.settle(&path).await.unwrap(), [Settled::Begun(plan)], "{written}");
-        rig.provider.prove(&path, &key, plan.key).await.unwrap();
+        assert_eq!(
+            rig.provider.recover(&path).await.unwrap(),
+            [RecoveryOutcome::Begun(plan)],
+            "{written}"
+        );
+        rig.provider.verify_key(&path, &key, plan.key).await.unwrap();
         if written == 20_000 {
             let unlock = UnlockSecret::of_recovery_key(&key);
             rig.provider.resume_encryption(&path, &unlock, &|_| {}).await.unwrap();
@@ -194,61 +211,61 @@ async fn a_header_that_was_written_in_part_is_written_again() {
 }
 
 #[tokio::test]
-async fn a_header_that_was_written_in_part_is_written_again_where_its_disk_is_now() {
+async fn partially_written_header_is_rewritten_after_its_disk_is_renamed() {
     let Some(rig) = rig() else { return };
     let path = rig.ext4("volume", 48);
-    let (key, plan, head) = half_begun(&rig, &path);
+    let (key, plan, head) = interrupted_start(&rig, &path);
     damage(&path, 0, &head[..4096]);
     let (moved, copy) = (rig.path("moved"), rig.path("clone"));
     std::fs::copy(&path, &copy).unwrap();
-    let left = rig.provider.settle(&copy).await;
+    let left = rig.provider.recover(&copy).await;
     assert!(matches!(left, Err(VolumeError::Damaged { .. })), "its disk is where it was: {left:?}");
     std::fs::rename(&path, &moved).unwrap();
-    // Another disk has its name now.
+    // Another disk now has the old path.
     let other = rig.ext4("volume", 48);
     let before = std::fs::read(&other).unwrap();
-    assert_eq!(rig.provider.settle(&moved).await.unwrap(), [Settled::Begun(plan)]);
-    rig.provider.prove(&moved, &key, plan.key).await.unwrap();
-    assert_eq!(rig.provider.settle(&other).await.unwrap(), []);
+    assert_eq!(rig.provider.recover(&moved).await.unwrap(), [RecoveryOutcome::Begun(plan)]);
+    rig.provider.verify_key(&moved, &key, plan.key).await.unwrap();
+    assert_eq!(rig.provider.recover(&other).await.unwrap(), []);
     assert!(std::fs::read(&other).unwrap() == before);
 }
 
 #[tokio::test]
-async fn what_was_begun_on_one_volume_is_never_written_to_another() {
+async fn pending_header_is_never_written_to_another_volume() {
     let Some(rig) = rig() else { return };
     let path = rig.ext4("volume", 48);
-    let (_, plan, _) = half_begun(&rig, &path);
-    // Another disk of the same size gets its name.
+    let (_, plan, _) = interrupted_start(&rig, &path);
+    // Another disk of the same size takes over the path.
     std::fs::remove_file(&path).unwrap();
     let path = rig.ext4("volume", 48);
     for copied in [false, true] {
         if copied {
-            // The other one was begun as well, elsewhere.
+            // Encryption of the other disk was also started, elsewhere.
             damage(&path, 32 << 20, &file_system(&path));
             damage(&path, 0, b"LUKS");
         }
         let before = std::fs::read(&path).unwrap();
-        let error = rig.provider.settle(&path).await.unwrap_err();
-        assert!(matches!(error, VolumeError::Leftover { .. }), "{error:?}");
+        let error = rig.provider.recover(&path).await.unwrap_err();
+        assert!(matches!(error, VolumeError::StaleAttempt { .. }), "{error:?}");
         assert!(std::fs::read(&path).unwrap() == before);
     }
     assert!(rig.path("work").join(plan.volume.to_string()).exists(), "nor is it forgotten");
 }
 
 #[tokio::test]
-async fn a_damaged_note_holds_up_no_disk() {
+async fn damaged_journal_does_not_block_other_disks() {
     let Some(rig) = rig() else { return };
     let note = rig.path("work").join("of-another-disk").join("begin.json");
     std::fs::create_dir_all(note.parent().unwrap()).unwrap();
     write(&note, b"");
     let path = rig.ext4("volume", 48);
-    assert_eq!(rig.provider.settle(&path).await.unwrap(), []);
+    assert_eq!(rig.provider.recover(&path).await.unwrap(), []);
     begin(&rig.provider, &path).await;
     assert!(note.exists());
 }
 
 #[tokio::test]
-async fn a_beginning_that_was_put_back_in_part_is_put_back() {
+async fn partial_rollback_is_completed() {
     let Some(rig) = rig() else { return };
     let path = rig.ext4("volume", 48);
     let original = file_system(&path);
@@ -258,44 +275,45 @@ async fn a_beginning_that_was_put_back_in_part_is_put_back() {
     let directory = rig.path("work").join(plan.volume.to_string());
     std::fs::create_dir_all(&directory).unwrap();
     write(&directory.join("begin.json"), note.to_string().as_bytes());
-    // All but the first part; and of that, what no header survives.
+    // Restore everything except the first part, and enough of that part to destroy both header
+    // copies.
     damage(&path, 1 << 20, &tail[1 << 20..]);
     damage(&path, 0, &tail[..20_000]);
-    assert_eq!(rig.provider.settle(&path).await.unwrap(), [Settled::NeverBegun(plan)]);
+    assert_eq!(rig.provider.recover(&path).await.unwrap(), [RecoveryOutcome::NeverBegun(plan)]);
     assert!(file_system(&path) == original);
     let state = rig.provider.inspect(&path).await.unwrap().state;
-    assert_eq!(state, VolumeState::Plain { obstacle: None });
+    assert_eq!(state, VolumeState::Plain { blocker: None });
 }
 
-/// Mounts a file system and takes it off again, as far as its superblock tells: the time, and how often.
+/// Simulates one mount and unmount by changing the superblock's mount time and mount count.
 fn mount_once(path: &Path) {
     damage(path, 1024 + 44, &[1, 2, 3, 4]);
     damage(path, 1024 + 52, &[1, 0]);
 }
 
 #[tokio::test]
-async fn a_file_system_that_was_used_after_its_encryption_was_cut_off_stays_as_it_is() {
+async fn file_system_used_after_an_interrupted_start_is_not_modified() {
     let Some(rig) = rig() else { return };
-    for made_anew in [false, true] {
+    for reformatted in [false, true] {
         let path = rig.ext4("volume", 48);
-        let (_, plan, _) = half_begun(&rig, &path);
-        if made_anew {
+        let (_, plan, _) = interrupted_start(&rig, &path);
+        if reformatted {
             let again = std::process::Command::new("mkfs.ext4")
-                .args(["-q", "-F", text(&path), "8M"])
+                .args(["-q", "-F", path_str(&path), "8M"])
                 .output();
-            ok(&again.unwrap());
+            assert_success(&again.unwrap());
         } else {
             mount_once(&path);
         }
         let before = std::fs::read(&path).unwrap();
-        assert_eq!(rig.provider.settle(&path).await.unwrap(), [Settled::NeverBegun(plan)]);
-        assert!(std::fs::read(&path).unwrap() == before, "{made_anew}");
+        assert_eq!(rig.provider.recover(&path).await.unwrap(), [RecoveryOutcome::NeverBegun(plan)]);
+        assert!(std::fs::read(&path).unwrap() == before, "{reformatted}");
         assert_eq!(std::fs::read_dir(rig.path("work")).unwrap().count(), 0);
     }
 }
 
 #[tokio::test]
-async fn a_note_that_was_left_behind_costs_nothing_that_was_written_since() {
+async fn stale_journal_does_not_overwrite_later_writes() {
     let Some(rig) = rig() else { return };
     let path = rig.ext4("volume", 48);
     let (_, plan, _) = begin(&rig.provider, &path).await;
@@ -310,42 +328,43 @@ async fn a_note_that_was_left_behind_costs_nothing_that_was_written_since() {
     mount_once(&path);
     leave_note();
     let before = std::fs::read(&path).unwrap();
-    assert_eq!(rig.provider.settle(&path).await.unwrap(), [Settled::NeverBegun(plan)]);
+    assert_eq!(rig.provider.recover(&path).await.unwrap(), [RecoveryOutcome::NeverBegun(plan)]);
     assert!(std::fs::read(&path).unwrap() == before);
 
-    // It was encrypted since, by the same id.
+    // The volume has since been encrypted, with the same id.
     let key = new_key();
     rig.provider.begin_encryption(&path, &plan, &key).await.unwrap();
     let unlock = UnlockSecret::of_recovery_key(&key);
     rig.provider.resume_encryption(&path, &unlock, &|_| {}).await.unwrap();
     leave_note();
     let before = std::fs::read(&path).unwrap();
-    assert_eq!(rig.provider.settle(&path).await.unwrap(), []);
+    assert_eq!(rig.provider.recover(&path).await.unwrap(), []);
     assert!(std::fs::read(&path).unwrap() == before);
     assert_eq!(std::fs::read_dir(rig.path("work")).unwrap().count(), 0);
 }
 
 #[tokio::test]
-async fn a_header_is_not_written_again_while_something_uses_the_volume() {
+async fn header_is_not_rewritten_while_the_volume_is_in_use() {
     let Some(rig) = rig() else { return };
     let path = rig.ext4("volume", 48);
-    let (_, plan, head) = half_begun(&rig, &path);
-    // Not a whole copy: cryptsetup would repair the other one by it, whoever looks.
+    let (_, plan, head) = interrupted_start(&rig, &path);
+    // Write less than a whole header copy: from a whole one, any cryptsetup call would repair the
+    // other copy.
     damage(&path, 0, &head[..4096]);
     let before = std::fs::read(&path).unwrap();
-    let device = Loop::on(&path);
-    let error = rig.provider.settle(&path).await.unwrap_err();
+    let device = LoopDevice::attach(&path);
+    let error = rig.provider.recover(&path).await.unwrap_err();
     assert!(matches!(error, VolumeError::Busy { .. }), "{error:?}");
     assert!(std::fs::read(&path).unwrap() == before);
     drop(device);
-    assert_eq!(rig.provider.settle(&path).await.unwrap(), [Settled::Begun(plan)]);
+    assert_eq!(rig.provider.recover(&path).await.unwrap(), [RecoveryOutcome::Begun(plan)]);
 }
 
 #[tokio::test]
-async fn an_encryption_begins_where_an_earlier_one_has_left_the_file_of_its_header() {
+async fn encryption_starts_despite_a_leftover_header_file() {
     let Some(rig) = rig() else { return };
     let path = rig.ext4("volume", 48);
-    let (_, plan, _) = half_begun(&rig, &path);
+    let (_, plan, _) = interrupted_start(&rig, &path);
     std::fs::remove_file(rig.path("work").join(plan.volume.to_string()).join("begin.json"))
         .unwrap();
     rig.provider.begin_encryption(&path, &plan, &new_key()).await.unwrap();
@@ -353,24 +372,24 @@ async fn an_encryption_begins_where_an_earlier_one_has_left_the_file_of_its_head
 }
 
 #[tokio::test]
-async fn an_encryption_that_ended_without_its_tokens_gets_them() {
+async fn missing_tokens_are_added_after_encryption_ends() {
     let Some(rig) = rig() else { return };
     let path = rig.ext4("volume", 48);
     let (key, plan, proof) = begin(&rig.provider, &path).await;
     let args = ["reencrypt", "-q", "--resume-only", "--force-offline-reencrypt", "--key-file", "-"];
-    let args = [&args[..], &[text(&path)]].concat();
-    ok(&cryptsetup(&args, key.expose_secret().as_bytes()));
+    let args = [&args[..], &[path_str(&path)]].concat();
+    assert_success(&cryptsetup(&args, key.expose_secret().as_bytes()));
     assert_eq!(dump(&path)["tokens"], json!({}));
     let volume = rig.provider.inspect(&path).await.unwrap();
-    assert_eq!(volume.protectors[0].own, Some((plan.key, Standing::Unsettled)));
-    assert_eq!(rig.provider.settle(&path).await.unwrap(), [Settled::Encrypted(plan.key)]);
+    assert_eq!(volume.protectors[0].own, Some((plan.key, KeyStatus::Incomplete)));
+    assert_eq!(rig.provider.recover(&path).await.unwrap(), [RecoveryOutcome::Encrypted(plan.key)]);
     assert_eq!(tokens(&path), [own_token(plan.key, &["0"])]);
     assert_eq!(rig.provider.fingerprint(&path, plan.key.id).await.unwrap(), proof.fingerprint());
-    assert_eq!(rig.provider.settle(&path).await.unwrap(), []);
+    assert_eq!(rig.provider.recover(&path).await.unwrap(), []);
 }
 
 #[tokio::test]
-async fn an_encryption_that_cryptsetup_can_not_finish_is_finished() {
+async fn agent_completes_an_encryption_that_cryptsetup_cannot_finish() {
     let Some(rig) = rig() else { return };
     if !require::tool("strace") {
         return;
@@ -378,7 +397,8 @@ async fn an_encryption_that_cryptsetup_can_not_finish_is_finished() {
     let path = rig.ext4("volume", 48);
     let original = file_system(&path);
     let (key, plan, proof) = begin(&rig.provider, &path).await;
-    // Everything is encrypted; cryptsetup is killed before it wipes what is left at the end of the volume.
+    // All data is encrypted, but cryptsetup is killed before it wipes the leftover data at the end
+    // of the volume.
     let mut killed = std::process::Command::new("strace")
         .args(["-f", "-o", "/dev/null", "-e", "trace=write"])
         .args(["-e", "inject=write:signal=KILL:when=14", CRYPTSETUP])
@@ -396,7 +416,7 @@ async fn an_encryption_that_cryptsetup_can_not_finish_is_finished() {
     assert!(!left());
     let volume = rig.provider.inspect(&path).await.unwrap();
     assert_eq!(volume.state, VolumeState::Locked);
-    assert_eq!(rig.provider.prove(&path, &key, plan.key).await.unwrap(), proof);
+    assert_eq!(rig.provider.verify_key(&path, &key, plan.key).await.unwrap(), proof);
     assert_eq!(std::fs::read_dir(rig.path("work")).unwrap().count(), 0, "nothing stays behind");
     assert!(decrypted(&path, &key) == original);
 }

@@ -1,4 +1,5 @@
-//! cryptsetup is killed at one of its writes, at every one where that is quick: whatever was under way is completed or as it was.
+//! Tests that kill cryptsetup at its writes (at every write, where that is fast enough). The
+//! operation must then be either completed or without effect.
 
 use std::path::Path;
 
@@ -6,10 +7,11 @@ use holdfast_agent::luks2::Luks2;
 use holdfast_agent::volume::{UnlockSecret, VolumeProvider as _, VolumeState};
 
 use crate::encryption::{begin, decrypted, file_system, new_plan, rig};
+use crate::fixture::{Fixture, PASSPHRASE, new_key, new_name, opens, options, passphrase, tokens};
 use crate::require;
-use crate::rig::{PASSPHRASE, Rig, new_key, new_name, opens, options, passphrase, tokens};
 
-/// The real cryptsetup, until the file `kill` names a call (counted without those that only read) and one of its writes.
+/// Script that runs the real cryptsetup, and kills it at the call and write named in the file
+/// `kill`. Read-only calls are not counted.
 const KILLER: &str = r#"
 if [ "$1" != luksDump ] && [ -e "$here/kill" ]; then
     read -r call write <"$here/kill"
@@ -29,7 +31,7 @@ struct Killer {
 }
 
 impl Killer {
-    fn new(rig: &Rig) -> Option<Self> {
+    fn new(rig: &Fixture) -> Option<Self> {
         if !require::tool("strace") {
             return None;
         }
@@ -49,12 +51,12 @@ impl Killer {
         std::fs::File::create(self.dir.join(name)).unwrap().write_all(text.as_bytes()).unwrap();
     }
 
-    /// The write of the call at which cryptsetup is killed next.
-    fn at(&self, call: u32, write: u32) {
+    /// Sets the call, and the write within it, at which cryptsetup is killed next.
+    fn kill_at(&self, call: u32, write: u32) {
         self.put("kill", &format!("{call} {write}\n"));
     }
 
-    /// Whether there was such a call.
+    /// Returns true if the selected call was made.
     fn was_called(&self) -> bool {
         let called = std::fs::remove_file(self.dir.join("killing")).is_ok();
         drop(std::fs::remove_file(self.dir.join("kill")));
@@ -63,8 +65,8 @@ impl Killer {
 }
 
 #[tokio::test]
-async fn killed_at_any_write_of_adding_a_key_it_is_added_in_full_or_not_at_all() {
-    let Some(rig) = Rig::new() else { return };
+async fn adding_a_key_is_atomic_when_killed_at_any_write() {
+    let Some(rig) = Fixture::new() else { return };
     let Some(killer) = Killer::new(&rig) else { return };
     let fresh = rig.luks2("fresh");
     let path = rig.path("volume");
@@ -74,7 +76,7 @@ async fn killed_at_any_write_of_adding_a_key_it_is_added_in_full_or_not_at_all()
         loop {
             std::fs::copy(&fresh, &path).unwrap();
             let (key, name) = (new_key(), new_name(1));
-            killer.at(call, write);
+            killer.kill_at(call, write);
             let added = killer.provider.add_recovery_key(&path, &passphrase(), &key, name).await;
             let called = killer.was_called();
             if added.is_ok() {
@@ -86,42 +88,42 @@ async fn killed_at_any_write_of_adding_a_key_it_is_added_in_full_or_not_at_all()
                 break;
             }
             kills += 1;
-            rig.provider.settle(&path).await.unwrap();
-            assert_eq!(rig.provider.settle(&path).await.unwrap(), [], "{call}, {write}");
+            rig.provider.recover(&path).await.unwrap();
+            assert_eq!(rig.provider.recover(&path).await.unwrap(), [], "{call}, {write}");
             assert!(opens(&path, Some(0), PASSPHRASE), "{call}, {write}");
             match tokens(&path).len() {
                 0 => rig.provider.add_recovery_key(&path, &passphrase(), &key, name).await.unwrap(),
                 tokens => assert_eq!(tokens, 1, "{call}, {write}"),
             }
-            rig.provider.prove(&path, &key, name).await.unwrap();
+            rig.provider.verify_key(&path, &key, name).await.unwrap();
             write += 1;
         }
     }
 }
 
 #[tokio::test]
-async fn killed_at_any_write_of_removing_a_key_the_others_stay_and_it_can_be_removed() {
-    let Some(rig) = Rig::new() else { return };
+async fn killed_key_removal_keeps_other_keys_and_can_be_retried() {
+    let Some(rig) = Fixture::new() else { return };
     let Some(killer) = Killer::new(&rig) else { return };
     let full = rig.luks2("full");
     let (_, old) = rig.protect(&full).await;
     let (key, proof) = rig.protect(&full).await;
     let path = rig.path("volume");
     let mut kills = 0;
-    // It tries the key twice, removes the slot, and its token.
+    // The four calls test the key twice, remove the slot, and remove its token.
     for call in 1..=4 {
         let mut write = 1;
         loop {
             std::fs::copy(&full, &path).unwrap();
-            killer.at(call, write);
+            killer.kill_at(call, write);
             let removed = killer.provider.remove_protector(&path, old.key().id, &proof, &key).await;
             assert!(killer.was_called());
             if removed.is_ok() {
                 break;
             }
             kills += 1;
-            rig.provider.settle(&path).await.unwrap();
-            assert_eq!(rig.provider.prove(&path, &key, proof.key()).await.unwrap(), proof);
+            rig.provider.recover(&path).await.unwrap();
+            assert_eq!(rig.provider.verify_key(&path, &key, proof.key()).await.unwrap(), proof);
             assert!(opens(&path, Some(0), PASSPHRASE), "{call}, {write}");
             let left = rig.provider.inspect(&path).await.unwrap().protectors.into_iter();
             if left.filter_map(|p| p.own).any(|own| own.0 == old.key()) {
@@ -135,14 +137,14 @@ async fn killed_at_any_write_of_removing_a_key_the_others_stay_and_it_can_be_rem
 }
 
 #[tokio::test]
-async fn killed_while_it_begins_an_encryption_the_volume_is_plain_or_begun() {
+async fn killed_encryption_start_leaves_the_volume_plain_or_started() {
     let Some(rig) = rig() else { return };
     let Some(killer) = Killer::new(&rig) else { return };
     let path = rig.ext4("volume", 48);
     let original = file_system(&path);
     for (plain, write) in (1..).step_by(3).enumerate() {
         let (key, plan) = (new_key(), new_plan());
-        killer.at(1, write);
+        killer.kill_at(1, write);
         let begun = killer.provider.begin_encryption(&path, &plan, &key).await;
         assert!(killer.was_called());
         assert_eq!(std::fs::read_dir(rig.path("work")).unwrap().count(), 0, "{write}");
@@ -151,13 +153,13 @@ async fn killed_while_it_begins_an_encryption_the_volume_is_plain_or_begun() {
             assert!(plain > 8, "{plain}");
             break;
         }
-        assert_eq!(state, VolumeState::Plain { obstacle: None }, "{write}");
+        assert_eq!(state, VolumeState::Plain { blocker: None }, "{write}");
         assert!(file_system(&path) == original, "{write}");
     }
 }
 
 #[tokio::test]
-async fn killed_while_it_encrypts_it_goes_on_and_every_byte_is_there() {
+async fn killed_encryption_resumes_without_data_loss() {
     let Some(rig) = rig() else { return };
     let Some(killer) = Killer::new(&rig) else { return };
     let begun = rig.ext4("begun", 80);
@@ -168,8 +170,8 @@ async fn killed_while_it_encrypts_it_goes_on_and_every_byte_is_there() {
     let (mut kills, mut in_part, mut at_the_end) = (0, 0, 0);
     for write in (2..).step_by(7) {
         std::fs::copy(&begun, &path).unwrap();
-        // The first call tries the key and repairs.
-        killer.at(2, write);
+        // The first call tests the key and repairs the header.
+        killer.kill_at(2, write);
         let resumed = killer.provider.resume_encryption(&path, &unlock, &|_| {}).await;
         if resumed.is_ok() {
             assert!(kills > 5 && in_part > 2 && at_the_end > 1, "{kills}, {in_part}, {at_the_end}");
@@ -184,10 +186,10 @@ async fn killed_while_it_encrypts_it_goes_on_and_every_byte_is_there() {
                 assert!(rig.provider.abandon_encryption(&path).await.is_err(), "{write}");
             }
         }
-        let wrong = rig.provider.prove(&path, &new_key(), plan.key).await;
+        let wrong = rig.provider.verify_key(&path, &new_key(), plan.key).await;
         assert!(wrong.is_err(), "{write}");
         rig.provider.resume_encryption(&path, &unlock, &|_| {}).await.unwrap();
-        assert_eq!(rig.provider.prove(&path, &key, plan.key).await.unwrap(), proof, "{write}");
+        assert_eq!(rig.provider.verify_key(&path, &key, plan.key).await.unwrap(), proof, "{write}");
         assert!(decrypted(&path, &key) == original, "{write}");
         std::fs::remove_file(path.with_extension("header")).unwrap();
     }

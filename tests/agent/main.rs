@@ -1,6 +1,7 @@
-//! The agent on a client machine, seen from outside: volumes in files, the machine's own cryptsetup, and one that misbehaves.
+//! Black-box tests of the agent on a device, with volumes in image files, the host's real
+//! cryptsetup, and a misbehaving fake.
 //!
-//! Nothing waits for a fixed time: every wait is for a condition, with a deadline.
+//! No test sleeps for a fixed time: every wait is for a condition, with a deadline.
 
 #![forbid(unsafe_code)]
 #![cfg(target_os = "linux")]
@@ -10,25 +11,25 @@
     clippy::panic,
     clippy::indexing_slicing,
     clippy::print_stdout,
-    reason = "a test that can't go on has failed"
+    reason = "a test that cannot continue has failed"
 )]
 
 mod bitlocker_images;
 #[cfg(feature = "server")]
 mod commands;
 mod encryption;
+#[cfg(feature = "server")]
+mod end_to_end;
 mod fake;
+mod fixture;
 mod hostile_tool;
 mod interrupted;
-mod killed;
 #[cfg(feature = "server")]
-mod mortal;
+mod kill_switch;
+mod killed;
 mod protectors;
 #[path = "../cluster/require.rs"]
 mod require;
-mod rig;
 mod soft_tpm;
-#[cfg(feature = "server")]
-mod story;
 mod unlocks;
 mod volumes;

@@ -1,24 +1,25 @@
-//! Recovery keys in real LUKS2 volumes: added, proven, rotated, and never lost.
+//! Tests that recovery keys on real LUKS2 volumes are added, verified, rotated and never lost.
 
 use std::process::Command;
 
 use holdfast_agent::VolumeError;
 use holdfast_agent::volume::{
-    Obstacle, ProtectorType, Settled, Standing, UnlockSecret, Volume, VolumeProvider as _,
-    VolumeState,
+    EncryptionBlocker, KeyStatus, ProtectorType, RecoveryOutcome, UnlockSecret, Volume,
+    VolumeProvider as _, VolumeState,
 };
 use holdfast_core::fs::private::replace_private;
 use serde_json::json;
 
-use crate::require;
-use crate::rig::{
-    CRYPTSETUP, PASSPHRASE, Rig, add_key, cryptsetup, damage, dump, import_token, mark, new_key,
-    new_name, ok, opens, own_token, passphrase, secret, slots, text, tokens,
+use crate::fixture::{
+    CRYPTSETUP, Fixture, PASSPHRASE, add_key, assert_success, cryptsetup, damage, dump,
+    import_token, mark, new_key, new_name, opens, own_token, passphrase, path_str, secret, slots,
+    tokens,
 };
+use crate::require;
 
 #[tokio::test]
-async fn a_recovery_key_goes_into_a_free_slot_that_is_tried_first_and_is_proven() {
-    let Some(rig) = Rig::new() else { return };
+async fn recovery_key_is_added_to_a_free_preferred_slot_and_verified() {
+    let Some(rig) = Fixture::new() else { return };
     let path = rig.luks2("volume");
     let (key, proof) = rig.protect(&path).await;
     assert_eq!(slots(&path), ["0", "31"]);
@@ -36,56 +37,62 @@ async fn a_recovery_key_goes_into_a_free_slot_that_is_tried_first_and_is_proven(
     assert_eq!(volume.state, VolumeState::Locked);
     assert_eq!((volume.slots.used, volume.slots.free), (2, 30));
     assert_eq!(volume.protectors[0].kind, ProtectorType::Passphrase);
-    assert_eq!(volume.protectors[1].own, Some((name, Standing::Present)));
-    assert_eq!(rig.provider.settle(&path).await.unwrap(), [], "there is nothing to settle");
+    assert_eq!(volume.protectors[1].own, Some((name, KeyStatus::Present)));
+    assert_eq!(rig.provider.recover(&path).await.unwrap(), [], "there is nothing to settle");
 }
 
 #[tokio::test]
-async fn only_the_key_itself_proves_its_slot() {
-    let Some(rig) = Rig::new() else { return };
+async fn only_the_matching_key_verifies_a_slot() {
+    let Some(rig) = Fixture::new() else { return };
     let path = rig.luks2("volume");
     let (_, proof) = rig.protect(&path).await;
     let other = new_key();
-    let error = rig.provider.prove(&path, &other, proof.key()).await.unwrap_err();
-    assert!(matches!(error, VolumeError::NotProven { .. }), "{error:?}");
+    let error = rig.provider.verify_key(&path, &other, proof.key()).await.unwrap_err();
+    assert!(matches!(error, VolumeError::VerificationFailed { .. }), "{error:?}");
     let (second, _) = rig.protect(&path).await;
-    let error = rig.provider.prove(&path, &second, proof.key()).await.unwrap_err();
-    assert!(matches!(error, VolumeError::NotProven { .. }), "another slot's key: {error:?}");
-    let error = rig.provider.prove(&path, &second, new_name(1)).await.unwrap_err();
-    assert!(matches!(error, VolumeError::NotOurs { .. }), "{error:?}");
+    let error = rig.provider.verify_key(&path, &second, proof.key()).await.unwrap_err();
+    assert!(
+        matches!(error, VolumeError::VerificationFailed { .. }),
+        "another slot's key: {error:?}"
+    );
+    let error = rig.provider.verify_key(&path, &second, new_name(1)).await.unwrap_err();
+    assert!(matches!(error, VolumeError::NotAgentKey { .. }), "{error:?}");
 }
 
 #[tokio::test]
-async fn a_token_that_opens_the_volume_by_itself_proves_no_key() {
-    let Some(rig) = Rig::new() else { return };
+async fn auto_unlocking_token_does_not_verify_a_key() {
+    let Some(rig) = Fixture::new() else { return };
     if !require::tool("keyctl") {
         return;
     }
     let path = rig.luks2("volume");
     let (_, proof) = rig.protect(&path).await;
     let description = format!("holdfast-test-{}", proof.volume());
-    ok(&cryptsetup(&["token", "add", "--key-description", &description, text(&path)], b""));
+    assert_success(&cryptsetup(
+        &["token", "add", "--key-description", &description, path_str(&path)],
+        b"",
+    ));
     let keyctl = Command::new("keyctl")
         .args(["add", "user", &description, std::str::from_utf8(PASSPHRASE).unwrap(), "@u"])
         .output()
         .unwrap();
-    ok(&keyctl);
+    assert_success(&keyctl);
     assert!(opens(&path, Some(0), b"anything at all"), "what cryptsetup does of its own accord");
-    let error = rig.provider.prove(&path, &new_key(), proof.key()).await.unwrap_err();
-    assert!(matches!(error, VolumeError::NotProven { .. }), "{error:?}");
+    let error = rig.provider.verify_key(&path, &new_key(), proof.key()).await.unwrap_err();
+    assert!(matches!(error, VolumeError::VerificationFailed { .. }), "{error:?}");
     let number = String::from_utf8(keyctl.stdout).unwrap();
-    ok(&Command::new("keyctl").args(["unlink", number.trim(), "@u"]).output().unwrap());
+    assert_success(&Command::new("keyctl").args(["unlink", number.trim(), "@u"]).output().unwrap());
 }
 
 #[tokio::test]
-async fn rotation_leaves_the_new_key_and_the_users_and_nothing_of_the_old_one() {
-    let Some(rig) = Rig::new() else { return };
+async fn rotation_removes_the_old_key_and_keeps_the_new_key_and_passphrase() {
+    let Some(rig) = Fixture::new() else { return };
     let path = rig.luks2("volume");
     let (old_key, old) = rig.protect(&path).await;
     let (new_key, new) = (new_key(), new_name(2));
     let unlock = UnlockSecret::of_recovery_key(&old_key);
     rig.provider.add_recovery_key(&path, &unlock, &new_key, new).await.unwrap();
-    let proof = rig.provider.prove(&path, &new_key, new).await.unwrap();
+    let proof = rig.provider.verify_key(&path, &new_key, new).await.unwrap();
     rig.provider.remove_protector(&path, old.key().id, &proof, &new_key).await.unwrap();
     assert_eq!(slots(&path), ["0", "30"]);
     assert_eq!(tokens(&path), [own_token(new, &["30"])]);
@@ -94,12 +101,12 @@ async fn rotation_leaves_the_new_key_and_the_users_and_nothing_of_the_old_one() 
     assert!(opens(&path, Some(0), PASSPHRASE));
     assert_eq!(rig.provider.fingerprint(&path, new.id).await.unwrap(), proof.fingerprint());
     let again = rig.provider.remove_protector(&path, old.key().id, &proof, &new_key).await;
-    assert!(matches!(again, Err(VolumeError::NotOurs { .. })), "{again:?}");
+    assert!(matches!(again, Err(VolumeError::NotAgentKey { .. })), "{again:?}");
 }
 
 #[tokio::test]
-async fn no_key_is_removed_without_a_fresh_proof_of_another_one() {
-    let Some(rig) = Rig::new() else { return };
+async fn key_removal_requires_fresh_verification_of_another_key() {
+    let Some(rig) = Fixture::new() else { return };
     let path = rig.luks2("volume");
     let (old_key, old) = rig.protect(&path).await;
     let (new_key, new) = rig.protect(&path).await;
@@ -111,58 +118,64 @@ async fn no_key_is_removed_without_a_fresh_proof_of_another_one() {
         ("another volume's proof", remove(old.key().id, &other, &other_key).await),
         ("another key than the one that is proven", remove(old.key().id, &new, &old_key).await),
     ] {
-        assert!(matches!(refused, Err(VolumeError::Kept { .. })), "{what}: {refused:?}");
+        assert!(matches!(refused, Err(VolumeError::RemovalRefused { .. })), "{what}: {refused:?}");
     }
     assert_eq!(dump(&path), before);
-    // Somebody fills the slot of the key that was proven anew, with the same key.
+    // Another program rewrites the slot of the verified key, with the same key.
     let iterations = mark(new.key()).to_string();
     let convert = ["luksConvertKey", "-q", "--key-slot", "30", "--key-file", "-", "--pbkdf"];
     let derive = ["pbkdf2", "--hash", "sha512", "--pbkdf-force-iterations", &iterations];
     let key = new_key.expose_secret().as_bytes();
-    ok(&cryptsetup(&[&convert[..], &derive, &[text(&path)]].concat(), key));
+    assert_success(&cryptsetup(&[&convert[..], &derive, &[path_str(&path)]].concat(), key));
     let refused = rig.provider.remove_protector(&path, old.key().id, &new, &new_key).await;
-    assert!(matches!(refused, Err(VolumeError::Kept { .. })), "{refused:?}");
-    let new = rig.provider.prove(&path, &new_key, new.key()).await.unwrap();
-    // And damages it.
+    assert!(matches!(refused, Err(VolumeError::RemovalRefused { .. })), "{refused:?}");
+    let new = rig.provider.verify_key(&path, &new_key, new.key()).await.unwrap();
+    // Then the slot is damaged.
     let now = dump(&path);
     let area = now["keyslots"]["30"]["area"]["offset"].as_str().unwrap().parse().unwrap();
     damage(&path, area, b"a bad sector");
     let refused = rig.provider.remove_protector(&path, old.key().id, &new, &new_key).await;
-    assert!(matches!(refused, Err(VolumeError::Kept { .. })), "{refused:?}");
-    let error = rig.provider.prove(&path, &new_key, new.key()).await.unwrap_err();
-    assert!(matches!(error, VolumeError::NotProven { .. }), "{error:?}");
+    assert!(matches!(refused, Err(VolumeError::RemovalRefused { .. })), "{refused:?}");
+    let error = rig.provider.verify_key(&path, &new_key, new.key()).await.unwrap_err();
+    assert!(matches!(error, VolumeError::VerificationFailed { .. }), "{error:?}");
     assert!(opens(&path, None, old_key.expose_secret().as_bytes()));
 }
 
 #[tokio::test]
-async fn a_slot_that_only_a_token_claims_is_not_ours_and_stays() {
-    let Some(rig) = Rig::new() else { return };
+async fn slot_claimed_only_by_a_token_is_not_removed() {
+    let Some(rig) = Fixture::new() else { return };
     let path = rig.luks2("volume");
     let (key, proof) = rig.protect(&path).await;
     let claimed = new_name(7);
     import_token(&path, &own_token(claimed, &["0"]));
     let before = dump(&path);
     let volume = rig.provider.inspect(&path).await.unwrap();
-    assert_eq!(volume.protectors[0].own, Some((claimed, Standing::Changed)));
+    assert_eq!(volume.protectors[0].own, Some((claimed, KeyStatus::Changed)));
     let refused = rig.provider.remove_protector(&path, claimed.id, &proof, &key).await;
-    assert!(matches!(refused, Err(VolumeError::Kept { .. })), "{refused:?}");
-    rig.provider.take_back(&path, &passphrase()).await.unwrap();
-    rig.provider.take_back(&path, &UnlockSecret::of_recovery_key(&new_key())).await.unwrap();
-    assert_eq!(rig.provider.settle(&path).await.unwrap(), []);
+    assert!(matches!(refused, Err(VolumeError::RemovalRefused { .. })), "{refused:?}");
+    rig.provider.reclaim_changed_slot(&path, &passphrase()).await.unwrap();
+    rig.provider
+        .reclaim_changed_slot(&path, &UnlockSecret::of_recovery_key(&new_key()))
+        .await
+        .unwrap();
+    assert_eq!(rig.provider.recover(&path).await.unwrap(), []);
     assert_eq!(dump(&path), before);
 }
 
 #[tokio::test]
-async fn a_key_whose_slot_cryptsetup_has_moved_is_still_ours_and_goes_with_the_next_one() {
+async fn key_moved_by_reencrypt_is_still_removed_on_rotation() {
     let Some(rig) = crate::encryption::rig() else { return };
     let path = rig.luks2("volume");
     let (old_key, old) = rig.protect(&path).await;
     let both = [PASSPHRASE, b"\n", old_key.expose_secret().as_bytes(), b"\n"].concat();
-    ok(&cryptsetup(&["reencrypt", "-q", "--force-offline-reencrypt", text(&path)], &both));
+    assert_success(&cryptsetup(
+        &["reencrypt", "-q", "--force-offline-reencrypt", path_str(&path)],
+        &both,
+    ));
     assert!(!slots(&path).contains(&"31".to_owned()), "it has another slot now");
-    // cryptsetup forgets the priority of the slots that it writes anew.
-    assert_eq!(rig.provider.settle(&path).await.unwrap(), [Settled::Preferred(old.key())]);
-    let moved = rig.provider.prove(&path, &old_key, old.key()).await.unwrap();
+    // cryptsetup resets the priority of the slots that it rewrites.
+    assert_eq!(rig.provider.recover(&path).await.unwrap(), [RecoveryOutcome::Preferred(old.key())]);
+    let moved = rig.provider.verify_key(&path, &old_key, old.key()).await.unwrap();
     assert_ne!(moved.fingerprint(), old.fingerprint());
     let (new_key, new) = rig.protect(&path).await;
     rig.provider.remove_protector(&path, old.key().id, &new, &new_key).await.unwrap();
@@ -171,69 +184,81 @@ async fn a_key_whose_slot_cryptsetup_has_moved_is_still_ours_and_goes_with_the_n
 }
 
 #[tokio::test]
-async fn a_key_whose_slot_was_changed_is_not_forgotten_and_goes_once_it_is_given() {
-    let Some(rig) = Rig::new() else { return };
+async fn key_with_changed_slot_is_tracked_and_removed_once_entered() {
+    let Some(rig) = Fixture::new() else { return };
     let path = rig.luks2("volume");
     let (old_key, old) = rig.protect(&path).await;
     let convert = ["luksConvertKey", "-q", "--key-slot", "31", "--key-file", "-"];
-    let derive = ["--pbkdf", "pbkdf2", "--pbkdf-force-iterations", "1000", text(&path)];
-    ok(&cryptsetup(&[&convert[..], &derive].concat(), old_key.expose_secret().as_bytes()));
+    let derive = ["--pbkdf", "pbkdf2", "--pbkdf-force-iterations", "1000", path_str(&path)];
+    assert_success(&cryptsetup(
+        &[&convert[..], &derive].concat(),
+        old_key.expose_secret().as_bytes(),
+    ));
     let (key, new) = rig.protect(&path).await;
     let standing = |volume: &Volume| volume.protectors[2].own;
     let volume = rig.provider.inspect(&path).await.unwrap();
-    assert_eq!(standing(&volume), Some((old.key(), Standing::Changed)));
+    assert_eq!(standing(&volume), Some((old.key(), KeyStatus::Changed)));
     let refused = rig.provider.remove_protector(&path, old.key().id, &new, &key).await;
-    assert!(matches!(refused, Err(VolumeError::Kept { .. })), "whose it is can't be known");
+    assert!(
+        matches!(refused, Err(VolumeError::RemovalRefused { .. })),
+        "whose it is can't be known"
+    );
 
-    // However a person types it.
+    // The key is recognised however the user types it.
     let typed = secret(old_key.expose_secret().to_uppercase().as_bytes());
-    rig.provider.take_back(&path, &typed).await.unwrap();
+    rig.provider.reclaim_changed_slot(&path, &typed).await.unwrap();
     let volume = rig.provider.inspect(&path).await.unwrap();
-    assert_eq!(standing(&volume), Some((old.key(), Standing::Present)));
+    assert_eq!(standing(&volume), Some((old.key(), KeyStatus::Present)));
     rig.provider.remove_protector(&path, old.key().id, &new, &key).await.unwrap();
     assert!(!opens(&path, None, old_key.expose_secret().as_bytes()));
     assert_eq!((slots(&path), tokens(&path).len()), (vec!["0".to_owned(), "30".to_owned()], 1));
 }
 
 #[tokio::test]
-async fn a_key_whose_token_alone_was_removed_has_one_again_and_goes_with_the_next_one() {
-    let Some(rig) = Rig::new() else { return };
+async fn removed_token_is_restored_and_its_key_is_removed_on_rotation() {
+    let Some(rig) = Fixture::new() else { return };
     let path = rig.luks2("volume");
     let (old_key, old) = rig.protect(&path).await;
-    ok(&cryptsetup(&["token", "remove", "--token-id", "0", text(&path)], b""));
+    assert_success(&cryptsetup(&["token", "remove", "--token-id", "0", path_str(&path)], b""));
     assert!(opens(&path, None, old_key.expose_secret().as_bytes()));
-    assert!(rig.provider.name_again(&path, old.key()).await.unwrap());
-    assert!(!rig.provider.name_again(&path, new_name(7)).await.unwrap(), "it never had a slot");
+    assert!(rig.provider.restore_token(&path, old.key()).await.unwrap());
+    assert!(!rig.provider.restore_token(&path, new_name(7)).await.unwrap(), "it never had a slot");
     let (new_key, new) = rig.protect(&path).await;
     rig.provider.remove_protector(&path, old.key().id, &new, &new_key).await.unwrap();
     assert!(!opens(&path, None, old_key.expose_secret().as_bytes()), "it was disclosed");
 }
 
 #[tokio::test]
-async fn a_key_is_proven_as_a_person_would_use_it() {
-    let Some(rig) = Rig::new() else { return };
+async fn key_is_verified_as_a_passphrase_prompt_would_use_it() {
+    let Some(rig) = Fixture::new() else { return };
     let path = rig.luks2("volume");
     let (key, proof) = rig.protect(&path).await;
-    let ignore = ["config", "-q", "--key-slot", "31", "--priority", "ignore", text(&path)];
-    ok(&cryptsetup(&ignore, b""));
+    let ignore = ["config", "-q", "--key-slot", "31", "--priority", "ignore", path_str(&path)];
+    assert_success(&cryptsetup(&ignore, b""));
     assert!(!opens(&path, None, key.expose_secret().as_bytes()), "a prompt refuses it");
     assert!(opens(&path, Some(31), key.expose_secret().as_bytes()));
-    let error = rig.provider.prove(&path, &key, proof.key()).await.unwrap_err();
-    assert!(matches!(error, VolumeError::NotProven { .. }), "{error:?}");
-    assert_eq!(rig.provider.settle(&path).await.unwrap(), [Settled::Preferred(proof.key())]);
-    assert_eq!(rig.provider.prove(&path, &key, proof.key()).await.unwrap(), proof);
+    let error = rig.provider.verify_key(&path, &key, proof.key()).await.unwrap_err();
+    assert!(matches!(error, VolumeError::VerificationFailed { .. }), "{error:?}");
+    assert_eq!(
+        rig.provider.recover(&path).await.unwrap(),
+        [RecoveryOutcome::Preferred(proof.key())]
+    );
+    assert_eq!(rig.provider.verify_key(&path, &key, proof.key()).await.unwrap(), proof);
 }
 
 #[tokio::test]
-async fn a_recovery_key_opens_the_volume_where_memory_is_too_short_for_a_passphrase() {
-    let Some(rig) = Rig::new() else { return };
+async fn recovery_key_unlocks_with_too_little_memory_for_the_passphrase() {
+    let Some(rig) = Fixture::new() else { return };
     if !require::tool("prlimit") {
         return;
     }
     let path = rig.luks2("volume");
     let costly = ["--pbkdf", "argon2id", "--pbkdf-memory", "262144", "--pbkdf-force-iterations"];
     let convert = ["luksConvertKey", "-q", "--key-slot", "0", "--key-file", "-"];
-    ok(&cryptsetup(&[&convert[..], &costly, &["4", text(&path)]].concat(), PASSPHRASE));
+    assert_success(&cryptsetup(
+        &[&convert[..], &costly, &["4", path_str(&path)]].concat(),
+        PASSPHRASE,
+    ));
     let (key, _) = rig.protect(&path).await;
     let open = |secret: &[u8]| {
         let file = rig.path("secret");
@@ -247,49 +272,58 @@ async fn a_recovery_key_opens_the_volume_where_memory_is_too_short_for_a_passphr
 }
 
 #[tokio::test]
-async fn a_slot_that_somebody_else_has_removed_or_replaced_is_noticed() {
-    let Some(rig) = Rig::new() else { return };
+async fn externally_removed_or_replaced_slot_is_detected() {
+    let Some(rig) = Fixture::new() else { return };
     let path = rig.luks2("volume");
     let (_, gone) = rig.protect(&path).await;
     let (_, changed) = rig.protect(&path).await;
     for slot in ["31", "30"] {
-        ok(&cryptsetup(&["luksKillSlot", "-q", "--key-file", "-", text(&path), slot], PASSPHRASE));
+        assert_success(&cryptsetup(
+            &["luksKillSlot", "-q", "--key-file", "-", path_str(&path), slot],
+            PASSPHRASE,
+        ));
     }
     add_key(&path, 30, b"somebody else's", 1000, "sha256");
     for proof in [&gone, &changed] {
         let error = rig.provider.fingerprint(&path, proof.key().id).await.unwrap_err();
-        assert!(matches!(error, VolumeError::NotProven { .. }), "{error:?}");
+        assert!(matches!(error, VolumeError::VerificationFailed { .. }), "{error:?}");
     }
-    let settled = rig.provider.settle(&path).await.unwrap();
-    assert_eq!(settled, [Settled::NoSlot(gone.key()), Settled::NoSlot(changed.key())]);
+    let settled = rig.provider.recover(&path).await.unwrap();
+    assert_eq!(
+        settled,
+        [RecoveryOutcome::NoSlot(gone.key()), RecoveryOutcome::NoSlot(changed.key())]
+    );
     assert_eq!(tokens(&path).len(), 0, "a header has room for 32, and each takes some");
     assert!(opens(&path, Some(30), b"somebody else's"));
 }
 
 #[tokio::test]
-async fn a_fingerprint_outlives_everything_that_happens_to_other_slots() {
-    let Some(rig) = Rig::new() else { return };
+async fn fingerprint_is_unaffected_by_changes_to_other_slots() {
+    let Some(rig) = Fixture::new() else { return };
     let path = rig.luks2("volume");
     let (_, proof) = rig.protect(&path).await;
     add_key(&path, 5, b"another user's", 1000, "sha256");
-    ok(&cryptsetup(&["luksKillSlot", "-q", "--key-file", "-", text(&path), "5"], PASSPHRASE));
-    ok(&cryptsetup(&["config", "-q", "--label", "home", text(&path)], b""));
-    ok(&cryptsetup(
-        &["config", "-q", "--key-slot", "31", "--priority", "prefer", text(&path)],
+    assert_success(&cryptsetup(
+        &["luksKillSlot", "-q", "--key-file", "-", path_str(&path), "5"],
+        PASSPHRASE,
+    ));
+    assert_success(&cryptsetup(&["config", "-q", "--label", "home", path_str(&path)], b""));
+    assert_success(&cryptsetup(
+        &["config", "-q", "--key-slot", "31", "--priority", "prefer", path_str(&path)],
         b"",
     ));
     import_token(&path, &json!({ "type": "somebody's", "keyslots": ["0"] }));
     let backup = rig.path("backup");
-    let args = ["--header-backup-file", text(&backup), text(&path)];
-    ok(&cryptsetup(&[&["luksHeaderBackup"][..], &args].concat(), b""));
-    ok(&cryptsetup(&[&["luksHeaderRestore", "-q"][..], &args].concat(), b""));
+    let args = ["--header-backup-file", path_str(&backup), path_str(&path)];
+    assert_success(&cryptsetup(&[&["luksHeaderBackup"][..], &args].concat(), b""));
+    assert_success(&cryptsetup(&[&["luksHeaderRestore", "-q"][..], &args].concat(), b""));
     let now = rig.provider.fingerprint(&path, proof.key().id).await.unwrap();
     assert_eq!(now, proof.fingerprint());
 }
 
 #[tokio::test]
-async fn a_wrong_passphrase_is_said_to_be_wrong_and_leaves_nothing_behind() {
-    let Some(rig) = Rig::new() else { return };
+async fn wrong_passphrase_is_reported_and_changes_nothing() {
+    let Some(rig) = Fixture::new() else { return };
     let path = rig.luks2("volume");
     let before = dump(&path);
     for wrong in [&PASSPHRASE[1..], b"wrong\nkey file", b"correct horse, battery staple "] {
@@ -302,7 +336,7 @@ async fn a_wrong_passphrase_is_said_to_be_wrong_and_leaves_nothing_behind() {
 
 #[tokio::test]
 async fn any_bytes_can_unlock_a_volume() {
-    let Some(rig) = Rig::new() else { return };
+    let Some(rig) = Fixture::new() else { return };
     let path = rig.luks2("volume");
     let mut unlock = passphrase();
     let all: Vec<u8> = (0..=255).cycle().take(5000).collect();
@@ -317,15 +351,15 @@ async fn any_bytes_can_unlock_a_volume() {
 }
 
 #[tokio::test]
-async fn a_volume_without_a_free_slot_says_so_and_stays_as_it_is() {
-    let Some(rig) = Rig::new() else { return };
+async fn volume_without_a_free_slot_is_reported_and_unchanged() {
+    let Some(rig) = Fixture::new() else { return };
     let path = rig.luks2("volume");
     for slot in 1..32 {
         add_key(&path, slot, b"full", 1000, "sha256");
     }
     let before = dump(&path);
-    let room = rig.provider.takes_key(&path).await;
-    assert!(matches!(room, Err(VolumeError::NoFreeSlot { .. })), "{room:?}");
+    let checked = rig.provider.check_key_capacity(&path).await;
+    assert!(matches!(checked, Err(VolumeError::NoFreeSlot { .. })), "{checked:?}");
     let added = rig.provider.add_recovery_key(&path, &passphrase(), &new_key(), new_name(1)).await;
     assert!(matches!(added, Err(VolumeError::NoFreeSlot { .. })), "{added:?}");
     let added = rig.provider.add_unlock(&path, &passphrase(), &secret(b"one more")).await;
@@ -335,26 +369,26 @@ async fn a_volume_without_a_free_slot_says_so_and_stays_as_it_is() {
 }
 
 #[tokio::test]
-async fn a_volume_without_a_free_token_says_so_and_stays_as_it_is() {
-    let Some(rig) = Rig::new() else { return };
+async fn volume_without_a_free_token_is_reported_and_unchanged() {
+    let Some(rig) = Fixture::new() else { return };
     let path = rig.luks2("volume");
     for _ in 0..32 {
         import_token(&path, &json!({ "type": "somebody's", "keyslots": [] }));
     }
     let before = dump(&path);
-    let room = rig.provider.takes_key(&path).await;
-    assert!(matches!(room, Err(VolumeError::NoFreeToken { .. })), "{room:?}");
+    let checked = rig.provider.check_key_capacity(&path).await;
+    assert!(matches!(checked, Err(VolumeError::NoFreeToken { .. })), "{checked:?}");
     let added = rig.provider.add_recovery_key(&path, &passphrase(), &new_key(), new_name(1)).await;
     assert!(matches!(added, Err(VolumeError::NoFreeToken { .. })), "{added:?}");
     assert_eq!(dump(&path), before);
 }
 
 #[tokio::test]
-async fn a_header_without_room_for_another_key_says_so_and_stays_as_it_is() {
-    let Some(rig) = Rig::new() else { return };
+async fn full_header_is_reported_and_unchanged() {
+    let Some(rig) = Fixture::new() else { return };
     let path = rig.luks2("volume");
     let fresh = dump(&path).to_string().len();
-    // What describes a key takes some 480 of the 12287 bytes that there are.
+    // The metadata of one key takes about 480 of the 12287 available bytes.
     for left in [400, 550] {
         std::fs::copy(&path, rig.path("full")).unwrap();
         let path = rig.path("full");
@@ -362,7 +396,7 @@ async fn a_header_without_room_for_another_key_says_so_and_stays_as_it_is() {
         let length = 12287 - fresh - left - token("").to_string().len() - r#""0":"#.len();
         import_token(&path, &token(&"x".repeat(length)));
         let before = dump(&path);
-        let (takes, name) = (rig.provider.takes_key(&path).await, new_name(u32::MAX));
+        let (takes, name) = (rig.provider.check_key_capacity(&path).await, new_name(u32::MAX));
         let added = rig.provider.add_recovery_key(&path, &passphrase(), &new_key(), name).await;
         if left == 400 {
             let error = takes.unwrap_err().to_string();
@@ -383,27 +417,30 @@ async fn a_header_without_room_for_another_key_says_so_and_stays_as_it_is() {
 }
 
 #[tokio::test]
-async fn a_volume_that_cannot_be_written_says_so_before_a_key_is_made_for_it() {
-    let Some(rig) = Rig::new() else { return };
+async fn read_only_volume_is_reported_before_a_key_is_generated() {
+    let Some(rig) = Fixture::new() else { return };
     let path = rig.luks2("volume");
-    rig.provider.takes_key(&path).await.unwrap();
+    rig.provider.check_key_capacity(&path).await.unwrap();
     let mut permissions = path.metadata().unwrap().permissions();
     permissions.set_readonly(true);
     std::fs::set_permissions(&path, permissions).unwrap();
-    let room = rig.provider.takes_key(&path).await;
-    let Err(VolumeError::Obstacle { obstacle: Obstacle::ReadOnly, .. }) = room else {
-        panic!("{room:?}")
+    let checked = rig.provider.check_key_capacity(&path).await;
+    let Err(VolumeError::Blocked { obstacle: EncryptionBlocker::ReadOnly, .. }) = checked else {
+        panic!("{checked:?}")
     };
 }
 
 #[tokio::test]
-async fn an_empty_secret_unlocks_nothing() {
-    use holdfast_agent::volume::{UNLOCK_SECRET_BYTES, UnlockOrigin};
+async fn empty_or_oversized_unlock_secret_is_rejected() {
+    use holdfast_agent::volume::{MAX_UNLOCK_SECRET_BYTES, UnlockOrigin};
     use holdfast_core::crypto::Secret;
-    for (length, taken) in
-        [(0, false), (1, true), (UNLOCK_SECRET_BYTES, true), (UNLOCK_SECRET_BYTES + 1, false)]
-    {
-        let made = UnlockSecret::new(UnlockOrigin::KeyFile, Secret::new(vec![b'x'; length]));
-        assert_eq!(made.is_ok(), taken, "{length}");
+    for (length, taken) in [
+        (0, false),
+        (1, true),
+        (MAX_UNLOCK_SECRET_BYTES, true),
+        (MAX_UNLOCK_SECRET_BYTES + 1, false),
+    ] {
+        let created = UnlockSecret::new(UnlockOrigin::KeyFile, Secret::new(vec![b'x'; length]));
+        assert_eq!(created.is_ok(), taken, "{length}");
     }
 }

@@ -1,4 +1,4 @@
-//! A TPM2 in software, for systemd's own programs. No test has seen one of hardware.
+//! A software TPM2 for systemd's tools. No test has run against a hardware TPM.
 
 use std::net::{TcpListener, TcpStream};
 use std::process::{Child, Command, Stdio};
@@ -13,7 +13,7 @@ pub(crate) struct SoftTpm {
 }
 
 impl SoftTpm {
-    /// `None`, and the test is skipped, where there is none.
+    /// Starts swtpm. Returns `None`, which skips the test, if it is not available.
     pub(crate) fn start() -> Option<Self> {
         if !require::root() || !require::tool("swtpm") || !require::tool("systemd-creds") {
             return None;
@@ -27,7 +27,7 @@ impl SoftTpm {
         command.args(["--server", &socket(port), "--ctrl", &socket(port + 1)]);
         let child = command.stdout(Stdio::null()).stderr(Stdio::null()).spawn().unwrap();
         let tpm = Self { child, port, _state: state };
-        // Its other port: whoever connects to the first one and leaves ends it.
+        // Probe the control port: connecting to the server port and disconnecting terminates swtpm.
         let deadline = Instant::now() + Duration::from_secs(30);
         while TcpStream::connect(("127.0.0.1", port + 1)).is_err() {
             assert!(Instant::now() < deadline, "swtpm doesn't listen");
@@ -36,7 +36,7 @@ impl SoftTpm {
         Some(tpm)
     }
 
-    /// As `--tpm2-device` takes it.
+    /// Returns the value for `--tpm2-device`.
     pub(crate) fn device(&self) -> String {
         format!("swtpm:host=127.0.0.1,port={}", self.port)
     }
@@ -49,8 +49,8 @@ impl Drop for SoftTpm {
     }
 }
 
-/// The first of two ports in a row that nobody listens on: below those that the kernel takes for outgoing connections, and those that local
-/// clusters take.
+/// Returns the first of two consecutive free ports. They are below the kernel's ephemeral ports and
+/// below the ports that local clusters use.
 fn two_free_ports() -> u16 {
     loop {
         let port = rand::random_range(10_000..20_000);

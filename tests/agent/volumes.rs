@@ -1,20 +1,20 @@
-//! What the agent makes of volumes that are there, damaged, foreign, or gone.
+//! Tests of how the agent classifies volumes that are intact, damaged, foreign or missing.
 
 use holdfast_agent::VolumeError;
 use holdfast_agent::luks2::{Luks2, Luks2Options};
 use holdfast_agent::volume::{
-    Obstacle, ProtectorType, Unsupported, Volume, VolumeProvider as _, VolumeState,
+    EncryptionBlocker, ProtectorType, Unsupported, Volume, VolumeProvider as _, VolumeState,
 };
 use serde_json::json;
 
-use crate::rig::{
-    self, CRYPTSETUP, PASSPHRASE, Rig, cryptsetup, damage, import_token, new_key, new_name, ok,
-    opens, options, passphrase, text,
+use crate::fixture::{
+    self, CRYPTSETUP, Fixture, PASSPHRASE, assert_success, cryptsetup, damage, import_token,
+    new_key, new_name, opens, options, passphrase, path_str,
 };
 
 #[tokio::test]
-async fn configured_files_are_discovered_and_one_that_is_gone_hides_no_other() {
-    let Some(rig) = Rig::new() else { return };
+async fn configured_files_are_discovered_even_if_one_is_missing() {
+    let Some(rig) = Fixture::new() else { return };
     let (luks2, plain) = (rig.luks2("luks2"), rig.ext4("plain", 48));
     let files = vec![rig.path("gone"), luks2.clone(), plain.clone(), rig.dir.path().to_owned()];
     let provider = Luks2::new(Luks2Options {
@@ -28,18 +28,18 @@ async fn configured_files_are_discovered_and_one_that_is_gone_hides_no_other() {
     };
     assert!(matches!(state(&files[0]), VolumeState::Unknown(_)));
     assert_eq!(state(&luks2), VolumeState::Locked);
-    assert_eq!(state(&plain), VolumeState::Plain { obstacle: None });
+    assert_eq!(state(&plain), VolumeState::Plain { blocker: None });
     assert!(matches!(state(&files[3]), VolumeState::Unknown(_)));
 }
 
 #[tokio::test]
-async fn a_volume_is_described_by_its_cipher_and_by_who_can_unlock_it() {
-    let Some(rig) = Rig::new() else { return };
+async fn inspection_reports_the_cipher_and_protector_types() {
+    let Some(rig) = Fixture::new() else { return };
     let path = rig.luks2("volume");
     let kinds = ["systemd-tpm2", "systemd-fido2", "clevis", "systemd-recovery", "x"];
     for (slot, kind) in (1..).zip(kinds.into_iter().chain(["systemd-tpm2"])) {
-        rig::add_key(&path, slot, b"key", 1000, "sha256");
-        // As systemd binds the last one by itself from version 259 on.
+        fixture::add_key(&path, slot, b"key", 1000, "sha256");
+        // The last token is bound to no PCRs, which is systemd's default from version 259.
         let pcrs = if slot == 1 { vec![7] } else { Vec::new() };
         let token = json!({ "type": kind, "keyslots": [slot.to_string()], "tpm2-pcrs": pcrs });
         import_token(&path, &token);
@@ -64,11 +64,14 @@ async fn a_volume_is_described_by_its_cipher_and_by_who_can_unlock_it() {
 }
 
 #[tokio::test]
-async fn luks1_is_named_unsupported_and_not_touched() {
-    let Some(rig) = Rig::new() else { return };
+async fn luks1_is_reported_as_unsupported_and_not_modified() {
+    let Some(rig) = Fixture::new() else { return };
     let path = rig.file("volume", 17);
-    let cheap = ["--pbkdf-force-iterations", "1000", "--key-file", "-", text(&path)];
-    ok(&cryptsetup(&[&["luksFormat", "-q", "--type", "luks1"][..], &cheap].concat(), PASSPHRASE));
+    let cheap = ["--pbkdf-force-iterations", "1000", "--key-file", "-", path_str(&path)];
+    assert_success(&cryptsetup(
+        &[&["luksFormat", "-q", "--type", "luks1"][..], &cheap].concat(),
+        PASSPHRASE,
+    ));
     let before = std::fs::read(&path).unwrap();
     let state = rig.provider.inspect(&path).await.unwrap().state;
     assert_eq!(state, VolumeState::Unsupported(Unsupported::Luks1));
@@ -79,7 +82,7 @@ async fn luks1_is_named_unsupported_and_not_touched() {
 
 #[tokio::test]
 async fn one_damaged_copy_of_a_header_is_repaired_and_two_are_reported() {
-    let Some(rig) = Rig::new() else { return };
+    let Some(rig) = Fixture::new() else { return };
     let path = rig.luks2("volume");
     let noise = [0xa5; 4096];
     damage(&path, 0, &noise);
@@ -87,17 +90,17 @@ async fn one_damaged_copy_of_a_header_is_repaired_and_two_are_reported() {
     assert_eq!(volume.state, VolumeState::Locked);
     let (key, proof) = rig.protect(&path).await;
     damage(&path, 0x4000 + 5000, &noise);
-    rig.provider.prove(&path, &key, proof.key()).await.unwrap();
+    rig.provider.verify_key(&path, &key, proof.key()).await.unwrap();
     damage(&path, 5000, &noise);
     damage(&path, 0x4000 + 5000, &noise);
     assert_eq!(rig.provider.inspect(&path).await.unwrap().state, VolumeState::Damaged);
-    let error = rig.provider.prove(&path, &key, proof.key()).await.unwrap_err();
+    let error = rig.provider.verify_key(&path, &key, proof.key()).await.unwrap_err();
     assert!(matches!(error, VolumeError::Damaged { .. }), "{error:?}");
 }
 
 #[tokio::test]
-async fn a_volume_that_vanishes_or_is_cut_is_a_clear_error() {
-    let Some(rig) = Rig::new() else { return };
+async fn missing_or_truncated_volume_gives_a_clear_error() {
+    let Some(rig) = Fixture::new() else { return };
     let path = rig.luks2("volume");
     let (key, proof) = rig.protect(&path).await;
     std::fs::File::options().write(true).open(&path).unwrap().set_len(100_000).unwrap();
@@ -106,8 +109,8 @@ async fn a_volume_that_vanishes_or_is_cut_is_a_clear_error() {
     std::fs::remove_file(&path).unwrap();
     for error in [
         rig.provider.inspect(&path).await.unwrap_err(),
-        rig.provider.prove(&path, &key, proof.key()).await.unwrap_err(),
-        rig.provider.settle(&path).await.unwrap_err(),
+        rig.provider.verify_key(&path, &key, proof.key()).await.unwrap_err(),
+        rig.provider.recover(&path).await.unwrap_err(),
     ] {
         assert!(matches!(error, VolumeError::Unreachable { .. }), "{error:?}");
     }
@@ -115,11 +118,11 @@ async fn a_volume_that_vanishes_or_is_cut_is_a_clear_error() {
 
 #[tokio::test]
 async fn a_label_alone_claims_no_slot() {
-    let Some(rig) = Rig::new() else { return };
+    let Some(rig) = Fixture::new() else { return };
     let path = rig.luks2("volume");
     let args =
-        ["config", "-q", "--subsystem", "hf:1854c11f6b4448b091db121a2ffffffe:1", text(&path)];
-    ok(&cryptsetup(&args, b""));
+        ["config", "-q", "--subsystem", "hf:1854c11f6b4448b091db121a2ffffffe:1", path_str(&path)];
+    assert_success(&cryptsetup(&args, b""));
     let volume = rig.provider.inspect(&path).await.unwrap();
     assert!(volume.protectors.iter().all(|protector| protector.own.is_none()));
     let relative = rig.provider.inspect(std::path::Path::new("volume")).await.unwrap_err();
@@ -131,20 +134,20 @@ async fn a_label_alone_claims_no_slot() {
 }
 
 #[tokio::test]
-async fn a_file_system_that_leaves_no_room_says_how_much_too_large_it_is() {
-    let Some(rig) = Rig::new() else { return };
+async fn oversized_file_system_is_reported_with_the_size_limit() {
+    let Some(rig) = Fixture::new() else { return };
     let mib = 1024 * 1024;
     for (size, obstacle) in [
         (48, None),
         (40, None),
-        (39, Some(Obstacle::NoRoom { has: 8 * mib, may: 7 * mib })),
-        (20, Some(Obstacle::NoRoom { has: 8 * mib, may: 0 })),
+        (39, Some(EncryptionBlocker::NoSpace { has: 8 * mib, may: 7 * mib })),
+        (20, Some(EncryptionBlocker::NoSpace { has: 8 * mib, may: 0 })),
     ] {
         let path = rig.ext4(&format!("volume{size}"), size);
         let state = rig.provider.inspect(&path).await.unwrap().state;
-        assert_eq!(state, VolumeState::Plain { obstacle }, "{size} MiB");
+        assert_eq!(state, VolumeState::Plain { blocker: obstacle }, "{size} MiB");
     }
     let nothing = rig.file("nothing", 48);
     let state = rig.provider.inspect(&nothing).await.unwrap().state;
-    assert_eq!(state, VolumeState::Plain { obstacle: Some(Obstacle::FileSystem) });
+    assert_eq!(state, VolumeState::Plain { blocker: Some(EncryptionBlocker::FileSystem) });
 }

@@ -4,7 +4,7 @@ use std::collections::BTreeSet;
 
 use holdfast_core::domain::AuditAction;
 
-const DOCUMENT: &str = include_str!("../../docs/formats-audit.md");
+const DOCUMENT: &str = include_str!("../../docs/reference/formats-audit.md");
 
 #[test]
 fn the_format_document_lists_every_audit_action_and_no_other() {
@@ -14,5 +14,8 @@ fn the_format_document_lists_every_audit_action_and_no_other() {
     let documented: BTreeSet<_> = names.map(|name| name.trim().trim_matches('`')).collect();
     let written: BTreeSet<_> = AuditAction::ALL.iter().map(|action| action.as_str()).collect();
     let differences: Vec<_> = written.symmetric_difference(&documented).collect();
-    assert!(differences.is_empty(), "docs/formats-audit.md and the code differ in {differences:?}");
+    assert!(
+        differences.is_empty(),
+        "docs/reference/formats-audit.md and the code differ in {differences:?}"
+    );
 }

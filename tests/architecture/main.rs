@@ -7,7 +7,7 @@
     clippy::panic,
     clippy::indexing_slicing,
     clippy::print_stdout,
-    reason = "a test that can't go on has failed"
+    reason = "a panic fails the test"
 )]
 
 mod alarms;
@@ -106,13 +106,13 @@ fn product_code_never_starts_a_simulation() {
 }
 
 /// The files that may contain injected bugs, besides the file that lists them.
-const PLANTED: [&str; 15] = [
+const FILES_WITH_INJECTED_BUGS: [&str; 15] = [
     "auth/permit.rs",
     "host/lib.rs",
     "core/crypto/seal.rs",
     "replication/raft/adapter/machine.rs",
     "replication/raft/adapter/runtime.rs",
-    "replication/raft/foretold.rs",
+    "replication/raft/premature_ack.rs",
     "replication/raft/link.rs",
     "replication/raft/node.rs",
     "server/process.rs",
@@ -129,25 +129,27 @@ fn injected_bugs_are_all_used_and_only_in_the_listed_files() {
     let source = Path::new(env!("CARGO_MANIFEST_DIR")).join("src");
     let mut files = Vec::new();
     rust_files(&source, &mut files);
-    let mut planted = Vec::new();
+    let mut injected = Vec::new();
     for path in files {
         let inside = path.strip_prefix(&source).unwrap().to_string_lossy().into_owned();
         let text = std::fs::read_to_string(&path).unwrap();
-        if inside == "core/planted.rs" || !text.contains("planted") {
+        if inside == "core/bug_injection.rs"
+            || !(text.contains("bug_injection") || text.contains("inject-bugs"))
+        {
             continue;
         }
         let may = inside == "core/lib.rs" || inside == "replication/raft/mod.rs";
-        let may = may || PLANTED.iter().any(|prefix| inside.starts_with(prefix));
-        assert!(may, "{inside} speaks of planted bugs");
-        for plant in holdfast_core::planted::Plant::ALL {
-            if text.contains(&format!("is(Plant::{plant:?})")) {
-                planted.push(*plant);
+        let may = may || FILES_WITH_INJECTED_BUGS.iter().any(|prefix| inside.starts_with(prefix));
+        assert!(may, "{inside} speaks of injected bugs");
+        for bug in holdfast_core::bug_injection::InjectedBug::ALL {
+            if text.contains(&format!("is(InjectedBug::{bug:?})")) {
+                injected.push(*bug);
             }
         }
     }
-    planted.sort_unstable();
-    planted.dedup();
-    assert_eq!(planted, holdfast_core::planted::Plant::ALL);
+    injected.sort_unstable();
+    injected.dedup();
+    assert_eq!(injected, holdfast_core::bug_injection::InjectedBug::ALL);
 }
 
 #[test]
@@ -155,20 +157,20 @@ fn no_other_feature_enables_injected_bugs() {
     let manifest = Path::new(env!("CARGO_MANIFEST_DIR")).join("Cargo.toml");
     let manifest: toml::Table = std::fs::read_to_string(manifest).unwrap().parse().unwrap();
     let features = manifest["features"].as_table().unwrap();
-    for (name, of) in features.iter().filter(|(name, _)| *name != "planted") {
+    for (name, of) in features.iter().filter(|(name, _)| *name != "inject-bugs") {
         let of = of.as_array().unwrap();
         assert!(
-            of.iter().all(|of| !of.as_str().unwrap().contains("planted")),
-            "{name} has planted bugs"
+            of.iter().all(|of| !of.as_str().unwrap().contains("inject-bugs")),
+            "{name} has injected bugs"
         );
     }
 }
 
 #[test]
-#[cfg(not(feature = "planted"))]
+#[cfg(not(feature = "inject-bugs"))]
 fn default_build_contains_no_injected_bugs() {
     let program = std::fs::read(env!("CARGO_BIN_EXE_holdfast")).unwrap();
-    for word in ["HOLDFAST_PLANT", "PLANTED: this build"] {
+    for word in ["HOLDFAST_INJECT_BUG", "INJECTED BUGS: this build"] {
         let found = program.windows(word.len()).any(|window| window == word.as_bytes());
         assert!(!found, "the program has {word:?} in it");
     }

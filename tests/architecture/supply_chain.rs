@@ -2,7 +2,7 @@
 //!
 //! `cargo deny` reads the same file and checks more (all platforms, duplicates, advisories).
 //! These tests need only cargo, so they run in every `cargo test`.
-//! `docs/security.md`, "Supply chain", compares the two.
+//! `docs/security/supply-chain.md` compares the two.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::path::{Path, PathBuf};

@@ -1,11 +1,12 @@
-//! `holdfast config` and the server's configuration: what wins, and what is refused.
+//! Tests of `holdfast config` and the server's configuration: the precedence of sources, and the
+//! settings that are rejected.
 
 use std::os::unix::fs::PermissionsExt as _;
 use std::path::Path;
 
 use serde_json::Value;
 
-use super::{ends_with, holdfast_with};
+use super::{holdfast_with, run_expecting};
 
 const CLUSTER: &str = "07070707-0707-0707-0707-070707070707";
 
@@ -16,15 +17,15 @@ impl Host {
     fn new() -> Self {
         let host = Self(tempfile::tempdir().unwrap());
         let (pki, out) = (host.path("pki"), host.path("out"));
-        ends_with(&["pki", "init", "--dir", &pki, "--cluster", CLUSTER], 0);
+        run_expecting(&["pki", "init", "--dir", &pki, "--cluster", CLUSTER], 0);
         let issue = ["pki", "issue", "--dir", &pki, "--out", &out, "node", "--id", "1"];
-        ends_with(&[&issue[..], &["--host", "localhost"]].concat(), 0);
+        run_expecting(&[&issue[..], &["--host", "localhost"]].concat(), 0);
         for name in ["node-ca.pem", "agent-ca.pem", "operator-ca.pem"] {
             std::fs::copy(format!("{pki}/{name}"), host.path(name)).unwrap();
         }
         std::fs::copy(format!("{out}/node-1.pem"), host.path("node.pem")).unwrap();
         std::fs::copy(format!("{out}/node-1.key"), host.path("node.key")).unwrap();
-        ends_with(&["pki", "root-key", "--out", &host.path("root.key")], 0);
+        run_expecting(&["pki", "root-key", "--out", &host.path("root.key")], 0);
         std::fs::create_dir(host.path("data")).unwrap();
         host
     }
@@ -33,16 +34,17 @@ impl Host {
         self.0.path().join(name).display().to_string()
     }
 
-    /// Writes the first example of deploy/, with this host's paths, and more lines.
+    /// Writes the first example configuration from deploy/, with this host's paths and the
+    /// additional lines `more`. Returns its path.
     fn config(&self, more: &str) -> String {
         self.example(1, more)
     }
 
-    /// Makes this the host of another node.
-    fn becomes(&self, number: u64) {
+    /// Replaces this host's certificate and key with those of node `number`.
+    fn switch_to_node(&self, number: u64) {
         let (pki, out, id) = (self.path("pki"), self.path("out"), number.to_string());
         let issue = ["pki", "issue", "--dir", &pki, "--out", &out, "node", "--id", &id];
-        ends_with(&[&issue[..], &["--host", "localhost"]].concat(), 0);
+        run_expecting(&[&issue[..], &["--host", "localhost"]].concat(), 0);
         for ending in ["pem", "key"] {
             let name = format!("{out}/node-{number}.{ending}");
             std::fs::copy(name, self.path(&format!("node.{ending}"))).unwrap();
@@ -68,7 +70,7 @@ fn write(path: &str, text: &str) {
     std::fs::File::create(path).unwrap().write_all(text.as_bytes()).unwrap();
 }
 
-fn shown(config: &str, flags: &[&str], variables: &[(&str, &str)]) -> Value {
+fn show_config(config: &str, flags: &[&str], variables: &[(&str, &str)]) -> Value {
     let args = [&["config", "show", "--config", config, "-o", "json"], flags].concat();
     let output = holdfast_with(&args, variables);
     assert!(output.status.success(), "{}", String::from_utf8_lossy(&output.stderr));
@@ -76,26 +78,26 @@ fn shown(config: &str, flags: &[&str], variables: &[(&str, &str)]) -> Value {
 }
 
 #[test]
-fn every_example_of_deploy_is_valid() {
+fn every_example_configuration_is_valid() {
     let host = Host::new();
     for number in 1..=3 {
         if number > 1 {
-            host.becomes(number);
+            host.switch_to_node(number);
         }
         let config = host.example(number, "");
-        let (out, _) = ends_with(&["config", "check", "--config", &config], 0);
+        let (out, _) = run_expecting(&["config", "check", "--config", &config], 0);
         assert!(out.contains(&format!("node {number} is valid")), "{out}");
-        let (out, _) = ends_with(&["config", "check", "--config", &config, "-o", "json"], 0);
+        let (out, _) = run_expecting(&["config", "check", "--config", &config, "-o", "json"], 0);
         let answer: Value = serde_json::from_str(&out).unwrap();
         assert_eq!(answer, serde_json::json!({ "valid": true, "node_id": number }));
-        let show = shown(&config, &[], &[]);
+        let show = show_config(&config, &[], &[]);
         assert_eq!(show["node_id"], number);
         assert_eq!(show["client_address"], format!("keys{number}.example.org:7401"));
     }
 }
 
 #[test]
-fn a_flag_wins_over_a_variable_and_a_variable_over_the_file() {
+fn flag_overrides_variable_and_variable_overrides_file() {
     let host = Host::new();
     let config = host.config("[raft]\nheartbeat_ms = 60\n[limits]\nmax_requests = 10\n");
     let variables = [
@@ -104,21 +106,21 @@ fn a_flag_wins_over_a_variable_and_a_variable_over_the_file() {
         ("HOLDFAST_CLIENT_ADDRESS", "variable.example:1"),
     ];
     let flags = ["--raft-heartbeat-ms", "80", "--client-address", "flag.example:2"];
-    let file = shown(&config, &[], &[]);
+    let file = show_config(&config, &[], &[]);
     assert_eq!(
         (&file["raft"]["heartbeat_ms"], &file["log"]["format"]),
         (&60.into(), &"json".into())
     );
-    let variable = shown(&config, &[], &variables);
+    let variable = show_config(&config, &[], &variables);
     assert_eq!(variable["raft"]["heartbeat_ms"], 70);
     assert_eq!(variable["log"]["format"], "text");
     assert_eq!(variable["client_address"], "variable.example:1");
     assert_eq!(variable["limits"]["max_requests"], 10, "nothing else says otherwise");
-    let flag = shown(&config, &flags, &variables);
+    let flag = show_config(&config, &flags, &variables);
     assert_eq!(flag["raft"]["heartbeat_ms"], 80);
     assert_eq!(flag["log"]["format"], "text");
     assert_eq!(flag["client_address"], "flag.example:2");
-    // The file itself can come from a variable.
+    // The path of the configuration file can itself come from a variable.
     let args = ["config", "check"];
     assert!(holdfast_with(&args, &[("HOLDFAST_CONFIG", &config)]).status.success());
     assert_eq!(holdfast_with(&args, &[]).status.code(), Some(2));
@@ -131,17 +133,17 @@ fn an_unknown_key_is_named_by_check_and_by_the_server() {
     let host = Host::new();
     let config = host.config("[raft]\nheartbeat = 60\n");
     for command in [&["config", "check"][..], &["server"]] {
-        let (_, err) = ends_with(&[command, &["--config", &config]].concat(), 2);
+        let (_, err) = run_expecting(&[command, &["--config", &config]].concat(), 2);
         assert!(err.contains("heartbeat") && err.contains("server.toml"), "{err}");
     }
 }
 
 #[test]
-fn show_names_secrets_by_their_files_only() {
+fn show_prints_paths_of_secrets_but_not_their_contents() {
     let host = Host::new();
     let config = host.config("");
     for format in ["table", "json"] {
-        let (out, _) = ends_with(&["config", "show", "--config", &config, "-o", format], 0);
+        let (out, _) = run_expecting(&["config", "show", "--config", &config, "-o", format], 0);
         assert!(out.contains("root.key") && out.contains("node.key"), "{out}");
         for secret in ["root.key", "node.key"] {
             let secret = std::fs::read_to_string(host.path(secret)).unwrap();
@@ -151,13 +153,13 @@ fn show_names_secrets_by_their_files_only() {
 }
 
 #[test]
-fn a_root_key_that_others_may_read_or_that_lies_with_the_data_is_refused() {
+fn root_key_readable_by_others_or_inside_the_data_directory_is_refused() {
     let host = Host::new();
     let config = host.config("");
     let inside = host.path("data/root.key");
-    ends_with(&["pki", "root-key", "--out", &inside], 0);
+    run_expecting(&["pki", "root-key", "--out", &inside], 0);
     let open = host.path("open.key");
-    ends_with(&["pki", "root-key", "--out", &open], 0);
+    run_expecting(&["pki", "root-key", "--out", &open], 0);
     std::fs::set_permissions(&open, std::fs::Permissions::from_mode(0o440)).unwrap();
     let none = host.path("none.key");
     write(&none, "no key\n");
@@ -165,18 +167,19 @@ fn a_root_key_that_others_may_read_or_that_lies_with_the_data_is_refused() {
     for (file, why) in [(&inside, "inside the data directory"), (&open, "mode 0440"), (&none, "")] {
         for command in [&["config", "check"][..], &["server"]] {
             let args = [command, &["--config", &config, "--auto-unseal-key-file", file]].concat();
-            let (_, err) = ends_with(&args, 2);
+            let (_, err) = run_expecting(&args, 2);
             assert!(err.contains("auto_unseal_key_file") && err.contains(why), "{err}");
             assert!(err.contains(file.as_str()), "{err}");
         }
     }
 }
 
-/// What the server refuses at start is found by the check before it, in the same words.
+/// Asserts that `config check` and the server both reject the configuration with an error that
+/// contains `names`.
 #[track_caller]
 fn refused_by_check_and_server(host: &Host, config: &str, names: &[&str]) {
     for command in [&["config", "check"][..], &["server"]] {
-        let (_, err) = ends_with(&[command, &["--config", config]].concat(), 2);
+        let (_, err) = run_expecting(&[command, &["--config", config]].concat(), 2);
         for name in names {
             assert!(err.contains(name), "{command:?} does not name {name}: {err}");
         }
@@ -186,10 +189,10 @@ fn refused_by_check_and_server(host: &Host, config: &str, names: &[&str]) {
 }
 
 #[test]
-fn certificates_and_keys_that_are_not_this_nodes_are_refused_by_check_and_server() {
+fn foreign_certificates_and_keys_are_refused_by_check_and_server() {
     let host = Host::new();
     let config = host.config("");
-    ends_with(&["config", "check", "--config", &config], 0);
+    run_expecting(&["config", "check", "--config", &config], 0);
     let text = std::fs::read_to_string(&config).unwrap();
     let with = |from: &str, to: &str| {
         assert!(text.contains(from), "{text}");
@@ -210,13 +213,13 @@ fn certificates_and_keys_that_are_not_this_nodes_are_refused_by_check_and_server
     refused_by_check_and_server(&host, &config, &["tls.key", "node.key", "mode 0640"]);
     std::fs::set_permissions(&key, std::fs::Permissions::from_mode(0o600)).unwrap();
     let certificate = std::fs::read_to_string(host.path("node.pem")).unwrap();
-    host.becomes(2);
+    host.switch_to_node(2);
     write(&host.path("node.pem"), &certificate);
     refused_by_check_and_server(&host, &config, &["tls.cert", "tls.key", "key"]);
 }
 
 #[test]
-fn a_collector_that_can_not_be_used_is_named_by_check_and_by_the_server() {
+fn invalid_syslog_settings_are_named_by_check_and_server() {
     let host = Host::new();
     let spool = host.path("spool");
     let ca = host.path("node.key");
@@ -233,12 +236,12 @@ fn a_collector_that_can_not_be_used_is_named_by_check_and_by_the_server() {
     }
     let lines = format!("syslog = \"tcp://h:514\"\nsyslog_spool = {spool:?}");
     let config = host.config(&format!("[audit]\n{lines}\n"));
-    ends_with(&["config", "check", "--config", &config], 0);
-    assert_eq!(shown(&config, &[], &[])["audit"]["syslog"], "tcp://h:514");
+    run_expecting(&["config", "check", "--config", &config], 0);
+    assert_eq!(show_config(&config, &[], &[])["audit"]["syslog"], "tcp://h:514");
 }
 
 #[test]
-fn a_root_key_in_a_credential_is_found_where_systemd_says_and_nowhere_without_it() {
+fn root_key_credential_path_requires_the_credentials_directory() {
     let host = Host::new();
     let text = std::fs::read_to_string(host.config("")).unwrap();
     let file = format!("auto_unseal_key_file = {:?}", host.path("root.key"));
@@ -247,8 +250,8 @@ fn a_root_key_in_a_credential_is_found_where_systemd_says_and_nowhere_without_it
     assert!(text.contains(&file), "{text}");
     write(&path, &text.replace(&file, credential));
     let found =
-        shown(&path, &[], &[("CREDENTIALS_DIRECTORY", &host.0.path().display().to_string())]);
+        show_config(&path, &[], &[("CREDENTIALS_DIRECTORY", &host.0.path().display().to_string())]);
     assert_eq!(found["auto_unseal_key_file"], host.path("root.key"));
-    let (_, said) = ends_with(&["config", "check", "--config", &path], 2);
-    assert!(said.contains("auto_unseal_key_file: $CREDENTIALS_DIRECTORY is not set"), "{said}");
+    let (_, stderr) = run_expecting(&["config", "check", "--config", &path], 2);
+    assert!(stderr.contains("auto_unseal_key_file: $CREDENTIALS_DIRECTORY is not set"), "{stderr}");
 }

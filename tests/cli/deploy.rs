@@ -1,14 +1,15 @@
-//! What `deploy/` holds for real hosts.
+//! Tests of the files that `deploy/` provides for real hosts.
 
 use std::path::{Path, PathBuf};
 use std::process::Command;
 
 use crate::require;
 
-/// Of the Debian package systemd.
+/// The analysis tool from the Debian package systemd.
 const ANALYZE: &str = "systemd-analyze";
 
-/// A unit, starting the program that is tested in the place of the installed one.
+/// Writes a copy of a unit that starts the binary under test instead of the installed one, and
+/// returns its path.
 fn unit(dir: &Path, name: &str, program: &str, tested: &str) -> PathBuf {
     let unit = Path::new(env!("CARGO_MANIFEST_DIR")).join("deploy/systemd").join(name);
     let text = std::fs::read_to_string(unit).unwrap();
@@ -28,7 +29,7 @@ fn analyze(args: &[&str], unit: &Path) {
 }
 
 #[test]
-fn the_systemd_unit_is_valid_and_exposes_at_most_2_of_10() {
+fn server_unit_is_valid_and_has_an_exposure_score_of_at_most_2() {
     if !require::tool(ANALYZE) {
         return;
     }
@@ -40,7 +41,7 @@ fn the_systemd_unit_is_valid_and_exposes_at_most_2_of_10() {
 }
 
 #[test]
-fn the_agent_s_unit_is_valid_and_exposes_at_most_4_of_10_although_it_encrypts_disks() {
+fn agent_unit_is_valid_and_has_an_exposure_score_of_at_most_4() {
     if !require::tool(ANALYZE) {
         return;
     }
@@ -52,16 +53,16 @@ fn the_agent_s_unit_is_valid_and_exposes_at_most_4_of_10_although_it_encrypts_di
 }
 
 #[test]
-fn the_agent_s_example_is_a_valid_configuration_once_its_files_are_there() {
+fn example_agent_configuration_is_valid_once_its_files_exist() {
     let example = Path::new(env!("CARGO_MANIFEST_DIR")).join("deploy/examples/agent.toml");
     let text = std::fs::read_to_string(example).unwrap();
     let dir = tempfile::tempdir().unwrap();
-    let made = Command::new(env!("CARGO_BIN_EXE_holdfast"))
+    let output = Command::new(env!("CARGO_BIN_EXE_holdfast"))
         .args(["pki", "init", "--dir"])
         .arg(dir.path().join("pki"))
         .output();
-    let made = made.unwrap();
-    assert!(made.status.success(), "{}", String::from_utf8_lossy(&made.stderr));
+    let output = output.unwrap();
+    assert!(output.status.success(), "{}", String::from_utf8_lossy(&output.stderr));
     let ca = dir.path().join("pki/node-ca.pem");
     let path = dir.path().join("agent.toml");
     let text = text.replace("/etc/holdfast/node-ca.pem", ca.to_str().unwrap());
@@ -74,6 +75,6 @@ fn the_agent_s_example_is_a_valid_configuration_once_its_files_are_there() {
     assert!(checked.status.success(), "{}", String::from_utf8_lossy(&checked.stderr));
     let wrong = check(&["--report-every-s", "1"]);
     assert_eq!(wrong.status.code(), Some(2));
-    let said = String::from_utf8_lossy(&wrong.stderr).into_owned();
-    assert!(said.contains("report.every_s: is 1"), "{said}");
+    let stderr = String::from_utf8_lossy(&wrong.stderr).into_owned();
+    assert!(stderr.contains("report.every_s: is 1"), "{stderr}");
 }

@@ -1,4 +1,5 @@
-//! A client machine whose clock is years off: a dead battery, a typing error.
+//! Tests of a device whose clock is wrong by years, for example after a dead battery or a typing
+//! error.
 
 use std::time::Duration;
 
@@ -6,52 +7,52 @@ use holdfast_devtools::local_cluster::wait_for;
 
 use crate::agent_enrolment::machine_with_token_file;
 use crate::clocks::faketime;
-use crate::harness::{LIMIT, set_clock};
-use crate::machine::{PASSPHRASE, machine, stop, ticks};
+use crate::harness::{WAIT_TIMEOUT, set_clock};
+use crate::machine::{PASSPHRASE, cpu_ticks, machine, stop};
 
-/// Longer than any certificate of a local cluster is valid.
-const YEARS: &str = "7300d";
+/// A clock offset that exceeds the lifetime of every certificate of a local cluster.
+const LARGE_CLOCK_OFFSET: &str = "7300d";
 
 #[tokio::test(flavor = "multi_thread")]
-async fn a_machine_whose_clock_is_years_off_says_so_encrypts_nothing_and_goes_on_once_it_is_right()
-{
+async fn wrong_clock_is_reported_and_blocks_encryption_until_corrected() {
     if !faketime() {
         return;
     }
-    // It calls each minute, however long the pauses of an outage have grown.
+    // The agent reports every minute, however far its backoff has grown during an outage.
     let Some(machine) = machine("[report]\njitter_s = 0\nevery_s = 60\n").await else { return };
     machine.enrol().await;
     let clock = machine.dir.join("clock");
-    set_clock(&clock, &format!("-{YEARS}"));
+    set_clock(&clock, &format!("-{LARGE_CLOCK_OFFSET}"));
     let agent = machine.start().await;
     let disk = machine.disk.to_str().unwrap().to_owned();
-    machine.run(&["protect", &disk], PASSPHRASE).await.ends_with(7);
+    machine.run(&["protect", &disk], PASSPHRASE).await.assert_code(7);
     for (offset, words) in [("-", "is not valid yet"), ("+", "has expired")] {
-        set_clock(&clock, &format!("{offset}{YEARS}"));
-        wait_for("the status speaks of the clock", LIMIT, || async {
+        set_clock(&clock, &format!("{offset}{LARGE_CLOCK_OFFSET}"));
+        wait_for("the status speaks of the clock", WAIT_TIMEOUT, || async {
             machine.run(&["report"], "").await;
-            let said = machine.run(&["status"], "").await.ends_with(0).stdout();
-            let told = said.contains(words) && said.contains("this machine's clock");
-            if told { Ok(()) } else { Err(said) }
+            let output = machine.run(&["status"], "").await.assert_code(0).stdout();
+            let is_reported = output.contains(words) && output.contains("this machine's clock");
+            if is_reported { Ok(()) } else { Err(output) }
         })
         .await
         .unwrap();
-        machine.run(&["status", "--check"], "").await.ends_with(7);
-        let used = ticks(&agent);
-        // Not a wait for something to come true, but a measurement of what must not happen.
+        machine.run(&["status", "--check"], "").await.assert_code(7);
+        let used = cpu_ticks(&agent);
+        // This sleep is a measurement window for something that must not happen, not a wait for a
+        // condition.
         tokio::time::sleep(Duration::from_secs(10)).await;
-        let used = ticks(&agent) - used;
+        let used = cpu_ticks(&agent) - used;
         assert!(used <= 50, "{used} hundredths of a second in 10 s");
-        assert!(machine.is_plain());
+        assert!(machine.is_unencrypted());
     }
-    // Nobody orders anything: the agent asks the servers again by itself.
+    // No command is sent: the agent retries automatically.
     set_clock(&clock, "+0");
-    machine.becomes("protected").await;
+    machine.wait_for_disk_status("protected").await;
     stop(agent).await;
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn a_clock_that_is_off_uses_up_no_enrolment_token() {
+async fn wrong_clock_does_not_use_up_an_enrolment_token() {
     if !faketime() {
         return;
     }
@@ -60,20 +61,21 @@ async fn a_clock_that_is_off_uses_up_no_enrolment_token() {
     let (token, _) = machine.fleet.token("token", &binding).await;
     std::fs::rename(token, file).unwrap();
     let clock = machine.dir.join("clock");
-    set_clock(&clock, &format!("-{YEARS}"));
+    set_clock(&clock, &format!("-{LARGE_CLOCK_OFFSET}"));
     let agent = machine.start().await;
-    // The certificate that it gets in between is good for 90 days, those of the servers for ten years.
+    // The certificate that the agent obtains along the way is valid for 90 days. The servers'
+    // certificates are valid for ten years.
     for (offset, missing, enrolments) in [
-        (format!("-{YEARS}"), Some("is not valid yet by this machine's clock"), 0),
+        (format!("-{LARGE_CLOCK_OFFSET}"), Some("is not valid yet by this machine's clock"), 0),
         ("+0".to_owned(), None, 1),
         ("+400d".to_owned(), Some("this machine's clock is ahead"), 1),
-        (format!("+{YEARS}"), Some("has expired by this machine's clock"), 1),
+        (format!("+{LARGE_CLOCK_OFFSET}"), Some("has expired by this machine's clock"), 1),
         ("+0".to_owned(), None, 1),
     ] {
         set_clock(&clock, &offset);
         machine.run(&["report"], "").await;
-        machine.certificate_is(missing).await;
-        assert_eq!(machine.enrolments().await, enrolments, "by a clock of {offset}");
+        machine.wait_for_certificate_status(missing).await;
+        assert_eq!(machine.enrolment_count().await, enrolments, "by a clock of {offset}");
     }
     stop(agent).await;
 }

@@ -1,4 +1,5 @@
-//! How the service gets its certificate by itself, and what it says when it doesn't.
+//! Tests of the agent service's automatic enrolment, and of the faults that it reports when
+//! enrolment fails.
 
 use std::path::{Path, PathBuf};
 
@@ -6,10 +7,10 @@ use holdfast_devtools::local_cluster::wait_for;
 
 use crate::clocks::faketime;
 use crate::enrolment::{Fleet, new_device};
-use crate::harness::{Harness, LIMIT, set_clock};
+use crate::harness::{Harness, WAIT_TIMEOUT, set_clock};
 use crate::machine::{Machine, can_encrypt, machine_of, stop};
 
-/// A machine whose configuration names a file for its token, and that file.
+/// Returns a machine whose configuration specifies a token file, and the path of that file.
 pub(crate) async fn machine_with_token_file() -> Option<(Machine, PathBuf)> {
     if !can_encrypt() {
         return None;
@@ -24,73 +25,73 @@ async fn with_token_file(fleet: Fleet) -> (Machine, PathBuf) {
 }
 
 impl Machine {
-    /// Waits until the service has a certificate, and nothing to say about it; or none, and these words.
-    pub(crate) async fn certificate_is(&self, missing: Option<&str>) {
-        wait_for(&format!("the certificate is missing: {missing:?}"), LIMIT, || async {
+    /// Waits until the service has a certificate and reports no certificate fault (`None`), or
+    /// until it reports a certificate fault that contains the text `missing`.
+    pub(crate) async fn wait_for_certificate_status(&self, missing: Option<&str>) {
+        wait_for(&format!("the certificate is missing: {missing:?}"), WAIT_TIMEOUT, || async {
             let status = self.status().await;
             let faults = status["faults"].as_array().unwrap();
-            let said = faults.iter().find(|fault| fault["of"] == "certificate");
-            let is_so = match (missing, said) {
-                (Some(words), Some(said)) => said["what"].as_str().unwrap().contains(words),
+            let reported = faults.iter().find(|fault| fault["of"] == "certificate");
+            let is_expected = match (missing, reported) {
+                (Some(words), Some(reported)) => reported["what"].as_str().unwrap().contains(words),
                 (None, None) => !status["certificate"].is_null(),
                 _ => false,
             };
-            if is_so { Ok(()) } else { Err(status.to_string()) }
+            if is_expected { Ok(()) } else { Err(status.to_string()) }
         })
         .await
         .unwrap();
     }
 
-    /// How many certificates the servers have issued for tokens.
-    pub(crate) async fn enrolments(&self) -> usize {
-        self.fleet.audited("enrol").await.matches("\"enrol\"").count()
+    /// Returns the number of certificates that the servers have issued in exchange for tokens.
+    pub(crate) async fn enrolment_count(&self) -> usize {
+        self.fleet.audit_records("enrol").await.matches("\"enrol\"").count()
     }
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn the_service_enrols_at_its_first_start_by_the_token_that_its_configuration_names() {
+async fn service_enrols_at_first_start_with_the_configured_token() {
     let Some((machine, file)) = machine_with_token_file().await else { return };
     let device = machine.device.to_string();
     let (token, _) = machine.fleet.token("token", &["--device", &device]).await;
     std::fs::rename(token, file).unwrap();
     for _start in 0..2 {
         let agent = machine.start().await;
-        machine.certificate_is(None).await;
-        machine.run(&["report"], "").await.ends_with(0);
+        machine.wait_for_certificate_status(None).await;
+        machine.run(&["report"], "").await.assert_code(0);
         stop(agent).await;
     }
-    assert_eq!(machine.enrolments().await, 1);
+    assert_eq!(machine.enrolment_count().await, 1);
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn a_token_that_is_none_or_used_up_is_said_and_the_service_takes_the_next_one() {
+async fn invalid_or_used_token_is_reported_and_the_next_token_is_accepted() {
     let Some((machine, file)) = machine_with_token_file().await else { return };
     let agent = machine.start().await;
-    machine.certificate_is(Some("not enrolled")).await;
-    // It looks at the file again with each report.
-    let comes = async |token: &Path, missing: Option<&str>| {
+    machine.wait_for_certificate_status(Some("not enrolled")).await;
+    // The service rereads the token file with every report.
+    let provide_token = async |token: &Path, missing: Option<&str>| {
         std::fs::rename(token, &file).unwrap();
         machine.run(&["report"], "").await;
-        machine.certificate_is(missing).await;
+        machine.wait_for_certificate_status(missing).await;
     };
     let nonsense = machine.fleet.dir("nonsense");
     holdfast_core::fs::private::replace_private(&nonsense, b"holdfast").unwrap();
-    comes(&nonsense, Some("token-file")).await;
+    provide_token(&nonsense, Some("token-file")).await;
 
     let group = ["--group", "pilot", "--count", "1"];
     let (used, _) = machine.fleet.token("used", &group).await;
     let other = machine.fleet.dir("other");
-    machine.fleet.enrol(&used, new_device(), &other).await.ends_with(0);
-    comes(&used, Some("TOKEN_USED")).await;
+    machine.fleet.enrol(&used, new_device(), &other).await.assert_code(0);
+    provide_token(&used, Some("TOKEN_USED")).await;
 
     let (good, _) = machine.fleet.token("good", &group).await;
-    comes(&good, None).await;
+    provide_token(&good, None).await;
     stop(agent).await;
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn a_machine_that_was_off_for_too_long_enrols_anew_by_its_token_file_also_while_a_server_is_down()
- {
+async fn expired_device_re_enrols_with_token_file_while_a_server_is_down() {
     if !can_encrypt() || !faketime() {
         return;
     }
@@ -103,14 +104,14 @@ async fn a_machine_that_was_off_for_too_long_enrols_anew_by_its_token_file_also_
     set_clock(&machine.dir.join("clock"), "+100d");
     machine.fleet.harness.cluster.kill_node(3).await.unwrap();
     let agent = machine.start().await;
-    machine.certificate_is(Some("it expired")).await;
+    machine.wait_for_certificate_status(Some("it expired")).await;
 
     let device = machine.device.to_string();
     let (token, _) = machine.fleet.token("token", &["--device", &device]).await;
     std::fs::rename(token, file).unwrap();
     machine.run(&["report"], "").await;
-    machine.certificate_is(None).await;
-    let again = machine.fleet.audited("enrol-again").await;
+    machine.wait_for_certificate_status(None).await;
+    let again = machine.fleet.audit_records("enrol-again").await;
     assert!(again.contains(&device), "{again}");
     stop(agent).await;
 }

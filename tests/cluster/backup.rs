@@ -1,4 +1,4 @@
-//! Backups, and clusters that go on from them. docs/backup.md.
+//! Tests of backups and of clusters restored from them. See docs/operate/backup.md.
 
 use std::path::Path;
 use std::process::Stdio;
@@ -13,7 +13,8 @@ use tokio::process::Command;
 
 use crate::data_dir::copy_dir;
 use crate::harness::{
-    Harness, LIMIT, Ran, binary, disclosure, new_escrow, new_key, temporary_dir, write_file,
+    CommandOutput, Harness, WAIT_TIMEOUT, binary, disclosure, new_escrow, new_key, temporary_dir,
+    write_file,
 };
 use crate::oidc::python_with;
 
@@ -27,14 +28,15 @@ pub(crate) async fn escrow(harness: &Harness) -> (ProtectorId, RecoveryKey) {
     (new.protector, key)
 }
 
-/// Restores a backup on a node that is not started yet.
-async fn restore(harness: &Harness, node: u64, who: &IssuedPaths, args: &[&str]) -> Ran {
+/// Restores a backup on a node that has not been started yet.
+async fn restore(harness: &Harness, node: u64, who: &IssuedPaths, args: &[&str]) -> CommandOutput {
     let config = harness.cluster.node(node).unwrap().config_path().to_owned();
     harness.run(who, &[&["restore", "--config", text(&config)], args].concat()).await
 }
 
-/// Starts the only server of a restored cluster, and ends its seal. Answers the newest epoch.
-async fn go_on(harness: &mut Harness, node: u64, key: ProtectorId) -> u64 {
+/// Starts the only server of a restored cluster, confirms the restore and unseals the server.
+/// Returns the newest epoch.
+async fn start_restored_node(harness: &mut Harness, node: u64, key: ProtectorId) -> u64 {
     harness.cluster.start_node(node).await.unwrap();
     let help_desk = harness.client_of_node(node, &harness.help_desk);
     let refused = help_desk.disclose(&disclosure(key)).await.unwrap_err();
@@ -44,13 +46,13 @@ async fn go_on(harness: &mut Harness, node: u64, key: ProtectorId) -> u64 {
     let early = harness.run(&harness.administrator, &unseal).await;
     assert!(early.stderr().contains("repeat the denials"), "{}", early.stderr());
     let confirm = ["cluster", "confirm-restore", "--addr", &address];
-    harness.run(&harness.administrator, &confirm).await.ends_with(0);
-    harness.run(&harness.administrator, &unseal).await.ends_with(0);
+    harness.run(&harness.administrator, &confirm).await.assert_code(0);
+    harness.run(&harness.administrator, &unseal).await.assert_code(0);
     let status = ["operator", "status", "-o", "json", "--addr", &address];
     harness.run(&harness.administrator, &status).await.json()["epoch"].as_u64().unwrap()
 }
 
-pub(crate) async fn opens(
+pub(crate) async fn try_disclose_key(
     harness: &Harness,
     node: u64,
     (id, key): &(ProtectorId, RecoveryKey),
@@ -61,11 +63,11 @@ pub(crate) async fn opens(
     Ok(())
 }
 
-/// What stands before the first entry of a segment, in bytes.
+/// Size of the WAL segment header, which precedes the first entry, in bytes.
 const SEGMENT_HEADER: usize = 512;
 
-/// Changes a byte of the log some entries before its end.
-fn damage_last_but_one(wal: &Path) {
+/// Corrupts one byte of the WAL, several entries before its end.
+fn corrupt_wal_before_end(wal: &Path) {
     let segments = names(wal).into_iter().map(|name| wal.join(name));
     let mut used = segments.filter_map(|path| {
         let bytes = std::fs::read(&path).unwrap();
@@ -77,32 +79,37 @@ fn damage_last_but_one(wal: &Path) {
     write_file(&path, &bytes);
 }
 
-/// No server starts with a damaged log, and a backup of it has what stands before the damage.
-async fn recovers_what_stands_before_damage(harness: &Harness, disk: &Path, evidence: &[&str]) {
+/// Asserts that a backup created from a corrupt WAL, with which no server starts, contains the
+/// entries before the corruption.
+async fn assert_recovers_entries_before_corruption(
+    harness: &Harness,
+    disk: &Path,
+    evidence: &[&str],
+) {
     let dir = temporary_dir();
     let (damaged, less) = (dir.path().join("disk"), dir.path().join("less.backup"));
     copy_dir(disk, &damaged);
-    damage_last_but_one(&damaged.join("wal"));
+    corrupt_wal_before_end(&damaged.join("wal"));
     let recover = ["recover", "--from-data-dir", text(&damaged), "--to", text(&less)];
-    let recovered = harness.run(&harness.administrator, &recover).await.ends_with(0);
+    let recovered = harness.run(&harness.administrator, &recover).await.assert_code(0);
     assert!(recovered.stderr().contains("the log is damaged"), "{}", recovered.stderr());
     let verify = [&["backup", "verify", text(&less), "-o", "json"], evidence].concat();
-    let verified = harness.run(&harness.auditor, &verify).await.ends_with(0).json();
+    let verified = harness.run(&harness.auditor, &verify).await.assert_code(0).json();
     assert!(verified["missing"]["audit_records"].as_u64().unwrap() > 0, "{verified}");
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn a_cluster_that_lost_its_servers_goes_on_from_a_backup_or_from_one_disk() {
+async fn lost_cluster_is_restored_from_a_backup_or_from_one_disk() {
     let mut harness = Harness::start().await;
     let dir = temporary_dir();
     let (backup, one_disk) = (dir.path().join("a.backup"), dir.path().join("b.backup"));
     let first = escrow(&harness).await;
     let create = ["backup", "create", "--to", text(&backup)];
-    harness.run(&harness.help_desk, &create).await.ends_with(5);
-    // Also one of a cluster that is sealed can be restored.
+    harness.run(&harness.help_desk, &create).await.assert_code(5);
+    // A backup of a sealed cluster can be restored too.
     let admin = harness.client(&harness.administrator);
     admin.seal_cluster("incident 7").await.unwrap();
-    harness.run(&harness.administrator, &create).await.ends_with(0);
+    harness.run(&harness.administrator, &create).await.assert_code(0);
     admin.unseal_cluster().await.unwrap();
     let second = (new_escrow(harness.device), new_key());
     let receipt = harness.client(&harness.agent).escrow(&second.0, &second.1, None).await.unwrap();
@@ -110,87 +117,90 @@ async fn a_cluster_that_lost_its_servers_goes_on_from_a_backup_or_from_one_disk(
     let (receipts, checkpoints) = (dir.path().join("receipt"), dir.path().join("checkpoints"));
     write_file(&receipts, receipt.to_file().unwrap().as_bytes());
     let checkpoint = ["audit", "checkpoint", "--out", text(&checkpoints)];
-    harness.run(&harness.auditor, &checkpoint).await.ends_with(0);
-    harness.cluster.wait_same_digest(LIMIT).await.unwrap();
+    harness.run(&harness.auditor, &checkpoint).await.assert_code(0);
+    harness.cluster.wait_same_digest(WAIT_TIMEOUT).await.unwrap();
     for node in 1..=3 {
         harness.cluster.kill_node(node).await.unwrap();
     }
-    // What was kept elsewhere says what a backup lacks.
+    // Checkpoints and receipts kept outside the cluster show what a backup lacks.
     let evidence = ["--checkpoints", text(&checkpoints), "--receipt", text(&receipts)];
     let lacks = async |backup: &Path| {
         let verify = [&["backup", "verify", text(backup), "-o", "json"][..], &evidence].concat();
-        let missing = harness.run(&harness.auditor, &verify).await.ends_with(0).json();
+        let missing = harness.run(&harness.auditor, &verify).await.assert_code(0).json();
         let records = missing["missing"]["audit_records"].as_u64().unwrap();
         (records > 0, missing["missing"]["keys"].as_array().unwrap().len())
     };
     assert_eq!(lacks(&backup).await, (true, 1));
     let root_key = harness.cluster.dir().join("root.key");
     let verify = ["backup", "verify", text(&backup), "--key-file", text(&root_key), "-o", "json"];
-    let verified = harness.run(&harness.auditor, &verify).await.ends_with(0).json();
+    let verified = harness.run(&harness.auditor, &verify).await.assert_code(0).json();
     assert_eq!(verified["keys_opened"], 1);
 
-    // The disk of a server that is left has all of it.
+    // The disk of a surviving server contains all of the data.
     let disk = harness.cluster.node(2).unwrap().data_dir();
     let recover = ["recover", "--from-data-dir", text(&disk), "--to", text(&one_disk)];
-    harness.run(&harness.administrator, &recover).await.ends_with(0);
+    harness.run(&harness.administrator, &recover).await.assert_code(0);
     assert_eq!(lacks(&one_disk).await, (false, 0));
-    recovers_what_stands_before_damage(&harness, &disk, &evidence).await;
+    assert_recovers_entries_before_corruption(&harness, &disk, &evidence).await;
     let administrator = harness.administrator.clone();
     for node in [4, 5] {
         harness.cluster.add_node(node).unwrap();
     }
-    let price = restore(&harness, 4, &administrator, &[text(&one_disk)]).await.ends_with(2);
-    assert!(price.stderr().contains("--unsigned"), "{}", price.stderr());
+    let refusal = restore(&harness, 4, &administrator, &[text(&one_disk)]).await.assert_code(2);
+    assert!(refusal.stderr().contains("--unsigned"), "{}", refusal.stderr());
     let args = ["--unsigned", text(&one_disk)];
-    restore(&harness, 4, &harness.help_desk.clone(), &args).await.ends_with(1);
-    restore(&harness, 4, &administrator, &args).await.ends_with(0);
-    let epoch = go_on(&mut harness, 4, first.0).await;
-    opens(&harness, 4, &first).await.unwrap();
-    opens(&harness, 4, &second).await.unwrap();
+    restore(&harness, 4, &harness.help_desk.clone(), &args).await.assert_code(1);
+    restore(&harness, 4, &administrator, &args).await.assert_code(0);
+    let epoch = start_restored_node(&mut harness, 4, first.0).await;
+    try_disclose_key(&harness, 4, &first).await.unwrap();
+    try_disclose_key(&harness, 4, &second).await.unwrap();
 
-    // The older one gives a cluster of its own, without the second key. An old server's id is not taken, nor a damaged file.
-    let used = restore(&harness, 1, &administrator, &[text(&backup)]).await.ends_with(1);
-    assert!(used.stderr().contains("nothing is restored over"), "{}", used.stderr());
+    // The older backup produces a separate cluster, without the second key. The id of a former
+    // server is rejected, and so is a corrupt file.
+    let used = restore(&harness, 1, &administrator, &[text(&backup)]).await.assert_code(1);
+    assert!(used.stderr().contains("a restore never overwrites it"), "{}", used.stderr());
     std::fs::remove_dir_all(harness.cluster.node(1).unwrap().data_dir()).unwrap();
-    let used = restore(&harness, 1, &administrator, &[text(&backup)]).await.ends_with(1);
+    let used = restore(&harness, 1, &administrator, &[text(&backup)]).await.assert_code(1);
     assert!(used.stderr().contains("node_id = 4"), "{}", used.stderr());
-    refuses_what_is_damaged(&mut harness, &backup).await;
-    // A restore makes its epoch of the time in seconds, and nobody restores twice in one.
-    wait_for("the next second", LIMIT, || async {
+    assert_rejects_corrupt_backup(&mut harness, &backup).await;
+    // A restore derives its epoch from the time in seconds. Real restores are never less than a
+    // second apart.
+    wait_for("the next second", WAIT_TIMEOUT, || async {
         let seconds = SystemClock.now().as_millis() / 1000;
         if seconds > epoch { Ok(()) } else { Err(format!("it is still {seconds}")) }
     })
     .await
     .unwrap();
-    restore(&harness, 5, &administrator, &[text(&backup)]).await.ends_with(0);
-    let later = go_on(&mut harness, 5, first.0).await;
+    restore(&harness, 5, &administrator, &[text(&backup)]).await.assert_code(0);
+    let later = start_restored_node(&mut harness, 5, first.0).await;
     assert!(later > epoch, "agents that have seen {epoch} refuse {later}");
-    opens(&harness, 5, &first).await.unwrap();
-    opens(&harness, 5, &second).await.unwrap_err();
-    counts_newer_keys(&harness).await;
+    try_disclose_key(&harness, 5, &first).await.unwrap();
+    try_disclose_key(&harness, 5, &second).await.unwrap_err();
+    assert_status_counts_newer_keys(&harness).await;
 }
 
-/// A damaged backup is refused, and no server starts with what came of it.
-async fn refuses_what_is_damaged(harness: &mut Harness, backup: &Path) {
+/// Asserts that a corrupt backup is rejected, and that no server starts from the partly restored
+/// data directory.
+async fn assert_rejects_corrupt_backup(harness: &mut Harness, backup: &Path) {
     let administrator = harness.administrator.clone();
     let mut bytes = std::fs::read(backup).unwrap();
     let middle = bytes.len() / 2;
     bytes[middle] ^= 1;
     let damaged = backup.with_extension("damaged");
     write_file(&damaged, &bytes);
-    restore(harness, 5, &administrator, &[text(&damaged)]).await.ends_with(1);
+    restore(harness, 5, &administrator, &[text(&damaged)]).await.assert_code(1);
     harness.cluster.spawn_node(5).unwrap();
-    let (_, why) = harness.last_word(5).await;
+    let (_, why) = harness.wait_for_exit(5).await;
     assert!(why.contains("half-restored"), "{why}");
 }
 
-async fn counts_newer_keys(harness: &Harness) {
+async fn assert_status_counts_newer_keys(harness: &Harness) {
     let agent = harness.client_of_node(5, &harness.agent);
     let next = new_escrow(harness.device);
     agent.escrow(&next, &new_key(), None).await.unwrap();
     let address = harness.cluster.node(5).unwrap().ports().client_address();
     let status = ["cluster", "status", "--addr", &address];
-    let status = harness.run(&harness.administrator, &status).await.ends_with(0);
+    let status = harness.run(&harness.administrator, &status).await.assert_code(0);
     assert!(
         status.stdout().contains("1 of 1 devices have called since, and 1 have sent a newer key"),
         "{}",
@@ -207,7 +217,7 @@ pub(crate) fn names(dir: &Path) -> Vec<String> {
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn one_server_makes_the_backup_that_is_due_and_removes_old_ones_of_this_cluster() {
+async fn one_server_takes_the_scheduled_backup_and_prunes_only_this_cluster() {
     let dir = temporary_dir();
     let backup = format!(
         "[backup]\nto = {:?}\nat = [\"00:00\"]\nkeep_days = 1\nkeep_weeks = 0\nkeep_months = 0",
@@ -215,9 +225,9 @@ async fn one_server_makes_the_backup_that_is_due_and_removes_old_ones_of_this_cl
     );
     let mut harness = Harness::start().await;
     let create = ["backup", "create", "--to", text(dir.path())];
-    harness.run(&harness.administrator, &create).await.ends_with(0);
+    harness.run(&harness.administrator, &create).await.assert_code(0);
     let own = names(dir.path()).remove(0);
-    // Listed before any cluster whose id was drawn.
+    // This id sorts before every randomly generated cluster id.
     let cluster = harness.cluster.pki().cluster().to_string();
     let other = own.replace(&cluster, "00000000-0000-0000-0000-000000000001");
     for old in [other.as_str(), "notes.txt"] {
@@ -227,7 +237,7 @@ async fn one_server_makes_the_backup_that_is_due_and_removes_old_ones_of_this_cl
     harness.reconfigure(|config| config.extend(backup.parse::<toml::Table>().unwrap()));
     harness.cluster.start_nodes().await.unwrap();
     for node in 1..=3 {
-        wait_for("every server knows of a backup", LIMIT, || async {
+        wait_for("every server knows of a backup", WAIT_TIMEOUT, || async {
             let taken = harness.metric(node, "holdfast_backup_newest_seconds").await;
             if taken > 0.0 { Ok(()) } else { Err("none".to_owned()) }
         })
@@ -235,7 +245,7 @@ async fn one_server_makes_the_backup_that_is_due_and_removes_old_ones_of_this_cl
         .unwrap();
         assert_eq!(harness.metric(node, "holdfast_backup_overdue_seconds").await, 0.0);
     }
-    wait_for("the old one is gone", LIMIT, || async {
+    wait_for("the old one is gone", WAIT_TIMEOUT, || async {
         if dir.path().join(&own).exists() { Err(own.clone()) } else { Ok(()) }
     })
     .await
@@ -244,12 +254,12 @@ async fn one_server_makes_the_backup_that_is_due_and_removes_old_ones_of_this_cl
     assert!(dir.path().join(&other).exists());
 
     let list = ["backup", "list", text(dir.path()), "-o", "json"];
-    let listed = harness.run(&harness.auditor, &list).await.ends_with(0).json();
+    let listed = harness.run(&harness.auditor, &list).await.assert_code(0).json();
     let newest = &listed["backups"][1];
     assert_eq!(newest["verified"], false);
     let file = dir.path().join(newest["name"].as_str().unwrap());
-    harness.run(&harness.auditor, &["backup", "verify", text(&file)]).await.ends_with(0);
-    let listed = harness.run(&harness.auditor, &list).await.ends_with(0).json();
+    harness.run(&harness.auditor, &["backup", "verify", text(&file)]).await.assert_code(0);
+    let listed = harness.run(&harness.auditor, &list).await.assert_code(0).json();
     assert_eq!(listed["backups"][1]["verified"], true);
 }
 
@@ -259,13 +269,13 @@ pub(crate) const CREDENTIALS: [(&str, &str); 3] = [
     ("AWS_REGION", "us-east-1"),
 ];
 
-/// A program that speaks S3, over TLS; it ends with this.
-pub(crate) struct Bucket {
+/// An S3-compatible server that uses TLS. It is killed on drop.
+pub(crate) struct S3Server {
     _server: tokio::process::Child,
     pub(crate) endpoint: String,
 }
 
-impl Bucket {
+impl S3Server {
     pub(crate) async fn start(harness: &Harness) -> Option<Self> {
         let python = python_with("moto")?;
         let server = harness.node_identity(1);
@@ -279,7 +289,7 @@ impl Bucket {
             .kill_on_drop(true)
             .spawn()
             .unwrap();
-        wait_for("the store answers", LIMIT, || async {
+        wait_for("the store answers", WAIT_TIMEOUT, || async {
             let tried = tokio::net::TcpStream::connect(("127.0.0.1", port)).await;
             tried.map(drop).map_err(|error| error.to_string())
         })
@@ -289,12 +299,12 @@ impl Bucket {
         let make = "import boto3, sys; boto3.client('s3', endpoint_url=sys.argv[1], verify=sys.argv[2]).create_bucket(Bucket='keys')";
         let mut command = Command::new(&python);
         command.args(["-c", make, &endpoint, text(&harness.cluster.client_ca())]);
-        let made = command.envs(CREDENTIALS).output().await.unwrap();
-        assert!(made.status.success(), "{}", String::from_utf8_lossy(&made.stderr));
+        let created = command.envs(CREDENTIALS).output().await.unwrap();
+        assert!(created.status.success(), "{}", String::from_utf8_lossy(&created.stderr));
         Some(Self { _server: started, endpoint })
     }
 
-    async fn run(&self, harness: &Harness, args: &[&str]) -> Ran {
+    async fn run(&self, harness: &Harness, args: &[&str]) -> CommandOutput {
         let mut command = Command::new(binary());
         command
             .envs(CREDENTIALS)
@@ -305,25 +315,25 @@ impl Bucket {
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn a_backup_goes_to_a_bucket_and_comes_back_from_there() {
+async fn backup_is_written_to_and_read_from_a_bucket() {
     let harness = Harness::start().await;
-    let Some(bucket) = Bucket::start(&harness).await else { return };
+    let Some(bucket) = S3Server::start(&harness).await else { return };
     escrow(&harness).await;
     let none = bucket.run(&harness, &["backup", "create", "--to", "s3://nowhere/x"]).await;
-    let why = none.ends_with(1).stderr();
-    assert!(why.contains("make it first"), "{why}");
+    let why = none.assert_code(1).stderr();
+    assert!(why.contains("create it first"), "{why}");
     let create = ["backup", "create", "--to", "s3://keys/holdfast", "-o", "json"];
     let mut typo = Command::new(binary());
     typo.envs(CREDENTIALS).env("AWS_ENDPOINT_URL", "ftp://localhost:9000");
-    let typo = harness.run_as(&mut typo, &harness.administrator, &create, "").await.ends_with(1);
+    let typo = harness.run_as(&mut typo, &harness.administrator, &create, "").await.assert_code(1);
     assert!(typo.stderr().contains("AWS_ENDPOINT_URL must be a URL"), "{}", typo.stderr());
-    let made = bucket.run(&harness, &create).await.ends_with(0).json();
-    let file = made["file"].as_str().unwrap().to_owned();
+    let created = bucket.run(&harness, &create).await.assert_code(0).json();
+    let file = created["file"].as_str().unwrap().to_owned();
     assert!(file.starts_with("s3://keys/holdfast/holdfast-"), "{file}");
     let root_key = harness.cluster.dir().join("root.key");
     let verify = ["backup", "verify", &file, "--key-file", text(&root_key), "-o", "json"];
-    assert_eq!(bucket.run(&harness, &verify).await.ends_with(0).json()["keys_opened"], 1);
+    assert_eq!(bucket.run(&harness, &verify).await.assert_code(0).json()["keys_opened"], 1);
     let list = ["backup", "list", "s3://keys/holdfast", "-o", "json"];
-    let listed = bucket.run(&harness, &list).await.ends_with(0).json();
+    let listed = bucket.run(&harness, &list).await.assert_code(0).json();
     assert_eq!(listed["backups"][0]["verified"], true, "{listed}");
 }

@@ -1,37 +1,37 @@
-//! Several histories of one cluster that share a place for backups (docs/backup.md).
+//! Tests of several histories of one cluster that share a backup location (docs/operate/restore.md).
 
 use std::collections::BTreeSet;
 
 use holdfast_devtools::local_cluster::wait_for;
 use tokio::process::Command;
 
-use crate::backup::{Bucket, CREDENTIALS, escrow, text};
+use crate::backup::{CREDENTIALS, S3Server, escrow, text};
 use crate::data_dir::copy_dir;
-use crate::harness::{Harness, LIMIT, Ran, binary, temporary_dir, write_file};
+use crate::harness::{CommandOutput, Harness, WAIT_TIMEOUT, binary, temporary_dir, write_file};
 
-/// A directory or a bucket, with the environment that reaches it.
-struct Share {
+/// A backup directory or bucket, and the environment variables needed to access it.
+struct BackupLocation {
     to: String,
     environment: Vec<(&'static str, String)>,
 }
 
-impl Share {
+impl BackupLocation {
     fn command(&self) -> Command {
         let mut command = Command::new(binary());
         command.envs(self.environment.clone());
         command
     }
 
-    async fn run(&self, harness: &Harness, args: &[&str]) -> Ran {
-        harness.run_as(&mut self.command(), &harness.administrator, args, "").await.ends_with(0)
+    async fn run(&self, harness: &Harness, args: &[&str]) -> CommandOutput {
+        harness.run_as(&mut self.command(), &harness.administrator, args, "").await.assert_code(0)
     }
 
-    /// Takes a backup by hand and returns its name.
+    /// Takes a manual backup and returns its name.
     async fn create(&self, harness: &Harness, node: u64) -> String {
         let address = harness.cluster.node(node).unwrap().ports().client_address();
         let create = ["backup", "create", "--to", &self.to, "--addr", &address, "-o", "json"];
-        let made = self.run(harness, &create).await.json();
-        made["file"].as_str().unwrap().rsplit('/').next().unwrap().to_owned()
+        let created = self.run(harness, &create).await.json();
+        created["file"].as_str().unwrap().rsplit('/').next().unwrap().to_owned()
     }
 
     async fn names(&self, harness: &Harness) -> BTreeSet<String> {
@@ -47,9 +47,9 @@ impl Share {
         self.run(harness, &["restore", "--config", text(&config), &file]).await.stdout()
     }
 
-    /// Restarts a node with a retention of one backup, and asserts that the scheduled backup replaces
-    /// a backup that was just made by hand, and nothing else. Retention removes the oldest first, so
-    /// it has finished when that one is gone.
+    /// Restarts a node with a retention of one backup, and asserts that the scheduled backup
+    /// replaces a manual backup that was just taken, and nothing else. Retention removes the oldest
+    /// backup first, so it has finished when the manual backup is gone.
     async fn assert_spares_others(&self, harness: &mut Harness, node: u64) {
         let expected = self.names(harness).await;
         let own = self.create(harness, node).await;
@@ -69,7 +69,7 @@ impl Share {
         command.stderr(std::fs::File::options().append(true).open(files.log_path()).unwrap());
         command.args(["server", "--config", text(&scheduled)]).kill_on_drop(true);
         let mut server = command.spawn().unwrap();
-        let left = wait_for("retention has run", LIMIT, || async {
+        let left = wait_for("retention has run", WAIT_TIMEOUT, || async {
             let left = self.names(harness).await;
             if left.contains(&own) { Err(format!("{left:?}")) } else { Ok(left) }
         });
@@ -80,7 +80,8 @@ impl Share {
         server.kill().await.unwrap();
     }
 
-    /// Runs the retention of a restored cluster of one node.
+    /// Starts a restored single-node cluster and asserts that its retention keeps the backups of
+    /// other histories.
     async fn assert_restored_keeps_others(&self, harness: &mut Harness, node: u64) {
         harness.cluster.start_node(node).await.unwrap();
         self.assert_spares_others(harness, node).await;
@@ -88,52 +89,52 @@ impl Share {
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn retention_in_a_directory_spares_other_histories_and_restore_names_newer_backups() {
+async fn directory_retention_keeps_other_histories_and_restore_lists_newer_backups() {
     let (mut harness, dir) = (Harness::start().await, temporary_dir());
-    let share = Share { to: text(dir.path()).to_owned(), environment: Vec::new() };
-    let first = share.create(&harness, 1).await;
+    let location = BackupLocation { to: text(dir.path()).to_owned(), environment: Vec::new() };
+    let first = location.create(&harness, 1).await;
     escrow(&harness).await;
-    let second = share.create(&harness, 1).await;
+    let second = location.create(&harness, 1).await;
     let by_hand = dir.path().join("by-hand");
-    share.run(&harness, &["backup", "create", "--to", text(&by_hand)]).await;
+    location.run(&harness, &["backup", "create", "--to", text(&by_hand)]).await;
 
     // Two restores of the same backup, while the original cluster runs.
-    let printed = share.restore(&mut harness, 4, &first).await;
-    share.assert_restored_keeps_others(&mut harness, 4).await;
+    let printed = location.restore(&mut harness, 4, &first).await;
+    location.assert_restored_keeps_others(&mut harness, 4).await;
     let warning = format!("may hold keys that the restored state lacks:\n  by-hand\n  {second}\n");
     assert!(printed.contains(&warning), "{printed}");
     let copy = temporary_dir();
-    share.restore(&mut harness, 5, &first).await;
+    location.restore(&mut harness, 5, &first).await;
     let disk = harness.cluster.node(5).unwrap().data_dir();
     copy_dir(&disk, &copy.path().join("data"));
-    share.assert_restored_keeps_others(&mut harness, 5).await;
+    location.assert_restored_keeps_others(&mut harness, 5).await;
 
-    // A disk that is put back from a copy starts another history without any restore.
+    // A disk that is rolled back to a copy starts another history without any restore.
     std::fs::remove_dir_all(&disk).unwrap();
     copy_dir(&copy.path().join("data"), &disk);
-    share.assert_restored_keeps_others(&mut harness, 5).await;
+    location.assert_restored_keeps_others(&mut harness, 5).await;
 
-    // The original cluster spares the backups of all three.
+    // The original cluster keeps the backups of all three other histories.
     for own in [first, second] {
         std::fs::remove_file(dir.path().join(own)).unwrap();
     }
-    share.assert_spares_others(&mut harness, 3).await;
+    location.assert_spares_others(&mut harness, 3).await;
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn retention_in_a_bucket_spares_other_histories_and_restore_names_newer_backups() {
+async fn bucket_retention_keeps_other_histories_and_restore_lists_newer_backups() {
     let mut harness = Harness::start().await;
-    let Some(bucket) = Bucket::start(&harness).await else { return };
+    let Some(bucket) = S3Server::start(&harness).await else { return };
     let mut environment = CREDENTIALS.map(|(name, value)| (name, value.to_owned())).to_vec();
     environment.push(("AWS_ENDPOINT_URL", bucket.endpoint.clone()));
     environment.push(("AWS_CA_BUNDLE", text(&harness.cluster.client_ca()).to_owned()));
-    let share = Share { to: "s3://keys/holdfast".to_owned(), environment };
-    let first = share.create(&harness, 1).await;
+    let location = BackupLocation { to: "s3://keys/holdfast".to_owned(), environment };
+    let first = location.create(&harness, 1).await;
     escrow(&harness).await;
-    let second = share.create(&harness, 1).await;
-    let of_newest = share.restore(&mut harness, 5, &second).await;
+    let second = location.create(&harness, 1).await;
+    let of_newest = location.restore(&mut harness, 5, &second).await;
     assert!(!of_newest.contains("WARNING"), "{of_newest}");
-    let printed = share.restore(&mut harness, 4, &first).await;
-    share.assert_restored_keeps_others(&mut harness, 4).await;
+    let printed = location.restore(&mut harness, 4, &first).await;
+    location.assert_restored_keeps_others(&mut harness, 4).await;
     assert!(printed.starts_with("WARNING") && printed.contains(&second), "{printed}");
 }

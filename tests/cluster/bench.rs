@@ -1,11 +1,12 @@
-//! `holdfast bench` against a cluster that runs: what it prints is what happened.
+//! Tests that `holdfast bench` reports accurately on a running cluster.
 
 use serde_json::Value;
 
-use crate::harness::{Harness, Ran, follow, new_escrow, new_key};
+use crate::harness::{CommandOutput, Harness, advance_escrow, new_escrow, new_key};
 
-/// Runs a load for so many seconds, with keys, certificates and grants of its own.
-async fn bench(harness: &Harness, load: &str, seconds: &str, more: &[&str]) -> Ran {
+/// Runs a workload for `seconds` seconds. The benchmark creates its own keys, certificates and
+/// grants.
+async fn bench(harness: &Harness, load: &str, seconds: &str, more: &[&str]) -> CommandOutput {
     let pki = harness.cluster.pki().directory().display().to_string();
     let args = ["bench", load, "--pki", &pki, "--seconds", seconds, "--clients", "2"];
     let few = ["--connections", "2", "--rate", "50", "--keys", "4", "--verify", "all"];
@@ -17,11 +18,11 @@ fn number(report: &Value, pointer: &str) -> f64 {
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn every_load_reports_what_it_did_and_one_that_does_nothing_fails() {
-    let harness = Harness::start_with(crate::harness::one_leader()).await;
+async fn every_workload_reports_results_and_fails_if_no_call_succeeds() {
+    let harness = Harness::start_with(crate::harness::stable_leader_settings()).await;
     let leader = harness.cluster.leader().await.unwrap();
     for load in ["escrow", "find", "disclose", "compliance", "read", "gap"] {
-        let report = bench(&harness, load, "1", &[]).await.ends_with(0).json();
+        let report = bench(&harness, load, "1", &[]).await.assert_code(0).json();
         assert_eq!(report["workload"], load);
         assert_eq!((&report["clients"], &report["connections"]), (&2.into(), &2.into()));
         assert_eq!(report["errors"], serde_json::json!({}), "{report}");
@@ -38,30 +39,31 @@ async fn every_load_reports_what_it_did_and_one_that_does_nothing_fails() {
         assert_eq!(report["leadership_before"], report["leadership_after"], "{report}");
     }
 
-    let nobody = uuid::Uuid::new_v4().to_string();
-    let failed = bench(&harness, "read", "1", &["--device", &nobody]).await.ends_with(1);
+    let unknown_device = uuid::Uuid::new_v4().to_string();
+    let failed = bench(&harness, "read", "1", &["--device", &unknown_device]).await.assert_code(1);
     assert_eq!(failed.json()["operations"], 0, "the report is printed all the same");
-    let said = failed.stderr();
-    assert!(said.contains("no call succeeded") && said.contains("not-found"), "{said}");
+    let stderr = failed.stderr();
+    assert!(stderr.contains("no call succeeded") && stderr.contains("not-found"), "{stderr}");
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn an_election_under_load_is_seen_in_the_report() {
+async fn election_under_load_appears_in_the_report() {
     let harness = Harness::start().await;
     let administrator = harness.client(&harness.administrator);
     let agent = harness.client(&harness.agent);
-    // Leadership moves all the time, with a write between two moves: the load, too, gets something done.
+    // Leadership is transferred continuously. A write between two transfers ensures that the
+    // workload can make progress too.
     let moves = async {
         let mut next = new_escrow(harness.device);
         loop {
-            // One that takes too long under load is tried again like any other.
+            // A transfer that times out under load is simply attempted again in the next iteration.
             drop(administrator.transfer_leadership(None).await);
             let receipt = agent.escrow(&next, &new_key(), None).await.unwrap();
-            follow(&mut next, &receipt);
+            advance_escrow(&mut next, &receipt);
         }
     };
     let report = tokio::select! {
-        ran = bench(&harness, "gap", "3", &[]) => ran.ends_with(0).json(),
+        ran = bench(&harness, "gap", "3", &[]) => ran.assert_code(0).json(),
         () = moves => unreachable!("it goes on for ever"),
     };
     let term = |when: &str| number(&report, &format!("/leadership_{when}/term"));

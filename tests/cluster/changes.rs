@@ -1,9 +1,10 @@
-//! The loosening rule from the command line: pending changes, their approval and their delay.
+//! Command-line tests of changes that loosen a control: pending changes, their approval and their
+//! delay.
 
 use holdfast_core::domain::Role;
 
 use crate::clocks::faketime;
-use crate::harness::{Harness, LIMIT, disclosure, new_escrow, new_key, operator};
+use crate::harness::{Harness, WAIT_TIMEOUT, disclosure, new_escrow, new_key, operator};
 
 #[tokio::test(flavor = "multi_thread")]
 async fn loosening_dual_control_takes_a_second_administrator_or_a_day() {
@@ -17,33 +18,34 @@ async fn loosening_dual_control_takes_a_second_administrator_or_a_day() {
     harness.cluster.grant(&operator("ruth"), &[Role::Administrator]).await.unwrap();
     let escrow = new_escrow(harness.device);
     harness.client(&harness.agent).escrow(&escrow, &new_key(), None).await.unwrap();
-    harness.run(&admin, &["device", "group", "add", "vip", &device]).await.ends_with(0);
-    harness.run(&admin, &["disclosure", "policy", "--dual-control", "vip"]).await.ends_with(0);
+    harness.run(&admin, &["device", "group", "add", "vip", &device]).await.assert_code(0);
+    harness.run(&admin, &["disclosure", "policy", "--dual-control", "vip"]).await.assert_code(0);
 
-    let grant = harness.run(&admin, &["grant", "add", "admin", "help-desk"]).await.ends_with(8);
+    let grant = harness.run(&admin, &["grant", "add", "admin", "help-desk"]).await.assert_code(8);
     assert!(grant.stdout().is_empty(), "{}", grant.stdout());
     assert!(grant.stderr().contains("NOT APPLIED YET"), "{}", grant.stderr());
     let remove = harness.run(&admin, &["device", "group", "remove", "vip", &device]).await;
-    let remove = remove.ends_with(8).stdout();
+    let remove = remove.assert_code(8).stdout();
     assert!(remove.contains("NOT APPLIED YET") && remove.contains("approve 2"), "{remove}");
-    harness.run(&admin, &["disclosure", "policy", "--no-dual-control"]).await.ends_with(8);
+    harness.run(&admin, &["disclosure", "policy", "--no-dual-control"]).await.assert_code(8);
     let request = disclosure(escrow.protector);
     let refused = harness.client(&harness.help_desk).disclose(&request).await.unwrap_err();
     assert_eq!(refused.reason(), "APPROVAL_REQUIRED");
     for node in 1..=3 {
-        harness.metric_is(node, "holdfast_changes_pending", 3.0).await;
+        harness.wait_for_metric(node, "holdfast_changes_pending", 3.0).await;
     }
     let listed = harness.run(&harness.auditor, &["change", "list", "-o", "json"]).await;
-    assert_eq!(listed.ends_with(0).json()["changes"][2]["summary"], "end dual control for vip");
+    assert_eq!(listed.assert_code(0).json()["changes"][2]["summary"], "end dual control for vip");
 
-    let alone = harness.run(&admin, &["change", "approve", "1"]).await.ends_with(5);
+    let alone = harness.run(&admin, &["change", "approve", "1"]).await.assert_code(5);
     assert!(alone.stderr().contains("SECOND_PERSON_REQUIRED"), "{}", alone.stderr());
-    harness.run(&ruth, &["change", "approve", "1"]).await.ends_with(0);
-    harness.run(&admin, &["grant", "add", "admin", "help-desk"]).await.ends_with(0);
-    harness.run(&ruth, &["change", "cancel", "3"]).await.ends_with(0);
-    harness.run(&ruth, &["change", "approve", "3"]).await.ends_with(4);
+    harness.run(&ruth, &["change", "approve", "1"]).await.assert_code(0);
+    harness.run(&admin, &["grant", "add", "admin", "help-desk"]).await.assert_code(0);
+    harness.run(&ruth, &["change", "cancel", "3"]).await.assert_code(0);
+    harness.run(&ruth, &["change", "approve", "3"]).await.assert_code(4);
 
-    // The removal from the group takes effect without any call, also under another leader.
+    // The removal from the group takes effect without any further call, even under a different
+    // leader.
     let leader = harness.cluster.leader().await.unwrap();
     harness.cluster.kill_node(leader).await.unwrap();
     for node in 1..=3 {
@@ -51,9 +53,9 @@ async fn loosening_dual_control_takes_a_second_administrator_or_a_day() {
     }
     harness.cluster.start_node(leader).await.unwrap();
     for node in 1..=3 {
-        harness.metric_is(node, "holdfast_changes_pending", 0.0).await;
-        harness.metric_is(node, "holdfast_changes_proposed", 3.0).await;
+        harness.wait_for_metric(node, "holdfast_changes_pending", 0.0).await;
+        harness.wait_for_metric(node, "holdfast_changes_proposed", 3.0).await;
     }
     harness.client(&harness.help_desk).disclose(&request).await.unwrap();
-    harness.cluster.wait_same_digest(LIMIT).await.unwrap();
+    harness.cluster.wait_same_digest(WAIT_TIMEOUT).await.unwrap();
 }

@@ -1,4 +1,5 @@
-//! Three servers in containers: what docs/install.md says of them, and what may happen to them.
+//! Tests of three servers in containers: the instructions in docs/install/containers.md, and failures of the
+//! containers.
 
 use std::path::Path;
 use std::process::Stdio;
@@ -10,11 +11,11 @@ use crate::harness::binary;
 use crate::oidc::python_with;
 use crate::require;
 
-/// Longest time that it may take, on a busy machine.
-const LIMIT: Duration = Duration::from_secs(180);
+/// Timeout for the whole check script, with allowance for a busy machine.
+const CHECK_TIMEOUT: Duration = Duration::from_secs(180);
 
 #[tokio::test(flavor = "multi_thread")]
-async fn a_cluster_in_containers_outlives_a_killed_one_a_cut_network_and_an_upgrade() {
+async fn containerised_cluster_survives_a_kill_a_partition_and_an_upgrade() {
     let tools = ["podman", "runc", "busybox"];
     if !(require::root() && tools.into_iter().all(require::tool))
         || python_with("podman_compose, kubernetes_validate").is_none()
@@ -24,7 +25,8 @@ async fn a_cluster_in_containers_outlives_a_killed_one_a_cut_network_and_an_upgr
     let script = Path::new(env!("CARGO_MANIFEST_DIR")).join("tests/container/check");
     let mut check = Command::new(script);
     check.arg(binary()).stdin(Stdio::null()).kill_on_drop(true);
-    let ended = tokio::time::timeout(LIMIT, check.output()).await.expect("it hangs").unwrap();
-    let said = [ended.stdout, ended.stderr].concat();
-    assert!(ended.status.success(), "{}", String::from_utf8_lossy(&said));
+    let ended =
+        tokio::time::timeout(CHECK_TIMEOUT, check.output()).await.expect("it hangs").unwrap();
+    let output = [ended.stdout, ended.stderr].concat();
+    assert!(ended.status.success(), "{}", String::from_utf8_lossy(&output));
 }

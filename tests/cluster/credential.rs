@@ -1,4 +1,5 @@
-//! The root key as systemd hands it to a service: encrypted on disk, decrypted into a directory of the service's own.
+//! Tests of the root key as a systemd credential: encrypted on disk, and decrypted into a directory
+//! private to the service.
 
 use std::os::unix::fs::PermissionsExt as _;
 use std::path::Path;
@@ -9,24 +10,27 @@ use crate::require::{root, tool};
 use crate::seal::escrowed;
 use crate::soft_tpm::SoftTpm;
 
-/// Its name, as the unit in deploy/ has it.
-const NAME: &str = "holdfast.root-key";
+/// The credential name that the systemd unit in deploy/ uses.
+const CREDENTIAL_NAME: &str = "holdfast.root-key";
 
 #[track_caller]
 fn run(program: &str, args: &[&str]) -> Vec<u8> {
     let output = Command::new(program).args(args).output().unwrap();
-    let said = String::from_utf8_lossy(&output.stderr);
-    assert!(output.status.success(), "{program} {args:?}: {said}");
+    let stderr = String::from_utf8_lossy(&output.stderr);
+    assert!(output.status.success(), "{program} {args:?}: {stderr}");
     output.stdout
 }
 
-/// Lays out a credential as systemd does for a service that runs as another user: of its owner alone, and readable for that user by
-/// an access control list.
-fn lay_out(credential: &Path, tpm: &str, dir: &Path) {
+/// Installs a credential as systemd does for a service that runs as another user: with owner-only
+/// mode bits, and an ACL that lets the service user read it.
+fn install_credential(credential: &Path, tpm: &str, dir: &Path) {
     let encrypted = credential.to_str().unwrap();
-    let text = run("systemd-creds", &["decrypt", tpm, &format!("--name={NAME}"), encrypted, "-"]);
+    let text = run(
+        "systemd-creds",
+        &["decrypt", tpm, &format!("--name={CREDENTIAL_NAME}"), encrypted, "-"],
+    );
     std::fs::create_dir(dir).unwrap();
-    let file = dir.join(NAME);
+    let file = dir.join(CREDENTIAL_NAME);
     crate::harness::write_file(&file, &text);
     let mode = |path: &Path, mode| {
         std::fs::set_permissions(path, std::fs::Permissions::from_mode(mode)).unwrap();
@@ -37,7 +41,7 @@ fn lay_out(credential: &Path, tpm: &str, dir: &Path) {
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn servers_read_the_root_key_from_a_credential_of_systemd_sealed_by_host_or_tpm2() {
+async fn servers_read_root_key_from_a_host_or_tpm2_encrypted_systemd_credential() {
     if !root() || !tool("systemd-creds") || !tool("setfacl") {
         return;
     }
@@ -45,20 +49,20 @@ async fn servers_read_the_root_key_from_a_credential_of_systemd_sealed_by_host_o
     let tpm = format!("--tpm2-device={}", tpm.device());
     let unit = Path::new(env!("CARGO_MANIFEST_DIR")).join("deploy/systemd/holdfast.service");
     let unit = std::fs::read_to_string(unit).unwrap();
-    assert!(unit.contains(&format!("\nLoadCredentialEncrypted={NAME}\n")));
+    assert!(unit.contains(&format!("\nLoadCredentialEncrypted={CREDENTIAL_NAME}\n")));
 
     let mut harness =
         Harness::not_started_with("export CREDENTIALS_DIRECTORY=\"$own/credentials\"");
     let plain = harness.cluster.dir().join("root.key");
-    let (from, name) = (plain.to_str().unwrap(), format!("--name={NAME}"));
+    let (from, name) = (plain.to_str().unwrap(), format!("--name={CREDENTIAL_NAME}"));
     for (node, by) in harness.cluster.nodes().iter().zip(["host", "tpm2", "host+tpm2"]) {
-        let encrypted = node.config_path().with_file_name(NAME);
+        let encrypted = node.config_path().with_file_name(CREDENTIAL_NAME);
         let (by, to) = (format!("--with-key={by}"), encrypted.to_str().unwrap());
         run("systemd-creds", &["encrypt", &by, &tpm, "--tpm2-pcrs=16", &name, from, to]);
-        lay_out(&encrypted, &tpm, &node.config_path().with_file_name("credentials"));
+        install_credential(&encrypted, &tpm, &node.config_path().with_file_name("credentials"));
     }
     harness.reconfigure(|config| {
-        let path = format!("$CREDENTIALS_DIRECTORY/{NAME}");
+        let path = format!("$CREDENTIALS_DIRECTORY/{CREDENTIAL_NAME}");
         config.insert("auto_unseal_key_file".to_owned(), path.into());
     });
     std::fs::rename(&plain, plain.with_extension("in-a-safe")).unwrap();

@@ -1,4 +1,5 @@
-//! A data directory that is not this server's, or that another one uses, is refused, and nothing in it is changed.
+//! Tests that a server refuses a data directory that is not its own or is in use by another
+//! process, and leaves it unchanged.
 
 use std::collections::BTreeMap;
 use std::path::{Path, PathBuf};
@@ -6,9 +7,9 @@ use std::process::Command;
 
 use holdfast_devtools::local_cluster::LocalCluster;
 
-use crate::harness::{binary, last_word, prepared, temporary_dir, write_file};
+use crate::harness::{binary, prepared, temporary_dir, wait_for_exit, write_file};
 
-/// All files below a directory, with their contents.
+/// Returns all files below a directory, with their contents.
 pub(crate) fn contents(dir: &Path) -> BTreeMap<PathBuf, Vec<u8>> {
     let mut files = BTreeMap::new();
     for entry in std::fs::read_dir(dir).unwrap() {
@@ -35,19 +36,20 @@ pub(crate) fn copy_dir(from: &Path, to: &Path) {
     }
 }
 
-/// Makes the data directory of node 1, by one short life of it.
-async fn lived(cluster: &mut LocalCluster) -> PathBuf {
+/// Creates the data directory of node 1 by starting and stopping the node.
+async fn create_data_dir(cluster: &mut LocalCluster) -> PathBuf {
     cluster.start_node(1).await.unwrap();
     cluster.stop_node(1).await.unwrap();
     cluster.node(1).unwrap().data_dir()
 }
 
-/// The node must refuse its data directory with these words, and leave it as it is.
-async fn refuses(cluster: &mut LocalCluster, node: u64, words: &[&str]) {
+/// Asserts that the node refuses its data directory with an error that contains `words`, and leaves
+/// the directory unchanged.
+async fn assert_refuses_data_dir(cluster: &mut LocalCluster, node: u64, words: &[&str]) {
     let dir = cluster.node(node).unwrap().data_dir();
     let before = contents(&dir);
     cluster.spawn_node(node).unwrap();
-    let (code, last) = last_word(cluster, node).await;
+    let (code, last) = wait_for_exit(cluster, node).await;
     assert_eq!(code, Some(1), "{last}");
     assert!(last.contains("the server can't start"), "{last}");
     assert!(last.contains(dir.to_str().unwrap()), "{last}");
@@ -58,41 +60,43 @@ async fn refuses(cluster: &mut LocalCluster, node: u64, words: &[&str]) {
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn i7_a_data_directory_of_another_cluster_or_another_node_is_refused_and_left_alone() {
+async fn i7_data_directory_of_another_cluster_or_node_is_refused_unchanged() {
     let (dir, other) = (temporary_dir(), temporary_dir());
     let (mut cluster, mut stranger) = (prepared(&dir), prepared(&other));
-    let data = lived(&mut cluster).await;
+    let data = create_data_dir(&mut cluster).await;
     copy_dir(&data, &stranger.node(1).unwrap().data_dir());
     let cluster_id = cluster.pki().cluster().to_string();
-    refuses(&mut stranger, 1, &[&format!("belongs to cluster {cluster_id}")]).await;
+    assert_refuses_data_dir(&mut stranger, 1, &[&format!("belongs to cluster {cluster_id}")]).await;
     copy_dir(&data, &cluster.node(2).unwrap().data_dir());
-    refuses(&mut cluster, 2, &["belongs to node 1"]).await;
+    assert_refuses_data_dir(&mut cluster, 2, &["belongs to node 1"]).await;
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn a_data_directory_of_a_newer_format_is_refused_and_left_alone() {
+async fn data_directory_of_a_newer_format_is_refused_unchanged() {
     let dir = temporary_dir();
     let mut cluster = prepared(&dir);
-    let data = lived(&mut cluster).await;
+    let data = create_data_dir(&mut cluster).await;
     let format = std::fs::read(data.join("FORMAT")).unwrap();
     let text = "version 2\n";
     let newer = format!("{text}crc32c {:08x}\n", crc32c::crc32c(text.as_bytes()));
     write_file(&data.join("FORMAT"), newer.as_bytes());
-    refuses(&mut cluster, 1, &["layout version 2", "start the newer version"]).await;
+    assert_refuses_data_dir(&mut cluster, 1, &["layout version 2", "start the newer version"])
+        .await;
     write_file(&data.join("FORMAT"), &format);
 
-    // The log alone may be newer, too: its format stands behind eight bytes of magic, its checksum behind 32.
+    // The WAL alone may also have a newer format. Its format version follows eight magic bytes, and
+    // its checksum is at offset 32.
     let segment = data.join("wal/0000000000000000.log");
     let mut bytes = std::fs::read(&segment).unwrap();
     bytes[8] = 2;
     let sum = crc32c::crc32c(&bytes[..32]);
     bytes[32..36].copy_from_slice(&sum.to_le_bytes());
     write_file(&segment, &bytes);
-    refuses(&mut cluster, 1, &["log format 2", "start the newer version"]).await;
+    assert_refuses_data_dir(&mut cluster, 1, &["log format 2", "start the newer version"]).await;
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn a_data_directory_in_use_is_refused_and_its_user_goes_on() {
+async fn data_directory_in_use_is_refused_and_the_first_server_continues() {
     let dir = temporary_dir();
     let mut cluster = prepared(&dir);
     cluster.start_node(1).await.unwrap();

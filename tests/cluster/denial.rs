@@ -1,4 +1,5 @@
-//! The deny-list from outside: on every node, on streams and connections that are open, and between nodes.
+//! End-to-end tests of the deny-list: on every node, on open streams and connections, and between
+//! nodes.
 
 use std::time::{Duration, Instant};
 
@@ -17,22 +18,22 @@ use tonic_health::pb::health_client::HealthClient;
 use tonic_health::pb::{HealthCheckRequest, HealthCheckResponse};
 use tonic_types::StatusExt as _;
 
-use crate::harness::{Harness, LIMIT, new_escrow, new_key, operator};
+use crate::harness::{Harness, WAIT_TIMEOUT, new_escrow, new_key, operator};
 
-/// How soon after its commit a denial has to be felt everywhere.
-pub(crate) const SOON: Duration = Duration::from_secs(1);
+/// Time after its commit within which a denial must take effect on every node.
+pub(crate) const DENIAL_TIMEOUT: Duration = Duration::from_secs(1);
 
-/// A connection to one server, without the client's patience: each call is made once.
+/// Opens a raw connection to one server. Unlike the client library, it does not retry calls.
 pub(crate) async fn connect(harness: &Harness, node: u64, who: &IssuedPaths) -> Channel {
     let ca = Authority::from_pem_file("node", &harness.cluster.client_ca()).unwrap();
     let identity = Identity::load(&who.certificate, &who.private_key).unwrap();
     let config = client_config(&ca, Some(&identity)).unwrap();
     let address = harness.cluster.node(node).unwrap().ports().client_address();
     let endpoint = Endpoint::from_shared(format!("http://{address}")).unwrap();
-    endpoint.connect_with_connector(Connector::new(config, LIMIT)).await.unwrap()
+    endpoint.connect_with_connector(Connector::new(config, WAIT_TIMEOUT)).await.unwrap()
 }
 
-/// A stream that stays open until the server ends it.
+/// Opens a stream that stays open until the server ends it.
 pub(crate) async fn watch(channel: &Channel) -> Streaming<HealthCheckResponse> {
     let mut health = HealthClient::new(channel.clone());
     let mut stream = health.watch(HealthCheckRequest::default()).await.unwrap().into_inner();
@@ -40,7 +41,7 @@ pub(crate) async fn watch(channel: &Channel) -> Streaming<HealthCheckResponse> {
     stream
 }
 
-pub(crate) async fn ending(stream: &mut Streaming<HealthCheckResponse>) -> Status {
+pub(crate) async fn wait_for_stream_error(stream: &mut Streaming<HealthCheckResponse>) -> Status {
     let ended = async {
         loop {
             match stream.message().await {
@@ -50,7 +51,7 @@ pub(crate) async fn ending(stream: &mut Streaming<HealthCheckResponse>) -> Statu
             }
         }
     };
-    tokio::time::timeout(LIMIT, ended).await.expect("the stream goes on")
+    tokio::time::timeout(WAIT_TIMEOUT, ended).await.expect("the stream goes on")
 }
 
 async fn head(channel: &Channel, stale: bool) -> Result<(), Status> {
@@ -59,7 +60,7 @@ async fn head(channel: &Channel, stale: bool) -> Result<(), Status> {
 }
 
 #[track_caller]
-fn is_denied(status: &Status) {
+fn assert_denied(status: &Status) {
     assert_eq!(status.code(), Code::PermissionDenied, "{status:?}");
     let info = status.get_details_error_info().unwrap_or_else(|| panic!("{status:?}"));
     assert_eq!(info.reason, "CERTIFICATE_DENIED");
@@ -74,8 +75,9 @@ fn fingerprint(who: &IssuedPaths) -> DenialSubject {
     DenialSubject::Certificate(Fingerprint::of(&identity.chain()[0]))
 }
 
-/// Denies, and waits until an open stream on each server and every other call there has ended as it must.
-async fn is_cut_off(harness: &Harness, subject: &DenialSubject) {
+/// Denies `subject`, and asserts that on each server an open stream and all further calls fail with
+/// the denial error.
+async fn deny_and_assert_cut_off(harness: &Harness, subject: &DenialSubject) {
     let admin = harness.client(&harness.administrator);
     let mut open = Vec::new();
     for node in 1..=3 {
@@ -86,26 +88,26 @@ async fn is_cut_off(harness: &Harness, subject: &DenialSubject) {
     assert!(admin.deny(subject, "laptop stolen").await.unwrap());
     let committed = Instant::now();
     for (stream, channel) in &mut open {
-        is_denied(&ending(stream).await);
-        assert!(committed.elapsed() < SOON, "{:?}", committed.elapsed());
+        assert_denied(&wait_for_stream_error(stream).await);
+        assert!(committed.elapsed() < DENIAL_TIMEOUT, "{:?}", committed.elapsed());
         for stale in [false, true] {
-            is_denied(&head(channel, stale).await.unwrap_err());
+            assert_denied(&head(channel, stale).await.unwrap_err());
         }
         let mut health = HealthClient::new(channel.clone());
-        is_denied(&health.check(HealthCheckRequest::default()).await.unwrap_err());
+        assert_denied(&health.check(HealthCheckRequest::default()).await.unwrap_err());
     }
     println!("cut off on all nodes after {:?}", committed.elapsed());
     for node in 1..=3 {
         let channel = connect(harness, node, &harness.auditor).await;
-        is_denied(&head(&channel, false).await.unwrap_err());
+        assert_denied(&head(&channel, false).await.unwrap_err());
     }
     assert!(!admin.deny(subject, "once more").await.unwrap());
 }
 
-async fn is_served_everywhere(harness: &Harness, who: &IssuedPaths) {
+async fn assert_served_everywhere(harness: &Harness, who: &IssuedPaths) {
     for node in 1..=3 {
         let channel = connect(harness, node, who).await;
-        wait_for("the node serves", LIMIT, || async {
+        wait_for("the node serves", WAIT_TIMEOUT, || async {
             head(&channel, false).await.map_err(|status| status.to_string())
         })
         .await
@@ -115,73 +117,73 @@ async fn is_served_everywhere(harness: &Harness, who: &IssuedPaths) {
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn a_denied_operator_is_cut_off_on_every_node_within_a_second_until_it_is_allowed_again() {
+async fn denied_operator_is_cut_off_everywhere_within_a_second_until_allowed() {
     let mut harness = Harness::start().await;
     let subject = DenialSubject::Identity("operator/arthur".parse::<Actor>().unwrap());
     let other = connect(&harness, 2, &harness.reader).await;
     let mut others = watch(&other).await;
-    is_cut_off(&harness, &subject).await;
-    // Whoever is not meant notices nothing.
-    let undisturbed = tokio::time::timeout(SOON, others.message()).await;
+    deny_and_assert_cut_off(&harness, &subject).await;
+    // Other callers are unaffected.
+    let undisturbed = tokio::time::timeout(DENIAL_TIMEOUT, others.message()).await;
     assert!(undisturbed.is_err(), "{undisturbed:?}");
 
     let listed = harness.run(&harness.administrator, &["cert", "list", "-o", "json"]).await;
-    let listed = listed.ends_with(0).json();
+    let listed = listed.assert_code(0).json();
     assert_eq!(listed["denials"][0]["subject"], "operator/arthur");
     assert_eq!(listed["denials"][0]["reason"], "laptop stolen");
     assert_eq!(listed["denials"][0]["denied_by"], "operator/admin");
-    let refused = harness.run(&harness.auditor, &["audit", "list"]).await.ends_with(5);
+    let refused = harness.run(&harness.auditor, &["audit", "list"]).await.assert_code(5);
     assert!(refused.stderr().contains("CERTIFICATE_DENIED"), "{}", refused.stderr());
 
     let allow = ["cert", "allow", "operator/arthur"];
-    harness.run(&harness.administrator, &allow).await.ends_with(0);
-    is_served_everywhere(&harness, &harness.auditor).await;
+    harness.run(&harness.administrator, &allow).await.assert_code(0);
+    assert_served_everywhere(&harness, &harness.auditor).await;
 
-    // A server that stops records what it has refused.
+    // A server writes its refusals to the audit log when it shuts down.
     harness.cluster.stop_node(1).await.unwrap();
     let filter = ["audit", "list", "--actor", "operator/arthur", "-o", "json"];
-    let records = harness.run(&harness.auditor, &filter).await.ends_with(0);
+    let records = harness.run(&harness.auditor, &filter).await.assert_code(0);
     let refusals = records.stdout().matches("CERTIFICATE_DENIED").count();
     assert!((1..=12).contains(&refusals), "coalesced: {}", records.stdout());
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn a_denied_certificate_is_cut_off_and_its_holder_goes_on_with_another_one() {
+async fn denied_certificate_is_cut_off_and_its_holder_can_use_another() {
     let harness = Harness::start().await;
-    is_cut_off(&harness, &fingerprint(&harness.auditor)).await;
+    deny_and_assert_cut_off(&harness, &fingerprint(&harness.auditor)).await;
     let second = harness.cluster.dir().join("second");
     let subject = Subject::Operator(operator("arthur"));
     let issued = harness.cluster.pki().issue(&subject, 1, &second, SystemClock.now()).unwrap();
-    is_served_everywhere(&harness, &issued).await;
+    assert_served_everywhere(&harness, &issued).await;
     let file = harness.auditor.certificate.to_str().unwrap();
-    harness.run(&harness.administrator, &["cert", "allow", "--file", file]).await.ends_with(0);
-    is_served_everywhere(&harness, &harness.auditor).await;
+    harness.run(&harness.administrator, &["cert", "allow", "--file", file]).await.assert_code(0);
+    assert_served_everywhere(&harness, &harness.auditor).await;
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn a_denied_device_escrows_nothing_and_the_last_administrator_stays() {
+async fn denied_device_cannot_escrow_and_last_administrator_cannot_be_denied() {
     let harness = Harness::start().await;
     let agent = harness.client(&harness.agent);
     agent.escrow(&new_escrow(harness.device), &new_key(), None).await.unwrap();
     let device = format!("agent/{}", harness.device);
     let deny = ["cert", "deny", &device, "--reason", "laptop stolen"];
-    harness.run(&harness.administrator, &deny).await.ends_with(0);
+    harness.run(&harness.administrator, &deny).await.assert_code(0);
     let refused = agent.escrow(&new_escrow(harness.device), &new_key(), None).await.unwrap_err();
     assert_eq!(refused.kind(), ErrorKind::Denied, "{refused}");
     assert!(refused.to_string().contains("CERTIFICATE_DENIED"), "{refused}");
     let own = ["cert", "deny", "operator/admin", "--reason", "let us see"];
     let last = harness.run(&harness.administrator, &own).await;
     assert!(last.stderr().contains("LAST_ADMINISTRATOR"), "{}", last.stderr());
-    let refused = harness.run(&harness.help_desk, &deny).await.ends_with(5);
+    let refused = harness.run(&harness.help_desk, &deny).await.assert_code(5);
     assert!(refused.stderr().contains("ROLE_MISSING"), "{}", refused.stderr());
 }
 
-/// Escrows on the nodes that are left, until one of them takes it.
-async fn goes_on_without(harness: &Harness, denied: u64) {
+/// Escrows a key through each node other than `denied`, retrying until the escrow succeeds.
+async fn assert_available_without(harness: &Harness, denied: u64) {
     let left: Vec<_> = (1..=3).filter(|id| *id != denied).collect();
     for node in left {
         let agent = harness.client_of_node(node, &harness.agent);
-        wait_for("the others go on", LIMIT, || async {
+        wait_for("the others go on", WAIT_TIMEOUT, || async {
             let escrowed = agent.escrow(&new_escrow(harness.device), &new_key(), None).await;
             escrowed.map_err(|error| error.to_string())
         })
@@ -190,72 +192,73 @@ async fn goes_on_without(harness: &Harness, denied: u64) {
     }
 }
 
-/// Denies a node, sees that it is out, and takes it in again.
-async fn node_is_cut_off(harness: &Harness, node: u64) {
+/// Denies a node, asserts that it is excluded from the cluster, and allows it again.
+async fn deny_node_and_assert_cut_off(harness: &Harness, node: u64) {
     let admin = harness.client(&harness.administrator);
     let subject = DenialSubject::Identity(Actor::Node(NodeId::new(node)));
     assert!(admin.deny(&subject, "disk stolen").await.unwrap());
-    goes_on_without(harness, node).await;
-    wait_for("the denied node has lost the others", LIMIT, || async {
+    assert_available_without(harness, node).await;
+    wait_for("the denied node has lost the others", WAIT_TIMEOUT, || async {
         let (status, body) = harness.page(node, "/readyz").await;
         if status == 503 { Ok(()) } else { Err(body) }
     })
     .await
     .unwrap();
     let other = (1..=3).find(|id| *id != node).unwrap();
-    let view = harness.client_of_node(other, &harness.administrator).status(true).await.unwrap();
-    let is_meant = |member: &&v1::MemberStatus| member.node.as_ref().unwrap().node_id == node;
-    let member = view.members.iter().find(is_meant).unwrap();
+    let cluster_status =
+        harness.client_of_node(other, &harness.administrator).status(true).await.unwrap();
+    let is_denied_node = |member: &&v1::MemberStatus| member.node.as_ref().unwrap().node_id == node;
+    let member = cluster_status.members.iter().find(is_denied_node).unwrap();
     let denied = format!("the certificate of node/{node} was denied by an administrator");
     assert_eq!(member.error, denied);
     let applied = harness.metric(node, "holdfast_raft_applied_index").await;
-    goes_on_without(harness, node).await;
+    assert_available_without(harness, node).await;
     assert_eq!(harness.metric(node, "holdfast_raft_applied_index").await, applied);
     let next = DenialSubject::Identity(Actor::Node(NodeId::new(other)));
     let refused = admin.deny(&next, "another disk").await.unwrap_err();
     assert!(refused.to_string().contains("TOO_MANY_NODES_DENIED"), "{refused}");
     assert!(admin.allow(&subject).await.unwrap());
-    harness.cluster.wait_same_digest(LIMIT).await.unwrap();
+    harness.cluster.wait_same_digest(WAIT_TIMEOUT).await.unwrap();
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn a_denied_node_is_no_peer_whether_it_follows_or_leads() {
+async fn denied_node_is_excluded_whether_follower_or_leader() {
     let harness = Harness::start().await;
     let leader = harness.cluster.leader().await.unwrap();
     let follower = (1..=3).find(|id| *id != leader).unwrap();
-    node_is_cut_off(&harness, follower).await;
+    deny_node_and_assert_cut_off(&harness, follower).await;
     let leader = harness.cluster.leader().await.unwrap();
-    node_is_cut_off(&harness, leader).await;
+    deny_node_and_assert_cut_off(&harness, leader).await;
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn no_node_is_denied_without_which_nothing_could_be_written_any_more() {
+async fn denying_a_node_is_refused_if_it_would_lose_quorum() {
     let mut harness = Harness::start().await;
     let follower = harness.cluster.leader().await.unwrap() % 3 + 1;
     let silent = 6 - follower - harness.cluster.leader().await.unwrap();
     harness.cluster.kill_node(silent).await.unwrap();
     let deny = ["cert", "deny", &format!("node/{follower}"), "--reason", "stolen"];
-    let refused = harness.run(&harness.administrator, &deny).await.ends_with(6);
+    let refused = harness.run(&harness.administrator, &deny).await.assert_code(6);
     let why = format!("no majority would be left that answers: node {silent} does not");
     assert!(refused.stderr().contains(&why), "{}", refused.stderr());
     let grant = ["grant", "add", "zoe", "auditor"];
-    harness.run(&harness.administrator, &grant).await.ends_with(0);
+    harness.run(&harness.administrator, &grant).await.assert_code(0);
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn what_is_done_to_a_name_that_nobody_has_is_done_and_said_to_be_so() {
+async fn command_on_an_unknown_name_is_applied_with_a_warning() {
     let harness = Harness::start().await;
-    let run = async |args: &[&str]| harness.run(&harness.administrator, args).await.ends_with(0);
-    let nobody = ["operator/Helen", "agent/8c9d0e1f-2a3b-4c5d-6e7f-8091a2b3c4d5", "node/9"];
-    for name in nobody {
+    let run = async |args: &[&str]| harness.run(&harness.administrator, args).await.assert_code(0);
+    let unknown_names = ["operator/Helen", "agent/8c9d0e1f-2a3b-4c5d-6e7f-8091a2b3c4d5", "node/9"];
+    for name in unknown_names {
         let denied = run(&["cert", "deny", name, "--reason", "left", "-o", "json"]).await.json();
         assert_eq!(
             (&denied["changed"], &denied["unknown"][0]["name"]),
             (&true.into(), &name.into())
         );
     }
-    let said = run(&["cert", "deny", "operator/Helen", "--reason", "left"]).await.stdout();
-    assert!(said.contains("operator/helen, who is NOT denied"), "{said}");
+    let output = run(&["cert", "deny", "operator/Helen", "--reason", "left"]).await.stdout();
+    assert!(output.contains("operator/helen, who is NOT denied"), "{output}");
     let known = run(&["cert", "deny", "operator/helen", "--reason", "left", "-o", "json"]).await;
     assert_eq!(known.json()["unknown"].as_array().map(Vec::len), Some(0));
 

@@ -1,4 +1,5 @@
-//! No audit, no key: what a server without a majority gives out, and what a repeated disclosure leaves behind.
+//! Tests that no key is disclosed without a committed audit record: a server without quorum, and
+//! the records of a repeated disclosure.
 
 use holdfast_client::{AuditFilter, Client, ErrorKind, KeyQuery, Method, new_request_id};
 use holdfast_core::domain::ProtectorId;
@@ -6,7 +7,7 @@ use holdfast_devtools::local_cluster::http_get;
 use holdfast_proto::v1;
 use prost::Message as _;
 
-use crate::harness::{Harness, LIMIT, disclosure, new_escrow, new_key};
+use crate::harness::{Harness, WAIT_TIMEOUT, disclosure, new_escrow, new_key};
 
 fn request(protector: ProtectorId) -> v1::DiscloseKeyRequest {
     v1::DiscloseKeyRequest {
@@ -40,28 +41,33 @@ async fn outcomes(client: &Client, protector: ProtectorId) -> Vec<(String, Strin
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn a_server_that_lost_its_quorum_discloses_nothing_until_the_record_is_committed() {
+async fn server_without_quorum_discloses_nothing_until_the_record_commits() {
     let mut harness = Harness::start().await;
     let (escrow, key) = (new_escrow(harness.device), new_key());
     harness.client(&harness.agent).escrow(&escrow, &key, None).await.unwrap();
-    // The leader stays: it could take the command into its log, but nobody confirms it.
+    // The leader survives. It can append the command to its log, but no follower acknowledges it.
     let left = harness.cluster.leader().await.unwrap();
     let address = harness.cluster.node(left).unwrap().ports().client_address();
-    let helen = harness.hasty(&address, &harness.cluster.client_ca(), &harness.help_desk);
+    let helen =
+        harness.short_deadline_client(&address, &harness.cluster.client_ca(), &harness.help_desk);
     helen.disclose(&disclosure(escrow.protector)).await.unwrap();
     let opened = opened_since_start(&harness, left).await;
 
     for other in (1..=3).filter(|id| *id != left) {
         harness.cluster.kill_node(other).await.unwrap();
     }
-    // At once, while it still thinks that it leads, and again when it knows better.
+    // The first attempt arrives while the node still considers itself the leader, the second after
+    // it has noticed the loss of quorum.
     let message = request(escrow.protector);
     for _ in 0..2 {
         let bytes = message.encode_to_vec().into();
         let refused = helen.exchange(Method::DiscloseKey, bytes).await.unwrap_err();
         assert_eq!(refused.kind(), ErrorKind::Unavailable, "{refused}");
-        let said = format!("{refused} {refused:?}");
-        assert!(!said.contains(key.expose_secret()) && !said.contains(&key.expose_secret()[..6]));
+        let message_text = format!("{refused} {refused:?}");
+        assert!(
+            !message_text.contains(key.expose_secret())
+                && !message_text.contains(&key.expose_secret()[..6])
+        );
     }
     let refused = helen.find_keys(KeyQuery::Protector(escrow.protector)).await.unwrap_err();
     assert_eq!(refused.kind(), ErrorKind::Unavailable, "{refused}");
@@ -70,8 +76,9 @@ async fn a_server_that_lost_its_quorum_discloses_nothing_until_the_record_is_com
     for other in (1..=3).filter(|id| *id != left) {
         harness.cluster.start_node(other).await.unwrap();
     }
-    harness.cluster.wait_healthy(LIMIT).await.unwrap();
-    // Whether the first attempt came to be committed nobody could know; asked again, it is answered, and on record.
+    harness.cluster.wait_healthy(WAIT_TIMEOUT).await.unwrap();
+    // The client cannot know whether the first attempt was committed. The retry is answered and has
+    // an audit record.
     let bytes = message.encode_to_vec().into();
     let helen = harness.client(&harness.help_desk);
     let answer = helen.exchange(Method::DiscloseKey, bytes).await.unwrap();
@@ -82,17 +89,18 @@ async fn a_server_that_lost_its_quorum_discloses_nothing_until_the_record_is_com
     let own: Vec<_> = records.iter().filter(|(id, _)| *id == message.request_id).collect();
     assert!(!own.is_empty(), "{records:?}");
     assert_eq!(own[0].1, "ok", "the first record of a disclosure is its own: {records:?}");
-    harness.cluster.wait_same_digest(LIMIT).await.unwrap();
+    harness.cluster.wait_same_digest(WAIT_TIMEOUT).await.unwrap();
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn a_repeated_disclosure_is_answered_again_with_a_record_of_its_own() {
+async fn repeated_disclosure_is_answered_again_with_its_own_audit_record() {
     let harness = Harness::start().await;
     let (escrow, key) = (new_escrow(harness.device), new_key());
     harness.client(&harness.agent).escrow(&escrow, &key, None).await.unwrap();
     let message = request(escrow.protector);
     let mut answers = Vec::new();
-    // By another server each time: the request is remembered by the cluster, not by a node.
+    // Each attempt goes to a different server, because the request id is remembered by the cluster
+    // and not by one node.
     for node in [1, 2, 3] {
         let helen = harness.client_of_node(node, &harness.help_desk);
         let bytes = message.encode_to_vec().into();
@@ -108,7 +116,7 @@ async fn a_repeated_disclosure_is_answered_again_with_a_record_of_its_own() {
     let records = outcomes(&arthur, escrow.protector).await;
     let found: Vec<_> = records.iter().map(|(_, outcome)| outcome.as_str()).collect();
     assert_eq!(found, ["ok", "repeated", "repeated"]);
-    // Another body under the same id is another request, and is refused.
+    // A different body with the same request id is a different request, and is refused.
     let other = v1::DiscloseKeyRequest { ticket: "INC-1".to_owned(), ..message };
     let helen = harness.client(&harness.help_desk);
     let refused = helen.exchange(Method::DiscloseKey, other.encode_to_vec().into()).await;

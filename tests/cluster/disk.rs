@@ -1,4 +1,4 @@
-//! A small disk for one node, which can be filled, and whose power can be cut.
+//! A small file system for one node, which tests can fill, freeze, or subject to a power failure.
 
 use std::fs::File;
 use std::path::{Path, PathBuf};
@@ -8,11 +8,12 @@ use holdfast_devtools::local_cluster::LocalCluster;
 use rustix::fs::{FallocateFlags, fallocate, statvfs};
 
 const FILLER: &str = "filler";
-/// FS_IOC_GOINGDOWN without flushing the journal: whatever was not synced is lost, as when the power goes.
+/// Perl script that issues FS_IOC_GOINGDOWN without flushing the journal. Unsynced data is lost, as
+/// in a power failure.
 const POWER_OFF: &str = "open(my $dir, '<', $ARGV[0]) or die $!; my $flags = pack('I', 2); \
                          ioctl($dir, 0x8004587d, $flags) or die $!;";
 
-/// A mounted file system. Unmounted when it is dropped, whoever still uses it.
+/// A mounted file system. It is unmounted on drop, even if it is still in use.
 pub(crate) struct Mount {
     point: PathBuf,
     image: Option<PathBuf>,
@@ -25,12 +26,12 @@ fn run(program: &str, args: &[&Path]) {
 }
 
 impl Mount {
-    /// A file system in memory for the data of each node.
+    /// Mounts a tmpfs on the data directory of each node.
     pub(crate) fn tmpfs_each(cluster: &LocalCluster, mebibytes: u64) -> Vec<Self> {
         cluster.nodes().iter().map(|node| Self::tmpfs(node.data_dir(), mebibytes)).collect()
     }
 
-    /// A file system in memory at a directory.
+    /// Mounts a tmpfs at `point`.
     pub(crate) fn tmpfs(point: PathBuf, mebibytes: u64) -> Self {
         std::fs::create_dir_all(&point).unwrap();
         let size = format!("size={mebibytes}m");
@@ -39,7 +40,7 @@ impl Mount {
         Self { point, image: None }
     }
 
-    /// An ext4 of its own for the data of each node.
+    /// Mounts a separate ext4 file system on the data directory of each node.
     pub(crate) fn ext4_each(cluster: &LocalCluster, mebibytes: u64) -> Vec<Self> {
         let mount = |point: PathBuf| {
             std::fs::create_dir_all(&point).unwrap();
@@ -59,7 +60,7 @@ impl Mount {
         run("mount", &[Path::new("-o"), Path::new("loop"), image, &self.point]);
     }
 
-    /// Takes all the room that is left.
+    /// Consumes all free disk space.
     pub(crate) fn fill(&self) {
         let file = File::create(self.point.join(FILLER)).unwrap();
         let mut length = 0;
@@ -73,19 +74,19 @@ impl Mount {
         assert!(statvfs(&self.point).unwrap().f_bavail < 16, "the disk is not full");
     }
 
-    /// Takes the room but for so many bytes.
+    /// Consumes all free disk space except `bytes` bytes.
     pub(crate) fn fill_all_but(&self, bytes: u64) {
         self.fill();
         let file = File::options().write(true).open(self.point.join(FILLER)).unwrap();
         file.set_len(file.metadata().unwrap().len() - bytes).unwrap();
     }
 
-    /// Gives the room back.
+    /// Releases the disk space consumed by [`Mount::fill`].
     pub(crate) fn free(&self) {
         std::fs::remove_file(self.point.join(FILLER)).unwrap();
     }
 
-    /// Every write hangs until what is returned is dropped.
+    /// Freezes the file system. Every write blocks until the returned guard is dropped.
     pub(crate) fn freeze(&self) -> impl Drop + use<> {
         struct Frozen(PathBuf);
         impl Drop for Frozen {
@@ -97,12 +98,12 @@ impl Mount {
         Frozen(self.point.clone())
     }
 
-    /// Cuts the power: nothing is written from now on, and what was not synced is lost.
+    /// Simulates a power failure: nothing more is written, and unsynced data is lost.
     pub(crate) fn power_off(&self) {
         run("perl", &[Path::new("-e"), Path::new(POWER_OFF), &self.point]);
     }
 
-    /// The disk as it is after the power came back. Nobody may use it meanwhile.
+    /// Remounts the file system as after a power failure. No process may be using it.
     pub(crate) fn power_on(&self) {
         run("umount", &[&self.point]);
         self.mount_image();
@@ -111,7 +112,8 @@ impl Mount {
 
 impl Drop for Mount {
     fn drop(&mut self) {
-        // Lazily: a server that was just killed may not be gone yet. The loop device goes with the last use.
+        // The unmount is lazy, because a server that was just killed may not have exited yet. The
+        // loop device is released with its last user.
         let ended = Command::new("umount").arg("-l").arg(&self.point).status();
         if !std::thread::panicking() {
             assert!(ended.unwrap().success(), "{} is still mounted", self.point.display());

@@ -1,11 +1,12 @@
-//! `holdfast bench fleet`: many agents in one process, as an administrator tries a cluster with them before the real ones come.
+//! Tests of `holdfast bench fleet`, which runs many agents in one process so that an administrator
+//! can try a cluster before deploying real agents.
 
 use holdfast_devtools::local_cluster::wait_for;
 use holdfast_proto::v1;
 use rustix::process::Signal;
 
 use crate::enrolment::Fleet;
-use crate::harness::LIMIT;
+use crate::harness::WAIT_TIMEOUT;
 
 const DEVICES: usize = 40;
 
@@ -15,18 +16,19 @@ async fn devices(fleet: &Fleet) -> Vec<v1::Device> {
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn every_agent_of_a_fleet_is_protected_and_reports_while_the_leader_is_killed() {
+async fn every_simulated_agent_is_protected_and_reports_despite_a_leader_kill() {
     let fleet = Fleet::start().await;
-    fleet.admin(&["agent-ca", "create"]).await.ends_with(0);
+    fleet.admin(&["agent-ca", "create"]).await.assert_code(0);
     let count = DEVICES.to_string();
     let (token, _) = fleet.token("token", &["--group", "pilot", "--count", &count]).await;
     let token = token.display().to_string();
     let bench = ["bench", "fleet", "--devices", &count, "--clients", "8", "--seconds", "3"];
-    let servers = ["--enrolment-addr", fleet.doors(), "--token-file", &token, "-o", "json"];
+    let servers =
+        ["--enrolment-addr", fleet.enrolment_addresses(), "--token-file", &token, "-o", "json"];
     let args = [bench.as_slice(), &servers].concat();
     let leader = fleet.harness.cluster.leader().await.unwrap();
     let kill = async {
-        wait_for("the first keys are there", LIMIT, || async {
+        wait_for("the first keys are there", WAIT_TIMEOUT, || async {
             let escrowed = devices(&fleet).await.iter().any(|device| !device.volumes.is_empty());
             if escrowed { Ok(()) } else { Err("none".to_owned()) }
         })
@@ -35,7 +37,7 @@ async fn every_agent_of_a_fleet_is_protected_and_reports_while_the_leader_is_kil
         fleet.harness.signal(leader, Signal::KILL);
     };
     let (ran, ()) = tokio::join!(fleet.harness.run(&fleet.harness.agent, &args), kill);
-    let report = ran.ends_with(0).json();
+    let report = ran.assert_code(0).json();
     let phases = report["phases"].as_array().unwrap();
     assert_eq!(phases.len(), 3);
     for phase in phases {

@@ -1,4 +1,4 @@
-//! A cluster for one test, and the people who use it.
+//! Test harness: a cluster for one test, and the identities that use it.
 
 use std::fs::File;
 use std::io::Write as _;
@@ -24,10 +24,10 @@ use uuid::Uuid;
 
 use crate::disk::Mount;
 
-/// How long a condition may take to come true; far more than it takes on a quiet machine.
-pub(crate) const LIMIT: Duration = Duration::from_secs(60);
+/// Timeout for waiting on a condition. It is far longer than any wait takes on an idle machine.
+pub(crate) const WAIT_TIMEOUT: Duration = Duration::from_secs(60);
 
-/// Where the dynamic linker finds libfaketime.
+/// Path of libfaketime, in the form that the dynamic linker expands.
 pub(crate) const FAKETIME: &str = "/usr/$LIB/faketime/libfaketimeMT.so.1";
 
 /// A running cluster with an identity of every kind.
@@ -39,18 +39,21 @@ pub(crate) struct Harness {
     pub(crate) auditor: IssuedPaths,
     pub(crate) reader: IssuedPaths,
     pub(crate) agent: IssuedPaths,
-    /// One for each node that has one; goes after the servers, and before the directory that it lies in.
+    /// The mounts of the nodes that have one. Field order matters: they are dropped after the
+    /// servers and before the directory that contains them.
     pub(crate) mounts: Vec<Mount>,
     _dir: TempDir,
 }
 
-/// How many times as long as usual things may take: on a machine that is busy with more than a debug build and its other tests,
-/// `HOLDFAST_TEST_SLOW=5` says five.
-pub(crate) fn slow() -> u32 {
+/// Returns the factor by which timeouts are stretched, from `HOLDFAST_TEST_SLOW` (default 1). Set
+/// it, for example to 5, on a machine that is busy with more than a debug build and the other
+/// tests.
+pub(crate) fn slowdown_factor() -> u32 {
     std::env::var("HOLDFAST_TEST_SLOW").map_or(1, |times| times.parse().unwrap())
 }
 
-/// Raft times that hold while a debug build shares two processors with other tests, and small files.
+/// Returns the default settings: Raft timeouts that work while a debug build shares two CPUs with
+/// other tests, and small files.
 fn settings() -> toml::Table {
     let mut settings = toml::toml! {
         [log]
@@ -64,14 +67,15 @@ fn settings() -> toml::Table {
         view_cache_bytes = 16777216
     };
     for (_, time) in settings["raft"].as_table_mut().unwrap() {
-        *time = toml::Value::Integer(time.as_integer().unwrap() * i64::from(slow()));
+        *time = toml::Value::Integer(time.as_integer().unwrap() * i64::from(slowdown_factor()));
     }
     settings
 }
 
-/// Settings for a test that needs the same leader all the time: one slow fdatasync does not make another.
-pub(crate) fn one_leader() -> toml::Table {
-    let (least, most) = (i64::from(2000 * slow()), i64::from(2500 * slow()));
+/// Returns settings for a test that needs a stable leader: one slow fdatasync does not cause an
+/// election.
+pub(crate) fn stable_leader_settings() -> toml::Table {
+    let (least, most) = (i64::from(2000 * slowdown_factor()), i64::from(2500 * slowdown_factor()));
     toml::toml! {
         [raft]
         election_min_ms = least
@@ -83,7 +87,8 @@ pub(crate) fn temporary_dir() -> TempDir {
     tempfile::Builder::new().prefix("holdfast-test-").tempdir().unwrap()
 }
 
-/// The plain configuration of a local cluster in a directory of its own, for tests that start its servers one by one.
+/// Prepares a local cluster with the default settings in `dir`, for tests that start the servers
+/// one by one.
 pub(crate) fn prepared(dir: &TempDir) -> LocalCluster {
     let options = LocalOptions { binary: binary(), dir: dir.path().to_owned(), extra: settings() };
     LocalCluster::prepare(options).unwrap()
@@ -102,12 +107,13 @@ impl Harness {
         Self::start_with(toml::Table::new()).await
     }
 
-    /// With tables of settings laid over the usual ones.
+    /// Starts a cluster with the tables in `more` merged over the default settings.
     pub(crate) async fn start_with(more: toml::Table) -> Self {
         Self::start_mounted(more, |_| Vec::new()).await
     }
 
-    /// The same, with whatever is mounted for the nodes.
+    /// Starts a cluster like [`Harness::start_with`], on the file systems that `mount` creates for
+    /// the nodes.
     pub(crate) async fn start_mounted(
         more: toml::Table,
         mount: impl FnOnce(&LocalCluster) -> Vec<Mount>,
@@ -117,7 +123,8 @@ impl Harness {
         harness
     }
 
-    /// Starts the servers of a cluster that is prepared, makes it, and gives everybody their role.
+    /// Starts the servers of a prepared cluster, initialises the cluster, and grants each user's
+    /// role.
     pub(crate) async fn begin(&mut self) {
         let cluster = &mut self.cluster;
         cluster.start().await.unwrap();
@@ -126,7 +133,8 @@ impl Harness {
         cluster.grant(&operator("rita"), &[Role::ReportReader]).await.unwrap();
     }
 
-    /// The files of three servers whose clocks [`Harness::set_clock`] sets.
+    /// Prepares, without starting them, three servers whose clocks are set with
+    /// [`Harness::set_clock`].
     pub(crate) fn not_started_with_clocks() -> Self {
         let harness = Self::not_started_with(&format!(
             "export LD_PRELOAD='{FAKETIME}' FAKETIME_TIMESTAMP_FILE=\"$own/clock\" FAKETIME_NO_CACHE=1 FAKETIME_DONT_FAKE_MONOTONIC=1"
@@ -137,8 +145,8 @@ impl Harness {
         harness
     }
 
-    /// The files of three servers before each start of which a shell does this; `$own` is a server's own directory, `$3` its
-    /// configuration.
+    /// Prepares three servers that run the shell commands `first` before each start. In those
+    /// commands, `$own` is the server's own directory and `$3` is its configuration file.
     pub(crate) fn not_started_with(first: &str) -> Self {
         let dir = temporary_dir();
         let program = dir.path().join("holdfast-in-a-shell");
@@ -151,12 +159,12 @@ impl Harness {
         Self::prepare_in(dir, program, toml::Table::new(), |_| Vec::new())
     }
 
-    /// Sets the clock of a server: so far ahead or behind, as `+120` (seconds) or `-3650d`.
+    /// Sets a server's clock offset, such as `+120` (seconds) or `-3650d`.
     pub(crate) fn set_clock(&self, node: u64, offset: &str) {
         set_clock(&self.cluster.node(node).unwrap().config_path().with_file_name("clock"), offset);
     }
 
-    /// Changes the configuration of all servers, for their next start.
+    /// Changes the configuration of all servers. The change takes effect at their next start.
     pub(crate) fn reconfigure(&self, change: impl Fn(&mut toml::Table)) {
         for node in self.cluster.nodes() {
             let path = node.config_path();
@@ -166,7 +174,7 @@ impl Harness {
         }
     }
 
-    /// Sets a key of a server's configuration, for its next start.
+    /// Sets a key in a server's configuration. The change takes effect at its next start.
     pub(crate) fn set(&self, node: u64, key: &str, value: &str) {
         let path = self.cluster.node(node).unwrap().config_path();
         let mut config: toml::Table = std::fs::read_to_string(&path).unwrap().parse().unwrap();
@@ -174,12 +182,12 @@ impl Harness {
         write_file(&path, config.to_string().as_bytes());
     }
 
-    /// The files of three servers, for a test that changes them before it starts anything.
+    /// Prepares the files of three servers, for a test that changes them before it starts anything.
     pub(crate) fn not_started() -> Self {
         Self::prepare(toml::Table::new(), |_| Vec::new())
     }
 
-    /// Three servers that run and are in no cluster.
+    /// Starts three servers without initialising a cluster.
     pub(crate) async fn not_initialised() -> Self {
         let mut harness = Self::prepare(toml::Table::new(), |_| Vec::new());
         harness.cluster.start_nodes().await.unwrap();
@@ -226,45 +234,52 @@ impl Harness {
         self.cluster.client_of_node(node, who).unwrap()
     }
 
-    /// A client that gives up after a few seconds.
-    pub(crate) fn hasty(&self, addresses: &str, ca: &Path, who: &IssuedPaths) -> Client {
+    /// Returns a client with a deadline of five seconds.
+    pub(crate) fn short_deadline_client(
+        &self,
+        addresses: &str,
+        ca: &Path,
+        who: &IssuedPaths,
+    ) -> Client {
         let options = ClientOptions::new(addresses, ca).unwrap();
         let options = options.with_identity(&who.certificate, &who.private_key);
         Client::open(options.with_deadline(Duration::from_secs(5))).unwrap()
     }
 
-    /// Sends a signal to a server: `STOP` holds it in the middle of whatever it does, `CONT` lets it go on.
+    /// Sends a signal to a server. `STOP` suspends the server at an arbitrary point, and `CONT`
+    /// resumes it.
     pub(crate) fn signal(&self, node: u64, signal: Signal) {
         let pid = i32::try_from(self.cluster.node(node).unwrap().pid().unwrap()).unwrap();
         kill_process(Pid::from_raw(pid).unwrap(), signal).unwrap();
     }
 
-    /// A page of a server's monitoring port: status and body.
+    /// Fetches a page from a server's monitoring port, and returns the HTTP status and body.
     pub(crate) async fn page(&self, node: u64, path: &str) -> (u16, String) {
         let address = self.cluster.node(node).unwrap().ports().http_address();
         http_get(&address, path).await.unwrap()
     }
 
-    /// Waits until a server that can't go on or start has ended; its exit code, and its last line.
-    pub(crate) async fn last_word(&mut self, node: u64) -> (Option<i32>, String) {
-        last_word(&mut self.cluster, node).await
+    /// Waits until a server that cannot start or continue has exited. Returns its exit code and
+    /// last log line.
+    pub(crate) async fn wait_for_exit(&mut self, node: u64) -> (Option<i32>, String) {
+        wait_for_exit(&mut self.cluster, node).await
     }
 
-    /// What a node wrote to its log, in all its lives.
+    /// Returns a node's log output from all of its runs.
     pub(crate) fn log(&self, node: u64) -> String {
         std::fs::read_to_string(self.cluster.node(node).unwrap().log_path()).unwrap()
     }
 
-    /// Waits until a node says this in its log.
-    pub(crate) async fn says(&self, node: u64, words: &str) {
-        wait_for(&format!("node {node} says {words:?}"), LIMIT, || async {
+    /// Waits until a node's log contains `words`.
+    pub(crate) async fn wait_for_log(&self, node: u64, words: &str) {
+        wait_for(&format!("node {node} says {words:?}"), WAIT_TIMEOUT, || async {
             if self.log(node).contains(words) { Ok(()) } else { Err(String::new()) }
         })
         .await
         .unwrap();
     }
 
-    /// The value of a metric of a node.
+    /// Returns the value of a node's metric.
     pub(crate) async fn metric(&self, node: u64, name: &str) -> f64 {
         let address = self.cluster.node(node).unwrap().ports().http_address();
         let (_, page) = http_get(&address, "/metrics").await.unwrap();
@@ -272,9 +287,9 @@ impl Harness {
         line.unwrap_or_else(|| panic!("no {name}\n{page}")).parse().unwrap()
     }
 
-    /// Waits until a metric of a node has a value.
-    pub(crate) async fn metric_is(&self, node: u64, name: &str, value: f64) {
-        wait_for(&format!("{name} of node {node} is {value}"), LIMIT, || async {
+    /// Waits until a node's metric equals `value`.
+    pub(crate) async fn wait_for_metric(&self, node: u64, name: &str, value: f64) {
+        wait_for(&format!("{name} of node {node} is {value}"), WAIT_TIMEOUT, || async {
             let now = self.metric(node, name).await;
             if now == value { Ok(()) } else { Err(now.to_string()) }
         })
@@ -282,7 +297,7 @@ impl Harness {
         .unwrap();
     }
 
-    /// A node's certificate, as its server has it.
+    /// Returns the paths of the certificate and private key that a node's server uses.
     pub(crate) fn node_identity(&self, id: u64) -> IssuedPaths {
         let dir = self.cluster.dir().join("nodes").join(id.to_string());
         IssuedPaths {
@@ -291,8 +306,8 @@ impl Harness {
         }
     }
 
-    /// Runs the command line as somebody.
-    pub(crate) async fn run(&self, who: &IssuedPaths, args: &[&str]) -> Ran {
+    /// Runs the `holdfast` command with the identity `who`.
+    pub(crate) async fn run(&self, who: &IssuedPaths, args: &[&str]) -> CommandOutput {
         self.run_with_input(who, args, "").await
     }
 
@@ -301,32 +316,37 @@ impl Harness {
         who: &IssuedPaths,
         args: &[&str],
         input: &str,
-    ) -> Ran {
+    ) -> CommandOutput {
         self.run_as(&mut Command::new(binary()), who, args, input).await
     }
 
-    /// Runs it with a clock that is so far off, as in [`Harness::set_clock`].
-    pub(crate) async fn run_at(&self, offset: &str, who: &IssuedPaths, args: &[&str]) -> Ran {
+    /// Runs the `holdfast` command with a clock offset, in the format of [`Harness::set_clock`].
+    pub(crate) async fn run_at(
+        &self,
+        offset: &str,
+        who: &IssuedPaths,
+        args: &[&str],
+    ) -> CommandOutput {
         let mut command = Command::new(binary());
         command.env("LD_PRELOAD", FAKETIME).env("FAKETIME", offset);
         self.run_as(command.env("FAKETIME_DONT_FAKE_MONOTONIC", "1"), who, args, "").await
     }
 
-    /// Runs it where no file can grow, as on a full disk.
-    pub(crate) async fn run_on_full_disk(&self, who: &IssuedPaths, args: &[&str]) -> Ran {
+    /// Runs the `holdfast` command with a file size limit of zero, to simulate a full disk.
+    pub(crate) async fn run_on_full_disk(&self, who: &IssuedPaths, args: &[&str]) -> CommandOutput {
         let mut command = Command::new("sh");
         command.args(["-c", "trap '' XFSZ; ulimit -f 0; exec \"$0\" \"$@\""]).arg(binary());
         self.run_as(&mut command, who, args, "").await
     }
 
-    /// Runs a program with these arguments as somebody.
+    /// Runs `command` with `args` and the identity `who`.
     pub(crate) async fn run_as(
         &self,
         command: &mut Command,
         who: &IssuedPaths,
         args: &[&str],
         input: &str,
-    ) -> Ran {
+    ) -> CommandOutput {
         command
             .args(args)
             .env("HOLDFAST_ADDR", self.cluster.endpoints())
@@ -342,28 +362,29 @@ impl Harness {
         let mut stdin = child.stdin.take().unwrap();
         stdin.write_all(input.as_bytes()).await.unwrap();
         drop(stdin);
-        let output = tokio::time::timeout(LIMIT, child.wait_with_output()).await.unwrap().unwrap();
-        Ran { args: args.join(" "), output }
+        let output =
+            tokio::time::timeout(WAIT_TIMEOUT, child.wait_with_output()).await.unwrap().unwrap();
+        CommandOutput { args: args.join(" "), output }
     }
 }
 
-/// Waits until a server has ended by itself; its exit code, and its last line.
-pub(crate) async fn last_word(cluster: &mut LocalCluster, node: u64) -> (Option<i32>, String) {
+/// Waits until a server has exited without being stopped. Returns its exit code and last log line.
+pub(crate) async fn wait_for_exit(cluster: &mut LocalCluster, node: u64) -> (Option<i32>, String) {
     let node = cluster.node_mut(node).unwrap();
-    let status = node.wait_ended(LIMIT).await.unwrap();
+    let status = node.wait_ended(WAIT_TIMEOUT).await.unwrap();
     let log = std::fs::read_to_string(node.log_path()).unwrap();
     let last = log.lines().last().unwrap_or_default().to_owned();
     assert!(!log.contains("panic"), "{log}");
     (status.code(), last)
 }
 
-/// A finished command.
-pub(crate) struct Ran {
+/// The output and exit status of a finished command.
+pub(crate) struct CommandOutput {
     args: String,
     output: Output,
 }
 
-impl Ran {
+impl CommandOutput {
     pub(crate) fn stdout(&self) -> String {
         String::from_utf8(self.output.stdout.clone()).unwrap()
     }
@@ -372,14 +393,13 @@ impl Ran {
         String::from_utf8(self.output.stderr.clone()).unwrap()
     }
 
-    /// Its exit code.
     pub(crate) fn code(&self) -> i32 {
         self.output.status.code().unwrap()
     }
 
-    /// Asserts how it ended.
+    /// Asserts that the command exited with `code`.
     #[track_caller]
-    pub(crate) fn ends_with(self, code: i32) -> Self {
+    pub(crate) fn assert_code(self, code: i32) -> Self {
         let (args, out, err) = (&self.args, self.stdout(), self.stderr());
         assert_eq!(self.output.status.code(), Some(code), "{args}\n{out}\n{err}");
         self
@@ -393,7 +413,7 @@ impl Ran {
     }
 }
 
-/// A new volume's first key.
+/// Returns an escrow request for the first key of a new volume.
 pub(crate) fn new_escrow(device: DeviceId) -> NewEscrow {
     NewEscrow {
         device,
@@ -406,9 +426,10 @@ pub(crate) fn new_escrow(device: DeviceId) -> NewEscrow {
     }
 }
 
-/// Makes it the next key of the same volume. Whoever writes without end needs that: a device may have few volumes.
-pub(crate) fn follow(escrow: &mut NewEscrow, receipt: &Receipt) {
-    escrow.expected_version = receipt.facts.version;
+/// Turns `escrow` into a request for the next key of the same volume. Continuous writers need this,
+/// because the number of volumes per device is limited.
+pub(crate) fn advance_escrow(escrow: &mut NewEscrow, receipt: &Receipt) {
+    escrow.expected_version = receipt.fields.version;
     escrow.protector = ProtectorId::new(Uuid::new_v4());
 }
 
@@ -428,9 +449,9 @@ pub(crate) fn disclosure(protector: ProtectorId) -> DisclosureRequest {
     }
 }
 
-/// Sets the clock of whoever goes by this file.
+/// Sets the clock offset of the processes whose libfaketime reads `file`.
 pub(crate) fn set_clock(file: &Path, offset: &str) {
-    // Written beside and renamed: it may be read at any moment.
+    // The file is replaced atomically, because it may be read at any moment.
     let new = file.with_extension("new");
     write_file(&new, offset.as_bytes());
     std::fs::rename(&new, file).unwrap();

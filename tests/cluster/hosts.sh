@@ -1,12 +1,13 @@
 #!/bin/sh
-# Three hosts on one machine, for tests/cluster/install.rs: each with a network and a copy of all files of its own, and a systemctl that knows one
-# service.  hosts.sh up|down DIR PROGRAM
+# Simulates three hosts on one machine, for tests/cluster/install.rs. Each has its own network, a
+# copy of the file system, and a fake systemctl that supports one service.
+# Usage: hosts.sh up|down DIR PROGRAM
 set -eu
 dir=$2
 name=hf$(basename "$dir" | tr -cd 'a-z0-9' | tail -c 6)
 case "$1" in
 up)
-    # What is written goes here: a layer must not lie within the files that it covers.
+    # Writes go to this tmpfs, because an overlay's upper layer must not be inside its lower layer.
     mount -t tmpfs tmpfs "$dir"
     ip link add "$name" type bridge
     ip link set "$name" up

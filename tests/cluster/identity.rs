@@ -1,4 +1,5 @@
-//! Certificates: whoever has the wrong one, or none of the right kind, gets nowhere.
+//! Tests that callers and servers with an invalid certificate, or one of the wrong kind, are
+//! rejected.
 
 use holdfast_cli::pki::{CaKind, Pki, Subject};
 use holdfast_client::{ErrorKind, KeyQuery};
@@ -10,7 +11,7 @@ use tokio::process::Command;
 use uuid::Uuid;
 
 use crate::harness::{
-    Harness, LIMIT, binary, disclosure, new_escrow, new_key, operator, write_file,
+    Harness, WAIT_TIMEOUT, binary, disclosure, new_escrow, new_key, operator, write_file,
 };
 
 const ANY: KeyQuery = KeyQuery::Prefix(KeyIdPrefix::from_bytes([0; 4]));
@@ -26,48 +27,54 @@ async fn certificates_of_the_wrong_kind_authority_or_time_are_refused() {
 
     // An agent or an operator at the peer port, and a node at the client port.
     for who in [&harness.agent, &harness.administrator] {
-        let refused = harness.hasty(&peer_port, &ca, who).find_keys(ANY).await.unwrap_err();
+        let refused =
+            harness.short_deadline_client(&peer_port, &ca, who).find_keys(ANY).await.unwrap_err();
         assert_eq!(refused.kind(), ErrorKind::Denied, "{refused}");
     }
     let node = harness.node_identity(2);
-    let refused = harness.hasty(&endpoints, &ca, &node).find_keys(ANY).await.unwrap_err();
+    let refused =
+        harness.short_deadline_client(&endpoints, &ca, &node).find_keys(ANY).await.unwrap_err();
     assert_eq!(refused.kind(), ErrorKind::Denied, "{refused}");
-    // A node's certificate does get through to the peer port, where there is no such service.
-    let answered = harness.hasty(&peer_port, &ca, &node).find_keys(ANY).await.unwrap_err();
+    // A node certificate is accepted at the peer port, but that port does not offer this service.
+    let answered =
+        harness.short_deadline_client(&peer_port, &ca, &node).find_keys(ANY).await.unwrap_err();
     assert_eq!(answered.kind(), ErrorKind::Internal, "{answered}");
 
-    // A server that refuses the certificate, or is not to be trusted, does not keep a client from the next one.
+    // If a server rejects the certificate or is untrusted, the client still tries the next server.
     let second = harness.cluster.node(2).unwrap().ports().client_address();
-    let helped = harness.hasty(&format!("{peer_port},{second}"), &ca, &harness.help_desk);
+    let helped =
+        harness.short_deadline_client(&format!("{peer_port},{second}"), &ca, &harness.help_desk);
     helped.find_keys(ANY).await.unwrap();
 
-    // A foreign authority that claims the same cluster and the same name.
+    // A foreign CA that claims the same cluster id and the same name.
     let cluster = harness.cluster.pki().cluster();
     let foreign = Pki::init(&harness.cluster.dir().join("foreign"), cluster, now).unwrap();
     let helen = Subject::Operator(operator("helen"));
     let forged = foreign.issue(&helen, 1, &out.join("forged"), now).unwrap();
-    let refused = harness.hasty(&endpoints, &ca, &forged).find_keys(ANY).await.unwrap_err();
+    let refused =
+        harness.short_deadline_client(&endpoints, &ca, &forged).find_keys(ANY).await.unwrap_err();
     assert_eq!(refused.kind(), ErrorKind::Denied, "{refused}");
-    // Nor does the client talk to servers that its own authority does not vouch for.
+    // The client also rejects servers whose certificates were not issued by its pinned CA.
     let pinned = foreign.ca_path(CaKind::Node);
-    let untrusted = harness.hasty(&endpoints, &pinned, &harness.help_desk);
+    let untrusted = harness.short_deadline_client(&endpoints, &pinned, &harness.help_desk);
     let untrusted = untrusted.find_keys(ANY).await.unwrap_err();
     assert_eq!(untrusted.kind(), ErrorKind::Integrity, "{untrusted}");
 
-    // An expired certificate of the right authority.
+    // An expired certificate from the correct CA.
     let past = Timestamp::from_millis(now.as_millis() - 3 * 86_400_000);
     let old = harness.cluster.pki().issue(&helen, 1, &out.join("old"), past).unwrap();
-    let refused = harness.hasty(&endpoints, &ca, &old).find_keys(ANY).await.unwrap_err();
+    let refused =
+        harness.short_deadline_client(&endpoints, &ca, &old).find_keys(ANY).await.unwrap_err();
     assert_eq!(refused.kind(), ErrorKind::Denied, "{refused}");
 
-    // A valid operator without a grant, and an agent who asks for keys.
-    let nobody = harness.cluster.operator(&operator("nobody")).unwrap();
-    for who in [&nobody, &harness.agent] {
+    // A valid operator certificate without a grant, and an agent that searches for keys.
+    let ungranted = harness.cluster.operator(&operator("nobody")).unwrap();
+    for who in [&ungranted, &harness.agent] {
         let denied = harness.client(who).find_keys(ANY).await.unwrap_err();
         assert_eq!(denied.kind(), ErrorKind::Denied, "{denied}");
         assert!(!denied.reason().is_empty());
     }
-    // A device writes its own keys only.
+    // A device can write only its own keys.
     let stranger = harness.cluster.agent(DeviceId::new(Uuid::new_v4())).unwrap();
     let escrow = new_escrow(harness.device);
     let denied = harness.client(&stranger).escrow(&escrow, &new_key(), None).await.unwrap_err();
@@ -75,7 +82,7 @@ async fn certificates_of_the_wrong_kind_authority_or_time_are_refused() {
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn a_server_with_a_wrong_root_key_or_a_foreign_certificate_opens_nothing() {
+async fn server_with_wrong_root_key_or_foreign_certificate_decrypts_nothing() {
     let mut harness = Harness::start().await;
     let (escrow, key) = (new_escrow(harness.device), new_key());
     harness.client(&harness.agent).escrow(&escrow, &key, None).await.unwrap();
@@ -83,7 +90,7 @@ async fn a_server_with_a_wrong_root_key_or_a_foreign_certificate_opens_nothing()
     let config = harness.cluster.node(3).unwrap().config_path();
     let right = std::fs::read_to_string(&config).unwrap();
 
-    // Another node's certificate: the server does not start, and says why.
+    // With another node's certificate, the server does not start, and reports the reason.
     let run = Command::new(binary())
         .args(["server", "--config"])
         .arg(&config)
@@ -93,12 +100,13 @@ async fn a_server_with_a_wrong_root_key_or_a_foreign_certificate_opens_nothing()
         .arg(harness.node_identity(2).private_key)
         .kill_on_drop(true)
         .output();
-    let ran = tokio::time::timeout(LIMIT, run).await.unwrap().unwrap();
-    let said = String::from_utf8(ran.stderr).unwrap();
-    assert_eq!(ran.status.code(), Some(2), "{said}");
-    assert!(said.contains("node/2") && said.contains("node/3"), "{said}");
+    let ran = tokio::time::timeout(WAIT_TIMEOUT, run).await.unwrap().unwrap();
+    let stderr = String::from_utf8(ran.stderr).unwrap();
+    assert_eq!(ran.status.code(), Some(2), "{stderr}");
+    assert!(stderr.contains("node/2") && stderr.contains("node/3"), "{stderr}");
 
-    // Its own name, by a CA that the others don't know: neither does it start, nor is its configuration called valid.
+    // With the correct name but a CA unknown to the other nodes, the server does not start, and its
+    // configuration is not reported as valid.
     let pki = harness.cluster.dir().join("other-pki");
     let pki = Pki::init(&pki, harness.cluster.pki().cluster(), SystemClock.now()).unwrap();
     let subject = Subject::Node { id: NodeId::new(3), hosts: vec!["127.0.0.1".to_owned()] };
@@ -110,11 +118,12 @@ async fn a_server_with_a_wrong_root_key_or_a_foreign_certificate_opens_nothing()
         .env("HOLDFAST_TLS_KEY", &issued.private_key)
         .output();
     let checked = checked.await.unwrap();
-    let said = String::from_utf8(checked.stderr).unwrap();
-    assert_eq!(checked.status.code(), Some(2), "{said}");
-    assert!(said.contains("not issued by the node CA"), "{said}");
+    let stderr = String::from_utf8(checked.stderr).unwrap();
+    assert_eq!(checked.status.code(), Some(2), "{stderr}");
+    assert!(stderr.contains("not issued by the node CA"), "{stderr}");
 
-    // Another root key: it takes part, but opens nothing, and says that it is sealed.
+    // With the wrong root key, the server takes part in the cluster, but decrypts nothing and
+    // reports that it is sealed.
     let other = harness.cluster.dir().join("other.key");
     holdfast_cli::pki::write_root_key(&other).unwrap();
     let root_key = harness.cluster.dir().join("root.key");
@@ -122,29 +131,29 @@ async fn a_server_with_a_wrong_root_key_or_a_foreign_certificate_opens_nothing()
     assert_ne!(wrong, right);
     write_file(&config, wrong.as_bytes());
     harness.cluster.start_node(3).await.unwrap();
-    let helen = harness.hasty(
+    let helen = harness.short_deadline_client(
         &harness.cluster.node(3).unwrap().ports().client_address(),
         &harness.cluster.client_ca(),
         &harness.help_desk,
     );
     let refused = helen.disclose(&disclosure(escrow.protector)).await.unwrap_err();
     assert_eq!(refused.kind(), ErrorKind::Unavailable, "{refused}");
-    let sealed = wait_for("all answer, one of them sealed", LIMIT, || async {
+    let sealed = wait_for("all answer, one of them sealed", WAIT_TIMEOUT, || async {
         let ran = harness.run(&harness.administrator, &["cluster", "status"]).await;
         if ran.stderr().contains("does not answer") { Err(ran.stderr()) } else { Ok(ran) }
     });
-    let sealed = sealed.await.unwrap().ends_with(7);
+    let sealed = sealed.await.unwrap().assert_code(7);
     assert!(sealed.stderr().contains("node 3 is sealed"), "{}", sealed.stderr());
     assert!(!sealed.stderr().contains("node 1"), "{}", sealed.stderr());
     let disclosed =
         harness.client(&harness.help_desk).disclose(&disclosure(escrow.protector)).await;
     assert_eq!(disclosed.unwrap().recovery_key.expose_secret(), key.expose_secret());
 
-    // With the right one again, all is well.
+    // With the correct root key again, the server works normally.
     harness.cluster.stop_node(3).await.unwrap();
     write_file(&config, right.as_bytes());
     harness.cluster.start_node(3).await.unwrap();
-    harness.cluster.wait_healthy(LIMIT).await.unwrap();
+    harness.cluster.wait_healthy(WAIT_TIMEOUT).await.unwrap();
     let helen = harness.client_of_node(3, &harness.help_desk);
     helen.disclose(&disclosure(escrow.protector)).await.unwrap();
     assert_eq!(harness.cluster.node(3).unwrap().id(), NodeId::new(3).get());
@@ -164,17 +173,17 @@ async fn a_data_directory_in_use_or_of_another_node_is_refused() {
             .args(["--peer-address", "127.0.0.1:2"])
             .kill_on_drop(true)
             .output();
-        let ran = tokio::time::timeout(LIMIT, run).await.unwrap().unwrap();
+        let ran = tokio::time::timeout(WAIT_TIMEOUT, run).await.unwrap().unwrap();
         (ran.status.code(), String::from_utf8(ran.stderr).unwrap())
     };
     let config = |id: u64| harness.cluster.node(id).unwrap().config_path();
     let data = |id: u64| harness.cluster.node(id).unwrap().data_dir();
-    let (code, said) = start(&config(1), &data(1)).await;
-    assert_eq!(code, Some(1), "in use: {said}");
+    let (code, stderr) = start(&config(1), &data(1)).await;
+    assert_eq!(code, Some(1), "in use: {stderr}");
     let (two, three) = (data(2), config(3));
     harness.cluster.stop_node(2).await.unwrap();
-    let (code, said) = start(&three, &two).await;
-    assert_eq!(code, Some(1), "another node's: {said}");
+    let (code, stderr) = start(&three, &two).await;
+    assert_eq!(code, Some(1), "another node's: {stderr}");
     harness.cluster.start_node(2).await.unwrap();
-    harness.cluster.wait_healthy(LIMIT).await.unwrap();
+    harness.cluster.wait_healthy(WAIT_TIMEOUT).await.unwrap();
 }

@@ -1,4 +1,4 @@
-//! `holdfast import` against three servers.
+//! Tests of `holdfast import` against three servers.
 
 use std::io::Write as _;
 use std::process::{Command, Stdio};
@@ -10,8 +10,9 @@ use serde_json::Value;
 use crate::harness::{Harness, new_escrow, new_key, operator, write_file};
 use crate::require;
 
-/// What a directory has: two machines, of which one has no key, and a key whose last digit is on the next line.
-const DIRECTORY: &str = "\
+/// An Active Directory export (LDIF) with two computers, one of which has no key. The last digit of
+/// the key is on a continuation line.
+const DIRECTORY_LDIF: &str = "\
 dn: CN=PC-0042,OU=Laptops,DC=corp,DC=example
 objectClass: computer
 dNSHostName: PC-0042.corp.example
@@ -30,39 +31,38 @@ msFVE-RecoveryPassword: 427438-052107-078254-570911-549054-504603-100254-21925
 ";
 
 #[tokio::test(flavor = "multi_thread")]
-async fn an_import_with_a_server_down_is_found_by_the_help_desk_and_changes_nothing_when_repeated()
-{
+async fn import_with_a_server_down_is_searchable_and_idempotent() {
     let mut harness = Harness::start().await;
     harness.cluster.grant(&operator("mia"), &[Role::DataMigration]).await.unwrap();
     let mia = harness.cluster.operator(&operator("mia")).unwrap();
     let file = harness.cluster.dir().join("directory.ldif");
-    write_file(&file, DIRECTORY.as_bytes());
+    write_file(&file, DIRECTORY_LDIF.as_bytes());
     let file = file.to_str().unwrap();
-    let counts = |said: &Value| [&said["taken"], &said["known"]].map(|n| n.as_u64().unwrap());
+    let counts = |output: &Value| [&output["taken"], &output["known"]].map(|n| n.as_u64().unwrap());
 
-    let dry = harness.run(&mia, &["import", file, "-o", "json"]).await.ends_with(0).json();
+    let dry = harness.run(&mia, &["import", file, "-o", "json"]).await.assert_code(0).json();
     assert_eq!((counts(&dry), &dry["dry_run"]), ([1, 0], &Value::from(true)), "{dry}");
     assert_eq!(dry["without_key"], serde_json::json!(["PC-0043.corp.example"]));
-    harness.run(&harness.help_desk, &["key", "find", "f52d6323"]).await.ends_with(4);
+    harness.run(&harness.help_desk, &["key", "find", "f52d6323"]).await.assert_code(4);
 
     harness.cluster.kill_node(2).await.unwrap();
-    let done = harness.run(&mia, &["import", file, "--yes", "-o", "json"]).await.ends_with(0);
+    let done = harness.run(&mia, &["import", file, "--yes", "-o", "json"]).await.assert_code(0);
     assert_eq!(counts(&done.json()), [1, 0]);
-    let again = harness.run(&mia, &["import", file, "--yes", "-o", "json"]).await.ends_with(0);
+    let again = harness.run(&mia, &["import", file, "--yes", "-o", "json"]).await.assert_code(0);
     assert_eq!(counts(&again.json()), [0, 1]);
-    let compared = harness.run(&mia, &["import", file, "--compare"]).await.ends_with(0);
+    let compared = harness.run(&mia, &["import", file, "--compare"]).await.assert_code(0);
     assert!(!compared.stdout().contains("not here"), "{}", compared.stdout());
 
     let id = "f52d6323-1eb0-4baa-8689-ec9147e4b131";
     let disclose = ["key", "disclose", id, "--reason", "LOST_PIN", "--user", "CORP\\eve"];
-    let shown = harness.run(&harness.help_desk, &disclose).await.ends_with(0);
+    let shown = harness.run(&harness.help_desk, &disclose).await.assert_code(0);
     let key = "427438-052107-078254-570911-549054-504603-100254-219252";
     assert_eq!(shown.stdout().lines().next(), Some(key));
-    harness.run(&harness.help_desk, &["key", "find", "--device", "PC-0042"]).await.ends_with(0);
+    harness.run(&harness.help_desk, &["key", "find", "--device", "PC-0042"]).await.assert_code(0);
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn each_repaired_key_is_named_and_refused_ones_are_counted_by_their_causes() {
+async fn repaired_keys_are_listed_and_rejected_keys_are_counted_by_cause() {
     let harness = Harness::start().await;
     harness.cluster.grant(&operator("mia"), &[Role::DataMigration]).await.unwrap();
     let mia = harness.cluster.operator(&operator("mia")).unwrap();
@@ -73,15 +73,15 @@ async fn each_repaired_key_is_named_and_refused_ones_are_counted_by_their_causes
     let file = harness.cluster.dir().join("keys.csv");
     write_file(&file, table.as_bytes());
     let file = file.to_str().unwrap();
-    let said = harness.run(&mia, &["import", file]).await.ends_with(7).stdout();
+    let output = harness.run(&mia, &["import", file]).await.assert_code(7).stdout();
     for line in [
-        "keys.csv, line 2: the key of PC-1: zeros in front were missing",
-        "refused 30 times: the key is a number",
+        "keys.csv, line 2: the key of PC-1: leading zeros were missing",
+        "refused 30 times: the key was converted to a number",
         "refused once: the key is still encrypted",
     ] {
-        assert!(said.contains(line), "{said}");
+        assert!(output.contains(line), "{output}");
     }
-    let listed = harness.run(&mia, &["import", file, "-o", "json"]).await.ends_with(7).json();
+    let listed = harness.run(&mia, &["import", file, "-o", "json"]).await.assert_code(7).json();
     assert_eq!(listed["repaired"][0]["computer"], "PC-1", "{listed}");
     assert_eq!(listed["without_id"][0]["computer"], "PC-1", "{listed}");
 
@@ -90,14 +90,14 @@ async fn each_repaired_key_is_named_and_refused_ones_are_counted_by_their_causes
     let key = "427438-052107-078254-570911-549054-504603-100254-219252";
     write_file(file.as_ref(), format!("Computer,KeyId,Key\nPC-4,{ids},{key}\n").as_bytes());
     for mode in ["--yes", "--compare"] {
-        let printed = harness.run(&mia, &["import", file, mode]).await.ends_with(7).stdout();
+        let printed = harness.run(&mia, &["import", file, mode]).await.assert_code(7).stdout();
         assert!(printed.contains("line 2: the key of PC-4 can't be matched"), "{printed}");
     }
-    harness.run(&harness.help_desk, &["key", "find", "PC-4"]).await.ends_with(4);
+    harness.run(&harness.help_desk, &["key", "find", "PC-4"]).await.assert_code(4);
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn after_a_join_an_old_key_is_shown_with_the_newest_and_has_to_go_once_it_is_disclosed() {
+async fn after_a_join_an_old_key_names_the_newest_and_is_retired_once_disclosed() {
     let harness = Harness::start().await;
     harness.cluster.grant(&operator("mia"), &[Role::DataMigration]).await.unwrap();
     let mia = harness.cluster.operator(&operator("mia")).unwrap();
@@ -120,24 +120,24 @@ async fn after_a_join_an_old_key_is_shown_with_the_newest_and_has_to_go_once_it_
     let report = async || agent.report_compliance(report.clone()).await.unwrap();
     report().await;
     let file = harness.cluster.dir().join("directory.ldif");
-    write_file(&file, DIRECTORY.as_bytes());
-    harness.run(&mia, &["import", file.to_str().unwrap(), "--yes"]).await.ends_with(0);
+    write_file(&file, DIRECTORY_LDIF.as_bytes());
+    harness.run(&mia, &["import", file.to_str().unwrap(), "--yes"]).await.assert_code(0);
     let find = async || harness.run(&harness.help_desk, &["key", "find", "f52d6323"]).await;
-    assert!(!find().await.ends_with(0).stdout().contains("newest"), "nobody has joined the two");
+    assert!(!find().await.assert_code(0).stdout().contains("newest"), "nobody has joined the two");
 
     let joined = harness.run(&harness.administrator, &["device", "join", "--yes"]).await;
-    assert!(joined.ends_with(0).stdout().contains("joined"));
+    assert!(joined.assert_code(0).stdout().contains("joined"));
     assert!(report().await.rotation_due_volume_ids.is_empty());
     let disclose = ["key", "disclose", old, "--reason", "LOST_PIN", "--user", "CORP\\alice"];
-    let shown = harness.run(&harness.help_desk, &disclose).await.ends_with(0).stdout();
+    let shown = harness.run(&harness.help_desk, &disclose).await.assert_code(0).stdout();
     assert!(!shown.contains("no agent replaces"), "{shown}");
     assert_eq!(report().await.exposed_key_ids, [old]);
     let newest = format!("f52d6323: the newest key of this volume is {}", escrow.protector);
-    let found = find().await.ends_with(0).stdout();
+    let found = find().await.assert_code(0).stdout();
     assert!(found.contains(&newest), "{found}");
 }
 
-/// Runs a line of the shell, and says whether it has ended well.
+/// Runs a shell command with `input` on its standard input, and returns true if it succeeds.
 fn shell(line: &str, input: &str) -> bool {
     let mut shell = Command::new("sh").args(["-c", line]).stdin(Stdio::piped()).spawn().unwrap();
     shell.stdin.take().unwrap().write_all(input.as_bytes()).unwrap();
@@ -145,7 +145,7 @@ fn shell(line: &str, input: &str) -> bool {
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn a_disclosed_key_of_snapd_opens_the_volume_in_the_way_that_the_manual_says() {
+async fn disclosed_snapd_key_unlocks_the_volume_as_documented() {
     if !require::tool("cryptsetup") || !require::tool("perl") {
         return;
     }
@@ -153,27 +153,28 @@ async fn a_disclosed_key_of_snapd_opens_the_volume_in_the_way_that_the_manual_sa
     harness.cluster.grant(&operator("mia"), &[Role::DataMigration]).await.unwrap();
     let mia = harness.cluster.operator(&operator("mia")).unwrap();
     let [file, volume] = ["lab-7.key", "volume"].map(|name| harness.cluster.dir().join(name));
-    // With what ends a passphrase that is read as text: a line feed, and a zero.
+    // The key contains the bytes that terminate a passphrase read as text: a line feed and a zero
+    // byte.
     write_file(&file, b"\xff\xfe\n\0\xc5\xd4\x37\x26\xa9\xb8\x5b\x4a\x8d\x9c\x7f\n");
     let [file, volume] = [&file, &volume].map(|path| path.to_str().unwrap());
     let cheap = "--pbkdf pbkdf2 --pbkdf-force-iterations 1000";
     let format =
         format!("cryptsetup luksFormat -q --type luks2 {cheap} --key-file {file} {volume}");
     assert!(shell(&format!("truncate -s 20M {volume} && {format}"), ""));
-    harness.run(&mia, &["import", file, "--yes"]).await.ends_with(0);
+    harness.run(&mia, &["import", file, "--yes"]).await.assert_code(0);
 
     let found = harness.run(&harness.help_desk, &["key", "find", "lab-7", "-o", "json"]).await;
-    let found = &found.ends_with(0).json()["keys"][0];
+    let found = &found.assert_code(0).json()["keys"][0];
     assert_eq!(found["protector_kind"], "snapd");
     let id = found["protector_id"].as_str().unwrap();
     let disclose = ["key", "disclose", id, "--reason", "TPM_RESET", "--user", "lab-7\\eve"];
-    let shown = harness.run(&harness.help_desk, &disclose).await.ends_with(0);
+    let shown = harness.run(&harness.help_desk, &disclose).await.assert_code(0);
     let shown = shown.stdout();
     assert!(shown.contains("no agent replaces this key"), "{shown}");
     let key = shown.lines().next().unwrap();
     assert_eq!(key, "65279-00010-54469-09783-47273-19035-40077-02687");
 
-    let mut manual = include_str!("../../docs/operations.md").lines();
+    let mut manual = include_str!("../../docs/operate/import.md").lines();
     let line = manual.find(|line| line.starts_with("perl ")).unwrap();
     let line = line.replace("/dev/sda4 data", &format!("--test-passphrase {volume}"));
     assert!(shell(&line, &format!("{key}\n")), "{line}");

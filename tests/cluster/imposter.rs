@@ -1,4 +1,5 @@
-//! A server that means harm to the agents that call it: it has a node's own certificate, and a real cluster behind it.
+//! A malicious server that attacks the agents that call it. It has a genuine node certificate, and
+//! forwards calls to a real cluster.
 
 use std::net::SocketAddr;
 use std::sync::Arc;
@@ -20,46 +21,47 @@ use tonic::transport::{Channel, Server};
 use tonic::{Code, Request, Response, Status};
 use tonic_types::{ErrorDetails, StatusExt as _};
 
-use crate::harness::LIMIT;
+use crate::harness::WAIT_TIMEOUT;
 
-/// What it does.
+/// The attack that the malicious server performs.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub(crate) enum Malice {
-    /// Nothing: it passes all on as it is.
+pub(crate) enum Attack {
+    /// No attack: forwards everything unchanged.
     None,
-    /// It names an escrow key of its own.
+    /// Returns an escrow key of its own.
     EscrowKey,
-    /// It goes on naming the escrow key that it named first.
+    /// Keeps returning the first escrow key that it returned.
     OldEscrowKey,
-    /// It gives a receipt that the node did not sign.
+    /// Returns a receipt that the node did not sign.
     Receipt,
-    /// It gives a receipt for another volume, which a node signed.
+    /// Returns a validly signed receipt for another volume.
     OtherReceipt,
-    /// It asks to be left alone for years.
+    /// Asks the agent to retry only after several years.
     Pause,
-    /// Its answers have 64 MiB.
+    /// Returns responses of 64 MiB.
     Flood,
 }
 
-/// The server. It ends when it is dropped.
+/// The malicious server. It stops when it is dropped.
 pub(crate) struct Imposter {
     pub(crate) address: SocketAddr,
-    malice: Arc<Mutex<Malice>>,
+    attack: Arc<Mutex<Attack>>,
     cluster: Channel,
     task: JoinHandle<()>,
 }
 
 #[derive(Clone)]
 struct Api {
-    malice: Arc<Mutex<Malice>>,
-    /// The real servers, called with the device's certificate.
+    attack: Arc<Mutex<Attack>>,
+    /// Channel to the real servers, authenticated with the device's certificate.
     cluster: Channel,
     other: v1::Receipt,
     first_key: Arc<Mutex<Option<v1::GetEscrowKeyResponse>>>,
 }
 
 impl Imposter {
-    /// Calls itself what `identity` says; `other` is a receipt that somebody else got.
+    /// Starts the server with the certificate `identity`. `other` is a receipt that was issued to
+    /// another device.
     pub(crate) async fn start(
         identity: &IssuedPaths,
         cluster: Channel,
@@ -69,25 +71,25 @@ impl Imposter {
         let (_, config) = watch::channel(enrolment_port_config(&identity).unwrap());
         let listener = TcpListener::bind("127.0.0.1:0").await.unwrap();
         let address = listener.local_addr().unwrap();
-        let malice = Arc::new(Mutex::new(Malice::None));
+        let attack = Arc::new(Mutex::new(Attack::None));
         let first_key = Arc::default();
-        let api = Api { malice: malice.clone(), cluster: cluster.clone(), other, first_key };
+        let api = Api { attack: attack.clone(), cluster: cluster.clone(), other, first_key };
         let serving = Server::builder()
             .add_service(EscrowServiceServer::new(api.clone()))
             .add_service(ComplianceServiceServer::new(api))
             .serve_with_incoming(incoming(listener, config, IncomingOptions::default()));
         let task = tokio::spawn(async move { serving.await.unwrap() });
-        Self { address, malice, cluster, task }
+        Self { address, attack, cluster, task }
     }
 
-    pub(crate) fn turn_to(&self, malice: Malice) {
-        *self.malice.lock() = malice;
+    pub(crate) fn set_attack(&self, attack: Attack) {
+        *self.attack.lock() = attack;
     }
 
-    /// Waits until the real server behind it names the escrow key of this epoch, which each server does a moment after the
-    /// rotation.
-    pub(crate) async fn learns_epoch(&self, epoch: u32) {
-        wait_for("the server names the new escrow key", LIMIT, || async {
+    /// Waits until the real server behind this one returns the escrow key of `epoch`. Each server
+    /// does so shortly after the rotation.
+    pub(crate) async fn wait_for_epoch(&self, epoch: u32) {
+        wait_for("the server names the new escrow key", WAIT_TIMEOUT, || async {
             let mut server = EscrowServiceClient::new(self.cluster.clone());
             let named = server.get_escrow_key(v1::GetEscrowKeyRequest {}).await.unwrap();
             let named = named.into_inner().epoch;
@@ -105,16 +107,17 @@ impl Drop for Imposter {
 }
 
 impl Api {
-    /// What it does to every call.
-    fn hinder(&self) -> Result<Malice, Status> {
-        let malice = *self.malice.lock();
-        if malice == Malice::Pause {
+    /// Applies the attack that affects every call ([`Attack::Pause`]), or else returns the current
+    /// attack.
+    fn intercept(&self) -> Result<Attack, Status> {
+        let attack = *self.attack.lock();
+        if attack == Attack::Pause {
             let pause = Duration::from_secs(10 * 365 * 24 * 3600);
             let details = ErrorDetails::with_retry_info(Some(pause));
             let code = Code::ResourceExhausted;
             return Err(Status::with_error_details(code, "come again in ten years", details));
         }
-        Ok(malice)
+        Ok(attack)
     }
 }
 
@@ -124,17 +127,17 @@ impl EscrowService for Api {
         &self,
         request: Request<v1::GetEscrowKeyRequest>,
     ) -> Result<Response<v1::GetEscrowKeyResponse>, Status> {
-        let malice = self.hinder()?;
+        let attack = self.intercept()?;
         let mut answer = EscrowServiceClient::new(self.cluster.clone())
             .get_escrow_key(request.into_inner())
             .await?
             .into_inner();
         let first = self.first_key.lock().get_or_insert_with(|| answer.clone()).clone();
-        match malice {
-            Malice::EscrowKey => answer.public_key = vec![9; 32].into(),
-            Malice::OldEscrowKey => answer = first,
-            Malice::Flood => answer.signature = vec![0; 64 << 20].into(),
-            Malice::None | Malice::Receipt | Malice::OtherReceipt | Malice::Pause => {}
+        match attack {
+            Attack::EscrowKey => answer.public_key = vec![9; 32].into(),
+            Attack::OldEscrowKey => answer = first,
+            Attack::Flood => answer.signature = vec![0; 64 << 20].into(),
+            Attack::None | Attack::Receipt | Attack::OtherReceipt | Attack::Pause => {}
         }
         Ok(Response::new(answer))
     }
@@ -143,17 +146,17 @@ impl EscrowService for Api {
         &self,
         request: Request<v1::EscrowRecoveryKeyRequest>,
     ) -> Result<Response<v1::EscrowRecoveryKeyResponse>, Status> {
-        let malice = self.hinder()?;
+        let attack = self.intercept()?;
         let mut answer = EscrowServiceClient::new(self.cluster.clone())
             .escrow_recovery_key(request.into_inner())
             .await?
             .into_inner();
         let receipt = answer.receipt.as_mut().unwrap();
-        match malice {
-            Malice::Receipt => receipt.escrowed_at_ms += 1,
-            Malice::OtherReceipt => *receipt = self.other.clone(),
-            Malice::Flood => receipt.signature = vec![0; 64 << 20].into(),
-            Malice::None | Malice::EscrowKey | Malice::OldEscrowKey | Malice::Pause => {}
+        match attack {
+            Attack::Receipt => receipt.escrowed_at_ms += 1,
+            Attack::OtherReceipt => *receipt = self.other.clone(),
+            Attack::Flood => receipt.signature = vec![0; 64 << 20].into(),
+            Attack::None | Attack::EscrowKey | Attack::OldEscrowKey | Attack::Pause => {}
         }
         Ok(Response::new(answer))
     }
@@ -162,7 +165,7 @@ impl EscrowService for Api {
         &self,
         request: Request<v1::ImportKeysRequest>,
     ) -> Result<Response<v1::ImportKeysResponse>, Status> {
-        self.hinder()?;
+        self.intercept()?;
         EscrowServiceClient::new(self.cluster.clone()).import_keys(request.into_inner()).await
     }
 }
@@ -173,7 +176,7 @@ impl ComplianceService for Api {
         &self,
         request: Request<v1::ReportComplianceRequest>,
     ) -> Result<Response<v1::ReportComplianceResponse>, Status> {
-        self.hinder()?;
+        self.intercept()?;
         ComplianceServiceClient::new(self.cluster.clone())
             .report_compliance(request.into_inner())
             .await

@@ -1,4 +1,5 @@
-//! From three empty hosts to the first disclosed key. docs/install.md.
+//! Tests of the installation, from three empty hosts to the first disclosed key. See
+//! docs/install/servers.md.
 
 mod invite;
 
@@ -15,10 +16,10 @@ use crate::harness::{binary, temporary_dir, write_file};
 use crate::oidc::python_with;
 use crate::require;
 
-/// Longest time that any command here may take.
-const LIMIT: Duration = Duration::from_secs(90);
+/// Timeout for every command in these tests.
+const COMMAND_TIMEOUT: Duration = Duration::from_secs(90);
 
-/// Three hosts with files and networks of their own (`hosts.sh`); gone with this.
+/// Three hosts with separate file systems and networks (`hosts.sh`). They are removed on drop.
 struct Hosts {
     dir: TempDir,
     network: String,
@@ -41,14 +42,14 @@ impl Hosts {
             return None;
         }
         let dir = temporary_dir();
-        let mut made = Self { network: String::new(), dir };
-        let up = hosts("up", made.dir.path());
+        let mut instance = Self { network: String::new(), dir };
+        let up = hosts("up", instance.dir.path());
         assert!(up.status.success(), "{}", String::from_utf8_lossy(&up.stderr));
-        made.network = String::from_utf8(up.stdout).unwrap().trim().to_owned();
-        Some(made)
+        instance.network = String::from_utf8(up.stdout).unwrap().trim().to_owned();
+        Some(instance)
     }
 
-    /// A path on a host.
+    /// Returns the location of a host's `path` on this machine.
     fn path(&self, host: u8, path: &str) -> PathBuf {
         self.dir.path().join(format!("{host}/root")).join(path.trim_start_matches('/'))
     }
@@ -56,7 +57,7 @@ impl Hosts {
     fn command(&self, host: u8, line: &str) -> Command {
         let mut words = line.split(' ');
         let program = words.next().filter(|word| *word != "holdfast").map(PathBuf::from);
-        // Two umasks of hardened hosts, and the most careless one.
+        // Two umasks of hardened hosts, and the most permissive umask.
         let umask = ["027", "077", "000"][usize::from(host) - 1];
         let mut command = Command::new("sh");
         command
@@ -74,32 +75,33 @@ impl Hosts {
     }
 
     async fn run(&self, host: u8, line: &str) -> (i32, String) {
-        let ended = tokio::time::timeout(LIMIT, self.command(host, line).output()).await;
+        let ended = tokio::time::timeout(COMMAND_TIMEOUT, self.command(host, line).output()).await;
         let ended = ended.expect("a command hangs").unwrap();
-        let said = [ended.stdout, ended.stderr].concat();
+        let output = [ended.stdout, ended.stderr].concat();
         let log = std::fs::read_to_string(self.path(host, "/run/test/log")).unwrap_or_default();
-        let said = format!("{line}: {}\n{log}", String::from_utf8_lossy(&said));
-        (ended.status.code().unwrap_or(-1), said)
+        let output = format!("{line}: {}\n{log}", String::from_utf8_lossy(&output));
+        (ended.status.code().unwrap_or(-1), output)
     }
 
     async fn ok(&self, host: u8, line: &str) -> String {
-        let (code, said) = self.run(host, line).await;
-        assert_eq!(code, 0, "{said}");
-        said
+        let (code, output) = self.run(host, line).await;
+        assert_eq!(code, 0, "{output}");
+        output
     }
 
-    /// What `cluster status` says once all is well: a server opens keys only a moment after it has the state.
+    /// Waits until `cluster status` succeeds and returns its output. A server can decrypt keys only
+    /// shortly after it has received the state.
     async fn healthy(&self, host: u8, status: &str) -> String {
-        let well = wait_for(status, LIMIT, || async {
-            let (code, said) = self.run(host, status).await;
-            if code == 0 { Ok(said) } else { Err(said) }
+        let healthy_status = wait_for(status, COMMAND_TIMEOUT, || async {
+            let (code, output) = self.run(host, status).await;
+            if code == 0 { Ok(output) } else { Err(output) }
         });
-        well.await.unwrap()
+        healthy_status.await.unwrap()
     }
 
-    /// Names of what a setup leaves on a host.
-    fn traces(&self, host: u8) -> Vec<&'static str> {
-        let places = [
+    /// Returns the names of the files and the user that a setup has left on a host.
+    fn installed_items(&self, host: u8) -> Vec<&'static str> {
+        let paths = [
             "/etc/holdfast",
             "/var/lib/holdfast",
             "/usr/bin/holdfast",
@@ -108,50 +110,51 @@ impl Hosts {
         ];
         let user = std::fs::read_to_string(self.path(host, "/etc/passwd")).unwrap();
         let mut found: Vec<_> =
-            places.into_iter().filter(|place| self.path(host, place).exists()).collect();
+            paths.into_iter().filter(|path| self.path(host, path).exists()).collect();
         found.extend(user.contains("holdfast").then_some("the user"));
         found
     }
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn three_empty_hosts_have_a_cluster_after_six_commands_and_a_failed_one_leaves_nothing() {
+async fn six_commands_install_a_cluster_and_a_failed_setup_leaves_nothing() {
     let Some(hosts) = Hosts::up() else { return };
-    // The first host has a tool that copies its disk.
+    // The first host has a tool that copies its disk (the QEMU guest agent).
     let setup = "holdfast setup server --host keys1 --admin alice";
     let fails = hosts.path(1, "/run/test/fails");
     for step in ["useradd", "systemctl daemon-reload", "systemctl enable --now holdfast"] {
         write_file(&fails, format!("{step}\n").as_bytes());
-        let (code, said) = hosts.run(1, setup).await;
-        assert!(code == 1 && said.contains("it is to fail"), "{step}: {said}");
-        assert!(!said.contains("NOT undone"), "{said}");
-        assert_eq!(hosts.traces(1), [""; 0], "{step}: {said}");
+        let (code, output) = hosts.run(1, setup).await;
+        assert!(code == 1 && output.contains("it is to fail"), "{step}: {output}");
+        assert!(!output.contains("NOT undone"), "{output}");
+        assert_eq!(hosts.installed_items(1), [""; 0], "{step}: {output}");
     }
     std::fs::remove_file(&fails).unwrap();
-    // Also the registration with that tool, after the server has started.
+    // The setup is also rolled back if registering with that tool fails, which happens after the
+    // server has started.
     let hooks = hosts.path(1, "/etc/qemu/fsfreeze-hook.d");
     let mount = |args: &[&str]| {
         let mounted = std::process::Command::new(args[0]).args(&args[1..]).arg(&hooks).status();
         assert!(mounted.unwrap().success());
     };
     mount(&["mount", "-t", "tmpfs", "-o", "ro", "tmpfs"]);
-    let (code, said) = hosts.run(1, setup).await;
-    assert!(code == 1 && said.contains("fsfreeze-hook.d"), "{said}");
-    assert_eq!(hosts.traces(1), [""; 0], "{said}");
+    let (code, output) = hosts.run(1, setup).await;
+    assert!(code == 1 && output.contains("fsfreeze-hook.d"), "{output}");
+    assert_eq!(hosts.installed_items(1), [""; 0], "{output}");
     mount(&["umount"]);
 
-    interrupted(&hosts, setup).await;
+    assert_killed_setup_is_recoverable(&hosts, setup).await;
     hosts.ok(1, setup).await;
     assert!(hosts.path(1, "/etc/qemu/fsfreeze-hook.d/holdfast").exists());
-    // A setup that was interrupted when its server had joined has nothing to undo.
+    // A setup that was interrupted after its server had joined has nothing to undo.
     write_file(&hosts.path(1, "/etc/holdfast.setup"), b"remove /etc/holdfast\n");
     assert!(hosts.ok(1, setup).await.contains("nothing was changed"));
-    let (code, said) = hosts.run(1, "holdfast setup server --host keys1 --join").await;
-    assert!(code == 6 && said.contains("is a server already"), "{code}: {said}");
+    let (code, output) = hosts.run(1, "holdfast setup server --host keys1 --join").await;
+    assert!(code == 6 && output.contains("is a server already"), "{code}: {output}");
     invite::failed_joins(&hosts).await;
     hosts.invite(1, "holdfast cluster invite --host keys2", 2).await;
-    let said = hosts.ok(1, "holdfast setup check").await;
-    assert!(said.contains("it works"), "{said}");
+    let output = hosts.ok(1, "holdfast setup check").await;
+    assert!(output.contains("it works"), "{output}");
     // Under dual control, lifting a denial waits for a second administrator. A join must not.
     hosts.admin("disclosure policy --dual-control vip").await;
     hosts.invite(1, "holdfast cluster invite --host keys3", 3).await;
@@ -159,12 +162,12 @@ async fn three_empty_hosts_have_a_cluster_after_six_commands_and_a_failed_one_le
     let status = format!(
         "holdfast cluster status --addr keys3:7401 --cacert /etc/holdfast/node-ca.pem --cert {admin}.pem --key {admin}.key -o json"
     );
-    let said = hosts.healthy(1, &status).await;
-    assert_eq!(said.matches("\"voter\": true").count(), 3, "{said}");
+    let output = hosts.healthy(1, &status).await;
+    assert_eq!(output.matches("\"voter\": true").count(), 3, "{output}");
 
     modes_do_not_depend_on_the_umask(&hosts).await;
-    copy_files(&hosts).await;
-    burn_and_restore(&hosts).await;
+    back_up_with_file_tools(&hosts).await;
+    destroy_and_restore(&hosts).await;
 }
 
 async fn modes_do_not_depend_on_the_umask(hosts: &Hosts) {
@@ -187,20 +190,21 @@ async fn modes_do_not_depend_on_the_umask(hosts: &Hosts) {
     }
 }
 
-/// A setup that was killed is not taken for a server, and what the next one says to do first is enough.
-async fn interrupted(hosts: &Hosts, setup: &str) {
+/// Asserts that a killed setup is not mistaken for an installed server, and that the cleanup steps
+/// printed by the next setup are sufficient.
+async fn assert_killed_setup_is_recoverable(hosts: &Hosts, setup: &str) {
     let hangs = hosts.path(1, "/run/test/hangs");
     write_file(&hangs, b"systemctl daemon-reload\n");
     let mut killed = hosts.command(1, setup).spawn().unwrap();
-    let hung = wait_for("the setup comes to the service", LIMIT, || async {
+    let hung = wait_for("the setup comes to the service", COMMAND_TIMEOUT, || async {
         hosts.path(1, "/run/test/hung").exists().then_some(()).ok_or_else(String::new)
     });
     hung.await.unwrap();
     killed.kill().await.unwrap();
     std::fs::remove_file(&hangs).unwrap();
-    let (code, said) = hosts.run(1, setup).await;
-    assert_eq!(code, 2, "{said}");
-    let list = said.split_once("run it again: ").unwrap().1.lines().next().unwrap();
+    let (code, output) = hosts.run(1, setup).await;
+    assert_eq!(code, 2, "{output}");
+    let list = output.split_once("run it again: ").unwrap().1.lines().next().unwrap();
     for step in list.split("; ") {
         match step.strip_prefix("remove ").unwrap() {
             "the user holdfast" => hosts.ok(1, "userdel holdfast").await,
@@ -209,8 +213,9 @@ async fn interrupted(hosts: &Hosts, setup: &str) {
     }
 }
 
-/// Tools that copy files back the first host's server up, as `deploy/backup` shows.
-async fn copy_files(hosts: &Hosts) {
+/// Backs up the first host's server with file-based backup tools, using the examples in
+/// `deploy/backup`.
+async fn back_up_with_file_tools(hosts: &Hosts) {
     let example = |name: &str| format!("{}/deploy/backup/{name}", env!("CARGO_MANIFEST_DIR"));
     let mut copies = Vec::new();
     if require::tool("restic") {
@@ -237,8 +242,9 @@ async fn copy_files(hosts: &Hosts) {
     assert!(hosts.ok(1, status).await.contains("\"frozen\": false"));
 }
 
-/// All three hosts burn. What is left are the CAs, the root key and a backup, on a machine that is none of them.
-async fn burn_and_restore(hosts: &Hosts) {
+/// Destroys all three servers and restores the cluster from what was kept on a separate machine:
+/// the CAs, the root key and a backup.
+async fn destroy_and_restore(hosts: &Hosts) {
     let kept = "/srv/kept";
     let admin = format!("{kept}/pki/administrator/operator-alice");
     let who = format!("--cacert {kept}/pki/node-ca.pem --cert {admin}.pem --key {admin}.key");
@@ -257,14 +263,17 @@ async fn burn_and_restore(hosts: &Hosts) {
         shell(host, "kill -9 $(cat /run/test/pid)");
     }
     for host in 1..=3 {
-        // A process that was killed still has its ports for a moment: `disable` waits for its end.
+        // A killed process holds its ports for a moment. `disable` waits for it to exit.
         shell(host, "systemctl disable --now holdfast; rm -rf /etc/holdfast /var/lib/holdfast");
     }
     let restore = format!(
         "holdfast setup server --host keys2 --restore {kept}/a.backup --pki {kept}/pki --root-key {kept}/root.key"
     );
-    let said = hosts.ok(2, &restore).await;
-    assert!(said.contains("node 4 has the state") && said.contains("recovery keys"), "{said}");
+    let output = hosts.ok(2, &restore).await;
+    assert!(
+        output.contains("node 4 has the state") && output.contains("recovery keys"),
+        "{output}"
+    );
     for next in ["cluster confirm-restore", "operator unseal --auto"] {
         hosts.ok(2, &format!("holdfast {next} --addr keys2:7401 {who}")).await;
     }

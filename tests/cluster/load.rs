@@ -1,4 +1,4 @@
-//! Escrows without end, and what was acknowledged of them.
+//! A continuous escrow workload that records which writes were acknowledged.
 
 use std::sync::Arc;
 
@@ -9,48 +9,48 @@ use holdfast_devtools::local_cluster::wait_for;
 use parking_lot::Mutex;
 use tokio::task::JoinHandle;
 
-use crate::harness::{LIMIT, follow, new_escrow, new_key};
+use crate::harness::{WAIT_TIMEOUT, advance_escrow, new_escrow, new_key};
 
 type Log = Arc<Mutex<Vec<(SealedEscrow, Receipt)>>>;
 
-/// Writers that go on until they are stopped or dropped.
+/// Writers that run until they are stopped or dropped.
 pub(crate) struct Load {
-    written: Written,
+    written: AcknowledgedWrites,
     writers: Vec<JoinHandle<()>>,
 }
 
-/// What was acknowledged.
+/// The escrows that were acknowledged, with their receipts.
 #[derive(Clone, Default)]
-pub(crate) struct Written(Log);
+pub(crate) struct AcknowledgedWrites(Log);
 
 impl Load {
-    /// Each writer escrows one key after the other for a volume of its own.
+    /// Starts `writers` writers, each of which escrows one key after another for its own volume.
     pub(crate) fn start(client: &Client, device: DeviceId, writers: usize) -> Self {
         Self::with_package(client, device, writers, 0)
     }
 
-    /// With a key package of so many bytes each.
+    /// Starts writers like [`Load::start`], with a key package of `package` bytes in each escrow.
     pub(crate) fn with_package(
         client: &Client,
         device: DeviceId,
         writers: usize,
         package: usize,
     ) -> Self {
-        let written = Written::default();
+        let written = AcknowledgedWrites::default();
         let start = |_| tokio::spawn(write(client.clone(), device, package, written.clone()));
         let writers = (0..writers).map(start).collect();
         Self { written, writers }
     }
 
-    /// How many were acknowledged so far.
+    /// Returns the number of writes acknowledged so far.
     pub(crate) fn count(&self) -> usize {
         self.written.0.lock().len()
     }
 
-    /// Waits until so many more are acknowledged.
-    pub(crate) async fn more(&self, count: usize) {
+    /// Waits until `count` more writes are acknowledged.
+    pub(crate) async fn wait_for_writes(&self, count: usize) {
         let goal = self.count() + count;
-        wait_for("enough writes are acknowledged", LIMIT, || async {
+        wait_for("enough writes are acknowledged", WAIT_TIMEOUT, || async {
             let count = self.count();
             if count >= goal { Ok(()) } else { Err(format!("{count} of {goal}")) }
         })
@@ -58,8 +58,8 @@ impl Load {
         .unwrap();
     }
 
-    /// Stops, and gives what was acknowledged.
-    pub(crate) fn stop(self) -> Written {
+    /// Stops the writers and returns the acknowledged writes.
+    pub(crate) fn stop(self) -> AcknowledgedWrites {
         self.written.clone()
     }
 }
@@ -70,8 +70,9 @@ impl Drop for Load {
     }
 }
 
-impl Written {
-    /// Sends the last of them so many times more. Each goes through the log, and changes nothing.
+impl AcknowledgedWrites {
+    /// Resends the last acknowledged escrow `times` times. Each request goes through the Raft log
+    /// and changes nothing.
     pub(crate) async fn repeat(&self, client: &Client, times: usize) {
         let (sealed, _) = self.0.lock().last().cloned().unwrap();
         let sent = (0..times).map(|_| client.send(&sealed));
@@ -79,24 +80,26 @@ impl Written {
         answers.into_iter().for_each(|answer| drop(answer.unwrap()));
     }
 
-    /// Every acknowledged escrow, sent again byte for byte, gives the receipt that it got: it is there, unchanged.
-    pub(crate) async fn all_are_there(&self, client: &Client) {
+    /// Asserts that every acknowledged escrow is stored unchanged: when it is resent byte for byte,
+    /// it returns its original receipt.
+    pub(crate) async fn assert_all_stored(&self, client: &Client) {
         let all = self.0.lock().clone();
         assert!(!all.is_empty());
         for (sealed, receipt) in all {
             let again = client.send(&sealed).await.unwrap();
-            assert_eq!(again.facts, receipt.facts);
+            assert_eq!(again.fields, receipt.fields);
         }
     }
 }
 
-async fn write(client: Client, device: DeviceId, package: usize, written: Written) {
+async fn write(client: Client, device: DeviceId, package: usize, written: AcknowledgedWrites) {
     let package = (package > 0).then(|| vec![0x5a_u8; package]);
     let mut next = new_escrow(device);
     loop {
-        // A failure that comes at once must not keep the others from running.
+        // A call that fails immediately must not starve the other tasks.
         tokio::task::yield_now().await;
-        // While servers are down either may fail; what was not acknowledged may be lost.
+        // While servers are down, either call may fail. A write that was not acknowledged may be
+        // lost.
         let sealed = match client.seal(&next, &new_key(), package.as_deref()).await {
             Ok(sealed) => sealed,
             Err(error) => {
@@ -106,7 +109,7 @@ async fn write(client: Client, device: DeviceId, package: usize, written: Writte
         };
         match client.send(&sealed).await {
             Ok(receipt) => {
-                follow(&mut next, &receipt);
+                advance_escrow(&mut next, &receipt);
                 written.0.lock().push((sealed, receipt));
             }
             Err(error) => assert_ne!(error.kind(), ErrorKind::Invalid, "{error}"),

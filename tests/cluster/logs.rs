@@ -1,31 +1,33 @@
-//! What the servers of a test wrote to their logs, which is looked at whether the test does so or not.
+//! Checks of the servers' logs, which run for every test whether or not the test inspects the logs
+//! itself.
 
 use holdfast_devtools::local_cluster::LocalCluster;
 use serde_json::Value;
 
 use crate::harness::{Harness, new_escrow, new_key, write_file};
 
-/// What a server says before it ends because of a panic.
+/// The message that a server logs before it exits because of a panic.
 const PANIC: &str = "panic; the process ends at once";
-/// The same before the server has set up its log.
+/// The message of a panic that occurs before the server has set up logging.
 const EARLY_PANIC: &str = "panicked at";
 
 impl Drop for Harness {
-    /// Fails the test if a server has panicked: those that the test did not look at as well. What the servers said last explains any
-    /// failure better than the test can.
+    /// Fails the test if any server has panicked, including servers that the test did not inspect.
+    /// On any failure, prints the servers' last log lines, which explain it better than the test
+    /// can.
     fn drop(&mut self) {
         let panics = panics(&self.cluster);
-        // A second panic while the first is under way would end all tests.
+        // A second panic during unwinding would abort all tests.
         let failed = std::thread::panicking();
         if failed || !panics.is_empty() {
-            self.show();
+            self.dump_logs();
         }
         assert!(failed || panics.is_empty(), "a server panicked:\n{}", panics.join("\n"));
     }
 }
 
 impl Harness {
-    fn show(&self) {
+    fn dump_logs(&self) {
         for node in self.cluster.nodes() {
             let log = std::fs::read_to_string(node.log_path()).unwrap_or_default();
             let lines: Vec<_> = log.lines().collect();
@@ -43,7 +45,7 @@ impl Harness {
     }
 }
 
-/// Every line about a panic, with its node.
+/// Returns every log line about a panic, prefixed with its node id.
 fn panics(cluster: &LocalCluster) -> Vec<String> {
     let mut panics = Vec::new();
     for node in cluster.nodes() {
@@ -58,7 +60,7 @@ fn panics(cluster: &LocalCluster) -> Vec<String> {
 
 #[tokio::test]
 #[should_panic(expected = "a server panicked:\nnode 2: ")]
-async fn a_panic_in_a_server_that_a_test_does_not_look_at_fails_the_test() {
+async fn panic_in_an_uninspected_server_fails_the_test() {
     let server = include_str!("../../src/server/process.rs");
     assert!(server.contains(&format!("\"{PANIC}\"")), "servers say something else now");
     let harness = Harness::not_started();
@@ -67,7 +69,7 @@ async fn a_panic_in_a_server_that_a_test_does_not_look_at_fails_the_test() {
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn every_line_of_a_log_in_json_is_an_object_with_time_level_and_message() {
+async fn every_json_log_line_is_an_object_with_time_level_and_message() {
     let json = toml::toml! {
         [log]
         format = "json"
@@ -75,10 +77,10 @@ async fn every_line_of_a_log_in_json_is_an_object_with_time_level_and_message() 
     let mut harness = Harness::start_with(json).await;
     let agent = harness.client(&harness.agent);
     agent.escrow(&new_escrow(harness.device), &new_key(), None).await.unwrap();
-    // Troubles are told in no other way.
+    // Warnings and errors must use the same format.
     let leader = harness.cluster.leader().await.unwrap();
     harness.cluster.kill_node(leader % 3 + 1).await.unwrap();
-    harness.says(leader, "a member does not answer").await;
+    harness.wait_for_log(leader, "a member does not answer").await;
     harness.cluster.stop().await.unwrap();
     for node in 1..=3 {
         let log = harness.log(node);

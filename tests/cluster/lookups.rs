@@ -1,4 +1,5 @@
-//! Finding: who has which keys, what is unknown or somebody else's, and what a refusal leaves behind.
+//! Tests of key lookups: matching keys, unknown or foreign objects, and the audit records of
+//! refusals.
 
 use holdfast_client::{
     AuditFilter, Client, ClientError, ErrorKind, KeyQuery, Method, NewEscrow, SealedEscrow,
@@ -9,15 +10,15 @@ use holdfast_proto::v1;
 use prost::Message as _;
 use uuid::Uuid;
 
-use crate::harness::{Harness, LIMIT, disclosure, new_escrow, new_key};
+use crate::harness::{Harness, WAIT_TIMEOUT, disclosure, new_escrow, new_key};
 
 #[track_caller]
-fn refused<T>(result: Result<T, ClientError>, kind: ErrorKind, reason: &str) {
+fn assert_refused<T>(result: Result<T, ClientError>, kind: ErrorKind, reason: &str) {
     let Err(error) = result else { panic!("it was taken, expected {reason}") };
     assert_eq!((error.kind(), error.reason()), (kind, reason), "{error}");
 }
 
-/// A key id with these first eight digits.
+/// Returns a random key id whose first eight hex digits are `prefix`.
 fn protector(prefix: [u8; 4]) -> ProtectorId {
     let mut bytes = *Uuid::new_v4().as_bytes();
     bytes[..4].copy_from_slice(&prefix);
@@ -29,7 +30,7 @@ fn ids(found: &v1::FindKeysResponse) -> Vec<&str> {
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn eight_digits_that_match_several_keys_answer_every_candidate() {
+async fn prefix_that_matches_several_keys_returns_every_candidate() {
     let harness = Harness::start().await;
     let prefix = [0x18, 0x54, 0xc1, 0x1f];
     let neighbour = [0x18, 0x54, 0xc1, 0x20];
@@ -63,15 +64,16 @@ async fn eight_digits_that_match_several_keys_answer_every_candidate() {
         assert_eq!(ids(&helen.find_keys(exact).await.unwrap()), [same[1].0.as_str()]);
     }
     let listed = ["key", "find", "1854C11F", "-o", "json"];
-    let listed = harness.run(&harness.help_desk, &listed).await.ends_with(0).json();
+    let listed = harness.run(&harness.help_desk, &listed).await.assert_code(0).json();
     assert_eq!(listed["keys"].as_array().unwrap().len(), 3);
-    // A candidate is no answer yet: to disclose takes all 32 digits.
+    // A prefix only finds candidates. A disclosure requires all 32 digits.
     let short = ["key", "disclose", "1854c11f", "--reason", "LOST_PIN", "--user", "CORP\\alice"];
-    harness.run(&harness.help_desk, &short).await.ends_with(2);
+    harness.run(&harness.help_desk, &short).await.assert_code(2);
 }
 
-/// What an outsider sees of a device: everything but when it last called.
-async fn seen(harness: &Harness) -> (v1::Device, Vec<v1::KeySummary>) {
+/// Returns the externally visible state of the device: everything except the time of its last
+/// check-in.
+async fn visible_state(harness: &Harness) -> (v1::Device, Vec<v1::KeySummary>) {
     let device = harness.client(&harness.reader).device(harness.device, false).await.unwrap();
     let found = harness.client(&harness.help_desk);
     let found = found.find_keys(KeyQuery::Device(harness.device)).await.unwrap();
@@ -79,62 +81,68 @@ async fn seen(harness: &Harness) -> (v1::Device, Vec<v1::KeySummary>) {
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn what_is_unknown_or_somebody_elses_is_refused_by_name_and_nothing_changes() {
+async fn unknown_or_foreign_objects_are_refused_with_a_reason_and_no_change() {
     let mut harness = Harness::start().await;
     let agent = harness.client(&harness.agent);
     let helen = harness.client(&harness.help_desk);
     let first = new_escrow(harness.device);
     let original = agent.seal(&first, &new_key(), None).await.unwrap();
     agent.send(&original).await.unwrap();
-    let before = seen(&harness).await;
+    let before = visible_state(&harness).await;
 
-    let (nobody, nowhere) = (DeviceId::new(Uuid::new_v4()), VolumeId::new(Uuid::new_v4()));
-    refused(helen.find_keys(KeyQuery::Device(nobody)).await, ErrorKind::NotFound, "UNKNOWN_DEVICE");
-    let elsewhere = KeyQuery::Volume(nobody, first.volume);
-    refused(helen.find_keys(elsewhere).await, ErrorKind::NotFound, "UNKNOWN_DEVICE");
-    let unknown = KeyQuery::Volume(harness.device, nowhere);
-    refused(helen.find_keys(unknown).await, ErrorKind::NotFound, "UNKNOWN_VOLUME");
+    let (unknown_device, unknown_volume) =
+        (DeviceId::new(Uuid::new_v4()), VolumeId::new(Uuid::new_v4()));
+    assert_refused(
+        helen.find_keys(KeyQuery::Device(unknown_device)).await,
+        ErrorKind::NotFound,
+        "UNKNOWN_DEVICE",
+    );
+    let elsewhere = KeyQuery::Volume(unknown_device, first.volume);
+    assert_refused(helen.find_keys(elsewhere).await, ErrorKind::NotFound, "UNKNOWN_DEVICE");
+    let unknown = KeyQuery::Volume(harness.device, unknown_volume);
+    assert_refused(helen.find_keys(unknown).await, ErrorKind::NotFound, "UNKNOWN_VOLUME");
     let unknown = disclosure(ProtectorId::new(Uuid::new_v4()));
-    refused(helen.disclose(&unknown).await, ErrorKind::NotFound, "UNKNOWN_KEY");
+    assert_refused(helen.disclose(&unknown).await, ErrorKind::NotFound, "UNKNOWN_KEY");
     let mut never = disclosure(first.protector);
     never.version = KeyVersion::new(2);
-    refused(helen.disclose(&never).await, ErrorKind::NotFound, "UNKNOWN_KEY");
+    assert_refused(helen.disclose(&never).await, ErrorKind::NotFound, "UNKNOWN_KEY");
 
-    // Another device, with a certificate of its own: neither its name nor its keys are of use to it.
+    // Another device with its own certificate can use neither the first device's id nor its keys.
     let stranger = DeviceId::new(Uuid::new_v4());
     let mallory = harness.client(&harness.cluster.agent(stranger).unwrap());
     let stolen = mallory.send(&original).await;
-    refused(stolen, ErrorKind::Denied, "FOREIGN_DEVICE");
+    assert_refused(stolen, ErrorKind::Denied, "FOREIGN_DEVICE");
     let report = v1::ReportComplianceRequest {
         request_id: new_request_id(),
         device_id: harness.device.to_string(),
         host_name: "taken-over".to_owned(),
         ..Default::default()
     };
-    refused(mallory.report_compliance(report).await, ErrorKind::Denied, "FOREIGN_DEVICE");
+    assert_refused(mallory.report_compliance(report).await, ErrorKind::Denied, "FOREIGN_DEVICE");
     let mut taken = new_escrow(stranger);
     (taken.volume, taken.protector) = (first.volume, first.protector);
     let taken = mallory.seal(&taken, &new_key(), None).await.unwrap();
-    refused(mallory.send(&taken).await, ErrorKind::Conflict, "FOREIGN_VOLUME");
+    assert_refused(mallory.send(&taken).await, ErrorKind::Conflict, "FOREIGN_VOLUME");
     let stale = agent.seal(&first, &new_key(), None).await.unwrap();
-    refused(agent.send(&stale).await, ErrorKind::Conflict, "STALE_VERSION");
+    assert_refused(agent.send(&stale).await, ErrorKind::Conflict, "STALE_VERSION");
     for _ in 0..5 {
-        refused(helen.audit_head(false).await, ErrorKind::Denied, "ROLE_MISSING");
+        assert_refused(helen.audit_head(false).await, ErrorKind::Denied, "ROLE_MISSING");
     }
 
-    let after = seen(&harness).await;
+    let after = visible_state(&harness).await;
     assert_eq!(after, before, "a refusal changes nothing");
-    harness.cluster.wait_same_digest(LIMIT).await.unwrap();
+    harness.cluster.wait_same_digest(WAIT_TIMEOUT).await.unwrap();
     check_records(&mut harness).await;
 }
 
-/// Each refusal by the state machine has its record, those at the gate have one for all of a kind, with their number.
+/// Checks the audit log. Each refusal by the state machine has its own record. Refusals by the
+/// request authorizer are coalesced into one record per kind, with a count.
 async fn check_records(harness: &mut Harness) {
-    // A server that stops records what it has counted.
+    // A server writes its counted refusals to the audit log when it shuts down.
     for node in [1, 2, 3] {
         harness.cluster.stop_node(node).await.unwrap();
         harness.cluster.start_node(node).await.unwrap();
-        harness.cluster.wait_healthy(LIMIT).await.unwrap();
+        harness.cluster.wait_healthy(WAIT_TIMEOUT).await.unwrap();
     }
     let arthur = harness.client(&harness.auditor);
     let mut counts = std::collections::BTreeMap::new();
@@ -156,10 +164,11 @@ async fn check_records(harness: &mut Harness) {
         ("UNKNOWN_VOLUME", 1),
     ];
     assert_eq!(found, expected);
-    // The client keeps to one server, so all five lie on one node, and at most one minute's end parts them.
+    // The client sticks to one server, so all five refusals are counted on one node, and at most
+    // one minute boundary separates them.
     assert!(counts["ROLE_MISSING"].1 <= 2, "{counts:?}");
 
-    // Every filter of a listing, over the wire.
+    // Exercise every filter of the audit listing over the network.
     let all = records(&arthur, &AuditFilter::default()).await;
     let stale = all.iter().find(|record| record.outcome == "STALE_VERSION");
     let refusal = stale.unwrap().clone();
@@ -189,7 +198,7 @@ async fn records(client: &Client, filter: &AuditFilter) -> Vec<v1::AuditRecord> 
     all
 }
 
-/// The sealed escrow as a message, changed, under a request id of its own.
+/// Returns the message of `sealed` with `change` applied and a new request id.
 fn changed(
     sealed: &SealedEscrow,
     change: impl FnOnce(&mut v1::EscrowRecoveryKeyRequest),
@@ -201,7 +210,7 @@ fn changed(
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn a_sealed_key_that_is_sent_with_any_associated_field_changed_never_opens() {
+async fn encrypted_key_with_any_associated_field_changed_never_decrypts() {
     let harness = Harness::start().await;
     let agent = harness.client(&harness.agent);
     let helen = harness.client(&harness.help_desk);
@@ -224,27 +233,28 @@ async fn a_sealed_key_that_is_sent_with_any_associated_field_changed_never_opens
             new(),
             Box::new(|m| m.protector_kind = v1::ProtectorKind::Luks2RecoveryKey.into()),
         ),
-        // Sealed as the first version of a volume that has one.
+        // The key is encrypted as version 1 of a volume that already has a version 1.
         ("version", &agent, next, Box::new(|m| m.expected_version = 1)),
     ];
     for (field, who, escrow, change) in cases {
         let sealed = agent.seal(&escrow, &new_key(), None).await.unwrap();
-        never_opens(field, who, &helen, &changed(&sealed, change)).await;
+        assert_never_decrypts(field, who, &helen, &changed(&sealed, change)).await;
     }
-    // An epoch that the cluster never had is refused at once.
+    // An epoch that the cluster never had is refused immediately.
     let fresh = agent.seal(&new(), &new_key(), None).await.unwrap();
     let message = changed(&fresh, |m| m.sealed_key.as_mut().unwrap().epoch = 2);
     let sent = agent.exchange(Method::EscrowRecoveryKey, message.encode_to_vec().into()).await;
-    refused(sent, ErrorKind::Conflict, "UNKNOWN_EPOCH");
-    // A control: what is sent as it was sealed opens.
+    assert_refused(sent, ErrorKind::Conflict, "UNKNOWN_EPOCH");
+    // As a control, an unmodified message can be decrypted.
     let message = changed(&fresh, |_| ());
     let sent = agent.exchange(Method::EscrowRecoveryKey, message.encode_to_vec().into()).await;
     sent.unwrap();
     helen.disclose(&disclosure(message.protector_id.parse().unwrap())).await.unwrap();
 }
 
-/// A server can't see into what is sealed, so it takes the message; whoever asks for the key is told that it's damaged.
-async fn never_opens(
+/// Asserts that the server accepts `message`, because it cannot inspect the ciphertext, and that
+/// disclosing the key fails the integrity check.
+async fn assert_never_decrypts(
     field: &str,
     who: &Client,
     helen: &Client,
@@ -252,8 +262,8 @@ async fn never_opens(
 ) {
     let sent = who.exchange(Method::EscrowRecoveryKey, message.encode_to_vec().into()).await;
     sent.unwrap_or_else(|error| panic!("{field}: {error}"));
-    let wanted = disclosure(message.protector_id.parse().unwrap());
-    let error = helen.disclose(&wanted).await.map(drop).unwrap_err();
+    let request = disclosure(message.protector_id.parse().unwrap());
+    let error = helen.disclose(&request).await.map(drop).unwrap_err();
     assert_eq!(error.reason(), "INTEGRITY_CHECK_FAILED", "{field}: {error}");
     assert_eq!(error.kind(), ErrorKind::Integrity, "{field}");
 }

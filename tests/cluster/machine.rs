@@ -1,4 +1,4 @@
-//! A client machine with a plain disk and its agent, beside a real cluster.
+//! Test fixture: a device with an unencrypted disk and its agent, next to a real cluster.
 
 use std::path::{Path, PathBuf};
 use std::process::Stdio;
@@ -13,22 +13,23 @@ use tokio::process::{Child, Command};
 use uuid::Uuid;
 
 use crate::enrolment::Fleet;
-use crate::harness::{FAKETIME, LIMIT, Ran, new_escrow, new_key, write_file};
+use crate::harness::{CommandOutput, FAKETIME, WAIT_TIMEOUT, new_escrow, new_key, write_file};
 use crate::imposter::Imposter;
 use crate::{ports, require};
 
-/// What its user types.
+/// The passphrase that the device's user types.
 pub(crate) const PASSPHRASE: &str = "correct horse battery staple";
 const MIB: u64 = 1024 * 1024;
 const QUICK_CRYPTSETUP: &str = concat!(env!("CARGO_MANIFEST_DIR"), "/tests/quick-cryptsetup.sh");
 
-/// The agent of this build, or the one that `HOLDFAST_TEST_AGENT` names, such as one that is about to be released.
+/// Returns the path of the agent from this build, or of the agent that `HOLDFAST_TEST_AGENT`
+/// specifies, such as a release candidate.
 pub(crate) fn agent_binary() -> PathBuf {
     let other = std::env::var_os("HOLDFAST_TEST_AGENT");
     other.map_or_else(|| PathBuf::from(env!("CARGO_BIN_EXE_holdfast-agent")), PathBuf::from)
 }
 
-/// A client machine with a plain disk.
+/// A device with an unencrypted disk.
 pub(crate) struct Machine {
     pub(crate) fleet: Fleet,
     pub(crate) device: DeviceId,
@@ -36,7 +37,8 @@ pub(crate) struct Machine {
     pub(crate) disk: PathBuf,
 }
 
-/// `None`, and the test is skipped, where no disk can be encrypted.
+/// Starts a cluster and creates a device, with `more` added to the agent's configuration. Returns
+/// `None` if disks cannot be encrypted on this machine; the test is then skipped.
 pub(crate) async fn machine(more: &str) -> Option<Machine> {
     if !can_encrypt() {
         return None;
@@ -49,10 +51,11 @@ pub(crate) fn can_encrypt() -> bool {
 }
 
 pub(crate) async fn machine_of(fleet: Fleet, more: &str) -> Machine {
-    fleet.admin(&["agent-ca", "create"]).await.ends_with(0);
-    // They look for it four times a second, and a device may enrol sooner.
+    fleet.admin(&["agent-ca", "create"]).await.assert_code(0);
+    // The servers poll for a new agent CA four times per second, and a device could enrol before
+    // the next poll.
     for node in 1..=3 {
-        fleet.harness.says(node, "accepting devices of the cluster's own CA").await;
+        fleet.harness.wait_for_log(node, "accepting devices of the cluster's own CA").await;
     }
     let dir = fleet.dir("machine");
     std::fs::create_dir(&dir).unwrap();
@@ -63,7 +66,7 @@ pub(crate) async fn machine_of(fleet: Fleet, more: &str) -> Machine {
     machine
 }
 
-/// Writes the configuration of an agent that keeps all it has in this directory.
+/// Writes the configuration of an agent that keeps all of its files in `dir`.
 pub(crate) fn configure(fleet: &Fleet, dir: &Path, more: &str) {
     let list = |addresses: &str| format!("{:?}", addresses.split(',').collect::<Vec<_>>());
     let cluster = &fleet.harness.cluster;
@@ -71,7 +74,7 @@ pub(crate) fn configure(fleet: &Fleet, dir: &Path, more: &str) {
         "servers = {}\nenrolment_servers = {}\nnode_ca = {:?}\nstate_dir = {:?}\nsocket = {:?}\n\
          luks2.cryptsetup = {QUICK_CRYPTSETUP:?}\n{more}[keys]\nseal_with = \"host\"\n",
         list(&cluster.endpoints()),
-        list(fleet.doors()),
+        list(fleet.enrolment_addresses()),
         cluster.client_ca(),
         dir.join("state"),
         dir.join("agent.sock"),
@@ -80,19 +83,19 @@ pub(crate) fn configure(fleet: &Fleet, dir: &Path, more: &str) {
 }
 
 impl Machine {
-    /// Writes the configuration, for the cluster of its fleet.
+    /// Writes the agent's configuration for this machine's cluster.
     pub(crate) fn configure(&self, more: &str) {
         configure(&self.fleet, &self.dir, &format!("device_id = \"{}\"\n{more}", self.device));
     }
 
-    /// A file system with room for the header behind it.
+    /// Creates a disk image whose file system leaves free space behind it for the LUKS header.
     pub(crate) fn plain_disk(&self) {
         std::fs::File::create(&self.disk).unwrap().set_len(48 * MIB).unwrap();
         let mut mkfs = std::process::Command::new("mkfs.ext4");
         assert!(mkfs.args(["-q", "-F"]).arg(&self.disk).arg("8M").status().unwrap().success());
     }
 
-    pub(crate) async fn run(&self, args: &[&str], input: &str) -> Ran {
+    pub(crate) async fn run(&self, args: &[&str], input: &str) -> CommandOutput {
         let mut command = Command::new(agent_binary());
         command.arg("--config").arg(self.dir.join("agent.toml"));
         let harness = &self.fleet.harness;
@@ -107,10 +110,11 @@ impl Machine {
         let device = self.device.to_string();
         let (token, _) = self.fleet.token("machine-token", &["--device", &device]).await;
         let args = ["enrol", "--token", token.to_str().unwrap(), "-o", "json"];
-        self.run(&[&args, more].concat(), "").await.ends_with(0).json()
+        self.run(&[&args, more].concat(), "").await.assert_code(0).json()
     }
 
-    /// A server between this machine and its cluster, with the certificate of node 1 or another one.
+    /// Starts a malicious server between this machine and its cluster. It uses the certificate
+    /// `identity`, or that of node 1 if `None`.
     pub(crate) async fn imposter(&self, identity: Option<&IssuedPaths>) -> Imposter {
         let harness = &self.fleet.harness;
         let own = self.dir.join("state/identity.pem");
@@ -123,12 +127,13 @@ impl Machine {
         Imposter::start(&identity, cluster, other.message).await
     }
 
-    /// Starts the service, and waits until it answers.
+    /// Starts the agent service, and waits until it accepts connections.
     pub(crate) async fn start(&self) -> Child {
         self.start_with(&[]).await
     }
 
-    /// Its clock is set by the file `clock`, if there is one.
+    /// Starts the agent service with additional arguments. If the file `clock` exists, it sets the
+    /// agent's clock offset.
     pub(crate) async fn start_with(&self, args: &[&str]) -> Child {
         let log = std::fs::File::options().create(true).append(true).open(self.log_path()).unwrap();
         let mut command = Command::new(agent_binary());
@@ -139,7 +144,7 @@ impl Machine {
             command.env("FAKETIME_NO_CACHE", "1").env("FAKETIME_DONT_FAKE_MONOTONIC", "1");
         }
         let agent = command.stdin(Stdio::null()).stderr(log).kill_on_drop(true).spawn().unwrap();
-        wait_for("the agent answers", LIMIT, || async {
+        wait_for("the agent answers", WAIT_TIMEOUT, || async {
             let socket = self.dir.join("agent.sock");
             tokio::net::UnixStream::connect(socket).await.map(drop).map_err(|e| e.to_string())
         })
@@ -153,10 +158,10 @@ impl Machine {
     }
 
     pub(crate) async fn status(&self) -> Value {
-        self.run(&["status", "-o", "json"], "").await.ends_with(0).json()
+        self.run(&["status", "-o", "json"], "").await.assert_code(0).json()
     }
 
-    /// What the status says of the disk.
+    /// Returns the disk's entry in the agent's status.
     pub(crate) async fn disk(&self) -> Value {
         let status = self.status().await;
         let volumes = status["volumes"].as_array().unwrap();
@@ -166,10 +171,10 @@ impl Machine {
         of_disk.cloned().unwrap_or_default()
     }
 
-    pub(crate) async fn becomes(&self, standing: &str) {
-        wait_for(&format!("the disk is {standing}"), LIMIT * 3, || async {
+    pub(crate) async fn wait_for_disk_status(&self, status: &str) {
+        wait_for(&format!("the disk is {status}"), WAIT_TIMEOUT * 3, || async {
             let disk = self.disk().await;
-            if disk["standing"] == standing { Ok(()) } else { Err(disk.to_string()) }
+            if disk["standing"] == status { Ok(()) } else { Err(disk.to_string()) }
         })
         .await
         .unwrap_or_else(|error| {
@@ -177,7 +182,7 @@ impl Machine {
         });
     }
 
-    pub(crate) fn is_plain(&self) -> bool {
+    pub(crate) fn is_unencrypted(&self) -> bool {
         let mut magic = [0; 6];
         std::io::Read::read_exact(&mut std::fs::File::open(&self.disk).unwrap(), &mut magic)
             .unwrap();
@@ -185,14 +190,14 @@ impl Machine {
     }
 }
 
-/// Processor time that a process has used, in hundredths of a second.
-pub(crate) fn ticks(agent: &Child) -> u64 {
+/// Returns the CPU time that a process has used, in hundredths of a second.
+pub(crate) fn cpu_ticks(agent: &Child) -> u64 {
     let stat = std::fs::read_to_string(format!("/proc/{}/stat", agent.id().unwrap())).unwrap();
     let fields: Vec<&str> = stat.rsplit(") ").next().unwrap().split(' ').collect();
     fields[11].parse::<u64>().unwrap() + fields[12].parse::<u64>().unwrap()
 }
 
-/// Tells the service to stop, and waits until it has ended in order.
+/// Sends SIGTERM to the agent service, and waits until it has exited cleanly.
 pub(crate) async fn stop(mut agent: Child) {
     let pid = Pid::from_raw(i32::try_from(agent.id().unwrap()).unwrap()).unwrap();
     kill_process(pid, Signal::TERM).unwrap();

@@ -1,4 +1,5 @@
-//! Notification mail through a real SMTP server that is down at first and then defers recipients.
+//! Tests of notification mail with a real SMTP server that is down at first and then defers
+//! recipients.
 
 use std::path::Path;
 use std::time::Duration;
@@ -8,7 +9,9 @@ use holdfast_devtools::local_cluster::{choose_one, wait_for};
 use tokio::process::Command;
 use uuid::Uuid;
 
-use crate::harness::{Harness, LIMIT, disclosure, new_escrow, new_key, temporary_dir, write_file};
+use crate::harness::{
+    Harness, WAIT_TIMEOUT, disclosure, new_escrow, new_key, temporary_dir, write_file,
+};
 use crate::oidc::python_with;
 
 /// Discloses the key of a new device with these users.
@@ -25,7 +28,7 @@ async fn disclose(harness: &Harness, users: &[String]) {
 /// Waits until a user has mail, and returns all of it.
 async fn mailbox(dir: &Path, name: &str) -> String {
     let path = dir.join(format!("{name}@corp.example"));
-    let mail = wait_for(name, LIMIT, || async {
+    let mail = wait_for(name, WAIT_TIMEOUT, || async {
         let mail = std::fs::read_to_string(&path).unwrap_or_default();
         if mail.is_empty() { Err("no mail".to_owned()) } else { Ok(mail) }
     });
@@ -33,15 +36,15 @@ async fn mailbox(dir: &Path, name: &str) -> String {
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn deferred_recipients_hold_up_nobody_and_get_their_mail_from_the_next_leader() {
+async fn deferred_recipients_block_no_others_and_get_mail_from_the_next_leader() {
     let Some(python) = python_with("aiosmtpd") else { return };
     let (dir, (port, _claim)) = (temporary_dir(), choose_one().unwrap());
     let config = format!(
         "[mail]\nserver = \"smtp://127.0.0.1:{port}\"\nfrom = \"holdfast@example.org\"\naddresses.CORP = \"{{name}}@corp.example\""
     );
     let mut harness = Harness::start_with(config.parse().unwrap()).await;
-    // Disclosures get mail only after the leader has recorded where it starts.
-    wait_for("the leader reports that the mail server is down", LIMIT, || async {
+    // Disclosures trigger mail only after the leader has recorded its starting position.
+    wait_for("the leader reports that the mail server is down", WAIT_TIMEOUT, || async {
         disclose(&harness, &["early".to_owned()]).await;
         let leader = harness.cluster.leader().await.unwrap();
         let failing = wait_for("a failure", Duration::from_secs(2), || async {
@@ -65,7 +68,8 @@ async fn deferred_recipients_hold_up_nobody_and_get_their_mail_from_the_next_lea
     let mail = mailbox(dir.path(), "bob").await;
     assert!(mail.contains("computer \"PC_7\"") && !mail.contains("evil"), "{mail}");
 
-    // Each of these takes another round of the leader, which records the delivery to bob.
+    // Each of these mails takes another delivery round of the leader, which records the delivery to
+    // bob.
     for name in ["carol", "dave"] {
         disclose(&harness, &[name.to_owned()]).await;
         mailbox(dir.path(), name).await;

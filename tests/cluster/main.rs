@@ -1,7 +1,8 @@
-//! Clusters of three real server processes with real disks, seen from outside: through the client, the command line, the
-//! files that they leave, and their metrics.
+//! Black-box tests of clusters of three real server processes with real disks. The tests observe
+//! the servers through the client, the command line, their files and their metrics.
 //!
-//! Nothing waits for a fixed time: every wait is for a condition, with a deadline.
+//! Tests do not synchronise by sleeping for a fixed time: every wait is for a condition, with a
+//! deadline.
 
 #![forbid(unsafe_code)]
 #![allow(
@@ -10,17 +11,18 @@
     clippy::panic,
     clippy::indexing_slicing,
     clippy::print_stdout,
-    reason = "a test that can't go on has failed"
+    reason = "a panic fails the test"
 )]
 
+mod address_changes;
 mod agent;
 mod agent_clock;
 mod agent_enrolment;
 mod agent_footprint;
+mod agent_walkthrough;
 mod backup;
 mod backup_histories;
 mod bench;
-mod by_hand;
 mod changes;
 mod checkpoints;
 mod clocks;
@@ -34,6 +36,7 @@ mod disclosure_needs_quorum;
 mod disk;
 mod disk_errors;
 mod enrolment;
+mod escrow_and_disclose;
 mod evidence;
 mod failover;
 mod fleet;
@@ -46,6 +49,7 @@ mod identity;
 mod import;
 mod imposter;
 mod install;
+mod key_leaks;
 mod load;
 mod local;
 mod logs;
@@ -54,13 +58,11 @@ mod machine;
 mod mail;
 mod membership;
 mod memory;
-mod moves;
 mod node_ca;
 mod oidc;
 mod passwords;
 mod peer_unseal;
 mod peers;
-mod planted;
 mod policy;
 mod portal;
 mod ports;
@@ -79,7 +81,6 @@ mod slow_link;
 #[path = "../agent/soft_tpm.rs"]
 mod soft_tpm;
 mod status;
-mod story;
 mod systemd;
 mod upgrade;
 mod wake_ups;

@@ -1,4 +1,5 @@
-//! A server that disclosed nothing has no key in its memory, and its memory goes to no disk and to no other program.
+//! Tests that a server that has disclosed nothing has no key in its memory, and that its memory is
+//! neither dumped to disk nor readable by other processes.
 
 use std::os::unix::fs::FileExt as _;
 
@@ -6,16 +7,16 @@ use holdfast_core::crypto::system_rng;
 use holdfast_core::domain::{ProtectorKind, RecoveryKey};
 use holdfast_devtools::local_cluster::LocalCluster;
 
-use crate::harness::{Harness, LIMIT, disclosure, new_escrow, new_key};
-use crate::planted::{Search, forms};
+use crate::harness::{Harness, WAIT_TIMEOUT, disclosure, new_escrow, new_key};
+use crate::key_leaks::{Search, forms};
 use crate::require;
 
 const PAGE: usize = 4096;
-const PIECE: usize = 256 * PAGE;
+const CHUNK_SIZE: usize = 256 * PAGE;
 const ZEROS: [u8; PAGE] = [0; PAGE];
 
-/// Searches the memory of a process: all that is its own, and not only a file that it maps and can't write to. Pages of zeros,
-/// most of what an allocator sets aside, are passed over.
+/// Searches the memory of a process, except for read-only file mappings. Zero pages, which make up
+/// most of what an allocator reserves, are skipped.
 fn in_memory(search: &Search, pid: u32) -> Vec<String> {
     let maps = std::fs::read_to_string(format!("/proc/{pid}/maps")).unwrap();
     let memory = std::fs::File::open(format!("/proc/{pid}/mem")).unwrap();
@@ -30,10 +31,10 @@ fn in_memory(search: &Search, pid: u32) -> Vec<String> {
         let address = |text| usize::from_str_radix(text, 16).unwrap();
         let (from, to) = fields[0].split_once('-').unwrap();
         let (from, to) = (address(from), address(to));
-        // A key may lie across two pages, of which neither is all zeros.
+        // A key may span two pages, in which case neither page is all zeros.
         let mut run = Vec::new();
-        for at in (from..to).step_by(PIECE) {
-            let piece = read(&memory, at, PIECE.min(to - at));
+        for at in (from..to).step_by(CHUNK_SIZE) {
+            let piece = read(&memory, at, CHUNK_SIZE.min(to - at));
             for page in piece.chunks(PAGE) {
                 if page == &ZEROS[..page.len()] {
                     found.extend(search.in_bytes(&format!("{pid} {line}"), &run));
@@ -50,7 +51,8 @@ fn in_memory(search: &Search, pid: u32) -> Vec<String> {
     found
 }
 
-/// A piece of memory; zeros where there is nothing to read, because it was given back to the system meanwhile.
+/// Reads a range of memory. Pages that are unreadable, because they were returned to the system in
+/// the meantime, are filled with zeros.
 fn read(memory: &std::fs::File, at: usize, length: usize) -> Vec<u8> {
     let mut piece = vec![0; length];
     let offset = |at| u64::try_from(at).unwrap();
@@ -85,7 +87,7 @@ async fn a_server_that_disclosed_nothing_has_no_key_in_its_memory() {
         ids.push(("an id of a key".to_owned(), escrow.protector.as_bytes().to_vec()));
         protectors.push(escrow.protector);
     }
-    harness.cluster.wait_same_digest(LIMIT).await.unwrap();
+    harness.cluster.wait_same_digest(WAIT_TIMEOUT).await.unwrap();
     let (ids, keys) = (Search::new(ids), Search::new(keys.iter().flat_map(forms).collect()));
     let pids = pids(&harness.cluster);
     for pid in &pids {
@@ -94,7 +96,8 @@ async fn a_server_that_disclosed_nothing_has_no_key_in_its_memory() {
     }
     assert!(!in_memory(&keys, std::process::id()).is_empty(), "a key that is there is found");
 
-    // One server discloses all of them: it has them for a moment, and the others, of which one leads or has forwarded, never.
+    // One server discloses all of the keys and holds them briefly. The other servers never hold
+    // them, although one of them is the leader or has forwarded the request.
     let helen = harness.client_of_node(1, &harness.help_desk);
     for protector in protectors {
         helen.disclose(&disclosure(protector)).await.unwrap();
@@ -102,20 +105,21 @@ async fn a_server_that_disclosed_nothing_has_no_key_in_its_memory() {
     for pid in &pids[1..] {
         assert_eq!(in_memory(&keys, *pid), [""; 0]);
     }
-    // What TLS and HTTP have freed is not wiped: whether something is left is chance, and nothing is promised of it.
+    // Buffers freed by the TLS and HTTP libraries are not zeroised. Whether a key remains there is
+    // a matter of chance, and no guarantee is made.
     let left = in_memory(&keys, pids[0]);
     println!("in the memory of the server that disclosed them: {left:#?}");
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn no_server_leaves_a_core_or_lets_its_user_read_its_memory() {
+async fn servers_disable_core_dumps_and_memory_access_by_their_user() {
     let harness = Harness::start().await;
     for pid in pids(&harness.cluster) {
         let limits = std::fs::read_to_string(format!("/proc/{pid}/limits")).unwrap();
         let core = limits.lines().find(|line| line.starts_with("Max core file size")).unwrap();
-        // Nor can it be raised again.
+        // The hard limit is zero too, so the limit cannot be raised again.
         assert!(core.split_whitespace().skip(4).take(2).eq(["0", "0"]), "{core}");
-        // What belongs to such a process is given to root by the kernel.
+        // The kernel makes root the owner of the /proc files of a non-dumpable process.
         let mem = std::fs::metadata(format!("/proc/{pid}/mem")).unwrap();
         assert_eq!(std::os::unix::fs::MetadataExt::uid(&mem), 0);
         if !rustix::process::geteuid().is_root() {

@@ -1,4 +1,5 @@
-//! People by access token: a real provider on loopback, three servers of which one is killed, and the command line.
+//! Command-line tests of authentication by OIDC access token, with a real provider on loopback and
+//! three servers, one of which is killed.
 
 use std::os::unix::fs::PermissionsExt as _;
 use std::path::{Path, PathBuf};
@@ -14,14 +15,14 @@ use serde_json::Value;
 use tokio::io::{AsyncBufReadExt as _, AsyncReadExt as _, AsyncWriteExt as _, BufReader};
 use tokio::process::{Child, Command};
 
-use crate::harness::{Harness, LIMIT, binary, new_escrow, new_key, write_file};
+use crate::harness::{Harness, WAIT_TIMEOUT, binary, new_escrow, new_key, write_file};
 use crate::require;
 
 const AUDIENCE: &str = "https://holdfast.example";
-/// How long the servers go on with keys that they can't read again, in seconds.
+/// How long the servers keep using cached provider keys that they cannot refresh, in seconds.
 const KEYS_MAX_AGE_S: u64 = 15;
 
-/// oidc-provider-mock with TLS.
+/// A running oidc-provider-mock with TLS.
 pub(crate) struct Provider {
     issuer: String,
     ca_file: PathBuf,
@@ -30,7 +31,8 @@ pub(crate) struct Provider {
     dir: tempfile::TempDir,
 }
 
-/// A Python that has this package: that of `.ci/run`, or the one that HOLDFAST_PYTHON names.
+/// Returns a Python interpreter that has `package`: the one that `.ci/run` installs, or the one
+/// that `HOLDFAST_PYTHON` specifies.
 pub(crate) fn python_with(package: &str) -> Option<PathBuf> {
     let own = || Path::new(env!("CARGO_MANIFEST_DIR")).join("target/tools/python/bin/python3");
     let python = std::env::var_os("HOLDFAST_PYTHON").map_or_else(own, PathBuf::from);
@@ -46,13 +48,15 @@ pub(crate) fn python_with(package: &str) -> Option<PathBuf> {
     None
 }
 
-/// A CA and a certificate of this name, as others than Holdfast make them.
+/// Generates a CA and a certificate for `name`, as a third party would. Returns the paths of the
+/// CA, the certificate and its key.
 pub(crate) fn certificates(dir: &Path, name: &str) -> (PathBuf, PathBuf, PathBuf) {
     let key = || KeyPair::generate_for(&PKCS_ECDSA_P256_SHA256).unwrap();
     let mut params = CertificateParams::default();
     params.is_ca = IsCa::Ca(BasicConstraints::Constrained(0));
     params.key_usages = vec![KeyUsagePurpose::KeyCertSign];
-    // Another name than that of the certificate, or programs take that for one that signed itself.
+    // The CA's name must differ from the certificate's, or programs treat the certificate as
+    // self-signed.
     params.distinguished_name.push(DnType::CommonName, "CA of the provider");
     let ca_key = key();
     let ca = params.self_signed(&ca_key).unwrap();
@@ -77,11 +81,12 @@ impl Provider {
         command.arg(script).args([&certificate, &key]).arg(AUDIENCE).args(people);
         let mut process = command.stdout(Stdio::piped()).kill_on_drop(true).spawn().unwrap();
         let mut lines = BufReader::new(process.stdout.take().unwrap()).lines();
-        let port = tokio::time::timeout(LIMIT, lines.next_line()).await.unwrap().unwrap().unwrap();
+        let port =
+            tokio::time::timeout(WAIT_TIMEOUT, lines.next_line()).await.unwrap().unwrap().unwrap();
         Self { issuer: format!("https://localhost:{port}"), ca_file, python, process, dir }
     }
 
-    /// What the servers are told of it.
+    /// Returns the servers' configuration for this provider.
     pub(crate) fn settings(&self) -> toml::Table {
         let text = format!(
             r#"
@@ -102,7 +107,7 @@ impl Provider {
         text.parse().unwrap()
     }
 
-    /// Where somebody's token is kept.
+    /// Returns the path of a subject's token file.
     fn token_file(&self, subject: &str) -> PathBuf {
         self.dir.path().join(format!("of-{subject}")).join("access-token")
     }
@@ -116,21 +121,21 @@ fn script(name: &str) -> PathBuf {
     Path::new(env!("CARGO_MANIFEST_DIR")).join("tests/cluster").join(name)
 }
 
-/// A finished command.
-struct Ran {
+/// The output and exit code of a finished command.
+struct CommandOutput {
     code: Option<i32>,
     out: String,
     err: String,
 }
 
-impl Ran {
+impl CommandOutput {
     #[track_caller]
     fn json(&self) -> Value {
         assert_eq!(self.code, Some(0), "{}\n{}", self.out, self.err);
         serde_json::from_str(&self.out).unwrap()
     }
 
-    /// The servers' reason for a refusal.
+    /// Returns the exit code and the servers' reason for a refusal.
     #[track_caller]
     fn refusal(&self) -> (Option<i32>, String) {
         let line = self.err.lines().last().unwrap_or_default();
@@ -139,7 +144,7 @@ impl Ran {
     }
 }
 
-/// The command line of somebody without a certificate.
+/// Builds a `holdfast` command for a user without a certificate.
 fn holdfast(harness: &Harness, provider: &Provider, subject: &str, args: &[&str]) -> Command {
     let mut command = Command::new(binary());
     command
@@ -161,33 +166,38 @@ fn holdfast(harness: &Harness, provider: &Provider, subject: &str, args: &[&str]
     command
 }
 
-async fn run(harness: &Harness, provider: &Provider, subject: &str, args: &[&str]) -> Ran {
+async fn run(
+    harness: &Harness,
+    provider: &Provider,
+    subject: &str,
+    args: &[&str],
+) -> CommandOutput {
     let running = holdfast(harness, provider, subject, args).output();
-    let output = tokio::time::timeout(LIMIT, running).await.unwrap().unwrap();
-    Ran {
+    let output = tokio::time::timeout(WAIT_TIMEOUT, running).await.unwrap().unwrap();
+    CommandOutput {
         code: output.status.code(),
         out: String::from_utf8(output.stdout).unwrap(),
         err: String::from_utf8(output.stderr).unwrap(),
     }
 }
 
-/// Somebody who is logged in, while the command still answers browsers.
+/// A completed login whose command is still answering browser requests.
 struct LoggedIn {
-    /// What it has printed.
-    said: Value,
+    /// The command's JSON output.
+    output: Value,
     err: String,
-    /// Where the browser came back to.
+    /// The URL that the browser was redirected back to.
     callback: String,
     command: Child,
 }
 
-/// Logs in as a person does: opens the URL that is printed.
+/// Logs in as a user would, by opening the URL that the command prints.
 async fn log_in(harness: &Harness, provider: &Provider, subject: &str) -> LoggedIn {
     let mut child = holdfast(harness, provider, subject, &["login"]).spawn().unwrap();
-    let mut said = BufReader::new(child.stderr.take().unwrap()).lines();
+    let mut output = BufReader::new(child.stderr.take().unwrap()).lines();
     let mut err = String::new();
     let url = loop {
-        let line = tokio::time::timeout(LIMIT, said.next_line()).await.unwrap().unwrap();
+        let line = tokio::time::timeout(WAIT_TIMEOUT, output.next_line()).await.unwrap().unwrap();
         let line = line.unwrap_or_else(|| panic!("no URL: {err}"));
         err += &format!("{line}\n");
         if line.starts_with("https://") {
@@ -196,89 +206,89 @@ async fn log_in(harness: &Harness, provider: &Provider, subject: &str) -> Logged
     };
     let mut browser = Command::new(&provider.python);
     browser.arg(script("oidc_browser.py")).arg(&provider.ca_file).args([&url, subject]);
-    let browsed = tokio::time::timeout(LIMIT, browser.output()).await.unwrap().unwrap();
+    let browsed = tokio::time::timeout(WAIT_TIMEOUT, browser.output()).await.unwrap().unwrap();
     let callback = String::from_utf8(browsed.stdout).unwrap().trim().to_owned();
-    let trouble = String::from_utf8(browsed.stderr).unwrap();
-    assert!(callback.starts_with("http://127.0.0.1:"), "{callback}\n{trouble}");
+    let browser_errors = String::from_utf8(browsed.stderr).unwrap();
+    assert!(callback.starts_with("http://127.0.0.1:"), "{callback}\n{browser_errors}");
     let mut printed = BufReader::new(child.stdout.take().unwrap()).lines();
     let mut out = String::new();
-    let said = loop {
-        match tokio::time::timeout(LIMIT, printed.next_line()).await.unwrap().unwrap() {
+    let output = loop {
+        match tokio::time::timeout(WAIT_TIMEOUT, printed.next_line()).await.unwrap().unwrap() {
             Some(line) => out += &line,
-            None => panic!("{out}\n{}", said.next_line().await.unwrap().unwrap_or_default()),
+            None => panic!("{out}\n{}", output.next_line().await.unwrap().unwrap_or_default()),
         }
         if let Ok(value) = serde_json::from_str(&out) {
             break value;
         }
     };
-    LoggedIn { said, err, callback, command: child }
+    LoggedIn { output, err, callback, command: child }
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn a_person_logs_in_and_works_without_a_certificate_also_when_a_server_dies() {
+async fn user_logs_in_and_works_without_a_certificate_despite_a_leader_kill() {
     let Some(python) = python_with("oidc_provider_mock") else { return };
-    // As many groups as Entra ID puts into a token.
+    // Alice has the maximum number of groups that Entra ID puts into a token.
     let people = ["alice=desk,and:199", "bob=others", "ada=audit", "root=admins"];
     let mut provider = Provider::start(python, &people).await;
     let mut harness = Harness::start_with(provider.settings()).await;
     let (escrow, key) = (new_escrow(harness.device), new_key());
     harness.client(&harness.agent).escrow(&escrow, &key, None).await.unwrap();
 
-    // Nobody without a certificate and a token; then alice.
-    let nobody = run(&harness, &provider, "alice", &["key", "reasons"]).await;
-    assert_eq!(nobody.code, Some(2), "{}", nobody.err);
+    // A caller with neither a certificate nor a token is rejected. Then alice logs in.
+    let anonymous = run(&harness, &provider, "alice", &["key", "reasons"]).await;
+    assert_eq!(anonymous.code, Some(2), "{}", anonymous.err);
     let mut login = log_in(&harness, &provider, "alice").await;
-    assert_eq!(login.said["subject"], "alice");
+    assert_eq!(login.output["subject"], "alice");
     let token = provider.token("alice");
     assert!(token.len() > 10_000, "{}", token.len());
     let mode = std::fs::metadata(provider.token_file("alice")).unwrap().permissions().mode();
     assert_eq!(mode & 0o777, 0o600);
-    assert!(!login.said.to_string().contains(&token) && !login.err.contains(&token));
-    // A browser that comes once more is answered, and then the command is done.
+    assert!(!login.output.to_string().contains(&token) && !login.err.contains(&token));
+    // A further browser request is answered, and then the command exits.
     let address = login.callback.trim_start_matches("http://").trim_end_matches("/callback");
     let mut browser = tokio::net::TcpStream::connect(address).await.unwrap();
     browser.write_all(b"GET / HTTP/1.1\r\nHost: 127.0.0.1\r\n\r\n").await.unwrap();
     let mut page = String::new();
     browser.read_to_string(&mut page).await.unwrap();
     assert!(page.starts_with("HTTP/1.1 404"), "{page}");
-    let ended = tokio::time::timeout(LIMIT, login.command.wait()).await.unwrap().unwrap();
+    let ended = tokio::time::timeout(WAIT_TIMEOUT, login.command.wait()).await.unwrap().unwrap();
     assert!(ended.success());
 
-    // She finds and discloses, and goes on when the leader is killed.
+    // Alice finds and discloses a key, and can still do so after the leader is killed.
     disclose(&harness, &provider, escrow.protector, key.expose_secret()).await;
     let leader = harness.cluster.leader().await.unwrap();
     harness.cluster.kill_node(leader).await.unwrap();
     disclose(&harness, &provider, escrow.protector, key.expose_secret()).await;
 
-    // The record of it names her and the provider.
+    // The audit record names her and the provider.
     let alice = format!("oidc/{}#alice", provider.issuer);
     log_in(&harness, &provider, "ada").await;
     let audit = ["audit", "list", "--action", "disclose"];
     let list = run(&harness, &provider, "ada", &audit).await;
     assert!(list.out.contains(&alice), "{}\n{}", list.out, list.err);
 
-    // Each does what the groups give, and no more.
+    // Each user has exactly the roles that their groups map to.
     let audit = run(&harness, &provider, "alice", &audit).await.refusal();
     assert_eq!(audit, (Some(5), "ROLE_MISSING".to_owned()));
     log_in(&harness, &provider, "bob").await;
     let bob = run(&harness, &provider, "bob", &["key", "reasons"]).await.refusal();
     assert_eq!(bob, (Some(5), "OIDC_NO_ROLE".to_owned()));
 
-    // An administrator by token shuts alice out.
+    // An administrator who is authenticated by token denies alice.
     log_in(&harness, &provider, "root").await;
     let deny = ["cert", "deny", &alice, "--reason", "left"];
     let denied = run(&harness, &provider, "root", &deny).await;
     assert_eq!(denied.code, Some(0), "{}", denied.err);
-    wait_for("alice is denied", LIMIT, || async {
+    wait_for("alice is denied", WAIT_TIMEOUT, || async {
         let refusal = run(&harness, &provider, "alice", &["key", "reasons"]).await;
         if refusal.code == Some(5) { Ok(()) } else { Err(refusal.err) }
     })
     .await
     .unwrap();
 
-    the_provider_is_gone(&harness, &mut provider).await;
-    logged_out(&harness, &provider).await;
-    // Nothing of a token is in any log.
+    assert_provider_outage(&harness, &mut provider).await;
+    assert_logout(&harness, &provider).await;
+    // No part of a token appears in any log.
     for node in [1, 2, 3] {
         let log = harness.log(node);
         for subject in ["alice", "ada", "bob", "root"] {
@@ -290,7 +300,7 @@ async fn a_person_logs_in_and_works_without_a_certificate_also_when_a_server_die
     }
 }
 
-/// Finds a key by its id and has it opened, by alice's token.
+/// Finds a key by its id and discloses it, with alice's token.
 async fn disclose(harness: &Harness, provider: &Provider, id: ProtectorId, key: &str) {
     let id = id.to_string();
     let found = run(harness, provider, "alice", &["key", "find", &id]).await;
@@ -300,35 +310,36 @@ async fn disclose(harness: &Harness, provider: &Provider, id: ProtectorId, key: 
     assert!(opened.json().to_string().contains(key), "{}", opened.err);
 }
 
-/// Keys that are known go on for a while, certificates for ever.
-async fn the_provider_is_gone(harness: &Harness, provider: &mut Provider) {
+/// Kills the provider, and asserts that cached provider keys keep working for a limited time and
+/// certificates keep working indefinitely.
+async fn assert_provider_outage(harness: &Harness, provider: &mut Provider) {
     let status = ["cluster", "status"];
     provider.process.kill().await.unwrap();
     let still = run(harness, provider, "root", &["grant", "list"]).await;
     assert_eq!(still.code, Some(0), "{}", still.err);
     let login = run(harness, provider, "root", &["login"]).await;
     assert_eq!(login.code, Some(3), "{}", login.err);
-    wait_for("the keys are too old", LIMIT, || async {
+    wait_for("the keys are too old", WAIT_TIMEOUT, || async {
         let refused = run(harness, provider, "root", &["--timeout", "3", "grant", "list"]).await;
-        let wanted = refused.err.contains("the provider's keys could not be read");
-        if wanted { Ok(()) } else { Err(refused.err) }
+        let is_expected = refused.err.contains("the provider's keys could not be read");
+        if is_expected { Ok(()) } else { Err(refused.err) }
     })
     .await
     .unwrap();
-    wait_for("who was refused for it is in the audit chain", LIMIT, || async {
+    wait_for("who was refused for it is in the audit chain", WAIT_TIMEOUT, || async {
         let list = ["audit", "list", "--action", "refuse", "-o", "json"];
-        let listed = harness.run(&harness.auditor, &list).await.ends_with(0).stdout();
+        let listed = harness.run(&harness.auditor, &list).await.assert_code(0).stdout();
         if listed.contains("OIDC_KEYS_UNAVAILABLE") { Ok(()) } else { Err(listed) }
     })
     .await
     .unwrap();
-    // One server is down, so that the answer is in parts; but there is one.
+    // One server is down, so the status may be partial, but the command does get a response.
     let by_certificate = harness.run(&harness.administrator, &status).await;
     assert!([0, 7].contains(&by_certificate.code()), "{}", by_certificate.stderr());
-    harness.run(&harness.auditor, &["audit", "head"]).await.ends_with(0);
+    harness.run(&harness.auditor, &["audit", "head"]).await.assert_code(0);
 }
 
-async fn logged_out(harness: &Harness, provider: &Provider) {
+async fn assert_logout(harness: &Harness, provider: &Provider) {
     for removed in [true, false] {
         let out = run(harness, provider, "root", &["logout"]).await.json();
         assert_eq!(out["removed"], removed);

@@ -1,4 +1,4 @@
-"""What a person does in a browser, for tests/cluster/oidc.rs: logs in as SUBJECT at the URL, and follows wherever that leads.
+"""Simulates a browser for tests/cluster/oidc.rs: logs in as SUBJECT at URL and follows redirects.
 
 Usage: oidc_browser.py CA_FILE URL SUBJECT
 """

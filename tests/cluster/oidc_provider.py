@@ -2,14 +2,15 @@
 
 Usage: oidc_provider.py CERTIFICATE KEY AUDIENCE SUBJECT=GROUP,GROUP...
 
-A group `and:N` stands for N others with the names that Entra ID gives them, by which access tokens get as long as there.
+A group `and:N` expands to N groups with names in Entra ID's format, so that access tokens are as
+long as Entra ID's.
 
 Prints the port that it listens on, and serves until it is killed.
 
-The library signs ID tokens, and its access tokens are opaque words that only the provider can look up. A resource server checks
-signatures, so access tokens are made here as RFC 9068 has them, by the means that the library's own framework has for that
-(OAUTH2_ACCESS_TOKEN_GENERATOR), and with the provider's own key. The library also takes no notice of PKCE: what it ignores is
-checked here before it is asked.
+The library signs ID tokens, but its access tokens are opaque strings that only the provider can
+look up. A resource server verifies signatures, so this script issues RFC 9068 access tokens through
+the hook of the library's framework (OAUTH2_ACCESS_TOKEN_GENERATOR), signed with the provider's own
+key. The library also ignores PKCE, so this script checks it before passing a request on.
 """
 
 import base64
@@ -39,7 +40,7 @@ def access_token(audience):
             "sub": user.sub,
             "client_id": client.get_client_id(),
             "iat": now,
-            # Longer than any server takes it: the age has to be looked at as well.
+            # Longer than any server accepts, so the server must also check the token's age.
             "exp": now + LIFETIME_S,
             "jti": str(uuid.uuid4()),
             "groups": user.claims.get("groups", []),
@@ -79,7 +80,7 @@ def names(group):
 def main():
     certificate, key, audience, *people = sys.argv[1:]
     logging.getLogger("werkzeug").setLevel(logging.ERROR)
-    # A program on somebody's machine keeps no secret.
+    # A program on a user's machine is a public client and has no secret.
     _app.AuthorizationCodeGrant.TOKEN_ENDPOINT_AUTH_METHODS = ["none"]
     users = []
     for person in people:

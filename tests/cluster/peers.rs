@@ -1,4 +1,5 @@
-//! The peer port: every call proves who sends it and whom it is for, and a state that differs raises an alarm (I4, I7).
+//! Tests of the peer port: every call must prove its sender and its intended recipient, and
+//! diverging state raises an alarm (I4, I7).
 
 mod impostor;
 
@@ -23,10 +24,10 @@ use tonic::{Code, Request, Status};
 use uuid::Uuid;
 
 use self::impostor::Impostor;
-use crate::freeze::writer;
-use crate::harness::{Harness, LIMIT, new_escrow, new_key};
+use crate::freeze::run_backup_writer;
+use crate::harness::{Harness, WAIT_TIMEOUT, new_escrow, new_key};
 
-/// What a call says of itself.
+/// The sender and recipient that a peer call claims in its metadata.
 #[derive(Clone)]
 struct Claim {
     cluster: String,
@@ -52,7 +53,7 @@ impl Claim {
     }
 }
 
-/// What a member says of itself to another one.
+/// Returns the correct claim for a call from one member to another.
 async fn claim(harness: &Harness, from: u64, to: u64) -> Claim {
     let status = harness.cluster.administrator().unwrap().status(true).await.unwrap();
     let incarnation = |id: u64| {
@@ -88,7 +89,7 @@ async fn dial(harness: &Harness, who: &IssuedPaths, to: u64) -> Result<Channel, 
     connected.map_err(|error| Status::unavailable(error.to_string()))
 }
 
-/// Makes every call there is; gives how each ended.
+/// Calls every method of the peer service, and returns the status code of each.
 async fn call_all(channel: &Channel, claim: &Claim) -> Vec<(&'static str, Code)> {
     let claim = claim.clone();
     let stamp = move |request: Request<()>| Ok(claim.stamp(request));
@@ -117,7 +118,7 @@ async fn call_all(channel: &Channel, claim: &Claim) -> Vec<(&'static str, Code)>
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn no_call_between_nodes_gets_through_with_a_wrong_identity() {
+async fn no_peer_call_is_accepted_with_a_wrong_identity() {
     let harness = Harness::start().await;
     let status = harness.cluster.administrator().unwrap().status(true).await.unwrap();
     let incarnation = |id: u64| {
@@ -146,17 +147,17 @@ async fn no_call_between_nodes_gets_through_with_a_wrong_identity() {
             assert_eq!(code, Code::PermissionDenied, "{call}: {what}");
         }
     }
-    // Without the life that is meant, only a greeting is answered.
+    // Without the recipient's incarnation, only `hello` is answered.
     let vague = Claim { to_incarnation: None, ..right.clone() };
     for (call, code) in call_all(&two, &vague).await {
-        let wanted = if call == "hello" { Code::Ok } else { Code::PermissionDenied };
-        assert_eq!(code, wanted, "{call}: no incarnation");
+        let expected = if call == "hello" { Code::Ok } else { Code::PermissionDenied };
+        assert_eq!(code, expected, "{call}: no incarnation");
     }
     for (call, code) in call_all(&two, &right).await {
         assert_ne!(code, Code::PermissionDenied, "{call}: the right identity");
         assert_ne!(code, Code::Unauthenticated, "{call}: the right identity");
     }
-    // An agent's or an operator's certificate does not get as far as a call; whatever it claims.
+    // An agent's or an operator's certificate is rejected before any call, whatever the claim.
     for who in [&harness.agent, &harness.administrator] {
         let Ok(channel) = dial(&harness, who, 1).await else { continue };
         for (call, code) in call_all(&channel, &right).await {
@@ -166,7 +167,7 @@ async fn no_call_between_nodes_gets_through_with_a_wrong_identity() {
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn a_node_that_is_no_member_may_greet_and_nothing_is_done_for_it() {
+async fn non_member_may_call_hello_but_is_refused_member_services() {
     let mut harness = Harness::start().await;
     harness.cluster.add_node(4).unwrap();
     let status = harness.cluster.administrator().unwrap().status(true).await.unwrap();
@@ -190,7 +191,7 @@ async fn a_node_that_is_no_member_may_greet_and_nothing_is_done_for_it() {
     }
 }
 
-/// An empty snapshot of a state of this version.
+/// Returns an empty snapshot with the given state version.
 fn snapshot(leader: u64, state_version: u32) -> pb::SnapshotChunk {
     let membership = Some(pb::Membership::default());
     let header = pb::SnapshotHeader {
@@ -211,22 +212,22 @@ async fn a_frozen_server_that_is_sent_a_snapshot_can_be_thawed() {
     let channel = dial(&harness, &harness.node_identity(leader), frozen).await.unwrap();
     let mut client =
         PeerServiceClient::with_interceptor(channel, move |request| Ok(claim.stamp(request)));
-    writer(&harness, frozen, &["freeze", "--for", "10m"]).await.ends_with(0);
+    run_backup_writer(&harness, frozen, &["freeze", "--for", "10m"]).await.assert_code(0);
     let mut sent = Box::pin(client.install_snapshot(futures::stream::iter([snapshot(leader, 1)])));
     tokio::time::timeout(Duration::from_millis(200), &mut sent).await.expect_err("it has to wait");
-    writer(&harness, frozen, &["thaw"]).await.ends_with(0);
+    run_backup_writer(&harness, frozen, &["thaw"]).await.assert_code(0);
     assert_eq!(sent.await.unwrap_err().code(), Code::DataLoss, "an empty file is no snapshot");
     harness.cluster.stop().await.unwrap();
 }
 
-/// docs/security.md, "Who acts as a server".
+/// See docs/security/limits.md.
 #[tokio::test(flavor = "multi_thread")]
-async fn what_a_thief_of_one_nodes_key_says_stops_no_other_node_and_no_election() {
+async fn stolen_node_key_cannot_stop_other_nodes_or_elections() {
     let mut harness = Harness::start().await;
     let leader = harness.cluster.leader().await.unwrap();
     let thief = leader % 3 + 1;
     let last = Some(pb::LogId { term: u64::MAX, index: u64::MAX });
-    let stand = |term, node_id| pb::VoteRequest {
+    let vote_request = |term, node_id| pb::VoteRequest {
         vote: Some(pb::RaftVote { term, node_id: Some(node_id), committed: false }),
         last_log_id: last,
         leadership_transfer: true,
@@ -250,18 +251,21 @@ async fn what_a_thief_of_one_nodes_key_says_stops_no_other_node_and_no_election(
             assert_eq!(error.refusal(), pb::forward_error::Refusal::TooLarge);
         }
         client.hello(pb::HelloRequest { acknowledged: last, term: u64::MAX }).await.unwrap();
-        client.vote(stand(u64::MAX, thief)).await.expect_err("there is no term after the last one");
-        client.vote(stand(now, to)).await.expect_err("another one's vote");
+        client
+            .vote(vote_request(u64::MAX, thief))
+            .await
+            .expect_err("there is no term after the last one");
+        client.vote(vote_request(now, to)).await.expect_err("another one's vote");
         let refused = client.install_snapshot(futures::stream::iter([snapshot(thief, 9)])).await;
         let refused = refused.unwrap_err();
         assert!(refused.message().contains("state has version 9"), "{refused}");
         clients.push(client);
     }
     for mut client in clients {
-        // The most that is believed.
-        client.vote(stand(now, thief)).await.unwrap();
+        // This is the highest term that a node accepts.
+        client.vote(vote_request(now, thief)).await.unwrap();
     }
-    harness.cluster.wait_healthy(LIMIT).await.unwrap();
+    harness.cluster.wait_healthy(WAIT_TIMEOUT).await.unwrap();
     let leader = harness.cluster.leader().await.unwrap();
     assert!(harness.metric(leader, "holdfast_raft_term").await > now as f64);
     harness
@@ -271,7 +275,8 @@ async fn what_a_thief_of_one_nodes_key_says_stops_no_other_node_and_no_election(
         .unwrap();
 }
 
-/// One hop at most: a follower hands nothing on that was handed to it.
+/// Forwarding takes at most one hop: a follower does not forward a command that was forwarded to
+/// it.
 #[tokio::test(flavor = "multi_thread")]
 async fn a_follower_refuses_a_command_that_another_one_forwards_to_it() {
     let harness = Harness::start().await;
@@ -293,9 +298,10 @@ async fn a_follower_refuses_a_command_that_another_one_forwards_to_it() {
     assert_eq!(error.leader_id, leader);
 }
 
-/// The leader looks for itself: whoever has a copy of a data directory may run something else with it.
+/// The leader verifies the move itself, because an attacker with a copy of a data directory may run
+/// a modified program on it.
 #[tokio::test(flavor = "multi_thread")]
-async fn a_member_moves_at_its_own_word_alone_and_never_while_it_answers_where_it_was() {
+async fn member_moves_only_at_own_request_and_not_while_old_address_answers() {
     let harness = Harness::start().await;
     let leader = harness.cluster.leader().await.unwrap();
     let (copied, other) = (leader % 3 + 1, (leader + 1) % 3 + 1);
@@ -325,7 +331,10 @@ async fn a_member_moves_at_its_own_word_alone_and_never_while_it_answers_where_i
     for (moved, words) in [
         (at_copy(1).await, "lost entries that it had acknowledged"),
         (at_copy(u64::MAX).await, "two servers have one data directory"),
-        (pb::Member { client_address: "127.0.0.1:1".to_owned(), ..other }, "has no say"),
+        (
+            pb::Member { client_address: "127.0.0.1:1".to_owned(), ..other },
+            "may not change the address",
+        ),
     ] {
         let change = Some(pb::membership_request::Change::Relocate(moved));
         let refused = client.membership(pb::MembershipRequest { change }).await.unwrap_err();
@@ -341,13 +350,13 @@ async fn a_state_that_differs_at_the_same_index_raises_an_alarm() {
     let status = harness.cluster.administrator().unwrap().status(true).await.unwrap();
     let index = status.members.iter().map(|member| member.applied_index).max().unwrap();
 
-    // In node 3's place, with its certificate and at its address.
+    // Impersonate node 3, with its certificate and at its address.
     let address = harness.cluster.node(3).unwrap().ports().peer_address();
     let diverged = Impostor { index, ..Impostor::default() };
     let (_, serving) = diverged.serve(&harness, 3, &address).await;
 
     for node in [1, 2] {
-        wait_for("the alarm is raised", LIMIT, || async {
+        wait_for("the alarm is raised", WAIT_TIMEOUT, || async {
             let (_, page) = harness.page(node, "/metrics").await;
             let raised = page.lines().any(|line| line == "holdfast_state_divergence 1.0");
             if raised { Ok(()) } else { Err(page) }
@@ -357,7 +366,7 @@ async fn a_state_that_differs_at_the_same_index_raises_an_alarm() {
         assert!(harness.log(node).contains("the state differs"), "{}", harness.log(node));
     }
     let status = ["cluster", "status", "-o", "json"];
-    let said = harness.run(&harness.administrator, &status).await.ends_with(1);
-    assert!(said.stderr().contains("differs from node 3"), "{}", said.stderr());
+    let ran = harness.run(&harness.administrator, &status).await.assert_code(1);
+    assert!(ran.stderr().contains("differs from node 3"), "{}", ran.stderr());
     serving.abort();
 }

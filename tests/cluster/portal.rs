@@ -1,5 +1,6 @@
-//! The portal in a real browser, as `holdfast dev` serves it: the main way of the help desk and of a user, by keyboard and on a phone, over the end of
-//! a server. Its pictures are in `target/portal`.
+//! Tests of the portal in a real browser, as `holdfast dev` serves it: the main workflows of the
+//! help desk and of a user, by keyboard and on a phone, across the failure of a server. Screenshots
+//! are saved in `target/portal`.
 
 mod failover;
 mod luks2;
@@ -17,15 +18,15 @@ use tempfile::TempDir;
 use tokio::io::{AsyncBufReadExt as _, BufReader};
 use tokio::process::{Child, Command};
 
-use crate::harness::{LIMIT, write_file};
-use crate::local::{description, ended, paste, signal, start};
+use crate::harness::{WAIT_TIMEOUT, write_file};
+use crate::local::{description, paste, signal, start, wait_for_output};
 use crate::require;
 
 const KEY: &str = "471207-278498-422125-177177-561902-537405-468006-693451";
-/// Largest page with everything that it loads, in bytes.
-const PAGE_BYTES: f64 = 50_000.0;
+/// Maximum size of a page, including everything that it loads, in bytes.
+const MAX_PAGE_BYTES: f64 = 50_000.0;
 
-/// A browser with an empty profile; gone when it is dropped.
+/// A browser with an empty profile. It is killed on drop.
 struct Browser {
     client: Client,
     driver: Child,
@@ -34,7 +35,8 @@ struct Browser {
 }
 
 impl Drop for Browser {
-    /// The driver alone would leave the browser behind.
+    /// Kills the whole process group, because killing only the driver would leave the browser
+    /// running.
     fn drop(&mut self) {
         let group = self.driver.id().and_then(|id| Pid::from_raw(id.try_into().ok()?));
         let killed = group.map(|group| kill_process_group(group, Signal::KILL));
@@ -42,24 +44,25 @@ impl Drop for Browser {
     }
 }
 
-/// A part of the project that `.ci/run` brings.
+/// Returns a path below `target`, where `.ci/run` installs its tools.
 fn target(path: &str) -> PathBuf {
     Path::new(env!("CARGO_MANIFEST_DIR")).join("target").join(path)
 }
 
 impl Browser {
-    /// A window of this size; a narrow one is a phone's.
+    /// Opens a window of the given width. A narrow window emulates a phone.
     async fn open(axe: &str, width: u32) -> Self {
         Self::open_in(tempfile::tempdir().unwrap(), axe, width, json!({})).await
     }
 
-    /// The same with the operator's certificate of the help desk, as `holdfast pki issue` makes it for browsers, and everything twice as large.
+    /// Opens a window at 200% zoom, with the help desk's operator certificate as `holdfast pki
+    /// issue` creates it for browsers.
     async fn open_with_certificate(axe: &str, width: u32, url: &str, pki: &Path) -> Self {
         let profile = tempfile::tempdir().unwrap();
         let (own, pki) = (profile.path().display().to_string(), pki.display().to_string());
         let issue =
             ["pki", "issue", "operator", "--name=helpdesk", "-ojson", "--dir", &pki, "--out", &own];
-        let (code, issued, errors) = ended(start(&issue)).await;
+        let (code, issued, errors) = wait_for_output(start(&issue)).await;
         assert_eq!(code, Some(0), "{errors}");
         let issued: Value = serde_json::from_str(&issued).unwrap();
         let import = format!(
@@ -68,7 +71,8 @@ impl Browser {
         );
         let (code, _, errors) = paste(&import).await;
         assert_eq!(code, Some(0), "{errors}");
-        // Zoom goes in steps of a fifth. Without the second one the browser asks which certificate it should show, and nobody is there.
+        // Each zoom level is a factor of 1.2. Without the second preference, the browser would
+        // prompt for the certificate to present, and there is no user to answer.
         let preferences = json!({
             "partition.default_zoom_level": { "x": 2_f64.ln() / 1.2_f64.ln() },
             "profile.content_settings.exceptions.auto_select_certificate":
@@ -111,7 +115,7 @@ impl Browser {
             "--disable-features=AsyncDns",
         ];
         if rustix::process::geteuid().is_root() {
-            // Chromium doesn't start as root without it.
+            // Chromium does not start as root without this flag.
             args.push("--no-sandbox");
         }
         let own = format!("--user-data-dir={}", profile.path().display());
@@ -122,31 +126,31 @@ impl Browser {
             let metrics = json!({ "width": width, "height": 740, "pixelRatio": 2.0 });
             options["mobileEmulation"] = json!({ "deviceMetrics": metrics });
         }
-        let wanted = json!({ "acceptInsecureCerts": true, "goog:chromeOptions": options });
+        let capabilities = json!({ "acceptInsecureCerts": true, "goog:chromeOptions": options });
         let mut builder = ClientBuilder::new(HttpConnector::new());
-        builder.capabilities(wanted.as_object().unwrap().clone());
+        builder.capabilities(capabilities.as_object().unwrap().clone());
         let client = builder.connect(&format!("http://127.0.0.1:{port}")).await.unwrap();
         Self { client, driver, axe: axe.to_owned(), _profile: profile }
     }
 
-    /// Somebody logs in at the provider of `holdfast dev`.
+    /// Logs in as `who` at the OIDC provider of `holdfast dev`.
     async fn log_in(&self, url: &str, who: &str) {
         self.client.goto(url).await.unwrap();
         self.click(&format!("#{who}")).await;
     }
 
     async fn click(&self, what: &str) {
-        let found = self.client.wait().at_most(LIMIT).for_element(Locator::Css(what)).await;
+        let found = self.client.wait().at_most(WAIT_TIMEOUT).for_element(Locator::Css(what)).await;
         found.unwrap_or_else(|error| panic!("{what}: {error}")).click().await.unwrap();
     }
 
-    async fn see(&self, what: &str) {
-        let found = self.client.wait().at_most(LIMIT).for_element(Locator::Css(what)).await;
+    async fn wait_for_element(&self, what: &str) {
+        let found = self.client.wait().at_most(WAIT_TIMEOUT).for_element(Locator::Css(what)).await;
         found.unwrap_or_else(|error| panic!("{what}: {error}"));
     }
 
-    /// Types wherever the focus is.
-    async fn keys(&self, text: &str) {
+    /// Types text into the focused element.
+    async fn type_keys(&self, text: &str) {
         self.client.active_element().await.unwrap().send_keys(text).await.unwrap();
     }
 
@@ -160,12 +164,13 @@ impl Browser {
         write_file(&target(&format!("portal/{name}.png")), &picture);
     }
 
-    /// Holds what is true of every page, and takes a picture of it.
+    /// Takes a screenshot, and asserts what every page must satisfy: the size limit, no horizontal
+    /// overflow, and no accessibility violations.
     async fn check(&self, name: &str) {
         self.screenshot(name).await;
         let bytes = "return performance.getEntries().reduce((sum, entry) => sum + (entry.encodedBodySize ?? 0), 0)";
         let bytes = self.run(bytes).await.as_f64().unwrap();
-        assert!(bytes < PAGE_BYTES, "{name} has {bytes} bytes");
+        assert!(bytes < MAX_PAGE_BYTES, "{name} has {bytes} bytes");
         let wide =
             "return document.documentElement.scrollWidth > document.documentElement.clientWidth";
         assert_eq!(self.run(wide).await, false, "{name} is wider than its window");
@@ -179,7 +184,7 @@ impl Browser {
 async fn administrators_read_reports(axe: &str, url: &str) {
     let desk = Browser::open(axe, 1100).await;
     desk.log_in(&format!("{url}/reports"), "root").await;
-    desk.see("h1").await;
+    desk.wait_for_element("h1").await;
     desk.check("reports").await;
     for page in ["reports/computer-compliance", "access", "policies", "cluster"] {
         desk.client.goto(&format!("{url}/{page}")).await.unwrap();
@@ -187,9 +192,9 @@ async fn administrators_read_reports(axe: &str, url: &str) {
     }
 }
 
-/// And see everything twice as large.
-async fn operators_come_with_a_certificate(axe: &str, url: &str, pki: &Path) {
-    // No provider is asked who this is.
+/// Checks that an operator can use the portal with a client certificate, at 200% zoom.
+async fn operators_log_in_with_a_certificate(axe: &str, url: &str, pki: &Path) {
+    // The OIDC provider is not involved in this authentication.
     let desk = Browser::open_with_certificate(axe, 1100, url, pki).await;
     desk.client.goto(url).await.unwrap();
     assert_eq!(
@@ -201,11 +206,11 @@ async fn operators_come_with_a_certificate(axe: &str, url: &str, pki: &Path) {
         desk.client.goto(&format!("{url}/{page}")).await.unwrap();
         desk.check(&format!("twice-as-large-{name}")).await;
     }
-    assert!(desk.client.source().await.unwrap().contains("You may not see who has which role"));
+    assert!(desk.client.source().await.unwrap().contains("You may not list role grants"));
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn the_help_desk_reads_out_a_key_by_keyboard_alone_and_a_user_gets_it_on_a_phone() {
+async fn help_desk_gets_a_key_by_keyboard_and_a_user_gets_it_on_a_phone() {
     let axe = target("tools/npm/node_modules/axe-core/axe.min.js");
     if !require::tool("chromedriver")
         || !require::tool("pk12util")
@@ -222,22 +227,22 @@ async fn the_help_desk_reads_out_a_key_by_keyboard_alone_and_a_user_gets_it_on_a
 
     let desk = Browser::open(&axe, 1100).await;
     desk.log_in(url, "hugo").await;
-    desk.see("#q:focus").await;
+    desk.wait_for_element("#q:focus").await;
     desk.check("search").await;
-    desk.keys(&format!("{{4812E034}}{}", Key::Enter)).await;
-    desk.see("#reason:focus").await;
+    desk.type_keys(&format!("{{4812E034}}{}", Key::Enter)).await;
+    desk.wait_for_element("#reason:focus").await;
     desk.check("key").await;
-    // The server that the portal's address leads to first ends between two pages.
+    // Between two pages, kill the server that the portal's address leads to first.
     let first = about["nodes"][0]["pid"].as_i64().unwrap().try_into().unwrap();
     let first = Pid::from_raw(first).unwrap();
     rustix::process::kill_process(first, Signal::KILL).unwrap();
     let tab = char::from(Key::Tab);
-    desk.keys(&format!("Lost PIN{tab}")).await;
-    desk.keys(&format!("CORP\\alice{tab}")).await;
-    desk.keys(&format!("called back{}", Key::Enter)).await;
-    desk.see("#groups:focus").await;
+    desk.type_keys(&format!("Lost PIN{tab}")).await;
+    desk.type_keys(&format!("CORP\\alice{tab}")).await;
+    desk.type_keys(&format!("called back{}", Key::Enter)).await;
+    desk.wait_for_element("#groups:focus").await;
     assert_eq!(desk.run("return [...document.querySelectorAll('#groups li')].map((group) => group.textContent).join('')").await, KEY);
-    desk.keys(&format!("{0}{0}", char::from(Key::Right))).await;
+    desk.type_keys(&format!("{0}{0}", char::from(Key::Right))).await;
     assert_eq!(
         desk.run("return document.querySelector('#place').textContent").await,
         "group 3 of 8"
@@ -245,12 +250,12 @@ async fn the_help_desk_reads_out_a_key_by_keyboard_alone_and_a_user_gets_it_on_a
     assert_eq!(desk.run("return document.querySelector('.now').textContent").await, "422125-");
     desk.check("read-aloud").await;
     desk.client.back().await.unwrap();
-    desk.see("#reason").await;
+    desk.wait_for_element("#reason").await;
     assert!(!desk.client.source().await.unwrap().contains("471207"));
 
     let phone = Browser::open(&axe, 360).await;
     phone.log_in(&format!("{url}/me"), "alice").await;
-    phone.see("#reason").await;
+    phone.wait_for_element("#reason").await;
     phone.check("own-computer").await;
     phone
         .client
@@ -266,7 +271,7 @@ async fn the_help_desk_reads_out_a_key_by_keyboard_alone_and_a_user_gets_it_on_a
     luks2::the_visible_key_opens_the_volume((&desk, &phone), &about, dir.path()).await;
 
     administrators_read_reports(&axe, url).await;
-    operators_come_with_a_certificate(&axe, url, &dir.path().join("pki")).await;
+    operators_log_in_with_a_certificate(&axe, url, &dir.path().join("pki")).await;
     signal(&dev, Signal::TERM);
-    assert_eq!(ended(dev).await.0, Some(0));
+    assert_eq!(wait_for_output(dev).await.0, Some(0));
 }

@@ -1,4 +1,5 @@
-//! The two ports of a real server: who gets in, with which version of TLS, and which claims are believed.
+//! Tests of a real server's client and peer ports: which callers and TLS versions are accepted, and
+//! which claims are trusted.
 
 use std::sync::Arc;
 
@@ -18,9 +19,9 @@ use tonic::transport::{Channel, Endpoint};
 use tonic::{Code, Request, Status};
 use uuid::Uuid;
 
-use crate::harness::{Harness, LIMIT, new_escrow, new_key};
+use crate::harness::{Harness, WAIT_TIMEOUT, new_escrow, new_key};
 
-/// What a caller of the peer port says of itself.
+/// The sender and recipient that a caller of the peer port claims in its metadata.
 #[derive(Clone)]
 pub(crate) struct Claims {
     pub(crate) cluster: String,
@@ -31,7 +32,7 @@ pub(crate) struct Claims {
 }
 
 impl Claims {
-    /// What a node says that is a member and calls another one.
+    /// Returns the correct claims for a call from one member to another.
     pub(crate) async fn of_member(harness: &Harness, from: u64, to: u64) -> Self {
         let status = harness.client(&harness.administrator).status(true).await.unwrap();
         let incarnation = |id: u64| {
@@ -47,7 +48,7 @@ impl Claims {
         }
     }
 
-    /// A call with these claims.
+    /// Wraps `message` in a request that carries these claims.
     pub(crate) fn call<T>(&self, message: T) -> Request<T> {
         let mut request = Request::new(message);
         let metadata = request.metadata_mut();
@@ -73,7 +74,7 @@ pub(crate) async fn connect(
     let ca = Authority::from_pem_file("node", &harness.cluster.client_ca()).unwrap();
     let identity = Identity::load(&who.certificate, &who.private_key).unwrap();
     let config = client_config(&ca, Some(&identity)).unwrap();
-    let connector = holdfast_core::tls::Connector::new(config, LIMIT);
+    let connector = holdfast_core::tls::Connector::new(config, WAIT_TIMEOUT);
     let endpoint = Endpoint::from_shared(format!("http://{address}")).unwrap();
     endpoint.connect_with_connector(connector).await.map_err(|error| error.to_string())
 }
@@ -84,7 +85,7 @@ async fn hello(channel: &Channel, claims: &Claims) -> Result<u64, Status> {
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn a_node_is_believed_on_the_peer_port_only_if_every_claim_is_its_own() {
+async fn peer_port_accepts_a_node_only_if_all_its_claims_are_correct() {
     let mut harness = Harness::start().await;
     let address = harness.cluster.node(1).unwrap().ports().peer_address();
     let channel = connect(&harness, &address, &harness.node_identity(2)).await.unwrap();
@@ -103,10 +104,10 @@ async fn a_node_is_believed_on_the_peer_port_only_if_every_claim_is_its_own() {
         assert_eq!(refused.code(), Code::PermissionDenied, "{claim}: {refused}");
         assert!(refused.message().contains(claim), "{claim}: {refused}");
     }
-    // Nor does a lie on one call spoil the connection of the node itself.
+    // A false claim on one call does not break the node's connection.
     assert_eq!(hello(&channel, &right).await.unwrap(), 1);
 
-    // Whoever is no node gets no answer at all there, whatever it claims.
+    // A caller that is not a node gets no response on the peer port, whatever it claims.
     for who in [&harness.agent, &harness.administrator] {
         let answer = match connect(&harness, &address, who).await {
             Ok(channel) => hello(&channel, &right).await.map_err(|status| status.to_string()),
@@ -114,10 +115,10 @@ async fn a_node_is_believed_on_the_peer_port_only_if_every_claim_is_its_own() {
         };
         answer.unwrap_err();
     }
-    harness.cluster.wait_healthy(LIMIT).await.unwrap();
+    harness.cluster.wait_healthy(WAIT_TIMEOUT).await.unwrap();
 }
 
-/// Handshakes that a port has refused since the start.
+/// Returns the number of TLS handshakes that a port of node 1 has refused since the server started.
 async fn refused_handshakes(harness: &Harness, port: &str) -> u64 {
     let address = harness.cluster.node(1).unwrap().ports().http_address();
     let (_, page) = http_get(&address, "/metrics").await.unwrap();
@@ -126,22 +127,23 @@ async fn refused_handshakes(harness: &Harness, port: &str) -> u64 {
     line.parse().unwrap()
 }
 
-/// Dials with rustls alone, and says whether a byte ever came back.
+/// Connects with plain rustls, and returns true if the server sends any application data.
 async fn dial(address: &str, config: ClientConfig) -> bool {
     let stream = TcpStream::connect(address).await.unwrap();
     let name = rustls::pki_types::ServerName::try_from("127.0.0.1").unwrap();
     let connector = tokio_rustls::TlsConnector::from(Arc::new(config));
     let Ok(mut stream) = connector.connect(name, stream).await else { return false };
-    // In TLS 1.3 a client is refused only after its own handshake is done: HTTP/2 shows whether it was.
+    // In TLS 1.3, a client is refused only after its side of the handshake has completed. The
+    // response to the HTTP/2 preface shows whether it was accepted.
     let preface = b"PRI * HTTP/2.0\r\n\r\nSM\r\n\r\n\0\0\0\x04\0\0\0\0\0";
     if stream.write_all(preface).await.is_err() {
         return false;
     }
     let mut byte = [0];
-    matches!(tokio::time::timeout(LIMIT, stream.read(&mut byte)).await.unwrap(), Ok(1))
+    matches!(tokio::time::timeout(WAIT_TIMEOUT, stream.read(&mut byte)).await.unwrap(), Ok(1))
 }
 
-fn raw(
+fn rustls_config(
     harness: &Harness,
     version: &'static rustls::SupportedProtocolVersion,
     who: Option<&IssuedPaths>,
@@ -188,16 +190,25 @@ async fn tls_1_2_and_callers_without_a_valid_certificate_are_refused_at_both_por
         ("client", ports.client_address(), &harness.agent, [&node, &forged, &expired]),
         ("peer", ports.peer_address(), &node, [&harness.agent, &forged, &expired]),
     ] {
-        assert!(dial(&address, raw(&harness, tls13, Some(own))).await, "{port}: as it should be");
+        assert!(
+            dial(&address, rustls_config(&harness, tls13, Some(own))).await,
+            "{port}: as it should be"
+        );
         let before = refused_handshakes(&harness, port).await;
-        assert!(!dial(&address, raw(&harness, tls12, Some(own))).await, "{port}: TLS 1.2");
-        assert!(!dial(&address, raw(&harness, tls13, None)).await, "{port}: no certificate");
+        assert!(
+            !dial(&address, rustls_config(&harness, tls12, Some(own))).await,
+            "{port}: TLS 1.2"
+        );
+        assert!(
+            !dial(&address, rustls_config(&harness, tls13, None)).await,
+            "{port}: no certificate"
+        );
         for who in wrong {
-            let answered = dial(&address, raw(&harness, tls13, Some(who))).await;
+            let answered = dial(&address, rustls_config(&harness, tls13, Some(who))).await;
             assert!(!answered, "{port}: {}", who.certificate.display());
         }
-        // A client hears of its refusal before the server counts it.
-        wait_for(&format!("{port}: each is counted"), LIMIT, || async {
+        // A client sees the refusal before the server counts it.
+        wait_for(&format!("{port}: each is counted"), WAIT_TIMEOUT, || async {
             let after = refused_handshakes(&harness, port).await;
             if after >= before + 5 { Ok(()) } else { Err(format!("{before} to {after}")) }
         })
@@ -207,8 +218,9 @@ async fn tls_1_2_and_callers_without_a_valid_certificate_are_refused_at_both_por
     assert_ne!(foreign.ca_path(CaKind::Node), harness.cluster.client_ca());
 }
 
-/// Connects from an address of this machine and keeps the connection, if the server does: whether it has spoken TLS.
-async fn hold(
+/// Connects from the local address `from`. Returns the connection if the server completes the TLS
+/// handshake, so that the caller can keep it open.
+async fn connect_from(
     from: &str,
     address: &str,
     config: &Arc<ClientConfig>,
@@ -221,7 +233,7 @@ async fn hold(
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn one_address_takes_no_more_connections_than_it_may_and_who_says_nothing_is_cut_off() {
+async fn connections_per_address_are_limited_and_idle_handshakes_time_out() {
     let limits = toml::toml! {
         [limits]
         max_connections_per_address = 12
@@ -229,27 +241,28 @@ async fn one_address_takes_no_more_connections_than_it_may_and_who_says_nothing_
     };
     let harness = Harness::start_with(limits).await;
     let address = harness.cluster.node(1).unwrap().ports().client_address();
-    let config = Arc::new(raw(&harness, &rustls::version::TLS13, Some(&harness.agent)));
+    let config = Arc::new(rustls_config(&harness, &rustls::version::TLS13, Some(&harness.agent)));
     let mut held = Vec::new();
     let refused = "holdfast_client_connections_refused_per_address_total";
-    while let Some(connection) = hold("127.0.0.1", &address, &config).await {
+    while let Some(connection) = connect_from("127.0.0.1", &address, &config).await {
         held.push(connection);
         assert!(held.len() <= 12, "more than there may be");
     }
     assert!(harness.metric(1, refused).await >= 1.0);
-    assert!(hold("127.0.0.2", &address, &config).await.is_some(), "others still get in");
+    assert!(connect_from("127.0.0.2", &address, &config).await.is_some(), "others still get in");
     held.clear();
-    wait_for("there is room again", LIMIT, || async {
-        hold("127.0.0.1", &address, &config).await.map(drop).ok_or_else(String::new)
+    wait_for("there is room again", WAIT_TIMEOUT, || async {
+        connect_from("127.0.0.1", &address, &config).await.map(drop).ok_or_else(String::new)
     })
     .await
     .unwrap();
 
     let before = refused_handshakes(&harness, "client").await;
     let mut silent = TcpStream::connect(&address).await.unwrap();
-    let ended = tokio::time::timeout(LIMIT, silent.read(&mut [0])).await.expect("it is cut off");
+    let ended =
+        tokio::time::timeout(WAIT_TIMEOUT, silent.read(&mut [0])).await.expect("it is cut off");
     assert!(matches!(ended, Ok(0) | Err(_)), "{ended:?}");
-    wait_for("the refusal is counted", LIMIT, || async {
+    wait_for("the refusal is counted", WAIT_TIMEOUT, || async {
         let now = refused_handshakes(&harness, "client").await;
         if now > before { Ok(()) } else { Err(format!("{now}")) }
     })
@@ -258,21 +271,21 @@ async fn one_address_takes_no_more_connections_than_it_may_and_who_says_nothing_
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn one_address_leaves_places_of_the_peer_port_to_the_other_servers() {
+async fn one_address_cannot_exhaust_the_peer_port_connections() {
     let harness = Harness::start().await;
     let address = harness.cluster.node(1).unwrap().ports().peer_address();
-    let config = raw(&harness, &rustls::version::TLS13, Some(&harness.node_identity(2)));
+    let config = rustls_config(&harness, &rustls::version::TLS13, Some(&harness.node_identity(2)));
     let config = Arc::new(config);
     let mut held = Vec::new();
-    while let Some(connection) = hold("127.0.0.2", &address, &config).await {
+    while let Some(connection) = connect_from("127.0.0.2", &address, &config).await {
         held.push(connection);
         assert!(held.len() <= 64, "more than there may be");
     }
-    assert!(hold("127.0.0.3", &address, &config).await.is_some(), "others still get in");
+    assert!(connect_from("127.0.0.3", &address, &config).await.is_some(), "others still get in");
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn a_device_that_escrows_without_end_is_refused_by_each_server_and_others_are_served() {
+async fn device_that_escrows_continuously_is_rate_limited_and_others_are_served() {
     let limits = toml::toml! {
         [limits]
         records_per_device = 3

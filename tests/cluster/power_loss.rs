@@ -1,9 +1,9 @@
-//! The power goes on all three hosts at once.
+//! Tests of a simultaneous power failure on all three hosts.
 
 use holdfast_devtools::local_cluster::wait_for;
 
 use crate::disk::Mount;
-use crate::harness::{Harness, LIMIT};
+use crate::harness::{Harness, WAIT_TIMEOUT};
 use crate::load::Load;
 use crate::require;
 
@@ -18,7 +18,7 @@ async fn acknowledged_writes_survive_a_power_loss_of_all_three_hosts_at_once() {
     let agent = harness.client(&harness.agent);
     for _ in 0..2 {
         let load = Load::start(&agent, harness.device, 4);
-        load.more(40).await;
+        load.wait_for_writes(40).await;
         harness.mounts.iter().for_each(Mount::power_off);
         for node in [1, 2, 3] {
             harness.cluster.kill_node(node).await.unwrap();
@@ -26,14 +26,14 @@ async fn acknowledged_writes_survive_a_power_loss_of_all_three_hosts_at_once() {
         let written = load.stop();
         harness.mounts.iter().for_each(Mount::power_on);
         harness.cluster.start().await.unwrap();
-        written.all_are_there(&agent).await;
-        harness.cluster.wait_same_digest(LIMIT).await.unwrap();
+        written.assert_all_stored(&agent).await;
+        harness.cluster.wait_same_digest(WAIT_TIMEOUT).await.unwrap();
     }
     harness.cluster.stop().await.unwrap();
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn a_view_that_was_written_is_there_after_a_power_loss() {
+async fn flushed_state_store_survives_a_power_loss() {
     let tools = require::root() && require::tool("mkfs.ext4") && require::tool("perl");
     if !tools {
         return;
@@ -45,26 +45,27 @@ async fn a_view_that_was_written_is_there_after_a_power_loss() {
     let disks = |cluster: &_| Mount::ext4_each(cluster, 96);
     let mut harness = Harness::start_mounted(settings, disks).await;
     let load = Load::start(&harness.client(&harness.agent), harness.device, 4);
-    load.more(40).await;
+    load.wait_for_writes(40).await;
     drop(load.stop());
-    harness.cluster.wait_same_digest(LIMIT).await.unwrap();
-    harness.metric_is(1, "holdfast_view_overlay_bytes", 0.0).await;
+    harness.cluster.wait_same_digest(WAIT_TIMEOUT).await.unwrap();
+    harness.wait_for_metric(1, "holdfast_view_overlay_bytes", 0.0).await;
     let (applied, before) =
         (harness.metric(1, "holdfast_raft_applied_index").await, harness.log(1));
     harness.mounts[0].power_off();
-    // Alone, it has nothing but its disk: its log knows of the last commit only with the next entry.
+    // Started alone, the node has only its own disk. Its WAL records the last commit only with the
+    // next entry.
     for node in [1, 2, 3] {
         harness.cluster.kill_node(node).await.unwrap();
     }
     harness.mounts[0].power_on();
     harness.cluster.spawn_node(1).unwrap();
-    harness.says(1, "checking all its records").await;
+    harness.wait_for_log(1, "checking all its records").await;
     let serves = || async {
         let starts = |log: &str| log.matches("serve: serving").count();
         if starts(&harness.log(1)) > starts(&before) { Ok(()) } else { Err(String::new()) }
     };
-    wait_for("node 1 serves again", LIMIT, serves).await.unwrap();
-    assert!(!harness.log(1).contains("thrown away"), "{}", harness.log(1));
+    wait_for("node 1 serves again", WAIT_TIMEOUT, serves).await.unwrap();
+    assert!(!harness.log(1).contains("discarded and rebuilt"), "{}", harness.log(1));
     assert!(harness.metric(1, "holdfast_raft_applied_index").await >= applied);
     harness.cluster.kill_node(1).await.unwrap();
 }

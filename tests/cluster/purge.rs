@@ -1,4 +1,5 @@
-//! The log gives way to snapshots: old segments go, and who was away too long gets the state as a file.
+//! Tests of log compaction: old WAL segments are purged after a snapshot, and a node that was down
+//! for too long receives a snapshot.
 
 use std::path::{Path, PathBuf};
 use std::time::{Duration, Instant};
@@ -6,18 +7,20 @@ use std::time::{Duration, Instant};
 use holdfast_client::Client;
 use holdfast_devtools::local_cluster::wait_for;
 
-use crate::harness::{Harness, LIMIT, follow, new_escrow, new_key, write_file};
-use crate::load::{Load, Written};
+use crate::harness::{Harness, WAIT_TIMEOUT, advance_escrow, new_escrow, new_key, write_file};
+use crate::load::{AcknowledgedWrites, Load};
 
-/// Bytes of a key package: nearly the largest, so that little work fills the log.
-const PACKAGE: usize = 60 * 1024;
-/// Writes that fill the log's segment in use, its reserve, and as much again as makes a snapshot due.
-const BURST: usize = 160;
-/// How long the servers get after a burst.
-const PAUSE: Duration = Duration::from_secs(3);
+/// Size of a key package in bytes. It is close to the maximum, so that few writes fill the log.
+const PACKAGE_BYTES: usize = 60 * 1024;
+/// Number of writes that fill the active WAL segment and the preallocated one, and then reach the
+/// snapshot threshold.
+const BURST_WRITES: usize = 160;
+/// How long to wait for the servers to purge segments after a burst.
+const PURGE_TIMEOUT: Duration = Duration::from_secs(3);
 const FIRST_SEGMENT: &str = "wal/0000000000000000.log";
 
-/// Three servers that take a snapshot for each few megabytes of log, and keep few entries behind it.
+/// Starts three servers that take a snapshot every few megabytes of log, and retain few entries
+/// before it.
 async fn with_short_logs() -> Harness {
     let storage = toml::toml! {
         [storage]
@@ -28,18 +31,19 @@ async fn with_short_logs() -> Harness {
     Harness::start_with(storage).await
 }
 
-/// Fills the logs until these nodes have removed every segment that they have now: who knows nothing later can't go on from
-/// their logs. Most of it is one key sent again and again, so that the state, and what a snapshot has to hold, stays small. In
-/// bursts: what is written while a snapshot is taken makes no other one due.
-async fn until_removed(harness: &Harness, agent: &Client, nodes: &[u64]) -> Written {
+/// Fills the logs until `nodes` have purged every segment that they have now, so that a node
+/// without later entries cannot catch up from their logs. Most writes resend one key, so that the
+/// state and its snapshots stay small. The writes come in bursts, because data written while a
+/// snapshot is being taken does not trigger another snapshot.
+async fn until_removed(harness: &Harness, agent: &Client, nodes: &[u64]) -> AcknowledgedWrites {
     let old: Vec<_> = nodes.iter().flat_map(|node| segments(&data(harness, *node))).collect();
-    let load = Load::with_package(agent, harness.device, 4, PACKAGE);
-    load.more(8).await;
+    let load = Load::with_package(agent, harness.device, 4, PACKAGE_BYTES);
+    load.wait_for_writes(8).await;
     let written = load.stop();
     let begun = Instant::now();
     loop {
-        written.repeat(agent, BURST).await;
-        let removed = wait_for("old segments are removed", PAUSE, || async {
+        written.repeat(agent, BURST_WRITES).await;
+        let removed = wait_for("old segments are removed", PURGE_TIMEOUT, || async {
             match old.iter().find(|path| path.exists()) {
                 Some(path) => Err(format!("{} is there", path.display())),
                 None => Ok(()),
@@ -47,7 +51,7 @@ async fn until_removed(harness: &Harness, agent: &Client, nodes: &[u64]) -> Writ
         });
         match removed.await {
             Ok(()) => return written,
-            Err(error) => assert!(begun.elapsed() < LIMIT, "{error}"),
+            Err(error) => assert!(begun.elapsed() < WAIT_TIMEOUT, "{error}"),
         }
     }
 }
@@ -67,7 +71,7 @@ fn segments(data: &Path) -> Vec<PathBuf> {
     files(&data.join("wal"))
 }
 
-/// Oldest first.
+/// Returns the snapshot files, oldest first.
 fn snapshots(data: &Path) -> Vec<PathBuf> {
     let mut files = files(&data.join("snapshots"));
     files.retain(|file| file.extension().is_some_and(|extension| extension == "snap"));
@@ -75,16 +79,16 @@ fn snapshots(data: &Path) -> Vec<PathBuf> {
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn i5_purged_segments_go_a_restart_finds_the_rest_and_who_was_away_gets_a_snapshot() {
+async fn i5_log_is_purged_survives_restart_and_lagging_node_gets_a_snapshot() {
     let mut harness = with_short_logs().await;
     let agent = harness.client(&harness.agent);
     let first = until_removed(&harness, &agent, &[1, 2, 3]).await;
     for node in [1, 2, 3] {
         let data = data(&harness, node);
         assert!(!data.join(FIRST_SEGMENT).exists());
-        // Of the log since the last snapshot, what was written while that was taken, and the reserve. The others go one by
-        // one.
-        wait_for("few segments are left", LIMIT, || async {
+        // What remains is the log since the last snapshot, what was written while that snapshot was
+        // taken, and the preallocated segment. The other segments are removed one at a time.
+        wait_for("few segments are left", WAIT_TIMEOUT, || async {
             let left = segments(&data).len();
             if left <= 8 { Ok(()) } else { Err(format!("{left} segments")) }
         })
@@ -94,29 +98,29 @@ async fn i5_purged_segments_go_a_restart_finds_the_rest_and_who_was_away_gets_a_
         harness.cluster.kill_node(node).await.unwrap();
     }
     harness.cluster.start().await.unwrap();
-    harness.cluster.wait_same_digest(LIMIT).await.unwrap();
+    harness.cluster.wait_same_digest(WAIT_TIMEOUT).await.unwrap();
 
-    // One is away for longer than the others keep their logs.
+    // One node is down for longer than the others retain their logs.
     let away = harness.cluster.leader().await.unwrap() % 3 + 1;
     let others: Vec<u64> = (1..=3).filter(|node| *node != away).collect();
     harness.cluster.stop_node(away).await.unwrap();
     let before = snapshots(&data(&harness, away));
     let second = until_removed(&harness, &agent, &others).await;
     harness.cluster.start_node(away).await.unwrap();
-    harness.cluster.wait_caught_up(away, LIMIT).await.unwrap();
-    harness.cluster.wait_same_digest(LIMIT).await.unwrap();
+    harness.cluster.wait_caught_up(away, WAIT_TIMEOUT).await.unwrap();
+    harness.cluster.wait_same_digest(WAIT_TIMEOUT).await.unwrap();
     let received = snapshots(&data(&harness, away)).last().cloned().unwrap();
     assert!(!before.contains(&received), "it came from another node");
     for written in [first, second] {
-        written.all_are_there(&harness.client_of_node(away, &harness.agent)).await;
+        written.assert_all_stored(&harness.client_of_node(away, &harness.agent)).await;
     }
     harness.cluster.stop().await.unwrap();
 }
 
-/// Waits until a server has a snapshot besides these. It has the name of one of them if nothing was written after that: the bytes
-/// tell them apart.
+/// Waits until a server has a snapshot that is not in `damaged`. If nothing was written in between,
+/// the new snapshot has the same name as a damaged one, so the contents are compared too.
 async fn until_fresh(harness: &Harness, node: u64, damaged: &[(PathBuf, Vec<u8>)]) {
-    wait_for("there is a new snapshot", LIMIT, || async {
+    wait_for("there is a new snapshot", WAIT_TIMEOUT, || async {
         let now = snapshots(&data(harness, node));
         let fresh = |file: &PathBuf| match std::fs::read(file) {
             Ok(bytes) => !damaged.contains(&(file.clone(), bytes)),
@@ -128,7 +132,7 @@ async fn until_fresh(harness: &Harness, node: u64, damaged: &[(PathBuf, Vec<u8>)
     .unwrap();
 }
 
-/// Deletes the snapshots of a stopped server, and says which.
+/// Deletes the snapshots of a stopped server, and returns their paths.
 fn delete_snapshots(data: &Path) -> Vec<PathBuf> {
     let files = snapshots(data);
     files.iter().for_each(|file| std::fs::remove_file(file).unwrap());
@@ -136,7 +140,7 @@ fn delete_snapshots(data: &Path) -> Vec<PathBuf> {
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn i5_a_write_that_begins_while_a_snapshot_is_taken_does_not_wait_for_its_end() {
+async fn i5_write_does_not_wait_for_a_snapshot_in_progress() {
     let mut harness = with_short_logs().await;
     let agent = harness.client(&harness.agent);
     let leader = harness.cluster.leader().await.unwrap();
@@ -144,18 +148,18 @@ async fn i5_a_write_that_begins_while_a_snapshot_is_taken_does_not_wait_for_its_
     let under_way = || {
         files(&dir).into_iter().find(|file| file.extension().is_some_and(|end| end == "partial"))
     };
-    let load = Load::with_package(&agent, harness.device, 2, PACKAGE);
-    load.more(BURST).await;
+    let load = Load::with_package(&agent, harness.device, 2, PACKAGE_BYTES);
+    load.wait_for_writes(BURST_WRITES).await;
     let begun = Instant::now();
     let mut next = new_escrow(harness.device);
     loop {
         let before = under_way();
         let receipt = agent.escrow(&next, &new_key(), None).await.unwrap();
-        follow(&mut next, &receipt);
+        advance_escrow(&mut next, &receipt);
         if before.is_some() && before == under_way() {
             break;
         }
-        assert!(begun.elapsed() < LIMIT, "no write came through while a snapshot was taken");
+        assert!(begun.elapsed() < WAIT_TIMEOUT, "no write came through while a snapshot was taken");
     }
     drop(load);
     harness.cluster.stop().await.unwrap();
@@ -170,11 +174,12 @@ async fn i5_a_damaged_snapshot_is_not_served_and_a_new_one_is_taken() {
     harness.cluster.stop_node(away).await.unwrap();
     until_removed(&harness, &agent, &others).await;
 
-    // A stopped server's snapshots: one with a damaged header, the other one cut off. It takes a new one at start.
-    let patient = others[0];
-    harness.cluster.stop_node(patient).await.unwrap();
+    // Corrupt a stopped server's snapshots: damage the header of one and truncate the other. The
+    // server takes a new snapshot at startup.
+    let victim = others[0];
+    harness.cluster.stop_node(victim).await.unwrap();
     let mut damaged = Vec::new();
-    for (number, file) in snapshots(&data(&harness, patient)).iter().enumerate() {
+    for (number, file) in snapshots(&data(&harness, victim)).iter().enumerate() {
         let mut bytes = std::fs::read(file).unwrap();
         if number == 0 {
             bytes[20] ^= 1
@@ -185,58 +190,60 @@ async fn i5_a_damaged_snapshot_is_not_served_and_a_new_one_is_taken() {
         damaged.push((file.clone(), bytes));
     }
     assert!(!damaged.is_empty());
-    harness.cluster.start_node(patient).await.unwrap();
-    harness.says(patient, "skipping a damaged snapshot").await;
-    harness.cluster.wait_caught_up(patient, LIMIT).await.unwrap();
-    until_fresh(&harness, patient, &damaged).await;
+    harness.cluster.start_node(victim).await.unwrap();
+    harness.wait_for_log(victim, "skipping a damaged snapshot").await;
+    harness.cluster.wait_caught_up(victim, WAIT_TIMEOUT).await.unwrap();
+    until_fresh(&harness, victim, &damaged).await;
 
-    // A bit in the middle of a stopped server's snapshots shows soon after its start, before anybody needs them.
-    harness.cluster.stop_node(patient).await.unwrap();
-    let mut rotten = Vec::new();
-    for file in snapshots(&data(&harness, patient)) {
+    // A flipped bit in the middle of a stopped server's snapshots is detected soon after startup,
+    // before any node needs them.
+    harness.cluster.stop_node(victim).await.unwrap();
+    let mut corrupted = Vec::new();
+    for file in snapshots(&data(&harness, victim)) {
         let mut bytes = std::fs::read(&file).unwrap();
         let middle = bytes.len() / 2;
         bytes[middle] ^= 1;
         write_file(&file, &bytes);
-        rotten.push((file, bytes));
+        corrupted.push((file, bytes));
     }
-    harness.cluster.start_node(patient).await.unwrap();
-    harness.says(patient, "a published snapshot is damaged").await;
-    until_fresh(&harness, patient, &rotten).await;
-    harness.cluster.wait_caught_up(patient, LIMIT).await.unwrap();
+    harness.cluster.start_node(victim).await.unwrap();
+    harness.wait_for_log(victim, "a published snapshot is damaged").await;
+    until_fresh(&harness, victim, &corrupted).await;
+    harness.cluster.wait_caught_up(victim, WAIT_TIMEOUT).await.unwrap();
 
-    // Deleted ones: the view has all that they had, so new ones are taken.
-    harness.cluster.stop_node(patient).await.unwrap();
-    let deleted = delete_snapshots(&data(&harness, patient));
+    // Deleted snapshots are replaced, because the state store has everything that they contained.
+    harness.cluster.stop_node(victim).await.unwrap();
+    let deleted = delete_snapshots(&data(&harness, victim));
     assert!(!deleted.is_empty());
-    harness.cluster.start_node(patient).await.unwrap();
-    until_fresh(&harness, patient, &[]).await;
-    harness.cluster.wait_caught_up(patient, LIMIT).await.unwrap();
+    harness.cluster.start_node(victim).await.unwrap();
+    until_fresh(&harness, victim, &[]).await;
+    harness.cluster.wait_caught_up(victim, WAIT_TIMEOUT).await.unwrap();
 
-    // One that rots in the leader's snapshots while it runs shows when somebody needs them, unless a new one was due anyway.
+    // A bit that flips in the running leader's snapshots is detected when another node needs them,
+    // unless a new snapshot was due anyway.
     let leader = harness.cluster.leader().await.unwrap();
-    let mut rotten = Vec::new();
+    let mut corrupted = Vec::new();
     for file in snapshots(&data(&harness, leader)) {
         let mut bytes = std::fs::read(&file).unwrap();
         let middle = bytes.len() / 2;
         bytes[middle] ^= 1;
-        // In place: the server has the file open.
+        // Modify the file in place, because the server has it open.
         let open = std::fs::File::options().write(true).open(&file).unwrap();
         std::os::unix::fs::FileExt::write_all_at(&open, &bytes[middle..=middle], middle as u64)
             .unwrap();
-        rotten.push((file, bytes));
+        corrupted.push((file, bytes));
     }
     harness.cluster.start_node(away).await.unwrap();
-    until_fresh(&harness, leader, &rotten).await;
-    harness.cluster.wait_caught_up(away, LIMIT).await.unwrap();
-    harness.cluster.wait_same_digest(LIMIT).await.unwrap();
+    until_fresh(&harness, leader, &corrupted).await;
+    harness.cluster.wait_caught_up(away, WAIT_TIMEOUT).await.unwrap();
+    harness.cluster.wait_same_digest(WAIT_TIMEOUT).await.unwrap();
 
-    // Without the view too, nothing is left of what the log no longer has.
-    harness.cluster.stop_node(patient).await.unwrap();
-    delete_snapshots(&data(&harness, patient));
-    std::fs::remove_dir_all(data(&harness, patient).join("view")).unwrap();
-    harness.cluster.spawn_node(patient).unwrap();
-    let (code, last) = harness.last_word(patient).await;
+    // If the state store is lost too, the state from the purged entries cannot be recovered.
+    harness.cluster.stop_node(victim).await.unwrap();
+    delete_snapshots(&data(&harness, victim));
+    std::fs::remove_dir_all(data(&harness, victim).join("view")).unwrap();
+    harness.cluster.spawn_node(victim).unwrap();
+    let (code, last) = harness.wait_for_exit(victim).await;
     assert_eq!(code, Some(1), "{last}");
     assert!(last.contains("the state can't be rebuilt"), "{last}");
     assert!(last.contains("under a new id"), "{last}");

@@ -1,4 +1,5 @@
-//! Servers that have lost the others say so, and do nothing that would need them.
+//! Tests that a server that has lost contact with the others reports this, and refuses everything
+//! that needs a quorum.
 
 use std::time::{Duration, Instant};
 
@@ -14,10 +15,10 @@ use tonic::transport::{Channel, Endpoint};
 use tonic_types::StatusExt as _;
 use uuid::Uuid;
 
-use crate::harness::{Harness, LIMIT, follow, new_escrow, new_key};
+use crate::harness::{Harness, WAIT_TIMEOUT, advance_escrow, new_escrow, new_key};
 use crate::load::Load;
 
-/// The value of a metric.
+/// Returns the value of a metric as text.
 async fn metric(harness: &Harness, node: u64, name: &str) -> String {
     let (status, page) = harness.page(node, "/metrics").await;
     assert_eq!(status, 200);
@@ -25,16 +26,16 @@ async fn metric(harness: &Harness, node: u64, name: &str) -> String {
     line.unwrap_or_else(|| panic!("{name} is not in\n{page}")).split(' ').nth(1).unwrap().to_owned()
 }
 
-async fn until_ready(harness: &Harness, node: u64, wanted: u16) {
-    wait_for("the server knows how it stands", LIMIT, || async {
+async fn until_ready(harness: &Harness, node: u64, expected: u16) {
+    wait_for("the server knows how it stands", WAIT_TIMEOUT, || async {
         let (status, body) = harness.page(node, "/readyz").await;
-        if status == wanted { Ok(()) } else { Err(body) }
+        if status == expected { Ok(()) } else { Err(body) }
     })
     .await
     .unwrap();
 }
 
-/// `cluster status` as one server alone answers it: exit code and what it says.
+/// Runs `cluster status` against one server only, and returns the exit code and the JSON output.
 async fn status_of(harness: &Harness, node: u64) -> (i32, Value) {
     let address = harness.cluster.node(node).unwrap().ports().client_address();
     let args = ["--addr", &address, "cluster", "status", "-o", "json"];
@@ -42,14 +43,14 @@ async fn status_of(harness: &Harness, node: u64) -> (i32, Value) {
     (ran.code(), ran.json())
 }
 
-/// A connection to one server, without the client's patience: each call is made once.
+/// Opens a raw connection to one server. Unlike the client library, it does not retry calls.
 async fn connect(harness: &Harness, node: u64, who: &IssuedPaths) -> Channel {
     let ca = Authority::from_pem_file("node", &harness.cluster.client_ca()).unwrap();
     let identity = Identity::load(&who.certificate, &who.private_key).unwrap();
     let config = client_config(&ca, Some(&identity)).unwrap();
     let address = harness.cluster.node(node).unwrap().ports().client_address();
     let endpoint = Endpoint::from_shared(format!("http://{address}")).unwrap();
-    endpoint.connect_with_connector(Connector::new(config, LIMIT)).await.unwrap()
+    endpoint.connect_with_connector(Connector::new(config, WAIT_TIMEOUT)).await.unwrap()
 }
 
 async fn refuses_all_but_stale_reads(harness: &Harness, node: u64) {
@@ -71,7 +72,7 @@ async fn refuses_all_but_stale_reads(harness: &Harness, node: u64) {
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn a_server_that_lost_the_quorum_says_so_and_refuses_all_but_stale_reads() {
+async fn server_without_quorum_reports_it_and_refuses_all_but_stale_reads() {
     let mut harness = Harness::start().await;
     let agent = harness.client(&harness.agent);
     agent.escrow(&new_escrow(harness.device), &new_key(), None).await.unwrap();
@@ -79,26 +80,26 @@ async fn a_server_that_lost_the_quorum_says_so_and_refuses_all_but_stale_reads()
     let followers: Vec<u64> = (1..=3).filter(|id| *id != leader).collect();
     assert_eq!(metric(&harness, leader, "holdfast_raft_is_leader").await, "1.0");
 
-    // The leader alone.
+    // Isolate the leader.
     followers.iter().for_each(|id| harness.signal(*id, Signal::STOP));
     until_ready(&harness, leader, 503).await;
     assert_eq!(metric(&harness, leader, "holdfast_raft_leader").await, "0.0");
     assert_eq!(metric(&harness, leader, "holdfast_raft_is_leader").await, "0.0");
     refuses_all_but_stale_reads(&harness, leader).await;
-    let (code, said) = status_of(&harness, leader).await;
-    assert_eq!((code, &said["leader_id"]), (3, &Value::from(0)), "{said}");
-    let members = said["members"].as_array().unwrap();
+    let (code, status_json) = status_of(&harness, leader).await;
+    assert_eq!((code, &status_json["leader_id"]), (3, &Value::from(0)), "{status_json}");
+    let members = status_json["members"].as_array().unwrap();
     let own = members.iter().find(|member| member["node_id"] == leader).unwrap();
     assert_eq!(own["role"], "isolated leader");
 
-    // With one of them it leads again, or the other does.
+    // Once a quorum is back, either the old leader or another node leads.
     followers.iter().for_each(|id| harness.signal(*id, Signal::CONT));
     for node in 1..=3 {
         until_ready(&harness, node, 200).await;
     }
     agent.escrow(&new_escrow(harness.device), &new_key(), None).await.unwrap();
 
-    // A follower alone.
+    // Isolate a follower.
     let leader = harness.cluster.leader().await.unwrap();
     let follower = (1..=3).find(|id| *id != leader).unwrap();
     let others: Vec<u64> = (1..=3).filter(|id| *id != follower).collect();
@@ -108,12 +109,12 @@ async fn a_server_that_lost_the_quorum_says_so_and_refuses_all_but_stale_reads()
     refuses_all_but_stale_reads(&harness, follower).await;
     assert_eq!(status_of(&harness, follower).await.0, 3);
     others.iter().for_each(|id| harness.signal(*id, Signal::CONT));
-    harness.cluster.wait_same_digest(LIMIT).await.unwrap();
+    harness.cluster.wait_same_digest(WAIT_TIMEOUT).await.unwrap();
     harness.cluster.stop().await.unwrap();
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn a_leader_whose_process_dies_is_replaced_long_before_its_lease_is_over() {
+async fn leader_whose_process_dies_is_replaced_long_before_its_lease_expires() {
     let times = toml::toml! {
         [raft]
         election_min_ms = 20000
@@ -125,13 +126,14 @@ async fn a_leader_whose_process_dies_is_replaced_long_before_its_lease_is_over()
     harness.cluster.kill_node(leader).await.unwrap();
     let agent = harness.client(&harness.agent);
     agent.escrow(&new_escrow(harness.device), &new_key(), None).await.unwrap();
-    // Silence alone would take a lease and a timeout: 50 seconds at least.
+    // Detection by missed heartbeats alone would take a lease plus an election timeout, which is at
+    // least 50 seconds.
     assert!(began.elapsed() < Duration::from_secs(15), "{:?}", began.elapsed());
     assert_ne!(harness.cluster.leader().await.unwrap(), leader);
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn when_all_servers_stop_at_once_the_leader_waits_for_nobody() {
+async fn leader_does_not_wait_for_a_transfer_when_all_servers_stop_at_once() {
     let mut harness = Harness::start().await;
     harness.cluster.stop().await.unwrap();
     for node in 1..=3 {
@@ -142,7 +144,7 @@ async fn when_all_servers_stop_at_once_the_leader_waits_for_nobody() {
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn the_metrics_of_a_snapshot_and_of_divergence_tell_the_truth() {
+async fn snapshot_and_divergence_metrics_are_accurate() {
     let small = toml::toml! {
         [storage]
         snapshot_floor_bytes = 1048576
@@ -154,11 +156,11 @@ async fn the_metrics_of_a_snapshot_and_of_divergence_tell_the_truth() {
         assert_eq!(metric(&harness, node, "holdfast_clock_ahead").await, "0.0");
         assert_eq!(metric(&harness, node, "holdfast_clock_behind").await, "0.0");
     }
-    let deadline = Instant::now() + LIMIT;
+    let deadline = Instant::now() + WAIT_TIMEOUT;
     let mut escrow = new_escrow(harness.device);
     loop {
         let receipt = agent.escrow(&escrow, &new_key(), Some(&[7; 60_000])).await.unwrap();
-        follow(&mut escrow, &receipt);
+        advance_escrow(&mut escrow, &receipt);
         let (_, page) = harness.page(1, "/metrics").await;
         let line = page.lines().find(|line| line.starts_with("holdfast_snapshot_age_seconds "));
         if let Some(age) = line.and_then(|line| line.split(' ').nth(1)) {
@@ -170,19 +172,19 @@ async fn the_metrics_of_a_snapshot_and_of_divergence_tell_the_truth() {
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn a_silent_member_is_told_once_and_who_leads_whenever_that_changes() {
+async fn unreachable_member_is_logged_once_and_leader_changes_are_logged() {
     let mut harness = Harness::start().await;
     let leader = harness.cluster.leader().await.unwrap();
     let away = leader % 3 + 1;
-    harness.says(leader, "this node is the leader").await;
-    harness.says(away, "another node is the leader").await;
+    harness.wait_for_log(leader, "this node is the leader").await;
+    harness.wait_for_log(away, "another node is the leader").await;
     harness.cluster.kill_node(away).await.unwrap();
-    harness.says(leader, "a member does not answer").await;
-    // Time for many heartbeats: a load, and a member that comes back.
+    harness.wait_for_log(leader, "a member does not answer").await;
+    // Let many heartbeats pass by running a workload and restarting the member.
     let load = Load::start(&harness.client(&harness.agent), harness.device, 2);
-    load.more(50).await;
+    load.wait_for_writes(50).await;
     harness.cluster.start_node(away).await.unwrap();
-    harness.says(leader, "a member answers again").await;
+    harness.wait_for_log(leader, "a member answers again").await;
     drop(load);
 
     let log = harness.log(leader);
@@ -192,37 +194,38 @@ async fn a_silent_member_is_told_once_and_who_leads_whenever_that_changes() {
     harness.cluster.stop().await.unwrap();
 }
 
-/// What pre-votes are for: who wakes up and has heard nobody for several timeouts would else raise the term, and depose a leader that
-/// does its work.
+/// This is the purpose of pre-votes. Without them, a follower that resumes after several election
+/// timeouts without contact would raise the term and depose a healthy leader.
 #[tokio::test(flavor = "multi_thread")]
-async fn a_follower_that_was_asleep_deposes_nobody_when_it_wakes_up() {
+async fn suspended_follower_does_not_depose_the_leader_when_it_resumes() {
     let mut harness = Harness::start().await;
     let load = Load::start(&harness.client(&harness.agent), harness.device, 2);
     let leader = harness.cluster.leader().await.unwrap();
     let term = harness.metric(leader, "holdfast_raft_term").await;
     for follower in (1..=3).filter(|id| *id != leader) {
         harness.signal(follower, Signal::STOP);
-        // Longer than the longest timeout of an election, whatever the machine does: this is what sleeping means.
+        // This fixed sleep is the suspension itself. It must exceed the maximum election timeout,
+        // whatever the machine's load.
         tokio::time::sleep(Duration::from_secs(3)).await;
         harness.signal(follower, Signal::CONT);
-        load.more(50).await;
-        harness.cluster.wait_caught_up(follower, LIMIT).await.unwrap();
+        load.wait_for_writes(50).await;
+        harness.cluster.wait_caught_up(follower, WAIT_TIMEOUT).await.unwrap();
     }
     assert_eq!(harness.metric(leader, "holdfast_raft_term").await, term);
     assert_eq!(harness.cluster.leader().await.unwrap(), leader);
-    load.stop().all_are_there(&harness.client(&harness.agent)).await;
+    load.stop().assert_all_stored(&harness.client(&harness.agent)).await;
     harness.cluster.stop().await.unwrap();
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn writes_that_come_together_are_brought_to_disk_together() {
+async fn concurrent_writes_share_fsyncs() {
     let harness = Harness::start().await;
     let leader = harness.cluster.leader().await.unwrap();
     let fsyncs = || harness.metric(leader, "holdfast_wal_fsyncs_total");
     let load = Load::start(&harness.client(&harness.agent), harness.device, 64);
-    load.more(100).await;
+    load.wait_for_writes(100).await;
     let (before, written) = (fsyncs().await, load.count());
-    load.more(1000).await;
+    load.wait_for_writes(1000).await;
     let (after, written) = (fsyncs().await, load.count() - written);
     assert!((after - before) * 2.0 < written as f64, "{} for {written}", after - before);
 }

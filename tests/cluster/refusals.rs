@@ -1,4 +1,5 @@
-//! Bad input: refused as a whole, with the field or the reason named, and nothing half-done.
+//! Tests that invalid input is rejected as a whole, with the field or the reason named, and without
+//! partial effects.
 
 use bytes::Bytes;
 use holdfast_client::{
@@ -23,9 +24,9 @@ async fn sealed(client: &Client, escrow: &NewEscrow) -> SealedEscrow {
     client.seal(escrow, &new_key(), None).await.unwrap()
 }
 
-/// Asserts how a call was refused.
+/// Asserts that a call was refused with `kind` and with a message that contains `names`.
 #[track_caller]
-fn refused<T>(result: Result<T, ClientError>, kind: ErrorKind, names: &str) {
+fn assert_refused<T>(result: Result<T, ClientError>, kind: ErrorKind, names: &str) {
     let Err(error) = result else { panic!("it was taken, expected {names}") };
     assert_eq!(error.kind(), kind, "{error}");
     assert!(error.to_string().contains(names), "{error} does not name {names}");
@@ -41,24 +42,37 @@ async fn escrows_that_contradict_the_state_are_refused_and_change_nothing() {
 
     let mut other = sealed(&agent, &first).await.message().clone();
     other.request_id.clone_from(&original.message().request_id);
-    refused(send(&agent, &other).await, ErrorKind::Conflict, "REQUEST_ID_REUSED");
-    refused(agent.send(&sealed(&agent, &first).await).await, ErrorKind::Conflict, "STALE_VERSION");
+    assert_refused(send(&agent, &other).await, ErrorKind::Conflict, "REQUEST_ID_REUSED");
+    assert_refused(
+        agent.send(&sealed(&agent, &first).await).await,
+        ErrorKind::Conflict,
+        "STALE_VERSION",
+    );
     let mut ahead = first.clone();
     ahead.expected_version = KeyVersion::new(7);
     ahead.protector = ProtectorId::new(Uuid::new_v4());
-    refused(agent.send(&sealed(&agent, &ahead).await).await, ErrorKind::Conflict, "STALE_VERSION");
+    assert_refused(
+        agent.send(&sealed(&agent, &ahead).await).await,
+        ErrorKind::Conflict,
+        "STALE_VERSION",
+    );
     let mut taken = new_escrow(harness.device);
     taken.protector = first.protector;
-    refused(agent.send(&sealed(&agent, &taken).await).await, ErrorKind::Conflict, "FOREIGN_VOLUME");
+    assert_refused(
+        agent.send(&sealed(&agent, &taken).await).await,
+        ErrorKind::Conflict,
+        "FOREIGN_VOLUME",
+    );
     let mut unknown = sealed(&agent, &new_escrow(harness.device)).await.message().clone();
     unknown.sealed_key.as_mut().unwrap().epoch = 9;
-    refused(send(&agent, &unknown).await, ErrorKind::Conflict, "UNKNOWN_EPOCH");
-    // After all that, the first one still stands as it was, and its retry gets the same receipt.
-    assert_eq!(agent.send(&original).await.unwrap().facts, receipt.facts);
+    assert_refused(send(&agent, &unknown).await, ErrorKind::Conflict, "UNKNOWN_EPOCH");
+    // After all of these refusals, the first escrow is unchanged, and its retry gets the same
+    // receipt.
+    assert_eq!(agent.send(&original).await.unwrap().fields, receipt.fields);
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn every_limit_holds_at_the_api_and_one_more_is_refused_by_name() {
+async fn api_accepts_values_at_each_limit_and_names_the_field_above_it() {
     let harness = Harness::start().await;
     let agent = harness.client(&harness.agent);
     let base = sealed(&agent, &new_escrow(harness.device)).await.message().clone();
@@ -93,11 +107,11 @@ async fn every_limit_holds_at_the_api_and_one_more_is_refused_by_name() {
         ("request_id", Box::new(|m| m.request_id = String::new())),
     ];
     for (field, change) in &bad {
-        refused(send(&agent, &with(change)).await, ErrorKind::Invalid, field);
+        assert_refused(send(&agent, &with(change)).await, ErrorKind::Invalid, field);
     }
     let large = with(&|m| m.sealed_key_package = Some(blob(1024 * 1024)));
-    refused(send(&agent, &large).await, ErrorKind::Invalid, "");
-    // All of them at their limits are taken.
+    assert_refused(send(&agent, &large).await, ErrorKind::Invalid, "");
+    // A request with every field at its limit is accepted.
     let most = with(&|m| {
         m.host_name = "x.".repeat(126) + "x";
         m.users = (0..32).map(|n| user(format!("user{n}"))).collect();
@@ -110,7 +124,7 @@ async fn every_limit_holds_at_the_api_and_one_more_is_refused_by_name() {
     let mut long: DisclosureRequest = disclosure(ProtectorId::new(Uuid::new_v4()));
     long.ticket = Text::name("ticket", "x".repeat(256)).unwrap();
     long.reason = Reason::new("OTHER", "x".repeat(1024)).unwrap();
-    refused(helen.disclose(&long).await, ErrorKind::NotFound, "UNKNOWN_KEY");
+    assert_refused(helen.disclose(&long).await, ErrorKind::NotFound, "UNKNOWN_KEY");
     let reason = v1::Reason { code: "OTHER".to_owned(), text: "x".repeat(1025) };
     let message = v1::DiscloseKeyRequest {
         request_id: new_request_id(),
@@ -119,13 +133,13 @@ async fn every_limit_holds_at_the_api_and_one_more_is_refused_by_name() {
         ..Default::default()
     };
     let sent = helen.exchange(Method::DiscloseKey, message.encode_to_vec().into()).await;
-    refused(sent, ErrorKind::Invalid, "reason.text");
+    assert_refused(sent, ErrorKind::Invalid, "reason.text");
     let rita = harness.client(&harness.reader);
-    refused(rita.devices(1001, "", false).await, ErrorKind::Invalid, "page_size");
+    assert_refused(rita.devices(1001, "", false).await, ErrorKind::Invalid, "page_size");
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn a_device_has_at_most_64_volumes_and_a_report_names_no_more() {
+async fn report_with_more_than_64_volumes_is_refused() {
     let harness = Harness::start().await;
     let agent = harness.client(&harness.agent);
     let report = |volumes: usize| v1::ReportComplianceRequest {
@@ -140,7 +154,11 @@ async fn a_device_has_at_most_64_volumes_and_a_report_names_no_more() {
             .collect(),
         ..Default::default()
     };
-    refused(agent.report_compliance(report(65)).await, ErrorKind::Exhausted, "TOO_MANY_VOLUMES");
+    assert_refused(
+        agent.report_compliance(report(65)).await,
+        ErrorKind::Exhausted,
+        "TOO_MANY_VOLUMES",
+    );
     agent.report_compliance(report(64)).await.unwrap();
     agent.send(&sealed(&agent, &new_escrow(harness.device)).await).await.unwrap();
 }

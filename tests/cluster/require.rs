@@ -1,27 +1,31 @@
-//! What a test may lack on an ordinary machine. It says so and passes then, unless `HOLDFAST_REQUIRE=all` is set.
+//! Checks for prerequisites that an ordinary machine may lack. If one is missing, the test reports
+//! that it is skipped and passes, unless `HOLDFAST_REQUIRE=all` is set.
 
 use std::io::Write as _;
 use std::process::{Command, Stdio};
 
-/// Whether the test runs as root.
+/// Returns true if the test runs as root, and reports a skip otherwise.
 pub(crate) fn root() -> bool {
     rustix::process::geteuid().is_root() || lacks("it needs root")
 }
 
-/// Whether a program is installed; `.ci/packages` names its Debian package.
+/// Returns true if a program is installed, and reports a skip otherwise. `.ci/packages` lists the
+/// Debian packages.
 pub(crate) fn tool(name: &str) -> bool {
     let mut command = Command::new("sh");
     command.args(["-c", "command -v \"$0\"", name]).stdout(Stdio::null());
     command.status().unwrap().success() || lacks(&format!("it needs the program {name}"))
 }
 
-/// Says why a test is skipped, or fails it.
+/// Prints why the test is skipped and returns false. Panics instead if `HOLDFAST_REQUIRE=all` is
+/// set.
 pub(crate) fn lacks(what: &str) -> bool {
     let required = std::env::var_os("HOLDFAST_REQUIRE").is_some_and(|value| value == "all");
     assert!(!required, "HOLDFAST_REQUIRE=all, and {what}");
     let thread = std::thread::current();
     let test = thread.name().unwrap_or("a test");
-    // Not captured, unlike println: a skip that nobody sees is no skip.
+    // Unlike `println!`, a direct write is not captured by the test runner, so the skip is always
+    // visible.
     drop(writeln!(std::io::stderr(), "SKIPPED: {test}: {what}"));
     false
 }

@@ -1,4 +1,5 @@
-//! A new epoch and keys that are sealed to it, from outside, while devices go on and a server is away.
+//! End-to-end tests of rotating to a new epoch and re-encrypting keys to it, while devices keep
+//! escrowing and one server is down.
 
 use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, Ordering};
@@ -8,9 +9,9 @@ use holdfast_core::domain::{DeviceId, ProtectorId, RecoveryKey};
 use holdfast_devtools::local_cluster::wait_for;
 use secrecy::ExposeSecret as _;
 
-use crate::harness::{Harness, LIMIT, disclosure, new_escrow, new_key};
+use crate::harness::{Harness, WAIT_TIMEOUT, disclosure, new_escrow, new_key};
 
-/// Escrows a key of a new volume.
+/// Escrows a key for a new volume.
 async fn escrow(agent: &Client, device: DeviceId) -> (ProtectorId, RecoveryKey) {
     let (escrow, key) = (new_escrow(device), new_key());
     agent.escrow(&escrow, &key, None).await.unwrap();
@@ -23,7 +24,7 @@ async fn epoch(harness: &Harness) -> u64 {
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn every_key_opens_after_a_rotation_and_a_reseal_under_escrows_with_a_server_away() {
+async fn every_key_decrypts_after_rotate_and_reseal_under_load_with_a_node_down() {
     let mut harness = Harness::start().await;
     let (agent, device) = (harness.client(&harness.agent), harness.device);
     let mut keys = Vec::new();
@@ -33,7 +34,7 @@ async fn every_key_opens_after_a_rotation_and_a_reseal_under_escrows_with_a_serv
     assert_eq!(epoch(&harness).await, 1);
     let away = harness.cluster.leader().await.unwrap();
     harness.cluster.kill_node(away).await.unwrap();
-    wait_for("a new leader makes an epoch", LIMIT, || async {
+    wait_for("a new leader makes an epoch", WAIT_TIMEOUT, || async {
         let ran = harness.run(&harness.administrator, &["operator", "rotate"]).await;
         if ran.code() == 0 { Ok(()) } else { Err(ran.stderr()) }
     })
@@ -52,19 +53,19 @@ async fn every_key_opens_after_a_rotation_and_a_reseal_under_escrows_with_a_serv
         }
     });
     let reseal = ["operator", "reseal", "-o", "json"];
-    let ran = harness.run(&harness.administrator, &reseal).await.ends_with(0).json();
+    let ran = harness.run(&harness.administrator, &reseal).await.assert_code(0).json();
     assert!(ran["resealed"].as_u64().unwrap() >= 20, "{ran}");
     assert_eq!((&ran["failed"], &ran["epoch"]), (&0.into(), &2.into()));
     stop.store(true, Ordering::SeqCst);
     keys.extend(writer.await.unwrap());
-    let rest = harness.run(&harness.administrator, &reseal).await.ends_with(0).json();
-    let none = harness.run(&harness.administrator, &reseal).await.ends_with(0).json();
+    let rest = harness.run(&harness.administrator, &reseal).await.assert_code(0).json();
+    let none = harness.run(&harness.administrator, &reseal).await.assert_code(0).json();
     assert_eq!(none["resealed"], 0, "{rest} {none}");
 
     harness.cluster.start_node(away).await.unwrap();
-    harness.cluster.wait_same_digest(LIMIT).await.unwrap();
-    // The server that was away opens what is sealed to an epoch that it has never seen made.
-    harness.cluster.wait_healthy(LIMIT).await.unwrap();
+    harness.cluster.wait_same_digest(WAIT_TIMEOUT).await.unwrap();
+    // The server that was down decrypts keys of an epoch that was created in its absence.
+    harness.cluster.wait_healthy(WAIT_TIMEOUT).await.unwrap();
     let alone = harness.client_of_node(away, &harness.help_desk);
     for (protector, key) in &keys {
         let opened = alone.disclose(&disclosure(*protector)).await.unwrap();

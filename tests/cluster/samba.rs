@@ -1,5 +1,6 @@
-//! `holdfast import ldaps://...` against a real domain controller: Debian's samba, in a temporary directory and on a loopback address of
-//! its own. Needs `samba samba-ad-provision samba-dsdb-modules ldb-tools` and port 389, else it says SKIPPED.
+//! Tests of `holdfast import ldaps://...` against a real domain controller: Debian's Samba, in a
+//! temporary directory and on its own loopback address. Requires `samba samba-ad-provision
+//! samba-dsdb-modules ldb-tools` and port 389; otherwise the test prints SKIPPED.
 
 use std::fmt::Write as _;
 use std::io::{Read as _, Write as _};
@@ -9,18 +10,18 @@ use std::process::{Child, Command, Stdio};
 use std::time::{Duration, Instant};
 
 use holdfast_core::domain::Fingerprint;
-use holdfast_import::live::ldap::{self, Directory, DirectoryError, Trust};
-use holdfast_import::{Entry, Harvest};
+use holdfast_import::live::ldap::{self, DirectoryError, LdapConfig, Trust};
+use holdfast_import::{Entry, ImportResult};
 use rustls_pki_types::CertificateDer;
 use rustls_pki_types::pem::PemObject as _;
 
 const PASSWORD: &str = "Passw0rd-12";
 const BASE: &str = "DC=corp,DC=example";
-/// More than two pages.
+/// Number of bulk keys: more than two pages of LDAP results.
 const BULK: u32 = 2100;
 
-/// What is lacking for a domain controller here.
-fn lack(address: &str) -> Option<String> {
+/// Returns the missing prerequisite for running a domain controller on `address`, if any.
+fn missing_prerequisite(address: &str) -> Option<String> {
     let has = |tool: &str| {
         let mut run = Command::new(tool);
         run.arg("--version").stdout(Stdio::null()).stderr(Stdio::null()).status().is_ok()
@@ -33,7 +34,7 @@ fn lack(address: &str) -> Option<String> {
     bound.err().map(|error| format!("{address}:389: {error}"))
 }
 
-/// A domain controller that ends with this value.
+/// A domain controller that is killed on drop.
 struct Samba {
     directory: tempfile::TempDir,
     address: String,
@@ -41,7 +42,7 @@ struct Samba {
 }
 
 impl Samba {
-    /// Makes the domain CORP, with nothing in it yet.
+    /// Provisions the empty domain CORP.
     fn provision(address: &str) -> Self {
         let directory = tempfile::tempdir().unwrap();
         let samba = Self { directory, address: address.to_owned(), server: None };
@@ -69,7 +70,7 @@ impl Samba {
         String::from_utf8(output.stdout).unwrap()
     }
 
-    /// Runs `samba-tool` on the database itself.
+    /// Runs `samba-tool` directly on the database.
     fn tool(&self, args: &[&str]) -> String {
         let configuration = self.path("etc/smb.conf");
         let database = self.path("private/sam.ldb");
@@ -83,7 +84,7 @@ impl Samba {
         )
     }
 
-    /// Runs a program of ldb-tools on the database itself.
+    /// Runs an ldb-tools program directly on the database.
     fn ldb(&self, program: &str, args: &[&str]) -> String {
         self.run(Command::new(program).arg("-H").arg(self.path("private/sam.ldb")).args(args))
     }
@@ -94,7 +95,7 @@ impl Samba {
         self.ldb("ldbadd", &[path.to_str().unwrap()]);
     }
 
-    /// Starts it, and waits until it answers.
+    /// Starts the domain controller, and waits until it accepts connections.
     fn start(&mut self) {
         let log = std::fs::File::create(self.path("output")).unwrap();
         let option = |name: &str, value: PathBuf| format!("--option={name}={}", value.display());
@@ -119,15 +120,16 @@ impl Samba {
         CertificateDer::from_pem_file(self.path("private/tls").join(name)).unwrap()
     }
 
-    /// As the administrator, by the domain controller's own certificate.
-    fn directory(&self, scheme: &str) -> Directory {
-        Directory {
+    /// Returns the connection settings for the administrator, with the domain controller's
+    /// certificate pinned.
+    fn directory(&self, scheme: &str) -> LdapConfig {
+        LdapConfig {
             address: format!("{scheme}://{}", self.address),
             user: "administrator@corp.example".to_owned(),
             password: PASSWORD.to_owned().into(),
             trust: Trust::Pinned(Fingerprint::of(&self.certificate("cert.pem"))),
             deleted: false,
-            patience: Duration::from_secs(60),
+            timeout: Duration::from_secs(60),
         }
     }
 }
@@ -154,7 +156,8 @@ fn computer(ou: &str, name: &str) -> String {
     )
 }
 
-/// Recovery information below a computer. Its key and its id follow from `number`.
+/// Returns the LDIF of a recovery information object below a computer. Its key and id are derived
+/// from `number`.
 fn key(computer: &str, number: u32) -> String {
     use base64::Engine as _;
     let id = uuid::Uuid::from_u128(0x4B12_0000_0000_4000_8000_0000_0000_0000 + u128::from(number));
@@ -173,7 +176,8 @@ fn password(number: u32) -> String {
     format!("427438-052107-078254-570911-549054-504603-100254-{last:06}")
 }
 
-/// Two organisational units; a helper who reads the keys of one, and one who sees them without passwords; a deleted computer.
+/// Populates the domain with two organisational units, a user who can read the keys of one unit, a
+/// user who can list them without their passwords, and a deleted computer.
 fn fill(samba: &Samba) {
     let mut ldif = String::new();
     for ou in ["Laptops", "Desks"] {
@@ -195,7 +199,7 @@ fn fill(samba: &Samba) {
     for user in ["nobody", "helper", "looker"] {
         samba.tool(&["user", "create", user, PASSWORD]);
     }
-    // The class's own id in the schema.
+    // The GUID of the recovery information class in the schema.
     let class = "ea715d30-8f53-40d0-bd1e-6109186d782c";
     for (user, rights) in [("helper", "RPCRLC"), ("looker", "RPLC")] {
         let found = samba.ldb("ldbsearch", &[&format!("sAMAccountName={user}"), "objectSid"]);
@@ -205,11 +209,11 @@ fn fill(samba: &Samba) {
     }
 }
 
-/// What an import sees.
-async fn import(directory: &Directory) -> Result<(Vec<Entry>, Harvest), DirectoryError> {
-    let (mut entries, mut harvest) = (Vec::new(), Harvest::default());
-    ldap::read(directory, &mut harvest, |_, entry| entries.push(entry)).await?;
-    Ok((entries, harvest))
+/// Reads the directory as an import does, and returns the entries and the import result.
+async fn import(directory: &LdapConfig) -> Result<(Vec<Entry>, ImportResult), DirectoryError> {
+    let (mut entries, mut result) = (Vec::new(), ImportResult::default());
+    ldap::read(directory, &mut result, |_, entry| entries.push(entry)).await?;
+    Ok((entries, result))
 }
 
 fn values<'a>(entries: &'a [Entry], name: &'a str) -> impl Iterator<Item = &'a [u8]> {
@@ -222,52 +226,55 @@ fn count(entries: &[Entry], name: &str) -> usize {
 }
 
 #[tokio::test]
-async fn a_domain_controller_gives_all_keys_or_the_import_says_what_is_missing() {
+async fn import_reads_all_keys_from_a_domain_controller_or_reports_the_gaps() {
     let [_, _, c, d] = std::process::id().to_be_bytes();
     let address = format!("127.77.{c}.{}", d.max(1));
-    if let Some(lack) = lack(&address) {
+    if let Some(missing_prerequisite) = missing_prerequisite(&address) {
         let required = std::env::var_os("HOLDFAST_REQUIRE").is_some_and(|value| value == "all");
-        assert!(!required, "HOLDFAST_REQUIRE=all, and {lack}");
-        drop(writeln!(std::io::stderr(), "SKIPPED: an import from a domain controller: {lack}"));
+        assert!(!required, "HOLDFAST_REQUIRE=all, and {missing_prerequisite}");
+        drop(writeln!(
+            std::io::stderr(),
+            "SKIPPED: an import from a domain controller: {missing_prerequisite}"
+        ));
         return;
     }
     let mut samba = Samba::provision(&address);
     fill(&samba);
     samba.start();
-    all_keys_come_in_pages_over_ldaps_and_starttls(&samba).await;
-    deleted_computers_come_when_they_are_asked_for(&samba).await;
+    all_keys_are_read_in_pages_over_ldaps_and_starttls(&samba).await;
+    deleted_computers_are_read_on_request(&samba).await;
     hidden_keys_are_counted(&samba).await;
     a_certificate_without_a_name_is_refused_until_it_is_pinned(&samba).await;
-    a_wrong_password_is_told_from_other_failures(&samba).await;
+    wrong_password_is_distinguished_from_other_failures(&samba).await;
 }
 
-async fn all_keys_come_in_pages_over_ldaps_and_starttls(samba: &Samba) {
+async fn all_keys_are_read_in_pages_over_ldaps_and_starttls(samba: &Samba) {
     for scheme in ["ldaps", "ldap"] {
         let mut directory = samba.directory(scheme);
         directory.user = "CORP\\administrator".to_owned();
-        let (entries, harvest) = import(&directory).await.unwrap();
+        let (entries, result) = import(&directory).await.unwrap();
         assert_eq!(count(&entries, "msfve-recoverypassword"), BULK as usize + 1);
         let key =
             values(&entries, "msfve-recoverypassword").any(|key| key == password(103).as_bytes());
         assert!(key, "whole, with its last digit");
         let hosts: Vec<_> = values(&entries, "dnshostname").collect();
         assert!(hosts.contains(&b"DESK-1.corp.example".as_slice()), "{hosts:?}");
-        assert!(harvest.short.is_empty() && harvest.notes.is_empty(), "{harvest:?}");
+        assert!(result.incomplete.is_empty() && result.notes.is_empty(), "{result:?}");
     }
 }
 
-async fn deleted_computers_come_when_they_are_asked_for(samba: &Samba) {
-    let directory = Directory { deleted: true, ..samba.directory("ldaps") };
-    let (entries, harvest) = import(&directory).await.unwrap();
+async fn deleted_computers_are_read_on_request(samba: &Samba) {
+    let directory = LdapConfig { deleted: true, ..samba.directory("ldaps") };
+    let (entries, result) = import(&directory).await.unwrap();
     assert!(values(&entries, "msfve-recoverypassword").any(|key| key == password(7).as_bytes()));
     assert!(values(&entries, "samaccountname").any(|name| name == b"OLD-7$"));
     assert_eq!(count(&entries, "isdeleted"), 2, "the computer and its key");
-    assert!(harvest.short.is_empty(), "{harvest:?}");
+    assert!(result.incomplete.is_empty(), "{result:?}");
 }
 
 async fn hidden_keys_are_counted(samba: &Samba) {
     let all = BULK as usize + 1;
-    // Who, how many keys come, how many objects of keys, and how many are hidden.
+    // Each case is (user, readable keys, visible key objects, hidden keys).
     let cases = [
         ("nobody", 0, 0, all),
         ("helper", BULK as usize, BULK as usize, 1),
@@ -275,31 +282,34 @@ async fn hidden_keys_are_counted(samba: &Samba) {
     ];
     for (user, keys, objects, hidden) in cases {
         let user = format!("{user}@corp.example");
-        let directory = Directory { user: user.clone(), ..samba.directory("ldaps") };
-        let (entries, harvest) = import(&directory).await.unwrap();
+        let directory = LdapConfig { user: user.clone(), ..samba.directory("ldaps") };
+        let (entries, result) = import(&directory).await.unwrap();
         let seen =
             (count(&entries, "msfve-recoverypassword"), count(&entries, "msfve-recoveryguid"));
         assert_eq!(seen, (keys, objects), "{user}");
         let what = format!("{hidden} of {all} recovery keys are hidden from {user}");
-        assert_eq!(harvest.short.iter().map(|short| &short.what).collect::<Vec<_>>(), [&what]);
+        assert_eq!(
+            result.incomplete.iter().map(|short| &short.symptom).collect::<Vec<_>>(),
+            [&what]
+        );
     }
 }
 
 async fn a_certificate_without_a_name_is_refused_until_it_is_pinned(samba: &Samba) {
     let shown = Fingerprint::of(&samba.certificate("cert.pem"));
     let trust = Trust::Cas(vec![samba.certificate("ca.pem")]);
-    let error = import(&Directory { trust, ..samba.directory("ldaps") }).await.unwrap_err();
+    let error = import(&LdapConfig { trust, ..samba.directory("ldaps") }).await.unwrap_err();
     let DirectoryError::Certificate(_, _, fingerprint) = &error else { panic!("{error}") };
     assert_eq!(*fingerprint, shown);
     assert!(error.to_string().contains(&format!("--pin {shown}")), "{error}");
     let trust = Trust::Pinned(Fingerprint::from_bytes([7; 32]));
-    let error = import(&Directory { trust, ..samba.directory("ldap") }).await.unwrap_err();
+    let error = import(&LdapConfig { trust, ..samba.directory("ldap") }).await.unwrap_err();
     assert!(matches!(error, DirectoryError::Certificate(..)), "{error}");
 }
 
-async fn a_wrong_password_is_told_from_other_failures(samba: &Samba) {
+async fn wrong_password_is_distinguished_from_other_failures(samba: &Samba) {
     let password = "wrong".to_owned().into();
-    let error = import(&Directory { password, ..samba.directory("ldaps") }).await.unwrap_err();
+    let error = import(&LdapConfig { password, ..samba.directory("ldaps") }).await.unwrap_err();
     assert!(matches!(error, DirectoryError::Login(..)), "{error}");
     assert!(error.to_string().contains("the name or the password is wrong"), "{error}");
 }

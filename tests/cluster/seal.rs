@@ -1,4 +1,5 @@
-//! The root key in shares, and the seal, from outside: over restarts, on all servers, and with one that was away.
+//! End-to-end tests of root key shares and of sealing: across restarts, on all servers, and with a
+//! server that was down.
 
 use std::path::PathBuf;
 use std::process::Command;
@@ -10,26 +11,31 @@ use holdfast_devtools::local_cluster::wait_for;
 use holdfast_proto::v1;
 use serde_json::Value;
 
-use crate::harness::{Harness, LIMIT, Ran, new_escrow, new_key, operator, write_file};
+use crate::harness::{
+    CommandOutput, Harness, WAIT_TIMEOUT, new_escrow, new_key, operator, write_file,
+};
 use crate::require::tool;
 
-/// A cluster of three that `operator init` made, with three of five shares in files.
-pub(crate) async fn made_with_shares() -> (Harness, Vec<String>) {
-    made_with_shares_and(|_| {}).await
+/// Initialises a three-node cluster with `operator init` and a threshold of three out of five
+/// shares. Also returns the paths of the share files.
+pub(crate) async fn init_with_shares() -> (Harness, Vec<String>) {
+    init_with_shares_and(|_| {}).await
 }
 
-/// The same, with more settings.
-pub(crate) async fn made_with_shares_and(
+/// Initialises a cluster like [`init_with_shares`], with `more` applied to each server's
+/// configuration.
+pub(crate) async fn init_with_shares_and(
     more: impl Fn(&mut toml::Table),
 ) -> (Harness, Vec<String>) {
-    made_with(more, ["5", "3"], &[]).await
+    init_with(more, ["5", "3"], &[]).await
 }
 
-/// The same, with as many shares as there shall be, of which so many open it; each encrypted, if there are holders.
-async fn made_with(
+/// Initialises a cluster with the given number of shares and threshold. If `holders` is not empty,
+/// each share is encrypted to its holder.
+async fn init_with(
     more: impl Fn(&mut toml::Table),
     [shares, threshold]: [&str; 2],
-    holders: &[Holder],
+    holders: &[ShareHolder],
 ) -> (Harness, Vec<String>) {
     let mut harness = Harness::not_started();
     harness.reconfigure(|config| {
@@ -44,16 +50,16 @@ async fn made_with(
     args.extend(["--pki".to_owned(), pki.display().to_string()]);
     let split = ["--key-shares", shares, "--key-threshold", threshold, "--share-dir", &dir];
     args.extend(split.map(str::to_owned));
-    args.extend(holders.iter().flat_map(Holder::args));
+    args.extend(holders.iter().flat_map(ShareHolder::args));
     for node in harness.cluster.nodes() {
         let (id, ports) = (node.id(), node.ports());
         args.push("--node".to_owned());
         args.push(format!("{id}={},{}", ports.client_address(), ports.peer_address()));
     }
     let args: Vec<&str> = args.iter().map(String::as_str).collect();
-    let made = harness.run(&harness.administrator, &args).await.ends_with(0).json();
-    assert_eq!(made["threshold"].to_string(), threshold);
-    let files = made["share_files"].as_array().unwrap().iter();
+    let created = harness.run(&harness.administrator, &args).await.assert_code(0).json();
+    assert_eq!(created["threshold"].to_string(), threshold);
+    let files = created["share_files"].as_array().unwrap().iter();
     let files: Vec<_> = files.map(|file| file.as_str().unwrap().to_owned()).collect();
     assert_eq!(files.len().to_string(), shares);
     let cluster = &harness.cluster;
@@ -66,25 +72,25 @@ pub(crate) async fn status(harness: &Harness) -> Value {
     harness.run(&harness.administrator, &["operator", "status", "-o", "json"]).await.json()
 }
 
-/// Waits until so many servers can open keys.
-pub(crate) async fn unsealed(harness: &Harness, wanted: usize) {
-    wait_for(&format!("{wanted} servers are unsealed"), LIMIT, || async {
+/// Waits until exactly `expected` servers are unsealed.
+pub(crate) async fn wait_for_unsealed(harness: &Harness, expected: usize) {
+    wait_for(&format!("{expected} servers are unsealed"), WAIT_TIMEOUT, || async {
         let status = status(harness).await;
         let nodes = status["nodes"].as_array().unwrap();
         let found = nodes.iter().filter(|node| node["unsealed"] == true).count();
-        if found == wanted { Ok(()) } else { Err(status.to_string()) }
+        if found == expected { Ok(()) } else { Err(status.to_string()) }
     })
     .await
     .unwrap();
 }
 
-pub(crate) async fn give(harness: &Harness, file: &str) -> Ran {
-    // A share is anybody's who has one and a role.
+pub(crate) async fn submit_share(harness: &Harness, file: &str) -> CommandOutput {
+    // Any user with a role may submit a share.
     let args = ["operator", "unseal", "--share-file", file, "-o", "json"];
     harness.run(&harness.auditor, &args).await
 }
 
-/// A share of another cluster's root key.
+/// Returns a share of another cluster's root key.
 fn foreign_share() -> String {
     let (root, cluster) = (RootKey::generate(&mut system_rng()), ClusterId::from_bytes([9; 16]));
     let shares = Share::split(&root, cluster, (5, 3), &mut system_rng()).unwrap();
@@ -98,22 +104,21 @@ pub(crate) async fn escrowed(harness: &Harness) -> ProtectorId {
     escrow.protector
 }
 
-pub(crate) async fn disclose(harness: &Harness, protector: ProtectorId) -> Ran {
+pub(crate) async fn disclose(harness: &Harness, protector: ProtectorId) -> CommandOutput {
     let protector = protector.to_string();
     let args = ["key", "disclose", &protector, "--reason", "LOST_PIN", "--user", "CORP\\alice"];
     harness.run(&harness.help_desk, &args).await
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn servers_without_the_root_key_take_keys_and_disclose_them_once_three_of_five_shares_are_given()
- {
-    let (mut harness, files) = made_with_shares().await;
-    unsealed(&harness, 1).await;
+async fn sealed_servers_accept_escrows_and_disclose_after_three_of_five_shares() {
+    let (mut harness, files) = init_with_shares().await;
+    wait_for_unsealed(&harness, 1).await;
     harness.cluster.stop().await.unwrap();
     harness.cluster.start_nodes().await.unwrap();
     let protector = escrowed(&harness).await;
-    unsealed(&harness, 0).await;
-    // Reports are taken, and read again.
+    wait_for_unsealed(&harness, 0).await;
+    // Reports are accepted and can be read back.
     let agent = harness.client(&harness.agent);
     let report = v1::ReportComplianceRequest {
         device_id: harness.device.to_string(),
@@ -124,46 +129,47 @@ async fn servers_without_the_root_key_take_keys_and_disclose_them_once_three_of_
     let device = harness.device.to_string();
     let shown =
         harness.run(&harness.administrator, &["device", "show", &device, "-o", "json"]).await;
-    assert_eq!(shown.ends_with(0).json()["device"]["host_name"], "reported-while-sealed");
-    let refused = disclose(&harness, protector).await.ends_with(3);
-    let said = refused.stderr();
-    assert!(said.contains("SEALED") && said.contains("operator unseal"), "{said}");
-    assert!(!said.contains("that a majority of the servers runs"), "{said}");
+    assert_eq!(shown.assert_code(0).json()["device"]["host_name"], "reported-while-sealed");
+    let refused = disclose(&harness, protector).await.assert_code(3);
+    let stderr = refused.stderr();
+    assert!(stderr.contains("SEALED") && stderr.contains("operator unseal"), "{stderr}");
+    assert!(!stderr.contains("that a majority of the servers is running"), "{stderr}");
 
-    // An order is not what it takes, and tells nobody that there was a seal.
+    // `--auto` cannot replace the shares, and must not suggest that an operator had sealed the
+    // cluster.
     let order = ["operator", "unseal", "--auto"];
-    let order = harness.run(&harness.administrator, &order).await.ends_with(2);
+    let order = harness.run(&harness.administrator, &order).await.assert_code(2);
     assert!(order.stderr().contains("SHARES_NEEDED"), "{}", order.stderr());
 
-    let first = give(&harness, &files[1]).await.ends_with(0).json();
+    let first = submit_share(&harness, &files[1]).await.assert_code(0).json();
     for node in first["nodes"].as_array().unwrap() {
         assert_eq!((&node["shares_given"], &node["unsealed"]), (&1.into(), &false.into()));
     }
-    let repeated = give(&harness, &files[1]).await.ends_with(2);
+    let repeated = submit_share(&harness, &files[1]).await.assert_code(2);
     assert!(repeated.stderr().contains("share 2 was given already"), "{}", repeated.stderr());
     let text = std::fs::read_to_string(&files[2]).unwrap();
     let digit = if text.ends_with("0\n") { "1\n" } else { "0\n" };
     let typed = format!("{}{digit}", &text[..text.len() - 2]);
     let input = ["operator", "unseal", "--share-file", "-"];
-    let mistyped = harness.run_with_input(&harness.auditor, &input, &typed).await.ends_with(2);
+    let mistyped = harness.run_with_input(&harness.auditor, &input, &typed).await.assert_code(2);
     assert!(mistyped.stderr().contains("checksum"), "{}", mistyped.stderr());
 
-    give(&harness, &files[4]).await.ends_with(0);
+    submit_share(&harness, &files[4]).await.assert_code(0);
     let sealed = status(&harness).await;
     assert_eq!(sealed["nodes"][2]["shares_given"], 2, "{sealed}");
-    let last = give(&harness, &files[0]).await.ends_with(0).json();
+    let last = submit_share(&harness, &files[0]).await.assert_code(0).json();
     assert!(last["nodes"].as_array().unwrap().iter().all(|node| node["unsealed"] == true));
-    unsealed(&harness, 3).await;
-    disclose(&harness, protector).await.ends_with(0);
-    // Servers that need no share look at it all the same.
-    let needless = give(&harness, &files[3]).await.ends_with(0).json();
+    wait_for_unsealed(&harness, 3).await;
+    disclose(&harness, protector).await.assert_code(0);
+    // Servers that are already unsealed still validate a share.
+    let needless = submit_share(&harness, &files[3]).await.assert_code(0).json();
     assert!(needless["nodes"].as_array().unwrap().iter().all(|node| node["was_unsealed"] == true));
     let input = ["operator", "unseal", "--share-file", "-"];
     let foreign = harness.run_with_input(&harness.auditor, &input, &foreign_share()).await;
-    assert!(foreign.ends_with(2).stderr().contains("SHARE_OF_OTHER_CLUSTER"));
+    assert!(foreign.assert_code(2).stderr().contains("SHARE_OF_OTHER_CLUSTER"));
 
     let records = ["audit", "list", "--action", "unseal", "-o", "json"];
-    let records = harness.run(&harness.auditor, &records).await.ends_with(0);
+    let records = harness.run(&harness.auditor, &records).await.assert_code(0);
     assert_eq!(records.stdout().matches("by shares 1, 2, 5").count(), 3, "{}", records.stdout());
     for node in 1..=3 {
         let log = harness.log(node);
@@ -176,26 +182,26 @@ async fn servers_without_the_root_key_take_keys_and_disclose_them_once_three_of_
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn a_seal_holds_on_a_server_that_was_away_and_until_an_operator_ends_it() {
+async fn seal_applies_to_a_server_that_was_down_and_lasts_until_unsealed() {
     let mut harness = Harness::start().await;
     let protector = escrowed(&harness).await;
-    disclose(&harness, protector).await.ends_with(0);
+    disclose(&harness, protector).await.assert_code(0);
     let away = harness.cluster.leader().await.unwrap();
     harness.cluster.kill_node(away).await.unwrap();
-    wait_for("a new leader seals the cluster", LIMIT, || async {
+    wait_for("a new leader seals the cluster", WAIT_TIMEOUT, || async {
         let args = ["operator", "seal", "--reason", "incident 7"];
         let ran = harness.run(&harness.administrator, &args).await;
         if ran.code() == 0 { Ok(()) } else { Err(ran.stderr()) }
     })
     .await
     .unwrap();
-    let refused = disclose(&harness, protector).await.ends_with(6);
+    let refused = disclose(&harness, protector).await.assert_code(6);
     assert!(refused.stderr().contains("CLUSTER_SEALED"), "{}", refused.stderr());
     harness.cluster.start_node(away).await.unwrap();
-    harness.cluster.wait_same_digest(LIMIT).await.unwrap();
-    // It has the root key file, and had it at the start.
-    harness.says(away, "an operator sealed the cluster").await;
-    unsealed(&harness, 0).await;
+    harness.cluster.wait_same_digest(WAIT_TIMEOUT).await.unwrap();
+    // The server is sealed although it has the root key file, and had it at startup.
+    harness.wait_for_log(away, "an operator sealed the cluster").await;
+    wait_for_unsealed(&harness, 0).await;
     let alone = harness.client_of_node(away, &harness.help_desk);
     let refused = alone.disclose(&crate::harness::disclosure(protector)).await.unwrap_err();
     assert_eq!(
@@ -207,7 +213,7 @@ async fn a_seal_holds_on_a_server_that_was_away_and_until_an_operator_ends_it() 
 
     harness.cluster.stop().await.unwrap();
     harness.cluster.start_nodes().await.unwrap();
-    let sealed = wait_for("the cluster answers again", LIMIT, || async {
+    let sealed = wait_for("the cluster answers again", WAIT_TIMEOUT, || async {
         let sealed = status(&harness).await;
         let known = sealed["nodes"]
             .as_array()
@@ -221,24 +227,24 @@ async fn a_seal_holds_on_a_server_that_was_away_and_until_an_operator_ends_it() 
     );
     assert_eq!(sealed["sealed_by"], "operator/admin");
     let refused =
-        harness.run(&harness.help_desk, &["operator", "unseal", "--auto"]).await.ends_with(5);
+        harness.run(&harness.help_desk, &["operator", "unseal", "--auto"]).await.assert_code(5);
     assert!(refused.stderr().contains("ROLE_MISSING"), "{}", refused.stderr());
-    // No share is asked for where there is none.
-    harness.run(&harness.administrator, &["operator", "unseal"]).await.ends_with(0);
-    unsealed(&harness, 3).await;
-    disclose(&harness, second).await.ends_with(0);
-    // Who tried meanwhile is on record.
+    // The command does not prompt for a share if the cluster has no shares.
+    harness.run(&harness.administrator, &["operator", "unseal"]).await.assert_code(0);
+    wait_for_unsealed(&harness, 3).await;
+    disclose(&harness, second).await.assert_code(0);
+    // The disclosure attempts during the seal are in the audit log.
     let listed = ["audit", "list", "--action", "disclose", "-o", "json"];
-    let listed = harness.run(&harness.auditor, &listed).await.ends_with(0).stdout();
+    let listed = harness.run(&harness.auditor, &listed).await.assert_code(0).stdout();
     assert_eq!(listed.matches("CLUSTER_SEALED").count(), 2, "{listed}");
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn a_server_that_missed_the_seal_opens_no_key_before_it_hears_of_it_from_the_others() {
+async fn server_that_missed_the_seal_stays_locked_until_a_quorum_answers() {
     let mut harness = Harness::start().await;
-    unsealed(&harness, 3).await;
+    wait_for_unsealed(&harness, 3).await;
     harness.cluster.kill_node(3).await.unwrap();
-    wait_for("the other two seal the cluster", LIMIT, || async {
+    wait_for("the other two seal the cluster", WAIT_TIMEOUT, || async {
         let args = ["operator", "seal", "--reason", "incident 8"];
         let ran = harness.run(&harness.administrator, &args).await;
         if ran.code() == 0 { Ok(()) } else { Err(ran.stderr()) }
@@ -250,18 +256,19 @@ async fn a_server_that_missed_the_seal_opens_no_key_before_it_hears_of_it_from_t
     }
     let before = harness.log(3).len();
     harness.cluster.start_node(3).await.unwrap();
-    harness.says(3, "before a majority of the servers confirms").await;
+    harness.wait_for_log(3, "before a majority of the servers confirms").await;
     harness.cluster.start_node(1).await.unwrap();
-    harness.says(3, "an operator sealed the cluster").await;
+    harness.wait_for_log(3, "an operator sealed the cluster").await;
     let since = harness.log(3).split_off(before);
     assert!(!since.contains("the keyring is unlocked"), "{since}");
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn a_dead_server_is_a_row_of_the_seal_status_and_holds_up_neither_that_nor_a_share() {
-    let (mut harness, files) = made_with_shares().await;
+async fn dead_server_is_listed_and_delays_neither_seal_status_nor_unseal() {
+    let (mut harness, files) = init_with_shares().await;
     harness.cluster.kill_node(3).await.unwrap();
-    // The error says how long it was asked: two seconds at most, where other calls are tried for fifteen.
+    // The error reports how long the server was tried: about two seconds, whereas other calls are
+    // retried for fifteen.
     let is_soon = |why: &Value| {
         let why = why.as_str().unwrap();
         ["within 1.", "within 2."].iter().any(|within| why.contains(within))
@@ -270,7 +277,7 @@ async fn a_dead_server_is_a_row_of_the_seal_status_and_holds_up_neither_that_nor
     let seen = status(&harness).await;
     assert_eq!(seen["nodes"][2]["unsealed"], Value::Null, "{seen}");
     assert!(is_soon(&seen["nodes"][2]["why"]), "{seen}");
-    let given = give(&harness, &files[0]).await.ends_with(7).json();
+    let given = submit_share(&harness, &files[0]).await.assert_code(7).json();
     assert!(is_soon(&given["nodes"][2]["error"]), "{given}");
     assert_eq!(given["nodes"][0]["error"], "", "{given}");
 }
@@ -281,8 +288,8 @@ async fn shares_are_encrypted_to_their_holders_who_unseal_with_what_they_decrypt
         return;
     }
     let keys = tempfile::tempdir().unwrap();
-    let holders = ["one", "two"].map(|name| Holder::new(keys.path().join(name)));
-    let (mut harness, first) = made_with(|_| {}, ["2", "2"], &holders).await;
+    let holders = ["one", "two"].map(|name| ShareHolder::new(keys.path().join(name)));
+    let (mut harness, first) = init_with(|_| {}, ["2", "2"], &holders).await;
     let dir = harness.cluster.dir().join("holders");
     std::fs::create_dir(&dir).unwrap();
     let path = |name: &str| dir.join(name).display().to_string();
@@ -295,11 +302,11 @@ async fn shares_are_encrypted_to_their_holders_who_unseal_with_what_they_decrypt
         write_file(opened.as_ref(), holder.decrypt(file).as_bytes());
         args.extend(["--current-share-file".to_owned(), opened]);
     }
-    args.extend(holders.iter().flat_map(Holder::args));
+    args.extend(holders.iter().flat_map(ShareHolder::args));
     let args: Vec<&str> = args.iter().map(String::as_str).collect();
-    let wrong = harness.run(&harness.administrator, &args[..args.len() - 2]).await.ends_with(2);
+    let wrong = harness.run(&harness.administrator, &args[..args.len() - 2]).await.assert_code(2);
     assert!(wrong.stderr().contains("there are 2 shares, not 1"), "{}", wrong.stderr());
-    harness.run(&harness.administrator, &args).await.ends_with(0);
+    harness.run(&harness.administrator, &args).await.assert_code(0);
 
     harness.cluster.stop().await.unwrap();
     harness.cluster.start_nodes().await.unwrap();
@@ -307,23 +314,23 @@ async fn shares_are_encrypted_to_their_holders_who_unseal_with_what_they_decrypt
     for (holder, file) in holders.iter().zip(["share-1-of-2.age", "share-2-of-2.age"]) {
         let share = holder.decrypt(&path(&format!("shares/{file}")));
         let args = ["operator", "unseal", "--share-file", "-"];
-        harness.run_with_input(&harness.auditor, &args, &share).await.ends_with(0);
+        harness.run_with_input(&harness.auditor, &args, &share).await.assert_code(0);
     }
-    unsealed(&harness, 3).await;
-    disclose(&harness, protector).await.ends_with(0);
+    wait_for_unsealed(&harness, 3).await;
+    disclose(&harness, protector).await.assert_code(0);
 }
 
-/// Who holds a share, with a key for the program age.
-struct Holder {
+/// The holder of a key share, with a key pair for `age`.
+struct ShareHolder {
     key: PathBuf,
     recipient: String,
 }
 
-impl Holder {
+impl ShareHolder {
     fn new(key: PathBuf) -> Self {
-        let made = Command::new("age-keygen").arg("-o").arg(&key).output().unwrap();
-        let said = String::from_utf8(made.stderr).unwrap();
-        let recipient = said.trim().strip_prefix("Public key: ").unwrap().to_owned();
+        let created = Command::new("age-keygen").arg("-o").arg(&key).output().unwrap();
+        let stderr = String::from_utf8(created.stderr).unwrap();
+        let recipient = stderr.trim().strip_prefix("Public key: ").unwrap().to_owned();
         Self { key, recipient }
     }
 

@@ -1,4 +1,4 @@
-//! The shipped unit under a real systemd (`systemd.sh`).
+//! Tests of the shipped unit under a real systemd (`systemd.sh`).
 
 use std::path::Path;
 use std::process::Command;
@@ -7,7 +7,7 @@ use crate::harness::{binary, temporary_dir};
 use crate::require;
 
 #[test]
-fn the_manual_s_set_up_of_the_portal_on_port_443_works_with_the_shipped_unit() {
+fn documented_portal_setup_on_port_443_works_with_the_shipped_unit() {
     if !(require::root() && ["systemd", "ip", "curl", "openssl"].into_iter().all(require::tool)) {
         return;
     }

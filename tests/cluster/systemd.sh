@@ -1,12 +1,12 @@
 #!/bin/bash
-# Follows "Set it up" of docs/portal.md on a host with a real systemd and the shipped unit. The host
-# is a container over a copy of this machine's files, with its own processes and network.
+# Follows step 3 of docs/install/portal.md on a host with a real systemd and the shipped unit. The
+# host is a container over a copy of this machine's files, with its own processes and network.
 #   systemd.sh PROGRAM EMPTY_DIRECTORY
 set -euo pipefail
 
 # The first block of this language in the manual's section.
 from_manual() {
-    awk -v fence="\`\`\`$1" '/^## / { inside = $0 == "## Set it up" }
+    awk -v fence="\`\`\`$1" '/^## / { inside = $0 == "## 3. Configure the servers" }
         open && /^```/ { exit } open; inside && $0 == fence { open = 1 }' /test/portal.md
 }
 property() { systemctl show --value --property="$1" holdfast; }
@@ -48,7 +48,7 @@ scenario() {
 boot() {
     cd "$1/root"
     ip link set lo up
-    # What belongs to the machine as a whole is read-only.
+    # Host-wide kernel settings are read-only.
     mount -t proc proc proc && mount --bind proc/sys proc/sys && mount -o remount,bind,ro proc/sys
     mount -t sysfs -o ro sysfs sys && mount -t cgroup2 cgroup2 sys/fs/cgroup
     mount -t tmpfs run run && mount -t tmpfs tmp tmp && mount -t tmpfs dev dev
@@ -66,7 +66,7 @@ contain() {
     # None of this machine's services may start.
     rm -rf "$root"/{etc,lib}/systemd/system/*.wants "$root"/lib/systemd/system-generators "$root/etc/fstab"
     mkdir "$root/test"
-    cp "$0" "$(dirname "$0")/../../docs/portal.md" "$root/test/"
+    cp "$0" "$(dirname "$0")/../../docs/install/portal.md" "$root/test/"
     touch "$root/usr/local/bin/holdfast" && mount --bind "$program" "$root/usr/local/bin/holdfast"
     cat >"$root/etc/systemd/system/test.service" <<END
 [Unit]

@@ -1,32 +1,33 @@
-//! A cluster that runs gets a program that knows the next version of the state.
+//! Tests of a rolling upgrade to a binary that supports the next state version.
 //!
-//! That program is this very test program: [`a_server_that_knows_the_next_version`] runs the server of the same source, told that it
-//! knows one version more.
+//! That binary is this test binary itself: [`a_server_that_knows_the_next_version`] runs the server
+//! from the same source, configured to support one more version.
 
 use std::process::ExitCode;
 
 use holdfast_devtools::local_cluster::wait_for;
 use holdfast_proto::v1;
-use holdfast_server::config::Sources;
+use holdfast_server::config::ConfigSources;
 use holdfast_server::{ServerArgs, run};
 use holdfast_state::StateVersion;
 use serde_json::Value;
 
-use crate::harness::{Harness, LIMIT, write_file};
+use crate::harness::{Harness, WAIT_TIMEOUT, write_file};
 use crate::load::Load;
 
-/// Names the configuration of a server that this program is to run.
+/// Environment variable with the configuration path of the server that this test binary should run.
 const CONFIG: &str = "NEXT_VERSION_CONFIG";
 
 #[test]
 #[ignore = "a server, which the other test starts"]
 fn a_server_that_knows_the_next_version() -> ExitCode {
     let Some(config) = std::env::var_os(CONFIG) else { return ExitCode::SUCCESS };
-    let sources = Sources { config: Some(config.into()), ..Sources::default() };
+    let sources = ConfigSources { config: Some(config.into()), ..ConfigSources::default() };
     run(ServerArgs { sources, exit_with_stdin: true }, StateVersion::NEWEST.next())
 }
 
-/// Three servers, each of which is started as the next version if there is a file `next` in its directory.
+/// Prepares three servers, each of which starts as the next version if its directory contains a
+/// file named `next`.
 fn prepared() -> Harness {
     let own = std::env::current_exe().unwrap();
     let test = "upgrade::a_server_that_knows_the_next_version";
@@ -34,32 +35,33 @@ fn prepared() -> Harness {
     Harness::not_started_with(&format!("export {CONFIG}=\"$3\"\n[ ! -e \"$own/next\" ] || {next}"))
 }
 
-/// Installs the next version on a server, or the one of before, and starts the server again.
+/// Installs the next version (or the previous one, if `next` is false) on a server, and restarts
+/// the server.
 async fn install(harness: &mut Harness, node: u64, next: bool) {
     harness.cluster.stop_node(node).await.unwrap();
-    put(harness, node, next);
+    select_version(harness, node, next);
     harness.cluster.start_node(node).await.unwrap();
-    harness.cluster.wait_healthy(LIMIT).await.unwrap();
+    harness.cluster.wait_healthy(WAIT_TIMEOUT).await.unwrap();
 }
 
-fn put(harness: &Harness, node: u64, next: bool) {
+fn select_version(harness: &Harness, node: u64, next: bool) {
     let mark = harness.cluster.node(node).unwrap().config_path().with_file_name("next");
     if next { write_file(&mark, b"") } else { std::fs::remove_file(mark).unwrap() }
 }
 
 async fn status(harness: &Harness) -> Value {
     let args = ["cluster", "status", "-o", "json"];
-    harness.run(&harness.administrator, &args).await.ends_with(0).json()
+    harness.run(&harness.administrator, &args).await.assert_code(0).json()
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn servers_are_upgraded_one_by_one_under_load_and_back_until_the_last_one_is() {
+async fn rolling_upgrade_under_load_is_reversible_until_the_last_server() {
     let mut harness = prepared();
     harness.begin().await;
     let load = Load::start(&harness.client(&harness.agent), harness.device, 2);
     for (node, next) in [(1, true), (2, true), (1, false), (3, true)] {
         install(&mut harness, node, next).await;
-        load.more(20).await;
+        load.wait_for_writes(20).await;
     }
     let mixed = status(&harness).await;
     let (old, next) = (StateVersion::NEWEST.get(), StateVersion::NEWEST.next().get());
@@ -68,32 +70,33 @@ async fn servers_are_upgraded_one_by_one_under_load_and_back_until_the_last_one_
     assert_eq!(known.collect::<Vec<_>>(), [old, next, next]);
 
     install(&mut harness, 1, true).await;
-    wait_for("the state has the next version", LIMIT, || async {
+    wait_for("the state has the next version", WAIT_TIMEOUT, || async {
         let status = status(&harness).await;
         if status["state_version"] == next { Ok(()) } else { Err(status.to_string()) }
     })
     .await
     .unwrap();
-    load.more(20).await;
+    load.wait_for_writes(20).await;
 
-    // Now there is no way back: the older program says what it needs, and harms nothing.
+    // A downgrade is no longer possible. The older binary reports the version that it needs, and
+    // damages nothing.
     harness.cluster.stop_node(2).await.unwrap();
-    put(&harness, 2, false);
+    select_version(&harness, 2, false);
     harness.cluster.spawn_node(2).unwrap();
-    let (code, why) = harness.last_word(2).await;
+    let (code, why) = harness.wait_for_exit(2).await;
     assert_eq!(code, Some(1), "{why}");
     let newer = format!("state has version {next}");
     assert!(why.contains(&newer) && why.contains("install a newer one"), "{why}");
-    put(&harness, 2, true);
+    select_version(&harness, 2, true);
     harness.cluster.start_node(2).await.unwrap();
-    harness.cluster.wait_healthy(LIMIT).await.unwrap();
+    harness.cluster.wait_healthy(WAIT_TIMEOUT).await.unwrap();
     harness.cluster.add_node(4).unwrap();
     harness.cluster.start_node(4).await.unwrap();
     let v1::NodeSpec { client_address, peer_address, .. } = harness.cluster.spec(4).unwrap();
     let node = format!("4={client_address},{peer_address}");
     let refused = harness.run(&harness.administrator, &["cluster", "add-node", &node]).await;
-    let why = refused.ends_with(6).stderr();
+    let why = refused.assert_code(6).stderr();
     assert!(why.contains(&format!("node 4: the cluster's {newer}")), "{why}");
-    load.stop().all_are_there(&harness.client(&harness.agent)).await;
+    load.stop().assert_all_stored(&harness.client(&harness.agent)).await;
     status(&harness).await;
 }

@@ -1,13 +1,14 @@
-//! What a write costs in threads that have to be woken.
+//! Tests of how many thread wake-ups a write costs.
 
 use std::time::Instant;
 
-use crate::harness::{Harness, follow, new_escrow, new_key, one_leader};
+use crate::harness::{Harness, advance_escrow, new_escrow, new_key, stable_leader_settings};
 
 const ESCROWS: u32 = 100;
 
-/// How often the threads of a server that have this name have gone to sleep.
-fn sleeps(harness: &Harness, node: u64, name: &str) -> f64 {
+/// Returns the total number of voluntary context switches of a server's threads with the given
+/// name.
+fn voluntary_context_switches(harness: &Harness, node: u64, name: &str) -> f64 {
     let pid = harness.cluster.node(node).unwrap().pid().unwrap();
     let threads = std::fs::read_dir(format!("/proc/{pid}/task")).unwrap();
     let states =
@@ -26,11 +27,11 @@ fn sleeps(harness: &Harness, node: u64, name: &str) -> f64 {
 
 #[tokio::test(flavor = "multi_thread")]
 async fn an_escrow_wakes_few_threads() {
-    let mut harness = Harness::start_with(one_leader()).await;
+    let mut harness = Harness::start_with(stable_leader_settings()).await;
     let leader = harness.cluster.leader().await.unwrap();
     let (agent, follower) = (harness.client_of_node(leader, &harness.agent), leader % 3 + 1);
     agent.escrow_key().await.unwrap();
-    // For each escrow, and for each second: heartbeats, and what is looked at now and then.
+    // The allowed wake-ups per escrow, and per second (for heartbeats and periodic polls).
     let allowed = [
         (leader, "callers", 3.0, 60.0),
         (leader, "consensus", 7.0, 250.0),
@@ -38,14 +39,14 @@ async fn an_escrow_wakes_few_threads() {
         (follower, "consensus", 4.0, 250.0),
     ];
     let begun = Instant::now();
-    let before = allowed.map(|(node, name, ..)| sleeps(&harness, node, name));
+    let before = allowed.map(|(node, name, ..)| voluntary_context_switches(&harness, node, name));
     let mut escrow = new_escrow(harness.device);
     for _ in 0..ESCROWS {
         let receipt = agent.escrow(&escrow, &new_key(), None).await.unwrap();
-        follow(&mut escrow, &receipt);
+        advance_escrow(&mut escrow, &receipt);
     }
     for ((node, name, each, a_second), before) in allowed.into_iter().zip(before) {
-        let woken = sleeps(&harness, node, name) - before;
+        let woken = voluntary_context_switches(&harness, node, name) - before;
         let most = each * f64::from(ESCROWS) + a_second * begun.elapsed().as_secs_f64();
         assert!(woken <= most, "{name} of node {node} was woken {woken} times, not at most {most}");
     }

@@ -1,5 +1,6 @@
-"""Verifies a receipt, a checkpoint and an audit export, written from docs/formats-evidence.md, formats-sealing.md and
-formats-audit.md alone.
+"""Verifies a receipt, a checkpoint and an audit export.
+
+Written only from formats-evidence.md, formats-sealing.md and formats-audit.md in docs/reference.
 
 usage: evidence.py NODE_CA.PEM RECEIPT CHECKPOINT EXPORT
 """
@@ -36,7 +37,7 @@ def fail(what):
 
 
 def load(path, form):
-    """One JSON object, of this format, without doubled fields."""
+    """Loads one JSON object of the given format, and rejects duplicate fields."""
 
     def unique(pairs):
         fields = dict(pairs)
@@ -52,7 +53,7 @@ def moment(when):
 
 
 def life(certificate):
-    """From when to when it is valid, in UTC without a zone. Before cryptography 42 the names say nothing of UTC."""
+    """Returns the validity period in naive UTC. Before cryptography 42, the names lack `_utc`."""
     if hasattr(certificate, "not_valid_before_utc"):
         both = certificate.not_valid_before_utc, certificate.not_valid_after_utc
         return tuple(at.replace(tzinfo=None) for at in both)
@@ -60,7 +61,7 @@ def life(certificate):
 
 
 def signed(file, statement, when, later):
-    """The signature and the chain of one certificate, at its moment."""
+    """Verifies the signature and its one-certificate chain, as of the signing time."""
     (der,) = (base64.b64decode(text) for text in file["signer_chain"])
     leaf = x509.load_der_x509_certificate(der)
     try:

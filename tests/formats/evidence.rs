@@ -1,4 +1,5 @@
-//! Evidence in files, made here and verified by a program that was written from the pages alone.
+//! Tests that evidence files generated here are verified by a program that was written from the
+//! format documentation alone.
 
 use std::path::{Path, PathBuf};
 use std::process::{Command, Output};
@@ -6,7 +7,7 @@ use std::process::{Command, Output};
 use bytes::Bytes;
 use holdfast_client::Receipt;
 use holdfast_client::evidence::{Checkpoint, ExportHead, ExportWriter};
-use holdfast_core::crypto::{CheckpointFacts, NodeSigner, ReceiptFacts};
+use holdfast_core::crypto::{CheckpointFields, NodeSigner, ReceiptFields};
 use holdfast_core::domain::{
     Actor, AuditAction, AuditOutcome, AuditRecord, ClusterId, DeviceId, KeyVersion, NodeId,
     ProtectorId, Reason, RequestId, Text, Timestamp, User, VolumeId,
@@ -23,13 +24,13 @@ struct Files {
 }
 
 impl Files {
-    /// A node CA with a certificate of node 2, valid from five minutes ago.
+    /// Creates a node CA and a certificate for node 2 that is valid from five minutes ago.
     fn new() -> Self {
         let dir = tempfile::tempdir().unwrap();
         let path = |name: &str| dir.path().join(name);
         let run = |args: &[&str]| {
-            let made = Command::new(env!("CARGO_BIN_EXE_holdfast")).args(args).output().unwrap();
-            assert!(made.status.success(), "{}", String::from_utf8_lossy(&made.stderr));
+            let output = Command::new(env!("CARGO_BIN_EXE_holdfast")).args(args).output().unwrap();
+            assert!(output.status.success(), "{}", String::from_utf8_lossy(&output.stderr));
         };
         let (pki, out) = (path("pki").display().to_string(), dir.path().display().to_string());
         run(&["pki", "init", "--dir", &pki]);
@@ -48,7 +49,7 @@ impl Files {
 
     fn receipt(&self, chain: &[AuditRecord], at: Timestamp) -> String {
         let head = chain[1].head();
-        let facts = ReceiptFacts {
+        let facts = ReceiptFields {
             device: DeviceId::from_bytes([1; 16]),
             volume: VolumeId::from_bytes([2; 16]),
             protector: ProtectorId::from_bytes([3; 16]),
@@ -63,22 +64,23 @@ impl Files {
         let message = v1::Receipt {
             signature: self
                 .signer
-                .sign_receipts(&[facts, ReceiptFacts { index: 0, ..facts }])
+                .sign_receipts(&[facts, ReceiptFields { index: 0, ..facts }])
                 .unwrap()
                 .remove(0),
             signer_chain: self.signer.chain().to_vec(),
             ..v1::Receipt::default()
         };
-        let receipt = Receipt { cluster: self.cluster, facts, node: NodeId::new(2), message };
+        let receipt =
+            Receipt { cluster: self.cluster, fields: facts, node: NodeId::new(2), message };
         receipt.to_file().unwrap()
     }
 
     fn checkpoint(&self, chain: &[AuditRecord], time: Timestamp) -> String {
         let facts =
-            CheckpointFacts { head: chain.last().unwrap().head(), term: 3, index: 300, time };
+            CheckpointFields { head: chain.last().unwrap().head(), term: 3, index: 300, time };
         let checkpoint = Checkpoint {
             cluster: self.cluster,
-            facts,
+            fields: facts,
             node: NodeId::new(2),
             signature: self.signer.sign_checkpoint(&facts).unwrap(),
             signer_chain: self.signer.chain().to_vec(),
@@ -90,7 +92,7 @@ impl Files {
         let head = ExportHead::new(self.cluster, chain.last().unwrap().head(), 9);
         let mut writer = ExportWriter::begin(Vec::new(), head).unwrap();
         for record in chain {
-            writer.take(&message(record)).unwrap();
+            writer.write_record(&message(record)).unwrap();
         }
         String::from_utf8(writer.finish().unwrap().0).unwrap()
     }
@@ -106,7 +108,8 @@ impl Files {
     }
 }
 
-/// A record with nothing but what every record has, one with everything, and another.
+/// Returns a chain of three audit records: one with only the mandatory fields, one with every
+/// field, and another minimal one.
 fn chain() -> Vec<AuditRecord> {
     let bare = AuditRecord {
         address: None,
@@ -183,7 +186,7 @@ fn message(record: &AuditRecord) -> v1::AuditRecord {
 }
 
 #[test]
-fn a_verifier_written_from_the_pages_alone_agrees_about_receipts_checkpoints_and_exports() {
+fn independent_verifier_agrees_on_receipts_checkpoints_and_exports() {
     if !python() {
         return;
     }
@@ -201,7 +204,7 @@ fn a_verifier_written_from_the_pages_alone_agrees_about_receipts_checkpoints_and
     let ran = files.verify();
     assert_eq!(String::from_utf8_lossy(&ran.stderr), "");
     assert_eq!(String::from_utf8_lossy(&ran.stdout).trim(), "all of it holds");
-    // And it does look.
+    // As a control, the verifier rejects tampered files.
     let bad = [
         ("receipt", "\"version\": 7", "\"version\": 8", "the signature is wrong"),
         ("receipt", "\"node_id\": 2", "\"node_id\": 3", "signed by"),
@@ -214,9 +217,9 @@ fn a_verifier_written_from_the_pages_alone_agrees_about_receipts_checkpoints_and
         let changed = text.replacen(from, to, 1);
         assert_ne!(changed, *text);
         write(&files.path(name), &changed);
-        let said = files.verify().stderr;
-        let said = String::from_utf8_lossy(&said).into_owned();
-        assert!(said.starts_with(expected), "{expected}: {said}");
+        let stderr = files.verify().stderr;
+        let stderr = String::from_utf8_lossy(&stderr).into_owned();
+        assert!(stderr.starts_with(expected), "{expected}: {stderr}");
         write(&files.path(name), text);
     }
 }

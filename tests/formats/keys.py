@@ -1,4 +1,4 @@
-"""Reads what `holdfast pki issue operator` has written, with OpenSSL and the `cryptography` package.
+"""Loads the files from `holdfast pki issue operator` with OpenSSL and the `cryptography` package.
 
 usage: keys.py CERTIFICATE.PEM KEY.PEM BOTH.P12 PASSWORD
 """
@@ -10,7 +10,7 @@ from cryptography import x509
 from cryptography.hazmat.primitives.serialization import load_pem_private_key, pkcs12
 
 certificate, key, both, password = sys.argv[1:]
-# What curl, Node and gRPC on OpenSSL do before they connect.
+# curl, Node and gRPC on OpenSSL load the files this way before they connect.
 ssl.SSLContext(ssl.PROTOCOL_TLS_CLIENT).load_cert_chain(certificate, key)
 
 

@@ -1,12 +1,12 @@
-//! The pages about formats are enough for somebody else to write a client: a program that shares no code with Holdfast
-//! makes the same bytes from them.
+//! Tests that the format documentation is sufficient for a third party to write a client: a program
+//! that shares no code with Holdfast produces the same bytes from it.
 
 #![forbid(unsafe_code)]
 #![allow(
     clippy::unwrap_used,
     clippy::panic,
     clippy::indexing_slicing,
-    reason = "a test that can't go on has failed"
+    reason = "a panic fails the test"
 )]
 
 mod evidence;
@@ -18,7 +18,8 @@ use std::io::Write as _;
 use std::path::Path;
 use std::process::Command;
 
-/// Whether Python with the `cryptography` package (Debian: python3-cryptography) is there.
+/// Returns true if Python with the `cryptography` package (Debian: python3-cryptography) is
+/// installed.
 fn python() -> bool {
     let found = Command::new("python3").args(["-c", "import cryptography"]).output();
     let why = match found {
@@ -30,20 +31,20 @@ fn python() -> bool {
 }
 
 #[test]
-fn other_libraries_read_the_keys_of_people() {
+fn other_libraries_read_operator_keys() {
     if !python() {
         return;
     }
     let dir = tempfile::tempdir().unwrap();
     let run = |args: &[&str]| {
         let mut holdfast = Command::new(env!("CARGO_BIN_EXE_holdfast"));
-        let made = holdfast.current_dir(dir.path()).args(args).output().unwrap();
-        assert!(made.status.success(), "{}", String::from_utf8_lossy(&made.stderr));
-        String::from_utf8(made.stdout).unwrap()
+        let output = holdfast.current_dir(dir.path()).args(args).output().unwrap();
+        assert!(output.status.success(), "{}", String::from_utf8_lossy(&output.stderr));
+        String::from_utf8(output.stdout).unwrap()
     };
     run(&["pki", "init"]);
-    let said = run(&["pki", "issue", "operator", "--name", "alice"]);
-    let password = said.lines().find_map(|line| line.split_once("this once: ")).unwrap().1;
+    let text = run(&["pki", "issue", "operator", "--name", "alice"]);
+    let password = text.lines().find_map(|line| line.split_once("this once: ")).unwrap().1;
     let script = Path::new(env!("CARGO_MANIFEST_DIR")).join("tests/formats/keys.py");
     let files = ["operator-alice.pem", "operator-alice.key", "operator-alice.p12"];
     let mut python = Command::new("python3");
@@ -58,12 +59,12 @@ fn write(path: &Path, text: &str) {
 }
 
 #[test]
-fn a_client_written_from_the_page_alone_seals_and_signs_the_same_bytes() {
+fn independent_client_encrypts_and_signs_the_same_bytes() {
     if !python() {
         return;
     }
     let root = Path::new(env!("CARGO_MANIFEST_DIR"));
-    let page = std::fs::read_to_string(root.join("docs/formats-sealing.md")).unwrap();
+    let page = std::fs::read_to_string(root.join("docs/reference/formats-sealing.md")).unwrap();
     let dir = tempfile::tempdir().unwrap();
     let run = |page: &str| {
         let copy = dir.path().join("page.md");
@@ -71,11 +72,11 @@ fn a_client_written_from_the_page_alone_seals_and_signs_the_same_bytes() {
         Command::new("python3").arg(root.join("tests/formats/seal.py")).arg(copy).output().unwrap()
     };
     let ran = run(&page);
-    let said = String::from_utf8_lossy(&ran.stderr);
-    assert!(ran.status.success(), "{said}");
+    let text = String::from_utf8_lossy(&ran.stderr);
+    assert!(ran.status.success(), "{text}");
     assert_eq!(String::from_utf8_lossy(&ran.stdout).trim(), "all vectors hold");
-    // And it does look: with one digit of one vector changed it says which.
+    // As a control, change one digit of a test vector: the script reports which vector differs.
     let ran = run(&page.replacen("940bc9f3", "940bc9f4", 1));
-    let said = String::from_utf8_lossy(&ran.stderr);
-    assert!(!ran.status.success() && said.starts_with("ciphertext: "), "{said}");
+    let text = String::from_utf8_lossy(&ran.stderr);
+    assert!(!ran.status.success() && text.starts_with("ciphertext: "), "{text}");
 }

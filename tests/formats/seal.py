@@ -1,7 +1,8 @@
-"""Makes every vector of docs/formats-sealing.md from what that page says, and from nothing of Holdfast's own. Signatures, of which each
-is another one, are verified.
+"""Reproduces every test vector of docs/reference/formats-sealing.md from that page alone, without
+any Holdfast code. Signatures are randomised, so they are verified instead.
 
-HPKE, HKDF and the layouts are written out here; X25519, ECDSA and AES-GCM come from the `cryptography` package.
+HPKE, HKDF and the layouts are implemented here. X25519, ECDSA and AES-GCM come from the
+`cryptography` package.
 """
 
 import hashlib
@@ -77,7 +78,7 @@ def seal(public_key, info, associated, plaintext, seed):
     return encapsulated, AESGCM(key).encrypt(nonce, plaintext, associated)
 
 
-# The vectors: names in the first 18 columns.
+# Parse the test vectors. The first 18 columns hold the name.
 BLOCKS = [
     [(line[:18].strip(), line[18:].strip()) for line in block.strip().splitlines()]
     for block in re.findall(r"```text\n(.*?)```", PAGE, re.S)

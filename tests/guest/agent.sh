@@ -1,13 +1,13 @@
 # shellcheck shell=bash
-# An ext4 on a disk is encrypted in place while it is mounted and written to; the agent is killed in the middle, then the power is cut; the key is
-# rotated, and the machine restarted; and every file is what it was.
+# Encrypts an ext4 volume in place while it is mounted and written to. Kills the agent midway, cuts
+# the power, rotates the key and restarts the machine, then checks that every file is intact.
 
 . ./writing.sh
 keys=/var/lib/scenario/keys
 
 volume() { /scenario/volume "$1" "$disk" "$keys"; }
 
-# The key that a help desk would read out.
+# Prints the key that the help desk would disclose.
 key() { tail -n 1 "$keys" | grep -o '"key":"[^"]*"' | cut -d '"' -f 4 | tr -d '\n'; }
 
 unlock() {
@@ -17,7 +17,7 @@ unlock() {
 
 nobody_encrypts() { ! pgrep --full 'cryptsetup reencrypt' >/dev/null; }
 
-# What the agent does, in a process of its own.
+# Runs the agent's encryption step in a separate process.
 encrypt() {
     : >/run/progress
     /scenario/volume encrypt "$disk" "$keys" >/run/progress &

@@ -1,22 +1,23 @@
 # shellcheck shell=bash
-# Follows docs/operations.md, "Install three hosts", with the commands that stand there, and then does to the service what happens to services.
+# Follows docs/install/by-hand.md, using its commands, and then tests how the service handles
+# failures.
 #
-# The guest is the first host. The other two are further instances of the same unit in it, with directories and loopback addresses of their
-# own: what the unit, the configuration and the commands say is changed in nothing else.
+# The guest is the first host. The other two hosts are further instances of the same unit in the
+# guest, with their own directories and loopback addresses. The unit, the configuration and the
+# commands are otherwise unchanged.
 
 admin=~root/admin
 key=471207-278498-422125-177177-561902-537405-468006-693451
 
-# from_docs STEP N: the Nth block of commands of a step of that section, with the root key in a file (3A).
+# from_docs STEP N: prints the Nth code block of a step of that page (3A uses a root key file).
 from_docs() {
-    awk -v step="### $1. " -v wanted="$2" '
-        /^## / { section = $0 == "## Install three hosts" }
-        /^##/ { inside = section && index($0, step) == 1 }
+    awk -v step="## $1. " -v wanted="$2" '
+        /^##/ { inside = index($0, step) == 1 }
         inside && /^ *```/ { if (open) open = 0; else { open = 1; n++ }; next }
-        inside && open && n == wanted' docs/operations.md
+        inside && open && n == wanted' docs/install/by-hand.md
 }
 
-# Runs commands of the documentation as a person pastes them, but ends at the first that fails.
+# Runs commands from the documentation as if pasted, but stops at the first failure.
 paste() { bash -euo pipefail -c "$1"; }
 
 as() {
@@ -29,7 +30,7 @@ environment() {
     as alice
 }
 
-# of_host N: what is said of the first host, as it is for the Nth.
+# of_host N: rewrites text for the first host so that it applies to the Nth.
 of_host() {
     [ "$1" = 1 ] && cat && return
     sed -e "s#/etc/holdfast#&$1#g" -e "s#/var/lib/holdfast#&$1#g" -e "s#StateDirectory=holdfast#&$1#" -e "s#holdfast\.service#holdfast$1.service#g" \
@@ -41,10 +42,10 @@ install_host() {
     local at=~root/host$1
     mkdir -p "$at"
     cp "$admin"/pki/*-ca.pem "$admin/node$1/node-$1".* "$admin/root.key" "$at"
-    # "Put the cluster id and your addresses in it."
+    # Fill in the cluster id and the addresses, as the manual instructs.
     sed -e "s/00000000-0000-0000-0000-000000000000/$cluster/" -e "s/0\.0\.0\.0/127.0.0.1/" "deploy/examples/node$1.toml" |
         of_host "$1" >"$at/node$1.toml"
-    # "Elections on a starved machine": an emulated one is nothing else.
+    # Emulation is slow, so raise the timeouts ("Elections are frequent" in the manual).
     printf '\n[raft]\nheartbeat_ms = 500\nelection_min_ms = 3000\nelection_max_ms = 5000\n' >>"$at/node$1.toml"
     of_host "$1" <deploy/systemd/holdfast.service >"$at/$([ "$1" = 1 ] && echo holdfast || echo "holdfast$1").service"
     [ "$1" != 1 ] || cp holdfast "$at"
@@ -58,7 +59,7 @@ ready() { for host in 1 2 3; do wait_for 120 curl --silent --fail "http://127.0.
 
 restarted() { [ "$(property NRestarts)" -gt "$1" ]; }
 
-# The help desk finds and gets the key; whatever else happens, this goes on.
+# Checks that the help desk can retrieve the key, which must work after every fault.
 discloses() {
     as bob
     holdfast key disclose "$(cat ~root/key-id)" --reason LOST_PIN --user 'CORP\test' >~root/disclosed
@@ -67,7 +68,7 @@ discloses() {
     say "disclosed: the key that was escrowed ($1)"
 }
 
-# What the unit says of its sandbox, seen from within it: in the server's own mount namespace, once as its user and once as root.
+# Checks the unit's sandbox from inside the server's mount namespace, as its user and as root.
 sandbox() {
     local pid within
     pid=$(property MainPID)
@@ -95,7 +96,7 @@ sandbox() {
     fi
 }
 
-# What systemd does when the server ends.
+# Checks what systemd does when the server exits.
 ends() {
     local pid restarts
     systemctl restart holdfast
@@ -119,13 +120,13 @@ ends() {
     discloses "while the first host is down"
     journalctl --unit holdfast -o cat -n 12 | grep '"stopped"' >/dev/null || fail "it did not say that it stopped"
 
-    # Exit codes that no restart cures, with the unit as it is but for the program.
+    # Exit codes that a restart cannot fix. Only the unit's program is replaced.
     mkdir -p /run/systemd/system/holdfast.service.d
     for code in 2 70; do
         printf '[Service]\nExecStart=\nExecStart=/bin/sh -c "exit %s"\nRestartSec=100ms\n' "$code" >/run/systemd/system/holdfast.service.d/ends.conf
         systemctl daemon-reload
         systemctl reset-failed holdfast
-        # It may have ended before systemd answers. What counts is what follows.
+        # The service may exit before systemctl returns, so only the checks below matter.
         systemctl start holdfast || true
         wait_for 30 systemctl is-failed holdfast
         is "the exit code that systemd saw" "$code" "$(property ExecMainStatus)"
@@ -153,10 +154,11 @@ $(from_docs 3A 1)"
         wait_for 60 says "$host" "not initialised"
         say "host $host is installed: not initialised"
     done
-    # The program of the hosts is the one that the documentation has put there.
+    # The hosts must use the binary that the documented commands installed.
     rm /usr/local/bin/holdfast
 
-    # In the administrator's directory and one shell, as it is written: the blocks build on each other's variables.
+    # Run in the administrator's directory and in one shell, as documented, because the blocks share
+    # variables.
     paste "cd $admin
 $(from_docs 3A 3)
 $(from_docs 4 1)
@@ -179,7 +181,7 @@ boot_2() {
     discloses "after the guest has restarted"
     holdfast audit verify
     sync -f /var/lib/holdfast
-    # And without a warning: what the servers have acknowledged has to be there all the same.
+    # Cut the power without warning. Everything that the servers acknowledged must survive.
     as bob
     holdfast key disclose "$(cat ~root/key-id)" --reason LOST_PIN --user 'CORP\last-before-the-power-cut' >/dev/null
     cut_power

@@ -1,11 +1,13 @@
 # shellcheck shell=bash
-# A client machine with the agent's own unit, enrolled with three real servers (`holdfast dev`). An ext4 is encrypted in place, and in use as soon as the
-# help desk has read out its key: written to while the agent is killed, and the power is cut. In the end every file is what it was, the key another one, and
-# the machine unlocks the volume by itself when it starts.
+# Runs a device with the agent's systemd unit, enrolled with three real servers (`holdfast dev`). An
+# ext4 volume is encrypted in place, and is mounted as soon as the help desk has disclosed its key.
+# It is written to while the agent is killed and the power is cut. At the end, every file must be
+# intact, the key must have been rotated, and the device must unlock the volume automatically at
+# boot.
 
 . ./writing.sh
 servers=/var/lib/servers
-# For root alone: the token, what the machine opens the volume with, and what was read out.
+# Readable only by root: the token, the volume's key file, and the disclosed key.
 secrets=/var/lib/secrets
 own=$secrets/data.key
 
@@ -16,8 +18,9 @@ start_servers() {
     ./holdfast dev --dir "$servers" >/run/servers.log 2>&1 &
     wait_for 600 are_described
     . "$servers/environment"
-    # Where they are goes to the unit as well; everything else is as docs/agent.md installs it. Without a TPM2 and with a plain system disk, the agent
-    # keeps a key of its own only if it is told so.
+    # Pass the server addresses to the unit too. Everything else follows docs/install/agent.md.
+    # Without a TPM2 and with an unencrypted system disk, the agent stores an admin key only if it
+    # is configured to.
     export HOLDFAST_AGENT_KEYS_SEAL_WITH=host HOLDFAST_AGENT_REPORT_JITTER_S=0
     mkdir -p /etc/systemd/system/holdfast-agent.service.d
     { echo '[Service]' && env | sed -n 's/^HOLDFAST_AGENT_.*/Environment="&"/p'; } >/etc/systemd/system/holdfast-agent.service.d/servers.conf
@@ -25,7 +28,7 @@ start_servers() {
     say "three servers work"
 }
 
-# As docs/agent.md says, "Install" and "Enrol".
+# Follows docs/install/agent.md.
 install_agent() {
     install -m 0755 holdfast-agent /usr/bin/
     install -m 0644 deploy/systemd/holdfast-agent.service /etc/systemd/system/
@@ -37,7 +40,7 @@ install_agent() {
     systemctl enable --now holdfast-agent
 }
 
-# The key of the volume, as the help desk reads it out.
+# Prints the volume's key, as disclosed to the help desk.
 disclosed() {
     local id
     id=$(holdfast-agent status -o json | sed -n 's/^ *"key_id": "\(.*\)",$/\1/p')
@@ -45,7 +48,8 @@ disclosed() {
     holdfast key disclose "$id" --reason LOST_PIN --user 'CORP\alice' | head -n 1 | tr -d '\n'
 }
 
-# opens FILE: whether what is in it opens the volume. No key slot takes it if the exit code is 2; any other is no word on the key.
+# opens FILE: tests whether the key in FILE unlocks the volume. Exit code 2 means that no key slot
+# accepts it; other failures are inconclusive.
 opens() { cryptsetup open --test-passphrase --key-file "$1" "$disk"; }
 opens_nothing() {
     local ended=0
@@ -53,7 +57,7 @@ opens_nothing() {
     [ "$ended" = 2 ]
 }
 
-# As docs/agent.md says, "Use a volume while it is encrypted".
+# Follows "Use a volume during encryption" in docs/operate/agent-protect.md.
 use_volume() {
     systemctl stop holdfast-agent
     cryptsetup luksDump "$disk" | grep 'Requirements:.*reencrypt' || fail "the volume was encrypted before it could be used"
@@ -105,14 +109,15 @@ boot_2() {
     end_writing
     compare
 
-    # It reports by itself as well, and learns then that the key was read out; only this says when that is done.
+    # The agent also reports automatically, and then learns of the disclosure. Only this command
+    # shows when it has finished.
     wait_for 300 holdfast-agent report
     holdfast-agent status
     opens_nothing "$secrets/read-out" || fail "the key that was read out still opens the volume"
     disclosed >"$secrets/read-out"
     opens "$secrets/read-out"
     opens "$own"
-    # As docs/agent.md says, "Before the next start of the machine".
+    # Follows "Update crypttab and fstab" in docs/operate/agent-protect.md.
     echo "data UUID=$(cryptsetup luksUUID "$disk") $own luks,nofail" >>/etc/crypttab
     echo "/dev/mapper/data /mnt/data ext4 defaults,nofail 0 2" >>/etc/fstab
     restart_guest

@@ -1,5 +1,6 @@
-//! Does to a volume what the agent does, step by step, for `tests/guest/agent.sh`. The recovery key lies in a file here, which plays the
-//! servers that it is escrowed with: never do that elsewhere.
+//! Performs the agent's operations on a volume one at a time, for `tests/guest/agent.sh`. The
+//! recovery key is stored in a plain file that takes the place of the escrow servers. Never do that
+//! outside tests.
 
 #![forbid(unsafe_code)]
 #![allow(clippy::print_stdout, reason = "the scenario reads it")]
@@ -14,15 +15,15 @@ use holdfast_core::domain::{KeyVersion, ProtectorId, ProtectorKind, RecoveryKey,
 use serde::{Deserialize, Serialize};
 use uuid::Uuid;
 
-/// What a server would know of a key.
+/// The record that a server would hold for a key.
 #[derive(Serialize, Deserialize)]
-struct Escrowed {
+struct EscrowedKey {
     id: ProtectorId,
     version: KeyVersion,
     key: String,
 }
 
-impl Escrowed {
+impl EscrowedKey {
     fn new(version: u32) -> (Self, RecoveryKey) {
         let key = RecoveryKey::generate(ProtectorKind::Luks2RecoveryKey, &mut system_rng());
         let id = ProtectorId::new(Uuid::new_v4());
@@ -34,7 +35,7 @@ impl Escrowed {
         KeyName { id: self.id, version: self.version }
     }
 
-    /// The newest is last.
+    /// Reads the newest key, which is on the last line.
     fn read(file: &Path) -> Result<(Self, RecoveryKey)> {
         let text = std::fs::read_to_string(file)?;
         let escrowed: Self = serde_json::from_str(text.lines().last().context("no key")?)?;
@@ -42,8 +43,8 @@ impl Escrowed {
         Ok((escrowed, key))
     }
 
-    /// Before anything is done with it, as the agent does.
-    fn keep(&self, file: &Path) -> Result<()> {
+    /// Stores the key. Like the agent, callers do this before they use the key.
+    fn store(&self, file: &Path) -> Result<()> {
         use std::io::Write as _;
         let mut file = std::fs::File::options().create(true).append(true).open(file)?;
         writeln!(file, "{}", serde_json::to_string(self)?)?;
@@ -61,16 +62,16 @@ async fn main() -> Result<()> {
     let provider = Luks2::new(Luks2Options::default());
     match verb.as_str() {
         "begin" => {
-            let (escrowed, key) = Escrowed::new(1);
-            escrowed.keep(keys)?;
+            let (escrowed, key) = EscrowedKey::new(1);
+            escrowed.store(keys)?;
             let volume = VolumeId::new(Uuid::new_v4());
             let plan = EncryptionPlan { volume, key: escrowed.name() };
             provider.begin_encryption(path, &plan, &key).await?;
             println!("{volume}");
         }
         "encrypt" => {
-            let (_, key) = Escrowed::read(keys)?;
-            provider.settle(path).await?;
+            let (_, key) = EscrowedKey::read(keys)?;
+            provider.recover(path).await?;
             let progress = |progress: holdfast_agent::volume::Progress| {
                 println!("{} of {} bytes", progress.done, progress.total);
             };
@@ -79,17 +80,17 @@ async fn main() -> Result<()> {
                 .await?;
         }
         "prove" => {
-            let (escrowed, key) = Escrowed::read(keys)?;
-            let proof = provider.prove(path, &key, escrowed.name()).await?;
+            let (escrowed, key) = EscrowedKey::read(keys)?;
+            let proof = provider.verify_key(path, &key, escrowed.name()).await?;
             println!("{proof:?}");
         }
         "rotate" => {
-            let (old, old_key) = Escrowed::read(keys)?;
-            let (new, key) = Escrowed::new(old.version.get().saturating_add(1));
-            new.keep(keys)?;
+            let (old, old_key) = EscrowedKey::read(keys)?;
+            let (new, key) = EscrowedKey::new(old.version.get().saturating_add(1));
+            new.store(keys)?;
             let unlock = UnlockSecret::of_recovery_key(&old_key);
             provider.add_recovery_key(path, &unlock, &key, new.name()).await?;
-            let proof = provider.prove(path, &key, new.name()).await?;
+            let proof = provider.verify_key(path, &key, new.name()).await?;
             provider.remove_protector(path, old.id, &proof, &key).await?;
         }
         "show" => {

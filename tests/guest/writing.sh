@@ -1,11 +1,12 @@
 # shellcheck shell=bash
-# A volume that is used while it is encrypted, for the scenarios: files that nobody touches, and others that are written all the time. Each says itself
-# whether it is what was written.
+# Scenario helpers for a volume that is in use during encryption. Some files are never changed, and
+# others are rewritten continuously. Every file can be verified by its checksum.
 
 disk=/dev/vdc
 files=/mnt/data/files
 
-# An ext4 with files on it, which leaves 32 MiB at the end of the disk for the header. It stays mounted.
+# Creates an ext4 file system with test files, leaving 32 MiB at the end of the disk for the header.
+# The file system stays mounted.
 fill() {
     mkdir -p /mnt/data
     mke2fs -q -t ext4 "$disk" "$(($(blockdev --getsize64 "$disk") / 1024 / 1024 - 32))M"
@@ -14,8 +15,8 @@ fill() {
     (cd "$files" && for n in $(seq 100 199); do head -c 500000 /dev/urandom >"$n"; done && sha256sum ./* >/var/lib/scenario/before)
 }
 
-# Writes files all over the volume until it is told to stop, in forty places over and over. Each gets its name, which has its number and checksum, only
-# when it is on the disk.
+# Rewrites forty files across the volume until it is stopped. Each file gets its final name, which
+# contains its number and checksum, only after it has been synced.
 write_on() {
     local n place name
     n=$(last_written)
@@ -48,13 +49,13 @@ end_writing() {
 last_written() { cat /var/lib/scenario/written 2>/dev/null || echo 0; }
 has_written() { [ "$(last_written)" -ge "$1" ]; }
 
-# Nobody who writes may be held up.
+# Checks that the writer is not blocked.
 writes_go_on() {
     wait_for 120 has_written "$(($(last_written) + 3))"
     say "writes go on: $(last_written) files so far"
 }
 
-# Everything that was ever said to be on the disk.
+# Verifies every file that was reported as synced.
 compare() {
     local file found=0
     echo 3 >/proc/sys/vm/drop_caches

@@ -7,7 +7,7 @@ use std::time::Duration;
 use holdfast_core::clock::SharedClock;
 use holdfast_core::domain::NodeId;
 use holdfast_core::fs::sim::SimFs;
-use holdfast_replication::raft::{Node, NodeOptions, RaftTimes, StorageSizes};
+use holdfast_replication::raft::{Node, NodeOptions, RaftTimeouts, StorageSizes};
 use holdfast_server::grpc::{PeerApi, Services, routes};
 use holdfast_server::service::{Context, Deadlines, ReportService, Sealing, refresh_sealing};
 use holdfast_state::StateVersion;
@@ -18,24 +18,24 @@ use super::credentials::{CLUSTER, Credentials, host};
 use super::net::{SimDial, incoming};
 use super::world::World;
 
-/// Ports of each machine.
+/// The ports of each machine.
 pub(crate) const CLIENT_PORT: u16 = 7401;
 pub(crate) const PEER_PORT: u16 = 7402;
 /// The data directory on each disk.
-pub(crate) const DATA: &str = "/data";
-const LOOK: Duration = Duration::from_millis(3);
-const KEYRING: Duration = Duration::from_millis(250);
+pub(crate) const DATA_DIR: &str = "/data";
+const STATUS_POLL_INTERVAL: Duration = Duration::from_millis(3);
+const KEYRING_REFRESH_INTERVAL: Duration = Duration::from_millis(250);
 
 fn options(id: u64, knows: StateVersion) -> NodeOptions {
     NodeOptions {
         cluster: CLUSTER,
         id: NodeId::new(id),
-        knows,
-        data_dir: DATA.into(),
+        supported_version: knows,
+        data_dir: DATA_DIR.into(),
         peer_address: format!("{}:{PEER_PORT}", host(id)),
         client_address: format!("{}:{CLIENT_PORT}", host(id)),
         tls: Credentials::no_files(),
-        times: RaftTimes {
+        times: RaftTimeouts {
             heartbeat: Duration::from_millis(100),
             election_min: Duration::from_millis(200),
             election_max: Duration::from_millis(350),
@@ -54,7 +54,8 @@ fn options(id: u64, knows: StateVersion) -> NodeOptions {
     }
 }
 
-/// The process of a server. When it ends by itself, what was running with it is left for [`super::run`] to stop.
+/// The main function of a server process. If the server exits on its own, its remaining tasks are
+/// left for [`super::run`] to stop.
 pub(crate) async fn process(world: Arc<World>, id: u64) -> turmoil::Result {
     let (disk, clock, dial, knows) = {
         let mut machines = world.machines.lock();
@@ -63,15 +64,15 @@ pub(crate) async fn process(world: Arc<World>, id: u64) -> turmoil::Result {
         (machine.disk.clone(), Arc::clone(&machine.clock), dial, machine.take_program())
     };
     let why = serve(&world, options(id, knows), disk.clone(), clock, dial).await;
-    // A process that has ended writes nothing any more.
+    // A process that has exited must not write any more.
     disk.power_cut();
-    world.note(format!("n{id} ended: {}", first_words(&why)));
+    world.note(format!("n{id} ended: {}", truncate_reason(&why)));
     world.machines.lock().get_mut(&id).unwrap().ended = Some(why);
     std::future::pending().await
 }
 
-/// Without what may differ between two runs of the same seed.
-fn first_words(why: &str) -> String {
+/// Truncates an exit reason to drop the parts that may differ between two runs of the same seed.
+fn truncate_reason(why: &str) -> String {
     why.chars().take(60).collect()
 }
 
@@ -98,7 +99,7 @@ async fn serve(
     let context = Context::new(node.clone(), clock, CLUSTER, own, deadlines)
         .with_records_per_device(1_000_000);
     let context = Arc::new(context);
-    let sealing = Arc::new(Sealing::new(CLUSTER, Some(credentials.root_key()), DATA.into()));
+    let sealing = Arc::new(Sealing::new(CLUSTER, Some(credentials.root_key()), DATA_DIR.into()));
     let services = Services {
         context: Arc::clone(&context),
         sealing: Arc::clone(&sealing),
@@ -116,7 +117,7 @@ async fn serve(
     let clients =
         Server::builder().add_routes(routes(services)).serve_with_incoming(Box::pin(clients));
     let unseal = async {
-        let mut tick = tokio::time::interval(KEYRING);
+        let mut tick = tokio::time::interval(KEYRING_REFRESH_INTERVAL);
         loop {
             tick.tick().await;
             if let Err(error) = refresh_sealing(&context, &sealing).await {
@@ -124,36 +125,36 @@ async fn serve(
             }
         }
     };
-    let looking = look_on(world, id, &node);
+    let polling = poll_status(world, id, &node);
     tokio::select! {
         biased;
         why = node.failed() => why,
-        why = context.faulted() => why,
+        why = context.wait_for_fault() => why,
         why = unseal => why,
-        () = looking => "nobody looks any more".to_owned(),
+        () = polling => "status polling ended".to_owned(),
         ended = peers => format!("the peer port ended: {ended:?}"),
         ended = clients => format!("the client port ended: {ended:?}"),
     }
 }
 
-/// Hears what the node says of itself, again and again. From inside, where time is the simulation's.
-async fn look_on(world: &World, id: u64, node: &Node) {
-    let mut tick = tokio::time::interval(LOOK);
+/// Polls the node's status. This runs inside the simulated host, so that it uses simulated time.
+async fn poll_status(world: &World, id: u64, node: &Node) {
+    let mut tick = tokio::time::interval(STATUS_POLL_INTERVAL);
     loop {
         tick.tick().await;
         let view = node.statuses(false).await;
         let own = view.members.iter().find(|status| status.member.id.get() == id);
-        let Some(Ok(report)) = own.map(|status| &status.answer) else { continue };
-        world.oracle.lock().look(world.millis(), id, report, view.leader);
+        let Some(Ok(report)) = own.map(|status| &status.report) else { continue };
+        world.oracle.lock().check_report(world.millis(), id, report, view.leader);
         if let Some(machine) = world.machines.lock().get_mut(&id) {
-            machine.says(report);
+            machine.record_report(report);
             let seen = (report.last_log_index, report.applied_index);
             machine.seen = view.leader.map(|_| seen);
         }
     }
 }
 
-/// Where the log lies on a disk.
+/// Returns the WAL directory on a disk.
 pub(crate) fn wal_dir() -> std::path::PathBuf {
-    Path::new(DATA).join("wal")
+    Path::new(DATA_DIR).join("wal")
 }

@@ -1,4 +1,4 @@
-//! Looking at the disks of machines that don't run.
+//! Offline checks and corruption of simulated disks.
 
 use std::path::Path;
 
@@ -8,24 +8,25 @@ use holdfast_replication::storage::wal::{Payload, Wal, WalOptions};
 use rand::Rng as _;
 use rand::rngs::StdRng;
 
-use super::cluster::{DATA, wal_dir};
-use super::oracle::{Check, HASH_BEGIN, hash};
-use super::sights::Sight;
+use super::cluster::{DATA_DIR, wal_dir};
+use super::coverage::Sight;
+use super::oracle::{Check, HASH_OFFSET_BASIS, hash};
 use super::world::World;
 
-/// Compares the committed entries on a disk with all that were seen before. Works on a copy.
+/// Compares the committed entries on a disk with all entries seen before. Works on a copy of the
+/// disk.
 pub(crate) fn check_log(world: &World, id: u64, disk: &SimFs) {
     let copy = disk.restart();
     if !copy.exists(&wal_dir()).unwrap_or(false) {
         return;
     }
     let options = WalOptions { inline: true, segment_bytes: 16 * 1024, ..WalOptions::default() };
-    // What can't be opened is for the node to refuse.
+    // If the WAL cannot be opened, it is the node's job to refuse it.
     let snapshot = newest_snapshot(disk);
     let Ok(wal) = Wal::open(copy, &wal_dir(), options) else { return };
-    check_promises(world, id, &wal, snapshot);
+    check_durability(world, id, &wal, snapshot);
     if wal.purged().is_some() {
-        world.saw(Sight::Purged);
+        world.count(Sight::Purged);
     }
     let Some(committed) = wal.committed() else { return };
     let from = wal.purged().map_or(0, |purged| purged.index + 1);
@@ -38,13 +39,14 @@ pub(crate) fn check_log(world: &World, id: u64, disk: &SimFs) {
             Payload::Command(_) => 1,
             Payload::Membership(_) => 2,
         };
-        let bytes = hash(hash(HASH_BEGIN, &[kind]), entry.payload.bytes());
-        oracle.committed(at, id, entry.id.index, (entry.id.term, bytes));
+        let bytes = hash(hash(HASH_OFFSET_BASIS, &[kind]), entry.payload.bytes());
+        oracle.check_committed(at, id, entry.id.index, (entry.id.term, bytes));
     }
 }
 
-/// What if the power of one of the running machines went now? `turn` chooses it. Nothing happens to it.
-pub(crate) fn if_power_went(world: &World, turn: u64) {
+/// Checks the disk that one running machine, selected by `turn`, would have after a power cut now.
+/// The machine itself is not affected.
+pub(crate) fn check_power_cut(world: &World, turn: u64) {
     let disk = {
         let machines = world.machines.lock();
         let up: Vec<_> = machines.iter().filter(|(_, machine)| machine.node.is_some()).collect();
@@ -56,8 +58,8 @@ pub(crate) fn if_power_went(world: &World, turn: u64) {
     }
 }
 
-/// What a node said that it had applied, or the term that it took part in, is on its disk.
-fn check_promises(world: &World, id: u64, wal: &Wal, snapshot: u64) {
+/// Checks that the applied index and the term that a node reported are durable on its disk.
+fn check_durability(world: &World, id: u64, wal: &Wal, snapshot: u64) {
     let last = wal.last().map_or(0, |last| last.index).max(snapshot);
     let voted = wal.vote().map_or(0, |vote| vote.term);
     let (applied, term, may_end) = {
@@ -69,23 +71,23 @@ fn check_promises(world: &World, id: u64, wal: &Wal, snapshot: u64) {
         let what = format!("n{id} had applied {applied}, and its disk ends at {last}");
         world.violation(Check::Durable, what);
     }
-    // A node whose disk has just failed knows a vote that it told nobody.
+    // A node whose disk has just failed may hold a vote in memory that it never sent.
     if voted < term && !may_end {
         let what = format!("n{id} took part in term {term}, and its disk knows {voted}");
         world.violation(Check::Durable, what);
     }
 }
 
-/// Index of the newest published snapshot: its file is named by term and index.
+/// Returns the index of the newest published snapshot, whose file is named by term and index.
 fn newest_snapshot(disk: &SimFs) -> u64 {
-    let names = disk.read_dir(&Path::new(DATA).join("snapshots")).unwrap_or_default();
+    let names = disk.read_dir(&Path::new(DATA_DIR).join("snapshots")).unwrap_or_default();
     let indexes = names.iter().filter(|name| name.ends_with(".snap"));
     indexes.filter_map(|name| name.split('-').nth(1)?.parse().ok()).max().unwrap_or(0)
 }
 
-/// Flips a bit of a published snapshot. False if there is none.
-pub(crate) fn rot_snapshot(disk: &SimFs, rng: &mut StdRng) -> bool {
-    let directory = Path::new(DATA).join("snapshots");
+/// Flips a bit in a published snapshot. Returns false if there is none.
+pub(crate) fn corrupt_snapshot(disk: &SimFs, rng: &mut StdRng) -> bool {
+    let directory = Path::new(DATA_DIR).join("snapshots");
     let names = disk.read_dir(&directory).unwrap_or_default();
     let Some(name) = names.last() else { return false };
     let path = directory.join(name);
@@ -93,11 +95,12 @@ pub(crate) fn rot_snapshot(disk: &SimFs, rng: &mut StdRng) -> bool {
     length > 0 && disk.flip_bit(&path, rng.random_range(0..length), rng.random_range(0..8)).is_ok()
 }
 
-/// Flips a bit of the log's oldest segment, if that is one that nothing is appended to any more. False if there is none.
-pub(crate) fn rot_log(disk: &SimFs, rng: &mut StdRng) -> bool {
+/// Flips a bit in the oldest WAL segment, provided that it is no longer appended to. Returns false
+/// if there is no such segment.
+pub(crate) fn corrupt_log(disk: &SimFs, rng: &mut StdRng) -> bool {
     let names = disk.read_dir(&wal_dir()).unwrap_or_default();
     let segments: Vec<_> = names.iter().filter(|name| name.ends_with(".log")).collect();
-    // The last is the reserve, and the one before it is being written.
+    // The last segment is the spare, and the one before it is being written.
     if segments.len() < 3 {
         return false;
     }

@@ -1,10 +1,16 @@
-//! Deterministic simulation: whole clusters of real nodes (state, log, raft, services, gRPC) on one thread, over a simulated
-//! network and simulated disks, with faults drawn from a seed. The same seed gives the same run.
+//! Deterministic simulation: whole clusters of real nodes (state machine, log, Raft, services,
+//! gRPC) run on one thread, over a simulated network and simulated disks, with faults generated
+//! from a seed. The same seed gives the same run.
 //!
-//! One seed a process, since some of what is drawn is drawn for the process. `HOLDFAST_SIM_SEED=7 cargo test --test
-//! simulation -- --ignored --exact seeds::one_seed --nocapture` repeats one; `HOLDFAST_SIM_SEEDS=0..1000` and
-//! `HOLDFAST_SIM_JOBS=2` make
-//! `nothing_that_was_promised_breaks_under_many_seeds` run others than those of every day. See docs/simulation.md.
+//! Each seed runs in its own process, because some random state is process-wide. To repeat one
+//! seed:
+//!
+//! ```text
+//! HOLDFAST_SIM_SEED=7 cargo test --test simulation -- --ignored --exact seeds::one_seed --nocapture
+//! ```
+//!
+//! `HOLDFAST_SIM_SEEDS=0..1000` and `HOLDFAST_SIM_JOBS=2` make `invariants_hold_under_many_seeds`
+//! run seeds other than the default ones. See docs/develop/simulation.md.
 
 #![forbid(unsafe_code)]
 #![allow(
@@ -13,11 +19,11 @@
     clippy::panic,
     clippy::indexing_slicing,
     clippy::print_stdout,
-    reason = "a test that can't go on has failed"
+    reason = "a test that cannot continue has failed"
 )]
 
-mod aimed;
 mod cluster;
+mod coverage;
 mod credentials;
 mod disks;
 mod members;
@@ -29,7 +35,7 @@ mod probes;
 mod run;
 mod scenarios;
 mod seeds;
-mod sights;
+mod targeted;
 mod upgrades;
 mod workload;
 mod world;

@@ -1,4 +1,4 @@
-//! What goes wrong, and when: drawn from the seed.
+//! Fault injection. The seed determines which faults occur and when.
 
 use std::sync::Arc;
 
@@ -7,37 +7,39 @@ use rand::rngs::StdRng;
 use rand::{Rng as _, SeedableRng as _};
 use turmoil::Sim;
 
-use super::aimed::Silenced;
 use super::cluster::process;
+use super::coverage::Sight;
 use super::credentials::host;
 use super::disks;
 use super::oracle::Check;
-use super::sights::Sight;
-use super::world::{Change, Machine, World};
+use super::targeted::IsolatedLeader;
+use super::world::{Machine, MembershipChange, World};
 
 const HOUR: i64 = 3_600_000;
 const YEAR: i64 = 365 * 24 * HOUR;
 
-/// What goes wrong.
+/// The fault profile of a run.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub(crate) enum Faults {
-    /// Everything.
+pub(crate) enum FaultProfile {
+    /// All faults.
     All,
-    /// Everything, and callers that put single promises to the test; all that follow have them too.
+    /// All faults, plus clients that probe individual invariants. All following profiles include
+    /// these clients too.
     Probes,
-    /// Everything, and power cuts aimed at nodes that have just voted.
+    /// All faults, plus power cuts that target nodes which have just voted.
     Votes,
-    /// A log that rots, and then everything.
+    /// Corruption of a log, followed by all faults.
     Rot,
-    /// Everything, on disks that write a little late.
+    /// All faults, on disks with slightly delayed writes.
     Slow,
-    /// Everything, while the members are upgraded to a program that knows the next version of the state, and some are put back once.
+    /// All faults, while the members are upgraded to a binary that supports the next state version,
+    /// and some are rolled back once.
     Upgrades,
-    /// Nothing but leaders that fall silent, one after another.
+    /// Only the isolation of one leader after another.
     Elections,
 }
 
-impl Faults {
+impl FaultProfile {
     pub(crate) fn named(name: &str) -> Self {
         match name {
             "" | "all" => Self::All,
@@ -52,8 +54,8 @@ impl Faults {
     }
 }
 
-/// What is mended later.
-pub(super) enum Mend {
+/// A scheduled action that undoes a fault.
+pub(super) enum Repair {
     Start(u64),
     Links(Vec<(u64, u64)>),
     Held(u64, u64),
@@ -62,25 +64,25 @@ pub(super) enum Mend {
     SwitchOff(u64),
 }
 
-/// Breaks things.
+/// The fault injector.
 pub(crate) struct Nemesis {
     pub(super) rng: StdRng,
     pub(super) next: u64,
-    mends: Vec<(u64, Mend)>,
-    rotted: bool,
-    pub(super) kinds: Faults,
-    pub(super) silenced: Option<Silenced>,
+    repairs: Vec<(u64, Repair)>,
+    has_corrupted: bool,
+    pub(super) kinds: FaultProfile,
+    pub(super) isolated: Option<IsolatedLeader>,
     pub(super) last_machine: u64,
 }
 
 impl Nemesis {
-    pub(crate) fn new(seed: u64, kinds: Faults) -> Self {
+    pub(crate) fn new(seed: u64, kinds: FaultProfile) -> Self {
         let rng = StdRng::seed_from_u64(seed.wrapping_mul(7919).wrapping_add(17));
-        let (mends, silenced) = (Vec::new(), None);
-        Self { rng, next: 1500, mends, rotted: false, kinds, silenced, last_machine: 0 }
+        let (repairs, isolated) = (Vec::new(), None);
+        Self { rng, next: 1500, repairs, has_corrupted: false, kinds, isolated, last_machine: 0 }
     }
 
-    /// A new machine, whose process is started. Numbers are never used twice.
+    /// Adds a machine and starts its process. Ids are never reused.
     pub(crate) fn add_machine(&mut self, sim: &mut Sim<'_>, world: &Arc<World>) -> u64 {
         self.last_machine += 1;
         let id = self.last_machine;
@@ -94,13 +96,14 @@ impl Nemesis {
         world.machines.lock().keys().copied().collect()
     }
 
-    /// Machines that are no members any more are switched off after a while.
+    /// Schedules the shutdown of machines that are no longer members.
     fn switch_off(&mut self, world: &World) {
         let removed: Vec<u64> = world.removed.lock().iter().copied().collect();
         for id in removed {
-            let waits = |mend: &Mend| matches!(mend, Mend::SwitchOff(other) if *other == id);
-            if !self.mends.iter().any(|(_, mend)| waits(mend)) {
-                self.later(world, 0..1500, Mend::SwitchOff(id));
+            let waits =
+                |repair: &Repair| matches!(repair, Repair::SwitchOff(other) if *other == id);
+            if !self.repairs.iter().any(|(_, repair)| waits(repair)) {
+                self.schedule(world, 0..1500, Repair::SwitchOff(id));
             }
         }
     }
@@ -110,21 +113,25 @@ impl Nemesis {
         machines.iter().filter(|(_, machine)| machine.node.is_some()).map(|(id, _)| *id).collect()
     }
 
-    /// Mends what is due, and breaks something now and then.
+    /// Performs the repairs that are due, and occasionally injects a fault.
     pub(crate) fn step(&mut self, sim: &mut Sim<'_>, world: &Arc<World>) {
         let now = world.millis();
-        self.keep_up(sim, world);
+        self.maintain(sim, world);
         match self.kinds {
-            Faults::All | Faults::Probes | Faults::Rot | Faults::Slow | Faults::Upgrades => {}
-            Faults::Votes => self.strike_voters(sim, world),
-            Faults::Elections => return self.silence_leaders(sim, world),
+            FaultProfile::All
+            | FaultProfile::Probes
+            | FaultProfile::Rot
+            | FaultProfile::Slow
+            | FaultProfile::Upgrades => {}
+            FaultProfile::Votes => self.crash_voters(sim, world),
+            FaultProfile::Elections => return self.isolate_leaders(sim, world),
         }
-        if now >= self.next && World::is(&world.ready) {
+        if now >= self.next && World::is_set(&world.ready) {
             self.next = now + self.rng.random_range(150..1800);
             if world.change.lock().is_some() {
-                world.saw(Sight::FaultDuringChange);
+                world.count(Sight::FaultDuringChange);
             }
-            self.attack(sim, world);
+            self.inject_fault(sim, world);
         }
     }
 
@@ -133,80 +140,81 @@ impl Nemesis {
         all.into_iter().filter(|other| *other != id).map(|other| (id, other)).collect()
     }
 
-    /// A process that ended by itself is stopped, and started again later.
-    fn bury(&mut self, sim: &mut Sim<'_>, world: &Arc<World>) {
+    /// Cleans up after processes that exited on their own, and schedules their restart.
+    fn reap_exited(&mut self, sim: &mut Sim<'_>, world: &Arc<World>) {
         let ended: Vec<(u64, String, bool, bool)> = world
             .machines
             .lock()
             .iter_mut()
             .filter_map(|(id, machine)| {
-                Some((*id, machine.ended.take()?, machine.may_end, machine.rotten))
+                Some((*id, machine.ended.take()?, machine.may_end, machine.corrupt))
             })
             .collect();
-        for (id, why, may_end, rotten) in ended {
-            // A program that was put back too late.
-            let too_old = self.kinds == Faults::Upgrades && why.contains("state has version");
-            if !may_end && !rotten && !too_old {
-                world.violation(Check::Ended, format!("n{id} ended for no reason: {why}"));
+        for (id, why, may_end, corrupt) in ended {
+            // A binary that was rolled back too late.
+            let too_old = self.kinds == FaultProfile::Upgrades && why.contains("state has version");
+            if !may_end && !corrupt && !too_old {
+                world.violation(Check::Ended, format!("n{id} exited unexpectedly: {why}"));
             }
             stop(sim, world, id, None);
-            if rotten && why.starts_with("refused") {
+            if corrupt && why.starts_with("refused") {
                 self.replace(sim, world, id);
                 continue;
             }
-            self.later(world, 100..1500, Mend::Start(id));
+            self.schedule(world, 100..1500, Repair::Start(id));
         }
     }
 
-    /// Where the power went within a write the machine is dark, whatever its process was doing with the disk.
-    fn darken(&mut self, sim: &mut Sim<'_>, world: &Arc<World>) {
+    /// Powers off machines whose power was cut during a write, regardless of what their process was
+    /// doing with the disk.
+    fn power_off_torn(&mut self, sim: &mut Sim<'_>, world: &Arc<World>) {
         let torn = |machine: &Machine| machine.disk.torn();
         let dark: Vec<u64> = {
             let machines = world.machines.lock();
             machines.iter().filter(|(_, machine)| torn(machine)).map(|(id, _)| *id).collect()
         };
         for id in dark {
-            world.note(format!("n{id} is dark"));
+            world.note(format!("n{id} lost power during a write"));
             stop(sim, world, id, Some(Survivors::Random(self.rng.random())));
-            self.later(world, 50..1500, Mend::Start(id));
+            self.schedule(world, 50..1500, Repair::Start(id));
         }
     }
 
-    /// A node whose disk is lost is replaced by a new one under a new id.
+    /// Replaces a node whose disk is lost with a new node that has a new id.
     fn replace(&mut self, sim: &mut Sim<'_>, world: &Arc<World>, old: u64) {
         world.machines.lock().remove(&old);
         let new = self.add_machine(sim, world);
         world.note(format!("n{old} is to be replaced by n{new}"));
-        *world.change.lock() = Some(Change::Replace { old, new });
-        world.saw(Sight::Replaced);
+        *world.change.lock() = Some(MembershipChange::Replace { old, new });
+        world.count(Sight::Replaced);
     }
 
-    pub(super) fn later(&mut self, world: &World, within: std::ops::Range<u64>, mend: Mend) {
+    pub(super) fn schedule(&mut self, world: &World, within: std::ops::Range<u64>, repair: Repair) {
         let at = world.millis() + self.rng.random_range(within);
-        self.mends.push((at, mend));
+        self.repairs.push((at, repair));
     }
 
-    pub(super) fn mend(sim: &mut Sim<'_>, world: &Arc<World>, mend: Mend) {
-        match mend {
-            Mend::Start(id) => start(sim, world, id),
-            Mend::Links(links) => {
-                world.note("links mended");
+    pub(super) fn repair(sim: &mut Sim<'_>, world: &Arc<World>, repair: Repair) {
+        match repair {
+            Repair::Start(id) => start(sim, world, id),
+            Repair::Links(links) => {
+                world.note("links repaired");
                 for (a, b) in links {
                     sim.repair(host(a), host(b));
                 }
             }
-            Mend::Held(a, b) => {
+            Repair::Held(a, b) => {
                 world.note("messages released");
                 sim.release(host(a), host(b));
             }
-            Mend::Latency => sim.set_max_message_latency(std::time::Duration::from_millis(8)),
-            Mend::Clock(id) => {
-                world.note(format!("clock of n{id} right"));
+            Repair::Latency => sim.set_max_message_latency(std::time::Duration::from_millis(8)),
+            Repair::Clock(id) => {
+                world.note(format!("clock of n{id} corrected"));
                 if let Some(machine) = world.machines.lock().get(&id) {
                     machine.clock.set_wrong_by(0);
                 }
             }
-            Mend::SwitchOff(id) => {
+            Repair::SwitchOff(id) => {
                 if world.machines.lock().contains_key(&id) {
                     world.note(format!("n{id} switched off"));
                     stop(sim, world, id, None);
@@ -217,14 +225,14 @@ impl Nemesis {
         }
     }
 
-    /// Mends everything at once.
+    /// Repairs all faults immediately.
     pub(crate) fn heal(&mut self, sim: &mut Sim<'_>, world: &Arc<World>) {
-        if let Some(silenced) = self.silenced.take() {
-            let links = Self::links_of(world, silenced.leader);
-            Self::mend(sim, world, Mend::Links(links));
+        if let Some(isolated) = self.isolated.take() {
+            let links = Self::links_of(world, isolated.leader);
+            Self::repair(sim, world, Repair::Links(links));
         }
-        for (_, mend) in std::mem::take(&mut self.mends) {
-            Self::mend(sim, world, mend);
+        for (_, repair) in std::mem::take(&mut self.repairs) {
+            Self::repair(sim, world, repair);
         }
         for machine in world.machines.lock().values() {
             machine.disk.disarm();
@@ -233,34 +241,35 @@ impl Nemesis {
         world.note("healed");
     }
 
-    /// Mends what is due, and starts again what has ended: that may be noticed late.
-    pub(crate) fn keep_up(&mut self, sim: &mut Sim<'_>, world: &Arc<World>) {
-        self.darken(sim, world);
-        self.bury(sim, world);
+    /// Performs the repairs that are due, and restarts processes that have exited, which may be
+    /// noticed late.
+    pub(crate) fn maintain(&mut self, sim: &mut Sim<'_>, world: &Arc<World>) {
+        self.power_off_torn(sim, world);
+        self.reap_exited(sim, world);
         self.switch_off(world);
         let now = world.millis();
         let (due, rest) =
-            std::mem::take(&mut self.mends).into_iter().partition(|(at, _)| *at <= now);
-        self.mends = rest;
-        let due: Vec<(u64, Mend)> = due;
-        for (_, mend) in due {
-            Self::mend(sim, world, mend);
+            std::mem::take(&mut self.repairs).into_iter().partition(|(at, _)| *at <= now);
+        self.repairs = rest;
+        let due: Vec<(u64, Repair)> = due;
+        for (_, repair) in due {
+            Self::repair(sim, world, repair);
         }
     }
 
-    fn attack(&mut self, sim: &mut Sim<'_>, world: &Arc<World>) {
+    fn inject_fault(&mut self, sim: &mut Sim<'_>, world: &Arc<World>) {
         let all = Self::nodes(world);
         let up = Self::up(world);
         let Some(&victim) = up.get(self.rng.random_range(0..up.len().max(1))) else { return };
-        if self.kinds == Faults::Rot && !self.rotted {
-            return self.rot(sim, world, victim);
+        if self.kinds == FaultProfile::Rot && !self.has_corrupted {
+            return self.corrupt_disk(sim, world, victim);
         }
         match self.rng.random_range(0..18) {
             0 | 1 => {
                 world.note(format!("n{victim} killed"));
-                world.saw(Sight::Kill);
+                world.count(Sight::Kill);
                 stop(sim, world, victim, None);
-                self.later(world, 20..1500, Mend::Start(victim));
+                self.schedule(world, 20..1500, Repair::Start(victim));
             }
             2..=4 => self.power_cut(sim, world, &up),
             5 | 6 => self.partition(sim, world, &all, victim),
@@ -268,17 +277,17 @@ impl Nemesis {
                 let other = all[self.rng.random_range(0..all.len())];
                 if other != victim {
                     world.note(format!("n{victim} and n{other}: messages held"));
-                    world.saw(Sight::Held);
+                    world.count(Sight::Held);
                     sim.hold(host(victim), host(other));
-                    self.later(world, 100..2500, Mend::Held(victim, other));
+                    self.schedule(world, 100..2500, Repair::Held(victim, other));
                 }
             }
             8 => {
                 world.note("slow network");
-                world.saw(Sight::Slow);
-                let most = self.rng.random_range(20..150);
-                sim.set_max_message_latency(std::time::Duration::from_millis(most));
-                self.later(world, 300..2500, Mend::Latency);
+                world.count(Sight::Slow);
+                let max_latency = self.rng.random_range(20..150);
+                sim.set_max_message_latency(std::time::Duration::from_millis(max_latency));
+                self.schedule(world, 300..2500, Repair::Latency);
             }
             9 | 10 => self.clock(world, victim),
             11 => {
@@ -291,13 +300,13 @@ impl Nemesis {
             }
             12 => {
                 let (nth, bytes) = (self.rng.random_range(1..30), self.rng.random_range(0..2000));
-                world.note(format!("n{victim}: power goes in write {nth} after {bytes} bytes"));
+                world.note(format!("n{victim}: power fails in write {nth} after {bytes} bytes"));
                 let mut machines = world.machines.lock();
                 let machine = machines.get_mut(&victim).unwrap();
                 machine.may_end = true;
                 machine.disk.tear_write(nth, bytes);
             }
-            13 | 14 => self.rot(sim, world, victim),
+            13 | 14 => self.corrupt_disk(sim, world, victim),
             _ => self.change_members(sim, world),
         }
     }
@@ -312,13 +321,13 @@ impl Nemesis {
             _ => Survivors::Random(self.rng.random()),
         };
         world.note(format!("power cut of {dead:?}"));
-        world.saw(Sight::PowerCut);
+        world.count(Sight::PowerCut);
         if dead == up && up.len() > 2 && survivors != Survivors::All {
-            world.saw(Sight::PowerCutOfAll);
+            world.count(Sight::PowerCutOfAll);
         }
         for id in dead {
             stop(sim, world, id, Some(survivors));
-            self.later(world, 50..1500, Mend::Start(id));
+            self.schedule(world, 50..1500, Repair::Start(id));
         }
     }
 
@@ -326,7 +335,7 @@ impl Nemesis {
         let one_way = self.rng.random_ratio(1, 3);
         let some = self.rng.random_ratio(1, 3);
         world.note(format!("n{victim} cut off (one way: {one_way}, partly: {some})"));
-        world.saw(if one_way { Sight::OneWay } else { Sight::Partition });
+        world.count(if one_way { Sight::OneWay } else { Sight::Partition });
         let others = all.iter().copied().filter(|other| *other != victim);
         let links: Vec<(u64, u64)> =
             others.take(if some { 1 } else { all.len() }).map(|other| (victim, other)).collect();
@@ -337,12 +346,12 @@ impl Nemesis {
                 sim.partition(host(*a), host(*b));
             }
         }
-        self.later(world, 100..3000, Mend::Links(links));
+        self.schedule(world, 100..3000, Repair::Links(links));
     }
 
     fn clock(&mut self, world: &Arc<World>, victim: u64) {
-        // Most often so far ahead that certificates have expired: that is asked at each call. That they are not valid yet is asked
-        // when a connection is made.
+        // Most often the clock is so far ahead that certificates have expired, because expiry is
+        // checked on every call. The start of validity is checked only when a connection is made.
         let by = match self.rng.random_range(0..7) {
             0..=2 => 10 * YEAR,
             3 => -10 * YEAR,
@@ -351,57 +360,58 @@ impl Nemesis {
             _ => self.rng.random_range(-3000..3000),
         };
         world.note(format!("clock of n{victim} wrong by {by} ms"));
-        world.saw(if by.abs() > YEAR { Sight::ClockYears } else { Sight::Clock });
+        world.count(if by.abs() > YEAR { Sight::ClockYears } else { Sight::Clock });
         world.machines.lock()[&victim].clock.set_wrong_by(by);
-        self.later(world, 500..6000, Mend::Clock(victim));
+        self.schedule(world, 500..6000, Repair::Clock(victim));
     }
 
-    /// One disk a run rots at most: what two of three nodes lose may be lost for good. Nor does one rot while members change: a new
-    /// one that never starts would be waited for.
-    fn rot(&mut self, sim: &mut Sim<'_>, world: &Arc<World>, victim: u64) {
+    /// Corrupts at most one disk per run, because data that two of three nodes lose may be lost
+    /// permanently. No disk is corrupted during a membership change, which would wait forever for a
+    /// new node that never starts.
+    fn corrupt_disk(&mut self, sim: &mut Sim<'_>, world: &Arc<World>, victim: u64) {
         stop(sim, world, victim, None);
-        let log = self.kinds == Faults::Rot || self.rng.random_ratio(1, 2);
-        if !self.rotted && world.change.lock().is_none() {
+        let log = self.kinds == FaultProfile::Rot || self.rng.random_ratio(1, 2);
+        if !self.has_corrupted && world.change.lock().is_none() {
             let mut machines = world.machines.lock();
             let machine = machines.get_mut(&victim).unwrap();
-            self.rotted = if log {
-                disks::rot_log(&machine.disk, &mut self.rng)
+            self.has_corrupted = if log {
+                disks::corrupt_log(&machine.disk, &mut self.rng)
             } else {
-                disks::rot_snapshot(&machine.disk, &mut self.rng)
+                disks::corrupt_snapshot(&machine.disk, &mut self.rng)
             };
-            machine.rotten = self.rotted;
-            if self.rotted {
-                world.saw(if log { Sight::RotOfLog } else { Sight::RotOfSnapshot });
+            machine.corrupt = self.has_corrupted;
+            if self.has_corrupted {
+                world.count(if log { Sight::RotOfLog } else { Sight::RotOfSnapshot });
             }
         }
         let disk = world.machines.lock()[&victim].disk.clone();
         disks::check_log(world, victim, &disk);
-        world.note(format!("n{victim} stopped (rot: {}, in the log: {log})", self.rotted));
-        self.later(world, 20..600, Mend::Start(victim));
+        world.note(format!("n{victim} stopped (rot: {}, in the log: {log})", self.has_corrupted));
+        self.schedule(world, 20..600, Repair::Start(victim));
     }
 }
 
-/// Counts the faults that lay in wait in a disk and have struck.
-fn struck(world: &World, disk: &SimFs) {
+/// Counts the armed disk faults that have been triggered.
+fn count_triggered_faults(world: &World, disk: &SimFs) {
     for _ in 0..disk.failed_syncs() {
-        world.saw(Sight::FailedSync);
+        world.count(Sight::FailedSync);
     }
     if disk.torn() {
-        world.saw(Sight::TornWrite);
+        world.count(Sight::TornWrite);
     }
 }
 
-/// Ends a process. With `power`, the machine loses what was not synced.
+/// Stops a process. If `power` is set, the machine also loses power and with it unsynced data.
 pub(crate) fn stop(sim: &mut Sim<'_>, world: &Arc<World>, id: u64, power: Option<Survivors>) {
     let (node, disk) = {
         let mut machines = world.machines.lock();
         let machine = machines.get_mut(&id).unwrap();
-        struck(world, &machine.disk);
+        count_triggered_faults(world, &machine.disk);
         let after = match power {
             Some(survivors) => machine.disk.crash(survivors),
             None => machine.disk.restart(),
         };
-        // What still runs must not write to the disk of its successor.
+        // Tasks that are still running must not write to the disk of the next process.
         machine.disk.power_cut();
         machine.disk = after.clone();
         machine.may_end = false;
@@ -414,7 +424,7 @@ pub(crate) fn stop(sim: &mut Sim<'_>, world: &Arc<World>, id: u64, power: Option
     disks::check_log(world, id, &disk);
 }
 
-/// Starts a process.
+/// Starts a machine's process unless it is already running.
 pub(crate) fn start(sim: &mut Sim<'_>, world: &Arc<World>, id: u64) {
     if world.machines.lock().get(&id).is_some_and(|machine| machine.node.is_none()) {
         world.note(format!("n{id} started"));

@@ -1,5 +1,6 @@
-//! tonic over turmoil's network. Callers are told by the address that they call from, and have the certificate that they
-//! would have shown in a handshake; all checks of certificates above that are the product's own.
+//! tonic over turmoil's network. A caller is identified by its source address and is given the
+//! certificate that it would have presented in a handshake. All certificate checks above that layer
+//! are the production code.
 
 use std::io;
 use std::pin::Pin;
@@ -21,7 +22,7 @@ use turmoil::net::{TcpListener, TcpStream};
 
 use super::credentials::Credentials;
 
-/// A connection that somebody made to a simulated server.
+/// An incoming connection to a simulated server.
 pub(crate) struct Conn {
     stream: TcpStream,
     peer: PeerCertificates,
@@ -63,7 +64,7 @@ impl AsyncWrite for Conn {
     }
 }
 
-/// The connections of a port.
+/// Returns the stream of incoming connections on a port.
 pub(crate) async fn incoming(
     port: u16,
     credentials: Arc<Credentials>,
@@ -79,22 +80,22 @@ pub(crate) async fn incoming(
     })
 }
 
-/// How many connections a channel has made.
-pub(crate) type Connections = Arc<AtomicU64>;
+/// The number of connections that a channel has opened.
+pub(crate) type ConnectionCount = Arc<AtomicU64>;
 
-/// A channel that connects when it is used, and counts its connections.
-pub(crate) fn counted_channel(endpoint: &Endpoint, within: Duration) -> (Channel, Connections) {
+/// Creates a channel that connects lazily and counts its connections.
+pub(crate) fn counted_channel(endpoint: &Endpoint, within: Duration) -> (Channel, ConnectionCount) {
     guarded_channel(endpoint, within, Arc::default())
 }
 
-/// The same, unless whoever connects can't.
+/// Like [`counted_channel`], but new connections fail while `closed` is set.
 fn guarded_channel(
     endpoint: &Endpoint,
     within: Duration,
     closed: Arc<AtomicBool>,
-) -> (Channel, Connections) {
-    let made = Connections::default();
-    let count = Arc::clone(&made);
+) -> (Channel, ConnectionCount) {
+    let connections = ConnectionCount::default();
+    let count = Arc::clone(&connections);
     let channel = endpoint.connect_with_connector_lazy(tower::service_fn(move |uri: Uri| {
         let (count, closed) = (Arc::clone(&count), closed.load(Ordering::Relaxed));
         async move {
@@ -108,12 +109,12 @@ fn guarded_channel(
             Ok::<_, io::Error>(TokioIo::new(stream.map_err(io::Error::other)??))
         }
     }));
-    (channel, made)
+    (channel, connections)
 }
 
-/// How simulated nodes reach each other.
+/// The dialler that simulated nodes use to reach each other.
 pub(crate) struct SimDial {
-    /// Whether the node can make no connections. Those that it has live on.
+    /// If set, the node cannot open new connections. Existing connections stay open.
     pub(crate) closed: Arc<AtomicBool>,
 }
 
@@ -127,7 +128,7 @@ impl Dial for SimDial {
         Ok(guarded_channel(endpoint, within, Arc::clone(&self.closed)).0)
     }
 
-    fn knock<'a>(&'a self, address: &'a str) -> BoxFuture<'a, io::Result<()>> {
+    fn probe<'a>(&'a self, address: &'a str) -> BoxFuture<'a, io::Result<()>> {
         let address = address.to_owned();
         async move { TcpStream::connect(address).await.map(drop) }.boxed()
     }

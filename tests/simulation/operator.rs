@@ -1,4 +1,5 @@
-//! Whoever runs the cluster: makes it, hands leadership on, and changes its members.
+//! The simulated operator, who initialises the cluster, transfers leadership and changes the
+//! membership.
 
 use std::future::Future;
 use std::sync::Arc;
@@ -16,25 +17,25 @@ use tonic::transport::Channel;
 use tonic::{Response, Status};
 
 use super::cluster::{CLIENT_PORT, PEER_PORT};
+use super::coverage::Sight;
 use super::credentials::host;
-use super::sights::Sight;
-use super::workload::{Caller, PATIENCE};
-use super::world::{Change, World};
+use super::workload::{CALL_TIMEOUT, Caller};
+use super::world::{MembershipChange, World};
 
-/// How long a change of members may take.
-const CHANGE: Duration = Duration::from_secs(35);
+/// Timeout for a membership change.
+const MEMBERSHIP_CHANGE_TIMEOUT: Duration = Duration::from_secs(35);
 
-/// The operator, until the end of the run.
+/// Runs the operator until the end of the run.
 pub(crate) async fn operator(world: Arc<World>) -> turmoil::Result {
     let mut ops = Caller::new(&world, "ops", 200);
-    make_cluster(&mut ops).await;
-    while !World::is(&world.level) {
+    init_cluster(&mut ops).await;
+    while !World::is_set(&world.converged) {
         let pause = ops.rng.random_range(300..2500);
         sleep(Duration::from_millis(pause)).await;
         let change = *world.change.lock();
         if let Some(change) = change {
             make_change(&mut ops, change).await;
-        } else if !World::is(&world.stopping) {
+        } else if !World::is_set(&world.stopping) {
             transfer(&mut ops).await;
         }
     }
@@ -49,20 +50,20 @@ fn spec(id: u64) -> v1::NodeSpec {
     }
 }
 
-async fn make_change(ops: &mut Caller, change: Change) {
+async fn make_change(ops: &mut Caller, change: MembershipChange) {
     match change {
-        Change::Replace { old, new } => {
+        MembershipChange::Replace { old, new } => {
             add(ops, new).await;
             remove(ops, old).await;
         }
-        Change::Grow(new) => add(ops, new).await,
-        Change::Shrink(old) => remove(ops, old).await,
+        MembershipChange::Grow(new) => add(ops, new).await,
+        MembershipChange::Shrink(old) => remove(ops, old).await,
     }
     ops.world.note(format!("done: {change:?}"));
     *ops.world.change.lock() = None;
 }
 
-/// Adds a member; it has no vote for a while.
+/// Adds a member as a learner, and promotes it after a delay.
 async fn add(ops: &mut Caller, new: u64) {
     let request = v1::AddLearnerRequest { request_id: ops.request_id(), node: Some(spec(new)) };
     until_changed(ops, "add", |channel| {
@@ -70,7 +71,7 @@ async fn add(ops: &mut Caller, new: u64) {
         async move { ClusterServiceClient::new(channel).add_learner(request).await }
     })
     .await;
-    ops.world.saw(Sight::Added);
+    ops.world.count(Sight::Added);
     let pause = ops.rng.random_range(0..800);
     sleep(Duration::from_millis(pause)).await;
     let request = v1::PromoteNodeRequest { request_id: ops.request_id(), node_id: new };
@@ -79,10 +80,10 @@ async fn add(ops: &mut Caller, new: u64) {
         async move { ClusterServiceClient::new(channel).promote_node(request).await }
     })
     .await;
-    ops.world.saw(Sight::Promoted);
+    ops.world.count(Sight::Promoted);
 }
 
-/// Removes a member, maybe the one that leads. It runs on for a while.
+/// Removes a member, which may be the leader. Its process keeps running for a while.
 async fn remove(ops: &mut Caller, old: u64) {
     let led = ops.world.oracle.lock().last_leader() == Some(old);
     let request = v1::RemoveNodeRequest { request_id: ops.request_id(), node_id: old };
@@ -91,13 +92,13 @@ async fn remove(ops: &mut Caller, old: u64) {
         async move { ClusterServiceClient::new(channel).remove_node(request).await }
     })
     .await;
-    ops.world.saw(if led { Sight::RemovedLeader } else { Sight::Removed });
+    ops.world.count(if led { Sight::RemovedLeader } else { Sight::Removed });
     if ops.world.machines.lock().contains_key(&old) {
         ops.world.removed.lock().insert(old);
     }
 }
 
-/// Asks for a change of members until it is made.
+/// Retries a membership change until it succeeds.
 async fn until_changed<T, F>(ops: &mut Caller, what: &str, call: impl Fn(Channel) -> F)
 where
     F: Future<Output = Result<Response<T>, Status>>,
@@ -105,7 +106,7 @@ where
     loop {
         let node = ops.any_node();
         let channel = ops.channel(node);
-        let answer = timeout(CHANGE, call(channel)).await;
+        let answer = timeout(MEMBERSHIP_CHANGE_TIMEOUT, call(channel)).await;
         if matches!(answer, Ok(Ok(_))) {
             ops.world.note(format!("{what}: done by n{node}"));
             return;
@@ -115,8 +116,8 @@ where
     }
 }
 
-/// Makes the cluster of the first three nodes, and gives the help desk all its roles.
-pub(crate) async fn make_cluster(desk: &mut Caller) {
+/// Initialises the cluster with the first three nodes, and grants all roles to the help desk.
+pub(crate) async fn init_cluster(desk: &mut Caller) {
     let nodes = (1..=3).map(spec).collect();
     let signer = &desk.world.credentials.signer;
     let init = v1::InitClusterRequest {
@@ -133,7 +134,7 @@ pub(crate) async fn make_cluster(desk: &mut Caller) {
         match timeout(Duration::from_secs(30), client.init_cluster(init.clone())).await {
             Ok(Ok(_)) => break,
             Ok(Err(status)) if status.message().contains("already") => break,
-            other => desk.world.note(format!("not made yet: {}", code(&other))),
+            other => desk.world.note(format!("not initialised yet: {}", code(&other))),
         }
         sleep(Duration::from_millis(200)).await;
     }
@@ -150,7 +151,7 @@ pub(crate) async fn make_cluster(desk: &mut Caller) {
         });
         granting.await;
     }
-    desk.world.note("the cluster is made");
+    desk.world.note("the cluster is initialised");
     desk.world.ready.store(true, Ordering::Relaxed);
 }
 
@@ -162,16 +163,16 @@ fn code<T>(answer: &Result<Result<T, Status>, tokio::time::error::Elapsed>) -> S
     }
 }
 
-/// Leadership is handed on now and then. Whether that works out is of no account.
+/// Requests a leadership transfer, which is allowed to fail.
 async fn transfer(desk: &mut Caller) {
     let node = desk.any_node();
     let request =
         v1::TransferLeadershipRequest { request_id: desk.request_id(), ..Default::default() };
     let mut client = ClusterServiceClient::new(desk.channel(node));
-    let answer = timeout(PATIENCE, client.transfer_leadership(request)).await;
+    let answer = timeout(CALL_TIMEOUT, client.transfer_leadership(request)).await;
     let done = matches!(answer, Ok(Ok(_)));
     if done {
-        desk.world.saw(Sight::Transfer);
+        desk.world.count(Sight::Transfer);
     }
     desk.world.note(format!("transfer by n{node}: {done}"));
 }

@@ -1,4 +1,5 @@
-//! What was seen and promised during a run, and what can never be true together with it.
+//! The oracle records what was observed and acknowledged during a run, and checks the invariants
+//! against that history.
 
 use std::collections::BTreeMap;
 use std::sync::Arc;
@@ -7,40 +8,41 @@ use holdfast_core::domain::{KeyVersion, NodeId, ProtectorId, Sealed};
 use holdfast_replication::raft::{MemberReport, MemberRole};
 use parking_lot::Mutex;
 
-use super::sights::{Sight, Sights};
+use super::coverage::{CoverageCounts, Sight};
 
-/// What is checked; violations name it in brackets, and `holdfast-chaos controls` expects some of each planted bug.
+/// An invariant. A violation names it in brackets, and `holdfast-chaos controls` expects particular
+/// ones for each injected bug.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub(crate) enum Check {
-    /// Answers are what was asked for, and nothing is refused for no reason.
+    /// Responses match their requests, and no request is refused without a reason.
     Answers,
-    /// What was answered has its record, and the chain is unbroken.
+    /// Every acknowledged request has an audit record, and the hash chain is unbroken.
     Audited,
-    /// What was sealed for one place is not disclosed in another.
+    /// A key that was encrypted for one binding is not disclosed under another.
     Bound,
-    /// What a node had applied, or promised another one, is still on its disk when it comes back.
+    /// What a node applied, or promised to another node, is still on its disk after a restart.
     Durable,
-    /// No process ends, or refuses to start, without a reason.
+    /// No process exits or refuses to start without a reason.
     Ended,
-    /// Two nodes that see each other elect a leader soon.
+    /// Two connected nodes elect a leader promptly.
     Elected,
-    /// A read knows what was acknowledged before it.
+    /// A read reflects every write that was acknowledged before it.
     Fresh,
-    /// One leader a term.
+    /// There is at most one leader per term.
     Leader,
-    /// After the healing all goes on, and is level.
+    /// After all faults are healed, the cluster makes progress and the nodes converge.
     Live,
     /// Committed entries never change.
     Log,
-    /// Every acknowledged escrow is in every state.
+    /// Every acknowledged escrow is in the state of every node.
     Lost,
-    /// A request that is repeated is known as one that was done.
+    /// A repeated request is recognised as already executed.
     Once,
     /// Log order follows real time.
     Order,
-    /// Whoever has no role gets nothing.
+    /// A user without a role is refused everything.
     Roles,
-    /// Equal states at equal index.
+    /// Nodes have identical state at the same applied index.
     State,
 }
 
@@ -50,9 +52,9 @@ impl Check {
     }
 }
 
-/// An escrow that was acknowledged.
+/// An acknowledged escrow.
 #[derive(Clone)]
-pub(crate) struct Escrowed {
+pub(crate) struct AckedEscrow {
     pub(crate) protector: ProtectorId,
     pub(crate) version: KeyVersion,
     pub(crate) sealed: Sealed,
@@ -62,16 +64,16 @@ pub(crate) struct Escrowed {
     pub(crate) index: u64,
 }
 
-/// A disclosure that was answered.
+/// An acknowledged disclosure.
 #[derive(Clone)]
-pub(crate) struct Disclosed {
+pub(crate) struct AckedDisclosure {
     pub(crate) protector: ProtectorId,
     pub(crate) request_id: String,
     pub(crate) audit: u64,
     pub(crate) index: u64,
 }
 
-/// The memory of a run.
+/// The recorded history of a run.
 pub(crate) struct Oracle {
     hash: u64,
     pub(crate) events: Vec<String>,
@@ -80,27 +82,28 @@ pub(crate) struct Oracle {
     leaders: BTreeMap<u64, u64>,
     states: BTreeMap<u64, ([u8; 32], u64)>,
     log: BTreeMap<u64, (u64, u64)>,
-    pub(crate) escrows: Vec<Escrowed>,
-    pub(crate) disclosures: Vec<Disclosed>,
-    /// Key ids that were sealed for another place, and what differs.
+    pub(crate) escrows: Vec<AckedEscrow>,
+    pub(crate) disclosures: Vec<AckedDisclosure>,
+    /// The ids of keys that were encrypted for a different binding, each with the field that
+    /// differs.
     pub(crate) forged: Vec<(ProtectorId, &'static str)>,
-    /// Greatest log index of an acknowledged write.
+    /// The highest log index of an acknowledged write.
     pub(crate) newest: u64,
-    pub(crate) sights: Arc<Mutex<Sights>>,
+    pub(crate) coverage: Arc<Mutex<CoverageCounts>>,
     last_leader: Option<u64>,
 }
 
-/// FNV-1a, so that it is the same everywhere.
+/// Computes FNV-1a, which gives the same result on every platform.
 pub(crate) fn hash(seed: u64, bytes: &[u8]) -> u64 {
     bytes.iter().fold(seed, |hash, byte| (hash ^ u64::from(*byte)).wrapping_mul(0x0100_0000_01b3))
 }
 
-pub(crate) const HASH_BEGIN: u64 = 0xcbf2_9ce4_8422_2325;
+pub(crate) const HASH_OFFSET_BASIS: u64 = 0xcbf2_9ce4_8422_2325;
 
 impl Oracle {
     pub(crate) fn new(echo: bool) -> Self {
         Self {
-            hash: HASH_BEGIN,
+            hash: HASH_OFFSET_BASIS,
             events: Vec::new(),
             violations: Vec::new(),
             echo,
@@ -111,7 +114,7 @@ impl Oracle {
             disclosures: Vec::new(),
             forged: Vec::new(),
             newest: 0,
-            sights: Arc::default(),
+            coverage: Arc::default(),
             last_leader: None,
         }
     }
@@ -131,23 +134,30 @@ impl Oracle {
         self.violations.push(what);
     }
 
-    /// A number for the whole run.
+    /// Returns the hash of all events of the run.
     pub(crate) fn hash(&self) -> u64 {
         self.hash
     }
 
-    /// Who was last seen to be the leader of a term.
+    /// Returns the most recently observed leader.
     pub(crate) fn last_leader(&self) -> Option<u64> {
         self.last_leader
     }
 
-    /// Counts something.
-    pub(crate) fn saw(&self, sight: Sight) {
-        self.sights.lock().add(sight, 1);
+    /// Increments a coverage counter.
+    pub(crate) fn count(&self, sight: Sight) {
+        self.coverage.lock().add(sight, 1);
     }
 
-    /// What a node says of itself: one leader a term, and the same state at the same index.
-    pub(crate) fn look(&mut self, at: u64, id: u64, report: &MemberReport, leader: Option<NodeId>) {
+    /// Checks a node's status report: there must be one leader per term, and the same state at the
+    /// same index.
+    pub(crate) fn check_report(
+        &mut self,
+        at: u64,
+        id: u64,
+        report: &MemberReport,
+        leader: Option<NodeId>,
+    ) {
         let leads = (report.role == MemberRole::Leader).then_some(id);
         for leader in leads.into_iter().chain(leader.map(NodeId::get)) {
             let known = self.leaders.get(&report.term).copied();
@@ -155,7 +165,7 @@ impl Oracle {
                 self.note(at, &format!("term {} is led by n{leader}", report.term));
                 self.leaders.insert(report.term, leader);
                 if self.last_leader.replace(leader).is_some_and(|last| last != leader) {
-                    self.saw(Sight::LeaderChange);
+                    self.count(Sight::LeaderChange);
                 }
             } else if known != Some(leader) {
                 let what = format!("term {} has two leaders: {known:?}, n{leader}", report.term);
@@ -174,8 +184,9 @@ impl Oracle {
         }
     }
 
-    /// A committed entry as it lies on a node's disk: it is the same everywhere and for ever.
-    pub(crate) fn committed(&mut self, at: u64, id: u64, index: u64, entry: (u64, u64)) {
+    /// Checks a committed entry from a node's disk: it must be identical on all nodes and never
+    /// change.
+    pub(crate) fn check_committed(&mut self, at: u64, id: u64, index: u64, entry: (u64, u64)) {
         let known = *self.log.entry(index).or_insert(entry);
         if known != entry {
             let what = format!("n{id} holds another committed entry at {index}");

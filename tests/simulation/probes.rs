@@ -1,5 +1,5 @@
-//! Callers that put single promises to the test: reads that must be new, requests that are repeated, a key that was sealed
-//! for another place, and somebody who may do nothing.
+//! Clients that probe individual invariants: read freshness, repeated requests, a key encrypted for
+//! a different binding, and a user without permissions.
 
 use std::sync::Arc;
 use std::time::Duration;
@@ -18,41 +18,41 @@ use tonic::transport::Channel;
 
 use super::credentials::{CLUSTER, FORGER, device};
 use super::oracle::Check;
-use super::workload::{Caller, PATIENCE};
+use super::workload::{CALL_TIMEOUT, Caller};
 use super::world::World;
 
-/// Disclosures of either kind; they count for the quota of the help desk.
-const MOST_OPENED: usize = 40;
+/// Maximum number of disclosures of either kind. They count towards the help desk's quota.
+const MAX_DISCLOSURES: usize = 40;
 
-async fn made(world: &World) {
-    while !World::is(&world.ready) {
+async fn wait_until_ready(world: &World) {
+    while !World::is_set(&world.ready) {
         sleep(Duration::from_millis(50)).await;
     }
 }
 
-/// Reads through any node: each read knows what was acknowledged before it began. Tries to have
-/// forged keys disclosed, and repeats disclosures.
+/// Reads through random nodes, and checks that each read reflects what was acknowledged before it
+/// began. Also requests the disclosure of forged keys, and repeats disclosures.
 pub(crate) async fn reader(world: Arc<World>) -> turmoil::Result {
     let mut reader = Caller::new(&world, "reader", 300);
-    made(&world).await;
+    wait_until_ready(&world).await;
     let _working = world.work();
     let mut opened = 0;
-    while !World::is(&world.stopping) {
+    while !World::is_set(&world.stopping) {
         let pause = reader.rng.random_range(20..150);
         sleep(Duration::from_millis(pause)).await;
-        let goes_on = match reader.rng.random_range(0..6) {
-            0 if opened < MOST_OPENED => {
+        let should_continue = match reader.rng.random_range(0..6) {
+            0 if opened < MAX_DISCLOSURES => {
                 opened += 1;
                 disclose_forged(&mut reader).await;
                 true
             }
-            1 if opened < MOST_OPENED => {
+            1 if opened < MAX_DISCLOSURES => {
                 opened += 1;
                 disclose_twice(&mut reader).await
             }
             _ => read(&mut reader).await,
         };
-        if !goes_on {
+        if !should_continue {
             break;
         }
     }
@@ -73,7 +73,7 @@ async fn read(reader: &mut Caller) -> bool {
     true
 }
 
-fn ask(caller: &mut Caller, protector: ProtectorId) -> v1::DiscloseKeyRequest {
+fn disclose_request(caller: &mut Caller, protector: ProtectorId) -> v1::DiscloseKeyRequest {
     v1::DiscloseKeyRequest {
         request_id: caller.request_id(),
         protector_id: protector.to_string(),
@@ -90,21 +90,23 @@ async fn disclose_forged(reader: &mut Caller) {
     let Some((protector, differs)) = reader.world.oracle.lock().forged.last().copied() else {
         return;
     };
-    let request = ask(reader, protector);
+    let request = disclose_request(reader, protector);
     let node = reader.any_node();
     let channel = reader.channel(node);
-    let answer = timeout(PATIENCE, RecoveryServiceClient::new(channel).disclose_key(request)).await;
+    let answer =
+        timeout(CALL_TIMEOUT, RecoveryServiceClient::new(channel).disclose_key(request)).await;
     if let Ok(Ok(_)) = answer {
         let what = format!("n{node} disclosed a key that was sealed for another {differs}");
         reader.world.violation(Check::Bound, what);
     }
 }
 
-/// Asks twice with one request id, perhaps two nodes: the second time it is known as a repetition.
+/// Sends the same request id twice, possibly to two nodes. The second request must be recognised as
+/// a repeat.
 async fn disclose_twice(reader: &mut Caller) -> bool {
     let protector = reader.world.oracle.lock().escrows.last().map(|escrowed| escrowed.protector);
     let Some(protector) = protector else { return true };
-    let request = ask(reader, protector);
+    let request = disclose_request(reader, protector);
     for repeated in [false, true] {
         let answered = reader.until_answered("disclose", |channel| {
             let request = request.clone();
@@ -121,14 +123,15 @@ async fn disclose_twice(reader: &mut Caller) -> bool {
     true
 }
 
-/// An agent that escrows what it sealed for another place. No server can see that before it opens it.
+/// Runs an agent that escrows keys which it encrypted for a different binding. A server cannot
+/// detect that until it decrypts the key.
 pub(crate) async fn forger(world: Arc<World>) -> turmoil::Result {
     let mut forger = Caller::new(&world, "forger", 400);
-    made(&world).await;
+    wait_until_ready(&world).await;
     let _working = world.work();
     let Some(key) = forger.escrow_key().await else { return Ok(()) };
     let mut version = KeyVersion::NONE;
-    while !World::is(&world.stopping) {
+    while !World::is_set(&world.stopping) {
         let Some(next) = version.next() else { break };
         if !forge(&mut forger, &key, next).await {
             break;
@@ -140,9 +143,10 @@ pub(crate) async fn forger(world: Arc<World>) -> turmoil::Result {
     Ok(())
 }
 
-/// What is sealed differs in one thing from what is said of it.
-fn rebound(said: &Binding, which: u32) -> (Binding, &'static str) {
-    let mut bound = *said;
+/// Returns a binding that differs from the declared one in a single field, and the name of that
+/// field.
+fn alter_binding(declared: &Binding, which: u32) -> (Binding, &'static str) {
+    let mut bound = *declared;
     let differs = match which {
         0 => {
             bound.device = device(1);
@@ -161,7 +165,7 @@ fn rebound(said: &Binding, which: u32) -> (Binding, &'static str) {
             "kind of key"
         }
         _ => {
-            bound.version = KeyVersion::new(said.version.get() + 1);
+            bound.version = KeyVersion::new(declared.version.get() + 1);
             "version"
         }
     };
@@ -171,7 +175,7 @@ fn rebound(said: &Binding, which: u32) -> (Binding, &'static str) {
 async fn forge(forger: &mut Caller, key: &EscrowPublicKey, version: KeyVersion) -> bool {
     let kind = ProtectorKind::Luks2RecoveryKey;
     let secret = RecoveryKey::generate(kind, &mut forger.rng);
-    let said = Binding {
+    let declared = Binding {
         cluster: CLUSTER,
         device: device(FORGER),
         volume: VolumeId::from_bytes([1; 16]),
@@ -179,14 +183,14 @@ async fn forge(forger: &mut Caller, key: &EscrowPublicKey, version: KeyVersion) 
         protector_kind: kind,
         version,
     };
-    let (bound, differs) = rebound(&said, forger.rng.random_range(0..5));
+    let (bound, differs) = alter_binding(&declared, forger.rng.random_range(0..5));
     let text = secret.expose_secret();
     let sealed = seal(key, &bound, Part::Key, text.as_bytes(), &mut forger.rng).unwrap();
     let request = v1::EscrowRecoveryKeyRequest {
         request_id: forger.request_id(),
-        device_id: said.device.to_string(),
-        volume_id: said.volume.to_string(),
-        protector_id: said.protector.to_string(),
+        device_id: declared.device.to_string(),
+        volume_id: declared.volume.to_string(),
+        protector_id: declared.protector.to_string(),
         protector_kind: v1::ProtectorKind::Luks2RecoveryKey.into(),
         volume_kind: v1::VolumeKind::FixedData.into(),
         expected_version: version.get() - 1,
@@ -207,16 +211,16 @@ async fn forge(forger: &mut Caller, key: &EscrowPublicKey, version: KeyVersion) 
         return false;
     }
     forger.world.note(format!("sealed for another {differs}"));
-    forger.world.oracle.lock().forged.push((said.protector, differs));
+    forger.world.oracle.lock().forged.push((declared.protector, differs));
     true
 }
 
-/// An operator without a role.
+/// Runs a user who has no role.
 pub(crate) async fn stranger(world: Arc<World>) -> turmoil::Result {
     let mut stranger = Caller::new(&world, "stranger", 500);
-    made(&world).await;
+    wait_until_ready(&world).await;
     let _working = world.work();
-    while !World::is(&world.stopping) {
+    while !World::is_set(&world.stopping) {
         let pause = stranger.rng.random_range(200..1200);
         sleep(Duration::from_millis(pause)).await;
         let protector = world.oracle.lock().escrows.last().map(|escrowed| escrowed.protector);
@@ -231,15 +235,15 @@ pub(crate) async fn stranger(world: Arc<World>) -> turmoil::Result {
     Ok(())
 }
 
-/// What was allowed, if anything was.
+/// Tries operations that need a role, and returns the first that was allowed.
 async fn try_all(
     stranger: &mut Caller,
     channel: &Channel,
     protector: ProtectorId,
 ) -> Option<&'static str> {
-    let asked = ask(stranger, protector);
+    let request = disclose_request(stranger, protector);
     let mut recovery = RecoveryServiceClient::new(channel.clone());
-    if matches!(timeout(PATIENCE, recovery.disclose_key(asked)).await, Ok(Ok(_))) {
+    if matches!(timeout(CALL_TIMEOUT, recovery.disclose_key(request)).await, Ok(Ok(_))) {
         return Some("disclose a key");
     }
     let grant = v1::GrantRoleRequest {
@@ -249,11 +253,11 @@ async fn try_all(
         groups: Vec::new(),
     };
     let mut admin = AdminServiceClient::new(channel.clone());
-    if matches!(timeout(PATIENCE, admin.grant_role(grant)).await, Ok(Ok(_))) {
+    if matches!(timeout(CALL_TIMEOUT, admin.grant_role(grant)).await, Ok(Ok(_))) {
         return Some("grant a role");
     }
     let listed = admin.list_grants(v1::ListGrantsRequest::default());
-    if matches!(timeout(PATIENCE, listed).await, Ok(Ok(_))) {
+    if matches!(timeout(CALL_TIMEOUT, listed).await, Ok(Ok(_))) {
         return Some("list the grants");
     }
     None

@@ -1,66 +1,68 @@
-//! One run: a cluster, its callers, its faults, and then the healing, after which all has to be well.
+//! One simulation run: a cluster with its clients and faults, followed by healing, after which all
+//! invariants must hold.
 
 use std::sync::Arc;
 use std::sync::atomic::Ordering;
 use std::time::{Duration, Instant};
 
-use holdfast_state::{Heads, query};
+use holdfast_state::{StateMeta, query};
 use turmoil::{Builder, Sim};
 
+use super::coverage::CoverageLayer;
 use super::credentials::{AGENTS, agent_host};
 use super::disks;
-use super::nemesis::{Faults, Nemesis};
+use super::nemesis::{FaultProfile, Nemesis};
 use super::operator;
 use super::oracle::Check;
 use super::probes;
-use super::sights::Listener;
 use super::workload;
 use super::world::World;
 
-/// How long things go wrong.
-const FAULTS: u64 = 8_000;
-/// How often it is looked at what would be on a disk if the power went, in milliseconds.
-const POWER: u64 = 67;
-/// How long callers go on after everything is mended.
-const CALM: u64 = 1_000;
-/// How long the nodes may take to be level after that. What was cut off is lost for good to a simulated connection, which sends
-/// nothing twice; one for snapshots is given up 35 s later.
-const LEVEL: u64 = 60_000;
-/// How long a write may take to be acknowledged after everything is mended.
-const FIRST_WRITE: u64 = 10_000;
+/// Duration of the fault phase, in milliseconds.
+const FAULT_PHASE_MS: u64 = 8_000;
+/// Interval in milliseconds between checks of what a disk would hold after a power cut.
+const POWER_CHECK_INTERVAL_MS: u64 = 67;
+/// Time in milliseconds for which clients continue after all faults are healed.
+const CALM_PHASE_MS: u64 = 1_000;
+/// Time in milliseconds that the nodes then have to converge. A simulated connection never
+/// retransmits, so data dropped by a partition is lost permanently, and a snapshot connection times
+/// out only after 35 s.
+const CONVERGENCE_TIMEOUT_MS: u64 = 60_000;
+/// Time in milliseconds within which a write must be acknowledged after all faults are healed.
+const FIRST_WRITE_TIMEOUT_MS: u64 = 10_000;
 
-/// What came of it.
+/// The result of a run.
 pub(crate) struct Report {
     pub(crate) hash: u64,
     pub(crate) violations: Vec<String>,
     pub(crate) events: Vec<String>,
-    /// How often what was seen, as `name=times`.
-    pub(crate) sights: String,
+    /// The coverage counters, as `name=count` pairs.
+    pub(crate) coverage: String,
     pub(crate) simulated: Duration,
     pub(crate) wall: Duration,
-    /// Time that a processor worked on it: a busy machine does not count.
-    pub(crate) processor: Duration,
+    /// The CPU time used, which does not depend on the load of the host.
+    pub(crate) cpu_time: Duration,
 }
 
-pub(crate) fn run(seed: u64, faults: Faults, echo: bool) -> Report {
-    holdfast_core::planted::announce().unwrap();
-    let (began, worked) = (Instant::now(), processor_time());
+pub(crate) fn run(seed: u64, faults: FaultProfile, echo: bool) -> Report {
+    holdfast_core::bug_injection::announce().unwrap();
+    let (began, worked) = (Instant::now(), thread_cpu_time());
     holdfast_core::runtime::simulate(seed);
-    if faults == Faults::Slow {
+    if faults == FaultProfile::Slow {
         holdfast_core::runtime::slow_disks();
     }
     let world = World::new(seed, echo);
-    // Where all messages take equally long, nothing but chance keeps two candidates apart.
-    let latency = if faults == Faults::Elections { (5, 5) } else { LATENCY };
-    let _listening = Listener(Arc::clone(&world.oracle.lock().sights)).listen();
+    // With a constant latency, only randomness can break a tie between two candidates.
+    let latency = if faults == FaultProfile::Elections { (5, 5) } else { LATENCY };
+    let _listening = CoverageLayer(Arc::clone(&world.oracle.lock().coverage)).install();
     let mut nemesis = Nemesis::new(seed, faults);
     let mut sim = three_nodes(&world, &mut nemesis, latency);
     for number in 1..=AGENTS {
         sim.client(agent_host(number), workload::agent(Arc::clone(&world), number));
     }
-    sim.client("desk", workload::desk(Arc::clone(&world)));
+    sim.client("desk", workload::help_desk(Arc::clone(&world)));
     sim.client("ops", operator::operator(Arc::clone(&world)));
-    if faults != Faults::All {
+    if faults != FaultProfile::All {
         sim.client("reader", probes::reader(Arc::clone(&world)));
         sim.client("forger", probes::forger(Arc::clone(&world)));
         sim.client("stranger", probes::stranger(Arc::clone(&world)));
@@ -77,17 +79,17 @@ pub(crate) fn run(seed: u64, faults: Faults, echo: bool) -> Report {
         hash: oracle.hash(),
         violations: oracle.violations.clone(),
         events: oracle.events.clone(),
-        sights: oracle.sights.lock().to_string(),
+        coverage: oracle.coverage.lock().to_string(),
         simulated: Duration::from_millis(millis),
         wall: began.elapsed(),
-        processor: processor_time().saturating_sub(worked),
+        cpu_time: thread_cpu_time().saturating_sub(worked),
     }
 }
 
-/// Milliseconds that a message takes: least and most.
+/// Minimum and maximum message latency, in milliseconds.
 pub(crate) const LATENCY: (u64, u64) = (1, 8);
 
-/// Three machines on a network, not yet a cluster.
+/// Creates a network of three machines that do not form a cluster yet.
 pub(crate) fn three_nodes(
     world: &Arc<World>,
     nemesis: &mut Nemesis,
@@ -108,13 +110,14 @@ pub(crate) fn three_nodes(
     sim
 }
 
-/// How long this thread, which does everything, has had a processor.
-fn processor_time() -> Duration {
+/// Returns the CPU time of this thread, which runs the whole simulation.
+fn thread_cpu_time() -> Duration {
     let text = std::fs::read_to_string("/proc/thread-self/schedstat").unwrap();
     Duration::from_nanos(text.split_whitespace().next().unwrap().parse().unwrap())
 }
 
-/// One step of the whole simulation. False once all callers are done or something is wrong.
+/// Advances the simulation by one step. Returns false once all clients are done or an invariant is
+/// violated.
 pub(crate) fn step(sim: &mut Sim<'_>, world: &Arc<World>) -> bool {
     let done = match sim.step() {
         Ok(done) => done,
@@ -128,58 +131,62 @@ pub(crate) fn step(sim: &mut Sim<'_>, world: &Arc<World>) -> bool {
 }
 
 fn drive(sim: &mut Sim<'_>, world: &Arc<World>, nemesis: &mut Nemesis) {
-    while world.millis() < FAULTS {
+    while world.millis() < FAULT_PHASE_MS {
         if !step(sim, world) {
             return;
         }
         nemesis.step(sim, world);
-        if world.millis().is_multiple_of(POWER) {
-            disks::if_power_went(world, world.millis() / POWER);
+        if world.millis().is_multiple_of(POWER_CHECK_INTERVAL_MS) {
+            disks::check_power_cut(world, world.millis() / POWER_CHECK_INTERVAL_MS);
         }
     }
     nemesis.heal(sim, world);
     let healed = world.millis();
     let before = world.oracle.lock().escrows.len();
     let mut written = false;
-    while world.millis() < healed + CALM || !written {
+    while world.millis() < healed + CALM_PHASE_MS || !written {
         if !step(sim, world) {
             return;
         }
-        nemesis.keep_up(sim, world);
+        nemesis.maintain(sim, world);
         written = written || world.oracle.lock().escrows.len() > before;
-        if !written && world.millis() > healed + FIRST_WRITE {
-            world.violation(Check::Live, "no write is acknowledged although all is mended");
+        if !written && world.millis() > healed + FIRST_WRITE_TIMEOUT_MS {
+            world.violation(Check::Live, "no write is acknowledged although all faults are healed");
             return;
         }
     }
     world.stopping.store(true, Ordering::Relaxed);
     let stopped = world.millis();
-    let mut level = None;
-    // Level for a while, and everybody has been answered.
-    while level.is_none_or(|since: u64| world.millis() < since + 300) {
+    let mut converged_since = None;
+    // Wait until the nodes have stayed converged for a while and every client has its response.
+    while converged_since.is_none_or(|since: u64| world.millis() < since + 300) {
         if !step(sim, world) {
             return;
         }
-        nemesis.keep_up(sim, world);
+        nemesis.maintain(sim, world);
         let idle = world.working.load(Ordering::Relaxed) == 0;
-        level = if idle && is_level(world) { level.or(Some(world.millis())) } else { None };
-        if world.millis() > stopped + LEVEL {
-            let what = if idle { "the nodes are not level" } else { "callers have no answer" };
+        converged_since = if idle && is_converged(world) {
+            converged_since.or(Some(world.millis()))
+        } else {
+            None
+        };
+        if world.millis() > stopped + CONVERGENCE_TIMEOUT_MS {
+            let what = if idle { "the nodes have not converged" } else { "callers have no answer" };
             world.violation(
                 Check::Live,
-                format!("{what} although all is mended: {}", standing(world)),
+                format!("{what} although all faults are healed: {}", describe_machines(world)),
             );
             return;
         }
     }
-    world.note("level");
-    everything_is_there(world);
-    world.level.store(true, Ordering::Relaxed);
+    world.note("converged");
+    check_no_escrow_lost(world);
+    world.converged.store(true, Ordering::Relaxed);
     while step(sim, world) {}
 }
 
-/// Whether all members run and have applied the same.
-fn is_level(world: &World) -> bool {
+/// Returns true if all members are running and have applied the same entries.
+fn is_converged(world: &World) -> bool {
     if world.change.lock().is_some() || !world.removed.lock().is_empty() {
         return false;
     }
@@ -189,7 +196,8 @@ fn is_level(world: &World) -> bool {
         let Some((last, index)) = machine.seen.filter(|_| machine.node.is_some()) else {
             return false;
         };
-        let version = machine.node.as_ref().map(|node| Heads::load(node.view()).unwrap().version);
+        let version =
+            machine.node.as_ref().map(|node| StateMeta::load(node.state_store()).unwrap().version);
         if last != index || version != Some(machine.knows) {
             return false;
         }
@@ -198,14 +206,14 @@ fn is_level(world: &World) -> bool {
     applied.windows(2).all(|pair| pair[0] == pair[1])
 }
 
-/// Where every machine stands, in words.
-fn standing(world: &World) -> String {
+/// Describes the status of every machine.
+fn describe_machines(world: &World) -> String {
     let machines = world.machines.lock();
-    let mut said: Vec<String> = machines
+    let mut parts: Vec<String> = machines
         .iter()
         .map(|(id, machine)| {
             let runs = if machine.node.is_some() { "runs" } else { "is off" };
-            let leads = if machine.leads { ", leads" } else { "" };
+            let leads = if machine.is_leader { ", leads" } else { "" };
             format!(
                 "n{id} {runs}{leads}, term {}, log and applied {:?}",
                 machine.term, machine.seen
@@ -213,20 +221,20 @@ fn standing(world: &World) -> String {
         })
         .collect();
     drop(machines);
-    said.extend(world.change.lock().map(|change| format!("{change:?} is not done")));
-    said.extend(world.removed.lock().iter().map(|id| format!("n{id} is removed and runs")));
-    said.join("; ")
+    parts.extend(world.change.lock().map(|change| format!("{change:?} is not done")));
+    parts.extend(world.removed.lock().iter().map(|id| format!("n{id} is removed and runs")));
+    parts.join("; ")
 }
 
-/// Every acknowledged escrow is in the state of every node, as it was sent.
-fn everything_is_there(world: &World) {
+/// Checks that every acknowledged escrow is in the state of every node, exactly as it was sent.
+fn check_no_escrow_lost(world: &World) {
     let escrows = world.oracle.lock().escrows.clone();
     let machines = world.machines.lock();
     let mut lost = Vec::new();
     for (id, machine) in machines.iter() {
         let Some(node) = &machine.node else { continue };
         for escrowed in &escrows {
-            match query::key(node.view(), escrowed.protector, escrowed.version) {
+            match query::key(node.state_store(), escrowed.protector, escrowed.version) {
                 Ok(Some(stored)) if stored.sealed == escrowed.sealed => {}
                 Ok(_) => lost.push(format!("n{id} lost the escrow at {}", escrowed.index)),
                 Err(error) => lost.push(format!("n{id} can't read: {error}")),

@@ -1,4 +1,4 @@
-//! Single faults, told step by step: what once went wrong, and must not again.
+//! Scripted regression scenarios, each with a single fault that once caused a failure.
 
 use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, Ordering};
@@ -12,41 +12,42 @@ use holdfast_state::{Command, CommandBody};
 use tokio::time::sleep;
 
 use super::credentials::{AGENTS, agent_host, host};
-use super::nemesis::{Faults, Nemesis};
-use super::operator::make_cluster;
+use super::nemesis::{FaultProfile, Nemesis};
+use super::operator::init_cluster;
 use super::oracle::Check;
 use super::run::{LATENCY, step, three_nodes};
 use super::workload::{self, Caller};
 use super::world::World;
 
-/// How long it may take until entries that are not delivered are noticed, and somebody else is elected.
-const REPLACED: u64 = 2_500;
+/// Time in milliseconds within which stalled replication must be detected and another leader
+/// elected.
+const REPLACEMENT_TIMEOUT_MS: u64 = 2_500;
 
-/// Runs a cluster with its agents until `story` has been told or something is wrong.
-fn tell<S>(seed: u64, latency: (u64, u64), story: impl Fn(Caller) -> S)
+/// Runs a cluster with its agents until `scenario` completes or an invariant is violated.
+fn run_scenario<S>(seed: u64, latency: (u64, u64), scenario: impl Fn(Caller) -> S)
 where
     S: Future<Output = ()> + 'static,
 {
     holdfast_core::runtime::simulate(seed);
     let world = World::new(seed, std::env::var_os("HOLDFAST_SIM_ECHO").is_some());
-    let mut sim = three_nodes(&world, &mut Nemesis::new(seed, Faults::All), latency);
+    let mut sim = three_nodes(&world, &mut Nemesis::new(seed, FaultProfile::All), latency);
     for number in 1..=AGENTS {
         sim.client(agent_host(number), workload::agent(Arc::clone(&world), number));
     }
-    let story = story(Caller::new(&world, "ops", 200));
-    let told = Arc::new(AtomicBool::new(false));
-    let end = Arc::clone(&told);
+    let scenario = scenario(Caller::new(&world, "ops", 200));
+    let finished = Arc::new(AtomicBool::new(false));
+    let end = Arc::clone(&finished);
     sim.client("desk", async move {
-        story.await;
+        scenario.await;
         end.store(true, Ordering::Relaxed);
         Ok(())
     });
-    while !told.load(Ordering::Relaxed) && step(&mut sim, &world) {}
+    while !finished.load(Ordering::Relaxed) && step(&mut sim, &world) {}
     let oracle = world.oracle.lock();
     assert_eq!(oracle.violations, [""; 0], "{}", oracle.events.join("\n"));
 }
 
-/// Who leads, as the node says.
+/// Returns the leader's id according to `node`.
 async fn leader(ops: &mut Caller, node: u64) -> u64 {
     let mut client = ClusterServiceClient::new(ops.channel(node));
     let status = client.get_status(v1::GetStatusRequest { all_members: true }).await;
@@ -69,16 +70,17 @@ async fn wait_for_escrows(ops: &Caller, more: usize, within: u64) {
     }
 }
 
-/// holdfast-chaos, seed 7, `clock-behind`: a leader that could not connect, but was heard over the connections that it had, led on
-/// while nothing was written.
+/// Regression test for holdfast-chaos seed 7, `clock-behind`: a leader that could not open new
+/// connections stayed leader through heartbeats on its existing ones, while no write succeeded.
 #[test]
-fn a_leader_that_can_send_heartbeats_and_no_entries_is_replaced() {
-    tell(1, LATENCY, |mut ops| async move {
-        make_cluster(&mut ops).await;
+fn leader_that_sends_heartbeats_but_no_entries_is_replaced() {
+    run_scenario(1, LATENCY, |mut ops| async move {
+        init_cluster(&mut ops).await;
         wait_for_escrows(&ops, 20, 10_000).await;
         let first = leader(&mut ops, 1).await;
         let victim = first % 3 + 1;
-        // It asks the others how they are: over these connections it will ask for votes, and send heartbeats.
+        // The victim queries the other nodes' status. It will later use these connections for vote
+        // requests and heartbeats.
         assert_eq!(leader(&mut ops, victim).await, first);
         ops.world.machines.lock()[&victim].closed.store(true, Ordering::Relaxed);
         ops.world.note(format!("n{victim} can't connect any more"));
@@ -89,10 +91,10 @@ fn a_leader_that_can_send_heartbeats_and_no_entries_is_replaced() {
         let began = ops.world.millis();
         assert_eq!(leader(&mut ops, victim).await, victim, "elected over what it had");
         while [0, victim].contains(&leader(&mut ops, first).await) {
-            if ops.world.millis() > began + REPLACED {
+            if ops.world.millis() > began + REPLACEMENT_TIMEOUT_MS {
                 ops.world.violation(
                     Check::Live,
-                    format!("n{victim} was not replaced within {REPLACED} ms"),
+                    format!("n{victim} was not replaced within {REPLACEMENT_TIMEOUT_MS} ms"),
                 );
                 return;
             }
@@ -106,10 +108,10 @@ fn node(ops: &Caller, id: u64) -> Node {
     ops.world.machines.lock()[&id].node.clone().unwrap()
 }
 
-/// Whether something comes to be true within so many milliseconds.
-async fn within(millis: u64, is_so: impl Fn() -> bool) -> bool {
+/// Returns true if the condition becomes true within `millis` milliseconds.
+async fn within(millis: u64, condition: impl Fn() -> bool) -> bool {
     for _ in 0..millis {
-        if is_so() {
+        if condition() {
             return true;
         }
         sleep(Duration::from_millis(1)).await;
@@ -118,9 +120,9 @@ async fn within(millis: u64, is_so: impl Fn() -> bool) -> bool {
 }
 
 #[test]
-fn an_idle_leader_sends_a_heartbeat_every_200_ms_and_outlasts_300_ms_of_silence_but_not_750() {
-    tell(1, (5, 5), |mut ops| async move {
-        make_cluster(&mut ops).await;
+fn idle_leader_heartbeats_every_200_ms_and_survives_300_ms_but_not_750() {
+    run_scenario(1, (5, 5), |mut ops| async move {
+        init_cluster(&mut ops).await;
         ops.world.stopping.store(true, Ordering::Relaxed);
         assert!(within(2_000, || ops.world.working.load(Ordering::Relaxed) == 0).await);
         let id = leader(&mut ops, 1).await;
@@ -128,26 +130,27 @@ fn an_idle_leader_sends_a_heartbeat_every_200_ms_and_outlasts_300_ms_of_silence_
         let (age, term) = (|| leader.freshness().age.as_millis(), leader.metrics().term);
         assert!(within(5_000, || age() >= 190).await, "it leaves out no heartbeat");
         assert!(!within(5_000, || age() > 220).await, "it leaves out more than one");
-        // At the worst moment: just before the next heartbeat.
+        // Worst case: just before the next heartbeat.
         assert!(within(1_000, || age() >= 190).await);
         followers.iter().for_each(|follower| turmoil::hold(host(id), host(*follower)));
         sleep(Duration::from_millis(300)).await;
         followers.iter().for_each(|follower| turmoil::release(host(id), host(*follower)));
         assert!(!within(2_000, || leader.metrics().term != term).await, "there was an election");
-        // At the best moment: just after one.
+        // Best case: just after a heartbeat.
         assert!(within(1_000, || age() <= 20).await);
         followers.iter().for_each(|follower| turmoil::hold(host(id), host(*follower)));
-        let stands = |id: &u64| node(&ops, *id).metrics().term != term;
-        assert!(within(750, || followers.iter().any(stands)).await, "there is no election");
+        let is_candidate = |id: &u64| node(&ops, *id).metrics().term != term;
+        assert!(within(750, || followers.iter().any(is_candidate)).await, "there is no election");
         followers.iter().for_each(|follower| turmoil::release(host(id), host(*follower)));
     });
 }
 
-/// Found by reading openraft. The followers could as well have elected another leader while their answers were on the way.
+/// Found by reading openraft. The followers could have elected another leader while their responses
+/// were in flight.
 #[test]
-fn answers_that_were_given_before_a_read_do_not_confirm_it() {
-    tell(1, (5, 5), |mut ops| async move {
-        make_cluster(&mut ops).await;
+fn responses_sent_before_a_read_do_not_confirm_it() {
+    run_scenario(1, (5, 5), |mut ops| async move {
+        init_cluster(&mut ops).await;
         wait_for_escrows(&ops, 5, 10_000).await;
         ops.world.stopping.store(true, Ordering::Relaxed);
         assert!(within(2_000, || ops.world.working.load(Ordering::Relaxed) == 0).await);
@@ -169,7 +172,7 @@ fn answers_that_were_given_before_a_read_do_not_confirm_it() {
         assert!(within(100, || followers.iter().all(has_it)).await);
         followers.iter().for_each(|follower| turmoil::hold(host(id), host(*follower)));
         let read = tokio::spawn(async move { reader.read_barrier().await });
-        // The answers arrive one after the other, and nothing gets to the followers any more.
+        // The responses arrive one at a time, and no further message reaches the followers.
         for follower in followers {
             assert!(!within(10, || read.is_finished()).await, "nobody has answered");
             assert_eq!(write.is_finished(), follower == followers[1]);
@@ -180,11 +183,11 @@ fn answers_that_were_given_before_a_read_do_not_confirm_it() {
     });
 }
 
-/// Seed 1745 on 2026-12-25: it went on refusing for up to 5 s.
+/// Regression test for seed 1745 on 2026-12-25: the node kept refusing proposals for up to 5 s.
 #[test]
-fn a_node_proposes_again_within_a_second_when_its_clock_was_set_right() {
-    tell(1, LATENCY, |mut ops| async move {
-        make_cluster(&mut ops).await;
+fn node_proposes_again_within_a_second_after_its_clock_is_corrected() {
+    run_scenario(1, LATENCY, |mut ops| async move {
+        init_cluster(&mut ops).await;
         ops.world.stopping.store(true, Ordering::Relaxed);
         let id = leader(&mut ops, 1).await % 3 + 1;
         let clock = Arc::clone(&ops.world.machines.lock()[&id].clock);

@@ -1,4 +1,4 @@
-//! Seeds, each in a process of its own.
+//! Runs seeds, each in its own process.
 
 use std::collections::BTreeMap;
 use std::process::Command;
@@ -6,26 +6,27 @@ use std::sync::Mutex;
 use std::sync::mpsc::{RecvTimeoutError, Sender};
 use std::time::{Duration, Instant};
 
-use super::nemesis::Faults;
+use super::nemesis::FaultProfile;
 use super::run::run;
 
 const SEED: &str = "HOLDFAST_SIM_SEED";
 const SEEDS: &str = "HOLDFAST_SIM_SEEDS";
-/// Which faults: `all`, `probes`, `votes`, `rot`, `slow`, `upgrades`, `elections`.
+/// Selects the fault profile: `all`, `probes`, `votes`, `rot`, `slow`, `upgrades` or `elections`.
 const FAULTS: &str = "HOLDFAST_SIM_FAULTS";
 const JOBS: &str = "HOLDFAST_SIM_JOBS";
 const ECHO: &str = "HOLDFAST_SIM_ECHO";
-/// What `cargo test` runs every day: some 4 s of processor time each, unoptimised. Enough for all sights to be seen.
-const DAILY: std::ops::Range<u64> = 100..124;
-/// Seeds at the same time.
-const DAILY_JOBS: usize = 2;
+/// The seeds that `cargo test` runs by default, each taking about 4 s of CPU time unoptimised. They
+/// are enough to hit every coverage counter.
+const DEFAULT_SEEDS: std::ops::Range<u64> = 100..124;
+/// Default number of seeds that run in parallel.
+const DEFAULT_JOBS: usize = 2;
 
-/// Runs a seed in a process of its own; what it printed in one line, and whether all was well.
-fn child(seed: u64) -> (String, bool) {
-    child_under(seed, &variable(FAULTS).unwrap_or_default())
+/// Runs a seed in its own process. Returns its summary line and whether it passed.
+fn run_child(seed: u64) -> (String, bool) {
+    run_child_with_faults(seed, &variable(FAULTS).unwrap_or_default())
 }
 
-fn child_under(seed: u64, faults: &str) -> (String, bool) {
+fn run_child_with_faults(seed: u64, faults: &str) -> (String, bool) {
     let output = Command::new(std::env::current_exe().unwrap())
         .args(["--ignored", "--exact", "seeds::one_seed", "--nocapture", "--test-threads=1"])
         .env(SEED, seed.to_string())
@@ -38,11 +39,11 @@ fn child_under(seed: u64, faults: &str) -> (String, bool) {
         Some(line) => line.to_owned(),
         None => format!("seed={seed} {}", String::from_utf8_lossy(&output.stderr)),
     };
-    // A process that ran no seed ends well too.
+    // A process that ran no seed also exits successfully.
     (what, output.status.success() && line.is_some())
 }
 
-/// The `name=times` of a line.
+/// Parses the `name=count` pairs of a summary line.
 fn counts(line: &str) -> Vec<(String, u64)> {
     let words = line.split(';').next().unwrap_or_default().split_whitespace();
     let pairs = words.filter_map(|word| word.split_once('='));
@@ -53,7 +54,7 @@ fn variable(name: &str) -> Option<String> {
     std::env::var(name).ok().filter(|value| !value.is_empty())
 }
 
-/// `A..B` or one number.
+/// Parses `A..B` or a single number.
 fn range(text: &str) -> std::ops::Range<u64> {
     match text.split_once("..") {
         Some((from, to)) => from.parse().unwrap()..to.parse().unwrap(),
@@ -64,12 +65,13 @@ fn range(text: &str) -> std::ops::Range<u64> {
     }
 }
 
-/// How long a seed may take, a hundred times what it takes where the test is not optimised.
-const LIMIT: Duration = Duration::from_secs(600);
+/// Timeout for one seed: a hundred times its duration in an unoptimised build.
+const SEED_TIMEOUT: Duration = Duration::from_secs(600);
 
-/// Ends this process, as a failed test does, if what is returned was not dropped by then: a step of the simulation that never
-/// ends can't be interrupted.
-fn end_after(limit: Duration, seed: u64) -> Sender<()> {
+/// Starts a watchdog that exits the process, as a failed test would, unless the returned sender is
+/// dropped within `limit`. A simulation step that never ends cannot be interrupted in any other
+/// way.
+fn start_watchdog(limit: Duration, seed: u64) -> Sender<()> {
     let (running, end) = std::sync::mpsc::channel();
     std::thread::spawn(move || {
         if end.recv_timeout(limit) == Err(RecvTimeoutError::Timeout) {
@@ -84,17 +86,17 @@ fn end_after(limit: Duration, seed: u64) -> Sender<()> {
 #[ignore = "one seed a process; the other tests start it"]
 fn one_seed() {
     let seed = variable(SEED).map_or(0, |seed| seed.parse().unwrap());
-    let faults = Faults::named(&variable(FAULTS).unwrap_or_default());
-    let _running = end_after(LIMIT, seed);
+    let faults = FaultProfile::named(&variable(FAULTS).unwrap_or_default());
+    let _running = start_watchdog(SEED_TIMEOUT, seed);
     let report = run(seed, faults, variable(ECHO).is_some());
-    let speed = report.simulated.as_secs_f64() / report.processor.as_secs_f64();
+    let speed = report.simulated.as_secs_f64() / report.cpu_time.as_secs_f64();
     println!(
         "\nSIMULATED seed={seed} hash={:016x} simulated={:.1}s wall={:.2}s processor={:.2}s speed={speed:.1} {}; {}",
         report.hash,
         report.simulated.as_secs_f64(),
         report.wall.as_secs_f64(),
-        report.processor.as_secs_f64(),
-        report.sights,
+        report.cpu_time.as_secs_f64(),
+        report.coverage,
         report.violations.first().map_or("all is well", String::as_str),
     );
     if !report.violations.is_empty() {
@@ -105,59 +107,59 @@ fn one_seed() {
 
 #[test]
 fn the_same_seed_gives_the_same_run() {
-    let hash = |(line, well): (String, bool)| {
-        assert!(well, "{line}");
+    let hash = |(line, passed): (String, bool)| {
+        assert!(passed, "{line}");
         line.split_whitespace().find(|word| word.starts_with("hash=")).unwrap().to_owned()
     };
-    let first = hash(child(1));
-    assert_eq!(first, hash(child(1)));
-    assert_ne!(first, hash(child(2)));
+    let first = hash(run_child(1));
+    assert_eq!(first, hash(run_child(1)));
+    assert_ne!(first, hash(run_child(2)));
 }
 
 #[test]
-fn a_node_is_believed_again_when_its_wrong_clock_was_set_right() {
-    // A node that was ten years ahead refused certificates on connections that it had; what it thought of them is not to stick to the
-    // connections.
-    let (line, well) = child(266);
-    assert!(well, "{line}");
+fn node_is_trusted_again_after_its_clock_is_corrected() {
+    // A node whose clock was ten years ahead rejected certificates on its existing connections.
+    // That rejection must not stay attached to the connections.
+    let (line, passed) = run_child(266);
+    assert!(passed, "{line}");
     assert!(counts(&line).iter().any(|(name, times)| name == "refused_for_time" && *times > 0));
 }
 
 #[test]
-fn a_snapshot_whose_connection_died_without_a_word_is_sent_anew() {
-    // A new member waited for it, and nobody knew, for a minute.
-    let (line, well) = child(6245);
-    assert!(well, "{line}");
+fn snapshot_is_resent_after_its_connection_dies_silently() {
+    // A new member once waited a minute for the snapshot without this being detected.
+    let (line, passed) = run_child(6245);
+    assert!(passed, "{line}");
 }
 
 #[test]
-fn promises_that_are_put_to_the_test_one_by_one_hold() {
-    let (line, well) = child_under(5, "probes");
-    assert!(well, "{line}");
+fn invariants_hold_under_probing_clients() {
+    let (line, passed) = run_child_with_faults(5, "probes");
+    assert!(passed, "{line}");
 }
 
 #[test]
-fn a_vote_is_not_forgotten_when_the_power_goes_right_after_it() {
-    let (line, well) = child_under(5, "votes");
-    assert!(well, "{line}");
+fn vote_survives_an_immediate_power_cut() {
+    let (line, passed) = run_child_with_faults(5, "votes");
+    assert!(passed, "{line}");
 }
 
 #[test]
-fn members_of_mixed_versions_stay_level_while_they_are_upgraded_and_put_back() {
-    let (line, well) = child_under(5, "upgrades");
-    assert!(well, "{line}");
+fn mixed_versions_converge_during_upgrade_and_rollback() {
+    let (line, passed) = run_child_with_faults(5, "upgrades");
+    assert!(passed, "{line}");
 }
 
 #[test]
-fn a_leader_that_falls_silent_is_replaced_soon_time_after_time() {
-    let (line, well) = child_under(5, "elections");
-    assert!(well, "{line}");
+fn isolated_leaders_are_repeatedly_replaced_promptly() {
+    let (line, passed) = run_child_with_faults(5, "elections");
+    assert!(passed, "{line}");
 }
 
 #[test]
-fn nothing_that_was_promised_breaks_under_many_seeds() {
-    let seeds = variable(SEEDS).map_or(DAILY, |text| range(&text));
-    let jobs = variable(JOBS).and_then(|text| text.parse().ok()).unwrap_or(DAILY_JOBS);
+fn invariants_hold_under_many_seeds() {
+    let seeds = variable(SEEDS).map_or(DEFAULT_SEEDS, |text| range(&text));
+    let jobs = variable(JOBS).and_then(|text| text.parse().ok()).unwrap_or(DEFAULT_JOBS);
     let began = Instant::now();
     let seen = Mutex::new(BTreeMap::<String, u64>::new());
     let todo = Mutex::new(seeds.clone());
@@ -167,12 +169,12 @@ fn nothing_that_was_promised_breaks_under_many_seeds() {
             scope.spawn(|| {
                 loop {
                     let Some(seed) = todo.lock().unwrap().next() else { return };
-                    let (line, well) = child(seed);
+                    let (line, passed) = run_child(seed);
                     println!("{line}");
                     for (name, times) in counts(&line) {
                         *seen.lock().unwrap().entry(name).or_default() += times;
                     }
-                    if !well {
+                    if !passed {
                         failed.lock().unwrap().push(seed);
                     }
                 }
@@ -190,5 +192,5 @@ fn nothing_that_was_promised_breaks_under_many_seeds() {
     );
     let never: Vec<_> =
         seen.into_inner().unwrap().into_iter().filter(|(_, times)| *times == 0).collect();
-    assert!(seeds != DAILY || never.is_empty(), "no seed had any of this: {never:?}");
+    assert!(seeds != DEFAULT_SEEDS || never.is_empty(), "no seed had any of this: {never:?}");
 }

@@ -1,25 +1,26 @@
-//! Members are upgraded one after another, and some are put back on the way.
+//! Rolling upgrades of the members, with some rollbacks along the way.
 
 use std::sync::Arc;
 
 use holdfast_state::StateVersion;
 use turmoil::Sim;
 
-use super::nemesis::{Faults, Nemesis, start, stop};
+use super::nemesis::{FaultProfile, Nemesis, start, stop};
 use super::world::World;
 
 impl Nemesis {
-    /// Who joins later comes with the new program.
+    /// Returns the sequence of binary versions for a node. Nodes that join later start with the new
+    /// version.
     pub(super) fn programs(&self, id: u64) -> Vec<StateVersion> {
         let (old, new) = (StateVersion::NEWEST, StateVersion::NEWEST.next());
         match self.kinds {
-            Faults::Upgrades if id <= 3 => vec![old, new, old, new],
-            Faults::Upgrades => vec![new],
+            FaultProfile::Upgrades if id <= 3 => vec![old, new, old, new],
+            FaultProfile::Upgrades => vec![new],
             _ => vec![old],
         }
     }
 
-    /// Brings the upgrade to its end.
+    /// Completes the upgrade on all machines.
     pub(super) fn upgrade(sim: &mut Sim<'_>, world: &Arc<World>) {
         let mut old = Vec::new();
         for (id, machine) in world.machines.lock().iter_mut() {

@@ -1,4 +1,5 @@
-//! What agents and the help desk do, through the public API, and what they must be told.
+//! The workload of the agents and the help desk through the public API, with checks of the
+//! responses.
 
 use std::collections::BTreeMap;
 use std::future::Future;
@@ -23,26 +24,26 @@ use tonic::transport::{Channel, Endpoint};
 use tonic::{Code, Response, Status};
 
 use super::cluster::CLIENT_PORT;
+use super::coverage::Sight;
 use super::credentials::{CLUSTER, device, host};
-use super::net::{Connections, counted_channel};
-use super::oracle::{Check, Disclosed, Escrowed};
-use super::sights::Sight;
+use super::net::{ConnectionCount, counted_channel};
+use super::oracle::{AckedDisclosure, AckedEscrow, Check};
 use super::world::World;
 
-/// How long a call may take before its outcome counts as unknown.
-pub(crate) const PATIENCE: Duration = Duration::from_secs(3);
-/// Volumes of each device.
+/// Timeout after which the outcome of a call counts as unknown.
+pub(crate) const CALL_TIMEOUT: Duration = Duration::from_secs(3);
+/// Number of volumes per device.
 const VOLUMES: u8 = 2;
-/// Below the quota of one requester.
-const MOST_DISCLOSURES: usize = 150;
+/// Maximum number of disclosures, chosen to stay below one requester's quota.
+const MAX_DISCLOSURES: usize = 150;
 
-/// Somebody who calls the servers.
+/// A simulated client.
 pub(crate) struct Caller {
     pub(crate) world: Arc<World>,
     name: String,
     pub(crate) rng: StdRng,
-    channels: BTreeMap<u64, (Channel, Connections)>,
-    /// For each node, on which connection it last answered.
+    channels: BTreeMap<u64, (Channel, ConnectionCount)>,
+    /// For each node, the number of the connection on which it last responded.
     answered: BTreeMap<u64, u64>,
 }
 
@@ -75,7 +76,7 @@ impl Caller {
         self.channels.entry(node).or_insert_with(made).0.clone()
     }
 
-    /// Number of the newest connection to a node.
+    /// Returns the number of the newest connection to a node.
     fn connection(&self, node: u64) -> u64 {
         self.channels.get(&node).map_or(0, |(_, made)| made.load(Ordering::Relaxed))
     }
@@ -89,8 +90,9 @@ impl Caller {
         RequestId::from_bytes(id16(&mut self.rng)).to_string()
     }
 
-    /// Asks one node after another until one gives an answer that counts. None if there was something wrong with the answer, or it
-    /// comes too late to be given again.
+    /// Retries on random nodes until one gives a definitive response. Returns `None` if the
+    /// response violated an invariant, or if the retry came too late for the response to be
+    /// repeated.
     pub(crate) async fn until_answered<T, F>(
         &mut self,
         what: &str,
@@ -103,11 +105,11 @@ impl Caller {
         loop {
             let node = self.any_node();
             let channel = self.channel(node);
-            let answer = timeout(PATIENCE, call(channel)).await;
+            let answer = timeout(CALL_TIMEOUT, call(channel)).await;
             let status = match answer {
                 Ok(Ok(answer)) => {
                     if unknown {
-                        self.world.saw(Sight::AfterUnknown);
+                        self.world.count(Sight::AfterUnknown);
                     }
                     self.answered.insert(node, self.connection(node));
                     return Some((node, answer.into_inner()));
@@ -117,22 +119,24 @@ impl Caller {
             };
             match status.code() {
                 Code::DeadlineExceeded | Code::Unknown | Code::Cancelled => {
-                    self.world.saw(Sight::Unknown);
+                    self.world.count(Sight::Unknown);
                     unknown = true;
                 }
-                // Who has another time, or is no member any more, believes no certificate.
+                // A node whose clock is wrong, or that is no longer a member, accepts no
+                // certificate.
                 Code::Unavailable | Code::Unauthenticated | Code::PermissionDenied => {
-                    self.world.saw(Sight::Refused);
+                    self.world.count(Sight::Refused);
                     let same = self.answered.get(&node) == Some(&self.connection(node));
                     if status.code() == Code::Unauthenticated && same {
-                        self.world.saw(Sight::RefusedForTime);
+                        self.world.count(Sight::RefusedForTime);
                     }
                 }
-                // A machine that is not in the cluster yet.
+                // The machine has not joined the cluster yet.
                 Code::FailedPrecondition if status.message().contains("not initialised") => {}
-                // Replicated time moved on while a clock was wrong: the first try may have been recorded, and is not answered any more.
+                // Replicated time advanced while a clock was wrong. The first attempt may have been
+                // recorded, and its response is no longer repeated.
                 Code::FailedPrecondition if status.message().contains("repeated too late") => {
-                    self.world.saw(Sight::Refused);
+                    self.world.count(Sight::Refused);
                     return None;
                 }
                 code => {
@@ -147,7 +151,7 @@ impl Caller {
         }
     }
 
-    /// What agents seal to.
+    /// Fetches the public key to which agents encrypt.
     pub(crate) async fn escrow_key(&mut self) -> Option<EscrowPublicKey> {
         let answered = self.until_answered("escrow key", |channel| async move {
             EscrowServiceClient::new(channel).get_escrow_key(v1::GetEscrowKeyRequest {}).await
@@ -161,16 +165,16 @@ impl Caller {
     }
 }
 
-/// An agent: escrows one key version after another.
+/// Runs an agent that escrows one key version after another.
 pub(crate) async fn agent(world: Arc<World>, number: u64) -> turmoil::Result {
     let mut agent = Caller::new(&world, &format!("a{number}"), number);
-    while !World::is(&world.ready) {
+    while !World::is_set(&world.ready) {
         sleep(Duration::from_millis(50)).await;
     }
     let _working = world.work();
     let Some(key) = agent.escrow_key().await else { return Ok(()) };
     let mut versions: BTreeMap<u8, KeyVersion> = BTreeMap::new();
-    while !World::is(&world.stopping) {
+    while !World::is_set(&world.stopping) {
         let volume = agent.rng.random_range(0..VOLUMES);
         let before = versions.get(&volume).copied().unwrap_or(KeyVersion::NONE);
         let Some(version) = escrow(&mut agent, number, volume, before, &key).await else { break };
@@ -243,8 +247,8 @@ async fn escrow(
     }
     let mut oracle = agent.world.oracle.lock();
     oracle.newest = oracle.newest.max(index);
-    oracle.saw(Sight::Escrow);
-    oracle.escrows.push(Escrowed {
+    oracle.count(Sight::Escrow);
+    oracle.escrows.push(AckedEscrow {
         protector: binding.protector,
         version,
         sealed,
@@ -256,22 +260,23 @@ async fn escrow(
     Some(version)
 }
 
-/// The help desk: discloses keys that were acknowledged, and at the end looks whether everything is there.
-pub(crate) async fn desk(world: Arc<World>) -> turmoil::Result {
-    let mut desk = Caller::new(&world, "desk", 100);
-    while !World::is(&world.ready) {
+/// Runs the help desk, which discloses acknowledged keys and finally checks that every node's audit
+/// log is complete.
+pub(crate) async fn help_desk(world: Arc<World>) -> turmoil::Result {
+    let mut help_desk = Caller::new(&world, "desk", 100);
+    while !World::is_set(&world.ready) {
         sleep(Duration::from_millis(50)).await;
     }
     let working = world.work();
-    while !World::is(&world.stopping) {
-        let pause = desk.rng.random_range(50..300);
+    while !World::is_set(&world.stopping) {
+        let pause = help_desk.rng.random_range(50..300);
         sleep(Duration::from_millis(pause)).await;
-        if !disclose(&mut desk).await {
+        if !disclose(&mut help_desk).await {
             break;
         }
     }
     drop(working);
-    while !World::is(&world.level) {
+    while !World::is_set(&world.converged) {
         sleep(Duration::from_millis(20)).await;
     }
     let members: Vec<u64> = world
@@ -282,21 +287,21 @@ pub(crate) async fn desk(world: Arc<World>) -> turmoil::Result {
         .map(|(id, _)| *id)
         .collect();
     for node in members {
-        audit(&mut desk, node).await;
+        audit(&mut help_desk, node).await;
     }
     Ok(())
 }
 
-async fn disclose(desk: &mut Caller) -> bool {
+async fn disclose(help_desk: &mut Caller) -> bool {
     let escrowed = {
-        let oracle = desk.world.oracle.lock();
-        if oracle.escrows.is_empty() || oracle.disclosures.len() >= MOST_DISCLOSURES {
+        let oracle = help_desk.world.oracle.lock();
+        if oracle.escrows.is_empty() || oracle.disclosures.len() >= MAX_DISCLOSURES {
             return true;
         }
-        oracle.escrows[desk.rng.random_range(0..oracle.escrows.len())].clone()
+        oracle.escrows[help_desk.rng.random_range(0..oracle.escrows.len())].clone()
     };
     let request = v1::DiscloseKeyRequest {
-        request_id: desk.request_id(),
+        request_id: help_desk.request_id(),
         protector_id: escrowed.protector.to_string(),
         version: 0,
         reason: Some(v1::Reason { code: "LOST_PIN".to_owned(), text: String::new() }),
@@ -305,27 +310,29 @@ async fn disclose(desk: &mut Caller) -> bool {
         include_key_package: false,
         approval_id: 0,
     };
-    let newest = desk.world.oracle.lock().newest;
-    let answered = desk.until_answered("disclose", |channel| {
+    let newest = help_desk.world.oracle.lock().newest;
+    let answered = help_desk.until_answered("disclose", |channel| {
         let request = request.clone();
         async move { RecoveryServiceClient::new(channel).disclose_key(request).await }
     });
     let Some((node, answer)) = answered.await else {
-        return desk.world.oracle.lock().violations.is_empty();
+        return help_desk.world.oracle.lock().violations.is_empty();
     };
     let index = answer.position.map_or(0, |at| at.index);
-    desk.world.note(format!("disclosed by n{node} at {index}"));
+    help_desk.world.note(format!("disclosed by n{node} at {index}"));
     if answer.recovery_key != escrowed.plaintext {
-        desk.world.violation(Check::Answers, format!("n{node} disclosed another key at {index}"));
+        help_desk
+            .world
+            .violation(Check::Answers, format!("n{node} disclosed another key at {index}"));
     }
     if index <= newest {
         let what = format!("disclosed at {index}, before {newest}, which was done before");
-        desk.world.violation(Check::Order, what);
+        help_desk.world.violation(Check::Order, what);
     }
-    let mut oracle = desk.world.oracle.lock();
+    let mut oracle = help_desk.world.oracle.lock();
     oracle.newest = oracle.newest.max(index);
-    oracle.saw(Sight::Disclosure);
-    oracle.disclosures.push(Disclosed {
+    oracle.count(Sight::Disclosure);
+    oracle.disclosures.push(AckedDisclosure {
         protector: escrowed.protector,
         request_id: request.request_id,
         audit: answer.audit.map_or(0, |head| head.sequence),
@@ -334,9 +341,10 @@ async fn disclose(desk: &mut Caller) -> bool {
     true
 }
 
-/// Reads the whole audit chain from one node: it is unbroken, and has what was answered.
-async fn audit(desk: &mut Caller, node: u64) {
-    let channel = desk.channel(node);
+/// Reads the whole audit log from one node. Checks that its hash chain is unbroken and that it has
+/// a record of every acknowledged request.
+async fn audit(help_desk: &mut Caller, node: u64) {
+    let channel = help_desk.channel(node);
     let mut records = BTreeMap::new();
     let mut chain = ChainVerifier::new();
     let reading = async {
@@ -346,7 +354,7 @@ async fn audit(desk: &mut Caller, node: u64) {
             .into_inner();
         while let Some(page) = pages.message().await? {
             for record in page.records {
-                if let Err(error) = chain.take(&record) {
+                if let Err(error) = chain.verify_next(&record) {
                     return Err(Status::data_loss(error.to_string()));
                 }
                 records.insert(record.sequence, record);
@@ -358,11 +366,11 @@ async fn audit(desk: &mut Caller, node: u64) {
         .await
         .unwrap_or_else(|_| Err(Status::deadline_exceeded("the audit chain was not read in time")))
     {
-        desk.world.violation(Check::Audited, format!("audit at n{node}: {status}"));
+        help_desk.world.violation(Check::Audited, format!("audit at n{node}: {status}"));
         return;
     }
     let (escrows, disclosures) = {
-        let oracle = desk.world.oracle.lock();
+        let oracle = help_desk.world.oracle.lock();
         (oracle.escrows.clone(), oracle.disclosures.clone())
     };
     let expected = escrows
@@ -377,8 +385,8 @@ async fn audit(desk: &mut Caller, node: u64) {
         });
         if !fits {
             let what = format!("n{node} has no audit record of what was done at {index}");
-            desk.world.violation(Check::Audited, what);
+            help_desk.world.violation(Check::Audited, what);
         }
     }
-    desk.world.note(format!("n{node} has {} audit records", records.len()));
+    help_desk.world.note(format!("n{node} has {} audit records", records.len()));
 }

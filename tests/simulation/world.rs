@@ -1,4 +1,4 @@
-//! What all parts of one simulation share.
+//! The state shared by all parts of a simulation.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
@@ -11,41 +11,42 @@ use holdfast_replication::raft::{MemberReport, MemberRole, Node};
 use holdfast_state::StateVersion;
 use parking_lot::Mutex;
 
-use super::credentials::{BEGIN, Credentials};
+use super::coverage::Sight;
+use super::credentials::{Credentials, START_TIME_MS};
 use super::oracle::{Check, Oracle};
-use super::sights::Sight;
 
-/// A machine.
+/// A simulated machine.
 pub(crate) struct Machine {
     pub(crate) disk: SimFs,
     pub(crate) clock: Arc<SimClock>,
-    /// Whether its node can make no connections to others.
+    /// If set, the node cannot open connections to others.
     pub(crate) closed: Arc<AtomicBool>,
-    /// The newest version of the state that its program knows.
+    /// The newest state version that the running binary supports.
     pub(crate) knows: StateVersion,
-    /// The same of the programs that it is started with from now on, one after another; the last one stays.
+    /// The state versions of the binaries for the following starts, in order. The last one is used
+    /// for all further starts.
     pub(crate) programs: Vec<StateVersion>,
-    /// The node, while its process runs.
+    /// The node, while its process is running.
     pub(crate) node: Option<Node>,
-    /// Last entry in its log, and the last that it applied, when its node knows a leader.
+    /// The node's last log index and applied index, if it knows a leader.
     pub(crate) seen: Option<(u64, u64)>,
-    /// The last entry that it applied, and the last term that it took part in, as it said itself.
+    /// The highest applied index (this field) and term (the next) that the node has reported.
     pub(crate) applied: u64,
     pub(crate) term: u64,
-    /// Whether that term is new.
+    /// True if that term is new.
     pub(crate) voted: bool,
-    /// Whether it leads, as far as it knows.
-    pub(crate) leads: bool,
-    /// Why its process ended by itself.
+    /// True if the node considers itself the leader.
+    pub(crate) is_leader: bool,
+    /// The reason why the process exited on its own.
     pub(crate) ended: Option<String>,
-    /// Whether a bit of the disk has rotted: then the node may end, and refuse to start.
-    pub(crate) rotten: bool,
-    /// Whether the process may end by itself now.
+    /// True if a bit on the disk was flipped. The node may then exit and refuse to start.
+    pub(crate) corrupt: bool,
+    /// True if the process is currently allowed to exit on its own.
     pub(crate) may_end: bool,
 }
 
 impl Machine {
-    /// Takes the next program.
+    /// Switches to the next binary, and returns its state version.
     pub(crate) fn take_program(&mut self) -> StateVersion {
         self.knows = self.programs[0];
         if self.programs.len() > 1 {
@@ -54,16 +55,16 @@ impl Machine {
         self.knows
     }
 
-    /// Takes note of what the node says of itself.
-    pub(crate) fn says(&mut self, report: &MemberReport) {
+    /// Records the node's status report.
+    pub(crate) fn record_report(&mut self, report: &MemberReport) {
         self.applied = self.applied.max(report.applied_index);
         self.voted |= report.term > self.term;
         self.term = self.term.max(report.term);
-        self.leads = report.role == MemberRole::Leader;
+        self.is_leader = report.role == MemberRole::Leader;
     }
 }
 
-/// A clock that can be wrong.
+/// A clock with an adjustable error.
 pub(crate) struct SimClock {
     elapsed: Arc<AtomicU64>,
     wrong_by: AtomicI64,
@@ -77,49 +78,49 @@ impl SimClock {
 
 impl Clock for SimClock {
     fn now(&self) -> Timestamp {
-        let right = BEGIN + self.elapsed.load(Ordering::Relaxed);
+        let right = START_TIME_MS + self.elapsed.load(Ordering::Relaxed);
         Timestamp::from_millis(right.saturating_add_signed(self.wrong_by.load(Ordering::Relaxed)))
     }
 }
 
-/// A change of the members that the operator is to make.
+/// A membership change for the operator to make.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub(crate) enum Change {
-    /// A new member gets the place of another one.
+pub(crate) enum MembershipChange {
+    /// A new member replaces an existing one.
     Replace { old: u64, new: u64 },
-    /// A new member is added and gets a vote.
+    /// A new member is added and promoted to voter.
     Grow(u64),
     /// A member is removed.
     Shrink(u64),
 }
 
-/// While it lives a caller has something to do.
-pub(crate) struct Working(Arc<World>);
+/// A guard that marks a client as busy until it is dropped.
+pub(crate) struct BusyGuard(Arc<World>);
 
-impl Drop for Working {
+impl Drop for BusyGuard {
     fn drop(&mut self) {
         self.0.working.fetch_sub(1, Ordering::Relaxed);
     }
 }
 
-/// One simulation.
+/// The shared state of one simulation.
 pub(crate) struct World {
     pub(crate) seed: u64,
     pub(crate) credentials: Arc<Credentials>,
     elapsed: Arc<AtomicU64>,
     pub(crate) machines: Mutex<BTreeMap<u64, Machine>>,
     pub(crate) oracle: Mutex<Oracle>,
-    /// The cluster is made.
+    /// Set once the cluster is initialised.
     pub(crate) ready: AtomicBool,
-    /// Nobody is to write any more.
+    /// Set when the clients must stop writing.
     pub(crate) stopping: AtomicBool,
-    /// Callers that still have something to do.
+    /// Number of clients that are still busy.
     pub(crate) working: AtomicUsize,
-    /// Everything is level: the last checks may begin.
-    pub(crate) level: AtomicBool,
-    /// What the operator is to change; one at a time.
-    pub(crate) change: Mutex<Option<Change>>,
-    /// Machines that are no members any more, and run on until somebody switches them off.
+    /// Set once the nodes have converged and the final checks may begin.
+    pub(crate) converged: AtomicBool,
+    /// The pending membership change. There is at most one at a time.
+    pub(crate) change: Mutex<Option<MembershipChange>>,
+    /// Machines that are no longer members, and keep running until the nemesis switches them off.
     pub(crate) removed: Mutex<BTreeSet<u64>>,
 }
 
@@ -134,16 +135,17 @@ impl World {
             ready: AtomicBool::new(false),
             stopping: AtomicBool::new(false),
             working: AtomicUsize::new(0),
-            level: AtomicBool::new(false),
+            converged: AtomicBool::new(false),
             change: Mutex::default(),
             removed: Mutex::default(),
         })
     }
 
-    /// Says that a caller has something to do, until what is returned is dropped. Nothing is level before.
-    pub(crate) fn work(self: &Arc<Self>) -> Working {
+    /// Marks a client as busy until the returned guard is dropped. The cluster does not count as
+    /// converged before that.
+    pub(crate) fn work(self: &Arc<Self>) -> BusyGuard {
         self.working.fetch_add(1, Ordering::Relaxed);
-        Working(Arc::clone(self))
+        BusyGuard(Arc::clone(self))
     }
 
     pub(crate) fn add_machine(&self, id: u64, programs: Vec<StateVersion>) {
@@ -159,15 +161,15 @@ impl World {
             applied: 0,
             term: 0,
             voted: false,
-            leads: false,
+            is_leader: false,
             ended: None,
-            rotten: false,
+            corrupt: false,
             may_end: false,
         };
         self.machines.lock().insert(id, machine);
     }
 
-    /// Milliseconds since the beginning.
+    /// Returns the milliseconds since the start of the simulation.
     pub(crate) fn millis(&self) -> u64 {
         self.elapsed.load(Ordering::Relaxed)
     }
@@ -176,24 +178,24 @@ impl World {
         self.elapsed.store(millis, Ordering::Relaxed);
     }
 
-    /// Notes an event of the run.
+    /// Records an event of the run.
     pub(crate) fn note(&self, what: impl AsRef<str>) {
         let at = self.millis();
         self.oracle.lock().note(at, what.as_ref());
     }
 
-    /// Notes what must never be.
+    /// Records the violation of an invariant.
     pub(crate) fn violation(&self, check: Check, what: impl AsRef<str>) {
         let at = self.millis();
         self.oracle.lock().violation(at, check, what.as_ref());
     }
 
-    /// Counts something.
-    pub(crate) fn saw(&self, sight: Sight) {
-        self.oracle.lock().saw(sight);
+    /// Increments a coverage counter.
+    pub(crate) fn count(&self, sight: Sight) {
+        self.oracle.lock().count(sight);
     }
 
-    pub(crate) fn is(flag: &AtomicBool) -> bool {
+    pub(crate) fn is_set(flag: &AtomicBool) -> bool {
         flag.load(Ordering::Relaxed)
     }
 }

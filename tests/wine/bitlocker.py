@@ -1,4 +1,7 @@
-"""A stand-in for the WMI class Win32_EncryptableVolume, after Microsoft's pages of its methods. relay.c brings the questions. Nothing is encrypted."""
+"""A fake of the WMI class Win32_EncryptableVolume, based on Microsoft's method documentation.
+
+relay.c forwards the requests. Nothing is encrypted.
+"""
 
 import re
 import secrets
@@ -8,7 +11,7 @@ import traceback
 import uuid
 from dataclasses import dataclass, field
 
-# Kinds of values (CIMTYPE).
+# Value types (CIMTYPE).
 TEXT, FLAG, NUMBER, TEXTS, BYTES = 8, 11, 19, 0x2008, 0x2011
 # KeyProtectorType
 TPM, EXTERNAL_KEY, PASSWORD, TPM_AND_PIN, PASSPHRASE = 1, 2, 3, 4, 8
@@ -31,12 +34,12 @@ CODES = {
     "FVE_E_INVALID_PASSWORD_FORMAT": 0x80310035,
 }
 
-# The parameters of each method that there is.
+# The parameters of each implemented method.
 TAKES = {}
 
 
 class Refused(Exception):
-    """A return value that is not 0, by its name."""
+    """A non-zero return value, identified by its name."""
 
 
 def require(condition, otherwise):
@@ -71,12 +74,12 @@ class Protector:
 
     @property
     def digits(self):
-        """What the recovery screen shows of the id."""
+        """Returns the part of the id that the recovery screen shows."""
         return self.id[1:9]
 
 
 class Drive:
-    """An instance of the class. It is a data volume if it knows the volume of Windows."""
+    """An instance of the WMI class. It is a data volume if `system` refers to the OS volume."""
 
     def __init__(self, letter, system=None):
         self.letter, self.system = letter, system
@@ -94,7 +97,7 @@ class Drive:
         return self.conversion == ENCRYPTED and not self.clear_key
 
     def encrypted_with(self, *kinds):
-        """Makes it a drive that somebody has encrypted before the agent came."""
+        """Marks the volume as encrypted before the agent was installed."""
         self.conversion = ENCRYPTED
         self.protectors = [Protector(kind, password=new_password() if kind == PASSWORD else "") for kind in kinds]
         return list(self.protectors)
@@ -176,7 +179,8 @@ class Drive:
 
     @method(FriendlyName=TEXT, PlatformValidationProfile=BYTES)
     def ProtectKeyWithTPM(self, FriendlyName):
-        # Beside one with a PIN it is taken: only the agent stands between a drive and a way in without the PIN.
+        # This succeeds even if a TPM-and-PIN protector exists, so only the agent prevents adding an
+        # unlock method that bypasses the PIN.
         require(not self.system, "FVE_E_FOREIGN_VOLUME")
         require(not self.of_kind(TPM), "FVE_E_PROTECTOR_EXISTS")
         return self._add(Protector(TPM, FriendlyName))
@@ -212,7 +216,7 @@ class Drive:
         self._open()
         require(self.protectors, "FVE_E_CANNOT_ENCRYPT_NO_KEY")
         if self.conversion == PLAIN:
-            # It goes on until the test says that it is done.
+            # Encryption continues until the test marks it as finished.
             self.conversion, self.clear_key = ENCRYPTING, True
 
     @method()
@@ -235,7 +239,7 @@ def written(properties):
 
 
 class BitLocker(socketserver.TCPServer):
-    """The drives C: and D: of one machine. It answers one question at a time."""
+    """The volumes C: and D: of one machine. Handles one request at a time."""
 
     def __init__(self):
         super().__init__(("127.0.0.1", 0), Question)
@@ -245,9 +249,9 @@ class BitLocker(socketserver.TCPServer):
     def reset(self):
         self.c = Drive("C:")
         self.d = Drive("D:", system=self.c)
-        # What was changed, as (letter, method); and questions that the class has no answer to.
+        # Changes as (letter, method), and requests that the class does not support.
         self.changes, self.faults = [], []
-        # Called with drive and method after each change, while the agent waits for the answer.
+        # Called with the volume and method after each change, before the agent gets the response.
         self.after_change = lambda drive, name: None
 
     def query(self, text):
@@ -285,7 +289,7 @@ class Question(socketserver.StreamRequestHandler):
             given = {name: int(value) if int(kind) == NUMBER else value for name, kind, value in parameters}
             self.wfile.write(getattr(self.server, verb)(*words, **given).encode())
         except ConnectionError:
-            # Cases kill the agent while it asks.
+            # Test cases kill the agent during a request.
             return
         except Exception:
             self.server.faults.append(traceback.format_exc())

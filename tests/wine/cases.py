@@ -1,4 +1,4 @@
-"""The cases of tests/wine/run. Each has a machine that is new to the servers, with drives of its own."""
+"""Test cases for tests/wine/run. Each uses a new device with its own volumes."""
 
 import sys
 import time
@@ -19,16 +19,16 @@ def case(function):
 
 
 class Machine:
-    """What one case has, and what it asks again and again."""
+    """The fixture of one test case, with common queries."""
 
     def __init__(self, servers, windows, bitlocker):
         bitlocker.reset()
         self.servers, self.windows, self.bitlocker = servers, windows, bitlocker
         self.c, self.d, self.agent = bitlocker.c, bitlocker.d, windows.agent
         self.name = f"PC-{uuid.uuid4().hex[:8]}".upper()
-        # Every recovery password that a drive has had.
+        # Every recovery password that any volume has had.
         self.passwords = set()
-        # After these changes the service is killed, once each, before it hears of them.
+        # The service is killed once after each of these changes, before it gets the response.
         self.kill_after = []
         bitlocker.after_change = self.watch
 
@@ -41,7 +41,7 @@ class Machine:
             del self.kill_after[0]
 
     def install(self, *volumes):
-        """As for a fleet: the service enrols by itself, and takes these volumes into its care."""
+        """Installs as in a fleet: the service enrols automatically and manages these volumes."""
         self.windows.configure(self.servers, device_id=str(uuid.uuid4()), host_name=self.name, volumes=volumes)
         self.windows.create_service()
         self.windows.start()
@@ -54,7 +54,10 @@ class Machine:
         return until(f"{drive.letter} is {standing}", lambda: (volume := self.volume(drive)).get("standing") == standing and volume)
 
     def protected(self, drive, beside=()):
-        """Waits until the agent is done. The drive has one recovery password beside the others: the newest of the servers."""
+        """Waits until the agent has finished, then checks the volume's recovery passwords.
+
+        Apart from `beside`, there must be exactly one: the newest escrowed key.
+        """
         volume = until(f"{drive.letter} is protected", lambda: (volume := self.volume(drive)).get("key_id") and volume["finished"] and volume)
         own = [protector for protector in drive.of_kind(PASSWORD) if protector not in beside]
         assert [protector.id for protector in own] == [f"{{{volume['key_id']}}}".upper()], (volume, drive.protectors)
@@ -66,7 +69,7 @@ class Machine:
         assert self.servers.disclose(protector) == protector.password, "the help desk has another password than the drive"
 
     def is_well(self):
-        """What monitoring hears."""
+        """Returns the result of the monitoring check, `status --check`."""
         try:
             self.agent("status", "--check")
         except AssertionError:
@@ -105,7 +108,7 @@ def enrol(pc):
 @case
 def service(pc):
     pc.windows.configure(pc.servers)
-    # Wine refuses the delayed start (ERROR_INVALID_LEVEL), and what can't be installed whole is taken back.
+    # Wine rejects the delayed start (ERROR_INVALID_LEVEL), and a partial install is rolled back.
     assert "os error 124" in pc.agent("service", "install", exits=(1,))
     assert not pc.windows.has_service()
     pc.install()
@@ -217,13 +220,16 @@ def tpm_and_pin_on_a_plain_drive(pc):
 
 
 def replace_pin(pc, pin, meanwhile):
-    """As an administrator does when the PIN is forgotten: protection is off, and for a while the drive has no protector with a PIN."""
+    """Replaces a forgotten PIN as an administrator would.
+
+    Protection is suspended, and the volume temporarily has no PIN protector.
+    """
     pc.c.clear_key = True
     pc.c.protectors.remove(pin)
     said = meanwhile()
     pc.c.protectors.append(pin)
     assert_needs_pin(pc)
-    assert "nothing unlocks it day to day" in said, said
+    assert "no longer has a regular unlock method" in said, said
     pc.c.clear_key = False
     pc.agent("report")
 
@@ -282,7 +288,7 @@ def killed_service(pc):
     def start_after_each_kill():
         while left := len(pc.kill_after):
             until(f"it is killed after {pc.kill_after[0]}", lambda: len(pc.kill_after) < left)
-            # Windows would, a minute later.
+            # Windows would restart the service a minute later.
             pc.windows.start()
 
     pc.kill_after = ["ProtectKeyWithNumericalPassword", "ProtectKeyWithTPM", "Encrypt"]
@@ -318,7 +324,7 @@ def mbam_policy_left_behind(pc):
         assert told in pc.agent("status") and pc.windows.log().count(told) == 1
         assert pc.is_well(), "both run side by side for weeks"
     finally:
-        # The key stays, as it may when a group policy is taken back.
+        # The registry key remains, as it may after a group policy is removed.
         pc.windows.wine("reg", "delete", MBAM, "/v", "KeyRecoveryServiceEndPoint", "/f")
     pc.agent("report")
     assert "MBAM" not in pc.agent("status")

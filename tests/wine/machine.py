@@ -1,4 +1,4 @@
-"""What the cases work with: three servers, and a Windows that is Wine."""
+"""Test fixtures: three servers, and a Windows machine emulated by Wine."""
 
 import json
 import os
@@ -11,14 +11,14 @@ import time
 import zipfile
 from pathlib import Path
 
-# Seconds after which nothing is waited for any more.
+# Timeout for all waits, in seconds.
 PATIENCE = 120
 SERVICE = "holdfast-agent"
 PROGRAM = r"C:\Program Files\Holdfast\holdfast-agent.exe"
 
 
 def until(what, look):
-    """Waits until `look` finds something, and answers that."""
+    """Polls `look` until it returns a truthy value, and returns that value."""
     deadline = time.monotonic() + PATIENCE
     while not (found := look()):
         assert time.monotonic() < deadline, f"waited in vain until {what}"
@@ -27,8 +27,8 @@ def until(what, look):
 
 
 def run(command, exits=(0,), env=None):
-    """What a command prints; what it says on standard error too, if it is expected to fail."""
-    # Into files: what Wine starts in the background would hold a pipe open.
+    """Returns a command's output, including standard error if it is expected to fail."""
+    # Use files, because Wine's background processes would keep a pipe open.
     with tempfile.TemporaryFile("w+") as out, tempfile.TemporaryFile("w+") as err:
         ended = subprocess.run(command, stdin=subprocess.DEVNULL, stdout=out, stderr=err, env=env, timeout=PATIENCE).returncode
         out.seek(0), err.seek(0)
@@ -38,7 +38,7 @@ def run(command, exits=(0,), env=None):
 
 
 class Servers:
-    """Those of `holdfast dev`."""
+    """The servers that `holdfast dev` runs."""
 
     def __init__(self, program, directory):
         self.program, self.directory = program, directory / "servers"
@@ -64,7 +64,7 @@ class Servers:
         return json.loads(run([self.program, "-o", "json", *words], exits, env))
 
     def find(self, protector):
-        """The keys that the help desk finds by the digits of the recovery screen."""
+        """Returns the keys that the help desk finds by the digits on the recovery screen."""
         return self.ask("helpdesk", "key", "find", protector.digits, exits=(0, 4)).get("keys", [])
 
     def disclose(self, protector):
@@ -73,14 +73,14 @@ class Servers:
 
 
 class Windows:
-    """A Wine of its own, without a screen, in which the package is unpacked."""
+    """A separate, headless Wine prefix in which the package is unpacked."""
 
     def __init__(self, directory):
         self.prefix = directory / "windows"
         self.c = self.prefix / "drive_c"
         self.programs, self.state = self.c / "Program Files/Holdfast", self.c / "ProgramData/holdfast-agent"
         self.env = {name: value for name, value in os.environ.items() if not name.startswith(("HOLDFAST", "WINE", "DISPLAY", "WAYLAND"))}
-        # Without .NET, a browser, and entries in the menus of whoever runs this.
+        # Disable .NET, the browser, and the creation of entries in the user's desktop menus.
         self.env |= {"WINEPREFIX": str(self.prefix), "WINEDEBUG": "-all", "WINEDLLOVERRIDES": "mscoree,mshtml,winemenubuilder.exe="}
 
     def prepare(self, package, port):
@@ -98,12 +98,12 @@ class Windows:
 
     def restart(self):
         self.end()
-        # Otherwise Wine ends with each command, and the service with it.
+        # Otherwise Wine exits after each command, which stops the service.
         run(["wineserver", "--persistent"], env=self.env)
         self.wine("wineboot")
 
     def end(self):
-        # It says 1 if none runs.
+        # Exits with 1 if no wineserver is running.
         run(["wineserver", "--kill"], (0, 1), self.env)
         run(["wineserver", "--wait"], env=self.env)
 
@@ -117,7 +117,7 @@ class Windows:
         return json.loads(self.agent("status", "-o", "json", exits=(0, 4)))
 
     def configure(self, servers, **keys):
-        """Makes it a machine that has never had an agent, with the example of the package and these keys."""
+        """Resets the agent's state, and writes the example configuration with these settings."""
         if self.state.exists():
             shutil.rmtree(self.state)
         self.state.mkdir()
@@ -131,7 +131,7 @@ class Windows:
         return SERVICE in self.wine("reg", "query", r"HKLM\System\CurrentControlSet\Services")
 
     def create_service(self):
-        """In the place of `service install`, which asks for a delayed start: Wine has none."""
+        """Replaces `service install`, which requests a delayed start that Wine lacks."""
         self.wine("sc", "create", SERVICE, "binpath=", f'"{PROGRAM}" run')
 
     def start(self):
@@ -142,7 +142,7 @@ class Windows:
         until("the service has ended", lambda: not self.processes())
 
     def processes(self):
-        """The ids that Linux has for the service of this Wine."""
+        """Returns the Linux process ids of the service in this Wine prefix."""
         found = []
         for process in Path("/proc").glob("[0-9]*"):
             try:
@@ -150,7 +150,7 @@ class Windows:
                 if is_service and f"WINEPREFIX={self.prefix}\0".encode() in (process / "environ").read_bytes():
                     found.append(int(process.name))
             except (FileNotFoundError, ProcessLookupError, PermissionError):
-                # It has just ended, or is somebody else's.
+                # The process has just exited, or belongs to another user.
                 continue
         return found
 

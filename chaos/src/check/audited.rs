@@ -1,4 +1,4 @@
-//! Every answer has its audit record.
+//! Checks that every successful response has a matching audit record.
 
 use std::collections::BTreeMap;
 
@@ -7,22 +7,22 @@ use super::index::{History, Record};
 use super::verdict::CheckResult;
 use crate::history::{Audit, Call, Micros, OpId, Reply};
 
-/// What an answer says of its record.
-struct Claim {
+/// The audit record that a response refers to.
+struct ExpectedRecord {
     sequence: u64,
     action: &'static str,
     request: String,
-    /// Key id and version; none for a search.
+    /// Key ID and version; `None` for a search.
     key: Option<(String, u32)>,
-    /// What its outcome may be.
+    /// The outcomes that the record may have.
     outcomes: &'static [&'static str],
 }
 
 pub(crate) fn check(history: &History<'_>) -> CheckResult {
-    let claim = "every answer to a disclosure or a search, and every receipt, has a record of its own that is no later than the answer";
-    let mut result = CheckResult::new("audited", claim, "answers");
+    let claim = "every response to a disclosure or a search, and every receipt, has its own audit record, written before the response";
+    let mut result = CheckResult::new("audited", claim, "responses");
     let Some(chain) = longest(history) else {
-        result.not_checked("nobody could read the audit chain".to_owned());
+        result.not_checked("the audit log could not be read".to_owned());
         return result;
     };
     let records: BTreeMap<u64, &Audit> =
@@ -31,67 +31,70 @@ pub(crate) fn check(history: &History<'_>) -> CheckResult {
     let mut used: BTreeMap<u64, OpId> = BTreeMap::new();
     let mut late = 0_u64;
     for call in &history.calls {
-        let Some((claim, at)) = claim_of(call) else { continue };
+        let Some((claim, at)) = expected_record(call) else { continue };
         if at >= read_at {
-            // What was answered while the chain was read need not be on it.
+            // An operation that completed while the audit log was being read may be missing from
+            // the listing.
             late = late.saturating_add(1);
             continue;
         }
         result.count();
-        if let Some(what) = wrong(&claim, records.get(&claim.sequence).copied()) {
+        if let Some(what) = describe_mismatch(&claim, records.get(&claim.sequence).copied()) {
             result.violate([call.op], what);
         }
         let own = !matches!(call.call, Call::Escrow { .. });
         let other = if own { used.insert(claim.sequence, call.op) } else { None };
         if let Some(other) = other {
-            let what = format!("two answers share record {}", claim.sequence);
+            let what = format!("two responses share record {}", claim.sequence);
             result.violate([other, call.op], what);
         }
     }
-    in_time(history, &mut result);
+    check_heads_not_stale(history, &mut result);
     if late > 0 {
-        result.notes.push(format!("{late} answers came after the chain was read"));
+        result.notes.push(format!("{late} responses arrived after the audit log was read"));
     }
     if result.checked == 0 {
-        result.not_checked("no answer came before the chain was read".to_owned());
+        result.not_checked("no response arrived before the audit log was read".to_owned());
     }
     result
 }
 
-fn claim_of(call: &Record<'_>) -> Option<(Claim, Micros)> {
+fn expected_record(call: &Record<'_>) -> Option<(ExpectedRecord, Micros)> {
     let (at, reply) = call.ok()?;
     let claim = match (call.call, reply) {
         (
             Call::Disclose { request, protector, .. },
             Reply::Disclose { version, audit, repeated, .. },
-        ) => Claim {
+        ) => ExpectedRecord {
             sequence: *audit,
             action: "disclose",
             request: request.to_string(),
             key: Some((protector.to_string(), *version)),
             outcomes: if *repeated { &["repeated"] } else { &["ok"] },
         },
-        (Call::Find { request, .. }, Reply::Find { audit, .. }) => Claim {
+        (Call::Find { request, .. }, Reply::Find { audit, .. }) => ExpectedRecord {
             sequence: *audit,
             action: "find",
             request: request.to_string(),
             key: None,
             outcomes: &["ok", "repeated"],
         },
-        (Call::Escrow { request, protector, .. }, Reply::Escrow { version, audit, .. }) => Claim {
-            sequence: *audit,
-            action: "escrow",
-            request: request.to_string(),
-            key: Some((protector.to_string(), *version)),
-            outcomes: &["ok"],
-        },
+        (Call::Escrow { request, protector, .. }, Reply::Escrow { version, audit, .. }) => {
+            ExpectedRecord {
+                sequence: *audit,
+                action: "escrow",
+                request: request.to_string(),
+                key: Some((protector.to_string(), *version)),
+                outcomes: &["ok"],
+            }
+        }
         _ => return None,
     };
     Some((claim, at))
 }
 
-fn wrong(claim: &Claim, record: Option<&Audit>) -> Option<String> {
-    let Claim { sequence, action, request, .. } = claim;
+fn describe_mismatch(claim: &ExpectedRecord, record: Option<&Audit>) -> Option<String> {
+    let ExpectedRecord { sequence, action, request, .. } = claim;
     let Some(record) = record else {
         return Some(format!("{action} {request} names record {sequence}, which does not exist"));
     };
@@ -110,11 +113,11 @@ fn wrong(claim: &Claim, record: Option<&Audit>) -> Option<String> {
     })
 }
 
-/// A head that is read after an answer has come is not before the answer's record.
-fn in_time(history: &History<'_>, result: &mut CheckResult) {
+/// Checks that an audit head read after a response is not older than that response's record.
+fn check_heads_not_stale(history: &History<'_>, result: &mut CheckResult) {
     let mut moments: Vec<(Micros, u8, OpId, u64)> = Vec::new();
     for call in &history.calls {
-        if let Some((claim, at)) = claim_of(call) {
+        if let Some((claim, at)) = expected_record(call) {
             moments.push((at, 1, call.op, claim.sequence));
         } else if let Some((_, Reply::AuditHead { sequence, .. })) = call.ok() {
             moments.push((call.at, 0, call.op, *sequence));
@@ -137,74 +140,75 @@ fn in_time(history: &History<'_>, result: &mut CheckResult) {
 #[cfg(test)]
 mod tests {
     use super::super::testing::{
-        Made, at_index, disclose, disclosed, escrow, filler, id, listing, ok, receipt, record,
-        violated_first,
+        HistoryBuilder, assert_first_violation, at_index, disclose, disclosed, escrow, filler, id,
+        listing, ok, receipt, record,
     };
     use super::super::verdict::Status;
     use super::*;
 
-    /// An escrow with record 10, a disclosure with record 20, a search with record 30.
-    fn right(change: impl FnOnce(&mut Vec<Audit>)) -> Made {
-        let mut made = Made::new();
-        made.call(1, 2, escrow(1, 0), receipt(1, 1, 1));
-        made.call(3, 4, disclose(1, 0), disclosed(1, 1, 2));
+    /// Builds a valid history: an escrow with record 10, a disclosure with record 20 and a search
+    /// with record 30.
+    fn right(change: impl FnOnce(&mut Vec<Audit>)) -> HistoryBuilder {
+        let mut builder = HistoryBuilder::new();
+        builder.call(1, 2, escrow(1, 0), receipt(1, 1, 1));
+        builder.call(3, 4, disclose(1, 0), disclosed(1, 1, 2));
         let find = Call::Find { request: id(0x4001), query: id(0x2001).to_string() };
         let keys = vec![(id(0x2001), 1)];
-        made.call(5, 6, find, ok(Reply::Find { keys, audit: 30, position: at_index(3) }));
+        builder.call(5, 6, find, ok(Reply::Find { keys, audit: 30, position: at_index(3) }));
         let mut records = filler(40);
         records[9] = record(10, "escrow", id(0x1001), 1, 1);
         records[19] = record(20, "disclose", id(0x3001), 1, 1);
         records[29] = record(30, "find", id(0x4001), 1, 0);
         change(&mut records);
-        made.call(50, 51, Call::AuditList, listing(records));
-        made
+        builder.call(50, 51, Call::AuditList, listing(records));
+        builder
     }
 
     #[track_caller]
-    fn caught(made: &Made, words: &str) {
-        violated_first(&check(&History::new(&made.events)), words);
+    fn assert_violation(builder: &HistoryBuilder, words: &str) {
+        assert_first_violation(&check(&History::new(&builder.events)), words);
     }
 
     #[test]
-    fn answers_with_a_record_each_hold() {
-        let made = right(|_| {});
-        let result = check(&History::new(&made.events));
+    fn responses_with_matching_records_pass() {
+        let builder = right(|_| {});
+        let result = check(&History::new(&builder.events));
         assert_eq!((result.status, result.checked), (Status::Held, 3));
     }
 
     #[test]
-    fn a_disclosure_whose_record_is_missing_is_caught() {
-        caught(&right(|records| records.truncate(15)), "does not exist");
+    fn missing_disclosure_record_is_detected() {
+        assert_violation(&right(|records| records.truncate(15)), "does not exist");
     }
 
     #[test]
-    fn a_record_of_another_key_request_or_version_is_caught() {
-        caught(&right(|records| records[19].protector = id(5).to_string()), "record 20");
-        caught(&right(|records| records[19].request = id(5).to_string()), "record 20");
-        caught(&right(|records| records[19].version = 2), "record 20");
-        caught(&right(|records| records[29].action = "escrow".to_owned()), "record 30");
+    fn record_with_wrong_key_request_or_version_is_detected() {
+        assert_violation(&right(|records| records[19].protector = id(5).to_string()), "record 20");
+        assert_violation(&right(|records| records[19].request = id(5).to_string()), "record 20");
+        assert_violation(&right(|records| records[19].version = 2), "record 20");
+        assert_violation(&right(|records| records[29].action = "escrow".to_owned()), "record 30");
     }
 
     #[test]
-    fn a_repeat_needs_a_record_of_its_own() {
-        let mut made = right(|_| {});
-        made.call(7, 8, disclose(1, 0), disclosed(1, 1, 2));
-        caught(&made, "two answers share record 20");
+    fn repeated_disclosure_needs_its_own_record() {
+        let mut builder = right(|_| {});
+        builder.call(7, 8, disclose(1, 0), disclosed(1, 1, 2));
+        assert_violation(&builder, "two responses share record 20");
     }
 
     #[test]
-    fn an_answer_before_its_record_is_caught() {
-        let mut made = right(|_| {});
+    fn response_before_its_record_is_detected() {
+        let mut builder = right(|_| {});
         let head = Reply::AuditHead { sequence: 19, hash: String::new(), index: 1 };
-        made.call(5, 6, Call::AuditHead, ok(head));
-        caught(&made, "the chain ended at record 19");
+        builder.call(5, 6, Call::AuditHead, ok(head));
+        assert_violation(&builder, "the chain ended at record 19");
     }
 
     #[test]
-    fn without_a_listing_nothing_is_checked() {
-        let mut made = Made::new();
-        made.call(3, 4, disclose(1, 0), disclosed(1, 1, 2));
-        let result = check(&History::new(&made.events));
+    fn missing_audit_listing_gives_not_checked() {
+        let mut builder = HistoryBuilder::new();
+        builder.call(3, 4, disclose(1, 0), disclosed(1, 1, 2));
+        let result = check(&History::new(&builder.events));
         assert!(matches!(result.status, Status::NotChecked { .. }));
     }
 }

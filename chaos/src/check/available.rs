@@ -1,39 +1,44 @@
-//! Availability: with any one server faulty, escrow and disclosure through the others never stop for long.
+//! Checks availability: while any one server is faulty, escrow and disclosure through the other
+//! servers are never interrupted for longer than the fault's bound.
 //!
-//! The portal is judged separately, by the disclosures of clients that fail over like a browser.
+//! The portal is checked separately, using the disclosures of clients that fail over like a
+//! browser.
 //!
-//! An outage begins when somebody asks, or at the last answer if somebody is asking already, and ends with the next
-//! answer. Only calls count that may go to another server than the faulty one. A refusal is an answer.
+//! An outage begins when an operation is invoked, or at the last response if an operation is
+//! already pending, and ends with the next response. Only operations that may go to a server other
+//! than the faulty one count. A refusal counts as a response.
 
 use serde::Serialize;
 
 use super::index::{History, Record};
 use super::live::seconds;
 use super::verdict::CheckResult;
-use super::windows::{Window, windows};
+use super::windows::{FaultWindow, windows};
 use crate::history::{Call, Micros};
 
-/// How long what another fault has broken may take to be well again; the bound for a kind that nobody knows any more.
-const USUAL: Micros = 5_000_000;
+/// Time allowed for the cluster to recover from another fault. Also the bound for a fault kind that
+/// is no longer in the catalogue.
+const RECOVERY_WINDOW: Micros = 5_000_000;
 
-/// The bound for a kind of fault, as the catalogue has it; none if several servers are faulty.
+/// Returns the catalogue's outage bound for a fault kind, or `None` if the fault affects several
+/// servers.
 pub(crate) fn bound(kind: &str) -> Option<Micros> {
-    let Some(kind) = crate::fault::find_kind(kind) else { return Some(USUAL) };
+    let Some(kind) = crate::fault::find_kind(kind) else { return Some(RECOVERY_WINDOW) };
     kind.bound.map(|seconds| seconds.saturating_mul(1_000_000))
 }
 
-/// A time without an answer.
+/// An outage: an interval without a response.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize)]
 pub struct Gap {
-    /// "escrow", "disclose" or "portal".
+    /// The operation class: "escrow", "disclose" or "portal".
     pub what: &'static str,
-    /// When it began.
+    /// Start of the outage.
     pub from: Micros,
-    /// When it ended.
+    /// End of the outage.
     pub to: Micros,
-    /// The fault that was in place.
+    /// Number of the fault that was active.
     pub fault: u64,
-    /// Its kind.
+    /// Kind of that fault.
     pub kind: String,
 }
 
@@ -62,7 +67,7 @@ pub(crate) fn check(history: &History<'_>) -> CheckResult {
         let Some(most) = bound(&gap.kind) else { continue };
         if gap.length() > most {
             let what = format!(
-                "{} stood still for {:.1} s from {:.1} s on while {} (fault {}) hit one server; at most {:.0} s are allowed",
+                "{} was unavailable for {:.1} s from {:.1} s on while {} (fault {}) hit one server; at most {:.0} s are allowed",
                 gap.what,
                 seconds(gap.length()),
                 seconds(gap.from),
@@ -85,12 +90,12 @@ pub(crate) fn check(history: &History<'_>) -> CheckResult {
     if !single {
         result.not_applicable("no fault hit exactly one server");
     } else if result.checked == 0 {
-        result.not_applicable("every fault of one server was overlaid by another fault");
+        result.not_applicable("every single-server fault overlapped another fault");
     }
     result
 }
 
-/// The longest outage of each class under each fault of one server.
+/// Returns the longest outage of each operation class during each single-server fault.
 pub(crate) fn gaps(history: &History<'_>) -> Vec<Gap> {
     let windows = windows(history);
     let end = history.final_from().unwrap_or(history.last);
@@ -100,7 +105,7 @@ pub(crate) fn gaps(history: &History<'_>) -> Vec<Gap> {
             continue;
         }
         let [faulty] = window.nodes[..] else { continue };
-        for (from, to) in alone(history, window, &windows, end) {
+        for (from, to) in single_fault_intervals(history, window, &windows, end) {
             for what in CLASSES {
                 let eligible =
                     |call: &&Record<'_>| is_in_class(call, what) && call.node != Some(faulty);
@@ -115,21 +120,22 @@ pub(crate) fn gaps(history: &History<'_>) -> Vec<Gap> {
     gaps
 }
 
-/// The parts of a window in which no other server was faulty, and the harness did not stand still.
-fn alone(
+/// Returns the parts of a fault window in which no other server was faulty and the harness was not
+/// stalled.
+fn single_fault_intervals(
     history: &History<'_>,
-    window: &Window,
-    all: &[Window],
+    window: &FaultWindow,
+    all: &[FaultWindow],
     end: Micros,
 ) -> Vec<(Micros, Micros)> {
     let mut parts = vec![(window.from, window.to.min(end))];
-    let others = all.iter().filter(|w| w.number != window.number && w.matters());
+    let others = all.iter().filter(|w| w.number != window.number && w.may_have_effect());
     for other in others.filter(|other| other.nodes != window.nodes) {
         let cut = |(from, to): (Micros, Micros)| {
             let left = (from, to.min(other.from));
-            // What another fault has broken may take until the cluster has healed from it.
-            let right = (from.max(other.to.saturating_add(USUAL)), to);
-            let whole = other.to.saturating_add(USUAL) <= from || to <= other.from;
+            // The effects of another fault may last until the cluster has recovered from it.
+            let right = (from.max(other.to.saturating_add(RECOVERY_WINDOW)), to);
+            let whole = other.to.saturating_add(RECOVERY_WINDOW) <= from || to <= other.from;
             if whole { vec![(from, to)] } else { vec![left, right] }
         };
         parts = parts.into_iter().flat_map(cut).filter(|(from, to)| from < to).collect();
@@ -141,7 +147,7 @@ fn alone(
     parts
 }
 
-/// The longest time between `from` and `to` in which somebody was asking and nobody was answered.
+/// Returns the longest interval between `from` and `to` with a pending operation and no response.
 fn longest(calls: &[&Record<'_>], from: Micros, to: Micros) -> Option<(Micros, Micros)> {
     let answer = |call: &&&Record<'_>| call.ok().is_some() || call.refused().is_some();
     let ends = calls.iter().filter(answer).filter_map(|call| Some(call.returned?.0));
@@ -149,7 +155,7 @@ fn longest(calls: &[&Record<'_>], from: Micros, to: Micros) -> Option<(Micros, M
     ends.sort_unstable();
     let mut asked: Vec<_> = calls.iter().map(|call| call.at).collect();
     asked.sort_unstable();
-    // When a call that was open at some time had been sent: that one was asking already.
+    // Whether an operation was already pending at the given time.
     let open_at = |at: Micros| {
         calls.iter().any(|call| call.at <= at && call.returned.is_none_or(|(end, _)| end > at))
     };
@@ -157,7 +163,8 @@ fn longest(calls: &[&Record<'_>], from: Micros, to: Micros) -> Option<(Micros, M
     let mut last = from;
     for end in ends.into_iter().map(|end| end.min(to)).chain([to]) {
         let next = asked.get(asked.partition_point(|at| *at < last)).copied().unwrap_or(to);
-        // Cheap tests first: most times between two answers are far shorter than the longest.
+        // Do the cheap test first: most intervals between two responses are far shorter than the
+        // longest.
         let upper = end.saturating_sub(last);
         if best.is_none_or(|(from, to)| upper > to.saturating_sub(from)) {
             let start = if open_at(last) { last } else { next.min(end) };
@@ -176,16 +183,19 @@ fn longest(calls: &[&Record<'_>], from: Micros, to: Micros) -> Option<(Micros, M
 
 #[cfg(test)]
 mod tests {
-    use super::super::testing::{Made, disclose, disclosed, escrow, receipt, refused, unknown};
+    use super::super::testing::{
+        HistoryBuilder, disclose, disclosed, escrow, receipt, refused, unknown,
+    };
     use super::super::verdict::Status;
     use super::*;
 
     const SECOND: Micros = 1_000_000;
 
-    /// Node 1 is faulty from 10 s to 40 s. Escrows are answered every second but from `from` to `to`, when they end unknown.
-    fn run(kind: &str, from: u64, to: u64) -> Made {
-        let mut made = Made::new();
-        made.fault(1, kind, &[1], (10 * SECOND, 40 * SECOND));
+    /// Builds a history in which node 1 is faulty from 10 s to 40 s. One escrow is acknowledged per
+    /// second, except from `from` to `to`, when the outcomes are unknown.
+    fn run(kind: &str, from: u64, to: u64) -> HistoryBuilder {
+        let mut builder = HistoryBuilder::new();
+        builder.fault(1, kind, &[1], (10 * SECOND, 40 * SECOND));
         for second in 0..50 {
             let at = second * SECOND;
             let number = u128::from(second) + 1;
@@ -195,103 +205,103 @@ mod tests {
                 receipt(number, 1, second + 1)
             };
             let node = [None, Some(2)][usize::from(second % 2 == 0)];
-            made.call_of(node, (at, at + 900_000), escrow(number, 0), answer);
+            builder.call_on(node, (at, at + 900_000), escrow(number, 0), answer);
         }
-        made
+        builder
     }
 
-    fn result(made: &Made) -> CheckResult {
-        check(&History::new(&made.events))
+    fn result(builder: &HistoryBuilder) -> CheckResult {
+        check(&History::new(&builder.events))
     }
 
     #[test]
-    fn a_short_outage_holds_and_is_measured() {
+    fn short_outage_passes_and_is_measured() {
         let result = result(&run("kill-follower", 20, 23));
         assert_eq!(result.status, Status::Held, "{result:?}");
         assert!(result.notes[0].starts_with("longest for escrow: 3.9"), "{:?}", result.notes);
     }
 
     #[test]
-    fn a_long_outage_is_caught_in_the_middle_at_the_beginning_and_at_the_end() {
+    fn long_outage_is_detected_anywhere_in_the_fault_window() {
         for (from, to) in [(20, 27), (9, 17), (32, 50)] {
             let result = result(&run("kill-follower", from, to));
-            assert!(result.violations[0].what.contains("escrow stood still"), "{result:?}");
+            assert!(result.violations[0].what.contains("escrow was unavailable"), "{result:?}");
         }
     }
 
     #[test]
-    fn a_portal_that_fails_is_caught_although_the_api_answers() {
-        let mut made = Made::new();
-        made.fault(1, "sealed", &[1], (10 * SECOND, 40 * SECOND));
+    fn portal_outage_is_detected_while_the_api_responds() {
+        let mut builder = HistoryBuilder::new();
+        builder.fault(1, "sealed", &[1], (10 * SECOND, 40 * SECOND));
         for second in 11..20 {
             let (from, to) = (second * SECOND, second * SECOND + 900_000);
-            made.call(from, to, disclose(1, 1), disclosed(1, 1, second));
-            made.call(from, to, disclose(2, 1), unknown());
-            if let [.., crate::history::Event::Invoke(invoke), _] = &mut made.events[..] {
+            builder.call(from, to, disclose(1, 1), disclosed(1, 1, second));
+            builder.call(from, to, disclose(2, 1), unknown());
+            if let [.., crate::history::Event::Invoke(invoke), _] = &mut builder.events[..] {
                 invoke.browser = true;
             }
         }
-        made.call(39 * SECOND, 40 * SECOND, disclose(1, 1), disclosed(1, 1, 40));
-        let result = result(&made);
+        builder.call(39 * SECOND, 40 * SECOND, disclose(1, 1), disclosed(1, 1, 40));
+        let result = result(&builder);
         let [violation] = &result.violations[..] else { panic!("{result:?}") };
-        assert!(violation.what.contains("portal stood still"), "{result:?}");
+        assert!(violation.what.contains("portal was unavailable"), "{result:?}");
     }
 
     #[test]
-    fn a_harness_that_stood_still_is_no_judge() {
-        let mut made = run("kill-follower", 20, 27);
-        made.call(20 * SECOND, 27 * SECOND, escrow(1000, 0), unknown());
-        assert_eq!(result(&made).status, Status::Held);
+    fn outage_during_a_harness_stall_is_ignored() {
+        let mut builder = run("kill-follower", 20, 27);
+        builder.call(20 * SECOND, 27 * SECOND, escrow(1000, 0), unknown());
+        assert_eq!(result(&builder).status, Status::Held);
     }
 
     #[test]
-    fn a_kind_has_the_bound_that_the_catalogue_says() {
+    fn bound_comes_from_the_fault_catalogue() {
         assert_eq!((bound("kill-leader"), bound("kill-all")), (Some(5_000_000), None));
         assert_eq!(result(&run("hung-disk", 20, 27)).status, Status::Held);
         assert_eq!(result(&run("hung-disk", 20, 33)).status, Status::Violated);
     }
 
     #[test]
-    fn answers_through_the_faulty_server_do_not_help() {
-        let mut made = run("kill-follower", 20, 27);
+    fn responses_from_the_faulty_server_do_not_count() {
+        let mut builder = run("kill-follower", 20, 27);
         for second in 20..27 {
             let (at, number) = (second * SECOND, u128::from(second) + 100);
             let answer = receipt(number, 1, second + 100);
-            made.call_of(Some(1), (at, at + 1000), escrow(number, 0), answer);
+            builder.call_on(Some(1), (at, at + 1000), escrow(number, 0), answer);
         }
-        assert_eq!(result(&made).status, Status::Violated);
+        assert_eq!(result(&builder).status, Status::Violated);
     }
 
     #[test]
-    fn a_call_that_hangs_counts_from_the_last_answer_to_another() {
-        let mut made = Made::new();
-        made.fault(1, "kill-follower", &[1], (10 * SECOND, 40 * SECOND));
-        made.call(11 * SECOND, 17 * SECOND, escrow(1, 0), receipt(1, 1, 1));
-        made.call(11 * SECOND, 11_500_000, escrow(2, 0), receipt(2, 1, 2));
-        let result = result(&made);
+    fn hung_operation_counts_from_the_last_response() {
+        let mut builder = HistoryBuilder::new();
+        builder.fault(1, "kill-follower", &[1], (10 * SECOND, 40 * SECOND));
+        builder.call(11 * SECOND, 17 * SECOND, escrow(1, 0), receipt(1, 1, 1));
+        builder.call(11 * SECOND, 11_500_000, escrow(2, 0), receipt(2, 1, 2));
+        let result = result(&builder);
         assert!(result.violations[0].what.contains("5.5 s from 11.5 s on"), "{result:?}");
     }
 
     #[test]
-    fn where_nobody_asks_nothing_stands_still() {
-        let mut made = Made::new();
-        made.fault(1, "kill-follower", &[1], (10 * SECOND, 40 * SECOND));
+    fn idle_time_is_not_an_outage() {
+        let mut builder = HistoryBuilder::new();
+        builder.fault(1, "kill-follower", &[1], (10 * SECOND, 40 * SECOND));
         for at in [5, 12, 38] {
             let (from, to) = (at * SECOND, (at + 1) * SECOND);
-            made.call(from, to, disclose(1, 1), disclosed(1, 1, at));
+            builder.call(from, to, disclose(1, 1), disclosed(1, 1, at));
         }
-        made.call(20 * SECOND, 21 * SECOND, disclose(1, 1), refused("QUOTA_EXCEEDED"));
-        let result = result(&made);
+        builder.call(20 * SECOND, 21 * SECOND, disclose(1, 1), refused("QUOTA_EXCEEDED"));
+        let result = result(&builder);
         assert_eq!(result.status, Status::Held, "{result:?}");
     }
 
     #[test]
-    fn a_second_fault_elsewhere_is_no_fault_of_one_server() {
-        let mut made = run("kill-follower", 20, 27);
-        made.fault(2, "kill-follower", &[2], (19 * SECOND, 26 * SECOND));
-        assert_eq!(result(&made).status, Status::Held);
-        let mut made = Made::new();
-        made.fault(1, "kill-follower", &[1, 2], (10 * SECOND, 40 * SECOND));
-        assert!(matches!(result(&made).status, Status::NotApplicable { .. }));
+    fn overlapping_faults_on_different_servers_are_excluded() {
+        let mut builder = run("kill-follower", 20, 27);
+        builder.fault(2, "kill-follower", &[2], (19 * SECOND, 26 * SECOND));
+        assert_eq!(result(&builder).status, Status::Held);
+        let mut builder = HistoryBuilder::new();
+        builder.fault(1, "kill-follower", &[1, 2], (10 * SECOND, 40 * SECOND));
+        assert!(matches!(result(&builder).status, Status::NotApplicable { .. }));
     }
 }

@@ -1,7 +1,8 @@
-//! What a client is told of a call that failed: "nothing was done" must be true.
+//! Checks that an operation did not take effect if the client reported "nothing was done".
 //!
-//! The client says of each call that no server answered whether it may have been carried out. The workload writes a call
-//! that was not carried out by the client's word down as unknown all the same, with a message that begins with [`NOT_DONE`].
+//! For each call that no server answered, the client reports whether it may have been executed. If
+//! the client reports that it was not, the workload still records the outcome as unknown, with a
+//! message that starts with [`NOT_DONE`].
 
 use std::collections::BTreeSet;
 
@@ -10,14 +11,14 @@ use super::index::History;
 use super::verdict::CheckResult;
 use crate::history::Outcome;
 
-/// How the message of such a call begins.
+/// Message prefix of an operation that the client reported as not executed.
 pub const NOT_DONE: &str = "nothing was done: ";
 
 pub(crate) fn check(history: &History<'_>) -> CheckResult {
-    let claim = "what the client says was not carried out was not carried out";
-    let mut result = CheckResult::new("claims", claim, "escrows that were said not to be done");
+    let claim = "an operation that the client reports as not executed has no effect";
+    let mut result = CheckResult::new("claims", claim, "escrows reported as not executed");
     let Some(chain) = longest(history) else {
-        result.not_checked("nobody could read the audit chain".to_owned());
+        result.not_checked("the audit log could not be read".to_owned());
         return result;
     };
     let escrowed = chain.records.iter().filter(|r| r.action == "escrow" && r.outcome == "ok");
@@ -27,12 +28,12 @@ pub(crate) fn check(history: &History<'_>) -> CheckResult {
             matches!(call.returned, Some((_, Outcome::Unknown { message })) if message.starts_with(NOT_DONE))
         });
         if not_done {
-            result.hold(
+            result.require(
                 !escrowed.contains(write.request.to_string().as_str()),
                 &write.ops(),
                 || {
                     format!(
-                        "escrow {} took effect, but the client said that nothing was done",
+                        "escrow {} took effect, but the client reported that nothing was done",
                         write.request
                     )
                 },
@@ -40,45 +41,45 @@ pub(crate) fn check(history: &History<'_>) -> CheckResult {
         }
     }
     if result.checked == 0 {
-        result.not_applicable("no escrow ended so");
+        result.not_applicable("no escrow was reported as not executed");
     }
     result
 }
 
 #[cfg(test)]
 mod tests {
-    use super::super::testing::{Made, escrow, filler, id, listing, record, unknown};
+    use super::super::testing::{HistoryBuilder, escrow, filler, id, listing, record, unknown};
     use super::super::verdict::Status;
     use super::*;
     use crate::history::Call;
 
     fn run(effect: bool, also_unknown: bool) -> CheckResult {
-        let mut made = Made::new();
+        let mut builder = HistoryBuilder::new();
         let message = format!("{NOT_DONE}no leader");
-        made.call(1, 2, escrow(1, 0), Outcome::Unknown { message });
+        builder.call(1, 2, escrow(1, 0), Outcome::Unknown { message });
         if also_unknown {
-            made.call(3, 4, escrow(1, 0), unknown());
+            builder.call(3, 4, escrow(1, 0), unknown());
         }
         let mut records = filler(5);
         if effect {
             records[3] = record(4, "escrow", id(0x1001), 1, 1);
         }
-        made.call(9, 10, Call::AuditList, listing(records));
-        check(&History::new(&made.events))
+        builder.call(9, 10, Call::AuditList, listing(records));
+        check(&History::new(&builder.events))
     }
 
     #[test]
-    fn what_was_said_not_to_be_done_and_was_not_done_holds() {
+    fn not_done_report_without_effect_passes() {
         assert_eq!(run(false, false).status, Status::Held);
     }
 
     #[test]
-    fn what_was_said_not_to_be_done_and_was_done_is_caught() {
+    fn not_done_report_with_effect_is_detected() {
         assert_eq!(run(true, false).status, Status::Violated);
     }
 
     #[test]
-    fn another_call_of_the_same_request_may_have_done_it() {
+    fn not_done_report_is_ignored_if_a_retry_is_indeterminate() {
         assert!(matches!(run(true, true).status, Status::NotApplicable { .. }));
     }
 }

@@ -1,16 +1,17 @@
-//! Damage answered as documented: a server whose files were damaged does what docs/operations.md says, and says so.
+//! Checks that a server with corrupted files behaves as the operations manual describes and reports
+//! the corruption.
 
 use super::index::History;
 use super::verdict::CheckResult;
 use super::windows::windows;
 
-/// The checker of a finding that is judged here.
+/// Value of `checker` in the findings that this checker evaluates.
 pub(crate) const DAMAGE: &str = "damage";
-/// The group of faults that leave such a finding each.
+/// The fault group whose faults each record one such finding.
 const GROUP: &str = "damage";
 
 pub(crate) fn check(history: &History<'_>) -> CheckResult {
-    let claim = "a server answers damage to its files as documented: it refuses, or makes them again, and says so";
+    let claim = "a server handles corrupted files as documented: it refuses to start or rebuilds them, and logs it";
     let mut result = CheckResult::new("damage", claim, "damaged servers");
     for finding in history.findings.iter().filter(|finding| finding.checker == DAMAGE) {
         result.count();
@@ -27,7 +28,7 @@ pub(crate) fn check(history: &History<'_>) -> CheckResult {
     let damaged = damaged.count() as u64;
     if damaged > result.checked {
         let unseen = damaged - result.checked;
-        result.not_checked(format!("nobody looked at what came of {unseen} damaged servers"));
+        result.not_checked(format!("the reaction of {unseen} damaged servers was not checked"));
     }
     if result.checked == 0 {
         result.not_applicable("no file was damaged");
@@ -37,40 +38,40 @@ pub(crate) fn check(history: &History<'_>) -> CheckResult {
 
 #[cfg(test)]
 mod tests {
-    use super::super::testing::Made;
+    use super::super::testing::HistoryBuilder;
     use super::super::verdict::{Judgement, Status};
     use super::*;
     use crate::check::check_events;
     use crate::history::{Event, Finding};
 
-    fn with(bad: Option<bool>) -> Made {
-        let mut made = Made::new();
-        made.fault(1, "rot-wal", &[1], (10, 20));
+    fn history_with(bad: Option<bool>) -> HistoryBuilder {
+        let mut builder = HistoryBuilder::new();
+        builder.fault(1, "rot-wal", &[1], (10, 20));
         if let Some(bad) = bad {
             let (checker, what) = (DAMAGE.to_owned(), "it started".to_owned());
-            made.events.push(Event::Finding(Finding { at: 15, checker, bad, what }));
+            builder.events.push(Event::Finding(Finding { at: 15, checker, bad, what }));
         }
-        made
+        builder
     }
 
     #[test]
-    fn a_server_that_does_what_is_documented_holds() {
-        let made = with(Some(false));
-        let result = check(&History::new(&made.events));
+    fn documented_reaction_to_corruption_passes() {
+        let builder = history_with(Some(false));
+        let result = check(&History::new(&builder.events));
         assert_eq!((result.status, result.checked), (Status::Held, 1));
     }
 
     #[test]
-    fn a_server_that_starts_on_a_damaged_log_makes_the_run_red() {
-        let verdict = check_events(&with(Some(true)).events);
+    fn starting_on_a_corrupt_wal_fails_the_run() {
+        let verdict = check_events(&history_with(Some(true)).events);
         assert_eq!(verdict.judgement, Judgement::Red);
         assert!(verdict.violated().contains(&"damage"), "{:?}", verdict.violated());
     }
 
     #[test]
-    fn damage_that_nobody_looked_at_is_not_green() {
-        let made = with(None);
-        let result = check(&History::new(&made.events));
+    fn corruption_without_a_finding_gives_not_checked() {
+        let builder = history_with(None);
+        let result = check(&History::new(&builder.events));
         assert!(matches!(result.status, Status::NotChecked { .. }), "{result:?}");
     }
 }

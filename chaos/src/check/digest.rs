@@ -1,4 +1,4 @@
-//! Every server has the same state at the same log index.
+//! Checks that all servers have the same state at the same log index.
 
 use std::collections::BTreeMap;
 
@@ -39,52 +39,52 @@ pub(crate) fn check(history: &History<'_>) -> CheckResult {
 
 #[cfg(test)]
 mod tests {
-    use super::super::testing::Made;
+    use super::super::testing::HistoryBuilder;
     use super::super::verdict::Status;
     use super::*;
     use crate::history::Event;
 
-    fn right() -> Made {
-        let mut made = Made::new();
-        made.sample(1, 1, (1, true), (5, "five"));
-        made.sample(2, 2, (1, false), (5, "five"));
-        made.sample(3, 3, (1, false), (6, "six"));
-        made
+    fn valid_history() -> HistoryBuilder {
+        let mut builder = HistoryBuilder::new();
+        builder.sample(1, 1, (1, true), (5, "five"));
+        builder.sample(2, 2, (1, false), (5, "five"));
+        builder.sample(3, 3, (1, false), (6, "six"));
+        builder
     }
 
     #[test]
-    fn equal_digests_at_equal_index_hold() {
-        let made = right();
-        let result = check(&History::new(&made.events));
+    fn equal_digests_at_equal_index_pass() {
+        let builder = valid_history();
+        let result = check(&History::new(&builder.events));
         assert_eq!((result.status, result.checked), (Status::Held, 1));
     }
 
     #[test]
-    fn digests_that_differ_are_caught_also_those_of_one_server_at_different_times() {
+    fn different_digests_are_detected_even_on_one_server() {
         for node in [2, 3] {
-            let mut made = right();
-            made.sample(9, node, (1, false), (6, "seven"));
-            let result = check(&History::new(&made.events));
+            let mut builder = valid_history();
+            builder.sample(9, node, (1, false), (6, "seven"));
+            let result = check(&History::new(&builder.events));
             assert_eq!(result.status, Status::Violated);
         }
     }
 
     #[test]
-    fn a_servers_own_alarm_is_heard() {
-        let mut made = right();
-        if let Some(Event::Sample(sample)) = made.events.last_mut() {
+    fn divergence_alarm_of_a_server_is_a_violation() {
+        let mut builder = valid_history();
+        if let Some(Event::Sample(sample)) = builder.events.last_mut() {
             sample.status.as_mut().unwrap().divergence = "differs from node 1".to_owned();
         }
-        let result = check(&History::new(&made.events));
+        let result = check(&History::new(&builder.events));
         assert!(result.violations[0].what.contains("differs from node 1"));
     }
 
     #[test]
-    fn servers_that_were_never_seen_level_are_not_green() {
-        let mut made = Made::new();
-        made.sample(1, 1, (1, true), (5, "five"));
-        made.sample(3, 3, (1, false), (6, "six"));
-        let result = check(&History::new(&made.events));
+    fn no_common_log_index_gives_not_checked() {
+        let mut builder = HistoryBuilder::new();
+        builder.sample(1, 1, (1, true), (5, "five"));
+        builder.sample(3, 3, (1, false), (6, "six"));
+        let result = check(&History::new(&builder.events));
         assert!(matches!(result.status, Status::NotChecked { .. }));
     }
 }

@@ -1,13 +1,14 @@
-//! What was found outside of the calls: a panic in a log, a planted key on a disk, a receipt that doesn't verify.
+//! Checks anomalies found outside the operations: a panic in a log, a canary key in plaintext on a
+//! disk, or a receipt that does not verify.
 
 use super::damage::DAMAGE;
 use super::index::History;
 use super::verdict::CheckResult;
 
 pub(crate) fn check(history: &History<'_>) -> CheckResult {
-    let claim = "no planted key on any disk or in any log, no panic, nothing that doesn't verify";
-    let mut result = CheckResult::new("findings", claim, "things looked at");
-    // What came of damage has a checker of its own.
+    let claim = "no plaintext key on any disk or in any log, no panic, and no verification failure";
+    let mut result = CheckResult::new("findings", claim, "items inspected");
+    // Findings about corrupted files have their own checker.
     for finding in history.findings.iter().filter(|finding| finding.checker != DAMAGE) {
         result.count();
         let what = format!("{}: {}", finding.checker, finding.what);
@@ -18,38 +19,38 @@ pub(crate) fn check(history: &History<'_>) -> CheckResult {
         }
     }
     if result.checked == 0 {
-        result.not_applicable("the run looked at nothing outside of its calls");
+        result.not_applicable("the run recorded no findings");
     }
     result
 }
 
 #[cfg(test)]
 mod tests {
-    use super::super::testing::Made;
+    use super::super::testing::HistoryBuilder;
     use super::super::verdict::Status;
     use super::*;
     use crate::history::{Event, Finding};
 
-    fn with(findings: &[(&str, bool)]) -> CheckResult {
-        let mut made = Made::new();
+    fn check_findings(findings: &[(&str, bool)]) -> CheckResult {
+        let mut builder = HistoryBuilder::new();
         for (checker, bad) in findings {
             let (checker, what) = ((*checker).to_owned(), "in node 1's log".to_owned());
-            made.events.push(Event::Finding(Finding { at: 1, checker, bad: *bad, what }));
+            builder.events.push(Event::Finding(Finding { at: 1, checker, bad: *bad, what }));
         }
-        check(&History::new(&made.events))
+        check(&History::new(&builder.events))
     }
 
     #[test]
-    fn scans_that_found_nothing_hold_and_are_noted() {
-        let result = with(&[("plaintext", false), ("panic", false)]);
+    fn clean_scans_pass_and_are_noted() {
+        let result = check_findings(&[("plaintext", false), ("panic", false)]);
         assert_eq!((result.status, result.checked), (Status::Held, 2));
         assert_eq!(result.notes.len(), 2);
     }
 
     #[test]
-    fn a_planted_key_and_a_panic_are_caught() {
+    fn plaintext_key_and_panic_are_detected() {
         for checker in ["plaintext", "panic"] {
-            let result = with(&[("leak", false), (checker, true)]);
+            let result = check_findings(&[("leak", false), (checker, true)]);
             assert_eq!(result.status, Status::Violated);
             assert!(result.violations[0].what.starts_with(checker));
         }

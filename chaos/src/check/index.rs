@@ -1,4 +1,4 @@
-//! The history, read once and put into the order that the checkers ask for.
+//! The history, read once and indexed for the checkers.
 
 use std::collections::BTreeMap;
 
@@ -9,13 +9,14 @@ use crate::history::{
     Outcome, Position, Reply, Return, Sample,
 };
 
-/// The phase in which everything is read once more.
+/// Name of the final phase, in which everything is read back.
 pub(crate) const FINAL: &str = "final";
 
-/// A client gives a call up after four seconds. One that took longer than this shows that the harness itself stood still.
-const LONGEST_CALL: Micros = 6_000_000;
+/// A client times out after four seconds, so an operation that takes longer than this shows that
+/// the harness itself stalled.
+const HARNESS_STALL_THRESHOLD: Micros = 6_000_000;
 
-/// A call with its end.
+/// An operation: an invocation and its completion.
 #[derive(Debug, Clone, Copy)]
 pub(crate) struct Record<'a> {
     pub(crate) op: OpId,
@@ -23,12 +24,12 @@ pub(crate) struct Record<'a> {
     pub(crate) browser: bool,
     pub(crate) call: &'a Call,
     pub(crate) at: Micros,
-    /// None if it never came to an end: as good as unknown.
+    /// `None` if the operation never completed, which is treated as an unknown outcome.
     pub(crate) returned: Option<(Micros, &'a Outcome)>,
 }
 
 impl<'a> Record<'a> {
-    /// Its answer and when it came.
+    /// Returns the completion time and the reply if the operation succeeded.
     pub(crate) fn ok(&self) -> Option<(Micros, &'a Reply)> {
         match self.returned {
             Some((at, Outcome::Ok { reply })) => Some((at, reply)),
@@ -36,7 +37,7 @@ impl<'a> Record<'a> {
         }
     }
 
-    /// Why it was refused, and when.
+    /// Returns the completion time and the reason if the operation was refused.
     pub(crate) fn refused(&self) -> Option<(Micros, &'a str)> {
         match self.returned {
             Some((at, Outcome::Refused { reason, .. })) => Some((at, reason)),
@@ -45,7 +46,7 @@ impl<'a> Record<'a> {
     }
 }
 
-/// An escrow: all calls with one request id are one write.
+/// An escrow. All calls with the same request ID form one write.
 #[derive(Debug)]
 pub(crate) struct Write<'a> {
     pub(crate) request: Uuid,
@@ -55,28 +56,28 @@ pub(crate) struct Write<'a> {
     pub(crate) expected: u32,
     pub(crate) key: &'a str,
     pub(crate) digest: &'a str,
-    /// When it was sent first.
+    /// Time of the first invocation.
     pub(crate) first: Micros,
     /// The earliest receipt.
     pub(crate) ack: Option<Ack>,
-    /// Whether a call of it ended so that nobody knows.
+    /// Whether any call of this write had an unknown outcome.
     pub(crate) unknown: bool,
     pub(crate) calls: Vec<Record<'a>>,
 }
 
 impl Write<'_> {
-    /// The version that it makes if it takes effect.
+    /// Returns the version that the write creates if it takes effect.
     pub(crate) const fn version(&self) -> u32 {
         self.expected.saturating_add(1)
     }
 
-    /// Its calls' numbers.
+    /// Returns the operation IDs of the write's calls.
     pub(crate) fn ops(&self) -> Vec<OpId> {
         self.calls.iter().map(|call| call.op).collect()
     }
 }
 
-/// A receipt.
+/// The acknowledgement (receipt) of a write.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub(crate) struct Ack {
     pub(crate) op: OpId,
@@ -86,28 +87,29 @@ pub(crate) struct Ack {
     pub(crate) audit: u64,
 }
 
-/// A whole history.
+/// The indexed history of a run.
 #[derive(Debug, Default)]
 pub(crate) struct History<'a> {
     pub(crate) begin: Option<&'a Begin>,
     pub(crate) end: Option<Micros>,
-    /// When the last event was.
+    /// Time of the last event.
     pub(crate) last: Micros,
-    /// In the order in which they were sent.
+    /// Operations in invocation order.
     pub(crate) calls: Vec<Record<'a>>,
-    /// In the order in which they were first sent.
+    /// Writes in the order of their first invocation.
     pub(crate) writes: Vec<Write<'a>>,
     pub(crate) faults: Vec<&'a FaultEvent>,
     pub(crate) samples: Vec<&'a Sample>,
     pub(crate) phases: Vec<(Micros, &'a str)>,
-    /// Times within which the harness stood still: what it saw then says nothing about how fast the servers are.
+    /// Intervals in which the harness stalled. Observations from these intervals do not reflect the
+    /// servers' latency.
     pub(crate) stalls: Vec<(Micros, Micros)>,
     pub(crate) findings: Vec<&'a Finding>,
-    /// Changes of the members, and servers' words on who they are, in order.
+    /// Membership changes and the memberships that servers reported, in order.
     pub(crate) memberships: Vec<&'a Event>,
-    /// Parts of the audit chain by their names.
+    /// Audit log pages by name.
     pub(crate) pages: BTreeMap<&'a str, &'a [Audit]>,
-    /// What makes the file worth nothing.
+    /// Defects that make the history invalid.
     pub(crate) problems: Vec<String>,
 }
 
@@ -116,7 +118,7 @@ impl<'a> History<'a> {
         let mut history = Self::default();
         let mut open = BTreeMap::new();
         for event in events {
-            history.take(event, &mut open);
+            history.index_event(event, &mut open);
         }
         history.calls.sort_by_key(|call| (call.at, call.op));
         history.stalls = stalls(&history.calls);
@@ -124,7 +126,7 @@ impl<'a> History<'a> {
         history
     }
 
-    fn take(&mut self, event: &'a Event, open: &mut BTreeMap<OpId, usize>) {
+    fn index_event(&mut self, event: &'a Event, open: &mut BTreeMap<OpId, usize>) {
         let at = match event {
             Event::Begin(begin) => {
                 if self.begin.replace(begin).is_some() {
@@ -194,19 +196,19 @@ impl<'a> History<'a> {
         done.at
     }
 
-    /// When the last phase, in which everything is read once more, began.
+    /// Returns the start time of the final phase, in which everything is read back.
     pub(crate) fn final_from(&self) -> Option<Micros> {
         self.phases.iter().rev().find(|(_, name)| *name == FINAL).map(|(at, _)| *at)
     }
 
-    /// Calls of the last phase that are bound to a node, with it.
+    /// Returns the final phase's operations that are pinned to a node, each with its node ID.
     pub(crate) fn final_calls(&self) -> impl Iterator<Item = (u64, &Record<'a>)> {
         let from = self.final_from().unwrap_or(Micros::MAX);
         let calls = self.calls.iter().filter(move |call| call.at >= from);
         calls.filter_map(|call| call.node.map(|node| (node, call)))
     }
 
-    /// The servers that were read in the last phase.
+    /// Returns the nodes that were read in the final phase.
     pub(crate) fn final_nodes(&self) -> Vec<u64> {
         let mut nodes: Vec<_> = self.final_calls().map(|(node, _)| node).collect();
         nodes.sort_unstable();
@@ -214,23 +216,23 @@ impl<'a> History<'a> {
         nodes
     }
 
-    /// Why a check that needs the last phase can't be made; none if it can.
-    pub(crate) fn no_final(&self) -> Option<String> {
+    /// Returns the reason why a checker that needs the final phase cannot run, or `None` if it can.
+    pub(crate) fn final_phase_problem(&self) -> Option<String> {
         let nodes = self.final_nodes().len();
-        let wanted = self.begin.map_or(1, |begin| begin.nodes.len());
+        let expected_nodes = self.begin.map_or(1, |begin| begin.nodes.len());
         if self.final_from().is_none() {
             return Some("the run has no final phase".to_owned());
         }
-        let short = nodes < wanted;
-        short.then(|| format!("the final phase read {nodes} of {wanted} servers"))
+        let short = nodes < expected_nodes;
+        short.then(|| format!("the final phase read {nodes} of {expected_nodes} servers"))
     }
 }
 
 fn stalls(calls: &[Record<'_>]) -> Vec<(Micros, Micros)> {
-    // A listing goes on for as long as something comes.
+    // An audit listing has no overall timeout: it continues as long as data arrives.
     let limited = calls.iter().filter(|call| !matches!(call.call, Call::AuditList));
     let times = limited.filter_map(|call| Some((call.at, call.returned?.0)));
-    let long = times.filter(|(from, to)| to.saturating_sub(*from) > LONGEST_CALL);
+    let long = times.filter(|(from, to)| to.saturating_sub(*from) > HARNESS_STALL_THRESHOLD);
     let mut stalls: Vec<(Micros, Micros)> = Vec::new();
     for (from, to) in long {
         match stalls.last_mut() {

@@ -1,4 +1,4 @@
-//! At most one server leads in a term.
+//! Checks that each term has at most one leader.
 
 use std::collections::BTreeMap;
 
@@ -6,8 +6,7 @@ use super::index::History;
 use super::verdict::CheckResult;
 
 pub(crate) fn check(history: &History<'_>) -> CheckResult {
-    let claim =
-        "no two servers lead in the same term, and who led in a term never falls back behind it";
+    let claim = "no two servers lead in the same term, and a former leader never returns to an earlier term";
     let mut result = CheckResult::new("leader", claim, "samples of servers");
     let mut leaders: BTreeMap<u64, u64> = BTreeMap::new();
     let mut led: BTreeMap<u64, u64> = BTreeMap::new();
@@ -18,7 +17,7 @@ pub(crate) fn check(history: &History<'_>) -> CheckResult {
         let (node, term) = (sample.node, status.term);
         result.count();
         if let Some(before) = led.get(&node).filter(|before| **before > term) {
-            // To lead it had its vote on disk, so a lower term means that a vote was lost.
+            // A leader has persisted its vote, so a lower term means that the vote was lost.
             result.violate(
                 [],
                 format!("node {node} led in term {before} and is in term {term} later"),
@@ -43,41 +42,41 @@ pub(crate) fn check(history: &History<'_>) -> CheckResult {
 
 #[cfg(test)]
 mod tests {
-    use super::super::testing::Made;
+    use super::super::testing::HistoryBuilder;
     use super::super::verdict::Status;
     use super::*;
 
-    fn with(node: u64, term: u64, leads: bool) -> CheckResult {
-        let mut made = Made::new();
-        made.sample(1, 1, (3, true), (1, ""));
-        made.sample(2, 2, (3, false), (1, ""));
-        made.sample(3, 2, (4, true), (1, ""));
-        // The old leader has not heard of it yet.
-        made.sample(4, 1, (3, true), (1, ""));
-        made.sample(5, node, (term, leads), (1, ""));
-        check(&History::new(&made.events))
+    fn check_with_sample(node: u64, term: u64, leads: bool) -> CheckResult {
+        let mut builder = HistoryBuilder::new();
+        builder.sample(1, 1, (3, true), (1, ""));
+        builder.sample(2, 2, (3, false), (1, ""));
+        builder.sample(3, 2, (4, true), (1, ""));
+        // The old leader has not yet learnt of the new term.
+        builder.sample(4, 1, (3, true), (1, ""));
+        builder.sample(5, node, (term, leads), (1, ""));
+        check(&History::new(&builder.events))
     }
 
     #[test]
-    fn one_leader_after_another_holds_also_while_the_old_one_does_not_know() {
-        assert_eq!(with(3, 4, false).status, Status::Held);
+    fn stale_leader_in_an_older_term_passes() {
+        assert_eq!(check_with_sample(3, 4, false).status, Status::Held);
     }
 
     #[test]
-    fn two_leaders_in_a_term_are_caught() {
-        assert!(with(3, 4, true).violations[0].what.contains("both lead in term 4"));
+    fn two_leaders_in_one_term_are_detected() {
+        assert!(check_with_sample(3, 4, true).violations[0].what.contains("both lead in term 4"));
     }
 
     #[test]
-    fn a_leader_that_forgets_its_term_is_caught() {
-        assert!(with(2, 3, false).violations[0].what.contains("led in term 4"));
+    fn term_regression_of_a_former_leader_is_detected() {
+        assert!(check_with_sample(2, 3, false).violations[0].what.contains("led in term 4"));
     }
 
     #[test]
-    fn a_run_in_which_nobody_was_seen_to_lead_is_not_green() {
-        let mut made = Made::new();
-        made.sample(1, 1, (3, false), (1, ""));
-        let result = check(&History::new(&made.events));
+    fn run_without_an_observed_leader_gives_not_checked() {
+        let mut builder = HistoryBuilder::new();
+        builder.sample(1, 1, (3, false), (1, ""));
+        let result = check(&History::new(&builder.events));
         assert!(matches!(result.status, Status::NotChecked { .. }));
     }
 }

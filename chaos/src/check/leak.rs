@@ -1,8 +1,9 @@
-//! No server's memory or descriptors grow without bound.
+//! Checks that no server's memory or file descriptor count grows without bound.
 //!
-//! A life of a server, from its start to its end, is cut into thirds. Growth counts if the median of the last third lies
-//! far above that of the first, and the last third still grows: caches that fill up and then stay are no leak. Neither is what
-//! was given back before the end, as after a flood of connections.
+//! The lifetime of each server process is divided into thirds. Growth is a leak if the median of
+//! the last third is far above that of the first and is still rising, so a cache that fills up and
+//! then stays constant is not a leak. Neither are resources that are released before the end, as
+//! after a connection flood.
 
 use std::collections::BTreeMap;
 
@@ -10,35 +11,35 @@ use super::index::History;
 use super::verdict::CheckResult;
 use crate::history::{Micros, Sample};
 
-/// Shorter lives say nothing.
-const SAMPLES: usize = 60;
-const SHORTEST: Micros = 45_000_000;
-/// Samples that say what a life ended with.
-const END: usize = 5;
-/// Memory may double, and grow by this.
-const BYTES: u64 = 128 * 1024 * 1024;
-/// Descriptors may double, and grow by this.
-const DESCRIPTORS: u64 = 256;
+/// Minimum number of samples. Shorter process lifetimes are inconclusive.
+const MIN_SAMPLES: usize = 60;
+const MIN_LIFETIME: Micros = 45_000_000;
+/// Number of trailing samples that determine the usage at the end of a lifetime.
+const TRAILING_SAMPLES: usize = 5;
+/// Memory may double and then grow by this many bytes.
+const MEMORY_SLACK_BYTES: u64 = 128 * 1024 * 1024;
+/// The descriptor count may double and then grow by this number.
+const DESCRIPTOR_SLACK: u64 = 256;
 
 pub(crate) fn check(history: &History<'_>) -> CheckResult {
     let claim = "memory and descriptors of the servers do not grow without bound";
-    let mut result = CheckResult::new("leak", claim, "lives of servers");
-    for life in lives(history) {
+    let mut result = CheckResult::new("leak", claim, "server process lifetimes");
+    for life in lifetimes(history) {
         let (Some(first), Some(last)) = (life.first(), life.last()) else { continue };
-        if life.len() < SAMPLES || last.at.saturating_sub(first.at) < SHORTEST {
+        if life.len() < MIN_SAMPLES || last.at.saturating_sub(first.at) < MIN_LIFETIME {
             continue;
         }
         result.count();
         let node = first.node;
         let rss: Vec<_> = life.iter().filter_map(|sample| sample.rss).collect();
         let open: Vec<_> = life.iter().filter_map(|sample| sample.descriptors).collect();
-        for (values, room, what) in
-            [(rss, BYTES, "bytes of memory"), (open, DESCRIPTORS, "descriptors")]
+        for (values, slack, what) in
+            [(rss, MEMORY_SLACK_BYTES, "bytes of memory"), (open, DESCRIPTOR_SLACK, "descriptors")]
         {
             let Some([early, middle, late]) = thirds(&values) else { continue };
-            let limit = early.saturating_mul(2).saturating_add(room);
-            let grows_still = late.saturating_sub(middle) > room / 4;
-            let end = values.rchunks(END).next().and_then(median);
+            let limit = early.saturating_mul(2).saturating_add(slack);
+            let grows_still = late.saturating_sub(middle) > slack / 4;
+            let end = values.rchunks(TRAILING_SAMPLES).next().and_then(median);
             let kept = end.is_some_and(|end| end > limit);
             if late > limit && grows_still && kept {
                 let what = format!("node {node} went from {early} to {middle} to {late} {what}");
@@ -47,29 +48,29 @@ pub(crate) fn check(history: &History<'_>) -> CheckResult {
         }
     }
     if result.checked == 0 {
-        result.not_applicable("no server lived for a minute at a stretch");
+        result.not_applicable("no server ran for a minute without a restart");
     }
     result
 }
 
-/// The samples of each server from each start to its end.
-fn lives<'a>(history: &History<'a>) -> Vec<Vec<&'a Sample>> {
+/// Groups the samples by process lifetime.
+fn lifetimes<'a>(history: &History<'a>) -> Vec<Vec<&'a Sample>> {
     let mut open: BTreeMap<u64, Vec<&'a Sample>> = BTreeMap::new();
-    let mut lives = Vec::new();
+    let mut lifetimes = Vec::new();
     for sample in &history.samples {
         let life = open.entry(sample.node).or_default();
         let before = life.last().and_then(|last| last.rss).unwrap_or(0);
-        // A start between two samples shows as a fall.
+        // A restart between two samples appears as a drop in RSS.
         let restarted = sample.rss.is_none_or(|rss| rss < before / 2);
         if restarted && !life.is_empty() {
-            lives.push(std::mem::take(life));
+            lifetimes.push(std::mem::take(life));
         }
         if sample.rss.is_some() {
             life.push(sample);
         }
     }
-    lives.extend(open.into_values());
-    lives
+    lifetimes.extend(open.into_values());
+    lifetimes
 }
 
 fn thirds(values: &[u64]) -> Option<[u64; 3]> {
@@ -86,51 +87,57 @@ fn median(values: &[u64]) -> Option<u64> {
 
 #[cfg(test)]
 mod tests {
-    use super::super::testing::Made;
+    use super::super::testing::HistoryBuilder;
     use super::super::verdict::Status;
     use super::*;
     use crate::history::Event;
 
     const MIB: u64 = 1024 * 1024;
 
-    /// Ninety samples of one server.
+    /// Runs the checker on 90 samples of one server.
     fn life(rss: impl Fn(u64) -> Option<u64>, descriptors: impl Fn(u64) -> u64) -> CheckResult {
-        let mut made = Made::new();
+        let mut builder = HistoryBuilder::new();
         for at in 0..90 {
             let (rss, descriptors) = (rss(at), Some(descriptors(at)));
             let at = at * 1_000_000;
-            made.events.push(Event::Sample(Sample { at, node: 1, status: None, rss, descriptors }));
+            builder.events.push(Event::Sample(Sample {
+                at,
+                node: 1,
+                status: None,
+                rss,
+                descriptors,
+            }));
         }
-        check(&History::new(&made.events))
+        check(&History::new(&builder.events))
     }
 
     #[test]
-    fn a_cache_that_fills_up_and_stays_holds() {
+    fn cache_that_fills_and_plateaus_passes() {
         let full = |at: u64| at.clamp(30, 40) - 30;
         let result = life(|at| Some(40 * MIB + full(at) * 60 * MIB), |at| 30 + at % 7);
         assert_eq!((result.status, result.checked), (Status::Held, 1));
     }
 
     #[test]
-    fn memory_that_grows_and_grows_is_caught() {
+    fn unbounded_memory_growth_is_detected() {
         let result = life(|at| Some(40 * MIB + at * 5 * MIB), |_| 30);
         assert!(result.violations[0].what.contains("bytes of memory"), "{result:?}");
     }
 
     #[test]
-    fn descriptors_that_are_never_closed_are_caught() {
+    fn descriptor_leak_is_detected() {
         let result = life(|_| Some(40 * MIB), |at| 30 + at * 10);
         assert!(result.violations[0].what.contains("descriptors"), "{result:?}");
     }
 
     #[test]
-    fn descriptors_that_a_flood_took_and_gave_back_hold() {
+    fn descriptors_released_after_a_flood_pass() {
         let result = life(|_| Some(40 * MIB), |at| if (62..80).contains(&at) { 2000 } else { 50 });
         assert_eq!((result.status, result.checked), (Status::Held, 1));
     }
 
     #[test]
-    fn a_life_ends_with_the_process_and_a_short_one_says_nothing() {
+    fn restarts_split_lifetimes_and_short_ones_are_ignored() {
         let dies = |at| (at % 45 != 44).then_some(40 * MIB + (at % 45) * 10 * MIB);
         let result = life(dies, |_| 30);
         assert!(matches!(result.status, Status::NotApplicable { .. }), "{result:?}");

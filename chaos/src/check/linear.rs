@@ -1,10 +1,12 @@
-//! Linearizability, one volume at a time: a volume is a register of (version, key id) that escrows change by
-//! compare-and-set.
+//! Checks linearizability per volume. A volume is modelled as a register of (version, key ID) that
+//! escrows update by compare-and-set.
 //!
-//! [`search`] is the algorithm of Wing and Gong with Lowe's cache of states that were seen. Volumes share no state, so each
-//! is searched alone. A write whose outcome nobody knows may take effect at any time after it was sent, or never. All calls
-//! with one request id are one write. A read of a device is a read of each of its volumes; a search or a disclosure says
-//! which writes had taken effect; a refusal as stale says that the version was another and that this write had none.
+//! [`search`] is the Wing and Gong algorithm with Lowe's cache of visited states. Volumes share no
+//! state, so each is searched separately. A write with an unknown outcome may take effect at any
+//! time after its invocation, or never. All calls with the same request ID form one write. A device
+//! read is a read of each of the device's volumes. A search or a disclosure shows which writes had
+//! taken effect. A stale-version refusal shows that the version differed and that this write had
+//! not taken effect.
 
 use std::collections::BTreeSet;
 
@@ -15,10 +17,10 @@ use super::project::volumes;
 use super::verdict::CheckResult;
 use crate::history::{Micros, OpId};
 
-/// Steps after which the search of one volume is given up.
-pub(crate) const STEPS: u64 = 3_000_000;
+/// Maximum number of search steps for one volume.
+pub(crate) const MAX_SEARCH_STEPS: u64 = 3_000_000;
 
-/// What a volume holds.
+/// The model state of a volume.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
 pub(crate) struct Register {
     /// 0 if there is no key.
@@ -31,100 +33,103 @@ impl Register {
     pub(crate) const EMPTY: Self = Self { version: 0, protector: Uuid::nil() };
 }
 
-/// What an operation does to a register, or says of it. Writes are named by their place in the list of operations.
+/// An operation's effect on a register, or its observation of it. Writes are identified by their
+/// index in the list of operations.
 #[derive(Debug, Clone, PartialEq, Eq)]
-pub(crate) enum What {
-    /// Sets the next version if the last one is `expected`.
+pub(crate) enum RegisterAction {
+    /// Sets the next version if the current version is `expected`.
     Write { expected: u32, protector: Uuid },
-    /// Was answered with this.
+    /// A read that returned this state.
     Read(Register),
-    /// Was refused because of the version; `of` had not taken effect.
+    /// A refusal for a version mismatch; the write `of` had not taken effect.
     Stale { expected: u32, of: Option<usize> },
-    /// Of each group of writes one had taken effect, and none of the others.
+    /// At least one write of each group in `some` had taken effect, and no write in `none`.
     Effects { some: Vec<Vec<usize>>, none: Vec<usize> },
 }
 
-/// An operation.
+/// An operation on one register.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub(crate) struct Op {
     pub(crate) id: OpId,
     pub(crate) call: Micros,
-    /// None if it may take effect at any later time, or never.
+    /// Completion time; `None` if the operation may take effect at any later time, or never.
     pub(crate) end: Option<Micros>,
-    pub(crate) what: What,
+    pub(crate) action: RegisterAction,
 }
 
-/// How a search ended.
+/// The result of a linearizability search.
 #[derive(Debug, Clone, PartialEq, Eq)]
-pub(crate) enum Found {
-    /// There is an order.
-    Order,
-    /// There is none: so many could be put in order at most, then the register held this, and these were next.
+pub(crate) enum SearchResult {
+    /// A valid linearization exists.
+    Linearizable,
+    /// No linearization exists. The longest valid prefix had `placed` operations and ended in state
+    /// `register`, with `next` as the candidates for the next operation.
     Nothing { placed: usize, register: Register, next: Vec<usize> },
-    /// It was given up.
+    /// The search reached its step limit.
     Undecided,
 }
 
-/// The register after an operation, or none if it can't be next.
-fn apply(what: &What, register: Register, done: &Bits) -> Option<Register> {
+/// Returns the register after an operation, or `None` if the operation cannot be linearized next.
+fn apply(what: &RegisterAction, register: Register, done: &OpSet) -> Option<Register> {
     match what {
-        What::Write { expected, protector } => (register.version == *expected)
+        RegisterAction::Write { expected, protector } => (register.version == *expected)
             .then(|| Register { version: expected.saturating_add(1), protector: *protector }),
-        What::Read(answer) => (register == *answer).then_some(register),
-        What::Stale { expected, of } => {
+        RegisterAction::Read(answer) => (register == *answer).then_some(register),
+        RegisterAction::Stale { expected, of } => {
             let had_effect = of.is_some_and(|write| done.has(write));
             (register.version != *expected && !had_effect).then_some(register)
         }
-        What::Effects { some, none } => {
+        RegisterAction::Effects { some, none } => {
             let all = some.iter().all(|group| group.iter().any(|write| done.has(*write)));
             (all && !none.iter().any(|write| done.has(*write))).then_some(register)
         }
     }
 }
 
-/// A set of operations.
+/// A bit set of operation indices.
 #[derive(Debug, Clone, Default)]
-struct Bits {
+struct OpSet {
     words: Vec<u64>,
 }
 
-impl Bits {
+impl OpSet {
     fn of(operations: usize) -> Self {
         Self { words: vec![0; operations.div_ceil(64)] }
     }
 
-    const fn place(at: usize) -> (usize, u64) {
+    const fn word_and_mask(at: usize) -> (usize, u64) {
         (at / 64, 1 << (at % 64))
     }
 
     fn has(&self, at: usize) -> bool {
-        let (word, bit) = Self::place(at);
+        let (word, bit) = Self::word_and_mask(at);
         self.words.get(word).is_some_and(|word| word & bit != 0)
     }
 
     fn flip(&mut self, at: usize) {
-        let (word, bit) = Self::place(at);
+        let (word, bit) = Self::word_and_mask(at);
         if let Some(word) = self.words.get_mut(word) {
             *word ^= bit;
         }
     }
 
-    /// A short form that is the same for the same set: full words at the beginning are counted, empty ones at the end left
-    /// out.
-    fn short(&self) -> (usize, Box<[u64]>) {
+    /// Returns a compact canonical form: leading full words are replaced by their count, and
+    /// trailing empty words are omitted.
+    fn compact(&self) -> (usize, Box<[u64]>) {
         let full = self.words.iter().take_while(|word| **word == u64::MAX).count();
         let end = self.words.iter().rposition(|word| *word != 0).map_or(0, |last| last + 1);
         (full, self.words.get(full..end).unwrap_or_default().into())
     }
 }
 
-/// Calls and ends in the order of time, as a list that items are taken out of and put back into.
-struct List {
+/// Invocations and completions in time order, as a doubly linked list that supports removing and
+/// restoring items.
+struct EventList {
     items: Vec<Item>,
     next: Vec<usize>,
     previous: Vec<usize>,
-    /// Where an operation's call and its end are.
-    places: Vec<(usize, Option<usize>)>,
+    /// Positions of each operation's invocation and completion in the list.
+    positions: Vec<(usize, Option<usize>)>,
 }
 
 #[derive(Debug, Clone, Copy)]
@@ -134,11 +139,12 @@ enum Item {
     End,
 }
 
-impl List {
+impl EventList {
     fn new(ops: &[Op]) -> Self {
         let mut moments = Vec::with_capacity(ops.len().saturating_mul(2));
         for (index, op) in ops.iter().enumerate() {
-            // Where times are equal the calls come first: then the two overlap, which allows more.
+            // At equal times, invocations sort first. The two operations then overlap, which
+            // permits more orders.
             moments.push((op.call, 0_u8, index));
             moments.extend(op.end.map(|end| (end, 1, index)));
         }
@@ -155,7 +161,7 @@ impl List {
         let length = items.len();
         let next = (0..length).map(|at| (at + 1) % length).collect();
         let previous = (0..length).map(|at| (at + length - 1) % length).collect();
-        Self { items, next, previous, places }
+        Self { items, next, previous, positions: places }
     }
 
     fn after(&self, at: usize) -> usize {
@@ -176,14 +182,14 @@ impl List {
     }
 
     fn take(&mut self, op: usize) {
-        let Some(&(call, end)) = self.places.get(op) else { return };
+        let Some(&(call, end)) = self.positions.get(op) else { return };
         for at in [Some(call), end].into_iter().flatten() {
             self.link(self.before(at), self.after(at));
         }
     }
 
     fn put_back(&mut self, op: usize) {
-        let Some(&(call, end)) = self.places.get(op) else { return };
+        let Some(&(call, end)) = self.positions.get(op) else { return };
         for at in [end, Some(call)].into_iter().flatten() {
             let (left, right) = (self.before(at), self.after(at));
             self.link(left, at);
@@ -191,7 +197,7 @@ impl List {
         }
     }
 
-    /// The operations that could come next.
+    /// Returns the operations that could be linearized next.
     fn candidates(&self) -> Vec<usize> {
         let mut candidates = Vec::new();
         let mut at = self.after(0);
@@ -203,10 +209,11 @@ impl List {
     }
 }
 
-/// Looks for an order of the operations in which each says what it must, and which keeps the order of time.
-pub(crate) fn search(ops: &[Op], steps: u64) -> Found {
-    let mut list = List::new(ops);
-    let mut done = Bits::of(ops.len());
+/// Searches for an order of the operations that is consistent with the register model and with real
+/// time.
+pub(crate) fn search(ops: &[Op], steps: u64) -> SearchResult {
+    let mut list = EventList::new(ops);
+    let mut done = OpSet::of(ops.len());
     let mut register = Register::EMPTY;
     let mut stack: Vec<(usize, Register)> = Vec::new();
     let mut seen = BTreeSet::new();
@@ -214,13 +221,13 @@ pub(crate) fn search(ops: &[Op], steps: u64) -> Found {
     let mut at = list.after(0);
     for _ in 0..steps {
         match list.items.get(at) {
-            // No end is left: what remains may never have happened.
-            None | Some(Item::Head) => return Found::Order,
+            // No completion is left, so the remaining operations may never have taken effect.
+            None | Some(Item::Head) => return SearchResult::Linearizable,
             Some(&Item::Call(op)) => {
-                let after = ops.get(op).and_then(|op| apply(&op.what, register, &done));
+                let after = ops.get(op).and_then(|op| apply(&op.action, register, &done));
                 if let Some(after) = after {
                     done.flip(op);
-                    if seen.insert((done.short(), after)) {
+                    if seen.insert((done.compact(), after)) {
                         stack.push((op, register));
                         register = after;
                         list.take(op);
@@ -240,20 +247,20 @@ pub(crate) fn search(ops: &[Op], steps: u64) -> Found {
                 }
                 let Some((op, before)) = stack.pop() else {
                     let (placed, register, next) = furthest;
-                    return Found::Nothing { placed, register, next };
+                    return SearchResult::Nothing { placed, register, next };
                 };
                 list.put_back(op);
                 done.flip(op);
                 register = before;
-                at = list.after(list.places.get(op).map_or(0, |place| place.0));
+                at = list.after(list.positions.get(op).map_or(0, |place| place.0));
             }
         }
     }
-    Found::Undecided
+    SearchResult::Undecided
 }
 
 pub(crate) fn check(history: &History<'_>) -> CheckResult {
-    check_with(history, STEPS)
+    check_with(history, MAX_SEARCH_STEPS)
 }
 
 fn check_with(history: &History<'_>, steps: u64) -> CheckResult {
@@ -267,19 +274,19 @@ fn check_with(history: &History<'_>, steps: u64) -> CheckResult {
         }
         result.checked = result.checked.saturating_add(volume.ops.len() as u64);
         match search(&volume.ops, steps) {
-            Found::Order => {}
-            Found::Undecided => undecided.push(volume.id.to_string()),
-            Found::Nothing { placed, register, next } => {
+            SearchResult::Linearizable => {}
+            SearchResult::Undecided => undecided.push(volume.id.to_string()),
+            SearchResult::Nothing { placed, register, next } => {
                 let stuck: Vec<_> = next.iter().filter_map(|at| volume.ops.get(*at)).collect();
                 let of = volume.ops.len();
                 let (id, version) = (volume.id, register.version);
-                let told: Vec<_> = stuck.iter().map(|op| tell(op)).collect();
+                let descriptions: Vec<_> = stuck.iter().map(|op| describe_op(op)).collect();
                 result.violate(
                     stuck.iter().map(|op| op.id),
                     format!(
-                        "volume {id}: no order of its {of} operations explains the answers; after {placed} of them it holds \
+                        "volume {id}: no order of its {of} operations explains the responses; after {placed} of them it holds \
                          version {version}, and none of these can be next: {}",
-                        told.join("; ")
+                        descriptions.join("; ")
                     ),
                 );
             }
@@ -287,18 +294,22 @@ fn check_with(history: &History<'_>, steps: u64) -> CheckResult {
     }
     if let Some(first) = undecided.first() {
         let count = undecided.len();
-        result.undecided(format!("{count} volumes were given up after {steps} steps, as {first}"));
+        result.undecided(format!(
+            "{count} volumes were undecided after {steps} steps, for example {first}"
+        ));
     }
     result
 }
 
-fn tell(op: &Op) -> String {
-    let what = match &op.what {
-        What::Write { expected, .. } => format!("escrow of version {}", expected + 1),
-        What::Read(answer) => format!("read of version {}", answer.version),
-        What::Stale { expected, .. } => format!("refusal because the version is not {expected}"),
-        What::Effects { some, none } => {
-            format!("an answer that knows {} keys and lacks {}", some.len(), none.len())
+fn describe_op(op: &Op) -> String {
+    let what = match &op.action {
+        RegisterAction::Write { expected, .. } => format!("escrow of version {}", expected + 1),
+        RegisterAction::Read(answer) => format!("read of version {}", answer.version),
+        RegisterAction::Stale { expected, .. } => {
+            format!("refusal because the version is not {expected}")
+        }
+        RegisterAction::Effects { some, none } => {
+            format!("a response that includes {} keys and lacks {}", some.len(), none.len())
         }
     };
     format!("call {} ({what})", op.id)

@@ -1,17 +1,18 @@
-//! Liveness: writes are acknowledged soon after each heal, and every server catches up after the last.
+//! Checks liveness: a write is acknowledged soon after each fault is healed, and every server
+//! catches up after the last heal.
 
 use super::index::History;
 use super::verdict::CheckResult;
 use super::windows::windows;
 use crate::history::{Call, Micros, Reply};
 
-/// A write is acknowledged this long after a heal.
-pub(crate) const WRITE_AFTER_HEAL: Micros = 10_000_000;
-/// All servers are level this long after the last heal.
-pub(crate) const LEVEL_AFTER_HEAL: Micros = 60_000_000;
+/// Time after a heal within which a write must be acknowledged.
+pub(crate) const WRITE_AFTER_HEAL_TIMEOUT: Micros = 10_000_000;
+/// Time after the last heal within which all servers must catch up.
+pub(crate) const CATCH_UP_TIMEOUT: Micros = 60_000_000;
 
 pub(crate) fn check(history: &History<'_>) -> CheckResult {
-    let claim = "a write is acknowledged within 10 s of each heal, and every server is level within 60 s of the last";
+    let claim = "a write is acknowledged within 10 s of each heal, and every server catches up within 60 s of the last";
     let mut result = CheckResult::new("live", claim, "heals and servers");
     let windows = windows(history);
     let heals: Vec<_> = windows.iter().filter(|w| w.healed && w.installed()).collect();
@@ -22,19 +23,19 @@ pub(crate) fn check(history: &History<'_>) -> CheckResult {
     let acks = acks(history);
     let mut not_judged = 0_u64;
     for heal in &heals {
-        let until = heal.to.saturating_add(WRITE_AFTER_HEAL);
+        let until = heal.to.saturating_add(WRITE_AFTER_HEAL_TIMEOUT);
         let next = acks.get(acks.partition_point(|at| *at < heal.to));
         if next.is_some_and(|at| *at <= until) {
             result.count();
             continue;
         }
-        let others = windows.iter().filter(|w| w.number != heal.number && w.matters());
+        let others = windows.iter().filter(|w| w.number != heal.number && w.may_have_effect());
         let disturbed = others.clone().any(|window| window.overlaps(heal.to, until));
         let asked = history.calls.iter().any(|call| {
             matches!(call.call, Call::Escrow { .. }) && call.at >= heal.to && call.at < until
         });
-        let stood_still = history.stalls.iter().any(|(from, to)| *from < until && heal.to < *to);
-        if disturbed || stood_still || !asked || history.last < until {
+        let stalled = history.stalls.iter().any(|(from, to)| *from < until && heal.to < *to);
+        if disturbed || stalled || !asked || history.last < until {
             not_judged = not_judged.saturating_add(1);
             continue;
         }
@@ -49,18 +50,18 @@ pub(crate) fn check(history: &History<'_>) -> CheckResult {
     }
     if not_judged > 0 {
         let note = format!(
-            "{not_judged} heals were followed by another fault, by no write, or by a harness that stood still"
+            "{not_judged} heals were followed by another fault, by no write, or by a harness stall"
         );
         result.notes.push(note);
     }
-    level(history, last, &mut result);
+    check_caught_up(history, last, &mut result);
     result
 }
 
-fn level(history: &History<'_>, healed: Micros, result: &mut CheckResult) {
-    let told = history.samples.iter().filter(|sample| sample.at <= healed);
-    let target = told.filter_map(|sample| Some(sample.status.as_ref()?.applied)).max();
-    let until = healed.saturating_add(LEVEL_AFTER_HEAL);
+fn check_caught_up(history: &History<'_>, healed: Micros, result: &mut CheckResult) {
+    let before_heal = history.samples.iter().filter(|sample| sample.at <= healed);
+    let target = before_heal.filter_map(|sample| Some(sample.status.as_ref()?.applied)).max();
+    let until = healed.saturating_add(CATCH_UP_TIMEOUT);
     let after: Vec<_> = history.samples.iter().filter(|s| s.at > healed && s.at <= until).collect();
     let mut nodes = history.final_nodes();
     if nodes.is_empty() {
@@ -75,18 +76,18 @@ fn level(history: &History<'_>, healed: Micros, result: &mut CheckResult) {
             continue;
         }
         if of_node.next().is_none() {
-            result.not_checked(format!("node {node} was not looked at after the last heal"));
+            result.not_checked(format!("node {node} was not sampled after the last heal"));
             continue;
         }
         let what = format!(
-            "node {node} was not level within 60 s of the last heal: at index {} of {target}",
+            "node {node} did not catch up within 60 s of the last heal: at index {} of {target}",
             best.map_or_else(|| "nothing".to_owned(), |applied| applied.to_string())
         );
         result.violate([], what);
     }
 }
 
-/// When writes were acknowledged, in order.
+/// Returns the sorted acknowledgement times of all writes.
 fn acks(history: &History<'_>) -> Vec<Micros> {
     let acks = history.calls.iter().filter_map(|call| match call.ok() {
         Some((at, Reply::Escrow { .. })) => Some(at),
@@ -104,40 +105,41 @@ pub(crate) fn seconds(at: Micros) -> f64 {
 
 #[cfg(test)]
 mod tests {
-    use super::super::testing::{Made, escrow, receipt, unknown};
+    use super::super::testing::{HistoryBuilder, escrow, receipt, unknown};
     use super::super::verdict::Status;
     use super::*;
 
     const SECOND: Micros = 1_000_000;
 
-    /// A fault from 10 s to 20 s; a write is sent after that and ends when and as told; a server is at an index at 50 s.
-    fn run(answered: Option<Micros>, index: u64) -> Made {
-        let mut made = Made::new();
-        made.call(SECOND, 2 * SECOND, escrow(1, 0), receipt(1, 1, 1));
-        made.fault(1, "kill", &[1], (10 * SECOND, 20 * SECOND));
-        made.sample(15 * SECOND, 2, (1, true), (7, ""));
+    /// Builds a history with a fault from 10 s to 20 s, followed by a write that is acknowledged at
+    /// `answered` (or has an unknown outcome). Node 3 is at `index` at 50 s.
+    fn run(answered: Option<Micros>, index: u64) -> HistoryBuilder {
+        let mut builder = HistoryBuilder::new();
+        builder.call(SECOND, 2 * SECOND, escrow(1, 0), receipt(1, 1, 1));
+        builder.fault(1, "kill", &[1], (10 * SECOND, 20 * SECOND));
+        builder.sample(15 * SECOND, 2, (1, true), (7, ""));
         match answered {
-            Some(at) => made.call(at - SECOND, at, escrow(2, 1), receipt(2, 2, 2)),
-            None => made.call(21 * SECOND, 25 * SECOND, escrow(2, 1), unknown()),
+            Some(at) => builder.call(at - SECOND, at, escrow(2, 1), receipt(2, 2, 2)),
+            None => builder.call(21 * SECOND, 25 * SECOND, escrow(2, 1), unknown()),
         };
         for node in [1, 2, 3] {
             let index = if node == 3 { index } else { 9 };
-            made.sample(50 * SECOND, node, (1, true), (index, ""));
+            builder.sample(50 * SECOND, node, (1, true), (index, ""));
         }
-        made
+        builder
     }
 
-    fn result(made: &Made) -> CheckResult {
-        check(&History::new(&made.events))
+    fn result(builder: &HistoryBuilder) -> CheckResult {
+        check(&History::new(&builder.events))
     }
 
     #[test]
-    fn a_write_soon_after_the_heal_and_level_servers_hold() {
+    fn prompt_write_and_catch_up_after_heal_pass() {
         assert_eq!(result(&run(Some(29 * SECOND), 7)).status, Status::Held);
     }
 
     #[test]
-    fn no_write_within_ten_seconds_is_caught() {
+    fn no_write_within_ten_seconds_is_detected() {
         for answered in [None, Some(30_500_000)] {
             let result = result(&run(answered, 7));
             assert!(result.violations[0].what.contains("within 10 s of the heal"), "{result:?}");
@@ -145,25 +147,25 @@ mod tests {
     }
 
     #[test]
-    fn another_fault_right_after_the_heal_excuses() {
-        let mut made = run(None, 7);
-        made.fault(2, "pause", &[2], (24 * SECOND, 26 * SECOND));
-        let result = result(&made);
+    fn heal_followed_by_another_fault_is_not_judged() {
+        let mut builder = run(None, 7);
+        builder.fault(2, "pause", &[2], (24 * SECOND, 26 * SECOND));
+        let result = result(&builder);
         let late = "within 10 s of the heal of kill";
         assert!(!result.violations.iter().any(|v| v.what.contains(late)), "{result:?}");
         assert!(result.notes[0].contains("2 heals"), "{result:?}");
     }
 
     #[test]
-    fn a_harness_that_stood_still_is_no_judge() {
-        let mut made = run(None, 7);
-        made.call(21 * SECOND, 30 * SECOND, escrow(3, 1), unknown());
-        assert_eq!(result(&made).status, Status::Held);
+    fn heal_during_a_harness_stall_is_not_judged() {
+        let mut builder = run(None, 7);
+        builder.call(21 * SECOND, 30 * SECOND, escrow(3, 1), unknown());
+        assert_eq!(result(&builder).status, Status::Held);
     }
 
     #[test]
-    fn a_server_that_does_not_catch_up_is_caught() {
+    fn server_that_does_not_catch_up_is_detected() {
         let result = result(&run(Some(22 * SECOND), 6));
-        assert!(result.violations[0].what.contains("node 3 was not level"), "{result:?}");
+        assert!(result.violations[0].what.contains("node 3 did not catch up"), "{result:?}");
     }
 }

@@ -1,8 +1,9 @@
-//! No acknowledged escrow is lost: at the end every server lists every acknowledged version, and opens those that it is
-//! asked for with the right recovery key.
+//! Checks that no acknowledged escrow is lost: in the final phase, every server lists every
+//! acknowledged version and discloses the correct recovery key for each requested version.
 //!
-//! A search by volume lists all its versions and costs no quota, so every version is looked for through every server. How
-//! many can be opened depends on the operators' quotas: the result says how many were, through each server and in all.
+//! A search by volume lists all versions and uses no quota, so every version is looked up on every
+//! server. The number of disclosures is limited by the operators' quotas, so the result reports how
+//! many versions were disclosed, per server and in total.
 
 use std::collections::{BTreeMap, BTreeSet};
 
@@ -12,7 +13,7 @@ use super::index::{History, Record};
 use super::verdict::CheckResult;
 use crate::history::{Call, OpId, Outcome, Reply};
 
-/// An acknowledged version: key id and version.
+/// An acknowledged version: key ID and version.
 type Key = (Uuid, u32);
 
 struct Escrowed<'a> {
@@ -22,7 +23,7 @@ struct Escrowed<'a> {
 }
 
 pub(crate) fn check(history: &History<'_>) -> CheckResult {
-    let claim = "every server lists every acknowledged key version at the end, and opens it with the right recovery key";
+    let claim = "every server lists every acknowledged key version at the end, and discloses the correct recovery key";
     let mut result = CheckResult::new("lost", claim, "acknowledged versions through each server");
     let mut keys: BTreeMap<Key, Escrowed<'_>> = BTreeMap::new();
     let from = history.final_from().unwrap_or(u64::MAX);
@@ -32,7 +33,7 @@ pub(crate) fn check(history: &History<'_>) -> CheckResult {
             keys.insert((write.protector, ack.version), key);
         }
     }
-    if let Some(why) = history.no_final() {
+    if let Some(why) = history.final_phase_problem() {
         result.not_checked(why);
         return result;
     }
@@ -43,32 +44,33 @@ pub(crate) fn check(history: &History<'_>) -> CheckResult {
     let mut opened_anywhere: BTreeSet<Key> = BTreeSet::new();
     for node in history.final_nodes() {
         let calls = history.final_calls().filter(|(by, _)| *by == node).map(|(_, call)| call);
-        let seen = Seen::new(calls, &keys, &mut result);
-        let missing = listed(node, &keys, &seen, &mut result);
+        let seen = FinalReads::new(calls, &keys, &mut result);
+        let missing = check_listed(node, &keys, &seen, &mut result);
         let opened = seen.opened.len();
-        result.notes.push(format!("node {node}: {opened} of {} versions were opened", keys.len()));
+        result
+            .notes
+            .push(format!("node {node}: {opened} of {} versions were disclosed", keys.len()));
         if opened == 0 {
-            result.not_checked(format!("no key was opened through node {node}"));
+            result.not_checked(format!("no key was disclosed through node {node}"));
         } else if missing > 0 {
-            result
-                .not_checked(format!("{missing} versions were not looked for through node {node}"));
+            result.not_checked(format!("{missing} versions were not queried through node {node}"));
         }
         opened_anywhere.extend(seen.opened);
     }
     let all = keys.len();
-    result.notes.push(format!("{} of {all} versions were opened in all", opened_anywhere.len()));
+    result.notes.push(format!("{} of {all} versions were disclosed in all", opened_anywhere.len()));
     result
 }
 
-/// What the last phase saw through one server.
-struct Seen<'a> {
-    /// What each search listed.
+/// The final phase's observations on one server.
+struct FinalReads<'a> {
+    /// The results of each search by volume.
     lists: BTreeMap<Uuid, Vec<(OpId, &'a [Key])>>,
     finds: BTreeMap<Uuid, Vec<(OpId, &'a [Key])>>,
     opened: BTreeSet<Key>,
 }
 
-impl<'a> Seen<'a> {
+impl<'a> FinalReads<'a> {
     fn new<'r>(
         calls: impl Iterator<Item = &'r Record<'a>>,
         keys: &BTreeMap<Key, Escrowed<'_>>,
@@ -117,7 +119,7 @@ impl<'a> Seen<'a> {
                 result.count();
                 if key != escrowed.key || *answered != version {
                     let what = format!(
-                        "version {version} of {protector} opens to another key than was escrowed"
+                        "version {version} of {protector} discloses another key than was escrowed"
                     );
                     result.violate([escrowed.op, op], what);
                 }
@@ -133,11 +135,12 @@ impl<'a> Seen<'a> {
     }
 }
 
-/// Looks for every acknowledged version in what a server listed. Gives how many nobody looked for.
-fn listed(
+/// Checks that a server listed every acknowledged version. Returns the number of versions that were
+/// never queried.
+fn check_listed(
     node: u64,
     keys: &BTreeMap<Key, Escrowed<'_>>,
-    seen: &Seen<'_>,
+    seen: &FinalReads<'_>,
     result: &mut CheckResult,
 ) -> u64 {
     let mut missing = 0_u64;
@@ -152,10 +155,10 @@ fn listed(
     for (key, escrowed) in keys {
         result.count();
         let asked = lists.get(&escrowed.volume).into_iter().chain(finds.get(&key.0)).flatten();
-        let mut looked = false;
-        for (op, listed) in asked {
-            looked = true;
-            if !listed.contains(key) {
+        let mut queried = false;
+        for (op, check_listed) in asked {
+            queried = true;
+            if !check_listed.contains(key) {
                 let (protector, version) = key;
                 let what = format!(
                     "version {version} of {protector} was acknowledged, and node {node} does not list it"
@@ -163,7 +166,7 @@ fn listed(
                 result.violate([escrowed.op, *op], what);
             }
         }
-        if !looked && !seen.opened.contains(key) {
+        if !queried && !seen.opened.contains(key) {
             missing = missing.saturating_add(1);
         }
     }
@@ -173,51 +176,55 @@ fn listed(
 #[cfg(test)]
 mod tests {
     use super::super::testing::{
-        DEVICE, Made, VOLUME, at_index, disclose, disclosed, escrow, id, ok, receipt, refused,
-        unknown, violated_first,
+        DEVICE, HistoryBuilder, VOLUME, assert_first_violation, at_index, disclose, disclosed,
+        escrow, id, ok, receipt, refused, unknown,
     };
     use super::super::verdict::Status;
     use super::*;
 
-    /// Two versions; the last phase lists both and opens the second through each server.
-    fn run(nodes: &[u64], keys: &[Key], opened: &Outcome) -> Made {
-        let mut made = Made::new();
-        made.call(1, 2, escrow(1, 0), receipt(1, 1, 5));
-        made.call(3, 4, escrow(2, 1), receipt(2, 2, 6));
-        made.call(5, 6, escrow(3, 2), unknown());
-        made.phase(10, "final");
+    /// Builds a history with two versions. The final phase lists both and discloses the second on
+    /// each server.
+    fn run(nodes: &[u64], keys: &[Key], opened: &Outcome) -> HistoryBuilder {
+        let mut builder = HistoryBuilder::new();
+        builder.call(1, 2, escrow(1, 0), receipt(1, 1, 5));
+        builder.call(3, 4, escrow(2, 1), receipt(2, 2, 6));
+        builder.call(5, 6, escrow(3, 2), unknown());
+        builder.phase(10, "final");
         for node in nodes {
             let find =
                 Call::Find { request: id(0x4001), query: format!("volume {DEVICE} {VOLUME}") };
             let found = Reply::Find { keys: keys.to_vec(), audit: 1, position: at_index(9) };
-            made.call_of(Some(*node), (20, 21), find, ok(found));
-            made.call_of(Some(*node), (22, 23), disclose(2, 2), opened.clone());
+            builder.call_on(Some(*node), (20, 21), find, ok(found));
+            builder.call_on(Some(*node), (22, 23), disclose(2, 2), opened.clone());
         }
-        made
+        builder
     }
 
     const BOTH: [Key; 2] = [(Uuid::from_u128(0x2001), 1), (Uuid::from_u128(0x2002), 2)];
 
     #[track_caller]
-    fn caught(made: &Made, words: &str) {
-        violated_first(&check(&History::new(&made.events)), words);
+    fn assert_violation(builder: &HistoryBuilder, words: &str) {
+        assert_first_violation(&check(&History::new(&builder.events)), words);
     }
 
     #[test]
-    fn versions_that_every_server_lists_and_opens_hold() {
-        let made = run(&[1, 2, 3], &BOTH, &disclosed(2, 2, 8));
-        let result = check(&History::new(&made.events));
+    fn versions_listed_and_disclosed_by_every_server_pass() {
+        let builder = run(&[1, 2, 3], &BOTH, &disclosed(2, 2, 8));
+        let result = check(&History::new(&builder.events));
         assert_eq!(result.status, Status::Held, "{result:?}");
-        assert!(result.notes.contains(&"1 of 2 versions were opened in all".to_owned()));
+        assert!(result.notes.contains(&"1 of 2 versions were disclosed in all".to_owned()));
     }
 
     #[test]
-    fn a_version_that_a_server_does_not_list_is_caught() {
-        caught(&run(&[1, 2, 3], &BOTH[1..], &disclosed(2, 2, 8)), "node 1 does not list it");
+    fn version_missing_from_a_listing_is_detected() {
+        assert_violation(
+            &run(&[1, 2, 3], &BOTH[1..], &disclosed(2, 2, 8)),
+            "node 1 does not list it",
+        );
     }
 
     #[test]
-    fn a_key_that_opens_to_another_text_is_caught() {
+    fn wrong_disclosed_key_is_detected() {
         let reply = Reply::Disclose {
             key: "key-1".to_owned(),
             version: 2,
@@ -225,22 +232,22 @@ mod tests {
             position: at_index(9),
             repeated: false,
         };
-        caught(&run(&[1, 2, 3], &BOTH, &ok(reply)), "opens to another key");
+        assert_violation(&run(&[1, 2, 3], &BOTH, &ok(reply)), "discloses another key");
     }
 
     #[test]
-    fn a_key_that_is_not_known_any_more_is_caught() {
-        caught(&run(&[1, 2, 3], &BOTH, &refused("UNKNOWN_KEY")), "is not known");
+    fn acknowledged_key_that_is_unknown_is_detected() {
+        assert_violation(&run(&[1, 2, 3], &BOTH, &refused("UNKNOWN_KEY")), "is not known");
     }
 
     #[test]
-    fn a_server_that_was_not_read_or_opened_nothing_is_not_green() {
-        for made in [
+    fn server_without_reads_or_disclosures_gives_not_checked() {
+        for builder in [
             run(&[1, 2], &BOTH, &disclosed(2, 2, 8)),
             run(&[1, 2, 3], &BOTH, &unknown()),
             run(&[], &BOTH, &unknown()),
         ] {
-            let result = check(&History::new(&made.events));
+            let result = check(&History::new(&builder.events));
             assert!(matches!(result.status, Status::NotChecked { .. }), "{result:?}");
         }
     }

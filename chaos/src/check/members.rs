@@ -1,5 +1,5 @@
-//! Changes of the members: those that were acknowledged hold, those that had to be made were, and those that could not be made were
-//! not acknowledged.
+//! Checks membership changes: acknowledged changes persist, changes that must succeed do so, and
+//! changes that cannot succeed are not acknowledged.
 
 use std::collections::BTreeMap;
 
@@ -8,33 +8,34 @@ use super::live::seconds;
 use super::verdict::CheckResult;
 use crate::history::{Change, ChangeEvent, Event, Expect, Members};
 
-/// What is known of a server from the changes that were acknowledged.
+/// A server's expected role, derived from the acknowledged changes.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-enum Known {
+enum ExpectedRole {
     Learner,
     Voter,
-    /// For ever.
+    /// Removal is permanent.
     Removed,
-    /// A change of it may have been made, or may not.
-    Either,
+    /// A change of this server may or may not have taken effect.
+    Indeterminate,
 }
 
 pub(crate) fn check(history: &History<'_>) -> CheckResult {
-    let claim = "acknowledged changes of members hold; with one server faulty each is made in time; without a majority none is acknowledged";
-    let mut result = CheckResult::new("members", claim, "changes and servers' words");
+    let claim = "acknowledged membership changes persist; with one server faulty each completes in time; without a majority none is acknowledged";
+    let mut result = CheckResult::new("members", claim, "changes and reported memberships");
     let first = history.begin.map(|begin| begin.nodes.as_slice()).unwrap_or_default();
-    let mut known: BTreeMap<u64, Known> = first.iter().map(|id| (*id, Known::Voter)).collect();
+    let mut known: BTreeMap<u64, ExpectedRole> =
+        first.iter().map(|id| (*id, ExpectedRole::Voter)).collect();
     let mut slowest = 0;
     for event in &history.memberships {
         match event {
             Event::Change(change) => {
                 in_time(change, &mut result);
-                learn(change, &mut known);
+                apply_change(change, &mut known);
                 if change.failed.is_none() {
                     slowest = slowest.max(change.until.saturating_sub(change.at));
                 }
             }
-            Event::Members(members) => hold(members, &known, &mut result),
+            Event::Members(members) => check_membership(members, &known, &mut result),
             _ => {}
         }
     }
@@ -54,7 +55,7 @@ fn in_time(event: &ChangeEvent, result: &mut CheckResult) {
         (Expect::Made { within_ms }, failed) => {
             let took = until.saturating_sub(*at);
             let in_time = failed.is_none() && took <= within_ms.saturating_mul(1000);
-            result.hold(in_time, &[], || {
+            result.require(in_time, &[], || {
                 format!(
                     "{change:?} was not made within {} s of {from:.1} s, asked for {attempts} times: {}",
                     within_ms / 1000,
@@ -63,49 +64,53 @@ fn in_time(event: &ChangeEvent, result: &mut CheckResult) {
             });
         }
         (Expect::NotMade, failed) => {
-            result.hold(failed.is_some(), &[], || {
+            result.require(failed.is_some(), &[], || {
                 format!("{change:?} was acknowledged at {from:.1} s without a majority")
             });
         }
     }
 }
 
-fn learn(event: &ChangeEvent, known: &mut BTreeMap<u64, Known>) {
+fn apply_change(event: &ChangeEvent, known: &mut BTreeMap<u64, ExpectedRole>) {
     let (id, now) = match event.change {
-        Change::AddLearner(id) => (id, Known::Learner),
-        Change::Promote(id) => (id, Known::Voter),
-        Change::Remove(id) => (id, Known::Removed),
+        Change::AddLearner(id) => (id, ExpectedRole::Learner),
+        Change::Promote(id) => (id, ExpectedRole::Voter),
+        Change::Remove(id) => (id, ExpectedRole::Removed),
         Change::Transfer(_) => return,
     };
     let before = known.get(&id).copied();
-    // What was asked for again may have been made long before, and who was removed stays so.
+    // A retried change may have taken effect long before, and a removed server stays removed.
     let now = match (before, now) {
-        (Some(Known::Removed), _) => Known::Removed,
-        _ if event.failed.is_some() => Known::Either,
-        (Some(Known::Voter), Known::Learner) => Known::Voter,
+        (Some(ExpectedRole::Removed), _) => ExpectedRole::Removed,
+        _ if event.failed.is_some() => ExpectedRole::Indeterminate,
+        (Some(ExpectedRole::Voter), ExpectedRole::Learner) => ExpectedRole::Voter,
         (_, now) => now,
     };
     known.insert(id, now);
 }
 
-fn hold(members: &Members, known: &BTreeMap<u64, Known>, result: &mut CheckResult) {
+fn check_membership(
+    members: &Members,
+    known: &BTreeMap<u64, ExpectedRole>,
+    result: &mut CheckResult,
+) {
     let Members { at, by, voters, learners } = members;
     let at = seconds(*at);
     for (id, known) in known {
         let (votes, learns) = (voters.contains(id), learners.contains(id));
         let holds = match known {
-            Known::Voter => votes,
-            Known::Learner => votes || learns,
-            Known::Removed => !votes && !learns,
-            Known::Either => true,
+            ExpectedRole::Voter => votes,
+            ExpectedRole::Learner => votes || learns,
+            ExpectedRole::Removed => !votes && !learns,
+            ExpectedRole::Indeterminate => true,
         };
-        result.hold(holds, &[], || {
+        result.require(holds, &[], || {
             format!(
-                "node {id} was acknowledged to be {}, but at {at:.1} s node {by} says: voters {voters:?}, learners {learners:?}",
+                "node {id} was acknowledged to be {}, but at {at:.1} s node {by} reports: voters {voters:?}, learners {learners:?}",
                 match known {
-                    Known::Voter => "a voter",
-                    Known::Learner => "a learner",
-                    Known::Removed | Known::Either => "removed",
+                    ExpectedRole::Voter => "a voter",
+                    ExpectedRole::Learner => "a learner",
+                    ExpectedRole::Removed | ExpectedRole::Indeterminate => "removed",
                 }
             )
         });
@@ -118,7 +123,7 @@ fn hold(members: &Members, known: &BTreeMap<u64, Known>, result: &mut CheckResul
 
 #[cfg(test)]
 mod tests {
-    use super::super::testing::{Made, violated_first};
+    use super::super::testing::{HistoryBuilder, assert_first_violation};
     use super::super::verdict::Status;
     use super::*;
     use Change::{AddLearner, Promote, Remove, Transfer};
@@ -130,11 +135,11 @@ mod tests {
         voters: &[u64],
         learners: &[u64],
     ) -> CheckResult {
-        let mut made = Made::new();
+        let mut builder = HistoryBuilder::new();
         for (change, expect, done) in changes {
             let failed = (!done).then(|| "no leader".to_owned());
             let (change, expect) = (*change, *expect);
-            made.events.push(Event::Change(ChangeEvent {
+            builder.events.push(Event::Change(ChangeEvent {
                 at: 1_000_000,
                 until: 2_000_000,
                 change,
@@ -144,12 +149,12 @@ mod tests {
             }));
         }
         let (voters, learners) = (voters.to_vec(), learners.to_vec());
-        made.events.push(Event::Members(Members { at: 3_000_000, by: 1, voters, learners }));
-        check(&History::new(&made.events))
+        builder.events.push(Event::Members(Members { at: 3_000_000, by: 1, voters, learners }));
+        check(&History::new(&builder.events))
     }
 
     #[test]
-    fn changes_that_hold_hold() {
+    fn persistent_changes_pass() {
         let all =
             [(AddLearner(4), MADE, true), (Promote(4), MADE, true), (Transfer(2), MADE, true)];
         let result = changes(&all, &[1, 2, 3, 4], &[]);
@@ -162,31 +167,34 @@ mod tests {
     }
 
     #[test]
-    fn an_acknowledged_change_that_is_gone_is_caught() {
+    fn lost_acknowledged_change_is_detected() {
         let added = (AddLearner(4), MADE, true);
         let words = "acknowledged to be";
-        violated_first(&changes(&[added], &[1, 2, 3], &[]), words);
-        violated_first(&changes(&[added, (Promote(4), MADE, true)], &[1, 2, 3], &[4]), words);
-        violated_first(&changes(&[(Remove(3), MADE, true)], &[1, 2, 3], &[]), words);
-        violated_first(&changes(&[], &[1, 2], &[]), words);
-        violated_first(&changes(&[], &[1, 2, 3, 9], &[]), "never added");
+        assert_first_violation(&changes(&[added], &[1, 2, 3], &[]), words);
+        assert_first_violation(
+            &changes(&[added, (Promote(4), MADE, true)], &[1, 2, 3], &[4]),
+            words,
+        );
+        assert_first_violation(&changes(&[(Remove(3), MADE, true)], &[1, 2, 3], &[]), words);
+        assert_first_violation(&changes(&[], &[1, 2], &[]), words);
+        assert_first_violation(&changes(&[], &[1, 2, 3, 9], &[]), "never added");
     }
 
     #[test]
-    fn who_was_removed_never_comes_back() {
+    fn return_of_a_removed_node_is_detected() {
         let back = [(Remove(3), MADE, true), (AddLearner(3), MADE, true)];
-        violated_first(&changes(&back, &[1, 2], &[3]), "acknowledged to be removed");
+        assert_first_violation(&changes(&back, &[1, 2], &[3]), "acknowledged to be removed");
     }
 
     #[test]
-    fn a_change_that_had_to_be_made_and_one_that_could_not_be_are_caught() {
-        violated_first(
+    fn unexpected_failure_or_success_of_a_change_is_detected() {
+        assert_first_violation(
             &changes(&[(Promote(4), MADE, false)], &[1, 2, 3], &[]),
             "not made within 30 s",
         );
         let late = Expect::Made { within_ms: 900 };
-        violated_first(&changes(&[(Remove(3), late, true)], &[1, 2], &[]), "it was late");
+        assert_first_violation(&changes(&[(Remove(3), late, true)], &[1, 2], &[]), "it was late");
         let hopeless = [(Remove(3), Expect::NotMade, true)];
-        violated_first(&changes(&hopeless, &[1, 2], &[]), "without a majority");
+        assert_first_violation(&changes(&hopeless, &[1, 2], &[]), "without a majority");
     }
 }

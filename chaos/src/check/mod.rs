@@ -1,7 +1,8 @@
-//! The checkers: each reads the history, and nothing else, and says whether one promise held.
+//! The checkers. Each reads only the history and reports whether one property held.
 //!
-//! A checker is a pure function over the [`index::History`], so that a recorded run can be checked again, by this program or
-//! a later one. What could not be decided is said and is never green.
+//! A checker is a pure function of the [`index::History`], so a recorded run can be checked again,
+//! including by a later version of this program. A property that could not be decided is reported
+//! as such and never counts as a pass.
 
 mod audited;
 mod available;
@@ -9,7 +10,6 @@ mod chain;
 mod claims;
 mod damage;
 mod digest;
-mod figures;
 mod findings;
 mod index;
 mod leader;
@@ -22,6 +22,7 @@ mod members;
 mod naive;
 mod once;
 mod project;
+mod stats;
 #[cfg(test)]
 mod testing;
 mod valid;
@@ -39,27 +40,27 @@ pub use available::Gap;
 pub(crate) use available::bound;
 pub(crate) use chain::page_name;
 pub use claims::NOT_DONE;
-pub use figures::{Figures, KINDS, Latency, Second, Spread};
 pub(crate) use project::prefix;
+pub use stats::{Distribution, KINDS, Latency, RunStats, SecondCounts};
 pub use verdict::{CheckResult, Judgement, Status, Verdict, Violation};
-pub use windows::Window;
+pub use windows::FaultWindow;
 
 use crate::history::Event;
 use index::History;
 
-/// Name of the history in a run's directory.
-pub const HISTORY: &str = "history.jsonl";
+/// File name of the history in a run's directory.
+pub const HISTORY_FILE: &str = "history.jsonl";
 
-/// Checks the run that was recorded in a directory. What can't be read is part of the verdict.
+/// Checks the run recorded in a directory. Read errors are reported in the verdict.
 pub fn check_dir(dir: &Path) -> Verdict {
-    let (events, problem) = match read(&dir.join(HISTORY)) {
+    let (events, problem) = match read(&dir.join(HISTORY_FILE)) {
         Ok(read) => read,
         Err(error) => (Vec::new(), Some(format!("{error:#}"))),
     };
     check_with(&events, problem)
 }
 
-/// Checks a history.
+/// Runs all checkers on a history.
 pub fn check_events(events: &[Event]) -> Verdict {
     check_with(events, None)
 }
@@ -86,10 +87,11 @@ fn check_with(events: &[Event], problem: Option<String>) -> Verdict {
         leak::check,
     ];
     let results = checkers.iter().map(|check| check(&history)).collect();
-    Verdict::new(history.begin, results, figures::figures(&history))
+    Verdict::new(history.begin, results, stats::figures(&history))
 }
 
-/// The events of a file up to the first line that is none, and what is wrong with that line.
+/// Reads events up to the first invalid line. Returns the events and that line's parse error, if
+/// any.
 fn read(path: &Path) -> anyhow::Result<(Vec<Event>, Option<String>)> {
     let file = File::open(path).with_context(|| format!("opening {}", path.display()))?;
     let mut events = Vec::new();

@@ -1,10 +1,11 @@
-//! The plainest possible check for linearizability, to hold the real one to account: every order is tried.
+//! A brute-force linearizability checker that tries every order, used as an oracle for the real
+//! checker.
 
 use std::collections::BTreeSet;
 
-use super::linear::{Op, Register, What};
+use super::linear::{Op, Register, RegisterAction};
 
-/// Whether there is an order.
+/// Returns true if a valid linearization exists.
 pub(crate) fn linearizable(ops: &[Op]) -> bool {
     extend(ops, &mut Vec::new())
 }
@@ -15,7 +16,7 @@ fn extend(ops: &[Op], order: &mut Vec<usize>) -> bool {
         return true;
     }
     for next in &left {
-        // Whatever has ended before this one was sent comes first.
+        // An operation that completed before this one was invoked must come first.
         let too_early =
             left.iter().any(|other| ops[*other].end.is_some_and(|end| end < ops[*next].call));
         if too_early {
@@ -30,22 +31,22 @@ fn extend(ops: &[Op], order: &mut Vec<usize>) -> bool {
     false
 }
 
-/// Whether each operation of an order says what it must.
+/// Returns true if every operation in `order` is consistent with the register model.
 fn replay(ops: &[Op], order: &[usize]) -> bool {
     let mut held = Register::EMPTY;
     let mut written = BTreeSet::new();
-    order.iter().all(|at| match &ops[*at].what {
-        What::Write { expected, protector } => {
+    order.iter().all(|at| match &ops[*at].action {
+        RegisterAction::Write { expected, protector } => {
             let fits = held.version == *expected;
             held = Register { version: expected + 1, protector: *protector };
             written.insert(*at);
             fits
         }
-        What::Read(answer) => *answer == held,
-        What::Stale { expected, of } => {
+        RegisterAction::Read(answer) => *answer == held,
+        RegisterAction::Stale { expected, of } => {
             held.version != *expected && of.is_none_or(|write| !written.contains(&write))
         }
-        What::Effects { some, none } => {
+        RegisterAction::Effects { some, none } => {
             some.iter().all(|group| group.iter().any(|write| written.contains(write)))
                 && none.iter().all(|write| !written.contains(write))
         }

@@ -1,4 +1,4 @@
-//! One effect for each request id.
+//! Checks idempotency: each request ID takes effect at most once.
 
 use std::collections::BTreeMap;
 
@@ -13,10 +13,10 @@ pub(crate) fn check(history: &History<'_>) -> CheckResult {
     let claim = "a request that is sent again has one effect, and every receipt for it is the same";
     let mut result = CheckResult::new("once", claim, "request ids");
     for write in &history.writes {
-        receipts(write, &mut result);
+        check_receipts(write, &mut result);
     }
-    one_each(history, &mut result);
-    first_disclosures(history, &mut result);
+    check_unique_effects(history, &mut result);
+    check_first_disclosures(history, &mut result);
     records(history, &mut result);
     if result.checked == 0 {
         result.not_checked("there is no request".to_owned());
@@ -24,7 +24,7 @@ pub(crate) fn check(history: &History<'_>) -> CheckResult {
     result
 }
 
-fn receipts(write: &Write<'_>, result: &mut CheckResult) {
+fn check_receipts(write: &Write<'_>, result: &mut CheckResult) {
     result.count();
     let Some(ack) = write.ack else { return };
     for call in &write.calls {
@@ -46,8 +46,8 @@ fn receipts(write: &Write<'_>, result: &mut CheckResult) {
     }
 }
 
-/// No two requests have made the same version of a volume, or left the same record.
-fn one_each(history: &History<'_>, result: &mut CheckResult) {
+/// Checks that no two requests created the same version of a volume or share an audit record.
+fn check_unique_effects(history: &History<'_>, result: &mut CheckResult) {
     let mut versions: BTreeMap<(Uuid, u32), OpId> = BTreeMap::new();
     let mut audits: BTreeMap<u64, OpId> = BTreeMap::new();
     for write in &history.writes {
@@ -65,7 +65,7 @@ fn one_each(history: &History<'_>, result: &mut CheckResult) {
     }
 }
 
-fn first_disclosures(history: &History<'_>, result: &mut CheckResult) {
+fn check_first_disclosures(history: &History<'_>, result: &mut CheckResult) {
     let mut first: BTreeMap<Uuid, (OpId, u32)> = BTreeMap::new();
     for call in &history.calls {
         let (Call::Disclose { request, .. }, Some((_, Reply::Disclose { version, repeated, .. }))) =
@@ -84,7 +84,7 @@ fn first_disclosures(history: &History<'_>, result: &mut CheckResult) {
     }
 }
 
-/// The audit chain has at most one record of success for each request, and exactly one for each acknowledged escrow.
+/// Checks that the audit log has at most one success record for each request.
 fn records(history: &History<'_>, result: &mut CheckResult) {
     let Some(chain) = longest(history) else { return };
     let mut done: BTreeMap<(&str, &str), Vec<u64>> = BTreeMap::new();
@@ -110,17 +110,18 @@ fn records(history: &History<'_>, result: &mut CheckResult) {
 #[cfg(test)]
 mod tests {
     use super::super::testing::{
-        Made, disclose, disclosed, escrow, id, listing, receipt, record, unknown, violated_first,
+        HistoryBuilder, assert_first_violation, disclose, disclosed, escrow, id, listing, receipt,
+        record, unknown,
     };
     use super::super::verdict::Status;
     use super::*;
 
-    fn right() -> Made {
-        let mut made = Made::new();
-        made.call(1, 2, escrow(1, 0), unknown());
-        made.call(3, 4, escrow(1, 0), receipt(1, 1, 5));
-        made.call(5, 6, escrow(1, 0), receipt(1, 1, 5));
-        made.call(7, 8, disclose(1, 1), disclosed(1, 1, 6));
+    fn valid_history() -> HistoryBuilder {
+        let mut builder = HistoryBuilder::new();
+        builder.call(1, 2, escrow(1, 0), unknown());
+        builder.call(3, 4, escrow(1, 0), receipt(1, 1, 5));
+        builder.call(5, 6, escrow(1, 0), receipt(1, 1, 5));
+        builder.call(7, 8, disclose(1, 1), disclosed(1, 1, 6));
         let mut repeat = record(3, "disclose", id(0x3001), 1, 1);
         repeat.outcome = "repeated".to_owned();
         let records = vec![
@@ -128,48 +129,48 @@ mod tests {
             record(2, "disclose", id(0x3001), 1, 1),
             repeat,
         ];
-        made.call(9, 10, Call::AuditList, listing(records));
-        made
+        builder.call(9, 10, Call::AuditList, listing(records));
+        builder
     }
 
     #[track_caller]
-    fn caught(made: &Made, words: &str) {
-        violated_first(&check(&History::new(&made.events)), words);
+    fn assert_violation(builder: &HistoryBuilder, words: &str) {
+        assert_first_violation(&check(&History::new(&builder.events)), words);
     }
 
     #[test]
-    fn a_retry_with_the_same_receipt_holds() {
-        let made = right();
-        let result = check(&History::new(&made.events));
+    fn retry_with_the_same_receipt_passes() {
+        let builder = valid_history();
+        let result = check(&History::new(&builder.events));
         assert_eq!(result.status, Status::Held, "{result:?}");
     }
 
     #[test]
-    fn a_retry_that_makes_another_version_is_caught() {
-        let mut made = right();
-        made.call(20, 21, escrow(1, 0), receipt(1, 2, 9));
-        caught(&made, "two receipts");
+    fn retry_that_creates_another_version_is_detected() {
+        let mut builder = valid_history();
+        builder.call(20, 21, escrow(1, 0), receipt(1, 2, 9));
+        assert_violation(&builder, "two receipts");
     }
 
     #[test]
-    fn a_receipt_for_other_bytes_is_caught() {
-        let mut made = right();
-        made.call(20, 21, escrow(2, 1), receipt(3, 2, 9));
-        caught(&made, "other sealed bytes");
+    fn receipt_for_other_bytes_is_detected() {
+        let mut builder = valid_history();
+        builder.call(20, 21, escrow(2, 1), receipt(3, 2, 9));
+        assert_violation(&builder, "other sealed bytes");
     }
 
     #[test]
-    fn a_disclosure_that_is_charged_twice_is_caught() {
-        let mut made = right();
-        made.call(20, 21, disclose(1, 1), disclosed(1, 1, 9));
-        caught(&made, "charged twice");
+    fn disclosure_charged_twice_is_detected() {
+        let mut builder = valid_history();
+        builder.call(20, 21, disclose(1, 1), disclosed(1, 1, 9));
+        assert_violation(&builder, "charged twice");
     }
 
     #[test]
-    fn two_records_of_success_for_one_request_are_caught_even_if_no_answer_came() {
-        let mut made = right();
+    fn duplicate_success_records_are_detected_without_a_response() {
+        let mut builder = valid_history();
         let records = (1..=4).map(|sequence| record(sequence, "escrow", id(0x1001), 1, 1));
-        made.call(20, 21, Call::AuditList, listing(records.collect()));
-        caught(&made, "more than once");
+        builder.call(20, 21, Call::AuditList, listing(records.collect()));
+        assert_violation(&builder, "more than once");
     }
 }

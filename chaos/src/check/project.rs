@@ -1,43 +1,44 @@
-//! What each call says of each volume.
+//! Projects the history onto volumes: derives each volume's register operations from the calls.
 
 use std::collections::BTreeMap;
 
 use uuid::Uuid;
 
 use super::index::{History, Record, Write};
-use super::linear::{Op, Register, What};
+use super::linear::{Op, Register, RegisterAction};
 use crate::history::{Call, Micros, OpId, Reply};
 
-/// Keys of an answer from which on it may be cut off (docs/errors.md).
-const CUT_OFF: usize = 200;
+/// Number of keys from which a search response may be truncated (see the API error reference).
+const MAX_SEARCH_RESULTS: usize = 200;
 
 /// The operations on one volume.
 #[derive(Debug)]
-pub(crate) struct Volume {
+pub(crate) struct VolumeOps {
     pub(crate) id: Uuid,
     pub(crate) ops: Vec<Op>,
-    /// What no order of operations can explain.
+    /// Anomalies that no order of operations can explain.
     pub(crate) impossible: Vec<(OpId, String)>,
 }
 
 struct Builder<'h, 'a> {
     history: &'h History<'a>,
-    volumes: BTreeMap<Uuid, Volume>,
+    volumes: BTreeMap<Uuid, VolumeOps>,
     devices: BTreeMap<Uuid, Vec<Uuid>>,
-    /// Where each write is among its volume's operations; none if it can't have taken effect.
-    places: Vec<Option<usize>>,
+    /// Index of each write in its volume's operations; `None` if the write cannot have taken
+    /// effect.
+    op_indices: Vec<Option<usize>>,
     by_protector: BTreeMap<Uuid, Vec<usize>>,
     by_prefix: BTreeMap<String, Vec<Uuid>>,
     by_volume: BTreeMap<Uuid, Vec<usize>>,
 }
 
-/// All volumes with their operations in the order in which they were sent.
-pub(crate) fn volumes(history: &History<'_>) -> Vec<Volume> {
+/// Returns all volumes, each with its operations in invocation order.
+pub(crate) fn volumes(history: &History<'_>) -> Vec<VolumeOps> {
     let mut builder = Builder {
         history,
         volumes: BTreeMap::new(),
         devices: BTreeMap::new(),
-        places: Vec::new(),
+        op_indices: Vec::new(),
         by_protector: BTreeMap::new(),
         by_prefix: BTreeMap::new(),
         by_volume: BTreeMap::new(),
@@ -48,17 +49,17 @@ pub(crate) fn volumes(history: &History<'_>) -> Vec<Volume> {
     for record in &history.calls {
         builder.record(record);
     }
-    builder.volumes.into_values().map(in_order).collect()
+    builder.volumes.into_values().map(sort_by_invocation).collect()
 }
 
-/// Whether the servers have a key id under such a query.
+/// Returns the search prefix of a key ID: its first eight hex digits.
 pub(crate) fn prefix(protector: Uuid) -> String {
     protector.simple().to_string().chars().take(8).collect()
 }
 
 impl Builder<'_, '_> {
-    fn volume(&mut self, id: Uuid) -> &mut Volume {
-        let new = || Volume { id, ops: Vec::new(), impossible: Vec::new() };
+    fn volume(&mut self, id: Uuid) -> &mut VolumeOps {
+        let new = || VolumeOps { id, ops: Vec::new(), impossible: Vec::new() };
         self.volumes.entry(id).or_insert_with(new)
     }
 
@@ -77,10 +78,11 @@ impl Builder<'_, '_> {
         let mut of = None;
         if write.ack.is_some() || write.unknown {
             of = Some(volume.ops.len());
-            let what = What::Write { expected: write.expected, protector: write.protector };
+            let what =
+                RegisterAction::Write { expected: write.expected, protector: write.protector };
             let last = write.calls.last().map_or(0, |call| call.op);
             let (id, end) = write.ack.map_or((last, None), |ack| (ack.op, Some(ack.at)));
-            volume.ops.push(Op { id, call: write.first, end, what });
+            volume.ops.push(Op { id, call: write.first, end, action: what });
         }
         if let Some(ack) = write.ack.filter(|ack| ack.version != write.version()) {
             let what = format!(
@@ -92,11 +94,11 @@ impl Builder<'_, '_> {
         }
         for call in &write.calls {
             if let Some((end, "STALE_VERSION")) = call.refused() {
-                let what = What::Stale { expected: write.expected, of };
-                volume.ops.push(Op { id: call.op, call: call.at, end: Some(end), what });
+                let what = RegisterAction::Stale { expected: write.expected, of };
+                volume.ops.push(Op { id: call.op, call: call.at, end: Some(end), action: what });
             }
         }
-        self.places.push(of);
+        self.op_indices.push(of);
     }
 
     fn record(&mut self, record: &Record<'_>) {
@@ -119,7 +121,7 @@ impl Builder<'_, '_> {
                 self.found(record, end, query, keys);
             }
             (Call::Find { query, .. }, _, Some((end, "UNKNOWN_VOLUME" | "UNKNOWN_DEVICE"))) => {
-                let none = self.asked(query);
+                let none = self.matching_writes(query);
                 self.effects(record, end, Vec::new(), none);
             }
             (
@@ -148,15 +150,16 @@ impl Builder<'_, '_> {
         let ids = self.devices.get(&device).cloned().unwrap_or_default();
         for (id, (version, _)) in &answer {
             if *version > 0 && !ids.contains(id) {
-                let what = format!("volume {id} has version {version}, and nobody escrowed to it");
+                let what =
+                    format!("volume {id} has version {version}, but nothing was escrowed for it");
                 self.volume(*id).impossible.push((record.op, what));
             }
         }
         for id in ids {
             let held = answer.get(&id).filter(|(version, _)| *version > 0);
             let (version, protector) = held.copied().unwrap_or((0, Uuid::nil()));
-            let what = What::Read(Register { version, protector });
-            let op = Op { id: record.op, call: record.at, end: Some(end), what };
+            let what = RegisterAction::Read(Register { version, protector });
+            let op = Op { id: record.op, call: record.at, end: Some(end), action: what };
             self.volume(id).ops.push(op);
         }
     }
@@ -165,7 +168,7 @@ impl Builder<'_, '_> {
         &mut self,
         record: &Record<'_>,
         end: Micros,
-        (protector, wanted): (Uuid, u32),
+        (protector, requested): (Uuid, u32),
         reply: &Reply,
     ) {
         let Reply::Disclose { key, version, repeated, .. } = reply else { return };
@@ -175,25 +178,25 @@ impl Builder<'_, '_> {
             of_id.iter().filter_map(|at| Some((*at, history.writes.get(*at)?))).collect();
         let same = of_id.iter().filter(|(_, write)| write.version() == *version);
         let some: Vec<_> = same.filter(|(_, write)| write.key == key).map(|(at, _)| *at).collect();
-        let other = wanted != 0 && wanted != *version;
+        let other = requested != 0 && requested != *version;
         if some.is_empty() || other {
             let what = format!(
                 "key id {protector}: disclosed version {version} is not one that was escrowed with this recovery key"
             );
-            // Nobody's volume if nobody escrowed to it.
+            // Use the nil volume if nothing was escrowed under this key ID.
             let volume = of_id.first().map_or(Uuid::nil(), |(_, write)| write.volume);
             self.volume(volume).impossible.push((record.op, what));
         } else {
             let newer = of_id.iter().filter(|(_, write)| write.version() > *version);
-            // A retry is answered with what was the newest at first.
-            let newest = wanted == 0 && !repeated;
+            // A retry returns the version that was the newest at the first attempt.
+            let newest = requested == 0 && !repeated;
             let none = newer.map(|(at, _)| *at).filter(|_| newest).collect();
             self.effects(record, end, vec![some], none);
         }
     }
 
-    /// Writes that a query is about.
-    fn asked(&self, query: &str) -> Vec<usize> {
+    /// Returns the indices of the writes that a query matches.
+    fn matching_writes(&self, query: &str) -> Vec<usize> {
         let parsed = query.strip_prefix("volume ").and_then(|ids| ids.split(' ').nth(1));
         if let Some(volume) = parsed.and_then(|id| id.parse::<Uuid>().ok()) {
             return self.by_volume.get(&volume).cloned().unwrap_or_default();
@@ -208,22 +211,24 @@ impl Builder<'_, '_> {
 
     fn found(&mut self, record: &Record<'_>, end: Micros, query: &str, keys: &[(Uuid, u32)]) {
         let history = self.history;
-        let asked = self.asked(query);
+        let asked = self.matching_writes(query);
         let asked: Vec<_> =
             asked.iter().filter_map(|at| Some((*at, history.writes.get(*at)?))).collect();
         let mut some = Vec::new();
         for key in keys {
-            let made = asked.iter().filter(|(_, write)| (write.protector, write.version()) == *key);
-            let made: Vec<_> = made.map(|(at, _)| *at).collect();
-            if made.is_empty() {
-                let what = format!("lists version {} of {}, which nobody escrowed", key.1, key.0);
+            let matching =
+                asked.iter().filter(|(_, write)| (write.protector, write.version()) == *key);
+            let matching: Vec<_> = matching.map(|(at, _)| *at).collect();
+            if matching.is_empty() {
+                let what =
+                    format!("lists version {} of {}, which was never escrowed", key.1, key.0);
                 let volume = asked.first().map_or(Uuid::nil(), |(_, write)| write.volume);
                 self.volume(volume).impossible.push((record.op, what));
             } else {
-                some.push(made);
+                some.push(matching);
             }
         }
-        let whole = keys.len() < CUT_OFF;
+        let whole = keys.len() < MAX_SEARCH_RESULTS;
         let lacking = asked
             .iter()
             .filter(|(_, write)| whole && !keys.contains(&(write.protector, write.version())));
@@ -231,7 +236,8 @@ impl Builder<'_, '_> {
         self.effects(record, end, some, none);
     }
 
-    /// Adds an operation to each volume that an answer says something of. What follows from real time alone is left out.
+    /// Adds an operation to each volume that a response constrains. Constraints that follow from
+    /// real time alone are omitted.
     fn effects(
         &mut self,
         record: &Record<'_>,
@@ -248,27 +254,27 @@ impl Builder<'_, '_> {
             if acks.any(|ack| ack.at < record.at) {
                 continue;
             }
-            let places = group.iter().filter_map(|at| *self.places.get(*at)?).collect();
+            let places = group.iter().filter_map(|at| *self.op_indices.get(*at)?).collect();
             by_volume.entry(first.volume).or_default().0.push(places);
         }
         for at in none {
             let Some(write) = history.writes.get(at).filter(|write| write.first <= end) else {
                 continue;
             };
-            if let Some(Some(place)) = self.places.get(at) {
+            if let Some(Some(place)) = self.op_indices.get(at) {
                 by_volume.entry(write.volume).or_default().1.push(*place);
             }
         }
         for (id, (some, none)) in by_volume {
-            let what = What::Effects { some, none };
-            let op = Op { id: record.op, call: record.at, end: Some(end), what };
+            let what = RegisterAction::Effects { some, none };
+            let op = Op { id: record.op, call: record.at, end: Some(end), action: what };
             self.volume(id).ops.push(op);
         }
     }
 }
 
-/// Puts operations into the order in which they were sent, which keeps the sets of the search short.
-fn in_order(mut volume: Volume) -> Volume {
+/// Sorts the operations by invocation time, which keeps the search's bit sets compact.
+fn sort_by_invocation(mut volume: VolumeOps) -> VolumeOps {
     let mut order: Vec<usize> = (0..volume.ops.len()).collect();
     order.sort_by_key(|at| volume.ops.get(*at).map(|op| op.call));
     let mut moved = vec![0; order.len()];
@@ -279,13 +285,13 @@ fn in_order(mut volume: Volume) -> Volume {
     }
     let renamed = |at: &mut usize| *at = moved.get(*at).copied().unwrap_or(*at);
     for op in &mut volume.ops {
-        match &mut op.what {
-            What::Stale { of, .. } => of.iter_mut().for_each(renamed),
-            What::Effects { some, none } => {
+        match &mut op.action {
+            RegisterAction::Stale { of, .. } => of.iter_mut().for_each(renamed),
+            RegisterAction::Effects { some, none } => {
                 some.iter_mut().flatten().for_each(renamed);
                 none.iter_mut().for_each(renamed);
             }
-            What::Write { .. } | What::Read(_) => {}
+            RegisterAction::Write { .. } | RegisterAction::Read(_) => {}
         }
     }
     volume.ops.sort_by_key(|op| op.call);

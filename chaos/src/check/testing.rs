@@ -1,4 +1,4 @@
-//! Small histories made by hand.
+//! Helpers for building small test histories.
 
 use uuid::Uuid;
 
@@ -11,9 +11,9 @@ use crate::history::{
 pub(crate) const DEVICE: Uuid = Uuid::from_u128(0xd);
 pub(crate) const VOLUME: Uuid = Uuid::from_u128(0xe);
 
-/// A history under construction.
+/// A builder for test histories.
 #[derive(Debug, Clone, Default)]
-pub(crate) struct Made {
+pub(crate) struct HistoryBuilder {
     pub(crate) events: Vec<Event>,
     next: OpId,
 }
@@ -26,7 +26,8 @@ pub(crate) const fn at_index(index: u64) -> Position {
     Position { term: 1, index }
 }
 
-/// An escrow of [`VOLUME`]: request, key id and recovery key follow from `number`.
+/// Returns an escrow call for [`VOLUME`]. The request ID, key ID and recovery key are derived from
+/// `number`.
 pub(crate) fn escrow(number: u128, expected: u32) -> Call {
     Call::Escrow {
         request: id(0x1000 + number),
@@ -39,7 +40,7 @@ pub(crate) fn escrow(number: u128, expected: u32) -> Call {
     }
 }
 
-/// Its receipt.
+/// Returns the receipt for the escrow with the same `number`.
 pub(crate) fn receipt(number: u128, version: u32, index: u64) -> Outcome {
     let sealed_digest = format!("digest-{number}");
     ok(Reply::Escrow { version, position: at_index(index), audit: index * 10, sealed_digest })
@@ -57,7 +58,8 @@ pub(crate) fn unknown() -> Outcome {
     Outcome::Unknown { message: "no answer".to_owned() }
 }
 
-/// What a read of [`DEVICE`] finds: the version and the number of its key; nothing for 0.
+/// Returns the result of reading [`DEVICE`]: the given version with key `number`, or no volumes if
+/// `version` is 0.
 pub(crate) fn device(version: u32, number: u128, index: u64) -> Outcome {
     let volumes = if version == 0 { vec![] } else { vec![(VOLUME, version, id(0x2000 + number))] };
     ok(Reply::Device { volumes, index, age_ms: 0 })
@@ -92,7 +94,7 @@ pub(crate) fn record(
     }
 }
 
-/// A chain of so many records about nothing.
+/// Returns an audit log of `length` irrelevant records.
 pub(crate) fn filler(length: u64) -> Vec<Audit> {
     (1..=length).map(|sequence| record(sequence, "audit-read", Uuid::nil(), 0, 0)).collect()
 }
@@ -102,10 +104,10 @@ pub(crate) fn listing(records: Vec<Audit>) -> Outcome {
     ok(Reply::AuditList { pages: vec![], records, head })
 }
 
-impl Made {
+impl HistoryBuilder {
     pub(crate) fn new() -> Self {
-        let mut made = Self { events: Vec::new(), next: 1 };
-        made.events.push(Event::Begin(Begin {
+        let mut builder = Self { events: Vec::new(), next: 1 };
+        builder.events.push(Event::Begin(Begin {
             unix_ms: 0,
             version: "0.0.0".to_owned(),
             seed: 1,
@@ -115,15 +117,15 @@ impl Made {
             left_out: vec![],
             command: String::new(),
         }));
-        made
+        builder
     }
 
-    /// A call from one time to another, of all nodes.
+    /// Adds an operation from `from` to `to` that is not pinned to a node.
     pub(crate) fn call(&mut self, from: Micros, to: Micros, call: Call, outcome: Outcome) -> OpId {
-        self.call_of(None, (from, to), call, outcome)
+        self.call_on(None, (from, to), call, outcome)
     }
 
-    pub(crate) fn call_of(
+    pub(crate) fn call_on(
         &mut self,
         node: Option<u64>,
         (at, until): (Micros, Micros),
@@ -165,7 +167,7 @@ impl Made {
         }
     }
 
-    /// A sample: node, term, whether it leads, index, digest.
+    /// Adds a status sample of a node.
     pub(crate) fn sample(
         &mut self,
         at: Micros,
@@ -192,9 +194,9 @@ impl Made {
     }
 }
 
-/// Asserts that a checker found a violation, the first of which says this.
+/// Asserts that a checker found a violation and that the first one contains `words`.
 #[track_caller]
-pub(crate) fn violated_first(result: &CheckResult, words: &str) {
+pub(crate) fn assert_first_violation(result: &CheckResult, words: &str) {
     assert_eq!(result.status, Status::Violated);
     assert!(result.violations[0].what.contains(words), "{result:?}");
 }

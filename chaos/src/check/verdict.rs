@@ -1,85 +1,74 @@
-//! What the checkers say, and what follows from it.
+//! Checker results and the overall verdict of a run.
 
 use std::collections::BTreeMap;
 
 use serde::Serialize;
 
-use super::figures::Figures;
+use super::stats::RunStats;
 use crate::history::{Begin, OpId};
 
-/// Violations that a result keeps in full.
-const KEPT: usize = 50;
+/// Maximum number of violations that a result stores in full.
+const MAX_STORED_VIOLATIONS: usize = 50;
 
-/// What a run is worth.
+/// The overall result of a run.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Serialize)]
 #[serde(rename_all = "snake_case")]
 pub enum Judgement {
-    /// Everything was checked, and everything held.
+    /// Every property was checked and held.
     Green,
-    /// Nothing is known to be broken, but the run proves less than it should.
+    /// No anomaly was found, but the run is inconclusive.
     Invalid,
-    /// Something that was promised did not hold.
+    /// A guarantee was violated.
     Red,
 }
 
-/// Something that should not be.
+/// An anomaly found by a checker.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize)]
 pub struct Violation {
-    /// Calls that show it.
+    /// The operations that exhibit the anomaly.
     pub ops: Vec<OpId>,
-    /// A sentence for a person.
+    /// Human-readable description.
     pub what: String,
 }
 
-/// How a check ended.
+/// The outcome of one checker.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize)]
 #[serde(tag = "status", rename_all = "snake_case")]
 pub enum Status {
-    /// It holds.
+    /// The property held.
     Held,
-    /// It does not hold.
+    /// The property was violated.
     Violated,
-    /// The search was given up: nobody knows.
-    Undecided {
-        /// Why.
-        why: String,
-    },
-    /// It could not be checked although it should have been.
-    NotChecked {
-        /// Why.
-        why: String,
-    },
-    /// There was nothing in the run that it is about.
-    NotApplicable {
-        /// Why.
-        why: String,
-    },
+    /// The search reached its step limit, so the result is unknown.
+    Undecided { why: String },
+    /// The property should have been checked, but could not be.
+    NotChecked { why: String },
+    /// The run contained nothing that the property applies to.
+    NotApplicable { why: String },
 }
 
 /// A checker's result.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize)]
 pub struct CheckResult {
-    /// The checker's name.
     pub name: &'static str,
-    /// What it proves.
+    /// The property that the checker verifies.
     pub claim: &'static str,
-    /// How many things it looked at.
+    /// Number of items checked.
     pub checked: u64,
-    /// What it counts.
+    /// The kind of item that `checked` counts.
     pub unit: &'static str,
-    /// How it ended.
     #[serde(flatten)]
     pub status: Status,
     /// The first violations.
     pub violations: Vec<Violation>,
-    /// How many there are in all.
+    /// Total number of violations.
     pub violated: u64,
-    /// What else a reader should know.
+    /// Additional information for the report.
     pub notes: Vec<String>,
 }
 
 impl CheckResult {
-    /// A result that holds so far.
+    /// Creates a result with no violations.
     pub(crate) const fn new(name: &'static str, claim: &'static str, unit: &'static str) -> Self {
         Self {
             name,
@@ -93,43 +82,43 @@ impl CheckResult {
         }
     }
 
-    /// Counts one more thing that was looked at.
+    /// Counts one checked item.
     pub(crate) const fn count(&mut self) {
         self.checked = self.checked.saturating_add(1);
     }
 
-    /// Notes a violation.
+    /// Records a violation.
     pub(crate) fn violate(&mut self, ops: impl IntoIterator<Item = OpId>, what: String) {
         self.status = Status::Violated;
         self.violated = self.violated.saturating_add(1);
-        if self.violations.len() < KEPT {
+        if self.violations.len() < MAX_STORED_VIOLATIONS {
             self.violations.push(Violation { ops: ops.into_iter().collect(), what });
         }
     }
 
-    /// Notes a violation unless this holds.
-    pub(crate) fn hold(&mut self, holds: bool, ops: &[OpId], what: impl FnOnce() -> String) {
+    /// Counts one checked item, and records a violation unless `holds` is true.
+    pub(crate) fn require(&mut self, holds: bool, ops: &[OpId], what: impl FnOnce() -> String) {
         self.count();
         if !holds {
             self.violate(ops.iter().copied(), what());
         }
     }
 
-    /// Says that it could not be checked; a violation that was found says more.
+    /// Marks the property as not checked. An earlier violation takes precedence.
     pub(crate) fn not_checked(&mut self, why: String) {
         if self.status != Status::Violated {
             self.status = Status::NotChecked { why };
         }
     }
 
-    /// Says that there was nothing to check.
+    /// Marks the property as not applicable, unless another status is already set.
     pub(crate) fn not_applicable(&mut self, why: &str) {
         if self.status == Status::Held {
             self.status = Status::NotApplicable { why: why.to_owned() };
         }
     }
 
-    /// Says that the search was given up; a violation that was found says more.
+    /// Marks the property as undecided. An earlier violation takes precedence.
     pub(crate) fn undecided(&mut self, why: String) {
         if self.status != Status::Violated {
             self.status = Status::Undecided { why };
@@ -137,60 +126,58 @@ impl CheckResult {
     }
 }
 
-/// All that is known of a run.
+/// The complete result of checking a run.
 #[derive(Debug, Clone, Serialize)]
 pub struct Verdict {
-    /// What it is worth.
     pub judgement: Judgement,
-    /// Why it is worth no more.
+    /// The reasons why the run is not green.
     pub reasons: Vec<String>,
-    /// What was run; none if the history doesn't say.
+    /// The run's parameters; `None` if the history has no begin event.
     pub begin: Option<Begin>,
-    /// Each checker's result.
     pub results: Vec<CheckResult>,
-    /// Numbers and the timeline.
-    pub figures: Figures,
+    /// Statistics and the timeline.
+    pub figures: RunStats,
 }
 
-/// Checkers whose failure says that the run is worth nothing, and nothing about the servers.
-const OF_THE_RUN: [&str; 1] = ["valid"];
+/// Checkers whose failure invalidates the run without implying a bug in the servers.
+const VALIDITY_CHECKERS: [&str; 1] = ["valid"];
 
 impl Verdict {
-    pub(crate) fn new(begin: Option<&Begin>, results: Vec<CheckResult>, figures: Figures) -> Self {
+    pub(crate) fn new(begin: Option<&Begin>, results: Vec<CheckResult>, figures: RunStats) -> Self {
         let mut reasons = BTreeMap::new();
         let mut judgement = Judgement::Green;
         for result in &results {
-            let (worth, why) = match &result.status {
+            let (severity, why) = match &result.status {
                 Status::Held | Status::NotApplicable { .. } => continue,
                 Status::Violated => {
-                    let of_the_run = OF_THE_RUN.contains(&result.name);
-                    let worth = if of_the_run { Judgement::Invalid } else { Judgement::Red };
+                    let is_validity = VALIDITY_CHECKERS.contains(&result.name);
+                    let severity = if is_validity { Judgement::Invalid } else { Judgement::Red };
                     let first = result.violations.first().map(|violation| violation.what.as_str());
-                    (worth, format!("{}; {} in all", first.unwrap_or_default(), result.violated))
+                    (severity, format!("{}; {} in all", first.unwrap_or_default(), result.violated))
                 }
                 Status::Undecided { why } | Status::NotChecked { why } => {
                     (Judgement::Invalid, why.clone())
                 }
             };
-            judgement = judgement.max(worth);
-            reasons.insert((std::cmp::Reverse(worth), result.name), why);
+            judgement = judgement.max(severity);
+            reasons.insert((std::cmp::Reverse(severity), result.name), why);
         }
         let reasons = reasons.into_iter();
         let reasons = reasons.map(|((_, name), why)| format!("{name}: {why}")).collect();
         Self { judgement, reasons, begin: begin.cloned(), results, figures }
     }
 
-    /// Whether everything was checked, and held.
+    /// Returns true if every property was checked and held.
     pub fn green(&self) -> bool {
         self.judgement == Judgement::Green
     }
 
-    /// A checker's result.
+    /// Returns the result of the named checker.
     pub fn result(&self, name: &str) -> Option<&CheckResult> {
         self.results.iter().find(|result| result.name == name)
     }
 
-    /// The names of checkers that found a violation.
+    /// Returns the names of the checkers that found a violation.
     pub fn violated(&self) -> Vec<&'static str> {
         let violated = self.results.iter().filter(|result| result.status == Status::Violated);
         violated.map(|result| result.name).collect()

@@ -1,4 +1,4 @@
-//! Faults from their beginning to their end.
+//! Fault windows: the interval in which each fault was active.
 
 use std::collections::BTreeMap;
 
@@ -7,36 +7,34 @@ use serde::Serialize;
 use super::index::History;
 use crate::history::{Effect, FaultEvent, FaultStep, Micros};
 
-/// A fault, from when it was put in place to when it was taken away.
+/// The interval from a fault's injection to its heal.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize)]
-pub struct Window {
-    /// Its number in the run.
+pub struct FaultWindow {
+    /// The fault's sequence number in the run.
     pub number: u64,
-    /// Kind.
     pub kind: String,
-    /// What it hit, for a person.
+    /// Human-readable description of the target.
     pub target: String,
-    /// Servers that it hit.
+    /// IDs of the affected nodes.
     pub nodes: Vec<u64>,
-    /// When putting it in place began.
+    /// Time at which the injection started.
     pub from: Micros,
-    /// When it had been taken away; the end of the run if it never was.
+    /// Time at which the heal completed; the end of the run if the fault was never healed.
     pub to: Micros,
-    /// Whether it was taken away.
     pub healed: bool,
     /// "installed", "skipped" or "indeterminate".
     pub effect: &'static str,
-    /// How that was seen, or why.
+    /// How the effect was observed, or why the fault was skipped or is indeterminate.
     pub why: String,
 }
 
-impl Window {
+impl FaultWindow {
     pub(crate) fn installed(&self) -> bool {
         self.effect == INSTALLED
     }
 
-    /// Whether something may be broken because of it.
-    pub(crate) fn matters(&self) -> bool {
+    /// Returns true if the fault may have had an effect.
+    pub(crate) fn may_have_effect(&self) -> bool {
         self.effect != SKIPPED
     }
 
@@ -57,20 +55,20 @@ fn effect(fault: &FaultEvent) -> (&'static str, String) {
     }
 }
 
-/// All faults in the order in which they began.
-pub(crate) fn windows(history: &History<'_>) -> Vec<Window> {
-    let mut windows: BTreeMap<u64, Window> = BTreeMap::new();
+/// Returns all fault windows in order of their start.
+pub(crate) fn windows(history: &History<'_>) -> Vec<FaultWindow> {
+    let mut windows: BTreeMap<u64, FaultWindow> = BTreeMap::new();
     for fault in &history.faults {
         match fault.step {
             FaultStep::Install => {
                 let (effect, why) = effect(fault);
-                let window = Window {
+                let window = FaultWindow {
                     number: fault.number,
                     kind: fault.kind.clone(),
                     target: fault.target.clone(),
                     nodes: fault.nodes.clone(),
                     from: fault.at,
-                    // What was not tried is over at once.
+                    // A skipped fault ends immediately.
                     to: if effect == SKIPPED { fault.until } else { history.last.max(fault.until) },
                     healed: effect == SKIPPED,
                     effect,
@@ -80,7 +78,7 @@ pub(crate) fn windows(history: &History<'_>) -> Vec<Window> {
             }
             FaultStep::Heal => {
                 if let Some(window) = windows.get_mut(&fault.number)
-                    && window.matters()
+                    && window.may_have_effect()
                 {
                     window.to = fault.until;
                     window.healed = true;

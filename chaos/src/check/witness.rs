@@ -1,7 +1,9 @@
-//! The witness of the log: every acknowledged entry names its place, and every linearizable read the place that it was read at.
+//! Checks linearizability with the Raft log as a witness: every acknowledged entry reports its log
+//! position, and every linearizable read reports its read index.
 //!
-//! Linear in the length of the history, so it holds runs of any length to account: places follow real time, one entry has
-//! one place, a read knows every write that was acknowledged before it began, and every one that lies before its index.
+//! The check is linear in the length of the history, so it scales to runs of any length. It
+//! verifies that positions follow real time, that each index has one entry, and that a read sees
+//! every write that was acknowledged before the read began or that precedes its read index.
 
 use std::collections::BTreeMap;
 
@@ -11,30 +13,31 @@ use super::index::{History, Record};
 use super::verdict::CheckResult;
 use crate::history::{Call, Micros, OpId, Position, Reply};
 
-/// An acknowledged entry of the log.
+/// An acknowledged log entry.
 struct Entry {
     op: OpId,
-    /// When it was sent first, and acknowledged first.
+    /// Time of the first invocation. `to` is the time of the first acknowledgement.
     from: Micros,
     to: Micros,
     position: Position,
 }
 
 pub(crate) fn check(history: &History<'_>) -> CheckResult {
-    let claim = "places in the log follow real time, and reads know what lies before their place";
-    let mut result = CheckResult::new("witness", claim, "places in the log");
+    let claim = "log positions follow real time, and reads see every entry before their index";
+    let mut result = CheckResult::new("witness", claim, "log positions");
     let entries = entries(history);
-    one_each(&entries, &mut result);
+    check_unique_positions(&entries, &mut result);
     let reads = reads(history);
-    real_time(&entries, &reads, &mut result);
-    contents(history, &mut result);
+    check_real_time_order(&entries, &reads, &mut result);
+    check_read_contents(history, &mut result);
     if result.checked == 0 {
         result.not_checked("nothing was acknowledged".to_owned());
     }
     result
 }
 
-/// Every acknowledged write, and every search and disclosure: these are entries too.
+/// Returns every acknowledged write, search and disclosure. Searches and disclosures are log
+/// entries too.
 fn entries(history: &History<'_>) -> Vec<Entry> {
     let writes = history.writes.iter().filter_map(|write| {
         let ack = write.ack?;
@@ -49,18 +52,18 @@ fn entries(history: &History<'_>) -> Vec<Entry> {
     writes.chain(others).collect()
 }
 
-fn one_each(entries: &[Entry], result: &mut CheckResult) {
-    let mut places: BTreeMap<u64, &Entry> = BTreeMap::new();
+fn check_unique_positions(entries: &[Entry], result: &mut CheckResult) {
+    let mut by_index: BTreeMap<u64, &Entry> = BTreeMap::new();
     for entry in entries {
         let index = entry.position.index;
-        let known = places.insert(index, entry);
+        let known = by_index.insert(index, entry);
         result.count();
         if let Some(known) = known {
             result.violate([known.op, entry.op], format!("two entries lie at log index {index}"));
         }
     }
     let mut last: Option<&Entry> = None;
-    for entry in places.values() {
+    for entry in by_index.values() {
         if let Some(last) = last.filter(|last| last.position.term > entry.position.term) {
             let (index, term) = (entry.position.index, entry.position.term);
             let what = format!(
@@ -73,7 +76,7 @@ fn one_each(entries: &[Entry], result: &mut CheckResult) {
     }
 }
 
-/// A linearizable answer: when it was asked for, and the index that it was read at.
+/// A linearizable read with its invocation time and read index.
 struct Read {
     op: OpId,
     from: Micros,
@@ -87,26 +90,26 @@ fn reads(history: &History<'_>) -> Vec<Read> {
             | (_, Reply::AuditHead { index, .. }) => *index,
             _ => return None,
         };
-        // The answer that a device is unknown names no index.
+        // The response for an unknown device has no index.
         (index > 0).then_some(Read { op: call.op, from: call.at, index })
     });
     reads.collect()
 }
 
 enum Moment<'m> {
-    Asked(OpId, u64),
+    Invoked(OpId, u64),
     Acknowledged(&'m Entry),
 }
 
-fn real_time(entries: &[Entry], reads: &[Read], result: &mut CheckResult) {
+fn check_real_time_order(entries: &[Entry], reads: &[Read], result: &mut CheckResult) {
     let mut moments = Vec::new();
     for entry in entries {
-        moments.push((entry.from, 0_u8, Moment::Asked(entry.op, entry.position.index)));
+        moments.push((entry.from, 0_u8, Moment::Invoked(entry.op, entry.position.index)));
         moments.push((entry.to, 1, Moment::Acknowledged(entry)));
     }
     for read in reads {
-        // A read at the very index that was acknowledged knows it.
-        moments.push((read.from, 0, Moment::Asked(read.op, read.index.saturating_add(1))));
+        // A read at exactly the acknowledged index sees that entry.
+        moments.push((read.from, 0, Moment::Invoked(read.op, read.index.saturating_add(1))));
     }
     moments.sort_by_key(|(at, order, _)| (*at, *order));
     let mut highest: Option<&Entry> = None;
@@ -117,11 +120,11 @@ fn real_time(entries: &[Entry], reads: &[Read], result: &mut CheckResult) {
                     highest = Some(entry);
                 }
             }
-            Moment::Asked(op, index) => {
+            Moment::Invoked(op, index) => {
                 result.count();
                 if let Some(known) = highest.filter(|known| known.position.index >= index) {
                     let what = format!(
-                        "call {op} was sent after call {} had been acknowledged at log index {}, but its own place is before that",
+                        "call {op} was sent after call {} had been acknowledged at log index {}, but its own log position is earlier",
                         known.op, known.position.index
                     );
                     result.violate([known.op, op], what);
@@ -131,10 +134,10 @@ fn real_time(entries: &[Entry], reads: &[Read], result: &mut CheckResult) {
     }
 }
 
-/// Acknowledged versions of a volume by their index: version, key id, call.
+/// Acknowledged versions of each volume by log index: version, key ID and operation.
 type Versions = BTreeMap<Uuid, BTreeMap<u64, (u32, Uuid, OpId)>>;
 
-fn contents(history: &History<'_>, result: &mut CheckResult) {
+fn check_read_contents(history: &History<'_>, result: &mut CheckResult) {
     let mut volumes: Versions = BTreeMap::new();
     let mut devices: BTreeMap<Uuid, Vec<Uuid>> = BTreeMap::new();
     let mut keys: BTreeMap<Uuid, BTreeMap<u32, (u64, OpId)>> = BTreeMap::new();
@@ -186,7 +189,8 @@ fn read(
         let Some(versions) = volumes.get(id) else { continue };
         let answered = answer.iter().find(|(volume, ..)| volume == id).map_or(0, |found| found.1);
         result.count();
-        // Writes that were not acknowledged may lie between: the answer may be newer than the last acknowledged one.
+        // Unacknowledged writes may lie in between, so the response may be newer than the last
+        // acknowledged version.
         let before = versions.range(..=index).next_back();
         if let Some((at, (version, _, op))) = before.filter(|(_, known)| known.0 > answered) {
             let what = format!(
@@ -194,14 +198,16 @@ fn read(
             );
             result.violate([*op, call.op], what);
         }
-        // It may be newer: entries are applied while the records are read, and the index is that of the beginning.
+        // A newer version is allowed: entries are applied while the records are read, and the index
+        // is taken at the start of the read.
     }
 }
 
 #[cfg(test)]
 mod tests {
     use super::super::testing::{
-        DEVICE, Made, VOLUME, at_index, device, disclose, disclosed, escrow, id, ok, receipt,
+        DEVICE, HistoryBuilder, VOLUME, at_index, device, disclose, disclosed, escrow, id, ok,
+        receipt,
     };
     use super::super::verdict::Status;
     use super::*;
@@ -209,73 +215,73 @@ mod tests {
     const READ: Call = Call::ReadDevice { device: DEVICE };
     const STALE: Call = Call::ReadDeviceStale { device: DEVICE };
 
-    fn right() -> Made {
-        let mut made = Made::new();
-        made.call(1, 4, escrow(1, 0), receipt(1, 1, 10));
-        made.call(2, 3, STALE, device(0, 0, 4));
-        made.call(5, 6, READ, device(1, 1, 10));
-        made.call(7, 8, disclose(1, 1), disclosed(1, 1, 11));
-        made.call(9, 10, escrow(2, 1), receipt(2, 2, 12));
-        made.call(11, 12, STALE, device(1, 1, 11));
-        made
+    fn valid_history() -> HistoryBuilder {
+        let mut builder = HistoryBuilder::new();
+        builder.call(1, 4, escrow(1, 0), receipt(1, 1, 10));
+        builder.call(2, 3, STALE, device(0, 0, 4));
+        builder.call(5, 6, READ, device(1, 1, 10));
+        builder.call(7, 8, disclose(1, 1), disclosed(1, 1, 11));
+        builder.call(9, 10, escrow(2, 1), receipt(2, 2, 12));
+        builder.call(11, 12, STALE, device(1, 1, 11));
+        builder
     }
 
     #[track_caller]
-    fn caught(made: &Made, words: &str) {
-        let result = check(&History::new(&made.events));
+    fn assert_violation(builder: &HistoryBuilder, words: &str) {
+        let result = check(&History::new(&builder.events));
         assert_eq!(result.status, Status::Violated);
-        let told: Vec<_> = result.violations.iter().map(|v| v.what.as_str()).collect();
-        assert!(told.iter().any(|what| what.contains(words)), "{told:?}");
+        let messages: Vec<_> = result.violations.iter().map(|v| v.what.as_str()).collect();
+        assert!(messages.iter().any(|what| what.contains(words)), "{messages:?}");
     }
 
     #[test]
-    fn places_in_the_order_of_time_hold() {
-        let made = right();
-        let result = check(&History::new(&made.events));
+    fn positions_in_real_time_order_pass() {
+        let builder = valid_history();
+        let result = check(&History::new(&builder.events));
         assert_eq!(result.status, Status::Held, "{result:?}");
         assert!(result.checked >= 8);
     }
 
     #[test]
-    fn a_write_that_lies_before_an_earlier_acknowledged_one_is_caught() {
-        let mut made = right();
-        made.call(20, 21, escrow(3, 2), receipt(3, 3, 9));
-        caught(&made, "its own place is before that");
+    fn write_ordered_before_an_acknowledged_write_is_detected() {
+        let mut builder = valid_history();
+        builder.call(20, 21, escrow(3, 2), receipt(3, 3, 9));
+        assert_violation(&builder, "its own log position is earlier");
     }
 
     #[test]
-    fn a_linearizable_read_at_an_old_index_is_caught_even_of_another_device() {
-        let mut made = right();
+    fn linearizable_read_at_an_old_index_is_detected_on_any_device() {
+        let mut builder = valid_history();
         let reply = Reply::Device { volumes: vec![], index: 11, age_ms: 0 };
-        made.call(20, 21, Call::ReadDevice { device: id(77) }, ok(reply));
-        caught(&made, "its own place is before that");
+        builder.call(20, 21, Call::ReadDevice { device: id(77) }, ok(reply));
+        assert_violation(&builder, "its own log position is earlier");
     }
 
     #[test]
-    fn a_stale_read_that_lacks_what_lies_before_its_index_is_caught() {
-        let mut made = right();
-        made.call(20, 21, STALE, device(1, 1, 12));
-        caught(&made, "finds version 1");
+    fn stale_read_missing_a_write_before_its_index_is_detected() {
+        let mut builder = valid_history();
+        builder.call(20, 21, STALE, device(1, 1, 12));
+        assert_violation(&builder, "finds version 1");
     }
 
     #[test]
-    fn a_search_that_knows_what_lies_after_its_entry_is_caught() {
-        let mut made = right();
+    fn search_that_sees_a_later_entry_is_detected() {
+        let mut builder = valid_history();
         let reply = Reply::Find { keys: vec![(id(0x2002), 2)], audit: 1, position: at_index(11) };
         let query = format!("volume {DEVICE} {VOLUME}");
-        made.call(8, 20, Call::Find { request: id(9), query }, ok(reply));
-        caught(&made, "which lies at 12");
+        builder.call(8, 20, Call::Find { request: id(9), query }, ok(reply));
+        assert_violation(&builder, "which lies at 12");
     }
 
     #[test]
-    fn two_entries_at_one_place_and_a_term_that_falls_are_caught() {
-        let mut made = right();
-        made.call(20, 21, disclose(1, 1), disclosed(1, 1, 12));
-        caught(&made, "two entries lie at log index 12");
-        let mut made = right();
+    fn duplicate_index_and_decreasing_term_are_detected() {
+        let mut builder = valid_history();
+        builder.call(20, 21, disclose(1, 1), disclosed(1, 1, 12));
+        assert_violation(&builder, "two entries lie at log index 12");
+        let mut builder = valid_history();
         let position = Position { term: 0, index: 14 };
         let reply = Reply::Find { keys: vec![], audit: 1, position };
-        made.call(20, 21, Call::Find { request: id(9), query: String::new() }, ok(reply));
-        caught(&made, "is of term 0");
+        builder.call(20, 21, Call::Find { request: id(9), query: String::new() }, ok(reply));
+        assert_violation(&builder, "is of term 0");
     }
 }

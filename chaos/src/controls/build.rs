@@ -1,35 +1,35 @@
-//! Builds the programs with planted bugs, into a directory of their own.
+//! Builds the binaries with injected bugs in a separate target directory.
 
 use std::path::{Path, PathBuf};
 use std::process::{Command, Stdio};
 
 use anyhow::Context as _;
 
-/// Where cargo puts them, so that they never lie among others.
-const TARGET: &str = "target/planted";
+/// Cargo target directory, which keeps these binaries apart from regular builds.
+const TARGET_DIR: &str = "target/inject-bugs";
 
-/// The programs that planted bugs are in.
+/// The binaries that contain the injected bugs.
 #[derive(Debug, Clone)]
 pub struct Programs {
-    /// `holdfast`.
+    /// The `holdfast` binary.
     pub server: PathBuf,
     /// The test binary of `tests/simulation`.
     pub simulation: PathBuf,
 }
 
 impl Programs {
-    /// Those that are named; the others are built by cargo, in the present directory.
+    /// Uses the given binaries, and builds the missing ones with cargo in the current directory.
     ///
     /// # Errors
-    /// If one can't be built, or has no planted bugs.
+    /// Fails if a build fails or the server has no injected bugs.
     pub fn find(server: Option<PathBuf>, simulation: Option<PathBuf>) -> anyhow::Result<Self> {
         let server = match server {
             Some(server) => server,
-            None => built(&["build", "--bin", "holdfast"], "holdfast")?,
+            None => cargo_build(&["build", "--bin", "holdfast"], "holdfast")?,
         };
         let simulation = match simulation {
             Some(simulation) => simulation,
-            None => built(&["test", "--no-run", "--test", "simulation"], "simulation")?,
+            None => cargo_build(&["test", "--no-run", "--test", "simulation"], "simulation")?,
         };
         check(&server)?;
         Ok(Self { server, simulation })
@@ -40,16 +40,24 @@ fn check(server: &Path) -> anyhow::Result<()> {
     let output = Command::new(server).arg("--version").output();
     let output = output.with_context(|| server.display().to_string())?;
     let version = String::from_utf8_lossy(&output.stdout).into_owned();
-    let planted = version.contains("PLANTED");
-    anyhow::ensure!(planted, "{} has no planted bugs: {}", server.display(), version.trim());
+    let injected = version.contains("INJECTED BUGS");
+    anyhow::ensure!(injected, "{} has no injected bugs: {}", server.display(), version.trim());
     Ok(())
 }
 
-fn built(what: &[&str], name: &str) -> anyhow::Result<PathBuf> {
+fn cargo_build(what: &[&str], name: &str) -> anyhow::Result<PathBuf> {
     let cargo = std::env::var_os("CARGO").unwrap_or_else(|| "cargo".into());
     let output = Command::new(cargo)
         .args(what)
-        .args(["--locked", "-p", "holdfast", "--features", "planted", "--target-dir", TARGET])
+        .args([
+            "--locked",
+            "-p",
+            "holdfast",
+            "--features",
+            "inject-bugs",
+            "--target-dir",
+            TARGET_DIR,
+        ])
         .arg("--message-format=json-render-diagnostics")
         .stdin(Stdio::null())
         .stderr(Stdio::inherit())
@@ -60,7 +68,7 @@ fn built(what: &[&str], name: &str) -> anyhow::Result<PathBuf> {
     found.with_context(|| format!("cargo names no program {name}"))
 }
 
-/// The program that cargo's messages name for a target.
+/// Returns the executable that cargo's JSON messages report for a target.
 fn executable(messages: &str, name: &str) -> Option<PathBuf> {
     let messages = messages.lines().filter_map(|line| serde_json::from_str(line).ok());
     let mut found = messages.filter_map(|message: serde_json::Value| {
@@ -75,7 +83,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn the_program_of_a_target_is_found_in_what_cargo_says() {
+    fn executable_is_found_in_cargo_messages() {
         let messages = r#"{"reason":"compiler-artifact","target":{"name":"holdfast"},"executable":null}
 {"reason":"compiler-artifact","target":{"name":"holdfast"},"executable":"/t/holdfast"}
 {"reason":"compiler-artifact","target":{"name":"other"},"executable":"/t/other"}

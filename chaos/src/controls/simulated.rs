@@ -1,4 +1,4 @@
-//! One seed of the simulation, in a process of its own.
+//! Runs one simulation seed in a separate process.
 
 use std::fs::File;
 use std::path::Path;
@@ -8,24 +8,24 @@ use std::time::Duration;
 use anyhow::Context as _;
 use tokio::process::Command;
 
-use super::{PLANT, Seen};
+use super::{BUG_ENV, SeedResult};
 
-/// How long a seed may take before it counts as one that hangs.
-const LIMIT: Duration = Duration::from_secs(900);
+/// Time after which a seed counts as hung.
+const SEED_TIMEOUT: Duration = Duration::from_secs(900);
 
-/// Runs a seed; what it says goes to a file.
+/// Runs a seed and writes its output to a file.
 pub(super) fn run(
     program: &Path,
-    plant: Option<&str>,
+    bug: Option<&str>,
     faults: &str,
     seed: u64,
-    said: &Path,
-) -> anyhow::Result<Seen> {
-    let file = File::create(said).with_context(|| said.display().to_string())?;
+    output_path: &Path,
+) -> anyhow::Result<SeedResult> {
+    let file = File::create(output_path).with_context(|| output_path.display().to_string())?;
     let mut command = Command::new(program);
     command
         .args(["--ignored", "--exact", "seeds::one_seed", "--nocapture", "--test-threads=1"])
-        .env(PLANT, plant.unwrap_or_default())
+        .env(BUG_ENV, bug.unwrap_or_default())
         .env("HOLDFAST_SIM_SEED", seed.to_string())
         .env("HOLDFAST_SIM_FAULTS", faults)
         .stdin(Stdio::null())
@@ -36,25 +36,25 @@ pub(super) fn run(
     let ended = runtime.block_on(async {
         let mut child =
             command.spawn().with_context(|| format!("running {}", program.display()))?;
-        // One that hangs is killed when it is dropped.
-        tokio::time::timeout(LIMIT, child.wait()).await.ok().transpose().context("waiting")
+        // A hung child is killed when it is dropped.
+        tokio::time::timeout(SEED_TIMEOUT, child.wait()).await.ok().transpose().context("waiting")
     })?;
-    let text = std::fs::read_to_string(said)?;
-    Ok(match (ended, read(&text)) {
+    let text = std::fs::read_to_string(output_path)?;
+    Ok(match (ended, parse_result(&text)) {
         (Some(_), Some(seen)) => seen,
         (ended, _) => {
             let name = if ended.is_some() { "crash" } else { "hang" };
             let what = text.lines().rev().find(|line| !line.trim().is_empty()).unwrap_or_default();
-            Seen { checkers: vec![name.to_owned()], what: what.to_owned(), operations: 0 }
+            SeedResult { checkers: vec![name.to_owned()], what: what.to_owned(), operations: 0 }
         }
     })
 }
 
-/// What a run says in its line `SIMULATED`; none if it has none.
-fn read(text: &str) -> Option<Seen> {
+/// Parses the `SIMULATED` line of a run's output. Returns `None` if there is no such line.
+fn parse_result(text: &str) -> Option<SeedResult> {
     let line = text.lines().find_map(|line| line.split_once("SIMULATED ").map(|(_, rest)| rest))?;
-    let (facts, what) = line.split_once("; ")?;
-    let counted = facts.split(' ').filter_map(|word| word.split_once('='));
+    let (fields, what) = line.split_once("; ")?;
+    let counted = fields.split(' ').filter_map(|word| word.split_once('='));
     let counts: std::collections::BTreeMap<&str, &str> = counted.collect();
     let count = |name| counts.get(name).and_then(|times| times.parse::<u64>().ok()).unwrap_or(0);
     let checker = what.strip_prefix('[').and_then(|rest| rest.split_once(']'));
@@ -63,7 +63,7 @@ fn read(text: &str) -> Option<Seen> {
         None if what == "all is well" => Vec::new(),
         None => vec!["unknown".to_owned()],
     };
-    Some(Seen {
+    Some(SeedResult {
         checkers,
         what: what.to_owned(),
         operations: count("escrows") + count("disclosures"),
@@ -75,16 +75,16 @@ mod tests {
     use super::*;
 
     #[test]
-    fn the_checker_and_the_operations_are_read_from_what_a_seed_says() {
+    fn checker_and_operation_count_are_parsed_from_seed_output() {
         let line = |end: &str| {
             format!(
                 "x\ntest one ... SIMULATED seed=3 hash=0 wall=1s escrows=9 disclosures=2 kills=1; {end}\n"
             )
         };
-        let seen = read(&line("[lost] n1 lost; all")).unwrap();
+        let seen = parse_result(&line("[lost] n1 lost; all")).unwrap();
         assert_eq!((seen.checkers, seen.operations), (vec!["lost".to_owned()], 11));
-        assert_eq!(read(&line("all is well")).unwrap().checkers, [""; 0]);
-        assert_eq!(read(&line("something")).unwrap().checkers, ["unknown"]);
-        assert_eq!(read("panicked"), None);
+        assert_eq!(parse_result(&line("all is well")).unwrap().checkers, [""; 0]);
+        assert_eq!(parse_result(&line("something")).unwrap().checkers, ["unknown"]);
+        assert_eq!(parse_result("panicked"), None);
     }
 }

@@ -1,38 +1,38 @@
-//! Which planted bug is looked for where, and who is to see it.
+//! The table of controls: the harness for each injected bug and the checkers that should detect it.
 
 use std::fmt;
 
-use holdfast_core::planted::Plant;
+use holdfast_core::bug_injection::InjectedBug;
 
-/// Where a bug is looked for.
+/// The harness that runs a control.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub enum Harness {
-    /// `tests/simulation`.
+    /// The deterministic simulation in `tests/simulation`.
     Simulation {
-        /// Which faults: `all`, `probes`, `votes`, `rot`, `slow`, `elections`.
+        /// The fault profile: `all`, `probes`, `votes`, `rot`, `slow` or `elections`.
         faults: &'static str,
-        /// Seeds at most, from the first daily one on.
+        /// Maximum number of seeds, starting at the first daily seed.
         seeds: u64,
     },
-    /// Real servers.
+    /// Real server processes.
     Chaos {
-        /// Which faults.
+        /// Names of the faults to inject.
         faults: &'static [&'static str],
-        /// How long they go on.
+        /// Duration of the fault phase.
         seconds: u64,
-        /// Seeds at most.
+        /// Maximum number of seeds.
         seeds: u64,
     },
 }
 
 /// The first seed of a simulation.
-const FIRST_SIMULATED: u64 = 3;
+const FIRST_SIMULATION_SEED: u64 = 3;
 
 impl Harness {
-    /// The first seed, and how many at most.
+    /// Returns the first seed and the maximum number of seeds.
     pub const fn seeds(&self) -> (u64, u64) {
         match self {
-            Self::Simulation { seeds, .. } => (FIRST_SIMULATED, *seeds),
+            Self::Simulation { seeds, .. } => (FIRST_SIMULATION_SEED, *seeds),
             Self::Chaos { seeds, .. } => (1, *seeds),
         }
     }
@@ -56,52 +56,49 @@ impl fmt::Display for Harness {
     }
 }
 
-/// A bug, where it is looked for, and the checkers of which one is to see it.
+/// An injected bug with its harness and expected checkers.
 #[derive(Debug, Clone, Copy)]
 pub struct Control {
-    /// The bug.
-    pub plant: Plant,
-    /// Where.
+    pub bug: InjectedBug,
     pub harness: Harness,
-    /// By whom.
+    /// At least one of these checkers must detect the bug.
     pub expected: &'static [&'static str],
 }
 
 const fn simulated(
-    plant: Plant,
+    bug: InjectedBug,
     faults: &'static str,
     seeds: u64,
     expected: &'static [&'static str],
 ) -> Control {
-    Control { plant, harness: Harness::Simulation { faults, seeds }, expected }
+    Control { bug, harness: Harness::Simulation { faults, seeds }, expected }
 }
 
 const fn real(
-    plant: Plant,
+    bug: InjectedBug,
     faults: &'static [&'static str],
     seconds: u64,
     expected: &'static [&'static str],
 ) -> Control {
-    Control { plant, harness: Harness::Chaos { faults, seconds, seeds: 3 }, expected }
+    Control { bug, harness: Harness::Chaos { faults, seconds, seeds: 3 }, expected }
 }
 
-/// All of them.
 pub const CONTROLS: &[Control] = &[
-    simulated(Plant::LogUnsynced, "all", 10, &["durable", "ended", "lost", "log"]),
-    simulated(Plant::VoteUnsynced, "votes", 10, &["durable", "leader"]),
-    simulated(Plant::FsyncAgain, "all", 30, &["durable", "ended"]),
-    simulated(Plant::AckBeforeCommit, "elections", 10, &["answers", "lost", "order"]),
-    simulated(Plant::LocalRead, "elections", 20, &["fresh"]),
-    simulated(Plant::RotCutOff, "rot", 20, &["durable", "log"]),
-    simulated(Plant::SnapshotLacksTable, "all", 10, &["ended"]),
-    simulated(Plant::DiscloseBeforeAudit, "elections", 20, &["audited", "order", "answers"]),
-    simulated(Plant::RepeatsForgotten, "probes", 20, &["once"]),
-    real(Plant::RepeatsForgotten, &["kill-follower"], 10, &["once"]),
-    simulated(Plant::VersionUnbound, "probes", 10, &["bound"]),
-    simulated(Plant::RolesUnchecked, "probes", 10, &["roles"]),
-    simulated(Plant::TimeoutDrawnOnce, "elections", 10, &["elected"]),
-    simulated(Plant::PurgeBeforeSnapshot, "all", 30, &["ended"]),
-    simulated(Plant::ApplyBeforeLog, "slow", 20, &["durable"]),
+    simulated(InjectedBug::LogUnsynced, "all", 10, &["durable", "ended", "lost", "log"]),
+    simulated(InjectedBug::VoteUnsynced, "votes", 10, &["durable", "leader"]),
+    simulated(InjectedBug::FsyncAgain, "all", 30, &["durable", "ended"]),
+    simulated(InjectedBug::AckBeforeCommit, "elections", 10, &["answers", "lost", "order"]),
+    simulated(InjectedBug::LocalRead, "elections", 20, &["fresh"]),
+    simulated(InjectedBug::RotCutOff, "rot", 20, &["durable", "log"]),
+    simulated(InjectedBug::SnapshotLacksTable, "all", 10, &["ended"]),
+    simulated(InjectedBug::DiscloseBeforeAudit, "elections", 20, &["audited", "order", "answers"]),
+    simulated(InjectedBug::RepeatsForgotten, "probes", 20, &["once"]),
+    real(InjectedBug::RepeatsForgotten, &["kill-follower"], 10, &["once"]),
+    simulated(InjectedBug::VersionUnbound, "probes", 10, &["bound"]),
+    simulated(InjectedBug::RolesUnchecked, "probes", 10, &["roles"]),
+    simulated(InjectedBug::TimeoutDrawnOnce, "elections", 10, &["elected"]),
+    simulated(InjectedBug::PurgeBeforeSnapshot, "all", 30, &["ended"]),
+    simulated(InjectedBug::ApplyBeforeLog, "slow", 20, &["durable"]),
 ];
 
 #[cfg(test)]
@@ -110,10 +107,10 @@ mod tests {
     use crate::fault::find_kind;
 
     #[test]
-    fn each_planted_bug_is_looked_for_and_under_faults_that_there_are() {
-        let mut looked_for: Vec<Plant> = CONTROLS.iter().map(|control| control.plant).collect();
+    fn every_injected_bug_has_a_control_with_known_faults() {
+        let mut looked_for: Vec<InjectedBug> = CONTROLS.iter().map(|control| control.bug).collect();
         looked_for.dedup();
-        assert_eq!(looked_for, Plant::ALL);
+        assert_eq!(looked_for, InjectedBug::ALL);
         for control in CONTROLS {
             assert!(!control.expected.is_empty());
             if let Harness::Chaos { faults, .. } = control.harness {
@@ -123,13 +120,13 @@ mod tests {
     }
 
     #[test]
-    fn the_documentation_names_each_planted_bug_and_the_checkers_that_are_to_see_it() {
-        let text = include_str!("../../../docs/reliability.md");
+    fn documentation_lists_each_injected_bug_and_its_checkers() {
+        let text = include_str!("../../../docs/develop/reliability.md");
         for control in CONTROLS {
-            let start = format!("| `{}` |", control.plant.name());
+            let start = format!("| `{}` |", control.bug.name());
             let row = text.lines().find(|line| line.starts_with(&start));
             let row = row.unwrap_or_else(|| panic!("no row {start}"));
-            assert!(row.contains(control.plant.does()), "{row}");
+            assert!(row.contains(control.bug.does()), "{row}");
             let named = control.expected.iter().any(|checker| row.contains(checker));
             assert!(named, "{row} names none of {:?}", control.expected);
         }

@@ -1,4 +1,4 @@
-//! What is asked of the cluster as a whole.
+//! Operations on the cluster as a whole.
 
 use std::time::{Duration, Instant};
 
@@ -12,8 +12,8 @@ use super::server::Server;
 use super::world::World;
 use crate::workload::Portals;
 
-/// How long a server may take to listen: it checks all its data first.
-pub(super) const START: Duration = Duration::from_secs(60);
+/// Time a server may take to start listening. It verifies all its data first.
+pub(super) const START_TIMEOUT: Duration = Duration::from_secs(60);
 
 impl World {
     pub(super) fn client_at(
@@ -22,90 +22,91 @@ impl World {
         who: &str,
         limit: Duration,
     ) -> anyhow::Result<Client> {
-        let (certificate, key) = self.papers.operator(who);
-        let mut options = ClientOptions::new(addresses, self.papers.client_ca())?
+        let (certificate, key) = self.credentials.operator(who);
+        let mut options = ClientOptions::new(addresses, self.credentials.client_ca())?
             .with_identity(certificate, key)
             .with_deadline(limit);
         options.attempt = options.attempt.min(limit);
         Ok(Client::open(options)?)
     }
 
-    /// All client addresses.
+    /// Returns all client addresses, separated by commas.
     pub fn endpoints(&self) -> String {
         let all: Vec<_> = self.servers().iter().map(|s| s.addresses.client.clone()).collect();
         all.join(",")
     }
 
-    /// For each client address that of the portal beside it.
+    /// Returns the portal address for each client address.
     pub fn portals(&self) -> Portals {
         let all = self.all().map(|server| &server.addresses);
         all.map(|addresses| (addresses.client.clone(), addresses.portal.clone())).collect()
     }
 
-    /// The administrator, at all servers.
+    /// Returns an administrator client for all servers.
     ///
     /// # Errors
-    /// If the certificates can't be read.
+    /// Fails if the certificates cannot be read.
     pub fn administrator(&self) -> anyhow::Result<Client> {
         self.client_at(&self.endpoints(), ADMINISTRATOR, Duration::from_secs(15))
     }
 
-    /// The administrator, at one server only.
+    /// Returns an administrator client for one server.
     ///
     /// # Errors
-    /// If the certificates can't be read.
+    /// Fails if the certificates cannot be read.
     pub fn administrator_of(&self, server: &Server) -> anyhow::Result<Client> {
         self.client_at(&server.addresses.client, ADMINISTRATOR, Duration::from_secs(1))
     }
 
-    /// Runs the product's command line as the administrator.
+    /// Runs the `holdfast` CLI as the administrator.
     ///
     /// # Errors
-    /// If it ends with another code than 0.
+    /// Fails if the exit code is not 0.
     pub async fn holdfast(&self, args: &[&str]) -> anyhow::Result<String> {
         self.holdfast_as(ADMINISTRATOR, args).await
     }
 
-    /// The same as somebody else.
+    /// Runs the `holdfast` CLI as the named user.
     ///
     /// # Errors
-    /// If it ends with another code than 0.
+    /// Fails if the exit code is not 0.
     pub async fn holdfast_as(&self, name: &str, args: &[&str]) -> anyhow::Result<String> {
-        let (cert, key) = self.papers.operator(name);
-        let texts = [&self.papers.client_ca(), &cert, &key].map(|path| path.display().to_string());
+        let (cert, key) = self.credentials.operator(name);
+        let texts =
+            [&self.credentials.client_ca(), &cert, &key].map(|path| path.display().to_string());
         let [ca, cert, key] = texts;
         let addresses = self.endpoints();
         let common = ["--addr", &addresses, "--cacert", &ca, "--cert", &cert, "--key", &key];
         call(&self.plan.program.display().to_string(), &[&common, args].concat()).await
     }
 
-    /// A server as `cluster init` and `cluster replace` take it.
+    /// Formats a server as an argument of `cluster init` and `cluster replace`.
     pub fn spec(server: &Server) -> String {
         format!("{}={},{}", server.id(), server.addresses.client, server.addresses.peer)
     }
 
-    /// Starts a server unless it runs, and waits until it listens.
+    /// Starts a server unless it is running, and waits until it listens.
     ///
     /// # Errors
-    /// If it does not start.
+    /// Fails if the server does not start.
     pub async fn start(&self, server: &Server) -> anyhow::Result<()> {
         if server.pid().is_none() {
             let pid = server.spawn().await?;
-            self.registry.note(pid);
+            self.registry.register_process(pid);
         }
-        server.start(START).await
+        server.start(START_TIMEOUT).await
     }
 
-    /// Starts all servers and makes the cluster.
+    /// Starts all servers and initialises the cluster.
     ///
     /// # Errors
-    /// If a server does not start, or the cluster can't be made.
-    pub async fn begin(&self) -> anyhow::Result<()> {
+    /// Fails if a server does not start or the cluster cannot be initialised.
+    pub async fn bootstrap(&self) -> anyhow::Result<()> {
         self.start_proxy()?;
         for server in self.servers() {
             self.start(server).await?;
         }
-        let pki = self.papers.pki().display().to_string();
+        let pki = self.credentials.pki().display().to_string();
         let specs: Vec<_> = self.servers().iter().map(Self::spec).collect();
         let mut args = vec!["cluster", "init", "--pki", &pki, "--admin", ADMINISTRATOR];
         for spec in &specs {
@@ -117,24 +118,24 @@ impl World {
         {
             self.holdfast(&["grant", "add", who, role]).await?;
         }
-        self.healthy(START).await
+        self.wait_healthy(START_TIMEOUT).await
     }
 
-    /// What the leader says of all members. Nobody else is asked: one that was removed and does not know it yet has members of
-    /// its own.
+    /// Returns the status of all members as reported by the leader. Only the leader is queried,
+    /// because a node that has not yet learnt of its removal reports an outdated membership.
     ///
     /// # Errors
-    /// If there is no leader, or it does not answer.
+    /// Fails if there is no leader or it does not respond.
     pub async fn status(&self, limit: Duration) -> anyhow::Result<v1::GetStatusResponse> {
         let address = &self.leader(limit).await?.addresses.client;
         let leader = self.client_at(address, ADMINISTRATOR, Duration::from_secs(5))?;
         Ok(leader.status(true).await?)
     }
 
-    /// The server that leads: the one that says so itself, of the highest term.
+    /// Returns the server with the highest term among those that report being the leader.
     ///
     /// # Errors
-    /// If nobody does in time.
+    /// Fails if there is no leader within `limit`.
     pub async fn leader(&self, limit: Duration) -> anyhow::Result<&Server> {
         let deadline = Instant::now() + limit;
         loop {
@@ -143,7 +144,7 @@ impl World {
                 let Ok(status) = self.administrator_of(server)?.status(false).await else {
                     continue;
                 };
-                let own = own_word(&status);
+                let own = own_status(&status);
                 if let Some(own) = own.filter(|own| own.role == LEADER)
                     && best.is_none_or(|(term, _)| own.term > term)
                 {
@@ -160,16 +161,17 @@ impl World {
         }
     }
 
-    /// Waits until somebody leads, and all members answer, vote, and have the leader's log, or nearly.
+    /// Waits until there is a leader and all members are reachable voters that have nearly caught
+    /// up.
     ///
     /// # Errors
-    /// If that takes longer than the limit; it says what is wrong.
-    pub async fn healthy(&self, limit: Duration) -> anyhow::Result<()> {
+    /// Fails with the remaining problem if that takes longer than `limit`.
+    pub async fn wait_healthy(&self, limit: Duration) -> anyhow::Result<()> {
         let deadline = Instant::now() + limit;
         let client = self.administrator()?;
         loop {
             let why = match client.status(true).await {
-                Ok(status) => match unwell(&status, &self.ids()) {
+                Ok(status) => match health_problem(&status, &self.ids()) {
                     None => return Ok(()),
                     Some(why) => why,
                 },
@@ -183,21 +185,21 @@ impl World {
     }
 }
 
-/// The role of a leader in a status.
+/// The leader's `role` value in a status response.
 pub(crate) const LEADER: i32 = v1::MemberRole::Leader as i32;
 
-/// What the answering server says of itself.
-pub(crate) fn own_word(status: &v1::GetStatusResponse) -> Option<&v1::MemberStatus> {
+/// Returns the responding server's own entry in a status response.
+pub(crate) fn own_status(status: &v1::GetStatusResponse) -> Option<&v1::MemberStatus> {
     let own = |member: &&v1::MemberStatus| {
         member.node.as_ref().is_some_and(|node| node.node_id == status.node_id)
     };
     status.members.iter().find(own)
 }
 
-/// How far behind the leader a member may be while writes go on.
-const NEARLY: u64 = 2000;
+/// Maximum number of entries that a healthy member may lag behind while writes continue.
+const MAX_LAG_ENTRIES: u64 = 2000;
 
-fn unwell(status: &v1::GetStatusResponse, ids: &[u64]) -> Option<String> {
+fn health_problem(status: &v1::GetStatusResponse, ids: &[u64]) -> Option<String> {
     if status.leader_id == 0 {
         return Some("there is no leader".to_owned());
     }
@@ -208,7 +210,7 @@ fn unwell(status: &v1::GetStatusResponse, ids: &[u64]) -> Option<String> {
             None => return Some(format!("node {id} is not a member")),
             Some(m) if !m.reachable => return Some(format!("node {id}: {}", m.error)),
             Some(m) if !m.voter => return Some(format!("node {id} has no vote")),
-            Some(m) if m.applied_index + NEARLY < furthest => {
+            Some(m) if m.applied_index + MAX_LAG_ENTRIES < furthest => {
                 return Some(format!("node {id} is at {} of {furthest}", m.applied_index));
             }
             Some(_) => {}
@@ -216,5 +218,5 @@ fn unwell(status: &v1::GetStatusResponse, ids: &[u64]) -> Option<String> {
     }
     let all = status.members.iter().filter_map(|member| member.node.as_ref());
     let surplus = all.map(|node| node.node_id).find(|id| !ids.contains(id));
-    surplus.map(|id| format!("node {id} is a member still"))
+    surplus.map(|id| format!("node {id} is still a member"))
 }

@@ -1,4 +1,4 @@
-//! Runs other programs, and keeps their output to explain a failure.
+//! Runs external programs and captures their output for error messages.
 
 use std::io::Write as _;
 use std::os::unix::process::CommandExt as _;
@@ -8,10 +8,10 @@ use std::time::Duration;
 
 use anyhow::{Context as _, bail};
 
-/// How long a program may take that is expected to end at once. Taking away a file system waits for its disk.
-const LIMIT: Duration = Duration::from_secs(60);
+/// Timeout for programs that should exit immediately. Unmounting a file system waits for its disk.
+const COMMAND_TIMEOUT: Duration = Duration::from_secs(60);
 
-/// Where a program lies, if it is installed.
+/// Returns the path of a program if it is installed.
 pub fn find(program: &str) -> Option<PathBuf> {
     let path = std::env::var_os("PATH")?;
     let sbin = ["/usr/sbin", "/sbin"].map(PathBuf::from);
@@ -19,7 +19,7 @@ pub fn find(program: &str) -> Option<PathBuf> {
     dirs.map(|dir| dir.join(program)).find(|file| file.is_file())
 }
 
-fn said(program: &str, args: &[&str], output: &Output) -> anyhow::Result<String> {
+fn checked_stdout(program: &str, args: &[&str], output: &Output) -> anyhow::Result<String> {
     let text = String::from_utf8_lossy(&output.stdout).into_owned();
     if !output.status.success() {
         let error = String::from_utf8_lossy(&output.stderr);
@@ -28,35 +28,36 @@ fn said(program: &str, args: &[&str], output: &Output) -> anyhow::Result<String>
     Ok(text)
 }
 
-/// Runs a program to its end and gives what it printed. For the time before and after the runtime.
+/// Runs a program to completion and returns its stdout. For use outside the async runtime.
 ///
 /// # Errors
-/// If it can't be run, or ends with another code than 0.
+/// Fails if the program cannot be run or its exit code is not 0.
 pub fn call_blocking(program: &str, args: &[&str], input: &str) -> anyhow::Result<String> {
     let mut command = Command::new(program);
     command.args(args).stdin(Stdio::piped()).stdout(Stdio::piped()).stderr(Stdio::piped());
-    // Ctrl-C in a terminal is for the harness, which takes away what is there already.
+    // Use a separate process group: Ctrl-C in a terminal must reach only the harness, which then
+    // cleans up what it has created.
     let mut child =
         command.process_group(0).spawn().with_context(|| format!("running {program}"))?;
     if let Some(mut stdin) = child.stdin.take() {
         stdin.write_all(input.as_bytes()).with_context(|| format!("input of {program}"))?;
     }
     let output = child.wait_with_output().with_context(|| format!("waiting for {program}"))?;
-    said(program, args, &output)
+    checked_stdout(program, args, &output)
 }
 
-/// Runs a program to its end and gives what it printed.
+/// Runs a program to completion and returns its stdout.
 ///
 /// # Errors
-/// If it can't be run, takes too long, or ends with another code than 0.
+/// Fails if the program cannot be run, times out, or exits with a code other than 0.
 pub async fn call(program: &str, args: &[&str]) -> anyhow::Result<String> {
     call_with(program, args, "").await
 }
 
-/// The same with something on its standard input.
+/// Like [`call`], but writes `input` to the program's stdin.
 ///
 /// # Errors
-/// As [`call`].
+/// See [`call`].
 pub async fn call_with(program: &str, args: &[&str], input: &str) -> anyhow::Result<String> {
     use tokio::io::AsyncWriteExt as _;
     let mut command = tokio::process::Command::new(program);
@@ -67,9 +68,9 @@ pub async fn call_with(program: &str, args: &[&str], input: &str) -> anyhow::Res
         let written = stdin.write_all(input.as_bytes()).await;
         written.with_context(|| format!("input of {program}"))?;
     }
-    let output = tokio::time::timeout(LIMIT, child.wait_with_output()).await;
+    let output = tokio::time::timeout(COMMAND_TIMEOUT, child.wait_with_output()).await;
     let output = output.with_context(|| format!("{program} {}", args.join(" ")))?;
-    said(program, args, &output.with_context(|| format!("waiting for {program}"))?)
+    checked_stdout(program, args, &output.with_context(|| format!("waiting for {program}"))?)
 }
 
 #[cfg(test)]
@@ -77,7 +78,7 @@ mod tests {
     use super::*;
 
     #[tokio::test]
-    async fn a_program_that_fails_is_told_with_its_own_words() {
+    async fn error_of_a_failed_program_includes_its_stderr() {
         let error = call("sh", &["-c", "echo broken >&2; exit 3"]).await.unwrap_err().to_string();
         assert!(error.contains("broken") && error.contains('3'), "{error}");
         assert_eq!(call_with("cat", &[], "there and back").await.unwrap(), "there and back");

@@ -1,4 +1,4 @@
-//! A disk of its own for each host: an ext4 in a file, mounted by a loop device.
+//! A separate disk for each host: an ext4 image mounted through a loop device.
 
 use std::fs::File;
 use std::path::{Path, PathBuf};
@@ -12,43 +12,43 @@ use super::command::{call, call_blocking};
 use super::files;
 
 const FILLER: &str = "filler";
-/// How `mkfs.ext4` makes a disk without a word and without delay.
-const FORMAT: [&str; 4] = ["-q", "-F", "-E", "lazy_itable_init=1,lazy_journal_init=1"];
-/// FS_IOC_GOINGDOWN without flushing the journal: whatever was not synced is lost, as when the power goes.
-/// Of several disks, one right after the other.
-const POWER_OFF: &str = "my @dirs = map { open(my $dir, '<', $_) or die $!; $dir } @ARGV; \
+/// Arguments that make `mkfs.ext4` quiet and fast.
+const MKFS_ARGS: [&str; 4] = ["-q", "-F", "-E", "lazy_itable_init=1,lazy_journal_init=1"];
+/// Perl script that issues FS_IOC_GOINGDOWN without flushing the journal, so that unsynced data is
+/// lost as in a power failure. Several disks are shut down in immediate succession.
+const POWER_OFF_SCRIPT: &str = "my @dirs = map { open(my $dir, '<', $_) or die $!; $dir } @ARGV; \
                          for my $dir (@dirs) { my $flags = pack('I', 2); \
                          ioctl($dir, 0x8004587d, $flags) or die $!; }";
 
 /// A mounted disk.
 #[derive(Debug)]
 pub struct Disk {
-    /// The files that have held it, the present one last.
+    /// The image files that have backed this disk; the current one is last.
     images: Mutex<Vec<PathBuf>>,
-    point: PathBuf,
+    mount_point: PathBuf,
 }
 
 impl Disk {
-    /// Makes an image and mounts it.
+    /// Creates an image and mounts it.
     ///
     /// # Errors
-    /// If one of the programs fails.
-    pub fn make(image: PathBuf, point: PathBuf, mebibytes: u64) -> anyhow::Result<Self> {
+    /// Fails if one of the external programs fails.
+    pub fn create(image: PathBuf, point: PathBuf, mebibytes: u64) -> anyhow::Result<Self> {
         std::fs::create_dir_all(&point).with_context(|| point.display().to_string())?;
-        make_file(&image, mebibytes << 20)?;
+        create_sparse_file(&image, mebibytes << 20)?;
         let path = image.to_string_lossy().into_owned();
-        let disk = Self { images: Mutex::new(vec![image]), point };
-        call_blocking("mkfs.ext4", &[&FORMAT[..], &[&path]].concat(), "")?;
+        let disk = Self { images: Mutex::new(vec![image]), mount_point: point };
+        call_blocking("mkfs.ext4", &[&MKFS_ARGS[..], &[&path]].concat(), "")?;
         call_blocking("mount", &["-o", "loop", &path, &disk.point_text()], "")?;
         Ok(disk)
     }
 
-    /// Where it is mounted.
-    pub fn point(&self) -> &Path {
-        &self.point
+    /// Returns the mount point.
+    pub fn mount_point(&self) -> &Path {
+        &self.mount_point
     }
 
-    /// The files that have held it, the present one last.
+    /// Returns the image files that have backed this disk; the current one is last.
     pub fn images(&self) -> Vec<PathBuf> {
         self.locked_images().clone()
     }
@@ -58,15 +58,15 @@ impl Disk {
     }
 
     fn point_text(&self) -> String {
-        self.point.to_string_lossy().into_owned()
+        self.mount_point.to_string_lossy().into_owned()
     }
 
-    /// Takes all the room that is left; gives how many bytes that was.
+    /// Allocates all free space and returns the number of bytes allocated.
     ///
     /// # Errors
-    /// If the filler can't be made, or room is left.
+    /// Fails if the filler file cannot be created or free space remains.
     pub fn fill(&self) -> anyhow::Result<u64> {
-        let path = self.point.join(FILLER);
+        let path = self.mount_point.join(FILLER);
         let file = File::create(&path).with_context(|| path.display().to_string())?;
         let mut length = 0_u64;
         let mut step = 1_u64 << 30;
@@ -76,62 +76,66 @@ impl Disk {
                 Err(_) => step /= 2,
             }
         }
-        let left = statvfs(&self.point).context("statvfs")?.f_bavail;
+        let left = statvfs(&self.mount_point).context("statvfs")?.f_bavail;
         anyhow::ensure!(left < 64, "{left} blocks are left");
         Ok(length)
     }
 
-    /// Gives the room back. Nothing to do if it is not filled.
+    /// Releases the space that `fill` allocated. Does nothing if the disk is not filled.
     ///
     /// # Errors
-    /// If the filler can't be removed.
+    /// Fails if the filler file cannot be removed.
     pub fn free(&self) -> anyhow::Result<()> {
-        match std::fs::remove_file(self.point.join(FILLER)) {
+        match std::fs::remove_file(self.mount_point.join(FILLER)) {
             Err(error) if error.kind() != std::io::ErrorKind::NotFound => Err(error.into()),
             Ok(()) | Err(_) => Ok(()),
         }
     }
 
-    /// Cuts the power of disks at once: nothing is written from now on, and what was not synced is lost.
+    /// Simulates a simultaneous power failure of the disks: nothing more is written, and unsynced
+    /// data is lost.
     ///
     /// # Errors
-    /// If the system refuses.
+    /// Fails if the ioctl fails.
     pub async fn power_off(disks: &[&Self]) -> anyhow::Result<()> {
         let points: Vec<_> = disks.iter().map(|disk| disk.point_text()).collect();
         let args: Vec<_> =
-            ["-e", POWER_OFF].into_iter().chain(points.iter().map(String::as_str)).collect();
+            ["-e", POWER_OFF_SCRIPT].into_iter().chain(points.iter().map(String::as_str)).collect();
         call("perl", &args).await.map(drop)
     }
 
-    /// The disk as it is after the power came back. Nobody may use it meanwhile.
+    /// Remounts the disk as after a power failure. No process may use the disk meanwhile.
     ///
     /// # Errors
-    /// If it can't be unmounted and mounted again.
+    /// Fails if the disk cannot be unmounted and mounted again.
     pub async fn power_on(&self) -> anyhow::Result<()> {
         let point = self.point_text();
-        if is_mounted(&self.point) {
+        if is_mounted(&self.mount_point) {
             call("umount", &[&point]).await?;
         }
-        let image = self.image_of_its_own(true).await?;
+        let image = self.unshared_image(true).await?;
         call("mount", &["-o", "loop", &image, &point]).await.map(drop)
     }
 
-    /// A new disk in the place of this one, which is lost.
+    /// Replaces the disk with an empty one, discarding its data.
     ///
     /// # Errors
-    /// If one of the programs fails.
+    /// Fails if one of the external programs fails.
     pub async fn replace(&self) -> anyhow::Result<()> {
         let point = self.point_text();
         call("umount", &[&point]).await?;
-        let image = self.image_of_its_own(false).await?;
-        call("mkfs.ext4", &[&FORMAT[..], &[&image]].concat()).await?;
+        let image = self.unshared_image(false).await?;
+        call("mkfs.ext4", &[&MKFS_ARGS[..], &[&image]].concat()).await?;
         call("mount", &["-o", "loop", &image, &point]).await.map(drop)
     }
 
-    /// The file that holds the disk, once nobody has that mounted any more. A program that was started meanwhile with mounts of its own
-    /// (`unshare`, a container) has a copy of ours: the same file system would be mounted again, with everything that was to be lost. It
-    /// is left to that program then, and another file takes its place: a copy, or an empty one.
-    async fn image_of_its_own(&self, copy: bool) -> anyhow::Result<String> {
+    /// Returns the disk's image file once no loop device uses it.
+    ///
+    /// A process that has meanwhile started in its own mount namespace (`unshare`, a container)
+    /// holds a copy of the harness's mounts. Mounting the image again would then reuse the same
+    /// file system, including the data that should be lost. In that case the image is left to that
+    /// process and replaced by a copy or an empty file.
+    async fn unshared_image(&self, copy: bool) -> anyhow::Result<String> {
         let images = self.images();
         let (Some(first), Some(image)) = (images.first(), images.last()) else {
             anyhow::bail!("a disk without a file");
@@ -145,10 +149,10 @@ impl Disk {
                 if copy {
                     call("cp", &[&text, &next_text]).await?;
                 } else {
-                    make_file(&next, std::fs::metadata(image)?.len())?;
+                    create_sparse_file(&next, std::fs::metadata(image)?.len())?;
                 }
                 tracing::info!(
-                    "{text} is still mounted for somebody else; {next_text} takes its place"
+                    "{text} is still mounted in another namespace; using {next_text} instead"
                 );
                 self.locked_images().push(next);
                 return Ok(next_text);
@@ -159,13 +163,13 @@ impl Disk {
     }
 }
 
-/// Makes a file of nothing but zeros.
-fn make_file(path: &Path, bytes: u64) -> anyhow::Result<()> {
+/// Creates a sparse file of zeros.
+fn create_sparse_file(path: &Path, bytes: u64) -> anyhow::Result<()> {
     let file = File::create(path).with_context(|| path.display().to_string())?;
     file.set_len(bytes).context("the length of an image")
 }
 
-/// Whether a loop device has this file.
+/// Returns true if the file backs a loop device.
 fn has_loop(image: &Path) -> bool {
     files::entries(Path::new("/sys/block")).into_iter().any(|device| {
         let backing = std::fs::read_to_string(device.join("loop/backing_file"));
@@ -179,20 +183,20 @@ fn mounts_below(dir: &Path) -> Vec<String> {
     points.filter(|point| Path::new(point).starts_with(dir)).map(str::to_owned).collect()
 }
 
-/// Whether something is mounted at this very place.
+/// Returns true if a file system is mounted at exactly this path.
 pub fn is_mounted(point: &Path) -> bool {
     mounts_below(point).iter().any(|mounted| Path::new(mounted) == point)
 }
 
-/// Lets the frozen file systems of a run go on.
+/// Thaws the frozen file systems of a run.
 pub fn thaw_all_below(out: &Path) {
     for point in mounts_below(out) {
-        // It says an error when it is not frozen, as most are not.
+        // `fsfreeze -u` fails if the file system is not frozen, which is the usual case.
         drop(call_blocking("fsfreeze", &["-u", &point], ""));
     }
 }
 
-/// Unmounts the file systems of a run. The loop devices go with them.
+/// Unmounts the file systems of a run, which also releases their loop devices.
 pub fn unmount_all_below(out: &Path) -> Vec<anyhow::Error> {
     let mut problems = Vec::new();
     for point in mounts_below(out).into_iter().rev() {

@@ -1,4 +1,4 @@
-//! Small things with files, and waiting without a runtime.
+//! File helpers, and polling outside the async runtime.
 
 use std::fs::File;
 use std::io::Write as _;
@@ -7,7 +7,7 @@ use std::time::{Duration, Instant};
 
 use anyhow::Context as _;
 
-/// What lies in a directory, in order of names. Empty if it can't be read.
+/// Returns a directory's entries sorted by name, or nothing if it cannot be read.
 pub fn entries(dir: &Path) -> Vec<PathBuf> {
     let Ok(read) = std::fs::read_dir(dir) else { return Vec::new() };
     let mut found: Vec<_> = read.filter_map(|entry| Some(entry.ok()?.path())).collect();
@@ -15,7 +15,7 @@ pub fn entries(dir: &Path) -> Vec<PathBuf> {
     found
 }
 
-/// All files below a directory.
+/// Returns all regular files under a directory, recursively.
 pub fn all_below(dir: &Path) -> Vec<PathBuf> {
     let mut found = Vec::new();
     for path in entries(dir) {
@@ -31,24 +31,25 @@ pub fn all_below(dir: &Path) -> Vec<PathBuf> {
 /// Writes a file and syncs it.
 ///
 /// # Errors
-/// If it can't be written.
+/// Fails if the file cannot be written.
 pub fn write(path: &Path, bytes: &[u8]) -> anyhow::Result<()> {
     let name = || path.display().to_string();
     let mut file = File::create(path).with_context(name)?;
     file.write_all(bytes).and_then(|()| file.sync_all()).with_context(name)
 }
 
-/// Writes to a file of the kernel, which is not to be synced.
+/// Writes to a kernel pseudo-file, without syncing it.
 ///
 /// # Errors
-/// If it can't be written.
-pub fn poke(path: &Path, text: &str) -> anyhow::Result<()> {
+/// Fails if the file cannot be written.
+pub fn write_kernel_file(path: &Path, text: &str) -> anyhow::Result<()> {
     let name = || path.display().to_string();
     let mut file = File::options().write(true).open(path).with_context(name)?;
     file.write_all(text.as_bytes()).with_context(name)
 }
 
-/// Looks at a condition until it holds or the time is over; whether it holds. For the time without a runtime.
+/// Polls a condition until it holds or `limit` expires, and returns whether it held. For use
+/// outside the async runtime.
 pub fn wait_until(limit: Duration, condition: impl Fn() -> bool) -> bool {
     let deadline = Instant::now() + limit;
     while !condition() {

@@ -1,18 +1,19 @@
-//! Ctrl-C and SIGTERM, from the first moment on: also while hosts are made, and while they are taken away.
+//! Handles SIGINT and SIGTERM for the whole life of the process, including host setup and teardown.
 
 use anyhow::Context as _;
 use tokio::signal::unix::{SignalKind, signal};
 use tokio::sync::watch;
 
-/// Counts the signals that ask this process to end. It does not end by them any more.
+/// A counter of termination signals. Once it is installed, these signals no longer terminate the
+/// process.
 #[derive(Debug, Clone)]
 pub struct Interrupt(watch::Receiver<u32>);
 
 impl Interrupt {
-    /// Begins to listen, on a thread of its own.
+    /// Starts listening for signals on a dedicated thread.
     ///
     /// # Errors
-    /// If the signals can't be listened to.
+    /// Fails if the signal handlers cannot be installed.
     pub fn listen() -> anyhow::Result<Self> {
         let (count, counted) = watch::channel(0_u32);
         let runtime = tokio::runtime::Builder::new_current_thread().enable_all().build()?;
@@ -36,30 +37,30 @@ impl Interrupt {
         Ok(Self(counted))
     }
 
-    /// One that is never interrupted.
+    /// Returns an instance that is never interrupted.
     pub fn never() -> Self {
         Self(watch::channel(0).1)
     }
 
-    /// Whether the process was asked to end.
+    /// Returns true if a termination signal was received.
     pub fn happened(&self) -> bool {
         *self.0.borrow() > 0
     }
 
-    /// Fails if the process was asked to end.
+    /// Checks for a termination signal.
     ///
     /// # Errors
-    /// Then.
+    /// Fails if one was received.
     pub fn check(&self) -> anyhow::Result<()> {
         anyhow::ensure!(!self.happened(), "interrupted");
         Ok(())
     }
 
-    /// Completes when the process was asked to end so many times.
+    /// Completes once `times` termination signals have been received.
     pub async fn times(&self, times: u32) {
         let mut counted = self.0.clone();
         if counted.wait_for(|count| *count >= times).await.is_err() {
-            // Nobody listens: it never happens.
+            // There is no listener, so no signal will ever arrive.
             std::future::pending::<()>().await;
         }
     }

@@ -1,24 +1,25 @@
-//! A server's log as it writes it here: one JSON object a line.
+//! Parses a server's log, which has one JSON object per line in this harness.
 
 use std::fmt;
 
 /// A line of a server's log.
 #[derive(Debug, Clone, PartialEq, Eq)]
-pub struct Line {
-    /// "INFO", "WARN", "ERROR".
+pub struct LogLine {
+    /// "INFO", "WARN" or "ERROR".
     pub level: String,
-    /// What is said: the same words each time, so that it can be compared.
+    /// The message, which is constant for each event and can therefore be matched.
     pub message: String,
-    /// When, as the server's own clock has it.
+    /// Timestamp from the server's own clock.
     pub time: String,
     fields: serde_json::Map<String, serde_json::Value>,
 }
 
-/// What every line has, and what says nothing to a person here.
-const COMMON: [&str; 6] = ["level", "message", "timestamp", "target", "span", "spans"];
+/// Fields that every line has or that are irrelevant here.
+const COMMON_FIELDS: [&str; 6] = ["level", "message", "timestamp", "target", "span", "spans"];
 
-impl Line {
-    /// Reads a line; nothing if it is none of the log's own, such as a word of the dynamic linker.
+impl LogLine {
+    /// Parses a line. Returns `None` for output that is not a log record, such as a message from
+    /// the dynamic linker.
     pub fn parse(text: &str) -> Option<Self> {
         let mut fields: serde_json::Map<String, serde_json::Value> =
             serde_json::from_str(text).ok()?;
@@ -27,11 +28,11 @@ impl Line {
             _ => None,
         };
         let (level, message, time) = (take("level")?, take("message")?, take("timestamp")?);
-        fields.retain(|name, _| !COMMON.contains(&name.as_str()));
+        fields.retain(|name, _| !COMMON_FIELDS.contains(&name.as_str()));
         Some(Self { level, message, time, fields })
     }
 
-    /// What a field says; empty if there is none.
+    /// Returns a field's value, or an empty string if it is absent.
     pub fn field(&self, name: &str) -> String {
         self.fields.get(name).map(plain).unwrap_or_default()
     }
@@ -41,7 +42,7 @@ fn plain(value: &serde_json::Value) -> String {
     value.as_str().map_or_else(|| value.to_string(), str::to_owned)
 }
 
-impl fmt::Display for Line {
+impl fmt::Display for LogLine {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         write!(f, "{} {}", self.level, self.message)?;
         for (name, value) in &self.fields {
@@ -56,12 +57,12 @@ mod tests {
     use super::*;
 
     #[test]
-    fn a_line_gives_its_words_its_fields_and_its_time() {
+    fn line_is_parsed_into_message_fields_and_time() {
         let text = r#"{"timestamp":"2026-11-24T23:30:00.5Z","level":"WARN","message":"disk space for the log","low":true,"free_bytes":7,"target":"holdfast_replication::storage"}"#;
-        let line = Line::parse(text).unwrap();
+        let line = LogLine::parse(text).unwrap();
         assert_eq!(line.to_string(), "WARN disk space for the log free_bytes=7 low=true");
         assert_eq!((line.field("low"), line.field("high")), ("true".to_owned(), String::new()));
         assert_eq!(line.time, "2026-11-24T23:30:00.5Z");
-        assert_eq!(Line::parse("error: server.toml: no such key"), None);
+        assert_eq!(LogLine::parse("error: server.toml: no such key"), None);
     }
 }

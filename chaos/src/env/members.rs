@@ -1,4 +1,5 @@
-//! Changes of the members and of who leads, through the public API. Each is written down, with what has to come of it.
+//! Membership changes and leadership transfers through the public API. Each is recorded in the
+//! history with its expected result.
 
 use std::path::Path;
 use std::sync::atomic::Ordering;
@@ -14,25 +15,23 @@ use super::server::Server;
 use super::world::World;
 use crate::history::{Change, ChangeEvent, Event, Expect, Members};
 
-/// How long a change may take with at most one faulty server.
-pub const CHANGE: Duration = Duration::from_secs(30);
-/// The same for a vote, which a new server gets when it has a copy of everything.
-const VOTE: Duration = Duration::from_secs(90);
-/// How long a change is waited for that nobody can make.
-const HOPELESS: Duration = Duration::from_secs(8);
-/// How long is waited before a change is asked for again.
-const AGAIN: Duration = Duration::from_millis(200);
-/// How long it may take until all servers know the same members when all is well.
-const AGREED: Duration = Duration::from_secs(20);
+/// Time a change may take with at most one faulty server.
+pub const CHANGE_TIMEOUT: Duration = Duration::from_secs(30);
+/// Time a promotion may take. A new server becomes a voter only after it has replicated all data.
+const PROMOTION_TIMEOUT: Duration = Duration::from_secs(90);
+/// Time to wait for a change that cannot succeed.
+const NO_QUORUM_TIMEOUT: Duration = Duration::from_secs(8);
+/// Delay before a change is retried.
+const RETRY_DELAY: Duration = Duration::from_millis(200);
+/// Time for all servers of a healthy cluster to agree on the membership.
+const CONVERGENCE_TIMEOUT: Duration = Duration::from_secs(20);
 
-/// What a server is to the cluster.
+/// A server's role in the cluster membership.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub enum Standing {
-    /// No member.
+pub enum MemberState {
+    /// Not a member.
     Absent,
-    /// A member without a vote.
     Learner,
-    /// A member with a vote.
     Voter,
 }
 
@@ -44,43 +43,46 @@ fn spec(server: &Server) -> v1::NodeSpec {
     }
 }
 
-/// What has to come of a change while a majority is well.
-fn due(change: Change) -> Expect {
-    let within = if matches!(change, Change::Promote(_)) { VOTE } else { CHANGE };
+/// Returns the expected result of a change while a majority is healthy.
+fn expectation(change: Change) -> Expect {
+    let within =
+        if matches!(change, Change::Promote(_)) { PROMOTION_TIMEOUT } else { CHANGE_TIMEOUT };
     Expect::Made { within_ms: u64::try_from(within.as_millis()).unwrap_or(u64::MAX) }
 }
 
 impl World {
-    /// Asks for a change until it is made, which has to come to pass: a majority is well. Whether it was acknowledged.
+    /// Retries a change that must succeed because a majority is healthy. Returns whether it was
+    /// acknowledged.
     ///
     /// # Errors
-    /// If the administrator's certificate can't be read.
+    /// Fails if the administrator's certificate cannot be read.
     pub async fn change(&self, change: Change) -> anyhow::Result<bool> {
-        self.ask_for(change, due(change)).await
+        self.request_change(change, expectation(change)).await
     }
 
-    /// Asks for a change that can't be made: no majority is left. Whether it was acknowledged all the same.
+    /// Requests a change that must fail because quorum is lost. Returns whether it was acknowledged
+    /// anyway.
     ///
     /// # Errors
-    /// If the administrator's certificate can't be read.
-    pub async fn change_in_vain(&self, change: Change) -> anyhow::Result<bool> {
-        self.ask_for(change, Expect::NotMade).await
+    /// Fails if the administrator's certificate cannot be read.
+    pub async fn change_without_quorum(&self, change: Change) -> anyhow::Result<bool> {
+        self.request_change(change, Expect::NotMade).await
     }
 
-    async fn ask_for(&self, change: Change, expect: Expect) -> anyhow::Result<bool> {
+    async fn request_change(&self, change: Change, expect: Expect) -> anyhow::Result<bool> {
         let limit = match expect {
             Expect::Made { within_ms } => Duration::from_millis(within_ms),
-            Expect::NotMade => HOPELESS,
+            Expect::NotMade => NO_QUORUM_TIMEOUT,
         };
         let began = Instant::now();
         let (mut attempts, mut failed) = (0_u32, Some("it was not asked for".to_owned()));
         while failed.is_some() && began.elapsed() < limit {
             attempts += 1;
-            // A client of its own each time, as an operator's command is.
+            // Use a new client for each attempt, as an operator's command does.
             let client =
                 self.client_at(&self.endpoints(), ADMINISTRATOR, Duration::from_secs(10))?;
             let left = limit.saturating_sub(began.elapsed());
-            failed = match tokio::time::timeout(left, self.ask(&client, change)).await {
+            failed = match tokio::time::timeout(left, self.send_change(&client, change)).await {
                 Ok(Ok(())) => None,
                 Ok(Err(error)) => Some(error.to_string()),
                 Err(_) => Some(failed.map_or_else(String::new, |why| {
@@ -88,7 +90,7 @@ impl World {
                 })),
             };
             if failed.is_some() {
-                tokio::time::sleep(AGAIN).await;
+                tokio::time::sleep(RETRY_DELAY).await;
             }
         }
         let done = failed.is_none();
@@ -100,7 +102,7 @@ impl World {
         Ok(done)
     }
 
-    async fn ask(&self, client: &Client, change: Change) -> Result<(), ClientError> {
+    async fn send_change(&self, client: &Client, change: Change) -> Result<(), ClientError> {
         match change {
             Change::AddLearner(id) => {
                 let server = self.all().find(|server| server.id() == id);
@@ -115,34 +117,35 @@ impl World {
         }
     }
 
-    /// Gives a host an empty disk and a new id, and starts its server, which is no member yet.
+    /// Gives a host an empty disk and a new node ID, and starts its server, which is not yet a
+    /// member.
     ///
     /// # Errors
-    /// If a step fails.
-    pub async fn renew(&self, server: &Server) -> anyhow::Result<u64> {
-        let id = self.empty(server).await?;
+    /// Fails if any step fails.
+    pub async fn reprovision(&self, server: &Server) -> anyhow::Result<u64> {
+        let id = self.wipe(server).await?;
         self.start(server).await?;
         Ok(id)
     }
 
-    /// Restores the cluster on a host with an empty disk and a new id, from a backup that no server has signed.
+    /// Restores the cluster from an unsigned backup on a host with an empty disk and a new node ID.
     ///
     /// # Errors
-    /// If a step fails.
+    /// Fails if any step fails.
     pub async fn restore(&self, server: &Server, backup: &Path) -> anyhow::Result<u64> {
         let old = self.ids();
-        let id = self.empty(server).await?;
+        let id = self.wipe(server).await?;
         let [backup, config] =
             [backup.to_owned(), server.config_path()].map(|path| path.display().to_string());
         self.holdfast(&["restore", "--unsigned", &backup, "--config", &config]).await?;
         self.start(server).await?;
         let began = Instant::now();
         self.holdfast(&["cluster", "confirm-restore"]).await?;
-        // Its only member is this one.
+        // This server is the restored cluster's only member.
         for change in old.into_iter().map(Change::Remove).chain([Change::Promote(id)]) {
             self.record(|recorder| {
                 let (at, until) = (recorder.at(began), recorder.now());
-                let expect = due(change);
+                let expect = expectation(change);
                 Event::Change(ChangeEvent { at, until, change, expect, attempts: 1, failed: None })
             });
         }
@@ -150,7 +153,7 @@ impl World {
         Ok(id)
     }
 
-    async fn empty(&self, server: &Server) -> anyhow::Result<u64> {
+    async fn wipe(&self, server: &Server) -> anyhow::Result<u64> {
         server.kill().await?;
         match &server.disk {
             Some(disk) => disk.replace().await?,
@@ -163,92 +166,97 @@ impl World {
         }
         let id = self.next_id.fetch_add(1, Ordering::SeqCst);
         server.id.store(id, Ordering::SeqCst);
-        self.papers.equip(server, &self.settings)?;
+        self.credentials.provision(server, &self.settings)?;
         Ok(id)
     }
 
-    /// Makes a running server a member with a vote. Whether that was acknowledged.
+    /// Adds a running server as a learner and promotes it. Returns whether both changes were
+    /// acknowledged.
     ///
     /// # Errors
-    /// If the administrator's certificate can't be read.
+    /// Fails if the administrator's certificate cannot be read.
     pub async fn admit(&self, id: u64) -> anyhow::Result<bool> {
         Ok(self.change(Change::AddLearner(id)).await? && self.change(Change::Promote(id)).await?)
     }
 
-    /// Puts a new server, under an id that was never used and with an empty disk, in the place of one that is lost for good.
+    /// Replaces a permanently lost server with a new one that has an unused node ID and an empty
+    /// disk.
     ///
     /// # Errors
-    /// If a step fails.
+    /// Fails if any step fails.
     pub async fn replace(&self, server: &Server) -> anyhow::Result<(u64, u64)> {
         let old = server.id();
-        let new = self.renew(server).await?;
+        let new = self.reprovision(server).await?;
         let replaced = self.admit(new).await? && self.change(Change::Remove(old)).await?;
-        anyhow::ensure!(replaced, "node {new} could not take the place of node {old}");
+        anyhow::ensure!(replaced, "node {new} could not replace node {old}");
         Ok((old, new))
     }
 
-    /// What a server is to the cluster, by the word of whoever answers.
-    pub fn standing(status: &v1::GetStatusResponse, id: u64) -> Standing {
+    /// Returns a node's role according to a status response.
+    pub fn member_state(status: &v1::GetStatusResponse, id: u64) -> MemberState {
         let named = |m: &&v1::MemberStatus| m.node.as_ref().is_some_and(|n| n.node_id == id);
         match status.members.iter().find(named) {
-            None => Standing::Absent,
-            Some(member) if member.voter => Standing::Voter,
-            Some(_) => Standing::Learner,
+            None => MemberState::Absent,
+            Some(member) if member.voter => MemberState::Voter,
+            Some(_) => MemberState::Learner,
         }
     }
 
-    /// Makes the hosts' servers the cluster again, and nobody else, after changes of which some may have failed.
+    /// Repairs the membership after changes that may have failed, so that it consists of exactly
+    /// the hosts' servers.
     ///
     /// # Errors
-    /// If there is no leader, or a step fails.
-    pub async fn settle(&self) -> anyhow::Result<()> {
+    /// Fails if there is no leader or any step fails.
+    pub async fn repair_membership(&self) -> anyhow::Result<()> {
         for server in self.servers() {
             let id = server.id();
-            let standing = Self::standing(&self.status(CHANGE).await?, id);
-            let admitted = match standing {
-                Standing::Voter => true,
-                Standing::Learner => self.change(Change::Promote(id)).await?,
-                // It was removed: it never comes back under its old id.
-                Standing::Absent => {
+            let state = Self::member_state(&self.status(CHANGE_TIMEOUT).await?, id);
+            let admitted = match state {
+                MemberState::Voter => true,
+                MemberState::Learner => self.change(Change::Promote(id)).await?,
+                // A removed node never rejoins under its old ID.
+                MemberState::Absent => {
                     server.set_at_risk(true);
-                    let new = self.renew(server).await?;
+                    let new = self.reprovision(server).await?;
                     self.admit(new).await?
                 }
             };
-            anyhow::ensure!(admitted, "host {} is no member again", server.host);
+            anyhow::ensure!(admitted, "host {} did not rejoin the cluster", server.host);
         }
         let spare = self.spare();
-        if Self::standing(&self.status(CHANGE).await?, spare.id()) != Standing::Absent {
+        if Self::member_state(&self.status(CHANGE_TIMEOUT).await?, spare.id())
+            != MemberState::Absent
+        {
             let removed = self.change(Change::Remove(spare.id())).await?;
-            anyhow::ensure!(removed, "node {} is a member still", spare.id());
+            anyhow::ensure!(removed, "node {} is still a member", spare.id());
         }
         spare.kill().await
     }
 
-    /// Waits until all servers say the same of who the members are, and writes down what each says.
+    /// Waits until all servers report the same membership, and records each server's report.
     ///
     /// # Errors
-    /// If a certificate can't be read.
+    /// Fails if a certificate cannot be read.
     pub async fn record_members(&self) -> anyhow::Result<()> {
-        let deadline = Instant::now() + AGREED;
-        let mut wanted = self.ids();
-        wanted.sort_unstable();
+        let deadline = Instant::now() + CONVERGENCE_TIMEOUT;
+        let mut expected = self.ids();
+        expected.sort_unstable();
         loop {
-            let mut said = Vec::new();
+            let mut reports = Vec::new();
             for server in self.servers() {
                 let status = self.administrator_of(server)?.status(false).await;
-                said.extend(status.ok().map(|status| members(server.id(), &status)));
+                reports.extend(status.ok().map(|status| members(server.id(), &status)));
             }
-            let agreed = said.iter().all(|m| m.voters == wanted && m.learners.is_empty());
-            if (agreed && said.len() == wanted.len()) || Instant::now() >= deadline {
-                for members in said {
+            let agreed = reports.iter().all(|m| m.voters == expected && m.learners.is_empty());
+            if (agreed && reports.len() == expected.len()) || Instant::now() >= deadline {
+                for members in reports {
                     self.record(|recorder| {
                         Event::Members(Members { at: recorder.now(), ..members })
                     });
                 }
                 return Ok(());
             }
-            tokio::time::sleep(AGAIN).await;
+            tokio::time::sleep(RETRY_DELAY).await;
         }
     }
 }

@@ -1,7 +1,8 @@
-//! Hosts, links and disks, so that they can fail one by one.
+//! The test environment: hosts, links and disks that can fail individually.
 //!
-//! As root, each host has a network namespace on a bridge that reaches nothing else, and an ext4 of its own. Without, all are
-//! processes on loopback, every connection goes over a [`proxy`] that can cut and slow it, and what needs more is left out.
+//! As root, each host has its own ext4 file system and a network namespace on an isolated bridge.
+//! Without root, all servers are processes on loopback, every connection passes through a [`proxy`]
+//! that can cut or delay it, and faults that need more are skipped.
 
 mod cluster;
 pub mod command;
@@ -17,12 +18,12 @@ mod registry;
 mod server;
 mod world;
 
-pub(crate) use cluster::{LEADER, own_word};
+pub(crate) use cluster::{LEADER, own_status};
 pub use interrupt::Interrupt;
-pub use line::Line;
-pub use members::CHANGE;
-pub use pki::{ADMINISTRATOR, AUDITOR, HELP_DESK, Papers, READER};
+pub use line::LogLine;
+pub use members::CHANGE_TIMEOUT;
+pub use pki::{ADMINISTRATOR, AUDITOR, HELP_DESK, READER, TestPki};
 pub use registry::{Registry, began};
 pub use server::{Addresses, Server};
-pub(crate) use world::beside;
-pub use world::{Plan, World};
+pub(crate) use world::find_server_binary;
+pub use world::{World, WorldConfig};

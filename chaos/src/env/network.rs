@@ -1,5 +1,5 @@
-//! A network of its own for each host: a namespace with one link to a bridge, which lies in a namespace too and has no
-//! address outside.
+//! A separate network for each host: a namespace with one link to a bridge. The bridge is in its
+//! own namespace and has no external address.
 
 use std::os::fd::AsFd as _;
 use std::path::{Path, PathBuf};
@@ -10,10 +10,10 @@ use rustix::thread::{LinkNameSpaceType, move_into_link_name_space};
 use super::command::call_blocking;
 use super::registry::Registry;
 
-/// The link of a host, by its own name for it.
-pub const LINK: &str = "e0";
-/// The last byte of the address of whoever calls the servers.
-const CLIENTS: u8 = 200;
+/// Name of a host's network interface inside its namespace.
+pub const INTERFACE: &str = "e0";
+/// Last octet of the clients' address.
+const CLIENT_OCTET: u8 = 200;
 
 /// A host's network.
 #[derive(Debug, Clone)]
@@ -25,19 +25,20 @@ pub struct Network {
 }
 
 impl Network {
-    /// The namespace as a file.
+    /// Returns the path of the namespace file.
     pub fn file(&self) -> PathBuf {
         Path::new("/run/netns").join(&self.namespace)
     }
 
-    /// What stands before a program that is to run in it. The file systems stay those of this process: a namespace of mounts
-    /// for each server would hold every disk that was mounted when it began.
+    /// Returns the command prefix that runs a program in this namespace. The mount namespace stays
+    /// that of this process, because a mount namespace per server would pin every disk that was
+    /// mounted when the server started.
     pub fn enter(&self) -> [String; 2] {
         ["nsenter".to_owned(), format!("--net={}", self.file().display())]
     }
 }
 
-/// The networks of all hosts, and of the clients.
+/// The bridge that connects the networks of all hosts and of the clients.
 #[derive(Debug)]
 pub struct Switch {
     bridge: String,
@@ -49,26 +50,26 @@ fn address(last: u8) -> String {
 }
 
 impl Switch {
-    /// Makes the bridge, and the clients' network.
+    /// Creates the bridge and the clients' network.
     ///
     /// # Errors
-    /// If `ip` fails.
-    pub fn make(registry: &Registry) -> anyhow::Result<Self> {
+    /// Fails if `ip` fails.
+    pub fn create(registry: &Registry) -> anyhow::Result<Self> {
         let bridge = registry.name("b");
         call_blocking("ip", &["netns", "add", &bridge], "")?;
         let up = |args: &[&str]| call_blocking("ip", &[&["-n", &bridge][..], args].concat(), "");
         up(&["link", "add", "br0", "type", "bridge"])?;
         up(&["link", "set", "br0", "up"])?;
-        let clients = Network { namespace: registry.name("c"), address: address(CLIENTS) };
+        let clients = Network { namespace: registry.name("c"), address: address(CLIENT_OCTET) };
         let switch = Self { bridge, clients };
-        switch.plug(&switch.clients, CLIENTS)?;
+        switch.plug(&switch.clients, CLIENT_OCTET)?;
         Ok(switch)
     }
 
-    /// Makes the network of a host.
+    /// Creates the network of a host.
     ///
     /// # Errors
-    /// If `ip` fails.
+    /// Fails if `ip` fails.
     pub fn host(&self, registry: &Registry, number: u8) -> anyhow::Result<Network> {
         let namespace = registry.name(&number.to_string());
         let network = Network { namespace, address: address(number) };
@@ -84,22 +85,25 @@ impl Switch {
         let bridge = ["-n", self.bridge.as_str()];
         let host = ["-n", name];
         let steps: [(&[&str], &[&str]); 5] = [
-            (&bridge, &["link", "add", &port, "type", "veth", "peer", "name", LINK, "netns", name]),
+            (
+                &bridge,
+                &["link", "add", &port, "type", "veth", "peer", "name", INTERFACE, "netns", name],
+            ),
             (&bridge, &["link", "set", &port, "master", "br0", "up"]),
-            (&host, &["addr", "add", &subnet, "dev", LINK]),
-            (&host, &["link", "set", LINK, "up"]),
+            (&host, &["addr", "add", &subnet, "dev", INTERFACE]),
+            (&host, &["link", "set", INTERFACE, "up"]),
             (&host, &["link", "set", "lo", "up"]),
         ];
-        for (place, step) in steps {
-            call_blocking("ip", &[place, step].concat(), "")?;
+        for (namespace_args, step) in steps {
+            call_blocking("ip", &[namespace_args, step].concat(), "")?;
         }
         Ok(())
     }
 
-    /// Moves this thread, and the threads that it starts from now on, into the clients' network.
+    /// Moves this thread, and the threads that it starts later, into the clients' network.
     ///
     /// # Errors
-    /// If the system refuses.
+    /// Fails if the namespace cannot be entered.
     pub fn join(&self) -> anyhow::Result<()> {
         let path = self.clients.file();
         let file = std::fs::File::open(&path).with_context(|| path.display().to_string())?;

@@ -1,4 +1,5 @@
-//! Certificates and configurations, made with the product's own command line as docs/operations.md says.
+//! Certificates and configuration files, created with the `holdfast` CLI as the operations manual
+//! describes.
 
 use std::path::{Path, PathBuf};
 
@@ -12,35 +13,35 @@ use super::server::Server;
 
 /// The first administrator.
 pub const ADMINISTRATOR: &str = "admin";
-/// Who works at the help desk.
+/// The user with the help-desk role.
 pub const HELP_DESK: &str = "helen";
-/// Who reads the audit.
+/// The user with the auditor role.
 pub const AUDITOR: &str = "arthur";
-/// Who reads reports.
+/// The user with the report-reader role.
 pub const READER: &str = "rita";
 
-/// Everything that clients and servers are known by.
+/// The certificates and keys of a run's clients and servers.
 #[derive(Debug, Clone)]
-pub struct Papers {
+pub struct TestPki {
     program: String,
     dir: PathBuf,
 }
 
-impl Papers {
-    /// Makes the authorities, the root key and the operators.
+impl TestPki {
+    /// Creates the CAs, the root key and the operators' certificates.
     ///
     /// # Errors
-    /// If the product's command line fails.
-    pub fn make(program: &Path, dir: PathBuf) -> anyhow::Result<Self> {
-        let papers = Self { program: program.display().to_string(), dir };
-        std::fs::create_dir_all(&papers.dir).context("a directory for certificates")?;
-        let (pki, root_key) = (text(&papers.pki()), text(&papers.root_key()));
-        papers.holdfast(&["pki", "init", "--dir", &pki])?;
-        papers.holdfast(&["pki", "root-key", "--out", &root_key])?;
+    /// Fails if the CLI fails.
+    pub fn create(program: &Path, dir: PathBuf) -> anyhow::Result<Self> {
+        let credentials = Self { program: program.display().to_string(), dir };
+        std::fs::create_dir_all(&credentials.dir).context("a directory for certificates")?;
+        let (pki, root_key) = (text(&credentials.pki()), text(&credentials.root_key()));
+        credentials.holdfast(&["pki", "init", "--dir", &pki])?;
+        credentials.holdfast(&["pki", "root-key", "--out", &root_key])?;
         for name in [ADMINISTRATOR, HELP_DESK, AUDITOR, READER] {
-            papers.issue(&["operator", "--name", name])?;
+            credentials.issue(&["operator", "--name", name])?;
         }
-        Ok(papers)
+        Ok(credentials)
     }
 
     fn holdfast(&self, args: &[&str]) -> anyhow::Result<String> {
@@ -53,12 +54,12 @@ impl Papers {
         self.holdfast(&[&common, whom].concat())
     }
 
-    /// The directory that `pki init` made.
+    /// Returns the directory that `pki init` created.
     pub fn pki(&self) -> PathBuf {
         self.dir.join("pki")
     }
 
-    /// The CA that clients pin.
+    /// Returns the path of the CA certificate that clients pin.
     pub fn client_ca(&self) -> PathBuf {
         self.pki().join("node-ca.pem")
     }
@@ -67,7 +68,7 @@ impl Papers {
         self.dir.join("root.key")
     }
 
-    /// Certificate and private key of an operator.
+    /// Returns the paths of an operator's certificate and private key.
     pub fn operator(&self, name: &str) -> (PathBuf, PathBuf) {
         self.pair(&format!("operator-{name}"))
     }
@@ -75,7 +76,7 @@ impl Papers {
     /// Issues an operator's certificate.
     ///
     /// # Errors
-    /// If the product's command line fails.
+    /// Fails if the CLI fails.
     pub fn issue_operator(&self, name: &str) -> anyhow::Result<(PathBuf, PathBuf)> {
         self.issue(&["operator", "--name", name])?;
         Ok(self.operator(name))
@@ -84,7 +85,7 @@ impl Papers {
     /// Issues a device's certificate.
     ///
     /// # Errors
-    /// If the product's command line fails.
+    /// Fails if the CLI fails.
     pub fn issue_agent(&self, device: Uuid) -> anyhow::Result<(PathBuf, PathBuf)> {
         self.issue(&["agent", "--device", &device.to_string()])?;
         Ok(self.pair(&format!("agent-{device}")))
@@ -101,11 +102,11 @@ impl Papers {
         Ok(read.get("cluster_id").and_then(|id| id.as_str()).context("no cluster id")?.to_owned())
     }
 
-    /// Issues the certificate of the server with its present id, and writes its configuration.
+    /// Issues a certificate for the server's current node ID and writes its configuration.
     ///
     /// # Errors
-    /// If the command line fails or the file can't be written.
-    pub fn equip(&self, server: &Server, settings: &toml::Table) -> anyhow::Result<()> {
+    /// Fails if the CLI fails or the file cannot be written.
+    pub fn provision(&self, server: &Server, settings: &toml::Table) -> anyhow::Result<()> {
         let id = server.id();
         let host = server.addresses.client.rsplit_once(':').map_or("", |(host, _)| host);
         self.issue(&["node", "--id", &id.to_string(), "--host", host])?;
@@ -137,7 +138,8 @@ impl Papers {
             ("peer_listen", server.addresses.peer_listen.clone()),
             ("http_listen", server.addresses.http.clone()),
             ("portal_listen", server.addresses.portal_listen.clone()),
-            // Where the proxy is, else a server would take itself for one that has moved.
+            // Advertise the proxy's addresses; otherwise the server would conclude that its address
+            // has changed.
             ("client_address", server.addresses.client.clone()),
             ("peer_address", server.addresses.peer.clone()),
             ("auto_unseal_key_file", text(&self.root_key())),

@@ -1,11 +1,12 @@
-//! Links between processes on loopback, for whoever is not root: every connection to a server goes over a proxy in this
-//! process, which can hold back, slow down and reset what goes from one host to another.
+//! Network faults on loopback for runs without root. Every connection to a server passes through a
+//! proxy in this process, which can hold back, delay and reset the traffic from one host to
+//! another.
 //!
-//! All servers have one address for a member, so who makes a connection is found out by its socket: the process that holds
-//! it is one of ours. Clients are host 0.
+//! All servers use the same address for a member, so the source of a connection is identified by
+//! finding the server process that owns its socket. Clients are host 0.
 //!
-//! What a cut link holds back arrives when it is whole again, as after TCP has sent it once more. Packets can't be lost, sent twice or
-//! come in another order here: that needs a network of one's own.
+//! Data held back by a cut link arrives once the link is healed, as after a TCP retransmission.
+//! Packet loss, duplication and reordering are not possible here; they require network namespaces.
 
 mod relay;
 mod source;
@@ -21,38 +22,38 @@ use tokio::net::{TcpListener, TcpStream};
 use tokio::sync::watch;
 use tokio::task::JoinSet;
 
-use relay::{Behind, relay};
+use relay::{Backend, relay};
 pub use source::Source;
 pub(crate) use source::process_of;
 
-/// Whoever is no server.
+/// Host number of every caller that is not a server.
 pub const CLIENTS: u64 = 0;
-/// How often it is looked whether a server listens again.
-const LOOK: Duration = Duration::from_millis(20);
+/// Interval between checks whether a server is listening again.
+const BACKEND_POLL_INTERVAL: Duration = Duration::from_millis(20);
 
-/// What becomes of what one host sends to another.
+/// The treatment of the traffic from one host to another.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Default)]
 pub struct Rule {
-    /// Nothing arrives.
+    /// Hold back all data.
     pub hold: bool,
-    /// Connections end with a reset.
+    /// Reset connections.
     pub reset: bool,
-    /// Connections that the first host makes come to nothing.
+    /// Stall new connections from the sending host.
     pub no_new: bool,
-    /// How late everything is, in milliseconds: at least, and how much more at most.
+    /// Delay in milliseconds: the minimum, and the maximum additional jitter.
     pub delay: (u64, u64),
-    /// Bytes a second.
+    /// Bandwidth limit in bytes per second.
     pub rate: Option<u64>,
 }
 
-/// Rules by who sends and who receives.
+/// Rules by sending and receiving host.
 pub type Rules = BTreeMap<(u64, u64), Rule>;
 
-/// What all connections share.
+/// State shared by all connections.
 #[derive(Debug)]
 struct Shared {
     rules: watch::Sender<Rules>,
-    /// Pieces that a rule has touched.
+    /// Number of chunks that a rule has affected.
     touched: AtomicU64,
 }
 
@@ -62,13 +63,13 @@ impl Shared {
     }
 }
 
-/// A port and what is behind it.
+/// A proxy port and its backend.
 #[derive(Debug)]
 struct Port {
     listener: StdListener,
     host: u64,
     target: String,
-    /// Whether servers come here, or clients.
+    /// True for a peer port, false for a client port.
     servers: bool,
 }
 
@@ -91,15 +92,16 @@ impl Default for Proxy {
 }
 
 fn locked<T>(mutex: &Mutex<T>) -> std::sync::MutexGuard<'_, T> {
-    // Whole between two statements.
+    // The value is consistent between any two statements, so poisoning can be ignored.
     mutex.lock().unwrap_or_else(PoisonError::into_inner)
 }
 
 impl Proxy {
-    /// Takes a port for what is behind it at `target`. Needs no runtime; nobody is served before [`Proxy::start`].
+    /// Binds a proxy port for the backend at `target`. Needs no runtime; connections are served
+    /// only after [`Proxy::start`].
     ///
     /// # Errors
-    /// If there is no port.
+    /// Fails if no port can be bound.
     pub fn port(&self, host: u64, target: &str, servers: bool) -> anyhow::Result<String> {
         let listener = StdListener::bind("127.0.0.1:0").context("a port for the proxy")?;
         listener.set_nonblocking(true).context("a port for the proxy")?;
@@ -108,16 +110,16 @@ impl Proxy {
         Ok(address)
     }
 
-    /// Begins to serve all ports that were taken.
+    /// Starts serving all bound ports.
     ///
     /// # Errors
-    /// Outside of a runtime.
+    /// Fails outside a runtime.
     pub fn start(&self, source: &Arc<dyn Source>) -> anyhow::Result<()> {
         let mut tasks = locked(&self.tasks);
         for port in locked(&self.ports).drain(..) {
             let address = port.listener.local_addr()?;
             let listener = TcpListener::from_std(port.listener).context("a port for the proxy")?;
-            let serve = Serve {
+            let serve = PortServer {
                 shared: Arc::clone(&self.shared),
                 source: Arc::clone(source),
                 address,
@@ -130,25 +132,26 @@ impl Proxy {
         Ok(())
     }
 
-    /// Changes the rules.
+    /// Replaces the rules.
     pub fn set(&self, rules: Rules) {
         self.shared.touched.store(0, Ordering::Relaxed);
         self.shared.rules.send_replace(rules);
     }
 
-    /// How many pieces and connections the rules have touched since they were set.
+    /// Returns the number of chunks and connections that the rules have affected since they were
+    /// set.
     pub fn touched(&self) -> u64 {
         self.shared.touched.load(Ordering::Relaxed)
     }
 
-    /// The rules as they are.
+    /// Returns the current rules.
     pub fn rules(&self) -> Rules {
         self.shared.rules.borrow().clone()
     }
 }
 
-/// One port that is served.
-struct Serve {
+/// The task that serves one port.
+struct PortServer {
     shared: Arc<Shared>,
     source: Arc<dyn Source>,
     address: SocketAddr,
@@ -157,7 +160,7 @@ struct Serve {
     servers: bool,
 }
 
-impl Serve {
+impl PortServer {
     async fn run(self, listener: TcpListener) {
         let mut listener = Some(listener);
         let mut open = JoinSet::new();
@@ -165,12 +168,13 @@ impl Serve {
         loop {
             while open.try_join_next().is_some() {}
             let Some(here) = listener.as_ref() else {
-                // Nobody listens behind it, so nobody listens here: whoever knocks is told at once.
+                // The backend is not listening, so this port stays closed and connections are
+                // refused immediately.
                 if TcpStream::connect(&self.target).await.is_ok() {
                     listener = TcpListener::bind(self.address).await.ok();
                     noticed.mark_unchanged();
                 }
-                tokio::time::sleep(LOOK).await;
+                tokio::time::sleep(BACKEND_POLL_INTERVAL).await;
                 continue;
             };
             tokio::select! {
@@ -201,7 +205,7 @@ impl Serve {
         let (shared, target, gone) = (Arc::clone(&self.shared), self.target.clone(), gone.clone());
         let ends = (opener, self.host);
         open.spawn(async move {
-            relay(&shared, stream, Behind { target: &target, gone: &gone }, ends).await;
+            relay(&shared, stream, Backend { target: &target, gone: &gone }, ends).await;
         });
     }
 }
@@ -211,7 +215,7 @@ mod tests {
     use super::*;
     use tokio::io::{AsyncReadExt as _, AsyncWriteExt as _};
 
-    /// Every connection is host 1's.
+    /// Attributes every connection to host 1.
     #[derive(Debug)]
     struct First;
 
@@ -221,7 +225,7 @@ mod tests {
         }
     }
 
-    /// A server that says everything back, as host 2.
+    /// Starts an echo server as host 2, behind a proxy.
     async fn proxied() -> (Proxy, String, tokio::task::JoinHandle<()>) {
         let echo = TcpListener::bind("127.0.0.1:0").await.unwrap();
         let target = echo.local_addr().unwrap().to_string();
@@ -241,12 +245,12 @@ mod tests {
         (proxy, address, server)
     }
 
-    async fn say(stream: &mut TcpStream, within: u64) -> std::io::Result<bool> {
+    async fn echoes(stream: &mut TcpStream, within: u64) -> std::io::Result<bool> {
         stream.write_all(b"word").await?;
-        let mut heard = [0; 4];
-        let read = stream.read_exact(&mut heard);
+        let mut received = [0; 4];
+        let read = stream.read_exact(&mut received);
         match tokio::time::timeout(Duration::from_millis(within), read).await {
-            Ok(read) => read.map(|_| heard == *b"word"),
+            Ok(read) => read.map(|_| received == *b"word"),
             Err(_) => Ok(false),
         }
     }
@@ -256,29 +260,29 @@ mod tests {
     }
 
     #[tokio::test]
-    async fn what_a_cut_link_holds_back_arrives_when_it_is_whole_again() {
+    async fn held_data_arrives_after_the_link_heals() {
         let (proxy, address, _server) = proxied().await;
         let mut stream = TcpStream::connect(&address).await.unwrap();
-        assert!(say(&mut stream, 5000).await.unwrap());
+        assert!(echoes(&mut stream, 5000).await.unwrap());
         for cut in [(1, 2), (2, 1)] {
             proxy.set(only(cut, Rule { hold: true, ..Rule::default() }));
-            assert!(!say(&mut stream, 100).await.unwrap(), "{cut:?}");
+            assert!(!echoes(&mut stream, 100).await.unwrap(), "{cut:?}");
             assert!(proxy.touched() > 0);
             proxy.set(Rules::new());
             let mut held = [0; 4];
             stream.read_exact(&mut held).await.unwrap();
         }
         proxy.set(only((1, 3), Rule { hold: true, ..Rule::default() }));
-        assert!(say(&mut stream, 5000).await.unwrap(), "another link is cut");
+        assert!(echoes(&mut stream, 5000).await.unwrap(), "another link is cut");
     }
 
     #[tokio::test]
-    async fn a_late_link_is_late_and_a_reset_one_ends() {
+    async fn delay_and_reset_rules_take_effect() {
         let (proxy, address, _server) = proxied().await;
         let mut stream = TcpStream::connect(&address).await.unwrap();
         proxy.set(only((1, 2), Rule { delay: (80, 10), ..Rule::default() }));
         let before = std::time::Instant::now();
-        assert!(say(&mut stream, 5000).await.unwrap());
+        assert!(echoes(&mut stream, 5000).await.unwrap());
         assert!(before.elapsed() >= Duration::from_millis(80));
         proxy.set(only((1, 2), Rule { reset: true, ..Rule::default() }));
         let mut byte = [0];
@@ -287,13 +291,13 @@ mod tests {
     }
 
     #[tokio::test]
-    async fn a_port_closes_with_the_server_behind_it_and_opens_with_it() {
+    async fn port_closes_when_its_backend_stops() {
         let (_proxy, address, server) = proxied().await;
         let mut stream = TcpStream::connect(&address).await.unwrap();
-        assert!(say(&mut stream, 5000).await.unwrap());
+        assert!(echoes(&mut stream, 5000).await.unwrap());
         server.abort();
         assert_eq!(stream.read(&mut [0]).await.unwrap_or(0), 0, "the connection ends");
-        let knock = TcpStream::connect(&address).await;
-        assert_eq!(knock.unwrap_err().kind(), std::io::ErrorKind::ConnectionRefused);
+        let attempt = TcpStream::connect(&address).await;
+        assert_eq!(attempt.unwrap_err().kind(), std::io::ErrorKind::ConnectionRefused);
     }
 }

@@ -1,8 +1,9 @@
-//! What a run leaves on the machine carries the run's name, and is found by it: a later run takes away what a dead one left,
-//! and never what a living one uses.
+//! Tracks the resources of runs. Everything that a run creates on the machine carries the run's
+//! name, so a later run can clean up after a dead run without touching the resources of a live one.
 //!
-//! A run has a directory of its own in the registry, with a file for itself and one for each process that it started. A
-//! process is known by its id and the time at which it began, so that a stranger who got the same id is left alone.
+//! Each run has a directory in the registry, with one file for itself and one for each process that
+//! it started. A process is identified by its PID and start time, so an unrelated process that
+//! reuses the PID is not killed.
 
 use std::path::{Path, PathBuf};
 
@@ -14,10 +15,10 @@ use uuid::Uuid;
 use super::command::call_blocking;
 use super::{disk, files};
 
-/// What all names begin with that a run gives to anything outside its directory.
+/// Prefix of the names of all resources outside a run's directory.
 const PREFIX: &str = "hfc-";
 
-/// The entry of a run.
+/// The registry entry of a run.
 #[derive(Debug, Serialize, Deserialize)]
 struct Entry {
     pid: u32,
@@ -25,7 +26,7 @@ struct Entry {
     out: PathBuf,
 }
 
-/// A living run's place in the registry; [`Registry::close`] gives it up.
+/// A live run's registration, released by [`Registry::close`].
 #[derive(Debug)]
 pub struct Registry {
     id: String,
@@ -33,11 +34,11 @@ pub struct Registry {
     out: PathBuf,
 }
 
-/// When a process began, in clock ticks since the machine did. None if there is no such process, or it is dead and only not
-/// yet waited for.
+/// Returns a process's start time in clock ticks since boot, or `None` if the process does not
+/// exist or is a zombie.
 pub fn began(pid: u32) -> Option<u64> {
     let stat = std::fs::read_to_string(format!("/proc/{pid}/stat")).ok()?;
-    // The name stands in parentheses and may hold anything.
+    // The process name is in parentheses and may contain any character.
     let (_, rest) = stat.rsplit_once(')')?;
     let mut fields = rest.split_whitespace();
     if fields.next()? == "Z" {
@@ -55,10 +56,10 @@ fn root() -> PathBuf {
 }
 
 impl Registry {
-    /// Sweeps what dead runs left, then enters a new one whose files lie in `out`.
+    /// Cleans up after dead runs, then registers a new run whose files are in `out`.
     ///
     /// # Errors
-    /// If the registry can't be written.
+    /// Fails if the registry cannot be written.
     pub fn open(out: &Path) -> anyhow::Result<Self> {
         Self::open_in(&root(), out)
     }
@@ -77,13 +78,14 @@ impl Registry {
         Ok(Self { id, dir, out: out.to_owned() })
     }
 
-    /// A name for something outside the run's directory.
+    /// Returns a name for a resource outside the run's directory.
     pub fn name(&self, what: &str) -> String {
         format!("{PREFIX}{}-{what}", self.id)
     }
 
-    /// Notes a process that the run started. It need not be taken off again: a dead one is known to be dead.
-    pub fn note(&self, pid: u32) {
+    /// Registers a process that the run started. It need not be unregistered, because dead
+    /// processes are recognised.
+    pub fn register_process(&self, pid: u32) {
         let Some(began) = began(pid) else { return };
         let noted =
             files::write(&self.dir.join(format!("{pid}.pid")), began.to_string().as_bytes());
@@ -92,13 +94,13 @@ impl Registry {
         }
     }
 
-    /// Takes away whatever the run still has outside its directory, and its entry.
+    /// Removes the run's remaining resources outside its directory, and its registry entry.
     pub fn close(&self) -> Vec<anyhow::Error> {
-        take_away(&self.dir, &self.id, &self.out)
+        clean_up(&self.dir, &self.id, &self.out)
     }
 }
 
-/// Takes away what runs left that are dead.
+/// Cleans up after dead runs.
 fn sweep(root: &Path) -> Vec<anyhow::Error> {
     let mut problems = Vec::new();
     for dir in files::entries(root) {
@@ -110,14 +112,14 @@ fn sweep(root: &Path) -> Vec<anyhow::Error> {
             continue;
         }
         let id = dir.file_name().unwrap_or_default().to_string_lossy().into_owned();
-        problems.extend(take_away(&dir, &id, &entry.out));
+        problems.extend(clean_up(&dir, &id, &entry.out));
     }
     problems
 }
 
-fn take_away(dir: &Path, id: &str, out: &Path) -> Vec<anyhow::Error> {
+fn clean_up(dir: &Path, id: &str, out: &Path) -> Vec<anyhow::Error> {
     let mut problems = Vec::new();
-    // A frozen file system holds even those who are killed.
+    // Thaw first: a frozen file system blocks even killed processes.
     disk::thaw_all_below(out);
     end_processes(dir);
     problems.extend(disk::unmount_all_below(out));
@@ -148,7 +150,7 @@ fn take_away(dir: &Path, id: &str, out: &Path) -> Vec<anyhow::Error> {
     problems
 }
 
-/// Kills what a run noted, as far as it is still the same process.
+/// Kills the registered processes whose PIDs have not been reused.
 fn end_processes(dir: &Path) {
     let mut killed = Vec::new();
     for file in files::entries(dir).into_iter().filter(|file| file.extension().is_some()) {
@@ -176,16 +178,16 @@ mod tests {
     use super::*;
 
     #[test]
-    fn a_new_run_ends_what_a_dead_run_started_and_leaves_a_living_ones_alone() {
+    fn new_run_kills_processes_of_dead_runs_only() {
         let root = tempfile::tempdir().unwrap();
         let out = tempfile::tempdir().unwrap();
         let living = Registry::open_in(root.path(), out.path()).unwrap();
         let dead = Registry::open_in(root.path(), out.path()).unwrap();
         let mut kept = Command::new("sleep").arg("600").spawn().unwrap();
         let mut left = Command::new("sleep").arg("600").spawn().unwrap();
-        living.note(kept.id());
-        dead.note(left.id());
-        // A run whose process has this id now and began at another time.
+        living.register_process(kept.id());
+        dead.register_process(left.id());
+        // Simulate a dead run: its PID now belongs to a process with a different start time.
         let entry = Entry { pid: std::process::id(), began: 1, out: out.path().to_owned() };
         files::write(&dead.dir.join("run.json"), &serde_json::to_vec(&entry).unwrap()).unwrap();
 
@@ -200,7 +202,7 @@ mod tests {
     }
 
     #[test]
-    fn a_process_is_known_by_when_it_began() {
+    fn process_is_identified_by_its_start_time() {
         let mut child = Command::new("sleep").arg("600").spawn().unwrap();
         let began_at = began(child.id());
         assert!(began_at.is_some() && began_at >= began(std::process::id()));

@@ -1,4 +1,4 @@
-//! One host: its server process, its network, its disk.
+//! One host with its server process, network and disk.
 
 use std::io::{Read as _, Seek as _, SeekFrom};
 use std::path::{Path, PathBuf};
@@ -15,53 +15,52 @@ use tokio::sync::Mutex;
 
 use super::disk::Disk;
 use super::files;
-use super::line::Line;
+use super::line::LogLine;
 use super::network::Network;
-use crate::controls::PLANT;
+use crate::controls::BUG_ENV;
 
-/// How often a condition is looked at.
-const POLL: Duration = Duration::from_millis(20);
+/// Interval between checks of a condition.
+const POLL_INTERVAL: Duration = Duration::from_millis(20);
 
-/// Where a host's server is reached.
+/// The addresses of a host's server.
 #[derive(Debug, Clone)]
 pub struct Addresses {
-    /// By agents and operators.
+    /// Address for agents and operators.
     pub client: String,
-    /// By the other servers.
+    /// Address for the other servers.
     pub peer: String,
-    /// By browsers.
+    /// Address for browsers.
     pub portal: String,
-    /// By monitoring.
+    /// Address for monitoring.
     pub http: String,
-    /// Where it listens for agents and operators: behind the proxy, if there is one.
+    /// Listen address for agents and operators; behind the proxy, if there is one.
     pub client_listen: String,
-    /// Where it listens for the other servers.
+    /// Listen address for the other servers.
     pub peer_listen: String,
-    /// Where it listens for browsers.
+    /// Listen address for browsers.
     pub portal_listen: String,
 }
 
 /// A host with a server.
 #[derive(Debug)]
 pub struct Server {
-    /// The host's number. It stays, also when a server with another id takes its place.
+    /// The host number, which stays the same when a server with another node ID replaces this one.
     pub host: u64,
-    /// Where its server is reached.
     pub addresses: Addresses,
-    /// Its network, if it has one of its own.
+    /// `None` unless hosts are isolated.
     pub network: Option<Network>,
-    /// Its disk, if it has one of its own.
+    /// `None` unless hosts are isolated.
     pub disk: Option<Disk>,
     pub(super) dir: PathBuf,
     pub(super) program: PathBuf,
-    /// Files that a process writes its own id to, to be in a control group.
+    /// The `cgroup.procs` files to which a process writes its PID to join the host's cgroups.
     pub(super) groups: Vec<PathBuf>,
     pub(super) id: AtomicU64,
     pub(super) pid: Arc<AtomicU32>,
     process: Mutex<Option<Child>>,
-    /// Whether it may end without being asked to: a fault is at work on it.
+    /// Whether the process may exit unexpectedly because a fault is acting on it.
     at_risk: AtomicBool,
-    /// File with the offset of the clock that its next processes see.
+    /// The libfaketime file with the clock offset for processes started from now on.
     clock: std::sync::Mutex<Option<PathBuf>>,
 }
 
@@ -83,79 +82,80 @@ impl Server {
         }
     }
 
-    /// Its server's id.
+    /// Returns the server's current node ID.
     pub fn id(&self) -> u64 {
         self.id.load(Ordering::SeqCst)
     }
 
-    /// Its process, if it has one.
+    /// Returns the PID of the server process, if there is one.
     pub fn pid(&self) -> Option<u32> {
         Some(self.pid.load(Ordering::SeqCst)).filter(|pid| *pid != 0)
     }
 
-    /// Its data directory.
     pub fn data_dir(&self) -> PathBuf {
         self.dir.join("disk").join("data")
     }
 
-    /// What its processes wrote to stderr, in all their lives.
+    /// Returns the path of the file that collects the stderr of all of this host's server
+    /// processes.
     pub fn log_path(&self) -> PathBuf {
         self.dir.join("log.txt")
     }
 
-    /// Its log as it is now.
+    /// Returns the current content of the log.
     pub fn log(&self) -> String {
         std::fs::read(self.log_path())
             .map(|bytes| String::from_utf8_lossy(&bytes).into_owned())
             .unwrap_or_default()
     }
 
-    /// Length of its log: what comes after it is new.
+    /// Returns the length of the log in bytes, for use as an offset of later output.
     pub fn log_length(&self) -> u64 {
         std::fs::metadata(self.log_path()).map_or(0, |meta| meta.len())
     }
 
-    /// What it wrote to its log since then.
+    /// Returns the log output after the byte offset `length`.
     pub fn log_since(&self, length: u64) -> String {
         let mut bytes = Vec::new();
         let read = std::fs::File::open(self.log_path()).and_then(|mut file| {
             file.seek(SeekFrom::Start(length))?;
             file.read_to_end(&mut bytes)
         });
-        // There is no log before the first start.
+        // The log does not exist before the first start.
         read.map(|_| String::from_utf8_lossy(&bytes).into_owned()).unwrap_or_default()
     }
 
-    /// The same, line by line.
-    pub fn lines_since(&self, length: u64) -> Vec<Line> {
-        self.log_since(length).lines().filter_map(Line::parse).collect()
+    /// Returns the parsed log lines after the byte offset `length`.
+    pub fn lines_since(&self, length: u64) -> Vec<LogLine> {
+        self.log_since(length).lines().filter_map(LogLine::parse).collect()
     }
 
-    /// Its configuration.
     pub fn config_path(&self) -> PathBuf {
         self.dir.join(format!("node-{}.toml", self.id()))
     }
 
-    /// Whether it may end by itself.
+    /// Sets whether the process is allowed to exit unexpectedly.
     pub fn set_at_risk(&self, at_risk: bool) {
         self.at_risk.store(at_risk, Ordering::SeqCst);
     }
 
-    /// Whether it may end by itself.
+    /// Returns true if the process is allowed to exit unexpectedly.
     pub fn at_risk(&self) -> bool {
         self.at_risk.load(Ordering::SeqCst)
     }
 
-    /// The clock that its next processes see: a file for libfaketime, or the machine's.
+    /// Sets the clock for processes started from now on: a libfaketime file, or `None` for the
+    /// system clock.
     pub fn set_clock(&self, file: Option<PathBuf>) {
         *self.clock.lock().unwrap_or_else(std::sync::PoisonError::into_inner) = file;
     }
 
-    /// A program's arguments that run it in this host's control groups and network.
-    fn inside(&self) -> Vec<String> {
+    /// Returns the command prefix that runs a program in this host's cgroups and network namespace.
+    fn command_prefix(&self) -> Vec<String> {
         let mut words = Vec::new();
         if !self.groups.is_empty() {
-            // Before anything is allocated: memory is charged to the group in which it is first touched.
+            // Join the cgroups before anything is allocated: memory is charged to the cgroup in
+            // which it is first touched.
             let enter =
                 "while [ \"$1\" != -- ]; do echo $$ > \"$1\"; shift; done; shift; exec \"$@\"";
             words.extend(["sh", "-c", enter, "sh"].map(str::to_owned));
@@ -166,10 +166,11 @@ impl Server {
         words
     }
 
-    /// Starts its server and waits for nothing. It ends with this process, however this one ends.
+    /// Starts the server without waiting for it. The server exits when this process does, even
+    /// after a crash.
     ///
     /// # Errors
-    /// If it runs already, or can't be started.
+    /// Fails if the server is already running or cannot be started.
     pub async fn spawn(&self) -> anyhow::Result<u32> {
         let mut process = self.process.lock().await;
         if let Some(child) = process.as_mut()
@@ -180,20 +181,22 @@ impl Server {
         let path = self.log_path();
         let log = std::fs::OpenOptions::new().create(true).append(true).open(&path);
         let log = log.with_context(|| path.display().to_string())?;
-        let mut words = self.inside();
+        let mut words = self.command_prefix();
         words.push(self.program.display().to_string());
         words.extend(["server", "--exit-with-stdin", "--config"].map(str::to_owned));
         words.push(self.config_path().display().to_string());
         let (program, arguments) = words.split_first().context("no program")?;
         let mut command = Command::new(program);
         command.args(arguments);
-        // The configuration is the file's alone. A planted bug is none (`controls`).
+        // Only the file may configure the server. The injected bug's variable is not configuration
+        // (see `controls`).
         for (name, _) in std::env::vars_os() {
-            if name.to_string_lossy().starts_with("HOLDFAST_") && name != PLANT {
+            if name.to_string_lossy().starts_with("HOLDFAST_") && name != BUG_ENV {
                 command.env_remove(name);
             }
         }
-        // Without root the proxy has to look whose a connection is, and strace has to attach.
+        // Without root, the proxy must identify the owner of a connection and strace must be able
+        // to attach.
         command.env(holdfast_core::hardening::ALLOW_TRACING, "1");
         let clock = self.clock.lock().unwrap_or_else(std::sync::PoisonError::into_inner).clone();
         if let Some(file) = clock {
@@ -202,7 +205,8 @@ impl Server {
             command.env("FAKETIME_NO_CACHE", "1").env("FAKETIME_DONT_FAKE_MONOTONIC", "1");
         }
         command.stdin(Stdio::piped()).stdout(Stdio::null()).stderr(log);
-        // A group of its own: Ctrl-C in a terminal is for the harness, which then stops the servers in order.
+        // Use a separate process group: Ctrl-C in a terminal must reach only the harness, which
+        // then stops the servers cleanly.
         command.process_group(0).kill_on_drop(true);
         let child = command.spawn().with_context(|| format!("running {program}"))?;
         let pid = child.id().context("the server ended at once")?;
@@ -211,23 +215,24 @@ impl Server {
         Ok(pid)
     }
 
-    /// Its control group of a kind.
+    /// Returns the host's cgroup directory for a controller.
     pub fn group(&self, kind: &str) -> Option<PathBuf> {
         let root = Path::new("/sys/fs/cgroup").join(kind);
         let found = self.groups.iter().find(|file| file.starts_with(&root))?;
         found.parent().map(Path::to_owned)
     }
 
-    /// Sends a signal to its process; whether there was one.
+    /// Sends a signal to the server process. Returns false if there is no process.
     pub fn signal(&self, signal: Signal) -> bool {
         let pid = self.pid().and_then(|pid| i32::try_from(pid).ok()).and_then(Pid::from_raw);
         pid.is_some_and(|pid| kill_process(pid, signal).is_ok())
     }
 
-    /// Waits until its process has ended, and says how. Ended long ago counts.
+    /// Waits for the process to exit and returns its exit status. Returns immediately if it has
+    /// already exited.
     ///
     /// # Errors
-    /// If it goes on beyond the limit; it is left alone then.
+    /// Fails if the process is still running after `limit`; it is left running.
     pub async fn wait_ended(&self, limit: Duration) -> anyhow::Result<Option<ExitStatus>> {
         let mut process = self.process.lock().await;
         let Some(child) = process.as_mut() else { return Ok(None) };
@@ -238,14 +243,14 @@ impl Server {
                 *process = None;
                 Ok(Some(ended))
             }
-            Err(_) => bail!("the server of host {} goes on after {limit:?}", self.host),
+            Err(_) => bail!("the server of host {} is still running after {limit:?}", self.host),
         }
     }
 
-    /// Whether its process has ended by itself, and how.
+    /// Returns the exit status if the process has exited.
     ///
     /// # Errors
-    /// If that can't be found out.
+    /// Fails if the state of the process cannot be determined.
     pub async fn ended(&self) -> anyhow::Result<Option<ExitStatus>> {
         let Ok(mut process) = self.process.try_lock() else { return Ok(None) };
         let Some(child) = process.as_mut() else { return Ok(None) };
@@ -257,19 +262,19 @@ impl Server {
         Ok(ended)
     }
 
-    /// Kills it at once, and waits until it is gone.
+    /// Sends SIGKILL and waits for the process to exit.
     ///
     /// # Errors
-    /// If it does not go: its disk hangs.
+    /// Fails if the process does not exit, which happens when its disk hangs.
     pub async fn kill(&self) -> anyhow::Result<()> {
         self.signal(Signal::KILL);
         self.wait_ended(Duration::from_secs(30)).await.map(drop)
     }
 
-    /// Asks it to stop, and waits until it has, with code 0.
+    /// Sends SIGTERM and waits for the process to exit with code 0.
     ///
     /// # Errors
-    /// If it does not end in time, or with another code.
+    /// Fails if the process does not exit in time or exits with another code.
     pub async fn stop(&self) -> anyhow::Result<()> {
         self.signal(Signal::TERM);
         match self.wait_ended(Duration::from_secs(30)).await? {
@@ -280,10 +285,10 @@ impl Server {
         }
     }
 
-    /// Starts its server unless it runs, and waits until it listens.
+    /// Starts the server unless it is running, and waits until it listens.
     ///
     /// # Errors
-    /// If it ends by itself, or does not listen in time.
+    /// Fails if the server exits or does not listen in time.
     pub async fn start(&self, limit: Duration) -> anyhow::Result<()> {
         if self.pid().is_none() || self.ended().await?.is_some() {
             self.spawn().await?;
@@ -299,18 +304,18 @@ impl Server {
             if Instant::now() >= deadline {
                 bail!("node {} does not listen after {limit:?}", self.id());
             }
-            tokio::time::sleep(POLL).await;
+            tokio::time::sleep(POLL_INTERVAL).await;
         }
     }
 
-    /// The last line of its log, for a person.
+    /// Returns the last log line in human-readable form.
     pub fn last_line(&self) -> String {
         let log = self.log();
         let last = log.lines().last().unwrap_or_default();
-        Line::parse(last).map_or_else(|| last.to_owned(), |line| line.to_string())
+        LogLine::parse(last).map_or_else(|| last.to_owned(), |line| line.to_string())
     }
 
-    /// Memory (RSS) in bytes, and open descriptors, of its process.
+    /// Returns the process's RSS in bytes and its number of open file descriptors.
     pub fn usage(&self) -> Option<(u64, u64)> {
         let pid = self.pid()?;
         let status = std::fs::read_to_string(format!("/proc/{pid}/status")).ok()?;

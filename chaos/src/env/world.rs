@@ -1,4 +1,4 @@
-//! All hosts of a run, and what is asked of the cluster as a whole.
+//! The set of hosts of a run.
 
 use std::path::{Path, PathBuf};
 use std::sync::atomic::{AtomicU32, AtomicU64, Ordering};
@@ -11,37 +11,37 @@ use super::command::find;
 use super::disk::Disk;
 use super::interrupt::Interrupt;
 use super::network::Switch;
-use super::pki::Papers;
+use super::pki::TestPki;
 use super::proxy::{Proxy, Source};
 use super::registry::Registry;
 use super::server::{Addresses, Server};
 use crate::history::{Event, Finding, Micros};
 use crate::recorder::Recorder;
 
-/// Size of a host's disk. Its file takes only what was ever written.
+/// Size of a host's disk. The image is sparse and uses space only for data that was written.
 const DISK_MEBIBYTES: u64 = 768;
 
-/// What a world is made of.
+/// The configuration of a [`World`].
 #[derive(Debug, Clone)]
-pub struct Plan {
-    /// The program `holdfast`.
+pub struct WorldConfig {
+    /// The `holdfast` binary.
     pub program: PathBuf,
-    /// Directory of everything; made new.
+    /// Output directory for all files of the run; it is created.
     pub out: PathBuf,
-    /// How many servers.
+    /// Number of servers.
     pub nodes: u64,
-    /// Whether each host gets a network and a disk of its own.
+    /// Whether each host gets its own network namespace and disk.
     pub isolated: bool,
-    /// Ends the making of hosts early.
+    /// Aborts host setup.
     pub interrupt: Interrupt,
 }
 
 /// The hosts of a run.
 #[derive(Debug)]
 pub struct World {
-    pub(super) plan: Plan,
+    pub(super) plan: WorldConfig,
     pub(super) registry: Registry,
-    pub(super) papers: Papers,
+    pub(super) credentials: TestPki,
     pub(super) settings: toml::Table,
     servers: Vec<Server>,
     spare: Server,
@@ -51,15 +51,15 @@ pub struct World {
     closed: std::sync::atomic::AtomicBool,
 }
 
-/// What is made before there is a world.
-struct Made {
-    papers: Papers,
+/// The parts that are created before the [`World`] itself.
+struct WorldParts {
+    credentials: TestPki,
     servers: Vec<Server>,
     spare: Server,
     proxy: Option<Arc<Proxy>>,
 }
 
-/// The processes of all hosts, for the proxy: who makes a connection.
+/// The PIDs of all hosts, which the proxy uses to identify the source of a connection.
 #[derive(Debug)]
 struct Processes(Vec<(u64, Arc<AtomicU32>)>);
 
@@ -70,7 +70,8 @@ impl Source for Processes {
     }
 }
 
-/// Small files, so that a run of a minute sees segments end, snapshots taken and the log purged.
+/// Returns server settings with small size limits, so that a one-minute run exercises segment
+/// rollover, snapshots and log purging.
 fn settings() -> toml::Table {
     toml::toml! {
         [log]
@@ -87,10 +88,10 @@ fn settings() -> toml::Table {
     }
 }
 
-/// Keeps the ports of this process's servers, also while these are down.
+/// Reserves the ports of this process's servers, including while they are down.
 static CLAIMS: Mutex<Vec<Claim>> = Mutex::new(Vec::new());
 
-/// A port on loopback that nobody has or claims.
+/// Reserves a loopback port that is neither in use nor reserved.
 fn free_port() -> anyhow::Result<String> {
     let (port, claim) = choose_one()?;
     CLAIMS.lock().unwrap_or_else(PoisonError::into_inner).push(claim);
@@ -98,20 +99,21 @@ fn free_port() -> anyhow::Result<String> {
 }
 
 impl World {
-    /// Makes the hosts. If they are isolated, this thread and those that it starts are in the clients' network then: it has to
-    /// be called before the runtime is made.
+    /// Creates the hosts. If they are isolated, this moves the calling thread and the threads that
+    /// it starts later into the clients' network, so it must be called before the runtime is
+    /// created.
     ///
     /// # Errors
-    /// If something can't be made; what was made is taken away again.
-    pub fn make(plan: Plan) -> anyhow::Result<Arc<Self>> {
+    /// Fails if a resource cannot be created. Resources already created are removed.
+    pub fn create(plan: WorldConfig) -> anyhow::Result<Arc<Self>> {
         std::fs::create_dir_all(&plan.out).with_context(|| plan.out.display().to_string())?;
         let registry = Registry::open(&plan.out)?;
-        match Self::fill(&plan, &registry) {
-            Ok(Made { papers, servers, spare, proxy }) => Ok(Arc::new(Self {
+        match Self::create_parts(&plan, &registry) {
+            Ok(WorldParts { credentials, servers, spare, proxy }) => Ok(Arc::new(Self {
                 next_id: AtomicU64::new(plan.nodes + 1),
                 plan,
                 registry,
-                papers,
+                credentials,
                 settings: settings(),
                 servers,
                 spare,
@@ -128,9 +130,9 @@ impl World {
         }
     }
 
-    fn fill(plan: &Plan, registry: &Registry) -> anyhow::Result<Made> {
-        let papers = Papers::make(&plan.program, plan.out.join("papers"))?;
-        let switch = if plan.isolated { Some(Switch::make(registry)?) } else { None };
+    fn create_parts(plan: &WorldConfig, registry: &Registry) -> anyhow::Result<WorldParts> {
+        let credentials = TestPki::create(&plan.program, plan.out.join("papers"))?;
+        let switch = if plan.isolated { Some(Switch::create(registry)?) } else { None };
         let proxy = (!plan.isolated).then(Arc::<Proxy>::default);
         let mut servers = Vec::new();
         for host in 1..=plan.nodes + 1 {
@@ -143,18 +145,18 @@ impl World {
         }
         let spare = servers.pop().context("no host")?;
         for server in &servers {
-            papers.equip(server, &settings())?;
+            credentials.provision(server, &settings())?;
         }
         plan.interrupt.check()?;
         if let Some(switch) = switch {
             switch.join()?;
         }
-        Ok(Made { papers, servers, spare, proxy })
+        Ok(WorldParts { credentials, servers, spare, proxy })
     }
 
-    /// A host with a network and a disk of its own.
+    /// Creates a host with its own network namespace and disk.
     fn host(
-        plan: &Plan,
+        plan: &WorldConfig,
         registry: &Registry,
         switch: &Switch,
         host: u64,
@@ -171,7 +173,7 @@ impl World {
         let mut server = Server::new(host, addresses, dir.clone(), plan.program.clone());
         server.network = Some(network);
         let image = plan.out.join(format!("host-{host}.img"));
-        server.disk = Some(Disk::make(image, dir.join("disk"), DISK_MEBIBYTES)?);
+        server.disk = Some(Disk::create(image, dir.join("disk"), DISK_MEBIBYTES)?);
         for kind in ["cpu", "memory"] {
             let group =
                 Path::new("/sys/fs/cgroup").join(kind).join(registry.name(&format!("{host}")));
@@ -182,8 +184,8 @@ impl World {
         Ok(server)
     }
 
-    /// A plain process on loopback, reached over the proxy.
-    fn process(plan: &Plan, proxy: Option<&Proxy>, host: u64) -> anyhow::Result<Server> {
+    /// Creates a host that is a plain process on loopback, behind the proxy.
+    fn process(plan: &WorldConfig, proxy: Option<&Proxy>, host: u64) -> anyhow::Result<Server> {
         let dir = plan.out.join(format!("host-{host}"));
         std::fs::create_dir_all(dir.join("disk")).context("a host's directory")?;
         let (client_listen, peer_listen, http) = (free_port()?, free_port()?, free_port()?);
@@ -198,7 +200,7 @@ impl World {
         Ok(Server::new(host, addresses, dir, plan.program.clone()))
     }
 
-    /// Begins to carry connections, if there is a proxy.
+    /// Starts the proxy, if there is one.
     pub(super) fn start_proxy(&self) -> anyhow::Result<()> {
         let Some(proxy) = &self.proxy else { return Ok(()) };
         let hosts = self.all().map(|server| (server.host, Arc::clone(&server.pid)));
@@ -206,55 +208,54 @@ impl World {
         proxy.start(&source)
     }
 
-    /// The directory of everything.
+    /// Returns the run's output directory.
     pub fn out(&self) -> &Path {
         &self.plan.out
     }
 
-    /// Certificates.
-    pub const fn papers(&self) -> &Papers {
-        &self.papers
+    /// Returns the run's certificates and keys.
+    pub const fn credentials(&self) -> &TestPki {
+        &self.credentials
     }
 
-    /// The registry.
     pub const fn registry(&self) -> &Registry {
         &self.registry
     }
 
-    /// The hosts whose servers are the cluster, but while a change of members is under way.
+    /// Returns the hosts whose servers form the cluster, except during a membership change.
     pub fn servers(&self) -> &[Server] {
         &self.servers
     }
 
-    /// The host that is there for changes of members. Its server runs only during one.
+    /// Returns the spare host for membership changes. Its server runs only during a change.
     pub const fn spare(&self) -> &Server {
         &self.spare
     }
 
-    /// All hosts.
+    /// Returns all hosts, including the spare.
     pub fn all(&self) -> impl Iterator<Item = &Server> {
         self.servers.iter().chain([&self.spare])
     }
 
-    /// The proxy over which all connections go, unless each host has a network of its own.
+    /// Returns the proxy for all connections, or `None` if each host has its own network namespace.
     pub const fn proxy(&self) -> Option<&Arc<Proxy>> {
         self.proxy.as_ref()
     }
 
-    /// Where everything is written down from now on.
+    /// Sets the recorder for all later events.
     pub fn set_recorder(&self, recorder: Arc<Recorder>) {
-        // The first one stays.
+        // The first recorder is kept.
         drop(self.recorder.set(recorder));
     }
 
-    /// Writes an event down that began at some time.
+    /// Records an event, if a recorder is set. The closure gets the recorder for its timestamps.
     pub(crate) fn record(&self, event: impl FnOnce(&Recorder) -> Event) {
         if let Some(recorder) = self.recorder.get() {
             recorder.record(&event(recorder));
         }
     }
 
-    /// Writes down what was found outside of the calls.
+    /// Records a finding made outside the operations.
     pub(crate) fn finding(&self, checker: &str, bad: bool, what: String) {
         if bad {
             tracing::error!("{checker}: {what}");
@@ -265,25 +266,25 @@ impl World {
         });
     }
 
-    /// The host on which the server with this id is.
+    /// Returns the host of the server with this node ID.
     ///
     /// # Errors
-    /// If there is none.
+    /// Fails if there is no such server.
     pub fn server(&self, id: u64) -> anyhow::Result<&Server> {
         let found = self.servers.iter().find(|server| server.id() == id);
         found.with_context(|| format!("there is no node {id}"))
     }
 
-    /// Servers' ids in order of hosts.
+    /// Returns the servers' node IDs in host order.
     pub fn ids(&self) -> Vec<u64> {
         self.servers.iter().map(Server::id).collect()
     }
 
-    /// Ends all servers, and takes away whatever lies outside the run's directory.
+    /// Kills all servers and removes all resources outside the run's directory.
     ///
     /// # Errors
-    /// If something is left.
-    pub async fn end(&self) -> anyhow::Result<()> {
+    /// Fails if a resource could not be removed.
+    pub async fn tear_down(&self) -> anyhow::Result<()> {
         for server in self.all() {
             server.signal(rustix::process::Signal::CONT);
         }
@@ -311,8 +312,9 @@ impl Drop for World {
     }
 }
 
-/// The program `holdfast` that lies beside this one, or the one above it for a test.
-pub(crate) fn beside() -> Option<PathBuf> {
+/// Finds the `holdfast` binary next to this executable, in the parent directory (for tests), or on
+/// the `PATH`.
+pub(crate) fn find_server_binary() -> Option<PathBuf> {
     let own = std::env::current_exe().ok()?;
     let dirs = own.ancestors().skip(1).take(2);
     let found = dirs.map(|dir| dir.join("holdfast")).find(|path| path.is_file());

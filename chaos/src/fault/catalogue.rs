@@ -1,73 +1,76 @@
-//! All kinds of faults.
+//! The catalogue of fault kinds.
 
-use super::copy::{Backup, Freeze, PutBack, Restore};
-use super::damage::{Damage, Harm};
+use super::copy::{Backup, DiskRollback, Freeze, Restore};
+use super::damage::{Corruption, Damage};
 use super::disk::{DiskFull, HungDisk};
-use super::inject::{Evil, Inject};
+use super::inject::{Inject, SyscallFault};
 use super::kill::{Kill, RollingRestart, Transfer};
-use super::link::{Bad, Link};
-use super::load::{Clients, Rude};
+use super::link::{Degradation, Link};
+use super::load::{Clients, Misbehaviour};
 use super::member::Replace;
-use super::needs::{Need, lack};
+use super::needs::{Need, missing_reason};
 use super::partition::{Cut, Partition};
 use super::pause::Pause;
 use super::power::PowerLoss;
-use super::resource::{Short, Starve};
+use super::resource::{Resource, Starve};
 use super::seal::Seal;
 use super::time::ClockJump;
-use super::under::{Meanwhile, Under};
-use super::{Fault, Whom};
+use super::under::{ChangeScenario, ChangeUnderFault};
+use super::{Fault, TargetSelector};
 
 /// A kind of fault.
 #[derive(Debug, Clone, Copy)]
 pub struct Kind {
-    /// Its name.
     pub name: &'static str,
-    /// What it belongs to; `--faults` takes this as well.
+    /// The kind's group, which `--faults` also accepts.
     pub group: &'static str,
-    /// What it does, for a person.
+    /// Human-readable description.
     pub does: &'static str,
-    /// What it needs.
+    /// What the fault requires of the machine.
     pub needs: &'static [Need],
-    /// How long it stays in place, in milliseconds: least and most.
+    /// Minimum and maximum duration of the fault, in milliseconds.
     pub hold: (u64, u64),
-    /// Seconds for which escrow and disclosure may stand still through the servers that are well. None if several are faulty.
+    /// Longest allowed outage of escrow and disclosure on the healthy servers, in seconds. `None`
+    /// if several servers are faulty.
     pub bound: Option<u64>,
-    /// Makes one.
+    /// Creates an instance of the fault.
     pub make: fn() -> Box<dyn Fault>,
 }
 
-/// Why this machine can't do a fault to hosts with networks and disks of their own; `None` if it can.
-pub fn lacks(kind: &Kind) -> Option<String> {
-    kind.needs.iter().find_map(|need| lack(*need))
+/// Returns the reason why this machine cannot inject a fault into isolated hosts, or `None` if it
+/// can.
+pub fn unsupported_reason(kind: &Kind) -> Option<String> {
+    kind.needs.iter().find_map(|need| missing_reason(*need))
 }
 
-/// Why hosts can't have networks and disks of their own here; `None` if they can.
-pub fn lacks_hosts() -> Option<String> {
-    lack(Need::Hosts)
+/// Returns the reason why this machine cannot give hosts their own networks and disks, or `None` if
+/// it can.
+pub fn isolation_unsupported_reason() -> Option<String> {
+    missing_reason(Need::Hosts)
 }
 
-/// Why a fault can't be done to plain processes behind a proxy; `None` if it can.
-pub fn lacks_plain(kind: &Kind) -> Option<String> {
+/// Returns the reason why a fault cannot be injected into plain processes behind the proxy, or
+/// `None` if it can.
+pub fn plain_unsupported_reason(kind: &Kind) -> Option<String> {
     if kind.needs.contains(&Need::Proxy) {
         return None;
     }
     if kind.needs.contains(&Need::Hosts) {
         return Some("the hosts have no network and disk of their own".to_owned());
     }
-    lacks(kind)
+    unsupported_reason(kind)
 }
 
-/// A kind by its name.
+/// Returns the fault kind with the given name.
 pub fn find_kind(name: &str) -> Option<&'static Kind> {
     CATALOGUE.iter().find(|kind| kind.name == name)
 }
 
-/// The kinds of a list of names and groups; all if the list is empty.
+/// Returns the kinds that match a list of names and groups, or all kinds if the list is empty.
 ///
 /// # Errors
-/// The first name that is neither.
-pub fn chosen(names: &[String]) -> Result<Vec<&'static Kind>, String> {
+/// Fails on the first name that is neither a kind nor a group.
+pub fn select_kinds(names: &[String]) -> Result<Vec<&'static Kind>, String> {
     if let Some(unknown) = names
         .iter()
         .find(|name| !CATALOGUE.iter().any(|kind| kind.name == *name || kind.group == *name))
@@ -89,16 +92,18 @@ const GROUPS: &[Need] = &[Need::Hosts, Need::Groups];
 const STRACE: &[Need] = &[Need::Strace];
 const CLOCK: &[Need] = &[Need::FakeTime];
 
-/// A silent server costs an election of at most some two seconds, and a client's own time limit.
+/// An unresponsive server costs an election of at most about two seconds, plus the client's own
+/// timeout.
 const BOUND: Option<u64> = Some(5);
-/// A leader whose disk crawls may hand over only after some two seconds (`src/replication/raft/guard/room.rs`), and only then a new one is elected.
+/// A leader with a slow disk may take about two seconds to give up leadership
+/// (`src/replication/raft/guard/leader_health.rs`), and only then is a new leader elected.
 const SLOW: Option<u64> = Some(10);
-/// Several servers are faulty at once: nothing is promised while it lasts.
+/// No availability is guaranteed while several servers are faulty at once.
 const FREE: Option<u64> = None;
 
 macro_rules! kinds {
     ($($group:literal { $($name:literal, $does:literal, $needs:expr, $hold:expr, $bound:expr, $make:expr;)* })*) => {
-        /// All kinds.
+        /// All fault kinds.
         pub const CATALOGUE: &[Kind] = &[$($(Kind {
             name: $name, group: $group, does: $does, needs: $needs, hold: $hold, bound: $bound,
             make: || Box::new($make),
@@ -108,157 +113,157 @@ macro_rules! kinds {
 
 kinds! {
     "kill" {
-        "kill-leader", "kill -9 of the leader", &[], (200, 5000), BOUND, Kill(Whom::Leader);
-        "kill-follower", "kill -9 of a follower", &[], (200, 5000), BOUND, Kill(Whom::Follower);
-        "kill-two", "kill -9 of the leader and a follower at once", &[], (200, 3000), FREE, Kill(Whom::Two);
-        "kill-all", "kill -9 of all servers at once", &[], (200, 2000), FREE, Kill(Whom::All);
+        "kill-leader", "kill -9 of the leader", &[], (200, 5000), BOUND, Kill(TargetSelector::Leader);
+        "kill-follower", "kill -9 of a follower", &[], (200, 5000), BOUND, Kill(TargetSelector::Follower);
+        "kill-two", "kill -9 of the leader and a follower at once", &[], (200, 3000), FREE, Kill(TargetSelector::Two);
+        "kill-all", "kill -9 of all servers at once", &[], (200, 2000), FREE, Kill(TargetSelector::All);
         "kill-at-fsync", "the leader is killed as it enters its n-th fsync", STRACE, (200, 2000), BOUND,
-            Inject::new(Evil::KillAtSync, Whom::Leader);
+            Inject::new(SyscallFault::KillAtSync, TargetSelector::Leader);
     }
     "pause" {
-        "pause-leader", "SIGSTOP of the leader", &[], (200, 12_000), BOUND, Pause(Whom::Leader);
-        "pause-follower", "SIGSTOP of a follower", &[], (200, 30_000), BOUND, Pause(Whom::Follower);
+        "pause-leader", "SIGSTOP of the leader", &[], (200, 12_000), BOUND, Pause(TargetSelector::Leader);
+        "pause-follower", "SIGSTOP of a follower", &[], (200, 30_000), BOUND, Pause(TargetSelector::Follower);
     }
     "seal" {
         "sealed", "the server that browsers try first restarts without the root key", &[], (6000, 10_000), BOUND, Seal;
     }
     "copy" {
-        "frozen-leader", "the leader holds still for a copy of its disk", &[], (2000, 12_000), BOUND, Freeze(Whom::Leader);
-        "frozen-follower", "a follower does", &[], (2000, 12_000), BOUND, Freeze(Whom::Follower);
+        "frozen-leader", "the leader is frozen for a disk snapshot", &[], (2000, 12_000), BOUND, Freeze(TargetSelector::Leader);
+        "frozen-follower", "a follower is frozen for a disk snapshot", &[], (2000, 12_000), BOUND, Freeze(TargetSelector::Follower);
         "backup", "a backup is taken under load, and another one of a killed follower's disk", &[], (0, 500), BOUND, Backup;
         "restore", "all servers are lost, and the cluster is restored from the disk with the newest log", &[], (0, 500), FREE, Restore;
-        "put-back", "a killed follower starts from a copy that was taken while it held still", &[], (0, 500), BOUND, PutBack;
+        "put-back", "a killed follower starts from a copy that was taken while it was frozen", &[], (0, 500), BOUND, DiskRollback;
     }
     "restart" {
-        "rolling-restart", "each server is stopped in order and started again, one after the other", &[], (0, 100), FREE,
+        "rolling-restart", "each server is stopped cleanly and restarted, one after the other", &[], (0, 100), FREE,
             RollingRestart;
     }
     "transfer" {
-        "transfer", "leadership is handed on", &[], (0, 500), BOUND, Transfer;
+        "transfer", "leadership is transferred", &[], (0, 500), BOUND, Transfer;
     }
     "partition" {
-        "partition-leader", "the leader sees no other server, clients see it", CUT, (2000, 10_000), BOUND,
+        "partition-leader", "the leader is partitioned from the other servers, but not from clients", CUT, (2000, 10_000), BOUND,
             Partition::new(Cut::Leader);
-        "partition-follower", "a follower sees no other server, clients see it", CUT, (2000, 10_000), BOUND,
+        "partition-follower", "a follower is partitioned from the other servers, but not from clients", CUT, (2000, 10_000), BOUND,
             Partition::new(Cut::Follower);
-        "partition-host", "the leader's host is cut off from everybody", CUT, (2000, 10_000), BOUND, Partition::new(Cut::Host);
-        "partition-all", "no server sees another one", CUT, (1000, 5000), FREE, Partition::new(Cut::Everybody);
-        "partition-bridge", "leader and a follower don't see each other, the third sees both", CUT, (2000, 10_000), BOUND,
+        "partition-host", "the leader's host is partitioned from all servers and clients", CUT, (2000, 10_000), BOUND, Partition::new(Cut::Host);
+        "partition-all", "all servers are partitioned from each other", CUT, (1000, 5000), FREE, Partition::new(Cut::Everybody);
+        "partition-bridge", "the leader and a follower are partitioned from each other; the third reaches both", CUT, (2000, 10_000), BOUND,
             Partition::new(Cut::Bridge);
-        "partition-one-way", "what the leader sends to a follower is lost, the other way is sound", CUT, (2000, 10_000), BOUND,
+        "partition-one-way", "packets from the leader to a follower are dropped; the other direction works", CUT, (2000, 10_000), BOUND,
             Partition::new(Cut::OneWay);
-        "partition-new-only", "the leader can make no new connection to the others", CUT, (2000, 8000), BOUND,
+        "partition-new-only", "the leader cannot open new connections to the other servers", CUT, (2000, 8000), BOUND,
             Partition::new(Cut::NewOnly);
-        "partition-flapping", "the leader sees no other server, on and off every second or so", CUT, (5000, 12_000), BOUND,
+        "partition-flapping", "the leader is partitioned and reconnected about once a second", CUT, (5000, 12_000), BOUND,
             Partition::new(Cut::Flapping);
         "reset-storm", "each packet between the leader and the others is answered with a TCP reset", CUT, (2000, 8000), BOUND,
             Partition::new(Cut::Resets);
     }
     "network" {
-        "loss", "a fifth of the packets to a host is lost", NET, (3000, 10_000), BOUND, Link::new(Bad::Loss);
-        "duplication", "each packet of a host is sent twice", NET, (3000, 8000), BOUND, Link::new(Bad::Duplicates);
-        "thin-pipe", "a host sends 256 kbit a second", THIN, (3000, 10_000), BOUND,
-            Link::new(Bad::Thin);
-        "delay", "packets to a host come 50 ms late", DELAY, (3000, 10_000), BOUND,
-            Link::new(Bad::Delay);
-        "jitter", "packets to a host come 5 to 105 ms late, in another order", DELAY,
-            (3000, 10_000), BOUND, Link::new(Bad::Jitter);
+        "loss", "a fifth of the packets to a host is lost", NET, (3000, 10_000), BOUND, Link::new(Degradation::Loss);
+        "duplication", "each packet of a host is sent twice", NET, (3000, 8000), BOUND, Link::new(Degradation::Duplicates);
+        "thin-pipe", "a host's outgoing bandwidth is limited to 256 kbit/s", THIN, (3000, 10_000), BOUND,
+            Link::new(Degradation::Thin);
+        "delay", "packets to a host are delayed by 50 ms", DELAY, (3000, 10_000), BOUND,
+            Link::new(Degradation::Delay);
+        "jitter", "packets to a host are delayed by 5 to 105 ms and reordered", DELAY,
+            (3000, 10_000), BOUND, Link::new(Degradation::Jitter);
     }
     "power" {
-        "power-leader", "the leader's power goes: what was not synced is lost", POWER, (500, 5000), BOUND,
-            PowerLoss(Whom::Leader);
-        "power-follower", "a follower's power goes", POWER, (500, 5000), BOUND, PowerLoss(Whom::Follower);
-        "power-two", "the power of the leader and a follower goes at once", POWER, (200, 2000), FREE, PowerLoss(Whom::Two);
-        "power-all", "the power of all goes at once", POWER, (100, 1000), FREE, PowerLoss(Whom::All);
+        "power-leader", "the leader loses power: unsynced data is lost", POWER, (500, 5000), BOUND,
+            PowerLoss(TargetSelector::Leader);
+        "power-follower", "a follower loses power", POWER, (500, 5000), BOUND, PowerLoss(TargetSelector::Follower);
+        "power-two", "the leader and a follower lose power at once", POWER, (200, 2000), FREE, PowerLoss(TargetSelector::Two);
+        "power-all", "all servers lose power at once", POWER, (100, 1000), FREE, PowerLoss(TargetSelector::All);
     }
     "disk" {
-        "disk-full-leader", "the leader's disk is full", DISK, (3000, 10_000), SLOW, DiskFull(Whom::Leader);
-        "disk-full-follower", "a follower's disk is full", DISK, (3000, 10_000), SLOW, DiskFull(Whom::Follower);
+        "disk-full-leader", "the leader's disk is full", DISK, (3000, 10_000), SLOW, DiskFull(TargetSelector::Leader);
+        "disk-full-follower", "a follower's disk is full", DISK, (3000, 10_000), SLOW, DiskFull(TargetSelector::Follower);
         "fsync-eio", "an fsync of the leader's log fails with EIO", STRACE, (200, 3000), SLOW,
-            Inject::new(Evil::SyncEio, Whom::Leader);
+            Inject::new(SyscallFault::SyncEio, TargetSelector::Leader);
         "fsync-enospc", "an fsync of a follower's log fails with ENOSPC", STRACE, (200, 3000), SLOW,
-            Inject::new(Evil::SyncNoSpace, Whom::Follower);
+            Inject::new(SyscallFault::SyncNoSpace, TargetSelector::Follower);
         "write-eio", "a write to a follower's log fails with EIO", STRACE, (200, 3000), SLOW,
-            Inject::new(Evil::WriteEio, Whom::Follower);
+            Inject::new(SyscallFault::WriteEio, TargetSelector::Follower);
         "write-enospc", "a write to the leader's log fails with ENOSPC", STRACE, (200, 3000), SLOW,
-            Inject::new(Evil::WriteNoSpace, Whom::Leader);
+            Inject::new(SyscallFault::WriteNoSpace, TargetSelector::Leader);
         "slow-fsync", "each fsync of the leader takes 200 ms longer", STRACE, (3000, 10_000), SLOW,
-            Inject::new(Evil::SlowSync, Whom::Leader);
+            Inject::new(SyscallFault::SlowSync, TargetSelector::Leader);
         "hung-disk", "every write of the leader hangs", FREEZE, (2000, 12_000), SLOW,
-            HungDisk::new(Whom::Leader);
+            HungDisk::new(TargetSelector::Leader);
     }
     "damage" {
-        "torn-tail", "a batch at the end of a killed server's log was written in part", &[], (0, 500), BOUND,
-            Damage(Harm::TornTail);
-        "rot-wal", "a bit in the log of a stopped server flips; it refuses, and is replaced", &[], (0, 500), BOUND,
-            Damage(Harm::Log);
-        "rot-vote", "a bit of a stopped server's vote flips; it refuses, and is replaced", &[], (0, 500), BOUND,
-            Damage(Harm::Vote);
-        "rot-snapshot", "a bit of a stopped server's newest snapshot flips", &[], (0, 500), BOUND, Damage(Harm::Snapshot);
-        "rot-view", "a bit of a stopped server's view flips", &[], (0, 500), BOUND, Damage(Harm::View);
-        "view-deleted", "a stopped server's view is deleted", &[], (0, 500), BOUND, Damage(Harm::NoView);
+        "torn-tail", "a batch at the end of a killed server's log is partially written", &[], (0, 500), BOUND,
+            Damage(Corruption::TornTail);
+        "rot-wal", "a bit in the log of a stopped server flips; it refuses to start and is replaced", &[], (0, 500), BOUND,
+            Damage(Corruption::Log);
+        "rot-vote", "a bit of a stopped server's vote flips; it refuses to start and is replaced", &[], (0, 500), BOUND,
+            Damage(Corruption::Vote);
+        "rot-snapshot", "a bit of a stopped server's newest snapshot flips", &[], (0, 500), BOUND, Damage(Corruption::Snapshot);
+        "rot-view", "a bit of a stopped server's state store flips", &[], (0, 500), BOUND, Damage(Corruption::View);
+        "view-deleted", "a stopped server's state store is deleted", &[], (0, 500), BOUND, Damage(Corruption::NoView);
     }
     "replace" {
-        "disk-lost", "a server and its whole disk are lost; a new one takes its place under a new id", &[], (0, 500), BOUND,
-            Replace { lost: true, whom: Whom::Any };
-        "member-change", "a sound server is stopped and replaced by one under a new id", &[], (0, 500), BOUND,
-            Replace { lost: false, whom: Whom::Follower };
+        "disk-lost", "a server and its whole disk are lost; a server with a new id replaces it", &[], (0, 500), BOUND,
+            Replace { lost: true, whom: TargetSelector::Any };
+        "member-change", "a healthy server is stopped and replaced by one under a new id", &[], (0, 500), BOUND,
+            Replace { lost: false, whom: TargetSelector::Follower };
     }
     "change" {
-        "change-under-kill", "a server joins, leadership is handed on and the server leaves while a follower is dead", &[],
-            (0, 100), BOUND, Under::new(Kill(Whom::Follower), Meanwhile::JoinAndLeave);
-        "change-under-pause", "the same while a follower stands still", &[], (0, 100), BOUND,
-            Under::new(Pause(Whom::Follower), Meanwhile::JoinAndLeave);
-        "change-under-partition", "the same while a follower sees no other server", CUT, (0, 100), BOUND,
-            Under::new(Partition::new(Cut::Follower), Meanwhile::JoinAndLeave);
-        "change-under-cut-off", "the same while the old leader sees no other server", CUT, (0, 100), BOUND,
-            Under::new(Partition::new(Cut::Leader), Meanwhile::JoinAndLeave);
+        "change-under-kill", "a server joins, leadership is transferred and the server leaves while a follower is dead", &[],
+            (0, 100), BOUND, ChangeUnderFault::new(Kill(TargetSelector::Follower), ChangeScenario::JoinAndLeave);
+        "change-under-pause", "the same while a follower is paused", &[], (0, 100), BOUND,
+            ChangeUnderFault::new(Pause(TargetSelector::Follower), ChangeScenario::JoinAndLeave);
+        "change-under-partition", "the same while a follower is partitioned", CUT, (0, 100), BOUND,
+            ChangeUnderFault::new(Partition::new(Cut::Follower), ChangeScenario::JoinAndLeave);
+        "change-under-cut-off", "the same while the old leader is partitioned", CUT, (0, 100), BOUND,
+            ChangeUnderFault::new(Partition::new(Cut::Leader), ChangeScenario::JoinAndLeave);
         "change-under-loss", "the same while a fifth of the packets to a host is lost", NET, (0, 100), BOUND,
-            Under::new(Link::new(Bad::Loss), Meanwhile::JoinAndLeave);
-        "change-under-delay", "the same while packets to a host come 50 ms late", DELAY, (0, 100), BOUND,
-            Under::new(Link::new(Bad::Delay), Meanwhile::JoinAndLeave);
+            ChangeUnderFault::new(Link::new(Degradation::Loss), ChangeScenario::JoinAndLeave);
+        "change-under-delay", "the same while packets to a host are delayed by 50 ms", DELAY, (0, 100), BOUND,
+            ChangeUnderFault::new(Link::new(Degradation::Delay), ChangeScenario::JoinAndLeave);
         "change-under-power-loss", "the same while a follower is without power", POWER, (0, 100), BOUND,
-            Under::new(PowerLoss(Whom::Follower), Meanwhile::JoinAndLeave);
+            ChangeUnderFault::new(PowerLoss(TargetSelector::Follower), ChangeScenario::JoinAndLeave);
         "change-under-disk-full", "the same while a follower's disk is full", DISK, (0, 100), SLOW,
-            Under::new(DiskFull(Whom::Follower), Meanwhile::JoinAndLeave);
+            ChangeUnderFault::new(DiskFull(TargetSelector::Follower), ChangeScenario::JoinAndLeave);
         "change-under-slow-fsync", "the same while each fsync of the leader takes 200 ms longer", STRACE, (0, 100), SLOW,
-            Under::new(Inject::new(Evil::SlowSync, Whom::Leader), Meanwhile::JoinAndLeave);
+            ChangeUnderFault::new(Inject::new(SyscallFault::SlowSync, TargetSelector::Leader), ChangeScenario::JoinAndLeave);
         "change-under-clock-ahead", "the same while a follower's clock is an hour ahead", CLOCK, (0, 100), BOUND,
-            Under::new(ClockJump { whom: Whom::Follower, offset: "+3600" }, Meanwhile::JoinAndLeave);
-        "change-under-clock-behind", "the same while a follower's clock is an hour back", CLOCK, (0, 100), BOUND,
-            Under::new(ClockJump { whom: Whom::Follower, offset: "-3600" }, Meanwhile::JoinAndLeave);
-        "change-without-majority", "a server is to join while the leader and a follower are dead: it can't", &[], (0, 100),
-            FREE, Under::new(Kill(Whom::Two), Meanwhile::Nothing);
-        "change-while-parted", "a server is to join while no server sees another one: it can't", CUT, (0, 100), FREE,
-            Under::new(Partition::new(Cut::Everybody), Meanwhile::Nothing);
+            ChangeUnderFault::new(ClockJump { selector: TargetSelector::Follower, offset: "+3600" }, ChangeScenario::JoinAndLeave);
+        "change-under-clock-behind", "the same while a follower's clock is an hour behind", CLOCK, (0, 100), BOUND,
+            ChangeUnderFault::new(ClockJump { selector: TargetSelector::Follower, offset: "-3600" }, ChangeScenario::JoinAndLeave);
+        "change-without-majority", "adding a server must fail while the leader and a follower are dead", &[], (0, 100),
+            FREE, ChangeUnderFault::new(Kill(TargetSelector::Two), ChangeScenario::JoinWithoutQuorum);
+        "change-while-parted", "adding a server must fail while all servers are partitioned", CUT, (0, 100), FREE,
+            ChangeUnderFault::new(Partition::new(Cut::Everybody), ChangeScenario::JoinWithoutQuorum);
         "replace-under-kill", "a dead follower is replaced, and comes back under a new id", &[], (0, 100), BOUND,
-            Under::new(Kill(Whom::Follower), Meanwhile::Replace);
-        "replace-under-pause", "a follower that stands still is replaced, goes on, and comes back under a new id", &[],
-            (0, 100), BOUND, Under::new(Pause(Whom::Follower), Meanwhile::Replace);
-        "replace-under-partition", "a leader that sees no other server is replaced, and comes back under a new id", CUT,
-            (0, 100), BOUND, Under::new(Partition::new(Cut::Leader), Meanwhile::Replace);
+            ChangeUnderFault::new(Kill(TargetSelector::Follower), ChangeScenario::Replace);
+        "replace-under-pause", "a paused follower is replaced, resumes, and comes back under a new id", &[],
+            (0, 100), BOUND, ChangeUnderFault::new(Pause(TargetSelector::Follower), ChangeScenario::Replace);
+        "replace-under-partition", "a partitioned leader is replaced, and comes back under a new id", CUT,
+            (0, 100), BOUND, ChangeUnderFault::new(Partition::new(Cut::Leader), ChangeScenario::Replace);
         "replace-under-disk-full", "a follower with a full disk is replaced, and comes back under a new id", DISK, (0, 100),
-            SLOW, Under::new(DiskFull(Whom::Follower), Meanwhile::Replace);
+            SLOW, ChangeUnderFault::new(DiskFull(TargetSelector::Follower), ChangeScenario::Replace);
         "replace-under-power-loss", "a follower without power is replaced, and comes back under a new id", POWER, (0, 100),
-            BOUND, Under::new(PowerLoss(Whom::Follower), Meanwhile::Replace);
+            BOUND, ChangeUnderFault::new(PowerLoss(TargetSelector::Follower), ChangeScenario::Replace);
     }
     "clock" {
         "clock-ahead", "a follower's clock jumps ahead by an hour", CLOCK, (3000, 8000), BOUND,
-            ClockJump { whom: Whom::Follower, offset: "+3600" };
+            ClockJump { selector: TargetSelector::Follower, offset: "+3600" };
         "clock-behind", "a follower's clock jumps back by an hour", CLOCK, (3000, 8000), BOUND,
-            ClockJump { whom: Whom::Follower, offset: "-3600" };
+            ClockJump { selector: TargetSelector::Follower, offset: "-3600" };
     }
     "starve" {
-        "cpu-starved", "a server gets a twentieth of a processor", GROUPS, (3000, 10_000), BOUND,
-            Starve(Short::Cpu);
+        "cpu-starved", "a server is limited to 5% of a CPU", GROUPS, (3000, 10_000), BOUND,
+            Starve(Resource::Cpu);
         "memory-limit", "a server gets less memory than it uses", GROUPS, (3000, 8000), BOUND,
-            Starve(Short::Memory);
+            Starve(Resource::Memory);
     }
     "clients" {
-        "flood", "3000 connections to a server that say nothing", &[], (3000, 8000), BOUND, Clients::new(Rude::Flood);
+        "flood", "3000 idle connections to a server", &[], (3000, 8000), BOUND, Clients::new(Misbehaviour::Flood);
         "slow-clients", "200 connections to a server that send a byte a second", &[], (3000, 10_000), BOUND,
-            Clients::new(Rude::Slow);
-        "oversize", "messages of 4 MiB to a server", &[], (0, 500), BOUND, Clients::new(Rude::Oversize);
+            Clients::new(Misbehaviour::Slow);
+        "oversize", "messages of 4 MiB to a server", &[], (0, 500), BOUND, Clients::new(Misbehaviour::Oversize);
     }
 }
 
@@ -267,32 +272,32 @@ mod tests {
     use super::*;
 
     #[test]
-    fn names_are_unique_and_groups_choose_their_kinds() {
+    fn names_are_unique_and_groups_select_their_kinds() {
         let mut names: Vec<_> = CATALOGUE.iter().map(|kind| kind.name).collect();
         names.sort_unstable();
         let count = names.len();
         names.dedup();
         assert_eq!(names.len(), count);
-        let some = chosen(&["kill".to_owned(), "loss".to_owned()]).unwrap();
+        let some = select_kinds(&["kill".to_owned(), "loss".to_owned()]).unwrap();
         assert!(some.iter().all(|kind| kind.group == "kill" || kind.name == "loss"));
         assert_eq!(some.len(), 6);
-        assert_eq!(chosen(&[]).unwrap().len(), count);
-        assert!(chosen(&["kil".to_owned()]).unwrap_err().contains("kil"));
+        assert_eq!(select_kinds(&[]).unwrap().len(), count);
+        assert!(select_kinds(&["kil".to_owned()]).unwrap_err().contains("kil"));
     }
 
     #[test]
-    fn without_root_links_can_be_cut_and_slowed_and_hosts_can_not_fail() {
+    fn link_faults_work_without_root_but_host_faults_do_not() {
         for name in ["partition-host", "partition-flapping", "reset-storm", "delay", "thin-pipe"] {
-            assert_eq!(lacks_plain(find_kind(name).unwrap()), None, "{name}");
+            assert_eq!(plain_unsupported_reason(find_kind(name).unwrap()), None, "{name}");
         }
         for name in ["power-all", "disk-full-leader", "loss", "cpu-starved", "change-under-loss"] {
-            assert!(lacks_plain(find_kind(name).unwrap()).is_some(), "{name}");
+            assert!(plain_unsupported_reason(find_kind(name).unwrap()).is_some(), "{name}");
         }
     }
 
     #[test]
-    fn the_bounds_are_those_that_docs_reliability_md_states() {
-        let docs = include_str!("../../../docs/reliability.md");
+    fn bounds_match_the_reliability_documentation() {
+        let docs = include_str!("../../../docs/develop/reliability.md");
         let (_, bounds) = docs.split_once("## Bounds").unwrap();
         let row = |words: &str| bounds.lines().find(|line| line.contains(words)).unwrap();
         let (usual, slow, none) = (row("| 5 s |"), row("| 10 s"), row("| none"));

@@ -1,4 +1,5 @@
-//! Backups, servers that hold still for a copy of their disk, and servers that are put back to such a copy.
+//! Faults around backups: taking backups, freezing a server for a disk snapshot, and rolling a
+//! server back to such a snapshot.
 
 use std::path::{Path, PathBuf};
 
@@ -6,12 +7,12 @@ use anyhow::Context as _;
 use rand::rngs::StdRng;
 use rustix::process::Signal;
 
-use super::{Fault, Hit, Step, Whom, restore, risk, targets};
+use super::{Fault, Injection, Step, TargetSelector, mark_at_risk, restart_stopped, targets};
 use crate::env::command::call;
 use crate::env::{AUDITOR, Server, World};
 
-/// Tells a server to hold still, or to go on.
-async fn writer(world: &World, server: &Server, args: &[&str]) -> anyhow::Result<String> {
+/// Runs `backup-writer` to freeze or thaw a server.
+async fn backup_writer(world: &World, server: &Server, args: &[&str]) -> anyhow::Result<String> {
     let config = server.config_path().display().to_string();
     world.holdfast(&[&["backup-writer"], args, &["--config", &config]].concat()).await
 }
@@ -26,22 +27,26 @@ async fn copy(from: &Path, to: &Path) -> anyhow::Result<()> {
     call("cp", &["-a", &from, &to]).await.map(drop)
 }
 
-/// Held still, and told to go on later.
-pub(crate) struct Freeze(pub(crate) Whom);
+/// Freezes a server and thaws it later.
+pub(crate) struct Freeze(pub(crate) TargetSelector);
 
 impl Fault for Freeze {
-    fn install<'a>(&'a mut self, world: &'a World, rng: &'a mut StdRng) -> Step<'a, Hit> {
+    fn install<'a>(&'a mut self, world: &'a World, rng: &'a mut StdRng) -> Step<'a, Injection> {
         Box::pin(async move {
             let (hit, target) = targets(world, self.0, rng).await?;
             for server in &hit {
-                if let Err(why) = writer(world, server, &["freeze", "--for", "60s"]).await {
-                    return Ok(Hit::skipped(&hit, target, format!("it refuses: {why}")));
+                if let Err(why) = backup_writer(world, server, &["freeze", "--for", "60s"]).await {
+                    return Ok(Injection::skipped(
+                        &hit,
+                        target,
+                        format!("the server refused to freeze: {why}"),
+                    ));
                 }
             }
             Ok(if hit.iter().all(|server| is_frozen(server)) {
-                Hit::seen(&hit, target, "FROZEN is in its data directory")
+                Injection::observed(&hit, target, "FROZEN is in its data directory")
             } else {
-                Hit::unseen(&hit, target, "FROZEN is not in its data directory")
+                Injection::unobserved(&hit, target, "FROZEN is not in its data directory")
             })
         })
     }
@@ -49,54 +54,63 @@ impl Fault for Freeze {
     fn heal<'a>(&'a mut self, world: &'a World) -> Step<'a, String> {
         Box::pin(async move {
             for server in world.servers().iter().filter(|server| is_frozen(server)) {
-                writer(world, server, &["thaw"]).await?;
+                backup_writer(world, server, &["thaw"]).await?;
             }
-            restore(world).await
+            restart_stopped(world).await
         })
     }
 }
 
-/// A follower whose disk is put back to a copy that was taken a moment before it was killed.
-pub(crate) struct PutBack;
+/// Rolls a follower's disk back to a copy taken shortly before the follower was killed.
+pub(crate) struct DiskRollback;
 
-impl PutBack {
-    fn beside(server: &Server) -> PathBuf {
+impl DiskRollback {
+    fn copy_dir(server: &Server) -> PathBuf {
         server.data_dir().with_extension("copy")
     }
 }
 
-impl Fault for PutBack {
-    fn install<'a>(&'a mut self, world: &'a World, rng: &'a mut StdRng) -> Step<'a, Hit> {
+impl Fault for DiskRollback {
+    fn install<'a>(&'a mut self, world: &'a World, rng: &'a mut StdRng) -> Step<'a, Injection> {
         Box::pin(async move {
-            let (hit, target) = targets(world, Whom::Follower, rng).await?;
+            let (hit, target) = targets(world, TargetSelector::Follower, rng).await?;
             let Some(server) = hit.first() else {
-                return Ok(Hit::skipped(&hit, target, "there is no follower"));
+                return Ok(Injection::skipped(&hit, target, "there is no follower"));
             };
-            if let Err(why) = writer(world, server, &["freeze", "--for", "60s"]).await {
-                return Ok(Hit::skipped(&hit, target, format!("it refuses: {why}")));
+            if let Err(why) = backup_writer(world, server, &["freeze", "--for", "60s"]).await {
+                return Ok(Injection::skipped(
+                    &hit,
+                    target,
+                    format!("the server refused to freeze: {why}"),
+                ));
             }
-            let kept = Self::beside(server);
+            let kept = Self::copy_dir(server);
             copy(&server.data_dir(), &kept).await?;
-            writer(world, server, &["thaw"]).await?;
-            // It acknowledges more, which the copy lacks.
+            backup_writer(world, server, &["thaw"]).await?;
+            // Let the server acknowledge further entries, which the copy lacks.
             tokio::time::sleep(std::time::Duration::from_secs(1)).await;
-            risk(&hit);
+            mark_at_risk(&hit);
             server.kill().await?;
             copy(&kept, &server.data_dir()).await?;
-            Ok(Hit::seen(&hit, target, "it was killed, and has the files of a second before"))
+            Ok(Injection::observed(
+                &hit,
+                target,
+                "it was killed, and has the files of a second before",
+            ))
         })
     }
 
     fn heal<'a>(&'a mut self, world: &'a World) -> Step<'a, String> {
-        Box::pin(restore(world))
+        Box::pin(restart_stopped(world))
     }
 }
 
-/// A backup under load, and one that is made of the disk of a killed follower.
+/// Takes a backup under load, and another from the disk of a killed follower.
 pub(crate) struct Backup;
 
 impl Backup {
-    /// Takes one after a checkpoint was signed, and holds it against that.
+    /// Takes a backup after a checkpoint was signed, and verifies the backup against that
+    /// checkpoint.
     async fn take(world: &World, dir: &Path) -> anyhow::Result<()> {
         let [checkpoint, backup] =
             ["checkpoint", "backup"].map(|name| dir.join(name).display().to_string());
@@ -110,7 +124,8 @@ impl Backup {
         Ok(())
     }
 
-    /// Makes one of what a server that was killed has on its disk. Answers term and index of the last entry there.
+    /// Creates a backup from a killed server's data directory. Returns the term and index of its
+    /// last log entry.
     async fn recover(world: &World, server: &Server, to: &Path) -> anyhow::Result<(u64, u64)> {
         let [data, to] = [server.data_dir(), to.to_owned()].map(|path| path.display().to_string());
         let recover = ["recover", "--from-data-dir", &data, "--to", &to, "-o", "json"];
@@ -122,46 +137,49 @@ impl Backup {
 }
 
 impl Fault for Backup {
-    fn install<'a>(&'a mut self, world: &'a World, rng: &'a mut StdRng) -> Step<'a, Hit> {
+    fn install<'a>(&'a mut self, world: &'a World, rng: &'a mut StdRng) -> Step<'a, Injection> {
         Box::pin(async move {
-            let (hit, target) = targets(world, Whom::Follower, rng).await?;
+            let (hit, target) = targets(world, TargetSelector::Follower, rng).await?;
             let Some(server) = hit.first() else {
-                return Ok(Hit::skipped(&hit, target, "there is no follower"));
+                return Ok(Injection::skipped(&hit, target, "there is no follower"));
             };
             let dir = tempfile::tempdir_in(world.out())?;
             let taken = Self::take(world, dir.path()).await;
-            risk(&hit);
+            mark_at_risk(&hit);
             server.kill().await?;
             let done = match taken {
                 Ok(()) => Self::recover(world, server, &dir.path().join("disk")).await.map(drop),
                 failed => failed,
             };
             let what = done.as_ref().err().map(|error| format!("{error:#}"));
-            let whole = "it is whole, and so is one from the disk of a killed server".to_owned();
+            let whole =
+                "the backup is intact, and so is one from the disk of a killed server".to_owned();
             world.finding("backup", done.is_err(), what.unwrap_or(whole));
-            Ok(Hit::seen(&hit, target, "it was killed after a backup"))
+            Ok(Injection::observed(&hit, target, "it was killed after a backup"))
         })
     }
 
     fn heal<'a>(&'a mut self, world: &'a World) -> Step<'a, String> {
-        Box::pin(restore(world))
+        Box::pin(restart_stopped(world))
     }
 }
 
-/// All servers are lost. The cluster is restored from the disk that has the newest log, and the other hosts join it.
+/// Loses all servers, restores the cluster from the disk with the newest log, and rejoins the other
+/// hosts.
 pub(crate) struct Restore;
 
 impl Fault for Restore {
-    fn install<'a>(&'a mut self, world: &'a World, rng: &'a mut StdRng) -> Step<'a, Hit> {
+    fn install<'a>(&'a mut self, world: &'a World, rng: &'a mut StdRng) -> Step<'a, Injection> {
         Box::pin(async move {
-            let (hit, target) = targets(world, Whom::All, rng).await?;
-            risk(&hit);
-            let mut event = Hit::seen(&hit, target, "");
+            let (hit, target) = targets(world, TargetSelector::All, rng).await?;
+            mark_at_risk(&hit);
+            let mut event = Injection::observed(&hit, target, "");
             hit.iter().for_each(|server| {
                 server.signal(Signal::KILL);
             });
             let dir = tempfile::tempdir_in(world.out())?;
-            // As in an election: the higher term counts, then the longer log. That one has whatever was acknowledged.
+            // As in an election, the higher term wins, then the longer log. That log contains every
+            // acknowledged entry.
             let mut newest = ((0, 0), PathBuf::new());
             for server in &hit {
                 server.kill().await?;
@@ -171,18 +189,18 @@ impl Fault for Restore {
             let (first, others) = hit.split_first().context("there is no server")?;
             event.nodes.push(world.restore(first, &newest.1).await?);
             for other in others {
-                let id = world.renew(other).await?;
+                let id = world.reprovision(other).await?;
                 anyhow::ensure!(world.admit(id).await?, "node {id} could not join");
                 event.nodes.push(id);
             }
             let (term, index) = newest.0;
-            let seen = format!("it goes on as it was at term {term}, log index {index}");
+            let seen = format!("the cluster was restored to term {term}, log index {index}");
             event.effect = crate::history::Effect::Installed { seen };
             Ok(event)
         })
     }
 
     fn heal<'a>(&'a mut self, world: &'a World) -> Step<'a, String> {
-        Box::pin(restore(world))
+        Box::pin(restart_stopped(world))
     }
 }

@@ -1,5 +1,6 @@
-//! Files of a stopped server that are damaged, cut off or deleted, and whether it then does what docs/operations.md says: what
-//! can be made again is made again, loudly; what can't is refused, and the server is replaced under a new id.
+//! Corrupts, truncates or deletes files of a stopped server, and checks that it then behaves as the
+//! operations manual describes. The server must rebuild what it can and log that it did. Otherwise
+//! it must refuse to start, and is replaced under a new node ID.
 
 use std::path::{Path, PathBuf};
 use std::time::{Duration, Instant};
@@ -9,37 +10,37 @@ use rand::Rng as _;
 use rand::rngs::StdRng;
 use rand::seq::IndexedRandom as _;
 
-use super::{Fault, Hit, Step, Whom, restore, risk, targets};
-use crate::env::{Line, Server, World, files};
+use super::{Fault, Injection, Step, TargetSelector, mark_at_risk, restart_stopped, targets};
+use crate::env::{LogLine, Server, World, files};
 
-/// What is damaged.
+/// The kind of corruption.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub(crate) enum Harm {
-    /// A bit in the middle of the log.
+pub(crate) enum Corruption {
+    /// A flipped bit in the middle of the WAL.
     Log,
-    /// A bit of the vote.
+    /// A flipped bit in the vote.
     Vote,
-    /// A bit of the newest snapshot.
+    /// A flipped bit in the newest snapshot.
     Snapshot,
-    /// A bit of the view.
+    /// A flipped bit in the state store.
     View,
-    /// The view is deleted.
+    /// The state store is deleted.
     NoView,
-    /// A batch at the end of the log that was not written to its end.
+    /// A partially written batch at the end of the WAL.
     TornTail,
 }
 
-/// Damage to a stopped server.
-pub(crate) struct Damage(pub(crate) Harm);
+/// Corrupts the files of a stopped server.
+pub(crate) struct Damage(pub(crate) Corruption);
 
-/// Bytes before the first batch of a segment, and before the first record of a batch.
-const HEADER: usize = 512;
-const BATCH: usize = 32;
+/// Sizes in bytes of the segment header and, below, of the batch header.
+const SEGMENT_HEADER_BYTES: usize = 512;
+const BATCH_HEADER_BYTES: usize = 32;
 const MAGIC: &[u8] = b"HFB1";
-/// A record of a vote.
+/// Record type of a vote.
 const VOTE: u8 = 4;
 
-/// A batch in a segment.
+/// The location of a batch in a WAL segment.
 #[derive(Debug, Clone)]
 struct Batch {
     segment: PathBuf,
@@ -49,21 +50,23 @@ struct Batch {
 }
 
 fn batches_of(segment: &Path, bytes: &[u8]) -> Vec<Batch> {
-    let (mut found, mut at) = (Vec::new(), HEADER);
-    while let Some(head) = bytes.get(at..at + BATCH + 1).filter(|head| head.starts_with(MAGIC)) {
+    let (mut found, mut at) = (Vec::new(), SEGMENT_HEADER_BYTES);
+    while let Some(head) =
+        bytes.get(at..at + BATCH_HEADER_BYTES + 1).filter(|head| head.starts_with(MAGIC))
+    {
         let length = head.get(4..8).and_then(|length| length.try_into().ok());
         let Some(length) = length.and_then(|l| usize::try_from(u32::from_le_bytes(l)).ok()) else {
             break;
         };
         let kind = head.last().copied().unwrap_or(0);
-        let length = BATCH + length;
+        let length = BATCH_HEADER_BYTES + length;
         found.push(Batch { segment: segment.to_owned(), at, length, kind });
         at += length.next_multiple_of(8);
     }
     found
 }
 
-/// All batches of a log, in order.
+/// Returns all batches of a WAL, in order.
 fn batches(wal: &Path) -> anyhow::Result<Vec<Batch>> {
     let mut all = Vec::new();
     for segment in files::entries(wal) {
@@ -73,7 +76,7 @@ fn batches(wal: &Path) -> anyhow::Result<Vec<Batch>> {
     Ok(all)
 }
 
-/// Flips a bit of a file, and reads it again: what it was, and what it is.
+/// Flips a bit in a file and reads it back. Returns a description of the old and new value.
 fn flip(path: &Path, at: usize) -> anyhow::Result<String> {
     let mut bytes = std::fs::read(path).with_context(|| path.display().to_string())?;
     let byte = bytes.get_mut(at).with_context(|| format!("{} is too short", path.display()))?;
@@ -95,34 +98,35 @@ fn newest_snapshot(data: &Path) -> Option<PathBuf> {
     all.into_iter().rfind(|path| path.extension().is_some_and(|ending| ending == "snap"))
 }
 
-/// Whether a server has published a snapshot.
+/// Returns true if the server has published a snapshot.
 pub(super) fn has_snapshot(server: &Server) -> bool {
     newest_snapshot(&server.data_dir()).is_some()
 }
 
-/// Does the damage; what was seen, or nothing if there is nothing to damage.
-fn harm(what: Harm, data: &Path, rng: &mut StdRng) -> anyhow::Result<Option<String>> {
+/// Applies the corruption and describes it. Returns `None` if there is nothing to corrupt.
+fn harm(what: Corruption, data: &Path, rng: &mut StdRng) -> anyhow::Result<Option<String>> {
     match what {
-        Harm::Log => {
+        Corruption::Log => {
             let all = batches(&data.join("wal"))?;
-            // Not the last ones: those could pass for a torn tail.
+            // Skip the last batches, where corruption could pass for a torn tail.
             let Some(upper) = all.len().checked_sub(20).filter(|upper| *upper > 0) else {
                 return Ok(None);
             };
             let Some(batch) = all.get(rng.random_range(0..upper)) else { return Ok(None) };
-            flip(&batch.segment, batch.at + rng.random_range(BATCH..batch.length)).map(Some)
+            flip(&batch.segment, batch.at + rng.random_range(BATCH_HEADER_BYTES..batch.length))
+                .map(Some)
         }
-        Harm::Vote => {
+        Corruption::Vote => {
             let all = batches(&data.join("wal"))?;
             let Some(batch) = all.iter().rfind(|batch| batch.kind == VOTE) else { return Ok(None) };
-            flip(&batch.segment, batch.at + BATCH + 8).map(Some)
+            flip(&batch.segment, batch.at + BATCH_HEADER_BYTES + 8).map(Some)
         }
-        Harm::Snapshot => {
+        Corruption::Snapshot => {
             let Some(path) = newest_snapshot(data) else { return Ok(None) };
             let length = usize::try_from(std::fs::metadata(&path)?.len())?;
             flip(&path, rng.random_range(64.min(length - 1)..length)).map(Some)
         }
-        Harm::View => {
+        Corruption::View => {
             let mut view = files::all_below(&data.join("view"));
             view.retain(|path| {
                 path.ends_with("db") || path.parent().is_some_and(|dir| dir.ends_with("values"))
@@ -131,17 +135,17 @@ fn harm(what: Harm, data: &Path, rng: &mut StdRng) -> anyhow::Result<Option<Stri
             let length = usize::try_from(std::fs::metadata(path)?.len())?;
             flip(path, rng.random_range(0..length)).map(Some)
         }
-        Harm::NoView => {
+        Corruption::NoView => {
             let view = data.join("view");
             let count = files::all_below(&view).len();
-            std::fs::remove_dir_all(&view).context("deleting the view")?;
-            Ok(Some(format!("{count} files of the view were deleted")))
+            std::fs::remove_dir_all(&view).context("deleting the state store")?;
+            Ok(Some(format!("{count} files of the state store were deleted")))
         }
-        Harm::TornTail => torn_tail(&data.join("wal"), rng),
+        Corruption::TornTail => torn_tail(&data.join("wal"), rng),
     }
 }
 
-/// Appends the beginning of a batch with the next number, as a write leaves it that the power ended.
+/// Appends the start of a batch with the next number, like a write interrupted by a power failure.
 fn torn_tail(wal: &Path, rng: &mut StdRng) -> anyhow::Result<Option<String>> {
     let all = batches(wal)?;
     let Some(last) = all.last() else { return Ok(None) };
@@ -152,7 +156,7 @@ fn torn_tail(wal: &Path, rng: &mut StdRng) -> anyhow::Result<Option<String>> {
     let number = torn.get(8..16).and_then(|number| number.try_into().ok());
     let number = u64::from_le_bytes(number.context("a batch without a number")?) + 1;
     torn.splice(8..16, number.to_le_bytes());
-    // Its checksum is of the batch that it was copied from, and its end is missing.
+    // The checksum is that of the copied batch, and the end is missing.
     torn.truncate(rng.random_range(9..torn.len()));
     let at = last.at + last.length.next_multiple_of(8);
     if bytes.len() < at + torn.len() {
@@ -160,57 +164,65 @@ fn torn_tail(wal: &Path, rng: &mut StdRng) -> anyhow::Result<Option<String>> {
     }
     bytes.splice(at..at + torn.len(), torn.iter().copied());
     files::write(&last.segment, &bytes)?;
-    Ok(Some(format!("{} bytes of batch {number} stand at {at}", torn.len())))
+    Ok(Some(format!("{} bytes of batch {number} were written at offset {at}", torn.len())))
 }
 
 impl Damage {
-    /// Stops the server as fits the damage: rot is for a server that stopped in order, a torn tail for one that did not.
+    /// Stops the server to suit the corruption: cleanly for bit flips, with SIGKILL for a torn
+    /// tail.
     async fn stop(&self, server: &Server) -> anyhow::Result<()> {
-        if self.0 == Harm::TornTail { server.kill().await } else { server.stop().await }
+        if self.0 == Corruption::TornTail { server.kill().await } else { server.stop().await }
     }
 
-    /// What the server does about it, against what the documentation says. Whatever it does, it is a member that is well
-    /// afterwards, if that can be had: what comes later must not be judged by this.
-    async fn answer(&self, world: &World, server: &Server) -> anyhow::Result<Answer> {
+    /// Starts the server and compares its reaction with the documented one. Whatever the reaction,
+    /// the host ends up as a healthy member if possible, so that this fault does not affect the
+    /// evaluation of later ones.
+    async fn observe_reaction(&self, world: &World, server: &Server) -> anyhow::Result<Reaction> {
         let before = server.log_length();
-        world.registry().note(server.spawn().await?);
-        let refuses = matches!(self.0, Harm::Log | Harm::Vote);
+        world.registry().register_process(server.spawn().await?);
+        let refuses = matches!(self.0, Corruption::Log | Corruption::Vote);
         let ended = if refuses {
-            server.wait_ended(ANSWER).await.ok().flatten()
+            server.wait_ended(REACTION_TIMEOUT).await.ok().flatten()
         } else {
-            self.wait_said(server, before).await?
+            self.wait_for_message(server, before).await?
         };
         let lines = server.lines_since(before);
         let code = ended.map(|status| status.code());
         let answer = judge(self.0, code, &lines);
         if refuses || code.is_some() {
             let (old, new) = world.replace(server).await?;
-            let replaced = format!("; node {new} took the place of node {old}");
-            return Ok(answer.map(|said| said + &replaced).map_err(|said| said + &replaced));
+            let replaced = format!("; node {new} replaced node {old}");
+            return Ok(answer
+                .map(|logged| logged + &replaced)
+                .map_err(|logged| logged + &replaced));
         }
-        if let Err(error) = world.healthy(ANSWER).await {
-            return Ok(Err(format!("it is not well again: {error:#}; it said: {}", told(&answer))));
+        if let Err(error) = world.wait_healthy(REACTION_TIMEOUT).await {
+            return Ok(Err(format!(
+                "the cluster did not become healthy: {error:#}; log: {}",
+                reaction_text(&answer)
+            )));
         }
-        // It is well, and must not have died of it meanwhile.
+        // The cluster is healthy, but the server must not have crashed in the meantime.
         match server.ended().await? {
             Some(status) => Ok(Err(format!("it ended ({status}): {}", server.last_line()))),
             None => Ok(answer),
         }
     }
 
-    /// Waits until a server has said what it has to say, or has ended, or the time is over; how it ended.
-    async fn wait_said(
+    /// Waits until the server logs the expected message, exits, or the timeout expires. Returns the
+    /// exit status if it exited.
+    async fn wait_for_message(
         &self,
         server: &Server,
         before: u64,
     ) -> anyhow::Result<Option<std::process::ExitStatus>> {
-        let deadline = Instant::now() + ANSWER;
+        let deadline = Instant::now() + REACTION_TIMEOUT;
         loop {
             if let Some(status) = server.ended().await? {
                 return Ok(Some(status));
             }
-            let said = judge(self.0, None, &server.lines_since(before)).is_ok();
-            if said || Instant::now() >= deadline {
+            let logged = judge(self.0, None, &server.lines_since(before)).is_ok();
+            if logged || Instant::now() >= deadline {
                 return Ok(None);
             }
             tokio::time::sleep(Duration::from_millis(50)).await;
@@ -218,87 +230,98 @@ impl Damage {
     }
 }
 
-fn told(answer: &Answer) -> &str {
+fn reaction_text(answer: &Reaction) -> &str {
     match answer {
-        Ok(said) | Err(said) => said,
+        Ok(logged) | Err(logged) => logged,
     }
 }
 
-/// What a server did about damage: as docs/operations.md says, or otherwise.
-type Answer = Result<String, String>;
+/// A description of a server's reaction to corruption: `Ok` if it is the documented one.
+type Reaction = Result<String, String>;
 
-/// How long a server may take to answer damage: it checks all its data, and a snapshot in the background.
-const ANSWER: Duration = Duration::from_secs(60);
-/// The last line of a server that refuses to start.
-const REFUSED: &str = "the server can't start";
+/// Time a server may take to react to corruption. It verifies all its data, and verifies snapshots
+/// in the background.
+const REACTION_TIMEOUT: Duration = Duration::from_secs(60);
+/// The last log message of a server that refuses to start.
+const REFUSAL_MESSAGE: &str = "the server can't start";
 
-/// The lines of which one has to be said, word by word; for [`REFUSED`], what its error begins with.
-const fn due(harm: Harm) -> &'static [&'static str] {
+/// Returns the exact log messages of which one must appear. For [`REFUSAL_MESSAGE`], returns the prefix of
+/// its error.
+const fn expected_messages(harm: Corruption) -> &'static [&'static str] {
     match harm {
-        Harm::Log | Harm::Vote => &["the log is damaged"],
-        Harm::Snapshot => &["skipping a damaged snapshot", "a published snapshot is damaged"],
-        // Where the bit lies in no record, the check of all records is the answer.
-        Harm::View => &[
-            "the view is thrown away and rebuilt",
-            "the view was not closed cleanly: checking all its records",
+        Corruption::Log | Corruption::Vote => &["the log is damaged"],
+        Corruption::Snapshot => &["skipping a damaged snapshot", "a published snapshot is damaged"],
+        // If the flipped bit is in no record, the expected reaction is the check of all records.
+        Corruption::View => &[
+            "the state store is discarded and rebuilt",
+            "the state store was not closed cleanly: checking all its records",
         ],
-        Harm::NoView => &[
-            "the view is thrown away and rebuilt",
-            "the view is empty; replaying the log from its beginning",
+        Corruption::NoView => &[
+            "the state store is discarded and rebuilt",
+            "the state store is empty; replaying the log from its beginning",
         ],
-        Harm::TornTail => &["a torn tail of the log is dropped"],
+        Corruption::TornTail => &["a torn tail of the log is dropped"],
     }
 }
 
-/// Holds what a server did against what it should have done. `code` is that of its end, if it ended; the code itself is missing
-/// if a signal ended it.
-fn judge(harm: Harm, code: Option<Option<i32>>, lines: &[Line]) -> Answer {
+/// Compares a server's reaction with the expected one. `code` is `None` if the server is running,
+/// and `Some(None)` if a signal terminated it.
+fn judge(harm: Corruption, code: Option<Option<i32>>, lines: &[LogLine]) -> Reaction {
     let last = lines.last().map_or_else(|| "nothing".to_owned(), ToString::to_string);
     match (harm, code) {
-        (Harm::Log | Harm::Vote, Some(Some(1))) => {
-            let refusal = lines.last().filter(|line| line.message == REFUSED);
+        (Corruption::Log | Corruption::Vote, Some(Some(1))) => {
+            let refusal = lines.last().filter(|line| line.message == REFUSAL_MESSAGE);
             let error = refusal.map(|line| line.field("error")).unwrap_or_default();
-            let names_it = due(harm).iter().any(|due| error.starts_with(due));
+            let names_it = expected_messages(harm)
+                .iter()
+                .any(|expected_messages| error.starts_with(expected_messages));
             if names_it {
                 Ok(format!("it refused to start: {error}"))
             } else {
                 Err(format!("it refused with: {last}"))
             }
         }
-        (Harm::Log | Harm::Vote, None) => {
-            Err(format!("it should refuse to start, and runs; it said: {last}"))
+        (Corruption::Log | Corruption::Vote, None) => {
+            Err(format!("it should refuse to start, and runs; log: {last}"))
         }
         (_, Some(code)) => Err(format!("it ended with {code:?}: {last}")),
         (_, None) => {
-            let said = lines.iter().find(|line| due(harm).contains(&line.message.as_str()));
-            said.map(|line| format!("it started: {line}"))
-                .ok_or_else(|| format!("it started and did not speak of it; it said: {last}"))
+            let logged =
+                lines.iter().find(|line| expected_messages(harm).contains(&line.message.as_str()));
+            logged
+                .map(|line| format!("it started: {line}"))
+                .ok_or_else(|| format!("it started without logging the corruption; log: {last}"))
         }
     }
 }
 
 impl Fault for Damage {
-    fn install<'a>(&'a mut self, world: &'a World, rng: &'a mut StdRng) -> Step<'a, Hit> {
+    fn install<'a>(&'a mut self, world: &'a World, rng: &'a mut StdRng) -> Step<'a, Injection> {
         Box::pin(async move {
-            let whom = if self.0 == Harm::Snapshot { Whom::WithSnapshot } else { Whom::Any };
+            let whom = if self.0 == Corruption::Snapshot {
+                TargetSelector::WithSnapshot
+            } else {
+                TargetSelector::Any
+            };
             let (hit, target) = targets(world, whom, rng).await?;
-            let server = *hit.first().context("nobody")?;
-            risk(&hit);
+            let server = *hit.first().context("no target server")?;
+            mark_at_risk(&hit);
             self.stop(server).await?;
             let Some(done) = harm(self.0, &server.data_dir(), rng)? else {
-                return Ok(Hit::skipped(&hit, target, "there is nothing yet to damage"));
+                return Ok(Injection::skipped(&hit, target, "there is nothing yet to damage"));
             };
-            let event = Hit::seen(&hit, target, "");
-            let answer = self.answer(world, server).await.with_context(|| done.clone())?;
-            let seen = format!("{done}; {}", told(&answer));
+            let event = Injection::observed(&hit, target, "");
+            let answer =
+                self.observe_reaction(world, server).await.with_context(|| done.clone())?;
+            let seen = format!("{done}; {}", reaction_text(&answer));
             let what = format!("{:?} at {}: {seen}", self.0, event.target);
             world.finding("damage", answer.is_err(), what);
-            Ok(Hit { effect: crate::history::Effect::Installed { seen }, ..event })
+            Ok(Injection { effect: crate::history::Effect::Installed { seen }, ..event })
         })
     }
 
     fn heal<'a>(&'a mut self, world: &'a World) -> Step<'a, String> {
-        Box::pin(restore(world))
+        Box::pin(restart_stopped(world))
     }
 }
 
@@ -308,11 +331,11 @@ mod tests {
     use rand::SeedableRng as _;
 
     fn segment(path: &Path, batches: u64) {
-        let mut bytes = vec![0; HEADER];
+        let mut bytes = vec![0; SEGMENT_HEADER_BYTES];
         for number in 1..=batches {
             let mut batch = [MAGIC, &40_u32.to_le_bytes(), &number.to_le_bytes()].concat();
-            batch.resize(BATCH + 40, 1);
-            batch[BATCH] = if number == 2 { VOTE } else { 2 };
+            batch.resize(BATCH_HEADER_BYTES + 40, 1);
+            batch[BATCH_HEADER_BYTES] = if number == 2 { VOTE } else { 2 };
             bytes.extend(batch);
         }
         bytes.resize(bytes.len() + 4096, 0);
@@ -320,7 +343,7 @@ mod tests {
     }
 
     #[test]
-    fn batches_of_a_log_are_found_and_a_torn_one_stands_behind_the_last() {
+    fn torn_batch_is_appended_after_the_last_batch() {
         let dir = tempfile::tempdir().unwrap();
         let wal = dir.path().join("wal");
         std::fs::create_dir(&wal).unwrap();
@@ -329,16 +352,16 @@ mod tests {
         assert_eq!(batches(&wal).unwrap().len(), 30);
         let mut rng = StdRng::seed_from_u64(1);
         let before = std::fs::read(&path).unwrap();
-        let torn = harm(Harm::TornTail, dir.path(), &mut rng).unwrap().unwrap();
+        let torn = harm(Corruption::TornTail, dir.path(), &mut rng).unwrap().unwrap();
         assert!(torn.contains("batch 31"), "{torn}");
         let after = std::fs::read(&path).unwrap();
-        let end = HEADER + 30 * (BATCH + 40);
+        let end = SEGMENT_HEADER_BYTES + 30 * (BATCH_HEADER_BYTES + 40);
         assert!(after[..end] == before[..end] && after.len() == before.len());
         assert!(after[end..].starts_with(MAGIC));
     }
 
     #[test]
-    fn rot_changes_one_byte_of_what_it_names() {
+    fn corruption_changes_one_byte_of_its_target() {
         let dir = tempfile::tempdir().unwrap();
         let wal = dir.path().join("wal");
         std::fs::create_dir(&wal).unwrap();
@@ -346,40 +369,55 @@ mod tests {
         segment(&path, 30);
         let before = std::fs::read(&path).unwrap();
         let mut rng = StdRng::seed_from_u64(1);
-        harm(Harm::Vote, dir.path(), &mut rng).unwrap().unwrap();
+        harm(Corruption::Vote, dir.path(), &mut rng).unwrap().unwrap();
         let after = std::fs::read(&path).unwrap();
         let changed: Vec<_> = (0..before.len()).filter(|at| before[*at] != after[*at]).collect();
-        assert_eq!(changed, [HEADER + (BATCH + 40) + BATCH + 8], "the vote is in the second batch");
-        assert_eq!(harm(Harm::Snapshot, dir.path(), &mut rng).unwrap(), None, "there is none");
+        assert_eq!(
+            changed,
+            [SEGMENT_HEADER_BYTES + (BATCH_HEADER_BYTES + 40) + BATCH_HEADER_BYTES + 8],
+            "the vote is in the second batch"
+        );
+        assert_eq!(
+            harm(Corruption::Snapshot, dir.path(), &mut rng).unwrap(),
+            None,
+            "there is none"
+        );
     }
 
-    fn said(message: &str, error: &str) -> Line {
+    fn logged(message: &str, error: &str) -> LogLine {
         let line = serde_json::json!({
             "timestamp": "", "level": "ERROR", "message": message, "error": error,
         });
-        Line::parse(&line.to_string()).unwrap()
+        LogLine::parse(&line.to_string()).unwrap()
     }
 
     #[test]
-    fn rot_of_the_log_has_to_be_refused_with_its_reason() {
-        let right =
-            [said("x", ""), said(REFUSED, "the log is damaged: batch 3 (file a, offset 9)")];
-        assert!(judge(Harm::Log, Some(Some(1)), &right).is_ok());
-        let wrong = [said(REFUSED, "IDENTITY is damaged")];
-        assert!(judge(Harm::Log, Some(Some(1)), &wrong).is_err());
-        assert!(judge(Harm::Vote, None, &right).unwrap_err().contains("should refuse"));
-        assert!(judge(Harm::Vote, Some(None), &right).is_err(), "a panic is no answer");
-        assert!(judge(Harm::Vote, Some(Some(70)), &right).is_err());
+    fn corrupt_wal_must_be_refused_with_the_reason() {
+        let right = [
+            logged("x", ""),
+            logged(REFUSAL_MESSAGE, "the log is damaged: batch 3 (file a, offset 9)"),
+        ];
+        assert!(judge(Corruption::Log, Some(Some(1)), &right).is_ok());
+        let wrong = [logged(REFUSAL_MESSAGE, "IDENTITY is damaged")];
+        assert!(judge(Corruption::Log, Some(Some(1)), &wrong).is_err());
+        assert!(judge(Corruption::Vote, None, &right).unwrap_err().contains("should refuse"));
+        assert!(judge(Corruption::Vote, Some(None), &right).is_err(), "a panic is no answer");
+        assert!(judge(Corruption::Vote, Some(Some(70)), &right).is_err());
     }
 
     #[test]
-    fn what_can_be_made_again_has_to_be_made_again_and_told() {
-        for harm in [Harm::Snapshot, Harm::View, Harm::NoView, Harm::TornTail] {
-            for message in due(harm) {
-                assert!(judge(harm, None, &[said(message, ""), said("x", "")]).is_ok());
+    fn recoverable_corruption_must_be_repaired_and_logged() {
+        for harm in
+            [Corruption::Snapshot, Corruption::View, Corruption::NoView, Corruption::TornTail]
+        {
+            for message in expected_messages(harm) {
+                assert!(judge(harm, None, &[logged(message, ""), logged("x", "")]).is_ok());
             }
-            assert!(judge(harm, None, &[said("ready to serve", "")]).is_err(), "{harm:?}");
-            assert!(judge(harm, Some(Some(1)), &[said(REFUSED, "")]).is_err(), "{harm:?}");
+            assert!(judge(harm, None, &[logged("ready to serve", "")]).is_err(), "{harm:?}");
+            assert!(
+                judge(harm, Some(Some(1)), &[logged(REFUSAL_MESSAGE, "")]).is_err(),
+                "{harm:?}"
+            );
         }
     }
 }

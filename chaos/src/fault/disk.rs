@@ -1,4 +1,4 @@
-//! Disks that are full, or hang.
+//! Full and hung disks.
 
 use std::process::Stdio;
 use std::time::Duration;
@@ -8,14 +8,17 @@ use holdfast_devtools::local_cluster::http_get;
 use rand::rngs::StdRng;
 use tokio::process::{Child, Command};
 
-use super::{Fault, Hit, SEEN, Step, Whom, restore, risk, targets, watch};
+use super::{
+    EFFECT_TIMEOUT, Fault, Injection, Step, TargetSelector, mark_at_risk, poll_until,
+    restart_stopped, targets,
+};
 use crate::env::command::call;
 use crate::env::{Server, World, files};
 
-/// All the room is taken.
-pub(crate) struct DiskFull(pub(crate) Whom);
+/// Fills a disk completely.
+pub(crate) struct DiskFull(pub(crate) TargetSelector);
 
-/// The value of a metric of a server.
+/// Returns the value of a server's metric.
 pub(crate) async fn metric(server: &Server, name: &str) -> Option<f64> {
     let (_, page) = http_get(&server.addresses.http, "/metrics").await.ok()?;
     let line = page.lines().find_map(|line| line.strip_prefix(name)?.strip_prefix(' '))?;
@@ -23,25 +26,25 @@ pub(crate) async fn metric(server: &Server, name: &str) -> Option<f64> {
 }
 
 impl Fault for DiskFull {
-    fn install<'a>(&'a mut self, world: &'a World, rng: &'a mut StdRng) -> Step<'a, Hit> {
+    fn install<'a>(&'a mut self, world: &'a World, rng: &'a mut StdRng) -> Step<'a, Injection> {
         Box::pin(async move {
             let (hit, target) = targets(world, self.0, rng).await?;
             let mut taken = 0;
             for server in &hit {
                 taken += server.disk.as_ref().context("no disk of its own")?.fill()?;
             }
-            let first = *hit.first().context("nobody")?;
-            let low = watch(SEEN, || async {
+            let first = *hit.first().context("no target server")?;
+            let low = poll_until(EFFECT_TIMEOUT, || async {
                 metric(first, "holdfast_disk_low").await.filter(|low| *low > 0.0)
             })
             .await;
             let seen = format!("{} MiB were taken, nothing is left", taken >> 20);
-            Ok(Hit::seen(
+            Ok(Injection::observed(
                 &hit,
                 target,
                 match low {
-                    Some(_) => format!("{seen}; the server says disk_low"),
-                    None => format!("{seen}; the server doesn't say disk_low"),
+                    Some(_) => format!("{seen}; the server reports disk_low"),
+                    None => format!("{seen}; the server does not report disk_low"),
                 },
             ))
         })
@@ -52,28 +55,29 @@ impl Fault for DiskFull {
             for disk in world.servers().iter().filter_map(|server| server.disk.as_ref()) {
                 disk.free()?;
             }
-            restore(world).await
+            restart_stopped(world).await
         })
     }
 }
 
-/// Every write and fsync hangs: the file system is frozen.
+/// Freezes the file system, so that every write and fsync hangs.
 pub(crate) struct HungDisk {
-    pub(crate) whom: Whom,
+    pub(crate) whom: TargetSelector,
     guard: Option<Child>,
 }
 
-/// The file system goes on by itself after this time, whatever becomes of this process: even `kill -9` waits for it.
-const THAW: &str = "45";
+/// Seconds after which the file system is thawed automatically, whatever happens to this process.
+/// Even `kill -9` has to wait for the thaw.
+const AUTO_THAW_SECONDS: &str = "45";
 
 impl HungDisk {
-    pub(crate) const fn new(whom: Whom) -> Self {
+    pub(crate) const fn new(whom: TargetSelector) -> Self {
         Self { whom, guard: None }
     }
 }
 
-/// How many threads of a process wait for a disk and can't be interrupted.
-fn hanging(pid: u32) -> usize {
+/// Returns the number of a process's threads in uninterruptible sleep.
+fn blocked_threads(pid: u32) -> usize {
     let tasks = files::entries(std::path::Path::new(&format!("/proc/{pid}/task")));
     let hangs = |task: &std::path::PathBuf| {
         let stat = std::fs::read_to_string(task.join("stat")).unwrap_or_default();
@@ -83,27 +87,29 @@ fn hanging(pid: u32) -> usize {
 }
 
 impl Fault for HungDisk {
-    fn install<'a>(&'a mut self, world: &'a World, rng: &'a mut StdRng) -> Step<'a, Hit> {
+    fn install<'a>(&'a mut self, world: &'a World, rng: &'a mut StdRng) -> Step<'a, Injection> {
         Box::pin(async move {
             let (hit, target) = targets(world, self.whom, rng).await?;
-            risk(&hit);
-            let server = *hit.first().context("nobody")?;
+            mark_at_risk(&hit);
+            let server = *hit.first().context("no target server")?;
             let disk = server.disk.as_ref().context("no disk of its own")?;
-            let point = disk.point().display().to_string();
-            // It outlives this process on purpose.
+            let point = disk.mount_point().display().to_string();
+            // The guard deliberately outlives this process.
             let mut guard = Command::new("sh");
-            guard.args(["-c", "sleep \"$0\"; exec fsfreeze -u \"$1\"", THAW, &point]);
+            guard.args(["-c", "sleep \"$0\"; exec fsfreeze -u \"$1\"", AUTO_THAW_SECONDS, &point]);
             guard.stdin(Stdio::null()).stdout(Stdio::null()).stderr(Stdio::null()).process_group(0);
             let guard = guard.spawn().context("a guard that thaws")?;
-            world.registry().note(guard.id().unwrap_or(0));
+            world.registry().register_process(guard.id().unwrap_or(0));
             self.guard = Some(guard);
             call("fsfreeze", &["-f", &point]).await?;
-            let seen = watch(SEEN, || async {
-                Some(hanging(server.pid()?)).filter(|threads| *threads > 0)
+            let seen = poll_until(EFFECT_TIMEOUT, || async {
+                Some(blocked_threads(server.pid()?)).filter(|threads| *threads > 0)
             });
             Ok(match seen.await {
-                Some(threads) => Hit::seen(&hit, target, format!("{threads} threads in state D")),
-                None => Hit::unseen(&hit, target, "frozen, and no thread hangs"),
+                Some(threads) => {
+                    Injection::observed(&hit, target, format!("{threads} threads in state D"))
+                }
+                None => Injection::unobserved(&hit, target, "frozen, and no thread hangs"),
             })
         })
     }
@@ -111,15 +117,16 @@ impl Fault for HungDisk {
     fn heal<'a>(&'a mut self, world: &'a World) -> Step<'a, String> {
         Box::pin(async move {
             for disk in world.servers().iter().filter_map(|server| server.disk.as_ref()) {
-                // An error if it is not frozen, as all but one.
-                drop(call("fsfreeze", &["-u", &disk.point().display().to_string()]).await);
+                // This fails for a disk that is not frozen, which is all but one.
+                drop(call("fsfreeze", &["-u", &disk.mount_point().display().to_string()]).await);
             }
             if let Some(mut guard) = self.guard.take() {
                 guard.kill().await.context("ending the guard")?;
             }
-            // A server that saw its disk hang may be about to end: it says so at once.
+            // A server that detected its hung disk may be about to exit; it reports that
+            // immediately.
             tokio::time::sleep(Duration::from_millis(300)).await;
-            restore(world).await
+            restart_stopped(world).await
         })
     }
 }

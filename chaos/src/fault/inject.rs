@@ -1,4 +1,5 @@
-//! System calls that fail, are slow, or are the last thing that a process does: strace, attached to a running server.
+//! Makes system calls fail, delays them, or kills the process at one, by attaching strace to a
+//! running server.
 
 use std::path::PathBuf;
 use std::process::Stdio;
@@ -9,19 +10,21 @@ use rand::Rng as _;
 use rand::rngs::StdRng;
 use tokio::process::{Child, Command};
 
-use super::{Fault, Hit, Step, Whom, restore, risk, targets, watch};
+use super::{
+    Fault, Injection, Step, TargetSelector, mark_at_risk, poll_until, restart_stopped, targets,
+};
 use crate::env::{Server, World, files};
 
-/// What becomes of a system call.
+/// The fault injected into a system call.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub(crate) enum Evil {
-    /// fsync of the log fails with EIO.
+pub(crate) enum SyscallFault {
+    /// An fsync of the WAL fails with EIO.
     SyncEio,
-    /// A write to the log fails with EIO.
+    /// A write to the WAL fails with EIO.
     WriteEio,
-    /// A write to the log fails with ENOSPC.
+    /// A write to the WAL fails with ENOSPC.
     WriteNoSpace,
-    /// fsync of the log fails with ENOSPC.
+    /// An fsync of the WAL fails with ENOSPC.
     SyncNoSpace,
     /// The process is killed as it enters its n-th fsync.
     KillAtSync,
@@ -29,33 +32,33 @@ pub(crate) enum Evil {
     SlowSync,
 }
 
-/// A server under strace.
+/// Injects a system call fault into a server with strace.
 pub(crate) struct Inject {
-    evil: Evil,
-    whom: Whom,
+    syscall_fault: SyscallFault,
+    whom: TargetSelector,
     strace: Option<Child>,
 }
 
 impl Inject {
-    pub(crate) const fn new(evil: Evil, whom: Whom) -> Self {
-        Self { evil, whom, strace: None }
+    pub(crate) const fn new(syscall_fault: SyscallFault, whom: TargetSelector) -> Self {
+        Self { syscall_fault, whom, strace: None }
     }
 
     fn expression(&self, rng: &mut StdRng) -> (&'static str, String) {
         let sync = "fdatasync";
-        match self.evil {
-            Evil::SyncEio => (sync, "error=EIO:when=1".to_owned()),
-            Evil::SyncNoSpace => (sync, "error=ENOSPC:when=1".to_owned()),
-            Evil::WriteEio => ("pwrite64", "error=EIO:when=1".to_owned()),
-            Evil::WriteNoSpace => ("pwrite64", "error=ENOSPC:when=1".to_owned()),
-            Evil::KillAtSync => {
+        match self.syscall_fault {
+            SyscallFault::SyncEio => (sync, "error=EIO:when=1".to_owned()),
+            SyscallFault::SyncNoSpace => (sync, "error=ENOSPC:when=1".to_owned()),
+            SyscallFault::WriteEio => ("pwrite64", "error=EIO:when=1".to_owned()),
+            SyscallFault::WriteNoSpace => ("pwrite64", "error=ENOSPC:when=1".to_owned()),
+            SyscallFault::KillAtSync => {
                 (sync, format!("signal=KILL:when={}", rng.random_range(1..=40_u32)))
             }
-            Evil::SlowSync => (sync, "delay_exit=200ms".to_owned()),
+            SyscallFault::SlowSync => (sync, "delay_exit=200ms".to_owned()),
         }
     }
 
-    /// Attaches strace to a server's calls on its log.
+    /// Attaches strace to a server. Returns the path of the trace file.
     async fn attach(
         &mut self,
         world: &World,
@@ -68,8 +71,9 @@ impl Inject {
         let mut command = Command::new("strace");
         command.args(["-f", "-qq", "-o"]).arg(&trace);
         command.args(["-e", &format!("trace={call}"), "-e", &format!("inject={call}:{what}")]);
-        // The n-th call and slowness are for the whole server, errors for its log: of others nobody promises anything.
-        if !matches!(self.evil, Evil::SlowSync | Evil::KillAtSync) {
+        // The kill and the delay apply to the whole server. Errors apply only to the WAL, because
+        // no behaviour is guaranteed for other files.
+        if !matches!(self.syscall_fault, SyscallFault::SlowSync | SyscallFault::KillAtSync) {
             for segment in files::entries(&server.data_dir().join("wal")) {
                 command.arg("-P").arg(segment);
             }
@@ -77,42 +81,46 @@ impl Inject {
         command.args(["-p", &pid.to_string()]);
         command.stdin(Stdio::null()).stdout(Stdio::null()).stderr(Stdio::null());
         let strace = command.kill_on_drop(true).spawn().context("starting strace")?;
-        world.registry().note(strace.id().unwrap_or(0));
+        world.registry().register_process(strace.id().unwrap_or(0));
         self.strace = Some(strace);
         Ok(trace)
     }
 }
 
 impl Fault for Inject {
-    fn install<'a>(&'a mut self, world: &'a World, rng: &'a mut StdRng) -> Step<'a, Hit> {
+    fn install<'a>(&'a mut self, world: &'a World, rng: &'a mut StdRng) -> Step<'a, Injection> {
         Box::pin(async move {
             let (hit, target) = targets(world, self.whom, rng).await?;
-            risk(&hit);
-            let server = *hit.first().context("nobody")?;
+            mark_at_risk(&hit);
+            let server = *hit.first().context("no target server")?;
             let before = server.log_length();
             let trace = self.attach(world, server, rng).await?;
-            if self.evil == Evil::SlowSync {
-                let delayed = watch(Duration::from_secs(10), || async {
+            if self.syscall_fault == SyscallFault::SlowSync {
+                let delayed = poll_until(Duration::from_secs(10), || async {
                     let text = std::fs::read_to_string(&trace).unwrap_or_default();
                     Some(text.matches("DELAYED").count()).filter(|count| *count > 0)
                 });
                 return Ok(match delayed.await {
-                    Some(count) => Hit::seen(&hit, target, format!("{count} calls were delayed")),
-                    None => Hit::unseen(&hit, target, "no call was delayed"),
+                    Some(count) => {
+                        Injection::observed(&hit, target, format!("{count} calls were delayed"))
+                    }
+                    None => Injection::unobserved(&hit, target, "no call was delayed"),
                 });
             }
             let ended = server.wait_ended(Duration::from_secs(15)).await;
             let lines = server.lines_since(before);
             let last = lines.last().map(ToString::to_string).unwrap_or_default();
             Ok(match ended {
-                Ok(Some(status)) if self.evil == Evil::KillAtSync => {
-                    Hit::seen(&hit, target, format!("ended at an fsync: {status}"))
+                Ok(Some(status)) if self.syscall_fault == SyscallFault::KillAtSync => {
+                    Injection::observed(&hit, target, format!("ended at an fsync: {status}"))
                 }
-                Ok(Some(status)) if last.contains("failed") || last.contains("can't go on") => {
-                    Hit::seen(&hit, target, format!("ended ({status}): {last}"))
+                Ok(Some(status)) if last.contains("failed") || last.contains("cannot continue") => {
+                    Injection::observed(&hit, target, format!("ended ({status}): {last}"))
                 }
-                Ok(status) => Hit::unseen(&hit, target, format!("ended {status:?}: {last}")),
-                Err(error) => Hit::unseen(&hit, target, error.to_string()),
+                Ok(status) => {
+                    Injection::unobserved(&hit, target, format!("ended {status:?}: {last}"))
+                }
+                Err(error) => Injection::unobserved(&hit, target, error.to_string()),
             })
         })
     }
@@ -122,7 +130,7 @@ impl Fault for Inject {
             if let Some(mut strace) = self.strace.take() {
                 strace.kill().await.context("ending strace")?;
             }
-            restore(world).await
+            restart_stopped(world).await
         })
     }
 }

@@ -1,4 +1,4 @@
-//! Links that are bad, not cut: loss, duplicates, little bandwidth, delay.
+//! Degraded links: packet loss, duplication, low bandwidth and delay.
 
 use std::cmp::Reverse;
 use std::collections::BinaryHeap;
@@ -12,37 +12,39 @@ use rand::SeedableRng as _;
 use rand::rngs::StdRng;
 use tokio::process::{Child, Command};
 
-use super::partition::{load, network, watch_counters};
-use super::{Fault, Hit, SEEN, Step, Whom, restore, targets, watch};
+use super::partition::{load_rules, network, watch_counters};
+use super::{
+    EFFECT_TIMEOUT, Fault, Injection, Step, TargetSelector, poll_until, restart_stopped, targets,
+};
 use crate::env::command::call;
-use crate::env::network::LINK;
+use crate::env::network::INTERFACE;
 use crate::env::proxy::{CLIENTS, Proxy, Rule, Rules};
 use crate::env::{Server, World};
 
-/// What is bad.
+/// The kind of degradation.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub(crate) enum Bad {
-    /// A fifth of the packets is lost.
+pub(crate) enum Degradation {
+    /// 20% of the packets are lost.
     Loss,
     /// Each packet is sent twice.
     Duplicates,
-    /// 256 kbit a second.
+    /// The bandwidth is limited to 256 kbit/s.
     Thin,
-    /// Each packet comes 50 ms late.
+    /// Each packet is delayed by 50 ms.
     Delay,
-    /// Each packet comes 5 to 105 ms late, in another order.
+    /// Each packet is delayed by 5 to 105 ms, which reorders packets.
     Jitter,
 }
 
-/// A bad link of one host, to everybody.
+/// Degrades one host's link to all other hosts and to the clients.
 pub(crate) struct Link {
-    bad: Bad,
+    degradation: Degradation,
     delayer: Option<Child>,
 }
 
 impl Link {
-    pub(crate) const fn new(bad: Bad) -> Self {
-        Self { bad, delayer: None }
+    pub(crate) const fn new(degradation: Degradation) -> Self {
+        Self { degradation, delayer: None }
     }
 }
 
@@ -56,12 +58,12 @@ const DUPLICATES: &str = "table netdev chaos\ndelete table netdev chaos\ntable n
 const CLEAR: &str = "table inet chaos\ndelete table inet chaos\n\
     table netdev chaos\ndelete table netdev chaos\n";
 
-async fn inside(server: &Server, words: &[&str]) -> anyhow::Result<String> {
+async fn run_in_namespace(server: &Server, words: &[&str]) -> anyhow::Result<String> {
     let [program, namespace] = network(server)?.enter();
     call(&program, &[&[namespace.as_str()], words].concat()).await
 }
 
-/// How long a connection to a server takes to be made.
+/// Measures the time to establish a connection to a server.
 async fn connect_time(server: &Server) -> anyhow::Result<Duration> {
     let before = Instant::now();
     let connected = tokio::net::TcpStream::connect(&server.addresses.http);
@@ -83,16 +85,19 @@ impl Link {
         command.arg(namespace).arg(own).arg("delay-packets").args(numbers);
         command.stdin(Stdio::null()).kill_on_drop(true);
         let delayer = command.process_group(0).spawn().context("starting the delayer")?;
-        world.registry().note(delayer.id().unwrap_or(0));
+        world.registry().register_process(delayer.id().unwrap_or(0));
         self.delayer = Some(delayer);
         let rule = ["-p", "tcp", "-j", "NFQUEUE", "--queue-num", QUEUE, "--queue-bypass"];
-        inside(server, &[&["iptables-legacy", "-A", "INPUT", "-i", LINK][..], &rule].concat())
-            .await
-            .map(drop)
+        run_in_namespace(
+            server,
+            &[&["iptables-legacy", "-A", "INPUT", "-i", INTERFACE][..], &rule].concat(),
+        )
+        .await
+        .map(drop)
     }
 
     async fn seen_delayed(server: &Server, before: Duration, base: u64) -> Option<String> {
-        watch(SEEN, || async {
+        poll_until(EFFECT_TIMEOUT, || async {
             let now = connect_time(server).await.ok()?;
             let enough = now > before && now >= Duration::from_millis(base);
             enough.then(|| format!("a connection takes {now:.1?}, it took {before:.1?}"))
@@ -101,7 +106,7 @@ impl Link {
     }
 }
 
-/// This program, also where a test is what runs.
+/// Returns the path of the `holdfast-chaos` binary, also when called from a test.
 fn own_program() -> Option<std::path::PathBuf> {
     let own = std::env::current_exe().ok()?;
     let name = "holdfast-chaos";
@@ -109,13 +114,14 @@ fn own_program() -> Option<std::path::PathBuf> {
     dirs.map(|dir| dir.join(name)).find(|path| path.is_file())
 }
 
-/// The rules of the proxy for a bad link of a host; none for what it can't do.
-fn rules(bad: Bad, host: u64, hosts: &[u64]) -> Option<Rules> {
-    let (to, from) = match bad {
-        Bad::Delay => (Rule { delay: (50, 0), ..Rule::default() }, Rule::default()),
-        Bad::Jitter => (Rule { delay: (5, 100), ..Rule::default() }, Rule::default()),
-        Bad::Thin => (Rule::default(), Rule { rate: Some(32_000), ..Rule::default() }),
-        Bad::Loss | Bad::Duplicates => return None,
+/// Returns the proxy rules that degrade a host's link, or `None` if the proxy cannot emulate the
+/// fault.
+fn rules(degradation: Degradation, host: u64, hosts: &[u64]) -> Option<Rules> {
+    let (to, from) = match degradation {
+        Degradation::Delay => (Rule { delay: (50, 0), ..Rule::default() }, Rule::default()),
+        Degradation::Jitter => (Rule { delay: (5, 100), ..Rule::default() }, Rule::default()),
+        Degradation::Thin => (Rule::default(), Rule { rate: Some(32_000), ..Rule::default() }),
+        Degradation::Loss | Degradation::Duplicates => return None,
     };
     let others = hosts.iter().copied().filter(|other| *other != host).chain([CLIENTS]);
     Some(others.flat_map(|other| [((other, host), to), ((host, other), from)]).collect())
@@ -127,61 +133,68 @@ impl Link {
         world: &World,
         proxy: &Proxy,
         rng: &mut StdRng,
-    ) -> anyhow::Result<Hit> {
-        let (hit, target) = targets(world, Whom::Any, rng).await?;
-        let host = hit.first().context("nobody")?.host;
+    ) -> anyhow::Result<Injection> {
+        let (hit, target) = targets(world, TargetSelector::Any, rng).await?;
+        let host = hit.first().context("no target server")?.host;
         let hosts: Vec<u64> = world.all().map(|server| server.host).collect();
-        proxy.set(rules(self.bad, host, &hosts).context("a proxy can't do that")?);
-        let touched = watch(SEEN, || async { Some(proxy.touched()).filter(|n| *n > 0) }).await;
+        proxy.set(rules(self.degradation, host, &hosts).context("a proxy can't do that")?);
+        let touched =
+            poll_until(EFFECT_TIMEOUT, || async { Some(proxy.touched()).filter(|n| *n > 0) }).await;
         Ok(match touched {
-            Some(touched) => Hit::seen(&hit, target, format!("{touched} pieces had to wait")),
-            None => Hit::unseen(&hit, target, "nothing had to wait"),
+            Some(touched) => {
+                Injection::observed(&hit, target, format!("{touched} chunks were delayed"))
+            }
+            None => Injection::unobserved(&hit, target, "nothing was delayed"),
         })
     }
 }
 
 impl Fault for Link {
-    fn install<'a>(&'a mut self, world: &'a World, rng: &'a mut StdRng) -> Step<'a, Hit> {
+    fn install<'a>(&'a mut self, world: &'a World, rng: &'a mut StdRng) -> Step<'a, Injection> {
         Box::pin(async move {
             if let Some(proxy) = world.proxy() {
                 return self.by_proxy(world, proxy, rng).await;
             }
-            let (hit, target) = targets(world, Whom::Any, rng).await?;
-            let server = *hit.first().context("nobody")?;
+            let (hit, target) = targets(world, TargetSelector::Any, rng).await?;
+            let server = *hit.first().context("no target server")?;
             let counted = |count: Option<u64>| count.map(|n| format!("{n} packets counted"));
-            let seen = match self.bad {
-                Bad::Loss => {
-                    load(server, LOSS).await?;
+            let seen = match self.degradation {
+                Degradation::Loss => {
+                    load_rules(server, LOSS).await?;
                     counted(watch_counters(&hit, "inet").await)
                 }
-                Bad::Duplicates => {
-                    load(server, DUPLICATES).await?;
+                Degradation::Duplicates => {
+                    load_rules(server, DUPLICATES).await?;
                     counted(watch_counters(&hit, "netdev").await)
                 }
-                Bad::Thin => {
+                Degradation::Thin => {
                     let limit = ["rate", "256kbit", "burst", "4kb", "latency", "400ms"];
-                    let add = ["tc", "qdisc", "replace", "dev", LINK, "root", "tbf"];
-                    inside(server, &[&add[..], &limit].concat()).await?;
-                    watch(SEEN, || async {
-                        let shown = inside(server, &["tc", "-s", "qdisc", "show", "dev", LINK])
-                            .await
-                            .ok()?;
+                    let add = ["tc", "qdisc", "replace", "dev", INTERFACE, "root", "tbf"];
+                    run_in_namespace(server, &[&add[..], &limit].concat()).await?;
+                    poll_until(EFFECT_TIMEOUT, || async {
+                        let shown = run_in_namespace(
+                            server,
+                            &["tc", "-s", "qdisc", "show", "dev", INTERFACE],
+                        )
+                        .await
+                        .ok()?;
                         let over = shown.split("overlimits ").nth(1)?.split(' ').next()?;
                         let over = over.parse::<u64>().ok().filter(|count| *count > 0)?;
-                        Some(format!("{over} packets had to wait"))
+                        Some(format!("{over} packets were throttled"))
                     })
                     .await
                 }
-                Bad::Delay | Bad::Jitter => {
-                    let (base, jitter) = if self.bad == Bad::Delay { (50, 0) } else { (5, 100) };
+                Degradation::Delay | Degradation::Jitter => {
+                    let (base, jitter) =
+                        if self.degradation == Degradation::Delay { (50, 0) } else { (5, 100) };
                     let before = connect_time(server).await?;
                     self.delay(world, server, (base, jitter)).await?;
                     Self::seen_delayed(server, before, base).await
                 }
             };
             Ok(match seen {
-                Some(seen) => Hit::seen(&hit, target, seen),
-                None => Hit::unseen(&hit, target, "no packet was touched"),
+                Some(seen) => Injection::observed(&hit, target, seen),
+                None => Injection::unobserved(&hit, target, "no packet was touched"),
             })
         })
     }
@@ -192,64 +205,71 @@ impl Fault for Link {
                 proxy.set(Rules::new());
             }
             for server in world.servers().iter().filter(|server| server.network.is_some()) {
-                load(server, CLEAR).await?;
-                match self.bad {
-                    Bad::Thin => {
-                        // An error if there is none, as with all hosts but one.
-                        drop(inside(server, &["tc", "qdisc", "del", "dev", LINK, "root"]).await);
+                load_rules(server, CLEAR).await?;
+                match self.degradation {
+                    Degradation::Thin => {
+                        // This fails on a host without the qdisc, which is all but one.
+                        drop(
+                            run_in_namespace(
+                                server,
+                                &["tc", "qdisc", "del", "dev", INTERFACE, "root"],
+                            )
+                            .await,
+                        );
                     }
-                    Bad::Delay | Bad::Jitter => {
-                        inside(server, &["iptables-legacy", "-F", "INPUT"]).await?;
+                    Degradation::Delay | Degradation::Jitter => {
+                        run_in_namespace(server, &["iptables-legacy", "-F", "INPUT"]).await?;
                     }
-                    Bad::Loss | Bad::Duplicates => {}
+                    Degradation::Loss | Degradation::Duplicates => {}
                 }
             }
-            // After the rules: without a delayer the queue lets pass.
+            // Stop the delayer after removing the rules. Without a delayer, packets bypass the
+            // queue.
             if let Some(mut delayer) = self.delayer.take() {
                 delayer.kill().await.context("ending the delayer")?;
             }
-            restore(world).await
+            restart_stopped(world).await
         })
     }
 }
 
-/// A packet that waits.
-struct Waiting {
+/// A delayed packet.
+struct DelayedPacket {
     until: Instant,
     number: u64,
     packet: nfq::Message,
 }
 
-impl Waiting {
+impl DelayedPacket {
     const fn key(&self) -> (Instant, u64) {
         (self.until, self.number)
     }
 }
 
-impl PartialEq for Waiting {
+impl PartialEq for DelayedPacket {
     fn eq(&self, other: &Self) -> bool {
         self.key() == other.key()
     }
 }
 
-impl Eq for Waiting {}
+impl Eq for DelayedPacket {}
 
-impl PartialOrd for Waiting {
+impl PartialOrd for DelayedPacket {
     fn partial_cmp(&self, other: &Self) -> Option<std::cmp::Ordering> {
         Some(self.cmp(other))
     }
 }
 
-impl Ord for Waiting {
+impl Ord for DelayedPacket {
     fn cmp(&self, other: &Self) -> std::cmp::Ordering {
         self.key().cmp(&other.key())
     }
 }
 
-/// Lets each packet that the kernel hands to a queue go on after a while. Runs until it is killed.
+/// Delays each packet of a netfilter queue. Runs until the process is killed.
 ///
 /// # Errors
-/// If the queue can't be used.
+/// Fails if the queue cannot be used.
 pub fn delay_packets(queue: u16, base: u64, jitter: u64) -> anyhow::Result<()> {
     let mut from = Queue::open().context("opening a queue of packets")?;
     from.bind(queue).context("binding it")?;
@@ -262,7 +282,7 @@ pub fn delay_packets(queue: u16, base: u64, jitter: u64) -> anyhow::Result<()> {
             Ok(packet) => {
                 let wait = base + if jitter > 0 { rng.random_range(0..=jitter) } else { 0 };
                 let until = Instant::now() + Duration::from_millis(wait);
-                waiting.push(Reverse(Waiting { until, number, packet }));
+                waiting.push(Reverse(DelayedPacket { until, number, packet }));
                 number += 1;
             }
             Err(error) if error.kind() == std::io::ErrorKind::WouldBlock => {

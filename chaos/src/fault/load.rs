@@ -1,4 +1,4 @@
-//! Clients that misbehave: many connections, slow ones, messages that are too big.
+//! Misbehaving clients: connection floods, slow connections and oversized messages.
 
 use std::time::{Duration, Instant};
 
@@ -8,16 +8,16 @@ use tokio::io::AsyncWriteExt as _;
 use tokio::net::TcpStream;
 use tokio::task::JoinSet;
 
-use super::{Fault, Hit, Step, Whom, restore, targets};
+use super::{Fault, Injection, Step, TargetSelector, restart_stopped, targets};
 use crate::env::World;
 
-/// How long connections are opened.
-const CONNECTING: Duration = Duration::from_secs(10);
+/// Time limit for opening the connections.
+const CONNECT_WINDOW: Duration = Duration::from_secs(10);
 
-/// What clients do.
+/// The kind of misbehaviour.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub(crate) enum Rude {
-    /// 3000 connections that say nothing.
+pub(crate) enum Misbehaviour {
+    /// 3000 idle connections.
     Flood,
     /// 200 connections that begin a handshake and send one byte a second.
     Slow,
@@ -25,23 +25,24 @@ pub(crate) enum Rude {
     Oversize,
 }
 
-/// Rude clients of one server.
+/// Misbehaving clients of one server.
 pub(crate) struct Clients {
-    rude: Rude,
+    misbehaviour: Misbehaviour,
     tasks: JoinSet<()>,
 }
 
 impl Clients {
-    pub(crate) fn new(rude: Rude) -> Self {
-        Self { rude, tasks: JoinSet::new() }
+    pub(crate) fn new(misbehaviour: Misbehaviour) -> Self {
+        Self { misbehaviour, tasks: JoinSet::new() }
     }
 
-    /// Opens connections and keeps each open for as long as the server does; how many were made.
+    /// Opens connections and keeps each open for as long as the server does. Returns the number
+    /// opened.
     async fn connect(&mut self, address: &str, count: usize, slow: bool) -> usize {
         let mut made = 0;
-        let deadline = Instant::now() + CONNECTING;
+        let deadline = Instant::now() + CONNECT_WINDOW;
         for _ in 0..count {
-            // A server that takes no more lets each further one wait.
+            // A server that accepts no more connections makes each further attempt wait.
             if Instant::now() >= deadline {
                 break;
             }
@@ -50,7 +51,7 @@ impl Clients {
             let Ok(Ok(mut stream)) = connected else { continue };
             made += 1;
             self.tasks.spawn(async move {
-                // The first bytes of a TLS record that says it is long.
+                // The header of a TLS record that announces a large length.
                 let mut bytes =
                     [0x16, 0x03, 0x01, 0x3f, 0xff].into_iter().chain(std::iter::repeat(1));
                 while let Some(byte) = bytes.next().filter(|_| slow) {
@@ -67,16 +68,16 @@ impl Clients {
 }
 
 impl Fault for Clients {
-    fn install<'a>(&'a mut self, world: &'a World, rng: &'a mut StdRng) -> Step<'a, Hit> {
+    fn install<'a>(&'a mut self, world: &'a World, rng: &'a mut StdRng) -> Step<'a, Injection> {
         Box::pin(async move {
-            let (hit, target) = targets(world, Whom::Any, rng).await?;
-            let server = *hit.first().context("nobody")?;
+            let (hit, target) = targets(world, TargetSelector::Any, rng).await?;
+            let server = *hit.first().context("no target server")?;
             let address = server.addresses.client.clone();
             let before = server.usage().map_or(0, |(_, descriptors)| descriptors);
-            let made = match self.rude {
-                Rude::Flood => self.connect(&address, 3000, false).await,
-                Rude::Slow => self.connect(&address, 200, true).await,
-                Rude::Oversize => {
+            let made = match self.misbehaviour {
+                Misbehaviour::Flood => self.connect(&address, 3000, false).await,
+                Misbehaviour::Slow => self.connect(&address, 200, true).await,
+                Misbehaviour::Oversize => {
                     let client = world.administrator_of(server)?;
                     let big = "x".repeat(4 << 20);
                     let name = holdfast_proto::v1::NodeSpec {
@@ -85,18 +86,18 @@ impl Fault for Clients {
                         peer_address: String::new(),
                     };
                     let refused = client.add_learner(name).await.err();
-                    let refused = refused.context("a message of 4 MiB was taken")?.to_string();
+                    let refused = refused.context("a message of 4 MiB was accepted")?.to_string();
                     let seen =
                         format!("refused: {}", refused.chars().take(120).collect::<String>());
-                    return Ok(Hit::seen(&hit, target, seen));
+                    return Ok(Injection::observed(&hit, target, seen));
                 }
             };
             let after = server.usage().map_or(0, |(_, descriptors)| descriptors);
             let seen = format!("{made} connections; its descriptors rose from {before} to {after}");
             Ok(if made > 100 && after > before {
-                Hit::seen(&hit, target, seen)
+                Injection::observed(&hit, target, seen)
             } else {
-                Hit::unseen(&hit, target, seen)
+                Injection::unobserved(&hit, target, seen)
             })
         })
     }
@@ -104,7 +105,7 @@ impl Fault for Clients {
     fn heal<'a>(&'a mut self, world: &'a World) -> Step<'a, String> {
         Box::pin(async move {
             self.tasks.shutdown().await;
-            restore(world).await
+            restart_stopped(world).await
         })
     }
 }

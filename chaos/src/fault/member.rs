@@ -1,30 +1,30 @@
-//! Servers that are replaced: after their disk was lost, or in good health.
+//! Replacement of a server, either after disk loss or while it is healthy.
 
 use anyhow::Context as _;
 use rand::rngs::StdRng;
 
-use super::{Fault, Hit, Step, Whom, restore, risk, targets};
+use super::{Fault, Injection, Step, TargetSelector, mark_at_risk, restart_stopped, targets};
 use crate::env::World;
 
-/// A server is replaced by a new one under a new id and with an empty disk.
+/// Replaces a server with one that has a new node ID and an empty disk.
 pub(crate) struct Replace {
-    /// Whether the old one is lost at once. If not, it is stopped in order.
+    /// Whether the old server is lost abruptly. Otherwise it is stopped cleanly.
     pub(crate) lost: bool,
-    pub(crate) whom: Whom,
+    pub(crate) whom: TargetSelector,
 }
 
 impl Fault for Replace {
-    fn install<'a>(&'a mut self, world: &'a World, rng: &'a mut StdRng) -> Step<'a, Hit> {
+    fn install<'a>(&'a mut self, world: &'a World, rng: &'a mut StdRng) -> Step<'a, Injection> {
         Box::pin(async move {
             let (hit, target) = targets(world, self.whom, rng).await?;
-            let server = *hit.first().context("nobody")?;
-            risk(&hit);
-            let mut event = Hit::seen(&hit, target, "");
+            let server = *hit.first().context("no target server")?;
+            mark_at_risk(&hit);
+            let mut event = Injection::observed(&hit, target, "");
             if !self.lost {
                 server.stop().await?;
             }
             let (old, new) = world.replace(server).await?;
-            let seen = format!("node {new} took the place of node {old}");
+            let seen = format!("node {new} replaced node {old}");
             event.effect = crate::history::Effect::Installed { seen };
             event.nodes.push(new);
             Ok(event)
@@ -32,6 +32,6 @@ impl Fault for Replace {
     }
 
     fn heal<'a>(&'a mut self, world: &'a World) -> Step<'a, String> {
-        Box::pin(restore(world))
+        Box::pin(restart_stopped(world))
     }
 }

@@ -1,7 +1,8 @@
-//! Faults: how each is put in place, how it is taken away, and how it is seen that it took effect.
+//! The nemesis: how each fault is injected, healed and confirmed to have taken effect.
 //!
-//! A fault that was not seen to take effect counts as nothing: a run in which nothing broke proves nothing. "Seen" is an
-//! observation of its own, such as a counter of dropped packets, and never that a command ended with 0.
+//! A fault whose effect was not observed does not count, because a run in which nothing broke
+//! proves nothing. The observation must be independent, such as a counter of dropped packets; a
+//! command's exit code of 0 is never enough.
 
 mod catalogue;
 mod copy;
@@ -28,39 +29,41 @@ use std::time::{Duration, Instant};
 use rand::rngs::StdRng;
 use rand::seq::IndexedRandom as _;
 
-pub use catalogue::{CATALOGUE, Kind, chosen, find_kind, lacks, lacks_hosts, lacks_plain};
+pub use catalogue::{
+    CATALOGUE, Kind, find_kind, isolation_unsupported_reason, plain_unsupported_reason,
+    select_kinds, unsupported_reason,
+};
 pub use link::delay_packets;
 pub use needs::Need;
 
 use crate::env::{Server, World};
 use crate::history::Effect;
 
-/// How long somebody may take to lead.
-pub(crate) const LEADER: Duration = Duration::from_secs(20);
-/// How long an effect may take to be seen.
-const SEEN: Duration = Duration::from_secs(5);
+/// Time allowed for a leader to be elected.
+pub(crate) const LEADER_TIMEOUT: Duration = Duration::from_secs(20);
+/// Time allowed for a fault's effect to become observable.
+const EFFECT_TIMEOUT: Duration = Duration::from_secs(5);
 
-/// Something that takes a while.
+/// The future of an injection or a heal.
 pub type Step<'a, T> = Pin<Box<dyn Future<Output = anyhow::Result<T>> + Send + 'a>>;
 
-/// What was hit, and whether it took effect.
+/// The target and the effect of an injected fault.
 #[derive(Debug, Clone)]
-pub struct Hit {
-    /// For a person.
+pub struct Injection {
+    /// Human-readable description of the target.
     pub target: String,
-    /// Servers.
+    /// IDs of the affected nodes.
     pub nodes: Vec<u64>,
-    /// Whether it took effect.
     pub effect: Effect,
 }
 
-impl Hit {
-    fn seen(servers: &[&Server], target: impl Into<String>, seen: impl Into<String>) -> Self {
+impl Injection {
+    fn observed(servers: &[&Server], target: impl Into<String>, seen: impl Into<String>) -> Self {
         let effect = Effect::Installed { seen: seen.into() };
         Self { target: target.into(), nodes: ids(servers), effect }
     }
 
-    fn unseen(servers: &[&Server], target: impl Into<String>, why: impl Into<String>) -> Self {
+    fn unobserved(servers: &[&Server], target: impl Into<String>, why: impl Into<String>) -> Self {
         let effect = Effect::Indeterminate { why: why.into() };
         Self { target: target.into(), nodes: ids(servers), effect }
     }
@@ -75,48 +78,50 @@ fn ids(servers: &[&Server]) -> Vec<u64> {
     servers.iter().map(|server| server.id()).collect()
 }
 
-/// A fault. One that was never put in place, or only in part, can be taken away too, and once more.
+/// A fault. Healing is idempotent, and also works if the fault was injected only partially or not
+/// at all.
 pub trait Fault: Send {
-    /// Puts it in place.
-    fn install<'a>(&'a mut self, world: &'a World, rng: &'a mut StdRng) -> Step<'a, Hit>;
+    /// Injects the fault.
+    fn install<'a>(&'a mut self, world: &'a World, rng: &'a mut StdRng) -> Step<'a, Injection>;
 
-    /// Takes it away and lets every server run again; says what was seen.
+    /// Removes the fault and restarts any stopped server. Returns a description of what was
+    /// observed.
     fn heal<'a>(&'a mut self, world: &'a World) -> Step<'a, String>;
 }
 
-/// Whom a fault hits.
+/// Selects the servers that a fault targets.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub(crate) enum Whom {
+pub(crate) enum TargetSelector {
     Leader,
     Follower,
     Any,
-    /// Any one that has a snapshot; whoever it is, if none has.
+    /// Any server that has a snapshot, or any server if none has one.
     WithSnapshot,
     Two,
     All,
 }
 
-/// Chooses servers, with a name for the choice.
+/// Selects the target servers and returns them with a description.
 async fn targets<'a>(
     world: &'a World,
-    whom: Whom,
+    selector: TargetSelector,
     rng: &mut StdRng,
 ) -> anyhow::Result<(Vec<&'a Server>, String)> {
-    let leader = world.leader(LEADER).await?;
+    let leader = world.leader(LEADER_TIMEOUT).await?;
     let others: Vec<&Server> =
         world.servers().iter().filter(|server| server.host != leader.host).collect();
-    let hit: Vec<&Server> = match whom {
-        Whom::Leader => vec![leader],
-        Whom::Follower => others.choose(rng).into_iter().copied().collect(),
-        Whom::Any => world.servers().choose(rng).into_iter().collect(),
-        Whom::WithSnapshot => {
+    let hit: Vec<&Server> = match selector {
+        TargetSelector::Leader => vec![leader],
+        TargetSelector::Follower => others.choose(rng).into_iter().copied().collect(),
+        TargetSelector::Any => world.servers().choose(rng).into_iter().collect(),
+        TargetSelector::WithSnapshot => {
             let all: Vec<&Server> = world.servers().iter().collect();
             let with: Vec<&Server> =
                 all.iter().copied().filter(|server| damage::has_snapshot(server)).collect();
             (if with.is_empty() { all } else { with }).choose(rng).into_iter().copied().collect()
         }
-        Whom::Two => others.choose(rng).into_iter().copied().chain([leader]).collect(),
-        Whom::All => world.servers().iter().collect(),
+        TargetSelector::Two => others.choose(rng).into_iter().copied().chain([leader]).collect(),
+        TargetSelector::All => world.servers().iter().collect(),
     };
     let name = hit
         .iter()
@@ -129,15 +134,15 @@ async fn targets<'a>(
     Ok((hit, name))
 }
 
-/// Looks at a condition until it gives something or the limit is over.
-async fn watch<T, F, Fut>(limit: Duration, mut look: F) -> Option<T>
+/// Polls until the closure returns a value or `limit` expires.
+async fn poll_until<T, F, Fut>(limit: Duration, mut probe: F) -> Option<T>
 where
     F: FnMut() -> Fut,
     Fut: Future<Output = Option<T>>,
 {
     let deadline = Instant::now() + limit;
     loop {
-        if let Some(found) = look().await {
+        if let Some(found) = probe().await {
             return Some(found);
         }
         if Instant::now() >= deadline {
@@ -147,21 +152,21 @@ where
     }
 }
 
-/// Marks servers that a fault may end.
-fn risk(servers: &[&Server]) {
+/// Marks servers that a fault may terminate.
+fn mark_at_risk(servers: &[&Server]) {
     servers.iter().for_each(|server| server.set_at_risk(true));
 }
 
-/// Lets every server run again. Nothing to do for one that runs.
-async fn restore(world: &World) -> anyhow::Result<String> {
+/// Resumes or restarts every server that is not running.
+async fn restart_stopped(world: &World) -> anyhow::Result<String> {
     let mut started = Vec::new();
     for server in world.servers() {
         server.signal(rustix::process::Signal::CONT);
-        // What ended a moment ago is noticed here.
+        // Detect a process that has just exited.
         let ended = server.ended().await?;
         if ended.is_some() || server.pid().is_none() {
-            // All at once: after a loss of power nobody waits for another.
-            world.registry().note(server.spawn().await?);
+            // Start all servers at once, as after a power failure, when none waits for another.
+            world.registry().register_process(server.spawn().await?);
             started.push(server.id());
         }
     }

@@ -1,59 +1,59 @@
-//! What faults need of the machine, and whether it has that.
+//! The machine capabilities that faults require, and probes for them.
 
 use std::sync::OnceLock;
 
 use crate::env::command::{call_blocking, find};
 
-/// What a fault needs of the machine.
+/// A capability that a fault requires of the machine.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub enum Need {
-    /// Hosts with networks and disks of their own: root, namespaces, loop devices.
+    /// Hosts with their own networks and disks: root, namespaces and loop devices.
     Hosts,
-    /// nft, for rules in a host's network.
+    /// nft, for rules in a host's network namespace.
     Nft,
-    /// iptables-legacy, for queues of packets.
+    /// iptables-legacy, for packet queues.
     Queues,
-    /// tc, for little bandwidth.
+    /// tc, for limiting bandwidth.
     Shaper,
-    /// perl, for the ioctl that cuts a disk's power.
+    /// perl, for the ioctl that simulates a disk's power failure.
     Power,
-    /// strace that may attach.
+    /// strace, with permission to attach.
     Strace,
-    /// fsfreeze.
     Freeze,
-    /// libfaketime.
     FakeTime,
-    /// Control groups, version 1.
+    /// cgroups v1.
     Groups,
-    /// No more than the proxy where the hosts have no networks of their own; it needs none of what follows then.
+    /// If hosts have no network namespaces, the proxy is sufficient and the other listed needs do
+    /// not apply.
     Proxy,
 }
 
-/// Why the machine can't give something; `None` if it can. Found out once, by trying.
-pub(super) fn lack(need: Need) -> Option<String> {
+/// Returns the reason why the machine lacks a capability, or `None` if it has it. Each capability
+/// is probed once.
+pub(super) fn missing_reason(need: Need) -> Option<String> {
     static FOUND: [OnceLock<Option<String>>; 10] = [const { OnceLock::new() }; 10];
-    let place = FOUND.get(need as usize)?;
-    place.get_or_init(|| probe(need)).clone()
+    let cached = FOUND.get(need as usize)?;
+    cached.get_or_init(|| probe(need)).clone()
 }
 
 fn tool(name: &str, package: &str) -> Option<String> {
     find(name).is_none().then(|| format!("no program {name} (Debian package {package})"))
 }
 
-fn tried(what: &str, program: &str, args: &[&str], input: &str) -> Option<String> {
+fn try_command(what: &str, program: &str, args: &[&str], input: &str) -> Option<String> {
     let error = call_blocking(program, args, input).err()?;
     let text = format!("{error:#}");
     Some(format!("{what}: {}", text.lines().last().unwrap_or_default()))
 }
 
-/// Tries a program in a network namespace that is thrown away.
+/// Tries a script in a temporary network namespace.
 fn in_namespace(what: &str, script: &str) -> Option<String> {
-    tried(what, "unshare", &["-n", "sh", "-ec", script], "")
+    try_command(what, "unshare", &["-n", "sh", "-ec", script], "")
 }
 
 fn probe(need: Need) -> Option<String> {
-    let for_anybody = matches!(need, Need::Strace | Need::FakeTime | Need::Proxy);
-    if !rustix::process::geteuid().is_root() && !for_anybody {
+    let works_without_root = matches!(need, Need::Strace | Need::FakeTime | Need::Proxy);
+    if !rustix::process::geteuid().is_root() && !works_without_root {
         return Some("not root".to_owned());
     }
     match need {
@@ -66,7 +66,7 @@ fn probe(need: Need) -> Option<String> {
                     "ip link add name v0 type veth peer name v1; ip link add name br0 type bridge",
                 )
             })
-            .or_else(|| tried("loop devices", "losetup", &["-f"], "")),
+            .or_else(|| try_command("loop devices", "losetup", &["-f"], "")),
         Need::Nft => tool("nft", "nftables").or_else(|| {
             let rules = "table inet x {\nchain y {\ntype filter hook input priority 0;\n\
                          meta l4proto tcp numgen random mod 100 < 20 counter drop\n\
@@ -84,16 +84,16 @@ fn probe(need: Need) -> Option<String> {
         }),
         Need::Power => tool("perl", "perl-base"),
         Need::Strace => tool("strace", "strace").or_else(|| {
-            // It attaches to a child of its own parent, as it will to servers.
+            // strace attaches to a sibling process, as it later does with the servers.
             let script = "sleep 5 & p=$!; timeout -s INT 0.3 strace -qq -o /dev/null -p $p; r=$?; \
                           kill $p; [ $r = 124 ] || [ $r = 130 ] || exit 1";
-            tried("strace -p", "sh", &["-c", script], "")
+            try_command("strace -p", "sh", &["-c", script], "")
         }),
         Need::Freeze => tool("fsfreeze", "util-linux"),
         Need::FakeTime => {
             let script = "LD_PRELOAD='/usr/$LIB/faketime/libfaketimeMT.so.1' FAKETIME=+7200 \
                           date +%s > /dev/null && ls /usr/lib/*/faketime/libfaketimeMT.so.1";
-            tried("no libfaketime (Debian package libfaketime)", "sh", &["-c", script], "")
+            try_command("no libfaketime (Debian package libfaketime)", "sh", &["-c", script], "")
         }
         Need::Groups => {
             let missing = ["cpu/cpu.cfs_quota_us", "memory/memory.limit_in_bytes"]

@@ -1,4 +1,4 @@
-//! Links that carry nothing: by nft in the hosts' own networks, or by the rules of the proxy.
+//! Network partitions, implemented with nft in the hosts' namespaces or with proxy rules.
 
 use std::sync::Arc;
 use std::sync::atomic::{AtomicU64, Ordering};
@@ -9,39 +9,41 @@ use rand::Rng as _;
 use rand::rngs::StdRng;
 use tokio::task::JoinHandle;
 
-use super::{Fault, Hit, SEEN, Step, Whom, restore, targets, watch};
+use super::{
+    EFFECT_TIMEOUT, Fault, Injection, Step, TargetSelector, poll_until, restart_stopped, targets,
+};
 use crate::env::command::{call, call_with};
 use crate::env::network::Network;
 use crate::env::proxy::{CLIENTS, Proxy, Rule, Rules};
 use crate::env::{Server, World};
 
-/// Removes our rules, whether there are any or not.
+/// Removes the harness's rules, whether or not any exist.
 const CLEAR: &str = "table inet chaos\ndelete table inet chaos\n";
 
-/// Which links.
+/// The links that a partition cuts.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub(crate) enum Cut {
-    /// The leader sees nobody, and is seen by clients.
+    /// The leader is cut off from the other servers, but not from clients.
     Leader,
-    /// A follower sees nobody, and is seen by clients.
+    /// A follower is cut off from the other servers, but not from clients.
     Follower,
-    /// The leader sees nobody at all, clients neither.
+    /// The leader is cut off from the other servers and from clients.
     Host,
-    /// Nobody sees anybody.
+    /// All servers are cut off from each other.
     Everybody,
-    /// Leader and a follower don't see each other, and both see the third.
+    /// The leader and a follower are cut off from each other, and both reach the third server.
     Bridge,
-    /// What the leader sends to a follower is lost. The other way is sound.
+    /// Packets from the leader to a follower are dropped. The other direction works.
     OneWay,
-    /// No new connection from the leader to others; what stands goes on.
+    /// The leader cannot open new connections to the other servers; the rule does not affect
+    /// established ones.
     NewOnly,
-    /// As `Leader`, on and off every second or so.
+    /// Like `Leader`, but toggled about once a second.
     Flapping,
-    /// As `Leader`, but every packet is answered with a reset.
+    /// Like `Leader`, but every packet is answered with a TCP reset.
     Resets,
 }
 
-/// A partition.
 pub(crate) struct Partition {
     cut: Cut,
     flapping: Option<JoinHandle<()>>,
@@ -52,12 +54,14 @@ impl Partition {
         Self { cut, flapping: None }
     }
 
-    const fn whom(&self) -> Whom {
+    const fn selector(&self) -> TargetSelector {
         match self.cut {
-            Cut::Follower => Whom::Follower,
-            Cut::Everybody => Whom::All,
-            Cut::Bridge | Cut::OneWay => Whom::Two,
-            Cut::Leader | Cut::Host | Cut::NewOnly | Cut::Flapping | Cut::Resets => Whom::Leader,
+            Cut::Follower => TargetSelector::Follower,
+            Cut::Everybody => TargetSelector::All,
+            Cut::Bridge | Cut::OneWay => TargetSelector::Two,
+            Cut::Leader | Cut::Host | Cut::NewOnly | Cut::Flapping | Cut::Resets => {
+                TargetSelector::Leader
+            }
         }
     }
 }
@@ -66,13 +70,13 @@ pub(crate) fn network(server: &Server) -> anyhow::Result<&Network> {
     server.network.as_ref().context("the host has no network of its own")
 }
 
-/// Loads rules in a host's network.
-pub(crate) async fn load(server: &Server, rules: &str) -> anyhow::Result<()> {
+/// Loads nft rules in a host's network namespace.
+pub(crate) async fn load_rules(server: &Server, rules: &str) -> anyhow::Result<()> {
     let [program, namespace] = network(server)?.enter();
     call_with(&program, &[&namespace, "nft", "-f", "-"], rules).await.map(drop)
 }
 
-/// Packets that our rules in a host's network have counted.
+/// Returns the number of packets that the harness's rules have counted on a host.
 pub(crate) async fn counted(server: &Server, table: &str) -> anyhow::Result<u64> {
     let [program, namespace] = network(server)?.enter();
     let args = [&namespace, "nft", "list", "table", table, "chaos"];
@@ -91,9 +95,9 @@ fn sum_of_packets(listed: &str) -> u64 {
     sum
 }
 
-/// Waits until rules have counted something at one of the hosts.
+/// Waits until the rules have counted a packet on one of the hosts.
 pub(crate) async fn watch_counters(servers: &[&Server], table: &str) -> Option<u64> {
-    watch(SEEN, || async {
+    poll_until(EFFECT_TIMEOUT, || async {
         let mut sum = 0;
         for server in servers {
             sum += counted(server, table).await.unwrap_or(0);
@@ -103,7 +107,7 @@ pub(crate) async fn watch_counters(servers: &[&Server], table: &str) -> Option<u
     .await
 }
 
-/// One table with a rule a line; several on one line are rejected by nft.
+/// Builds an nft table with one rule per line; nft rejects several on one line.
 fn table(rules: &[String]) -> String {
     let (inputs, outputs): (Vec<_>, Vec<_>) = rules.iter().partition(|rule| rule.contains("saddr"));
     let lines =
@@ -117,7 +121,7 @@ fn table(rules: &[String]) -> String {
     )
 }
 
-/// Rules of one host that cut it from some addresses, both ways.
+/// Returns rules that cut a host off from the given addresses in both directions.
 fn isolate(from: &[String]) -> Vec<String> {
     let both = |address: &String| {
         [format!("ip saddr {address} counter drop"), format!("ip daddr {address} counter drop")]
@@ -135,13 +139,13 @@ fn others(world: &World, server: &Server) -> anyhow::Result<Vec<String>> {
 }
 
 impl Partition {
-    /// The hosts that get rules, the rules of each, and a name for it all.
+    /// Returns the hosts that get rules, each with its rules, and a description of the target.
     async fn plan<'a>(
         &self,
         world: &'a World,
         rng: &mut StdRng,
     ) -> anyhow::Result<(Vec<(&'a Server, Vec<String>)>, String)> {
-        let (hit, name) = targets(world, self.whom(), rng).await?;
+        let (hit, name) = targets(world, self.selector(), rng).await?;
         let mut plan = Vec::new();
         match (self.cut, hit.as_slice()) {
             (Cut::Bridge, [follower, leader]) => {
@@ -173,7 +177,7 @@ impl Partition {
     }
 }
 
-/// Turns rules on and off until it is aborted.
+/// Toggles the rules until the task is aborted.
 fn flap(namespace: [String; 2], rules: String, pauses: Vec<u64>) -> JoinHandle<()> {
     tokio::spawn(async move {
         let [program, namespace] = namespace;
@@ -189,16 +193,17 @@ fn flap(namespace: [String; 2], rules: String, pauses: Vec<u64>) -> JoinHandle<(
 }
 
 impl Partition {
-    /// Puts it in place in the hosts' own networks.
-    async fn by_nft(&mut self, world: &World, rng: &mut StdRng) -> anyhow::Result<Hit> {
+    /// Injects the partition in the hosts' network namespaces.
+    async fn by_nft(&mut self, world: &World, rng: &mut StdRng) -> anyhow::Result<Injection> {
         let (plan, name) = self.plan(world, rng).await?;
         let hosts: Vec<&Server> = plan.iter().map(|(server, _)| *server).collect();
         for (server, rules) in &plan {
-            load(server, &table(rules)).await?;
+            load_rules(server, &table(rules)).await?;
         }
         if self.cut == Cut::NewOnly {
-            // Its standing connections end, and it has to make new ones.
-            let [program, namespace] = network(plan.first().context("nobody")?.0)?.enter();
+            // Kill the established connections, so that the leader has to open new ones.
+            let [program, namespace] =
+                network(plan.first().context("no target server")?.0)?.enter();
             let args = [&namespace, "ss", "-K", "dst", "10.77.0.0/25", "dport", "=", "7402"];
             drop(call(&program, &args).await);
         }
@@ -209,36 +214,39 @@ impl Partition {
             self.flapping = Some(flap(network(server)?.enter(), table(rules), pauses(rng)));
         }
         Ok(match seen {
-            Some(packets) => Hit::seen(&hosts, name, format!("{packets} packets counted")),
-            None => Hit::unseen(&hosts, name, "no packet was counted"),
+            Some(packets) => {
+                Injection::observed(&hosts, name, format!("{packets} packets counted"))
+            }
+            None => Injection::unobserved(&hosts, name, "no packet was counted"),
         })
     }
 
-    /// Puts it in place at the proxy.
+    /// Injects the partition at the proxy.
     async fn by_proxy(
         &mut self,
         world: &World,
         proxy: &Arc<Proxy>,
         rng: &mut StdRng,
-    ) -> anyhow::Result<Hit> {
-        let (mut hit, name) = targets(world, self.whom(), rng).await?;
+    ) -> anyhow::Result<Injection> {
+        let (mut hit, name) = targets(world, self.selector(), rng).await?;
         let hosts: Vec<u64> = world.all().map(|server| server.host).collect();
         let ends: Vec<u64> = hit.iter().map(|server| server.host).collect();
         let rules = rules(self.cut, &ends, &hosts);
         if self.cut == Cut::NewOnly {
-            // Its standing connections end, and it has to make new ones.
+            // Reset the established connections, so that the leader has to open new ones.
             let reset = |rule: &Rule| Rule { reset: true, ..*rule };
             proxy.set(rules.iter().map(|(ends, rule)| (*ends, reset(rule))).collect());
             tokio::time::sleep(Duration::from_millis(20)).await;
         }
         proxy.set(rules.clone());
-        // Only what has rules of its own counts as faulty, as with nft.
+        // As with nft, only a host that has its own rules counts as faulty.
         match self.cut {
             Cut::Bridge => drop(hit.remove(0)),
             Cut::OneWay => hit.truncate(1),
             _ => {}
         }
-        let seen = watch(SEEN, || async { Some(proxy.touched()).filter(|n| *n > 0) }).await;
+        let seen =
+            poll_until(EFFECT_TIMEOUT, || async { Some(proxy.touched()).filter(|n| *n > 0) }).await;
         if self.cut == Cut::Flapping {
             let (proxy, pauses) = (Arc::clone(proxy), pauses(rng));
             self.flapping = Some(tokio::spawn(async move {
@@ -249,11 +257,14 @@ impl Partition {
             }));
         }
         Ok(match seen {
-            Some(touched) => {
-                Hit::seen(&hit, name, format!("{touched} pieces or connections held or reset"))
-            }
-            // Servers that let nobody but root look at them hide whose connections are whose.
-            None => Hit::unseen(
+            Some(touched) => Injection::observed(
+                &hit,
+                name,
+                format!("{touched} chunks or connections held or reset"),
+            ),
+            // If only root may inspect the servers' processes, the proxy cannot attribute their
+            // connections.
+            None => Injection::unobserved(
                 &hit,
                 name,
                 "nothing was held; is /proc/PID/fd of the servers readable?",
@@ -266,7 +277,8 @@ fn pauses(rng: &mut StdRng) -> Vec<u64> {
     (0..200).map(|_| rng.random_range(200..1500)).collect()
 }
 
-/// The proxy's rules for a cut of the hosts `hit`, in the order of their choice: a follower before the leader.
+/// Returns the proxy rules that cut off the hosts in `hit`, which are in selection order: a
+/// follower before the leader.
 fn rules(cut: Cut, hit: &[u64], hosts: &[u64]) -> Rules {
     let rule = match cut {
         Cut::Resets => Rule { reset: true, ..Rule::default() },
@@ -301,7 +313,7 @@ fn rules(cut: Cut, hit: &[u64], hosts: &[u64]) -> Rules {
 }
 
 impl Fault for Partition {
-    fn install<'a>(&'a mut self, world: &'a World, rng: &'a mut StdRng) -> Step<'a, Hit> {
+    fn install<'a>(&'a mut self, world: &'a World, rng: &'a mut StdRng) -> Step<'a, Injection> {
         Box::pin(async move {
             match world.proxy() {
                 Some(proxy) => self.by_proxy(world, proxy, rng).await,
@@ -314,21 +326,21 @@ impl Fault for Partition {
         Box::pin(async move {
             if let Some(task) = self.flapping.take() {
                 task.abort();
-                // It may be between two commands; none comes after it has ended.
+                // The task may be between two commands. Once it has ended, no further command runs.
                 drop(task.await);
             }
             if let Some(proxy) = world.proxy() {
                 let touched = proxy.touched();
                 proxy.set(Rules::new());
-                restore(world).await?;
-                return Ok(format!("{touched} pieces or connections held or reset in all"));
+                restart_stopped(world).await?;
+                return Ok(format!("{touched} chunks or connections held or reset in all"));
             }
             let sum = AtomicU64::new(0);
             for server in world.servers().iter().filter(|server| server.network.is_some()) {
                 sum.fetch_add(counted(server, "inet").await.unwrap_or(0), Ordering::SeqCst);
-                load(server, CLEAR).await?;
+                load_rules(server, CLEAR).await?;
             }
-            restore(world).await?;
+            restart_stopped(world).await?;
             Ok(format!("{} packets counted in all", sum.into_inner()))
         })
     }
@@ -339,14 +351,14 @@ mod tests {
     use super::*;
 
     #[test]
-    fn packets_of_all_rules_are_added_up() {
+    fn packet_counters_of_all_rules_are_summed() {
         let listed = "table inet chaos {\n chain in {\n ip saddr 10.77.0.2 counter packets 12 bytes 900 drop\n\
                       ip saddr 10.77.0.3 counter packets 30 bytes 1 drop\n }\n}";
         assert_eq!(sum_of_packets(listed), 42);
     }
 
     #[test]
-    fn a_table_has_one_rule_a_line_and_removes_an_older_one_first() {
+    fn table_has_one_rule_per_line_and_clears_the_old_table() {
         let text = table(&isolate(&["10.77.0.2".to_owned()]));
         assert!(text.starts_with(CLEAR), "{text}");
         assert!(text.lines().all(|line| line.matches("counter").count() <= 1), "{text}");
@@ -356,7 +368,7 @@ mod tests {
     }
 
     #[test]
-    fn the_proxy_cuts_the_same_links_as_the_hosts_own_rules() {
+    fn proxy_rules_cut_the_same_links_as_nft_rules() {
         let hosts = [1, 2, 3, 4];
         let cut = |cut, hit: &[u64]| rules(cut, hit, &hosts).into_keys().collect::<Vec<_>>();
         assert_eq!(cut(Cut::Bridge, &[2, 1]), [(1, 2), (2, 1)]);

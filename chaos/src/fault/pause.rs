@@ -1,39 +1,43 @@
-//! A process that stands still in the middle of whatever it does, and goes on later as if nothing had been.
+//! Pauses a process at an arbitrary point and later resumes it.
 
 use rand::rngs::StdRng;
 use rustix::process::Signal;
 
-use super::{Fault, Hit, SEEN, Step, Whom, restore, targets, watch};
+use super::{
+    EFFECT_TIMEOUT, Fault, Injection, Step, TargetSelector, poll_until, restart_stopped, targets,
+};
 use crate::env::World;
 
-/// SIGSTOP, later SIGCONT.
-pub(crate) struct Pause(pub(crate) Whom);
+/// Sends SIGSTOP, and SIGCONT to heal.
+pub(crate) struct Pause(pub(crate) TargetSelector);
 
-/// The letter of a process's state.
+/// Returns a process's state letter from `/proc`.
 fn state(pid: u32) -> Option<char> {
     let stat = std::fs::read_to_string(format!("/proc/{pid}/stat")).ok()?;
     stat.rsplit_once(')')?.1.trim_start().chars().next()
 }
 
 impl Fault for Pause {
-    fn install<'a>(&'a mut self, world: &'a World, rng: &'a mut StdRng) -> Step<'a, Hit> {
+    fn install<'a>(&'a mut self, world: &'a World, rng: &'a mut StdRng) -> Step<'a, Injection> {
         Box::pin(async move {
             let (hit, target) = targets(world, self.0, rng).await?;
             for server in &hit {
                 server.signal(Signal::STOP);
             }
-            let stopped = watch(SEEN, || async {
-                let stands = |pid: Option<u32>| pid.and_then(state) == Some('T');
-                hit.iter().all(|server| stands(server.pid())).then_some(())
+            let stopped = poll_until(EFFECT_TIMEOUT, || async {
+                let is_stopped = |pid: Option<u32>| pid.and_then(state) == Some('T');
+                hit.iter().all(|server| is_stopped(server.pid())).then_some(())
             });
             Ok(match stopped.await {
-                Some(()) => Hit::seen(&hit, target, "the process is in state T (stopped)"),
-                None => Hit::unseen(&hit, target, "the process is not in state T"),
+                Some(()) => {
+                    Injection::observed(&hit, target, "the process is in state T (stopped)")
+                }
+                None => Injection::unobserved(&hit, target, "the process is not in state T"),
             })
         })
     }
 
     fn heal<'a>(&'a mut self, world: &'a World) -> Step<'a, String> {
-        Box::pin(restore(world))
+        Box::pin(restart_stopped(world))
     }
 }

@@ -1,4 +1,4 @@
-//! The power goes: the process ends, and what was not synced is gone from the disk.
+//! Power failure: the process is killed and unsynced data is lost.
 
 use std::io::Write as _;
 use std::path::{Path, PathBuf};
@@ -8,34 +8,34 @@ use anyhow::Context as _;
 use rand::rngs::StdRng;
 use rustix::process::Signal;
 
-use super::{Fault, Hit, Step, Whom, restore, risk, targets};
+use super::{Fault, Injection, Step, TargetSelector, mark_at_risk, restart_stopped, targets};
 use crate::env::disk::{Disk, is_mounted};
 use crate::env::{Server, World};
 
-/// A loss of power.
-pub(crate) struct PowerLoss(pub(crate) Whom);
+pub(crate) struct PowerLoss(pub(crate) TargetSelector);
 
-/// Two files on a disk: one that was synced, and one that was not. What becomes of them shows whether it was a loss of power.
+/// A synced and an unsynced file on a disk. Their fate shows whether the power failure took effect.
 struct Witness {
     synced: PathBuf,
     unsynced: PathBuf,
 }
 
 impl Witness {
-    fn lay(server: &Server) -> anyhow::Result<Self> {
-        let point = server.disk.as_ref().context("no disk of its own")?.point().to_owned();
+    fn create(server: &Server) -> anyhow::Result<Self> {
+        let point = server.disk.as_ref().context("no disk of its own")?.mount_point().to_owned();
         let witness = Self { synced: point.join("synced"), unsynced: point.join("unsynced") };
         let mut file = std::fs::File::create(&witness.synced)?;
         file.write_all(b"here to stay")?;
         file.sync_all()?;
         std::fs::File::open(&point)?.sync_all()?;
-        // A new file each time: ext4 writes one out early that was there before and was cut to nothing (auto_da_alloc).
+        // Create a new file each time: ext4 flushes an existing file early after it was truncated
+        // to zero (auto_da_alloc).
         remove(&witness.unsynced)?;
         std::fs::File::create_new(&witness.unsynced)?.write_all(&[7; 4096])?;
         Ok(witness)
     }
 
-    fn look(&self) -> (bool, bool) {
+    fn inspect(&self) -> (bool, bool) {
         let kept = std::fs::read(&self.synced).is_ok_and(|bytes| bytes == b"here to stay");
         let gone = std::fs::read(&self.unsynced).map_or(true, |bytes| bytes != [7; 4096]);
         (kept, gone)
@@ -50,14 +50,15 @@ fn remove(file: &Path) -> std::io::Result<()> {
 }
 
 impl Fault for PowerLoss {
-    fn install<'a>(&'a mut self, world: &'a World, rng: &'a mut StdRng) -> Step<'a, Hit> {
+    fn install<'a>(&'a mut self, world: &'a World, rng: &'a mut StdRng) -> Step<'a, Injection> {
         Box::pin(async move {
             let (hit, target) = targets(world, self.0, rng).await?;
-            risk(&hit);
+            mark_at_risk(&hit);
             let witnesses: Vec<Witness> =
-                hit.iter().map(|server| Witness::lay(server)).collect::<Result<_, _>>()?;
-            // The servers first: while its disk goes, an fdatasync that is under way may say that all is well and have saved
-            // nothing (the file system's shutdown does not wait for it). Where the power is gone nobody is left to hear that.
+                hit.iter().map(|server| Witness::create(server)).collect::<Result<_, _>>()?;
+            // Kill the servers first. During the file system's shutdown, an fdatasync in progress
+            // may report success without having stored anything, because the shutdown does not wait
+            // for it. In a real power failure, no process would survive to see that result.
             hit.iter().for_each(|server| {
                 server.signal(Signal::KILL);
             });
@@ -69,7 +70,7 @@ impl Fault for PowerLoss {
             let (mut kept, mut gone) = (0, 0);
             for (server, witness) in hit.iter().zip(&witnesses) {
                 server.disk.as_ref().context("no disk")?.power_on().await?;
-                let (is_kept, is_gone) = witness.look();
+                let (is_kept, is_gone) = witness.inspect();
                 kept += usize::from(is_kept);
                 gone += usize::from(is_gone);
             }
@@ -78,9 +79,9 @@ impl Fault for PowerLoss {
                 hit.len()
             );
             Ok(if kept == hit.len() && gone == hit.len() {
-                Hit::seen(&hit, target, seen)
+                Injection::observed(&hit, target, seen)
             } else {
-                Hit::unseen(&hit, target, seen)
+                Injection::unobserved(&hit, target, seen)
             })
         })
     }
@@ -88,11 +89,13 @@ impl Fault for PowerLoss {
     fn heal<'a>(&'a mut self, world: &'a World) -> Step<'a, String> {
         Box::pin(async move {
             for server in world.servers() {
-                if let Some(disk) = server.disk.as_ref().filter(|disk| !is_mounted(disk.point())) {
+                if let Some(disk) =
+                    server.disk.as_ref().filter(|disk| !is_mounted(disk.mount_point()))
+                {
                     disk.power_on().await?;
                 }
             }
-            restore(world).await
+            restart_stopped(world).await
         })
     }
 }

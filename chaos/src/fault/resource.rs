@@ -1,24 +1,27 @@
-//! Servers that are short of processor time or memory: control groups.
+//! Starves servers of CPU time or memory with cgroups.
 
 use std::path::PathBuf;
 
 use anyhow::Context as _;
 use rand::rngs::StdRng;
 
-use super::{Fault, Hit, SEEN, Step, Whom, restore, risk, targets, watch};
+use super::{
+    EFFECT_TIMEOUT, Fault, Injection, Step, TargetSelector, mark_at_risk, poll_until,
+    restart_stopped, targets,
+};
 use crate::env::{Server, World, files};
 
-/// What is short.
+/// The resource that is limited.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub(crate) enum Short {
-    /// A twentieth of a processor.
+pub(crate) enum Resource {
+    /// 5% of one CPU.
     Cpu,
-    /// Less memory than it has now.
+    /// Less memory than the server currently uses.
     Memory,
 }
 
-/// A control group that gives less.
-pub(crate) struct Starve(pub(crate) Short);
+/// Lowers a cgroup limit of a server.
+pub(crate) struct Starve(pub(crate) Resource);
 
 fn group(server: &Server, kind: &str) -> anyhow::Result<PathBuf> {
     let group = server.group(kind).context("the server is in no control group")?;
@@ -32,22 +35,26 @@ fn counter(path: PathBuf, name: &str) -> u64 {
 }
 
 impl Starve {
-    /// Puts the limit in place and gives the counter that shows it at work: its file, its line, its name for a person.
+    /// Applies the limit. Returns the counter that shows its effect: file, line prefix and
+    /// description.
     fn limit(&self, server: &Server) -> anyhow::Result<(PathBuf, &'static str, &'static str)> {
         match self.0 {
-            Short::Cpu => {
+            Resource::Cpu => {
                 let group = group(server, "cpu")?;
-                files::poke(&group.join("cpu.cfs_period_us"), "100000")?;
-                files::poke(&group.join("cpu.cfs_quota_us"), "5000")?;
-                Ok((group.join("cpu.stat"), "nr_throttled", "periods of no processor"))
+                files::write_kernel_file(&group.join("cpu.cfs_period_us"), "100000")?;
+                files::write_kernel_file(&group.join("cpu.cfs_quota_us"), "5000")?;
+                Ok((group.join("cpu.stat"), "nr_throttled", "throttled CPU periods"))
             }
-            Short::Memory => {
+            Resource::Memory => {
                 let group = group(server, "memory")?;
                 let used = counter(group.join("memory.usage_in_bytes"), "");
-                // What lies in the page cache can be given up; of the rest there has to be some left to run on.
+                // The page cache can be reclaimed, but the server needs some memory to keep
+                // running.
                 let mut limit = (used / 2).max(24 << 20);
                 let file = group.join("memory.limit_in_bytes");
-                while files::poke(&file, &limit.to_string()).is_err() && limit < used * 2 {
+                while files::write_kernel_file(&file, &limit.to_string()).is_err()
+                    && limit < used * 2
+                {
                     limit += 1 << 20;
                 }
                 Ok((group.join("memory.failcnt"), "", "allocations at the limit"))
@@ -57,19 +64,19 @@ impl Starve {
 }
 
 impl Fault for Starve {
-    fn install<'a>(&'a mut self, world: &'a World, rng: &'a mut StdRng) -> Step<'a, Hit> {
+    fn install<'a>(&'a mut self, world: &'a World, rng: &'a mut StdRng) -> Step<'a, Injection> {
         Box::pin(async move {
-            let (hit, target) = targets(world, Whom::Any, rng).await?;
-            risk(&hit);
-            let server = *hit.first().context("nobody")?;
+            let (hit, target) = targets(world, TargetSelector::Any, rng).await?;
+            mark_at_risk(&hit);
+            let server = *hit.first().context("no target server")?;
             let (file, line, what) = self.limit(server)?;
             let before = counter(file.clone(), line);
-            let more = watch(SEEN, || async {
+            let more = poll_until(EFFECT_TIMEOUT, || async {
                 counter(file.clone(), line).checked_sub(before).filter(|more| *more > 0)
             });
             Ok(match more.await {
-                Some(more) => Hit::seen(&hit, target, format!("{more} {what}")),
-                None => Hit::unseen(&hit, target, format!("no {what}")),
+                Some(more) => Injection::observed(&hit, target, format!("{more} {what}")),
+                None => Injection::unobserved(&hit, target, format!("no {what}")),
             })
         })
     }
@@ -78,13 +85,13 @@ impl Fault for Starve {
         Box::pin(async move {
             for server in world.servers() {
                 if let Some(group) = server.group("cpu") {
-                    files::poke(&group.join("cpu.cfs_quota_us"), "-1")?;
+                    files::write_kernel_file(&group.join("cpu.cfs_quota_us"), "-1")?;
                 }
                 if let Some(group) = server.group("memory") {
-                    files::poke(&group.join("memory.limit_in_bytes"), "-1")?;
+                    files::write_kernel_file(&group.join("memory.limit_in_bytes"), "-1")?;
                 }
             }
-            restore(world).await
+            restart_stopped(world).await
         })
     }
 }

@@ -4,17 +4,17 @@ use anyhow::Context as _;
 use holdfast_devtools::local_cluster::http_get;
 use rand::rngs::StdRng;
 
-use super::{Fault, Hit, LEADER, Step, restore, risk, watch};
+use super::{Fault, Injection, LEADER_TIMEOUT, Step, mark_at_risk, poll_until, restart_stopped};
 use crate::env::{World, files};
 
 /// Seals the first server, because browsers try its address first.
 pub(crate) struct Seal;
 
 impl Fault for Seal {
-    fn install<'a>(&'a mut self, world: &'a World, _: &'a mut StdRng) -> Step<'a, Hit> {
+    fn install<'a>(&'a mut self, world: &'a World, _: &'a mut StdRng) -> Step<'a, Injection> {
         Box::pin(async move {
             let server = world.servers().first().context("there is no server")?;
-            risk(&[server]);
+            mark_at_risk(&[server]);
             let path = server.config_path();
             let original = std::fs::read_to_string(&path).context("reading the configuration")?;
             let mut config: toml::Table = original.parse()?;
@@ -24,14 +24,20 @@ impl Fault for Seal {
             let started = world.start(server).await;
             files::write(&path, original.as_bytes())?;
             started?;
-            let sealed = watch(LEADER, || async {
+            let sealed = poll_until(LEADER_TIMEOUT, || async {
                 let (status, text) = http_get(&server.addresses.http, "/readyz").await.ok()?;
                 (status == 200 && text.contains("sealed")).then_some(())
             });
             let target = format!("node {}", server.id());
             Ok(match sealed.await {
-                Some(()) => Hit::seen(&[server], target, "/readyz reports ready and sealed"),
-                None => Hit::unseen(&[server], target, "/readyz does not report ready and sealed"),
+                Some(()) => {
+                    Injection::observed(&[server], target, "/readyz reports ready and sealed")
+                }
+                None => Injection::unobserved(
+                    &[server],
+                    target,
+                    "/readyz does not report ready and sealed",
+                ),
             })
         })
     }
@@ -39,7 +45,7 @@ impl Fault for Seal {
     fn heal<'a>(&'a mut self, world: &'a World) -> Step<'a, String> {
         Box::pin(async move {
             world.servers().first().context("there is no server")?.kill().await?;
-            restore(world).await
+            restart_stopped(world).await
         })
     }
 }

@@ -1,4 +1,4 @@
-//! A server whose clock jumps by an hour while it runs. Time that only goes on (monotonic) is not touched.
+//! Makes a running server's wall clock jump by an hour. The monotonic clock is not affected.
 
 use std::path::{Path, PathBuf};
 use std::time::Duration;
@@ -7,26 +7,27 @@ use anyhow::Context as _;
 use rand::rngs::StdRng;
 
 use super::disk::metric;
-use super::{Fault, Hit, Step, Whom, restore, risk, targets, watch};
+use super::{
+    Fault, Injection, Step, TargetSelector, mark_at_risk, poll_until, restart_stopped, targets,
+};
 use crate::env::command::call;
 use crate::env::{Server, World, files};
 
-/// A jump.
 pub(crate) struct ClockJump {
-    pub(crate) whom: Whom,
-    /// As libfaketime takes it.
+    pub(crate) selector: TargetSelector,
+    /// The offset in libfaketime's format.
     pub(crate) offset: &'static str,
 }
 
-/// What the library reads, at each look at the clock.
+/// Writes the offset file, which libfaketime reads on every clock call.
 fn set(file: &Path, offset: &str) -> anyhow::Result<()> {
-    // Written beside and renamed: the server may read it at any moment.
+    // Write a temporary file and rename it, because the server may read the file at any time.
     let new = file.with_extension("new");
     files::write(&new, offset.as_bytes())?;
     std::fs::rename(&new, file).context("the file of a clock")
 }
 
-/// The hour and minute of a moment, in minutes of the day.
+/// Returns the minute of the day of an RFC 3339 timestamp.
 fn minutes(time: &str) -> Option<i64> {
     let (_, time) = time.trim().split_once('T')?;
     let mut parts = time.split(':');
@@ -35,7 +36,7 @@ fn minutes(time: &str) -> Option<i64> {
     Some(hour * 60 + minute)
 }
 
-/// How far a line's time is from the machine's, in minutes, within half a day.
+/// Returns the offset of a log timestamp from the system time, in minutes, within ±12 hours.
 fn off(time: &str, now: i64) -> Option<i64> {
     let difference = (minutes(time)? - now).rem_euclid(1440);
     Some(if difference > 720 { difference - 1440 } else { difference })
@@ -46,16 +47,17 @@ async fn machine_time() -> Option<i64> {
 }
 
 impl ClockJump {
-    /// What shows that the server sees another time: its own alarm, or a line in its log.
-    async fn seen(world: &World, server: &Server, before: u64) -> Option<String> {
-        // Leadership is moved to make it say something; it may well refuse, and say that.
+    /// Returns evidence that the server sees a different time: its clock alarm or a log timestamp.
+    async fn observe_jump(world: &World, server: &Server, before: u64) -> Option<String> {
+        // Transfer leadership to make the server log something. It may well refuse, and then logs
+        // that.
         let id = server.id().to_string();
         drop(world.holdfast(&["cluster", "transfer", &id]).await);
-        watch(Duration::from_secs(10), || async {
+        poll_until(Duration::from_secs(10), || async {
             for off in ["ahead", "behind"] {
                 if metric(server, &format!("holdfast_clock_{off}")).await.is_some_and(|is| is > 0.0)
                 {
-                    return Some(format!("the server says that its clock is {off}"));
+                    return Some(format!("the server reports that its clock is {off}"));
                 }
             }
             let now = machine_time().await?;
@@ -73,22 +75,22 @@ fn clock_file(server: &Server) -> PathBuf {
 }
 
 impl Fault for ClockJump {
-    fn install<'a>(&'a mut self, world: &'a World, rng: &'a mut StdRng) -> Step<'a, Hit> {
+    fn install<'a>(&'a mut self, world: &'a World, rng: &'a mut StdRng) -> Step<'a, Injection> {
         Box::pin(async move {
-            let (hit, target) = targets(world, self.whom, rng).await?;
-            risk(&hit);
-            let server = *hit.first().context("nobody")?;
+            let (hit, target) = targets(world, self.selector, rng).await?;
+            mark_at_risk(&hit);
+            let server = *hit.first().context("no target server")?;
             let file = clock_file(server);
             set(&file, "+0")?;
             server.stop().await?;
             server.set_clock(Some(file.clone()));
             world.start(server).await?;
-            world.healthy(Duration::from_secs(60)).await?;
+            world.wait_healthy(Duration::from_secs(60)).await?;
             let before = server.log_length();
             set(&file, self.offset)?;
-            Ok(match Self::seen(world, server, before).await {
-                Some(seen) => Hit::seen(&hit, target, seen),
-                None => Hit::unseen(&hit, target, "nothing shows another time"),
+            Ok(match Self::observe_jump(world, server, before).await {
+                Some(seen) => Injection::observed(&hit, target, seen),
+                None => Injection::unobserved(&hit, target, "nothing shows another time"),
             })
         })
     }
@@ -103,7 +105,7 @@ impl Fault for ClockJump {
                     server.stop().await?;
                 }
             }
-            restore(world).await
+            restart_stopped(world).await
         })
     }
 }
@@ -113,7 +115,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn a_line_of_a_log_tells_how_far_its_clock_is_off_also_over_midnight() {
+    fn clock_offset_of_a_log_line_is_correct_across_midnight() {
         assert_eq!(off("2026-11-24T23:30:00.5Z", 22 * 60 + 30), Some(60));
         assert_eq!(off("2026-11-25T00:10:00Z", 23 * 60 + 10), Some(60));
         assert_eq!(off("2026-11-24T23:10:00Z", 10), Some(-60));

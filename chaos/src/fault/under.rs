@@ -1,7 +1,8 @@
-//! Changes of the members and of who leads while another fault lasts.
+//! Membership changes and leadership transfers during another fault.
 //!
-//! With one server faulty, each change has to be made within a bound. Without a majority none may be acknowledged. What was
-//! acknowledged has to hold when all is well again; the checker `members` sees to that.
+//! With one faulty server, each change must complete within a bound. Without a majority, no change
+//! may be acknowledged. Acknowledged changes must persist after the heal, which the `members`
+//! checker verifies.
 
 use std::time::Instant;
 
@@ -9,38 +10,39 @@ use anyhow::Context as _;
 use rand::Rng as _;
 use rand::rngs::StdRng;
 
-use super::{Fault, Hit, LEADER, Step};
-use crate::env::{CHANGE, Server, World};
+use super::{Fault, Injection, LEADER_TIMEOUT, Step};
+use crate::env::{CHANGE_TIMEOUT, Server, World};
 use crate::history::{Change, Effect};
 
-/// What is changed.
+/// The changes that are attempted during the fault.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub(crate) enum Meanwhile {
-    /// The spare host joins and gets a vote, leadership is handed on, and the spare host leaves.
+pub(crate) enum ChangeScenario {
+    /// The spare host joins and is promoted, leadership is transferred, and the spare host is
+    /// removed.
     JoinAndLeave,
-    /// The spare host takes the place of the faulty server, which comes back under a new id when it is well.
+    /// The spare host replaces the faulty server, which rejoins under a new node ID after the heal.
     Replace,
-    /// As `JoinAndLeave`, and none of it can be done.
-    Nothing,
+    /// The spare host tries to join as in `JoinAndLeave`, which must fail.
+    JoinWithoutQuorum,
 }
 
-/// Changes under a fault.
-pub(crate) struct Under {
+/// Performs membership changes during a base fault.
+pub(crate) struct ChangeUnderFault {
     base: Box<dyn Fault>,
-    what: Meanwhile,
+    what: ChangeScenario,
 }
 
-impl Under {
-    pub(crate) fn new(base: impl Fault + 'static, what: Meanwhile) -> Self {
+impl ChangeUnderFault {
+    pub(crate) fn new(base: impl Fault + 'static, what: ChangeScenario) -> Self {
         Self { base: Box::new(base), what }
     }
 }
 
-/// What was made, and how long it took, for a person.
+/// Human-readable result and duration of each change.
 #[derive(Default)]
-struct Told(Vec<String>);
+struct ChangeLog(Vec<String>);
 
-impl Told {
+impl ChangeLog {
     async fn change(&mut self, world: &World, change: Change) -> anyhow::Result<bool> {
         let before = Instant::now();
         let made = world.change(change).await?;
@@ -50,78 +52,85 @@ impl Told {
     }
 }
 
-impl Under {
-    /// A server that is well and does not lead, to hand leadership to.
-    async fn heir<'a>(world: &'a World, faulty: &[u64]) -> anyhow::Result<&'a Server> {
-        let leader = world.leader(LEADER).await?.id();
-        let mut well = world.servers().iter().filter(|server| !faulty.contains(&server.id()));
-        well.find(|server| server.id() != leader).context("nobody could lead but who does")
+impl ChangeUnderFault {
+    /// Returns a healthy follower to transfer leadership to.
+    async fn transfer_target<'a>(world: &'a World, faulty: &[u64]) -> anyhow::Result<&'a Server> {
+        let leader = world.leader(LEADER_TIMEOUT).await?.id();
+        let mut healthy = world.servers().iter().filter(|server| !faulty.contains(&server.id()));
+        healthy
+            .find(|server| server.id() != leader)
+            .context("there is no healthy follower to transfer leadership to")
     }
 
     async fn join_and_leave(
         world: &World,
         faulty: &[u64],
         rng: &mut StdRng,
-    ) -> anyhow::Result<Told> {
-        let (spare, mut told) = (world.spare().id(), Told::default());
-        let joined = told.change(world, Change::AddLearner(spare)).await?
-            && told.change(world, Change::Promote(spare)).await?;
+    ) -> anyhow::Result<ChangeLog> {
+        let (spare, mut log) = (world.spare().id(), ChangeLog::default());
+        let joined = log.change(world, Change::AddLearner(spare)).await?
+            && log.change(world, Change::Promote(spare)).await?;
         if !joined {
-            return Ok(told);
+            return Ok(log);
         }
-        // Now and then the newcomer leads when it has to go.
-        let to = if rng.random_bool(0.3) { spare } else { Self::heir(world, faulty).await?.id() };
-        told.change(world, Change::Transfer(to)).await?;
-        told.change(world, Change::Remove(spare)).await?;
-        Ok(told)
+        // Sometimes make the new member the leader, so that the leader is the one removed.
+        let to = if rng.random_bool(0.3) {
+            spare
+        } else {
+            Self::transfer_target(world, faulty).await?.id()
+        };
+        log.change(world, Change::Transfer(to)).await?;
+        log.change(world, Change::Remove(spare)).await?;
+        Ok(log)
     }
 
-    async fn replace(world: &World, faulty: &[u64]) -> anyhow::Result<Told> {
-        let (spare, mut told) = (world.spare().id(), Told::default());
-        let old = *faulty.first().context("nobody is faulty")?;
-        if told.change(world, Change::AddLearner(spare)).await?
-            && told.change(world, Change::Promote(spare)).await?
+    async fn replace(world: &World, faulty: &[u64]) -> anyhow::Result<ChangeLog> {
+        let (spare, mut log) = (world.spare().id(), ChangeLog::default());
+        let old = *faulty.first().context("no server is faulty")?;
+        if log.change(world, Change::AddLearner(spare)).await?
+            && log.change(world, Change::Promote(spare)).await?
         {
-            told.change(world, Change::Remove(old)).await?;
+            log.change(world, Change::Remove(old)).await?;
         }
-        Ok(told)
+        Ok(log)
     }
 
-    async fn nothing(world: &World) -> anyhow::Result<Told> {
+    async fn join_without_quorum(world: &World) -> anyhow::Result<ChangeLog> {
         let change = Change::AddLearner(world.spare().id());
-        let word = if world.change_in_vain(change).await? { "MADE" } else { "not made" };
-        Ok(Told(vec![format!("{change:?} {word}")]))
+        let word = if world.change_without_quorum(change).await? { "MADE" } else { "not made" };
+        Ok(ChangeLog(vec![format!("{change:?} {word}")]))
     }
 
     async fn changes(
-        what: Meanwhile,
+        what: ChangeScenario,
         world: &World,
         faulty: &[u64],
         rng: &mut StdRng,
-    ) -> anyhow::Result<Told> {
+    ) -> anyhow::Result<ChangeLog> {
         match what {
-            Meanwhile::JoinAndLeave => Self::join_and_leave(world, faulty, rng).await,
-            Meanwhile::Replace => Self::replace(world, faulty).await,
-            Meanwhile::Nothing => Self::nothing(world).await,
+            ChangeScenario::JoinAndLeave => Self::join_and_leave(world, faulty, rng).await,
+            ChangeScenario::Replace => Self::replace(world, faulty).await,
+            ChangeScenario::JoinWithoutQuorum => Self::join_without_quorum(world).await,
         }
     }
 }
 
-impl Fault for Under {
-    fn install<'a>(&'a mut self, world: &'a World, rng: &'a mut StdRng) -> Step<'a, Hit> {
+impl Fault for ChangeUnderFault {
+    fn install<'a>(&'a mut self, world: &'a World, rng: &'a mut StdRng) -> Step<'a, Injection> {
         Box::pin(async move {
             world.spare().set_at_risk(true);
-            // Before the fault: a new server needs nobody to start.
-            world.renew(world.spare()).await.context("the spare host's server")?;
+            // Start the spare before the fault: a new server does not depend on the others to
+            // start.
+            world.reprovision(world.spare()).await.context("the spare host's server")?;
             let mut hit = self.base.install(world, rng).await?;
             let Effect::Installed { seen } = &hit.effect else { return Ok(hit) };
-            let told = Self::changes(self.what, world, &hit.nodes, rng).await?;
+            let log = Self::changes(self.what, world, &hit.nodes, rng).await?;
             if let Some(status) = world.spare().ended().await? {
                 let spare = world.spare();
                 let what = format!("node {} ended ({status}): {}", spare.id(), spare.last_line());
                 world.finding("panic", true, what);
             }
-            let seen = format!("{seen}; meanwhile: {}", told.0.join(", "));
+            let seen = format!("{seen}; meanwhile: {}", log.0.join(", "));
             hit.effect = Effect::Installed { seen };
             Ok(hit)
         })
@@ -130,9 +139,9 @@ impl Fault for Under {
     fn heal<'a>(&'a mut self, world: &'a World) -> Step<'a, String> {
         Box::pin(async move {
             let healed = self.base.heal(world).await?;
-            world.leader(LEADER).await?;
-            world.settle().await?;
-            world.healthy(CHANGE * 2).await?;
+            world.leader(LEADER_TIMEOUT).await?;
+            world.repair_membership().await?;
+            world.wait_healthy(CHANGE_TIMEOUT * 2).await?;
             world.record_members().await?;
             Ok(format!("{healed}; members: {:?}", world.ids()))
         })

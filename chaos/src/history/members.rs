@@ -1,64 +1,57 @@
-//! Changes of the members and of who leads, and servers' words on them.
+//! History events for membership changes, leadership transfers and reported memberships.
 
 use serde::{Deserialize, Serialize};
 
 use super::Micros;
 
-/// A change of the members, or of who leads.
+/// A membership change or leadership transfer.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(tag = "change", content = "node", rename_all = "snake_case")]
 pub enum Change {
-    /// A server gets the log.
+    /// Adds the node as a learner.
     AddLearner(u64),
-    /// It gets a vote.
+    /// Promotes the node to a voter.
     Promote(u64),
-    /// It is no member any more, and never will be again.
+    /// Removes the node permanently.
     Remove(u64),
-    /// It shall lead.
+    /// Transfers leadership to the node.
     Transfer(u64),
 }
 
-/// What has to come of a change.
+/// The expected result of a change.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(tag = "expect", rename_all = "snake_case")]
 pub enum Expect {
-    /// It is made within this time, however often it has to be asked for: at most one server is faulty.
-    Made {
-        /// Milliseconds.
-        within_ms: u64,
-    },
-    /// It is not acknowledged: there is no majority.
+    /// The change must succeed within this time, with any number of retries, because at most one
+    /// server is faulty.
+    Made { within_ms: u64 },
+    /// The change must not be acknowledged, because there is no majority.
     NotMade,
 }
 
-/// A change was asked for.
+/// A requested change and its result.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 pub struct ChangeEvent {
-    /// When it was asked for first.
+    /// Time of the first attempt.
     pub at: Micros,
-    /// When it was acknowledged, or given up.
+    /// Time at which the change was acknowledged or abandoned.
     pub until: Micros,
-    /// What.
     #[serde(flatten)]
     pub change: Change,
-    /// What has to come of it.
     #[serde(flatten)]
     pub expect: Expect,
-    /// How often it was asked for.
     pub attempts: u32,
-    /// Why it was not acknowledged; it may have been made all the same. None if it was.
+    /// Why the change was not acknowledged, or `None` if it was. An unacknowledged change may still
+    /// have taken effect.
     pub failed: Option<String>,
 }
 
-/// Whom a server held for members when all was well after changes.
+/// The membership that a server reported once the cluster was healthy after changes.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Members {
-    /// When.
     pub at: Micros,
-    /// The server that said so.
+    /// The reporting node.
     pub by: u64,
-    /// Who has a vote.
     pub voters: Vec<u64>,
-    /// Who has none.
     pub learners: Vec<u64>,
 }

@@ -1,11 +1,12 @@
-//! The timeline: acknowledged operations a second, faults as bands, the longest outages marked.
+//! The timeline chart: acknowledged operations per second, with faults as bands and the longest
+//! outages marked.
 
 use super::html::escape;
 use super::page::{seconds, time};
-use crate::check::{Figures, KINDS, Second};
+use crate::check::{KINDS, RunStats, SecondCounts};
 use crate::history::Micros;
 
-/// A colour for each kind of operation; told apart by people who see colours differently, too.
+/// A colour for each operation kind, distinguishable with colour vision deficiency.
 pub(super) const COLOURS: [&str; 6] =
     ["#0072b2", "#56b4e9", "#009e73", "#e69f00", "#cc79a7", "#8c8c8c"];
 
@@ -14,28 +15,28 @@ const LEFT: f64 = 52.0;
 const TOP: f64 = 26.0;
 const PLOT: f64 = 220.0;
 const LANE: f64 = 15.0;
-/// Rows of fault bars at most; what overlaps more shares the last one.
-const LANES: usize = 8;
-/// Columns at most: longer runs are averaged.
-const COLUMNS: usize = 320;
-/// Outages that are marked.
-const MARKED: usize = 8;
+/// Maximum number of rows of fault bars. Further overlapping faults share the last row.
+const MAX_LANES: usize = 8;
+/// Maximum number of columns. Longer runs are averaged.
+const MAX_COLUMNS: usize = 320;
+/// Maximum number of marked outages.
+const MAX_MARKED_OUTAGES: usize = 8;
 
 struct Chart<'f> {
-    figures: &'f Figures,
-    /// Microseconds that the axis covers.
+    figures: &'f RunStats,
+    /// Length of the time axis in microseconds.
     length: f64,
-    /// Operations a second at the top.
+    /// Maximum of the y axis, in operations per second.
     top: f64,
     svg: String,
 }
 
-/// The picture with a title and a description.
-pub(super) fn timeline(figures: &Figures) -> String {
+/// Renders the chart as SVG, with a title and a description.
+pub(super) fn timeline(figures: &RunStats) -> String {
     let columns = columns(&figures.seconds);
     let most = columns.iter().map(|(_, rates)| rates.iter().sum::<f64>()).fold(1.0, f64::max);
     let length = micros(figures.length).max(1_000_000.0);
-    let mut chart = Chart { figures, length, top: nice(most), svg: String::new() };
+    let mut chart = Chart { figures, length, top: axis_maximum(most), svg: String::new() };
     let lanes = chart.bands();
     chart.grid();
     chart.areas(&columns);
@@ -52,8 +53,8 @@ pub(super) fn timeline(figures: &Figures) -> String {
     )
 }
 
-/// What the picture shows, in words.
-pub(super) fn describe(figures: &Figures, most: f64) -> String {
+/// Returns a text description of the chart.
+pub(super) fn describe(figures: &RunStats, most: f64) -> String {
     let faults = figures.faults.iter().filter(|fault| fault.effect == "installed").count();
     let pause = figures.pauses.first().map_or_else(String::new, |(from, to)| {
         format!(
@@ -72,22 +73,22 @@ fn micros(at: Micros) -> f64 {
     seconds(at) * 1_000_000.0
 }
 
-/// A round number that is not below, and whose quarters are round.
-fn nice(most: f64) -> f64 {
+/// Rounds up to a number whose quarters are also round.
+fn axis_maximum(most: f64) -> f64 {
     let magnitude = 10_f64.powf(most.log10().floor());
     let steps = [1.0, 2.0, 4.0, 6.0, 8.0, 10.0];
     steps.iter().map(|step| step * magnitude).find(|top| *top >= most).unwrap_or(most)
 }
 
-/// Seconds between two marks of the axis: at most ten fit.
-fn marks(seconds: f64) -> f64 {
+/// Returns the seconds between axis ticks, such that at most ten fit.
+fn tick_interval(seconds: f64) -> f64 {
     let steps = [1.0, 2.0, 5.0, 10.0, 15.0, 30.0, 60.0, 120.0, 300.0, 600.0, 1200.0];
     steps.into_iter().find(|step| seconds / step <= 10.0).unwrap_or(seconds / 10.0)
 }
 
-/// Rates of each kind: when the column begins, in seconds, and operations a second.
-fn columns(all: &[Second]) -> Vec<(f64, [f64; 6])> {
-    let size = all.len().div_ceil(COLUMNS).max(1);
+/// Returns each column's start in seconds and its operations per second for each kind.
+fn columns(all: &[SecondCounts]) -> Vec<(f64, [f64; 6])> {
+    let size = all.len().div_ceil(MAX_COLUMNS).max(1);
     let mut columns = Vec::new();
     for (at, chunk) in all.chunks(size).enumerate() {
         let length = number(chunk.len());
@@ -122,9 +123,10 @@ impl Chart<'_> {
         ));
     }
 
-    /// Bands behind the curve, and a bar with the fault's name below it. Gives the number of rows of bars.
+    /// Draws each fault as a band behind the curve and a labelled bar below it. Returns the number
+    /// of bar rows.
     fn bands(&mut self) -> f64 {
-        let mut ends = [0.0_f64; LANES];
+        let mut ends = [0.0_f64; MAX_LANES];
         let mut used = 0;
         for fault in self.figures.faults.iter().filter(|fault| fault.effect != "skipped") {
             let (from, to) = (self.x(micros(fault.from)), self.x(micros(fault.to)));
@@ -138,9 +140,9 @@ impl Chart<'_> {
                 time(fault.from),
                 fault.effect
             );
-            let lane = ends.iter().position(|end| *end <= from).unwrap_or(LANES - 1);
+            let lane = ends.iter().position(|end| *end <= from).unwrap_or(MAX_LANES - 1);
             used = used.max(lane + 1);
-            // Names need room, too.
+            // Reserve space for the label too.
             let name = 6.2 * number(fault.kind.chars().count());
             if let Some(end) = ends.get_mut(lane) {
                 *end = from + width.max(name) + 4.0;
@@ -170,7 +172,7 @@ impl Chart<'_> {
                 if rate.fract() == 0.0 { format!("{rate:.0}") } else { format!("{rate:.1}") };
             self.text(LEFT - 6.0, y + 4.0, "end", &label);
         }
-        let step = marks(self.length / 1_000_000.0);
+        let step = tick_interval(self.length / 1_000_000.0);
         for mark in 0..=10_u32 {
             let at = step * f64::from(mark) * 1_000_000.0;
             if at <= self.length * 0.99 {
@@ -180,7 +182,7 @@ impl Chart<'_> {
         }
     }
 
-    /// One area for each kind, on top of each other.
+    /// Draws a stacked area for each operation kind.
     fn areas(&mut self, columns: &[(f64, [f64; 6])]) {
         let mut below = vec![0.0; columns.len()];
         for (kind, (name, colour)) in KINDS.iter().zip(COLOURS).enumerate() {
@@ -219,9 +221,9 @@ impl Chart<'_> {
         }
     }
 
-    /// The longest pauses as red brackets above the curve.
+    /// Draws the longest pauses as red brackets above the curve.
     fn gaps(&mut self) {
-        for (from, to) in self.figures.pauses.iter().take(MARKED) {
+        for (from, to) in self.figures.pauses.iter().take(MAX_MARKED_OUTAGES) {
             let length = to.saturating_sub(*from);
             if length < 250_000 {
                 continue;

@@ -1,6 +1,6 @@
-//! A few words of HTML. Text is escaped on its way in.
+//! Minimal HTML helpers. All text arguments are escaped.
 
-/// Text as it may stand in an element or an attribute.
+/// Escapes text for use in an element or attribute.
 pub(super) fn escape(text: &str) -> String {
     let mut escaped = String::with_capacity(text.len());
     for c in text.chars() {
@@ -10,7 +10,7 @@ pub(super) fn escape(text: &str) -> String {
             '>' => escaped.push_str("&gt;"),
             '"' => escaped.push_str("&quot;"),
             '\'' => escaped.push_str("&#39;"),
-            // Control characters have no place in HTML.
+            // Control characters are not allowed in HTML.
             c if c.is_control() && c != '\n' => escaped.push('\u{fffd}'),
             c => escaped.push(c),
         }
@@ -18,23 +18,24 @@ pub(super) fn escape(text: &str) -> String {
     escaped
 }
 
-/// An element around markup.
+/// Wraps markup in an element.
 pub(super) fn around(name: &str, markup: &str) -> String {
     format!("<{name}>{markup}</{name}>\n")
 }
 
-/// An element with text.
+/// Wraps escaped text in an element.
 pub(super) fn element(name: &str, text: &str) -> String {
     around(name, &escape(text))
 }
 
-/// A list of texts; nothing if there are none.
+/// Renders a list of texts, or nothing if there are none.
 pub(super) fn list<'t>(texts: impl IntoIterator<Item = &'t str>) -> String {
     let items: String = texts.into_iter().map(|text| element("li", text)).collect();
     if items.is_empty() { items } else { around("ul", &items) }
 }
 
-/// A table of texts. The first cell of each row is its heading; a row may have a class.
+/// Renders a table of texts. The first cell of each row is its header, and each row may have a
+/// class.
 pub(super) fn table(caption: &str, head: &[&str], rows: &[(&str, Vec<String>)]) -> String {
     let mut markup = element("caption", caption);
     let cells: String =
@@ -57,11 +58,11 @@ pub(super) fn table(caption: &str, head: &[&str], rows: &[(&str, Vec<String>)]) 
     format!("<div class=\"wide\"><table>{markup}</table></div>\n")
 }
 
-/// A moment in UTC: `2026-11-24 22:13:20 UTC`.
-pub(super) fn moment(unix_ms: u64) -> String {
+/// Formats a Unix time in milliseconds as `2026-11-24 22:13:20 UTC`.
+pub(super) fn format_utc(unix_ms: u64) -> String {
     let seconds = unix_ms / 1000;
     let (days, rest) = (seconds / 86_400, seconds % 86_400);
-    // Days since 1 March of the year 0: leap days come last then.
+    // Count days from 1 March of year 0, so that leap days come last in a year.
     let days = days.saturating_add(719_468);
     let (era, day) = (days / 146_097, days % 146_097);
     let year = (day - day / 1460 + day / 36_524 - day / 146_096) / 365;
@@ -78,14 +79,14 @@ mod tests {
     use super::*;
 
     #[test]
-    fn moments_are_those_of_the_calendar() {
+    fn timestamps_are_formatted_as_calendar_dates() {
         for (ms, text) in [
             (0, "1970-01-01 00:00:00 UTC"),
             (951_827_696_000, "2000-02-29 12:34:56 UTC"),
             (1_798_761_599_999, "2026-12-31 23:59:59 UTC"),
             (1_709_251_200_000, "2024-03-01 00:00:00 UTC"),
         ] {
-            assert_eq!(moment(ms), text);
+            assert_eq!(format_utc(ms), text);
         }
     }
 }

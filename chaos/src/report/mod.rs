@@ -1,6 +1,7 @@
-//! The report: `report.json` for programs, `report.html` for people.
+//! The report of a run: `report.json` for programs and `report.html` for people.
 //!
-//! The page stands alone: no script, no font, no picture from elsewhere. Everything that comes from the run is escaped.
+//! The HTML page is self-contained, with no scripts and no external fonts or images. All data from
+//! the run is escaped.
 
 mod chart;
 mod html;
@@ -17,7 +18,7 @@ use crate::check::Verdict;
 /// Writes `report.json` and `report.html` into a directory.
 ///
 /// # Errors
-/// If a file can't be written.
+/// Fails if a file cannot be written.
 pub fn write(out: &Path, verdict: &Verdict) -> anyhow::Result<()> {
     let mut json = serde_json::to_vec_pretty(verdict).context("the report")?;
     json.push(b'\n');
@@ -25,7 +26,7 @@ pub fn write(out: &Path, verdict: &Verdict) -> anyhow::Result<()> {
     write_file(&out.join("report.html"), page::page(verdict).as_bytes())
 }
 
-/// The page for people.
+/// Renders the HTML report.
 pub fn page(verdict: &Verdict) -> String {
     page::page(verdict)
 }
@@ -92,7 +93,7 @@ mod tests {
     }
 
     #[test]
-    fn the_page_escapes_what_comes_from_the_run_and_fetches_nothing() {
+    fn page_escapes_run_data_and_loads_no_external_resources() {
         let page = page(&check_events(&events()));
         assert!(!page.contains("<script"), "{page}");
         assert!(page.contains("&lt;script&gt;alert(&#39;&amp;&quot;&#39;)&lt;/script&gt;"));
@@ -103,7 +104,7 @@ mod tests {
     }
 
     #[test]
-    fn the_page_says_what_a_reader_needs_to_judge_and_to_repeat_the_run() {
+    fn page_contains_what_is_needed_to_assess_and_reproduce_the_run() {
         let page = page(&check_events(&events()));
         for needed in [
             "<title>Holdfast chaos run: invalid",
@@ -120,7 +121,7 @@ mod tests {
     }
 
     #[test]
-    fn every_element_is_closed_in_the_order_in_which_it_was_opened() {
+    fn elements_are_properly_nested() {
         let page = page(&check_events(&events()));
         let mut open: Vec<&str> = Vec::new();
         for tag in page.split('<').skip(1) {

@@ -1,8 +1,8 @@
-//! The page.
+//! Renders the HTML report.
 
 use super::chart::{COLOURS, timeline};
-use super::html::{around, element, escape, list, moment, table};
-use crate::check::{CheckResult, Judgement, KINDS, Spread, Status, Verdict, bound};
+use super::html::{around, element, escape, format_utc, list, table};
+use crate::check::{CheckResult, Distribution, Judgement, KINDS, Status, Verdict, bound};
 use crate::history::Micros;
 
 const STYLE: &str = include_str!("page.css");
@@ -13,7 +13,7 @@ pub(super) fn page(verdict: &Verdict) -> String {
     let title = format!("Holdfast chaos run: {word}{seed}");
     let mut main = element("h1", &title);
     main.push_str(&banner(verdict));
-    main.push_str(&facts(verdict));
+    main.push_str(&run_parameters(verdict));
     main.push_str(&picture(verdict));
     main.push_str(&checkers(verdict));
     main.push_str(&faults(verdict));
@@ -42,7 +42,7 @@ pub(super) fn seconds(at: Micros) -> f64 {
     std::time::Duration::from_micros(at).as_secs_f64()
 }
 
-/// A time for a person.
+/// Formats a duration in human-readable units.
 pub(super) fn time(micros: Micros) -> String {
     match micros {
         0..1000 => format!("{micros} µs"),
@@ -56,10 +56,8 @@ fn banner(verdict: &Verdict) -> String {
     let word = word(verdict.judgement);
     let meaning = match verdict.judgement {
         Judgement::Green => "Everything was checked, and everything held.",
-        Judgement::Invalid => {
-            "Nothing is known to be broken, but the run proves less than it should."
-        }
-        Judgement::Red => "Something that was promised did not hold.",
+        Judgement::Invalid => "No anomaly was found, but the run is inconclusive.",
+        Judgement::Red => "A guarantee was violated.",
     };
     let [ok, ..] = verdict.figures.outcomes;
     let faults = verdict.figures.counts.values().fold(0, |sum, count| sum + count.installed);
@@ -75,12 +73,12 @@ fn banner(verdict: &Verdict) -> String {
     )
 }
 
-fn facts(verdict: &Verdict) -> String {
+fn run_parameters(verdict: &Verdict) -> String {
     let Some(begin) = &verdict.begin else { return String::new() };
     let nodes: Vec<_> = begin.nodes.iter().map(u64::to_string).collect();
     let rows = [
         ("Servers' version", begin.version.clone()),
-        ("Began", moment(begin.unix_ms)),
+        ("Began", format_utc(begin.unix_ms)),
         ("Seed", begin.seed.to_string()),
         ("Servers at the beginning", nodes.join(", ")),
         ("Faults asked for", format!("{} s: {}", begin.seconds, begin.faults.join(", "))),
@@ -145,7 +143,7 @@ fn checkers(verdict: &Verdict) -> String {
         ];
         rows.push((class, cells));
     }
-    let head = ["Checker", "Result", "Looked at", "Violations", "What it proves", "Notes"];
+    let head = ["Checker", "Result", "Checked", "Violations", "What it proves", "Notes"];
     markup.push_str(&table("Each reads the recorded history and nothing else.", &head, &rows));
     for result in verdict.results.iter().filter(|result| !result.violations.is_empty()) {
         let items: Vec<_> = result
@@ -173,7 +171,7 @@ fn faults(verdict: &Verdict) -> String {
     let figures = &verdict.figures;
     let mut markup = element("h2", "Faults");
     let longest = |outage: Option<_>| outage.map_or_else(String::new, time);
-    let spread = |spread: Spread| match spread.count {
+    let spread = |spread: Distribution| match spread.count {
         0 => String::new(),
         1 => time(spread.max),
         _ => format!("{}, {}, {}", time(spread.p50), time(spread.p99), time(spread.max)),
@@ -201,11 +199,11 @@ fn faults(verdict: &Verdict) -> String {
         "Kind",
         "Took effect",
         "Skipped",
-        "Nobody knows",
+        "Indeterminate",
         "Longest outage, escrow",
         "Longest outage, disclosure",
         "At most",
-        "Without an acknowledged escrow: median, 99 of 100 within, longest",
+        "Without an acknowledged escrow: median, p99, maximum",
     ];
     markup.push_str(&table(
         "Outages are measured where one server alone was faulty, through the others; times without an acknowledged escrow over all clients while the fault was in place.",
@@ -260,9 +258,9 @@ fn latency(verdict: &Verdict) -> String {
             )
         })
         .collect();
-    let head = ["Operations", "Acknowledged", "Median", "99 of 100 within", "Slowest"];
+    let head = ["Operations", "Acknowledged", "Median", "p99", "Slowest"];
     let mut markup = element("h2", "Latency");
-    markup.push_str(&table("As the clients saw it, retries and all", &head, &rows));
+    markup.push_str(&table("As measured by the clients, including retries", &head, &rows));
     markup
 }
 
@@ -322,7 +320,7 @@ fn outcomes(verdict: &Verdict) -> String {
     }
     let mut markup = element("h2", "Outcomes");
     markup.push_str(&table(
-        "A call that no server answered is unknown, whatever its error says.",
+        "A call that no server answered is unknown, regardless of its error.",
         &["Outcome", "Calls"],
         &rows,
     ));
@@ -346,7 +344,7 @@ fn not_tested(verdict: &Verdict) -> String {
     items.extend(skipped.map(|(kind, _)| format!("{kind}: never seen to take effect in this run")));
     let mut markup = element("h2", "Not tested");
     if items.is_empty() {
-        markup.push_str(&element("p", "Nothing of what was asked for was left out."));
+        markup.push_str(&element("p", "No requested fault or checker was skipped."));
     }
     markup.push_str(&list(items.iter().map(String::as_str)));
     markup
@@ -354,7 +352,7 @@ fn not_tested(verdict: &Verdict) -> String {
 
 fn repeat(verdict: &Verdict) -> String {
     let Some(begin) = &verdict.begin else { return String::new() };
-    let mut markup = element("h2", "Once more");
+    let mut markup = element("h2", "Reproduce this run");
     markup.push_str(&around("pre", &around("code", &escape(&begin.command))));
     markup
 }

@@ -1,4 +1,4 @@
-//! What is looked at when all is over: how the servers stop, what they logged, and every byte that they wrote.
+//! The checks after a run: how the servers stop, what they logged, and every byte that they wrote.
 
 use std::path::PathBuf;
 
@@ -8,7 +8,7 @@ use super::Run;
 use crate::scan;
 
 impl Run {
-    /// Stops the servers in order, so that what is in memory is on disk as well.
+    /// Stops the servers cleanly, so that data in memory is written to disk too.
     pub(super) async fn stop_servers(&self) -> anyhow::Result<()> {
         for server in self.world.all() {
             server.set_at_risk(true);
@@ -40,8 +40,8 @@ impl Run {
         let Some(first) = search.some_key() else { return Ok(()) };
         let control = scan::control(&search, first, &self.options.out)?;
         let (found, about) = scan::search_files(&search, paths)?;
-        for place in &found {
-            self.world.finding("plaintext", true, place.clone());
+        for location in &found {
+            self.world.finding("plaintext", true, location.clone());
         }
         if found.is_empty() {
             self.world.finding("plaintext", false, format!("{what}: none in {about}; {control}"));
@@ -53,13 +53,14 @@ impl Run {
         let mut paths = Vec::new();
         for server in self.world.all() {
             paths.extend(crate::env::files::all_below(&server.data_dir()));
-            // A spare host that was never needed has written nothing.
+            // A spare host that was never used has no log.
             paths.extend(Some(server.log_path()).filter(|log| log.exists()));
         }
         self.search(&paths, "data and logs")
     }
 
-    /// Searches the images, where deleted files lie too, unless the run is worth nothing, and removes them.
+    /// Scans the disk images, which also contain deleted files, if `search` is set. Then removes
+    /// them unless they are to be kept.
     pub(super) fn search_images(&self, search: bool) -> anyhow::Result<()> {
         let disks = self.world.all().filter_map(|server| server.disk.as_ref());
         let images: Vec<PathBuf> = disks.flat_map(|disk| disk.images()).collect();

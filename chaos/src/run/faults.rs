@@ -1,4 +1,5 @@
-//! One fault after the other: put in place, looked at, taken away, and all well again.
+//! The nemesis loop: injects each fault, confirms it, heals it and waits for the cluster to
+//! recover.
 
 use std::time::{Duration, Instant};
 
@@ -6,16 +7,17 @@ use rand::SeedableRng as _;
 use rand::rngs::StdRng;
 use tokio::sync::watch;
 
-use super::{Run, WELL, pause};
-use crate::fault::{Fault, Hit, Kind};
+use super::{RECOVERY_TIMEOUT, Run, pause};
+use crate::fault::{Fault, Injection, Kind};
 use crate::history::{Effect, Event, FaultEvent, FaultStep};
-use crate::schedule::{Next, Schedule};
+use crate::schedule::{Schedule, ScheduledFault};
 use crate::workload::Workload;
 
-/// How long a step of a fault may take: a replacement waits for a whole copy, and changes of members for each other.
-const STEP: Duration = Duration::from_secs(240);
-/// How long faults are tried again that found nothing to hit.
-const SOON: Duration = Duration::from_secs(120);
+/// Time allowed for injecting or healing a fault. A replacement waits for a full copy of the data,
+/// and membership changes wait for each other.
+const STEP_TIMEOUT: Duration = Duration::from_secs(240);
+/// How long faults that found no target are retried.
+const SKIPPED_RETRY_WINDOW: Duration = Duration::from_secs(120);
 
 impl Run {
     pub(super) async fn faults(
@@ -40,8 +42,9 @@ impl Run {
                     skipped.push(next);
                 }
             }
-            // Where there was nothing to damage yet, such as a snapshot, there may be something now, or soon.
-            let deadline = Instant::now() + SOON;
+            // A fault that had nothing to corrupt yet, such as a snapshot, may have a target now or
+            // soon.
+            let deadline = Instant::now() + SKIPPED_RETRY_WINDOW;
             for next in skipped {
                 while let Some((number, _)) = schedule.next()
                     && self.one_fault(number, next, load, stop).await?
@@ -57,16 +60,16 @@ impl Run {
         {
             self.one_fault(number, next, load, stop).await?;
         }
-        // No fault was chosen that this machine can do.
+        // This waits only if this machine supports none of the selected faults.
         pause(deadline.saturating_duration_since(Instant::now()), stop).await;
         Ok(())
     }
 
-    /// Says whether it was skipped.
+    /// Runs one fault. Returns true if it was skipped.
     async fn one_fault(
         &self,
         number: u64,
-        next: Next,
+        next: ScheduledFault,
         load: &Workload,
         stop: &watch::Receiver<bool>,
     ) -> anyhow::Result<bool> {
@@ -75,12 +78,12 @@ impl Run {
         }
         let mut fault = (next.kind.make)();
         let hit = self.install(number, next, fault.as_mut(), stop).await;
-        // A server that was replaced is another one to the clients from now on.
+        // Give the clients the new node ID of a replaced server.
         load.set_endpoints(self.endpoints());
         pause(Duration::from_millis(next.hold), stop).await;
         self.heal(number, next.kind, fault.as_mut(), &hit).await?;
         load.set_endpoints(self.endpoints());
-        if let Err(error) = self.world.healthy(WELL).await {
+        if let Err(error) = self.world.wait_healthy(RECOVERY_TIMEOUT).await {
             let what =
                 format!("after fault {number}, {} of {}: {error:#}", next.kind.name, hit.target);
             self.world.finding("converge", true, what);
@@ -92,37 +95,38 @@ impl Run {
     async fn install(
         &self,
         number: u64,
-        next: Next,
+        next: ScheduledFault,
         fault: &mut dyn Fault,
         stop: &watch::Receiver<bool>,
-    ) -> Hit {
+    ) -> Injection {
         let at = self.recorder.now();
         let mut rng = StdRng::seed_from_u64(next.seed);
         let mut stop = stop.clone();
         let installed = tokio::select! {
-            installed = tokio::time::timeout(STEP, fault.install(&self.world, &mut rng)) => installed,
+            installed = tokio::time::timeout(STEP_TIMEOUT, fault.install(&self.world, &mut rng)) => installed,
             _ = stop.wait_for(|stop| *stop) => Ok(Err(anyhow::anyhow!("interrupted"))),
         };
         let hit = match installed {
             Ok(Ok(hit)) => hit,
-            Ok(Err(error)) => unclear(format!("{error:#}")),
-            Err(_) => unclear(format!("it took longer than {STEP:?}")),
+            Ok(Err(error)) => indeterminate(format!("{error:#}")),
+            Err(_) => indeterminate(format!("it took longer than {STEP_TIMEOUT:?}")),
         };
         tracing::info!("fault {number}: {} of {}: {:?}", next.kind.name, hit.target, hit.effect);
         self.record(at, number, next.kind, &hit, (FaultStep::Install, hit.effect.clone()));
         hit
     }
 
-    /// Heals a fault. If that fails, the run can go on no longer: what comes after it would be judged wrongly.
+    /// Heals a fault. A failure aborts the run, because everything after it would be evaluated
+    /// wrongly.
     async fn heal(
         &self,
         number: u64,
         kind: &'static Kind,
         fault: &mut dyn Fault,
-        hit: &Hit,
+        hit: &Injection,
     ) -> anyhow::Result<()> {
         let at = self.recorder.now();
-        let healed = tokio::time::timeout(STEP, fault.heal(&self.world)).await;
+        let healed = tokio::time::timeout(STEP_TIMEOUT, fault.heal(&self.world)).await;
         let healed = healed.map_err(anyhow::Error::from).flatten();
         let effect = match &healed {
             Ok(seen) => Effect::Installed { seen: seen.clone() },
@@ -145,7 +149,7 @@ impl Run {
         at: u64,
         number: u64,
         kind: &Kind,
-        hit: &Hit,
+        hit: &Injection,
         (step, effect): (FaultStep, Effect),
     ) {
         self.recorder.record(&Event::Fault(FaultEvent {
@@ -161,6 +165,6 @@ impl Run {
     }
 }
 
-fn unclear(why: String) -> Hit {
-    Hit { target: String::new(), nodes: Vec::new(), effect: Effect::Indeterminate { why } }
+fn indeterminate(why: String) -> Injection {
+    Injection { target: String::new(), nodes: Vec::new(), effect: Effect::Indeterminate { why } }
 }

@@ -1,4 +1,4 @@
-//! What an agent does: escrow, rotate, repeat, report.
+//! The agent's workload: escrow, rotate, retry and report.
 
 use bytes::Bytes;
 use holdfast_client::{
@@ -17,25 +17,25 @@ use rand::seq::IndexedRandom as _;
 use uuid::Uuid;
 
 use super::Shared;
-use super::calls::{Who, known};
-use super::door::Door;
+use super::calls::{CallRoute, is_definite};
+use super::connection::ClientConnection;
 use super::registry::{KnownKey, KnownVolume, new_uuid};
 use crate::history::{Call, Outcome, Position, Reply};
 
-/// Earlier escrows that may be repeated.
-const REMEMBERED: usize = 16;
+/// Number of earlier escrows kept for repetition.
+const MAX_REMEMBERED_ESCROWS: usize = 16;
 
-/// An agent.
+/// A client that acts as an agent.
 pub(super) struct AgentClient {
     id: u64,
     device: Uuid,
-    door: Door,
-    /// The escrow whose outcome is not known.
+    connection: ClientConnection,
+    /// The escrow whose outcome is unknown.
     pending: Option<Escrow>,
     earlier: Vec<Escrow>,
 }
 
-/// An escrow in the bytes that are sent every time.
+/// An encoded escrow request. Every attempt sends the same bytes.
 #[derive(Clone)]
 struct Escrow {
     call: Call,
@@ -53,14 +53,14 @@ impl AgentClient {
             || (Uuid::nil(), shared.options.administrator.files.clone()),
             |agent| (agent.device, agent.files.clone()),
         );
-        let door = shared.door(&files, bound, index);
-        Self { id, device, door, pending: None, earlier: Vec::new() }
+        let connection = shared.connection(&files, bound, index);
+        Self { id, device, connection, pending: None, earlier: Vec::new() }
     }
 
-    /// The next call. Answers whether its outcome is known.
+    /// Runs the next operation. Returns whether its outcome is known.
     pub(super) async fn step(&mut self, shared: &Shared, rng: &mut StdRng) -> bool {
-        let Ok((node, client)) = self.door.client(&shared.endpoints) else { return false };
-        let who = Who { client: self.id, node };
+        let Ok((node, client)) = self.connection.client(&shared.endpoints) else { return false };
+        let who = CallRoute { client: self.id, node };
         if let Some(escrow) = self.pending.take()
             && rng.random_bool(0.8)
         {
@@ -79,15 +79,21 @@ impl AgentClient {
         }
     }
 
-    /// A new escrow; none if the device is full, or the key can't be sealed.
+    /// Creates a new escrow. Returns `None` if the device is full or the key cannot be encrypted.
     fn prepare(&self, shared: &Shared, rng: &mut StdRng) -> Option<Escrow> {
         let volume = shared.registry.choose(self.device, rng)?;
         Escrow::new(&shared.escrow_key, self.device, volume, rng).ok()
     }
 
-    async fn send(&mut self, shared: &Shared, who: Who, client: &Client, escrow: Escrow) -> bool {
+    async fn send(
+        &mut self,
+        shared: &Shared,
+        who: CallRoute,
+        client: &Client,
+        escrow: Escrow,
+    ) -> bool {
         let key = &shared.escrow_key;
-        shared.registry.doubt(escrow.key);
+        shared.registry.record_sent(escrow.key);
         let answer = escrow.exchange(client, key);
         let outcome = shared.caller.call(who, escrow.call.clone(), answer).await;
         if let Outcome::Ok { reply: Reply::Escrow { version, .. } } = &outcome {
@@ -95,9 +101,9 @@ impl AgentClient {
             shared.registry.learn(self.device, escrow.volume, *version, protector);
             shared.registry.acknowledged(KnownKey { protector, version: *version });
         }
-        let is_known = known(&outcome);
+        let is_known = is_definite(&outcome);
         if is_known {
-            if self.earlier.len() >= REMEMBERED {
+            if self.earlier.len() >= MAX_REMEMBERED_ESCROWS {
                 self.earlier.remove(0);
             }
             self.earlier.push(escrow);
@@ -107,7 +113,13 @@ impl AgentClient {
         is_known
     }
 
-    async fn report(&self, shared: &Shared, who: Who, client: &Client, rng: &mut StdRng) -> bool {
+    async fn report(
+        &self,
+        shared: &Shared,
+        who: CallRoute,
+        client: &Client,
+        rng: &mut StdRng,
+    ) -> bool {
         let request = new_uuid(rng);
         let volumes = shared.registry.some_volumes(self.device, 3);
         let message = report(request, self.device, &volumes).encode_to_vec();
@@ -115,19 +127,21 @@ impl AgentClient {
         let answer = async {
             let answer = client.exchange(Method::ReportCompliance, message.into()).await?;
             let answer = v1::ReportComplianceResponse::decode(answer).map_err(unreadable)?;
-            answer.position.ok_or_else(|| ClientError::Answer("position is missing".to_owned()))?;
+            answer
+                .position
+                .ok_or_else(|| ClientError::BadResponse("position is missing".to_owned()))?;
             Ok(Reply::Report)
         };
-        known(&shared.caller.call(who, call, answer).await)
+        is_definite(&shared.caller.call(who, call, answer).await)
     }
 }
 
 pub(super) fn unreadable(error: prost::DecodeError) -> ClientError {
-    ClientError::Answer(error.to_string())
+    ClientError::BadResponse(error.to_string())
 }
 
 pub(super) fn missing(what: &str) -> ClientError {
-    ClientError::Answer(format!("{what} is missing"))
+    ClientError::BadResponse(format!("{what} is missing"))
 }
 
 impl Escrow {
@@ -143,7 +157,8 @@ impl Escrow {
             ProtectorKind::BitLockerRecoveryPassword
         };
         let key = RecoveryKey::generate(kind, rng);
-        // Sometimes a key id is kept, and sometimes an agent has been asleep and knows an old version only.
+        // Sometimes keep the key ID, and sometimes act as an agent that was asleep and knows only
+        // an old version.
         let keep = volume.version > 0 && rng.random_bool(0.15);
         let protector = if keep { volume.protector } else { new_uuid(rng) };
         let asleep = volume.version > 0 && rng.random_bool(0.05);
@@ -182,17 +197,17 @@ impl Escrow {
     async fn exchange(&self, client: &Client, key: &EscrowKey) -> Result<Reply, ClientError> {
         let answer = client.exchange(Method::EscrowRecoveryKey, self.bytes.clone()).await?;
         let receipt = self.encoded.check(answer, key, SystemClock.now())?;
-        let facts = receipt.facts;
+        let fields = receipt.fields;
         Ok(Reply::Escrow {
-            version: facts.version.get(),
-            position: Position { term: facts.term, index: facts.index },
-            audit: facts.audit_sequence,
-            sealed_digest: hex::encode(facts.sealed_digest),
+            version: fields.version.get(),
+            position: Position { term: fields.term, index: fields.index },
+            audit: fields.audit_sequence,
+            sealed_digest: hex::encode(fields.sealed_digest),
         })
     }
 }
 
-/// What the receipt must name.
+/// Returns the digest that the receipt must contain.
 fn digest(message: &v1::EscrowRecoveryKeyRequest) -> Result<[u8; 32], ClientError> {
     let sealed = message.sealed_key.as_ref().ok_or_else(|| missing("sealed_key"))?;
     let sealed = Sealed::new(
@@ -200,7 +215,7 @@ fn digest(message: &v1::EscrowRecoveryKeyRequest) -> Result<[u8; 32], ClientErro
         holdfast_core::domain::Epoch::new(sealed.epoch),
         &sealed.encapsulated_key,
         sealed.ciphertext.clone(),
-        limits::SEALED_KEY_BYTES,
+        limits::MAX_SEALED_KEY_BYTES,
     )?;
     Ok(sealed_digest(&sealed, None))
 }

@@ -1,4 +1,4 @@
-//! What an auditor does: look at the end of the chain, and at all of it.
+//! The auditor's workload: read the head of the audit log, and list the whole log.
 
 use holdfast_client::{AuditFilter, ChainVerifier, Client, ClientError};
 use rand::Rng as _;
@@ -6,34 +6,37 @@ use rand::rngs::StdRng;
 
 use super::Shared;
 use super::agent::missing;
-use super::calls::{Caller, Who, known};
-use super::door::Door;
+use super::calls::{CallRoute, Caller, is_definite};
+use super::connection::ClientConnection;
 use crate::history::{Audit, Call, Outcome, Reply};
 
-/// An auditor.
+/// A client that acts as an auditor.
 pub(super) struct AuditorClient {
     id: u64,
-    doors: [Door; 2],
+    connections: [ClientConnection; 2],
 }
 
 impl AuditorClient {
     pub(super) fn new(shared: &Shared, id: u64, bound: Option<usize>) -> Self {
         let files = &shared.options.auditor.files;
-        // Now through one server, now through any: two servers that disagree are seen.
-        Self { id, doors: [shared.door(files, bound, 0), shared.door(files, None, 1)] }
+        // Alternate between one server and any server, to expose servers that disagree.
+        Self {
+            id,
+            connections: [shared.connection(files, bound, 0), shared.connection(files, None, 1)],
+        }
     }
 
-    /// The next call. Answers whether its outcome is known.
+    /// Runs the next operation. Returns whether its outcome is known.
     pub(super) async fn step(&mut self, shared: &Shared, rng: &mut StdRng) -> bool {
-        let [one, any] = &mut self.doors;
-        let door = if rng.random_bool(0.5) { one } else { any };
-        let Ok((node, client)) = door.client(&shared.endpoints) else { return false };
-        let who = Who { client: self.id, node };
-        known(&head(&shared.caller, who, &client).await)
+        let [one, any] = &mut self.connections;
+        let connection = if rng.random_bool(0.5) { one } else { any };
+        let Ok((node, client)) = connection.client(&shared.endpoints) else { return false };
+        let who = CallRoute { client: self.id, node };
+        is_definite(&head(&shared.caller, who, &client).await)
     }
 }
 
-pub(super) async fn head(caller: &Caller, who: Who, client: &Client) -> Outcome {
+pub(super) async fn head(caller: &Caller, who: CallRoute, client: &Client) -> Outcome {
     let answer = async {
         let answer = client.audit_head(false).await?;
         let head = answer.head.ok_or_else(|| missing("head"))?;
@@ -46,23 +49,23 @@ pub(super) async fn head(caller: &Caller, who: Who, client: &Client) -> Outcome 
     caller.call(who, Call::AuditHead, answer).await
 }
 
-/// Records that are written down together. A server's own pages may be of any size.
-const PAGE: usize = 500;
+/// Number of records per page in the history. A server's own pages may have any size.
+const PAGE_RECORDS: usize = 500;
 
-/// Lists and verifies the whole chain.
-pub(super) async fn list(caller: &Caller, who: Who, client: &Client) -> Outcome {
-    caller.call(who, Call::AuditList, listed(caller, client)).await
+/// Lists and verifies the whole audit log.
+pub(super) async fn list(caller: &Caller, who: CallRoute, client: &Client) -> Outcome {
+    caller.call(who, Call::AuditList, read_audit_log(caller, client)).await
 }
 
-/// Each page is written down when it is full, and none twice: a chain of a million records through each server must neither
-/// fill the memory nor the history.
-async fn listed(caller: &Caller, client: &Client) -> Result<Reply, ClientError> {
+/// Reads the audit log and records each page once, when it is full. A million records from each
+/// server must fill neither the memory nor the history.
+async fn read_audit_log(caller: &Caller, client: &Client) -> Result<Reply, ClientError> {
     let mut listing = client.audit_records(&AuditFilter::default());
     let mut verifier = ChainVerifier::new();
     let (mut pages, mut records) = (Vec::new(), Vec::new());
     while let Some(page) = listing.next().await? {
         for record in page {
-            verifier.take(&record)?;
+            verifier.verify_next(&record)?;
             records.push(Audit {
                 sequence: record.sequence,
                 action: record.action,
@@ -73,7 +76,7 @@ async fn listed(caller: &Caller, client: &Client) -> Result<Reply, ClientError> 
                 count: record.count,
                 hash: hex::encode(&record.hash),
             });
-            if records.len() == PAGE {
+            if records.len() == PAGE_RECORDS {
                 pages.push(caller.page(std::mem::take(&mut records)));
             }
         }

@@ -1,4 +1,4 @@
-//! Makes a call and writes down what was asked, when, and what came of it.
+//! Runs operations and records their invocation and completion in the history.
 
 use std::collections::BTreeSet;
 use std::future::Future;
@@ -7,14 +7,15 @@ use std::sync::{Arc, Mutex};
 
 use holdfast_client::{ClientError, with_causes};
 
-use super::door::locked;
+use super::connection::locked;
 use crate::check::{NOT_DONE, page_name};
 use crate::history::{Audit, Call, Event, Finding, Invoke, OpId, Outcome, Reply, Return};
 use crate::recorder::Recorder;
 
-/// Refusals that are decided for good by what the log holds or the request says, so that neither this attempt nor an earlier
-/// one of the same call takes effect later. Everything else may be one server's opinion, and is unknown.
-const DECIDED: [&str; 15] = [
+/// Refusals that the log's content or the request itself makes final, so that neither this attempt
+/// nor an earlier one can take effect later. Any other error may reflect only one server's state,
+/// and its outcome is unknown.
+const FINAL_REFUSALS: [&str; 15] = [
     "FOREIGN_DEVICE",
     "FOREIGN_VOLUME",
     "INVALID_FIELD",
@@ -32,21 +33,21 @@ const DECIDED: [&str; 15] = [
     "USER_REQUIRED",
 ];
 
-/// Refusals that should not exist, whatever is broken.
+/// The reason of a refusal that must never occur, whatever fault is active.
 const BUG: &str = "BUG";
 
-/// Numbers calls and writes them down.
+/// Assigns operation IDs and records operations.
 #[derive(Debug)]
 pub(super) struct Caller {
     recorder: Arc<Recorder>,
     next: AtomicU64,
-    /// Pages of the audit chain that are written down.
+    /// Names of the audit pages that are already recorded.
     pages: Mutex<BTreeSet<String>>,
 }
 
-/// Who calls, and whom.
+/// The calling client, and the node that it is pinned to.
 #[derive(Debug, Clone, Copy)]
-pub(super) struct Who {
+pub(super) struct CallRoute {
     pub(super) client: u64,
     pub(super) node: Option<u64>,
 }
@@ -60,7 +61,7 @@ impl Caller {
         &self.recorder
     }
 
-    /// Writes a page of the audit chain down unless it is already, and gives its name.
+    /// Records an audit page unless it is already recorded, and returns its name.
     pub(super) fn page(&self, records: Vec<Audit>) -> String {
         let page = page_name(&records);
         if locked(&self.pages).insert(page.clone()) {
@@ -69,14 +70,14 @@ impl Caller {
         page
     }
 
-    /// Makes a call; `answer` is not polled before the call is written down.
+    /// Runs an operation. `answer` is not polled before the invocation is recorded.
     pub(super) async fn call(
         &self,
-        who: Who,
+        route: CallRoute,
         call: Call,
         answer: impl Future<Output = Result<Reply, ClientError>>,
     ) -> Outcome {
-        self.record(who, false, call, answer).await
+        self.record(route, false, call, answer).await
     }
 
     /// Makes a call like [`Self::call`], and marks it as a browser's.
@@ -86,24 +87,24 @@ impl Caller {
         call: Call,
         answer: impl Future<Output = Result<Reply, ClientError>>,
     ) -> Outcome {
-        self.record(Who { client, node: None }, true, call, answer).await
+        self.record(CallRoute { client, node: None }, true, call, answer).await
     }
 
     async fn record(
         &self,
-        who: Who,
+        route: CallRoute,
         browser: bool,
         call: Call,
         answer: impl Future<Output = Result<Reply, ClientError>>,
     ) -> Outcome {
         let op: OpId = self.next.fetch_add(1, Ordering::Relaxed);
         let at = self.recorder.now();
-        let Who { client, node } = who;
+        let CallRoute { client, node } = route;
         self.recorder.record(&Event::Invoke(Invoke { at, op, client, node, browser, call }));
         let outcome = match answer.await {
             Ok(reply) => Outcome::Ok { reply },
             Err(error) => {
-                if let Some(checker) = never(&error) {
+                if let Some(checker) = anomaly_checker(&error) {
                     let what = format!("call {op}: {}", with_causes(&error));
                     let at = self.recorder.now();
                     let checker = checker.to_owned();
@@ -121,7 +122,7 @@ impl Caller {
 fn outcome_of(error: &ClientError) -> Outcome {
     let message = with_causes(error);
     match error {
-        ClientError::Refused(refusal) if DECIDED.contains(&refusal.reason.as_str()) => {
+        ClientError::Refused(refusal) if FINAL_REFUSALS.contains(&refusal.reason.as_str()) => {
             Outcome::Refused { reason: refusal.reason.clone(), message }
         }
         ClientError::Unreachable { outcome_unknown: false, .. } => {
@@ -131,27 +132,27 @@ fn outcome_of(error: &ClientError) -> Outcome {
     }
 }
 
-/// The checker of an error that no fault excuses.
-fn never(error: &ClientError) -> Option<&'static str> {
+/// Returns the checker name for an error that no fault can justify.
+fn anomaly_checker(error: &ClientError) -> Option<&'static str> {
     match error {
         ClientError::Receipt(_) | ClientError::EscrowKey(_) => Some("receipt"),
         ClientError::AuditChain(_) => Some("chain"),
-        ClientError::Answer(_) => Some("answer"),
+        ClientError::BadResponse(_) => Some("answer"),
         ClientError::Refused(refusal) if refusal.reason == BUG => Some("bug"),
         ClientError::Refused(_)
         | ClientError::Unreachable { .. }
         | ClientError::IdentityRefused { .. }
         | ClientError::ServerNotTrusted { .. }
-        | ClientError::NotYet(_)
+        | ClientError::Deferred(_)
         | ClientError::File { .. }
         | ClientError::Field(_)
         | ClientError::Format(_)
-        | ClientError::Seal(_) => None,
+        | ClientError::Encryption(_) => None,
     }
 }
 
-/// Whether somebody knows what came of it.
-pub(super) const fn known(outcome: &Outcome) -> bool {
+/// Returns true if the outcome is known.
+pub(super) const fn is_definite(outcome: &Outcome) -> bool {
     !matches!(outcome, Outcome::Unknown { .. })
 }
 
@@ -174,8 +175,8 @@ mod tests {
     }
 
     #[test]
-    fn only_what_the_log_decides_for_good_is_a_refusal() {
-        for reason in DECIDED {
+    fn only_final_refusals_are_recorded_as_refused() {
+        for reason in FINAL_REFUSALS {
             assert!(matches!(refused(reason), Outcome::Refused { .. }), "{reason}");
         }
         let others = [
@@ -197,7 +198,7 @@ mod tests {
     }
 
     #[test]
-    fn a_call_that_no_server_answered_is_unknown_whatever_the_client_says() {
+    fn unanswered_call_is_unknown_whatever_the_client_reports() {
         for outcome_unknown in [false, true] {
             let error = ClientError::Unreachable {
                 waited: Duration::ZERO,

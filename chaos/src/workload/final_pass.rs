@@ -1,7 +1,8 @@
-//! The last phase: everything is read once more, through each server.
+//! The final phase, which reads everything back from each server.
 //!
-//! All versions are looked for by volume through every server. As many keys as the operators' quotas allow are opened,
-//! each server opening others first, so that together they open as many different ones as possible.
+//! All versions are searched by volume on every server. As many keys are disclosed as the
+//! operators' quotas allow. Each server starts with different keys, so that together they cover as
+//! many distinct keys as possible.
 
 use std::collections::BTreeMap;
 use std::future::Future;
@@ -18,25 +19,25 @@ use tokio::task::JoinSet;
 use uuid::Uuid;
 
 use super::auditor::{head, list};
-use super::calls::{Who, known};
-use super::door::{Door, Endpoints, locked};
-use super::help_desk::{Ask, Find, disclose, exactly, find, read_device};
+use super::calls::{CallRoute, is_definite};
+use super::connection::{ClientConnection, Endpoints, locked};
+use super::help_desk::{DiscloseRequest, Find, disclose, exact_version_request, find, read_device};
 use super::{Shared, Workload};
 use crate::history::{Event, Outcome};
 
-/// Workers for each server.
+/// Number of workers per server.
 const WORKERS: usize = 4;
-/// Disclosures that an operator is charged for at most; the servers allow 200 an hour.
-const CHARGES: u32 = 195;
-/// How often a call of unknown outcome is made again.
-const TRIES: u32 = 8;
-/// How long is waited before that.
-const PAUSE: Duration = Duration::from_millis(400);
+/// Maximum number of disclosures per operator. The servers allow 200 per hour.
+const MAX_DISCLOSURES_PER_OPERATOR: u32 = 195;
+/// Maximum number of attempts for an operation with an unknown outcome.
+const MAX_ATTEMPTS: u32 = 8;
+/// Delay between attempts.
+const RETRY_DELAY: Duration = Duration::from_millis(400);
 
-/// How much of the last phase is wanted.
+/// Options of the final phase.
 #[derive(Debug, Clone, Copy)]
 pub struct FinalPass {
-    /// Keys to open through each server at most.
+    /// Maximum number of keys to disclose per server.
     pub disclosures: usize,
 }
 
@@ -46,21 +47,23 @@ impl Default for FinalPass {
     }
 }
 
-/// A call to be made through a server.
+/// An operation to run on a server.
 #[derive(Debug, Clone, Copy)]
 enum Task {
     Find(Find),
     Read(Uuid, bool),
-    /// By which operator.
-    Disclose(usize, Ask),
+    /// A disclosure, with the index of the operator who requests it.
+    Disclose(usize, DiscloseRequest),
 }
 
 impl Workload {
-    /// Reads everything through each of the servers, which are all that there are now. Begins the phase "final" in the history.
-    /// To be called when the clients have stopped and the faults are healed.
+    /// Starts the "final" phase in the history and reads everything from each server in
+    /// `endpoints`, which must be all current servers. Call this after the clients have stopped and
+    /// the faults are healed.
     ///
     /// # Errors
-    /// If a certificate can't be read, or a worker panics. What the servers answer is in the history, whatever it is.
+    /// Fails if a certificate cannot be read or a worker panics. The servers' responses, including
+    /// errors, go to the history.
     pub async fn final_pass(
         &self,
         endpoints: &[(u64, String)],
@@ -82,7 +85,8 @@ impl Workload {
         while let Some(ended) = workers.join_next().await {
             ended??;
         }
-        // Last, when all answers have come: every record must be there.
+        // Read the audit log last, after all responses have arrived, so that it must contain every
+        // record.
         for server in &servers {
             chain(shared, server).await?;
         }
@@ -90,13 +94,13 @@ impl Workload {
     }
 }
 
-/// What is to be done through each server.
+/// Returns the tasks for each server.
 fn plans(shared: &Shared, servers: usize, pass: FinalPass) -> Vec<Vec<Task>> {
     let mut rng = StdRng::seed_from_u64(shared.options.seed ^ 0xf1a1);
     let mut keys = shared.registry.keys();
     keys.shuffle(&mut rng);
     let charges = shared.registry.charges();
-    let left = charges.iter().map(|used| CHARGES.saturating_sub(*used));
+    let left = charges.iter().map(|used| MAX_DISCLOSURES_PER_OPERATOR.saturating_sub(*used));
     let mut operators: Vec<usize> = left
         .enumerate()
         .flat_map(|(at, left)| std::iter::repeat_n(at, usize::try_from(left).unwrap_or(0)))
@@ -118,7 +122,7 @@ fn plans(shared: &Shared, servers: usize, pass: FinalPass) -> Vec<Vec<Task>> {
         for at in 0..each {
             let key = (from + at).checked_rem(keys.len()).and_then(|at| keys.get(at));
             if let (Some(key), Some(operator)) = (key, operators.pop()) {
-                let ask = exactly(*key, super::registry::new_uuid(&mut rng));
+                let ask = exact_version_request(*key, super::registry::new_uuid(&mut rng));
                 plan.push(Task::Disclose(operator, ask));
             }
         }
@@ -128,12 +132,12 @@ fn plans(shared: &Shared, servers: usize, pass: FinalPass) -> Vec<Vec<Task>> {
     plans
 }
 
-/// One server, as everybody reaches it in the last phase.
+/// One server's connections and tasks in the final phase.
 struct Server {
     node: u64,
     endpoints: Endpoints,
-    /// One for each operator; all workers share the connection.
-    doors: Mutex<BTreeMap<usize, Client>>,
+    /// One client per operator. All workers share its connection.
+    clients: Mutex<BTreeMap<usize, Client>>,
     plan: Vec<Task>,
     next: AtomicUsize,
 }
@@ -143,44 +147,45 @@ impl Server {
         Self {
             node: *node,
             endpoints: Endpoints::new(vec![(*node, address.clone())]),
-            doors: Mutex::new(BTreeMap::new()),
+            clients: Mutex::new(BTreeMap::new()),
             plan,
             next: AtomicUsize::new(0),
         }
     }
 
     fn open(&self, shared: &Shared, files: &IdentityFiles) -> anyhow::Result<Client> {
-        let mut door = Door::new(shared.options.ca.clone(), files.clone(), Some(0), 0);
-        Ok(door.client(&self.endpoints)?.1)
+        let mut connection =
+            ClientConnection::new(shared.options.ca.clone(), files.clone(), Some(0), 0);
+        Ok(connection.client(&self.endpoints)?.1)
     }
 
-    /// The client of an operator.
+    /// Returns an operator's client.
     fn client(&self, shared: &Shared, operator: usize) -> anyhow::Result<Client> {
-        let mut doors = locked(&self.doors);
-        if let Some(client) = doors.get(&operator) {
+        let mut clients = locked(&self.clients);
+        if let Some(client) = clients.get(&operator) {
             return Ok(client.clone());
         }
         let files = shared.options.help_desk.get(operator).context("no such operator")?;
         let client = self.open(shared, &files.files)?;
-        doors.insert(operator, client.clone());
+        clients.insert(operator, client.clone());
         Ok(client)
     }
 }
 
 async fn work(shared: Arc<Shared>, server: Arc<Server>) -> anyhow::Result<()> {
-    let who = Who { client: shared.new_client(), node: Some(server.node) };
+    let who = CallRoute { client: shared.new_client(), node: Some(server.node) };
     while let Some(task) = server.plan.get(server.next.fetch_add(1, Ordering::Relaxed)) {
         let operator = match task {
             Task::Find(_) | Task::Read(..) => 0,
             Task::Disclose(operator, _) => *operator,
         };
         let client = server.client(&shared, operator)?;
-        insist(|| once(&shared, who, &client, *task)).await;
+        retry_until_definite(|| run_task(&shared, who, &client, *task)).await;
     }
     Ok(())
 }
 
-async fn once(shared: &Shared, who: Who, client: &Client, task: Task) -> Outcome {
+async fn run_task(shared: &Shared, who: CallRoute, client: &Client, task: Task) -> Outcome {
     match task {
         Task::Find(what) => find(&shared.caller, who, client, Uuid::new_v4(), what).await,
         Task::Read(device, stale) => read_device(shared, who, client, device, stale).await,
@@ -188,20 +193,20 @@ async fn once(shared: &Shared, who: Who, client: &Client, task: Task) -> Outcome
     }
 }
 
-/// Makes a call until its outcome is known, but not for ever.
-async fn insist<F: Future<Output = Outcome>>(mut call: impl FnMut() -> F) {
-    for _ in 0..TRIES {
-        if known(&call().await) {
+/// Retries an operation until its outcome is known, for a limited number of attempts.
+async fn retry_until_definite<F: Future<Output = Outcome>>(mut call: impl FnMut() -> F) {
+    for _ in 0..MAX_ATTEMPTS {
+        if is_definite(&call().await) {
             return;
         }
-        tokio::time::sleep(PAUSE).await;
+        tokio::time::sleep(RETRY_DELAY).await;
     }
 }
 
 async fn chain(shared: &Shared, server: &Server) -> anyhow::Result<()> {
-    let who = Who { client: shared.new_client(), node: Some(server.node) };
+    let who = CallRoute { client: shared.new_client(), node: Some(server.node) };
     let client = server.open(shared, &shared.options.auditor.files)?;
-    insist(|| head(&shared.caller, who, &client)).await;
-    insist(|| list(&shared.caller, who, &client)).await;
+    retry_until_definite(|| head(&shared.caller, who, &client)).await;
+    retry_until_definite(|| list(&shared.caller, who, &client)).await;
     Ok(())
 }

@@ -1,4 +1,4 @@
-//! What the help desk does: search, look at devices, disclose.
+//! The help desk's workload: search, read devices and disclose keys.
 
 use std::time::Duration;
 
@@ -12,32 +12,33 @@ use uuid::Uuid;
 
 use super::Shared;
 use super::agent::{missing, unreadable};
-use super::calls::{Caller, Who, known};
-use super::door::Door;
+use super::calls::{CallRoute, Caller, is_definite};
+use super::connection::ClientConnection;
 use super::portal::disclose_with_failover;
 use super::registry::{KnownKey, new_uuid};
 use crate::history::{Call, Outcome, Position, Reply};
 
-/// Disclosures of each operator while faults are about; the quota's other half is for the last phase.
-pub(super) const CHARGES: u32 = 90;
-/// Disclosures that are allowed at once at the beginning.
+/// Maximum number of disclosures per operator during the faults. The other half of the quota is for
+/// the final phase.
+pub(super) const MAX_DISCLOSURES_DURING_FAULTS: u32 = 90;
+/// Number of disclosures allowed immediately at the start.
 const BURST: u32 = 30;
 
-/// A person at the help desk, with the certificates of several.
+/// A help-desk client that uses the certificates of several operators.
 pub(super) struct HelpDeskClient {
     id: u64,
-    /// Operators: their number, and how they reach the servers.
-    doors: Vec<(usize, Door)>,
-    /// Whose turn it is.
+    /// Each operator's index and connection.
+    connections: Vec<(usize, ClientConnection)>,
+    /// Index in `doors` of the operator whose turn it is.
     turn: usize,
-    /// A disclosure that may be repeated, and by whom it was made.
-    earlier: Option<(usize, Ask)>,
+    /// A disclosure that may be repeated, with the turn of the operator who requested it.
+    earlier: Option<(usize, DiscloseRequest)>,
     unknown: bool,
 }
 
-/// A disclosure.
+/// A disclosure request.
 #[derive(Debug, Clone, Copy)]
-pub(super) struct Ask {
+pub(super) struct DiscloseRequest {
     pub(super) request: Uuid,
     pub(super) protector: Uuid,
     /// 0 for the newest.
@@ -47,49 +48,50 @@ pub(super) struct Ask {
 impl HelpDeskClient {
     pub(super) fn new(shared: &Shared, id: u64, index: usize, bound: Option<usize>) -> Self {
         let operators = &shared.options.help_desk;
-        // Of six clients two are at the help desk.
+        // Two of every six clients are help-desk clients.
         let desks = usize::try_from(shared.options.clients.max(3)).unwrap_or(3).div_ceil(3);
         let desk = index / 3;
         let mine = operators.iter().enumerate();
-        let mut doors: Vec<_> = mine
+        let mut connections: Vec<_> = mine
             .filter(|(at, _)| at % desks == desk % desks)
-            .map(|(at, operator)| (at, shared.door(&operator.files, bound, index)))
+            .map(|(at, operator)| (at, shared.connection(&operator.files, bound, index)))
             .collect();
-        if doors.is_empty() {
-            // Fewer operators than desks: they share.
+        if connections.is_empty() {
+            // With fewer operators than desks, the desks share operators.
             let at = index.checked_rem(operators.len()).unwrap_or(0);
             let files =
-                operators.get(at).map(|operator| shared.door(&operator.files, bound, index));
-            doors.extend(files.map(|door| (at, door)));
+                operators.get(at).map(|operator| shared.connection(&operator.files, bound, index));
+            connections.extend(files.map(|connection| (at, connection)));
         }
-        Self { id, doors, turn: 0, earlier: None, unknown: false }
+        Self { id, connections, turn: 0, earlier: None, unknown: false }
     }
 
-    /// The next call. Answers whether its outcome is known.
+    /// Runs the next operation. Returns whether its outcome is known.
     pub(super) async fn step(&mut self, shared: &Shared, rng: &mut StdRng) -> bool {
         let again = if self.unknown { 0.8 } else { 0.1 };
         self.unknown = false;
-        if let Some((turn, ask)) = self.earlier.take()
+        if let Some((turn, disclosure)) = self.earlier.take()
             && rng.random_bool(again)
         {
-            return self.disclose(shared, turn, ask, rng.random_range(0..1000)).await;
+            return self.disclose(shared, turn, disclosure, rng.random_range(0..1000)).await;
         }
-        let all = allowed(shared);
+        let all = disclosure_budget(shared);
         let turn = self.turn;
-        let Some((operator, door)) = self.doors.get_mut(turn) else { return false };
+        let Some((operator, connection)) = self.connections.get_mut(turn) else { return false };
         let operator = *operator;
-        let Ok((node, client)) = door.client(&shared.endpoints) else { return false };
-        let who = Who { client: self.id, node };
+        let Ok((node, client)) = connection.client(&shared.endpoints) else { return false };
+        let who = CallRoute { client: self.id, node };
         let dice = rng.random_range(0..100);
         let Some(key) = shared.registry.some_key(rng) else {
             let device = some_device(shared, rng);
-            return known(&read_device(shared, who, &client, device, false).await);
+            return is_definite(&read_device(shared, who, &client, device, false).await);
         };
-        if dice < 25 && shared.registry.charge(operator, CHARGES, all) {
-            self.turn = turn.saturating_add(1).checked_rem(self.doors.len()).unwrap_or(0);
+        if dice < 25 && shared.registry.charge(operator, MAX_DISCLOSURES_DURING_FAULTS, all) {
+            self.turn = turn.saturating_add(1).checked_rem(self.connections.len()).unwrap_or(0);
             let version = if rng.random_bool(0.5) { key.version } else { 0 };
-            let ask = Ask { request: new_uuid(rng), protector: key.protector, version };
-            return self.disclose(shared, turn, ask, rng.random_range(0..1000)).await;
+            let disclosure =
+                DiscloseRequest { request: new_uuid(rng), protector: key.protector, version };
+            return self.disclose(shared, turn, disclosure, rng.random_range(0..1000)).await;
         }
         let outcome = match dice {
             ..70 => {
@@ -103,41 +105,51 @@ impl HelpDeskClient {
                 read_device(shared, who, &client, device, dice >= 90).await
             }
         };
-        known(&outcome)
+        is_definite(&outcome)
     }
 
-    /// Has a key shown, by the API or at the portal of a server; a repetition may go the other way.
-    async fn disclose(&mut self, shared: &Shared, turn: usize, ask: Ask, dice: usize) -> bool {
-        let Some((_, door)) = self.doors.get_mut(turn) else { return false };
+    /// Discloses a key through the API or a server's portal. A repetition may use the other route.
+    async fn disclose(
+        &mut self,
+        shared: &Shared,
+        turn: usize,
+        disclosure: DiscloseRequest,
+        dice: usize,
+    ) -> bool {
+        let Some((_, connection)) = self.connections.get_mut(turn) else { return false };
         let (portals, client) = (&shared.options.portals, self.id);
-        let at_portal = ask.version == 0 && dice.is_multiple_of(2);
-        let known_portals = at_portal.then(|| door.portals(&shared.endpoints, portals)).flatten();
+        let at_portal = disclosure.version == 0 && dice.is_multiple_of(2);
+        let known_portals =
+            at_portal.then(|| connection.portals(&shared.endpoints, portals)).flatten();
         let outcome = match known_portals {
             Some((node, portals)) => {
-                let Ask { request, protector, version } = ask;
+                let DiscloseRequest { request, protector, version } = disclosure;
                 let call = Call::Disclose { request, protector, version };
                 if let (Some(_), Some(portal)) = (node, portals.first()) {
-                    shared.caller.call(Who { client, node }, call, portal.disclose(ask)).await
+                    shared
+                        .caller
+                        .call(CallRoute { client, node }, call, portal.disclose(disclosure))
+                        .await
                 } else {
-                    let answer = disclose_with_failover(&portals, ask);
+                    let answer = disclose_with_failover(&portals, disclosure);
                     shared.caller.call_as_browser(client, call, answer).await
                 }
             }
             None => {
-                let Ok((node, api)) = door.client(&shared.endpoints) else { return false };
-                disclose(&shared.caller, Who { client, node }, &api, ask).await
+                let Ok((node, api)) = connection.client(&shared.endpoints) else { return false };
+                disclose(&shared.caller, CallRoute { client, node }, &api, disclosure).await
             }
         };
-        self.unknown = !known(&outcome);
-        self.earlier = Some((turn, ask));
+        self.unknown = !is_definite(&outcome);
+        self.earlier = Some((turn, disclosure));
         !self.unknown
     }
 }
 
-/// Disclosures that all operators may have made by now.
-fn allowed(shared: &Shared) -> u32 {
+/// Returns the number of disclosures that all operators together may have requested by now.
+fn disclosure_budget(shared: &Shared) -> u32 {
     let operators = u32::try_from(shared.options.help_desk.len()).unwrap_or(u32::MAX);
-    let all = f64::from(operators.saturating_mul(CHARGES));
+    let all = f64::from(operators.saturating_mul(MAX_DISCLOSURES_DURING_FAULTS));
     let expected = shared.options.expected.max(Duration::from_secs(1)).as_secs_f64();
     let part = (shared.began.elapsed().as_secs_f64() / expected).min(1.0);
     let now = std::time::Duration::try_from_secs_f64(all * part).unwrap_or_default().as_secs();
@@ -150,19 +162,19 @@ fn some_device(shared: &Shared, rng: &mut StdRng) -> Uuid {
     agents.get(at).map_or(Uuid::nil(), |agent| agent.device)
 }
 
-/// What is searched for.
+/// A search query.
 #[derive(Debug, Clone, Copy)]
 pub(super) enum Find {
-    /// By its first eight digits.
+    /// The first eight digits of a key ID.
     Prefix(Uuid),
-    /// By all 32.
+    /// A complete key ID.
     Key(Uuid),
-    /// All keys of a volume of a device.
+    /// All keys of a device's volume.
     Volume(Uuid, Uuid),
 }
 
 impl Find {
-    /// As the history has it, and as it is sent.
+    /// Returns the query as recorded in the history and as sent.
     fn query(self) -> (String, Query) {
         match self {
             Self::Prefix(id) => {
@@ -183,7 +195,7 @@ impl Find {
 
 pub(super) async fn find(
     caller: &Caller,
-    who: Who,
+    who: CallRoute,
     client: &Client,
     request: Uuid,
     what: Find,
@@ -203,8 +215,13 @@ pub(super) async fn find(
     caller.call(who, Call::Find { request, query: text }, answer).await
 }
 
-pub(super) async fn disclose(caller: &Caller, who: Who, client: &Client, ask: Ask) -> Outcome {
-    let Ask { request, protector, version } = ask;
+pub(super) async fn disclose(
+    caller: &Caller,
+    who: CallRoute,
+    client: &Client,
+    disclosure: DiscloseRequest,
+) -> Outcome {
+    let DiscloseRequest { request, protector, version } = disclosure;
     let message = v1::DiscloseKeyRequest {
         request_id: request.to_string(),
         protector_id: protector.to_string(),
@@ -229,10 +246,10 @@ pub(super) async fn disclose(caller: &Caller, who: Who, client: &Client, ask: As
     caller.call(who, Call::Disclose { request, protector, version }, answer).await
 }
 
-/// Reads a device, and tells the others what versions its volumes have.
+/// Reads a device and shares its volumes' versions with the other clients.
 pub(super) async fn read_device(
     shared: &Shared,
-    who: Who,
+    who: CallRoute,
     client: &Client,
     device: Uuid,
     stale: bool,
@@ -270,9 +287,9 @@ pub(super) async fn read_device(
     outcome
 }
 
-/// A key as an answer names it.
+/// Parses a UUID from a response.
 fn uuid(text: &str) -> Result<Uuid, ClientError> {
-    text.parse().map_err(|_| ClientError::Answer(format!("{text:?} is no UUID")))
+    text.parse().map_err(|_| ClientError::BadResponse(format!("{text:?} is not a UUID")))
 }
 
 fn position(position: Option<v1::LogPosition>) -> Result<Position, ClientError> {
@@ -280,7 +297,7 @@ fn position(position: Option<v1::LogPosition>) -> Result<Position, ClientError> 
     Ok(Position { term, index })
 }
 
-/// Keys to disclose, as the last phase asks for them.
-pub(super) fn exactly(key: KnownKey, request: Uuid) -> Ask {
-    Ask { request, protector: key.protector, version: key.version }
+/// Returns a request for exactly this key version, as the final phase uses.
+pub(super) fn exact_version_request(key: KnownKey, request: Uuid) -> DiscloseRequest {
+    DiscloseRequest { request, protector: key.protector, version: key.version }
 }

@@ -1,13 +1,14 @@
-//! Seeded clients that do what agents, the help desk and auditors do, through the public API only.
+//! Seeded clients that imitate agents, the help desk and auditors, using only the public API.
 //!
-//! What a client does next follows from the seed and from what it has been told; sealing takes the system's randomness, as
-//! it does for everybody. A client makes one call at a time. After a call of unknown outcome it does what a real client
-//! does: mostly it repeats the request byte for byte, sometimes it goes on without ever knowing.
+//! A client's next operation is determined by the seed and by earlier responses; encryption uses
+//! system randomness, as in production. A client runs one operation at a time. After an unknown
+//! outcome it behaves like a real client: it usually repeats the request byte for byte, and
+//! sometimes continues without learning the outcome.
 
 mod agent;
 mod auditor;
 mod calls;
-mod door;
+mod connection;
 mod final_pass;
 mod help_desk;
 mod portal;
@@ -32,65 +33,61 @@ pub use portal::Portals;
 
 use crate::recorder::Recorder;
 use calls::Caller;
-use door::{Door, Endpoints};
+use connection::{ClientConnection, Endpoints};
 use registry::Registry;
 
 /// An operator's name and certificate.
 #[derive(Debug, Clone)]
 pub struct Operator {
-    /// Its name.
     pub name: OperatorName,
-    /// Its certificate.
     pub files: IdentityFiles,
 }
 
-/// A device and the certificate of its agent.
+/// A device and its agent's certificate.
 #[derive(Debug, Clone)]
 pub struct Agent {
-    /// The device.
     pub device: Uuid,
-    /// Its certificate.
     pub files: IdentityFiles,
 }
 
-/// What a workload is made of.
+/// The configuration of a workload.
 #[derive(Debug, Clone)]
 pub struct WorkloadOptions {
-    /// Servers and their client addresses.
+    /// Node IDs and client addresses of the servers.
     pub endpoints: Vec<(u64, String)>,
-    /// Where the help desk has half of its keys shown.
+    /// The portals, through which the help desk requests half of its disclosures.
     pub portals: Portals,
-    /// The node CA, PEM.
+    /// Path of the node CA certificate, in PEM.
     pub ca: PathBuf,
-    /// Devices; 8 to 16 give enough volumes for ten minutes.
+    /// The devices. 8 to 16 provide enough volumes for ten minutes.
     pub agents: Vec<Agent>,
-    /// Help-desk operators. Each may disclose 200 keys an hour, about half of them in the last phase: the more there are,
-    /// the more keys are opened. 40 are a good number for two minutes.
+    /// Help-desk operators. Each may disclose 200 keys per hour, about half of them in the final
+    /// phase, so more operators mean more disclosed keys. 40 suit a two-minute run.
     pub help_desk: Vec<Operator>,
-    /// Reads the audit chain.
+    /// The user who reads the audit log.
     pub auditor: Operator,
-    /// Grants the roles.
+    /// The user who grants the roles.
     pub administrator: Operator,
-    /// All choices follow from it.
+    /// The seed of all random choices.
     pub seed: u64,
-    /// Clients; two thirds are agents. 24 are a good number.
+    /// Number of clients, of which two thirds are agents. 24 is a good value.
     pub clients: u32,
-    /// Calls a second of all clients together at most.
+    /// Maximum number of operations per second, over all clients.
     pub rate: u32,
-    /// How long it is meant to run: disclosures are spread over it.
+    /// Expected duration of the run, over which disclosures are spread.
     pub expected: Duration,
-    /// Takes the history.
+    /// Records the history.
     pub recorder: Arc<Recorder>,
 }
 
-/// A workload that runs.
+/// A running workload.
 #[derive(Debug)]
 pub struct Workload {
     shared: Arc<Shared>,
     tasks: JoinSet<()>,
 }
 
-/// What all clients share.
+/// State shared by all clients.
 #[derive(Debug)]
 pub(crate) struct Shared {
     options: WorkloadOptions,
@@ -112,26 +109,33 @@ impl Shared {
         self.clients.fetch_add(1, Ordering::Relaxed)
     }
 
-    /// A client as somebody, of one server or of all.
-    fn door(&self, files: &IdentityFiles, bound: Option<usize>, first: usize) -> Door {
-        Door::new(self.options.ca.clone(), files.clone(), bound, first)
+    /// Creates a connection with the given identity, to one server or to all.
+    fn connection(
+        &self,
+        files: &IdentityFiles,
+        bound: Option<usize>,
+        first: usize,
+    ) -> ClientConnection {
+        ClientConnection::new(self.options.ca.clone(), files.clone(), bound, first)
     }
 }
 
-/// Grants the roles, gets the escrow key and starts the clients.
+/// Grants the roles, fetches the escrow key and starts the clients.
 ///
 /// # Errors
-/// If the roles can't be granted, or there is no agent or help desk.
+/// Fails if the roles cannot be granted, or there is no agent or help-desk operator.
 pub async fn start(options: WorkloadOptions) -> anyhow::Result<Workload> {
     anyhow::ensure!(!options.agents.is_empty(), "a workload needs an agent");
     anyhow::ensure!(!options.help_desk.is_empty(), "a workload needs a help desk");
     anyhow::ensure!(!options.endpoints.is_empty(), "a workload needs a server");
     let endpoints = Endpoints::new(options.endpoints.clone());
-    let mut door = Door::new(options.ca.clone(), options.administrator.files.clone(), None, 0);
-    grant(&door.patient(&endpoints)?, &options).await?;
+    let mut connection =
+        ClientConnection::new(options.ca.clone(), options.administrator.files.clone(), None, 0);
+    grant(&connection.setup_client(&endpoints)?, &options).await?;
     let agent = options.agents.first().context("a workload needs an agent")?;
-    let mut door = Door::new(options.ca.clone(), agent.files.clone(), None, 0);
-    let escrow_key = door.patient(&endpoints)?.escrow_key().await.context("the escrow key")?;
+    let mut connection = ClientConnection::new(options.ca.clone(), agent.files.clone(), None, 0);
+    let escrow_key =
+        connection.setup_client(&endpoints)?.escrow_key().await.context("the escrow key")?;
     let devices = options.agents.iter().map(|agent| agent.device);
     let shared = Arc::new(Shared {
         caller: Caller::new(Arc::clone(&options.recorder)),
@@ -155,10 +159,10 @@ async fn grant(admin: &Client, options: &WorkloadOptions) -> anyhow::Result<()> 
         let name = &operator.name;
         admin.grant(name, Role::HelpDesk).await.with_context(|| format!("granting {name}"))?;
     }
-    // All of them together disclose more than a new cluster allows.
+    // Together, the operators disclose more keys than a new cluster's policy allows.
     let status = admin.disclosure_status().await.context("reading the disclosure policy")?;
     let mut parts = DisclosurePolicy::default().parts();
-    parts.cluster_hour = limits::CLUSTER_HOUR;
+    parts.cluster_hour = limits::MAX_CLUSTER_PER_HOUR;
     let policy = DisclosurePolicy::new(parts)?;
     let set = admin.set_disclosure_policy(status.revision, &policy).await;
     set.context("setting the disclosure policy")?;
@@ -168,15 +172,15 @@ async fn grant(admin: &Client, options: &WorkloadOptions) -> anyhow::Result<()> 
 }
 
 impl Workload {
-    /// Tells the clients where the servers are now, after one was replaced.
+    /// Updates the clients' server addresses after a replacement.
     pub fn set_endpoints(&self, endpoints: Vec<(u64, String)>) {
         self.shared.endpoints.set(endpoints);
     }
 
-    /// Lets each client end its call, and waits for that.
+    /// Stops the clients and waits for their current operations to complete.
     ///
     /// # Errors
-    /// If a client panicked: then the history lacks what it did.
+    /// Fails if a client panicked, which leaves the history incomplete.
     pub async fn stop(&mut self) -> anyhow::Result<()> {
         self.shared.stop.store(true, Ordering::Relaxed);
         while let Some(ended) = self.tasks.join_next().await {
@@ -186,8 +190,8 @@ impl Workload {
     }
 }
 
-/// What a client is played by.
-enum Part {
+/// The role that a client plays.
+enum ClientRole {
     Agent(Box<agent::AgentClient>),
     HelpDesk(Box<help_desk::HelpDeskClient>),
     Auditor(Box<auditor::AuditorClient>),
@@ -199,14 +203,16 @@ async fn client(shared: Arc<Shared>, index: usize) {
         seed.wrapping_mul(0x9e37_79b9_7f4a_7c15).wrapping_add(u64::try_from(index).unwrap_or(0)),
     );
     let id = shared.new_client();
-    // Every second client knows one server only.
+    // Every second client is pinned to one server.
     let bound = index.is_multiple_of(2).then_some(index / 2);
     let mut role = match index % 6 {
-        1 | 4 => {
-            Part::HelpDesk(Box::new(help_desk::HelpDeskClient::new(&shared, id, index, bound)))
+        1 | 4 => ClientRole::HelpDesk(Box::new(help_desk::HelpDeskClient::new(
+            &shared, id, index, bound,
+        ))),
+        2 if index == 2 => {
+            ClientRole::Auditor(Box::new(auditor::AuditorClient::new(&shared, id, bound)))
         }
-        2 if index == 2 => Part::Auditor(Box::new(auditor::AuditorClient::new(&shared, id, bound))),
-        _ => Part::Agent(Box::new(agent::AgentClient::new(&shared, id, index, bound))),
+        _ => ClientRole::Agent(Box::new(agent::AgentClient::new(&shared, id, index, bound))),
     };
     let clients = f64::from(shared.options.clients.max(3));
     let pause = clients / f64::from(shared.options.rate.max(1));
@@ -214,16 +220,16 @@ async fn client(shared: Arc<Shared>, index: usize) {
     while !shared.stopped() {
         tokio::time::sleep_until(next).await;
         let known = match &mut role {
-            Part::Agent(agent) => agent.step(&shared, &mut rng).await,
-            Part::HelpDesk(help_desk) => help_desk.step(&shared, &mut rng).await,
-            Part::Auditor(auditor) => auditor.step(&shared, &mut rng).await,
+            ClientRole::Agent(agent) => agent.step(&shared, &mut rng).await,
+            ClientRole::HelpDesk(help_desk) => help_desk.step(&shared, &mut rng).await,
+            ClientRole::Auditor(auditor) => auditor.step(&shared, &mut rng).await,
         };
         let jitter = rng.random_range(0.5..1.5);
-        // Whoever was not answered waits a little, as people and machines do.
+        // After an unknown outcome, back off briefly, as real users and machines do.
         let more = if known { 0.0 } else { rng.random_range(0.05..0.25) };
         let earliest = Instant::now() + Duration::from_secs_f64(more);
         next = earliest.max(next + Duration::from_secs_f64(pause * jitter));
-        // A client that was held up does not make up for all of it at once.
+        // A delayed client does not catch up in a burst.
         next = next.max(Instant::now());
     }
 }

@@ -1,4 +1,4 @@
-//! The portal as a program uses it: the same disclosures, asked for over HTTP.
+//! A programmatic client of the portal, which requests the same disclosures over HTTP.
 
 use std::collections::BTreeMap;
 use std::time::Duration;
@@ -7,29 +7,29 @@ use bytes::Bytes;
 use holdfast_auth::fetch::{FetchError, Fetcher};
 use holdfast_client::{ClientError, ErrorKind, IdentityFiles, Refusal, with_causes};
 use holdfast_core::crypto::Authority;
-use holdfast_core::tls::{Connector, Identity, TlsError, collector_config};
+use holdfast_core::tls::{Connector, Identity, TlsError, syslog_client_config};
 use http::header::{ACCEPT, CONTENT_TYPE};
 use http::{Request, StatusCode};
 use serde::Deserialize;
 
-use super::door::DEADLINE_ALL;
-use super::help_desk::Ask;
+use super::connection::FAILOVER_CALL_TIMEOUT;
+use super::help_desk::DiscloseRequest;
 use crate::history::{Position, Reply};
 
-/// How long one server is asked.
+/// Timeout of a request to one server.
 const TIMEOUT: Duration = Duration::from_millis(2500);
 /// How long a TLS handshake may take, as in the configurations of `deploy/proxy`.
 const CONNECT_TIMEOUT: Duration = Duration::from_secs(1);
 /// Interval between the attempts of the portal's retry page.
 const RETRY_INTERVAL: Duration = Duration::from_millis(100);
-/// Longest answer, in bytes.
-const ANSWER_BYTES: usize = 64 * 1024;
+/// Maximum size of a response, in bytes.
+const MAX_RESPONSE_BYTES: usize = 64 * 1024;
 const JSON: &str = "application/json";
 
-/// For each server's client address that of its portal.
+/// The portal address for each server's client address.
 pub type Portals = BTreeMap<String, String>;
 
-/// A server's portal, with an operator's certificate.
+/// A client of one server's portal, with an operator's certificate.
 pub(super) struct Portal {
     fetcher: Fetcher,
     address: String,
@@ -51,11 +51,11 @@ struct Key {
 
 #[derive(Deserialize)]
 struct Refused {
-    error: Why,
+    error: ErrorDetails,
 }
 
 #[derive(Deserialize)]
-struct Why {
+struct ErrorDetails {
     reason: String,
     message: String,
 }
@@ -67,28 +67,28 @@ impl Portal {
         address: String,
     ) -> Result<Self, TlsError> {
         let authority = Authority::from_pem_file("node", ca)?;
-        let config = collector_config(&authority, &Identity::load(&files.cert, &files.key)?)?;
+        let config = syslog_client_config(&authority, &Identity::load(&files.cert, &files.key)?)?;
         Ok(Self {
-            fetcher: Fetcher::over(Connector::new(config, CONNECT_TIMEOUT), TIMEOUT),
+            fetcher: Fetcher::with_connector(Connector::new(config, CONNECT_TIMEOUT), TIMEOUT),
             address,
         })
     }
 
-    /// Asks for the newest key of an id.
-    pub(super) async fn disclose(&self, ask: Ask) -> Result<Reply, ClientError> {
+    /// Requests the newest key for a key ID.
+    pub(super) async fn disclose(&self, ask: DiscloseRequest) -> Result<Reply, ClientError> {
         let url = format!("https://{}/keys/{}/disclose", self.address, ask.protector);
-        let asked = serde_json::json!({
+        let payload = serde_json::json!({
             "request_id": ask.request.to_string(),
             "reason": "LOST_PIN",
             "user": "CHAOS\\alice",
             "ticket": "INC-1",
         });
         let request = Request::post("/").header(ACCEPT, JSON).header(CONTENT_TYPE, JSON);
-        let body = Bytes::from(asked.to_string());
-        let answer = self.fetcher.ask(&url, request, body, ANSWER_BYTES).await;
+        let body = Bytes::from(payload.to_string());
+        let answer = self.fetcher.send(&url, request, body, MAX_RESPONSE_BYTES).await;
         let (status, answer) = answer.map_err(|error| self.unreachable(&error))?;
         if !status.is_success() {
-            let Refused { error: Why { reason, message } } = read(&answer)?;
+            let Refused { error: ErrorDetails { reason, message } } = read(&answer)?;
             let kind = match status {
                 StatusCode::SERVICE_UNAVAILABLE => ErrorKind::Unavailable,
                 _ => ErrorKind::Conflict,
@@ -112,7 +112,10 @@ impl Portal {
     async fn request_failover(&self) -> Result<(), FetchError> {
         let url = format!("https://{}/failover", self.address);
         let request = Request::post("/").header(CONTENT_TYPE, JSON);
-        self.fetcher.ask(&url, request, Bytes::from_static(b"{}"), ANSWER_BYTES).await.map(drop)
+        self.fetcher
+            .send(&url, request, Bytes::from_static(b"{}"), MAX_RESPONSE_BYTES)
+            .await
+            .map(drop)
     }
 
     fn unreachable(&self, error: &FetchError) -> ClientError {
@@ -130,7 +133,7 @@ impl Portal {
 /// 503. A server that does not answer at all is skipped, as a proxy would skip it.
 pub(super) async fn disclose_with_failover(
     portals: &[Portal],
-    ask: Ask,
+    ask: DiscloseRequest,
 ) -> Result<Reply, ClientError> {
     let (mut attempts, mut last) = (0, String::new());
     let trying = async {
@@ -154,9 +157,9 @@ pub(super) async fn disclose_with_failover(
             tokio::time::sleep(RETRY_INTERVAL).await;
         }
     };
-    let answer = tokio::time::timeout(DEADLINE_ALL, trying).await;
+    let answer = tokio::time::timeout(FAILOVER_CALL_TIMEOUT, trying).await;
     answer.unwrap_or(Err(ClientError::Unreachable {
-        waited: DEADLINE_ALL,
+        waited: FAILOVER_CALL_TIMEOUT,
         attempts,
         answers: last,
         outcome_unknown: true,
@@ -165,5 +168,5 @@ pub(super) async fn disclose_with_failover(
 }
 
 fn read<'a, T: Deserialize<'a>>(answer: &'a [u8]) -> Result<T, ClientError> {
-    serde_json::from_slice(answer).map_err(|error| ClientError::Answer(error.to_string()))
+    serde_json::from_slice(answer).map_err(|error| ClientError::BadResponse(error.to_string()))
 }

@@ -1,7 +1,8 @@
-//! What the clients have told each other: volumes and how far they are known to be, keys, quotas.
+//! Knowledge shared by the clients: volumes and their known versions, keys, and quotas.
 //!
-//! A version is known here only once a server has acknowledged or shown it, so the version that a client expects is never
-//! ahead of the volume. That makes a refusal as stale final: versions only grow.
+//! A version is stored only after a server has acknowledged or returned it, so a client's expected
+//! version is never ahead of the volume's. Because versions only increase, a stale-version refusal
+//! is therefore final.
 
 use std::collections::BTreeMap;
 use std::sync::Mutex;
@@ -10,28 +11,30 @@ use rand::Rng;
 use rand::seq::IndexedRandom as _;
 use uuid::Uuid;
 
-use super::door::locked;
+use super::connection::locked;
 
-/// Escrows to a volume after which a new one is begun; short histories are searched fast.
-const ESCROWS: u32 = 40;
-/// A search lists at most 200 keys: what it cuts off could not be checked.
-const ESCROWS_MOST: u32 = 180;
-/// A device has at most so many volumes.
-const VOLUMES: usize = 64;
-/// Volumes of a device that are in use at a time.
-const ACTIVE: usize = 3;
-/// Keys that the help desk chooses from.
-const RECENT: usize = 400;
+/// Number of escrows to a volume after which a new volume is started. Short histories are faster to
+/// check.
+const ESCROWS_PER_VOLUME: u32 = 40;
+/// Hard limit of escrows to a volume. A search lists at most 200 keys, and truncated keys could not
+/// be checked.
+const MAX_ESCROWS_PER_VOLUME: u32 = 180;
+/// Maximum number of volumes per device.
+const MAX_VOLUMES: usize = 64;
+/// Number of a device's volumes that are in use at a time.
+const ACTIVE_VOLUMES: usize = 3;
+/// Number of recent keys that the help desk chooses from.
+const RECENT_KEYS: usize = 400;
 
-/// A volume, as far as it is known.
+/// The known state of a volume.
 #[derive(Debug, Clone, Copy)]
 pub(super) struct KnownVolume {
     pub(super) id: Uuid,
     /// The newest version that was acknowledged or read.
     pub(super) version: u32,
-    /// Its key id.
+    /// The key ID of that version.
     pub(super) protector: Uuid,
-    /// Escrows that were sent.
+    /// Number of escrows sent.
     sent: u32,
 }
 
@@ -43,42 +46,42 @@ pub(super) struct KnownKey {
 }
 
 #[derive(Debug, Default)]
-struct Known {
+struct RegistryState {
     devices: BTreeMap<Uuid, Vec<KnownVolume>>,
-    /// Acknowledged, in that order.
+    /// Acknowledged keys, in order of acknowledgement.
     keys: Vec<KnownKey>,
-    /// Sent, and not known to be acknowledged.
-    doubtful: Vec<KnownKey>,
-    /// Disclosures that each help-desk operator may have been charged for.
+    /// Keys that were sent and are not known to be acknowledged.
+    unconfirmed: Vec<KnownKey>,
+    /// Number of disclosures that each help-desk operator may have been charged for.
     charges: Vec<u32>,
 }
 
-/// Shared by all clients.
+/// The knowledge shared by all clients.
 #[derive(Debug)]
 pub(super) struct Registry {
-    known: Mutex<Known>,
+    known: Mutex<RegistryState>,
 }
 
 impl Registry {
     pub(super) fn new(devices: impl Iterator<Item = Uuid>, operators: usize) -> Self {
-        let known = Known {
+        let known = RegistryState {
             devices: devices.map(|device| (device, Vec::new())).collect(),
             charges: vec![0; operators],
-            ..Known::default()
+            ..RegistryState::default()
         };
         Self { known: Mutex::new(known) }
     }
 
-    /// A volume to escrow to: one in use, or a new one. None if the device is full.
+    /// Chooses an active or new volume to escrow to. Returns `None` if the device is full.
     pub(super) fn choose(&self, device: Uuid, rng: &mut impl Rng) -> Option<KnownVolume> {
         let mut known = locked(&self.known);
         let volumes = known.devices.get_mut(&device)?;
-        let full = volumes.len() >= VOLUMES;
-        let limit = if full { ESCROWS_MOST } else { ESCROWS };
+        let full = volumes.len() >= MAX_VOLUMES;
+        let limit = if full { MAX_ESCROWS_PER_VOLUME } else { ESCROWS_PER_VOLUME };
         let usable: Vec<usize> = (0..volumes.len())
             .filter(|at| volumes.get(*at).is_some_and(|v| v.sent < limit))
             .collect();
-        let enough = usable.len() >= ACTIVE && !rng.random_bool(0.01);
+        let enough = usable.len() >= ACTIVE_VOLUMES && !rng.random_bool(0.01);
         if !full && !enough {
             let id = new_uuid(rng);
             let volume = KnownVolume { id, version: 0, protector: Uuid::nil(), sent: 1 };
@@ -90,7 +93,7 @@ impl Registry {
         Some(*volume)
     }
 
-    /// A version was acknowledged or read.
+    /// Records a version that was acknowledged or read.
     pub(super) fn learn(&self, device: Uuid, volume: Uuid, version: u32, protector: Uuid) {
         let mut known = locked(&self.known);
         let volumes = known.devices.get_mut(&device);
@@ -101,32 +104,33 @@ impl Registry {
         }
     }
 
-    /// A key was sent and may be escrowed by now.
-    pub(super) fn doubt(&self, key: KnownKey) {
-        let doubtful = &mut locked(&self.known).doubtful;
-        if doubtful.len() >= RECENT {
-            doubtful.remove(0);
+    /// Records a key that was sent and may have been escrowed.
+    pub(super) fn record_sent(&self, key: KnownKey) {
+        let unconfirmed = &mut locked(&self.known).unconfirmed;
+        if unconfirmed.len() >= RECENT_KEYS {
+            unconfirmed.remove(0);
         }
-        doubtful.push(key);
+        unconfirmed.push(key);
     }
 
-    /// A key was acknowledged.
+    /// Records an acknowledged key.
     pub(super) fn acknowledged(&self, key: KnownKey) {
         locked(&self.known).keys.push(key);
     }
 
-    /// A key that the help desk is asked for: mostly a new one, sometimes an old one, sometimes one that nobody is sure of.
+    /// Chooses a key for the help desk: usually a recent one, sometimes an old one, and sometimes
+    /// an unconfirmed one.
     pub(super) fn some_key(&self, rng: &mut impl Rng) -> Option<KnownKey> {
         let known = locked(&self.known);
         let dice = rng.random_range(0..10);
-        if dice == 0 && !known.doubtful.is_empty() {
-            return known.doubtful.choose(rng).copied();
+        if dice == 0 && !known.unconfirmed.is_empty() {
+            return known.unconfirmed.choose(rng).copied();
         }
-        let from = if dice < 8 { known.keys.len().saturating_sub(RECENT) } else { 0 };
+        let from = if dice < 8 { known.keys.len().saturating_sub(RECENT_KEYS) } else { 0 };
         known.keys.get(from..)?.choose(rng).copied()
     }
 
-    /// All acknowledged keys.
+    /// Returns all acknowledged keys.
     pub(super) fn keys(&self) -> Vec<KnownKey> {
         let mut keys = locked(&self.known).keys.clone();
         keys.sort_unstable_by_key(|key| (key.protector, key.version));
@@ -134,21 +138,22 @@ impl Registry {
         keys
     }
 
-    /// All volumes that something was sent to: device and volume.
+    /// Returns the device and volume IDs of all volumes that an escrow was sent to.
     pub(super) fn volumes(&self) -> Vec<(Uuid, Uuid)> {
         let known = locked(&self.known);
         let volumes = known.devices.iter();
         volumes.flat_map(|(device, all)| all.iter().map(|volume| (*device, volume.id))).collect()
     }
 
-    /// Some volumes of a device.
+    /// Returns up to `most` of a device's newest volumes.
     pub(super) fn some_volumes(&self, device: Uuid, most: usize) -> Vec<Uuid> {
         let known = locked(&self.known);
         let volumes = known.devices.get(&device).map(Vec::as_slice).unwrap_or_default();
         volumes.iter().rev().take(most).map(|volume| volume.id).collect()
     }
 
-    /// Charges an operator for a disclosure if it stays within `most`. All charges so far must stay within `all`.
+    /// Charges an operator for a disclosure if the operator stays within `most` and the total
+    /// within `all`. Returns whether it was charged.
     pub(super) fn charge(&self, operator: usize, most: u32, all: u32) -> bool {
         let mut known = locked(&self.known);
         let sum: u32 = known.charges.iter().sum();
@@ -161,13 +166,13 @@ impl Registry {
         }
     }
 
-    /// What each operator was charged for.
+    /// Returns the number of disclosures charged to each operator.
     pub(super) fn charges(&self) -> Vec<u32> {
         locked(&self.known).charges.clone()
     }
 }
 
-/// A random UUID of version 4.
+/// Generates a version 4 UUID.
 pub(super) fn new_uuid(rng: &mut impl Rng) -> Uuid {
     uuid::Builder::from_random_bytes(rng.random()).into_uuid()
 }

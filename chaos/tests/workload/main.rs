@@ -1,4 +1,4 @@
-//! The workload against real servers, and the checkers over what it wrote down.
+//! Runs the workload against real servers and the checkers on its history.
 
 #![forbid(unsafe_code)]
 #![allow(
@@ -6,7 +6,7 @@
     clippy::expect_used,
     clippy::panic,
     clippy::indexing_slicing,
-    reason = "a test that can't go on has failed"
+    reason = "a panic fails the test"
 )]
 
 mod tamperings;
@@ -15,7 +15,7 @@ use std::path::Path;
 use std::sync::Arc;
 use std::time::Duration;
 
-use holdfast_chaos::check::{HISTORY, Status, Verdict, check_dir, check_events};
+use holdfast_chaos::check::{HISTORY_FILE, Status, Verdict, check_dir, check_events};
 use holdfast_chaos::history::{
     Begin, Effect, Event, FaultEvent, FaultStep, NodeStatus, Return, Sample,
 };
@@ -31,7 +31,7 @@ use uuid::Uuid;
 
 use tamperings::{TAMPERINGS, repeated, with_whole_listings};
 
-const LIMIT: Duration = Duration::from_secs(60);
+const WAIT_TIMEOUT: Duration = Duration::from_secs(60);
 
 fn settings() -> toml::Table {
     toml::toml! {
@@ -82,7 +82,7 @@ fn options(cluster: &LocalCluster, recorder: &Arc<Recorder>) -> WorkloadOptions 
     }
 }
 
-/// What each server says of itself.
+/// Records the status of each server.
 async fn sample(cluster: &LocalCluster, recorder: &Recorder) {
     let admin = cluster.administrator().unwrap();
     let Ok(answer) = admin.status(true).await else { return };
@@ -128,7 +128,8 @@ fn begin() -> Event {
     })
 }
 
-/// A run of some seconds in which a server is killed and started again. The pauses are the time that the load has.
+/// Runs the workload for a few seconds while a server is killed and restarted. The sleeps give the
+/// workload time to run.
 async fn run(dir: &Path) {
     let options_of_cluster = LocalOptions {
         binary: program(None).unwrap(),
@@ -137,7 +138,7 @@ async fn run(dir: &Path) {
     };
     let mut cluster = LocalCluster::prepare(options_of_cluster).unwrap();
     cluster.start().await.unwrap();
-    let recorder = Recorder::create(&dir.join(HISTORY)).unwrap();
+    let recorder = Recorder::create(&dir.join(HISTORY_FILE)).unwrap();
     recorder.record(&begin());
     let mut load = workload::start(options(&cluster, &recorder)).await.unwrap();
     tokio::time::sleep(Duration::from_secs(3)).await;
@@ -162,7 +163,7 @@ async fn run(dir: &Path) {
 /// Waits until all servers are at the same index, so that their digests can be compared.
 async fn level(cluster: &LocalCluster, recorder: &Recorder) {
     let admin = cluster.administrator().unwrap();
-    wait_for("all servers are level", LIMIT, || async {
+    wait_for("all servers are level", WAIT_TIMEOUT, || async {
         let answer = admin.status(true).await.map_err(|error| error.to_string())?;
         let first = answer.members.first().map_or(0, |member| member.applied_index);
         let level = answer.members.iter().all(|m| m.reachable && m.applied_index == first);
@@ -174,11 +175,11 @@ async fn level(cluster: &LocalCluster, recorder: &Recorder) {
 }
 
 fn events(dir: &Path) -> Vec<Event> {
-    let text = std::fs::read_to_string(dir.join(HISTORY)).unwrap();
+    let text = std::fs::read_to_string(dir.join(HISTORY_FILE)).unwrap();
     text.lines().map(|line| serde_json::from_str(line).unwrap()).collect()
 }
 
-fn tell(verdict: &Verdict) -> String {
+fn describe_verdict(verdict: &Verdict) -> String {
     let mut text = format!("{:?}\n", verdict.judgement);
     for reason in &verdict.reasons {
         text.push_str(reason);
@@ -196,7 +197,7 @@ fn tell(verdict: &Verdict) -> String {
     text
 }
 
-/// The history of one run, for all tests.
+/// The history of one run, shared by all tests.
 static RUN: OnceCell<Vec<Event>> = OnceCell::const_new();
 
 async fn history() -> &'static [Event] {
@@ -206,7 +207,7 @@ async fn history() -> &'static [Event] {
         let verdict = check_dir(dir.path());
         holdfast_chaos::report::write(dir.path(), &verdict).unwrap();
         if let Some(kept) = std::env::var_os("HOLDFAST_TEST_KEEP") {
-            for name in [HISTORY, "report.html", "report.json"] {
+            for name in [HISTORY_FILE, "report.html", "report.json"] {
                 std::fs::copy(dir.path().join(name), Path::new(&kept).join(name)).unwrap();
             }
         }
@@ -216,27 +217,27 @@ async fn history() -> &'static [Event] {
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn a_server_that_is_killed_and_started_again_breaks_no_promise() {
+async fn killing_and_restarting_a_server_violates_no_guarantee() {
     let verdict = check_events(history().await);
     for result in &verdict.results {
         let fine = match &result.status {
             Status::Held | Status::NotApplicable { .. } => true,
-            // How fast debug servers are on a busy machine is no promise of the product.
+            // The speed of debug builds on a busy machine is not a guarantee of the product.
             Status::Violated if result.name == "valid" => {
                 result.violations.iter().all(|v| v.what.contains("operations a second"))
             }
             Status::Violated => ["live", "available"].contains(&result.name),
             _ => false,
         };
-        assert!(fine, "{}: {}", result.name, tell(&verdict));
+        assert!(fine, "{}: {}", result.name, describe_verdict(&verdict));
     }
     let checked = |name: &str| verdict.result(name).unwrap().checked;
-    assert!(checked("lost") > 30 && checked("linear") > 50, "{}", tell(&verdict));
-    assert!(checked("live") > 0 && checked("available") > 0, "{}", tell(&verdict));
+    assert!(checked("lost") > 30 && checked("linear") > 50, "{}", describe_verdict(&verdict));
+    assert!(checked("live") > 0 && checked("available") > 0, "{}", describe_verdict(&verdict));
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn every_tampering_with_a_recorded_history_is_caught_by_the_checker_that_it_is_for() {
+async fn each_history_tampering_is_detected_by_its_checker() {
     let events = with_whole_listings(history().await);
     let before = check_events(&events).violated();
     let repeated = repeated(&events);
@@ -244,8 +245,8 @@ async fn every_tampering_with_a_recorded_history_is_caught_by_the_checker_that_i
         |event: &Event| matches!(event, Event::Return(Return { op, .. }) if repeated.contains(op));
     for (what, checker, change) in TAMPERINGS {
         let mut tampered = events.clone();
-        // The last place is changed: what is read in the last phase counts as much as what came before. Whether a read was
-        // linearizable is not in its answer, so all reads are changed.
+        // Change the last match, because reads in the final phase count as much as earlier ones. A
+        // response does not show whether its read was linearizable, so all reads are changed.
         let most = if what.starts_with("reads") { usize::MAX } else { 1 };
         let events = tampered.iter_mut().rev().filter(|event| !is_repeat(event));
         let changed = events.filter_map(|event| change(event).then_some(())).take(most).count();
@@ -256,7 +257,7 @@ async fn every_tampering_with_a_recorded_history_is_caught_by_the_checker_that_i
         assert!(
             caught && !verdict.green(),
             "{what} was not caught by {checker}\n{}",
-            tell(&verdict)
+            describe_verdict(&verdict)
         );
         assert!(by_load || !before.contains(&checker), "{checker} was violated before {what}");
     }

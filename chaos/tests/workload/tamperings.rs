@@ -1,4 +1,4 @@
-//! Ways to tamper with a recorded history, each of which one checker must see.
+//! Mutations of a recorded history, each of which a specific checker must detect.
 
 use std::collections::{BTreeMap, BTreeSet};
 
@@ -7,8 +7,8 @@ use uuid::Uuid;
 
 pub(crate) type Change = fn(&mut Event) -> bool;
 
-/// Each way to tamper with a history: what it is, the checker that must see it, and the change, which says whether it has
-/// found what it changes.
+/// Each mutation: its description, the checker that must detect it, and a function that returns
+/// whether it changed the event.
 pub(crate) const TAMPERINGS: [(&str, &str, Change); 12] = [
     ("a listing without a key", "lost", |event| match answer(event) {
         Some(Reply::Find { keys, .. }) if keys.len() > 1 => {
@@ -63,7 +63,7 @@ pub(crate) const TAMPERINGS: [(&str, &str, Change); 12] = [
     }),
     ("a disclosure without a record", "audited", |event| match answer(event) {
         Some(Reply::AuditList { records, .. }) => {
-            // All of them: the answer to a single one may have been lost, or a refusal.
+            // Change all of them: the response to any single one may have been lost or a refusal.
             let disclosed = records.iter_mut().filter(|record| record.action == "disclose");
             disclosed.map(|record| record.action = "find".to_owned()).count() > 0
         }
@@ -105,7 +105,7 @@ fn answer(event: &mut Event) -> Option<&mut Reply> {
     }
 }
 
-/// The same history, where each listing of the audit chain has all of its records in itself.
+/// Returns the history with each audit listing's pages expanded into its records.
 pub(crate) fn with_whole_listings(events: &[Event]) -> Vec<Event> {
     let mut known: BTreeMap<String, Vec<Audit>> = BTreeMap::new();
     let mut whole = events.to_vec();
@@ -126,8 +126,8 @@ pub(crate) fn with_whole_listings(events: &[Event]) -> Vec<Event> {
     whole
 }
 
-/// The calls whose request was sent more than once. The answers of a repeated request are one effect to most checkers, and
-/// one of them that differs is caught by `once` alone.
+/// Returns the operations whose request was sent more than once. Most checkers treat the responses
+/// to a repeated request as one effect, so only `once` detects a response that differs.
 pub(crate) fn repeated(events: &[Event]) -> BTreeSet<OpId> {
     let mut calls: BTreeMap<Uuid, Vec<OpId>> = BTreeMap::new();
     for event in events {

@@ -1,124 +1,142 @@
-//! `Win32_EncryptableVolume` as a trait: one method for each of WMI's that is needed, with the same numbers and strings.
+//! The WMI class `Win32_EncryptableVolume` as a trait, with one method for each WMI method that the
+//! agent needs and the same numbers and strings.
 //!
-//! There is no rule in it, so that nothing is left untested where it runs on Windows only. What the arguments, results and
-//! return values mean is Microsoft's documentation (MicrosoftDocs/win32, `desktop-src/SecProv/`), page by page.
+//! This layer contains no logic, so that the Windows-only implementation leaves nothing untested.
+//! Arguments, results and return values are described on each method's page in Microsoft's
+//! documentation (MicrosoftDocs/win32, `desktop-src/SecProv/`).
 
 use std::time::Duration;
 
 use holdfast_core::crypto::Secret;
 use zeroize::Zeroizing;
 
-use super::code::Fault;
+use super::code::BitLockerError;
 
-/// An instance of the class, with the properties that are needed.
+/// An instance of `Win32_EncryptableVolume`, with the properties that the agent needs.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct Instance {
     /// `DeviceID`: `\\?\Volume{GUID}\`, the same in `Win32_Volume`.
     pub device_id: String,
-    /// `DriveLetter`, such as `C:`; none for a volume without one.
+    /// `DriveLetter`, such as `C:`; `None` if the volume has no drive letter.
     pub drive_letter: Option<String>,
-    /// `VolumeType`: 0 that of Windows, 1 fixed, 2 removable.
+    /// `VolumeType`: 0 is the operating system volume, 1 a fixed data volume, 2 a removable volume.
     pub volume_type: u32,
     /// `Capacity` of the `Win32_Volume` with this `DeviceID`, in bytes.
     pub capacity: Option<u64>,
 }
 
-/// What `GetConversionStatus` says.
+/// The result of `GetConversionStatus`.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub struct Conversion {
-    /// 0 decrypted, 1 encrypted, 2 being encrypted, 3 being decrypted, 4 and 5 the same and paused.
+    /// 0 decrypted, 1 encrypted, 2 encrypting, 3 decrypting, 4 encryption paused, 5 decryption
+    /// paused.
     pub status: u32,
-    /// 0 to 100, rounded.
+    /// Encrypted percentage, 0 to 100, rounded.
     pub percentage: u32,
 }
 
-/// The volumes of a machine that BitLocker can encrypt. `volume` is always an [`Instance::device_id`], `protector` a
-/// `VolumeKeyProtectorID` as Windows gives it.
+/// The volumes of a machine that BitLocker can encrypt. `volume` is always an
+/// [`Instance::device_id`], and `protector` is a `VolumeKeyProtectorID` as returned by Windows.
 ///
-/// Every method may block for seconds, and fails as the page of its namesake says or because WMI does.
+/// Every method may block for seconds. It fails with the errors documented for the WMI method of
+/// the same name, or if WMI itself fails.
 #[allow(clippy::missing_errors_doc, reason = "the sentence above holds for all of them")]
 pub trait EncryptableVolumes: Send + Sync + 'static {
-    /// All instances of the class.
-    fn instances(&self) -> Result<Vec<Instance>, Fault>;
+    /// Returns all instances of the class.
+    fn instances(&self) -> Result<Vec<Instance>, BitLockerError>;
 
-    /// How long ago Windows started (`LastBootUpTime` of `Win32_OperatingSystem`).
-    fn since_start(&self) -> Result<Duration, Fault>;
+    /// Returns the time since Windows booted (`LastBootUpTime` of `Win32_OperatingSystem`).
+    fn uptime(&self) -> Result<Duration, BitLockerError>;
 
-    /// 0 unlocked, 1 locked.
-    fn get_lock_status(&self, volume: &str) -> Result<u32, Fault>;
+    /// Returns 0 if the volume is unlocked and 1 if it is locked.
+    fn get_lock_status(&self, volume: &str) -> Result<u32, BitLockerError>;
 
-    /// How far it is encrypted.
-    fn get_conversion_status(&self, volume: &str) -> Result<Conversion, Fault>;
+    /// Returns the encryption status and progress of the volume.
+    fn get_conversion_status(&self, volume: &str) -> Result<Conversion, BitLockerError>;
 
-    /// 0 off, 1 on, 2 unknown.
-    fn get_protection_status(&self, volume: &str) -> Result<u32, Fault>;
+    /// Returns the protection status: 0 off, 1 on, 2 unknown.
+    fn get_protection_status(&self, volume: &str) -> Result<u32, BitLockerError>;
 
-    /// The cipher, by number.
-    fn get_encryption_method(&self, volume: &str) -> Result<u32, Fault>;
+    /// Returns the numeric code of the volume's cipher.
+    fn get_encryption_method(&self, volume: &str) -> Result<u32, BitLockerError>;
 
-    /// After how many restarts Windows ends a suspension by itself; 0 for never. Of the volume of Windows only, and only while it is
+    /// Returns the number of reboots after which Windows resumes protection automatically; 0 means
+    /// never. Valid only for the operating system volume, and only while its protection is
     /// suspended.
-    fn get_suspend_count(&self, volume: &str) -> Result<u32, Fault>;
+    fn get_suspend_count(&self, volume: &str) -> Result<u32, BitLockerError>;
 
-    /// The ids of all protectors.
-    fn get_key_protectors(&self, volume: &str) -> Result<Vec<String>, Fault>;
+    /// Returns the ids of all key protectors.
+    fn get_key_protectors(&self, volume: &str) -> Result<Vec<String>, BitLockerError>;
 
-    /// The type of a protector, by number.
-    fn get_key_protector_type(&self, volume: &str, protector: &str) -> Result<u32, Fault>;
+    /// Returns the numeric type of a key protector.
+    fn get_key_protector_type(&self, volume: &str, protector: &str) -> Result<u32, BitLockerError>;
 
-    /// The name that whoever added the protector gave it.
+    /// Returns the name that the key protector was given when it was added.
     fn get_key_protector_friendly_name(
         &self,
         volume: &str,
         protector: &str,
-    ) -> Result<String, Fault>;
+    ) -> Result<String, BitLockerError>;
 
-    /// The recovery password of a protector.
+    /// Returns the recovery password of a key protector.
     fn get_key_protector_numerical_password(
         &self,
         volume: &str,
         protector: &str,
-    ) -> Result<Zeroizing<String>, Fault>;
+    ) -> Result<Zeroizing<String>, BitLockerError>;
 
-    /// The key package: the volume's key, encrypted by the recovery password of this protector.
-    fn get_key_package(&self, volume: &str, protector: &str) -> Result<Secret, Fault>;
+    /// Returns the key package: the volume's key, encrypted with the recovery password of this
+    /// protector.
+    fn get_key_package(&self, volume: &str, protector: &str) -> Result<Secret, BitLockerError>;
 
-    /// Whether a recovery password has the form that Windows wants.
-    fn is_numerical_password_valid(&self, volume: &str, password: &str) -> Result<bool, Fault>;
+    /// Returns true if the recovery password has the format that Windows requires.
+    fn is_numerical_password_valid(
+        &self,
+        volume: &str,
+        password: &str,
+    ) -> Result<bool, BitLockerError>;
 
-    /// Adds a recovery password; Windows makes its id.
+    /// Adds a recovery password and returns the id that Windows generated for it.
     fn protect_key_with_numerical_password(
         &self,
         volume: &str,
         friendly_name: &str,
         password: &str,
-    ) -> Result<String, Fault>;
+    ) -> Result<String, BitLockerError>;
 
-    /// Lets the TPM unlock the volume of Windows, with the platform validation profile that Group Policy or Windows has chosen.
-    fn protect_key_with_tpm(&self, volume: &str, friendly_name: &str) -> Result<String, Fault>;
+    /// Adds a TPM protector to the operating system volume, with the platform validation profile
+    /// chosen by Group Policy or Windows.
+    fn protect_key_with_tpm(
+        &self,
+        volume: &str,
+        friendly_name: &str,
+    ) -> Result<String, BitLockerError>;
 
-    /// Adds an external key that Windows makes.
+    /// Adds an external key that Windows generates.
     fn protect_key_with_external_key(
         &self,
         volume: &str,
         friendly_name: &str,
-    ) -> Result<String, Fault>;
+    ) -> Result<String, BitLockerError>;
 
-    /// Whether an external key of this data volume is kept on the volume of Windows.
-    fn is_auto_unlock_enabled(&self, volume: &str) -> Result<bool, Fault>;
+    /// Returns true if an external key of this data volume is stored on the operating system
+    /// volume.
+    fn is_auto_unlock_enabled(&self, volume: &str) -> Result<bool, BitLockerError>;
 
-    /// Keeps an external key on the volume of Windows, so that this volume is unlocked with it.
-    fn enable_auto_unlock(&self, volume: &str, protector: &str) -> Result<(), Fault>;
+    /// Stores an external key on the operating system volume, so that this volume is unlocked
+    /// automatically.
+    fn enable_auto_unlock(&self, volume: &str, protector: &str) -> Result<(), BitLockerError>;
 
-    /// Removes a protector.
-    fn delete_key_protector(&self, volume: &str, protector: &str) -> Result<(), Fault>;
+    /// Removes a key protector.
+    fn delete_key_protector(&self, volume: &str, protector: &str) -> Result<(), BitLockerError>;
 
-    /// Begins to encrypt, or goes on. Returns at once.
-    fn encrypt(&self, volume: &str, method: u32, flags: u32) -> Result<(), Fault>;
+    /// Starts or continues the encryption. Returns immediately.
+    fn encrypt(&self, volume: &str, method: u32, flags: u32) -> Result<(), BitLockerError>;
 
-    /// Goes on with what is paused.
-    fn resume_conversion(&self, volume: &str) -> Result<(), Fault>;
+    /// Resumes a paused encryption or decryption.
+    fn resume_conversion(&self, volume: &str) -> Result<(), BitLockerError>;
 
-    /// Takes the key off the disk that lies there in the clear while protection is suspended.
-    fn enable_key_protectors(&self, volume: &str) -> Result<(), Fault>;
+    /// Resumes protection: removes the clear key that is stored on the disk while protection is
+    /// suspended.
+    fn enable_key_protectors(&self, volume: &str) -> Result<(), BitLockerError>;
 }

@@ -1,44 +1,46 @@
-//! One volume: finding it by the name that it was called by, and what state it is in.
+//! A single BitLocker volume: lookup by name, and its current state.
 
 use std::path::{Path, PathBuf};
 
 use holdfast_core::domain::{VolumeId, VolumeKind};
 
 use super::api::{Conversion, EncryptableVolumes, Instance};
-use super::code::{Code, Fault};
+use super::code::{BitLockerError, Code};
 use super::names::guid;
-use super::own::{Found, protectors};
+use super::own::{ProtectorInfo, protectors};
 use crate::VolumeError;
-use crate::volume::{Obstacle, Progress, Slots, Unsupported, Volume, VolumeState};
+use crate::volume::{EncryptionBlocker, Progress, Slots, Unsupported, Volume, VolumeState};
 
-/// `VolumeType` of the volume that Windows runs from, and of a removable one.
+/// `VolumeType` values of the operating system volume and of a removable volume.
 const SYSTEM: u32 = 0;
 const REMOVABLE: u32 = 2;
 
-/// How far a volume is: `ConversionStatus` of `GetConversionStatus`.
+/// The `ConversionStatus` returned by `GetConversionStatus`.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub(super) enum Extent {
-    Nothing,
-    Everything,
+pub(super) enum ConversionStatus {
+    FullyDecrypted,
+    FullyEncrypted,
     Encrypting { percentage: u32, paused: bool },
     Decrypting,
 }
 
-impl Extent {
-    fn of(conversion: Conversion) -> Result<Self, Fault> {
+impl ConversionStatus {
+    fn of(conversion: Conversion) -> Result<Self, BitLockerError> {
         let percentage = conversion.percentage;
         match conversion.status {
-            0 => Ok(Self::Nothing),
-            1 => Ok(Self::Everything),
+            0 => Ok(Self::FullyDecrypted),
+            1 => Ok(Self::FullyEncrypted),
             2 => Ok(Self::Encrypting { percentage, paused: false }),
             4 => Ok(Self::Encrypting { percentage, paused: true }),
             3 | 5 => Ok(Self::Decrypting),
-            other => Err(Fault::Garbled(format!("a conversion status of {other}"))),
+            other => {
+                Err(BitLockerError::UnexpectedResponse(format!("a conversion status of {other}")))
+            }
         }
     }
 }
 
-/// A volume that was found, and whom to ask about it.
+/// A BitLocker volume, with the WMI interface used to query it.
 pub(super) struct Drive<'a, W> {
     pub(super) windows: &'a W,
     instance: Instance,
@@ -54,19 +56,19 @@ impl<'a, W: EncryptableVolumes> Drive<'a, W> {
 
     /// Finds a volume by its drive letter (`C:`, `c:\`) or by its volume GUID path.
     pub(super) fn find(windows: &'a W, path: &Path) -> Result<Self, VolumeError> {
-        let wanted = path.to_string_lossy();
-        let wanted = wanted.trim_end_matches('\\');
+        let requested = path.to_string_lossy();
+        let requested = requested.trim_end_matches('\\');
         let instances =
-            windows.instances().map_err(|fault| failed(path, "list the volumes", fault))?;
-        let is_it = |name: &str| name.trim_end_matches('\\').eq_ignore_ascii_case(wanted);
+            windows.instances().map_err(|fault| volume_error(path, "list the volumes", fault))?;
+        let is_match = |name: &str| name.trim_end_matches('\\').eq_ignore_ascii_case(requested);
         let found = instances.into_iter().find(|instance| {
-            is_it(&instance.device_id) || instance.drive_letter.as_deref().is_some_and(is_it)
+            is_match(&instance.device_id) || instance.drive_letter.as_deref().is_some_and(is_match)
         });
         let gone = || VolumeError::Unreachable { path: path.to_owned() };
         found.map(|instance| Self::new(windows, instance)).ok_or_else(gone)
     }
 
-    /// What the methods call it.
+    /// Returns the `DeviceID` that identifies the volume in WMI calls.
     pub(super) fn name(&self) -> &str {
         &self.instance.device_id
     }
@@ -75,20 +77,22 @@ impl<'a, W: EncryptableVolumes> Drive<'a, W> {
         &self.path
     }
 
-    /// Says what was tried when Windows refuses it.
-    pub(super) fn tried<T>(
+    /// Converts a WMI error into a [`VolumeError`] that names the volume and the attempted
+    /// operation.
+    pub(super) fn with_context<T>(
         &self,
         what: &'static str,
-        result: Result<T, Fault>,
+        result: Result<T, BitLockerError>,
     ) -> Result<T, VolumeError> {
-        result.map_err(|fault| failed(&self.path, what, fault))
+        result.map_err(|fault| volume_error(&self.path, what, fault))
     }
 
-    /// The GUID of its path: a plain volume has one too, which the persistent id of BitLocker is not.
+    /// Returns the GUID from the volume's path. Unlike BitLocker's persistent id, an unencrypted
+    /// volume has this GUID too.
     pub(super) fn id(&self) -> Result<VolumeId, VolumeError> {
         let device = &self.instance.device_id;
-        let garbled = || Fault::Garbled(format!("{device:?} for a volume"));
-        self.tried("tell which volume it is", guid(device).ok_or_else(garbled))
+        let garbled = || BitLockerError::UnexpectedResponse(format!("{device:?} for a volume"));
+        self.with_context("determine the volume id", guid(device).ok_or_else(garbled))
     }
 
     pub(super) const fn kind(&self) -> VolumeKind {
@@ -99,91 +103,103 @@ impl<'a, W: EncryptableVolumes> Drive<'a, W> {
         }
     }
 
-    pub(super) fn extent(&self) -> Result<Extent, VolumeError> {
+    pub(super) fn conversion_status(&self) -> Result<ConversionStatus, VolumeError> {
         let conversion = self.windows.get_conversion_status(self.name());
-        self.tried("see how far it is encrypted", conversion.and_then(Extent::of))
+        self.with_context("read its encryption status", conversion.and_then(ConversionStatus::of))
     }
 
-    pub(super) fn protectors(&self) -> Result<Vec<Found>, VolumeError> {
-        self.tried("list its key protectors", protectors(self.windows, self.name()))
+    pub(super) fn protectors(&self) -> Result<Vec<ProtectorInfo>, VolumeError> {
+        self.with_context("list its key protectors", protectors(self.windows, self.name()))
     }
 
-    /// Whether its key lies on it in the clear.
-    fn is_off(&self) -> Result<bool, VolumeError> {
+    /// Returns true if protection is off, that is, the volume's key is stored on it in the clear.
+    fn is_protection_off(&self) -> Result<bool, VolumeError> {
         let status = self.windows.get_protection_status(self.name());
-        Ok(self.tried("see whether its protection is on", status)? == 0)
+        Ok(self.with_context("read its protection status", status)? == 0)
     }
 
-    /// Whether all of it is encrypted, and opens without any key: nobody has ever turned its protection on. So machines are delivered
-    /// that encrypt themselves.
-    fn is_inactive(&self, protectors: &[Found]) -> Result<bool, VolumeError> {
-        Ok(!protectors.iter().any(Found::is_day_to_day) && self.is_off()?)
+    /// For a fully encrypted volume, returns true if it unlocks without any key because its
+    /// protection has never been turned on. Machines with automatic device encryption are delivered
+    /// in this state.
+    fn is_inactive(&self, protectors: &[ProtectorInfo]) -> Result<bool, VolumeError> {
+        Ok(!protectors.iter().any(ProtectorInfo::is_regular_unlock) && self.is_protection_off()?)
     }
 
-    /// Whether somebody has suspended its protection.
+    /// Returns true if the volume's protection has been suspended.
     pub(super) fn is_suspended(&self) -> Result<bool, VolumeError> {
-        let everything = !self.is_locked()? && self.extent()? == Extent::Everything;
-        Ok(everything && self.is_off()? && !self.is_inactive(&self.protectors()?)?)
+        let everything =
+            !self.is_locked()? && self.conversion_status()? == ConversionStatus::FullyEncrypted;
+        Ok(everything && self.is_protection_off()? && !self.is_inactive(&self.protectors()?)?)
     }
 
     pub(super) fn is_locked(&self) -> Result<bool, VolumeError> {
         let status = self.windows.get_lock_status(self.name());
-        Ok(self.tried("see whether it is locked", status)? == 1)
+        Ok(self.with_context("read its lock status", status)? == 1)
     }
 
     pub(super) fn progress(&self, percentage: u32) -> Progress {
         let total = self.instance.capacity.unwrap_or(0).max(100);
-        // Rounded, so that 0 may be some; what has begun is more than nothing.
+        // The percentage is rounded, so 0 may mean some progress. An encryption that has started
+        // must report more than zero bytes.
         let done = total / 100 * u64::from(percentage.min(100));
         Progress { done: done.max(1), total }
     }
 
-    pub(super) fn state(&self, protectors: &[Found]) -> Result<VolumeState, VolumeError> {
+    pub(super) fn state(&self, protectors: &[ProtectorInfo]) -> Result<VolumeState, VolumeError> {
         if self.is_locked()? {
             return Ok(VolumeState::Locked);
         }
-        Ok(match self.extent()? {
-            Extent::Nothing => VolumeState::Plain { obstacle: self.obstacle()? },
-            Extent::Encrypting { percentage, .. } => {
+        Ok(match self.conversion_status()? {
+            ConversionStatus::FullyDecrypted => VolumeState::Plain { blocker: self.blocker()? },
+            ConversionStatus::Encrypting { percentage, .. } => {
                 VolumeState::Encrypting(self.progress(percentage))
             }
-            Extent::Decrypting => VolumeState::Unsupported(Unsupported::Decrypting),
-            Extent::Everything if !self.is_off()? => VolumeState::Protected,
-            Extent::Everything if self.is_inactive(protectors)? => {
-                // No machine is delivered with a recovery password.
-                let removed = protectors.iter().any(Found::is_others_recovery_password);
-                let removed = removed.then_some(Obstacle::UnlockRemoved);
-                VolumeState::Plain { obstacle: self.obstacle()?.or(removed) }
+            ConversionStatus::Decrypting => VolumeState::Unsupported(Unsupported::Decrypting),
+            ConversionStatus::FullyEncrypted if !self.is_protection_off()? => {
+                VolumeState::Protected
             }
-            Extent::Everything => VolumeState::Unsupported(Unsupported::Suspended),
+            ConversionStatus::FullyEncrypted if self.is_inactive(protectors)? => {
+                // No machine is delivered with a recovery password, so this volume has been
+                // protected before.
+                let removed = protectors.iter().any(ProtectorInfo::is_foreign_recovery_password);
+                let removed = removed.then_some(EncryptionBlocker::UnlockRemoved);
+                VolumeState::Plain { blocker: self.blocker()?.or(removed) }
+            }
+            ConversionStatus::FullyEncrypted => VolumeState::Unsupported(Unsupported::Suspended),
         })
     }
 
-    /// What keeps a plain volume from being encrypted. What only Windows knows (its file system, Group Policy) it says when it is asked to.
-    fn obstacle(&self) -> Result<Option<Obstacle>, VolumeError> {
+    /// Returns what prevents an unencrypted volume from being encrypted, if anything. Conditions
+    /// that only Windows knows (file system, Group Policy) are reported when the encryption is
+    /// attempted.
+    fn blocker(&self) -> Result<Option<EncryptionBlocker>, VolumeError> {
         Ok(match self.kind() {
-            VolumeKind::RemovableData => Some(Obstacle::Removable),
-            _ if self.instance.drive_letter.is_none() => Some(Obstacle::NoDriveLetter),
-            VolumeKind::FixedData if !self.system_is_protected()? => Some(Obstacle::SystemFirst),
+            VolumeKind::RemovableData => Some(EncryptionBlocker::Removable),
+            _ if self.instance.drive_letter.is_none() => Some(EncryptionBlocker::NoDriveLetter),
+            VolumeKind::FixedData if !self.system_is_protected()? => {
+                Some(EncryptionBlocker::SystemFirst)
+            }
             VolumeKind::FixedData | VolumeKind::OperatingSystem => None,
         })
     }
 
-    /// A data volume is unlocked with a key that lies on the volume of Windows, which has to be encrypted or on its way there
-    /// (`EnableAutoUnlock`, `FVE_E_OS_NOT_PROTECTED`).
+    /// Returns true if the operating system volume is protected or being encrypted. A data volume
+    /// requires this, because the key that unlocks it is stored there (`EnableAutoUnlock`,
+    /// `FVE_E_OS_NOT_PROTECTED`).
     fn system_is_protected(&self) -> Result<bool, VolumeError> {
-        let instances = self.tried("find the volume of Windows", self.windows.instances())?;
+        let instances = self.with_context("find the Windows volume", self.windows.instances())?;
         let system = instances.into_iter().find(|instance| instance.volume_type == SYSTEM);
         let Some(system) = system.map(|instance| Drive::new(self.windows, instance)) else {
             return Ok(false);
         };
-        Ok(matches!(system.extent()?, Extent::Encrypting { .. }) || !system.is_off()?)
+        Ok(matches!(system.conversion_status()?, ConversionStatus::Encrypting { .. })
+            || !system.is_protection_off()?)
     }
 
     pub(super) fn describe(&self) -> Result<Volume, VolumeError> {
         let protectors = self.protectors()?;
         let method = self.windows.get_encryption_method(self.name());
-        let (cipher, key_bits) = cipher(self.tried("see its cipher", method)?);
+        let (cipher, key_bits) = cipher(self.with_context("read its cipher", method)?);
         let letter = self.instance.drive_letter.iter();
         Ok(Volume {
             path: self.path.clone(),
@@ -194,14 +210,15 @@ impl<'a, W: EncryptableVolumes> Drive<'a, W> {
             state: self.state(&protectors)?,
             cipher: cipher.map(str::to_owned),
             key_bits,
-            protectors: protectors.iter().map(Found::describe).collect(),
-            // BitLocker has none.
+            protectors: protectors.iter().map(ProtectorInfo::describe).collect(),
+            // BitLocker has no key slots.
             slots: Slots::default(),
         })
     }
 
-    /// The same, with the reason where it can't be looked at.
-    pub(super) fn describe_anyway(&self) -> Volume {
+    /// Like [`Self::describe`], but returns [`VolumeState::Unknown`] with the reason if the volume
+    /// cannot be inspected.
+    pub(super) fn describe_or_unknown(&self) -> Volume {
         self.describe().unwrap_or_else(|error| Volume {
             path: self.path.clone(),
             id: self.id().ok(),
@@ -217,7 +234,7 @@ impl<'a, W: EncryptableVolumes> Drive<'a, W> {
     }
 }
 
-/// Cipher and key length by the number of `GetEncryptionMethod`.
+/// Returns the cipher and key length for a result of `GetEncryptionMethod`.
 const fn cipher(method: u32) -> (Option<&'static str>, Option<u32>) {
     match method {
         0 => (None, None),
@@ -232,12 +249,13 @@ const fn cipher(method: u32) -> (Option<&'static str>, Option<u32>) {
     }
 }
 
-/// The error for a person: which volume, what was tried, what Windows said.
-pub(super) fn failed(path: &Path, what: &'static str, fault: Fault) -> VolumeError {
+/// Builds the user-facing error from the volume, the attempted operation and the error that Windows
+/// returned.
+pub(super) fn volume_error(path: &Path, what: &'static str, fault: BitLockerError) -> VolumeError {
     let path = path.to_owned();
     match fault {
-        Fault::Code(code) if code.is_passing() => VolumeError::Busy { path },
-        Fault::Code(Code::FVE_E_BAD_INFORMATION) => VolumeError::Damaged { path },
+        BitLockerError::Code(code) if code.is_transient() => VolumeError::Busy { path },
+        BitLockerError::Code(Code::FVE_E_BAD_INFORMATION) => VolumeError::Damaged { path },
         fault => VolumeError::BitLocker { path, what, fault },
     }
 }

@@ -1,4 +1,4 @@
-//! From a plain volume to a protected one, and back to protected after a suspension.
+//! Encrypts a BitLocker volume, and resumes its protection after a suspension.
 
 use std::time::Duration;
 
@@ -6,24 +6,26 @@ use holdfast_core::domain::{RecoveryKey, VolumeKind};
 
 use super::Method;
 use super::api::EncryptableVolumes;
-use super::code::{Code, Fault};
-use super::drive::{Drive, Extent};
-use super::own::{DAY_TO_DAY, Found};
+use super::code::{BitLockerError, Code};
+use super::drive::{ConversionStatus, Drive};
+use super::own::{ProtectorInfo, REGULAR_UNLOCK_NAME};
 use crate::VolumeError;
-use crate::volume::{EncryptionPlan, Progress, Proof, Settled, VolumeState};
+use crate::volume::{EncryptionPlan, KeyVerification, Progress, RecoveryOutcome, VolumeState};
 
-/// How long after the start of Windows a suspension that has no end is taken for one from before it.
-const JUST_STARTED: Duration = Duration::from_secs(30 * 60);
+/// For this long after Windows boots, an indefinite suspension is assumed to date from before the
+/// boot.
+const RECENT_BOOT_WINDOW: Duration = Duration::from_secs(30 * 60);
 
-/// How to encrypt.
+/// Settings for a new encryption.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Default)]
-pub(super) struct Manner {
+pub(super) struct EncryptionSettings {
     pub(super) method: Option<Method>,
     pub(super) used_space_only: bool,
 }
 
-impl Manner {
-    /// `EncryptionMethod` of `Encrypt`; 0 leaves it to Group Policy and Windows.
+impl EncryptionSettings {
+    /// Returns the `EncryptionMethod` argument of `Encrypt`; 0 leaves the choice to Group Policy
+    /// and Windows.
     const fn method(self) -> u32 {
         match self.method {
             None => 0,
@@ -32,7 +34,7 @@ impl Manner {
         }
     }
 
-    /// `EncryptionFlags` of `Encrypt`.
+    /// Returns the `EncryptionFlags` argument of `Encrypt`.
     const fn flags(self) -> u32 {
         if self.used_space_only { 1 } else { 0 }
     }
@@ -43,112 +45,119 @@ impl<W: EncryptableVolumes> Drive<'_, W> {
         VolumeError::WrongState { path: self.path().to_owned(), is }
     }
 
-    /// Begins to encrypt, with a key that stands on the volume and is the one that was escrowed. Windows goes on by itself, also after a
-    /// restart. A volume that is encrypted with its key in the clear loses that key.
+    /// Starts the encryption, after verifying that the escrowed key is on the volume. Windows
+    /// continues automatically, even after a reboot. If the volume is already encrypted with a
+    /// clear key, that key is removed.
     pub(super) fn begin(
         &self,
         plan: &EncryptionPlan,
         key: &RecoveryKey,
-        manner: Manner,
-    ) -> Result<Proof, VolumeError> {
+        manner: EncryptionSettings,
+    ) -> Result<KeyVerification, VolumeError> {
         if plan.volume != self.id()? {
             return Err(self.wrong_state("another volume than the key was escrowed for"));
         }
         if !matches!(self.state(&self.protectors()?)?, VolumeState::Plain { .. }) {
             return Err(self.wrong_state("not plain"));
         }
-        let proof = self.prove(key, plan.key)?;
-        self.let_in()?;
+        let verification = self.verify_key(key, plan.key)?;
+        self.add_regular_unlock()?;
         let begun = self.windows.encrypt(self.name(), manner.method(), manner.flags());
-        self.tried("begin to encrypt it", begun)?;
-        self.turn_on()?;
-        Ok(proof)
+        self.with_context("begin to encrypt it", begun)?;
+        self.enable_protection()?;
+        Ok(verification)
     }
 
-    /// While a volume is being encrypted this says that it is to be protected at the end.
-    fn turn_on(&self) -> Result<(), VolumeError> {
-        self.tried("turn its protection on", self.windows.enable_key_protectors(self.name()))
+    /// Turns protection on. While the volume is still being encrypted, this requests protection
+    /// once the encryption completes.
+    fn enable_protection(&self) -> Result<(), VolumeError> {
+        self.with_context("turn its protection on", self.windows.enable_key_protectors(self.name()))
     }
 
-    /// Sees to it that Windows encrypts. `None` when all is done.
-    pub(super) fn push_on(&self) -> Result<Option<Progress>, VolumeError> {
-        match self.extent()? {
-            Extent::Everything => Ok(None),
-            Extent::Encrypting { percentage, paused } => {
+    /// Resumes the encryption if it is paused, and returns its progress. Returns `None` when it is
+    /// complete.
+    pub(super) fn ensure_encrypting(&self) -> Result<Option<Progress>, VolumeError> {
+        match self.conversion_status()? {
+            ConversionStatus::FullyEncrypted => Ok(None),
+            ConversionStatus::Encrypting { percentage, paused } => {
                 if paused {
                     let resumed = self.windows.resume_conversion(self.name());
-                    self.tried("go on encrypting it", resumed)?;
+                    self.with_context("resume its encryption", resumed)?;
                 }
                 Ok(Some(self.progress(percentage)))
             }
-            Extent::Nothing => Err(self.wrong_state("plain")),
-            Extent::Decrypting => Err(self.wrong_state("being decrypted")),
+            ConversionStatus::FullyDecrypted => Err(self.wrong_state("plain")),
+            ConversionStatus::Decrypting => Err(self.wrong_state("being decrypted")),
         }
     }
 
-    /// An agent that ended between the beginning of an encryption and [`Drive::turn_on`] has left a volume that would be encrypted in vain.
-    pub(super) fn push_on_after_start(&self) -> Result<Option<Progress>, VolumeError> {
-        let progress = self.push_on()?;
-        self.turn_on()?;
+    /// Like [`Drive::ensure_encrypting`], and also turns protection on. An agent that exited between starting
+    /// an encryption and [`Drive::enable_protection`] leaves a volume that would be encrypted but
+    /// unprotected.
+    pub(super) fn ensure_encrypting_after_restart(&self) -> Result<Option<Progress>, VolumeError> {
+        let progress = self.ensure_encrypting()?;
+        self.enable_protection()?;
         Ok(progress)
     }
 
-    /// Ends a suspension that would last for ever, once Windows has started anew, as MBAM did. A suspension for a number of restarts ends by
-    /// itself, and before a restart nobody knows whether the firmware is just being changed: then the TPM would refuse the key, and a person be
-    /// asked for it.
-    pub(super) fn settle(&self) -> Result<Vec<Settled>, VolumeError> {
+    /// Ends an indefinite suspension once Windows has rebooted, as MBAM did. A suspension for a
+    /// number of reboots ends automatically. Before a reboot, a firmware update may be in progress:
+    /// the TPM would then refuse to release the key, and the user would be prompted for it.
+    pub(super) fn resume_protection_after_boot(&self) -> Result<Vec<RecoveryOutcome>, VolumeError> {
         if !self.is_suspended()? {
             return Ok(Vec::new());
         }
-        let since = self.tried("see when Windows started", self.windows.since_start())?;
-        if since > JUST_STARTED {
+        let since = self.with_context("read the Windows boot time", self.windows.uptime())?;
+        if since > RECENT_BOOT_WINDOW {
             return Ok(Vec::new());
         }
         if self.kind() == VolumeKind::OperatingSystem {
             let restarts = self.windows.get_suspend_count(self.name());
-            if self.tried("see how long it is suspended", restarts)? > 0 {
+            if self.with_context("read its suspend count", restarts)? > 0 {
                 return Ok(Vec::new());
             }
         }
-        self.turn_on()?;
-        Ok(vec![Settled::Resumed])
+        self.enable_protection()?;
+        Ok(vec![RecoveryOutcome::Resumed])
     }
 
-    /// Lets the machine unlock the volume by itself: that of Windows with the TPM, a data volume with a key that is kept on that of
-    /// Windows. Where something else does already, such as a TPM with a PIN, nothing is added.
-    pub(super) fn let_in(&self) -> Result<(), VolumeError> {
+    /// Lets the machine unlock the volume automatically: the operating system volume with the TPM,
+    /// and a data volume with a key stored on the operating system volume. Adds nothing if the
+    /// volume already has a regular unlock method, such as TPM and PIN.
+    pub(super) fn add_regular_unlock(&self) -> Result<(), VolumeError> {
         let protectors = self.protectors()?;
         if self.kind() != VolumeKind::OperatingSystem {
             return self.unlock_automatically(&protectors);
         }
-        if protectors.iter().any(Found::is_day_to_day) {
+        if protectors.iter().any(ProtectorInfo::is_regular_unlock) {
             return Ok(());
         }
-        match self.windows.protect_key_with_tpm(self.name(), DAY_TO_DAY) {
-            Err(Fault::Code(Code::FVE_E_PROTECTOR_EXISTS)) => Ok(()),
-            added => self.tried("let the TPM unlock it", added).map(drop),
+        match self.windows.protect_key_with_tpm(self.name(), REGULAR_UNLOCK_NAME) {
+            Err(BitLockerError::Code(Code::FVE_E_PROTECTOR_EXISTS)) => Ok(()),
+            added => self.with_context("add a TPM protector", added).map(drop),
         }
     }
 
-    fn unlock_automatically(&self, protectors: &[Found]) -> Result<(), VolumeError> {
+    fn unlock_automatically(&self, protectors: &[ProtectorInfo]) -> Result<(), VolumeError> {
         let external = protectors.iter().find(|found| found.is_external_key());
-        if protectors.iter().any(|found| found.is_day_to_day() && !found.is_external_key()) {
+        if protectors.iter().any(|found| found.is_regular_unlock() && !found.is_external_key()) {
             return Ok(());
         }
         let id = match external {
             Some(external) => {
                 let enabled = self.windows.is_auto_unlock_enabled(self.name());
-                if self.tried("see whether it is unlocked automatically", enabled)? {
+                if self.with_context("read its auto-unlock status", enabled)? {
                     return Ok(());
                 }
                 external.id.clone()
             }
             None => {
-                let added = self.windows.protect_key_with_external_key(self.name(), DAY_TO_DAY);
-                self.tried("add a key that unlocks it automatically", added)?
+                let added =
+                    self.windows.protect_key_with_external_key(self.name(), REGULAR_UNLOCK_NAME);
+                self.with_context("add a key that unlocks it automatically", added)?
             }
         };
         let enabled = self.windows.enable_auto_unlock(self.name(), &id);
-        self.tried("let it be unlocked automatically", enabled)
+        self.with_context("enable automatic unlocking", enabled)
     }
 }

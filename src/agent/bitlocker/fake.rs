@@ -1,9 +1,10 @@
-//! A Windows whose `Win32_EncryptableVolume` behaves as Microsoft documents it, return values included.
+//! A fake Windows whose `Win32_EncryptableVolume` behaves as Microsoft documents it, including the
+//! return values.
 //!
-//! In one thing it follows what programs in the field do and not the documentation, which is silent: a volume that begins to be encrypted has
-//! its key in the clear until `EnableKeyProtectors`.
+//! On one point the documentation is silent, and the fake follows what real-world programs do:
+//! after an encryption starts, the volume has a clear key until `EnableKeyProtectors` is called.
 
-#![allow(clippy::panic, reason = "a test that can't go on has failed")]
+#![allow(clippy::panic, reason = "a panic fails the test")]
 
 mod class;
 
@@ -14,7 +15,7 @@ use std::time::Duration;
 use parking_lot::Mutex;
 
 use super::api::{Conversion, Instance};
-use super::code::{Code, Fault};
+use super::code::{BitLockerError, Code};
 
 pub(crate) const TPM: u32 = 1;
 pub(crate) const EXTERNAL_KEY: u32 = 2;
@@ -41,7 +42,7 @@ pub(crate) struct FakeVolume {
     pub(crate) instance: Instance,
     pub(crate) locked: bool,
     pub(crate) conversion: Conversion,
-    /// Whether the key lies on the disk in the clear.
+    /// True if the volume's key is stored on the disk in the clear.
     pub(crate) clear_key: bool,
     pub(crate) protectors: Vec<FakeProtector>,
     pub(crate) auto_unlock: Option<String>,
@@ -54,17 +55,17 @@ impl FakeVolume {
         self.conversion.status != 0 || !self.protectors.is_empty()
     }
 
-    fn unlocked(&mut self) -> Result<&mut Self, Fault> {
+    fn unlocked(&mut self) -> Result<&mut Self, BitLockerError> {
         if self.locked { Err(Code::FVE_E_LOCKED_VOLUME.into()) } else { Ok(self) }
     }
 
-    fn active(&mut self) -> Result<&mut Self, Fault> {
+    fn active(&mut self) -> Result<&mut Self, BitLockerError> {
         if self.has_metadata() { Ok(self) } else { Err(Code::FVE_E_NOT_ACTIVATED.into()) }
     }
 
-    fn protector(&self, id: &str) -> Result<&FakeProtector, Fault> {
+    fn protector(&self, id: &str) -> Result<&FakeProtector, BitLockerError> {
         let found = self.protectors.iter().find(|protector| protector.id == id);
-        found.ok_or(Fault::Code(Code::E_INVALIDARG))
+        found.ok_or(BitLockerError::Code(Code::E_INVALIDARG))
     }
 
     fn add(&mut self, protector: FakeProtector) -> String {
@@ -77,7 +78,7 @@ impl FakeVolume {
         self.conversion.status == 1 && !self.clear_key
     }
 
-    /// The passwords that open it.
+    /// Returns the recovery passwords that unlock the volume.
     pub(crate) fn passwords(&self) -> Vec<&str> {
         let passwords = self.protectors.iter().filter(|found| found.kind == NUMERICAL_PASSWORD);
         passwords.map(|found| found.password.as_str()).collect()
@@ -85,28 +86,28 @@ impl FakeVolume {
 }
 
 #[derive(Debug)]
-pub(crate) struct Machine {
+pub(crate) struct FakeMachine {
     pub(crate) volumes: Vec<FakeVolume>,
-    pub(crate) since_start: Duration,
+    pub(crate) uptime: Duration,
     pub(crate) has_tpm: bool,
-    /// Whether it takes any password for one.
-    pub(crate) takes_passwords: bool,
-    /// Percent that are encrypted from one question to the next.
-    pub pace: u32,
-    /// The next call of this method fails so.
-    pub(crate) fails: Option<(&'static str, Fault)>,
-    /// The next call hangs until the other end is dropped.
+    /// If false, every recovery password is rejected as invalid.
+    pub(crate) accepts_passwords: bool,
+    /// Percentage by which an encryption advances with each status query.
+    pub percent_per_poll: u32,
+    /// The next call of the named method fails with this error.
+    pub(crate) fails: Option<(&'static str, BitLockerError)>,
+    /// The next call hangs until the sender is dropped.
     pub(crate) hangs: Option<Receiver<()>>,
-    /// After as many more calls that change something, the agent is dead.
-    pub(crate) dies_after: Option<u32>,
-    /// What was changed, in order.
+    /// Simulates an agent crash after this many more mutating calls.
+    pub(crate) crash_after: Option<u32>,
+    /// The mutating methods that succeeded, in call order.
     pub(crate) changes: Vec<&'static str>,
-    /// What comes into the place of the next id, as on a drive that encrypts by itself.
+    /// Overrides the next protector id, as on a self-encrypting drive.
     pub(crate) next_id: Option<String>,
 }
 
 #[derive(Debug, Clone)]
-pub(crate) struct FakeWindows(pub Arc<Mutex<Machine>>);
+pub(crate) struct FakeWindows(pub Arc<Mutex<FakeMachine>>);
 
 fn volume(number: u8, letter: Option<&str>, volume_type: u32) -> FakeVolume {
     FakeVolume {
@@ -127,7 +128,8 @@ fn volume(number: u8, letter: Option<&str>, volume_type: u32) -> FakeVolume {
 }
 
 impl FakeWindows {
-    /// `C:` with Windows, `D:` with data, `E:` removable, and one to recover from; all plain.
+    /// Creates a machine with four unencrypted volumes: `C:` (Windows), `D:` (data), `E:`
+    /// (removable) and a recovery volume.
     pub fn new() -> Self {
         let volumes = vec![
             volume(1, Some("C:"), 0),
@@ -135,32 +137,32 @@ impl FakeWindows {
             volume(3, Some("E:"), 2),
             volume(4, None, 1),
         ];
-        Self(Arc::new(Mutex::new(Machine {
+        Self(Arc::new(Mutex::new(FakeMachine {
             volumes,
-            since_start: Duration::from_secs(120),
+            uptime: Duration::from_secs(120),
             has_tpm: true,
-            takes_passwords: true,
-            pace: 40,
+            accepts_passwords: true,
+            percent_per_poll: 40,
             fails: None,
             hangs: None,
-            dies_after: None,
+            crash_after: None,
             changes: Vec::new(),
             next_id: None,
         })))
     }
 
-    /// Does something to a volume that the agent knows nothing of.
+    /// Accesses a volume directly, without the agent's knowledge.
     pub(crate) fn with<T>(&self, letter: &str, act: impl FnOnce(&mut FakeVolume) -> T) -> T {
         let mut machine = self.0.lock();
-        let is_it =
+        let is_match =
             |volume: &&mut FakeVolume| volume.instance.drive_letter.as_deref() == Some(letter);
-        match machine.volumes.iter_mut().find(is_it) {
+        match machine.volumes.iter_mut().find(is_match) {
             Some(volume) => act(volume),
             None => panic!("there is no {letter}"),
         }
     }
 
-    fn enter(&self, method: &'static str) -> Result<(), Fault> {
+    fn enter(&self, method: &'static str) -> Result<(), BitLockerError> {
         let hangs = self.0.lock().hangs.take();
         if let Some(hangs) = hangs {
             assert!(hangs.recv().is_err(), "it ends when the sender is dropped");
@@ -175,34 +177,34 @@ impl FakeWindows {
         }
     }
 
-    fn look<T>(
+    fn access<T>(
         &self,
         method: &'static str,
         volume: &str,
-        act: impl FnOnce(&mut FakeVolume) -> Result<T, Fault>,
-    ) -> Result<T, Fault> {
+        act: impl FnOnce(&mut FakeVolume) -> Result<T, BitLockerError>,
+    ) -> Result<T, BitLockerError> {
         self.enter(method)?;
         let mut machine = self.0.lock();
-        let is_it = |found: &&mut FakeVolume| found.instance.device_id == volume;
-        let gone = || Fault::Wmi("0x80041002, not found".to_owned());
-        act(machine.volumes.iter_mut().find(is_it).ok_or_else(gone)?)
+        let is_match = |found: &&mut FakeVolume| found.instance.device_id == volume;
+        let gone = || BitLockerError::Wmi("0x80041002, not found".to_owned());
+        act(machine.volumes.iter_mut().find(is_match).ok_or_else(gone)?)
     }
 
     fn change<T>(
         &self,
         method: &'static str,
         volume: &str,
-        act: impl FnOnce(&mut FakeVolume) -> Result<T, Fault>,
-    ) -> Result<T, Fault> {
+        act: impl FnOnce(&mut FakeVolume) -> Result<T, BitLockerError>,
+    ) -> Result<T, BitLockerError> {
         {
             let mut machine = self.0.lock();
-            match machine.dies_after.as_mut() {
-                Some(0) => return Err(Fault::Wmi("the agent is dead".to_owned())),
+            match machine.crash_after.as_mut() {
+                Some(0) => return Err(BitLockerError::Wmi("the agent is dead".to_owned())),
                 Some(left) => *left -= 1,
                 None => {}
             }
         }
-        let done = self.look(method, volume, act)?;
+        let done = self.access(method, volume, act)?;
         self.0.lock().changes.push(method);
         Ok(done)
     }

@@ -1,25 +1,29 @@
-//! Recovery keys of a volume: made, proven, removed.
+//! Generates, verifies and removes the recovery keys of a BitLocker volume.
 //!
-//! BitLocker names a recovery password when it adds it, and shows that name on its recovery screen. So a key stands on the volume before it is
-//! escrowed, under the id that the help desk will be asked for; `docs/decisions/2026-12-17-bitlocker-key-ids.md` says why that is no hole.
+//! BitLocker assigns the id of a recovery password when it is added, and shows that id on the
+//! recovery screen. A key is therefore added to the volume before it is escrowed, so that it is
+//! escrowed under the id that the help desk will be asked for.
+//! `docs/decisions/2026-12-17-bitlocker-key-ids.md` explains why this is safe.
 
 use holdfast_core::crypto::{Secret, system_rng};
 use holdfast_core::domain::{KeyVersion, ProtectorId, ProtectorKind, RecoveryKey};
 use sha2::{Digest as _, Sha256};
 
 use super::api::EncryptableVolumes;
-use super::code::{Code, Fault};
-use super::drive::{Drive, Extent};
-use super::own::{Found, friendly_name, protector_id};
+use super::code::{BitLockerError, Code};
+use super::drive::{ConversionStatus, Drive};
+use super::own::{ProtectorInfo, friendly_name, protector_id};
 use crate::VolumeError;
-use crate::volume::{Fingerprint, KeyName, NewKey, Proof, ProtectorType};
+use crate::volume::{Fingerprint, KeyName, KeyVerification, NewKey, ProtectorType};
 
-/// Largest key package that is escrowed with its key, in bytes: sealed it has to fit into [`holdfast_core::domain::limits::SEALED_PACKAGE_BYTES`].
-const PACKAGE_BYTES: usize = 60 * 1024;
+/// Maximum size in bytes of a key package that is escrowed with its key. Once encrypted, it must
+/// fit into [`holdfast_core::domain::limits::MAX_SEALED_PACKAGE_BYTES`].
+const MAX_PACKAGE_BYTES: usize = 60 * 1024;
 const KIND: ProtectorKind = ProtectorKind::BitLockerRecoveryPassword;
 
 impl<W: EncryptableVolumes> Drive<'_, W> {
-    /// Puts a new recovery key on the volume. One of this version that was never escrowed is taken instead, so that none pile up.
+    /// Adds a new recovery key to the volume. If a key of this version is already there and was
+    /// never escrowed, it is reused, so that unused keys do not accumulate.
     pub(super) fn new_key(&self, version: KeyVersion) -> Result<NewKey, VolumeError> {
         let protectors = self.protectors()?;
         let mut own = protectors.iter().filter_map(|found| found.own);
@@ -28,9 +32,10 @@ impl<W: EncryptableVolumes> Drive<'_, W> {
             Some(name) => (name, self.key_of(&protectors, name.id)?),
             None => self.add(version)?,
         };
-        if self.extent()? == Extent::Nothing {
-            // What would keep it from being encrypted shows before anything is escrowed.
-            self.let_in()?;
+        if self.conversion_status()? == ConversionStatus::FullyDecrypted {
+            // Add the regular unlock method now, so that anything that would prevent the encryption
+            // fails before the key is escrowed.
+            self.add_regular_unlock()?;
             return Ok(NewKey { name, key, package: None });
         }
         Ok(NewKey { name, key, package: self.package(name.id)? })
@@ -39,87 +44,108 @@ impl<W: EncryptableVolumes> Drive<'_, W> {
     fn add(&self, version: KeyVersion) -> Result<(KeyName, RecoveryKey), VolumeError> {
         let key = RecoveryKey::generate(KIND, &mut system_rng());
         let valid = self.windows.is_numerical_password_valid(self.name(), key.expose_secret());
-        if !self.tried("have a recovery key checked", valid)? {
-            // What Windows would say if it was added.
+        if !self.with_context("validate a recovery key", valid)? {
+            // Return the error that Windows would return if the key were added.
             let fault = Code::FVE_E_INVALID_PASSWORD_FORMAT.into();
-            return self.tried("add a recovery key", Err(fault));
+            return self.with_context("add a recovery key", Err(fault));
         }
         let added = self.windows.protect_key_with_numerical_password(
             self.name(),
             &friendly_name(version),
             key.expose_secret(),
         );
-        let text = self.tried("add a recovery key", added)?;
+        let text = self.with_context("add a recovery key", added)?;
         let Some(id) = protector_id(&text) else {
             let deleted = self.windows.delete_key_protector(self.name(), &text);
-            self.tried("take back a recovery key without an id", deleted)?;
-            // So says the page of the method of a drive that encrypts by itself and that BitLocker has not taken over.
-            let fault = Fault::Garbled(format!("{text:?} for the id of a recovery key"));
-            return self.tried("add a recovery key", Err(fault));
+            self.with_context("remove a recovery key that has no id", deleted)?;
+            // According to the method's documentation, this happens on a self-encrypting drive that
+            // BitLocker does not manage yet.
+            let fault = BitLockerError::UnexpectedResponse(format!(
+                "{text:?} for the id of a recovery key"
+            ));
+            return self.with_context("add a recovery key", Err(fault));
         };
         if self.key_of(&self.protectors()?, id)? != key {
-            return Err(VolumeError::NotProven { id, path: self.path().to_owned() });
+            return Err(VolumeError::VerificationFailed { id, path: self.path().to_owned() });
         }
         Ok((KeyName { id, version }, key))
     }
 
-    /// The key package. It is a help in a rare case, so that a volume is not left without a key for want of it. One from before the
-    /// encryption would be worth nothing: the cipher, and so the key, is chosen when that begins.
+    /// Returns the key package, if available. A package helps only in rare cases, so failing to get
+    /// it must not leave a volume without a key. A package from before the encryption would be
+    /// useless: the cipher, and therefore the key, is chosen when the encryption starts.
     fn package(&self, id: ProtectorId) -> Result<Option<Secret>, VolumeError> {
         let protectors = self.protectors()?;
         let own = self.own(&protectors, id)?;
         match self.windows.get_key_package(self.name(), &own.id) {
-            Ok(package) if package.expose_secret().len() <= PACKAGE_BYTES => Ok(Some(package)),
+            Ok(package) if package.expose_secret().len() <= MAX_PACKAGE_BYTES => Ok(Some(package)),
             Ok(package) => {
                 let bytes = package.expose_secret().len();
-                tracing::warn!(path = %self.path().display(), bytes, "the key package is too large to be escrowed");
+                tracing::warn!(path = %self.path().display(), bytes, event = "agent.key_package_too_large", "the key package is too large to be escrowed");
                 Ok(None)
             }
             Err(fault) => {
-                tracing::warn!(path = %self.path().display(), %fault, "the key is escrowed without a key package");
+                tracing::warn!(path = %self.path().display(), %fault, event = "agent.key_package_unavailable", "the key is escrowed without a key package");
                 Ok(None)
             }
         }
     }
 
-    fn own<'f>(&self, protectors: &'f [Found], id: ProtectorId) -> Result<&'f Found, VolumeError> {
+    fn own<'f>(
+        &self,
+        protectors: &'f [ProtectorInfo],
+        id: ProtectorId,
+    ) -> Result<&'f ProtectorInfo, VolumeError> {
         let found = protectors.iter().find(|found| found.own.is_some_and(|own| own.id == id));
-        found.ok_or_else(|| VolumeError::NotOurs { id, path: self.path().to_owned() })
+        found.ok_or_else(|| VolumeError::NotAgentKey { id, path: self.path().to_owned() })
     }
 
-    fn key_of(&self, protectors: &[Found], id: ProtectorId) -> Result<RecoveryKey, VolumeError> {
+    fn key_of(
+        &self,
+        protectors: &[ProtectorInfo],
+        id: ProtectorId,
+    ) -> Result<RecoveryKey, VolumeError> {
         let own = self.own(protectors, id)?;
         let read = self.windows.get_key_protector_numerical_password(self.name(), &own.id);
         let text = match read {
-            // Removed since the protectors were listed.
-            Err(Fault::Code(Code::E_INVALIDARG | Code::FVE_E_NOT_ACTIVATED)) => {
-                return Err(VolumeError::NotOurs { id, path: self.path().to_owned() });
+            // The protector was removed after the protectors were listed.
+            Err(BitLockerError::Code(Code::E_INVALIDARG | Code::FVE_E_NOT_ACTIVATED)) => {
+                return Err(VolumeError::NotAgentKey { id, path: self.path().to_owned() });
             }
-            read => self.tried("read a recovery key back", read)?,
+            read => self.with_context("read a recovery key back", read)?,
         };
         let key = RecoveryKey::parse(KIND, &text);
-        self.tried(
+        self.with_context(
             "read a recovery key back",
-            key.map_err(|error| Fault::Garbled(error.to_string())),
+            key.map_err(|error| BitLockerError::UnexpectedResponse(error.to_string())),
         )
     }
 
-    /// Compares the password that Windows has for this protector with the key. Windows gives no way to try a password on a volume
-    /// that is open.
-    pub(super) fn prove(&self, key: &RecoveryKey, name: KeyName) -> Result<Proof, VolumeError> {
+    /// Verifies the key by comparing it with the password that Windows stores for this protector.
+    /// Windows offers no way to test a password on an unlocked volume.
+    pub(super) fn verify_key(
+        &self,
+        key: &RecoveryKey,
+        name: KeyName,
+    ) -> Result<KeyVerification, VolumeError> {
         let protectors = self.protectors()?;
         let own = self.own(&protectors, name.id)?;
         if own.own != Some(name) {
-            return Err(VolumeError::NotOurs { id: name.id, path: self.path().to_owned() });
+            return Err(VolumeError::NotAgentKey { id: name.id, path: self.path().to_owned() });
         }
         if self.key_of(&protectors, name.id)? != *key {
-            return Err(VolumeError::NotProven { id: name.id, path: self.path().to_owned() });
+            return Err(VolumeError::VerificationFailed {
+                id: name.id,
+                path: self.path().to_owned(),
+            });
         }
-        Ok(Proof::new(self.id()?, name, self.fingerprint(name.id)?))
+        Ok(KeyVerification::new(self.id()?, name, self.fingerprint(name.id)?))
     }
 
-    /// Of what does not change as long as the protector stands. Its password can't be changed (there is `ChangePIN`, `ChangePassphrase` and
-    /// `ChangeExternalKey`, and none for it), so its id stands for it, also while the volume is locked.
+    /// Returns a fingerprint that stays the same for as long as the protector exists. A recovery
+    /// password cannot be changed (there are `ChangePIN`, `ChangePassphrase` and
+    /// `ChangeExternalKey`, but no equivalent for it), so its id identifies it, even while the
+    /// volume is locked.
     pub(super) fn fingerprint(&self, id: ProtectorId) -> Result<Fingerprint, VolumeError> {
         self.own(&self.protectors()?, id)?;
         let mut hash = Sha256::new();
@@ -132,31 +158,31 @@ impl<W: EncryptableVolumes> Drive<'_, W> {
     pub(super) fn remove(
         &self,
         old: ProtectorId,
-        proof: &Proof,
+        verification: &KeyVerification,
         key: &RecoveryKey,
     ) -> Result<(), VolumeError> {
-        let kept = |why| VolumeError::Kept { id: old, path: self.path().to_owned(), why };
-        if proof.key().id == old {
-            return Err(kept("the proof is its own"));
+        let kept = |why| VolumeError::RemovalRefused { id: old, path: self.path().to_owned(), why };
+        if verification.key().id == old {
+            return Err(kept("it is the verified key itself"));
         }
-        if proof.volume() != self.id()? {
-            return Err(kept("the proof is of another volume"));
+        if verification.volume() != self.id()? {
+            return Err(kept("the verified key belongs to another volume"));
         }
-        if self.prove(key, proof.key())? != *proof {
-            return Err(kept("the proof is of another state of the volume"));
+        if self.verify_key(key, verification.key())? != *verification {
+            return Err(kept("the volume has changed since the other key was verified"));
         }
         let protectors = self.protectors()?;
-        let is_old = |found: &&Found| match found.describe().kind {
-            // Another's, which somebody has got by now.
+        let is_old = |found: &&ProtectorInfo| match found.describe().kind {
+            // A recovery password that the agent did not create, and that has been disclosed.
             ProtectorType::RecoveryPassword(id) => id == old,
             _ => found.own.is_some_and(|own| own.id == old),
         };
         let found = protectors.iter().find(is_old);
-        let not_found = || VolumeError::NotOurs { id: old, path: self.path().to_owned() };
+        let not_found = || VolumeError::NotAgentKey { id: old, path: self.path().to_owned() };
         let old = found.ok_or_else(not_found)?;
         match self.windows.delete_key_protector(self.name(), &old.id) {
-            Err(Fault::Code(Code::FVE_E_KEY_REQUIRED)) => Err(kept("it is the last one")),
-            deleted => self.tried("remove a recovery key", deleted),
+            Err(BitLockerError::Code(Code::FVE_E_KEY_REQUIRED)) => Err(kept("it is the last one")),
+            deleted => self.with_context("remove a recovery key", deleted),
         }
     }
 }

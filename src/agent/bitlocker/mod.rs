@@ -1,12 +1,14 @@
-//! BitLocker volumes, over the WMI class `Win32_EncryptableVolume`.
+//! BitLocker volumes, managed through the WMI class `Win32_EncryptableVolume`.
 //!
-//! - `api` is that class as a trait, `code` what its methods return; `wmi` asks Windows, and is tested under Wine alone.
-//! - `own` says which protectors are ours, `drive` what state a volume is in, `keys` makes, proves and removes recovery keys, and
-//!   `encrypt` turns protection on.
-//! - `unlocks` says who opens the volumes day to day, and `names` what Windows calls them.
+//! - `api` models the class as a trait, and `code` its return values. `wmi` calls Windows, and is
+//!   tested only under Wine.
+//! - `own` identifies the agent's protectors, `drive` reads a volume's state, `keys` generates,
+//!   verifies and removes recovery keys, and `encrypt` turns protection on.
+//! - `unlocks` provides the regular unlock method, and `names` handles Windows volume names.
 //!
-//! Two things hold: Windows is told to encrypt only with a key that is proven and, by the gate, escrowed; and no protector is removed that is
-//! not ours. `docs/agent-bitlocker.md` goes through the order.
+//! Two invariants hold: encryption starts only with a key that is verified and (as the planner
+//! ensures) escrowed; and a protector that the agent did not create is never removed, except for a
+//! disclosed recovery password. `docs/operate/agent-bitlocker.md` describes the sequence.
 
 mod api;
 mod code;
@@ -31,9 +33,9 @@ use tokio::sync::Mutex;
 use tokio::time::timeout;
 
 pub use self::api::{Conversion, EncryptableVolumes, Instance};
-pub use self::code::{Code, Fault};
-use self::drive::{Drive, failed};
-use self::encrypt::Manner;
+pub use self::code::{BitLockerError, Code};
+use self::drive::{Drive, volume_error};
+use self::encrypt::EncryptionSettings;
 pub use self::unlocks::WindowsUnlocks;
 #[cfg(windows)]
 pub use self::wmi::Wmi;
@@ -41,11 +43,12 @@ use holdfast_core::domain::{KeyVersion, ProtectorId, ProtectorKind, RecoveryKey}
 
 use super::VolumeError;
 use super::volume::{
-    EncryptionPlan, Fingerprint, KeyName, NewKey, Progress, Proof, Settled, UnlockSecret, Volume,
-    VolumeProvider,
+    EncryptionPlan, Fingerprint, KeyName, KeyVerification, NewKey, Progress, RecoveryOutcome,
+    UnlockSecret, Volume, VolumeProvider,
 };
 
-/// A cipher for new encryptions. Those that Windows 10 and later should not use any more are left out.
+/// A cipher for new encryptions. Ciphers that Windows 10 and later should no longer use are
+/// omitted.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub enum Method {
     /// XTS-AES with 128 bits.
@@ -54,17 +57,19 @@ pub enum Method {
     XtsAes256,
 }
 
-/// What the provider is told.
+/// Options of the BitLocker provider.
 #[derive(Debug, Clone)]
 pub struct BitLockerOptions {
-    /// The cipher; `None` for what Group Policy or Windows chooses. Where Group Policy has chosen another one, Windows refuses.
+    /// The cipher; `None` leaves the choice to Group Policy or Windows. Windows refuses a cipher
+    /// that conflicts with Group Policy.
     pub method: Option<Method>,
-    /// Whether to leave alone what is free: faster, and good for a new disk only, since what was deleted stays readable there.
+    /// Encrypt only used space. This is faster, but suitable only for new disks, because deleted
+    /// data stays readable in the free space.
     pub used_space_only: bool,
-    /// How long Windows may take to answer.
+    /// Timeout for a WMI operation.
     pub deadline: Duration,
-    /// How often to ask how far an encryption is.
-    pub poll: Duration,
+    /// Interval between polls of the encryption progress.
+    pub poll_interval: Duration,
 }
 
 impl Default for BitLockerOptions {
@@ -73,76 +78,78 @@ impl Default for BitLockerOptions {
             method: None,
             used_space_only: false,
             deadline: Duration::from_secs(180),
-            poll: Duration::from_secs(30),
+            poll_interval: Duration::from_secs(30),
         }
     }
 }
 
-/// The BitLocker volumes of a machine.
+/// The volume provider for BitLocker.
 #[derive(Debug)]
 pub struct BitLocker<W> {
     windows: Arc<W>,
     options: BitLockerOptions,
-    /// One question at a time, so that a Windows that hangs costs one thread and not one each time.
-    turn: Arc<Mutex<()>>,
+    /// Serialises WMI calls, so that a hung Windows blocks one thread instead of one per call.
+    call_lock: Arc<Mutex<()>>,
 }
 
 impl<W: EncryptableVolumes> BitLocker<W> {
-    /// A provider that asks this Windows.
+    /// Creates a provider that uses the given WMI interface.
     pub fn new(windows: W, options: BitLockerOptions) -> Self {
-        Self { windows: Arc::new(windows), options, turn: Arc::default() }
+        Self { windows: Arc::new(windows), options, call_lock: Arc::default() }
     }
 
-    /// Asks in a thread of its own, since WMI blocks. What hangs can't be stopped, and may still be done.
-    async fn ask<T: Send + 'static>(
+    /// Runs a WMI operation on a separate thread, because WMI blocks. An operation that times out
+    /// cannot be cancelled, and may still complete.
+    async fn run_blocking<T: Send + 'static>(
         &self,
         path: &Path,
-        question: impl FnOnce(&W) -> Result<T, VolumeError> + Send + 'static,
+        operation: impl FnOnce(&W) -> Result<T, VolumeError> + Send + 'static,
     ) -> Result<T, VolumeError> {
         let deadline = self.options.deadline;
-        let hung = |_| failed(path, "ask for it", Fault::Hung(deadline));
-        let turn = timeout(deadline, Arc::clone(&self.turn).lock_owned()).await.map_err(hung)?;
+        let hung = |_| volume_error(path, "query the volume", BitLockerError::TimedOut(deadline));
+        let call_lock =
+            timeout(deadline, Arc::clone(&self.call_lock).lock_owned()).await.map_err(hung)?;
         let windows = Arc::clone(&self.windows);
         let asked = tokio::task::spawn_blocking(move || {
-            let answer = question(&windows);
-            drop(turn);
+            let answer = operation(&windows);
+            drop(call_lock);
             answer
         });
         match timeout(deadline, asked).await.map_err(hung)? {
             Ok(answer) => answer,
-            Err(error) => Err(VolumeError::io("ask Windows", std::io::Error::other(error))),
+            Err(error) => Err(VolumeError::io("query Windows", std::io::Error::other(error))),
         }
     }
 
-    async fn of<T: Send + 'static>(
+    async fn with_drive<T: Send + 'static>(
         &self,
         path: &Path,
-        question: impl FnOnce(&Drive<'_, W>) -> Result<T, VolumeError> + Send + 'static,
+        operation: impl FnOnce(&Drive<'_, W>) -> Result<T, VolumeError> + Send + 'static,
     ) -> Result<T, VolumeError> {
-        let wanted = path.to_owned();
-        self.ask(path, move |windows| question(&Drive::find(windows, &wanted)?)).await
+        let requested = path.to_owned();
+        self.run_blocking(path, move |windows| operation(&Drive::find(windows, &requested)?)).await
     }
 }
 
 impl<W: EncryptableVolumes> VolumeProvider for BitLocker<W> {
     async fn discover(&self) -> Result<Vec<Volume>, VolumeError> {
         let all = Path::new("BitLocker");
-        self.ask(all, |windows| {
+        self.run_blocking(all, |windows| {
             let instances = windows.instances();
             let instances = instances
-                .map_err(|fault| failed(Path::new("BitLocker"), "list the volumes", fault))?;
+                .map_err(|fault| volume_error(Path::new("BitLocker"), "list the volumes", fault))?;
             let drives = instances.into_iter().map(|instance| Drive::new(windows, instance));
-            Ok(drives.map(|drive| drive.describe_anyway()).collect())
+            Ok(drives.map(|drive| drive.describe_or_unknown()).collect())
         })
         .await
     }
 
     async fn inspect(&self, path: &Path) -> Result<Volume, VolumeError> {
-        self.of(path, |drive| drive.describe()).await
+        self.with_drive(path, |drive| drive.describe()).await
     }
 
-    async fn settle(&self, path: &Path) -> Result<Vec<Settled>, VolumeError> {
-        self.of(path, |drive| drive.settle()).await
+    async fn recover(&self, path: &Path) -> Result<Vec<RecoveryOutcome>, VolumeError> {
+        self.with_drive(path, |drive| drive.resume_protection_after_boot()).await
     }
 
     async fn new_key(
@@ -154,11 +161,11 @@ impl<W: EncryptableVolumes> VolumeProvider for BitLocker<W> {
         if kind != ProtectorKind::BitLockerRecoveryPassword {
             return Err(VolumeError::WrongKind);
         }
-        self.of(path, move |drive| drive.new_key(version)).await
+        self.with_drive(path, move |drive| drive.new_key(version)).await
     }
 
-    /// The key is there since [`VolumeProvider::new_key`]. If somebody has removed it, it can't come back under the id that it was escrowed
-    /// with.
+    /// Only verifies the key, which [`VolumeProvider::new_key`] has already added. If the key has
+    /// been removed since, it cannot be added again under the id with which it was escrowed.
     async fn add_recovery_key(
         &self,
         path: &Path,
@@ -166,58 +173,62 @@ impl<W: EncryptableVolumes> VolumeProvider for BitLocker<W> {
         key: &RecoveryKey,
         name: KeyName,
     ) -> Result<(), VolumeError> {
-        self.prove(path, key, name).await.map(drop)
+        self.verify_key(path, key, name).await.map(drop)
     }
 
-    async fn prove(
+    async fn verify_key(
         &self,
         path: &Path,
         key: &RecoveryKey,
         name: KeyName,
-    ) -> Result<Proof, VolumeError> {
+    ) -> Result<KeyVerification, VolumeError> {
         let key = key.clone();
-        self.of(path, move |drive| drive.prove(&key, name)).await
+        self.with_drive(path, move |drive| drive.verify_key(&key, name)).await
     }
 
     async fn fingerprint(&self, path: &Path, id: ProtectorId) -> Result<Fingerprint, VolumeError> {
-        self.of(path, move |drive| drive.fingerprint(id)).await
+        self.with_drive(path, move |drive| drive.fingerprint(id)).await
     }
 
     async fn remove_protector(
         &self,
         path: &Path,
         old: ProtectorId,
-        proof: &Proof,
+        verification: &KeyVerification,
         key: &RecoveryKey,
     ) -> Result<(), VolumeError> {
-        let (proof, key) = (*proof, key.clone());
-        self.of(path, move |drive| drive.remove(old, &proof, &key)).await
+        let (verification, key) = (*verification, key.clone());
+        self.with_drive(path, move |drive| drive.remove(old, &verification, &key)).await
     }
 
-    /// Lets the machine itself unlock the volume. No secret is needed for that, and none is taken.
+    /// Lets the machine unlock the volume automatically. This needs no secret, and both secrets are
+    /// ignored.
     async fn add_unlock(
         &self,
         path: &Path,
         _: &UnlockSecret,
         _: &UnlockSecret,
     ) -> Result<(), VolumeError> {
-        self.of(path, |drive| drive.let_in()).await
+        self.with_drive(path, |drive| drive.add_regular_unlock()).await
     }
 
-    /// Unlike LUKS2, Windows begins to encrypt with this.
+    /// Starts the encryption. Unlike with LUKS2, Windows starts encrypting data immediately.
     async fn begin_encryption(
         &self,
         path: &Path,
         plan: &EncryptionPlan,
         key: &RecoveryKey,
-    ) -> Result<Proof, VolumeError> {
-        let manner =
-            Manner { method: self.options.method, used_space_only: self.options.used_space_only };
+    ) -> Result<KeyVerification, VolumeError> {
+        let settings = EncryptionSettings {
+            method: self.options.method,
+            used_space_only: self.options.used_space_only,
+        };
         let (plan, key) = (*plan, key.clone());
-        self.of(path, move |drive| drive.begin(&plan, &key, manner)).await
+        self.with_drive(path, move |drive| drive.begin(&plan, &key, settings)).await
     }
 
-    /// There is never a reason to: Windows goes on by itself, and the key can be read back.
+    /// Always fails, because this is never necessary: Windows continues automatically, and the key
+    /// can be read back.
     async fn abandon_encryption(&self, path: &Path) -> Result<(), VolumeError> {
         Err(VolumeError::WrongState { path: path.to_owned(), is: "encrypted by Windows itself" })
     }
@@ -228,11 +239,12 @@ impl<W: EncryptableVolumes> VolumeProvider for BitLocker<W> {
         _: &UnlockSecret,
         progress: &(dyn Fn(Progress) + Send + Sync),
     ) -> Result<(), VolumeError> {
-        let mut encrypting = self.of(path, |drive| drive.push_on_after_start()).await?;
+        let mut encrypting =
+            self.with_drive(path, |drive| drive.ensure_encrypting_after_restart()).await?;
         while let Some(done) = encrypting {
             progress(done);
-            tokio::time::sleep(self.options.poll).await;
-            encrypting = self.of(path, |drive| drive.push_on()).await?;
+            tokio::time::sleep(self.options.poll_interval).await;
+            encrypting = self.with_drive(path, |drive| drive.ensure_encrypting()).await?;
         }
         Ok(())
     }

@@ -1,4 +1,5 @@
-//! What Windows calls a volume: by its drive letter, which another one may have after the next start, or by its GUID, which stays its own.
+//! Windows volume names: the drive letter, which another volume may have after a reboot, and the
+//! volume GUID, which is persistent.
 
 use std::path::{Path, PathBuf};
 
@@ -6,31 +7,32 @@ use holdfast_core::domain::VolumeId;
 
 use crate::volume::Volume;
 
-/// A drive letter as Windows writes it (`C:` for `c:\`), or the GUID path of a volume; `None` for what names none.
+/// Normalises a drive letter (`c:\` becomes `C:`) or a volume GUID path. Returns `None` if `name`
+/// is neither.
 pub fn volume_path(name: &Path) -> Option<PathBuf> {
     let text = name.to_str()?;
     match text.trim_end_matches('\\').as_bytes() {
         [letter, b':'] if letter.is_ascii_alphabetic() => {
             Some(format!("{}:", char::from(letter.to_ascii_uppercase())).into())
         }
-        _ => guid(text).map(lasting_name),
+        _ => guid(text).map(persistent_name),
     }
 }
 
-/// The name by which a volume is found whatever its drive letter.
-pub fn lasting_name(id: VolumeId) -> PathBuf {
+/// Returns the volume GUID path, which identifies a volume regardless of its drive letter.
+pub fn persistent_name(id: VolumeId) -> PathBuf {
     format!(r"\\?\Volume{{{id}}}\").into()
 }
 
-/// The path of the volume that goes by this name, whichever of the two it is.
+/// Returns the path of the volume that has this drive letter or GUID path.
 pub fn path_of(name: &Path, found: &[Volume]) -> Option<PathBuf> {
     let path = volume_path(name)?;
     let id = path.to_str().and_then(guid);
-    let is_it = |volume: &&Volume| volume.path == path || id.is_some() && volume.id == id;
-    found.iter().find(is_it).map(|volume| volume.path.clone())
+    let is_match = |volume: &&Volume| volume.path == path || id.is_some() && volume.id == id;
+    found.iter().find(is_match).map(|volume| volume.path.clone())
 }
 
-/// The GUID in `\\?\Volume{GUID}\`.
+/// Parses the GUID in `\\?\Volume{GUID}\`.
 pub(super) fn guid(path: &str) -> Option<VolumeId> {
     let (guid, rest) = path.strip_prefix(r"\\?\Volume{")?.split_once('}')?;
     if matches!(rest, "" | r"\") { guid.parse().ok() } else { None }
@@ -42,7 +44,7 @@ mod tests {
     use crate::volume::VolumeState;
 
     #[test]
-    fn a_volume_has_the_name_that_windows_writes_however_it_was_typed() {
+    fn volume_names_are_normalised() {
         for (typed, name) in [
             ("c:", Some("C:")),
             (r"D:\", Some("D:")),
@@ -55,9 +57,9 @@ mod tests {
     }
 
     #[test]
-    fn a_volume_in_care_is_found_by_its_guid_when_another_one_has_its_letter() {
+    fn managed_volume_is_found_by_guid_after_its_drive_letter_changes() {
         let [ours, other] = [1, 2].map(|id| VolumeId::from_bytes([id; 16]));
-        let name = lasting_name(ours);
+        let name = persistent_name(ours);
         let found = [("D:", other), ("E:", ours)]
             .map(|(path, id)| Volume::bare(Path::new(path), Some(id), VolumeState::Protected));
         assert_eq!(path_of(&name, &found), Some("E:".into()));

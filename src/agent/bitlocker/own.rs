@@ -1,19 +1,20 @@
-//! Which protectors there are, and which of them are ours.
+//! Lists the key protectors of a volume, and identifies those that the agent created.
 //!
-//! A recovery password of ours bears the version that it is escrowed as in its friendly name, which nobody can change later. Its id is
-//! the one that Windows gave it: what the recovery screen shows.
+//! The friendly name of the agent's recovery passwords contains the version under which they are
+//! escrowed, and cannot be changed later. The id is the one that Windows assigned, which the
+//! recovery screen shows.
 
 use holdfast_core::domain::{KeyVersion, ProtectorId};
 
 use super::api::EncryptableVolumes;
-use super::code::{Code, Fault};
-use crate::volume::{KeyName, Protector, ProtectorType, Standing};
+use super::code::{BitLockerError, Code};
+use crate::volume::{KeyName, KeyStatus, Protector, ProtectorType};
 
-const RECOVERY_KEY: &str = "Holdfast recovery key, version ";
-/// Name of the protectors that unlock a volume day to day, if the agent added them.
-pub(super) const DAY_TO_DAY: &str = "Holdfast";
+const RECOVERY_KEY_NAME_PREFIX: &str = "Holdfast recovery key, version ";
+/// Friendly name of the regular unlock protectors that the agent adds.
+pub(super) const REGULAR_UNLOCK_NAME: &str = "Holdfast";
 
-/// Numbers of `GetKeyProtectorType`.
+/// Values returned by `GetKeyProtectorType`.
 mod kind {
     pub(super) const TPM: u32 = 1;
     pub(super) const EXTERNAL_KEY: u32 = 2;
@@ -27,20 +28,20 @@ mod kind {
     pub(super) const SID: u32 = 10;
 }
 
-/// A protector as it was found.
+/// A key protector found on a volume.
 #[derive(Debug, Clone, PartialEq, Eq)]
-pub(super) struct Found {
-    /// Its id, as Windows writes it.
+pub(super) struct ProtectorInfo {
+    /// The protector id, in the format that Windows uses.
     pub(super) id: String,
     kind: u32,
-    /// The key, if it is one of ours.
+    /// The key's id and version, if the agent created this protector.
     pub(super) own: Option<KeyName>,
 }
 
-impl Found {
-    /// Whether somebody unlocks the volume with it from day to day. A certificate may be that of a data recovery agent, which Group
-    /// Policy adds to every volume.
-    pub(super) const fn is_day_to_day(&self) -> bool {
+impl ProtectorInfo {
+    /// Returns true if the protector is a regular unlock method. Certificates do not count: one may
+    /// belong to a data recovery agent, which Group Policy adds to every volume.
+    pub(super) const fn is_regular_unlock(&self) -> bool {
         matches!(
             self.kind,
             kind::TPM
@@ -52,11 +53,12 @@ impl Found {
         )
     }
 
-    pub(super) const fn is_others_recovery_password(&self) -> bool {
+    pub(super) const fn is_foreign_recovery_password(&self) -> bool {
         self.kind == kind::NUMERICAL_PASSWORD && self.own.is_none()
     }
 
-    /// Whether it can be kept on the volume of Windows to unlock this one.
+    /// Returns true for an external key, which can be stored on the operating system volume to
+    /// unlock this volume automatically.
     pub(super) const fn is_external_key(&self) -> bool {
         self.kind == kind::EXTERNAL_KEY
     }
@@ -78,40 +80,41 @@ impl Found {
             kind::SID => ProtectorType::Other("account or group".to_owned()),
             unknown => ProtectorType::Other(format!("type {unknown}")),
         };
-        Protector { kind, own: self.own.map(|name| (name, Standing::Present)), slot: None }
+        Protector { kind, own: self.own.map(|name| (name, KeyStatus::Present)), slot: None }
     }
 }
 
-/// The friendly name of a recovery key of ours.
+/// Returns the friendly name for a recovery key that the agent creates.
 pub(super) fn friendly_name(version: KeyVersion) -> String {
-    format!("{RECOVERY_KEY}{version}")
+    format!("{RECOVERY_KEY_NAME_PREFIX}{version}")
 }
 
 fn version(name: &str) -> Option<KeyVersion> {
-    let version = KeyVersion::new(name.strip_prefix(RECOVERY_KEY)?.parse().ok()?);
-    // `+3` and `03` are numbers too, and not ours.
+    let version = KeyVersion::new(name.strip_prefix(RECOVERY_KEY_NAME_PREFIX)?.parse().ok()?);
+    // `+3` and `03` also parse as numbers, but the agent never writes them.
     (friendly_name(version) == name).then_some(version)
 }
 
-/// The id of a protector: Windows writes a GUID in braces.
+/// Parses a protector id, which Windows writes as a GUID in braces.
 pub(super) fn protector_id(text: &str) -> Option<ProtectorId> {
     text.strip_prefix('{')?.strip_suffix('}')?.parse().ok()
 }
 
-/// All protectors of a volume. Others may add and remove some at the same time: one that is gone already is left out.
+/// Returns all protectors of a volume. Other programs may add and remove protectors concurrently;
+/// one that has disappeared is skipped.
 pub(super) fn protectors(
     windows: &impl EncryptableVolumes,
     volume: &str,
-) -> Result<Vec<Found>, Fault> {
+) -> Result<Vec<ProtectorInfo>, BitLockerError> {
     let ids = match windows.get_key_protectors(volume) {
-        Err(Fault::Code(Code::FVE_E_NOT_ACTIVATED)) => Vec::new(),
+        Err(BitLockerError::Code(Code::FVE_E_NOT_ACTIVATED)) => Vec::new(),
         ids => ids?,
     };
     let mut found = Vec::with_capacity(ids.len());
     for id in ids {
-        match look_at(windows, volume, &id) {
-            Ok((kind, own)) => found.push(Found { id, kind, own }),
-            Err(Fault::Code(
+        match read_protector(windows, volume, &id) {
+            Ok((kind, own)) => found.push(ProtectorInfo { id, kind, own }),
+            Err(BitLockerError::Code(
                 Code::E_INVALIDARG | Code::FVE_E_PROTECTOR_NOT_FOUND | Code::FVE_E_NOT_ACTIVATED,
             )) => {}
             Err(fault) => return Err(fault),
@@ -120,11 +123,11 @@ pub(super) fn protectors(
     Ok(found)
 }
 
-fn look_at(
+fn read_protector(
     windows: &impl EncryptableVolumes,
     volume: &str,
     id: &str,
-) -> Result<(u32, Option<KeyName>), Fault> {
+) -> Result<(u32, Option<KeyName>), BitLockerError> {
     let kind = windows.get_key_protector_type(volume, id)?;
     if kind != kind::NUMERICAL_PASSWORD {
         return Ok((kind, None));
@@ -139,7 +142,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn only_the_exact_name_makes_a_key_ours() {
+    fn only_the_exact_friendly_name_marks_an_agent_key() {
         let third = KeyVersion::new(3);
         assert_eq!(version(&friendly_name(third)), Some(third));
         for other in [
@@ -157,7 +160,7 @@ mod tests {
     fn an_id_is_a_guid_in_braces() {
         let id = protector_id("{24B0AA32-F8D0-40BA-BB05-73A800324C09}").unwrap();
         assert_eq!(id.prefix().to_string(), "24b0aa32");
-        // What a drive that encrypts by itself gives before BitLocker manages it.
+        // A self-encrypting drive returns this before BitLocker manages it.
         assert_eq!(protector_id("BitLocker"), None);
     }
 }

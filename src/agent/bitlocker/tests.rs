@@ -2,7 +2,7 @@
     clippy::unwrap_used,
     clippy::panic,
     clippy::indexing_slicing,
-    reason = "a test that can't go on has failed"
+    reason = "a panic fails the test"
 )]
 
 mod class;
@@ -16,7 +16,9 @@ use holdfast_core::crypto::Secret;
 
 use super::fake::{CERTIFICATE, FakeProtector, FakeWindows, NUMERICAL_PASSWORD, TPM};
 use super::*;
-use crate::volume::{Obstacle, ProtectorType, Standing, UnlockOrigin, Unsupported, VolumeState};
+use crate::volume::{
+    EncryptionBlocker, KeyStatus, ProtectorType, UnlockOrigin, Unsupported, VolumeState,
+};
 
 const C: &str = "C:";
 const KIND: ProtectorKind = ProtectorKind::BitLockerRecoveryPassword;
@@ -25,11 +27,14 @@ const FOREIGN: &str = "471207-278498-422125-177177-561902-537405-468006-693451";
 
 fn provider(windows: &FakeWindows) -> BitLocker<FakeWindows> {
     let poll = Duration::from_millis(1);
-    BitLocker::new(windows.clone(), BitLockerOptions { poll, ..BitLockerOptions::default() })
+    BitLocker::new(
+        windows.clone(),
+        BitLockerOptions { poll_interval: poll, ..BitLockerOptions::default() },
+    )
 }
 
-/// Somebody's secret: BitLocker asks for none.
-fn any() -> UnlockSecret {
+/// Returns a dummy secret: BitLocker does not need one.
+fn dummy_secret() -> UnlockSecret {
     UnlockSecret::new(UnlockOrigin::AdminKey, Secret::new(vec![7])).unwrap()
 }
 
@@ -41,107 +46,107 @@ async fn state(provider: &BitLocker<FakeWindows>, letter: &str) -> VolumeState {
     provider.inspect(Path::new(letter)).await.unwrap().state
 }
 
-/// A key on the volume, as the keeper makes one.
+/// Adds a key to the volume, as the reconciler does.
 async fn key(provider: &BitLocker<FakeWindows>, letter: &str, number: u32) -> NewKey {
     provider.new_key(Path::new(letter), KIND, version(number)).await.unwrap()
 }
 
-/// `C:`, encrypted by the agent with version 1 of its key.
+/// Encrypts `C:` with version 1 of its key, as the agent does.
 async fn protected(windows: &FakeWindows) -> (BitLocker<FakeWindows>, NewKey) {
     let provider = provider(windows);
-    let made = key(&provider, C, 1).await;
-    begin(&provider, C, &made).await.unwrap();
-    provider.resume_encryption(Path::new(C), &any(), &|_| {}).await.unwrap();
+    let new_key = key(&provider, C, 1).await;
+    begin(&provider, C, &new_key).await.unwrap();
+    provider.resume_encryption(Path::new(C), &dummy_secret(), &|_| {}).await.unwrap();
     windows.0.lock().changes.clear();
-    (provider, made)
+    (provider, new_key)
 }
 
 async fn begin(
     provider: &BitLocker<FakeWindows>,
     letter: &str,
-    made: &NewKey,
-) -> Result<Proof, VolumeError> {
+    new_key: &NewKey,
+) -> Result<KeyVerification, VolumeError> {
     let path = Path::new(letter);
     let volume = provider.inspect(path).await.unwrap().id.unwrap();
-    let plan = EncryptionPlan { volume, key: made.name };
-    provider.begin_encryption(path, &plan, &made.key).await
+    let plan = EncryptionPlan { volume, key: new_key.name };
+    provider.begin_encryption(path, &plan, &new_key.key).await
 }
 
 #[tokio::test]
-async fn a_new_key_has_the_id_that_the_recovery_screen_will_show_and_encrypts_nothing() {
+async fn new_key_has_the_recovery_screen_id_and_encrypts_nothing() {
     let windows = FakeWindows::new();
     let provider = provider(&windows);
-    let made = key(&provider, C, 1).await;
+    let new_key = key(&provider, C, 1).await;
     let shown = windows.with(C, |volume| volume.protectors[0].id.clone());
-    assert_eq!(shown, format!("{{{}}}", made.name.id).to_uppercase());
+    assert_eq!(shown, format!("{{{}}}", new_key.name.id).to_uppercase());
     windows.with(C, |volume| {
-        assert_eq!(volume.passwords(), [made.key.expose_secret()]);
+        assert_eq!(volume.passwords(), [new_key.key.expose_secret()]);
         assert_eq!(volume.conversion.status, 0);
     });
     let volume = provider.inspect(Path::new("c:\\")).await.unwrap();
-    assert_eq!(volume.state, VolumeState::Plain { obstacle: None });
-    let own = Some((made.name, Standing::Present));
+    assert_eq!(volume.state, VolumeState::Plain { blocker: None });
+    let own = Some((new_key.name, KeyStatus::Present));
     assert!(volume.protectors.iter().any(|found| found.own == own), "{volume:?}");
 }
 
 #[tokio::test]
-async fn a_key_that_never_came_to_be_escrowed_is_taken_again_and_not_added_to() {
+async fn key_that_was_never_escrowed_is_reused() {
     let windows = FakeWindows::new();
     let first = key(&provider(&windows), C, 1).await;
     let again = key(&provider(&windows), C, 1).await;
     assert_eq!((again.name, &again.key), (first.name, &first.key));
-    // Another version is another key.
+    // A different version gets a different key.
     let next = key(&provider(&windows), C, 2).await;
     assert_ne!(next.key, first.key);
     assert_eq!(windows.with(C, |volume| volume.passwords().len()), 2);
 }
 
 #[tokio::test]
-async fn a_key_package_goes_with_a_key_of_what_is_encrypted_and_its_lack_stops_nothing() {
+async fn key_package_requires_encrypted_volume_and_is_optional() {
     let windows = FakeWindows::new();
     let (provider, first) = protected(&windows).await;
     assert!(first.package.is_none());
     let second = key(&provider, C, 2).await;
     assert!(second.package.is_some());
-    let fault = Fault::Code(Code::FVE_E_INVALID_PROTECTOR_TYPE);
+    let fault = BitLockerError::Code(Code::FVE_E_INVALID_PROTECTOR_TYPE);
     windows.0.lock().fails = Some(("GetKeyPackage", fault));
     assert!(key(&provider, C, 3).await.package.is_none());
 }
 
 #[tokio::test]
-async fn an_old_key_goes_only_with_the_proof_of_a_newer_one_that_still_stands() {
+async fn old_key_is_removed_only_with_a_verified_newer_key() {
     let windows = FakeWindows::new();
     let (provider, first) = protected(&windows).await;
     let second = key(&provider, C, 2).await;
     let path = Path::new(C);
-    let old = provider.prove(path, &first.key, first.name).await.unwrap();
-    let proof = provider.prove(path, &second.key, second.name).await.unwrap();
+    let old = provider.verify_key(path, &first.key, first.name).await.unwrap();
+    let verification = provider.verify_key(path, &second.key, second.name).await.unwrap();
     for (wrong, key, why) in [
         (&old, &first.key, "its own proof"),
-        (&proof, &first.key, "a key that is not the proven one"),
+        (&verification, &first.key, "a key that is not the proven one"),
     ] {
         let removed = provider.remove_protector(path, first.name.id, wrong, key).await;
         assert!(removed.is_err(), "{why}");
     }
     assert_eq!(windows.with(C, |volume| volume.passwords().len()), 2);
-    provider.remove_protector(path, first.name.id, &proof, &second.key).await.unwrap();
+    provider.remove_protector(path, first.name.id, &verification, &second.key).await.unwrap();
     windows.with(C, |volume| assert_eq!(volume.passwords(), [second.key.expose_secret()]));
-    // And somebody removes the newer one.
+    // The newer key is removed behind the agent's back.
     windows.with(C, |volume| volume.protectors.retain(|found| found.kind == TPM));
-    let proven = provider.prove(path, &second.key, second.name).await;
-    assert!(matches!(proven, Err(VolumeError::NotOurs { .. })), "{proven:?}");
+    let proven = provider.verify_key(path, &second.key, second.name).await;
+    assert!(matches!(proven, Err(VolumeError::NotAgentKey { .. })), "{proven:?}");
     assert!(provider.fingerprint(path, second.name.id).await.is_err());
 }
 
 #[tokio::test]
-async fn of_what_others_have_put_on_a_volume_a_recovery_password_alone_can_be_removed() {
+async fn recovery_passwords_are_the_only_removable_foreign_protectors() {
     let windows = FakeWindows::new();
-    let (provider, made) = protected(&windows).await;
+    let (provider, new_key) = protected(&windows).await;
     let theirs = FakeProtector::new(NUMERICAL_PASSWORD, "Holdfast", FOREIGN);
     let id = super::own::protector_id(&theirs.id).unwrap();
     windows.with(C, |volume| volume.protectors.push(theirs));
     let path = Path::new(C);
-    let proof = provider.prove(path, &made.key, made.name).await.unwrap();
+    let verification = provider.verify_key(path, &new_key.key, new_key.name).await.unwrap();
     let kinds = async || {
         let volume = provider.inspect(path).await.unwrap();
         let foreign = volume.protectors.iter().filter(|found| found.own.is_none());
@@ -151,47 +156,47 @@ async fn of_what_others_have_put_on_a_volume_a_recovery_password_alone_can_be_re
     let is_tpm = |found: &&FakeProtector| found.kind == TPM;
     let tpm = windows.with(C, |volume| volume.protectors.iter().find(is_tpm).unwrap().id.clone());
     let tpm = super::own::protector_id(&tpm).unwrap();
-    let removed = provider.remove_protector(path, tpm, &proof, &made.key).await;
-    assert!(matches!(removed, Err(VolumeError::NotOurs { .. })), "{removed:?}");
-    provider.remove_protector(path, id, &proof, &made.key).await.unwrap();
+    let removed = provider.remove_protector(path, tpm, &verification, &new_key.key).await;
+    assert!(matches!(removed, Err(VolumeError::NotAgentKey { .. })), "{removed:?}");
+    provider.remove_protector(path, id, &verification, &new_key.key).await.unwrap();
     assert_eq!(kinds().await, [ProtectorType::Tpm]);
 }
 
 #[tokio::test]
-async fn a_locked_volume_keeps_its_proof_and_takes_no_new_key() {
+async fn locked_volume_keeps_its_fingerprint_and_rejects_new_keys() {
     let windows = FakeWindows::new();
-    let (provider, made) = protected(&windows).await;
+    let (provider, new_key) = protected(&windows).await;
     let path = Path::new(C);
-    let before = provider.fingerprint(path, made.name.id).await.unwrap();
+    let before = provider.fingerprint(path, new_key.name.id).await.unwrap();
     windows.with(C, |volume| volume.locked = true);
     assert_eq!(state(&provider, C).await, VolumeState::Locked);
-    assert_eq!(provider.fingerprint(path, made.name.id).await.unwrap(), before);
+    assert_eq!(provider.fingerprint(path, new_key.name.id).await.unwrap(), before);
     let error = provider.new_key(path, KIND, version(2)).await.unwrap_err().to_string();
     assert!(error.starts_with("C:") && error.contains("unlock it first"), "{error}");
-    assert!(!error.contains(made.key.expose_secret()));
+    assert!(!error.contains(new_key.key.expose_secret()));
 }
 
 #[tokio::test]
-async fn a_recovery_password_that_windows_does_not_take_for_one_is_not_added() {
+async fn recovery_password_that_windows_rejects_is_not_added() {
     let windows = FakeWindows::new();
-    windows.0.lock().takes_passwords = false;
-    let made = provider(&windows).new_key(Path::new(C), KIND, version(1)).await;
-    let error = made.unwrap_err().to_string();
+    windows.0.lock().accepts_passwords = false;
+    let new_key = provider(&windows).new_key(Path::new(C), KIND, version(1)).await;
+    let error = new_key.unwrap_err().to_string();
     assert!(error.contains("rejected the recovery password as invalid"), "{error}");
     assert!(windows.0.lock().changes.is_empty());
 }
 
 #[tokio::test]
-async fn a_key_whose_id_is_none_is_taken_back() {
+async fn key_with_invalid_id_is_removed_again() {
     let windows = FakeWindows::new();
     windows.0.lock().next_id = Some("BitLocker".to_owned());
-    let made = provider(&windows).new_key(Path::new(C), KIND, version(1)).await;
-    assert!(made.unwrap_err().to_string().contains("\"BitLocker\" for the id"));
+    let new_key = provider(&windows).new_key(Path::new(C), KIND, version(1)).await;
+    assert!(new_key.unwrap_err().to_string().contains("\"BitLocker\" for the id"));
     assert!(windows.with(C, |volume| volume.protectors.is_empty()));
 }
 
 #[tokio::test]
-async fn keys_of_another_system_and_volumes_that_are_not_there_are_refused() {
+async fn luks_keys_and_missing_volumes_are_rejected() {
     let provider = provider(&FakeWindows::new());
     let luks = provider.new_key(Path::new(C), ProtectorKind::Luks2RecoveryKey, version(1)).await;
     assert!(matches!(luks, Err(VolumeError::WrongKind)), "{luks:?}");
@@ -200,7 +205,7 @@ async fn keys_of_another_system_and_volumes_that_are_not_there_are_refused() {
 }
 
 #[tokio::test]
-async fn a_windows_that_hangs_costs_one_thread_and_an_error() {
+async fn hung_wmi_call_times_out_and_blocks_only_one_thread() {
     let windows = FakeWindows::new();
     let (release, hangs) = channel();
     windows.0.lock().hangs = Some(hangs);
@@ -211,18 +216,18 @@ async fn a_windows_that_hangs_costs_one_thread_and_an_error() {
         let error = provider.inspect(Path::new(C)).await.unwrap_err().to_string();
         assert!(error.contains("did not answer within"), "{error}");
     }
-    // The second and third have asked nothing: the first still has its turn.
+    // The second and third calls never reached WMI, because the first still holds the lock.
     drop(release);
-    drop(provider.turn.lock().await);
-    assert_eq!(state(&self::provider(&windows), C).await, VolumeState::Plain { obstacle: None });
+    drop(provider.call_lock.lock().await);
+    assert_eq!(state(&self::provider(&windows), C).await, VolumeState::Plain { blocker: None });
 }
 
 #[tokio::test]
-async fn a_moment_in_which_another_process_changes_the_volume_is_worth_another_attempt() {
+async fn concurrent_metadata_update_is_reported_as_busy() {
     let windows = FakeWindows::new();
-    let fault = Fault::Code(Code::FVE_E_OVERLAPPED_UPDATE);
+    let fault = BitLockerError::Code(Code::FVE_E_OVERLAPPED_UPDATE);
     windows.0.lock().fails = Some(("ProtectKeyWithNumericalPassword", fault));
-    let made = provider(&windows).new_key(Path::new(C), KIND, version(1)).await;
-    assert!(matches!(made, Err(VolumeError::Busy { .. })), "{made:?}");
+    let new_key = provider(&windows).new_key(Path::new(C), KIND, version(1)).await;
+    assert!(matches!(new_key, Err(VolumeError::Busy { .. })), "{new_key:?}");
     key(&provider(&windows), C, 1).await;
 }

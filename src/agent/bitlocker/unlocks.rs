@@ -1,41 +1,52 @@
-//! What unlocks the volumes day to day: Windows itself, by the TPM or by a key that it keeps. The agent needs no secret for that.
+//! The regular unlock method on Windows: the TPM, or a key that Windows stores. The agent needs no
+//! secret for either.
 
 use holdfast_core::domain::VolumeId;
 
 use crate::VolumeError;
-use crate::keeper::{Admin, DayToDay, Given, Unlocks, Ways};
+use crate::reconciler::{
+    AdminKeyStatus, RegularUnlock, UnlockAvailability, UnlockInput, UnlockProvider,
+};
 use crate::volume::{UnlockSecret, Volume};
 
-/// Windows itself.
+/// The unlock provider for Windows, which unlocks volumes itself.
 #[derive(Debug, Clone, Copy, Default)]
 pub struct WindowsUnlocks;
 
 impl WindowsUnlocks {
-    /// Takes a volume as given into the agent's care.
+    /// Accepts the user's input for a volume that becomes managed.
     ///
     /// # Errors
-    /// If a secret comes with it.
+    /// Fails if a secret is supplied.
     #[allow(clippy::unused_async, reason = "on Linux the volume is looked at")]
-    pub async fn give(&self, volume: &Volume, given: Given) -> Result<(), VolumeError> {
-        let is = "opened by Windows itself, which takes no secret for that";
-        match given.secret {
+    pub async fn supply(&self, volume: &Volume, input: UnlockInput) -> Result<(), VolumeError> {
+        let is = "unlocked by Windows itself, which needs no secret";
+        match input.secret {
             Some(_) => Err(VolumeError::WrongState { path: volume.path.clone(), is }),
             None => Ok(()),
         }
     }
 }
 
-impl Unlocks for WindowsUnlocks {
-    fn ways(&self, _: &Volume, _: VolumeId) -> Ways {
-        Ways { admin: Admin::Needless, opens: true, let_in: false }
+impl UnlockProvider for WindowsUnlocks {
+    fn availability(&self, _: &Volume, _: VolumeId) -> UnlockAvailability {
+        UnlockAvailability {
+            admin: AdminKeyStatus::NotNeeded,
+            can_unlock: true,
+            unlock_method_pending: false,
+        }
     }
 
-    async fn opens(&self, _: &Volume) -> Result<Option<UnlockSecret>, VolumeError> {
-        Ok(Some(UnlockSecret::needless()))
+    async fn unlock_secret(&self, _: &Volume) -> Result<Option<UnlockSecret>, VolumeError> {
+        Ok(Some(UnlockSecret::placeholder()))
     }
 
-    /// Of a data volume it is a key that lies on the volume of Windows; which of the two is for the provider to say.
-    async fn day_to_day(&self, _: &Volume) -> Result<Option<DayToDay>, VolumeError> {
-        Ok(Some(DayToDay::Tpm))
+    /// Always returns the TPM. A data volume uses a key stored on the operating system volume
+    /// instead; the volume provider chooses between the two.
+    async fn pending_regular_unlock(
+        &self,
+        _: &Volume,
+    ) -> Result<Option<RegularUnlock>, VolumeError> {
+        Ok(Some(RegularUnlock::Tpm))
     }
 }

@@ -1,7 +1,8 @@
-//! The WMI of this machine.
+//! The implementation of [`EncryptableVolumes`] that calls this machine's WMI.
 //!
-//! Compiled for Windows only, and run under Wine only (`tests/wine`). There is nothing in it but names of methods and of their parameters. WMI makes copies of
-//! a recovery password in the memory of this process that nobody wipes.
+//! Compiled only for Windows, and tested only under Wine (`tests/wine`). It contains nothing but
+//! method and parameter names. WMI makes copies of a recovery password in this process's memory
+//! that are never zeroised.
 
 use std::collections::BTreeMap;
 use std::time::Duration;
@@ -13,12 +14,12 @@ use wmi::{AuthLevel, IWbemClassWrapper, Variant, WMIConnection, WMIError, WMIOff
 use zeroize::Zeroizing;
 
 use super::api::{Conversion, EncryptableVolumes, Instance};
-use super::code::{Code, Fault};
+use super::code::{BitLockerError, Code};
 
 const NAMESPACE: &str = r"ROOT\CIMV2\Security\MicrosoftVolumeEncryption";
 const CLASS: &str = "Win32_EncryptableVolume";
 
-impl From<WMIError> for Fault {
+impl From<WMIError> for BitLockerError {
     fn from(error: WMIError) -> Self {
         Self::Wmi(error.to_string())
     }
@@ -55,55 +56,57 @@ struct OperatingSystem {
     now: WMIOffsetDateTime,
 }
 
-/// The volumes of this machine.
+/// This machine's volumes, accessed through WMI.
 #[derive(Debug, Default)]
 pub struct Wmi {
-    /// The object path of each `DeviceID`, as WMI gave it.
+    /// The object path of each `DeviceID`, as returned by WMI.
     paths: Mutex<BTreeMap<String, String>>,
 }
 
-/// A connection belongs to its thread. BitLocker wants its packets encrypted, also within the machine.
-fn connect() -> Result<WMIConnection, Fault> {
+/// Opens a WMI connection, which is bound to the calling thread. BitLocker requires packet privacy,
+/// even for local calls.
+fn connect() -> Result<WMIConnection, BitLockerError> {
     let connection = WMIConnection::with_namespace_path(NAMESPACE)?;
     connection.set_proxy_blanket(AuthLevel::PktPrivacy)?;
     Ok(connection)
 }
 
-/// The out parameters of a method that has returned 0.
-struct Answer(IWbemClassWrapper);
+/// The output parameters of a method that returned 0.
+struct OutParams(IWbemClassWrapper);
 
-impl Answer {
-    fn get(&self, name: &str) -> Result<Variant, Fault> {
+impl OutParams {
+    fn get(&self, name: &str) -> Result<Variant, BitLockerError> {
         Ok(self.0.get_property(name)?)
     }
 
-    fn number(&self, name: &str) -> Result<u32, Fault> {
+    fn number(&self, name: &str) -> Result<u32, BitLockerError> {
         match self.get(name)? {
             Variant::UI4(number) => Ok(number),
-            _ => Err(garbled(name)),
+            _ => Err(wrong_type(name)),
         }
     }
 
-    fn flag(&self, name: &str) -> Result<bool, Fault> {
+    fn flag(&self, name: &str) -> Result<bool, BitLockerError> {
         match self.get(name)? {
             Variant::Bool(flag) => Ok(flag),
-            _ => Err(garbled(name)),
+            _ => Err(wrong_type(name)),
         }
     }
 
-    fn text(&self, name: &str) -> Result<String, Fault> {
+    fn text(&self, name: &str) -> Result<String, BitLockerError> {
         match self.get(name)? {
             Variant::String(text) => Ok(text),
-            // What nobody has set is blank.
+            // A value that was never set counts as empty.
             Variant::Null | Variant::Empty => Ok(String::new()),
-            _ => Err(garbled(name)),
+            _ => Err(wrong_type(name)),
         }
     }
 }
 
-/// The value may be a secret, and so is not shown.
-fn garbled(name: &str) -> Fault {
-    Fault::Garbled(format!("{name} of another type"))
+/// Returns the error for a property of an unexpected type. The value is omitted, because it may be
+/// secret.
+fn wrong_type(name: &str) -> BitLockerError {
+    BitLockerError::UnexpectedResponse(format!("{name} of another type"))
 }
 
 impl Wmi {
@@ -112,9 +115,11 @@ impl Wmi {
         volume: &str,
         method: &str,
         arguments: impl IntoIterator<Item = (&'static str, Variant)>,
-    ) -> Result<Answer, Fault> {
+    ) -> Result<OutParams, BitLockerError> {
         let known = self.paths.lock().get(volume).cloned();
-        let path = known.ok_or_else(|| Fault::Garbled("a volume that it has not named".into()))?;
+        let path = known.ok_or_else(|| {
+            BitLockerError::UnexpectedResponse("a volume that WMI has not listed".into())
+        })?;
         let connection = connect()?;
         let signature = connection.get_object(CLASS)?.get_method(method)?;
         let parameters = signature.map(|signature| signature.spawn_instance()).transpose()?;
@@ -124,14 +129,14 @@ impl Wmi {
             }
         }
         let answer = connection.exec_method(&path, method, parameters.as_ref())?;
-        let answer = Answer(answer.ok_or_else(|| garbled("ReturnValue"))?);
+        let answer = OutParams(answer.ok_or_else(|| wrong_type("ReturnValue"))?);
         match answer.number("ReturnValue")? {
             0 => Ok(answer),
             code => Err(Code::new(code).into()),
         }
     }
 
-    fn ask(&self, volume: &str, method: &str, out: &str) -> Result<u32, Fault> {
+    fn ask(&self, volume: &str, method: &str, out: &str) -> Result<u32, BitLockerError> {
         self.call(volume, method, [])?.number(out)
     }
 
@@ -140,11 +145,16 @@ impl Wmi {
         volume: &str,
         method: &str,
         arguments: impl IntoIterator<Item = (&'static str, Variant)>,
-    ) -> Result<(), Fault> {
+    ) -> Result<(), BitLockerError> {
         self.call(volume, method, arguments).map(drop)
     }
 
-    fn of_protector(&self, volume: &str, method: &str, protector: &str) -> Result<Answer, Fault> {
+    fn of_protector(
+        &self,
+        volume: &str,
+        method: &str,
+        protector: &str,
+    ) -> Result<OutParams, BitLockerError> {
         self.call(volume, method, [id(protector)])
     }
 }
@@ -162,7 +172,7 @@ fn numerical(password: &str) -> (&'static str, Variant) {
 }
 
 impl EncryptableVolumes for Wmi {
-    fn instances(&self) -> Result<Vec<Instance>, Fault> {
+    fn instances(&self) -> Result<Vec<Instance>, BitLockerError> {
         let found: Vec<EncryptableVolume> = connect()?.query()?;
         let sizes: Vec<Volume> = WMIConnection::new()?.query()?;
         let sizes: BTreeMap<_, _> =
@@ -178,50 +188,50 @@ impl EncryptableVolumes for Wmi {
         Ok(found.into_iter().map(instance).collect())
     }
 
-    fn since_start(&self) -> Result<Duration, Fault> {
+    fn uptime(&self) -> Result<Duration, BitLockerError> {
         let systems: Vec<OperatingSystem> = WMIConnection::new()?.query()?;
-        let system = systems.into_iter().next().ok_or_else(|| garbled("LastBootUpTime"))?;
+        let system = systems.into_iter().next().ok_or_else(|| wrong_type("LastBootUpTime"))?;
         let seconds = (system.now.0 - system.started.0).whole_seconds();
         Ok(Duration::from_secs(u64::try_from(seconds).unwrap_or(0)))
     }
 
-    fn get_lock_status(&self, volume: &str) -> Result<u32, Fault> {
+    fn get_lock_status(&self, volume: &str) -> Result<u32, BitLockerError> {
         self.ask(volume, "GetLockStatus", "LockStatus")
     }
 
-    fn get_conversion_status(&self, volume: &str) -> Result<Conversion, Fault> {
+    fn get_conversion_status(&self, volume: &str) -> Result<Conversion, BitLockerError> {
         let answer = self.call(volume, "GetConversionStatus", [])?;
         let status = answer.number("ConversionStatus")?;
         Ok(Conversion { status, percentage: answer.number("EncryptionPercentage")? })
     }
 
-    fn get_protection_status(&self, volume: &str) -> Result<u32, Fault> {
+    fn get_protection_status(&self, volume: &str) -> Result<u32, BitLockerError> {
         self.ask(volume, "GetProtectionStatus", "ProtectionStatus")
     }
 
-    fn get_encryption_method(&self, volume: &str) -> Result<u32, Fault> {
+    fn get_encryption_method(&self, volume: &str) -> Result<u32, BitLockerError> {
         self.ask(volume, "GetEncryptionMethod", "EncryptionMethod")
     }
 
-    fn get_suspend_count(&self, volume: &str) -> Result<u32, Fault> {
+    fn get_suspend_count(&self, volume: &str) -> Result<u32, BitLockerError> {
         self.ask(volume, "GetSuspendCount", "SuspendCount")
     }
 
-    fn get_key_protectors(&self, volume: &str) -> Result<Vec<String>, Fault> {
+    fn get_key_protectors(&self, volume: &str) -> Result<Vec<String>, BitLockerError> {
         let answer = self.call(volume, "GetKeyProtectors", [])?;
         let ids = match answer.get("VolumeKeyProtectorID")? {
             Variant::Array(ids) => ids,
             Variant::Null | Variant::Empty => Vec::new(),
-            _ => return Err(garbled("VolumeKeyProtectorID")),
+            _ => return Err(wrong_type("VolumeKeyProtectorID")),
         };
         let text = |id| match id {
             Variant::String(id) => Ok(id),
-            _ => Err(garbled("VolumeKeyProtectorID")),
+            _ => Err(wrong_type("VolumeKeyProtectorID")),
         };
         ids.into_iter().map(text).collect()
     }
 
-    fn get_key_protector_type(&self, volume: &str, protector: &str) -> Result<u32, Fault> {
+    fn get_key_protector_type(&self, volume: &str, protector: &str) -> Result<u32, BitLockerError> {
         self.of_protector(volume, "GetKeyProtectorType", protector)?.number("KeyProtectorType")
     }
 
@@ -229,7 +239,7 @@ impl EncryptableVolumes for Wmi {
         &self,
         volume: &str,
         protector: &str,
-    ) -> Result<String, Fault> {
+    ) -> Result<String, BitLockerError> {
         self.of_protector(volume, "GetKeyProtectorFriendlyName", protector)?.text("FriendlyName")
     }
 
@@ -237,24 +247,28 @@ impl EncryptableVolumes for Wmi {
         &self,
         volume: &str,
         protector: &str,
-    ) -> Result<Zeroizing<String>, Fault> {
+    ) -> Result<Zeroizing<String>, BitLockerError> {
         let answer = self.of_protector(volume, "GetKeyProtectorNumericalPassword", protector)?;
         answer.text("NumericalPassword").map(Zeroizing::new)
     }
 
-    fn get_key_package(&self, volume: &str, protector: &str) -> Result<Secret, Fault> {
+    fn get_key_package(&self, volume: &str, protector: &str) -> Result<Secret, BitLockerError> {
         let answer = self.of_protector(volume, "GetKeyPackage", protector)?;
         let Variant::Array(bytes) = answer.get("KeyPackage")? else {
-            return Err(garbled("KeyPackage"));
+            return Err(wrong_type("KeyPackage"));
         };
         let byte = |byte| match byte {
             Variant::UI1(byte) => Ok(byte),
-            _ => Err(garbled("KeyPackage")),
+            _ => Err(wrong_type("KeyPackage")),
         };
         bytes.into_iter().map(byte).collect::<Result<_, _>>().map(Secret::new)
     }
 
-    fn is_numerical_password_valid(&self, volume: &str, password: &str) -> Result<bool, Fault> {
+    fn is_numerical_password_valid(
+        &self,
+        volume: &str,
+        password: &str,
+    ) -> Result<bool, BitLockerError> {
         let answer = self.call(volume, "IsNumericalPasswordValid", [numerical(password)])?;
         answer.flag("IsNumericalPasswordValid")
     }
@@ -264,13 +278,17 @@ impl EncryptableVolumes for Wmi {
         volume: &str,
         friendly_name: &str,
         password: &str,
-    ) -> Result<String, Fault> {
+    ) -> Result<String, BitLockerError> {
         let arguments = [name(friendly_name), numerical(password)];
         let answer = self.call(volume, "ProtectKeyWithNumericalPassword", arguments)?;
         answer.text("VolumeKeyProtectorID")
     }
 
-    fn protect_key_with_tpm(&self, volume: &str, friendly_name: &str) -> Result<String, Fault> {
+    fn protect_key_with_tpm(
+        &self,
+        volume: &str,
+        friendly_name: &str,
+    ) -> Result<String, BitLockerError> {
         let answer = self.call(volume, "ProtectKeyWithTPM", [name(friendly_name)])?;
         answer.text("VolumeKeyProtectorID")
     }
@@ -279,33 +297,33 @@ impl EncryptableVolumes for Wmi {
         &self,
         volume: &str,
         friendly_name: &str,
-    ) -> Result<String, Fault> {
+    ) -> Result<String, BitLockerError> {
         let answer = self.call(volume, "ProtectKeyWithExternalKey", [name(friendly_name)])?;
         answer.text("VolumeKeyProtectorID")
     }
 
-    fn is_auto_unlock_enabled(&self, volume: &str) -> Result<bool, Fault> {
+    fn is_auto_unlock_enabled(&self, volume: &str) -> Result<bool, BitLockerError> {
         self.call(volume, "IsAutoUnlockEnabled", [])?.flag("IsAutoUnlockEnabled")
     }
 
-    fn enable_auto_unlock(&self, volume: &str, protector: &str) -> Result<(), Fault> {
+    fn enable_auto_unlock(&self, volume: &str, protector: &str) -> Result<(), BitLockerError> {
         self.act(volume, "EnableAutoUnlock", [id(protector)])
     }
 
-    fn delete_key_protector(&self, volume: &str, protector: &str) -> Result<(), Fault> {
+    fn delete_key_protector(&self, volume: &str, protector: &str) -> Result<(), BitLockerError> {
         self.act(volume, "DeleteKeyProtector", [id(protector)])
     }
 
-    fn encrypt(&self, volume: &str, method: u32, flags: u32) -> Result<(), Fault> {
+    fn encrypt(&self, volume: &str, method: u32, flags: u32) -> Result<(), BitLockerError> {
         let method = ("EncryptionMethod", Variant::UI4(method));
         self.act(volume, "Encrypt", [method, ("EncryptionFlags", Variant::UI4(flags))])
     }
 
-    fn resume_conversion(&self, volume: &str) -> Result<(), Fault> {
+    fn resume_conversion(&self, volume: &str) -> Result<(), BitLockerError> {
         self.act(volume, "ResumeConversion", [])
     }
 
-    fn enable_key_protectors(&self, volume: &str) -> Result<(), Fault> {
+    fn enable_key_protectors(&self, volume: &str) -> Result<(), BitLockerError> {
         self.act(volume, "EnableKeyProtectors", [])
     }
 }

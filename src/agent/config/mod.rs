@@ -1,7 +1,8 @@
-//! The agent's configuration: flags over `HOLDFAST_AGENT_*` environment variables over a TOML file over defaults.
+//! The agent's configuration. In order of precedence: flags, `HOLDFAST_AGENT_*` environment
+//! variables, a TOML file, defaults.
 //!
-//! It is read and checked once, at start; every fault names its key. No secret stands in it: the enrolment token is named by the
-//! path of its file.
+//! The configuration is read and validated once, at startup, and every error names its key. It
+//! contains no secrets: the enrolment token is referenced by the path of its file.
 
 mod layer;
 #[cfg(test)]
@@ -20,29 +21,31 @@ pub use layer::{KeysLayer, Layer, LogLayer, Luks2Layer, ReportLayer};
 use holdfast_client::{Address, ClientOptions, IdentityFiles, wire};
 use holdfast_core::crypto::Authority;
 use holdfast_core::domain::{DeviceId, Text, User, limits};
-use holdfast_core::settings::{ConfigError, between, fault, is_host_and_port, read_file, readable};
+use holdfast_core::settings::{
+    ConfigError, between, invalid_setting, is_host_and_port, read_file, readable,
+};
 use holdfast_core::telemetry::{self, LogFormat};
 
 use super::platform;
 
-/// Most seconds between two reports, and of the jitter: a day.
+/// One day in seconds: the maximum report interval and the maximum jitter.
 const DAY_S: u64 = 24 * 3600;
-/// How long a call is tried over all servers.
-const DEADLINE: Duration = Duration::from_secs(15);
-/// How long one server may take to answer.
-const ATTEMPT: Duration = Duration::from_secs(5);
+/// Overall timeout of a call, across all servers.
+const CALL_TIMEOUT: Duration = Duration::from_secs(15);
+/// Timeout of one attempt on one server.
+const ATTEMPT_TIMEOUT: Duration = Duration::from_secs(5);
 
-/// Where the configuration comes from.
+/// The sources of the configuration.
 #[derive(Debug, Clone, Default, clap::Args)]
 #[command(next_help_heading = "Configuration")]
 pub struct Sources {
-    /// Configuration file; without one that is named, the usual one if it is there.
+    /// Configuration file; if none is given, the default file is used if it exists.
     #[arg(
         long,
         env = "HOLDFAST_AGENT_CONFIG",
         global = true,
         value_name = "FILE",
-        help = format!("Configuration file (TOML); {} if there is one", platform::CONFIG)
+        help = format!("Configuration file (TOML); by default {}, if it exists", platform::CONFIG)
     )]
     pub config: Option<PathBuf>,
     /// Flags and environment variables.
@@ -51,12 +54,13 @@ pub struct Sources {
 }
 
 impl Sources {
-    /// Reads the file, if there is one, and checks everything.
+    /// Reads the file, if there is one, and validates the merged configuration.
     ///
     /// # Errors
-    /// The first fault, with its file or key.
+    /// Returns the first error, which names its file or key.
     pub fn load(self) -> Result<Config, ConfigError> {
-        // One that may not even be looked for is there: reading it says so.
+        // If existence cannot be checked, assume that the file exists: reading it then reports the
+        // error.
         let is_there = |path: &PathBuf| path.try_exists().unwrap_or(true);
         let usual = || Some(PathBuf::from(platform::CONFIG)).filter(is_there);
         let file = self.config.or_else(usual);
@@ -68,24 +72,24 @@ impl Sources {
 /// A valid configuration.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize)]
 pub struct Config {
-    /// The file that it was read from, if there was one.
+    /// The file that the configuration was read from, if any.
     #[serde(skip)]
     pub file: Option<PathBuf>,
     /// Servers as `host:port`.
     pub servers: Vec<String>,
-    /// Their enrolment ports.
+    /// The servers' enrolment ports as `host:port`.
     #[serde(skip_serializing_if = "Vec::is_empty")]
     pub enrolment_servers: Vec<String>,
-    /// The node CA.
+    /// Path of the node CA certificate.
     pub node_ca: PathBuf,
-    /// Directory of what the agent keeps.
+    /// Directory for the agent's state.
     pub state_dir: PathBuf,
-    /// Its socket.
+    /// Path of the control socket.
     pub socket: PathBuf,
-    /// Id of this device, if it is not to be that of its hardware.
+    /// Overrides the device id that is derived from the hardware.
     #[serde(skip_serializing_if = "Option::is_none")]
     pub device_id: Option<DeviceId>,
-    /// Name that is reported, if it is not to be the host name.
+    /// Overrides the host name in reports.
     #[serde(skip_serializing_if = "Option::is_none")]
     pub host_name: Option<String>,
     /// Users of this device.
@@ -96,85 +100,87 @@ pub struct Config {
     pub token_file: Option<PathBuf>,
     /// Devices and files to protect.
     pub volumes: Vec<PathBuf>,
-    /// When the agent calls the servers.
+    /// Reporting schedule.
     pub report: ReportConfig,
-    /// Recovery keys, and those that the agent keeps for itself.
+    /// Recovery keys and the agent's own keys.
     pub keys: KeysConfig,
     /// LUKS2 volumes.
     pub luks2: Luks2Config,
-    /// Logs.
+    /// Logging.
     pub log: LogConfig,
 }
 
-/// When the agent calls the servers.
+/// The reporting schedule.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize)]
 pub struct ReportConfig {
-    /// Seconds between two reports.
+    /// Interval between reports, in seconds.
     pub every_s: u64,
-    /// Longest wait after the start, in seconds.
+    /// Maximum random delay after startup, in seconds.
     pub jitter_s: u64,
 }
 
-/// Recovery keys, and those that the agent keeps for itself.
+/// Settings for recovery keys and the agent's own keys.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize)]
 pub struct KeysConfig {
-    /// Seconds that a proof is good for.
+    /// Interval between key verifications, in seconds.
     pub prove_every_s: u64,
-    /// Days after which a recovery key is replaced.
+    /// Age in days at which a recovery key is rotated.
     #[serde(skip_serializing_if = "Option::is_none")]
     pub rotate_after_days: Option<u64>,
-    /// By what the agent's own keys are sealed.
+    /// How the agent's own keys are encrypted on disk.
     pub seal_with: SealWith,
-    /// The TPM2.
+    /// The TPM2 device.
     pub tpm2_device: String,
 }
 
-/// By what the agent seals the keys that it keeps for itself.
+/// How the agent encrypts the keys that it stores on disk.
 #[derive(Debug, Clone, Copy, Default, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(rename_all = "kebab-case")]
 pub enum SealWith {
-    /// By the TPM2. Where there is none, by the machine's key, if that lies on an encrypted disk; otherwise none is kept.
+    /// Use the TPM2. Without one, use systemd's host key if that is on an encrypted disk; otherwise
+    /// store no key.
     #[default]
     Auto,
-    /// By the TPM2 or not at all.
+    /// Use the TPM2, or store no key.
     Tpm2,
-    /// By the machine's key, wherever it lies: on a disk that is not encrypted, whoever takes the disks opens the volumes.
+    /// Use systemd's host key, wherever it is stored. If that disk is unencrypted, an attacker who
+    /// steals the disks can unlock the volumes.
     Host,
-    /// Not at all: none is kept.
+    /// Store no keys.
     Never,
 }
 
-/// LUKS2 volumes.
+/// Settings for LUKS2 volumes.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize)]
 pub struct Luks2Config {
-    /// The program.
+    /// Path of cryptsetup.
     pub cryptsetup: PathBuf,
 }
 
-/// Logs.
+/// Logging settings.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize)]
 pub struct LogConfig {
-    /// How lines look.
+    /// Format of log lines.
     pub format: LogFormat,
-    /// What is logged.
+    /// Log level or filter.
     pub level: String,
 }
 
 impl Config {
-    /// Fills in defaults and checks every key.
+    /// Fills in defaults and validates every key.
     ///
     /// # Errors
-    /// The first key at fault.
+    /// Returns an error for the first invalid key.
     pub fn from_layer(layer: Layer) -> Result<Self, ConfigError> {
         let servers = addresses("servers", layer.servers.unwrap_or_default())?;
         if servers.is_empty() {
-            return Err(fault("servers", "is missing"));
+            return Err(invalid_setting("servers", "is missing"));
         }
         let enrolment_servers =
             addresses("enrolment_servers", layer.enrolment_servers.unwrap_or_default())?;
         let node_ca = readable("node_ca", layer.node_ca)?;
         Authority::from_pem_file("node", &node_ca)
-            .map_err(|error| fault("node_ca", error.to_string()))?;
+            .map_err(|error| invalid_setting("node_ca", error.to_string()))?;
         let state_dir = layer.state_dir.unwrap_or_else(|| platform::STATE_DIR.into());
         let socket = layer.socket.unwrap_or_else(|| platform::SOCKET.into());
         let users = layer.users.unwrap_or_default();
@@ -182,7 +188,7 @@ impl Config {
         let host_name = layer.host_name;
         if let Some(name) = &host_name {
             Text::host_name("host_name", name.clone())
-                .map_err(|error| fault("host_name", error.what))?;
+                .map_err(|error| invalid_setting("host_name", error.what))?;
         }
         Ok(Self {
             file: None,
@@ -206,16 +212,16 @@ impl Config {
         })
     }
 
-    /// The configuration as a file would hold it.
+    /// Serialises the configuration in the format of its file.
     ///
     /// # Errors
-    /// If a path is not UTF-8.
+    /// Fails if a path is not UTF-8.
     pub fn to_toml(&self) -> Result<String, toml::ser::Error> {
         toml::to_string(self)
     }
 
-    /// What a client of these addresses needs. Which one is asked first is drawn anew each time: a fleet has one configuration, and
-    /// would call the first server of it alone.
+    /// Returns the client options for these addresses. The addresses are shuffled on every call: a
+    /// fleet shares one configuration, and would otherwise send everything to the first server.
     pub(crate) fn client_options(
         &self,
         addresses: &[String],
@@ -229,13 +235,13 @@ impl Config {
             ca: self.node_ca.clone(),
             identity,
             access_token: None,
-            deadline: DEADLINE,
-            attempt: ATTEMPT,
+            deadline: CALL_TIMEOUT,
+            attempt: ATTEMPT_TIMEOUT,
             escrow_epoch: None,
         }
     }
 
-    /// The users of this device.
+    /// Returns the configured users of this device.
     pub(crate) fn known_users(&self) -> Vec<User> {
         self.users.iter().filter_map(|user| wire::parse_user(user).ok()).collect()
     }
@@ -243,40 +249,52 @@ impl Config {
 
 fn addresses(key: &'static str, texts: Vec<String>) -> Result<Vec<String>, ConfigError> {
     match texts.iter().find(|text| !is_host_and_port(text) || text.parse::<Address>().is_err()) {
-        Some(text) => {
-            Err(fault(key, format!("{text:?} must be host:port, such as keys1.example.org:7401")))
-        }
+        Some(text) => Err(invalid_setting(
+            key,
+            format!("{text:?} must be host:port, such as keys1.example.org:7401"),
+        )),
         None => Ok(texts),
     }
 }
 
 fn absolute(key: &'static str, path: PathBuf) -> Result<PathBuf, ConfigError> {
-    if path.is_absolute() { Ok(path) } else { Err(fault(key, "must be an absolute path")) }
+    if path.is_absolute() {
+        Ok(path)
+    } else {
+        Err(invalid_setting(key, "must be an absolute path"))
+    }
 }
 
 fn device_id(text: &str) -> Result<DeviceId, ConfigError> {
-    text.parse().map_err(|_| fault("device_id", "must be a UUID"))
+    text.parse().map_err(|_| invalid_setting("device_id", "must be a UUID"))
 }
 
 fn check_users(users: &[String]) -> Result<(), ConfigError> {
-    if users.len() > limits::DEVICE_USERS {
-        return Err(fault("users", format!("names more than {}", limits::DEVICE_USERS)));
+    if users.len() > limits::MAX_DEVICE_USERS {
+        return Err(invalid_setting(
+            "users",
+            format!("names more than {}", limits::MAX_DEVICE_USERS),
+        ));
     }
     for user in users {
         wire::parse_user(user)
-            .map_err(|error| fault("users", format!("{user:?}: {}", error.what)))?;
+            .map_err(|error| invalid_setting("users", format!("{user:?}: {}", error.what)))?;
     }
     Ok(())
 }
 
 fn volumes(paths: Vec<PathBuf>) -> Result<Vec<PathBuf>, ConfigError> {
-    if paths.len() > limits::DEVICE_VOLUMES {
-        return Err(fault("volumes", format!("names more than {}", limits::DEVICE_VOLUMES)));
+    if paths.len() > limits::MAX_DEVICE_VOLUMES {
+        return Err(invalid_setting(
+            "volumes",
+            format!("names more than {}", limits::MAX_DEVICE_VOLUMES),
+        ));
     }
     match paths.iter().find(|path| !platform::names_volume(path)) {
-        Some(path) => {
-            Err(fault("volumes", format!("{} must be {}", path.display(), platform::VOLUME)))
-        }
+        Some(path) => Err(invalid_setting(
+            "volumes",
+            format!("{} must be {}", path.display(), platform::VOLUME),
+        )),
         None => Ok(paths),
     }
 }
@@ -286,8 +304,9 @@ fn keys(layer: KeysLayer) -> Result<KeysConfig, ConfigError> {
         || Ok(SealWith::default()),
         |name| SealWith::deserialize(name.as_str().into_deserializer()),
     );
-    let seal_with = seal_with
-        .map_err(|_: ValueError| fault("keys.seal_with", "must be auto, tpm2, host or never"))?;
+    let seal_with = seal_with.map_err(|_: ValueError| {
+        invalid_setting("keys.seal_with", "must be auto, tpm2, host or never")
+    })?;
     let days = layer.rotate_after_days;
     let days = days.map(|days| between("keys.rotate_after_days", Some(days), 0, 1..=3650));
     Ok(KeysConfig {
@@ -300,11 +319,11 @@ fn keys(layer: KeysLayer) -> Result<KeysConfig, ConfigError> {
 
 fn luks2(layer: Luks2Layer) -> Result<Luks2Config, ConfigError> {
     let cryptsetup = layer.cryptsetup.unwrap_or_else(|| "/usr/sbin/cryptsetup".into());
-    // On Windows a path of Linux is never absolute, and one file may be for all machines.
+    // On Windows a Linux path is never absolute, and one file may be shared by all machines.
     if cryptsetup.has_root() {
         Ok(Luks2Config { cryptsetup })
     } else {
-        Err(fault("luks2.cryptsetup", "must be an absolute path"))
+        Err(invalid_setting("luks2.cryptsetup", "must be an absolute path"))
     }
 }
 
@@ -312,7 +331,7 @@ fn log(layer: LogLayer) -> Result<LogConfig, ConfigError> {
     let level = layer.level.unwrap_or_else(|| "info".to_owned());
     telemetry::check_filter(&level).map_err(|error| {
         let text = error.to_string();
-        fault("log.level", text.trim_start_matches("log.level: "))
+        invalid_setting("log.level", text.trim_start_matches("log.level: "))
     })?;
     Ok(LogConfig { format: layer.format.unwrap_or_default(), level })
 }

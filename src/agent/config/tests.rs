@@ -1,10 +1,10 @@
-//! What a configuration takes, refuses and prefers.
+//! Tests of configuration validation and precedence.
 
 #![allow(
     clippy::unwrap_used,
     clippy::panic,
     clippy::indexing_slicing,
-    reason = "a test that can't go on has failed"
+    reason = "a panic fails the test"
 )]
 
 use std::path::Path;
@@ -26,7 +26,7 @@ pub(crate) fn write(path: &Path, text: &str) {
     std::fs::File::create(path).unwrap().write_all(text.as_bytes()).unwrap();
 }
 
-/// A directory with all files that a configuration names, and its text.
+/// Returns a directory with all files that a configuration refers to, and the configuration's text.
 fn valid() -> (tempfile::TempDir, String) {
     let dir = tempfile::tempdir().unwrap();
     let ca = dir.path().join("node-ca.pem");
@@ -36,7 +36,7 @@ fn valid() -> (tempfile::TempDir, String) {
     (dir, text)
 }
 
-/// A configuration whose state is in a directory of its own.
+/// Returns a configuration with its own temporary state directory.
 pub(crate) fn config() -> (tempfile::TempDir, Config) {
     let (dir, text) = valid();
     let config = load(&dir, &text, &[]).unwrap();
@@ -53,7 +53,7 @@ fn load(dir: &tempfile::TempDir, text: &str, flags: &[&str]) -> Result<Config, C
 }
 
 #[test]
-fn a_minimal_file_gets_the_documented_defaults_and_flags_win_over_it() {
+fn minimal_file_gets_documented_defaults_and_flags_override_it() {
     let (dir, text) = valid();
     let config = load(&dir, &text, &[]).unwrap();
     assert_eq!((config.report.every_s, config.report.jitter_s), (5400, 5400));
@@ -62,12 +62,12 @@ fn a_minimal_file_gets_the_documented_defaults_and_flags_win_over_it() {
     let flags = ["--servers", "a:1,b:2", "--report-jitter-s", "0"];
     let config = load(&dir, &text, &flags).unwrap();
     assert_eq!((config.servers.len(), config.report.jitter_s), (2, 0));
-    // What is shown can be read again.
+    // The printed configuration can be loaded again.
     assert_eq!(load(&dir, &config.to_toml().unwrap(), &[]).unwrap(), config);
 }
 
 #[test]
-fn a_fleet_with_one_configuration_does_not_call_one_server_first() {
+fn first_server_is_chosen_at_random() {
     let (_dir, config) = config();
     let servers = ["a:1", "b:1", "c:1"].map(str::to_owned);
     let mut first = [0_u32; 3];
@@ -81,7 +81,7 @@ fn a_fleet_with_one_configuration_does_not_call_one_server_first() {
 }
 
 #[test]
-fn every_fault_names_its_key() {
+fn every_error_names_its_key() {
     let (dir, text) = valid();
     for (key, line) in [
         ("enrolment_servers", "enrolment_servers = [\"keys1\"]"),
@@ -113,7 +113,7 @@ fn every_fault_names_its_key() {
 }
 
 #[test]
-fn every_flag_has_the_environment_variable_of_its_name() {
+fn every_flag_has_a_matching_environment_variable() {
     let command = Sources::augment_args(clap::Command::new("x"));
     let mut seen = 0;
     for arg in command.get_arguments().filter(|arg| arg.get_long() != Some("help")) {

@@ -1,4 +1,4 @@
-//! The agent and its certificate: whether it has one, and how it gets the next.
+//! The agent's certificate: enrolment and renewal.
 
 use holdfast_client::console::{CliError, Exit, exit_of};
 use holdfast_client::{ClientError, DEVICE_ID_SHARED, ErrorKind};
@@ -6,95 +6,105 @@ use holdfast_core::clock::{Clock as _, SystemClock};
 use holdfast_core::domain::{DAY_MS, Timestamp};
 
 use super::Agent;
-use super::obstacle::unavailable;
-use crate::courier::Obstacle;
-use crate::enrolment::{self, Certificate, EnrolmentError, has_ended};
+use super::delivery_error::unavailable;
+use crate::enrolment::{self, Certificate, EnrolmentError, expired_message};
 use crate::machine::Machine;
 use crate::platform;
 use crate::servers::is_withdrawn;
-use crate::status::{CertificateStatus, Standing, VolumeStatus};
+use crate::status::{CertificateStatus, ProtectionStatus, VolumeStatus};
+use crate::uploader::DeliveryError;
 
-/// The servers' reason not to renew a certificate that has more than a third of its life before it.
+/// The error reason with which servers refuse to renew a certificate that has more than a third of
+/// its lifetime left.
 const TOO_EARLY: &str = "RENEWAL_TOO_EARLY";
 
 impl Agent {
-    /// The device's certificate: enrols by the token of the configuration, and renews when that is due. Also what is in the way if
-    /// no server has answered.
-    pub(super) async fn certify(&mut self) -> (Option<Certificate>, Option<Obstacle>) {
-        let certified = self.certify_as(&self.machine_now()).await;
-        // The servers, or a command meanwhile, may have made it another device.
-        let machine = self.machine_now();
+    /// Returns the device's certificate, enrolling with the configured token or renewing when due.
+    /// Also returns the delivery error if no server responded.
+    pub(super) async fn ensure_certificate(
+        &mut self,
+    ) -> (Option<Certificate>, Option<DeliveryError>) {
+        let certified = self.ensure_certificate_for(&self.identify_machine()).await;
+        // The servers, or a command in the meantime, may have changed the device id.
+        let machine = self.identify_machine();
         if machine.device != self.machine.device {
-            self.traits.device.id = machine.device;
-            self.keeper.be(machine.device);
+            self.profile.device.id = machine.device;
+            self.reconciler.set_device_id(machine.device);
         }
         self.machine = machine;
         certified
     }
 
-    /// This machine as it is known now: a command may have enrolled it since the agent has started.
-    fn machine_now(&self) -> Machine {
+    /// Identifies the machine again: a command may have enrolled it since the agent started.
+    fn identify_machine(&self) -> Machine {
         let now = platform::machine().map_err(Into::into);
-        now.and_then(|facts| Machine::identify(&self.config, &facts)).unwrap_or(self.machine)
+        now.and_then(|machine_info| Machine::identify(&self.config, &machine_info))
+            .unwrap_or(self.machine)
     }
 
-    async fn certify_as(&self, machine: &Machine) -> (Option<Certificate>, Option<Obstacle>) {
-        // The file with the certificate was copied as well: nobody is called with it.
-        self.link.disown(machine.double().as_deref());
-        let certified = self.try_certify(machine).await;
-        if let Err(EnrolmentError::Servers(ClientError::NotYet(_))) = &certified {
-            // Nobody was called: what was wrong before is wrong still, as far as anybody knows.
+    async fn ensure_certificate_for(
+        &self,
+        machine: &Machine,
+    ) -> (Option<Certificate>, Option<DeliveryError>) {
+        // On a cloned machine the certificate file was copied too, and must not be used for any
+        // call.
+        self.link.block_certificate(machine.identity_conflict().as_deref());
+        let certified = self.try_ensure_certificate(machine).await;
+        if let Err(EnrolmentError::Servers(ClientError::Deferred(_))) = &certified {
+            // No server was called, so any previous fault is assumed to persist.
             return (self.known_certificate(machine), None);
         }
         let unanswered = match &certified {
             Err(
-                EnrolmentError::Servers(error) | EnrolmentError::Ended { unanswered: error, .. },
+                EnrolmentError::Servers(error) | EnrolmentError::Expired { unanswered: error, .. },
             ) if error.kind() == ErrorKind::Unavailable => {
                 let retry_after = error.retry_after();
-                Some(Obstacle { retry_after, ..unavailable(error.to_string()) })
+                Some(DeliveryError { retry_after, ..unavailable(error.to_string()) })
             }
             Ok(_) | Err(_) => None,
         };
         let (certificate, fault) = match certified {
             Ok(Some(certificate)) => (Some(certificate), None),
-            Ok(None) => (None, Some(self.why_nameless(machine))),
-            Err(error @ EnrolmentError::Ended { .. }) => (None, Some(error.to_string())),
-            // The one that can't be renewed yet is good still.
+            Ok(None) => (None, Some(self.missing_certificate_reason(machine))),
+            Err(error @ EnrolmentError::Expired { .. }) => (None, Some(error.to_string())),
+            // The certificate that could not be renewed yet is still valid.
             Err(error) => (self.known_certificate(machine), Some(error.to_string())),
         };
         self.fault("certificate", fault);
         (certificate, unanswered)
     }
 
-    /// Tells at once which device this is and what certificate it has: a round may take minutes.
-    pub(super) fn note_certificate(&self, certificate: Option<&Certificate>) {
+    /// Publishes the device id and certificate in the status immediately, because a round may take
+    /// minutes.
+    pub(super) fn publish_certificate(&self, certificate: Option<&Certificate>) {
         let mut status = self.status.lock();
         status.device_id = Some(self.machine.device);
-        self.traits.device.host_name.as_str().clone_into(&mut status.host_name);
+        self.profile.device.host_name.as_str().clone_into(&mut status.host_name);
         status.certificate = certificate.map(CertificateStatus::from);
     }
 
-    /// The same at the start, by what is on the disk: a command may have enrolled the device while no agent ran.
-    pub(super) fn note_enrolment(&self) {
+    /// Publishes the device id and certificate from disk at startup: a command may have enrolled
+    /// the device while no agent was running.
+    pub(super) fn publish_enrolment(&self) {
         let known = self.known_certificate(&self.machine);
         let mut status = self.status.lock();
         if known.as_ref().map(CertificateStatus::from) != status.certificate {
-            // What was wrong was so of the one before.
+            // Any recorded fault concerned the previous certificate.
             status.fault("certificate", None, SystemClock.now());
         }
         drop(status);
-        self.note_certificate(known.as_ref());
+        self.publish_certificate(known.as_ref());
     }
 
-    fn why_nameless(&self, machine: &Machine) -> String {
-        if let Some(why) = machine.double() {
+    fn missing_certificate_reason(&self, machine: &Machine) -> String {
+        if let Some(why) = machine.identity_conflict() {
             return why;
         }
         match (machine.copied_from, self.known_certificate(machine)) {
             (Some(from), _) => format!(
                 "this disk was copied from the device {from}: this machine is another device, and has to enrol as one (holdfast-agent enrol)"
             ),
-            (None, Some(old)) => has_ended(old.not_after),
+            (None, Some(old)) => expired_message(old.not_after),
             (None, None) => "this device is not enrolled: holdfast-agent enrol".to_owned(),
         }
     }
@@ -103,21 +113,25 @@ impl Agent {
         enrolment::certificate(&self.config, machine).ok().flatten()
     }
 
-    async fn try_certify(&self, machine: &Machine) -> Result<Option<Certificate>, EnrolmentError> {
+    async fn try_ensure_certificate(
+        &self,
+        machine: &Machine,
+    ) -> Result<Option<Certificate>, EnrolmentError> {
         let now = SystemClock.now();
         match enrolment::certificate(&self.config, machine)? {
-            Some(known) if now < known.renewable_from && !self.link.wants_another() => {
+            Some(known) if now < known.renewable_from && !self.link.needs_new_certificate() => {
                 Ok(Some(known))
             }
             Some(known) => self.next_certificate(machine, known, now).await,
-            // Which of the two goes on as the device is for a person to say.
-            None if machine.double().is_some() => Ok(None),
+            // An administrator must decide which of the two machines keeps the device id.
+            None if machine.identity_conflict().is_some() => Ok(None),
             None => self.enrol_by_file(machine).await,
         }
     }
 
-    /// The certificate that follows one which is due to be renewed, or has ended, by this machine's clock. That clock may be wrong, and
-    /// then each enrolment would use up a token for nothing: whether a certificate has ended is for the servers to say.
+    /// Obtains the successor of a certificate that is due for renewal, or has expired, according to
+    /// the local clock. That clock may be wrong, and each enrolment would then waste a token, so
+    /// the servers decide whether a certificate has expired.
     async fn next_certificate(
         &self,
         machine: &Machine,
@@ -130,14 +144,16 @@ impl Agent {
             renewed => return renewed,
         };
         match error {
-            // Where some servers don't take it and another one is down, it is the latter that the error speaks of.
+            // If some servers reject the certificate and another one is down, the error reports the
+            // unreachable server.
             ClientError::IdentityRefused { .. } if ended => self.enrol_by_file(machine).await,
             unanswered @ ClientError::Unreachable { .. } if ended => {
                 let enrolled = self.enrol_by_file(machine).await?;
                 let at = known.not_after;
-                enrolled.map(Some).ok_or(EnrolmentError::Ended { at, unanswered })
+                enrolled.map(Some).ok_or(EnrolmentError::Expired { at, unanswered })
             }
-            // No certificate follows this one. Without a token a person has to give one.
+            // This certificate cannot be renewed. If there is no token, an administrator must
+            // supply one.
             error if is_withdrawn(&error) => {
                 let enrolled = self.enrol_by_file(machine).await?;
                 enrolled.map(Some).ok_or_else(|| error.into())
@@ -146,31 +162,32 @@ impl Agent {
                 self.leave_shared_id(machine, known).await
             }
             error if error.reason() == TOO_EARLY => {
-                self.link.has_another();
+                self.link.certificate_replaced();
                 let ahead = now.as_millis().saturating_sub(known.renewable_from.as_millis());
-                // Clocks may differ by a day before that is worth a word.
+                // Tolerate a clock skew of up to a day before reporting it.
                 if ahead < DAY_MS { Ok(Some(known)) } else { Err(EnrolmentError::ClockAhead(now)) }
             }
             error => Err(error.into()),
         }
     }
 
-    /// Goes on as a device of this machine's own, since others have its id. Not while a volume is being encrypted: the one key on it can't be
-    /// escrowed for another device, and no other one can take its place yet.
+    /// Switches to a device id that is unique to this machine, because other machines share the
+    /// current one. Does nothing while a volume is being encrypted: its only key cannot be escrowed
+    /// for another device, and cannot be replaced yet.
     async fn leave_shared_id(
         &self,
         machine: &Machine,
         shared: Certificate,
     ) -> Result<Option<Certificate>, EnrolmentError> {
-        let encrypting = |volume: &VolumeStatus| volume.standing == Standing::Encrypting;
+        let encrypting = |volume: &VolumeStatus| volume.standing == ProtectionStatus::Encrypting;
         if self.status.lock().volumes.iter().any(encrypting) {
             return Ok(Some(shared));
         }
         let client = self.link.client()?;
         let own = enrolment::leave_shared_id(&self.config, &client, machine, &shared).await?;
-        self.link.hang_up();
-        self.link.has_another();
-        tracing::warn!(shared = %shared.device, device = %own.device, "other machines have the same firmware UUID: this one now has a new device id, made from its machine id, and its volumes get new keys");
+        self.link.disconnect();
+        self.link.certificate_replaced();
+        tracing::warn!(shared = %shared.device, device = %own.device, event = "agent.device_id_changed", "other machines have the same firmware UUID: this one now has a new device id, derived from its machine id, and its volumes get new keys");
         enrolment::certificate(&self.config, &own)
     }
 
@@ -181,13 +198,13 @@ impl Agent {
     ) -> Result<Option<Certificate>, EnrolmentError> {
         let client = self.link.client()?;
         let got = enrolment::renew(&self.config, &client, old).await?;
-        self.link.hang_up();
-        self.link.has_another();
+        self.link.disconnect();
+        self.link.certificate_replaced();
         tracing::info!(until = got.not_after_ms, "the device's certificate is renewed");
         enrolment::certificate(&self.config, machine)
     }
 
-    /// Enrols by the token that the configuration names, if there is one.
+    /// Enrols with the token file from the configuration, if that file exists.
     async fn enrol_by_file(
         &self,
         machine: &Machine,
@@ -195,11 +212,11 @@ impl Agent {
         let token = self.config.token_file.as_ref().filter(|path| path.exists());
         let Some(path) = token else { return Ok(None) };
         let token = enrolment::read_token(path)?;
-        // One connection at a time, and none with the certificate of before.
-        self.link.hang_up();
+        // Keep at most one connection open, and none that uses the previous certificate.
+        self.link.disconnect();
         let (machine, got) = enrolment::enrol(&self.config, machine, &token).await?;
-        self.link.has_another();
-        tracing::info!(device = %machine.device, again = got.again, "the device is enrolled");
+        self.link.certificate_replaced();
+        tracing::info!(device = %machine.device, again = got.re_enrolled, "the device is enrolled");
         enrolment::certificate(&self.config, &machine)
     }
 }
@@ -217,22 +234,22 @@ impl From<EnrolmentError> for CliError {
             EnrolmentError::Io(_) | EnrolmentError::Key(_) | EnrolmentError::ClockAhead(_) => {
                 Exit::Failed
             }
-            EnrolmentError::Shared(_) => Exit::Conflict,
-            EnrolmentError::NotOwn { source: error, .. }
+            EnrolmentError::SharedDeviceId(_) => Exit::Conflict,
+            EnrolmentError::AlternativeIdRejected { source: error, .. }
             | EnrolmentError::Servers(error)
-            | EnrolmentError::Ended { unanswered: error, .. } => exit_of(error.kind()),
+            | EnrolmentError::Expired { unanswered: error, .. } => exit_of(error.kind()),
         };
         Self::new(exit, error.to_string())
     }
 }
 
 #[cfg(test)]
-#[allow(clippy::unwrap_used, reason = "a test that can't go on has failed")]
+#[allow(clippy::unwrap_used, reason = "a panic fails the test")]
 mod tests {
     use std::os::unix::fs::PermissionsExt as _;
 
     use holdfast_client::console::Show as _;
-    use holdfast_core::crypto::testing::{DEVICE, Order, TestCa};
+    use holdfast_core::crypto::testing::{CertificateSpec, DEVICE, TestCa};
     use holdfast_core::domain::Actor;
 
     use super::*;
@@ -241,7 +258,7 @@ mod tests {
     use crate::enrolment::identity_path;
     use crate::status::{Status, StatusView};
 
-    /// An agent whose device has had a certificate for so many days.
+    /// Returns an agent whose certificate was issued `days` days ago.
     fn agent_since(config: &mut Config, days: u64) -> Agent {
         agent_with(config, |order| order.valid_from(days_ago(days)))
     }
@@ -250,20 +267,23 @@ mod tests {
         Timestamp::from_millis(SystemClock.now().as_millis() - days * DAY_MS)
     }
 
-    /// An agent whose device has such a certificate.
-    fn agent_with(config: &mut Config, such: impl FnOnce(Order) -> Order) -> Agent {
+    /// Returns an agent whose certificate is customised by `customise`.
+    fn agent_with(
+        config: &mut Config,
+        customise: impl FnOnce(CertificateSpec) -> CertificateSpec,
+    ) -> Agent {
         config.device_id = Some(DEVICE);
         let path = identity_path(&config.state_dir);
-        let order = such(Order::actor(&Actor::Agent(DEVICE)));
-        write(&path, &TestCa::new("agent").make(&order).pem());
+        let order = customise(CertificateSpec::actor(&Actor::Agent(DEVICE)));
+        write(&path, &TestCa::new("agent").issue(&order).pem());
         std::fs::set_permissions(&path, std::fs::Permissions::from_mode(0o600)).unwrap();
         Agent::open(config, super::super::SharedStatus::default()).unwrap()
     }
 
     #[test]
-    fn an_enrolled_device_is_told_as_one_before_the_first_round() {
+    fn status_shows_enrolment_before_the_first_round() {
         let (_dir, mut config) = config();
-        // What an agent has left that ended before the device was enrolled.
+        // The status left by an agent that exited before the device was enrolled.
         let mut before = Status::default();
         before.device_id = Some(DEVICE);
         before.fault("certificate", Some("not enrolled".to_owned()), SystemClock.now());
@@ -271,7 +291,7 @@ mod tests {
         let agent = agent_since(&mut config, 1);
         let shown = |agent: &Agent| {
             let view = StatusView { running: true, status: agent.status.lock().clone() };
-            view.sheet().as_str().to_owned()
+            view.text_output().as_str().to_owned()
         };
         let text = shown(&agent);
         assert!(text.contains("yes, until") && !text.contains("not enrolled"), "{text}");
@@ -281,59 +301,61 @@ mod tests {
     }
 
     #[tokio::test]
-    async fn a_refused_renewal_stays_known_while_nobody_is_called() {
+    async fn renewal_fault_persists_while_calls_are_deferred() {
         let (_dir, mut config) = config();
         let agent = agent_since(&mut config, 999);
         agent.fault("certificate", Some("refused".to_owned()));
-        agent.link.hold_back(Some("reports are spread over time"));
-        let (certificate, _) = agent.certify_as(&Machine::from(DEVICE)).await;
+        agent.link.defer_calls(Some("reports are spread over time"));
+        let (certificate, _) = agent.ensure_certificate_for(&Machine::from(DEVICE)).await;
         assert!(certificate.unwrap().renewable_from < SystemClock.now());
         assert_eq!(agent.status.lock().faults.first().unwrap().what, "refused");
     }
 
     #[tokio::test]
-    async fn a_copy_with_a_configured_id_calls_nobody_with_the_certificate_of_the_original() {
+    async fn clone_with_configured_id_does_not_use_the_originals_certificate() {
         let (_dir, mut config) = config();
         let agent = agent_since(&mut config, 1);
         let original = Machine::from(DEVICE);
-        let (certificate, _) = agent.certify_as(&original).await;
+        let (certificate, _) = agent.ensure_certificate_for(&original).await;
         assert_eq!(certificate.map(|certificate| certificate.device), Some(DEVICE));
         assert!(agent.link.client().is_ok() && agent.status.lock().faults.is_empty());
-        agent.link.hang_up();
+        agent.link.disconnect();
 
         let copy = Machine { copied_from: Some(DEVICE), ..original };
-        let (certificate, _) = agent.certify_as(&copy).await;
+        let (certificate, _) = agent.ensure_certificate_for(&copy).await;
         assert_eq!(certificate, None);
         let refused = agent.link.client().unwrap_err().to_string();
         let fault = agent.status.lock().faults.first().cloned().unwrap();
         assert_eq!((fault.of.as_str(), &fault.what), ("certificate", &refused));
         assert!(refused.contains("enrol --again"), "{refused}");
-        assert!(!agent.status.lock().is_well(), "`status --check` says so");
+        assert!(!agent.status.lock().is_healthy(), "`status --check` says so");
     }
 
-    /// Nobody listens there.
-    const NOBODY: &str = "127.0.0.1:1";
+    /// An address at which nothing listens.
+    const UNREACHABLE_ADDRESS: &str = "127.0.0.1:1";
 
     #[tokio::test(start_paused = true)]
-    async fn that_a_certificate_has_ended_is_said_together_with_that_nobody_answers() {
+    async fn expiry_fault_also_reports_that_the_servers_are_unreachable() {
         let (_dir, mut config) = config();
-        config.servers = vec![NOBODY.to_owned()];
+        config.servers = vec![UNREACHABLE_ADDRESS.to_owned()];
         let agent = agent_with(&mut config, |order| order.valid_from(days_ago(99)).expired());
         let device = Machine::from(DEVICE);
-        let (certificate, unanswered) = agent.certify_as(&device).await;
+        let (certificate, unanswered) = agent.ensure_certificate_for(&device).await;
         assert_eq!(certificate, None);
-        assert!(unanswered.unwrap().what.contains(NOBODY));
-        let said = agent.status.lock().faults.first().unwrap().what.clone();
-        assert!(said.contains("enrol again") && said.contains(NOBODY), "{said}");
+        assert!(unanswered.unwrap().message.contains(UNREACHABLE_ADDRESS));
+        let message = agent.status.lock().faults.first().unwrap().what.clone();
+        assert!(
+            message.contains("enrol again") && message.contains(UNREACHABLE_ADDRESS),
+            "{message}"
+        );
     }
 
     #[tokio::test(start_paused = true)]
-    async fn servers_that_do_not_renew_a_certificate_are_left_alone_though_nothing_is_to_be_delivered()
-     {
+    async fn failed_renewal_triggers_backoff_even_with_an_empty_spool() {
         let (_dir, mut config) = config();
-        config.servers = vec![NOBODY.to_owned()];
+        config.servers = vec![UNREACHABLE_ADDRESS.to_owned()];
         let mut agent = agent_since(&mut config, 999);
         let rest = agent.round(false).await.unwrap();
-        assert!(rest.obstacle.unwrap().what.contains(NOBODY));
+        assert!(rest.delivery_error.unwrap().message.contains(UNREACHABLE_ADDRESS));
     }
 }

@@ -1,7 +1,8 @@
-//! A device of a fleet, without a machine of its own: `holdfast bench fleet` has thousands in one process.
+//! A simulated device for load tests: `holdfast bench fleet` runs thousands of them in one process.
 //!
-//! Enrolment, gate, sealing, spool, ledger and courier are the agent's own, each device with a directory and a certificate of its own.
-//! Only the volume is not there: see [`volume`].
+//! Enrolment, planner, key encryption, spool, volume state store and uploader are the agent's real
+//! code, and each device has its own directory and certificate. Only the volume is simulated: see
+//! [`volume`].
 
 mod volume;
 
@@ -14,115 +15,118 @@ use holdfast_core::domain::DeviceId;
 use holdfast_core::fs::StdFs;
 use holdfast_core::fs::private::create_private_dir;
 
-use self::volume::{PATH, PaperVolume};
+use self::volume::{PATH, SimulatedVolume};
 use super::VolumeError;
 use super::config::Config;
 use super::enrolment::{EnrolmentError, enrol};
-use super::keeper::{Keeper, KeeperError, Parts, Rules, VolumeReport, Waiting};
-use super::ledger::Ledger;
-use super::machine::{Machine, Traits};
+use super::machine::{DeviceProfile, Machine};
 use super::platform;
+use super::reconciler::{
+    ReconcileError, Reconciler, ReconcilerOptions, ReconcilerParts, VolumeReport, WaitReason,
+};
 use super::report::compliance;
-use super::servers::Link;
+use super::servers::ServerLink;
 use super::spool::{Spool, SpoolError};
 use super::volume::VolumeProvider as _;
+use super::volume_store::VolumeStateStore;
 
-/// Why a device can't do what it is to do.
+/// An error of a simulated device.
 #[derive(Debug, thiserror::Error)]
 pub enum FleetError {
-    /// What it keeps can't be read or written.
+    /// The device's state can't be read or written.
     #[error("the device's state can't be read or written: {0}")]
     State(#[from] std::io::Error),
-    /// Its spool can't be opened.
+    /// The spool can't be opened.
     #[error(transparent)]
     Spool(#[from] SpoolError),
-    /// It gets no certificate.
+    /// Enrolment failed.
     #[error(transparent)]
     Enrolment(#[from] EnrolmentError),
-    /// Its volume.
+    /// A volume operation failed.
     #[error(transparent)]
     Volume(#[from] VolumeError),
-    /// Its keeper.
+    /// The reconciler failed.
     #[error(transparent)]
-    Keeper(#[from] KeeperError),
-    /// Something is in the way, as `holdfast-agent status` would say it.
+    Reconciler(#[from] ReconcileError),
+    /// Work is still pending, with the reason as `holdfast-agent status` would print it.
     #[error("{0}")]
-    Waits(String),
+    Pending(String),
 }
 
-/// One device.
+/// A simulated device.
 pub struct FleetDevice {
     config: Config,
     machine: Machine,
-    traits: Traits,
-    link: Link,
-    volume: PaperVolume,
-    keeper: Keeper<PaperVolume, Link, PaperVolume>,
+    profile: DeviceProfile,
+    link: ServerLink,
+    volume: SimulatedVolume,
+    reconciler: Reconciler<SimulatedVolume, ServerLink, SimulatedVolume>,
 }
 
 impl FleetDevice {
-    /// A new device, which keeps what it knows in a directory of its own. `fleet` says who the servers are.
+    /// Creates a device that stores its state in its own directory. `fleet` specifies the servers.
     ///
     /// # Errors
-    /// If the directory can't be made or used.
+    /// Fails if the directory cannot be created or used.
     pub fn new(fleet: &Config, state_dir: PathBuf, device: DeviceId) -> Result<Self, FleetError> {
         create_private_dir(&state_dir)?;
         let config = Config { state_dir, device_id: Some(device), ..fleet.clone() };
-        let traits = Traits::of(&config, device, &platform::machine()?);
-        let (link, volume) = (Link::new(config.clone()), PaperVolume::new());
-        let parts = Parts {
+        let profile = DeviceProfile::of(&config, device, &platform::machine()?);
+        let (link, volume) = (ServerLink::new(config.clone()), SimulatedVolume::new());
+        let parts = ReconcilerParts {
             provider: volume.clone(),
             servers: link.clone(),
             unlocks: volume.clone(),
             spool: Spool::open(StdFs, &config.state_dir.join("spool"), device)?,
-            ledger: Ledger::open(StdFs, &config.state_dir.join("volumes"))?,
+            volume_store: VolumeStateStore::open(StdFs, &config.state_dir.join("volumes"))?,
             clock: Arc::new(SystemClock),
         };
-        let keeper = Keeper::new(traits.device.clone(), Rules::default(), parts);
+        let reconciler =
+            Reconciler::new(profile.device.clone(), ReconcilerOptions::default(), parts);
         let machine = Machine::from(device);
-        Ok(Self { config, machine, traits, link, volume, keeper })
+        Ok(Self { config, machine, profile, link, volume, reconciler })
     }
 
-    /// Gets its certificate, with a key pair of its own. Asking again with the same token is safe.
+    /// Enrols the device with its own key pair. Repeating the call with the same token is safe.
     ///
     /// # Errors
-    /// If the token does not let it in, or no server answers.
+    /// Fails if the token is rejected or no server responds.
     pub async fn enrol(&self, token: &EnrolmentToken) -> Result<(), FleetError> {
         enrol(&self.config, &self.machine, token).await?;
         Ok(())
     }
 
-    /// One conversation with the servers, over a connection of its own: what waits is delivered, the volume gets the key that is due,
-    /// and with `report` the device says how it stands.
+    /// Runs one session with the servers over a dedicated connection: delivers pending entries,
+    /// gives the volume a new key if one is due, and sends a compliance report if `report` is set.
     ///
     /// # Errors
-    /// If anything is left undone.
+    /// Fails if any work remains.
     pub async fn call(&mut self, report: bool) -> Result<(), FleetError> {
         let done = self.round(report).await;
-        self.link.hang_up();
+        self.link.disconnect();
         let reports = done?;
-        if let Some(obstacle) = self.keeper.obstacle() {
-            return Err(FleetError::Waits(obstacle.what.clone()));
+        if let Some(delivery_error) = self.reconciler.delivery_error() {
+            return Err(FleetError::Pending(delivery_error.message.clone()));
         }
         let waits =
-            |report: &&VolumeReport| !report.protected || report.waiting != Waiting::Nothing;
+            |report: &&VolumeReport| !report.protected || report.waiting != WaitReason::Nothing;
         match reports.iter().find(waits) {
-            Some(report) => Err(FleetError::Waits(report.sentence())),
+            Some(report) => Err(FleetError::Pending(report.summary())),
             None => Ok(()),
         }
     }
 
     async fn round(&mut self, report: bool) -> Result<Vec<VolumeReport>, FleetError> {
         let paths = [Path::new(PATH)];
-        let reports = self.keeper.round(&paths).await?;
-        if !report || self.keeper.obstacle().is_some() {
+        let reports = self.reconciler.round(&paths).await?;
+        if !report || self.reconciler.delivery_error().is_some() {
             return Ok(reports);
         }
-        self.keeper.put_report(compliance(
-            &self.traits,
+        self.reconciler.put_report(compliance(
+            &self.profile,
             &self.volume.discover().await?,
             &reports,
         ))?;
-        Ok(self.keeper.round(&paths).await?)
+        Ok(self.reconciler.round(&paths).await?)
     }
 }

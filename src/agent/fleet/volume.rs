@@ -1,7 +1,7 @@
-//! A simulated encrypted volume: its header is a list in memory, and there is no data behind it.
+//! A simulated encrypted volume: its header is a list in memory, and it has no data.
 //!
-//! It takes keys, proves and removes them as a LUKS2 volume with a user's passphrase does, so that a keeper goes through all of its steps.
-//! Nothing is protected by it.
+//! It adds, verifies and removes keys like a LUKS2 volume with a user's passphrase, so that the
+//! reconciler goes through all of its steps. It protects nothing.
 
 use std::path::{Path, PathBuf};
 use std::sync::Arc;
@@ -12,24 +12,25 @@ use parking_lot::Mutex;
 use sha2::{Digest as _, Sha256};
 
 use crate::VolumeError;
-use crate::keeper::{Admin, DayToDay, Unlocks, Ways};
+use crate::reconciler::{AdminKeyStatus, RegularUnlock, UnlockAvailability, UnlockProvider};
 use crate::volume::{
-    EncryptionPlan, Fingerprint, KeyName, Progress, Proof, Protector, ProtectorType, Settled,
-    Slots, Standing, UnlockOrigin, UnlockSecret, Volume, VolumeProvider, VolumeState,
+    EncryptionPlan, Fingerprint, KeyName, KeyStatus, KeyVerification, Progress, Protector,
+    ProtectorType, RecoveryOutcome, Slots, UnlockOrigin, UnlockSecret, Volume, VolumeProvider,
+    VolumeState,
 };
 
-/// The name that the volume goes by.
+/// The path of the simulated volume.
 pub(super) const PATH: &str = "/dev/paper";
 
-/// Its header.
+/// The in-memory header of the simulated volume.
 #[derive(Debug, Clone)]
-pub(super) struct PaperVolume {
+pub(super) struct SimulatedVolume {
     id: VolumeId,
-    /// Recovery keys, each with what its slot holds.
+    /// The recovery keys, each with the fingerprint of its key slot.
     keys: Arc<Mutex<Vec<(KeyName, Fingerprint)>>>,
 }
 
-impl PaperVolume {
+impl SimulatedVolume {
     pub(super) fn new() -> Self {
         Self { id: VolumeId::new(uuid::Uuid::new_v4()), keys: Arc::default() }
     }
@@ -37,14 +38,14 @@ impl PaperVolume {
     fn slot(&self, id: ProtectorId) -> Result<Fingerprint, VolumeError> {
         let keys = self.keys.lock();
         let slot = keys.iter().find(|(name, _)| name.id == id);
-        slot.map(|(_, slot)| *slot).ok_or_else(|| VolumeError::NotOurs { id, path: path() })
+        slot.map(|(_, slot)| *slot).ok_or_else(|| VolumeError::NotAgentKey { id, path: path() })
     }
 
     fn volume(&self) -> Volume {
         let passphrase = Protector { kind: ProtectorType::Passphrase, own: None, slot: Some(0) };
         let own = |(name, _): &(KeyName, Fingerprint)| Protector {
             kind: ProtectorType::RecoveryKey,
-            own: Some((*name, Standing::Present)),
+            own: Some((*name, KeyStatus::Present)),
             slot: Some(31),
         };
         let mut protectors = vec![passphrase];
@@ -72,12 +73,13 @@ fn fingerprint(key: &RecoveryKey) -> Fingerprint {
     Fingerprint::new(Sha256::digest(key.expose_secret().as_bytes()).into())
 }
 
-/// It was never plain, and is never encrypted.
-fn never<T>() -> Result<T, VolumeError> {
+/// Returns the error for encryption operations, which never apply because the volume is always
+/// encrypted.
+fn already_encrypted<T>() -> Result<T, VolumeError> {
     Err(VolumeError::WrongState { path: path(), is: "encrypted" })
 }
 
-impl VolumeProvider for PaperVolume {
+impl VolumeProvider for SimulatedVolume {
     async fn discover(&self) -> Result<Vec<Volume>, VolumeError> {
         Ok(vec![self.volume()])
     }
@@ -86,7 +88,7 @@ impl VolumeProvider for PaperVolume {
         Ok(self.volume())
     }
 
-    async fn settle(&self, _: &Path) -> Result<Vec<Settled>, VolumeError> {
+    async fn recover(&self, _: &Path) -> Result<Vec<RecoveryOutcome>, VolumeError> {
         Ok(Vec::new())
     }
 
@@ -101,17 +103,17 @@ impl VolumeProvider for PaperVolume {
         Ok(())
     }
 
-    async fn prove(
+    async fn verify_key(
         &self,
         _: &Path,
         key: &RecoveryKey,
         name: KeyName,
-    ) -> Result<Proof, VolumeError> {
+    ) -> Result<KeyVerification, VolumeError> {
         let slot = self.slot(name.id)?;
         if slot == fingerprint(key) {
-            Ok(Proof::new(self.id, name, slot))
+            Ok(KeyVerification::new(self.id, name, slot))
         } else {
-            Err(VolumeError::NotProven { id: name.id, path: path() })
+            Err(VolumeError::VerificationFailed { id: name.id, path: path() })
         }
     }
 
@@ -123,7 +125,7 @@ impl VolumeProvider for PaperVolume {
         &self,
         _: &Path,
         old: ProtectorId,
-        _: &Proof,
+        _: &KeyVerification,
         _: &RecoveryKey,
     ) -> Result<(), VolumeError> {
         self.keys.lock().retain(|(name, _)| name.id != old);
@@ -144,12 +146,12 @@ impl VolumeProvider for PaperVolume {
         _: &Path,
         _: &EncryptionPlan,
         _: &RecoveryKey,
-    ) -> Result<Proof, VolumeError> {
-        never()
+    ) -> Result<KeyVerification, VolumeError> {
+        already_encrypted()
     }
 
     async fn abandon_encryption(&self, _: &Path) -> Result<(), VolumeError> {
-        never()
+        already_encrypted()
     }
 
     async fn resume_encryption(
@@ -158,21 +160,28 @@ impl VolumeProvider for PaperVolume {
         _: &UnlockSecret,
         _: &(dyn Fn(Progress) + Send + Sync),
     ) -> Result<(), VolumeError> {
-        never()
+        already_encrypted()
     }
 }
 
-impl Unlocks for PaperVolume {
-    fn ways(&self, _: &Volume, _: VolumeId) -> Ways {
-        Ways { admin: Admin::Needless, opens: true, let_in: false }
+impl UnlockProvider for SimulatedVolume {
+    fn availability(&self, _: &Volume, _: VolumeId) -> UnlockAvailability {
+        UnlockAvailability {
+            admin: AdminKeyStatus::NotNeeded,
+            can_unlock: true,
+            unlock_method_pending: false,
+        }
     }
 
-    async fn opens(&self, _: &Volume) -> Result<Option<UnlockSecret>, VolumeError> {
+    async fn unlock_secret(&self, _: &Volume) -> Result<Option<UnlockSecret>, VolumeError> {
         let secret = Secret::new(b"it opens nothing".to_vec());
         Ok(UnlockSecret::new(UnlockOrigin::Passphrase, secret).ok())
     }
 
-    async fn day_to_day(&self, _: &Volume) -> Result<Option<DayToDay>, VolumeError> {
+    async fn pending_regular_unlock(
+        &self,
+        _: &Volume,
+    ) -> Result<Option<RegularUnlock>, VolumeError> {
         Ok(None)
     }
 }

@@ -1,44 +1,45 @@
-//! Undoes an encryption that was begun, as long as no data is encrypted.
+//! Rolls back an encryption that was started, as long as no data is encrypted.
 //!
-//! The recovery key is the only one of such a volume, and it exists in the memory of the agent alone: when that ends before it has encrypted
-//! anything, the key is gone (but for the copy that was escrowed). Nothing is lost by that. The beginning of the file system
-//! lies at the end of the volume and the rest where it always was, so it is put back without any key, over the header.
+//! The recovery key is the only key of such a volume, and it exists only in the agent's memory. If
+//! the agent exits before it has encrypted anything, the key is gone (except for the escrowed
+//! copy), but no data is lost. The start of the file system has been moved to the end of the volume
+//! and the rest is in place, so the start can be copied back over the header without any key.
 
 use std::fs::File;
 use std::io;
 use std::os::unix::fs::{FileExt as _, OpenOptionsExt as _};
 use std::path::Path;
 
-use super::encrypt::{Note, file_system_at};
+use super::encrypt::{IntentRecord, file_system_at};
 use super::header;
 use super::metadata::{Conversion, MovedHead};
 use super::token::read_label;
-use super::{Luks2, Opened};
+use super::{Luks2, Luks2Volume};
 use crate::VolumeError;
 
-/// How much is copied at a time.
-const CHUNK: u64 = 1024 * 1024;
+/// Bytes copied at a time.
+const CHUNK_BYTES: u64 = 1024 * 1024;
 
 impl Luks2 {
     pub(super) async fn abandon(&self, path: &Path) -> Result<(), VolumeError> {
-        self.settle_attempts(path).await?;
-        let volume = self.opened(path).await?;
+        self.recover_attempts(path).await?;
+        let volume = self.read_volume(path).await?;
         if self.tool.is_encrypting(volume.id)? {
             return Err(VolumeError::Busy { path: volume.disk.path });
         }
-        let head = untouched(&volume)?;
+        let head = moved_head_if_unencrypted(&volume)?;
         let path = volume.disk.path.clone();
         let Some(name) = read_label(&volume.header.subsystem) else {
             let is = "being encrypted by somebody else";
             return Err(VolumeError::WrongState { path, is });
         };
         let opened = path.clone();
-        let look = move || file_system_at(&File::open(opened)?, head.offset);
-        let file_system = self.blocking(&path, look).await?;
+        let probe = move || file_system_at(&File::open(opened)?, head.offset);
+        let file_system = self.blocking(&path, probe).await?;
         let Some(file_system) = file_system else {
             return Err(VolumeError::Damaged { path });
         };
-        let note = Note {
+        let note = IntentRecord {
             path: path.clone(),
             file_system: hex::encode(file_system.uuid),
             volume: volume.id,
@@ -46,13 +47,13 @@ impl Luks2 {
             version: name.version,
             back: Some((head.offset, head.bytes)),
         };
-        let attempt = self.attempt(note).await?;
-        self.put_back(&path, head, volume.disk.is_file).await?;
-        self.end(attempt).await
+        let attempt = self.start_attempt(note).await?;
+        self.restore_head(&path, head, volume.disk.is_file).await?;
+        self.remove_attempt(attempt).await
     }
 
-    /// Copies the beginning of the data to where it was. May be done any number of times.
-    pub(super) async fn put_back(
+    /// Copies the start of the data back to its original position. Idempotent.
+    pub(super) async fn restore_head(
         &self,
         path: &Path,
         head: MovedHead,
@@ -69,8 +70,8 @@ impl Luks2 {
     }
 }
 
-/// Where the beginning of the data lies, if nothing is encrypted.
-fn untouched(volume: &Opened) -> Result<MovedHead, VolumeError> {
+/// Returns the location of the moved start of the data, if nothing is encrypted yet.
+fn moved_head_if_unencrypted(volume: &Luks2Volume) -> Result<MovedHead, VolumeError> {
     let wrong = |is| VolumeError::WrongState { path: volume.disk.path.clone(), is };
     if volume.metadata.conversion() != Some(Conversion::Encryption) {
         return Err(wrong("not being encrypted"));
@@ -82,18 +83,19 @@ fn untouched(volume: &Opened) -> Result<MovedHead, VolumeError> {
     head.ok_or_else(|| wrong("encrypted in part"))
 }
 
-/// From the end to the beginning, so that the header goes last: what is killed before is still a volume that is being encrypted.
+/// Copies from the end to the start, so that the header is overwritten last: if the copy is
+/// interrupted earlier, the volume still appears as being encrypted.
 fn copy_back(path: &Path, head: MovedHead, is_file: bool) -> io::Result<()> {
     let mut options = File::options();
     options.read(true).write(true);
     if !is_file {
-        // Of a device: only if nobody has mounted or mapped it.
+        // Open a block device exclusively, which fails if it is mounted or mapped.
         options.custom_flags(i32::try_from(rustix::fs::OFlags::EXCL.bits()).unwrap_or(0));
     }
     let volume = options.open(path)?;
     let mut at = head.bytes;
     while at > 0 {
-        let bytes = CHUNK.min(at);
+        let bytes = CHUNK_BYTES.min(at);
         at = at.saturating_sub(bytes);
         let length = usize::try_from(bytes).map_err(io::Error::other)?;
         let chunk = header::read(&volume, head.offset.saturating_add(at), length)?;

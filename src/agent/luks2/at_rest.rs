@@ -1,21 +1,22 @@
-//! Whether a file lies on a disk that is encrypted, all the way down.
+//! Determines whether a file is encrypted at rest, through all underlying block devices.
 
 use std::io;
 use std::os::unix::fs::MetadataExt as _;
 use std::path::{Path, PathBuf};
 
-use super::disks::Kernel;
+use super::disks::KernelPaths;
 
-/// Most devices below one another that are followed.
-const DEPTH: u8 = 16;
+/// Maximum depth of stacked devices that is followed.
+const MAX_DEPTH: u8 = 16;
 
-/// Whether whoever takes the disks out of the machine finds this file, or the nearest directory above that is there, encrypted.
-/// What can't be found out counts as not encrypted.
-pub(crate) fn lies_encrypted(kernel: &Kernel, path: &Path) -> io::Result<bool> {
+/// Returns true if this file, or its nearest existing parent directory, is encrypted against an
+/// attacker who removes the disks. Returns false if that cannot be determined.
+pub(crate) fn is_encrypted_at_rest(kernel: &KernelPaths, path: &Path) -> io::Result<bool> {
     let Some(there) = path.ancestors().find(|path| path.exists()) else { return Ok(false) };
     let device = there.metadata()?.dev();
     let number = (rustix::fs::major(device), rustix::fs::minor(device));
-    // A file system over several devices (btrfs) has a number of its own, and says in the list of mounts what it lies on.
+    // A multi-device file system (btrfs) has an anonymous device number; the mount table names its
+    // underlying device.
     let number = if number.0 == 0 {
         let source = mount_source(kernel, &format!("0:{}", number.1))?;
         let Some(Ok(source)) = source.map(|source| source.metadata()) else { return Ok(false) };
@@ -24,11 +25,11 @@ pub(crate) fn lies_encrypted(kernel: &Kernel, path: &Path) -> io::Result<bool> {
         number
     };
     let device = kernel.sys.join(format!("dev/block/{}:{}", number.0, number.1));
-    is_encrypted(&device, DEPTH)
+    is_encrypted(&device, MAX_DEPTH)
 }
 
 fn is_encrypted(device: &Path, depth: u8) -> io::Result<bool> {
-    // What is no device of device-mapper's has no such file.
+    // Only device-mapper devices have this file.
     if std::fs::read(device.join("dm/uuid")).is_ok_and(|uuid| uuid.starts_with(b"CRYPT-")) {
         return Ok(true);
     }
@@ -46,13 +47,14 @@ fn is_encrypted(device: &Path, depth: u8) -> io::Result<bool> {
     Ok(all)
 }
 
-/// What the file system of this number lies on, by the kernel's list of mounts.
-fn mount_source(kernel: &Kernel, device: &str) -> io::Result<Option<PathBuf>> {
+/// Returns the source device of the file system with this device number, from the kernel's mount
+/// table.
+fn mount_source(kernel: &KernelPaths, device: &str) -> io::Result<Option<PathBuf>> {
     let mounts = std::fs::read_to_string(kernel.proc.join("self/mountinfo"))?;
     Ok(mounts.lines().find_map(|line| {
         let mut fields = line.split(' ');
         fields.nth(2).filter(|of| *of == device)?;
-        // After a lonely dash: the type, and what it lies on.
+        // The `-` separator is followed by the file system type and the mount source.
         fields.skip_while(|field| *field != "-").nth(2).map(PathBuf::from)
     }))
 }
@@ -65,7 +67,7 @@ mod tests {
 
     use super::*;
 
-    /// A device as sysfs has it, with what it lies on.
+    /// Creates a device in the sysfs layout, with its underlying devices.
     fn device(at: PathBuf, uuid: &str, below: &[(&str, &str)]) -> PathBuf {
         std::fs::create_dir_all(at.join("dm")).unwrap();
         StdFs.write_atomically(&at.join("dm/uuid"), format!("{uuid}\n").as_bytes()).unwrap();
@@ -76,7 +78,7 @@ mod tests {
     }
 
     #[test]
-    fn a_disk_is_encrypted_if_everything_that_it_lies_on_is() {
+    fn disk_is_encrypted_if_all_underlying_devices_are() {
         let dir = tempfile::tempdir().unwrap();
         let (luks, plain) = ("CRYPT-LUKS2-1854c11f-root", "part1-mpath");
         for (number, (uuid, below, encrypted)) in [
@@ -90,8 +92,8 @@ mod tests {
         .enumerate()
         {
             let device = device(dir.path().join(number.to_string()), uuid, below);
-            assert_eq!(is_encrypted(&device, DEPTH).unwrap(), encrypted, "{number}");
+            assert_eq!(is_encrypted(&device, MAX_DEPTH).unwrap(), encrypted, "{number}");
         }
-        assert!(!is_encrypted(&dir.path().join("gone"), DEPTH).unwrap());
+        assert!(!is_encrypted(&dir.path().join("gone"), MAX_DEPTH).unwrap());
     }
 }

@@ -1,7 +1,8 @@
-//! The block devices of the machine, from sysfs: what is on what, and where it is mounted.
+//! The machine's block devices, read from sysfs: how they are stacked, and where they are mounted.
 //!
-//! Read from the kernel itself and not from `lsblk`: it is no other program that may be missing or hang, says the same in a container
-//! without udev, and can be laid out in a directory for a test.
+//! The kernel is read directly instead of through `lsblk`: this needs no program that may be
+//! missing or hang, gives the same result in a container without udev, and can be faked with a
+//! directory in tests.
 
 use std::collections::BTreeMap;
 use std::ffi::OsString;
@@ -10,28 +11,29 @@ use std::os::unix::ffi::OsStringExt as _;
 use std::os::unix::fs::FileTypeExt as _;
 use std::path::{Path, PathBuf};
 
-/// Bytes of the sectors that sysfs counts in, whatever the device's own are.
-const SECTOR: u64 = 512;
-/// Devices that hold no volume of anybody's.
-const NO_VOLUMES: [&str; 4] = ["ram", "zram", "sr", "fd"];
+/// Size in bytes of the sectors in which sysfs counts, regardless of the device's own sector size.
+const SECTOR_BYTES: u64 = 512;
+/// Name prefixes of devices that never hold a volume.
+const IGNORED_DEVICE_PREFIXES: [&str; 4] = ["ram", "zram", "sr", "fd"];
 
-/// How device-mapper's ids of the devices begin that cryptsetup puts between a volume and what was unlocked while it encrypts.
-const BETWEEN: &str = "CRYPT-SUBDEV-";
-/// How many layers of devices are looked through for what is mounted. More than anybody has.
-const LAYERS: u8 = 8;
+/// Prefix of the device-mapper UUIDs of the helper devices that cryptsetup inserts between a volume
+/// and its unlocked mapping during an encryption.
+const HELPER_UUID_PREFIX: &str = "CRYPT-SUBDEV-";
+/// Maximum number of device layers that are searched for mounts. No real system has more.
+const MAX_LAYERS: u8 = 8;
 
-/// Where the kernel says what there is.
+/// The locations of the kernel's virtual file systems.
 #[derive(Debug, Clone)]
-pub struct Kernel {
-    /// sysfs.
+pub struct KernelPaths {
+    /// The mount point of sysfs.
     pub sys: PathBuf,
-    /// procfs.
+    /// The mount point of procfs.
     pub proc: PathBuf,
     /// The directory of device nodes.
     pub dev: PathBuf,
 }
 
-impl Default for Kernel {
+impl Default for KernelPaths {
     fn default() -> Self {
         Self { sys: "/sys".into(), proc: "/proc".into(), dev: "/dev".into() }
     }
@@ -45,20 +47,23 @@ pub(super) struct Disk {
     pub(super) removable: bool,
     pub(super) read_only: bool,
     pub(super) is_file: bool,
-    /// Where it is mounted, itself or unlocked.
+    /// Mount points of the device itself or of its unlocked mapping.
     pub(super) mounts: Vec<PathBuf>,
-    /// Where it itself is mounted or used for swap, and what is built on it.
+    /// Descriptions of its direct uses: mounts, swap, and devices stacked on it.
     pub(super) users: Vec<String>,
-    /// Whether it is unlocked.
+    /// True if the volume is unlocked.
     pub(super) unlocked: bool,
-    /// Whether something of an encryption lies between it and what was unlocked: one is under way, or was killed.
-    pub(super) cut_off: bool,
-    /// Whether it only carries others (a member of a RAID or of a volume group), which are listed themselves.
-    pub(super) carrier: bool,
+    /// True if encryption helper devices exist between the volume and its unlocked mapping: an
+    /// encryption is running, or was killed.
+    pub(super) has_helper_devices: bool,
+    /// True if the device only backs other devices (as a member of a RAID or volume group), which
+    /// are listed themselves.
+    pub(super) is_member: bool,
 }
 
-/// Everything that may be a volume: whatever has room and is neither divided into partitions nor the inside of an encrypted volume.
-pub(super) fn list(kernel: &Kernel) -> io::Result<Vec<Disk>> {
+/// Lists all candidate volumes: devices that have a non-zero size, are not partitioned, and are not
+/// the unlocked mapping of an encrypted volume.
+pub(super) fn list(kernel: &KernelPaths) -> io::Result<Vec<Disk>> {
     let devices = kernel.sys.join("class/block");
     let mounts = Mounts::read(kernel)?;
     let mut disks = Vec::new();
@@ -71,8 +76,8 @@ pub(super) fn list(kernel: &Kernel) -> io::Result<Vec<Disk>> {
     Ok(disks)
 }
 
-/// One device or file.
-pub(super) fn look_up(kernel: &Kernel, path: &Path) -> io::Result<Disk> {
+/// Looks up one device or file.
+pub(super) fn look_up(kernel: &KernelPaths, path: &Path) -> io::Result<Disk> {
     let path = path.canonicalize()?;
     let about = path.metadata()?;
     let listed = list(kernel)?.into_iter().find(|disk| disk.path == path);
@@ -80,14 +85,16 @@ pub(super) fn look_up(kernel: &Kernel, path: &Path) -> io::Result<Disk> {
         Some(disk) => Ok(disk),
         None if about.is_file() => file(kernel, path, about.len()),
         None if about.file_type().is_block_device() => {
-            let why = "is empty (a loop device without a file, a drive without a medium), divided into partitions, or the inside of an encrypted volume";
+            let why = "is empty (a loop device without a file, a drive without a medium), divided into partitions, or the unlocked mapping of an encrypted volume";
             Err(io::Error::new(io::ErrorKind::InvalidInput, why))
         }
-        None => Err(io::Error::new(io::ErrorKind::InvalidInput, "is no device and no file")),
+        None => {
+            Err(io::Error::new(io::ErrorKind::InvalidInput, "is neither a block device nor a file"))
+        }
     }
 }
 
-fn file(kernel: &Kernel, path: PathBuf, bytes: u64) -> io::Result<Disk> {
+fn file(kernel: &KernelPaths, path: PathBuf, bytes: u64) -> io::Result<Disk> {
     let devices = kernel.sys.join("class/block");
     let mut users = Vec::new();
     for name in names(&devices)? {
@@ -106,8 +113,8 @@ fn file(kernel: &Kernel, path: PathBuf, bytes: u64) -> io::Result<Disk> {
         mounts: Vec::new(),
         users,
         unlocked: false,
-        cut_off: false,
-        carrier: false,
+        has_helper_devices: false,
+        is_member: false,
     })
 }
 
@@ -118,7 +125,7 @@ struct Device {
 
 impl Device {
     fn may_be_a_volume(&self) -> io::Result<bool> {
-        let of_none = NO_VOLUMES.iter().any(|kind| {
+        let of_none = IGNORED_DEVICE_PREFIXES.iter().any(|kind| {
             let rest = self.name.strip_prefix(kind);
             rest.is_some_and(|rest| rest.bytes().all(|byte| byte.is_ascii_digit()))
         });
@@ -131,10 +138,10 @@ impl Device {
 
     fn bytes(&self) -> io::Result<u64> {
         let sectors = read(&self.directory.join("size"))?.and_then(|size| size.parse().ok());
-        Ok(sectors.unwrap_or(0_u64).saturating_mul(SECTOR))
+        Ok(sectors.unwrap_or(0_u64).saturating_mul(SECTOR_BYTES))
     }
 
-    /// What device-mapper calls it, if it is the inside of an encrypted volume.
+    /// Returns the device-mapper UUID if the device is a mapping of an encrypted volume.
     fn crypt_uuid(&self) -> io::Result<Option<String>> {
         let uuid = read(&self.directory.join("dm/uuid"))?;
         Ok(uuid.filter(|uuid| uuid.starts_with("CRYPT-")))
@@ -144,20 +151,20 @@ impl Device {
         Ok(read(&self.directory.join(name))?.as_deref() == Some("1"))
     }
 
-    fn disk(&self, kernel: &Kernel, devices: &Path, mounts: &Mounts) -> io::Result<Disk> {
+    fn disk(&self, kernel: &KernelPaths, devices: &Path, mounts: &Mounts) -> io::Result<Disk> {
         let own = mounts.of(&self.directory)?;
         let mut disk = Disk {
             path: kernel.dev.join(self.name.replace('!', "/")),
             bytes: self.bytes()?,
-            // A partition is as removable as its disk, whose directory it lies in.
+            // A partition is removable if its disk is, which is its parent directory in sysfs.
             removable: self.flag("removable")? || self.flag("../removable")?,
             read_only: self.flag("ro")?,
             is_file: false,
             users: own.iter().map(|mount| format!("mounted on {}", mount.display())).collect(),
             mounts: own,
             unlocked: false,
-            cut_off: false,
-            carrier: false,
+            has_helper_devices: false,
+            is_member: false,
         };
         if mounts.swaps.contains(&disk.path) {
             disk.users.push("used for swap".to_owned());
@@ -167,11 +174,11 @@ impl Device {
             match holder.crypt_uuid()? {
                 Some(uuid) => {
                     disk.unlocked = true;
-                    disk.cut_off |= uuid.starts_with(BETWEEN);
-                    disk.mounts.extend(holder.mounts_above(devices, mounts, LAYERS)?);
+                    disk.has_helper_devices |= uuid.starts_with(HELPER_UUID_PREFIX);
+                    disk.mounts.extend(holder.mounts_above(devices, mounts, MAX_LAYERS)?);
                 }
                 None => {
-                    disk.carrier = true;
+                    disk.is_member = true;
                     disk.mounts.extend(mounts.of(&holder.directory)?);
                 }
             }
@@ -182,7 +189,8 @@ impl Device {
         Ok(disk)
     }
 
-    /// Where it, and whatever is built on it, is mounted: a volume group within an encrypted volume, or the layers of an encryption that is under way.
+    /// Returns the mount points of this device and of everything stacked on it, such as a volume
+    /// group inside an encrypted volume or the layers of a running encryption.
     fn mounts_above(
         &self,
         devices: &Path,
@@ -200,15 +208,15 @@ impl Device {
     }
 }
 
-/// What is mounted where.
+/// The mount table and the swap devices.
 struct Mounts {
-    /// By major and minor number, as text.
+    /// Mount points by device number, as `major:minor`.
     by_device: BTreeMap<String, Vec<PathBuf>>,
     swaps: Vec<PathBuf>,
 }
 
 impl Mounts {
-    fn read(kernel: &Kernel) -> io::Result<Self> {
+    fn read(kernel: &KernelPaths) -> io::Result<Self> {
         let mut by_device: BTreeMap<String, Vec<PathBuf>> = BTreeMap::new();
         let mounts = std::fs::read(kernel.proc.join("self/mountinfo"))?;
         for line in mounts.split(|byte| *byte == b'\n') {
@@ -229,7 +237,8 @@ impl Mounts {
     }
 }
 
-/// The kernel writes blanks and the like in paths as three octal digits.
+/// Decodes a path in which the kernel has escaped spaces and similar characters as three octal
+/// digits.
 fn unescape(text: &[u8]) -> PathBuf {
     let mut path = Vec::with_capacity(text.len());
     let mut rest = text;
@@ -250,7 +259,7 @@ fn unescape(text: &[u8]) -> PathBuf {
     PathBuf::from(OsString::from_vec(path))
 }
 
-/// The names in a directory, sorted; none, if it is not there (any more).
+/// Returns the sorted names in a directory; empty if the directory does not exist (any more).
 fn names(directory: &Path) -> io::Result<Vec<String>> {
     let entries = match std::fs::read_dir(directory) {
         Ok(entries) => entries,
@@ -265,11 +274,11 @@ fn names(directory: &Path) -> io::Result<Vec<String>> {
     Ok(names)
 }
 
-/// One value of sysfs, without its line end; `None`, if it is not there (any more).
+/// Reads one sysfs value without its line ending; `None` if it does not exist (any more).
 fn read(path: &Path) -> io::Result<Option<String>> {
     match std::fs::read(path) {
         Ok(bytes) => Ok(Some(String::from_utf8_lossy(&bytes).trim_end().to_owned())),
-        // A device that went away between two reads says the latter.
+        // `is_gone` covers a device that was removed between two reads.
         Err(error) if error.kind() == io::ErrorKind::NotFound || is_gone(&error) => Ok(None),
         Err(error) => Err(error),
     }

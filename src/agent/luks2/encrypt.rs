@@ -1,11 +1,13 @@
 //! Encrypts a volume in place.
 //!
-//! cryptsetup begins it by making the header in a file of its own, copying the first 16 MiB of the data to the end of the volume, and
-//! then writing the header over them. Killed within that last write, it leaves a volume that is neither: so the file lies in a directory of
-//! ours, with a note of what it is for, until the header is proven.
+//! cryptsetup starts by creating the header in a separate file, copying the first 16 MiB of the
+//! data to the end of the volume, and then writing the header over them. If it is killed during
+//! that last write, the volume is neither a valid file system nor a valid LUKS2 volume. The header
+//! file is therefore kept in the agent's work directory, with an intent record, until the header is
+//! verified.
 //!
-//! From then on the header says everything. It has room for one key until the encryption is complete, and for no token: the key is
-//! the recovery key, and the header's label names it.
+//! From then on, the header holds all state. Until the encryption is complete, it accepts only one
+//! key and no token: the key is the recovery key, and the header's label identifies it.
 
 use std::fs::{DirBuilder, File};
 use std::io;
@@ -16,50 +18,52 @@ use holdfast_core::domain::{KeyVersion, ProtectorId, ProtectorKind, RecoveryKey,
 use holdfast_core::fs::{FileSystem as _, StdFs};
 use serde::{Deserialize, Serialize};
 
-use super::ext::{FileSystem, SUPERBLOCK_AT, SUPERBLOCK_BYTES};
+use super::ext::{FileSystem, SUPERBLOCK_BYTES, SUPERBLOCK_OFFSET};
 use super::header::{self, Content};
 use super::metadata::{Conversion, MovedHead};
-use super::token::{label, mark};
+use super::token::{label, marker_iterations};
 use super::tool::NewHeader;
-use super::{Luks2, Seen};
+use super::{Luks2, ProbedDisk};
 use crate::VolumeError;
 use crate::volume::{
-    EncryptionPlan, KeyName, Obstacle, Progress, Proof, Settled, UnlockSecret, Unsupported,
+    EncryptionBlocker, EncryptionPlan, KeyName, KeyVerification, Progress, RecoveryOutcome,
+    UnlockSecret, Unsupported,
 };
 
-/// The note beside a header that is being made.
-const NOTE: &str = "begin.json";
-/// How much is compared at a time.
-const CHUNK: usize = 1024 * 1024;
+/// File name of the intent record, which is stored next to the header being created.
+const INTENT_FILE: &str = "begin.json";
+/// Bytes compared at a time.
+const CHUNK_BYTES: usize = 1024 * 1024;
 
-/// What a header is being made for.
+/// The intent record: which volume and key a header is being created for.
 #[derive(Debug, Clone, Serialize, Deserialize)]
-pub(super) struct Note {
+pub(super) struct IntentRecord {
     pub(super) path: PathBuf,
-    /// UUID of the file system, by which its copy at the end of the volume is known.
+    /// UUID of the file system, which identifies its copy at the end of the volume.
     pub(super) file_system: String,
     pub(super) volume: VolumeId,
     pub(super) key: ProtectorId,
     pub(super) version: KeyVersion,
-    /// Of a header that is being removed again: where the beginning of the data lies, and how long it is.
+    /// Set while a header is being removed again: the offset and length of the moved start of the
+    /// data.
     pub(super) back: Option<(u64, u64)>,
 }
 
-/// A header that is being made or removed, and its directory.
-pub(super) struct Attempt {
+/// An unfinished creation or removal of a header, with its work directory.
+pub(super) struct HeaderAttempt {
     directory: PathBuf,
-    note: Note,
+    intent: IntentRecord,
 }
 
-impl Attempt {
+impl HeaderAttempt {
     fn plan(&self) -> EncryptionPlan {
-        let key = KeyName { id: self.note.key, version: self.note.version };
-        EncryptionPlan { volume: self.note.volume, key }
+        let key = KeyName { id: self.intent.key, version: self.intent.version };
+        EncryptionPlan { volume: self.intent.volume, key }
     }
 
-    /// The file that cryptsetup makes the header in.
+    /// Returns the path of the file in which cryptsetup creates the header.
     fn header(&self) -> PathBuf {
-        self.directory.join(format!("LUKS2-temp-{}.new", self.note.volume))
+        self.directory.join(format!("LUKS2-temp-{}.new", self.intent.volume))
     }
 }
 
@@ -69,16 +73,16 @@ impl Luks2 {
         path: &Path,
         plan: &EncryptionPlan,
         key: &RecoveryKey,
-    ) -> Result<Proof, VolumeError> {
+    ) -> Result<KeyVerification, VolumeError> {
         if key.kind() != ProtectorKind::Luks2RecoveryKey {
             return Err(VolumeError::WrongKind);
         }
         self.tool.check().await?;
-        self.settle_attempts(path).await?;
-        let seen = self.look(path).await?;
-        let file_system = plain(&seen)?;
-        let path = &seen.disk.path;
-        let note = Note {
+        self.recover_attempts(path).await?;
+        let probed = self.probe_path(path).await?;
+        let file_system = encryptable_file_system(&probed)?;
+        let path = &probed.disk.path;
+        let intent = IntentRecord {
             path: path.clone(),
             file_system: hex::encode(file_system.uuid),
             volume: plan.volume,
@@ -86,22 +90,23 @@ impl Luks2 {
             version: plan.key.version,
             back: None,
         };
-        let attempt = self.attempt(note).await?;
+        let attempt = self.start_attempt(intent).await?;
         let label = label(plan.key);
         let header = NewHeader {
             volume: plan.volume,
             subsystem: &label,
-            iterations: mark(plan.key.id),
+            iterations: marker_iterations(plan.key.id),
             directory: &attempt.directory,
         };
         if let Err(error) = self.tool.begin_encryption(path, &header, key).await {
-            // What was done is seen from the volume. If that can't be read either, it is settled at the next start.
-            drop(self.settle_attempts(path).await);
+            // Recover according to the volume's state. If that cannot be read either, recovery
+            // happens at the next start.
+            drop(self.recover_attempts(path).await);
             return Err(error);
         }
-        let proof = self.prove_key(path, key, plan.key).await?;
-        self.end(attempt).await?;
-        Ok(proof)
+        let verification = self.verify_slot_key(path, key, plan.key).await?;
+        self.remove_attempt(attempt).await?;
+        Ok(verification)
     }
 
     pub(super) async fn resume(
@@ -110,45 +115,47 @@ impl Luks2 {
         unlock: &UnlockSecret,
         progress: &(dyn Fn(Progress) + Send + Sync),
     ) -> Result<(), VolumeError> {
-        self.settle_attempts(path).await?;
+        self.recover_attempts(path).await?;
         if let Some(volume) = self.encrypting(path).await? {
-            // One that an earlier agent has begun goes on without it.
+            // An encryption that an earlier agent started keeps running without it.
             self.tool.await_encryption(volume, progress).await?;
         }
         let Some(id) = self.encrypting(path).await? else {
-            // It may have been killed after its last write: only the tokens are missing then.
-            return self.settle_volume(path).await.map(drop);
+            // cryptsetup may have been killed after its last write; only the tokens are missing
+            // then.
+            return self.recover_volume(path).await.map(drop);
         };
-        let seen = self.look(path).await?;
-        let path = &seen.disk.path;
-        if seen.disk.cut_off {
-            return Err(VolumeError::CutOff { path: path.clone() });
+        let probed = self.probe_path(path).await?;
+        let path = &probed.disk.path;
+        if probed.disk.has_helper_devices {
+            return Err(VolumeError::EncryptionInterrupted { path: path.clone() });
         }
-        if seen.disk.is_file && !seen.disk.users.is_empty() {
-            // cryptsetup can't know of the loop device, or what is mounted from it.
+        if probed.disk.is_file && !probed.disk.users.is_empty() {
+            // cryptsetup cannot detect the loop device, or what is mounted from it.
             return Err(VolumeError::Busy { path: path.clone() });
         }
-        // Tries the key, and finishes the piece that a killed encryption was at; it may have been the last.
+        // Tests the key, and completes the hotzone that a killed encryption was working on, which
+        // may have been the last one.
         self.tool.repair(path, unlock).await?;
         if self.encrypting(path).await?.is_some() {
-            let volume = self.opened(path).await?;
+            let volume = self.read_volume(path).await?;
             if volume.metadata.finished().is_some() {
                 self.finish(&volume).await?;
             } else {
-                let (of, is_file) = ((id, path.as_path()), seen.disk.is_file);
+                let (of, is_file) = ((id, path.as_path()), probed.disk.is_file);
                 self.tool.resume_encryption(of, is_file, unlock, progress).await?;
             }
         }
         if self.encrypting(path).await?.is_some() {
-            let why = "it says that it is done, and the header that it is not".to_owned();
-            return Err(VolumeError::ToolGarbled { what: "encrypt the volume", why });
+            let why = "cryptsetup reported success, but the header shows that the encryption is incomplete".to_owned();
+            return Err(VolumeError::UnexpectedToolOutput { what: "encrypt the volume", why });
         }
-        self.settle_volume(path).await.map(drop)
+        self.recover_volume(path).await.map(drop)
     }
 
-    /// The volume's id, if its header says that it is being encrypted.
+    /// Returns the volume's id if its header shows that it is being encrypted.
     async fn encrypting(&self, path: &Path) -> Result<Option<VolumeId>, VolumeError> {
-        let volume = self.opened(path).await?;
+        let volume = self.read_volume(path).await?;
         match volume.metadata.conversion() {
             None => Ok(None),
             Some(Conversion::Encryption) => Ok(Some(volume.id)),
@@ -159,30 +166,36 @@ impl Luks2 {
         }
     }
 
-    /// Makes the directory and its note, both durable before anything happens to the volume.
-    pub(super) async fn attempt(&self, note: Note) -> Result<Attempt, VolumeError> {
-        let directory = self.options.work_dir.join(note.volume.to_string());
+    /// Creates the work directory and its intent record. Both are durable before the volume is
+    /// modified.
+    pub(super) async fn start_attempt(
+        &self,
+        intent: IntentRecord,
+    ) -> Result<HeaderAttempt, VolumeError> {
+        let directory = self.options.work_dir.join(intent.volume.to_string());
         let (above, inside) = (self.options.work_dir.clone(), directory.clone());
-        let json = serde_json::to_vec(&note).map_err(io::Error::other);
+        let json = serde_json::to_vec(&intent).map_err(io::Error::other);
         let make = move || {
-            // What is there without its note is of one that has ended: cryptsetup takes no file that exists.
-            if StdFs.exists(&inside)? && !StdFs.exists(&inside.join(NOTE))? {
+            // A directory without an intent record is left over from a finished attempt. Remove it,
+            // because cryptsetup refuses an existing header file.
+            if StdFs.exists(&inside)? && !StdFs.exists(&inside.join(INTENT_FILE))? {
                 StdFs.remove_dir_all(&inside)?;
             }
             DirBuilder::new().recursive(true).mode(0o700).create(&inside)?;
-            StdFs.write_atomically(&inside.join(NOTE), &json?)?;
+            StdFs.write_atomically(&inside.join(INTENT_FILE), &json?)?;
             StdFs.sync_dir(&above)
         };
         self.blocking(&directory, make).await?;
-        Ok(Attempt { directory, note })
+        Ok(HeaderAttempt { directory, intent })
     }
 
-    /// Forgets an attempt. Its note goes first, and for good: nothing is done about the volume without it.
-    pub(super) async fn end(&self, attempt: Attempt) -> Result<(), VolumeError> {
+    /// Removes an attempt. Its intent record is durably removed first, because no recovery touches
+    /// the volume without it.
+    pub(super) async fn remove_attempt(&self, attempt: HeaderAttempt) -> Result<(), VolumeError> {
         let above = self.options.work_dir.clone();
         let inside = attempt.directory.clone();
         let remove = move || {
-            StdFs.remove_file(&inside.join(NOTE))?;
+            StdFs.remove_file(&inside.join(INTENT_FILE))?;
             StdFs.sync_dir(&inside)?;
             StdFs.remove_dir_all(&inside)?;
             StdFs.sync_dir(&above)
@@ -190,106 +203,119 @@ impl Luks2 {
         self.blocking(&attempt.directory, remove).await
     }
 
-    /// Finishes or takes back what was being begun on this volume when the agent or cryptsetup ended.
-    pub(super) async fn settle_attempts(&self, path: &Path) -> Result<Vec<Settled>, VolumeError> {
+    /// Completes or rolls back the attempts on this volume that were in progress when the agent or
+    /// cryptsetup exited.
+    pub(super) async fn recover_attempts(
+        &self,
+        path: &Path,
+    ) -> Result<Vec<RecoveryOutcome>, VolumeError> {
         let (work_dir, of) = (self.options.work_dir.clone(), path.to_owned());
         let find = move || Ok((attempts(&work_dir)?, of.canonicalize()?));
         let (attempts, path) = self.blocking(path, find).await?;
-        let mut settled = Vec::new();
+        let mut recovered = Vec::new();
         for mut attempt in attempts {
-            if attempt.note.path != path {
+            if attempt.intent.path != path {
                 if !self.has_moved(&attempt, &path).await {
                     continue;
                 }
-                attempt.note.path.clone_from(&path);
+                attempt.intent.path.clone_from(&path);
             }
-            settled.extend(self.settle_attempt(&attempt).await?);
-            self.end(attempt).await?;
+            recovered.extend(self.recover_attempt(&attempt).await?);
+            self.remove_attempt(attempt).await?;
         }
-        Ok(settled)
+        Ok(recovered)
     }
 
-    /// Whether the volume of an attempt is at this path now, and not at the one that it had: devices are named anew at each start. It is known by
-    /// the copy of its beginning. What can't be read says nothing but that, and the attempt stays for the next start.
-    async fn has_moved(&self, attempt: &Attempt, path: &Path) -> bool {
+    /// Returns true if the attempt's volume is now at this path instead of its recorded one; device
+    /// names can change at each boot. The volume is recognised by the copy of its start. A read
+    /// error is inconclusive, so the attempt is kept for the next start.
+    async fn has_moved(&self, attempt: &HeaderAttempt, path: &Path) -> bool {
         self.find_moved(attempt, path).await.unwrap_or_else(|error| {
-            let (path, was) = (path.display(), attempt.note.path.display());
-            tracing::warn!(%path, %was, %error, "can't tell whether this is the volume whose encryption was interrupted");
+            let (path, was) = (path.display(), attempt.intent.path.display());
+            tracing::warn!(%path, %was, %error, event = "agent.interrupted_encryption_unmatched", "can't tell whether this is the volume whose encryption was interrupted");
             false
         })
     }
 
-    async fn find_moved(&self, attempt: &Attempt, path: &Path) -> Result<bool, VolumeError> {
+    async fn find_moved(&self, attempt: &HeaderAttempt, path: &Path) -> Result<bool, VolumeError> {
         let saved = attempt.header();
-        let head = match attempt.note.back {
+        let head = match attempt.intent.back {
             Some((offset, bytes)) => Some(MovedHead { offset, bytes }),
             None if !saved.exists() => None,
             None => self.head_of(&saved).await?,
         };
         let Some(head) = head else { return Ok(false) };
-        let (note, here) = (attempt.note.clone(), path.to_owned());
-        let look = move || {
+        let (intent, here) = (attempt.intent.clone(), path.to_owned());
+        let probe = move || {
             let is_at = |path: &Path| match File::open(path) {
-                Ok(volume) => match compare(&volume, head, &note) {
-                    // It is too small to be that one.
+                Ok(volume) => match compare(&volume, head, &intent) {
+                    // The device is too small to be that volume.
                     Err(error) if error.kind() == io::ErrorKind::UnexpectedEof => Ok(false),
-                    found => Ok(found? != Head::Foreign),
+                    found => Ok(found? != HeadState::Foreign),
                 },
                 Err(error) if error.kind() == io::ErrorKind::NotFound => Ok(false),
                 Err(error) => Err(error),
             };
-            Ok(is_at(&here)? && !is_at(&note.path)?)
+            Ok(is_at(&here)? && !is_at(&intent.path)?)
         };
-        self.blocking(path, look).await
+        self.blocking(path, probe).await
     }
 
-    async fn settle_attempt(&self, attempt: &Attempt) -> Result<Option<Settled>, VolumeError> {
-        let never_begun = Ok(Some(Settled::NeverBegun(attempt.plan())));
+    async fn recover_attempt(
+        &self,
+        attempt: &HeaderAttempt,
+    ) -> Result<Option<RecoveryOutcome>, VolumeError> {
+        let never_begun = Ok(Some(RecoveryOutcome::NeverBegun(attempt.plan())));
         let saved = attempt.header();
-        let head = match attempt.note.back {
+        let head = match attempt.intent.back {
             Some((offset, bytes)) => MovedHead { offset, bytes },
-            // Not begun, or complete: cryptsetup removes the file last.
+            // The attempt has not started, or is complete: cryptsetup removes the file last.
             None if !saved.exists() => return Ok(None),
             None => match self.head_of(&saved).await? {
                 Some(head) => head,
                 None => return never_begun,
             },
         };
-        let path = &attempt.note.path;
-        let seen = self.look(path).await?;
-        if self.went_on(&seen, attempt.note.volume).await? {
+        let path = &attempt.intent.path;
+        let probed = self.probe_path(path).await?;
+        if self.has_progressed(&probed, attempt.intent.volume).await? {
             return Ok(None);
         }
-        let note = attempt.note.clone();
-        let look = move || compare(&File::open(&note.path)?, head, &note);
-        match self.blocking(path, look).await? {
-            Head::Intact | Head::Used => never_begun,
-            Head::Torn if !seen.disk.users.is_empty() => {
+        let intent = attempt.intent.clone();
+        let probe = move || compare(&File::open(&intent.path)?, head, &intent);
+        match self.blocking(path, probe).await? {
+            HeadState::Intact | HeadState::Used => never_begun,
+            HeadState::Torn if !probed.disk.users.is_empty() => {
                 Err(VolumeError::Busy { path: path.clone() })
             }
-            Head::Torn if attempt.note.back.is_some() => {
-                self.put_back(path, head, seen.disk.is_file).await?;
+            HeadState::Torn if attempt.intent.back.is_some() => {
+                self.restore_head(path, head, probed.disk.is_file).await?;
                 never_begun
             }
-            Head::Torn => {
+            HeadState::Torn => {
                 self.tool.restore_header(path, &saved).await?;
-                Ok(Some(Settled::Begun(attempt.plan())))
+                Ok(Some(RecoveryOutcome::Begun(attempt.plan())))
             }
-            // Another disk goes by this name now, or worse. Nothing is written, and nothing forgotten.
-            Head::Foreign => Err(VolumeError::Leftover {
+            // Another disk now has this name, or the data is damaged. Write nothing, and keep the
+            // attempt.
+            HeadState::Foreign => Err(VolumeError::StaleAttempt {
                 path: path.clone(),
                 directory: attempt.directory.clone(),
             }),
         }
     }
 
-    /// Whether the volume has the header that was being made, and some of it was encrypted with that since: what was kept of the header
-    /// and of the data is older than both.
-    async fn went_on(&self, seen: &Seen, volume: VolumeId) -> Result<bool, VolumeError> {
-        match &seen.content {
+    /// Returns true if the volume has the new header and some data has since been encrypted with
+    /// it. The saved header and the copy of the data are then both outdated.
+    async fn has_progressed(
+        &self,
+        probed: &ProbedDisk,
+        volume: VolumeId,
+    ) -> Result<bool, VolumeError> {
+        match &probed.content {
             Content::Luks2(header) if header.uuid == volume.to_string() => {
-                match self.tool.metadata(&seen.disk.path).await {
-                    // It is whole in part only.
+                match self.tool.metadata(&probed.disk.path).await {
+                    // The header is only partly written.
                     Err(VolumeError::ToolFailed { .. }) => Ok(false),
                     Ok(now) => Ok(now.conversion().is_none() || !now.is_all_plain()),
                     Err(error) => Err(error),
@@ -299,23 +325,24 @@ impl Luks2 {
         }
     }
 
-    /// Where a header that was being made says that the beginning of the data lies. `None`, if it was not complete: then nothing has
-    /// been written over the volume.
+    /// Returns the location of the moved start of the data according to a saved header. Returns
+    /// `None` if that header is incomplete, in which case nothing has been written over the volume.
     async fn head_of(&self, saved: &Path) -> Result<Option<MovedHead>, VolumeError> {
         match self.tool.metadata(saved).await {
-            // It is not yet a header.
+            // The file is not a valid header yet.
             Err(VolumeError::ToolFailed { .. }) => Ok(None),
-            // It says that the volume is being encrypted only after the beginning of the data was copied.
+            // The header marks the volume as being encrypted only after the start of the data has
+            // been copied.
             Ok(metadata) => Ok(metadata.moved_head().filter(|_| metadata.conversion().is_some())),
             Err(error) => Err(error),
         }
     }
 }
 
-/// The file system of a volume that can be encrypted in place.
-fn plain(seen: &Seen) -> Result<FileSystem, VolumeError> {
-    let path = seen.disk.path.clone();
-    let file_system = match &seen.content {
+/// Returns the file system of a volume that can be encrypted in place.
+fn encryptable_file_system(probed: &ProbedDisk) -> Result<FileSystem, VolumeError> {
+    let path = probed.disk.path.clone();
+    let file_system = match &probed.content {
         Content::Luks2(_) | Content::DamagedLuks2 => {
             return Err(VolumeError::WrongState { path, is: "encrypted already" });
         }
@@ -326,92 +353,96 @@ fn plain(seen: &Seen) -> Result<FileSystem, VolumeError> {
         Content::Ext(file_system) => Some(*file_system),
         Content::Other => None,
     };
-    match (seen.obstacle(), file_system) {
+    match (probed.blocker(), file_system) {
         (None, Some(file_system)) => Ok(file_system),
-        (obstacle, _) => {
-            Err(VolumeError::Obstacle { path, obstacle: obstacle.unwrap_or(Obstacle::FileSystem) })
-        }
+        (obstacle, _) => Err(VolumeError::Blocked {
+            path,
+            obstacle: obstacle.unwrap_or(EncryptionBlocker::FileSystem),
+        }),
     }
 }
 
-/// The file system that begins at `at`.
+/// Reads the superblock of the file system that starts at offset `at`.
 pub(crate) fn file_system_at(volume: &File, at: u64) -> io::Result<Option<FileSystem>> {
-    let superblock = header::read(volume, at.saturating_add(SUPERBLOCK_AT), SUPERBLOCK_BYTES)?;
+    let superblock = header::read(volume, at.saturating_add(SUPERBLOCK_OFFSET), SUPERBLOCK_BYTES)?;
     Ok(FileSystem::read(&superblock))
 }
 
-/// The attempts that have not ended.
-fn attempts(work_dir: &Path) -> io::Result<Vec<Attempt>> {
+/// Returns the unfinished attempts.
+fn attempts(work_dir: &Path) -> io::Result<Vec<HeaderAttempt>> {
     if !StdFs.exists(work_dir)? {
         return Ok(Vec::new());
     }
     let mut attempts = Vec::new();
     for name in StdFs.read_dir(work_dir)? {
         let directory = work_dir.join(name);
-        let file = directory.join(NOTE);
-        // Without its note nothing was begun; whoever tries again with the same id makes it anew.
+        let file = directory.join(INTENT_FILE);
+        // Without an intent record nothing was started. A retry with the same id recreates the
+        // directory.
         if !StdFs.exists(&file)? {
             continue;
         }
         match serde_json::from_slice(&StdFs.read_file(&file)?) {
-            Ok(note) => attempts.push(Attempt { directory, note }),
-            // Of which disk it is can't be told: no other one is to wait for it. What is on a disk is seen there.
+            Ok(intent) => attempts.push(HeaderAttempt { directory, intent }),
+            // The record's disk is unknown, so it must not block other disks. A disk's actual state
+            // is read from the disk itself.
             Err(error) => tracing::warn!(
                 path = %file.display(), %error,
-                "the record of an interrupted encryption is damaged, and was not changed: remove it once all disks can be read"
+                event = "agent.encryption_record_damaged", "the record of an interrupted encryption is damaged, and was not changed: remove it once all disks can be read"
             ),
         }
     }
     Ok(attempts)
 }
 
-/// What the beginning of a volume is, compared with the copy at its end.
+/// The state of the start of a volume, compared with the copy at its end.
 #[derive(Debug, PartialEq, Eq)]
-enum Head {
-    /// The same: nothing was written over it.
+enum HeadState {
+    /// Identical to the copy: nothing has overwritten it.
     Intact,
-    /// Partly the header, and the copy is that of the file system.
+    /// Partly overwritten by the header, and the copy is that of the file system.
     Torn,
-    /// A file system that was used since the copy was made, or made since.
+    /// A file system that has been used or created since the copy was made.
     Used,
-    /// There is no such copy, or something else was written there.
+    /// The copy is missing, or something else has been written there.
     Foreign,
 }
 
-fn compare(volume: &File, head: MovedHead, note: &Note) -> io::Result<Head> {
+fn compare(volume: &File, head: MovedHead, intent: &IntentRecord) -> io::Result<HeadState> {
     let superblock =
-        |at: u64| header::read(volume, at.saturating_add(SUPERBLOCK_AT), SUPERBLOCK_BYTES);
+        |at: u64| header::read(volume, at.saturating_add(SUPERBLOCK_OFFSET), SUPERBLOCK_BYTES);
     let copied = superblock(head.offset)?;
     let file_system = FileSystem::read(&copied);
-    if file_system.is_none_or(|copied| hex::encode(copied.uuid) != note.file_system) {
-        return Ok(Head::Foreign);
+    if file_system.is_none_or(|copied| hex::encode(copied.uuid) != intent.file_system) {
+        return Ok(HeadState::Foreign);
     }
     if is_copied(volume, head)? {
-        return Ok(Head::Intact);
+        return Ok(HeadState::Intact);
     }
     let now = superblock(0)?;
-    // Whoever mounts, checks or makes a file system writes its superblock. A header that was cut short has not come to it, or has
-    // written zeros over it.
-    if now == copied || header::first_uuid(volume)? == Some(note.volume.to_string()) {
-        Ok(Head::Torn)
+    // Mounting, checking or creating a file system writes its superblock. A partly written header
+    // has either not reached the superblock or has zeroed it.
+    if now == copied || header::first_uuid(volume)? == Some(intent.volume.to_string()) {
+        Ok(HeadState::Torn)
     } else if FileSystem::read(&now).is_some() {
-        Ok(Head::Used)
+        Ok(HeadState::Used)
     } else {
-        Ok(Head::Foreign)
+        Ok(HeadState::Foreign)
     }
 }
 
-/// Whether the beginning equals its copy.
+/// Returns true if the start of the volume equals its copy.
 fn is_copied(volume: &File, head: MovedHead) -> io::Result<bool> {
     let mut at = 0_u64;
     while at < head.bytes {
-        let here = header::read(volume, at, CHUNK)?;
-        let there = header::read(volume, head.offset.saturating_add(at), CHUNK)?;
-        let rest = usize::try_from(head.bytes.saturating_sub(at)).unwrap_or(CHUNK).min(CHUNK);
+        let here = header::read(volume, at, CHUNK_BYTES)?;
+        let there = header::read(volume, head.offset.saturating_add(at), CHUNK_BYTES)?;
+        let rest =
+            usize::try_from(head.bytes.saturating_sub(at)).unwrap_or(CHUNK_BYTES).min(CHUNK_BYTES);
         if here.get(..rest) != there.get(..rest) {
             return Ok(false);
         }
-        at = at.saturating_add(CHUNK as u64);
+        at = at.saturating_add(CHUNK_BYTES as u64);
     }
     Ok(true)
 }

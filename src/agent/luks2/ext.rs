@@ -1,20 +1,21 @@
-//! The superblock of ext2, ext3 and ext4: where the file system ends, and whether it was unmounted.
+//! Parses the superblock of ext2, ext3 and ext4, for the file system's size and whether it was
+//! unmounted cleanly.
 
 use super::header::number;
 
-/// Where the superblock lies.
-pub(super) const SUPERBLOCK_AT: u64 = 1024;
-/// How long it is.
+/// Offset of the superblock, in bytes.
+pub(super) const SUPERBLOCK_OFFSET: u64 = 1024;
+/// Size of the superblock, in bytes.
 pub(super) const SUPERBLOCK_BYTES: usize = 1024;
 const MAGIC: u16 = 0xef53;
 /// State: unmounted cleanly, and without known errors.
 const CLEAN: u16 = 1;
 /// Incompatible feature: the journal has to be replayed.
-const TO_RECOVER: u32 = 0x4;
+const INCOMPAT_RECOVER: u32 = 0x4;
 /// Incompatible feature: block numbers have 64 bits.
-const WIDE: u32 = 0x80;
+const INCOMPAT_64BIT: u32 = 0x80;
 
-/// A file system of this family.
+/// An ext2, ext3 or ext4 file system.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub(crate) struct FileSystem {
     pub(super) bytes: u64,
@@ -23,7 +24,7 @@ pub(crate) struct FileSystem {
 }
 
 impl FileSystem {
-    /// Reads a superblock.
+    /// Parses a superblock. Returns `None` if it is not valid.
     pub(super) fn read(superblock: &[u8]) -> Option<Self> {
         let half = |at| number::<2>(superblock, at).map(u16::from_le_bytes);
         let word = |at| number::<4>(superblock, at).map(u32::from_le_bytes);
@@ -31,13 +32,13 @@ impl FileSystem {
             return None;
         }
         let features = word(96)?;
-        let high = if features & WIDE == 0 { 0 } else { word(0x150)? };
+        let high = if features & INCOMPAT_64BIT == 0 { 0 } else { word(0x150)? };
         let blocks = u64::from(high) << 32 | u64::from(word(4)?);
         // Blocks of 1 KiB to 64 KiB.
         let block_bytes = word(24).filter(|log| *log <= 6).map(|log| 1024_u64 << log)?;
         Some(Self {
             bytes: blocks.checked_mul(block_bytes)?,
-            clean: half(58)? == CLEAN && features & TO_RECOVER == 0,
+            clean: half(58)? == CLEAN && features & INCOMPAT_RECOVER == 0,
             uuid: number(superblock, 104)?,
         })
     }
@@ -59,7 +60,7 @@ mod tests {
     }
 
     #[test]
-    fn the_size_counts_blocks_beyond_32_bits_only_where_the_file_system_has_them() {
+    fn high_block_count_is_used_only_with_the_64bit_feature() {
         let mut block = superblock();
         assert_eq!(FileSystem::read(&block).unwrap().bytes, 40_960);
         block[96] = 0x80;
@@ -77,7 +78,7 @@ mod tests {
     }
 
     #[test]
-    fn what_is_no_superblock_is_none() {
+    fn invalid_superblock_is_rejected() {
         for (at, value) in [(56, 0), (24, 7)] {
             let mut block = superblock();
             block[at] = value;

@@ -1,12 +1,14 @@
-//! Finishes an encryption that cryptsetup 2.6 can't finish itself.
+//! Finishes an encryption that cryptsetup 2.6 cannot finish itself.
 //!
-//! When the last piece is encrypted, cryptsetup writes so into the header, wipes the copy of the beginning at the end of the volume (16 MiB,
-//! which takes a while), and then takes the requirement from the header. Killed in between, it can neither repair nor resume: it
-//! counts the last piece as not done, and fails to plan it. Everything is encrypted then, and only the header says that something
-//! is under way.
+//! After encrypting the last hotzone, cryptsetup records that in the header, wipes the copy of the
+//! start at the end of the volume (16 MiB, which takes a while), and then removes the requirement
+//! flag from the header. If it is killed in between, it can neither repair nor resume: it counts
+//! the last hotzone as not done, and fails to plan it. All data is encrypted at that point, and
+//! only the header still shows an encryption in progress.
 //!
-//! So the header is copied to a file, what belongs to the conversion is taken out there, and cryptsetup reads it (checksums, slots,
-//! digests) and puts it back itself. The slots stay byte for byte as they are.
+//! The agent therefore copies the header to a file and removes the re-encryption metadata there.
+//! cryptsetup then validates the file (checksums, slots, digests) and restores it to the volume.
+//! The key slots stay unchanged byte for byte.
 
 use std::fs::{DirBuilder, File};
 use std::io;
@@ -17,19 +19,20 @@ use holdfast_core::crypto::system_rng;
 use rand::RngCore as _;
 
 use super::metadata::MovedHead;
-use super::{Luks2, Opened, header};
+use super::{Luks2, Luks2Volume, header};
 use crate::VolumeError;
 
-/// How much is overwritten at a time.
-const CHUNK: u64 = 1024 * 1024;
+/// Bytes overwritten at a time.
+const CHUNK_BYTES: u64 = 1024 * 1024;
 
 impl Luks2 {
-    /// Finishes it. The key of the volume has been tried before.
-    pub(super) async fn finish(&self, volume: &Opened) -> Result<(), VolumeError> {
+    /// Finishes the encryption. The caller has already tested the volume's key.
+    pub(super) async fn finish(&self, volume: &Luks2Volume) -> Result<(), VolumeError> {
         let what = "encrypt the volume";
-        let unexpected = |why: &str| VolumeError::ToolGarbled { what, why: why.to_owned() };
+        let unexpected =
+            |why: &str| VolumeError::UnexpectedToolOutput { what, why: why.to_owned() };
         let Some((json, header_bytes)) = volume.metadata.finished() else {
-            return Err(unexpected("the header of an encryption that is complete looks different"));
+            return Err(unexpected("the header does not show a completed encryption"));
         };
         let path = &volume.disk.path;
         let file = self.options.work_dir.join(format!("finish-{}.header", volume.id));
@@ -37,8 +40,8 @@ impl Luks2 {
         let copy = move || {
             let copied = header::read(&File::open(from)?, 0, header_bytes)?;
             let edited = header::with_json(copied, &json)
-                .ok_or_else(|| io::Error::other("its header has not the length that it says"))?;
-            write_anew(&to, &edited)
+                .ok_or_else(|| io::Error::other("its header does not have the declared length"))?;
+            overwrite_file(&to, &edited)
         };
         self.blocking(path, copy).await?;
         let edited = self.tool.metadata(&file).await?;
@@ -56,7 +59,7 @@ impl Luks2 {
     }
 }
 
-fn write_anew(path: &Path, bytes: &[u8]) -> io::Result<()> {
+fn overwrite_file(path: &Path, bytes: &[u8]) -> io::Result<()> {
     if let Some(directory) = path.parent() {
         DirBuilder::new().recursive(true).mode(0o700).create(directory)?;
     }
@@ -66,19 +69,20 @@ fn write_anew(path: &Path, bytes: &[u8]) -> io::Result<()> {
     file.sync_all()
 }
 
-/// Overwrites what is left of the beginning of the data at the end of the volume, as cryptsetup does.
+/// Overwrites the leftover copy of the start of the data at the end of the volume, as cryptsetup
+/// does.
 fn wipe(path: &Path, head: MovedHead, is_file: bool) -> io::Result<()> {
     let mut options = File::options();
     options.write(true);
     if !is_file {
-        // Of a device: only if nobody has mounted or mapped it.
+        // Open a block device exclusively, which fails if it is mounted or mapped.
         options.custom_flags(i32::try_from(rustix::fs::OFlags::EXCL.bits()).unwrap_or(0));
     }
     let volume = options.open(path)?;
     let mut rng = system_rng();
     let mut at = 0;
     while at < head.bytes {
-        let bytes = CHUNK.min(head.bytes.saturating_sub(at));
+        let bytes = CHUNK_BYTES.min(head.bytes.saturating_sub(at));
         let mut noise = vec![0; usize::try_from(bytes).map_err(io::Error::other)?];
         rng.fill_bytes(&mut noise);
         volume.write_all_at(&noise, head.offset.saturating_add(at))?;

@@ -1,7 +1,8 @@
-//! What a device or file holds, as far as its first bytes tell: a LUKS2 header, a file system, something else.
+//! Probes the first bytes of a device or file for a LUKS2 header, a file system or something else.
 //!
-//! cryptsetup's JSON says everything about a LUKS2 volume but its UUID and its labels; these stand in the binary header (LUKS2 On-Disk
-//! Format Specification, section 2.1), which has two copies with a checksum each.
+//! cryptsetup's JSON contains everything about a LUKS2 volume except its UUID and labels. These are
+//! in the binary header (LUKS2 On-Disk Format Specification, section 2.1), which has two copies,
+//! each with a checksum.
 
 use std::fs::File;
 use std::io;
@@ -9,18 +10,18 @@ use std::os::unix::fs::FileExt as _;
 
 use sha2::{Digest as _, Sha256};
 
-use super::ext::{FileSystem, SUPERBLOCK_AT, SUPERBLOCK_BYTES};
+use super::ext::{FileSystem, SUPERBLOCK_BYTES, SUPERBLOCK_OFFSET};
 
 const FIRST_MAGIC: &[u8] = b"LUKS\xba\xbe";
 const SECOND_MAGIC: &[u8] = b"SKUL\xba\xbe";
 const BITLOCKER_MAGIC: &[u8] = b"-FVE-FS-";
-/// The sizes that a header can have; its second copy follows at once.
+/// The valid header sizes. The second copy immediately follows the first.
 const HEADER_BYTES: [u64; 9] =
     [0x4000, 0x8000, 0x1_0000, 0x2_0000, 0x4_0000, 0x8_0000, 0x10_0000, 0x20_0000, 0x40_0000];
-/// The binary part of a header.
+/// Size of the binary part of a header.
 const BINARY_BYTES: usize = 4096;
 
-/// What is in the binary header and not in the JSON.
+/// The fields of the binary header that are not in the JSON.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub(super) struct Header {
     pub(super) uuid: String,
@@ -28,11 +29,11 @@ pub(super) struct Header {
     sequence: u64,
 }
 
-/// What a device or file holds.
+/// The content type of a device or file.
 #[derive(Debug)]
 pub(super) enum Content {
     Luks2(Header),
-    /// There is the beginning of a LUKS2 header, or its second copy, and no whole one.
+    /// The start of a LUKS2 header or of its second copy is present, but no intact copy.
     DamagedLuks2,
     Luks1,
     BitLocker,
@@ -40,35 +41,37 @@ pub(super) enum Content {
     Other,
 }
 
-/// Looks at it.
+/// Determines the content type of a device or file.
 pub(super) fn probe(file: &File) -> io::Result<Content> {
     let begin = read(file, 0, BINARY_BYTES)?;
     match (begin.get(..6), number::<2>(&begin, 6).map(u16::from_be_bytes)) {
         (Some(FIRST_MAGIC), Some(1)) => return Ok(Content::Luks1),
         (Some(FIRST_MAGIC), _) => {
-            return Ok(whole_header(file)?.map_or(Content::DamagedLuks2, Content::Luks2));
+            return Ok(intact_header(file)?.map_or(Content::DamagedLuks2, Content::Luks2));
         }
         _ => {}
     }
     if begin.get(3..11) == Some(BITLOCKER_MAGIC) {
         return Ok(Content::BitLocker);
     }
-    let superblock = read(file, SUPERBLOCK_AT, SUPERBLOCK_BYTES)?;
+    let superblock = read(file, SUPERBLOCK_OFFSET, SUPERBLOCK_BYTES)?;
     if let Some(file_system) = FileSystem::read(&superblock) {
         return Ok(Content::Ext(file_system));
     }
-    // Only now: a second copy may be left over behind the beginning of a file system that was made later.
-    Ok(whole_header(file)?.map_or(Content::Other, Content::Luks2))
+    // Check this last: a second header copy may be left over inside a file system that was created
+    // later.
+    Ok(intact_header(file)?.map_or(Content::Other, Content::Luks2))
 }
 
-/// The UUID in the first sector, if a LUKS2 header begins there, whatever has become of the rest of it.
+/// Returns the UUID in the first sector if a LUKS2 header starts there, even if the rest of the
+/// header is damaged.
 pub(super) fn first_uuid(file: &File) -> io::Result<Option<String>> {
     let sector = read(file, 0, 512)?;
     Ok(if sector.starts_with(FIRST_MAGIC) { text(&sector, 168, 40) } else { None })
 }
 
-/// The newer of the copies that are whole.
-fn whole_header(file: &File) -> io::Result<Option<Header>> {
+/// Returns the newer of the intact header copies.
+fn intact_header(file: &File) -> io::Result<Option<Header>> {
     let mut found = read_copy(file, 0, FIRST_MAGIC)?;
     for at in HEADER_BYTES {
         let second = read_copy(file, at, SECOND_MAGIC)?;
@@ -91,7 +94,7 @@ fn read_copy(file: &File, at: u64, magic: &[u8]) -> io::Result<Option<Header>> {
     Ok(decode(whole, bytes))
 }
 
-/// The fields of a copy whose checksum is right.
+/// Decodes a header copy. Returns `None` if its checksum is wrong.
 fn decode(mut copy: Vec<u8>, bytes: u64) -> Option<Header> {
     if copy.len() as u64 != bytes || text(&copy, 72, 32)? != "sha256" {
         return None;
@@ -109,12 +112,13 @@ fn decode(mut copy: Vec<u8>, bytes: u64) -> Option<Header> {
     })
 }
 
-/// A whole header with other JSON in both copies. `None`, if there is no room for it or the header is not whole.
+/// Returns the header with `json` in both copies. Returns `None` if the JSON does not fit or the
+/// header is incomplete.
 pub(super) fn with_json(mut header: Vec<u8>, json: &str) -> Option<Vec<u8>> {
     let bytes = usize::try_from(u64::from_be_bytes(number(&header, 8)?)).ok()?;
     let area = bytes.checked_sub(BINARY_BYTES)?;
     let mut text = json.as_bytes().to_vec();
-    // The JSON ends with a zero byte, at least.
+    // The JSON must be followed by at least one zero byte.
     if text.len() >= area {
         return None;
     }
@@ -131,7 +135,7 @@ pub(super) fn with_json(mut header: Vec<u8>, json: &str) -> Option<Vec<u8>> {
     Some(header)
 }
 
-/// Bytes from `at`; fewer, where the file ends before.
+/// Reads `bytes` bytes at offset `at`, or fewer at the end of the file.
 pub(super) fn read(file: &File, at: u64, bytes: usize) -> io::Result<Vec<u8>> {
     let mut read = vec![0; bytes];
     let mut filled = 0_usize;
@@ -147,12 +151,12 @@ pub(super) fn read(file: &File, at: u64, bytes: usize) -> io::Result<Vec<u8>> {
     Ok(read)
 }
 
-/// `N` bytes of a field.
+/// Returns the `N` bytes at offset `at`.
 pub(super) fn number<const N: usize>(bytes: &[u8], at: usize) -> Option<[u8; N]> {
     bytes.get(at..at.checked_add(N)?)?.try_into().ok()
 }
 
-/// Text that ends with its field or with a zero byte.
+/// Reads a string that ends at the first zero byte or at the end of its field.
 fn text(bytes: &[u8], at: usize, length: usize) -> Option<String> {
     let field = bytes.get(at..at.checked_add(length)?)?;
     let field = field.split(|byte| *byte == 0).next()?;
@@ -165,7 +169,7 @@ mod tests {
 
     use super::*;
 
-    /// A copy of a header of the smallest size.
+    /// Builds a header copy of the smallest size.
     fn copy(magic: &[u8], sequence: u64, subsystem: &str) -> Vec<u8> {
         let mut copy = vec![0; 0x4000];
         copy[..6].copy_from_slice(magic);
@@ -187,7 +191,7 @@ mod tests {
     }
 
     #[test]
-    fn of_two_whole_copies_the_newer_one_counts_and_of_one_that_one() {
+    fn newest_intact_header_copy_is_used() {
         let (first, second) = (copy(FIRST_MAGIC, 4, "old"), copy(SECOND_MAGIC, 5, "new"));
         let Content::Luks2(header) = probe(&file(&[&first, &second])).unwrap() else { panic!() };
         assert_eq!(header.subsystem, "new");
@@ -203,7 +207,7 @@ mod tests {
     }
 
     #[test]
-    fn what_is_cut_short_or_damaged_is_said_to_be_damaged_and_nothing_worse() {
+    fn truncated_or_corrupt_header_is_reported_as_damaged() {
         let mut damaged = copy(FIRST_MAGIC, 4, "");
         damaged[5000] = 1;
         assert!(matches!(probe(&file(&[&damaged, &damaged])).unwrap(), Content::DamagedLuks2));

@@ -1,8 +1,9 @@
-//! Adds, proves and removes recovery keys.
+//! Adds, verifies and removes recovery keys.
 //!
-//! A key is added in four steps: our token is written, which names no slot yet; the key is added, and its slot bears our mark; the slot
-//! is preferred; the token is bound to it. A removal begins with the slot. Wherever that is interrupted, [`Luks2::settle_volume`] sees
-//! from the header alone how far it went.
+//! A key is added in four steps: the agent's token is written without a slot; the key is added to a
+//! slot that carries the agent's marker; the slot is given priority; and the token is bound to the
+//! slot. A removal starts with the slot. After an interruption at any point,
+//! [`Luks2::recover_volume`] determines from the header alone how far the operation got.
 
 use std::fs::File;
 use std::path::Path;
@@ -10,39 +11,46 @@ use std::path::Path;
 use holdfast_core::domain::{ProtectorId, ProtectorKind, RecoveryKey};
 
 use super::header;
-use super::metadata::Full;
-use super::own::{self, OwnKey, Place};
-use super::token::{OwnToken, TOKEN_BYTES, mark, read_label};
+use super::metadata::JsonAreaFull;
+use super::own::{self, KeyLocation, OwnKey};
+use super::token::{MAX_TOKEN_BYTES, OwnToken, marker_iterations, read_label};
 use super::tool::NewSlot;
-use super::{Luks2, Opened};
+use super::{Luks2, Luks2Volume};
 use crate::VolumeError;
-use crate::volume::{Fingerprint, KeyName, Obstacle, Proof, Settled, Standing, UnlockSecret};
+use crate::volume::{
+    EncryptionBlocker, Fingerprint, KeyName, KeyStatus, KeyVerification, RecoveryOutcome,
+    UnlockSecret,
+};
 
-/// Where the next recovery key goes.
-pub(super) struct Room {
+/// The key slot and token number for the next recovery key.
+pub(super) struct KeyPlacement {
     slot: u8,
     token: u8,
 }
 
-impl Opened {
-    /// Room for another key with a token of so many bytes, or why there is none.
-    pub(super) fn room(&self, token_bytes: usize) -> Result<Room, VolumeError> {
+impl Luks2Volume {
+    /// Finds a free slot and token for another key whose token has `token_bytes` bytes, or returns
+    /// why there is no space.
+    pub(super) fn find_placement(&self, token_bytes: usize) -> Result<KeyPlacement, VolumeError> {
         self.not_converting()?;
         let path = || self.disk.path.clone();
         if self.disk.read_only {
-            return Err(VolumeError::Obstacle { path: path(), obstacle: Obstacle::ReadOnly });
+            return Err(VolumeError::Blocked {
+                path: path(),
+                obstacle: EncryptionBlocker::ReadOnly,
+            });
         }
         let slot = self.free_slot(token_bytes)?;
         let token = self.metadata.free_tokens().next();
         let token = token.ok_or_else(|| VolumeError::NoFreeToken { path: path() })?;
-        Ok(Room { slot, token })
+        Ok(KeyPlacement { slot, token })
     }
 
     fn free_slot(&self, token_bytes: usize) -> Result<u8, VolumeError> {
         let path = || self.disk.path.clone();
         let (_, slot) = self.metadata.free_slots();
         let slot = slot.ok_or_else(|| VolumeError::NoFreeSlot { path: path() })?;
-        self.metadata.takes(token_bytes).map_err(|Full { left, needed }| {
+        self.metadata.check_space(token_bytes).map_err(|JsonAreaFull { left, needed }| {
             VolumeError::HeaderFull { path: path(), left, needed }
         })?;
         Ok(slot)
@@ -57,47 +65,52 @@ impl Luks2 {
         key: &RecoveryKey,
         name: KeyName,
     ) -> Result<(), VolumeError> {
-        of_luks2(key)?;
-        let mut volume = self.opened(path).await?;
+        require_luks2_key(key)?;
+        let mut volume = self.read_volume(path).await?;
         let path = &volume.disk.path.clone();
         if let Ok(known) = volume.own(name.id) {
-            let taken_back = self.take_back_slots(&volume, key).await?;
-            if taken_back.contains(&name) {
+            let reclaimed = self.reclaim_slots(&volume, key).await?;
+            if reclaimed.contains(&name) {
                 return Ok(());
             }
             let Some(token) = known.token.filter(|_| known.slot().is_none()) else {
                 let is = "protected by a key of that id already";
                 return Err(VolumeError::WrongState { path: path.clone(), is });
             };
-            // A person has removed its slot, or has put another key into it. What is left of it would stand in the way for ever.
+            // A user has removed the key's slot, or has put another key into it. The leftover token
+            // would block this key permanently.
             self.tool.remove_token(path, token).await?;
-            volume = self.opened(path).await?;
+            volume = self.read_volume(path).await?;
         }
-        let Room { slot, token } = volume.room(TOKEN_BYTES)?;
+        let KeyPlacement { slot, token } = volume.find_placement(MAX_TOKEN_BYTES)?;
         let own = OwnToken::new(name);
         self.tool.write_token(path, token, &own.json(&[]), false).await?;
-        let new_slot = NewSlot { slot, iterations: mark(name.id) };
+        let new_slot = NewSlot { slot, iterations: marker_iterations(name.id) };
         let new = key.expose_secret().as_bytes();
         if let Err(error) = self.tool.add_key(path, unlock, new, Some(&new_slot)).await {
-            // What was done is seen from the header. If that can't be read either, it is settled at the next start.
-            drop(self.settle_volume(path).await);
+            // Recover according to the header. If that cannot be read either, recovery happens at
+            // the next start.
+            drop(self.recover_volume(path).await);
             return Err(error);
         }
         self.tool.prefer_slot(path, slot).await?;
         self.tool.write_token(path, token, &own.json(&[slot]), true).await
     }
 
-    /// Takes those slots back that somebody has changed and that this key opens, which they were made for: they can be removed then, like
-    /// any other of ours. Says which keys they are of.
-    pub(super) async fn take_back_slots(
+    /// Reclaims externally changed slots that were created for this key and that it still unlocks,
+    /// so that they can be removed like the agent's other slots. Returns the names of the reclaimed
+    /// keys.
+    pub(super) async fn reclaim_slots(
         &self,
-        volume: &Opened,
+        volume: &Luks2Volume,
         key: &RecoveryKey,
     ) -> Result<Vec<KeyName>, VolumeError> {
         let path = &volume.disk.path;
         let mut taken = Vec::new();
         for own in volume.own_keys() {
-            let (Place::Changed(slot), Some(number)) = (own.place, own.token) else { continue };
+            let (KeyLocation::Changed(slot), Some(number)) = (own.location, own.token) else {
+                continue;
+            };
             let key = key.expose_secret().as_bytes();
             match self.tool.test_secret(path, Some(slot), key).await {
                 Err(VolumeError::WrongSecret { .. }) => continue,
@@ -116,7 +129,7 @@ impl Luks2 {
         path: &Path,
         unlock: &UnlockSecret,
     ) -> Result<(), VolumeError> {
-        let volume = self.opened(path).await?;
+        let volume = self.read_volume(path).await?;
         self.tool.test_secret(&volume.disk.path, None, unlock.expose_secret()).await
     }
 
@@ -126,29 +139,30 @@ impl Luks2 {
         unlock: &UnlockSecret,
         new: &UnlockSecret,
     ) -> Result<(), VolumeError> {
-        let volume = self.opened(path).await?;
+        let volume = self.read_volume(path).await?;
         volume.not_converting()?;
         volume.free_slot(0)?;
         self.tool.add_key(&volume.disk.path, unlock, new.expose_secret(), None).await
     }
 
-    pub(super) async fn prove_key(
+    pub(super) async fn verify_slot_key(
         &self,
         path: &Path,
         key: &RecoveryKey,
         name: KeyName,
-    ) -> Result<Proof, VolumeError> {
-        of_luks2(key)?;
-        let volume = self.opened(path).await?;
+    ) -> Result<KeyVerification, VolumeError> {
+        require_luks2_key(key)?;
+        let volume = self.read_volume(path).await?;
         let own = volume.own(name.id)?;
-        let not_proven = || VolumeError::NotProven { id: name.id, path: volume.disk.path.clone() };
-        let slot = own.slot().filter(|_| own.name == name).ok_or_else(not_proven)?;
+        let verification_failed =
+            || VolumeError::VerificationFailed { id: name.id, path: volume.disk.path.clone() };
+        let slot = own.slot().filter(|_| own.name == name).ok_or_else(verification_failed)?;
         match self.tool.test_key(&volume.disk.path, slot, key).await {
-            Err(VolumeError::WrongSecret { .. }) => return Err(not_proven()),
+            Err(VolumeError::WrongSecret { .. }) => return Err(verification_failed()),
             other => other?,
         }
         let fingerprint = self.fingerprint_slot(&volume, slot).await?;
-        Ok(Proof::new(volume.id, name, fingerprint))
+        Ok(KeyVerification::new(volume.id, name, fingerprint))
     }
 
     pub(super) async fn fingerprint_key(
@@ -156,16 +170,16 @@ impl Luks2 {
         path: &Path,
         id: ProtectorId,
     ) -> Result<Fingerprint, VolumeError> {
-        let volume = self.opened(path).await?;
+        let volume = self.read_volume(path).await?;
         match volume.own(id)?.slot() {
             Some(slot) => self.fingerprint_slot(&volume, slot).await,
-            None => Err(VolumeError::NotProven { id, path: volume.disk.path }),
+            None => Err(VolumeError::VerificationFailed { id, path: volume.disk.path }),
         }
     }
 
     async fn fingerprint_slot(
         &self,
-        volume: &Opened,
+        volume: &Luks2Volume,
         slot: u8,
     ) -> Result<Fingerprint, VolumeError> {
         let path = volume.disk.path.clone();
@@ -183,23 +197,23 @@ impl Luks2 {
         &self,
         path: &Path,
         old: ProtectorId,
-        proof: &Proof,
+        verification: &KeyVerification,
         key: &RecoveryKey,
     ) -> Result<(), VolumeError> {
-        of_luks2(key)?;
-        let volume = self.opened(path).await?;
+        require_luks2_key(key)?;
+        let volume = self.read_volume(path).await?;
         volume.not_converting()?;
         let path = &volume.disk.path;
-        let kept = |why| VolumeError::Kept { id: old, path: path.clone(), why };
+        let kept = |why| VolumeError::RemovalRefused { id: old, path: path.clone(), why };
         let old_key = volume.own(old)?;
-        let new_slot = self.proven(&volume, proof).await.map_err(kept)?;
-        let old_slot = match old_key.place {
-            Place::Slot { number, .. } => number,
-            Place::Changed(_) => return Err(kept("somebody has changed its slot")),
-            Place::Nowhere => return self.settle_volume(path).await.map(drop),
+        let new_slot = self.verified_slot(&volume, verification).await.map_err(kept)?;
+        let old_slot = match old_key.location {
+            KeyLocation::Slot { number, .. } => number,
+            KeyLocation::Changed(_) => return Err(kept("its slot was changed outside the agent")),
+            KeyLocation::NoSlot => return self.recover_volume(path).await.map(drop),
         };
         if new_slot == old_slot {
-            return Err(kept("it is the one that is proven"));
+            return Err(kept("it is the verified key itself"));
         }
         let opening = volume.metadata.opening_slots();
         if !opening.contains(&new_slot) || opening.len() < 2 {
@@ -207,11 +221,12 @@ impl Luks2 {
         }
         match self.tool.test_key(path, new_slot, key).await {
             Err(VolumeError::WrongSecret { .. }) => {
-                return Err(kept("the key given is not the one that is proven"));
+                return Err(kept("the key given is not the verified key"));
             }
             other => other?,
         }
-        // cryptsetup itself tries the key on the other slots once more, and takes the slot out of its token.
+        // cryptsetup itself tests the key against the other slots again, and removes the slot from
+        // its token.
         self.tool.kill_slot(path, old_slot, key).await?;
         let token = old_key.token.filter(|token| volume.metadata.slots_of(*token) == [old_slot]);
         match token {
@@ -220,54 +235,65 @@ impl Luks2 {
         }
     }
 
-    /// The key that a proof is of, if it still is as it was proven.
-    async fn proven(&self, volume: &Opened, proof: &Proof) -> Result<u8, &'static str> {
-        if proof.volume() != volume.id {
-            return Err("the proof is of another volume");
+    /// Returns the slot of the verified key, if that slot is unchanged since the verification.
+    async fn verified_slot(
+        &self,
+        volume: &Luks2Volume,
+        verification: &KeyVerification,
+    ) -> Result<u8, &'static str> {
+        if verification.volume() != volume.id {
+            return Err("the verified key belongs to another volume");
         }
-        let own = volume.own(proof.key().id).ok();
-        let own = own.filter(|own| own.name == proof.key() && own.standing() == Standing::Present);
+        let own = volume.own(verification.key().id).ok();
+        let own =
+            own.filter(|own| own.name == verification.key() && own.status() == KeyStatus::Present);
         let slot = own.and_then(|own| own.slot());
-        let slot = slot.ok_or("the key that was proven is not there any more")?;
+        let slot = slot.ok_or("the verified key is no longer on the volume")?;
         match self.fingerprint_slot(volume, slot).await {
-            Ok(now) if now == proof.fingerprint() => Ok(slot),
-            Ok(_) => Err("the slot of the key that was proven has changed since"),
-            Err(_) => Err("the slot of the key that was proven can't be read"),
+            Ok(now) if now == verification.fingerprint() => Ok(slot),
+            Ok(_) => Err("the slot of the verified key has changed"),
+            Err(_) => Err("the slot of the verified key can't be read"),
         }
     }
 
-    /// Finishes or takes back what was interrupted. Adds and removes tokens, and no key slot.
-    pub(super) async fn settle_volume(&self, path: &Path) -> Result<Vec<Settled>, VolumeError> {
+    /// Completes or rolls back interrupted operations. Adds and removes tokens, but never key
+    /// slots.
+    pub(super) async fn recover_volume(
+        &self,
+        path: &Path,
+    ) -> Result<Vec<RecoveryOutcome>, VolumeError> {
         self.tool.check().await?;
-        let mut settled = self.settle_attempts(path).await?;
-        let volume = match self.opened(path).await {
-            // Nothing to do for whoever put keys into headers.
-            Err(VolumeError::WrongState { .. }) => return Ok(settled),
+        let mut recovered = self.recover_attempts(path).await?;
+        let volume = match self.read_volume(path).await {
+            // The volume has no LUKS2 header, so there are no keys to recover.
+            Err(VolumeError::WrongState { .. }) => return Ok(recovered),
             other => other?,
         };
         if volume.metadata.conversion().is_some() {
-            return Ok(settled);
+            return Ok(recovered);
         }
         let mut tokens = volume.metadata.free_tokens();
         let path = &volume.disk.path;
         for own in volume.own_keys() {
-            settled.extend(self.settle_key(path, &own, &mut tokens).await?);
+            recovered.extend(self.recover_key(path, &own, &mut tokens).await?);
         }
-        // Only when the token is there: until then the label stands for it.
+        // Clear the label only after the token exists: until then, the label substitutes for the
+        // token.
         if read_label(&volume.header.subsystem).is_some() {
             self.tool.set_subsystem(path, "").await?;
         }
-        Ok(settled)
+        Ok(recovered)
     }
 
-    /// Writes the token of a key anew if a slot without any bears its mark.
-    pub(super) async fn write_token_again(
+    /// Rewrites a key's token if a slot without a token carries the key's marker. Returns true if
+    /// it did.
+    pub(super) async fn rewrite_token(
         &self,
         path: &Path,
         name: KeyName,
     ) -> Result<bool, VolumeError> {
-        let volume = self.opened(path).await?;
-        let Some(slot) = own::nameless(&volume.metadata, name.id) else { return Ok(false) };
+        let volume = self.read_volume(path).await?;
+        let Some(slot) = own::tokenless_slot(&volume.metadata, name.id) else { return Ok(false) };
         let path = &volume.disk.path;
         let token = volume.metadata.free_tokens().next();
         let token = token.ok_or_else(|| VolumeError::NoFreeToken { path: path.clone() })?;
@@ -276,38 +302,38 @@ impl Luks2 {
         Ok(true)
     }
 
-    async fn settle_key(
+    async fn recover_key(
         &self,
         path: &Path,
         own: &OwnKey,
         free_tokens: &mut impl Iterator<Item = u8>,
-    ) -> Result<Option<Settled>, VolumeError> {
-        let Place::Slot { number, bound, preferred } = own.place else {
-            let Some(token) = own.token.filter(|_| own.place == Place::Nowhere) else {
+    ) -> Result<Option<RecoveryOutcome>, VolumeError> {
+        let KeyLocation::Slot { number, bound, preferred } = own.location else {
+            let Some(token) = own.token.filter(|_| own.location == KeyLocation::NoSlot) else {
                 return Ok(None);
             };
             self.tool.remove_token(path, token).await?;
-            return Ok(Some(Settled::NoSlot(own.name)));
+            return Ok(Some(RecoveryOutcome::NoSlot(own.name)));
         };
-        // cryptsetup forgets the priority of a slot that it writes anew.
+        // cryptsetup resets the priority of a slot when it rewrites the slot.
         if !preferred {
             self.tool.prefer_slot(path, number).await?;
         }
         if bound {
-            return Ok((!preferred).then_some(Settled::Preferred(own.name)));
+            return Ok((!preferred).then_some(RecoveryOutcome::Preferred(own.name)));
         }
         let json = OwnToken::new(own.name).json(&[number]);
         if let Some(token) = own.token {
             self.tool.write_token(path, token, &json, true).await?;
-            return Ok(Some(Settled::Added(own.name)));
+            return Ok(Some(RecoveryOutcome::Added(own.name)));
         }
         let token = free_tokens.next();
         let token = token.ok_or_else(|| VolumeError::NoFreeToken { path: path.to_owned() })?;
         self.tool.write_token(path, token, &json, false).await?;
-        Ok(Some(Settled::Encrypted(own.name)))
+        Ok(Some(RecoveryOutcome::Encrypted(own.name)))
     }
 }
 
-fn of_luks2(key: &RecoveryKey) -> Result<(), VolumeError> {
+fn require_luks2_key(key: &RecoveryKey) -> Result<(), VolumeError> {
     if key.kind() == ProtectorKind::Luks2RecoveryKey { Ok(()) } else { Err(VolumeError::WrongKind) }
 }

@@ -1,6 +1,7 @@
-//! The JSON of a LUKS2 header, as `luksDump --dump-json-metadata` prints it.
+//! Parses the JSON metadata of a LUKS2 header, as printed by `luksDump --dump-json-metadata`.
 //!
-//! Strict about what is needed here (a number that is none, a slot that can't be are refused), tolerant of everything else.
+//! The parser is strict about the fields that the agent needs (it rejects malformed numbers and
+//! impossible slots), and tolerates everything else.
 
 use std::collections::{BTreeMap, BTreeSet};
 
@@ -10,24 +11,24 @@ use sha2::{Digest as _, Sha256};
 
 use crate::volume::{Fingerprint, Progress};
 
-/// Key slots of a header.
-pub(super) const SLOTS: u8 = 32;
-/// Tokens of a header.
-pub(super) const TOKENS: u8 = 32;
+/// Number of key slots in a header.
+pub(super) const MAX_SLOTS: u8 = 32;
+/// Number of tokens in a header.
+pub(super) const MAX_TOKENS: u8 = 32;
 /// Stripes of the anti-forensic splitter.
 const STRIPES: u64 = 4000;
-/// What key slot areas are aligned to; also the binary part of the header.
+/// Alignment of key slot areas, and the size of the binary header.
 const BLOCK: u64 = 4096;
-/// Largest area of a slot that is read.
-const MOST_AREA: u64 = 16 * 1024 * 1024;
-/// Longest header with its slots that is copied.
-const MOST_HEADER: usize = 128 * 1024 * 1024;
+/// Maximum size of a key slot area that is read.
+const MAX_AREA_BYTES: u64 = 16 * 1024 * 1024;
+/// Maximum size of a header, including its key slots, that is copied.
+const MAX_HEADER_BYTES: usize = 128 * 1024 * 1024;
 /// The priority of a slot that is tried before others.
 const PREFERRED: u8 = 2;
-/// Segments with a flag of this beginning describe what was or will be, not what is.
+/// Flag prefix of segments that describe the previous or final layout instead of the current one.
 const BACKUP: &str = "backup-";
 
-/// A number that LUKS2 writes as text.
+/// A number that LUKS2 encodes as a string.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Deserialize)]
 #[serde(try_from = "String")]
 pub(super) struct Number(u64);
@@ -55,29 +56,29 @@ pub(super) struct Keyslot {
     pub(super) kind: String,
     pub(super) area: Area,
     pub(super) kdf: Option<Kdf>,
-    /// Bytes of the key in it.
+    /// Size of the stored key, in bytes.
     pub(super) key_size: u32,
-    /// Of the slot of a conversion: which one.
+    /// The mode of a re-encryption slot.
     pub(super) mode: Option<String>,
-    /// In which order it is tried.
+    /// The priority, which determines the order in which slots are tried.
     pub(super) priority: Option<u8>,
 }
 
 impl Keyslot {
-    /// Whether its key is tried before those of other slots.
+    /// Returns true if this slot is tried before other slots.
     pub(super) fn is_preferred(&self) -> bool {
         self.priority == Some(PREFERRED)
     }
 }
 
-/// Where a slot's bytes lie.
+/// The location of a key slot's binary area.
 #[derive(Debug, Clone, Copy, Deserialize)]
 pub(super) struct Area {
     pub(super) offset: Number,
     pub(super) size: Number,
 }
 
-/// How a slot derives.
+/// The key derivation parameters of a slot.
 #[derive(Debug, Deserialize)]
 pub(super) struct Kdf {
     #[serde(rename = "type")]
@@ -87,7 +88,7 @@ pub(super) struct Kdf {
     pub(super) salt: Option<String>,
 }
 
-/// A token.
+/// A LUKS2 token.
 #[derive(Debug, Deserialize)]
 pub(super) struct Token {
     #[serde(rename = "type")]
@@ -98,7 +99,7 @@ pub(super) struct Token {
 }
 
 impl Token {
-    /// The slots that it is for.
+    /// Returns the slots that the token is bound to.
     pub(super) fn slots(&self) -> impl Iterator<Item = u8> + '_ {
         self.keyslots.iter().filter_map(|slot| u8::try_from(slot.get()).ok())
     }
@@ -120,7 +121,7 @@ impl Segment {
         self.flags.iter().any(|has| has == flag)
     }
 
-    fn is_now(&self) -> bool {
+    fn is_current(&self) -> bool {
         !self.flags.iter().any(|flag| flag.starts_with(BACKUP))
     }
 }
@@ -154,26 +155,26 @@ struct Json {
     config: Config,
 }
 
-/// What a volume is being converted to.
+/// The kind of re-encryption that is in progress.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub(super) enum Conversion {
-    /// Encrypted in place.
+    /// In-place encryption.
     Encryption,
     /// Anything else.
     Other,
 }
 
-/// Where the first part of the data lies while a volume is being encrypted.
+/// The location of the start of the data, which is moved while a volume is being encrypted.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub(super) struct MovedHead {
     pub(super) offset: u64,
     pub(super) bytes: u64,
 }
 
-/// The JSON of a header has no room for another key.
+/// The error for a JSON area that has no space for another key.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub(super) struct Full {
-    /// Bytes that are left.
+pub(super) struct JsonAreaFull {
+    /// Free bytes.
     pub(super) left: u64,
     /// Bytes that the key needs.
     pub(super) needed: u64,
@@ -187,18 +188,18 @@ pub(super) struct Metadata {
 }
 
 impl Metadata {
-    /// Reads it. Only what is wrong is said, never what stands there.
+    /// Parses the metadata. Errors describe the problem, but never quote the content.
     pub(super) fn parse(bytes: &[u8]) -> Result<Self, String> {
-        // The words of an error may repeat what stands there.
-        let place = |error: serde_json::Error| {
-            let what = if error.is_data() { "a field does not fit" } else { "it is no JSON" };
+        // serde's error messages may quote the content.
+        let describe_error = |error: serde_json::Error| {
+            let what = if error.is_data() { "a field does not fit" } else { "it is not JSON" };
             format!("{what}, at line {} column {}", error.line(), error.column())
         };
-        let raw: Value = serde_json::from_slice(bytes).map_err(place)?;
-        let json: Json = serde_json::from_slice(bytes).map_err(place)?;
-        let past_last = json.keyslots.keys().any(|slot| *slot >= SLOTS);
-        if past_last || json.tokens.keys().any(|token| *token >= TOKENS) {
-            return Err("a key slot or token has a number that there is not".to_owned());
+        let raw: Value = serde_json::from_slice(bytes).map_err(describe_error)?;
+        let json: Json = serde_json::from_slice(bytes).map_err(describe_error)?;
+        let past_last = json.keyslots.keys().any(|slot| *slot >= MAX_SLOTS);
+        if past_last || json.tokens.keys().any(|token| *token >= MAX_TOKENS) {
+            return Err("a key slot or token has a number that is out of range".to_owned());
         }
         Ok(Self { raw, json })
     }
@@ -211,17 +212,17 @@ impl Metadata {
         &self.json.tokens
     }
 
-    /// The slots that a token names.
+    /// Returns the slots that a token is bound to.
     pub(super) fn slots_of(&self, token: u8) -> Vec<u8> {
         self.json.tokens.get(&token).map(|token| token.slots().collect()).unwrap_or_default()
     }
 
-    /// What a slot derives with, which is random.
+    /// Returns the random KDF salt of a slot.
     pub(super) fn salt(&self, slot: u8) -> Option<String> {
         self.json.keyslots.get(&slot)?.kdf.as_ref()?.salt.clone()
     }
 
-    /// The slots whose key opens the data.
+    /// Returns the slots whose key unlocks the data.
     pub(super) fn opening_slots(&self) -> BTreeSet<u8> {
         let bound = self.json.digests.values().filter(|digest| !digest.segments.is_empty());
         let bound: BTreeSet<u64> =
@@ -230,17 +231,18 @@ impl Metadata {
         slots.map(|(number, _)| *number).filter(|n| bound.contains(&u64::from(*n))).collect()
     }
 
-    /// The free slots that there is room for: how many, and the highest. People and other programs take the lowest, so that one that
-    /// was planned is hardly ever taken by somebody else.
+    /// Returns the number of free slots for which there is space, and the highest free slot. Users
+    /// and other programs take the lowest, so a slot that the agent plans to use is hardly ever
+    /// taken concurrently.
     pub(super) fn free_slots(&self) -> (u8, Option<u8>) {
         let free: Vec<u8> =
-            (0..SLOTS).filter(|slot| !self.json.keyslots.contains_key(slot)).collect();
+            (0..MAX_SLOTS).filter(|slot| !self.json.keyslots.contains_key(slot)).collect();
         let fit = usize::try_from(self.areas_that_fit()).unwrap_or(usize::MAX).min(free.len());
         let highest = free.last().copied().filter(|_| fit > 0);
-        (u8::try_from(fit).unwrap_or(SLOTS), highest)
+        (u8::try_from(fit).unwrap_or(MAX_SLOTS), highest)
     }
 
-    /// How many areas of a slot fit between those that are there.
+    /// Returns how many more key slot areas fit into the gaps between the existing ones.
     fn areas_that_fit(&self) -> u64 {
         let key = self.key_bytes().map_or(64, u64::from);
         let area = key.saturating_mul(STRIPES).next_multiple_of(BLOCK).max(BLOCK);
@@ -261,21 +263,22 @@ impl Metadata {
     }
 
     pub(super) fn free_tokens(&self) -> impl Iterator<Item = u8> + '_ {
-        (0..TOKENS).filter(|token| !self.json.tokens.contains_key(token))
+        (0..MAX_TOKENS).filter(|token| !self.json.tokens.contains_key(token))
     }
 
-    /// Checks that the JSON of the header takes one more key slot, with a token of so many bytes: the area for it never grows.
-    pub(super) fn takes(&self, token_bytes: usize) -> Result<(), Full> {
-        // It ends with a zero byte.
+    /// Checks that the JSON area has space for one more key slot and a token of `token_bytes`
+    /// bytes. That area never grows.
+    pub(super) fn check_space(&self, token_bytes: usize) -> Result<(), JsonAreaFull> {
+        // The JSON ends with a zero byte.
         let most = self.json.config.json_size.get().saturating_sub(1);
         let left = most.saturating_sub(self.raw.to_string().len() as u64);
         // `"31":` and a comma for slot and token, and `"31",` in the digest.
         let slot = self.widest_slot().to_string().len().saturating_add(6 + 6 + 5);
         let needed = slot.saturating_add(token_bytes) as u64;
-        if needed <= left { Ok(()) } else { Err(Full { left, needed }) }
+        if needed <= left { Ok(()) } else { Err(JsonAreaFull { left, needed }) }
     }
 
-    /// A key slot like those that are there, with the longest numbers that it can have.
+    /// Returns a key slot like the existing ones, with the longest possible numbers.
     fn widest_slot(&self) -> Value {
         let like = self.opening_slots().first().map(u8::to_string);
         let like = like.and_then(|slot| self.raw.get("keyslots")?.get(slot)?.as_object().cloned());
@@ -295,29 +298,30 @@ impl Metadata {
         Value::Object(slot)
     }
 
-    /// The conversion that is under way.
+    /// Returns the re-encryption that is in progress, if any.
     pub(super) fn conversion(&self) -> Option<Conversion> {
         let mandatory = &self.json.config.requirements.mandatory;
-        let under_way = mandatory.iter().any(|one| is_conversion(one));
+        let in_progress = mandatory.iter().any(|one| is_conversion(one));
         let mode = |slot: &&Keyslot| slot.kind == "reencrypt";
         let mode = self.json.keyslots.values().find(mode).and_then(|slot| slot.mode.as_deref());
-        under_way.then_some(match mode {
+        in_progress.then_some(match mode {
             Some("encrypt") => Conversion::Encryption,
             _ => Conversion::Other,
         })
     }
 
-    /// A requirement that is not known here.
+    /// Returns a mandatory requirement that the agent does not know, if any.
     pub(super) fn unknown_requirement(&self) -> Option<&str> {
         let mut mandatory = self.json.config.requirements.mandatory.iter();
         mandatory.find(|one| !is_conversion(one)).map(String::as_str)
     }
 
-    /// How far an encryption has come. What is in the works counts as not done, but for one byte: as soon as there is any, not all is plain
-    /// any more, and the volume can't be taken back to what it was.
+    /// Returns the progress of an encryption. The hotzone counts as not done, except for one byte:
+    /// once there is a hotzone, the data is no longer entirely unencrypted, and the encryption
+    /// cannot be rolled back.
     pub(super) fn progress(&self, volume_bytes: u64) -> Progress {
         let (mut done, mut total) = (0_u64, 0_u64);
-        for segment in self.json.segments.values().filter(|segment| segment.is_now()) {
+        for segment in self.json.segments.values().filter(|segment| segment.is_current()) {
             let rest = volume_bytes.saturating_sub(segment.offset.get());
             let bytes = segment.size.parse().unwrap_or(rest);
             total = total.saturating_add(bytes);
@@ -328,15 +332,16 @@ impl Metadata {
         Progress { done: done.max(u64::from(!self.is_all_plain())), total }
     }
 
-    /// Whether nothing of the data is encrypted, or was being encrypted.
+    /// Returns true if no data is encrypted or in a hotzone.
     pub(super) fn is_all_plain(&self) -> bool {
-        let mut now = self.json.segments.values().filter(|segment| segment.is_now());
+        let mut now = self.json.segments.values().filter(|segment| segment.is_current());
         now.all(|segment| segment.kind == "linear" && !segment.flagged("in-reencryption"))
     }
 
-    /// Of an encryption that has encrypted everything: the JSON of a header that says so, and how long header and slots are.
+    /// If an encryption has processed all data, returns the JSON of the finished header, and the
+    /// size of the header including its key slots.
     pub(super) fn finished(&self) -> Option<(String, usize)> {
-        let mut now = self.json.segments.iter().filter(|(_, segment)| segment.is_now());
+        let mut now = self.json.segments.iter().filter(|(_, segment)| segment.is_current());
         let (number, only) = now.next().filter(|_| now.next().is_none())?;
         let is_whole = only.kind == "crypt" && only.size == "dynamic" && only.flags.is_empty();
         if !is_whole || *number != 0 || self.conversion() != Some(Conversion::Encryption) {
@@ -350,7 +355,7 @@ impl Metadata {
             .as_object_mut()?
             .retain(|_, slot| slot.get("type").and_then(Value::as_str) != Some("reencrypt"));
         let digests = fields.get_mut("digests")?.as_object_mut()?;
-        // The digest of the conversion itself belongs to no segment.
+        // The digest of the re-encryption itself belongs to no segment.
         digests.retain(|_, digest| {
             digest.get("segments").and_then(Value::as_array).is_some_and(|of| !of.is_empty())
         });
@@ -360,37 +365,38 @@ impl Metadata {
         fields.get_mut("config")?.as_object_mut()?.remove("requirements");
         Some((
             raw.to_string(),
-            usize::try_from(only.offset.get()).ok().filter(|b| *b <= MOST_HEADER)?,
+            usize::try_from(only.offset.get()).ok().filter(|b| *b <= MAX_HEADER_BYTES)?,
         ))
     }
 
-    /// Where the first part of the data lies while the volume is being encrypted.
+    /// Returns the location of the moved start of the data while the volume is being encrypted.
     pub(super) fn moved_head(&self) -> Option<MovedHead> {
         let mut segments = self.json.segments.values();
         let segment = segments.find(|segment| segment.flagged("backup-moved-segment"))?;
         Some(MovedHead { offset: segment.offset.get(), bytes: segment.size.parse().ok()? })
     }
 
-    /// Cipher and mode of the data, or what they will be.
+    /// Returns the cipher and mode that the data has, or will have.
     pub(super) fn cipher(&self) -> Option<&str> {
         self.json.segments.values().find_map(|segment| segment.encryption.as_deref())
     }
 
-    /// Bytes of the volume key.
+    /// Returns the size of the volume key, in bytes.
     pub(super) fn key_bytes(&self) -> Option<u32> {
         let opening = self.opening_slots();
         opening.first().and_then(|slot| self.json.keyslots.get(slot)).map(|slot| slot.key_size)
     }
 
-    /// Where the bytes of a slot lie, if it is there and its area can be one.
+    /// Returns the offset and size of a slot's area, if the slot exists and the size is plausible.
     pub(super) fn area(&self, slot: u8) -> Option<(u64, usize)> {
         let area = self.json.keyslots.get(&slot)?.area;
-        let bytes = Some(area.size.get()).filter(|bytes| *bytes <= MOST_AREA)?;
+        let bytes = Some(area.size.get()).filter(|bytes| *bytes <= MAX_AREA_BYTES)?;
         Some((area.offset.get(), usize::try_from(bytes).ok()?))
     }
 
-    /// What a slot holds: its description but for its priority (which says only in which order slots are tried), the digest of the
-    /// volume key that it opens, and the bytes of its area.
+    /// Returns the fingerprint of a slot. It covers the slot's JSON without the priority (which
+    /// only affects the order in which slots are tried), the digest of the volume key that it
+    /// unlocks, and the bytes of its area.
     pub(super) fn fingerprint(&self, slot: u8, area: &[u8]) -> Option<Fingerprint> {
         let mut described = self.raw.get("keyslots")?.get(slot.to_string())?.as_object()?.clone();
         described.remove("priority");
@@ -400,7 +406,7 @@ impl Metadata {
         };
         let (digest, _) = self.json.digests.iter().find(|(_, binding)| of_slot(binding))?;
         let mut digest = self.raw.get("digests")?.get(digest.to_string())?.as_object()?.clone();
-        // Which other slots and segments belong to it.
+        // Exclude the lists of other slots and segments that use the digest.
         digest.remove("keyslots");
         digest.remove("segments");
         let mut hash = Sha256::new();
@@ -429,7 +435,7 @@ fn absorb_bytes(hash: &mut Sha256, tag: u8, bytes: &[u8]) {
     hash.update(bytes);
 }
 
-/// Hashes a value so that two values hash alike only if they are alike, in whatever order their fields stand.
+/// Hashes a JSON value unambiguously, and independently of the order of its fields.
 fn absorb(hash: &mut Sha256, value: &Value) {
     match value {
         Value::Null => hash.update(b"n"),

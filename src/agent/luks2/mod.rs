@@ -1,23 +1,26 @@
-//! LUKS2 volumes, with the cryptsetup of the machine.
+//! LUKS2 volumes, managed with the machine's cryptsetup.
 //!
-//! - `run` starts the program, `lasting` that which encrypts; `tool` has its verbs and knows what its exit codes mean. `program` and `tpm`
-//!   have systemd's programs.
-//! - `metadata` reads the JSON of a header, `header` and `ext` what only the bytes of a volume say, `disks` what devices there are.
-//! - `token` and `own` say which slot is ours; `keys` adds, proves and removes keys; `encrypt` encrypts in place, `abandon`
-//!   takes that back, and `finish` does what cryptsetup 2.6 can't.
+//! - `run` starts a subprocess, and `lasting` the one that encrypts. `tool` wraps cryptsetup's
+//!   actions and exit codes. `program` and `tpm` run systemd's programs.
+//! - `metadata` parses a header's JSON, `header` and `ext` read the raw bytes of a volume, and
+//!   `disks` lists the block devices.
+//! - `token` and `own` identify the agent's slots. `keys` adds, verifies and removes keys.
+//!   `encrypt` encrypts in place, `abandon` rolls that back, and `finish` does what cryptsetup 2.6
+//!   cannot.
 //!
-//! Two things hold whatever happens in between: a slot that is not known to be ours is never removed, and neither is the last one.
-//! `docs/agent.md` goes through every point at which the agent or cryptsetup can be killed.
+//! Two invariants hold across any interruption: a slot that is not known to be the agent's is never
+//! removed, and neither is the last slot. `docs/install/agent.md` covers every point at which the agent or
+//! cryptsetup can be killed.
 
 mod abandon;
 mod at_rest;
+mod detached;
 mod disks;
 mod encrypt;
 mod ext;
 mod finish;
 mod header;
 mod keys;
-mod lasting;
 mod metadata;
 mod own;
 mod program;
@@ -33,9 +36,9 @@ use std::time::Duration;
 
 use tokio::time::timeout;
 
-pub(super) use self::at_rest::lies_encrypted;
+pub(super) use self::at_rest::is_encrypted_at_rest;
 use self::disks::Disk;
-pub use self::disks::Kernel;
+pub use self::disks::KernelPaths;
 pub(super) use self::encrypt::file_system_at;
 use self::header::{Content, Header};
 use self::metadata::{Conversion, Metadata};
@@ -43,35 +46,36 @@ use self::own::OwnKey;
 pub(super) use self::program::{Program, TPM2_PCRS};
 use holdfast_core::domain::{ProtectorId, ProtectorKind, RecoveryKey, VolumeId, VolumeKind};
 
-use self::tool::{REDUCE_BYTES, Tool};
+use self::tool::{Cryptsetup, REDUCE_BYTES};
 use super::VolumeError;
 use super::volume::{
-    EncryptionPlan, Fingerprint, KeyName, Obstacle, Progress, Proof, Settled, Slots, UnlockSecret,
-    Unsupported, Volume, VolumeProvider, VolumeState,
+    EncryptionBlocker, EncryptionPlan, Fingerprint, KeyName, KeyVerification, Progress,
+    RecoveryOutcome, Slots, UnlockSecret, Unsupported, Volume, VolumeProvider, VolumeState,
 };
 
-/// What the provider is told.
+/// Options of the LUKS2 provider.
 #[derive(Debug, Clone)]
 pub struct Luks2Options {
-    /// cryptsetup.
+    /// Path of cryptsetup.
     pub program: PathBuf,
-    /// A directory of its own on a disk, for the time in which an encryption is begun.
+    /// A dedicated directory on persistent storage, used while an encryption is being started.
     pub work_dir: PathBuf,
-    /// A directory of its own in memory, until the machine stops: what cryptsetup says while it encrypts. Not on a disk that may be encrypted.
+    /// A dedicated in-memory directory that lasts until shutdown, for cryptsetup's output during an
+    /// encryption. It must not be on a disk that may be encrypted.
     pub run_dir: PathBuf,
-    /// Where the kernel says what devices there are.
-    pub kernel: Kernel,
-    /// Files that hold volumes, besides the devices.
+    /// The kernel file systems from which devices are discovered.
+    pub kernel: KernelPaths,
+    /// Files that contain volumes, in addition to the block devices.
     pub files: Vec<PathBuf>,
-    /// How long one call of cryptsetup may take. Trying a key takes some seconds for each slot.
+    /// Timeout of one cryptsetup call. Testing a key takes a few seconds per slot.
     pub deadline: Duration,
-    /// How long an encryption may show no progress.
-    pub stall: Duration,
-    /// How long it is to take to derive with a passphrase that is added. Recovery keys need no such thing.
+    /// Maximum time that an encryption may run without progress.
+    pub stall_timeout: Duration,
+    /// Key derivation time for an added passphrase. Recovery keys need no slow derivation.
     pub unlock_iteration_time: Duration,
-    /// systemd-cryptenroll, for volumes that the TPM is to open.
+    /// Path of systemd-cryptenroll, for volumes that the TPM should unlock.
     pub cryptenroll: PathBuf,
-    /// The TPM, as `systemd-cryptenroll --tpm2-device` takes it.
+    /// The TPM device, as for `systemd-cryptenroll --tpm2-device`.
     pub tpm2_device: String,
 }
 
@@ -81,10 +85,10 @@ impl Default for Luks2Options {
             program: "/usr/sbin/cryptsetup".into(),
             work_dir: "/var/lib/holdfast-agent/luks2".into(),
             run_dir: "/run/holdfast-agent/luks2".into(),
-            kernel: Kernel::default(),
+            kernel: KernelPaths::default(),
             files: Vec::new(),
             deadline: Duration::from_secs(180),
-            stall: Duration::from_secs(600),
+            stall_timeout: Duration::from_secs(600),
             unlock_iteration_time: Duration::from_secs(2),
             cryptenroll: "/usr/bin/systemd-cryptenroll".into(),
             tpm2_device: "auto".to_owned(),
@@ -92,37 +96,37 @@ impl Default for Luks2Options {
     }
 }
 
-/// LUKS2 volumes.
+/// The volume provider for LUKS2.
 pub struct Luks2 {
     options: Luks2Options,
-    tool: Tool,
+    tool: Cryptsetup,
 }
 
-/// A device or file, and what it holds.
-struct Seen {
+/// A device or file, with its content type.
+struct ProbedDisk {
     disk: Disk,
     content: Content,
 }
 
 /// A LUKS2 volume whose header could be read.
-struct Opened {
+struct Luks2Volume {
     disk: Disk,
     header: Header,
     metadata: Metadata,
     id: VolumeId,
 }
 
-impl Opened {
+impl Luks2Volume {
     fn own_keys(&self) -> Vec<OwnKey> {
         own::keys(&self.metadata, &self.header)
     }
 
     fn own(&self, id: ProtectorId) -> Result<OwnKey, VolumeError> {
         let own = self.own_keys().into_iter().find(|own| own.name.id == id);
-        own.ok_or_else(|| VolumeError::NotOurs { id, path: self.disk.path.clone() })
+        own.ok_or_else(|| VolumeError::NotAgentKey { id, path: self.disk.path.clone() })
     }
 
-    /// No key and no token is taken while a volume is being converted.
+    /// Fails if a re-encryption is in progress, during which the header accepts no keys or tokens.
     fn not_converting(&self) -> Result<(), VolumeError> {
         let path = self.disk.path.clone();
         match self.metadata.conversion() {
@@ -138,12 +142,13 @@ impl Opened {
 }
 
 impl Luks2 {
-    /// A provider. Nothing is done yet: whether there is a cryptsetup is asked with the first call.
+    /// Creates a provider without doing any I/O. The first call checks that cryptsetup is
+    /// available.
     pub fn new(options: Luks2Options) -> Self {
-        Self { tool: Tool::new(options.clone()), options }
+        Self { tool: Cryptsetup::new(options.clone()), options }
     }
 
-    /// Reads files and devices where that may block, and not for ever.
+    /// Runs blocking file or device I/O on a separate thread, with a timeout.
     async fn blocking<T: Send + 'static>(
         &self,
         path: &Path,
@@ -163,26 +168,26 @@ impl Luks2 {
         })
     }
 
-    async fn look(&self, path: &Path) -> Result<Seen, VolumeError> {
+    async fn probe_path(&self, path: &Path) -> Result<ProbedDisk, VolumeError> {
         if !path.is_absolute() {
             let error = io::Error::new(io::ErrorKind::InvalidInput, "must be an absolute path");
             return Err(VolumeError::io(path.display().to_string(), error));
         }
-        let (kernel, wanted) = (self.options.kernel.clone(), path.to_owned());
-        let disk = self.blocking(path, move || disks::look_up(&kernel, &wanted)).await?;
-        self.look_at(disk).await
+        let (kernel, requested) = (self.options.kernel.clone(), path.to_owned());
+        let disk = self.blocking(path, move || disks::look_up(&kernel, &requested)).await?;
+        self.probe_disk(disk).await
     }
 
-    async fn look_at(&self, disk: Disk) -> Result<Seen, VolumeError> {
+    async fn probe_disk(&self, disk: Disk) -> Result<ProbedDisk, VolumeError> {
         let path = disk.path.clone();
         let content = self.blocking(&disk.path, move || header::probe(&File::open(path)?)).await?;
-        Ok(Seen { disk, content })
+        Ok(ProbedDisk { disk, content })
     }
 
-    /// A LUKS2 volume, or why it is none.
-    async fn opened(&self, path: &Path) -> Result<Opened, VolumeError> {
+    /// Reads the header of a LUKS2 volume, or returns why it is not a usable LUKS2 volume.
+    async fn read_volume(&self, path: &Path) -> Result<Luks2Volume, VolumeError> {
         self.tool.check().await?;
-        let Seen { disk, content } = self.look(path).await?;
+        let ProbedDisk { disk, content } = self.probe_path(path).await?;
         let path = disk.path.clone();
         let header = match content {
             Content::Luks2(header) => header,
@@ -204,11 +209,11 @@ impl Luks2 {
         }
         let id = header.uuid.parse();
         let id = id.map_err(|_| VolumeError::Unsupported { path, why: Unsupported::Uuid })?;
-        Ok(Opened { disk, header, metadata, id })
+        Ok(Luks2Volume { disk, header, metadata, id })
     }
 
-    async fn examine(&self, seen: Seen) -> Result<Volume, VolumeError> {
-        let disk = &seen.disk;
+    async fn examine(&self, probed: ProbedDisk) -> Result<Volume, VolumeError> {
+        let disk = &probed.disk;
         let mut volume = Volume {
             path: disk.path.clone(),
             id: None,
@@ -221,11 +226,11 @@ impl Luks2 {
             protectors: Vec::new(),
             slots: Slots::default(),
         };
-        match &seen.content {
+        match &probed.content {
             Content::Luks1 => volume.state = VolumeState::Unsupported(Unsupported::Luks1),
             Content::BitLocker => volume.state = VolumeState::Unsupported(Unsupported::BitLocker),
             Content::Ext(_) | Content::Other => {
-                volume.state = VolumeState::Plain { obstacle: seen.obstacle() };
+                volume.state = VolumeState::Plain { blocker: probed.blocker() };
             }
             Content::DamagedLuks2 => {}
             Content::Luks2(header) => {
@@ -237,19 +242,21 @@ impl Luks2 {
     }
 }
 
-impl Seen {
-    /// What keeps a plain volume from being encrypted in place.
-    fn obstacle(&self) -> Option<Obstacle> {
+impl ProbedDisk {
+    /// Returns what prevents an unencrypted volume from being encrypted in place, if anything.
+    fn blocker(&self) -> Option<EncryptionBlocker> {
         let may = self.disk.bytes.saturating_sub(REDUCE_BYTES);
         match &self.content {
-            _ if !self.disk.users.is_empty() => Some(Obstacle::InUse(self.disk.users.join(", "))),
-            _ if self.disk.read_only => Some(Obstacle::ReadOnly),
-            Content::Ext(file_system) if !file_system.clean => Some(Obstacle::NotClean),
+            _ if !self.disk.users.is_empty() => {
+                Some(EncryptionBlocker::InUse(self.disk.users.join(", ")))
+            }
+            _ if self.disk.read_only => Some(EncryptionBlocker::ReadOnly),
+            Content::Ext(file_system) if !file_system.clean => Some(EncryptionBlocker::NotClean),
             Content::Ext(file_system) if file_system.bytes > may => {
-                Some(Obstacle::NoRoom { has: file_system.bytes, may })
+                Some(EncryptionBlocker::NoSpace { has: file_system.bytes, may })
             }
             Content::Ext(_) => None,
-            _ => Some(Obstacle::FileSystem),
+            _ => Some(EncryptionBlocker::FileSystem),
         }
     }
 }
@@ -281,7 +288,7 @@ fn describe(volume: &mut Volume, disk: &Disk, header: &Header, metadata: &Metada
     volume.cipher = metadata.cipher().map(str::to_owned);
     volume.key_bits = metadata.key_bytes().and_then(|bytes| bytes.checked_mul(8));
     volume.protectors = own::protectors(metadata, header);
-    let used = u8::try_from(metadata.keyslots().len()).unwrap_or(metadata::SLOTS);
+    let used = u8::try_from(metadata.keyslots().len()).unwrap_or(metadata::MAX_SLOTS);
     volume.slots = Slots { used, free: metadata.free_slots().0 };
 }
 
@@ -291,10 +298,10 @@ impl VolumeProvider for Luks2 {
         let kernel = self.options.kernel.clone();
         let listed = self.blocking(&self.options.kernel.sys, move || disks::list(&kernel)).await?;
         let mut volumes = Vec::new();
-        for disk in listed.into_iter().filter(|disk| !disk.carrier) {
+        for disk in listed.into_iter().filter(|disk| !disk.is_member) {
             let unknown = unknown(&disk.path, kind(&disk), disk.bytes);
-            let examined = match self.look_at(disk).await {
-                Ok(seen) => self.examine(seen).await,
+            let examined = match self.probe_disk(disk).await {
+                Ok(probed) => self.examine(probed).await,
                 Err(error) => Err(error),
             };
             volumes.push(examined.unwrap_or_else(unknown));
@@ -308,16 +315,16 @@ impl VolumeProvider for Luks2 {
 
     async fn inspect(&self, path: &Path) -> Result<Volume, VolumeError> {
         self.tool.check().await?;
-        let seen = self.look(path).await?;
-        self.examine(seen).await
+        let probed = self.probe_path(path).await?;
+        self.examine(probed).await
     }
 
-    async fn settle(&self, path: &Path) -> Result<Vec<Settled>, VolumeError> {
-        self.settle_volume(path).await
+    async fn recover(&self, path: &Path) -> Result<Vec<RecoveryOutcome>, VolumeError> {
+        self.recover_volume(path).await
     }
 
-    async fn takes_key(&self, path: &Path) -> Result<(), VolumeError> {
-        self.opened(path).await?.room(token::TOKEN_BYTES).map(drop)
+    async fn check_key_capacity(&self, path: &Path) -> Result<(), VolumeError> {
+        self.read_volume(path).await?.find_placement(token::MAX_TOKEN_BYTES).map(drop)
     }
 
     async fn add_recovery_key(
@@ -330,24 +337,28 @@ impl VolumeProvider for Luks2 {
         self.add_key(path, unlock, key, name).await
     }
 
-    async fn take_back(&self, path: &Path, secret: &UnlockSecret) -> Result<(), VolumeError> {
+    async fn reclaim_changed_slot(
+        &self,
+        path: &Path,
+        secret: &UnlockSecret,
+    ) -> Result<(), VolumeError> {
         let Some(key) = secret.recovery_key(ProtectorKind::Luks2RecoveryKey) else {
             return Ok(());
         };
-        self.take_back_slots(&self.opened(path).await?, &key).await.map(drop)
+        self.reclaim_slots(&self.read_volume(path).await?, &key).await.map(drop)
     }
 
-    async fn name_again(&self, path: &Path, name: KeyName) -> Result<bool, VolumeError> {
-        self.write_token_again(path, name).await
+    async fn restore_token(&self, path: &Path, name: KeyName) -> Result<bool, VolumeError> {
+        self.rewrite_token(path, name).await
     }
 
-    async fn prove(
+    async fn verify_key(
         &self,
         path: &Path,
         key: &RecoveryKey,
         name: KeyName,
-    ) -> Result<Proof, VolumeError> {
-        self.prove_key(path, key, name).await
+    ) -> Result<KeyVerification, VolumeError> {
+        self.verify_slot_key(path, key, name).await
     }
 
     async fn fingerprint(&self, path: &Path, id: ProtectorId) -> Result<Fingerprint, VolumeError> {
@@ -358,10 +369,10 @@ impl VolumeProvider for Luks2 {
         &self,
         path: &Path,
         old: ProtectorId,
-        proof: &Proof,
+        verification: &KeyVerification,
         key: &RecoveryKey,
     ) -> Result<(), VolumeError> {
-        self.remove_key(path, old, proof, key).await
+        self.remove_key(path, old, verification, key).await
     }
 
     async fn add_unlock(
@@ -373,7 +384,7 @@ impl VolumeProvider for Luks2 {
         self.add_unlock_secret(path, unlock, new).await
     }
 
-    async fn opens(&self, path: &Path, unlock: &UnlockSecret) -> Result<(), VolumeError> {
+    async fn test_secret(&self, path: &Path, unlock: &UnlockSecret) -> Result<(), VolumeError> {
         self.try_secret(path, unlock).await
     }
 
@@ -386,7 +397,7 @@ impl VolumeProvider for Luks2 {
         path: &Path,
         plan: &EncryptionPlan,
         key: &RecoveryKey,
-    ) -> Result<Proof, VolumeError> {
+    ) -> Result<KeyVerification, VolumeError> {
         self.begin(path, plan, key).await
     }
 
@@ -404,7 +415,7 @@ impl VolumeProvider for Luks2 {
     }
 }
 
-/// A volume that could not be looked at.
+/// Returns a function that builds the description of a volume that could not be inspected.
 fn unknown(
     path: &Path,
     kind: VolumeKind,

@@ -1,7 +1,7 @@
-//! Which slots of a volume are ours, and what has become of them.
+//! Identifies the agent's key slots on a volume, and their status.
 //!
-//! Where a key is stands in the `keyslots` of its token, and nowhere else: cryptsetup gives slots other numbers when it encrypts a volume
-//! anew, and writes them there.
+//! A key's slot is recorded only in the `keyslots` field of its token: cryptsetup renumbers slots
+//! when it re-encrypts a volume, and updates that field.
 
 use std::collections::BTreeSet;
 
@@ -10,55 +10,59 @@ use serde_json::Value;
 
 use super::header::Header;
 use super::metadata::{Metadata, Token};
-use super::token::{OwnToken, RECOVERY_TYPE, bears_mark, read_label};
-use crate::volume::{KeyName, Protector, ProtectorType, Standing};
+use super::token::{OwnToken, RECOVERY_TYPE, has_marker, read_label};
+use crate::volume::{KeyName, KeyStatus, Protector, ProtectorType};
 
-/// Where a key of ours is.
+/// The location of one of the agent's keys.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub(super) enum Place {
-    /// In this slot.
+pub(super) enum KeyLocation {
+    /// The key is in a slot.
     Slot {
-        /// Which one.
+        /// The slot number.
         number: u8,
-        /// Whether its token names the slot.
+        /// True if the key's token is bound to the slot.
         bound: bool,
-        /// Whether it is tried before other slots, if it is to be.
+        /// True if the slot is tried before other slots, or does not need to be.
         preferred: bool,
     },
-    /// Its token names this slot, which is not as we made it: this key may be in it, or another one.
+    /// The key's token is bound to this slot, but the slot was changed externally: it may contain
+    /// this key or another one.
     Changed(u8),
-    /// In none: it was never added, or somebody has removed its slot.
-    Nowhere,
+    /// The key is in no slot: it was never added, or its slot was removed.
+    NoSlot,
 }
 
-/// A key that we put into a volume, or were about to.
+/// A key that the agent has added to a volume, or was about to add.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub(super) struct OwnKey {
     pub(super) name: KeyName,
-    pub(super) place: Place,
-    /// The number of our token. A volume that we encrypt has none until that is complete.
+    pub(super) location: KeyLocation,
+    /// The number of the agent's token. A volume that the agent encrypts has no token until the
+    /// encryption is complete.
     pub(super) token: Option<u8>,
 }
 
 impl OwnKey {
-    /// Its slot, if that is ours whatever a token says.
+    /// Returns the key's slot, if the slot itself is known to be the agent's, regardless of any
+    /// token.
     pub(super) const fn slot(&self) -> Option<u8> {
-        match self.place {
-            Place::Slot { number, .. } => Some(number),
-            Place::Changed(_) | Place::Nowhere => None,
+        match self.location {
+            KeyLocation::Slot { number, .. } => Some(number),
+            KeyLocation::Changed(_) | KeyLocation::NoSlot => None,
         }
     }
 
-    pub(super) const fn standing(&self) -> Standing {
-        match self.place {
-            Place::Slot { bound: true, preferred: true, .. } => Standing::Present,
-            Place::Slot { .. } | Place::Nowhere => Standing::Unsettled,
-            Place::Changed(_) => Standing::Changed,
+    pub(super) const fn status(&self) -> KeyStatus {
+        match self.location {
+            KeyLocation::Slot { bound: true, preferred: true, .. } => KeyStatus::Present,
+            KeyLocation::Slot { .. } | KeyLocation::NoSlot => KeyStatus::Incomplete,
+            KeyLocation::Changed(_) => KeyStatus::Changed,
         }
     }
 }
 
-/// All of them. If a key has several slots, the one that is surely its own comes first.
+/// Returns all of the agent's keys. If a key has several slots, the one that is certainly its own
+/// comes first.
 pub(super) fn keys(metadata: &Metadata, header: &Header) -> Vec<OwnKey> {
     let tokens = metadata.tokens().iter();
     let own: Vec<_> = tokens
@@ -68,73 +72,75 @@ pub(super) fn keys(metadata: &Metadata, header: &Header) -> Vec<OwnKey> {
         })
         .collect();
     let bound: BTreeSet<u8> = own.iter().flat_map(|(_, _, slots)| slots).copied().collect();
-    // Of a key whose token names no slot yet.
+    // Finds the slot of a key whose token is not bound to a slot yet.
     let unbound = |name: KeyName| {
         let mut slots = metadata.keyslots().iter().filter(|(slot, _)| !bound.contains(slot));
-        let found = slots.find(|(_, slot)| bears_mark(slot, name.id));
+        let found = slots.find(|(_, slot)| has_marker(slot, name.id));
         found.map(|(number, slot)| (*number, slot.is_preferred()))
     };
     let mut keys = Vec::new();
     for (number, own, slots) in &own {
         let (name, token) = (own.name, Some(*number));
         if slots.is_empty() {
-            let place = unbound(name).map_or(Place::Nowhere, |(number, preferred)| Place::Slot {
-                number,
-                bound: false,
-                preferred,
+            let location = unbound(name).map_or(KeyLocation::NoSlot, |(number, preferred)| {
+                KeyLocation::Slot { number, bound: false, preferred }
             });
-            keys.push(OwnKey { name, place, token });
+            keys.push(OwnKey { name, location, token });
         }
         let (ours, changed): (Vec<_>, Vec<_>) = slots
             .iter()
             .filter_map(|number| Some((*number, metadata.keyslots().get(number)?)))
             .partition(|(_, slot)| own.owns(slot));
-        let ours = ours.into_iter().map(|(number, slot)| Place::Slot {
+        let ours = ours.into_iter().map(|(number, slot)| KeyLocation::Slot {
             number,
             bound: true,
-            // Where it takes memory, it would be in everybody's way.
-            preferred: slot.is_preferred() || !bears_mark(slot, own.name.id),
+            // A slot without the marker may use a memory-hard KDF, and would obstruct every unlock
+            // if it were preferred.
+            preferred: slot.is_preferred() || !has_marker(slot, own.name.id),
         });
-        let changed = changed.into_iter().map(|(number, _)| Place::Changed(number));
-        keys.extend(ours.chain(changed).map(|place| OwnKey { name, place, token }));
+        let changed = changed.into_iter().map(|(number, _)| KeyLocation::Changed(number));
+        keys.extend(ours.chain(changed).map(|location| OwnKey { name, location, token }));
     }
-    // The label of a volume that we encrypt stands for the token of its key, until there is one.
+    // On a volume that the agent encrypts, the label substitutes for the key's token until that
+    // exists.
     let labelled = read_label(&header.subsystem);
     let labelled = labelled.filter(|name| keys.iter().all(|key| key.name.id != name.id));
     if let Some((name, (number, preferred))) =
         labelled.and_then(|name| Some((name, unbound(name)?)))
     {
-        // Nothing can be said of a slot while the volume is converted.
+        // A slot's token and priority cannot be set during a re-encryption.
         let converting = metadata.conversion().is_some();
         let preferred = preferred || converting;
-        let place = Place::Slot { number, bound: converting, preferred };
-        keys.push(OwnKey { name, place, token: None });
+        let location = KeyLocation::Slot { number, bound: converting, preferred };
+        keys.push(OwnKey { name, location, token: None });
     }
     keys
 }
 
-/// The slot that bears the mark of a key, and that no token names.
-pub(super) fn nameless(metadata: &Metadata, id: ProtectorId) -> Option<u8> {
+/// Returns the slot that carries a key's marker and has no token.
+pub(super) fn tokenless_slot(metadata: &Metadata, id: ProtectorId) -> Option<u8> {
     let named: BTreeSet<u8> = metadata.tokens().values().flat_map(|token| token.slots()).collect();
     let mut slots = metadata.keyslots().iter().filter(|(slot, _)| !named.contains(slot));
-    slots.find(|(_, slot)| bears_mark(slot, id)).map(|(number, _)| *number)
+    slots.find(|(_, slot)| has_marker(slot, id)).map(|(number, _)| *number)
 }
 
-/// How a volume can be unlocked: a line for each slot, and for each key of ours that has none.
+/// Returns the volume's protectors: one for each slot, and one for each of the agent's keys that
+/// has no slot.
 pub(super) fn protectors(metadata: &Metadata, header: &Header) -> Vec<Protector> {
     let keys = keys(metadata, header);
     let opening = metadata.opening_slots();
     let of_slot = |slot: u8| {
-        let is_it = |key: &&OwnKey| key.slot() == Some(slot) || key.place == Place::Changed(slot);
-        let own = keys.iter().find(is_it);
+        let is_match =
+            |key: &&OwnKey| key.slot() == Some(slot) || key.location == KeyLocation::Changed(slot);
+        let own = keys.iter().find(is_match);
         let kind = own.map_or_else(|| kind(metadata, slot), kind_of);
-        Protector { kind, own: own.map(|key| (key.name, key.standing())), slot: Some(slot) }
+        Protector { kind, own: own.map(|key| (key.name, key.status())), slot: Some(slot) }
     };
     let mut protectors: Vec<Protector> = opening.into_iter().map(of_slot).collect();
-    let without = keys.iter().filter(|key| key.place == Place::Nowhere);
+    let without = keys.iter().filter(|key| key.location == KeyLocation::NoSlot);
     protectors.extend(without.map(|key| Protector {
         kind: kind_of(key),
-        own: Some((key.name, key.standing())),
+        own: Some((key.name, key.status())),
         slot: None,
     }));
     protectors
@@ -144,7 +150,7 @@ const fn kind_of(own: &OwnKey) -> ProtectorType {
     if own.name.is_admin() { ProtectorType::AdminKey } else { ProtectorType::RecoveryKey }
 }
 
-/// What the token of a slot says about it.
+/// Returns the protector type of a slot according to its token.
 fn kind(metadata: &Metadata, slot: u8) -> ProtectorType {
     let mut tokens = metadata.tokens().values();
     let token = tokens.find(|token| token.slots().any(|one| one == slot));
@@ -165,13 +171,14 @@ fn kind(metadata: &Metadata, slot: u8) -> ProtectorType {
     }
 }
 
-/// Whether the TPM2 opens the slot to whatever system is started on the machine: it was bound to no PCR, as systemd does by itself from version
-/// 259 on, to no policy that signs PCRs or names them, and asks for no PIN.
+/// Returns true if the TPM2 unlocks the slot for any operating system booted on the machine: the
+/// slot is bound to no PCR (the default from systemd 259 on), has no signed PCR or pcrlock policy,
+/// and requires no PIN.
 fn opens_for_any_system(token: &Token) -> bool {
-    let says = |field| match token.rest.get(field) {
+    let has_value = |field| match token.rest.get(field) {
         Some(Value::Array(pcrs)) => !pcrs.is_empty(),
         Some(Value::Bool(is_set)) => *is_set,
         _ => false,
     };
-    !["tpm2-pcrs", "tpm2_pubkey_pcrs", "tpm2_pcrlock", "tpm2-pin"].into_iter().any(says)
+    !["tpm2-pcrs", "tpm2_pubkey_pcrs", "tpm2_pcrlock", "tpm2-pin"].into_iter().any(has_value)
 }

@@ -1,4 +1,4 @@
-//! systemd's programs, of which nothing is known but how they end.
+//! Runs systemd's programs, whose success is judged only by their exit code.
 
 use std::ffi::OsString;
 use std::fs::File;
@@ -9,23 +9,27 @@ use zeroize::Zeroizing;
 
 use super::run::{self, Call};
 
-/// Binds what the TPM2 seals to PCR 7, the Secure Boot policy. In each call: by themselves systemd-cryptenroll and systemd-creds do so up
-/// to systemd 258, and from 259 on bind to no PCR, so that any system started on the machine could unseal it (systemd's NEWS).
+/// Binds what the TPM2 seals to PCR 7, the Secure Boot policy. Passed on every call:
+/// systemd-cryptenroll and systemd-creds use this default up to systemd 258, but from 259 on they
+/// bind to no PCR, so that any system booted on the machine could unseal the secret (systemd's
+/// NEWS).
 pub(crate) const TPM2_PCRS: &str = "--tpm2-pcrs=7";
 
-/// One of them.
+/// A systemd program, with its timeout.
 pub(crate) struct Program<'a> {
     pub path: &'a Path,
     pub(crate) deadline: Duration,
 }
 
 impl Program<'_> {
-    /// Runs it with this on its standard input, and gives what it writes. If it fails, why, for a person.
+    /// Runs the program with `input` on its standard input, and returns its standard output. On
+    /// failure, returns a message for the user.
     pub async fn run(&self, args: &[OsString], input: &[u8]) -> Result<Zeroizing<Vec<u8>>, String> {
         self.call(args, input, None).await
     }
 
-    /// The same with a file as its standard input, which it may open anew as `/proc/self/fd/0`.
+    /// Like [`Self::run`], but with a file as standard input, which the program can reopen as
+    /// `/proc/self/fd/0`.
     pub(super) async fn run_on(
         &self,
         args: &[OsString],
@@ -46,7 +50,7 @@ impl Program<'_> {
             Ok(answer) if answer.code == 0 => Ok(answer.output),
             Ok(answer) => {
                 let name = program.file_name().unwrap_or_default().to_string_lossy();
-                Err(format!("{name} ended with {}: {}", answer.code, answer.said))
+                Err(format!("{name} exited with code {}: {}", answer.code, answer.stderr))
             }
             Err(error) => Err(format!("{}: {error}", program.display())),
         }

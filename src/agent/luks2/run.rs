@@ -1,7 +1,8 @@
-//! Runs a program with a secret on its standard input, a deadline, and bounded output.
+//! Runs a program with a secret on its standard input, a timeout, and bounded output.
 //!
-//! The program leads a process group of its own, and whatever ends the call (its deadline, too much output, the caller losing
-//! interest) ends the whole group. The one call that must not be killed is in `lasting`.
+//! The program leads its own process group. Whatever aborts the call (the timeout, too much output,
+//! or cancellation by the caller) kills the whole group. The one call that must not be killed is in
+//! `lasting`.
 
 use std::ffi::OsString;
 use std::fs::File;
@@ -16,55 +17,57 @@ use tokio::process::{Child, ChildStderr, ChildStdin, ChildStdout, Command};
 use tokio::time::timeout;
 use zeroize::Zeroizing;
 
-/// Most bytes that are taken from either output: the largest metadata area of LUKS2 and some more.
-const MOST_OUTPUT: usize = 5 * 1024 * 1024;
-/// Room for what most programs say, in bytes.
-const FIRST_ROOM: usize = 16 * 1024;
-/// How much of what a program said is kept for a person.
-const KEPT_WORDS: usize = 300;
-/// How long to wait for a killed program. One that waits for a dead disk can't be killed.
-const REAP: Duration = Duration::from_secs(5);
+/// Maximum number of bytes read from either output stream: the largest LUKS2 metadata area plus a
+/// margin.
+const MAX_OUTPUT_BYTES: usize = 5 * 1024 * 1024;
+/// Initial size of an output buffer in bytes, which is enough for most programs.
+const INITIAL_BUFFER_BYTES: usize = 16 * 1024;
+/// Maximum number of characters of error output that are kept for error messages.
+const MAX_STDERR_CHARS: usize = 300;
+/// Timeout for a killed program to exit. A process that is blocked on a dead disk cannot be killed.
+const REAP_TIMEOUT: Duration = Duration::from_secs(5);
 
-/// What to run.
+/// A program invocation.
 pub(super) struct Call<'a> {
     pub(super) program: &'a Path,
     pub(super) args: &'a [OsString],
-    /// Goes to the standard input, and nothing after it.
+    /// Written to standard input, which is then closed.
     pub(super) input: &'a [u8],
-    /// Is the standard input itself, in the place of `input`, for a program that opens it anew as a file.
+    /// Used as standard input instead of `input`, for a program that reopens it as a file.
     pub(super) file: Option<&'a File>,
-    /// Where the program puts files of its own.
+    /// The working directory, in which the program creates its own files.
     pub(super) directory: &'a Path,
-    /// For all of it, or, where it shows progress, between two signs of that.
+    /// Timeout of the whole call or, for a program that reports progress, between two progress
+    /// reports.
     pub(super) deadline: Duration,
 }
 
-/// How it ended.
+/// The result of a program that has exited.
 #[derive(Debug)]
-pub(super) struct Answer {
-    /// Exit code; -1 if a signal ended it.
+pub(super) struct ProcessOutput {
+    /// Exit code; -1 if a signal terminated the program.
     pub(super) code: i32,
-    /// Wiped, since it may be secret.
+    /// Standard output. Zeroised on drop, because it may be secret.
     pub(super) output: Zeroizing<Vec<u8>>,
-    /// The beginning of what stands on the error output, for a person: nothing is decided by it.
-    pub(super) said: String,
+    /// The beginning of the error output, for display only: no decision depends on it.
+    pub(super) stderr: String,
 }
 
-/// Why there is no answer.
+/// An error that prevented the program from running to completion.
 #[derive(Debug, thiserror::Error)]
 pub(super) enum RunError {
     #[error("it can't be started: {0}")]
     Start(#[source] io::Error),
     #[error("it timed out")]
-    Hung,
-    #[error("it printed more than {MOST_OUTPUT} bytes")]
-    TooMuch,
+    TimedOut,
+    #[error("it printed more than {MAX_OUTPUT_BYTES} bytes")]
+    OutputTooLarge,
     #[error("its pipes failed: {0}")]
     Pipe(#[source] io::Error),
 }
 
-/// Runs it to its end.
-pub(super) async fn run(call: &Call<'_>) -> Result<Answer, RunError> {
+/// Runs the program to completion.
+pub(super) async fn run(call: &Call<'_>) -> Result<ProcessOutput, RunError> {
     let mut running = Running::start(call)?;
     let Pipes { input, output, errors } = running.pipes()?;
     let talk = async {
@@ -78,11 +81,11 @@ pub(super) async fn run(call: &Call<'_>) -> Result<Answer, RunError> {
         let status = running.child.wait().await.map_err(RunError::Pipe)?;
         Ok((status, output, errors))
     };
-    let outcome = timeout(call.deadline, talk).await.unwrap_or(Err(RunError::Hung));
+    let outcome = timeout(call.deadline, talk).await.unwrap_or(Err(RunError::TimedOut));
     match outcome {
         Ok((status, output, errors)) => {
-            running.ended();
-            Ok(answer(status, output, &errors))
+            running.mark_reaped();
+            Ok(process_output(status, output, &errors))
         }
         Err(error) => {
             running.kill().await;
@@ -91,40 +94,45 @@ pub(super) async fn run(call: &Call<'_>) -> Result<Answer, RunError> {
     }
 }
 
-pub(super) fn answer(status: ExitStatus, output: Zeroizing<Vec<u8>>, errors: &[u8]) -> Answer {
+pub(super) fn process_output(
+    status: ExitStatus,
+    output: Zeroizing<Vec<u8>>,
+    errors: &[u8],
+) -> ProcessOutput {
     let words = String::from_utf8_lossy(errors);
     let words: Vec<&str> = words.split(|c: char| c.is_whitespace() || c.is_control()).collect();
     let words = words.into_iter().filter(|word| !word.is_empty()).collect::<Vec<_>>().join(" ");
-    let said = words.chars().take(KEPT_WORDS).collect();
-    Answer { code: status.code().unwrap_or(-1), output, said }
+    let stderr = words.chars().take(MAX_STDERR_CHARS).collect();
+    ProcessOutput { code: status.code().unwrap_or(-1), output, stderr }
 }
 
-/// The program, about to be started in a group of its own, with a pipe for its input.
+/// Builds the command, with its own process group and a pipe for its standard input.
 pub(super) fn command(call: &Call<'_>) -> Command {
     let mut command = Command::new(call.program);
     command.args(call.args).current_dir(call.directory).env_clear();
-    // Nothing is decided by words; these keep them in one language, and the directories of what it may call itself.
+    // No decision depends on the program's messages. These variables fix their language, and the
+    // search path for programs that it calls itself.
     command.env("LC_ALL", "C").env("PATH", "/usr/sbin:/usr/bin:/sbin:/bin");
     command.stdin(Stdio::piped()).process_group(0);
     command
 }
 
-/// The group that a program leads, until it has been waited for.
+/// Returns the process group that the child leads; `None` once the child has been reaped.
 pub(super) fn group(leader: &Child) -> Option<Pid> {
     leader.id().and_then(|id| Pid::from_raw(i32::try_from(id).ok()?))
 }
 
 struct Pipes {
-    /// None where a file is the input.
+    /// `None` if a file is the standard input.
     input: Option<ChildStdin>,
     output: ChildStdout,
     errors: ChildStderr,
 }
 
-/// A process and its group, which end with it.
+/// A child process whose process group is killed on drop.
 struct Running {
     child: Child,
-    /// The group, until its leader has been waited for: after that its number may be somebody else's.
+    /// The process group, until its leader has been reaped. After that, the id may be reused.
     group: Option<Pid>,
 }
 
@@ -148,15 +156,15 @@ impl Running {
         })
     }
 
-    /// The leader was waited for.
-    fn ended(&mut self) {
+    /// Records that the leader has been reaped.
+    fn mark_reaped(&mut self) {
         self.group = None;
     }
 
     async fn kill(&mut self) {
         signal(self.group, Signal::KILL);
-        if timeout(REAP, self.child.wait()).await.is_ok() {
-            self.ended();
+        if timeout(REAP_TIMEOUT, self.child.wait()).await.is_ok() {
+            self.mark_reaped();
         }
     }
 }
@@ -169,7 +177,7 @@ impl Drop for Running {
 
 pub(super) fn signal(group: Option<Pid>, signal: Signal) {
     if let Some(group) = group {
-        // It fails if the group has ended by itself, which is as good.
+        // This fails if the group has already exited, which is fine.
         kill_process_group(group, signal).ok();
     }
 }
@@ -180,17 +188,17 @@ pub(super) async fn feed(mut to: ChildStdin, input: &[u8]) -> Result<(), RunErro
         to.shutdown().await
     };
     match written.await {
-        // It ended without wanting all of it; its exit code says why.
+        // The program exited without reading all input; its exit code gives the reason.
         Err(error) if error.kind() == io::ErrorKind::BrokenPipe => Ok(()),
         other => other.map_err(RunError::Pipe),
     }
 }
 
 async fn read_all(mut from: impl AsyncRead + Unpin) -> Result<Zeroizing<Vec<u8>>, RunError> {
-    let mut bytes = Zeroizing::new(Vec::with_capacity(FIRST_ROOM));
+    let mut bytes = Zeroizing::new(Vec::with_capacity(INITIAL_BUFFER_BYTES));
     loop {
         if bytes.len() == bytes.capacity() {
-            // Growing in place would leave the old bytes behind.
+            // Growing the buffer in place would leave the old bytes in freed memory.
             let mut larger = Zeroizing::new(Vec::with_capacity(bytes.len().saturating_mul(2)));
             larger.extend_from_slice(&bytes);
             bytes = larger;
@@ -198,8 +206,8 @@ async fn read_all(mut from: impl AsyncRead + Unpin) -> Result<Zeroizing<Vec<u8>>
         if from.read_buf(&mut *bytes).await.map_err(RunError::Pipe)? == 0 {
             return Ok(bytes);
         }
-        if bytes.len() > MOST_OUTPUT {
-            return Err(RunError::TooMuch);
+        if bytes.len() > MAX_OUTPUT_BYTES {
+            return Err(RunError::OutputTooLarge);
         }
     }
 }

@@ -1,6 +1,7 @@
-//! How a key slot is known to be ours: our token, the mark in the slot itself, and the label of a header that has no token yet.
+//! The three ways to identify a key slot as the agent's: its token, the marker in the slot itself,
+//! and the label of a header that has no token yet.
 //!
-//! `docs/agent.md` lays all three down.
+//! `docs/install/agent.md` specifies all three.
 
 use holdfast_core::domain::{KeyVersion, ProtectorId};
 use serde::{Deserialize, Serialize};
@@ -9,34 +10,37 @@ use serde_json::{Value, json};
 use super::metadata::{Keyslot, Token};
 use crate::volume::KeyName;
 
-/// The type of the token of a recovery key: systemd's own, so that its programs know the slot for what it is. Two tokens for one slot
-/// would be a conflict to them.
+/// The token type of a recovery key. It is systemd's own type, so that systemd's programs recognise
+/// the slot. They would treat two tokens for one slot as a conflict.
 pub(super) const RECOVERY_TYPE: &str = "systemd-recovery";
-/// The type of the token of the key that the agent keeps for itself: it is never escrowed, and has no version.
+/// The token type of the agent's admin key, which is never escrowed and has no version.
 const ADMIN_TYPE: &str = "holdfast-admin";
-/// Where our fields stand in a token.
+/// The JSON key under which the agent's fields are stored in a token.
 const FIELDS: &str = "holdfast";
-/// Version of their format.
+/// Format version of those fields.
 const FORMAT: u32 = 1;
-/// Longest token of ours, as JSON.
-pub(super) const TOKEN_BYTES: usize = 144;
-/// The hash that our slots derive with.
+/// Maximum size of the agent's token, as JSON.
+pub(super) const MAX_TOKEN_BYTES: usize = 144;
+/// The PBKDF2 hash of the agent's slots.
 pub(super) const PBKDF_HASH: &str = "sha512";
-/// Fewest iterations of ours. A recovery key has 256 bits: no derivation makes it harder to guess. With 1000, the fewest that LUKS2
-/// allows, systemd-cryptenroll makes its own slots.
-const LEAST_ITERATIONS: u32 = 1001;
-/// Begins the label of a header that we have made.
-const LABEL: &str = "hf:";
+/// Minimum iteration count of the agent's slots. A recovery key has 256 bits, so no key derivation
+/// makes it harder to guess. systemd-cryptenroll creates its own slots with 1000, the minimum that
+/// LUKS2 allows.
+const MIN_ITERATIONS: u32 = 1001;
+/// Prefix of the label of a header that the agent has created.
+const LABEL_PREFIX: &str = "hf:";
 
-/// What our token says. The slot of its key stands in its `keyslots`, which cryptsetup keeps right when it moves or removes the slot.
+/// The content of the agent's token. The key's slot is in the token's `keyslots`, which cryptsetup
+/// updates when it moves or removes the slot.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub(super) struct OwnToken {
     pub(super) name: KeyName,
-    /// The salt of a slot that somebody has changed and that this key was seen to open since: it stands for the mark.
+    /// The salt of an externally changed slot that this key has since been verified to unlock. It
+    /// substitutes for the marker.
     pub(super) salt: Option<String>,
 }
 
-/// Our fields in a token.
+/// The agent's fields in a token.
 #[derive(Serialize, Deserialize)]
 struct Fields {
     format: u32,
@@ -51,7 +55,8 @@ impl OwnToken {
         Self { name, salt: None }
     }
 
-    /// Reads one. `None` if it is somebody else's, or of a format that is not known: then it is left alone.
+    /// Parses a token. Returns `None` if it is not the agent's or has an unknown format; such a
+    /// token is left alone.
     pub(super) fn read(token: &Token) -> Option<Self> {
         let is_admin = token.kind == ADMIN_TYPE;
         if token.kind != RECOVERY_TYPE && !is_admin {
@@ -63,7 +68,8 @@ impl OwnToken {
         is_known.then_some(Self { name, salt: fields.salt })
     }
 
-    /// As cryptsetup takes it. Before its key is added it names no slot: cryptsetup allows none that is empty.
+    /// Returns the token as JSON for cryptsetup. Before its key is added, the token lists no slot,
+    /// because cryptsetup rejects references to empty slots.
     pub(super) fn json(&self, slots: &[u8]) -> Value {
         let fields = Fields {
             format: FORMAT,
@@ -76,37 +82,39 @@ impl OwnToken {
         json!({ "type": kind, "keyslots": slots, FIELDS: fields })
     }
 
-    /// Whether a slot is that of this key, whatever else is said of it.
+    /// Returns true if the slot belongs to this key, judging only by the slot itself.
     pub(super) fn owns(&self, slot: &Keyslot) -> bool {
         let salt = slot.kdf.as_ref().and_then(|kdf| kdf.salt.as_ref());
-        bears_mark(slot, self.name.id) || (salt.is_some() && salt == self.salt.as_ref())
+        has_marker(slot, self.name.id) || (salt.is_some() && salt == self.salt.as_ref())
     }
 }
 
-/// The mark: how many iterations the slot of this key derives with. It tells a slot that we have filled from one that somebody else
-/// has filled, when nothing else does: the agent ended between adding the key and saying so, or its key was changed.
-pub(super) fn mark(id: ProtectorId) -> u32 {
+/// Returns the marker: the iteration count of this key's slot. It distinguishes the agent's slots
+/// from other slots when nothing else does: after the agent exited between adding the key and
+/// binding the token, or after the key was changed.
+pub(super) fn marker_iterations(id: ProtectorId) -> u32 {
     let [.., a, b, c] = *id.as_bytes();
-    LEAST_ITERATIONS.saturating_add(u32::from_be_bytes([0, a & 1, b, c]))
+    MIN_ITERATIONS.saturating_add(u32::from_be_bytes([0, a & 1, b, c]))
 }
 
-/// Whether a slot bears the mark of this key.
-pub(super) fn bears_mark(slot: &Keyslot, id: ProtectorId) -> bool {
+/// Returns true if the slot carries this key's marker.
+pub(super) fn has_marker(slot: &Keyslot, id: ProtectorId) -> bool {
     slot.kdf.as_ref().is_some_and(|kdf| {
         kdf.kind == "pbkdf2"
             && kdf.hash.as_deref() == Some(PBKDF_HASH)
-            && kdf.iterations == Some(u64::from(mark(id)))
+            && kdf.iterations == Some(u64::from(marker_iterations(id)))
     })
 }
 
-/// The label of a header with this key as its only one: while a volume is being encrypted, it takes no token.
+/// Returns the label for a header whose only key is this one. A header accepts no token while the
+/// volume is being encrypted.
 pub(super) fn label(name: KeyName) -> String {
-    format!("{LABEL}{}:{}", name.id.uuid().simple(), name.version)
+    format!("{LABEL_PREFIX}{}:{}", name.id.uuid().simple(), name.version)
 }
 
-/// The key that a label names.
+/// Parses the key name from a label.
 pub(super) fn read_label(label: &str) -> Option<KeyName> {
-    let (id, version) = label.strip_prefix(LABEL)?.split_once(':')?;
+    let (id, version) = label.strip_prefix(LABEL_PREFIX)?.split_once(':')?;
     let version = KeyVersion::new(version.parse().ok()?);
     Some(KeyName { id: id.parse().ok()?, version })
 }
@@ -121,7 +129,7 @@ mod tests {
     }
 
     #[test]
-    fn a_token_is_read_as_it_was_written_and_a_foreign_one_is_left_alone() {
+    fn token_round_trips_and_foreign_token_is_ignored() {
         let read = |value: Value| OwnToken::read(&serde_json::from_value(value).unwrap());
         let admin = KeyName { version: KeyVersion::NONE, ..name() };
         for (name, salt) in [(name(), None), (admin, None), (name(), Some("AA==".to_owned()))] {
@@ -131,7 +139,7 @@ mod tests {
             }
         }
         let longest = OwnToken::new(name()).json(&[31]).to_string();
-        assert!(longest.len() <= TOKEN_BYTES, "{longest}");
+        assert!(longest.len() <= MAX_TOKEN_BYTES, "{longest}");
         let mut newer = OwnToken::new(name()).json(&[31]);
         newer[FIELDS]["format"] = 2.into();
         assert_eq!(read(newer), None);
@@ -139,13 +147,17 @@ mod tests {
     }
 
     #[test]
-    fn a_mark_is_cheap_to_derive_with_and_depends_on_the_id() {
-        assert_eq!(mark(name().id), 1001 + 0x1_fffe);
-        assert_eq!(mark(ProtectorId::from_bytes([0; 16])), 1001, "systemd-cryptenroll has 1000");
+    fn marker_is_a_low_iteration_count_derived_from_the_id() {
+        assert_eq!(marker_iterations(name().id), 1001 + 0x1_fffe);
+        assert_eq!(
+            marker_iterations(ProtectorId::from_bytes([0; 16])),
+            1001,
+            "systemd-cryptenroll has 1000"
+        );
     }
 
     #[test]
-    fn the_longest_label_fits_into_a_header_and_is_read_back() {
+    fn longest_label_fits_into_the_header_and_round_trips() {
         let longest = label(name());
         assert!(longest.len() < 48, "{longest}");
         assert_eq!(read_label(&longest), Some(name()));

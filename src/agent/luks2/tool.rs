@@ -1,11 +1,12 @@
-//! cryptsetup's verbs, and what its exit codes mean.
+//! Wraps cryptsetup's actions and interprets its exit codes.
 //!
-//! Secrets go to its standard input and nowhere else. Nothing is decided by what it says in words; its version, which it says only
-//! in words, is read strictly.
+//! Secrets are passed only on standard input. No decision depends on cryptsetup's messages; its
+//! version, which is available only as text, is parsed strictly.
 //!
-//! Two of its habits are traps. `open --test-passphrase` tries the volume's tokens *before* the key that it is given, so that any key
-//! "opens" a volume that has a token for the kernel's keyring or the TPM: it is told to use tokens of a type that there is none of. And
-//! `luksKillSlot -q` with an empty key asks for none: an [`UnlockSecret`] is never empty.
+//! Two behaviours are pitfalls. `open --test-passphrase` tries the volume's tokens *before* the
+//! given key, so any key would "open" a volume that has a token for the kernel keyring or the TPM;
+//! the agent therefore restricts it to a token type that does not exist. And `luksKillSlot -q` with
+//! an empty key skips the key check; an [`UnlockSecret`] is therefore never empty.
 
 use std::ffi::OsString;
 use std::path::{Path, PathBuf};
@@ -16,44 +17,45 @@ use tokio::sync::OnceCell;
 use zeroize::Zeroizing;
 
 use super::Luks2Options;
-use super::lasting;
+use super::detached;
 use super::metadata::{Metadata, Number};
-use super::run::{self, Answer, Call, RunError};
+use super::run::{self, Call, ProcessOutput, RunError};
 use super::token::PBKDF_HASH;
 use crate::VolumeError;
 use crate::volume::{Progress, UnlockSecret};
 
-/// Oldest version that does all that is wanted: `--new-key-slot` and `--progress-json` came with it.
-const NEEDED: (u32, u32) = (2, 6);
-const NEEDED_TEXT: &str = "2.6";
-/// No token is of this type.
+/// Minimum cryptsetup version, which introduced `--new-key-slot` and `--progress-json`.
+const MIN_VERSION: (u32, u32) = (2, 6);
+const MIN_VERSION_TEXT: &str = "2.6";
+/// A token type that no token has.
 const NO_TOKEN: &str = "holdfast-none";
-/// What the call that takes hours is to do.
+/// The operation name of the long-running encryption, for error messages.
 const ENCRYPT: &str = "encrypt the volume";
-/// What is asked for when a volume is encrypted.
+/// The cipher and key size of new encryptions.
 const CIPHER: &str = "aes-xts-plain64";
 const KEY_BITS: &str = "512";
-/// Twice the room of header and key slots: half becomes the header, the other half holds the first part of the data meanwhile.
+/// Twice the size of the header and key slots: one half becomes the header, and the other
+/// temporarily holds the start of the data.
 pub(super) const REDUCE_BYTES: u64 = 32 * 1024 * 1024;
 
-/// The program, its version checked once.
-pub(super) struct Tool {
+/// The cryptsetup program, whose version is checked once.
+pub(super) struct Cryptsetup {
     options: Luks2Options,
     checked: OnceCell<()>,
 }
 
-/// A new key slot: where, and what its key derivation costs.
+/// The number and iteration count of a new key slot.
 pub(super) struct NewSlot {
     pub(super) slot: u8,
     pub(super) iterations: u32,
 }
 
-/// A header that is to be made.
+/// The parameters of a new header.
 pub(super) struct NewHeader<'a> {
     pub(super) volume: VolumeId,
     pub(super) subsystem: &'a str,
     pub(super) iterations: u32,
-    /// Where the header lies until it is moved into the volume.
+    /// The directory in which the header is created before it is moved into the volume.
     pub(super) directory: &'a Path,
 }
 
@@ -71,23 +73,23 @@ fn add<const N: usize>(args: &mut Vec<OsString>, more: [OsString; N]) {
     args.extend(more);
 }
 
-impl Tool {
+impl Cryptsetup {
     pub(super) fn new(options: Luks2Options) -> Self {
         Self { options, checked: OnceCell::new() }
     }
 
-    /// Its version, asked for until the answer is a good one.
+    /// Checks cryptsetup's version. Only a successful check is cached.
     pub(super) async fn check(&self) -> Result<(), VolumeError> {
         let check = || async {
-            let answer = self.call("say its version", &words(["--version"]), &[], None).await?;
+            let answer = self.call("print its version", &words(["--version"]), &[], None).await?;
             let text = String::from_utf8_lossy(&answer.output).into_owned();
             let Some((found, version)) = version(&text).filter(|_| answer.code == 0) else {
-                let why = "it says no version".to_owned();
-                return Err(VolumeError::ToolGarbled { what: "say its version", why });
+                let why = "it printed no version".to_owned();
+                return Err(VolumeError::UnexpectedToolOutput { what: "print its version", why });
             };
-            if version < NEEDED {
+            if version < MIN_VERSION {
                 let path = self.options.program.clone();
-                return Err(VolumeError::ToolTooOld { path, found, needed: NEEDED_TEXT });
+                return Err(VolumeError::ToolTooOld { path, found, needed: MIN_VERSION_TEXT });
             }
             Ok(())
         };
@@ -95,17 +97,18 @@ impl Tool {
         Ok(())
     }
 
-    /// The volume's metadata.
+    /// Reads the volume's metadata.
     pub(super) async fn metadata(&self, path: &Path) -> Result<Metadata, VolumeError> {
         let what = "read the header";
         let mut args = words(["luksDump", "--dump-json-metadata"]);
         args.push(path.into());
-        let answer = self.judged(what, path, args, &[]).await?;
-        Metadata::parse(&answer.output).map_err(|why| VolumeError::ToolGarbled { what, why })
+        let answer = self.call_checked(what, path, args, &[]).await?;
+        Metadata::parse(&answer.output)
+            .map_err(|why| VolumeError::UnexpectedToolOutput { what, why })
     }
 
-    /// Tries a key as a person at a prompt would, and on its own slot. A slot that is named is tried whatever its priority is, also if
-    /// everybody else is refused by it.
+    /// Tests a key both against its own slot and as a user at a prompt would. An explicitly named
+    /// slot is tried regardless of its priority, even if a normal unlock would ignore it.
     pub(super) async fn test_key(
         &self,
         path: &Path,
@@ -117,7 +120,7 @@ impl Tool {
         self.test_secret(path, None, key).await
     }
 
-    /// Opens this slot, or any, with a secret.
+    /// Tests a secret against the given slot, or against any slot.
     pub(super) async fn test_secret(
         &self,
         path: &Path,
@@ -130,10 +133,11 @@ impl Tool {
             add(&mut args, ["--key-slot".into(), slot.to_string().into()]);
         }
         args.push(path.into());
-        self.judged("try the key", path, args, secret).await.map(drop)
+        self.call_checked("try the key", path, args, secret).await.map(drop)
     }
 
-    /// Adds `new`, with the derivation that `slot` says or with cryptsetup's own, wherever it likes, where there is none.
+    /// Adds the key `new` with the slot number and derivation in `slot`. Without `slot`, cryptsetup
+    /// chooses the slot and uses its own derivation.
     pub(super) async fn add_key(
         &self,
         path: &Path,
@@ -151,8 +155,9 @@ impl Tool {
             add(&mut args, ["--iter-time".into(), time.to_string().into()]);
         }
         let old = unlock.expose_secret();
-        // Both secrets come from one pipe. A line end tells where the second begins, so that no argument tells the length of a
-        // passphrase; only a key file that holds a line end is told apart by its length.
+        // Both secrets are sent through one pipe. A newline marks where the second begins, so that
+        // no argument reveals the length of a passphrase. Only a key file that contains a newline
+        // is delimited by its length.
         let line_end = !old.contains(&b'\n');
         if !line_end {
             args.extend(words(["--key-file", "-", "--keyfile-size"]));
@@ -166,10 +171,10 @@ impl Tool {
             input.push(b'\n');
         }
         input.extend_from_slice(new);
-        self.judged("add a key", path, args, &input).await.map(drop)
+        self.call_checked("add a key", path, args, &input).await.map(drop)
     }
 
-    /// Removes a slot, if `key` opens another one.
+    /// Removes a slot, provided that `key` unlocks another one.
     pub(super) async fn kill_slot(
         &self,
         path: &Path,
@@ -179,10 +184,10 @@ impl Tool {
         let mut args = words(["luksKillSlot", "-q", "--key-file", "-"]);
         add(&mut args, [path.into(), slot.to_string().into()]);
         let key = key.expose_secret().as_bytes();
-        self.judged("remove a key slot", path, args, key).await.map(drop)
+        self.call_checked("remove a key slot", path, args, key).await.map(drop)
     }
 
-    /// Writes a token: a new one, or over the one that is there.
+    /// Writes a new token, or replaces an existing one.
     pub(super) async fn write_token(
         &self,
         path: &Path,
@@ -197,30 +202,32 @@ impl Tool {
         }
         args.push(path.into());
         let json = json.to_string();
-        self.judged("write a token", path, args, json.as_bytes()).await.map(drop)
+        self.call_checked("write a token", path, args, json.as_bytes()).await.map(drop)
     }
 
-    /// Has a slot tried before others. cryptsetup stops at the first slot that there is not enough memory for, and ours take none.
+    /// Gives a slot priority over the others. cryptsetup stops at the first slot for which there is
+    /// not enough memory, and the agent's slots need none.
     pub(super) async fn prefer_slot(&self, path: &Path, slot: u8) -> Result<(), VolumeError> {
         let mut args = words(["config", "-q", "--priority", "prefer", "--key-slot"]);
         add(&mut args, [slot.to_string().into(), path.into()]);
-        self.judged("prefer a key slot", path, args, &[]).await.map(drop)
+        self.call_checked("prefer a key slot", path, args, &[]).await.map(drop)
     }
 
     pub(super) async fn remove_token(&self, path: &Path, number: u8) -> Result<(), VolumeError> {
         let mut args = words(["token", "remove", "--token-id"]);
         add(&mut args, [number.to_string().into(), path.into()]);
-        self.judged("remove a token", path, args, &[]).await.map(drop)
+        self.call_checked("remove a token", path, args, &[]).await.map(drop)
     }
 
     /// Sets the header's subsystem label.
     pub(super) async fn set_subsystem(&self, path: &Path, label: &str) -> Result<(), VolumeError> {
         let mut args = words(["config", "-q", "--subsystem", label]);
         args.push(path.into());
-        self.judged("label the header", path, args, &[]).await.map(drop)
+        self.call_checked("label the header", path, args, &[]).await.map(drop)
     }
 
-    /// Makes the header of a plain volume, with this key in slot 0. Nothing is encrypted yet.
+    /// Creates the header of an unencrypted volume, with this key in slot 0. No data is encrypted
+    /// yet.
     pub(super) async fn begin_encryption(
         &self,
         path: &Path,
@@ -237,10 +244,11 @@ impl Tool {
         add(&mut args, ["--subsystem".into(), header.subsystem.into(), path.into()]);
         let key = key.expose_secret().as_bytes();
         let answer = self.call(what, &args, key, Some(header.directory)).await?;
-        judge(what, path, &answer)
+        check_exit_code(what, path, &answer)
     }
 
-    /// Repairs what a killed encryption has left. Does nothing, but try the key, where there is nothing to repair.
+    /// Repairs the state left by a killed encryption. If there is nothing to repair, only tests the
+    /// key.
     pub(super) async fn repair(
         &self,
         path: &Path,
@@ -248,33 +256,33 @@ impl Tool {
     ) -> Result<(), VolumeError> {
         let mut args = words(["repair", "-q", "--key-file", "-"]);
         args.push(path.into());
-        self.judged("repair the header", path, args, unlock.expose_secret()).await.map(drop)
+        self.call_checked("repair the header", path, args, unlock.expose_secret()).await.map(drop)
     }
 
-    /// Waits for the encryption of a volume that an earlier agent has begun and that goes on without it.
+    /// Waits for an encryption that an earlier agent started and that is still running.
     pub(super) async fn await_encryption(
         &self,
         volume: VolumeId,
         progress: &(dyn Fn(Progress) + Send + Sync),
     ) -> Result<(), VolumeError> {
-        let (log, stall) = (self.log(volume), self.options.stall);
+        let (log, stall) = (self.log(volume), self.options.stall_timeout);
         let waited =
-            lasting::wait_for_earlier(&log, stall, &|line| report_progress(line, progress)).await;
+            detached::wait_for_earlier(&log, stall, &|line| report_progress(line, progress)).await;
         waited.map_err(|error| self.failed(ENCRYPT, stall, error))
     }
 
-    /// Whether cryptsetup encrypts a volume for this agent or an earlier one.
+    /// Returns true if cryptsetup is encrypting the volume for this agent or an earlier one.
     pub(super) fn is_encrypting(&self, volume: VolumeId) -> Result<bool, VolumeError> {
         let log = self.log(volume);
-        lasting::is_held(&log).map_err(|error| VolumeError::io(log.display().to_string(), error))
+        detached::is_locked(&log).map_err(|error| VolumeError::io(log.display().to_string(), error))
     }
 
-    /// Where cryptsetup writes how far it is.
+    /// Returns the file to which cryptsetup writes its progress.
     fn log(&self, volume: VolumeId) -> PathBuf {
         self.options.run_dir.join(format!("encrypt-{volume}.log"))
     }
 
-    /// Encrypts what is not encrypted yet.
+    /// Encrypts the remaining data.
     pub(super) async fn resume_encryption(
         &self,
         (volume, path): (VolumeId, &Path),
@@ -285,7 +293,7 @@ impl Tool {
         let mut args = words(["reencrypt", "-q", "--resume-only", "--key-file", "-"]);
         args.extend(words(["--progress-json", "--progress-frequency", "1"]));
         if is_file {
-            // cryptsetup can't know whether a file is in use; the caller has looked.
+            // cryptsetup cannot tell whether a file is in use; the caller has checked that.
             args.push("--force-offline-reencrypt".into());
         }
         args.push(path.into());
@@ -295,15 +303,16 @@ impl Tool {
             input: unlock.expose_secret(),
             file: None,
             directory: Path::new("/"),
-            deadline: self.options.stall,
+            deadline: self.options.stall_timeout,
         };
         let answer =
-            lasting::run(&call, &self.log(volume), &|line| report_progress(line, progress)).await;
-        let answer = answer.map_err(|error| self.failed(ENCRYPT, self.options.stall, error))?;
-        judge(ENCRYPT, path, &answer)
+            detached::run(&call, &self.log(volume), &|line| report_progress(line, progress)).await;
+        let answer =
+            answer.map_err(|error| self.failed(ENCRYPT, self.options.stall_timeout, error))?;
+        check_exit_code(ENCRYPT, path, &answer)
     }
 
-    /// Puts a saved header into the volume.
+    /// Restores a saved header to the volume.
     pub(super) async fn restore_header(
         &self,
         path: &Path,
@@ -311,18 +320,18 @@ impl Tool {
     ) -> Result<(), VolumeError> {
         let mut args = words(["luksHeaderRestore", "-q", "--header-backup-file"]);
         add(&mut args, [saved.into(), path.into()]);
-        self.judged("restore the header", path, args, &[]).await.map(drop)
+        self.call_checked("restore the header", path, args, &[]).await.map(drop)
     }
 
-    async fn judged(
+    async fn call_checked(
         &self,
         what: &'static str,
         path: &Path,
         args: Vec<OsString>,
         input: &[u8],
-    ) -> Result<Answer, VolumeError> {
+    ) -> Result<ProcessOutput, VolumeError> {
         let answer = self.call(what, &args, input, None).await?;
-        judge(what, path, &answer)?;
+        check_exit_code(what, path, &answer)?;
         Ok(answer)
     }
 
@@ -332,7 +341,7 @@ impl Tool {
         args: &[OsString],
         input: &[u8],
         directory: Option<&Path>,
-    ) -> Result<Answer, VolumeError> {
+    ) -> Result<ProcessOutput, VolumeError> {
         let deadline = self.options.deadline;
         let program = &self.options.program;
         let directory = directory.unwrap_or_else(|| Path::new("/"));
@@ -351,22 +360,28 @@ impl Tool {
             RunError::Start(source) => {
                 VolumeError::ToolMissing { path: self.options.program.clone(), source }
             }
-            RunError::Hung => VolumeError::ToolHung { what, after },
-            RunError::TooMuch => VolumeError::ToolGarbled { what, why: error.to_string() },
+            RunError::TimedOut => VolumeError::ToolTimedOut { what, after },
+            RunError::OutputTooLarge => {
+                VolumeError::UnexpectedToolOutput { what, why: error.to_string() }
+            }
             RunError::Pipe(source) => VolumeError::io("the pipes to cryptsetup", source),
         }
     }
 }
 
-/// Hands a line of progress on. One that is none is left out: whether it is done is read from the header.
+/// Forwards a progress line. Other lines are ignored, because completion is read from the header.
 fn report_progress(line: &[u8], progress: &(dyn Fn(Progress) + Send + Sync)) {
     if let Ok(line) = serde_json::from_slice::<ProgressLine>(line) {
         progress(Progress { done: line.device_bytes.get(), total: line.device_size.get() });
     }
 }
 
-/// What an exit code means (cryptsetup(8), "RETURN CODES").
-fn judge(what: &'static str, path: &Path, answer: &Answer) -> Result<(), VolumeError> {
+/// Maps an exit code to a result (cryptsetup(8), "RETURN CODES").
+fn check_exit_code(
+    what: &'static str,
+    path: &Path,
+    answer: &ProcessOutput,
+) -> Result<(), VolumeError> {
     let path = || PathBuf::from(path);
     match answer.code {
         0 => Ok(()),
@@ -374,11 +389,11 @@ fn judge(what: &'static str, path: &Path, answer: &Answer) -> Result<(), VolumeE
         3 => Err(VolumeError::OutOfMemory { what }),
         4 => Err(VolumeError::Unreachable { path: path() }),
         5 => Err(VolumeError::Busy { path: path() }),
-        code => Err(VolumeError::ToolFailed { what, code, said: answer.said.clone() }),
+        code => Err(VolumeError::ToolFailed { what, code, said: answer.stderr.clone() }),
     }
 }
 
-/// The version in `cryptsetup 2.6.1 flags: ...`, as text and as numbers.
+/// Parses the version from `cryptsetup 2.6.1 flags: ...`, as text and as numbers.
 fn version(text: &str) -> Option<(String, (u32, u32))> {
     let mut words = text.split_whitespace();
     let version = (words.next()? == "cryptsetup").then(|| words.next()).flatten()?;
@@ -393,7 +408,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn a_version_is_read_strictly() {
+    fn version_is_parsed_strictly() {
         let read = |text| version(text).map(|(_, numbers)| numbers);
         assert_eq!(read("cryptsetup 2.6.1 flags: UDEV BLKID\n"), Some((2, 6)));
         assert_eq!(read("cryptsetup 2.7.0-rc1"), Some((2, 7)));

@@ -1,4 +1,5 @@
-//! Lets the machine's TPM2 open a volume, by systemd-cryptenroll: it writes the token that systemd-cryptsetup unlocks with at boot.
+//! Enrols the machine's TPM2 as an unlock method with systemd-cryptenroll, which writes the token
+//! that systemd-cryptsetup uses at boot.
 
 use std::fs::File;
 use std::io::{self, Write as _};
@@ -11,8 +12,8 @@ use super::program::{Program, TPM2_PCRS};
 use crate::VolumeError;
 use crate::volume::UnlockSecret;
 
-/// Longest token of systemd's for a TPM2, with the public key of a signed policy.
-const TOKEN_BYTES: usize = 2048;
+/// Maximum size of a systemd TPM2 token, including the public key of a signed policy.
+const MAX_TPM_TOKEN_BYTES: usize = 2048;
 
 impl Luks2 {
     pub(super) async fn enrol_tpm(
@@ -20,14 +21,16 @@ impl Luks2 {
         path: &Path,
         unlock: &UnlockSecret,
     ) -> Result<(), VolumeError> {
-        let volume = self.opened(path).await?;
-        // Where its token finds no room, systemd-cryptenroll leaves the slot behind that it has added before, and another one each time.
-        volume.room(TOKEN_BYTES)?;
+        let volume = self.read_volume(path).await?;
+        // If there is no space for its token, systemd-cryptenroll leaves behind the slot that it
+        // has just added, and another one on each attempt.
+        volume.find_placement(MAX_TPM_TOKEN_BYTES)?;
         let path = volume.disk.path;
-        // It seeks in the file with the secret, so that this can be no pipe: it is a file that exists in memory alone.
+        // systemd-cryptenroll seeks in the key file, so it cannot be a pipe. Use a memfd instead.
         let secret = in_memory(unlock.expose_secret());
         let secret = secret.map_err(|error| VolumeError::io("a file in memory", error))?;
-        // By the name that it has in the program itself: nobody may look into the agent's own descriptors.
+        // Refer to the file by the child's own descriptor, because other processes may not access
+        // the agent's descriptors.
         let args = [
             "--unlock-key-file=/proc/self/fd/0".into(),
             format!("--tpm2-device={}", self.options.tpm2_device).into(),

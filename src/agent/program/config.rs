@@ -1,32 +1,33 @@
-//! `holdfast-agent config`: checks or shows what is in effect.
+//! `holdfast-agent config`: validates or prints the effective configuration.
 
-use holdfast_client::console::{CliError, Done, Exit, Format, Sheet, Show};
+use holdfast_client::console::{CliError, CommandResult, Exit, Format, Show, TextOutput};
 use serde::Serialize;
 
 use super::Context;
 
-/// What to do with the configuration.
+/// Configuration subcommands.
 #[derive(Debug, clap::Subcommand)]
 pub(super) enum ConfigCommand {
-    /// Check it and the files that it names, and say what is wrong
+    /// Validate the configuration and the files that it refers to
     Check,
-    /// Print what is in effect: flags over environment over file over defaults
+    /// Print the effective configuration (flags override the environment, the file and the
+    /// defaults)
     Show,
 }
 
-/// What a check found; if there is a fault, it is the error instead.
+/// The result of a successful check. An invalid configuration is reported as an error instead.
 #[derive(Serialize)]
 struct ValidView {
     valid: bool,
 }
 
 impl Show for ValidView {
-    fn sheet(&self) -> Sheet {
-        Sheet::new().line("the configuration is valid")
+    fn text_output(&self) -> TextOutput {
+        TextOutput::new().line("the configuration is valid")
     }
 }
 
-pub(super) fn run(context: &Context, command: &ConfigCommand) -> Done {
+pub(super) fn run(context: &Context, command: &ConfigCommand) -> CommandResult {
     match (command, context.printer.format()) {
         (ConfigCommand::Check, _) => context.printer.print(&ValidView { valid: true })?,
         (ConfigCommand::Show, Format::Table | Format::Csv) => {

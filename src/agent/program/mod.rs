@@ -1,11 +1,11 @@
-//! `holdfast-agent`: the service, and the commands by which people see and steer it.
+//! `holdfast-agent`: the service, and the commands that inspect and control it.
 //!
-//! Each command has the agent that runs do its work, by its socket; when none runs, it does the work itself. No secret comes from an
-//! argument.
+//! Each command sends its work to the running agent over the control socket. If no agent is
+//! running, the command does the work itself. Secrets are never passed as arguments.
 
+mod commands;
 mod config;
 mod enrol;
-mod orders;
 mod secret;
 #[cfg(windows)]
 mod service;
@@ -13,13 +13,13 @@ mod service;
 use std::ffi::OsString;
 use std::process::ExitCode;
 
-use holdfast_client::console::{CliError, Done, Format, Printer, finish, parsed};
+use holdfast_client::console::{CliError, CommandResult, Format, Printer, finish, parse_args};
 use holdfast_core::hardening;
 
 use super::config::{Config, Sources};
 use super::{daemon, platform};
 
-/// Protects the volumes of this machine, and keeps their recovery keys with Holdfast
+/// Encrypts the volumes of this machine, and escrows their recovery keys with Holdfast
 #[derive(Debug, clap::Parser)]
 #[command(
     name = "holdfast-agent",
@@ -28,7 +28,7 @@ use super::{daemon, platform};
     arg_required_else_help = true
 )]
 struct Cli {
-    /// How results are printed
+    /// Output format
     #[arg(
         id = "output-format",
         short = 'o',
@@ -47,57 +47,58 @@ struct Cli {
 
 #[derive(Debug, clap::Subcommand)]
 enum Command {
-    /// Run the agent, as the service does
+    /// Run the agent in the foreground, as the service does
     Run,
-    /// Get this device its certificate with a one-time token
+    /// Enrol this device: obtain its certificate with a one-time token
     #[command(alias = "enroll")]
     Enrol(enrol::EnrolArgs),
-    /// Show what is protected, what is waiting, why, and since when
-    Status(orders::StatusArgs),
-    /// Protect a volume: escrow a key of it, and encrypt it in place if it is plain
-    Protect(orders::ProtectArgs),
-    /// Replace the recovery key of a volume, or of all, by a new one
-    Rotate(orders::VolumeArgs),
-    /// Prove now that the escrowed keys open their volumes
+    /// Show which volumes are protected, and what is pending, why and since when
+    Status(commands::StatusArgs),
+    /// Protect a volume: escrow a recovery key, and encrypt it in place if it is unencrypted
+    Protect(commands::ProtectArgs),
+    /// Rotate the recovery key of one volume or of all volumes
+    Rotate(commands::VolumeArgs),
+    /// Verify now that the escrowed keys unlock their volumes
     Prove,
-    /// Report to the servers now
+    /// Send a compliance report to the servers now
     Report,
-    /// Ask that a user of this machine need not have its disks encrypted. That counts at once, for 7 days at most, until an administrator decides
-    RequestExemption(orders::ExemptionArgs),
-    /// Show what is waiting to be sent to the servers
+    /// Request an exemption from the encryption policy for a user of this machine. It applies
+    /// immediately, for up to 7 days, until an administrator decides
+    RequestExemption(commands::ExemptionArgs),
+    /// Show the keys and the report that are waiting to be sent to the servers
     Spool,
-    /// Check or show the configuration
+    /// Validate or print the configuration
     #[command(subcommand)]
     Config(config::ConfigCommand),
-    /// Install or remove the service
+    /// Install or remove the Windows service
     #[cfg(windows)]
     #[command(subcommand)]
     Service(service::ServiceCommand),
 }
 
-/// What a command needs besides its own arguments.
+/// The configuration and printer shared by all commands.
 struct Context {
     config: Config,
     printer: Printer,
 }
 
-/// Runs the command that the process was started with.
+/// Runs the command in the process's arguments.
 pub fn run() -> ExitCode {
     run_line(std::env::args_os())
 }
 
-/// Its command line, for what describes that.
+/// Returns the command-line definition, for generating documentation.
 pub fn command() -> clap::Command {
     <Cli as clap::CommandFactory>::command()
 }
 
-/// Runs the command that these arguments name.
+/// Runs the command in the given arguments.
 pub fn run_with(args: Vec<OsString>) -> ExitCode {
     run_line([OsString::from("holdfast-agent")].into_iter().chain(args))
 }
 
 fn run_line(line: impl IntoIterator<Item = OsString>) -> ExitCode {
-    let cli: Cli = match parsed(line) {
+    let cli: Cli = match parse_args(line) {
         Ok(cli) => cli,
         Err(code) => return code,
     };
@@ -107,50 +108,50 @@ fn run_line(line: impl IntoIterator<Item = OsString>) -> ExitCode {
     finish(if is_service { platform::host(work) } else { work() }, printer)
 }
 
-fn run_command(cli: Cli, printer: Printer) -> Done {
+fn run_command(cli: Cli, printer: Printer) -> CommandResult {
     hardening::keep_memory_private().map_err(|error| {
         CliError::failed(format!("this process's memory can't be kept private: {error}"))
     })?;
-    // It is removed whatever has become of its configuration.
+    // The service can be uninstalled even if its configuration is missing or invalid.
     #[cfg(windows)]
     if matches!(cli.command, Command::Service(service::ServiceCommand::Uninstall)) {
         return service::uninstall(printer);
     }
     let config = cli.sources.load().map_err(|error| CliError::usage(error.to_string()))?;
     let service = matches!(cli.command, Command::Run);
-    // A command says itself how it ends; its log is for what it has no words for.
+    // A command prints its own outcome, so it logs only errors that it cannot otherwise report.
     let level = if service { config.log.level.as_str() } else { "error" };
     platform::start_log(&config, level).map_err(|error| CliError::usage(error.to_string()))?;
     if let Err(error) = hardening::lock_memory_if_unlimited() {
         tracing::warn!(
             %error,
-            "this process has no permission to lock its memory, so secrets may be swapped to disk unless its service forbids that (MemorySwapMax=0)"
+            event = "agent.memory_lock_failed", "this process has no permission to lock its memory, so secrets may be swapped to disk unless its service forbids that (MemorySwapMax=0)"
         );
     }
-    // One thread: an agent mostly sleeps, and is to stay small.
+    // Use a single thread: the agent mostly sleeps, and should have a small footprint.
     let runtime = tokio::runtime::Builder::new_current_thread().enable_all().build();
     let runtime =
         runtime.map_err(|error| CliError::failed(format!("starting the runtime: {error}")))?;
     let context = Context { config, printer };
     let done = runtime.block_on(dispatch(context, cli.command));
-    // A read of a disk that hangs is not waited for.
+    // Do not wait for a disk read that hangs.
     runtime.shutdown_background();
     done
 }
 
-async fn dispatch(context: Context, command: Command) -> Done {
+async fn dispatch(context: Context, command: Command) -> CommandResult {
     match command {
         Command::Run => daemon::run(context.config).await,
         Command::Enrol(args) => enrol::run(&context, args).await,
-        Command::Status(args) => orders::status(&context, &args).await,
-        Command::Protect(args) => orders::protect(&context, args).await,
-        Command::Rotate(args) => orders::rotate(&context, args).await,
-        Command::Prove => orders::prove(&context).await,
-        Command::Report => orders::report(&context).await,
-        Command::RequestExemption(args) => orders::request_exemption(&context, args).await,
-        Command::Spool => orders::spool(&context).await,
+        Command::Status(args) => commands::status(&context, &args).await,
+        Command::Protect(args) => commands::protect(&context, args).await,
+        Command::Rotate(args) => commands::rotate(&context, args).await,
+        Command::Prove => commands::prove(&context).await,
+        Command::Report => commands::report(&context).await,
+        Command::RequestExemption(args) => commands::request_exemption(&context, args).await,
+        Command::Spool => commands::spool(&context).await,
         Command::Config(command) => config::run(&context, &command),
-        // Whether it is to be removed was asked before there was a configuration.
+        // Uninstalling was handled before the configuration was loaded.
         #[cfg(windows)]
         Command::Service(_) => service::install(&context),
     }
@@ -168,7 +169,7 @@ mod tests {
     }
 
     #[test]
-    fn flags_of_the_configuration_are_taken_before_and_after_the_command() {
+    fn configuration_flags_are_accepted_before_and_after_the_command() {
         for line in [
             "holdfast-agent run --config a.toml --report-jitter-s 0",
             "holdfast-agent --servers a:1,b:1 status -o json --check",
@@ -198,7 +199,7 @@ mod tests {
     }
 
     #[test]
-    fn the_agent_keeps_its_memory_out_of_swap_or_says_once_that_it_may_not_and_goes_on() {
+    fn agent_locks_its_memory_or_warns_once_and_continues() {
         let (dir, config) = crate::config::tests::config();
         let path = dir.path().join("with-socket.toml");
         let socket = dir.path().join("agent.toml/no-directory");
@@ -208,10 +209,14 @@ mod tests {
         let name = "agent::program::tests::in_a_process_of_its_own";
         child.args(["--ignored", "--exact", "--nocapture", name]).env(CONFIG, &path);
         let output = child.output().unwrap();
-        let said = String::from_utf8_lossy(&[output.stdout, output.stderr].concat()).into_owned();
-        assert!(said.contains("1 passed") && said.contains("VmLck: "), "{said}");
-        assert!(said.contains(socket.to_str().unwrap()), "it came as far as its socket: {said}");
-        let refused = said.matches("no permission to lock its memory").count();
-        assert_eq!(refused, usize::from(said.contains("VmLck: 0 kB")), "{said}");
+        let printed =
+            String::from_utf8_lossy(&[output.stdout, output.stderr].concat()).into_owned();
+        assert!(printed.contains("1 passed") && printed.contains("VmLck: "), "{printed}");
+        assert!(
+            printed.contains(socket.to_str().unwrap()),
+            "it came as far as its socket: {printed}"
+        );
+        let refused = printed.matches("no permission to lock its memory").count();
+        assert_eq!(refused, usize::from(printed.contains("VmLck: 0 kB")), "{printed}");
     }
 }

@@ -1,4 +1,5 @@
-//! A secret that opens a volume, from a file, from standard input, or typed by a person: never from an argument.
+//! Reads a secret that unlocks a volume from a file, standard input or a prompt, but never from an
+//! argument.
 
 use std::fs::File;
 use std::io::{IsTerminal as _, stdin};
@@ -9,16 +10,17 @@ use holdfast_core::fs::private::read_secret;
 use zeroize::Zeroizing;
 
 use crate::control::secret_of;
-use crate::volume::{UNLOCK_SECRET_BYTES, UnlockSecret, without_line_end};
+use crate::volume::{MAX_UNLOCK_SECRET_BYTES, UnlockSecret, without_line_end};
 
-/// Reads a secret. A key file is taken byte by byte, a line of standard input or what is typed without its end. What is new is asked
-/// for twice, since nobody could say later what was mistyped.
+/// Reads a secret. A key file is used byte for byte; input from standard input or a prompt is used
+/// without its line ending. A new passphrase is prompted for twice, because a typo could not be
+/// reconstructed later.
 pub(super) fn read(key_file: Option<&Path>, is_new: bool) -> Result<UnlockSecret, CliError> {
-    let most = u64::try_from(UNLOCK_SECRET_BYTES).unwrap_or(u64::MAX);
+    let most = u64::try_from(MAX_UNLOCK_SECRET_BYTES).unwrap_or(u64::MAX);
     let bytes = match key_file {
         Some(path) if path == Path::new("-") => read_secret(stdin().lock(), most),
         Some(path) => File::open(path).and_then(|file| read_secret(file, most)),
-        None if stdin().is_terminal() => return typed(is_new),
+        None if stdin().is_terminal() => return prompt_secret(is_new),
         None => read_secret(stdin().lock(), most).map(|mut line| {
             let length = without_line_end(&line).map_or(line.len(), <[u8]>::len);
             line.truncate(length);
@@ -29,18 +31,18 @@ pub(super) fn read(key_file: Option<&Path>, is_new: bool) -> Result<UnlockSecret
     secret_of(bytes.map_err(|error| CliError::usage(format!("{}: {error}", from.display())))?)
 }
 
-fn typed(is_new: bool) -> Result<UnlockSecret, CliError> {
+fn prompt_secret(is_new: bool) -> Result<UnlockSecret, CliError> {
     let ask = |prompt: &str| {
-        let typed = rpassword::prompt_password(prompt);
-        let typed =
-            typed.map_err(|error| CliError::usage(format!("nothing was typed: {error}")))?;
-        Ok::<_, CliError>(Zeroizing::new(typed.into_bytes()))
+        let prompt_secret = rpassword::prompt_password(prompt);
+        let prompt_secret = prompt_secret
+            .map_err(|error| CliError::usage(format!("nothing was typed: {error}")))?;
+        Ok::<_, CliError>(Zeroizing::new(prompt_secret.into_bytes()))
     };
     if !is_new {
         return secret_of(ask("a passphrase that opens the volume: ")?);
     }
-    let first = ask("the passphrase that is to open the volume from now on: ")?;
-    if *first == *ask("once more: ")? {
+    let first = ask("new passphrase for the volume: ")?;
+    if *first == *ask("repeat the passphrase: ")? {
         secret_of(first)
     } else {
         Err(CliError::usage("the two passphrases differ; nothing was changed"))

@@ -1,41 +1,42 @@
-//! `holdfast-agent service`: installs and removes the service of Windows.
+//! `holdfast-agent service`: installs and removes the Windows service.
 
 use std::path::absolute;
 
-use holdfast_client::console::{CliError, Done, Exit, Printer, Sheet, Show};
+use holdfast_client::console::{CliError, CommandResult, Exit, Printer, Show, TextOutput};
 use holdfast_core::fs::private::create_private_dir;
 use serde::Serialize;
 
 use super::Context;
-use crate::platform::{CONFIG, START, service};
+use crate::platform::{CONFIG, START_COMMAND, service};
 
-/// What to do with the service.
+/// Service subcommands.
 #[derive(Debug, Clone, Copy, clap::Subcommand)]
 pub(super) enum ServiceCommand {
-    /// Install it, to start with Windows, and let nobody but administrators into its directory
+    /// Install the service to start with Windows, and restrict its directory to administrators
     Install,
-    /// Remove it; what the agent keeps stays, and so do its keys on the volumes
+    /// Remove the service; the agent's state and its keys on the volumes are kept
     Uninstall,
 }
 
-/// What has become of the service.
+/// The result of installing or removing the service.
 #[derive(Serialize)]
 struct ServiceView {
     installed: bool,
 }
 
 impl Show for ServiceView {
-    fn sheet(&self) -> Sheet {
-        Sheet::new().line(if self.installed {
-            format!("the service is installed, and starts with Windows; to start it now: {START}")
+    fn text_output(&self) -> TextOutput {
+        TextOutput::new().line(if self.installed {
+            format!("the service is installed, and starts with Windows; to start it now: {START_COMMAND}")
         } else {
             "the service is removed as soon as it has stopped".to_owned()
         })
     }
 }
 
-/// Installs the service as a person has configured it: in a file, since it has neither the flags nor the environment of this command.
-pub(super) fn install(context: &Context) -> Done {
+/// Installs the service with the current configuration file. The service does not inherit this
+/// command's flags or environment, so a file is required.
+pub(super) fn install(context: &Context) -> CommandResult {
     let failed = |error: std::io::Error| CliError::failed(error.to_string());
     let file = context.config.file.as_ref().ok_or_else(|| {
         CliError::usage(format!("the service reads a file: put its configuration into {CONFIG}"))
@@ -47,8 +48,8 @@ pub(super) fn install(context: &Context) -> Done {
     Ok(Exit::Ok)
 }
 
-/// Removes the service, whatever has become of its configuration.
-pub(super) fn uninstall(printer: Printer) -> Done {
+/// Removes the service, even if its configuration is missing or invalid.
+pub(super) fn uninstall(printer: Printer) -> CommandResult {
     service::uninstall()?;
     printer.print(&ServiceView { installed: false })?;
     Ok(Exit::Ok)

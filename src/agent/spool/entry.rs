@@ -1,12 +1,12 @@
-//! One file of the spool: a header of 16 bytes, then a message.
+//! The format of a spool file: a 16-byte header followed by a protobuf message.
 //!
 //! ```text
 //! 0   4  "HFSP"
-//! 4   2  version of the format, little-endian
-//! 6   1  kind: 1 an escrow, 2 a report
+//! 4   2  format version, little-endian
+//! 6   1  kind: 1 for an escrow, 2 for a report
 //! 7   1  zero
-//! 8   4  bytes of the message, little-endian
-//! 12  4  CRC-32C of the twelve bytes before and of the message, little-endian
+//! 8   4  message length, little-endian
+//! 12  4  CRC-32C of the preceding twelve bytes and the message, little-endian
 //! 16     the message
 //! ```
 
@@ -18,66 +18,66 @@ use prost::Message;
 
 use super::error::Damage;
 
-/// Version of the format that is written, and the newest that is read.
+/// The format version that is written, and the newest that can be read.
 pub(super) const FORMAT: u16 = 1;
 const MAGIC: &[u8; 4] = b"HFSP";
-const HEADER: usize = 16;
-const COVERED: usize = 12;
+const HEADER_BYTES: usize = 16;
+const CHECKSUMMED_HEADER_BYTES: usize = 12;
 const ESCROW: u8 = 1;
 const REPORT: u8 = 2;
 
-/// An escrow as its file has it.
+/// The on-disk form of an escrow entry.
 #[derive(Clone, PartialEq, Message)]
 struct EscrowMessage {
-    /// The cluster that it is sealed for: 16 bytes.
+    /// The 16-byte id of the cluster that the key is encrypted for.
     #[prost(bytes = "bytes", tag = "1")]
     cluster: Bytes,
-    /// When it was made, in milliseconds since the Unix epoch.
+    /// Creation time, in milliseconds since the Unix epoch.
     #[prost(uint64, tag = "2")]
     made_at_ms: u64,
-    /// The request that is sent, again and again with the same bytes.
+    /// The request, which is resent byte for byte on every attempt.
     #[prost(message, optional, tag = "3")]
     request: Option<v1::EscrowRecoveryKeyRequest>,
 }
 
-/// A compliance report as its file has it.
+/// The on-disk form of a compliance report.
 #[derive(Clone, PartialEq, Message)]
 struct ReportMessage {
-    /// Counts the reports of this spool.
+    /// The report's sequence number in this spool.
     #[prost(uint64, tag = "1")]
     number: u64,
-    /// When it was made, in milliseconds since the Unix epoch.
+    /// Creation time, in milliseconds since the Unix epoch.
     #[prost(uint64, tag = "2")]
     made_at_ms: u64,
-    /// The request that is sent.
+    /// The request to send.
     #[prost(message, optional, tag = "3")]
     request: Option<v1::ReportComplianceRequest>,
 }
 
-/// A sealed key that waits for its receipt.
+/// An encrypted key that is waiting for its receipt.
 #[derive(Debug, Clone, PartialEq)]
 pub struct SpooledEscrow {
-    /// Where it stands in the order in which entries were made.
+    /// The entry's sequence number, in order of creation.
     pub number: u64,
-    /// When it was made.
+    /// The creation time.
     pub made_at: Timestamp,
-    /// What is sent.
+    /// The encrypted key to send.
     pub sealed: SealedEscrow,
 }
 
-/// The compliance report that waits to be delivered.
+/// The compliance report that is pending delivery.
 #[derive(Debug, Clone, PartialEq)]
 pub struct SpooledReport {
-    /// Counts the reports of this spool: a later one takes the place of an earlier one.
+    /// The report's sequence number in this spool. A later report replaces an earlier one.
     pub number: u64,
-    /// When it was made.
+    /// The creation time.
     pub made_at: Timestamp,
-    /// What is sent.
+    /// The request to send.
     pub request: v1::ReportComplianceRequest,
 }
 
 impl SpooledEscrow {
-    /// The bytes of its file. The number stands in the name.
+    /// Encodes the entry's file. The sequence number is stored in the file name.
     pub(super) fn encode(sealed: &SealedEscrow, made_at: Timestamp) -> Vec<u8> {
         let message = EscrowMessage {
             cluster: Bytes::copy_from_slice(sealed.cluster().as_bytes()),
@@ -87,7 +87,7 @@ impl SpooledEscrow {
         frame(ESCROW, &message)
     }
 
-    /// Reads a file.
+    /// Decodes an entry's file.
     pub(super) fn decode(number: u64, bytes: &[u8], device: DeviceId) -> Result<Self, Damage> {
         let message: EscrowMessage = unframe(ESCROW, bytes)?;
         let cluster = ClusterId::from_slice(&message.cluster).map_err(malformed)?;
@@ -101,7 +101,7 @@ impl SpooledEscrow {
 }
 
 impl SpooledReport {
-    /// The bytes of its file.
+    /// Encodes the report's file.
     pub(super) fn encode(&self) -> Vec<u8> {
         let message = ReportMessage {
             number: self.number,
@@ -111,7 +111,7 @@ impl SpooledReport {
         frame(REPORT, &message)
     }
 
-    /// Reads a file.
+    /// Decodes a report's file.
     pub(super) fn decode(bytes: &[u8], device: DeviceId) -> Result<Self, Damage> {
         let message: ReportMessage = unframe(REPORT, bytes)?;
         let request = message.request.ok_or_else(|| missing("request"))?;
@@ -134,11 +134,11 @@ fn missing(name: &str) -> Damage {
 
 fn frame(kind: u8, message: &impl Message) -> Vec<u8> {
     let length = message.encoded_len();
-    let mut bytes = Vec::with_capacity(HEADER.saturating_add(length));
+    let mut bytes = Vec::with_capacity(HEADER_BYTES.saturating_add(length));
     bytes.extend_from_slice(MAGIC);
     bytes.extend_from_slice(&FORMAT.to_le_bytes());
     bytes.extend_from_slice(&[kind, 0]);
-    // A message is far below this: requests have at most 1 MiB.
+    // The length always fits, because requests are at most 1 MiB.
     bytes.extend_from_slice(&u32::try_from(length).unwrap_or(u32::MAX).to_le_bytes());
     let payload = message.encode_to_vec();
     let sum = crc32c::crc32c_append(crc32c::crc32c(&bytes), &payload);
@@ -148,8 +148,9 @@ fn frame(kind: u8, message: &impl Message) -> Vec<u8> {
 }
 
 fn unframe<M: Message + Default>(kind: u8, bytes: &[u8]) -> Result<M, Damage> {
-    let (header, payload) = bytes.split_at_checked(HEADER).ok_or(Damage::NoEntry)?;
-    let (covered, sum) = header.split_at_checked(COVERED).ok_or(Damage::NoEntry)?;
+    let (header, payload) = bytes.split_at_checked(HEADER_BYTES).ok_or(Damage::NoEntry)?;
+    let (covered, sum) =
+        header.split_at_checked(CHECKSUMMED_HEADER_BYTES).ok_or(Damage::NoEntry)?;
     let &[m0, m1, m2, m3, f0, f1, found, _, l0, l1, l2, l3] = covered else {
         return Err(Damage::NoEntry);
     };
@@ -158,13 +159,13 @@ fn unframe<M: Message + Default>(kind: u8, bytes: &[u8]) -> Result<M, Damage> {
     }
     let format = u16::from_le_bytes([f0, f1]);
     let computed = crc32c::crc32c_append(crc32c::crc32c(covered), payload);
-    // Whether the checksum of a later format lies here too nobody knows.
+    // Check the version first: a later format may store its checksum elsewhere.
     if format > FORMAT {
         return Err(Damage::Newer(format));
     }
     let length = usize::try_from(u32::from_le_bytes([l0, l1, l2, l3])).unwrap_or(usize::MAX);
     if sum != computed.to_le_bytes() || length != payload.len() || format != FORMAT {
-        return Err(Damage::Rotten);
+        return Err(Damage::Corrupt);
     }
     if found != kind {
         return Err(Damage::Malformed(format!("it is of kind {found} and not {kind}")));

@@ -1,23 +1,26 @@
-//! What this device has to deliver, on its disk until a server has it for certain.
+//! The spool: a durable queue of everything that this device must deliver, kept until a server has
+//! confirmed it.
 //!
 //! ```text
-//! LOCK                            locked while an agent uses the spool
-//! escrows/<number>.sealed         sealed keys that wait for their receipts, oldest first
-//! refused/<number>.sealed         sealed keys that the servers will never take; nothing was encrypted with them
-//! receipts/<volume>.<version>.json  receipts, as `holdfast receipt verify` reads them
-//! report.pending                  the newest compliance report that was not delivered
+//! LOCK                              locked while an agent uses the spool
+//! escrows/<number>.sealed           encrypted keys waiting for their receipts, oldest first
+//! refused/<number>.sealed           permanently rejected keys; no data was encrypted with them
+//! receipts/<volume>.<version>.json  receipts, in the format of `holdfast receipt verify`
+//! report.pending                    the newest undelivered compliance report
 //! ```
 //!
-//! What it promises:
-//! - When [`Spool::put_escrow`] returns, a power cut takes nothing away: temporary name, fsync, rename, fsync of the
-//!   directory.
-//! - A sealed key is never dropped, expired or overwritten. It goes when its receipt is durable; one that was refused
-//!   goes when a later key of its volume has a receipt or was refused too. A full spool takes no new key instead.
-//! - The keys of a volume are delivered in the order in which they were made: only the oldest is offered.
-//! - Of reports only the newest is kept.
-//! - It holds sealed bytes only. There is no plaintext in it to be found.
-//! - A sealed key that is damaged, of another device, or of a later version is left where it is, named, and never sent. Of a
-//!   report only this device's next one is left, as ever.
+//! Guarantees:
+//! - Once [`Spool::put_escrow`] returns, the entry survives a power cut: it is written to a
+//!   temporary file, fsynced and renamed, and the directory is fsynced.
+//! - An encrypted key is never dropped, expired or overwritten. It is removed when its receipt is
+//!   durable. A rejected key is removed when a later key of its volume has a receipt or is rejected
+//!   too. A full spool refuses new keys instead.
+//! - The keys of a volume are delivered in order of creation: only the oldest is offered.
+//! - Only the newest report is kept.
+//! - Keys are stored only in encrypted form; the spool contains no plaintext key.
+//! - A key file that is damaged, belongs to another device or has a later format is left in place,
+//!   reported, and never sent. Such a report file is replaced by this device's next report, as
+//!   usual.
 
 mod entry;
 mod error;
@@ -38,10 +41,11 @@ use holdfast_client::{Receipt, SealedEscrow};
 use holdfast_core::domain::{DeviceId, KeyVersion, Timestamp, VolumeId};
 use holdfast_core::fs::{File, Fs, OpenMode};
 
-/// Most sealed keys that may wait, refused ones among them: a device has at most 64 volumes.
-pub const ESCROWS: usize = 256;
-/// Most bytes of sealed keys that may wait. They are held in memory too, and an agent is to stay small.
-pub const ESCROW_BYTES: u64 = 4 * 1024 * 1024;
+/// Maximum number of spooled keys, including rejected ones. A device has at most 64 volumes.
+pub const MAX_ESCROWS: usize = 256;
+/// Maximum total size of the spooled keys, in bytes. They are also held in memory, and the agent
+/// should have a small footprint.
+pub const MAX_ESCROW_BYTES: u64 = 4 * 1024 * 1024;
 
 const LOCK_FILE: &str = "LOCK";
 const ESCROW_DIR: &str = "escrows";
@@ -50,16 +54,16 @@ const RECEIPT_DIR: &str = "receipts";
 const REPORT_FILE: &str = "report.pending";
 const SEALED: &str = ".sealed";
 
-/// A file of the spool that is of no use.
+/// An unusable file in the spool.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct DamagedFile {
-    /// The file.
+    /// The file's path.
     pub path: PathBuf,
-    /// What is wrong with it.
+    /// The reason why the file is unusable.
     pub damage: Damage,
 }
 
-/// The spool of one device. One process has it at a time.
+/// The spool of one device. Only one process can have it open at a time.
 #[derive(Debug)]
 pub struct Spool {
     fs: Fs,
@@ -67,23 +71,23 @@ pub struct Spool {
     device: DeviceId,
     waiting: BTreeMap<u64, SpooledEscrow>,
     refused: BTreeMap<u64, SpooledEscrow>,
-    /// Bytes of the files of both.
+    /// Total size of the files of pending and rejected keys.
     bytes: u64,
     report: Option<SpooledReport>,
     damaged: Vec<DamagedFile>,
     next_number: u64,
     next_report: u64,
-    /// Why nothing more is taken.
+    /// The error after which the spool accepts no more writes.
     broken: Option<String>,
     _lock: File,
 }
 
 impl Spool {
-    /// Opens the spool of a device, or makes it.
+    /// Opens the spool of a device, creating it if necessary.
     ///
     /// # Errors
-    /// If another process has it, or the disk can't be read or written. A single file that is of no use is no error: it
-    /// stands among [`Spool::damaged`].
+    /// Fails if another process holds the spool, or on an I/O error. An unusable file is not an
+    /// error: it is listed in [`Spool::damaged`].
     pub fn open(fs: impl Into<Fs>, dir: &Path, device: DeviceId) -> Result<Self, SpoolError> {
         let fs = fs.into();
         fs.create_dir_all(dir)?;
@@ -109,7 +113,7 @@ impl Spool {
         };
         spool.waiting = spool.read_escrows(ESCROW_DIR)?;
         spool.refused = spool.read_escrows(REFUSED_DIR)?;
-        // Set aside, and the power went before the other file was removed.
+        // These entries were set aside, and the power failed before the pending file was removed.
         let twice = spool.refused.keys().filter(|number| spool.waiting.contains_key(number));
         let twice: Vec<u64> = twice.copied().collect();
         spool.remove(ESCROW_DIR, &twice);
@@ -119,61 +123,64 @@ impl Spool {
         Ok(spool)
     }
 
-    /// The device whose spool it is.
+    /// Returns the device that the spool belongs to.
     pub const fn device(&self) -> DeviceId {
         self.device
     }
 
-    /// Goes on as the spool of another device, which this machine is from now on. What waits is sealed for the one before, and goes: nothing was
-    /// done with a key that has no receipt.
-    pub fn be(&mut self, device: DeviceId) {
+    /// Switches the spool to this machine's new device id. Pending entries are encrypted for the
+    /// previous id and are discarded, which is safe because a key without a receipt has not been
+    /// used.
+    pub fn set_device_id(&mut self, device: DeviceId) {
         self.device = device;
         let [waiting, refused] = [&self.waiting, &self.refused]
             .map(|entries| entries.keys().copied().collect::<Vec<_>>());
         self.remove(ESCROW_DIR, &waiting);
         self.remove(REFUSED_DIR, &refused);
-        // One whose file stays must not be sent.
+        // An entry whose file could not be removed must not be sent either.
         self.waiting.clear();
         if let Some(number) = self.report.as_ref().map(|report| report.number) {
             self.report_delivered(number);
         }
     }
 
-    /// Files that are of no use, as they were found when the spool was opened. A report among them goes when the next one is put.
+    /// Returns the unusable files that were found when the spool was opened. A damaged report
+    /// leaves the list when the next report is stored.
     pub fn damaged(&self) -> &[DamagedFile] {
         &self.damaged
     }
 
-    /// All sealed keys that wait, oldest first.
+    /// Returns all pending keys, oldest first.
     pub fn waiting(&self) -> impl Iterator<Item = &SpooledEscrow> {
         self.waiting.values()
     }
 
-    /// The sealed keys that may be sent now: of each volume the oldest.
+    /// Returns the keys that may be sent now: the oldest of each volume.
     pub fn next_escrows(&self) -> impl Iterator<Item = &SpooledEscrow> {
         let mut seen = BTreeSet::new();
         self.waiting.values().filter(move |entry| seen.insert(entry.sealed.volume()))
     }
 
-    /// Sealed keys that the servers refused for good.
+    /// Returns the keys that the servers rejected permanently.
     pub fn refused(&self) -> impl Iterator<Item = &SpooledEscrow> {
         self.refused.values()
     }
 
-    /// The report that waits.
+    /// Returns the pending report.
     pub const fn report(&self) -> Option<&SpooledReport> {
         self.report.as_ref()
     }
 
-    /// Why the spool takes nothing more until the agent is started again, if it is so.
+    /// Returns the error after which the spool accepts no writes until the agent restarts, if any.
     pub fn broken(&self) -> Option<&str> {
         self.broken.as_deref()
     }
 
-    /// Takes a sealed key. It is durable when this returns, and may be sent from then on.
+    /// Stores an encrypted key. When this returns, the key is durable and may be sent.
     ///
     /// # Errors
-    /// If it is of another device or not the next version of its volume's key, the spool is full, or the disk doesn't take it.
+    /// Fails if the key belongs to another device or is not a later version than the volume's
+    /// pending keys, if the spool is full, or if the write fails.
     pub fn put_escrow(&mut self, sealed: &SealedEscrow, now: Timestamp) -> Result<u64, SpoolError> {
         if sealed.device() != self.device {
             return Err(SpoolError::ForeignDevice(sealed.device()));
@@ -185,12 +192,15 @@ impl Spool {
                 return Err(SpoolError::ForeignCluster(sealed.cluster()));
             }
             if before.version() >= sealed.version() {
-                return Err(SpoolError::NotTheNext { volume, waiting: before.version() });
+                return Err(SpoolError::VersionAlreadyPending {
+                    volume,
+                    waiting: before.version(),
+                });
             }
         }
         let bytes = SpooledEscrow::encode(sealed, now);
         let total = self.bytes.saturating_add(length(&bytes));
-        self.check_room(total)?;
+        self.check_capacity(total)?;
         let number = self.next_number;
         self.write(&self.escrow_path(ESCROW_DIR, number), &bytes)?;
         self.next_number = number.saturating_add(1);
@@ -199,27 +209,27 @@ impl Spool {
         Ok(number)
     }
 
-    fn check_room(&self, bytes: u64) -> Result<(), SpoolError> {
+    fn check_capacity(&self, bytes: u64) -> Result<(), SpoolError> {
         let entries = self.waiting.len().saturating_add(self.refused.len());
-        if entries >= ESCROWS {
-            return Err(SpoolError::Full { what: format!("{ESCROWS} sealed keys wait") });
+        if entries >= MAX_ESCROWS {
+            return Err(SpoolError::Full { what: format!("{MAX_ESCROWS} keys are pending") });
         }
-        if bytes > ESCROW_BYTES {
-            let what =
-                format!("sealed keys may take {ESCROW_BYTES} bytes, and this is one too many");
+        if bytes > MAX_ESCROW_BYTES {
+            let what = format!("pending keys would exceed the limit of {MAX_ESCROW_BYTES} bytes");
             return Err(SpoolError::Full { what });
         }
         Ok(())
     }
 
-    /// Keeps the receipt of an entry, and lets the entry go. The receipt is durable when this returns; an entry that can't be
-    /// removed is delivered once more, and gets the same receipt.
+    /// Stores the receipt of an entry, and removes the entry. The receipt is durable when this
+    /// returns. An entry that cannot be removed is delivered again, and gets the same receipt.
     ///
     /// # Errors
-    /// If there is no such entry, the receipt is for another key, or the disk doesn't take it: then the entry still waits.
+    /// Fails if there is no such entry, the receipt is for another key, or the write fails. The
+    /// entry then stays pending.
     pub fn delivered(&mut self, number: u64, receipt: &Receipt) -> Result<(), SpoolError> {
         let entry = self.waiting.get(&number).ok_or(SpoolError::NoSuchEntry(number))?;
-        if !entry.sealed.is_answered_by(receipt) {
+        if !entry.sealed.matches_receipt(receipt) {
             return Err(SpoolError::ForeignReceipt(number));
         }
         let (volume, version) = (entry.sealed.volume(), entry.sealed.version());
@@ -227,7 +237,8 @@ impl Spool {
         self.write(&self.receipt_path(volume, version), text.as_bytes())?;
         let superseded = self.refused_of(volume);
         self.remove(ESCROW_DIR, &[number]);
-        // A file that can't be removed is sent once more after a start, and not again and again until then.
+        // A file that cannot be removed is sent once more after a restart, but not repeatedly until
+        // then.
         self.waiting.remove(&number);
         self.remove(REFUSED_DIR, &superseded);
         Ok(())
@@ -238,31 +249,34 @@ impl Spool {
         refused.map(|entry| entry.number).collect()
     }
 
-    /// Sets an entry aside that the servers will never take. No volume depends on it: where there was no receipt nothing was encrypted,
-    /// and a key that was escrowed before is escrowed again. One of the volume that was set aside before goes, so that servers which
-    /// refuse everything for a while can't fill the spool.
+    /// Sets aside an entry that the servers rejected permanently. No volume depends on it: nothing
+    /// is encrypted without a receipt, and a key that was escrowed before is escrowed again. The
+    /// volume's previously rejected entry is removed, so that servers that reject everything for a
+    /// while cannot fill the spool.
     ///
     /// # Errors
-    /// If there is no such entry, or the disk doesn't take the change: then the entry still waits.
+    /// Fails if there is no such entry or the write fails. The entry then stays pending.
     pub fn set_aside(&mut self, number: u64) -> Result<(), SpoolError> {
         let entry = self.waiting.get(&number).cloned().ok_or(SpoolError::NoSuchEntry(number))?;
         let before = self.refused_of(entry.sealed.volume());
         let bytes = SpooledEscrow::encode(&entry.sealed, entry.made_at);
-        // Written anew and not renamed: a name that changes its directory may be in neither after a power cut.
+        // Write a new file instead of renaming: after a power cut, a file renamed across
+        // directories may be in neither.
         self.write(&self.escrow_path(REFUSED_DIR, number), &bytes)?;
         self.refused.insert(number, entry);
         self.bytes = self.bytes.saturating_add(length(&bytes));
         self.remove(ESCROW_DIR, &[number]);
-        // It must not be sent again, whether its file could be removed or not.
+        // The entry must not be sent again, whether or not its file could be removed.
         self.waiting.remove(&number);
         self.remove(REFUSED_DIR, &before);
         Ok(())
     }
 
-    /// The receipt for a version of a volume's key, as its file has it; `None` if there is none.
+    /// Returns the contents of the receipt file for a version of a volume's key; `None` if there is
+    /// none.
     ///
     /// # Errors
-    /// If it can't be read.
+    /// Fails if the file cannot be read.
     pub fn receipt(
         &self,
         volume: VolumeId,
@@ -272,10 +286,10 @@ impl Spool {
         if self.fs.exists(&path)? { Ok(Some(self.read_small(&path)?)) } else { Ok(None) }
     }
 
-    /// The versions of a volume's key that there are receipts for, ascending.
+    /// Returns the versions of a volume's key that have receipts, in ascending order.
     ///
     /// # Errors
-    /// If the directory can't be read.
+    /// Fails if the directory cannot be read.
     pub fn receipts_of(&self, volume: VolumeId) -> Result<Vec<KeyVersion>, SpoolError> {
         let prefix = format!("{volume}.");
         let mut versions: Vec<KeyVersion> = self
@@ -289,10 +303,11 @@ impl Spool {
         Ok(versions)
     }
 
-    /// Takes a report in the place of the one that waits. Durable when this returns.
+    /// Stores a report, replacing the pending one. It is durable when this returns.
     ///
     /// # Errors
-    /// If it is of another device, or the disk doesn't take it: then the one that waited still does.
+    /// Fails if the report belongs to another device or the write fails. The previous report then
+    /// stays pending.
     pub fn put_report(
         &mut self,
         request: v1::ReportComplianceRequest,
@@ -312,7 +327,8 @@ impl Spool {
         Ok(number)
     }
 
-    /// Lets a report go that a server has. A newer one that came meanwhile stays.
+    /// Removes a report that a server has accepted. A newer report that was stored in the meantime
+    /// is kept.
     pub fn report_delivered(&mut self, number: u64) {
         if self.report.as_ref().is_none_or(|report| report.number != number) {
             return;
@@ -320,8 +336,9 @@ impl Spool {
         let path = self.dir.join(REPORT_FILE);
         let removed = self.fs.remove_file(&path).and_then(|()| self.fs.sync_dir(&self.dir));
         if let Err(error) = removed {
-            // It would be delivered once more after a start: the same state of the device, and nothing else.
-            tracing::warn!(%error, "a report that was delivered can't be removed from the spool");
+            // The report would be delivered again after a restart, which only repeats the same
+            // device state.
+            tracing::warn!(%error, event = "agent.spool_report_remove_failed", "a report that was delivered can't be removed from the spool");
         }
         self.report = None;
     }
@@ -334,7 +351,7 @@ impl Spool {
         self.dir.join(RECEIPT_DIR).join(format!("{volume}.{version}.json"))
     }
 
-    fn whole(&self) -> Result<(), SpoolError> {
+    fn check_not_broken(&self) -> Result<(), SpoolError> {
         match &self.broken {
             Some(why) => Err(SpoolError::Broken(why.clone())),
             None => Ok(()),
@@ -342,27 +359,29 @@ impl Spool {
     }
 
     fn write(&mut self, path: &Path, bytes: &[u8]) -> Result<(), SpoolError> {
-        self.whole()?;
+        self.check_not_broken()?;
         let written = self.fs.write_atomically(path, bytes);
         written.map_err(|error| self.failed(error))
     }
 
-    /// A disk that is full or read-only has taken nothing, and may change its mind. After any other failure nobody knows.
+    /// Classifies a write error. A full or read-only disk has written nothing, and may recover.
+    /// After any other error the state on disk is unknown, so the spool is marked as broken.
     fn failed(&mut self, error: io::Error) -> SpoolError {
-        let passes = matches!(
+        let is_transient = matches!(
             error.kind(),
             io::ErrorKind::StorageFull
                 | io::ErrorKind::QuotaExceeded
                 | io::ErrorKind::ReadOnlyFilesystem
                 | io::ErrorKind::PermissionDenied
         );
-        if !passes {
+        if !is_transient {
             self.broken = Some(error.to_string());
         }
         SpoolError::Io(error)
     }
 
-    /// Removes entries that nobody needs any more. One that can't be removed stays an entry.
+    /// Removes entries that are no longer needed. An entry whose file cannot be removed stays in
+    /// the spool.
     fn remove(&mut self, dir: &str, numbers: &[u64]) {
         for number in numbers {
             let path = self.escrow_path(dir, *number);
@@ -378,16 +397,16 @@ impl Spool {
                     self.bytes = self.bytes.saturating_sub(length);
                 }
                 Err(error) => {
-                    tracing::warn!(%error, "a finished entry can't be removed from the spool")
+                    tracing::warn!(%error, event = "agent.spool_entry_remove_failed", "a finished entry can't be removed from the spool")
                 }
             }
         }
         if numbers.is_empty() {
             return;
         }
-        // If the names come back after a power cut, the entries are delivered once more.
+        // If the files reappear after a power cut, the entries are delivered again.
         if let Err(error) = self.fs.sync_dir(&self.dir.join(dir)) {
-            tracing::warn!(%error, "the spool's directory can't be synced");
+            tracing::warn!(%error, event = "agent.spool_sync_failed", "the spool's directory can't be synced");
         }
     }
 }

@@ -1,4 +1,4 @@
-//! What a spool finds when it is opened.
+//! Loads the spool's files when it is opened.
 
 use std::collections::BTreeMap;
 use std::io;
@@ -9,23 +9,26 @@ use super::{
     length,
 };
 
-/// Largest file that is read: a request has at most 1 MiB.
-const FILE_BYTES: u64 = 2 * 1024 * 1024;
-/// End of the name of a file whose writing was cut short.
+/// Maximum size of a file that is read. A request is at most 1 MiB.
+const MAX_FILE_BYTES: u64 = 2 * 1024 * 1024;
+/// File name suffix of an interrupted write.
 const TEMPORARY: &str = ".tmp";
 
 impl Spool {
     pub(super) fn read_small(&self, path: &Path) -> io::Result<Vec<u8>> {
         let length = self.fs.file_len(path)?;
-        if length > FILE_BYTES {
-            let what =
-                format!("{} has {length} bytes, and at most {FILE_BYTES} are read", path.display());
+        if length > MAX_FILE_BYTES {
+            let what = format!(
+                "{} has {length} bytes, and at most {MAX_FILE_BYTES} are read",
+                path.display()
+            );
             return Err(io::Error::new(io::ErrorKind::FileTooLarge, what));
         }
         self.fs.read_file(path)
     }
 
-    /// What a write left behind that was cut short: nobody was told that it is there.
+    /// Removes the temporary files of interrupted writes, which were never acknowledged, and
+    /// returns the names of the remaining files.
     pub(super) fn sweep(&self, dir: &Path) -> Result<Vec<String>, SpoolError> {
         let mut kept = Vec::new();
         for name in self.fs.read_dir(dir)? {
@@ -50,7 +53,7 @@ impl Spool {
                 self.damaged.push(DamagedFile { path, damage: Damage::NoEntry });
                 continue;
             };
-            // Also of one that is damaged: its file must never be overwritten.
+            // Count damaged entries too, because their files must never be overwritten.
             self.next_number = self.next_number.max(number.saturating_add(1));
             let read = self.read_small(&path).map_err(|e| Damage::Unreadable(e.to_string()));
             let entry = read.and_then(|bytes| {
@@ -79,7 +82,7 @@ impl Spool {
                 self.next_report = report.number.saturating_add(1);
                 self.report = Some(report);
             }
-            // The next report takes its place: it is of the same device and newer.
+            // The next report replaces the damaged one: it is newer and from this device.
             Err(damage) => self.damaged.push(DamagedFile { path, damage }),
         }
         Ok(())

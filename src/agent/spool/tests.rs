@@ -2,7 +2,7 @@
     clippy::unwrap_used,
     clippy::panic,
     clippy::indexing_slicing,
-    reason = "a test that can't go on has failed"
+    reason = "a panic fails the test"
 )]
 
 use holdfast_core::domain::ClusterId;
@@ -21,7 +21,8 @@ fn with_package(of: u8, bytes: usize) -> SealedEscrow {
     SealedEscrow::from_message(CLUSTER, request).unwrap()
 }
 
-/// What the disk may look like after a power cut at each operation of `work`, which is done on a copy of `fs`.
+/// Runs `work` on a copy of `fs` with a power cut at each operation, and calls `check` on the
+/// resulting disk states.
 fn at_every_power_cut(
     fs: &SimFs,
     work: impl Fn(&SimFs) -> bool,
@@ -42,7 +43,7 @@ fn at_every_power_cut(
 }
 
 #[test]
-fn an_escrow_is_there_byte_for_byte_after_a_restart() {
+fn escrow_survives_a_restart_byte_for_byte() {
     let fs = disk();
     let escrow = sealed(1, 1);
     let number = open(&fs).put_escrow(&escrow, NOW).unwrap();
@@ -53,7 +54,7 @@ fn an_escrow_is_there_byte_for_byte_after_a_restart() {
 }
 
 #[test]
-fn a_power_cut_takes_no_escrow_that_was_put_and_leaves_none_in_halves() {
+fn power_cut_neither_loses_a_stored_escrow_nor_tears_one() {
     let fs = disk();
     open(&fs).put_escrow(&sealed(1, 1), NOW).unwrap();
     let second = sealed(1, 2);
@@ -69,7 +70,7 @@ fn a_power_cut_takes_no_escrow_that_was_put_and_leaves_none_in_halves() {
 }
 
 #[test]
-fn a_power_cut_takes_the_entry_or_the_receipt_but_never_both() {
+fn power_cut_never_loses_both_entry_and_receipt() {
     let fs = disk();
     let escrow = sealed(1, 1);
     let number = open(&fs).put_escrow(&escrow, NOW).unwrap();
@@ -104,7 +105,7 @@ fn a_power_cut_while_an_entry_is_set_aside_loses_nothing() {
 }
 
 #[test]
-fn of_each_volume_only_the_oldest_is_offered() {
+fn only_the_oldest_key_of_each_volume_is_offered() {
     let fs = disk();
     let mut spool = open(&fs);
     let first = sealed(1, 1);
@@ -120,11 +121,11 @@ fn of_each_volume_only_the_oldest_is_offered() {
 }
 
 #[test]
-fn of_the_refused_keys_of_a_volume_the_last_one_is_kept() {
+fn only_the_last_rejected_key_of_a_volume_is_kept() {
     let fs = disk();
     let mut spool = Spool::open(fs.clone(), dir(), DEVICE).unwrap();
     let others = (2..=11).map(|volume| (volume, 1));
-    // More than there is room for.
+    // More entries than the spool can hold.
     for (volume, version) in others.chain((1..=250).map(|version| (1, version))) {
         let number = spool.put_escrow(&sealed(volume, version), NOW).unwrap();
         spool.set_aside(number).unwrap();
@@ -141,7 +142,7 @@ fn a_version_that_is_not_the_next_is_refused() {
     spool.put_escrow(&sealed(1, 2), NOW).unwrap();
     for version in [1, 2] {
         let refused = spool.put_escrow(&sealed(1, version), NOW).unwrap_err();
-        assert!(matches!(refused, SpoolError::NotTheNext { .. }), "{refused}");
+        assert!(matches!(refused, SpoolError::VersionAlreadyPending { .. }), "{refused}");
     }
     let other = SealedEscrow::from_message(ClusterId::from_bytes([7; 16]), request(1, 3)).unwrap();
     let refused = spool.put_escrow(&other, NOW).unwrap_err();
@@ -150,19 +151,19 @@ fn a_version_that_is_not_the_next_is_refused() {
 }
 
 #[test]
-fn a_full_spool_takes_no_more_keys_and_drops_none() {
+fn full_spool_rejects_new_keys_and_drops_none() {
     let mut spool = open(&disk());
-    for number in 0..ESCROWS {
+    for number in 0..MAX_ESCROWS {
         let version = u8::try_from(number % 64 + 1).unwrap();
         spool.put_escrow(&sealed(u8::try_from(number / 64).unwrap() + 1, version), NOW).unwrap();
     }
     let refused = spool.put_escrow(&sealed(200, 1), NOW).unwrap_err();
-    assert!(refused.to_string().contains("256 sealed keys wait"), "{refused}");
-    assert_eq!(spool.waiting().count(), ESCROWS);
+    assert!(refused.to_string().contains("256 keys are pending"), "{refused}");
+    assert_eq!(spool.waiting().count(), MAX_ESCROWS);
 }
 
 #[test]
-fn a_spool_takes_four_mebibytes_of_sealed_keys_and_no_more() {
+fn spool_is_limited_to_four_mebibytes_of_keys() {
     let mut spool = open(&disk());
     let mut taken: u8 = 0;
     let refused = loop {
@@ -172,13 +173,13 @@ fn a_spool_takes_four_mebibytes_of_sealed_keys_and_no_more() {
         }
     };
     assert!(matches!(refused, SpoolError::Full { .. }), "{refused}");
-    // 64 packages of 64 KiB are 4 MiB; with what stands around them the last one is too many.
+    // 64 packages of 64 KiB are 4 MiB; with the framing overhead, the last one exceeds the limit.
     assert_eq!(taken, 63);
     spool.put_escrow(&sealed(200, 1), NOW).unwrap();
 }
 
 #[test]
-fn what_is_of_another_device_is_refused_and_never_sent() {
+fn entries_of_another_device_are_rejected_and_never_sent() {
     let fs = disk();
     open(&fs).put_escrow(&sealed(1, 1), NOW).unwrap();
     let other = DeviceId::from_bytes([0xee; 16]);
@@ -193,24 +194,24 @@ fn what_is_of_another_device_is_refused_and_never_sent() {
 }
 
 #[test]
-fn an_entry_with_any_bit_changed_is_named_and_never_sent() {
+fn entry_with_any_flipped_bit_is_reported_and_never_sent() {
     let fs = disk();
     let number = open(&fs).put_escrow(&sealed(1, 1), NOW).unwrap();
     let path = dir().join(format!("escrows/{number:016x}.sealed"));
     for offset in 0..fs.file_len(&path).unwrap() {
-        let rotten = fs.restart();
-        rotten.flip_bit(&path, offset, u8::try_from(offset % 8).unwrap()).unwrap();
-        let mut spool = open(&rotten);
+        let corrupt = fs.restart();
+        corrupt.flip_bit(&path, offset, u8::try_from(offset % 8).unwrap()).unwrap();
+        let mut spool = open(&corrupt);
         assert_eq!(spool.waiting().count(), 0, "byte {offset}");
         assert_eq!(spool.damaged().len(), 1, "byte {offset}");
-        // Nor is it ever written over.
+        // The damaged file is never overwritten either.
         assert!(spool.put_escrow(&sealed(1, 1), NOW).unwrap() > number);
-        assert!(rotten.exists(&path).unwrap());
+        assert!(corrupt.exists(&path).unwrap());
     }
 }
 
 #[test]
-fn a_file_of_a_later_version_or_of_something_else_is_named() {
+fn newer_format_and_unrelated_files_are_reported_as_damaged() {
     let fs = disk();
     drop(open(&fs));
     let put = |name: &str, bytes: &[u8]| {
@@ -235,12 +236,12 @@ fn a_file_of_a_later_version_or_of_something_else_is_named() {
 }
 
 #[test]
-fn of_reports_only_the_newest_waits() {
+fn only_the_newest_report_is_kept() {
     let fs = disk();
     let mut spool = open(&fs);
     let first = spool.put_report(report("old"), NOW).unwrap();
     let second = spool.put_report(report("new"), NOW).unwrap();
-    // The answer to the first comes late.
+    // The response to the first report arrives late.
     spool.report_delivered(first);
     drop(spool);
     let fs = fs.crash(Survivors::None);
@@ -252,7 +253,7 @@ fn of_reports_only_the_newest_waits() {
 }
 
 #[test]
-fn a_full_disk_is_refused_and_forgiven() {
+fn spool_rejects_writes_on_a_full_disk_and_recovers() {
     let fs = disk();
     let mut spool = open(&fs);
     spool.put_report(report("before"), NOW).unwrap();
@@ -269,7 +270,7 @@ fn a_full_disk_is_refused_and_forgiven() {
 }
 
 #[test]
-fn after_a_failed_sync_nothing_is_taken_until_the_spool_is_opened_again() {
+fn failed_fsync_blocks_writes_until_the_spool_is_reopened() {
     for sync in 1..=2 {
         let fs = disk();
         let mut spool = open(&fs);
@@ -284,18 +285,18 @@ fn after_a_failed_sync_nothing_is_taken_until_the_spool_is_opened_again() {
 }
 
 #[test]
-fn what_was_delivered_waits_no_more_although_its_file_cannot_be_removed() {
+fn delivered_entry_is_not_pending_even_if_file_removal_fails() {
     let fs = disk();
     let (mut spool, escrow) = (open(&fs), sealed(1, 1));
     let number = spool.put_escrow(&escrow, NOW).unwrap();
-    // Somebody else has done it: that fails as well.
+    // The file has already been removed externally, so the spool's own removal fails.
     fs.remove_file(&dir().join(format!("escrows/{number:016x}.sealed"))).unwrap();
     spool.delivered(number, &receipt(&escrow)).unwrap();
     assert_eq!(spool.waiting().count(), 0);
 }
 
 #[test]
-fn a_receipt_for_another_key_lets_no_entry_go() {
+fn receipt_for_another_key_removes_no_entry() {
     let mut spool = open(&disk());
     let escrow = sealed(1, 1);
     let number = spool.put_escrow(&escrow, NOW).unwrap();
@@ -316,7 +317,7 @@ fn a_receipt_for_another_key_lets_no_entry_go() {
 }
 
 #[test]
-fn what_was_refused_goes_when_a_later_key_of_the_volume_has_a_receipt() {
+fn rejected_key_is_removed_once_a_later_key_has_a_receipt() {
     let fs = disk();
     let mut spool = open(&fs);
     let stale = spool.put_escrow(&sealed(1, 1), NOW).unwrap();
@@ -334,7 +335,7 @@ fn what_was_refused_goes_when_a_later_key_of_the_volume_has_a_receipt() {
 }
 
 #[test]
-fn two_agents_cannot_have_one_spool() {
+fn two_agents_cannot_share_a_spool() {
     let fs = disk();
     let first = open(&fs);
     let second = Spool::open(fs.clone(), dir(), DEVICE).unwrap_err();
@@ -344,7 +345,7 @@ fn two_agents_cannot_have_one_spool() {
 }
 
 #[test]
-fn a_machine_that_becomes_another_device_delivers_nothing_that_is_sealed_for_the_one_before() {
+fn changing_the_device_id_discards_pending_entries() {
     let fs = disk();
     let mut spool = open(&fs);
     let refused = spool.put_escrow(&sealed(1, 1), NOW).unwrap();
@@ -352,7 +353,7 @@ fn a_machine_that_becomes_another_device_delivers_nothing_that_is_sealed_for_the
     spool.put_escrow(&sealed(2, 1), NOW).unwrap();
     spool.put_report(report("fd-0007"), NOW).unwrap();
     let next = DeviceId::from_bytes([0xd2; 16]);
-    spool.be(next);
+    spool.set_device_id(next);
     let is_empty = |spool: &Spool| {
         spool.waiting().count() + spool.refused().count() == 0 && spool.report().is_none()
     };

@@ -1,21 +1,21 @@
-//! The status as a person reads it.
+//! The human-readable form of the status.
 
-use holdfast_client::console::{Sheet, Show, dash, time};
+use holdfast_client::console::{Show, TextOutput, dash, time};
 use serde::Serialize;
 
-use super::{Standing, Status, VolumeStatus};
+use super::{ProtectionStatus, Status, VolumeStatus};
 
-/// The status as it is shown, with who says it.
+/// The status for output, with whether it comes from a running agent.
 #[derive(Debug, Serialize)]
 pub(crate) struct StatusView {
-    /// Whether an agent runs.
+    /// True if an agent is running.
     pub(crate) running: bool,
     #[serde(flatten)]
     pub status: Status,
 }
 
 impl Show for StatusView {
-    fn sheet(&self) -> Sheet {
+    fn text_output(&self) -> TextOutput {
         let status = &self.status;
         let device = status.device_id.map_or_else(|| "-".to_owned(), |device| device.to_string());
         let enrolled = match &status.certificate {
@@ -24,11 +24,11 @@ impl Show for StatusView {
             None => "no: holdfast-agent enrol".to_owned(),
         };
         let agent = if self.running {
-            "runs".to_owned()
+            "running".to_owned()
         } else {
-            format!("does not run; this was so at {}", time(status.as_of_ms))
+            format!("not running; status as of {}", time(status.as_of_ms))
         };
-        let mut sheet = Sheet::new().facts([
+        let mut sheet = TextOutput::new().key_values([
             ("agent", agent),
             ("device", format!("{device} ({})", dash(&status.host_name))),
             ("enrolled", enrolled),
@@ -61,20 +61,19 @@ impl Show for StatusView {
         });
         sheet = sheet.line("");
         sheet = sheet.table(["volume", "state", "since", "key", "proven", "opened by"], rows);
-        status.volumes.iter().fold(sheet.line(""), VolumeStatus::tell)
+        status.volumes.iter().fold(sheet.line(""), VolumeStatus::append_details)
     }
 }
 
 impl VolumeStatus {
-    /// Adds what the table does not say of a volume.
-    fn tell(mut sheet: Sheet, volume: &Self) -> Sheet {
+    /// Appends the details of a volume that the table does not show.
+    fn append_details(mut sheet: TextOutput, volume: &Self) -> TextOutput {
         let path = volume.path.display();
-        if !volume.finished || volume.standing != Standing::Protected {
+        if !volume.finished || volume.standing != ProtectionStatus::Protected {
             sheet = sheet.line(&volume.says);
         }
         if let Some(why) = &volume.needs_person {
-            sheet =
-                sheet.line(format!("{path}: its key can't be replaced without a person: {why}"));
+            sheet = sheet.line(format!("{path}: its key can't be rotated automatically: {why}"));
         }
         match &volume.news {
             Some(news) => sheet.line(format!("{path}, at {}: {}", time(news.at_ms), news.what)),
@@ -101,7 +100,7 @@ impl StatusView {
             Some(oldest) => {
                 let (keys, since) = (waiting.len(), time(oldest.made_at_ms));
                 let more = if spool.report { " and a report" } else { "" };
-                format!("{keys} sealed keys since {since}{more}")
+                format!("{keys} keys since {since}{more}")
             }
         }
     }

@@ -1,7 +1,8 @@
-//! Secrets of the agent's own on disk: systemd's encrypted credentials, which only this machine can open.
+//! The agent's secrets on disk, stored as encrypted systemd credentials that only this machine can
+//! decrypt.
 //!
-//! Secrets go to systemd-creds and come from it through pipes. A file has mode 0400 and says beside the sealed bytes what they
-//! are; nothing in it is secret.
+//! Secrets are passed to and from systemd-creds through pipes. A credential file has mode 0400, and
+//! contains the ciphertext and metadata that describes it; nothing in it is secret.
 
 use std::fs::{DirBuilder, File, Permissions};
 use std::io::{self, Write as _};
@@ -14,50 +15,52 @@ use holdfast_core::domain::{KeyVersion, ProtectorId, VolumeId};
 use holdfast_core::fs::parent;
 use serde::{Deserialize, Serialize};
 
-use super::held::Content;
+use super::held::ContentId;
 use super::{SealWith, UnlockOptions};
 use crate::VolumeError;
-use crate::luks2::{Program, TPM2_PCRS, lies_encrypted};
+use crate::luks2::{Program, TPM2_PCRS, is_encrypted_at_rest};
 use crate::volume::KeyName;
 
 const FORMAT: &str = "holdfast agent credential v1";
-/// Largest file that is read, in bytes.
-const FILE_BYTES: u64 = 1024 * 1024;
-/// The machine's key, from which systemd-creds derives where there is no TPM.
+/// Maximum size of a file that is read, in bytes.
+const MAX_FILE_BYTES: u64 = 1024 * 1024;
+/// systemd's host key, from which systemd-creds derives its key if there is no TPM.
 const HOST_KEY: &str = "/var/lib/systemd/credential.secret";
-/// What is sealed and opened to see whether that works.
+/// The test value that is encrypted and decrypted to check that both operations work.
 const PROBE: &[u8] = b"probe";
 
-/// What a credential is for.
+/// The purpose of a credential.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub(super) enum Purpose {
-    /// The agent's own key of a volume. It is there for years.
+    /// The agent's admin key for a volume. It is stored for years.
     Admin,
-    /// The only key of a volume that is being encrypted. It is there for hours, and replaced afterwards.
-    Kept,
-    /// What a person has given for a volume that waits for servers. It is there for as long as these are away.
-    Given,
+    /// The only key of a volume that is being encrypted. It is stored for hours, and rotated
+    /// afterwards.
+    InterimKey,
+    /// The user's input for a volume that is waiting for the servers. It is stored for as long as
+    /// they are unreachable.
+    UserInput,
 }
 
 impl Purpose {
     const fn as_str(self) -> &'static str {
         match self {
             Self::Admin => "admin",
-            Self::Kept => "kept",
-            Self::Given => "given",
+            Self::InterimKey => "kept",
+            Self::UserInput => "given",
         }
     }
 }
 
-/// By what a credential is sealed.
+/// The key source with which a credential is encrypted.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(rename_all = "lowercase")]
-pub(super) enum Means {
+pub(super) enum KeySource {
     Tpm2,
     Host,
 }
 
-impl Means {
+impl KeySource {
     const fn as_str(self) -> &'static str {
         match self {
             Self::Tpm2 => "tpm2",
@@ -66,25 +69,26 @@ impl Means {
     }
 }
 
-/// What opens the volume day to day once it is encrypted, in a credential of [`Purpose::Kept`].
+/// The regular unlock method to add once the volume is encrypted, as recorded in a credential of
+/// [`Purpose::InterimKey`].
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(rename_all = "lowercase")]
-pub(super) enum Behind {
-    /// A secret, which stands behind the key.
+pub(super) enum SavedUnlockMethod {
+    /// A secret, which is stored after the key.
     Secret,
     /// The TPM.
     Tpm2,
 }
 
-/// What is known of a volume beside its key, in a credential of [`Purpose::Kept`].
+/// The information about a volume that is stored with its key in a credential of [`Purpose::InterimKey`].
 #[derive(Debug, Default)]
-pub(super) struct About {
-    pub(super) behind: Option<Behind>,
-    /// What the volume held when that was given for it, and holds once it is encrypted.
-    pub(super) contents: Vec<Content>,
+pub(super) struct CredentialMetadata {
+    pub(super) behind: Option<SavedUnlockMethod>,
+    /// The volume's content when the input was supplied, and its content once it is encrypted.
+    pub(super) contents: Vec<ContentId>,
 }
 
-/// A credential as its file has it.
+/// The on-disk form of a credential.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(deny_unknown_fields)]
 pub(super) struct Credential {
@@ -92,11 +96,11 @@ pub(super) struct Credential {
     volume: VolumeId,
     key: ProtectorId,
     version: KeyVersion,
-    pub(super) behind: Option<Behind>,
+    pub(super) behind: Option<SavedUnlockMethod>,
     #[serde(default)]
-    pub(super) contents: Vec<Content>,
-    sealed_with: Means,
-    /// As `systemd-creds decrypt` takes it.
+    pub(super) contents: Vec<ContentId>,
+    sealed_with: KeySource,
+    /// The ciphertext, in the form that `systemd-creds decrypt` accepts.
     sealed: String,
 }
 
@@ -106,7 +110,7 @@ impl Credential {
     }
 }
 
-/// The credentials of this machine.
+/// The credential store of this machine.
 pub(super) struct Credentials {
     options: UnlockOptions,
 }
@@ -116,7 +120,7 @@ impl Credentials {
         Self { options }
     }
 
-    /// How long one call of a program, or one look at a disk, may take.
+    /// Returns the timeout of one program call or one disk read.
     pub(super) const fn deadline(&self) -> Duration {
         self.options.deadline
     }
@@ -131,8 +135,9 @@ impl Credentials {
             || std::fs::read_dir(devices).is_ok_and(|mut devices| devices.next().is_some())
     }
 
-    /// By what a credential can be sealed, the best first; or why it can't, for a person.
-    pub(super) fn means(&self, purpose: Purpose) -> Result<Vec<Means>, String> {
+    /// Returns the key sources with which a credential can be encrypted, best first, or a message
+    /// for the user if there is none.
+    pub(super) fn key_sources(&self, purpose: Purpose) -> Result<Vec<KeySource>, String> {
         if !self.options.systemd_creds.exists() {
             let program = self.options.systemd_creds.display();
             return Err(format!(
@@ -140,7 +145,7 @@ impl Credentials {
             ));
         }
         let host_is_safe = || {
-            lies_encrypted(&self.options.kernel, Path::new(HOST_KEY)).unwrap_or_else(|error| {
+            is_encrypted_at_rest(&self.options.kernel, Path::new(HOST_KEY)).unwrap_or_else(|error| {
                 tracing::debug!(%error, "can't tell whether the host key is on an encrypted disk");
                 false
             })
@@ -149,20 +154,21 @@ impl Credentials {
             (SealWith::Never, _) => {
                 Err("the configuration forbids the agent a key of its own".to_owned())
             }
-            (SealWith::Tpm2, _) if self.has_tpm() => Ok(vec![Means::Tpm2]),
+            (SealWith::Tpm2, _) if self.has_tpm() => Ok(vec![KeySource::Tpm2]),
             (SealWith::Tpm2, _) => {
                 Err("the agent may only save a key of its own with a TPM2, and there is none"
                     .to_owned())
             }
-            (SealWith::Host, _) => Ok(vec![Means::Host]),
+            (SealWith::Host, _) => Ok(vec![KeySource::Host]),
             (SealWith::Auto, _) => {
                 let mut means = Vec::new();
                 if self.has_tpm() {
-                    means.push(Means::Tpm2);
+                    means.push(KeySource::Tpm2);
                 }
-                // What is on the disk for some hours beside data that is not encrypted yet gives away little.
-                if purpose == Purpose::Kept || host_is_safe() {
-                    means.push(Means::Host);
+                // A key that is on the disk for a few hours, next to data that is not encrypted
+                // yet, exposes little.
+                if purpose == Purpose::InterimKey || host_is_safe() {
+                    means.push(KeySource::Host);
                 }
                 if means.is_empty() {
                     return Err("the agent can't save a key of its own safely: there is no TPM2, and the machine's key is on a disk that is not encrypted".to_owned());
@@ -172,7 +178,7 @@ impl Credentials {
         }
     }
 
-    /// The credential of a volume, if there is one.
+    /// Returns the credential of a volume, if there is one.
     pub(super) fn find(
         &self,
         purpose: Purpose,
@@ -184,7 +190,7 @@ impl Credentials {
                 Err(error) if error.kind() == io::ErrorKind::NotFound => return Ok(None),
                 other => other?.len(),
             };
-            if length > FILE_BYTES {
+            if length > MAX_FILE_BYTES {
                 return Err(io::Error::other(format!("it has {length} bytes")));
             }
             let credential: Credential = serde_json::from_slice(&std::fs::read(&path)?)?;
@@ -196,18 +202,19 @@ impl Credentials {
         read().map_err(|error| failed(purpose, volume, "read", error.to_string()))
     }
 
-    /// Seals a secret and keeps it, in the place of one that is there.
-    pub(super) async fn keep(
+    /// Encrypts and stores a secret, replacing any existing credential.
+    pub(super) async fn store(
         &self,
         purpose: Purpose,
         volume: VolumeId,
         name: KeyName,
-        (secret, about): (&[u8], About),
+        (secret, about): (&[u8], CredentialMetadata),
     ) -> Result<(), VolumeError> {
-        let means = self.means(purpose).map_err(|why| failed(purpose, volume, "kept", why))?;
+        let means =
+            self.key_sources(purpose).map_err(|why| failed(purpose, volume, "kept", why))?;
         let mut outcome = Err("there is no way".to_owned());
         for means in means {
-            let with = self.sealing(means);
+            let with = self.encrypt_args(means);
             outcome = self.call("encrypt", purpose, volume, &with, secret).await;
             let Ok(sealed) = &outcome else { continue };
             let sealed = std::str::from_utf8(sealed).map_err(|error| error.to_string());
@@ -228,7 +235,7 @@ impl Credentials {
         outcome.map(drop).map_err(|why| failed(purpose, volume, "kept", why))
     }
 
-    /// The secret of a credential.
+    /// Decrypts the secret of a credential.
     pub(super) async fn open(
         &self,
         purpose: Purpose,
@@ -236,32 +243,34 @@ impl Credentials {
     ) -> Result<Secret, VolumeError> {
         let volume = credential.volume;
         let sealed = credential.sealed.as_bytes();
-        let with = self.opening(credential.sealed_with);
+        let with = self.decrypt_args(credential.sealed_with);
         let opened = self.call("decrypt", purpose, volume, &with, sealed).await;
         opened.map(Secret::from).map_err(|why| failed(purpose, volume, "opened", why))
     }
 
-    /// Whether this machine opens now what it seals now by the means of this credential. If it does, and the credential stays shut,
-    /// then that was sealed by another TPM or machine's key. systemd-creds itself says so in words alone.
-    pub(super) async fn can_open_others(&self, purpose: Purpose, credential: &Credential) -> bool {
+    /// Returns true if a round trip with this credential's key source works now. If it does and the
+    /// credential still cannot be decrypted, the credential was encrypted with another TPM or host
+    /// key. systemd-creds itself reports this only in its message text.
+    pub(super) async fn round_trip_works(&self, purpose: Purpose, credential: &Credential) -> bool {
         let (volume, means) = (credential.volume, credential.sealed_with);
-        let with = self.sealing(means);
+        let with = self.encrypt_args(means);
         let Ok(sealed) = self.call("encrypt", purpose, volume, &with, PROBE).await else {
             return false;
         };
-        let opened = self.call("decrypt", purpose, volume, &self.opening(means), &sealed).await;
+        let opened =
+            self.call("decrypt", purpose, volume, &self.decrypt_args(means), &sealed).await;
         opened.is_ok_and(|opened| *opened == PROBE)
     }
 
-    /// Whether the TPM2 seals something. That there is one is not enough: systemd needs libraries for it, and does without where they are
-    /// missing.
+    /// Checks that the TPM2 can encrypt a credential. Its presence is not enough: systemd needs
+    /// libraries for it, and runs without TPM support if they are missing.
     pub(super) async fn try_tpm(&self) -> Result<(), String> {
         if !self.has_tpm() {
             return Err("this machine has no TPM2".to_owned());
         }
-        let (purpose, nobodys) = (Purpose::Kept, VolumeId::from_bytes([0; 16]));
-        let with = self.sealing(Means::Tpm2);
-        self.call("encrypt", purpose, nobodys, &with, PROBE).await.map(drop)
+        let (purpose, nil_volume) = (Purpose::InterimKey, VolumeId::from_bytes([0; 16]));
+        let with = self.encrypt_args(KeySource::Tpm2);
+        self.call("encrypt", purpose, nil_volume, &with, PROBE).await.map(drop)
     }
 
     /// Overwrites a credential and removes it.
@@ -282,15 +291,15 @@ impl Credentials {
         wipe().map_err(|error: io::Error| failed(purpose, volume, "wiped", error.to_string()))
     }
 
-    fn sealing(&self, means: Means) -> [String; 3] {
+    fn encrypt_args(&self, means: KeySource) -> [String; 3] {
         [format!("--with-key={}", means.as_str()), self.tpm(), TPM2_PCRS.to_owned()]
     }
 
-    /// The PCRs stand in what was sealed.
-    fn opening(&self, means: Means) -> Vec<String> {
+    /// Returns the arguments for decryption. The PCRs are recorded in the ciphertext.
+    fn decrypt_args(&self, means: KeySource) -> Vec<String> {
         match means {
-            Means::Tpm2 => vec![self.tpm()],
-            Means::Host => Vec::new(),
+            KeySource::Tpm2 => vec![self.tpm()],
+            KeySource::Host => Vec::new(),
         }
     }
 
@@ -306,7 +315,8 @@ impl Credentials {
         with: &[String],
         input: &[u8],
     ) -> Result<zeroize::Zeroizing<Vec<u8>>, String> {
-        // The name is part of what is sealed: no credential can take the place of another.
+        // The name is authenticated with the ciphertext, so one credential cannot be substituted
+        // for another.
         let name = format!("--name=holdfast-{}-{volume}", purpose.as_str());
         let mut args = vec![verb.into(), name.into()];
         args.extend(with.iter().map(Into::into));
@@ -320,7 +330,8 @@ fn failed(purpose: Purpose, volume: VolumeId, what: &'static str, why: String) -
     VolumeError::Credential { name: format!("{volume}.{}", purpose.as_str()), what, why }
 }
 
-/// After a power cut there is the one before or this one.
+/// Writes the credential atomically: after a power cut, the file contains either the previous
+/// credential or this one.
 fn write(path: &Path, credential: &Credential) -> io::Result<()> {
     let directory = parent(path);
     DirBuilder::new().recursive(true).mode(0o700).create(directory)?;

@@ -1,4 +1,5 @@
-//! Secrets that a person gave, and for which volume: a path may lead to another disk a moment later.
+//! Secrets that a user supplied, bound to the content of their volume, because a path may refer to
+//! another disk a moment later.
 
 use std::fs::File;
 use std::io;
@@ -14,20 +15,22 @@ use crate::VolumeError;
 use crate::luks2::file_system_at;
 use crate::volume::{UnlockSecret, Volume};
 
-/// By what a volume is told from another one that comes to its path.
+/// The identity of a volume's content, which distinguishes it from another volume that later
+/// appears at its path.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(rename_all = "kebab-case")]
-pub(super) enum Content {
-    /// Its id.
+pub(super) enum ContentId {
+    /// The id of a LUKS2 volume.
     Luks2(VolumeId),
-    /// The UUID of the file system in a plain one, in hexadecimal digits. Only the ext family is encrypted in place.
+    /// The file system UUID of an unencrypted volume, in hexadecimal. Only the ext family is
+    /// encrypted in place.
     FileSystem(String),
-    /// Nothing that is known here.
+    /// Unrecognised content.
     Other,
 }
 
-impl Content {
-    /// Looks at a volume, and gives up on a disk that hangs.
+impl ContentId {
+    /// Reads the content identity of a volume, with a timeout for a disk that hangs.
     pub(super) async fn of(volume: &Volume, deadline: Duration) -> Result<Self, VolumeError> {
         if let Some(id) = volume.id {
             return Ok(Self::Luks2(id));
@@ -47,22 +50,23 @@ fn file_system(path: &Path) -> io::Result<Option<String>> {
     Ok(file_system_at(&File::open(path)?, 0)?.map(|found| hex::encode(found.uuid)))
 }
 
-/// What was given for a volume and is needed still.
+/// The user's input for a volume, held for as long as it is needed.
 #[derive(Default)]
-pub(super) struct Held {
+pub(super) struct HeldInput {
     pub(super) secret: Option<UnlockSecret>,
-    /// A recovery key: it opens the volume now, and is not to open it day to day.
+    /// A recovery key. It unlocks the volume now, but must not become its regular unlock method.
     pub(super) recovery: Option<UnlockSecret>,
     pub(super) tpm2: bool,
-    /// What the volume held then, and what it holds once it is encrypted. Empty if an agent kept it that did not note this.
-    pub(super) contents: Vec<Content>,
-    /// The id of the volume, if all that is on disk as well.
-    pub(super) kept_for: Option<VolumeId>,
+    /// The volume's content when the input was supplied, and its content once it is encrypted.
+    /// Empty if the input was saved by an agent that did not record this.
+    pub(super) contents: Vec<ContentId>,
+    /// The volume's id, if the input is also saved on disk.
+    pub(super) saved_for: Option<VolumeId>,
 }
 
-impl Held {
-    /// Whether it was given for a volume that holds this.
-    pub(super) fn is_for(&self, content: &Content) -> bool {
+impl HeldInput {
+    /// Returns true if the input was supplied for a volume with this content.
+    pub(super) fn is_for(&self, content: &ContentId) -> bool {
         self.contents.is_empty() || self.contents.contains(content)
     }
 }

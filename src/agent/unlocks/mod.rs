@@ -1,13 +1,17 @@
-//! What unlocks the volumes of this machine besides the recovery keys: a secret that a person gave once, the TPM, and the agent itself.
+//! The unlock methods of this machine's volumes other than recovery keys: a secret that a user
+//! supplied once, the TPM, and the agent's admin key.
 //!
-//! - What a person gave ([`SystemUnlocks::give`]) is in memory, and forgotten as soon as the volume needs it no more. Only while the
-//!   volume waits for servers is it kept as well, where the admin key could be: nobody is to be asked twice because they are away.
-//! - The **admin key** is the agent's own, in a slot of its own on each volume. With it the recovery key is replaced without
-//!   asking anybody. It is kept as an encrypted systemd credential.
-//! - While a volume is being encrypted its only key is the recovery key. It is kept the same way until there are others, so that the
-//!   agent goes on by itself after a restart.
+//! - A user's input ([`SystemUnlocks::supply`]) is held in memory, and discarded as soon as the
+//!   volume no longer needs it. Only while the volume is waiting for the servers is it also saved,
+//!   and only where an admin key could be: a user should not have to supply it twice because of an
+//!   outage.
+//! - The **admin key** is the agent's own key, in a separate slot on each volume. It lets the agent
+//!   rotate the recovery key without user interaction, and is stored as an encrypted systemd
+//!   credential.
+//! - While a volume is being encrypted, its only key is the recovery key. That key is stored in the
+//!   same way until there are others, so that the agent resumes automatically after a restart.
 //!
-//! `docs/agent-keys.md` says what each of these gives away, and to whom.
+//! `docs/operate/agent-keys.md` describes what each of these exposes, and to whom.
 
 mod credential;
 mod held;
@@ -21,37 +25,40 @@ use std::time::Duration;
 use parking_lot::Mutex;
 use zeroize::Zeroizing;
 
-use self::credential::{About, Behind, Credential, Credentials, Purpose};
-use self::held::{Content, Held};
+use self::credential::{Credential, CredentialMetadata, Credentials, Purpose, SavedUnlockMethod};
+use self::held::{ContentId, HeldInput};
 use super::VolumeError;
 pub use super::config::SealWith;
-pub use super::keeper::Given;
+pub use super::reconciler::UnlockInput;
 use holdfast_core::crypto::{Secret, system_rng};
 use holdfast_core::domain::{KeyVersion, ProtectorId, ProtectorKind, RecoveryKey, VolumeId};
 
-use super::keeper::{Admin, DayToDay, KeptKey, Unlocks, Ways};
-use super::luks2::Kernel;
+use super::luks2::KernelPaths;
+use super::reconciler::{
+    AdminKeyStatus, RegularUnlock, SavedKey, UnlockAvailability, UnlockProvider,
+};
 use super::volume::{
     KeyName, Progress, ProtectorType, UnlockOrigin, UnlockSecret, Volume, VolumeState,
 };
 
-/// Longest secret that is kept while a volume is being encrypted, in bytes. A longer key file has to be given again after a restart.
-pub const KEPT_SECRET_BYTES: usize = 64 * 1024;
+/// Maximum size in bytes of a secret that is saved while a volume is being encrypted. A longer key
+/// file must be supplied again after a restart.
+pub const MAX_SAVED_SECRET_BYTES: usize = 64 * 1024;
 
-/// What [`SystemUnlocks`] is told.
+/// Options of [`SystemUnlocks`].
 #[derive(Debug, Clone)]
 pub struct UnlockOptions {
-    /// A directory of its own on a disk.
+    /// A dedicated directory on persistent storage.
     pub directory: PathBuf,
-    /// By what keys are sealed.
+    /// How stored keys are encrypted.
     pub seal_with: SealWith,
-    /// The TPM, as `systemd-creds --tpm2-device` takes it.
+    /// The TPM device, as for `systemd-creds --tpm2-device`.
     pub tpm2_device: String,
-    /// systemd-creds.
+    /// Path of systemd-creds.
     pub systemd_creds: PathBuf,
-    /// Where the kernel says what devices there are.
-    pub kernel: Kernel,
-    /// How long one call of systemd-creds may take.
+    /// The kernel file systems from which devices are discovered.
+    pub kernel: KernelPaths,
+    /// Timeout of one systemd-creds call.
     pub deadline: Duration,
 }
 
@@ -62,22 +69,22 @@ impl Default for UnlockOptions {
             seal_with: SealWith::default(),
             tpm2_device: "auto".to_owned(),
             systemd_creds: "/usr/bin/systemd-creds".into(),
-            kernel: Kernel::default(),
+            kernel: KernelPaths::default(),
             deadline: Duration::from_secs(60),
         }
     }
 }
 
-/// The secrets of this machine, by systemd's means.
+/// The unlock provider for Linux, based on systemd credentials.
 pub struct SystemUnlocks {
     credentials: Credentials,
-    held: Mutex<BTreeMap<PathBuf, Held>>,
-    /// Credentials that can never be opened any more: the TPM or the machine's key is another one.
+    held: Mutex<BTreeMap<PathBuf, HeldInput>>,
+    /// Credentials that can never be decrypted again, because the TPM or the host key has changed.
     lost: Mutex<BTreeSet<ProtectorId>>,
 }
 
 impl SystemUnlocks {
-    /// Nothing is done yet.
+    /// Creates a provider without doing any I/O.
     pub fn new(options: UnlockOptions) -> Self {
         Self {
             credentials: Credentials::new(options),
@@ -86,32 +93,34 @@ impl SystemUnlocks {
         }
     }
 
-    /// Takes what a person gives for a volume, and adds it to what was given before. It is for this volume alone, and for no other one
-    /// that comes to its path.
+    /// Accepts a user's input for a volume, and merges it with earlier input. The input applies
+    /// only to this volume, not to another one that later appears at its path.
     ///
     /// # Errors
-    /// If the volume can't be read, or the TPM is to open it and there is none.
-    pub async fn give(&self, volume: &Volume, given: Given) -> Result<(), VolumeError> {
+    /// Fails if the volume cannot be read, or if TPM unlocking is requested and there is no working
+    /// TPM.
+    pub async fn supply(&self, volume: &Volume, given: UnlockInput) -> Result<(), VolumeError> {
         let path = volume.path.clone();
-        // Once the disk is encrypted it would be too late to find out.
+        // Check the TPM now: once the disk is encrypted, it would be too late.
         if given.tpm2
             && let Err(why) = self.credentials.try_tpm().await
         {
             return Err(VolumeError::Tpm { path, why });
         }
-        let content = Content::of(volume, self.credentials.deadline()).await?;
+        let content = ContentId::of(volume, self.credentials.deadline()).await?;
         let mut all = self.held.lock();
         let held = all.entry(path).or_default();
         if !held.is_for(&content) {
-            *held = Held::default();
+            *held = HeldInput::default();
         }
-        // An encryption of which nothing is done may be taken back: then the volume holds again what nobody can see now.
+        // An encryption without progress may be rolled back, which restores content that cannot be
+        // read now.
         let may_change = matches!(volume.state, VolumeState::Encrypting(Progress { done: 0, .. }));
         if !may_change && !held.contents.contains(&content) {
             held.contents.push(content);
         }
         held.tpm2 |= given.tpm2;
-        held.kept_for = None;
+        held.saved_for = None;
         if let Some(secret) = given.secret {
             match secret.recovery_key(ProtectorKind::Luks2RecoveryKey) {
                 Some(key) => held.recovery = Some(UnlockSecret::of_recovery_key(&key)),
@@ -121,18 +130,19 @@ impl SystemUnlocks {
         Ok(())
     }
 
-    /// The credential of the agent's own key, if it can be used on this volume.
+    /// Returns the admin key's credential, if it is usable for this volume.
     fn admin(&self, volume: &Volume, id: VolumeId) -> Option<Credential> {
         let found = self.credentials.find(Purpose::Admin, id).unwrap_or_else(|error| {
-            tracing::warn!(path = %volume.path.display(), %error, "the agent's own key is lost");
+            tracing::warn!(path = %volume.path.display(), %error, event = "agent.admin_key_unreadable", "the agent's own key is lost");
             None
         })?;
         let is_lost = self.lost.lock().contains(&found.name().id);
         (!is_lost).then_some(found)
     }
 
-    /// The secret of the agent's own key; `None` if it is lost for ever. Only then does another key take its place: whatever else
-    /// keeps it shut (a TPM that is busy, a machine short of memory) passes, and the error says that it is tried again.
+    /// Decrypts the admin key. Returns `None` if it is permanently lost; only then is it replaced.
+    /// Any other failure (a busy TPM, low memory) is transient, and is returned as an error so that
+    /// it is retried.
     async fn open_admin(
         &self,
         volume: &Volume,
@@ -142,63 +152,69 @@ impl SystemUnlocks {
             Ok(secret) => return Ok(Some(secret)),
             Err(error) => error,
         };
-        if !self.credentials.can_open_others(Purpose::Admin, credential).await {
+        if !self.credentials.round_trip_works(Purpose::Admin, credential).await {
             return Err(failed);
         }
-        // What kept it shut may have passed meanwhile.
+        // The failure may have been transient, so try once more.
         match self.credentials.open(Purpose::Admin, credential).await {
             Ok(secret) => Ok(Some(secret)),
             Err(error) => {
-                tracing::error!(path = %volume.path.display(), %error, "the agent's own key is lost: making a new one");
+                tracing::error!(path = %volume.path.display(), %error, event = "agent.admin_key_lost", "the agent's own key is lost: generating a new one");
                 self.lost.lock().insert(credential.name().id);
                 Ok(None)
             }
         }
     }
 
-    /// Looks at what was given for a volume. Of a plain one it is not known here whether it is that one still.
-    fn with_held<T>(&self, volume: &Volume, look: impl FnOnce(&Held) -> T) -> Option<T> {
-        let is_for = |held: &&Held| volume.id.is_none_or(|id| held.is_for(&Content::Luks2(id)));
-        self.held.lock().get(&volume.path).filter(is_for).map(look)
+    /// Applies a function to the input that was supplied for a volume. For an unencrypted volume,
+    /// this does not check that it is still the same volume.
+    fn with_held<T>(&self, volume: &Volume, read: impl FnOnce(&HeldInput) -> T) -> Option<T> {
+        let is_for =
+            |held: &&HeldInput| volume.id.is_none_or(|id| held.is_for(&ContentId::Luks2(id)));
+        self.held.lock().get(&volume.path).filter(is_for).map(read)
     }
 
-    /// A plain volume that is being encrypted has this id from now on: what was given for it is for that as well.
-    fn rename(&self, volume: &Volume, id: VolumeId) -> Vec<Content> {
+    /// Records that an unencrypted volume has this id from the start of its encryption, so that its
+    /// input applies to that id too.
+    fn bind_to_id(&self, volume: &Volume, id: VolumeId) -> Vec<ContentId> {
         let mut all = self.held.lock();
         let Some(held) = all.get_mut(&volume.path) else { return Vec::new() };
-        if !held.is_for(&Content::Luks2(id)) {
-            held.contents.push(Content::Luks2(id));
+        if !held.is_for(&ContentId::Luks2(id)) {
+            held.contents.push(ContentId::Luks2(id));
         }
         held.contents.clone()
     }
 
-    /// Takes back what was given for a volume before the agent started.
-    async fn recall(&self, volume: &Volume, id: VolumeId) -> Result<(), VolumeError> {
+    /// Loads the input that was saved for a volume before the agent started.
+    async fn load_saved_input(&self, volume: &Volume, id: VolumeId) -> Result<(), VolumeError> {
         if self.held.lock().contains_key(&volume.path) {
             return Ok(());
         }
-        let Some(credential) = self.credentials.find(Purpose::Given, id)? else { return Ok(()) };
-        let secret = self.credentials.open(Purpose::Given, &credential).await?;
-        let tpm2 = credential.behind == Some(Behind::Tpm2);
+        let Some(credential) = self.credentials.find(Purpose::UserInput, id)? else {
+            return Ok(());
+        };
+        let secret = self.credentials.open(Purpose::UserInput, &credential).await?;
+        let tpm2 = credential.behind == Some(SavedUnlockMethod::Tpm2);
         let secret = if tpm2 { None } else { Some(secret) };
-        let held = Held {
+        let held = HeldInput {
             secret: secret.and_then(|it| UnlockSecret::new(UnlockOrigin::Passphrase, it).ok()),
             recovery: None,
             tpm2,
             contents: credential.contents,
-            kept_for: Some(id),
+            saved_for: Some(id),
         };
         self.held.lock().entry(volume.path.clone()).or_insert(held);
         Ok(())
     }
 
-    /// A secret that was given and opens the volume now.
-    fn given(&self, volume: &Volume) -> Option<UnlockSecret> {
-        // After an encryption the secret is not let in yet, and nothing else is there. A slot of ours that was changed may hold it.
-        let opens = is_opened_by_others(volume)
+    /// Returns a supplied secret that should unlock the volume now.
+    fn supplied_secret(&self, volume: &Volume) -> Option<UnlockSecret> {
+        // Just after an encryption, the secret has not been added yet, and the volume has no other
+        // unlock method. An externally changed slot of the agent may contain the secret.
+        let opens = has_other_unlock_method(volume)
             || volume.changed_keys().next().is_some()
             || matches!(volume.state, VolumeState::Encrypting(_));
-        let find = |held: &Held| {
+        let find = |held: &HeldInput| {
             let secret = held.secret.as_ref().filter(|_| opens);
             held.recovery.as_ref().or(secret).map(UnlockSecret::duplicate)
         };
@@ -206,48 +222,54 @@ impl SystemUnlocks {
     }
 }
 
-impl Unlocks for SystemUnlocks {
-    fn ways(&self, volume: &Volume, id: VolumeId) -> Ways {
+impl UnlockProvider for SystemUnlocks {
+    fn availability(&self, volume: &Volume, id: VolumeId) -> UnlockAvailability {
         let kept = self.admin(volume, id).map(|credential| credential.name().id);
-        let stands = kept.is_some_and(|key| volume.standing(key).is_some());
-        let admin = match (kept, self.credentials.means(Purpose::Admin)) {
-            (Some(key), _) => Admin::Kept(key),
-            (None, Ok(_)) => Admin::Possible,
-            (None, Err(why)) => Admin::Impossible(why),
+        let is_on_volume = kept.is_some_and(|key| volume.key_status(key).is_some());
+        let admin = match (kept, self.credentials.key_sources(Purpose::Admin)) {
+            (Some(key), _) => AdminKeyStatus::Stored(key),
+            (None, Ok(_)) => AdminKeyStatus::Possible,
+            (None, Err(why)) => AdminKeyStatus::Impossible(why),
         };
-        Ways {
+        UnlockAvailability {
             admin,
-            opens: stands || self.given(volume).is_some(),
-            let_in: self.with_held(volume, |held| next(volume, held).is_some()).unwrap_or(false),
+            can_unlock: is_on_volume || self.supplied_secret(volume).is_some(),
+            unlock_method_pending: self
+                .with_held(volume, |held| next(volume, held).is_some())
+                .unwrap_or(false),
         }
     }
 
-    async fn opens(&self, volume: &Volume) -> Result<Option<UnlockSecret>, VolumeError> {
+    async fn unlock_secret(&self, volume: &Volume) -> Result<Option<UnlockSecret>, VolumeError> {
         let admin = volume.id.and_then(|id| self.admin(volume, id));
-        if let Some(credential) = admin.filter(|one| volume.standing(one.name().id).is_some()) {
+        if let Some(credential) = admin.filter(|one| volume.key_status(one.name().id).is_some()) {
             match self.open_admin(volume, &credential).await {
                 Ok(Some(secret)) => {
                     return Ok(UnlockSecret::new(UnlockOrigin::AdminKey, secret).ok());
                 }
                 Ok(None) => {}
-                // What a person gave serves as well, if there is anything.
-                Err(error) => return self.given(volume).map(Some).ok_or(error),
+                // Fall back to the user's input, if there is any.
+                Err(error) => return self.supplied_secret(volume).map(Some).ok_or(error),
             }
         }
-        Ok(self.given(volume))
+        Ok(self.supplied_secret(volume))
     }
 
-    async fn day_to_day(&self, volume: &Volume) -> Result<Option<DayToDay>, VolumeError> {
-        let Some(next) = next_of(self, volume) else { return Ok(None) };
-        let content = Content::of(volume, self.credentials.deadline()).await?;
-        // Without a secret nothing is encrypted: this is what another disk at the path is kept safe by.
+    async fn pending_regular_unlock(
+        &self,
+        volume: &Volume,
+    ) -> Result<Option<RegularUnlock>, VolumeError> {
+        let Some(next) = pending_unlock_of(self, volume) else { return Ok(None) };
+        let content = ContentId::of(volume, self.credentials.deadline()).await?;
+        // Nothing is encrypted without a secret, so this check protects another disk that appears
+        // at the path.
         match self.with_held(volume, |held| held.is_for(&content)) {
             Some(true) => Ok(Some(next)),
             Some(false) | None => Err(VolumeError::Replaced { path: volume.path.clone() }),
         }
     }
 
-    async fn admin_key(&self, volume: &Volume) -> Result<Option<KeptKey>, VolumeError> {
+    async fn admin_key(&self, volume: &Volume) -> Result<Option<SavedKey>, VolumeError> {
         let Some(id) = volume.id else { return Ok(None) };
         if let Some(credential) = self.admin(volume, id) {
             let name = credential.name();
@@ -258,48 +280,56 @@ impl Unlocks for SystemUnlocks {
         let key = RecoveryKey::generate(ProtectorKind::Luks2RecoveryKey, &mut system_rng());
         let name =
             KeyName { id: ProtectorId::new(uuid::Uuid::new_v4()), version: KeyVersion::NONE };
-        let secret = (key.expose_secret().as_bytes(), About::default());
-        self.credentials.keep(Purpose::Admin, id, name, secret).await?;
+        let secret = (key.expose_secret().as_bytes(), CredentialMetadata::default());
+        self.credentials.store(Purpose::Admin, id, name, secret).await?;
         Ok(Some((name, key)))
     }
 
-    async fn keep(
+    async fn save_key(
         &self,
         volume: &Volume,
         id: VolumeId,
         name: KeyName,
         key: &RecoveryKey,
     ) -> Result<bool, VolumeError> {
-        let contents = self.rename(volume, id);
-        if let Err(why) = self.credentials.means(Purpose::Kept) {
-            tracing::warn!(path = %volume.path.display(), why, "the recovery key can't be saved on this machine during the encryption");
+        let contents = self.bind_to_id(volume, id);
+        if let Err(why) = self.credentials.key_sources(Purpose::InterimKey) {
+            tracing::warn!(path = %volume.path.display(), why, event = "agent.key_save_unavailable", "the recovery key can't be saved on this machine during the encryption");
             return Ok(false);
         }
-        // A recovery key is replaced afterwards, and a person's passphrase is not: it is kept only where a key may lie for years.
-        let may_lie = self.credentials.means(Purpose::Admin).is_ok();
+        // The recovery key is rotated afterwards, but a user's passphrase is not, so it is saved
+        // only where a long-lived key may be stored.
+        let may_store_long_term = self.credentials.key_sources(Purpose::Admin).is_ok();
         let text = key.expose_secret().as_bytes();
-        let (secret, behind) = match next_of(self, volume) {
-            Some(DayToDay::Tpm) => (Zeroizing::new(text.to_vec()), Some(Behind::Tpm2)),
-            Some(DayToDay::Secret(secret))
-                if may_lie && secret.expose_secret().len() <= KEPT_SECRET_BYTES =>
+        let (secret, behind) = match pending_unlock_of(self, volume) {
+            Some(RegularUnlock::Tpm) => {
+                (Zeroizing::new(text.to_vec()), Some(SavedUnlockMethod::Tpm2))
+            }
+            Some(RegularUnlock::Secret(secret))
+                if may_store_long_term
+                    && secret.expose_secret().len() <= MAX_SAVED_SECRET_BYTES =>
             {
                 (
                     Zeroizing::new([text, b"\n", secret.expose_secret()].concat()),
-                    Some(Behind::Secret),
+                    Some(SavedUnlockMethod::Secret),
                 )
             }
-            Some(DayToDay::Secret(_)) | None => (Zeroizing::new(text.to_vec()), None),
+            Some(RegularUnlock::Secret(_)) | None => (Zeroizing::new(text.to_vec()), None),
         };
-        let about = About { behind, contents };
-        self.credentials.keep(Purpose::Kept, id, name, (&secret, about)).await?;
+        let about = CredentialMetadata { behind, contents };
+        self.credentials.store(Purpose::InterimKey, id, name, (&secret, about)).await?;
         Ok(true)
     }
 
-    async fn kept(&self, volume: &Volume, id: VolumeId) -> Result<Option<KeptKey>, VolumeError> {
-        let Some(credential) = self.credentials.find(Purpose::Kept, id)? else {
-            return self.recall(volume, id).await.map(|()| None);
+    async fn saved_key(
+        &self,
+        volume: &Volume,
+        id: VolumeId,
+    ) -> Result<Option<SavedKey>, VolumeError> {
+        let Some(credential) = self.credentials.find(Purpose::InterimKey, id)? else {
+            return self.load_saved_input(volume, id).await.map(|()| None);
         };
-        let secret = self.credentials.open(Purpose::Kept, &credential).await?;
+        let secret = self.credentials.open(Purpose::InterimKey, &credential).await?;
         let bytes = secret.expose_secret();
         let end = bytes.iter().position(|byte| *byte == b'\n').unwrap_or(bytes.len());
         let (key, behind) = bytes.split_at(end);
@@ -309,57 +339,60 @@ impl Unlocks for SystemUnlocks {
         if held.contents.is_empty() {
             held.contents.clone_from(&credential.contents);
         }
-        held.tpm2 |= credential.behind == Some(Behind::Tpm2);
-        if credential.behind == Some(Behind::Secret) && held.secret.is_none() {
+        held.tpm2 |= credential.behind == Some(SavedUnlockMethod::Tpm2);
+        if credential.behind == Some(SavedUnlockMethod::Secret) && held.secret.is_none() {
             let behind = Secret::new(behind.get(1..).unwrap_or_default().to_vec());
             held.secret = UnlockSecret::new(UnlockOrigin::Passphrase, behind).ok();
         }
         Ok(Some((credential.name(), key)))
     }
 
-    async fn keep_given(&self, volume: &Volume, id: VolumeId) -> Result<(), VolumeError> {
-        let look = |held: &Held| {
+    async fn save_input(&self, volume: &Volume, id: VolumeId) -> Result<(), VolumeError> {
+        let read = |held: &HeldInput| {
             let secret = held.secret.as_ref().map(UnlockSecret::duplicate);
-            let is_new = held.kept_for != Some(id) && (secret.is_some() || held.tpm2);
+            let is_new = held.saved_for != Some(id) && (secret.is_some() || held.tpm2);
             is_new.then(|| (secret, held.contents.clone()))
         };
-        let Some((secret, contents)) = self.with_held(volume, look).flatten() else {
+        let Some((secret, contents)) = self.with_held(volume, read).flatten() else {
             return Ok(());
         };
-        let behind = if secret.is_some() { Behind::Secret } else { Behind::Tpm2 };
-        // Nothing can't be sealed.
+        let behind =
+            if secret.is_some() { SavedUnlockMethod::Secret } else { SavedUnlockMethod::Tpm2 };
+        // An empty secret cannot be encrypted, so use a placeholder.
         let bytes = secret.as_ref().map_or(&b"-"[..], UnlockSecret::expose_secret);
-        // A person's passphrase may lie only where a key may for years.
-        if bytes.len() > KEPT_SECRET_BYTES || self.credentials.means(Purpose::Admin).is_err() {
+        // A user's passphrase is saved only where a long-lived key may be stored.
+        if bytes.len() > MAX_SAVED_SECRET_BYTES
+            || self.credentials.key_sources(Purpose::Admin).is_err()
+        {
             return Ok(());
         }
         let name =
             KeyName { id: ProtectorId::new(uuid::Uuid::new_v4()), version: KeyVersion::NONE };
-        let about = About { behind: Some(behind), contents };
-        self.credentials.keep(Purpose::Given, id, name, (bytes, about)).await?;
+        let about = CredentialMetadata { behind: Some(behind), contents };
+        self.credentials.store(Purpose::UserInput, id, name, (bytes, about)).await?;
         if let Some(held) = self.held.lock().get_mut(&volume.path) {
-            held.kept_for = Some(id);
+            held.saved_for = Some(id);
         }
         Ok(())
     }
 
-    fn end_keeping(&self, id: VolumeId) -> Result<(), VolumeError> {
-        self.credentials.wipe(Purpose::Kept, id)?;
-        self.credentials.wipe(Purpose::Given, id)?;
-        for held in self.held.lock().values_mut().filter(|held| held.kept_for == Some(id)) {
-            held.kept_for = None;
+    fn wipe_saved(&self, id: VolumeId) -> Result<(), VolumeError> {
+        self.credentials.wipe(Purpose::InterimKey, id)?;
+        self.credentials.wipe(Purpose::UserInput, id)?;
+        for held in self.held.lock().values_mut().filter(|held| held.saved_for == Some(id)) {
+            held.saved_for = None;
         }
         Ok(())
     }
 
-    fn correct(&self, volume: &Volume, secret: UnlockSecret) {
+    fn replace_secret(&self, volume: &Volume, secret: UnlockSecret) {
         if let Some(held) = self.held.lock().get_mut(&volume.path) {
-            // What lies on the disk is the one before.
-            (held.secret, held.kept_for) = (Some(secret), None);
+            // The saved copy on disk is now outdated.
+            (held.secret, held.saved_for) = (Some(secret), None);
         }
     }
 
-    fn lose_admin_key(&self, volume: &Volume) {
+    fn mark_admin_key_lost(&self, volume: &Volume) {
         if let Some(credential) = volume.id.and_then(|id| self.admin(volume, id)) {
             self.lost.lock().insert(credential.name().id);
         }
@@ -376,25 +409,25 @@ impl Unlocks for SystemUnlocks {
     }
 }
 
-fn next_of(unlocks: &SystemUnlocks, volume: &Volume) -> Option<DayToDay> {
+fn pending_unlock_of(unlocks: &SystemUnlocks, volume: &Volume) -> Option<RegularUnlock> {
     unlocks.with_held(volume, |held| next(volume, held)).flatten()
 }
 
-/// What is to open the volume day to day and does not yet.
-fn next(volume: &Volume, held: &Held) -> Option<DayToDay> {
-    if !is_opened_by_others(volume)
+/// Returns the regular unlock method that still has to be added to the volume.
+fn next(volume: &Volume, held: &HeldInput) -> Option<RegularUnlock> {
+    if !has_other_unlock_method(volume)
         && let Some(secret) = &held.secret
     {
-        return Some(DayToDay::Secret(secret.duplicate()));
+        return Some(RegularUnlock::Secret(secret.duplicate()));
     }
     let has_tpm = volume
         .protectors
         .iter()
         .any(|protector| matches!(protector.kind, ProtectorType::Tpm | ProtectorType::TpmPin));
-    (held.tpm2 && !has_tpm).then_some(DayToDay::Tpm)
+    (held.tpm2 && !has_tpm).then_some(RegularUnlock::Tpm)
 }
 
-fn is_opened_by_others(volume: &Volume) -> bool {
+fn has_other_unlock_method(volume: &Volume) -> bool {
     volume.protectors.iter().any(|protector| protector.own.is_none())
 }
 

@@ -1,34 +1,40 @@
-//! What a system can do to the volumes of its machine.
+//! The operations that a platform provides on the machine's volumes.
 
 use std::path::Path;
 
 use holdfast_core::domain::{KeyVersion, ProtectorId, ProtectorKind, RecoveryKey};
 
 use super::{
-    EncryptionPlan, Fingerprint, KeyName, NewKey, Progress, Proof, Settled, UnlockSecret, Volume,
+    EncryptionPlan, Fingerprint, KeyName, KeyVerification, NewKey, Progress, RecoveryOutcome,
+    UnlockSecret, Volume,
 };
 use crate::VolumeError;
 
-/// What protects the volumes of a machine. Everything is done on the volume itself, so that a provider has nothing to forget.
+/// A backend that protects the volumes of a machine. All state is stored on the volume itself, so a
+/// provider has no state to lose.
 ///
-/// Every method may fail because the system's program is missing, too old, hangs or makes no sense, or because the volume vanishes.
+/// Every method may fail because the platform's tool is missing, is too old, hangs or returns
+/// unexpected output, or because the volume disappears.
 #[allow(clippy::missing_errors_doc, reason = "the sentence above, and each method's own")]
 pub trait VolumeProvider: Send + Sync {
-    /// All volumes of the machine, and those that are configured. A volume that can't be looked at is
-    /// [`super::VolumeState::Unknown`].
+    /// Returns all volumes of the machine, and the configured ones. A volume that cannot be
+    /// inspected has the state [`super::VolumeState::Unknown`].
     fn discover(&self) -> impl Future<Output = Result<Vec<Volume>, VolumeError>> + Send;
 
-    /// One volume.
+    /// Inspects one volume.
     fn inspect(&self, path: &Path) -> impl Future<Output = Result<Volume, VolumeError>> + Send;
 
-    /// Finishes or undoes what an agent that ended has left half-done. To be called for each volume at start. No key slot is removed
-    /// by it.
-    fn settle(&self, path: &Path)
-    -> impl Future<Output = Result<Vec<Settled>, VolumeError>> + Send;
+    /// Completes or rolls back operations that a previous agent left incomplete. Must be called for
+    /// each volume at startup. Never removes a key slot.
+    fn recover(
+        &self,
+        path: &Path,
+    ) -> impl Future<Output = Result<Vec<RecoveryOutcome>, VolumeError>> + Send;
 
-    /// Makes the next recovery key of the volume, to be escrowed under the name that comes with it. For LUKS2 nothing happens to the
-    /// volume. BitLocker names a key when it is put on a volume, and so it is put there by this; the keys before it stay, and
-    /// nothing is encrypted. A key that this has made before for the same version and that stands there still may be given again.
+    /// Generates the volume's next recovery key, to be escrowed under the returned name. With
+    /// LUKS2, the volume is not modified. BitLocker assigns a key's id when it is added, so there
+    /// this call adds the key; earlier keys stay, and nothing is encrypted. A key generated earlier
+    /// for the same version may be returned again if it is still on the volume.
     fn new_key(
         &self,
         _: &Path,
@@ -38,14 +44,17 @@ pub trait VolumeProvider: Send + Sync {
         std::future::ready(Ok(NewKey::generate(kind, version)))
     }
 
-    /// Checks that another recovery key can be put into an encrypted volume. To be asked before one is escrowed: the help desk would have a
-    /// key that opens nothing.
-    fn takes_key(&self, _path: &Path) -> impl Future<Output = Result<(), VolumeError>> + Send {
+    /// Checks that another recovery key can be added to an encrypted volume. Must be called before
+    /// a key is escrowed, or the help desk could get a key that unlocks nothing.
+    fn check_key_capacity(
+        &self,
+        _path: &Path,
+    ) -> impl Future<Output = Result<(), VolumeError>> + Send {
         async { Ok(()) }
     }
 
-    /// Puts a recovery key into the volume, under the name that it was escrowed with, or the agent's own key
-    /// ([`KeyName::is_admin`]). It is not proven by that.
+    /// Adds a recovery key under the name with which it was escrowed, or the agent's admin key
+    /// ([`KeyName::is_admin`]). This does not verify the key.
     fn add_recovery_key(
         &self,
         path: &Path,
@@ -54,9 +63,10 @@ pub trait VolumeProvider: Send + Sync {
         name: KeyName,
     ) -> impl Future<Output = Result<(), VolumeError>> + Send;
 
-    /// Takes back a slot of ours that somebody has changed ([`super::Standing::Changed`]), if this is the recovery key that it was made for: then it can
-    /// be removed like any other. Where it is another secret, nothing happens.
-    fn take_back(
+    /// Reclaims an externally changed slot of the agent ([`super::Standing::Changed`]) if the
+    /// secret is the recovery key that the slot was created for. The slot can then be removed like
+    /// any other. Does nothing for any other secret.
+    fn reclaim_changed_slot(
         &self,
         _path: &Path,
         _secret: &UnlockSecret,
@@ -64,9 +74,9 @@ pub trait VolumeProvider: Send + Sync {
         async { Ok(()) }
     }
 
-    /// Names the slot of this key again, where somebody has taken its name away and left the slot: the key opens the volume still. Says
-    /// whether there was one.
-    fn name_again(
+    /// Restores the token of this key if it was removed while the slot remains, because the key
+    /// still unlocks the volume. Returns true if there was such a slot.
+    fn restore_token(
         &self,
         _path: &Path,
         _name: KeyName,
@@ -74,32 +84,34 @@ pub trait VolumeProvider: Send + Sync {
         async { Ok(false) }
     }
 
-    /// Opens the volume with the key as a person would, by its own slot and no other.
-    fn prove(
+    /// Verifies that the key unlocks the volume as it would for a user, and through its own slot.
+    fn verify_key(
         &self,
         path: &Path,
         key: &RecoveryKey,
         name: KeyName,
-    ) -> impl Future<Output = Result<Proof, VolumeError>> + Send;
+    ) -> impl Future<Output = Result<KeyVerification, VolumeError>> + Send;
 
-    /// What the slot of a key holds now. Where it differs from [`Proof::fingerprint`], the proof is void.
+    /// Returns the current fingerprint of a key's slot. If it differs from [`KeyVerification::fingerprint`],
+    /// the verification is void.
     fn fingerprint(
         &self,
         path: &Path,
         id: ProtectorId,
     ) -> impl Future<Output = Result<Fingerprint, VolumeError>> + Send;
 
-    /// Removes a recovery key. `proof` is of another key of the same volume, which `key` is and which has to open the volume once
-    /// more. A key of ours that is no longer as we made it is never removed; neither is the last one.
+    /// Removes the recovery key `old`. The caller passes another key of the same volume as `key`,
+    /// with its verification, and that key must unlock the volume again. A key of the agent that
+    /// was changed externally is never removed, and neither is the last key.
     fn remove_protector(
         &self,
         path: &Path,
         old: ProtectorId,
-        proof: &Proof,
+        verification: &KeyVerification,
         key: &RecoveryKey,
     ) -> impl Future<Output = Result<(), VolumeError>> + Send;
 
-    /// Lets another secret unlock the volume: a user's, or the agent's own.
+    /// Adds another secret that unlocks the volume: a user's, or the agent's own.
     fn add_unlock(
         &self,
         path: &Path,
@@ -107,8 +119,9 @@ pub trait VolumeProvider: Send + Sync {
         new: &UnlockSecret,
     ) -> impl Future<Output = Result<(), VolumeError>> + Send;
 
-    /// Tries whether a secret opens the volume. Where the system asks for none, any does.
-    fn opens(
+    /// Tests whether a secret unlocks the volume. On a platform that needs no secret, any secret
+    /// passes.
+    fn test_secret(
         &self,
         _path: &Path,
         _unlock: &UnlockSecret,
@@ -116,7 +129,7 @@ pub trait VolumeProvider: Send + Sync {
         async { Ok(()) }
     }
 
-    /// Lets the machine's TPM unlock the volume. What it is bound to is the provider's business.
+    /// Adds the machine's TPM as an unlock method. The provider decides what the TPM binds it to.
     fn add_tpm(
         &self,
         path: &Path,
@@ -126,24 +139,25 @@ pub trait VolumeProvider: Send + Sync {
         async { Err(VolumeError::Tpm { path, why: "it is not done by this agent".to_owned() }) }
     }
 
-    /// Makes the header of a plain volume, with this key in it, and proves the key. Nothing is encrypted by that, except that BitLocker
-    /// begins at once.
+    /// Creates the header of an unencrypted volume with this key, and verifies the key. This
+    /// encrypts no data, except that BitLocker starts immediately.
     fn begin_encryption(
         &self,
         path: &Path,
         plan: &EncryptionPlan,
         key: &RecoveryKey,
-    ) -> impl Future<Output = Result<Proof, VolumeError>> + Send;
+    ) -> impl Future<Output = Result<KeyVerification, VolumeError>> + Send;
 
-    /// Takes back an encryption that was begun and of which nothing is done yet, without any key: the way on when the key that it was
-    /// begun with is gone. The volume is plain then, as it was.
+    /// Rolls back an encryption that was started but has not processed any data, without needing a
+    /// key. This is the way forward when its key has been lost. The volume is then unencrypted, as
+    /// before.
     fn abandon_encryption(
         &self,
         path: &Path,
     ) -> impl Future<Output = Result<(), VolumeError>> + Send;
 
-    /// Encrypts what is not encrypted yet. Repairs first what a killed one has left. If it is dropped or the machine stops, it
-    /// can be called again, also when nothing is left to do.
+    /// Encrypts the remaining data, after repairing the state left by a killed encryption. It can
+    /// be called again after the future is dropped or the machine stops, even if no work remains.
     fn resume_encryption(
         &self,
         path: &Path,

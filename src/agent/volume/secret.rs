@@ -3,25 +3,26 @@
 use holdfast_core::crypto::Secret;
 use holdfast_core::domain::{FieldError, ProtectorKind, RecoveryKey};
 
-/// Longest secret that unlocks a volume, in bytes: the largest key file that cryptsetup reads.
-pub const UNLOCK_SECRET_BYTES: usize = 8 * 1024 * 1024;
+/// Maximum size in bytes of a secret that unlocks a volume: the largest key file that cryptsetup
+/// reads.
+pub const MAX_UNLOCK_SECRET_BYTES: usize = 8 * 1024 * 1024;
 
-/// Where a secret that unlocks a volume comes from.
+/// The origin of a secret that unlocks a volume.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub enum UnlockOrigin {
-    /// A person typed it.
+    /// A passphrase that a user typed.
     Passphrase,
-    /// A key file holds it.
+    /// The contents of a key file.
     KeyFile,
-    /// It is a recovery key that this process has made or was given.
+    /// A recovery key that this process generated or was given.
     RecoveryKey,
-    /// It is the key that the agent keeps for itself in a slot of its own.
+    /// The agent's admin key, which has its own slot.
     AdminKey,
-    /// There is none: the system opens the volume by itself.
+    /// No secret: the operating system unlocks the volume itself.
     System,
 }
 
-/// A secret that unlocks a volume, byte by byte as its slot wants it.
+/// A secret that unlocks a volume, as the exact bytes that its slot requires.
 #[derive(Debug)]
 pub struct UnlockSecret {
     origin: UnlockOrigin,
@@ -29,51 +30,56 @@ pub struct UnlockSecret {
 }
 
 impl UnlockSecret {
-    /// Takes the secret over.
+    /// Takes ownership of a secret.
     ///
     /// # Errors
-    /// If it is empty (cryptsetup takes that for "don't ask") or longer than [`UNLOCK_SECRET_BYTES`].
+    /// Fails if the secret is empty (which cryptsetup interprets as "don't ask") or longer than
+    /// [`MAX_UNLOCK_SECRET_BYTES`].
     pub fn new(origin: UnlockOrigin, bytes: Secret) -> Result<Self, FieldError> {
         match bytes.expose_secret().len() {
             0 => Err(FieldError::new("secret", "must not be empty")),
-            length if length > UNLOCK_SECRET_BYTES => {
-                Err(FieldError::new("secret", format!("has more than {UNLOCK_SECRET_BYTES} bytes")))
-            }
+            length if length > MAX_UNLOCK_SECRET_BYTES => Err(FieldError::new(
+                "secret",
+                format!("has more than {MAX_UNLOCK_SECRET_BYTES} bytes"),
+            )),
             _ => Ok(Self { origin, bytes }),
         }
     }
 
-    /// A recovery key, as it has to be typed: its dashes and its case belong to it.
+    /// Creates a secret from a recovery key in the form in which it must be typed: its dashes and
+    /// case are significant.
     pub fn of_recovery_key(key: &RecoveryKey) -> Self {
         let bytes = Secret::new(key.expose_secret().as_bytes().to_vec());
         Self { origin: UnlockOrigin::RecoveryKey, bytes }
     }
 
-    /// Stands for the secret of a volume that its system opens by itself, and whose provider looks at none.
-    pub(crate) fn needless() -> Self {
+    /// Returns a placeholder for a volume that the operating system unlocks itself, and whose
+    /// provider ignores secrets.
+    pub(crate) fn placeholder() -> Self {
         Self { origin: UnlockOrigin::System, bytes: Secret::new(Vec::new()) }
     }
 
-    /// The recovery key that it is, if a person has typed one: its dashes and its case are put right.
+    /// Parses the secret as a recovery key that a user typed, normalising its dashes and case.
     #[cfg_attr(windows, allow(dead_code, reason = "BitLocker asks for none while Windows runs"))]
     pub(crate) fn recovery_key(&self, kind: ProtectorKind) -> Option<RecoveryKey> {
         let text = std::str::from_utf8(self.expose_secret()).ok()?;
         RecoveryKey::parse_lenient(kind, text).ok()
     }
 
-    /// Where it comes from.
+    /// Returns the secret's origin.
     pub const fn origin(&self) -> UnlockOrigin {
         self.origin
     }
 
-    /// Another one of the same secret. Both are wiped.
+    /// Returns a copy of the secret. Both are zeroised on drop.
     pub(crate) fn duplicate(&self) -> Self {
         Self { origin: self.origin, bytes: Secret::new(self.bytes.expose_secret().to_vec()) }
     }
 
-    /// What a person gave, without its line end, or with one if it has none: files and pipes often have one too many or too few, and a
-    /// slot wants each byte. `None` of a secret that no person gave.
-    pub(crate) fn with_other_end(&self) -> Option<Self> {
+    /// Returns a user's secret with its line ending removed, or with one added if it has none.
+    /// Files and pipes often have one too many or too few, and a slot requires the exact bytes.
+    /// Returns `None` for a secret that no user supplied.
+    pub(crate) fn with_line_end_toggled(&self) -> Option<Self> {
         if !matches!(self.origin, UnlockOrigin::Passphrase | UnlockOrigin::KeyFile) {
             return None;
         }
@@ -82,8 +88,9 @@ impl UnlockSecret {
         Self::new(self.origin, Secret::new(other)).ok()
     }
 
-    /// Whether it is one line of text with its end: nobody can type that.
-    pub(crate) fn is_a_line(&self) -> bool {
+    /// Returns true if the secret is one line of text including its line ending, which a user
+    /// cannot type at a prompt.
+    pub(crate) fn is_terminated_line(&self) -> bool {
         let line = without_line_end(self.expose_secret()).map(std::str::from_utf8);
         line.is_some_and(|line| line.is_ok_and(|line| !line.contains(char::is_control)))
     }
@@ -93,43 +100,46 @@ impl UnlockSecret {
     }
 }
 
-/// A line without its end, as Unix or Windows writes it; `None` if it has none.
+/// Strips a Unix or Windows line ending. Returns `None` if there is none.
 pub(crate) fn without_line_end(line: &[u8]) -> Option<&[u8]> {
     line.strip_suffix(b"\r\n").or_else(|| line.strip_suffix(b"\n"))
 }
 
 #[cfg(test)]
-#[allow(clippy::unwrap_used, reason = "a test that can't go on has failed")]
+#[allow(clippy::unwrap_used, reason = "a panic fails the test")]
 mod tests {
     use super::*;
 
     #[test]
-    fn what_a_person_gave_has_another_form_with_a_line_end_more_or_less() {
+    fn user_secret_has_a_variant_with_the_line_ending_toggled() {
         let other = |origin, bytes: &[u8]| {
             let secret = UnlockSecret::new(origin, Secret::new(bytes.to_vec())).unwrap();
-            secret.with_other_end().map(|other| other.expose_secret().to_vec())
+            secret.with_line_end_toggled().map(|other| other.expose_secret().to_vec())
         };
-        for (given, wanted) in [
+        for (given, expected) in [
             (&b"correct horse"[..], Some(&b"correct horse\n"[..])),
             (b"correct horse\n", Some(b"correct horse")),
             (b"correct horse\r\n", Some(b"correct horse")),
             (b"two\nlines\n\n", Some(b"two\nlines\n")),
             (b"\n", None),
         ] {
-            assert_eq!(other(UnlockOrigin::Passphrase, given).as_deref(), wanted);
+            assert_eq!(other(UnlockOrigin::Passphrase, given).as_deref(), expected);
         }
         assert_eq!(other(UnlockOrigin::AdminKey, b"correct horse"), None);
     }
 
     #[test]
-    fn a_passphrase_with_a_line_end_is_told_from_a_key_file_of_bytes() {
-        let is_a_line = |bytes: &[u8]| {
+    fn passphrase_with_line_ending_is_distinguished_from_binary_key_file() {
+        let is_terminated_line = |bytes: &[u8]| {
             let secret = UnlockSecret::new(UnlockOrigin::Passphrase, Secret::new(bytes.to_vec()));
-            secret.unwrap().is_a_line()
+            secret.unwrap().is_terminated_line()
         };
-        assert!(is_a_line("pferd, hölzern\r\n".as_bytes()) && is_a_line(b"correct horse\n"));
+        assert!(
+            is_terminated_line("pferd, hölzern\r\n".as_bytes())
+                && is_terminated_line(b"correct horse\n")
+        );
         for other in [&b"correct horse"[..], b"two\nlines\n", b"\xff\xfe\n", b"\0\n"] {
-            assert!(!is_a_line(other), "{other:?}");
+            assert!(!is_terminated_line(other), "{other:?}");
         }
     }
 }

@@ -1,7 +1,7 @@
 use std::net::SocketAddr;
 
 use holdfast_core::crypto::testing::{
-    CLUSTER, DEVICE, Made, Order, TestCa, days_from_now, now, operator,
+    CLUSTER, CertificateSpec, DEVICE, TestCa, TestCertificate, days_from_now, now, operator,
 };
 use holdfast_core::domain::NodeId;
 use rcgen::ExtendedKeyUsagePurpose::{ClientAuth, ServerAuth};
@@ -26,17 +26,17 @@ impl Cas {
         Authorities::new(node, agent, operator).unwrap()
     }
 
-    fn identify(&self, made: &Made) -> Result<Caller, IdentityError> {
-        identify(&peer(made), &self.authorities(), CLUSTER, now())
+    fn identify(&self, issued: &TestCertificate) -> Result<Caller, IdentityError> {
+        identify(&peer(issued), &self.authorities(), CLUSTER, now())
     }
 }
 
-fn peer(made: &Made) -> PeerCertificates {
-    PeerCertificates::new(vec![made.certificate.to_vec()], SocketAddr::from(([127, 0, 0, 1], 1)))
+fn peer(issued: &TestCertificate) -> PeerCertificates {
+    PeerCertificates::new(vec![issued.certificate.to_vec()], SocketAddr::from(([127, 0, 0, 1], 1)))
 }
 
-fn person(name: &str) -> Order {
-    Order::actor(&operator(name)).usages(&[ClientAuth])
+fn person(name: &str) -> CertificateSpec {
+    CertificateSpec::actor(&operator(name)).usages(&[ClientAuth])
 }
 
 #[test]
@@ -47,14 +47,14 @@ fn each_kind_of_actor_is_identified_by_its_own_ca() {
         (&cas.agent, Actor::Agent(DEVICE)),
         (&cas.operator, operator("alice")),
     ] {
-        let caller = cas.identify(&ca.make(&Order::actor(&actor))).unwrap();
+        let caller = cas.identify(&ca.issue(&CertificateSpec::actor(&actor))).unwrap();
         assert_eq!(caller.actor(), &actor);
         assert!(caller.not_after() > days_from_now(29) && !caller.serial().is_empty());
     }
 }
 
 #[test]
-fn a_ca_makes_no_actor_of_another_kind() {
+fn ca_cannot_certify_an_actor_of_another_kind() {
     let cas = Cas::new();
     for (ca, actor, right) in [
         (&cas.agent, operator("alice"), "operator"),
@@ -64,40 +64,40 @@ fn a_ca_makes_no_actor_of_another_kind() {
         (&cas.agent, Actor::Node(NodeId::new(1)), "node"),
         (&cas.operator, Actor::Node(NodeId::new(1)), "node"),
     ] {
-        let error = cas.identify(&ca.make(&Order::actor(&actor))).unwrap_err();
+        let error = cas.identify(&ca.issue(&CertificateSpec::actor(&actor))).unwrap_err();
         assert_eq!(error, CertificateError::ForeignCa(right).into(), "{actor}");
     }
 }
 
 #[test]
-fn a_certificate_that_is_expired_foreign_or_missing_identifies_nobody() {
+fn expired_foreign_or_missing_certificate_is_rejected() {
     let cas = Cas::new();
-    let expired = cas.identify(&cas.operator.make(&person("alice").expired()));
+    let expired = cas.identify(&cas.operator.issue(&person("alice").expired()));
     assert_eq!(expired.unwrap_err(), CertificateError::Expired.into());
-    let foreign = cas.identify(&TestCa::new("operator").make(&person("alice")));
+    let foreign = cas.identify(&TestCa::new("operator").issue(&person("alice")));
     assert_eq!(foreign.unwrap_err(), CertificateError::ForeignCa("operator").into());
     let nothing = PeerCertificates::new(Vec::new(), SocketAddr::from(([127, 0, 0, 1], 1)));
     let error = identify(&nothing, &cas.authorities(), CLUSTER, now()).unwrap_err();
     assert_eq!(error, CertificateError::Missing.into());
-    let server = cas.identify(&cas.operator.make(&person("alice").usages(&[ServerAuth])));
+    let server = cas.identify(&cas.operator.issue(&person("alice").usages(&[ServerAuth])));
     assert_eq!(server.unwrap_err(), CertificateError::WrongPurpose.into());
 }
 
 #[test]
-fn a_certificate_with_two_uris_or_a_uri_that_is_not_ours_identifies_nobody() {
+fn certificate_with_two_uris_or_an_invalid_uri_is_rejected() {
     let cas = Cas::new();
     let uri = |name: &str| format!("spiffe://{CLUSTER}/operator/{name}");
-    let two = cas.operator.make(&Order::uris(&[&uri("alice"), &uri("bob")]));
+    let two = cas.operator.issue(&CertificateSpec::uris(&[&uri("alice"), &uri("bob")]));
     assert_eq!(cas.identify(&two).unwrap_err(), CertificateError::UriCount(2).into());
     for bad in ["https://example.org/", "spiffe://x/operator/alice", &uri("alice/"), &uri("")] {
-        let error = cas.identify(&cas.operator.make(&Order::uris(&[bad]))).unwrap_err();
+        let error = cas.identify(&cas.operator.issue(&CertificateSpec::uris(&[bad]))).unwrap_err();
         assert_eq!(error, SpiffeError::Malformed.into(), "{bad}");
     }
     let other = ClusterId::from_bytes([0xee; 16]);
     let foreign = operator("alice").spiffe_uri(other);
-    let error = cas.identify(&cas.operator.make(&Order::uris(&[&foreign]))).unwrap_err();
+    let error = cas.identify(&cas.operator.issue(&CertificateSpec::uris(&[&foreign]))).unwrap_err();
     assert_eq!(error, SpiffeError::ForeignCluster(other).into());
-    let signer = cas.identify(&cas.node.make(&Order::escrow_signer())).unwrap_err();
+    let signer = cas.identify(&cas.node.issue(&CertificateSpec::escrow_signer())).unwrap_err();
     assert_eq!(signer, SpiffeError::Malformed.into(), "the escrow signer is no actor");
 }
 
@@ -118,56 +118,56 @@ fn two_kinds_must_not_share_a_ca() {
 #[test]
 fn identification_is_done_once_for_a_connection_but_expiry_is_checked_each_time() {
     let cas = Cas::new();
-    let peer = peer(&cas.operator.make(&person("alice")));
+    let peer = peer(&cas.operator.issue(&person("alice")));
     let authorities = cas.authorities();
-    let first = identify_once(&peer, &authorities, CLUSTER, now()).unwrap();
-    let second = identify_once(&peer.clone(), &authorities, CLUSTER, now()).unwrap();
+    let first = identify_cached(&peer, &authorities, CLUSTER, now()).unwrap();
+    let second = identify_cached(&peer.clone(), &authorities, CLUSTER, now()).unwrap();
     assert!(Arc::ptr_eq(&first, &second));
-    let error = identify_once(&peer, &authorities, CLUSTER, days_from_now(31)).unwrap_err();
+    let error = identify_cached(&peer, &authorities, CLUSTER, days_from_now(31)).unwrap_err();
     assert_eq!(error, IdentityError::Expired);
-    assert!(identify_once(&peer, &authorities, CLUSTER, now()).is_ok());
+    assert!(identify_cached(&peer, &authorities, CLUSTER, now()).is_ok());
 }
 
 #[test]
-fn whoever_a_ca_vouched_for_that_is_gone_is_not_believed_on_an_open_connection_either() {
+fn replacing_a_ca_also_rejects_its_callers_on_open_connections() {
     let (cas, others) = (Cas::new(), Cas::new());
-    let peer = peer(&cas.operator.make(&person("alice")));
+    let peer = peer(&cas.operator.issue(&person("alice")));
     let authorities = cas.authorities();
-    identify_once(&peer, &authorities, CLUSTER, now()).unwrap();
+    identify_cached(&peer, &authorities, CLUSTER, now()).unwrap();
     authorities.replace(&others.authorities()).unwrap();
-    let error = identify_once(&peer, &authorities, CLUSTER, now()).unwrap_err();
+    let error = identify_cached(&peer, &authorities, CLUSTER, now()).unwrap_err();
     assert_eq!(error, CertificateError::ForeignCa("operator").into());
     authorities.replace(&cas.authorities()).unwrap();
-    identify_once(&peer, &authorities, CLUSTER, now()).unwrap();
+    identify_cached(&peer, &authorities, CLUSTER, now()).unwrap();
 }
 
 #[test]
-fn a_connection_that_was_refused_while_the_clock_was_wrong_is_believed_when_it_is_right() {
+fn rejection_caused_by_a_wrong_clock_is_not_cached() {
     let cas = Cas::new();
-    let peer = peer(&cas.operator.make(&person("alice")));
+    let peer = peer(&cas.operator.issue(&person("alice")));
     let authorities = cas.authorities();
-    assert!(identify_once(&peer, &authorities, CLUSTER, days_from_now(31)).is_err());
-    assert!(identify_once(&peer, &authorities, CLUSTER, now()).is_ok());
+    assert!(identify_cached(&peer, &authorities, CLUSTER, days_from_now(31)).is_err());
+    assert!(identify_cached(&peer, &authorities, CLUSTER, now()).is_ok());
 }
 
 #[test]
-fn agents_of_the_clusters_own_ca_are_identified_beside_those_of_the_configured_one_and_stay_so() {
+fn own_agent_ca_is_trusted_alongside_the_configured_one_across_reloads() {
     let (cas, own) = (Cas::new(), TestCa::new("agent"));
     let authorities = cas.authorities();
-    let order = Order::actor(&Actor::Agent(DEVICE)).usages(&[ClientAuth]);
-    let known = |ca: &TestCa| identify(&peer(&ca.make(&order)), &authorities, CLUSTER, now());
+    let spec = CertificateSpec::actor(&Actor::Agent(DEVICE)).usages(&[ClientAuth]);
+    let known = |ca: &TestCa| identify(&peer(&ca.issue(&spec)), &authorities, CLUSTER, now());
     let certificates = |ca: &TestCa| ca.authority().certificates().to_vec();
     assert!(known(&own).is_err());
     authorities.set_own_agents(certificates(&own)).unwrap();
     assert!(known(&own).is_ok() && known(&cas.agent).is_ok());
-    // It makes agents, and nobody else.
-    let forged = peer(&own.make(&person("alice")));
+    // The cluster's own CA can certify only agents.
+    let forged = peer(&own.issue(&person("alice")));
     assert!(identify(&forged, &authorities, CLUSTER, now()).is_err());
-    // Files that are read again change nothing of it.
+    // Reloading the CA files does not affect the cluster's own CA.
     let renewed = Cas::new();
     authorities.replace(&renewed.authorities()).unwrap();
     assert!(known(&own).is_ok() && known(&renewed.agent).is_ok() && known(&cas.agent).is_err());
-    // What vouches for others must not vouch for agents, whichever comes first.
+    // A CA of another kind must not also be an agent CA, whichever is set first.
     let shared = authorities.set_own_agents(certificates(&renewed.operator));
     assert_eq!(shared, Err(IdentityError::SharedCa));
     let [node, agent] = [&renewed.node, &renewed.agent].map(TestCa::authority);

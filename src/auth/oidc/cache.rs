@@ -1,4 +1,5 @@
-//! The provider's keys, kept and renewed, and the tokens that they prove.
+//! A cache of the provider's signing keys with background refresh, and token verification against
+//! it.
 
 use std::sync::Arc;
 use std::sync::atomic::{AtomicU64, Ordering};
@@ -8,201 +9,208 @@ use holdfast_core::domain::{Fingerprint, Timestamp};
 use parking_lot::{Mutex, RwLock};
 use tokio::sync::{Notify, Semaphore, watch};
 
-use super::jwt::{Checked, Refused, TokenRules};
+use super::jwt::{TokenRejection, TokenRules, ValidatedToken};
 use super::provider::{Metadata, ProviderError, Signer};
 use crate::fetch::Fetcher;
 use crate::{Caller, TokenError};
 
-/// Most calls that wait for keys at a time. Whoever comes then is refused at once: strangers may send as many tokens with
-/// invented keys as they like, and hold up nobody.
-const WAITING: usize = 16;
+/// Maximum number of calls that wait for a key refresh at a time. Further calls are rejected
+/// immediately, so an attacker who sends any number of tokens with made-up key ids cannot block
+/// other callers.
+const MAX_WAITING_CALLS: usize = 16;
 
-/// When keys are asked for, and how long they are good.
+/// The refresh schedule and the lifetime of the cached keys.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub struct KeyTimes {
-    /// Time between two questions.
+pub struct KeyRefreshTimes {
+    /// Interval between scheduled refreshes.
     pub refresh: Duration,
-    /// How long keys are good that could not be renewed.
+    /// How long cached keys stay valid if refreshes fail.
     pub max_age: Duration,
-    /// Least time between two questions, whoever wants one.
-    pub pause: Duration,
-    /// How long a call waits for a key that is not known.
-    pub patience: Duration,
+    /// Minimum interval between two refreshes, whatever triggers them.
+    pub min_interval: Duration,
+    /// How long a call waits for a refresh when its key is unknown.
+    pub wait_timeout: Duration,
 }
 
-impl KeyTimes {
-    /// With the times that are configured, and the others as they always are: ten seconds between two questions, and two for a
-    /// call.
+impl KeyRefreshTimes {
+    /// Combines the configured times with the fixed ones: at least ten seconds between refreshes,
+    /// and a wait of at most two seconds per call.
     pub const fn new(refresh: Duration, max_age: Duration) -> Self {
-        let (pause, patience) = (Duration::from_secs(10), Duration::from_secs(2));
-        Self { refresh, max_age, pause, patience }
+        let (pause, wait_timeout) = (Duration::from_secs(10), Duration::from_secs(2));
+        Self { refresh, max_age, min_interval: pause, wait_timeout }
     }
 }
 
-/// What a provider showed of itself once.
-struct Known {
+/// The result of the last successful refresh.
+struct CachedProvider {
     metadata: Metadata,
     signer: Arc<Signer>,
     at: Instant,
 }
 
-/// What is asked at the moment, and when it began.
+/// Whether a refresh is running, and when the last one started.
 #[derive(Debug, Default)]
-struct Asking {
+struct RefreshState {
     running: bool,
     began: Option<Instant>,
-    /// Whether the last question had no answer.
+    /// True if the last refresh failed.
     failed: bool,
 }
 
-/// Checks tokens by the keys of their provider.
-pub struct Tokens {
+/// A verifier of access tokens that caches the provider's keys.
+pub struct TokenVerifier {
     rules: TokenRules,
     fetcher: Fetcher,
-    times: KeyTimes,
-    known: RwLock<Option<Known>>,
-    asking: Mutex<Asking>,
-    /// Somebody wants newer keys.
-    wanted: Notify,
-    /// How often the provider was asked, with success or not.
+    times: KeyRefreshTimes,
+    cached: RwLock<Option<CachedProvider>>,
+    refresh_state: Mutex<RefreshState>,
+    /// Signals that a call requests a refresh.
+    refresh_requested: Notify,
+    /// Number of completed refreshes, successful or not.
     rounds: watch::Sender<u64>,
     waiting: Semaphore,
     failures: AtomicU64,
 }
 
-impl std::fmt::Debug for Tokens {
+impl std::fmt::Debug for TokenVerifier {
     fn fmt(&self, f: &mut std::fmt::Formatter<'_>) -> std::fmt::Result {
         write!(f, "Tokens({})", self.rules.issuer)
     }
 }
 
-impl Tokens {
-    /// Knows no keys before [`Tokens::keep`] has asked for some.
-    pub fn new(rules: TokenRules, fetcher: Fetcher, times: KeyTimes) -> Self {
+impl TokenVerifier {
+    /// Creates a verifier. It has no keys until [`TokenVerifier::refresh_loop`] has fetched them.
+    pub fn new(rules: TokenRules, fetcher: Fetcher, times: KeyRefreshTimes) -> Self {
         Self {
             rules,
             fetcher,
             times,
-            known: RwLock::default(),
-            asking: Mutex::default(),
-            wanted: Notify::new(),
+            cached: RwLock::default(),
+            refresh_state: Mutex::default(),
+            refresh_requested: Notify::new(),
             rounds: watch::Sender::new(0),
-            waiting: Semaphore::new(WAITING),
+            waiting: Semaphore::new(MAX_WAITING_CALLS),
             failures: AtomicU64::new(0),
         }
     }
 
-    /// How old the keys are; `None` before there are any.
+    /// Returns the age of the cached keys, or `None` before the first successful refresh.
     pub fn keys_age(&self) -> Option<Duration> {
-        self.known.read().as_ref().map(|known| known.at.elapsed())
+        self.cached.read().as_ref().map(|cached| cached.at.elapsed())
     }
 
-    /// What the provider says of itself, for a login there; `None` if it can't be asked at the moment.
+    /// Returns the provider's metadata for a login, or `None` if the provider is currently
+    /// unreachable.
     pub async fn provider(&self) -> Option<Metadata> {
-        if self.keys_age().is_none_or(|age| age > self.times.pause) {
-            self.refreshed().await;
+        if self.keys_age().is_none_or(|age| age > self.times.min_interval) {
+            self.wait_for_refresh().await;
         }
-        let known = self.known.read();
-        known.as_ref().filter(|_| !self.asking.lock().failed).map(|known| known.metadata.clone())
+        let cached = self.cached.read();
+        cached
+            .as_ref()
+            .filter(|_| !self.refresh_state.lock().failed)
+            .map(|cached| cached.metadata.clone())
     }
 
-    /// Asks the provider.
+    /// Returns the HTTPS client for the provider.
     pub const fn fetcher(&self) -> &Fetcher {
         &self.fetcher
     }
 
-    /// How often the provider gave no keys, since the start.
+    /// Returns the number of failed refreshes since startup.
     pub fn failures(&self) -> u64 {
         self.failures.load(Ordering::Relaxed)
     }
 
-    /// Who calls with this token, over a connection with this certificate or none. Waits only if the token's key is not known,
-    /// and then not for long.
+    /// Authenticates a caller by its token and the connection's certificate, if any. Waits briefly
+    /// for a refresh only if the token's key is unknown.
     ///
     /// # Errors
-    /// Why the token is not good.
+    /// Returns the reason why the token is rejected.
     pub async fn caller(
         &self,
         token: &str,
         certificate: Option<Fingerprint>,
         now: Timestamp,
-    ) -> Result<Caller, Refused> {
+    ) -> Result<Caller, TokenRejection> {
         let checked = match self.check(token, now) {
-            // Some providers give a new key the id of the old one.
-            Err(Refused {
+            // Refresh on a bad signature too: some providers reuse the old key's id for a new key.
+            Err(TokenRejection {
                 error: TokenError::UnknownKey | TokenError::NoKeys | TokenError::Signature,
                 ..
-            }) if self.refreshed().await => self.check(token, now),
+            }) if self.wait_for_refresh().await => self.check(token, now),
             checked => checked,
         };
         checked?.caller(certificate)
     }
 
-    fn check(&self, token: &str, now: Timestamp) -> Result<Checked, Refused> {
+    fn check(&self, token: &str, now: Timestamp) -> Result<ValidatedToken, TokenRejection> {
         let signer = self.signer().ok_or(TokenError::NoKeys)?;
         self.rules.check(&signer, token, now)
     }
 
-    /// The keys, if they are not too old.
+    /// Returns the cached keys, unless they are too old.
     fn signer(&self) -> Option<Arc<Signer>> {
-        let known = self.known.read();
-        let known = known.as_ref().filter(|known| known.at.elapsed() <= self.times.max_age)?;
-        Some(Arc::clone(&known.signer))
+        let cached = self.cached.read();
+        let cached = cached.as_ref().filter(|cached| cached.at.elapsed() <= self.times.max_age)?;
+        Some(Arc::clone(&cached.signer))
     }
 
-    /// Waits until the provider was asked once more; `false` if that is not to be, or takes too long.
-    async fn refreshed(&self) -> bool {
-        let Ok(_place) = self.waiting.try_acquire() else { return false };
+    /// Requests a refresh and waits for it. Returns `false` if the request is rate-limited or the
+    /// wait times out.
+    async fn wait_for_refresh(&self) -> bool {
+        let Ok(_permit) = self.waiting.try_acquire() else { return false };
         let mut rounds = self.rounds.subscribe();
-        if !self.want() {
+        if !self.request_refresh() {
             return false;
         }
-        let asked = tokio::time::timeout(self.times.patience, rounds.changed()).await;
-        matches!(asked, Ok(Ok(())))
+        let changed = tokio::time::timeout(self.times.wait_timeout, rounds.changed()).await;
+        matches!(changed, Ok(Ok(())))
     }
 
-    /// Has the provider asked, unless that was just done.
-    fn want(&self) -> bool {
-        let asking = self.asking.lock();
-        if asking.running {
+    /// Triggers a refresh unless one has just been done. Returns true if a refresh is running or
+    /// was triggered.
+    fn request_refresh(&self) -> bool {
+        let refresh_state = self.refresh_state.lock();
+        if refresh_state.running {
             return true;
         }
-        if asking.began.is_some_and(|began| began.elapsed() < self.times.pause) {
+        if refresh_state.began.is_some_and(|began| began.elapsed() < self.times.min_interval) {
             return false;
         }
-        self.wanted.notify_one();
+        self.refresh_requested.notify_one();
         true
     }
 
-    /// Asks the provider now and then, and when somebody wants it; for ever.
-    pub async fn keep(self: Arc<Self>) {
+    /// Refreshes the keys periodically and on request. Never returns.
+    pub async fn refresh_loop(self: Arc<Self>) {
         loop {
-            let pause = match self.ask().await {
+            let pause = match self.refresh().await {
                 Ok(()) => self.times.refresh,
                 Err(error) => {
-                    tracing::warn!(%error, "the keys of the OIDC provider can't be read");
-                    self.times.pause.min(self.times.refresh)
+                    tracing::warn!(%error, event = "oidc.key_refresh_failed", "failed to fetch the OIDC provider's keys");
+                    self.times.min_interval.min(self.times.refresh)
                 }
             };
             tokio::select! {
                 () = tokio::time::sleep(pause) => {}
-                () = self.wanted.notified() => {}
+                () = self.refresh_requested.notified() => {}
             }
         }
     }
 
-    /// One question.
-    async fn ask(&self) -> Result<(), ProviderError> {
+    /// Performs one refresh.
+    async fn refresh(&self) -> Result<(), ProviderError> {
         {
-            let mut asking = self.asking.lock();
-            asking.running = true;
-            asking.began = Some(Instant::now());
+            let mut refresh_state = self.refresh_state.lock();
+            refresh_state.running = true;
+            refresh_state.began = Some(Instant::now());
         }
         let found = self.fetch().await;
         let outcome = match found {
             Ok((metadata, signer)) => {
                 let (signer, at) = (Arc::new(signer), Instant::now());
-                *self.known.write() = Some(Known { metadata, signer, at });
+                *self.cached.write() = Some(CachedProvider { metadata, signer, at });
                 Ok(())
             }
             Err(error) => {
@@ -211,9 +219,9 @@ impl Tokens {
             }
         };
         {
-            let mut asking = self.asking.lock();
-            asking.running = false;
-            asking.failed = outcome.is_err();
+            let mut refresh_state = self.refresh_state.lock();
+            refresh_state.running = false;
+            refresh_state.failed = outcome.is_err();
         }
         self.rounds.send_modify(|rounds| *rounds = rounds.wrapping_add(1));
         outcome

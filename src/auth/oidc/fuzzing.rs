@@ -1,4 +1,4 @@
-//! Tokens of whoever calls, and what a provider answers.
+//! Fuzz targets for access tokens and provider responses.
 
 use std::sync::OnceLock;
 
@@ -6,7 +6,7 @@ use holdfast_core::domain::{Actor, Fingerprint, Role};
 use holdfast_core::fuzzing::NOW;
 use serde_json::Value;
 
-use super::jwt::{Checked, Claims};
+use super::jwt::{Claims, ValidatedToken};
 use super::provider::{Metadata, Signer};
 use super::{KeySet, SigningAlgorithm, TokenRules};
 
@@ -34,8 +34,8 @@ fn fixed() -> &'static (TokenRules, Signer) {
     })
 }
 
-/// Whoever a token proves has a name that is read as it is printed, and roles that were given.
-fn stands(checked: Checked) -> bool {
+/// Checks that an authenticated caller has a name that round-trips, and only the configured roles.
+fn check_caller(checked: ValidatedToken) -> bool {
     let caller = checked.caller(Some(Fingerprint::from_bytes([7; 32])));
     caller.is_ok_and(|caller| {
         let actor = caller.actor();
@@ -46,7 +46,7 @@ fn stands(checked: Checked) -> bool {
     })
 }
 
-/// Checks a token; and claims, as if a provider had signed them.
+/// Verifies the input as a token, and also as claims that a provider has signed.
 pub fn access_token(bytes: &[u8]) -> bool {
     let (rules, signer) = fixed();
     let token =
@@ -55,10 +55,10 @@ pub fn access_token(bytes: &[u8]) -> bool {
         Value::Object(claims) => rules.check_claims(ISSUER, &Claims(claims), NOW).ok(),
         _ => None,
     });
-    token.or(claims).is_some_and(stands)
+    token.or(claims).is_some_and(check_caller)
 }
 
-/// Reads a provider's description of itself, or its keys.
+/// Parses the input as provider metadata and as a key set.
 pub fn provider(bytes: &[u8]) -> bool {
     let metadata: Result<Metadata, _> = serde_json::from_slice(bytes);
     KeySet::parse(bytes).is_ok() || metadata.is_ok()

@@ -1,6 +1,7 @@
-//! What an access token proves: a JWT (RFC 7519, RFC 9068), checked from the outside to the inside, each fault by its name.
+//! Validation of JWT access tokens (RFC 7519, RFC 9068). Checks run from the envelope inwards, and
+//! each failure has its own error.
 //!
-//! Pure: keys and the time are handed in.
+//! This module is pure: the keys and the time are parameters.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::str::FromStr;
@@ -20,15 +21,14 @@ use crate::{Caller, TokenError};
 
 macro_rules! algorithms {
     ($($(#[$doc:meta])* $variant:ident = $name:literal as $jwt:ident,)*) => {
-        /// How a token may be signed: with a private key, which nobody but the provider has.
+        /// A token signature algorithm. All are asymmetric, so only the provider can sign.
         #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
         pub enum SigningAlgorithm { $($(#[$doc])* $variant,)* }
 
         impl SigningAlgorithm {
-            /// All of them.
             pub const ALL: &[Self] = &[$(Self::$variant),*];
 
-            /// Its name in a token.
+            /// Returns the `alg` value.
             pub const fn as_str(self) -> &'static str {
                 match self { $(Self::$variant => $name,)* }
             }
@@ -72,73 +72,72 @@ impl FromStr for SigningAlgorithm {
     }
 }
 
-/// Which tokens are good, and what they are good for.
+/// The rules that decide which tokens are accepted and what they grant.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct TokenRules {
-    /// The provider.
     pub issuer: Issuer,
-    /// Whom its tokens have to be for.
+    /// The audience that tokens must name.
     pub audience: String,
-    /// How they may be signed.
+    /// The allowed signature algorithms.
     pub algorithms: BTreeSet<SigningAlgorithm>,
-    /// The claim that says who a person is.
+    /// The claim that identifies the user.
     pub subject_claim: String,
-    /// The claim that names a person's groups.
+    /// The claim that lists the user's groups.
     pub group_claim: String,
     /// The roles of each group.
     pub roles: BTreeMap<String, BTreeSet<Role>>,
-    /// For each domain of accounts the claim that says what a person is called there.
+    /// For each account domain, the claim that holds the user's account name in it.
     pub accounts: BTreeMap<String, String>,
-    /// How old a token may be, whatever it says itself, in seconds.
+    /// Maximum age of a token, regardless of its own expiry, in seconds.
     pub max_age_s: u64,
-    /// How far the provider's clock may be off, in seconds.
+    /// Allowed skew of the provider's clock, in seconds.
     pub leeway_s: u64,
 }
 
-/// A token that is refused, and who is behind it if so much is proven.
+/// A token rejection, with the subject if validation got far enough to authenticate it.
 #[derive(Debug, Clone, PartialEq, Eq)]
-pub struct Refused {
-    /// Why.
+pub struct TokenRejection {
     pub error: TokenError,
-    /// Whom its signature names; `None` if it does not hold, or is for others.
-    pub proven: Option<OidcSubject>,
+    /// The authenticated subject; `None` if the signature is invalid or the token is meant for
+    /// another service.
+    pub subject: Option<OidcSubject>,
 }
 
-impl From<TokenError> for Refused {
+impl From<TokenError> for TokenRejection {
     fn from(error: TokenError) -> Self {
-        Self { error, proven: None }
+        Self { error, subject: None }
     }
 }
 
-/// A token that is good.
+/// A validated token.
 #[derive(Debug, Clone, PartialEq, Eq)]
-pub(super) struct Checked {
+pub(super) struct ValidatedToken {
     subject: OidcSubject,
     roles: BTreeSet<Role>,
     accounts: Vec<User>,
-    /// Why there are no roles, if there are none.
-    without_role: TokenError,
+    /// The error to report if the token grants no roles.
+    no_role_error: TokenError,
     not_after: Timestamp,
-    /// The certificate that has to be shown with it.
+    /// The certificate that must be presented with the token.
     binding: Option<Fingerprint>,
 }
 
-impl Checked {
-    /// Who calls over a connection with this certificate, or with none.
-    pub(super) fn caller(self, certificate: Option<Fingerprint>) -> Result<Caller, Refused> {
-        let Self { subject, roles, accounts, without_role, not_after, binding } = self;
-        let refused = |error| Err(Refused { error, proven: Some(subject.clone()) });
+impl ValidatedToken {
+    /// Returns the caller for a connection with `certificate`, or with none.
+    pub(super) fn caller(self, certificate: Option<Fingerprint>) -> Result<Caller, TokenRejection> {
+        let Self { subject, roles, accounts, no_role_error, not_after, binding } = self;
+        let refused = |error| Err(TokenRejection { error, subject: Some(subject.clone()) });
         if binding.is_some() && binding != certificate {
             return refused(TokenError::Binding);
         }
         if roles.is_empty() && accounts.is_empty() {
-            return refused(without_role);
+            return refused(no_role_error);
         }
-        Ok(Caller::by_token(subject, not_after, roles, certificate).with_accounts(accounts))
+        Ok(Caller::from_token(subject, not_after, roles, certificate).with_accounts(accounts))
     }
 }
 
-/// What is looked at of a token's header.
+/// The fields of a token's header that are checked.
 #[derive(Deserialize)]
 struct Header {
     alg: String,
@@ -146,47 +145,51 @@ struct Header {
     kid: Option<String>,
     #[serde(default)]
     typ: Option<String>,
-    /// Extensions that have to be understood: none is.
+    /// Critical extensions. None is supported.
     #[serde(default)]
     crit: Option<Value>,
 }
 
 impl TokenRules {
-    /// Checks a token by what the provider shows of itself.
+    /// Validates a token against the provider's issuer and keys.
     pub(super) fn check(
         &self,
         signer: &Signer,
         token: &str,
         now: Timestamp,
-    ) -> Result<Checked, Refused> {
-        self.check_claims(&signer.issuer, &Claims(self.verified(signer, token)?), now)
+    ) -> Result<ValidatedToken, TokenRejection> {
+        self.check_claims(&signer.issuer, &Claims(self.verify_signature(signer, token)?), now)
     }
 
-    /// The same for claims whose signature holds, of a provider that calls itself `issuer` in them.
+    /// Validates claims whose signature has been verified. `issuer` is the expected `iss` value.
     pub(super) fn check_claims(
         &self,
         issuer: &str,
         claims: &Claims,
         now: Timestamp,
-    ) -> Result<Checked, Refused> {
-        self.check_meaning(issuer, claims)?;
+    ) -> Result<ValidatedToken, TokenRejection> {
+        self.check_issuer_audience_and_type(issuer, claims)?;
         let subject = self.subject(claims)?;
-        let refused = |error| Refused { error, proven: Some(subject.clone()) };
+        let refused = |error| TokenRejection { error, subject: Some(subject.clone()) };
         let not_after = self.check_time(claims, now).map_err(refused)?;
         let binding = claims.binding().map_err(refused)?;
         let roles = self.roles_of(claims);
-        let without_role = if claims.lack_groups(&self.group_claim) {
-            TokenError::GroupsLeftOut
+        let no_role_error = if claims.groups_omitted(&self.group_claim) {
+            TokenError::GroupsOmitted
         } else {
             TokenError::NoRole
         };
         let accounts = self.accounts_of(claims);
-        Ok(Checked { subject, roles, accounts, without_role, not_after, binding })
+        Ok(ValidatedToken { subject, roles, accounts, no_role_error, not_after, binding })
     }
 
-    /// The claims, whose signature holds.
-    fn verified(&self, signer: &Signer, token: &str) -> Result<Map<String, Value>, TokenError> {
-        if token.len() > limits::ACCESS_TOKEN_BYTES {
+    /// Verifies the header and the signature, and returns the claims.
+    fn verify_signature(
+        &self,
+        signer: &Signer,
+        token: &str,
+    ) -> Result<Map<String, Value>, TokenError> {
+        if token.len() > limits::MAX_ACCESS_TOKEN_BYTES {
             return Err(TokenError::TooLarge(token.len()));
         }
         let header = header_of(token)?;
@@ -199,15 +202,15 @@ impl TokenRules {
         if !header.typ.as_deref().is_none_or(is_type_of_access_tokens) {
             return Err(TokenError::NotAnAccessToken);
         }
-        let meant = signer.keys.meant(header.kid.as_deref());
+        let candidates = signer.keys.candidates(header.kid.as_deref());
         let mut refused =
-            if meant.is_empty() { TokenError::UnknownKey } else { TokenError::Algorithm };
-        for key in meant.into_iter().filter(|key| key.fits(algorithm)) {
+            if candidates.is_empty() { TokenError::UnknownKey } else { TokenError::Algorithm };
+        for key in candidates.into_iter().filter(|key| key.supports(algorithm)) {
             let decoded = jsonwebtoken::decode(token, &key.decoding, &signature_only(algorithm));
             refused = match decoded {
                 Ok(decoded) => return Ok(decoded.claims),
                 Err(error) => match error.kind() {
-                    // It may be by a key that is newer than those that are known.
+                    // The token may be signed by a key that is newer than the cached ones.
                     ErrorKind::InvalidSignature if header.kid.is_none() => TokenError::UnknownKey,
                     ErrorKind::InvalidSignature => TokenError::Signature,
                     ErrorKind::InvalidAlgorithm => TokenError::Algorithm,
@@ -218,8 +221,12 @@ impl TokenRules {
         Err(refused)
     }
 
-    /// Whether it is an access token of this provider for this service.
-    fn check_meaning(&self, issuer: &str, claims: &Claims) -> Result<(), TokenError> {
+    /// Checks that the token is an access token from this provider for this service.
+    fn check_issuer_audience_and_type(
+        &self,
+        issuer: &str,
+        claims: &Claims,
+    ) -> Result<(), TokenError> {
         if claims.text("iss").ok_or(TokenError::Claim("iss"))? != issuer {
             return Err(TokenError::Issuer);
         }
@@ -227,25 +234,27 @@ impl TokenRules {
         if !audience.contains(&self.audience.as_str()) {
             return Err(TokenError::Audience);
         }
-        // What an ID token tells a client about a login. It is for the client, who may pass it on to anybody. Keycloak before 25 puts the nonce into
-        // all tokens, and says of itself which is one for a service.
+        // These claims mark an ID token, which describes a login to a client. The client may pass
+        // it on to anyone, so it must not grant access. Keycloak before 25 puts the nonce into all
+        // tokens, but marks access tokens with `typ: Bearer`.
         let is_bearer = claims.text("typ").is_some_and(|typ| typ.eq_ignore_ascii_case("Bearer"));
-        let telling =
+        let id_token_claims =
             if is_bearer { &["at_hash", "c_hash"][..] } else { &["nonce", "at_hash", "c_hash"] };
-        if telling.iter().any(|name| claims.0.contains_key(*name)) {
+        if id_token_claims.iter().any(|name| claims.0.contains_key(*name)) {
             return Err(TokenError::NotAnAccessToken);
         }
         Ok(())
     }
 
-    /// Whom it names: by the one claim that is configured, since another one may mean somebody else.
+    /// Returns the subject from the configured claim only, because another claim may identify a
+    /// different user.
     fn subject(&self, claims: &Claims) -> Result<OidcSubject, TokenError> {
         let subject = claims.text(&self.subject_claim);
         let subject = subject.ok_or_else(|| TokenError::NoSubject(self.subject_claim.clone()))?;
         Ok(OidcSubject::new(self.issuer.clone(), subject)?)
     }
 
-    /// Until when it is good.
+    /// Checks the time claims, and returns the time until which the token is valid.
     fn check_time(&self, claims: &Claims, now: Timestamp) -> Result<Timestamp, TokenError> {
         let now = now.as_millis() / 1000;
         let latest = now.saturating_add(self.leeway_s);
@@ -257,7 +266,7 @@ impl TokenRules {
         if expires.saturating_add(self.leeway_s) <= now {
             return Err(TokenError::Expired);
         }
-        // No leeway here: the limit is this cluster's own, by its own clock.
+        // No leeway here: the maximum age is the cluster's own limit, measured by its own clock.
         let oldest = issued.saturating_add(self.max_age_s);
         if oldest < now {
             return Err(TokenError::TooOld);
@@ -266,7 +275,8 @@ impl TokenRules {
         Ok(Timestamp::from_millis(until.saturating_mul(1000)))
     }
 
-    /// Accounts that a person has. What is no plain name is none: a guest of Entra ID has `#EXT#` in theirs.
+    /// Returns the user's accounts. Values that are not plain account names are ignored; for
+    /// example, the name of an Entra ID guest contains `#EXT#`.
     fn accounts_of(&self, claims: &Claims) -> Vec<User> {
         let plain = |name: &&str| !name.contains(['#', '@', '\\', '/']);
         let account = |(domain, claim): (&String, &String)| {
@@ -294,12 +304,14 @@ fn header_of(token: &str) -> Result<Header, TokenError> {
     serde_json::from_slice(&bytes).map_err(|_| TokenError::Malformed("its header can't be read"))
 }
 
-/// `at+jwt` is what RFC 9068 wants; many providers still write `JWT`.
+/// Returns true for the `typ` values of access tokens. RFC 9068 requires `at+jwt`, but many
+/// providers still write `JWT`.
 fn is_type_of_access_tokens(typ: &str) -> bool {
     ["at+jwt", "application/at+jwt", "JWT"].iter().any(|known| known.eq_ignore_ascii_case(typ))
 }
 
-/// Checks the signature and nothing else: the library would take the time from the machine, and tell less of what is wrong.
+/// Returns a validation that checks only the signature. The library's other checks would read the
+/// system clock and give less specific errors.
 fn signature_only(algorithm: Algorithm) -> Validation {
     let mut validation = Validation::new(algorithm);
     validation.validate_exp = false;
@@ -309,7 +321,7 @@ fn signature_only(algorithm: Algorithm) -> Validation {
     validation
 }
 
-/// Claims whose signature holds.
+/// Claims whose signature has been verified.
 pub(super) struct Claims(pub(super) Map<String, Value>);
 
 impl Claims {
@@ -317,7 +329,7 @@ impl Claims {
         self.0.get(name)?.as_str()
     }
 
-    /// One text or several; `None` if it is anything else.
+    /// Returns a claim that is a string or an array of strings, or `None` for any other type.
     fn texts(&self, name: &str) -> Option<Vec<&str>> {
         match self.0.get(name)? {
             Value::String(one) => Some(vec![one]),
@@ -326,14 +338,15 @@ impl Claims {
         }
     }
 
-    /// Whether the provider has left the groups out, as Entra ID does where there are too many for a token: it then says where a
-    /// program could ask for them (`_claim_names`), or that there are some (`hasgroups`).
-    fn lack_groups(&self, group_claim: &str) -> bool {
+    /// Returns true if the provider omitted the groups, as Entra ID does when there are too many
+    /// for a token. It then indicates where to query them (`_claim_names`), or only that some exist
+    /// (`hasgroups`).
+    fn groups_omitted(&self, group_claim: &str) -> bool {
         let elsewhere = self.0.get("_claim_names").and_then(|names| names.get(group_claim));
         elsewhere.is_some() || (group_claim == "groups" && self.0.contains_key("hasgroups"))
     }
 
-    /// A time in seconds since the Unix epoch; parts of a second are cut off.
+    /// Returns a time claim in seconds since the Unix epoch, with fractions truncated.
     fn seconds(&self, name: &'static str) -> Result<Option<u64>, TokenError> {
         let Some(value) = self.0.get(name) else { return Ok(None) };
         let whole = value.as_u64().or_else(|| {
@@ -348,7 +361,8 @@ impl Claims {
         whole.map(Some).ok_or(TokenError::Claim(name))
     }
 
-    /// The certificate that it is bound to (RFC 8705). Bound to something that can't be checked here, it is good for nobody.
+    /// Returns the certificate that the token is bound to (RFC 8705). A token with a binding that
+    /// cannot be checked here is rejected.
     fn binding(&self) -> Result<Option<Fingerprint>, TokenError> {
         let Some(confirmation) = self.0.get("cnf") else { return Ok(None) };
         let thumbprint = confirmation.get("x5t#S256").and_then(Value::as_str);

@@ -7,19 +7,19 @@ use jsonwebtoken::{Algorithm, AlgorithmFamily, DecodingKey};
 use serde::Deserialize;
 use serde_json::Value;
 
-/// Most keys of a provider: two or three are usual.
-const KEYS: usize = 100;
+/// Maximum number of keys in a provider's key set. Two or three are typical.
+const MAX_KEYS: usize = 100;
 
-/// Why a provider's keys can't be used.
+/// The reason why a provider's key set cannot be used.
 #[derive(Debug, thiserror::Error)]
 pub enum KeySetError {
-    /// It is no set of keys.
+    /// The document is not a key set.
     #[error("this is not a valid key set (JWKS): {0}")]
     Json(#[from] serde_json::Error),
-    /// There are too many.
-    #[error("there are {0} keys, at most {KEYS} are read")]
+    /// The set has too many keys.
+    #[error("there are {0} keys, at most {MAX_KEYS} are read")]
     TooMany(usize),
-    /// None of them is of use.
+    /// The set has no usable key.
     #[error("no key in it is for signatures by RSA, EC or EdDSA")]
     NoneUsable,
 }
@@ -27,62 +27,63 @@ pub enum KeySetError {
 /// A public key.
 #[derive(Debug, Clone)]
 pub(super) struct Key {
-    /// What it is called (`kid`).
+    /// The key id (`kid`).
     id: Option<String>,
     pub(super) decoding: DecodingKey,
     family: AlgorithmFamily,
-    /// The only algorithm that it is for, if it says so.
+    /// The only algorithm that the key may be used with, if it specifies one.
     algorithm: Option<KeyAlgorithm>,
 }
 
 impl Key {
-    /// Whether it may have signed by this algorithm.
-    pub(super) fn fits(&self, algorithm: Algorithm) -> bool {
+    /// Returns true if the key can be used with `algorithm`.
+    pub(super) fn supports(&self, algorithm: Algorithm) -> bool {
         let other = self.algorithm.is_some_and(|only| only != KeyAlgorithm::from(algorithm));
         !other && self.family == algorithm.family()
     }
 }
 
-/// A provider's keys. Several may have one id (RFC 7517 4.5): Keycloak lists a key once for each of its algorithms.
+/// A provider's key set. Several keys may share an id (RFC 7517 4.5): Keycloak lists a key once for
+/// each of its algorithms.
 #[derive(Debug, Clone)]
 pub struct KeySet {
     keys: Vec<Key>,
 }
 
 impl KeySet {
-    /// Reads a set. Keys that are not for signatures or are of a kind that is not known are passed over; so are secrets: a key
-    /// that whoever checks could sign with proves nothing.
+    /// Parses a key set. Keys that are not for signatures or are of an unknown type are skipped. So
+    /// are symmetric keys: a signature that the verifier could also create authenticates nothing.
     ///
     /// # Errors
-    /// If it is no set, or no key is left.
+    /// Fails if the document is not a key set, has too many keys, or has no usable key.
     pub fn parse(bytes: &[u8]) -> Result<Self, KeySetError> {
         #[derive(Deserialize)]
         struct Set {
             keys: Vec<Value>,
         }
         let set: Set = serde_json::from_slice(bytes)?;
-        if set.keys.len() > KEYS {
+        if set.keys.len() > MAX_KEYS {
             return Err(KeySetError::TooMany(set.keys.len()));
         }
         let keys: Vec<_> = set.keys.into_iter().filter_map(usable).collect();
         if keys.is_empty() { Err(KeySetError::NoneUsable) } else { Ok(Self { keys }) }
     }
 
-    /// How many there are.
     pub fn len(&self) -> usize {
         self.keys.len()
     }
 
-    /// Whether there are none, which never is so.
+    /// Returns true if there are no keys, which never holds for a parsed set.
     pub fn is_empty(&self) -> bool {
         self.keys.is_empty()
     }
 
-    /// The keys that a token may mean: those of the id that it names (`kid`), or all. AD FS names none in access tokens, and who has
-    /// one key need not (OpenID Connect Core 10.1).
-    pub(super) fn meant(&self, id: Option<&str>) -> Vec<&Key> {
-        let meant = |key: &&Key| id.is_none() || key.id.as_deref() == id;
-        self.keys.iter().filter(meant).collect()
+    /// Returns the keys that may have signed a token: those with its `kid`, or all if it has none.
+    /// AD FS omits `kid` in access tokens, and a provider with a single key may do so too (OpenID
+    /// Connect Core 10.1).
+    pub(super) fn candidates(&self, id: Option<&str>) -> Vec<&Key> {
+        let candidates = |key: &&Key| id.is_none() || key.id.as_deref() == id;
+        self.keys.iter().filter(candidates).collect()
     }
 }
 
@@ -100,8 +101,8 @@ fn usable(value: Value) -> Option<Key> {
     (family != AlgorithmFamily::Hmac).then_some(key)
 }
 
-/// An RSA key, also of providers that put a zero byte in front of its modulus, or `=` after it, which others leave out (RFC 7518
-/// 6.3.1.1 warns of the former).
+/// Decodes an RSA key, tolerating a leading zero byte or `=` padding in the modulus, which some
+/// providers add (RFC 7518 6.3.1.1 warns of the former).
 fn rsa(key: &RSAKeyParameters) -> Option<DecodingKey> {
     let number = |text: &str| URL_SAFE_NO_PAD.decode(text.trim_end_matches('=')).ok();
     let modulus = number(&key.n)?;

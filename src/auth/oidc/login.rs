@@ -1,4 +1,5 @@
-//! A person's login at a provider: the authorization code flow with PKCE (RFC 6749, RFC 7636, RFC 8252).
+//! User login at an OIDC provider: the authorization code flow with PKCE (RFC 6749, RFC 7636, RFC
+//! 8252).
 
 use std::collections::BTreeMap;
 
@@ -18,45 +19,44 @@ use zeroize::Zeroizing;
 use super::provider::Metadata;
 use crate::fetch::{FetchError, Fetcher};
 
-/// Largest answer of a token endpoint, in bytes.
-const ANSWER_BYTES: usize = 64 * 1024;
-/// Longest text of a provider that is shown.
-const WORD_BYTES: usize = 300;
+/// Maximum size of a token endpoint's response, in bytes.
+const MAX_RESPONSE_BYTES: usize = 64 * 1024;
+/// Maximum length of provider-supplied text that is displayed.
+const MAX_DISPLAYED_BYTES: usize = 300;
 
-/// Why a login came to nothing.
+/// The reason why a login failed.
 #[derive(Debug, thiserror::Error)]
 pub enum LoginError {
-    /// The provider does not say where to log in.
+    /// The provider's metadata lacks a usable endpoint.
     #[error("the provider's description has no {0}")]
     Endpoint(&'static str),
-    /// The provider refused.
+    /// The provider rejected the login.
     #[error("the provider refused: {0}")]
     Refused(String),
-    /// The answer that came back is not that to this login.
+    /// The response does not belong to this login.
     #[error("the answer is not for this login ({0}); nothing of it was used")]
     Foreign(&'static str),
-    /// The code could not be turned into a token.
+    /// The authorization code could not be exchanged for a token.
     #[error("{0}")]
     Fetch(#[from] FetchError),
-    /// What the provider gave is no access token.
+    /// The provider's response contains no usable access token.
     #[error("the provider's answer can't be used: {0}")]
     Answer(&'static str),
 }
 
-/// Who logs in, and for what.
+/// The OAuth client settings of a login.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct LoginClient {
-    /// The provider.
     pub issuer: Issuer,
-    /// What the provider knows this program by.
+    /// The id under which this program is registered at the provider.
     pub client_id: String,
-    /// What is asked for, such as `openid`.
+    /// The requested scopes, such as `openid`.
     pub scope: String,
-    /// The service that the token is to be for (RFC 8707), if the provider has to be told.
+    /// The resource indicator (RFC 8707), if the provider requires one.
     pub resource: Option<String>,
 }
 
-/// A login that has begun.
+/// A login in progress.
 pub struct Login {
     client: LoginClient,
     redirect_uri: String,
@@ -67,48 +67,47 @@ pub struct Login {
     verifier: Zeroizing<String>,
 }
 
-/// An access token, for whoever holds it.
+/// An access token, as seen by the client that holds it.
 pub struct AccessToken {
-    /// The token.
     pub token: Zeroizing<String>,
-    /// Whom it names, as far as its holder can tell.
+    /// The token's subject, unverified.
     pub subject: Option<String>,
-    /// When it ends, in seconds since the Unix epoch, as far as its holder can tell.
+    /// The token's expiry in seconds since the Unix epoch, unverified.
     pub expires_s: Option<u64>,
 }
 
-/// What all words of a login are made of, so that it can be taken up again by whoever has it: 32 random bytes in letters and digits.
+/// The secret from which a login's state, nonce and PKCE verifier are derived, so that its holder
+/// can resume the login: 32 random bytes in base64url.
 pub struct LoginSecret(Zeroizing<String>);
 
 impl LoginSecret {
-    /// A new one.
-    pub fn draw() -> Self {
+    pub fn generate() -> Self {
         let mut bytes = Zeroizing::new([0; 32]);
         system_rng().fill_bytes(bytes.as_mut());
         Self(Zeroizing::new(URL_SAFE_NO_PAD.encode(bytes.as_ref())))
     }
 
-    /// From its text, as a browser brings it back.
+    /// Restores a secret from the text that a browser returns.
     pub fn from_text(text: &str) -> Self {
         Self(Zeroizing::new(text.to_owned()))
     }
 
-    /// Its text, for the browser that began the login and nobody else.
+    /// Returns the secret's text. Give it only to the browser that started the login.
     pub fn as_text(&self) -> &str {
         &self.0
     }
 
-    fn word(&self, purpose: &str) -> String {
+    fn derive(&self, purpose: &str) -> String {
         let digest = Sha256::new().chain_update(purpose).chain_update(self.0.as_bytes()).finalize();
         URL_SAFE_NO_PAD.encode(digest)
     }
 }
 
 impl Login {
-    /// A login whose answer will come to `redirect_uri`. With the same secret it is the same login.
+    /// Starts a login whose response goes to `redirect_uri`. The same secret yields the same login.
     ///
     /// # Errors
-    /// If the provider does not say where to log in.
+    /// Fails if the provider's metadata lacks a usable authorization or token endpoint.
     pub fn new(
         secret: &LoginSecret,
         metadata: &Metadata,
@@ -123,7 +122,8 @@ impl Login {
                 return Err(LoginError::Endpoint(name));
             }
         }
-        let [state, nonce, verifier] = ["state", "nonce", "verifier"].map(|what| secret.word(what));
+        let [state, nonce, verifier] =
+            ["state", "nonce", "verifier"].map(|what| secret.derive(what));
         let challenge = URL_SAFE_NO_PAD.encode(Sha256::digest(verifier.as_bytes()));
         let mut query = Serializer::new(String::new());
         query
@@ -146,15 +146,15 @@ impl Login {
         Ok(Self { client, redirect_uri, token_endpoint, url, state, nonce, verifier })
     }
 
-    /// What the person opens in a browser.
+    /// Returns the URL that the user opens in a browser.
     pub fn url(&self) -> &str {
         &self.url
     }
 
-    /// The code in the query that the browser came back with.
+    /// Extracts the authorization code from the query of the redirect.
     ///
     /// # Errors
-    /// If it is not the answer to this login, or a refusal.
+    /// Fails if the response belongs to another login or is an error response.
     pub fn code(&self, query: &str) -> Result<Zeroizing<String>, LoginError> {
         let mut fields = BTreeMap::new();
         for (name, value) in form_urlencoded::parse(query.as_bytes()) {
@@ -166,7 +166,7 @@ impl Login {
         if !bool::from(state.as_bytes().ct_eq(self.state.as_bytes())) {
             return Err(LoginError::Foreign("another state"));
         }
-        // RFC 9207: the answer may say whose it is.
+        // RFC 9207: the response may name its issuer.
         if fields.get("iss").is_some_and(|issuer| issuer != self.client.issuer.as_str()) {
             return Err(LoginError::Foreign("another issuer"));
         }
@@ -177,10 +177,10 @@ impl Login {
         code.map(Zeroizing::new).ok_or(LoginError::Foreign("no code"))
     }
 
-    /// Turns the code into a token. A client that has a secret shows it.
+    /// Exchanges the authorization code for a token. A confidential client also sends its secret.
     ///
     /// # Errors
-    /// If the provider gives none, or one that is not for this login.
+    /// Fails if the provider returns no token, or one that does not belong to this login.
     pub async fn redeem(
         &self,
         fetcher: &Fetcher,
@@ -188,7 +188,7 @@ impl Login {
         client_secret: Option<&str>,
     ) -> Result<AccessToken, LoginError> {
         let form = self.form(code, client_secret);
-        match fetcher.post(&self.token_endpoint, form, ANSWER_BYTES).await? {
+        match fetcher.post(&self.token_endpoint, form, MAX_RESPONSE_BYTES).await? {
             (StatusCode::OK, answer) => self.read(&answer),
             (status, answer) => Err(refusal(status, &answer)),
         }
@@ -223,7 +223,7 @@ impl Login {
             return Err(LoginError::Answer("its token is no bearer token"));
         }
         let token = Zeroizing::new(answer.access_token);
-        if token.len() > limits::ACCESS_TOKEN_BYTES {
+        if token.len() > limits::MAX_ACCESS_TOKEN_BYTES {
             return Err(LoginError::Answer(
                 "its access token is longer than 16 KiB, so that the provider's administrator has to put fewer groups into it",
             ));
@@ -234,8 +234,9 @@ impl Login {
         self.check_id_token(answer.id_token.as_deref())?;
         let claims = claims_of(&token).unwrap_or_default();
         let seconds = |name: &str| claims.get(name).and_then(Value::as_u64);
-        // No server takes it for longer, whatever it says itself.
-        let oldest = seconds("iat").map(|issued| issued.saturating_add(limits::ACCESS_TOKEN_AGE_S));
+        // No server accepts an older token, regardless of its own expiry.
+        let oldest =
+            seconds("iat").map(|issued| issued.saturating_add(limits::MAX_ACCESS_TOKEN_AGE_S));
         Ok(AccessToken {
             subject: claims.get("sub").and_then(Value::as_str).map(plain),
             expires_s: seconds("exp").into_iter().chain(oldest).min(),
@@ -243,8 +244,9 @@ impl Login {
         })
     }
 
-    /// The ID token says whether the answer is to this login. It came over TLS from the provider itself, so that its signature
-    /// need not be looked at (OpenID Connect Core 3.1.3.7); it is for nothing else.
+    /// Uses the ID token to check that the response belongs to this login, and for nothing else.
+    /// The token came directly from the provider over TLS, so its signature need not be verified
+    /// (OpenID Connect Core 3.1.3.7).
     fn check_id_token(&self, token: Option<&str>) -> Result<(), LoginError> {
         let claims = token.and_then(claims_of);
         let claims =
@@ -269,13 +271,13 @@ impl Login {
     }
 }
 
-/// The claims of a JWT, not proven; `None` if it is none.
+/// Returns the unverified claims of a JWT, or `None` if `token` is not a JWT.
 fn claims_of(token: &str) -> Option<serde_json::Map<String, Value>> {
     let payload = token.split('.').nth(1)?;
     serde_json::from_slice(&URL_SAFE_NO_PAD.decode(payload).ok()?).ok()
 }
 
-/// What a token endpoint says with a refusal (RFC 6749 5.2).
+/// Converts a token endpoint's error response (RFC 6749 5.2).
 fn refusal(status: StatusCode, answer: &[u8]) -> LoginError {
     #[derive(Deserialize)]
     struct Refusal {
@@ -283,8 +285,8 @@ fn refusal(status: StatusCode, answer: &[u8]) -> LoginError {
         error_description: Option<String>,
     }
     match serde_json::from_slice::<Refusal>(answer) {
-        Ok(said) if !status.is_server_error() => {
-            refused(&said.error, said.error_description.as_deref())
+        Ok(response) if !status.is_server_error() => {
+            refused(&response.error, response.error_description.as_deref())
         }
         Ok(_) | Err(_) => FetchError::Status(status).into(),
     }
@@ -295,10 +297,10 @@ fn refused(error: &str, description: Option<&str>) -> LoginError {
     LoginError::Refused(plain(error) + &description.unwrap_or_default())
 }
 
-/// A word of somebody else's, fit for a terminal.
+/// Sanitises untrusted text for display on a terminal.
 fn plain(text: &str) -> String {
     let plain = |c: &char| c.is_ascii_graphic() || *c == ' ';
-    text.chars().filter(plain).take(WORD_BYTES).collect()
+    text.chars().filter(plain).take(MAX_DISPLAYED_BYTES).collect()
 }
 
 #[cfg(test)]
@@ -322,7 +324,7 @@ mod tests {
             scope: "openid".to_owned(),
             resource: Some("https://holdfast.example".to_owned()),
         };
-        let secret = LoginSecret::draw();
+        let secret = LoginSecret::generate();
         Login::new(&secret, &metadata(), client, "http://127.0.0.1:7/callback".to_owned()).unwrap()
     }
 
@@ -359,7 +361,7 @@ mod tests {
     }
 
     #[test]
-    fn only_the_answer_with_the_state_of_this_login_gives_a_code() {
+    fn code_is_accepted_only_with_the_state_of_this_login() {
         let login = login();
         let state = &login.state;
         assert_eq!(*login.code(&format!("code=c1&state={state}")).unwrap(), "c1");
@@ -376,13 +378,14 @@ mod tests {
         }
         let refused = login.code(&format!("error=access_denied%0a&state={state}")).unwrap_err();
         assert_eq!(refused.to_string(), "the provider refused: access_denied");
-        let said = format!("error=invalid_scope&error_description=AADSTS70011%3A+no&state={state}");
-        let refused = login.code(&said).unwrap_err();
+        let response =
+            format!("error=invalid_scope&error_description=AADSTS70011%3A+no&state={state}");
+        let refused = login.code(&response).unwrap_err();
         assert_eq!(refused.to_string(), "the provider refused: invalid_scope: AADSTS70011: no");
     }
 
     #[test]
-    fn a_token_counts_only_with_an_id_token_of_this_login() {
+    fn token_is_accepted_only_with_an_id_token_of_this_login() {
         let login = login();
         let token = login.read(&answer(&login, &login.nonce)).unwrap();
         assert_eq!(
@@ -398,20 +401,20 @@ mod tests {
     }
 
     #[test]
-    fn a_refusal_of_the_token_endpoint_is_shown_in_its_own_words() {
-        let said =
+    fn token_endpoint_error_is_shown_with_its_description() {
+        let response =
             br#"{"error":"invalid_client","error_description":"AADSTS7000218: no secret\r\n"}"#;
-        let shown = refusal(StatusCode::UNAUTHORIZED, said).to_string();
+        let shown = refusal(StatusCode::UNAUTHORIZED, response).to_string();
         assert_eq!(shown, "the provider refused: invalid_client: AADSTS7000218: no secret");
         let shown = refusal(StatusCode::BAD_GATEWAY, b"<html>").to_string();
         assert_eq!(shown, "the answer is 502 Bad Gateway");
     }
 
     #[test]
-    fn a_provider_without_an_https_endpoint_is_not_logged_in_at() {
+    fn login_fails_without_an_https_endpoint() {
         let mut metadata = metadata();
         metadata.token_endpoint = "http://idp.example/token".to_owned();
-        let begun = Login::new(&LoginSecret::draw(), &metadata, login().client, String::new());
+        let begun = Login::new(&LoginSecret::generate(), &metadata, login().client, String::new());
         assert!(matches!(begun.err().unwrap(), LoginError::Endpoint("token_endpoint")));
     }
 }

@@ -1,10 +1,11 @@
-//! People by access token: what an OIDC provider shows of itself, and what its tokens prove.
+//! User authentication by OIDC access token: provider discovery and token validation.
 //!
-//! The provider is asked by one task, now and then; a call asks what that task has learned. So no call waits for a provider
-//! that is down, but for the short time that a key may take which nobody has seen yet, and callers with a certificate never.
+//! One background task polls the provider, and calls read its cached results. A call therefore
+//! never waits for a provider that is down, except briefly for a key that has not been seen yet.
+//! Callers with a certificate never wait.
 //!
-//! Nothing here logs, keeps or repeats a token, and nothing here runs when a command is applied: the node that takes a call
-//! checks its token, and what it proves travels in the command.
+//! This module never logs, stores or echoes a token, and does not run when a command is applied:
+//! the node that receives a call validates its token, and the result travels in the command.
 
 mod cache;
 #[cfg(any(test, feature = "testing"))]
@@ -18,8 +19,8 @@ pub mod testing;
 #[cfg(test)]
 mod tests;
 
-pub use cache::{KeyTimes, Tokens};
-pub use jwt::{Refused, SigningAlgorithm, TokenRules};
+pub use cache::{KeyRefreshTimes, TokenVerifier};
+pub use jwt::{SigningAlgorithm, TokenRejection, TokenRules};
 pub use keys::{KeySet, KeySetError};
 pub use login::{AccessToken, Login, LoginClient, LoginError, LoginSecret};
 pub use provider::{Metadata, ProviderError, Signer};

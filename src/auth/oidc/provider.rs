@@ -1,4 +1,4 @@
-//! What a provider says about itself (OpenID Connect Discovery).
+//! Provider metadata (OpenID Connect Discovery).
 
 use holdfast_core::domain::Issuer;
 use serde::Deserialize;
@@ -6,55 +6,40 @@ use serde::Deserialize;
 use super::keys::{KeySet, KeySetError};
 use crate::fetch::{FetchError, Fetcher};
 
-/// Largest description of a provider, in bytes.
-const METADATA_BYTES: usize = 64 * 1024;
-/// Largest set of keys, in bytes.
-const KEYS_BYTES: usize = 256 * 1024;
+/// Maximum size of a provider's metadata, in bytes.
+const MAX_METADATA_BYTES: usize = 64 * 1024;
+/// Maximum size of a key set, in bytes.
+const MAX_KEY_SET_BYTES: usize = 256 * 1024;
 const WELL_KNOWN: &str = ".well-known/openid-configuration";
 
-/// Why a provider can't be used.
+/// The reason why a provider cannot be used.
 #[derive(Debug, thiserror::Error)]
 pub enum ProviderError {
-    /// It gave no answer.
+    /// A request to the provider failed.
     #[error("{url}: {source}")]
-    Fetch {
-        /// What was asked for.
-        url: String,
-        /// Why there is none.
-        source: FetchError,
-    },
-    /// Its description is none.
+    Fetch { url: String, source: FetchError },
+    /// The provider's metadata is invalid.
     #[error("{url}: this is not a valid description of a provider: {what}")]
-    Metadata {
-        /// Where it was.
-        url: String,
-        /// What is wrong.
-        what: String,
-    },
-    /// Its keys are none.
+    Metadata { url: String, what: String },
+    /// The provider's key set is invalid.
     #[error("{url}: {source}")]
-    Keys {
-        /// Where they were.
-        url: String,
-        /// What is wrong.
-        source: KeySetError,
-    },
+    Keys { url: String, source: KeySetError },
 }
 
-/// Whose signature an access token has to have, and whom it has to name as its issuer.
+/// The issuer that an access token must name, and the keys that may sign it.
 #[derive(Debug, Clone)]
 pub struct Signer {
-    /// What stands in `iss`.
+    /// The expected `iss` claim.
     pub issuer: String,
-    /// Its keys.
     pub keys: KeySet,
 }
 
-/// A provider's description of itself.
+/// A provider's discovery document.
 #[derive(Debug, Clone, Deserialize)]
 pub struct Metadata {
     issuer: String,
-    /// Its name in access tokens, if that is another one: AD FS has one for these and one for ID tokens ([MS-OIDCE] 3.2.5.3.1.3).
+    /// The issuer name in access tokens, if it differs: AD FS uses one name for access tokens and
+    /// another for ID tokens ([MS-OIDCE] 3.2.5.3.1.3).
     #[serde(default)]
     access_token_issuer: Option<String>,
     jwks_uri: String,
@@ -65,19 +50,20 @@ pub struct Metadata {
 }
 
 impl Metadata {
-    /// Asks a provider, and checks that it is the one that was meant.
+    /// Fetches a provider's metadata and checks that it names the expected issuer.
     ///
     /// # Errors
-    /// If there is no answer, or it is another provider's.
+    /// Fails if the request fails, or if the metadata is invalid or names another issuer.
     pub async fn discover(fetcher: &Fetcher, issuer: &Issuer) -> Result<Self, ProviderError> {
         let url = format!("{}/{WELL_KNOWN}", issuer.as_str().trim_end_matches('/'));
-        let bytes = match fetcher.get(&url, METADATA_BYTES).await {
+        let bytes = match fetcher.get(&url, MAX_METADATA_BYTES).await {
             Ok(bytes) => bytes,
             Err(source) => return Err(ProviderError::Fetch { url, source }),
         };
         let read: Result<Self, _> = serde_json::from_slice(&bytes);
         let what = match read {
-            // Another spelling would be another issuer, and so another person in each of its tokens.
+            // Compare exactly: another spelling would be another issuer, so each of its tokens
+            // would identify another user.
             Ok(read) if read.issuer == issuer.as_str() => return Ok(read),
             Ok(read) => format!("its issuer is {:?}, not {issuer}", read.issuer),
             Err(error) => error.to_string(),
@@ -85,14 +71,15 @@ impl Metadata {
         Err(ProviderError::Metadata { url, what })
     }
 
-    /// What its access tokens are checked by. That this description names the issuer takes nothing from the check: it comes from
-    /// the configured provider, and names the keys that are believed.
+    /// Fetches the keys that access tokens are verified with. Taking the issuer name from this
+    /// metadata does not weaken the check: the metadata comes from the configured provider and
+    /// already determines the trusted keys.
     ///
     /// # Errors
-    /// If there is no answer, or no key in it that can be used.
+    /// Fails if the request fails or the key set has no usable key.
     pub async fn signer(&self, fetcher: &Fetcher) -> Result<Signer, ProviderError> {
         let url = || self.jwks_uri.clone();
-        let bytes = fetcher.get(&self.jwks_uri, KEYS_BYTES).await;
+        let bytes = fetcher.get(&self.jwks_uri, MAX_KEY_SET_BYTES).await;
         let bytes = bytes.map_err(|source| ProviderError::Fetch { url: url(), source })?;
         let keys = KeySet::parse(&bytes);
         let keys = keys.map_err(|source| ProviderError::Keys { url: url(), source })?;

@@ -1,4 +1,4 @@
-//! A provider on loopback for tests, with keys of its own, that can be made to do what providers do on a bad day.
+//! A test OIDC provider on loopback, with its own keys and injectable faults.
 
 #![allow(
     clippy::unwrap_used,
@@ -8,7 +8,7 @@
     reason = "test support: a panic fails the test"
 )]
 
-pub mod shapes;
+pub mod profiles;
 
 use std::convert::Infallible;
 use std::path::PathBuf;
@@ -19,7 +19,7 @@ use base64::Engine as _;
 use base64::engine::general_purpose::URL_SAFE_NO_PAD;
 use bytes::Bytes;
 use holdfast_core::crypto::certificate_pem;
-use holdfast_core::crypto::testing::{Order, TestCa, now};
+use holdfast_core::crypto::testing::{CertificateSpec, TestCa, now};
 use holdfast_core::domain::Role;
 use http::{Request, Response};
 use http_body_util::{BodyExt as _, Full};
@@ -37,7 +37,7 @@ use tokio::net::TcpListener;
 use tokio::task::JoinSet;
 use tokio_rustls::TlsAcceptor;
 
-use super::{KeyTimes, SigningAlgorithm, TokenRules, Tokens};
+use super::{KeyRefreshTimes, SigningAlgorithm, TokenRules, TokenVerifier};
 use crate::fetch::Fetcher;
 
 pub const AUDIENCE: &str = "https://holdfast.example";
@@ -47,7 +47,7 @@ pub struct TestKey {
     pub id: &'static str,
     algorithm: Algorithm,
     key: EncodingKey,
-    /// Its public part, as a JWK has it.
+    /// The public key as JWK fields.
     public: Value,
 }
 
@@ -66,18 +66,18 @@ impl TestKey {
     pub fn ec(id: &'static str) -> Self {
         let pair = KeyPair::generate_for(&PKCS_ECDSA_P256_SHA256).unwrap();
         let key = EncodingKey::from_ec_der(&pair.serialize_der());
-        // Not compressed: a mark, and both coordinates.
+        // An uncompressed point: a marker byte, then both coordinates.
         let (x, y) = pair.public_key_raw()[1..].split_at(32);
         let public = json!({ "kty": "EC", "crv": "P-256", "x": part(x), "y": part(y) });
         Self { id, algorithm: Algorithm::ES256, key, public }
     }
 
-    /// RSA with 2048 bits, which nearly every provider signs with.
+    /// Generates a 2048-bit RSA key, the kind that almost every provider uses.
     pub fn rsa(id: &'static str) -> Self {
         let pair = KeyPair::generate_for(&PKCS_RSA_SHA256).unwrap();
-        // The key itself stands behind 26 bytes that say what it is (PKCS #8).
+        // The raw key follows a 26-byte PKCS #8 header.
         let key = EncodingKey::from_rsa_der(&pair.serialize_der()[26..]);
-        // A sequence of two numbers, the first behind a zero.
+        // A SEQUENCE of two integers, the first with a leading zero byte.
         let public = pair.public_key_raw();
         let public = json!({ "kty": "RSA", "n": part(&public[9..265]), "e": part(&public[267..]) });
         Self { id, algorithm: Algorithm::RS256, key, public }
@@ -91,7 +91,7 @@ impl TestKey {
         jwk
     }
 
-    /// A token with this header and these claims, whatever they say.
+    /// Signs a token with an arbitrary header and claims.
     pub fn sign(&self, header: &Value, claims: &Value) -> String {
         let message = unsigned(header, claims);
         let signed = jsonwebtoken::crypto::sign(message.as_bytes(), &self.key, self.algorithm);
@@ -106,7 +106,7 @@ impl TestKey {
         json!({ "alg": self.algorithm_name(), "kid": self.id, "typ": "at+jwt" })
     }
 
-    /// A token as the provider would make it.
+    /// Signs a token with the provider's standard header.
     pub fn token(&self, claims: &Value) -> String {
         self.sign(&self.header(), claims)
     }
@@ -120,7 +120,7 @@ pub(crate) fn now_s() -> u64 {
     now().as_millis() / 1000
 }
 
-/// Claims of a good token of a person in these groups.
+/// Returns the claims of a valid token for a user in `groups`.
 pub fn claims(issuer: &str, subject: &str, groups: &[&str]) -> Value {
     let now = now_s();
     json!({
@@ -129,7 +129,7 @@ pub fn claims(issuer: &str, subject: &str, groups: &[&str]) -> Value {
     })
 }
 
-/// What a group of the same name gives.
+/// Returns rules that map each role to the group of the same name.
 pub fn rules(issuer: &str) -> TokenRules {
     TokenRules {
         issuer: issuer.parse().unwrap(),
@@ -144,26 +144,26 @@ pub fn rules(issuer: &str) -> TokenRules {
     }
 }
 
-/// What the provider does when it is asked.
+/// How the provider responds to requests.
 #[derive(Debug, Clone, PartialEq, Eq)]
-pub enum Mood {
-    Answers,
+pub enum Behaviour {
+    Normal,
     Fails,
     Hangs,
-    Floods,
-    /// It says that it is another one.
-    Poses,
+    OversizedResponse,
+    /// The provider names another issuer in its metadata.
+    WrongIssuer,
 }
 
 struct State {
-    mood: Mood,
-    /// What its description says besides.
+    behaviour: Behaviour,
+    /// Additional metadata fields.
     metadata: Value,
     keys: Vec<Value>,
-    asked: u64,
+    metadata_requests: u64,
 }
 
-/// A running provider; gone when it is dropped.
+/// A running provider, which stops when dropped.
 pub struct TestProvider {
     pub issuer: String,
     pub ca_file: PathBuf,
@@ -184,10 +184,10 @@ impl TestProvider {
         let issuer = format!("https://localhost:{}", listener.local_addr().unwrap().port());
         let keys = keys.iter().map(|key| key.jwk()).collect();
         let state = Arc::new(Mutex::new(State {
-            mood: Mood::Answers,
+            behaviour: Behaviour::Normal,
             metadata: json!({}),
             keys,
-            asked: 0,
+            metadata_requests: 0,
         }));
         let mut server = JoinSet::new();
         let (shared, own) = (Arc::clone(&state), issuer.clone());
@@ -195,32 +195,32 @@ impl TestProvider {
         Self { issuer, ca_file, state, _dir: dir, _server: server }
     }
 
-    pub fn set(&self, mood: Mood) {
-        self.state.lock().mood = mood;
+    pub fn set(&self, behaviour: Behaviour) {
+        self.state.lock().behaviour = behaviour;
     }
 
-    pub fn show(&self, keys: &[&TestKey]) {
+    pub fn publish_keys(&self, keys: &[&TestKey]) {
         self.state.lock().keys = keys.iter().map(|key| key.jwk()).collect();
     }
 
-    /// Has it look like a real one.
-    pub fn show_as(&self, shape: &shapes::Shape) {
+    /// Makes the provider imitate a real product.
+    pub fn imitate(&self, shape: &profiles::ProviderProfile) {
         let mut state = self.state.lock();
         state.metadata = shape.metadata.clone();
         state.keys = shape.keys.clone();
     }
 
-    /// How often it was asked for its description.
-    pub fn asked(&self) -> u64 {
-        self.state.lock().asked
+    /// Returns the number of metadata requests.
+    pub fn metadata_requests(&self) -> u64 {
+        self.state.lock().metadata_requests
     }
 
     pub fn fetcher(&self) -> Fetcher {
         Fetcher::new(&self.ca_file, Duration::from_millis(500)).unwrap()
     }
 
-    pub fn tokens(&self, times: KeyTimes) -> Arc<Tokens> {
-        Arc::new(Tokens::new(rules(&self.issuer), self.fetcher(), times))
+    pub fn tokens(&self, times: KeyRefreshTimes) -> Arc<TokenVerifier> {
+        Arc::new(TokenVerifier::new(rules(&self.issuer), self.fetcher(), times))
     }
 
     pub fn claims(&self, subject: &str, groups: &[&str]) -> Value {
@@ -228,15 +228,18 @@ impl TestProvider {
     }
 }
 
-/// What a server of this CA takes connections with.
+/// Returns a TLS acceptor with a server certificate from `ca`.
 pub fn acceptor(ca: &TestCa) -> TlsAcceptor {
-    let made = ca.make(&Order::node(1));
+    let issued = ca.issue(&CertificateSpec::node(1));
     let provider = Arc::new(rustls::crypto::aws_lc_rs::default_provider());
     let config = ServerConfig::builder_with_provider(provider)
         .with_safe_default_protocol_versions()
         .unwrap()
         .with_no_client_auth()
-        .with_single_cert(vec![made.certificate], PrivatePkcs8KeyDer::from(made.private_key).into())
+        .with_single_cert(
+            vec![issued.certificate],
+            PrivatePkcs8KeyDer::from(issued.private_key).into(),
+        )
         .unwrap();
     TlsAcceptor::from(Arc::new(config))
 }
@@ -257,7 +260,7 @@ async fn serve(
                 let (state, issuer) = (Arc::clone(&state), issuer.clone());
                 let describes = request.uri().path().ends_with("/openid-configuration");
                 let redeems =
-                    request.uri().path() == "/token" && state.lock().mood == Mood::Answers;
+                    request.uri().path() == "/token" && state.lock().behaviour == Behaviour::Normal;
                 async move {
                     if redeems {
                         return Ok::<_, Infallible>(redeemed(request).await);
@@ -270,7 +273,7 @@ async fn serve(
     }
 }
 
-/// The code says what it is redeemed for: a JSON object in base64url.
+/// Handles a token request. The code is the response itself: a JSON object in base64url.
 async fn redeemed(request: Request<Incoming>) -> Response<Full<Bytes>> {
     let form = request.into_body().collect().await.unwrap().to_bytes();
     let code = form_urlencoded::parse(&form).find(|(name, _)| name == "code").unwrap().1;
@@ -278,12 +281,12 @@ async fn redeemed(request: Request<Incoming>) -> Response<Full<Bytes>> {
 }
 
 async fn answer(describes: bool, state: &Mutex<State>, issuer: &str) -> Response<Full<Bytes>> {
-    let (mood, mut metadata, keys) = {
+    let (behaviour, mut metadata, keys) = {
         let mut state = state.lock();
-        state.asked += u64::from(describes);
-        (state.mood.clone(), state.metadata.clone(), state.keys.clone())
+        state.metadata_requests += u64::from(describes);
+        (state.behaviour.clone(), state.metadata.clone(), state.keys.clone())
     };
-    let named = if mood == Mood::Poses { "https://localhost:1" } else { issuer };
+    let named = if behaviour == Behaviour::WrongIssuer { "https://localhost:1" } else { issuer };
     let body = if describes {
         metadata["issuer"] = named.into();
         metadata["jwks_uri"] = format!("{issuer}/keys").into();
@@ -295,11 +298,11 @@ async fn answer(describes: bool, state: &Mutex<State>, issuer: &str) -> Response
     } else {
         json!({ "keys": keys }).to_string()
     };
-    let body = match mood {
-        Mood::Answers | Mood::Poses => body,
-        Mood::Floods => " ".repeat(1024 * 1024),
-        Mood::Hangs => std::future::pending().await,
-        Mood::Fails => {
+    let body = match behaviour {
+        Behaviour::Normal | Behaviour::WrongIssuer => body,
+        Behaviour::OversizedResponse => " ".repeat(1024 * 1024),
+        Behaviour::Hangs => std::future::pending().await,
+        Behaviour::Fails => {
             let mut response = Response::new(Full::default());
             *response.status_mut() = http::StatusCode::INTERNAL_SERVER_ERROR;
             return response;

@@ -1,4 +1,4 @@
-//! Each bad token by its own name.
+//! Tests that each kind of invalid token yields its own error.
 
 mod provider;
 
@@ -16,7 +16,7 @@ use crate::TokenError;
 
 const ISSUER: &str = "https://idp.example";
 
-/// Keys and rules without a provider that shows them.
+/// Keys and rules, without a running provider.
 struct Bench {
     key: TestKey,
     signer: Signer,
@@ -30,7 +30,7 @@ impl Bench {
         Self { key, signer, rules: rules(ISSUER) }
     }
 
-    fn check(&self, token: &str) -> Result<crate::Caller, Refused> {
+    fn check(&self, token: &str) -> Result<crate::Caller, TokenRejection> {
         self.check_at(token, now(), None)
     }
 
@@ -39,11 +39,11 @@ impl Bench {
         token: &str,
         now: Timestamp,
         certificate: Option<Fingerprint>,
-    ) -> Result<crate::Caller, Refused> {
+    ) -> Result<crate::Caller, TokenRejection> {
         self.rules.check(&self.signer, token, now)?.caller(certificate)
     }
 
-    /// Why a token with these claims, laid over good ones, is refused.
+    /// Returns the error for a token whose valid claims are overridden by `changed`.
     fn refusal(&self, changed: Value) -> TokenError {
         self.check(&self.key.token(&with(changed))).unwrap_err().error
     }
@@ -64,7 +64,7 @@ fn good() -> Value {
     claims(ISSUER, "alice", &["help-desk", "strangers"])
 }
 
-/// Lays values over others; null takes one away.
+/// Merges `changed` into `over`; a null value removes the field.
 fn merge(over: &mut Value, changed: Value) {
     let Value::Object(changed) = changed else { panic!() };
     for (name, value) in changed {
@@ -82,14 +82,14 @@ fn with(changed: Value) -> Value {
 }
 
 #[test]
-fn a_good_token_proves_its_subject_and_the_roles_of_its_groups() {
+fn valid_token_yields_its_subject_and_the_roles_of_its_groups() {
     let bench = Bench::new();
     let caller = bench.check(&bench.key.token(&good())).unwrap();
     assert_eq!(caller.actor().to_string(), "oidc/https://idp.example#alice");
     assert!(matches!(caller.actor(), Actor::Oidc(_)));
     assert_eq!(caller.roles(), &[Role::HelpDesk].into());
     assert_eq!(caller.certificate(), None);
-    // One group may be a text, and an audience may be several.
+    // A single group may be a string, and the audience may be a list.
     let other = with(json!({ "groups": "auditor", "aud": ["x", AUDIENCE] }));
     let caller = bench.check(&bench.key.token(&other)).unwrap();
     assert_eq!(caller.roles(), &[Role::Auditor].into());
@@ -98,13 +98,13 @@ fn a_good_token_proves_its_subject_and_the_roles_of_its_groups() {
 #[test]
 fn a_token_that_is_not_signed_by_a_pinned_algorithm_is_refused() {
     let bench = Bench::new();
-    // Not signed at all, in each way to write it.
+    // Unsigned, in each spelling of `none`.
     for alg in ["none", "None", ""] {
         let header = json!({ "alg": alg, "kid": "k1" });
         let token = format!("{}.", unsigned(&header, &good()));
         assert_eq!(bench.check(&token).unwrap_err().error, TokenError::Algorithm, "{alg}");
     }
-    // Signed with what everybody knows: the public key, as a shared secret.
+    // Algorithm confusion: signed with the public key as an HMAC secret.
     let public = bench.key.jwk().to_string();
     for secret in [public.as_bytes(), bench.key.jwk()["x"].as_str().unwrap().as_bytes()] {
         let header = json!({ "alg": "HS256", "kid": "k1" });
@@ -115,19 +115,19 @@ fn a_token_that_is_not_signed_by_a_pinned_algorithm_is_refused() {
         let token = format!("{message}.{}", signed.unwrap());
         assert_eq!(bench.check(&token).unwrap_err().error, TokenError::Algorithm);
     }
-    // One that the provider's key is for, and that is not allowed here.
+    // An algorithm that matches the provider's key but is not allowed here.
     let mut narrow = Bench::new();
     narrow.rules.algorithms = [SigningAlgorithm::Es256].into();
     let refused = narrow.check(&narrow.key.token(&good())).unwrap_err();
     assert_eq!(refused.error, TokenError::Algorithm);
-    // An algorithm that is sound, and not that of the key.
+    // A secure algorithm that does not match the key.
     assert_eq!(bench.refusal_of_header(json!({ "alg": "RS256" })), TokenError::Algorithm);
     assert_eq!(bench.refusal_of_header(json!({ "alg": "ES256" })), TokenError::Algorithm);
     assert_eq!(bench.refusal_of_header(json!({ "kid": "k2" })), TokenError::Algorithm);
 }
 
 #[test]
-fn an_rsa_key_is_the_same_with_a_zero_byte_in_front_and_with_padding() {
+fn rsa_modulus_may_have_a_leading_zero_or_padding() {
     let key = TestKey::rsa("k1");
     let modulus = URL_SAFE_NO_PAD.decode(key.jwk()["n"].as_str().unwrap()).unwrap();
     let longer = [&[0], modulus.as_slice()].concat();
@@ -142,15 +142,15 @@ fn an_rsa_key_is_the_same_with_a_zero_byte_in_front_and_with_padding() {
 }
 
 #[test]
-fn a_token_is_good_with_the_key_that_it_names_and_with_no_other() {
+fn token_verifies_only_with_the_key_that_it_names() {
     let bench = Bench::new();
     for kid in ["k3", ""] {
         assert_eq!(bench.refusal_of_header(json!({ "kid": kid })), TokenError::UnknownKey);
     }
-    // A key of somebody else under the provider's name for its own.
+    // A foreign key that uses the id of the provider's key.
     let foreign = TestKey::ed("k1");
     let refused = bench.check(&foreign.token(&good())).unwrap_err();
-    assert_eq!((refused.error, refused.proven), (TokenError::Signature, None));
+    assert_eq!((refused.error, refused.subject), (TokenError::Signature, None));
 }
 
 #[test]
@@ -167,7 +167,7 @@ fn a_token_that_was_tampered_with_is_refused() {
 }
 
 #[test]
-fn what_is_no_jwt_is_malformed_and_what_is_too_long_is_not_looked_at() {
+fn malformed_and_oversized_tokens_are_rejected() {
     let bench = Bench::new();
     let two_parts = unsigned(&bench.key.header(), &good());
     let four_parts = format!("{}.x", bench.key.token(&good()));
@@ -182,7 +182,7 @@ fn what_is_no_jwt_is_malformed_and_what_is_too_long_is_not_looked_at() {
 }
 
 #[test]
-fn a_token_of_another_issuer_or_for_somebody_else_is_refused() {
+fn token_with_another_issuer_or_audience_is_rejected() {
     let bench = Bench::new();
     for other in ["https://idp.example/", "https://evil.example", "HTTPS://IDP.EXAMPLE"] {
         assert_eq!(bench.refusal(json!({ "iss": other })), TokenError::Issuer);
@@ -214,7 +214,7 @@ fn an_id_token_is_no_access_token() {
 }
 
 #[test]
-fn a_token_is_good_in_its_time_and_15_minutes_at_most_whatever_it_says() {
+fn token_is_valid_within_its_lifetime_and_for_at_most_15_minutes() {
     let bench = Bench::new();
     let second = now_s();
     let at = |s: u64| Timestamp::from_millis(s * 1000);
@@ -234,7 +234,7 @@ fn a_token_is_good_in_its_time_and_15_minutes_at_most_whatever_it_says() {
     assert_eq!(outcome(&long, second - 31).unwrap_err(), TokenError::NotYetValid);
     let later = bench.key.token(&with(json!({ "nbf": second + 31 })));
     assert_eq!(outcome(&later, second).unwrap_err(), TokenError::NotYetValid);
-    // A clock ten years off, either way.
+    // A clock that is ten years off, in either direction.
     let decade = 10 * 365 * 86_400;
     assert_eq!(outcome(&long, second + decade).unwrap_err(), TokenError::Expired);
     assert_eq!(outcome(&long, second - decade).unwrap_err(), TokenError::NotYetValid);
@@ -251,7 +251,7 @@ fn a_token_is_good_in_its_time_and_15_minutes_at_most_whatever_it_says() {
 #[test]
 fn a_token_needs_a_subject_that_can_be_recorded() {
     let bench = Bench::new();
-    // Another claim that may name the person is never taken instead.
+    // There is no fallback to other claims that may identify the user.
     let without = json!({ "sub": null, "upn": "alice@corp.example", "unique_name": "alice" });
     let refused = bench.refusal(without.clone());
     assert_eq!(refused, TokenError::NoSubject("sub".to_owned()));
@@ -268,18 +268,18 @@ fn a_token_needs_a_subject_that_can_be_recorded() {
 }
 
 #[test]
-fn a_token_whose_groups_have_no_role_proves_who_it_is_and_gives_nothing() {
+fn token_without_a_role_is_rejected_but_identifies_its_subject() {
     let bench = Bench::new();
     for groups in [json!(["strangers"]), json!([]), json!(null), json!(7), json!(["HELP-DESK"])] {
         let token = bench.key.token(&with(json!({ "groups": groups })));
         let refused = bench.check(&token).unwrap_err();
         assert_eq!(refused.error, TokenError::NoRole);
-        assert_eq!(refused.proven.unwrap().subject(), "alice");
+        assert_eq!(refused.subject.unwrap().subject(), "alice");
     }
 }
 
 #[test]
-fn a_bound_token_is_good_with_its_certificate_only() {
+fn bound_token_is_valid_only_with_its_certificate() {
     use base64::Engine as _;
     let bench = Bench::new();
     let own = Fingerprint::of(b"certificate");
@@ -290,20 +290,20 @@ fn a_bound_token_is_good_with_its_certificate_only() {
     assert_eq!(shown(Some(own)).unwrap().certificate(), Some(own.into()));
     assert_eq!(shown(Some(other)).unwrap_err(), TokenError::Binding);
     assert_eq!(shown(None).unwrap_err(), TokenError::Binding);
-    // Bound to something that is not looked at here.
+    // Bindings that are not supported here.
     for cnf in [json!({ "jkt": "x" }), json!({}), json!("x"), json!({ "x5t#S256": "x" })] {
         let token = bench.key.token(&with(json!({ "cnf": cnf })));
         let refused = bench.check_at(&token, now(), Some(own)).unwrap_err();
         assert_eq!(refused.error, TokenError::Binding);
     }
-    // One that is not bound may come with a certificate, which then goes along, for the deny-list.
+    // An unbound token may come with a certificate, which is passed on for the deny-list check.
     let free = bench.key.token(&good());
     let caller = bench.check_at(&free, now(), Some(other)).unwrap();
     assert_eq!(caller.certificate(), Some(other.into()));
 }
 
 #[test]
-fn of_a_providers_keys_only_those_for_signatures_count() {
+fn key_set_keeps_only_asymmetric_signature_keys() {
     let key = TestKey::ed("k1");
     let changed = |change: Value| {
         let mut jwk = key.jwk();
@@ -331,7 +331,7 @@ fn of_a_providers_keys_only_those_for_signatures_count() {
 }
 
 #[test]
-fn of_several_keys_under_one_id_the_one_counts_that_has_signed() {
+fn all_keys_that_share_an_id_are_tried() {
     let (rules, good) = (rules(ISSUER), good());
     let (ed, ec, next) = (TestKey::ed("k1"), TestKey::ec("k1"), TestKey::ed("k1"));
     let jwks = [ec.jwk(), ed.jwk(), ed.jwk(), next.jwk()];
@@ -341,7 +341,7 @@ fn of_several_keys_under_one_id_the_one_counts_that_has_signed() {
     }
     let foreign = TestKey::ed("k1").token(&good);
     assert_eq!(rules.check(&shown, &foreign, now()).unwrap_err().error, TokenError::Signature);
-    // The same key for another algorithm only: not for this one.
+    // The same key, restricted to another algorithm, must not verify.
     let mut other = ed.jwk();
     other["alg"] = "ES256".into();
     let refused = rules.check(&signer(&[other]), &ed.token(&good), now()).unwrap_err();
@@ -349,14 +349,14 @@ fn of_several_keys_under_one_id_the_one_counts_that_has_signed() {
 }
 
 #[test]
-fn a_token_that_names_no_key_is_good_with_any_of_the_providers() {
+fn token_without_a_key_id_is_tried_with_every_key() {
     let (rules, key) = (rules(ISSUER), TestKey::ed("k1"));
     let mut jwk = key.jwk();
     merge(&mut jwk, json!({ "kid": null, "alg": null }));
     let header = json!({ "alg": "EdDSA" });
     let shown = signer(&[jwk]);
     rules.check(&shown, &key.sign(&header, &good()), now()).unwrap();
-    // By a newer key, perhaps: the provider is asked again.
+    // The token may be signed by a newer key; this error triggers a refresh.
     let newer = TestKey::ed("k2").sign(&header, &good());
     assert_eq!(rules.check(&shown, &newer, now()).unwrap_err().error, TokenError::UnknownKey);
 }

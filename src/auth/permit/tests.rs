@@ -5,14 +5,14 @@ use super::*;
 const DEVICE: DeviceId = DeviceId::from_bytes([1; 16]);
 const OTHER: DeviceId = DeviceId::from_bytes([2; 16]);
 fn caller(actor: Actor) -> Caller {
-    Caller::proven(actor, Timestamp::from_millis(u64::MAX), "01")
+    Caller::authenticated(actor, Timestamp::from_millis(u64::MAX), "01")
 }
 
 fn alice() -> Caller {
     caller(Actor::Operator("alice".parse().unwrap()))
 }
 
-/// What a caller may do, by name.
+/// Returns the names of the operations that a caller may perform.
 fn allowed(caller: &Caller, roles: &[Role]) -> Vec<&'static str> {
     let roles = roles.iter().copied().collect();
     let may =
@@ -20,7 +20,7 @@ fn allowed(caller: &Caller, roles: &[Role]) -> Vec<&'static str> {
     Operation::ALL.iter().filter(may).map(|operation| operation.name()).collect()
 }
 
-/// What an administrator may do.
+/// The operations that an administrator may perform.
 const ADMINISTRATOR: [&str; 50] = [
     "ListNamesakes",
     "JoinDevice",
@@ -75,7 +75,7 @@ const ADMINISTRATOR: [&str; 50] = [
 ];
 
 #[test]
-fn each_role_may_do_its_own_and_nothing_else() {
+fn each_role_permits_exactly_its_operations() {
     let common = ["ListReasons", "GetStatus", "GetSealStatus", "GiveShare", "GetDisclosureStatus"];
     let expect = |roles: &[Role], own: &[&str]| {
         let mut expected: Vec<&str> = own.iter().chain(&common).copied().collect();
@@ -118,24 +118,25 @@ fn each_role_may_do_its_own_and_nothing_else() {
 }
 
 #[test]
-fn an_operator_without_a_grant_may_only_make_a_cluster() {
+fn operator_without_a_grant_may_only_initialise_the_cluster() {
     assert_eq!(allowed(&alice(), &[]), ["InitCluster"]);
     let denied = authorize(&alice(), (Operation::GetStatus, None), &BTreeSet::new()).unwrap_err();
     assert_eq!(denied.reason, "ROLE_MISSING");
 }
 
 #[test]
-fn who_imports_keys_escrows_for_any_device_and_sees_nothing() {
+fn data_migration_role_escrows_for_any_device_and_reads_nothing() {
     let expected = ["GetEscrowKey", "EscrowRecoveryKey", "ImportKeys", "InitCluster"];
     assert_eq!(allowed(&alice(), &[Role::DataMigration]), expected);
     let roles = BTreeSet::from([Role::DataMigration]);
     let report = (Operation::ReportCompliance, Some(DEVICE));
     assert_eq!(authorize(&alice(), report, &roles).unwrap_err().reason, "NOT_AN_AGENT");
-    // Not by an access token: a key remembers who imported it by the name in a certificate.
+    // Importing with an access token is refused: a key records its importer by the name in a
+    // certificate.
     let Ok(Actor::Oidc(subject)) = "oidc/https://idp.example/realm#alice".parse() else { panic!() };
-    let person = Caller::by_token(subject, Timestamp::from_millis(u64::MAX), roles.clone(), None);
-    for asked in [(Operation::GetEscrowKey, None), (Operation::EscrowRecoveryKey, Some(DEVICE))] {
-        assert_eq!(authorize(&person, asked, &roles).unwrap_err().reason, "NOT_AN_AGENT");
+    let person = Caller::from_token(subject, Timestamp::from_millis(u64::MAX), roles.clone(), None);
+    for request in [(Operation::GetEscrowKey, None), (Operation::EscrowRecoveryKey, Some(DEVICE))] {
+        assert_eq!(authorize(&person, request, &roles).unwrap_err().reason, "NOT_AN_AGENT");
     }
 }
 
@@ -151,10 +152,10 @@ fn an_agent_acts_for_its_own_device_only_whatever_is_granted() {
     let agent = caller(Actor::Agent(DEVICE));
     assert_eq!(allowed(&agent, &[]), expected);
     assert_eq!(allowed(&agent, &Role::ALL), expected, "roles are for operators");
-    for asked in
+    for request in
         [(Operation::EscrowRecoveryKey, Some(OTHER)), (Operation::ReportCompliance, Some(OTHER))]
     {
-        let denied = authorize(&agent, asked, &BTreeSet::new()).unwrap_err();
+        let denied = authorize(&agent, request, &BTreeSet::new()).unwrap_err();
         assert_eq!(denied.reason, "FOREIGN_DEVICE");
     }
 }
@@ -166,13 +167,13 @@ fn a_node_may_do_nothing_on_the_client_port() {
 }
 
 #[test]
-fn a_refusal_says_who_what_and_why() {
+fn denial_names_the_caller_the_operation_and_the_reason() {
     let roles = BTreeSet::from([Role::ReportReader]);
     let denied = authorize(&alice(), (Operation::DiscloseKey, None), &roles).unwrap_err();
     assert_eq!(denied.reason, "ROLE_MISSING");
     assert_eq!(
         denied.to_string(),
-        "operator/alice may not have recovery keys shown: it takes the role help-desk or advanced-help-desk"
+        "operator/alice may not disclose recovery keys: this requires the role help-desk or advanced-help-desk"
     );
     let agent = caller(Actor::Agent(DEVICE));
     let denied = authorize(&agent, (Operation::DiscloseKey, None), &roles).unwrap_err();
@@ -180,7 +181,7 @@ fn a_refusal_says_who_what_and_why() {
     let denied =
         authorize(&alice(), (Operation::EscrowRecoveryKey, Some(DEVICE)), &roles).unwrap_err();
     assert_eq!(denied.reason, "ROLE_MISSING");
-    assert!(denied.to_string().ends_with("it takes the role data-migration"), "{denied}");
+    assert!(denied.to_string().ends_with("this requires the role data-migration"), "{denied}");
     let report = (Operation::ReportCompliance, Some(DEVICE));
     let denied = authorize(&alice(), report, &roles).unwrap_err();
     assert_eq!(denied.reason, "NOT_AN_AGENT");

@@ -1,13 +1,13 @@
-//! Keeps signed checkpoints of the audit chain, and verifies an export against them without any server.
+//! Saves signed checkpoints of the audit log, and verifies an export against them offline.
 
 use std::io::BufReader;
 use std::path::{Path, PathBuf};
 
 use holdfast_client::Client;
-use holdfast_client::console::Done;
-use holdfast_client::console::{CliError, Exit, Sheet, Show, time};
+use holdfast_client::console::CommandResult;
+use holdfast_client::console::{CliError, Exit, Show, TextOutput, time};
 use holdfast_client::evidence::{
-    Anchor, Checkpoint, EvidenceError, ReceiptWanted, VerifiedExport, verify_export,
+    Anchor, Checkpoint, EvidenceError, ReceiptExpectations, VerifiedExport, verify_export,
 };
 use holdfast_core::clock::{Clock as _, SystemClock};
 use holdfast_core::domain::AuditPosition;
@@ -17,30 +17,36 @@ use crate::Context;
 use crate::out_file::OutFile;
 use crate::receipt::{failed, open, pinned_ca, read_receipt};
 
-/// What to hold an exported file against.
+/// Arguments of `holdfast audit verify`.
 #[derive(Debug, clap::Args)]
 pub struct VerifyArgs {
-    /// File that `audit export` made: it is verified without any server. Without a file the servers' chain is
+    /// File from `audit export` to verify offline
+    ///
+    /// Without a file, the audit log on the servers is verified.
     #[arg(value_name = "FILE")]
     pub(super) file: Option<PathBuf>,
-    /// File with signed checkpoints that the chain must contain, one on each line; may be given several times
+    /// File of signed checkpoints that the chain must contain (repeatable)
+    ///
+    /// The file holds one checkpoint per line.
     #[arg(long, value_name = "FILE", requires = "file")]
     checkpoint: Vec<PathBuf>,
-    /// Receipt whose audit record the chain must contain; may be given several times
+    /// Receipt whose audit record the chain must contain (repeatable)
     #[arg(long, value_name = "FILE", requires = "file")]
     receipt: Vec<PathBuf>,
-    /// The chain must contain this record: its number and its hash, as a receipt or an earlier `head` gave them
+    /// Require the chain to contain a record with this number and hash
+    ///
+    /// Take both from a receipt or from an earlier `holdfast audit head`.
     #[arg(long, value_name = "NUMBER:HASH")]
     pub(super) known: Option<String>,
 }
 
-/// Gets a signed checkpoint and keeps it in a file.
+/// Fetches a signed checkpoint and writes it to `out`.
 pub(super) async fn checkpoint(
     context: &Context,
     client: &Client,
     out: &Path,
     stale: bool,
-) -> Done {
+) -> CommandResult {
     let file = OutFile::create(out)?;
     let checkpoint = client.audit_checkpoint(stale).await?;
     let line = checkpoint.to_line();
@@ -50,13 +56,13 @@ pub(super) async fn checkpoint(
     Ok(Exit::Ok)
 }
 
-/// Verifies an export against all that is known from elsewhere.
+/// Verifies an export against all given checkpoints, receipts and known records.
 pub(super) fn verify(
     context: &Context,
     path: &Path,
     args: &VerifyArgs,
     known: Option<(u64, [u8; 32])>,
-) -> Done {
+) -> CommandResult {
     let now = SystemClock.now();
     let mut anchors = Vec::new();
     if !args.checkpoint.is_empty() || !args.receipt.is_empty() {
@@ -68,8 +74,8 @@ pub(super) fn verify(
             anchors.extend(checkpoints.iter().map(Anchor::from));
         }
         for path in &args.receipt {
-            let wanted = ReceiptWanted::default();
-            let verified = read_receipt(path, ca.clone(), &wanted, now)?;
+            let expected = ReceiptExpectations::default();
+            let verified = read_receipt(path, ca.clone(), &expected, now)?;
             anchors.push(Anchor::from(&verified.receipt));
         }
     }
@@ -80,10 +86,10 @@ pub(super) fn verify(
     }
     let verified = verify_export(BufReader::new(open(path)?), &anchors);
     let verified = verified.map_err(|error| match error {
-        // No sign of tampering, and no proof that there was none.
-        EvidenceError::Earlier { .. } | EvidenceError::Part { .. } => {
+        // These errors are not evidence of tampering, but they do not rule it out either.
+        EvidenceError::PossiblyTruncated { .. } | EvidenceError::PartialExport { .. } => {
             let what = format!("the audit export may be incomplete: {}: {error}", path.display());
-            CliError::new(Exit::Partial, what).because("EXPORT_ENDS_EARLIER")
+            CliError::new(Exit::Partial, what).with_reason("EXPORT_ENDS_EARLIER")
         }
         error => failed(path, "the audit export doesn't verify", &error),
     })?;
@@ -91,7 +97,7 @@ pub(super) fn verify(
     Ok(Exit::Ok)
 }
 
-/// A checkpoint that was kept.
+/// Output of `holdfast audit checkpoint`.
 #[derive(Debug, Serialize)]
 struct CheckpointView {
     cluster_id: String,
@@ -104,7 +110,7 @@ struct CheckpointView {
 
 impl From<&Checkpoint> for CheckpointView {
     fn from(checkpoint: &Checkpoint) -> Self {
-        let facts = &checkpoint.facts;
+        let facts = &checkpoint.fields;
         Self {
             cluster_id: checkpoint.cluster.to_string(),
             sequence: facts.head.sequence,
@@ -117,8 +123,8 @@ impl From<&Checkpoint> for CheckpointView {
 }
 
 impl Show for CheckpointView {
-    fn sheet(&self) -> Sheet {
-        Sheet::new().facts([
+    fn text_output(&self) -> TextOutput {
+        TextOutput::new().key_values([
             ("record", self.sequence.to_string()),
             ("hash", self.hash.clone()),
             ("log index", self.index.to_string()),
@@ -128,7 +134,7 @@ impl Show for CheckpointView {
     }
 }
 
-/// An export that holds.
+/// The result of successfully verifying an exported file.
 #[derive(Debug, Serialize)]
 struct FileView {
     verified: bool,
@@ -157,15 +163,15 @@ impl From<&VerifiedExport> for FileView {
 }
 
 impl Show for FileView {
-    fn sheet(&self) -> Sheet {
+    fn text_output(&self) -> TextOutput {
         let Self { first, last, records, head_hash, anchors, known_to, .. } = self;
-        let held =
+        let summary =
             format!("the chain holds: {records} records, {first} to {last}, head {head_hash}");
-        let shown = match anchors {
+        let coverage = match anchors {
             0 => "nothing proves that its end was not cut off, or that all of it was not forged: give --checkpoint".to_owned(),
             _ if known_to == last => format!("all of it matches what was signed or is known elsewhere ({anchors} times)"),
             _ => format!("up to record {known_to} it matches what was signed or is known elsewhere; for the rest only the hash chain was checked"),
         };
-        Sheet::new().line(held).line(shown)
+        TextOutput::new().line(summary).line(coverage)
     }
 }

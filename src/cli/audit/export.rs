@@ -1,14 +1,15 @@
-//! Exports the audit chain into a file. An export that was interrupted can be continued.
+//! Exports the audit log to a file. An interrupted export can be resumed.
 
 use std::fs::{File, OpenOptions};
 use std::io::{BufReader, BufWriter, Seek as _, SeekFrom};
 use std::os::unix::fs::OpenOptionsExt as _;
 use std::path::{Path, PathBuf};
 
-use holdfast_client::console::Done;
-use holdfast_client::console::{CliError, Exit, Sheet, Show};
+use holdfast_client::console::CommandResult;
+use holdfast_client::console::{CliError, Exit, Show, TextOutput};
 use holdfast_client::evidence::{
-    EvidenceError, ExportHead, ExportWriter, Resumable, VerifiedExport, resumable, verify_export,
+    EvidenceError, ExportHead, ExportWriter, ResumableExport, VerifiedExport, resumable,
+    verify_export,
 };
 use holdfast_client::{AuditFilter, Client};
 use holdfast_core::clock::{Clock as _, SystemClock};
@@ -20,16 +21,19 @@ use crate::Context;
 use crate::out_file::{refuse_existing, sync_directory};
 use crate::receipt::failed;
 
-/// What to export, and where to.
+/// Arguments of `holdfast audit export`.
 #[derive(Debug, clap::Args)]
 pub struct ExportArgs {
-    /// File to make (must not exist); until it is complete it is called FILE.part, and the same command goes on with that
+    /// Output file (must not exist)
+    ///
+    /// The file is named FILE.part until it is complete. Run the same command again to resume an
+    /// interrupted export.
     #[arg(long, value_name = "FILE")]
     out: PathBuf,
-    /// First record
+    /// Start at this sequence number
     #[arg(long, default_value_t = 1, value_parser = clap::value_parser!(u64).range(1..), conflicts_with = "since")]
     from: u64,
-    /// Last record, itself included; 0 for the newest
+    /// End at this sequence number (inclusive); 0 means the newest record
     #[arg(long, default_value_t = 0, conflicts_with = "until")]
     to: u64,
     #[command(flatten)]
@@ -37,7 +41,9 @@ pub struct ExportArgs {
 }
 
 impl ExportArgs {
-    /// Numbers of the first and the last record. An export is a part of the chain without gaps, and times never go back in it.
+    /// Returns the sequence numbers of the first and the last record to export. Time bounds can be
+    /// converted to sequence numbers because an export is a contiguous part of the audit log, whose
+    /// timestamps never decrease.
     async fn range(&self, client: &Client, newest: u64) -> Result<(u64, u64), CliError> {
         let [since_ms, until_ms] = self.times.millis();
         let first = match since_ms {
@@ -53,20 +59,20 @@ impl ExportArgs {
     }
 }
 
-/// Exports the chain into a file, which has its name once it is complete.
-pub(super) async fn export(context: &Context, client: &Client, args: &ExportArgs) -> Done {
+/// Exports the audit log to a file, which gets its final name only when it is complete.
+pub(super) async fn export(context: &Context, client: &Client, args: &ExportArgs) -> CommandResult {
     refuse_existing(&args.out)?;
     let checkpoint = client.audit_checkpoint(false).await?;
-    let part = Part::open(&args.out)?;
-    let left = part.left()?;
+    let part = PartialExport::open(&args.out)?;
+    let left = part.resume_state()?;
     let mut head =
-        ExportHead::new(checkpoint.cluster, checkpoint.facts.head, SystemClock.now().as_millis());
+        ExportHead::new(checkpoint.cluster, checkpoint.fields.head, SystemClock.now().as_millis());
     (head.first, head.last) = args.range(client, head.head_sequence).await?;
     let bounded = args.to != 0 || head.last < head.head_sequence;
     let view = match left {
         Some(left) => {
             part.expect_same(&left.head, &head, bounded)?;
-            context.printer.progress(format!("going on with {}", part.path.display()));
+            context.printer.progress(format!("resuming {}", part.path.display()));
             let complete = left.complete;
             part.file.set_len(left.length).map_err(|error| part.error(&error))?;
             (&part.file).seek(SeekFrom::End(0)).map_err(|error| part.error(&error))?;
@@ -97,21 +103,22 @@ pub(super) async fn export(context: &Context, client: &Client, args: &ExportArgs
     Ok(Exit::Ok)
 }
 
-fn verify_complete(part: &Part) -> Result<VerifiedExport, CliError> {
+fn verify_complete(part: &PartialExport) -> Result<VerifiedExport, CliError> {
     (&part.file).seek(SeekFrom::Start(0)).map_err(|error| part.error(&error))?;
     verify_export(BufReader::new(&part.file), &[]).map_err(|error| part.unusable(&error))
 }
 
-/// Copies records into the file. Without a writer it begins one, once it knows what comes before the first record.
+/// Copies records into the file. If `writer` is `None`, creates one as soon as the hash preceding
+/// the first record is known.
 async fn copy<'a>(
     client: &Client,
-    part: &'a Part,
+    part: &'a PartialExport,
     head: ExportHead,
     mut writer: Option<ExportWriter<BufWriter<&'a File>>>,
     out: &Path,
 ) -> Result<ExportedView, CliError> {
     let again = |mut error: CliError| {
-        error.add(format!("run it again to go on with {}", part.path.display()));
+        error.add_advice(format!("run the command again to resume {}", part.path.display()));
         error
     };
     let broken = |error: EvidenceError| failed(&part.path, "the export is not complete", &error);
@@ -132,7 +139,7 @@ async fn copy<'a>(
                         writer.insert(ExportWriter::begin(file, head).map_err(broken)?)
                     }
                 };
-                writer.take(record).map_err(broken)?;
+                writer.write_record(record).map_err(broken)?;
             }
         }
     }
@@ -147,14 +154,14 @@ fn previous_hash(bytes: &[u8]) -> Result<[u8; 32], CliError> {
     bytes.try_into().map_err(|_| CliError::failed("the server's previous_hash has not 32 bytes"))
 }
 
-/// The file as long as it is not complete.
-struct Part {
+/// The `.part` file that holds an export until it is complete.
+struct PartialExport {
     path: PathBuf,
     file: File,
 }
 
-impl Part {
-    /// Opens or makes it. Nobody else may be writing it.
+impl PartialExport {
+    /// Opens or creates the file and locks it. Fails if another process is writing it.
     fn open(out: &Path) -> Result<Self, CliError> {
         let mut path = out.as_os_str().to_owned();
         path.push(".part");
@@ -173,8 +180,9 @@ impl Part {
         }
     }
 
-    /// What an interrupted export has left in it; `None` if not even a header.
-    fn left(&self) -> Result<Option<Resumable>, CliError> {
+    /// Returns the state left by an interrupted export, or `None` if the file has no complete
+    /// header.
+    fn resume_state(&self) -> Result<Option<ResumableExport>, CliError> {
         let empty = self.file.metadata().map_err(|error| self.error(&error))?.len() == 0;
         if empty {
             return Ok(None);
@@ -182,7 +190,7 @@ impl Part {
         match resumable(BufReader::new(&self.file)) {
             Ok(left) => Ok(Some(left)),
             Err(EvidenceError::Line { line: 1, source })
-                if matches!(*source, EvidenceError::CutLine) =>
+                if matches!(*source, EvidenceError::TruncatedLine) =>
             {
                 Ok(None)
             }
@@ -192,17 +200,17 @@ impl Part {
 
     fn unusable(&self, error: &EvidenceError) -> CliError {
         let mut error = failed(&self.path, "the unfinished export can't be continued", error);
-        error.add("check it, then remove it".to_owned());
+        error.add_advice("check it, then remove it".to_owned());
         error
     }
 
     fn expect_same(
         &self,
         left: &ExportHead,
-        wanted: &ExportHead,
+        requested: &ExportHead,
         bounded: bool,
     ) -> Result<(), CliError> {
-        if is_same(left, wanted, bounded) {
+        if is_same_export(left, requested, bounded) {
             return Ok(());
         }
         let (path, cluster) = (self.path.display(), left.cluster_id);
@@ -215,7 +223,7 @@ impl Part {
         ))
     }
 
-    /// Makes it durable and gives it its name, which nobody may have taken.
+    /// Syncs the file and gives it its final name, which must not exist.
     fn publish(self, out: &Path) -> Result<(), CliError> {
         self.file.sync_all().map_err(|error| self.error(&error))?;
         let named = |error: std::io::Error| CliError::failed(format!("{}: {error}", out.display()));
@@ -233,11 +241,12 @@ impl Part {
     }
 }
 
-/// Whether what is left is of the export that is wanted. Without a bound that one goes to the newest record, which was another one
-/// when the other began; but it was the newest.
-fn is_same(left: &ExportHead, wanted: &ExportHead, bounded: bool) -> bool {
-    let last = if bounded { wanted.last } else { left.head_sequence };
-    left.cluster_id == wanted.cluster_id && left.first == wanted.first && left.last == last
+/// Returns true if the partial file `resume_state` belongs to the requested export. An unbounded export
+/// runs to the newest record, which may have changed since. In that case the partial export must
+/// end at the record that was the newest when it started.
+fn is_same_export(left: &ExportHead, requested: &ExportHead, bounded: bool) -> bool {
+    let last = if bounded { requested.last } else { left.head_sequence };
+    left.cluster_id == requested.cluster_id && left.first == requested.first && left.last == last
 }
 
 /// A finished export.
@@ -265,9 +274,9 @@ impl ExportedView {
 }
 
 impl Show for ExportedView {
-    fn sheet(&self) -> Sheet {
+    fn text_output(&self) -> TextOutput {
         let Self { file, first, last, records, head_hash, .. } = self;
-        Sheet::new().line(format!(
+        TextOutput::new().line(format!(
             "{records} records, {first} to {last}, are in {file}; the last one has the hash {head_hash}"
         ))
     }
@@ -286,14 +295,14 @@ mod tests {
     }
 
     #[test]
-    fn what_an_export_of_the_first_records_left_is_no_beginning_of_one_of_all() {
+    fn partial_bounded_export_cannot_be_resumed_as_full_export() {
         let (all, part) = (of(900, 900), of(100, 900));
-        assert!(is_same(&of(500, 500), &all, false), "the chain has grown since");
-        assert!(!is_same(&part, &all, false));
-        assert!(is_same(&of(100, 500), &part, true));
-        assert!(!is_same(&of(500, 500), &part, true));
+        assert!(is_same_export(&of(500, 500), &all, false), "the chain has grown since");
+        assert!(!is_same_export(&part, &all, false));
+        assert!(is_same_export(&of(100, 500), &part, true));
+        assert!(!is_same_export(&of(500, 500), &part, true));
         let mut later = all.clone();
         later.first = 2;
-        assert!(!is_same(&all, &later, false));
+        assert!(!is_same_export(&all, &later, false));
     }
 }

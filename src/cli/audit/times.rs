@@ -1,21 +1,23 @@
-//! Times as bounds of a listing or an export of the audit chain.
+//! Time bounds for listing or exporting the audit log.
 
-use holdfast_client::console::read_time;
+use holdfast_client::console::parse_time;
 use holdfast_client::{AuditFilter, Client, ClientError};
 
-/// From when to when.
+/// A time range.
 #[derive(Debug, Clone, Copy, clap::Args)]
 pub(crate) struct TimeArgs {
-    /// Only at or after this time: 2026-11-22T08:00:00Z, or a day, which begins at midnight UTC
-    #[arg(long, value_name = "TIME", value_parser = read_time)]
+    /// Include only records at or after this time
+    ///
+    /// Give a timestamp such as 2026-11-22T08:00:00Z, or a date, which means midnight UTC.
+    #[arg(long, value_name = "TIME", value_parser = parse_time)]
     since: Option<jiff::Timestamp>,
-    /// Only before this time, itself excluded
-    #[arg(long, value_name = "TIME", value_parser = read_time)]
+    /// Include only records before this time (exclusive)
+    #[arg(long, value_name = "TIME", value_parser = parse_time)]
     until: Option<jiff::Timestamp>,
 }
 
 impl TimeArgs {
-    /// Both in milliseconds since the Unix epoch; 0 for no bound.
+    /// Returns `[since, until]` in milliseconds since the Unix epoch; 0 means unbounded.
     pub fn millis(self) -> [u64; 2] {
         [self.since, self.until].map(|time| {
             time.map_or(0, |time| u64::try_from(time.as_millisecond()).unwrap_or(0).max(1))
@@ -23,7 +25,8 @@ impl TimeArgs {
     }
 }
 
-/// Number of the first record at or after a time; the one after the newest if there is none.
+/// Returns the sequence number of the first record at or after `since_ms`, or `newest + 1` if there
+/// is none.
 pub(super) async fn first_at(
     client: &Client,
     since_ms: u64,

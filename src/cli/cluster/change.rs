@@ -1,4 +1,4 @@
-//! One change of the members or of who leads, and whether it had been made before.
+//! Applies one membership or leadership change, and detects whether it had already been applied.
 
 use std::time::Duration;
 
@@ -7,52 +7,53 @@ use holdfast_client::{Client, ClientError};
 use holdfast_core::domain::NodeId;
 use holdfast_proto::v1;
 
-/// How often a server that sees no leader is asked again, and after which pause.
-const LOOKS: u32 = 10;
-const LOOKS_EVERY: Duration = Duration::from_millis(300);
+/// Number of retries, and the interval between them, while the responding server sees no leader.
+const MAX_STATUS_RETRIES: u32 = 10;
+const STATUS_RETRY_INTERVAL: Duration = Duration::from_millis(300);
 
-/// How a server stands in the cluster.
+/// A server's membership status in the cluster.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub(super) enum Standing {
+pub(super) enum MemberState {
     Absent,
     Learner,
     Voter,
 }
 
-pub(super) fn standing(status: &v1::GetStatusResponse, id: u64) -> Standing {
+pub(super) fn member_state(status: &v1::GetStatusResponse, id: u64) -> MemberState {
     let is_it = |member: &&v1::MemberStatus| member.node.as_ref().is_some_and(|n| n.node_id == id);
     match status.members.iter().find(is_it) {
-        None => Standing::Absent,
-        Some(member) if member.voter => Standing::Voter,
-        Some(_) => Standing::Learner,
+        None => MemberState::Absent,
+        Some(member) if member.voter => MemberState::Voter,
+        Some(_) => MemberState::Learner,
     }
 }
 
-/// What is to be changed.
+/// A membership or leadership change.
 pub(super) enum Change {
     Add(v1::NodeSpec),
     Promote(u64),
     Remove(u64),
-    /// To the one that is furthest ahead, if nobody is named.
+    /// Transfers leadership. `None` selects the most up-to-date server.
     Transfer(Option<u64>),
 }
 
-/// How far the cluster was before a change.
+/// The cluster's log position and leader before a change.
 ///
-/// Servers answer a change that was made before with the entry that made it then. So do they if an answer was lost and the client has
-/// asked again; only who has looked before the first attempt can tell the two apart. The server that answers may lag behind, and the
-/// leader does not: all are asked.
+/// Servers answer a change that was already applied with the log entry that applied it. They give
+/// the same answer when the client retries after a lost response, so only a status read before the
+/// first attempt can tell the two cases apart. All members are queried, because the responding
+/// server may lag behind while the leader does not.
 #[derive(Debug, PartialEq, Eq)]
-struct Before {
-    /// The last entry in the log of any member.
+struct Baseline {
+    /// The highest last log index of any member.
     last_log_index: u64,
-    /// The leader; 0 if there was none.
+    /// Node id of the leader; 0 if there was none.
     leader: u64,
 }
 
-impl Before {
+impl Baseline {
     fn of(status: &v1::GetStatusResponse) -> Self {
-        let leader = status.members.iter().filter(led_by).max_by_key(|member| member.term);
+        let leader = status.members.iter().filter(is_leader).max_by_key(|member| member.term);
         let leader = leader.and_then(|member| member.node.as_ref()).map(|node| node.node_id);
         Self {
             last_log_index: status.members.iter().map(|m| m.last_log_index).max().unwrap_or(0),
@@ -65,34 +66,35 @@ impl Before {
     }
 }
 
-fn led_by(member: &&v1::MemberStatus) -> bool {
+fn is_leader(member: &&v1::MemberStatus) -> bool {
     member.role() == v1::MemberRole::Leader
 }
 
-/// How the members stand, from a server that sees one of them lead. One that was removed a moment ago doesn't, and knows nothing of what came
-/// since; it soon finds out, and another one is asked. Where there is no leader, the change itself says so.
-async fn seen_with_leader(client: &Client) -> Result<v1::GetStatusResponse, ClientError> {
+/// Returns the cluster status from a server that sees a leader. A server that was just removed sees
+/// none and knows nothing of later changes. It soon learns of its removal, and the client then asks
+/// another server. If there really is no leader, the change itself reports that.
+async fn status_with_leader(client: &Client) -> Result<v1::GetStatusResponse, ClientError> {
     let mut status = client.status(true).await?;
-    for _ in 0..LOOKS {
-        if status.members.iter().any(|member| led_by(&member)) {
+    for _ in 0..MAX_STATUS_RETRIES {
+        if status.members.iter().any(|member| is_leader(&member)) {
             break;
         }
-        tokio::time::sleep(LOOKS_EVERY).await;
+        tokio::time::sleep(STATUS_RETRY_INTERVAL).await;
         status = client.status(true).await?;
     }
     Ok(status)
 }
 
 impl Change {
-    /// Makes it.
-    pub(super) async fn make(self, client: &Client) -> Result<ChangedView, ClientError> {
-        let status = seen_with_leader(client).await?;
-        let before = Before::of(&status);
+    /// Applies the change.
+    pub(super) async fn apply(self, client: &Client) -> Result<ChangedView, ClientError> {
+        let status = status_with_leader(client).await?;
+        let before = Baseline::of(&status);
         let (what, changed) = match self {
             Self::Add(node) => {
                 let id = node.node_id;
                 let entry = client.add_learner(node).await?.position;
-                let what = if standing(&status, id) == Standing::Voter {
+                let what = if member_state(&status, id) == MemberState::Voter {
                     format!("node {id} is a member and has a vote")
                 } else {
                     let next = format!("give it a vote with `holdfast cluster promote {id}`");
@@ -128,8 +130,8 @@ mod tests {
     }
 
     #[test]
-    fn a_server_that_lags_behind_does_not_have_a_change_made_twice() {
-        // Node 1 answers, and knows neither of the new leader nor of its last entries.
+    fn lagging_server_does_not_make_a_repeated_change_look_new() {
+        // Node 1 responds, and knows neither the new leader nor its last entries.
         let status = v1::GetStatusResponse {
             node_id: 1,
             leader_id: 2,
@@ -140,8 +142,8 @@ mod tests {
             ],
             ..Default::default()
         };
-        let before = Before::of(&status);
-        assert_eq!(before, Before { last_log_index: 75, leader: 3 });
+        let before = Baseline::of(&status);
+        assert_eq!(before, Baseline { last_log_index: 75, leader: 3 });
         let entry = |index| Some(v1::LogPosition { term: 5, index });
         assert!(!before.is_before(entry(72)), "it was made before");
         assert!(before.is_before(entry(77)));

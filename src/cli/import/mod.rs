@@ -1,4 +1,4 @@
-//! `holdfast import`: recovery keys out of other systems.
+//! `holdfast import`: imports recovery keys from other systems.
 
 mod sources;
 
@@ -6,61 +6,65 @@ use std::collections::BTreeMap;
 use std::sync::Arc;
 
 use futures::{StreamExt as _, TryStreamExt as _, stream};
-use holdfast_client::console::Done;
-use holdfast_client::console::{CliError, Exit, Sheet, Show};
+use holdfast_client::console::CommandResult;
+use holdfast_client::console::{CliError, Exit, Show, TextOutput};
 use holdfast_client::{Client, ImportOutcome, NewImport};
 use holdfast_core::domain::{DeviceId, ProtectorId, Text, limits};
-use holdfast_import::{Computer, Found, Shortfall};
+use holdfast_import::{Computer, FoundKey, IncompleteSource};
 use serde::Serialize;
 use zeroize::Zeroizing;
 
 use crate::Context;
 use sources::Sources;
 
-/// Requests on their way.
+/// Number of concurrent import requests.
 const IN_FLIGHT: usize = 4;
-/// Keys in each. A server takes its time with them while agents write, and all have to be answered before their deadline.
-const PART: usize = limits::IMPORTED_KEYS / 4;
-/// Largest key package that is taken, in bytes: sealed it has to fit its limit.
-const PACKAGE_BYTES: usize = 60 * 1024;
-/// Most keys without an id that one computer may have.
-const COMPUTER_KEYS: u32 = 1000;
-/// Lines of a list that a person sees; JSON has them all.
-const SHOWN: usize = 20;
+/// Number of keys per request. A server processes imports slowly while agents are writing, and all
+/// concurrent requests must be answered before their deadline.
+const BATCH_SIZE: usize = limits::MAX_IMPORTED_KEYS / 4;
+/// Maximum size of a key package in bytes, chosen so that the encrypted package fits its limit.
+const MAX_PACKAGE_BYTES: usize = 60 * 1024;
+/// Maximum number of keys without an id per computer.
+const MAX_KEYS_WITHOUT_ID: u32 = 1000;
+/// Maximum number of lines per list in the text output. JSON output is complete.
+const MAX_LISTED_LINES: usize = 20;
 
-/// Where from, and what to do.
+/// Arguments of `holdfast import`.
 #[derive(Debug, clap::Args)]
 pub struct ImportArgs {
     #[command(flatten)]
     sources: Sources,
-    /// Import them. Without this it is only said what would become of them
+    /// Import the keys; without this flag, only show what would happen
     #[arg(long)]
     yes: bool,
-    /// List the keys that the files have and the servers don't; exit code 6 if there are any, and otherwise 7 if a key is refused. An incomplete source always gives 7
+    /// List the keys that are in the sources but not on the servers
+    ///
+    /// The exit code is 6 if there are any, and otherwise 7 if a key is refused. An incomplete
+    /// source always gives 7.
     #[arg(long, conflicts_with = "yes")]
     compare: bool,
 }
 
-/// What became of the keys of all sources.
+/// The import result for the keys of all sources.
 #[derive(Debug, Default, Serialize)]
 struct ImportView {
-    /// Whether nothing was changed.
+    /// True if nothing was changed.
     dry_run: bool,
-    /// Keys that were read, each once.
+    /// Number of distinct keys that were read.
     keys: usize,
     computers: usize,
     taken: usize,
     known: usize,
     repaired: Vec<RepairedView>,
     refused: Vec<RefusedView>,
-    /// Keys whose source has no id: they are found by their computer only.
+    /// Keys that have no id in their source. They can be found only by their computer.
     without_id: Vec<WithoutIdView>,
     /// Computers without any key in the sources.
     without_key: Vec<String>,
-    /// Signs that a source has more than it gave.
+    /// Signs that a source holds more keys than it returned.
     short: Vec<ShortView>,
     notes: Vec<String>,
-    /// Keys that the servers don't have; only to compare.
+    /// Keys that the servers do not have. Present only with `--compare`.
     #[serde(skip_serializing_if = "Option::is_none")]
     missing: Option<Vec<MissingView>>,
 }
@@ -101,9 +105,10 @@ struct MissingView {
 }
 
 impl ImportView {
-    /// How many keys were refused for each cause, the most frequent first; nothing where each refusal is shown.
+    /// Returns the number of refused keys for each cause, most frequent first. Empty if every
+    /// refusal is listed individually.
     fn causes(&self) -> Vec<String> {
-        if self.refused.len() <= SHOWN {
+        if self.refused.len() <= MAX_LISTED_LINES {
             return Vec::new();
         }
         let mut counts: BTreeMap<&str, usize> = BTreeMap::new();
@@ -121,9 +126,9 @@ impl ImportView {
 }
 
 impl Show for ImportView {
-    fn sheet(&self) -> Sheet {
+    fn text_output(&self) -> TextOutput {
         let taken = if self.dry_run { "new" } else { "imported" };
-        let mut sheet = Sheet::new().facts([
+        let mut sheet = TextOutput::new().key_values([
             ("keys read", self.keys.to_string()),
             (taken, self.taken.to_string()),
             ("there already", self.known.to_string()),
@@ -165,10 +170,10 @@ impl Show for ImportView {
             without.collect(),
             notes.collect(),
         ] {
-            for line in lines.iter().take(SHOWN) {
+            for line in lines.iter().take(MAX_LISTED_LINES) {
                 sheet = sheet.line(line);
             }
-            if let Some(more) = lines.len().checked_sub(SHOWN).filter(|more| *more > 0) {
+            if let Some(more) = lines.len().checked_sub(MAX_LISTED_LINES).filter(|more| *more > 0) {
                 sheet = sheet.line(format!("  and {more} more (--output json lists all)"));
             }
         }
@@ -185,36 +190,41 @@ impl Show for ImportView {
     }
 }
 
-pub async fn run(context: &Context, args: ImportArgs) -> Done {
-    let mut harvest = args.sources.read(context.printer).await?;
-    holdfast_import::merge(&mut harvest);
+pub async fn run(context: &Context, args: ImportArgs) -> CommandResult {
+    let mut imported = args.sources.read(context.printer).await?;
+    holdfast_import::merge(&mut imported);
     let dry_run = !args.yes;
-    let without_key = holdfast_import::without_key(&harvest).into_iter().map(named).collect();
-    let repaired = harvest.keys.iter().filter_map(|found| {
+    let without_key =
+        holdfast_import::computers_without_key(&imported).into_iter().map(qualified_name).collect();
+    let repaired = imported.keys.iter().filter_map(|found| {
         let what = found.repaired?;
-        let (place, computer) = (found.place.to_string(), found.computer.name.clone());
+        let (place, computer) = (found.location.to_string(), found.computer.name.clone());
         Some(RepairedView { place, computer, protector_id: found.protector, what })
     });
     let mut view = ImportView {
         dry_run,
-        keys: harvest.keys.len(),
-        computers: harvest.computers.len(),
+        keys: imported.keys.len(),
+        computers: imported.computers.len(),
         repaired: repaired.collect(),
         without_key,
-        notes: harvest.notes,
+        notes: imported.notes,
         missing: args.compare.then(Vec::new),
         ..ImportView::default()
     };
-    view.refused.extend(harvest.refused.into_iter().map(|refused| RefusedView {
-        place: refused.place.to_string(),
+    view.refused.extend(imported.refused.into_iter().map(|refused| RefusedView {
+        place: refused.location.to_string(),
         computer: refused.computer,
         protector_id: refused.protector,
-        why: refused.why,
+        why: refused.reason,
     }));
-    view.short.extend(harvest.short.into_iter().map(|Shortfall { source, what, wanted }| {
-        ShortView { source: source.to_string(), what, wanted }
-    }));
-    send(context, harvest.keys, dry_run, &mut view).await?;
+    view.short.extend(imported.incomplete.into_iter().map(
+        |IncompleteSource { source, symptom: what, remedy: wanted }| ShortView {
+            source: source.to_string(),
+            what,
+            wanted,
+        },
+    ));
+    send(context, imported.keys, dry_run, &mut view).await?;
     context.printer.print(&view)?;
     Ok(match &view.missing {
         _ if !view.short.is_empty() => Exit::Partial,
@@ -224,24 +234,24 @@ pub async fn run(context: &Context, args: ImportArgs) -> Done {
     })
 }
 
-/// Sends all keys, and counts what becomes of them.
+/// Sends all keys and records their outcomes in `view`.
 async fn send(
     context: &Context,
-    keys: Vec<Found>,
+    keys: Vec<FoundKey>,
     dry_run: bool,
     view: &mut ImportView,
 ) -> Result<(), CliError> {
     let client = context.connection.client()?;
     let mut parts = vec![Vec::new()];
     for found in keys {
-        let (place, computer) = (found.place.to_string(), found.computer.name.clone());
+        let (place, computer) = (found.location.to_string(), found.computer.name.clone());
         let protector_id = found.protector;
-        match Item::new(found, &mut view.notes) {
+        match PendingKey::new(found, &mut view.notes) {
             Ok(item) => {
                 if protector_id.is_none() {
                     view.without_id.push(WithoutIdView { place, computer });
                 }
-                if parts.last().is_none_or(|part| part.len() >= PART) {
+                if parts.last().is_none_or(|part| part.len() >= BATCH_SIZE) {
                     parts.push(Vec::new());
                 }
                 if let Some(part) = parts.last_mut() {
@@ -252,10 +262,10 @@ async fn send(
         }
     }
     let (all, mut done) = (parts.iter().map(Vec::len).sum(), 0);
-    let parts = stream::iter(parts).map(|part| send_part(&client, part, dry_run));
+    let parts = stream::iter(parts).map(|part| send_batch(&client, part, dry_run));
     let mut parts = parts.buffer_unordered(IN_FLIGHT);
     while let Some(sent) = parts.try_next().await? {
-        context.printer.bar((done, done + sent.len()), all, "keys");
+        context.printer.progress_bar((done, done + sent.len()), all, "keys");
         done += sent.len();
         sent.into_iter().for_each(|sent| view.count(sent));
     }
@@ -263,8 +273,8 @@ async fn send(
 }
 
 impl ImportView {
-    fn count(&mut self, sent: Sent) {
-        let Sent { place, computer, protector, outcome } = sent;
+    fn count(&mut self, sent: SentKey) {
+        let SentKey { location: place, computer, protector, outcome } = sent;
         match outcome {
             ImportOutcome::Taken => {
                 self.taken += 1;
@@ -285,34 +295,35 @@ impl ImportView {
     }
 }
 
-/// A key that was sent.
-struct Sent {
-    place: String,
+/// A key that was sent, and its outcome.
+struct SentKey {
+    location: String,
     computer: String,
     protector: ProtectorId,
     outcome: ImportOutcome,
 }
 
-/// A key to be sent.
-struct Item {
-    place: String,
+/// A key that is ready to be sent.
+struct PendingKey {
+    location: String,
     key: NewImport,
-    /// Which of its computer's keys without an id it is taken for, from 1; 0 if it has an id.
+    /// The key's assumed position, from 1, among its computer's keys without an id; 0 if it has an
+    /// id.
     number: u32,
 }
 
-impl Item {
-    fn new(found: Found, notes: &mut Vec<String>) -> Result<Self, String> {
-        let host_name = named(&found.computer);
+impl PendingKey {
+    fn new(found: FoundKey, notes: &mut Vec<String>) -> Result<Self, String> {
+        let host_name = qualified_name(&found.computer);
         let number = u32::from(found.protector.is_none());
         if number > 0 && host_name.is_empty() {
             return Err("has neither an id nor a computer: nobody would find it".to_owned());
         }
-        let protector = found.protector.unwrap_or_else(|| made_up(&host_name, number));
-        // Nobody knows whose it is: then it is alone.
+        let protector = found.protector.unwrap_or_else(|| derive_key_id(&host_name, number));
+        // A key without a known computer gets a device of its own.
         let known_as = if host_name.is_empty() { protector.to_string() } else { host_name.clone() };
-        let place = found.place.to_string();
-        let fits = |package: &Zeroizing<Vec<u8>>| (1..=PACKAGE_BYTES).contains(&package.len());
+        let place = found.location.to_string();
+        let fits = |package: &Zeroizing<Vec<u8>>| (1..=MAX_PACKAGE_BYTES).contains(&package.len());
         let package = found.package.filter(|package| {
             if !fits(package) {
                 notes.push(format!("{place}: the key package is empty or too large, and left out"));
@@ -329,28 +340,30 @@ impl Item {
             created: found.created.unwrap_or_default(),
             disclosed: found.disclosed,
         };
-        Ok(Self { place, key, number })
+        Ok(Self { location: place, key, number })
     }
 }
 
-/// The id of a key whose source has none: it follows from its computer, and a number. Not from the domain, which the next import may know or not.
-fn made_up(host_name: &str, number: u32) -> ProtectorId {
+/// Derives an id for a key that has none, from its computer's name and a number. The domain is left
+/// out, because a later import may or may not know it.
+fn derive_key_id(host_name: &str, number: u32) -> ProtectorId {
     let name = host_name.split_once('.').map_or(host_name, |(name, _)| name);
     ProtectorId::new(DeviceId::of_name(&format!("{name}/{number}")).uuid())
 }
 
-/// Sends keys. One without an id is the first of its computer that is not another one there.
-async fn send_part(
+/// Sends a batch of keys. A key without an id gets the first derived id of its computer that does
+/// not already hold a different key.
+async fn send_batch(
     client: &Client,
-    mut part: Vec<Item>,
+    mut part: Vec<PendingKey>,
     dry_run: bool,
-) -> Result<Vec<Sent>, CliError> {
+) -> Result<Vec<SentKey>, CliError> {
     let mut sent = Vec::with_capacity(part.len());
     while !part.is_empty() {
         let mut keys = Vec::with_capacity(part.len());
         let about: Vec<_> = part
             .drain(..)
-            .map(|Item { place, key, number }| {
+            .map(|PendingKey { location: place, key, number }| {
                 keys.push(key);
                 (place, number)
             })
@@ -361,21 +374,21 @@ async fn send_part(
             CliError::failed("the outcome of some keys is unknown: run the import again")
         })?;
         for (((place, number), mut key), outcome) in about.into_iter().zip(keys).zip(outcomes) {
-            if outcome == ImportOutcome::Different && (1..COMPUTER_KEYS).contains(&number) {
+            if outcome == ImportOutcome::Different && (1..MAX_KEYS_WITHOUT_ID).contains(&number) {
                 let number = number + 1;
-                key.protector = made_up(key.host_name.as_str(), number);
-                part.push(Item { place, key, number });
+                key.protector = derive_key_id(key.host_name.as_str(), number);
+                part.push(PendingKey { location: place, key, number });
             } else {
                 let (computer, protector) = (key.host_name.to_string(), key.protector);
-                sent.push(Sent { place, computer, protector, outcome });
+                sent.push(SentKey { location: place, computer, protector, outcome });
             }
         }
     }
     Ok(sent)
 }
 
-/// A computer as agents name theirs: with the domain behind the name.
-fn named(computer: &Computer) -> String {
+/// Returns the computer's host name as agents report it, with the domain appended.
+fn qualified_name(computer: &Computer) -> String {
     match computer.domain.as_str() {
         _ if computer.name.is_empty() => String::new(),
         "" => computer.name.clone(),

@@ -1,4 +1,4 @@
-//! Where keys are imported from: files, and systems that are asked over the network.
+//! The sources of an import: files, and systems that are queried over the network.
 
 use std::fs::File;
 use std::path::{Path, PathBuf};
@@ -10,64 +10,79 @@ use holdfast_core::crypto::read_pem_certificates;
 use holdfast_core::domain::Fingerprint;
 use holdfast_core::fs::text;
 use holdfast_core::tls::{Connector, provider_config};
-use holdfast_import::live::graph::{self, Entra};
+use holdfast_import::live::graph::{self, EntraConfig};
 use holdfast_import::live::ldap::{self, Trust};
 use holdfast_import::live::sql;
-use holdfast_import::{Columns, Directory, Harvest, Table};
+use holdfast_import::{ColumnOverrides, DirectoryImporter, ImportResult, TableImporter};
 use rustls_pki_types::CertificateDer;
 use zeroize::Zeroizing;
 
-/// What a column can hold.
+/// The fields that a column can be mapped to.
 const COLUMNS: [&str; 7] = ["id", "key", "computer", "domain", "time", "kind", "disclosed"];
-/// Longest password or secret, in bytes.
-const SECRET_BYTES: u64 = 4096;
-/// Longest time for a connection to Entra.
-const CONNECT: Duration = Duration::from_secs(10);
-/// Longest time for an answer of a domain controller.
-const PATIENCE: Duration = Duration::from_secs(130);
+/// Maximum size of a password or secret in bytes.
+const MAX_SECRET_BYTES: u64 = 4096;
+/// Timeout for connecting to Entra ID.
+const CONNECT_TIMEOUT: Duration = Duration::from_secs(10);
+/// Timeout for a response from a domain controller.
+const LDAP_RESPONSE_TIMEOUT: Duration = Duration::from_secs(130);
 
-/// Where keys come from.
+/// The sources of an import.
 #[derive(Debug, clap::Args)]
 pub(super) struct Sources {
-    /// Files with recovery keys (LDIF, CSV or JSON, as other systems export them), or domain controllers: ldaps://HOST, ldap://HOST for StartTLS
+    /// Files with recovery keys, or URLs of domain controllers
+    ///
+    /// Files can be LDIF, CSV or JSON, as other systems export them. Give a domain controller as
+    /// ldaps://HOST, or as ldap://HOST for StartTLS.
     #[arg(value_name = "FILE|URL", required_unless_present_any = ["mbam", "entra"])]
     sources: Vec<String>,
-    /// Database of MBAM or ConfigMgr, such as "server=sql.corp.example;database=MBAM Recovery and Hardware"
+    /// Import from this MBAM or ConfigMgr database
+    ///
+    /// Give a connection string such as "server=sql.corp.example;database=MBAM Recovery and
+    /// Hardware".
     #[arg(long, value_name = "CONNECTION")]
     mbam: Option<String>,
-    /// Tenant of Entra ID: its id or a domain. Each key that is read leaves a record in Entra's audit log
+    /// Import from this Entra ID tenant (id or domain)
+    ///
+    /// Every key that is read creates a record in Entra's audit log.
     #[arg(long, value_name = "TENANT", requires = "client_id")]
     entra: Option<String>,
-    /// Id of the application that is registered in Entra ID for this
+    /// Id of the application registered in Entra ID for the import
     #[arg(long, value_name = "UUID")]
     client_id: Option<String>,
-    /// Who logs in at the directory (name@domain or DOMAIN\name) or the database
+    /// User for the directory (name@domain or DOMAIN\name) or the database
     #[arg(long, value_name = "NAME")]
     user: Option<String>,
-    /// File with their password, or with the secret of Entra's application. Without it the password is asked for, and a person logs in to Entra
+    /// File with the user's password, or the Entra application's secret
+    ///
+    /// Without it, you are prompted for the password, or you log in to Entra ID interactively.
     #[arg(long, value_name = "FILE")]
     password_file: Option<PathBuf>,
-    /// CA of the domain controllers' certificates (PEM), if this machine doesn't trust it
+    /// CA (PEM) of the domain controllers, if this machine does not trust it
     #[arg(long, value_name = "FILE")]
     directory_ca: Option<PathBuf>,
-    /// SHA-256 of the domain controller's certificate, where that names no host, as Samba's own
+    /// Pin the domain controller's certificate by its SHA-256 fingerprint
+    ///
+    /// Use this if the certificate contains no host name, as with Samba's self-generated
+    /// certificate.
     #[arg(long, value_name = "SHA256", value_parser = fingerprint, conflicts_with = "directory_ca")]
     pin: Option<Fingerprint>,
-    /// Keys of deleted computers too, as long as the directory remembers them
+    /// Include the keys of deleted computers that the directory still retains
     #[arg(long)]
     deleted: bool,
-    /// What a column of a table holds, if its name doesn't say it: id, key, computer, domain, time, kind or disclosed
+    /// Map a column whose name is not recognised to a field
+    ///
+    /// WHAT is one of id, key, computer, domain, time, kind or disclosed.
     #[arg(long = "column", value_name = "WHAT=NAME", value_parser = column)]
     columns: Vec<(String, String)>,
-    /// Where one logs in to Entra ID, in a national cloud
+    /// Entra ID login URL, for a national cloud
     #[arg(long, hide = true, default_value = "https://login.microsoftonline.com")]
     entra_login: String,
-    /// Microsoft Graph, in a national cloud
+    /// Microsoft Graph URL, for a national cloud
     #[arg(long, hide = true, default_value = "https://graph.microsoft.com")]
     entra_graph: String,
 }
 
-/// A fingerprint as refusals print it, or as `openssl x509 -fingerprint -sha256` does.
+/// Parses a fingerprint as printed in error messages or by `openssl x509 -fingerprint -sha256`.
 fn fingerprint(text: &str) -> Result<Fingerprint, String> {
     let digits = text.trim_start_matches("sha256:").replace(':', "");
     let bytes = hex::decode(digits).ok();
@@ -84,17 +99,17 @@ fn column(text: &str) -> Result<(String, String), String> {
 }
 
 impl Sources {
-    /// Reads them all.
-    pub(super) async fn read(self, printer: Printer) -> Result<Harvest, CliError> {
-        let columns: Columns = self.columns.iter().cloned().collect();
-        let mut harvest = Harvest::default();
+    /// Reads all sources.
+    pub(super) async fn read(self, printer: Printer) -> Result<ImportResult, CliError> {
+        let columns: ColumnOverrides = self.columns.iter().cloned().collect();
+        let mut imported = ImportResult::default();
         let mut password = None;
         for source in &self.sources {
             if source.starts_with("ldap://") || source.starts_with("ldaps://") {
                 let password = self.password(&mut password)?;
-                self.directory(source, password, &mut harvest).await?;
+                self.directory(source, password, &mut imported).await?;
             } else {
-                read_file(Path::new(source), &columns, &mut harvest)?;
+                read_file(Path::new(source), &columns, &mut imported)?;
             }
         }
         if let Some(connection) = &self.mbam {
@@ -102,21 +117,21 @@ impl Sources {
                 Some(user) => Some((user.as_str(), self.password(&mut password)?)),
                 None => None,
             };
-            let mut table = Table::new("the database".into(), &columns);
-            table.head(&sql::COLUMNS).map_err(CliError::failed)?;
-            let read = sql::read(connection, login, &mut harvest, |harvest, row| {
-                table.take(&row, harvest);
+            let mut table = TableImporter::new("the database".into(), &columns);
+            table.set_header(&sql::COLUMNS).map_err(CliError::failed)?;
+            let read = sql::read(connection, login, &mut imported, |imported, row| {
+                table.add_row(&row, imported);
             });
             read.await.map_err(|error| CliError::failed(with_causes(&error)))?;
-            table.finish(&mut harvest);
+            table.finish(&mut imported);
         }
         if let Some(tenant) = &self.entra {
-            self.entra(tenant, printer, &columns, &mut harvest).await?;
+            self.entra(tenant, printer, &columns, &mut imported).await?;
         }
-        Ok(harvest)
+        Ok(imported)
     }
 
-    /// The password, asked for once.
+    /// Returns the password. It is read or prompted for once, and cached in `known`.
     fn password(
         &self,
         known: &mut Option<Zeroizing<String>>,
@@ -146,7 +161,7 @@ impl Sources {
         &self,
         address: &str,
         password: Zeroizing<String>,
-        harvest: &mut Harvest,
+        imported: &mut ImportResult,
     ) -> Result<(), CliError> {
         let trust = match (self.pin, &self.directory_ca) {
             (Some(pin), _) => Trust::Pinned(pin),
@@ -154,20 +169,22 @@ impl Sources {
                 read_pem_certificates(path)
                     .map_err(|error| CliError::usage(with_causes(&error)))?,
             ),
-            (None, None) => Trust::Cas(of_this_machine()),
+            (None, None) => Trust::Cas(system_roots()),
         };
-        let asked = ldap::Directory {
+        let ldap_config = ldap::LdapConfig {
             address: address.to_owned(),
             user: self.user.clone().unwrap_or_default(),
             password,
             trust,
             deleted: self.deleted,
-            patience: PATIENCE,
+            timeout: LDAP_RESPONSE_TIMEOUT,
         };
-        let mut directory = Directory::new(address.into());
-        let read = ldap::read(&asked, harvest, |harvest, entry| directory.take(entry, harvest));
+        let mut directory = DirectoryImporter::new(address.into());
+        let read = ldap::read(&ldap_config, imported, |imported, entry| {
+            directory.add_entry(entry, imported)
+        });
         read.await.map_err(|error| CliError::failed(with_causes(&error)))?;
-        directory.finish(true, harvest);
+        directory.finish(true, imported);
         Ok(())
     }
 
@@ -175,30 +192,31 @@ impl Sources {
         &self,
         tenant: &str,
         printer: Printer,
-        columns: &Columns,
-        harvest: &mut Harvest,
+        columns: &ColumnOverrides,
+        imported: &mut ImportResult,
     ) -> Result<(), CliError> {
         printer.progress(
             "each key that is read leaves a record in Entra's audit log: tell those who watch it",
         );
-        let config = provider_config(&of_this_machine());
+        let config = provider_config(&system_roots());
         let config = config.map_err(|error| CliError::failed(with_causes(&error)))?;
-        let entra = Entra {
+        let entra = EntraConfig {
             tenant: tenant.to_owned(),
             client: self.client_id.clone().unwrap_or_default(),
             secret: self.password_file.as_deref().map(secret).transpose()?,
             login: self.entra_login.clone(),
             graph: self.entra_graph.clone(),
-            connector: Connector::new(config, CONNECT),
+            connector: Connector::new(config, CONNECT_TIMEOUT),
         };
         let mut failed = None;
         let read = graph::read(
             &entra,
-            harvest,
+            imported,
             |what| printer.progress(what),
-            |harvest, page| {
+            |imported, page| {
                 let page = Zeroizing::new(page.to_string());
-                if let Err(error) = holdfast_import::read(tenant, page.as_bytes(), columns, harvest)
+                if let Err(error) =
+                    holdfast_import::read(tenant, page.as_bytes(), columns, imported)
                 {
                     failed.get_or_insert(error);
                 }
@@ -209,19 +227,23 @@ impl Sources {
     }
 }
 
-fn of_this_machine() -> Vec<CertificateDer<'static>> {
+fn system_roots() -> Vec<CertificateDer<'static>> {
     rustls_native_certs::load_native_certs().certs
 }
 
 fn secret(path: &Path) -> Result<Zeroizing<String>, CliError> {
-    let text = text::read(path, SECRET_BYTES);
+    let text = text::read(path, MAX_SECRET_BYTES);
     let text = text.map_err(|error| CliError::usage(format!("{}: {error}", path.display())))?;
     Ok(Zeroizing::new(text.trim_end_matches(['\r', '\n']).to_owned()))
 }
 
-fn read_file(path: &Path, columns: &Columns, harvest: &mut Harvest) -> Result<(), CliError> {
+fn read_file(
+    path: &Path,
+    columns: &ColumnOverrides,
+    imported: &mut ImportResult,
+) -> Result<(), CliError> {
     let name = path.display().to_string();
     let file = File::open(path).map_err(|error| CliError::usage(format!("{name}: {error}")))?;
-    let read = holdfast_import::read(&name, file, columns, harvest);
+    let read = holdfast_import::read(&name, file, columns, imported);
     read.map_err(|error| CliError::usage(with_causes(&error)))
 }

@@ -1,7 +1,8 @@
-//! Where the browser comes back to: a port of this machine that no other one can reach.
+//! The OAuth redirect endpoint: a loopback port that other machines cannot reach.
 //!
-//! Browsers ask for more than a page once, and other programs of this machine may ask too. So everything is answered, for as long as it is
-//! served; what counts is the answer to the login that waits, by its `state`.
+//! Browsers make more requests than the one for the redirect, and other local programs may connect
+//! too. Every request is therefore answered while the endpoint is served, but only a response with
+//! the `state` of the pending login is accepted.
 
 use std::convert::Infallible;
 use std::io;
@@ -27,56 +28,57 @@ use tokio::sync::mpsc;
 use zeroize::Zeroizing;
 
 const PATH: &str = "/callback";
-/// How long a browser may take to say what it wants.
-const HEADER: Duration = Duration::from_secs(5);
-/// Most connections at a time: browsers open one or two more than they use.
-const CONNECTIONS: usize = 16;
+/// Timeout for reading a request's headers.
+const HEADER_READ_TIMEOUT: Duration = Duration::from_secs(5);
+/// Maximum number of concurrent connections. Browsers open one or two more than they use.
+const MAX_CONNECTIONS: usize = 16;
 const ALLOW_PRIVATE_NETWORK: HeaderName =
     HeaderName::from_static("access-control-allow-private-network");
 const METHODS: HeaderValue = HeaderValue::from_static("GET, OPTIONS");
 
-/// What the provider says to a login: a code, or why there is none.
-pub(super) type Answer = Result<Zeroizing<String>, LoginError>;
+/// The provider's authorization response: a code, or the reason why there is none.
+pub(super) type AuthorizationResponse = Result<Zeroizing<String>, LoginError>;
 
-/// A port that is open for browsers of this machine.
+/// A loopback listener for the browser redirect.
 pub(super) struct Callback {
     listener: TcpListener,
     url: String,
 }
 
 impl Callback {
-    /// Opens a port; any free one for 0.
+    /// Listens on `port`, or on any free port if it is 0.
     pub(super) async fn listen(port: u16) -> io::Result<Self> {
         let listener = TcpListener::bind(("127.0.0.1", port)).await?;
         let url = format!("http://127.0.0.1:{}{PATH}", listener.local_addr()?.port());
         Ok(Self { listener, url })
     }
 
-    /// Where the provider is to send the browser.
+    /// Returns the redirect URI.
     pub(super) fn url(&self) -> &str {
         &self.url
     }
 
-    /// Answers browsers until it is dropped. The first answer to `login` is sent on once the browser has its page.
+    /// Serves requests until the future is dropped. The first response to `login` is sent to
+    /// `answers` after the browser has received its page.
     ///
     /// # Errors
-    /// If the port can't be listened on any more.
+    /// Fails if the listener can no longer accept connections.
     pub(super) async fn serve(
         &self,
         login: &Login,
-        answers: mpsc::Sender<Answer>,
+        answers: mpsc::Sender<AuthorizationResponse>,
     ) -> io::Result<Infallible> {
         let mut connections = FuturesUnordered::new();
         loop {
             tokio::select! {
                 accepted = self.listener.accept() => {
                     let (stream, _) = accepted?;
-                    if connections.len() < CONNECTIONS {
-                        connections.push(converse(stream, login));
+                    if connections.len() < MAX_CONNECTIONS {
+                        connections.push(serve_one_request(stream, login));
                     }
                 }
                 Some(given) = connections.next() => {
-                    // A browser that loads pages ahead brings several codes; one is enough.
+                    // A browser that prefetches pages delivers several codes. One is enough.
                     if let Some(answer) = given {
                         drop(answers.try_send(answer));
                     }
@@ -86,8 +88,8 @@ impl Callback {
     }
 }
 
-/// Answers one request, and says what it brought.
-async fn converse(stream: TcpStream, login: &Login) -> Option<Answer> {
+/// Serves one request, and returns the authorization response that it carried, if any.
+async fn serve_one_request(stream: TcpStream, login: &Login) -> Option<AuthorizationResponse> {
     let given = Mutex::new(None);
     let service = service_fn(|request: Request<Incoming>| {
         let (response, answer) = respond(&request, login);
@@ -96,18 +98,21 @@ async fn converse(stream: TcpStream, login: &Login) -> Option<Answer> {
     });
     let served = http1::Builder::new()
         .timer(TokioTimer::new())
-        .header_read_timeout(HEADER)
+        .header_read_timeout(HEADER_READ_TIMEOUT)
         .keep_alive(false)
         .serve_connection(TokioIo::new(stream), service)
         .await;
-    // Whoever is gone before the page is there has no use for it.
+    // Ignore errors: a client that disconnects early does not need the page.
     drop(served);
     given.into_inner()
 }
 
-fn respond<B>(request: &Request<B>, login: &Login) -> (Response<Full<Bytes>>, Option<Answer>) {
+fn respond<B>(
+    request: &Request<B>,
+    login: &Login,
+) -> (Response<Full<Bytes>>, Option<AuthorizationResponse>) {
     if request.method() == Method::OPTIONS {
-        return (allowed(request.headers().get(ORIGIN)), None);
+        return (preflight_response(request.headers().get(ORIGIN)), None);
     }
     if request.uri().path() != PATH {
         return (page(StatusCode::NOT_FOUND, "There is nothing here."), None);
@@ -131,9 +136,11 @@ fn respond<B>(request: &Request<B>, login: &Login) -> (Response<Full<Bytes>>, Op
     }
 }
 
-/// Lets a page of the provider lead here. Chrome 123 and later ask before they follow it from the internet to this machine (Private Network
-/// Access). Nothing that is here is a secret, and what a browser brings counts by its `state` only.
-fn allowed(origin: Option<&HeaderValue>) -> Response<Full<Bytes>> {
+/// Answers a preflight request, which allows the provider's page to redirect here. Chrome 123 and
+/// later send one before they navigate from the internet to this machine (Private Network Access).
+/// Allowing any origin is safe: the endpoint serves no secrets, and a response is accepted only
+/// with the right `state`.
+fn preflight_response(origin: Option<&HeaderValue>) -> Response<Full<Bytes>> {
     let mut response = Response::new(Full::default());
     *response.status_mut() = StatusCode::NO_CONTENT;
     let headers = response.headers_mut();

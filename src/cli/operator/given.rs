@@ -1,4 +1,4 @@
-//! Shares that their holders give: typed without echo, or from files.
+//! Reads key shares from their holders: typed without echo, or from files.
 
 use std::path::{Path, PathBuf};
 
@@ -11,24 +11,26 @@ use zeroize::Zeroizing;
 
 use crate::Context;
 
-/// Longest file that may hold a share, in bytes.
-const MOST_BYTES: u64 = 4096;
+/// Maximum size of a share file in bytes.
+const MAX_SHARE_FILE_BYTES: u64 = 4096;
 
-/// The root key that counts now. Who changes it has to have it.
+/// The current root key, which is required to change the root key.
 #[derive(Debug, clap::Args)]
-pub(crate) struct CurrentArgs {
-    /// File that holds a share of the current root key; once for each share needed. They are asked for without echo if left
-    /// out
+pub(crate) struct CurrentKeyArgs {
+    /// File with a share of the current root key (repeat for each share)
+    ///
+    /// If omitted, the shares are prompted for without echo.
     #[arg(long = "current-share-file", value_name = "FILE", conflicts_with = "current_key_file")]
     share_files: Vec<PathBuf>,
-    /// File that holds the current root key, where servers read it from one
+    /// File with the current root key, if the servers read it from a file
     #[arg(long, value_name = "FILE")]
     current_key_file: Option<PathBuf>,
 }
 
-impl CurrentArgs {
-    /// Reads it, or has it from as many holders of shares as it takes. Where there are none, the one in the file `new` may count already: an
-    /// answer was lost, and its server says so.
+impl CurrentKeyArgs {
+    /// Loads the current root key from its file, or combines it from the threshold number of
+    /// shares. If the root key is not split and no file is given, the key in `new` is used: it may
+    /// already be current because a response was lost, which the server then reports.
     pub(super) async fn read(
         &self,
         context: &Context,
@@ -36,7 +38,7 @@ impl CurrentArgs {
         new: Option<&Path>,
     ) -> Result<RootKey, CliError> {
         let load = |path: &Path| {
-            RootKey::load_elsewhere(path).map_err(|error| CliError::usage(error.to_string()))
+            RootKey::load_without_data_dir(path).map_err(|error| CliError::usage(error.to_string()))
         };
         if let Some(path) = &self.current_key_file {
             return load(path);
@@ -50,7 +52,7 @@ impl CurrentArgs {
             });
         };
         let shares = if self.share_files.is_empty() {
-            ask_all(context, &set)?
+            prompt_shares(context, &set)?
         } else {
             read_all(&self.share_files, &set)?
         };
@@ -59,15 +61,15 @@ impl CurrentArgs {
     }
 }
 
-/// Asks as many holders for their shares as it takes.
-fn ask_all(context: &Context, set: &v1::ShareSet) -> Result<Vec<Share>, CliError> {
+/// Prompts for shares until the threshold is reached.
+fn prompt_shares(context: &Context, set: &v1::ShareSet) -> Result<Vec<Share>, CliError> {
     let mut shares = Vec::new();
     while shares.len() < set.threshold as usize {
         let (number, of) = (shares.len() + 1, set.threshold);
         let prompt = format!("share {number} of {of} of the current root key: ");
-        match ask(&prompt)?.and_then(|share| fits(share, &set.id, &shares)) {
+        match prompt_share(&prompt)?.and_then(|share| check_share(share, &set.id, &shares)) {
             Ok(share) => shares.push(share),
-            // The others have typed theirs already.
+            // Retry instead of failing, because the other holders have already typed their shares.
             Err(why) => context.printer.progress(format!("{why}; try again")),
         }
     }
@@ -77,7 +79,7 @@ fn ask_all(context: &Context, set: &v1::ShareSet) -> Result<Vec<Share>, CliError
 fn read_all(files: &[PathBuf], set: &v1::ShareSet) -> Result<Vec<Share>, CliError> {
     let mut shares = Vec::new();
     for path in files {
-        let share = fits(read_share(Some(path))?, &set.id, &shares).map_err(|why| {
+        let share = check_share(read_share(Some(path))?, &set.id, &shares).map_err(|why| {
             CliError::usage(format!("--current-share-file: {}: {why}", path.display()))
         })?;
         shares.push(share);
@@ -92,8 +94,8 @@ fn read_all(files: &[PathBuf], set: &v1::ShareSet) -> Result<Vec<Share>, CliErro
     Ok(shares)
 }
 
-/// Whether a share is another one of the splitting that counts.
-fn fits(share: Share, set: &str, others: &[Share]) -> Result<Share, String> {
+/// Checks that a share belongs to the current share set and has not been given already.
+fn check_share(share: Share, set: &str, others: &[Share]) -> Result<Share, String> {
     let label = share.label();
     if label.set.id().to_string() != set {
         let of = label.set.id();
@@ -108,23 +110,24 @@ fn fits(share: Share, set: &str, others: &[Share]) -> Result<Share, String> {
     Ok(share)
 }
 
-/// Reads a share from a file, from standard input (`-`), or without echo from who sits here.
+/// Reads a share from a file, from standard input (`-`), or from the terminal without echo.
 pub fn read_share(path: Option<&Path>) -> Result<Share, CliError> {
     let (text, from) = match path {
         None => {
-            return ask("share: ")?.map_err(CliError::usage);
+            return prompt_share("share: ")?.map_err(CliError::usage);
         }
-        Some(path) if path == Path::new("-") => {
-            (text::read_from(std::io::stdin().lock(), MOST_BYTES), "standard input".to_owned())
-        }
-        Some(path) => (text::read(path, MOST_BYTES), path.display().to_string()),
+        Some(path) if path == Path::new("-") => (
+            text::read_from(std::io::stdin().lock(), MAX_SHARE_FILE_BYTES),
+            "standard input".to_owned(),
+        ),
+        Some(path) => (text::read(path, MAX_SHARE_FILE_BYTES), path.display().to_string()),
     };
     let text = text.map_err(|error| CliError::usage(format!("{from}: {error}")))?;
     Share::parse(text.as_bytes()).map_err(|fault| CliError::usage(format!("{from}: {fault}")))
 }
 
-/// Asks for a share without echo; what is wrong with what was typed may be mended.
-fn ask(prompt: &str) -> Result<Result<Share, String>, CliError> {
+/// Prompts for a share without echo. The inner error is a typing mistake, which can be retried.
+fn prompt_share(prompt: &str) -> Result<Result<Share, String>, CliError> {
     let typed = rpassword::prompt_password(prompt).map_err(|error| {
         CliError::usage(format!("no share can be asked for here ({error}): give it in a file"))
     })?;

@@ -1,8 +1,8 @@
-//! `holdfast operator init`: the root key is made and split here, before any server hears of it, so that no lost answer can
-//! lose the shares.
+//! `holdfast operator init`: generates and splits the root key locally before it is sent to any
+//! server, so that a lost response cannot lose the shares.
 
-use holdfast_client::console::{CliError, Done};
-use holdfast_client::console::{Exit, Sheet, Show};
+use holdfast_client::console::{CliError, CommandResult};
+use holdfast_client::console::{Exit, Show, TextOutput};
 use holdfast_core::clock::{Clock as _, SystemClock};
 use holdfast_core::crypto::{RootKey, Share, system_rng};
 use serde::Serialize;
@@ -12,22 +12,22 @@ use crate::Context;
 use crate::cluster::{InitArgs as ClusterArgs, NodeArg, note_caller};
 use crate::pki::Pki;
 
-/// How to make a cluster with a root key in shares.
+/// Arguments of `holdfast operator init`.
 #[derive(Debug, clap::Args)]
 pub struct SplitInitArgs {
     #[command(flatten)]
     cluster: ClusterArgs,
-    /// How many shares are made, at most 32; each for another person
+    /// Number of key shares to create, one for each holder (at most 32)
     #[arg(long, value_name = "N")]
     key_shares: u8,
-    /// How many of them unseal a server, 2 or more
+    /// Number of key shares needed to unseal a server (at least 2)
     #[arg(long, value_name = "N")]
     key_threshold: u8,
     #[command(flatten)]
     output: ShareArgs,
 }
 
-pub(super) async fn run(context: &Context, args: SplitInitArgs) -> Done {
+pub(super) async fn run(context: &Context, args: SplitInitArgs) -> CommandResult {
     let SplitInitArgs { cluster: args, key_shares, key_threshold, output } = args;
     let pki = Pki::open(&args.pki)?;
     let signer = pki.signer(SystemClock.now())?;
@@ -36,16 +36,16 @@ pub(super) async fn run(context: &Context, args: SplitInitArgs) -> Done {
     let shares = Share::split(&root, pki.cluster(), splitting, &mut system_rng())
         .map_err(|error| CliError::usage(holdfast_client::with_causes(&error)))?;
     let client = context.connection.client()?;
-    let handed = output.hand_out(context, &shares)?;
+    let handed = output.distribute(context, &shares)?;
     drop(shares);
     let nodes = args.nodes.into_iter().map(|NodeArg(node)| node).collect();
-    let made = client.init_split_cluster(nodes, &args.admin, &signer, (&root, handed.set)).await;
+    let created = client.init_split_cluster(nodes, &args.admin, &signer, (&root, handed.set)).await;
     drop(root);
-    match made {
-        Ok(made) => {
+    match created {
+        Ok(created) => {
             context.printer.print(&InitView {
-                cluster_id: made.cluster_id,
-                epoch: made.epoch,
+                cluster_id: created.cluster_id,
+                epoch: created.epoch,
                 first_administrator: args.admin.to_string(),
                 shares: SharesView::new(handed),
             })?;
@@ -73,8 +73,8 @@ struct InitView {
 }
 
 impl Show for InitView {
-    fn sheet(&self) -> Sheet {
-        self.shares.add_to(Sheet::new().facts([
+    fn text_output(&self) -> TextOutput {
+        self.shares.add_to(TextOutput::new().key_values([
             ("cluster", self.cluster_id.clone()),
             ("escrow key epoch", self.epoch.to_string()),
             ("first administrator", self.first_administrator.clone()),

@@ -1,4 +1,5 @@
-//! `holdfast operator`: the root key and its shares, which servers need to open keys.
+//! `holdfast operator`: manages the root key and its shares, which servers need to decrypt recovery
+//! keys.
 
 mod given;
 mod init;
@@ -9,49 +10,74 @@ mod shares;
 mod signer;
 mod unseal;
 
-use holdfast_client::console::Done;
-use holdfast_client::console::{Exit, Sheet, Show, dash, time};
+use holdfast_client::console::CommandResult;
+use holdfast_client::console::{Exit, Show, TextOutput, dash, time};
 use holdfast_client::views::ChangedView;
 use holdfast_proto::v1::GetSealStatusResponse;
 use serde::Serialize;
 
 use crate::Context;
-use nodes::Asked;
+use nodes::MemberSealStatus;
 
 pub use given::read_share;
 
-/// A server that has had no proof of a majority for so long is cut off, in milliseconds.
-const CUT_OFF_MS: u64 = 2000;
+/// A server that has had no confirmation from a quorum for this many milliseconds counts as
+/// partitioned.
+const NO_QUORUM_THRESHOLD_MS: u64 = 2000;
 
-/// What to do with the root key.
+/// Subcommands of `holdfast operator`.
 #[derive(Debug, clap::Subcommand)]
 pub enum OperatorCommand {
-    /// Make a cluster whose root key is split into shares, and show them once. `cluster init` makes one whose servers read
-    /// the root key from a file
+    /// Initialise a cluster whose root key is split into key shares
+    ///
+    /// The shares are shown only once. To have the servers read the root key from a file instead,
+    /// use `holdfast cluster init`.
+    ///
+    /// Example: `holdfast operator init --pki pki --node
+    /// 1=keys1.corp.example:7401,keys1.corp.example:7402 --admin alice --key-shares 5
+    /// --key-threshold 3`
     Init(init::SplitInitArgs),
-    /// Show for each server whether it can open keys, and what it takes; exit code 7 if one can't, lacks a newer root key, or doesn't answer
+    /// Show whether each server is sealed, and what it needs to be unsealed
+    ///
+    /// The exit code is 7 if a server is sealed, lacks a newer root key, or does not respond.
     Status,
-    /// Give one share of the root key to each server that is sealed
+    /// Submit one key share to each sealed server
+    ///
+    /// Example: `holdfast operator unseal --share-file share-1-of-5.txt`
     Unseal(unseal::UnsealArgs),
-    /// Seal all servers at once: none opens a key or reads the root key by itself, also after a restart, until `unseal`
+    /// Seal all servers immediately
+    ///
+    /// Until `holdfast operator unseal`, no server decrypts a key or loads the root key
+    /// automatically, even after a restart.
+    ///
+    /// Example: `holdfast operator seal --reason INC-4711`
     Seal {
-        /// Why; it is shown by `operator status`, and audited
+        /// Reason for sealing; shown by `operator status` and in the audit log
         #[arg(long)]
         reason: String,
     },
-    /// Change the root key, and split it again: old shares open nothing that is sealed after the next `rotate`, and have to be
-    /// destroyed. It needs the current root key: its shares, or its file
+    /// Replace the root key, and split the new one into shares
+    ///
+    /// Requires the current root key, as shares or as a file. The old shares cannot decrypt
+    /// anything that is encrypted after the next `holdfast operator rotate`, and must be destroyed.
     Rekey(rekey::RekeyArgs),
-    /// Make a new epoch of the escrow key, to which devices seal their keys from then on. What is stored stays as it is
+    /// Rotate the escrow key by creating a new epoch
+    ///
+    /// From then on, devices encrypt their keys to the new epoch. Stored keys are not changed.
     Rotate(rotate::RotateArgs),
-    /// Give the escrow signer, which vouches for the escrow key, another certificate of the node CA: before the old one ends or its CA is replaced
+    /// Renew the certificate of the escrow signer from the node CA
+    ///
+    /// The escrow signer certifies the escrow key. Renew its certificate before it expires or its
+    /// CA is replaced.
     RenewSigner(signer::RenewSignerArgs),
-    /// Seal stored keys to the newest epoch, while servers keep running; can be repeated after an interruption. Exit code 7 if some
-    /// don't open
+    /// Re-encrypt stored keys to the newest epoch
+    ///
+    /// The servers stay available. The command can be run again after an interruption. The exit
+    /// code is 7 if some keys cannot be decrypted.
     Reseal,
 }
 
-pub async fn run(context: &Context, command: OperatorCommand) -> Done {
+pub async fn run(context: &Context, command: OperatorCommand) -> CommandResult {
     match command {
         OperatorCommand::Init(args) => init::run(context, args).await,
         OperatorCommand::Status => status(context).await,
@@ -69,8 +95,9 @@ pub async fn run(context: &Context, command: OperatorCommand) -> Done {
     }
 }
 
-async fn status(context: &Context) -> Done {
-    let (rows, confirmed) = futures::join!(nodes::ask(context, None), nodes::confirmed(context));
+async fn status(context: &Context) -> CommandResult {
+    let (rows, confirmed) =
+        futures::join!(nodes::query_seal_status(context, None), nodes::confirmed(context));
     let rows = rows?;
     if let Err(error) = &confirmed {
         let what = format!("note: no majority says how the root key is split: {error}");
@@ -78,23 +105,24 @@ async fn status(context: &Context) -> Done {
     }
     let view = SealStatusView::new(&rows, confirmed.ok());
     context.printer.print(&view)?;
-    // One that lacks a newer root key would be sealed by its next restart.
+    // A server that lacks a newer root key would be sealed after its next restart.
     let is_well = |node: &SealedNodeView| node.unsealed == Some(true) && node.why.is_empty();
     let all_well = view.confirmed && view.nodes.iter().all(is_well);
     Ok(if all_well { Exit::Ok } else { Exit::Partial })
 }
 
-/// The seal as all servers see it.
+/// The seal status of all servers.
 #[derive(Debug, Serialize)]
 struct SealStatusView {
-    /// Whether an operator sealed the cluster, as far as an answering server knows.
+    /// Whether an operator has sealed the cluster, according to any responding server.
     cluster_sealed: bool,
     sealed_by: String,
     sealed_at_ms: u64,
     reason: String,
-    /// Whether a majority says how the root key is split, and which epoch is the newest. Otherwise it is what the servers that answer knew last.
+    /// Whether a quorum confirmed the share set and the newest epoch. Otherwise they are the last
+    /// values known to the responding servers.
     confirmed: bool,
-    /// Names the splitting that counts; empty if the root key is not split.
+    /// Id of the current share set; empty if the root key is not split.
     share_set: String,
     shares: u32,
     threshold: u32,
@@ -103,7 +131,7 @@ struct SealStatusView {
     nodes: Vec<SealedNodeView>,
 }
 
-/// One server; of one that does not answer nothing is known.
+/// The seal status of one server. The optional fields are `None` if it does not respond.
 #[derive(Debug, Serialize)]
 struct SealedNodeView {
     node_id: u64,
@@ -111,13 +139,15 @@ struct SealedNodeView {
     unsealed: Option<bool>,
     shares_given: Option<u32>,
     reads_key_file: Option<bool>,
-    /// Why it can't open keys, or not those of a newer epoch, or does not answer.
+    /// Why the server cannot decrypt keys, cannot decrypt those of a newer epoch, or does not
+    /// respond.
     why: String,
 }
 
 impl SealStatusView {
-    fn new(rows: &[Asked], confirmed: Option<GetSealStatusResponse>) -> Self {
-        // Servers may be some entries apart: whatever one knows of a seal or a newer epoch counts.
+    fn new(rows: &[MemberSealStatus], confirmed: Option<GetSealStatusResponse>) -> Self {
+        // Servers may be a few log entries apart, so a seal or a newer epoch counts if any server
+        // reports it.
         let answers = || rows.iter().filter_map(|(_, answer)| answer.as_ref().ok());
         let sealed = answers().find(|answer| answer.cluster_sealed).cloned().unwrap_or_default();
         let is_confirmed = confirmed.is_some();
@@ -134,11 +164,11 @@ impl SealStatusView {
                 shares_given: known.map(|answer| answer.shares_given),
                 reads_key_file: known.map(|answer| answer.reads_key_file),
                 why: match answer {
-                    // It may not have heard that the root key was changed.
-                    Ok(GetSealStatusResponse { age_ms: CUT_OFF_MS.., .. }) => {
-                        "it hears of no majority: what it says may be old".to_owned()
+                    // The server may have missed a change of the root key.
+                    Ok(GetSealStatusResponse { age_ms: NO_QUORUM_THRESHOLD_MS.., .. }) => {
+                        "it cannot reach a majority: its status may be out of date".to_owned()
                     }
-                    // One of them at most is set.
+                    // At most one of the two is set.
                     Ok(answer) => format!("{}{}", answer.sealed_because, answer.trouble),
                     Err(error) => error.to_string(),
                 },
@@ -160,7 +190,7 @@ impl SealStatusView {
 }
 
 impl Show for SealStatusView {
-    fn sheet(&self) -> Sheet {
+    fn text_output(&self) -> TextOutput {
         let sealed = if self.cluster_sealed {
             format!("by {} at {}: {}", self.sealed_by, time(self.sealed_at_ms), self.reason)
         } else {
@@ -190,8 +220,8 @@ impl Show for SealStatusView {
             };
             [node.node_id.to_string(), node.client_address.clone(), state, dash(&node.why)]
         });
-        Sheet::new()
-            .facts([
+        TextOutput::new()
+            .key_values([
                 ("sealed by an operator", sealed),
                 ("root key split", split),
                 ("escrow key epoch", epoch),

@@ -1,4 +1,4 @@
-//! The servers of the cluster, one by one: each has a seal of its own.
+//! Queries the servers individually, because each has its own seal status.
 
 use holdfast_client::ClientError;
 use holdfast_client::console::CliError;
@@ -8,22 +8,26 @@ use holdfast_proto::v1;
 
 use crate::{ConnectionArgs, Context};
 
-/// How long a server may take to say how it is, in seconds: one that is dead holds up nobody who looks after the others.
-const ANSWER_SECONDS: u64 = 2;
-/// How long a majority may take, in seconds: there may be an election.
-const CONFIRM_SECONDS: u64 = 4;
+/// Timeout in seconds for one server's status, so that a dead server does not delay work on the
+/// others.
+const STATUS_TIMEOUT_SECS: u64 = 2;
+/// Timeout in seconds for a quorum read, which may have to wait for an election.
+const QUORUM_TIMEOUT_SECS: u64 = 4;
 
-/// A member and where it is reached.
+/// A cluster member and its client address.
 pub(super) struct Member {
     pub(super) id: u64,
     pub(super) address: String,
 }
 
-/// A member, and what it says of itself or why it doesn't.
-pub(super) type Asked = (Member, Result<v1::GetSealStatusResponse, CliError>);
+/// A member with its seal status, or the error that prevented reading it.
+pub(super) type MemberSealStatus = (Member, Result<v1::GetSealStatusResponse, CliError>);
 
-/// Asks all members, or one, how they are: all at the same time.
-pub(super) async fn ask(context: &Context, only: Option<NodeId>) -> Result<Vec<Asked>, CliError> {
+/// Queries the seal status of all members concurrently, or of member `only`.
+pub(super) async fn query_seal_status(
+    context: &Context,
+    only: Option<NodeId>,
+) -> Result<Vec<MemberSealStatus>, CliError> {
     let members = members(context, only).await?.into_iter();
     let asked = members.map(|member| async move {
         let status = seal_status(&context.connection, &member.address).await;
@@ -32,11 +36,12 @@ pub(super) async fn ask(context: &Context, only: Option<NodeId>) -> Result<Vec<A
     Ok(futures::future::join_all(asked).await)
 }
 
-/// What a majority knows, if there is one: without it, whoever asks is to hear soon how the servers are.
+/// Returns the seal status as confirmed by a quorum. The timeout is short, so that the caller soon
+/// sees the servers' status even without a quorum.
 pub(super) async fn confirmed(context: &Context) -> Result<v1::GetSealStatusResponse, CliError> {
-    let timeout = context.connection.timeout.min(CONFIRM_SECONDS);
-    let hasty = ConnectionArgs { timeout, ..context.connection.clone() };
-    Ok(hasty.client()?.seal_status(true).await?)
+    let timeout = context.connection.timeout.min(QUORUM_TIMEOUT_SECS);
+    let short_timeout = ConnectionArgs { timeout, ..context.connection.clone() };
+    Ok(short_timeout.client()?.seal_status(true).await?)
 }
 
 async fn members(context: &Context, only: Option<NodeId>) -> Result<Vec<Member>, CliError> {
@@ -57,13 +62,14 @@ async fn seal_status(
     connection: &ConnectionArgs,
     address: &str,
 ) -> Result<v1::GetSealStatusResponse, CliError> {
-    let timeout = connection.timeout.min(ANSWER_SECONDS);
-    let hasty = ConnectionArgs { timeout, ..connection.clone() };
-    hasty.client_of(address)?.seal_status(false).await.map_err(of_one)
+    let timeout = connection.timeout.min(STATUS_TIMEOUT_SECS);
+    let short_timeout = ConnectionArgs { timeout, ..connection.clone() };
+    short_timeout.client_of(address)?.seal_status(false).await.map_err(single_server_error)
 }
 
-/// The error of one server. What to do when none answers is no advice for that.
-pub(super) fn of_one(error: ClientError) -> CliError {
+/// Converts the error of a single server. Omits the advice for an unreachable cluster, which does
+/// not apply.
+pub(super) fn single_server_error(error: ClientError) -> CliError {
     match error {
         ClientError::Unreachable { .. } => CliError::new(exit_of(error.kind()), error.to_string()),
         error => error.into(),

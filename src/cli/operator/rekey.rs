@@ -1,42 +1,45 @@
-//! `holdfast operator rekey`: replaces the root key. The new one is made and split here, as for a new cluster.
+//! `holdfast operator rekey`: replaces the root key. The new key is generated and split locally, as
+//! for a new cluster.
 
 use std::path::{Path, PathBuf};
 
-use holdfast_client::console::{CliError, Done};
-use holdfast_client::console::{Exit, Sheet, Show};
+use holdfast_client::console::{CliError, CommandResult};
+use holdfast_client::console::{Exit, Show, TextOutput};
 use holdfast_client::{Client, ClientError};
 use holdfast_core::crypto::{RootKey, Share, system_rng};
 use holdfast_core::domain::ClusterId;
 use serde::Serialize;
 
-use super::given::CurrentArgs;
-use super::shares::{ShareArgs, SharesView, may_be_done};
+use super::given::CurrentKeyArgs;
+use super::shares::{ShareArgs, SharesView, may_have_been_applied};
 use crate::Context;
 
-/// What the new root key is.
+/// Arguments of `holdfast operator rekey`.
 #[derive(Debug, clap::Args)]
 #[command(group = clap::ArgGroup::new("where").required(true).args(["key_shares", "key_file"]))]
 pub struct RekeyArgs {
-    /// How many shares are made of it, at most 32
+    /// Number of key shares to create (at most 32)
     #[arg(long, value_name = "N", requires = "key_threshold")]
     key_shares: Option<u8>,
-    /// How many of them unseal a server, 2 or more
+    /// Number of key shares needed to unseal a server (at least 2)
     #[arg(long, value_name = "N", requires = "key_shares")]
     key_threshold: Option<u8>,
     #[command(flatten)]
     output: ShareArgs,
     #[command(flatten)]
-    current: CurrentArgs,
-    /// Take the root key in this file, which `holdfast pki root-key` made, and make no shares. Put it on every server
+    current: CurrentKeyArgs,
+    /// Use the new root key in this file instead of creating shares
+    ///
+    /// Create the file with `holdfast pki root-key`, and install it on every server.
     #[arg(long, value_name = "FILE")]
     key_file: Option<PathBuf>,
 }
 
-pub(super) async fn run(context: &Context, args: RekeyArgs) -> Done {
+pub(super) async fn run(context: &Context, args: RekeyArgs) -> CommandResult {
     let client = context.connection.client()?;
     match (args.key_file, args.key_shares, args.key_threshold) {
         (Some(path), ..) => {
-            let root = RootKey::load_elsewhere(&path)
+            let root = RootKey::load_without_data_dir(&path)
                 .map_err(|error| CliError::usage(error.to_string()))?;
             let current = args.current.read(context, &client, Some(&path)).await?;
             let changed = client.rekey(&current, &root, None).await;
@@ -49,7 +52,7 @@ pub(super) async fn run(context: &Context, args: RekeyArgs) -> Done {
             Ok(Exit::Ok)
         }
         (None, Some(shares), Some(threshold)) => {
-            // Before new shares are made, and shown to whoever asks.
+            // Read the current key first, before new shares are generated and shown to the caller.
             let current = args.current.read(context, &client, None).await?;
             split(context, &client, &current, (shares, threshold), &args.output).await
         }
@@ -57,16 +60,17 @@ pub(super) async fn run(context: &Context, args: RekeyArgs) -> Done {
     }
 }
 
-/// Whoever hears that it was refused may destroy the new file.
+/// Adds advice to a failed rekey. A user who believes that it was rejected might destroy the new
+/// key file.
 fn file_after_failure(error: ClientError, path: &Path) -> CliError {
-    let may_be_done = may_be_done(&error);
+    let outcome_uncertain = may_have_been_applied(&error);
     let is_other = error.reason() == "OTHER_ROOT_KEY";
     let mut error = CliError::from(error);
     if is_other {
-        error.add("if it is in a file, name that with --current-key-file".to_owned());
+        error.add_advice("if it is in a file, name that with --current-key-file".to_owned());
     }
-    if may_be_done {
-        error.add(format!(
+    if outcome_uncertain {
+        error.add_advice(format!(
             "it is not known whether the root key was changed. Keep {} and the current one, and repeat the command until it succeeds: then the \
              new one counts",
             path.display()
@@ -81,18 +85,19 @@ async fn split(
     current: &RootKey,
     splitting: (u8, u8),
     output: &ShareArgs,
-) -> Done {
+) -> CommandResult {
     let cluster = client.status(false).await?.cluster_id;
     let cluster: ClusterId = cluster.parse().map_err(ClientError::Field)?;
     let root = RootKey::generate(&mut system_rng());
     let shares = Share::split(&root, cluster, splitting, &mut system_rng())
         .map_err(|error| CliError::usage(holdfast_client::with_causes(&error)))?;
-    let handed = output.hand_out(context, &shares)?;
+    let handed = output.distribute(context, &shares)?;
     drop(shares);
     let rekeyed = client.rekey(current, &root, Some(handed.set)).await;
     drop(root);
     match rekeyed {
-        // Nobody else has this root key: if it counted already, an earlier attempt of this very command did it.
+        // Only this command has the new root key. If it was already current, an earlier attempt of
+        // this command set it.
         Ok(_) => {
             let shares = Some(SharesView::new(handed));
             context.printer.print(&RekeyView { changed: true, shares })?;
@@ -117,9 +122,9 @@ struct RekeyView {
 }
 
 impl Show for RekeyView {
-    fn sheet(&self) -> Sheet {
+    fn text_output(&self) -> TextOutput {
         let note = if self.changed { "" } else { " (nothing changed)" };
-        let sheet = Sheet::new().line(format!("the root key was changed{note}"));
+        let sheet = TextOutput::new().line(format!("the root key was changed{note}"));
         match &self.shares {
             Some(shares) => shares.add_to(sheet),
             None => sheet,

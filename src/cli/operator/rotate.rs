@@ -1,24 +1,27 @@
-//! `holdfast operator rotate` and `reseal`: a new escrow key, and stored keys that are sealed to it.
+//! `holdfast operator rotate` and `reseal`: create a new escrow key, and re-encrypt stored keys to
+//! it.
 
-use holdfast_client::console::{CliError, Done};
-use holdfast_client::console::{Exit, Sheet, Show};
+use holdfast_client::console::{CliError, CommandResult};
+use holdfast_client::console::{Exit, Show, TextOutput};
 use holdfast_core::domain::Epoch;
 use serde::Serialize;
 
 use crate::Context;
 
-/// Steps after which progress is shown.
-const STEPS: u32 = 16;
+/// Number of batches between progress messages.
+const BATCHES_PER_PROGRESS_LINE: u32 = 16;
 
 #[derive(Debug, clap::Args)]
 pub struct RotateArgs {
-    /// Give it a number above this one, which devices may have seen. For a cluster that was restored from a copy: the keys of epochs that were made
-    /// after the copy are lost, and none may have their numbers
+    /// Number the new epoch above this one, which devices may have seen
+    ///
+    /// Use this for a cluster that was restored from a copy. The keys of epochs created after the
+    /// copy are lost, and their numbers must not be reused.
     #[arg(long, value_name = "EPOCH", default_value_t = 0, hide_default_value = true)]
     above: u32,
 }
 
-pub(super) async fn rotate(context: &Context, args: &RotateArgs) -> Done {
+pub(super) async fn rotate(context: &Context, args: &RotateArgs) -> CommandResult {
     let client = context.connection.client()?;
     let current = Epoch::new(client.seal_status(true).await?.epoch);
     let rotated = client.rotate_escrow_key(current, Epoch::new(args.above)).await?;
@@ -38,23 +41,27 @@ struct RotatedView {
 }
 
 impl Show for RotatedView {
-    fn sheet(&self) -> Sheet {
+    fn text_output(&self) -> TextOutput {
         let note = if self.changed { "" } else { " (an earlier call made it; nothing changed)" };
-        Sheet::new().line(format!("epoch {} is the newest{note}", self.epoch))
+        TextOutput::new().line(format!("epoch {} is the newest{note}", self.epoch))
     }
 }
 
-pub(super) async fn reseal(context: &Context) -> Done {
+pub(super) async fn reseal(context: &Context) -> CommandResult {
     let client = context.connection.client()?;
     let mut view = ResealView::default();
     let mut page_token = String::new();
     for steps in 1_u32.. {
         let step = client.reseal_keys(&page_token).await.map_err(|error| {
             let mut error = CliError::from(error);
-            error.add(format!("{} keys are resealed so far; repeat it to continue", view.resealed));
+            error.add_advice(format!(
+                "{} keys are resealed so far; repeat it to continue",
+                view.resealed
+            ));
             error
         })?;
-        // Somebody has rotated meanwhile: what was sealed anew so far is behind again.
+        // The escrow key was rotated in the meantime, so the keys re-encrypted so far are out of
+        // date again.
         let is_behind = view.epoch != 0 && step.epoch > view.epoch;
         view.epoch = step.epoch;
         view.looked_at = view.looked_at.saturating_add(step.looked_at.into());
@@ -69,12 +76,12 @@ pub(super) async fn reseal(context: &Context) -> Done {
         if step.next_page_token.is_empty() {
             break;
         }
-        // A server that gives the same token again would keep us for ever.
+        // A server that repeats the page token would cause an endless loop.
         if step.next_page_token == page_token {
             return Err(CliError::failed("a server gave the same page_token twice"));
         }
         page_token = step.next_page_token;
-        if steps % STEPS == 0 {
+        if steps % BATCHES_PER_PROGRESS_LINE == 0 {
             let (looked_at, resealed) = (view.looked_at, view.resealed);
             context.printer.progress(format!("{looked_at} keys checked, {resealed} resealed"));
         }
@@ -88,16 +95,16 @@ struct ResealView {
     epoch: u32,
     looked_at: u64,
     resealed: u64,
-    /// Changed by somebody else meanwhile, and left as that one left them.
+    /// Keys that another request changed concurrently. They keep that change.
     changed_meanwhile: u64,
-    /// Don't open; left as they are.
+    /// Keys that cannot be decrypted. They are left unchanged.
     failed: u64,
 }
 
 impl Show for ResealView {
-    fn sheet(&self) -> Sheet {
+    fn text_output(&self) -> TextOutput {
         let number = |number: u64| number.to_string();
-        Sheet::new().facts([
+        TextOutput::new().key_values([
             ("sealed to epoch", self.epoch.to_string()),
             ("keys checked", number(self.looked_at)),
             ("resealed", number(self.resealed)),

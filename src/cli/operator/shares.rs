@@ -1,4 +1,4 @@
-//! New shares: written to files or shown, once.
+//! Distributes new key shares: they are written to files or shown, exactly once.
 
 use std::fs::{File, OpenOptions};
 use std::io::{self, Write as _};
@@ -8,55 +8,59 @@ use std::process::{Command, Stdio};
 
 use holdfast_client::ClientError;
 use holdfast_client::console::CliError;
-use holdfast_client::console::{Format, Printer, Sheet};
+use holdfast_client::console::{Format, Printer, TextOutput};
 use holdfast_core::crypto::Share;
 use holdfast_core::domain::ShareSet;
 use serde::Serialize;
 
 use crate::Context;
 
-/// Whether it may have been done although the call failed: in its last attempt, or in an earlier one that a refusal says nothing of.
-pub(super) fn may_be_done(error: &ClientError) -> bool {
+/// Returns true if the request may have been applied although the call failed: either in the last
+/// attempt, or in an earlier one that the rejection does not cover.
+pub(super) fn may_have_been_applied(error: &ClientError) -> bool {
     match error {
         _ if error.outcome_unknown() => true,
-        // A server that says no has made nothing; what it could not tell it says by another reason.
+        // A rejected request has changed nothing. A server that cannot tell the outcome uses one of
+        // these reasons.
         ClientError::Refused(refusal) => {
             ["INTEGRITY_CHECK_FAILED", "LOCAL_FAULT", "BUG", ""].contains(&refusal.reason.as_str())
         }
         ClientError::Unreachable { .. }
         | ClientError::IdentityRefused { .. }
         | ClientError::ServerNotTrusted { .. }
-        | ClientError::NotYet(_)
+        | ClientError::Deferred(_)
         | ClientError::File { .. }
         | ClientError::Field(_)
         | ClientError::Format(_)
-        | ClientError::Seal(_)
+        | ClientError::Encryption(_)
         | ClientError::EscrowKey(_)
         | ClientError::Receipt(_)
         | ClientError::AuditChain(_) => false,
-        ClientError::Answer(_) => true,
+        ClientError::BadResponse(_) => true,
     }
 }
 
-/// Where new shares go.
+/// The destination of new key shares.
 #[derive(Debug, clap::Args)]
 pub(crate) struct ShareArgs {
-    /// Write each share to a file of its own in this directory instead of showing it
+    /// Write each share to its own file in this directory instead of showing it
     #[arg(long, value_name = "DIR", requires = "key_shares")]
     share_dir: Option<PathBuf>,
-    /// Encrypt these files to their holders with the program age: once for each share, the first share's holder first
+    /// Encrypt each share file to its holder's age recipient (repeatable)
+    ///
+    /// Give one recipient for each share, in the order of the shares. Requires the program age.
     #[arg(long = "share-recipient", value_name = "AGE1...", requires = "share_dir")]
     share_recipients: Vec<String>,
 }
 
 impl ShareArgs {
-    /// Writes each share to a new file of its own, for its owner alone, or shows them all. If that fails none is left, and no server may hear of
-    /// the root key.
-    pub(super) fn hand_out(
+    /// Writes each share to a new owner-only file, or shows all shares. On failure no file is left,
+    /// and the root key must not be sent to any server.
+    pub(super) fn distribute(
         &self,
         context: &Context,
         shares: &[Share],
-    ) -> Result<HandedOut, CliError> {
+    ) -> Result<DistributedShares, CliError> {
         let Some(set) = shares.first().map(|share| share.label().set) else {
             return Err(CliError::usage("--key-shares: must be 2 or more"));
         };
@@ -67,7 +71,7 @@ impl ShareArgs {
                 None
             }
         };
-        Ok(HandedOut { files, set })
+        Ok(DistributedShares { files, set })
     }
 
     fn write(
@@ -102,8 +106,8 @@ impl ShareArgs {
             move |error| (path, error)
         };
         std::fs::create_dir_all(dir).map_err(at(dir))?;
-        for (place, share) in shares.iter().enumerate() {
-            let recipient = self.share_recipients.get(place);
+        for (index, share) in shares.iter().enumerate() {
+            let recipient = self.share_recipients.get(index);
             let ending = if recipient.is_some() { "age" } else { "txt" };
             let label = share.label();
             let name = format!("share-{}-of-{}.{ending}", label.number, label.set.shares());
@@ -123,13 +127,14 @@ impl ShareArgs {
     }
 }
 
-/// Has the program `age` encrypt a text into a file. What it says against that goes to standard error.
+/// Encrypts `text` into `file` with the program `age`. Its error messages go to standard error.
 fn encrypt(recipient: &str, text: &[u8], file: &File) -> io::Result<()> {
     let mut age = Command::new("age");
     age.arg("--encrypt").arg(format!("--recipient={recipient}"));
     let age = age.stdin(Stdio::piped()).stdout(file.try_clone()?).spawn();
     let mut age = age.map_err(|error| io::Error::other(format!("the program age: {error}")))?;
-    // One that has ended early has said why; its exit code counts.
+    // If `age` exits early, it has printed the reason, and its exit code takes precedence over the
+    // write error.
     let written = age.stdin.take().map_or(Ok(()), |mut stdin| stdin.write_all(text));
     let ended = age.wait()?;
     if ended.success() {
@@ -139,21 +144,21 @@ fn encrypt(recipient: &str, text: &[u8], file: &File) -> io::Result<()> {
     }
 }
 
-/// Shows shares, once.
+/// Prints the shares, once.
 fn show(shares: &[Share], printer: Printer) -> Result<(), CliError> {
     if printer.format() == Format::Json {
         return Err(CliError::usage("--share-dir: is needed with -o json"));
     }
-    let sheet = shares.iter().zip(1..).fold(Sheet::new(), |sheet, (share, number)| {
+    let sheet = shares.iter().zip(1..).fold(TextOutput::new(), |sheet, (share, number)| {
         sheet.line(format!("share {number}: {}", share.expose_text().as_str()))
     });
-    printer.hand_over(&sheet.line("")).map_err(|mut error| {
-        error.add("nothing was made".to_owned());
+    printer.print_or_fail(&sheet.line("")).map_err(|mut error| {
+        error.add_advice("nothing was made".to_owned());
         error
     })
 }
 
-/// Takes shares away that are of nothing.
+/// Removes the files of shares that are not valid.
 fn remove(files: &[PathBuf], printer: Printer) {
     for path in files {
         if let Err(error) = std::fs::remove_file(path) {
@@ -163,30 +168,34 @@ fn remove(files: &[PathBuf], printer: Printer) {
     }
 }
 
-/// New shares that their holders have, or can find: only then a server may hear of their root key.
-pub(super) struct HandedOut {
-    /// The files that they are in; none if they were shown.
+/// New shares that their holders have received or can retrieve. Only then may the root key be sent
+/// to a server.
+pub(super) struct DistributedShares {
+    /// The share files; `None` if the shares were printed.
     pub(super) files: Option<Vec<PathBuf>>,
     pub(super) set: ShareSet,
 }
 
-impl HandedOut {
-    /// What becomes of them when the call that was to make them count has failed: files are taken away if they are certainly of nothing. Otherwise
-    /// they may be all that there is of the root key; `done` is what they count by, if it was done.
+impl DistributedShares {
+    /// Handles the shares after the call that should have activated them has failed. The files are
+    /// removed if the shares are certainly invalid. Otherwise they may be the only copy of the root
+    /// key. `done` describes the operation for the error message.
     pub(super) fn after_failure(
         self,
         error: ClientError,
         done: &str,
         printer: Printer,
     ) -> CliError {
-        let may_be_done = may_be_done(&error);
+        let may_have_been_applied = may_have_been_applied(&error);
         let mut error = CliError::from(error);
-        match (&self.files, may_be_done) {
+        match (&self.files, may_have_been_applied) {
             (Some(files), false) => remove(files, printer),
-            (None, false) => error.add("the shares that were shown are not valid".to_owned()),
+            (None, false) => {
+                error.add_advice("the shares that were shown are not valid".to_owned())
+            }
             (_, true) => {
                 let set = self.set.id();
-                error.add(format!(
+                error.add_advice(format!(
                     "it is not known whether {done}. Keep the new shares, and ask `holdfast operator status` in a minute: they are valid if it names \
                      set {set}, and not valid if it names another one"
                 ));
@@ -196,7 +205,7 @@ impl HandedOut {
     }
 }
 
-/// How many shares there are, and the files that they are in.
+/// The share set and its files, for the command output.
 #[derive(Serialize)]
 pub(super) struct SharesView {
     share_set: String,
@@ -208,7 +217,7 @@ pub(super) struct SharesView {
 }
 
 impl SharesView {
-    pub(super) fn new(HandedOut { files, set }: HandedOut) -> Self {
+    pub(super) fn new(DistributedShares { files, set }: DistributedShares) -> Self {
         Self {
             share_set: set.id().to_string(),
             threshold: set.threshold(),
@@ -217,9 +226,9 @@ impl SharesView {
         }
     }
 
-    /// The same for a person, below other facts.
-    pub(super) fn add_to(&self, sheet: Sheet) -> Sheet {
-        let sheet = sheet.facts([
+    /// Appends the share set to the text output.
+    pub(super) fn add_to(&self, sheet: TextOutput) -> TextOutput {
+        let sheet = sheet.key_values([
             ("shares", format!("{} of {} unseal a server", self.threshold, self.count)),
             ("share set", self.share_set.clone()),
         ]);
@@ -238,7 +247,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn shares_are_taken_away_only_if_no_attempt_can_have_made_them_count() {
+    fn share_files_are_removed_only_if_no_attempt_can_have_succeeded() {
         let dir = tempfile::tempdir().unwrap();
         let shares = Share::split(&RootKey::generate(&mut rng()), CLUSTER, (3, 2), &mut rng());
         let set = shares.unwrap()[0].label().set;
@@ -248,7 +257,7 @@ mod tests {
             let changed = Refusal::from_status(&Status::failed_precondition("changed meanwhile"));
             let reason = "KEYRING_CHANGED".to_owned();
             let refused = ClientError::Refused(Refusal { outcome_unknown, reason, ..changed });
-            let handed = HandedOut { files: Some(vec![path.clone()]), set };
+            let handed = DistributedShares { files: Some(vec![path.clone()]), set };
             let printer = Printer::new(Format::Table);
             let error = handed.after_failure(refused, "it was done", printer).to_string();
             assert_eq!(path.exists(), outcome_unknown);

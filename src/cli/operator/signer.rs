@@ -1,9 +1,9 @@
-//! `holdfast operator renew-signer`: the next certificate of the escrow signer.
+//! `holdfast operator renew-signer`: renews the certificate of the escrow signer.
 
 use std::path::PathBuf;
 
 use holdfast_client::ErrorKind;
-use holdfast_client::console::{CliError, Done};
+use holdfast_client::console::{CliError, CommandResult};
 use holdfast_client::console::{Exit, time};
 use holdfast_client::views::ChangedView;
 use holdfast_core::clock::{Clock as _, SystemClock};
@@ -12,15 +12,17 @@ use holdfast_core::crypto::{CertificateError, escrow_signer_uri, not_after};
 use crate::Context;
 use crate::pki::{Pki, PkiError};
 
-/// Who issues the certificate.
+/// Arguments of `holdfast operator renew-signer`.
 #[derive(Debug, clap::Args)]
 pub struct RenewSignerArgs {
-    /// Directory that `holdfast pki init` made, with the node CA that issues it. The servers have to trust that CA already
+    /// PKI directory with the node CA that issues the certificate
+    ///
+    /// The directory is created by `holdfast pki init`. The servers must already trust this CA.
     #[arg(long, value_name = "DIR")]
     pki: PathBuf,
 }
 
-pub(super) async fn renew(context: &Context, args: &RenewSignerArgs) -> Done {
+pub(super) async fn renew(context: &Context, args: &RenewSignerArgs) -> CommandResult {
     let pki = Pki::open(&args.pki)?;
     let client = context.connection.client()?;
     let signer = client.escrow_signer().await.map_err(|error| {
@@ -28,11 +30,11 @@ pub(super) async fn renew(context: &Context, args: &RenewSignerArgs) -> Done {
         let mut error = CliError::from(error);
         if forged {
             let advice = "--cacert has to hold the CA that issued the signer's current certificate, beside the new one";
-            error.add(advice.to_owned());
+            error.add_advice(advice.to_owned());
         }
         error
     })?;
-    // Nothing is signed for a name that is not the one of this PKI.
+    // Sign only for the escrow signer identity of this PKI's cluster.
     let own = escrow_signer_uri(pki.cluster());
     if signer.uri != own {
         return Err(CliError::usage(format!(

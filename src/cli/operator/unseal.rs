@@ -1,9 +1,9 @@
-//! `holdfast operator unseal`: one share at a time, for all servers or one.
+//! `holdfast operator unseal`: submits one key share at a time, to all servers or to one.
 
 use std::path::PathBuf;
 
-use holdfast_client::console::{CliError, Done};
-use holdfast_client::console::{Exit, Sheet, Show, dash};
+use holdfast_client::console::{CliError, CommandResult};
+use holdfast_client::console::{Exit, Show, TextOutput, dash};
 use holdfast_client::views::ChangedView;
 use holdfast_core::crypto::Share;
 use holdfast_core::domain::NodeId;
@@ -11,36 +11,39 @@ use holdfast_proto::v1;
 use serde::Serialize;
 
 use super::given::read_share;
-use super::nodes::{self, Asked};
+use super::nodes::{self, MemberSealStatus};
 use crate::Context;
 
-/// How to unseal.
+/// Arguments of `holdfast operator unseal`.
 #[derive(Debug, clap::Args)]
 pub struct UnsealArgs {
-    /// Give the share to this server only
+    /// Submit the share only to the server with this node id
     #[arg(long, value_name = "ID")]
     node: Option<u64>,
-    /// File that holds the share, - for standard input; asked for without echo if left out. Where the root key is in files, no
-    /// share is needed: then it is as with --auto
+    /// File with the key share, or - for standard input
+    ///
+    /// If omitted, the share is prompted for without echo. If the servers read the root key from
+    /// files, no share is needed and the command behaves as with --auto.
     #[arg(long, value_name = "FILE", conflicts_with = "auto")]
     share_file: Option<PathBuf>,
-    /// Give no share, but let servers read the root key from their files again, after `operator seal`; takes an
-    /// administrator
+    /// Let the servers load the root key from their files again
+    ///
+    /// Use this instead of a share after `holdfast operator seal`. Requires an administrator.
     #[arg(long, conflicts_with = "node")]
     auto: bool,
 }
 
-pub(super) async fn run(context: &Context, args: UnsealArgs) -> Done {
+pub(super) async fn run(context: &Context, args: UnsealArgs) -> CommandResult {
     if args.auto {
         return from_files(context).await;
     }
-    // Who is to get it first: nobody types a share in vain.
-    let members = nodes::ask(context, args.node.map(NodeId::new)).await?;
+    // Find the servers first, so that the user does not type a share in vain.
+    let members = nodes::query_seal_status(context, args.node.map(NodeId::new)).await?;
     if args.share_file.is_none() && args.node.is_none() && !may_be_split(&members) {
         return from_files(context).await;
     }
     let share = read_share(args.share_file.as_deref())?;
-    let given = members.iter().map(|asked| give(context, asked, &share));
+    let given = members.iter().map(|asked| submit_share(context, asked, &share));
     let given = futures::future::join_all(given).await;
     let view = UnsealView {
         share: share.label().number,
@@ -59,7 +62,7 @@ pub(super) async fn run(context: &Context, args: UnsealArgs) -> Done {
     Ok(if failed > 0 { Exit::Partial } else { Exit::Ok })
 }
 
-async fn from_files(context: &Context) -> Done {
+async fn from_files(context: &Context) -> CommandResult {
     let changed = context.connection.client()?.unseal_cluster().await?;
     let what =
         "servers read the root key from their files again, and can disclose keys a moment later"
@@ -68,31 +71,31 @@ async fn from_files(context: &Context) -> Done {
     Ok(Exit::Ok)
 }
 
-/// Whether there are shares, as far as anybody says.
-fn may_be_split(members: &[Asked]) -> bool {
+/// Returns true unless a responding server reports that the root key is not split.
+fn may_be_split(members: &[MemberSealStatus]) -> bool {
     let first = members.iter().find_map(|(_, status)| status.as_ref().ok());
     first.is_none_or(|status| status.share_set.is_some() || status.epoch == 0)
 }
 
-/// Gives it to a server that has answered just now.
-async fn give(
+/// Submits the share to a server, unless it was unreachable just now.
+async fn submit_share(
     context: &Context,
-    (member, status): &Asked,
+    (member, status): &MemberSealStatus,
     share: &Share,
 ) -> Result<v1::GiveShareResponse, CliError> {
     match status {
         Err(error) if error.exit() == Exit::Unavailable => Err(error.clone()),
-        // What else it refuses is for the giving itself to say.
+        // Other errors are left for the submission itself to report.
         Ok(_) | Err(_) => {
             let client = context.connection.client_of(&member.address)?;
-            client.give_share(share).await.map_err(nodes::of_one)
+            client.give_share(share).await.map_err(nodes::single_server_error)
         }
     }
 }
 
 #[derive(Debug, Serialize)]
 struct UnsealView {
-    /// Number of the share that was given.
+    /// Number of the submitted share.
     share: u8,
     threshold: u8,
     share_set: String,
@@ -104,16 +107,16 @@ struct NodeView {
     node_id: u64,
     client_address: String,
     unsealed: Option<bool>,
-    /// Whether it was unsealed before, and needs no share.
+    /// True if the server was already unsealed and needed no share.
     was_unsealed: bool,
-    /// How many shares it has; absent if it took none.
+    /// Number of shares that the server holds; absent if it did not accept the share.
     shares_given: Option<u32>,
-    /// Why it did not take the share; empty if it did.
+    /// Why the server did not accept the share; empty if it did.
     error: String,
 }
 
 fn node_view(
-    (member, status): &Asked,
+    (member, status): &MemberSealStatus,
     given: &Result<v1::GiveShareResponse, CliError>,
 ) -> NodeView {
     let known = given.as_ref().ok();
@@ -121,7 +124,8 @@ fn node_view(
         node_id: member.id,
         client_address: member.address.clone(),
         unsealed: known.map(|given| given.unsealed),
-        // One that lacks only what was made since, it says so as its trouble, does need shares.
+        // An unsealed server that lacks only a newer root key reports that in `trouble`, and does
+        // need shares.
         was_unsealed: status.as_ref().is_ok_and(|was| was.unsealed && was.trouble.is_empty())
             && known.is_some_and(|given| given.unsealed),
         shares_given: known.map(|given| given.shares_given),
@@ -130,7 +134,7 @@ fn node_view(
 }
 
 impl Show for UnsealView {
-    fn sheet(&self) -> Sheet {
+    fn text_output(&self) -> TextOutput {
         let rows = self.nodes.iter().map(|node| {
             let state = match (node.unsealed, node.shares_given) {
                 (Some(true), _) if node.was_unsealed => "unsealed already".to_owned(),
@@ -140,7 +144,7 @@ impl Show for UnsealView {
             };
             [node.node_id.to_string(), node.client_address.clone(), state, dash(&node.error)]
         });
-        Sheet::new()
+        TextOutput::new()
             .line(format!("share {} of set {}", self.share, self.share_set))
             .table(["node", "address", "state", "error"], rows)
     }

@@ -1,4 +1,5 @@
-//! A person's certificate and private key in one file (PKCS #12), as browsers and keychains import them.
+//! Writes a user's certificate and private key to one PKCS #12 file, for import into browsers and
+//! keychains.
 
 use std::path::Path;
 
@@ -12,11 +13,11 @@ use super::PkiError;
 use super::files::{PRIVATE, write_new};
 use super::issue::Issued;
 
-/// Random bytes of a password; two digits each.
+/// Number of random bytes in a password. Each becomes two hexadecimal digits.
 const PASSWORD_BYTES: usize = 10;
 
-/// Writes the file, for its owner alone, and gives the password that it is encrypted with. That is a new one and is kept nowhere: whoever
-/// carries the file to another machine takes it along in another way.
+/// Writes an owner-only PKCS #12 file and returns its password. The password is newly generated and
+/// not stored, so it must reach the target machine separately from the file.
 pub(super) fn write(path: &Path, name: &str, issued: &Issued) -> Result<String, PkiError> {
     let mut random = Zeroizing::new([0; PASSWORD_BYTES]);
     system_rng().fill_bytes(random.as_mut());

@@ -1,9 +1,9 @@
-//! The command line.
+//! The subcommands of `holdfast pki` and their output.
 
 use std::path::PathBuf;
 
 use clap::Subcommand;
-use holdfast_client::console::{Sheet, Show};
+use holdfast_client::console::{Show, TextOutput};
 use holdfast_core::domain::{ClusterId, DeviceId, NodeId, OperatorName, Timestamp};
 use jiff::Timestamp as Moment;
 use serde::Serialize;
@@ -14,127 +14,132 @@ use super::{
     write_root_key,
 };
 
-/// Makes certificates and the root key.
+/// Subcommands of `holdfast pki`.
 #[derive(Debug, Clone, Subcommand)]
 pub enum PkiCommand {
-    /// Makes three CAs (node, agent, operator) for a new cluster.
+    /// Create the three CAs (node, agent, operator) of a new cluster
     Init {
-        /// New directory for the CAs and their private keys. Keep it off the servers.
+        /// New directory for the CAs and their private keys
+        ///
+        /// Do not keep it on the servers.
         #[arg(long, env = "HOLDFAST_PKI_DIR", default_value = "pki")]
         dir: PathBuf,
-        /// Id of the cluster (UUID); a new one if left out.
+        /// Cluster id as a UUID (default: generate one)
         #[arg(long)]
         cluster: Option<ClusterId>,
     },
-    /// Issues a certificate.
+    /// Issue a certificate
     Issue {
-        /// Where to read from and write to, and for how long.
+        /// The directories and the validity period.
         #[command(flatten)]
         common: IssueArgs,
-        /// Whom it is for.
+        /// The subject of the certificate.
         #[command(subcommand)]
         whom: IssueCommand,
     },
-    /// Makes a root key. Keep a copy in a safe: without it no key can ever be disclosed.
+    /// Generate a root key
+    ///
+    /// Keep a copy in a safe: without the root key, no recovery key can ever be disclosed.
     RootKey {
-        /// File to write, with mode 0400. It must not lie in a data directory.
+        /// Output file (mode 0400); must not be inside a data directory
         #[arg(long)]
         out: PathBuf,
     },
-    /// Shows the certificates of a PEM file.
+    /// Show the certificates in a PEM file
     Show {
-        /// The file.
+        /// PEM file to read
         file: PathBuf,
     },
 }
 
-/// Whom a certificate is issued for.
+/// The subject of a new certificate.
 #[derive(Debug, Clone, Subcommand)]
 pub enum IssueCommand {
-    /// For a server.
+    /// Issue a certificate for a server
     Node {
-        /// Its id, from 1. Never use the id of a removed node again.
+        /// Node id, starting at 1; never reuse the id of a removed node
         #[arg(long, value_parser = clap::value_parser!(u64).range(1..))]
         id: u64,
-        /// DNS names and IP addresses that it is reached at.
+        /// DNS names and IP addresses of the server
         #[arg(long = "host", required = true, num_args = 1..)]
         hosts: Vec<String>,
     },
-    /// For a client machine.
+    /// Issue a certificate for a device's agent
     Agent {
-        /// Its id (UUID).
+        /// Device id (UUID)
         #[arg(long)]
         device: DeviceId,
     },
-    /// For a person. Besides the two files there is one for browsers (PKCS #12).
+    /// Issue a certificate for a person
+    ///
+    /// Besides the certificate and key files, a PKCS #12 file for browsers is written.
     Operator {
-        /// Its name: letters, digits and any of . - _ @ +
+        /// Operator name: letters, digits and any of . - _ @ +
         #[arg(long)]
         name: OperatorName,
     },
 }
 
-/// What all kinds share; taken before and after the kind.
+/// Options for all certificate kinds, accepted before or after the kind.
 #[derive(Debug, Clone, clap::Args)]
 pub struct IssueArgs {
-    /// Directory that `pki init` made.
+    /// PKI directory created by `holdfast pki init`
     #[arg(long, env = "HOLDFAST_PKI_DIR", default_value = "pki", global = true)]
     dir: PathBuf,
-    /// Directory to write the certificate and its private key to.
+    /// Output directory for the certificate and its private key
     #[arg(long, default_value = ".", global = true)]
     out: PathBuf,
-    /// Days until it expires: 365 for nodes and operators, 90 for agents if left out.
+    /// Validity in days (default: 365 for nodes and operators, 90 for agents)
     #[arg(long, global = true)]
     days: Option<u32>,
 }
 
-/// What a command made or found.
+/// The output of a `holdfast pki` command.
 #[derive(Debug, Serialize)]
 #[serde(untagged)]
 pub enum PkiView {
-    /// New authorities.
+    /// Newly created certificate authorities.
     Authorities {
-        /// The new cluster.
+        /// The id of the new cluster.
         cluster_id: ClusterId,
-        /// Certificate of the CA of nodes.
+        /// Path of the node CA certificate.
         node_ca: PathBuf,
-        /// Certificate of the CA of agents.
+        /// Path of the agent CA certificate.
         agent_ca: PathBuf,
-        /// Certificate of the CA of operators.
+        /// Path of the operator CA certificate.
         operator_ca: PathBuf,
     },
     /// A new certificate.
     Issued {
-        /// Its file.
+        /// Path of the certificate.
         certificate: PathBuf,
-        /// The file of its key.
+        /// Path of the private key.
         private_key: PathBuf,
-        /// Of a person: both in one file, as browsers import them.
+        /// For an operator: the PKCS #12 file that holds both, for browsers.
         #[serde(flatten)]
         browser: Option<BrowserView>,
     },
     /// A new root key.
     RootKey {
-        /// Its file.
+        /// Path of the root key file.
         root_key: PathBuf,
     },
-    /// What a file holds.
+    /// The certificates in a PEM file.
     Certificates {
-        /// In the order of the file.
+        /// The certificates, in file order.
         certificates: Vec<CertificateView>,
     },
 }
 
-/// A file for browsers.
+/// A PKCS #12 file for browsers.
 #[derive(Debug, Serialize)]
 pub struct BrowserView {
-    /// The file.
     browser_file: PathBuf,
-    /// What it is encrypted with. It is shown here and kept nowhere.
+    /// The file's password. It is shown once and not stored.
     browser_password: String,
 }
 
-/// A certificate.
+/// A certificate in the command output.
 #[derive(Debug, Serialize)]
 pub struct CertificateView {
     subject: String,
@@ -165,7 +170,7 @@ impl CertificateView {
         }
     }
 
-    fn lines(&self, sheet: Sheet) -> Sheet {
+    fn lines(&self, sheet: TextOutput) -> TextOutput {
         let state = match (self.expired, self.not_valid_yet) {
             (true, _) => " (expired)",
             (false, true) => " (not valid yet)",
@@ -189,15 +194,15 @@ impl CertificateView {
 }
 
 impl Show for PkiView {
-    fn sheet(&self) -> Sheet {
+    fn text_output(&self) -> TextOutput {
         match self {
-            Self::Authorities { cluster_id, node_ca, agent_ca, operator_ca } => Sheet::new()
+            Self::Authorities { cluster_id, node_ca, agent_ca, operator_ca } => TextOutput::new()
                 .line(format!("cluster {cluster_id}"))
                 .line(format!("node CA: {}", node_ca.display()))
                 .line(format!("agent CA: {}", agent_ca.display()))
                 .line(format!("operator CA: {}", operator_ca.display())),
             Self::Issued { certificate, private_key, browser } => {
-                let sheet = Sheet::new()
+                let sheet = TextOutput::new()
                     .line(format!("certificate: {}", certificate.display()))
                     .line(format!("private key: {}", private_key.display()));
                 let Some(BrowserView { browser_file, browser_password }) = browser else {
@@ -207,20 +212,20 @@ impl Show for PkiView {
                     .line(format!("for browsers: {}", browser_file.display()))
                     .line(format!("its password, shown this once: {browser_password}"))
             }
-            Self::RootKey { root_key } => Sheet::new()
+            Self::RootKey { root_key } => TextOutput::new()
                 .line(format!("root key: {}", root_key.display()))
                 .line("Keep a copy in a safe: without it no key can ever be disclosed."),
             Self::Certificates { certificates } => {
-                certificates.iter().fold(Sheet::new(), |sheet, found| found.lines(sheet))
+                certificates.iter().fold(TextOutput::new(), |sheet, found| found.lines(sheet))
             }
         }
     }
 }
 
-/// Runs a command.
+/// Runs a `holdfast pki` subcommand.
 ///
 /// # Errors
-/// Says what could not be done, and names the file.
+/// The error describes the failed operation and names the file.
 pub fn run(command: PkiCommand, now: Timestamp) -> Result<PkiView, PkiError> {
     match command {
         PkiCommand::Init { dir, cluster } => {

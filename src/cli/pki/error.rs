@@ -1,4 +1,4 @@
-//! The one error of this module.
+//! The error type of the PKI module.
 
 use std::path::PathBuf;
 
@@ -7,58 +7,58 @@ use holdfast_client::with_causes;
 use holdfast_core::crypto::CertificateError;
 use holdfast_core::domain::FieldError;
 
-/// A certificate, a CA or a root key could not be made, or not be read.
+/// An error in creating or reading a certificate, a CA or a root key.
 #[derive(Debug, thiserror::Error)]
 pub enum PkiError {
     /// A file or directory can't be read or written.
     #[error("{}: {what}", path.display())]
     Io {
-        /// Which.
+        /// The file or directory.
         path: PathBuf,
-        /// What was tried.
+        /// The operation that failed.
         what: &'static str,
-        /// Why it failed.
+        /// The underlying error.
         #[source]
         source: std::io::Error,
     },
-    /// Something is there already.
+    /// The file already exists.
     #[error("{} exists already; nothing is overwritten", .0.display())]
     Exists(PathBuf),
-    /// The directory for a new PKI holds something.
+    /// The directory for a new PKI is not empty.
     #[error("{} is not empty; choose a new directory", .0.display())]
     NotEmpty(PathBuf),
-    /// No PKI was made in the directory, or making it was interrupted.
+    /// The directory has no PKI, or its creation was interrupted.
     #[error("{} has no CAs (cluster.json is missing): name the directory that has those of the cluster", .0.display())]
     NoPki(PathBuf),
-    /// `cluster.json` is not what `pki init` writes.
+    /// `cluster.json` is malformed.
     #[error("{} is damaged", path.display())]
     ClusterFile {
-        /// The file.
+        /// Path of `cluster.json`.
         path: PathBuf,
-        /// Why.
+        /// The parse error.
         #[source]
         source: serde_json::Error,
     },
     /// `cluster.json` was written by a newer version.
     #[error("{} has format {format}; this program knows format 1", path.display())]
     NewerFormat {
-        /// The file.
+        /// Path of `cluster.json`.
         path: PathBuf,
-        /// Its format.
+        /// The format version in the file.
         format: u32,
     },
-    /// Others than its owner may read a CA's private key.
+    /// A CA's private key file is accessible to users other than its owner.
     #[error(
         "private key file {} has mode {mode:04o}, so others than its owner may use it: run chmod 0600",
         path.display()
     )]
     KeyMode {
-        /// The file.
+        /// Path of the key file.
         path: PathBuf,
-        /// Its mode.
+        /// The file's permission bits.
         mode: u32,
     },
-    /// A CA's private key file holds something else.
+    /// A CA's key file does not contain its private key.
     #[error("{} does not hold the CA's private key", .0.display())]
     KeyContent(PathBuf),
     /// A certificate can't be read.
@@ -67,18 +67,18 @@ pub enum PkiError {
     /// Two of the CAs are the same.
     #[error(transparent)]
     Authorities(#[from] holdfast_auth::IdentityError),
-    /// A value given is not acceptable.
+    /// An argument is invalid.
     #[error(transparent)]
     Field(#[from] FieldError),
     /// The CA itself has expired.
     #[error("the {0} CA has expired")]
     CaExpired(&'static str),
-    /// The file for browsers could not be made.
+    /// The PKCS #12 file could not be created.
     #[error("the file for browsers can't be made")]
     BrowserFile(#[from] p12_keystore::error::Error),
-    /// The certificate could not be made.
+    /// The certificate could not be generated.
     #[error("the certificate can't be made")]
-    Make(#[from] rcgen::Error),
+    Generate(#[from] rcgen::Error),
 }
 
 impl From<PkiError> for CliError {
@@ -96,7 +96,7 @@ impl From<PkiError> for CliError {
             | PkiError::Authorities(_)
             | PkiError::CaExpired(_)
             | PkiError::BrowserFile(_)
-            | PkiError::Make(_) => Exit::Failed,
+            | PkiError::Generate(_) => Exit::Failed,
         };
         Self::new(exit, with_causes(&error))
     }

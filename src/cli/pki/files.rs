@@ -1,4 +1,4 @@
-//! Files of the PKI: made with their mode, synced, never overwritten.
+//! PKI files: created with their final mode, synced, and never overwritten.
 
 use std::fs::{File, OpenOptions};
 use std::io::Write as _;
@@ -11,19 +11,19 @@ use zeroize::Zeroizing;
 
 use super::PkiError;
 
-/// Mode of what everybody may read.
+/// Mode of world-readable files.
 pub(super) const PUBLIC: u32 = 0o644;
 /// Mode of a private key.
 pub(super) const PRIVATE: u32 = 0o600;
-/// Longest file of a secret that is read, in bytes.
-const SECRET_BYTES: u64 = 64 * 1024;
+/// Maximum size of a secret file in bytes.
+const MAX_SECRET_BYTES: u64 = 64 * 1024;
 /// Mode of the root key file, which is never written again.
 const READ_ONLY: u32 = 0o400;
 
-/// Makes a new root key and writes it to a file that only its owner may read.
+/// Generates a root key and writes it to a file that only its owner can read.
 ///
 /// # Errors
-/// If the file exists, or can't be written.
+/// Fails if the file exists or cannot be written.
 pub fn write_root_key(path: &Path) -> Result<(), PkiError> {
     let text = RootKey::generate(&mut system_rng()).expose_file_text();
     write_new(path, text.as_bytes(), READ_ONLY)
@@ -34,7 +34,8 @@ pub(super) fn io(path: &Path, what: &'static str) -> impl FnOnce(std::io::Error)
     move |source| PkiError::Io { path, what, source }
 }
 
-/// Writes a new file; it has its mode from the start, so that there is no moment when others could open it.
+/// Writes a new file. It is created with `mode`, so there is no window in which other users could
+/// open it.
 pub(super) fn write_new(path: &Path, bytes: &[u8], mode: u32) -> Result<(), PkiError> {
     let opened = OpenOptions::new().write(true).create_new(true).mode(mode).open(path);
     let mut file = opened.map_err(|error| match error.kind() {
@@ -46,7 +47,7 @@ pub(super) fn write_new(path: &Path, bytes: &[u8], mode: u32) -> Result<(), PkiE
     sync_directory(&parent(path))
 }
 
-/// Writes a new file for its owner alone.
+/// Writes a new owner-only file.
 pub fn write_private(path: &Path, bytes: &[u8]) -> Result<(), PkiError> {
     write_new(path, bytes, PRIVATE)
 }
@@ -63,17 +64,17 @@ fn sync_directory(path: &Path) -> Result<(), PkiError> {
     directory.sync_all().map_err(io(path, "can't be synced"))
 }
 
-/// Makes a directory for its owner alone, unless it is there.
+/// Creates an owner-only directory if it does not exist.
 pub fn create_private_dir(path: &Path) -> Result<(), PkiError> {
     holdfast_core::fs::private::create_private_dir(path).map_err(io(path, "can't be created"))
 }
 
-/// Reads a private key, whose file must be for its owner alone.
+/// Reads a private key. Fails if users other than the owner can access the file.
 pub fn read_private(path: &Path) -> Result<Zeroizing<String>, PkiError> {
     let metadata = std::fs::metadata(path).map_err(io(path, "can't be read"))?;
     let mode = metadata.permissions().mode() & 0o7777;
     if mode & 0o077 != 0 {
         return Err(PkiError::KeyMode { path: path.to_owned(), mode });
     }
-    text::read(path, SECRET_BYTES).map_err(io(path, "can't be read"))
+    text::read(path, MAX_SECRET_BYTES).map_err(io(path, "can't be read"))
 }

@@ -18,31 +18,31 @@ use super::files::{PRIVATE, PUBLIC, create_private_dir, write_new};
 use super::store::{CaKind, Pki, base_params};
 use super::{PkiError, show};
 
-/// id-kp-documentSigning (RFC 9336): the signer's certificate is for signing, and TLS does not take it.
+/// id-kp-documentSigning (RFC 9336): the signer's certificate is valid for signing but not for TLS.
 const DOCUMENT_SIGNING: &[u64] = &[1, 3, 6, 1, 5, 5, 7, 3, 36];
-/// Longest common name (RFC 5280, ub-common-name).
-const COMMON_NAME: usize = 64;
-/// Most days that a certificate may be valid: ten years.
-const MOST_DAYS: u32 = 3653;
+/// Maximum length of a common name (RFC 5280, ub-common-name).
+const MAX_COMMON_NAME_LEN: usize = 64;
+/// Maximum validity of a certificate: ten years.
+const MAX_VALIDITY_DAYS: u32 = 3653;
 
-/// Whom a certificate is for.
+/// The subject of a certificate.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub enum Subject {
-    /// A server, with the names and addresses that it is reached at.
+    /// A server, with its DNS names and IP addresses.
     Node {
-        /// Its id.
+        /// The node id.
         id: NodeId,
         /// DNS names and IP addresses; at least one.
         hosts: Vec<String>,
     },
-    /// A client machine.
+    /// A device's agent.
     Agent(DeviceId),
     /// A person.
     Operator(OperatorName),
 }
 
 impl Subject {
-    /// The actor that the certificate names.
+    /// Returns the actor that the certificate identifies.
     pub fn actor(&self) -> Actor {
         match self {
             Self::Node { id, .. } => Actor::Node(*id),
@@ -51,7 +51,7 @@ impl Subject {
         }
     }
 
-    /// How long its certificate is valid unless somebody says otherwise, in days.
+    /// Returns the default validity of the certificate in days.
     pub const fn default_days(&self) -> u32 {
         match self {
             Self::Node { .. } | Self::Operator(_) => 365,
@@ -67,7 +67,7 @@ impl Subject {
         }
     }
 
-    /// Name of its files, without extension.
+    /// Returns the name of the subject's files, without extension.
     pub(super) fn stem(&self) -> String {
         match self {
             Self::Node { id, .. } => format!("node-{id}"),
@@ -89,13 +89,13 @@ pub struct Issued {
 }
 
 impl Issued {
-    /// The private key, PEM.
+    /// Returns the private key in PEM.
     pub fn private_key_pem(&self) -> &str {
         &self.private_key_pem
     }
 }
 
-/// Where a new certificate and its private key were written.
+/// The paths of a new certificate and its private key.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct IssuedPaths {
     /// The certificate, PEM.
@@ -105,11 +105,11 @@ pub struct IssuedPaths {
 }
 
 impl Pki {
-    /// Issues a certificate and writes it and its private key to `out` as `<stem>.pem` and `<stem>.key`, where the stem is
-    /// `node-1`, `agent-<device>` or `operator-<name>`.
+    /// Issues a certificate and writes it and its private key to `out` as `<stem>.pem` and
+    /// `<stem>.key`, where the stem is `node-1`, `agent-<device>` or `operator-<name>`.
     ///
     /// # Errors
-    /// If either file exists, or the certificate can't be made.
+    /// Fails if either file exists or the certificate cannot be generated.
     pub fn issue(
         &self,
         subject: &Subject,
@@ -120,7 +120,7 @@ impl Pki {
         self.issue_and_keep(subject, days, out, now).map(|(paths, _)| paths)
     }
 
-    /// The same, with what is in the files.
+    /// Like [`Pki::issue`], but also returns the certificate and the key.
     pub(super) fn issue_and_keep(
         &self,
         subject: &Subject,
@@ -138,25 +138,30 @@ impl Pki {
                 return Err(PkiError::Exists(path.clone()));
             }
         }
-        let issued = self.make(subject, days, now)?;
+        let issued = self.issue_in_memory(subject, days, now)?;
         create_private_dir(out)?;
         write_new(&paths.private_key, issued.private_key_pem.as_bytes(), PRIVATE)?;
         write_new(&paths.certificate, issued.certificate_pem.as_bytes(), PUBLIC)?;
         Ok((paths, issued))
     }
 
-    /// Issues a certificate without writing anything.
+    /// Issues a certificate without writing any file.
     ///
     /// # Errors
-    /// If a value is not acceptable, or the CA can't be used.
-    pub fn make(&self, subject: &Subject, days: u32, now: Timestamp) -> Result<Issued, PkiError> {
+    /// Fails if an argument is invalid or the CA cannot be used.
+    pub fn issue_in_memory(
+        &self,
+        subject: &Subject,
+        days: u32,
+        now: Timestamp,
+    ) -> Result<Issued, PkiError> {
         self.sign(self.params(subject, days, now)?, subject.ca(), now)
     }
 
-    /// Issues a server's certificate for a key that the server has made itself.
+    /// Issues a server certificate for a key that the server generated itself.
     ///
     /// # Errors
-    /// If the host is no name or address, or the CA can't be used.
+    /// Fails if `host` is not a DNS name or IP address, or the CA cannot be used.
     pub fn certify_node(
         &self,
         id: NodeId,
@@ -189,17 +194,18 @@ impl Pki {
             }
             params.extended_key_usages.push(ExtendedKeyUsagePurpose::ServerAuth);
         }
-        let name = Some(actor.to_string()).filter(|name| name.len() <= COMMON_NAME);
+        let name = Some(actor.to_string()).filter(|name| name.len() <= MAX_COMMON_NAME_LEN);
         let name = name.unwrap_or_else(|| subject.ca().as_str().to_owned());
         params.distinguished_name.push(DnType::CommonName, name);
         Ok(params)
     }
 
-    /// Makes the signer of escrow keys for a new cluster: a certificate of the node CA that is valid as long as the CA,
-    /// and its private key. It is for `InitCluster` alone and never written to a file.
+    /// Creates the escrow signer of a new cluster: a private key, and a certificate from the node
+    /// CA that is valid as long as the CA. It is used only for `InitCluster` and never written to a
+    /// file.
     ///
     /// # Errors
-    /// If the CA can't be used.
+    /// Fails if the CA cannot be used.
     pub fn signer(&self, now: Timestamp) -> Result<SigningMaterial, PkiError> {
         let issued = self.sign(self.signer_params(now)?, CaKind::Node, now)?;
         Ok(SigningMaterial {
@@ -208,10 +214,11 @@ impl Pki {
         })
     }
 
-    /// The next certificate of a cluster's signer of escrow keys, whose private key nobody has to have for it: the certificate and its issuers, DER.
+    /// Issues a new certificate for a cluster's escrow signer, without needing the signer's private
+    /// key. Returns the certificate and its issuers in DER.
     ///
     /// # Errors
-    /// If the CA can't be used.
+    /// Fails if the CA cannot be used.
     pub fn renew_signer(
         &self,
         public_key: &CertificateKey,
@@ -223,14 +230,14 @@ impl Pki {
     }
 
     fn signer_params(&self, now: Timestamp) -> Result<CertificateParams, PkiError> {
-        let mut params = base_params(now, MOST_DAYS);
+        let mut params = base_params(now, MAX_VALIDITY_DAYS);
         params.subject_alt_names = vec![uri(&escrow_signer_uri(self.cluster()))?];
         params.extended_key_usages = vec![ExtendedKeyUsagePurpose::Other(DOCUMENT_SIGNING.into())];
         params.distinguished_name.push(DnType::CommonName, "escrow-signer");
         Ok(params)
     }
 
-    /// A certificate for a new key.
+    /// Generates a key pair and issues a certificate for it.
     fn sign(
         &self,
         params: CertificateParams,
@@ -257,7 +264,8 @@ impl Pki {
         let (issuer, ca_certificate) = self.issuer(ca, now)?;
         let ca_end = rcgen::date_time_ymd(1970, 1, 1)
             + std::time::Duration::from_millis(show::not_after(&ca_certificate)?.as_millis());
-        // What outlives its CA is not valid any more; its own end should say so.
+        // A certificate stops being valid when its CA expires, so its own expiry date must not be
+        // later.
         params.not_after = params.not_after.min(ca_end);
         params.key_usages = vec![KeyUsagePurpose::DigitalSignature];
         params.use_authority_key_identifier_extension = true;
@@ -266,7 +274,7 @@ impl Pki {
 }
 
 fn checked_days(days: u32) -> Result<u32, FieldError> {
-    if (1..=MOST_DAYS).contains(&days) {
+    if (1..=MAX_VALIDITY_DAYS).contains(&days) {
         Ok(days)
     } else {
         Err(FieldError::new("days", "must be 1 to 3653"))

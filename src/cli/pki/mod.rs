@@ -1,10 +1,11 @@
-//! `holdfast pki`: a small certificate authority for a cluster, kept in one directory.
+//! `holdfast pki`: a small certificate authority for a cluster, stored in one directory.
 //!
-//! Three CAs (node, agent, operator), so that a key stolen from one can't make another kind of certificate. All keys are
-//! P-256 keys. Private keys are written with mode 0600 from the first byte on, and nothing is ever overwritten.
+//! There are three CAs (node, agent, operator), so that a stolen CA key cannot issue another kind
+//! of certificate. All keys are P-256. Private key files are created with mode 0600, and no file is
+//! ever overwritten.
 //!
-//! [`Pki`] is the library that `dev`, `demo` and tests use too; [`PkiCommand`] is the thin layer over it. Neither talks to
-//! a cluster, and neither reads the clock: the time is a parameter.
+//! [`Pki`] is the library, which `dev`, `demo` and the tests also use. [`PkiCommand`] is a thin
+//! layer over it. Neither contacts a cluster or reads the clock: the time is a parameter.
 
 mod browser;
 mod command;

@@ -1,4 +1,4 @@
-//! Showing certificates.
+//! Summarises certificates for display.
 
 use std::net::IpAddr;
 use std::path::Path;
@@ -10,31 +10,31 @@ use x509_parser::prelude::{FromDer as _, GeneralName, X509Certificate};
 
 use super::PkiError;
 
-/// What a certificate says.
+/// The main fields of a certificate.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct CertificateSummary {
-    /// Its subject.
+    /// The subject's distinguished name.
     pub subject: String,
-    /// Its issuer.
+    /// The issuer's distinguished name.
     pub issuer: String,
-    /// Its serial number in hexadecimal digits.
+    /// The serial number in hexadecimal.
     pub serial: String,
-    /// Whether it is a CA's.
+    /// True for a CA certificate.
     pub is_ca: bool,
-    /// Its URIs.
+    /// The URIs among the subject alternative names.
     pub uris: Vec<String>,
-    /// Its DNS names and IP addresses.
+    /// The DNS names and IP addresses among the subject alternative names.
     pub hosts: Vec<String>,
-    /// From when it is valid.
+    /// Start of the validity period.
     pub not_before: Timestamp,
-    /// Until when it is valid.
+    /// End of the validity period.
     pub not_after: Timestamp,
 }
 
-/// Reads all certificates of a PEM file.
+/// Reads all certificates in a PEM file.
 ///
 /// # Errors
-/// If the file can't be read, or holds no certificate, or a malformed one.
+/// Fails if the file cannot be read, contains no certificate, or contains a malformed one.
 pub fn summaries(path: &Path) -> Result<Vec<CertificateSummary>, PkiError> {
     read_pem_chain(path)?.iter().map(summary).collect()
 }

@@ -18,17 +18,17 @@ use super::files::{PRIVATE, PUBLIC, create_private_dir, io, read_private, write_
 
 const CLUSTER_FILE: &str = "cluster.json";
 const FORMAT: u32 = 1;
-/// How long a CA is valid: ten years.
+/// Validity of a CA: ten years.
 const CA_DAYS: u32 = 3653;
-/// How far a certificate's validity begins in the past, for clocks that are behind.
-const SKEW: Duration = Duration::from_secs(300);
+/// How far a certificate's validity is backdated, to allow for clock skew.
+const CLOCK_SKEW_WINDOW: Duration = Duration::from_secs(300);
 
-/// Whose certificates a CA issues.
+/// The kind of certificates that a CA issues.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
 pub enum CaKind {
-    /// Servers, and the signer of escrow keys.
+    /// Servers and the escrow signer.
     Node,
-    /// Client machines.
+    /// Devices.
     Agent,
     /// People.
     Operator,
@@ -38,7 +38,7 @@ impl CaKind {
     /// All kinds.
     pub const ALL: [Self; 3] = [Self::Node, Self::Agent, Self::Operator];
 
-    /// Its name in files and errors.
+    /// Returns the name used in file names and errors.
     pub const fn as_str(self) -> &'static str {
         match self {
             Self::Node => "node",
@@ -63,10 +63,10 @@ pub struct Pki {
 }
 
 impl Pki {
-    /// Makes a PKI in a directory that is new or empty.
+    /// Creates a PKI in a new or empty directory.
     ///
     /// # Errors
-    /// If the directory holds anything, or something can't be made.
+    /// Fails if the directory is not empty, or a CA or file cannot be created.
     pub fn init(directory: &Path, cluster: ClusterId, now: Timestamp) -> Result<Self, PkiError> {
         create_private_dir(directory)?;
         let mut entries = std::fs::read_dir(directory).map_err(io(directory, "can't be read"))?;
@@ -75,9 +75,10 @@ impl Pki {
         }
         let pki = Self { directory: directory.to_owned(), cluster };
         for kind in CaKind::ALL {
-            pki.make_ca(kind, now)?;
+            pki.create_ca(kind, now)?;
         }
-        // Last, so that an interrupted start is not taken for a PKI.
+        // Write this file last, so that an interrupted initialisation is not mistaken for a
+        // complete PKI.
         let file = ClusterFile { format: FORMAT, cluster_id: cluster };
         let path = directory.join(CLUSTER_FILE);
         let mut text = serde_json::to_vec_pretty(&file)
@@ -87,10 +88,10 @@ impl Pki {
         Ok(pki)
     }
 
-    /// Opens a PKI that [`Pki::init`] made.
+    /// Opens a PKI created by [`Pki::init`].
     ///
     /// # Errors
-    /// If there is none, or it is damaged.
+    /// Fails if the directory has no PKI or the PKI is corrupt.
     pub fn open(directory: &Path) -> Result<Self, PkiError> {
         let path = directory.join(CLUSTER_FILE);
         let text = std::fs::read(&path).map_err(|error| match error.kind() {
@@ -105,25 +106,26 @@ impl Pki {
         Ok(Self { directory: directory.to_owned(), cluster: file.cluster_id })
     }
 
-    /// The cluster.
+    /// Returns the cluster id.
     pub const fn cluster(&self) -> ClusterId {
         self.cluster
     }
 
-    /// The directory.
+    /// Returns the PKI directory.
     pub fn directory(&self) -> &Path {
         &self.directory
     }
 
-    /// File of a CA's certificate, which others need to verify what it issued.
+    /// Returns the path of a CA's certificate, which is needed to verify the certificates that it
+    /// issued.
     pub fn ca_path(&self, kind: CaKind) -> PathBuf {
         self.directory.join(format!("{}-ca.pem", kind.as_str()))
     }
 
-    /// The certificates of all three CAs, PEM, in the order of [`CaKind::ALL`].
+    /// Returns the certificates of all three CAs in PEM, in the order of [`CaKind::ALL`].
     ///
     /// # Errors
-    /// If a file can't be read.
+    /// Fails if a file cannot be read.
     pub fn ca_texts(&self) -> Result<Vec<String>, PkiError> {
         let read = |kind| {
             let authority = self.authority(kind)?;
@@ -136,25 +138,25 @@ impl Pki {
         self.directory.join(format!("{}-ca.key", kind.as_str()))
     }
 
-    /// A CA, to verify what it issued.
+    /// Loads a CA for verifying the certificates that it issued.
     ///
     /// # Errors
-    /// If its file can't be read.
+    /// Fails if the CA's file cannot be read.
     pub fn authority(&self, kind: CaKind) -> Result<Authority, PkiError> {
         Ok(Authority::from_pem_file(kind.as_str(), &self.ca_path(kind))?)
     }
 
-    /// All three CAs, to tell callers from one another.
+    /// Loads all three CAs, for identifying callers.
     ///
     /// # Errors
-    /// If a file can't be read.
+    /// Fails if a file cannot be read.
     pub fn authorities(&self) -> Result<Authorities, PkiError> {
         let [node, agent, operator] =
             [CaKind::Node, CaKind::Agent, CaKind::Operator].map(|kind| self.authority(kind));
         Ok(Authorities::new(node?, agent?, operator?)?)
     }
 
-    fn make_ca(&self, kind: CaKind, now: Timestamp) -> Result<(), PkiError> {
+    fn create_ca(&self, kind: CaKind, now: Timestamp) -> Result<(), PkiError> {
         let key = IssuerKey::generate()?;
         let mut params = base_params(now, CA_DAYS);
         let name = format!("Holdfast {} CA {}", kind.as_str(), self.cluster);
@@ -166,7 +168,8 @@ impl Pki {
         write_new(&self.ca_path(kind), certificate.pem().as_bytes(), PUBLIC)
     }
 
-    /// A CA, to issue certificates, and until when it is valid.
+    /// Loads a CA for issuing certificates. Also returns its certificate, which carries its expiry
+    /// date.
     pub(super) fn issuer(
         &self,
         kind: CaKind,
@@ -184,18 +187,19 @@ impl Pki {
     }
 }
 
-/// Parameters that all certificates share: validity and a random serial number.
+/// Returns the parameters that all certificates share: the validity period and a random serial
+/// number.
 pub(super) fn base_params(now: Timestamp, days: u32) -> CertificateParams {
     let epoch = rcgen::date_time_ymd(1970, 1, 1);
     let now = Duration::from_millis(now.as_millis());
     let lifetime = Duration::from_secs(u64::from(days).saturating_mul(86_400));
     let mut serial = *uuid::Uuid::new_v4().as_bytes();
     if let Some(first) = serial.first_mut() {
-        // Positive and of full length (RFC 5280, 4.1.2.2).
+        // Make the serial number positive and of full length (RFC 5280, 4.1.2.2).
         *first = (*first & 0x7f) | 0x40;
     }
     let mut params = CertificateParams::default();
-    params.not_before = epoch + now.saturating_sub(SKEW);
+    params.not_before = epoch + now.saturating_sub(CLOCK_SKEW_WINDOW);
     params.not_after = epoch + now.saturating_add(lifetime);
     params.serial_number = Some(SerialNumber::from_slice(&serial));
     params.distinguished_name = DistinguishedName::new();

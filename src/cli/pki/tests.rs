@@ -25,12 +25,12 @@ fn alice() -> OperatorName {
     "alice".parse().unwrap()
 }
 
-struct Made {
+struct TestPki {
     pki: Pki,
     directory: tempfile::TempDir,
 }
 
-impl Made {
+impl TestPki {
     fn new() -> Self {
         let directory = tempfile::tempdir().unwrap();
         let pki = Pki::init(&directory.path().join("pki"), CLUSTER, now()).unwrap();
@@ -47,8 +47,8 @@ impl Made {
 }
 
 #[test]
-fn what_is_issued_is_accepted_where_it_belongs() {
-    let made = Made::new();
+fn issued_certificates_identify_their_subject() {
+    let made = TestPki::new();
     let authorities = made.pki.authorities().unwrap();
     for (subject, actor, days) in [
         (node(1), Actor::Node(NodeId::new(1)), 365),
@@ -70,8 +70,8 @@ fn what_is_issued_is_accepted_where_it_belongs() {
 }
 
 #[test]
-fn private_keys_are_for_their_owner_alone_from_the_start() {
-    let made = Made::new();
+fn private_keys_are_created_owner_only() {
+    let made = TestPki::new();
     let paths = made.issue(&node(1));
     assert_eq!(mode(made.pki.directory()), 0o700);
     assert_eq!(mode(&paths.private_key), 0o600);
@@ -86,7 +86,7 @@ fn private_keys_are_for_their_owner_alone_from_the_start() {
 
 #[test]
 fn nothing_is_ever_overwritten() {
-    let made = Made::new();
+    let made = TestPki::new();
     let error = Pki::init(made.pki.directory(), CLUSTER, now()).unwrap_err();
     assert!(matches!(error, PkiError::NotEmpty(_)), "{error}");
     let paths = made.issue(&node(1));
@@ -108,8 +108,8 @@ fn nothing_is_ever_overwritten() {
 }
 
 #[test]
-fn the_signer_of_a_cluster_gets_its_next_certificate_from_another_ca_for_the_same_key() {
-    let made = Made::new();
+fn signer_certificate_is_renewed_by_another_ca_for_the_same_key() {
+    let made = TestPki::new();
     let first = made.pki.signer(now()).unwrap();
     let next = Pki::init(&made.directory.path().join("next"), CLUSTER, now()).unwrap();
     let key = Leaf::read(&first.chain[0]).unwrap().public_key;
@@ -121,8 +121,8 @@ fn the_signer_of_a_cluster_gets_its_next_certificate_from_another_ca_for_the_sam
 }
 
 #[test]
-fn a_pki_is_opened_again_and_knows_its_cluster() {
-    let made = Made::new();
+fn reopened_pki_has_its_cluster_id_and_rejects_bad_files() {
+    let made = TestPki::new();
     let opened = Pki::open(made.pki.directory()).unwrap();
     assert_eq!(opened.cluster(), CLUSTER);
     let error = Pki::open(&made.out()).unwrap_err();
@@ -142,8 +142,8 @@ fn a_pki_is_opened_again_and_knows_its_cluster() {
 }
 
 #[test]
-fn the_signer_makes_a_keyring_that_clients_accept_and_is_never_written() {
-    let made = Made::new();
+fn signer_creates_a_verifiable_keyring_and_is_never_written() {
+    let made = TestPki::new();
     let files = || std::fs::read_dir(made.pki.directory()).unwrap().count();
     let before = files();
     let signer = made.pki.signer(now()).unwrap();
@@ -154,7 +154,7 @@ fn the_signer_makes_a_keyring_that_clients_accept_and_is_never_written() {
     let verifier = StatementVerifier::new(CLUSTER, node_ca);
     let key = parts.current(CLUSTER).unwrap();
     let signature = &parts.epochs[0].signature;
-    // The signer has to last: agents check it whenever they fetch the escrow key.
+    // The signer must be long-lived, because agents verify it whenever they fetch the escrow key.
     for time in [now(), days_from_now(3600)] {
         verifier.escrow_key(&key, &parts.signer.chain, signature, time).unwrap();
     }
@@ -162,22 +162,25 @@ fn the_signer_makes_a_keyring_that_clients_accept_and_is_never_written() {
 
 #[test]
 fn no_certificate_outlives_its_ca_and_an_expired_ca_issues_none() {
-    let made = Made::new();
+    let made = TestPki::new();
     let late = days_from_now(3600);
-    let issued = made.pki.make(&node(1), 365, late).unwrap();
+    let issued = made.pki.issue_in_memory(&node(1), 365, late).unwrap();
     let ca = &summaries(&made.pki.ca_path(CaKind::Node)).unwrap()[0];
     assert_eq!(show::not_after(&issued.certificate).unwrap(), ca.not_after);
-    let error = made.pki.make(&node(1), 365, days_from_now(3700)).err().unwrap();
+    let error = made.pki.issue_in_memory(&node(1), 365, days_from_now(3700)).err().unwrap();
     assert!(matches!(error, PkiError::CaExpired("node")), "{error}");
 }
 
 #[test]
-fn names_and_days_that_make_no_certificate_are_refused_by_field() {
-    let made = Made::new();
+fn invalid_hosts_and_days_are_rejected_with_the_field_name() {
+    let made = TestPki::new();
     let try_node = |hosts: &[&str], days| {
         let hosts = hosts.iter().map(|host| (*host).to_owned()).collect();
         let subject = Subject::Node { id: NodeId::new(1), hosts };
-        made.pki.make(&subject, days, now()).map(|_| ()).map_err(|error| error.to_string())
+        made.pki
+            .issue_in_memory(&subject, days, now())
+            .map(|_| ())
+            .map_err(|error| error.to_string())
     };
     assert!(try_node(&["node-1.example.org", "192.0.2.1", "2001:db8::1"], 3653).is_ok());
     for (hosts, days, field) in [
@@ -191,15 +194,15 @@ fn names_and_days_that_make_no_certificate_are_refused_by_field() {
         assert!(error.starts_with(field), "{error}");
     }
     let long = Subject::Operator("x".repeat(256).parse().unwrap());
-    assert!(made.pki.make(&long, 1, now()).is_ok(), "the longest name there is");
+    assert!(made.pki.issue_in_memory(&long, 1, now()).is_ok(), "the longest name there is");
 }
 
 #[test]
-fn a_ca_key_that_others_may_read_is_not_used() {
-    let made = Made::new();
+fn ca_key_readable_by_others_is_rejected() {
+    let made = TestPki::new();
     let key = made.pki.directory().join("agent-ca.key");
     std::fs::set_permissions(&key, std::fs::Permissions::from_mode(0o644)).unwrap();
-    let error = made.pki.make(&Subject::Agent(DEVICE), 1, now()).err().unwrap();
+    let error = made.pki.issue_in_memory(&Subject::Agent(DEVICE), 1, now()).err().unwrap();
     assert!(error.to_string().contains("agent-ca.key"), "{error}");
     assert!(matches!(error, PkiError::KeyMode { mode: 0o644, .. }));
 }
@@ -214,14 +217,14 @@ fn holdfast_pki(arguments: &[&str], time: Timestamp) -> Result<String, String> {
     let arguments = std::iter::once(&"pki").chain(arguments);
     let parsed = CommandLine::try_parse_from(arguments).map_err(|error| error.to_string())?;
     let made = run(parsed.pki, time).map_err(|error| error.to_string())?;
-    Ok(made.sheet().as_str().to_owned())
+    Ok(made.text_output().as_str().to_owned())
 }
 
 #[test]
-fn the_command_line_makes_a_pki_issues_and_shows() {
+fn cli_creates_a_pki_and_issues_and_shows_certificates() {
     let directory = tempfile::tempdir().unwrap();
-    let place = |name: &str| directory.path().join(name).to_str().unwrap().to_owned();
-    let (pki, out, root) = (place("pki"), place("out"), place("root.key"));
+    let path_of = |name: &str| directory.path().join(name).to_str().unwrap().to_owned();
+    let (pki, out, root) = (path_of("pki"), path_of("out"), path_of("root.key"));
     let made = holdfast_pki(&["init", "--dir", &pki], now()).unwrap();
     let cluster = made.lines().next().unwrap().strip_prefix("cluster ").unwrap();
     assert!(cluster.parse::<ClusterId>().is_ok(), "{made}");
@@ -238,7 +241,7 @@ fn the_command_line_makes_a_pki_issues_and_shows() {
         assert!(shown.contains(&format!("URI:        spiffe://{cluster}/")), "{shown}");
         assert!(!shown.contains("expired"), "{shown}");
     }
-    // The file for browsers is for its owner alone, and not overwritten either.
+    // The PKCS #12 file is also owner-only and never overwritten.
     let alice = |ending| Path::new(&out).join(format!("operator-alice.{ending}"));
     assert_eq!(mode(&alice("p12")), 0o600);
     for other in ["pem", "key"] {
@@ -247,8 +250,8 @@ fn the_command_line_makes_a_pki_issues_and_shows() {
     let again = ["issue", "operator", "--name", "alice", "--dir", &pki, "--out", &out];
     let refused = holdfast_pki(&again, now()).unwrap_err();
     assert!(refused.contains("operator-alice.p12 exists") && !alice("key").exists(), "{refused}");
-    // What all kinds share may stand before the kind as well.
-    let (before, second) = (place("before"), ["node", "--id", "2", "--host", "localhost"]);
+    // The shared options may also precede the certificate kind.
+    let (before, second) = (path_of("before"), ["node", "--id", "2", "--host", "localhost"]);
     let arguments = [&["issue", "--dir", &pki, "--out", &before][..], &second].concat();
     assert!(holdfast_pki(&arguments, now()).unwrap().contains("before/node-2.pem"));
     let node = format!("{out}/node-1.pem");
@@ -260,7 +263,7 @@ fn the_command_line_makes_a_pki_issues_and_shows() {
 }
 
 #[test]
-fn the_command_line_refuses_what_is_malformed_and_explains_each_command() {
+fn cli_rejects_malformed_arguments_and_prints_help() {
     for bad in [
         &["issue", "node", "--id", "0", "--host", "h"][..],
         &["issue", "node", "--id", "1"],
@@ -271,5 +274,5 @@ fn the_command_line_refuses_what_is_malformed_and_explains_each_command() {
         assert!(holdfast_pki(bad, now()).is_err(), "{bad:?}");
     }
     let help = holdfast_pki(&["issue", "agent", "--help"], now()).unwrap_err();
-    assert!(help.contains("For a client machine"), "{help}");
+    assert!(help.contains("Issue a certificate for a device's agent"), "{help}");
 }

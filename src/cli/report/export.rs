@@ -1,4 +1,4 @@
-//! `holdfast report export`: all that reports are made of, as a database or as files for spreadsheets.
+//! `holdfast report export`: exports all report data to a SQLite database or to CSV files.
 
 use std::collections::BTreeMap;
 use std::fs::{File, Permissions};
@@ -6,11 +6,11 @@ use std::io::{BufWriter, Write as _};
 use std::os::unix::fs::PermissionsExt as _;
 use std::path::{Path, PathBuf};
 
-use holdfast_client::console::Done;
-use holdfast_client::console::{CliError, Exit, Sheet, Show};
-use holdfast_client::views::in_words;
+use holdfast_client::console::CommandResult;
+use holdfast_client::console::{CliError, Exit, Show, TextOutput};
+use holdfast_client::views::cell_text;
 use holdfast_core::domain::Timestamp;
-use holdfast_core::report::{self, Csv, Lines as _};
+use holdfast_core::report::{self, Csv, LineSink as _};
 use holdfast_proto::v1;
 use holdfast_proto::v1::report_cell::Value as Cell;
 use rusqlite::types::Value;
@@ -18,41 +18,43 @@ use rusqlite::{Connection, params_from_iter};
 use serde::Serialize;
 use tempfile::TempDir;
 
-use super::or_stale;
+use super::with_stale_hint;
 use crate::Context;
 use crate::out_file::{OutFile, directory_of, refuse_existing, sync_directory};
 
-/// What an export is written to.
+/// Arguments of `holdfast report export`.
 #[derive(Debug, clap::Args)]
 pub struct ExportArgs {
-    /// Where to: a new SQLite database (a name that ends in .sqlite or .db), or a new directory for a CSV file of each table
+    /// New SQLite database (.sqlite or .db), or new directory for CSV files
+    ///
+    /// A directory gets one CSV file per table.
     #[arg(long, value_name = "FILE.sqlite|DIR")]
     to: PathBuf,
-    /// Take what the called server has, without asking the others whether it is current
+    /// Read the contacted server's local state, which may be out of date
     #[arg(long)]
     stale: bool,
 }
 
-pub(super) async fn run(context: &Context, args: ExportArgs) -> Done {
+pub(super) async fn run(context: &Context, args: ExportArgs) -> CommandResult {
     let extension = args.to.extension().unwrap_or_default().to_ascii_lowercase();
     let mut out = match extension.to_str() {
-        Some("sqlite" | "sqlite3" | "db") => Out::database(&args.to)?,
+        Some("sqlite" | "sqlite3" | "db") => ExportSink::database(&args.to)?,
         Some("csv" | "xlsx" | "json") => {
             return Err(CliError::usage(
                 "--to: there are several tables: name a directory for a CSV file of each, or a database that ends in .sqlite",
             ));
         }
-        _ => Out::directory(&args.to)?,
+        _ => ExportSink::directory(&args.to)?,
     };
     let export = context.connection.client()?.export_reports(args.stale).await;
-    let mut export = export.map_err(|error| or_stale(error, args.stale))?;
+    let mut export = export.map_err(|error| with_stale_hint(error, args.stale))?;
     check(&export.tables)?;
     out.begin(&export.tables)?;
     let mut lines = vec![0; export.tables.len()];
     while let Some(part) = export.next().await? {
         for line in &part {
-            let place = usize::try_from(line.table).ok();
-            let table = place.and_then(|place| export.tables.get(place).zip(lines.get_mut(place)));
+            let index = usize::try_from(line.table).ok();
+            let table = index.and_then(|index| export.tables.get(index).zip(lines.get_mut(index)));
             let fits =
                 |(table, _): &(&v1::ExportedTable, _)| table.columns.len() == line.cells.len();
             let Some((table, count)) = table.filter(fits) else {
@@ -71,7 +73,8 @@ pub(super) async fn run(context: &Context, args: ExportArgs) -> Done {
     Ok(Exit::Ok)
 }
 
-/// Names become parts of SQL and of paths, whatever server they come from.
+/// Validates table and column names. They come from the server and become part of SQL statements
+/// and paths.
 fn check(tables: &[v1::ExportedTable]) -> Result<(), CliError> {
     let columns = tables.iter().flat_map(|table| &table.columns).map(|column| &column.name);
     let mut names = tables.iter().map(|table| &table.name).chain(columns);
@@ -84,7 +87,7 @@ fn check(tables: &[v1::ExportedTable]) -> Result<(), CliError> {
     }
 }
 
-enum Out {
+enum ExportSink {
     Database { file: OutFile, database: Connection },
     Directory { to: PathBuf, made: TempDir, files: BTreeMap<String, BufWriter<File>> },
 }
@@ -97,11 +100,11 @@ fn io(path: &Path) -> impl Fn(std::io::Error) -> CliError {
     move |error| CliError::failed(format!("{}: {error}", path.display()))
 }
 
-impl Out {
+impl ExportSink {
     fn database(to: &Path) -> Result<Self, CliError> {
         let file = OutFile::create(to)?;
         let database = Connection::open(file.content_path()).map_err(sql(to))?;
-        // It gets its name only when it is whole, so that it needs no journal.
+        // No journal is needed, because the file gets its final name only when it is complete.
         database
             .execute_batch("PRAGMA journal_mode = OFF; PRAGMA synchronous = OFF; BEGIN")
             .map_err(sql(to))?;
@@ -110,7 +113,8 @@ impl Out {
 
     fn directory(to: &Path) -> Result<Self, CliError> {
         refuse_existing(to)?;
-        // Who uses which machine, and who read which key, is for nobody else on this one.
+        // The export shows who uses which device and who read which key, so other local users must
+        // not read it.
         let mut builder = tempfile::Builder::new();
         let made = builder.permissions(Permissions::from_mode(0o700)).tempdir_in(directory_of(to));
         let made = made.map_err(|error| CliError::usage(format!("{}: {error}", to.display())))?;
@@ -135,7 +139,7 @@ impl Out {
                 Self::Directory { made, files, .. } => {
                     let path = made.path().join(format!("{}.csv", table.name));
                     let mut file = BufWriter::new(File::create_new(&path).map_err(io(&path))?);
-                    let head = Csv::head(table.columns.iter().map(|column| &column.name));
+                    let head = Csv::header(table.columns.iter().map(|column| &column.name));
                     file.write_all(&head.into_bytes()).map_err(io(&path))?;
                     files.insert(table.name.clone(), file);
                 }
@@ -148,15 +152,15 @@ impl Out {
         match self {
             Self::Database { file, database } => {
                 let failed = sql(file.path());
-                let places = vec!["?"; cells.len()].join(", ");
-                let insert = format!("INSERT INTO {} VALUES ({places})", table.name);
+                let placeholders = vec!["?"; cells.len()].join(", ");
+                let insert = format!("INSERT INTO {} VALUES ({placeholders})", table.name);
                 let mut insert = database.prepare_cached(&insert).map_err(&failed)?;
-                insert.execute(params_from_iter(cells.iter().map(in_sql))).map_err(&failed)?;
+                insert.execute(params_from_iter(cells.iter().map(sql_value))).map_err(&failed)?;
             }
             Self::Directory { to, files, .. } => {
                 if let Some(file) = files.get_mut(&table.name) {
                     let mut line = Csv::default();
-                    line.line(cells.iter().map(in_csv));
+                    line.line(cells.iter().map(csv_cell));
                     file.write_all(&line.into_bytes()).map_err(io(to))?;
                 }
             }
@@ -178,7 +182,7 @@ impl Out {
                     file.sync_all().map_err(&failed)?;
                 }
                 std::fs::rename(made.path(), &to).map_err(&failed)?;
-                // It has another name now, and nothing to clean up.
+                // The directory has been renamed, so there is nothing to clean up.
                 drop(made.keep());
                 sync_directory(&to).map_err(failed)
             }
@@ -186,7 +190,7 @@ impl Out {
     }
 }
 
-fn in_csv(cell: &v1::ReportCell) -> report::Cell {
+fn csv_cell(cell: &v1::ReportCell) -> report::Cell {
     match &cell.value {
         Some(Cell::Text(text)) => text.as_str().into(),
         Some(Cell::Number(number)) => (*number).into(),
@@ -196,12 +200,12 @@ fn in_csv(cell: &v1::ReportCell) -> report::Cell {
     }
 }
 
-/// What is empty is not known.
-fn in_sql(cell: &v1::ReportCell) -> Value {
+/// Converts a cell to an SQL value. An empty cell means unknown and becomes NULL.
+fn sql_value(cell: &v1::ReportCell) -> Value {
     match &cell.value {
         Some(Cell::Number(number)) => Value::Integer(i64::try_from(*number).unwrap_or(i64::MAX)),
         Some(Cell::Percent(percent)) => Value::Real(*percent),
-        Some(Cell::Text(_) | Cell::TimeMs(_)) | None => match in_words(cell) {
+        Some(Cell::Text(_) | Cell::TimeMs(_)) | None => match cell_text(cell) {
             text if text.is_empty() => Value::Null,
             text => Value::Text(text),
         },
@@ -211,14 +215,14 @@ fn in_sql(cell: &v1::ReportCell) -> Value {
 #[derive(Serialize)]
 struct ExportView {
     to: String,
-    /// Lines of each table.
+    /// Number of rows in each table.
     lines: BTreeMap<String, u64>,
 }
 
 impl Show for ExportView {
-    fn sheet(&self) -> Sheet {
+    fn text_output(&self) -> TextOutput {
         let lines = self.lines.iter().map(|(name, lines)| (name.as_str(), lines.to_string()));
-        Sheet::new().line(format!("written to {}", self.to)).facts(lines)
+        TextOutput::new().line(format!("written to {}", self.to)).key_values(lines)
     }
 }
 
@@ -233,9 +237,9 @@ mod tests {
     }
 
     #[test]
-    fn the_queries_of_the_documentation_fit_the_tables() {
+    fn documented_queries_are_valid_for_the_exported_tables() {
         let dir = tempfile::tempdir().unwrap();
-        let mut out = Out::database(&dir.path().join("new.sqlite")).unwrap();
+        let mut out = ExportSink::database(&dir.path().join("new.sqlite")).unwrap();
         let column = |(name, numbers): &(&str, bool)| v1::ExportedColumn {
             name: (*name).to_owned(),
             numbers: *numbers,
@@ -245,8 +249,8 @@ mod tests {
             columns: table.columns().iter().map(column).collect(),
         };
         out.begin(&ExportTable::ALL.iter().map(table).collect::<Vec<_>>()).unwrap();
-        let Out::Database { database, .. } = &out else { panic!("a directory") };
-        let documentation = include_str!("../../../docs/reports.md");
+        let ExportSink::Database { database, .. } = &out else { panic!("a directory") };
+        let documentation = include_str!("../../../docs/reference/reports.md");
         let queries = documentation.split("```sql\n").skip(1);
         let queries: Vec<_> = queries.map(|rest| rest.split("```").next().unwrap()).collect();
         assert_eq!(queries.len(), 5);
@@ -256,14 +260,14 @@ mod tests {
     }
 
     #[test]
-    fn a_full_disk_is_named_and_leaves_nothing_behind() {
+    fn full_disk_is_reported_and_leaves_no_file() {
         let dir = tempfile::tempdir().unwrap();
         let to = dir.path().join("new.sqlite");
-        let mut out = Out::database(&to).unwrap();
+        let mut out = ExportSink::database(&to).unwrap();
         let table = table("devices", "device_id");
         out.begin(std::slice::from_ref(&table)).unwrap();
-        let Out::Database { database, .. } = &out else { panic!("a directory") };
-        // SQLite says the same of a disk without room.
+        let ExportSink::Database { database, .. } = &out else { panic!("a directory") };
+        // SQLite reports the page limit with the same error as a full disk.
         database.pragma_update(None, "max_page_count", 4).unwrap();
         let cell = v1::ReportCell { value: Some(Cell::Text("x".repeat(2000))) };
         let mut lines = (0..100).map(|_| out.add(&table, std::slice::from_ref(&cell)));
@@ -274,7 +278,7 @@ mod tests {
     }
 
     #[test]
-    fn a_server_can_t_name_a_file_elsewhere_nor_put_in_sql() {
+    fn path_traversal_and_sql_injection_in_names_are_rejected() {
         assert!(check(&[table("devices", "device_id")]).is_ok());
         for (name, column) in [("../x", "a"), ("a", "a TEXT); DROP TABLE a; --"), ("", "a")] {
             assert!(check(&[table(name, column)]).is_err(), "{name} {column}");

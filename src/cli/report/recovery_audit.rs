@@ -1,61 +1,63 @@
-//! `holdfast report recovery-audit`: MBAM's Recovery Audit report, from the audit trail.
+//! `holdfast report recovery-audit`: MBAM's Recovery Audit report, built from the audit log.
 
-use holdfast_client::console::Done;
+use holdfast_client::console::CommandResult;
 use holdfast_client::console::{Format, time};
-use holdfast_client::views::standing;
+use holdfast_client::views::describe_freshness;
 use holdfast_proto::v1;
 
-use super::{or_stale, show};
+use super::{show, with_stale_hint};
 use crate::Context;
 use crate::audit::TimeArgs;
 
-/// Which requests.
+/// Filters of the recovery audit report.
 #[derive(Debug, clap::Args)]
 pub struct AuditArgs {
-    /// Only this person at the help desk, such as alice
+    /// Filter by help desk user, such as alice
     #[arg(long, value_name = "NAME", default_value = "", hide_default_value = true)]
     helpdesk_user: String,
-    /// Only keys for this user, with or without the domain
+    /// Filter by the user whom the key was for, with or without the domain
     #[arg(long, value_name = "USER", default_value = "", hide_default_value = true)]
     end_user: String,
-    /// Only this computer
+    /// Filter by computer name
     #[arg(long, value_name = "NAME", default_value = "", hide_default_value = true)]
     computer: String,
-    /// Only requests that ended so
+    /// Filter by the result of the request
     #[arg(long, value_enum)]
-    result: Option<Ending>,
-    /// Only disclosed keys, or only searches
+    result: Option<RequestResult>,
+    /// Include only disclosures or only searches
     #[arg(long, value_enum)]
     key_type: Option<KeyType>,
     #[command(flatten)]
     times: TimeArgs,
-    /// Take what the called server has, without asking the others whether it is current, and without leaving a record
+    /// Read the contacted server's local state, which may be out of date
+    ///
+    /// Such a read leaves no audit record.
     #[arg(long)]
     stale: bool,
 }
 
 #[derive(Debug, Clone, Copy, PartialEq, Eq, clap::ValueEnum)]
-enum Ending {
-    /// The key was disclosed, or ids were found
+enum RequestResult {
+    /// The key was disclosed, or key ids were found
     Successful,
-    /// It was refused, or the key did not open
+    /// The request was denied, or the key could not be decrypted
     Failed,
 }
 
 #[derive(Debug, Clone, Copy, PartialEq, Eq, clap::ValueEnum)]
 enum KeyType {
-    /// The recovery key itself
+    /// Disclosures of the recovery key itself
     RecoveryKeyPassword,
-    /// Its id, as a search shows it
+    /// Searches, which show only the key id
     RecoveryKeyId,
 }
 
-pub(super) async fn run(context: &Context, args: AuditArgs) -> Done {
+pub(super) async fn run(context: &Context, args: AuditArgs) -> CommandResult {
     let [since_ms, until_ms] = args.times.millis();
     let result = match args.result {
         None => v1::RecoveryResult::Unspecified,
-        Some(Ending::Successful) => v1::RecoveryResult::Successful,
-        Some(Ending::Failed) => v1::RecoveryResult::Failed,
+        Some(RequestResult::Successful) => v1::RecoveryResult::Successful,
+        Some(RequestResult::Failed) => v1::RecoveryResult::Failed,
     };
     let key_type = match args.key_type {
         None => v1::RecoveryKeyType::Unspecified,
@@ -74,8 +76,8 @@ pub(super) async fn run(context: &Context, args: AuditArgs) -> Done {
         csv: context.printer.format() == Format::Csv,
     };
     let report = context.connection.client()?.recovery_audit(&request).await;
-    let report = report.map_err(|error| or_stale(error, args.stale))?;
-    let standing = standing(&report.head);
+    let report = report.map_err(|error| with_stale_hint(error, args.stale))?;
+    let standing = describe_freshness(&report.head);
     let heading = format!("made at {} from the audit trail, {standing}", time(report.head.time_ms));
     show(context, report, heading).await
 }

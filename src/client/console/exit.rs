@@ -1,4 +1,4 @@
-//! How a command ends: its exit code, and one line that says what went wrong and what to do.
+//! Exit codes, and the one-line error message that describes a failure and what to do about it.
 
 use std::fmt;
 use std::process::ExitCode;
@@ -11,21 +11,21 @@ use crate::{ClientError, ErrorKind};
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 #[repr(u8)]
 pub enum Exit {
-    /// Done.
+    /// Success.
     Ok = 0,
-    /// Failed for a reason that has no code of its own.
+    /// A failure that has no specific code.
     Failed = 1,
-    /// The command line or a value on it is wrong.
+    /// The command line or one of its values is invalid.
     Usage = 2,
-    /// No server answered, there is no quorum or no leader, or a quota is used up: try again later.
+    /// No server responded, there is no quorum or no leader, or a quota is used up. Retry later.
     Unavailable = 3,
-    /// The thing asked for doesn't exist.
+    /// The requested object does not exist.
     NotFound = 4,
-    /// The caller may not do this.
+    /// The caller is not authorised.
     Denied = 5,
-    /// The state is another than expected.
+    /// The state differs from what was expected.
     Conflict = 6,
-    /// Part of it worked: some member didn't answer, or an export holds as far as it goes.
+    /// Partial success: a member did not respond, or an export verifies only as far as it goes.
     Partial = 7,
     /// The change is not in force yet: it waits for a second administrator or for its delay.
     Pending = 8,
@@ -44,12 +44,13 @@ impl Exit {
         Self::Pending,
     ];
 
-    /// The exit code of this number, as another process names it; one that is none means that something failed.
-    pub fn of_number(number: u8) -> Self {
+    /// Converts a numeric exit code reported by another process. An unknown number maps to
+    /// `Failed`.
+    pub fn from_code(number: u8) -> Self {
         Self::ALL.into_iter().find(|exit| *exit as u8 == number).unwrap_or(Self::Failed)
     }
 
-    /// Its name in JSON.
+    /// Returns the name used in JSON output.
     const fn as_str(self) -> &'static str {
         match self {
             Self::Ok => "ok",
@@ -71,32 +72,33 @@ impl From<Exit> for ExitCode {
     }
 }
 
-/// Why a command failed.
+/// The error of a failed command.
 #[derive(Debug, Clone)]
 pub struct CliError {
     exit: Exit,
     what: String,
-    /// One word for programs: the servers' reason, such as `UNKNOWN_KEY`, or the command's own. May be empty.
+    /// Machine-readable reason: the server's, such as `UNKNOWN_KEY`, or the command's own. May be
+    /// empty.
     reason: String,
 }
 
 impl CliError {
-    /// A failure with its exit code.
+    /// Creates an error with the given exit code.
     pub fn new(exit: Exit, what: impl Into<String>) -> Self {
         Self { exit, what: what.into(), reason: String::new() }
     }
 
-    /// A failure without a code of its own.
+    /// Creates an error with the generic failure exit code.
     pub fn failed(what: impl Into<String>) -> Self {
         Self::new(Exit::Failed, what)
     }
 
-    /// A value on the command line is wrong.
+    /// Creates an error for an invalid value on the command line.
     pub fn usage(what: impl Into<String>) -> Self {
         Self::new(Exit::Usage, what)
     }
 
-    /// The error for a program: one line of JSON.
+    /// Formats the error as one line of JSON.
     pub(crate) fn to_json(&self) -> String {
         let error = serde_json::json!({
             "exit_code": self.exit as u8,
@@ -107,31 +109,31 @@ impl CliError {
         serde_json::json!({ "error": error }).to_string()
     }
 
-    /// The same, with one word for programs, in UPPER_SNAKE.
+    /// Sets the machine-readable reason, in UPPER_SNAKE.
     #[must_use]
-    pub fn because(mut self, reason: &str) -> Self {
+    pub fn with_reason(mut self, reason: &str) -> Self {
         reason.clone_into(&mut self.reason);
         self
     }
 
-    /// The same, with what it is about before it.
+    /// Prefixes the message with its subject.
     #[must_use]
     pub fn about(mut self, what: &str) -> Self {
         self.what = format!("{what}: {}", self.what);
         self
     }
 
-    /// Says more about what to do.
-    pub fn add(&mut self, advice: String) {
+    /// Appends advice to the message.
+    pub fn add_advice(&mut self, advice: String) {
         self.what = format!("{}; {advice}", self.what);
     }
 
-    /// One word for programs, such as the servers' reason; may be empty.
+    /// Returns the machine-readable reason, which may be empty.
     pub fn reason(&self) -> &str {
         &self.reason
     }
 
-    /// How the command ends.
+    /// Returns the exit code.
     pub const fn exit(&self) -> Exit {
         self.exit
     }
@@ -154,7 +156,7 @@ impl From<FieldError> for CliError {
 impl From<ClientError> for CliError {
     fn from(error: ClientError) -> Self {
         let exit = match &error {
-            // A file that was named on the command line or by a variable.
+            // The file was named on the command line or in an environment variable.
             ClientError::File { .. } => Exit::Usage,
             _ if error.is_pending() => Exit::Pending,
             _ => exit_of(error.kind()),
@@ -167,7 +169,7 @@ impl From<ClientError> for CliError {
     }
 }
 
-/// The exit code of each kind of failure.
+/// Maps an error category to its exit code.
 pub const fn exit_of(kind: ErrorKind) -> Exit {
     match kind {
         ErrorKind::Unavailable | ErrorKind::Exhausted => Exit::Unavailable,
@@ -179,17 +181,17 @@ pub const fn exit_of(kind: ErrorKind) -> Exit {
     }
 }
 
-/// What to do about it, where the message alone doesn't say.
+/// Returns advice for errors whose message does not already include it.
 fn advice(error: &ClientError) -> Option<&'static str> {
     match error {
         ClientError::Unreachable { outcome_unknown: false, .. } => {
-            Some("check --addr (HOLDFAST_ADDR) and that a majority of the servers runs")
+            Some("check --addr (HOLDFAST_ADDR) and that a majority of the servers is running")
         }
         ClientError::Unreachable { outcome_unknown: true, .. } => Some(
-            "find out whether it was before you repeat it; check --addr (HOLDFAST_ADDR) and that a majority of the servers runs",
+            "find out whether it took effect before you repeat it; check --addr (HOLDFAST_ADDR) and that a majority of the servers is running",
         ),
         ClientError::IdentityRefused { .. } => Some(
-            "use a certificate that `holdfast pki issue` made for this cluster and that has not expired",
+            "use a certificate that `holdfast pki issue` issued for this cluster and that has not expired",
         ),
         ClientError::Receipt(_) => Some("don't use the key for encryption; escrow it again"),
         ClientError::Refused(refusal) => match refusal.kind {
@@ -199,7 +201,7 @@ fn advice(error: &ClientError) -> Option<&'static str> {
                 Some("an administrator grants roles with `holdfast grant add NAME ROLE`")
             }
             ErrorKind::Denied if refusal.reason == "OUTSIDE_GROUPS" => Some(
-                "check the digits; an administrator grants the role anew, with all groups that it is for (`holdfast grant add NAME ROLE --group GROUP...`), or puts the device into a group with `holdfast device group add`",
+                "check the digits; an administrator grants the role again, listing all of its groups (`holdfast grant add NAME ROLE --group GROUP...`), or puts the device into a group with `holdfast device group add`",
             ),
             ErrorKind::Invalid
                 if refusal.fields.iter().any(|(field, _)| field == "reason.code") =>
@@ -207,10 +209,10 @@ fn advice(error: &ClientError) -> Option<&'static str> {
                 Some("`holdfast key reasons` lists the codes")
             }
             ErrorKind::Conflict if refusal.reason == "CLUSTER_NOT_INITIALISED" => {
-                Some("make the cluster with `holdfast cluster init`")
+                Some("initialise the cluster with `holdfast cluster init`")
             }
             ErrorKind::Unavailable if refusal.reason == "SEALED" => {
-                Some("`holdfast operator status` says what each server needs")
+                Some("`holdfast operator status` shows what each server needs")
             }
             ErrorKind::Exhausted if refusal.retry_after.is_some() => Some("try again later"),
             ErrorKind::Exhausted
@@ -223,14 +225,14 @@ fn advice(error: &ClientError) -> Option<&'static str> {
             | ErrorKind::Internal => None,
         },
         ClientError::ServerNotTrusted { .. }
-        | ClientError::NotYet(_)
+        | ClientError::Deferred(_)
         | ClientError::File { .. }
         | ClientError::Field(_)
         | ClientError::Format(_)
-        | ClientError::Seal(_)
+        | ClientError::Encryption(_)
         | ClientError::EscrowKey(_)
         | ClientError::AuditChain(_)
-        | ClientError::Answer(_) => None,
+        | ClientError::BadResponse(_) => None,
     }
 }
 

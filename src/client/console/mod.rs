@@ -1,4 +1,4 @@
-//! What the command lines of both programs share: results, progress, failures and exit codes.
+//! Console support shared by both programs: results, progress, errors and exit codes.
 
 mod exit;
 mod output;
@@ -10,20 +10,23 @@ use std::io::Write as _;
 use std::process::ExitCode;
 
 pub use exit::{CliError, Exit, exit_of};
-pub use output::read_time;
-pub use output::{Format, Printer, Sheet, Show};
+pub use output::parse_time;
+pub use output::{Format, Printer, Show, TextOutput};
 pub use output::{dash, time};
 #[cfg(unix)]
-pub use stop::Stop;
+pub use stop::ShutdownSignal;
 
-/// How a command ended: well, or partly.
-pub type Done = Result<Exit, CliError>;
+/// The result of a command. `Ok` covers both full and partial success.
+pub type CommandResult = Result<Exit, CliError>;
 
-/// Reads a command line, the program's name first; otherwise help or what is wrong with it is printed, and the process
-/// is to end with this code.
-pub fn parsed<T: clap::Parser>(line: impl IntoIterator<Item = OsString>) -> Result<T, ExitCode> {
+/// Parses a command line that starts with the program name. For a help request or a usage error,
+/// prints the text and returns the exit code as `Err`.
+pub fn parse_args<T: clap::Parser>(
+    line: impl IntoIterator<Item = OsString>,
+) -> Result<T, ExitCode> {
     T::try_parse_from(line).map_err(|error| {
-        // Help and version are no errors; for the rest clap's code is 2, which is ours for usage.
+        // Help and version are not errors. Otherwise clap's code is 2, which is also Holdfast's
+        // usage code.
         let code = if error.use_stderr() { Exit::Usage } else { Exit::Ok };
         match error.print() {
             Ok(()) => code.into(),
@@ -32,14 +35,16 @@ pub fn parsed<T: clap::Parser>(line: impl IntoIterator<Item = OsString>) -> Resu
     })
 }
 
-/// Says how a command ended: to a person in a line, to a program in a line of JSON, both the last one on stderr.
-pub fn finish(done: Done, printer: Printer) -> ExitCode {
+/// Returns the exit code for a command's result. An error is printed as the last line on stderr, as
+/// text or as JSON.
+pub fn finish(done: CommandResult, printer: Printer) -> ExitCode {
     match done {
         Ok(exit) => exit.into(),
         Err(error) => {
             match printer.format() {
                 Format::Table | Format::Csv => printer.progress(format!("error: {error}")),
-                // As it is: an escape for a person is none for JSON. What can't be written is lost.
+                // Bypass the printer, because its escapes for terminals are not valid in JSON.
+                // Write errors are ignored.
                 Format::Json => drop(writeln!(std::io::stderr().lock(), "{}", error.to_json())),
             }
             error.exit().into()

@@ -1,16 +1,16 @@
-//! The signals that stop a process.
+//! Shutdown signals.
 
 use tokio::signal::unix::{SignalKind, signal};
 
 use super::CliError;
 
-/// Ctrl-C or SIGTERM.
-pub struct Stop {
+/// A listener for SIGINT (Ctrl-C) and SIGTERM.
+pub struct ShutdownSignal {
     interrupt: tokio::signal::unix::Signal,
     terminate: tokio::signal::unix::Signal,
 }
 
-impl Stop {
+impl ShutdownSignal {
     pub fn new() -> Result<Self, CliError> {
         let catch = |kind| {
             signal(kind).map_err(|error| CliError::failed(format!("catching signals: {error}")))

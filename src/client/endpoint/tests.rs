@@ -1,12 +1,12 @@
-//! How many connections a client has, counted where they arrive.
-#![allow(clippy::unwrap_used, reason = "a test that can't go on has failed")]
+//! Tests the number of connections that a client holds, counted on the server side.
+#![allow(clippy::unwrap_used, reason = "a panic fails the test")]
 
 use std::sync::Arc;
 use std::sync::atomic::{AtomicUsize, Ordering};
 use std::time::Duration;
 
 use holdfast_core::crypto::Secret;
-use holdfast_core::crypto::testing::{Order, TestCa};
+use holdfast_core::crypto::testing::{CertificateSpec, TestCa};
 use holdfast_core::tls::{
     Identity, IncomingOptions, client_config, enrolment_port_config, incoming,
 };
@@ -20,17 +20,17 @@ use tonic::transport::Server;
 use tonic::{Request, Response};
 
 use super::*;
-use crate::call::{Patience, Pool};
+use crate::call::{CallTimeouts, Pool};
 
-const PATIENCE: Patience =
-    Patience { deadline: Duration::from_secs(15), attempt: Duration::from_secs(1) };
+const TIMEOUTS: CallTimeouts =
+    CallTimeouts { deadline: Duration::from_secs(15), attempt: Duration::from_secs(1) };
 
-/// A server, by what it does with a call.
+/// A fake server's behaviour for every call.
 #[derive(Clone, Copy)]
 enum Api {
-    Answers,
-    SendsOn,
-    SaysNothing,
+    Responds,
+    Unavailable,
+    Hangs,
 }
 
 #[tonic::async_trait]
@@ -40,9 +40,9 @@ impl EscrowService for Api {
         _request: Request<v1::GetEscrowKeyRequest>,
     ) -> Result<Response<v1::GetEscrowKeyResponse>, Status> {
         match self {
-            Self::Answers => Ok(Response::new(v1::GetEscrowKeyResponse::default())),
-            Self::SendsOn => Err(Status::unavailable("ask another one")),
-            Self::SaysNothing => std::future::pending().await,
+            Self::Responds => Ok(Response::new(v1::GetEscrowKeyResponse::default())),
+            Self::Unavailable => Err(Status::unavailable("ask another one")),
+            Self::Hangs => std::future::pending().await,
         }
     }
 
@@ -61,22 +61,22 @@ impl EscrowService for Api {
     }
 }
 
-/// The way to a server, which knows how many connections are on it. It ends when it is dropped.
-struct Door {
+/// A TCP proxy in front of a server that counts connections. It stops when dropped.
+struct CountingProxy {
     port: u16,
     open: Arc<AtomicUsize>,
     accepted: Arc<AtomicUsize>,
     _tasks: JoinSet<()>,
 }
 
-impl Door {
-    async fn of(ca: &TestCa, api: Api) -> Self {
-        let made = ca.make(&Order::node(1));
+impl CountingProxy {
+    async fn start(ca: &TestCa, api: Api) -> Self {
+        let made = ca.issue(&CertificateSpec::node(1));
         let identity = Identity::new(vec![made.certificate], Secret::new(made.private_key));
         let (_, config) = watch::channel(enrolment_port_config(&identity.unwrap()).unwrap());
         let bind = async || TcpListener::bind("127.0.0.1:0").await.unwrap();
-        let (server, door) = (bind().await, bind().await);
-        let (behind, port) = (server.local_addr().unwrap(), door.local_addr().unwrap().port());
+        let (server, proxy) = (bind().await, bind().await);
+        let (behind, port) = (server.local_addr().unwrap(), proxy.local_addr().unwrap().port());
         let serving = Server::builder()
             .add_service(EscrowServiceServer::new(api))
             .serve_with_incoming(incoming(server, config, IncomingOptions::default()));
@@ -86,13 +86,13 @@ impl Door {
         let (count, all) = (Arc::clone(&open), Arc::clone(&accepted));
         tasks.spawn(async move {
             let mut connections = JoinSet::new();
-            while let Ok((mut near, _)) = door.accept().await {
+            while let Ok((mut near, _)) = proxy.accept().await {
                 let mut far = TcpStream::connect(behind).await.unwrap();
                 let count = Arc::clone(&count);
                 count.fetch_add(1, Ordering::Relaxed);
                 all.fetch_add(1, Ordering::Relaxed);
                 connections.spawn(async move {
-                    // However it ends, it has ended.
+                    // It does not matter how the connection ended.
                     drop(tokio::io::copy_bidirectional(&mut near, &mut far).await);
                     count.fetch_sub(1, Ordering::Relaxed);
                 });
@@ -101,12 +101,12 @@ impl Door {
         Self { port, open, accepted, _tasks: tasks }
     }
 
-    /// How many connections there have been.
+    /// Returns the total number of connections accepted.
     fn accepted(&self) -> usize {
         self.accepted.load(Ordering::Relaxed)
     }
 
-    async fn has(&self, connections: usize) {
+    async fn wait_for_open(&self, connections: usize) {
         let reached = async {
             while self.open.load(Ordering::Relaxed) != connections {
                 tokio::time::sleep(Duration::from_millis(2)).await;
@@ -122,24 +122,31 @@ impl Door {
 }
 
 #[tokio::test]
-async fn whoever_goes_on_to_the_next_server_leaves_the_one_before() {
+async fn failover_closes_the_connection_to_the_previous_server() {
     let ca = TestCa::new("node");
     let tls = client_config(&ca.authority(), None).unwrap();
-    for first in [Api::SendsOn, Api::SaysNothing] {
-        let doors = [Door::of(&ca, first).await, Door::of(&ca, Api::Answers).await];
-        let address = |door: &Door| format!("127.0.0.1:{}", door.port).parse().unwrap();
-        let endpoints = doors.iter().map(|door| Endpoint::new(address(door), Arc::clone(&tls)));
+    for first in [Api::Unavailable, Api::Hangs] {
+        let proxies = [
+            CountingProxy::start(&ca, first).await,
+            CountingProxy::start(&ca, Api::Responds).await,
+        ];
+        let address = |proxy: &CountingProxy| format!("127.0.0.1:{}", proxy.port).parse().unwrap();
+        let endpoints = proxies.iter().map(|proxy| Endpoint::new(address(proxy), Arc::clone(&tls)));
         let pool = Pool::new(endpoints.collect::<Result<_, _>>().unwrap(), None);
         let attempt = |channel, request| async move {
             EscrowServiceClient::new(channel).get_escrow_key(request).await
         };
         for _ in 0..2 {
-            pool.call(PATIENCE, &v1::GetEscrowKeyRequest {}, true, attempt).await.unwrap();
-            doors[0].has(0).await;
-            doors[1].has(1).await;
+            pool.call(TIMEOUTS, &v1::GetEscrowKeyRequest {}, true, attempt).await.unwrap();
+            proxies[0].wait_for_open(0).await;
+            proxies[1].wait_for_open(1).await;
         }
-        assert_eq!(doors.each_ref().map(Door::accepted), [1, 1], "a second call shares it");
+        assert_eq!(
+            proxies.each_ref().map(CountingProxy::accepted),
+            [1, 1],
+            "a second call shares it"
+        );
         drop(pool);
-        doors[1].has(0).await;
+        proxies[1].wait_for_open(0).await;
     }
 }

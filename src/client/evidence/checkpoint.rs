@@ -1,9 +1,10 @@
-//! A checkpoint in a file: a head of the audit chain, signed by a node. A file may hold many, one on each line.
+//! The checkpoint file format. A checkpoint is a head of the audit log, signed by a node. A file
+//! holds one checkpoint per line.
 
 use std::io::BufRead;
 
 use bytes::Bytes;
-use holdfast_core::crypto::{Authority, CheckpointFacts, StatementVerifier};
+use holdfast_core::crypto::{Authority, CheckpointFields, StatementVerifier};
 use holdfast_core::domain::{AuditPosition, ClusterId, FieldError, NodeId, Timestamp};
 use holdfast_proto::v1;
 use serde::{Deserialize, Serialize};
@@ -15,10 +16,10 @@ use crate::receipt::hash;
 const FORMAT: &str = "holdfast audit checkpoint v1";
 const WHAT: &str = "checkpoint";
 
-/// A checkpoint as its line has it.
+/// The JSON form of a checkpoint.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(deny_unknown_fields)]
-struct Line {
+struct CheckpointLine {
     format: String,
     cluster_id: String,
     sequence: u64,
@@ -34,33 +35,32 @@ struct Line {
     signer_chain: Vec<Bytes>,
 }
 
-/// A head of the audit chain with a node's signature, which [`Checkpoint::verify`] looks at.
+/// A head of the audit log with a node's signature. It is unverified until [`Checkpoint::verify`]
+/// succeeds.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct Checkpoint {
-    /// The cluster.
     pub cluster: ClusterId,
-    /// What is signed.
-    pub facts: CheckpointFacts,
+    /// The signed fields.
+    pub fields: CheckpointFields,
     /// The node that signed.
     pub node: NodeId,
-    /// Its signature.
     pub signature: Bytes,
-    /// Its certificate and its issuers, DER, the node first.
+    /// The node's certificate followed by its issuers, DER.
     pub signer_chain: Vec<Bytes>,
 }
 
 impl Checkpoint {
-    /// From a server's answer.
+    /// Converts a checkpoint from a server's response.
     ///
     /// # Errors
-    /// If a field is missing or not well-formed.
+    /// Fails if a field is missing or malformed.
     pub fn from_message(message: v1::AuditCheckpoint) -> Result<Self, FieldError> {
         let missing = |name: &'static str| FieldError::new(name, "is missing");
         let head = message.head.ok_or_else(|| missing("checkpoint.head"))?;
         let position = message.position.ok_or_else(|| missing("checkpoint.position"))?;
         Ok(Self {
             cluster: message.cluster_id.parse()?,
-            facts: CheckpointFacts {
+            fields: CheckpointFields {
                 head: AuditPosition {
                     sequence: head.sequence,
                     hash: hash(&head.hash, "checkpoint.head.hash")?,
@@ -75,19 +75,19 @@ impl Checkpoint {
         })
     }
 
-    /// The checkpoint as one line of JSON, with the newline that ends it.
+    /// Returns the checkpoint as one line of JSON, including the trailing newline.
     ///
     /// # Errors
-    /// Never expected: JSON takes every checkpoint.
+    /// Not expected to fail: every checkpoint can be serialised.
     pub fn to_line(&self) -> Result<String, serde_json::Error> {
-        let line = Line {
+        let line = CheckpointLine {
             format: FORMAT.to_owned(),
             cluster_id: self.cluster.to_string(),
-            sequence: self.facts.head.sequence,
-            hash: self.facts.head.hash,
-            term: self.facts.term,
-            index: self.facts.index,
-            time_ms: self.facts.time.as_millis(),
+            sequence: self.fields.head.sequence,
+            hash: self.fields.head.hash,
+            term: self.fields.term,
+            index: self.fields.index,
+            time_ms: self.fields.time.as_millis(),
             node_id: self.node.get(),
             signature: self.signature.clone(),
             signer_chain: self.signer_chain.clone(),
@@ -95,19 +95,19 @@ impl Checkpoint {
         serde_json::to_string(&line).map(|text| text + "\n")
     }
 
-    /// Reads one line, without its newline.
+    /// Parses one line, given without its newline.
     ///
     /// # Errors
-    /// If it is no checkpoint.
+    /// Fails if the line is not a checkpoint.
     pub fn from_line(line: &[u8]) -> Result<Self, EvidenceError> {
-        let line: Line = serde_json::from_slice(line)
+        let line: CheckpointLine = serde_json::from_slice(line)
             .map_err(|error| EvidenceError::Malformed { what: WHAT, fault: error.to_string() })?;
         if line.format != FORMAT {
             return Err(EvidenceError::Format { expected: FORMAT, found: line.format });
         }
         Ok(Self {
             cluster: line.cluster_id.parse()?,
-            facts: CheckpointFacts {
+            fields: CheckpointFields {
                 head: AuditPosition { sequence: line.sequence, hash: line.hash },
                 term: line.term,
                 index: line.index,
@@ -119,23 +119,24 @@ impl Checkpoint {
         })
     }
 
-    /// Verifies that a node of its cluster signed it, with a certificate of the CA that was valid then.
+    /// Verifies that a node of the checkpoint's cluster signed it, with a certificate from the CA
+    /// that was valid at the time of signing.
     ///
     /// # Errors
-    /// Names the check that failed.
+    /// The error names the check that failed.
     pub fn verify(&self, node_ca: &Authority, now: Timestamp) -> Result<(), EvidenceError> {
-        not_after_now(self.facts.time, now)?;
+        not_after_now(self.fields.time, now)?;
         let verifier = StatementVerifier::new(self.cluster, node_ca.clone());
-        let (chain, time) = (&self.signer_chain, self.facts.time);
+        let (chain, time) = (&self.signer_chain, self.fields.time);
         verifier
-            .checkpoint(&self.facts, self.node, chain, &self.signature, time)
+            .checkpoint(&self.fields, self.node, chain, &self.signature, time)
             .map_err(|source| EvidenceError::Signature { node: self.node, source })
     }
 
-    /// Reads a file with one checkpoint on each line, and verifies all of them.
+    /// Reads a file with one checkpoint per line, and verifies all of them.
     ///
     /// # Errors
-    /// Names the line and the check that failed; also if there is none.
+    /// The error names the line and the check that failed. An empty file is also an error.
     pub fn read_all(
         reader: impl BufRead,
         node_ca: &Authority,
@@ -144,10 +145,11 @@ impl Checkpoint {
         let mut lines = Lines::new(reader);
         let mut checkpoints = Vec::new();
         while let Some(line) = lines.next_line()? {
-            let checkpoint = line.whole().and_then(Self::from_line).and_then(|checkpoint| {
-                checkpoint.verify(node_ca, now)?;
-                Ok(checkpoint)
-            });
+            let checkpoint =
+                line.complete_text().and_then(Self::from_line).and_then(|checkpoint| {
+                    checkpoint.verify(node_ca, now)?;
+                    Ok(checkpoint)
+                });
             checkpoints.push(checkpoint.map_err(|error| error.at_line(line.number))?);
         }
         if checkpoints.is_empty() {

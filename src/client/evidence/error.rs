@@ -1,197 +1,188 @@
-//! What is wrong with a piece of evidence. Each variant is a check that failed.
+//! Errors from verifying evidence. Each variant is a check that failed.
 
 use holdfast_core::crypto::CryptoError;
 use holdfast_core::domain::{ClusterId, FieldError, NodeId, Timestamp};
 
 use crate::ClientError;
 
-/// Why a file proves nothing.
+/// The reason why an evidence file could not be read, written or verified.
 #[derive(Debug, thiserror::Error)]
 pub enum EvidenceError {
-    /// It can't be read.
     #[error("it can't be read: {0}")]
     Read(#[source] std::io::Error),
-    /// It can't be written.
     #[error("it can't be written: {0}")]
     Write(#[source] std::io::Error),
-    /// It has more bytes than any file of its kind.
-    #[error("it is no {what}: it has more than {most} bytes")]
+    /// The file exceeds the size limit for its kind.
+    #[error("it is too large for a {what}: it has more than {most} bytes")]
     TooLarge {
-        /// What it should be.
+        /// The expected kind of file.
         what: &'static str,
-        /// Most bytes that such a file has.
+        /// The size limit, in bytes.
         most: u64,
     },
-    /// It is not the JSON that it should be.
-    #[error("it is no well-formed {what}: {fault}")]
+    /// The file is not the expected JSON.
+    #[error("it is not a well-formed {what}: {fault}")]
     Malformed {
-        /// What it should be.
+        /// The expected kind of file.
         what: &'static str,
-        /// Where and why.
+        /// The location and description of the fault.
         fault: String,
     },
-    /// Its format is another one, or of a version that is not known.
+    /// The file has another format, or an unknown version of the format.
     #[error("its format is {found:?}, not {expected:?}")]
-    Format {
-        /// The format that is read here.
-        expected: &'static str,
-        /// What it says.
-        found: String,
-    },
-    /// A field has no valid value.
+    Format { expected: &'static str, found: String },
+    /// A field has an invalid value.
     #[error(transparent)]
     Field(#[from] FieldError),
-    /// It is another cluster's.
+    /// The evidence belongs to another cluster.
     #[error("it is from cluster {stated}, not {expected}")]
     Cluster {
-        /// The cluster that it is of.
+        /// The cluster named in the file.
         stated: ClusterId,
-        /// The cluster that is wanted.
         expected: ClusterId,
     },
-    /// It says something else than is expected.
+    /// A field differs from its expected value.
     #[error("its {what} is {stated}, not {expected}")]
-    Differs {
-        /// Which fact.
+    Mismatch {
+        /// The name of the field.
         what: &'static str,
-        /// What it says.
+        /// The value in the file.
         stated: String,
-        /// What is expected.
         expected: String,
     },
-    /// It is dated later than now.
+    /// The evidence is dated in the future.
     #[error(
         "it is dated {}, which is in the future: it is now {} by this machine's clock",
-        when(*stated),
-        when(*now)
+        format_time(*stated),
+        format_time(*now)
     )]
     Future {
-        /// When it says that it was made.
+        /// The time stated in the file.
         stated: Timestamp,
-        /// Now.
         now: Timestamp,
     },
-    /// The node that it names did not sign it with a certificate that counts.
+    /// The named node did not sign the evidence with a valid certificate.
     #[error("its signature by node {node} does not verify")]
     Signature {
-        /// The node that it names.
+        /// The node named in the file.
         node: NodeId,
-        /// Which check failed.
+        /// The check that failed.
         #[source]
         source: CryptoError,
     },
-    /// Something is wrong with one line.
+    /// An error in one line.
     #[error("line {line}: {source}")]
     Line {
-        /// Its number, from 1.
+        /// The line number, starting at 1.
         line: u64,
-        /// What.
         source: Box<Self>,
     },
-    /// It stops within a line.
+    /// The file is truncated in the middle of a line.
     #[error("it was cut off in the middle of a line")]
-    CutLine,
-    /// The audit chain is broken at a record, which is named.
+    TruncatedLine,
+    /// The hash chain is broken at the record that the error names.
     #[error(transparent)]
     Chain(ClientError),
-    /// An export has no line at its end that says that it is complete.
+    /// The export lacks the end line that marks it as complete.
     #[error("it was cut off after record {last}: the line that ends an export is missing")]
-    NoEnd {
-        /// Last record that is there.
+    MissingEndLine {
+        /// The last record in the file.
         last: u64,
     },
-    /// Something stands where it doesn't belong.
+    /// A line appears where it does not belong.
     #[error("{0}")]
     Misplaced(&'static str),
-    /// The chain ends before a record that existed when it was exported, by its own word.
+    /// The export ends before a record that, by the export's own date, already existed when it was
+    /// written.
     #[error(
-        "it ends at record {last}, but {source_of} shows that record {known} exists, and it says itself that it was exported later, at {}: its end was cut off",
-        when(*exported)
+        "it ends at record {last}, but {source_of} shows that record {known} exists, and its header states that it was exported later, at {}: its end was cut off",
+        format_time(*exported)
     )]
-    Short {
-        /// Last record that is there.
+    Truncated {
+        /// The last record in the file.
         last: u64,
-        /// The record that is known.
+        /// The record that is known to exist.
         known: u64,
-        /// Where it is known from.
+        /// A description of the anchor that shows this.
         source_of: String,
-        /// When the file says that it was exported.
+        /// The export time stated in the file.
         exported: Timestamp,
     },
-    /// The chain ends before a record that is known to exist, and may have been exported before there was one. Whoever cuts the end off can
-    /// make the file look just so: it is not shown to be whole.
+    /// The export ends before a record that is known to exist, but may have been written before
+    /// that record. An attacker who truncates the file can make it look the same, so the export is
+    /// not proven complete.
     #[error(
-        "it ends at record {last}, but {source_of} shows that record {known} exists: either it was exported before that record, or its end was cut off, and nothing here tells which{}. Take a checkpoint first and export then, or verify it against a checkpoint from before the export",
+        "it ends at record {last}, but {source_of} shows that record {known} exists: either it was exported before that record, or its end was cut off, and the file does not show which{}. Take a checkpoint first and then export, or verify it against a checkpoint from before the export",
         up_to(*good)
     )]
-    Earlier {
-        /// Last record that is there.
+    PossiblyTruncated {
+        /// The last record in the file.
         last: u64,
-        /// The record that is known.
+        /// The record that is known to exist.
         known: u64,
-        /// Where it is known from.
+        /// A description of the anchor that shows this.
         source_of: String,
-        /// Last record whose hash is the known one; 0 for none.
+        /// The last record whose hash matches an anchor; 0 for none.
         good: u64,
     },
-    /// It was asked for as a part, and what is known is of a record behind it.
+    /// The export covers only a range of records, and an anchor refers to a later record.
     #[error(
-        "it is an export of records {first} to {last} alone, and {source_of} is of record {known}: it takes a checkpoint of a record among them to verify it"
+        "it is an export of records {first} to {last} only, and {source_of} is for record {known}: verifying it requires a checkpoint of a record in that range"
     )]
-    Part {
-        /// First record that is there.
+    PartialExport {
+        /// The first record in the file.
         first: u64,
-        /// Last record that is there.
+        /// The last record in the file.
         last: u64,
-        /// The record that is known.
+        /// The record that the anchor refers to.
         known: u64,
-        /// Where it is known from.
+        /// A description of the anchor.
         source_of: String,
     },
-    /// A record has another hash than is known of it.
+    /// A record's hash differs from the hash in an anchor.
     #[error(
         "record {known} has another hash than {source_of} shows: the chain was rewritten at this record or before{}",
         after(*good)
     )]
     Rewritten {
-        /// The record.
+        /// The record's sequence number.
         known: u64,
-        /// Where its hash is known from.
+        /// A description of the anchor.
         source_of: String,
-        /// Last record whose hash is the known one; 0 for none.
+        /// The last record whose hash matches an anchor; 0 for none.
         good: u64,
     },
-    /// What is known is about no record of the file.
+    /// No anchor refers to a record in the file.
     #[error(
-        "nothing shows whether it is true: {source_of} is about record {known}, which comes before record {first}, the first of the file"
+        "it cannot be verified: {source_of} is about record {known}, which comes before record {first}, the first of the file"
     )]
     NotCovered {
-        /// The record that is known.
+        /// The record that the anchor refers to.
         known: u64,
-        /// Where it is known from.
+        /// A description of the anchor.
         source_of: String,
-        /// First record of the file.
+        /// The first record in the file.
         first: u64,
     },
 }
 
 fn after(good: u64) -> String {
-    if good == 0 { String::new() } else { format!(", and after record {good}, which is as known") }
+    if good == 0 { String::new() } else { format!(", and after record {good}, which is verified") }
 }
 
 fn up_to(good: u64) -> String {
-    if good == 0 { String::new() } else { format!("; up to record {good} it is as known") }
+    if good == 0 { String::new() } else { format!("; up to record {good} it is verified") }
 }
 
-/// A point in time for a person.
-pub fn when(time: Timestamp) -> String {
+/// Formats a timestamp for display.
+pub fn format_time(time: Timestamp) -> String {
     let ms = i64::try_from(time.as_millis()).ok();
     let time = ms.and_then(|ms| jiff::Timestamp::from_millisecond(ms).ok());
-    time.map_or_else(|| "a time that no calendar has".to_owned(), |time| time.to_string())
+    time.map_or_else(|| "a time that is out of range".to_owned(), |time| time.to_string())
 }
 
 impl EvidenceError {
-    /// The same, about a line.
+    /// Adds a line number to the error.
     pub(super) fn at_line(self, line: u64) -> Self {
         Self::Line { line, source: Box::new(self) }
     }

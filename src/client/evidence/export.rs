@@ -1,6 +1,7 @@
-//! An export of the audit chain: a header line, a line for each record, and a line that says that it is complete.
+//! The audit log export format: a header line, one line per record, and an end line that marks the
+//! export as complete.
 //!
-//! The chain is verified while it is written, so that no export is made of a chain that doesn't hold.
+//! The hash chain is verified during writing, so a broken chain is never exported.
 
 use std::io::Write;
 
@@ -9,38 +10,37 @@ use holdfast_core::domain::{AuditPosition, AuditRecord, ClusterId, FieldError};
 use holdfast_proto::v1;
 use serde::{Deserialize, Serialize};
 
-use super::{EvidenceError, Resumable, hex_bytes, when};
+use super::{EvidenceError, ResumableExport, format_time, hex_bytes};
 use crate::ChainVerifier;
-use crate::chain::typed;
+use crate::chain::parse_record;
 
 pub(super) const FORMAT: &str = "holdfast audit export v1";
 pub(super) const WHAT: &str = "audit export";
 
-/// What an export is about: its first line.
+/// The header line of an export.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(deny_unknown_fields)]
 pub struct ExportHead {
     format: String,
-    /// The cluster.
     pub cluster_id: ClusterId,
-    /// First record.
+    /// Sequence number of the first record.
     pub first: u64,
-    /// Last record.
+    /// Sequence number of the last record.
     pub last: u64,
-    /// Hash of the record before the first; zeros if that is record 1.
+    /// Hash of the record before `first`; zeros if `first` is 1.
     #[serde(with = "hex_bytes")]
     pub previous_hash: [u8; 32],
-    /// Newest record of the chain when the export began.
+    /// The newest record in the audit log when the export began.
     pub head_sequence: u64,
-    /// Its hash.
+    /// Hash of the record `head_sequence`.
     #[serde(with = "hex_bytes")]
     pub head_hash: [u8; 32],
-    /// When it began, in milliseconds since the Unix epoch.
+    /// Start time of the export, in milliseconds since the Unix epoch.
     pub exported_at_ms: u64,
 }
 
 impl ExportHead {
-    /// Of all records of a chain with this head.
+    /// Creates the header for an export of all records up to `head`.
     pub fn new(cluster_id: ClusterId, head: AuditPosition, exported_at_ms: u64) -> Self {
         Self {
             format: FORMAT.to_owned(),
@@ -70,15 +70,15 @@ impl ExportHead {
         Ok(())
     }
 
-    /// The place before the first record.
+    /// Returns the chain position before the first record.
     pub(super) const fn before(&self) -> AuditPosition {
         AuditPosition { sequence: self.first.saturating_sub(1), hash: self.previous_hash }
     }
 
-    /// Checks that the records end where the header says.
+    /// Checks that the records end where the header specifies.
     pub(super) fn check_end(&self, end: AuditPosition) -> Result<(), EvidenceError> {
         let differs = |what, stated: String, expected: String| {
-            Err(EvidenceError::Differs { what, stated, expected })
+            Err(EvidenceError::Mismatch { what, stated, expected })
         };
         if end.sequence != self.last {
             return differs("last record", end.sequence.to_string(), self.last.to_string());
@@ -90,7 +90,7 @@ impl ExportHead {
     }
 }
 
-/// A record as its line has it.
+/// The JSON form of an audit record.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(deny_unknown_fields)]
 pub(super) struct RecordLine {
@@ -113,7 +113,7 @@ pub(super) struct RecordLine {
     user_name: String,
     ticket: String,
     detail: String,
-    /// Left out where there is none.
+    /// Omitted if the record has no address.
     #[serde(default, skip_serializing_if = "String::is_empty")]
     address: String,
     #[serde(with = "hex_bytes")]
@@ -154,8 +154,8 @@ impl RecordLine {
         }
     }
 
-    /// The record in our own terms. It must be written as [`RecordLine::of`] writes it, so that no byte of the line can be
-    /// changed without being noticed.
+    /// Converts the line to an audit record. The line must be exactly what [`RecordLine::of`]
+    /// writes, so that no byte can be changed undetected.
     pub(super) fn record(&self) -> Result<AuditRecord, FieldError> {
         let message = v1::AuditRecord {
             sequence: self.sequence,
@@ -182,7 +182,7 @@ impl RecordLine {
             canonical: Bytes::new(),
             address: self.address.clone(),
         };
-        let record = typed(&message)?;
+        let record = parse_record(&message)?;
         let written = Self { hash: self.hash, ..Self::of(&record) };
         if written == *self {
             Ok(record)
@@ -192,7 +192,8 @@ impl RecordLine {
     }
 }
 
-/// A record as it is forwarded: its line of an export, and what whoever reads it elsewhere has to look up otherwise.
+/// A forwarded audit record: its export line, plus fields that the recipient would otherwise have
+/// to look up.
 #[derive(Serialize)]
 struct Event<'a> {
     time: String,
@@ -202,10 +203,11 @@ struct Event<'a> {
     record: RecordLine,
 }
 
-/// A record as one JSON object without a line break. `host_name` is what the device calls itself now, and empty if there is none.
+/// Formats a record as one JSON object without a line break. `host_name` is the device's current
+/// host name, or empty if there is none.
 ///
 /// # Errors
-/// If it can't be written as JSON.
+/// Fails if the record cannot be serialised.
 pub fn event(
     record: &AuditRecord,
     cluster_id: ClusterId,
@@ -214,12 +216,12 @@ pub fn event(
     let time = jiff::Timestamp::from_millisecond(
         i64::try_from(record.time.as_millis()).unwrap_or(i64::MAX),
     );
-    let time = time.map_or_else(|_| when(record.time), |time| format!("{time:.3}"));
+    let time = time.map_or_else(|_| format_time(record.time), |time| format!("{time:.3}"));
     let record = RecordLine::of(record);
     serde_json::to_string(&Event { time, cluster_id, host_name, record })
 }
 
-/// The last line.
+/// The end line of an export.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(deny_unknown_fields)]
 pub(super) struct ExportEnd {
@@ -248,10 +250,10 @@ pub struct ExportWriter<W> {
 }
 
 impl<W: Write> ExportWriter<W> {
-    /// Begins with the header.
+    /// Starts an export by writing its header.
     ///
     /// # Errors
-    /// If the header makes no sense, or it can't be written.
+    /// Fails if the header is inconsistent or cannot be written.
     pub fn begin(out: W, head: ExportHead) -> Result<Self, EvidenceError> {
         head.check()?;
         let chain = ChainVerifier::after(head.before());
@@ -260,13 +262,13 @@ impl<W: Write> ExportWriter<W> {
         Ok(writer)
     }
 
-    /// Goes on after what an earlier, interrupted export has left.
-    pub fn resume(out: W, left: Resumable) -> Self {
-        let Resumable { head, chain, records, .. } = left;
+    /// Resumes an interrupted export after its last complete record.
+    pub fn resume(out: W, left: ResumableExport) -> Self {
+        let ResumableExport { head, chain, records, .. } = left;
         Self { out, head, chain, records }
     }
 
-    /// Number of the next record; `None` after the last.
+    /// Returns the sequence number of the next record, or `None` after the last.
     pub fn next(&self) -> Option<u64> {
         let next = self.chain.head().sequence.saturating_add(1);
         (next <= self.head.last).then_some(next)
@@ -275,17 +277,18 @@ impl<W: Write> ExportWriter<W> {
     /// Verifies and writes the next record.
     ///
     /// # Errors
-    /// If it doesn't continue the chain, or can't be written.
-    pub fn take(&mut self, record: &v1::AuditRecord) -> Result<(), EvidenceError> {
-        let record = self.chain.take_message(record).map_err(EvidenceError::Chain)?;
+    /// Fails if the record does not continue the chain or cannot be written.
+    pub fn write_record(&mut self, record: &v1::AuditRecord) -> Result<(), EvidenceError> {
+        let record = self.chain.verify_message(record).map_err(EvidenceError::Chain)?;
         self.records = self.records.saturating_add(1);
         self.line(&ExportLine::Record(Box::new(RecordLine::of(&record))))
     }
 
-    /// Ends it, once the last record is there.
+    /// Writes the end line after the last record. Returns the writer, the record count and the
+    /// final position.
     ///
     /// # Errors
-    /// If records are missing, the last one has not the hash of the head, or it can't be written.
+    /// Fails if records are missing, the last record's hash is not the head's, or writing fails.
     pub fn finish(mut self) -> Result<(W, u64, AuditPosition), EvidenceError> {
         let end = self.chain.head();
         self.head.check_end(end)?;

@@ -1,10 +1,10 @@
-//! Reading lines of bounded length, so that no file takes more memory than a line.
+//! A line reader with a length limit, so that no file needs more memory than one line.
 
 use std::io::{BufRead, Read as _};
 
 use holdfast_core::fs::text::first_line;
 
-use super::{EvidenceError, STATEMENT_BYTES};
+use super::{EvidenceError, MAX_STATEMENT_BYTES};
 
 /// The lines of a file.
 pub(super) struct Lines<R> {
@@ -13,23 +13,22 @@ pub(super) struct Lines<R> {
     end: u64,
 }
 
-/// One line.
 pub(super) struct Line {
-    /// Its number, from 1.
+    /// The line number, starting at 1.
     pub(super) number: u64,
-    /// Where it ends: bytes from the beginning of the file, its newline included.
+    /// File offset of the end of the line, including its newline.
     pub(super) end: u64,
     text: Vec<u8>,
     complete: bool,
 }
 
 impl Line {
-    /// Its text, if it has its newline.
-    pub(super) fn whole(&self) -> Result<&[u8], EvidenceError> {
-        if self.complete { Ok(&self.text) } else { Err(EvidenceError::CutLine) }
+    /// Returns the line's text, or an error if the line has no newline.
+    pub(super) fn complete_text(&self) -> Result<&[u8], EvidenceError> {
+        if self.complete { Ok(&self.text) } else { Err(EvidenceError::TruncatedLine) }
     }
 
-    /// Whether it has its newline.
+    /// Returns whether the line ends with a newline.
     pub(super) const fn is_complete(&self) -> bool {
         self.complete
     }
@@ -40,10 +39,11 @@ impl<R: BufRead> Lines<R> {
         Self { reader, number: 0, end: 0 }
     }
 
-    /// The next line; `None` at the end. One that is too long is an error: no line of ours is.
+    /// Returns the next line, or `None` at the end. An overlong line is an error, because Holdfast
+    /// never writes one.
     pub(super) fn next_line(&mut self) -> Result<Option<Line>, EvidenceError> {
         let mut text = Vec::new();
-        let most = STATEMENT_BYTES;
+        let most = MAX_STATEMENT_BYTES;
         let mut bounded = (&mut self.reader).take(most.saturating_add(1));
         let read = bounded.read_until(b'\n', &mut text).map_err(EvidenceError::Read)?;
         if read == 0 {
@@ -59,7 +59,7 @@ impl<R: BufRead> Lines<R> {
         self.end = self.end.saturating_add(read);
         let complete = text.pop_if(|last| *last == b'\n').is_some();
         if complete {
-            // A file that has come by way of Windows.
+            // Accept Windows (CRLF) line endings.
             text.pop_if(|last| *last == b'\r');
         }
         if !complete && read > most {

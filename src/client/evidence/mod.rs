@@ -1,8 +1,9 @@
-//! Evidence that outlives the servers: receipts, checkpoints and exports of the audit chain, in files.
+//! Evidence that outlives the servers: files with receipts, checkpoints and audit log exports.
 //!
-//! Everything here is verified from the file and the pinned node CA alone: no server is asked, and none has to exist any
-//! more. A file is not trusted in any way; its size is bounded or it is read line by line, and what is wrong with it is a
-//! typed error that names the check that failed. `docs/formats-evidence.md` lays down every format.
+//! Everything here is verified offline, from the file and the pinned node CA alone, so the servers
+//! need not exist any more. Files are untrusted: each has a size limit or is read line by line, and
+//! every fault is a typed error that names the failed check. `docs/reference/formats-evidence.md` specifies
+//! the formats.
 
 mod checkpoint;
 mod error;
@@ -19,27 +20,28 @@ use zeroize::Zeroizing;
 
 pub use checkpoint::Checkpoint;
 pub use error::EvidenceError;
-pub use error::when;
+pub use error::format_time;
 pub use export::{ExportHead, ExportWriter, event};
-pub use receipt::{ReceiptWanted, SavedReceipt, VerifiedReceipt};
+pub use receipt::{ReceiptExpectations, SavedReceipt, VerifiedReceipt};
 #[cfg(test)]
 pub(crate) use tests::seeds;
-pub use verify::{Anchor, Resumable, VerifiedExport, resumable, verify_export};
+pub use verify::{Anchor, ResumableExport, VerifiedExport, resumable, verify_export};
 
 use holdfast_core::domain::Timestamp;
 use holdfast_core::fs::text;
 
-/// Largest file that holds one statement, in bytes; also the longest line of any file here.
-const STATEMENT_BYTES: u64 = 64 * 1024;
-/// How far a statement may be dated ahead of this machine's clock: as far as a cluster lets clocks differ.
-const AHEAD: u64 = 10 * 60 * 1000;
+/// Maximum size, in bytes, of a file with one statement, and of a line in any evidence file.
+const MAX_STATEMENT_BYTES: u64 = 64 * 1024;
+/// Maximum time, in milliseconds, that a statement may be dated ahead of the local clock. Equal to
+/// the clock skew that a cluster tolerates.
+const MAX_CLOCK_SKEW_MS: u64 = 10 * 60 * 1000;
 
 /// Reads a file that holds one statement.
 fn read_statement(
     reader: impl Read,
     what: &'static str,
 ) -> Result<Zeroizing<String>, EvidenceError> {
-    let bytes = read_bounded(reader, what, STATEMENT_BYTES)?;
+    let bytes = read_bounded(reader, what, MAX_STATEMENT_BYTES)?;
     text::decode(&bytes).map_err(|error| EvidenceError::Read(error.into()))
 }
 
@@ -57,16 +59,16 @@ fn read_bounded(
     }
 }
 
-/// Nothing can have been signed later than now.
+/// Rejects a signing time in the future, allowing for clock skew.
 fn not_after_now(stated: Timestamp, now: Timestamp) -> Result<(), EvidenceError> {
-    if stated.as_millis() <= now.as_millis().saturating_add(AHEAD) {
+    if stated.as_millis() <= now.as_millis().saturating_add(MAX_CLOCK_SKEW_MS) {
         Ok(())
     } else {
         Err(EvidenceError::Future { stated, now })
     }
 }
 
-/// Bytes in hexadecimal digits, as the files have them.
+/// Serde adapter for hashes in hexadecimal.
 mod hex_bytes {
     use serde::{Deserialize, Deserializer, Serializer, de::Error as _};
 
@@ -83,7 +85,7 @@ mod hex_bytes {
     }
 }
 
-/// Byte strings in base64, as the files have them.
+/// Serde adapter for byte strings in base64.
 mod base64_bytes {
     use base64::Engine as _;
     use base64::engine::general_purpose::STANDARD;
@@ -102,7 +104,7 @@ mod base64_bytes {
         STANDARD.decode(text).map(Bytes::from).map_err(|error| format!("bad base64: {error}"))
     }
 
-    /// A list of them.
+    /// Serde adapter for a list of byte strings in base64.
     pub(super) mod list {
         use base64::Engine as _;
         use serde::de::Error as _;

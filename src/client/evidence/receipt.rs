@@ -1,10 +1,10 @@
-//! A receipt in a file, and its verification years later.
+//! The receipt file format, and offline verification of a receipt years later.
 
 use std::io::Read;
 
 use bytes::Bytes;
 use holdfast_core::crypto::{
-    Authority, CryptoError, Leaf, ReceiptFacts, StatementVerifier, chain_begins,
+    Authority, CryptoError, Leaf, ReceiptFields, StatementVerifier, chain_not_before,
 };
 use holdfast_core::domain::{
     ClusterId, DeviceId, KeyVersion, NodeId, ProtectorId, Timestamp, VolumeId, limits,
@@ -15,15 +15,15 @@ use serde::{Deserialize, Serialize};
 
 use super::{EvidenceError, base64_bytes, hex_bytes, not_after_now, read_bounded, read_statement};
 use crate::Receipt;
-use crate::receipt::{Expected, facts};
+use crate::receipt::{ExpectedReceipt, fields};
 
 const FORMAT: &str = "holdfast receipt v1";
 const WHAT: &str = "receipt";
 
-/// A receipt as its file has it.
+/// The JSON form of a receipt.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(deny_unknown_fields)]
-struct File {
+struct ReceiptFile {
     format: String,
     cluster_id: String,
     device_id: String,
@@ -45,9 +45,9 @@ struct File {
     signer_chain: Vec<Bytes>,
 }
 
-impl File {
+impl ReceiptFile {
     fn of(receipt: &Receipt) -> Self {
-        let facts = &receipt.facts;
+        let facts = &receipt.fields;
         Self {
             format: FORMAT.to_owned(),
             cluster_id: receipt.cluster.to_string(),
@@ -89,46 +89,46 @@ impl File {
 }
 
 impl Receipt {
-    /// The receipt as a file keeps it: everything that its verification takes, but for the pinned CA.
+    /// Returns the contents of the receipt file: everything needed for verification except the
+    /// pinned CA.
     ///
     /// # Errors
-    /// Never expected: JSON takes every receipt.
+    /// Not expected to fail: every receipt can be serialised.
     pub fn to_file(&self) -> Result<String, serde_json::Error> {
-        serde_json::to_string_pretty(&File::of(self)).map(|text| text + "\n")
+        serde_json::to_string_pretty(&ReceiptFile::of(self)).map(|text| text + "\n")
     }
 }
 
-/// What a receipt must say; what is `None` may be anything.
+/// The values that a receipt must contain. A field that is `None` matches any value.
 #[derive(Debug, Clone, Copy, Default, PartialEq, Eq)]
-pub struct ReceiptWanted {
-    /// The cluster.
+pub struct ReceiptExpectations {
     pub cluster: Option<ClusterId>,
     /// The device that escrowed the key.
     pub device: Option<DeviceId>,
-    /// The volume that the key opens.
+    /// The volume that the key unlocks.
     pub volume: Option<VolumeId>,
-    /// The key's id.
     pub protector: Option<ProtectorId>,
-    /// The version that the key got.
+    /// The version assigned to the key.
     pub version: Option<KeyVersion>,
-    /// The digest of the sealed bytes.
+    /// The digest of the ciphertext.
     pub sealed_digest: Option<[u8; 32]>,
 }
 
-impl ReceiptWanted {
-    /// What the receipt for a request must say. An agent keeps its encoded `EscrowRecoveryKeyRequest` until it has one.
+impl ReceiptExpectations {
+    /// Derives the expected values from an encoded `EscrowRecoveryKeyRequest`, which an agent keeps
+    /// until it has the receipt.
     ///
     /// # Errors
-    /// If it can't be read, is too large, or is no such request.
+    /// Fails if the input cannot be read, is too large, or is not such a request.
     pub fn of_request(reader: impl Read) -> Result<Self, EvidenceError> {
         const WHAT: &str = "sealed escrow request";
-        let most = u64::try_from(limits::MESSAGE_BYTES).unwrap_or(u64::MAX);
+        let most = u64::try_from(limits::MAX_MESSAGE_BYTES).unwrap_or(u64::MAX);
         let bytes = read_bounded(reader, WHAT, most)?;
         let request = v1::EscrowRecoveryKeyRequest::decode(bytes.as_slice())
             .map_err(|error| EvidenceError::Malformed { what: WHAT, fault: error.to_string() })?;
-        // Of which cluster it is doesn't stand in it.
+        // The request does not name its cluster.
         let cluster = ClusterId::from_bytes([0; 16]);
-        let expected = Expected::of_request(cluster, &request)?;
+        let expected = ExpectedReceipt::of_request(cluster, &request)?;
         Ok(Self {
             cluster: None,
             device: Some(expected.device),
@@ -139,8 +139,8 @@ impl ReceiptWanted {
         })
     }
 
-    /// The first thing that a receipt says otherwise.
-    fn compare(&self, facts: &ReceiptFacts) -> Result<(), EvidenceError> {
+    /// Returns an error for the first field of the receipt that does not match.
+    fn compare(&self, facts: &ReceiptFields) -> Result<(), EvidenceError> {
         fn same<T: PartialEq>(
             what: &'static str,
             stated: &T,
@@ -148,7 +148,7 @@ impl ReceiptWanted {
             show: impl Fn(&T) -> String,
         ) -> Result<(), EvidenceError> {
             match wanted {
-                Some(wanted) if wanted != stated => Err(EvidenceError::Differs {
+                Some(wanted) if wanted != stated => Err(EvidenceError::Mismatch {
                     what,
                     stated: show(stated),
                     expected: show(wanted),
@@ -167,61 +167,65 @@ impl ReceiptWanted {
     }
 }
 
-/// A receipt that was read from a file. Nothing of it is verified yet.
+/// A receipt that was read from a file and has not been verified yet.
 #[derive(Debug, Clone, PartialEq)]
 pub struct SavedReceipt {
     cluster: ClusterId,
-    facts: ReceiptFacts,
+    fields: ReceiptFields,
     message: v1::Receipt,
 }
 
-/// A receipt from a file that holds.
+/// A receipt from a file that passed verification.
 #[derive(Debug, Clone, PartialEq)]
 pub struct VerifiedReceipt {
-    /// The receipt.
     pub receipt: Receipt,
-    /// The certificate that it was signed with.
+    /// The certificate that the receipt was signed with.
     pub signer: Leaf,
 }
 
 impl SavedReceipt {
-    /// Reads it.
+    /// Reads a receipt file.
     ///
     /// # Errors
-    /// If it can't be read, is too large, or is no receipt.
+    /// Fails if the file cannot be read, is too large, or is not a receipt.
     pub fn read(reader: impl Read) -> Result<Self, EvidenceError> {
         let text = read_statement(reader, WHAT)?;
-        let file: File = serde_json::from_str(&text)
+        let file: ReceiptFile = serde_json::from_str(&text)
             .map_err(|error| EvidenceError::Malformed { what: WHAT, fault: error.to_string() })?;
         if file.format != FORMAT {
             return Err(EvidenceError::Format { expected: FORMAT, found: file.format });
         }
         let cluster = file.cluster_id.parse()?;
         let message = file.into_message();
-        Ok(Self { cluster, facts: facts(&message)?, message })
+        Ok(Self { cluster, fields: fields(&message)?, message })
     }
 
-    /// Verifies it: it says what is wanted, and a node of the cluster signed it with a certificate of the CA that was valid
-    /// at the time of the escrow or came into force later. The latter is a receipt that was given once more, by a node that
-    /// has renewed its certificate or joined since; who has the key of such a certificate can't be told from one who had it
-    /// then. A certificate that had expired before the escrow is refused; one that has expired since is not.
+    /// Verifies that the receipt has the expected values, and that a node of the cluster signed it
+    /// with a certificate from the CA that was valid at the time of the escrow or became valid
+    /// later.
+    ///
+    /// The latter case is a receipt that was reissued by a node that has since renewed its
+    /// certificate or joined. The holder of such a certificate's key cannot be distinguished from
+    /// one who held it at the time of the escrow. A certificate that expired before the escrow is
+    /// rejected; one that has expired since is accepted.
     ///
     /// # Errors
-    /// Names the check that failed.
+    /// The error names the check that failed.
     pub fn verify(
         self,
         node_ca: Authority,
-        wanted: &ReceiptWanted,
+        wanted: &ReceiptExpectations,
         now: Timestamp,
     ) -> Result<VerifiedReceipt, EvidenceError> {
-        let Self { cluster, facts, message } = self;
+        let Self { cluster, fields: facts, message } = self;
         if let Some(expected) = wanted.cluster.filter(|expected| *expected != cluster) {
             return Err(EvidenceError::Cluster { stated: cluster, expected });
         }
         wanted.compare(&facts)?;
         let node = NodeId::new(message.node_id);
         let failed = |source: CryptoError| EvidenceError::Signature { node, source };
-        let begins = chain_begins(&message.signer_chain).map_err(|error| failed(error.into()))?;
+        let begins =
+            chain_not_before(&message.signer_chain).map_err(|error| failed(error.into()))?;
         let signed = facts.escrowed_at.max(begins);
         not_after_now(signed, now)?;
         let verifier = StatementVerifier::new(cluster, node_ca);
@@ -230,6 +234,6 @@ impl SavedReceipt {
             .map_err(failed)?;
         let first = message.signer_chain.first().map(Bytes::as_ref).unwrap_or_default();
         let signer = Leaf::read(first).map_err(|error| failed(error.into()))?;
-        Ok(VerifiedReceipt { receipt: Receipt { cluster, facts, node, message }, signer })
+        Ok(VerifiedReceipt { receipt: Receipt { cluster, fields: facts, node, message }, signer })
     }
 }

@@ -1,4 +1,4 @@
-//! Verifying an export, with nothing but what is known from elsewhere.
+//! Offline verification of an export against independently known anchors.
 
 use std::collections::BTreeMap;
 use std::io::BufRead;
@@ -7,39 +7,39 @@ use holdfast_core::domain::{AuditPosition, ClusterId, Timestamp};
 
 use super::export::{ExportEnd, ExportLine, WHAT};
 use super::lines::Lines;
-use super::{AHEAD, Checkpoint, EvidenceError, ExportHead, error};
+use super::{Checkpoint, EvidenceError, ExportHead, MAX_CLOCK_SKEW_MS, error};
 use crate::{ChainVerifier, Receipt};
 
-/// A place on the chain that is known from elsewhere.
+/// A position in the hash chain that is known from an independent source, such as a checkpoint.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct Anchor {
     /// The record and its hash.
     pub position: AuditPosition,
-    /// The cluster whose chain it is on, if that is known too.
+    /// The cluster that the chain belongs to, if known.
     pub cluster: Option<ClusterId>,
-    /// When it was there already, if that is known.
+    /// A time at which the record already existed, if known.
     pub time: Option<Timestamp>,
-    /// Where it is known from, for a person.
+    /// A human-readable description of the source.
     pub source: String,
 }
 
 impl From<&Checkpoint> for Anchor {
-    /// Of a checkpoint that was verified.
+    /// Creates an anchor from a verified checkpoint.
     fn from(checkpoint: &Checkpoint) -> Self {
-        let time = error::when(checkpoint.facts.time);
+        let time = error::format_time(checkpoint.fields.time);
         Self {
-            position: checkpoint.facts.head,
+            position: checkpoint.fields.head,
             cluster: Some(checkpoint.cluster),
-            time: Some(checkpoint.facts.time),
+            time: Some(checkpoint.fields.time),
             source: format!("the checkpoint that node {} signed at {time}", checkpoint.node),
         }
     }
 }
 
 impl From<&Receipt> for Anchor {
-    /// Of a receipt that was verified.
+    /// Creates an anchor from a verified receipt.
     fn from(receipt: &Receipt) -> Self {
-        let facts = &receipt.facts;
+        let facts = &receipt.fields;
         Self {
             position: AuditPosition { sequence: facts.audit_sequence, hash: facts.audit_hash },
             cluster: Some(receipt.cluster),
@@ -52,31 +52,29 @@ impl From<&Receipt> for Anchor {
     }
 }
 
-/// An export that holds.
+/// The result of verifying an export successfully.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct VerifiedExport {
-    /// Its header.
     pub head: ExportHead,
-    /// How many records it has.
+    /// The number of records.
     pub records: u64,
-    /// Its last record.
+    /// The position of the last record.
     pub end: AuditPosition,
-    /// How many anchors it agrees with.
+    /// The number of anchors that matched.
     pub anchors: u64,
     /// The last record up to which an anchor shows that nothing was changed; 0 if there is no anchor.
     pub known_to: u64,
 }
 
-/// What an export that was interrupted has left: a header and records that hold.
+/// The verified header and records of an interrupted export.
 #[derive(Debug, Clone)]
-pub struct Resumable {
-    /// Its header.
+pub struct ResumableExport {
     pub head: ExportHead,
-    /// Bytes of it that are good; what follows is a line that was not written to its end.
+    /// Length of the valid prefix, in bytes. Anything after it is a partially written line.
     pub length: u64,
     pub(super) chain: ChainVerifier,
     pub(super) records: u64,
-    /// Whether the line that ends it is there already.
+    /// Whether the end line is already present.
     pub complete: bool,
 }
 
@@ -86,16 +84,16 @@ struct Scanner<R> {
     head: ExportHead,
     chain: ChainVerifier,
     records: u64,
-    /// Bytes up to and with the last good line.
+    /// Number of bytes up to and including the last valid line.
     length: u64,
 }
 
 enum Step {
     Record(AuditPosition),
     End,
-    /// The file stops within a line, with this number.
-    Cut(u64),
-    Nothing,
+    /// The file is truncated within the line with this number.
+    TruncatedLine(u64),
+    Eof,
 }
 
 impl<R: BufRead> Scanner<R> {
@@ -105,7 +103,7 @@ impl<R: BufRead> Scanner<R> {
         let Some(line) = lines.next_line()? else {
             return Err(EvidenceError::Malformed { what: WHAT, fault: "it is empty".to_owned() });
         };
-        let head = line.whole().and_then(parse).and_then(|parsed| match parsed {
+        let head = line.complete_text().and_then(parse).and_then(|parsed| match parsed {
             ExportLine::Header(head) => head.check().map(|()| head),
             ExportLine::Record(_) | ExportLine::End(_) => {
                 Err(EvidenceError::Misplaced("an export must begin with its header"))
@@ -117,17 +115,17 @@ impl<R: BufRead> Scanner<R> {
     }
 
     fn step(&mut self) -> Result<Step, EvidenceError> {
-        let Some(line) = self.lines.next_line()? else { return Ok(Step::Nothing) };
+        let Some(line) = self.lines.next_line()? else { return Ok(Step::Eof) };
         if !line.is_complete() {
-            return Ok(Step::Cut(line.number));
+            return Ok(Step::TruncatedLine(line.number));
         }
-        let step = line.whole().and_then(parse).and_then(|parsed| self.take(parsed));
+        let step = line.complete_text().and_then(parse).and_then(|parsed| self.verify_line(parsed));
         let step = step.map_err(|error| error.at_line(line.number))?;
         self.length = line.end;
         Ok(step)
     }
 
-    fn take(&mut self, line: ExportLine) -> Result<Step, EvidenceError> {
+    fn verify_line(&mut self, line: ExportLine) -> Result<Step, EvidenceError> {
         match line {
             ExportLine::Header(_) => {
                 Err(EvidenceError::Misplaced("a second header: two exports in one file"))
@@ -137,7 +135,7 @@ impl<R: BufRead> Scanner<R> {
                     let what = format!("record {}: {error}", line.sequence);
                     EvidenceError::Malformed { what: WHAT, fault: what }
                 })?;
-                self.chain.take_record(&record, line.hash).map_err(EvidenceError::Chain)?;
+                self.chain.verify_record(&record, line.hash).map_err(EvidenceError::Chain)?;
                 self.records = self.records.saturating_add(1);
                 Ok(Step::Record(self.chain.head()))
             }
@@ -149,7 +147,7 @@ impl<R: BufRead> Scanner<R> {
         let found = self.chain.head();
         self.head.check_end(found)?;
         let differs = |what, stated: String, expected: String| {
-            Err(EvidenceError::Differs { what, stated, expected })
+            Err(EvidenceError::Mismatch { what, stated, expected })
         };
         if end.count != self.records {
             return differs("number of records", self.records.to_string(), end.count.to_string());
@@ -161,7 +159,8 @@ impl<R: BufRead> Scanner<R> {
     }
 }
 
-/// A line must be written exactly as an export writes it, so that no byte of it can be changed without being noticed.
+/// Parses a line, which must be exactly what an export writes, so that no byte can be changed
+/// undetected.
 fn parse(line: &[u8]) -> Result<ExportLine, EvidenceError> {
     let malformed = |fault: String| EvidenceError::Malformed { what: WHAT, fault };
     let parsed: ExportLine =
@@ -173,11 +172,13 @@ fn parse(line: &[u8]) -> Result<ExportLine, EvidenceError> {
     }
 }
 
-/// Verifies an export from its first line to its last, and that it agrees with every anchor from its first record on.
+/// Verifies a whole export, and checks it against every anchor from its first record onwards.
 ///
 /// # Errors
-/// Names the first bad record, or the check that failed; also if there are anchors and none is about a record of it. An anchor after its
-/// last record is never passed over: [`EvidenceError::Short`] if the record existed before the export, else [`EvidenceError::Earlier`].
+/// The error names the first bad record or the check that failed. It is also an error if anchors
+/// are given and none refers to a record in the export. An anchor after the last record is never
+/// ignored: the result is [`EvidenceError::Truncated`] if that record existed before the export, and
+/// [`EvidenceError::PossiblyTruncated`] otherwise.
 pub fn verify_export(
     reader: impl BufRead,
     anchors: &[Anchor],
@@ -190,9 +191,9 @@ pub fn verify_export(
         match scanner.step()? {
             Step::Record(position) => known.compare(position)?,
             Step::End => break,
-            Step::Cut(line) => return Err(EvidenceError::CutLine.at_line(line)),
-            Step::Nothing => {
-                return Err(EvidenceError::NoEnd { last: scanner.chain.head().sequence });
+            Step::TruncatedLine(line) => return Err(EvidenceError::TruncatedLine.at_line(line)),
+            Step::Eof => {
+                return Err(EvidenceError::MissingEndLine { last: scanner.chain.head().sequence });
             }
         }
     }
@@ -206,24 +207,24 @@ pub fn verify_export(
     Ok(VerifiedExport { head, records: scanner.records, end, anchors, known_to })
 }
 
-/// Reads what an interrupted export has left, and verifies it.
+/// Reads and verifies the contents of an interrupted export.
 ///
 /// # Errors
-/// If what is there is no beginning of an export.
-pub fn resumable(reader: impl BufRead) -> Result<Resumable, EvidenceError> {
+/// Fails if the input is not the beginning of an export.
+pub fn resumable(reader: impl BufRead) -> Result<ResumableExport, EvidenceError> {
     let mut scanner = Scanner::open(reader)?;
     let complete = loop {
         match scanner.step()? {
             Step::Record(_) => {}
             Step::End => break true,
-            Step::Cut(_) | Step::Nothing => break false,
+            Step::TruncatedLine(_) | Step::Eof => break false,
         }
     };
     let Scanner { head, chain, records, length, .. } = scanner;
-    Ok(Resumable { head, length, chain, records, complete })
+    Ok(ResumableExport { head, length, chain, records, complete })
 }
 
-/// The anchors by the record that they are about.
+/// The anchors, indexed by sequence number.
 struct Anchors<'a> {
     anchors: BTreeMap<u64, Vec<&'a Anchor>>,
     agreed: u64,
@@ -258,7 +259,8 @@ impl<'a> Anchors<'a> {
         Ok(())
     }
 
-    /// Nothing that is known lies behind the end, and something lies before it.
+    /// Checks that no anchor lies after the end and, if there are anchors, that at least one
+    /// matched.
     fn check_reached(&self, end: AuditPosition, head: &ExportHead) -> Result<(), EvidenceError> {
         self.check_end(end, head)?;
         let Some((known, anchors)) = self.anchors.last_key_value() else { return Ok(()) };
@@ -270,29 +272,33 @@ impl<'a> Anchors<'a> {
         Ok(())
     }
 
-    /// Nothing that is known lies behind the end. The export's date is no proof of its innocence, since nobody signed it, but may convict it.
+    /// Checks that no anchor lies after the end. The export's date is unsigned, so it cannot prove
+    /// that the export is complete, but it can prove truncation.
     fn check_end(&self, end: AuditPosition, head: &ExportHead) -> Result<(), EvidenceError> {
         let last = end.sequence;
-        let mut behind = self.anchors.range(last.saturating_add(1)..).flat_map(|(_, them)| them);
-        // The machine that exported may have another clock than the node that signed.
+        let mut later = self.anchors.range(last.saturating_add(1)..).flat_map(|(_, them)| them);
+        // The exporting machine's clock may differ from the signing node's.
         let was_there = |anchor: &Anchor| {
-            let time = anchor.time.map(|time| time.as_millis().saturating_add(AHEAD));
+            let time = anchor.time.map(|time| time.as_millis().saturating_add(MAX_CLOCK_SKEW_MS));
             time.is_some_and(|time| time < head.exported_at_ms)
         };
-        let Some(first) = behind.clone().next() else { return Ok(()) };
+        let Some(first) = later.clone().next() else { return Ok(()) };
         let (known, source_of) = (first.position.sequence, first.source.clone());
-        // It says itself that it is not all that there was. That is no proof that nobody cut it shorter.
+        // The header declares a partial export. That does not prove that the file was not truncated
+        // further.
         if head.last < head.head_sequence {
-            return Err(EvidenceError::Part { first: head.first, last, known, source_of });
+            return Err(EvidenceError::PartialExport { first: head.first, last, known, source_of });
         }
-        match behind.find(|anchor| was_there(anchor)) {
-            Some(proof) => Err(EvidenceError::Short {
+        match later.find(|anchor| was_there(anchor)) {
+            Some(proof) => Err(EvidenceError::Truncated {
                 last,
                 known: proof.position.sequence,
                 source_of: proof.source.clone(),
                 exported: Timestamp::from_millis(head.exported_at_ms),
             }),
-            None => Err(EvidenceError::Earlier { last, known, source_of, good: self.good }),
+            None => {
+                Err(EvidenceError::PossiblyTruncated { last, known, source_of, good: self.good })
+            }
         }
     }
 }

@@ -1,18 +1,18 @@
-//! Requests for approval.
+//! Output types for approval requests.
 
 use holdfast_proto::v1;
 use serde::Serialize;
 
 use super::user_text;
-use crate::console::{Sheet, Show, dash, time};
+use crate::console::{Show, TextOutput, dash, time};
 
-/// Requests for approval.
+/// A list of approval requests.
 #[derive(Debug, Serialize)]
 pub struct ApprovalsView {
     pub approvals: Vec<ApprovalView>,
 }
 
-/// A request for approval.
+/// An approval request.
 #[derive(Debug, Serialize)]
 pub struct ApprovalView {
     pub approval_id: u64,
@@ -34,13 +34,13 @@ pub struct ApprovalView {
 }
 
 impl ApprovalView {
-    /// As it stands at this time.
+    /// Creates the output for the request's state at `now_ms`.
     pub fn new(approval: v1::Approval, now_ms: u64) -> Self {
-        let over = approval.expires_at_ms <= now_ms;
+        let expired = approval.expires_at_ms <= now_ms;
         let state = match v1::ApprovalState::try_from(approval.state) {
-            Ok(v1::ApprovalState::Pending) if over => "expired",
+            Ok(v1::ApprovalState::Pending) if expired => "expired",
             Ok(v1::ApprovalState::Pending) => "waiting",
-            Ok(v1::ApprovalState::Approved) if over => "expired",
+            Ok(v1::ApprovalState::Approved) if expired => "expired",
             Ok(v1::ApprovalState::Approved) => "approved",
             Ok(v1::ApprovalState::Denied) => "denied",
             Ok(v1::ApprovalState::Used) => "used",
@@ -67,14 +67,14 @@ impl ApprovalView {
         }
     }
 
-    /// Whether something may still come of it.
+    /// Returns whether the request can still be decided or used.
     pub fn open(&self) -> bool {
         matches!(self.state, "waiting" | "approved")
     }
 }
 
 impl Show for ApprovalsView {
-    fn sheet(&self) -> Sheet {
+    fn text_output(&self) -> TextOutput {
         let rows = self.approvals.iter().map(|approval| {
             [
                 approval.approval_id.to_string(),
@@ -101,7 +101,7 @@ impl Show for ApprovalsView {
             "until",
             "decided by",
         ];
-        Sheet::new().table(header, rows)
+        TextOutput::new().table(header, rows)
     }
 }
 
@@ -110,7 +110,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn a_request_whose_time_is_over_is_not_open_whatever_was_decided() {
+    fn expired_request_is_not_open_whatever_was_decided() {
         for (state, expires_at_ms, shown, open) in [
             (v1::ApprovalState::Pending, 8, "waiting", true),
             (v1::ApprovalState::Pending, 7, "expired", false),

@@ -1,13 +1,13 @@
-//! Devices and their volumes, as commands show them.
+//! Output types for devices and their volumes.
 
-use holdfast_core::domain::{Codes, ComplianceStatus, UnlockMethod, Verdict};
+use holdfast_core::domain::{ComplianceStatus, UnlockMethod, Verdict, ViolationCodes};
 use holdfast_proto::v1;
 use serde::Serialize;
 
 use super::{SHARED, key_state, user_text, volume_kind};
-use crate::console::{Sheet, Show, dash, time};
+use crate::console::{Show, TextOutput, dash, time};
 
-/// Name of what was made of a device.
+/// Returns the name of a compliance status.
 fn compliance_status(status: i32) -> &'static str {
     match v1::ComplianceStatus::try_from(status) {
         Ok(v1::ComplianceStatus::Compliant) => "compliant",
@@ -19,7 +19,7 @@ fn compliance_status(status: i32) -> &'static str {
     }
 }
 
-/// Why a device has its status.
+/// Describes the reasons for a device's compliance status.
 fn details(status: i32, reasons: &[u32]) -> String {
     let status = match v1::ComplianceStatus::try_from(status) {
         Ok(v1::ComplianceStatus::PolicyNotEnforced) => ComplianceStatus::PolicyNotEnforced,
@@ -64,19 +64,19 @@ pub struct VolumeView {
     pub key_version: u32,
     pub protector_id: String,
     pub(crate) key_state: &'static str,
-    /// Why it does not meet the device's policy: MBAM's codes.
+    /// MBAM's reason codes for why the volume does not meet the device's policy.
     pub reasons: Vec<u32>,
     pub encryption: &'static str,
     pub cipher: String,
     pub(crate) unlocked_by: Vec<&'static str>,
     pub mount_point: String,
     pub reported_at_ms: u64,
-    /// Whether the device's last report named it. If not, the disk is gone, holds something else, or can't be looked at.
+    /// Whether the device's last report listed the volume. If not, the disk is gone, holds another
+    /// volume, or cannot be inspected.
     pub(crate) in_last_report: bool,
     pub proven_at_ms: u64,
 }
 
-/// A device.
 #[derive(Debug, Clone, Serialize)]
 pub struct DeviceView {
     pub device_id: String,
@@ -89,18 +89,18 @@ pub struct DeviceView {
     pub first_seen_ms: u64,
     pub last_contact_ms: u64,
     pub groups: Vec<String>,
-    /// Whether several machines go by its id, or did.
+    /// Whether several machines use or have used the device id.
     pub shared: bool,
-    /// Whether it meets its policy.
+    /// The compliance status.
     pub compliance: &'static str,
-    /// Why not: MBAM's codes.
+    /// MBAM's reason codes for non-compliance.
     pub reasons: Vec<u32>,
-    /// The same in words.
+    /// The reasons as text.
     pub(crate) details: String,
 }
 
 impl DeviceView {
-    /// Whether it meets its policy, and why not.
+    /// Describes the compliance status and the reasons for it.
     pub fn compliance_in_words(&self) -> String {
         let name = if self.host_name.is_empty() { &self.device_id } else { &self.host_name };
         match self.details.as_str() {
@@ -109,14 +109,14 @@ impl DeviceView {
         }
     }
 
-    /// A line for each volume that its last report named.
-    pub fn volumes_in_words(&self) -> Vec<String> {
+    /// Returns one line for each volume in the device's last report.
+    pub fn volume_summaries(&self) -> Vec<String> {
         let volumes = self.volumes.iter().filter(|volume| volume.in_last_report);
         let line = |volume: &VolumeView| {
-            let codes: Codes = volume.reasons.iter().copied().collect();
+            let codes: ViolationCodes = volume.reasons.iter().copied().collect();
             let what = match codes.is_empty() {
                 true if volume.encryption == "encrypted" && volume.key_version == 0 => {
-                    "the servers have no key of it".to_owned()
+                    "no key is escrowed".to_owned()
                 }
                 true => "nothing is wrong".to_owned(),
                 false => codes.to_string(),
@@ -170,7 +170,7 @@ impl From<v1::Device> for DeviceView {
     }
 }
 
-/// A device, and where it was read.
+/// A device, with the log index and staleness of the read.
 #[derive(Debug, Serialize)]
 pub struct DeviceAnswerView {
     pub device: DeviceView,
@@ -189,7 +189,7 @@ impl VolumeView {
 }
 
 impl Show for DeviceAnswerView {
-    fn sheet(&self) -> Sheet {
+    fn text_output(&self) -> TextOutput {
         let device = &self.device;
         let rows = device.volumes.iter().map(|volume| {
             [
@@ -215,8 +215,8 @@ impl Show for DeviceAnswerView {
             "mounted at",
             "key id",
         ];
-        Sheet::new()
-            .facts([
+        TextOutput::new()
+            .key_values([
                 ("device", device.device_id.clone()),
                 ("host", dash(&device.host_name)),
                 ("system", dash(&device.operating_system)),
@@ -233,14 +233,14 @@ impl Show for DeviceAnswerView {
     }
 }
 
-/// Several devices.
+/// A list of devices.
 #[derive(Debug, Serialize)]
 pub struct DevicesView {
     pub devices: Vec<DeviceView>,
 }
 
 impl Show for DevicesView {
-    fn sheet(&self) -> Sheet {
+    fn text_output(&self) -> TextOutput {
         let rows = self.devices.iter().map(|device| {
             [
                 device.device_id.clone(),
@@ -253,7 +253,7 @@ impl Show for DevicesView {
             ]
         });
         let header = ["device", "host", "volumes", "users", "groups", "compliance", "last contact"];
-        Sheet::new().table(header, rows)
+        TextOutput::new().table(header, rows)
     }
 }
 
@@ -262,7 +262,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn a_volume_that_the_last_report_did_not_name_is_not_called_encrypted() {
+    fn volume_missing_from_the_last_report_is_not_shown_as_encrypted() {
         let encryption_state = v1::EncryptionState::Encrypted.into();
         let volume = |reported_at_ms| v1::Volume {
             reported_at_ms,

@@ -1,4 +1,4 @@
-//! What commands and the portal show: values that serialise to JSON in the words of the API.
+//! Output types for commands and the portal. They serialise to JSON with the API's field names.
 
 mod approval;
 mod device;
@@ -11,18 +11,18 @@ use holdfast_core::domain::KeyVersion;
 use holdfast_proto::v1;
 use serde::Serialize;
 
-use crate::console::{Sheet, Show, dash, time};
+use crate::console::{Show, TextOutput, dash, time};
 pub use approval::{ApprovalView, ApprovalsView};
 pub use device::{DeviceAnswerView, DeviceView, DevicesView};
-pub use report::{ReportView, in_words, report_heading, standing};
+pub use report::{ReportView, cell_text, describe_freshness, report_heading};
 pub use status::StatusView;
 
-/// A name for a program, as a person reads it.
+/// Converts a kebab-case name to words for display.
 pub fn spaced(name: &str) -> String {
     name.replace('-', " ")
 }
 
-/// Name of a kind of protector.
+/// Returns the name of a protector kind.
 pub fn protector_kind(kind: i32) -> &'static str {
     match v1::ProtectorKind::try_from(kind) {
         Ok(v1::ProtectorKind::BitlockerRecoveryPassword) => "bitlocker",
@@ -32,7 +32,7 @@ pub fn protector_kind(kind: i32) -> &'static str {
     }
 }
 
-/// Name of a kind of volume.
+/// Returns the name of a volume kind.
 pub fn volume_kind(kind: i32) -> &'static str {
     match v1::VolumeKind::try_from(kind) {
         Ok(v1::VolumeKind::OperatingSystem) => "operating-system",
@@ -42,7 +42,7 @@ pub fn volume_kind(kind: i32) -> &'static str {
     }
 }
 
-/// Name of a key's state; a dash if there is no key.
+/// Returns the name of a key state, or a dash if there is no key.
 pub(crate) fn key_state(state: i32) -> &'static str {
     match v1::KeyState::try_from(state) {
         Ok(v1::KeyState::Active) => "active",
@@ -53,7 +53,7 @@ pub(crate) fn key_state(state: i32) -> &'static str {
     }
 }
 
-/// Name of a role.
+/// Returns the name of a role.
 pub fn role(role: i32) -> &'static str {
     match v1::Role::try_from(role) {
         Ok(v1::Role::HelpDesk) => "help-desk",
@@ -66,7 +66,7 @@ pub fn role(role: i32) -> &'static str {
     }
 }
 
-/// A user as a person writes it.
+/// Formats a user as `domain\name`, or as `name` if there is no domain.
 pub fn user_text(user: &v1::User) -> String {
     if user.domain.is_empty() {
         user.name.clone()
@@ -75,12 +75,12 @@ pub fn user_text(user: &v1::User) -> String {
     }
 }
 
-/// What is to be known of a device whose id is not one machine's alone.
-pub(crate) const SHARED: &str = "several machines have gone by this device id: host and users may be another one's. Go by the key id that the machine shows";
+/// The warning shown for a device whose id is shared by several machines.
+pub(crate) const SHARED: &str = "several machines have used this device id: the host and users may belong to another machine. Rely on the key id that the machine shows";
 /// The warning that the help desk sees with a key whose device is on the deny-list.
 pub const DENIED: &str = "This device is on the deny-list and may be stolen. Ask an administrator before you give its key to anybody.";
 
-/// A version of a key, for a person.
+/// Formats a key version for display.
 pub fn key_version(version: u32) -> String {
     match KeyVersion::new(version) {
         KeyVersion::IMPORTED => "imported".to_owned(),
@@ -88,16 +88,17 @@ pub fn key_version(version: u32) -> String {
     }
 }
 
-/// What stands behind the id of a key from another system, in the portal's addresses.
+/// Suffix of an imported key's id in portal URLs.
 const IMPORTED: &str = ".imported";
 
-/// By what the portal's addresses name a key: its id, which stands for its newest version, or for the one from another system.
+/// Returns the path segment that names a key in portal URLs. The bare id means the newest version,
+/// and the suffixed id the imported one.
 pub fn key_path(protector_id: &str, version: u32) -> String {
     let is_imported = KeyVersion::new(version) == KeyVersion::IMPORTED;
     format!("{protector_id}{}", if is_imported { IMPORTED } else { "" })
 }
 
-/// The id and the version that such a name stands for.
+/// Parses a segment created by `key_path` into a key id and a version (0 for the newest).
 pub fn key_of_path(path: &str) -> (&str, u32) {
     match path.strip_suffix(IMPORTED) {
         Some(id) => (id, KeyVersion::IMPORTED.get()),
@@ -120,27 +121,29 @@ pub struct KeyView {
     pub has_key_package: bool,
     pub host_name: String,
     pub users: Vec<String>,
-    /// Who imported it; empty if the device escrowed it itself.
+    /// The user who imported the key; empty if the device escrowed it.
     pub imported_by: String,
-    /// Whether several machines go by the device's id, or did.
+    /// Whether several machines use or have used the device id.
     pub device_shared: bool,
     /// Whether the device, or a certificate of the key's installation, is on the deny-list.
     pub device_denied: bool,
 }
 
 impl KeyView {
-    /// Whether its volume may have a newer key.
+    /// Returns whether the key's volume may have a newer key.
     pub fn is_older(&self) -> bool {
         matches!(self.state, "superseded" | "disclosed")
     }
 
-    /// The newest key of a volume, out of its history. An imported one never is: of some, nobody even knows the volume.
+    /// Returns the newest key in a volume's history. An imported key never counts as the newest,
+    /// because for some of them even the volume is unknown.
     pub fn newest(history: Vec<v1::KeySummary>) -> Option<Self> {
         let first = history.into_iter().next();
         first.filter(|key| key.version != KeyVersion::IMPORTED.get()).map(Self::from)
     }
 
-    /// Whether no agent removes it after a disclosure: it is snapd's, or an imported one that no agent has found on a volume.
+    /// Returns true if no agent removes the key after a disclosure: it is a snapd key, or an
+    /// imported key that no agent has found on a volume.
     pub fn stays_valid(&self) -> bool {
         self.protector_kind == "snapd"
             || self.version == KeyVersion::IMPORTED.get() && self.volume_id == self.protector_id
@@ -175,14 +178,14 @@ pub struct FoundView {
     pub keys: Vec<KeyView>,
     pub truncated: bool,
     pub audit_sequence: u64,
-    /// Ids that sound like the digits that were searched for, if none begins with these.
+    /// If no key id starts with the searched digits: existing prefixes that sound similar.
     pub sound_alike: Vec<String>,
     /// For each older key that was searched for by its id, the id of the newest key of its volume.
     pub newest: BTreeMap<String, String>,
 }
 
 impl Show for FoundView {
-    fn sheet(&self) -> Sheet {
+    fn text_output(&self) -> TextOutput {
         let rows = self.keys.iter().map(|key| {
             [
                 key.protector_id.clone(),
@@ -196,12 +199,14 @@ impl Show for FoundView {
             ]
         });
         let header = ["key id", "version", "state", "kind", "host", "users", "escrowed", "volume"];
-        let sheet =
-            self.newest.iter().fold(Sheet::new().table(header, rows), |sheet, (id, newest)| {
+        let sheet = self.newest.iter().fold(
+            TextOutput::new().table(header, rows),
+            |sheet, (id, newest)| {
                 let digits = id.get(..8).unwrap_or(id);
                 sheet.line(format!("{digits}: the newest key of this volume is {newest}"))
-            });
-        let warn = |sheet: Sheet, applies: fn(&&KeyView) -> bool, warning: &str| {
+            },
+        );
+        let warn = |sheet: TextOutput, applies: fn(&&KeyView) -> bool, warning: &str| {
             let keys = self.keys.iter().filter(applies);
             let ids: Vec<_> = keys.filter_map(|key| key.protector_id.get(..8)).collect();
             if ids.is_empty() {
@@ -228,7 +233,7 @@ pub struct GrantView {
     pub role: &'static str,
     pub granted_by: String,
     pub granted_at_ms: u64,
-    /// None for all devices.
+    /// Empty for all devices.
     pub groups: Vec<String>,
 }
 
@@ -246,7 +251,7 @@ impl From<Vec<v1::Grant>> for GrantsView {
 }
 
 impl Show for GrantsView {
-    fn sheet(&self) -> Sheet {
+    fn text_output(&self) -> TextOutput {
         let rows = self.grants.iter().map(|grant| {
             [
                 grant.operator.clone(),
@@ -256,7 +261,7 @@ impl Show for GrantsView {
                 time(grant.granted_at_ms),
             ]
         });
-        Sheet::new().table(["operator", "role", "devices", "granted by", "granted"], rows)
+        TextOutput::new().table(["operator", "role", "devices", "granted by", "granted"], rows)
     }
 }
 
@@ -287,7 +292,7 @@ impl From<Vec<v1::Denial>> for DenialsView {
 }
 
 impl Show for DenialsView {
-    fn sheet(&self) -> Sheet {
+    fn text_output(&self) -> TextOutput {
         let rows = self.denials.iter().map(|denial| {
             [
                 denial.subject.clone(),
@@ -296,22 +301,22 @@ impl Show for DenialsView {
                 denial.reason.clone(),
             ]
         });
-        Sheet::new().table(["subject", "denied by", "denied", "reason"], rows)
+        TextOutput::new().table(["subject", "denied by", "denied", "reason"], rows)
     }
 }
 
-/// Something that was changed, or had been before.
+/// The result of an idempotent change.
 #[derive(Debug, Serialize)]
 pub struct ChangedView {
-    /// What it is about, for a person.
+    /// A human-readable description of the change.
     pub what: String,
-    /// Whether this call changed it.
+    /// Whether this call changed anything.
     pub changed: bool,
 }
 
 impl Show for ChangedView {
-    fn sheet(&self) -> Sheet {
+    fn text_output(&self) -> TextOutput {
         let note = if self.changed { "" } else { " (nothing changed)" };
-        Sheet::new().line(format!("{}{note}", self.what))
+        TextOutput::new().line(format!("{}{note}", self.what))
     }
 }

@@ -1,13 +1,13 @@
-//! Reports: their columns and lines, for a person or a program.
+//! Output types for reports, as text or JSON.
 
 use holdfast_proto::v1;
 use serde_json::{Map, Value};
 
-use crate::console::{Sheet, Show, dash, time};
+use crate::console::{Show, TextOutput, dash, time};
 
-/// Days that a trend shows.
+/// Number of days shown in a trend.
 const TREND_DAYS: usize = 90;
-/// The bar of each percentage from a number on.
+/// Sparkline characters, each with the lowest percentage that it represents.
 const BARS: [(f64, char); 8] = [
     (0.0, '▁'),
     (12.5, '▂'),
@@ -19,30 +19,30 @@ const BARS: [(f64, char); 8] = [
     (87.5, '█'),
 ];
 
-/// Where a report stands, for a person.
+/// Returns a report's heading: when it was generated, under which policy, and from which state.
 pub fn report_heading(head: &v1::RunReportResponse) -> String {
     let policy = match head.policy_version {
-        0 => "the usual policy".to_owned(),
+        0 => "the default policy".to_owned(),
         version => format!("version {version} of the policy"),
     };
     let made = time(head.time_ms);
-    format!("made at {made} by {policy}, {}", standing(head))
+    format!("made at {made} by {policy}, {}", describe_freshness(head))
 }
 
-/// Of which state, and how old that is.
-pub fn standing(head: &v1::RunReportResponse) -> String {
+/// Describes the log index that a report was read at, and how stale that state is.
+pub fn describe_freshness(head: &v1::RunReportResponse) -> String {
     let age = match (!head.linearizable, head.age_ms) {
         (false, _) => "current".to_owned(),
         (true, u64::MAX) => {
-            "STALE: this server has had no contact to a majority since it started".to_owned()
+            "STALE: this server has had no contact with a majority since it started".to_owned()
         }
-        (true, age) => format!("STALE: {} s without contact to a majority", age / 1000),
+        (true, age) => format!("STALE: {} s without contact with a majority", age / 1000),
     };
     format!("log index {}, {age}", head.applied_index)
 }
 
-/// A cell for a person.
-pub fn in_words(cell: &v1::ReportCell) -> String {
+/// Formats a cell for display.
+pub fn cell_text(cell: &v1::ReportCell) -> String {
     use v1::report_cell::Value as Cell;
     match &cell.value {
         Some(Cell::Text(text)) => text.clone(),
@@ -53,24 +53,24 @@ pub fn in_words(cell: &v1::ReportCell) -> String {
     }
 }
 
-fn in_json(cell: &v1::ReportCell) -> Value {
+fn cell_json(cell: &v1::ReportCell) -> Value {
     use v1::report_cell::Value as Cell;
     match &cell.value {
         Some(Cell::Number(number)) => (*number).into(),
         Some(Cell::Percent(percent)) => ((percent * 10.0).round() / 10.0).into(),
         Some(Cell::TimeMs(0)) | None => Value::Null,
-        Some(Cell::Text(_) | Cell::TimeMs(_)) => in_words(cell).into(),
+        Some(Cell::Text(_) | Cell::TimeMs(_)) => cell_text(cell).into(),
     }
 }
 
-/// A whole report.
+/// A complete report.
 #[derive(serde::Serialize)]
 pub struct ReportView {
     made_at: String,
     policy_version: u64,
     applied_index: u64,
     linearizable: bool,
-    /// `None` if the server has had no contact to a majority since it started.
+    /// `None` if the server has had no contact with a quorum since it started.
     age_ms: Option<u64>,
     lines: Vec<Map<String, Value>>,
     #[serde(skip)]
@@ -82,7 +82,7 @@ pub struct ReportView {
 }
 
 impl ReportView {
-    /// Begins with what it says of itself.
+    /// Creates an empty report from the first response's metadata.
     pub fn new(head: &v1::RunReportResponse, heading: String) -> Self {
         Self {
             made_at: time(head.time_ms),
@@ -97,18 +97,18 @@ impl ReportView {
         }
     }
 
-    /// Adds lines.
+    /// Appends rows.
     pub fn extend(&mut self, lines: &[v1::ReportLine]) {
         for line in lines {
-            let named = self.columns.iter().cloned().zip(line.cells.iter().map(in_json));
+            let named = self.columns.iter().cloned().zip(line.cells.iter().map(cell_json));
             self.lines.push(named.collect());
-            self.cells.push(line.cells.iter().map(in_words).collect());
+            self.cells.push(line.cells.iter().map(cell_text).collect());
         }
     }
 }
 
 impl ReportView {
-    /// A bar for each of the last days, if it is a report of days.
+    /// Returns a sparkline of recent compliance, if the report has one row per day.
     fn trend(&self) -> Option<String> {
         if self.cells.is_empty() || self.columns.first().is_none_or(|column| column != "Day") {
             return None;
@@ -123,13 +123,13 @@ impl ReportView {
 }
 
 impl Show for ReportView {
-    fn sheet(&self) -> Sheet {
-        let sheet = Sheet::new().line(&self.heading);
+    fn text_output(&self) -> TextOutput {
+        let sheet = TextOutput::new().line(&self.heading);
         match &self.cells[..] {
-            // One line is read from top to bottom.
+            // Show a single row vertically.
             [line] => {
                 let facts = self.columns.iter().zip(line);
-                sheet.facts(facts.map(|(column, cell)| (column.as_str(), dash(cell))))
+                sheet.key_values(facts.map(|(column, cell)| (column.as_str(), dash(cell))))
             }
             lines => {
                 let sheet = match self.trend() {

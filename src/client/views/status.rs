@@ -1,23 +1,23 @@
-//! The cluster's members.
+//! Output types for the cluster status.
 
 use holdfast_proto::v1;
 use serde::Serialize;
 
-use crate::console::{Exit, Sheet, Show, dash, time};
+use crate::console::{Exit, Show, TextOutput, dash, time};
 
 /// The cluster as one node sees it.
 #[derive(Debug, Serialize)]
 pub struct StatusView {
     cluster_id: String,
     answered_by: u64,
-    /// 0 if there is no leader, as far as the answering node has had proof within the last second.
+    /// 0 if the responding node has had no evidence of a leader within the last second.
     pub leader_id: u64,
-    /// Whether a majority of the voters answers.
+    /// Whether a majority of the voters responds.
     pub(crate) quorum: bool,
-    /// Rises by one when all members know the next one.
+    /// Increases by one once all members support the next version.
     state_version: u32,
     pub members: Vec<MemberView>,
-    /// Until when disclosure quotas are lifted; 0 if they are not.
+    /// The time until which disclosure quotas are lifted; 0 if they are not.
     mass_recovery_until_ms: u64,
     restored: Option<RestoredView>,
 }
@@ -27,15 +27,16 @@ pub struct StatusView {
 struct RestoredView {
     state_time_ms: u64,
     devices: u64,
-    /// How many of them have called since. Of the others, the newest key may be missing.
+    /// Number of those devices that have checked in since. For the others, the newest key may be
+    /// missing.
     called: u64,
-    /// How many of them have escrowed a key since.
+    /// Number of those devices that have escrowed a key since.
     newer: u64,
-    /// Whether what was undone by it has been repeated.
+    /// Whether the changes that the restore undid have been repeated.
     confirmed: bool,
 }
 
-/// One member; of one that does not answer nothing is known but how it is configured.
+/// One member. For an unreachable member, only its configuration is known.
 #[derive(Debug, Serialize)]
 pub struct MemberView {
     pub node_id: u64,
@@ -57,12 +58,12 @@ pub struct MemberView {
     log_bytes: Option<u64>,
     pub version: String,
     newest_state_version: Option<u32>,
-    /// Where its state differs from another member's; empty if it does not.
+    /// Where the member's state differs from another member's; empty if it does not.
     divergence: String,
     disk_low: Option<bool>,
-    /// Whether it started from a copy of a disk, and has no vote yet.
+    /// Whether the member started from a disk copy and cannot vote yet.
     copied: Option<bool>,
-    /// Whether it holds still for a copy of its disk.
+    /// Whether the member is frozen for a disk copy.
     frozen: Option<bool>,
 }
 
@@ -135,20 +136,20 @@ impl From<v1::GetStatusResponse> for StatusView {
 }
 
 impl StatusView {
-    /// How a command ends that shows it.
+    /// Returns the exit code of a command that shows this status.
     pub fn exit(&self) -> Exit {
         if self.members.iter().any(|member| !member.divergence.is_empty()) {
             Exit::Failed
         } else if self.leader_id == 0 || !self.quorum {
             Exit::Unavailable
-        } else if self.members.iter().any(MemberView::needs_care) {
+        } else if self.members.iter().any(MemberView::needs_attention) {
             Exit::Partial
         } else {
             Exit::Ok
         }
     }
 
-    /// Whose state differs.
+    /// Describes the members whose state has diverged.
     pub fn diverged(&self) -> String {
         let diverged = self.members.iter().filter(|member| !member.divergence.is_empty());
         let names: Vec<_> = diverged
@@ -157,7 +158,7 @@ impl StatusView {
         names.join("; ")
     }
 
-    /// Why there is no leader, as far as can be told from what the members said.
+    /// Explains why there is no leader, as far as the members' responses show.
     pub fn leaderless(&self) -> String {
         if self.quorum {
             return "there is no leader at the moment, although a majority of the voters answers: an election is under way; \
@@ -169,39 +170,41 @@ impl StatusView {
         format!("there is no leader: no majority of the voters answers: {}", names.join("; "))
     }
 
-    /// What has to be seen to, one sentence for each fault.
-    pub fn cares(&self) -> String {
-        let mut cares = Vec::new();
+    /// Describes the problems that need attention, one sentence each.
+    pub fn problems(&self) -> String {
+        let mut problems = Vec::new();
         for member in &self.members {
             let id = member.node_id;
             if !member.reachable {
-                cares.push(member.unreachable());
+                problems.push(member.unreachable());
             }
             if member.unsealed == Some(false) {
-                cares.push(format!(
-                    "node {id} is sealed: it opens no keys; `holdfast operator status` says why, and whether it takes \
+                problems.push(format!(
+                    "node {id} is sealed: it cannot decrypt keys; `holdfast operator status` shows why, and whether it needs \
                      shares of the root key (`holdfast operator unseal`) or its file (auto_unseal_key_file)"
                 ));
             }
             if member.disk_low == Some(true) {
-                cares.push(format!("node {id} is low on disk space and refuses writes: free some"));
+                problems.push(format!(
+                    "node {id} is low on disk space and refuses writes: free some space"
+                ));
             }
             if member.copied == Some(true) {
-                cares.push(format!(
-                    "node {id} runs on a copy of a disk: it has no vote until a leader has brought it up to date"
+                problems.push(format!(
+                    "node {id} was started from a disk copy: it cannot vote until a leader has brought it up to date"
                 ));
             }
         }
-        cares.join("; ")
+        problems.join("; ")
     }
 }
 
 impl MemberView {
-    fn needs_care(&self) -> bool {
+    fn needs_attention(&self) -> bool {
         !self.reachable || self.unsealed == Some(false) || self.disk_low == Some(true)
     }
 
-    /// For the table's last column.
+    /// Returns the text for the table's error column.
     pub fn fault(&self) -> &str {
         if !self.divergence.is_empty() {
             &self.divergence
@@ -220,7 +223,7 @@ impl MemberView {
 }
 
 impl Show for StatusView {
-    fn sheet(&self) -> Sheet {
+    fn text_output(&self) -> TextOutput {
         let rows = self.members.iter().map(|member| {
             let number = |value: Option<u64>| value.map_or("-".to_owned(), |n| n.to_string());
             let known = |text: &str| if member.reachable { text } else { "-" }.to_owned();
@@ -278,7 +281,7 @@ impl Show for StatusView {
             );
             ("restored", format!("as it was at {state}; {since}"))
         });
-        Sheet::new().facts(facts.into_iter().chain(restored)).line("").table(header, rows)
+        TextOutput::new().key_values(facts.into_iter().chain(restored)).line("").table(header, rows)
     }
 }
 
@@ -300,7 +303,7 @@ mod tests {
         let status = v1::GetStatusResponse { leader_id: 1, members, ..Default::default() };
         let view = StatusView::from(status);
         assert_eq!(view.exit(), Exit::Partial);
-        assert!(view.sheet().as_str().contains("connection refused"));
+        assert!(view.text_output().as_str().contains("connection refused"));
         let json = serde_json::to_value(&view).unwrap();
         assert_eq!(json["members"][1]["error"], "connection refused");
     }
@@ -313,7 +316,7 @@ mod tests {
         let view = StatusView::from(status);
         assert_eq!(view.exit(), Exit::Failed);
         assert!(view.diverged().contains("node 2 differs from node 1"), "{}", view.diverged());
-        assert!(view.sheet().as_str().contains("log index 1024"));
+        assert!(view.text_output().as_str().contains("log index 1024"));
     }
 
     #[test]
@@ -326,7 +329,7 @@ mod tests {
     }
 
     #[test]
-    fn of_an_unreachable_member_nothing_is_told_as_a_fact() {
+    fn unreachable_member_has_null_status_fields() {
         let members = vec![member(1, true), member(2, false), member(3, true)];
         let status = v1::GetStatusResponse { leader_id: 1, members, ..Default::default() };
         let json = serde_json::to_value(StatusView::from(status)).unwrap();
@@ -344,25 +347,33 @@ mod tests {
         let status = v1::GetStatusResponse { leader_id: 1, members, ..Default::default() };
         let view = StatusView::from(status);
         assert_eq!(view.exit(), Exit::Partial);
-        let cares = view.cares();
-        assert!(cares.contains("node 2 is sealed") && cares.contains("root key"), "{cares}");
-        assert!(cares.contains("node 3 is low on disk space"), "{cares}");
-        assert!(!cares.contains("node 1"), "{cares}");
+        let problems = view.problems();
+        assert!(
+            problems.contains("node 2 is sealed") && problems.contains("root key"),
+            "{problems}"
+        );
+        assert!(problems.contains("node 3 is low on disk space"), "{problems}");
+        assert!(!problems.contains("node 1"), "{problems}");
     }
 
     #[test]
     fn a_mass_recovery_is_shown_while_it_lasts() {
-        for (until_ms, said) in [(0, "in force"), (1_700_000_000_000, "LIFTED BY A MASS RECOVERY")]
+        for (until_ms, expected) in
+            [(0, "in force"), (1_700_000_000_000, "LIFTED BY A MASS RECOVERY")]
         {
             let status =
                 v1::GetStatusResponse { mass_recovery_until_ms: until_ms, ..Default::default() };
             let view = StatusView::from(status);
-            assert!(view.sheet().as_str().contains(said), "{}", view.sheet().as_str());
+            assert!(
+                view.text_output().as_str().contains(expected),
+                "{}",
+                view.text_output().as_str()
+            );
         }
     }
 
     #[test]
-    fn versions_are_shown_of_the_state_and_of_each_program() {
+    fn state_version_and_each_members_version_are_shown() {
         let mut members = vec![member(1, true), member(2, false)];
         members[0].version = "0.2.0".to_owned();
         members[0].newest_state_version = 8;
@@ -372,20 +383,20 @@ mod tests {
         assert_eq!(json["state_version"], 7);
         assert_eq!(json["members"][0]["newest_state_version"], 8);
         assert!(json["members"][1]["newest_state_version"].is_null(), "{json}");
-        let sheet = view.sheet();
+        let sheet = view.text_output();
         let line = sheet.as_str().lines().find(|line| line.contains("0.2.0")).unwrap();
         assert!(line.contains(" 8 "), "{line}");
     }
 
     #[test]
-    fn an_election_is_told_from_a_lost_majority() {
-        for (second, said, other) in
+    fn election_is_distinguished_from_a_lost_majority() {
+        for (second, expected, other) in
             [(true, "an election is under way", "no majority"), (false, "no majority", "election")]
         {
             let members = vec![member(1, true), member(2, second), member(3, false)];
             let status = v1::GetStatusResponse { leader_id: 0, members, ..Default::default() };
             let text = StatusView::from(status).leaderless();
-            assert!(text.contains(said) && !text.contains(other), "{text}");
+            assert!(text.contains(expected) && !text.contains(other), "{text}");
         }
     }
 }

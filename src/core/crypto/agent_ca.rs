@@ -1,5 +1,5 @@
-//! The cluster's own CA of devices: its private key is wrapped by the root key like those of the epochs, and signs in the
-//! memory of unsealed nodes only.
+//! The cluster's built-in agent CA, which issues device certificates. Its private key is wrapped by
+//! the root key, like the epoch keys, and is used only in the memory of unsealed nodes.
 
 use std::fmt;
 use std::time::Duration;
@@ -15,33 +15,33 @@ use rustls_pki_types::CertificateDer;
 use crate::domain::{Actor, CertificateKey, ClusterId, DeviceId, Timestamp, limits};
 
 use super::CryptoError;
-use super::certificate::{Leaf, certificate_end};
+use super::certificate::{Leaf, ca_not_after};
 use super::key_pair::{IssuerKey, new_pkcs8, public_key_info};
 use super::root::{RootKey, WrapPurpose};
 
-/// How long a CA is valid: ten years.
-const CA_DAYS: u64 = 3653;
+/// Validity period of a CA: ten years.
+const CA_VALIDITY_DAYS: u64 = 3653;
 const DAY_MS: u64 = 86_400_000;
-/// How far a certificate's validity begins in the past, for clocks that are behind.
-const SKEW_MS: u64 = 300_000;
-const WHAT: &str = "an agent CA's private key";
+/// Certificates are backdated by this many milliseconds, to tolerate clocks that are behind.
+const CLOCK_SKEW_MS: u64 = 300_000;
+const KEY_DESCRIPTION: &str = "an agent CA's private key";
 
-/// A CA of devices as it is stored.
+/// The stored form of an agent CA.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct AgentCaParts {
-    /// Its number, from 1.
+    /// The CA's number, starting at 1.
     pub number: u32,
-    /// Its certificate, DER.
+    /// The CA's certificate, in DER.
     pub certificate: Bytes,
-    /// Its private key, wrapped by the root key.
+    /// The CA's private key, wrapped by the root key.
     pub private_key: Bytes,
 }
 
 impl AgentCaParts {
-    /// Makes one. It counts once the cluster has stored it.
+    /// Generates a CA. It takes effect once the cluster has stored it.
     ///
     /// # Errors
-    /// Never expected; if a library refuses.
+    /// Fails only on an unexpected library error.
     pub fn create(
         root: &RootKey,
         cluster: ClusterId,
@@ -51,7 +51,7 @@ impl AgentCaParts {
     ) -> Result<Self, CryptoError> {
         let pkcs8 = new_pkcs8()?;
         let key = IssuerKey::from_pkcs8(&pkcs8)?;
-        let end = now.as_millis().saturating_add(CA_DAYS.saturating_mul(DAY_MS));
+        let end = now.as_millis().saturating_add(CA_VALIDITY_DAYS.saturating_mul(DAY_MS));
         let mut params = params(now, Timestamp::from_millis(end), rng);
         let name = format!("Holdfast agent CA {cluster} {number}");
         params.distinguished_name.push(DnType::CommonName, name);
@@ -64,24 +64,23 @@ impl AgentCaParts {
             certificate: Bytes::copy_from_slice(certificate.der()),
             private_key: root.wrap(purpose, cluster, pkcs8.expose_secret(), rng)?,
         };
-        // One that does not open is not worth being stored.
+        // Do not store a CA that cannot be unlocked.
         AgentCaSigner::unlock(root, cluster, &parts)?;
         Ok(parts)
     }
 }
 
-/// A certificate of a device that was just signed.
+/// A newly signed device certificate.
 #[derive(Debug, Clone, PartialEq, Eq)]
-pub struct SignedDevice {
-    /// DER.
+pub struct SignedDeviceCertificate {
     pub der: Bytes,
-    /// Its facts.
+    /// The parsed fields of the certificate.
     pub leaf: Leaf,
-    /// Number of the CA that signed it.
+    /// Number of the issuing CA.
     pub agent_ca: u32,
 }
 
-/// A CA of devices that signs. Never printed.
+/// An unlocked agent CA that can sign. Its key is never printed.
 pub struct AgentCaSigner {
     cluster: ClusterId,
     number: u32,
@@ -90,35 +89,37 @@ pub struct AgentCaSigner {
 }
 
 impl AgentCaSigner {
-    /// Unlocks a CA, and tries it: its key has to be that of its certificate.
+    /// Unlocks a CA and checks that its key matches its certificate.
     ///
     /// # Errors
-    /// [`CryptoError::DamagedKeyring`].
+    /// Returns [`CryptoError::DamagedKeyring`] if the key cannot be unwrapped or does not match.
     pub(super) fn unlock(
         root: &RootKey,
         cluster: ClusterId,
         parts: &AgentCaParts,
     ) -> Result<Self, CryptoError> {
-        let damaged = || CryptoError::DamagedKeyring(WHAT);
+        let damaged = || CryptoError::DamagedKeyring(KEY_DESCRIPTION);
         let key = root.unwrap(WrapPurpose::AgentCa(parts.number), cluster, &parts.private_key)?;
         let key = IssuerKey::from_pkcs8(&key.ok_or_else(damaged)?).map_err(|_| damaged())?;
         let certificate = CertificateDer::from(parts.certificate.to_vec());
-        let end = certificate_end(&certificate, key.der_bytes()).map_err(|_| damaged())?;
+        let end = ca_not_after(&certificate, key.der_bytes()).map_err(|_| damaged())?;
         let issuer = Issuer::from_ca_cert_der(&certificate, key).map_err(|_| damaged())?;
         Ok(Self { cluster, number: parts.number, end, issuer })
     }
 
-    /// Signs a certificate for a device: for 90 days, but not longer than the CA itself is valid.
+    /// Signs a device certificate that is valid for 90 days, or until the CA expires if that is
+    /// sooner.
     ///
     /// # Errors
-    /// [`CryptoError::AgentCaExpired`] if the CA has no time left. Otherwise never expected.
+    /// Returns [`CryptoError::AgentCaExpired`] if the CA has expired. Other errors are not
+    /// expected.
     pub fn sign(
         &self,
         device: DeviceId,
         public_key: &CertificateKey,
         now: Timestamp,
         rng: &mut (impl CryptoRng + ?Sized),
-    ) -> Result<SignedDevice, CryptoError> {
+    ) -> Result<SignedDeviceCertificate, CryptoError> {
         if self.end <= now {
             return Err(CryptoError::AgentCaExpired(self.number));
         }
@@ -137,10 +138,9 @@ impl AgentCaSigner {
         let certificate = params.signed_by(&key, &self.issuer).map_err(refused)?;
         let leaf = Leaf::read(certificate.der())?;
         let der = Bytes::copy_from_slice(certificate.der());
-        Ok(SignedDevice { der, leaf, agent_ca: self.number })
+        Ok(SignedDeviceCertificate { der, leaf, agent_ca: self.number })
     }
 
-    /// Its number.
     pub const fn number(&self) -> u32 {
         self.number
     }
@@ -152,7 +152,8 @@ impl fmt::Debug for AgentCaSigner {
     }
 }
 
-/// What all certificates share: validity and a random serial number, positive and of full length (RFC 5280, 4.1.2.2).
+/// Returns the parameters common to all certificates: the validity period and a random serial
+/// number, positive and of full length (RFC 5280, 4.1.2.2).
 fn params(
     now: Timestamp,
     end: Timestamp,
@@ -165,7 +166,8 @@ fn params(
         *first = (*first & 0x7f) | 0x40;
     }
     let mut params = CertificateParams::default();
-    params.not_before = epoch + Duration::from_millis(now.as_millis().saturating_sub(SKEW_MS));
+    params.not_before =
+        epoch + Duration::from_millis(now.as_millis().saturating_sub(CLOCK_SKEW_MS));
     params.not_after = epoch + Duration::from_millis(end.as_millis());
     params.serial_number = Some(SerialNumber::from_slice(&serial));
     params.distinguished_name = DistinguishedName::new();

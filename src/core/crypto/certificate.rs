@@ -1,7 +1,9 @@
-//! Certificates: chains that end at one exact CA, and the one URI that names their holder.
+//! Certificate verification: chains that end at one specific CA, and the single URI that identifies
+//! the holder.
 //!
-//! Used by TLS, by identification and by whoever checks a signature, so that all three agree what a valid certificate is:
-//! P-256 throughout, in its validity, made for the purpose, with exactly one URI among its names.
+//! TLS, caller identification and signature verification all use this module, so they agree on what
+//! a valid certificate is: P-256 throughout, within its validity period, issued for the purpose,
+//! and with exactly one URI SAN.
 
 use std::fs::File;
 use std::path::Path;
@@ -15,19 +17,20 @@ use crate::domain::{CertificateKey, ClusterId, Timestamp};
 use crate::fs::private::read_secret;
 
 use super::error::CertificateError;
-use super::key_pair::{certified_key, has_one_form};
+use super::key_pair::{certified_key, is_low_s};
 use super::pem;
 
-/// Longest PEM file that is read: the CAs of a whole operating system have a quarter of it.
-const PEM_BYTES: u64 = 1024 * 1024;
+/// Maximum size of a PEM file. An operating system's whole CA bundle is about a quarter of this.
+const MAX_PEM_BYTES: u64 = 1024 * 1024;
 
 // Object identifiers in DER, without tag and length.
 const CLIENT_AUTH: &[u8] = &[43, 6, 1, 5, 5, 7, 3, 2];
 const SERVER_AUTH: &[u8] = &[43, 6, 1, 5, 5, 7, 3, 1];
-/// id-kp-documentSigning (RFC 9336): what the escrow signer's certificate is for. TLS does not take it.
+/// id-kp-documentSigning (RFC 9336), the usage of the escrow signer's certificate. TLS does not
+/// accept it.
 const DOCUMENT_SIGNING: &[u8] = &[43, 6, 1, 5, 5, 7, 3, 36];
 
-/// What a certificate has to be issued for (its extended key usage).
+/// The extended key usage that a certificate must have.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub enum Purpose {
     /// TLS client.
@@ -39,7 +42,8 @@ pub enum Purpose {
 }
 
 impl Purpose {
-    /// Required, also of a certificate that names no usage: such a one is good for nothing here.
+    /// Returns the usage as mandatory, so a certificate that lists no extended key usage is
+    /// rejected for every purpose.
     const fn usage(self) -> KeyUsage {
         KeyUsage::required(match self {
             Self::Client => CLIENT_AUTH,
@@ -49,36 +53,38 @@ impl Purpose {
     }
 }
 
-/// The URI that the escrow signer's certificate carries.
+/// Returns the URI SAN of the escrow signer's certificate.
 pub fn escrow_signer_uri(cluster: ClusterId) -> String {
     format!("spiffe://{cluster}/escrow-signer")
 }
 
-/// The facts of a certificate whose chain was verified.
+/// The fields of an end-entity certificate.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct Leaf {
-    /// Its only URI.
+    /// The only URI SAN.
     pub uri: String,
-    /// From when it is valid.
+    /// Start of the validity period.
     pub not_before: Timestamp,
-    /// Until when it, and what is between it and its CA, is valid.
+    /// End of the validity period. After verification, the earliest expiry of the certificate and
+    /// its intermediates.
     pub not_after: Timestamp,
-    /// Its serial number in hexadecimal digits.
+    /// The serial number in hexadecimal.
     pub serial: String,
-    /// Its public key.
     pub public_key: CertificateKey,
 }
 
 impl Leaf {
-    /// From when its owner may ask for the next one: when two thirds of its life are over.
+    /// Returns the time from which the holder may renew: after two thirds of the certificate's
+    /// lifetime.
     pub const fn renewable_from(&self) -> Timestamp {
         self.not_before.two_thirds_to(self.not_after)
     }
 
-    /// Reads the facts of a certificate without verifying who issued it.
+    /// Parses a certificate without verifying its issuer.
     ///
     /// # Errors
-    /// If it is malformed, has not exactly one URI, or a key other than P-256.
+    /// Fails if the certificate is malformed, does not have exactly one URI, or has a key other
+    /// than P-256.
     pub fn read(der: &[u8]) -> Result<Self, CertificateError> {
         let certificate = parse(der)?;
         let names = certificate.subject_alternative_name();
@@ -101,11 +107,12 @@ impl Leaf {
     }
 }
 
-/// From when all certificates of a chain are valid. Nobody vouches for it before the chain is verified.
+/// Returns the time from which all certificates of a chain are valid. The value is untrusted until
+/// the chain is verified.
 ///
 /// # Errors
-/// If there is none, or one is malformed.
-pub fn chain_begins(chain: &[impl AsRef<[u8]>]) -> Result<Timestamp, CertificateError> {
+/// Fails if the chain is empty or a certificate is malformed.
+pub fn chain_not_before(chain: &[impl AsRef<[u8]>]) -> Result<Timestamp, CertificateError> {
     let mut begins = Err(CertificateError::Missing);
     for der in chain {
         let (not_before, _) = validity(&parse(der.as_ref())?);
@@ -114,19 +121,17 @@ pub fn chain_begins(chain: &[impl AsRef<[u8]>]) -> Result<Timestamp, Certificate
     begins
 }
 
-/// Until when a certificate is valid. Nobody vouches for it.
+/// Returns a certificate's expiry time, without verifying the certificate.
 ///
 /// # Errors
-/// If it is malformed.
+/// Fails if the certificate is malformed.
 pub fn not_after(der: &[u8]) -> Result<Timestamp, CertificateError> {
     Ok(validity(&parse(der)?).1)
 }
 
-/// Until when a CA's certificate is valid, if it is one and its key is this one.
-pub(super) fn certificate_end(
-    der: &[u8],
-    public_key: &[u8],
-) -> Result<Timestamp, CertificateError> {
+/// Returns a CA certificate's expiry time, after checking that it is a CA certificate for
+/// `public_key`.
+pub(super) fn ca_not_after(der: &[u8], public_key: &[u8]) -> Result<Timestamp, CertificateError> {
     let certificate = parse(der)?;
     if !certificate.is_ca() {
         return Err(CertificateError::NotACa);
@@ -138,7 +143,7 @@ pub(super) fn certificate_end(
     Ok(validity(&certificate).1)
 }
 
-/// The CA (or CAs, while one takes the place of the other) that issues certificates of one kind.
+/// The trust anchors for one kind of certificate: one CA, or several during a CA rotation.
 #[derive(Debug, Clone)]
 pub struct Authority {
     name: &'static str,
@@ -147,10 +152,10 @@ pub struct Authority {
 }
 
 impl Authority {
-    /// The CA of this name (`node`, `agent` or `operator`; errors show it).
+    /// Creates an authority. `name` (`node`, `agent` or `operator`) appears in errors.
     ///
     /// # Errors
-    /// If there is no certificate, or one is malformed or not a CA's.
+    /// Fails if there is no certificate, or if one is malformed or not a CA certificate.
     pub fn from_der(
         name: &'static str,
         certificates: Vec<CertificateDer<'static>>,
@@ -170,31 +175,33 @@ impl Authority {
         Ok(Self { name, certificates, anchors })
     }
 
-    /// Reads it from a PEM file.
+    /// Reads an authority from a PEM file.
     ///
     /// # Errors
-    /// As [`Authority::from_der`]; the file is named.
+    /// See [`Authority::from_der`]. The error names the file.
     pub fn from_pem_file(name: &'static str, path: &Path) -> Result<Self, CertificateError> {
         let file = |what: String| CertificateError::File { path: path.to_owned(), what };
         let certificates = read_pem_certificates(path)?;
         Self::from_der(name, certificates).map_err(|error| file(error.to_string()))
     }
 
-    /// Its certificates.
     pub fn certificates(&self) -> &[CertificateDer<'static>] {
         &self.certificates
     }
 
-    /// This one and more certificates of the same kind of CA.
+    /// Returns this authority extended by more CA certificates of the same kind.
     ///
     /// # Errors
-    /// If one is malformed or not a CA's.
-    pub fn and(&self, more: &[CertificateDer<'static>]) -> Result<Self, CertificateError> {
+    /// Fails if a certificate is malformed or not a CA certificate.
+    pub fn extended_with(
+        &self,
+        more: &[CertificateDer<'static>],
+    ) -> Result<Self, CertificateError> {
         let certificates = [self.certificates.as_slice(), more].concat();
         Self::from_der(self.name, certificates)
     }
 
-    /// Whether it shares a public key with another one, so that the two can't be told apart.
+    /// Returns true if the two authorities share a public key, which makes them indistinguishable.
     pub fn overlaps(&self, other: &Self) -> bool {
         let shared = |anchor: &TrustAnchor<'_>| {
             other
@@ -205,38 +212,40 @@ impl Authority {
         self.anchors.iter().any(shared)
     }
 
-    /// Verifies that a chain (the holder's certificate first) ends at this CA, is valid now and made for the purpose.
+    /// Verifies that a chain (end-entity certificate first) ends at this CA, is valid at `now` and
+    /// was issued for `purpose`.
     ///
     /// # Errors
-    /// Says what is wrong.
+    /// Returns the reason why verification failed.
     pub fn verify(
         &self,
         chain: &[impl AsRef<[u8]>],
         purpose: Purpose,
         now: Timestamp,
     ) -> Result<Leaf, CertificateError> {
-        self.verify_by(chain, purpose, now).map(|(leaf, _)| leaf)
+        self.verify_with_anchor(chain, purpose, now).map(|(leaf, _)| leaf)
     }
 
-    /// The same, with the place of the CA that it ends at among [`Authority::certificates`]. Of several with one key it is the last.
+    /// Verifies a chain like [`Authority::verify`], and also returns the index of its CA in
+    /// [`Authority::certificates`]. If several CAs share the key, returns the last.
     ///
     /// # Errors
-    /// As [`Authority::verify`].
-    pub fn verify_by(
+    /// See [`Authority::verify`].
+    pub fn verify_with_anchor(
         &self,
         chain: &[impl AsRef<[u8]>],
         purpose: Purpose,
         now: Timestamp,
     ) -> Result<(Leaf, usize), CertificateError> {
-        self.verify_path(chain, purpose, now).map(|path| (path.leaf, path.place))
+        self.verify_path(chain, purpose, now).map(|path| (path.leaf, path.anchor_index))
     }
 
-    /// The same for a chain that is kept and given to others: it holds no certificate that nobody needs, by whose dates
-    /// they could be misled.
+    /// Verifies a chain that will be stored and passed on. It must contain no unused certificates,
+    /// whose dates could mislead recipients.
     ///
     /// # Errors
-    /// As [`Authority::verify`], or if it does hold one.
-    pub fn verify_whole(
+    /// See [`Authority::verify`]. Also fails if the chain contains an unused certificate.
+    pub fn verify_exact(
         &self,
         chain: &[impl AsRef<[u8]>],
         purpose: Purpose,
@@ -257,16 +266,16 @@ impl Authority {
         purpose: Purpose,
         now: Timestamp,
     ) -> Result<VerifiedPath, CertificateError> {
-        let (first, between) = chain.split_first().ok_or(CertificateError::Missing)?;
+        let (first, intermediates) = chain.split_first().ok_or(CertificateError::Missing)?;
         let first = CertificateDer::from(first.as_ref());
-        let between: Vec<CertificateDer<'_>> =
-            between.iter().map(|der| CertificateDer::from(der.as_ref())).collect();
+        let intermediates: Vec<CertificateDer<'_>> =
+            intermediates.iter().map(|der| CertificateDer::from(der.as_ref())).collect();
         let end = EndEntityCert::try_from(&first).map_err(|_| CertificateError::Malformed)?;
         let time = UnixTime::since_unix_epoch(Duration::from_millis(now.as_millis()));
         let path = end.verify_for_usage(
             &[webpki::aws_lc_rs::ECDSA_P256_SHA256],
             &self.anchors,
-            &between,
+            &intermediates,
             time,
             purpose.usage(),
             None,
@@ -274,9 +283,10 @@ impl Authority {
         );
         let path = path.map_err(|error| self.explain(error))?;
         let key = &path.anchor().subject_public_key_info;
-        let place = self.anchors.iter().rposition(|anchor| anchor.subject_public_key_info == *key);
+        let anchor_index =
+            self.anchors.iter().rposition(|anchor| anchor.subject_public_key_info == *key);
         let mut leaf = Leaf::read(&first)?;
-        if !has_one_form(&parse(&first)?.signature_value.data) {
+        if !is_low_s(&parse(&first)?.signature_value.data) {
             return Err(CertificateError::SignatureForm);
         }
         let mut length = 1;
@@ -284,8 +294,8 @@ impl Authority {
             leaf.not_after = leaf.not_after.min(validity(&parse(&issuer.der())?).1);
             length += 1;
         }
-        // It was found among them.
-        Ok(VerifiedPath { leaf, place: place.unwrap_or_default(), length })
+        // The anchor came from `self.anchors`, so the search cannot fail.
+        Ok(VerifiedPath { leaf, anchor_index: anchor_index.unwrap_or_default(), length })
     }
 
     fn explain(&self, error: webpki::Error) -> CertificateError {
@@ -294,7 +304,7 @@ impl Authority {
             Error::CertExpired { .. } => CertificateError::Expired,
             Error::CertNotValidYet { .. } => CertificateError::NotYetValid,
             Error::UnknownIssuer => CertificateError::ForeignCa(self.name),
-            // The issuer's name is right, its key is not: a CA of another cluster.
+            // The issuer's name matches but its key does not: a CA of another cluster.
             Error::InvalidSignatureForPublicKey => CertificateError::ForeignCa(self.name),
             Error::RequiredEkuNotFoundContext(_) => CertificateError::WrongPurpose,
             Error::UnsupportedSignatureAlgorithmContext(_)
@@ -306,43 +316,44 @@ impl Authority {
     }
 }
 
-/// How a certificate leads to a CA.
+/// A verified path from a certificate to a CA.
 struct VerifiedPath {
     leaf: Leaf,
-    /// The CA's place among those that were asked for.
-    place: usize,
-    /// Certificates from the leaf to the one that the CA has issued.
+    /// Index of the CA among the trust anchors.
+    anchor_index: usize,
+    /// Number of certificates from the leaf to the one that the CA issued, inclusive.
     length: usize,
 }
 
-/// Reads all certificates of a PEM file that holds nothing else, in their order; there must be at least one.
+/// Reads all certificates, in order, from a PEM file that contains nothing else.
 ///
 /// # Errors
-/// If the file can't be read, holds none, or anything that is not whole; it is named.
+/// Returns an error that names the file if it is unreadable, has no certificate, or contains
+/// anything incomplete.
 pub fn read_pem_certificates(
     path: &Path,
 ) -> Result<Vec<CertificateDer<'static>>, CertificateError> {
     read_pem(path, &[pem::CERTIFICATE])
 }
 
-/// The same where the first one's private key may stand in the file, too.
+/// Reads a certificate chain from a PEM file that may also contain the leaf's private key.
 ///
 /// # Errors
-/// As [`read_pem_certificates`].
+/// See [`read_pem_certificates`].
 pub fn read_pem_chain(path: &Path) -> Result<Vec<CertificateDer<'static>>, CertificateError> {
     read_pem(path, &[pem::CERTIFICATE, pem::PRIVATE_KEY])
 }
 
 fn read_pem(
     path: &Path,
-    may_hold: &[&str],
+    allowed_labels: &[&str],
 ) -> Result<Vec<CertificateDer<'static>>, CertificateError> {
     let file = |what: String| CertificateError::File { path: path.to_owned(), what };
-    // Wiped afterwards, since a private key may be in it.
-    let bytes = File::open(path).and_then(|file| read_secret(file, PEM_BYTES));
+    // The buffer is zeroised afterwards, because it may contain a private key.
+    let bytes = File::open(path).and_then(|file| read_secret(file, MAX_PEM_BYTES));
     let bytes = bytes.map_err(|error| file(error.to_string()))?;
     let certificates: Vec<CertificateDer<'static>> =
-        pem::read(&bytes, may_hold).map_err(|fault| file(fault.to_string()))?;
+        pem::read(&bytes, allowed_labels).map_err(|fault| file(fault.to_string()))?;
     if certificates.is_empty() {
         return Err(file("holds no certificate (a line BEGIN CERTIFICATE)".to_owned()));
     }

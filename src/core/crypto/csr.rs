@@ -1,4 +1,5 @@
-//! Certificate requests of devices (PKCS #10, RFC 2986): read strictly, since whoever sends one is not authenticated yet.
+//! Certificate signing requests (CSRs) of devices (PKCS #10, RFC 2986). They are parsed strictly,
+//! because the sender is not yet authenticated.
 
 use aws_lc_rs::signature::{ECDSA_P256_SHA256_ASN1, UnparsedPublicKey};
 use x509_parser::certification_request::X509CertificationRequest;
@@ -9,33 +10,33 @@ use x509_parser::x509::X509Version;
 
 use crate::domain::{CertificateKey, limits};
 
-use super::key_pair::{certified_key, signs};
+use super::key_pair::{certified_key, is_ecdsa_sha256};
 
-/// Why a certificate request is not acceptable.
+/// The reason why a CSR is rejected.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, thiserror::Error)]
 pub enum CsrError {
-    /// It is empty or too long.
-    #[error("must have 1 to {max} bytes", max = limits::CSR_BYTES)]
+    /// The CSR is empty or too long.
+    #[error("must have 1 to {max} bytes", max = limits::MAX_CSR_BYTES)]
     Size,
-    /// It is no certificate request.
+    /// The bytes are not a valid CSR.
     #[error("is not a valid certificate request (PKCS #10, DER)")]
     Malformed,
-    /// Its key is of another kind than the one that is allowed.
+    /// The key or signature algorithm is not the allowed one.
     #[error("has a key that is not a P-256 key, or is not signed with SHA-256")]
     KeyType,
-    /// It is not signed by the key that it names: whoever sends it may not have the private key.
+    /// The CSR is not signed by its own key, so the sender may not have the private key.
     #[error("is not signed by its own key")]
     Signature,
-    /// It asks for a name that is not the device's.
+    /// The CSR requests a name other than the device's.
     #[error("asks for another name than the device's own URI")]
     ForeignName,
-    /// It asks for something besides a name.
+    /// The CSR requests something other than a name.
     #[error("asks for something besides a name")]
     Extension,
 }
 
 impl CsrError {
-    /// The reason in UPPER_SNAKE, as audit records and errors carry it.
+    /// Returns the reason in UPPER_SNAKE, as used in audit records and errors.
     pub const fn reason(self) -> &'static str {
         match self {
             Self::Size => "CSR_SIZE",
@@ -48,13 +49,13 @@ impl CsrError {
     }
 }
 
-/// Reads a certificate request, and gives the public key that is to be certified. It must be signed by that key.
-/// It may ask for one name, `uri`, and for nothing else. Its subject is not looked at, because it is not used.
+/// Parses a CSR and returns the public key to certify. The CSR must be signed by that key, and may
+/// request the name `uri` and nothing else. Its subject is ignored because it is not used.
 ///
 /// # Errors
-/// Says what is wrong.
+/// Returns the reason why the CSR is rejected.
 pub fn read_csr(der: &[u8], uri: &str) -> Result<CertificateKey, CsrError> {
-    if !(1..=limits::CSR_BYTES).contains(&der.len()) {
+    if !(1..=limits::MAX_CSR_BYTES).contains(&der.len()) {
         return Err(CsrError::Size);
     }
     let Ok(([], request)) = X509CertificationRequest::from_der(der) else {
@@ -65,35 +66,36 @@ pub fn read_csr(der: &[u8], uri: &str) -> Result<CertificateKey, CsrError> {
         return Err(CsrError::Malformed);
     }
     let public_key = certified_key(&info.subject_pki)
-        .filter(|_| signs(&request.signature_algorithm))
+        .filter(|_| is_ecdsa_sha256(&request.signature_algorithm))
         .ok_or(CsrError::KeyType)?;
     UnparsedPublicKey::new(&ECDSA_P256_SHA256_ASN1, public_key)
         .verify(info.raw, request.signature_value.data.as_ref())
         .map_err(|_| CsrError::Signature)?;
-    check_wishes(&request, uri)?;
+    check_extensions(&request, uri)?;
     Ok(public_key)
 }
 
-/// At most one list of extensions, with at most one extension in it: the name.
-fn check_wishes(request: &X509CertificationRequest<'_>, uri: &str) -> Result<(), CsrError> {
+/// Checks that the CSR has at most one extension request, with at most one extension: the subject
+/// alternative name.
+fn check_extensions(request: &X509CertificationRequest<'_>, uri: &str) -> Result<(), CsrError> {
     let mut lists = request.certification_request_info.iter_attributes();
     let Some(first) = lists.next() else { return Ok(()) };
-    let ParsedCriAttribute::ExtensionRequest(wishes) = first.parsed_attribute() else {
+    let ParsedCriAttribute::ExtensionRequest(requested) = first.parsed_attribute() else {
         return Err(CsrError::Extension);
     };
-    let mut wishes = wishes.extensions.iter();
+    let mut requested = requested.extensions.iter();
     if lists.next().is_some() {
         return Err(CsrError::Extension);
     }
-    let Some(wish) = wishes.next() else { return Ok(()) };
-    let ParsedExtension::SubjectAlternativeName(names) = wish.parsed_extension() else {
+    let Some(extension) = requested.next() else { return Ok(()) };
+    let ParsedExtension::SubjectAlternativeName(names) = extension.parsed_extension() else {
         return Err(CsrError::Extension);
     };
-    if wishes.next().is_some() {
+    if requested.next().is_some() {
         return Err(CsrError::Extension);
     }
     match names.general_names.as_slice() {
-        [GeneralName::URI(wished)] if *wished == uri => Ok(()),
+        [GeneralName::URI(requested_uri)] if *requested_uri == uri => Ok(()),
         _ => Err(CsrError::ForeignName),
     }
 }

@@ -1,4 +1,4 @@
-//! The private key of a device, as the device makes it for itself: it never leaves there.
+//! A device's private key. It is generated on the device and never leaves it.
 
 use std::fmt;
 
@@ -12,8 +12,8 @@ use crate::domain::CertificateKey;
 use super::key_pair::{key_pair, new_pkcs8};
 use super::{CryptoError, Secret, pem};
 
-/// Characters of base64 on a line of PEM (RFC 7468).
-const LINE: usize = 64;
+/// Number of base64 characters per PEM line (RFC 7468).
+const PEM_LINE_LEN: usize = 64;
 
 /// A device's private key. Wiped from memory when dropped, never printed.
 pub struct DeviceKey {
@@ -22,42 +22,42 @@ pub struct DeviceKey {
 }
 
 impl DeviceKey {
-    /// Makes a new one.
+    /// Generates a key.
     ///
     /// # Errors
-    /// Never expected; if the library refuses.
+    /// Fails only on an unexpected library error.
     pub fn generate() -> Result<Self, CryptoError> {
-        Self::of(new_pkcs8()?)
+        Self::from_pkcs8(new_pkcs8()?)
     }
 
-    /// Reads one from the content of its file.
+    /// Parses a key from the content of its PEM file.
     ///
     /// # Errors
-    /// [`CryptoError::BadPrivateKey`] if it is none.
+    /// Returns [`CryptoError::BadPrivateKey`] if the content is not a valid key.
     pub fn from_pem(pem: &[u8]) -> Result<Self, CryptoError> {
-        Self::of(pem::read_private_key(pem).map_err(|_| CryptoError::BadPrivateKey)?)
+        Self::from_pkcs8(pem::read_private_key(pem).map_err(|_| CryptoError::BadPrivateKey)?)
     }
 
-    fn of(pkcs8: Secret) -> Result<Self, CryptoError> {
+    fn from_pkcs8(pkcs8: Secret) -> Result<Self, CryptoError> {
         let public_key = key_pair(&pkcs8)?.der_bytes().try_into();
         Ok(Self { public_key: public_key.map_err(|_| CryptoError::BadPrivateKey)?, pkcs8 })
     }
 
-    /// Its public key.
     pub const fn public_key(&self) -> &CertificateKey {
         &self.public_key
     }
 
-    /// The text of its file.
+    /// Returns the private key as PEM.
     pub fn expose_pem(&self) -> Zeroizing<String> {
         let digits = Zeroizing::new(STANDARD.encode(self.pkcs8.expose_secret()));
         Zeroizing::new(armoured("PRIVATE KEY", &digits))
     }
 
-    /// A certificate request that is signed by it: for `uri`, or for whatever name the cluster gives.
+    /// Creates a CSR signed by this key. It requests `uri`, or leaves the name to the cluster if
+    /// `uri` is `None`.
     ///
     /// # Errors
-    /// If `uri` can't stand in a certificate.
+    /// Fails if `uri` cannot be encoded in a certificate.
     pub fn csr(&self, uri: Option<&str>) -> Result<Vec<u8>, CryptoError> {
         let refused = |_: rcgen::Error| CryptoError::Library("PKCS #10");
         let mut params = CertificateParams::default();
@@ -76,18 +76,19 @@ impl fmt::Debug for DeviceKey {
     }
 }
 
-/// A certificate as text.
+/// Encodes a DER certificate as PEM.
 pub fn certificate_pem(der: &[u8]) -> String {
     armoured("CERTIFICATE", &STANDARD.encode(der))
 }
 
 fn armoured(label: &str, digits: &str) -> String {
-    // Room for all of it from the start: growing would leave copies behind.
-    let lines = digits.len().div_ceil(LINE);
+    // Allocate the full capacity up front: a reallocation would leave copies of the secret in
+    // memory.
+    let lines = digits.len().div_ceil(PEM_LINE_LEN);
     let mut text = String::with_capacity(digits.len() + lines + 2 * label.len() + 64);
     text.push_str(&format!("-----BEGIN {label}-----\n"));
     for (n, digit) in digits.chars().enumerate() {
-        if n > 0 && n.is_multiple_of(LINE) {
+        if n > 0 && n.is_multiple_of(PEM_LINE_LEN) {
             text.push('\n');
         }
         text.push(digit);
@@ -102,13 +103,13 @@ mod tests {
     use crate::crypto::{CsrError, read_csr};
 
     #[test]
-    fn a_key_survives_its_file_and_its_request_is_what_the_cluster_takes() {
+    fn key_round_trips_through_pem_and_its_csr_is_accepted() {
         let key = DeviceKey::generate().unwrap();
         let read = DeviceKey::from_pem(key.expose_pem().as_bytes()).unwrap();
         assert_eq!(read.public_key(), key.public_key());
         let uri = "spiffe://c/agent/d";
-        for wish in [None, Some(uri)] {
-            assert_eq!(read_csr(&read.csr(wish).unwrap(), uri), Ok(*key.public_key()));
+        for requested_uri in [None, Some(uri)] {
+            assert_eq!(read_csr(&read.csr(requested_uri).unwrap(), uri), Ok(*key.public_key()));
         }
         let foreign = read.csr(Some("spiffe://c/operator/root")).unwrap();
         assert_eq!(read_csr(&foreign, uri), Err(CsrError::ForeignName));

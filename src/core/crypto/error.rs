@@ -1,68 +1,67 @@
-//! The errors of this layer. No variant holds any byte of a secret.
+//! Errors of the cryptography layer. No variant contains any byte of a secret.
 
 use std::path::PathBuf;
 
 use crate::domain::{Epoch, FieldError};
 
-/// Sealing, opening, unlocking, signing or verifying failed.
+/// A failure to encrypt, decrypt, unlock, sign or verify.
 #[derive(Debug, thiserror::Error)]
 pub enum CryptoError {
-    /// What is to be sealed does not fit.
-    #[error("{what} of {bytes} bytes can't be sealed; {allowed} are allowed")]
+    /// The plaintext has an invalid length.
+    #[error("{what} of {bytes} bytes can't be encrypted; {allowed} are allowed")]
     PlaintextLength {
         /// The recovery key or the key package.
         what: &'static str,
-        /// Its length.
+        /// The actual length.
         bytes: usize,
-        /// What would be right.
+        /// A description of the allowed lengths.
         allowed: &'static str,
     },
-    /// A recovery key to be sealed ends in a zero byte, which the padding could not be told from.
+    /// A recovery key to be encrypted ends in a zero byte, which is indistinguishable from padding.
     #[error("a recovery key can't end in a zero byte")]
-    PlaintextEnd,
-    /// The escrow public key is no usable X25519 key (a point of small order).
+    TrailingZeroByte,
+    /// The escrow public key is not a usable X25519 key (a point of small order).
     #[error("the escrow public key is not usable")]
     BadPublicKey,
-    /// The sealed bytes are not those that were sealed to this key for this purpose: another key, device, volume, key id,
-    /// kind, version, epoch or part, or changed bytes.
-    #[error("the sealed bytes don't open: they are damaged or belong to something else")]
-    DoesNotOpen,
+    /// Decryption failed. The ciphertext was modified, or was created for another key, device,
+    /// volume, key id, kind, version, epoch or part.
+    #[error("decryption failed: the ciphertext is damaged or belongs to another key or context")]
+    DecryptionFailed,
     /// The keyring holds no such epoch.
     #[error("the keyring has no epoch {0}")]
     UnknownEpoch(Epoch),
-    /// The keyring's epochs are not 1, 2, 3 and so on, or there is none.
-    #[error("the keyring's epochs are not numbered 1, 2, 3 ...")]
+    /// The keyring has no epochs, or they do not ascend from 1.
+    #[error("the keyring's epochs must start at 1 and increase (gaps are allowed)")]
     BadEpochs,
-    /// The last epoch has the greatest number that there is.
+    /// The last epoch has the highest possible number.
     #[error("there is no epoch after {0}")]
-    NoMoreEpochs(Epoch),
+    EpochsExhausted(Epoch),
     /// The root key file can't be used.
     #[error("root key file {}: {fault}", path.display())]
     RootKeyFile {
-        /// The file.
         path: PathBuf,
-        /// Why.
         #[source]
         fault: RootKeyFault,
     },
-    /// The root key is not the one that counts now.
+    /// The root key is not the cluster's current one.
     #[error(
         "it is not this cluster's current root key: it belongs to another cluster, or was replaced by `holdfast operator rekey`"
     )]
     WrongRootKey,
-    /// The root key can't be split so.
+    /// The share count or threshold is invalid.
     #[error("the root key can't be split into such shares")]
-    BadSplitting(#[source] FieldError),
-    /// Shares are too few, there twice, or not of one splitting.
+    InvalidShareParameters(#[source] FieldError),
+    /// The key shares are too few, duplicated, or from different share sets.
     #[error("the shares are too few, or don't belong together")]
-    SharesDontFit,
-    /// Something wrapped by the root key is damaged, although the root key is right.
+    IncompatibleShares,
+    /// A key wrapped by the root key is corrupt, although the root key is correct.
     #[error("{0} in the keyring is damaged")]
     DamagedKeyring(&'static str),
-    /// Sealing to an epoch's public key and opening again did not give the same bytes.
-    #[error("the self-test of epoch {0} failed: what is sealed to it does not open")]
+    /// An encrypt-and-decrypt round trip with an epoch's key pair did not return the original
+    /// bytes.
+    #[error("the self-test of epoch {0} failed: data encrypted to it can't be decrypted")]
     SelfTest(Epoch),
-    /// A private key is no P-256 key in PKCS #8.
+    /// A private key is not a P-256 key in PKCS #8.
     #[error("the private key is not a P-256 key in PKCS #8")]
     BadPrivateKey,
     /// A private key does not belong to the certificate that came with it.
@@ -71,95 +70,91 @@ pub enum CryptoError {
     /// A signer's certificate is not acceptable.
     #[error("the signer's certificate is not acceptable")]
     Signer(#[from] CertificateError),
-    /// A valid certificate, but of somebody else.
+    /// The certificate is valid but belongs to another identity.
     #[error("signed by {found}, expected {expected}")]
     WrongSigner {
-        /// Who may sign this.
+        /// The identity that may sign this statement.
         expected: String,
-        /// Who did.
+        /// The identity that signed it.
         found: String,
     },
-    /// The signature is not over this statement.
+    /// The signature does not match the statement.
     #[error("the signature is wrong")]
     BadSignature,
     /// The statement is about another cluster.
     #[error("the statement is from another cluster")]
     ForeignCluster,
-    /// There is no CA of devices yet.
+    /// No agent CA has been created yet.
     #[error("there is no agent CA yet")]
     NoAgentCa,
-    /// The CA of devices signs nothing any more.
+    /// The agent CA has expired and can no longer sign.
     #[error("agent CA {0} has expired")]
     AgentCaExpired(u32),
-    /// The library refused; never expected.
+    /// An unexpected error in a cryptography library.
     #[error("{0} failed")]
     Library(&'static str),
 }
 
-/// Why a certificate is not acceptable.
+/// The reason why a certificate is rejected.
 #[derive(Debug, Clone, PartialEq, Eq, thiserror::Error)]
 pub enum CertificateError {
-    /// A file can't be read, or holds no certificate.
+    /// A file is unreadable or contains no certificate.
     #[error("{}: {what}", path.display())]
-    File {
-        /// The file.
-        path: PathBuf,
-        /// Why.
-        what: String,
-    },
+    File { path: PathBuf, what: String },
     /// No certificate was presented.
     #[error("no certificate was presented")]
     Missing,
-    /// It is no X.509 certificate.
+    /// The bytes are not a valid X.509 certificate.
     #[error("it is not a well-formed X.509 certificate")]
     Malformed,
-    /// A CA's certificate does not say that it is a CA.
+    /// A certificate used as a CA is not marked as one.
     #[error("the certificate is not that of a CA")]
     NotACa,
-    /// It, or one between it and its CA, is past its end.
+    /// The certificate or one of its intermediates has expired.
     #[error("the certificate has expired")]
     Expired,
-    /// It is not valid yet. Most often a clock is wrong.
+    /// The certificate is not valid yet. Usually a clock is wrong.
     #[error("the certificate is not valid yet; check the clocks")]
     NotYetValid,
-    /// Its CA is not the one that issues certificates of its kind.
+    /// The issuer is not the CA for this kind of certificate.
     #[error("the certificate was not issued by the {0} CA")]
     ForeignCa(&'static str),
-    /// It was issued for another purpose.
+    /// The certificate lacks the required extended key usage.
     #[error("the certificate was not issued for this purpose")]
     WrongPurpose,
-    /// It was issued by the right CA, but fails for another reason.
+    /// The certificate was issued by the right CA but is invalid for another reason.
     #[error("the certificate is not valid: {0}")]
     Invalid(String),
-    /// It has no URI among its names, or more than one.
+    /// The certificate has no URI SAN, or more than one.
     #[error("the certificate must carry exactly one URI, not {0}")]
     UriCount(usize),
-    /// Its key, or that of its CA, is of another kind.
+    /// The key of the certificate or of its CA is not a P-256 key.
     #[error("the key of the certificate, or of its CA, is not a P-256 key")]
     KeyType,
-    /// Its signature is right, but in the form that would have another fingerprint.
+    /// The signature is valid but in high-S form, which would give the certificate a second
+    /// fingerprint.
     #[error(
-        "the CA's signature is in the form that a deny-list can't know (its s is above half of the curve's order): issue the certificate anew with holdfast pki"
+        "the CA's signature is not in low-S form (its s is above half of the curve's order), which could bypass the deny-list: reissue the certificate with holdfast pki"
     )]
     SignatureForm,
 }
 
-/// Why a root key file can't be used.
+/// The reason why a root key file cannot be used.
 #[derive(Debug, thiserror::Error)]
 pub enum RootKeyFault {
-    /// It can't be opened or read.
+    /// The file cannot be opened or read.
     #[error("can't be read: {0}")]
     Io(#[source] std::io::Error),
-    /// It is a directory, a pipe or the like.
+    /// The path is a directory, a pipe or another special file.
     #[error("is not a regular file")]
     NotAFile,
-    /// Others than its owner may read it, or it may be written.
+    /// The file is writable, or readable by users other than its owner.
     #[error("has mode {0:04o}; only its owner may read it and nobody may write it: run chmod 0400")]
     Mode(u32),
-    /// It lies among the data, so that whoever copies the data has it too.
-    #[error("lies inside the data directory; keep it elsewhere, best on another device")]
+    /// The file is inside the data directory, so every copy of the data would include the root key.
+    #[error("lies inside the data directory; keep it elsewhere, preferably on another device")]
     InsideDataDirectory,
-    /// Its content is something else.
+    /// The content is not a root key.
     #[error("must hold holdfast-root-key-v1: and 64 hexadecimal digits, and nothing else")]
     Content,
 }

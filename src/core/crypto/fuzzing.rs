@@ -1,4 +1,4 @@
-//! What is sealed, wrapped and typed.
+//! Fuzz targets for encrypted keys, wrapped keys and typed input.
 
 use bytes::Bytes;
 
@@ -12,7 +12,7 @@ use crate::domain::{
 };
 use crate::fuzzing::CLUSTER;
 
-/// The private key of the epoch; everybody knows it.
+/// The epoch's private key: a public test value.
 const PRIVATE_KEY: [u8; 32] = [0x42; 32];
 const KINDS: [ProtectorKind; 3] = [
     ProtectorKind::BitLockerRecoveryPassword,
@@ -31,8 +31,8 @@ const fn binding() -> Binding {
     }
 }
 
-/// Opens a sealed key: the encapsulated key and the ciphertext behind it. What opens is read as a recovery key, as a disclosure
-/// does. What is changed does not open.
+/// Decrypts the input as an encapsulated key followed by a ciphertext. A plaintext is then parsed
+/// as a recovery key, as in a disclosure. Decryption with a changed binding must fail.
 pub fn sealed_key(bytes: &[u8]) -> bool {
     let (encapsulated, ciphertext) = bytes.split_at_checked(32).unwrap_or((bytes, &[]));
     let sealed = Sealed::new(
@@ -40,7 +40,7 @@ pub fn sealed_key(bytes: &[u8]) -> bool {
         Epoch::new(1),
         encapsulated,
         Bytes::copy_from_slice(ciphertext),
-        limits::SEALED_PACKAGE_BYTES,
+        limits::MAX_SEALED_PACKAGE_BYTES,
     );
     let (Ok(sealed), Ok(key)) = (sealed, PrivateKey::from_slice(&PRIVATE_KEY)) else {
         return false;
@@ -48,9 +48,9 @@ pub fn sealed_key(bytes: &[u8]) -> bool {
     let opened = [Part::Key, Part::Package].map(|part| open(&key, &binding(), part, &sealed));
     let moved = Binding { version: KeyVersion::new(2), ..binding() };
     let moved = open(&key, &moved, Part::Key, &sealed);
-    assert!(matches!(moved, Err(CryptoError::DoesNotOpen)), "another version's key opens");
+    assert!(matches!(moved, Err(CryptoError::DecryptionFailed)), "another version's key opens");
     let ([Ok(secret), _] | [_, Ok(secret)]) = &opened else { return false };
-    // Only a seed does, or what says the same: nobody forges a tag.
+    // Only a seed or an equivalent input decrypts, because the fuzzer cannot forge a tag.
     assert!(secret.expose_secret().len() <= KEY_PLAINTEXT_BYTES.max(ciphertext.len()));
     if let Ok(text) = std::str::from_utf8(secret.expose_secret()) {
         typed(text);
@@ -71,7 +71,8 @@ pub(crate) fn wrapped_key(bytes: &[u8]) -> bool {
     !keys.is_empty()
 }
 
-/// Reads a recovery key of either kind, strictly and as people type it. What is read has one canonical form.
+/// Parses a recovery key of each kind, strictly and leniently. A parsed key must have one canonical
+/// form.
 pub fn recovery_key(bytes: &[u8]) -> bool {
     std::str::from_utf8(bytes).is_ok_and(typed)
 }
@@ -95,38 +96,40 @@ fn typed(text: &str) -> bool {
     read.contains(&true)
 }
 
-/// Reads a certificate request as it is, and what it says signed by a key that everybody knows: only whoever has the key of a
-/// request gets past its signature. What is taken gives the key that it was signed with.
+/// Parses the input as a CSR, and again as CSR content signed with a known test key, because only
+/// the key's holder can get past the signature check. An accepted CSR must yield the key that
+/// signed it.
 pub fn csr(bytes: &[u8]) -> bool {
-    let as_it_is = read_csr(bytes, &uri());
-    let Some((signed, key)) = signed_by_us(bytes) else { return as_it_is.is_ok() };
+    let unmodified = read_csr(bytes, &uri());
+    let Some((signed, key)) = sign_with_test_key(bytes) else { return unmodified.is_ok() };
     let ours = read_csr(&signed, &uri());
     if let Ok(found) = &ours {
         assert_eq!(found, &key, "another key than the one that signed");
     }
-    as_it_is.is_ok() || ours.is_ok()
+    unmodified.is_ok() || ours.is_ok()
 }
 
 fn uri() -> String {
     Actor::Agent(DeviceId::from_bytes([1; 16])).spiffe_uri(CLUSTER)
 }
 
-/// The key of the requests; everybody knows it.
+/// Fill byte of the test key that signs the CSRs.
 const CSR_KEY: u8 = 0x66;
-/// ECDSA with SHA-256 as an algorithm.
+/// The DER algorithm identifier of ECDSA with SHA-256.
 const ECDSA: &[u8] = &[0x30, 10, 6, 8, 0x2a, 0x86, 0x48, 0xce, 0x3d, 4, 3, 2];
 
-/// The bytes as what a certificate request says (a DER value), with our signature, and our key.
-fn signed_by_us(info: &[u8]) -> Option<(Vec<u8>, CertificateKey)> {
+/// Signs `info` (a DER `CertificationRequestInfo`) with the test key. Returns the CSR and the
+/// public key.
+fn sign_with_test_key(info: &[u8]) -> Option<(Vec<u8>, CertificateKey)> {
     use rcgen::{PublicKeyData as _, SigningKey as _};
     let pair = IssuerKey::from_pkcs8(&known_pkcs8(CSR_KEY)).ok()?;
     let key = CertificateKey::try_from(pair.der_bytes()).ok()?;
     let signature = pair.sign(info).ok()?;
-    // A string of bits, none of which is unused.
+    // A BIT STRING with no unused bits.
     let begin = [3, u8::try_from(signature.len() + 1).ok()?, 0];
     let body = [info, ECDSA, &begin, &signature].concat();
     let [high, low] = u16::try_from(body.len()).ok()?.to_be_bytes();
-    // A sequence, with its length in as few bytes as do.
+    // A SEQUENCE with a minimally encoded length.
     let header = match (high, low) {
         (0, ..0x80) => vec![0x30, low],
         (0, _) => vec![0x30, 0x81, low],
@@ -135,7 +138,7 @@ fn signed_by_us(info: &[u8]) -> Option<(Vec<u8>, CertificateKey)> {
     Some(([header, body].concat(), key))
 }
 
-/// Reads an enrolment token. What is read is printed as one that is read as the same.
+/// Parses an enrolment token. A parsed token must round-trip through its text form.
 pub(crate) fn enrolment_token(bytes: &[u8]) -> bool {
     let Ok(text) = std::str::from_utf8(bytes) else { return false };
     match text.parse::<EnrolmentToken>() {
@@ -152,14 +155,14 @@ pub(crate) fn enrolment_token(bytes: &[u8]) -> bool {
     }
 }
 
-/// Reads a share of the root key, and the bytes as what a share holds, with the checksum that belongs to them.
+/// Parses the input as a key share, and again as a share's payload with a valid checksum appended.
 pub fn share(bytes: &[u8]) -> bool {
-    let as_it_is = reads_share(bytes);
-    reads_share(super::shares::with_checksum(bytes).as_bytes()) || as_it_is
+    let unmodified = check_share(bytes);
+    check_share(super::shares::with_checksum(bytes).as_bytes()) || unmodified
 }
 
-/// What is read is printed as one that is read as the same. Alone, or given twice, it gives no key.
-fn reads_share(text: &[u8]) -> bool {
+/// Checks that a parsed share round-trips, and that it yields no key alone or when given twice.
+fn check_share(text: &[u8]) -> bool {
     let Ok(share) = Share::parse(text) else { return false };
     let text = share.expose_text();
     let again = Share::parse(text.as_bytes());
@@ -227,7 +230,7 @@ fn credential_seeds() -> Vec<crate::fuzzing::Seed> {
         let mut params = CertificateParams::default();
         params.subject_alt_names = names;
         let request = params.serialize_request(&key).unwrap().der().to_vec();
-        // What is signed, for fuzzers that are to change it.
+        // The signed part alone, so that fuzzers can mutate it.
         let (_, read) = X509CertificationRequest::from_der(&request).unwrap();
         let info = read.certification_request_info.raw.to_vec();
         seeds.push(("csr", format!("{name}-info"), info));

@@ -1,7 +1,8 @@
-//! The one kind of key that signs and is certified: ECDSA on the curve P-256 with SHA-256.
+//! The only key type used for signatures and certificates: ECDSA on P-256 with SHA-256.
 //!
-//! Its private key is written as PKCS #8 version 1. Every TLS library takes that, where others stay outside: OpenSSL before 3.5
-//! reads no version 2, which an Ed25519 key with its public key beside it has, and BoringSSL verifies no Ed25519 certificate.
+//! Private keys are written as PKCS #8 version 1. Every TLS library accepts this combination,
+//! unlike the alternatives: OpenSSL before 3.5 cannot read version 2, which an Ed25519 key with an
+//! embedded public key uses, and BoringSSL does not verify Ed25519 certificates.
 
 use aws_lc_rs::signature::{ECDSA_P256_SHA256_FIXED_SIGNING, EcdsaKeyPair};
 use rcgen::{KeyPair, PKCS_ECDSA_P256_SHA256, PublicKeyData, SignatureAlgorithm, SigningKey};
@@ -17,8 +18,9 @@ use crate::domain::CertificateKey;
 
 use super::{CryptoError, Secret};
 
-/// What a public key begins with as SubjectPublicKeyInfo (RFC 5480), the first byte of the point included.
-const SPKI: [u8; 27] = [
+/// Prefix of a public key encoded as SubjectPublicKeyInfo (RFC 5480), including the first byte of
+/// the point.
+const SPKI_PREFIX: [u8; 27] = [
     0x30,
     0x59,
     0x30,
@@ -47,17 +49,18 @@ const SPKI: [u8; 27] = [
     0x00,
     UNCOMPRESSED,
 ];
-/// What an uncompressed point begins with.
+/// First byte of an uncompressed point.
 const UNCOMPRESSED: u8 = 4;
 /// Half of the order of the curve, rounded down.
 const HALF_ORDER: [u8; 32] = [
     0x7f, 0xff, 0xff, 0xff, 0x80, 0x00, 0x00, 0x00, 0x7f, 0xff, 0xff, 0xff, 0xff, 0xff, 0xff, 0xff,
     0xde, 0x73, 0x7d, 0x56, 0xd3, 0x8b, 0xcf, 0x42, 0x79, 0xdc, 0xe5, 0x61, 0x7e, 0x31, 0x92, 0xa8,
 ];
-/// How often a certificate is signed at most. Every second signature will do, so that this many never fail.
-const TRIES: u32 = 128;
+/// Maximum number of attempts to sign a certificate. Half of all signatures are low-S, so this many
+/// attempts never fail in practice.
+const MAX_SIGNING_ATTEMPTS: u32 = 128;
 
-/// A new private key in PKCS #8.
+/// Generates a private key in PKCS #8.
 pub(super) fn new_pkcs8() -> Result<Secret, CryptoError> {
     let pkcs8 = EcdsaKeyPair::generate(&ECDSA_P256_SHA256_FIXED_SIGNING)
         .and_then(|pair| pair.to_pkcs8v1())
@@ -65,25 +68,27 @@ pub(super) fn new_pkcs8() -> Result<Secret, CryptoError> {
     Ok(Secret::new(pkcs8.as_ref().to_vec()))
 }
 
-/// A private key that everybody knows, in PKCS #8: its 32 bytes are all this one. The public key is left out.
+/// Returns a well-known test key in PKCS #8 whose 32 bytes all equal `fill`. The public key is
+/// omitted.
 #[cfg(any(test, feature = "testing"))]
 pub(crate) fn known_pkcs8(fill: u8) -> Secret {
-    const BEGINS: [u8; 35] = [
+    const PKCS8_PREFIX: [u8; 35] = [
         0x30, 0x41, 0x02, 0x01, 0x00, 0x30, 0x13, 0x06, 0x07, 0x2a, 0x86, 0x48, 0xce, 0x3d, 0x02,
         0x01, 0x06, 0x08, 0x2a, 0x86, 0x48, 0xce, 0x3d, 0x03, 0x01, 0x07, 0x04, 0x27, 0x30, 0x25,
         0x02, 0x01, 0x01, 0x04, 0x20,
     ];
-    Secret::new([&BEGINS[..], &[fill; 32]].concat())
+    Secret::new([&PKCS8_PREFIX[..], &[fill; 32]].concat())
 }
 
-/// The key in the form that makes certificate requests.
+/// Converts a PKCS #8 key to the type that signs CSRs.
 pub(super) fn key_pair(pkcs8: &Secret) -> Result<KeyPair, CryptoError> {
     let der = PrivatePkcs8KeyDer::from(pkcs8.expose_secret());
     KeyPair::from_pkcs8_der_and_sign_algo(&der, &PKCS_ECDSA_P256_SHA256)
         .map_err(|_| CryptoError::BadPrivateKey)
 }
 
-/// The public key that stands in a certificate or a request, if it is of the one kind.
+/// Returns the public key of a certificate or CSR, or `None` unless it is an uncompressed P-256
+/// key.
 pub(super) fn certified_key(info: &SubjectPublicKeyInfo<'_>) -> Option<CertificateKey> {
     let curve = info.algorithm.parameters.as_ref()?.as_oid().ok()?;
     let key = CertificateKey::try_from(info.subject_public_key.data.as_ref()).ok()?;
@@ -91,31 +96,32 @@ pub(super) fn certified_key(info: &SubjectPublicKeyInfo<'_>) -> Option<Certifica
     Some(key).filter(|key| known && key.first() == Some(&UNCOMPRESSED))
 }
 
-/// Whether a signature says that it is one by such a key.
-pub(super) fn signs(algorithm: &AlgorithmIdentifier<'_>) -> bool {
+/// Returns true if the signature algorithm is ECDSA with SHA-256.
+pub(super) fn is_ecdsa_sha256(algorithm: &AlgorithmIdentifier<'_>) -> bool {
     algorithm.algorithm == OID_SIG_ECDSA_WITH_SHA256 && algorithm.parameters.is_none()
 }
 
-/// A public key as a CA takes it that issues a certificate for it.
+/// Converts a public key to the type that a CA needs to issue a certificate for it.
 ///
 /// # Errors
-/// If it does not begin as an uncompressed point does.
+/// Fails if the key does not start like an uncompressed point.
 pub fn public_key_info(
     public_key: &CertificateKey,
 ) -> Result<rcgen::SubjectPublicKeyInfo, rcgen::Error> {
     match public_key.split_first() {
         Some((&UNCOMPRESSED, point)) => {
-            rcgen::SubjectPublicKeyInfo::from_der(&[SPKI.as_slice(), point].concat())
+            rcgen::SubjectPublicKeyInfo::from_der(&[SPKI_PREFIX.as_slice(), point].concat())
         }
         _ => Err(rcgen::Error::UnsupportedSignatureAlgorithm),
     }
 }
 
-/// Whether a signature (DER) is in the one form that counts in a certificate.
+/// Returns true if a DER signature is in low-S form, the only form accepted in certificates.
 ///
-/// Of each ECDSA signature (r, s) anybody can make a second one that is right too, (r, order - s). The certificate would have another
-/// fingerprint then, by which the deny-list does not know it. So the smaller s counts, and no other.
-pub(super) fn has_one_form(signature: &[u8]) -> bool {
+/// ECDSA signatures are malleable: from (r, s), an attacker can compute the equally valid (r,
+/// order - s). The certificate would then have another fingerprint and evade the deny-list, so only the
+/// smaller s is accepted.
+pub(super) fn is_low_s(signature: &[u8]) -> bool {
     let Ok(([], EcdsaSigValue { s, .. })) = EcdsaSigValue::from_der(signature) else {
         return false;
     };
@@ -127,38 +133,38 @@ pub(super) fn has_one_form(signature: &[u8]) -> bool {
     })
 }
 
-/// The private key of a CA. What it signs has the one form that counts.
+/// A CA's private key. It produces only low-S signatures.
 pub struct IssuerKey(KeyPair);
 
 impl IssuerKey {
-    /// From PKCS #8.
+    /// Parses a PKCS #8 key.
     ///
     /// # Errors
-    /// If it is no such key.
+    /// Fails if it is not a P-256 key.
     pub(crate) fn from_pkcs8(pkcs8: &Secret) -> Result<Self, CryptoError> {
         key_pair(pkcs8).map(Self)
     }
 }
 
-/// What a CA in files needs.
+/// Methods needed by a file-based CA.
 impl IssuerKey {
-    /// Of a new CA.
+    /// Generates the key of a new CA.
     ///
     /// # Errors
-    /// Never expected; if the library refuses.
+    /// Fails only on an unexpected library error.
     pub fn generate() -> Result<Self, rcgen::Error> {
         KeyPair::generate_for(&PKCS_ECDSA_P256_SHA256).map(Self)
     }
 
-    /// From PKCS #8 as PEM.
+    /// Parses a PKCS #8 key from PEM.
     ///
     /// # Errors
-    /// If it is no such key.
+    /// Fails if it is not a P-256 key.
     pub fn from_pem(pem: &str) -> Result<Self, rcgen::Error> {
         KeyPair::from_pkcs8_pem_and_sign_algo(pem, &PKCS_ECDSA_P256_SHA256).map(Self)
     }
 
-    /// As PKCS #8 in PEM.
+    /// Returns the key as PKCS #8 in PEM.
     pub fn expose_pem(&self) -> zeroize::Zeroizing<String> {
         zeroize::Zeroizing::new(self.0.serialize_pem())
     }
@@ -176,9 +182,9 @@ impl PublicKeyData for IssuerKey {
 
 impl SigningKey for IssuerKey {
     fn sign(&self, message: &[u8]) -> Result<Vec<u8>, rcgen::Error> {
-        for _ in 0..TRIES {
+        for _ in 0..MAX_SIGNING_ATTEMPTS {
             let signature = self.0.sign(message)?;
-            if has_one_form(&signature) {
+            if is_low_s(&signature) {
                 return Ok(signature);
             }
         }

@@ -1,7 +1,8 @@
-//! The keyring: the escrow key's epochs and the signer of escrow keys, wrapped by the root key.
+//! The keyring: the epochs of the escrow key and the escrow signer, wrapped by the root key.
 //!
-//! [`KeyringParts`] is what the replicated state keeps, as plain bytes; [`UnlockedKeyring`] is what an unsealed node has in
-//! memory. A keyring that unlocks can open: that is tried before it is used.
+//! [`KeyringParts`] is the form stored in the replicated state, as plain bytes. [`UnlockedKeyring`]
+//! is what an unsealed node holds in memory. Unlocking runs a self-test, so an unlocked keyring is
+//! known to decrypt.
 
 use std::collections::BTreeMap;
 use std::fmt;
@@ -21,14 +22,14 @@ use super::signing::Signer;
 use super::statement::escrow_key_statement;
 use super::{CryptoError, Secret};
 
-/// What the canary of the self-test is made of; no secret.
+/// Plaintext of the self-test; not secret.
 const CANARY: &[u8] = b"holdfast canary";
 
-/// The signer's certificate and private key, as an operator makes them for a new cluster.
+/// The escrow signer's certificate and private key, which an operator generates for a new cluster.
 pub struct SigningMaterial {
-    /// Its certificate and its issuers, DER, its own first.
+    /// The certificate chain in DER, leaf first.
     pub chain: Vec<Bytes>,
-    /// Its private key, PKCS #8, DER.
+    /// The private key in PKCS #8 DER.
     pub private_key: Secret,
 }
 
@@ -38,19 +39,18 @@ impl fmt::Debug for SigningMaterial {
     }
 }
 
-/// The signer of escrow keys as it is stored.
+/// The stored form of the escrow signer.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct SignerParts {
-    /// Its certificate and its issuers, DER, its own first.
+    /// The certificate chain in DER, leaf first.
     pub chain: Vec<Bytes>,
-    /// Its private key, wrapped by the root key.
+    /// The private key, wrapped by the root key.
     pub private_key: Bytes,
 }
 
-/// An epoch as it is stored.
+/// The stored form of an epoch.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct EpochParts {
-    /// Its number.
     pub epoch: Epoch,
     /// X25519 public key.
     pub public_key: [u8; 32],
@@ -60,25 +60,25 @@ pub struct EpochParts {
     pub signature: Bytes,
 }
 
-/// The keyring as it is stored.
+/// The stored form of the keyring.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct KeyringParts {
-    /// Tells the right root key from a wrong one.
+    /// Key check value that identifies the correct root key.
     pub root_check: [u8; 32],
     /// Signs escrow keys.
     pub signer: SignerParts,
-    /// All epochs, the first one first. Numbers may be left out; none is used twice.
+    /// All epochs in ascending order. Numbers may be skipped but are never reused.
     pub epochs: Vec<EpochParts>,
-    /// The CAs of devices, the first one first; the last one signs.
+    /// The agent CAs, oldest first. The last one signs.
     pub agent_cas: Vec<AgentCaParts>,
 }
 
 impl KeyringParts {
-    /// Makes the keyring of a new cluster, with its first epoch.
+    /// Creates the keyring of a new cluster, with its first epoch.
     ///
     /// # Errors
-    /// If the signer's certificate does not end at the node CA, is not valid now or not that of the cluster's escrow
-    /// signer, or its key is another one.
+    /// Fails if the signer's certificate does not chain to the node CA, is not valid at `now`, does
+    /// not name the cluster's escrow signer, or does not match the private key.
     pub fn create(
         root: &RootKey,
         cluster: ClusterId,
@@ -87,7 +87,7 @@ impl KeyringParts {
         now: Timestamp,
         rng: &mut (impl CryptoRng + ?Sized),
     ) -> Result<Self, CryptoError> {
-        node_ca.verify_whole(&signer.chain, Purpose::EscrowSigner, now)?;
+        node_ca.verify_exact(&signer.chain, Purpose::EscrowSigner, now)?;
         let key = signer.private_key.expose_secret();
         let pair = Signer::new(&signer.chain, key)?;
         pair.expect_uri(&escrow_signer_uri(cluster))?;
@@ -95,15 +95,16 @@ impl KeyringParts {
             chain: signer.chain.clone(),
             private_key: root.wrap(WrapPurpose::Signer, cluster, key, rng)?,
         };
-        let first = make_epoch(root, cluster, &pair, Epoch::new(1), rng)?;
+        let first = generate_epoch(root, cluster, &pair, Epoch::new(1), rng)?;
         let root_check = root.check_value(cluster)?;
         Ok(Self { root_check, signer: parts, epochs: vec![first], agent_cas: Vec::new() })
     }
 
-    /// Makes the epoch after the last one, with a number above `above` too. It counts once the cluster has stored it.
+    /// Generates the next epoch, numbered above both the last epoch and `above`. It takes effect
+    /// once the cluster has stored it.
     ///
     /// # Errors
-    /// If the root key is wrong or the keyring damaged.
+    /// Fails if the root key is wrong or the keyring is corrupt.
     pub fn next_epoch(
         &self,
         above: Epoch,
@@ -114,17 +115,17 @@ impl KeyringParts {
         root.check(cluster, &self.root_check)?;
         let last = self.epochs.last().ok_or(CryptoError::BadEpochs)?.epoch.max(above);
         let next = last.get().checked_add(1).map(Epoch::new);
-        let next = next.ok_or(CryptoError::NoMoreEpochs(last))?;
+        let next = next.ok_or(CryptoError::EpochsExhausted(last))?;
         let key = root.unwrap(WrapPurpose::Signer, cluster, &self.signer.private_key)?;
         let key = key.ok_or(CryptoError::DamagedKeyring("the signer's private key"))?;
         let signer = Signer::new(&self.signer.chain, key.expose_secret())?;
-        make_epoch(root, cluster, &signer, next, rng)
+        generate_epoch(root, cluster, &signer, next, rng)
     }
 
-    /// The same keyring wrapped by another root key. Nothing else of it changes.
+    /// Returns the same keyring, rewrapped with the root key `new`.
     ///
     /// # Errors
-    /// If the root key is wrong or the keyring damaged.
+    /// Fails if the root key is wrong or the keyring is corrupt.
     pub fn rewrap(
         &self,
         root: &RootKey,
@@ -133,7 +134,7 @@ impl KeyringParts {
         rng: &mut (impl CryptoRng + ?Sized),
     ) -> Result<Self, CryptoError> {
         root.check(cluster, &self.root_check)?;
-        let mut anew = |purpose, wrapped: &Bytes, what| {
+        let mut rewrap_key = |purpose, wrapped: &Bytes, what| {
             let secret = root.unwrap(purpose, cluster, wrapped)?;
             let secret = secret.ok_or(CryptoError::DamagedKeyring(what))?;
             new.wrap(purpose, cluster, secret.expose_secret(), rng)
@@ -141,26 +142,27 @@ impl KeyringParts {
         let mut rewrapped = self.clone();
         rewrapped.root_check = new.check_value(cluster)?;
         rewrapped.signer.private_key =
-            anew(WrapPurpose::Signer, &self.signer.private_key, "the signer's private key")?;
+            rewrap_key(WrapPurpose::Signer, &self.signer.private_key, "the signer's private key")?;
         for part in &mut rewrapped.epochs {
             let purpose = WrapPurpose::Epoch(part.epoch);
-            part.private_key = anew(purpose, &part.private_key, "an epoch's private key")?;
+            part.private_key = rewrap_key(purpose, &part.private_key, "an epoch's private key")?;
         }
         for ca in &mut rewrapped.agent_cas {
             let purpose = WrapPurpose::AgentCa(ca.number);
-            ca.private_key = anew(purpose, &ca.private_key, "the private key of an agent CA")?;
+            ca.private_key =
+                rewrap_key(purpose, &ca.private_key, "the private key of an agent CA")?;
         }
         Ok(rewrapped)
     }
 
-    /// The public key of the newest epoch, to which new keys are sealed.
+    /// Returns the public key of the newest epoch, to which new keys are encrypted.
     pub fn current(&self, cluster: ClusterId) -> Option<EscrowPublicKey> {
         let last = self.epochs.last()?;
         Some(EscrowPublicKey { cluster, epoch: last.epoch, key: last.public_key })
     }
 }
 
-fn make_epoch(
+fn generate_epoch(
     root: &RootKey,
     cluster: ClusterId,
     signer: &Signer,
@@ -179,15 +181,17 @@ fn make_epoch(
 pub struct UnlockedKeyring {
     cluster: ClusterId,
     epochs: BTreeMap<Epoch, PrivateKey>,
-    /// The newest one; older ones sign nothing any more. One that does not open keeps no key from being disclosed.
+    /// The newest agent CA; older ones no longer sign. A CA that fails to unlock must not block
+    /// disclosures.
     agent_ca: Option<Result<AgentCaSigner, CryptoError>>,
 }
 
 impl UnlockedKeyring {
-    /// Unlocks a keyring with the root key, and tries each epoch: seals something to its public key and opens it.
+    /// Unlocks a keyring with the root key, and self-tests each epoch with an encrypt-and-decrypt
+    /// round trip.
     ///
     /// # Errors
-    /// [`CryptoError::WrongRootKey`], or what is damaged.
+    /// Returns [`CryptoError::WrongRootKey`], or an error that names the corrupt part.
     pub fn unlock(
         root: &RootKey,
         cluster: ClusterId,
@@ -216,10 +220,10 @@ impl UnlockedKeyring {
         Ok(Self { cluster, epochs, agent_ca })
     }
 
-    /// Opens something sealed to any of its epochs.
+    /// Decrypts data that was encrypted to any epoch of the keyring.
     ///
     /// # Errors
-    /// [`CryptoError::UnknownEpoch`], or [`CryptoError::DoesNotOpen`].
+    /// Returns [`CryptoError::UnknownEpoch`] or [`CryptoError::DecryptionFailed`].
     pub fn open(
         &self,
         binding: &Binding,
@@ -233,15 +237,17 @@ impl UnlockedKeyring {
         seal::open(key.ok_or(CryptoError::UnknownEpoch(sealed.epoch))?, binding, part, sealed)
     }
 
-    /// Whether it has the private key of an epoch.
+    /// Returns true if the keyring has the private key of `epoch`.
     pub fn has_epoch(&self, epoch: Epoch) -> bool {
         self.epochs.contains_key(&epoch)
     }
 
-    /// Seals what was sealed to any of its epochs to another one, with the same binding. The plaintext stays here.
+    /// Re-encrypts data from any epoch of the keyring to the epoch of `to`, with the same binding.
+    /// The plaintext does not leave this function.
     ///
     /// # Errors
-    /// As [`UnlockedKeyring::open`]; or if what is inside can't be sealed, which only a faulty client can have sealed.
+    /// See [`UnlockedKeyring::open`]. Also fails if the plaintext is not valid for encryption,
+    /// which only a faulty client can cause.
     pub fn reseal(
         &self,
         to: &EscrowPublicKey,
@@ -252,7 +258,7 @@ impl UnlockedKeyring {
     ) -> Result<Sealed, CryptoError> {
         let secret = self.open(binding, part, sealed)?;
         let resealed = seal::seal(to, binding, part, secret.expose_secret(), rng)?;
-        // What can't be opened again must not take the place of what can.
+        // Verify the new ciphertext: one that cannot be decrypted must not replace one that can.
         let again = self.open(binding, part, &resealed)?;
         if again.expose_secret() == secret.expose_secret() {
             Ok(resealed)
@@ -261,21 +267,25 @@ impl UnlockedKeyring {
         }
     }
 
-    /// Whether what is sealed to a public key opens with the private key of its epoch: it is tried.
-    pub fn opens_to(&self, key: &EscrowPublicKey, rng: &mut (impl CryptoRng + ?Sized)) -> bool {
+    /// Returns true if a round trip shows that data encrypted to `key` can be decrypted with the
+    /// private key of its epoch.
+    pub fn can_decrypt_for(
+        &self,
+        key: &EscrowPublicKey,
+        rng: &mut (impl CryptoRng + ?Sized),
+    ) -> bool {
         let private = self.epochs.get(&key.epoch).filter(|_| key.cluster == self.cluster);
         private.is_some_and(|private| self_test(key, private, rng).is_ok())
     }
 
-    /// The CA that signs certificates of devices, if there is one.
+    /// Returns the CA that signs device certificates, if there is one.
     ///
     /// # Errors
-    /// Why it does not open. Everything else does.
+    /// Returns the reason why the CA failed to unlock. The rest of the keyring remains usable.
     pub fn agent_ca(&self) -> Result<Option<&AgentCaSigner>, &CryptoError> {
         self.agent_ca.as_ref().map(Result::as_ref).transpose()
     }
 
-    /// Its newest epoch.
     pub fn newest_epoch(&self) -> Option<Epoch> {
         self.epochs.last_key_value().map(|(epoch, _)| *epoch)
     }

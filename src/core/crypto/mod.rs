@@ -1,10 +1,12 @@
-//! Sealing and opening of recovery keys, the keyring behind it, and signatures.
+//! Encryption and decryption of recovery keys, the keyring, and signatures.
 //!
-//! The plaintext of a key exists here while it is sealed or opened, and nowhere in the log, the state or a snapshot.
-//! `docs/formats-sealing.md` lays down every byte that this module makes, `docs/formats-evidence.md` those of checkpoints.
+//! A key's plaintext exists here only during encryption or decryption, and never in the Raft log,
+//! the state or a snapshot. `docs/reference/formats-sealing.md` specifies every byte that this module
+//! produces, and `docs/reference/formats-evidence.md` specifies checkpoints.
 //!
-//! This module does no network I/O, knows neither the replicated state nor the wire, and reads no clock: time and
-//! randomness are parameters, but that keys which sign, and their signatures, are as random as the library makes them. It never logs.
+//! This module does no network I/O, knows neither the replicated state nor the wire format, reads
+//! no clock and never logs. Time and randomness are parameters, except that signing keys and
+//! signatures use the library's own randomness.
 
 mod agent_ca;
 mod certificate;
@@ -13,11 +15,11 @@ mod device_key;
 mod error;
 #[cfg(any(test, feature = "testing"))]
 pub mod fuzzing;
-mod handover;
 mod key_pair;
 mod keyring;
 pub mod pem;
 mod root;
+mod root_key_transfer;
 mod seal;
 mod secret;
 mod shares;
@@ -30,20 +32,20 @@ mod token;
 mod vectors;
 mod webhook;
 
-pub use agent_ca::{AgentCaParts, AgentCaSigner, SignedDevice};
+pub use agent_ca::{AgentCaParts, AgentCaSigner, SignedDeviceCertificate};
 pub use certificate::read_pem_certificates;
 pub use certificate::read_pem_chain;
-pub use certificate::{Authority, Leaf, Purpose, chain_begins, escrow_signer_uri, not_after};
+pub use certificate::{Authority, Leaf, Purpose, chain_not_before, escrow_signer_uri, not_after};
 pub use csr::{CsrError, read_csr};
 pub use device_key::{DeviceKey, certificate_pem};
 pub use error::{CertificateError, CryptoError, RootKeyFault};
-pub use handover::{Handover, SealedRootKey};
 #[cfg(any(test, feature = "testing"))]
 pub(crate) use key_pair::known_pkcs8;
 pub use key_pair::{IssuerKey, public_key_info};
 pub use keyring::{EpochParts, KeyringParts, SignerParts, SigningMaterial, UnlockedKeyring};
 pub use pem::PemFault;
 pub use root::{ROOT_KEY_BYTES, ROOT_KEY_PREFIX, RootKey, WrapPurpose};
+pub use root_key_transfer::{RootKeyTransfer, SealedRootKey};
 pub use seal::{
     Binding, EscrowPublicKey, KEY_PLAINTEXT_BYTES, Part, PrivateKey, open, seal, seal_imported,
 };
@@ -51,17 +53,18 @@ pub use secret::Secret;
 pub use shares::{SHARE_PREFIX, Share, ShareFault, ShareLabel};
 pub use signing::{NodeSigner, StatementVerifier, check_pair};
 pub use statement::{
-    BackupFacts, CheckpointFacts, ReceiptFacts, backup_statement, checkpoint_statement,
+    BackupFields, CheckpointFields, ReceiptFields, backup_statement, checkpoint_statement,
     escrow_key_statement, receipt_batch_statement, receipt_statement,
 };
 pub use token::{EnrolmentToken, TOKEN_PREFIX};
 pub use webhook::WebhookKey;
 
-/// The operating system's randomness, asked anew for each value: nothing of it stays in this process, and a forked or
-/// restored process repeats nothing.
+/// The operating system's RNG, queried for each value. No RNG state is kept in the process, so a
+/// forked or restored process never repeats output.
 pub type SystemRng = rand::rand_core::UnwrapErr<rand::rngs::OsRng>;
 
-/// The operating system's randomness. It panics should the operating system refuse: there is nothing safe to do then.
+/// Returns the operating system's RNG. It panics if the operating system fails to supply
+/// randomness, because there is no safe fallback.
 pub const fn system_rng() -> SystemRng {
     rand::rand_core::UnwrapErr(rand::rngs::OsRng)
 }

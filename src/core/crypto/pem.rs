@@ -1,7 +1,7 @@
-//! PEM files (RFC 7468) without tolerance: text around blocks is passed over, a block never is.
+//! A strict parser for PEM files (RFC 7468): text around blocks is skipped, but a block never is.
 //!
-//! Readers of PEM take a BEGIN that they don't know for text, and with it all that follows. A CA that is lost so shuts out everybody
-//! who has a certificate of it, and nobody is told.
+//! Common PEM parsers treat an unrecognised BEGIN line, and everything after it, as plain text. A
+//! CA that is silently dropped in this way locks out every holder of its certificates.
 
 use rustls_pki_types::PrivateKeyDer;
 use rustls_pki_types::PrivatePkcs8KeyDer;
@@ -11,39 +11,39 @@ use zeroize::Zeroizing;
 use super::Secret;
 use crate::fs::text::{self, NotText};
 
-/// A block that holds a certificate.
+/// Label of a certificate block.
 pub const CERTIFICATE: &str = "CERTIFICATE";
-/// A block that holds a private key in PKCS #8.
+/// Label of a PKCS #8 private key block.
 pub(crate) const PRIVATE_KEY: &str = "PRIVATE KEY";
 
-/// Why a PEM file can't be used. Never holds any of its text but the name of a block.
+/// The reason why a PEM file cannot be used. Contains none of the file's text except a block label.
 #[derive(Debug, Clone, PartialEq, Eq, thiserror::Error)]
 pub enum PemFault {
-    /// It is no text.
+    /// The file is not text.
     #[error("{0}")]
     NotText(#[from] NotText),
-    /// A line looks like the begin or the end of a block, and is none.
+    /// A line resembles a BEGIN or END line but is malformed.
     #[error(
         "line {0} is damaged: the begin and the end of a block are lines of their own, with five dashes on each side"
     )]
     Marker(usize),
-    /// A block has no end, or that of another one.
+    /// A block has no END line, or one with another label.
     #[error("the block that begins in line {0} has no end: a part of the file is missing")]
     NoEnd(usize),
-    /// The end of a block that has not begun.
+    /// An END line has no matching BEGIN line.
     #[error("line {0} ends a block that has not begun: a part of the file is missing")]
     NoBegin(usize),
-    /// A block of another kind.
-    #[error("the block that begins in line {line} is a {found}, where {wanted} is wanted")]
+    /// A block has an unexpected label.
+    #[error("the block that begins in line {line} is a {found}, where {wanted} is expected")]
     Kind {
-        /// Where it begins.
+        /// The line on which the block begins.
         line: usize,
-        /// What it calls itself.
+        /// The block's label.
         found: String,
-        /// What may stand here.
+        /// The allowed labels.
         wanted: String,
     },
-    /// The content of a block is damaged.
+    /// The content of a block is corrupt.
     #[error("the block that begins in line {0} is damaged: it is not base64, or a part is missing")]
     Content(usize),
     /// There is no private key, or there are several.
@@ -51,10 +51,10 @@ pub enum PemFault {
     Keys(usize),
 }
 
-/// The one private key of a file, in DER. Certificates may stand beside it.
+/// Returns the only private key of a file, in DER. The file may also contain certificates.
 ///
 /// # Errors
-/// If there is another number of them, or a block is of another kind or not whole.
+/// Fails unless there is exactly one key, or if a block is incomplete or has an unexpected label.
 pub(crate) fn read_private_key(bytes: &[u8]) -> Result<Secret, PemFault> {
     let keys = read::<PrivatePkcs8KeyDer<'_>>(bytes, &[PRIVATE_KEY, CERTIFICATE])?;
     match keys.as_slice() {
@@ -63,10 +63,10 @@ pub(crate) fn read_private_key(bytes: &[u8]) -> Result<Secret, PemFault> {
     }
 }
 
-/// The one private key of a file, in any form that certificate authorities hand out.
+/// Returns the only private key of a file, in any format that certificate authorities deliver.
 ///
 /// # Errors
-/// As [`read_private_key`].
+/// See [`read_private_key`].
 pub(crate) fn read_any_private_key(bytes: &[u8]) -> Result<PrivateKeyDer<'static>, PemFault> {
     let forms = [PRIVATE_KEY, "EC PRIVATE KEY", "RSA PRIVATE KEY", "EC PARAMETERS", CERTIFICATE];
     let mut keys = read::<PrivateKeyDer<'_>>(bytes, &forms)?;
@@ -76,13 +76,15 @@ pub(crate) fn read_any_private_key(bytes: &[u8]) -> Result<PrivateKeyDer<'static
     }
 }
 
-/// What the blocks of one kind hold, in their order. Blocks of the kinds `may_hold` are all that may be there.
+/// Returns the contents of all blocks of type `T`, in order. Only blocks with the labels in
+/// `allowed_labels` are allowed.
 ///
 /// # Errors
-/// If a block is of another kind, or not whole.
-pub fn read<T: PemObject>(bytes: &[u8], may_hold: &[&str]) -> Result<Vec<T>, PemFault> {
+/// Fails if a block is incomplete or has an unexpected label.
+pub fn read<T: PemObject>(bytes: &[u8], allowed_labels: &[&str]) -> Result<Vec<T>, PemFault> {
     let text = match text::decode(bytes) {
-        // Text around blocks may be in an older encoding, such as the names that `openssl pkcs12` writes; blocks are ASCII.
+        // Text around blocks may be in a legacy encoding, such as the names that `openssl pkcs12`
+        // writes. The blocks themselves are ASCII.
         Err(NotText::Encoding(_)) if !bytes.contains(&0) => {
             let mut text = Zeroizing::new(String::with_capacity(bytes.len().saturating_mul(2)));
             text.extend(bytes.iter().copied().map(char::from));
@@ -90,8 +92,8 @@ pub fn read<T: PemObject>(bytes: &[u8], may_hold: &[&str]) -> Result<Vec<T>, Pem
         }
         decoded => decoded?,
     };
-    let begins = blocks(&text, may_hold)?;
-    // One object for each block, so that the one that is damaged can be named.
+    let begins = blocks(&text, allowed_labels)?;
+    // Parse each block separately, so that an error can name the corrupt one.
     begins
         .into_iter()
         .filter_map(|(line, block)| {
@@ -101,22 +103,22 @@ pub fn read<T: PemObject>(bytes: &[u8], may_hold: &[&str]) -> Result<Vec<T>, Pem
         .collect()
 }
 
-/// The blocks with the lines that they begin in, from 1.
-fn blocks<'a>(text: &'a str, may_hold: &[&str]) -> Result<Vec<(usize, &'a str)>, PemFault> {
+/// Returns each block with the number of its first line, starting at 1.
+fn blocks<'a>(text: &'a str, allowed_labels: &[&str]) -> Result<Vec<(usize, &'a str)>, PemFault> {
     let mut blocks = Vec::new();
-    // Line, place and name of the one that has not ended.
+    // Line number, byte offset and label of the currently open block.
     let mut open: Option<(usize, usize, &str)> = None;
-    let mut place = 0_usize;
+    let mut offset = 0_usize;
     for (number, whole) in (1..).zip(text.split_inclusive('\n')) {
         let line = whole.trim_end();
-        let end = place.saturating_add(line.len());
+        let end = offset.saturating_add(line.len());
         match (marker(line), open) {
             (Some(Marker::Begin(name)), None) => {
-                if !may_hold.contains(&name) {
-                    let (found, wanted) = (name.to_owned(), may_hold.join(" or "));
+                if !allowed_labels.contains(&name) {
+                    let (found, wanted) = (name.to_owned(), allowed_labels.join(" or "));
                     return Err(PemFault::Kind { line: number, found, wanted });
                 }
-                open = Some((number, place, name));
+                open = Some((number, offset, name));
             }
             (Some(Marker::End(name)), Some((line, begin, begun))) if name == begun => {
                 blocks.push((line, text.get(begin..end).unwrap_or_default()));
@@ -129,7 +131,7 @@ fn blocks<'a>(text: &'a str, may_hold: &[&str]) -> Result<Vec<(usize, &'a str)>,
             (Some(Marker::Damaged), _) => return Err(PemFault::Marker(number)),
             (None, _) => {}
         }
-        place = place.saturating_add(whole.len());
+        offset = offset.saturating_add(whole.len());
     }
     match open {
         Some((line, ..)) => Err(PemFault::NoEnd(line)),
@@ -154,7 +156,8 @@ fn marker(line: &str) -> Option<Marker<'_>> {
     if let Some(name) = name("-----END ") {
         return Some(Marker::End(name));
     }
-    // Indented, joined to the line before, or with dashes that were lost or made typographic.
+    // Detect markers that are indented, joined to the previous line, or have missing or typographic
+    // dashes.
     let like = ["--BEGIN ", "--END ", "BEGIN CERTIFICATE", "END CERTIFICATE"];
     like.iter().any(|like| line.contains(like)).then_some(Marker::Damaged)
 }
@@ -173,7 +176,7 @@ mod tests {
     }
 
     #[test]
-    fn every_block_is_read_whatever_stands_around_it_and_whoever_wrote_it() {
+    fn all_blocks_are_read_regardless_of_surrounding_text_and_encoding() {
         let both = format!("The old one:\n{ONE}\nsubject=CN = The END - new\n{TWO}");
         assert_eq!(certificates(&both), Ok(2));
         let windows = both.replace('\n', "\r\n");
@@ -201,7 +204,7 @@ mod tests {
     }
 
     #[test]
-    fn a_block_that_is_not_whole_or_of_another_kind_is_an_error_and_never_passed_over() {
+    fn incomplete_or_unexpected_block_is_an_error_and_never_skipped() {
         let trusted = TWO.replace("CERTIFICATE", "TRUSTED CERTIFICATE");
         let joined = format!("{}{TWO}", ONE.trim_end());
         for (text, fault) in [

@@ -1,7 +1,8 @@
-//! The root key: the one secret that an operator keeps, from which everything else opens.
+//! The root key: the only secret that an operator keeps. It protects all other keys.
 //!
-//! It comes from a file that only its owner may read and that is not among the data, so that a copy of the data is
-//! worth nothing. It wraps the private keys of the keyring; it never leaves the process.
+//! It is read from a file that only its owner can read and that is outside the data directory, so a
+//! copy of the data alone is useless. It wraps the private keys of the keyring and never leaves the
+//! process.
 
 #[cfg(unix)]
 mod file;
@@ -19,25 +20,26 @@ use crate::domain::{ClusterId, Epoch};
 
 use super::{CryptoError, Secret};
 
-/// What the text of a root key file begins with; 64 lower-case hexadecimal digits follow.
+/// Prefix of a root key file's text; 64 lower-case hexadecimal digits follow.
 pub const ROOT_KEY_PREFIX: &str = "holdfast-root-key-v1:";
-/// Length of a root key.
+/// Length of a root key, in bytes.
 pub const ROOT_KEY_BYTES: usize = 32;
-const CHECK: &[u8] = b"holdfast root check v1\0";
-const WRAPPING_KEY: &[u8] = b"holdfast root wrapping key v1\0";
-const WRAP: &[u8] = b"holdfast wrap v1\0";
-/// First byte of what is wrapped: the version of its format.
+const CHECK_LABEL: &[u8] = b"holdfast root check v1\0";
+const WRAPPING_KEY_LABEL: &[u8] = b"holdfast root wrapping key v1\0";
+const WRAP_LABEL: &[u8] = b"holdfast wrap v1\0";
+/// Format version, stored as the first byte of a wrapped key.
 const WRAP_VERSION: u8 = 1;
 const TAG_BYTES: usize = 16;
 
-/// What is wrapped by the root key; bound into it, so that one can't be put in the place of another.
+/// The kind of key that the root key wraps. It is bound as associated data, so one wrapped key
+/// cannot be substituted for another.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub enum WrapPurpose {
     /// Private key of the escrow signer.
     Signer,
     /// Private key of an epoch.
     Epoch(Epoch),
-    /// Private key of a CA of devices, by its number.
+    /// Private key of the agent CA with this number.
     AgentCa(u32),
 }
 
@@ -45,12 +47,11 @@ pub enum WrapPurpose {
 pub struct RootKey(Zeroizing<[u8; 32]>);
 
 impl RootKey {
-    /// From its 32 bytes.
     pub fn from_bytes(bytes: [u8; 32]) -> Self {
         Self(Zeroizing::new(bytes))
     }
 
-    /// From a slice, if it has as many bytes as a root key.
+    /// Creates a root key from a slice, or returns `None` if the length is wrong.
     pub fn from_slice(bytes: &[u8]) -> Option<Self> {
         let mut own = Zeroizing::new([0; ROOT_KEY_BYTES]);
         if bytes.len() != own.len() {
@@ -60,24 +61,22 @@ impl RootKey {
         Some(Self(own))
     }
 
-    /// Its bytes.
     pub(super) fn bytes(&self) -> &[u8; ROOT_KEY_BYTES] {
         &self.0
     }
 
-    /// Its bytes, for the one request that makes a cluster with it.
+    /// Returns the key bytes, for the one request that initialises a cluster with them.
     pub fn expose_secret(&self) -> &[u8] {
         self.0.as_ref()
     }
 
-    /// Makes a new one.
     pub fn generate(rng: &mut (impl CryptoRng + ?Sized)) -> Self {
         let mut bytes = Zeroizing::new([0; 32]);
         rng.fill_bytes(bytes.as_mut());
         Self(bytes)
     }
 
-    /// The text of its file, with a newline.
+    /// Returns the content of the root key file, including the trailing newline.
     pub fn expose_file_text(&self) -> Zeroizing<String> {
         let mut digits = Zeroizing::new([0; 64]);
         let mut text = Zeroizing::new(String::with_capacity(96));
@@ -89,27 +88,28 @@ impl RootKey {
         text
     }
 
-    /// What tells this root key from a wrong one; public. Differs between clusters.
+    /// Returns the key check value, which identifies the correct root key. It is public and differs
+    /// between clusters.
     ///
     /// # Errors
-    /// Never expected; if the library refuses.
+    /// Fails only on an unexpected library error.
     pub fn check_value(&self, cluster: ClusterId) -> Result<[u8; 32], CryptoError> {
-        self.derive(CHECK, cluster).map(|value| *value)
+        self.derive(CHECK_LABEL, cluster).map(|value| *value)
     }
 
-    /// Compares the check value in constant time.
+    /// Compares the key check value with `recorded` in constant time.
     ///
     /// # Errors
-    /// [`CryptoError::WrongRootKey`] if this is not the cluster's root key.
+    /// Returns [`CryptoError::WrongRootKey`] if this is not the cluster's root key.
     pub fn check(&self, cluster: ClusterId, recorded: &[u8; 32]) -> Result<(), CryptoError> {
         let right = self.check_value(cluster)?.ct_eq(recorded);
         if bool::from(right) { Ok(()) } else { Err(CryptoError::WrongRootKey) }
     }
 
-    /// Encrypts a secret for its purpose: AES-256-GCM with a random nonce.
+    /// Wraps a secret for `purpose`, using AES-256-GCM with a random nonce.
     ///
     /// # Errors
-    /// Never expected; if the library refuses.
+    /// Fails only on an unexpected library error.
     pub fn wrap(
         &self,
         purpose: WrapPurpose,
@@ -135,10 +135,11 @@ impl RootKey {
         Ok(wrapped.into())
     }
 
-    /// Decrypts what [`RootKey::wrap`] made; `None` if it is damaged or was made for something else.
+    /// Unwraps the output of [`RootKey::wrap`]. Returns `None` if it is corrupt or was wrapped in
+    /// another context.
     ///
     /// # Errors
-    /// Never expected; if the library refuses.
+    /// Fails only on an unexpected library error.
     pub fn unwrap(
         &self,
         purpose: WrapPurpose,
@@ -162,12 +163,13 @@ impl RootKey {
     }
 
     fn wrapping_key(&self, cluster: ClusterId) -> Result<LessSafeKey, CryptoError> {
-        let key = self.derive(WRAPPING_KEY, cluster)?;
+        let key = self.derive(WRAPPING_KEY_LABEL, cluster)?;
         let key = UnboundKey::new(&AES_256_GCM, key.as_ref());
         key.map(LessSafeKey::new).map_err(|_| CryptoError::Library("AES-256-GCM"))
     }
 
-    /// HKDF-Expand (RFC 5869) with the root key as its key: the root key is uniformly random, so it needs no extraction.
+    /// Derives a key with HKDF-Expand (RFC 5869). The root key is uniformly random, so the extract
+    /// step is not needed.
     fn derive(&self, label: &[u8], cluster: ClusterId) -> Result<Zeroizing<[u8; 32]>, CryptoError> {
         let mut out = Zeroizing::new([0; 32]);
         Prk::new_less_safe(HKDF_SHA256, self.0.as_ref())
@@ -190,8 +192,8 @@ fn wrap_associated_data(purpose: WrapPurpose, cluster: ClusterId) -> Vec<u8> {
         WrapPurpose::Epoch(epoch) => (2, epoch.get()),
         WrapPurpose::AgentCa(number) => (3, number),
     };
-    let mut bytes = Vec::with_capacity(WRAP.len().saturating_add(21));
-    bytes.extend_from_slice(WRAP);
+    let mut bytes = Vec::with_capacity(WRAP_LABEL.len().saturating_add(21));
+    bytes.extend_from_slice(WRAP_LABEL);
     bytes.push(tag);
     bytes.extend_from_slice(cluster.as_bytes());
     bytes.extend_from_slice(&number.to_be_bytes());

@@ -1,7 +1,8 @@
-//! Sealing of recovery keys and key packages: HPKE (RFC 9180) in base mode with DHKEM(X25519, HKDF-SHA256), HKDF-SHA256
-//! and AES-256-GCM.
+//! Encryption of recovery keys and key packages: HPKE (RFC 9180) in base mode with DHKEM(X25519,
+//! HKDF-SHA256), HKDF-SHA256 and AES-256-GCM.
 //!
-//! What a sealed key belongs to is bound into it as associated data, so that moved to another record it does not open.
+//! The identity of the key is bound as associated data, so a ciphertext that is moved to another
+//! record fails to decrypt.
 
 use std::fmt;
 
@@ -14,10 +15,10 @@ use hpke::{Deserializable as _, Kem, OpModeR, OpModeS, Serializable as _};
 use rand::CryptoRng;
 use zeroize::Zeroizing;
 
+use crate::bug_injection::{self, InjectedBug};
 use crate::domain::{
     ClusterId, DeviceId, Epoch, KeyVersion, ProtectorId, ProtectorKind, Sealed, VolumeId, limits,
 };
-use crate::planted::{self, Plant};
 
 use super::{CryptoError, Secret};
 
@@ -25,42 +26,40 @@ use super::{CryptoError, Secret};
 const INFO: &[u8] = b"holdfast seal v1";
 /// Length of AES-GCM's tag.
 pub(super) const TAG_BYTES: usize = 16;
-/// Length that a recovery key is padded to before it is sealed, so that its kind can't be told from its length.
+/// Length to which a recovery key is padded before encryption, so that the ciphertext length does
+/// not reveal its kind.
 pub const KEY_PLAINTEXT_BYTES: usize = 128;
-/// Longest key package that can be sealed.
-const PACKAGE_BYTES: usize = limits::SEALED_PACKAGE_BYTES - TAG_BYTES;
+/// Maximum plaintext size of a key package.
+const MAX_PACKAGE_BYTES: usize = limits::MAX_SEALED_PACKAGE_BYTES - TAG_BYTES;
 /// Length of the associated data.
 const AAD_BYTES: usize = 4 * 16 + 1 + 4 + 4 + 1;
 
-/// The public key that recovery keys are sealed to.
+/// The public key to which recovery keys are encrypted.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub struct EscrowPublicKey {
-    /// The cluster that can open what is sealed to it.
+    /// The cluster that holds the private key.
     pub cluster: ClusterId,
-    /// Its epoch.
     pub epoch: Epoch,
     /// X25519 public key.
     pub key: [u8; 32],
 }
 
-/// What a sealed recovery key belongs to.
+/// The identity of an encrypted recovery key, which is bound to the ciphertext as associated data.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub struct Binding {
-    /// The cluster.
     pub cluster: ClusterId,
-    /// The device that escrows it.
+    /// The device that escrows the key.
     pub device: DeviceId,
-    /// The volume that it opens.
+    /// The volume that the key unlocks.
     pub volume: VolumeId,
-    /// Its id.
+    /// The key's id.
     pub protector: ProtectorId,
-    /// What kind of secret it is.
     pub protector_kind: ProtectorKind,
-    /// The version that it gets.
+    /// The version assigned to the key.
     pub version: KeyVersion,
 }
 
-/// Which of the two secrets of a record.
+/// One of the two secrets of a key record.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub enum Part {
     /// The recovery key.
@@ -73,28 +72,25 @@ pub enum Part {
 pub struct PrivateKey(<X25519HkdfSha256 as Kem>::PrivateKey);
 
 impl PrivateKey {
-    /// Makes a new one.
     pub fn generate(rng: &mut (impl CryptoRng + ?Sized)) -> Self {
         let mut seed = Zeroizing::new([0; 32]);
         rng.fill_bytes(seed.as_mut());
         Self(X25519HkdfSha256::derive_keypair(seed.as_ref()).0)
     }
 
-    /// From its 32 bytes.
+    /// Creates a key from its 32 bytes.
     ///
     /// # Errors
-    /// If the length is another.
+    /// Fails if the length is wrong.
     pub fn from_slice(bytes: &[u8]) -> Result<Self, CryptoError> {
         let key = <X25519HkdfSha256 as Kem>::PrivateKey::from_bytes(bytes);
         key.map(Self).map_err(|_| CryptoError::BadPrivateKey)
     }
 
-    /// Its public key.
     pub fn public_key(&self) -> [u8; 32] {
         X25519HkdfSha256::sk_to_pk(&self.0).to_bytes().into()
     }
 
-    /// Its 32 bytes.
     pub(super) fn expose_secret(&self) -> Zeroizing<[u8; 32]> {
         let mut bytes = Zeroizing::new([0; 32]);
         self.0.write_exact(bytes.as_mut());
@@ -108,12 +104,12 @@ impl fmt::Debug for PrivateKey {
     }
 }
 
-/// Seals a secret to the escrow key. A recovery key is padded with zero bytes to [`KEY_PLAINTEXT_BYTES`]; a key package
-/// is sealed as it is.
+/// Encrypts a secret to the escrow key. A recovery key is padded with zero bytes to
+/// [`KEY_PLAINTEXT_BYTES`]; a key package is not padded.
 ///
 /// # Errors
-/// If the secret is empty or too long, if it is a recovery key that ends in a zero byte, if the binding is of another
-/// cluster than the key, or if the public key is none.
+/// Fails if the secret is empty or too long, if a recovery key ends in a zero byte, if the binding
+/// and the key belong to different clusters, or if the public key is invalid.
 pub fn seal(
     escrow_key: &EscrowPublicKey,
     binding: &Binding,
@@ -128,11 +124,12 @@ pub fn seal(
     Ok(Sealed { epoch: escrow_key.epoch, encapsulated_key, ciphertext })
 }
 
-/// The same in half the time, for a million keys: by the HPKE of rustls, whose X25519 is AWS-LC's. That does not wipe its shared secrets from memory,
-/// so it is for imports only, which have read all keys from a file or a database before.
+/// Encrypts like [`seal`] in half the time, for bulk imports of a million keys. It uses the HPKE of
+/// rustls, with X25519 from AWS-LC. That implementation does not zeroise its shared secrets, so it
+/// is only for imports, which have already read all keys from a file or a database.
 ///
 /// # Errors
-/// As [`seal`].
+/// See [`seal`].
 pub fn seal_imported(
     escrow_key: &EscrowPublicKey,
     binding: &Binding,
@@ -150,7 +147,7 @@ pub fn seal_imported(
     Ok(Sealed { epoch: escrow_key.epoch, encapsulated_key, ciphertext: ciphertext.into() })
 }
 
-/// What is sealed of a secret.
+/// Validates a secret and returns the padded plaintext.
 fn plaintext(
     escrow_key: &EscrowPublicKey,
     binding: &Binding,
@@ -162,14 +159,16 @@ fn plaintext(
     }
     check_plaintext(part, secret)?;
     let padded = if part == Part::Key { KEY_PLAINTEXT_BYTES } else { secret.len() };
-    // With room for the tag from the start: growing would leave a copy of the secret behind.
+    // Reserve capacity for the tag up front: a reallocation would leave a copy of the secret in
+    // memory.
     let mut buffer = Zeroizing::new(Vec::with_capacity(padded.saturating_add(TAG_BYTES)));
     buffer.extend_from_slice(secret);
     buffer.resize(padded, 0);
     Ok(buffer)
 }
 
-/// Seals what is in the buffer, which should have room for the tag; gives the encapsulated key.
+/// Encrypts `buffer` in place and returns the encapsulated key. The buffer should have spare
+/// capacity for the tag.
 pub(super) fn encrypt(
     public_key: &[u8; 32],
     buffer: &mut Vec<u8>,
@@ -188,18 +187,18 @@ pub(super) fn encrypt(
             info,
             InOutBuf::from(buffer.as_mut_slice()),
             aad,
-            &mut OneDraw(seed),
+            &mut SeedRng(seed),
         )
         .map_err(|_| CryptoError::BadPublicKey)?;
     buffer.extend_from_slice(&tag.to_bytes());
     Ok(encapsulated.to_bytes().into())
 }
 
-/// Opens what [`seal`] made. Of a recovery key, zero bytes at the end are dropped; whether the rest is a well-formed key
-/// is for the caller to see, since only whoever sealed it had a say in that.
+/// Decrypts the output of [`seal`], and strips the zero padding of a recovery key. The caller must
+/// check that the result is a well-formed key, because the sender alone chose the plaintext.
 ///
 /// # Errors
-/// [`CryptoError::DoesNotOpen`] if anything that is bound differs, or the bytes were changed.
+/// Returns [`CryptoError::DecryptionFailed`] if any bound field differs or the ciphertext was modified.
 pub fn open(
     private_key: &PrivateKey,
     binding: &Binding,
@@ -224,11 +223,11 @@ pub(super) fn decrypt(
     aad: &[u8],
     sealed: &[u8],
 ) -> Result<Zeroizing<Vec<u8>>, CryptoError> {
-    let split = sealed.len().checked_sub(TAG_BYTES).ok_or(CryptoError::DoesNotOpen)?;
-    let (ciphertext, tag) = sealed.split_at_checked(split).ok_or(CryptoError::DoesNotOpen)?;
-    let tag = AeadTag::<AesGcm256>::from_bytes(tag).map_err(|_| CryptoError::DoesNotOpen)?;
+    let split = sealed.len().checked_sub(TAG_BYTES).ok_or(CryptoError::DecryptionFailed)?;
+    let (ciphertext, tag) = sealed.split_at_checked(split).ok_or(CryptoError::DecryptionFailed)?;
+    let tag = AeadTag::<AesGcm256>::from_bytes(tag).map_err(|_| CryptoError::DecryptionFailed)?;
     let encapsulated = <X25519HkdfSha256 as Kem>::EncappedKey::from_bytes(encapsulated_key)
-        .map_err(|_| CryptoError::DoesNotOpen)?;
+        .map_err(|_| CryptoError::DecryptionFailed)?;
     let mut buffer = Zeroizing::new(ciphertext.to_vec());
     hpke::single_shot_open_inout_detached::<AesGcm256, HkdfSha256, X25519HkdfSha256>(
         &OpModeR::Base,
@@ -239,20 +238,20 @@ pub(super) fn decrypt(
         aad,
         &tag,
     )
-    .map_err(|_| CryptoError::DoesNotOpen)?;
+    .map_err(|_| CryptoError::DecryptionFailed)?;
     Ok(buffer)
 }
 
 fn check_plaintext(part: Part, secret: &[u8]) -> Result<(), CryptoError> {
-    let (what, most, allowed) = match part {
+    let (what, max, allowed) = match part {
         Part::Key => ("a recovery key", KEY_PLAINTEXT_BYTES, "1 to 128"),
-        Part::Package => ("a key package", PACKAGE_BYTES, "1 to 65520"),
+        Part::Package => ("a key package", MAX_PACKAGE_BYTES, "1 to 65520"),
     };
-    if secret.is_empty() || secret.len() > most {
+    if secret.is_empty() || secret.len() > max {
         return Err(CryptoError::PlaintextLength { what, bytes: secret.len(), allowed });
     }
     if part == Part::Key && secret.last() == Some(&0) {
-        return Err(CryptoError::PlaintextEnd);
+        return Err(CryptoError::TrailingZeroByte);
     }
     Ok(())
 }
@@ -273,7 +272,7 @@ pub(super) fn associated_data(binding: &Binding, epoch: Epoch, part: Part) -> Ve
     bytes.extend_from_slice(binding.volume.as_bytes());
     bytes.extend_from_slice(binding.protector.as_bytes());
     bytes.push(kind);
-    if !planted::is(Plant::VersionUnbound) {
+    if !bug_injection::is(InjectedBug::VersionUnbound) {
         bytes.extend_from_slice(&binding.version.get().to_be_bytes());
     }
     bytes.extend_from_slice(&epoch.get().to_be_bytes());
@@ -281,11 +280,12 @@ pub(super) fn associated_data(binding: &Binding, epoch: Epoch, part: Part) -> Ve
     bytes
 }
 
-/// Hands 32 bytes that were drawn before to HPKE, which draws exactly so many (the seed of the ephemeral key) from a
-/// generator of another version of the `rand` traits. Draws beyond them repeat the bytes hashed, and never happen.
-struct OneDraw(Zeroizing<[u8; 32]>);
+/// An RNG adapter that passes 32 pre-drawn bytes to HPKE, which uses another version of the `rand`
+/// traits and draws exactly that many (the ephemeral key's seed). Further draws would return hashes
+/// of the seed, but never occur.
+struct SeedRng(Zeroizing<[u8; 32]>);
 
-impl hpke::rand_core::TryRng for OneDraw {
+impl hpke::rand_core::TryRng for SeedRng {
     type Error = std::convert::Infallible;
 
     fn try_next_u32(&mut self) -> Result<u32, Self::Error> {
@@ -313,7 +313,7 @@ impl hpke::rand_core::TryRng for OneDraw {
     }
 }
 
-impl hpke::rand_core::TryCryptoRng for OneDraw {}
+impl hpke::rand_core::TryCryptoRng for SeedRng {}
 
 #[cfg(test)]
 mod tests;

@@ -9,23 +9,22 @@ use zeroize::Zeroizing;
 pub struct Secret(Zeroizing<Vec<u8>>);
 
 impl Secret {
-    /// Takes the bytes over. The vector must not have been grown since it held the first secret byte: growing leaves a
-    /// copy behind.
+    /// Takes ownership of the bytes. The vector must not have been reallocated since it first held
+    /// secret data, because reallocation leaves a copy in memory.
     pub fn new(bytes: Vec<u8>) -> Self {
         Self(Zeroizing::new(bytes))
     }
 
-    /// The bytes.
     pub fn expose_secret(&self) -> &[u8] {
         &self.0
     }
 
-    /// Whether both are the same bytes, in a time that says nothing of them but their lengths.
+    /// Compares two secrets in constant time; only their lengths can leak.
     pub fn is_same(&self, other: &Self) -> bool {
         self.0.ct_eq(&other.0).into()
     }
 
-    /// Shortens it. Bytes behind stay wiped on drop.
+    /// Shortens the secret. The removed bytes are still zeroised on drop.
     pub(super) fn truncate(&mut self, length: usize) {
         self.0.truncate(length);
     }

@@ -1,7 +1,8 @@
-//! The root key in shares (Shamir's secret sharing over GF(256)): some of them together give it, fewer tell nothing of it.
+//! Key shares of the root key (Shamir's secret sharing over GF(256)). A threshold of shares
+//! reconstructs the key; fewer reveal nothing about it.
 //!
-//! A share carries what it belongs to, so that one of another cluster, of an earlier splitting, given twice or mistyped is
-//! named as what it is. `docs/formats-sealing.md` lays down every byte.
+//! Each share carries metadata, so a share that is from another cluster, from an earlier split,
+//! duplicated or mistyped gets a specific error. `docs/reference/formats-sealing.md` specifies every byte.
 
 use std::fmt;
 
@@ -15,61 +16,61 @@ use crate::domain::{ClusterId, ShareSet, ShareSetId};
 use super::root::ROOT_KEY_BYTES;
 use super::{CryptoError, RootKey};
 
-/// What the text of a share begins with.
+/// Prefix of a share's text.
 pub const SHARE_PREFIX: &str = "holdfast-share-v1:";
-/// What the checksum covers before the share itself.
+/// Domain separation label that the checksum covers before the share's content.
 const LABEL: &[u8] = b"holdfast share v1\0";
 const CHECKSUM_BYTES: usize = 5;
-/// Cluster, set, number, shares, threshold, value.
+/// Length of the content: cluster id, set id, number, share count, threshold and value.
 const CONTENT_BYTES: usize = 16 + 8 + 1 + 1 + 1 + ROOT_KEY_BYTES;
 const SHARE_BYTES: usize = CONTENT_BYTES + CHECKSUM_BYTES;
-/// Digits between two dashes.
-const GROUP: usize = 8;
-/// Longest text that is looked at: the digits with a blank beside each.
-const MOST_TEXT: usize = 4 * SHARE_BYTES + 64;
+/// Number of digits between two dashes.
+const GROUP_DIGITS: usize = 8;
+/// Maximum accepted text length: every digit with a space next to it.
+const MAX_TEXT_BYTES: usize = 4 * SHARE_BYTES + 64;
 
-/// Why a text is no share.
+/// The reason why a text is not a valid key share.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, thiserror::Error)]
 pub enum ShareFault {
-    /// It is something else.
+    /// The text lacks the share prefix.
     #[error("must begin with holdfast-share-v1:")]
     NotAShare,
-    /// A character is no hexadecimal digit.
+    /// A character is not a hexadecimal digit.
     #[error("has a character that is not a hexadecimal digit")]
     NotHexadecimal,
     /// Digits are missing, or there are too many.
     #[error("must have 128 hexadecimal digits, and has {0}")]
     Length(usize),
-    /// The checksum is another one.
+    /// The checksum does not match.
     #[error("is mistyped: its checksum is wrong")]
     Checksum,
-    /// Its numbers contradict each other, although the checksum is right.
+    /// The share's numbers are inconsistent, although the checksum matches.
     #[error("is not well-formed: its number or threshold is impossible")]
     Numbers,
 }
 
-/// Which shares there are, and nothing of what is in them.
+/// The non-secret metadata of a key share.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub struct ShareLabel {
-    /// The cluster whose root key it is of.
+    /// The cluster whose root key was split.
     pub cluster: ClusterId,
-    /// The splitting that it is of.
+    /// The share set that the share belongs to.
     pub set: ShareSet,
-    /// Its number, from 1.
+    /// The share's number, starting at 1.
     pub number: u8,
 }
 
-/// One share. Wiped from memory when dropped, never printed but by [`Share::expose_text`].
+/// A key share. Zeroised on drop, and printed only by [`Share::expose_text`].
 pub struct Share {
     label: ShareLabel,
     value: Zeroizing<[u8; ROOT_KEY_BYTES]>,
 }
 
 impl Share {
-    /// Splits a root key: `threshold` of `shares` will open it.
+    /// Splits a root key so that `threshold` of `shares` reconstruct it.
     ///
     /// # Errors
-    /// If these numbers make no splitting.
+    /// Fails if the share count or the threshold is invalid.
     pub fn split(
         root: &RootKey,
         cluster: ClusterId,
@@ -79,8 +80,8 @@ impl Share {
         let mut id = [0; 8];
         rng.fill_bytes(&mut id);
         let set = ShareSet::new(ShareSetId::from_bytes(id), shares, threshold)
-            .map_err(CryptoError::BadSplitting)?;
-        let mut newer = NewerRng(rng);
+            .map_err(CryptoError::InvalidShareParameters)?;
+        let mut newer = RngAdapter(rng);
         let dealer = Sharks(threshold).dealer_rng(root.bytes(), &mut newer);
         dealer
             .zip(1..=shares)
@@ -105,13 +106,13 @@ impl Share {
         Ok(Self { label: ShareLabel { cluster, set, number }, value })
     }
 
-    /// The root key that shares of one splitting give. Whether it is the cluster's is for [`RootKey::check`] to say: forged
-    /// shares give another one.
+    /// Reconstructs a root key from shares of one set. Verify the result with [`RootKey::check`]:
+    /// forged shares yield a different key.
     ///
     /// # Errors
-    /// If there are too few, one is there twice, or they are not of one splitting.
+    /// Fails if the shares are too few, duplicated, or from different sets.
     pub fn combine(shares: &[&Self]) -> Result<RootKey, CryptoError> {
-        let first = shares.first().ok_or(CryptoError::SharesDontFit)?.label;
+        let first = shares.first().ok_or(CryptoError::IncompatibleShares)?.label;
         let mut numbers: Vec<_> = shares.iter().map(|share| share.label.number).collect();
         numbers.sort_unstable();
         numbers.dedup();
@@ -121,7 +122,7 @@ impl Share {
             || numbers.len() < usize::from(first.set.threshold())
             || !shares.iter().all(one)
         {
-            return Err(CryptoError::SharesDontFit);
+            return Err(CryptoError::IncompatibleShares);
         }
         let dealt = shares.iter().map(|share| {
             let mut bytes = Zeroizing::new([0; ROOT_KEY_BYTES + 1]);
@@ -137,19 +138,18 @@ impl Share {
         RootKey::from_slice(&secret).ok_or(CryptoError::Library("secret sharing"))
     }
 
-    /// What it belongs to.
     pub const fn label(&self) -> &ShareLabel {
         &self.label
     }
 
-    /// Reads a share. Blanks and dashes between digits and capitals are taken too.
+    /// Parses a share. Whitespace and dashes between digits, and upper-case digits, are accepted.
     ///
     /// # Errors
-    /// What is wrong with it; nothing of the text is repeated.
+    /// Returns the defect, without any of the text.
     pub fn parse(text: &[u8]) -> Result<Self, ShareFault> {
         let digits = text.trim_ascii();
         let digits = digits.strip_prefix(SHARE_PREFIX.as_bytes()).ok_or(ShareFault::NotAShare)?;
-        if digits.len() > MOST_TEXT {
+        if digits.len() > MAX_TEXT_BYTES {
             return Err(ShareFault::Length(digits.len()));
         }
         let mut plain: Zeroizing<Vec<u8>> = Zeroizing::new(Vec::with_capacity(digits.len()));
@@ -184,7 +184,7 @@ impl Share {
         Ok(Self { label: ShareLabel { cluster, set, number: *number }, value: own })
     }
 
-    /// Its text, without a newline.
+    /// Returns the share's text, without a newline.
     pub fn expose_text(&self) -> Zeroizing<String> {
         let mut bytes = Zeroizing::new(Vec::with_capacity(SHARE_BYTES));
         bytes.extend_from_slice(self.label.cluster.as_bytes());
@@ -197,7 +197,7 @@ impl Share {
         let mut text = Zeroizing::new(String::with_capacity(SHARE_PREFIX.len() + 3 * SHARE_BYTES));
         text.push_str(SHARE_PREFIX);
         if hex::encode_to_slice(bytes.as_slice(), digits.as_mut()).is_ok() {
-            for (n, group) in digits.chunks(GROUP).enumerate() {
+            for (n, group) in digits.chunks(GROUP_DIGITS).enumerate() {
                 if n > 0 {
                     text.push('-');
                 }
@@ -214,7 +214,8 @@ impl fmt::Debug for Share {
     }
 }
 
-/// The first bytes of SHA-256 over label and content. It finds mistakes of typing; it proves nothing.
+/// Returns the first bytes of SHA-256 over the label and the content. The checksum detects typing
+/// errors; it does not authenticate the share.
 fn checksum_of(content: &[u8]) -> [u8; CHECKSUM_BYTES] {
     let digest = Sha256::new().chain_update(LABEL).chain_update(content).finalize();
     let mut checksum = [0; CHECKSUM_BYTES];
@@ -224,16 +225,16 @@ fn checksum_of(content: &[u8]) -> [u8; CHECKSUM_BYTES] {
     checksum
 }
 
-/// The text of a share with this content, whatever it is, and the checksum that belongs to it.
+/// Returns the text of a share with arbitrary `content` and a matching checksum.
 #[cfg(any(test, feature = "testing"))]
 pub(super) fn with_checksum(content: &[u8]) -> String {
     format!("{SHARE_PREFIX}{}{}", hex::encode(content), hex::encode(checksum_of(content)))
 }
 
-/// Hands our randomness to a library of another version of the `rand` traits.
-struct NewerRng<'a, R: ?Sized>(&'a mut R);
+/// An adapter that passes our RNG to a library that uses another version of the `rand` traits.
+struct RngAdapter<'a, R: ?Sized>(&'a mut R);
 
-impl<R: CryptoRng + ?Sized> rand_core::TryRng for NewerRng<'_, R> {
+impl<R: CryptoRng + ?Sized> rand_core::TryRng for RngAdapter<'_, R> {
     type Error = std::convert::Infallible;
 
     fn try_next_u32(&mut self) -> Result<u32, Self::Error> {
@@ -250,7 +251,7 @@ impl<R: CryptoRng + ?Sized> rand_core::TryRng for NewerRng<'_, R> {
     }
 }
 
-impl<R: CryptoRng + ?Sized> rand_core::TryCryptoRng for NewerRng<'_, R> {}
+impl<R: CryptoRng + ?Sized> rand_core::TryCryptoRng for RngAdapter<'_, R> {}
 
 #[cfg(test)]
 mod tests;

@@ -1,7 +1,8 @@
-//! Signatures over statements: a node signs receipts and checkpoints, and whoever got one checks it.
+//! Signatures over statements: a node signs receipts and checkpoints, and the recipient verifies
+//! them.
 //!
-//! A signature counts only if the certificate that came with it ends at the cluster's node CA and names exactly who may
-//! sign such a statement.
+//! A signature is valid only if its certificate chains to the cluster's node CA and names exactly
+//! the identity that may sign that kind of statement.
 
 use std::collections::BTreeMap;
 use std::fmt;
@@ -19,26 +20,29 @@ use crate::domain::{Actor, ClusterId, NodeId, Timestamp};
 
 use super::certificate::{Authority, Leaf, Purpose, escrow_signer_uri};
 use super::statement::{
-    BackupFacts, CheckpointFacts, ReceiptFacts, backup_statement, checkpoint_statement,
+    BackupFields, CheckpointFields, ReceiptFields, backup_statement, checkpoint_statement,
     escrow_key_statement, receipt_batch_statement, receipt_statement,
 };
 use super::{CryptoError, EscrowPublicKey};
 
-/// Most verified chains that a [`StatementVerifier`] remembers; a cluster has a handful of nodes.
-const REMEMBERED_CHAINS: usize = 64;
-/// Most receipts that may share a signature.
-const BATCH_LIMIT: usize = 16;
-/// Most that do. With more hashes an answer would pass 1,024 bytes, from which on h2 sends each by itself: that costs as much as a signature.
-const BATCH: usize = 5;
+/// Maximum number of verified chains that a [`StatementVerifier`] caches. A cluster has only a few
+/// nodes.
+const MAX_CACHED_CHAINS: usize = 64;
+/// Maximum number of receipts per signature that a verifier accepts.
+const MAX_VERIFIED_BATCH: usize = 16;
+/// Maximum number of receipts per signature when signing. More hashes would push a response past
+/// 1,024 bytes, from which size h2 sends each one separately; that costs as much as a signature.
+const SIGNING_BATCH_SIZE: usize = 5;
 
-/// A key pair with the certificate that vouches for it.
+/// A key pair with its certificate.
 pub(super) struct Signer {
     pair: EcdsaKeyPair,
     leaf: Leaf,
 }
 
 impl Signer {
-    /// From a chain of certificates (DER, its own first) and its private key (PKCS #8, DER).
+    /// Creates a signer from a certificate chain (DER, leaf first) and the leaf's private key (PKCS
+    /// #8, DER).
     pub(super) fn new(chain: &[Bytes], private_key: &[u8]) -> Result<Self, CryptoError> {
         let first = chain.first().ok_or(super::CertificateError::Missing)?;
         let leaf = Leaf::read(first)?;
@@ -49,7 +53,8 @@ impl Signer {
         expect_uri(&self.leaf, expected)
     }
 
-    /// Signs anew each time: two signatures of one statement differ, and both are right.
+    /// Signs a statement. Signing is randomised: two signatures of one statement differ, and both
+    /// are valid.
     pub(super) fn sign(&self, statement: &[u8]) -> Result<Bytes, CryptoError> {
         let signature = self.pair.sign(&SystemRandom::new(), statement);
         let signature = signature.map_err(|_| CryptoError::Library("signing"))?;
@@ -57,7 +62,7 @@ impl Signer {
     }
 }
 
-/// The key pair of a certificate, from its private key (PKCS #8, DER).
+/// Parses a private key (PKCS #8, DER) and checks that it matches the certificate.
 fn pair_of(leaf: &Leaf, private_key: &[u8]) -> Result<EcdsaKeyPair, CryptoError> {
     let pair = EcdsaKeyPair::from_pkcs8(&ECDSA_P256_SHA256_FIXED_SIGNING, private_key)
         .map_err(|_| CryptoError::BadPrivateKey)?;
@@ -65,15 +70,15 @@ fn pair_of(leaf: &Leaf, private_key: &[u8]) -> Result<EcdsaKeyPair, CryptoError>
     if fits { Ok(pair) } else { Err(CryptoError::KeyMismatch) }
 }
 
-/// Checks that a private key (PKCS #8, DER) is that of a certificate.
+/// Checks that a private key (PKCS #8, DER) matches a certificate.
 ///
 /// # Errors
-/// If it is no P-256 key, or another one.
+/// Fails if the key is not a P-256 key or does not match.
 pub fn check_pair(leaf: &Leaf, private_key: &[u8]) -> Result<(), CryptoError> {
     pair_of(leaf, private_key).map(drop)
 }
 
-/// Signs receipts and checkpoints with a node's own key.
+/// A signer of receipts, checkpoints and backups that uses a node's own key.
 pub struct NodeSigner {
     cluster: ClusterId,
     node: NodeId,
@@ -82,10 +87,12 @@ pub struct NodeSigner {
 }
 
 impl NodeSigner {
-    /// From the node's chain of certificates (DER, its own first) and its private key (PKCS #8, DER).
+    /// Creates a signer from the node's certificate chain (DER, leaf first) and its private key
+    /// (PKCS #8, DER).
     ///
     /// # Errors
-    /// If the key is no P-256 key or not the certificate's, or the certificate is not this node's.
+    /// Fails if the key is not a P-256 key or does not match the certificate, or if the certificate
+    /// is not this node's.
     pub fn new(
         cluster: ClusterId,
         node: NodeId,
@@ -97,36 +104,37 @@ impl NodeSigner {
         Ok(Self { cluster, node, chain, signer })
     }
 
-    /// The node's certificate and its issuers, DER, its own first.
+    /// Returns the node's certificate chain in DER, leaf first.
     pub fn chain(&self) -> &[Bytes] {
         &self.chain
     }
 
-    /// The node.
     pub const fn node(&self) -> NodeId {
         self.node
     }
 
-    /// Signs a receipt by itself: 64 bytes.
+    /// Signs a single receipt. The signature has 64 bytes.
     ///
     /// # Errors
-    /// Never expected; if the library refuses.
-    pub fn sign_receipt(&self, facts: &ReceiptFacts) -> Result<Bytes, CryptoError> {
-        self.signer.sign(&receipt_statement(self.cluster, facts, self.node))
+    /// Fails only on an unexpected library error.
+    pub fn sign_receipt(&self, fields: &ReceiptFields) -> Result<Bytes, CryptoError> {
+        self.signer.sign(&receipt_statement(self.cluster, fields, self.node))
     }
 
-    /// A signature for each receipt, in their order. Several share the first 64 bytes; behind these each has the hashes of the others.
+    /// Signs receipts in batches and returns one signature per receipt, in order. The receipts of a
+    /// batch share the first 64 bytes, which are followed by the hashes of the batch's other
+    /// receipts.
     ///
     /// # Errors
-    /// Never expected; if the library refuses.
-    pub fn sign_receipts(&self, receipts: &[ReceiptFacts]) -> Result<Vec<Bytes>, CryptoError> {
+    /// Fails only on an unexpected library error.
+    pub fn sign_receipts(&self, receipts: &[ReceiptFields]) -> Result<Vec<Bytes>, CryptoError> {
         let mut signatures = Vec::with_capacity(receipts.len());
-        for batch in receipts.chunks(BATCH) {
+        for batch in receipts.chunks(SIGNING_BATCH_SIZE) {
             if let [alone] = batch {
                 signatures.push(self.sign_receipt(alone)?);
                 continue;
             }
-            let hash = |facts| Sha256::digest(receipt_statement(self.cluster, facts, self.node));
+            let hash = |fields| Sha256::digest(receipt_statement(self.cluster, fields, self.node));
             let hashes: Vec<[u8; 32]> = batch.iter().map(hash).map(Into::into).collect();
             let shared = self.signer.sign(&receipt_batch_statement(&hashes))?;
             signatures.extend((0..hashes.len()).map(|own| {
@@ -138,23 +146,22 @@ impl NodeSigner {
         Ok(signatures)
     }
 
-    /// Signs a checkpoint: 64 bytes.
+    /// Signs a checkpoint. The signature has 64 bytes.
     ///
     /// # Errors
-    /// Never expected; if the library refuses.
-    pub fn sign_checkpoint(&self, facts: &CheckpointFacts) -> Result<Bytes, CryptoError> {
-        self.signer.sign(&checkpoint_statement(self.cluster, facts, self.node))
+    /// Fails only on an unexpected library error.
+    pub fn sign_checkpoint(&self, fields: &CheckpointFields) -> Result<Bytes, CryptoError> {
+        self.signer.sign(&checkpoint_statement(self.cluster, fields, self.node))
     }
 
-    /// Signs a backup: 64 bytes.
+    /// Signs a backup. The signature has 64 bytes.
     ///
     /// # Errors
-    /// Never expected; if the library refuses.
-    pub fn sign_backup(&self, facts: &BackupFacts) -> Result<Bytes, CryptoError> {
-        self.signer.sign(&backup_statement(self.cluster, facts, self.node))
+    /// Fails only on an unexpected library error.
+    pub fn sign_backup(&self, fields: &BackupFields) -> Result<Bytes, CryptoError> {
+        self.signer.sign(&backup_statement(self.cluster, fields, self.node))
     }
 
-    /// The cluster.
     pub const fn cluster(&self) -> ClusterId {
         self.cluster
     }
@@ -166,7 +173,8 @@ impl fmt::Debug for NodeSigner {
     }
 }
 
-/// Checks signed statements of one cluster. Verified chains are remembered, since the same few nodes sign all receipts.
+/// A verifier for the signed statements of one cluster. It caches verified chains, because the same
+/// few nodes sign all receipts.
 pub struct StatementVerifier {
     cluster: ClusterId,
     node_ca: Authority,
@@ -174,20 +182,19 @@ pub struct StatementVerifier {
 }
 
 impl StatementVerifier {
-    /// For a cluster and the CA that its nodes' certificates end at.
+    /// Creates a verifier for a cluster and its node CA.
     pub fn new(cluster: ClusterId, node_ca: Authority) -> Self {
         Self { cluster, node_ca, chains: Mutex::new(BTreeMap::new()) }
     }
 
-    /// The cluster.
     pub const fn cluster(&self) -> ClusterId {
         self.cluster
     }
 
-    /// Checks that the escrow signer of the cluster signed this escrow key.
+    /// Verifies that the cluster's escrow signer signed this escrow key.
     ///
     /// # Errors
-    /// Says what is wrong. The key must not be used then.
+    /// Returns the reason why verification failed. The key must then not be used.
     pub fn escrow_key(
         &self,
         key: &EscrowPublicKey,
@@ -203,14 +210,14 @@ impl StatementVerifier {
         verify(&leaf, &escrow_key_statement(key), signature)
     }
 
-    /// Checks that this node of the cluster signed this receipt. That its facts are those of one's own request is for the
-    /// caller to compare.
+    /// Verifies that `node` of this cluster signed this receipt. The caller must compare the
+    /// receipt's fields with its own request.
     ///
     /// # Errors
-    /// Says what is wrong. The key that was escrowed must not be used then.
+    /// Returns the reason why verification failed. The escrowed key must then not be used.
     pub fn receipt(
         &self,
-        facts: &ReceiptFacts,
+        fields: &ReceiptFields,
         node: NodeId,
         chain: &[impl AsRef<[u8]>],
         signature: &[u8],
@@ -218,11 +225,11 @@ impl StatementVerifier {
     ) -> Result<(), CryptoError> {
         let leaf = self.leaf(chain, Purpose::Server, now)?;
         expect_uri(&leaf, &Actor::Node(node).spiffe_uri(self.cluster))?;
-        let statement = receipt_statement(self.cluster, facts, node);
+        let statement = receipt_statement(self.cluster, fields, node);
         let (shared, others) = signature.split_at_checked(64).ok_or(CryptoError::BadSignature)?;
         match others.as_chunks() {
             ([], []) => verify(&leaf, &statement, shared),
-            (others, []) if others.len() < BATCH_LIMIT => {
+            (others, []) if others.len() < MAX_VERIFIED_BATCH => {
                 let hashes = [others, &[Sha256::digest(statement).into()]].concat();
                 verify(&leaf, &receipt_batch_statement(&hashes), shared)
             }
@@ -230,13 +237,14 @@ impl StatementVerifier {
         }
     }
 
-    /// Checks that this node of the cluster signed this checkpoint, with a certificate that was valid at `when`.
+    /// Verifies that `node` of this cluster signed this checkpoint, with a certificate that was
+    /// valid at `when`.
     ///
     /// # Errors
-    /// Says what is wrong. The checkpoint proves nothing then.
+    /// Returns the reason why verification failed. The checkpoint is then not evidence of anything.
     pub fn checkpoint(
         &self,
-        facts: &CheckpointFacts,
+        fields: &CheckpointFields,
         node: NodeId,
         chain: &[impl AsRef<[u8]>],
         signature: &[u8],
@@ -244,23 +252,24 @@ impl StatementVerifier {
     ) -> Result<(), CryptoError> {
         let leaf = self.leaf(chain, Purpose::Server, when)?;
         expect_uri(&leaf, &Actor::Node(node).spiffe_uri(self.cluster))?;
-        verify(&leaf, &checkpoint_statement(self.cluster, facts, node), signature)
+        verify(&leaf, &checkpoint_statement(self.cluster, fields, node), signature)
     }
 
-    /// Checks that this node of the cluster signed this backup, with a certificate that was valid when it was made.
+    /// Verifies that `node` of this cluster signed this backup, with a certificate that was valid
+    /// when the backup was created.
     ///
     /// # Errors
-    /// Says what is wrong. Nobody vouches for the backup then.
+    /// Returns the reason why verification failed. The backup is then unauthenticated.
     pub fn backup(
         &self,
-        facts: &BackupFacts,
+        fields: &BackupFields,
         node: NodeId,
         chain: &[impl AsRef<[u8]>],
         signature: &[u8],
     ) -> Result<(), CryptoError> {
-        let leaf = self.leaf(chain, Purpose::Server, facts.created_at)?;
+        let leaf = self.leaf(chain, Purpose::Server, fields.created_at)?;
         expect_uri(&leaf, &Actor::Node(node).spiffe_uri(self.cluster))?;
-        verify(&leaf, &backup_statement(self.cluster, facts, node), signature)
+        verify(&leaf, &backup_statement(self.cluster, fields, node), signature)
     }
 
     fn leaf(
@@ -278,7 +287,7 @@ impl StatementVerifier {
         }
         let leaf = self.node_ca.verify(chain, purpose, now)?;
         let mut chains = self.chains.lock();
-        if chains.len() >= REMEMBERED_CHAINS {
+        if chains.len() >= MAX_CACHED_CHAINS {
             chains.clear();
         }
         chains.insert(digest, leaf.clone());

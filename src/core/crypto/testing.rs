@@ -1,4 +1,4 @@
-//! Certificates for tests, also such as `holdfast pki` would never make.
+//! Certificates for tests, including kinds that `holdfast pki` would never issue.
 
 #![allow(
     clippy::unwrap_used,
@@ -28,7 +28,7 @@ use crate::domain::{
 
 use super::signing::Signer;
 use super::{
-    Authority, CryptoError, IssuerKey, NodeSigner, ReceiptFacts, Secret, SigningMaterial,
+    Authority, CryptoError, IssuerKey, NodeSigner, ReceiptFields, Secret, SigningMaterial,
     escrow_signer_uri,
 };
 
@@ -48,8 +48,8 @@ pub fn days_from_now(days: u64) -> Timestamp {
     Timestamp::from_millis(now().as_millis() + days * DAY)
 }
 
-pub fn receipt_facts() -> ReceiptFacts {
-    ReceiptFacts {
+pub fn receipt_fields() -> ReceiptFields {
+    ReceiptFields {
         device: DEVICE,
         volume: VolumeId::from_bytes([2; 16]),
         protector: ProtectorId::from_bytes([3; 16]),
@@ -63,8 +63,8 @@ pub fn receipt_facts() -> ReceiptFacts {
     }
 }
 
-pub fn node_signer(made: &Made, node: u64) -> Result<NodeSigner, CryptoError> {
-    NodeSigner::new(CLUSTER, NodeId::new(node), made.chain(), &made.private_key)
+pub fn node_signer(issued: &TestCertificate, node: u64) -> Result<NodeSigner, CryptoError> {
+    NodeSigner::new(CLUSTER, NodeId::new(node), issued.chain(), &issued.private_key)
 }
 
 pub fn operator(name: &str) -> Actor {
@@ -72,22 +72,22 @@ pub fn operator(name: &str) -> Actor {
 }
 
 /// A certificate with its private key.
-pub struct Made {
+pub struct TestCertificate {
     pub certificate: CertificateDer<'static>,
     pub private_key: Vec<u8>,
 }
 
-impl Made {
+impl TestCertificate {
     pub fn chain(&self) -> Vec<Bytes> {
         vec![Bytes::copy_from_slice(&self.certificate)]
     }
 
-    /// Both as one file has them.
+    /// Returns the key and the certificate as one PEM file.
     pub fn pem(&self) -> String {
         pem("PRIVATE KEY", &self.private_key) + &pem("CERTIFICATE", &self.certificate)
     }
 
-    /// What this holder signs a statement with.
+    /// Signs a statement with this key.
     pub fn sign(&self, statement: &[u8]) -> Bytes {
         Signer::new(&self.chain(), &self.private_key).unwrap().sign(statement).unwrap()
     }
@@ -97,15 +97,16 @@ impl Made {
     }
 }
 
-/// A private key that everybody knows. It signs the same bytes in the same way each time (RFC 6979), so that what it has signed can be
-/// held against documents and corpora. Keys of the product are as random as the library makes them, and so is what they sign.
-pub(crate) struct KnownKey {
+/// A well-known test key. It signs deterministically (RFC 6979), so its signatures can be compared
+/// with documents and fuzz corpora. Production keys and their signatures use the library's
+/// randomness.
+pub struct KnownKey {
     key: p256::ecdsa::SigningKey,
     public_key: CertificateKey,
 }
 
 impl KnownKey {
-    /// The key whose 32 bytes are all this one.
+    /// Creates the key whose 32 bytes all equal `fill`.
     pub fn new(fill: u8) -> Self {
         let key = p256::ecdsa::SigningKey::from_slice(&[fill; 32]).unwrap();
         let public_key = key.verifying_key().to_sec1_point(false).as_bytes().try_into().unwrap();
@@ -122,7 +123,6 @@ impl KnownKey {
         signature.normalize_s()
     }
 
-    /// The signature of a statement.
     pub(crate) fn sign_statement(&self, statement: &[u8]) -> Bytes {
         Bytes::copy_from_slice(&self.signature(statement).to_bytes())
     }
@@ -144,8 +144,8 @@ impl SigningKey for KnownKey {
     }
 }
 
-/// What to put into a certificate; begins as a node's.
-pub struct Order {
+/// The contents of a test certificate. The defaults are those of a node certificate.
+pub struct CertificateSpec {
     uris: Vec<String>,
     usages: Vec<ExtendedKeyUsagePurpose>,
     valid_from: Timestamp,
@@ -153,7 +153,7 @@ pub struct Order {
     algorithm: &'static SignatureAlgorithm,
 }
 
-impl Order {
+impl CertificateSpec {
     pub fn actor(actor: &Actor) -> Self {
         Self::uris(&[&actor.spiffe_uri(CLUSTER)])
     }
@@ -181,7 +181,7 @@ impl Order {
         Self { usages: usages.to_vec(), ..self }
     }
 
-    /// The same with another URI.
+    /// Replaces the URI.
     pub fn named(self, uri: &str) -> Self {
         Self { uris: vec![uri.to_owned()], ..self }
     }
@@ -199,7 +199,7 @@ impl Order {
     }
 }
 
-/// A CA in memory.
+/// An in-memory CA.
 pub struct TestCa {
     name: &'static str,
     certificate: CertificateDer<'static>,
@@ -207,12 +207,12 @@ pub struct TestCa {
 }
 
 impl TestCa {
-    /// A CA of this name. All of one name have the same subject, but each has a key of its own.
+    /// Creates a CA. CAs with the same name have the same subject but different keys.
     pub fn new(name: &'static str) -> Self {
         Self::until(name, days_from_now(365))
     }
 
-    /// One that is valid until then.
+    /// Creates a CA that is valid until `end`.
     pub fn until(name: &'static str, end: Timestamp) -> Self {
         let key = IssuerKey::generate().unwrap();
         let mut params = params(name, days_from_now(0), end);
@@ -227,24 +227,28 @@ impl TestCa {
         Authority::from_der(self.name, vec![self.certificate.clone()]).unwrap()
     }
 
-    /// Its certificate as a file has it.
+    /// Returns the CA certificate as PEM.
     pub fn pem(&self) -> String {
         pem("CERTIFICATE", &self.certificate)
     }
 
-    pub fn make(&self, order: &Order) -> Made {
-        let key = KeyPair::generate_for(order.algorithm).unwrap();
-        Made { certificate: self.certify(order, &key), private_key: key.serialize_der() }
+    pub fn issue(&self, spec: &CertificateSpec) -> TestCertificate {
+        let key = KeyPair::generate_for(spec.algorithm).unwrap();
+        TestCertificate { certificate: self.certify(spec, &key), private_key: key.serialize_der() }
     }
 
-    /// A certificate for a key that somebody else has.
-    pub fn certify(&self, order: &Order, key: &impl PublicKeyData) -> CertificateDer<'static> {
-        let mut params = params("leaf", order.valid_from, order.valid_to);
-        let uris = order.uris.iter().map(|uri| SanType::URI(uri.as_str().try_into().unwrap()));
+    /// Issues a certificate for a key that the caller holds.
+    pub fn certify(
+        &self,
+        spec: &CertificateSpec,
+        key: &impl PublicKeyData,
+    ) -> CertificateDer<'static> {
+        let mut params = params("leaf", spec.valid_from, spec.valid_to);
+        let uris = spec.uris.iter().map(|uri| SanType::URI(uri.as_str().try_into().unwrap()));
         params.subject_alt_names = uris.collect();
         params.subject_alt_names.push(SanType::DnsName("localhost".try_into().unwrap()));
         params.subject_alt_names.push(SanType::IpAddress([127, 0, 0, 1].into()));
-        params.extended_key_usages = order.usages.clone();
+        params.extended_key_usages = spec.usages.clone();
         params.key_usages = vec![KeyUsagePurpose::DigitalSignature];
         params.signed_by(key, &self.issuer).unwrap().into()
     }

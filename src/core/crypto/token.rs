@@ -1,4 +1,4 @@
-//! Enrolment tokens: what an administrator hands to whoever sets a device up.
+//! Enrolment tokens, which an administrator gives to the person who sets up a device.
 
 use std::fmt;
 use std::str::FromStr;
@@ -9,24 +9,22 @@ use zeroize::Zeroizing;
 
 use crate::domain::{FieldError, TokenId};
 
-/// What the text of a token begins with; 96 hexadecimal digits follow.
+/// Prefix of a token's text; 96 hexadecimal digits follow.
 pub const TOKEN_PREFIX: &str = "holdfast-enrol-v1:";
 const LABEL: &[u8] = b"holdfast enrolment token v1\0";
 const ID_BYTES: usize = 16;
-const BYTES: usize = 48;
+const TOKEN_BYTES: usize = 48;
 
-/// An enrolment token: an id, which may be known, and a secret of 32 bytes. Wiped from memory when dropped, never printed.
-pub struct EnrolmentToken(Zeroizing<[u8; BYTES]>);
+/// An enrolment token: a non-secret id and a 32-byte secret. Zeroised on drop and never printed.
+pub struct EnrolmentToken(Zeroizing<[u8; TOKEN_BYTES]>);
 
 impl EnrolmentToken {
-    /// Makes a new one.
     pub fn generate(rng: &mut (impl CryptoRng + ?Sized)) -> Self {
-        let mut bytes = Zeroizing::new([0; BYTES]);
+        let mut bytes = Zeroizing::new([0; TOKEN_BYTES]);
         rng.fill_bytes(bytes.as_mut());
         Self(bytes)
     }
 
-    /// Its id.
     pub fn id(&self) -> TokenId {
         let mut id = [0; ID_BYTES];
         for (to, from) in id.iter_mut().zip(self.0.iter()) {
@@ -35,15 +33,16 @@ impl EnrolmentToken {
         TokenId::from_bytes(id)
     }
 
-    /// What the cluster keeps of it. The secret has 256 bits of randomness, so that nothing slower than a hash is needed.
+    /// Returns the digest that the cluster stores. The secret has 256 bits of entropy, so a fast
+    /// hash is sufficient.
     pub fn digest(&self) -> [u8; 32] {
         Sha256::new().chain_update(LABEL).chain_update(self.0.as_ref()).finalize().into()
     }
 
-    /// Its text.
+    /// Returns the token's text form.
     pub fn expose_text(&self) -> Zeroizing<String> {
-        let mut digits = Zeroizing::new([0; 2 * BYTES]);
-        let mut text = Zeroizing::new(String::with_capacity(TOKEN_PREFIX.len() + 2 * BYTES));
+        let mut digits = Zeroizing::new([0; 2 * TOKEN_BYTES]);
+        let mut text = Zeroizing::new(String::with_capacity(TOKEN_PREFIX.len() + 2 * TOKEN_BYTES));
         text.push_str(TOKEN_PREFIX);
         if hex::encode_to_slice(self.0.as_ref(), digits.as_mut()).is_ok() {
             text.extend(digits.iter().copied().map(char::from));
@@ -59,7 +58,7 @@ impl FromStr for EnrolmentToken {
         let bad =
             || FieldError::new("token", "must be holdfast-enrol-v1: and 96 hexadecimal digits");
         let digits = text.strip_prefix(TOKEN_PREFIX).ok_or_else(bad)?;
-        let mut bytes = Zeroizing::new([0; BYTES]);
+        let mut bytes = Zeroizing::new([0; TOKEN_BYTES]);
         hex::decode_to_slice(digits, bytes.as_mut()).map_err(|_| bad())?;
         Ok(Self(bytes))
     }
@@ -77,7 +76,7 @@ mod tests {
     use crate::crypto::system_rng;
 
     #[test]
-    fn a_token_is_read_as_it_is_printed_and_by_nothing_else() {
+    fn token_parses_only_in_its_printed_form() {
         let token = EnrolmentToken::generate(&mut system_rng());
         let text = token.expose_text();
         let read: EnrolmentToken = text.parse().unwrap();
@@ -89,13 +88,13 @@ mod tests {
     }
 
     #[test]
-    fn a_token_is_not_printed_and_its_digest_is_none_of_its_bytes() {
-        let token = EnrolmentToken(Zeroizing::new([7; BYTES]));
+    fn token_is_redacted_and_its_digest_matches_the_documented_vector() {
+        let token = EnrolmentToken(Zeroizing::new([7; TOKEN_BYTES]));
         let shown = format!("{token:?}");
         assert_eq!(shown, "EnrolmentToken(07070707-0707-0707-0707-070707070707, [redacted])");
-        let digest = Sha256::digest([LABEL, &[7; BYTES]].concat());
+        let digest = Sha256::digest([LABEL, &[7; TOKEN_BYTES]].concat());
         assert_eq!(token.digest(), <[u8; 32]>::from(digest));
-        let page = include_str!("../../../docs/formats-sealing.md");
+        let page = include_str!("../../../docs/reference/formats-sealing.md");
         assert!(page.contains(&format!("token digest      {}", hex::encode(digest))));
     }
 }

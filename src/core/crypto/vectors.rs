@@ -1,4 +1,4 @@
-//! The test vectors of `docs/formats-sealing.md`: made by the code, and compared with the document.
+//! Generates the test vectors of `docs/reference/formats-sealing.md` and compares them with the document.
 
 use std::fmt::Write as _;
 
@@ -13,7 +13,7 @@ use crate::domain::{
     RecoveryKey, Sealed, Timestamp, VolumeId, sealed_digest,
 };
 
-const DOCUMENT: &str = include_str!("../../../docs/formats-sealing.md");
+const DOCUMENT: &str = include_str!("../../../docs/reference/formats-sealing.md");
 const CLUSTER: ClusterId =
     ClusterId::from_bytes(*b"\x0a\x1b\x2c\x3d\x4e\x5f\x40\x61\x82\x93\xa4\xb5\xc6\xd7\xe8\xf9");
 const DEVICE: DeviceId =
@@ -23,10 +23,10 @@ const VOLUME: VolumeId =
 const PROTECTOR: ProtectorId =
     ProtectorId::from_bytes(*b"\x18\x54\xc1\x1f\x6b\x44\x48\xb0\x91\xdb\x12\x1a\x2f\xbf\x9a\xc0");
 
-/// Gives the same bytes again and again.
-struct Fixed(u8);
+/// An RNG that always returns the same byte.
+struct FixedRng(u8);
 
-impl RngCore for Fixed {
+impl RngCore for FixedRng {
     fn next_u32(&mut self) -> u32 {
         u32::from_le_bytes([self.0; 4])
     }
@@ -40,17 +40,17 @@ impl RngCore for Fixed {
     }
 }
 
-impl CryptoRng for Fixed {}
+impl CryptoRng for FixedRng {}
 
 fn check(block: &str) {
-    assert!(DOCUMENT.contains(block), "not in docs/formats-sealing.md:\n{block}");
+    assert!(DOCUMENT.contains(block), "not in docs/reference/formats-sealing.md:\n{block}");
 }
 
 fn seal_vector(kind: ProtectorKind, part: Part, plaintext: &[u8], seed: u8) -> String {
     sealed_vector(kind, part, plaintext, seed).1
 }
 
-/// A sealed vector, and how the document shows it.
+/// Returns an encrypted test vector and its text in the document.
 fn sealed_vector(kind: ProtectorKind, part: Part, plaintext: &[u8], seed: u8) -> (Sealed, String) {
     let private_key = PrivateKey::from_slice(&[0x42; 32]).unwrap();
     let epoch = Epoch::new(1);
@@ -63,7 +63,7 @@ fn sealed_vector(kind: ProtectorKind, part: Part, plaintext: &[u8], seed: u8) ->
         protector_kind: kind,
         version: KeyVersion::new(7),
     };
-    let sealed = seal(&public_key, &binding, part, plaintext, &mut Fixed(seed)).unwrap();
+    let sealed = seal(&public_key, &binding, part, plaintext, &mut FixedRng(seed)).unwrap();
     let opened = open(&private_key, &binding, part, &sealed).unwrap();
     assert_eq!(opened.expose_secret(), plaintext);
     let mut block = String::new();
@@ -80,7 +80,7 @@ fn sealed_vector(kind: ProtectorKind, part: Part, plaintext: &[u8], seed: u8) ->
 }
 
 #[test]
-fn the_document_shows_the_keys_of_the_sealing_vectors() {
+fn documented_keys_of_the_encryption_vectors_match_the_code() {
     let private_key = PrivateKey::from_slice(&[0x42; 32]).unwrap();
     let mut block = String::new();
     writeln!(block, "private key       {}", hex::encode(private_key.expose_secret())).unwrap();
@@ -93,7 +93,7 @@ fn the_document_shows_the_keys_of_the_sealing_vectors() {
 }
 
 #[test]
-fn the_documents_sealing_vectors_are_what_the_code_makes() {
+fn documented_encryption_vectors_match_the_code() {
     let published = [
         "471207-278498-422125-177177-561902-537405-468006-693451",
         "599907-126192-034078-378543-435050-262383-683309-100661",
@@ -113,7 +113,7 @@ fn the_documents_sealing_vectors_are_what_the_code_makes() {
 }
 
 #[test]
-fn the_documents_digests_are_what_the_code_makes() {
+fn documented_digests_match_the_code() {
     let kind = ProtectorKind::BitLockerRecoveryPassword;
     let text = b"471207-278498-422125-177177-561902-537405-468006-693451";
     let (key, _) = sealed_vector(kind, Part::Key, text, 1);
@@ -126,10 +126,10 @@ fn the_documents_digests_are_what_the_code_makes() {
 }
 
 #[test]
-fn the_documents_statements_are_what_the_code_makes() {
+fn documented_statements_match_the_code() {
     let pair = KnownKey::new(0x51);
     let key = EscrowPublicKey { cluster: CLUSTER, epoch: Epoch::new(1), key: [0x77; 32] };
-    let facts = ReceiptFacts {
+    let fields = ReceiptFields {
         device: DEVICE,
         volume: VOLUME,
         protector: PROTECTOR,
@@ -142,7 +142,7 @@ fn the_documents_statements_are_what_the_code_makes() {
         escrowed_at: Timestamp::from_millis(1_795_392_000_123),
     };
     let escrow = escrow_key_statement(&key);
-    let receipt = receipt_statement(CLUSTER, &facts, NodeId::new(2));
+    let receipt = receipt_statement(CLUSTER, &fields, NodeId::new(2));
     let mut block = String::new();
     writeln!(block, "signer's key      {}", hex::encode([0x51; 32])).unwrap();
     writeln!(block, "signer's point    {}", hex::encode(pair.public_key())).unwrap();
@@ -158,26 +158,26 @@ fn the_documents_statements_are_what_the_code_makes() {
 }
 
 #[test]
-fn the_statement_of_a_checkpoint_in_the_document_is_what_the_code_makes() {
+fn documented_checkpoint_statement_matches_the_code() {
     let pair = KnownKey::new(0x51);
-    let facts = CheckpointFacts {
+    let fields = CheckpointFields {
         head: AuditPosition { sequence: 40, hash: [0xa1; 32] },
         term: 3,
         index: 258,
         time: Timestamp::from_millis(1_795_392_000_123),
     };
-    let statement = checkpoint_statement(CLUSTER, &facts, NodeId::new(2));
+    let statement = checkpoint_statement(CLUSTER, &fields, NodeId::new(2));
     let mut block = String::new();
     writeln!(block, "statement         {}", hex::encode(&statement)).unwrap();
     writeln!(block, "signature         {}", hex::encode(pair.sign_statement(&statement))).unwrap();
-    let document = include_str!("../../../docs/formats-evidence.md");
-    assert!(document.contains(&block), "not in docs/formats-evidence.md:\n{block}");
+    let document = include_str!("../../../docs/reference/formats-evidence.md");
+    assert!(document.contains(&block), "not in docs/reference/formats-evidence.md:\n{block}");
 }
 
-/// Counts, so that every coefficient of the sharing is another one.
-struct Counting(u8);
+/// A counting RNG, so that every coefficient of the sharing polynomial is different.
+struct CountingRng(u8);
 
-impl RngCore for Counting {
+impl RngCore for CountingRng {
     fn next_u32(&mut self) -> u32 {
         self.0 = self.0.wrapping_add(1);
         u32::from_be_bytes([self.0; 4])
@@ -193,12 +193,12 @@ impl RngCore for Counting {
     }
 }
 
-impl CryptoRng for Counting {}
+impl CryptoRng for CountingRng {}
 
 #[test]
-fn the_documents_shares_are_what_the_code_makes_and_give_the_root_key() {
+fn documented_shares_match_the_code_and_reconstruct_the_root_key() {
     let root = RootKey::from_bytes([0x4b; 32]);
-    let shares = Share::split(&root, CLUSTER, (5, 3), &mut Counting(0)).unwrap();
+    let shares = Share::split(&root, CLUSTER, (5, 3), &mut CountingRng(0)).unwrap();
     let shown = [&shares[0], &shares[1], &shares[4]];
     let mut block = String::new();
     writeln!(block, "shared root key   {}", hex::encode([0x4b; 32])).unwrap();
@@ -212,10 +212,10 @@ fn the_documents_shares_are_what_the_code_makes_and_give_the_root_key() {
 }
 
 #[test]
-fn the_documents_root_key_vectors_are_what_the_code_makes() {
+fn documented_root_key_vectors_match_the_code() {
     let root = RootKey::from_bytes([0x4b; 32]);
     let purpose = WrapPurpose::Epoch(Epoch::new(1));
-    let wrapped = root.wrap(purpose, CLUSTER, &[0x42; 32], &mut Fixed(9)).unwrap();
+    let wrapped = root.wrap(purpose, CLUSTER, &[0x42; 32], &mut FixedRng(9)).unwrap();
     let mut block = String::new();
     writeln!(block, "root key          {}", hex::encode([0x4b; 32])).unwrap();
     writeln!(block, "check value       {}", hex::encode(root.check_value(CLUSTER).unwrap()))

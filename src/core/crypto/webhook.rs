@@ -1,4 +1,5 @@
-//! Signatures of webhooks: HMAC-SHA256 over id, time and body, as "Standard Webhooks" lays them down, which many receivers check already.
+//! Webhook signatures: HMAC-SHA256 over the id, the timestamp and the body, as specified by
+//! Standard Webhooks, which many receivers already verify.
 
 use aws_lc_rs::hmac;
 use base64::Engine as _;
@@ -7,31 +8,32 @@ use zeroize::Zeroizing;
 
 use crate::domain::{FieldError, Timestamp};
 
-/// What the text of a secret begins with.
+/// Prefix of a secret's text.
 const PREFIX: &str = "whsec_";
-/// Shortest and longest secret, in bytes.
-const BYTES: std::ops::RangeInclusive<usize> = 24..=64;
+/// Allowed length of a secret, in bytes.
+const SECRET_BYTES: std::ops::RangeInclusive<usize> = 24..=64;
 
 /// The secret that a webhook's sender and receiver share.
 #[derive(Debug)]
 pub struct WebhookKey(hmac::Key);
 
 impl WebhookKey {
-    /// From its text: `whsec_` and 24 to 64 bytes in base64.
+    /// Parses a secret: `whsec_` followed by 24 to 64 bytes in base64.
     ///
     /// # Errors
-    /// If it is anything else. The error says nothing of it.
+    /// Fails on any other input. The error contains none of the input.
     pub fn parse(text: &[u8]) -> Result<Self, FieldError> {
         let fault = || FieldError::new("secret", "must be whsec_ and 24 to 64 bytes in base64");
         let encoded = text.trim_ascii().strip_prefix(PREFIX.as_bytes()).ok_or_else(fault)?;
         let secret = Zeroizing::new(STANDARD.decode(encoded).map_err(|_| fault())?);
-        if !BYTES.contains(&secret.len()) {
+        if !SECRET_BYTES.contains(&secret.len()) {
             return Err(fault());
         }
         Ok(Self(hmac::Key::new(hmac::HMAC_SHA256, &secret)))
     }
 
-    /// The value of the header `webhook-signature` for a message that is sent at this time, of which the headers name the seconds.
+    /// Returns the `webhook-signature` header value for a message sent at `time`. The timestamp is
+    /// signed in seconds, as the headers carry it.
     pub fn sign(&self, id: &str, time: Timestamp, body: &[u8]) -> String {
         let mut signed = hmac::Context::with_key(&self.0);
         signed.update(format!("{id}.{}.", time.as_millis() / 1000).as_bytes());
@@ -45,7 +47,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn it_signs_as_the_example_of_standard_webhooks() {
+    fn signature_matches_the_standard_webhooks_example() {
         let key = WebhookKey::parse(b"whsec_MfKQ9r8GKYqrTwjUPD8ILPZIo2LaLaSw\n").unwrap();
         let time = Timestamp::from_millis(1_614_265_330_999);
         let signed = key.sign("msg_p5jXN8AQM9LWM0D4loKWxJek", time, br#"{"test": 2432232314}"#);

@@ -1,57 +1,59 @@
-//! Which roles may do what: the one table.
+//! The single table that maps permissions to roles.
 //!
-//! A node asks it before it proposes a command, and the state machine asks it again when it applies the command, so that
-//! the two can't come to disagree.
+//! A node checks the table before it proposes a command, and the state machine checks it again when
+//! it applies the command, so the two checks cannot diverge.
 
 use super::Role;
 
-/// What an operator may have leave to do.
+/// A permission that a user holds through a role.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Hash)]
 pub enum Right {
-    /// Find keys.
+    /// Search for keys.
     FindKeys,
-    /// Have a key opened.
+    /// Disclose a key.
     DiscloseKeys,
-    /// Read the audit chain.
+    /// Read the audit log.
     ReadAudit,
-    /// See who is granted what.
+    /// List role grants.
     ReadGrants,
     /// See devices and their compliance, without secrets.
     ReadDevices,
-    /// Grant roles and take them away.
+    /// Grant and revoke roles.
     ChangeGrants,
-    /// Change the cluster's members and hand leadership on.
+    /// Change cluster membership and transfer leadership.
     ChangeCluster,
-    /// Deny identities and certificates, and allow them again.
+    /// Add identities and certificates to the deny-list, and remove them.
     ChangeDenials,
-    /// See what is denied.
+    /// Read the deny-list.
     ReadDenials,
-    /// Seal the cluster, let nodes read the root key again, and change the keys that keys are sealed to.
+    /// Seal the cluster, allow nodes to read the root key again, and rotate the keys that encrypt
+    /// escrowed keys.
     ChangeKeyring,
-    /// Give shares of the root key. Whoever has them was trusted with them; the role only keeps strangers out.
-    GiveShares,
-    /// Make the CA of devices, and issue and revoke enrolment tokens.
+    /// Submit key shares of the root key. Share holders are already trusted; the role check only
+    /// keeps outsiders out.
+    SubmitShares,
+    /// Create the agent CA, and issue and revoke enrolment tokens.
     ChangeEnrolment,
-    /// See the CA of devices and enrolment tokens, without their secrets.
+    /// See the agent CA and enrolment tokens, without their secrets.
     ReadEnrolment,
-    /// Put devices into groups and take them out.
+    /// Add devices to groups and remove them.
     ChangeGroups,
-    /// Order new recovery keys from devices.
+    /// Order devices to rotate their recovery keys.
     OrderRotations,
     /// Escrow keys on behalf of devices.
     ImportKeys,
-    /// See whether the cluster is well: its status, that of the seal, and the reasons that a disclosure takes.
+    /// Read the cluster status, the seal status and the list of disclosure reasons.
     ReadStatus,
-    /// Decide on requests of others to have a key opened.
+    /// Approve or deny other users' disclosure requests.
     ApproveDisclosures,
-    /// See requests for approval.
+    /// List approval requests.
     ReadApprovals,
-    /// Set the quotas of disclosures and which devices are under dual control; lift the quotas together with another
-    /// administrator.
+    /// Set the disclosure quotas and the devices under dual control; lift the quotas together with
+    /// a second administrator.
     ChangeDisclosureControls,
-    /// Ask for exemptions of users from the compliance policy.
+    /// Request user exemptions from the compliance policy.
     RequestExemptions,
-    /// Set the compliance policy, and decide on exemptions.
+    /// Set the compliance policy, and approve or deny exemptions.
     ChangeCompliance,
     /// See pending changes.
     ReadPendingChanges,
@@ -60,7 +62,6 @@ pub enum Right {
 }
 
 impl Right {
-    /// All rights.
     pub const ALL: [Self; 24] = [
         Self::FindKeys,
         Self::DiscloseKeys,
@@ -72,7 +73,7 @@ impl Right {
         Self::ChangeDenials,
         Self::ReadDenials,
         Self::ChangeKeyring,
-        Self::GiveShares,
+        Self::SubmitShares,
         Self::ChangeEnrolment,
         Self::ReadEnrolment,
         Self::ChangeGroups,
@@ -88,38 +89,39 @@ impl Right {
         Self::DecidePendingChanges,
     ];
 
-    /// What it lets somebody do, as it stands behind "may not".
-    pub const fn in_words(self) -> &'static str {
+    /// Returns a verb phrase that describes the permission and follows "may not" in error messages.
+    pub const fn description(self) -> &'static str {
         match self {
             Self::FindKeys => "search for recovery keys",
-            Self::DiscloseKeys => "have recovery keys shown",
-            Self::ReadAudit => "read the audit trail",
-            Self::ReadGrants => "see who has which role",
-            Self::ReadDevices => "see computers and reports",
-            Self::ChangeGrants => "grant roles or take them away",
+            Self::DiscloseKeys => "disclose recovery keys",
+            Self::ReadAudit => "read the audit log",
+            Self::ReadGrants => "list role grants",
+            Self::ReadDevices => "view devices and reports",
+            Self::ChangeGrants => "grant or revoke roles",
             Self::ChangeCluster => "change, back up or restore the cluster",
-            Self::ChangeDenials => "deny somebody or allow them again",
-            Self::ReadDenials => "see who is denied",
+            Self::ChangeDenials => "change the deny-list",
+            Self::ReadDenials => "view the deny-list",
             Self::ChangeKeyring => "seal or unseal the cluster or change its keys",
-            Self::GiveShares => "give shares of the root key",
-            Self::ChangeEnrolment => "change how devices enrol",
-            Self::ReadEnrolment => "see how devices enrol",
-            Self::ChangeGroups => "change groups of devices",
-            Self::OrderRotations => "order new recovery keys",
+            Self::SubmitShares => "submit key shares of the root key",
+            Self::ChangeEnrolment => "manage agent CAs and enrolment tokens",
+            Self::ReadEnrolment => "view agent CAs and enrolment tokens",
+            Self::ChangeGroups => "change device groups",
+            Self::OrderRotations => "order the rotation of recovery keys",
             Self::ImportKeys => "import recovery keys",
-            Self::ReadStatus => "see the state of the servers",
-            Self::ApproveDisclosures => "decide on requests for approval",
-            Self::ReadApprovals => "see requests for approval",
+            Self::ReadStatus => "view the cluster status",
+            Self::ApproveDisclosures => "approve or deny disclosure requests",
+            Self::ReadApprovals => "view approval requests",
             Self::ChangeDisclosureControls => "change quotas, dual control or mass recovery",
-            Self::RequestExemptions => "ask for exemptions",
-            Self::ChangeCompliance => "change the compliance policy or decide on exemptions",
-            Self::ReadPendingChanges => "see pending changes",
+            Self::RequestExemptions => "request exemptions",
+            Self::ChangeCompliance => "change the compliance policy, or approve or deny exemptions",
+            Self::ReadPendingChanges => "view pending changes",
             Self::DecidePendingChanges => "approve or cancel pending changes",
         }
     }
 
-    /// Roles of which each has this right. No role has more than its work takes: an administrator runs the cluster and can
-    /// appoint an auditor, which leaves a record, but reads neither keys nor the audit chain by that.
+    /// Returns the roles that hold this permission. Roles follow least privilege: an administrator
+    /// runs the cluster and can appoint an auditor (which is audited), but the role itself can read
+    /// neither keys nor the audit log.
     pub const fn roles(self) -> &'static [Role] {
         use Role::{
             Administrator, AdvancedHelpDesk, Auditor, DataMigration, HelpDesk, ReportReader,
@@ -143,12 +145,13 @@ impl Right {
             | Self::DecidePendingChanges
             | Self::OrderRotations => &[Administrator],
             Self::RequestExemptions => &[HelpDesk, AdvancedHelpDesk, Administrator],
-            // Whoever approves opens nothing by it. An administrator may, so that a help desk of one has somebody to ask.
+            // Approving discloses nothing to the approver. Administrators may approve so that a
+            // one-person help desk has a second person to ask.
             Self::ApproveDisclosures => &[AdvancedHelpDesk, Administrator],
             Self::ReadApprovals => &[HelpDesk, AdvancedHelpDesk, Auditor, Administrator],
             Self::ImportKeys => &[DataMigration],
-            // Everybody but those who only bring something in.
-            Self::GiveShares | Self::ReadStatus => {
+            // Every role except the import-only one.
+            Self::SubmitShares | Self::ReadStatus => {
                 &[HelpDesk, AdvancedHelpDesk, ReportReader, Auditor, Administrator]
             }
         }
@@ -159,20 +162,19 @@ impl Right {
 mod tests {
     use super::*;
 
-    /// The rights of a role.
     fn rights(role: Role) -> Vec<Right> {
         Right::ALL.into_iter().filter(|right| right.roles().contains(&role)).collect()
     }
 
     #[test]
-    fn an_auditor_reads_the_audit_and_no_keys() {
+    fn auditor_can_read_the_audit_log_but_no_keys() {
         assert_eq!(
             rights(Role::Auditor),
             [
                 Right::ReadAudit,
                 Right::ReadGrants,
                 Right::ReadDenials,
-                Right::GiveShares,
+                Right::SubmitShares,
                 Right::ReadEnrolment,
                 Right::ReadStatus,
                 Right::ReadApprovals,
@@ -182,7 +184,7 @@ mod tests {
     }
 
     #[test]
-    fn an_administrator_reads_neither_keys_nor_the_audit() {
+    fn administrator_can_read_neither_keys_nor_the_audit_log() {
         let own = [
             Right::ReadGrants,
             Right::ReadDevices,
@@ -191,7 +193,7 @@ mod tests {
             Right::ChangeDenials,
             Right::ReadDenials,
             Right::ChangeKeyring,
-            Right::GiveShares,
+            Right::SubmitShares,
             Right::ChangeEnrolment,
             Right::ReadEnrolment,
             Right::ChangeGroups,
@@ -209,12 +211,12 @@ mod tests {
     }
 
     #[test]
-    fn who_imports_keys_can_do_nothing_else() {
+    fn data_migration_role_can_only_import_keys() {
         assert_eq!(rights(Role::DataMigration), [Right::ImportKeys]);
     }
 
     #[test]
-    fn every_right_belongs_to_somebody() {
+    fn every_right_belongs_to_at_least_one_role() {
         assert!(Right::ALL.into_iter().all(|right| !right.roles().is_empty()));
     }
 }

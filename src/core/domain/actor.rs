@@ -1,65 +1,68 @@
-//! Who does something, as proven by a certificate or by a token.
+//! Caller identities, authenticated by a certificate or a token.
 
 use std::fmt;
 use std::str::FromStr;
 
 use super::{ClusterId, DeviceId, FieldError, NodeId, OidcSubject, OperatorName};
 
-/// A proven identity. Printed as `node/1`, `agent/UUID`, `operator/alice` or `oidc/ISSUER#SUBJECT`.
+/// An authenticated identity. Displayed as `node/1`, `agent/UUID`, `operator/alice` or
+/// `oidc/ISSUER#SUBJECT`.
 #[derive(Debug, Clone, PartialEq, Eq, PartialOrd, Ord, Hash)]
 pub enum Actor {
     /// A server of the cluster.
     Node(NodeId),
-    /// A client machine.
+    /// A device that runs the agent.
     Agent(DeviceId),
-    /// A person with an operator certificate.
+    /// A user with an operator certificate.
     Operator(OperatorName),
-    /// A person with an access token of an OIDC provider. Never the same as an operator with a certificate, whatever the
-    /// provider calls them.
+    /// A user with an access token from an OIDC provider. Never equal to a user with a certificate,
+    /// whatever name the provider gives them.
     Oidc(OidcSubject),
 }
 
-/// A certificate's URI is not one of ours.
+/// The reason why a certificate's URI is not a valid identity in this cluster.
 #[derive(Debug, Clone, PartialEq, Eq, thiserror::Error)]
 pub enum SpiffeError {
     /// Not `spiffe://<cluster>/{node/<id>,agent/<device>,operator/<name>}`.
     #[error("the URI is not spiffe://<cluster>/{{node/<id>,agent/<device>,operator/<name>}}")]
     Malformed,
-    /// Well-formed, but of another cluster.
+    /// The URI is well-formed but names another cluster.
     #[error("the certificate belongs to cluster {0}")]
     ForeignCluster(ClusterId),
 }
 
 impl Actor {
-    /// Whether it is a person who works with the cluster, however that was proven.
+    /// Returns true if the actor is a user, whether authenticated by certificate or by OIDC.
     pub const fn is_operator(&self) -> bool {
         matches!(self, Self::Operator(_) | Self::Oidc(_))
     }
 
-    /// The URI that a certificate of this actor carries as its only URI SAN. There are no certificates of OIDC subjects.
+    /// Returns the URI that this actor's certificate carries as its only URI SAN. OIDC subjects
+    /// have no certificates.
     pub fn spiffe_uri(&self, cluster: ClusterId) -> String {
         format!("spiffe://{cluster}/{self}")
     }
 
-    /// Parses a URI SAN strictly: exactly the form that [`Actor::spiffe_uri`] writes.
+    /// Parses a URI SAN strictly: accepts exactly the form that [`Actor::spiffe_uri`] writes.
     ///
     /// # Errors
-    /// If it has another form, or names another cluster.
+    /// Fails if the URI has another form or names another cluster.
     pub fn from_spiffe_uri(uri: &str, cluster: ClusterId) -> Result<Self, SpiffeError> {
-        let (named, actor) = Self::with_cluster(uri)?;
+        let (named, actor) = Self::parse_spiffe_uri(uri)?;
         if named == cluster { Ok(actor) } else { Err(SpiffeError::ForeignCluster(named)) }
     }
 
-    /// Parses a URI SAN as strictly, for whoever learns from it which cluster it is of.
+    /// Parses a URI SAN strictly and also returns the cluster id, for callers that do not know it
+    /// yet.
     ///
     /// # Errors
-    /// If it has another form.
-    pub fn with_cluster(uri: &str) -> Result<(ClusterId, Self), SpiffeError> {
+    /// Fails if the URI is not in the form that [`Actor::spiffe_uri`] writes.
+    pub fn parse_spiffe_uri(uri: &str) -> Result<(ClusterId, Self), SpiffeError> {
         let rest = uri.strip_prefix("spiffe://").ok_or(SpiffeError::Malformed)?;
         let (domain, path) = rest.split_once('/').ok_or(SpiffeError::Malformed)?;
         let named: ClusterId = domain.parse().map_err(|_| SpiffeError::Malformed)?;
         let actor: Self = path.parse().map_err(|_| SpiffeError::Malformed)?;
-        // No CA vouches for whom a provider has to vouch.
+        // Only the OIDC provider can authenticate an OIDC subject; a CA cannot.
         if matches!(actor, Self::Oidc(_)) || actor.spiffe_uri(named) != uri {
             return Err(SpiffeError::Malformed);
         }
@@ -117,7 +120,7 @@ mod tests {
         ] {
             let uri = actor.spiffe_uri(CLUSTER);
             assert_eq!(Actor::from_spiffe_uri(&uri, CLUSTER), Ok(actor.clone()));
-            assert_eq!(Actor::with_cluster(&uri), Ok((CLUSTER, actor)));
+            assert_eq!(Actor::parse_spiffe_uri(&uri), Ok((CLUSTER, actor)));
         }
     }
 
@@ -141,7 +144,7 @@ mod tests {
     }
 
     #[test]
-    fn a_certificate_of_another_cluster_is_named_as_such() {
+    fn uri_of_another_cluster_is_reported_as_foreign() {
         let other = ClusterId::from_bytes([8; 16]);
         let uri = Actor::Node(NodeId::new(1)).spiffe_uri(other);
         assert_eq!(Actor::from_spiffe_uri(&uri, CLUSTER), Err(SpiffeError::ForeignCluster(other)));

@@ -1,9 +1,10 @@
-//! The audit chain: its records, the bytes that are hashed, and how anyone checks the chain.
+//! The audit log: its records, their canonical bytes, and verification of the hash chain.
 //!
-//! Each record's hash covers the hash before it, so that no record can be changed, dropped or put in later without
-//! changing all that follow. The hashed bytes don't depend on any encoding that we store or send records in: an outsider
-//! can make them from the record's facts alone. `docs/formats-audit.md` lays them down for readers of other languages.
-//! Nothing here writes or stores a record.
+//! Each record's hash covers the previous hash, so no record can be changed, dropped or inserted
+//! without changing all later ones. The canonical bytes are independent of the storage and wire
+//! encodings: a third party can rebuild them from the record's fields alone.
+//! `docs/reference/formats-audit.md` specifies them for implementations in other languages. This module does
+//! not write or store records.
 
 mod action;
 mod chain;
@@ -19,73 +20,72 @@ use super::{
 pub use action::{AuditAction, AuditOutcome};
 pub use chain::{ChainError, ChainFault, verify_chain, verify_hashed_chain};
 
-/// What the hashed bytes begin with: the layout's name and version.
+/// Prefix of the canonical bytes: the name and version of the layout.
 pub const AUDIT_LABEL: &[u8; 18] = b"holdfast audit v1\0";
 
-/// A place in the audit chain: the head after some record.
+/// A position in the audit log: the head of the hash chain after some record.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Default)]
 pub struct AuditPosition {
-    /// Its number, counted from 1; 0 before the first.
+    /// Sequence number of the record, starting at 1; 0 for an empty log.
     pub sequence: u64,
-    /// Its hash; zeros before the first.
+    /// Hash of the record; all zeros for an empty log.
     pub hash: [u8; 32],
 }
 
-/// One audit record.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct AuditRecord {
-    /// Number, counted from 1 without gaps.
+    /// Sequence number, starting at 1, without gaps.
     pub sequence: u64,
-    /// When; never less than the record before.
+    /// Time of the event; never earlier than the previous record's.
     pub time: Timestamp,
-    /// Term of the log entry that wrote it.
+    /// Term of the Raft log entry that wrote the record.
     pub log_term: u64,
-    /// Index of the log entry that wrote it.
+    /// Index of the Raft log entry that wrote the record.
     pub log_index: u64,
-    /// How many equal refusals it stands for; 1 for everything else.
+    /// Number of identical refusals aggregated in this record; 1 for all other records.
     pub count: u64,
-    /// Who; `None` only if the command could not be read.
+    /// The caller; `None` only if the command could not be decoded.
     pub actor: Option<Actor>,
-    /// What.
     pub action: AuditAction,
-    /// How it ended.
     pub outcome: AuditOutcome,
-    /// The request; `None` only if the command could not be read.
+    /// `None` only if the command could not be decoded.
     pub request_id: Option<RequestId>,
-    /// Device, if one was concerned.
+    /// The affected device, if any.
     pub device: Option<DeviceId>,
-    /// Volume, if one was concerned.
+    /// The affected volume, if any.
     pub volume: Option<VolumeId>,
-    /// Key id, if one was concerned.
+    /// The id of the affected key, if any.
     pub protector: Option<ProtectorId>,
-    /// Version of the key; [`KeyVersion::NONE`] if none was concerned.
+    /// Version of the affected key; [`KeyVersion::NONE`] if there is none.
     pub version: KeyVersion,
-    /// Why, if a reason was given.
+    /// The reason that the caller gave, if any.
     pub reason: Option<Reason>,
-    /// User that a key was disclosed for, if named.
+    /// The user for whom a key was disclosed, if named.
     pub user: Option<User>,
     /// Ticket number; may be empty.
     pub ticket: Text,
-    /// What the search, the grant or the change was about, in words; may be empty.
+    /// Human-readable details of the search, grant or change; may be empty.
     pub detail: Text,
-    /// Where the call came from, if it came from outside; of several equal refusals, the last.
+    /// Client address, if the call came from outside the cluster. For aggregated refusals, the
+    /// address of the last one.
     pub address: Option<IpAddr>,
-    /// Hash of the record before; zeros for the first.
+    /// Hash of the previous record; all zeros for the first record.
     pub previous_hash: [u8; 32],
 }
 
 impl AuditRecord {
-    /// What the record of a disclosure says (`detail`) that took no help desk.
+    /// The `detail` of a self-service disclosure record.
     pub const SELF_SERVICE: &str = "self-service";
 
-    /// Whether somebody got the key of their own computer without the help desk.
+    /// Returns true if a user obtained the key of their own device without the help desk.
     pub fn is_self_service(&self) -> bool {
         self.action == AuditAction::Disclose && self.detail.as_str() == Self::SELF_SERVICE
     }
 
-    /// The bytes that are hashed, without the previous hash. In this order, without anything between:
+    /// Returns the canonical bytes that are hashed, excluding the previous hash. The fields are
+    /// concatenated in this order, without separators:
     ///
-    /// | bytes | what |
+    /// | bytes | field |
     /// |---|---|
     /// | 18 | ASCII `holdfast audit v1` and a zero byte |
     /// | 8 | sequence |
@@ -94,7 +94,7 @@ impl AuditRecord {
     /// | 8 | index of the log entry |
     /// | 8 | count |
     /// | 4 | version of the key, 0 for none |
-    /// | 4+n | actor: `node/N`, `agent/UUID`, `operator/NAME`; empty if the command could not be read |
+    /// | 4+n | actor: `node/N`, `agent/UUID`, `operator/NAME`; empty for an undecodable command |
     /// | 4+n | action: its name, such as `disclose` |
     /// | 4+n | outcome: `ok`, `repeated`, or the reason of the refusal in UPPER_SNAKE |
     /// | 4+n | request id: 16 bytes in printed order, or empty |
@@ -107,9 +107,10 @@ impl AuditRecord {
     /// | 4+n | user's name, or empty |
     /// | 4+n | ticket, or empty |
     /// | 4+n | detail, or empty |
-    /// | 4+n | address of the caller: 4 or 16 bytes. Without an address the length is left out, too |
+    /// | 4+n | client address: 4 or 16 bytes. Without an address, the length is omitted too |
     ///
-    /// All numbers are unsigned and big-endian. `4+n` is a 4-byte length `n` and `n` bytes, of UTF-8 where it is text.
+    /// All numbers are unsigned and big-endian. `4+n` is a 4-byte length `n` followed by `n` bytes;
+    /// text is UTF-8.
     pub fn canonical(&self) -> Vec<u8> {
         let mut out = Vec::with_capacity(320);
         out.extend_from_slice(AUDIT_LABEL);
@@ -147,7 +148,8 @@ impl AuditRecord {
         out
     }
 
-    /// Its hash: SHA-256 over the previous hash (32 bytes) and [`AuditRecord::canonical`].
+    /// Returns the record's hash: SHA-256 over the previous hash (32 bytes) and
+    /// [`AuditRecord::canonical`].
     pub fn hash(&self) -> [u8; 32] {
         let mut hash = Sha256::new();
         hash.update(self.previous_hash);
@@ -155,13 +157,13 @@ impl AuditRecord {
         hash.finalize().into()
     }
 
-    /// The chain's head once this record is its last.
+    /// Returns the head of the hash chain when this record is the last one.
     pub fn head(&self) -> AuditPosition {
         AuditPosition { sequence: self.sequence, hash: self.hash() }
     }
 }
 
-/// An address as it is hashed and stored.
+/// Encodes an IP address as it is hashed and stored: 4 or 16 bytes.
 pub fn address_bytes(address: IpAddr) -> Vec<u8> {
     match address {
         IpAddr::V4(address) => address.octets().to_vec(),
@@ -173,7 +175,7 @@ pub fn address_bytes(address: IpAddr) -> Vec<u8> {
 mod tests {
     use super::*;
 
-    /// The two records of `docs/formats-audit.md`.
+    /// Returns the two test vectors of `docs/reference/formats-audit.md`.
     fn vectors() -> [AuditRecord; 2] {
         let first = AuditRecord {
             sequence: 1,
@@ -221,8 +223,8 @@ mod tests {
     }
 
     #[test]
-    fn the_vectors_in_the_documentation_are_what_is_hashed() {
-        let documentation = include_str!("../../../docs/formats-audit.md");
+    fn documented_test_vectors_match_the_canonical_bytes_and_hashes() {
+        let documentation = include_str!("../../../docs/reference/formats-audit.md");
         let packed: String = documentation.split_whitespace().collect();
         for record in vectors() {
             let canonical = hex::encode(record.canonical());
@@ -272,7 +274,7 @@ mod tests {
     }
 
     #[test]
-    fn text_cannot_move_from_one_field_to_the_next_unseen() {
+    fn moving_text_between_adjacent_fields_changes_the_canonical_bytes() {
         let [record, _] = vectors();
         let ticket = AuditRecord { ticket: record.detail.clone(), ..record.clone() };
         let moved = AuditRecord { detail: Text::default(), ..ticket };

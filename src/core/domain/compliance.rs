@@ -1,4 +1,5 @@
-//! What a device says of its volumes. Whether that is enough is the policy's affair.
+//! The volume state that a device reports. The compliance policy decides whether that state is
+//! sufficient.
 
 use std::collections::BTreeSet;
 
@@ -6,22 +7,21 @@ use serde::{Deserialize, Serialize};
 
 use super::{KeyVersion, ProtectorId, Text, Timestamp, VolumeId, VolumeKind};
 
-/// How much of a volume is encrypted.
+/// The encryption progress of a volume.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Hash)]
 pub enum EncryptionState {
-    /// Nothing.
     NotEncrypted,
-    /// Encryption goes on.
+    /// Encryption is in progress.
     Encrypting,
-    /// All of it.
+    /// The volume is fully encrypted.
     Encrypted,
-    /// Decryption goes on.
+    /// Decryption is in progress.
     Decrypting,
-    /// It could not be found out.
+    /// The state could not be determined.
     Unknown,
 }
 
-/// Cipher and key length, by the names that MBAM and Windows have for them.
+/// Cipher and key length, named as in MBAM and Windows.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Hash, Serialize, Deserialize)]
 pub enum CipherStrength {
     /// AES-CBC with 128 bits.
@@ -36,7 +36,7 @@ pub enum CipherStrength {
     /// XTS-AES with 256 bits.
     #[serde(rename = "xts-aes-256")]
     XtsAes256,
-    /// None of these. No policy asks for it.
+    /// Any other cipher. A policy cannot require it.
     #[serde(skip)]
     Other,
 }
@@ -54,14 +54,15 @@ impl CipherStrength {
         matches!(self, Self::XtsAes128 | Self::XtsAes256)
     }
 
-    /// Whether it is at least as good as what is wanted: as many bits, and XTS where that is wanted.
-    pub const fn meets(self, wanted: Self) -> bool {
-        self.bits() >= wanted.bits() && (self.is_xts() || !wanted.is_xts())
+    /// Returns true if this cipher is at least as strong as `expected`: at least as many bits, and
+    /// XTS if XTS is required.
+    pub const fn meets(self, expected: Self) -> bool {
+        self.bits() >= expected.bits() && (self.is_xts() || !expected.is_xts())
     }
 
-    /// The weakest that meets both.
+    /// Returns the weakest cipher that meets both requirements.
     #[must_use]
-    pub const fn and(self, other: Self) -> Self {
+    pub const fn combine(self, other: Self) -> Self {
         match (self.bits() == 256 || other.bits() == 256, self.is_xts() || other.is_xts()) {
             (false, false) => Self::Aes128,
             (true, false) => Self::Aes256,
@@ -70,7 +71,7 @@ impl CipherStrength {
         }
     }
 
-    /// Its name for people.
+    /// Returns the display name.
     pub const fn as_str(self) -> &'static str {
         match self {
             Self::Aes128 => "AES 128",
@@ -82,7 +83,7 @@ impl CipherStrength {
     }
 }
 
-/// One way to unlock a volume.
+/// A method of unlocking a volume.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Hash)]
 pub enum UnlockMethod {
     /// A recovery password or key.
@@ -95,22 +96,20 @@ pub enum UnlockMethod {
     TpmStartupKey,
     /// TPM, PIN and startup key.
     TpmPinStartupKey,
-    /// A password, or a key file that nothing tells from one.
+    /// A password, or a key file that cannot be distinguished from one.
     Password,
-    /// A key in a file, also that by which a data volume unlocks automatically.
+    /// A key file, including the key that unlocks a data volume automatically.
     ExternalKey,
     /// A smart card.
     SmartCard,
     /// A FIDO2 security key.
     Fido2,
-    /// A server in the network.
+    /// A network server.
     Network,
-    /// Something else.
     Other,
 }
 
 impl UnlockMethod {
-    /// All of them.
     pub const ALL: [Self; 11] = [
         Self::RecoveryKey,
         Self::Tpm,
@@ -125,7 +124,7 @@ impl UnlockMethod {
         Self::Other,
     ];
 
-    /// Its name for people.
+    /// Returns the display name.
     pub const fn as_str(self) -> &'static str {
         match self {
             Self::RecoveryKey => "recovery key",
@@ -143,46 +142,41 @@ impl UnlockMethod {
     }
 }
 
-/// Whether a device that calls itself `host_name` is meant by `wanted`: case doesn't count, and the domain may be left out.
-pub fn is_called(host_name: &str, wanted: &str) -> bool {
-    let (host_name, wanted) = (host_name.to_lowercase(), wanted.to_lowercase());
-    host_name == wanted || host_name.split_once('.').is_some_and(|(first, _)| first == wanted)
+/// Returns true if `expected` matches a device's `host_name`. Case is ignored, and the domain may be
+/// omitted.
+pub fn host_name_matches(host_name: &str, expected: &str) -> bool {
+    let (host_name, expected) = (host_name.to_lowercase(), expected.to_lowercase());
+    host_name == expected || host_name.split_once('.').is_some_and(|(first, _)| first == expected)
 }
 
-/// An escrowed key that was seen to open its volume.
+/// An escrowed key that was verified to unlock its volume.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub struct ProvenKey {
-    /// Its id.
+pub struct VerifiedKey {
     pub protector: ProtectorId,
-    /// Its version.
     pub version: KeyVersion,
-    /// When it was last proven, by the device's clock.
+    /// Time of the last verification, by the device's clock.
     pub at: Timestamp,
 }
 
 /// What a device reports about one volume.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct VolumeCompliance {
-    /// The volume.
     pub volume: VolumeId,
-    /// What it is used for.
     pub kind: VolumeKind,
     /// Drive letter or mount point.
     pub mount_point: Text,
-    /// How much of it is encrypted.
     pub encryption: EncryptionState,
     /// Whether protection is on (not suspended).
     pub protection_on: bool,
-    /// Cipher and key length, as the volume names them.
+    /// Cipher and key length, as the volume reports them.
     pub cipher: Text,
-    /// The same by name; `None` if it is not known or not encrypted.
+    /// The classified form of `cipher`; `None` if it is unknown or the volume is not encrypted.
     pub strength: Option<CipherStrength>,
-    /// How it can be unlocked.
     pub unlocks: BTreeSet<UnlockMethod>,
-    /// Ids of all recovery passwords that open it, as far as they have any.
+    /// Ids of all recovery passwords that unlock the volume, for those that have an id.
     pub recovery_keys: BTreeSet<ProtectorId>,
-    /// The escrowed key that is proven to open it.
-    pub proven: Option<ProvenKey>,
+    /// The escrowed key that was verified to unlock the volume, if any.
+    pub proven: Option<VerifiedKey>,
 }
 
 #[cfg(test)]
@@ -190,7 +184,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn a_cipher_meets_what_has_no_more_bits_and_no_better_mode() {
+    fn cipher_meets_requirements_with_no_more_bits_and_no_stronger_mode() {
         use CipherStrength::{Aes128, Aes256, Other, XtsAes128, XtsAes256};
         for (has, meets) in [
             (Other, &[][..]),
@@ -199,10 +193,10 @@ mod tests {
             (XtsAes128, &[Aes128, XtsAes128]),
             (XtsAes256, &[Aes128, Aes256, XtsAes128, XtsAes256]),
         ] {
-            for wanted in [Aes128, Aes256, XtsAes128, XtsAes256] {
-                assert_eq!(has.meets(wanted), meets.contains(&wanted), "{has:?}, {wanted:?}");
+            for expected in [Aes128, Aes256, XtsAes128, XtsAes256] {
+                assert_eq!(has.meets(expected), meets.contains(&expected), "{has:?}, {expected:?}");
             }
         }
-        assert_eq!(Aes256.and(XtsAes128), XtsAes256);
+        assert_eq!(Aes256.combine(XtsAes128), XtsAes256);
     }
 }

@@ -7,40 +7,40 @@ use sha2::{Digest as _, Sha256};
 
 use super::{Actor, FieldError};
 
-/// What a fingerprint begins with when it is printed.
-const PREFIX: &str = "sha256:";
-/// What the number of a CA of devices comes after.
-const AGENT_CA: &str = "agent-ca/";
+/// Prefix of a printed fingerprint.
+const FINGERPRINT_PREFIX: &str = "sha256:";
+/// Prefix of an agent CA's number in a printed deny-list subject.
+const AGENT_CA_PREFIX: &str = "agent-ca/";
 
-/// SHA-256 over a certificate's DER. Printed as `sha256:` and 64 hexadecimal digits.
+/// SHA-256 over a certificate's DER. Displayed as `sha256:` and 64 hexadecimal digits.
 ///
-/// A certificate is denied by this and not by issuer and serial number: it is what `openssl x509 -fingerprint -sha256` and
-/// every other tool prints, it has one length and one spelling (names of issuers and leading zeros of serial numbers have
-/// several), and it needs no trust in a CA never to give a number twice. Who holds the certificate can't write it in another way: DER is read
-/// strictly, and of the two forms of its CA's signature only one is taken (`CertificateError::SignatureForm`).
+/// Certificates are denied by fingerprint, not by issuer and serial number. The fingerprint is what
+/// `openssl x509 -fingerprint -sha256` and other tools print; it has one length and one spelling
+/// (issuer names and serial numbers with leading zeros have several); and it does not rely on a CA
+/// never reusing a serial number. The holder cannot re-encode the certificate to change its
+/// fingerprint: DER is parsed strictly, and only the low-S form of the CA's signature is accepted
+/// (`CertificateError::SignatureForm`).
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Hash)]
 pub struct Fingerprint([u8; 32]);
 
 impl Fingerprint {
-    /// Of a certificate in DER.
+    /// Computes the fingerprint of a DER certificate.
     pub fn of(certificate: &[u8]) -> Self {
         Self(Sha256::digest(certificate).into())
     }
 
-    /// From its bytes.
     pub const fn from_bytes(bytes: [u8; 32]) -> Self {
         Self(bytes)
     }
 
-    /// From as many bytes as it has.
+    /// Creates a fingerprint from a slice.
     ///
     /// # Errors
-    /// If there are not 32 of them.
+    /// Fails unless the slice has 32 bytes.
     pub fn from_slice(bytes: &[u8]) -> Result<Self, FieldError> {
         bytes.try_into().map(Self).map_err(|_| FieldError::new("certificate", "must have 32 bytes"))
     }
 
-    /// Its bytes.
     pub const fn as_bytes(&self) -> &[u8; 32] {
         &self.0
     }
@@ -48,28 +48,28 @@ impl Fingerprint {
 
 impl fmt::Display for Fingerprint {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        write!(f, "{PREFIX}{}", hex::encode(self.0))
+        write!(f, "{FINGERPRINT_PREFIX}{}", hex::encode(self.0))
     }
 }
 
-/// A certificate as a caller came with it.
+/// The certificate that a caller presented.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub struct ShownCertificate {
-    /// Which one.
+pub struct PresentedCertificate {
     pub fingerprint: Fingerprint,
-    /// Who signed that of a device: a CA of the cluster's own by its number, or 0 for what `tls.agent_ca` vouches for. `None` of
-    /// everybody else.
+    /// The issuer of a device certificate: the number of one of the cluster's own agent CAs, or 0
+    /// for the CA in `tls.agent_ca`. `None` for all other callers.
     pub agent_ca: Option<u32>,
 }
 
-impl From<Fingerprint> for ShownCertificate {
+impl From<Fingerprint> for PresentedCertificate {
     fn from(fingerprint: Fingerprint) -> Self {
         Self { fingerprint, agent_ca: None }
     }
 }
 
-/// What somebody who is denied is told. Who did that and why is not for them.
-pub fn denied_words(actor: &Actor) -> String {
+/// Returns the error message for a denied caller. It deliberately omits who denied the caller and
+/// why.
+pub fn denied_message(actor: &Actor) -> String {
     match actor {
         Actor::Oidc(_) => format!("{actor} was denied by an administrator"),
         Actor::Node(_) | Actor::Agent(_) | Actor::Operator(_) => {
@@ -78,22 +78,22 @@ pub fn denied_words(actor: &Actor) -> String {
     }
 }
 
-/// What a device is told whose CA was withdrawn.
-pub fn withdrawn_words(agent_ca: u32) -> String {
+/// Returns the error message for a device whose CA was withdrawn.
+pub fn ca_withdrawn_message(agent_ca: u32) -> String {
     format!(
-        "agent CA {agent_ca}, which signed the certificate, was withdrawn by an administrator: enrol the device anew with a token"
+        "agent CA {agent_ca}, which signed the certificate, was withdrawn by an administrator: enrol the device again with a token"
     )
 }
 
-/// A row of the deny-list: all certificates or tokens of somebody, or one certificate.
+/// The subject of a deny-list entry: an identity, a single certificate or an agent CA.
 #[derive(Debug, Clone, PartialEq, Eq, PartialOrd, Ord, Hash)]
 pub enum DenialSubject {
-    /// Whoever proves to be this, by whatever certificate or token.
+    /// Any caller that authenticates as this identity, with any certificate or token.
     Identity(Actor),
-    /// Whoever shows this certificate.
+    /// Any caller that presents this certificate.
     Certificate(Fingerprint),
-    /// Whoever shows a certificate that this CA of devices has signed: the CA is withdrawn. By number, as in
-    /// [`ShownCertificate::agent_ca`].
+    /// Any caller that presents a certificate signed by this agent CA: the CA is withdrawn.
+    /// Numbered as in [`PresentedCertificate::agent_ca`].
     AgentCa(u32),
 }
 
@@ -102,7 +102,7 @@ impl fmt::Display for DenialSubject {
         match self {
             Self::Identity(actor) => actor.fmt(f),
             Self::Certificate(fingerprint) => fingerprint.fmt(f),
-            Self::AgentCa(number) => write!(f, "{AGENT_CA}{number}"),
+            Self::AgentCa(number) => write!(f, "{AGENT_CA_PREFIX}{number}"),
         }
     }
 }
@@ -110,20 +110,21 @@ impl fmt::Display for DenialSubject {
 impl FromStr for DenialSubject {
     type Err = FieldError;
 
-    /// Exactly what it is printed as, but that a fingerprint may have colons between its bytes and capital letters, as
-    /// other tools print it.
+    /// Parses exactly the displayed form, except that a fingerprint may have colons between its
+    /// bytes and upper-case digits, as other tools print it.
     fn from_str(text: &str) -> Result<Self, FieldError> {
         let bad = || {
             let what = "must be node/<id>, agent/<device>, operator/<name>, oidc/<issuer>#<subject>, agent-ca/<number> or sha256:<64 hex digits>";
             FieldError::new("subject", what)
         };
-        if let Some(number) = text.strip_prefix(AGENT_CA) {
+        if let Some(number) = text.strip_prefix(AGENT_CA_PREFIX) {
             let read = number.parse().ok().filter(|read: &u32| read.to_string() == number);
             return read.map(Self::AgentCa).ok_or_else(bad);
         }
-        let Some(digits) = text.strip_prefix(PREFIX) else {
+        let Some(digits) = text.strip_prefix(FINGERPRINT_PREFIX) else {
             let actor: Actor = text.parse().map_err(|_| bad())?;
-            // One spelling each: an entry that nobody could ever match would be a false comfort.
+            // Accept only the canonical spelling: an entry that can never match would give a false
+            // sense of security.
             return if actor.to_string() == text { Ok(Self::Identity(actor)) } else { Err(bad()) };
         };
         let bytes = hex::decode(digits.replace(':', "")).map_err(|_| bad())?;
@@ -136,7 +137,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn a_subject_is_read_as_it_is_printed() {
+    fn subject_round_trips_through_display() {
         for text in [
             "node/3",
             "agent/01010101-0101-0101-0101-010101010101",
@@ -161,7 +162,7 @@ mod tests {
     }
 
     #[test]
-    fn what_could_never_match_anybody_is_no_subject() {
+    fn subject_that_can_never_match_is_rejected() {
         for bad in [
             "",
             "alice",

@@ -1,20 +1,22 @@
-//! The limits on disclosures: quotas, approvals by a second person, and mass recovery, which lifts the quotas for a while.
+//! Disclosure controls: quotas, approval by a second person, and mass recovery, which lifts the
+//! quotas temporarily.
 
 use std::collections::BTreeSet;
 use std::fmt;
 use std::str::FromStr;
 
-use super::{FieldError, GroupName, Reach, limits};
+use super::{DeviceScope, FieldError, GroupName, limits};
 
-/// Number of a request for approval, counted from 1 over the life of the cluster. Short, so that it can be said on the phone.
+/// The number of an approval request, counted from 1 over the lifetime of the cluster. It is short
+/// so that it can be read out on the phone.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Hash)]
 pub struct ApprovalId(u64);
 
 impl ApprovalId {
-    /// From its number.
+    /// Creates an id from its number.
     ///
     /// # Errors
-    /// If it is 0.
+    /// Fails if `number` is 0.
     pub fn new(number: u64) -> Result<Self, FieldError> {
         if number == 0 {
             return Err(FieldError::new("approval_id", "must be 1 or more"));
@@ -22,12 +24,11 @@ impl ApprovalId {
         Ok(Self(number))
     }
 
-    /// The one after the last, by its number; 0 if there was none.
+    /// Returns the id that follows `last`, which is 0 if no id has been assigned yet.
     pub const fn after(last: u64) -> Self {
         Self(last.saturating_add(1))
     }
 
-    /// The number.
     pub const fn get(self) -> u64 {
         self.0
     }
@@ -49,7 +50,7 @@ impl FromStr for ApprovalId {
     }
 }
 
-/// What a quota is counted over.
+/// The requesters and the time window that a quota applies to.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Hash)]
 pub enum QuotaScope {
     /// One requester in an hour.
@@ -61,7 +62,7 @@ pub enum QuotaScope {
 }
 
 impl QuotaScope {
-    /// Its name in answers.
+    /// Returns the name used in responses.
     pub const fn as_str(self) -> &'static str {
         match self {
             Self::RequesterHour => "requester-hour",
@@ -81,7 +82,7 @@ impl fmt::Display for QuotaScope {
     }
 }
 
-/// How many disclosures there may be, and which take a second person.
+/// The disclosure quotas and the groups under dual control.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct DisclosurePolicy {
     requester_hour: u32,
@@ -91,49 +92,48 @@ pub struct DisclosurePolicy {
     dual_control: BTreeSet<GroupName>,
 }
 
-/// Parts of a [`DisclosurePolicy`].
+/// The unvalidated fields of a [`DisclosurePolicy`].
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct PolicyParts {
-    /// Disclosures of one requester in an hour.
+    /// Maximum disclosures per requester per hour.
     pub requester_hour: u32,
-    /// Disclosures of one requester in a day.
+    /// Maximum disclosures per requester per day.
     pub requester_day: u32,
-    /// Disclosures of all requesters in an hour.
+    /// Maximum disclosures per hour across all requesters.
     pub cluster_hour: u32,
-    /// How long an approval may be used, in milliseconds.
+    /// Validity period of an approval, in milliseconds.
     pub approval_ms: u64,
-    /// Groups of devices whose keys take a second person.
+    /// Device groups whose keys require approval by a second person.
     pub dual_control: BTreeSet<GroupName>,
 }
 
 impl DisclosurePolicy {
-    /// A policy.
+    /// Validates `parts` and creates a policy.
     ///
     /// # Errors
-    /// If a part is out of its limits; it is named.
+    /// Returns an error that names the field that is out of range.
     pub fn new(parts: PolicyParts) -> Result<Self, FieldError> {
         let PolicyParts { requester_hour, requester_day, cluster_hour, approval_ms, dual_control } =
             parts;
-        for (field, number, most) in [
-            ("requester_per_hour", requester_hour, limits::REQUESTER_HOUR),
-            ("requester_per_day", requester_day, limits::REQUESTER_DAY),
-            ("cluster_per_hour", cluster_hour, limits::CLUSTER_HOUR),
+        for (field, number, max) in [
+            ("requester_per_hour", requester_hour, limits::MAX_REQUESTER_PER_HOUR),
+            ("requester_per_day", requester_day, limits::MAX_REQUESTER_PER_DAY),
+            ("cluster_per_hour", cluster_hour, limits::MAX_CLUSTER_PER_HOUR),
         ] {
-            if !(1..=most).contains(&number) {
-                return Err(FieldError::new(field, format!("must be 1 to {most}")));
+            if !(1..=max).contains(&number) {
+                return Err(FieldError::new(field, format!("must be 1 to {max}")));
             }
         }
-        if !limits::APPROVAL_MS.contains(&approval_ms) {
+        if !limits::APPROVAL_TTL_MS.contains(&approval_ms) {
             return Err(FieldError::new("approval_ms", "must be from a minute to 24 hours"));
         }
-        if dual_control.len() > limits::DUAL_CONTROL_GROUPS {
-            let what = format!("are more than {}", limits::DUAL_CONTROL_GROUPS);
+        if dual_control.len() > limits::MAX_DUAL_CONTROL_GROUPS {
+            let what = format!("are more than {}", limits::MAX_DUAL_CONTROL_GROUPS);
             return Err(FieldError::new("dual_control_groups", what));
         }
         Ok(Self { requester_hour, requester_day, cluster_hour, approval_ms, dual_control })
     }
 
-    /// Its parts.
     pub fn parts(&self) -> PolicyParts {
         PolicyParts {
             requester_hour: self.requester_hour,
@@ -144,7 +144,7 @@ impl DisclosurePolicy {
         }
     }
 
-    /// How many disclosures a quota allows.
+    /// Returns the number of disclosures that the quota allows.
     pub const fn quota(&self, scope: QuotaScope) -> u32 {
         match scope {
             QuotaScope::RequesterHour => self.requester_hour,
@@ -153,13 +153,13 @@ impl DisclosurePolicy {
         }
     }
 
-    /// How long an approval may be used, in milliseconds.
+    /// Returns the validity period of an approval, in milliseconds.
     pub const fn approval_ms(&self) -> u64 {
         self.approval_ms
     }
 
-    /// Whether a key of a device of this group takes a second person.
-    pub fn marks(&self, group: &GroupName) -> bool {
+    /// Returns true if keys of devices in `group` require approval by a second person.
+    pub fn requires_dual_control(&self, group: &GroupName) -> bool {
         self.dual_control.contains(group)
     }
 
@@ -185,15 +185,15 @@ impl DisclosurePolicy {
         loosened
     }
 
-    /// Returns the policy without the dual-control groups outside `reach`.
+    /// Returns the policy without the dual-control groups outside `scope`.
     #[must_use]
-    pub fn within(mut self, reach: &Reach) -> Self {
-        self.dual_control.retain(|group| reach.includes(group));
+    pub fn within(mut self, scope: &DeviceScope) -> Self {
+        self.dual_control.retain(|group| scope.includes(group));
         self
     }
 
-    /// Whether it marks any device at all.
-    pub fn marks_any(&self) -> bool {
+    /// Returns true if any group is under dual control.
+    pub fn has_dual_control(&self) -> bool {
         !self.dual_control.is_empty()
     }
 }
@@ -201,7 +201,7 @@ impl DisclosurePolicy {
 impl Default for DisclosurePolicy {
     fn default() -> Self {
         Self {
-            requester_hour: limits::QUOTA_DISCLOSURES,
+            requester_hour: limits::DEFAULT_REQUESTER_PER_HOUR,
             requester_day: 1000,
             cluster_hour: 2000,
             approval_ms: 3_600_000,
@@ -211,7 +211,8 @@ impl Default for DisclosurePolicy {
 }
 
 impl fmt::Display for DisclosurePolicy {
-    /// As audit records say it. It fits a free text with as many groups as there may be.
+    /// Formats the policy for audit records. The result fits in a free text even with the maximum
+    /// number of groups.
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         write!(
             f,
@@ -248,16 +249,19 @@ mod tests {
     }
 
     #[test]
-    fn a_policy_within_its_limits_is_taken_and_one_beyond_names_the_part() {
+    fn policy_field_out_of_range_is_rejected_by_name() {
         assert!(with(|_| {}).is_ok());
         let faults: [(Change, &str); 7] = [
             (|p| p.requester_hour = 0, "requester_per_hour"),
-            (|p| p.requester_hour = limits::REQUESTER_HOUR + 1, "requester_per_hour"),
-            (|p| p.requester_day = limits::REQUESTER_DAY + 1, "requester_per_day"),
-            (|p| p.cluster_hour = limits::CLUSTER_HOUR + 1, "cluster_per_hour"),
+            (|p| p.requester_hour = limits::MAX_REQUESTER_PER_HOUR + 1, "requester_per_hour"),
+            (|p| p.requester_day = limits::MAX_REQUESTER_PER_DAY + 1, "requester_per_day"),
+            (|p| p.cluster_hour = limits::MAX_CLUSTER_PER_HOUR + 1, "cluster_per_hour"),
             (|p| p.approval_ms = 59_999, "approval_ms"),
             (|p| p.approval_ms = 24 * 3_600_000 + 1, "approval_ms"),
-            (|p| p.dual_control = groups(limits::DUAL_CONTROL_GROUPS + 1), "dual_control_groups"),
+            (
+                |p| p.dual_control = groups(limits::MAX_DUAL_CONTROL_GROUPS + 1),
+                "dual_control_groups",
+            ),
         ];
         for (change, field) in faults {
             assert_eq!(with(change).unwrap_err().field, field);
@@ -267,16 +271,16 @@ mod tests {
     #[test]
     fn the_longest_policy_fits_an_audit_record() {
         let policy = with(|p| {
-            p.requester_hour = limits::REQUESTER_HOUR;
-            p.requester_day = limits::REQUESTER_DAY;
-            p.cluster_hour = limits::CLUSTER_HOUR;
-            p.dual_control = groups(limits::DUAL_CONTROL_GROUPS);
+            p.requester_hour = limits::MAX_REQUESTER_PER_HOUR;
+            p.requester_day = limits::MAX_REQUESTER_PER_DAY;
+            p.cluster_hour = limits::MAX_CLUSTER_PER_HOUR;
+            p.dual_control = groups(limits::MAX_DUAL_CONTROL_GROUPS);
         });
         assert!(Text::free("detail", policy.unwrap().to_string()).is_ok());
     }
 
     #[test]
-    fn the_number_of_an_approval_begins_at_one() {
+    fn approval_ids_start_at_one() {
         assert_eq!("17".parse::<ApprovalId>().unwrap().to_string(), "17");
         for bad in ["0", "", "-1", "x"] {
             assert_eq!(bad.parse::<ApprovalId>().unwrap_err().field, "approval_id", "{bad}");

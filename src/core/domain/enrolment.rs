@@ -1,40 +1,39 @@
-//! Whom an enrolment token is for, and what is certified.
+//! Enrolment token bindings and the public key of a certificate.
 
 use std::fmt;
 
 use super::{DeviceId, FieldError, GroupName, limits};
 
-/// The public key that a certificate is for, as it stands there: a point of the curve P-256, uncompressed (a byte 4, x, y).
+/// A certificate's public key: an uncompressed P-256 point (the byte 4, then x and y).
 pub type CertificateKey = [u8; 65];
 
-/// Whom an enrolment token is for.
+/// The devices that may use an enrolment token.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub enum TokenBinding {
-    /// One device, once.
+    /// One specific device, once.
     Device(DeviceId),
-    /// Any devices, so many of them.
+    /// Up to `count` arbitrary devices.
     Group {
-        /// What their records carry.
+        /// The group that is stored in the records of the enrolled devices.
         name: GroupName,
-        /// How many.
         count: u32,
     },
 }
 
 impl TokenBinding {
-    /// A group of so many devices.
+    /// Creates a binding for up to `count` devices of a group.
     ///
     /// # Errors
-    /// If there are none or too many.
+    /// Fails if `count` is 0 or exceeds the limit.
     pub fn group(name: GroupName, count: u32) -> Result<Self, FieldError> {
-        if (1..=limits::TOKEN_COUNT).contains(&count) {
+        if (1..=limits::MAX_DEVICES_PER_TOKEN).contains(&count) {
             Ok(Self::Group { name, count })
         } else {
-            Err(FieldError::new("count", format!("must be 1 to {}", limits::TOKEN_COUNT)))
+            Err(FieldError::new("count", format!("must be 1 to {}", limits::MAX_DEVICES_PER_TOKEN)))
         }
     }
 
-    /// How many devices may enrol.
+    /// Returns the number of devices that may enrol.
     pub const fn count(&self) -> u32 {
         match self {
             Self::Device(_) => 1,
@@ -43,7 +42,7 @@ impl TokenBinding {
     }
 }
 
-/// Audit records have this text, so that it must never change.
+/// This text appears in audit records and must never change.
 impl fmt::Display for TokenBinding {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         match self {
@@ -58,7 +57,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn a_token_lets_in_a_number_of_devices_within_limits() {
+    fn token_device_count_must_be_within_limits() {
         let name: GroupName = "berlin".parse().unwrap();
         assert_eq!(TokenBinding::group(name.clone(), 100_000).unwrap().count(), 100_000);
         for bad in [0, 100_001, u32::MAX] {

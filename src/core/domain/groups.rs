@@ -1,4 +1,4 @@
-//! Groups of devices, and which devices a grant reaches.
+//! Device groups and the scope of a grant.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::fmt;
@@ -13,7 +13,6 @@ use super::{FieldError, Right, Role, limits};
 pub struct GroupName(String);
 
 impl GroupName {
-    /// As it is written.
     pub fn as_str(&self) -> &str {
         &self.0
     }
@@ -30,7 +29,7 @@ impl FromStr for GroupName {
 
     fn from_str(text: &str) -> Result<Self, FieldError> {
         let fits = |b: u8| b.is_ascii_alphanumeric() || b".-_".contains(&b);
-        if (1..=limits::GROUP_BYTES).contains(&text.len()) && text.bytes().all(fits) {
+        if (1..=limits::MAX_GROUP_NAME_BYTES).contains(&text.len()) && text.bytes().all(fits) {
             Ok(Self(text.to_owned()))
         } else {
             Err(FieldError::new("group", "must be 1 to 64 letters, digits and any of . - _"))
@@ -44,44 +43,45 @@ impl<'de> Deserialize<'de> for GroupName {
     }
 }
 
-/// Which devices a grant reaches: all, or those that are in at least one of some groups.
+/// The scope of a grant: all devices, or the devices in at least one of the listed groups.
 #[derive(Debug, Clone, PartialEq, Eq, Default)]
-pub struct Reach(Option<BTreeSet<GroupName>>);
+pub struct DeviceScope(Option<BTreeSet<GroupName>>);
 
-impl Reach {
+impl DeviceScope {
     /// All devices.
     pub const ALL: Self = Self(None);
 
-    /// From a list, as requests and the log carry it: an empty one stands for all devices.
+    /// Creates a scope from a list of groups, as requests and the Raft log carry it. An empty list
+    /// means all devices.
     ///
     /// # Errors
-    /// If there are too many groups.
+    /// Fails if there are too many groups.
     pub fn of(groups: impl IntoIterator<Item = GroupName>) -> Result<Self, FieldError> {
         let groups: BTreeSet<_> = groups.into_iter().collect();
-        let most = limits::GRANT_GROUPS;
-        if groups.len() > most {
-            let what = format!("are {}, at most {most} are allowed", groups.len());
+        let max = limits::MAX_GRANT_GROUPS;
+        if groups.len() > max {
+            let what = format!("are {}, at most {max} are allowed", groups.len());
             return Err(FieldError::new("groups", what));
         }
         Ok(Self((!groups.is_empty()).then_some(groups)))
     }
 
-    /// The groups that it is limited to, ascending; none if it reaches all devices.
+    /// Returns the groups of the scope in ascending order; empty if the scope is all devices.
     pub fn groups(&self) -> impl Iterator<Item = &GroupName> {
         self.0.iter().flatten()
     }
 
-    /// Whether there are devices that it may not reach.
+    /// Returns true if the scope is limited to specific groups.
     pub const fn is_limited(&self) -> bool {
         self.0.is_some()
     }
 
-    /// Whether it reaches a device that is in these groups.
+    /// Returns true if the scope includes a device that is in `groups`.
     pub fn covers(&self, groups: &BTreeSet<GroupName>) -> bool {
         self.0.as_ref().is_none_or(|own| !own.is_disjoint(groups))
     }
 
-    /// Whether it reaches all devices of a group.
+    /// Returns true if the scope includes all devices of `group`.
     pub fn includes(&self, group: &GroupName) -> bool {
         self.0.as_ref().is_none_or(|own| own.contains(group))
     }
@@ -91,27 +91,30 @@ impl Reach {
         !self.is_limited() || other.is_limited() && other.groups().all(|group| self.includes(group))
     }
 
-    /// What both reach together.
-    pub fn and(self, other: &Self) -> Self {
+    /// Returns the union of both scopes.
+    pub fn union(self, other: &Self) -> Self {
         let (Some(mut own), Some(others)) = (self.0, &other.0) else { return Self::ALL };
         own.extend(others.iter().cloned());
         Self(Some(own))
     }
 
-    /// Whether a grant of this role may reach so far: some roles are about the cluster, and no devices.
+    /// Checks that a grant of `role` may have this scope. Some roles apply to the cluster, not to
+    /// devices.
     ///
     /// # Errors
-    /// If it is limited and the role can't be.
+    /// Fails if the scope is limited and the role cannot be.
     pub fn check(&self, role: Role) -> Result<(), FieldError> {
         if self.is_limited() && !role.may_be_limited() {
-            let what = format!("the role {role} is not about devices, so that it has no groups");
+            let what = format!(
+                "the role {role} does not apply to devices and cannot be limited to groups"
+            );
             return Err(FieldError::new("groups", what));
         }
         Ok(())
     }
 }
 
-impl fmt::Display for Reach {
+impl fmt::Display for DeviceScope {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         if !self.is_limited() {
             return f.write_str("all devices");
@@ -121,32 +124,32 @@ impl fmt::Display for Reach {
     }
 }
 
-/// What an operator is granted: roles, and which devices each of them reaches.
+/// A user's roles, each with its scope.
 #[derive(Debug, Clone, PartialEq, Eq, Default)]
-pub struct Grants(BTreeMap<Role, Reach>);
+pub struct Grants(BTreeMap<Role, DeviceScope>);
 
 impl Grants {
-    /// The roles.
     pub fn roles(&self) -> BTreeSet<Role> {
         self.0.keys().copied().collect()
     }
 
-    /// Which devices a role reaches; `None` without the role.
-    pub fn reach_of(&self, role: Role) -> Option<&Reach> {
+    /// Returns the scope of `role`, or `None` if the role is not granted.
+    pub fn scope_of(&self, role: Role) -> Option<&DeviceScope> {
         self.0.get(&role)
     }
 
-    /// For which devices there is a right, by whichever role; `None` if no role has it.
-    pub fn reach(&self, right: Right) -> Option<Reach> {
-        let reaches = right.roles().iter().filter_map(|role| self.reach_of(*role));
-        reaches.fold(None, |all, reach| {
-            Some(all.map_or_else(|| reach.clone(), |all: Reach| all.and(reach)))
+    /// Returns the union of the scopes of all granted roles that hold `right`, or `None` if there
+    /// is no such role.
+    pub fn scope(&self, right: Right) -> Option<DeviceScope> {
+        let scopes = right.roles().iter().filter_map(|role| self.scope_of(*role));
+        scopes.fold(None, |all, scope| {
+            Some(all.map_or_else(|| scope.clone(), |all: DeviceScope| all.union(scope)))
         })
     }
 }
 
-impl FromIterator<(Role, Reach)> for Grants {
-    fn from_iter<I: IntoIterator<Item = (Role, Reach)>>(grants: I) -> Self {
+impl FromIterator<(Role, DeviceScope)> for Grants {
+    fn from_iter<I: IntoIterator<Item = (Role, DeviceScope)>>(grants: I) -> Self {
         Self(grants.into_iter().collect())
     }
 }
@@ -159,8 +162,8 @@ mod tests {
         text.parse().unwrap()
     }
 
-    fn reach(groups: &[&str]) -> Reach {
-        Reach::of(groups.iter().map(|group| name(group))).unwrap()
+    fn scope(groups: &[&str]) -> DeviceScope {
+        DeviceScope::of(groups.iter().map(|group| name(group))).unwrap()
     }
 
     fn set(groups: &[&str]) -> BTreeSet<GroupName> {
@@ -177,10 +180,10 @@ mod tests {
     }
 
     #[test]
-    fn a_grant_without_groups_reaches_every_device_and_one_with_groups_their_devices() {
-        let berlin = reach(&["berlin"]);
-        assert!(Reach::ALL.covers(&set(&[])) && Reach::ALL.covers(&set(&["berlin"])));
-        assert_eq!(Reach::of([]).unwrap(), Reach::ALL);
+    fn scope_covers_all_devices_or_only_those_of_its_groups() {
+        let berlin = scope(&["berlin"]);
+        assert!(DeviceScope::ALL.covers(&set(&[])) && DeviceScope::ALL.covers(&set(&["berlin"])));
+        assert_eq!(DeviceScope::of([]).unwrap(), DeviceScope::ALL);
         assert!(berlin.covers(&set(&["berlin", "vip"])));
         for others in [set(&[]), set(&["munich"]), set(&["Berlin"])] {
             assert!(!berlin.covers(&others), "{others:?}");
@@ -191,41 +194,41 @@ mod tests {
     #[test]
     fn a_grant_has_at_most_10_groups() {
         let groups = |n: usize| (0..n).map(|n| name(&format!("site-{n}"))).collect::<Vec<_>>();
-        assert_eq!(Reach::of(groups(10)).unwrap().groups().count(), 10);
-        assert_eq!(Reach::of(groups(11)).unwrap_err().field, "groups");
+        assert_eq!(DeviceScope::of(groups(10)).unwrap().groups().count(), 10);
+        assert_eq!(DeviceScope::of(groups(11)).unwrap_err().field, "groups");
     }
 
     #[test]
-    fn two_grants_reach_what_either_does() {
-        let both = reach(&["berlin"]).and(&reach(&["munich"]));
+    fn union_of_scopes_covers_the_devices_of_either() {
+        let both = scope(&["berlin"]).union(&scope(&["munich"]));
         assert!(both.covers(&set(&["berlin"])) && both.covers(&set(&["munich"])));
         assert!(!both.covers(&set(&["paris"])));
-        assert_eq!(reach(&["berlin"]).and(&Reach::ALL), Reach::ALL);
-        assert_eq!(Reach::ALL.and(&reach(&["berlin"])), Reach::ALL);
+        assert_eq!(scope(&["berlin"]).union(&DeviceScope::ALL), DeviceScope::ALL);
+        assert_eq!(DeviceScope::ALL.union(&scope(&["berlin"])), DeviceScope::ALL);
     }
 
     #[test]
-    fn a_right_reaches_as_far_as_the_roles_that_have_it() {
+    fn scope_of_a_right_is_the_union_over_its_roles() {
         let grants: Grants = [
-            (Role::HelpDesk, reach(&["berlin"])),
-            (Role::AdvancedHelpDesk, reach(&["munich"])),
-            (Role::Administrator, Reach::ALL),
+            (Role::HelpDesk, scope(&["berlin"])),
+            (Role::AdvancedHelpDesk, scope(&["munich"])),
+            (Role::Administrator, DeviceScope::ALL),
         ]
         .into_iter()
         .collect();
-        assert_eq!(grants.reach(Right::DiscloseKeys), Some(reach(&["berlin", "munich"])));
-        assert_eq!(grants.reach(Right::ReadDevices), Some(Reach::ALL));
-        assert_eq!(grants.reach(Right::ReadAudit), None);
+        assert_eq!(grants.scope(Right::DiscloseKeys), Some(scope(&["berlin", "munich"])));
+        assert_eq!(grants.scope(Right::ReadDevices), Some(DeviceScope::ALL));
+        assert_eq!(grants.scope(Right::ReadAudit), None);
     }
 
     #[test]
-    fn roles_that_are_not_about_devices_have_no_groups() {
-        let limited = Role::ALL.into_iter().filter(|role| reach(&["berlin"]).check(*role).is_ok());
+    fn cluster_wide_roles_cannot_be_limited_to_groups() {
+        let limited = Role::ALL.into_iter().filter(|role| scope(&["berlin"]).check(*role).is_ok());
         use Role::{AdvancedHelpDesk, DataMigration, HelpDesk, ReportReader};
         let roles = [HelpDesk, AdvancedHelpDesk, ReportReader, DataMigration];
         assert_eq!(limited.collect::<Vec<_>>(), roles);
         for role in Role::ALL {
-            assert_eq!(Reach::ALL.check(role), Ok(()));
+            assert_eq!(DeviceScope::ALL.check(role), Ok(()));
         }
     }
 }

@@ -20,20 +20,22 @@ impl Text {
     ///
     /// # Errors
     /// If it has another character or an empty label, a label is longer than
-    /// [`limits::HOST_LABEL_BYTES`], or the name is longer than [`limits::HOST_NAME_BYTES`].
+    /// [`limits::MAX_HOST_LABEL_BYTES`], or the name is longer than [`limits::MAX_HOST_NAME_BYTES`].
     pub fn host_name(field: &'static str, text: impl Into<String>) -> Result<Self, FieldError> {
         let text = text.into();
         let is_label = |label: &str| {
-            (1..=limits::HOST_LABEL_BYTES).contains(&label.len()) && label.chars().all(is_allowed)
+            (1..=limits::MAX_HOST_LABEL_BYTES).contains(&label.len())
+                && label.chars().all(is_allowed)
         };
-        if text.is_empty() || text.len() <= limits::HOST_NAME_BYTES && text.split('.').all(is_label)
+        if text.is_empty()
+            || text.len() <= limits::MAX_HOST_NAME_BYTES && text.split('.').all(is_label)
         {
             return Self::name(field, text);
         }
         let what = format!(
             "must be a host name: letters, digits, - and _, in labels of 1 to {} bytes joined by dots, at most {} bytes in all",
-            limits::HOST_LABEL_BYTES,
-            limits::HOST_NAME_BYTES
+            limits::MAX_HOST_LABEL_BYTES,
+            limits::MAX_HOST_NAME_BYTES
         );
         Err(FieldError::new(field, what))
     }
@@ -47,9 +49,9 @@ impl Text {
         };
         let labels = text.split('.').filter(|label| !label.is_empty()).map(|label| {
             let label = label.chars().map(|c| if is_allowed(c) { c } else { '-' });
-            cut(label.collect(), limits::HOST_LABEL_BYTES)
+            cut(label.collect(), limits::MAX_HOST_LABEL_BYTES)
         });
-        let name = cut(labels.collect::<Vec<_>>().join("."), limits::HOST_NAME_BYTES);
+        let name = cut(labels.collect::<Vec<_>>().join("."), limits::MAX_HOST_NAME_BYTES);
         Self::host_name("host_name", name.trim_end_matches('.')).unwrap_or_default()
     }
 }
@@ -70,7 +72,7 @@ mod tests {
     }
 
     #[test]
-    fn other_text_is_rejected_and_has_a_nearest_host_name() {
+    fn invalid_host_name_is_rejected_and_can_be_sanitised() {
         for (text, nearest) in [
             ("Call 555 now", "Call-555-now"),
             ("https://evil.example/x", "https---evil.example-x"),
@@ -88,7 +90,7 @@ mod tests {
 
     proptest! {
         #[test]
-        fn no_machine_loses_its_whole_name(text in "[^.](.{0,40}\\.){0,9}") {
+        fn sanitised_host_name_is_never_empty(text in "[^.](.{0,40}\\.){0,9}") {
             prop_assert!(!Text::host_name_lossy(&text).is_empty());
         }
     }

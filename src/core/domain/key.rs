@@ -1,26 +1,26 @@
-//! Volumes, key protectors and sealed keys.
+//! Volumes, key protectors and encrypted keys.
 
 use bytes::Bytes;
 use sha2::{Digest as _, Sha256};
 
 use super::{Epoch, FieldError};
 
-/// What kind of secret a key protector carries.
+/// The kind of secret that a key protector holds.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Hash)]
 pub enum ProtectorKind {
     /// A BitLocker numerical recovery password: eight groups of six digits.
     BitLockerRecoveryPassword,
     /// A LUKS2 recovery key in the format of systemd-cryptenroll: 64 modhex characters.
     Luks2RecoveryKey,
-    /// A recovery key of snapd (Ubuntu's encryption with a TPM): eight groups of five digits. Its LUKS2 key slot is opened by the 16 bytes that
-    /// they stand for.
+    /// A snapd recovery key (Ubuntu's TPM-backed encryption): eight groups of five digits. The 16
+    /// bytes that the digits encode unlock the LUKS2 key slot.
     SnapdRecoveryKey,
 }
 
-/// What a volume is used for, in MBAM's terms.
+/// The purpose of a volume, in MBAM's terms.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Hash)]
 pub enum VolumeKind {
-    /// The volume that the operating system starts from.
+    /// The volume that the operating system boots from.
     OperatingSystem,
     /// A fixed data drive.
     FixedData,
@@ -28,12 +28,12 @@ pub enum VolumeKind {
     RemovableData,
 }
 
-/// Where a key version is in its life. Key versions are never deleted.
+/// The lifecycle state of a key version. Key versions are never deleted.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Hash)]
 pub enum KeyState {
     /// The newest key of its volume, never disclosed.
     Active,
-    /// Disclosed after a newer one had taken its place: nothing is left to rotate.
+    /// Disclosed after a newer key had replaced it, so no rotation is needed.
     Disclosed,
     /// The newest key of its volume, disclosed: the agent has to rotate it.
     RotationDue,
@@ -41,7 +41,7 @@ pub enum KeyState {
     Superseded,
 }
 
-/// Something sealed by HPKE to an escrow key (RFC 9180). Servers store it as it came.
+/// Data encrypted to an escrow key with HPKE (RFC 9180). Servers store it as received.
 #[derive(Clone, PartialEq, Eq)]
 pub struct Sealed {
     /// Epoch of the escrow key.
@@ -53,16 +53,16 @@ pub struct Sealed {
 }
 
 impl Sealed {
-    /// A sealed blob of at most `most` bytes of ciphertext.
+    /// Creates an encrypted blob with at most `max_bytes` bytes of ciphertext.
     ///
     /// # Errors
-    /// If a length is wrong; `field` is named.
+    /// Returns an error that names `field` if a length is invalid or the epoch is 0.
     pub fn new(
         field: &'static str,
         epoch: Epoch,
         encapsulated_key: &[u8],
         ciphertext: Bytes,
-        most: usize,
+        max_bytes: usize,
     ) -> Result<Self, FieldError> {
         let encapsulated_key = encapsulated_key.try_into().map_err(|_| {
             FieldError::new(format!("{field}.encapsulated_key"), "must have 32 bytes")
@@ -70,8 +70,8 @@ impl Sealed {
         if epoch.get() == 0 {
             return Err(FieldError::new(format!("{field}.epoch"), "must be 1 or more"));
         }
-        if ciphertext.len() <= 16 || ciphertext.len() > most {
-            let what = format!("has {} bytes, 17 to {most} are allowed", ciphertext.len());
+        if ciphertext.len() <= 16 || ciphertext.len() > max_bytes {
+            let what = format!("has {} bytes, 17 to {max_bytes} are allowed", ciphertext.len());
             return Err(FieldError::new(format!("{field}.ciphertext"), what));
         }
         Ok(Self { epoch, encapsulated_key, ciphertext })
@@ -84,10 +84,12 @@ impl std::fmt::Debug for Sealed {
     }
 }
 
-/// Digest of sealed bytes as received; stands in the receipt and survives resealing. SHA-256 over the ASCII text
-/// `holdfast sealed v1` and a zero byte, then the key, then the package or a zero byte. A sealed blob is hashed as a one
-/// byte, the epoch (4 bytes, big-endian), the encapsulated key, the ciphertext's length (4 bytes, big-endian), and the
-/// ciphertext.
+/// Returns the digest of the encrypted bytes as received. The digest appears in the receipt and is
+/// preserved across re-encryption.
+///
+/// It is SHA-256 over the ASCII text `holdfast sealed v1` and a zero byte, then the key, then the
+/// package or a zero byte. Each blob is hashed as the byte 1, the epoch (4 bytes, big-endian), the
+/// encapsulated key, the ciphertext's length (4 bytes, big-endian) and the ciphertext.
 pub fn sealed_digest(key: &Sealed, package: Option<&Sealed>) -> [u8; 32] {
     let mut hash = Sha256::new();
     hash.update(b"holdfast sealed v1\0");
@@ -108,13 +110,13 @@ pub fn sealed_digest(key: &Sealed, package: Option<&Sealed>) -> [u8; 32] {
 #[cfg(test)]
 mod tests {
     use super::*;
-    use crate::domain::limits::SEALED_KEY_BYTES;
+    use crate::domain::limits::MAX_SEALED_KEY_BYTES;
 
     #[test]
-    fn a_sealed_key_of_1024_bytes_is_taken_and_one_more_is_refused() {
+    fn encrypted_key_is_limited_to_1024_bytes() {
         let make = |length| {
             let ciphertext = Bytes::from(vec![0; length]);
-            Sealed::new("sealed_key", Epoch::new(1), &[0; 32], ciphertext, SEALED_KEY_BYTES)
+            Sealed::new("sealed_key", Epoch::new(1), &[0; 32], ciphertext, MAX_SEALED_KEY_BYTES)
         };
         assert!(make(1024).is_ok());
         assert_eq!(make(1025).unwrap_err().field, "sealed_key.ciphertext");

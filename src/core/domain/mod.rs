@@ -1,7 +1,7 @@
-//! The vocabulary of Holdfast, in the terms of BitLocker, LUKS and MBAM.
+//! Holdfast's domain types, in the terms of BitLocker, LUKS and MBAM.
 //!
-//! Pure values with validation at construction: a value of one of these types is well-formed. No I/O, no clock, no
-//! async, no wire or storage encoding.
+//! These are pure values that are validated on construction, so every value is well-formed. The
+//! module has no I/O, clock, async code, or wire or storage encoding.
 
 mod access;
 mod actor;
@@ -31,13 +31,15 @@ pub use audit::{
     address_bytes, verify_chain, verify_hashed_chain,
 };
 pub use compliance::{
-    CipherStrength, EncryptionState, ProvenKey, UnlockMethod, VolumeCompliance, is_called,
+    CipherStrength, EncryptionState, UnlockMethod, VerifiedKey, VolumeCompliance, host_name_matches,
 };
-pub use denial::{DenialSubject, Fingerprint, ShownCertificate, denied_words, withdrawn_words};
+pub use denial::{
+    DenialSubject, Fingerprint, PresentedCertificate, ca_withdrawn_message, denied_message,
+};
 pub use disclosure::{ApprovalId, DisclosurePolicy, PolicyParts, QuotaScope};
 pub use enrolment::{CertificateKey, TokenBinding};
 pub use error::FieldError;
-pub use groups::{Grants, GroupName, Reach};
+pub use groups::{DeviceScope, Grants, GroupName};
 pub use ids::{
     ClusterId, DAY_MS, DeviceId, Epoch, Incarnation, KeyIdPrefix, KeyVersion, NodeId, ProtectorId,
     RequestId, Timestamp, TokenId, VolumeId,
@@ -45,8 +47,11 @@ pub use ids::{
 pub use key::{KeyState, ProtectorKind, Sealed, VolumeKind, sealed_digest};
 pub use oidc::{Issuer, OidcSubject};
 pub use people::{OperatorName, Role, Text, User};
-pub use policy::{CompliancePolicy, Demand, DevicePolicy, PolicyText, Rules, TpmUse};
+pub use policy::{CompliancePolicy, DevicePolicy, PolicyText, Requirement, Rules, TpmRequirement};
 pub use reason::{NOT_KNOWN_YET, REASONS, Reason, ReasonCode};
 pub use recovery_key::{FormatError, GroupFault, RecoveryKey};
 pub use shares::{ShareSet, ShareSetId};
-pub use verdict::{Codes, ComplianceStatus, DeviceFacts, DriveFacts, Exemption, Unlocks, Verdict};
+pub use verdict::{
+    ComplianceStatus, DevicePosture, Exemption, UnlockMethodSet, Verdict, ViolationCodes,
+    VolumePosture,
+};

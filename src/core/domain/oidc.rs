@@ -1,25 +1,25 @@
-//! People whom an OIDC provider vouches for.
+//! Identities of users authenticated by an OIDC provider.
 
 use std::fmt;
 use std::str::FromStr;
 
 use super::{FieldError, limits};
 
-/// What an issuer begins with: nothing that is fetched in the clear is believed.
+/// Required scheme of an issuer URL: nothing fetched over plain HTTP is trusted.
 const SCHEME: &str = "https://";
 
-/// Visible ASCII without blanks: one spelling, one line, nothing that a log or a terminal would take for something else.
-fn visible(text: &str) -> bool {
+/// Returns true if `text` is visible ASCII without spaces. Such text has one spelling, fits on one
+/// line, and cannot be misinterpreted by a log or a terminal.
+fn is_visible_ascii(text: &str) -> bool {
     text.bytes().all(|byte| byte.is_ascii_graphic())
 }
 
-/// The URL of a provider, exactly as its tokens name it: `https://`, at most 256 bytes of visible ASCII, no query and no
-/// fragment.
+/// A provider's URL, exactly as it appears in its tokens: `https://`, at most 256 bytes of visible
+/// ASCII, no query and no fragment.
 #[derive(Debug, Clone, PartialEq, Eq, PartialOrd, Ord, Hash)]
 pub struct Issuer(String);
 
 impl Issuer {
-    /// The URL.
     pub fn as_str(&self) -> &str {
         &self.0
     }
@@ -30,8 +30,9 @@ impl FromStr for Issuer {
 
     fn from_str(text: &str) -> Result<Self, FieldError> {
         let host = text.strip_prefix(SCHEME).and_then(|rest| rest.split('/').next());
-        let fits = host.is_some_and(|host| !host.is_empty()) && text.len() <= limits::NAME_BYTES;
-        if fits && visible(text) && !text.contains(['?', '#']) {
+        let fits =
+            host.is_some_and(|host| !host.is_empty()) && text.len() <= limits::MAX_NAME_BYTES;
+        if fits && is_visible_ascii(text) && !text.contains(['?', '#']) {
             Ok(Self(text.to_owned()))
         } else {
             let what = "must be an https:// URL without query and fragment, at most 256 bytes";
@@ -46,8 +47,8 @@ impl fmt::Display for Issuer {
     }
 }
 
-/// A person as a provider names them: the issuer and the subject of a token, which together never mean anybody else. Printed
-/// as `<issuer>#<subject>`; an issuer has no `#`.
+/// A user's identity at an OIDC provider: a token's issuer and subject, which together are unique
+/// and never reassigned. Displayed as `<issuer>#<subject>`; an issuer contains no `#`.
 #[derive(Debug, Clone, PartialEq, Eq, PartialOrd, Ord, Hash)]
 pub struct OidcSubject {
     issuer: Issuer,
@@ -55,25 +56,26 @@ pub struct OidcSubject {
 }
 
 impl OidcSubject {
-    /// From a token's `iss` and `sub`.
+    /// Creates an identity from a token's `iss` and `sub` claims.
     ///
     /// # Errors
-    /// If the subject is not 1 to 255 bytes of visible ASCII.
+    /// Fails unless the subject is 1 to 255 bytes of visible ASCII.
     pub fn new(issuer: Issuer, subject: impl Into<String>) -> Result<Self, FieldError> {
         let subject = subject.into();
-        if (1..=limits::OIDC_SUBJECT_BYTES).contains(&subject.len()) && visible(&subject) {
+        if (1..=limits::MAX_OIDC_SUBJECT_BYTES).contains(&subject.len())
+            && is_visible_ascii(&subject)
+        {
             Ok(Self { issuer, subject })
         } else {
             Err(FieldError::new("subject", "must be 1 to 255 bytes of visible ASCII"))
         }
     }
 
-    /// The provider.
     pub const fn issuer(&self) -> &Issuer {
         &self.issuer
     }
 
-    /// What the provider calls the person.
+    /// Returns the provider's identifier for the user (`sub`).
     pub fn subject(&self) -> &str {
         &self.subject
     }
@@ -100,7 +102,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn a_subject_is_read_as_it_is_printed_also_with_a_number_sign_in_it() {
+    fn subject_round_trips_even_if_it_contains_a_number_sign() {
         for text in ["https://idp.example#alice", "https://idp.example:8443/realms/a#auth0|1#2"] {
             let read: OidcSubject = text.parse().unwrap();
             assert_eq!(read.to_string(), text);

@@ -1,50 +1,48 @@
-//! People and what they may do.
+//! Users, roles and bounded text.
 
 use std::fmt;
 use std::str::FromStr;
 
 use super::{FieldError, limits};
 
-/// Text of bounded length without control characters, as names, tickets and reasons carry it.
+/// Text of bounded length without control characters, used for names, tickets and reasons.
 #[derive(Debug, Clone, PartialEq, Eq, PartialOrd, Ord, Hash, Default)]
 pub struct Text(String);
 
 impl Text {
-    /// A name, host name, ticket or the like: at most [`limits::NAME_BYTES`] bytes.
+    /// Validates a name, host name, ticket or similar text of at most [`limits::MAX_NAME_BYTES`] bytes.
     ///
     /// # Errors
-    /// If it is longer or holds a control character; `field` is named.
+    /// Returns an error that names `field` if the text is too long or contains a control character.
     pub fn name(field: &'static str, text: impl Into<String>) -> Result<Self, FieldError> {
-        Self::bounded(field, text.into(), limits::NAME_BYTES)
+        Self::bounded(field, text.into(), limits::MAX_NAME_BYTES)
     }
 
-    /// Free text: at most [`limits::TEXT_BYTES`] bytes.
+    /// Validates free text of at most [`limits::MAX_TEXT_BYTES`] bytes.
     ///
     /// # Errors
-    /// If it is longer or holds a control character; `field` is named.
+    /// Returns an error that names `field` if the text is too long or contains a control character.
     pub fn free(field: &'static str, text: impl Into<String>) -> Result<Self, FieldError> {
-        Self::bounded(field, text.into(), limits::TEXT_BYTES)
+        Self::bounded(field, text.into(), limits::MAX_TEXT_BYTES)
     }
 
-    fn bounded(field: &'static str, text: String, most: usize) -> Result<Self, FieldError> {
-        if text.len() > most {
+    fn bounded(field: &'static str, text: String, max: usize) -> Result<Self, FieldError> {
+        if text.len() > max {
             return Err(FieldError::new(
                 field,
-                format!("has {} bytes, at most {most} are allowed", text.len()),
+                format!("has {} bytes, at most {max} are allowed", text.len()),
             ));
         }
         if text.chars().any(char::is_control) {
-            return Err(FieldError::new(field, "must not hold control characters"));
+            return Err(FieldError::new(field, "must not contain control characters"));
         }
         Ok(Self(text))
     }
 
-    /// The text.
     pub fn as_str(&self) -> &str {
         &self.0
     }
 
-    /// Whether it is empty.
     pub fn is_empty(&self) -> bool {
         self.0.is_empty()
     }
@@ -56,12 +54,12 @@ impl fmt::Display for Text {
     }
 }
 
-/// Name of an operator, as in the certificate: 1 to 256 bytes of letters, digits and `.-_@+`.
+/// A user's name as it appears in an operator certificate: 1 to 256 bytes of letters, digits and
+/// `.-_@+`.
 #[derive(Debug, Clone, PartialEq, Eq, PartialOrd, Ord, Hash)]
 pub struct OperatorName(String);
 
 impl OperatorName {
-    /// The name.
     pub fn as_str(&self) -> &str {
         &self.0
     }
@@ -71,7 +69,7 @@ impl FromStr for OperatorName {
     type Err = FieldError;
 
     fn from_str(text: &str) -> Result<Self, FieldError> {
-        let fits = (1..=limits::NAME_BYTES).contains(&text.len());
+        let fits = (1..=limits::MAX_NAME_BYTES).contains(&text.len());
         let plain = text.bytes().all(|b| b.is_ascii_alphanumeric() || b".-_@+".contains(&b));
         if fits && plain {
             Ok(Self(text.to_owned()))
@@ -90,7 +88,7 @@ impl fmt::Display for OperatorName {
     }
 }
 
-/// A user of a device, as the device or the help desk names them.
+/// A user of a device, as named by the device or the help desk.
 #[derive(Debug, Clone, PartialEq, Eq, PartialOrd, Ord, Hash)]
 pub struct User {
     domain: Text,
@@ -98,10 +96,10 @@ pub struct User {
 }
 
 impl User {
-    /// A user. `domain` may be empty (a local user), `name` may not.
+    /// Creates a user. `domain` may be empty (a local user); `name` may not.
     ///
     /// # Errors
-    /// If either is too long or holds control characters, or the name is empty.
+    /// Fails if either is too long or contains control characters, or if the name is empty.
     pub fn new(domain: impl Into<String>, name: impl Into<String>) -> Result<Self, FieldError> {
         let user = Self {
             domain: Text::name("user.domain", domain)?,
@@ -113,12 +111,12 @@ impl User {
         Ok(user)
     }
 
-    /// Windows domain or realm; may be empty.
+    /// Returns the Windows domain or realm, which may be empty.
     pub fn domain(&self) -> &str {
         self.domain.as_str()
     }
 
-    /// Account name.
+    /// Returns the account name.
     pub fn name(&self) -> &str {
         self.name.as_str()
     }
@@ -132,7 +130,7 @@ impl User {
     }
 }
 
-/// What an operator may do. Roles are grants in the replicated state, never a property of a certificate.
+/// A user's role. Roles are grants in the replicated state, never a property of a certificate.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Hash)]
 pub enum Role {
     /// Finds and discloses keys; must name the user and the domain.
@@ -141,7 +139,7 @@ pub enum Role {
     AdvancedHelpDesk,
     /// Reads compliance reports and devices.
     ReportReader,
-    /// Reads the audit chain.
+    /// Reads the audit log.
     Auditor,
     /// Grants roles and changes the cluster. Reads no keys.
     Administrator,
@@ -150,7 +148,6 @@ pub enum Role {
 }
 
 impl Role {
-    /// All roles.
     pub const ALL: [Self; 6] = [
         Self::HelpDesk,
         Self::AdvancedHelpDesk,
@@ -160,7 +157,7 @@ impl Role {
         Self::DataMigration,
     ];
 
-    /// Its name on the command line and in records.
+    /// Returns the name used on the command line and in audit records.
     pub const fn as_str(self) -> &'static str {
         match self {
             Self::HelpDesk => "help-desk",
@@ -172,7 +169,7 @@ impl Role {
         }
     }
 
-    /// Whether a grant of it may be limited to groups of devices.
+    /// Returns true if a grant of this role may be limited to device groups.
     pub const fn may_be_limited(self) -> bool {
         match self {
             Self::HelpDesk | Self::AdvancedHelpDesk | Self::ReportReader | Self::DataMigration => {
@@ -208,7 +205,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn a_name_of_256_bytes_is_taken_and_one_more_is_refused() {
+    fn name_is_limited_to_256_bytes() {
         assert!(Text::name("ticket", "x".repeat(256)).is_ok());
         assert_eq!(Text::name("ticket", "x".repeat(257)).unwrap_err().field, "ticket");
         assert!("o".repeat(256).parse::<OperatorName>().is_ok());
@@ -216,7 +213,7 @@ mod tests {
     }
 
     #[test]
-    fn free_text_of_1024_bytes_is_taken_and_one_more_is_refused() {
+    fn free_text_is_limited_to_1024_bytes() {
         assert!(Text::free("reason.text", "x".repeat(1024)).is_ok());
         assert!(Text::free("reason.text", "x".repeat(1025)).is_err());
     }

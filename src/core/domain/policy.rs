@@ -1,96 +1,99 @@
-//! The compliance policy: what is wanted of drives, on all devices and on those of some groups.
+//! The compliance policy: the requirements for volumes, on all devices and per device group.
 //!
-//! An administrator writes it as a TOML file, and it is kept as it was written. Where several sections are about a device, the stricter of
-//! two rules counts. The rules are those that MBAM has as settings of Group Policy.
+//! An administrator writes the policy as a TOML file, which is stored verbatim. If several sections
+//! apply to a device, the stricter rule wins. The rules correspond to MBAM's Group Policy settings.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::fmt;
 
 use serde::{Deserialize, Serialize};
 
-use super::{CipherStrength, FieldError, GroupName, Reach, VolumeKind, limits};
+use super::{CipherStrength, DeviceScope, FieldError, GroupName, VolumeKind, limits};
 
-/// Whether something has to be so, or must not be.
+/// Whether a feature is required or forbidden.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(rename_all = "kebab-case")]
-pub enum Demand {
-    /// It has to be.
+pub enum Requirement {
     Required,
-    /// It must not be.
     Forbidden,
 }
 
-/// What unlocks the volume of the operating system.
+/// The TPM requirement for unlocking the operating system volume.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Serialize, Deserialize)]
 #[serde(rename_all = "kebab-case")]
-pub enum TpmUse {
-    /// The TPM, with whatever else.
+pub enum TpmRequirement {
+    /// The TPM, alone or with any other factor.
     Required,
     /// The TPM and a PIN.
     WithPin,
 }
 
-/// What is wanted of a device. A rule that is left out wants nothing. Servers of an older version can't read a policy with a rule that they don't know:
-/// whoever adds one raises the version of the state, and has it refused below that.
+/// The requirements for a device. An omitted rule imposes no requirement.
+///
+/// Older servers cannot parse a policy with an unknown rule. When adding a rule, raise the state
+/// version and reject the rule below that version.
 #[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(default, deny_unknown_fields)]
 pub struct Rules {
-    /// Encryption of the volume that the operating system runs from.
-    pub encrypt_operating_system: Option<Demand>,
+    /// Encryption of the operating system volume.
+    pub encrypt_operating_system: Option<Requirement>,
     /// Encryption of fixed data volumes.
-    pub encrypt_fixed_data: Option<Demand>,
+    pub encrypt_fixed_data: Option<Requirement>,
     /// Encryption of removable data volumes.
-    pub encrypt_removable_data: Option<Demand>,
-    /// The weakest cipher.
+    pub encrypt_removable_data: Option<Requirement>,
+    /// The minimum cipher strength.
     pub cipher: Option<CipherStrength>,
-    /// What unlocks the volume of the operating system.
-    pub tpm: Option<TpmUse>,
+    /// The TPM requirement for the operating system volume.
+    pub tpm: Option<TpmRequirement>,
     /// A password for data volumes.
-    pub password: Option<Demand>,
+    pub password: Option<Requirement>,
     /// Automatic unlocking of data volumes.
-    pub auto_unlock: Option<Demand>,
-    /// Days that a device has from its first call until the policy counts.
+    pub auto_unlock: Option<Requirement>,
+    /// Grace period from a device's first check-in until the policy is enforced, in days.
     pub grace_days: Option<u16>,
-    /// Longest time between two reports, in minutes.
+    /// Maximum interval between two reports, in minutes.
     pub report_minutes: Option<u16>,
-    /// Whether BitLocker's key packages are escrowed with recovery passwords. They are, unless this is false.
+    /// Whether BitLocker key packages are escrowed with recovery passwords. Defaults to true.
     pub escrow_key_packages: Option<bool>,
 }
 
-/// The policy of one device.
+/// The effective policy of one device.
 #[derive(Debug, Clone, Default, PartialEq, Eq)]
 pub struct DevicePolicy {
-    /// The strictest of all rules that are about it.
+    /// The strictest combination of all rules that apply to the device.
     pub rules: Rules,
-    /// Whether two of them contradict each other, so that no device can meet both.
+    /// True if two applicable rules contradict each other, so that no device can meet both.
     pub conflict: bool,
 }
 
-/// The text of a policy, as it is kept: somebody has read it as one before.
+/// The stored text of a policy. It has been parsed successfully before it is stored.
 #[derive(Debug, Clone, Default, PartialEq, Eq)]
 pub struct PolicyText(String);
 
 impl PolicyText {
-    /// A text.
+    /// Wraps the text of a policy.
     ///
     /// # Errors
-    /// If it is too long.
+    /// Fails if the text is too long.
     pub fn new(text: String) -> Result<Self, FieldError> {
-        if text.len() > limits::POLICY_BYTES {
-            let what =
-                format!("has {} bytes, at most {} are allowed", text.len(), limits::POLICY_BYTES);
+        if text.len() > limits::MAX_POLICY_BYTES {
+            let what = format!(
+                "has {} bytes, at most {} are allowed",
+                text.len(),
+                limits::MAX_POLICY_BYTES
+            );
             return Err(FieldError::new("policy", what));
         }
         Ok(Self(text))
     }
 
-    /// As it was written.
+    /// Returns the text verbatim.
     pub fn as_str(&self) -> &str {
         &self.0
     }
 }
 
-/// A policy.
+/// A parsed compliance policy: rules for all devices and for individual groups.
 #[derive(Debug, Clone, Default, PartialEq, Eq, Deserialize)]
 #[serde(default, deny_unknown_fields)]
 pub struct CompliancePolicy {
@@ -99,10 +102,10 @@ pub struct CompliancePolicy {
 }
 
 impl CompliancePolicy {
-    /// Reads a policy.
+    /// Parses a policy from TOML.
     ///
     /// # Errors
-    /// If a key is unknown or has a wrong value; the line is named.
+    /// Returns an error that names the line or key if a key is unknown or has an invalid value.
     pub fn parse(text: &str) -> Result<Self, FieldError> {
         let fault = |what: String| FieldError::new("policy", what);
         let policy: Self = toml::from_str(text).map_err(|error| {
@@ -117,47 +120,47 @@ impl CompliancePolicy {
         Ok(policy)
     }
 
-    /// The one that counts where nobody has set another.
-    pub fn usual() -> Self {
+    /// Returns the built-in policy, which applies until an administrator sets one.
+    pub fn built_in() -> Self {
         let rules = Rules {
-            encrypt_operating_system: Some(Demand::Required),
-            encrypt_fixed_data: Some(Demand::Required),
+            encrypt_operating_system: Some(Requirement::Required),
+            encrypt_fixed_data: Some(Requirement::Required),
             ..Rules::default()
         };
         Self { all: rules, groups: BTreeMap::new() }
     }
 
-    /// Its sections by name.
+    /// Returns the sections with their names.
     pub fn sections(&self) -> impl Iterator<Item = (String, &Rules)> {
         let groups = self.groups.iter().map(|(group, rules)| (format!("groups.{group}"), rules));
         std::iter::once(("all".to_owned(), &self.all)).chain(groups)
     }
 
-    /// Returns the policy without the sections of groups outside `reach`.
+    /// Returns the policy without the sections of groups outside `scope`.
     #[must_use]
-    pub fn within(mut self, reach: &Reach) -> Self {
-        self.groups.retain(|group, _| reach.includes(group));
+    pub fn within(mut self, scope: &DeviceScope) -> Self {
+        self.groups.retain(|group, _| scope.includes(group));
         self
     }
 
-    /// The groups that it has a section for.
+    /// Returns the groups that have a section.
     pub fn groups(&self) -> impl Iterator<Item = &GroupName> {
         self.groups.keys()
     }
 
-    /// What is wanted of a device that is in these groups.
-    pub fn of(&self, groups: &BTreeSet<GroupName>) -> DevicePolicy {
+    /// Returns the effective policy of a device that is in `groups`.
+    pub fn for_groups(&self, groups: &BTreeSet<GroupName>) -> DevicePolicy {
         let own = groups.iter().filter_map(|group| self.groups.get(group));
         let first = DevicePolicy { rules: self.all.clone(), conflict: false };
         own.fold(first, |policy, rules| {
-            let (rules, conflict) = policy.rules.and(rules);
+            let (rules, conflict) = policy.rules.merge(rules);
             DevicePolicy { rules, conflict: conflict || policy.conflict }
         })
     }
 }
 
 impl fmt::Display for CompliancePolicy {
-    /// As it would be written.
+    /// Formats the policy as TOML.
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         for (section, rules) in self.sections() {
             match section.strip_prefix("groups.").filter(|group| group.contains('.')) {
@@ -174,8 +177,8 @@ impl fmt::Display for CompliancePolicy {
 }
 
 impl Rules {
-    /// Whether a volume of this kind has to be encrypted.
-    pub const fn encryption(&self, kind: VolumeKind) -> Option<Demand> {
+    /// Returns the encryption requirement for volumes of this kind.
+    pub const fn encryption(&self, kind: VolumeKind) -> Option<Requirement> {
         match kind {
             VolumeKind::OperatingSystem => self.encrypt_operating_system,
             VolumeKind::FixedData => self.encrypt_fixed_data,
@@ -183,27 +186,27 @@ impl Rules {
         }
     }
 
-    /// Each rule and its value, as they are written.
+    /// Returns each rule's key and value in TOML notation.
     pub fn entries(&self) -> Vec<(String, String)> {
         let table = toml::Table::try_from(self).unwrap_or_default();
         table.into_iter().map(|(key, value)| (key, value.to_string())).collect()
     }
 
     fn check(&self) -> Result<(), (&'static str, String)> {
-        let within = |key, value: Option<u16>, least: u16, most: u16| match value {
-            Some(value) if !(least..=most).contains(&value) => {
-                Err((key, format!("must be {least} to {most}")))
+        let within = |key, value: Option<u16>, min: u16, max: u16| match value {
+            Some(value) if !(min..=max).contains(&value) => {
+                Err((key, format!("must be {min} to {max}")))
             }
             _ => Ok(()),
         };
-        within("grace_days", self.grace_days, 0, limits::GRACE_DAYS)?;
+        within("grace_days", self.grace_days, 0, limits::MAX_GRACE_DAYS)?;
         within("report_minutes", self.report_minutes, 5, 1440)
     }
 
-    /// What both want together, and whether they contradict each other.
-    fn and(&self, other: &Self) -> (Self, bool) {
+    /// Returns the stricter combination of both rule sets, and whether they conflict.
+    fn merge(&self, other: &Self) -> (Self, bool) {
         let mut conflict = false;
-        let mut demand = |one: Option<Demand>, other: Option<Demand>| {
+        let mut demand = |one: Option<Requirement>, other: Option<Requirement>| {
             conflict |= one.zip(other).is_some_and(|(one, other)| one != other);
             one.or(other)
         };
@@ -219,7 +222,7 @@ impl Rules {
             ),
             password: demand(self.password, other.password),
             auto_unlock: demand(self.auto_unlock, other.auto_unlock),
-            cipher: stricter(self.cipher, other.cipher, CipherStrength::and),
+            cipher: stricter(self.cipher, other.cipher, CipherStrength::combine),
             tpm: self.tpm.max(other.tpm),
             grace_days: stricter(self.grace_days, other.grace_days, u16::min),
             report_minutes: stricter(self.report_minutes, other.report_minutes, u16::min),
@@ -261,20 +264,23 @@ encrypt_operating_system = "forbidden"
     }
 
     #[test]
-    fn the_strictest_rule_counts_and_a_contradiction_is_seen() {
+    fn strictest_rule_wins_and_conflicts_are_detected() {
         let policy = CompliancePolicy::parse(TEXT).unwrap();
-        let office = policy.of(&groups(&["berlin"]));
+        let office = policy.for_groups(&groups(&["berlin"]));
         assert_eq!(office.rules.cipher, Some(CipherStrength::Aes256));
-        let laptop = policy.of(&groups(&["berlin", "laptops"]));
+        let laptop = policy.for_groups(&groups(&["berlin", "laptops"]));
         assert_eq!(laptop.rules.cipher, Some(CipherStrength::XtsAes256));
-        assert_eq!((laptop.rules.tpm, laptop.rules.grace_days), (Some(TpmUse::WithPin), Some(3)));
-        assert!(!laptop.conflict && policy.of(&groups(&["lab"])).conflict);
+        assert_eq!(
+            (laptop.rules.tpm, laptop.rules.grace_days),
+            (Some(TpmRequirement::WithPin), Some(3))
+        );
+        assert!(!laptop.conflict && policy.for_groups(&groups(&["lab"])).conflict);
         let written = ("cipher".to_owned(), "\"aes-256\"".to_owned());
         assert!(office.rules.entries().contains(&written), "{:?}", office.rules.entries());
     }
 
     #[test]
-    fn what_is_wrong_is_named_with_its_line_or_key() {
+    fn parse_error_names_the_line_or_key() {
         for (text, named) in [
             ("[all]\ncipher = \"rot13\"", "line 2 (cipher = \"rot13\")"),
             ("[all]\nciphers = \"aes-128\"", "unknown field `ciphers`"),
@@ -287,9 +293,9 @@ encrypt_operating_system = "forbidden"
             let error = CompliancePolicy::parse(text).unwrap_err();
             assert!(error.what.contains(named), "{text}: {error}");
         }
-        let usual = CompliancePolicy::usual();
+        let usual = CompliancePolicy::built_in();
         assert_eq!(CompliancePolicy::parse(&usual.to_string()), Ok(usual));
-        let long = "#".repeat(limits::POLICY_BYTES);
+        let long = "#".repeat(limits::MAX_POLICY_BYTES);
         assert!(PolicyText::new(long.clone()).is_ok());
         assert!(PolicyText::new(long + "#").is_err());
     }

@@ -1,15 +1,15 @@
-//! Why a key is disclosed: the reasons of MBAM's Drive Recovery form.
+//! Disclosure reasons, taken from MBAM's Drive Recovery form.
 
 use super::{FieldError, Text};
 
-/// A reason code.
+/// A predefined disclosure reason.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub struct ReasonCode {
-    /// Its name in requests and records.
+    /// The name used in requests and audit records.
     pub code: &'static str,
-    /// Its text for a person.
+    /// The display text.
     pub title: &'static str,
-    /// Whether free text has to come with it.
+    /// True if free text must accompany the code.
     pub text_required: bool,
 }
 
@@ -17,7 +17,8 @@ const fn plain(code: &'static str, title: &'static str) -> ReasonCode {
     ReasonCode { code, title, text_required: false }
 }
 
-/// Nobody knows yet. MBAM's form has no such reason, so that whoever is in a hurry chooses a wrong one.
+/// The code for a cause that is still unknown. MBAM's form lacks this reason, so staff in a hurry
+/// choose a wrong one there.
 pub const NOT_KNOWN_YET: &str = "NOT_KNOWN_YET";
 
 /// The reasons, in the order of MBAM's form.
@@ -34,7 +35,7 @@ pub const REASONS: [ReasonCode; 10] = [
     ReasonCode { code: "OTHER", title: "Other", text_required: true },
 ];
 
-/// A reason that was given: a known code, or free text, or both.
+/// The reason that a caller gave: a known code, free text, or both.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct Reason {
     code: &'static str,
@@ -42,10 +43,10 @@ pub struct Reason {
 }
 
 impl Reason {
-    /// A reason. An empty code with text stands for `OTHER`.
+    /// Validates a reason. An empty code with text means `OTHER`.
     ///
     /// # Errors
-    /// If the code is unknown, if `OTHER` comes without text, or if the text is too long.
+    /// Fails if the code is unknown, if `OTHER` has no text, or if the text is too long.
     pub fn new(code: &str, text: impl Into<String>) -> Result<Self, FieldError> {
         let text = Text::free("reason.text", text)?;
         let code = if code.is_empty() { "OTHER" } else { code };
@@ -58,18 +59,17 @@ impl Reason {
         if known.text_required && text.as_str().trim().is_empty() {
             return Err(FieldError::new(
                 "reason",
-                "a reason is required: give a code, or say why in words; OTHER takes words as well",
+                "a reason is required: give a code or free text; the code OTHER also requires free text",
             ));
         }
         Ok(Self { code: known.code, text })
     }
 
-    /// The code.
     pub const fn code(&self) -> &'static str {
         self.code
     }
 
-    /// The text; may be empty unless the code is `OTHER`.
+    /// Returns the free text, which may be empty unless the code is `OTHER`.
     pub fn text(&self) -> &str {
         self.text.as_str()
     }
@@ -87,7 +87,7 @@ mod tests {
     }
 
     #[test]
-    fn a_code_or_words_are_enough() {
+    fn either_a_code_or_free_text_is_sufficient() {
         assert_eq!(Reason::new("LOST_PIN", "").unwrap().code(), "LOST_PIN");
         assert_eq!(Reason::new("", "mainboard swapped").unwrap().code(), "OTHER");
     }

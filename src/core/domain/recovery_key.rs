@@ -10,61 +10,63 @@ use zeroize::{Zeroize as _, Zeroizing};
 
 use super::ProtectorKind;
 
-/// Groups of each format.
+/// Number of groups in every format.
 const GROUPS: usize = 8;
-/// Digits of a group of a BitLocker password.
-const BITLOCKER_GROUP: usize = 6;
-/// Digits of a BitLocker password.
-const DIGITS: usize = GROUPS * BITLOCKER_GROUP;
-/// Characters of a group of a LUKS2 recovery key.
-const LUKS2_GROUP: usize = 8;
-/// Digits of a group of a key of snapd.
-const SNAPD_GROUP: usize = 5;
+/// Digits per group of a BitLocker password.
+const BITLOCKER_GROUP_LEN: usize = 6;
+/// Total digits of a BitLocker password.
+const BITLOCKER_DIGITS: usize = GROUPS * BITLOCKER_GROUP_LEN;
+/// Characters per group of a LUKS2 recovery key.
+const LUKS2_GROUP_LEN: usize = 8;
+/// Digits per group of a snapd recovery key.
+const SNAPD_GROUP_LEN: usize = 5;
 /// Largest value of a group of a BitLocker password: 11 times the largest 16-bit number.
-const BITLOCKER_MOST: u32 = 11 * 65_535;
+const MAX_BITLOCKER_GROUP_VALUE: u32 = 11 * 65_535;
 /// The modified hexadecimal alphabet, in the order of the digits' values (systemd, `modhex_alphabet`).
 const MODHEX: &[u8; 16] = b"cbdefghijklnrtuv";
 
-/// What is wrong with one group of a recovery key.
+/// A defect in one group of a recovery key.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord, thiserror::Error)]
 pub enum GroupFault {
-    /// It has another number of characters than the format's (6 for BitLocker, 8 for LUKS2, 5 for snapd).
+    /// The group has the wrong length for its format (6 for BitLocker, 8 for LUKS2, 5 for snapd).
     #[error("has too many or too few characters")]
     Length,
-    /// It has fewer than 6 digits.
-    #[error("lacks a digit; some programs take a zero in front away")]
+    /// A BitLocker group has fewer than 6 digits.
+    #[error("lacks a digit; some programs strip a leading zero")]
     Short,
-    /// It is the last one and has 5 digits. More than one digit would fit, so that it can't be put back.
+    /// The last BitLocker group has 5 digits. More than one digit would fit, so the missing one
+    /// cannot be restored.
     #[error(
         "lacks a digit; where ldapsearch wrote the key, it is on the next line (-o ldif-wrap=no keeps lines whole)"
     )]
-    Cut,
-    /// A character is no ASCII digit (BitLocker, snapd) or not one of `cbdefghijklnrtuv` (LUKS2).
-    #[error("holds a character that does not belong there")]
+    Truncated,
+    /// A character is not an ASCII digit (BitLocker, snapd) or not one of `cbdefghijklnrtuv`
+    /// (LUKS2).
+    #[error("contains an invalid character")]
     Character,
-    /// The number is not divisible by 11: a digit is wrong, or two are swapped; or one is missing where groups are not separated.
+    /// The number is not divisible by 11: a digit is wrong, two are swapped, or one is missing from
+    /// a key written without separators.
     #[error("is mistyped: a digit is wrong or missing, or two are swapped")]
     Checksum,
     /// The number is greater than 720,885 (BitLocker) or 65,535 (snapd).
-    #[error("is too great")]
+    #[error("is too large")]
     Range,
 }
 
-/// Why a text is no recovery key. Never holds any of the text.
+/// The reason why a text is not a valid recovery key. Never contains any of the text.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord, thiserror::Error)]
 pub enum FormatError {
-    /// There are not eight groups.
+    /// The number of groups is not eight.
     #[error("the recovery key must have 8 groups, not {0}")]
     Groups(usize),
     /// The groups are separated by different characters.
     #[error("the groups of the recovery key must all be separated by the same character")]
     Separators,
-    /// One group is wrong.
+    /// One group is invalid.
     #[error("group {group} of the recovery key {fault}")]
     Group {
-        /// Which one, counted from 1.
+        /// Position of the group, starting at 1.
         group: usize,
-        /// What is wrong with it.
         fault: GroupFault,
     },
 }
@@ -77,12 +79,12 @@ pub struct RecoveryKey {
 }
 
 impl RecoveryKey {
-    /// Parses strictly: for BitLocker eight groups of six ASCII digits that are separated by dashes throughout or by
-    /// single spaces throughout; for LUKS2 eight groups of eight modhex characters in lower case, and for snapd of five digits,
-    /// separated by dashes.
+    /// Parses a key strictly. BitLocker: eight groups of six ASCII digits, separated either all by
+    /// dashes or all by single spaces. LUKS2: eight groups of eight lower-case modhex characters,
+    /// separated by dashes. snapd: eight groups of five digits, separated by dashes.
     ///
     /// # Errors
-    /// Names the first group that is wrong, and what is wrong with it.
+    /// Returns the first invalid group and its defect.
     pub fn parse(kind: ProtectorKind, text: &str) -> Result<Self, FormatError> {
         let separator = match kind {
             ProtectorKind::BitLockerRecoveryPassword if !text.contains('-') => ' ',
@@ -100,8 +102,8 @@ impl RecoveryKey {
             check_group(kind, group).map_err(|fault| {
                 let is_cut = fault == GroupFault::Short
                     && index.saturating_add(1) == GROUPS
-                    && group.len().saturating_add(1) == BITLOCKER_GROUP;
-                let fault = if is_cut { GroupFault::Cut } else { fault };
+                    && group.len().saturating_add(1) == BITLOCKER_GROUP_LEN;
+                let fault = if is_cut { GroupFault::Truncated } else { fault };
                 FormatError::Group { group: index.saturating_add(1), fault }
             })?;
             push_group(&mut canonical, group);
@@ -109,24 +111,27 @@ impl RecoveryKey {
         Ok(Self { kind, text: canonical })
     }
 
-    /// Parses what a person typed: blanks around it are dropped, any run of blanks, dashes (also typographic ones)
-    /// separates groups, a key without any separator is cut into groups, and LUKS2 may be in upper case.
-    /// Everything else is as strict as [`RecoveryKey::parse`].
+    /// Parses user input. Surrounding whitespace is trimmed, any run of whitespace or dashes
+    /// (including typographic ones) separates groups, a key without separators is split into
+    /// groups, and LUKS2 keys may be in upper case. Everything else is as strict as
+    /// [`RecoveryKey::parse`].
     ///
-    /// A BitLocker password is also one number of 48 digits: one that a program has broken into lines elsewhere, or written
-    /// without separators and without the zeros in front, is taken if all eight groups of that number are right.
+    /// A BitLocker password is also read as one 48-digit number. A password that a program wrapped
+    /// at other positions, or wrote without separators and leading zeros, is accepted if all eight
+    /// groups of that number are valid.
     ///
-    /// Of a text in which one line is a key, as Windows saves it, that line is read.
+    /// If exactly one line of the text is a key, as in the file that Windows saves, that line is
+    /// used.
     ///
     /// # Errors
-    /// As [`RecoveryKey::parse`].
+    /// See [`RecoveryKey::parse`].
     pub fn parse_lenient(kind: ProtectorKind, text: &str) -> Result<Self, FormatError> {
         let mut lines = text.lines().filter_map(|line| Self::parse(kind, line.trim()).ok());
         if let (Some(key), None) = (lines.next(), lines.next()) {
             return Ok(key);
         }
         if kind == ProtectorKind::BitLockerRecoveryPassword
-            && let Some(key) = Self::of_number(text)
+            && let Some(key) = Self::from_number(text)
         {
             return Ok(key);
         }
@@ -149,19 +154,25 @@ impl RecoveryKey {
         Self::parse(kind, &plain)
     }
 
-    /// The BitLocker password that the digits of a text are, as one number; `None` if a group of it is wrong.
-    fn of_number(text: &str) -> Option<Self> {
+    /// Parses the digits of `text` as one number that forms a BitLocker password. Returns `None` if
+    /// any group is invalid.
+    fn from_number(text: &str) -> Option<Self> {
         let mut digits = Zeroizing::new(String::with_capacity(text.len()));
         digits.extend(text.chars().filter(|c| !is_separator(*c)));
-        // Zeros are lost from the first group only: a number that lacks it as a whole has lost more than zeros.
-        let lost = DIGITS.checked_sub(digits.len()).filter(|lost| *lost < BITLOCKER_GROUP)?;
-        // Who writes groups has left out a digit of the first one: one in eleven would be right with a zero in front, and be another key.
+        // Leading zeros can be lost only from the first group. A number that lacks the whole group
+        // has lost more than zeros.
+        let lost = BITLOCKER_DIGITS
+            .checked_sub(digits.len())
+            .filter(|lost| *lost < BITLOCKER_GROUP_LEN)?;
+        // If the input has separators, a digit of the first group was omitted. Padding with a zero
+        // would pass the checksum in one of eleven cases and yield a different key.
         if lost > 0 && text.trim().contains(is_separator) {
             return None;
         }
-        let mut plain = Zeroizing::new(String::with_capacity(DIGITS.saturating_add(GROUPS)));
+        let mut plain =
+            Zeroizing::new(String::with_capacity(BITLOCKER_DIGITS.saturating_add(GROUPS)));
         for (index, digit) in std::iter::repeat_n('0', lost).chain(digits.chars()).enumerate() {
-            if index > 0 && index.is_multiple_of(BITLOCKER_GROUP) {
+            if index > 0 && index.is_multiple_of(BITLOCKER_GROUP_LEN) {
                 plain.push('-');
             }
             plain.push(digit);
@@ -169,8 +180,8 @@ impl RecoveryKey {
         Self::parse(ProtectorKind::BitLockerRecoveryPassword, &plain).ok()
     }
 
-    /// The key of snapd that has these bytes: each two are a group, low byte first.
-    pub fn of_snapd(bytes: &[u8; 16]) -> Self {
+    /// Creates a snapd key from its bytes. Each pair of bytes is one group, little-endian.
+    pub fn from_snapd_bytes(bytes: &[u8; 16]) -> Self {
         let kind = ProtectorKind::SnapdRecoveryKey;
         let mut text = Zeroizing::new(String::with_capacity(Self::text_bytes(kind)));
         for [low, high] in bytes.as_chunks().0 {
@@ -179,7 +190,7 @@ impl RecoveryKey {
         Self { kind, text }
     }
 
-    /// Makes a new key with the randomness of `rng`: 128 bits for BitLocker and snapd, 256 bits for LUKS2.
+    /// Generates a key from `rng`: 128 bits for BitLocker and snapd, 256 bits for LUKS2.
     pub fn generate(kind: ProtectorKind, rng: &mut (impl CryptoRng + ?Sized)) -> Self {
         let mut text = Zeroizing::new(String::with_capacity(Self::text_bytes(kind)));
         for _ in 0..GROUPS {
@@ -190,17 +201,17 @@ impl RecoveryKey {
         Self { kind, text }
     }
 
-    /// What kind of secret it is.
     pub const fn kind(&self) -> ProtectorKind {
         self.kind
     }
 
-    /// The key as it has to be typed.
+    /// Returns the key as it has to be typed.
     pub fn expose_secret(&self) -> &str {
         &self.text
     }
 
-    /// The 128-bit key that a BitLocker password stands for: each group divided by 11, little-endian. `None` for other kinds.
+    /// Returns the 128-bit key that a BitLocker password encodes: each group divided by 11,
+    /// little-endian. Returns `None` for other kinds.
     pub fn bitlocker_key(&self) -> Option<Zeroizing<[u8; 16]>> {
         if self.kind != ProtectorKind::BitLockerRecoveryPassword {
             return None;
@@ -224,16 +235,16 @@ impl fmt::Debug for RecoveryKey {
     }
 }
 
-/// Whether it may stand between the groups of a key that a person has typed.
+/// Returns true if `c` may separate the groups of a typed key.
 fn is_separator(c: char) -> bool {
     c.is_whitespace() || matches!(c, '-' | '\u{2010}'..='\u{2015}' | '\u{2212}')
 }
 
 const fn group_length(kind: ProtectorKind) -> usize {
     match kind {
-        ProtectorKind::BitLockerRecoveryPassword => BITLOCKER_GROUP,
-        ProtectorKind::Luks2RecoveryKey => LUKS2_GROUP,
-        ProtectorKind::SnapdRecoveryKey => SNAPD_GROUP,
+        ProtectorKind::BitLockerRecoveryPassword => BITLOCKER_GROUP_LEN,
+        ProtectorKind::Luks2RecoveryKey => LUKS2_GROUP_LEN,
+        ProtectorKind::SnapdRecoveryKey => SNAPD_GROUP_LEN,
     }
 }
 
@@ -256,18 +267,19 @@ fn check_group(kind: ProtectorKind, group: &str) -> Result<(), GroupFault> {
     }
     if group.len() != group_length(kind) {
         let is_short =
-            kind == ProtectorKind::BitLockerRecoveryPassword && group.len() < BITLOCKER_GROUP;
+            kind == ProtectorKind::BitLockerRecoveryPassword && group.len() < BITLOCKER_GROUP_LEN;
         return Err(if is_short { GroupFault::Short } else { GroupFault::Length });
     }
     if kind == ProtectorKind::BitLockerRecoveryPassword {
-        // Only digits are left, so this can't overflow; a leading sign or blank, which strtol would take, is refused above.
+        // Only digits remain, so this cannot overflow. A leading sign or space, which strtol would
+        // accept, is rejected above.
         let number = group.bytes().fold(0, |sum: u32, digit| {
             sum.saturating_mul(10).saturating_add(u32::from(digit.saturating_sub(b'0')))
         });
         if !number.is_multiple_of(11) {
             return Err(GroupFault::Checksum);
         }
-        if number > BITLOCKER_MOST {
+        if number > MAX_BITLOCKER_GROUP_VALUE {
             return Err(GroupFault::Range);
         }
     }

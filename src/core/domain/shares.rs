@@ -1,28 +1,28 @@
-//! A root key that is split into shares: how many there are, how many open it, and which splitting they are of.
+//! The parameters of a root key split into key shares: the share count, the threshold and the id of
+//! the share set.
 
 use std::fmt;
 
 use super::{FieldError, limits};
 
-/// Names one splitting of the root key. Random, so that shares of two splittings are never taken for one another.
+/// Identifies one split of the root key. It is random, so that shares of two splits are never
+/// confused.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Hash)]
 pub struct ShareSetId([u8; 8]);
 
 impl ShareSetId {
-    /// From its bytes.
     pub const fn from_bytes(bytes: [u8; 8]) -> Self {
         Self(bytes)
     }
 
-    /// From as many bytes as it has.
+    /// Creates an id from a slice.
     ///
     /// # Errors
-    /// If there are not 8 of them.
+    /// Fails unless the slice has 8 bytes.
     pub fn from_slice(bytes: &[u8]) -> Result<Self, FieldError> {
         bytes.try_into().map(Self).map_err(|_| FieldError::new("share_set", "must have 8 bytes"))
     }
 
-    /// Its bytes.
     pub const fn as_bytes(&self) -> &[u8; 8] {
         &self.0
     }
@@ -34,7 +34,7 @@ impl fmt::Display for ShareSetId {
     }
 }
 
-/// A splitting of the root key. Nothing of it is secret.
+/// The parameters of one split of the root key. None of them is secret.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub struct ShareSet {
     id: ShareSetId,
@@ -43,34 +43,33 @@ pub struct ShareSet {
 }
 
 impl ShareSet {
-    /// `threshold` of `shares` open the root key.
+    /// Creates a share set in which `threshold` of `shares` reconstruct the root key.
     ///
     /// # Errors
-    /// If there are more shares than [`limits::KEY_SHARES`], or the threshold is less than
-    /// [`limits::LEAST_KEY_THRESHOLD`] or more than there are shares.
+    /// Fails if `shares` exceeds [`limits::MAX_KEY_SHARES`], or if `threshold` is less than
+    /// [`limits::MIN_KEY_THRESHOLD`] or greater than `shares`.
     pub fn new(id: ShareSetId, shares: u8, threshold: u8) -> Result<Self, FieldError> {
-        if shares > limits::KEY_SHARES {
-            let what = format!("must be at most {}", limits::KEY_SHARES);
+        if shares > limits::MAX_KEY_SHARES {
+            let what = format!("must be at most {}", limits::MAX_KEY_SHARES);
             return Err(FieldError::new("key_shares", what));
         }
-        if threshold < limits::LEAST_KEY_THRESHOLD || threshold > shares {
+        if threshold < limits::MIN_KEY_THRESHOLD || threshold > shares {
             let what = "must be 2 or more, and no more than there are shares";
             return Err(FieldError::new("key_threshold", what));
         }
         Ok(Self { id, shares, threshold })
     }
 
-    /// Which splitting it is.
     pub const fn id(&self) -> ShareSetId {
         self.id
     }
 
-    /// How many shares there are, numbered from 1.
+    /// Returns the number of shares, which are numbered from 1.
     pub const fn shares(&self) -> u8 {
         self.shares
     }
 
-    /// How many of them open the root key.
+    /// Returns the number of shares needed to reconstruct the root key.
     pub const fn threshold(&self) -> u8 {
         self.threshold
     }
@@ -81,7 +80,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn a_threshold_is_at_least_two_and_never_more_than_there_are_shares() {
+    fn threshold_must_be_between_two_and_the_share_count() {
         let id = ShareSetId::from_bytes([7; 8]);
         for (shares, threshold) in [(2, 2), (5, 3), (32, 32)] {
             assert!(ShareSet::new(id, shares, threshold).is_ok(), "{threshold} of {shares}");

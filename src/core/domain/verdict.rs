@@ -1,9 +1,9 @@
-//! Whether a device meets its policy, in MBAM's terms: a function of what it reports, the policy and the time, and of nothing else. So a new
-//! policy speaks for all devices at once.
+//! Evaluation of a device's compliance, in MBAM's terms. The verdict is a pure function of the
+//! device's report, the policy and the time, so a new policy takes effect for all devices at once.
 
 use std::fmt;
 
-use super::policy::{Demand, DevicePolicy, Rules, TpmUse};
+use super::policy::{DevicePolicy, Requirement, Rules, TpmRequirement};
 use super::{
     CipherStrength, DAY_MS, EncryptionState, Timestamp, UnlockMethod, VolumeCompliance, VolumeKind,
 };
@@ -11,22 +11,22 @@ use super::{
 /// Whether a device meets its policy.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Hash)]
 pub enum ComplianceStatus {
-    /// It does.
+    /// The device meets its policy.
     Compliant,
-    /// It doesn't; the codes say why.
+    /// The device violates its policy; the codes give the reasons.
     NonCompliant,
-    /// It doesn't, and all its users are exempt.
+    /// The device violates its policy, but all its users are exempt.
     Exempt,
-    /// It doesn't, and its users are exempt or wait for an answer.
+    /// The device violates its policy, but each of its users is exempt or has a pending exemption
+    /// request.
     TemporarilyExempt,
-    /// Not yet: there are days of grace left, or nobody has the key of a volume that is encrypted.
+    /// The grace period has not ended, or an encrypted volume has no escrowed key.
     PolicyNotEnforced,
-    /// It has not reported, or could not find out.
+    /// The device has not reported, or could not determine its encryption state.
     Unknown,
 }
 
 impl ComplianceStatus {
-    /// All of them.
     pub const ALL: [Self; 6] = [
         Self::Compliant,
         Self::NonCompliant,
@@ -36,7 +36,7 @@ impl ComplianceStatus {
         Self::Unknown,
     ];
 
-    /// Its name for people, as in Configuration Manager's dashboard.
+    /// Returns the display name, as in Configuration Manager's dashboard.
     pub const fn as_str(self) -> &'static str {
         match self {
             Self::Compliant => "Compliant",
@@ -49,8 +49,9 @@ impl ComplianceStatus {
     }
 }
 
-/// What MBAM's codes mean, by their numbers (MBAM 2.5, "Determining why a device receives a noncompliance message").
-const MEANINGS: [&str; 17] = [
+/// Descriptions of MBAM's non-compliance codes, indexed by code (MBAM 2.5, "Determining why a
+/// device receives a noncompliance message").
+const CODE_DESCRIPTIONS: [&str; 17] = [
     "the cipher is weaker than AES 256",
     "a volume has to be encrypted and is not",
     "a volume is encrypted and must not be",
@@ -70,97 +71,93 @@ const MEANINGS: [&str; 17] = [
     "the cipher is weaker than XTS-AES 256",
 ];
 
-/// Why a policy is not met: MBAM's codes, 0 to 16.
+/// A set of MBAM's non-compliance codes, 0 to 16.
 #[derive(Debug, Clone, Copy, Default, PartialEq, Eq)]
-pub struct Codes(u32);
+pub struct ViolationCodes(u32);
 
-impl Codes {
-    /// How many there are.
+impl ViolationCodes {
+    /// Number of defined codes.
     pub const COUNT: u32 = 17;
 
-    fn add(&mut self, code: u32, is_so: bool) {
-        self.0 |= u32::from(is_so) << code;
+    fn add(&mut self, code: u32, applies: bool) {
+        self.0 |= u32::from(applies) << code;
     }
 
-    /// Whether the policy is met.
+    /// Returns true if the set is empty, which means that the policy is met.
     pub const fn is_empty(self) -> bool {
         self.0 == 0
     }
 
-    /// Whether a code is among them.
     pub const fn contains(self, code: u32) -> bool {
         code < Self::COUNT && self.0 & (1 << code) != 0
     }
 
-    /// The codes, ascending.
+    /// Returns the codes in ascending order.
     pub fn iter(self) -> impl Iterator<Item = u32> {
         (0..Self::COUNT).filter(move |code| self.contains(*code))
     }
 }
 
-impl FromIterator<u32> for Codes {
-    /// Numbers that are no codes are left out.
+impl FromIterator<u32> for ViolationCodes {
+    /// Ignores numbers that are not valid codes.
     fn from_iter<I: IntoIterator<Item = u32>>(codes: I) -> Self {
         let known = codes.into_iter().filter(|code| *code < Self::COUNT);
         Self(known.fold(0, |bits, code| bits | 1 << code))
     }
 }
 
-impl fmt::Display for Codes {
-    /// What they mean.
+impl fmt::Display for ViolationCodes {
+    /// Writes the descriptions of the codes.
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        let meanings = (0..).zip(MEANINGS).filter(|(code, _)| self.contains(*code));
+        let meanings = (0..).zip(CODE_DESCRIPTIONS).filter(|(code, _)| self.contains(*code));
         let meanings: Vec<_> = meanings.map(|(_, meaning)| meaning).collect();
         f.write_str(&meanings.join("; "))
     }
 }
 
-/// Ways to unlock a volume, in two bytes.
+/// A set of unlock methods, packed into two bytes.
 #[derive(Debug, Clone, Copy, Default, PartialEq, Eq, PartialOrd, Ord)]
-pub struct Unlocks(u16);
+pub struct UnlockMethodSet(u16);
 
-impl Unlocks {
+impl UnlockMethodSet {
     fn has(self, any: &[UnlockMethod]) -> bool {
         any.iter().any(|method| self.0 & (1 << *method as u16) != 0)
     }
 
-    /// The ways.
     pub fn iter(self) -> impl Iterator<Item = UnlockMethod> {
         UnlockMethod::ALL.into_iter().filter(move |method| self.has(&[*method]))
     }
 }
 
-impl FromIterator<UnlockMethod> for Unlocks {
+impl FromIterator<UnlockMethod> for UnlockMethodSet {
     fn from_iter<I: IntoIterator<Item = UnlockMethod>>(methods: I) -> Self {
         Self(methods.into_iter().fold(0, |bits, method| bits | 1 << method as u16))
     }
 }
 
-/// What the verdict on a volume depends on, in eight bytes.
+/// The state of one volume that its verdict depends on, packed into eight bytes.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
-pub struct DriveFacts {
-    /// What it is used for.
+pub struct VolumePosture {
     pub kind: VolumeKind,
-    /// How much of it is encrypted.
     pub encryption: EncryptionState,
-    /// Whether protection is on.
+    /// Whether protection is on (not suspended).
     pub protection_on: bool,
-    /// Its cipher.
+    /// The cipher; `None` if the volume reports none.
     pub strength: Option<CipherStrength>,
-    /// How it can be unlocked.
-    pub unlocks: Unlocks,
-    /// Whether the servers have a key of it.
+    pub unlocks: UnlockMethodSet,
+    /// True if a key of the volume is escrowed.
     pub escrowed: bool,
 }
 
-impl DriveFacts {
-    /// Of a report.
+impl VolumePosture {
+    /// Extracts the state from a volume's report.
     pub fn new(report: &VolumeCompliance, escrowed: bool) -> Self {
         Self {
             kind: report.kind,
             encryption: report.encryption,
             protection_on: report.protection_on,
-            // A locked volume names no cipher. One without a known strength has none.
+            // A locked volume reports no cipher. A reported cipher of unknown strength counts as
+            // having no strength.
             strength: report
                 .strength
                 .or_else(|| (!report.cipher.as_str().is_empty()).then_some(CipherStrength::Other)),
@@ -177,39 +174,37 @@ impl DriveFacts {
 /// Whether the users of a device are exempt.
 #[derive(Debug, Clone, Copy, Default, PartialEq, Eq, PartialOrd, Ord)]
 pub enum Exemption {
-    /// At least one is not, or it has none.
+    /// At least one user is not exempt, or the device has no users.
     #[default]
     None,
-    /// At least one waits for an answer, and the others are exempt.
+    /// At least one user has a pending request, and the others are exempt.
     Temporary,
-    /// All are.
+    /// All users are exempt.
     Granted,
 }
 
-/// What the verdict on a device depends on.
+/// The state of a device that its verdict depends on.
 #[derive(Debug, Clone, Copy)]
-pub struct DeviceFacts<'a> {
-    /// The volumes of its last report.
-    pub drives: &'a [DriveFacts],
-    /// Whether it has a TPM; `None` if that is not known.
+pub struct DevicePosture<'a> {
+    /// The volumes of the last report.
+    pub drives: &'a [VolumePosture],
+    /// Whether the device has a TPM; `None` if unknown.
     pub has_tpm: Option<bool>,
-    /// When it first called.
+    /// Time of the first check-in.
     pub first_seen: Timestamp,
-    /// Whether its users are exempt.
     pub exemption: Exemption,
 }
 
-/// Whether a device meets its policy, and why not.
+/// A device's compliance status and the reasons for it.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub struct Verdict {
-    /// Whether it does.
     pub status: ComplianceStatus,
-    /// Why not.
-    pub codes: Codes,
+    /// The reasons for non-compliance.
+    pub codes: ViolationCodes,
 }
 
 impl Verdict {
-    /// Why it is so, for a person; empty if there is nothing to say.
+    /// Returns a human-readable explanation of the status; empty if none is needed.
     pub fn details(&self) -> String {
         match self.status {
             ComplianceStatus::PolicyNotEnforced if self.codes.is_empty() => {
@@ -228,55 +223,57 @@ impl Verdict {
     }
 }
 
-impl DeviceFacts<'_> {
-    /// Judges the device.
-    pub fn judge(&self, policy: &DevicePolicy, now: Timestamp) -> Verdict {
+impl DevicePosture<'_> {
+    /// Evaluates the device against `policy`.
+    pub fn evaluate(&self, policy: &DevicePolicy, now: Timestamp) -> Verdict {
         let rules = &policy.rules;
-        let mut codes = Codes::default();
+        let mut codes = ViolationCodes::default();
         if self.drives.is_empty() {
             return Verdict { status: ComplianceStatus::Unknown, codes };
         }
         codes.add(11, policy.conflict);
         codes.add(
             12,
-            rules.encrypt_operating_system == Some(Demand::Required) && !self.has_system(),
+            rules.encrypt_operating_system == Some(Requirement::Required) && !self.has_os_volume(),
         );
         for drive in self.drives {
-            codes.0 |= self.judge_drive(*drive, rules).0;
+            codes.0 |= self.evaluate_volume(*drive, rules).0;
         }
         let grace = u64::from(rules.grace_days.unwrap_or_default()).saturating_mul(DAY_MS);
-        // Without days of grace there is none, even if this server's clock is behind the one that saw the device first.
+        // Zero grace days mean no grace period, even if this server's clock is behind that of the
+        // server that first saw the device.
         let in_grace =
             grace > 0 && now.as_millis() < self.first_seen.as_millis().saturating_add(grace);
-        let wanted = |drive: &&DriveFacts| rules.encryption(drive.kind) == Some(Demand::Required);
-        let mut wanted = self.drives.iter().filter(wanted);
+        let required =
+            |drive: &&VolumePosture| rules.encryption(drive.kind) == Some(Requirement::Required);
+        let mut required = self.drives.iter().filter(required);
         let status = match (codes.is_empty(), self.exemption) {
             (false, Exemption::Granted) => ComplianceStatus::Exempt,
             (false, Exemption::Temporary) => ComplianceStatus::TemporarilyExempt,
             (false, Exemption::None) if in_grace => ComplianceStatus::PolicyNotEnforced,
             (false, Exemption::None) => ComplianceStatus::NonCompliant,
-            _ if wanted.clone().any(|drive| drive.encryption == EncryptionState::Unknown) => {
+            _ if required.clone().any(|drive| drive.encryption == EncryptionState::Unknown) => {
                 ComplianceStatus::Unknown
             }
-            _ if wanted.any(|drive| !drive.escrowed) => ComplianceStatus::PolicyNotEnforced,
+            _ if required.any(|drive| !drive.escrowed) => ComplianceStatus::PolicyNotEnforced,
             _ => ComplianceStatus::Compliant,
         };
         Verdict { status, codes }
     }
 
-    fn has_system(&self) -> bool {
+    fn has_os_volume(&self) -> bool {
         self.drives.iter().any(|drive| drive.kind == VolumeKind::OperatingSystem)
     }
 
-    /// Why a volume does not meet the rules.
-    pub fn judge_drive(&self, drive: DriveFacts, rules: &Rules) -> Codes {
+    /// Returns the codes of the rules that a volume violates.
+    pub fn evaluate_volume(&self, drive: VolumePosture, rules: &Rules) -> ViolationCodes {
         use UnlockMethod::{
             ExternalKey, Network, Password, Tpm, TpmPin, TpmPinStartupKey, TpmStartupKey,
         };
-        let mut codes = Codes::default();
+        let mut codes = ViolationCodes::default();
         let Some(demand) = rules.encryption(drive.kind) else { return codes };
         let plain = drive.encryption == EncryptionState::NotEncrypted;
-        if demand == Demand::Forbidden {
+        if demand == Requirement::Forbidden {
             codes.add(2, !plain && drive.encryption != EncryptionState::Unknown);
             return codes;
         }
@@ -285,9 +282,9 @@ impl DeviceFacts<'_> {
             return codes;
         }
         codes.add(13, !drive.protection_on);
-        let too_weak = rules.cipher.filter(|wanted| {
-            // What a locked volume does not say is not held against it.
-            drive.strength.is_some_and(|strength| !strength.meets(*wanted))
+        let too_weak = rules.cipher.filter(|required| {
+            // A locked volume reports no cipher, which does not count as a violation.
+            drive.strength.is_some_and(|strength| !strength.meets(*required))
         });
         match too_weak {
             Some(CipherStrength::XtsAes128) => codes.add(15, true),
@@ -301,18 +298,18 @@ impl DeviceFacts<'_> {
         if drive.kind == VolumeKind::OperatingSystem {
             let lacks_tpm = rules.tpm.is_some() && self.has_tpm == Some(false);
             codes.add(5, lacks_tpm);
-            codes.add(3, !lacks_tpm && rules.tpm == Some(TpmUse::Required) && !with_tpm);
-            codes.add(4, !lacks_tpm && rules.tpm == Some(TpmUse::WithPin) && !with_pin);
+            codes.add(3, !lacks_tpm && rules.tpm == Some(TpmRequirement::Required) && !with_tpm);
+            codes.add(4, !lacks_tpm && rules.tpm == Some(TpmRequirement::WithPin) && !with_pin);
             return codes;
         }
         let (password, automatic) = (
             drive.unlocks.has(&[Password]),
             drive.unlocks.has(&[ExternalKey, Network]) || with_tpm,
         );
-        codes.add(7, rules.password == Some(Demand::Required) && !password);
-        codes.add(8, rules.password == Some(Demand::Forbidden) && password);
-        codes.add(9, rules.auto_unlock == Some(Demand::Required) && !automatic);
-        codes.add(10, rules.auto_unlock == Some(Demand::Forbidden) && automatic);
+        codes.add(7, rules.password == Some(Requirement::Required) && !password);
+        codes.add(8, rules.password == Some(Requirement::Forbidden) && password);
+        codes.add(9, rules.auto_unlock == Some(Requirement::Required) && !automatic);
+        codes.add(10, rules.auto_unlock == Some(Requirement::Forbidden) && automatic);
         let mut systems = self.drives.iter().filter(|one| one.kind == VolumeKind::OperatingSystem);
         codes.add(14, automatic && systems.any(|system| !system.is_encrypted()));
         codes
@@ -324,8 +321,8 @@ mod tests {
     use super::super::policy::CompliancePolicy;
     use super::*;
 
-    fn drive(kind: VolumeKind) -> DriveFacts {
-        DriveFacts {
+    fn drive(kind: VolumeKind) -> VolumePosture {
+        VolumePosture {
             kind,
             encryption: EncryptionState::Encrypted,
             protection_on: true,
@@ -335,31 +332,31 @@ mod tests {
         }
     }
 
-    fn judged(drives: &[DriveFacts], has_tpm: Option<bool>, rules: &str) -> Vec<u32> {
+    fn judged(drives: &[VolumePosture], has_tpm: Option<bool>, rules: &str) -> Vec<u32> {
         let policy = CompliancePolicy::parse(&format!("[all]\n{rules}")).unwrap();
         let first_seen = Timestamp::from_millis(0);
-        let device = DeviceFacts { drives, has_tpm, first_seen, exemption: Exemption::None };
+        let device = DevicePosture { drives, has_tpm, first_seen, exemption: Exemption::None };
         let now = Timestamp::from_millis(DAY_MS);
-        device.judge(&policy.of(&Default::default()), now).codes.iter().collect()
+        device.evaluate(&policy.for_groups(&Default::default()), now).codes.iter().collect()
     }
 
     #[test]
-    fn each_code_of_mbam_is_given_for_what_it_means() {
+    fn each_mbam_code_is_reported_for_its_violation() {
         use EncryptionState::{Encrypting, NotEncrypted};
         use VolumeKind::{FixedData, OperatingSystem};
         let (system, data) = (drive(OperatingSystem), drive(FixedData));
-        let unlocked_by = |drive: DriveFacts, methods: &[UnlockMethod]| DriveFacts {
+        let unlocked_by = |drive: VolumePosture, methods: &[UnlockMethod]| VolumePosture {
             unlocks: methods.iter().copied().collect(),
             ..drive
         };
         let system_rule = "encrypt_operating_system = \"required\"\n";
         let both = &format!("{system_rule}encrypt_fixed_data = \"required\"\n");
-        let plain = DriveFacts { encryption: NotEncrypted, ..system };
+        let plain = VolumePosture { encryption: NotEncrypted, ..system };
         for (codes, drives, has_tpm, rules) in [
             (vec![], vec![system, data], Some(true), both.clone()),
             (vec![0], vec![system], None, format!("{system_rule}cipher = \"aes-256\"")),
             (vec![1], vec![plain], None, system_rule.to_owned()),
-            (vec![1], vec![DriveFacts { encryption: Encrypting, ..system }], None, both.clone()),
+            (vec![1], vec![VolumePosture { encryption: Encrypting, ..system }], None, both.clone()),
             (vec![2], vec![system], None, "encrypt_operating_system = \"forbidden\"".to_owned()),
             (
                 vec![3],
@@ -390,27 +387,27 @@ mod tests {
             ),
             (vec![10], vec![system, data], None, format!("{both}auto_unlock = \"forbidden\"")),
             (vec![12], vec![data], None, both.clone()),
-            (vec![13], vec![DriveFacts { protection_on: false, ..system }], None, both.clone()),
+            (vec![13], vec![VolumePosture { protection_on: false, ..system }], None, both.clone()),
             (vec![14], vec![plain, data], None, "encrypt_fixed_data = \"required\"".to_owned()),
             (vec![16], vec![system], None, format!("{system_rule}cipher = \"xts-aes-256\"")),
         ] {
             assert_eq!(judged(&drives, has_tpm, &rules), codes, "{rules}");
         }
-        let old = DriveFacts { strength: Some(CipherStrength::Aes256), ..system };
+        let old = VolumePosture { strength: Some(CipherStrength::Aes256), ..system };
         let xts = format!("{system_rule}cipher = \"xts-aes-128\"");
         assert_eq!(judged(&[old], None, &xts), [15]);
     }
 
     #[test]
-    fn a_device_that_does_not_comply_may_be_exempt_or_have_days_left() {
+    fn non_compliant_device_may_be_exempt_or_in_its_grace_period() {
         let text = "[all]\nencrypt_operating_system = \"required\"\ngrace_days = 7";
-        let policy = CompliancePolicy::parse(text).unwrap().of(&Default::default());
+        let policy = CompliancePolicy::parse(text).unwrap().for_groups(&Default::default());
         let system = drive(VolumeKind::OperatingSystem);
-        let plain = [DriveFacts { encryption: EncryptionState::NotEncrypted, ..system }];
-        let status = |drives: &[DriveFacts], exemption, days: u64| {
+        let plain = [VolumePosture { encryption: EncryptionState::NotEncrypted, ..system }];
+        let status = |drives: &[VolumePosture], exemption, days: u64| {
             let first_seen = Timestamp::from_millis(DAY_MS);
-            let device = DeviceFacts { drives, has_tpm: None, first_seen, exemption };
-            device.judge(&policy, Timestamp::from_millis(days * DAY_MS)).status
+            let device = DevicePosture { drives, has_tpm: None, first_seen, exemption };
+            device.evaluate(&policy, Timestamp::from_millis(days * DAY_MS)).status
         };
         use ComplianceStatus as Status;
         assert_eq!(status(&plain, Exemption::None, 7), Status::PolicyNotEnforced);
@@ -418,16 +415,19 @@ mod tests {
         assert_eq!(status(&plain, Exemption::Temporary, 8), Status::TemporarilyExempt);
         assert_eq!(status(&plain, Exemption::Granted, 8), Status::Exempt);
         assert_eq!(status(&[system], Exemption::Granted, 8), Status::Compliant);
-        // A clock that is behind gives no grace that the policy does not have.
+        // A clock that is behind must not create a grace period that the policy does not grant.
         let text = "[all]\nencrypt_operating_system = \"required\"";
-        let strict = CompliancePolicy::parse(text).unwrap().of(&Default::default());
+        let strict = CompliancePolicy::parse(text).unwrap().for_groups(&Default::default());
         let first_seen = Timestamp::from_millis(DAY_MS);
         let device =
-            DeviceFacts { drives: &plain, has_tpm: None, first_seen, exemption: Exemption::None };
-        assert_eq!(device.judge(&strict, Timestamp::from_millis(1)).status, Status::NonCompliant);
-        let nobody_has_its_key = [DriveFacts { escrowed: false, ..system }];
-        assert_eq!(status(&nobody_has_its_key, Exemption::None, 8), Status::PolicyNotEnforced);
-        let unseen = [DriveFacts { encryption: EncryptionState::Unknown, ..system }];
+            DevicePosture { drives: &plain, has_tpm: None, first_seen, exemption: Exemption::None };
+        assert_eq!(
+            device.evaluate(&strict, Timestamp::from_millis(1)).status,
+            Status::NonCompliant
+        );
+        let not_escrowed = [VolumePosture { escrowed: false, ..system }];
+        assert_eq!(status(&not_escrowed, Exemption::None, 8), Status::PolicyNotEnforced);
+        let unseen = [VolumePosture { encryption: EncryptionState::Unknown, ..system }];
         assert_eq!(status(&unseen, Exemption::None, 8), Status::Unknown);
         assert_eq!(status(&[], Exemption::None, 8), Status::Unknown);
     }

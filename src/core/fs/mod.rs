@@ -1,14 +1,16 @@
-//! The file system behind a handle, so that every fault of a disk can be injected.
+//! A file system abstraction that allows any disk fault to be injected.
 //!
-//! [`StdFs`] is the machine's; [`sim::SimFs`] lives in memory and knows power cuts, torn writes, rot, full disks and
-//! failed fsyncs. Everything durable in `storage` is written through an [`Fs`].
+//! [`StdFs`] is the real file system. [`sim::SimFs`] is in memory and simulates power cuts, torn
+//! writes, corruption, full disks and failed fsyncs. All durable data in `storage` is written
+//! through an [`Fs`].
 //!
-//! Nothing here retries, caches or repairs: an error is handed up, with the path in its text and the
-//! [`io::ErrorKind`] of its cause ([`io::ErrorKind::StorageFull`] for a full disk).
+//! This module never retries, caches or repairs. Errors are propagated with the path in their
+//! message and the [`io::ErrorKind`] of their cause ([`io::ErrorKind::StorageFull`] for a full
+//! disk).
 
-pub mod gate;
 pub mod private;
-// Its faults are those of Linux, and only tests have it.
+pub mod write_barrier;
+// The simulator models Linux faults and is used only by tests.
 #[cfg(unix)]
 pub mod sim;
 mod std_fs;
@@ -24,15 +26,16 @@ pub use std_fs::{StdFs, exposed_mode};
 /// How to open a file.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub enum OpenMode {
-    /// It must exist; for reading.
+    /// Opens an existing file for reading.
     Read,
-    /// It must exist; for reading and writing.
+    /// Opens an existing file for reading and writing.
     ReadWrite,
-    /// It must not exist; made for reading and writing. Its name is durable only after [`FileSystem::sync_dir`].
+    /// Creates a file that must not exist yet, for reading and writing. Its directory entry is
+    /// durable only after [`FileSystem::sync_dir`].
     CreateNew,
 }
 
-/// A handle to a file system. Cloning gives another one to the same.
+/// A shared handle to a file system. Clones refer to the same file system.
 #[derive(Debug, Clone)]
 pub struct Fs(Arc<dyn FileSystem>);
 
@@ -53,31 +56,32 @@ impl Deref for Fs {
 /// An open file.
 pub type File = Box<dyn FsFile>;
 
-/// What a file system can do.
+/// The operations of a file system.
 ///
 /// Every method fails with an [`io::Error`] that names the path.
 #[allow(clippy::missing_errors_doc, reason = "one sentence above holds for all of them")]
 pub trait FileSystem: std::fmt::Debug + Send + Sync + 'static {
-    /// Opens or makes a file.
+    /// Opens or creates a file.
     fn open(&self, path: &Path, mode: OpenMode) -> io::Result<File>;
-    /// Makes a directory and its missing parents. Durable once each parent is synced.
+    /// Creates a directory and its missing parents. Durable once each parent is synced.
     fn create_dir_all(&self, path: &Path) -> io::Result<()>;
     /// Removes a file. Durable once its directory is synced.
     fn remove_file(&self, path: &Path) -> io::Result<()>;
-    /// Removes a directory with all that is in it.
+    /// Removes a directory and its contents.
     fn remove_dir_all(&self, path: &Path) -> io::Result<()>;
-    /// Gives a file or directory another name, replacing a file of that name. Atomic; durable once the directory is
-    /// synced. Both names should be in one directory: across two it isn't atomic at a power cut.
+    /// Renames a file or directory, replacing any file at `to`. Atomic; durable once the directory
+    /// is synced. Both paths should be in one directory: a rename across directories is not atomic
+    /// at a power cut.
     fn rename(&self, from: &Path, to: &Path) -> io::Result<()>;
-    /// Makes the names in a directory durable.
+    /// Makes a directory's entries durable.
     fn sync_dir(&self, path: &Path) -> io::Result<()>;
-    /// The names in a directory, sorted. A name that is no UTF-8 is an error.
+    /// Returns the names in a directory, sorted. A name that is not UTF-8 is an error.
     fn read_dir(&self, path: &Path) -> io::Result<Vec<String>>;
-    /// Whether there is such a file or directory.
+    /// Returns true if the file or directory exists.
     fn exists(&self, path: &Path) -> io::Result<bool>;
-    /// Length of a file in bytes.
+    /// Returns the length of a file in bytes.
     fn file_len(&self, path: &Path) -> io::Result<u64>;
-    /// Bytes that may still be written to the file system that holds `path`.
+    /// Returns the free space, in bytes, of the file system that holds `path`.
     fn available_bytes(&self, path: &Path) -> io::Result<u64>;
 
     /// Reads a whole file.
@@ -90,8 +94,9 @@ pub trait FileSystem: std::fmt::Debug + Send + Sync + 'static {
         Ok(contents)
     }
 
-    /// Writes a small file so that after a power cut there is either the old one or the new one: temporary name, fsync,
-    /// rename, directory fsync. If that fails, the old file is still there, or the new one is but may not be durable.
+    /// Writes a small file so that a power cut leaves either the old or the new content: temporary
+    /// file, fsync, rename, directory fsync. After a failure, either the old file remains, or the
+    /// new one is in place but may not be durable.
     fn write_atomically(&self, path: &Path, contents: &[u8]) -> io::Result<()> {
         let mut temporary = path.as_os_str().to_owned();
         temporary.push(".tmp");
@@ -112,26 +117,27 @@ pub trait FileSystem: std::fmt::Debug + Send + Sync + 'static {
 #[allow(clippy::missing_errors_doc, reason = "an I/O error that names the path, for all of them")]
 #[allow(clippy::len_without_is_empty, reason = "a file's length is I/O and may fail")]
 pub trait FsFile: std::fmt::Debug + Send + Sync + 'static {
-    /// Fills the whole buffer from `offset`; a file that ends before is [`io::ErrorKind::UnexpectedEof`].
+    /// Fills the whole buffer from `offset`. Fails with [`io::ErrorKind::UnexpectedEof`] if the
+    /// file ends first.
     fn read_at(&self, buf: &mut [u8], offset: u64) -> io::Result<()>;
     /// Writes the whole buffer at `offset`.
     fn write_at(&self, buf: &[u8], offset: u64) -> io::Result<()>;
-    /// Cuts the file, or lengthens it by zeros that hold no space.
+    /// Truncates the file, or extends it with sparse zeros.
     fn set_len(&self, len: u64) -> io::Result<()>;
-    /// Makes the file at least `len` long with the space for it taken now.
+    /// Extends the file to at least `len` bytes and allocates the space now.
     fn allocate(&self, len: u64) -> io::Result<()>;
-    /// fdatasync: the bytes, and the length if it grew. After an error the bytes are to be taken for lost: a second
-    /// call may well return `Ok`.
+    /// Syncs the data, and the length if it grew (fdatasync). After an error, treat the data as
+    /// lost: a second call may still return `Ok`.
     fn sync_data(&self) -> io::Result<()>;
-    /// fsync: as [`FsFile::sync_data`], and all metadata.
+    /// Syncs like [`FsFile::sync_data`], plus all metadata (fsync).
     fn sync_all(&self) -> io::Result<()>;
-    /// Length.
     fn len(&self) -> io::Result<u64>;
-    /// Takes an exclusive lock that lasts until the file is closed. `false` if somebody else has it.
+    /// Takes an exclusive lock that lasts until the file is closed. Returns `false` if another
+    /// handle holds it.
     fn try_lock_exclusive(&self) -> io::Result<bool>;
 }
 
-/// The directory that holds `path`; `.` for a bare name.
+/// Returns the directory that contains `path`, or `.` for a bare name.
 pub fn parent(path: &Path) -> &Path {
     match path.parent() {
         Some(parent) if !parent.as_os_str().is_empty() => parent,
@@ -140,12 +146,12 @@ pub fn parent(path: &Path) -> &Path {
     }
 }
 
-/// The same error with what was tried on which path in front, and the same kind.
+/// Adds the operation and the path to an error's message, preserving its kind.
 fn with_path(path: &Path, doing: &'static str, source: io::Error) -> io::Error {
     io::Error::new(source.kind(), PathError { doing, path: path.to_owned(), source })
 }
 
-/// An I/O error and where it happened.
+/// An I/O error with the failed operation and its path.
 #[derive(Debug, thiserror::Error)]
 #[error("{doing} {}: {source}", path.display())]
 struct PathError {

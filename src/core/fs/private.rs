@@ -1,4 +1,4 @@
-//! Files and directories of the machine that are for their owner alone: keys, tokens, sockets.
+//! Files and directories that only their owner may access: keys, tokens and sockets.
 
 use std::fs::File;
 use std::io::{self, Read as _, Write as _};
@@ -9,21 +9,21 @@ use zeroize::Zeroizing;
 
 use super::{FileSystem as _, StdFs, exposed_mode, parent, std_fs, with_path};
 
-/// Makes a directory for its owner alone, unless it is there. Its name is durable then. On Windows it is for the system and
-/// administrators, also if it is there already.
+/// Creates an owner-only directory if it does not exist, and makes its entry durable. On Windows,
+/// access is restricted to SYSTEM and administrators, even if the directory already exists.
 ///
 /// # Errors
-/// If it can't be made or synced.
+/// Fails if the directory cannot be created or synced.
 pub fn create_private_dir(path: &Path) -> io::Result<()> {
-    let made = std_fs::create_private_dir(path);
-    made.map_err(|error| with_path(path, "create directory", error))?;
+    let created = std_fs::create_private_dir(path);
+    created.map_err(|error| with_path(path, "create directory", error))?;
     StdFs.sync_dir(parent(path))
 }
 
-/// Writes a file for its owner alone, in the place of the one before: after a power cut there is the one or the other.
+/// Atomically replaces an owner-only file: a power cut leaves either the old or the new content.
 ///
 /// # Errors
-/// If any step fails.
+/// Fails if any step fails.
 pub fn replace_private(path: &Path, bytes: &[u8]) -> io::Result<()> {
     let replace = || {
         let dir = parent(path);
@@ -37,11 +37,11 @@ pub fn replace_private(path: &Path, bytes: &[u8]) -> io::Result<()> {
     replace().map_err(|error| with_path(path, "write", error))
 }
 
-/// Reads a secret of at most so many bytes, whose file must be for its owner alone.
+/// Reads a secret of at most `max_bytes` bytes from a file that must be owner-only.
 ///
 /// # Errors
-/// If it can't be read, others may read it too, or it is longer.
-pub fn read_private(path: &Path, most: u64) -> io::Result<Zeroizing<Vec<u8>>> {
+/// Fails if the file is unreadable, accessible to other users, or too long.
+pub fn read_private(path: &Path, max_bytes: u64) -> io::Result<Zeroizing<Vec<u8>>> {
     let read = || {
         let file = File::open(path)?;
         if let Some(mode) = exposed_mode(&file.metadata()?) {
@@ -50,27 +50,28 @@ pub fn read_private(path: &Path, most: u64) -> io::Result<Zeroizing<Vec<u8>>> {
             );
             return Err(io::Error::new(io::ErrorKind::PermissionDenied, what));
         }
-        read_secret(file, most)
+        read_secret(file, max_bytes)
     };
     read().map_err(|error| with_path(path, "read", error))
 }
 
-/// Reads a secret of at most so many bytes to its end. No copy of it stays in memory that is not wiped.
+/// Reads a secret of at most `max_bytes` bytes to the end of the input. Every copy in memory is
+/// zeroised.
 ///
 /// # Errors
-/// If it can't be read, or is longer.
-pub fn read_secret(from: impl io::Read, most: u64) -> io::Result<Zeroizing<Vec<u8>>> {
-    let mut from = from.take(most.saturating_add(1));
+/// Fails if the input is unreadable or too long.
+pub fn read_secret(from: impl io::Read, max_bytes: u64) -> io::Result<Zeroizing<Vec<u8>>> {
+    let mut from = from.take(max_bytes.saturating_add(1));
     let mut secret = Zeroizing::new(Vec::with_capacity(4096));
     loop {
         if secret.len() == secret.capacity() {
-            // Growing in place would leave the old bytes behind.
+            // An ordinary reallocation would leave the old bytes in memory.
             let mut larger = Zeroizing::new(Vec::with_capacity(secret.capacity() * 2));
             larger.extend_from_slice(&secret);
             secret = larger;
         }
-        let (at, room) = (secret.len(), secret.capacity());
-        secret.resize(room, 0);
+        let (at, capacity) = (secret.len(), secret.capacity());
+        secret.resize(capacity, 0);
         let read = from.read(secret.get_mut(at..).unwrap_or_default());
         secret.truncate(at.saturating_add(*read.as_ref().unwrap_or(&0)));
         match read {
@@ -80,8 +81,8 @@ pub fn read_secret(from: impl io::Read, most: u64) -> io::Result<Zeroizing<Vec<u
             Err(error) => return Err(error),
         }
     }
-    if u64::try_from(secret.len()).unwrap_or(u64::MAX) > most {
-        let what = format!("it has more than {most} bytes");
+    if u64::try_from(secret.len()).unwrap_or(u64::MAX) > max_bytes {
+        let what = format!("it has more than {max_bytes} bytes");
         return Err(io::Error::new(io::ErrorKind::FileTooLarge, what));
     }
     Ok(secret)

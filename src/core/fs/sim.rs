@@ -1,17 +1,23 @@
-//! A disk in memory that can be cut off, torn, filled, flipped and made to lie.
+//! An in-memory disk that simulates power cuts, torn writes, exhausted space, bit flips and
+//! ineffective syncs.
 //!
-//! What it models, so that a test can be as nasty as a real disk:
-//! - **Names apart from contents.** A new, removed or renamed name lasts only once its directory is synced. At a power
-//!   cut any subset of the un-synced changes of names survives; a rename is one change.
-//! - **Sectors.** At a power cut each 512-byte sector written since the last sync holds, independently, what was last
-//!   synced or any of the contents it had since. So does the length.
-//! - **Failed fsync.** It says EIO once; as on Linux the bytes stay readable, count as clean, and a second fsync says
-//!   `Ok` although they are not on the disk.
-//! - **Full disk.** A budget of bytes; the length of a file counts, allocated or written.
-//! - **Power cut.** From the n-th mutating operation on everything fails; then [`SimFs::crash`] gives the disk as it
-//!   may look after the reboot. [`SimFs::restart`] is the death of the process alone: nothing is lost.
+//! It models the following, so that tests face the same faults as on a real disk:
+//! - **Directory entries, separately from contents.** A created, removed or renamed entry is
+//!   durable only once its directory is synced. At a power cut, any subset of the unsynced entry
+//!   changes survives; a rename is one change.
+//! - **Sectors.** At a power cut, each 512-byte sector written since the last sync independently
+//!   holds its last synced content or any content that it had since. The same applies to the file
+//!   length.
+//! - **Failed fsync.** The call returns EIO once. As on Linux, the bytes stay readable and are
+//!   marked clean, and a second fsync returns `Ok` although they are not on the disk.
+//! - **Full disk.** Capacity is a byte budget. A file's length counts, whether allocated or
+//!   written.
+//! - **Power cut.** Every operation fails from the n-th mutating one onwards. [`SimFs::crash`] then
+//!   returns a possible state of the disk after the reboot. [`SimFs::restart`] simulates a process
+//!   crash only, which loses nothing.
 //!
-//! Deterministic: the same calls and seeds give the same disk. It never touches the machine's file system.
+//! The simulation is deterministic: the same calls and seeds produce the same disk. It never
+//! touches the real file system.
 
 mod disk;
 mod nodes;
@@ -27,17 +33,17 @@ use parking_lot::Mutex;
 use self::disk::{Disk, errno};
 use super::{File, FileSystem, FsFile, OpenMode, with_path};
 
-/// Bytes that reach the disk all together or not at all.
+/// Sector size in bytes: the unit of atomic writes.
 pub const SECTOR: usize = 512;
 
-/// What of the un-synced changes survives a power cut.
+/// Selects which unsynced changes survive a power cut.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub enum Survivors {
-    /// Nothing: exactly what was synced.
+    /// Only synced data survives.
     None,
-    /// Everything, as if all had been synced in time.
+    /// Everything survives, as if it had been synced in time.
     All,
-    /// Each sector, length and name on its own, by this seed.
+    /// Each sector, length and directory entry survives independently, as determined by this seed.
     Random(u64),
 }
 
@@ -47,7 +53,7 @@ impl From<u64> for Survivors {
     }
 }
 
-/// A simulated disk. Cloning gives another handle to the same one.
+/// A simulated disk. Clones refer to the same disk.
 #[derive(Debug, Clone, Default)]
 pub struct SimFs(Arc<Mutex<Disk>>);
 
@@ -62,17 +68,19 @@ struct SimFile {
 }
 
 impl SimFs {
-    /// An empty disk without limits or faults.
+    /// Creates an empty disk without limits or faults.
     pub fn new() -> Self {
         Self::default()
     }
 
-    /// Mutating operations so far: writes, syncs, and changes of lengths and names.
+    /// Returns the number of mutating operations so far: writes, syncs, and changes of lengths and
+    /// directory entries.
     pub fn operations(&self) -> u64 {
         self.0.lock().operations
     }
 
-    /// Cuts the power at the `n`-th mutating operation from the beginning (counted from 0), before it does anything.
+    /// Cuts the power just before the `n`-th mutating operation, counted from 0 since the disk was
+    /// created.
     pub fn power_cut_at(&self, n: u64) {
         self.0.lock().faults.power_cut_at = Some(n);
     }
@@ -82,73 +90,77 @@ impl SimFs {
         self.0.lock().dead = true;
     }
 
-    /// The disk after the power came back. Takes nothing from this one, so that several outcomes can be tried; handles
-    /// to this one go on seeing this one.
+    /// Returns the disk as it is after power returns. `self` and its handles are unaffected, so
+    /// several outcomes can be tried.
     pub fn crash(&self, survivors: impl Into<Survivors>) -> Self {
         Self(Arc::new(Mutex::new(self.0.lock().crash(survivors.into()))))
     }
 
-    /// The disk after the process died and another one starts: all faults are gone, nothing else is.
+    /// Returns the disk as a new process sees it after a process crash: injected faults are cleared
+    /// and no data is lost.
     pub fn restart(&self) -> Self {
         Self(Arc::new(Mutex::new(self.0.lock().restart())))
     }
 
-    /// The number of bytes that fit; `None` for no limit.
+    /// Sets the capacity in bytes; `None` means unlimited.
     pub fn set_capacity(&self, bytes: Option<u64>) {
         self.0.lock().faults.capacity = bytes;
     }
 
-    /// Bytes in use.
     pub fn used_bytes(&self) -> u64 {
         self.0.lock().used()
     }
 
-    /// The `n`-th sync from now (1 is the next one) fails with EIO and loses what it should have saved.
+    /// Makes the `n`-th sync from now (1 is the next) fail with EIO and lose the data that it
+    /// should have persisted.
     pub fn fail_sync(&self, n: u64) {
         self.0.lock().faults.fail_sync = Some(n);
     }
 
-    /// The `n`-th write from now (1 is the next one) fails with EIO and writes nothing.
+    /// Makes the `n`-th write from now (1 is the next) fail with EIO without writing anything.
     pub fn fail_write(&self, n: u64) {
         self.0.lock().faults.fail_write = Some(n);
     }
 
-    /// The `n`-th write from now (1 is the next one) writes only its first `bytes` bytes, and the power goes.
+    /// Makes the `n`-th write from now (1 is the next) write only its first `bytes` bytes, and then
+    /// cuts the power.
     pub fn tear_write(&self, n: u64, bytes: usize) {
         self.0.lock().faults.tear_write = Some((n, bytes));
     }
 
-    /// Takes back what [`Self::fail_sync`], [`Self::fail_write`] and [`Self::tear_write`] have set and has not come yet.
+    /// Cancels the faults set by [`Self::fail_sync`], [`Self::fail_write`] and [`Self::tear_write`]
+    /// that have not fired yet.
     pub fn disarm(&self) {
         let mut inner = self.0.lock();
         (inner.faults.fail_sync, inner.faults.fail_write) = (None, None);
         inner.faults.tear_write = None;
     }
 
-    /// Syncs say `Ok` and do nothing: a lying disk, or a program that forgets to sync.
+    /// Makes syncs return `Ok` without persisting anything. This models a disk that ignores
+    /// flushes, or a program that omits them.
     pub fn lying_sync(&self, lying: bool) {
         self.0.lock().faults.lying_sync = lying;
     }
 
-    /// Syncs done so far, successful or not.
+    /// Returns the number of syncs so far, successful or not.
     pub fn syncs(&self) -> u64 {
         self.0.lock().syncs
     }
 
-    /// Syncs that failed by [`Self::fail_sync`].
+    /// Returns the number of syncs that failed because of [`Self::fail_sync`].
     pub fn failed_syncs(&self) -> u64 {
         self.0.lock().failed_syncs
     }
 
-    /// Whether the power went within a write, by [`Self::tear_write`].
+    /// Returns true if a torn write set by [`Self::tear_write`] has occurred.
     pub fn torn(&self) -> bool {
         self.0.lock().torn
     }
 
-    /// Rot: flips one bit of a file, in the cache and on the disk.
+    /// Simulates corruption by flipping one bit of a file, both in the cache and on the disk.
     ///
     /// # Errors
-    /// If there is no such file or byte.
+    /// Fails if the file or the byte does not exist.
     pub fn flip_bit(&self, path: &Path, offset: u64, bit: u8) -> io::Result<()> {
         self.0.lock().flip_bit(path, offset, bit).map_err(|e| with_path(path, "flip a bit of", e))
     }
@@ -156,10 +168,10 @@ impl SimFs {
     fn run<T>(
         &self,
         path: &Path,
-        doing: &'static str,
+        operation: &'static str,
         f: impl FnOnce(&mut Disk) -> io::Result<T>,
     ) -> io::Result<T> {
-        f(&mut self.0.lock()).map_err(|e| with_path(path, doing, e))
+        f(&mut self.0.lock()).map_err(|e| with_path(path, operation, e))
     }
 }
 
@@ -200,25 +212,25 @@ impl FileSystem for SimFs {
     }
 
     fn exists(&self, path: &Path) -> io::Result<bool> {
-        self.run(path, "look for", |disk| disk.exists(path))
+        self.run(path, "check the existence of", |disk| disk.exists(path))
     }
 
     fn file_len(&self, path: &Path) -> io::Result<u64> {
-        self.run(path, "measure", |disk| disk.file_len(path))
+        self.run(path, "get the length of", |disk| disk.file_len(path))
     }
 
     fn available_bytes(&self, path: &Path) -> io::Result<u64> {
-        self.run(path, "ask for the free space of", |disk| disk.available())
+        self.run(path, "get the free space of", |disk| disk.available())
     }
 }
 
 impl SimFile {
     fn run<T>(
         &self,
-        doing: &'static str,
+        operation: &'static str,
         f: impl FnOnce(&mut Disk) -> io::Result<T>,
     ) -> io::Result<T> {
-        f(&mut self.disk.lock()).map_err(|e| with_path(&self.path, doing, e))
+        f(&mut self.disk.lock()).map_err(|e| with_path(&self.path, operation, e))
     }
 
     fn check_writable(&self) -> io::Result<()> {
@@ -261,7 +273,7 @@ impl FsFile for SimFile {
     }
 
     fn len(&self) -> io::Result<u64> {
-        self.run("measure", |disk| disk.len_of(self.node))
+        self.run("get the length of", |disk| disk.len_of(self.node))
     }
 
     fn try_lock_exclusive(&self) -> io::Result<bool> {

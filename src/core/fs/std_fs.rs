@@ -1,4 +1,4 @@
-//! The machine's file system.
+//! The real file system.
 
 #[cfg(windows)]
 mod access;
@@ -12,10 +12,10 @@ use std::path::{Path, PathBuf};
 
 use super::{File, FileSystem, FsFile, OpenMode, with_path};
 
-/// Zeros written at a time where a file system knows no fallocate.
-const ZEROS: usize = 1 << 20;
+/// Size of the chunks of zeros written where the file system does not support fallocate.
+const ZERO_CHUNK_BYTES: usize = 1 << 20;
 
-/// The machine's file system.
+/// The real file system.
 #[derive(Debug, Clone, Copy, Default)]
 pub struct StdFs;
 
@@ -68,7 +68,7 @@ impl FileSystem for StdFs {
             let mut names = Vec::new();
             for entry in fs::read_dir(path)? {
                 let name = entry?.file_name().into_string().map_err(|name| {
-                    io::Error::new(io::ErrorKind::InvalidData, format!("{name:?} is no UTF-8"))
+                    io::Error::new(io::ErrorKind::InvalidData, format!("{name:?} is not UTF-8"))
                 })?;
                 names.push(name);
             }
@@ -79,29 +79,30 @@ impl FileSystem for StdFs {
     }
 
     fn exists(&self, path: &Path) -> io::Result<bool> {
-        path.try_exists().map_err(|e| with_path(path, "look for", e))
+        path.try_exists().map_err(|e| with_path(path, "check the existence of", e))
     }
 
     fn file_len(&self, path: &Path) -> io::Result<u64> {
-        fs::metadata(path).map(|m| m.len()).map_err(|e| with_path(path, "measure", e))
+        fs::metadata(path).map(|m| m.len()).map_err(|e| with_path(path, "get the length of", e))
     }
 
     fn available_bytes(&self, path: &Path) -> io::Result<u64> {
-        system::available_bytes(path).map_err(|e| with_path(path, "ask for the free space of", e))
+        system::available_bytes(path).map_err(|e| with_path(path, "get the free space of", e))
     }
 }
 
 impl StdFile {
-    fn error(&self, doing: &'static str, source: io::Error) -> io::Error {
-        with_path(&self.path, doing, source)
+    fn error(&self, operation: &'static str, source: io::Error) -> io::Error {
+        with_path(&self.path, operation, source)
     }
 
-    /// What fallocate promises, where it isn't known: takes the space by writing zeros behind the end.
+    /// Emulates fallocate by writing zeros past the end of the file.
     fn write_zeros(&self, len: u64) -> io::Result<()> {
-        let zeros = vec![0; ZEROS];
+        let zeros = vec![0; ZERO_CHUNK_BYTES];
         let mut at = self.file.metadata()?.len();
         while at < len {
-            let step = usize::try_from(len - at).map_or(ZEROS, |left| left.min(ZEROS));
+            let step = usize::try_from(len - at)
+                .map_or(ZERO_CHUNK_BYTES, |left| left.min(ZERO_CHUNK_BYTES));
             system::write_all_at(&self.file, zeros.get(..step).unwrap_or(&zeros), at)?;
             at += step as u64;
         }
@@ -137,7 +138,7 @@ impl FsFile for StdFile {
     }
 
     fn len(&self) -> io::Result<u64> {
-        self.file.metadata().map(|m| m.len()).map_err(|e| self.error("measure", e))
+        self.file.metadata().map(|m| m.len()).map_err(|e| self.error("get the length of", e))
     }
 
     fn try_lock_exclusive(&self) -> io::Result<bool> {
@@ -145,12 +146,13 @@ impl FsFile for StdFile {
     }
 }
 
-/// The mode of a file that others than its owner may use. On Windows always `None`: access lists are not looked at.
+/// Returns a file's mode if users other than its owner can access it. Always returns `None` on
+/// Windows, where ACLs are not checked.
 pub fn exposed_mode(metadata: &Metadata) -> Option<u32> {
     system::exposed_mode(metadata)
 }
 
-/// Makes a directory for its owner alone.
+/// Creates an owner-only directory.
 pub(super) fn create_private_dir(path: &Path) -> io::Result<()> {
     system::create_private_dir(path)
 }

@@ -1,7 +1,9 @@
-//! Text as other systems write it: everything that a person or another program may have made is read here.
+//! Decoding of text written by other systems. Every text file that a person or another program may
+//! have written is read through this module.
 //!
-//! Windows begins files with a byte order mark, and its PowerShell writes UTF-16; where such files are joined, the mark is in the
-//! middle. Whoever passes over that loses what stands behind it, so what can't be read for certain is an error.
+//! Windows starts files with a byte order mark, and PowerShell writes UTF-16. When such files are
+//! concatenated, the mark ends up in the middle. A parser that overlooks this loses the text after
+//! it, so any input that cannot be decoded with certainty is an error.
 
 use std::fs::File;
 use std::io;
@@ -12,23 +14,24 @@ use zeroize::Zeroizing;
 use super::private::{read_private, read_secret};
 use super::with_path;
 
-/// U+FEFF. It is no part of the text, wherever it stands.
+/// U+FEFF. It is never part of the text, wherever it appears.
 const BYTE_ORDER_MARK: char = '\u{feff}';
 
-/// Why bytes are no text. Never holds any of them.
+/// The reason why bytes are not valid text. Never contains any of the bytes.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, thiserror::Error)]
 pub enum NotText {
-    /// They are in an older encoding, or damaged.
+    /// The bytes are in a legacy encoding or are corrupt.
     #[error("is neither UTF-8 nor UTF-16 text (byte {0} does not fit): save it as UTF-8")]
     Encoding(usize),
-    /// UTF-16 without a mark has zero bytes, and so has a file that UTF-16 was added to.
+    /// The text contains zero bytes, as does UTF-16 without a byte order mark, or a file with
+    /// UTF-16 appended.
     #[error(
         "is not plain text, or a part of it is UTF-16, as Windows PowerShell adds with >>: save all of it as UTF-8"
     )]
     Zeros,
-    /// UTF-16 where lines are read one by one.
+    /// The input is UTF-16 but is read line by line.
     #[error("is UTF-16 text: save it as UTF-8")]
-    Wide,
+    Utf16,
 }
 
 impl From<NotText> for io::Error {
@@ -37,24 +40,25 @@ impl From<NotText> for io::Error {
     }
 }
 
-/// The first line of a text of which there may be any number, without its byte order mark.
+/// Strips the byte order mark from the first line of an input that is read line by line.
 ///
 /// # Errors
-/// [`NotText::Wide`] if it is UTF-16.
+/// Returns [`NotText::Utf16`] if the input is UTF-16.
 pub fn first_line(bytes: &[u8]) -> Result<&[u8], NotText> {
     match bytes {
         [0xef, 0xbb, 0xbf, rest @ ..] => Ok(rest),
-        [0xff, 0xfe, ..] | [0xfe, 0xff, ..] => Err(NotText::Wide),
+        [0xff, 0xfe, ..] | [0xfe, 0xff, ..] => Err(NotText::Utf16),
         _ => Ok(bytes),
     }
 }
 
-/// The text of these bytes: UTF-8 with or without a byte order mark, or UTF-16 with one. Ends of lines stay as they are.
+/// Decodes UTF-8 with or without a byte order mark, or UTF-16 with one. Line endings are preserved.
 ///
 /// # Errors
-/// [`NotText`] if it is something else, or only partly that.
+/// Returns [`NotText`] if any part of the input is in another encoding.
 pub fn decode(bytes: &[u8]) -> Result<Zeroizing<String>, NotText> {
-    // Room for all of it from the start: growing would leave copies of a secret behind. Two bytes of UTF-16 become three at most.
+    // Allocate the full capacity up front: a reallocation would leave copies of a secret in memory.
+    // Two bytes of UTF-16 become at most three of UTF-8.
     let mut text = Zeroizing::new(String::with_capacity(bytes.len().saturating_mul(2)));
     match bytes {
         [0xff, 0xfe, rest @ ..] => utf_16(rest, u16::from_le_bytes, &mut text)?,
@@ -82,28 +86,29 @@ fn utf_16(bytes: &[u8], unit: fn([u8; 2]) -> u16, text: &mut String) -> Result<(
     if rest.is_empty() { Ok(()) } else { Err(NotText::Encoding(read)) }
 }
 
-/// Reads a text of at most so many bytes.
+/// Reads a text file of at most `max_bytes` bytes.
 ///
 /// # Errors
-/// If it can't be read, is longer, or no text ([`NotText`]). The file is not named.
-pub fn read(path: &Path, most: u64) -> io::Result<Zeroizing<String>> {
-    read_from(File::open(path)?, most)
+/// Fails if the file is unreadable, too long, or not text ([`NotText`]). The error does not name
+/// the file.
+pub fn read(path: &Path, max_bytes: u64) -> io::Result<Zeroizing<String>> {
+    read_from(File::open(path)?, max_bytes)
 }
 
-/// Reads a secret text of at most so many bytes, whose file must be for its owner alone.
+/// Reads a secret text of at most `max_bytes` bytes from a file that must be owner-only.
 ///
 /// # Errors
-/// As [`read_private`], and if it is no text; the file is named.
-pub fn read_private_text(path: &Path, most: u64) -> io::Result<Zeroizing<String>> {
-    decode(&read_private(path, most)?).map_err(|error| with_path(path, "read", error.into()))
+/// See [`read_private`]. Also fails if the content is not text. The error names the file.
+pub fn read_private_text(path: &Path, max_bytes: u64) -> io::Result<Zeroizing<String>> {
+    decode(&read_private(path, max_bytes)?).map_err(|error| with_path(path, "read", error.into()))
 }
 
-/// The same from what is open already, such as standard input.
+/// Reads a text of at most `max_bytes` bytes from an open reader, such as standard input.
 ///
 /// # Errors
-/// As [`read`].
-pub fn read_from(from: impl io::Read, most: u64) -> io::Result<Zeroizing<String>> {
-    Ok(decode(&read_secret(from, most)?)?)
+/// See [`read`].
+pub fn read_from(from: impl io::Read, max_bytes: u64) -> io::Result<Zeroizing<String>> {
+    Ok(decode(&read_secret(from, max_bytes)?)?)
 }
 
 #[cfg(test)]
@@ -126,21 +131,21 @@ mod tests {
             assert_eq!(*decode(&bytes).unwrap(), text);
             assert_eq!(*read_from(bytes.as_slice(), 99).unwrap(), text);
         }
-        // As `copy /b one+two` joins them.
+        // Two files concatenated by `copy /b one+two`.
         assert_eq!(*decode(b"\xef\xbb\xbfone\r\n\xef\xbb\xbftwo").unwrap(), "one\r\ntwo");
         assert_eq!(*decode(b"").unwrap(), "");
     }
 
     #[test]
-    fn what_is_only_partly_text_is_an_error_that_says_what_to_do() {
+    fn partly_invalid_text_is_an_error_with_advice() {
         let added = [b"one\n".as_slice(), &utf_16_of("two", u16::to_le_bytes)[2..]].concat();
         assert_eq!(decode(&added), Err(NotText::Zeros));
         assert_eq!(decode(&utf_16_of("one", u16::to_le_bytes)[2..]), Err(NotText::Zeros));
         assert_eq!(decode(b"gr\xf6\xdfer"), Err(NotText::Encoding(2)), "Latin-1");
         assert_eq!(decode(b"\xff\xfea\0b"), Err(NotText::Encoding(4)), "half a character");
         assert_eq!(decode(b"\xff\xfea\0\0\xd8b\0"), Err(NotText::Encoding(4)), "half a pair");
-        let said = read_from(b"gr\xf6".as_slice(), 99).unwrap_err();
-        assert!(said.to_string().contains("save it as UTF-8"), "{said}");
+        let error = read_from(b"gr\xf6".as_slice(), 99).unwrap_err();
+        assert!(error.to_string().contains("save it as UTF-8"), "{error}");
         assert_eq!(
             read_from(b"four".as_slice(), 3).unwrap_err().kind(),
             io::ErrorKind::FileTooLarge

@@ -1,12 +1,13 @@
-//! Several byte strings in one, for targets that take more than one.
+//! Packs several byte strings into one input, for targets that take more than one.
 
-/// Bytes of the length before each part.
-const LENGTH: usize = 2;
+/// Size in bytes of the length prefix of each part.
+const LENGTH_PREFIX_BYTES: usize = 2;
 
-/// The parts of `bytes`: each has its length in front, two bytes, little-endian. The last one may be cut off.
+/// Splits `bytes` into parts, each prefixed with its length as a little-endian `u16`. The last part
+/// may be truncated.
 pub fn parts(mut bytes: &[u8]) -> Vec<&[u8]> {
     let mut parts = Vec::new();
-    while let Some((length, rest)) = bytes.split_first_chunk::<LENGTH>() {
+    while let Some((length, rest)) = bytes.split_first_chunk::<LENGTH_PREFIX_BYTES>() {
         let length = usize::from(u16::from_le_bytes(*length)).min(rest.len());
         let (part, rest) = rest.split_at(length);
         parts.push(part);
@@ -15,7 +16,7 @@ pub fn parts(mut bytes: &[u8]) -> Vec<&[u8]> {
     parts
 }
 
-/// Bytes with these parts. A part that is longer than its length can say is left out.
+/// Joins `parts` into one input. A part that is too long for the length prefix is omitted.
 pub fn join<T: AsRef<[u8]>>(parts: impl IntoIterator<Item = T>) -> Vec<u8> {
     let mut bytes = Vec::new();
     for part in parts {
@@ -32,7 +33,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn what_was_joined_is_parted_again_and_a_cut_part_is_as_long_as_it_is() {
+    fn join_and_parts_round_trip_and_tolerate_truncation() {
         let joined = join([&b"one"[..], b"", b"three"]);
         assert_eq!(parts(&joined), [&b"one"[..], b"", b"three"]);
         assert_eq!(parts(&joined[..joined.len() - 2]), [&b"one"[..], b"", b"thr"]);

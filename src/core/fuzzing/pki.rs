@@ -1,4 +1,4 @@
-//! CAs with keys that everybody knows, so that a seed that was signed once can be verified ever after.
+//! CAs with fixed, publicly known keys, so that a seed that was signed once stays verifiable.
 
 #![allow(
     clippy::expect_used,
@@ -16,9 +16,9 @@ use rcgen::{
 use crate::crypto::{Authority, IssuerKey, known_pkcs8};
 use crate::domain::{ClusterId, Timestamp};
 
-/// The cluster that everything belongs to.
+/// The cluster id that all targets use.
 pub const CLUSTER: ClusterId = ClusterId::from_bytes([0xc1; 16]);
-/// The time that it is for all targets: 2027-01-15.
+/// The current time for all targets: 2027-01-15.
 pub const NOW: Timestamp = Timestamp::from_millis(1_800_000_000_000);
 
 fn params(name: &str, number: u8) -> CertificateParams {
@@ -45,7 +45,7 @@ pub fn authority(ca: (&'static str, u8)) -> Authority {
     Authority::from_der(ca.0, vec![certificate.into()]).expect("a CA")
 }
 
-/// The CA of nodes.
+/// Returns the node CA.
 pub fn node_ca() -> &'static Authority {
     static CA: OnceLock<Authority> = OnceLock::new();
     CA.get_or_init(|| authority(("node", 1)))
@@ -64,7 +64,8 @@ mod issuing {
     use crate::crypto::testing::KnownKey;
     use crate::domain::{Actor, NodeId};
 
-    /// A certificate (DER) with this URI from the CA of `actor`, and its private key (PKCS #8, DER).
+    /// Issues a certificate (DER) for `uri` from the CA of `actor`, and returns it with its private
+    /// key (PKCS #8, DER).
     pub fn issue(actor: &Actor, uri: &str) -> (Vec<u8>, Vec<u8>) {
         let ca = match actor {
             Actor::Node(_) => ("node", 1),
@@ -88,12 +89,13 @@ mod issuing {
         (certificate.der().to_vec(), known_pkcs8(0x10 + ca.1).expose_secret().to_vec())
     }
 
-    /// What whoever has a certificate of the CA of nodes signs a statement with: the same each time.
+    /// Signs `statement` deterministically with the key of the certificates that the node CA
+    /// issues.
     pub fn sign(statement: &[u8]) -> Bytes {
         KnownKey::new(0x11).sign_statement(statement)
     }
 
-    /// Signs as node 1 does.
+    /// Returns the signer of node 1.
     pub fn signer() -> NodeSigner {
         let actor = Actor::Node(NodeId::new(1));
         let (certificate, key) = issue(&actor, &actor.spiffe_uri(CLUSTER));

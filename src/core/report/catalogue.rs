@@ -75,7 +75,7 @@ reports! {
 
 impl Report {
     /// Whether it has a line for each device, or for each drive of it. The other one sums them up.
-    pub const fn is_of_devices(self) -> bool {
+    pub const fn is_per_device(self) -> bool {
         !matches!(self, Self::EnterpriseCompliance | Self::OverTime)
     }
 }

@@ -1,49 +1,47 @@
-//! What stands in a report, whatever it is written as.
+//! The contents of a report, independent of the output format.
 
 use crate::domain::Timestamp;
 
-/// A cell.
+/// One value in a report.
 #[derive(Debug, Clone, PartialEq)]
 pub enum Cell {
-    /// A text; may be empty.
+    /// Text, which may be empty.
     Text(String),
-    /// A number.
     Number(u64),
-    /// A percentage.
     Percent(f64),
-    /// A time; zero for never.
+    /// A timestamp. Zero means never.
     Time(Timestamp),
 }
 
-/// Takes the lines of a report cell by cell, and keeps them in some form.
-pub trait Lines: Default + Send + 'static {
-    /// Adds a cell to the line.
+/// A sink that receives the lines of a report cell by cell and stores them in some output format.
+pub trait LineSink: Default + Send + 'static {
+    /// Appends a cell to the current line.
     fn cell(&mut self, cell: Cell);
 
-    /// The same for a text, which need not be copied first.
+    /// Appends a text cell. Implementations can avoid copying the text.
     fn text(&mut self, text: &str) {
         self.cell(text.into());
     }
 
-    /// Ends the line.
+    /// Ends the current line.
     fn end(&mut self);
 
-    /// Adds cells, and ends the line.
+    /// Appends cells and ends the line.
     fn line(&mut self, cells: impl IntoIterator<Item = Cell>) {
         cells.into_iter().for_each(|cell| self.cell(cell));
         self.end();
     }
 }
 
-/// Lines as they are.
+/// A sink that stores the lines as unformatted cells.
 #[derive(Debug, Default, PartialEq)]
 pub struct Cells {
-    /// Those that have ended.
+    /// The completed lines.
     pub lines: Vec<Vec<Cell>>,
     open: Vec<Cell>,
 }
 
-impl Lines for Cells {
+impl LineSink for Cells {
     fn cell(&mut self, cell: Cell) {
         self.open.push(cell);
     }

@@ -1,32 +1,34 @@
-//! Lines for a spreadsheet: CSV as in RFC 4180, with a line feed after each.
+//! CSV output for spreadsheets, as in RFC 4180 but with a line feed after each line.
 //!
-//! Written here because a report has a million lines, and the `csv` crate tries whether each text is a number before it quotes it.
+//! Implemented here because a report can have a million lines, and the `csv` crate tests whether
+//! each text is a number before quoting it.
 
 use jiff::fmt::temporal::DateTimePrinter;
 
-use super::cells::{Cell, Lines};
+use super::cells::{Cell, LineSink};
 
-/// Times to the second, as `2026-12-21T00:15:28Z`.
-const TIMES: DateTimePrinter = DateTimePrinter::new().precision(Some(0));
+/// Formats timestamps to the second, as in `2026-12-21T00:15:28Z`.
+const TIMESTAMP_PRINTER: DateTimePrinter = DateTimePrinter::new().precision(Some(0));
 
-/// Lines as a spreadsheet reads them. All but numbers stands in quotes: spreadsheets also split at semicolons and tabs.
+/// A sink that writes CSV. Everything except numbers is quoted, because spreadsheets also split at
+/// semicolons and tabs.
 #[derive(Debug, Default)]
 pub struct Csv {
     bytes: Vec<u8>,
-    /// Whether a line has begun.
+    /// True if the current line already has a cell.
     open: bool,
 }
 
 impl Csv {
-    /// The first line.
-    pub fn head(columns: impl IntoIterator<Item: AsRef<str>>) -> Self {
+    /// Creates the header line.
+    pub fn header(columns: impl IntoIterator<Item: AsRef<str>>) -> Self {
         let mut head = Self::default();
         columns.into_iter().for_each(|column| head.text(column.as_ref()));
         head.end();
         head
     }
 
-    /// All lines, in UTF-8.
+    /// Returns all lines as UTF-8.
     pub fn into_bytes(self) -> Vec<u8> {
         self.bytes
     }
@@ -43,11 +45,12 @@ impl Csv {
     }
 }
 
-impl Lines for Csv {
+impl LineSink for Csv {
     fn text(&mut self, text: &str) {
         self.begin_cell();
         self.bytes.push(b'"');
-        // A text that begins like a formula is one to a spreadsheet, and host names come from outside.
+        // Prevent CSV injection: a spreadsheet evaluates text that starts like a formula, and host
+        // names are untrusted input.
         if matches!(text.as_bytes().first(), Some(b'=' | b'+' | b'-' | b'@' | b'\t' | b'\r')) {
             self.bytes.push(b'\t');
         }
@@ -66,7 +69,11 @@ impl Lines for Csv {
             Cell::Time(time) => {
                 let ms = i64::try_from(time.as_millis()).ok().filter(|ms| *ms > 0);
                 let time = ms.and_then(|ms| jiff::Timestamp::from_millisecond(ms).ok());
-                self.text(&time.map(|time| TIMES.timestamp_to_string(&time)).unwrap_or_default());
+                self.text(
+                    &time
+                        .map(|time| TIMESTAMP_PRINTER.timestamp_to_string(&time))
+                        .unwrap_or_default(),
+                );
             }
         }
     }
@@ -83,8 +90,8 @@ mod tests {
     use crate::domain::Timestamp;
 
     #[test]
-    fn a_spreadsheet_gets_texts_that_are_no_formulas_and_times_that_it_reads() {
-        let mut lines = Csv::head(["Name", "%"]);
+    fn csv_escapes_formulas_and_formats_timestamps() {
+        let mut lines = Csv::header(["Name", "%"]);
         lines.line(["=1+1", "-x", "PC-1, \"old\"", "a;b\nc", ""].map(Cell::from));
         let times = [1_700_000_000_999, 0, u64::MAX].map(|ms| Timestamp::from_millis(ms).into());
         lines.line(times.into_iter().chain([Cell::Percent(33.333), Cell::Number(7)]));

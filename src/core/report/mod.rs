@@ -5,5 +5,5 @@ mod cells;
 mod csv;
 
 pub use catalogue::Report;
-pub use cells::{Cell, Cells, Lines};
+pub use cells::{Cell, Cells, LineSink};
 pub use csv::Csv;

@@ -1,4 +1,4 @@
-//! The configurations: of the ports, of those who dial them, and of who asks an OIDC provider.
+//! TLS configurations for the server's ports, for their clients, and for calls to an OIDC provider.
 
 use std::path::Path;
 use std::sync::Arc;
@@ -22,12 +22,13 @@ use crate::domain::{Actor, ClusterId, NodeId, Timestamp};
 use super::identity::read_key_file;
 use super::{Identity, TlsError};
 
-/// TLS 1.3 and nothing else.
+/// TLS 1.3 only.
 static VERSIONS: &[&rustls::SupportedProtocolVersion] = &[&rustls::version::TLS13];
 const HTTP2: &[u8] = b"h2";
 const HTTP1: &[u8] = b"http/1.1";
 
-/// aws-lc-rs with the hybrid of ML-KEM-768 and X25519 first, which a later quantum computer can't undo.
+/// Returns the aws-lc-rs provider with the post-quantum hybrid of ML-KEM-768 and X25519 preferred,
+/// which a future quantum computer cannot break.
 fn provider() -> Arc<CryptoProvider> {
     let mut provider = aws_lc_rs::default_provider();
     provider.kx_groups = vec![kx_group::X25519MLKEM768, kx_group::X25519, kx_group::SECP256R1];
@@ -44,47 +45,49 @@ fn roots(authorities: &[&Authority]) -> Result<RootCertStore, TlsError> {
     Ok(store)
 }
 
-/// Whether a port takes connections without a client certificate.
+/// Whether a port accepts connections without a client certificate.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub enum Nameless {
-    /// It does not.
-    Refused,
-    /// It does: whoever is behind them says so in each call. A certificate that is shown has to be good all the same.
-    Taken,
+pub enum ClientCertificate {
+    /// A client certificate is required.
+    Required,
+    /// A client certificate is optional; such callers authenticate in each call. A certificate that
+    /// is presented must still be valid.
+    Optional,
 }
 
-/// The client port: takes certificates of the agent CA and of the operator CA, and requires one unless `nameless` connections
-/// are taken too.
+/// Returns the configuration of the client port. It accepts certificates of the agent CA and the
+/// operator CA, and requires one unless `client_certificate` allows connections without.
 ///
 /// # Errors
-/// If the two CAs are the same, or the identity can't be used.
+/// Fails if the two CAs share a key or the identity is unusable.
 pub fn client_port_config(
     agent: &Authority,
     operator: &Authority,
     identity: &Identity,
-    nameless: Nameless,
+    client_certificate: ClientCertificate,
 ) -> Result<Arc<ServerConfig>, TlsError> {
     if agent.overlaps(operator) {
         return Err(TlsError::SharedCa);
     }
-    server_config(&[agent, operator], identity, nameless)
+    server_config(&[agent, operator], identity, client_certificate)
 }
 
-/// The peer port: takes certificates of the node CA only, and requires one.
+/// Returns the configuration of the peer port, which requires a certificate of the node CA.
 ///
 /// # Errors
-/// If the identity can't be used.
+/// Fails if the identity is unusable.
 pub fn peer_port_config(
     node: &Authority,
     identity: &Identity,
 ) -> Result<Arc<ServerConfig>, TlsError> {
-    server_config(&[node], identity, Nameless::Refused)
+    server_config(&[node], identity, ClientCertificate::Required)
 }
 
-/// The enrolment port: asks for no certificate, since whoever calls it wants one.
+/// Returns the configuration of the enrolment port. It requests no client certificate, because its
+/// callers are there to obtain one.
 ///
 /// # Errors
-/// If the identity can't be used.
+/// Fails if the identity is unusable.
 pub fn enrolment_port_config(identity: &Identity) -> Result<Arc<ServerConfig>, TlsError> {
     let mut config = ServerConfig::builder_with_provider(provider())
         .with_protocol_versions(VERSIONS)?
@@ -95,11 +98,12 @@ pub fn enrolment_port_config(identity: &Identity) -> Result<Arc<ServerConfig>, T
     Ok(Arc::new(config))
 }
 
-/// The portal's port: shows a certificate that browsers trust, from files, and asks for one of the operator CA, which may be missing. TLS 1.2 will do,
-/// since browsers and proxies are not ours.
+/// Returns the configuration of the portal's port. It presents a browser-trusted certificate from
+/// files, and requests an optional client certificate of the operator CA. TLS 1.2 is allowed,
+/// because browsers and proxies are outside our control.
 ///
 /// # Errors
-/// If the files can't be used.
+/// Fails if the files are unusable.
 pub fn browser_port_config(
     operator: &Authority,
     (certificate, private_key): (&Path, &Path),
@@ -127,14 +131,14 @@ pub fn browser_port_config(
 fn server_config(
     clients: &[&Authority],
     identity: &Identity,
-    nameless: Nameless,
+    client_certificate: ClientCertificate,
 ) -> Result<Arc<ServerConfig>, TlsError> {
     let provider = provider();
     let verifier =
         WebPkiClientVerifier::builder_with_provider(Arc::new(roots(clients)?), provider.clone());
-    let verifier = match nameless {
-        Nameless::Refused => verifier,
-        Nameless::Taken => verifier.allow_unauthenticated(),
+    let verifier = match client_certificate {
+        ClientCertificate::Required => verifier,
+        ClientCertificate::Optional => verifier.allow_unauthenticated(),
     };
     let verifier = verifier.build()?;
     let mut config = ServerConfig::builder_with_provider(provider)
@@ -142,16 +146,17 @@ fn server_config(
         .with_client_cert_verifier(verifier)
         .with_single_cert(identity.chain().to_vec(), identity.rustls_key())?;
     config.alpn_protocols = vec![HTTP2.to_vec()];
-    // Each configuration has a ticket key of its own, so that a ticket of one port is worth nothing at the other.
+    // Each configuration has its own ticket key, so a session ticket from one port is not valid on
+    // another.
     config.ticketer = aws_lc_rs::Ticketer::new()?;
     Ok(Arc::new(config))
 }
 
-/// For whoever dials the client port: verifies that the server's certificate ends at the node CA and carries the name
-/// or address that was dialled.
+/// Returns the configuration for clients of the client port. It verifies that the server's
+/// certificate chains to the node CA and carries the dialled name or address.
 ///
 /// # Errors
-/// If the identity can't be used.
+/// Fails if the identity is unusable.
 pub fn client_config(
     node: &Authority,
     identity: Option<&Identity>,
@@ -169,11 +174,12 @@ pub fn client_config(
     Ok(Arc::new(config))
 }
 
-/// For whoever asks an OIDC provider: its certificate has to end at one of these CAs, as they are, and to carry the name that
-/// was dialled. TLS 1.2 will do there, since the provider is not ours.
+/// Returns the configuration for calls to an OIDC provider. The provider's certificate must chain
+/// to one of `roots`, which are trusted as given, and carry the dialled name. TLS 1.2 is allowed,
+/// because the provider is outside our control.
 ///
 /// # Errors
-/// If none of them can be used.
+/// Fails if none of the roots is usable.
 pub fn provider_config(roots: &[CertificateDer<'static>]) -> Result<Arc<ClientConfig>, TlsError> {
     let mut store = RootCertStore::empty();
     let (usable, _) = store.add_parsable_certificates(roots.iter().cloned());
@@ -188,29 +194,31 @@ pub fn provider_config(roots: &[CertificateDer<'static>]) -> Result<Arc<ClientCo
     Ok(Arc::new(config))
 }
 
-/// For a server that dials a collector of logs (RFC 5425): verifies that its certificate ends at this CA and carries the name or
-/// address that was dialled, and shows the server's own if the collector asks for one.
+/// Returns the configuration for connections to a syslog server (RFC 5425). It verifies that the
+/// syslog server's certificate chains to `syslog_ca` and carries the dialled name or address, and
+/// presents this server's certificate on request.
 ///
 /// # Errors
-/// If the identity can't be used.
-pub fn collector_config(
-    collectors: &Authority,
+/// Fails if the identity is unusable.
+pub fn syslog_client_config(
+    syslog_ca: &Authority,
     identity: &Identity,
 ) -> Result<Arc<ClientConfig>, TlsError> {
     let mut config = ClientConfig::builder_with_provider(provider())
         .with_protocol_versions(VERSIONS)?
-        .with_root_certificates(roots(&[collectors])?)
+        .with_root_certificates(roots(&[syslog_ca])?)
         .with_client_auth_cert(identity.chain().to_vec(), identity.rustls_key())?;
-    // Each connection is made with a configuration of its own, so that there is nothing to resume.
+    // Each connection uses its own configuration, so there is no session to resume.
     config.resumption = Resumption::disabled();
     Ok(Arc::new(config))
 }
 
-/// For a node that dials another node's peer port: verifies that the certificate ends at the node CA and names exactly
-/// the node that is expected. Its DNS names are not looked at: a node's name is its id, wherever it is reached.
+/// Returns the configuration for dialling another node's peer port. It verifies that the
+/// certificate chains to the node CA and names exactly the expected node. DNS names are ignored: a
+/// node is identified by its id, whatever its address.
 ///
 /// # Errors
-/// If the identity can't be used.
+/// Fails if the identity is unusable.
 pub fn peer_client_config(
     node: &Authority,
     identity: &Identity,
@@ -229,12 +237,12 @@ pub fn peer_client_config(
         .with_custom_certificate_verifier(Arc::new(verifier))
         .with_client_auth_cert(identity.chain().to_vec(), identity.rustls_key())?;
     config.alpn_protocols = vec![HTTP2.to_vec()];
-    // Peer connections live long, and a resumed one would skip the verifier.
+    // Peer connections are long-lived, and a resumed session would skip the verifier.
     config.resumption = Resumption::disabled();
     Ok(Arc::new(config))
 }
 
-/// Verifies that a server is one exact node.
+/// A verifier that accepts only one specific node.
 #[derive(Debug)]
 struct PeerVerifier {
     node: Authority,
@@ -286,7 +294,7 @@ impl ServerCertVerifier for PeerVerifier {
     }
 }
 
-/// Why a peer was refused, in words.
+/// A human-readable reason why a peer's certificate was rejected.
 #[derive(Debug, thiserror::Error)]
 #[error("{0}")]
 struct Refused(String);

@@ -1,4 +1,4 @@
-//! Dialling: TCP and TLS within one time limit, in the form that tonic's `Endpoint` takes.
+//! A connector for tonic's `Endpoint` that completes TCP and TLS within one timeout.
 
 use std::io;
 use std::pin::Pin;
@@ -15,35 +15,36 @@ use tokio_rustls::TlsConnector;
 use tokio_rustls::client::TlsStream;
 use tower::Service;
 
-/// Gives the configuration for a connection.
-type Configs = Arc<dyn Fn() -> io::Result<Arc<ClientConfig>> + Send + Sync>;
+/// A factory that returns the TLS configuration for each connection.
+type ConfigFactory = Arc<dyn Fn() -> io::Result<Arc<ClientConfig>> + Send + Sync>;
 
-/// Dials `host:port` of a URI and speaks TLS there. The URI's scheme has to be `http`: with `https` tonic insists on TLS
-/// of its own.
+/// A connector that dials the `host:port` of a URI over TLS. The URI's scheme must be `http`: with
+/// `https`, tonic insists on its own TLS.
 #[derive(Clone)]
 pub struct Connector {
-    config: Configs,
+    config: ConfigFactory,
     timeout: Duration,
 }
 
 impl Connector {
-    /// Dials with this configuration; connecting and the handshake together may take as long as `timeout`.
+    /// Creates a connector with a fixed configuration. `timeout` covers the TCP connect and the
+    /// handshake together.
     pub fn new(config: Arc<ClientConfig>, timeout: Duration) -> Self {
-        Self::with(move || Ok(Arc::clone(&config)), timeout)
+        Self::with_config_factory(move || Ok(Arc::clone(&config)), timeout)
     }
 
-    /// The same, with whatever configuration there is when a connection is made.
-    pub fn with(
+    /// Creates a connector that calls `config` for the current configuration on each connection.
+    pub fn with_config_factory(
         config: impl Fn() -> io::Result<Arc<ClientConfig>> + Send + Sync + 'static,
         timeout: Duration,
     ) -> Self {
         Self { config: Arc::new(config), timeout }
     }
 
-    /// Dials a host (a DNS name or an IP address, IPv6 with or without brackets).
+    /// Connects to a host (a DNS name or an IP address; IPv6 with or without brackets).
     ///
     /// # Errors
-    /// Names the host and port.
+    /// Returns an error that names the host and port.
     pub async fn connect(&self, host: &str, port: u16) -> io::Result<TlsStream<TcpStream>> {
         let address = |kind, what: String| io::Error::new(kind, format!("{host}:{port}: {what}"));
         let bare = host.trim_start_matches('[').trim_end_matches(']');
@@ -55,20 +56,20 @@ impl Connector {
             TlsConnector::from((self.config)()?).connect(name, stream).await
         };
         match tokio::time::timeout(self.timeout, dial).await {
-            Ok(done) => done.map_err(|error| address(error.kind(), in_words(&error))),
+            Ok(done) => done.map_err(|error| address(error.kind(), describe_error(&error))),
             Err(_) => Err(address(io::ErrorKind::TimedOut, "no connection in time".to_owned())),
         }
     }
 }
 
-/// Why there is no connection. rustls puts a verifier's own reason into its text as a program would print it.
-fn in_words(error: &io::Error) -> String {
+/// Describes a connection error. rustls would show a custom verifier's reason in `Debug` format.
+fn describe_error(error: &io::Error) -> String {
     let rustls = error.get_ref().and_then(|inner| inner.downcast_ref::<rustls::Error>());
     match rustls {
         Some(rustls::Error::InvalidCertificate(rustls::CertificateError::Other(why))) => {
             format!("the certificate there is refused: {}", why.0)
         }
-        // The second is a CA of the same name with another key.
+        // `BadSignature` means a CA with the same name but another key.
         Some(rustls::Error::InvalidCertificate(
             rustls::CertificateError::UnknownIssuer | rustls::CertificateError::BadSignature,
         )) => "the certificate there is by none of the CAs that are trusted for it".to_owned(),

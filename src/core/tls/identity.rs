@@ -1,4 +1,4 @@
-//! A certificate with its private key, as read from files.
+//! A certificate chain and its private key, loaded from files.
 
 use std::fmt;
 use std::fs::File;
@@ -17,10 +17,10 @@ use crate::fs::private::read_secret;
 
 use super::TlsError;
 
-/// Longest file of a private key, in bytes. Its certificate and those of its issuers may be in it.
-const KEY_FILE_BYTES: u64 = 256 * 1024;
+/// Maximum size of a private key file, in bytes. The file may also contain the certificate chain.
+const MAX_KEY_FILE_BYTES: u64 = 256 * 1024;
 
-/// A chain of certificates and the private key of its first one. Never prints the key.
+/// A certificate chain and the private key of its leaf. The key is never printed.
 #[derive(Clone)]
 pub struct Identity {
     chain: Vec<CertificateDer<'static>>,
@@ -29,20 +29,22 @@ pub struct Identity {
 }
 
 impl Identity {
-    /// From a chain (DER, its own certificate first) and its private key (PKCS #8, DER).
+    /// Creates an identity from a chain (DER, leaf first) and the leaf's private key (PKCS #8,
+    /// DER).
     ///
     /// # Errors
-    /// If there is no certificate, or the first is malformed.
+    /// Fails if the chain is empty or the leaf is malformed.
     pub fn new(chain: Vec<CertificateDer<'static>>, private_key: Secret) -> Result<Self, TlsError> {
         let first = chain.first().ok_or(crate::crypto::CertificateError::Missing)?;
         let leaf = Leaf::read(first)?;
         Ok(Self { chain, leaf, private_key: Arc::new(private_key) })
     }
 
-    /// Reads both from PEM files. The key's file must be for its owner alone.
+    /// Loads the chain and the key from PEM files. The key file must be owner-only.
     ///
     /// # Errors
-    /// Names the file and says what is wrong with it; both files if the key is another certificate's.
+    /// Returns an error that names the file and the problem, or both files if the key does not
+    /// match the certificate.
     pub fn load(certificate: &Path, private_key: &Path) -> Result<Self, TlsError> {
         let chain = read_pem_chain(certificate)?;
         let identity = Self::new(chain, load_private_key(private_key)?)?;
@@ -53,20 +55,20 @@ impl Identity {
         Ok(identity)
     }
 
-    /// The facts of its certificate. That the certificate is valid is for others to see.
+    /// Returns the fields of the leaf certificate. This type does not verify the certificate.
     pub const fn leaf(&self) -> &Leaf {
         &self.leaf
     }
 
-    /// The chain, its own certificate first.
+    /// Returns the chain, leaf first.
     pub fn chain(&self) -> &[CertificateDer<'static>] {
         &self.chain
     }
 
-    /// Checks that the certificate is that of `actor`.
+    /// Checks that the certificate names `actor`.
     ///
     /// # Errors
-    /// If it names somebody else.
+    /// Fails if it names another identity.
     pub fn expect(&self, cluster: ClusterId, actor: &Actor) -> Result<(), TlsError> {
         let expected = actor.spiffe_uri(cluster);
         if self.leaf.uri == expected {
@@ -75,16 +77,16 @@ impl Identity {
         Err(TlsError::WrongName { expected, found: self.leaf.uri.clone() })
     }
 
-    /// Signs receipts with this key.
+    /// Returns a receipt signer that uses this key.
     ///
     /// # Errors
-    /// If the certificate is not that of this node, or the key not the certificate's.
+    /// Fails if the certificate is not this node's, or the key does not match it.
     pub fn node_signer(&self, cluster: ClusterId, node: NodeId) -> Result<NodeSigner, TlsError> {
         let chain = self.chain.iter().map(|der| Bytes::copy_from_slice(der)).collect();
         Ok(NodeSigner::new(cluster, node, chain, self.private_key.expose_secret())?)
     }
 
-    /// The key in the form that rustls takes over.
+    /// Returns a copy of the key for rustls to own.
     pub(super) fn rustls_key(&self) -> PrivateKeyDer<'static> {
         PrivatePkcs8KeyDer::from(self.private_key.expose_secret().to_vec()).into()
     }
@@ -101,12 +103,12 @@ fn load_private_key(path: &Path) -> Result<Secret, TlsError> {
         .map_err(|source| TlsError::KeyContent { path: path.to_owned(), source })
 }
 
-/// The bytes of a file that is for its owner alone.
+/// Reads a key file, which must be owner-only.
 pub(super) fn read_key_file(path: &Path) -> Result<Zeroizing<Vec<u8>>, TlsError> {
     let failed = |source| TlsError::KeyFile { path: path.to_owned(), source };
     let file = File::open(path).map_err(failed)?;
     if let Some(mode) = exposed_mode(&file.metadata().map_err(failed)?) {
         return Err(TlsError::KeyMode { path: path.to_owned(), mode });
     }
-    read_secret(file, KEY_FILE_BYTES).map_err(failed)
+    read_secret(file, MAX_KEY_FILE_BYTES).map_err(failed)
 }

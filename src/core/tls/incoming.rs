@@ -1,8 +1,8 @@
-//! The accept loop: TCP connections become TLS connections that tonic serves.
+//! The accept loop, which turns TCP connections into TLS connections for tonic to serve.
 //!
-//! Handshakes run side by side, each with a time limit, so that whoever is slow holds up nobody else. The number of
-//! connections is bounded, handshakes included. Nothing that a stranger does ends the loop or reaches the log: it is
-//! counted.
+//! Handshakes run concurrently, each with a timeout, so a slow client cannot block others. The
+//! number of connections is bounded, including those in a handshake. Nothing that an
+//! unauthenticated client does ends the loop or is logged; it is only counted.
 
 use std::any::Any;
 use std::io;
@@ -25,20 +25,20 @@ use tokio_rustls::TlsAcceptor;
 use tokio_rustls::server::TlsStream;
 use tonic::transport::server::Connected;
 
-use crate::slots::{Full, Slot, Slots, origin};
+use crate::slots::{Slot, SlotLimit, Slots, origin};
 
-/// Finished connections that wait for the server to take them.
-const READY: usize = 64;
-/// Pause after a failed accept (no file descriptors, most often), so that the loop does not spin.
-const PAUSE: Duration = Duration::from_millis(50);
+/// Capacity of the queue of established connections that wait for the server.
+const READY_QUEUE_CAPACITY: usize = 64;
+/// Delay after a failed accept (usually no free file descriptors), so that the loop does not spin.
+const ACCEPT_RETRY_DELAY: Duration = Duration::from_millis(50);
 /// Interval between attempts to listen again after a pause.
 const REBIND_INTERVAL: Duration = Duration::from_secs(1);
-/// How long a refused client may take to read why.
-const LINGER: Duration = Duration::from_millis(500);
-/// How much of what a refused client says is heard meanwhile.
-const LINGER_BYTES: usize = 64 * 1024;
+/// How long a rejected client is given to read the TLS alert.
+const LINGER_TIMEOUT: Duration = Duration::from_millis(500);
+/// Maximum number of bytes drained from a rejected client during that time.
+const MAX_LINGER_BYTES: usize = 64 * 1024;
 
-/// What happened at a port since the start.
+/// Connection counters of a port since startup.
 #[derive(Debug, Default)]
 pub struct ConnectionCounters {
     accepted: AtomicU64,
@@ -49,25 +49,25 @@ pub struct ConnectionCounters {
     accept_failed: AtomicU64,
 }
 
-/// The values of [`ConnectionCounters`] at one moment.
+/// A snapshot of [`ConnectionCounters`].
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Default)]
 pub struct ConnectionCounts {
     /// Connections whose handshake succeeded.
     pub accepted: u64,
-    /// Handshakes that failed: no certificate or a wrong one, another TLS version, no TLS.
+    /// Handshakes that failed: a missing or invalid certificate, another TLS version, or no TLS.
     pub handshake_failed: u64,
-    /// Handshakes that took too long.
+    /// Handshakes that timed out.
     pub handshake_timed_out: u64,
-    /// Connections closed at once, because there were too many.
+    /// Connections closed immediately because a connection limit was reached.
     pub refused: u64,
-    /// Those among them of whose address there were too many.
+    /// The subset of `refused` that hit the per-address limit.
     pub refused_per_address: u64,
-    /// Failures of accept itself.
+    /// Failures of the accept call itself.
     pub accept_failed: u64,
 }
 
 impl ConnectionCounters {
-    /// The values now.
+    /// Returns a snapshot of the counters.
     pub fn counts(&self) -> ConnectionCounts {
         ConnectionCounts {
             accepted: self.accepted.load(Ordering::Relaxed),
@@ -81,9 +81,9 @@ impl ConnectionCounters {
 }
 
 impl ConnectionCounters {
-    fn refuse(&self, full: Full) {
+    fn refuse(&self, full: SlotLimit) {
         count(&self.refused);
-        if full == Full::Each {
+        if full == SlotLimit::PerKey {
             count(&self.refused_per_address);
         }
     }
@@ -96,37 +96,35 @@ fn count(counter: &AtomicU64) {
 /// Limits of a port.
 #[derive(Debug, Clone)]
 pub struct IncomingOptions {
-    /// How long a handshake may take.
     pub handshake_timeout: Duration,
-    /// Most connections at a time, handshakes included.
+    /// Maximum number of concurrent connections, including those in a handshake.
     pub max_connections: usize,
-    /// Most of them from one address.
+    /// Maximum number of concurrent connections from one address.
     pub max_per_address: usize,
     /// Proxies, to which `max_per_address` does not apply because they carry many clients.
     pub proxies: Vec<IpAddr>,
     /// The time until which the port does not listen. Open connections are not affected.
     pub paused_until: Option<watch::Receiver<Instant>>,
-    /// Bounds on those that show no certificate.
-    pub nameless: NamelessLimits,
-    /// What is counted.
+    /// Limits on connections without a client certificate.
+    pub anonymous: AnonymousLimits,
     pub counters: Arc<ConnectionCounters>,
 }
 
-/// Bounds on connections without a client certificate, where they are taken beside others: whoever is behind them has proven
-/// nothing yet, and must not take the places of those who have.
+/// Limits on connections without a client certificate, on ports that accept both kinds. Such
+/// clients are not yet authenticated and must not crowd out authenticated ones.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub struct NamelessLimits {
-    /// Most of them at a time.
+pub struct AnonymousLimits {
+    /// Maximum number of concurrent anonymous connections.
     pub max_connections: usize,
-    /// Most of them from one address.
+    /// Maximum number of anonymous connections from one address.
     pub max_per_address: usize,
-    /// How long one lives; for ever if that is not said.
-    pub age: Option<Duration>,
+    /// Maximum lifetime of an anonymous connection; `None` means unlimited.
+    pub max_age: Option<Duration>,
 }
 
-impl Default for NamelessLimits {
+impl Default for AnonymousLimits {
     fn default() -> Self {
-        Self { max_connections: usize::MAX, max_per_address: usize::MAX, age: None }
+        Self { max_connections: usize::MAX, max_per_address: usize::MAX, max_age: None }
     }
 }
 
@@ -138,16 +136,17 @@ impl Default for IncomingOptions {
             max_per_address: usize::MAX,
             proxies: Vec::new(),
             paused_until: None,
-            nameless: NamelessLimits::default(),
+            anonymous: AnonymousLimits::default(),
             counters: Arc::default(),
         }
     }
 }
 
-/// What was concluded, and from which version of what it rests on.
+/// A cached value, with the version of the inputs that it was computed from.
 type Memo = (u64, Box<dyn Any + Send + Sync>);
 
-/// Who is at the other end of a connection, as TLS verified it. One value per connection; clones share the memo.
+/// The peer of a connection, as verified by TLS. There is one value per connection; clones share
+/// the cache.
 #[derive(Clone)]
 pub struct PeerCertificates {
     chain: Arc<Vec<Vec<u8>>>,
@@ -156,47 +155,46 @@ pub struct PeerCertificates {
 }
 
 impl PeerCertificates {
-    /// A chain (DER, the holder's certificate first) presented from an address.
+    /// Creates a peer from its chain (DER, leaf first) and its address.
     pub fn new(chain: Vec<Vec<u8>>, remote: SocketAddr) -> Self {
         Self { chain: Arc::new(chain), remote, memo: Arc::default() }
     }
 
-    /// The same, coming from another place: a proxy has said where.
+    /// Replaces the remote address with the client address that a proxy reported.
     #[must_use]
-    pub fn seen_at(self, remote: SocketAddr) -> Self {
+    pub fn with_remote(self, remote: SocketAddr) -> Self {
         Self { remote, ..self }
     }
 
-    /// The chain, the holder's certificate first. Empty if none was presented.
+    /// Returns the chain, leaf first; empty if none was presented.
     pub fn chain(&self) -> &[Vec<u8>] {
         &self.chain
     }
 
-    /// Where the connection comes from.
     pub const fn remote(&self) -> SocketAddr {
         self.remote
     }
 
-    /// What was concluded from the chain: once `make` has come to a conclusion, all later calls for the connection return
-    /// that, as long as they have the same `version` of what else it rests on. A failure is not remembered: its cause, such as a
-    /// wrong clock, may pass.
+    /// Caches a value derived from the chain. Once `make` succeeds, later calls on this connection
+    /// return its result, as long as they pass the same `version` of the other inputs. Errors are
+    /// not cached, because their cause, such as a wrong clock, may be temporary.
     ///
     /// # Errors
-    /// What `make` fails with.
+    /// Returns the error of `make`.
     pub fn memo<T: Clone + Send + Sync + 'static, E>(
         &self,
         version: u64,
         make: impl FnOnce() -> Result<T, E>,
     ) -> Result<T, E> {
-        if let Some((made_of, known)) = &*self.memo.read()
-            && *made_of == version
+        if let Some((cached_version, known)) = &*self.memo.read()
+            && *cached_version == version
             && let Some(known) = known.downcast_ref::<T>()
         {
             return Ok(known.clone());
         }
-        let made = make()?;
-        *self.memo.write() = Some((version, Box::new(made.clone())));
-        Ok(made)
+        let value = make()?;
+        *self.memo.write() = Some((version, Box::new(value.clone())));
+        Ok(value)
     }
 }
 
@@ -211,7 +209,7 @@ impl std::fmt::Debug for PeerCertificates {
 pub struct Conn {
     stream: TlsStream<TcpStream>,
     peer: PeerCertificates,
-    /// When it ends, whatever goes on.
+    /// A deadline at which the connection is closed, regardless of activity.
     end: Option<Pin<Box<Sleep>>>,
     _slots: (Slot<IpAddr>, Option<Slot<IpAddr>>),
 }
@@ -240,8 +238,9 @@ impl AsyncRead for Conn {
     }
 }
 
-/// Without vectored writes, on purpose: with them h2 makes a system call for each message above 256 bytes, such as a receipt. Without, it gathers those
-/// below 1 KiB; a larger one takes two.
+/// Vectored writes are deliberately not supported. With them, h2 makes one system call for each
+/// message above 256 bytes, such as a receipt. Without them, it coalesces messages below 1 KiB, and
+/// a larger one takes two calls.
 impl AsyncWrite for Conn {
     fn poll_write(
         self: Pin<&mut Self>,
@@ -260,8 +259,9 @@ impl AsyncWrite for Conn {
     }
 }
 
-/// The connections of a port, as tonic's `serve_with_incoming` takes them. Never yields an error. Dropping it closes the
-/// listener and all unfinished handshakes; connections that it has handed out live on.
+/// The stream of a port's connections, for tonic's `serve_with_incoming`. It never yields an error.
+/// Dropping it closes the listener and aborts unfinished handshakes; connections already yielded
+/// stay open.
 #[derive(Debug)]
 pub struct Incoming {
     ready: mpsc::Receiver<Conn>,
@@ -277,14 +277,14 @@ impl Stream for Incoming {
     }
 }
 
-/// Accepts connections of a port, each with the configuration that is the newest then. Must be called within a tokio
-/// runtime.
+/// Accepts connections on `listener`, each with the TLS configuration that is current at that time.
+/// Must be called within a tokio runtime.
 pub fn incoming(
     listener: TcpListener,
     config: watch::Receiver<Arc<ServerConfig>>,
     options: IncomingOptions,
 ) -> Incoming {
-    let (sender, ready) = mpsc::channel(READY);
+    let (sender, ready) = mpsc::channel(READY_QUEUE_CAPACITY);
     let mut accept = JoinSet::new();
     accept.spawn(accept_loop(listener, config, options, sender));
     Incoming { ready, _accept: accept }
@@ -297,7 +297,8 @@ async fn accept_loop(
     ready: mpsc::Sender<Conn>,
 ) {
     let slots = Slots::new(options.max_connections, options.max_per_address);
-    let nameless = Slots::new(options.nameless.max_connections, options.nameless.max_per_address);
+    let anonymous =
+        Slots::new(options.anonymous.max_connections, options.anonymous.max_per_address);
     let mut handshakes = JoinSet::new();
     loop {
         let accepted = tokio::select! {
@@ -312,11 +313,12 @@ async fn accept_loop(
             Ok(accepted) => accepted,
             Err(_) => {
                 count(&options.counters.accept_failed);
-                tokio::time::sleep(PAUSE).await;
+                tokio::time::sleep(ACCEPT_RETRY_DELAY).await;
                 continue;
             }
         };
-        // Closing at once tells a client to go to another node; a full backlog would tell it nothing.
+        // Closing immediately makes a client try another node; a full backlog would give it no
+        // signal.
         let slot = if options.proxies.contains(&remote.ip().to_canonical()) {
             slots.take_up_to(origin(remote), usize::MAX)
         } else {
@@ -333,8 +335,8 @@ async fn accept_loop(
             acceptor: TlsAcceptor::from(Arc::clone(&config.borrow())),
             timeout: options.handshake_timeout,
             counters: options.counters.clone(),
-            nameless: nameless.clone(),
-            nameless_age: options.nameless.age,
+            anonymous: anonymous.clone(),
+            anonymous_max_age: options.anonymous.max_age,
             ready: ready.clone(),
         };
         handshakes.spawn(handshake.run(stream, remote, slot));
@@ -357,7 +359,7 @@ async fn pause(
     let address = match listener.local_addr() {
         Ok(address) => address,
         Err(error) => {
-            tracing::error!(%error, "the port's address is unknown; the port stays open");
+            tracing::error!(%error, event = "listener.pause_failed", "the port's address is unknown; the port stays open");
             return listener;
         }
     };
@@ -368,22 +370,23 @@ async fn pause(
             Ok(listener) => return listener,
             Err(error) => {
                 count(&counters.accept_failed);
-                tracing::error!(%error, %address, "listening again after a pause failed; retrying");
+                tracing::error!(%error, %address, event = "listener.rebind_failed", "listening again after a pause failed; retrying");
                 tokio::time::sleep(REBIND_INTERVAL).await;
             }
         }
     }
 }
 
-/// Lets a refused client read why. In TLS 1.3 its own handshake is done by then, and it has begun to speak: if the socket were closed,
-/// what it says would be answered with a reset, and it would hear of that before it reads the alert.
+/// Drains the socket so that a rejected client can read the TLS alert. In TLS 1.3, the client's
+/// side of the handshake is already complete and it has started sending. A closed socket would
+/// answer that data with a reset, which the client would see before the alert.
 async fn linger(mut stream: TcpStream) {
-    let mut heard = [0; 4096];
-    let mut left = LINGER_BYTES;
+    let mut discarded = [0; 4096];
+    let mut left = MAX_LINGER_BYTES;
     if stream.shutdown().await.is_err() {
         return;
     }
-    while let Ok(more @ 1..) = stream.read(&mut heard).await {
+    while let Ok(more @ 1..) = stream.read(&mut discarded).await {
         let Some(rest) = left.checked_sub(more) else { return };
         left = rest;
     }
@@ -393,14 +396,15 @@ struct Handshake {
     acceptor: TlsAcceptor,
     timeout: Duration,
     counters: Arc<ConnectionCounters>,
-    nameless: Slots<IpAddr>,
-    nameless_age: Option<Duration>,
+    anonymous: Slots<IpAddr>,
+    anonymous_max_age: Option<Duration>,
     ready: mpsc::Sender<Conn>,
 }
 
 impl Handshake {
     async fn run(self, stream: TcpStream, remote: SocketAddr, slot: Slot<IpAddr>) {
-        // A socket that refuses the option is dead already; the handshake will say so.
+        // If setting the option fails, the socket is already dead, and the handshake will report
+        // that.
         drop(stream.set_nodelay(true));
         let accepting = self.acceptor.accept(stream).into_fallible();
         let stream = match tokio::time::timeout(self.timeout, accepting).await {
@@ -408,8 +412,8 @@ impl Handshake {
             Ok(Err((error, stream))) => {
                 count(&self.counters.handshake_failed);
                 tracing::debug!(%remote, %error, "TLS handshake failed");
-                // Whether the client is still there to be told in time is its own affair.
-                drop(tokio::time::timeout(LINGER, linger(stream)).await);
+                // Best effort: the client may be gone, or too slow to read the alert.
+                drop(tokio::time::timeout(LINGER_TIMEOUT, linger(stream)).await);
                 return;
             }
             Err(_) => {
@@ -419,18 +423,18 @@ impl Handshake {
         };
         let presented = stream.get_ref().1.peer_certificates().unwrap_or_default();
         let chain: Vec<_> = presented.iter().map(|der| der.to_vec()).collect();
-        let (mut nameless, mut end) = (None, None);
+        let (mut anonymous, mut end) = (None, None);
         if chain.is_empty() {
-            match self.nameless.take(origin(remote)) {
-                Ok(slot) => nameless = Some(slot),
+            match self.anonymous.take(origin(remote)) {
+                Ok(slot) => anonymous = Some(slot),
                 Err(full) => return self.counters.refuse(full),
             }
-            end = self.nameless_age.map(|age| Box::pin(tokio::time::sleep(age)));
+            end = self.anonymous_max_age.map(|age| Box::pin(tokio::time::sleep(age)));
         }
         count(&self.counters.accepted);
         let peer = PeerCertificates::new(chain, remote);
-        let sent = self.ready.send(Conn { stream, peer, end, _slots: (slot, nameless) }).await;
-        // The receiver is gone: the server shuts down, and the connection closes with it.
+        let sent = self.ready.send(Conn { stream, peer, end, _slots: (slot, anonymous) }).await;
+        // If the receiver is gone, the server is shutting down, and the connection is closed.
         drop(sent);
     }
 }

@@ -1,12 +1,13 @@
-//! TLS: who may talk to whom, before a byte of a request is read.
+//! TLS: decides which peers may connect, before any byte of a request is read.
 //!
-//! TLS 1.3 only, by rustls with aws-lc-rs, HTTP/2 by ALPN, mutual at both main ports (at the client port a certificate may be
-//! missing where people come with tokens). Two ports, three CAs: the client port
-//! takes certificates of the agent CA and of the operator CA, the peer port those of the node CA. A third port, for devices
-//! that enrol, asks for none. Whom a certificate names is
-//! for `auth` to say; here only a peer's own name is checked, by whoever dials it.
+//! Connections use TLS 1.3 only (rustls with aws-lc-rs) and HTTP/2 by ALPN. Both main ports use
+//! mutual TLS, except that the client port makes the certificate optional when users authenticate
+//! with tokens. The client port accepts certificates of the agent CA and the operator CA, and the
+//! peer port those of the node CA. A third port, for enrolling devices, requests no certificate.
+//! The `auth` module maps certificates to identities; this module checks only a peer node's name,
+//! on the dialling side.
 //!
-//! No early data, and nothing of a private key is printed.
+//! Early data is disabled, and private keys are never printed.
 
 mod config;
 mod connect;
@@ -15,15 +16,15 @@ mod identity;
 mod incoming;
 
 pub use config::{
-    Nameless, browser_port_config, client_port_config, collector_config, enrolment_port_config,
-    peer_port_config, provider_config,
+    ClientCertificate, browser_port_config, client_port_config, enrolment_port_config,
+    peer_port_config, provider_config, syslog_client_config,
 };
 pub use config::{client_config, peer_client_config};
 pub use connect::Connector;
 pub use error::TlsError;
 pub use identity::Identity;
 pub use incoming::{
-    Conn, ConnectionCounters, ConnectionCounts, Incoming, IncomingOptions, NamelessLimits,
+    AnonymousLimits, Conn, ConnectionCounters, ConnectionCounts, Incoming, IncomingOptions,
     PeerCertificates, incoming,
 };
 

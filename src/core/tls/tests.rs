@@ -15,14 +15,15 @@ use tokio::sync::watch;
 
 use super::*;
 use crate::causes::with_causes;
-use crate::crypto::testing::{CLUSTER, DEVICE, Made, Order, TestCa, operator};
+use crate::crypto::testing::{CLUSTER, CertificateSpec, DEVICE, TestCa, TestCertificate, operator};
 use crate::crypto::{CertificateError, Secret};
 use crate::domain::{Actor, NodeId};
 
-const PATIENCE: Duration = Duration::from_secs(10);
+const TEST_TIMEOUT: Duration = Duration::from_secs(10);
 
-fn identity(made: &Made) -> Identity {
-    Identity::new(vec![made.certificate.clone()], Secret::new(made.private_key.clone())).unwrap()
+fn identity(issued: &TestCertificate) -> Identity {
+    Identity::new(vec![issued.certificate.clone()], Secret::new(issued.private_key.clone()))
+        .unwrap()
 }
 
 struct Cas {
@@ -38,26 +39,26 @@ impl Cas {
     }
 
     fn client_port(&self) -> Arc<ServerConfig> {
-        self.client_port_with(Nameless::Refused)
+        self.client_port_with(ClientCertificate::Required)
     }
 
-    fn client_port_with(&self, nameless: Nameless) -> Arc<ServerConfig> {
-        let server = identity(&self.node.make(&Order::node(1)));
-        client_port_config(&self.agent.authority(), &self.operator.authority(), &server, nameless)
+    fn client_port_with(&self, anonymous: ClientCertificate) -> Arc<ServerConfig> {
+        let server = identity(&self.node.issue(&CertificateSpec::node(1)));
+        client_port_config(&self.agent.authority(), &self.operator.authority(), &server, anonymous)
             .unwrap()
     }
 
     fn peer_port(&self, node: u64) -> Arc<ServerConfig> {
-        let server = identity(&self.node.make(&Order::node(node)));
+        let server = identity(&self.node.issue(&CertificateSpec::node(node)));
         peer_port_config(&self.node.authority(), &server).unwrap()
     }
 
-    fn dial_as(&self, made: &Made) -> Arc<ClientConfig> {
-        client_config(&self.node.authority(), Some(&identity(made))).unwrap()
+    fn dial_as(&self, issued: &TestCertificate) -> Arc<ClientConfig> {
+        client_config(&self.node.authority(), Some(&identity(issued))).unwrap()
     }
 
-    fn agent(&self) -> Made {
-        self.agent.make(&Order::actor(&Actor::Agent(DEVICE)))
+    fn agent(&self) -> TestCertificate {
+        self.agent.issue(&CertificateSpec::actor(&Actor::Agent(DEVICE)))
     }
 }
 
@@ -80,11 +81,11 @@ async fn port(config: Arc<ServerConfig>, options: IncomingOptions) -> Port {
 
 impl Port {
     async fn next(&mut self) -> Conn {
-        tokio::time::timeout(PATIENCE, self.incoming.next()).await.unwrap().unwrap().unwrap()
+        tokio::time::timeout(TEST_TIMEOUT, self.incoming.next()).await.unwrap().unwrap().unwrap()
     }
 
     async fn until(&self, what: impl Fn(ConnectionCounts) -> bool) {
-        let deadline = Instant::now() + PATIENCE;
+        let deadline = Instant::now() + TEST_TIMEOUT;
         while !what(self.counters.counts()) {
             assert!(Instant::now() < deadline, "{:?}", self.counters.counts());
             tokio::time::sleep(Duration::from_millis(2)).await;
@@ -92,13 +93,14 @@ impl Port {
     }
 }
 
-/// Dials and speaks until the server has decided: in TLS 1.3 a client is refused only after its own handshake is done.
+/// Connects and waits until the server rejects the client. In TLS 1.3, that happens only after the
+/// client's side of the handshake is complete.
 async fn refused(port: &mut Port, config: Arc<ClientConfig>) {
     let before = port.counters.counts();
-    let connector = Connector::new(config, PATIENCE);
+    let connector = Connector::new(config, TEST_TIMEOUT);
     if let Ok(mut stream) = connector.connect("127.0.0.1", port.address.port()).await {
         let mut byte = [0];
-        let read = tokio::time::timeout(PATIENCE, stream.read(&mut byte)).await.unwrap();
+        let read = tokio::time::timeout(TEST_TIMEOUT, stream.read(&mut byte)).await.unwrap();
         assert!(!matches!(read, Ok(1)));
     }
     port.until(|now| now.handshake_failed == before.handshake_failed + 1).await;
@@ -106,95 +108,98 @@ async fn refused(port: &mut Port, config: Arc<ClientConfig>) {
 }
 
 #[tokio::test]
-async fn a_refused_client_that_has_begun_to_speak_reads_why() {
+async fn rejected_client_that_already_sent_data_reads_the_alert() {
     let cas = Cas::new();
     let port = port(cas.client_port(), IncomingOptions::default()).await;
-    let stranger = TestCa::new("agent").make(&Order::actor(&Actor::Agent(DEVICE)));
-    let connector = Connector::new(cas.dial_as(&stranger), PATIENCE);
+    let stranger = TestCa::new("agent").issue(&CertificateSpec::actor(&Actor::Agent(DEVICE)));
+    let connector = Connector::new(cas.dial_as(&stranger), TEST_TIMEOUT);
     let mut stream = connector.connect("127.0.0.1", port.address.port()).await.unwrap();
     port.until(|now| now.handshake_failed == 1).await;
-    // A closed socket would answer the first with a reset, and the second would fail.
-    for said in ["PRI * HTTP/2.0", "SM"] {
-        stream.write_all(said.as_bytes()).await.unwrap();
+    // A closed socket would answer the first write with a reset, and the second would fail.
+    for chunk in ["PRI * HTTP/2.0", "SM"] {
+        stream.write_all(chunk.as_bytes()).await.unwrap();
         stream.flush().await.unwrap();
     }
-    let read = tokio::time::timeout(PATIENCE, stream.read(&mut [0])).await.unwrap();
+    let read = tokio::time::timeout(TEST_TIMEOUT, stream.read(&mut [0])).await.unwrap();
     let alert = read.unwrap_err();
     assert!(alert.to_string().contains("alert"), "{alert}");
 }
 
 #[tokio::test]
-async fn agents_and_operators_get_in_at_the_client_port_with_their_certificates_known() {
+async fn client_port_accepts_agents_and_operators_and_exposes_their_chains() {
     let cas = Cas::new();
     let mut port = port(cas.client_port(), IncomingOptions::default()).await;
-    let person = cas.operator.make(&Order::actor(&operator("alice")));
-    for made in [cas.agent(), person] {
-        let connector = Connector::new(cas.dial_as(&made), PATIENCE);
+    let person = cas.operator.issue(&CertificateSpec::actor(&operator("alice")));
+    for issued in [cas.agent(), person] {
+        let connector = Connector::new(cas.dial_as(&issued), TEST_TIMEOUT);
         let dialled = connector.connect("localhost", port.address.port()).await.unwrap();
         let (_, connection) = dialled.get_ref();
         assert_eq!(connection.protocol_version(), Some(rustls::ProtocolVersion::TLSv1_3));
         assert_eq!(connection.alpn_protocol(), Some(b"h2".as_slice()));
         let conn = port.next().await;
-        assert_eq!(conn.connect_info().chain(), [made.certificate.to_vec()]);
+        assert_eq!(conn.connect_info().chain(), [issued.certificate.to_vec()]);
         assert_eq!(conn.connect_info().remote(), dialled.get_ref().0.local_addr().unwrap());
     }
 }
 
 #[tokio::test]
-async fn the_client_port_refuses_everybody_else() {
+async fn client_port_rejects_all_other_clients() {
     let cas = Cas::new();
     let mut port = port(cas.client_port(), IncomingOptions::default()).await;
-    let foreign = TestCa::new("agent").make(&Order::actor(&Actor::Agent(DEVICE)));
-    let expired = cas.agent.make(&Order::actor(&Actor::Agent(DEVICE)).expired());
-    for made in [foreign, expired, cas.node.make(&Order::node(2))] {
-        refused(&mut port, cas.dial_as(&made)).await;
+    let foreign = TestCa::new("agent").issue(&CertificateSpec::actor(&Actor::Agent(DEVICE)));
+    let expired = cas.agent.issue(&CertificateSpec::actor(&Actor::Agent(DEVICE)).expired());
+    for issued in [foreign, expired, cas.node.issue(&CertificateSpec::node(2))] {
+        refused(&mut port, cas.dial_as(&issued)).await;
     }
-    let nobody = client_config(&cas.node.authority(), None).unwrap();
-    refused(&mut port, nobody).await;
+    let anonymous_config = client_config(&cas.node.authority(), None).unwrap();
+    refused(&mut port, anonymous_config).await;
 }
 
 #[tokio::test]
-async fn where_people_come_with_tokens_a_certificate_may_be_missing_and_a_bad_one_is_refused() {
+async fn optional_client_certificate_may_be_missing_but_not_invalid() {
     let cas = Cas::new();
-    let mut port = port(cas.client_port_with(Nameless::Taken), IncomingOptions::default()).await;
-    let nobody = client_config(&cas.node.authority(), None).unwrap();
+    let mut port =
+        port(cas.client_port_with(ClientCertificate::Optional), IncomingOptions::default()).await;
+    let anonymous_config = client_config(&cas.node.authority(), None).unwrap();
     let number = port.address.port();
-    let _dialled = Connector::new(nobody, PATIENCE).connect("localhost", number).await.unwrap();
+    let _dialled =
+        Connector::new(anonymous_config, TEST_TIMEOUT).connect("localhost", number).await.unwrap();
     assert!(port.next().await.connect_info().chain().is_empty());
     let agent = cas.agent();
-    let connector = Connector::new(cas.dial_as(&agent), PATIENCE);
+    let connector = Connector::new(cas.dial_as(&agent), TEST_TIMEOUT);
     let _dialled = connector.connect("localhost", number).await.unwrap();
     assert_eq!(port.next().await.connect_info().chain(), [agent.certificate.to_vec()]);
-    let foreign = TestCa::new("agent").make(&Order::actor(&Actor::Agent(DEVICE)));
-    let expired = cas.operator.make(&Order::actor(&operator("alice")).expired());
-    for made in [foreign, expired, cas.node.make(&Order::node(2))] {
-        refused(&mut port, cas.dial_as(&made)).await;
+    let foreign = TestCa::new("agent").issue(&CertificateSpec::actor(&Actor::Agent(DEVICE)));
+    let expired = cas.operator.issue(&CertificateSpec::actor(&operator("alice")).expired());
+    for issued in [foreign, expired, cas.node.issue(&CertificateSpec::node(2))] {
+        refused(&mut port, cas.dial_as(&issued)).await;
     }
 }
 
 #[tokio::test]
-async fn connections_without_a_certificate_take_no_place_of_those_with_one_and_end() {
+async fn anonymous_connections_have_their_own_limit_and_expire() {
     let cas = Cas::new();
-    let nameless = NamelessLimits {
+    let anonymous = AnonymousLimits {
         max_connections: 1,
         max_per_address: 1,
-        age: Some(Duration::from_secs(1)),
+        max_age: Some(Duration::from_secs(1)),
     };
-    let options = IncomingOptions { nameless, ..Default::default() };
-    let mut port = port(cas.client_port_with(Nameless::Taken), options).await;
-    let nobody = client_config(&cas.node.authority(), None).unwrap();
-    let stranger = Connector::new(nobody, PATIENCE);
+    let options = IncomingOptions { anonymous, ..Default::default() };
+    let mut port = port(cas.client_port_with(ClientCertificate::Optional), options).await;
+    let anonymous_config = client_config(&cas.node.authority(), None).unwrap();
+    let stranger = Connector::new(anonymous_config, TEST_TIMEOUT);
     let number = port.address.port();
     let _dialled = stranger.connect("localhost", number).await.unwrap();
     let mut first = port.next().await;
-    // A second one is closed after its handshake, which in TLS 1.3 it need not notice at once.
+    // A second anonymous connection is closed after its handshake, which a TLS 1.3 client may not
+    // notice immediately.
     let second = stranger.connect("localhost", number).await;
     port.until(|now| now.refused == 1).await;
     drop(second);
-    let connector = Connector::new(cas.dial_as(&cas.agent()), PATIENCE);
+    let connector = Connector::new(cas.dial_as(&cas.agent()), TEST_TIMEOUT);
     let mut named = connector.connect("localhost", number).await.unwrap();
     let mut conn = port.next().await;
-    let ended = tokio::time::timeout(PATIENCE, first.read(&mut [0])).await.unwrap();
+    let ended = tokio::time::timeout(TEST_TIMEOUT, first.read(&mut [0])).await.unwrap();
     assert_eq!(ended.unwrap_err().kind(), std::io::ErrorKind::TimedOut);
     drop(first);
     let _again = stranger.connect("localhost", number).await.unwrap();
@@ -205,15 +210,16 @@ async fn connections_without_a_certificate_take_no_place_of_those_with_one_and_e
 }
 
 #[tokio::test]
-async fn the_peer_port_refuses_everybody_but_nodes() {
+async fn peer_port_accepts_only_nodes() {
     let cas = Cas::new();
     let mut port = port(cas.peer_port(1), IncomingOptions::default()).await;
-    let person = cas.operator.make(&Order::actor(&operator("alice")));
-    let signer = cas.node.make(&Order::escrow_signer());
-    for made in [cas.agent(), person, signer] {
-        refused(&mut port, cas.dial_as(&made)).await;
+    let person = cas.operator.issue(&CertificateSpec::actor(&operator("alice")));
+    let signer = cas.node.issue(&CertificateSpec::escrow_signer());
+    for issued in [cas.agent(), person, signer] {
+        refused(&mut port, cas.dial_as(&issued)).await;
     }
-    let connector = Connector::new(cas.dial_as(&cas.node.make(&Order::node(2))), PATIENCE);
+    let connector =
+        Connector::new(cas.dial_as(&cas.node.issue(&CertificateSpec::node(2))), TEST_TIMEOUT);
     let _dialled = connector.connect("127.0.0.1", port.address.port()).await.unwrap();
     port.next().await;
 }
@@ -236,16 +242,16 @@ async fn a_client_that_speaks_tls_1_2_is_refused() {
 }
 
 #[tokio::test]
-async fn a_dialler_takes_exactly_the_node_that_it_expects() {
+async fn peer_client_accepts_only_the_expected_node() {
     let cas = Cas::new();
     let mut port = port(cas.peer_port(2), IncomingOptions::default()).await;
-    let own = identity(&cas.node.make(&Order::node(1)));
+    let own = identity(&cas.node.issue(&CertificateSpec::node(1)));
     let dial = |cluster, expected, ca: &TestCa| {
         let ca = ca.authority();
         let config = peer_client_config(&ca, &own, cluster, NodeId::new(expected)).unwrap();
         let port = port.address.port();
-        // The name that is dialled does not count.
-        async move { Connector::new(config, PATIENCE).connect("127.0.0.1", port).await }
+        // The dialled name is ignored.
+        async move { Connector::new(config, TEST_TIMEOUT).connect("127.0.0.1", port).await }
     };
     let error = dial(CLUSTER, 3, &cas.node).await.unwrap_err().to_string();
     assert!(error.contains("node/2") && error.contains("node/3"), "{error}");
@@ -264,17 +270,17 @@ async fn a_client_refuses_a_server_of_another_ca_or_another_name() {
     let agent = identity(&cas.agent());
     let foreign = client_config(&TestCa::new("node").authority(), Some(&agent)).unwrap();
     let dial = |config, host: &'static str| {
-        let connector = Connector::new(config, PATIENCE);
+        let connector = Connector::new(config, TEST_TIMEOUT);
         async move { connector.connect(host, port.address.port()).await }
     };
     assert!(dial(foreign, "127.0.0.1").await.is_err());
     let own = client_config(&cas.node.authority(), Some(&agent)).unwrap();
-    // 127.0.0.2 is the same machine, but no address in the certificate.
+    // 127.0.0.2 is the same machine, but the certificate does not list that address.
     assert!(dial(own, "127.0.0.2").await.is_err());
 }
 
 #[tokio::test]
-async fn whoever_does_not_finish_its_handshake_is_cut_off_and_holds_up_nobody() {
+async fn stalled_handshake_times_out_without_blocking_others() {
     let cas = Cas::new();
     let options =
         IncomingOptions { handshake_timeout: Duration::from_secs(1), ..Default::default() };
@@ -283,22 +289,22 @@ async fn whoever_does_not_finish_its_handshake_is_cut_off_and_holds_up_nobody() 
     for _ in 0..20 {
         silent.push(TcpStream::connect(port.address).await.unwrap());
     }
-    let connector = Connector::new(cas.dial_as(&cas.agent()), PATIENCE);
+    let connector = Connector::new(cas.dial_as(&cas.agent()), TEST_TIMEOUT);
     let _dialled = connector.connect("127.0.0.1", port.address.port()).await.unwrap();
     port.next().await;
     port.until(|now| now.handshake_timed_out == 20).await;
     for stream in &mut silent {
-        let closed = tokio::time::timeout(PATIENCE, stream.read(&mut [0])).await.unwrap();
+        let closed = tokio::time::timeout(TEST_TIMEOUT, stream.read(&mut [0])).await.unwrap();
         assert!(!matches!(closed, Ok(1)));
     }
 }
 
 #[tokio::test]
-async fn more_connections_than_allowed_are_closed_and_a_closed_one_makes_room() {
+async fn connections_over_the_limit_are_closed_until_a_slot_is_free() {
     let cas = Cas::new();
     let options = IncomingOptions { max_connections: 1, ..Default::default() };
     let mut port = port(cas.client_port(), options).await;
-    let connector = Connector::new(cas.dial_as(&cas.agent()), PATIENCE);
+    let connector = Connector::new(cas.dial_as(&cas.agent()), TEST_TIMEOUT);
     let number = port.address.port();
     let first = connector.connect("127.0.0.1", number).await.unwrap();
     let conn = port.next().await;
@@ -310,23 +316,23 @@ async fn more_connections_than_allowed_are_closed_and_a_closed_one_makes_room() 
 }
 
 #[tokio::test]
-async fn garbage_is_counted_and_the_port_goes_on() {
+async fn garbage_is_counted_and_the_port_keeps_accepting() {
     let cas = Cas::new();
     let mut port = port(cas.client_port(), IncomingOptions::default()).await;
     let mut stranger = TcpStream::connect(port.address).await.unwrap();
     stranger.write_all(b"GET / HTTP/1.1\r\n\r\n").await.unwrap();
     port.until(|now| now.handshake_failed == 1).await;
-    let connector = Connector::new(cas.dial_as(&cas.agent()), PATIENCE);
+    let connector = Connector::new(cas.dial_as(&cas.agent()), TEST_TIMEOUT);
     let _dialled = connector.connect("127.0.0.1", port.address.port()).await.unwrap();
     port.next().await;
 }
 
 #[tokio::test]
-async fn a_resumed_connection_still_tells_who_it_is() {
+async fn resumed_connection_still_exposes_the_client_certificate() {
     let cas = Cas::new();
     let mut port = port(cas.client_port(), IncomingOptions::default()).await;
-    let made = cas.agent();
-    let connector = Connector::new(cas.dial_as(&made), PATIENCE);
+    let issued = cas.agent();
+    let connector = Connector::new(cas.dial_as(&issued), TEST_TIMEOUT);
     for expected in [HandshakeKind::Full, HandshakeKind::Resumed] {
         let mut dialled = connector.connect("127.0.0.1", port.address.port()).await.unwrap();
         let mut conn = port.next().await;
@@ -334,7 +340,7 @@ async fn a_resumed_connection_still_tells_who_it_is() {
         conn.flush().await.unwrap();
         dialled.read_exact(&mut [0]).await.unwrap();
         assert_eq!(dialled.get_ref().1.handshake_kind(), Some(expected));
-        assert_eq!(conn.connect_info().chain(), [made.certificate.to_vec()]);
+        assert_eq!(conn.connect_info().chain(), [issued.certificate.to_vec()]);
     }
 }
 
@@ -345,7 +351,7 @@ async fn tonic_serves_the_incoming_connections_and_dials_by_the_connector() {
     let (_, service) = tonic_health::server::health_reporter();
     let server = tonic::transport::Server::builder().add_service(service);
     let server = tokio::spawn(server.serve_with_incoming(incoming));
-    let connector = Connector::new(cas.dial_as(&cas.agent()), PATIENCE);
+    let connector = Connector::new(cas.dial_as(&cas.agent()), TEST_TIMEOUT);
     let endpoint = tonic::transport::Endpoint::from_shared(format!("http://{address}")).unwrap();
     let channel = endpoint.connect_with_connector(connector).await.unwrap();
     let mut client = tonic_health::pb::health_client::HealthClient::new(channel);
@@ -367,10 +373,10 @@ fn write_pem(path: &Path, label: &str, der: &[u8], mode: u32) -> PathBuf {
 #[test]
 fn an_identity_is_read_from_files_and_a_key_that_others_may_use_is_refused() {
     let directory = tempfile::tempdir().unwrap();
-    let place = |name: &str| directory.path().join(name);
-    let made = TestCa::new("node").make(&Order::node(1));
-    let certificate = write_pem(&place("node.pem"), "CERTIFICATE", &made.certificate, 0o644);
-    let key = |name, mode| write_pem(&place(name), "PRIVATE KEY", &made.private_key, mode);
+    let path_of = |name: &str| directory.path().join(name);
+    let issued = TestCa::new("node").issue(&CertificateSpec::node(1));
+    let certificate = write_pem(&path_of("node.pem"), "CERTIFICATE", &issued.certificate, 0o644);
+    let key = |name, mode| write_pem(&path_of(name), "PRIVATE KEY", &issued.private_key, mode);
     for (name, mode) in [("a.key", 0o600), ("b.key", 0o400)] {
         let loaded = Identity::load(&certificate, &key(name, mode)).unwrap();
         let node = Actor::Node(NodeId::new(1));
@@ -391,31 +397,31 @@ fn an_identity_is_read_from_files_and_a_key_that_others_may_use_is_refused() {
 }
 
 #[test]
-fn a_file_that_is_missing_or_holds_something_else_is_named() {
+fn error_names_the_missing_or_invalid_file() {
     let directory = tempfile::tempdir().unwrap();
-    let place = |name: &str| directory.path().join(name);
-    let made = TestCa::new("node").make(&Order::node(1));
-    let certificate = write_pem(&place("node.pem"), "CERTIFICATE", &made.certificate, 0o644);
-    let wrong = write_pem(&place("wrong.key"), "CERTIFICATE", &made.certificate, 0o600);
+    let path_of = |name: &str| directory.path().join(name);
+    let issued = TestCa::new("node").issue(&CertificateSpec::node(1));
+    let certificate = write_pem(&path_of("node.pem"), "CERTIFICATE", &issued.certificate, 0o644);
+    let wrong = write_pem(&path_of("wrong.key"), "CERTIFICATE", &issued.certificate, 0o600);
     let error = with_causes(&Identity::load(&certificate, &wrong).unwrap_err());
     assert!(error.contains("wrong.key") && error.contains("BEGIN PRIVATE KEY"), "{error}");
-    let error = Identity::load(&certificate, &place("missing.key")).unwrap_err().to_string();
+    let error = Identity::load(&certificate, &path_of("missing.key")).unwrap_err().to_string();
     assert!(error.contains("missing.key"), "{error}");
-    let error = Identity::load(&place("missing.pem"), &wrong).unwrap_err();
+    let error = Identity::load(&path_of("missing.pem"), &wrong).unwrap_err();
     let TlsError::Certificate(CertificateError::File { path, .. }) = &error else {
         panic!("{error}")
     };
-    assert_eq!(path, &place("missing.pem"));
+    assert_eq!(path, &path_of("missing.pem"));
 }
 
 #[test]
-fn a_certificate_and_a_key_that_do_not_fit_are_both_named() {
+fn error_names_both_files_of_a_mismatched_pair() {
     let directory = tempfile::tempdir().unwrap();
-    let place = |name: &str| directory.path().join(name);
+    let path_of = |name: &str| directory.path().join(name);
     let ca = TestCa::new("node");
-    let [one, other] = [1, 2].map(|node| ca.make(&Order::node(node)));
-    let certificate = write_pem(&place("one.pem"), "CERTIFICATE", &one.certificate, 0o644);
-    let key = write_pem(&place("other.key"), "PRIVATE KEY", &other.private_key, 0o600);
+    let [one, other] = [1, 2].map(|node| ca.issue(&CertificateSpec::node(node)));
+    let certificate = write_pem(&path_of("one.pem"), "CERTIFICATE", &one.certificate, 0o644);
+    let key = write_pem(&path_of("other.key"), "PRIVATE KEY", &other.private_key, 0o600);
     let error = with_causes(&Identity::load(&certificate, &key).unwrap_err());
     for words in ["one.pem", "other.key", "does not belong to the certificate"] {
         assert!(error.contains(words), "{error}");
@@ -423,13 +429,17 @@ fn a_certificate_and_a_key_that_do_not_fit_are_both_named() {
 }
 
 #[test]
-fn a_key_of_another_certificate_and_a_shared_ca_make_no_configuration() {
+fn mismatched_key_and_shared_ca_are_configuration_errors() {
     let cas = Cas::new();
-    let made = cas.node.make(&Order::node(1));
-    let other = Made { private_key: cas.node.make(&Order::node(1)).private_key, ..made };
+    let issued = cas.node.issue(&CertificateSpec::node(1));
+    let other = TestCertificate {
+        private_key: cas.node.issue(&CertificateSpec::node(1)).private_key,
+        ..issued
+    };
     assert!(peer_port_config(&cas.node.authority(), &identity(&other)).is_err());
     let agent = cas.agent.authority();
-    let server = identity(&cas.node.make(&Order::node(1)));
-    let error = client_port_config(&agent, &agent, &server, Nameless::Refused).unwrap_err();
+    let server = identity(&cas.node.issue(&CertificateSpec::node(1)));
+    let error =
+        client_port_config(&agent, &agent, &server, ClientCertificate::Required).unwrap_err();
     assert!(matches!(error, TlsError::SharedCa));
 }

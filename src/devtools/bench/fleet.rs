@@ -1,9 +1,11 @@
-//! `holdfast bench fleet`: thousands of devices in one process, each with all of the agent but a disk.
+//! `holdfast bench fleet`: simulates thousands of devices in one process. Each runs the complete
+//! agent, but has no disk.
 //!
-//! All enrol, get their volume's key escrowed, and then report once each, at moments that are drawn from the given time, as the jitter of
-//! real agents draws them. Each has a key pair, certificate, spool and connection of its own, hangs up after each call, and pauses
-//! after a failure as an agent does. The time of a report counts from the moment that was drawn, so that one that had to wait for its turn
-//! is not taken for a quick one.
+//! All devices enrol, escrow their volume's key, and then report once each at a random time within
+//! the given window, like real agents with jitter. Each device has its own key pair, certificate,
+//! spool and connection, disconnects after each call, and backs off after a failure as an agent
+//! does. A report's latency is measured from its scheduled time, so that queueing delay is
+//! included.
 
 use std::collections::BTreeMap;
 use std::path::Path;
@@ -11,13 +13,13 @@ use std::sync::Arc;
 use std::time::{Duration, Instant};
 
 use hdrhistogram::Histogram;
+use holdfast_agent::backoff::Backoff;
 use holdfast_agent::config::{Config, Layer};
 use holdfast_agent::enrolment::read_token;
 use holdfast_agent::fleet::{FleetDevice, FleetError};
-use holdfast_agent::pace::Pace;
 use holdfast_cli::Context;
-use holdfast_client::console::Done;
-use holdfast_client::console::{CliError, Exit, Printer, Sheet, Show};
+use holdfast_client::console::CommandResult;
+use holdfast_client::console::{CliError, Exit, Printer, Show, TextOutput};
 use holdfast_client::{NewToken, with_causes};
 use holdfast_core::crypto::{EnrolmentToken, system_rng};
 use holdfast_core::domain::{DeviceId, TokenBinding};
@@ -30,25 +32,25 @@ use uuid::Uuid;
 
 use super::load::histogram;
 use super::report::Latency;
-use super::usage::{Usage, Used};
+use super::usage::{UsageDelta, UsageSample};
 use super::{BenchArgs, directory};
 use crate::local_cluster::{LocalCluster, LocalOptions};
 
-/// How often a device calls before it counts as failed.
-const CALLS: u32 = 8;
-/// Open files besides the lock of each device's spool and three for each call.
-const OTHER_FILES: u64 = 256;
-/// What is reported by default: every 90 minutes.
-const REPORT_EVERY: Duration = Duration::from_secs(5400);
+/// Maximum number of attempts before a device counts as failed.
+const MAX_ATTEMPTS: u32 = 8;
+/// File descriptors needed in addition to one spool lock per device and three per call.
+const EXTRA_FILE_DESCRIPTORS: u64 = 256;
+/// The agent's default report interval: 90 minutes.
+const DEFAULT_REPORT_INTERVAL: Duration = Duration::from_secs(5400);
 
-/// What all devices do, one after the other.
-enum Errand {
+/// A workload phase. All devices complete one phase before the next begins.
+enum WorkloadPhase {
     Enrol(EnrolmentToken),
     Protect,
     Report,
 }
 
-impl Errand {
+impl WorkloadPhase {
     const fn name(&self) -> &'static str {
         match self {
             Self::Enrol(_) => "enrol",
@@ -66,48 +68,48 @@ impl Errand {
     }
 }
 
-/// How it went.
+/// The measurements of one phase.
 #[derive(Debug, Serialize)]
-struct Phase {
+struct PhaseResult {
     errand: &'static str,
     devices: u64,
     failed: u64,
-    /// Calls that had to be repeated.
+    /// Number of calls that had to be retried.
     repeated: u64,
     seconds: f64,
     devices_per_second: f64,
     latency_ms: Latency,
-    /// One device's word for each kind of failure, those that were got over included.
+    /// Number of failures by error message, including those that succeeded on retry.
     troubles: BTreeMap<String, u64>,
-    cpu: Used,
+    cpu: UsageDelta,
 }
 
-/// The result.
+/// The result of the fleet benchmark.
 #[derive(Debug, Serialize)]
 struct Report {
     devices: u32,
     clients: u64,
-    phases: Vec<Phase>,
-    /// Memory of this process for each device.
+    phases: Vec<PhaseResult>,
+    /// Memory use of this process per device.
     bytes_per_device: u64,
 }
 
-/// What is counted while devices call.
-struct Tally {
+/// The counters that are updated while a phase runs.
+struct PhaseCounters {
     latency: Histogram<u64>,
     failed: u64,
     repeated: u64,
     troubles: BTreeMap<String, u64>,
 }
 
-pub(super) async fn run(context: &Context, args: &BenchArgs) -> Done {
-    allow_files(args)?;
+pub(super) async fn run(context: &Context, args: &BenchArgs) -> CommandResult {
+    raise_file_limit(args)?;
     let (dir, _temporary) = directory(args)?;
     let report = if args.local {
         let mut cluster = LocalCluster::prepare(LocalOptions::of_this_program(&dir)?)?;
-        let doors = cluster.open_ports("enrolment_listen")?.join(",");
+        let enrolment_addrs = cluster.open_ports("enrolment_listen")?.join(",");
         context.printer.progress("starting three servers");
-        let measured = local(context.printer, args, &mut cluster, &doors).await;
+        let measured = local(context.printer, args, &mut cluster, &enrolment_addrs).await;
         let stopped = cluster.stop().await;
         let report = measured?;
         stopped?;
@@ -121,11 +123,11 @@ pub(super) async fn run(context: &Context, args: &BenchArgs) -> Done {
     Ok(if failed { Exit::Partial } else { Exit::Ok })
 }
 
-/// Each device keeps the lock of its spool open.
-fn allow_files(args: &BenchArgs) -> Result<(), CliError> {
+/// Raises the open file limit if needed, because each device keeps its spool's lock file open.
+fn raise_file_limit(args: &BenchArgs) -> Result<(), CliError> {
     let wanted = u64::from(args.devices)
         .saturating_add(args.clients.saturating_mul(3))
-        .saturating_add(OTHER_FILES);
+        .saturating_add(EXTRA_FILE_DESCRIPTORS);
     let now = getrlimit(Resource::Nofile);
     if now.current.is_none_or(|current| current >= wanted) {
         return Ok(());
@@ -144,7 +146,7 @@ async fn local(
     printer: Printer,
     args: &BenchArgs,
     cluster: &mut LocalCluster,
-    doors: &str,
+    enrolment_addrs: &str,
 ) -> Result<Report, CliError> {
     cluster.start().await?;
     let pids: Vec<_> =
@@ -158,14 +160,15 @@ async fn local(
     let new = NewToken { token, binding, ttl: Duration::from_secs(24 * 3600) };
     administrator.issue_token(&new).await?;
     let list = |addresses: &str| addresses.split(',').map(str::to_owned).collect();
-    let config = config(list(&cluster.endpoints()), list(doors), &cluster.client_ca())?;
+    let config = config(list(&cluster.endpoints()), list(enrolment_addrs), &cluster.client_ca())?;
     let report =
         measure(printer, args, &config, new.token, &cluster.dir().join("fleet"), &pids).await;
     cluster.check_running()?;
     report
 }
 
-/// The servers that flags and environment name.
+/// Returns the agent configuration and enrolment token for the cluster given by flags and
+/// environment.
 fn remote(context: &Context, args: &BenchArgs) -> Result<(Config, EnrolmentToken), CliError> {
     let (Some(addr), Some(ca), Some(token)) =
         (&context.connection.addr, &context.connection.cacert, &args.token_file)
@@ -200,7 +203,7 @@ async fn measure(
     dir: &Path,
     pids: &[(u64, u32)],
 ) -> Result<Report, CliError> {
-    let before = Usage::of(&[]);
+    let before = UsageSample::of(&[]);
     let mut devices = Vec::new();
     for _ in 0..args.devices {
         let id = DeviceId::new(Uuid::new_v4());
@@ -209,14 +212,14 @@ async fn measure(
     }
     let mut phases = Vec::new();
     for (errand, window) in [
-        (Errand::Enrol(token), Duration::ZERO),
-        (Errand::Protect, Duration::ZERO),
-        (Errand::Report, Duration::from_secs(args.seconds)),
+        (WorkloadPhase::Enrol(token), Duration::ZERO),
+        (WorkloadPhase::Protect, Duration::ZERO),
+        (WorkloadPhase::Report, Duration::from_secs(args.seconds)),
     ] {
         let count = devices.len();
         printer.progress(format!("{count} devices {}", errand.name()));
         let (handle, clients, errand) = (Handle::current(), args.clients, Arc::new(errand));
-        let (usage, name) = (Usage::of(pids), errand.name());
+        let (usage, name) = (UsageSample::of(pids), errand.name());
         let calling = tokio::task::spawn_blocking(move || {
             let called = call_all(&handle, &mut devices, clients, window, &errand);
             (devices, called)
@@ -226,25 +229,26 @@ async fn measure(
             .map_err(|error| CliError::failed(format!("the devices ended: {error}")))?;
         devices = back;
         let (tally, took) = called?;
-        phases.push(Phase::new(name, &tally, took, Usage::of(pids).since(&usage)));
+        phases.push(PhaseResult::new(name, &tally, took, UsageSample::of(pids).since(&usage)));
     }
-    let memory = Usage::of(&[]).since(&before).client.rss_bytes;
+    let memory = UsageSample::of(&[]).since(&before).client.rss_bytes;
     let bytes_per_device = memory.checked_div(u64::from(args.devices)).unwrap_or(0);
     Ok(Report { devices: args.devices, clients: args.clients, phases, bytes_per_device })
 }
 
-/// Has each device do its errand, at a moment of its own within the window. An agent syncs its files where it stands, so that each
-/// that calls has a thread.
+/// Runs one phase on every device, each at a random time within `window`. Every concurrent caller
+/// gets its own thread, because the agent syncs files with blocking calls.
 fn call_all(
     handle: &Handle,
     devices: &mut [FleetDevice],
     clients: u64,
     window: Duration,
-    errand: &Errand,
-) -> Result<(Tally, Duration), CliError> {
+    errand: &WorkloadPhase,
+) -> Result<(PhaseCounters, Duration), CliError> {
     let latency =
         histogram().map_err(|error| CliError::failed(format!("making a histogram: {error}")))?;
-    let tally = Mutex::new(Tally { latency, failed: 0, repeated: 0, troubles: BTreeMap::new() });
+    let tally =
+        Mutex::new(PhaseCounters { latency, failed: 0, repeated: 0, troubles: BTreeMap::new() });
     let mut rng = rand::rng();
     let mut order: Vec<_> = devices
         .iter_mut()
@@ -256,7 +260,8 @@ fn call_all(
         for _ in 0..clients {
             scope.spawn(|| {
                 loop {
-                    // A statement of its own, so that the queue is free while the device calls.
+                    // A separate statement, so that the queue lock is released while the device
+                    // makes its call.
                     let next = queue.lock().next();
                     let Some((at, device)) = next else { return };
                     let begun = if window.is_zero() { started.elapsed() } else { at };
@@ -264,7 +269,7 @@ fn call_all(
                         tokio::time::sleep(at.saturating_sub(started.elapsed())).await;
                         call(device, errand).await
                     });
-                    tally.lock().note(started.elapsed().saturating_sub(begun), troubles, done);
+                    tally.lock().record(started.elapsed().saturating_sub(begun), troubles, done);
                 }
             });
         }
@@ -272,15 +277,16 @@ fn call_all(
     Ok((tally.into_inner(), started.elapsed()))
 }
 
-/// Calls until it is done, with an agent's pauses. Answers what was in the way each time, and whether it was got over.
-async fn call(device: &mut FleetDevice, errand: &Errand) -> (Vec<String>, bool) {
-    let (mut pace, mut troubles) = (Pace::default(), Vec::new());
+/// Retries with the agent's backoff until the call succeeds or attempts run out. Returns the error
+/// of each failed attempt, and whether the call finally succeeded.
+async fn call(device: &mut FleetDevice, errand: &WorkloadPhase) -> (Vec<String>, bool) {
+    let (mut pace, mut troubles) = (Backoff::default(), Vec::new());
     loop {
         match errand.run(device).await {
             Ok(()) => return (troubles, true),
             Err(error) => troubles.push(with_causes(&error)),
         }
-        if pace.failures().saturating_add(1) >= CALLS {
+        if pace.failures().saturating_add(1) >= MAX_ATTEMPTS {
             return (troubles, false);
         }
         let pause = pace.failed(None, &mut rand::rng());
@@ -288,8 +294,8 @@ async fn call(device: &mut FleetDevice, errand: &Errand) -> (Vec<String>, bool) 
     }
 }
 
-impl Tally {
-    fn note(&mut self, took: Duration, troubles: Vec<String>, done: bool) {
+impl PhaseCounters {
+    fn record(&mut self, took: Duration, troubles: Vec<String>, done: bool) {
         if done {
             let micros = u64::try_from(took.as_micros()).unwrap_or(u64::MAX);
             self.latency.saturating_record(micros);
@@ -305,8 +311,8 @@ impl Tally {
     }
 }
 
-impl Phase {
-    fn new(errand: &'static str, tally: &Tally, took: Duration, cpu: Used) -> Self {
+impl PhaseResult {
+    fn new(errand: &'static str, tally: &PhaseCounters, took: Duration, cpu: UsageDelta) -> Self {
         let devices = tally.latency.len();
         #[allow(clippy::cast_precision_loss, reason = "a count of devices is far below 2^52")]
         let count = devices as f64;
@@ -343,9 +349,9 @@ impl Phase {
 }
 
 impl Show for Report {
-    fn sheet(&self) -> Sheet {
+    fn text_output(&self) -> TextOutput {
         let header = [
-            "errand",
+            "phase",
             "devices",
             "failed",
             "repeated",
@@ -355,17 +361,17 @@ impl Show for Report {
             "max",
             "servers' CPU",
         ];
-        let mut sheet = Sheet::new()
+        let mut sheet = TextOutput::new()
             .line(format!(
                 "fleet: {} devices, of which {} call at a time",
                 self.devices, self.clients
             ))
             .line("")
-            .table(header, self.phases.iter().map(Phase::row))
+            .table(header, self.phases.iter().map(PhaseResult::row))
             .line("")
             .line(format!("memory for each device: {} KiB", self.bytes_per_device / 1024));
         if let Some(reports) = self.phases.last() {
-            let fleet = reports.devices_per_second * REPORT_EVERY.as_secs_f64();
+            let fleet = reports.devices_per_second * DEFAULT_REPORT_INTERVAL.as_secs_f64();
             sheet = sheet.line(format!(
                 "as many reports as of {fleet:.0} devices that report every 90 minutes"
             ));

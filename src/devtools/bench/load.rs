@@ -1,4 +1,4 @@
-//! The closed loops and what they measure.
+//! Closed-loop load generation and its measurements.
 
 use std::collections::BTreeMap;
 use std::future::Future;
@@ -9,37 +9,37 @@ use hdrhistogram::Histogram;
 use holdfast_client::{ClientError, ErrorKind};
 use parking_lot::Mutex;
 
-/// Longest latency that is told apart, in microseconds.
-const MOST_MICROS: u64 = 120_000_000;
-/// A client gives up after so many errors in a row.
-const ERRORS_IN_A_ROW: u32 = 50;
-/// Gaps in acknowledged writes from this length on are reported one by one.
-pub(super) const GAP_FLOOR: Duration = Duration::from_millis(100);
+/// Upper bound of the latency histogram, in microseconds.
+const MAX_LATENCY_MICROS: u64 = 120_000_000;
+/// A client gives up after this many consecutive errors.
+const MAX_CONSECUTIVE_ERRORS: u32 = 50;
+/// Gaps between acknowledged writes of at least this length are reported individually.
+pub(super) const MIN_REPORTED_GAP: Duration = Duration::from_millis(100);
 
-/// One client's work.
+/// The workload of one client.
 pub(super) trait Worker: Send + 'static {
-    /// Makes one request and waits for its answer.
+    /// Sends one request and waits for the response.
     fn step(&mut self) -> impl Future<Output = Step> + Send;
 }
 
-/// How one request ended.
+/// The outcome of one request.
 pub(super) enum Step {
-    /// It was answered well.
+    /// The request succeeded.
     Done,
-    /// It failed.
+    /// The request failed.
     Failed(ClientError),
-    /// The client has nothing left to do, after a last failure.
+    /// The request failed, and the client cannot continue.
     Finished(ClientError),
 }
 
-/// What all clients of a connection measured.
-struct Lane {
+/// The measurements of all clients that share a connection.
+struct ConnectionStats {
     latency: Histogram<u64>,
     errors: BTreeMap<&'static str, u64>,
     samples: BTreeMap<&'static str, String>,
 }
 
-/// Times without an acknowledged write.
+/// Tracks the periods without an acknowledged write.
 #[derive(Debug, Default)]
 struct Gaps {
     last: Option<Instant>,
@@ -47,37 +47,37 @@ struct Gaps {
     over_floor: Vec<(Duration, Duration)>,
 }
 
-/// What was measured.
-pub(super) struct Measured {
-    /// Latencies of all requests that were answered well, in microseconds.
+/// The combined measurements of a run.
+pub(super) struct Measurements {
+    /// Latencies of all successful requests, in microseconds.
     pub(super) latency: Histogram<u64>,
-    /// Failed requests by kind.
+    /// Number of failed requests by error kind.
     pub(super) errors: BTreeMap<&'static str, u64>,
-    /// One message for each kind of failure.
+    /// One sample message for each error kind.
     pub(super) samples: BTreeMap<&'static str, String>,
-    /// From the start to the last good answer, or to the end if that came in time.
+    /// Time from the start to the last successful response, capped at the duration of the run.
     pub(super) elapsed: Duration,
     /// Longest time without an acknowledged request.
     pub(super) longest_gap: Duration,
-    /// Gaps from [`GAP_FLOOR`] on: when they began, how long they were.
+    /// Gaps of at least [`MIN_REPORTED_GAP`], as (start offset, length).
     pub(super) gaps: Vec<(Duration, Duration)>,
 }
 
-/// An empty histogram; its bounds are constants that fit.
+/// Creates an empty histogram. Its bounds are valid constants.
 pub(super) fn histogram() -> Result<Histogram<u64>, hdrhistogram::CreationError> {
-    Histogram::new_with_bounds(1, MOST_MICROS, 3)
+    Histogram::new_with_bounds(1, MAX_LATENCY_MICROS, 3)
 }
 
-/// Runs all workers for a time. Worker `n` counts for lane `n % lanes`.
+/// Runs all workers for `time`. Worker `n` records into the statistics of connection `n % lanes`.
 pub(super) async fn run<W: Worker>(
     workers: Vec<W>,
     lanes: usize,
     time: Duration,
-) -> Result<Measured, hdrhistogram::CreationError> {
+) -> Result<Measurements, hdrhistogram::CreationError> {
     let mut all = Vec::new();
     for _ in 0..lanes.max(1) {
         let (errors, samples) = (BTreeMap::new(), BTreeMap::new());
-        all.push(Arc::new(Mutex::new(Lane { latency: histogram()?, errors, samples })));
+        all.push(Arc::new(Mutex::new(ConnectionStats { latency: histogram()?, errors, samples })));
     }
     let started = Instant::now();
     let end = started.checked_add(time).unwrap_or(started);
@@ -88,12 +88,13 @@ pub(super) async fn run<W: Worker>(
         tasks.push(tokio::spawn(client(worker, lane, gaps, started, end)));
     }
     for task in tasks {
-        // A task that panicked has been reported by the panic hook; its numbers so far count.
+        // The panic hook has already reported a task that panicked. Its measurements up to then
+        // still count.
         match task.await {
             Ok(()) | Err(_) => {}
         }
     }
-    let mut measured = Measured {
+    let mut measured = Measurements {
         latency: histogram()?,
         errors: BTreeMap::new(),
         samples: BTreeMap::new(),
@@ -103,7 +104,7 @@ pub(super) async fn run<W: Worker>(
     };
     for lane in &all {
         let lane = lane.lock();
-        // Equal bounds: adding can't fail.
+        // The histograms have equal bounds, so adding them cannot fail.
         measured.latency += &lane.latency;
         for (kind, count) in &lane.errors {
             let sum = measured.errors.entry(kind).or_default();
@@ -117,7 +118,7 @@ pub(super) async fn run<W: Worker>(
             .elapsed
             .min(last.saturating_duration_since(started).max(Duration::from_millis(1)));
     }
-    gaps.note(end.min(Instant::now()), started);
+    gaps.record(end.min(Instant::now()), started);
     measured.longest_gap = gaps.longest;
     measured.gaps = std::mem::take(&mut gaps.over_floor);
     Ok(measured)
@@ -125,7 +126,7 @@ pub(super) async fn run<W: Worker>(
 
 async fn client<W: Worker>(
     mut worker: W,
-    lane: Arc<Mutex<Lane>>,
+    lane: Arc<Mutex<ConnectionStats>>,
     gaps: Arc<Mutex<Gaps>>,
     started: Instant,
     end: Instant,
@@ -141,28 +142,28 @@ async fn client<W: Worker>(
         let failed = match step {
             Step::Done => {
                 let micros = now.saturating_duration_since(begun).as_micros();
-                let micros = u64::try_from(micros).unwrap_or(MOST_MICROS);
+                let micros = u64::try_from(micros).unwrap_or(MAX_LATENCY_MICROS);
                 lane.lock().latency.saturating_record(micros);
-                gaps.lock().note(now, started);
+                gaps.lock().record(now, started);
                 in_a_row = 0;
                 continue;
             }
             Step::Failed(error) => {
                 in_a_row = in_a_row.saturating_add(1);
-                (error, in_a_row >= ERRORS_IN_A_ROW)
+                (error, in_a_row >= MAX_CONSECUTIVE_ERRORS)
             }
             Step::Finished(error) => (error, true),
         };
         let (error, finished) = failed;
-        lane.lock().note(&error);
+        lane.lock().record(&error);
         if finished {
             return;
         }
     }
 }
 
-impl Lane {
-    fn note(&mut self, error: &ClientError) {
+impl ConnectionStats {
+    fn record(&mut self, error: &ClientError) {
         let kind: ErrorKind = error.kind();
         let count = self.errors.entry(kind.as_str()).or_default();
         *count = count.saturating_add(1);
@@ -171,11 +172,11 @@ impl Lane {
 }
 
 impl Gaps {
-    fn note(&mut self, now: Instant, started: Instant) {
+    fn record(&mut self, now: Instant, started: Instant) {
         if let Some(last) = self.last {
             let gap = now.saturating_duration_since(last);
             self.longest = self.longest.max(gap);
-            if gap >= GAP_FLOOR {
+            if gap >= MIN_REPORTED_GAP {
                 self.over_floor.push((last.saturating_duration_since(started), gap));
             }
         }
@@ -193,14 +194,14 @@ mod tests {
         async fn step(&mut self) -> Step {
             self.0 += 1;
             if self.0 == 3 {
-                return Step::Finished(ClientError::Answer("enough".to_owned()));
+                return Step::Finished(ClientError::BadResponse("enough".to_owned()));
             }
             Step::Done
         }
     }
 
     #[tokio::test]
-    async fn every_answer_and_every_failure_is_counted_once() {
+    async fn each_success_and_failure_is_counted_once() {
         let workers = vec![Slow(0), Slow(0), Slow(0)];
         let measured = run(workers, 2, Duration::from_secs(5)).await.unwrap();
         assert_eq!(measured.latency.len(), 6);
@@ -211,8 +212,8 @@ mod tests {
     fn the_longest_gap_counts_from_the_start() {
         let started = Instant::now();
         let mut gaps = Gaps { last: Some(started), ..Gaps::default() };
-        gaps.note(started + Duration::from_millis(300), started);
-        gaps.note(started + Duration::from_millis(310), started);
+        gaps.record(started + Duration::from_millis(300), started);
+        gaps.record(started + Duration::from_millis(310), started);
         assert_eq!(gaps.longest, Duration::from_millis(300));
         assert_eq!(gaps.over_floor, [(Duration::ZERO, Duration::from_millis(300))]);
     }

@@ -1,7 +1,8 @@
-//! `holdfast bench`: a load generator over the real API, with mutual TLS and real sealing.
+//! `holdfast bench`: a load generator that uses the real API, with mutual TLS and real encryption.
 //!
-//! Every client is a closed loop: it sends its next request when the one before is answered. Keys are sealed and messages
-//! encoded before the clock starts, since the load shares its processors with the servers. It kills nothing itself.
+//! Every client is a closed loop: it sends its next request when the previous one has been
+//! answered. Keys are encrypted and messages encoded before the measurement starts, because the
+//! load generator shares its CPUs with the servers. The benchmark does not kill any server itself.
 
 #[cfg(target_os = "linux")]
 mod fleet;
@@ -18,92 +19,106 @@ use std::time::Duration;
 
 use holdfast_cli::Context;
 use holdfast_client::console::CliError;
-use holdfast_client::console::Done;
+use holdfast_client::console::CommandResult;
 use holdfast_core::domain::{
     DeviceId, DisclosurePolicy, OperatorName, PolicyParts, ProtectorId, limits,
 };
 
 use crate::local_cluster::{ADMINISTRATOR, LocalCluster, LocalOptions};
 use setup::Target;
-use usage::Usage;
+use usage::UsageSample;
 
-/// Most clients and connections.
-const MOST: u64 = 4096;
+/// Maximum number of clients, and of connections.
+const MAX_CLIENTS: u64 = 4096;
 
-/// What to measure, and how hard.
+/// Arguments of `holdfast bench`.
 #[derive(Debug, clap::Args)]
 pub struct BenchArgs {
-    /// What to do all the time
+    /// Workload to run
     #[arg(value_enum)]
     workload: Workload,
-    /// Requests in flight
-    #[arg(long, default_value_t = 16, value_parser = clap::value_parser!(u64).range(1..=MOST))]
+    /// Number of concurrent requests
+    ///
+    /// For `portal`, the number of help desk users. For `fleet`, the maximum number of devices that
+    /// call at a time.
+    #[arg(long, default_value_t = 16, value_parser = clap::value_parser!(u64).range(1..=MAX_CLIENTS))]
     clients: u64,
-    /// Connections that they share, each with a certificate of its own if --pki or --local is given
-    #[arg(long, default_value_t = 4, value_parser = clap::value_parser!(u64).range(1..=MOST))]
+    /// Number of connections that the clients share
+    ///
+    /// With --pki or --local, each connection has its own certificate.
+    #[arg(long, default_value_t = 4, value_parser = clap::value_parser!(u64).range(1..=MAX_CLIENTS))]
     connections: u64,
-    /// How long
+    /// Duration of the measurement in seconds
     #[arg(long, default_value_t = 10, value_parser = clap::value_parser!(u64).range(1..=86_400))]
     seconds: u64,
-    /// Directory that `holdfast pki init` made: certificates, keys to look for and grants are made by the benchmark
+    /// PKI directory created by `holdfast pki init`
+    ///
+    /// With this option, the benchmark creates the certificates, test keys and grants that it
+    /// needs.
     #[arg(long, value_name = "DIR", conflicts_with = "local")]
     pki: Option<PathBuf>,
-    /// Administrator who grants what is needed, with --pki
+    /// Administrator who grants the required roles (with --pki)
     #[arg(long, default_value = ADMINISTRATOR)]
     admin: OperatorName,
-    /// Start a cluster of three servers on this machine for the measurement, and remove it afterwards
+    /// Run against a temporary three-server cluster on this machine
     #[arg(long)]
     local: bool,
-    /// Directory for the cluster of --local, on the disk that is to be measured; a temporary one if left out
+    /// Directory for the --local cluster (default: a temporary directory)
+    ///
+    /// Choose a directory on the disk that you want to measure.
     #[arg(long, value_name = "DIR", requires = "local")]
     dir: Option<PathBuf>,
-    /// Which receipts and answers are checked
+    /// Select which receipts and responses are verified
     #[arg(long, value_enum, default_value_t)]
     verify: Verify,
-    /// Escrows a second that keys are sealed for beforehand; beyond that they are sealed while the clock runs
+    /// Expected escrows per second, for which keys are encrypted in advance
+    ///
+    /// Above this rate, further keys are encrypted during the measurement.
     #[arg(long, default_value_t = 6000)]
     rate: u64,
-    /// Keys that are escrowed beforehand, to be found and disclosed
+    /// Number of keys to escrow in advance for find and disclose
     #[arg(long, default_value_t = 256, value_parser = clap::value_parser!(u64).range(1..=1_000_000))]
     keys: u64,
-    /// Key ids to find or disclose, if none are to be escrowed
+    /// Find or disclose this existing key instead of escrowing new ones
     #[arg(long = "key-id", value_name = "UUID")]
     key_ids: Vec<ProtectorId>,
-    /// Device to read, if none is to be made
+    /// Read this existing device instead of creating one
     #[arg(long, value_name = "UUID")]
     device: Option<DeviceId>,
-    /// Which server each connection asks first
+    /// Select which server each connection contacts first
     #[arg(long, value_enum, default_value_t)]
     spread: Spread,
-    /// Devices of a fleet
-    #[arg(long, default_value_t = 10_000, value_parser = clap::value_parser!(u32).range(1..=i64::from(limits::TOKEN_COUNT)))]
+    /// Number of devices in the fleet workload
+    #[arg(long, default_value_t = 10_000, value_parser = clap::value_parser!(u32).range(1..=i64::from(limits::MAX_DEVICES_PER_TOKEN)))]
     devices: u32,
-    /// Enrolment ports for a fleet, as host:port,...
+    /// Enrolment addresses for the fleet workload
     #[arg(long, value_name = "HOST:PORT,...", conflicts_with = "local", value_delimiter = ',')]
     enrolment_addr: Vec<String>,
-    /// Enrolment token for a fleet, of a group with as many devices left
+    /// File with an enrolment token for the fleet workload
+    ///
+    /// It must be a group token with at least --devices enrolments left.
     #[arg(long, value_name = "FILE", conflicts_with = "local")]
     token_file: Option<PathBuf>,
 }
 
-/// What is done all the time.
+/// The workload of a benchmark run.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, clap::ValueEnum)]
 enum Workload {
     /// Escrow keys, as agents do
     Escrow,
-    /// Find keys by their first eight digits; audited
+    /// Find keys by their first eight digits (audited)
     Find,
-    /// Disclose keys; audited, and limited to 200 an hour for each operator
+    /// Disclose keys (audited; limited to 200 per hour for each operator)
     Disclose,
     /// Report compliance, as agents do
     Compliance,
-    /// Read a device; linearizable and not audited
+    /// Read a device (linearizable, not audited)
     Read,
     /// Escrow keys and report the longest time without an acknowledged write
     Gap,
-    /// Search and disclose at the portal, as --clients people of the help desk; with --local
+    /// Search and disclose in the portal as --clients users (needs --local)
     Portal,
-    /// Enrol and protect --devices agents, which then report once each within --seconds; at most --clients call at a time
+    /// Enrol --devices agents, escrow a key each, and report within --seconds
     #[cfg(target_os = "linux")]
     Fleet,
 }
@@ -124,18 +139,18 @@ impl Workload {
     }
 }
 
-/// Which answers are checked.
+/// The fraction of responses to verify.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Default, clap::ValueEnum)]
 enum Verify {
-    /// One of 64
+    /// Verify one response in 64
     #[default]
     Sample,
-    /// Every one
+    /// Verify every response
     All,
 }
 
 impl Verify {
-    const fn every(self) -> u64 {
+    const fn interval(self) -> u64 {
         match self {
             Self::Sample => 64,
             Self::All => 1,
@@ -143,17 +158,17 @@ impl Verify {
     }
 }
 
-/// Which server is asked first.
+/// The server that a connection contacts first.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Default, clap::ValueEnum)]
 enum Spread {
-    /// One after the other
+    /// Distribute connections over all servers in turn
     #[default]
     All,
-    /// Always the one that leads when the measurement begins
+    /// Always contact the server that is the leader at the start
     Leader,
 }
 
-pub async fn run(context: &Context, args: BenchArgs) -> Done {
+pub async fn run(context: &Context, args: BenchArgs) -> CommandResult {
     #[cfg(target_os = "linux")]
     if args.workload == Workload::Fleet {
         return fleet::run(context, &args).await;
@@ -181,7 +196,8 @@ pub async fn run(context: &Context, args: BenchArgs) -> Done {
     report.verdict()
 }
 
-/// Where everything lies, and what removes it afterwards if nobody has named a directory.
+/// Returns the working directory. Without `--dir` it is temporary, and the returned guard removes
+/// it.
 fn directory(args: &BenchArgs) -> Result<(PathBuf, Option<tempfile::TempDir>), CliError> {
     if let Some(dir) = &args.dir {
         return Ok((dir.clone(), None));
@@ -205,14 +221,15 @@ async fn local(
     report
 }
 
-/// Lets operators disclose as much as a policy may allow: what is measured are servers, and not quotas.
+/// Raises the disclosure quotas to their maximum, so that the benchmark measures the servers and
+/// not the quotas.
 async fn lift_quotas(cluster: &LocalCluster) -> Result<(), CliError> {
     let administrator = cluster.administrator()?;
     let status = administrator.disclosure_status().await?;
     let policy = DisclosurePolicy::new(PolicyParts {
-        requester_hour: limits::REQUESTER_HOUR,
-        requester_day: limits::REQUESTER_DAY,
-        cluster_hour: limits::CLUSTER_HOUR,
+        requester_hour: limits::MAX_REQUESTER_PER_HOUR,
+        requester_day: limits::MAX_REQUESTER_PER_DAY,
+        cluster_hour: limits::MAX_CLUSTER_PER_HOUR,
         ..DisclosurePolicy::default().parts()
     })?;
     administrator.set_disclosure_policy(status.revision, &policy).await?;
@@ -235,14 +252,14 @@ async fn measure(
         args.seconds
     ));
     let leadership_before = identities.leadership().await;
-    let before = Usage::of(pids);
+    let before = UsageSample::of(pids);
     let measured = work.run(Duration::from_secs(args.seconds)).await?;
-    let usage = Usage::of(pids).since(&before);
+    let usage = UsageSample::of(pids).since(&before);
     let leadership = [leadership_before, identities.leadership().await];
     Ok(report::Report::new(args, &measured, usage, leadership))
 }
 
-/// A directory that is removed when it is dropped.
+/// Creates a temporary directory that is removed on drop.
 pub(crate) fn temporary_dir() -> Result<tempfile::TempDir, CliError> {
     let made = tempfile::Builder::new().prefix("holdfast-").tempdir();
     made.map_err(|error| CliError::failed(format!("making a temporary directory: {error}")))

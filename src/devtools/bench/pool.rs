@@ -1,7 +1,8 @@
-//! Escrows that are sealed and encoded before the clock starts.
+//! Escrow requests that are encrypted and encoded before the measurement starts.
 //!
-//! A volume's keys follow one another by version, and the version is bound into the sealed key. So each client has a
-//! volume of its own and escrows to it again and again, each time a new key with a new id.
+//! The keys of a volume have consecutive versions, and the version is bound into the ciphertext.
+//! Each client therefore has its own volume and escrows to it repeatedly, each time with a new key
+//! and a new key id.
 
 use std::sync::Arc;
 
@@ -13,10 +14,10 @@ use holdfast_core::domain::{
 };
 use uuid::Uuid;
 
-/// Most escrows that are sealed beforehand; at some 700 bytes each.
-const MOST: u64 = 400_000;
+/// Maximum number of escrows that are prepared in advance, at about 700 bytes each.
+const MAX_PREPARED_ESCROWS: u64 = 400_000;
 
-/// Makes the escrows of one volume, one after the other.
+/// Generates the consecutive escrows of one volume.
 #[derive(Clone)]
 pub(super) struct VolumeKeys {
     key: EscrowKey,
@@ -24,7 +25,7 @@ pub(super) struct VolumeKeys {
 }
 
 impl VolumeKeys {
-    /// Of a new volume.
+    /// Creates a generator for a new volume.
     pub(super) fn new(key: EscrowKey, device: DeviceId) -> Result<Self, CliError> {
         let next = NewEscrow {
             device,
@@ -38,7 +39,7 @@ impl VolumeKeys {
         Ok(Self { key, next })
     }
 
-    /// Seals a new key for the next version.
+    /// Generates and encrypts a key for the next version.
     pub(super) fn seal(&mut self) -> Result<(ProtectorId, SealedEscrow), ClientError> {
         let kind = ProtectorKind::BitLockerRecoveryPassword;
         let secret = RecoveryKey::generate(kind, &mut system_rng());
@@ -50,14 +51,14 @@ impl VolumeKeys {
     }
 }
 
-/// The escrows of one client.
+/// The prepared escrows of one client.
 pub(super) struct Pool {
     ready: std::vec::IntoIter<EncodedEscrow>,
     more: VolumeKeys,
 }
 
 impl Pool {
-    /// The next escrow: one that is ready, or one that is sealed now.
+    /// Returns the next prepared escrow, or encrypts a new one if none is left.
     pub(super) fn next(&mut self) -> Result<EncodedEscrow, ClientError> {
         match self.ready.next() {
             Some(escrow) => Ok(escrow),
@@ -65,20 +66,20 @@ impl Pool {
         }
     }
 
-    /// The escrow key that all are sealed to.
+    /// Returns the escrow key that all keys are encrypted to.
     pub(super) const fn key(&self) -> &EscrowKey {
         &self.more.key
     }
 }
 
-/// Seals for all clients, on all processors. `devices` holds each client's device.
+/// Prepares the escrows of all clients, using all CPUs. `devices` holds each client's device.
 pub(super) async fn fill(
     key: &EscrowKey,
     devices: &[DeviceId],
-    wanted: u64,
+    total: u64,
 ) -> Result<Vec<Pool>, CliError> {
     let clients = u64::try_from(devices.len().max(1)).unwrap_or(1);
-    let each = wanted.min(MOST).div_ceil(clients);
+    let each = total.min(MAX_PREPARED_ESCROWS).div_ceil(clients);
     let threads = std::thread::available_parallelism().map_or(1, std::num::NonZeroUsize::get);
     let chunk = devices.len().div_ceil(threads).max(1);
     let shared: Arc<[DeviceId]> = devices.into();

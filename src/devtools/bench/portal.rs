@@ -1,8 +1,9 @@
-//! `holdfast bench portal`: the day when half of the machines ask for their key.
+//! `holdfast bench portal`: simulates a mass recovery, in which half of all devices need their key.
 //!
-//! People of the help desk search for a key by its first eight digits and disclose it, again and again, each with a connection and a login
-//! as a browser has them. Each page is measured. All are logged in before the clock starts, and a mass recovery has lifted the quotas. Afterwards the audit trail
-//! has to have a record of each key that was shown.
+//! Help desk users repeatedly search for a key by its first eight digits and disclose it. Each has
+//! a connection and a login session, as a browser does. Every page load is measured. Before the
+//! measurement starts, all users are logged in and a mass recovery has lifted the quotas.
+//! Afterwards, the audit log must contain a record for every key that was shown.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
@@ -12,7 +13,7 @@ use bytes::Bytes;
 use form_urlencoded::Serializer;
 use holdfast_cli::Context;
 use holdfast_client::console::CliError;
-use holdfast_client::console::Done;
+use holdfast_client::console::CommandResult;
 use holdfast_client::{AuditFilter, Client, ClientError};
 use holdfast_core::crypto::read_pem_certificates;
 use holdfast_core::domain::{ProtectorId, Role};
@@ -28,18 +29,18 @@ use tokio::task::JoinSet;
 use super::load::{Step, Worker};
 use super::report::Report;
 use super::setup::{Identities, Target};
-use super::usage::Usage;
+use super::usage::UsageSample;
 use super::work::{keys, pick};
 use super::{BenchArgs, directory, load};
 use crate::dev::DevPortal;
 use crate::local_cluster::{LocalCluster, LocalOptions};
 
-/// How long a connection may take to be made.
-const CONNECT: Duration = Duration::from_secs(5);
-/// Longer than any measurement's preparation and time.
-const MASS_RECOVERY: Duration = Duration::from_secs(24 * 3600);
+/// Timeout for establishing a connection.
+const CONNECT_TIMEOUT: Duration = Duration::from_secs(5);
+/// Duration of the mass recovery: longer than the preparation and run time of any measurement.
+const MASS_RECOVERY_WINDOW: Duration = Duration::from_secs(24 * 3600);
 
-pub(super) async fn run(context: &Context, args: &BenchArgs) -> Done {
+pub(super) async fn run(context: &Context, args: &BenchArgs) -> CommandResult {
     if !args.local {
         let what = "people log in at a provider that the measurement brings along: give --local";
         return Err(CliError::usage(what));
@@ -49,10 +50,10 @@ pub(super) async fn run(context: &Context, args: &BenchArgs) -> Done {
     let portal = DevPortal::new(&options.dir)?;
     options.extra.extend(portal.tables());
     let mut cluster = LocalCluster::prepare(options)?;
-    portal.make_certificate()?;
-    let doors = cluster.open_ports("portal_listen")?;
+    portal.ensure_certificate()?;
+    let addresses = cluster.open_ports("portal_listen")?;
     context.printer.progress("starting three servers");
-    let measured = measure(context, args, (&portal, &doors), &mut cluster).await;
+    let measured = measure(context, args, (&portal, &addresses), &mut cluster).await;
     let stopped = cluster.stop().await;
     let report = measured?;
     context.printer.print(&report)?;
@@ -63,11 +64,11 @@ pub(super) async fn run(context: &Context, args: &BenchArgs) -> Done {
 async fn measure(
     context: &Context,
     args: &BenchArgs,
-    (portal, doors): (&DevPortal, &[String]),
+    (portal, addresses): (&DevPortal, &[String]),
     cluster: &mut LocalCluster,
 ) -> Result<Report, CliError> {
     let mut pages = JoinSet::new();
-    portal.serve(cluster, doors.to_vec(), &mut pages).await?;
+    portal.serve(cluster, addresses.to_vec(), &mut pages).await?;
     cluster.start().await?;
     let pids: Vec<_> =
         cluster.nodes().iter().filter_map(|node| Some((node.id(), node.pid()?))).collect();
@@ -79,10 +80,10 @@ async fn measure(
     let config =
         roots.map_err(holdfast_core::tls::TlsError::from).and_then(|roots| provider_config(&roots));
     let config = config.map_err(|error| CliError::failed(format!("the portal's CA: {error}")))?;
-    let connector = Connector::new(config, CONNECT);
+    let connector = Connector::new(config, CONNECT_TIMEOUT);
     let (mut people, records) = (Vec::new(), Arc::new(Mutex::new(BTreeSet::new())));
-    for (number, door) in (0..args.clients).zip(doors.iter().cycle()) {
-        let mut browser = Browser::new(&connector, door, &portal.url());
+    for (number, address) in (0..args.clients).zip(addresses.iter().cycle()) {
+        let mut browser = Browser::new(&connector, address, &portal.url());
         browser.log_in(&format!("hugo-{number}")).await?;
         let (keys, records) = (Arc::clone(&keys), Arc::clone(&records));
         people.push(HelpDesk { browser, keys, records, found: None });
@@ -90,11 +91,11 @@ async fn measure(
     let count = people.len();
     context.printer.progress(format!("{count} people are logged in; {} s", args.seconds));
     let leadership_before = identities.leadership().await;
-    let before = Usage::of(&pids);
+    let before = UsageSample::of(&pids);
     let measured = load::run(people, 1, Duration::from_secs(args.seconds)).await;
     let measured =
         measured.map_err(|error| CliError::failed(format!("making a histogram: {error}")))?;
-    let usage = Usage::of(&pids).since(&before);
+    let usage = UsageSample::of(&pids).since(&before);
     let leadership = [leadership_before, identities.leadership().await];
     cluster.check_running()?;
     let shown = std::mem::take(&mut *records.lock());
@@ -107,18 +108,19 @@ async fn measure(
     Ok(Report::new(args, &measured, usage, leadership))
 }
 
-/// Two administrators lift the quotas. Answers an auditor.
+/// Lifts the quotas with a mass recovery, which needs two administrators. Returns a client with the
+/// auditor role.
 async fn lift_quotas(identities: &Identities<'_>) -> Result<Client, CliError> {
     let administrators = identities.operators(2, &[Role::Administrator, Role::Auditor]).await?;
     let [first, second] = &administrators[..] else {
         return Err(CliError::failed("there are no two administrators"));
     };
-    let number = first.propose_mass_recovery(MASS_RECOVERY, "a measurement").await?;
+    let number = first.propose_mass_recovery(MASS_RECOVERY_WINDOW, "a measurement").await?;
     second.confirm_mass_recovery(number).await?;
     Ok(first.clone())
 }
 
-/// Whether the audit trail has a disclosure under each of these numbers.
+/// Checks that the audit log has a successful disclosure at each of these sequence numbers.
 async fn check_records(auditor: &Client, shown: &BTreeSet<u64>) -> Result<(), CliError> {
     let filter = AuditFilter { action: "disclose".to_owned(), ..AuditFilter::default() };
     let (mut listing, mut missing) = (auditor.audit_records(&filter), shown.clone());
@@ -136,13 +138,13 @@ async fn check_records(auditor: &Client, shown: &BTreeSet<u64>) -> Result<(), Cl
     }
 }
 
-/// Somebody of the help desk.
+/// A simulated help desk user.
 struct HelpDesk {
     browser: Browser,
     keys: Arc<[ProtectorId]>,
-    /// Numbers of the audit records that the pages with keys name.
+    /// Sequence numbers of the audit records named on the disclosure pages.
     records: Arc<Mutex<BTreeSet<u64>>>,
-    /// The key that was found, and the form that asks for it.
+    /// The key that was found, and the encoded form that requests its disclosure.
     found: Option<(ProtectorId, String)>,
 }
 
@@ -174,18 +176,19 @@ impl HelpDesk {
         let shown = self.browser.post(&format!("/keys/{id}/disclose"), form).await?;
         let sequence = shown.between("Audit record ", ".")?;
         let number = sequence.parse();
-        let number = number.map_err(|_| ClientError::Answer(format!("audit record {sequence}")))?;
+        let number =
+            number.map_err(|_| ClientError::BadResponse(format!("audit record {sequence}")))?;
         self.records.lock().insert(number);
         Ok(())
     }
 }
 
-/// As much of a browser as it takes.
+/// A minimal HTTP client with cookies that simulates a browser.
 struct Browser {
     connector: Connector,
-    /// `host:port` of the server that it asks.
-    door: String,
-    /// `host:port` that it believes to ask.
+    /// `host:port` of the server to connect to.
+    address: String,
+    /// `host:port` for the `Host` header.
     host: String,
     cookies: BTreeMap<String, String>,
     connection: Option<http1::SendRequest<Full<Bytes>>>,
@@ -198,25 +201,26 @@ struct Page {
 }
 
 impl Page {
-    /// What stands between two texts.
+    /// Returns the text between `before` and `after`.
     fn between(&self, before: &str, after: &str) -> Result<&str, ClientError> {
         let rest = self.text.split_once(before).map(|(_, rest)| rest);
         let found = rest.and_then(|rest| rest.split_once(after)).map(|(found, _)| found);
-        found.ok_or_else(|| ClientError::Answer(format!("the page has no {before:?}")))
+        found.ok_or_else(|| ClientError::BadResponse(format!("the page has no {before:?}")))
     }
 
-    /// Where it sends the browser.
+    /// Returns the redirect target.
     fn location(&self) -> Result<Uri, ClientError> {
         let to = self.headers.get(LOCATION).and_then(|to| to.to_str().ok()?.parse().ok());
-        to.ok_or_else(|| ClientError::Answer("the page leads nowhere".to_owned()))
+        to.ok_or_else(|| ClientError::BadResponse("the page leads nowhere".to_owned()))
     }
 }
 
 impl Browser {
-    fn new(connector: &Connector, door: &str, url: &str) -> Self {
+    fn new(connector: &Connector, address: &str, url: &str) -> Self {
         let host = url.trim_start_matches("https://").to_owned();
-        let (connector, door, cookies) = (connector.clone(), door.to_owned(), BTreeMap::new());
-        Self { connector, door, host, cookies, connection: None, tasks: JoinSet::new() }
+        let (connector, address, cookies) =
+            (connector.clone(), address.to_owned(), BTreeMap::new());
+        Self { connector, address, host, cookies, connection: None, tasks: JoinSet::new() }
     }
 
     async fn log_in(&mut self, who: &str) -> Result<(), ClientError> {
@@ -241,13 +245,13 @@ impl Browser {
         request: http::request::Builder,
         form: String,
     ) -> Result<Page, ClientError> {
-        let wrong = |what: String| ClientError::Answer(what);
+        let wrong = |what: String| ClientError::BadResponse(what);
         let cookies: Vec<_> =
             self.cookies.iter().map(|(name, value)| format!("{name}={value}")).collect();
         let request = request.header(HOST, &self.host).header(COOKIE, cookies.join("; "));
         let mut request =
             request.body(Full::from(form)).map_err(|error| wrong(error.to_string()))?;
-        // A browser names the host in a header alone.
+        // A browser sends the host only in the `Host` header, not in the request target.
         if let Some(path) = request.uri().path_and_query().cloned() {
             *request.uri_mut() = path.into();
         }
@@ -255,7 +259,7 @@ impl Browser {
             Some(open) => open,
             None => self.connect().await?,
         };
-        let broken = |error: hyper::Error| unreachable(&self.door, &error);
+        let broken = |error: hyper::Error| unreachable(&self.address, &error);
         let answer = connection.send_request(request).await.map_err(broken)?;
         let (parts, body) = answer.into_parts();
         let body = body.collect().await.map_err(broken)?.to_bytes();
@@ -275,22 +279,22 @@ impl Browser {
     }
 
     async fn connect(&mut self) -> Result<http1::SendRequest<Full<Bytes>>, ClientError> {
-        let port = self.door.rsplit_once(':').and_then(|(_, port)| port.parse().ok());
+        let port = self.address.rsplit_once(':').and_then(|(_, port)| port.parse().ok());
         let stream = self.connector.connect("localhost", port.unwrap_or_default()).await;
-        let stream = stream.map_err(|error| unreachable(&self.door, &error))?;
+        let stream = stream.map_err(|error| unreachable(&self.address, &error))?;
         let made = http1::handshake(TokioIo::new(stream)).await;
-        let (sender, connection) = made.map_err(|error| unreachable(&self.door, &error))?;
+        let (sender, connection) = made.map_err(|error| unreachable(&self.address, &error))?;
         self.tasks = JoinSet::new();
         self.tasks.spawn(async move { drop(connection.await) });
         Ok(sender)
     }
 }
 
-fn unreachable(door: &str, error: &dyn std::error::Error) -> ClientError {
+fn unreachable(address: &str, error: &dyn std::error::Error) -> ClientError {
     ClientError::Unreachable {
         waited: Duration::ZERO,
         attempts: 1,
-        answers: format!("{door}: {error}"),
+        answers: format!("{address}: {error}"),
         outcome_unknown: true,
         retry_after: None,
     }

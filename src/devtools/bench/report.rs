@@ -1,18 +1,18 @@
-//! What a measurement says.
+//! The output of a benchmark run.
 
 use std::collections::BTreeMap;
 use std::time::Duration;
 
 use hdrhistogram::Histogram;
-use holdfast_client::console::{CliError, Done, Exit, Sheet, Show};
+use holdfast_client::console::{CliError, CommandResult, Exit, Show, TextOutput};
 use serde::Serialize;
 
-use super::load::Measured;
+use super::load::Measurements;
 use super::setup::Leadership;
-use super::usage::Used;
+use super::usage::UsageDelta;
 use super::{BenchArgs, Workload};
 
-/// The result.
+/// The result of a benchmark run.
 #[derive(Debug, Serialize)]
 pub(super) struct Report {
     workload: &'static str,
@@ -27,10 +27,10 @@ pub(super) struct Report {
     longest_gap_ms: f64,
     #[serde(skip_serializing_if = "Option::is_none")]
     gaps: Option<Vec<Gap>>,
-    /// `None` if whoever measures may not ask, or nobody answers.
+    /// `None` if the caller may not read the cluster status, or if no server responds.
     leadership_before: Option<Leadership>,
     leadership_after: Option<Leadership>,
-    cpu: Used,
+    cpu: UsageDelta,
     cpu_micros_per_operation: CpuPerOperation,
 }
 
@@ -45,17 +45,17 @@ pub(super) struct Latency {
     pub(super) max: f64,
 }
 
-/// A time without an acknowledged write.
+/// A period without an acknowledged write.
 #[derive(Debug, Serialize)]
 struct Gap {
     at_ms: f64,
     ms: f64,
 }
 
-/// Processor time for each operation, in microseconds.
+/// CPU time per operation, in microseconds.
 #[derive(Debug, Serialize)]
 struct CpuPerOperation {
-    /// `None` for servers that the benchmark did not start.
+    /// `None` if the benchmark did not start the servers.
     servers: Option<f64>,
     client: f64,
 }
@@ -79,11 +79,11 @@ fn millis(duration: Duration) -> f64 {
 }
 
 impl Report {
-    /// `leadership` is that before and after the measurement.
+    /// Builds the report. `leadership` holds the leader before and after the measurement.
     pub(super) fn new(
         args: &BenchArgs,
-        measured: &Measured,
-        cpu: Used,
+        measured: &Measurements,
+        cpu: UsageDelta,
         leadership: [Option<Leadership>; 2],
     ) -> Self {
         let [leadership_before, leadership_after] = leadership;
@@ -118,8 +118,9 @@ impl Report {
         }
     }
 
-    /// How the command ends: some calls may fail, as while a leader is killed, and not all of them.
-    pub(super) fn verdict(&self) -> Done {
+    /// Returns the command's result. Some calls may fail, for example while a leader is killed, but
+    /// at least one must succeed.
+    pub(super) fn verdict(&self) -> CommandResult {
         if self.operations > 0 {
             return Ok(Exit::Ok);
         }
@@ -127,7 +128,7 @@ impl Report {
         Err(CliError::failed(format!("nothing was measured, since no call succeeded: {failures}")))
     }
 
-    /// One line for each kind of failure.
+    /// Returns one line for each error kind.
     fn failures(&self) -> impl Iterator<Item = String> {
         self.errors.iter().map(|(kind, count)| {
             let sample = self.error_samples.get(kind).map(String::as_str).unwrap_or_default();
@@ -135,10 +136,10 @@ impl Report {
         })
     }
 
-    /// Whether others led, or were elected again, while it was measured.
+    /// Describes whether the leader changed or was re-elected during the measurement.
     fn leadership(&self) -> String {
         let (Some(before), Some(after)) = (self.leadership_before, self.leadership_after) else {
-            return "who led is not known".to_owned();
+            return "the leader is unknown".to_owned();
         };
         let name = |leadership: Leadership| match leadership {
             Leadership { leader_id: 0, term } => format!("nobody in term {term}"),
@@ -152,15 +153,15 @@ impl Report {
 }
 
 impl Show for Report {
-    fn sheet(&self) -> Sheet {
+    fn text_output(&self) -> TextOutput {
         let latency = &self.latency_ms;
-        let mut sheet = Sheet::new()
+        let mut sheet = TextOutput::new()
             .line(format!(
                 "{}: {} clients on {} connections, {:.1} s",
                 self.workload, self.clients, self.connections, self.seconds
             ))
             .line("")
-            .facts([
+            .key_values([
                 ("operations", self.operations.to_string()),
                 ("operations/s", format!("{:.0}", self.operations_per_second)),
                 ("p50", format!("{:.2} ms", latency.p50)),
@@ -180,7 +181,7 @@ impl Show for Report {
         sheet = sheet.line(self.leadership());
         for server in &self.cpu.servers {
             sheet = sheet.line(format!(
-                "node {}: {:.1} s of processor time, {} MiB of memory",
+                "node {}: {:.1} s of CPU time, {} MiB of memory",
                 server.node_id,
                 server.cpu_seconds,
                 server.rss_bytes / (1024 * 1024)
@@ -188,8 +189,6 @@ impl Show for Report {
         }
         let CpuPerOperation { servers, client } = self.cpu_micros_per_operation;
         let servers = servers.map(|micros| format!("servers {micros:.0} us, ")).unwrap_or_default();
-        sheet.line(format!(
-            "processor time for each operation: {servers}load generator {client:.0} us"
-        ))
+        sheet.line(format!("CPU time per operation: {servers}load generator {client:.0} us"))
     }
 }

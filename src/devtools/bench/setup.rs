@@ -1,4 +1,4 @@
-//! Who the load generator calls, and as whom.
+//! The servers that the load generator calls, and the identities that it uses.
 
 use std::path::PathBuf;
 use std::time::Duration;
@@ -16,22 +16,22 @@ use tempfile::TempDir;
 use super::{BenchArgs, Spread, temporary_dir};
 use crate::local_cluster::LocalCluster;
 
-/// How long one request is tried before it counts as failed.
-const DEADLINE: Duration = Duration::from_secs(30);
+/// How long a request is retried before it counts as failed.
+const REQUEST_TIMEOUT: Duration = Duration::from_secs(30);
 
-/// How long the servers may take to say who leads.
-const WHO_LEADS: Duration = Duration::from_secs(5);
+/// Timeout for the status request that identifies the leader.
+const LEADER_QUERY_TIMEOUT: Duration = Duration::from_secs(5);
 
-/// Who leads. Another term than before means that there was an election.
+/// The leader and term. A changed term means that an election took place.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize)]
 pub(super) struct Leadership {
-    /// The leader; 0 if there is none.
+    /// Node id of the leader; 0 if there is none.
     pub(super) leader_id: u64,
-    /// The newest term that any member knows.
+    /// The highest term that any member knows.
     pub(super) term: u64,
 }
 
-/// The cluster that is measured.
+/// The cluster under test.
 pub(super) struct Target {
     endpoints: Vec<Address>,
     ca: PathBuf,
@@ -41,14 +41,15 @@ pub(super) struct Target {
     spread: Spread,
 }
 
-/// A device's connection.
+/// A client that is authenticated as a device.
 #[derive(Clone)]
 pub(super) struct AgentClient {
     pub(super) client: Client,
     pub(super) device: DeviceId,
 }
 
-/// Makes clients with certificates; those that it issued are gone when it is dropped, which no open client minds.
+/// Creates clients with certificates. Issued certificate files are deleted on drop, which does not
+/// affect open clients.
 pub(super) struct Identities<'a> {
     target: &'a Target,
     issuer: Option<(Pki, TempDir)>,
@@ -56,11 +57,11 @@ pub(super) struct Identities<'a> {
 }
 
 impl Target {
-    /// The cluster that flags and environment name.
+    /// Returns the cluster given by flags and environment.
     pub(super) fn remote(context: &Context, args: &BenchArgs) -> Result<Self, CliError> {
         let mut connection = context.connection.clone();
         if args.pki.is_some() {
-            // Certificates are made; those of the environment are not used.
+            // The benchmark issues its own certificates, so those from the environment are ignored.
             (connection.cert, connection.key) = (None, None);
         }
         let (addr, ca) = match (&connection.addr, &connection.cacert) {
@@ -84,7 +85,7 @@ impl Target {
         })
     }
 
-    /// A cluster on this machine.
+    /// Returns the target for a cluster on this machine.
     pub(super) fn local(cluster: &LocalCluster, args: &BenchArgs) -> Self {
         Self {
             endpoints: Address::parse_list(&cluster.endpoints()).unwrap_or_default(),
@@ -96,7 +97,7 @@ impl Target {
         }
     }
 
-    /// Finds out who leads, if that matters, and readies the certificate authority.
+    /// Opens the certificate authority and, for `--spread leader`, determines the leader.
     pub(super) async fn identities(&self) -> Result<Identities<'_>, CliError> {
         let issuer = match &self.pki {
             Some(dir) => Some((Pki::open(dir)?, temporary_dir()?)),
@@ -112,7 +113,8 @@ impl Target {
 }
 
 impl Identities<'_> {
-    /// A client whose first server is the `index`-th, so that connections spread over all of them.
+    /// Opens a client that contacts server `index` first, so that connections are spread over all
+    /// servers.
     fn open(&self, index: usize, files: IdentityFiles) -> Result<Client, CliError> {
         let mut endpoints = self.endpoints.clone();
         if self.target.spread == Spread::All && !endpoints.is_empty() {
@@ -124,7 +126,7 @@ impl Identities<'_> {
             ca: self.target.ca.clone(),
             identity: Some(files),
             access_token: None,
-            deadline: DEADLINE,
+            deadline: REQUEST_TIMEOUT,
             attempt: Duration::from_secs(5),
             escrow_epoch: None,
         };
@@ -142,12 +144,13 @@ impl Identities<'_> {
         self.target.identity.clone().ok_or_else(|| CliError::usage("give --cert and --key"))
     }
 
-    /// Whether certificates, grants and keys can be made.
+    /// Returns true if certificates, grants and keys can be created.
     pub(super) const fn can_issue(&self) -> bool {
         self.issuer.is_some()
     }
 
-    /// Devices, each with a connection of its own; all the same device without a certificate authority.
+    /// Creates device clients, each with its own connection. Without a certificate authority, all
+    /// use the same device.
     pub(super) fn agents(&self, count: usize) -> Result<Vec<AgentClient>, CliError> {
         let mut agents = Vec::with_capacity(count);
         for index in 0..count {
@@ -165,7 +168,7 @@ impl Identities<'_> {
         Ok(agents)
     }
 
-    /// Operators with these roles, each with a connection of its own.
+    /// Creates operator clients with these roles, each with its own connection.
     pub(super) async fn operators(
         &self,
         count: usize,
@@ -209,10 +212,12 @@ impl Identities<'_> {
         self.open(0, files)
     }
 
-    /// Who leads; `None` if that can't be found out, as by an agent, which may not ask.
+    /// Returns the current leader, or `None` if it cannot be determined. An agent, for example, may
+    /// not read the cluster status.
     pub(super) async fn leadership(&self) -> Option<Leadership> {
         let client = self.administrator().ok()?;
-        let status = tokio::time::timeout(WHO_LEADS, client.status(true)).await.ok()?.ok()?;
+        let status =
+            tokio::time::timeout(LEADER_QUERY_TIMEOUT, client.status(true)).await.ok()?.ok()?;
         let term = status.members.iter().map(|member| member.term).max()?;
         Some(Leadership { leader_id: status.leader_id, term })
     }
@@ -232,7 +237,7 @@ impl Identities<'_> {
     }
 }
 
-/// The device that a certificate names.
+/// Returns the device id in an agent certificate.
 fn device_of(files: &IdentityFiles) -> Result<DeviceId, CliError> {
     let identity = Identity::load(&files.cert, &files.key).map_err(|error| {
         CliError::from(ClientError::File {
@@ -241,7 +246,7 @@ fn device_of(files: &IdentityFiles) -> Result<DeviceId, CliError> {
         })
     })?;
     let uri = &identity.leaf().uri;
-    match Actor::with_cluster(uri) {
+    match Actor::parse_spiffe_uri(uri) {
         Ok((_, Actor::Agent(device))) => Ok(device),
         _ => {
             Err(CliError::usage(format!("{uri} is no agent; give an agent's certificate or --pki")))

@@ -1,62 +1,64 @@
-//! What the measurement cost: processor time and memory of the servers and of the load generator, as Linux counts them.
+//! CPU time and memory use of the servers and the load generator, as reported by Linux.
 
 use std::path::Path;
 
 use serde::Serialize;
 
-/// Processor time so far, and memory now, of some processes.
+/// A sample of the cumulative CPU time and current memory use of the benchmark's processes.
 #[derive(Debug, Clone, Default)]
-pub(super) struct Usage {
+pub(super) struct UsageSample {
     servers: Vec<ProcessUsage>,
     client: ProcessUsage,
 }
 
-/// One process.
+/// The resource usage of one process.
 #[derive(Debug, Clone, Copy, Default, Serialize)]
 pub(super) struct ProcessUsage {
-    /// Its node; 0 for the load generator.
+    /// Node id; 0 for the load generator.
     pub(super) node_id: u64,
-    /// Processor time.
+    /// User and system CPU time.
     pub(super) cpu_seconds: f64,
-    /// Memory that it holds now.
+    /// Current resident set size.
     pub(super) rss_bytes: u64,
 }
 
-/// What was used between two looks.
+/// The resources used between two samples.
 #[derive(Debug, Clone, Default, Serialize)]
-pub(super) struct Used {
+pub(super) struct UsageDelta {
     /// The servers, if they run on this machine and were started by the benchmark.
     pub(super) servers: Vec<ProcessUsage>,
     /// The load generator.
     pub(super) client: ProcessUsage,
 }
 
-impl Usage {
-    /// Looks at processes, given as node and process id, and at this one.
+impl UsageSample {
+    /// Samples this process and the given servers, which are (node id, process id) pairs.
     pub(super) fn of(pids: &[(u64, u32)]) -> Self {
-        let servers = pids.iter().map(|(node, pid)| look(*node, *pid)).collect();
-        Self { servers, client: look(0, std::process::id()) }
+        let servers = pids.iter().map(|(node, pid)| read_usage(*node, *pid)).collect();
+        Self { servers, client: read_usage(0, std::process::id()) }
     }
 
-    /// What was used since an earlier look.
-    pub(super) fn since(&self, earlier: &Self) -> Used {
+    /// Returns the resources used since an earlier sample.
+    pub(super) fn since(&self, earlier: &Self) -> UsageDelta {
         let minus = |now: &ProcessUsage, then: &ProcessUsage| ProcessUsage {
             cpu_seconds: (now.cpu_seconds - then.cpu_seconds).max(0.0),
             ..*now
         };
         let servers = self.servers.iter().zip(&earlier.servers);
-        Used {
+        UsageDelta {
             servers: servers.map(|(now, then)| minus(now, then)).collect(),
             client: minus(&self.client, &earlier.client),
         }
     }
 }
 
-/// What can't be read (another system, a process that has ended) counts as nothing.
-fn look(node_id: u64, pid: u32) -> ProcessUsage {
+/// Reads the usage of a process from `/proc`. Unreadable values count as zero, as on another
+/// operating system or after the process has exited.
+fn read_usage(node_id: u64, pid: u32) -> ProcessUsage {
     let process = Path::new("/proc").join(pid.to_string());
-    // User and system time of all threads, those that have ended included: fields 14 and 15 of proc_pid_stat(5), of which the
-    // second is a name in parentheses that may hold anything.
+    // User and system time of all threads, including those that have exited, are fields 14 and 15
+    // of proc_pid_stat(5). Field 2 is the command name in parentheses, which can contain any
+    // character.
     let stat = std::fs::read_to_string(process.join("stat")).unwrap_or_default();
     let fields =
         stat.rsplit_once(')').map(|(_, rest)| rest.split_whitespace()).into_iter().flatten();

@@ -1,4 +1,4 @@
-//! The workloads: what is made ready, and what each client sends.
+//! The workloads: their preparation, and the requests that each client sends.
 
 use std::sync::Arc;
 use std::time::{Duration, Instant};
@@ -14,23 +14,23 @@ use prost::Message as _;
 use rand::Rng as _;
 use uuid::Uuid;
 
-use super::load::{Measured, Step, Worker, run};
+use super::load::{Measurements, Step, Worker, run};
 use super::pool::{Pool, VolumeKeys, fill};
 use super::setup::{AgentClient, Identities};
 use super::{BenchArgs, Workload};
 
-/// Escrows in flight while keys are made ready.
+/// Number of concurrent escrows during preparation.
 const SETUP_IN_FLIGHT: usize = 32;
 
-/// Work that is ready to run.
+/// A workload that is ready to run.
 pub(super) enum Work {
     Escrow(Vec<EscrowWorker>, usize),
     Call(Vec<CallWorker>, usize),
 }
 
 impl Work {
-    /// Runs it.
-    pub(super) async fn run(self, time: Duration) -> Result<Measured, CliError> {
+    /// Runs the workload for `time`.
+    pub(super) async fn run(self, time: Duration) -> Result<Measurements, CliError> {
         let measured = match self {
             Self::Escrow(workers, lanes) => run(workers, lanes, time).await,
             Self::Call(workers, lanes) => run(workers, lanes, time).await,
@@ -43,7 +43,7 @@ fn size(count: u64) -> usize {
     usize::try_from(count).unwrap_or(usize::MAX)
 }
 
-/// Makes everything ready: certificates, grants, keys, connections.
+/// Prepares the certificates, grants, keys and connections of the workload.
 pub(super) async fn prepare(
     printer: Printer,
     args: &BenchArgs,
@@ -59,7 +59,7 @@ pub(super) async fn prepare(
             let agents = identities.agents(connections)?;
             let makers = agents.into_iter().map(|agent| {
                 let message = compliance(agent.device);
-                (agent.client, Maker::Compliance(Box::new(message)))
+                (agent.client, RequestBuilder::Compliance(Box::new(message)))
             });
             Ok(calls(args, makers.collect()))
         }
@@ -70,8 +70,8 @@ pub(super) async fn prepare(
             let makers = operators.into_iter().map(|client| {
                 let keys = Arc::clone(&keys);
                 let maker = match args.workload {
-                    Workload::Disclose => Maker::Disclose(keys),
-                    _ => Maker::Find(keys),
+                    Workload::Disclose => RequestBuilder::Disclose(keys),
+                    _ => RequestBuilder::Find(keys),
                 };
                 (client, maker)
             });
@@ -86,7 +86,8 @@ pub(super) async fn prepare(
             let message = v1::GetDeviceRequest { device_id: device.to_string(), stale: false };
             let message = Bytes::from(message.encode_to_vec());
             let makers = operators.into_iter();
-            let makers = makers.map(|client| (client, Maker::Read(message.clone(), device)));
+            let makers =
+                makers.map(|client| (client, RequestBuilder::Read(message.clone(), device)));
             Ok(calls(args, makers.collect()))
         }
     }
@@ -97,14 +98,14 @@ async fn escrow(
     args: &BenchArgs,
     agents: Vec<AgentClient>,
 ) -> Result<Work, CliError> {
-    let most = agents.len().saturating_mul(limits::DEVICE_VOLUMES);
+    let most = agents.len().saturating_mul(limits::MAX_DEVICE_VOLUMES);
     if size(args.clients) > most {
         let what = format!("a device has at most 64 volumes: {most} clients for these connections");
         return Err(CliError::usage(what));
     }
     let first = agents.first().ok_or_else(|| CliError::usage("--connections must be 1 or more"))?;
     let key = first.client.escrow_key().await?;
-    // Every connection is made before the clock starts.
+    // Establish every connection before the measurement starts.
     for agent in &agents {
         agent.client.escrow_key().await?;
     }
@@ -117,14 +118,14 @@ async fn escrow(
     let workers = lanes.into_iter().zip(pools).map(|(agent, pool)| EscrowWorker {
         client: agent.client.clone(),
         pool,
-        again: None,
+        retry: None,
         count: 0,
-        every: args.verify.every(),
+        verify_interval: args.verify.interval(),
     });
     Ok(Work::Escrow(workers.collect(), agents.len()))
 }
 
-/// Key ids to search for: those that were given, or newly escrowed ones.
+/// Returns the key ids to search for: those given with `--key-id`, or newly escrowed ones.
 pub(super) async fn keys(
     printer: Printer,
     args: &BenchArgs,
@@ -138,8 +139,8 @@ pub(super) async fn keys(
     }
     let begun = Instant::now();
     let wanted = size(args.keys);
-    let agents = identities.agents(wanted.div_ceil(limits::DEVICE_VOLUMES).min(16))?;
-    let volumes = agents.len().saturating_mul(limits::DEVICE_VOLUMES).min(wanted);
+    let agents = identities.agents(wanted.div_ceil(limits::MAX_DEVICE_VOLUMES).min(16))?;
+    let volumes = agents.len().saturating_mul(limits::MAX_DEVICE_VOLUMES).min(wanted);
     let each = wanted.div_ceil(volumes.max(1));
     let jobs = agents.iter().cycle().take(volumes).map(|agent| volume(agent.clone(), each));
     let found: Vec<Vec<ProtectorId>> =
@@ -151,7 +152,7 @@ pub(super) async fn keys(
     Ok(ids)
 }
 
-/// Escrows keys to one new volume, one after the other.
+/// Escrows `count` consecutive keys for one new volume.
 async fn volume(agent: AgentClient, count: usize) -> Result<Vec<ProtectorId>, CliError> {
     let mut keys = VolumeKeys::new(agent.client.escrow_key().await?, agent.device)?;
     let mut ids = Vec::with_capacity(count);
@@ -212,31 +213,31 @@ fn compliance(device: DeviceId) -> v1::ReportComplianceRequest {
     }
 }
 
-fn calls(args: &BenchArgs, makers: Vec<(Client, Maker)>) -> Work {
+fn calls(args: &BenchArgs, makers: Vec<(Client, RequestBuilder)>) -> Work {
     let lanes = makers.len();
     let workers =
         makers.iter().cycle().take(size(args.clients)).map(|(client, maker)| CallWorker {
             client: client.clone(),
             maker: maker.clone(),
             count: 0,
-            every: args.verify.every(),
+            verify_interval: args.verify.interval(),
         });
     Work::Call(workers.collect(), lanes)
 }
 
-/// Escrows to one volume.
+/// A worker that escrows keys for one volume.
 pub(super) struct EscrowWorker {
     client: Client,
     pool: Pool,
-    /// An escrow whose outcome is not known: it is sent again, byte for byte.
-    again: Option<EncodedEscrow>,
+    /// An escrow whose outcome is unknown. It is resent byte for byte.
+    retry: Option<EncodedEscrow>,
     count: u64,
-    every: u64,
+    verify_interval: u64,
 }
 
 impl Worker for EscrowWorker {
     async fn step(&mut self) -> Step {
-        let escrow = match self.again.take() {
+        let escrow = match self.retry.take() {
             Some(escrow) => escrow,
             None => match self.pool.next() {
                 Ok(escrow) => escrow,
@@ -245,7 +246,7 @@ impl Worker for EscrowWorker {
         };
         self.count = self.count.wrapping_add(1);
         match self.client.exchange(Method::EscrowRecoveryKey, escrow.bytes()).await {
-            Ok(answer) if self.count.is_multiple_of(self.every) => {
+            Ok(answer) if self.count.is_multiple_of(self.verify_interval) => {
                 match escrow.check(answer, self.pool.key(), SystemClock.now()) {
                     Ok(_) => Step::Done,
                     Err(error) => Step::Failed(error),
@@ -254,10 +255,10 @@ impl Worker for EscrowWorker {
             Ok(_) => Step::Done,
             Err(error) => match error.kind() {
                 ErrorKind::Unavailable | ErrorKind::Exhausted => {
-                    self.again = Some(escrow);
+                    self.retry = Some(escrow);
                     Step::Failed(error)
                 }
-                // Every later version of the volume would be refused as well.
+                // Every later version of the volume would be rejected as well.
                 ErrorKind::NotFound
                 | ErrorKind::Denied
                 | ErrorKind::Conflict
@@ -269,21 +270,21 @@ impl Worker for EscrowWorker {
     }
 }
 
-/// What a client sends, and what it expects.
+/// Builds a client's requests and checks the responses.
 #[derive(Clone)]
-enum Maker {
+enum RequestBuilder {
     Find(Arc<[ProtectorId]>),
     Disclose(Arc<[ProtectorId]>),
     Compliance(Box<v1::ReportComplianceRequest>),
     Read(Bytes, DeviceId),
 }
 
-/// Makes one kind of call.
+/// A worker that repeats one kind of call.
 pub(super) struct CallWorker {
     client: Client,
-    maker: Maker,
+    maker: RequestBuilder,
     count: u64,
-    every: u64,
+    verify_interval: u64,
 }
 
 impl Worker for CallWorker {
@@ -291,14 +292,14 @@ impl Worker for CallWorker {
         let (method, message, about) = self.maker.next();
         self.count = self.count.wrapping_add(1);
         match self.client.exchange(method, message).await {
-            Ok(answer) if self.count.is_multiple_of(self.every) => {
+            Ok(answer) if self.count.is_multiple_of(self.verify_interval) => {
                 match self.maker.check(answer, about) {
                     Ok(()) => Step::Done,
                     Err(error) => Step::Failed(error),
                 }
             }
             Ok(_) => Step::Done,
-            // An operator's quota does not come back while we measure.
+            // An operator's quota is not replenished during the measurement.
             Err(error) if error.kind() == ErrorKind::Exhausted && method == Method::DiscloseKey => {
                 Step::Finished(error)
             }
@@ -307,14 +308,14 @@ impl Worker for CallWorker {
     }
 }
 
-/// One of them, by chance.
+/// Picks a random key id.
 pub(super) fn pick(keys: &[ProtectorId]) -> ProtectorId {
     let index = rand::rng().random_range(0..keys.len().max(1));
     keys.get(index).copied().unwrap_or(ProtectorId::from_bytes([0; 16]))
 }
 
-impl Maker {
-    /// The next message, and the key that it is about.
+impl RequestBuilder {
+    /// Returns the next request, and the id of the key that it refers to.
     fn next(&mut self) -> (Method, Bytes, Option<ProtectorId>) {
         match self {
             Self::Find(keys) => {
@@ -348,7 +349,7 @@ impl Maker {
     }
 
     fn check(&self, answer: Bytes, about: Option<ProtectorId>) -> Result<(), ClientError> {
-        let unreadable = |error: prost::DecodeError| ClientError::Answer(error.to_string());
+        let unreadable = |error: prost::DecodeError| ClientError::BadResponse(error.to_string());
         let right = match self {
             Self::Find(_) => {
                 let found = v1::FindKeysResponse::decode(answer).map_err(unreadable)?;
@@ -372,7 +373,7 @@ impl Maker {
         if right {
             Ok(())
         } else {
-            Err(ClientError::Answer("it is about something else".to_owned()))
+            Err(ClientError::BadResponse("it is about something else".to_owned()))
         }
     }
 }

@@ -1,4 +1,5 @@
-//! `holdfast demo agent`: a disk that is encrypted, a server that dies, and a key that is read out on the telephone.
+//! `holdfast demo agent`: encrypts a disk, kills a server, and discloses the recovery key through
+//! the help desk.
 
 use std::ffi::OsString;
 use std::path::{Path, PathBuf};
@@ -22,44 +23,45 @@ use tokio::io::AsyncWriteExt as _;
 use tokio::process::{Child, Command};
 use uuid::Uuid;
 
-use super::story::Story;
-use super::{LIMIT, LocalCluster, LocalOptions, wait_for};
+use super::story::Narrator;
+use super::{LocalCluster, LocalOptions, STEP_TIMEOUT, wait_for};
 
-/// What the configuration of a real agent begins with in the environment.
-const ENVIRONMENT: &[u8] = b"HOLDFAST_AGENT_";
+/// Prefix of the environment variables that configure a real agent.
+const AGENT_ENV_PREFIX: &[u8] = b"HOLDFAST_AGENT_";
 const CRYPTSETUP: &str = "/usr/sbin/cryptsetup";
-/// What the user types every morning.
+/// The user's regular passphrase.
 const PASSPHRASE: &str = "correct horse battery staple";
 const MIB: u64 = 1024 * 1024;
 const HOST_NAME: &str = "laptop-0042";
 
-/// A client machine: its disk, its agent, and the people who look after it.
+/// A simulated client device: its disk, its agent's configuration, and the help desk that supports
+/// it.
 struct Laptop {
     config: PathBuf,
     disk: PathBuf,
     help_desk: Client,
 }
 
-pub(super) async fn run_agent(story: &mut Story, dir: PathBuf) -> Result<(), CliError> {
+pub(super) async fn run_agent(story: &mut Narrator, dir: PathBuf) -> Result<(), CliError> {
     check_machine()?;
-    story.say("A laptop's disk is encrypted in place, its recovery key is with three servers first, and help comes when its user")?;
-    story.say("has forgotten the passphrase although a server is dead. Servers, agent and cryptsetup are real; the disk is a file.")?;
-    let (mut cluster, doors) = set_up(story, &dir).await?;
-    let laptop = enrol(story, &cluster, &dir, &doors).await?;
+    story.line("A laptop's disk is encrypted in place, its recovery key is with three servers first, and help comes when its user")?;
+    story.line("has forgotten the passphrase although a server is dead. Servers, agent and cryptsetup are real; the disk is a file.")?;
+    let (mut cluster, enrolment_addrs) = set_up(story, &dir).await?;
+    let laptop = enrol(story, &cluster, &dir, &enrolment_addrs).await?;
     let _agent = protect(story, &laptop).await?;
     show_report(story, &laptop).await?;
     let leader = cluster.leader().await?;
-    story.begin("The server that leads is killed (kill -9)")?;
+    story.begin("The leader is killed (kill -9)")?;
     cluster.kill_node(leader).await?;
     story.note(format!("server {leader} is dead; nobody at the laptop notices"))?;
-    story.held()?;
+    story.pass()?;
     let old = disclose(story, &laptop).await?;
     rotate(story, &laptop, &old).await?;
     cluster.stop().await?;
     Ok(())
 }
 
-/// What this story needs of the machine, and a bare one lacks.
+/// Checks this scenario's prerequisites, which a minimal installation lacks.
 fn check_machine() -> Result<(), CliError> {
     let skipped = |what: &str| {
         let line = format!("SKIPPED: {what}; `holdfast demo` tells the servers' story without it");
@@ -75,23 +77,23 @@ fn check_machine() -> Result<(), CliError> {
     if mkfs.is_err() { skipped("mkfs.ext4 is missing (Debian package e2fsprogs)") } else { Ok(()) }
 }
 
-async fn set_up(story: &mut Story, dir: &Path) -> Result<(LocalCluster, String), CliError> {
+async fn set_up(story: &mut Narrator, dir: &Path) -> Result<(LocalCluster, String), CliError> {
     story.begin("Three servers start and are made into one cluster")?;
     let mut cluster = LocalCluster::prepare(LocalOptions::of_this_program(&dir.join("servers"))?)?;
-    let doors = cluster.open_ports("enrolment_listen")?.join(",");
+    let enrolment_addrs = cluster.open_ports("enrolment_listen")?.join(",");
     cluster.start().await?;
     cluster.grant(&"helen".parse::<OperatorName>()?, &[Role::HelpDesk]).await?;
     cluster.administrator()?.create_agent_ca(1).await?;
     story.note("helen is help desk; devices that come with a token get their certificates")?;
-    story.held()?;
-    Ok((cluster, doors))
+    story.pass()?;
+    Ok((cluster, enrolment_addrs))
 }
 
 async fn enrol(
-    story: &mut Story,
+    story: &mut Narrator,
     cluster: &LocalCluster,
     dir: &Path,
-    doors: &str,
+    enrolment_addrs: &str,
 ) -> Result<Laptop, CliError> {
     story.begin("A laptop enrols with a one-time token")?;
     let failed = |error: std::io::Error| CliError::failed(error.to_string());
@@ -109,7 +111,7 @@ async fn enrol(
     };
     let mut config = toml::Table::new();
     config.insert("servers".to_owned(), list(&cluster.endpoints()));
-    config.insert("enrolment_servers".to_owned(), list(doors));
+    config.insert("enrolment_servers".to_owned(), list(enrolment_addrs));
     for (key, value) in [
         ("node_ca", cluster.client_ca()),
         ("state_dir", dir.join("agent")),
@@ -120,22 +122,23 @@ async fn enrol(
     config.insert("device_id".to_owned(), device.to_string().into());
     config.insert("host_name".to_owned(), HOST_NAME.into());
     config.insert("users".to_owned(), toml::Value::Array(vec!["CORP\\alice".into()]));
-    // By this the agent replaces keys without asking anybody. A machine whose disk is not encrypted should have a TPM2 for it.
+    // This lets the agent rotate keys without prompting. A machine whose disk is not encrypted
+    // should use a TPM2 instead.
     let mut keys = toml::Table::new();
     keys.insert("seal_with".to_owned(), "host".into());
     config.insert("keys".to_owned(), keys.into());
     replace_private(&laptop.config, config.to_string().as_bytes()).map_err(failed)?;
     laptop.agent(&["enrol", "--token", &file.display().to_string()], "").await?;
     story.note(format!("device {device}; its private key was made on it and never left"))?;
-    story.held()?;
+    story.pass()?;
     Ok(laptop)
 }
 
-async fn protect(story: &mut Story, laptop: &Laptop) -> Result<Child, CliError> {
+async fn protect(story: &mut Narrator, laptop: &Laptop) -> Result<Child, CliError> {
     story.begin("Its disk, a plain ext4 with files on it, is given to the agent")?;
     laptop.make_disk().await?;
     let agent = laptop.start_agent()?;
-    wait_for("the agent answers", LIMIT, || async {
+    wait_for("the agent answers", STEP_TIMEOUT, || async {
         let socket = laptop.config.with_file_name("agent.sock");
         tokio::net::UnixStream::connect(socket).await.map(drop).map_err(|error| error.to_string())
     })
@@ -144,15 +147,15 @@ async fn protect(story: &mut Story, laptop: &Laptop) -> Result<Child, CliError> 
     let done = laptop.agent(&["protect", "--wait", &disk], PASSPHRASE).await?;
     story.note("a recovery key was made, sealed, and stored by a majority of the servers; only its receipt let encryption begin")?;
     story.note(done.pointer("/volumes/0/says").and_then(Value::as_str).unwrap_or_default())?;
-    if !laptop.opens(PASSPHRASE).await? {
+    if !laptop.unlocks(PASSPHRASE).await? {
         return Err(CliError::failed("the user's passphrase does not open the disk"));
     }
     story.note("the user's passphrase opens it every morning")?;
-    story.held()?;
+    story.pass()?;
     Ok(agent)
 }
 
-async fn show_report(story: &mut Story, laptop: &Laptop) -> Result<(), CliError> {
+async fn show_report(story: &mut Narrator, laptop: &Laptop) -> Result<(), CliError> {
     story.begin("The agent reports, and the compliance report has the laptop's drives")?;
     laptop.agent(&["report"], "").await?;
     let (report, computer) = (Report::ComputerDrives.name().to_owned(), HOST_NAME.to_owned());
@@ -161,14 +164,14 @@ async fn show_report(story: &mut Story, laptop: &Laptop) -> Result<(), CliError>
     let heading = report_heading(&report.head);
     let view = read(report, heading).await?;
     story.show(&view)?;
-    if !view.sheet().as_str().contains(&laptop.disk.display().to_string()) {
+    if !view.text_output().as_str().contains(&laptop.disk.display().to_string()) {
         return Err(CliError::failed("the report lacks the disk"));
     }
     story.note("the same for all devices: holdfast report enterprise-compliance")?;
-    story.held()
+    story.pass()
 }
 
-async fn disclose(story: &mut Story, laptop: &Laptop) -> Result<String, CliError> {
+async fn disclose(story: &mut Narrator, laptop: &Laptop) -> Result<String, CliError> {
     story
         .begin("The user has forgotten the passphrase, and reads eight digits to the help desk")?;
     let key = laptop.key().await?;
@@ -193,15 +196,15 @@ async fn disclose(story: &mut Story, laptop: &Laptop) -> Result<String, CliError
         key.prefix(),
         disclosed.audit.sequence
     ))?;
-    if !laptop.opens(&text).await? {
+    if !laptop.unlocks(&text).await? {
         return Err(CliError::failed("the disclosed key does not open the disk"));
     }
     story.note("what helen reads out opens the disk")?;
-    story.held()?;
+    story.pass()?;
     Ok(text)
 }
 
-async fn rotate(story: &mut Story, laptop: &Laptop, old: &str) -> Result<(), CliError> {
+async fn rotate(story: &mut Narrator, laptop: &Laptop, old: &str) -> Result<(), CliError> {
     story.begin(
         "The agent calls as it does every 90 minutes, and learns that its key was disclosed",
     )?;
@@ -213,7 +216,7 @@ async fn rotate(story: &mut Story, laptop: &Laptop, old: &str) -> Result<(), Cli
         before.prefix(),
         after.prefix()
     ))?;
-    if before == after || laptop.opens(old).await? {
+    if before == after || laptop.unlocks(old).await? {
         return Err(CliError::failed("the disclosed key still opens the disk"));
     }
     story.note("the key that was read out no longer opens the disk")?;
@@ -227,22 +230,23 @@ async fn rotate(story: &mut Story, laptop: &Laptop, old: &str) -> Result<(), Cli
         approval: None,
     };
     let new = laptop.help_desk.disclose(&request).await?;
-    if !laptop.opens(new.recovery_key.expose_secret()).await? {
+    if !laptop.unlocks(new.recovery_key.expose_secret()).await? {
         return Err(CliError::failed("the new key does not open the disk"));
     }
     story.note("the new one does")?;
-    story.held()
+    story.pass()
 }
 
 impl Laptop {
-    /// A command line of the agent, which is this very program.
+    /// Returns a command that runs the agent, using the current executable.
     fn command(&self) -> Result<Command, CliError> {
         let program = std::env::current_exe();
         let program = program.map_err(|error| CliError::failed(error.to_string()))?;
         let mut command = Command::new(program);
         command.arg("agent").arg("--config").arg(&self.config).kill_on_drop(true);
-        // These would win over the demonstration's own file, and have it work with the state of a real agent.
-        let of_agent = |name: &OsString| name.as_encoded_bytes().starts_with(ENVIRONMENT);
+        // These variables would override the demo's configuration file and make it use the state of
+        // a real agent.
+        let of_agent = |name: &OsString| name.as_encoded_bytes().starts_with(AGENT_ENV_PREFIX);
         for (name, _) in std::env::vars_os().filter(|(name, _)| of_agent(name)) {
             command.env_remove(name);
         }
@@ -257,7 +261,7 @@ impl Laptop {
         command.spawn().map_err(|error| CliError::failed(error.to_string()))
     }
 
-    /// Runs a command of the agent to its end, and reads what it says.
+    /// Runs an agent command to completion and parses its JSON output.
     async fn agent(&self, args: &[&str], input: &str) -> Result<Value, CliError> {
         let mut command = self.command()?;
         command.args(args).args(["-o", "json"]);
@@ -270,7 +274,7 @@ impl Laptop {
         serde_json::from_slice(&output.stdout).map_err(|error| CliError::failed(error.to_string()))
     }
 
-    /// The id of the key that the agent has escrowed last.
+    /// Returns the id of the key that the agent escrowed last.
     async fn key(&self) -> Result<ProtectorId, CliError> {
         let status = self.agent(&["status"], "").await?;
         let volumes = status.get("volumes").and_then(Value::as_array).into_iter().flatten();
@@ -288,8 +292,8 @@ impl Laptop {
         if made.status.success() { Ok(()) } else { Err(CliError::failed("mkfs.ext4 failed")) }
     }
 
-    /// Whether a secret opens the disk, as cryptsetup sees it.
-    async fn opens(&self, secret: &str) -> Result<bool, CliError> {
+    /// Returns true if cryptsetup accepts `secret` as a passphrase of the disk.
+    async fn unlocks(&self, secret: &str) -> Result<bool, CliError> {
         let mut cryptsetup = Command::new(CRYPTSETUP);
         cryptsetup.args(["open", "--test-passphrase", "--key-file", "-"]).arg(&self.disk);
         Ok(run(cryptsetup, secret).await?.status.success())
@@ -301,7 +305,8 @@ async fn run(mut command: Command, input: &str) -> Result<Output, CliError> {
     command.stdin(Stdio::piped()).stdout(Stdio::piped()).stderr(Stdio::piped());
     let mut child = command.kill_on_drop(true).spawn().map_err(failed)?;
     if let Some(mut stdin) = child.stdin.take() {
-        // Whoever ends without wanting it says so by its exit code.
+        // Ignore write errors: if the child exits without reading its input, its exit code reports
+        // the outcome.
         drop(stdin.write_all(input.as_bytes()).await);
     }
     child.wait_with_output().await.map_err(failed)

@@ -1,4 +1,5 @@
-//! The story of a cluster that burns down: what one disk and one backup are worth, and how long it takes to have keys again.
+//! The disaster recovery demo: restores a cluster from one surviving disk and from a backup, and
+//! measures the time until keys are available again.
 
 use std::path::{Path, PathBuf};
 use std::process::Stdio;
@@ -8,14 +9,14 @@ use holdfast_client::console::CliError;
 use holdfast_core::domain::OperatorName;
 use tokio::process::Command;
 
-use super::story::Story;
-use super::{Stage, escrow, set_up};
+use super::story::Narrator;
+use super::{DemoState, escrow, set_up};
 
-/// The servers that come in the place of those that burnt.
-const NEW: [u64; 2] = [4, 5];
+/// Node ids of the servers that replace the lost ones.
+const REPLACEMENT_NODES: [u64; 2] = [4, 5];
 
-pub(super) async fn run_disaster(story: &mut Story, dir: PathBuf) -> Result<(), CliError> {
-    story.say("One dead server stops nothing. This shows what happens when two are lost for good, and then all three.")?;
+pub(super) async fn run_disaster(story: &mut Narrator, dir: PathBuf) -> Result<(), CliError> {
+    story.line("The cluster survives one failed server. This shows what happens when two are lost permanently, and then all three.")?;
     let mut stage = set_up(story, dir.clone()).await?;
     escrow(story, &mut stage).await?;
     let (backup, one_disk) = (dir.join("night.backup"), dir.join("one-disk.backup"));
@@ -25,44 +26,44 @@ pub(super) async fn run_disaster(story: &mut Story, dir: PathBuf) -> Result<(), 
     let root_key = stage.cluster.dir().join("root.key");
     let verify = ["backup", "verify", text(&backup), "--key-file", text(&root_key)];
     holdfast(story, &stage, &verify).await?;
-    story.held()?;
+    story.pass()?;
 
-    story.begin("Two servers burn, with their disks. The third can't go on alone")?;
+    story.begin("Two servers are lost with their disks. The third has no quorum")?;
     let burnt = Instant::now();
     for node in [1, 2] {
-        burn(&mut stage, node).await?;
+        destroy_node(&mut stage, node).await?;
     }
     stage.cluster.kill_node(3).await?;
     let disk = stage.cluster.node(3)?.data_dir();
     let recover = ["recover", "--from-data-dir", text(&disk), "--to", text(&one_disk)];
     holdfast(story, &stage, &recover).await?;
-    story.held()?;
+    story.pass()?;
 
-    story.begin("A new server goes on with what that disk has")?;
-    restore(story, &mut stage, NEW[0], &["--unsigned", text(&one_disk)]).await?;
+    story.begin("A new server is restored from the surviving disk")?;
+    restore(story, &mut stage, REPLACEMENT_NODES[0], &["--unsigned", text(&one_disk)]).await?;
     story
         .note(format!("all keys are back {:.1} s after the fire", burnt.elapsed().as_secs_f64()))?;
-    story.held()?;
+    story.pass()?;
 
-    story.begin("Now everything burns. Only the backup of the night is left")?;
-    burn(&mut stage, 3).await?;
-    burn(&mut stage, NEW[0]).await?;
-    restore(story, &mut stage, NEW[1], &[text(&backup)]).await?;
-    stage.cluster.stop_node(NEW[1]).await?;
-    story.held()
+    story.begin("Now all servers are lost. Only the nightly backup is left")?;
+    destroy_node(&mut stage, 3).await?;
+    destroy_node(&mut stage, REPLACEMENT_NODES[0]).await?;
+    restore(story, &mut stage, REPLACEMENT_NODES[1], &[text(&backup)]).await?;
+    stage.cluster.stop_node(REPLACEMENT_NODES[1]).await?;
+    story.pass()
 }
 
-async fn burn(stage: &mut Stage, node: u64) -> Result<(), CliError> {
+async fn destroy_node(stage: &mut DemoState, node: u64) -> Result<(), CliError> {
     stage.cluster.kill_node(node).await?;
     let data = stage.cluster.node(node)?.data_dir();
     std::fs::remove_dir_all(&data)
         .map_err(|error| CliError::failed(format!("deleting {}: {error}", data.display())))
 }
 
-/// Restores a backup on a new server, starts that, and reads all keys out.
+/// Restores a backup on a new server, starts the server, and discloses all keys.
 async fn restore(
-    story: &Story,
-    stage: &mut Stage,
+    story: &Narrator,
+    stage: &mut DemoState,
     node: u64,
     backup: &[&str],
 ) -> Result<(), CliError> {
@@ -77,16 +78,16 @@ async fn restore(
     let help_desk = stage.cluster.client_of_node(node, &help_desk)?;
     for key in &stage.keys {
         let prefix = key.escrow.protector.prefix();
-        if !key.is(&help_desk.disclose(&key.request()?).await?) {
+        if !key.matches(&help_desk.disclose(&key.request()?).await?) {
             return Err(CliError::failed(format!("key {prefix}... came back as another one")));
         }
-        story.note(format!("{prefix} -> {} (same as escrowed)", key.shown()))?;
+        story.note(format!("{prefix} -> {} (same as escrowed)", key.display_text()))?;
     }
     Ok(())
 }
 
-/// Runs a command as the administrator would, and shows it with what it says.
-async fn holdfast(story: &Story, stage: &Stage, args: &[&str]) -> Result<(), CliError> {
+/// Runs a command as the administrator, and prints the command line and its output.
+async fn holdfast(story: &Narrator, stage: &DemoState, args: &[&str]) -> Result<(), CliError> {
     story.note(format!("$ holdfast {}", args.join(" ")))?;
     let administrator = stage.cluster.operator(&"admin".parse::<OperatorName>()?)?;
     let mut command = Command::new(stage.cluster.program());

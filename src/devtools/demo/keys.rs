@@ -1,4 +1,4 @@
-//! The keys of the demonstration: published examples, so that showing them gives nothing away.
+//! The demo's recovery keys. They are published examples, so printing them reveals no secret.
 
 use holdfast_client::console::CliError;
 use holdfast_client::{Disclosure, DisclosureRequest, NewEscrow, Receipt};
@@ -10,8 +10,8 @@ use holdfast_core::domain::{
 use secrecy::ExposeSecret as _;
 use uuid::Uuid;
 
-/// BitLocker recovery passwords that the documentation and tests of other programs publish (libbde, dislocker,
-/// bitcracker), and the reason each is disclosed for.
+/// BitLocker recovery passwords published in the documentation and tests of other programs (libbde,
+/// dislocker, bitcracker), each with the reason code for its disclosure.
 const BITLOCKER: [(&str, &str); 4] = [
     ("471207-278498-422125-177177-561902-537405-468006-693451", "LOST_PIN"),
     ("599907-126192-034078-378543-435050-262383-683309-100661", "TPM_RESET"),
@@ -19,7 +19,7 @@ const BITLOCKER: [(&str, &str); 4] = [
     ("236808-089419-192665-495704-618299-073414-538373-542366", "LOST_PASSPHRASE"),
 ];
 
-/// A key of the demonstration.
+/// A recovery key used in the demo.
 pub(crate) struct DemoKey {
     pub(super) name: &'static str,
     pub(super) reason: &'static str,
@@ -47,12 +47,12 @@ impl DemoKey {
         Ok(Self { name, reason, escrow, key, receipt: None })
     }
 
-    /// Whether this very key was disclosed.
-    pub(super) fn is(&self, disclosed: &Disclosure) -> bool {
+    /// Returns true if the disclosure contains exactly this key.
+    pub(super) fn matches(&self, disclosed: &Disclosure) -> bool {
         !disclosed.malformed && disclosed.recovery_key.expose_secret() == self.key.expose_secret()
     }
 
-    /// What the help desk asks for.
+    /// Returns the help desk's disclosure request for this key.
     pub(super) fn request(&self) -> Result<DisclosureRequest, CliError> {
         Ok(DisclosureRequest {
             protector: self.escrow.protector,
@@ -65,8 +65,8 @@ impl DemoKey {
         })
     }
 
-    /// The key as it is shown: a published one in full, a generated one not.
-    pub(super) fn shown(&self) -> String {
+    /// Returns the key for display: a published key in full, a generated key truncated.
+    pub(super) fn display_text(&self) -> String {
         match self.key.kind() {
             ProtectorKind::BitLockerRecoveryPassword => self.key.expose_secret().to_owned(),
             ProtectorKind::Luks2RecoveryKey | ProtectorKind::SnapdRecoveryKey => {
@@ -76,14 +76,14 @@ impl DemoKey {
         }
     }
 
-    /// Whether its receipt names this place in the audit chain.
+    /// Returns true if the key's receipt refers to this position in the audit log.
     pub(super) fn is_recorded_at(&self, head: AuditPosition) -> bool {
-        let facts = self.receipt.as_ref().map(|receipt| &receipt.facts);
+        let facts = self.receipt.as_ref().map(|receipt| &receipt.fields);
         facts.is_some_and(|f| f.audit_sequence == head.sequence && f.audit_hash == head.hash)
     }
 }
 
-/// Four published BitLocker passwords and a new LUKS2 recovery key in the format of systemd.
+/// Returns four published BitLocker passwords and a new LUKS2 recovery key in systemd's format.
 pub fn all(device: DeviceId) -> Result<Vec<DemoKey>, CliError> {
     let mut keys = Vec::new();
     for (text, reason) in BITLOCKER {

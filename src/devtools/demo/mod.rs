@@ -1,5 +1,5 @@
-//! `holdfast demo`: the whole story with real processes and real disks, told so that somebody who never saw it can read
-//! it. A step that does not hold ends it with exit code 1 and says which.
+//! `holdfast demo`: an end-to-end walkthrough with real processes and real disks, narrated for a
+//! first-time reader. A failed step is reported by name and ends the demo with exit code 1.
 
 mod agent;
 mod disaster;
@@ -12,8 +12,8 @@ use std::time::{Duration, Instant};
 
 use holdfast_cli::Context;
 use holdfast_cli::audit::{RecordView, RecordsView};
-use holdfast_client::console::Done;
-use holdfast_client::console::{CliError, Exit, Stop};
+use holdfast_client::console::CommandResult;
+use holdfast_client::console::{CliError, Exit, ShutdownSignal};
 use holdfast_client::views::report_heading;
 use holdfast_client::{AuditFilter, ChainVerifier, Client, KeyQuery};
 use holdfast_core::domain::{DeviceId, OperatorName, Role};
@@ -24,52 +24,57 @@ use uuid::Uuid;
 use crate::bench::temporary_dir;
 use crate::local_cluster::{LocalCluster, LocalError, LocalOptions, wait_for};
 use keys::DemoKey;
-use story::Story;
+use story::Narrator;
 use writer::Writers;
 
-/// How long a step may wait for something to come true.
-const LIMIT: Duration = Duration::from_secs(60);
-/// Background writers.
+/// Maximum time that a step waits for a condition.
+const STEP_TIMEOUT: Duration = Duration::from_secs(60);
+/// Number of background writers.
 const WRITERS: usize = 4;
-/// Writes that have to be acknowledged before and after a server dies.
-const ENOUGH_WRITES: u64 = 50;
+/// Number of writes that must be acknowledged before and after a server is killed.
+const REQUIRED_WRITES: u64 = 50;
 
-/// What the demonstration is about.
+/// The demo scenario.
 #[derive(Debug, Clone, Copy, Default, PartialEq, Eq, clap::ValueEnum)]
-enum About {
+enum Scenario {
     #[default]
     Servers,
     Disaster,
     Agent,
 }
 
-/// Where the demonstration takes place.
+/// Arguments of `holdfast demo`.
 #[derive(Debug, clap::Args)]
 pub struct DemoArgs {
-    /// Which story: of the servers, of a cluster that burns down, or of a client machine whose disk is encrypted (needs root and cryptsetup)
+    /// Scenario to run
+    ///
+    /// `servers` shows server failures, `disaster` the recovery of a lost cluster, and `agent` the
+    /// encryption of a client device's disk (needs root and cryptsetup).
     #[arg(value_enum, default_value_t)]
-    story: About,
-    /// Directory for the servers' files; a temporary one that is removed afterwards if left out
+    story: Scenario,
+    /// Directory for the servers' files (default: a temporary directory)
+    ///
+    /// A temporary directory is removed afterwards.
     #[arg(long, value_name = "DIR")]
     dir: Option<PathBuf>,
 }
 
-pub async fn run(context: &Context, args: DemoArgs) -> Done {
+pub async fn run(context: &Context, args: DemoArgs) -> CommandResult {
     let temporary = match &args.dir {
         Some(_) => None,
         None => Some(temporary_dir()?),
     };
     let dir = args.dir.clone().or_else(|| temporary.as_ref().map(|dir| dir.path().to_owned()));
     let dir = dir.ok_or_else(|| CliError::failed("no directory"))?;
-    let mut stop = Stop::new()?;
-    let mut story = Story::new(context.printer);
-    // Leaving `tell` drops the cluster, which kills its servers.
+    let mut stop = ShutdownSignal::new()?;
+    let mut story = Narrator::new(context.printer);
+    // Cancelling the scenario drops the cluster, which kills its servers.
     let told = tokio::select! {
         told = async {
             match args.story {
-                About::Servers => run_servers(&mut story, dir).await,
-                About::Disaster => disaster::run_disaster(&mut story, dir).await,
-                About::Agent => agent::run_agent(&mut story, dir).await,
+                Scenario::Servers => run_servers(&mut story, dir).await,
+                Scenario::Disaster => disaster::run_disaster(&mut story, dir).await,
+                Scenario::Agent => agent::run_agent(&mut story, dir).await,
             }
         } => Some(told),
         () = stop.wait() => None,
@@ -80,8 +85,8 @@ pub async fn run(context: &Context, args: DemoArgs) -> Done {
     Ok(Exit::Ok)
 }
 
-/// Everything that the steps share.
-struct Stage {
+/// The state that all steps share.
+struct DemoState {
     cluster: LocalCluster,
     help_desk: Client,
     auditor: Client,
@@ -90,9 +95,9 @@ struct Stage {
     writer_device: DeviceId,
 }
 
-async fn run_servers(story: &mut Story, dir: PathBuf) -> Result<(), CliError> {
-    story.say("Holdfast keeps the recovery keys of encrypted disks on three servers, and goes on when any one of them")?;
-    story.say("dies. This runs three real server processes on this machine and breaks them one after the other.")?;
+async fn run_servers(story: &mut Narrator, dir: PathBuf) -> Result<(), CliError> {
+    story.line("Holdfast keeps the recovery keys of encrypted disks on three servers, and stays available when any one of them")?;
+    story.line("dies. This runs three real server processes on this machine and breaks them one after the other.")?;
     let mut stage = set_up(story, dir).await?;
     escrow(story, &mut stage).await?;
     let writers = Writers::start(&stage.writer, stage.writer_device, WRITERS);
@@ -101,17 +106,17 @@ async fn run_servers(story: &mut Story, dir: PathBuf) -> Result<(), CliError> {
     report(story, &stage).await?;
     restart(story, &mut stage, killed).await?;
     seal(story, &stage, &writers).await?;
-    delete_view(story, &mut stage, killed, &writers).await?;
+    delete_state_store(story, &mut stage, killed, &writers).await?;
     let written = writers.stop().await?;
     audit(story, &stage, written).await?;
     compare(story, &stage).await?;
     story.begin("All servers are told to stop (SIGTERM)")?;
     stage.cluster.stop().await?;
-    story.note("each handed over, finished what it was doing and ended with exit code 0")?;
-    story.held()
+    story.note("each gave up any leadership, finished its requests and exited with code 0")?;
+    story.pass()
 }
 
-async fn set_up(story: &mut Story, dir: PathBuf) -> Result<Stage, CliError> {
+async fn set_up(story: &mut Narrator, dir: PathBuf) -> Result<DemoState, CliError> {
     story.begin("Three servers start, each with its own certificate and data directory")?;
     let mut cluster = LocalCluster::prepare(LocalOptions::of_this_program(&dir)?)?;
     cluster.start_nodes().await?;
@@ -120,11 +125,11 @@ async fn set_up(story: &mut Story, dir: PathBuf) -> Result<Stage, CliError> {
         let address = node.ports().client_address();
         story.note(format!("server {id}: process {pid}, clients call {address}"))?;
     }
-    story.held()?;
+    story.pass()?;
 
     story.begin("They are made into one cluster, and people get roles")?;
     cluster.ensure_initialised().await?;
-    cluster.wait_healthy(LIMIT).await?;
+    cluster.wait_healthy(STEP_TIMEOUT).await?;
     let help_desk: OperatorName = "helen".parse()?;
     let auditor: OperatorName = "arthur".parse()?;
     cluster.grant(&help_desk, &[Role::HelpDesk]).await?;
@@ -135,17 +140,17 @@ async fn set_up(story: &mut Story, dir: PathBuf) -> Result<Stage, CliError> {
         cluster.leader().await?
     ))?;
     story.note("helen is help desk, arthur is auditor; nobody else may read anything")?;
-    story.held()?;
+    story.pass()?;
 
     let writer_device = DeviceId::new(Uuid::new_v4());
     let help_desk = cluster.client(&cluster.operator(&help_desk)?)?;
     let auditor = cluster.client(&cluster.operator(&auditor)?)?;
     let writer = cluster.client(&cluster.agent(writer_device)?)?;
     let keys = keys::all(cluster.device())?;
-    Ok(Stage { cluster, help_desk, auditor, keys, writer, writer_device })
+    Ok(DemoState { cluster, help_desk, auditor, keys, writer, writer_device })
 }
 
-async fn escrow(story: &mut Story, stage: &mut Stage) -> Result<(), CliError> {
+async fn escrow(story: &mut Narrator, stage: &mut DemoState) -> Result<(), CliError> {
     story.begin("A laptop escrows five recovery keys")?;
     story.note("Each is sealed on the laptop, and servers store only that. The receipt is signed, and checked before the key is used.")?;
     let agent = stage.cluster.client(&stage.cluster.agent(stage.cluster.device())?)?;
@@ -155,18 +160,18 @@ async fn escrow(story: &mut Story, stage: &mut Stage) -> Result<(), CliError> {
             "{} {}...: stored at log index {}, receipt of server {} verified",
             key.name,
             key.escrow.protector.prefix(),
-            receipt.facts.index,
+            receipt.fields.index,
             receipt.node
         ))?;
         key.receipt = Some(receipt);
     }
-    story.held()
+    story.pass()
 }
 
-/// Waits until so many more writes were acknowledged.
+/// Waits until another `REQUIRED_WRITES` writes have been acknowledged.
 async fn more_writes(writers: &Writers, what: &str) -> Result<(), CliError> {
-    let goal = writers.acknowledged()?.saturating_add(ENOUGH_WRITES);
-    wait_for(what, LIMIT, || async {
+    let goal = writers.acknowledged()?.saturating_add(REQUIRED_WRITES);
+    wait_for(what, STEP_TIMEOUT, || async {
         match writers.acknowledged() {
             Ok(count) if count >= goal => Ok(Ok(())),
             Ok(count) => Err(format!("{count} of {goal}")),
@@ -177,8 +182,8 @@ async fn more_writes(writers: &Writers, what: &str) -> Result<(), CliError> {
 }
 
 async fn kill_leader(
-    story: &mut Story,
-    stage: &mut Stage,
+    story: &mut Narrator,
+    stage: &mut DemoState,
     writers: &Writers,
 ) -> Result<u64, CliError> {
     story.begin("The leader is killed (kill -9) while other machines escrow all the time")?;
@@ -194,16 +199,16 @@ async fn kill_leader(
         return Err(CliError::failed(format!("server {leader} still counts as leader")));
     }
     story.note(format!("server {leader} led and is dead; server {next} leads now"))?;
-    story.note(format!("writes stood still for {} ms, and none failed", gap.as_millis()))?;
+    story.note(format!("writes paused for {} ms, and none failed", gap.as_millis()))?;
     story.note(format!(
-        "({ENOUGH_WRITES} more keys were escrowed within {:.1} s of the kill)",
+        "({REQUIRED_WRITES} more keys were escrowed within {:.1} s of the kill)",
         killed.elapsed().as_secs_f64()
     ))?;
-    story.held()?;
+    story.pass()?;
     Ok(leader)
 }
 
-async fn disclose(story: &mut Story, stage: &Stage) -> Result<(), CliError> {
+async fn disclose(story: &mut Narrator, stage: &DemoState) -> Result<(), CliError> {
     story.begin(
         "With one server dead, the help desk finds each key by eight digits and discloses it",
     )?;
@@ -216,21 +221,21 @@ async fn disclose(story: &mut Story, stage: &Stage) -> Result<(), CliError> {
             return Err(CliError::failed(format!("key {prefix}... was not found")));
         }
         let disclosed = stage.help_desk.disclose(&key.request()?).await?;
-        if !key.is(&disclosed) {
+        if !key.matches(&disclosed) {
             return Err(CliError::failed(format!("key {prefix}... came back as another one")));
         }
         story.note(format!(
             "{prefix} -> {} (same as escrowed; {}, audit record {})",
-            key.shown(),
+            key.display_text(),
             key.reason,
             disclosed.audit.sequence
         ))?;
     }
-    story.held()
+    story.pass()
 }
 
-async fn report(story: &mut Story, stage: &Stage) -> Result<(), CliError> {
-    story.begin("Reports are there too: which drives does a key still open that was read out?")?;
+async fn report(story: &mut Narrator, stage: &DemoState) -> Result<(), CliError> {
+    story.begin("A report lists the volumes whose disclosed key has not been rotated")?;
     let report = Report::NotRotated.name().to_owned();
     let report =
         stage.help_desk.report(&v1::RunReportRequest { report, ..Default::default() }).await?;
@@ -240,21 +245,22 @@ async fn report(story: &mut Story, stage: &Stage) -> Result<(), CliError> {
     if view.cells.len() != stage.keys.len() {
         return Err(CliError::failed("the report does not have a line for each disclosed key"));
     }
-    story.note("an agent replaces such keys by itself; MBAM's reports: holdfast report --help")?;
-    story.held()
+    story
+        .note("an agent rotates such keys automatically; MBAM's reports: holdfast report --help")?;
+    story.pass()
 }
 
-async fn restart(story: &mut Story, stage: &mut Stage, killed: u64) -> Result<(), CliError> {
+async fn restart(story: &mut Narrator, stage: &mut DemoState, killed: u64) -> Result<(), CliError> {
     story.begin("The dead server is started again and catches up")?;
     let begun = Instant::now();
     stage.cluster.start_node(killed).await?;
-    let index = stage.cluster.wait_caught_up(killed, LIMIT).await?;
+    let index = stage.cluster.wait_caught_up(killed, STEP_TIMEOUT).await?;
     let took = begun.elapsed().as_secs_f64();
     story.note(format!("server {killed} has applied everything up to log index {index}, {took:.1} s after its start"))?;
-    story.held()
+    story.pass()
 }
 
-async fn seal(story: &mut Story, stage: &Stage, writers: &Writers) -> Result<(), CliError> {
+async fn seal(story: &mut Narrator, stage: &DemoState, writers: &Writers) -> Result<(), CliError> {
     story
         .begin("Somebody may be reading keys who should not: an administrator seals all servers")?;
     let administrator = stage.cluster.administrator()?;
@@ -272,18 +278,18 @@ async fn seal(story: &mut Story, stage: &Stage, writers: &Writers) -> Result<(),
         Ok(_) => return Err(CliError::failed("a sealed cluster has disclosed a key")),
     }
     more_writes(writers, "background writes while sealed").await?;
-    story.note("laptops go on to escrow: nobody has to open a key to store it")?;
+    story.note("laptops can still escrow: storing a key does not require decrypting it")?;
     administrator.unseal_cluster().await?;
-    if !key.is(&stage.help_desk.disclose(&key.request()?).await?) {
+    if !key.matches(&stage.help_desk.disclose(&key.request()?).await?) {
         return Err(CliError::failed(format!("key {prefix}... came back as another one")));
     }
     story.note("the administrator ends it, and helen gets the key; all of that is on record")?;
-    story.held()
+    story.pass()
 }
 
-async fn delete_view(
-    story: &mut Story,
-    stage: &mut Stage,
+async fn delete_state_store(
+    story: &mut Narrator,
+    stage: &mut DemoState,
     killed: u64,
     writers: &Writers,
 ) -> Result<(), CliError> {
@@ -299,14 +305,14 @@ async fn delete_view(
     ))?;
     more_writes(writers, "background writes without it").await?;
     stage.cluster.start_node(other).await?;
-    let index = stage.cluster.wait_caught_up(other, LIMIT).await?;
+    let index = stage.cluster.wait_caught_up(other, STEP_TIMEOUT).await?;
     story.note(format!(
         "it has rebuilt the database and applied everything up to log index {index}"
     ))?;
-    story.held()
+    story.pass()
 }
 
-async fn audit(story: &mut Story, stage: &Stage, written: u64) -> Result<(), CliError> {
+async fn audit(story: &mut Narrator, stage: &DemoState, written: u64) -> Result<(), CliError> {
     story.begin("The auditor reads the audit trail and verifies it")?;
     let writer = format!("agent/{}", stage.writer_device);
     let mut listing = stage.auditor.audit_records(&AuditFilter::default());
@@ -316,7 +322,7 @@ async fn audit(story: &mut Story, stage: &Stage, written: u64) -> Result<(), Cli
     let mut receipts = 0_usize;
     while let Some(page) = listing.next().await? {
         for record in page {
-            chain.take(&record)?;
+            chain.verify_next(&record)?;
             let head = chain.head();
             receipts = receipts
                 .saturating_add(stage.keys.iter().filter(|key| key.is_recorded_at(head)).count());
@@ -342,13 +348,13 @@ async fn audit(story: &mut Story, stage: &Stage, written: u64) -> Result<(), Cli
         "The hash chain holds over all {} records; all five receipts lie on it.",
         end.sequence
     ))?;
-    story.held()
+    story.pass()
 }
 
-async fn compare(story: &mut Story, stage: &Stage) -> Result<(), CliError> {
+async fn compare(story: &mut Narrator, stage: &DemoState) -> Result<(), CliError> {
     story.begin("All three servers have the same state")?;
-    let (index, digest) = stage.cluster.wait_same_digest(LIMIT).await?;
+    let (index, digest) = stage.cluster.wait_same_digest(STEP_TIMEOUT).await?;
     story.note(format!("at log index {index} the digest of each server's state is"))?;
     story.note(digest)?;
-    story.held()
+    story.pass()
 }

@@ -1,12 +1,12 @@
-//! How the demonstration is told: numbered steps with what they took, for a reader who never saw it.
+//! The demo's narration: numbered steps with their durations, written for a first-time reader.
 
 use std::time::Instant;
 
-use holdfast_client::console::{CliError, Format, Printer, Sheet, Show};
+use holdfast_client::console::{CliError, Format, Printer, Show, TextOutput};
 use serde::Serialize;
 
-/// Tells the story. In JSON mode the telling goes to stderr, and a summary to stdout.
-pub(super) struct Story {
+/// Prints the demo's narration. In JSON mode, the narration goes to stderr and a summary to stdout.
+pub(super) struct Narrator {
     printer: Printer,
     started: Instant,
     step_started: Instant,
@@ -21,7 +21,7 @@ struct StepView {
     held: bool,
 }
 
-/// The summary.
+/// The summary of a successful demo.
 #[derive(Debug, Serialize)]
 struct Summary {
     ok: bool,
@@ -30,20 +30,22 @@ struct Summary {
 }
 
 impl Show for Summary {
-    fn sheet(&self) -> Sheet {
+    fn text_output(&self) -> TextOutput {
         let steps = self.steps.len();
-        Sheet::new().line("").line(format!("All {steps} steps held, in {:.1} s.", self.seconds))
+        TextOutput::new()
+            .line("")
+            .line(format!("All {steps} steps held, in {:.1} s.", self.seconds))
     }
 }
 
-impl Story {
+impl Narrator {
     pub(super) fn new(printer: Printer) -> Self {
         let now = Instant::now();
         Self { printer, started: now, step_started: now, steps: Vec::new() }
     }
 
     /// Prints a line.
-    pub(super) fn say(&self, line: impl AsRef<str>) -> Result<(), CliError> {
+    pub(super) fn line(&self, line: impl AsRef<str>) -> Result<(), CliError> {
         match self.printer.format() {
             Format::Table | Format::Csv => {
                 self.printer.raw(format!("{}\n", line.as_ref()).as_bytes())
@@ -57,7 +59,7 @@ impl Story {
 
     /// Prints a result with indentation.
     pub(super) fn show(&self, result: &impl Show) -> Result<(), CliError> {
-        result.sheet().as_str().lines().try_for_each(|line| self.say(format!("     {line}")))
+        result.text_output().as_str().lines().try_for_each(|line| self.line(format!("     {line}")))
     }
 
     /// Begins a step.
@@ -65,17 +67,17 @@ impl Story {
         self.step_started = Instant::now();
         let number = self.steps.len().saturating_add(1);
         self.steps.push(StepView { number, title: title.to_owned(), seconds: 0.0, held: false });
-        self.say("")?;
-        self.say(format!("{number:>2}. {title}"))
+        self.line("")?;
+        self.line(format!("{number:>2}. {title}"))
     }
 
-    /// Explains something within a step.
+    /// Prints an indented explanation within a step.
     pub(super) fn note(&self, line: impl AsRef<str>) -> Result<(), CliError> {
-        self.say(format!("    {}", line.as_ref()))
+        self.line(format!("    {}", line.as_ref()))
     }
 
-    /// Ends a step well.
-    pub(super) fn held(&mut self) -> Result<(), CliError> {
+    /// Marks the current step as passed.
+    pub(super) fn pass(&mut self) -> Result<(), CliError> {
         let seconds = self.step_started.elapsed().as_secs_f64();
         if let Some(step) = self.steps.last_mut() {
             step.seconds = seconds;
@@ -84,7 +86,7 @@ impl Story {
         self.note(format!("ok ({seconds:.1} s)"))
     }
 
-    /// Names the step that was under way when something went wrong.
+    /// Adds the step that was running to an error.
     pub(super) fn failed(&self, error: &CliError) -> CliError {
         let step = self.steps.last().filter(|step| !step.held);
         match step {
@@ -96,12 +98,12 @@ impl Story {
         }
     }
 
-    /// The error of a story that was told to stop.
+    /// Returns the error for a demo that was stopped by a signal.
     pub(super) fn stopped(&self) -> CliError {
         CliError::failed(format!("stopped by a signal, in step {}", self.steps.len()))
     }
 
-    /// Ends the story.
+    /// Prints the summary.
     pub(super) fn end(self) -> Result<(), CliError> {
         let seconds = self.started.elapsed().as_secs_f64();
         self.printer.print(&Summary { ok: true, seconds, steps: self.steps })

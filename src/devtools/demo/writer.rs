@@ -1,4 +1,4 @@
-//! Writers in the background: they escrow all the time, so that it shows how long writes stand still.
+//! Background writers that escrow continuously, to measure how long writes are interrupted.
 
 use std::sync::Arc;
 use std::time::{Duration, Instant};
@@ -13,25 +13,25 @@ use parking_lot::Mutex;
 use tokio::task::JoinHandle;
 use uuid::Uuid;
 
-/// What all writers together saw.
+/// Statistics shared by all writers.
 #[derive(Debug, Default)]
-struct Log {
+struct WriteStats {
     acknowledged: u64,
     last: Option<Instant>,
     longest: Duration,
     failure: Option<String>,
 }
 
-/// Some writers, each with a volume of its own. They stop when this is dropped.
+/// A set of writers, each with its own volume. They stop when this is dropped.
 pub(super) struct Writers {
-    log: Arc<Mutex<Log>>,
+    log: Arc<Mutex<WriteStats>>,
     tasks: Vec<JoinHandle<()>>,
 }
 
 impl Writers {
-    /// Starts them.
+    /// Starts `count` writers.
     pub(super) fn start(client: &Client, device: DeviceId, count: usize) -> Self {
-        let log = Arc::new(Mutex::new(Log::default()));
+        let log = Arc::new(Mutex::new(WriteStats::default()));
         let tasks = (0..count).map(|_| {
             let (client, log) = (client.clone(), Arc::clone(&log));
             tokio::spawn(async move {
@@ -43,10 +43,10 @@ impl Writers {
         Self { tasks: tasks.collect(), log }
     }
 
-    /// How many writes were acknowledged so far.
+    /// Returns the number of writes acknowledged so far.
     ///
     /// # Errors
-    /// If a write was refused or given up.
+    /// Fails if a write was rejected or abandoned.
     pub(super) fn acknowledged(&self) -> Result<u64, CliError> {
         let log = self.log.lock();
         match &log.failure {
@@ -55,7 +55,7 @@ impl Writers {
         }
     }
 
-    /// Longest time without an acknowledged write since the last call.
+    /// Returns the longest time without an acknowledged write since the last call.
     pub(super) fn take_longest_gap(&self) -> Duration {
         let mut log = self.log.lock();
         let longest = log.longest;
@@ -63,15 +63,16 @@ impl Writers {
         longest
     }
 
-    /// Stops them and waits until they have stopped; gives the number of acknowledged writes.
+    /// Stops the writers, waits for them, and returns the number of acknowledged writes.
     ///
     /// # Errors
-    /// If a write was refused or given up.
+    /// Fails if a write was rejected or abandoned.
     pub(super) async fn stop(mut self) -> Result<u64, CliError> {
         for task in self.tasks.drain(..) {
             task.abort();
             match task.await {
-                // It was cancelled, or ended after a failure that stands in the log.
+                // The task was cancelled, or it ended after a failure that is already recorded in
+                // `log`.
                 Ok(()) | Err(_) => {}
             }
         }
@@ -85,7 +86,7 @@ impl Drop for Writers {
     }
 }
 
-async fn write(client: &Client, device: DeviceId, log: &Mutex<Log>) -> Result<(), CliError> {
+async fn write(client: &Client, device: DeviceId, log: &Mutex<WriteStats>) -> Result<(), CliError> {
     let mut next = NewEscrow {
         device,
         volume: VolumeId::new(Uuid::new_v4()),
@@ -99,7 +100,7 @@ async fn write(client: &Client, device: DeviceId, log: &Mutex<Log>) -> Result<()
         let kind = ProtectorKind::BitLockerRecoveryPassword;
         let key = RecoveryKey::generate(kind, &mut system_rng());
         let receipt = client.escrow(&next, &key, None).await?;
-        next.expected_version = receipt.facts.version;
+        next.expected_version = receipt.fields.version;
         next.protector = ProtectorId::new(Uuid::new_v4());
         let now = Instant::now();
         let mut log = log.lock();

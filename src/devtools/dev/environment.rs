@@ -1,9 +1,9 @@
-//! What `dev` leaves for a shell beside `dev.json`: `. DIR/environment`.
+//! The shell script that `dev` writes next to `dev.json`. Load it with `. DIR/environment`.
 
 use super::{DevView, quoted};
 
-/// Variables and one function, in the words of any POSIX shell: where the servers are, for operators and for an agent, who somebody is
-/// (`as admin`), and which process a server is.
+/// Returns a POSIX shell script that sets the server addresses for operators and for an agent,
+/// defines a function to switch identity (`as admin`), and sets each server's process id.
 pub(super) fn environment(view: &DevView) -> String {
     let program = quoted(view.program.parent().unwrap_or(&view.program));
     let (servers, doors, ca) = (&view.endpoints, &view.enrolment, quoted(&view.node_ca));
@@ -19,7 +19,8 @@ pub(super) fn environment(view: &DevView) -> String {
     )
 }
 
-/// Empty for a server that is down: `kill -9 0` would end the shell and all that it has started.
+/// Returns the assignment of a server's process id. The value is empty if the server is down,
+/// because `kill -9 0` would kill the shell and everything that it started.
 fn process(server: u64, pid: u32) -> String {
     let pid = Some(pid).filter(|pid| *pid != 0).map(|pid| pid.to_string()).unwrap_or_default();
     format!("server{server}={pid}")
@@ -30,7 +31,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn a_server_that_is_down_has_no_process_that_a_shell_could_kill() {
+    fn stopped_server_has_an_empty_process_id() {
         assert_eq!(process(1, 4711), "server1=4711");
         assert_eq!(process(2, 0), "server2=");
     }

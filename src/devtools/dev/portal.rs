@@ -1,4 +1,5 @@
-//! The portal of `holdfast dev`: one address in front of the three servers, a certificate for it, and a provider to log in at.
+//! The portal of `holdfast dev`: one address in front of the three servers, its certificate, and an
+//! identity provider.
 
 use std::path::{Path, PathBuf};
 use std::sync::Arc;
@@ -21,11 +22,11 @@ use tokio::task::JoinSet;
 use super::provider::{self, ACCOUNT, AUDIENCE, CLIENT};
 use crate::local_cluster::{Claim, LocalCluster, LocalError, choose_one, write_atomically};
 
-/// The portal, and what has to be there for it.
+/// The development portal and its supporting services.
 pub(crate) struct DevPortal {
-    /// Directory of its certificate.
+    /// Directory of the portal's certificate.
     dir: PathBuf,
-    /// Its port, and that of the provider.
+    /// The ports of the portal and of the identity provider.
     ports: [u16; 2],
     _claims: [Claim; 2],
 }
@@ -40,7 +41,7 @@ impl DevPortal {
         Ok(Self { dir, ports: [own, providers], _claims: [claim, other] })
     }
 
-    /// Where people find it.
+    /// Returns the portal's URL.
     pub(crate) fn url(&self) -> String {
         self.urls()[0].clone()
     }
@@ -49,7 +50,7 @@ impl DevPortal {
         self.ports.map(|port| format!("https://localhost:{port}"))
     }
 
-    /// The CA of its certificate.
+    /// Returns the path of the CA that signed the portal's certificate.
     pub(crate) fn ca_file(&self) -> PathBuf {
         self.file("ca.pem")
     }
@@ -58,7 +59,7 @@ impl DevPortal {
         self.dir.join(name)
     }
 
-    /// What the servers are told of it.
+    /// Returns the server configuration tables for the portal, OIDC and self-service.
     pub(crate) fn tables(&self) -> toml::Table {
         let [url, issuer] = self.urls();
         let path = |name| toml::Value::from(self.file(name).display().to_string());
@@ -93,7 +94,7 @@ impl DevPortal {
             .collect()
     }
 
-    /// Begins to serve: the provider, and the way to whichever server answers.
+    /// Starts the identity provider, and the proxy that forwards to the first reachable server.
     pub(crate) async fn serve(
         &self,
         cluster: &LocalCluster,
@@ -125,8 +126,8 @@ impl DevPortal {
         Ok(())
     }
 
-    /// Makes a certificate for localhost, and the CA of it, unless an earlier start has.
-    pub(crate) fn make_certificate(&self) -> Result<(), CliError> {
+    /// Creates a certificate for localhost and its CA, unless an earlier start already did.
+    pub(crate) fn ensure_certificate(&self) -> Result<(), CliError> {
         if self.file("portal.key").exists() {
             return Ok(());
         }
@@ -143,7 +144,7 @@ impl DevPortal {
     }
 }
 
-/// A CA, a certificate of localhost and its private key, in PEM.
+/// Generates a CA, a certificate for localhost and its private key, all in PEM.
 fn certificate() -> Result<[String; 3], rcgen::Error> {
     let mut params = CertificateParams::default();
     params.is_ca = IsCa::Ca(BasicConstraints::Constrained(0));
@@ -157,7 +158,7 @@ fn certificate() -> Result<[String; 3], rcgen::Error> {
     Ok([ca.pem(), leaf.pem(), key.serialize_pem()])
 }
 
-/// Takes each connection to the first server that answers, as a load balancer would.
+/// Forwards each connection to the first server that accepts it, as a load balancer would.
 async fn forward(listener: TcpListener, servers: Vec<String>) {
     let (servers, mut open) = (Arc::new(servers), JoinSet::new());
     loop {

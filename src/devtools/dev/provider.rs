@@ -1,4 +1,5 @@
-//! A provider to log in at, for `holdfast dev` alone: whoever opens its page says who they are.
+//! An OIDC identity provider for `holdfast dev` only. It does not authenticate: visitors choose
+//! their identity.
 
 use std::collections::BTreeMap;
 use std::sync::Arc;
@@ -19,31 +20,31 @@ use serde::{Deserialize, Serialize};
 use serde_json::{Value, json};
 use sha2::{Digest as _, Sha256};
 
-/// Whom its tokens are for.
+/// The audience of the access tokens.
 pub(super) const AUDIENCE: &str = "https://holdfast.localhost";
-/// What the portal is to it.
+/// The portal's OAuth client id.
 pub(super) const CLIENT: &str = "portal";
-/// Who there is, and the group that each is in. There are more like them: `hugo-2` is of the help desk, too.
-pub(super) const PEOPLE: [(&str, &str); 4] =
+/// The users and their groups. A name can take a suffix: `hugo-2` is also in the help desk.
+pub(super) const USERS: [(&str, &str); 4] =
     [("alice", "staff"), ("hugo", "help-desk"), ("ada", "auditors"), ("root", "administrators")];
-/// The claim with the name that somebody has in the domain CORP.
+/// The claim that holds a user's account name in the domain CORP.
 pub(super) const ACCOUNT: &str = "account";
 const KEY_ID: &str = "dev";
-/// How long a token is good, in seconds.
-const LIFE_S: u64 = 900;
+/// Token lifetime in seconds.
+const TOKEN_TTL_SECS: u64 = 900;
 
 pub(super) struct Provider {
     issuer: String,
     key: EncodingKey,
-    /// The public part, as a JWK has it.
+    /// The public key, encoded as in a JWK.
     public: String,
-    /// Logins whose code was not redeemed yet.
-    codes: Mutex<BTreeMap<String, (Asked, String)>>,
+    /// Logins whose authorization code has not been redeemed yet.
+    codes: Mutex<BTreeMap<String, (AuthorizationRequest, String)>>,
 }
 
-/// What a login begins with.
+/// The parameters of an OAuth authorization request.
 #[derive(Debug, Clone, Deserialize, Serialize)]
-struct Asked {
+struct AuthorizationRequest {
     client_id: String,
     redirect_uri: String,
     state: String,
@@ -52,17 +53,17 @@ struct Asked {
 }
 
 #[derive(Deserialize)]
-struct Chosen {
+struct UserChoice {
     who: Option<String>,
 }
 
 #[derive(Deserialize)]
-struct Redeemed {
+struct TokenRequest {
     code: String,
     code_verifier: String,
 }
 
-/// The provider's pages.
+/// Returns the provider's HTTP routes.
 pub(super) fn router(issuer: String) -> Result<Router, CliError> {
     let pair = KeyPair::generate_for(&PKCS_ED25519);
     let pair = pair.map_err(|error| CliError::failed(format!("a key can't be made: {error}")))?;
@@ -98,11 +99,11 @@ async fn keys(State(provider): State<Arc<Provider>>) -> Json<Value> {
 
 async fn authorize(
     State(provider): State<Arc<Provider>>,
-    Query(asked): Query<Asked>,
-    Query(Chosen { who }): Query<Chosen>,
+    Query(request): Query<AuthorizationRequest>,
+    Query(UserChoice { who }): Query<UserChoice>,
 ) -> Response {
     let local = ["https://localhost:", "http://127.0.0.1:"];
-    if !local.iter().any(|local| asked.redirect_uri.starts_with(local)) {
+    if !local.iter().any(|local| request.redirect_uri.starts_with(local)) {
         return (StatusCode::BAD_REQUEST, "redirect_uri: is not on this machine").into_response();
     }
     let query = |pairs: &[(&str, &str)]| {
@@ -112,56 +113,56 @@ async fn authorize(
     let Some(who) = who else {
         let link = |(name, group): (&str, &str)| {
             let own = query(&[
-                ("client_id", &asked.client_id),
-                ("redirect_uri", &asked.redirect_uri),
-                ("state", &asked.state),
-                ("nonce", &asked.nonce),
-                ("code_challenge", &asked.code_challenge),
+                ("client_id", &request.client_id),
+                ("redirect_uri", &request.redirect_uri),
+                ("state", &request.state),
+                ("nonce", &request.nonce),
+                ("code_challenge", &request.code_challenge),
                 ("who", name),
             ]);
             let own = own.replace('&', "&amp;");
             format!("<p><a id=\"{name}\" href=\"/authorize?{own}\">{name}</a> ({group})</p>")
         };
-        let links: String = PEOPLE.into_iter().map(link).collect();
+        let links: String = USERS.into_iter().map(link).collect();
         let page = format!(
             "<!doctype html><html lang=\"en\"><title>Who are you?</title><h1>Who are you?</h1>{links}"
         );
         return Html(page).into_response();
     };
-    let code = holdfast_core::runtime::draw_uuid().to_string();
-    let back = query(&[("code", &code), ("state", &asked.state)]);
-    let back = Redirect::to(&format!("{}?{back}", asked.redirect_uri));
-    provider.codes.lock().insert(code, (asked, who));
+    let code = holdfast_core::runtime::random_uuid().to_string();
+    let back = query(&[("code", &code), ("state", &request.state)]);
+    let back = Redirect::to(&format!("{}?{back}", request.redirect_uri));
+    provider.codes.lock().insert(code, (request, who));
     back.into_response()
 }
 
 async fn token(
     State(provider): State<Arc<Provider>>,
-    Form(Redeemed { code, code_verifier }): Form<Redeemed>,
+    Form(TokenRequest { code, code_verifier }): Form<TokenRequest>,
 ) -> Response {
     let refused = || (StatusCode::BAD_REQUEST, Json(json!({ "error": "invalid_grant" })));
-    let Some((asked, who)) = provider.codes.lock().remove(&code) else {
+    let Some((request, who)) = provider.codes.lock().remove(&code) else {
         return refused().into_response();
     };
-    if URL_SAFE_NO_PAD.encode(Sha256::digest(code_verifier)) != asked.code_challenge {
+    if URL_SAFE_NO_PAD.encode(Sha256::digest(code_verifier)) != request.code_challenge {
         return refused().into_response();
     }
     let now = SystemClock.now().as_millis() / 1000;
-    let groups: Vec<_> = PEOPLE
+    let groups: Vec<_> = USERS
         .iter()
         .filter(|(name, _)| who.split('-').next() == Some(name))
         .map(|(_, group)| group)
         .collect();
     let claims = |audience: &str| {
         json!({
-            "iss": provider.issuer, "aud": audience, "sub": who, "iat": now, "exp": now + LIFE_S,
+            "iss": provider.issuer, "aud": audience, "sub": who, "iat": now, "exp": now + TOKEN_TTL_SECS,
         })
     };
-    let (mut access, mut id) = (claims(AUDIENCE), claims(&asked.client_id));
+    let (mut access, mut id) = (claims(AUDIENCE), claims(&request.client_id));
     if let (Some(access), Some(id)) = (access.as_object_mut(), id.as_object_mut()) {
         access.insert("groups".to_owned(), json!(groups));
         access.insert(ACCOUNT.to_owned(), json!(who));
-        id.insert("nonce".to_owned(), json!(asked.nonce));
+        id.insert("nonce".to_owned(), json!(request.nonce));
     }
     let header = Header { kid: Some(KEY_ID.to_owned()), ..Header::new(Algorithm::EdDSA) };
     let signed = |claims: &Value| encode(&header, claims, &provider.key);

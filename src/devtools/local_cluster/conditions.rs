@@ -1,5 +1,5 @@
-//! Waits for conditions of a local cluster. Nothing sleeps for a fixed time: a condition is looked at until it holds or its
-//! deadline is over, and then the last reason is told.
+//! Waits for conditions of a local cluster. There are no fixed sleeps: a condition is polled until
+//! it holds or its deadline passes, and a timeout reports the last reason why it did not hold.
 
 use std::future::Future;
 use std::time::Duration;
@@ -10,13 +10,14 @@ use tokio::net::TcpStream;
 use tokio::time::Instant;
 
 use super::error::LocalError;
-use super::{LocalCluster, LocalNode, POLL, START_DEADLINE};
+use super::{LocalCluster, LocalNode, POLL_INTERVAL, START_TIMEOUT};
 
 impl LocalCluster {
-    /// Waits until a running node has applied everything that the leader had committed when it was first asked.
+    /// Waits until a running node has applied every entry that the leader had committed at the
+    /// first poll.
     ///
     /// # Errors
-    /// If a node ends by itself, or it does not come true in time.
+    /// Fails if a node exits unexpectedly, or on timeout.
     pub async fn wait_caught_up(&mut self, id: u64, limit: Duration) -> Result<u64, LocalError> {
         let status = self.wait_healthy(limit).await?;
         let goal = status.members.iter().map(|member| member.applied_index).max().unwrap_or(0);
@@ -35,14 +36,15 @@ impl LocalCluster {
             if deadline.is_none_or(|deadline| Instant::now() >= deadline) {
                 return Err(timeout(format!("node {id} catches up"), limit, last));
             }
-            tokio::time::sleep(POLL).await;
+            tokio::time::sleep(POLL_INTERVAL).await;
         }
     }
 
-    /// Waits until all members have applied the same entry and gives their state digests, which must be equal then.
+    /// Waits until all members have applied the same entry and have equal state digests. Returns
+    /// the log index and the digest.
     ///
     /// # Errors
-    /// If digests differ at the same index, or it does not come true in time.
+    /// Fails if the digests differ at the same index, or on timeout.
     pub async fn wait_same_digest(&self, limit: Duration) -> Result<(u64, String), LocalError> {
         let client = self.administrator()?;
         wait_for("all members have the same state at the same log index", limit, || async {
@@ -52,10 +54,11 @@ impl LocalCluster {
         .await
     }
 
-    /// Waits until somebody leads and every running member answers, is unsealed, and knows of the leader.
+    /// Waits until there is a leader and every running member is reachable, is unsealed, and knows
+    /// the leader.
     ///
     /// # Errors
-    /// If a node ends by itself, or it does not come true in time.
+    /// Fails if a node exits unexpectedly, or on timeout.
     pub async fn wait_healthy(
         &mut self,
         limit: Duration,
@@ -76,17 +79,17 @@ impl LocalCluster {
             if deadline.is_none_or(|deadline| Instant::now() >= deadline) {
                 return Err(timeout("all running members work".to_owned(), limit, last));
             }
-            tokio::time::sleep(POLL).await;
+            tokio::time::sleep(POLL_INTERVAL).await;
         }
     }
 
-    /// The node that leads.
+    /// Returns the node id of the leader.
     ///
     /// # Errors
-    /// If none does within the deadline.
+    /// Fails if no leader is elected before the deadline.
     pub async fn leader(&self) -> Result<u64, LocalError> {
         let client = self.administrator()?;
-        wait_for("somebody leads", START_DEADLINE, || async {
+        wait_for("a leader is elected", START_TIMEOUT, || async {
             let status = client.status(false).await.map_err(|error| error.to_string())?;
             if status.leader_id == 0 {
                 Err("there is no leader".to_owned())
@@ -140,32 +143,32 @@ fn unhealthy(status: &v1::GetStatusResponse, running: &[u64]) -> Option<String> 
     None
 }
 
-/// Looks at a condition until it holds; the error says why it does not yet.
+/// Polls a condition until it holds. The closure's error explains why it does not hold yet.
 ///
 /// # Errors
-/// If it does not hold within the limit, with the last reason.
-pub async fn wait_for<T, F, Fut>(what: &str, limit: Duration, mut look: F) -> Result<T, LocalError>
+/// Fails with the last reason if the condition does not hold within `limit`.
+pub async fn wait_for<T, F, Fut>(what: &str, limit: Duration, mut poll: F) -> Result<T, LocalError>
 where
     F: FnMut() -> Fut,
     Fut: Future<Output = Result<T, String>>,
 {
     let deadline = Instant::now().checked_add(limit);
     loop {
-        let last = match look().await {
+        let last = match poll().await {
             Ok(value) => return Ok(value),
             Err(why) => why,
         };
         if deadline.is_none_or(|deadline| Instant::now() >= deadline) {
             return Err(timeout(what.to_owned(), limit, last));
         }
-        tokio::time::sleep(POLL).await;
+        tokio::time::sleep(POLL_INTERVAL).await;
     }
 }
 
-/// A GET of plain HTTP/1.1: status and body.
+/// Sends a plain HTTP/1.1 GET request and returns the status and the body.
 ///
 /// # Errors
-/// If nobody listens, or the answer is none.
+/// Fails if the connection fails or the response is malformed.
 pub async fn http_get(address: &str, path: &str) -> std::io::Result<(u16, String)> {
     let get = async {
         let mut stream = TcpStream::connect(address).await?;

@@ -1,4 +1,4 @@
-//! Why a cluster on this machine doesn't work.
+//! Errors of a local cluster.
 
 use std::path::PathBuf;
 use std::time::Duration;
@@ -6,46 +6,47 @@ use std::time::Duration;
 use holdfast_cli::pki::PkiError;
 use holdfast_client::ClientError;
 
-/// A local cluster can't be made, started or stopped.
+/// An error in creating, starting or stopping a local cluster.
 #[derive(Debug, thiserror::Error)]
 pub enum LocalError {
     /// A file or directory can't be read or written.
     #[error("{}: {source}", path.display())]
     Io {
-        /// Which.
+        /// The file or directory.
         path: PathBuf,
-        /// Why.
+        /// The underlying error.
         #[source]
         source: std::io::Error,
     },
-    /// The file that describes the cluster is damaged.
+    /// The cluster description file is corrupt.
     #[error("{}: {what}", path.display())]
     Description {
-        /// The file.
+        /// The description file.
         path: PathBuf,
-        /// What is wrong with it.
+        /// A description of the problem.
         what: String,
     },
-    /// Another process has its cluster there.
+    /// Another process runs a cluster in the directory.
     #[error("{} is in use: another `holdfast dev` or `demo` runs there", dir.display())]
     InUse {
-        /// The directory.
+        /// The cluster directory.
         dir: PathBuf,
     },
-    /// The directory is somebody else's.
+    /// The directory is not empty and does not contain a cluster.
     #[error("{} is not empty, and no cluster is in it: give a new or empty directory", dir.display())]
     Foreign {
-        /// The directory.
+        /// The rejected directory.
         dir: PathBuf,
     },
-    /// Another process listens on a port of the cluster. Its nodes know each other by their ports.
+    /// Another process listens on one of the cluster's ports. The ports cannot change, because the
+    /// nodes address each other by them.
     #[error(
         "port {port} of node {node} is taken; is the cluster running already? Stop whatever listens there"
     )]
     PortTaken {
-        /// The node.
+        /// The node id.
         node: u64,
-        /// The port.
+        /// The port that is in use.
         port: u16,
     },
     /// There are not enough free ports.
@@ -54,38 +55,38 @@ pub enum LocalError {
     /// There is no such node.
     #[error("there is no node {0}")]
     NoNode(u64),
-    /// A server ended by itself.
+    /// A server exited unexpectedly.
     #[error("node {node} ended by itself ({status}); the end of its log:\n{last}")]
-    Ended {
-        /// The node.
+    Exited {
+        /// The node id.
         node: u64,
-        /// How.
+        /// The exit status.
         status: String,
         /// The last lines of its log.
         last: String,
     },
-    /// A condition did not come true in time.
+    /// A condition did not hold in time.
     #[error("{what}: timed out after {waited:?}{}", because(last))]
     Timeout {
-        /// What was waited for.
+        /// The awaited condition.
         what: String,
-        /// How long.
+        /// The time spent waiting.
         waited: Duration,
-        /// Why it was not so the last time it was looked at.
+        /// Why the condition did not hold at the last poll.
         last: String,
     },
-    /// A server took a signal, but did not end in time.
+    /// A server received the stop signal but did not exit in time.
     #[error("node {node} did not stop within {waited:?}")]
     NotStopped {
-        /// The node.
+        /// The node id.
         node: u64,
-        /// How long it was waited for.
+        /// The time spent waiting.
         waited: Duration,
     },
-    /// Certificates could not be made.
+    /// Certificates could not be created.
     #[error("making certificates: {0}")]
     Pki(#[from] PkiError),
-    /// The cluster answered with an error.
+    /// The cluster returned an error.
     #[error(transparent)]
     Client(#[from] ClientError),
 }

@@ -1,4 +1,4 @@
-//! Files of a local cluster: its description, the nodes' configurations, the ends of logs.
+//! The files of a local cluster: its description, the nodes' configurations, and their logs.
 
 use std::fs::{File, OpenOptions, TryLockError};
 use std::io::{Read as _, Seek as _, SeekFrom, Write as _};
@@ -9,21 +9,21 @@ use serde::{Deserialize, Serialize};
 
 use super::error::LocalError;
 
-/// Format of the description.
+/// Format version of the description file.
 const FORMAT: u32 = 1;
-/// How much of a log's end is read for its last lines.
+/// Number of bytes read from the end of a log to find its last lines.
 const TAIL_BYTES: u64 = 16 * 1024;
 
-/// What a cluster has to be found again by.
+/// The persistent description from which a later start finds the cluster again.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(deny_unknown_fields)]
 pub(super) struct Description {
     format: u32,
-    /// Whether the cluster was made, so that its nodes know each other by these ports for ever.
+    /// Whether the cluster has been initialised. From then on, the nodes' ports are fixed
+    /// permanently.
     pub(super) initialised: bool,
-    /// The nodes.
     pub(super) nodes: Vec<NodePorts>,
-    /// The device that an agent identity is made for.
+    /// The device for which an agent certificate is issued.
     pub(super) device: DeviceId,
 }
 
@@ -31,28 +31,28 @@ pub(super) struct Description {
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(deny_unknown_fields)]
 pub struct NodePorts {
-    /// The node.
+    /// The node id.
     pub id: u64,
-    /// For agents and operators.
+    /// The port for agents and operators.
     pub client: u16,
-    /// For other nodes.
+    /// The port for other nodes.
     pub peer: u16,
-    /// For metrics and health.
+    /// The port for metrics and health checks.
     pub http: u16,
 }
 
 impl NodePorts {
-    /// Where clients reach it.
+    /// Returns the address for clients.
     pub fn client_address(&self) -> String {
         format!("127.0.0.1:{}", self.client)
     }
 
-    /// Where other nodes reach it.
+    /// Returns the address for other nodes.
     pub fn peer_address(&self) -> String {
         format!("127.0.0.1:{}", self.peer)
     }
 
-    /// Where metrics and health are served.
+    /// Returns the address for metrics and health checks.
     pub fn http_address(&self) -> String {
         format!("127.0.0.1:{}", self.http)
     }
@@ -63,7 +63,7 @@ impl Description {
         Self { format: FORMAT, initialised: false, nodes, device }
     }
 
-    /// Reads it; `None` if there is none.
+    /// Reads the description, or returns `None` if the file does not exist.
     pub(super) fn read(path: &Path) -> Result<Option<Self>, LocalError> {
         let text = match std::fs::read(path) {
             Ok(text) => text,
@@ -79,7 +79,7 @@ impl Description {
     }
 }
 
-/// Refuses a directory that holds something, but nothing of a cluster.
+/// Rejects a non-empty directory that contains no cluster files.
 pub(super) fn check_own(dir: &Path) -> Result<(), LocalError> {
     let ours = ["lock", "pki", "local.json"].iter().any(|name| dir.join(name).exists());
     let mut entries = std::fs::read_dir(dir).map_err(io(dir))?;
@@ -89,7 +89,7 @@ pub(super) fn check_own(dir: &Path) -> Result<(), LocalError> {
     Err(LocalError::Foreign { dir: dir.to_owned() })
 }
 
-/// Takes the directory for this process alone, until the file is closed.
+/// Locks the directory exclusively until the returned file is closed.
 pub(super) fn lock(dir: &Path) -> Result<File, LocalError> {
     let path = dir.join("lock");
     let file = OpenOptions::new().create(true).append(true).open(&path).map_err(io(&path))?;
@@ -100,13 +100,13 @@ pub(super) fn lock(dir: &Path) -> Result<File, LocalError> {
     }
 }
 
-/// An error of a path.
+/// Returns a function that adds `path` to an I/O error.
 pub(super) fn io(path: &Path) -> impl FnOnce(std::io::Error) -> LocalError + use<> {
     let path = path.to_owned();
     move |source| LocalError::Io { path, source }
 }
 
-/// Writes a file so that it is there as a whole or not at all, also after a power cut.
+/// Writes a file atomically and durably: even after a power failure, it is never partially written.
 pub(crate) fn write_atomically(path: &Path, bytes: &[u8]) -> Result<(), LocalError> {
     let parent = path.parent().unwrap_or_else(|| Path::new("."));
     let name = path.file_name().unwrap_or_default().to_string_lossy();
@@ -117,7 +117,7 @@ pub(crate) fn write_atomically(path: &Path, bytes: &[u8]) -> Result<(), LocalErr
     File::open(parent).and_then(|dir| dir.sync_all()).map_err(io(parent))
 }
 
-/// A value as JSON, written as [`write_atomically`] does.
+/// Writes a value as JSON with [`write_atomically`].
 pub(crate) fn write_json(path: &Path, value: &impl Serialize) -> Result<(), LocalError> {
     let json = serde_json::to_vec_pretty(value).map_err(|error| LocalError::Description {
         path: path.to_owned(),
@@ -126,12 +126,12 @@ pub(crate) fn write_json(path: &Path, value: &impl Serialize) -> Result<(), Loca
     write_atomically(path, &json)
 }
 
-/// Opens a log to append to.
+/// Opens a log file for appending.
 pub(super) fn open_log(path: &Path) -> Result<File, LocalError> {
     OpenOptions::new().create(true).append(true).open(path).map_err(io(path))
 }
 
-/// The last lines of a file, at most `lines`; empty if it can't be read.
+/// Returns at most the last `lines` lines of a file, or an empty string if it cannot be read.
 pub(super) fn last_lines(path: &Path, lines: usize) -> String {
     let mut bytes = Vec::new();
     let read = File::open(path).and_then(|mut file| {

@@ -5,18 +5,18 @@ use tokio::time::Instant;
 
 use super::conditions::{http_get, timeout, wait_for};
 use super::error::LocalError;
-use super::{LocalCluster, LocalNode, POLL, START_DEADLINE, administrator, ports};
+use super::{LocalCluster, LocalNode, POLL_INTERVAL, START_TIMEOUT, administrator, ports};
 
-/// The servers' reason when the cluster was made before.
+/// The error code for a cluster that is already initialised.
 const ALREADY_INITIALISED: &str = "CLUSTER_ALREADY_INITIALISED";
-/// The servers' reason when one of them does not answer another.
+/// The error code for a server that does not respond to another server.
 const NODE_NOT_READY: &str = "NODE_NOT_READY";
 
 impl LocalCluster {
     /// Starts a node and waits until it listens.
     ///
     /// # Errors
-    /// If a port is taken, it ends by itself, or it does not listen in time.
+    /// Fails if a port is in use, or the node exits or does not listen in time.
     pub async fn start_node(&mut self, id: u64) -> Result<(), LocalError> {
         let binary = self.options.binary.clone();
         let node = self.node_mut(id)?;
@@ -25,23 +25,23 @@ impl LocalCluster {
         self.wait_live(id).await
     }
 
-    /// Starts a node and waits for nothing: it may well refuse to start.
+    /// Starts a node without waiting for it, for cases in which it may refuse to start.
     ///
     /// # Errors
-    /// If there is none of this id, or the program can't be run.
+    /// Fails if there is no such node or the executable cannot be run.
     pub fn spawn_node(&mut self, id: u64) -> Result<(), LocalError> {
         let binary = self.options.binary.clone();
         self.node_mut(id)?.spawn(&binary)
     }
 
-    /// Waits until a node that was started listens.
+    /// Waits until a started node listens.
     ///
     /// # Errors
-    /// If it ends by itself, or does not listen in time.
+    /// Fails if the node exits or does not listen in time.
     pub async fn wait_live(&mut self, id: u64) -> Result<(), LocalError> {
         let node = self.node_mut(id)?;
         let address = node.ports().http_address();
-        let deadline = Instant::now().checked_add(START_DEADLINE);
+        let deadline = Instant::now().checked_add(START_TIMEOUT);
         loop {
             node.check_running()?;
             if http_get(&address, "/livez").await.is_ok_and(|(status, _)| status == 200) {
@@ -49,27 +49,28 @@ impl LocalCluster {
             }
             if deadline.is_none_or(|deadline| Instant::now() >= deadline) {
                 let what = format!("node {id} listens");
-                return Err(timeout(what, START_DEADLINE, String::new()));
+                return Err(timeout(what, START_TIMEOUT, String::new()));
             }
-            tokio::time::sleep(POLL).await;
+            tokio::time::sleep(POLL_INTERVAL).await;
         }
     }
 
-    /// Starts all nodes, makes the cluster if it is new, and waits until all members work.
+    /// Starts all nodes, initialises the cluster if it is new, and waits until all members are
+    /// healthy.
     ///
     /// # Errors
-    /// If a node can't be started, or the cluster does not come to work in time.
+    /// Fails if a node cannot be started or the cluster does not become healthy in time.
     pub async fn start(&mut self) -> Result<(), LocalError> {
         self.start_nodes().await?;
         self.ensure_initialised().await?;
-        self.wait_healthy(START_DEADLINE).await?;
+        self.wait_healthy(START_TIMEOUT).await?;
         Ok(())
     }
 
     /// Starts all nodes and waits until they listen.
     ///
     /// # Errors
-    /// If a port is taken, or a node can't be started or ends by itself.
+    /// Fails if a port is in use, or a node cannot be started or exits.
     pub async fn start_nodes(&mut self) -> Result<(), LocalError> {
         let binary = self.options.binary.clone();
         for node in &self.nodes {
@@ -84,10 +85,11 @@ impl LocalCluster {
         Ok(())
     }
 
-    /// Makes the cluster of all nodes, which run and are empty, unless it was made before.
+    /// Initialises the cluster from all nodes, which must be running and empty. Does nothing if it
+    /// is already initialised.
     ///
     /// # Errors
-    /// If the cluster can't be made.
+    /// Fails if the cluster cannot be initialised.
     pub async fn ensure_initialised(&mut self) -> Result<(), LocalError> {
         if self.description.initialised {
             return Ok(());
@@ -96,12 +98,13 @@ impl LocalCluster {
         let nodes = self.nodes.iter().map(|node| self.spec(node.id()));
         let nodes = nodes.collect::<Result<Vec<_>, _>>()?;
         let (client, admin) = (self.administrator()?, administrator()?);
-        let made = wait_for("the servers reach each other", START_DEADLINE, || async {
+        let made = wait_for("the servers reach each other", START_TIMEOUT, || async {
             match client.init_cluster(nodes.clone(), &admin, &signer).await {
                 Ok(_) => Ok(Ok(())),
-                // An earlier start made it, and did not live to write that down.
+                // An earlier start initialised the cluster, but was killed before it recorded that.
                 Err(error) if error.reason() == ALREADY_INITIALISED => Ok(Ok(())),
-                // They run, but on a busy machine one may be slow to answer another. Nothing was done yet.
+                // The servers are running, but on a busy machine one may respond slowly. Nothing
+                // has changed yet, so retry.
                 Err(error) if error.reason() == NODE_NOT_READY => Err(error.to_string()),
                 Err(error) => Ok(Err(error)),
             }
@@ -111,40 +114,40 @@ impl LocalCluster {
         self.save()
     }
 
-    /// Says so if a node ended by itself.
+    /// Checks that no node has exited unexpectedly.
     ///
     /// # Errors
-    /// With the last words of the first one that did.
+    /// Returns the last log lines of the first node that has exited.
     pub fn check_running(&mut self) -> Result<(), LocalError> {
         self.nodes.iter_mut().try_for_each(LocalNode::check_running)
     }
 
-    /// Kills a node at once, as `kill -9` does.
+    /// Kills a node with SIGKILL.
     ///
     /// # Errors
-    /// If there is none of this id.
+    /// Fails if there is no such node.
     pub async fn kill_node(&mut self, id: u64) -> Result<(), LocalError> {
         self.node_mut(id)?.kill().await
     }
 
-    /// Stops a node (SIGTERM) and waits until it has ended without a fault.
+    /// Stops a node with SIGTERM and waits until it has exited successfully.
     ///
     /// # Errors
-    /// If it does not end in time, or fails.
+    /// Fails if the node does not exit in time or exits with an error.
     pub async fn stop_node(&mut self, id: u64) -> Result<(), LocalError> {
         let node = self.node_mut(id)?;
-        node.ask_to_stop()?;
+        node.request_stop()?;
         node.wait_stopped().await
     }
 
-    /// Stops all nodes that run, all at the same time.
+    /// Stops all running nodes concurrently.
     ///
     /// # Errors
-    /// The first failure, after all have ended.
+    /// Returns the first failure, after all nodes have exited.
     pub async fn stop(&mut self) -> Result<(), LocalError> {
         let mut result = Ok(());
         for node in &self.nodes {
-            result = result.and(node.ask_to_stop());
+            result = result.and(node.request_stop());
         }
         for node in &mut self.nodes {
             result = result.and(node.wait_stopped().await);

@@ -1,13 +1,15 @@
-//! A cluster of real server processes on this machine, each with its own data directory, certificates and ports.
+//! A cluster of real server processes on this machine, each with its own data directory,
+//! certificates and ports.
 //!
-//! `dev`, `demo`, `bench --local` and the cluster tests use it. Everything lies below one directory and is found again by
-//! the next start. It never waits by sleeping for a fixed time: it waits for conditions, with a deadline.
+//! `dev`, `demo`, `bench --local` and the cluster tests use it. All files are stored under one
+//! directory and reused by the next start. There are no fixed sleeps: every wait is for a
+//! condition, with a deadline.
 
 mod conditions;
-mod doors;
 mod error;
 mod files;
 mod lifecycle;
+mod listeners;
 mod node;
 mod ports;
 
@@ -34,29 +36,29 @@ use files::{Description, check_own, io, lock};
 
 /// Name of the first administrator.
 pub const ADMINISTRATOR: &str = "admin";
-/// How often a condition is looked at.
-const POLL: Duration = Duration::from_millis(20);
+/// Interval between polls of a condition.
+const POLL_INTERVAL: Duration = Duration::from_millis(20);
 /// Validity of local certificates, in days.
-const DAYS: u32 = 3653;
-/// How long a server may take to listen.
-const START_DEADLINE: Duration = Duration::from_secs(60);
+const CERTIFICATE_DAYS: u32 = 3653;
+/// Maximum time for a server to start listening.
+const START_TIMEOUT: Duration = Duration::from_secs(60);
 
-/// What a local cluster is made of.
+/// The options of a local cluster.
 #[derive(Debug, Clone)]
 pub struct LocalOptions {
-    /// The program; its `server` command is started.
+    /// The executable whose `server` command is run.
     pub binary: PathBuf,
-    /// Directory of everything; made if missing.
+    /// Root directory of the cluster's files; created if missing.
     pub dir: PathBuf,
     /// Additional tables of the servers' configuration, such as `[log]`.
     pub extra: toml::Table,
 }
 
 impl LocalOptions {
-    /// A cluster in `dir` of servers that this very program runs.
+    /// Returns the options for a cluster in `dir` whose servers run the current executable.
     ///
     /// # Errors
-    /// If the program's own path can't be found.
+    /// Fails if the path of the current executable cannot be determined.
     pub fn of_this_program(dir: &Path) -> Result<Self, LocalError> {
         let binary = std::env::current_exe().map_err(io(Path::new("/proc/self/exe")))?;
         Ok(Self { binary, dir: dir.to_owned(), extra: toml::Table::new() })
@@ -70,15 +72,16 @@ pub struct LocalCluster {
     pki: Pki,
     nodes: Vec<LocalNode>,
     claims: Vec<ports::Claim>,
-    /// Nobody else may start servers here as long as this is open.
+    /// While this file is open, no other process can start servers in the directory.
     _lock: File,
 }
 
 impl LocalCluster {
-    /// Makes the files of a cluster of three, or finds those of an earlier one. Nothing is started.
+    /// Creates the files of a three-node cluster, or opens those of an earlier one. Starts no
+    /// server.
     ///
     /// # Errors
-    /// If a file can't be made or read, or another process uses the directory.
+    /// Fails if a file cannot be created or read, or another process uses the directory.
     pub fn prepare(mut options: LocalOptions) -> Result<Self, LocalError> {
         std::fs::create_dir_all(&options.dir).map_err(io(&options.dir))?;
         options.dir = options.dir.canonicalize().map_err(io(&options.dir))?;
@@ -97,7 +100,8 @@ impl LocalCluster {
         }
         let path = dir.join("local.json");
         let (description, claims) = match Description::read(&path)? {
-            // Before the cluster is made, nobody knows its ports yet; others will do as well.
+            // Until the cluster is initialised, its ports are not fixed and can be replaced if they
+            // are in use.
             Some(found)
                 if found.initialised || found.nodes.iter().all(|n| ports::check(n).is_ok()) =>
             {
@@ -132,7 +136,7 @@ impl LocalCluster {
         Ok(())
     }
 
-    /// Issues a certificate, or finds the one that was issued before.
+    /// Issues a certificate, or returns the one that was issued earlier.
     fn issued(&self, subject: &Subject, dir: &Path, stem: &str) -> Result<IssuedPaths, LocalError> {
         let paths = IssuedPaths {
             certificate: dir.join(format!("{stem}.pem")),
@@ -141,59 +145,60 @@ impl LocalCluster {
         if paths.certificate.exists() && paths.private_key.exists() {
             return Ok(paths);
         }
-        Ok(self.pki.issue(subject, DAYS, dir, SystemClock.now())?)
+        Ok(self.pki.issue(subject, CERTIFICATE_DAYS, dir, SystemClock.now())?)
     }
 
-    /// The directory of everything.
+    /// Returns the root directory of the cluster's files.
     pub fn dir(&self) -> &Path {
         &self.options.dir
     }
 
-    /// The program that runs the servers.
+    /// Returns the executable that runs the servers.
     pub fn program(&self) -> &Path {
         &self.options.binary
     }
 
-    /// The certificate authorities.
+    /// Returns the certificate authorities.
     pub const fn pki(&self) -> &Pki {
         &self.pki
     }
 
-    /// The device that [`LocalCluster::agent`] is usually asked for.
+    /// Returns the default device to pass to [`LocalCluster::agent`].
     pub const fn device(&self) -> DeviceId {
         self.description.device
     }
 
-    /// Whether the cluster was made, in this life or an earlier one.
+    /// Returns true if the cluster has been initialised, in this run or an earlier one.
     pub const fn initialised(&self) -> bool {
         self.description.initialised
     }
 
-    /// The nodes.
+    /// Returns all nodes, whether or not they are running.
     pub fn nodes(&self) -> &[LocalNode] {
         &self.nodes
     }
 
-    /// A node.
+    /// Returns the node with this id.
     ///
     /// # Errors
-    /// If there is none of this id.
+    /// Fails if there is no such node.
     pub fn node(&self, id: u64) -> Result<&LocalNode, LocalError> {
         self.nodes.iter().find(|node| node.id() == id).ok_or(LocalError::NoNode(id))
     }
 
-    /// A node, to be waited for.
+    /// Returns the node with this id mutably, for example to wait for its process.
     ///
     /// # Errors
-    /// If there is none of this id.
+    /// Fails if there is no such node.
     pub fn node_mut(&mut self, id: u64) -> Result<&mut LocalNode, LocalError> {
         self.nodes.iter_mut().find(|node| node.id() == id).ok_or(LocalError::NoNode(id))
     }
 
-    /// Makes the files of one more node, with free ports. It is neither started nor a member.
+    /// Creates the files of an additional node with free ports. The node is neither started nor
+    /// added as a member.
     ///
     /// # Errors
-    /// If a file can't be made, or there is a node of this id.
+    /// Fails if a file cannot be created, or a node with this id exists.
     pub fn add_node(&mut self, id: u64) -> Result<&LocalNode, LocalError> {
         let (chosen, claims) = ports::choose(&[id])?;
         self.claims.extend(claims);
@@ -209,7 +214,7 @@ impl LocalCluster {
         write_json(&self.options.dir.join("local.json"), &self.description)
     }
 
-    /// The nodes as `InitCluster` and `AddLearner` take them.
+    /// Returns a node's specification for `InitCluster` and `AddLearner`.
     pub fn spec(&self, id: u64) -> Result<v1::NodeSpec, LocalError> {
         let ports = self.node(id)?.ports();
         Ok(v1::NodeSpec {
@@ -219,52 +224,52 @@ impl LocalCluster {
         })
     }
 
-    /// All client addresses, separated by commas.
+    /// Returns all client addresses, separated by commas.
     pub fn endpoints(&self) -> String {
         let addresses = self.nodes.iter().map(|node| node.ports().client_address());
         addresses.collect::<Vec<_>>().join(",")
     }
 
-    /// File of the CA that clients pin.
+    /// Returns the path of the CA that clients pin.
     pub fn client_ca(&self) -> PathBuf {
         self.pki.ca_path(CaKind::Node)
     }
 
-    /// Directory of the certificates of operators and devices.
+    /// Returns the directory of the operator and device certificates.
     pub fn identities(&self) -> PathBuf {
         self.options.dir.join("identities")
     }
 
-    /// An operator's certificate.
+    /// Returns an operator's certificate and key, and issues them if needed.
     ///
     /// # Errors
-    /// If it can't be issued.
+    /// Fails if the certificate cannot be issued.
     pub fn operator(&self, name: &OperatorName) -> Result<IssuedPaths, LocalError> {
         let stem = format!("operator-{name}");
         self.issued(&Subject::Operator(name.clone()), &self.identities(), &stem)
     }
 
-    /// A device's certificate.
+    /// Returns a device's certificate and key, and issues them if needed.
     ///
     /// # Errors
-    /// If it can't be issued.
+    /// Fails if the certificate cannot be issued.
     pub fn agent(&self, device: DeviceId) -> Result<IssuedPaths, LocalError> {
         let stem = format!("agent-{device}");
         self.issued(&Subject::Agent(device), &self.identities(), &stem)
     }
 
-    /// A client of all nodes with a certificate.
+    /// Creates a client for all nodes with the given certificate.
     ///
     /// # Errors
-    /// If its files can't be read.
+    /// Fails if the certificate files cannot be read.
     pub fn client(&self, identity: &IssuedPaths) -> Result<Client, LocalError> {
         self.client_of(&self.endpoints(), identity)
     }
 
-    /// A client of one node only.
+    /// Creates a client for a single node.
     ///
     /// # Errors
-    /// If there is no such node, or a file can't be read.
+    /// Fails if there is no such node or a file cannot be read.
     pub fn client_of_node(&self, id: u64, identity: &IssuedPaths) -> Result<Client, LocalError> {
         self.client_of(&self.node(id)?.ports().client_address(), identity)
     }
@@ -273,23 +278,25 @@ impl LocalCluster {
         let options = ClientOptions::new(addresses, self.client_ca())
             .map_err(holdfast_client::ClientError::from)?
             .with_identity(&identity.certificate, &identity.private_key)
-            // All servers share this machine, perhaps with a compiler: what is slow is not broken yet.
-            .with_deadline(START_DEADLINE);
+            // Use a long deadline: all servers share this machine, perhaps with a compiler, so a
+            // slow response is not a failure.
+            .with_deadline(START_TIMEOUT);
         Ok(Client::open(options)?)
     }
 
-    /// The first administrator's client.
+    /// Creates a client for the first administrator.
     ///
     /// # Errors
-    /// If its files can't be made or read.
+    /// Fails if the certificate files cannot be created or read.
     pub fn administrator(&self) -> Result<Client, LocalError> {
         self.client(&self.operator(&administrator()?)?)
     }
 
-    /// Grants roles as the first administrator; those that are there already leave no second record.
+    /// Grants roles as the first administrator. Existing grants are skipped, so that they create no
+    /// second audit record.
     ///
     /// # Errors
-    /// If the cluster refuses or does not answer.
+    /// Fails if the cluster rejects the request or does not respond.
     pub async fn grant(&self, operator: &OperatorName, roles: &[Role]) -> Result<(), LocalError> {
         let client = self.administrator()?;
         let known = client.grants().await?;

@@ -12,12 +12,12 @@ use tokio::process::{Child, ChildStdin, Command};
 use super::error::LocalError;
 use super::files::{NodePorts, io, last_lines, open_log, write_atomically};
 
-/// How long a server may take to hand over, drain and end after SIGTERM.
-const STOP_DEADLINE: Duration = Duration::from_secs(20);
-/// How many of its last lines are shown when a server ended by itself.
+/// Maximum time for a server to transfer leadership, drain and exit after SIGTERM.
+const STOP_TIMEOUT: Duration = Duration::from_secs(20);
+/// Number of log lines that are shown when a server exits unexpectedly.
 const LAST_LINES: usize = 12;
 
-/// A server: its files, and its process while it runs.
+/// A server's files, and its process while it runs.
 pub struct LocalNode {
     ports: NodePorts,
     dir: PathBuf,
@@ -29,37 +29,37 @@ impl LocalNode {
         Self { ports, dir, child: None }
     }
 
-    /// Its ports.
+    /// Returns the node's ports.
     pub const fn ports(&self) -> &NodePorts {
         &self.ports
     }
 
-    /// Its id.
+    /// Returns the node id.
     pub const fn id(&self) -> u64 {
         self.ports.id
     }
 
-    /// Its data directory.
+    /// Returns the path of the data directory.
     pub fn data_dir(&self) -> PathBuf {
         self.dir.join("data")
     }
 
-    /// Its log: what it wrote to stderr, in all its lives.
+    /// Returns the path of the log file, which collects the stderr output of all runs.
     pub fn log_path(&self) -> PathBuf {
         self.dir.join("log.txt")
     }
 
-    /// Its configuration.
+    /// Returns the path of the configuration file.
     pub fn config_path(&self) -> PathBuf {
         self.dir.join("holdfast.toml")
     }
 
-    /// Its process, if it was started and not stopped.
+    /// Returns the process id, or `None` if the server has not been started or has been stopped.
     pub fn pid(&self) -> Option<u32> {
         self.child.as_ref().and_then(Child::id)
     }
 
-    /// Writes its configuration.
+    /// Writes the server's configuration file.
     pub(super) fn configure(
         &self,
         pki: &Pki,
@@ -95,7 +95,8 @@ impl LocalNode {
         for (name, value) in extra {
             config.insert(name.clone(), value.clone());
         }
-        // One device stands for many here: benchmarks and tests escrow its keys again and again.
+        // Raise the per-device limit: benchmarks and tests use one device in place of many, and
+        // escrow its keys repeatedly.
         let limits = config.entry("limits").or_insert_with(|| toml::Table::new().into());
         if let Some(limits) = limits.as_table_mut() {
             limits.entry("records_per_device").or_insert(1_000_000.into());
@@ -103,28 +104,31 @@ impl LocalNode {
         write_atomically(&self.config_path(), config.to_string().as_bytes())
     }
 
-    /// Starts the process. It ends with this one, however this one ends: it watches its standard input.
+    /// Starts the server process. It watches its standard input, so it exits whenever this process
+    /// does, for whatever reason.
     pub(super) fn spawn(&mut self, binary: &Path) -> Result<(), LocalError> {
         let log = open_log(&self.log_path())?;
         let mut command = Command::new(binary);
         command.arg("server").arg("--config").arg(self.config_path()).arg("--exit-with-stdin");
-        // The configuration is the file's alone: variables of this shell are meant for clients.
+        // Only the file configures the server. The `HOLDFAST_` variables of this shell are meant
+        // for clients.
         for (name, _) in std::env::vars_os() {
             if name.to_string_lossy().starts_with("HOLDFAST_") {
                 command.env_remove(name);
             }
         }
         command.stdin(Stdio::piped()).stdout(Stdio::null()).stderr(log);
-        // A process group of its own: Ctrl-C in a terminal is for this process, which then stops the servers in order.
+        // Use a separate process group, so that Ctrl-C reaches only this process, which then stops
+        // the servers cleanly.
         command.process_group(0).kill_on_drop(true);
         self.child = Some(command.spawn().map_err(io(binary))?);
         Ok(())
     }
 
-    /// Kills it at once, as `kill -9` does, and waits until it is gone.
+    /// Kills the process with SIGKILL and waits until it has exited.
     ///
     /// # Errors
-    /// If it can't be waited for.
+    /// Fails if waiting for the process fails.
     pub async fn kill(&mut self) -> Result<(), LocalError> {
         if let Some(mut child) = self.child.take() {
             child.kill().await.map_err(io(&self.dir))?;
@@ -132,37 +136,39 @@ impl LocalNode {
         Ok(())
     }
 
-    /// Asks it to stop (SIGTERM): it must not wait any longer than this takes.
-    pub(super) fn ask_to_stop(&self) -> Result<(), LocalError> {
+    /// Sends SIGTERM to the process, without waiting for it to exit.
+    pub(super) fn request_stop(&self) -> Result<(), LocalError> {
         let pid = self.pid().and_then(|pid| i32::try_from(pid).ok()).and_then(Pid::from_raw);
         match pid.map(|pid| kill_process(pid, Signal::TERM)) {
-            // A process that has just ended needs no asking.
+            // ESRCH means that the process has already exited.
             None | Some(Ok(()) | Err(rustix::io::Errno::SRCH)) => Ok(()),
             Some(Err(errno)) => Err(io(&self.dir)(errno.into())),
         }
     }
 
-    /// Waits until it has ended after [`LocalNode::ask_to_stop`], without a fault.
+    /// Waits for a successful exit after [`LocalNode::request_stop`].
     pub(super) async fn wait_stopped(&mut self) -> Result<(), LocalError> {
         let Some(mut child) = self.child.take() else { return Ok(()) };
-        // The end of its input stays open until it has ended: closing it would be another way to say stop.
-        match tokio::time::timeout(STOP_DEADLINE, wait_keeping_stdin(&mut child)).await {
+        // Keep the child's stdin open until it exits, because closing it would be a second stop
+        // request.
+        match tokio::time::timeout(STOP_TIMEOUT, wait_keeping_stdin(&mut child)).await {
             Ok(Ok(status)) if status.success() => Ok(()),
-            // It was only just started. A server catches the signal before it opens its data directory.
+            // The server had only just started. It installs its signal handler before it opens the
+            // data directory.
             Ok(Ok(status)) if status.signal() == Some(Signal::TERM.as_raw()) => Ok(()),
             Ok(Ok(status)) => Err(self.ended(&status.to_string())),
             Ok(Err(error)) => Err(io(&self.dir)(error)),
             Err(_) => {
                 child.kill().await.map_err(io(&self.dir))?;
-                Err(LocalError::NotStopped { node: self.id(), waited: STOP_DEADLINE })
+                Err(LocalError::NotStopped { node: self.id(), waited: STOP_TIMEOUT })
             }
         }
     }
 
-    /// Says so if the process ended by itself.
+    /// Checks that the process has not exited unexpectedly.
     ///
     /// # Errors
-    /// With its last words, if it did.
+    /// Returns the exit status and the last log lines if it has.
     pub fn check_running(&mut self) -> Result<(), LocalError> {
         let Some(child) = self.child.as_mut() else { return Ok(()) };
         match child.try_wait() {
@@ -175,25 +181,25 @@ impl LocalNode {
         }
     }
 
-    /// Waits until the process has ended by itself, and says how.
+    /// Waits for the process to exit on its own, and returns its exit status.
     ///
     /// # Errors
-    /// If it goes on beyond the limit; it is left alone then.
+    /// Fails if the process is still running after `limit`. It is then left running.
     pub async fn wait_ended(&mut self, limit: Duration) -> Result<ExitStatus, LocalError> {
-        let goes_on = LocalError::NotStopped { node: self.id(), waited: limit };
-        let Some(child) = self.child.as_mut() else { return Err(goes_on) };
+        let still_running = LocalError::NotStopped { node: self.id(), waited: limit };
+        let Some(child) = self.child.as_mut() else { return Err(still_running) };
         match tokio::time::timeout(limit, wait_keeping_stdin(child)).await {
             Ok(Ok(status)) => {
                 self.child = None;
                 Ok(status)
             }
             Ok(Err(error)) => Err(io(&self.dir)(error)),
-            Err(_) => Err(goes_on),
+            Err(_) => Err(still_running),
         }
     }
 
     fn ended(&self, status: &str) -> LocalError {
-        LocalError::Ended {
+        LocalError::Exited {
             node: self.id(),
             status: status.to_owned(),
             last: last_lines(&self.log_path(), LAST_LINES),
@@ -201,19 +207,20 @@ impl LocalNode {
     }
 }
 
-/// Like [`Child::wait`], which closes the child's standard input first: for a server that is another way to say stop.
+/// Like [`Child::wait`], but keeps the child's standard input open. `wait` closes it, which a
+/// server treats as a stop request.
 ///
 /// # Errors
-/// If the operating system can't wait for it.
+/// Fails if the operating system cannot wait for the process.
 pub async fn wait_keeping_stdin(child: &mut Child) -> std::io::Result<ExitStatus> {
-    // It goes back to the child even if this is given up.
-    struct Kept<'a>(&'a mut Child, Option<ChildStdin>);
-    impl Drop for Kept<'_> {
+    // Returns stdin to the child even if this future is cancelled.
+    struct StdinGuard<'a>(&'a mut Child, Option<ChildStdin>);
+    impl Drop for StdinGuard<'_> {
         fn drop(&mut self) {
             self.0.stdin = self.1.take();
         }
     }
     let stdin = child.stdin.take();
-    let kept = Kept(child, stdin);
+    let kept = StdinGuard(child, stdin);
     kept.0.wait().await
 }

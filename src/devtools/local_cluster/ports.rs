@@ -1,7 +1,8 @@
 //! Free ports on the loopback interface.
 //!
-//! A port of a server that is down for a moment looks free to everybody, so whoever starts local clusters also claims their
-//! ports for as long as the cluster lives: by a socket in Linux's abstract namespace, which goes with its process.
+//! The port of a server that is briefly down looks free to other processes. Each local cluster
+//! therefore reserves its ports for its lifetime, with a socket in Linux's abstract namespace that
+//! is released when the process exits.
 
 use std::net::{Ipv4Addr, TcpListener};
 use std::os::linux::net::SocketAddrExt as _;
@@ -12,22 +13,23 @@ use rand::Rng as _;
 use super::error::LocalError;
 use super::files::NodePorts;
 
-/// Where ports are looked for: below the range that the kernel takes for outgoing connections, so that none of those
-/// sits on the port of a node that is down for a moment.
-const RANGE: std::ops::Range<u16> = 20_000..32_000;
-/// How many ports are tried before giving up.
-const ATTEMPTS: usize = 2000;
+/// The candidate ports. They are below the kernel's ephemeral range, so that no outgoing connection
+/// takes the port of a node that is briefly down.
+const PORT_RANGE: std::ops::Range<u16> = 20_000..32_000;
+/// Maximum number of ports to try.
+const MAX_ATTEMPTS: usize = 2000;
 
-/// Keeps other local clusters from a port.
+/// A reservation that keeps other local clusters from using a port.
 pub type Claim = UnixListener;
 
-/// Claims a port; `None` if another local cluster has it.
+/// Reserves a port. Returns `None` if another local cluster holds it.
 fn claim(port: u16) -> Option<Claim> {
     let name = SocketAddr::from_abstract_name(format!("holdfast-local-port-{port}")).ok()?;
     UnixListener::bind_addr(&name).ok()
 }
 
-/// Claims the ports of nodes from an earlier run as far as nobody else has them: a port that is taken is found at the start.
+/// Reserves the ports of an earlier run's nodes where possible. A port that is in use is detected
+/// when its node starts.
 pub(super) fn claim_all(nodes: &[NodePorts]) -> Vec<Claim> {
     let ports = nodes.iter().flat_map(|node| [node.client, node.peer, node.http]);
     ports.filter_map(claim).collect()
@@ -37,19 +39,19 @@ fn is_free(port: u16) -> Option<TcpListener> {
     TcpListener::bind((Ipv4Addr::LOCALHOST, port)).ok()
 }
 
-/// A free port, and the claim to it.
+/// Returns a free port and its reservation.
 ///
 /// # Errors
-/// If there is none.
+/// Fails if no port is free.
 pub fn choose_one() -> Result<(u16, Claim), LocalError> {
-    let found = (0..ATTEMPTS).find_map(|_| {
-        let port = rand::rng().random_range(RANGE);
+    let found = (0..MAX_ATTEMPTS).find_map(|_| {
+        let port = rand::rng().random_range(PORT_RANGE);
         Some((port, claim(port).filter(|_| is_free(port).is_some())?))
     });
     found.ok_or(LocalError::NoPorts)
 }
 
-/// Three free ports for each node, and the claims to them.
+/// Returns three free ports for each node, and their reservations.
 pub(super) fn choose(nodes: &[u64]) -> Result<(Vec<NodePorts>, Vec<Claim>), LocalError> {
     let mut claims = Vec::new();
     let mut take = || {
@@ -64,7 +66,7 @@ pub(super) fn choose(nodes: &[u64]) -> Result<(Vec<NodePorts>, Vec<Claim>), Loca
     Ok((ports, claims))
 }
 
-/// Checks that nobody listens on a node's ports.
+/// Checks that no process listens on a node's ports.
 pub(super) fn check(node: &NodePorts) -> Result<(), LocalError> {
     for port in [node.client, node.peer, node.http] {
         if is_free(port).is_none() {
@@ -87,7 +89,7 @@ mod tests {
     }
 
     #[test]
-    fn a_port_of_a_cluster_whose_servers_are_down_is_not_given_to_another_one() {
+    fn reserved_port_is_not_reused_while_its_server_is_down() {
         let (ports, claims) = choose(&[7]).unwrap();
         assert!(is_free(ports[0].peer).is_some(), "nobody listens");
         assert!(claim(ports[0].peer).is_none());
@@ -96,7 +98,7 @@ mod tests {
     }
 
     #[test]
-    fn a_taken_port_is_named_with_its_node() {
+    fn port_in_use_error_names_the_port_and_node() {
         let (ports, _claims) = choose(&[7]).unwrap();
         let listener = TcpListener::bind((Ipv4Addr::LOCALHOST, ports[0].peer)).unwrap();
         let error = check(&ports[0]).unwrap_err().to_string();

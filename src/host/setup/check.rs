@@ -1,11 +1,12 @@
-//! `holdfast setup check`: one key goes all the way, from a device to the help desk.
+//! `holdfast setup check`: an end-to-end test that escrows one key as a device and discloses it as
+//! the help desk.
 
 use std::path::PathBuf;
 
 use holdfast_cli::Context;
 use holdfast_cli::pki::{Pki, Subject};
-use holdfast_client::console::Done;
-use holdfast_client::console::{CliError, Exit, Sheet, Show};
+use holdfast_client::console::CommandResult;
+use holdfast_client::console::{CliError, Exit, Show, TextOutput};
 use holdfast_client::{DisclosureRequest, NewEscrow};
 use holdfast_core::clock::{Clock as _, SystemClock};
 use holdfast_core::crypto::system_rng;
@@ -19,23 +20,23 @@ use uuid::Uuid;
 
 use super::host;
 
-/// Name of the device that there isn't.
+/// Host name of the fictitious test device.
 const DEVICE: &str = "holdfast-check";
 
-/// What it takes to pose as a device.
+/// The PKI that issues the test device's certificate.
 #[derive(Debug, clap::Args)]
 pub(crate) struct CheckArgs {
-    /// Directory with the CAs
+    /// PKI directory with the CAs
     #[arg(long, value_name = "DIR", default_value = "/etc/holdfast/pki")]
     pki: PathBuf,
 }
 
-pub(super) async fn run(context: &Context, args: &CheckArgs) -> Done {
+pub(super) async fn run(context: &Context, args: &CheckArgs) -> CommandResult {
     let connection = host::administrator(context)?;
     let pki = Pki::open(&args.pki)?;
     let dir = tempfile::tempdir().map_err(|error| CliError::failed(error.to_string()))?;
     let device = DeviceId::new(Uuid::new_v4());
-    // A certificate that is of no use tomorrow.
+    // The certificate is valid for one day only.
     let identity = pki.issue(&Subject::Agent(device), 1, dir.path(), SystemClock.now())?;
     let mut agent = connection.clone();
     (agent.cert, agent.key) = (Some(identity.certificate), Some(identity.private_key));
@@ -52,7 +53,7 @@ pub(super) async fn run(context: &Context, args: &CheckArgs) -> Done {
     let key = RecoveryKey::generate(ProtectorKind::Luks2RecoveryKey, &mut system_rng());
     let receipt = agent.client()?.escrow(&escrow, &key, None).await?;
     context.printer.progress("escrowed: a majority of the servers has the key on disk");
-    let wanted = DisclosureRequest {
+    let request = DisclosureRequest {
         protector: escrow.protector,
         version: KeyVersion::NONE,
         reason: Reason::new("OTHER", "holdfast setup check")?,
@@ -61,13 +62,13 @@ pub(super) async fn run(context: &Context, args: &CheckArgs) -> Done {
         with_package: false,
         approval: None,
     };
-    let disclosed = connection.client()?.disclose(&wanted).await?;
+    let disclosed = connection.client()?.disclose(&request).await?;
     if disclosed.recovery_key.expose_secret() != key.expose_secret() {
         return Err(CliError::failed("another key came back than was escrowed"));
     }
     context
         .printer
-        .print(&CheckView { device: device.to_string(), log_index: receipt.facts.index })?;
+        .print(&CheckView { device: device.to_string(), log_index: receipt.fields.index })?;
     Ok(Exit::Ok)
 }
 
@@ -78,8 +79,8 @@ struct CheckView {
 }
 
 impl Show for CheckView {
-    fn sheet(&self) -> Sheet {
-        Sheet::new().line(format!(
+    fn text_output(&self) -> TextOutput {
+        TextOutput::new().line(format!(
             "it works: a key was escrowed and disclosed again. The audit trail has both, for the made-up device {DEVICE} ({})",
             self.device
         ))

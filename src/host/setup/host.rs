@@ -1,4 +1,5 @@
-//! What a server needs on its host: a user, files, a service, and the hooks of tools that copy disks.
+//! Installs what a server needs on its host: a user, files, a service, and hooks for disk snapshot
+//! tools.
 
 use std::io::ErrorKind;
 use std::net::{Ipv4Addr, TcpListener};
@@ -10,7 +11,7 @@ use holdfast_cli::Context;
 use holdfast_client::console::CliError;
 use holdfast_core::fs::text;
 use holdfast_devtools::local_cluster::{http_get, wait_for};
-use holdfast_server::config::{Config, Sources};
+use holdfast_server::config::{Config, ConfigSources};
 
 use super::steps::{Steps, failed, run};
 
@@ -19,39 +20,41 @@ const DATA: &str = "/var/lib/holdfast";
 const PROGRAM: &str = "/usr/bin/holdfast";
 const USER: &str = "holdfast";
 const HEALTH: &str = "127.0.0.1:7403";
-/// Ports that a server listens at: clients, other servers, monitoring.
+/// The ports that a server listens on: clients, peers, monitoring.
 const PORTS: [u16; 3] = [7401, 7402, 7403];
-/// How long a service may take to start.
-const STARTS: Duration = Duration::from_secs(60);
-/// How long a new member may take to get the state.
-const JOINS: Duration = Duration::from_secs(3600);
+/// Maximum time for the service to start.
+const START_TIMEOUT: Duration = Duration::from_secs(60);
+/// Maximum time for a new member to receive the state.
+const JOIN_TIMEOUT: Duration = Duration::from_secs(3600);
 
 const UNIT: &str = include_str!("../../../deploy/systemd/holdfast.service");
 const HOOK: &str = include_str!("../../../deploy/backup/holdfast-freeze");
-/// Where systemd looks for units.
+/// The directories in which systemd searches for units.
 const UNITS: [&str; 3] = ["/etc/systemd/system", "/lib/systemd/system", "/usr/lib/systemd/system"];
-/// Directories of scripts that tools call with `freeze` and `thaw`, and the tools.
+/// Directories of hook scripts that are called with `freeze` and `thaw`, each with the tool that
+/// calls them.
 const HOOKS: [(&str, &str); 2] = [
     ("/etc/qemu/fsfreeze-hook.d", "qemu-guest-agent"),
     ("/etc/vmware-tools/backupScripts.d", "open-vm-tools"),
 ];
 
-/// A file of this server's configuration.
+/// Returns the path of a file in the server's configuration directory.
 pub(super) fn etc(name: &str) -> PathBuf {
     Path::new(ETC).join(name)
 }
 
-/// Whether this host has a server already.
+/// Returns true if this host already has a server configuration.
 pub(super) fn is_set_up() -> bool {
     etc("server.toml").exists()
 }
 
-/// Whether its server belongs to a cluster. That goes on by itself, whatever became of the setup.
+/// Returns true if this host's server is a cluster member. It then keeps running, regardless of how
+/// the setup ended.
 pub(super) fn has_joined() -> bool {
     Path::new(DATA).join("data/JOINED").exists()
 }
 
-/// Refuses a host that can't have a server, before anything is changed.
+/// Checks that this host can run a server, before anything is changed.
 pub(super) fn check() -> Result<(), CliError> {
     if !rustix::process::geteuid().is_root() {
         return Err(CliError::usage(
@@ -73,22 +76,22 @@ pub(super) fn check() -> Result<(), CliError> {
     run("systemctl", &["--version"])
 }
 
-/// Makes the user that the server runs as, and its directories.
+/// Creates the server's system user and its directories.
 pub(super) fn user(steps: &mut Steps) -> Result<(), CliError> {
-    steps.say("user and directories");
+    steps.announce("user and directories");
     if run("id", &["-u", USER]).is_err() {
         let shell = ["--shell", "/usr/sbin/nologin", USER];
         run(
             "useradd",
             &[&["--system", "--home-dir", DATA, "--no-create-home"][..], &shell].concat(),
         )?;
-        steps.undo_by(format!("remove the user {USER}"), || run("userdel", &[USER]));
+        steps.on_undo(format!("remove the user {USER}"), || run("userdel", &[USER]));
     }
     steps.directory(Path::new(ETC), 0o750)?;
     run("chown", &["root:holdfast", ETC])
 }
 
-/// A file that only the server may read.
+/// Writes a configuration file that only the server can read.
 pub(super) fn secret(
     steps: &mut Steps,
     name: &str,
@@ -100,14 +103,14 @@ pub(super) fn secret(
     run("chown", &["holdfast:holdfast", &path.display().to_string()])
 }
 
-/// A file that is no secret.
+/// Writes a world-readable configuration file.
 pub(super) fn public(steps: &mut Steps, name: &str, text: &[u8]) -> Result<(), CliError> {
     steps.file(&etc(name), text, 0o644)
 }
 
-/// Starts the server as a service, now and with each start of the host.
+/// Installs the systemd service, starts it, and enables it at boot.
 pub(super) async fn service(steps: &mut Steps) -> Result<(), CliError> {
-    steps.say("service");
+    steps.announce("service");
     if !Path::new(PROGRAM).exists() {
         let own = std::env::current_exe().map_err(failed(Path::new(PROGRAM)))?;
         let program = std::fs::read(&own).map_err(failed(&own))?;
@@ -118,26 +121,31 @@ pub(super) async fn service(steps: &mut Steps) -> Result<(), CliError> {
         steps.file(&Path::new(own).join("holdfast.service"), UNIT.as_bytes(), 0o644)?;
     }
     run("systemctl", &["daemon-reload"])?;
-    // The directory may be a disk of its own.
+    // An existing directory may be a mount point, so an undo removes only the data inside it.
     let data = if Path::new(DATA).exists() { "/var/lib/holdfast/data" } else { DATA };
-    steps.undo_by(format!("systemctl disable --now {USER}; remove {data}"), move || {
+    steps.on_undo(format!("systemctl disable --now {USER}; remove {data}"), move || {
         run("systemctl", &["disable", "--now", USER])?;
-        // It may have come to nothing before there was any data.
+        // The server may have failed before it wrote any data.
         match std::fs::remove_dir_all(data) {
             Err(error) if error.kind() == ErrorKind::NotFound => Ok(()),
             removed => removed.map_err(failed(Path::new(data))),
         }
     });
     run("systemctl", &["enable", "--now", USER])?;
-    answers("/livez", STARTS, "the server does not start: journalctl -u holdfast says why").await
+    wait_for_health(
+        "/livez",
+        START_TIMEOUT,
+        "the server does not start: journalctl -u holdfast says why",
+    )
+    .await
 }
 
-/// Waits until the server has the state and takes calls.
-pub(super) async fn joined() -> Result<(), CliError> {
-    answers("/readyz", JOINS, "the server is in no cluster").await
+/// Waits until the server has the state and accepts requests.
+pub(super) async fn wait_until_joined() -> Result<(), CliError> {
+    wait_for_health("/readyz", JOIN_TIMEOUT, "the server is in no cluster").await
 }
 
-async fn answers(page: &str, within: Duration, why: &str) -> Result<(), CliError> {
+async fn wait_for_health(page: &str, within: Duration, why: &str) -> Result<(), CliError> {
     let answer = wait_for(page, within, || async {
         match http_get(HEALTH, page).await {
             Ok((200, _)) => Ok(()),
@@ -148,53 +156,55 @@ async fn answers(page: &str, within: Duration, why: &str) -> Result<(), CliError
     answer.await.map_err(|error| CliError::failed(format!("{why}: {error}")))
 }
 
-/// Registers the server with the tools on this host that copy its disk.
+/// Installs freeze hooks for the disk snapshot tools on this host.
 pub(super) fn backup_writer(steps: &mut Steps) -> Result<(), CliError> {
     let mut found = false;
     for (dir, tool) in HOOKS.into_iter().filter(|(dir, _)| Path::new(dir).is_dir()) {
         found = true;
-        steps.say(format!("backup writer, for {tool}"));
+        steps.announce(format!("backup writer, for {tool}"));
         let hook = Path::new(dir).join("holdfast");
         if !hook.exists() {
             steps.file(&hook, HOOK.as_bytes(), 0o755)?;
         }
         if tool == "qemu-guest-agent" && !calls_hooks() {
-            steps.say(
+            steps.announce(
                 "note: qemu-guest-agent runs no hooks here, so that snapshots are taken of a running server. Put fsfreeze-hook=/etc/qemu/fsfreeze-hook \
                  into the section [general] of /etc/qemu/qemu-ga.conf, and restart it",
             );
         }
     }
     if !found {
-        steps.say("backup writer: no tool that copies this host's disk was found (docs/backup.md names them)");
+        steps.announce("backup writer: no tool that copies this host's disk was found (docs/operate/disk-copies.md names them)");
     }
     Ok(())
 }
 
-/// Debian's service starts the agent without them.
+/// Returns true if qemu-guest-agent is configured to run freeze hooks. Debian's service starts it
+/// without them.
 fn calls_hooks() -> bool {
     text::read(Path::new("/etc/qemu/qemu-ga.conf"), 1024 * 1024)
         .is_ok_and(|text| text.lines().any(|line| line.trim_start().starts_with("fsfreeze-hook")))
 }
 
-/// The configuration of this host's server.
+/// Loads the configuration of this host's server.
 pub(super) fn config() -> Result<Config, CliError> {
-    let sources = Sources { config: Some(etc("server.toml")), ..Sources::default() };
+    let sources = ConfigSources { config: Some(etc("server.toml")), ..ConfigSources::default() };
     sources.load().map_err(|error| CliError::usage(error.to_string()))
 }
 
-/// Makes the directory of the server's data, as its service would.
+/// Creates the server's data directory, as its service would.
 pub(super) fn data(steps: &mut Steps) -> Result<(), CliError> {
     steps.directory(Path::new(DATA), 0o700)?;
     own_data()
 }
 
-/// Gives all data to the user that the server runs as.
+/// Makes the server's user the owner of all data.
 pub(super) fn own_data() -> Result<(), CliError> {
     run("chown", &["-R", "holdfast:holdfast", DATA])
 }
 
-/// The connection that is given, or that of the administrator whom `setup server` has made on this host.
+/// Returns the given connection options or, without `--addr`, those of the administrator that
+/// `setup server` created on this host.
 pub(super) fn administrator(context: &Context) -> Result<ConnectionArgs, CliError> {
     let given = context.connection.clone();
     if given.addr.is_some() {
@@ -211,7 +221,8 @@ pub(super) fn administrator(context: &Context) -> Result<ConnectionArgs, CliErro
     })
 }
 
-/// The certificate of the administrator that `setup server` has issued. Its key is beside it.
+/// Returns the path of the administrator certificate that `setup server` issued. Its key is in the
+/// same directory.
 pub(super) fn certificate_in(pki: &Path) -> Result<PathBuf, CliError> {
     let dir = pki.join("administrator");
     let files = std::fs::read_dir(&dir).map_err(failed(&dir))?;

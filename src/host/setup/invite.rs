@@ -16,11 +16,11 @@ use bytes::Bytes;
 use futures::FutureExt as _;
 use holdfast_cli::Context;
 use holdfast_cli::pki::{CaKind, Pki};
-use holdfast_client::console::Done;
-use holdfast_client::console::{CliError, Exit, Printer, Sheet};
+use holdfast_client::console::CommandResult;
+use holdfast_client::console::{CliError, Exit, Printer, TextOutput};
 use holdfast_client::{Client, with_causes};
 use holdfast_core::clock::{Clock as _, SystemClock};
-use holdfast_core::crypto::{Handover, RootKey, certificate_pem, system_rng};
+use holdfast_core::crypto::{RootKey, RootKeyTransfer, certificate_pem, system_rng};
 use holdfast_core::domain::{Actor, DenialSubject, Fingerprint, NodeId};
 use holdfast_core::fs::text;
 use holdfast_core::tls::{Identity, IncomingOptions, enrolment_port_config, incoming};
@@ -45,31 +45,38 @@ pub(super) use protocol::Invitation;
 const INVITATION_LIFETIME: Duration = Duration::from_secs(3600);
 /// Time that the listener gets at the end to deliver a refusal.
 const SHUTDOWN_TIMEOUT: Duration = Duration::from_secs(2);
-/// How long a server that was let in may take to start, and how often it is looked for.
-const STARTS: Duration = Duration::from_secs(600);
-const LOOK: Duration = Duration::from_secs(2);
-/// How long nobody wonders.
-const SOON: Duration = Duration::from_secs(10);
-/// What the servers of a cluster have in common in their configurations, and a new one can take over as it is.
-const COMMON: [&str; 8] =
+/// Maximum time for an admitted server to start, and the interval between attempts to add it.
+const START_TIMEOUT: Duration = Duration::from_secs(600);
+const POLL_INTERVAL: Duration = Duration::from_secs(2);
+/// Time before failed attempts to add the new server are reported.
+const FAILURE_REPORT_DELAY: Duration = Duration::from_secs(10);
+/// The configuration keys that all servers of a cluster share, which a new server copies unchanged.
+const SHARED_CONFIG_KEYS: [&str; 8] =
     ["cluster_id", "peer_unseal", "lock_memory", "log", "raft", "storage", "limits", "backup"];
 
-/// How to invite.
+/// Arguments of `holdfast cluster invite`.
 #[derive(Debug, clap::Args)]
 pub(crate) struct InviteArgs {
-    /// Name or address that agents, operators and the other servers reach the new host at
+    /// DNS name or IP address of the new host
+    ///
+    /// Agents, operators and the other servers use it to reach the host.
     #[arg(long, value_name = "HOST", value_parser = host_name)]
     host: String,
-    /// For automation: do not ask to confirm the code. The first machine that presents the invitation gets the root key, so keep the text secret
+    /// Do not ask to confirm the code (for automation)
+    ///
+    /// The first machine that presents the invitation gets the root key, so keep the invitation
+    /// secret.
     #[arg(long)]
     skip_confirmation: bool,
-    /// Directory with the CAs, as `holdfast setup server` or `holdfast pki init` made it
+    /// PKI directory from `holdfast setup server` or `holdfast pki init`
     #[arg(long, value_name = "DIR", default_value = "/etc/holdfast/pki")]
     pki: PathBuf,
-    /// IP address and port that the new server calls
+    /// IP address and port to listen on for the new server
     #[arg(long, default_value = "0.0.0.0:7405")]
     listen: SocketAddr,
-    /// Id of the new server; the next one if left out. Never that of a removed server
+    /// Node id of the new server (default: the next id)
+    ///
+    /// Never reuse the id of a removed server.
     #[arg(long, value_name = "ID", value_parser = clap::value_parser!(u64).range(1..))]
     id: Option<u64>,
 }
@@ -94,7 +101,7 @@ struct Inviter {
     args: InviteArgs,
 }
 
-pub(crate) async fn invite(context: &Context, args: InviteArgs) -> Done {
+pub(crate) async fn invite(context: &Context, args: InviteArgs) -> CommandResult {
     let client = host::administrator(context)?.client()?;
     let (config, pki) = (host::config()?, Pki::open(&args.pki)?);
     if pki.cluster() != config.cluster_id {
@@ -112,7 +119,7 @@ pub(crate) async fn invite(context: &Context, args: InviteArgs) -> Done {
     Inviter { printer: context.printer, client, config, pki, node, args }.run().await
 }
 
-/// Fails if a majority of the servers has the cluster as sealed.
+/// Fails if a quorum read shows that the cluster is sealed.
 async fn refuse_sealed(client: &Client) -> Result<(), CliError> {
     let status = client.seal_status(true).await?;
     if !status.cluster_sealed {
@@ -125,12 +132,12 @@ async fn refuse_sealed(client: &Client) -> Result<(), CliError> {
             status.sealed_by, status.reason
         ),
     )
-    .because(Rejection::Sealed.reason()))
+    .with_reason(Rejection::Sealed.reason()))
 }
 
 impl Inviter {
     /// Prints the invitation, and serves it until the join has ended.
-    async fn run(&self) -> Done {
+    async fn run(&self) -> CommandResult {
         let socket = TcpListener::bind(self.args.listen).await;
         let socket = socket.map_err(|error| CliError::usage(format!("--listen: {error}")))?;
         let port = socket.local_addr().map_err(failed)?.port();
@@ -146,8 +153,8 @@ impl Inviter {
         });
         let identity = Identity::load(&self.config.tls.cert, &self.config.tls.key);
         let tls = enrolment_port_config(&identity.map_err(failed)?).map_err(failed)?;
-        self.printer.hand_over(
-            &Sheet::new()
+        self.printer.print_or_fail(
+            &TextOutput::new()
                 .line(format!("On {host}, which is to be server {node}, run"))
                 .line("")
                 .line(format!("  holdfast setup server --host {host} --join"))
@@ -173,7 +180,7 @@ impl Inviter {
         joined
     }
 
-    async fn join(&self, candidate: oneshot::Receiver<Candidate>) -> Done {
+    async fn join(&self, candidate: oneshot::Receiver<Candidate>) -> CommandResult {
         let deadline = tokio::time::Instant::now() + INVITATION_LIFETIME;
         let expired =
             || CliError::failed("no join was confirmed within an hour: the invitation is void");
@@ -197,7 +204,7 @@ impl Inviter {
         };
         let (node, host) = (self.node, &self.args.host);
         let then = |mut error: CliError, next: String| {
-            error.add(next);
+            error.add_advice(next);
             error
         };
         let added = match candidate.reply.send(Ok(answer)) {
@@ -211,11 +218,11 @@ impl Inviter {
             let allow = format!("`holdfast cert allow {certificate}`");
             then(
                 error.into(),
-                format!("server {node} is a learner: go on with {allow} and {promote}"),
+                format!("server {node} is a learner: continue with {allow} and {promote}"),
             )
         })?;
         self.client.promote(node).await.map_err(|error| {
-            then(error.into(), format!("server {node} is a learner: go on with {promote}"))
+            then(error.into(), format!("server {node} is a learner: continue with {promote}"))
         })?;
         self.printer.print(&holdfast_client::views::ChangedView {
             what: format!("server {node} ({host}) is a member and has a vote"),
@@ -263,13 +270,17 @@ impl Inviter {
             admitted_by: config.node_id.get(),
             certificate: certificate_pem(&certificate),
             cas: self.pki.ca_texts()?,
-            configuration: common()?,
+            configuration: shared_config()?,
             ..Default::default()
         };
         if let Some(path) = &config.auto_unseal_key_file {
             let root = RootKey::load(path, &config.data_dir).map_err(failed)?;
-            let handover =
-                Handover { cluster: config.cluster_id, from: config.node_id, to: *node, seals: 0 };
+            let handover = RootKeyTransfer {
+                cluster: config.cluster_id,
+                from: config.node_id,
+                to: *node,
+                seals: 0,
+            };
             let sealed = handover.seal(&root, &candidate.seal_to, &mut system_rng());
             let sealed = sealed.map_err(failed)?;
             answer.encapsulated_key = Bytes::copy_from_slice(&sealed.encapsulated_key);
@@ -300,25 +311,25 @@ impl Inviter {
                 Err(error) if error.reason() == Rejection::Sealed.reason() => return Err(error),
                 Err(error) => error.to_string(),
             };
-            if begun.elapsed() > STARTS {
+            if begun.elapsed() > START_TIMEOUT {
                 return Err(CliError::failed(format!("server {node} did not start: {why}")));
             }
-            // It takes a moment to start.
-            if begun.elapsed() > SOON && why != reported {
+            // Early failures are expected while the server starts.
+            if begun.elapsed() > FAILURE_REPORT_DELAY && why != reported {
                 self.printer.progress(format!("server {node} can't be added yet: {why}"));
                 reported = why;
             }
-            tokio::time::sleep(LOOK).await;
+            tokio::time::sleep(POLL_INTERVAL).await;
         }
     }
 }
 
-/// What the new server's configuration is to have in common with this one's.
-fn common() -> Result<String, CliError> {
+/// Returns the shared part of this server's configuration, as TOML, for the new server.
+fn shared_config() -> Result<String, CliError> {
     let path = host::etc("server.toml");
     let text = text::read(&path, 1024 * 1024).map_err(super::steps::failed(&path))?;
     let mut table: toml::Table =
         text.parse().map_err(|error| CliError::usage(format!("{}: {error}", path.display())))?;
-    table.retain(|key, _| COMMON.contains(&key));
+    table.retain(|key, _| SHARED_CONFIG_KEYS.contains(&key));
     toml::to_string(&table).map_err(|error| CliError::failed(error.to_string()))
 }

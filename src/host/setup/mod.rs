@@ -1,4 +1,5 @@
-//! `holdfast setup`: from an empty host to a server of a cluster, and back if something fails on the way. docs/install.md.
+//! `holdfast setup`: turns an empty host into a server of a cluster, and rolls back if a step
+//! fails. See docs/install/servers.md.
 
 mod check;
 mod host;
@@ -7,20 +8,27 @@ mod server;
 mod steps;
 
 use holdfast_cli::Context;
-use holdfast_client::console::Done;
+use holdfast_client::console::CommandResult;
 
 pub(crate) use invite::{InviteArgs, invite};
 
-/// What to set up.
+/// Subcommands of `holdfast setup`.
 #[derive(Debug, clap::Subcommand)]
 pub(crate) enum SetupCommand {
-    /// Make this host a server: the first one of a new cluster, or with --join another one. If a step fails, all is undone
+    /// Set up this host as a server
+    ///
+    /// The host becomes the first server of a new cluster or, with --join, joins an existing one.
+    /// If a step fails, all changes are rolled back.
+    ///
+    /// Example: `holdfast setup server --host keys1.corp.example`
     Server(server::SetupArgs),
-    /// Escrow a made-up key and disclose it again, as a device and as the help desk do
+    /// Test the cluster by escrowing and disclosing a dummy key
+    ///
+    /// The command acts first as a device and then as the help desk.
     Check(check::CheckArgs),
 }
 
-pub(crate) async fn run(context: &Context, command: SetupCommand) -> Done {
+pub(crate) async fn run(context: &Context, command: SetupCommand) -> CommandResult {
     match command {
         SetupCommand::Server(args) => server::run(context, args).await,
         SetupCommand::Check(args) => check::run(context, &args).await,

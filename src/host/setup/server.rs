@@ -1,11 +1,11 @@
-//! `holdfast setup server`: the first server of a cluster, or one that joins by an invitation.
+//! `holdfast setup server`: sets up the first server of a cluster, or one that joins by invitation.
 
 use std::path::{Path, PathBuf};
 
 use holdfast_cli::Context;
 use holdfast_cli::pki::{CaKind, Pki, Subject};
-use holdfast_client::console::Done;
-use holdfast_client::console::{CliError, Exit, Printer, Sheet, Show};
+use holdfast_client::console::CommandResult;
+use holdfast_client::console::{CliError, Exit, Printer, Show, TextOutput};
 use holdfast_client::{Client, with_causes};
 use holdfast_core::clock::{Clock as _, SystemClock};
 use holdfast_core::crypto::{DeviceKey, RootKey, system_rng};
@@ -19,50 +19,60 @@ use super::steps::Steps;
 use crate::backup::next_server;
 use crate::restore::{RestoreArgs, RestoredView, restore_here};
 
-/// What a server is set up with.
+/// Arguments of `holdfast setup server`.
 #[derive(Debug, clap::Args)]
 pub(crate) struct SetupArgs {
-    /// Name or address that agents, operators and the other servers reach this host at
+    /// DNS name or IP address of this host
+    ///
+    /// Agents, operators and the other servers use it to reach the host.
     #[arg(long, value_name = "HOST")]
     host: String,
-    /// Join the cluster by an invitation of `holdfast cluster invite`: in this file, or pasted if none is named
+    /// Join a cluster with an invitation from `holdfast cluster invite`
+    ///
+    /// The invitation is read from FILE. Without FILE, paste it when prompted.
     #[arg(long, value_name = "FILE", num_args = 0..=1, default_missing_value = "-")]
     join: Option<PathBuf>,
-    /// The first administrator of a new cluster, who may also disclose keys until somebody takes that role away
+    /// First administrator of a new cluster
+    ///
+    /// This operator can also disclose keys until that role is revoked.
     #[arg(long, value_name = "NAME", default_value = "admin", conflicts_with = "join")]
     admin: OperatorName,
     #[command(flatten)]
     restored: RestoredArgs,
 }
 
-/// For the first server of a cluster that lost all others.
+/// Options for the first server of a cluster that has lost all its other servers.
 #[derive(Debug, clap::Args)]
 struct RestoredArgs {
-    /// Restore the cluster from this backup: a file, or s3://BUCKET/PREFIX/NAME. Takes --pki, and --root-key unless that is in shares
+    /// Restore the cluster from this backup (a file or s3://BUCKET/PREFIX/NAME)
+    ///
+    /// Requires --pki, and also --root-key unless the root key is split into shares.
     #[arg(long, value_name = "BACKUP", requires = "pki", conflicts_with_all = ["join", "admin"])]
     restore: Option<String>,
-    /// Directory with the CAs of the cluster
+    /// PKI directory with the cluster's CAs
     #[arg(long, value_name = "DIR", requires = "restore")]
     pki: Option<PathBuf>,
-    /// File with the root key of when the backup was made
+    /// File with the root key that was current when the backup was created
     #[arg(long, value_name = "FILE", requires = "restore")]
     root_key: Option<PathBuf>,
-    /// Take a backup that `holdfast recover` made of one disk. What the other servers acknowledged after its end is lost
+    /// Accept an unsigned backup that `holdfast recover` created from one disk
+    ///
+    /// Writes that the other servers acknowledged after the end of this backup are lost.
     #[arg(long, requires = "restore")]
     unsigned: bool,
 }
 
-const TAKEN: &str = "this host is a server already. If that one is given up, and its disk not needed: `systemctl disable --now holdfast`, and move /etc/holdfast and \
+const ALREADY_A_SERVER: &str = "this host is a server already. If that one is given up, and its disk not needed: `systemctl disable --now holdfast`, and move /etc/holdfast and \
                      /var/lib/holdfast away";
 
-pub(super) async fn run(context: &Context, args: SetupArgs) -> Done {
+pub(super) async fn run(context: &Context, args: SetupArgs) -> CommandResult {
     if host::has_joined() {
-        Steps::forget();
+        Steps::discard_journal();
     }
     Steps::check()?;
     if host::is_set_up() {
         if args.join.is_some() || args.restored.restore.is_some() {
-            return Err(CliError::new(Exit::Conflict, TAKEN));
+            return Err(CliError::new(Exit::Conflict, ALREADY_A_SERVER));
         }
         context.printer.progress("this host is a server already; nothing was changed");
         return Ok(Exit::Ok);
@@ -76,7 +86,7 @@ pub(super) async fn run(context: &Context, args: SetupArgs) -> Done {
     let mut steps = Steps::begin(context.printer)?;
     let printer = context.printer;
     let done = match (invitation, &args.restored) {
-        (Some(invitation), _) => another(&mut steps, printer, &args, &invitation)
+        (Some(invitation), _) => join_cluster(&mut steps, printer, &args, &invitation)
             .await
             .and_then(|view| printer.print(&view)),
         (None, RestoredArgs { restore: Some(backup), pki: Some(pki), .. }) => {
@@ -102,13 +112,13 @@ async fn restored(
     args: &SetupArgs,
     (backup, pki): (&str, &Path),
 ) -> Result<RestoredView, CliError> {
-    steps.say("checking the backup");
+    steps.announce("checking the backup");
     let (pki, administrator) = (Pki::open(pki)?, host::certificate_in(pki)?);
-    let root = args.restored.root_key.as_deref().map(RootKey::load_elsewhere).transpose();
+    let root = args.restored.root_key.as_deref().map(RootKey::load_without_data_dir).transpose();
     let root = root.map_err(|error| CliError::usage(with_causes(&error)))?;
     let (cluster, node) = next_server(backup).await?;
     let subject = Subject::Node { id: node, hosts: vec![args.host.clone()] };
-    let issued = pki.make(&subject, subject.default_days(), SystemClock.now())?;
+    let issued = pki.issue_in_memory(&subject, subject.default_days(), SystemClock.now())?;
     let admission = Admission {
         node,
         certificate: issued.certificate_pem.clone(),
@@ -117,15 +127,15 @@ async fn restored(
         root,
     };
     host::user(steps)?;
-    files(steps, args, &admission, issued.private_key_pem().as_bytes())?;
-    steps.say("restoring the state");
+    server_files(steps, args, &admission, issued.private_key_pem().as_bytes())?;
+    steps.announce("restoring the state");
     host::data(steps)?;
     let mut connection = context.connection.clone();
     connection.key = Some(administrator.with_extension("key"));
     connection.cert = Some(administrator);
     let own = Context { connection, printer: context.printer };
     let config = host::etc("server.toml");
-    let restore = RestoreArgs::of_new_host(backup, args.restored.unsigned, config);
+    let restore = RestoreArgs::for_new_host(backup, args.restored.unsigned, config);
     let mut view = restore_here(&own, restore).await?;
     host::own_data()?;
     host::service(steps).await?;
@@ -140,12 +150,12 @@ async fn first(
     args: &SetupArgs,
 ) -> Result<SetupView, CliError> {
     host::user(steps)?;
-    steps.say("certificates and the root key");
+    steps.announce("certificates and the root key");
     let (dir, now) = (host::etc("pki"), SystemClock.now());
     steps.directory(&dir, 0o700)?;
     let pki = Pki::init(&dir, ClusterId::new(uuid::Uuid::new_v4()), now)?;
     let node = Subject::Node { id: NodeId::new(1), hosts: vec![args.host.clone()] };
-    let issued = pki.make(&node, node.default_days(), now)?;
+    let issued = pki.issue_in_memory(&node, node.default_days(), now)?;
     let administrator = Subject::Operator(args.admin.clone());
     pki.issue(&administrator, administrator.default_days(), &dir.join("administrator"), now)?;
     let root = RootKey::generate(&mut system_rng());
@@ -156,10 +166,10 @@ async fn first(
         configuration: format!("cluster_id = \"{}\"\n", pki.cluster()),
         root: Some(root),
     };
-    files(steps, args, &admission, issued.private_key_pem().as_bytes())?;
+    server_files(steps, args, &admission, issued.private_key_pem().as_bytes())?;
     host::service(steps).await?;
     host::backup_writer(steps)?;
-    steps.say("cluster");
+    steps.announce("cluster");
     let client = host::administrator(context)?.client()?;
     let spec = v1::NodeSpec {
         node_id: 1,
@@ -167,43 +177,45 @@ async fn first(
         peer_address: format!("{}:7402", args.host),
     };
     client.init_cluster(vec![spec], &args.admin, &pki.signer(now)?).await?;
-    host::joined().await?;
+    host::wait_until_joined().await?;
     grant(&client, &args.admin).await?;
     Ok(SetupView { node_id: 1, cluster_id: pki.cluster().to_string(), first: true })
 }
 
-/// So that the first key can be disclosed before there is a help desk. Administrators can give themselves any role anyway.
+/// Grants the help desk role, so that the first key can be disclosed before there is a help desk.
+/// Administrators can grant themselves any role anyway.
 async fn grant(client: &Client, admin: &OperatorName) -> Result<(), CliError> {
     Ok(client.grant(admin, Role::HelpDesk).await.map(drop)?)
 }
 
-async fn another(
+async fn join_cluster(
     steps: &mut Steps,
     printer: Printer,
     args: &SetupArgs,
     invitation: &Invitation,
 ) -> Result<SetupView, CliError> {
-    steps.say(format!("asking {} for admission", invitation.address()));
+    steps.announce(format!("asking {} for admission", invitation.address()));
     let key = DeviceKey::generate().map_err(|error| CliError::failed(error.to_string()))?;
     let admission = request_admission(invitation, &key, printer).await?;
     host::user(steps)?;
-    files(steps, args, &admission, key.expose_pem().as_bytes())?;
+    server_files(steps, args, &admission, key.expose_pem().as_bytes())?;
     host::service(steps).await?;
     host::backup_writer(steps)?;
-    steps.say("waiting until this server has the state and a vote. `cluster invite` says if it can't reach it");
-    host::joined().await?;
+    steps.announce("waiting until this server has the state and a vote. `cluster invite` says if it can't reach it");
+    host::wait_until_joined().await?;
     let cluster_id = host::config()?.cluster_id.to_string();
     Ok(SetupView { node_id: admission.node.get(), cluster_id, first: false })
 }
 
-/// The files of a server, whoever has issued its certificate.
-fn files(
+/// Writes a server's certificates, keys and configuration, regardless of which host issued the
+/// certificate.
+fn server_files(
     steps: &mut Steps,
     args: &SetupArgs,
     admission: &Admission,
     private_key: &[u8],
 ) -> Result<(), CliError> {
-    steps.say("files in /etc/holdfast");
+    steps.announce("files in /etc/holdfast");
     for (kind, ca) in CaKind::ALL.iter().zip(&admission.cas) {
         host::public(steps, &format!("{}-ca.pem", kind.as_str()), ca.as_bytes())?;
     }
@@ -216,7 +228,8 @@ fn files(
     host::public(steps, "server.toml", text.as_bytes())
 }
 
-/// The configuration of this server: that of the one that admitted it, with its own names.
+/// Returns this server's configuration: the shared settings of the admitting server, with its own
+/// id, addresses and paths.
 fn configuration(host: &str, admission: &Admission) -> Result<String, CliError> {
     let mut table: toml::Table = admission.configuration.parse().map_err(|error| {
         CliError::failed(format!("the configuration that came with the admission: {error}"))
@@ -237,16 +250,16 @@ fn configuration(host: &str, admission: &Admission) -> Result<String, CliError> 
     if admission.root.is_some() {
         set("auto_unseal_key_file", text("/etc/holdfast/root.key"));
     }
-    let files = [
+    let server_files = [
         ("node_ca", "node-ca.pem"),
         ("agent_ca", "agent-ca.pem"),
         ("operator_ca", "operator-ca.pem"),
         ("cert", "node.pem"),
         ("key", "node.key"),
     ];
-    let files =
-        files.map(|(key, name)| (key.to_owned(), text(&host::etc(name).display().to_string())));
-    set("tls", toml::Value::Table(files.into_iter().collect()));
+    let server_files = server_files
+        .map(|(key, name)| (key.to_owned(), text(&host::etc(name).display().to_string())));
+    set("tls", toml::Value::Table(server_files.into_iter().collect()));
     let table = toml::to_string(&table).map_err(|error| CliError::failed(error.to_string()))?;
     Ok(format!(
         "# Written by `holdfast setup server`. All keys: deploy/examples/node1.toml. After a change:\n\
@@ -263,8 +276,8 @@ struct SetupView {
 }
 
 impl Show for SetupView {
-    fn sheet(&self) -> Sheet {
-        let sheet = Sheet::new()
+    fn text_output(&self) -> TextOutput {
+        let sheet = TextOutput::new()
             .line(format!("this host is server {} of cluster {}", self.node_id, self.cluster_id));
         if !self.first {
             return sheet;
@@ -274,6 +287,6 @@ impl Show for SetupView {
             .line("  1. For each of the other two hosts: `holdfast cluster invite --host NAME` here, and there what it prints.")
             .line("  2. `holdfast setup check`: escrows a made-up key and discloses it.")
             .line("  3. Copy /etc/holdfast/root.key into a safe: without it no key can ever be opened again.")
-            .line("  4. Move /etc/holdfast/pki to a machine that is no server: whoever has its keys can pose as anybody.")
+            .line("  4. Move /etc/holdfast/pki to a machine that is no server: its keys can be used to impersonate any user or device.")
     }
 }

@@ -1,4 +1,4 @@
-//! What is done on a host step by step, and undone if a later step fails.
+//! Records the setup steps on a host, and undoes them if a later step fails.
 
 use std::fs::{DirBuilder, File, Permissions};
 use std::io::{ErrorKind, Write as _};
@@ -11,11 +11,12 @@ use holdfast_core::fs::text;
 
 type Undo = Box<dyn FnOnce() -> Result<(), CliError> + Send>;
 
-/// Says how to undo what was done so far, should this be interrupted. Gone at the end.
+/// Lists how to undo the completed steps, in case the setup is interrupted. It is removed at the
+/// end.
 const JOURNAL: &str = "/etc/holdfast.setup";
-const JOURNAL_BYTES: u64 = 64 * 1024;
+const MAX_JOURNAL_BYTES: u64 = 64 * 1024;
 
-/// What was done so far.
+/// The steps completed so far, with their undo actions.
 pub(super) struct Steps {
     printer: Printer,
     undo: Vec<(String, Undo)>,
@@ -28,9 +29,9 @@ impl Steps {
         Ok(Self { printer, undo: Vec::new(), journal })
     }
 
-    /// Refuses to go on where another setup is at work, or was interrupted and has left something.
+    /// Fails if another setup is running, or was interrupted and left its journal.
     pub(super) fn check() -> Result<(), CliError> {
-        let left = match text::read(Path::new(JOURNAL), JOURNAL_BYTES) {
+        let left = match text::read(Path::new(JOURNAL), MAX_JOURNAL_BYTES) {
             Ok(left) => left,
             Err(error) if error.kind() == ErrorKind::NotFound => return Ok(()),
             Err(error) => return Err(failed(Path::new(JOURNAL))(error)),
@@ -42,38 +43,38 @@ impl Steps {
         )))
     }
 
-    /// What was left undone doesn't matter any more.
-    pub(super) fn forget() {
+    /// Discards the journal of an interrupted setup that no longer needs undoing.
+    pub(super) fn discard_journal() {
         drop(std::fs::remove_file(JOURNAL));
     }
 
-    /// All is done.
+    /// Removes the journal when the setup has finished.
     pub(super) fn complete(self) -> Result<(), CliError> {
         std::fs::remove_file(JOURNAL).map_err(failed(Path::new(JOURNAL)))
     }
 
-    /// Says what is done now.
-    pub(super) fn say(&self, what: impl AsRef<str>) {
+    /// Prints the current step.
+    pub(super) fn announce(&self, what: impl AsRef<str>) {
         self.printer.progress(what);
     }
 
-    /// Notes how something that was done is undone.
-    pub(super) fn undo_by(
+    /// Registers the undo action of a completed step.
+    pub(super) fn on_undo(
         &mut self,
         what: impl Into<String>,
         undo: impl FnOnce() -> Result<(), CliError> + Send + 'static,
     ) {
         let what = what.into();
-        // It is for an interruption only: nothing fails because of it.
+        // The journal is only needed after an interruption, so a write error is not fatal.
         let noted = writeln!(self.journal, "{what}").and_then(|()| self.journal.sync_data());
         if let Err(error) = noted {
-            self.say(format!("note: {JOURNAL}: {error}"));
+            self.announce(format!("note: {JOURNAL}: {error}"));
         }
         self.undo.push((what, Box::new(undo)));
     }
 
-    /// Gives a directory this mode, regardless of the umask. A missing one is created, with its
-    /// missing parents (0755), and is to be removed with all that is in it by then.
+    /// Sets a directory's mode, regardless of the umask. A missing directory is created along with
+    /// its missing parents (0755), and an undo removes it with all its contents.
     pub(super) fn directory(&mut self, path: &Path, mode: u32) -> Result<(), CliError> {
         if !path.is_dir() {
             if let Some(parent) = path.parent().filter(|parent| !parent.is_dir()) {
@@ -81,27 +82,28 @@ impl Steps {
             }
             DirBuilder::new().mode(mode).create(path).map_err(failed(path))?;
             let own = path.to_owned();
-            self.undo_by(format!("remove {}", path.display()), move || {
+            self.on_undo(format!("remove {}", path.display()), move || {
                 std::fs::remove_dir_all(&own).map_err(failed(&own))
             });
         }
         std::fs::set_permissions(path, Permissions::from_mode(mode)).map_err(failed(path))
     }
 
-    /// Writes a new file with this mode, regardless of the umask, and is to remove it.
+    /// Writes a new file with this mode, regardless of the umask. An undo removes it.
     pub(super) fn file(&mut self, path: &Path, text: &[u8], mode: u32) -> Result<(), CliError> {
         let mut options = std::fs::OpenOptions::new();
         let opened = options.write(true).create_new(true).mode(mode).open(path);
         let mut file = opened.map_err(failed(path))?;
         let own = path.to_owned();
-        self.undo_by(format!("remove {}", path.display()), move || {
+        self.on_undo(format!("remove {}", path.display()), move || {
             std::fs::remove_file(&own).map_err(failed(&own))
         });
         file.set_permissions(Permissions::from_mode(mode)).map_err(failed(path))?;
         file.write_all(text).and_then(|()| file.sync_all()).map_err(failed(path))
     }
 
-    /// Undoes everything, the last thing first. What can't be undone is named, and the rest is undone all the same.
+    /// Undoes all steps in reverse order. A step that cannot be undone is reported, and the others
+    /// are still undone.
     pub(super) fn undo_all(mut self) {
         let printer = self.printer;
         for (what, undo) in std::mem::take(&mut self.undo).into_iter().rev() {
@@ -118,13 +120,13 @@ impl Steps {
     }
 }
 
-/// An error of a path.
+/// Returns a function that adds `path` to an I/O error.
 pub(super) fn failed(path: &Path) -> impl Fn(std::io::Error) -> CliError + use<> {
     let path = path.to_owned();
     move |error| CliError::failed(format!("{}: {error}", path.display()))
 }
 
-/// Runs a program of this host.
+/// Runs an external program, and fails if it does not exit successfully.
 pub(super) fn run(program: &str, args: &[&str]) -> Result<(), CliError> {
     let line = format!("{program} {}", args.join(" "));
     let ended = Command::new(program).args(args).stdin(Stdio::null()).output();

@@ -1,7 +1,8 @@
-//! Entra ID over Microsoft Graph: recovery keys and devices, page by page and in the shape of the files that the same calls leave.
+//! Reads recovery keys and devices from Entra ID through Microsoft Graph. The pages have the same
+//! shape as files saved from the same API calls.
 //!
-//! The list of keys has no keys in it. Each is asked for by its id, and each such question leaves a "Read BitLocker key" record in the
-//! tenant's audit log: say so before.
+//! The key list does not contain the secrets. Each key is requested by its id, and each such
+//! request adds a "Read BitLocker key" record to the tenant's audit log, so warn the user first.
 
 use std::sync::{Arc, Mutex, PoisonError};
 use std::time::Duration;
@@ -20,49 +21,48 @@ use hyper_util::rt::TokioIo;
 use serde_json::Value;
 use zeroize::Zeroizing;
 
-use crate::{Harvest, Place, Refused};
+use crate::{ImportResult, RefusedKey, SourceLocation};
 
-/// Requests at a time. Graph answers more of them with 429.
-const AT_ONCE: usize = 4;
-/// How often a request is sent that Graph puts off.
-const ATTEMPTS: u32 = 10;
-/// Longest pause that is believed.
-const LONGEST_PAUSE: Duration = Duration::from_secs(300);
-/// Longest time for one answer.
-const ANSWER: Duration = Duration::from_secs(60);
-/// Most bytes of an answer; a page of a thousand devices has half a megabyte.
-const ANSWER_BYTES: usize = 16 << 20;
-/// Who asks; Graph refuses calls for recovery keys without it.
-const CLIENT: HeaderValue = HeaderValue::from_static("holdfast");
-const KEYS: &str = "/v1.0/informationProtection/bitlocker/recoveryKeys";
-const DEVICES: &str = "/v1.0/devices?$select=deviceId,displayName&$top=999";
+/// Maximum number of concurrent requests. Graph responds to more with 429.
+const MAX_CONCURRENT_REQUESTS: usize = 4;
+/// Maximum number of attempts for a request that Graph throttles.
+const MAX_ATTEMPTS: u32 = 10;
+/// Upper limit on the delay before a retry, whatever `Retry-After` specifies.
+const MAX_RETRY_DELAY: Duration = Duration::from_secs(300);
+const RESPONSE_TIMEOUT: Duration = Duration::from_secs(60);
+/// Maximum size of a response in bytes. A page of 1,000 devices is about half a megabyte.
+const MAX_RESPONSE_BYTES: usize = 16 << 20;
+/// The client name. Graph refuses requests for recovery keys without one.
+const CLIENT_NAME: HeaderValue = HeaderValue::from_static("holdfast");
+const KEYS_PATH: &str = "/v1.0/informationProtection/bitlocker/recoveryKeys";
+const DEVICES_PATH: &str = "/v1.0/devices?$select=deviceId,displayName&$top=999";
 
-/// A tenant, and how it is asked.
-pub struct Entra {
+/// Connection settings for an Entra tenant.
+pub struct EntraConfig {
     /// The tenant's id or one of its domains.
     pub tenant: String,
-    /// Id of the registered application.
+    /// The id of the registered application.
     pub client: String,
-    /// The application's secret. Without one a person logs in with a code.
+    /// The application's client secret. If `None`, a user logs in with a device code.
     pub secret: Option<Zeroizing<String>>,
-    /// `https://login.microsoftonline.com`, or that of a national cloud.
+    /// `https://login.microsoftonline.com`, or the equivalent URL of a national cloud.
     pub login: String,
-    /// `https://graph.microsoft.com`, or that of a national cloud.
+    /// `https://graph.microsoft.com`, or the equivalent URL of a national cloud.
     pub graph: String,
-    /// Dials both.
+    /// The TLS connector for both endpoints.
     pub connector: Connector,
 }
 
-/// Why a tenant can't be read. The last of each is the reason.
+/// An error from reading a tenant. The last field of each variant is the reason.
 #[derive(Debug, thiserror::Error)]
 pub enum GraphError {
-    /// There is no answer at a URL, or none that can be read.
+    /// A URL returned no response, or an unusable one.
     #[error("{0}: {1}")]
-    Answer(String, String),
-    /// Nobody is logged in at a tenant.
-    #[error("no login at {0}: {1}")]
+    GraphResponse(String, String),
+    /// The login to a tenant failed.
+    #[error("cannot log in to {0}: {1}")]
     Login(String, String),
-    /// A URL may not be read.
+    /// Access to a URL was denied.
     #[error(
         "{0} is refused: {1}. The application needs BitlockerKey.Read.All and Device.Read.All, granted by an administrator; a person \
          needs a role besides, such as Security Reader"
@@ -70,37 +70,38 @@ pub enum GraphError {
     Forbidden(String, String),
 }
 
-/// Reads the devices of a tenant and then its recovery keys, and gives each page to `take`. `tell` gets what a person has to do who logs in.
+/// Reads the devices of a tenant and then its recovery keys, and passes each page to `on_page`. `prompt`
+/// receives the instructions for a device code login.
 ///
 /// # Errors
-/// If the tenant can't be asked, or stops in the middle.
+/// Fails if the tenant cannot be queried or a request fails partway through.
 pub async fn read(
-    entra: &Entra,
-    harvest: &mut Harvest,
-    tell: impl FnOnce(&str),
-    mut take: impl FnMut(&mut Harvest, Value),
+    entra: &EntraConfig,
+    results: &mut ImportResult,
+    prompt: impl FnOnce(&str),
+    mut on_page: impl FnMut(&mut ImportResult, Value),
 ) -> Result<(), GraphError> {
     let client = Client { entra, idle: Mutex::default(), token: tokio::sync::Mutex::default() };
-    client.log_in(tell).await?;
+    client.log_in(prompt).await?;
     if entra.secret.is_none() {
-        harvest.notes.push(format!(
-            "{}: without a role such as Security Reader, a person sees the keys of their own devices only, and nothing says so",
+        results.notes.push(format!(
+            "{}: without a role such as Security Reader, a user sees only the keys of their own devices, and Graph does not report that",
             entra.tenant
         ));
     }
     let mut line = 0;
-    for path in [DEVICES, KEYS] {
+    for path in [DEVICES_PATH, KEYS_PATH] {
         let mut next = Some(format!("{}{path}", entra.graph));
         while let Some(url) = next {
             let mut page = client.get(&url).await?;
             if !page.get("value").is_some_and(Value::is_array) {
-                return Err(wrong(&url, "the answer has no list"));
+                return Err(response_error(&url, "the response has no list"));
             }
-            next = client.next(&url, &mut page)?;
-            if path == KEYS {
-                client.add_keys(&mut page, harvest, &mut line).await?;
+            next = client.take_next_link(&url, &mut page)?;
+            if path == KEYS_PATH {
+                client.add_keys(&mut page, results, &mut line).await?;
             }
-            take(harvest, page);
+            on_page(results, page);
         }
     }
     Ok(())
@@ -108,42 +109,43 @@ pub async fn read(
 
 type Sender = SendRequest<Full<Bytes>>;
 
-/// A token, and how the next one is got.
+/// An access token and its refresh token.
 #[derive(Default)]
 struct Token {
     access: Zeroizing<String>,
     refresh: Option<Zeroizing<String>>,
 }
 
-/// Keeps connections between requests: a handshake for each of 50,000 keys would take longer than they do.
+/// A Graph client that reuses connections: for 50,000 keys, one handshake per key would take longer
+/// than the requests themselves.
 struct Client<'a> {
-    entra: &'a Entra,
+    entra: &'a EntraConfig,
     idle: Mutex<Vec<(Authority, Sender)>>,
     token: tokio::sync::Mutex<Token>,
 }
 
-/// What was answered.
-struct Answer {
+struct GraphResponse {
     status: StatusCode,
-    pause: Option<Duration>,
+    retry_after: Option<Duration>,
     body: Value,
 }
 
-impl Answer {
-    /// What OAuth or Graph says about a refusal.
-    fn why(&self) -> String {
+impl GraphResponse {
+    /// Returns the status and the error message from OAuth or Graph.
+    fn error_message(&self) -> String {
         let text = |at: &str| self.body.pointer(at).and_then(Value::as_str);
         let why = text("/error_description")
             .or_else(|| text("/error/message"))
             .or_else(|| text("/error"));
-        let plain = why.unwrap_or("it says no more").chars().filter(|c| !c.is_control()).take(300);
+        let plain = why.unwrap_or("no details given").chars().filter(|c| !c.is_control()).take(300);
         format!("{}: {}", self.status, plain.collect::<String>())
     }
 }
 
 impl Client<'_> {
-    /// Gets the first token: for the application itself, or for a person who types a code into a browser (RFC 8628).
-    async fn log_in(&self, tell: impl FnOnce(&str)) -> Result<(), GraphError> {
+    /// Obtains the first token, with the client credentials or with a device code that a user
+    /// enters in a browser (RFC 8628).
+    async fn log_in(&self, prompt: impl FnOnce(&str)) -> Result<(), GraphError> {
         if self.entra.secret.is_some() {
             return self.renew("").await;
         }
@@ -154,31 +156,31 @@ impl Client<'_> {
         let text = |name: &str| begun.body.get(name).and_then(Value::as_str).unwrap_or_default();
         let (code, message) = (text("device_code"), text("message"));
         if code.is_empty() || message.is_empty() {
-            return Err(self.no_login(&begun));
+            return Err(self.login_error(&begun));
         }
-        tell(message);
+        prompt(message);
         let mut pause = begun.body.get("interval").and_then(Value::as_u64).unwrap_or(5);
         loop {
             tokio::time::sleep(Duration::from_secs(pause)).await;
             let grant = "urn:ietf:params:oauth:grant-type:device_code";
-            let answer =
+            let response =
                 self.oauth("token", &[("grant_type", grant), ("device_code", code)]).await?;
-            match answer.body.get("error").and_then(Value::as_str) {
+            match response.body.get("error").and_then(Value::as_str) {
                 Some("authorization_pending") => {}
                 Some("slow_down") => pause += 5,
-                _ => return self.keep(&mut *self.token.lock().await, &answer),
+                _ => return self.store_token(&mut *self.token.lock().await, &response),
             }
         }
     }
 
-    /// Gets another token, unless somebody else has done so since `old` was refused.
+    /// Obtains a new token, unless another request has already done so since `old` was rejected.
     async fn renew(&self, old: &str) -> Result<(), GraphError> {
         let mut token = self.token.lock().await;
         if token.access.as_str() != old {
             return Ok(());
         }
         let scope = format!("{}/.default", self.entra.graph);
-        let answer = match (&self.entra.secret, &token.refresh) {
+        let response = match (&self.entra.secret, &token.refresh) {
             (Some(secret), _) => {
                 let form = [
                     ("grant_type", "client_credentials"),
@@ -193,27 +195,31 @@ impl Client<'_> {
                     .await?
             }
         };
-        self.keep(&mut token, &answer)
+        self.store_token(&mut token, &response)
     }
 
-    fn keep(&self, token: &mut Token, answer: &Answer) -> Result<(), GraphError> {
+    fn store_token(&self, token: &mut Token, response: &GraphResponse) -> Result<(), GraphError> {
         let text = |name: &str| {
-            answer
+            response
                 .body
                 .get(name)
                 .and_then(Value::as_str)
                 .map(|text| Zeroizing::new(text.to_owned()))
         };
-        token.access = text("access_token").ok_or_else(|| self.no_login(answer))?;
+        token.access = text("access_token").ok_or_else(|| self.login_error(response))?;
         token.refresh = text("refresh_token").or_else(|| token.refresh.take());
         Ok(())
     }
 
-    fn no_login(&self, answer: &Answer) -> GraphError {
-        GraphError::Login(self.entra.tenant.clone(), answer.why())
+    fn login_error(&self, response: &GraphResponse) -> GraphError {
+        GraphError::Login(self.entra.tenant.clone(), response.error_message())
     }
 
-    async fn oauth(&self, what: &str, fields: &[(&str, &str)]) -> Result<Answer, GraphError> {
+    async fn oauth(
+        &self,
+        what: &str,
+        fields: &[(&str, &str)],
+    ) -> Result<GraphResponse, GraphError> {
         let url = format!("{}/{}/oauth2/v2.0/{what}", self.entra.login, self.entra.tenant);
         let mut form = form_urlencoded::Serializer::new(String::new());
         form.append_pair("client_id", &self.entra.client).extend_pairs(fields);
@@ -221,65 +227,72 @@ impl Client<'_> {
         let build = || {
             Request::post(path_of(&url)).header(CONTENT_TYPE, "application/x-www-form-urlencoded")
         };
-        self.patiently(&url, build, form).await
+        self.send_with_retries(&url, build, form).await
     }
 
-    /// Asks Graph. `None` if there is no such thing any more.
-    async fn ask(&self, url: &str) -> Result<Option<Value>, GraphError> {
+    /// Sends a GET request to Graph. Returns `None` if the resource no longer exists.
+    async fn get_optional(&self, url: &str) -> Result<Option<Value>, GraphError> {
         let mut renewed = false;
         loop {
             let token = self.token.lock().await.access.clone();
             let bearer = HeaderValue::from_str(&format!("Bearer {}", *token));
             let mut bearer =
-                bearer.map_err(|_| wrong(url, "the access token is not plain text"))?;
+                bearer.map_err(|_| response_error(url, "the access token is not plain text"))?;
             bearer.set_sensitive(true);
             let build = || Request::get(path_of(url)).header(AUTHORIZATION, bearer.clone());
-            let answer = self.patiently(url, build, Bytes::new()).await?;
-            match answer.status {
-                StatusCode::OK => return Ok(Some(answer.body)),
+            let response = self.send_with_retries(url, build, Bytes::new()).await?;
+            match response.status {
+                StatusCode::OK => return Ok(Some(response.body)),
                 StatusCode::NOT_FOUND => return Ok(None),
-                // They last an hour, an import of a large tenant longer.
+                // Tokens expire after an hour, and importing a large tenant takes longer.
                 StatusCode::UNAUTHORIZED if !renewed => self.renew(&token).await?,
                 StatusCode::UNAUTHORIZED | StatusCode::FORBIDDEN => {
-                    return Err(GraphError::Forbidden(url.to_owned(), answer.why()));
+                    return Err(GraphError::Forbidden(url.to_owned(), response.error_message()));
                 }
-                _ => return Err(wrong(url, &answer.why())),
+                _ => return Err(response_error(url, &response.error_message())),
             }
             renewed = true;
         }
     }
 
     async fn get(&self, url: &str) -> Result<Value, GraphError> {
-        self.ask(url).await?.ok_or_else(|| wrong(url, "404 Not Found"))
+        self.get_optional(url).await?.ok_or_else(|| response_error(url, "404 Not Found"))
     }
 
-    /// Takes the address of the next page out of this one. The token goes nowhere but to Graph.
-    fn next(&self, url: &str, page: &mut Value) -> Result<Option<String>, GraphError> {
+    /// Removes the next page's URL from `page` and returns it. Rejects URLs outside Graph, so that
+    /// the token is never sent elsewhere.
+    fn take_next_link(&self, url: &str, page: &mut Value) -> Result<Option<String>, GraphError> {
         let next = page.as_object_mut().and_then(|page| page.remove("@odata.nextLink"));
         match next {
             None => Ok(None),
             Some(Value::String(next)) if next.starts_with(&format!("{}/", self.entra.graph)) => {
                 Ok(Some(next))
             }
-            Some(_) => Err(wrong(url, "the next page is said to be elsewhere")),
+            Some(_) => {
+                Err(response_error(url, "the link to the next page points to another server"))
+            }
         }
     }
 
-    /// Puts the key into each entry of a page. One that has been deleted meanwhile is refused.
+    /// Fetches the key for each entry of a page. A key that was deleted in the meantime is recorded
+    /// as refused.
     async fn add_keys(
         &self,
         page: &mut Value,
-        harvest: &mut Harvest,
+        results: &mut ImportResult,
         line: &mut u64,
     ) -> Result<(), GraphError> {
         let entries = page.get_mut("value").and_then(Value::as_array_mut).map(std::mem::take);
         let entries = entries.unwrap_or_default();
         let keys = entries.iter().map(|entry| async move {
             let id = entry.get("id").and_then(Value::as_str).unwrap_or_default();
-            let id = id.parse::<uuid::Uuid>().map_err(|_| wrong(KEYS, "an entry has no id"))?;
-            self.ask(&format!("{}{KEYS}/{id}?$select=key", self.entra.graph)).await
+            let id = id
+                .parse::<uuid::Uuid>()
+                .map_err(|_| response_error(KEYS_PATH, "an entry has no id"))?;
+            self.get_optional(&format!("{}{KEYS_PATH}/{id}?$select=key", self.entra.graph)).await
         });
-        let keys: Vec<_> = stream::iter(keys).buffered(AT_ONCE).try_collect().await?;
+        let keys: Vec<_> =
+            stream::iter(keys).buffered(MAX_CONCURRENT_REQUESTS).try_collect().await?;
         let mut full = Vec::new();
         for (mut entry, key) in entries.into_iter().zip(keys) {
             *line += 1;
@@ -291,14 +304,17 @@ impl Client<'_> {
                     );
                     full.push(entry);
                 }
-                _ => harvest.refused.push(Refused {
-                    place: Place { source: Arc::from(self.entra.graph.as_str()), line: *line },
+                _ => results.refused.push(RefusedKey {
+                    location: SourceLocation {
+                        source: Arc::from(self.entra.graph.as_str()),
+                        line: *line,
+                    },
                     computer: String::new(),
                     protector: entry
                         .get("id")
                         .and_then(Value::as_str)
                         .and_then(|id| id.parse().ok()),
-                    why: "it was deleted there during the import".to_owned(),
+                    reason: "was deleted from the tenant during the import".to_owned(),
                 }),
             }
         }
@@ -308,41 +324,42 @@ impl Client<'_> {
         Ok(())
     }
 
-    /// Sends a request until it is not put off. A connection that was kept may have ended unseen: then the next one is tried.
-    async fn patiently(
+    /// Sends a request and retries while it is throttled. A pooled connection may have been closed
+    /// unnoticed, in which case the next connection is tried.
+    async fn send_with_retries(
         &self,
         url: &str,
         build: impl Fn() -> http::request::Builder,
         body: Bytes,
-    ) -> Result<Answer, GraphError> {
-        let uri: Uri = url.parse().map_err(|_| wrong(url, "is no URL"))?;
+    ) -> Result<GraphResponse, GraphError> {
+        let uri: Uri = url.parse().map_err(|_| response_error(url, "is not a valid URL"))?;
         let authority = uri.authority().filter(|_| uri.scheme_str() == Some("https"));
-        let authority = authority.ok_or_else(|| wrong(url, "must be https://HOST/..."))?;
+        let authority = authority.ok_or_else(|| response_error(url, "must be https://HOST/..."))?;
         let mut pause = Duration::from_secs(1);
-        for _ in 0..ATTEMPTS {
+        for _ in 0..MAX_ATTEMPTS {
             let request = build()
                 .header(HOST, authority.as_str())
                 .header(ACCEPT, "application/json")
-                .header(USER_AGENT, CLIENT)
-                .header("ocp-client-name", CLIENT)
+                .header(USER_AGENT, CLIENT_NAME)
+                .header("ocp-client-name", CLIENT_NAME)
                 .header("ocp-client-version", env!("CARGO_PKG_VERSION"))
                 .body(Full::new(body.clone()))
-                .map_err(|error| wrong(url, &error.to_string()))?;
+                .map_err(|error| response_error(url, &error.to_string()))?;
             let kept = self.idle(authority).await;
             let was_kept = kept.is_some();
             let exchange = self.exchange(url, authority, kept, request);
-            let answer = match tokio::time::timeout(ANSWER, exchange).await {
-                Err(_) => return Err(wrong(url, "no answer in time")),
+            let response = match tokio::time::timeout(RESPONSE_TIMEOUT, exchange).await {
+                Err(_) => return Err(response_error(url, "the request timed out")),
                 Ok(Err(_)) if was_kept => continue,
-                Ok(answer) => answer?,
+                Ok(response) => response?,
             };
-            if !matches!(answer.status.as_u16(), 429 | 503 | 504) {
-                return Ok(answer);
+            if !matches!(response.status.as_u16(), 429 | 503 | 504) {
+                return Ok(response);
             }
-            tokio::time::sleep(answer.pause.unwrap_or(pause).min(LONGEST_PAUSE)).await;
+            tokio::time::sleep(response.retry_after.unwrap_or(pause).min(MAX_RETRY_DELAY)).await;
             pause *= 2;
         }
-        Err(wrong(url, "it is too busy: try again later"))
+        Err(response_error(url, "the server is too busy: try again later"))
     }
 
     async fn exchange(
@@ -351,16 +368,17 @@ impl Client<'_> {
         to: &Authority,
         kept: Option<Sender>,
         request: Request<Full<Bytes>>,
-    ) -> Result<Answer, GraphError> {
-        let broken = |error: hyper::Error| wrong(url, &error.to_string());
+    ) -> Result<GraphResponse, GraphError> {
+        let broken = |error: hyper::Error| response_error(url, &error.to_string());
         let mut sender = match kept {
             Some(sender) => sender,
             None => {
                 let stream = self.entra.connector.connect(to.host(), to.port_u16().unwrap_or(443));
-                let stream = stream.await.map_err(|error| wrong(url, &error.to_string()))?;
+                let stream =
+                    stream.await.map_err(|error| response_error(url, &error.to_string()))?;
                 let (sender, connection) =
                     http1::handshake(TokioIo::new(stream)).await.map_err(broken)?;
-                // It ends when its sender is dropped.
+                // The task ends when the sender is dropped.
                 tokio::spawn(async move { drop(connection.await) });
                 sender
             }
@@ -370,18 +388,20 @@ impl Client<'_> {
         let pause = response.headers().get(RETRY_AFTER);
         let pause =
             pause.and_then(|pause| pause.to_str().ok()?.parse().ok()).map(Duration::from_secs);
-        let body = Limited::new(response.into_body(), ANSWER_BYTES).collect().await;
-        let body = body.map_err(|error| wrong(url, &error.to_string()))?.to_bytes();
+        let body = Limited::new(response.into_body(), MAX_RESPONSE_BYTES).collect().await;
+        let body = body.map_err(|error| response_error(url, &error.to_string()))?.to_bytes();
         let body = match serde_json::from_slice(&body) {
             Ok(body) => body,
-            Err(_) if status == StatusCode::OK => return Err(wrong(url, "the answer is no JSON")),
+            Err(_) if status == StatusCode::OK => {
+                return Err(response_error(url, "the response is not valid JSON"));
+            }
             Err(_) => Value::Null,
         };
         self.idle.lock().unwrap_or_else(PoisonError::into_inner).push((to.clone(), sender));
-        Ok(Answer { status, pause, body })
+        Ok(GraphResponse { status, retry_after: pause, body })
     }
 
-    /// A connection that waits for a request.
+    /// Takes a ready connection from the idle pool.
     async fn idle(&self, authority: &Authority) -> Option<Sender> {
         loop {
             let mut sender = {
@@ -396,14 +416,14 @@ impl Client<'_> {
     }
 }
 
-/// What of a URL goes into the request's first line.
+/// Returns the path and query of a URL, for the request line.
 fn path_of(url: &str) -> String {
     let uri = url.parse::<Uri>().ok();
     uri.and_then(|uri| uri.path_and_query().map(ToString::to_string)).unwrap_or_default()
 }
 
-fn wrong(url: &str, why: &str) -> GraphError {
-    GraphError::Answer(url.to_owned(), why.to_owned())
+fn response_error(url: &str, why: &str) -> GraphError {
+    GraphError::GraphResponse(url.to_owned(), why.to_owned())
 }
 
 #[cfg(test)]

@@ -1,7 +1,8 @@
-//! Active Directory over LDAP: recovery keys and computers, as [`Entry`]s.
+//! Reads recovery keys and computers from Active Directory over LDAP, as [`Entry`]s.
 //!
-//! Nothing is sent without TLS (`ldap://` begins with StartTLS). A directory hides what an account may not read and calls that success, so
-//! the names of all objects are counted too: whoever may not read a recovery key still sees that there is one.
+//! Nothing is sent without TLS (`ldap://` uses StartTLS). A directory hides what an account may not
+//! read and still reports success, so the names of all objects are counted too: an account that may
+//! not read a recovery key can still see that it exists.
 
 mod tls;
 
@@ -18,15 +19,15 @@ use tokio::task::JoinSet;
 use zeroize::Zeroizing;
 
 use crate::names::other_domain;
-use crate::{Entry, Harvest, Place, Shortfall};
+use crate::{Entry, ImportResult, IncompleteSource, SourceLocation};
 
-/// Entries in one answer; a domain controller gives no more.
-const PAGE: i32 = 1000;
-/// Longest time for a connection with TLS.
-const CONNECT: Duration = Duration::from_secs(10);
-/// Shows deleted objects (LDAP_SERVER_SHOW_DELETED_OID).
+/// Entries per page, which is the most that a domain controller returns.
+const PAGE_SIZE: i32 = 1000;
+/// Timeout for connecting, including the TLS handshake.
+const CONNECT_TIMEOUT: Duration = Duration::from_secs(10);
+/// The control that includes deleted objects (LDAP_SERVER_SHOW_DELETED_OID).
 const SHOW_DELETED: &str = "1.2.840.113556.1.4.417";
-const WANTED: &str = "(|(objectClass=msFVE-RecoveryInformation)(objectClass=computer))";
+const SEARCH_FILTER: &str = "(|(objectClass=msFVE-RecoveryInformation)(objectClass=computer))";
 const ATTRIBUTES: &[&str] = &[
     "objectClass",
     "name",
@@ -42,118 +43,117 @@ const ATTRIBUTES: &[&str] = &[
     "msFVE-RecoveryPassword",
     "msFVE-KeyPackage",
 ];
-/// Asks for names alone (RFC 4511, 4.5.1.8).
+/// Requests distinguished names only (RFC 4511, 4.5.1.8).
 const NO_ATTRIBUTES: &[&str] = &["1.1"];
 
-/// A domain controller, and how it is asked.
-pub struct Directory {
+/// Connection settings for a domain controller.
+pub struct LdapConfig {
     /// `ldaps://host[:port]`, or `ldap://host[:port]` for StartTLS.
     pub address: String,
     /// `name@domain` or `DOMAIN\name`.
     pub user: String,
-    /// The user's password.
     pub password: Zeroizing<String>,
-    /// Which certificate the domain controller may show.
     pub trust: Trust,
-    /// Whether deleted computers and their keys are wanted too.
+    /// Whether to include deleted computers and their keys.
     pub deleted: bool,
-    /// Longest time for an answer. A domain controller itself gives up after two minutes.
-    pub patience: Duration,
+    /// Timeout for a response. A domain controller's own limit is two minutes.
+    pub timeout: Duration,
 }
 
-/// Which certificate a domain controller may show.
+/// How the domain controller's certificate is verified.
 pub enum Trust {
-    /// One that ends at one of these CAs and has the name that was dialled.
+    /// The certificate must chain to one of these CAs and match the host name.
     Cas(Vec<CertificateDer<'static>>),
-    /// This one, whatever it says.
+    /// The certificate must have this fingerprint. Its content is not checked.
     Pinned(Fingerprint),
 }
 
-/// Why a directory can't be read. The first of each is the server's address, and a step is what it was asked.
+/// An error from reading a directory. The first field of each variant is the server address. A
+/// "step" is the operation that failed.
 #[derive(Debug, thiserror::Error)]
 pub enum DirectoryError {
-    /// It is not asked at such an address.
+    /// The address is not a supported LDAP URL.
     #[error(
-        "{0} must be ldaps://HOST or ldap://HOST, with a port if it is another than 636 or 389; an IPv6 address needs a name"
+        "{0} must be ldaps://HOST or ldap://HOST, with a port if it is not 636 or 389; an IPv6 address needs a name"
     )]
     Address(String),
-    /// An empty name or password would be taken as a login of nobody.
-    #[error("{0} is read by a user (name@domain or DOMAIN\\name) with a password")]
-    Nobody(String),
-    /// No CA to trust.
+    /// The user name or password is empty, which the server would treat as an anonymous bind.
+    #[error("{0} requires a user (name@domain or DOMAIN\\name) and a password")]
+    MissingCredentials(String),
+    /// There is no trusted CA.
     #[error(
-        "{0}: no CA is known for its certificate: give that of the domain, or pin the certificate"
+        "{0}: no CA is known for its certificate: specify the domain's CA, or pin the certificate"
     )]
     NoCa(Arc<str>),
-    /// No connection, and why.
+    /// The connection failed, with the reason.
     #[error("{0}: no connection: {1}")]
     Connection(Arc<str>, String),
-    /// The certificate isn't trusted: why, and which one it is.
+    /// The certificate is not trusted, with the reason and its fingerprint.
     #[error(
         "{0}: its certificate is refused: {1}. If the domain controller itself shows the same fingerprint, give --pin {2}"
     )]
     Certificate(Arc<str>, String, Fingerprint),
-    /// Somebody can't log in, and why.
-    #[error("{0} doesn't let {1} in: {2}")]
+    /// The bind failed, with the user name and the reason.
+    #[error("{0} refused the login of {1}: {2}")]
     Login(Arc<str>, String, &'static str),
-    /// It doesn't do a step, and why.
+    /// The server refused a step, with the reason.
     #[error("{0} refuses the {1}: {2}")]
     Refused(Arc<str>, &'static str, String),
-    /// A step took too long.
-    #[error("{0}: no answer to the {1} in time")]
+    /// A step timed out.
+    #[error("{0}: the {1} timed out")]
     Timeout(Arc<str>, &'static str),
-    /// The connection ended within a step, or what came makes no sense.
+    /// The connection closed during a step, or the response was malformed.
     #[error("{0}: the connection broke during the {1}: start again")]
     Broken(Arc<str>, &'static str),
-    /// Something else than Active Directory.
-    #[error("{0} names no defaultNamingContext: it is no domain controller")]
+    /// The server is not Active Directory.
+    #[error("{0} has no defaultNamingContext: it is not a domain controller")]
     NotActiveDirectory(Arc<str>),
 }
 
-/// Reads all recovery keys and computers of a domain, and gives each to `take` as it comes. What the account may not read, and what stands
-/// on other servers, is put into the harvest.
+/// Reads all recovery keys and computers of a domain, and passes each to `on_entry` as it arrives. Keys
+/// that the account may not read, and referrals to other servers, are reported in `results`.
 ///
 /// # Errors
-/// If the domain controller can't be asked, or stops in the middle.
+/// Fails if the domain controller cannot be queried or the search fails partway through.
 pub async fn read(
-    directory: &Directory,
-    harvest: &mut Harvest,
-    mut take: impl FnMut(&mut Harvest, Entry),
+    directory: &LdapConfig,
+    results: &mut ImportResult,
+    mut on_entry: impl FnMut(&mut ImportResult, Entry),
 ) -> Result<(), DirectoryError> {
     let mut session = Session::open(directory).await?;
     let base = session.base().await?;
     let mut named: u64 = 0;
-    let mut elsewhere = Vec::new();
+    let mut other_domains = Vec::new();
     session
-        .search(&base, "(objectClass=*)", NO_ATTRIBUTES, harvest, |_, item| match item {
-            Item::Entry(entry) => named += u64::from(is_recovery_key(&entry.dn)),
-            Item::Elsewhere(url) => elsewhere.extend(other_domain(&url)),
+        .search(&base, "(objectClass=*)", NO_ATTRIBUTES, results, |_, item| match item {
+            SearchItem::Entry(entry) => named += u64::from(is_recovery_key(&entry.dn)),
+            SearchItem::Referral(url) => other_domains.extend(other_domain(&url)),
         })
         .await?;
     let mut read: u64 = 0;
     session
-        .search(&base, WANTED, ATTRIBUTES, harvest, |harvest, item| {
-            if let Item::Entry(entry) = item {
+        .search(&base, SEARCH_FILTER, ATTRIBUTES, results, |results, item| {
+            if let SearchItem::Entry(entry) = item {
                 read += u64::from(is_recovery_key(&entry.dn));
-                take(harvest, entry);
+                on_entry(results, entry);
             }
         })
         .await?;
     if read < named {
-        harvest.short.push(Shortfall {
+        results.incomplete.push(IncompleteSource {
             source: Arc::clone(&session.server),
-            what: format!(
+            symptom: format!(
                 "{} of {named} recovery keys are hidden from {}",
                 named.saturating_sub(read),
                 directory.user
             ),
-            wanted: "an account that may read msFVE-RecoveryInformation objects (read all properties, and control access); by default \
+            remedy: "an account that may read msFVE-RecoveryInformation objects (read all properties, and control access); by default \
                      only domain admins may"
                 .to_owned(),
         });
     }
-    for domain in elsewhere {
-        harvest.notes.push(format!(
+    for domain in other_domains {
+        results.notes.push(format!(
             "{} has no keys of {domain}: ask a domain controller there too",
             session.server
         ));
@@ -161,7 +161,8 @@ pub async fn read(
     Ok(())
 }
 
-/// Whether a name is that of a recovery key: the time, and the key's id in braces. Deleted ones have more behind it.
+/// Returns true if `dn` names a recovery key: a timestamp followed by the key id in braces. The
+/// names of deleted objects have a further suffix.
 fn is_recovery_key(dn: &str) -> bool {
     let name = dn.get(3..).unwrap_or_default();
     let time = |at: usize, c: u8| name.as_bytes().get(at) == Some(&c);
@@ -169,21 +170,21 @@ fn is_recovery_key(dn: &str) -> bool {
     time(4, b'-') && time(10, b'T') && id.is_some_and(|(id, _)| uuid::Uuid::try_parse(id).is_ok())
 }
 
-/// What an answer to a search is made of.
-enum Item {
+/// One item of a search response.
+enum SearchItem {
     Entry(Entry),
-    /// Another server has more: its URL.
-    Elsewhere(String),
+    /// The URL of another server that has more entries.
+    Referral(String),
 }
 
-impl Item {
-    /// `None` if it is none.
-    fn read(raw: ResultEntry, place: Place) -> Option<Self> {
+impl SearchItem {
+    /// Parses a search result. Returns `None` if it is malformed.
+    fn read(raw: ResultEntry, location: SourceLocation) -> Option<Self> {
         let reference = raw.is_ref();
         let mut parts = raw.0.expect_constructed()?.into_iter();
         let first = String::from_utf8(parts.next()?.expect_primitive()?).ok()?;
         if reference {
-            return Some(Self::Elsewhere(first));
+            return Some(Self::Referral(first));
         }
         let mut attributes = Vec::new();
         for attribute in parts.next()?.expect_constructed()? {
@@ -194,28 +195,28 @@ impl Item {
                 attributes.push((name.clone(), Zeroizing::new(value.expect_primitive()?)));
             }
         }
-        Some(Self::Entry(Entry { place, dn: first, attributes }))
+        Some(Self::Entry(Entry { location, dn: first, attributes }))
     }
 }
 
-/// A connection on which somebody has logged in.
+/// An authenticated LDAP connection.
 struct Session {
     server: Arc<str>,
     ldap: Ldap,
     deleted: bool,
-    patience: Duration,
-    /// Moves the bytes; ends with the session.
+    timeout: Duration,
+    /// The task that drives the connection's I/O. It ends when the session is dropped.
     _driver: JoinSet<()>,
 }
 
 impl Session {
-    async fn open(directory: &Directory) -> Result<Self, DirectoryError> {
-        let Directory { address, user, password, patience, .. } = directory;
+    async fn open(directory: &LdapConfig) -> Result<Self, DirectoryError> {
+        let LdapConfig { address, user, password, timeout, .. } = directory;
         if !is_address(address) {
             return Err(DirectoryError::Address(address.clone()));
         }
         if user.is_empty() || password.is_empty() {
-            return Err(DirectoryError::Nobody(address.clone()));
+            return Err(DirectoryError::MissingCredentials(address.clone()));
         }
         let server: Arc<str> = address.as_str().into();
         let settings = LdapConnSettings::new()
@@ -224,77 +225,81 @@ impl Session {
                     .ok_or_else(|| DirectoryError::NoCa(Arc::clone(&server)))?,
             )
             .set_starttls(true)
-            .set_conn_timeout(CONNECT.min(*patience));
+            .set_conn_timeout(CONNECT_TIMEOUT.min(*timeout));
         let (connection, ldap) = LdapConnAsync::with_settings(settings, address)
             .await
-            .map_err(|error| failed(&server, "connection", error))?;
+            .map_err(|error| directory_error(&server, "connection", error))?;
         let mut driver = JoinSet::new();
         driver.spawn(async move { drop(connection.drive().await) });
         let mut session =
-            Self { server, ldap, deleted: directory.deleted, patience: *patience, _driver: driver };
-        let bound = session.ldap.with_timeout(*patience).simple_bind(user, password).await;
+            Self { server, ldap, deleted: directory.deleted, timeout: *timeout, _driver: driver };
+        let bound = session.ldap.with_timeout(*timeout).simple_bind(user, password).await;
         match bound.and_then(ldap3::LdapResult::success) {
             Ok(_) => Ok(session),
-            Err(LdapError::LdapResult { result }) if result.rc == 49 => {
-                Err(DirectoryError::Login(session.server, user.clone(), no_login(&result.text)))
-            }
-            Err(error) => Err(failed(&session.server, "login", error)),
+            Err(LdapError::LdapResult { result }) if result.rc == 49 => Err(DirectoryError::Login(
+                session.server,
+                user.clone(),
+                bind_failure_reason(&result.text),
+            )),
+            Err(error) => Err(directory_error(&session.server, "login", error)),
         }
     }
 
-    /// The domain's own distinguished name.
+    /// Returns the distinguished name of the domain (`defaultNamingContext`).
     async fn base(&mut self) -> Result<String, DirectoryError> {
-        let asked = self.ldap.with_timeout(self.patience).search(
+        let search = self.ldap.with_timeout(self.timeout).search(
             "",
             Scope::Base,
             "(objectClass=*)",
             vec!["defaultNamingContext"],
         );
-        let found = asked.await.and_then(ldap3::SearchResult::success);
-        let (found, _) = found.map_err(|error| failed(&self.server, "search", error))?;
-        let place = || Place { source: Arc::clone(&self.server), line: 1 };
-        let mut found = found.into_iter().filter_map(|raw| match Item::read(raw, place())? {
-            Item::Entry(entry) => entry.attributes.into_iter().next(),
-            Item::Elsewhere(_) => None,
-        });
+        let found = search.await.and_then(ldap3::SearchResult::success);
+        let (found, _) = found.map_err(|error| directory_error(&self.server, "search", error))?;
+        let location = || SourceLocation { source: Arc::clone(&self.server), line: 1 };
+        let mut found =
+            found.into_iter().filter_map(|raw| match SearchItem::read(raw, location())? {
+                SearchItem::Entry(entry) => entry.attributes.into_iter().next(),
+                SearchItem::Referral(_) => None,
+            });
         let base = found.next().and_then(|(_, base)| String::from_utf8(base.to_vec()).ok());
         base.ok_or_else(|| DirectoryError::NotActiveDirectory(Arc::clone(&self.server)))
     }
 
-    /// Asks page by page for all below `base`. An answer that the server cuts off is a shortfall.
+    /// Runs a paged search of the subtree at `base`. A response that the server truncates is
+    /// reported as a [`IncompleteSource`].
     async fn search(
         &mut self,
         base: &str,
         filter: &str,
         attributes: &[&str],
-        harvest: &mut Harvest,
-        mut each: impl FnMut(&mut Harvest, Item),
+        results: &mut ImportResult,
+        mut each: impl FnMut(&mut ImportResult, SearchItem),
     ) -> Result<(), DirectoryError> {
         const STEP: &str = "search";
-        let fail = |error| failed(&self.server, STEP, error);
+        let fail = |error| directory_error(&self.server, STEP, error);
         let control = RawControl { ctype: SHOW_DELETED.to_owned(), crit: true, val: None };
-        self.ldap.with_timeout(self.patience);
+        self.ldap.with_timeout(self.timeout);
         self.ldap.with_controls(if self.deleted { vec![control] } else { Vec::new() });
-        let pages = PagedResults::new(PAGE);
+        let pages = PagedResults::new(PAGE_SIZE);
         let search =
             self.ldap.streaming_search_with(pages, base, Scope::Subtree, filter, attributes);
         let mut search = search.await.map_err(fail)?;
         let mut line = 0;
         while let Some(raw) = search.next().await.map_err(fail)? {
             line += 1;
-            let place = Place { source: Arc::clone(&self.server), line };
+            let location = SourceLocation { source: Arc::clone(&self.server), line };
             let broken = || DirectoryError::Broken(Arc::clone(&self.server), STEP);
-            each(harvest, Item::read(raw, place).ok_or_else(broken)?);
+            each(results, SearchItem::read(raw, location).ok_or_else(broken)?);
         }
         let result = search.finish().await;
         match result.rc {
             0 => Ok(()),
-            // Time, size, and an administrator's limit.
+            // timeLimitExceeded, sizeLimitExceeded and adminLimitExceeded.
             3 | 4 | 11 => {
-                harvest.short.push(Shortfall {
+                results.incomplete.push(IncompleteSource {
                     source: Arc::clone(&self.server),
-                    what: format!("the answer was cut off after {line} entries (result {})", result.rc),
-                    wanted: "a higher limit for this account there (MaxQueryDuration, MaxPageSize), or another domain controller".to_owned(),
+                    symptom: format!("the response was truncated after {line} entries (result {})", result.rc),
+                    remedy: "a higher limit for this account there (MaxQueryDuration, MaxPageSize), or another domain controller".to_owned(),
                 });
                 Ok(())
             }
@@ -303,7 +308,7 @@ impl Session {
     }
 }
 
-/// Whether it is a host that can be asked.
+/// Returns true if `address` is a supported LDAP URL.
 fn is_address(address: &str) -> bool {
     let Ok(uri) = address.parse::<Uri>() else { return false };
     let plain = uri.authority().is_some_and(|authority| {
@@ -317,9 +322,9 @@ fn is_address(address: &str) -> bool {
         && uri.query().is_none()
 }
 
-/// What Active Directory means with the number that it adds to "invalid credentials". Windows tells a wrong name from a wrong password,
-/// Samba doesn't.
-fn no_login(text: &str) -> &'static str {
+/// Explains the code that Active Directory adds to "invalid credentials". Windows distinguishes a
+/// wrong name from a wrong password, but Samba does not.
+fn bind_failure_reason(text: &str) -> &'static str {
     let data = text.split("data ").nth(1).and_then(|data| data.split([',', ' ']).next());
     match data {
         Some("525") => "there is no such user",
@@ -332,27 +337,31 @@ fn no_login(text: &str) -> &'static str {
     }
 }
 
-/// Puts an error of the LDAP library into words.
-fn failed(server: &Arc<str>, step: &'static str, error: LdapError) -> DirectoryError {
+/// Converts an error of the LDAP library to a [`DirectoryError`].
+fn directory_error(server: &Arc<str>, step: &'static str, error: LdapError) -> DirectoryError {
     let server = Arc::clone(server);
     match error {
         LdapError::Timeout { .. } => DirectoryError::Timeout(server, step),
         LdapError::LdapResult { result } => {
             let hint = match result.rc {
-                // Only StartTLS is asked for that early.
+                // StartTLS is the only request sent at this stage.
                 _ if step == "connection" => {
-                    "it can't begin TLS, perhaps for lack of a certificate"
+                    "it cannot start TLS, perhaps for lack of a certificate"
                 }
-                1 => "perhaps nobody is logged in",
-                8 | 13 => "it wants a safer connection",
-                50 => "the account has no right to it",
+                1 => "perhaps the connection is not authenticated",
+                8 | 13 => "it requires a more secure connection",
+                50 => "the account has insufficient access rights",
                 51 | 52 => "it is busy, try again later",
                 _ => "see RFC 4511",
             };
-            let said = result.text.trim_end_matches('\0');
-            DirectoryError::Refused(server, step, format!("result {}, {hint}: {said}", result.rc))
+            let message = result.text.trim_end_matches('\0');
+            DirectoryError::Refused(
+                server,
+                step,
+                format!("result {}, {hint}: {message}", result.rc),
+            )
         }
-        LdapError::Io { source } => match tls::refused(&source) {
+        LdapError::Io { source } => match tls::rejected_certificate(&source) {
             Some((why, fingerprint)) => DirectoryError::Certificate(server, why, fingerprint),
             None => DirectoryError::Connection(server, source.to_string()),
         },

@@ -1,4 +1,5 @@
-//! Sources that are asked over the network. What they give goes through the same readers as a file's.
+//! Sources that are queried over the network. Their records go through the same importers as those
+//! of files.
 
 pub mod graph;
 pub mod ldap;

@@ -1,7 +1,8 @@
-//! The tables of MBAM 2.5 and of ConfigMgr over TDS: recovery keys as [`Row`]s.
+//! Reads recovery keys from the tables of MBAM 2.5 and ConfigMgr over TDS, as [`Row`]s.
 //!
-//! Plain SELECTs only. The documented procedure `GetRecoveryKey` marks each key that it gives as disclosed, and every client would replace its
-//! key. The joins are left joins: a key whose machine is gone is still a key.
+//! Only plain SELECTs are used. The documented procedure `GetRecoveryKey` marks each key that it
+//! returns as disclosed, which would make every client rotate its key. The joins are left joins, so
+//! that a key whose computer was deleted is still imported.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
@@ -13,13 +14,12 @@ use tokio::net::TcpStream;
 use tokio_util::compat::{Compat, TokioAsyncWriteCompatExt as _};
 use zeroize::Zeroizing;
 
-use crate::{Computer, Harvest, Place, Row};
+use crate::{Computer, ImportResult, Row, SourceLocation};
 
-/// Longest time for a connection.
-const CONNECT: Duration = Duration::from_secs(15);
-/// Longest time in which nothing comes.
-const SILENCE: Duration = Duration::from_secs(120);
-/// MBAM's schema, and what ConfigMgr's tables and functions begin with.
+const CONNECT_TIMEOUT: Duration = Duration::from_secs(15);
+/// Maximum time to wait for the next data from the server.
+const IDLE_TIMEOUT: Duration = Duration::from_secs(120);
+/// MBAM's schema name, and the prefix of ConfigMgr's tables and functions.
 const SCHEMA: &str = "RecoveryAndHardwareCore";
 /// The columns of every row.
 pub const COLUMNS: [&str; 7] = [
@@ -32,18 +32,19 @@ pub const COLUMNS: [&str; 7] = [
     "Disclosed",
 ];
 
-/// Why a database can't be read.
+/// An error from reading a database.
 #[derive(Debug, thiserror::Error)]
 pub enum SqlError {
-    /// Nothing to connect by, and why.
+    /// The connection string is invalid, with the reason.
     #[error(
         "the connection string must be like server=HOST;database='MBAM Recovery and Hardware';user=NAME;password=...: {0}"
     )]
     Connection(String),
-    /// A server says no, or nothing: its address, why, and what to do (after a colon).
+    /// The server returned an error or did not respond. Holds its address, the reason, and a hint
+    /// that starts with a colon.
     #[error("{0}: {1}{2}")]
     Server(Arc<str>, String, &'static str),
-    /// A server has something else: its address, and what is missing.
+    /// The expected tables were not found. Holds the server address and what is missing.
     #[error(
         "{0}: there is no {1}, or the login may not see it: the database must be MBAM's \"MBAM Recovery and Hardware\" or ConfigMgr's \
          CM_<site>, and the login needs SELECT on {SCHEMA}"
@@ -51,15 +52,17 @@ pub enum SqlError {
     Tables(Arc<str>, String),
 }
 
-/// Reads all recovery keys of a database, as this user or as the connection string says, and gives each row, with the cells of [`COLUMNS`], to `take`. Its computers are put into the harvest.
+/// Reads all recovery keys of a database and passes each row, with the cells of [`COLUMNS`], to
+/// `on_row`. Logs in with `login` if given, and otherwise as the connection string specifies. The
+/// database's computers are added to `results`.
 ///
 /// # Errors
-/// If the database can't be asked, or stops in the middle.
+/// Fails if the database cannot be queried or a query fails partway through.
 pub async fn read(
     connection: &str,
     login: Option<(&str, Zeroizing<String>)>,
-    harvest: &mut Harvest,
-    mut take: impl FnMut(&mut Harvest, Row),
+    results: &mut ImportResult,
+    mut on_row: impl FnMut(&mut ImportResult, Row),
 ) -> Result<(), SqlError> {
     let mut config = config(connection)?;
     if let Some((user, password)) = login {
@@ -67,10 +70,10 @@ pub async fn read(
     }
     let mut database = Database::open(config).await?;
     let mut tables = Tables::default();
-    database.query(&Tables::question(), |_, cells| tables.add(cells)).await?;
+    database.query(&Tables::schema_query(), |_, cells| tables.add(cells)).await?;
     let server = Arc::clone(&database.server);
     let missing = |what| SqlError::Tables(Arc::clone(&server), what);
-    let (keys, computers) = (tables.keys().map_err(missing)?, tables.computers());
+    let (keys, computers) = (tables.keys_query().map_err(missing)?, tables.computers_query());
     database
         .query(&computers, |_, cells| {
             let mut cells = cells
@@ -78,18 +81,22 @@ pub async fn read(
                 .map(|cell| cell.map_or_else(String::new, |cell| cell.to_string()));
             let (name, domain) =
                 (cells.next().unwrap_or_default(), cells.next().unwrap_or_default());
-            harvest.computers.insert(Computer { domain, name, device: None, deleted: false });
+            results.computers.insert(Computer { domain, name, device: None, deleted: false });
         })
         .await?;
     database
         .query(&keys, |line, cells| {
-            take(harvest, Row { place: Place { source: Arc::clone(&server), line }, cells });
+            on_row(
+                results,
+                Row { location: SourceLocation { source: Arc::clone(&server), line }, cells },
+            );
         })
         .await
 }
 
-/// Reads a connection string as ADO.NET has it. What goes over the wire is encrypted, whatever it says. It doesn't ask for a read-only replica,
-/// where ConfigMgr's master key may be closed.
+/// Parses an ADO.NET connection string. Encryption is always required, whatever the string
+/// specifies. A read-only replica is not requested, because ConfigMgr's master key may be closed
+/// there.
 fn config(connection: &str) -> Result<Config, SqlError> {
     let wrong = |why: &str| Err(SqlError::Connection(why.to_owned()));
     let plain = connection.to_ascii_lowercase().replace(' ', "");
@@ -98,14 +105,14 @@ fn config(connection: &str) -> Result<Config, SqlError> {
             "a Windows account can't log in from here: give a login of SQL Server, or export the table as CSV",
         );
     }
-    // The reason never repeats the text.
+    // The error message never repeats the connection string.
     let mut config = Config::from_ado_string(connection).or_else(|error| match error {
         tiberius::error::Error::Conversion(why) => wrong(&why),
-        _ => wrong("the port is no number"),
+        _ => wrong("the port is not a number"),
     })?;
     config.encryption(EncryptionLevel::Required);
-    config.handshake_timeout(Some(CONNECT));
-    config.command_timeout(Some(SILENCE));
+    config.handshake_timeout(Some(CONNECT_TIMEOUT));
+    config.command_timeout(Some(IDLE_TIMEOUT));
     Ok(config)
 }
 
@@ -120,15 +127,15 @@ impl Database {
     async fn open(config: Config) -> Result<Self, SqlError> {
         let server: Arc<str> = config.get_addr().into();
         let failed = |error| failed(&server, error);
-        let stream = tokio::time::timeout(CONNECT, TcpStream::connect_named(&config)).await;
+        let stream = tokio::time::timeout(CONNECT_TIMEOUT, TcpStream::connect_named(&config)).await;
         let late =
-            |_| SqlError::Server(Arc::clone(&server), "no connection in time".to_owned(), "");
+            |_| SqlError::Server(Arc::clone(&server), "the connection timed out".to_owned(), "");
         let stream = stream.map_err(late)?.map_err(failed)?;
         let client = Client::connect(config, stream.compat_write()).await.map_err(failed)?;
         Ok(Self { server, client })
     }
 
-    /// Asks a question whose answer is text alone, and gives each row with its number.
+    /// Runs a query that returns only text columns, and passes each row with its number to `each`.
     async fn query(&mut self, sql: &str, mut each: impl FnMut(u64, Cells)) -> Result<(), SqlError> {
         let failed = |error| failed(&self.server, error);
         let mut rows = self.client.simple_query(sql).await.map_err(failed)?.into_row_stream();
@@ -147,23 +154,23 @@ impl Database {
 fn failed(server: &Arc<str>, error: tiberius::error::Error) -> SqlError {
     let hint = error.code().map_or("", hint);
     let why = match error {
-        // Its own text advises what only a program can do.
+        // The library's own message gives advice that only a programmer can follow.
         tiberius::error::Error::Tls(_) => {
             "its certificate is not trusted: add TrustServerCertificateCA=FILE, or HostNameInCertificate=NAME if it has another name".to_owned()
         }
-        tiberius::error::Error::Server(said) => format!("{} (error {})", said.message(), said.code()),
+        tiberius::error::Error::Server(server_error) => format!("{} (error {})", server_error.message(), server_error.code()),
         error => error.to_string(),
     };
     SqlError::Server(Arc::clone(server), why, hint)
 }
 
-/// What to do about an error of SQL Server.
+/// Returns the hint for a SQL Server error code.
 const fn hint(code: u32) -> &'static str {
     match code {
         18456 => {
-            ": the name or the password is wrong, or the server takes Windows accounts only (then export the table as CSV)"
+            ": the name or the password is wrong, or the server accepts only Windows accounts (then export the table as CSV)"
         }
-        4060 => ": name the database, and let the login into it",
+        4060 => ": specify the database, and grant the login access to it",
         229 | 230 => {
             ": the login needs SELECT on the schema RecoveryAndHardwareCore, and for ConfigMgr EXECUTE on its DecryptString"
         }
@@ -171,16 +178,18 @@ const fn hint(code: u32) -> &'static str {
     }
 }
 
-/// The tables that a login may see, without what they begin with, and their columns; all in lower case.
+/// The tables that the login can see, without their prefix, and their columns. All names are in
+/// lower case.
 #[derive(Default)]
 struct Tables {
     columns: BTreeMap<String, BTreeSet<String>>,
-    /// ConfigMgr has them in `dbo` with a longer name, and encrypts the keys.
+    /// True for ConfigMgr, which keeps the tables in `dbo` with prefixed names and encrypts the
+    /// keys.
     configmgr: bool,
 }
 
 impl Tables {
-    fn question() -> String {
+    fn schema_query() -> String {
         format!(
             "SELECT TABLE_SCHEMA, TABLE_NAME, COLUMN_NAME FROM INFORMATION_SCHEMA.COLUMNS \
              WHERE TABLE_SCHEMA = '{SCHEMA}' OR TABLE_NAME LIKE '{SCHEMA}[_]%'"
@@ -212,7 +221,8 @@ impl Tables {
         }
     }
 
-    /// The domain's name and the join for it, where machines have one.
+    /// Returns the SQL expression for the domain name and the join that it needs, if computers have
+    /// a domain.
     fn domain(&self) -> (&'static str, String) {
         if self.has("Machines", &["DomainId"]) && self.has("Domains", &["Id", "DomainName"]) {
             ("d.DomainName", format!(" LEFT JOIN {} d ON d.Id = m.DomainId", self.name("Domains")))
@@ -221,17 +231,17 @@ impl Tables {
         }
     }
 
-    /// Asks for all computers, with a key or without one.
-    fn computers(&self) -> String {
+    /// Returns the query for all computers, with or without a key.
+    fn computers_query(&self) -> String {
         let (domain, join) = self.domain();
         format!("SELECT m.Name, {domain} FROM {} m{join}", self.name("Machines"))
     }
 
-    /// Asks for [`COLUMNS`]. Dates come as SQL Server writes them in ISO 8601.
+    /// Returns the query for [`COLUMNS`]. Dates are in SQL Server's ISO 8601 format.
     ///
     /// # Errors
-    /// Names what is missing.
-    fn keys(&self) -> Result<String, String> {
+    /// Returns a description of a required table that is missing or lacks a column.
+    fn keys_query(&self) -> Result<String, String> {
         let needed: [(&str, &[&str]); 3] = [
             ("Keys", &["VolumeId", "RecoveryKeyId", "RecoveryKey"]),
             ("Machines", &["Id", "Name"]),

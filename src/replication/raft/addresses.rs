@@ -1,79 +1,83 @@
-//! Where the members are reached, and what a server does that has moved.
+//! Resolves the members' addresses, including those of servers that have moved.
 //!
-//! A member is its certificate and its data directory, not its address; but the others have to find it. Whoever starts at another address than the
-//! membership says tells the others, and the leader looks into it (`guard/moved.rs`, `relocate.rs`). Who has the entry that moves a member, and does not know yet
-//! that it is committed, calls that member nowhere. So the entry is on a majority without it, and no two majorities can be made of one member that
-//! answers at both places.
+//! A member is identified by its certificate and its data directory, not by its address, but the
+//! other members must be able to reach it. A node that starts at an address other than the one in
+//! the membership announces this, and the leader verifies it (`guard/moved.rs`, `relocate.rs`). A
+//! node that has the entry which moves a member, but does not yet know that the entry is committed,
+//! contacts that member at neither address. The entry therefore reaches a majority without that
+//! member, and a member that responds at both addresses cannot count towards two majorities.
 
 use holdfast_core::domain::NodeId;
 use parking_lot::Mutex;
 
-use super::adapter::consensus::{Metrics, News};
+use super::adapter::consensus::{Metrics, MetricsWatch};
 use super::adapter::types::StoredMembership;
 use super::api::Member;
 use crate::storage::addresses::Addresses;
 
-/// Where the members are.
+/// Resolves the current address of each member.
 pub(crate) struct AddressBook {
-    metrics: News<Metrics>,
+    metrics: MetricsWatch<Metrics>,
     known: Mutex<AddressFile>,
 }
 
-/// What the file of addresses has, or is to have.
+/// The current or pending contents of the address file.
 struct AddressFile {
-    /// With what an administrator said of members that moved while nobody led.
+    /// Includes the overrides that an administrator set for members that moved while there was no
+    /// leader.
     addresses: Addresses,
     written: bool,
-    complained: bool,
+    failure_logged: bool,
 }
 
 impl AddressBook {
-    pub fn new(metrics: News<Metrics>, addresses: Addresses) -> Self {
-        let known = AddressFile { addresses, written: true, complained: false };
+    pub fn new(metrics: MetricsWatch<Metrics>, addresses: Addresses) -> Self {
+        let known = AddressFile { addresses, written: true, failure_logged: false };
         Self { metrics, known: Mutex::new(known) }
     }
 
-    /// Where a member is reached; nowhere while its move is under way.
+    /// Returns a member's address, or `None` while its address change is uncommitted.
     pub fn address(&self, member: &Member) -> Option<String> {
-        let metrics = self.metrics.now();
+        let metrics = self.metrics.current();
         let committed = recorded(&metrics.committed_membership_config, member);
         let last = recorded(&metrics.membership_config, member);
-        self.known.lock().addresses.now(member.id, committed, last)
+        self.known.lock().addresses.current_address(member.id, committed, last)
     }
 
-    /// Where an administrator said that a member is, instead of at `recorded`.
-    pub fn set_instead_of(&self, id: NodeId, recorded: &str) -> Option<String> {
-        self.known.lock().addresses.set_instead_of(id, recorded).map(str::to_owned)
+    /// Returns the address that an administrator set for a member to override `recorded`.
+    pub fn address_override(&self, id: NodeId, recorded: &str) -> Option<String> {
+        self.known.lock().addresses.override_for(id, recorded).map(str::to_owned)
     }
 
-    /// The addresses after the membership became this one, if they are not in the file yet.
-    pub fn follow(&self) -> Option<Addresses> {
-        let metrics = self.metrics.now();
+    /// Updates the addresses from the committed membership, and returns them if they still have to
+    /// be written to the file.
+    pub fn sync_with_membership(&self) -> Option<Addresses> {
+        let metrics = self.metrics.current();
         let committed = &metrics.committed_membership_config;
         let members = committed.nodes().map(|(_, member)| (member.id, &*member.peer_address));
         let mut known = self.known.lock();
-        let now = known.addresses.follow(entry(committed), members);
+        let now = known.addresses.with_membership(entry(committed), members);
         if now != known.addresses {
             (known.addresses, known.written) = (now, false);
         }
         (!known.written).then(|| known.addresses.clone())
     }
 
-    /// Notes whether they got into the file; true for the first failure of a row.
-    pub(crate) fn note_written(&self, written: bool) -> bool {
+    /// Records whether the file was written. Returns true for the first of a series of failures.
+    pub(crate) fn record_write_result(&self, written: bool) -> bool {
         let mut known = self.known.lock();
-        let first = !written && !known.complained;
-        (known.written, known.complained) = (written, !written);
+        let first = !written && !known.failure_logged;
+        (known.written, known.failure_logged) = (written, !written);
         first
     }
 }
 
-/// The entry that made a membership; 0 if there is none.
+/// Returns the log index of a membership's entry, or 0 if it has none.
 fn entry(membership: &StoredMembership) -> u64 {
     membership.log_id().as_ref().map_or(0, |id| id.index)
 }
 
-/// The address of a member in a membership, and the entry that made that.
+/// Returns the log index of a membership's entry and the member's address in that membership.
 fn recorded<'a>(membership: &'a StoredMembership, member: &'a Member) -> (u64, &'a str) {
     let recorded = membership.get_node(&member.id.get()).unwrap_or(member);
     (entry(membership), recorded.peer_address.as_str())

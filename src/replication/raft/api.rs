@@ -1,6 +1,6 @@
-//! What the layers above know of a node of the consensus: plain values and the one error.
+//! The types that the Raft layer exposes to the layers above it: plain values and one error type.
 //!
-//! No openraft type appears here, so that nothing above this layer depends on it.
+//! No openraft type appears here, so that no higher layer depends on openraft.
 
 use std::path::PathBuf;
 use std::time::Duration;
@@ -9,66 +9,63 @@ use holdfast_core::domain::{ClusterId, Incarnation, NodeId};
 use holdfast_state::{AuditPosition, Position, StateVersion};
 use uuid::Uuid;
 
-/// A member of the cluster as the replicated membership names it.
+/// A cluster member, as recorded in the replicated membership.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct Member {
-    /// Its id.
     pub id: NodeId,
-    /// `host:port` that other nodes reach it at.
+    /// The `host:port` at which other nodes reach the member.
     pub peer_address: String,
-    /// `host:port` that clients reach it at.
+    /// The `host:port` at which clients reach the member.
     pub client_address: String,
-    /// The life of its data directory that is a member.
+    /// The incarnation of the data directory that holds the membership.
     pub incarnation: Incarnation,
 }
 
-/// Who this node is towards the others.
+/// The identity that this node presents to its peers.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub struct Identity {
-    /// The cluster.
     pub cluster: ClusterId,
-    /// The node.
     pub id: NodeId,
-    /// The life of its data directory.
+    /// The incarnation of the node's data directory.
     pub incarnation: Incarnation,
 }
 
-/// Who sent a call, and whom it is for.
+/// The sender and the intended recipient of a peer call.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub struct Sender {
-    /// The cluster that it speaks of.
+    /// The cluster that the call is for.
     pub cluster: ClusterId,
-    /// The node, as its certificate proves.
+    /// The sending node, as authenticated by its certificate.
     pub id: NodeId,
-    /// The life of its data directory, as it says.
+    /// The incarnation that the sender claims for its data directory.
     pub incarnation: Incarnation,
-    /// The node that it means to reach.
+    /// The intended recipient.
     pub to: NodeId,
-    /// The life of that node's data directory; unknown only before the node is a member.
+    /// The recipient's expected incarnation. `None` only before the recipient is a member.
     pub to_incarnation: Option<Incarnation>,
 }
 
-/// Why a call between nodes is refused.
+/// The reason why a call between nodes is refused.
 #[derive(Debug, Clone, PartialEq, Eq, thiserror::Error)]
 pub enum PeerRefusal {
-    /// Another cluster.
+    /// The call is for another cluster.
     #[error("the call is for another cluster: {0}")]
     OtherCluster(ClusterId),
-    /// Another node.
+    /// The call is for another node.
     #[error("the call is for another node: node {0}")]
     OtherNode(NodeId),
-    /// Another life of this node's data directory.
+    /// The call is for another incarnation of this node's data directory.
     #[error(
         "the call is for an earlier incarnation of this node; the node lost its data and must be replaced"
     )]
     OtherIncarnation,
-    /// The membership knows the sender by another incarnation.
+    /// The sender's incarnation differs from the one in the membership.
     #[error(
         "node {0} has another incarnation than the membership says; it lost its data and must be replaced"
     )]
     SenderIncarnation(NodeId),
-    /// The call does not say which life of this node's data directory it is for.
-    #[error("the call does not say which incarnation of this node it is for")]
+    /// The call does not specify which incarnation of this node it is for.
+    #[error("the call does not specify which incarnation of this node it is for")]
     NoIncarnation,
     /// The sender was removed from the cluster.
     #[error("node {0} was removed from the cluster")]
@@ -76,13 +73,13 @@ pub enum PeerRefusal {
     /// The sender is on the deny-list.
     #[error("the certificate of node/{0} was denied by an administrator")]
     Denied(NodeId),
-    /// The sender is no member.
+    /// The sender is not a member.
     #[error("node {0} is not a member of the cluster")]
     NotMember(NodeId),
 }
 
 impl PeerRefusal {
-    /// The reason in UPPER_SNAKE, for audit records.
+    /// Returns the reason in UPPER_SNAKE_CASE, for audit records.
     pub const fn reason(&self) -> &'static str {
         match self {
             Self::OtherCluster(_) => "OTHER_CLUSTER",
@@ -97,150 +94,154 @@ impl PeerRefusal {
     }
 }
 
-/// How recent the local state is known to be.
+/// A bound on the staleness of the local state.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub struct Freshness {
-    /// Last entry that the local state has applied; 0 before the first.
+    /// Index of the last locally applied entry, or 0 before the first.
     pub applied_index: u64,
-    /// Time since the node last had proof of a quorum; [`Duration::MAX`] if it never had.
+    /// Time since a quorum was last known to acknowledge the leader, or [`Duration::MAX`] if never.
     pub age: Duration,
 }
 
-/// How a member takes part.
+/// A member's Raft role.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub enum MemberRole {
-    /// It leads.
+    /// The leader.
     Leader,
-    /// It votes and follows.
+    /// A voter that follows a leader.
     Follower,
-    /// It votes and asks for votes.
+    /// A voter that is requesting votes.
     Candidate,
-    /// It gets the log and has no vote.
+    /// A member that receives the log but cannot vote.
     Learner,
-    /// It led, and had no contact with a majority for a second: it leads no more, and does not know by whom it is
-    /// replaced.
+    /// A former leader that has had no contact with a majority for a second. It no longer counts as
+    /// the leader, and does not know its successor.
     IsolatedLeader,
 }
 
-/// What a member says of itself.
+/// The status that a member reports about itself.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct MemberReport {
-    /// How it takes part.
     pub role: MemberRole,
-    /// Its term.
+    /// The member's current term.
     pub term: u64,
-    /// Last entry in its log.
+    /// Index of the last entry in the member's log.
     pub last_log_index: u64,
-    /// Last entry that it applied.
+    /// Index of the last applied entry.
     pub applied_index: u64,
-    /// Last entry in its newest snapshot; 0 if it has none.
+    /// Index of the last entry in the newest snapshot, or 0 if there is no snapshot.
     pub snapshot_index: u64,
-    /// Whether it has the root key in memory.
+    /// Whether the member has the root key in memory.
     pub unsealed: bool,
-    /// Digest of its state at `applied_index`.
+    /// Digest of the state at `applied_index`.
     pub state_digest: [u8; 32],
-    /// Number of records in its state.
+    /// Number of records in the state.
     pub record_count: u64,
-    /// Head of its audit chain.
+    /// Head of the audit log's hash chain.
     pub audit: AuditPosition,
-    /// Bytes of its log on disk.
+    /// Size of the log on disk, in bytes.
     pub log_bytes: u64,
-    /// Version of its program.
+    /// Version of the member's binary.
     pub version: String,
-    /// Newest version of the state that its program knows.
-    pub knows: StateVersion,
-    /// Where its state was found to differ from another member's, for a person; empty if it was not.
+    /// Newest state version that the member's binary supports.
+    pub supported_version: StateVersion,
+    /// Human-readable description of where the state diverged from another member's. Empty if no
+    /// divergence was detected.
     pub divergence: String,
-    /// Whether it takes no commands for want of room on its disk.
+    /// Whether the member rejects commands because it is low on disk space.
     pub disk_low: bool,
-    /// Whether it started from a copy of a disk, and has no vote before a leader has brought it up to date.
-    pub copied: bool,
-    /// Whether it holds still, so that its disk can be copied.
+    /// Whether the member was started from a disk copy and cannot vote until it has caught up with
+    /// a leader.
+    pub from_disk_copy: bool,
+    /// Whether the member is frozen so that its disk can be copied.
     pub frozen: bool,
 }
 
-/// A member, and what it said or why it said nothing.
+/// A member together with its status report, or the reason why there is no report.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct MemberStatus {
-    /// The member.
     pub member: Member,
-    /// Whether it votes.
+    /// Whether the member is a voter.
     pub voter: bool,
-    /// Its report, or why there is none, for a person.
-    pub answer: Result<MemberReport, String>,
+    /// The member's report, or a human-readable reason why there is none.
+    pub report: Result<MemberReport, String>,
 }
 
-/// The cluster as this node sees it.
+/// The status of the cluster, as known to this node.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct ClusterView {
-    /// Version of the state, as far as this node knows.
+    /// The state version, as known to this node.
     pub state_version: StateVersion,
-    /// Who leads; `None` if nobody is known to.
+    /// The leader, or `None` if no leader is known.
     pub leader: Option<NodeId>,
-    /// Every configured member, reachable or not, ascending by id.
+    /// Every configured member, reachable or not, in ascending order of id.
     pub members: Vec<MemberStatus>,
-    /// Why the members refuse this node, if they just did: it was removed, or its data is gone. What it knows of them is old then.
-    pub shut_out: Option<String>,
+    /// The reason why the other members recently rejected this node: it was removed, or it lost its
+    /// data. If set, this node's information about the cluster is stale.
+    pub rejection_reason: Option<String>,
 }
 
-/// What a running node answers to a greeting, before or after it is a member.
+/// A running node's response to a handshake, whether or not it is a member yet.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct Hello {
-    /// The node that answered.
+    /// The node that responded.
     pub id: NodeId,
-    /// The life of its data directory.
+    /// The incarnation of the node's data directory.
     pub incarnation: Incarnation,
-    /// Last entry in its log; `None` for a node that has never been in a cluster.
+    /// The last entry in the node's log, or `None` if the node has never been in a cluster.
     pub last_log: Option<Position>,
-    /// Drawn when its process started: two servers with copies of one data directory differ in it.
-    pub process: Uuid,
-    /// Newest version of the state that its program knows.
-    pub knows: StateVersion,
-    /// Whether it started from a copy of a disk, and may lack what it had acknowledged.
-    pub copied: bool,
+    /// A random id generated at process start. It distinguishes two servers that run on copies of
+    /// the same data directory.
+    pub process_id: Uuid,
+    /// Newest state version that the node's binary supports.
+    pub supported_version: StateVersion,
+    /// Whether the node was started from a disk copy and may lack entries that it had acknowledged.
+    pub from_disk_copy: bool,
 }
 
-/// Why a node takes no proposals.
+/// The reason why a node rejects a proposal.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, thiserror::Error)]
 pub enum Refusal {
-    /// Its disk has too little room left.
+    /// The node is low on disk space.
     #[error("too little disk space is left")]
     DiskLow,
-    /// It is no member of the cluster.
+    /// The node is not a member of the cluster.
     #[error("the node is not a member of the cluster")]
     NotMember,
-    /// It is shutting down.
+    /// The node is shutting down.
     #[error("the node is shutting down")]
     Draining,
-    /// The command's time is far ahead of the clock that counts: that of the leader, or of a majority.
+    /// The command's timestamp is far ahead of the reference clock, which is the leader's or a
+    /// majority's.
     #[error("the clock of the server that took the request is far ahead")]
     ClockAhead,
-    /// The command is larger than an entry of the log may be. No request within the limits makes such a one.
+    /// The command exceeds the maximum size of a log entry. No request within the API limits
+    /// produces such a command.
     #[error("the command is too large for a log entry")]
     TooLarge,
-    /// The command needs a newer version of the state than this member's program knows, as far as it says.
+    /// The command needs a newer state version than this member is known to support.
     #[error(
         "node {0} does not answer, or its program is too old for this: start or upgrade that server, and remove it only if it is lost"
     )]
     OldMember(NodeId),
 }
 
-/// Why the consensus gave no answer.
+/// The reason why a Raft operation produced no result.
 #[derive(Debug, Clone, PartialEq, Eq, thiserror::Error)]
 pub enum RaftError {
     /// No leader is known or reachable; nothing was proposed.
     #[error("no leader is known")]
     NoLeader,
-    /// It was proposed, and nobody knows whether it will commit.
+    /// The command was proposed, but it is unknown whether it will commit.
     #[error("it is not known whether the request was done")]
     OutcomeUnknown,
-    /// The node takes no proposals; nothing was proposed.
+    /// The node rejected the proposal; nothing was proposed.
     #[error("the request was refused: {0}")]
     Refused(Refusal),
-    /// The cluster was not made yet.
+    /// The cluster has not been initialised yet.
     #[error("the cluster is not initialised")]
     NotInitialised,
-    /// A change of members is not possible; for a person.
+    /// A membership change is not possible. Contains a human-readable reason.
     #[error("the membership can't be changed: {0}")]
     Membership(String),
     /// The id belonged to a member that was removed.
@@ -249,14 +250,14 @@ pub enum RaftError {
          take an id that was never used"
     )]
     RemovedId(NodeId),
-    /// The node has stopped; for a person.
+    /// The node has stopped. Contains a human-readable reason.
     #[error("the node has stopped: {0}")]
     Stopped(String),
 }
 
 impl RaftError {
-    /// What is wrong, whatever it was wrong for; for a person.
-    pub(super) fn why(self) -> String {
+    /// Returns a human-readable reason, without the prefix that refers to a membership change.
+    pub(super) fn into_reason(self) -> String {
         match self {
             Self::Membership(what) => what,
             error => error.to_string(),
@@ -264,32 +265,33 @@ impl RaftError {
     }
 }
 
-/// Numbers of a node, for its metrics.
+/// The values that a node exports as metrics.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Default)]
 pub struct NodeMetrics {
-    /// Its term.
+    /// The node's current term.
     pub term: u64,
-    /// Id of the leader; 0 if none is known, or a quorum was last known to follow it more than a second ago.
+    /// Id of the leader. 0 if no leader is known, or if a quorum last acknowledged the leader more
+    /// than a second ago.
     pub leader: u64,
-    /// Whether it leads, a quorum having followed it within the last second.
+    /// Whether this node is the leader and a quorum has acknowledged it within the last second.
     pub is_leader: bool,
-    /// Last entry that it knows to be committed.
+    /// Index of the last entry known to be committed.
     pub committed_index: u64,
-    /// Last entry that it applied.
+    /// Index of the last applied entry.
     pub applied_index: u64,
-    /// Last entry in its log.
+    /// Index of the last entry in the log.
     pub last_log_index: u64,
-    /// Elections that it stood in since it started.
+    /// Number of elections in which this node was a candidate since it started.
     pub elections: u64,
-    /// Successful fdatasync calls of the log since it started.
+    /// Number of successful fdatasync calls on the WAL since the node started.
     pub wal_fsyncs: u64,
-    /// Bytes written to the log since it started.
+    /// Bytes written to the WAL since the node started.
     pub wal_written_bytes: u64,
-    /// Bytes of the log on disk.
+    /// Size of the WAL on disk, in bytes.
     pub wal_disk_bytes: u64,
-    /// Bytes that are applied and not yet in the engine.
+    /// Bytes that are applied but not yet flushed to the storage engine.
     pub overlay_bytes: u64,
-    /// Entries that are applied and not yet in the engine.
+    /// Number of entries that are applied but not yet flushed to the storage engine.
     pub view_lag_entries: u64,
     /// Time since the newest command in the newest snapshot, in milliseconds; `None` if there is no snapshot.
     pub snapshot_age_ms: Option<u64>,
@@ -297,74 +299,71 @@ pub struct NodeMetrics {
     pub divergence: bool,
     /// Whether this node's clock is far ahead of a majority's.
     pub clock_ahead: bool,
-    /// Whether it is far behind.
+    /// Whether this node's clock is far behind a majority's.
     pub clock_behind: bool,
     /// Whether too little disk space is left for proposals.
     pub disk_low: bool,
 }
 
-/// Where a node's certificate for the peer port lies.
+/// Paths of a node's TLS files for the peer port.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct PeerTls {
-    /// CA of the nodes, PEM.
+    /// The node CA certificate, in PEM format.
     pub node_ca: PathBuf,
-    /// The node's certificate and its issuers, PEM.
+    /// The node's certificate chain, in PEM format.
     pub cert: PathBuf,
-    /// Its private key, PEM.
+    /// The node's private key, in PEM format.
     pub key: PathBuf,
 }
 
-/// Raft's times.
+/// Raft timing settings.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub struct RaftTimes {
-    /// How long a heartbeat may take. Their interval follows from it: see `guard/pace.rs`.
+pub struct RaftTimeouts {
+    /// Timeout of one heartbeat. The heartbeat interval is derived from it; see `guard/pace.rs`.
     pub heartbeat: Duration,
-    /// Shortest silence before a follower stands.
+    /// Minimum election timeout.
     pub election_min: Duration,
-    /// Longest silence before a follower stands.
+    /// Maximum election timeout.
     pub election_max: Duration,
-    /// How long one chunk of a snapshot may take.
+    /// Timeout for one snapshot chunk.
     pub snapshot_chunk: Duration,
 }
 
-/// Sizes of what lies on disk and in memory.
+/// Size limits for data on disk and in memory.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub struct StorageSizes {
-    /// Bytes of one log segment.
+    /// Size of one WAL segment, in bytes.
     pub wal_segment_bytes: u64,
-    /// Entries that stay in the log behind a snapshot, so that a follower that was briefly away needs none.
+    /// Number of entries retained in the log behind a snapshot, so that a follower that was briefly
+    /// offline does not need the snapshot.
     pub wal_keep_entries: u64,
-    /// Bytes of entries kept in memory for followers.
+    /// Size of the in-memory cache of entries for replication, in bytes.
     pub wal_cache_bytes: u64,
-    /// Most bytes that are applied and not yet in the engine.
+    /// Maximum number of bytes that are applied but not yet flushed to the storage engine.
     pub overlay_bytes: u64,
-    /// Longest time that something is applied and not yet in the engine.
+    /// Maximum time for which applied data stays unflushed.
     pub overlay_age: Duration,
-    /// Bytes of the view's caches.
+    /// Size of the state store's caches, in bytes.
     pub view_cache_bytes: u64,
-    /// Least size of the log before a snapshot is taken.
+    /// Minimum log size, in bytes, before a snapshot is taken.
     pub snapshot_floor_bytes: u64,
 }
 
-/// All that a node needs to start.
+/// The configuration that a node needs to start.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct NodeOptions {
-    /// The cluster that it belongs to.
+    /// The cluster that the node belongs to.
     pub cluster: ClusterId,
-    /// Its id.
     pub id: NodeId,
-    /// Newest version of the state that the program knows.
-    pub knows: StateVersion,
-    /// Its data directory.
+    /// Newest state version that this binary supports.
+    pub supported_version: StateVersion,
     pub data_dir: PathBuf,
-    /// `host:port` that other nodes reach it at.
+    /// The `host:port` at which other nodes reach this node.
     pub peer_address: String,
-    /// `host:port` that clients reach it at.
+    /// The `host:port` at which clients reach this node.
     pub client_address: String,
-    /// Its certificate for the peer port.
+    /// The TLS files for the peer port.
     pub tls: PeerTls,
-    /// Raft's times.
-    pub times: RaftTimes,
-    /// Sizes.
+    pub times: RaftTimeouts,
     pub sizes: StorageSizes,
 }

@@ -1,118 +1,131 @@
-//! The applied state, as all of a node reads it.
+//! The applied state, shared by all readers within a node.
 
 use std::collections::VecDeque;
 use std::sync::Arc;
 
 use holdfast_core::domain::{Actor, NodeId};
-use holdfast_state::{Heads, StateVersion};
+use holdfast_state::{StateMeta, StateVersion};
 use parking_lot::{Mutex, RwLock};
 use tokio::sync::watch;
 
-use crate::storage::view::View;
+use crate::storage::state_store::StateStore;
 
-/// Digests are kept at the multiples of this index. Equal on all nodes of a cluster.
-pub(crate) const EVERY: u64 = 1024;
-/// Digests that are kept.
-const KEPT: usize = 64;
-/// A log index and the digest of the state after it.
-pub(crate) type StateAt = (u64, [u8; 32]);
+/// A state digest is recorded at every multiple of this log index. Must be the same on all nodes of
+/// a cluster.
+pub(crate) const DIGEST_STRIDE: u64 = 1024;
+/// Maximum number of digests that are retained.
+const MAX_DIGESTS: usize = 64;
+/// A log index and the digest of the state after that entry was applied.
+pub(crate) type IndexedDigest = (u64, [u8; 32]);
 
-/// The newest digests at the multiples of [`EVERY`], ascending.
+/// Ring buffer of the newest digests at multiples of [`DIGEST_STRIDE`], in ascending order.
 #[derive(Debug, Default)]
-pub(crate) struct Ring(VecDeque<StateAt>);
+pub(crate) struct DigestRing(VecDeque<IndexedDigest>);
 
-impl Ring {
-    pub fn push(&mut self, at: StateAt) {
-        if self.0.len() == KEPT {
+impl DigestRing {
+    pub fn push(&mut self, at: IndexedDigest) {
+        if self.0.len() == MAX_DIGESTS {
             self.0.pop_front();
         }
         self.0.push_back(at);
     }
 
-    pub(crate) fn states(&self) -> impl Iterator<Item = StateAt> {
+    pub(crate) fn digests(&self) -> impl Iterator<Item = IndexedDigest> {
         self.0.iter().copied()
     }
 }
 
-/// What readers of the applied state share with the task that applies.
+/// The data shared between the apply task and the readers of the applied state.
 pub struct AppliedState {
-    /// The state itself.
-    pub view: Arc<View>,
-    /// Newest version of the state that this program knows.
-    pub knows: StateVersion,
-    heads: RwLock<Heads>,
+    /// The state store.
+    pub state_store: Arc<StateStore>,
+    /// Newest state version that this binary supports.
+    pub supported_version: StateVersion,
+    meta: RwLock<StateMeta>,
     index: watch::Sender<Option<u64>>,
-    /// Digests of earlier states, to be compared with other nodes'.
-    ring: Mutex<Ring>,
+    /// Digests of earlier states, for comparison with other nodes.
+    ring: Mutex<DigestRing>,
 }
 
 impl AppliedState {
-    pub fn new(view: Arc<View>, knows: StateVersion, heads: Heads) -> Self {
-        let index = watch::Sender::new(heads.position.map(|position| position.index));
-        Self { view, knows, heads: RwLock::new(heads), index, ring: Mutex::default() }
+    pub fn new(
+        state_store: Arc<StateStore>,
+        supported_version: StateVersion,
+        meta: StateMeta,
+    ) -> Self {
+        let index = watch::Sender::new(meta.position.map(|position| position.index));
+        Self {
+            state_store,
+            supported_version,
+            meta: RwLock::new(meta),
+            index,
+            ring: Mutex::default(),
+        }
     }
 
-    /// The facts of the state, all of one moment.
-    pub fn heads(&self) -> Heads {
-        self.heads.read().clone()
+    /// Returns a consistent copy of the state metadata.
+    pub fn meta(&self) -> StateMeta {
+        self.meta.read().clone()
     }
 
-    /// The state's version.
+    /// Returns the state version.
     pub fn version(&self) -> StateVersion {
-        self.heads.read().version
+        self.meta.read().version
     }
 
-    /// Whether a node was a member once and was removed.
+    /// Returns true if the node is a former member that was removed.
     pub(crate) fn was_removed(&self, id: NodeId) -> bool {
-        self.heads.read().removed.contains(&id)
+        self.meta.read().removed.contains(&id)
     }
 
-    /// Entries of the deny-list, and how often it was changed.
+    /// Returns the number of deny-list entries and the number of changes to the deny-list.
     pub fn denials(&self) -> (u64, u64) {
-        let heads = self.heads.read();
-        (heads.denials, heads.denial_changes)
+        let meta = self.meta.read();
+        (meta.denials, meta.denial_changes)
     }
 
-    /// Whether a node is on the deny-list. If that can't be read it counts as denied: the fault will be told elsewhere.
+    /// Returns true if the node is on the deny-list. Fails closed: a read error counts as denied,
+    /// and the fault is reported elsewhere.
     pub(crate) fn is_denied(&self, id: NodeId) -> bool {
-        if self.heads.read().denials == 0 {
+        if self.meta.read().denials == 0 {
             return false;
         }
-        match holdfast_state::query::denial_of(&*self.view, &Actor::Node(id), None) {
+        match holdfast_state::query::denial_of(&*self.state_store, &Actor::Node(id), None) {
             Ok(denial) => denial.is_some(),
             Err(error) => {
-                tracing::error!(%error, node = id.get(), "the deny-list can't be read");
+                tracing::error!(%error, node = id.get(), event = "raft.deny_list_unreadable", "the deny-list can't be read");
                 true
             }
         }
     }
 
-    /// The last applied index.
+    /// Returns the last applied index.
     pub fn index(&self) -> Option<u64> {
         *self.index.borrow()
     }
 
-    /// Tells when the applied index changes.
+    /// Returns a watch on the applied index.
     pub fn subscribe(&self) -> watch::Receiver<Option<u64>> {
         self.index.subscribe()
     }
 
-    /// The state now and earlier, at some indexes, ascending.
-    pub(crate) fn states(&self) -> Vec<StateAt> {
-        let mut states: Vec<_> = self.ring.lock().states().collect();
-        let heads = self.heads();
-        let now = heads.position.map(|position| (position.index, heads.state_digest()));
-        states.extend(now.filter(|now| states.last() != Some(now)));
-        states
+    /// Returns the recorded digests and the digest of the current state, in ascending order of
+    /// index.
+    pub(crate) fn digests(&self) -> Vec<IndexedDigest> {
+        let mut digests: Vec<_> = self.ring.lock().digests().collect();
+        let meta = self.meta();
+        let now = meta.position.map(|position| (position.index, meta.state_digest()));
+        digests.extend(now.filter(|now| digests.last() != Some(now)));
+        digests
     }
 
-    /// Shows readers the state after a batch.
-    pub(crate) fn publish(&self, heads: &Heads) {
-        let index = heads.position.map(|position| position.index);
-        if let Some(index) = index.filter(|index| index.is_multiple_of(EVERY)) {
-            self.ring.lock().push((index, heads.state_digest()));
+    /// Publishes the state metadata to readers after a batch has been applied.
+    pub(crate) fn publish(&self, meta: &StateMeta) {
+        let index = meta.position.map(|position| position.index);
+        if let Some(index) = index.filter(|index| index.is_multiple_of(DIGEST_STRIDE)) {
+            self.ring.lock().push((index, meta.state_digest()));
         }
-        *self.heads.write() = heads.clone();
+        *self.meta.write() = meta.clone();
         self.index.send_replace(index);
     }
 }
@@ -122,12 +135,12 @@ mod tests {
     use super::*;
 
     #[test]
-    fn the_newest_digests_are_kept() {
-        let mut ring = Ring::default();
+    fn only_the_newest_digests_are_retained() {
+        let mut ring = DigestRing::default();
         for n in 0..100 {
-            ring.push((n * EVERY, [0; 32]));
+            ring.push((n * DIGEST_STRIDE, [0; 32]));
         }
-        let indexes: Vec<_> = ring.states().map(|(index, _)| index / EVERY).collect();
+        let indexes: Vec<_> = ring.digests().map(|(index, _)| index / DIGEST_STRIDE).collect();
         assert_eq!(indexes, (36..100).collect::<Vec<_>>());
     }
 }

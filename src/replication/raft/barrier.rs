@@ -1,7 +1,8 @@
-//! Linearizable reads from any node: many readers share one ReadIndex round.
+//! Linearizable reads on any node. Concurrent readers share one ReadIndex round.
 //!
-//! A reader is served by a round that begins after it asked, so the round's index covers every write that was
-//! acknowledged before. Leases are never used: they trust clocks (and restart at zero after a reboot).
+//! A reader is served by a round that starts after its request, so the round's index covers every
+//! write that was acknowledged before the request. Leases are never used, because they rely on
+//! clocks (and restart at zero after a reboot).
 
 use std::future::Future;
 use std::sync::Arc;
@@ -11,32 +12,33 @@ use tokio::sync::{mpsc, oneshot};
 
 use super::api::RaftError;
 
-/// Readers that may wait for a round.
-const QUEUE: usize = 4096;
+/// Maximum number of readers that can wait for a round.
+const MAX_WAITING_READERS: usize = 4096;
 
 type Waiter = oneshot::Sender<Result<Position, RaftError>>;
 
-/// Gathers readers into rounds.
+/// Batches readers into ReadIndex rounds.
 #[derive(Clone)]
-pub struct Barrier {
+pub struct ReadBarrier {
     queue: mpsc::Sender<Waiter>,
 }
 
-impl Barrier {
-    /// `round` asks the leader, itself or over the network, for an index that covers all acknowledged writes.
+impl ReadBarrier {
+    /// Starts the batching task. `round` asks the leader, locally or over the network, for an index
+    /// that covers all acknowledged writes.
     pub fn start<R, Fut>(round: R) -> Self
     where
         R: Fn() -> Fut + Send + Sync + 'static,
         Fut: Future<Output = Result<Position, RaftError>> + Send,
     {
-        let (queue, mut receiver) = mpsc::channel::<Waiter>(QUEUE);
+        let (queue, mut receiver) = mpsc::channel::<Waiter>(MAX_WAITING_READERS);
         let round = Arc::new(round);
         tokio::spawn(async move {
             let mut waiters = Vec::new();
-            while receiver.recv_many(&mut waiters, QUEUE).await > 0 {
+            while receiver.recv_many(&mut waiters, MAX_WAITING_READERS).await > 0 {
                 let result = round().await;
                 for waiter in waiters.drain(..) {
-                    // A reader that gave up needs no answer.
+                    // Sending fails only if the reader has stopped waiting.
                     drop(waiter.send(result.clone()));
                 }
             }
@@ -44,10 +46,10 @@ impl Barrier {
         Self { queue }
     }
 
-    /// An index that covers every write acknowledged before the call.
+    /// Returns a log position that covers every write acknowledged before this call.
     pub async fn read_index(&self) -> Result<Position, RaftError> {
         let (sender, receiver) = oneshot::channel();
-        let stopped = || RaftError::Stopped("no read index is given any more".into());
+        let stopped = || RaftError::Stopped("the read index task has stopped".into());
         self.queue.send(sender).await.map_err(|_| stopped())?;
         receiver.await.map_err(|_| stopped())?
     }
@@ -60,11 +62,11 @@ mod tests {
     use super::*;
 
     #[tokio::test]
-    async fn readers_that_wait_together_share_a_round_that_began_after_they_asked() {
+    async fn concurrent_readers_share_a_round_that_starts_after_their_requests() {
         let rounds = Arc::new(AtomicU64::new(0));
         let (gate, opened) = tokio::sync::watch::channel(false);
         let counted = rounds.clone();
-        let barrier = Barrier::start(move || {
+        let barrier = ReadBarrier::start(move || {
             let (counted, mut opened) = (counted.clone(), opened.clone());
             async move {
                 let index = counted.fetch_add(1, Ordering::SeqCst) + 1;
@@ -79,13 +81,13 @@ mod tests {
         while rounds.load(Ordering::SeqCst) == 0 {
             tokio::task::yield_now().await;
         }
-        // These ask while the first round is under way: it must not serve them.
+        // These readers arrive while the first round is in progress, so it must not serve them.
         let mut later = Vec::new();
         for _ in 0..10 {
             let b = barrier.clone();
             later.push(tokio::spawn(async move { b.read_index().await }));
         }
-        while barrier.queue.capacity() > QUEUE - 10 {
+        while barrier.queue.capacity() > MAX_WAITING_READERS - 10 {
             tokio::task::yield_now().await;
         }
         gate.send_replace(true);

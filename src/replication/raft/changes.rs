@@ -1,4 +1,4 @@
-//! Requests to change the members or the leader.
+//! The node's API for membership changes and leadership transfer.
 
 use holdfast_core::domain::NodeId;
 use holdfast_state::Position;
@@ -8,10 +8,10 @@ use super::membership::Change;
 use super::node::Node;
 
 impl Node {
-    /// Makes a cluster of empty nodes.
+    /// Initialises a cluster from empty nodes.
     ///
     /// # Errors
-    /// If the node has been in a cluster before.
+    /// Fails if the node has been in a cluster before.
     pub async fn initialize(&self, members: Vec<Member>) -> Result<(), RaftError> {
         self.0.link.raft.initialize(members).await
     }
@@ -21,34 +21,36 @@ impl Node {
         self.0.link.change(change).await?.position.ok_or(RaftError::OutcomeUnknown)
     }
 
-    /// Adds a member without a vote; returns the entry.
+    /// Adds a learner, and returns the position of the membership entry.
     ///
     /// # Errors
-    /// If the change is not possible or its outcome is not known.
+    /// Fails if the change is not possible or its outcome is unknown.
     pub async fn add_learner(&self, member: Member) -> Result<Position, RaftError> {
         self.change(Change::AddLearner(member)).await
     }
 
-    /// Gives a learner a vote, once it has caught up; returns the entry.
+    /// Promotes a learner to a voter once it has caught up, and returns the position of the
+    /// membership entry.
     ///
     /// # Errors
-    /// If the change is not possible or its outcome is not known.
+    /// Fails if the change is not possible or its outcome is unknown.
     pub async fn promote(&self, node: NodeId) -> Result<Position, RaftError> {
         self.change(Change::Promote(node)).await
     }
 
-    /// Removes a member for ever; returns the entry.
+    /// Removes a member permanently, and returns the position of the membership entry.
     ///
     /// # Errors
-    /// If the change is not possible or its outcome is not known.
+    /// Fails if the change is not possible or its outcome is unknown.
     pub async fn remove(&self, node: NodeId) -> Result<Position, RaftError> {
         self.change(Change::Remove(node)).await
     }
 
-    /// Hands leadership to `to`, or to the voter that is furthest ahead; returns who leads then.
+    /// Transfers leadership to `to`, or else to the most up-to-date voter, and returns the new
+    /// leader.
     ///
     /// # Errors
-    /// If there is nobody to hand it to, or nobody took it.
+    /// Fails if there is no eligible voter, or if no other node became the leader.
     pub async fn transfer(&self, to: Option<NodeId>) -> Result<NodeId, RaftError> {
         self.0.link.change(Change::Transfer(to)).await?.leader.ok_or(RaftError::OutcomeUnknown)
     }

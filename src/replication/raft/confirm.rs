@@ -1,7 +1,9 @@
-//! Proof that this node still led after a read began: a quorum has accepted requests of its term that were sent after that.
+//! Confirms that this node was still the leader after a read began: a quorum has accepted requests
+//! of its term that were sent after the read began.
 //!
-//! openraft's ReadIndex is no such proof. It matches an answer to requests by log id, so that a late answer to entries also counts for an empty
-//! request that was sent long after it was given (docs/decisions, "A read counts its own answers").
+//! Openraft's ReadIndex does not guarantee this. It matches responses to requests by log id, so a
+//! delayed response to entries also counts for an empty request that was sent long after the
+//! response was produced (docs/decisions, "Reads are confirmed only by requests sent after they began").
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::sync::atomic::{AtomicU64, Ordering};
@@ -9,44 +11,47 @@ use std::sync::atomic::{AtomicU64, Ordering};
 use holdfast_core::domain::NodeId;
 use tokio::sync::watch;
 
-/// A moment in the order of all that this process does. No two are equal, as readings of a clock may be.
+/// A logical timestamp that totally orders events within this process. Unlike clock readings, no
+/// two values are equal.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
-pub(crate) struct Moment(u64);
+pub(crate) struct LogicalTime(u64);
 
-impl Moment {
+impl LogicalTime {
     pub fn now() -> Self {
         static NEXT: AtomicU64 = AtomicU64::new(0);
         Self(NEXT.fetch_add(1, Ordering::SeqCst))
     }
 }
 
-/// Of each member the newest request that it has accepted from this node: its term, and when it was sent.
+/// For each member, the term and send time of the newest request that it has accepted from this
+/// node.
 #[derive(Debug, Default)]
-pub(crate) struct Confirmations(watch::Sender<BTreeMap<u64, (u64, Moment)>>);
+pub(crate) struct Confirmations(watch::Sender<BTreeMap<u64, (u64, LogicalTime)>>);
 
 impl Confirmations {
-    /// Notes that `member` has accepted a request.
-    pub fn note(&self, member: NodeId, term: u64, sent: Moment) {
+    /// Records that `member` has accepted a request.
+    pub fn record(&self, member: NodeId, term: u64, sent: LogicalTime) {
         self.0.send_modify(|all| {
             let newest = all.entry(member.get()).or_insert((term, sent));
             *newest = (term, sent).max(*newest);
         });
     }
 
-    /// Waits until a majority of each set of `voters` has accepted a request of `term` that was sent after `asked`. `own` is the sender.
-    pub(crate) async fn by_a_quorum(
+    /// Waits until a majority of each set in `voters` has accepted a request of `term` that was
+    /// sent after `asked`. `own` is the sending node, which always counts.
+    pub(crate) async fn wait_for_quorum(
         &self,
         (own, term): (NodeId, u64),
-        asked: Moment,
+        asked: LogicalTime,
         voters: &[BTreeSet<u64>],
     ) {
-        let is_quorum = |all: &BTreeMap<u64, (u64, Moment)>| {
+        let is_quorum = |all: &BTreeMap<u64, (u64, LogicalTime)>| {
             let confirms = |id: &&u64| {
                 **id == own.get() || all.get(id).is_some_and(|(of, at)| *of == term && *at > asked)
             };
             voters.iter().all(|voters| voters.iter().filter(confirms).count() > voters.len() / 2)
         };
-        // It can't fail: the sender is here.
+        // This cannot fail, because `self` holds the sender.
         drop(self.0.subscribe().wait_for(is_quorum).await);
     }
 }
@@ -58,24 +63,25 @@ mod tests {
     use super::*;
 
     #[test]
-    fn only_later_requests_of_the_term_count_and_each_set_of_voters_needs_its_majority() {
-        let (all, early, asked) = (Confirmations::default(), Moment::now(), Moment::now());
+    fn quorum_needs_later_requests_of_the_same_term_in_every_voter_set() {
+        let (all, early, asked) =
+            (Confirmations::default(), LogicalTime::now(), LogicalTime::now());
         let confirmed = |voters: &[BTreeSet<u64>]| {
-            all.by_a_quorum((NodeId::new(1), 7), asked, voters).now_or_never().is_some()
+            all.wait_for_quorum((NodeId::new(1), 7), asked, voters).now_or_never().is_some()
         };
         let (old, new) = (BTreeSet::from([1, 2, 3]), BTreeSet::from([3, 4, 5]));
         assert!(confirmed(&[[1].into()]));
-        all.note(NodeId::new(2), 7, early);
-        all.note(NodeId::new(3), 6, Moment::now());
-        all.note(NodeId::new(4), 7, Moment::now());
-        all.note(NodeId::new(5), 8, Moment::now());
+        all.record(NodeId::new(2), 7, early);
+        all.record(NodeId::new(3), 6, LogicalTime::now());
+        all.record(NodeId::new(4), 7, LogicalTime::now());
+        all.record(NodeId::new(5), 8, LogicalTime::now());
         assert!(!confirmed(std::slice::from_ref(&old)));
-        all.note(NodeId::new(2), 7, Moment::now());
-        all.note(NodeId::new(2), 7, early);
+        all.record(NodeId::new(2), 7, LogicalTime::now());
+        all.record(NodeId::new(2), 7, early);
         assert!(confirmed(std::slice::from_ref(&old)));
         assert!(!confirmed(&[[1, 2, 3, 5].into()]));
         assert!(!confirmed(&[old.clone(), new.clone()]));
-        all.note(NodeId::new(3), 7, Moment::now());
+        all.record(NodeId::new(3), 7, LogicalTime::now());
         assert!(confirmed(&[old, new]));
     }
 }

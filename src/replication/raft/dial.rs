@@ -1,4 +1,4 @@
-//! How a node reaches the others: TLS over TCP, or what a simulation has in the place of a network.
+//! The transport between nodes: TLS over TCP, or a simulated network.
 
 use std::io;
 use std::sync::Arc;
@@ -15,13 +15,14 @@ use tonic::transport::{Channel, Endpoint};
 
 use super::api::{Identity, PeerTls, RaftError};
 
-/// Makes connections to other nodes. Who is at the other end is this trait's business; who calls is checked by the other
-/// node, by the certificates of the connection.
+/// Creates connections to other nodes. An implementation must authenticate the remote end. The
+/// remote node authenticates the caller by the connection's certificates.
 pub trait Dial: Send + Sync + 'static {
-    /// A channel to a node, which connects when it is first used, and again after each failure.
+    /// Returns a channel to a node. The channel connects on first use and reconnects after each
+    /// failure.
     ///
     /// # Errors
-    /// If there can't be one.
+    /// Fails if the channel cannot be created.
     fn channel(
         &self,
         endpoint: &Endpoint,
@@ -29,14 +30,14 @@ pub trait Dial: Send + Sync + 'static {
         within: Duration,
     ) -> Result<Channel, RaftError>;
 
-    /// Takes another certificate and CA for connections that are made from now on.
+    /// Replaces the certificate and CA used for new connections.
     fn renew(&self, _authority: Authority, _certificate: tls::Identity) {}
 
-    /// Tries whether anybody listens at `host:port`.
-    fn knock<'a>(&'a self, address: &'a str) -> BoxFuture<'a, io::Result<()>>;
+    /// Probes whether a process is listening at `host:port`.
+    fn probe<'a>(&'a self, address: &'a str) -> BoxFuture<'a, io::Result<()>>;
 }
 
-/// TLS over TCP: the other end must be the node that is meant.
+/// Dialler for TLS over TCP, which verifies that the remote end is the intended node.
 pub(crate) struct TlsDial {
     cluster: ClusterId,
     own: Arc<RwLock<(Authority, tls::Identity)>>,
@@ -64,14 +65,15 @@ impl Dial for TlsDial {
             let own = own.read();
             tls::peer_client_config(&own.0, &own.1, cluster, to).map_err(io::Error::other)
         };
-        Ok(endpoint.connect_with_connector_lazy(tls::Connector::with(config, within)))
+        Ok(endpoint
+            .connect_with_connector_lazy(tls::Connector::with_config_factory(config, within)))
     }
 
     fn renew(&self, authority: Authority, certificate: tls::Identity) {
         *self.own.write() = (authority, certificate);
     }
 
-    fn knock<'a>(&'a self, address: &'a str) -> BoxFuture<'a, io::Result<()>> {
+    fn probe<'a>(&'a self, address: &'a str) -> BoxFuture<'a, io::Result<()>> {
         TcpStream::connect(address).map(|stream| stream.map(drop)).boxed()
     }
 }

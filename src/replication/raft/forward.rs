@@ -1,7 +1,8 @@
-//! Hands commands to the leader over one stream, many at a time.
+//! Forwards commands to the leader in batches over one stream.
 //!
-//! A command is forwarded at most once: the leader never hands it on. If the stream breaks, what was under way has an
-//! unknown outcome; the state machine recognises a repeated request, so the caller may propose it again.
+//! A command is forwarded at most once: the receiver never forwards it again. If the stream breaks,
+//! the outcome of the commands in flight is unknown. The state machine deduplicates requests, so
+//! the caller may propose them again.
 
 use std::collections::BTreeMap;
 use std::sync::Arc;
@@ -15,34 +16,34 @@ use tokio::sync::{mpsc, oneshot};
 use tokio_stream::wrappers::ReceiverStream;
 
 use super::api::{Member, RaftError, Refusal};
-use super::gather::{BATCH, Gather};
-use super::peers::{Lane, Peers};
+use super::group_commit::{BatchCollector, MAX_BATCH_COMMANDS};
+use super::peers::{ConnectionClass, Peers};
 
-/// Commands that may wait for the stream.
-const QUEUE: usize = 2 * BATCH;
+/// Maximum number of commands that can wait for the stream.
+const MAX_QUEUED_COMMANDS: usize = 2 * MAX_BATCH_COMMANDS;
 
-/// Why a forwarded command has no outcome.
+/// The reason why a forwarded command has no result.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub(crate) enum ForwardFailure {
-    /// The receiver doesn't lead; nothing was proposed.
+    /// The receiver is not the leader; nothing was proposed.
     NotLeader,
-    /// Nobody knows whether it will commit.
+    /// It is unknown whether the command will commit.
     Unknown,
-    /// The leader refused it; nothing was proposed.
+    /// The leader refused the command; nothing was proposed.
     Refused(RaftError),
 }
 
-type Answer = oneshot::Sender<Result<Applied, ForwardFailure>>;
+type ReplySender = oneshot::Sender<Result<Applied, ForwardFailure>>;
 
-struct Lease {
+struct LeaderStream {
     leader: Member,
-    queue: mpsc::Sender<(Bytes, Answer)>,
+    queue: mpsc::Sender<(Bytes, ReplySender)>,
 }
 
-/// Forwards to whoever leads.
+/// Forwards commands to the current leader.
 pub(crate) struct Forwarder {
     peers: Arc<Peers>,
-    current: Mutex<Option<Lease>>,
+    current: Mutex<Option<LeaderStream>>,
 }
 
 impl Forwarder {
@@ -64,29 +65,30 @@ impl Forwarder {
         outcome.await.unwrap_or(Err(ForwardFailure::Unknown))
     }
 
-    fn queue_to(&self, leader: &Member) -> mpsc::Sender<(Bytes, Answer)> {
+    fn queue_to(&self, leader: &Member) -> mpsc::Sender<(Bytes, ReplySender)> {
         let mut current = self.current.lock();
-        if let Some(lease) =
-            current.as_ref().filter(|lease| lease.leader == *leader && !lease.queue.is_closed())
+        if let Some(stream) =
+            current.as_ref().filter(|stream| stream.leader == *leader && !stream.queue.is_closed())
         {
-            return lease.queue.clone();
+            return stream.queue.clone();
         }
-        let (queue, receiver) = mpsc::channel(QUEUE);
+        let (queue, receiver) = mpsc::channel(MAX_QUEUED_COMMANDS);
         self.peers.runtime.spawn(run_stream(self.peers.clone(), leader.clone(), receiver));
-        *current = Some(Lease { leader: leader.clone(), queue: queue.clone() });
+        *current = Some(LeaderStream { leader: leader.clone(), queue: queue.clone() });
         queue
     }
 }
 
-/// Serves one stream until it breaks or nobody can send any more.
+/// Drives one stream until it breaks or all senders of the queue are dropped.
 async fn run_stream(
     peers: Arc<Peers>,
     leader: Member,
-    mut receiver: mpsc::Receiver<(Bytes, Answer)>,
+    mut receiver: mpsc::Receiver<(Bytes, ReplySender)>,
 ) {
-    let (requests, outgoing) = mpsc::channel(QUEUE);
+    let (requests, outgoing) = mpsc::channel(MAX_QUEUED_COMMANDS);
     let opening = async {
-        let mut client = peers.client(&leader, Lane::Forward).map_err(RaftError::why)?;
+        let mut client =
+            peers.client(&leader, ConnectionClass::Forward).map_err(RaftError::into_reason)?;
         let opened = client.forward(ReceiverStream::new(outgoing)).await;
         opened.map(tonic::Response::into_inner).map_err(|status| status.message().to_owned())
     };
@@ -102,24 +104,25 @@ async fn run_stream(
         }
     };
     let (mut sequence, mut pending) = (0u64, BTreeMap::new());
-    let (mut gather, mut unsent) = (Gather::default(), Vec::new());
+    let (mut gather, mut unsent) = (BatchCollector::default(), Vec::new());
     loop {
         tokio::select! {
             biased;
-            // Answers are read while there is no room for a request: the leader may wait for that itself.
+            // Keep reading responses while the request channel is full, because the leader may
+            // itself be waiting for them to be read.
             answer = answers.message() => match answer {
                 Ok(Some(response)) => {
                     let waiting = pending.remove(&response.sequence);
-                    if let Some(waiting) = waiting { reply(waiting, read_answer(response)) }
+                    if let Some(waiting) = waiting { reply(waiting, decode_response(response)) }
                 }
                 Ok(None) | Err(_) => break,
             },
-            room = requests.reserve_many(unsent.len()), if !unsent.is_empty() => {
-                let Ok(room) = room else { break };
-                for (room, (command, answer)) in room.zip(unsent.drain(..)) {
+            permit = requests.reserve_many(unsent.len()), if !unsent.is_empty() => {
+                let Ok(permit) = permit else { break };
+                for (permit, (command, answer)) in permit.zip(unsent.drain(..)) {
                     sequence = sequence.wrapping_add(1);
                     pending.insert(sequence, answer);
-                    room.send(pb::ForwardRequest { sequence, command });
+                    permit.send(pb::ForwardRequest { sequence, command });
                 }
             }
             batch = gather.next(&mut receiver, pending.len()), if unsent.is_empty() => {
@@ -140,7 +143,8 @@ async fn run_stream(
     }
 }
 
-/// A refusal as it goes back to the node that forwarded, and the member that it names.
+/// Encodes a refusal for the forwarding node. Also returns the id of the member that the refusal
+/// names, or 0.
 pub(crate) const fn refusal_to_wire(refusal: Refusal) -> (pb::forward_error::Refusal, u64) {
     use pb::forward_error::Refusal as Wire;
     let kind = match refusal {
@@ -168,16 +172,17 @@ const fn refusal_from_wire(refusal: pb::forward_error::Refusal, old_member: u64)
     ForwardFailure::Refused(RaftError::Refused(refusal))
 }
 
-fn reply(answer: Answer, result: Result<Applied, ForwardFailure>) {
-    // The caller is gone when its deadline has passed; then nobody wants the answer.
+fn reply(answer: ReplySender, result: Result<Applied, ForwardFailure>) {
+    // The receiver is dropped once the caller's deadline has passed, and the result is then no
+    // longer needed.
     drop(answer.send(result));
 }
 
-pub(super) fn read_answer(response: pb::ForwardResponse) -> Result<Applied, ForwardFailure> {
+pub(super) fn decode_response(response: pb::ForwardResponse) -> Result<Applied, ForwardFailure> {
     match response.result {
         Some(pb::forward_response::Result::Applied(bytes)) => codec::decode_applied(&bytes)
             .map_err(|error| {
-                tracing::error!(%error, "the leader's answer can't be read");
+                tracing::error!(%error, event = "raft.forward_response_invalid", "failed to decode the leader's response to a forwarded command");
                 ForwardFailure::Unknown
             }),
         Some(pb::forward_response::Result::Error(error)) => Err(match error.kind() {
@@ -198,7 +203,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn a_refusal_keeps_its_kind_on_its_way_back() {
+    fn refusal_round_trips_through_the_wire_format() {
         for refusal in [
             Refusal::DiskLow,
             Refusal::NotMember,
@@ -215,7 +220,7 @@ mod tests {
                 ..pb::ForwardError::default()
             };
             let result = Some(pb::forward_response::Result::Error(error));
-            let read = read_answer(pb::ForwardResponse { sequence: 1, result });
+            let read = decode_response(pb::ForwardResponse { sequence: 1, result });
             assert_eq!(read, Err(ForwardFailure::Refused(RaftError::Refused(refusal))));
         }
     }

@@ -1,7 +1,8 @@
-//! A node holds still, so that a tool which knows nothing of it can copy its disk.
+//! Freezes a node, so that an external tool can copy its disk.
 //!
-//! Nothing in the data directory changes meanwhile. The mark that the node leaves there goes into the copy: whoever starts with it may have
-//! acknowledged entries that it lacks, and has no vote until a leader has brought it up to date (`guard/copied.rs`).
+//! Nothing in the data directory changes during a freeze. The node leaves a freeze marker there,
+//! which becomes part of the copy. A node that starts with the marker may lack entries that it had
+//! acknowledged, and cannot vote until it has caught up with a leader (`guard/copied.rs`).
 
 use std::sync::mpsc::{Receiver, channel};
 use std::time::Duration;
@@ -19,36 +20,38 @@ use super::dial::TlsDial;
 use super::freezer::Freeze;
 use super::membership::Change;
 use super::node::Node;
-use super::peers::{Lane, Peers};
+use super::peers::{ConnectionClass, Peers};
 use super::start::StartError;
 use crate::storage::layout::{DataDir, ExpectedIdentity};
 
-/// Longest time that a node holds still, whatever it is asked for.
-pub const LONGEST_FREEZE: Duration = Duration::from_secs(600);
-/// How long it may take until nothing is written any more.
-const STILL_WITHIN: Duration = Duration::from_secs(20);
+/// Maximum duration of a freeze, regardless of the requested duration.
+pub const MAX_FREEZE_DURATION: Duration = Duration::from_secs(600);
+/// Timeout for all writes to stop.
+const QUIESCE_TIMEOUT: Duration = Duration::from_secs(20);
 
-/// Whoever has it is the one that holds the node still. The freeze is over when it is dropped, also by a caller who has gone.
-struct Turn {
+/// Guard held by the owner of the current freeze. The freeze ends when the guard is dropped, even
+/// if the caller was cancelled.
+struct FreezeGuard {
     node: Node,
     _ends: watch::Sender<()>,
 }
 
-impl Drop for Turn {
+impl Drop for FreezeGuard {
     fn drop(&mut self) {
         *self.node.0.freezer.freeze.lock() = None;
     }
 }
 
 impl Node {
-    /// Brings everything to disk, hands leadership on, and holds still for at most that long. The others have to be able to go on alone.
+    /// Transfers leadership, flushes everything to disk, and freezes the node for up to `at_most`.
+    /// The other voters must be able to form a quorum without this node.
     ///
     /// # Errors
-    /// If they are not, or the node is frozen already. Then nothing has changed.
+    /// Fails if they cannot, or if the node is already frozen. Nothing has changed in that case.
     pub async fn freeze(&self, at_most: Duration) -> Result<(), RaftError> {
         self.check_running()?;
-        self.check_others().await?;
-        let at_most = at_most.min(LONGEST_FREEZE);
+        self.check_quorum_without_self().await?;
+        let at_most = at_most.min(MAX_FREEZE_DURATION);
         let ((thaw, thawed), (ends, over)) = (channel(), watch::channel(()));
         {
             let mut freeze = self.0.freezer.freeze.lock();
@@ -57,92 +60,98 @@ impl Node {
             }
             *freeze = Some(Freeze { thaw: Some(thaw), over });
         }
-        let done = self.hold(at_most, thawed, Turn { node: self.clone(), _ends: ends }).await;
+        let done = self
+            .start_freeze(at_most, thawed, FreezeGuard { node: self.clone(), _ends: ends })
+            .await;
         if done.is_err() {
-            self.let_go();
+            self.signal_thaw();
         }
         done
     }
 
-    async fn hold(
+    async fn start_freeze(
         &self,
         at_most: Duration,
         thawed: Receiver<()>,
-        turn: Turn,
+        guard: FreezeGuard,
     ) -> Result<(), RaftError> {
         if self.0.link.raft.is_leader()
             && let Err(error) = self.0.link.change_here(Change::Transfer(None)).await
         {
-            // Others elect a leader while this one is silent.
-            tracing::warn!(%error, "transferring leadership before the freeze failed");
+            // Continue anyway: the other nodes elect a leader while this node is unresponsive.
+            tracing::warn!(%error, event = "freeze.transfer_failed", "transferring leadership before the freeze failed");
         }
-        let (still, is_still) = tokio::sync::oneshot::channel();
+        let (quiesced, quiesced_rx) = tokio::sync::oneshot::channel();
         let thread = std::thread::Builder::new().name("freeze".to_owned());
-        let holding = thread.spawn(move || turn.node.hold_still(at_most, &thawed, still));
+        let holding = thread.spawn(move || guard.node.run_freeze(at_most, &thawed, quiesced));
         holding.map_err(stopped)?;
-        match tokio::time::timeout(STILL_WITHIN, is_still).await {
+        match tokio::time::timeout(QUIESCE_TIMEOUT, quiesced_rx).await {
             Ok(Ok(held)) => held,
-            Ok(Err(_)) => Err(RaftError::Membership("holding still was interrupted".into())),
-            Err(_) => Err(RaftError::Membership("the disk does not come to rest".into())),
+            Ok(Err(_)) => Err(RaftError::Membership("the freeze was interrupted".into())),
+            Err(_) => {
+                Err(RaftError::Membership("timed out waiting for disk writes to stop".into()))
+            }
         }
     }
 
-    /// Ends the freeze, and waits until the node writes again. False if there was none.
+    /// Ends the freeze and waits until the node writes again. Returns false if the node was not
+    /// frozen.
     pub async fn thaw(&self) -> bool {
-        let Some(mut over) = self.let_go() else { return false };
-        // Nothing is ever sent: it ends when the other end is dropped.
+        let Some(mut over) = self.signal_thaw() else { return false };
+        // No value is ever sent: the wait ends when the sender is dropped.
         drop(over.changed().await);
         true
     }
 
-    fn let_go(&self) -> Option<watch::Receiver<()>> {
+    fn signal_thaw(&self) -> Option<watch::Receiver<()>> {
         let mut freeze = self.0.freezer.freeze.lock();
         let freeze = freeze.as_mut()?;
         freeze.thaw = None;
         Some(freeze.over.clone())
     }
 
-    fn hold_still(
+    fn run_freeze(
         &self,
         at_most: Duration,
         thawed: &Receiver<()>,
-        still: tokio::sync::oneshot::Sender<Result<(), RaftError>>,
+        quiesced: tokio::sync::oneshot::Sender<Result<(), RaftError>>,
     ) {
-        let (view, data_dir) = (&self.0.applied.view, &self.0.data_dir);
+        let (view, data_dir) = (&self.0.applied.state_store, &self.0.data_dir);
         let last = self.0.link.wal.last().map_or(0, |last| last.index);
         let (begun, now) = (Instant::now(), self.0.link.time.now());
-        let noted = data_dir.note_frozen(now, last, at_most);
+        let noted = data_dir.mark_frozen(now, last, at_most);
         if let Err(error) = noted.map_err(stopped).and_then(|()| view.flush().map_err(stopped)) {
-            // Whoever asked has gone if nobody hears it.
-            drop(still.send(Err(error)));
+            // Sending fails only if the caller has stopped waiting.
+            drop(quiesced.send(Err(error)));
         } else {
-            let (_engine, _files) = (view.hold(), self.0.freezer.gate.close());
+            let (_engine, _files) = (view.pause_writer(), self.0.freezer.write_barrier.close());
             tracing::info!(at_most = at_most.as_secs(), "frozen: nothing is written to the disk");
-            // Nobody has to be waited for who has gone.
-            let heard = still.send(Ok(())).is_ok();
-            if heard
+            // If the caller has gone away, do not wait for it to end the freeze.
+            let delivered = quiesced.send(Ok(())).is_ok();
+            if delivered
                 && thawed.recv_timeout(at_most) == Err(std::sync::mpsc::RecvTimeoutError::Timeout)
             {
                 tracing::warn!(
                     seconds = at_most.as_secs(),
-                    "nobody ended the freeze: thawing by itself"
+                    event = "freeze.timed_out",
+                    "the freeze timed out; thawing automatically"
                 );
             }
         }
-        match data_dir.forget_frozen() {
+        match data_dir.clear_frozen_marker() {
             Ok(()) => tracing::info!(seconds = begun.elapsed().as_secs(), "thawed"),
             Err(error) => {
-                tracing::error!(%error, "the mark of a freeze can't be removed; the next start will wait for a leader");
+                tracing::error!(%error, event = "freeze.marker_removal_failed", "failed to remove the freeze marker; the next start will wait for a leader");
             }
         }
     }
 
-    /// Refuses if the cluster would stop without this node.
-    async fn check_others(&self) -> Result<(), RaftError> {
+    /// Fails if the cluster would lose its quorum without this node.
+    async fn check_quorum_without_self(&self) -> Result<(), RaftError> {
         let voters = self.statuses(true).await.members.into_iter().filter(|member| member.voter);
         let own = self.0.identity.id;
         let (answers, all) = voters.fold((0, 0), |(answers, all), member| {
-            let writes = member.answer.is_ok_and(|report| !report.frozen);
+            let writes = member.report.is_ok_and(|report| !report.frozen);
             let answers = answers + usize::from(member.member.id != own && writes);
             (answers, all + 1)
         });
@@ -150,19 +159,19 @@ impl Node {
             return Ok(());
         }
         let what = format!(
-            "only {answers} of the other {} servers write at the moment: the cluster would stop while this one holds still",
+            "only {answers} of the other {} servers write at the moment: the cluster would stop while this one is frozen",
             all - 1
         );
         Err(RaftError::Membership(what))
     }
 }
 
-/// Tells the server that runs on this machine with these options to hold still for at most that long, or with `None` to go on. Says whether it was
-/// frozen before that.
+/// Asks the local server with these options to freeze for up to `at_most`, or to thaw if `at_most`
+/// is `None`. Returns whether the server was frozen before the call.
 ///
 /// # Errors
-/// If it can't be reached, or refuses.
-pub async fn ask_own(
+/// Fails if the server is unreachable or refuses the request.
+pub async fn request_local_freeze(
     options: &NodeOptions,
     address: String,
     clock: SharedClock,
@@ -180,23 +189,23 @@ pub async fn ask_own(
         client_address: String::new(),
         incarnation,
     };
-    let mut client = peers.client(&own, Lane::Control)?;
+    let mut client = peers.client(&own, ConnectionClass::Control)?;
     let at_most_ms = at_most.map_or(0, |at_most| at_most.as_millis().try_into().unwrap_or(0));
     let answer = client.freeze(Request::new(pb::FreezeRequest { at_most_ms })).await;
     let answer = answer.map_err(|status| FreezeError::Refused(status.message().to_owned()))?;
     Ok(answer.into_inner().was_frozen)
 }
 
-/// Why a server does not hold still, or go on.
+/// The reason why a server could not be frozen or thawed.
 #[derive(Debug, thiserror::Error)]
 pub enum FreezeError {
-    /// Its data directory or certificates can't be read.
+    /// The server's data directory or certificates cannot be read.
     #[error(transparent)]
     Start(#[from] StartError),
-    /// It can't be called.
+    /// The call to the server could not be made.
     #[error(transparent)]
     Call(#[from] RaftError),
-    /// It refuses, or does not answer.
+    /// The server refused the request or did not respond.
     #[error("{0}")]
     Refused(String),
 }

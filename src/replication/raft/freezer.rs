@@ -1,23 +1,23 @@
-//! What holds a node still; `freeze.rs` uses it.
+//! The freeze state of a node, used by `freeze.rs`.
 
 use std::sync::mpsc::Sender;
 
-use holdfast_core::fs::gate::Gate;
+use holdfast_core::fs::write_barrier::WriteBarrier;
 use parking_lot::Mutex;
 use tokio::sync::watch;
 
-/// The gate before the node's files, and the freeze that there is.
+/// The write barrier for the node's files, and the current freeze, if any.
 #[derive(Default)]
 pub(crate) struct Freezer {
-    pub(super) gate: Gate,
-    /// There from the first moment until the node writes again.
+    pub(super) write_barrier: WriteBarrier,
+    /// Set from the start of a freeze until the node writes again.
     pub(super) freeze: Mutex<Option<Freeze>>,
 }
 
 pub(super) struct Freeze {
-    /// Dropped to go on.
+    /// Dropped to end the freeze.
     pub(super) thaw: Option<Sender<()>>,
-    /// Closed when it is over.
+    /// Closed when the freeze has ended.
     pub(super) over: watch::Receiver<()>,
 }
 

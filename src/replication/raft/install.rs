@@ -1,4 +1,4 @@
-//! A snapshot that comes from the leader, piece by piece, until it is installed.
+//! Receives a snapshot from the leader in chunks, and installs it.
 
 use holdfast_core::causes::with_causes;
 use holdfast_core::domain::NodeId;
@@ -8,17 +8,18 @@ use holdfast_state::StateVersion;
 use tonic::{Status, Streaming};
 
 use super::adapter::types::position;
-use super::adapter::wire::{check_own, snapshot_header_from_wire, vote_to_wire};
+use super::adapter::wire::{check_sender_vote, snapshot_header_from_wire, vote_to_wire};
 use super::api::Refusal;
 use super::guard::snapshots::is_fault;
 use super::peer::PeerHandle;
 use crate::storage::snapshot::{SnapshotError, SnapshotFile};
 
-/// How many times its size a snapshot takes on disk until it is installed: the file, and the new view beside the old one.
+/// Disk space needed to install a snapshot, as a multiple of its size. It covers the file and the
+/// new state store, which is built next to the old one.
 const INSTALL_AMPLIFICATION: u64 = 5;
 
 impl PeerHandle {
-    pub(super) async fn take_in(
+    pub(super) async fn receive_and_install(
         &self,
         sender: NodeId,
         mut chunks: Streaming<pb::SnapshotChunk>,
@@ -26,7 +27,7 @@ impl PeerHandle {
         let first = chunks.message().await?.ok_or_else(|| malformed("the snapshot is empty"))?;
         let header =
             first.header.clone().ok_or_else(|| malformed("the first chunk has no header"))?;
-        // I9: openraft takes a snapshot that can't be installed for the end of the node.
+        // I9: openraft treats a failed snapshot installation as fatal.
         let needed = header.size_bytes.saturating_mul(INSTALL_AMPLIFICATION);
         let free = self.0.0.snapshots.free_bytes().map_err(|error| unavailable(&error))?;
         if self.0.0.link.disk_low() || free < needed {
@@ -35,16 +36,17 @@ impl PeerHandle {
         let version = StateVersion::new(header.state_version);
         let (vote, meta) = snapshot_header_from_wire(header, self.0.0.link.time.now())
             .map_err(|error| malformed(error.0))?;
-        check_own(&vote, sender, true).map_err(|error| malformed(error.0))?;
-        // There may be records in it that this program can't even check. That it comes from the leader is only its word: the node goes on.
-        version.check(self.0.0.applied.knows).map_err(|newer| {
-            tracing::error!(%newer, "a snapshot was refused: this server falls behind the others");
+        check_sender_vote(&vote, sender, true).map_err(|error| malformed(error.0))?;
+        // The snapshot may contain records that this binary cannot even validate. The node keeps
+        // running, because the sender's claim to be the leader is unverified.
+        version.check(self.0.0.applied.supported_version).map_err(|newer| {
+            tracing::error!(%newer, event = "snapshot.version_unsupported", "a snapshot was refused: this server falls behind the others");
             Status::failed_precondition(newer.to_string())
         })?;
-        // A task of its own goes on to its end also if this call is given up.
+        // A separate task runs to completion even if this call is cancelled.
         let file = tokio::spawn(Self(self.0.clone()).receive(first, chunks)).await;
         let file = file.map_err(|error| unavailable(&error))??;
-        // Openraft believes the header; it must say what the file holds.
+        // Openraft trusts the header, so it must match the contents of the file.
         let membership = super::adapter::wire::decode_stored_membership(&file.meta().membership);
         let same = membership.is_ok_and(|held| held == meta.last_membership)
             && file.meta().last == meta.last_log_id.as_ref().map(position)
@@ -60,8 +62,9 @@ impl PeerHandle {
         Ok(pb::InstallSnapshotResponse { vote: Some(vote_to_wire(&vote)) })
     }
 
-    /// Writes the chunks to a file. That is never touched on this thread, not even to remove it: during a freeze that waits, and the call that ends
-    /// the freeze comes over this thread too.
+    /// Writes the chunks to a file. The file is never accessed on this thread, not even to remove
+    /// it: file operations block during a freeze, and the call that ends the freeze is served by
+    /// this thread too.
     async fn receive(
         self,
         mut chunk: pb::SnapshotChunk,
@@ -75,11 +78,11 @@ impl PeerHandle {
             let done = chunk.done;
             let write = move || receiver.write_chunk(chunk.offset, &chunk.data).map(|()| receiver);
             let written = blocking(write).await.map_err(|error| unavailable(&error))?;
-            receiver = written.map_err(|error| self.not_received(&error))?;
+            receiver = written.map_err(|error| self.on_receive_error(&error))?;
             if done {
                 let file = blocking(move || receiver.finish()).await;
                 let file = file.map_err(|error| unavailable(&error))?;
-                return file.map_err(|error| self.not_received(&error));
+                return file.map_err(|error| self.on_receive_error(&error));
             }
             let next = chunks.message().await;
             chunk = match next.and_then(|next| next.ok_or(malformed("the snapshot ends early"))) {
@@ -92,8 +95,10 @@ impl PeerHandle {
         }
     }
 
-    /// What the sender hears. After a failed fsync nobody knows what is on this disk, and the next one may say "done" all the same: the node stops.
-    fn not_received(&self, error: &SnapshotError) -> Status {
+    /// Converts a receive error to the status for the sender, and stops the node on an I/O fault.
+    /// After a failed fsync the contents of the disk are unknown, and the next fsync may still
+    /// report success.
+    fn on_receive_error(&self, error: &SnapshotError) -> Status {
         match error {
             SnapshotError::Damaged { .. } => return Status::data_loss(error.to_string()),
             SnapshotError::Io(_) if is_fault(error) => self.0.fail(&with_causes(error)),

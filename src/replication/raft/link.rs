@@ -1,52 +1,54 @@
-//! The way from this node to whoever leads: local if it is this one, one hop over the network if not.
+//! Routes requests from this node to the leader: locally if this node is the leader, otherwise over
+//! one network hop.
 
 use std::future::Future;
 use std::sync::Arc;
 use std::time::Duration;
 
 use bytes::Bytes;
+use holdfast_core::bug_injection::{self, InjectedBug};
 use holdfast_core::domain::NodeId;
-use holdfast_core::planted::{self, Plant};
 use holdfast_proto::peer::v1 as pb;
 use holdfast_state::{Applied, Position};
 use parking_lot::Mutex;
 use tokio::sync::watch;
 use tokio::time::Instant;
 
-use super::adapter::consensus::{Consensus, Miss};
+use super::adapter::consensus::{AttemptError, Consensus};
 use super::adapter::types::position;
 use super::adapter::wire::log_id_from_wire;
 use super::api::{Member, RaftError, Refusal};
 use super::applied::AppliedState;
-use super::confirm::Moment;
+use super::confirm::LogicalTime;
 use super::forward::{ForwardFailure, Forwarder, refusal_to_wire};
-use super::peers::{Lane, Peers};
+use super::peers::{ConnectionClass, Peers};
 use super::time::TimeGuard;
-use crate::storage::wal::{ENTRY_BYTES, Space, Wal};
+use crate::storage::wal::{MAX_ENTRY_BYTES, Space, Wal};
 
-/// How long a proposal may take in all before its outcome is called unknown.
-pub(crate) const PROPOSE_DEADLINE: Duration = Duration::from_secs(5);
-/// How long a linearizable read may wait for its index.
-pub(crate) const READ_DEADLINE: Duration = Duration::from_secs(3);
-/// How long to wait for news of a leader before trying again all the same.
-const LEADER_NEWS: Duration = Duration::from_millis(50);
+/// Total time allowed for a proposal, after which its outcome is reported as unknown.
+pub(crate) const PROPOSE_TIMEOUT: Duration = Duration::from_secs(5);
+/// Timeout for a linearizable read to obtain its read index.
+pub(crate) const READ_TIMEOUT: Duration = Duration::from_secs(3);
+/// Maximum wait for a leadership change before the next retry.
+const RETRY_DELAY: Duration = Duration::from_millis(50);
 
-/// Finds the leader and talks to it.
+/// Finds the leader and sends requests to it.
 pub(crate) struct LeaderLink {
     pub raft: Consensus,
     pub(crate) peers: Arc<Peers>,
     pub wal: Wal,
     pub applied: Arc<AppliedState>,
-    /// Held while members are added or removed.
-    pub(crate) changing: tokio::sync::Mutex<()>,
+    /// Held during a membership change.
+    pub(crate) membership_lock: tokio::sync::Mutex<()>,
     pub time: TimeGuard,
-    /// What this node tells the others of its next snapshot.
-    pub turn: Mutex<pb::SnapshotTurn>,
-    /// Whether this node has given leadership away because its disk hangs. Until the disk answers it can't even note who leads.
-    pub(crate) stands_still: watch::Sender<bool>,
+    /// The snapshot scheduling state that this node reports to the other members.
+    pub snapshot_turn: Mutex<pb::SnapshotTurn>,
+    /// Whether this node has transferred leadership because of a disk stall. Until the disk
+    /// responds, it cannot even record the new leader.
+    pub(crate) disk_stalled: watch::Sender<bool>,
     forwarder: Forwarder,
     #[cfg(any(test, feature = "testing"))]
-    pub staged: super::staged::Staged,
+    pub staged: super::staged::TestHooks,
 }
 
 impl LeaderLink {
@@ -64,79 +66,87 @@ impl LeaderLink {
             peers,
             wal,
             applied,
-            changing,
+            membership_lock: changing,
             time,
-            turn: Mutex::default(),
-            stands_still: watch::Sender::new(false),
+            snapshot_turn: Mutex::default(),
+            disk_stalled: watch::Sender::new(false),
             forwarder,
             #[cfg(any(test, feature = "testing"))]
             staged: Default::default(),
         }
     }
 
-    /// This node's own id.
+    /// Returns this node's id.
     pub fn id(&self) -> NodeId {
         self.peers.identity().id
     }
 
-    /// Who leads, as far as this node knows. A denied leader is none: the others follow it no more.
+    /// Returns the leader as known to this node. A leader on the deny-list is ignored, because the
+    /// other nodes no longer follow it.
     pub fn leader(&self) -> Option<Member> {
-        let metrics = self.raft.now();
+        let metrics = self.raft.current_metrics();
         let leader = metrics.current_leader?;
         let leader = metrics.membership_config.get_node(&leader).cloned()?;
         (!self.peers.is_denied(leader.id)).then_some(leader)
     }
 
-    /// I9: whether the disk has too little room for commands, in the log or in the view.
+    /// Returns true if the WAL or the state store has too little disk space for commands (I9).
     pub fn disk_low(&self) -> bool {
-        self.wal.space() == Space::Low || self.applied.view.starved()
+        self.wal.space() == Space::Low || self.applied.state_store.is_disk_full()
     }
 
-    /// Whether the node is a member of anything.
+    /// Returns true if the node has a cluster membership.
     pub fn initialized(&self) -> bool {
-        let metrics = self.raft.now();
+        let metrics = self.raft.current_metrics();
         metrics.membership_config.nodes().next().is_some()
     }
 
-    /// Proposes an encoded command here or at the leader, again and again until the deadline: the state machine
-    /// recognises a command that it has seen.
+    /// Proposes an encoded command locally or through the leader, and retries until the deadline.
+    /// Retries are safe, because the state machine deduplicates commands.
     pub async fn propose(&self, command: Bytes) -> Result<Applied, RaftError> {
-        match self.until(PROPOSE_DEADLINE, || self.propose_once(command.clone())).await? {
-            Ending::Answer(applied) => Ok(applied),
-            Ending::Failed { error, in_doubt } => Err(told(error, in_doubt)),
-            Ending::TooLate { in_doubt } => Err(told(RaftError::NoLeader, in_doubt)),
+        match self.retry(PROPOSE_TIMEOUT, || self.propose_once(command.clone())).await? {
+            RetryOutcome::Done(applied) => Ok(applied),
+            RetryOutcome::Failed { error, maybe_proposed } => {
+                Err(proposal_error(error, maybe_proposed))
+            }
+            RetryOutcome::TimedOut { maybe_proposed } => {
+                Err(proposal_error(RaftError::NoLeader, maybe_proposed))
+            }
         }
     }
 
-    async fn propose_once(&self, command: Bytes) -> Result<Applied, Miss> {
+    async fn propose_once(&self, command: Bytes) -> Result<Applied, AttemptError> {
         match self.leader() {
-            None => Err(Miss::NotProposed),
+            None => Err(AttemptError::NotProposed),
             Some(leader) if leader.id == self.id() => self.propose_here(command).await,
             Some(leader) => {
                 self.forwarder.forward(&leader, command).await.map_err(|failure| match failure {
-                    ForwardFailure::NotLeader => Miss::NotProposed,
-                    ForwardFailure::Unknown => Miss::Unknown,
-                    ForwardFailure::Refused(error) => Miss::Final(error),
+                    ForwardFailure::NotLeader => AttemptError::NotProposed,
+                    ForwardFailure::Unknown => AttemptError::Unknown,
+                    ForwardFailure::Refused(error) => AttemptError::Final(error),
                 })
             }
         }
     }
 
-    async fn propose_here(&self, command: Bytes) -> Result<Applied, Miss> {
+    async fn propose_here(&self, command: Bytes) -> Result<Applied, AttemptError> {
         self.check_version(&command).await?;
-        self.propose_known(command).await
+        self.propose_supported(command).await
     }
 
-    /// Proposes a command of a version that all members know.
-    pub(super) async fn propose_known(&self, command: Bytes) -> Result<Applied, Miss> {
+    /// Proposes a command whose version all members support.
+    pub(super) async fn propose_supported(&self, command: Bytes) -> Result<Applied, AttemptError> {
         if self.disk_low() {
-            return Err(Miss::Final(RaftError::Refused(Refusal::DiskLow)));
+            return Err(AttemptError::Final(RaftError::Refused(Refusal::DiskLow)));
         }
-        // openraft takes a failed append for the end of the node, and another node may forward anything.
-        if command.len() > ENTRY_BYTES {
-            return Err(Miss::Final(RaftError::Refused(Refusal::TooLarge)));
+        // Openraft treats a failed append as fatal, and another node may forward a command of any
+        // size.
+        if command.len() > MAX_ENTRY_BYTES {
+            return Err(AttemptError::Final(RaftError::Refused(Refusal::TooLarge)));
         }
-        self.time.check(&command).map_err(|refusal| Miss::Final(RaftError::Refused(refusal)))?;
+        self.time
+            .check(&command)
+            .map_err(|refusal| AttemptError::Final(RaftError::Refused(refusal)))?;
         #[cfg(any(test, feature = "testing"))]
         if let Some(answer) = Box::pin(self.staged.write(self, &command)).await {
             return answer;
@@ -144,7 +154,8 @@ impl LeaderLink {
         self.raft.write(command).await
     }
 
-    /// For a command that another node forwarded: proposes it here or says why not; never forwards it again.
+    /// Proposes a command that another node has forwarded, or returns the reason for not doing so.
+    /// Never forwards the command again.
     pub async fn propose_forwarded(&self, command: Bytes) -> Result<Applied, pb::ForwardError> {
         use pb::forward_error::Kind;
         let refuse = |kind: Kind, message: String| pb::ForwardError {
@@ -156,151 +167,159 @@ impl LeaderLink {
         };
         match self.propose_here(command).await {
             Ok(applied) => Ok(applied),
-            Err(Miss::NotProposed) => {
+            Err(AttemptError::NotProposed) => {
                 Err(refuse(Kind::NotLeader, "this node does not lead".into()))
             }
-            Err(Miss::Unknown) => Err(refuse(Kind::OutcomeUnknown, String::new())),
-            Err(Miss::Final(RaftError::Refused(refusal))) => {
+            Err(AttemptError::Unknown) => Err(refuse(Kind::OutcomeUnknown, String::new())),
+            Err(AttemptError::Final(RaftError::Refused(refusal))) => {
                 let error = refuse(Kind::Refused, refusal.to_string());
                 let (refusal, old_member) = refusal_to_wire(refusal);
                 Err(pb::ForwardError { refusal: refusal.into(), old_member, ..error })
             }
-            Err(Miss::Final(error)) => Err(refuse(Kind::OutcomeUnknown, error.to_string())),
+            Err(AttemptError::Final(error)) => Err(refuse(Kind::OutcomeUnknown, error.to_string())),
         }
     }
 
-    /// An index that covers every write acknowledged before the call.
+    /// Returns a log position that covers every write acknowledged before this call.
     pub async fn read_index(&self) -> Result<Position, RaftError> {
-        match self.until(READ_DEADLINE, || self.read_index_once()).await? {
-            Ending::Answer(position) => Ok(position),
-            Ending::Failed { error, .. } => Err(error),
-            Ending::TooLate { .. } => Err(RaftError::NoLeader),
+        match self.retry(READ_TIMEOUT, || self.read_index_once()).await? {
+            RetryOutcome::Done(position) => Ok(position),
+            RetryOutcome::Failed { error, .. } => Err(error),
+            RetryOutcome::TimedOut { .. } => Err(RaftError::NoLeader),
         }
     }
 
-    async fn read_index_once(&self) -> Result<Position, Miss> {
+    async fn read_index_once(&self) -> Result<Position, AttemptError> {
         match self.leader() {
-            None => Err(Miss::NotProposed),
+            None => Err(AttemptError::NotProposed),
             Some(leader) if leader.id == self.id() => self.read_index_here().await,
             Some(leader) => {
-                let mut client = self.peers.client(&leader, Lane::Forward).map_err(Miss::Final)?;
+                let mut client = self
+                    .peers
+                    .client(&leader, ConnectionClass::Forward)
+                    .map_err(AttemptError::Final)?;
                 let call = client.read_index(pb::ReadIndexRequest {});
-                let response = call.await.map_err(|_| Miss::NotProposed)?.into_inner();
-                let id = response.log_id.ok_or(Miss::NotProposed)?;
+                let response = call.await.map_err(|_| AttemptError::NotProposed)?.into_inner();
+                let id = response.log_id.ok_or(AttemptError::NotProposed)?;
                 Ok(position(&log_id_from_wire(id)))
             }
         }
     }
 
-    async fn read_index_here(&self) -> Result<Position, Miss> {
-        if planted::is(Plant::LocalRead) {
-            return self.applied.heads().position.ok_or(Miss::NotProposed);
+    async fn read_index_here(&self) -> Result<Position, AttemptError> {
+        if bug_injection::is(InjectedBug::LocalRead) {
+            return self.applied.meta().position.ok_or(AttemptError::NotProposed);
         }
         #[cfg(any(test, feature = "testing"))]
         Box::pin(self.staged.read(self)).await?;
-        let asked = Moment::now();
+        let asked = LogicalTime::now();
         let read = self.raft.read_index().await?;
-        let voters = self.raft.now().membership_config.membership().get_joint_config().clone();
+        let voters =
+            self.raft.current_metrics().membership_config.membership().get_joint_config().clone();
         let confirmed =
-            self.peers.confirmations.by_a_quorum((self.id(), read.term), asked, &voters);
-        // If that takes longer the read begins anew: the voters may be others by then.
-        let confirmed = tokio::time::timeout(self.raft.heartbeat(), confirmed).await;
-        confirmed.map(|()| read).map_err(|_| Miss::NotProposed)
+            self.peers.confirmations.wait_for_quorum((self.id(), read.term), asked, &voters);
+        // After a timeout the read starts again, because the set of voters may have changed by
+        // then.
+        let confirmed = tokio::time::timeout(self.raft.heartbeat_timeout(), confirmed).await;
+        confirmed.map(|()| read).map_err(|_| AttemptError::NotProposed)
     }
 
-    /// An index that covers all that was committed before, if this node leads.
+    /// Returns a log position that covers all previously committed entries, or `None` if this node
+    /// is not confirmed as the leader.
     pub(crate) async fn read_index_as_leader(&self) -> Option<Position> {
         self.read_index_here().await.ok()
     }
 
-    /// Tries until there is an answer or the deadline has passed. A try is given up when somebody else leads, since a
-    /// leader that is paused or cut off may never answer.
-    async fn until<T, Fut>(
+    /// Retries `attempt` until it produces a result or the deadline passes. An attempt is cancelled
+    /// when the leader changes, because a paused or partitioned leader may never respond.
+    async fn retry<T, Fut>(
         &self,
         within: Duration,
         attempt: impl Fn() -> Fut,
-    ) -> Result<Ending<T>, RaftError>
+    ) -> Result<RetryOutcome<T>, RaftError>
     where
-        Fut: Future<Output = Result<T, Miss>>,
+        Fut: Future<Output = Result<T, AttemptError>>,
     {
         if !self.initialized() {
             return Err(RaftError::NotInitialised);
         }
         let deadline = Instant::now() + within;
-        let mut in_doubt = false;
-        let mut stands_still = self.stands_still.subscribe();
+        let mut maybe_proposed = false;
+        let mut disk_stalled = self.disk_stalled.subscribe();
         loop {
-            // Another server does it at once.
-            if *stands_still.borrow_and_update() {
-                return Ok(Ending::Failed { error: RaftError::NoLeader, in_doubt });
+            // Fail fast, because another server can serve the request immediately.
+            if *disk_stalled.borrow_and_update() {
+                return Ok(RetryOutcome::Failed { error: RaftError::NoLeader, maybe_proposed });
             }
-            // What is known now is no news: without that a proposal without a leader would try again without a pause.
-            let mut news = self.raft.leadership();
-            news.newest();
+            // Mark the current value as seen. Otherwise a proposal without a leader would retry
+            // without any delay.
+            let mut leadership = self.raft.watch_leadership();
+            leadership.current_and_mark_seen();
             let leader = self.leader_id();
             tokio::select! {
                 biased;
                 result = attempt() => match result {
-                    Ok(answer) => return Ok(Ending::Answer(answer)),
-                    Err(Miss::Final(error)) => return Ok(Ending::Failed { error, in_doubt }),
-                    Err(Miss::NotProposed) => {}
-                    Err(Miss::Unknown) => in_doubt = true,
+                    Ok(answer) => return Ok(RetryOutcome::Done(answer)),
+                    Err(AttemptError::Final(error)) => return Ok(RetryOutcome::Failed { error, maybe_proposed }),
+                    Err(AttemptError::NotProposed) => {}
+                    Err(AttemptError::Unknown) => maybe_proposed = true,
                 },
-                () = self.another_leader(leader) => in_doubt = true,
-                () = tokio::time::sleep_until(deadline) => in_doubt = true,
-                _ = stands_still.changed() => {
-                    in_doubt = true;
+                () = self.wait_for_other_leader(leader) => maybe_proposed = true,
+                () = tokio::time::sleep_until(deadline) => maybe_proposed = true,
+                _ = disk_stalled.changed() => {
+                    maybe_proposed = true;
                     continue;
                 }
             }
             if Instant::now() >= deadline {
-                return Ok(Ending::TooLate { in_doubt });
+                return Ok(RetryOutcome::TimedOut { maybe_proposed });
             }
-            // Either there is news of a leader, or it is time to try again: both go on.
-            if let Err(error) = news.changed_within(LEADER_NEWS).await {
-                return Ok(Ending::Failed { error, in_doubt });
+            // Retry after a leadership change or after the delay, whichever comes first.
+            if let Err(error) = leadership.changed_within(RETRY_DELAY).await {
+                return Ok(RetryOutcome::Failed { error, maybe_proposed });
             }
         }
     }
 
     fn leader_id(&self) -> Option<u64> {
-        self.raft.now().current_leader
+        self.raft.current_metrics().current_leader
     }
 
-    /// Returns once somebody other than `leader` leads.
-    async fn another_leader(&self, leader: Option<u64>) {
-        let mut news = self.raft.leadership();
+    /// Returns once a node other than `leader` is the leader.
+    async fn wait_for_other_leader(&self, leader: Option<u64>) {
+        let mut leadership = self.raft.watch_leadership();
         loop {
-            let now = news.newest().current_leader;
+            let now = leadership.current_and_mark_seen().current_leader;
             if now.is_some() && now != leader {
                 return;
             }
-            if news.changed().await.is_err() {
-                // Openraft has stopped; the try itself says so.
+            if leadership.changed().await.is_err() {
+                // Openraft has stopped, which the attempt itself reports.
                 std::future::pending::<()>().await;
             }
         }
     }
 }
 
-/// What is told of a proposal that failed: an earlier try may have been proposed, whatever the last one came to.
-fn told(error: RaftError, in_doubt: bool) -> RaftError {
-    if in_doubt { RaftError::OutcomeUnknown } else { error }
+/// Returns the error to report for a failed proposal. If an earlier attempt may have been proposed,
+/// the outcome is unknown regardless of the last error.
+fn proposal_error(error: RaftError, maybe_proposed: bool) -> RaftError {
+    if maybe_proposed { RaftError::OutcomeUnknown } else { error }
 }
 
-/// How a series of tries ended.
-enum Ending<T> {
-    Answer(T),
-    /// Trying again would not help.
+/// The result of a series of attempts.
+enum RetryOutcome<T> {
+    Done(T),
+    /// A non-retryable error.
     Failed {
-        /// Why the last try failed.
+        /// The error of the last attempt.
         error: RaftError,
-        /// Whether an earlier try may have been proposed.
-        in_doubt: bool,
+        /// Whether an earlier attempt may have been proposed.
+        maybe_proposed: bool,
     },
-    TooLate {
-        /// Whether a try was given up that may have been proposed.
-        in_doubt: bool,
+    TimedOut {
+        /// Whether an abandoned attempt may have been proposed.
+        maybe_proposed: bool,
     },
 }
 
@@ -309,10 +328,10 @@ mod tests {
     use super::*;
 
     #[test]
-    fn a_refusal_after_a_try_that_may_have_been_proposed_is_an_unknown_outcome() {
+    fn refusal_after_a_possibly_proposed_attempt_is_an_unknown_outcome() {
         let refused = RaftError::Refused(Refusal::DiskLow);
-        assert_eq!(told(refused.clone(), false), refused);
-        assert_eq!(told(refused, true), RaftError::OutcomeUnknown);
-        assert_eq!(told(RaftError::NoLeader, true), RaftError::OutcomeUnknown);
+        assert_eq!(proposal_error(refused.clone(), false), refused);
+        assert_eq!(proposal_error(refused, true), RaftError::OutcomeUnknown);
+        assert_eq!(proposal_error(RaftError::NoLeader, true), RaftError::OutcomeUnknown);
     }
 }

@@ -1,4 +1,4 @@
-//! Changes of the membership. Only the leader makes them; a follower hands them on over the peer port.
+//! Membership changes. Only the leader performs them; a follower forwards them over the peer port.
 
 use std::collections::BTreeSet;
 use std::time::Duration;
@@ -9,52 +9,54 @@ use holdfast_state::Position;
 use prost::Message as _;
 use tokio::time::Instant;
 
-use super::adapter::consensus::{Members, last_answers, stopped};
+use super::adapter::consensus::{MembershipChange, last_response_ages, stopped};
 use super::adapter::types::{LogId, position};
 use super::adapter::wire::{
     log_id_from_wire, log_id_to_wire, member_from_wire, member_to_wire, membership_to_wire,
 };
 use super::api::{Member, RaftError};
 use super::link::LeaderLink;
-use super::peers::Lane;
-use crate::storage::wal::ENTRY_BYTES;
+use super::peers::ConnectionClass;
+use crate::storage::wal::MAX_ENTRY_BYTES;
 
 /// A learner within this many entries of the leader's last one counts as caught up.
-const CAUGHT_UP_ENTRIES: u64 = 1000;
-/// How long a change may take: a learner may have to fetch a snapshot's worth of log first.
-const CHANGE_DEADLINE: Duration = Duration::from_secs(30);
-/// How long a promotion waits for the learner to catch up before it says how far behind it is.
-const CATCH_UP_DEADLINE: Duration = Duration::from_secs(3);
-/// How often it is looked how far it is meanwhile.
-const ASK_AGAIN: Duration = Duration::from_millis(50);
-/// A member that has not answered the leader for this long is not counted on. An idle leader asks every 200 ms.
-const ANSWERS_WITHIN: Duration = Duration::from_millis(600);
-/// The same in the times that a heartbeat may take, if that is longer.
-const ANSWERS_WITHIN_BEATS: u32 = 4;
-/// How long a change of members waits for a majority that answers.
-const ANSWER_PATIENCE: Duration = Duration::from_secs(3);
+const MAX_PROMOTION_LAG: u64 = 1000;
+/// Timeout for a membership change. A learner may first have to fetch a snapshot's worth of log.
+const CHANGE_TIMEOUT: Duration = Duration::from_secs(30);
+/// How long a promotion waits for the learner to catch up before it fails and reports the learner's
+/// lag.
+const CATCH_UP_TIMEOUT: Duration = Duration::from_secs(3);
+/// Interval between checks of the learner's progress during that wait.
+const CATCH_UP_POLL_INTERVAL: Duration = Duration::from_millis(50);
+/// A member that has not responded to the leader within this window counts as unavailable. An idle
+/// leader sends a heartbeat every 200 ms.
+const RESPONSIVE_WINDOW: Duration = Duration::from_millis(600);
+/// The same window in heartbeat timeouts, used if that is longer.
+const RESPONSIVE_WINDOW_HEARTBEATS: u32 = 4;
+/// How long a membership change waits for a responsive majority.
+const MAJORITY_TIMEOUT: Duration = Duration::from_secs(3);
 
-/// A change of the membership, or of who leads.
+/// A membership change or a leadership transfer.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub enum Change {
-    /// Adds a member without a vote.
+    /// Adds a learner.
     AddLearner(Member),
-    /// Gives a learner a vote.
+    /// Promotes a learner to a voter.
     Promote(NodeId),
     /// Removes a member.
     Remove(NodeId),
-    /// Hands leadership on.
+    /// Transfers leadership.
     Transfer(Option<NodeId>),
-    /// Records other addresses of a member.
+    /// Records new addresses for a member.
     Relocate(Member),
 }
 
-/// What a change led to.
+/// The result of a change.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub struct Changed {
-    /// The entry; none for a transfer.
+pub struct ChangeOutcome {
+    /// The position of the membership entry. `None` for a leadership transfer.
     pub position: Option<Position>,
-    /// Who leads now.
+    /// The leader after the change.
     pub leader: Option<NodeId>,
 }
 
@@ -84,7 +86,7 @@ pub(crate) fn change_from_wire(request: pb::MembershipRequest) -> Result<Change,
     })
 }
 
-pub(crate) fn changed_to_wire(changed: Changed) -> pb::MembershipResponse {
+pub(crate) fn changed_to_wire(changed: ChangeOutcome) -> pb::MembershipResponse {
     pb::MembershipResponse {
         log_id: changed.position.map(|at| log_id_to_wire(&super::adapter::types::log_id(at))),
         leader_id: changed.leader.map_or(0, NodeId::get),
@@ -92,23 +94,24 @@ pub(crate) fn changed_to_wire(changed: Changed) -> pb::MembershipResponse {
 }
 
 impl LeaderLink {
-    /// Makes a change here, or has the leader make it.
-    pub async fn change(&self, change: Change) -> Result<Changed, RaftError> {
+    /// Performs a change locally if this node is the leader, and otherwise forwards it to the
+    /// leader.
+    pub async fn change(&self, change: Change) -> Result<ChangeOutcome, RaftError> {
         let leader = self.leader().ok_or(RaftError::NoLeader)?;
         if leader.id == self.id() {
             return self.change_here(change).await;
         }
-        let mut client = self.peers.client(&leader, Lane::Control)?;
+        let mut client = self.peers.client(&leader, ConnectionClass::Control)?;
         let joining = match &change {
             Change::AddLearner(member) => Some(member.id),
             _ => None,
         };
         let mut request = tonic::Request::new(change_to_wire(&change));
-        request.set_timeout(CHANGE_DEADLINE);
+        request.set_timeout(CHANGE_TIMEOUT);
         match client.membership(request).await {
             Ok(response) => {
                 let response = response.into_inner();
-                Ok(Changed {
+                Ok(ChangeOutcome {
                     position: response.log_id.map(|id| position(&log_id_from_wire(id))),
                     leader: Some(response.leader_id).filter(|id| *id != 0).map(NodeId::new),
                 })
@@ -123,8 +126,8 @@ impl LeaderLink {
         }
     }
 
-    /// Makes a change as the leader.
-    pub(crate) async fn change_here(&self, change: Change) -> Result<Changed, RaftError> {
+    /// Performs a change as the leader.
+    pub(crate) async fn change_here(&self, change: Change) -> Result<ChangeOutcome, RaftError> {
         let work = async {
             match change {
                 Change::AddLearner(member) => self.add_learner(member).await,
@@ -133,22 +136,22 @@ impl LeaderLink {
                 Change::Transfer(to) => return self.transfer(to).await,
                 Change::Relocate(member) => self.relocate(member).await,
             }
-            .map(|id| Changed { position: Some(position(&id)), leader: Some(self.id()) })
+            .map(|id| ChangeOutcome { position: Some(position(&id)), leader: Some(self.id()) })
         };
-        tokio::time::timeout(CHANGE_DEADLINE, work).await.unwrap_or(Err(RaftError::OutcomeUnknown))
+        tokio::time::timeout(CHANGE_TIMEOUT, work).await.unwrap_or(Err(RaftError::OutcomeUnknown))
     }
 
     async fn add_learner(&self, member: Member) -> Result<LogId, RaftError> {
-        // What is checked must still hold when the change is proposed.
-        let _one_at_a_time = self.changing.lock().await;
+        // The checked conditions must still hold when the change is proposed.
+        let _one_at_a_time = self.membership_lock.lock().await;
         let (known, at) = {
-            let metrics = self.raft.now();
+            let metrics = self.raft.current_metrics();
             let membership = &metrics.membership_config;
             (membership.get_node(&member.id.get()).cloned(), *membership.log_id())
         };
-        self.check_room(&member)?;
+        self.check_membership_size(&member)?;
         match (known, at) {
-            // Asked again after a lost answer.
+            // Idempotent retry after a lost response.
             (Some(known), Some(at)) if known.incarnation == member.incarnation => return Ok(at),
             (Some(known), _) => {
                 let (id, address) = (known.id, known.peer_address);
@@ -156,12 +159,14 @@ impl LeaderLink {
                 return Err(RaftError::Membership(what));
             }
             (None, at) => {
-                // What an earlier leader committed may not be applied here yet: a removal, or a newer version of the state.
+                // Entries committed by an earlier leader, such as a removal or a state version
+                // upgrade, may not be applied here yet.
                 let read = self.read_index_as_leader().await.ok_or(RaftError::NoLeader)?;
                 let since = at.map_or(0, |at| at.index).max(read.index);
                 self.check_not_removed(member.id, since).await?;
-                let knows = self.peers.hello(member.id, &member.peer_address).await?.knows;
-                let known = self.applied.version().check(knows);
+                let supported_version =
+                    self.peers.hello(member.id, &member.peer_address).await?.supported_version;
+                let known = self.applied.version().check(supported_version);
                 known.map_err(|newer| {
                     RaftError::Membership(format!("node {}: {newer}", member.id))
                 })?;
@@ -170,24 +175,24 @@ impl LeaderLink {
         self.raft.add_learner(member).await
     }
 
-    /// Refuses a member with which the membership would not fit into an entry: openraft takes a failed append for the end of the node. Half an
-    /// entry is left for further changes.
-    pub(super) fn check_room(&self, member: &Member) -> Result<(), RaftError> {
-        let bytes = membership_to_wire(self.raft.now().membership_config.membership());
+    /// Rejects a member that would make the membership too large for a log entry, because openraft
+    /// treats a failed append as fatal. Half of an entry is reserved for further changes.
+    pub(super) fn check_membership_size(&self, member: &Member) -> Result<(), RaftError> {
+        let bytes = membership_to_wire(self.raft.current_metrics().membership_config.membership());
         if bytes.encoded_len().saturating_add(member_to_wire(member).encoded_len())
-            > ENTRY_BYTES / 2
+            > MAX_ENTRY_BYTES / 2
         {
             return Err(RaftError::Membership("the addresses of the members are too long".into()));
         }
         Ok(())
     }
 
-    /// I7: refuses the id of a former member. The state knows of every removal once it has applied the membership at
-    /// `since`, which does not name the node.
+    /// Rejects the id of a former member (I7). The state contains every removal once it has applied
+    /// the membership at `since`, which does not include the node.
     async fn check_not_removed(&self, id: NodeId, since: u64) -> Result<(), RaftError> {
         let mut applied = self.applied.subscribe();
         applied.wait_for(|applied| *applied >= Some(since)).await.map_err(stopped)?;
-        if self.applied.heads().removed.contains(&id) {
+        if self.applied.meta().removed.contains(&id) {
             return Err(RaftError::RemovedId(id));
         }
         Ok(())
@@ -197,9 +202,9 @@ impl LeaderLink {
         if let Some(at) = self.voter_since(id) {
             return Ok(at);
         }
-        self.wait_until_level(id).await?;
-        let _one_at_a_time = self.changing.lock().await;
-        let change = Members::AddVoterIds(BTreeSet::from([id.get()]));
+        self.wait_for_catch_up(id).await?;
+        let _one_at_a_time = self.membership_lock.lock().await;
+        let change = MembershipChange::AddVoterIds(BTreeSet::from([id.get()]));
         self.check_majority(|voters, _| {
             voters.insert(id.get());
         })
@@ -207,86 +212,88 @@ impl LeaderLink {
         self.raft.change_members(change).await
     }
 
-    /// Waits a moment for a learner to catch up.
-    async fn wait_until_level(&self, id: NodeId) -> Result<(), RaftError> {
-        let mut news = self.raft.news();
-        let deadline = Instant::now() + CATCH_UP_DEADLINE;
-        while let Some(why) = self.not_level(id).await? {
+    /// Waits briefly for a learner to catch up.
+    async fn wait_for_catch_up(&self, id: NodeId) -> Result<(), RaftError> {
+        let mut metrics_watch = self.raft.watch_metrics();
+        let deadline = Instant::now() + CATCH_UP_TIMEOUT;
+        while let Some(why) = self.promotion_blocker(id).await? {
             if Instant::now() >= deadline {
                 let what = format!("node {id} {why}; promote it when it has caught up");
                 return Err(RaftError::Membership(what));
             }
-            news.changed_within(ASK_AGAIN).await?;
-            tokio::time::sleep(ASK_AGAIN).await;
+            metrics_watch.changed_within(CATCH_UP_POLL_INTERVAL).await?;
+            tokio::time::sleep(CATCH_UP_POLL_INTERVAL).await;
         }
         Ok(())
     }
 
-    /// Why a learner is not to have a vote yet. One that has the log and is busy with applying it answers late, and commits may have to
-    /// wait for it.
-    async fn not_level(&self, id: NodeId) -> Result<Option<String>, RaftError> {
-        let (member, entries) = self.behind(id)?;
+    /// Returns the reason why a learner must not be promoted yet, if any. A learner that has the
+    /// log but is still busy applying it responds late, and commits might have to wait for it.
+    async fn promotion_blocker(&self, id: NodeId) -> Result<Option<String>, RaftError> {
+        let (member, entries) = self.learner_lag(id)?;
         match entries {
-            None => return Ok(Some("has not taken in anything yet".to_owned())),
-            Some(entries) if entries > CAUGHT_UP_ENTRIES => {
+            None => return Ok(Some("has not acknowledged any entries yet".to_owned())),
+            Some(entries) if entries > MAX_PROMOTION_LAG => {
                 return Ok(Some(format!("is {entries} entries behind")));
             }
             Some(_) => {}
         }
-        let own = self.applied.heads().position.map_or(0, |position| position.index);
-        Ok(match super::status::ask(&self.peers, &member).await {
+        let own = self.applied.meta().position.map_or(0, |position| position.index);
+        Ok(match super::status::query(&self.peers, &member).await {
             Ok(report) => {
                 let left = own.saturating_sub(report.applied_index);
-                (left > CAUGHT_UP_ENTRIES).then(|| format!("has {left} entries to apply"))
+                (left > MAX_PROMOTION_LAG).then(|| format!("has {left} entries to apply"))
             }
-            Err(why) => Some(format!("does not say how far it is ({why})")),
+            Err(why) => Some(format!("did not report its progress ({why})")),
         })
     }
 
-    /// The membership by which a node has a vote, once it is committed: for a promotion that is asked for again.
+    /// Returns the log id of the committed membership if the node is a voter in it. This makes a
+    /// repeated promotion idempotent.
     fn voter_since(&self, id: NodeId) -> Option<LogId> {
-        let metrics = self.raft.now();
+        let metrics = self.raft.current_metrics();
         let membership = &metrics.committed_membership_config;
         let joint = membership.membership().get_joint_config();
         joint.iter().all(|voters| voters.contains(&id.get())).then(|| *membership.log_id())?
     }
 
-    pub(super) fn answers_within(&self) -> Duration {
-        ANSWERS_WITHIN.max(self.raft.heartbeat() * ANSWERS_WITHIN_BEATS)
+    pub(super) fn responsive_window(&self) -> Duration {
+        RESPONSIVE_WINDOW.max(self.raft.heartbeat_timeout() * RESPONSIVE_WINDOW_HEARTBEATS)
     }
 
-    /// Refuses a change after which no majority would answer: nothing could be written any more, and the change could
-    /// not even be taken back.
+    /// Rejects a change after which no majority would be responsive. Nothing could be written after
+    /// such a change, not even its reversal.
     ///
-    /// `change` gets the voters, and those that answer. A member that is only slow, or was added just now, gets a moment to answer.
+    /// `change` is given the set of voters and the set of responsive members to modify. A member
+    /// that is merely slow, or was only just added, gets a short time to respond.
     pub(super) async fn check_majority(
         &self,
         change: impl Fn(&mut BTreeSet<u64>, &mut BTreeSet<u64>),
     ) -> Result<(), RaftError> {
-        let mut news = self.raft.news();
-        let deadline = Instant::now() + ANSWER_PATIENCE;
+        let mut metrics_watch = self.raft.watch_metrics();
+        let deadline = Instant::now() + MAJORITY_TIMEOUT;
         loop {
-            let checked = self.majority_answers(&change);
+            let checked = self.check_majority_once(&change);
             if checked.is_ok() || Instant::now() >= deadline {
                 return checked;
             }
-            news.changed_within(ANSWERS_WITHIN).await?;
+            metrics_watch.changed_within(RESPONSIVE_WINDOW).await?;
         }
     }
 
-    fn majority_answers(
+    fn check_majority_once(
         &self,
         change: impl Fn(&mut BTreeSet<u64>, &mut BTreeSet<u64>),
     ) -> Result<(), RaftError> {
-        let metrics = self.raft.now();
+        let metrics = self.raft.current_metrics();
         let mut voters: BTreeSet<u64> = metrics.membership_config.voter_ids().collect();
-        let mut answering: BTreeSet<u64> = last_answers(&metrics)
-            .filter(|(_, age)| *age <= self.answers_within())
+        let mut answering: BTreeSet<u64> = last_response_ages(&metrics)
+            .filter(|(_, age)| *age <= self.responsive_window())
             .map(|(id, _)| id)
             .chain([metrics.id])
             .collect();
         change(&mut voters, &mut answering);
-        match silent_majority(&voters, &answering) {
+        match voter_blocking_majority(&voters, &answering) {
             None => Ok(()),
             Some(silent) => Err(RaftError::Membership(format!(
                 "no majority would be left that answers: node {silent} does not; bring it back or remove it first"
@@ -294,10 +301,11 @@ impl LeaderLink {
         }
     }
 
-    /// A learner, and how many entries it is behind; none if it has not acknowledged a single one to this leader. Such a one may
-    /// have a disk that takes nothing: with a vote it would count for a majority and hold up each write.
-    fn behind(&self, id: NodeId) -> Result<(Member, Option<u64>), RaftError> {
-        let metrics = self.raft.now();
+    /// Returns a learner and its lag in entries. The lag is `None` if the learner has not
+    /// acknowledged any entry to this leader. Its disk may be unable to accept writes, and as a
+    /// voter it would count towards the majority and hold up every write.
+    fn learner_lag(&self, id: NodeId) -> Result<(Member, Option<u64>), RaftError> {
+        let metrics = self.raft.current_metrics();
         let member = metrics.membership_config.membership().get_node(&id.get());
         let Some(member) = member else {
             return Err(RaftError::Membership(format!("node {id} is not a member; add it first")));
@@ -309,16 +317,16 @@ impl LeaderLink {
     }
 
     async fn remove(&self, id: NodeId) -> Result<LogId, RaftError> {
-        let _one_at_a_time = self.changing.lock().await;
+        let _one_at_a_time = self.membership_lock.lock().await;
         let (member, voters, at) = {
-            let metrics = self.raft.now();
+            let metrics = self.raft.current_metrics();
             let membership = &metrics.membership_config;
             let voters: BTreeSet<u64> = membership.voter_ids().collect();
             (membership.get_node(&id.get()).is_some(), voters, *membership.log_id())
         };
         let is_voter = voters.contains(&id.get());
         if !member {
-            // Asked again after a lost answer, unless it never was a member.
+            // Idempotent retry after a lost response, unless the node was never a member.
             let checked = self.check_not_removed(id, at.map_or(0, |at| at.index)).await;
             let removed = matches!(checked, Err(RaftError::RemovedId(_)));
             return at
@@ -335,13 +343,17 @@ impl LeaderLink {
             .await?;
         }
         let ids = BTreeSet::from([id.get()]);
-        let change = if is_voter { Members::RemoveVoters(ids) } else { Members::RemoveNodes(ids) };
+        let change = if is_voter {
+            MembershipChange::RemoveVoters(ids)
+        } else {
+            MembershipChange::RemoveNodes(ids)
+        };
         self.raft.change_members(change).await
     }
 }
 
-/// A voter that does not answer, if those that do are no majority.
-fn silent_majority(voters: &BTreeSet<u64>, answering: &BTreeSet<u64>) -> Option<u64> {
+/// Returns an unresponsive voter if the responsive voters are not a majority.
+fn voter_blocking_majority(voters: &BTreeSet<u64>, answering: &BTreeSet<u64>) -> Option<u64> {
     let present = voters.intersection(answering).count();
     let missing = voters.difference(answering).next().copied();
     missing.filter(|_| present <= voters.len() / 2)
@@ -352,12 +364,12 @@ mod tests {
     use super::*;
 
     #[test]
-    fn a_majority_of_the_voters_that_are_left_has_to_answer() {
+    fn majority_of_the_remaining_voters_must_be_responsive() {
         let set = |ids: &[u64]| ids.iter().copied().collect::<BTreeSet<_>>();
-        assert_eq!(silent_majority(&set(&[1, 2, 3]), &set(&[1, 2])), None);
-        assert_eq!(silent_majority(&set(&[1, 2, 3]), &set(&[1, 9])), Some(2));
-        assert_eq!(silent_majority(&set(&[1, 3]), &set(&[1, 2])), Some(3));
-        assert_eq!(silent_majority(&set(&[1, 2, 3, 4]), &set(&[1, 2])), Some(3));
-        assert_eq!(silent_majority(&set(&[1]), &set(&[1])), None);
+        assert_eq!(voter_blocking_majority(&set(&[1, 2, 3]), &set(&[1, 2])), None);
+        assert_eq!(voter_blocking_majority(&set(&[1, 2, 3]), &set(&[1, 9])), Some(2));
+        assert_eq!(voter_blocking_majority(&set(&[1, 3]), &set(&[1, 2])), Some(3));
+        assert_eq!(voter_blocking_majority(&set(&[1, 2, 3, 4]), &set(&[1, 2])), Some(3));
+        assert_eq!(voter_blocking_majority(&set(&[1]), &set(&[1])), None);
     }
 }

@@ -1,7 +1,8 @@
-//! Consensus: the only layer that knows openraft.
+//! The consensus layer, and the only layer that depends on openraft.
 //!
-//! It orders commands and says when they are durable on a majority; it never looks into one. `adapter/` stands between openraft and
-//! the rest; `guard/` has what a node watches over by itself, one danger a file; the files beside them are the node.
+//! It orders commands and reports when they are durable on a majority, without interpreting them.
+//! `adapter/` connects openraft to the rest of the layer, `guard/` contains the background monitors
+//! (one module per failure mode), and the remaining modules implement the node.
 
 mod adapter;
 mod addresses;
@@ -11,31 +12,31 @@ mod barrier;
 mod changes;
 mod confirm;
 mod contact;
+#[cfg(test)]
+mod decoder_tests;
 mod dial;
-#[cfg(feature = "planted")]
-mod foretold;
 mod forward;
 mod freeze;
 mod freezer;
 #[cfg(any(test, feature = "testing"))]
 pub mod fuzzing;
-mod gather;
+mod group_commit;
 mod guard;
-#[cfg(test)]
-mod hostile;
 mod install;
+mod introspection;
 mod link;
 mod membership;
 mod node;
 pub mod peer;
+mod peer_rejections;
 mod peers;
-mod questions;
+#[cfg(feature = "inject-bugs")]
+mod premature_ack;
 mod relocate;
 mod restore;
 pub mod root_key;
-#[cfg(any(test, feature = "testing", feature = "planted"))]
+#[cfg(any(test, feature = "testing", feature = "inject-bugs"))]
 mod scratch;
-mod shut_out;
 #[cfg(any(test, feature = "testing"))]
 pub mod staged;
 mod start;
@@ -45,14 +46,14 @@ mod time;
 mod transfer;
 mod versions;
 
-pub use adapter::QUIETER_LOG;
+pub use adapter::OPENRAFT_LOG_FILTER;
 pub use api::{
     ClusterView, Freshness, Hello, Identity, Member, MemberReport, MemberRole, MemberStatus,
-    NodeMetrics, NodeOptions, PeerTls, RaftError, RaftTimes, Refusal, StorageSizes,
+    NodeMetrics, NodeOptions, PeerTls, RaftError, RaftTimeouts, Refusal, StorageSizes,
 };
 pub use dial::Dial;
-pub use freeze::{FreezeError, LONGEST_FREEZE, ask_own};
+pub use freeze::{FreezeError, MAX_FREEZE_DURATION, request_local_freeze};
 pub use node::Node;
-pub use restore::{Founder, RestoreError, Restoring, salvage};
+pub use restore::{PendingRestore, RestoreError, RestoreTarget, salvage};
 pub use root_key::GivenRootKey;
 pub use start::StartError;

@@ -1,4 +1,4 @@
-//! A running node: what the layers above ask of it.
+//! A running node and its API for the layers above.
 
 use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, AtomicU32, AtomicU64, Ordering};
@@ -11,12 +11,12 @@ use tokio::time::Instant;
 
 use super::api::{Identity, NodeOptions, RaftError, Refusal};
 use super::applied::AppliedState;
-use super::barrier::Barrier;
+use super::barrier::ReadBarrier;
 use super::freezer::Freezer;
-use super::link::{LeaderLink, READ_DEADLINE};
+use super::link::{LeaderLink, READ_TIMEOUT};
 use crate::storage::layout::DataDir;
 use crate::storage::snapshot::Snapshots;
-use crate::storage::view::View;
+use crate::storage::state_store::StateStore;
 
 pub struct Inner {
     pub identity: Identity,
@@ -24,22 +24,23 @@ pub struct Inner {
     pub(crate) link: Arc<LeaderLink>,
     pub(crate) snapshots: Arc<Snapshots>,
     pub applied: Arc<AppliedState>,
-    /// Also holds its lock.
+    /// Also holds the lock on the data directory.
     pub data_dir: DataDir,
     pub failed: watch::Sender<Option<String>>,
     pub(crate) elections: AtomicU64,
     pub(crate) draining: AtomicBool,
     pub divergence: Mutex<Option<String>>,
-    /// Why the leader is being looked after, counted; see `lost_leader.rs`.
-    pub(crate) suspicions: AtomicU32,
+    /// Number of pending requests to check whether the leader has died; see `lost_leader.rs`.
+    pub(crate) pending_leader_checks: AtomicU32,
     pub started: Instant,
-    /// When a leader last had proof of a quorum, in milliseconds since the start; 0 for never.
-    pub(crate) heard_ms: AtomicU64,
-    pub barrier: Barrier,
+    /// When a quorum last acknowledged a leader, in milliseconds since `started`. 0 means never.
+    pub(crate) last_quorum_ack_ms: AtomicU64,
+    pub barrier: ReadBarrier,
     pub unsealed: AtomicBool,
     pub(crate) freezer: Freezer,
-    /// Whether it started from a copy, and no leader has brought it up to date; see `guard/copied.rs`.
-    pub copied: AtomicBool,
+    /// Whether the node was started from a disk copy and has not yet caught up with a leader; see
+    /// `guard/copied.rs`.
+    pub from_disk_copy: AtomicBool,
 }
 
 /// A node of the cluster. Cheap to clone.
@@ -52,23 +53,24 @@ impl Clone for Node {
 }
 
 impl Node {
-    /// Who this node is towards the others.
+    /// Returns the identity that this node presents to its peers.
     pub fn identity(&self) -> Identity {
         self.0.identity
     }
 
-    /// The runtime that it was started on. What is said to the other nodes costs least there: no other thread has to be woken for it.
+    /// Returns the runtime on which the node was started. Peer calls are cheapest there, because no
+    /// other thread has to be woken.
     pub fn runtime(&self) -> &tokio::runtime::Handle {
         &self.0.link.peers.runtime
     }
 
-    /// Newest version of the state that the program knows.
-    pub fn knows(&self) -> StateVersion {
-        self.0.applied.knows
+    /// Returns the newest state version that this binary supports.
+    pub fn supported_version(&self) -> StateVersion {
+        self.0.applied.supported_version
     }
 
-    /// Waits until the node has failed for good by a local fault (disk, corruption); returns the cause for a person. The process must
-    /// stop then.
+    /// Waits until the node has failed permanently because of a local fault (disk, corruption), and
+    /// returns a human-readable cause. The process must then exit.
     pub async fn failed(&self) -> String {
         let mut failed = self.0.failed.subscribe();
         // The sender lives as long as this node.
@@ -78,7 +80,7 @@ impl Node {
         }
     }
 
-    /// Takes another certificate and CA towards the other nodes.
+    /// Replaces the certificate and CA used for connections to other nodes.
     pub fn renew(
         &self,
         authority: holdfast_core::crypto::Authority,
@@ -87,16 +89,18 @@ impl Node {
         self.0.link.peers.renew(authority, certificate);
     }
 
-    /// Proposes a command on any node, forwarding it to the leader at most once a try, and answers when it is committed
-    /// and applied where it was proposed. Does not wait for the local apply.
+    /// Proposes a command on any node, forwarding it to the leader at most once per attempt.
+    /// Returns when the command is committed and has been applied on the leader. Does not wait for
+    /// the local apply.
     ///
     /// # Errors
-    /// [`RaftError::OutcomeUnknown`] if it may still commit; any other error if nothing was proposed.
+    /// Returns [`RaftError::OutcomeUnknown`] if the command may still commit. Any other error means
+    /// that nothing was proposed.
     pub async fn propose(&self, command: Command) -> Result<Applied, RaftError> {
         self.check_running()?;
-        self.check_room()?;
-        #[cfg(feature = "planted")]
-        if let Some(applied) = super::foretold::answer(&self.0.link, &command).await {
+        self.check_disk_space()?;
+        #[cfg(feature = "inject-bugs")]
+        if let Some(applied) = super::premature_ack::answer(&self.0.link, &command).await {
             return Ok(applied);
         }
         self.0.link.propose(codec::encode_command(&command)).await
@@ -115,75 +119,78 @@ impl Node {
         }
     }
 
-    /// A node that takes no entries can't follow either, so whoever asks it is better served by another one.
-    fn check_room(&self) -> Result<(), RaftError> {
+    /// Fails if disk space is low. A node that accepts no entries cannot keep up with the leader
+    /// either, so the caller is better served by another node.
+    fn check_disk_space(&self) -> Result<(), RaftError> {
         if self.0.link.disk_low() { Err(RaftError::Refused(Refusal::DiskLow)) } else { Ok(()) }
     }
 
     /// Waits until the local state has applied `index`.
     ///
     /// # Errors
-    /// [`RaftError::NoLeader`] if that takes longer than `deadline`.
+    /// Returns [`RaftError::NoLeader`] if that takes longer than `deadline`.
     pub async fn wait_applied(&self, index: u64, deadline: Duration) -> Result<(), RaftError> {
         let mut applied = self.0.applied.subscribe();
         let reached = applied.wait_for(|applied| applied.is_some_and(|applied| applied >= index));
         match tokio::time::timeout(deadline, reached).await {
             Ok(Ok(_)) => Ok(()),
-            Ok(Err(_)) => Err(RaftError::Stopped("nothing is applied any more".into())),
+            Ok(Err(_)) => Err(RaftError::Stopped("the state machine has stopped".into())),
             Err(_) => Err(RaftError::NoLeader),
         }
     }
 
-    /// Tells when the local state has applied more, and up to which index.
-    pub fn applied_news(&self) -> watch::Receiver<Option<u64>> {
+    /// Returns a watch on the local applied index.
+    pub fn subscribe_applied(&self) -> watch::Receiver<Option<u64>> {
         self.0.applied.subscribe()
     }
 
-    /// Makes the next local read linearizable (ReadIndex); returns the local applied index.
+    /// Makes the next local read linearizable (ReadIndex), and returns the local applied index.
     ///
     /// # Errors
-    /// If no quorum answers.
+    /// Fails if no quorum responds.
     pub async fn read_barrier(&self) -> Result<u64, RaftError> {
         let read = self.0.barrier.read_index().await?;
         if self.0.applied.index() < Some(read.index) {
-            self.check_room()?;
+            self.check_disk_space()?;
         }
-        let mut stands_still = self.0.link.stands_still.subscribe();
+        let mut disk_stalled = self.0.link.disk_stalled.subscribe();
         tokio::select! {
             biased;
-            applied = self.wait_applied(read.index, READ_DEADLINE) => applied?,
-            // Nothing is applied while the disk hangs: another server answers sooner.
-            Ok(_) = stands_still.wait_for(|stands| *stands) => return Err(RaftError::NoLeader),
+            applied = self.wait_applied(read.index, READ_TIMEOUT) => applied?,
+            // Nothing is applied during a disk stall, so another server will respond sooner.
+            Ok(_) = disk_stalled.wait_for(|stalled| *stalled) => return Err(RaftError::NoLeader),
         }
         Ok(self.0.applied.index().unwrap_or(0))
     }
 
-    /// Whether this node leads, as far as it knows.
-    pub fn leads(&self) -> bool {
+    /// Returns true if this node believes that it is the leader.
+    pub fn is_leader(&self) -> bool {
         self.0.link.raft.is_leader()
     }
 
-    /// The applied state.
-    pub fn view(&self) -> &View {
-        &self.0.applied.view
+    /// Returns the state store.
+    pub fn state_store(&self) -> &StateStore {
+        &self.0.applied.state_store
     }
 
-    /// Whether the node is, or was, a member of a cluster.
+    /// Returns true if the node is, or has been, a member of a cluster.
     pub fn initialized(&self) -> bool {
         self.0.link.initialized()
     }
 
-    /// Entries of the deny-list as it is applied here, and how often it was changed. Costs no read of the view.
+    /// Returns the number of entries in the locally applied deny-list and the number of changes to
+    /// it. Does not read the state store.
     pub fn denials(&self) -> (u64, u64) {
         self.0.applied.denials()
     }
 
-    /// Tells the other members, in status reports, whether this node can open keys.
+    /// Sets whether status reports to other members show this node as unsealed.
     pub fn set_unsealed(&self, unsealed: bool) {
         self.0.unsealed.store(unsealed, Ordering::Relaxed);
     }
 
-    /// The node can't go on; the first reason counts, and that of the log before all.
+    /// Marks the node as permanently failed. The first reason is kept, and a WAL failure takes
+    /// precedence over `why`.
     pub fn fail(&self, why: &str) {
         let storage = self.0.link.wal.failure().map(|error| error.to_string());
         self.0.failed.send_if_modified(|failed| {
@@ -193,8 +200,8 @@ impl Node {
         });
     }
 
-    /// Whether the node has failed or is shutting down.
-    pub fn ending(&self) -> bool {
+    /// Returns true if the node has failed or is shutting down.
+    pub fn is_stopping(&self) -> bool {
         self.0.failed.borrow().is_some() || self.0.draining.load(Ordering::Relaxed)
     }
 }

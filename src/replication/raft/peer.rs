@@ -1,4 +1,4 @@
-//! What the peer port may do with a node: the receiving half of the conversation between nodes.
+//! The server side of the peer protocol: the operations that the peer port can perform on a node.
 
 use std::time::Duration;
 
@@ -9,15 +9,15 @@ use tonic::{Status, Streaming};
 
 pub use super::api::{PeerRefusal, Sender};
 pub use super::peers::{
-    CLUSTER, FROM_INCARNATION, FROM_NODE, PEER_MESSAGE_BYTES, TO_INCARNATION, TO_NODE,
+    CLUSTER, FROM_INCARNATION, FROM_NODE, MAX_PEER_MESSAGE_BYTES, TO_INCARNATION, TO_NODE,
 };
 
 use holdfast_core::domain::{ClusterId, NodeId};
 use holdfast_state::{Applied, Position};
 
-use super::adapter::consensus::{Batch, Candidacy, stopped};
+use super::adapter::consensus::{AppendBatch, RequestVote, stopped};
 use super::adapter::wire::{
-    WireError, append_from_wire, append_result_to_wire, check_own, log_id_from_wire,
+    WireError, append_from_wire, append_result_to_wire, check_sender_vote, log_id_from_wire,
     vote_from_wire, vote_request_from_wire, vote_response_to_wire,
 };
 use super::api::{Hello, RaftError, Refusal};
@@ -25,18 +25,19 @@ use super::membership::{Change, change_from_wire, changed_to_wire};
 use super::node::Node;
 use crate::storage::wal::Wal;
 
-/// What a call asks for, which says who may make it.
+/// The kind of a peer call, which determines who may make it.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub enum Call {
-    /// Who is there. Asked also before the node is a member, when nobody knows the life of its data directory.
-    Greeting,
-    /// The conversation of the consensus. A new leader may be ahead of this node's membership.
+    /// A handshake. It is also sent before the node is a member, when the caller does not know its
+    /// incarnation.
+    Handshake,
+    /// A Raft message. A new leader may not yet be in this node's membership.
     Consensus,
-    /// Something that is done for members only.
-    OfMember,
+    /// A call that only members may make.
+    MembersOnly,
 }
 
-/// The receiving half of a node.
+/// Handle through which the peer port serves calls to a node.
 pub struct PeerHandle(pub(super) Node);
 
 impl Clone for PeerHandle {
@@ -46,30 +47,30 @@ impl Clone for PeerHandle {
 }
 
 impl PeerHandle {
-    /// Of `node`.
     pub fn new(node: &Node) -> Self {
         Self(node.clone())
     }
 
-    /// The cluster that the node belongs to.
+    /// Returns the cluster that the node belongs to.
     pub fn cluster(&self) -> ClusterId {
         self.0.identity().cluster
     }
 
-    /// Checks that a call is meant for this node and comes from whom the membership knows (I7).
+    /// Checks that a call is intended for this node and that its sender matches the membership
+    /// (I7).
     ///
     /// # Errors
-    /// If it is not.
+    /// Returns the reason for refusing the call.
     pub fn check(&self, sender: &Sender, call: Call) -> Result<(), PeerRefusal> {
-        let checked = self.admits(sender, call);
+        let checked = self.check_sender(sender, call);
         if let Err(refusal) = &checked {
-            let alone = self.0.known_leader(&self.0.0.link.raft.now()).is_none();
-            self.0.0.link.peers.shut_out.refused(sender, refusal, alone);
+            let alone = self.0.known_leader(&self.0.0.link.raft.current_metrics()).is_none();
+            self.0.0.link.peers.rejections.on_refused_call(sender, refusal, alone);
         }
         checked
     }
 
-    fn admits(&self, sender: &Sender, call: Call) -> Result<(), PeerRefusal> {
+    fn check_sender(&self, sender: &Sender, call: Call) -> Result<(), PeerRefusal> {
         let own = self.0.identity();
         if sender.cluster != own.cluster {
             return Err(PeerRefusal::OtherCluster(sender.cluster));
@@ -80,14 +81,14 @@ impl PeerHandle {
         if sender.to_incarnation.is_some_and(|meant| meant != own.incarnation) {
             return Err(PeerRefusal::OtherIncarnation);
         }
-        if sender.to_incarnation.is_none() && call != Call::Greeting {
+        if sender.to_incarnation.is_none() && call != Call::Handshake {
             return Err(PeerRefusal::NoIncarnation);
         }
         if self.0.0.applied.is_denied(sender.id) {
             return Err(PeerRefusal::Denied(sender.id));
         }
-        let metrics = self.0.0.link.raft.now();
-        // A leader that was removed hands over before it falls silent.
+        let metrics = self.0.0.link.raft.current_metrics();
+        // A leader that has been removed still transfers leadership before it stops sending.
         let leads = metrics.current_leader == Some(sender.id.get());
         if !leads && self.0.0.applied.was_removed(sender.id) {
             return Err(PeerRefusal::Removed(sender.id));
@@ -96,22 +97,29 @@ impl PeerHandle {
             Some(member) if member.incarnation != sender.incarnation => {
                 Err(PeerRefusal::SenderIncarnation(sender.id))
             }
-            None if call == Call::OfMember => Err(PeerRefusal::NotMember(sender.id)),
+            None if call == Call::MembersOnly => Err(PeerRefusal::NotMember(sender.id)),
             _ => Ok(()),
         }
     }
 
-    /// Who this node is. Finds out whether the caller, as a leader, knows of entries that this node has lost.
+    /// Responds to a handshake with this node's identity. Also checks whether the caller, as the
+    /// leader, knows of entries that this node has lost.
     pub fn hello(&self, sender: NodeId, request: &pb::HelloRequest) -> Hello {
         let hello = self.0.own_hello();
-        if let Some(acknowledged) = request.acknowledged.as_ref().filter(|_| !hello.copied) {
+        if let Some(acknowledged) = request.acknowledged.as_ref().filter(|_| !hello.from_disk_copy)
+        {
             let leader = (sender, request.term);
-            super::guard::outdated::look(&self.0, hello.last_log, acknowledged, leader);
+            super::guard::outdated::check_for_rollback(
+                &self.0,
+                hello.last_log,
+                acknowledged,
+                leader,
+            );
         }
         hello
     }
 
-    /// Takes a stream of replicated batches and answers each in order once it is on disk.
+    /// Receives a stream of replication batches, and responds to each in order once it is on disk.
     pub fn append(
         &self,
         sender: NodeId,
@@ -119,7 +127,8 @@ impl PeerHandle {
     ) -> impl Stream<Item = Result<pb::AppendResponse, Status>> + Send + 'static {
         let (fault, faults) = tokio::sync::mpsc::channel(1);
         let node = self.0.clone();
-        // Stops at the first batch that can't be read or taken; what came before is answered.
+        // Stop at the first batch that cannot be decoded or accepted. The earlier batches still get
+        // their responses.
         let decoded = futures::stream::unfold(Some((requests, fault)), move |state| {
             let node = node.clone();
             async move {
@@ -127,11 +136,11 @@ impl PeerHandle {
                 let result = match requests.message().await {
                     Ok(Some(request)) => accept(&node, sender, request),
                     Ok(None) => {
-                        super::guard::lost_leader::look_after(&node);
+                        super::guard::lost_leader::spawn_leader_check(&node);
                         return None;
                     }
                     Err(status) => {
-                        super::guard::lost_leader::look_after(&node);
+                        super::guard::lost_leader::spawn_leader_check(&node);
                         Err(status)
                     }
                 };
@@ -152,106 +161,116 @@ impl PeerHandle {
         answers.chain(fault)
     }
 
-    /// Answers a candidate.
+    /// Handles a candidate's vote request.
     ///
     /// # Errors
-    /// If the request is malformed or the node has stopped.
+    /// Fails if the request is malformed or the node has stopped.
     pub async fn vote(
         &self,
         sender: NodeId,
         request: pb::VoteRequest,
     ) -> Result<pb::VoteResponse, RaftError> {
-        let request = self.candidacy(sender, request)?;
+        let request = self.decode_vote_request(sender, request)?;
         let response = self.0.0.link.raft.vote(request).await?;
         Ok(vote_response_to_wire(&response))
     }
 
-    /// Says whether a vote would be granted.
+    /// Handles a pre-vote request: reports whether a vote would be granted.
     ///
     /// # Errors
-    /// If the request is malformed or the node has stopped.
+    /// Fails if the request is malformed or the node has stopped.
     pub async fn pre_vote(
         &self,
         sender: NodeId,
         request: pb::VoteRequest,
     ) -> Result<pb::VoteResponse, RaftError> {
-        let request = self.candidacy(sender, request)?;
+        let request = self.decode_vote_request(sender, request)?;
         let response = self.0.0.link.raft.pre_vote(request).await?;
         Ok(vote_response_to_wire(&response))
     }
 
-    fn candidacy(&self, sender: NodeId, request: pb::VoteRequest) -> Result<Candidacy, RaftError> {
+    fn decode_vote_request(
+        &self,
+        sender: NodeId,
+        request: pb::VoteRequest,
+    ) -> Result<RequestVote, RaftError> {
         let request = vote_request_from_wire(request, self.0.0.link.time.now()).map_err(stopped)?;
-        check_own(&request.vote, sender, false).map_err(stopped)?;
+        check_sender_vote(&request.vote, sender, false).map_err(stopped)?;
         Ok(request)
     }
 
-    /// Takes a snapshot file, verifies it, and installs it.
+    /// Receives, verifies and installs a snapshot.
     ///
     /// # Errors
-    /// If it is malformed, fails its checks, or the node can't store it.
+    /// Fails if the snapshot is malformed or fails verification, or if the node cannot store it.
     pub async fn install_snapshot(
         &self,
         sender: NodeId,
         chunks: Streaming<pb::SnapshotChunk>,
     ) -> Result<pb::InstallSnapshotResponse, Status> {
-        let taken = self.take_in(sender, chunks).await;
+        let taken = self.receive_and_install(sender, chunks).await;
         if let Err(status) = &taken {
-            self.0.0.link.peers.shut_out.snapshot_not_taken(status.message());
+            self.0.0.link.peers.rejections.on_snapshot_install_failed(status.message());
         }
         taken
     }
 
-    /// Stands for election at once, because the leader asks for it.
+    /// Starts an election immediately at the leader's request.
     ///
     /// # Errors
-    /// If the request is malformed or the node has stopped.
+    /// Fails if the request is malformed or the node has stopped.
     pub async fn transfer_leader(
         &self,
         sender: NodeId,
         request: pb::TransferLeaderRequest,
     ) -> Result<pb::TransferLeaderResponse, RaftError> {
         let from = vote_from_wire(request.from, self.0.0.link.time.now()).map_err(stopped)?;
-        check_own(&from, sender, true).map_err(stopped)?;
+        check_sender_vote(&from, sender, true).map_err(stopped)?;
         let last = request.last_log_id.map(log_id_from_wire);
-        let refusal = self.0.0.link.raft.handed_over(from, request.to, last).await?;
+        let refusal = self.0.0.link.raft.handle_leadership_transfer(from, request.to, last).await?;
         Ok(pb::TransferLeaderResponse {
             accepted: refusal.is_none(),
             refusal: refusal.unwrap_or_default(),
         })
     }
 
-    /// Proposes a command that a follower forwarded, or says why not.
+    /// Proposes a command that a follower has forwarded.
     ///
     /// # Errors
-    /// The reason, as it goes back to the follower.
+    /// Returns the error to send back to the follower.
     pub async fn propose_forwarded(&self, command: Bytes) -> Result<Applied, pb::ForwardError> {
         self.0.0.link.propose_forwarded(command).await
     }
 
-    /// The read index, if this node is the leader.
+    /// Returns the read index if this node is the leader.
     pub async fn read_index(&self) -> Option<Position> {
         self.0.0.link.read_index_as_leader().await
     }
 
-    /// Digests of this node's state, and its clock.
+    /// Returns this node's state digests and current time.
     pub fn compare(&self) -> pb::CompareResponse {
         let link = &self.0.0.link;
-        super::guard::compare::write(self.0.0.applied.states(), link.time.now(), *link.turn.lock())
+        super::guard::compare::encode_response(
+            self.0.0.applied.digests(),
+            link.time.now(),
+            *link.snapshot_turn.lock(),
+        )
     }
 
-    /// What this node says of itself.
+    /// Returns this node's encoded status report.
     pub fn status(&self) -> Bytes {
-        super::status::write(&self.0.report())
+        super::status::encode(&self.0.report())
     }
 
-    /// Holds still for at most that long, or goes on if that is zero. Says whether it had been holding still.
+    /// Freezes the node for up to `at_most`, or thaws it if `at_most` is zero. Returns whether the
+    /// node was frozen before the call.
     ///
     /// # Errors
-    /// If anybody else asks for it than this node's own host, or the cluster can't do without the node.
+    /// Fails if the sender is not this node itself, or if the cluster would lose its quorum without
+    /// this node.
     pub async fn freeze(&self, sender: NodeId, at_most: Duration) -> Result<bool, RaftError> {
         if sender != self.0.identity().id {
-            let what = format!("node {sender} does not freeze node {}", self.0.identity().id);
+            let what = format!("node {sender} may not freeze node {}", self.0.identity().id);
             return Err(RaftError::Membership(what));
         }
         if at_most.is_zero() {
@@ -260,10 +279,10 @@ impl PeerHandle {
         self.0.freeze(at_most).await.map(|()| false)
     }
 
-    /// Changes the membership, if this node is the leader.
+    /// Changes the membership if this node is the leader.
     ///
     /// # Errors
-    /// If the change is malformed or can't be made.
+    /// Fails if the change is malformed or not possible.
     pub async fn change_membership(
         &self,
         sender: NodeId,
@@ -273,13 +292,16 @@ impl PeerHandle {
         let link = &self.0.0.link;
         if let Change::Relocate(member) = &change {
             if member.id != sender {
-                let what = format!("node {sender} has no say in where node {} is", member.id);
+                let what =
+                    format!("node {sender} may not change the address of node {}", member.id);
                 return Err(RaftError::Membership(what));
             }
-            // A leader that has moved records that itself, if others reach it there.
-            if link.raft.now().current_leader == Some(sender.get()) {
-                let reached = link.peers.greet_at(&member.peer_address, member, 0).await;
-                // Not reached is not refused: it may not lead any more.
+            // A leader that has moved records its new address itself, provided that another member
+            // can reach it there.
+            if link.raft.current_metrics().current_leader == Some(sender.get()) {
+                let reached = link.peers.handshake_at(&member.peer_address, member, 0).await;
+                // A failed handshake is not a refusal, because the sender may no longer be the
+                // leader.
                 return reached.map(|_| pb::MembershipResponse::default()).map_err(stopped);
             }
         }
@@ -290,22 +312,26 @@ impl PeerHandle {
     }
 }
 
-/// Reads one batch, and refuses it if it brings commands while the disk is full (I9): openraft itself takes a failed append for the
-/// end. A new leader begins with a batch from the middle of the log, to find out where the logs part: what is there already takes no room.
-fn accept(node: &Node, sender: NodeId, request: pb::AppendRequest) -> Result<Batch, Status> {
-    if node.0.link.disk_low() && brings_commands(&node.0.link.wal, &request.entries) {
+/// Decodes one batch, and refuses it if it contains new commands while disk space is low (I9),
+/// because openraft treats a failed append as fatal.
+///
+/// A new leader starts with a batch from the middle of the log to find where the logs diverge.
+/// Entries that are already stored need no disk space.
+fn accept(node: &Node, sender: NodeId, request: pb::AppendRequest) -> Result<AppendBatch, Status> {
+    if node.0.link.disk_low() && has_new_commands(&node.0.link.wal, &request.entries) {
         return Err(Status::resource_exhausted(Refusal::DiskLow.to_string()));
     }
     let age = request.quorum_age_ms.map(Duration::from_millis);
     let malformed = |error: WireError| Status::invalid_argument(error.to_string());
     let request = append_from_wire(request, node.0.link.time.now()).map_err(malformed)?;
-    check_own(&request.vote, sender, true).map_err(malformed)?;
-    node.note_leader_heard(age);
+    check_sender_vote(&request.vote, sender, true).map_err(malformed)?;
+    node.record_leader_contact(age);
     Ok(request)
 }
 
-/// Whether any of these entries is a command that the log does not have. Where the last one stands in both, all before it do.
-fn brings_commands(wal: &Wal, entries: &[pb::Entry]) -> bool {
+/// Returns true if any of these entries is a command that the log does not contain. If the last
+/// command is in the log, all earlier entries are too.
+fn has_new_commands(wal: &Wal, entries: &[pb::Entry]) -> bool {
     let is_command =
         |entry: &&pb::Entry| matches!(entry.payload, Some(pb::entry::Payload::Command(_)));
     let Some(last) = entries.iter().rfind(is_command) else { return false };
@@ -332,7 +358,7 @@ mod tests {
     }
 
     #[test]
-    fn i9_a_batch_of_commands_that_are_there_already_takes_no_room() {
+    fn i9_batch_of_already_stored_commands_needs_no_disk_space() {
         let options =
             WalOptions { inline: true, segment_bytes: 16 * 1024, ..WalOptions::default() };
         let wal = Wal::open(SimFs::new(), Path::new("/wal"), options).unwrap();
@@ -345,9 +371,9 @@ mod tests {
             log_id: Some(pb::LogId { term: 3, index: 6 }),
             payload: Some(pb::entry::Payload::Blank(true)),
         };
-        assert!(!brings_commands(&wal, &[entry(2, 4), entry(2, 5), blank.clone()]));
-        assert!(!brings_commands(&wal, &[blank]));
-        assert!(brings_commands(&wal, &[entry(2, 5), entry(2, 6)]));
-        assert!(brings_commands(&wal, &[entry(3, 5)]), "another entry at the same place");
+        assert!(!has_new_commands(&wal, &[entry(2, 4), entry(2, 5), blank.clone()]));
+        assert!(!has_new_commands(&wal, &[blank]));
+        assert!(has_new_commands(&wal, &[entry(2, 5), entry(2, 6)]));
+        assert!(has_new_commands(&wal, &[entry(3, 5)]), "another entry at the same place");
     }
 }

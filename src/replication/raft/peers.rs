@@ -1,7 +1,8 @@
-//! Connections to the other nodes, and who must be at their end.
+//! Connections to the other nodes, and the identity expected at each end.
 //!
-//! Every call says which cluster, node and incarnation sends it and which it means to reach; the receiver checks all of
-//! it against its certificate, its own identity and the membership (I7).
+//! Every call carries the cluster, node and incarnation of its sender and of its intended
+//! recipient. The receiver checks all of these against the sender's certificate, its own identity
+//! and the membership (I7).
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::sync::{Arc, OnceLock};
@@ -30,41 +31,43 @@ use super::api::{Hello, Identity, Member, RaftError};
 use super::applied::AppliedState;
 use super::confirm::Confirmations;
 use super::dial::Dial;
-use super::shut_out::ShutOut;
+use super::peer_rejections::PeerRejections;
 
-/// Metadata of every call between nodes: the cluster (UUID).
+/// Metadata key in every peer call: the cluster id (UUID).
 pub const CLUSTER: &str = "holdfast-cluster";
-/// Metadata of every call between nodes: the sender's node id.
+/// Metadata key in every peer call: the sender's node id.
 pub const FROM_NODE: &str = "holdfast-from-node";
-/// Metadata of every call between nodes: the life of the sender's data directory (UUID).
+/// Metadata key in every peer call: the sender's incarnation (UUID).
 pub const FROM_INCARNATION: &str = "holdfast-from-incarnation";
-/// Metadata of every call between nodes: the node that is meant.
+/// Metadata key in every peer call: the recipient's node id.
 pub const TO_NODE: &str = "holdfast-to-node";
-/// Metadata of calls to members: the life of the data directory that is meant (UUID).
+/// Metadata key in calls to members: the recipient's expected incarnation (UUID).
 pub const TO_INCARNATION: &str = "holdfast-to-incarnation";
 
-/// Largest message between nodes: a batch of entries of the log store's step size, or one entry of the largest
-/// request, and room for the framing.
-pub const PEER_MESSAGE_BYTES: usize = 4 * 1024 * 1024;
-/// HTTP/2 window: a whole message may be under way.
+/// Maximum size of a peer message. It fits a batch of entries of the log store's read size, or one
+/// entry for the largest request, plus framing.
+pub const MAX_PEER_MESSAGE_BYTES: usize = 4 * 1024 * 1024;
+/// HTTP/2 flow control window, large enough for a whole message to be in flight.
 const PEER_WINDOW_BYTES: u32 = 4 * 1024 * 1024;
 const CONNECT_TIMEOUT: Duration = Duration::from_millis(500);
-/// How long a connection may leave a ping unanswered where small messages go to and fro.
-const KEEPALIVE: Duration = Duration::from_secs(1);
-/// The same where much is sent: a ping waits behind what was sent before it, which takes seconds on a slow link. Whether a member
-/// is there is found out elsewhere, and answers to entries and pieces of snapshots have deadlines of their own.
-const BULK_KEEPALIVE: Duration = Duration::from_secs(30);
-/// How often such a connection is pinged. A snapshot whose other end is gone without a word waits this long, and then for
-/// the ping, before it is sent anew.
-const BULK_PING: Duration = Duration::from_secs(5);
-/// How long a node that may join is given to answer.
-const GREETING: Duration = Duration::from_secs(3);
-const GREETING_PAUSE: Duration = Duration::from_millis(100);
+/// Keepalive ping interval and timeout on connections that carry small messages.
+const KEEPALIVE_TIMEOUT: Duration = Duration::from_secs(1);
+/// Keepalive timeout on connections that carry bulk data. A ping queues behind the data sent before
+/// it, which takes seconds on a slow link. A member's liveness is detected elsewhere, and responses
+/// to entries and snapshot chunks have their own timeouts.
+const BULK_KEEPALIVE_TIMEOUT: Duration = Duration::from_secs(30);
+/// Keepalive ping interval on bulk connections. If a snapshot's receiver disappears without closing
+/// the connection, the snapshot is resent after this interval plus the keepalive timeout.
+const BULK_PING_INTERVAL: Duration = Duration::from_secs(5);
+/// Timeout for the handshake with a node that is about to join.
+const HANDSHAKE_TIMEOUT: Duration = Duration::from_secs(3);
+const HANDSHAKE_RETRY_DELAY: Duration = Duration::from_millis(100);
 
-/// What a connection is for. Each purpose has its own, so that a snapshot never delays a heartbeat.
+/// The class of a connection. Each class has its own connection, so that a snapshot never delays a
+/// heartbeat.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
-pub(crate) enum Lane {
-    /// Replication of the log.
+pub(crate) enum ConnectionClass {
+    /// Log replication.
     Log,
     /// Heartbeats, votes, status.
     Control,
@@ -74,16 +77,16 @@ pub(crate) enum Lane {
     Forward,
 }
 
-type Stamped = InterceptedService<Channel, Stamp>;
-pub(crate) type PeerClient = PeerServiceClient<Stamped>;
+type IdentifiedChannel = InterceptedService<Channel, IdentityInterceptor>;
+pub(crate) type PeerClient = PeerServiceClient<IdentifiedChannel>;
 
-/// Stamps each call with who sends it and whom it is for.
+/// Interceptor that adds the sender's and the recipient's identity to each call.
 #[derive(Clone)]
-pub struct Stamp {
+pub struct IdentityInterceptor {
     values: Arc<[(&'static str, MetadataValue<Ascii>)]>,
 }
 
-impl Interceptor for Stamp {
+impl Interceptor for IdentityInterceptor {
     fn call(&mut self, mut request: Request<()>) -> Result<Request<()>, Status> {
         for (key, value) in self.values.iter() {
             request.metadata_mut().insert(*key, value.clone());
@@ -92,8 +95,9 @@ impl Interceptor for Stamp {
     }
 }
 
-/// Whether no answer came in time, rather than a bad one.
-fn is_silence(status: &Status) -> bool {
+/// Returns true if the status means that no response arrived in time, as opposed to an error
+/// response.
+fn is_no_response(status: &Status) -> bool {
     use tonic::Code::{Cancelled, DeadlineExceeded, Unavailable};
     matches!(status.code(), Cancelled | DeadlineExceeded | Unavailable)
 }
@@ -101,38 +105,40 @@ fn is_silence(status: &Status) -> bool {
 /// Connections to the other nodes.
 pub(crate) struct Peers {
     identity: Identity,
-    /// Drawn anew at each start.
-    process: Uuid,
+    /// A random id generated at each process start.
+    process_id: Uuid,
     dial: Arc<dyn Dial>,
     clock: SharedClock,
-    channels: Mutex<BTreeMap<(NodeId, String, Lane), Channel>>,
+    channels: Mutex<BTreeMap<(NodeId, String, ConnectionClass), Channel>>,
     acknowledged: Mutex<BTreeMap<NodeId, (u64, Position)>>,
-    /// Members that run on a copy of their disk, and get the log again from where that ends.
+    /// Members that were started from a disk copy, to which the log is replicated again from where
+    /// their copy ends.
     reverted: Mutex<BTreeSet<NodeId>>,
     revert: OnceLock<Box<dyn Fn(NodeId) + Send + Sync>>,
-    /// Told when a snapshot could not be read or was refused by its receiver.
+    /// Notified when a snapshot could not be read or was refused by its receiver.
     refused: Notify,
     quorum_age: OnceLock<QuorumAge>,
-    /// Knows where the members are.
+    /// The source of the members' addresses.
     book: OnceLock<AddressBook>,
-    /// Knows the deny-list.
+    /// The source of the deny-list.
     applied: OnceLock<Arc<AppliedState>>,
-    /// Who has accepted this node as the leader, and when.
+    /// Which members have acknowledged this node as the leader, and when.
     pub(crate) confirmations: Confirmations,
-    /// What is known of refused calls.
-    pub shut_out: ShutOut,
-    /// Where the node was started. Its connections are served there, whoever uses one first.
+    /// Tracks refused peer calls.
+    pub rejections: PeerRejections,
+    /// The runtime on which the node was started. All connections are driven there, regardless of
+    /// which task uses one first.
     pub runtime: Handle,
 }
 
-/// Tells the time since this node, as the leader, last had proof of a quorum.
+/// Callback that returns the time since a quorum last acknowledged this node as the leader.
 type QuorumAge = Box<dyn Fn() -> Option<Duration> + Send + Sync>;
 
 impl Peers {
     pub fn new(identity: Identity, dial: Arc<dyn Dial>, clock: SharedClock) -> Self {
         Self {
             identity,
-            process: holdfast_core::runtime::draw_uuid(),
+            process_id: holdfast_core::runtime::random_uuid(),
             dial,
             clock,
             channels: Mutex::new(BTreeMap::new()),
@@ -144,19 +150,20 @@ impl Peers {
             book: OnceLock::new(),
             applied: OnceLock::new(),
             confirmations: Confirmations::default(),
-            shut_out: ShutOut::default(),
+            rejections: PeerRejections::default(),
             runtime: Handle::current(),
         }
     }
 
-    /// Whether anybody listens at the address of another node.
-    pub async fn knock(&self, member: &Member) -> std::io::Result<()> {
-        let address = self.address(member).map_err(|error| std::io::Error::other(error.why()))?;
-        self.dial.knock(&address).await
+    /// Probes whether a process is listening at a member's address.
+    pub async fn probe(&self, member: &Member) -> std::io::Result<()> {
+        let address =
+            self.address(member).map_err(|error| std::io::Error::other(error.into_reason()))?;
+        self.dial.probe(&address).await
     }
 
-    /// Says where the members' addresses are known from now on. Only the first word counts.
-    pub(crate) fn tell_addresses(&self, book: AddressBook) {
+    /// Sets the address book. Only the first call has an effect.
+    pub(crate) fn set_address_book(&self, book: AddressBook) {
         drop(self.book.set(book));
     }
 
@@ -164,49 +171,53 @@ impl Peers {
         self.book.get()
     }
 
-    /// Where a member is reached now: it may have moved since whoever holds `member` learnt of it.
+    /// Returns a member's current address, which may have changed since the caller obtained
+    /// `member`.
     pub fn address(&self, member: &Member) -> Result<String, RaftError> {
         let Some(book) = self.book.get() else { return Ok(member.peer_address.clone()) };
         let moving = || RaftError::Membership(format!("node {} is moving", member.id));
         book.address(member).ok_or_else(moving)
     }
 
-    /// Whether what a member says at an address still counts: it has not moved, and is not denied.
-    pub fn counts(&self, member: &Member, address: &str) -> bool {
+    /// Returns true if responses from a member at `address` are still valid: the member has not
+    /// moved and is not on the deny-list.
+    pub fn is_valid_at(&self, member: &Member, address: &str) -> bool {
         !self.is_denied(member.id) && self.address(member).is_ok_and(|now| now == address)
     }
 
-    /// Says where the age of the last proof of a quorum is known from now on. Only the first word counts.
-    pub(crate) fn tell_quorum_age(&self, age: QuorumAge) {
+    /// Sets the source of the quorum age. Only the first call has an effect.
+    pub(crate) fn set_quorum_age_source(&self, age: QuorumAge) {
         drop(self.quorum_age.set(age));
     }
 
-    /// Takes another certificate and CA for calls that begin from now on: a connection with the old ones would be refused
-    /// once they end.
+    /// Replaces the certificate and CA for all new calls. Cached connections are dropped, because
+    /// they would be refused once the old certificates expire.
     pub fn renew(&self, authority: Authority, certificate: holdfast_core::tls::Identity) {
         self.dial.renew(authority, certificate);
         self.channels.lock().clear();
     }
 
-    /// Says where the deny-list is known from now on. Only the first word counts.
-    pub(crate) fn tell_denied(&self, applied: Arc<AppliedState>) {
+    /// Sets the source of the deny-list. Only the first call has an effect.
+    pub(crate) fn set_deny_list_source(&self, applied: Arc<AppliedState>) {
         drop(self.applied.set(applied));
     }
 
-    /// Whether a node is on the deny-list. Nothing is sent to such a one, and nothing that it says counts: whoever has
-    /// its key may run anything there.
+    /// Returns true if the node is on the deny-list. Nothing is sent to such a node and its
+    /// messages are ignored, because an attacker with its key could run anything there.
     pub(crate) fn is_denied(&self, node: NodeId) -> bool {
         self.applied.get().is_some_and(|applied| applied.is_denied(node))
     }
 
-    /// Time since this node, as the leader, last had proof of a quorum, in milliseconds, rounded up.
+    /// Returns the time since a quorum last acknowledged this node as the leader, in milliseconds,
+    /// rounded up.
     pub(crate) fn quorum_age_ms(&self) -> Option<u64> {
         let age = self.quorum_age.get()?()?;
         u64::try_from(age.as_millis()).ok().map(|age| age.saturating_add(1))
     }
 
-    /// A snapshot of this node could not be read, or its receiver found it damaged.
-    pub(crate) fn note_snapshot_refused(&self) {
+    /// Signals that one of this node's snapshots could not be read, or that its receiver found it
+    /// corrupt.
+    pub(crate) fn notify_snapshot_refused(&self) {
         self.refused.notify_one();
     }
 
@@ -219,28 +230,34 @@ impl Peers {
         self.identity
     }
 
-    /// What tells this process from another one with a copy of its data directory.
-    pub fn process(&self) -> Uuid {
-        self.process
+    /// Returns the id that distinguishes this process from another one that runs on a copy of its
+    /// data directory.
+    pub fn process_id(&self) -> Uuid {
+        self.process_id
     }
 
     pub fn now(&self) -> Timestamp {
         self.clock.now()
     }
 
-    /// A client of a member. Connects when it is first used, and again after each failure.
-    pub fn client(&self, member: &Member, lane: Lane) -> Result<PeerClient, RaftError> {
-        self.client_at(member.id, &self.address(member)?, Some(member.incarnation), lane)
+    /// Returns a client for a member. It connects on first use and reconnects after each failure.
+    pub fn client(&self, member: &Member, class: ConnectionClass) -> Result<PeerClient, RaftError> {
+        self.client_at(member.id, &self.address(member)?, Some(member.incarnation), class)
     }
 
-    /// A client that asks a member for the root key.
+    /// Returns a client for requesting the root key from a member.
     pub(crate) fn unseal_client(
         &self,
         member: &Member,
-    ) -> Result<UnsealServiceClient<Stamped>, RaftError> {
+    ) -> Result<UnsealServiceClient<IdentifiedChannel>, RaftError> {
         let (id, incarnation) = (member.id, Some(member.incarnation));
-        let stamped = self.stamped(id, &self.address(member)?, incarnation, Lane::Control)?;
-        Ok(UnsealServiceClient::new(stamped))
+        let identified_channel = self.identified_channel(
+            id,
+            &self.address(member)?,
+            incarnation,
+            ConnectionClass::Control,
+        )?;
+        Ok(UnsealServiceClient::new(identified_channel))
     }
 
     fn client_at(
@@ -248,21 +265,22 @@ impl Peers {
         to: NodeId,
         address: &str,
         incarnation: Option<Incarnation>,
-        lane: Lane,
+        class: ConnectionClass,
     ) -> Result<PeerClient, RaftError> {
-        let client = PeerServiceClient::new(self.stamped(to, address, incarnation, lane)?);
+        let client =
+            PeerServiceClient::new(self.identified_channel(to, address, incarnation, class)?);
         Ok(client
-            .max_decoding_message_size(PEER_MESSAGE_BYTES)
-            .max_encoding_message_size(PEER_MESSAGE_BYTES))
+            .max_decoding_message_size(MAX_PEER_MESSAGE_BYTES)
+            .max_encoding_message_size(MAX_PEER_MESSAGE_BYTES))
     }
 
-    fn stamped(
+    fn identified_channel(
         &self,
         to: NodeId,
         address: &str,
         incarnation: Option<Incarnation>,
-        lane: Lane,
-    ) -> Result<Stamped, RaftError> {
+        class: ConnectionClass,
+    ) -> Result<IdentifiedChannel, RaftError> {
         if self.is_denied(to) {
             let what = format!("the certificate of node/{to} was denied by an administrator");
             return Err(RaftError::Membership(what));
@@ -278,22 +296,32 @@ impl Peers {
             .into_iter()
             .map(|(key, value)| MetadataValue::try_from(value).map(|value| (key, value)))
             .collect();
-        let values =
-            values.map_err(|_| RaftError::Membership("an id is no metadata value".into()))?;
-        let stamp = Stamp { values: values.into() };
-        Ok(InterceptedService::new(self.channel(to, address, lane)?, stamp))
+        let values = values
+            .map_err(|_| RaftError::Membership("an id is not a valid metadata value".into()))?;
+        let interceptor = IdentityInterceptor { values: values.into() };
+        Ok(InterceptedService::new(self.channel(to, address, class)?, interceptor))
     }
 
-    fn channel(&self, to: NodeId, address: &str, lane: Lane) -> Result<Channel, RaftError> {
-        let key = (to, address.to_owned(), lane);
+    fn channel(
+        &self,
+        to: NodeId,
+        address: &str,
+        class: ConnectionClass,
+    ) -> Result<Channel, RaftError> {
+        let key = (to, address.to_owned(), class);
         if let Some(channel) = self.channels.lock().get(&key) {
             return Ok(channel.clone());
         }
-        let (ping, keepalive) = match lane {
-            Lane::Log | Lane::Bulk => (BULK_PING, BULK_KEEPALIVE),
-            Lane::Control | Lane::Forward => (KEEPALIVE, KEEPALIVE),
+        let (ping, keepalive) = match class {
+            ConnectionClass::Log | ConnectionClass::Bulk => {
+                (BULK_PING_INTERVAL, BULK_KEEPALIVE_TIMEOUT)
+            }
+            ConnectionClass::Control | ConnectionClass::Forward => {
+                (KEEPALIVE_TIMEOUT, KEEPALIVE_TIMEOUT)
+            }
         };
-        // The dial makes the TLS connection; the scheme only names the authority.
+        // The dialler establishes TLS. The URI only supplies the authority, so its scheme does not
+        // matter.
         let endpoint = Endpoint::from_shared(format!("http://{address}"))
             .map_err(|error| RaftError::Membership(format!("peer address {address}: {error}")))?
             .connect_timeout(CONNECT_TIMEOUT)
@@ -308,13 +336,15 @@ impl Peers {
         Ok(channel)
     }
 
-    /// Makes the next call to a member over this lane open a new connection.
-    pub(crate) fn hang_up(&self, member: &Member, lane: Lane) {
-        self.channels.lock().retain(|(id, _, of), _| (*id, *of) != (member.id, lane));
+    /// Drops the cached connection of this class to a member, so that the next call opens a new
+    /// one.
+    pub(crate) fn disconnect(&self, member: &Member, class: ConnectionClass) {
+        self.channels.lock().retain(|(id, _, of), _| (*id, *of) != (member.id, class));
     }
 
-    /// Notes that `member` has everything up to `position` on its disk, as its leader of `term` saw.
-    pub(crate) fn note_acknowledged(&self, member: NodeId, term: u64, position: Position) {
+    /// Records that `member` has acknowledged all entries up to `position` as durable to this
+    /// leader in `term`.
+    pub(crate) fn record_acknowledged(&self, member: NodeId, term: u64, position: Position) {
         self.reverted.lock().remove(&member);
         let mut acknowledged = self.acknowledged.lock();
         let entry = acknowledged.entry(member).or_insert((term, position));
@@ -323,59 +353,65 @@ impl Peers {
         }
     }
 
-    /// Tells how this node, as the leader, has the log of a member searched anew.
-    pub(crate) fn tell_revert(&self, revert: Box<dyn Fn(NodeId) + Send + Sync>) {
-        // There is one consensus to a node.
+    /// Sets the callback with which this node, as the leader, probes again for the end of a
+    /// member's log.
+    pub(crate) fn set_revert_callback(&self, revert: Box<dyn Fn(NodeId) + Send + Sync>) {
+        // A node has only one Raft instance, so this is set only once.
         drop(self.revert.set(revert));
     }
 
-    /// From now on the member is not taken for one that lost what it had acknowledged.
-    pub(crate) fn note_reverted(&self, member: NodeId) {
+    /// Records that a member's log was reverted, so that it is no longer treated as having lost
+    /// acknowledged entries.
+    pub(crate) fn record_reverted(&self, member: NodeId) {
         self.acknowledged.lock().remove(&member);
         self.reverted.lock().insert(member);
     }
 
-    /// Whether the consensus expects that a member lacks entries which it had acknowledged.
+    /// Returns true if Raft expects the member to lack entries that it had acknowledged.
     pub(crate) fn is_reverted(&self, member: NodeId) -> bool {
         self.reverted.lock().contains(&member)
     }
 
-    /// Greets a member, and tells it what this leader saw it acknowledge in `term`: refuses it if its log ends below that, as an older
-    /// copy of its data does (I7). The member then refuses itself.
-    pub async fn greet(&self, member: &Member, term: u64) -> Result<(), String> {
-        let address = self.address(member).map_err(RaftError::why)?;
-        self.greet_at(&address, member, term).await.map(drop)
+    /// Performs a handshake with a member, and sends it the position that it acknowledged to this
+    /// leader in `term`. Fails if the member's log ends before that position, as it does after a
+    /// rollback to an older copy of its data (I7). The member then stops itself.
+    pub async fn handshake(&self, member: &Member, term: u64) -> Result<(), String> {
+        let address = self.address(member).map_err(RaftError::into_reason)?;
+        self.handshake_at(&address, member, term).await.map(drop)
     }
 
-    /// What this leader of `term` saw a member acknowledge.
+    /// Returns the last position that a member acknowledged to this leader in `term`.
     pub fn acknowledged(&self, member: NodeId, term: u64) -> Option<Position> {
         let acknowledged = self.acknowledged.lock();
         acknowledged.get(&member).filter(|(of, _)| *of == term).map(|(_, position)| *position)
     }
 
-    /// Greets a member in the same way at an address that it says is its own now.
-    pub(crate) async fn greet_at(
+    /// Performs the same handshake as `greet`, at an address that the member has announced as its
+    /// new one.
+    pub(crate) async fn handshake_at(
         &self,
         address: &str,
         member: &Member,
         term: u64,
     ) -> Result<Hello, String> {
         let seen = self.acknowledged(member.id, term);
-        let client = self.client_at(member.id, address, Some(member.incarnation), Lane::Control);
-        let client = client.map_err(RaftError::why)?;
+        let client =
+            self.client_at(member.id, address, Some(member.incarnation), ConnectionClass::Control);
+        let client = client.map_err(RaftError::into_reason)?;
         let known = pb::HelloRequest {
             acknowledged: seen.map(|seen| pb::LogId { term: seen.term, index: seen.index }),
             term,
         };
-        let hello = self.greet_with(client, member.id, known).await;
+        let hello = self.send_hello(client, member.id, known).await;
         let hello = hello.map_err(|error| error.to_string())?;
         let lost = seen.filter(|seen| hello.last_log.is_none_or(|last| last.index < seen.index));
         match lost {
             None => Ok(hello),
-            Some(_) if hello.copied => {
+            Some(_) if hello.from_disk_copy => {
                 tracing::warn!(
                     node = member.id.get(),
-                    "a member runs on a copy of its disk: it gets what it lacks, and has no vote before"
+                    event = "raft.member_from_disk_copy",
+                    "a member was started from a disk copy; it cannot vote until it has caught up"
                 );
                 if let Some(revert) = self.revert.get() {
                     revert(member.id);
@@ -387,6 +423,7 @@ impl Peers {
                     node = member.id.get(),
                     acknowledged = seen.index,
                     last = hello.last_log.map(|last| last.index),
+                    event = "raft.member_lost_entries",
                     "a member lost entries that it had acknowledged; replace it under a new id"
                 );
                 Err(format!("node {} lost entries that it had acknowledged", member.id))
@@ -394,24 +431,24 @@ impl Peers {
         }
     }
 
-    /// Who answers as a node at an address, if anybody does at once.
-    pub(crate) async fn answers_at(&self, node: NodeId, address: &str) -> Option<Hello> {
-        let client = self.client_at(node, address, None, Lane::Control).ok()?;
-        let answer = self.greet_with(client, node, pb::HelloRequest::default()).await;
-        self.channels.lock().remove(&(node, address.to_owned(), Lane::Control));
+    /// Makes a single handshake attempt with `node` at `address`, and returns the response, if any.
+    pub(crate) async fn try_hello(&self, node: NodeId, address: &str) -> Option<Hello> {
+        let client = self.client_at(node, address, None, ConnectionClass::Control).ok()?;
+        let answer = self.send_hello(client, node, pb::HelloRequest::default()).await;
+        self.channels.lock().remove(&(node, address.to_owned(), ConnectionClass::Control));
         answer.ok()
     }
 
-    /// Greets a running node that may not be a member yet.
+    /// Performs a handshake with a running node that may not be a member yet.
     pub async fn hello(&self, to: NodeId, address: &str) -> Result<Hello, RaftError> {
-        let client = self.client_at(to, address, None, Lane::Control)?;
-        let deadline = Instant::now() + GREETING;
+        let client = self.client_at(to, address, None, ConnectionClass::Control)?;
+        let deadline = Instant::now() + HANDSHAKE_TIMEOUT;
         loop {
-            match self.greet_with(client.clone(), to, pb::HelloRequest::default()).await {
+            match self.send_hello(client.clone(), to, pb::HelloRequest::default()).await {
                 Ok(hello) => return Ok(hello),
-                // A busy machine may take longer than a connection between members does.
-                Err(status) if is_silence(&status) && Instant::now() < deadline => {
-                    tokio::time::sleep(GREETING_PAUSE).await;
+                // A busy machine may need longer than the connect timeout between members.
+                Err(status) if is_no_response(&status) && Instant::now() < deadline => {
+                    tokio::time::sleep(HANDSHAKE_RETRY_DELAY).await;
                 }
                 Err(status) => {
                     let what = format!("node {to} at {address}: {}", status.message());
@@ -421,7 +458,7 @@ impl Peers {
         }
     }
 
-    async fn greet_with(
+    async fn send_hello(
         &self,
         mut client: PeerClient,
         to: NodeId,
@@ -441,7 +478,14 @@ impl Peers {
         let last_log = hello.last_log.map(|id| Position { term: id.term, index: id.index });
         let process = Uuid::from_slice(&hello.process)
             .map_err(|_| Status::invalid_argument("process must have 16 bytes"))?;
-        let knows = StateVersion::new(hello.state_version);
-        Ok(Hello { id: to, incarnation, last_log, process, knows, copied: hello.copied })
+        let supported_version = StateVersion::new(hello.state_version);
+        Ok(Hello {
+            id: to,
+            incarnation,
+            last_log,
+            process_id: process,
+            supported_version,
+            from_disk_copy: hello.copied,
+        })
     }
 }

@@ -1,22 +1,25 @@
-//! The leader records that the address of a member was changed.
+//! Records a member's address change on the leader.
 //!
-//! openraft warns that changing the address of a member may split a cluster: if the old one and the new one both answer, each half has a
-//! majority. So it is done only for a member that says so itself, whose old address answers no more, and whose log has all that it
-//! acknowledged: a copy of a data directory, or a machine that was put back, never takes the place of a member that is only away for a moment.
+//! Openraft warns that changing a member's address can split a cluster: if both the old and the new
+//! address respond, each half has a majority. The address is therefore changed only if the member
+//! itself requests it, its old address no longer responds, and its log contains everything that it
+//! acknowledged. A copy of a data directory, or a machine that was rolled back, thus never replaces
+//! a member that is only briefly offline.
 
 use std::collections::BTreeMap;
 
 use holdfast_core::settings::is_host_and_port;
 use holdfast_state::Position;
 
-use super::adapter::consensus::{Members, stopped};
+use super::adapter::consensus::{MembershipChange, stopped};
 use super::adapter::types::LogId;
 use super::api::{Member, RaftError};
 use super::link::LeaderLink;
 use crate::storage::wal::{Wal, WalError};
 
 impl LeaderLink {
-    /// Gives a member the addresses that it says it has now; returns the entry by which it has them.
+    /// Records the addresses that a member has announced. Returns the log id of the membership
+    /// entry that contains them.
     pub(super) async fn relocate(&self, member: Member) -> Result<LogId, RaftError> {
         let refuse = |what: String| Err(RaftError::Membership(what));
         let (id, new) = (member.id, &member.peer_address);
@@ -24,7 +27,7 @@ impl LeaderLink {
             return refuse(format!("an address of node {id} is not host:port"));
         }
         let (known, at, term) = {
-            let metrics = self.raft.now();
+            let metrics = self.raft.current_metrics();
             let committed = &metrics.committed_membership_config;
             (committed.get_node(&id.get()).cloned(), *committed.log_id(), metrics.current_term)
         };
@@ -34,7 +37,7 @@ impl LeaderLink {
         };
         let moved = known.peer_address != *new;
         if known == member {
-            let set = self.peers.book().and_then(|book| book.set_instead_of(id, new));
+            let set = self.peers.book().and_then(|book| book.address_override(id, new));
             return match set.filter(|_| id != self.id()) {
                 Some(set) => refuse(format!(
                     "node {id} is called at {set}, as `holdfast server set-address` said here, and not at {new}"
@@ -45,30 +48,32 @@ impl LeaderLink {
         if moved {
             self.check_moved(&known, &member, term).await?;
         }
-        let _one_at_a_time = self.changing.lock().await;
+        let _one_at_a_time = self.membership_lock.lock().await;
         let same = {
-            let metrics = self.raft.now();
+            let metrics = self.raft.current_metrics();
             metrics.membership_config.get_node(&id.get()) == Some(&known)
         };
         if !same {
             return refuse(format!("node {id} was changed meanwhile"));
         }
-        self.check_room(&member)?;
-        // It is called nowhere until this is committed, unless an administrator said where it is.
-        let set = self.peers.book().and_then(|book| book.set_instead_of(id, &known.peer_address));
-        let apart = moved && id != self.id() && set.is_none();
+        self.check_membership_size(&member)?;
+        // The member is not contacted at any address until this change is committed, unless an
+        // administrator has set an address override.
+        let set = self.peers.book().and_then(|book| book.address_override(id, &known.peer_address));
+        let excluded = moved && id != self.id() && set.is_none();
         self.check_majority(|_, answering| {
-            answering.retain(|answers| !apart || *answers != id.get());
+            answering.retain(|answers| !excluded || *answers != id.get());
         })
         .await?;
         let (from, to) = (&known.peer_address, new.clone());
-        let change = Members::SetNodes(BTreeMap::from([(id.get(), member)]));
+        let change = MembershipChange::SetNodes(BTreeMap::from([(id.get(), member)]));
         let changed = self.raft.change_members(change).await?;
         tracing::info!(node = id.get(), from, to, "the address of a member was changed");
         Ok(changed)
     }
 
-    /// Refuses a new address where the member is not, or not with all that it acknowledged, and one of two that lead to different servers.
+    /// Rejects a new address if the member does not respond there, if its log there lacks
+    /// acknowledged entries, or if a different process still responds at the old address.
     async fn check_moved(
         &self,
         known: &Member,
@@ -78,34 +83,38 @@ impl LeaderLink {
         let (id, old, new) = (member.id, &known.peer_address, &member.peer_address);
         let own = id == self.id();
         let process = if own {
-            self.peers.process()
+            self.peers.process_id()
         } else {
-            let hello = self.peers.greet_at(new, member, term).await;
+            let hello = self.peers.handshake_at(new, member, term).await;
             let hello = hello.map_err(|why| {
                 RaftError::Membership(format!(
                     "it can't take the place of node {id} at {new}: {why}"
                 ))
             })?;
-            // What it acknowledged in this term was compared just now.
+            // The handshake has just verified the entries that the member acknowledged in this
+            // term, if there are any.
             let compared = self.peers.acknowledged(id, term).is_some();
-            let vouched = self.peers.book().and_then(|book| book.set_instead_of(id, old));
-            let whole = compared || vouched.as_ref() == Some(new);
-            if !whole && !has_earlier_terms(&self.wal, hello.last_log, term).map_err(stopped)? {
+            let vouched = self.peers.book().and_then(|book| book.address_override(id, old));
+            let log_is_complete = compared || vouched.as_ref() == Some(new);
+            if !log_is_complete
+                && !has_earlier_terms(&self.wal, hello.last_log, term).map_err(stopped)?
+            {
                 return Err(RaftError::Membership(format!(
-                    "nobody knows whether the log at {new} is the newest of node {id}: another leader was elected while it was away. If it \
-                     is no copy and no restored machine, see \"Move to another site\" in docs/operations.md"
+                    "it is not known whether the log at {new} is the newest of node {id}: another leader was elected while it was away. If it \
+                     is no copy and no restored machine, see \"Move to another site\" in docs/troubleshoot/index.md"
                 )));
             }
-            hello.process
+            hello.process_id
         };
-        // Where the log has it, and where this leader calls it.
-        let set = self.peers.book().and_then(|book| book.set_instead_of(id, old));
-        for place in [Some(old.clone()), set].into_iter().flatten() {
-            let Ok(hello) = self.peers.hello(id, &place).await else { continue };
-            // Else it is another name for the same place, or a new server with an empty data directory.
-            if hello.process != process && hello.incarnation == known.incarnation {
+        // Check both the address in the log and the override that this leader uses.
+        let set = self.peers.book().and_then(|book| book.address_override(id, old));
+        for address in [Some(old.clone()), set].into_iter().flatten() {
+            let Ok(hello) = self.peers.hello(id, &address).await else { continue };
+            // Otherwise this is an alias of the new address, or a new server with an empty data
+            // directory.
+            if hello.process_id != process && hello.incarnation == known.incarnation {
                 return Err(RaftError::Membership(format!(
-                    "node {id} answers at {place} too: two servers have one data directory"
+                    "node {id} answers at {address} too: two servers have one data directory"
                 )));
             }
         }
@@ -113,8 +122,9 @@ impl LeaderLink {
     }
 }
 
-/// Whether a log that ends at `last` has all that this leader of `term` found when it was elected. Nobody knows what a member that was away since
-/// before then had acknowledged; it can't be more than that.
+/// Returns true if a log that ends at `last` contains every entry that this leader of `term` had
+/// when it was elected. It is unknown what a member that has been offline since before the election
+/// had acknowledged, but it cannot be more than those entries.
 fn has_earlier_terms(wal: &Wal, last: Option<Position>, term: u64) -> Result<bool, WalError> {
     let Some(next) = last.map(|last| last.index.saturating_add(1)) else { return Ok(false) };
     if wal.purged().is_some_and(|purged| purged.index >= next) {
@@ -135,7 +145,7 @@ mod tests {
     use crate::storage::wal::{LogEntry, Payload, WalOptions};
 
     #[test]
-    fn i7_who_was_away_since_before_an_election_needs_all_entries_from_before_it() {
+    fn i7_member_offline_since_before_the_election_needs_all_earlier_entries() {
         let options =
             WalOptions { inline: true, segment_bytes: 16 * 1024, ..WalOptions::default() };
         let wal = Wal::open(SimFs::new(), Path::new("/wal"), options).unwrap();

@@ -1,7 +1,10 @@
-//! A cluster that is made from a backup, and a backup that is made from a disk which is left. No server runs meanwhile.
+//! Restores a cluster from a backup, and creates a backup from a surviving data directory. Both
+//! operations are offline.
 //!
-//! Both run the state machine over entries that no majority has: nothing else keeps membership, audit chain and digest in step. So a restored
-//! cluster is one whose log begins behind a snapshot, like any other, and whose only member is the server that it was restored on.
+//! Both run the state machine over entries that no majority has, because only the state machine
+//! keeps the membership, the audit log's hash chain and the digest consistent. A restored cluster
+//! is therefore an ordinary cluster whose log starts after a snapshot, and whose only member is the
+//! server on which it was restored.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::io::{self, Read};
@@ -11,7 +14,7 @@ use std::sync::{Arc, mpsc};
 use holdfast_core::domain::{ClusterId, NodeId};
 use holdfast_core::fs::{Fs, OpenMode};
 use holdfast_state::{
-    Command, Entry, Heads, Machine, Position, Rejection, StateVersion, StoreError, codec,
+    Command, Entry, Machine, Position, Rejection, StateMeta, StateVersion, StoreError, codec,
 };
 
 use super::adapter::machine::from_log;
@@ -22,172 +25,176 @@ use super::start::bounds_of;
 use crate::storage::layout::{DataDir, ExpectedIdentity, LayoutError};
 use crate::storage::recovery::{self, LogBounds, RecoveryError};
 use crate::storage::snapshot::{SnapshotError, SnapshotFile, Snapshots};
-use crate::storage::view::{View, ViewError, ViewOptions};
-use crate::storage::wal::{Done, Vote, Wal, WalError, WalOptions};
+use crate::storage::state_store::{StateStore, StateStoreError, StateStoreOptions};
+use crate::storage::wal::{DurableCallback, Vote, Wal, WalError, WalOptions};
 
-/// Bytes that are read, copied or applied at once.
+/// Maximum number of bytes that are read, copied or applied in one step.
 const STEP_BYTES: usize = 1024 * 1024;
 
-/// Why nothing is restored, or nothing can be had from a disk.
+/// The reason why a restore, or a backup from a data directory, failed.
 #[derive(Debug, thiserror::Error)]
 pub enum RestoreError {
     /// The data directory can't be used.
     #[error(transparent)]
     Layout(#[from] LayoutError),
-    /// The backup, or a snapshot on the disk, can't be read or is damaged; or there is no room for it.
+    /// The backup or a snapshot on disk is unreadable or corrupt, or there is not enough disk space
+    /// for it.
     #[error("the state can't be read or written")]
     Snapshot(#[from] SnapshotError),
-    /// The log on the disk is not usable, or can't be written.
+    /// The WAL is unusable or cannot be written.
     #[error(transparent)]
     Wal(#[from] WalError),
-    /// The disk does not have the whole state.
+    /// The data directory does not contain the complete state.
     #[error(transparent)]
     Recovery(#[from] RecoveryError),
     /// The state can't be read.
     #[error(transparent)]
     State(#[from] StoreError),
-    /// The state can't be closed.
+    /// The state store cannot be closed.
     #[error(transparent)]
-    View(#[from] ViewError),
+    View(#[from] StateStoreError),
     /// A file can't be read or written.
     #[error("a file can't be read or written")]
     Io(#[from] io::Error),
-    /// What is in the backup is not what its manifest says.
+    /// The size of the backup differs from the size in its manifest.
     #[error("the backup is damaged: it has another size than its manifest says")]
     Size,
-    /// It can't be read to its end.
+    /// The backup cannot be read to its end.
     #[error("the backup is damaged or cut off: take another one")]
     Unreadable(#[source] io::Error),
-    /// It has less room than it takes.
+    /// There is not enough free disk space.
     #[error(
         "{needed} bytes are needed where it is restored (TMPDIR, if it is only verified), and {free} are free"
     )]
-    NoRoom {
-        /// For the snapshot, and for the view beside it.
+    InsufficientSpace {
+        /// Bytes needed for the snapshot and the state store.
         needed: u64,
-        /// What there is.
+        /// Bytes available.
         free: u64,
     },
-    /// The backup is of another cluster.
+    /// The backup belongs to another cluster.
     #[error("the backup is of cluster {found}, not of cluster {expected}")]
     OtherCluster {
-        /// Whose it is.
+        /// The cluster id in the backup.
         found: ClusterId,
-        /// The configured one.
+        /// The configured cluster id.
         expected: ClusterId,
     },
-    /// There is no cluster in it.
+    /// The state contains no initialised cluster.
     #[error("there is no cluster in it")]
     Empty,
-    /// The id belonged to a server of the cluster.
+    /// The node id was already used by a server of the cluster.
     #[error(
         "node id {id} belonged to a server of this cluster, which may still run, and is never given again: issue a certificate for node {free}, and set \
          node_id = {free}"
     )]
     UsedId {
-        /// The configured one.
+        /// The configured node id.
         id: NodeId,
-        /// One that was never used.
+        /// A node id that has never been used.
         free: NodeId,
     },
-    /// The restored state refuses what its first administrator wants.
+    /// The restored state rejected a command of its first administrator.
     #[error("the state in the backup refuses it")]
     Refused(#[from] Rejection),
 }
 
-/// The server that a cluster is restored on.
+/// The server on which a cluster is restored.
 #[derive(Debug, Clone, PartialEq, Eq)]
-pub struct Founder {
-    /// The cluster.
+pub struct RestoreTarget {
     pub cluster: ClusterId,
-    /// Its node id, which no server of the cluster had before.
+    /// The node id, which no server of the cluster may have used before.
     pub id: NodeId,
-    /// Its data directory, in which there is no state yet.
+    /// The data directory, which must not contain any state yet.
     pub data_dir: PathBuf,
-    /// `host:port` that other nodes reach it at.
+    /// The `host:port` at which other nodes reach the server.
     pub peer_address: String,
-    /// `host:port` that clients reach it at.
+    /// The `host:port` at which clients reach the server.
     pub client_address: String,
 }
 
-/// A restore that has begun. Until [`Restoring::finish`] no server starts with the directory.
-pub struct Restoring {
+/// A restore in progress. No server starts on the data directory until [`Restoring::finish`] has
+/// succeeded.
+pub struct PendingRestore {
     fs: Fs,
-    founder: Founder,
+    target: RestoreTarget,
     data_dir: DataDir,
     snapshots: Snapshots,
     received: SnapshotFile,
-    view: Arc<View>,
+    state_store: Arc<StateStore>,
 }
 
-impl Restoring {
-    /// Takes the snapshot of a backup into the data directory, and checks all of it.
+impl PendingRestore {
+    /// Copies a backup's snapshot into the data directory and verifies it completely.
     ///
     /// # Errors
-    /// If the backup is damaged, newer than this program, or of another cluster; or the directory can't be used.
+    /// Fails if the backup is corrupt, is newer than this binary or belongs to another cluster, or
+    /// if the directory cannot be used.
     pub fn begin(
         fs: impl Into<Fs>,
-        founder: Founder,
+        target: RestoreTarget,
         (size, content): (u64, &mut dyn Read),
     ) -> Result<Self, RestoreError> {
         let fs = fs.into();
-        let expected = ExpectedIdentity { cluster: founder.cluster, node: founder.id };
-        let data_dir = DataDir::begin_restore(fs.clone(), &founder.data_dir, expected)?;
+        let expected = ExpectedIdentity { cluster: target.cluster, node: target.id };
+        let data_dir = DataDir::begin_restore(fs.clone(), &target.data_dir, expected)?;
         let snapshots = Snapshots::open(fs.clone(), &data_dir.snapshots())?;
         let received = receive(&snapshots, size, content)?;
         let meta = received.meta();
         meta.version.check(StateVersion::NEWEST)?;
         let found = meta.cluster.ok_or(RestoreError::Empty)?;
-        if found != founder.cluster {
-            return Err(RestoreError::OtherCluster { found, expected: founder.cluster });
+        if found != target.cluster {
+            return Err(RestoreError::OtherCluster { found, expected: target.cluster });
         }
         let bounds = LogBounds { purged: meta.last, last: meta.last, committed: meta.last };
-        let options = ViewOptions::default();
-        let view = recovery::open_view(&data_dir.view(), options, bounds, &snapshots)?;
-        let view = Arc::new(view);
-        let heads = Heads::load(&*view)?;
-        let mut known = heads.members.iter().chain(&heads.removed);
-        if known.any(|id| *id == founder.id) {
-            return Err(RestoreError::UsedId { id: founder.id, free: heads.free_node_id() });
+        let options = StateStoreOptions::default();
+        let state_store =
+            recovery::open_state_store(&data_dir.state_store(), options, bounds, &snapshots)?;
+        let state_store = Arc::new(state_store);
+        let state_meta = StateMeta::load(&*state_store)?;
+        let mut known = state_meta.members.iter().chain(&state_meta.removed);
+        if known.any(|id| *id == target.id) {
+            return Err(RestoreError::UsedId { id: target.id, free: state_meta.free_node_id() });
         }
-        Ok(Self { fs, founder, data_dir, snapshots, received, view })
+        Ok(Self { fs, target, data_dir, snapshots, received, state_store })
     }
 
-    /// The snapshot as it came.
+    /// Returns the snapshot as it was read from the backup.
     pub const fn received(&self) -> &SnapshotFile {
         &self.received
     }
 
-    /// The state.
-    pub fn view(&self) -> &View {
-        &self.view
+    /// Returns the restored state store.
+    pub fn state_store(&self) -> &StateStore {
+        &self.state_store
     }
 
-    /// Makes this server the only member, has the state take these commands, and lets the server start.
+    /// Makes this server the only member, applies `commands`, and marks the data directory as ready
+    /// for the server to start.
     ///
     /// # Errors
-    /// If the state refuses one, or the disk fails. The directory stays unusable then.
-    pub fn finish(self, commands: &[Command]) -> Result<Heads, RestoreError> {
-        let mut machine = Machine::open(Arc::clone(&self.view))?;
-        let last = machine.heads().position.ok_or(RestoreError::Empty)?;
+    /// Fails if a command is rejected or the disk fails. The directory then remains unusable.
+    pub fn finish(self, commands: &[Command]) -> Result<StateMeta, RestoreError> {
+        let mut machine = Machine::open(Arc::clone(&self.state_store))?;
+        let last = machine.meta().position.ok_or(RestoreError::Empty)?;
         let first = Position { term: last.term, index: last.index.saturating_add(1) };
         let commands = commands.iter().map(|one| Entry::Command(codec::encode_command(one)));
         let entries = std::iter::once(self.membership(first)?).chain(commands);
-        let places = (first.index..).map(|index| Position { index, ..first });
-        for applied in machine.apply(places.zip(entries))? {
+        let positions = (first.index..).map(|index| Position { index, ..first });
+        for applied in machine.apply(positions.zip(entries))? {
             applied.outcome?;
         }
-        let heads = machine.heads().clone();
-        self.snapshots.build(&self.view)?;
+        let state_meta = machine.meta().clone();
+        self.snapshots.build(&self.state_store)?;
         self.snapshots.discard(&self.received);
-        self.begin_log(heads.position.unwrap_or(last))?;
-        self.view.close_clean()?;
+        self.begin_log(state_meta.position.unwrap_or(last))?;
+        self.state_store.close_clean()?;
         self.data_dir.end_restore()?;
-        Ok(heads)
+        Ok(state_meta)
     }
 
     fn membership(&self, at: Position) -> Result<Entry, RestoreError> {
-        let Founder { id, peer_address, client_address, .. } = &self.founder;
+        let RestoreTarget { id, peer_address, client_address, .. } = &self.target;
         let member = Member {
             id: *id,
             peer_address: peer_address.clone(),
@@ -201,20 +208,21 @@ impl Restoring {
         Ok(Entry::Membership { bytes: encode_stored_membership(&stored), members: [*id].into() })
     }
 
-    /// A log that begins behind the snapshot, and a vote that no earlier term comes after.
+    /// Creates a log that starts after the snapshot, and saves a vote for the snapshot's term so
+    /// that no earlier term can follow.
     fn begin_log(&self, last: Position) -> Result<(), RestoreError> {
         let wal = Wal::open(self.fs.clone(), &self.data_dir.wal(), WalOptions::default())?;
         done(|done| wal.purge(last, done))?;
         let vote =
-            Vote { term: last.term, voted_for: Some(self.founder.id.get()), committed: false };
+            Vote { term: last.term, voted_for: Some(self.target.id.get()), committed: false };
         done(|done| wal.save_vote(vote, done))?;
         wal.close();
         Ok(())
     }
 }
 
-/// Waits until the log has done something durably.
-fn done(submit: impl FnOnce(Done) -> Result<(), WalError>) -> Result<(), WalError> {
+/// Submits a WAL request and blocks until it is durable.
+fn done(submit: impl FnOnce(DurableCallback) -> Result<(), WalError>) -> Result<(), WalError> {
     let (sender, receiver) = mpsc::channel();
     submit(Box::new(move |result| drop(sender.send(result))))?;
     receiver.recv().map_err(|_| WalError::Closed)?.map_err(WalError::Poisoned)
@@ -225,17 +233,17 @@ fn receive(
     size: u64,
     content: &mut dyn Read,
 ) -> Result<SnapshotFile, RestoreError> {
-    // The snapshot, one that is made of it, and the view.
+    // Allow for the received snapshot, the snapshot that is built from it, and the state store.
     let (needed, free) = (size.saturating_mul(4), snapshots.free_bytes()?);
     if free < needed {
-        return Err(RestoreError::NoRoom { needed, free });
+        return Err(RestoreError::InsufficientSpace { needed, free });
     }
     let mut receiver = snapshots.receiver()?;
     let (mut buffer, mut offset) = (vec![0; STEP_BYTES], 0);
     loop {
         let length = content.read(&mut buffer).map_err(RestoreError::Unreadable)?;
-        let Some(piece) = buffer.get(..length).filter(|piece| !piece.is_empty()) else { break };
-        receiver.write_chunk(offset, piece)?;
+        let Some(chunk) = buffer.get(..length).filter(|chunk| !chunk.is_empty()) else { break };
+        receiver.write_chunk(offset, chunk)?;
         offset = offset.saturating_add(length as u64);
     }
     if offset != size {
@@ -244,16 +252,21 @@ fn receive(
     Ok(receiver.finish()?)
 }
 
-/// The state that a server's disk has: all of its log, whether a majority ever had the last entries or not. Only read; what it takes is
-/// copied to `work`. Where the log is damaged, what stands before that counts, and the damage is told. With it come its heads.
+/// Builds a snapshot from a server's data directory by applying its entire log, whether or not the
+/// last entries reached a majority.
+///
+/// The directory is only read; the required files are copied to `work`. If the log is corrupt, the
+/// entries before the corruption are used. Returns the snapshot, its state metadata and a
+/// description of the corruption, if any.
 ///
 /// # Errors
-/// If a server uses the directory, or log and snapshots don't give a whole state.
+/// Fails if a server is using the directory, or if the log and snapshots do not yield a complete
+/// state.
 pub fn salvage(
     fs: impl Into<Fs>,
     from: &Path,
     work: &Path,
-) -> Result<(SnapshotFile, Heads, Option<String>), RestoreError> {
+) -> Result<(SnapshotFile, StateMeta, Option<String>), RestoreError> {
     let fs = fs.into();
     if DataDir::is_in_use(&fs, from)? {
         return Err(LayoutError::InUse { path: from.to_owned() }.into());
@@ -273,19 +286,20 @@ pub fn salvage(
         opened => (opened?, None),
     };
     let snapshots = Snapshots::open(fs, &work.join("snapshots"))?;
-    let (options, bounds) = (ViewOptions::default(), bounds_of(&wal));
-    let view = Arc::new(recovery::open_view(&work.join("view"), options, bounds, &snapshots)?);
-    let mut machine = Machine::open(Arc::clone(&view))?;
+    let (options, bounds) = (StateStoreOptions::default(), bounds_of(&wal));
+    let state_store =
+        Arc::new(recovery::open_state_store(&work.join("view"), options, bounds, &snapshots)?);
+    let mut machine = Machine::open(Arc::clone(&state_store))?;
     loop {
-        let next = machine.heads().position.map_or(0, |last| last.index.saturating_add(1));
+        let next = machine.meta().position.map_or(0, |last| last.index.saturating_add(1));
         let entries = wal.read(next, u64::MAX, STEP_BYTES)?;
         if entries.is_empty() {
             break;
         }
         machine.apply(entries.into_iter().map(from_log).collect::<io::Result<Vec<_>>>()?)?;
     }
-    machine.heads().cluster.ok_or(RestoreError::Empty)?;
-    Ok((snapshots.build(&view)?, machine.heads().clone(), damage))
+    machine.meta().cluster.ok_or(RestoreError::Empty)?;
+    Ok((snapshots.build(&state_store)?, machine.meta().clone(), damage))
 }
 
 fn copy(fs: &Fs, from: &Path, to: &Path) -> io::Result<()> {
@@ -296,10 +310,10 @@ fn copy(fs: &Fs, from: &Path, to: &Path) -> io::Result<()> {
         let (length, mut offset) = (source.len()?, 0);
         while offset < length {
             let rest = usize::try_from(length - offset).unwrap_or(STEP_BYTES);
-            let mut piece = vec![0; rest.min(STEP_BYTES)];
-            source.read_at(&mut piece, offset)?;
-            copy.write_at(&piece, offset)?;
-            offset += piece.len() as u64;
+            let mut chunk = vec![0; rest.min(STEP_BYTES)];
+            source.read_at(&mut chunk, offset)?;
+            copy.write_at(&chunk, offset)?;
+            offset += chunk.len() as u64;
         }
     }
     Ok(())

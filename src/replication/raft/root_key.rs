@@ -1,4 +1,5 @@
-//! The root key between nodes, on the wire. Who may have it is for others to say; here it is sealed bytes.
+//! Wire format for transferring the root key between nodes. Authorisation happens elsewhere; this
+//! module only sees the encrypted key.
 
 use std::time::Duration;
 
@@ -13,31 +14,31 @@ use super::adapter::wire::{WireError, log_id_from_wire};
 use super::api::{Member, RaftError};
 use super::node::Node;
 
-/// How long the other node may take: a record has to be committed first.
-const DEADLINE: Duration = Duration::from_secs(10);
+/// Timeout for the other node's response. That node must commit an audit record first.
+const RESPONSE_TIMEOUT: Duration = Duration::from_secs(10);
 
-/// The root key from another node.
+/// The root key as received from another node.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct GivenRootKey {
-    /// Sealed to the public key of the request.
+    /// The root key, encrypted to the public key in the request.
     pub sealed: SealedRootKey,
-    /// How often the cluster had been sealed by then.
+    /// The number of times that the cluster had been sealed at that point.
     pub seals: u64,
-    /// The entry that recorded it.
+    /// The position of the log entry that recorded the transfer.
     pub position: Position,
 }
 
-/// The public key of a request.
+/// Returns the public key in a request.
 ///
 /// # Errors
-/// If it has not 32 bytes.
-pub fn read_request(request: &pb::GetRootKeyRequest) -> Result<[u8; 32], String> {
+/// Fails if the key is not 32 bytes long.
+pub fn decode_request(request: &pb::GetRootKeyRequest) -> Result<[u8; 32], String> {
     let bytes = request.public_key.as_ref();
     bytes.try_into().map_err(|_| "public_key: must have 32 bytes".to_owned())
 }
 
-/// An answer as it goes out.
-pub fn write_answer(given: &GivenRootKey) -> pb::GetRootKeyResponse {
+/// Encodes the response to a root key request.
+pub fn encode_response(given: &GivenRootKey) -> pb::GetRootKeyResponse {
     pb::GetRootKeyResponse {
         encapsulated_key: Bytes::copy_from_slice(&given.sealed.encapsulated_key),
         ciphertext: given.sealed.ciphertext.clone(),
@@ -46,7 +47,7 @@ pub fn write_answer(given: &GivenRootKey) -> pb::GetRootKeyResponse {
     }
 }
 
-pub(super) fn read_answer(answer: pb::GetRootKeyResponse) -> Result<GivenRootKey, WireError> {
+pub(super) fn decode_response(answer: pb::GetRootKeyResponse) -> Result<GivenRootKey, WireError> {
     let key = answer.encapsulated_key.as_ref().try_into();
     let encapsulated_key = key.map_err(|_| WireError("encapsulated_key must have 32 bytes"))?;
     let log_id = answer.log_id.ok_or(WireError("log_id is missing"))?;
@@ -58,17 +59,17 @@ pub(super) fn read_answer(answer: pb::GetRootKeyResponse) -> Result<GivenRootKey
 }
 
 impl Node {
-    /// Asks a member for the root key, to be sealed to this X25519 public key.
+    /// Requests the root key from a member, encrypted to the given X25519 public key.
     ///
     /// # Errors
-    /// Why there is none, for a person.
-    pub async fn ask_root_key(
+    /// Returns a human-readable reason if the key was not obtained.
+    pub async fn request_root_key(
         &self,
         of: NodeId,
         public_key: [u8; 32],
     ) -> Result<GivenRootKey, String> {
         let member: Option<Member> = {
-            let metrics = self.0.link.raft.now();
+            let metrics = self.0.link.raft.current_metrics();
             metrics.membership_config.get_node(&of.get()).cloned()
         };
         let member = member.ok_or_else(|| format!("node {of} is not a member"))?;
@@ -76,9 +77,10 @@ impl Node {
         let mut client = client.map_err(|error: RaftError| error.to_string())?;
         let public_key = Bytes::copy_from_slice(&public_key);
         let call = client.get_root_key(pb::GetRootKeyRequest { public_key });
-        let answer = tokio::time::timeout(DEADLINE, call).await;
-        let answer = answer.map_err(|_| format!("no answer within {} s", DEADLINE.as_secs()))?;
+        let answer = tokio::time::timeout(RESPONSE_TIMEOUT, call).await;
+        let answer =
+            answer.map_err(|_| format!("no answer within {} s", RESPONSE_TIMEOUT.as_secs()))?;
         let answer = answer.map_err(|status| status.message().to_owned())?;
-        read_answer(answer.into_inner()).map_err(|error| error.to_string())
+        decode_response(answer.into_inner()).map_err(|error| error.to_string())
     }
 }

@@ -1,4 +1,5 @@
-//! What apply would say to entries, found out without keeping what they change.
+//! Dry run of the state machine: computes the result of applying entries without storing their
+//! changes.
 
 use std::sync::Arc;
 
@@ -7,12 +8,12 @@ use holdfast_state::{
     Applied, Entry, Machine, Position, Record, Store, StoreError, Table, WriteSet,
 };
 
-use crate::storage::view::View;
+use crate::storage::state_store::StateStore;
 
-/// The state, to try something on.
-struct Scratch(Arc<View>);
+/// A wrapper around the state store that discards all writes.
+struct DryRunStore(Arc<StateStore>);
 
-impl Store for Scratch {
+impl Store for DryRunStore {
     fn get(&self, table: Table, key: &[u8]) -> Result<Option<Bytes>, StoreError> {
         self.0.get(table, key)
     }
@@ -32,11 +33,12 @@ impl Store for Scratch {
     }
 }
 
-/// The answer to the last of the entries that follow the state.
-pub(super) fn foretell(
-    view: &Arc<View>,
+/// Applies `entries` on top of the current state without storing the changes, and returns the
+/// result of the last entry.
+pub(super) fn dry_run(
+    view: &Arc<StateStore>,
     entries: impl IntoIterator<Item = (Position, Entry)>,
 ) -> Option<Applied> {
-    let mut machine = Machine::open(Arc::new(Scratch(Arc::clone(view)))).ok()?;
+    let mut machine = Machine::open(Arc::new(DryRunStore(Arc::clone(view)))).ok()?;
     machine.apply(entries).ok()?.pop()
 }

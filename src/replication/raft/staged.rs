@@ -1,4 +1,5 @@
-//! What a test makes of a node's log: what it lets through, what it loses, and what others write meanwhile.
+//! Test hooks for a node's log: they control which proposals commit, which are lost, and what other
+//! clients write concurrently.
 
 #![allow(
     clippy::unwrap_used,
@@ -17,60 +18,63 @@ use futures::future::BoxFuture;
 use holdfast_state::{Applied, Command, Entry, Position, codec};
 use parking_lot::Mutex;
 
-use super::adapter::consensus::Miss;
+use super::adapter::consensus::AttemptError;
 use super::api::{Member, RaftError};
 use super::link::LeaderLink;
 use super::node::Node;
-use super::scratch::foretell;
+use super::scratch::dry_run;
 
-/// What becomes of a proposal.
+/// The simulated outcome of a proposal.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Default)]
 pub enum Log {
-    /// It is committed and applied.
+    /// The proposal is committed and applied.
     #[default]
     Commits,
-    /// Nothing is proposed.
+    /// There is no leader, so nothing is proposed.
     NoLeader,
-    /// Nothing is proposed, and reads are answered: the leader is lost in between.
+    /// Reads succeed but nothing is proposed, as if the leader were lost between the read and the
+    /// write.
     ReadsOnly,
-    /// It is committed elsewhere, and this node never gets to apply it.
+    /// The proposal is committed on other nodes, but this node never applies it.
     CommitsElsewhere,
-    /// There is never an answer.
+    /// Reads fail, and proposals never return.
     Stalls,
-    /// The same, and reads are answered.
+    /// Proposals never return, but reads succeed.
     StallsWrites,
 }
 
-/// What a leader that lies makes of an answer.
-pub type Lie = Arc<dyn Fn(Applied) -> BoxFuture<'static, Applied> + Send + Sync>;
+/// A function with which a malicious leader tampers with a result.
+pub type ResultTamperer = Arc<dyn Fn(Applied) -> BoxFuture<'static, Applied> + Send + Sync>;
 
-/// What a test wants.
+/// The behaviour that a test has configured.
 #[derive(Default)]
-pub struct Staged {
+pub struct TestHooks {
     /// Set by [`Node::staged`]. Cargo also turns the `testing` feature on for the server processes
     /// of integration tests, which must not keep every proposal in memory.
     enabled: AtomicBool,
     pub log: Mutex<Log>,
-    pub lie: Mutex<Option<Lie>>,
-    /// Time since the last proof of a quorum.
+    pub tamper: Mutex<Option<ResultTamperer>>,
+    /// Overrides the time since the last quorum acknowledgement.
     pub age: Mutex<Option<Duration>>,
-    /// Whether the clock is known to be far ahead, and far behind.
+    /// Overrides whether the clock is known to be far ahead, and far behind.
     pub clock_off: Mutex<Option<(bool, bool)>>,
-    /// All that was proposed.
+    /// All commands that were proposed.
     pub proposed: Mutex<Vec<Command>>,
-    /// What others write between what is proposed next and its commit.
-    pub meanwhile: Mutex<Vec<Command>>,
-    /// What others wrote while this node was away: it has it once a quorum answers.
-    pub missed: Mutex<Vec<Command>>,
+    /// Commands of other clients that are committed between the next proposal and its commit.
+    pub concurrent_writes: Mutex<Vec<Command>>,
+    /// Commands of other clients that this node missed while it was disconnected. They are applied
+    /// once a quorum confirms a read.
+    pub missed_writes: Mutex<Vec<Command>>,
 }
 
-impl Staged {
-    /// What is answered to a proposal; none if it takes its way.
+impl TestHooks {
+    /// Returns the simulated result of a proposal, or `None` if the proposal is to be handled
+    /// normally.
     pub(super) async fn write(
         &self,
         link: &LeaderLink,
         command: &Bytes,
-    ) -> Option<Result<Applied, Miss>> {
+    ) -> Option<Result<Applied, AttemptError>> {
         if !self.enabled.load(Ordering::Relaxed) {
             return None;
         }
@@ -78,37 +82,39 @@ impl Staged {
         let log = *self.log.lock();
         let applied = match log {
             Log::Commits => {
-                let others = std::mem::take(&mut *self.meanwhile.lock());
+                let others = std::mem::take(&mut *self.concurrent_writes.lock());
                 for other in others {
                     link.commit(&other).await.outcome.unwrap();
                 }
-                self.lie.lock().as_ref()?;
+                self.tamper.lock().as_ref()?;
                 link.raft.write(command.clone()).await.ok().unwrap()
             }
-            Log::NoLeader | Log::ReadsOnly => return Some(Err(Miss::Final(RaftError::NoLeader))),
+            Log::NoLeader | Log::ReadsOnly => {
+                return Some(Err(AttemptError::Final(RaftError::NoLeader)));
+            }
             Log::CommitsElsewhere => {
-                let Position { term, index } = link.applied.heads().position.unwrap();
+                let Position { term, index } = link.applied.meta().position.unwrap();
                 let entry = Entry::Command(command.clone());
                 let entries = [(Position { term, index: index + 1 }, entry)];
-                foretell(&link.applied.view, entries).unwrap()
+                dry_run(&link.applied.state_store, entries).unwrap()
             }
             Log::Stalls | Log::StallsWrites => std::future::pending().await,
         };
-        let lie = self.lie.lock().clone();
-        Some(Ok(match lie {
-            Some(lie) => lie(applied).await,
+        let tamper = self.tamper.lock().clone();
+        Some(Ok(match tamper {
+            Some(tamper) => tamper(applied).await,
             None => applied,
         }))
     }
 
-    /// Whether a quorum answers a read.
-    pub(super) async fn read(&self, link: &LeaderLink) -> Result<(), Miss> {
+    /// Simulates whether a quorum confirms a read.
+    pub(super) async fn read(&self, link: &LeaderLink) -> Result<(), AttemptError> {
         let log = *self.log.lock();
         if matches!(log, Log::NoLeader | Log::Stalls) {
-            return Err(Miss::Final(RaftError::NoLeader));
+            return Err(AttemptError::Final(RaftError::NoLeader));
         }
-        let missed = std::mem::take(&mut *self.missed.lock());
-        for command in missed {
+        let missed_writes = std::mem::take(&mut *self.missed_writes.lock());
+        for command in missed_writes {
             link.commit(&command).await.outcome.unwrap();
         }
         Ok(())
@@ -116,7 +122,7 @@ impl Staged {
 }
 
 impl LeaderLink {
-    /// Commits a command of somebody else, which no test stands in the way of.
+    /// Commits another client's command, bypassing the test hooks.
     pub(crate) async fn commit(&self, command: &Command) -> Applied {
         self.raft.write(codec::encode_command(command)).await.ok().unwrap()
     }
@@ -124,7 +130,7 @@ impl LeaderLink {
 
 impl Node {
     /// Enables the test hooks of this node, and returns them.
-    pub fn staged(&self) -> &Staged {
+    pub fn staged(&self) -> &TestHooks {
         self.0.link.staged.enabled.store(true, Ordering::Relaxed);
         &self.0.link.staged
     }

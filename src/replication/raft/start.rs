@@ -1,4 +1,4 @@
-//! How a node starts: from its data directory to a part of the consensus.
+//! Node startup, from opening the data directory to starting Raft.
 
 use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, AtomicU32, AtomicU64};
@@ -19,7 +19,7 @@ use super::adapter::start::configure;
 use super::addresses::AddressBook;
 use super::api::{Identity, NodeOptions, StorageSizes};
 use super::applied::AppliedState;
-use super::barrier::Barrier;
+use super::barrier::ReadBarrier;
 use super::dial::{Dial, TlsDial};
 use super::freezer::Freezer;
 use super::guard;
@@ -31,13 +31,14 @@ use crate::storage::addresses::Addresses;
 use crate::storage::layout::{DataDir, ExpectedIdentity, LayoutError};
 use crate::storage::recovery;
 use crate::storage::snapshot::{SnapshotError, Snapshots};
-use crate::storage::view::ViewOptions;
+use crate::storage::state_store::StateStoreOptions;
 use crate::storage::wal::{Wal, WalError, WalOptions};
 
-/// Most records of a view that a node checks after a crash before it serves. That takes a moment, and spares it a second start if they are damaged.
-const CHECKED_FIRST: u64 = 250_000;
+/// Maximum number of records for which a node verifies its state store before serving after a
+/// crash. The check is quick, and avoids a second restart if records are corrupt.
+const MAX_RECORDS_CHECKED_AT_STARTUP: u64 = 250_000;
 
-/// Why a node can't start.
+/// The reason why a node cannot start.
 #[derive(Debug, thiserror::Error)]
 pub enum StartError {
     /// The data directory is not usable.
@@ -49,7 +50,7 @@ pub enum StartError {
     /// The snapshots are not usable.
     #[error(transparent)]
     Snapshot(#[from] SnapshotError),
-    /// The view can be neither opened nor rebuilt.
+    /// The state store can be neither opened nor rebuilt.
     #[error(transparent)]
     Recovery(#[from] recovery::RecoveryError),
     /// The state can't be read.
@@ -62,10 +63,10 @@ pub enum StartError {
     #[error(
         "node {0} was a member of the cluster, but its log is gone. It must not come back under this id: \
          it may have acknowledged entries that it no longer has. Remove it from the cluster, and add it again with an \
-         empty data directory under a new id (docs/operations.md, \"Replace a node\")"
+         empty data directory under a new id (docs/troubleshoot/index.md, \"Replace a node\")"
     )]
     LogLost(NodeId),
-    /// Raft's times contradict each other.
+    /// The Raft timing settings contradict each other.
     #[error("raft: {0}")]
     Times(String),
     /// Openraft did not start.
@@ -73,7 +74,8 @@ pub enum StartError {
     Raft(String),
 }
 
-/// A size in memory; no machine has more than it can address.
+/// Converts a size in bytes to `usize`. It saturates, because no machine has more memory than it
+/// can address.
 fn in_memory(bytes: u64) -> usize {
     usize::try_from(bytes).unwrap_or(usize::MAX)
 }
@@ -81,24 +83,24 @@ fn in_memory(bytes: u64) -> usize {
 fn storage_options(
     sizes: &StorageSizes,
     joined: bool,
-    knows: StateVersion,
+    supported_version: StateVersion,
     simulated: bool,
-) -> (WalOptions, ViewOptions) {
+) -> (WalOptions, StateStoreOptions) {
     let wal = WalOptions {
         segment_bytes: sizes.wal_segment_bytes,
         cache_bytes: in_memory(sizes.wal_cache_bytes),
-        // I7: whoever has taken part has a log.
+        // I7: a node that has been a member must have a log.
         must_exist: joined,
         cut_at_damage: false,
         inline: simulated,
     };
-    let view = ViewOptions {
+    let view = StateStoreOptions {
         overlay_bytes: in_memory(sizes.overlay_bytes),
         overlay_age: sizes.overlay_age,
         cache_bytes: sizes.view_cache_bytes,
-        checked_first: CHECKED_FIRST,
-        knows,
-        ..ViewOptions::default()
+        max_records_verified_upfront: MAX_RECORDS_CHECKED_AT_STARTUP,
+        newest_version: supported_version,
+        ..StateStoreOptions::default()
     };
     (wal, view)
 }
@@ -117,11 +119,12 @@ fn peers(
 }
 
 impl Node {
-    /// Opens the data directory and starts to take part. A node with an empty directory waits to be made part of a
-    /// cluster.
+    /// Opens the data directory and starts Raft. A node with an empty directory waits to be added
+    /// to a cluster.
     ///
     /// # Errors
-    /// If the data directory, the log, the snapshots or the certificates are not usable. Nothing is repaired silently.
+    /// Fails if the data directory, the log, the snapshots or the certificates are unusable.
+    /// Nothing is repaired silently.
     pub async fn start(
         fs: impl Into<Fs>,
         options: NodeOptions,
@@ -130,11 +133,13 @@ impl Node {
         Self::start_with(fs.into(), options, clock, None).await
     }
 
-    /// The same within a simulation: the node reaches the others as `dial` does. Its log is written in turn, and its view is
-    /// in memory, so that each start rebuilds it from snapshot and log.
+    /// Starts a node in a simulation, in which it reaches other nodes through `dial`. Its WAL is
+    /// written inline and its state store is in memory, so every start rebuilds the state from the
+    /// snapshot and the log.
     ///
     /// # Errors
-    /// As [`Node::start`]; and on a thread that is no simulation's ([`holdfast_core::runtime`]).
+    /// Fails like [`Node::start`], and also if the current thread is not part of a simulation
+    /// ([`holdfast_core::runtime`]).
     pub async fn start_simulated(
         fs: impl Into<Fs>,
         options: NodeOptions,
@@ -142,7 +147,7 @@ impl Node {
         dial: Arc<dyn Dial>,
     ) -> Result<Self, StartError> {
         if !(cfg!(any(test, feature = "testing")) || holdfast_core::runtime::simulated()) {
-            return Err(StartError::Raft("this is no simulation".to_owned()));
+            return Err(StartError::Raft("not running in a simulation".to_owned()));
         }
         Self::start_with(fs.into(), options, clock, Some(dial)).await
     }
@@ -155,32 +160,38 @@ impl Node {
     ) -> Result<Self, StartError> {
         let expected = ExpectedIdentity { cluster: options.cluster, node: options.id };
         let freezer = Freezer::default();
-        let fs = freezer.gate.before(fs);
+        let fs = freezer.write_barrier.wrap(fs);
         let data_dir = DataDir::open_or_create(fs.clone(), &options.data_dir, expected)?;
         let copied = data_dir.is_frozen().map_err(LayoutError::from)?;
         let incarnation = data_dir.identity().incarnation;
         let identity = Identity { cluster: options.cluster, id: options.id, incarnation };
-        let joined = data_dir.joined().is_noted()?;
+        let joined = data_dir.joined().is_set()?;
         let (wal_options, view_options) =
-            storage_options(&options.sizes, joined, options.knows, simulated.is_some());
+            storage_options(&options.sizes, joined, options.supported_version, simulated.is_some());
         let wal = match Wal::open(fs.clone(), &data_dir.wal(), wal_options) {
-            Err(WalError::Gone { .. }) => return Err(StartError::LogLost(options.id)),
+            Err(WalError::Missing { .. }) => return Err(StartError::LogLost(options.id)),
             opened => opened?,
         };
         if wal.vote().is_some() || wal.last().is_some() {
-            data_dir.joined().note()?;
+            data_dir.joined().set()?;
         }
         let snapshots = Arc::new(Snapshots::open(fs.clone(), &data_dir.snapshots())?);
         if let Some(newest) = snapshots.current() {
-            newest.meta().version.check(options.knows)?;
+            newest.meta().version.check(options.supported_version)?;
         }
         let bounds = bounds_of(&wal);
         let view = match &simulated {
-            None => recovery::open_view(&data_dir.view(), view_options, bounds, &snapshots),
-            Some(_) => recovery::open_view_in_memory(view_options, bounds, &snapshots),
+            None => recovery::open_state_store(
+                &data_dir.state_store(),
+                view_options,
+                bounds,
+                &snapshots,
+            ),
+            Some(_) => recovery::open_state_store_in_memory(view_options, bounds, &snapshots),
         };
         let view = Arc::new(view?);
-        let (machine, applied) = StateMachine::open(view, snapshots.clone(), &wal, options.knows)?;
+        let (machine, applied) =
+            StateMachine::open(view, snapshots.clone(), &wal, options.supported_version)?;
         let peers = peers(identity, &options, &clock, simulated)?;
         let network = Network::new(peers.clone());
         let config = configure(&options.times, &options.sizes).map_err(StartError::Times)?;
@@ -188,10 +199,10 @@ impl Node {
         let raft = Consensus::start(options.id, config, network, log, machine);
         let raft = raft.await.map_err(StartError::Raft)?;
         raft.set_voting(!copied);
-        introduce(&peers, &raft, &applied, data_dir.addresses()?);
+        wire_up_peers(&peers, &raft, &applied, data_dir.addresses()?);
         let time = TimeGuard::new(clock);
         let link = Arc::new(LeaderLink::new(raft, peers, wal, applied.clone(), time));
-        let barrier = Barrier::start({
+        let barrier = ReadBarrier::start({
             let link = link.clone();
             move || {
                 let link = link.clone();
@@ -209,33 +220,33 @@ impl Node {
             elections: AtomicU64::new(0),
             draining: AtomicBool::new(false),
             divergence: Mutex::default(),
-            suspicions: AtomicU32::new(0),
+            pending_leader_checks: AtomicU32::new(0),
             started: Instant::now(),
-            heard_ms: AtomicU64::new(0),
+            last_quorum_ack_ms: AtomicU64::new(0),
             barrier,
             unsealed: AtomicBool::new(false),
             freezer,
-            copied: AtomicBool::new(copied),
+            from_disk_copy: AtomicBool::new(copied),
         }));
         guard::start(&node);
         Ok(node)
     }
 }
 
-/// Tells those who speak with the other nodes what they have to know of this one.
-fn introduce(
+/// Gives the peer connections access to the node state that they need.
+fn wire_up_peers(
     peers: &Arc<Peers>,
     raft: &Consensus,
     applied: &Arc<AppliedState>,
     addresses: Addresses,
 ) {
-    peers.tell_quorum_age(Box::new({
+    peers.set_quorum_age_source(Box::new({
         let raft = raft.clone();
-        move || consensus::quorum_age(&raft.now())
+        move || consensus::quorum_age(&raft.current_metrics())
     }));
-    peers.tell_denied(applied.clone());
-    peers.tell_addresses(AddressBook::new(raft.news(), addresses));
-    peers.tell_revert(Box::new({
+    peers.set_deny_list_source(applied.clone());
+    peers.set_address_book(AddressBook::new(raft.watch_metrics(), addresses));
+    peers.set_revert_callback(Box::new({
         let (raft, peers) = (raft.clone(), Arc::downgrade(peers));
         move |member| {
             let (raft, peers) = (raft.clone(), peers.clone());
@@ -243,7 +254,7 @@ fn introduce(
                 if raft.allow_revert(member).await
                     && let Some(peers) = peers.upgrade()
                 {
-                    peers.note_reverted(member);
+                    peers.record_reverted(member);
                 }
             });
         }

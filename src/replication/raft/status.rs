@@ -1,4 +1,4 @@
-//! What members say of themselves, over the peer port.
+//! Status reports that members exchange over the peer port.
 
 use std::time::Duration;
 
@@ -9,24 +9,26 @@ use holdfast_state::{AuditPosition, StateVersion};
 use prost::Message as _;
 
 use super::api::{Member, MemberReport, MemberRole, RaftError};
-use super::peers::{Lane, Peers};
+use super::peers::{ConnectionClass, Peers};
 
-/// How long a member may take to say how it is.
-const DEADLINE: Duration = Duration::from_secs(1);
+/// Timeout for a member's status response.
+const STATUS_TIMEOUT: Duration = Duration::from_secs(1);
 
-/// Asks a member how it is; the error is for a person.
-pub async fn ask(peers: &Peers, member: &Member) -> Result<MemberReport, String> {
-    let mut client = peers.client(member, Lane::Control).map_err(RaftError::why)?;
+/// Requests a member's status report. The error is human-readable.
+pub async fn query(peers: &Peers, member: &Member) -> Result<MemberReport, String> {
+    let mut client =
+        peers.client(member, ConnectionClass::Control).map_err(RaftError::into_reason)?;
     let mut request = tonic::Request::new(pb::StatusRequest {});
-    request.set_timeout(DEADLINE);
-    let answer = tokio::time::timeout(DEADLINE, client.status(request)).await;
+    request.set_timeout(STATUS_TIMEOUT);
+    let answer = tokio::time::timeout(STATUS_TIMEOUT, client.status(request)).await;
     let answer = answer.map_err(|_| "no answer within a second".to_owned())?;
     let response = answer.map_err(|status| status.message().to_owned())?;
-    read(&response.into_inner().status).map_err(|error| error.to_string())
+    decode(&response.into_inner().status).map_err(|error| error.to_string())
 }
 
-/// The report as it travels: a holdfast.v1.MemberStatus without the parts that the asker knows.
-pub fn write(report: &MemberReport) -> Bytes {
+/// Encodes a report as a holdfast.v1.MemberStatus, without the fields that the requester already
+/// knows.
+pub fn encode(report: &MemberReport) -> Bytes {
     let role = match report.role {
         MemberRole::Leader => api::MemberRole::Leader,
         MemberRole::Follower => api::MemberRole::Follower,
@@ -49,17 +51,17 @@ pub fn write(report: &MemberReport) -> Bytes {
         }),
         log_bytes: report.log_bytes,
         version: report.version.clone(),
-        newest_state_version: report.knows.get(),
+        newest_state_version: report.supported_version.get(),
         divergence: report.divergence.clone(),
         disk_low: report.disk_low,
-        copied: report.copied,
+        copied: report.from_disk_copy,
         frozen: report.frozen,
         ..api::MemberStatus::default()
     };
     status.encode_to_vec().into()
 }
 
-pub(super) fn read(bytes: &[u8]) -> Result<MemberReport, super::adapter::wire::WireError> {
+pub(super) fn decode(bytes: &[u8]) -> Result<MemberReport, super::adapter::wire::WireError> {
     use super::adapter::wire::WireError;
     let status =
         api::MemberStatus::decode(bytes).map_err(|_| WireError("status can't be decoded"))?;
@@ -85,10 +87,10 @@ pub(super) fn read(bytes: &[u8]) -> Result<MemberReport, super::adapter::wire::W
         audit: AuditPosition { sequence: audit.sequence, hash: hash(&audit.hash)? },
         log_bytes: status.log_bytes,
         version: status.version.clone(),
-        knows: StateVersion::new(status.newest_state_version),
+        supported_version: StateVersion::new(status.newest_state_version),
         divergence: status.divergence,
         disk_low: status.disk_low,
-        copied: status.copied,
+        from_disk_copy: status.copied,
         frozen: status.frozen,
     })
 }

@@ -6,11 +6,11 @@ use std::time::Duration;
 use super::membership::Change;
 use super::node::Node;
 
-/// How long a node that stops and has given leadership away waits to see who takes it.
-const ELECTION_MOMENT: Duration = Duration::from_millis(300);
+/// How long a stopping node waits for a new leader after it has stepped down.
+const ELECTION_GRACE_DELAY: Duration = Duration::from_millis(300);
 
 impl Node {
-    /// Hands leadership on if the node leads, and takes no proposals any more.
+    /// Stops accepting proposals, and transfers leadership if this node is the leader.
     pub async fn drain(&self) {
         self.0.draining.store(true, Ordering::Relaxed);
         let leads = self.0.link.leader().is_some_and(|leader| leader.id == self.0.identity.id);
@@ -21,32 +21,33 @@ impl Node {
             biased;
             handed = self.0.link.change_here(Change::Transfer(None)) => {
                 if let Err(error) = handed {
-                    tracing::warn!(%error, "transferring leadership failed");
+                    tracing::warn!(%error, event = "raft.shutdown_transfer_failed", "transferring leadership failed");
                 }
             }
-            () = self.led_no_more() => {}
+            () = self.wait_until_stepped_down() => {}
         }
     }
 
-    /// Returns a moment after this node stopped to lead: somebody stands by then, and it is for the others to elect.
-    async fn led_no_more(&self) {
-        let mut news = self.0.link.raft.leadership();
-        while news.newest().state.is_leader() {
-            if news.changed().await.is_err() {
+    /// Returns shortly after this node has stopped being the leader. By then another node is a
+    /// candidate, and the election is up to the remaining nodes.
+    async fn wait_until_stepped_down(&self) {
+        let mut leadership = self.0.link.raft.watch_leadership();
+        while leadership.current_and_mark_seen().state.is_leader() {
+            if leadership.changed().await.is_err() {
                 return;
             }
         }
-        tokio::time::sleep(ELECTION_MOMENT).await;
+        tokio::time::sleep(ELECTION_GRACE_DELAY).await;
     }
 
-    /// Stops taking part, and brings what is applied to disk, so that the next start is quick.
+    /// Stops Raft and flushes the applied state to disk, so that the next start is fast.
     pub async fn shutdown(&self) {
         self.thaw().await;
-        super::guard::moved::keep(self).await;
+        super::guard::moved::persist_addresses(self).await;
         if let Err(error) = self.0.link.raft.shutdown().await {
-            tracing::error!(%error, "the consensus did not shut down cleanly");
+            tracing::error!(%error, event = "raft.shutdown_failed", "the consensus did not shut down cleanly");
         }
-        let (view, wal) = (self.0.applied.view.clone(), self.0.link.wal.clone());
+        let (view, wal) = (self.0.applied.state_store.clone(), self.0.link.wal.clone());
         let closed = holdfast_core::runtime::blocking(move || {
             let closed = view.close_clean();
             wal.close();
@@ -56,9 +57,11 @@ impl Node {
         match closed {
             Ok(Ok(())) => tracing::info!("the data directory was closed cleanly"),
             Ok(Err(error)) => {
-                tracing::error!(%error, "the view could not be closed; it will be checked at the next start")
+                tracing::error!(%error, event = "raft.state_store_close_failed", "the state store could not be closed; it will be checked at the next start")
             }
-            Err(error) => tracing::error!(%error, "the data directory could not be closed"),
+            Err(error) => {
+                tracing::error!(%error, event = "raft.data_dir_close_failed", "the data directory could not be closed")
+            }
         }
     }
 }

@@ -1,9 +1,9 @@
-//! Keeps replicated time near the time of the machines: it never runs backwards, so one clock that is far ahead would move
-//! it for good.
+//! Guards replicated time against clock skew. Replicated time never runs backwards, so a single
+//! clock that is far ahead would advance it permanently.
 //!
-//! The state machine stays pure: a command whose time is far ahead is refused before it is proposed, by the leader, against
-//! the leader's own clock. A node whose clock is far ahead of a majority's proposes nothing at all, so that such a node
-//! does no harm as the leader either.
+//! The state machine stays pure: the leader checks a command's timestamp against its own clock, and
+//! refuses a command that is far ahead before proposing it. A node whose clock is far ahead of a
+//! majority's proposes nothing at all, so it does no harm as the leader either.
 
 use std::sync::atomic::{AtomicBool, AtomicU64, Ordering};
 use std::time::Duration;
@@ -15,79 +15,91 @@ use holdfast_state::codec;
 
 use super::api::Refusal;
 
-/// How far a clock may be ahead.
-const MOST_AHEAD: Duration = Duration::from_secs(600);
+/// Maximum tolerated clock skew.
+const MAX_CLOCK_SKEW: Duration = Duration::from_secs(600);
 
-/// Judges the time of commands.
+/// Validates the timestamps of commands, and tracks this node's clock skew.
 pub(crate) struct TimeGuard {
     clock: SharedClock,
     /// Whether this node's clock was found to be far ahead of a majority's.
-    own_ahead: AtomicBool,
-    /// How far it was found to be behind, in milliseconds; 0 if that is not much.
+    clock_is_ahead: AtomicBool,
+    /// How far this node's clock was found to be behind, in milliseconds. 0 if it is within the
+    /// tolerance.
     behind_ms: AtomicU64,
 }
 
 impl TimeGuard {
     pub fn new(clock: SharedClock) -> Self {
-        Self { clock, own_ahead: AtomicBool::new(false), behind_ms: AtomicU64::new(0) }
+        Self { clock, clock_is_ahead: AtomicBool::new(false), behind_ms: AtomicU64::new(0) }
     }
 
     pub fn now(&self) -> Timestamp {
         self.clock.now()
     }
 
-    /// Whether this node's clock was found to be far ahead.
-    pub(crate) fn own_ahead(&self) -> bool {
-        self.own_ahead.load(Ordering::Relaxed)
+    /// Returns true if this node's clock was found to be far ahead.
+    pub(crate) fn clock_is_ahead(&self) -> bool {
+        self.clock_is_ahead.load(Ordering::Relaxed)
     }
 
-    /// Whether this node's clock was found to be far behind.
-    pub(crate) fn own_behind(&self) -> bool {
+    /// Returns true if this node's clock was found to be far behind.
+    pub(crate) fn clock_is_behind(&self) -> bool {
         self.behind_ms.load(Ordering::Relaxed) > 0
     }
 
-    /// Refuses a command whose time is far ahead, as the leader. What has no time can't be applied, and moves nothing.
+    /// Refuses a command whose timestamp is far ahead. Called on the leader. A command without a
+    /// timestamp passes, because it cannot be applied and does not advance time.
     pub fn check(&self, command: &Bytes) -> Result<(), Refusal> {
-        if self.own_ahead() {
+        if self.clock_is_ahead() {
             return Err(Refusal::ClockAhead);
         }
-        // To a clock that is far behind everybody else's is ahead: then it is the majority's that counts.
+        // To a clock that is far behind, all other clocks appear to be ahead. The majority's time
+        // is used in that case.
         let behind = self.behind_ms.load(Ordering::Relaxed);
         let now = Timestamp::from_millis(self.now().as_millis().saturating_add(behind));
         match codec::command_time(command) {
-            Some(time) if ahead(time, now) => Err(Refusal::ClockAhead),
+            Some(time) if is_far_ahead(time, now) => Err(Refusal::ClockAhead),
             _ => Ok(()),
         }
     }
 
-    /// Takes note of what the clocks of other members say. `members` counts all, this node too. `recorded` is the state's time:
-    /// a node whose clock is years behind reaches nobody, since no certificate is valid yet to it, and still finds out. Where clocks
-    /// agree it says nothing: one that was ahead for an hour has moved it for good.
+    /// Compares this node's clock with the clocks of other members. `members` includes this node.
+    ///
+    /// `recorded` is the state's replicated time. It lets a node whose clock is years behind detect
+    /// the skew, although it cannot reach any peer because it considers every certificate not yet
+    /// valid. It is ignored if another clock agrees with this node's, because a clock that was once
+    /// ahead for an hour has advanced it permanently.
     pub fn compare(&self, others: &[Timestamp], members: usize, recorded: Timestamp) {
         let now = self.now();
-        let later: Vec<_> = others.iter().copied().filter(|other| ahead(*other, now)).collect();
-        // The state's time may be ahead itself, by as much as a clock may be.
-        let least = Timestamp::from_millis(recorded.as_millis().saturating_sub(most_ahead()));
-        let agree = others.iter().any(|other| !ahead(*other, now) && !ahead(now, *other));
+        let later: Vec<_> =
+            others.iter().copied().filter(|other| is_far_ahead(*other, now)).collect();
+        // The replicated time may itself be ahead by up to the tolerated skew.
+        let least = Timestamp::from_millis(recorded.as_millis().saturating_sub(max_skew_ms()));
+        let agree =
+            others.iter().any(|other| !is_far_ahead(*other, now) && !is_far_ahead(now, *other));
         let right = if later.len() > members / 2 {
             later.into_iter().min()
         } else {
-            Some(least).filter(|least| !agree && ahead(*least, now))
+            Some(least).filter(|least| !agree && is_far_ahead(*least, now))
         };
         let behind = right.map_or(0, |right| right.as_millis().saturating_sub(now.as_millis()));
         let was_behind = self.behind_ms.swap(behind, Ordering::Relaxed) > 0;
         if was_behind != (behind > 0) {
             if behind > 0 {
-                tracing::error!("the clock is far behind a majority's: set it");
+                tracing::error!(
+                    event = "clock.behind",
+                    "the clock is far behind a majority's: set it"
+                );
             } else {
                 tracing::info!("the clock is no longer behind");
             }
         }
-        let behind = others.iter().filter(|other| ahead(now, **other)).count();
+        let behind = others.iter().filter(|other| is_far_ahead(now, **other)).count();
         let is_ahead = behind > members / 2;
-        if self.own_ahead.swap(is_ahead, Ordering::Relaxed) != is_ahead {
+        if self.clock_is_ahead.swap(is_ahead, Ordering::Relaxed) != is_ahead {
             if is_ahead {
                 tracing::error!(
+                    event = "clock.ahead",
                     "the clock is far ahead of a majority's: set it; nothing is proposed"
                 );
             } else {
@@ -97,13 +109,13 @@ impl TimeGuard {
     }
 }
 
-/// Whether `time` is far ahead of `now`.
-fn ahead(time: Timestamp, now: Timestamp) -> bool {
-    time.as_millis() > now.as_millis().saturating_add(most_ahead())
+/// Returns true if `time` is ahead of `now` by more than the tolerated skew.
+fn is_far_ahead(time: Timestamp, now: Timestamp) -> bool {
+    time.as_millis() > now.as_millis().saturating_add(max_skew_ms())
 }
 
-fn most_ahead() -> u64 {
-    u64::try_from(MOST_AHEAD.as_millis()).unwrap_or(u64::MAX)
+fn max_skew_ms() -> u64 {
+    u64::try_from(MAX_CLOCK_SKEW.as_millis()).unwrap_or(u64::MAX)
 }
 
 #[cfg(test)]
@@ -112,8 +124,9 @@ mod tests {
 
     use holdfast_core::clock::Clock;
     use holdfast_core::domain::{
-        Actor, ClusterId, DeviceId, DisclosurePolicy, Epoch, KeyVersion, NodeId, ProtectorId,
-        ProtectorKind, Reach, Reason, RequestId, Role, Sealed, Text, User, VolumeId, VolumeKind,
+        Actor, ClusterId, DeviceId, DeviceScope, DisclosurePolicy, Epoch, KeyVersion, NodeId,
+        ProtectorId, ProtectorKind, Reason, RequestId, Role, Sealed, Text, User, VolumeId,
+        VolumeKind,
     };
     use holdfast_state::{
         Bootstrap, Command, CommandBody, Disclose, Entry, EpochRecord, Escrow, Machine,
@@ -154,7 +167,7 @@ mod tests {
         assert_eq!(guard().check(&command(NOW + 10 * MINUTE)), Ok(()));
         assert_eq!(guard().check(&command(NOW + 10 * MINUTE + 1)), Err(Refusal::ClockAhead));
         assert_eq!(guard().check(&command(u64::MAX)), Err(Refusal::ClockAhead));
-        // A clock that is behind moves nothing: apply takes the later of the two.
+        // A clock that is behind has no effect, because apply uses the later of the two times.
         assert_eq!(guard().check(&command(0)), Ok(()));
         assert_eq!(guard().check(&Bytes::from_static(b"garbage")), Ok(()));
     }
@@ -177,7 +190,8 @@ mod tests {
         })
     }
 
-    /// What makes a cluster that allows one disclosure in an hour, of one key that it has.
+    /// Returns the commands that set up a cluster with one escrowed key and a quota of one
+    /// disclosure per hour.
     fn set_up() -> Vec<(Actor, CommandBody)> {
         let mut parts = DisclosurePolicy::default().parts();
         parts.requester_hour = 1;
@@ -215,7 +229,7 @@ mod tests {
             host_name: Text::default(),
             users: Vec::new(),
         };
-        let (role, reach) = (Role::HelpDesk, Reach::ALL);
+        let (role, reach) = (Role::HelpDesk, DeviceScope::ALL);
         let grant = CommandBody::Grant { operator: HUGO.parse().unwrap(), role, reach };
         vec![
             (operator("root"), CommandBody::Bootstrap(bootstrap)),
@@ -224,7 +238,7 @@ mod tests {
         ]
     }
 
-    /// A leader whose clock is right, with its state.
+    /// A leader with a correct clock, and its state.
     struct Leader {
         guard: TimeGuard,
         machine: Machine<MemoryStore>,
@@ -252,7 +266,7 @@ mod tests {
             };
             let bytes = codec::encode_command(&command);
             self.guard.check(&bytes)?;
-            let index = self.machine.heads().position.map_or(1, |last| last.index + 1);
+            let index = self.machine.meta().position.map_or(1, |last| last.index + 1);
             let applied =
                 self.machine.apply([(Position { term: 1, index }, Entry::Command(bytes))]);
             Ok(applied.unwrap().pop().unwrap().outcome)
@@ -260,20 +274,20 @@ mod tests {
     }
 
     #[test]
-    fn neither_a_clock_an_hour_ahead_nor_one_an_hour_back_opens_a_quota() {
+    fn clock_skew_of_an_hour_in_either_direction_does_not_reset_a_quota() {
         let machine = Machine::open(Arc::<MemoryStore>::default()).unwrap();
         let mut leader = Leader { guard: guard(), machine, entries: 0 };
         for (actor, body) in set_up() {
             leader.propose(actor, body, NOW).unwrap().unwrap();
         }
         leader.propose(operator(HUGO), disclose(), NOW).unwrap().unwrap();
-        let ahead = leader.propose(operator(HUGO), disclose(), NOW + 60 * MINUTE);
-        assert_eq!(ahead, Err(Refusal::ClockAhead));
+        let is_far_ahead = leader.propose(operator(HUGO), disclose(), NOW + 60 * MINUTE);
+        assert_eq!(is_far_ahead, Err(Refusal::ClockAhead));
         for time in [NOW - 60 * MINUTE, NOW, NOW + 10 * MINUTE, NOW - 60 * MINUTE, NOW] {
             let refused = leader.propose(operator(HUGO), disclose(), time).unwrap();
             assert!(matches!(refused, Err(Rejection::QuotaExceeded { .. })), "{refused:?}");
         }
-        let time = leader.machine.heads().time.as_millis();
+        let time = leader.machine.meta().time.as_millis();
         assert_eq!(time, NOW + 10 * MINUTE, "one clock moves it this far at most");
     }
 
@@ -292,24 +306,28 @@ mod tests {
     }
 
     #[test]
-    fn a_node_far_behind_a_majority_or_the_state_knows_it_and_judges_no_other_clock_by_its_own() {
+    fn node_far_behind_detects_it_and_checks_commands_against_majority_time() {
         let (guard, now) = (guard(), Timestamp::from_millis(NOW));
         let right = Timestamp::from_millis(NOW + 11 * MINUTE);
         guard.compare(&[right], 3, now);
-        assert!(!guard.own_behind(), "one against one says nothing");
+        assert!(!guard.clock_is_behind(), "one against one says nothing");
         assert_eq!(guard.check(&command(right.as_millis())), Err(Refusal::ClockAhead));
         guard.compare(&[right, right], 3, now);
-        assert!(guard.own_behind() && !guard.own_ahead());
+        assert!(guard.clock_is_behind() && !guard.clock_is_ahead());
         assert_eq!(guard.check(&command(right.as_millis())), Ok(()));
         let wrong = command(right.as_millis() + 10 * MINUTE + 1);
         assert_eq!(guard.check(&wrong), Err(Refusal::ClockAhead), "the others' clocks count then");
-        // Alone it knows only what was recorded, by clocks that may have been ahead.
+        // Without peers, the node knows only the recorded time, which may come from clocks that
+        // were ahead.
         guard.compare(&[], 3, Timestamp::from_millis(NOW + 20 * MINUTE));
-        assert!(!guard.own_behind());
+        assert!(!guard.clock_is_behind());
         let recorded = Timestamp::from_millis(NOW + 20 * MINUTE + 1);
         guard.compare(&[], 3, recorded);
-        assert!(guard.own_behind());
+        assert!(guard.clock_is_behind());
         guard.compare(&[now], 3, recorded);
-        assert!(!guard.own_behind(), "clocks that agree are right, whatever one of them once said");
+        assert!(
+            !guard.clock_is_behind(),
+            "clocks that agree are right, whatever one of them once said"
+        );
     }
 }

@@ -1,57 +1,58 @@
-//! Transferring leadership.
+//! Leadership transfer.
 
 use std::collections::BTreeSet;
 use std::time::Duration;
 
 use holdfast_core::domain::NodeId;
 
-use super::adapter::consensus::last_answers;
+use super::adapter::consensus::last_response_ages;
 use super::api::RaftError;
 use super::link::LeaderLink;
-use super::membership::Changed;
+use super::membership::ChangeOutcome;
 
-/// How long a new leader may take to appear after a transfer.
-const TRANSFER_DEADLINE: Duration = Duration::from_secs(2);
-/// How often it is looked whether a leader that hands over is still answered.
-const LOOK: Duration = Duration::from_millis(50);
+/// Timeout for a new leader to appear after a transfer.
+const TRANSFER_TIMEOUT: Duration = Duration::from_secs(2);
+/// Interval between checks that a transfer target is still responsive during a transfer.
+const POLL_INTERVAL: Duration = Duration::from_millis(50);
 
 impl LeaderLink {
-    /// Hands leadership to `to`, or to the voter that is furthest ahead.
-    pub(super) async fn transfer(&self, to: Option<NodeId>) -> Result<Changed, RaftError> {
+    /// Transfers leadership to `to`, or else to the most up-to-date voter.
+    pub(super) async fn transfer(&self, to: Option<NodeId>) -> Result<ChangeOutcome, RaftError> {
         if to == Some(self.id()) {
-            return Ok(Changed { position: None, leader: to });
+            return Ok(ChangeOutcome { position: None, leader: to });
         }
         let target = self.transfer_target(to)?;
-        self.raft.hand_over(target).await?;
-        let mut news = self.raft.leadership();
+        self.raft.transfer_leadership(target).await?;
+        let mut leadership = self.raft.watch_leadership();
         let own = self.id().get();
         let taken = async {
             loop {
-                let leader = news.newest().current_leader;
+                let leader = leadership.current_and_mark_seen().current_leader;
                 if let Some(leader) = leader.filter(|leader| *leader != own) {
                     return Ok(NodeId::new(leader));
                 }
-                // When all stop at once, nobody is left to take over.
+                // If all servers stop at once, no voter is left to take over.
                 if leader == Some(own) {
                     self.transfer_target(to)?;
                 }
-                news.changed_within(LOOK).await?;
+                leadership.changed_within(POLL_INTERVAL).await?;
             }
         };
-        let leader = tokio::time::timeout(TRANSFER_DEADLINE, taken)
+        let leader = tokio::time::timeout(TRANSFER_TIMEOUT, taken)
             .await
             .map_err(|_| RaftError::Membership(format!("node {target} did not take over")))??;
-        Ok(Changed { position: None, leader: Some(leader) })
+        Ok(ChangeOutcome { position: None, leader: Some(leader) })
     }
 
-    /// `to` if it could take over, or else the voter that answers and is furthest ahead.
+    /// Returns `to` if it is a responsive voter. Without `to`, returns the most up-to-date
+    /// responsive voter.
     pub(super) fn transfer_target(&self, to: Option<NodeId>) -> Result<NodeId, RaftError> {
-        let metrics = self.raft.now();
+        let metrics = self.raft.current_metrics();
         let own = self.id().get();
         let voters: BTreeSet<u64> =
             metrics.membership_config.voter_ids().filter(|id| *id != own).collect();
-        let answering: BTreeSet<u64> = last_answers(&metrics)
-            .filter(|(id, age)| voters.contains(id) && *age <= self.answers_within())
+        let answering: BTreeSet<u64> = last_response_ages(&metrics)
+            .filter(|(id, age)| voters.contains(id) && *age <= self.responsive_window())
             .map(|(id, _)| id)
             .collect();
         if let Some(to) = to {

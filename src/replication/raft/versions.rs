@@ -1,20 +1,21 @@
-//! The state's version: the leader raises it once all members know the next one, and proposes nothing that needs a newer one.
+//! State version upgrades. The leader increments the version once all members support the next one,
+//! and never proposes a command that needs a newer version than the current one.
 
 use bytes::Bytes;
 use holdfast_core::domain::{Actor, NodeId, RequestId};
 use holdfast_state::{Command, CommandBody, StateVersion, codec};
 
-use super::adapter::consensus::Miss;
+use super::adapter::consensus::AttemptError;
 use super::api::{Member, RaftError, Refusal};
 use super::link::LeaderLink;
 
 impl LeaderLink {
-    /// Raises the version by one if all members know the next one.
-    pub(crate) async fn raise(&self) {
-        // Nobody joins meanwhile who was not asked.
-        let _one_at_a_time = self.changing.lock().await;
+    /// Increments the state version if all members support the next one.
+    pub(crate) async fn try_upgrade_version(&self) {
+        // Prevents a member that was not queried from joining in the meantime.
+        let _one_at_a_time = self.membership_lock.lock().await;
         let next = self.applied.version().next();
-        if self.who_lacks(next).await.is_some() {
+        if self.member_without_support(next).await.is_some() {
             return;
         }
         let command = Command {
@@ -22,12 +23,12 @@ impl LeaderLink {
             actor: Actor::Node(self.id()),
             certificate: None,
             roles: Default::default(),
-            request_id: RequestId::new(holdfast_core::runtime::draw_uuid()),
+            request_id: RequestId::new(holdfast_core::runtime::random_uuid()),
             time: self.time.now(),
             body: CommandBody::RaiseVersion(next),
         };
-        // Without an answer, whoever leads next looks again.
-        if self.propose_known(codec::encode_command(&command)).await.is_ok() {
+        // If the proposal fails, the current or next leader checks again.
+        if self.propose_supported(codec::encode_command(&command)).await.is_ok() {
             tracing::info!(
                 version = next.get(),
                 "all members know the next version of the state: raising it"
@@ -35,36 +36,37 @@ impl LeaderLink {
         }
     }
 
-    /// Refuses a command that needs a newer version than the state has, and names a member that holds the upgrade up.
-    pub(super) async fn check_version(&self, command: &Bytes) -> Result<(), Miss> {
+    /// Refuses a command that needs a newer version than the current state version, and names a
+    /// member that blocks the upgrade.
+    pub(super) async fn check_version(&self, command: &Bytes) -> Result<(), AttemptError> {
         let needs = codec::command_version(command).unwrap_or_default();
         if needs <= self.applied.version() {
             return Ok(());
         }
-        Err(match self.who_lacks(needs).await {
-            // It has risen meanwhile.
-            _ if needs <= self.applied.version() => Miss::NotProposed,
-            Some(node) => Miss::Final(RaftError::Refused(Refusal::OldMember(node))),
-            // It is about to be raised.
-            None => Miss::NotProposed,
+        Err(match self.member_without_support(needs).await {
+            // The version was upgraded in the meantime.
+            _ if needs <= self.applied.version() => AttemptError::NotProposed,
+            Some(node) => AttemptError::Final(RaftError::Refused(Refusal::OldMember(node))),
+            // The version is about to be upgraded.
+            None => AttemptError::NotProposed,
         })
     }
 
-    /// A member that does not know a version of the state, or does not say so.
-    async fn who_lacks(&self, version: StateVersion) -> Option<NodeId> {
+    /// Returns a member that does not support `version`, or that does not respond.
+    async fn member_without_support(&self, version: StateVersion) -> Option<NodeId> {
         let members: Vec<Member> = {
-            let metrics = self.raft.now();
+            let metrics = self.raft.current_metrics();
             metrics.membership_config.nodes().map(|(_, member)| member.clone()).collect()
         };
         let asked = members.iter().map(|member| async {
-            let knows = if member.id == self.id() {
-                self.applied.knows
+            let supported_version = if member.id == self.id() {
+                self.applied.supported_version
             } else {
-                super::status::ask(&self.peers, member).await.ok()?.knows
+                super::status::query(&self.peers, member).await.ok()?.supported_version
             };
-            (knows >= version).then_some(member.id)
+            (supported_version >= version).then_some(member.id)
         });
-        let know = futures::future::join_all(asked).await;
-        members.iter().map(|member| member.id).find(|id| !know.contains(&Some(*id)))
+        let supporting = futures::future::join_all(asked).await;
+        members.iter().map(|member| member.id).find(|id| !supporting.contains(&Some(*id)))
     }
 }

@@ -1,11 +1,15 @@
-//! A backup in a file: a snapshot, compressed, behind a manifest that says who vouches for it.
+//! The backup file format: a manifest that identifies who vouches for the backup, followed by a
+//! compressed snapshot.
 //!
 //! ```text
-//! magic "HFBACK01", length of the manifest u32 (little-endian), manifest (holdfast.v1.BackupManifest),
+//! magic "HFBACK01"
+//! length of the manifest, u32 (little-endian)
+//! manifest (holdfast.v1.BackupManifest)
 //! snapshot file (one zstd frame with its checksum)
 //! ```
 //!
-//! Nothing here checks the snapshot: whoever takes it in does ([`super::snapshot`]).
+//! This module does not verify the snapshot. That happens when it is received
+//! ([`super::snapshot`]).
 
 use std::io::{self, BufReader, Read, Write};
 
@@ -13,83 +17,85 @@ use holdfast_proto::v1::BackupManifest;
 use prost::Message as _;
 
 const MAGIC: &[u8; 8] = b"HFBACK01";
-/// Largest manifest that is believed.
-const MANIFEST_BYTES: u32 = 64 * 1024;
-/// Fast: nearly all of a snapshot is sealed keys and hashes, which no level makes much smaller.
-const LEVEL: i32 = 1;
+/// Maximum accepted size of a manifest.
+const MAX_MANIFEST_BYTES: u32 = 64 * 1024;
+/// A fast zstd level. A snapshot consists almost entirely of encrypted keys and hashes, which
+/// compress poorly at any level.
+const COMPRESSION_LEVEL: i32 = 1;
 
-/// A backup that is being written, front to back.
+/// A sequential writer of a backup file.
 pub struct BackupWriter<W: Write>(zstd::Encoder<'static, W>);
 
 impl<W: Write> BackupWriter<W> {
-    /// Writes the manifest.
+    /// Starts a backup by writing the manifest.
     ///
     /// # Errors
-    /// If that fails.
+    /// Fails if the write fails.
     pub fn begin(mut out: W, manifest: &BackupManifest) -> io::Result<Self> {
         let manifest = manifest.encode_to_vec();
         let length = u32::try_from(manifest.len()).map_err(io::Error::other)?;
         out.write_all(MAGIC)?;
         out.write_all(&length.to_le_bytes())?;
         out.write_all(&manifest)?;
-        let mut content = zstd::Encoder::new(out, LEVEL)?;
+        let mut content = zstd::Encoder::new(out, COMPRESSION_LEVEL)?;
         content.include_checksum(true)?;
         Ok(Self(content))
     }
 
-    /// Writes the next bytes of the snapshot.
+    /// Appends the next bytes of the snapshot.
     ///
     /// # Errors
-    /// If that fails.
+    /// Fails if the write fails.
     pub fn write(&mut self, data: &[u8]) -> io::Result<()> {
         self.0.write_all(data)
     }
 
-    /// Ends the file. Without it the backup is cut off, and refused.
+    /// Completes the file. Without this call the backup is truncated and will be rejected.
     ///
     /// # Errors
-    /// If that fails.
+    /// Fails if the write fails.
     pub fn finish(self) -> io::Result<W> {
         self.0.finish()
     }
 }
 
 impl BackupWriter<Vec<u8>> {
-    /// What was written so far and not taken yet.
+    /// Removes and returns the bytes written since the previous call.
     pub fn take_written(&mut self) -> Vec<u8> {
         std::mem::take(self.0.get_mut())
     }
 }
 
-/// A backup that is being read: the bytes of its snapshot.
+/// A reader of a backup file, which yields the bytes of the snapshot.
 pub struct BackupReader<R: Read> {
     manifest: BackupManifest,
     content: io::Take<zstd::Decoder<'static, BufReader<R>>>,
 }
 
 impl<R: Read> BackupReader<R> {
-    /// Reads the manifest.
+    /// Opens a backup and reads its manifest.
     ///
     /// # Errors
-    /// [`io::ErrorKind::InvalidData`] if it is no backup.
+    /// Returns [`io::ErrorKind::InvalidData`] if the input is not a backup.
     pub fn open(mut from: R) -> io::Result<Self> {
         let invalid = |what: &'static str| io::Error::new(io::ErrorKind::InvalidData, what);
         let (mut magic, mut length) = ([0; MAGIC.len()], [0; 4]);
         let begun = from.read_exact(&mut magic).and_then(|()| from.read_exact(&mut length));
         let length = u32::from_le_bytes(length);
-        if begun.is_err() || magic != *MAGIC || length > MANIFEST_BYTES {
-            return Err(invalid("it is no backup of Holdfast, or its beginning is changed"));
+        if begun.is_err() || magic != *MAGIC || length > MAX_MANIFEST_BYTES {
+            return Err(invalid("it is not a Holdfast backup, or its header is damaged"));
         }
         let mut manifest = Vec::new();
         from.by_ref().take(length.into()).read_to_end(&mut manifest)?;
         let manifest = BackupManifest::decode(manifest.as_slice());
-        let manifest = manifest.map_err(|_| invalid("its manifest is cut off or changed"))?;
-        // Whatever it says, no more is unpacked than it says; one byte more shows that there is more.
-        let most = manifest.size_bytes.saturating_add(1);
-        Ok(Self { manifest, content: zstd::Decoder::new(from)?.take(most) })
+        let manifest = manifest.map_err(|_| invalid("its manifest is truncated or damaged"))?;
+        // Never decompress more than the size that the manifest declares, plus one byte to reveal
+        // excess data.
+        let max_bytes = manifest.size_bytes.saturating_add(1);
+        Ok(Self { manifest, content: zstd::Decoder::new(from)?.take(max_bytes) })
     }
 
-    /// What it says of itself.
+    /// Returns the manifest, as read from the file.
     pub const fn manifest(&self) -> &BackupManifest {
         &self.manifest
     }
@@ -119,7 +125,7 @@ mod tests {
     }
 
     #[test]
-    fn what_was_written_is_read_and_a_backup_that_is_cut_off_or_changed_is_refused() {
+    fn backup_round_trips_and_is_rejected_if_truncated_or_modified() {
         let content: Vec<u8> = (0..100_000_u32).flat_map(u32::to_le_bytes).collect();
         let whole = packed(content.len() as u64, &content);
         assert!(whole.len() < content.len());
@@ -127,15 +133,15 @@ mod tests {
         for cut in [0, 7, 11, 13, whole.len() / 2, whole.len() - 1] {
             assert!(unpacked(&whole[..cut]).is_err(), "cut off after {cut}");
         }
-        for place in [0, whole.len() / 2, whole.len() - 1] {
+        for offset in [0, whole.len() / 2, whole.len() - 1] {
             let mut changed = whole.clone();
-            changed[place] ^= 1;
-            assert!(unpacked(&changed).is_err(), "byte {place} is changed");
+            changed[offset] ^= 1;
+            assert!(unpacked(&changed).is_err(), "byte {offset} is changed");
         }
     }
 
     #[test]
-    fn no_more_is_unpacked_than_the_manifest_says() {
+    fn decompression_stops_at_the_size_in_the_manifest() {
         assert_eq!(unpacked(&packed(1000, &vec![0; 100_000_000])).unwrap().len(), 1001);
     }
 }

@@ -1,5 +1,6 @@
-//! The mark in a data directory whose server holds still, so that a tool copies it. The copy has it too: whoever starts with that may lack what the
-//! server has acknowledged since.
+//! The `FROZEN` marker, which exists while a server is frozen so that a tool can copy its data
+//! directory. The copy contains the marker too: a server started from that copy may lack entries
+//! that the original has acknowledged since.
 
 use std::io;
 use std::path::Path;
@@ -13,11 +14,11 @@ use super::layout::{DataDir, Identity, LayoutError, field, read_checked, with_ch
 const FROZEN_FILE: &str = "FROZEN";
 
 impl DataDir {
-    /// Notes that the node holds still, and what is on its disk then.
+    /// Writes the marker, recording that the node is frozen and what its disk holds at that moment.
     ///
     /// # Errors
-    /// If that can't be written.
-    pub fn note_frozen(&self, now: Timestamp, last: u64, at_most: Duration) -> io::Result<()> {
+    /// Fails if the marker cannot be written.
+    pub fn mark_frozen(&self, now: Timestamp, last: u64, at_most: Duration) -> io::Result<()> {
         let Identity { cluster, node, incarnation } = self.identity();
         let text = format!(
             "cluster {cluster}\nnode {node}\nincarnation {incarnation}\nfrozen_at_ms {}\nat_most_ms {}\nlast_log_index {last}\n",
@@ -27,27 +28,28 @@ impl DataDir {
         self.fs().write_atomically(&self.path().join(FROZEN_FILE), &with_checksum(text))
     }
 
-    /// Removes that note.
+    /// Removes the `FROZEN` marker.
     ///
     /// # Errors
-    /// If it is still there.
-    pub fn forget_frozen(&self) -> io::Result<()> {
+    /// Fails if the marker cannot be removed.
+    pub fn clear_frozen_marker(&self) -> io::Result<()> {
         self.fs().remove_file(&self.path().join(FROZEN_FILE))?;
         self.fs().sync_dir(self.path())
     }
 
-    /// Whether the directory is as it was while the node held still.
+    /// Returns true if the directory is in the state that it had while the node was frozen.
     ///
     /// # Errors
-    /// If that can't be seen.
+    /// Fails if the existence of the marker cannot be checked.
     pub fn is_frozen(&self) -> io::Result<bool> {
         self.fs().exists(&self.path().join(FROZEN_FILE))
     }
 
-    /// When the server of a directory began to hold still; `None` if it does not. Reads nothing else.
+    /// Returns when the directory's server was frozen, or `None` if it is not frozen. Reads only
+    /// the marker.
     ///
     /// # Errors
-    /// If the note can't be read.
+    /// Fails if the marker cannot be read.
     pub fn frozen_since(fs: &Fs, path: &Path) -> Result<Option<Timestamp>, LayoutError> {
         let file = path.join(FROZEN_FILE);
         if !fs.exists(&file)? {

@@ -1,7 +1,8 @@
-//! Files of the data directory, as a disk or another node gives them back.
+//! Fuzz targets for the files of the data directory, as read from a disk or received from another
+//! node.
 //!
-//! Bytes are tried as they are, and once more with their checksums mended: rot is found by a checksum, and behind it only what
-//! a faulty or hostile writer made.
+//! Each input is tried as is, and again with its checksums recomputed. Checksums catch random
+//! corruption, so the code behind them is reached only by data from a faulty or hostile writer.
 
 use std::path::Path;
 
@@ -11,9 +12,9 @@ use holdfast_core::fs::{FileSystem as _, OpenMode};
 use holdfast_core::fuzzing::{CLUSTER, parts};
 
 use super::layout::{DataDir, ExpectedIdentity};
-use super::{layout, snapshot, view, wal};
+use super::{layout, snapshot, state_store, wal};
 
-/// A disk with this file alone.
+/// Creates a simulated disk that contains only this file.
 pub(super) fn disk(path: &Path, bytes: &[u8]) -> std::io::Result<SimFs> {
     let fs = SimFs::new();
     fs.create_dir_all(holdfast_core::fs::parent(path))?;
@@ -23,29 +24,31 @@ pub(super) fn disk(path: &Path, bytes: &[u8]) -> std::io::Result<SimFs> {
     Ok(fs)
 }
 
-/// A segment of the log, the only one.
+/// Fuzzes a WAL that consists of a single segment.
 pub fn wal(bytes: &[u8]) -> bool {
-    let as_it_is = wal::fuzzing::opens(bytes);
-    wal::fuzzing::opens(&wal::fuzzing::mended(bytes)) || as_it_is
+    let unmodified = wal::fuzzing::opens(bytes);
+    wal::fuzzing::opens(&wal::fuzzing::with_fixed_checksums(bytes)) || unmodified
 }
 
-/// A snapshot that another node sends.
+/// Fuzzes a snapshot received from another node.
 pub fn snapshot(bytes: &[u8]) -> bool {
-    let as_it_is = snapshot::fuzzing::taken_in(bytes);
-    snapshot::fuzzing::taken_in(&snapshot::fuzzing::mended(bytes)) || as_it_is
+    let unmodified = snapshot::fuzzing::is_accepted(bytes);
+    snapshot::fuzzing::is_accepted(&snapshot::fuzzing::with_fixed_checksums(bytes)) || unmodified
 }
 
-/// An engine key and its value, a batch of the value log, and what says where records are.
+/// Fuzzes the state store's formats: an engine key with its value, a value log batch, and the
+/// structures that locate records.
 pub fn view(bytes: &[u8]) -> bool {
-    view::fuzzing::reads(bytes)
+    state_store::fuzzing::reads(bytes)
 }
 
-/// The files FORMAT and IDENTITY, which are parts.
+/// Fuzzes the `FORMAT` and `IDENTITY` files, which are the first two parts of the input.
 pub(crate) fn data_directory(bytes: &[u8]) -> bool {
     let parts = parts(bytes);
     let [format, identity, ..] = parts.as_slice() else { return false };
-    let as_it_is = opens(format, identity);
-    opens(&layout::mended(format), &layout::mended(identity)) || as_it_is
+    let unmodified = opens(format, identity);
+    opens(&layout::with_fixed_checksum(format), &layout::with_fixed_checksum(identity))
+        || unmodified
 }
 
 fn opens(format: &[u8], identity: &[u8]) -> bool {
@@ -59,7 +62,7 @@ fn opens(format: &[u8], identity: &[u8]) -> bool {
     let expected = ExpectedIdentity { cluster: CLUSTER, node: NodeId::new(3) };
     let opened = DataDir::open_or_create(fs, dir, expected);
     opened.is_ok_and(|opened| {
-        // A directory with an identity keeps it: none is made.
+        // A directory that has an identity keeps it: no new identity is generated.
         assert!(!identity.is_empty());
         opened.identity().node == expected.node
     })
@@ -79,7 +82,7 @@ pub(crate) fn seeds() -> Vec<holdfast_core::fuzzing::Seed> {
     let mut seeds = vec![("data_directory", "node-3".to_owned(), join(files))];
     seeds.extend(wal::fuzzing::seeds());
     seeds.extend(snapshot::fuzzing::seeds());
-    seeds.extend(view::fuzzing::seeds());
+    seeds.extend(state_store::fuzzing::seeds());
     seeds
 }
 

@@ -1,19 +1,22 @@
-//! The data directory: who may use it, and what lies where in it.
+//! The data directory: its ownership and its layout.
 //!
 //! ```text
 //! LOCK         locked while a process uses the directory
 //! FORMAT       version of the layout
 //! IDENTITY     cluster, node and incarnation (I7)
-//! JOINED       there once the node has taken part in the cluster, so that its log isn't empty (I7); JOINED.ready before
-//! ADDRESSES    where the members are ([`super::addresses`])
-//! RESTORING    there while it is being filled from a backup: no server starts with it
-//! FROZEN       there while the server holds still for a copy, and in that copy ([`super::frozen`])
-//! OUTDATED     there if the directory turned out to be an older copy, without entries that the node had acknowledged (I7)
+//! JOINED       exists once the node has been a member, so its log cannot be empty (I7);
+//!              named JOINED.ready until then
+//! ADDRESSES    the members' addresses ([`super::addresses`])
+//! RESTORING    exists during a restore from a backup; prevents a server from starting
+//! FROZEN       exists while the server is frozen for a copy, and in that copy ([`super::frozen`])
+//! OUTDATED     exists if the directory was found to be an older copy that lacks entries
+//!              which the node had acknowledged (I7)
 //! wal/ view/ snapshots/
 //! ```
 //!
-//! The small files are text with a checksum in the last line. Each is written under a temporary name, synced, renamed,
-//! and its directory synced. Nothing here reads or repairs what is in the sub-directories.
+//! The small files are text with a checksum in the last line. Each is written under a temporary
+//! name, synced and renamed, and then its directory is synced. This module neither reads nor
+//! repairs the contents of the subdirectories.
 
 mod checked;
 mod error;
@@ -23,50 +26,48 @@ use std::io::{self, ErrorKind};
 use std::path::{Path, PathBuf};
 
 #[cfg(any(test, feature = "testing"))]
-pub(super) use checked::mended;
+pub(super) use checked::with_fixed_checksum;
 pub(super) use checked::{field, read_checked, with_checksum};
 pub use error::LayoutError;
 use holdfast_core::domain::{ClusterId, Incarnation, NodeId};
 use holdfast_core::fs::{self, File, Fs, OpenMode};
-pub use joined::Joined;
+pub use joined::JoinedMarker;
 
-/// Version of the layout that this program writes, and the newest that it reads.
+/// The layout version that this program writes, and the newest that it can read.
 pub const FORMAT: u32 = 1;
 
 const LOCK_FILE: &str = "LOCK";
 const FORMAT_FILE: &str = "FORMAT";
 const IDENTITY_FILE: &str = "IDENTITY";
 const JOINED_FILE: &str = "JOINED";
-/// The note before it holds. Giving it its name takes no room, so a disk that is full by then ends no server (I9).
+/// The `JOINED` marker before it takes effect. Renaming it needs no disk space, so a disk that has
+/// filled up in the meantime does not stop the server (I9).
 const READY_FILE: &str = "JOINED.ready";
 const OUTDATED_FILE: &str = "OUTDATED";
 /// See [`super::restoring`].
 pub(super) const RESTORING_FILE: &str = "RESTORING";
 pub(super) const DIRECTORIES: [&str; 3] = ["wal", "view", "snapshots"];
-/// What may lie in a directory whose making was cut short, or in a fresh file system.
-const UNFINISHED: [&str; 5] = [LOCK_FILE, FORMAT_FILE, "FORMAT.tmp", "IDENTITY.tmp", "lost+found"];
+/// Names that may exist in a directory whose creation was interrupted, or on a new file system.
+const ALLOWED_WITHOUT_IDENTITY: [&str; 5] =
+    [LOCK_FILE, FORMAT_FILE, "FORMAT.tmp", "IDENTITY.tmp", "lost+found"];
 
-/// Whose directory the configuration says it is.
+/// The owner of the data directory according to the configuration.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub struct ExpectedIdentity {
-    /// The cluster.
     pub cluster: ClusterId,
-    /// The node.
     pub node: NodeId,
 }
 
-/// Whose directory it is.
+/// The owner of the data directory, as stored in its `IDENTITY` file.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub struct Identity {
-    /// The cluster.
     pub cluster: ClusterId,
-    /// The node.
     pub node: NodeId,
-    /// This life of the directory; minted when it was made.
+    /// Identifies this instance of the directory. Generated when the directory is created.
     pub incarnation: Incarnation,
 }
 
-/// A data directory that this process holds. The lock goes when it is dropped.
+/// A data directory locked by this process. Dropping it releases the lock.
 #[derive(Debug)]
 pub struct DataDir {
     fs: Fs,
@@ -76,24 +77,26 @@ pub struct DataDir {
 }
 
 impl DataDir {
-    /// Locks the directory and checks that it is this node's; makes it if it is empty or absent.
+    /// Locks the directory and checks that it belongs to this node. Initialises it if it is empty
+    /// or missing.
     ///
     /// # Errors
-    /// [`LayoutError`], which says what to do.
+    /// Returns a [`LayoutError`], whose message includes the remedy.
     pub fn open_or_create(
         fs: impl Into<Fs>,
         path: &Path,
         expected: ExpectedIdentity,
     ) -> Result<Self, LayoutError> {
         Self::open_or_create_with(fs, path, expected, || {
-            Incarnation::new(holdfast_core::runtime::draw_uuid())
+            Incarnation::new(holdfast_core::runtime::random_uuid())
         })
     }
 
-    /// The same, with the source of a new directory's incarnation given, for simulation.
+    /// Like [`DataDir::open_or_create`], but `mint` generates the incarnation of a new directory.
+    /// For simulation.
     ///
     /// # Errors
-    /// [`LayoutError`], which says what to do.
+    /// Returns a [`LayoutError`], whose message includes the remedy.
     pub fn open_or_create_with(
         fs: impl Into<Fs>,
         path: &Path,
@@ -119,8 +122,9 @@ impl DataDir {
         }
         let names = fs.read_dir(path)?;
         let known = names.iter().any(|name| name == IDENTITY_FILE);
-        let stranger = names.iter().find(|name| !UNFINISHED.contains(&name.as_str()));
-        if let Some(example) = stranger.filter(|_| !known) {
+        let unexpected =
+            names.iter().find(|name| !ALLOWED_WITHOUT_IDENTITY.contains(&name.as_str()));
+        if let Some(example) = unexpected.filter(|_| !known) {
             return Err(LayoutError::NoIdentity {
                 path: path.to_owned(),
                 example: example.clone(),
@@ -150,7 +154,7 @@ impl DataDir {
         Ok(directory)
     }
 
-    /// Whose it is.
+    /// Returns the cluster, node and incarnation that own the directory.
     pub fn identity(&self) -> Identity {
         self.identity
     }
@@ -159,24 +163,24 @@ impl DataDir {
         &self.fs
     }
 
-    /// The directory itself.
     pub fn path(&self) -> &Path {
         &self.path
     }
 
-    /// Notes that this is an older copy of the node's data, so that it is never used again.
+    /// Marks the directory as an older copy of the node's data, so that it is never used again.
     ///
     /// # Errors
-    /// If that can't be written.
-    pub fn note_outdated(&self, why: &str) -> io::Result<()> {
+    /// Fails if the marker cannot be written.
+    pub fn mark_outdated(&self, why: &str) -> io::Result<()> {
         let text = with_checksum(format!("incarnation {}\n{why}\n", self.identity.incarnation));
         self.fs.write_atomically(&self.path.join(OUTDATED_FILE), &text)
     }
 
-    /// Whether a server runs with a directory. One on a file system that can't be written to has none.
+    /// Returns true if a running server has locked the directory. A directory on a read-only file
+    /// system is never in use.
     ///
     /// # Errors
-    /// If the lock can't be tried.
+    /// Fails if the lock cannot be tested.
     pub fn is_in_use(fs: &Fs, path: &Path) -> io::Result<bool> {
         match fs.open(&path.join(LOCK_FILE), OpenMode::ReadWrite) {
             Ok(lock) => Ok(!lock.try_lock_exclusive()?),
@@ -189,10 +193,10 @@ impl DataDir {
         }
     }
 
-    /// Whose a directory is, that a server may use.
+    /// Reads the identity of a directory, which may be in use by a server.
     ///
     /// # Errors
-    /// If it is none, or another one's.
+    /// Fails if `path` is not a data directory, or belongs to another cluster or node.
     pub fn identity_of(
         fs: &Fs,
         path: &Path,
@@ -201,24 +205,24 @@ impl DataDir {
         read_identity(fs, path, expected)
     }
 
-    /// The log's directory.
+    /// Returns the path of the WAL directory.
     pub fn wal(&self) -> PathBuf {
         self.path.join("wal")
     }
 
-    /// The view's directory.
-    pub fn view(&self) -> PathBuf {
+    /// Returns the path of the state store directory.
+    pub fn state_store(&self) -> PathBuf {
         self.path.join("view")
     }
 
-    /// The snapshots' directory.
+    /// Returns the path of the snapshot directory.
     pub fn snapshots(&self) -> PathBuf {
         self.path.join("snapshots")
     }
 
-    /// The note that this node has been a member.
-    pub fn joined(&self) -> Joined {
-        Joined {
+    /// Returns a handle to the marker which records that this node has been a member.
+    pub fn joined(&self) -> JoinedMarker {
+        JoinedMarker {
             fs: self.fs.clone(),
             file: self.path.join(JOINED_FILE),
             ready: self.path.join(READY_FILE),
@@ -302,7 +306,7 @@ mod tests {
     use holdfast_core::fs::StdFs;
 
     #[test]
-    fn a_lock_that_cannot_be_tried_is_no_sign_that_no_server_runs() {
+    fn failure_to_test_the_lock_is_an_error() {
         let (dir, fs) = (tempfile::tempdir().unwrap(), Fs::from(StdFs));
         assert!(!DataDir::is_in_use(&fs, dir.path()).unwrap());
         std::fs::create_dir(dir.path().join(LOCK_FILE)).unwrap();

@@ -1,26 +1,30 @@
-//! What a node keeps on disk: the write-ahead log, the view, snapshots and the data directory.
+//! A node's on-disk data: the write-ahead log (WAL), the state store, snapshots and the data
+//! directory.
 //!
-//! Only the log and the snapshots are the truth; the view can always be rebuilt from them.
+//! Only the WAL and the snapshots are authoritative. The state store can always be rebuilt from
+//! them.
 
 pub mod addresses;
 pub mod backup;
-mod caught;
+mod engine_panic;
 mod frozen;
 #[cfg(any(test, feature = "testing"))]
 pub mod fuzzing;
 pub mod layout;
-mod patience;
 pub mod recovery;
 mod restoring;
 pub mod snapshot;
-pub mod view;
+pub mod state_store;
 pub mod wal;
+mod watchdog;
 
-pub use caught::panics_are_caught;
+pub use engine_panic::panics_are_caught;
 
-/// Lowers the priority of this thread, and of those that it starts, for good: at `nice` 10 it gets a tenth of what a busy one gets, and all that is idle.
-fn yield_to_requests() {
-    // On Linux this is the calling thread alone. Without it the work is only less polite.
+/// Permanently lowers the priority of this thread and of the threads that it spawns. At `nice` 10 a
+/// thread gets a tenth of the CPU time of a busy normal thread, plus all idle time.
+fn lower_thread_priority() {
+    // On Linux this affects only the calling thread. If it fails, the work merely competes more
+    // with requests.
     if let Err(error) = rustix::process::setpriority_process(None, 10) {
         tracing::debug!(%error, "the priority of a thread can't be lowered");
     }

@@ -1,92 +1,95 @@
-//! Opens the view at a node's start, or rebuilds it (I2, I4, I5).
+//! Opens or rebuilds the state store when a node starts (I2, I4, I5).
 //!
-//! A view that can't be opened, that ends before the log begins, or that after an unclean stop is not what its heads
-//! describe, is thrown away, and this is said loudly. One that is ahead of the log proves that the log lost
-//! entries: the node is refused (I7). One that the engine does not come to an end with costs the process: a thread that goes round in
-//! circles can't be ended. The next start throws it away unseen. Then the newest whole snapshot takes its
-//! place, or nothing if the log begins at its beginning; the consensus applies the rest of the log. Nothing is repaired,
-//! and a node that lacks too much is refused.
+//! The state store is discarded, with an error in the server log, if it cannot be opened, ends
+//! before the Raft log begins, or does not match its state metadata after an unclean shutdown. It
+//! is then rebuilt from the newest intact snapshot, or left empty if the log has never been purged,
+//! and Raft applies the rest of the log. Nothing is repaired, and a node that lacks too much data
+//! refuses to start.
 //!
-//! A large view is checked while the node serves from the sections that are checked. Damage that shows then costs the process too.
+//! A state store that is ahead of the log proves that the log has lost entries, so the node refuses
+//! to start (I7). If the engine hangs on the state store, the process has to exit, because a
+//! looping thread cannot be killed. The next start discards that state store without opening it.
+//!
+//! A large state store is verified in the background while the node serves reads from the sections
+//! that are already verified. Damage found at that stage also ends the process.
 
 use std::path::{Path, PathBuf};
 
 use holdfast_state::{Position, StoreError};
 
-use super::caught::caught;
-use super::patience::{Pulse, STALL, watched};
+use super::engine_panic::catch_engine_panic;
 use super::snapshot::{SnapshotError, Snapshots};
-use super::view::{View, ViewError, ViewOptions};
+use super::state_store::{StateStore, StateStoreError, StateStoreOptions};
+use super::watchdog::{Progress, STALL_TIMEOUT, run_with_watchdog};
 
-/// What the log holds.
+/// The range of entries in the Raft log.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Default)]
 pub struct LogBounds {
-    /// Last entry that was purged from its front.
+    /// The last entry that was purged from the front of the log.
     pub purged: Option<Position>,
-    /// Last entry, or the last one purged.
+    /// The last entry, or the last purged entry if the log is empty.
     pub last: Option<Position>,
-    /// Last entry known to be committed.
+    /// The last entry known to be committed.
     pub committed: Option<Position>,
 }
 
-/// Why the state can't be had.
+/// The reason why the state cannot be recovered.
 #[derive(Debug, thiserror::Error)]
 pub enum RecoveryError {
-    /// Not even a new view can be made.
-    #[error("the view in {path} can't be rebuilt")]
-    View {
-        /// Its directory.
+    /// Even a new state store cannot be created.
+    #[error("the state store in {path} can't be rebuilt")]
+    StateStore {
         path: PathBuf,
-        /// Why.
         #[source]
-        source: ViewError,
+        source: StateStoreError,
     },
-    /// I7: the view holds entries that the log does not have. Nothing is applied before the log holds it (I2), so the log
-    /// has lost them.
+    /// The state store holds entries that the log lacks (I7). An entry is never applied before it
+    /// is in the log (I2), so the log has lost those entries.
     #[error(
         "the log lost entries: it ends at index {log}, and this node has applied entries up to {view}. It may have \
          acknowledged entries that it no longer has, so it must not come back under this id: remove the node from the \
-         cluster, and add it with an empty data directory under a new id (docs/operations.md, \"Replace a node\")"
+         cluster, and add it with an empty data directory under a new id (docs/troubleshoot/index.md, \"Replace a node\")"
     )]
     LogShortened {
-        /// Where the log ends.
+        /// The last index in the log.
         log: u64,
-        /// Where the view ends.
+        /// The last index applied to the state store.
         view: u64,
     },
-    /// The state has a version that this program does not know.
+    /// The state has a version that this program does not support.
     #[error(transparent)]
     Newer(StoreError),
-    /// The engine goes round in circles on damaged files. The process must end; its next start throws the view away.
+    /// The engine loops endlessly on damaged files. The process must exit, and the next start
+    /// discards the state store.
     #[error(
-        "the view in {0} is damaged, and its engine hangs when it reads it: restart the server, and the view is \
-         thrown away and rebuilt"
+        "the state store in {0} is damaged, and its engine hangs when it reads it: restart the server \
+         to discard and rebuild it"
     )]
-    Endless(PathBuf),
-    /// Neither view nor snapshots reach to where the log begins.
+    Hung(PathBuf),
+    /// Neither the state store nor any snapshot reaches the beginning of the log.
     #[error(
-        "the state can't be rebuilt: the log begins after index {purged}, and there is no whole view and no whole snapshot \
-         that reaches it ({tried} looked at). This node's disk lost data. Do not empty its directory and start it again \
+        "the state can't be rebuilt: the log begins after index {purged}, and there is no intact state store or snapshot \
+         that reaches it ({tried} examined). This node's disk lost data. Do not empty its directory and start it again \
          under this id: remove the node from the cluster, and add it with an empty data directory under a new id \
-         (docs/operations.md, \"Replace a node\")"
+         (docs/troubleshoot/index.md, \"Replace a node\")"
     )]
     Unrecoverable {
-        /// Last index that was purged.
+        /// The last index that was purged.
         purged: u64,
-        /// Snapshots that were tried, or too old.
+        /// Number of snapshots that were tried or were too old.
         tried: usize,
     },
 }
 
-/// Why a view is thrown away.
+/// The reason why a state store is not used.
 #[derive(Debug, thiserror::Error)]
-enum Unfit {
+enum DiscardReason {
     #[error("it can't be opened or checked: {0}")]
-    Damaged(#[from] ViewError),
+    Damaged(#[from] StateStoreError),
     #[error("its engine panicked")]
     Panicked,
     #[error("earlier starts found it damaged, or did not finish its check")]
-    Endless,
+    Hung,
     #[error("it can't be read: {0}")]
     Thread(#[from] std::io::Error),
     #[error("it ends at {view:?}, which is ahead of the log's end at {log:?}")]
@@ -95,147 +98,165 @@ enum Unfit {
     BehindLog { view: Option<Position>, purged: Option<Position> },
 }
 
-/// Opens the view in `dir`, or rebuilds it. Blocks; after an unclean stop it reads all records, or has them read meanwhile if there are more than
-/// [`ViewOptions::checked_first`].
+/// Opens the state store in `dir`, or rebuilds it. Blocks. After an unclean shutdown it verifies
+/// all records, in the background if there are more than [`StateStoreOptions::max_records_verified_upfront`].
 ///
 /// # Errors
-/// [`RecoveryError::Unrecoverable`] if neither view nor snapshots with the log give the state; a failed disk.
-pub fn open_view(
+/// Returns [`RecoveryError::Unrecoverable`] if neither the state store nor a snapshot, together
+/// with the log, yields the state. Also fails on an I/O error.
+pub fn open_state_store(
     dir: &Path,
-    options: ViewOptions,
+    options: StateStoreOptions,
     bounds: LogBounds,
     snapshots: &Snapshots,
-) -> Result<View, RecoveryError> {
-    let fails = |source| RecoveryError::View { path: dir.to_owned(), source };
-    let tried = match View::may_be_tried(dir, || can_be_rebuilt(bounds, snapshots)) {
-        true => open_fit(dir, options, bounds, snapshots),
-        false => Err(Unfit::Endless),
+) -> Result<StateStore, RecoveryError> {
+    let fails = |source| RecoveryError::StateStore { path: dir.to_owned(), source };
+    let tried = match StateStore::begin_recovery_attempt(dir, || can_be_rebuilt(bounds, snapshots))
+    {
+        true => open_if_usable(dir, options, bounds, snapshots),
+        false => Err(DiscardReason::Hung),
     };
     match tried {
         Ok(Some(view)) => return Ok(view),
         Ok(None) => {
-            View::is_endless(dir);
-            return Err(RecoveryError::Endless(dir.to_owned()));
+            StateStore::mark_hung(dir);
+            return Err(RecoveryError::Hung(dir.to_owned()));
         }
-        Err(Unfit::AheadOfLog { view, log }) => {
-            // It is proof, for every start to come.
-            View::was_read(dir).map_err(fails)?;
+        Err(DiscardReason::AheadOfLog { view, log }) => {
+            // Keep the state store: it proves the loss to every future start.
+            StateStore::reset_recovery_attempts(dir).map_err(fails)?;
             let last = |at: Option<Position>| at.map_or(0, |at| at.index);
             return Err(RecoveryError::LogShortened { log: last(log), view: last(view) });
         }
-        // It is whole, and of use to the program that it needs.
-        Err(Unfit::Damaged(ViewError::Store(newer @ StoreError::NewerState { .. }))) => {
-            View::was_read(dir).map_err(fails)?;
+        // The state store is intact, and a newer program can use it.
+        Err(DiscardReason::Damaged(StateStoreError::Store(
+            newer @ StoreError::NewerState { .. },
+        ))) => {
+            StateStore::reset_recovery_attempts(dir).map_err(fails)?;
             return Err(RecoveryError::Newer(newer));
         }
         Err(why) => {
-            tracing::error!(%why, path = %dir.display(), "the view is thrown away and rebuilt")
+            tracing::error!(%why, path = %dir.display(), event = "state_store.discarded", "the state store is discarded and rebuilt")
         }
     }
-    View::throw_away(dir).map_err(fails)?;
-    let view = View::open(dir, options).map_err(fails)?;
+    StateStore::discard(dir).map_err(fails)?;
+    let view = StateStore::open(dir, options).map_err(fails)?;
     rebuild(view, bounds, snapshots)
 }
 
-/// Whether log and snapshots give the state without the view. Snapshots are read for that: one that has rotted gives nothing.
+/// Returns true if the log and the snapshots yield the state without the state store. Reads the
+/// snapshots in full, because a corrupt snapshot is of no use.
 fn can_be_rebuilt(bounds: LogBounds, snapshots: &Snapshots) -> bool {
     let reaches = |last: Option<Position>| index(last) >= index(bounds.purged);
     bounds.purged.is_none()
         || snapshots.all().iter().any(|file| reaches(file.meta().last) && file.verify().is_ok())
 }
 
-/// A view in memory, for simulations: always rebuilt.
+/// Creates an in-memory state store for simulations. It is always rebuilt.
 ///
 /// # Errors
-/// As [`open_view`].
-pub fn open_view_in_memory(
-    options: ViewOptions,
+/// As for [`open_state_store`].
+pub fn open_state_store_in_memory(
+    options: StateStoreOptions,
     bounds: LogBounds,
     snapshots: &Snapshots,
-) -> Result<View, RecoveryError> {
-    rebuild(View::in_memory_with(options), bounds, snapshots)
+) -> Result<StateStore, RecoveryError> {
+    rebuild(StateStore::in_memory_with(options), bounds, snapshots)
 }
 
-/// Work with the view's engine, which may panic on damaged files, or never come to an end: `None`.
-fn read<T: Send + 'static>(
-    work: impl FnOnce(&Pulse) -> Result<T, ViewError> + Send + 'static,
-) -> Result<Option<T>, Unfit> {
-    let done = watched(STALL, |pulse| caught(|| work(pulse)).map_err(drop))?;
+/// Runs work that uses the state store's engine, which may panic or hang on damaged files. Returns
+/// `None` if it hangs.
+fn run_guarded<T: Send + 'static>(
+    work: impl FnOnce(&Progress) -> Result<T, StateStoreError> + Send + 'static,
+) -> Result<Option<T>, DiscardReason> {
+    let done = run_with_watchdog(STALL_TIMEOUT, |progress| {
+        catch_engine_panic(|| work(progress)).map_err(drop)
+    })?;
     match done {
         None => Ok(None),
         Some(Ok(done)) => Ok(Some(done?)),
-        Some(Err(())) => Err(Unfit::Panicked),
+        Some(Err(())) => Err(DiscardReason::Panicked),
     }
 }
 
-/// Opens the view if it may be used. `None` if the engine does not come to an end with it.
-fn open_fit(
+/// Opens the state store if it is usable. Returns `None` if the engine hangs on it.
+fn open_if_usable(
     dir: &Path,
-    options: ViewOptions,
+    options: StateStoreOptions,
     bounds: LogBounds,
     snapshots: &Snapshots,
-) -> Result<Option<View>, Unfit> {
+) -> Result<Option<StateStore>, DiscardReason> {
     let path = dir.to_owned();
-    let opened = read(move |pulse| {
-        let view = View::open_watched(&path, options, pulse)?;
-        let heads = view.engine_heads()?.unwrap_or_default();
+    let opened = run_guarded(move |progress| {
+        let view = StateStore::open_with_progress(&path, options, progress)?;
+        let heads = view.engine_state_meta()?.unwrap_or_default();
         Ok((view, heads.position, heads.records))
     })?;
     let Some((mut view, position, records)) = opened else { return Ok(None) };
     if index(position) < index(bounds.purged) {
-        return Err(Unfit::BehindLog { view: position, purged: bounds.purged });
+        return Err(DiscardReason::BehindLog { view: position, purged: bounds.purged });
     }
-    // A snapshot from another node may reach further than the log did when the node stopped; it is durable by itself.
+    // A snapshot received from another node may extend past the end that the log had when the node
+    // stopped. Such a snapshot is durable without the log.
     let from_snapshot = snapshots.all().iter().any(|file| file.meta().last == position);
     let same_entry = index(position) != index(bounds.last) || position == bounds.last;
     if (index(position) > index(bounds.last) || !same_entry) && !from_snapshot {
-        return Err(Unfit::AheadOfLog { view: position, log: bounds.last });
+        return Err(DiscardReason::AheadOfLog { view: position, log: bounds.last });
     }
-    // Also one without a position is checked: it may hold records all the same, after damage.
+    // Verify a state store without an applied position too: after damage it may still hold records.
     if !view.opened_clean() {
         if !view.opened_empty() {
-            tracing::info!("the view was not closed cleanly: checking all its records");
+            tracing::info!("the state store was not closed cleanly: checking all its records");
         }
-        if records > options.checked_first {
-            view.verify_meanwhile(dir)?;
+        if records > options.max_records_verified_upfront {
+            view.verify_in_background(dir)?;
             return Ok(Some(view));
         }
-        let checked = read(move |pulse| view.verify_watched(pulse).map(|()| view))?;
-        let Some(whole) = checked else { return Ok(None) };
-        view = whole;
+        let checked =
+            run_guarded(move |progress| view.verify_with_progress(progress).map(|()| view))?;
+        let Some(verified) = checked else { return Ok(None) };
+        view = verified;
     }
-    View::was_read(dir)?;
+    StateStore::reset_recovery_attempts(dir)?;
     if position.is_none() && bounds.last.is_some() {
-        tracing::warn!(path = %dir.display(), "the view is empty; replaying the log from its beginning");
+        tracing::warn!(path = %dir.display(), event = "state_store.empty", "the state store is empty; replaying the log from its beginning");
     }
     Ok(Some(view))
 }
 
-/// Fills an empty view from the newest whole snapshot, or leaves it empty if the log has everything.
-fn rebuild(view: View, bounds: LogBounds, snapshots: &Snapshots) -> Result<View, RecoveryError> {
+/// Fills an empty state store from the newest intact snapshot, or leaves it empty if the log is
+/// complete.
+fn rebuild(
+    view: StateStore,
+    bounds: LogBounds,
+    snapshots: &Snapshots,
+) -> Result<StateStore, RecoveryError> {
     let candidates = snapshots.all();
     for file in &candidates {
         let last = file.meta().last;
         if index(last) < index(bounds.purged) {
-            tracing::error!(path = %file.path().display(), "the snapshot ends before the log begins");
+            tracing::error!(path = %file.path().display(), event = "snapshot.too_old", "the snapshot ends before the log begins");
             continue;
         }
         match snapshots.install(file, &view) {
             Ok(()) => {
-                tracing::warn!(path = %file.path().display(), "the view was rebuilt from a snapshot");
+                tracing::warn!(path = %file.path().display(), event = "state_store.rebuilt", "the state store was rebuilt from a snapshot");
                 return Ok(view);
             }
-            Err(SnapshotError::View(source)) => {
-                return Err(RecoveryError::View { path: file.path().to_owned(), source });
+            Err(SnapshotError::StateStore(source)) => {
+                return Err(RecoveryError::StateStore { path: file.path().to_owned(), source });
             }
             Err(error) => {
-                tracing::error!(%error, "the snapshot can't be used; trying an older one")
+                tracing::error!(%error, event = "snapshot.unusable", "the snapshot can't be used; trying an older one")
             }
         }
     }
     match bounds.purged {
         None => {
-            tracing::warn!("the view is empty; replaying the log from its beginning");
+            tracing::warn!(
+                event = "state_store.rebuilding_from_log",
+                "the state store is empty; replaying the log from its beginning"
+            );
             Ok(view)
         }
         Some(purged) => {
@@ -244,7 +265,7 @@ fn rebuild(view: View, bounds: LogBounds, snapshots: &Snapshots) -> Result<View,
     }
 }
 
-/// Positions are compared by index: nothing comes before index 0.
+/// Returns the index by which positions are compared. `None` sorts before index 0.
 fn index(position: Option<Position>) -> Option<u64> {
     position.map(|position| position.index)
 }

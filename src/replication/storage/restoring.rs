@@ -1,4 +1,5 @@
-//! A data directory while it is filled from a backup. It is marked for that time, so that nothing half-done is taken for a server's data.
+//! Restoring a backup into a data directory. The directory carries a marker during the restore, so
+//! that a partial restore is never mistaken for a server's data.
 
 use std::path::Path;
 
@@ -8,11 +9,13 @@ use holdfast_core::fs::Fs;
 use super::layout::{DIRECTORIES, DataDir, ExpectedIdentity, LayoutError, RESTORING_FILE};
 
 impl DataDir {
-    /// Takes a directory for what is in a backup. It may have been one before, or that of a node that was in no cluster yet: what is in it
-    /// goes away. Until [`DataDir::end_restore`] nothing else opens it.
+    /// Prepares a directory as the target of a restore, deleting its contents. The directory may
+    /// hold an interrupted restore, or belong to a node that has not joined a cluster yet. Nothing
+    /// else can open it until [`DataDir::end_restore`] is called.
     ///
     /// # Errors
-    /// [`LayoutError::Used`] if the node was in a cluster; else as [`DataDir::open_or_create`].
+    /// Returns [`LayoutError::Used`] if the node has been in a cluster. Otherwise fails as
+    /// [`DataDir::open_or_create`] does.
     pub fn begin_restore(
         fs: impl Into<Fs>,
         path: &Path,
@@ -20,9 +23,9 @@ impl DataDir {
     ) -> Result<Self, LayoutError> {
         let fs = fs.into();
         let again = fs.exists(&path.join(RESTORING_FILE))?;
-        let mint = || Incarnation::new(holdfast_core::runtime::draw_uuid());
+        let mint = || Incarnation::new(holdfast_core::runtime::random_uuid());
         let directory = Self::open(fs, path, expected, mint)?;
-        if !again && directory.joined().is_noted()? {
+        if !again && directory.joined().is_set()? {
             return Err(LayoutError::Used { path: path.to_owned() });
         }
         let fs = directory.fs();
@@ -35,20 +38,20 @@ impl DataDir {
         Ok(directory)
     }
 
-    /// Whether a restore into a directory has begun and not ended.
+    /// Returns true if a restore into the directory has started but not finished.
     ///
     /// # Errors
-    /// If it can't be read.
+    /// Fails if the directory cannot be read.
     pub fn is_half_restored(fs: &Fs, path: &Path) -> std::io::Result<bool> {
         fs.exists(&path.join(RESTORING_FILE))
     }
 
-    /// The backup is restored: a server may start.
+    /// Marks the restore as complete, which allows a server to start.
     ///
     /// # Errors
-    /// If that can't be made durable.
+    /// Fails if the change cannot be made durable.
     pub fn end_restore(&self) -> Result<(), LayoutError> {
-        self.joined().note()?;
+        self.joined().set()?;
         self.fs().remove_file(&self.path().join(RESTORING_FILE))?;
         Ok(self.fs().sync_dir(self.path())?)
     }
@@ -64,7 +67,7 @@ mod tests {
         ExpectedIdentity { cluster: ClusterId::from_bytes([1; 16]), node: NodeId::new(4) };
 
     #[test]
-    fn no_server_starts_with_a_directory_that_is_half_restored_and_a_restore_may_begin_anew() {
+    fn partial_restore_blocks_server_start_and_can_be_restarted() {
         let (fs, path) = (SimFs::new(), Path::new("/data"));
         drop(DataDir::begin_restore(fs.clone(), path, EXPECTED).unwrap());
         let refused = DataDir::open_or_create(fs.clone(), path, EXPECTED).unwrap_err();
@@ -73,7 +76,7 @@ mod tests {
         again.end_restore().unwrap();
         drop(again);
         let whole = DataDir::open_or_create(fs.clone(), path, EXPECTED).unwrap();
-        assert!(whole.joined().is_noted().unwrap(), "it may never start without its log");
+        assert!(whole.joined().is_set().unwrap(), "it may never start without its log");
         drop(whole);
         let refused = DataDir::begin_restore(fs, path, EXPECTED).unwrap_err();
         assert!(matches!(refused, LayoutError::Used { .. }), "{refused}");

@@ -1,4 +1,5 @@
-//! How a store of objects is reached: by the TLS and HTTP that the server has anyway.
+//! HTTP client for the object store, built on the TLS and HTTP libraries that the server already
+//! uses.
 
 use std::path::Path;
 use std::sync::Arc;
@@ -20,14 +21,15 @@ use rustls::ClientConfig;
 use tokio::io::{AsyncRead, AsyncWrite};
 use tokio::net::TcpStream;
 
-/// How long a connection may take.
-const CONNECT: Duration = Duration::from_secs(10);
-/// How long an answer may take, once a whole part may have had to be sent.
-const ANSWER: Duration = Duration::from_secs(300);
-/// Names a file with the CAs that are trusted, as for other programs that use S3.
-const CA_BUNDLE: &str = "AWS_CA_BUNDLE";
+/// Timeout for establishing a connection.
+const CONNECT_TIMEOUT: Duration = Duration::from_secs(10);
+/// Timeout for a request and its response. Includes the time to upload a whole part.
+const REQUEST_TIMEOUT: Duration = Duration::from_secs(300);
+/// Standard environment variable that names a file of trusted CA certificates for S3.
+const CA_BUNDLE_ENV: &str = "AWS_CA_BUNDLE";
 
-/// A connection for each request; nothing is gained by keeping one where each sends megabytes.
+/// HTTP client that opens one connection per request. Each request sends megabytes, so pooling
+/// would gain nothing.
 #[derive(Clone)]
 pub(super) struct Http(Connector);
 
@@ -38,22 +40,23 @@ impl std::fmt::Debug for Http {
 }
 
 impl Http {
-    /// Trusts the CAs in the file that AWS_CA_BUNDLE names, or those of the system.
+    /// Creates a client that trusts the CAs in the file named by `AWS_CA_BUNDLE`, or else the
+    /// system's CAs.
     pub(super) fn new() -> Result<Self, TlsError> {
-        Ok(Self(Connector::new(Self::trust()?, CONNECT)))
+        Ok(Self(Connector::new(Self::tls_config()?, CONNECT_TIMEOUT)))
     }
 
-    fn trust() -> Result<Arc<ClientConfig>, TlsError> {
-        match std::env::var_os(CA_BUNDLE).filter(|path| !path.is_empty()) {
+    fn tls_config() -> Result<Arc<ClientConfig>, TlsError> {
+        match std::env::var_os(CA_BUNDLE_ENV).filter(|path| !path.is_empty()) {
             Some(path) => provider_config(&read_pem_certificates(Path::new(&path))?),
             None => provider_config(&rustls_native_certs::load_native_certs().certs),
         }
     }
 
-    async fn ask(&self, mut request: HttpRequest) -> Result<HttpResponse, HttpError> {
+    async fn send_request(&self, mut request: HttpRequest) -> Result<HttpResponse, HttpError> {
         let target = request.uri().clone();
         let (Some(host), Some(authority)) = (target.host(), target.authority()) else {
-            return Err(failed(HttpErrorKind::Unknown, "the URL has no host"));
+            return Err(http_error(HttpErrorKind::Unknown, "the URL has no host"));
         };
         let path = target.path_and_query().map_or("/", |path| path.as_str());
         let uri =
@@ -64,21 +67,22 @@ impl Http {
             let host = host.map_err(|error| HttpError::new(HttpErrorKind::Unknown, error))?;
             request.headers_mut().insert(HOST, host);
         }
-        let unreached = |error: std::io::Error| HttpError::new(HttpErrorKind::Connect, error);
+        let connect_error = |error: std::io::Error| HttpError::new(HttpErrorKind::Connect, error);
         if target.scheme_str() == Some("https") {
             let port = target.port_u16().unwrap_or(443);
-            exchange(self.0.connect(host, port).await.map_err(unreached)?, request).await
+            exchange(self.0.connect(host, port).await.map_err(connect_error)?, request).await
         } else {
             let port = target.port_u16().unwrap_or(80);
             let bare = host.trim_start_matches('[').trim_end_matches(']');
-            let connected = tokio::time::timeout(CONNECT, TcpStream::connect((bare, port))).await;
+            let connected =
+                tokio::time::timeout(CONNECT_TIMEOUT, TcpStream::connect((bare, port))).await;
             let connected = connected.map_err(std::io::Error::from).flatten();
-            exchange(connected.map_err(unreached)?, request).await
+            exchange(connected.map_err(connect_error)?, request).await
         }
     }
 }
 
-fn failed(kind: HttpErrorKind, what: &'static str) -> HttpError {
+fn http_error(kind: HttpErrorKind, what: &'static str) -> HttpError {
     HttpError::new(kind, std::io::Error::other(what))
 }
 
@@ -88,7 +92,7 @@ async fn exchange(
 ) -> Result<HttpResponse, HttpError> {
     let broken = |error: hyper::Error| HttpError::new(HttpErrorKind::Interrupted, error);
     let (mut sender, connection) = http1::handshake(TokioIo::new(stream)).await.map_err(broken)?;
-    // It ends with the answer's last byte, or when that is given up.
+    // The task ends after the last byte of the response, or when the response is dropped.
     tokio::spawn(async move { drop(connection.await) });
     let response = sender.send_request(request).await.map_err(broken)?;
     Ok(response.map(|body| HttpResponseBody::new(body.map_err(broken))))
@@ -97,9 +101,9 @@ async fn exchange(
 #[tonic::async_trait]
 impl HttpService for Http {
     async fn call(&self, request: HttpRequest) -> Result<HttpResponse, HttpError> {
-        match tokio::time::timeout(ANSWER, self.ask(request)).await {
+        match tokio::time::timeout(REQUEST_TIMEOUT, self.send_request(request)).await {
             Ok(answer) => answer,
-            Err(_) => Err(failed(HttpErrorKind::Timeout, "no answer in time")),
+            Err(_) => Err(http_error(HttpErrorKind::Timeout, "no answer in time")),
         }
     }
 }

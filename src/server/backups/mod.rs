@@ -1,12 +1,12 @@
-//! Backups: the places where they are kept, and the ones that the configuration asks for.
+//! Backup locations and scheduled backups.
 
 mod bucket;
 mod http;
-mod keep;
+mod location;
 mod name;
-mod place;
+mod retention;
 mod schedule;
 
+pub use location::{BackupLocation, BackupLocationError, ListedBackup, OpenedBackup, open_backup};
 pub use name::BackupName;
-pub use place::{Found, Kept, Place, PlaceError, open_backup};
-pub(super) use schedule::Schedule;
+pub(super) use schedule::BackupScheduler;

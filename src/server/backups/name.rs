@@ -1,4 +1,4 @@
-//! What backups are called, where Holdfast chooses the name.
+//! Generated file names of backups.
 
 use std::fmt;
 use std::str::FromStr;
@@ -7,30 +7,29 @@ use holdfast_core::domain::{AuditRecord, ClusterId, NodeId, Timestamp};
 use holdfast_proto::v1::BackupManifest;
 use holdfast_state::{Store, StoreError, query};
 
-const TIME: &str = "%Y%m%dT%H%M%SZ";
+const TIME_FORMAT: &str = "%Y%m%dT%H%M%SZ";
 
-/// `holdfast-CLUSTER-TIME-NODE-SEQUENCE-HASH.backup`: sorted by name, those of a cluster are in the
-/// order of their times.
+/// A backup's file name: `holdfast-CLUSTER-TIME-NODE-SEQUENCE-HASH.backup`. Sorting by name puts a
+/// cluster's backups in chronological order.
 ///
 /// A restored cluster keeps its cluster id, so the id does not tell two histories apart. `SEQUENCE`
-/// and `HASH` do: they identify the head of the audit chain when the backup was taken.
+/// and `HASH` do: they identify the head of the audit log when the backup was taken.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
 pub struct BackupName {
-    /// Whose state it is.
     pub cluster: ClusterId,
-    /// When that was current, to the second.
+    /// Time at which the state was captured, truncated to seconds.
     pub taken_at: Timestamp,
     /// The sequence number of the newest audit record at that time.
     audit_sequence: u64,
     /// The first bytes of that record's hash.
     audit_hash: [u8; 8],
-    /// The node that made it.
+    /// The node that created the backup.
     pub node: NodeId,
 }
 
 impl BackupName {
     /// Returns the name of the backup with this manifest, or `None` if the manifest is malformed.
-    pub fn of(manifest: &BackupManifest) -> Option<Self> {
+    pub fn from_manifest(manifest: &BackupManifest) -> Option<Self> {
         Some(Self {
             cluster: manifest.cluster_id.parse().ok()?,
             taken_at: Timestamp::from_millis(manifest.created_at_ms / 1000 * 1000),
@@ -40,12 +39,12 @@ impl BackupName {
         })
     }
 
-    /// Returns the record of `state`'s audit chain at which the backup was taken. `None` means that
-    /// the backup is newer than `state` or of another history, so it holds changes that `state`
-    /// lacks.
+    /// Returns the record in `state`'s audit log at which the backup was taken. `None` means that
+    /// the backup is newer than `state` or belongs to another history, so it holds changes that
+    /// `state` lacks.
     ///
     /// # Errors
-    /// If the state can't be read.
+    /// Fails if the state cannot be read.
     pub fn record_in(&self, state: &impl Store) -> Result<Option<AuditRecord>, StoreError> {
         let mut records = query::audit_records(state, self.audit_sequence, self.audit_sequence, 1)?;
         Ok(records.pop().filter(|record| record.head().hash.starts_with(&self.audit_hash)))
@@ -57,27 +56,27 @@ impl fmt::Display for BackupName {
         let Self { cluster, taken_at, audit_sequence, audit_hash, node } = self;
         let ms = i64::try_from(taken_at.as_millis()).map_err(|_| fmt::Error)?;
         let time = jiff::Timestamp::from_millisecond(ms).map_err(|_| fmt::Error)?;
-        let (time, hash) = (time.strftime(TIME), hex::encode(audit_hash));
+        let (time, hash) = (time.strftime(TIME_FORMAT), hex::encode(audit_hash));
         write!(f, "holdfast-{cluster}-{time}-{node}-{audit_sequence}-{hash}.backup")
     }
 }
 
-/// It is no such name.
+/// Error for a string that is not a generated backup name.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, thiserror::Error)]
 #[error("it is not named holdfast-CLUSTER-TIME-NODE-SEQUENCE-HASH.backup")]
-pub struct OtherName;
+pub struct ParseBackupNameError;
 
 impl FromStr for BackupName {
-    type Err = OtherName;
+    type Err = ParseBackupNameError;
 
-    fn from_str(text: &str) -> Result<Self, OtherName> {
+    fn from_str(text: &str) -> Result<Self, ParseBackupNameError> {
         let parse = || {
             let text = text.strip_prefix("holdfast-")?.strip_suffix(".backup")?;
             let (rest, hash) = text.rsplit_once('-')?;
             let (rest, sequence) = rest.rsplit_once('-')?;
             let (rest, node) = rest.rsplit_once('-')?;
             let (cluster, time) = rest.rsplit_once('-')?;
-            let time = jiff::civil::DateTime::strptime(TIME, time).ok()?;
+            let time = jiff::civil::DateTime::strptime(TIME_FORMAT, time).ok()?;
             let time = time.to_zoned(jiff::tz::TimeZone::UTC).ok()?.timestamp();
             Some(Self {
                 cluster: cluster.parse().ok()?,
@@ -87,7 +86,7 @@ impl FromStr for BackupName {
                 node: NodeId::new(node.parse().ok()?),
             })
         };
-        parse().ok_or(OtherName)
+        parse().ok_or(ParseBackupNameError)
     }
 }
 
@@ -96,7 +95,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn a_name_is_read_as_it_is_written_and_nothing_else_is_one() {
+    fn name_round_trips_and_other_strings_are_rejected() {
         let manifest = BackupManifest {
             cluster_id: ClusterId::from_bytes([0x11; 16]).to_string(),
             created_at_ms: 1_798_300_800_999,
@@ -105,7 +104,7 @@ mod tests {
             audit_hash: vec![0xab; 32].into(),
             ..BackupManifest::default()
         };
-        let name = BackupName::of(&manifest).unwrap();
+        let name = BackupName::from_manifest(&manifest).unwrap();
         let text = "holdfast-11111111-1111-1111-1111-111111111111-20261226T160000Z-2-417-abababababababab.backup";
         assert_eq!(name.to_string(), text);
         assert_eq!(text.parse(), Ok(name));
@@ -118,7 +117,7 @@ mod tests {
             &text.replace("-2-", "-x-"),
             &text.replace("ab.", "."),
         ] {
-            assert_eq!(other.parse::<BackupName>(), Err(OtherName), "{other}");
+            assert_eq!(other.parse::<BackupName>(), Err(ParseBackupNameError), "{other}");
         }
     }
 }

@@ -1,4 +1,4 @@
-//! A file of checkpoints, to be copied off the server by whoever copies files.
+//! The checkpoint file, which an external log shipper copies off the server.
 
 use std::fs::{File, OpenOptions};
 use std::io::{Read as _, Seek as _, SeekFrom, Write as _};
@@ -10,13 +10,13 @@ use holdfast_client::evidence::{Checkpoint, EvidenceError};
 use holdfast_core::domain::ClusterId;
 use holdfast_core::fs::parent;
 
-use super::{CheckpointFileError, Sink};
+use super::{CheckpointFileError, CheckpointSink};
 
-/// More than the longest line with its newline.
-const LINE_BYTES: u64 = 64 * 1024 + 1;
+/// Upper bound on the length of a line, including its newline.
+const MAX_LINE_BYTES: u64 = 64 * 1024 + 1;
 
-/// What every line begins with.
-const BEGINNING: &[u8] = b"{\"format\":\"holdfast audit checkpoint ";
+/// The prefix of every line.
+const LINE_PREFIX: &[u8] = b"{\"format\":\"holdfast audit checkpoint ";
 
 /// The file that checkpoints are appended to.
 #[derive(Debug)]
@@ -27,9 +27,9 @@ pub(in super::super) struct CheckpointFile {
 }
 
 impl CheckpointFile {
-    /// A file of this cluster's checkpoints, which is made if it is missing, and its newest one. Nobody vouches for that one
-    /// yet.
-    pub(in super::super) fn find(
+    /// Opens this cluster's checkpoint file, creating it if it is missing. Also returns its newest
+    /// checkpoint, which has not been verified yet.
+    pub(in super::super) fn load(
         path: &Path,
         cluster: ClusterId,
     ) -> Result<(Self, Option<Checkpoint>), CheckpointFileError> {
@@ -38,13 +38,15 @@ impl CheckpointFile {
         Ok((file, last))
     }
 
-    /// Opens it for appending, without what a crash or a full disk left of a last line.
+    /// Opens the file for appending, and truncates a torn last line left by a crash or a full disk.
+    /// Also returns the last checkpoint.
     fn open(&self) -> Result<(File, Option<Checkpoint>), CheckpointFileError> {
-        let opened = open_or_make(&self.path);
-        let (mut file, made) = opened.map_err(|source| self.io(source))?;
-        // Another process that appends is waited for, not cut off: the next try is a second away.
+        let opened = open_or_create(&self.path);
+        let (mut file, created) = opened.map_err(|source| self.io(source))?;
+        // If another process is appending, fail rather than truncate its line. The next attempt
+        // follows in a second.
         file.try_lock().map_err(|error| self.io(error.into()))?;
-        if made {
+        if created {
             return Ok((file, None));
         }
         let (tail, length) = read_tail(&mut file).map_err(|source| self.io(source))?;
@@ -53,12 +55,12 @@ impl CheckpointFile {
         let (lines, torn) = tail.split_at_checked(whole).unwrap_or_default();
         let last = lines.strip_suffix(b"\n").and_then(|lines| lines.rsplit(|b| *b == b'\n').next());
         let last = last.map(|line| self.read(line)).transpose()?;
-        if !torn.starts_with(BEGINNING) && !BEGINNING.starts_with(torn) {
-            // Not ours to cut off.
-            return Err(self.content(EvidenceError::CutLine));
+        if !torn.starts_with(LINE_PREFIX) && !LINE_PREFIX.starts_with(torn) {
+            // The partial line is not a checkpoint, so it must not be truncated.
+            return Err(self.content(EvidenceError::TruncatedLine));
         }
         if !torn.is_empty() {
-            tracing::warn!(path = %self.path.display(), "removed an incomplete last checkpoint");
+            tracing::warn!(path = %self.path.display(), event = "checkpoint.torn_line_removed", "removed an incomplete last checkpoint");
             let torn = u64::try_from(torn.len()).unwrap_or(0);
             file.set_len(length.saturating_sub(torn)).map_err(|source| self.io(source))?;
         }
@@ -70,7 +72,7 @@ impl CheckpointFile {
         let checkpoint = Checkpoint::from_line(line).map_err(|source| self.content(source))?;
         if checkpoint.cluster != self.cluster {
             let (path, found) = (self.path.clone(), checkpoint.cluster);
-            return Err(CheckpointFileError::Foreign { path, found });
+            return Err(CheckpointFileError::WrongCluster { path, found });
         }
         Ok(checkpoint)
     }
@@ -84,12 +86,12 @@ impl CheckpointFile {
     }
 }
 
-impl Sink for CheckpointFile {
+impl CheckpointSink for CheckpointFile {
     fn path(&self) -> &Path {
         &self.path
     }
 
-    /// The file is opened anew each time, so that it may be moved away.
+    /// Reopens the file on each call, so that the file can be rotated.
     fn append(&self, checkpoint: &Checkpoint) -> Result<(), CheckpointFileError> {
         let line = checkpoint.to_line().map_err(|error| self.io(error.into()))?;
         let (mut file, _) = self.open()?;
@@ -103,8 +105,8 @@ impl Sink for CheckpointFile {
     }
 }
 
-/// A file to append to, and whether it was made just now.
-pub(in super::super) fn open_or_make(path: &Path) -> std::io::Result<(File, bool)> {
+/// Opens or creates a file for appending. Also returns whether the file was created.
+pub(in super::super) fn open_or_create(path: &Path) -> std::io::Result<(File, bool)> {
     let mut options = OpenOptions::new();
     options.read(true).append(true);
     match options.open(path) {
@@ -117,10 +119,11 @@ pub(in super::super) fn open_or_make(path: &Path) -> std::io::Result<(File, bool
     }
 }
 
-/// The end of a file, long enough for a whole line and a torn one, and the file's length.
+/// Returns the tail of a file, long enough for one complete and one torn line, and the file's
+/// length.
 fn read_tail(file: &mut File) -> std::io::Result<(Vec<u8>, u64)> {
     let length = file.metadata()?.len();
-    file.seek(SeekFrom::Start(length.saturating_sub(LINE_BYTES.saturating_mul(2))))?;
+    file.seek(SeekFrom::Start(length.saturating_sub(MAX_LINE_BYTES.saturating_mul(2))))?;
     let mut tail = Vec::new();
     file.read_to_end(&mut tail)?;
     Ok((tail, length))

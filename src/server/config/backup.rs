@@ -1,35 +1,35 @@
-//! Scheduled backups: `[backup]`, checked.
+//! Validated `[backup]` settings.
 
 use std::fmt;
 use std::path::Path;
 use std::str::FromStr;
 
 use holdfast_core::domain::{DAY_MS, Timestamp};
-use holdfast_core::settings::{between, fault};
+use holdfast_core::settings::{between, invalid_setting};
 use serde::{Serialize, Serializer};
 
-use super::validate::check_apart;
+use super::validate::check_outside_data_dir;
 use super::{BackupLayer, ConfigError};
 
 const MINUTE_MS: u64 = 60_000;
 
-/// Backups that are made by themselves.
+/// Settings for scheduled backups.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize)]
 pub struct BackupConfig {
     /// A directory, or `s3://BUCKET/PREFIX`.
     pub to: String,
-    /// When, each day.
+    /// Times of day at which a backup is due.
     pub at: Vec<TimeOfDay>,
-    /// Newest days whose last backup is kept.
+    /// Number of most recent days whose last backup is kept.
     pub keep_days: u64,
-    /// Newest weeks whose last backup is kept.
+    /// Number of most recent weeks whose last backup is kept.
     pub keep_weeks: u64,
-    /// Newest months whose last backup is kept.
+    /// Number of most recent months whose last backup is kept.
     pub keep_months: u64,
 }
 
 impl BackupConfig {
-    /// When a backup was last due.
+    /// Returns the latest scheduled backup time that is not after `now`.
     pub(crate) fn due(&self, now: Timestamp) -> Timestamp {
         let now = now.as_millis();
         let today = now - now % DAY_MS;
@@ -41,7 +41,7 @@ impl BackupConfig {
     }
 }
 
-/// Hours and minutes in UTC.
+/// A time of day in UTC, stored as minutes since midnight.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
 pub struct TimeOfDay(u16);
 
@@ -77,21 +77,23 @@ pub(super) fn backup(
             || layer.keep_days.is_some()
             || layer.keep_weeks.is_some()
             || layer.keep_months.is_some();
-        return if others { Err(fault("backup.to", "is missing")) } else { Ok(None) };
+        return if others { Err(invalid_setting("backup.to", "is missing")) } else { Ok(None) };
     };
     match to.strip_prefix("s3://") {
         Some(rest) if rest.split('/').next().is_none_or(str::is_empty) => {
-            return Err(fault("backup.to", "must name a bucket: s3://BUCKET/PREFIX"));
+            return Err(invalid_setting("backup.to", "must name a bucket: s3://BUCKET/PREFIX"));
         }
         Some(_) => {}
-        // Not that it exists: the server starts also while a share isn't mounted.
-        None => check_apart("backup.to", Path::new(&to), data_dir)?,
+        // Do not require the directory to exist: the server must start even while a share is not
+        // mounted.
+        None => check_outside_data_dir("backup.to", Path::new(&to), data_dir)?,
     }
     let at = layer.at.unwrap_or_else(|| vec!["02:00".to_owned()]);
     let at: Result<Vec<_>, _> = at.iter().map(|at| at.parse()).collect();
     let at = at.ok().filter(|at: &Vec<TimeOfDay>| !at.is_empty());
-    let at =
-        at.ok_or_else(|| fault("backup.at", "must be times of the day in UTC, such as 02:00"))?;
+    let at = at.ok_or_else(|| {
+        invalid_setting("backup.at", "must be times of the day in UTC, such as 02:00")
+    })?;
     Ok(Some(BackupConfig {
         to,
         at,
@@ -113,7 +115,7 @@ mod tests {
     }
 
     #[test]
-    fn a_backup_is_due_at_the_last_of_its_times_that_has_come() {
+    fn backup_is_due_at_the_latest_scheduled_time_that_has_passed() {
         let config = config(&["02:30", "14:00"]).unwrap();
         let hour = 3_600_000;
         let due = |ms| config.due(Timestamp::from_millis(100 * DAY_MS + ms)).as_millis();
@@ -124,7 +126,7 @@ mod tests {
     }
 
     #[test]
-    fn times_and_places_that_can_t_be_are_refused_by_name() {
+    fn invalid_times_and_locations_are_rejected_with_their_key() {
         for wrong in [&["24:00"][..], &["2:30"], &["02:60"], &["night"], &[], &["02:00", ""]] {
             assert!(config(wrong).unwrap_err().starts_with("backup.at: "), "{wrong:?}");
         }

@@ -1,4 +1,5 @@
-//! One layer of configuration: a file, or flags with their environment variables. Every key may be missing.
+//! One layer of configuration: a file, or flags with their environment variables. Every setting is
+//! optional in a layer.
 
 use std::collections::BTreeMap;
 use std::net::{IpAddr, SocketAddr};
@@ -8,49 +9,58 @@ use holdfast_core::settings::layer;
 use holdfast_core::telemetry::LogFormat;
 
 layer! {
-    /// All keys of the configuration.
+    /// Server settings.
     Layer {
-        /// Id of this node, from 1; never used again after the node was removed.
+        /// Raft node id of this server, 1 or greater. The id of a removed node cannot be reused.
+        /// Required.
         #[arg(long, env = "HOLDFAST_NODE_ID")]
         node_id: u64,
-        /// The cluster, as `pki init` printed it (UUID).
+        /// Cluster id (UUID), as printed by `pki init`. Required.
         #[arg(long, env = "HOLDFAST_CLUSTER_ID")]
         cluster_id: String,
-        /// Directory of the node's data; created if missing.
+        /// Directory for this server's data, created if it is missing. Required.
         #[arg(long, env = "HOLDFAST_DATA_DIR")]
         data_dir: PathBuf,
-        /// IP address and port for agents and operators.
+        /// IP address and port on which to listen for agents and users. Default: 127.0.0.1:7401.
         #[arg(long, env = "HOLDFAST_CLIENT_LISTEN")]
         client_listen: SocketAddr,
-        /// IP address and port for the other nodes.
+        /// IP address and port on which to listen for the other servers. Default: 127.0.0.1:7402.
         #[arg(long, env = "HOLDFAST_PEER_LISTEN")]
         peer_listen: SocketAddr,
-        /// IP address and port for metrics and health; no TLS, so keep it internal.
+        /// IP address and port on which to serve metrics and health checks. This port has no TLS,
+        /// so keep it on an internal network. Default: 127.0.0.1:7403.
         #[arg(long, env = "HOLDFAST_HTTP_LISTEN")]
         http_listen: SocketAddr,
-        /// IP address and port for devices that enrol, which have no certificate yet; off if left out.
+        /// IP address and port on which to listen for enrolling devices, which have no certificate
+        /// yet. Default: enrolment is disabled.
         #[arg(long, env = "HOLDFAST_ENROLMENT_LISTEN")]
         enrolment_listen: SocketAddr,
-        /// IP address and port of the portal, for browsers; off if left out.
+        /// IP address and port on which to serve the web portal. Default: the portal is disabled.
         #[arg(long, env = "HOLDFAST_PORTAL_LISTEN")]
         portal_listen: SocketAddr,
-        /// IP address and port of the portal's pages for users alone, which may be reached from anywhere; off if left out.
+        /// IP address and port on which to serve only the portal's self-service pages. This port
+        /// may be exposed to the internet. Requires portal_listen and portal.self_service_url.
+        /// Default: disabled.
         #[arg(long, env = "HOLDFAST_PORTAL_SELF_SERVICE_LISTEN")]
         portal_self_service_listen: SocketAddr,
-        /// host:port that clients reach this node at.
+        /// Address (host:port) at which clients reach this server. Default: client_listen. Required
+        /// if that is a wildcard address.
         #[arg(long, env = "HOLDFAST_CLIENT_ADDRESS")]
         client_address: String,
-        /// host:port that other nodes reach this node at.
+        /// Address (host:port) at which the other servers reach this server. Default: peer_listen.
+        /// Required if that is a wildcard address.
         #[arg(long, env = "HOLDFAST_PEER_ADDRESS")]
         peer_address: String,
-        /// File with the root key, for a node that may open keys by itself after a restart; $CREDENTIALS_DIRECTORY/NAME for a credential
-        /// that systemd hands to the service.
+        /// File with the root key, which lets the server unseal automatically after a restart. Use
+        /// $CREDENTIALS_DIRECTORY/NAME for a systemd credential. Default: none.
         #[arg(long, env = "HOLDFAST_AUTO_UNSEAL_KEY_FILE")]
         auto_unseal_key_file: PathBuf,
-        /// Whether this node gets the root key from another unsealed one, and gives it to others: true or false.
+        /// Whether this server requests the root key from an unsealed server, and sends it to other
+        /// servers on request: true or false. Default: false.
         #[arg(long, env = "HOLDFAST_PEER_UNSEAL")]
         peer_unseal: bool,
-        /// Whether the server's memory is kept out of swap (mlockall): true or false.
+        /// Whether to lock the server's memory so that it is never swapped (mlockall): true or
+        /// false. Default: false.
         #[arg(long, env = "HOLDFAST_LOCK_MEMORY")]
         lock_memory: bool,
     }
@@ -70,277 +80,329 @@ layer! {
 }
 
 layer! {
-    /// Certificates, all PEM files.
+    /// TLS certificates and keys. All files are in PEM format.
     TlsLayer {
-        /// CA of the nodes.
+        /// PEM file with the CA certificates that verify servers. Required.
         #[arg(id = "tls-node-ca", long = "tls-node-ca", env = "HOLDFAST_TLS_NODE_CA")]
         node_ca: PathBuf,
-        /// CA of the agents.
+        /// PEM file with the CA certificates that verify agents. Required.
         #[arg(id = "tls-agent-ca", long = "tls-agent-ca", env = "HOLDFAST_TLS_AGENT_CA")]
         agent_ca: PathBuf,
-        /// CA of the operators.
+        /// PEM file with the CA certificates that verify users (operator certificates). Required.
         #[arg(id = "tls-operator-ca", long = "tls-operator-ca", env = "HOLDFAST_TLS_OPERATOR_CA")]
         operator_ca: PathBuf,
-        /// This node's certificate and its issuers.
+        /// PEM file with this server's certificate, followed by its issuers. Required.
         #[arg(id = "tls-cert", long = "tls-cert", env = "HOLDFAST_TLS_CERT")]
         cert: PathBuf,
-        /// This node's private key.
+        /// PEM file with this server's private key. Required.
         #[arg(id = "tls-key", long = "tls-key", env = "HOLDFAST_TLS_KEY")]
         key: PathBuf,
     }
 }
 
 layer! {
-    /// Logs.
+    /// Logging.
     LogLayer {
-        /// text or json.
+        /// Log format: text or json. Default: text.
         #[arg(id = "log-format", long = "log-format", env = "HOLDFAST_LOG_FORMAT")]
         format: LogFormat,
-        /// Level such as info, or a filter such as info,holdfast_replication::raft=debug.
+        /// Log level, such as info, or a filter, such as info,holdfast_replication::raft=debug. Default: info.
         #[arg(id = "log-level", long = "log-level", env = "HOLDFAST_LOG_LEVEL")]
         level: String,
     }
 }
 
 layer! {
-    /// Raft's times.
+    /// Raft timeouts.
     RaftLayer {
-        /// Timeout and interval of heartbeats, in milliseconds. An idle leader waits up to twice as long between them; none waits more than 200 ms.
+        /// Heartbeat timeout and interval, in milliseconds. An idle leader waits up to twice as
+        /// long between heartbeats, but the interval never exceeds 200 ms. Default: 100.
         #[arg(id = "raft-heartbeat-ms", long = "raft-heartbeat-ms", env = "HOLDFAST_RAFT_HEARTBEAT_MS")]
         heartbeat_ms: u64,
-        /// Shortest time without a heartbeat before a follower starts an election, in milliseconds.
+        /// Lower bound of the election timeout, the time without a heartbeat before a follower
+        /// starts an election, in milliseconds. Must be at least twice raft.heartbeat_ms.
+        /// Default: 200.
         #[arg(id = "raft-election-min-ms", long = "raft-election-min-ms", env = "HOLDFAST_RAFT_ELECTION_MIN_MS")]
         election_min_ms: u64,
-        /// Longest time without a heartbeat before a follower starts an election, in milliseconds.
+        /// Upper bound of the election timeout, in milliseconds. Must be greater than
+        /// raft.election_min_ms. Default: 350.
         #[arg(id = "raft-election-max-ms", long = "raft-election-max-ms", env = "HOLDFAST_RAFT_ELECTION_MAX_MS")]
         election_max_ms: u64,
-        /// How long one chunk of a snapshot may take, in milliseconds.
+        /// Timeout for transferring one chunk of a snapshot, in milliseconds. Default: 30000.
         #[arg(id = "raft-snapshot-chunk-ms", long = "raft-snapshot-chunk-ms", env = "HOLDFAST_RAFT_SNAPSHOT_CHUNK_MS")]
         snapshot_chunk_ms: u64,
-        /// How long a write may take before its outcome counts as unknown, in milliseconds.
+        /// Timeout for committing a write, in milliseconds. After it, the outcome of the write is
+        /// reported as unknown. Default: 5000.
         #[arg(id = "raft-propose-ms", long = "raft-propose-ms", env = "HOLDFAST_RAFT_PROPOSE_MS")]
         propose_ms: u64,
     }
 }
 
 layer! {
-    /// Sizes on disk and in memory.
+    /// Storage sizes on disk and in memory.
     StorageLayer {
-        /// Bytes of one log segment.
+        /// Size of one segment of the write-ahead log (WAL), in bytes. Default: 67108864 (64 MiB).
         #[arg(id = "storage-wal-segment-bytes", long = "storage-wal-segment-bytes", env = "HOLDFAST_STORAGE_WAL_SEGMENT_BYTES")]
         wal_segment_bytes: u64,
-        /// Entries kept in the log after a snapshot, for followers that were briefly away.
+        /// Number of WAL entries retained after a snapshot, so that a follower that was briefly
+        /// offline can catch up from the log. Default: 10000.
         #[arg(id = "storage-wal-keep-entries", long = "storage-wal-keep-entries", env = "HOLDFAST_STORAGE_WAL_KEEP_ENTRIES")]
         wal_keep_entries: u64,
-        /// Bytes of recent log entries kept in memory.
+        /// Size of the in-memory cache of recent WAL entries, in bytes. Default: 16777216 (16 MiB).
         #[arg(id = "storage-wal-cache-bytes", long = "storage-wal-cache-bytes", env = "HOLDFAST_STORAGE_WAL_CACHE_BYTES")]
         wal_cache_bytes: u64,
-        /// Most bytes that are applied and not yet written to the engine.
+        /// Maximum size of the applied changes held in memory before they are written to the state
+        /// store's database, in bytes. Default: 67108864 (64 MiB).
         #[arg(id = "storage-overlay-bytes", long = "storage-overlay-bytes", env = "HOLDFAST_STORAGE_OVERLAY_BYTES")]
         overlay_bytes: u64,
-        /// Longest time before something applied is written to the engine, in milliseconds.
+        /// Maximum time before an applied change is written to the state store's database, in
+        /// milliseconds. Default: 5000.
         #[arg(id = "storage-overlay-age-ms", long = "storage-overlay-age-ms", env = "HOLDFAST_STORAGE_OVERLAY_AGE_MS")]
         overlay_age_ms: u64,
-        /// Bytes of the view's caches.
+        /// Size of the state store's caches, in bytes. Default: 67108864 (64 MiB).
         #[arg(id = "storage-view-cache-bytes", long = "storage-view-cache-bytes", env = "HOLDFAST_STORAGE_VIEW_CACHE_BYTES")]
         view_cache_bytes: u64,
-        /// Least bytes of log before a snapshot is taken.
+        /// Minimum size of the WAL before a snapshot is taken, in bytes. Default: 268435456 (256
+        /// MiB).
         #[arg(id = "storage-snapshot-floor-bytes", long = "storage-snapshot-floor-bytes", env = "HOLDFAST_STORAGE_SNAPSHOT_FLOOR_BYTES")]
         snapshot_floor_bytes: u64,
     }
 }
 
 layer! {
-    /// Bounds on what is served at once.
+    /// Limits on connections and requests.
     LimitsLayer {
-        /// Most connections of the client port.
+        /// Maximum number of concurrent connections to the client port. Default: 4096.
         #[arg(id = "limits-max-connections", long = "limits-max-connections", env = "HOLDFAST_LIMITS_MAX_CONNECTIONS")]
         max_connections: usize,
-        /// Most of them from one address, or from one network of IPv6 (/64).
+        /// Maximum number of concurrent connections from one IPv4 address or one IPv6 /64 network.
+        /// Default: 1024.
         #[arg(id = "limits-max-connections-per-address", long = "limits-max-connections-per-address", env = "HOLDFAST_LIMITS_MAX_CONNECTIONS_PER_ADDRESS")]
         max_connections_per_address: usize,
-        /// Most requests that are served at the same time.
+        /// Maximum number of concurrent requests. Default: 1024.
         #[arg(id = "limits-max-requests", long = "limits-max-requests", env = "HOLDFAST_LIMITS_MAX_REQUESTS")]
         max_requests: usize,
-        /// Permanent records that one device may make in a day at this server: keys, renewals, refusals.
+        /// Maximum number of permanent records (keys, certificate renewals and refusals) that one
+        /// device may create per day on this server. Default: 200.
         #[arg(id = "limits-records-per-device", long = "limits-records-per-device", env = "HOLDFAST_LIMITS_RECORDS_PER_DEVICE")]
         records_per_device: u64,
-        /// How long a TLS handshake may take, in milliseconds.
+        /// TLS handshake timeout, in milliseconds. Default: 5000.
         #[arg(id = "limits-handshake-ms", long = "limits-handshake-ms", env = "HOLDFAST_LIMITS_HANDSHAKE_MS")]
         handshake_ms: u64,
-        /// How long requests may still run after a shutdown began, in milliseconds.
+        /// Time allowed for running requests to finish during shutdown, in milliseconds.
+        /// Default: 10000.
         #[arg(id = "limits-drain-ms", long = "limits-drain-ms", env = "HOLDFAST_LIMITS_DRAIN_MS")]
         drain_ms: u64,
     }
 }
 
 layer! {
-    /// Checkpoints of the audit chain.
+    /// Checkpoints and forwarding of the audit log.
     AuditLayer {
-        /// File that signed checkpoints are appended to, outside the data directory; none are written without it.
+        /// File to which signed audit checkpoints are appended. Must be an absolute path outside
+        /// the data directory. Default: no checkpoint file is written.
         #[arg(id = "audit-checkpoint-file", long = "audit-checkpoint-file", env = "HOLDFAST_AUDIT_CHECKPOINT_FILE")]
         checkpoint_file: PathBuf,
-        /// Records after which a checkpoint is written; one is written within a minute in any case.
+        /// Number of audit records after which a checkpoint is written. A checkpoint is also
+        /// written within a minute of any new record. Default: 1000.
         #[arg(id = "audit-checkpoint-records", long = "audit-checkpoint-records", env = "HOLDFAST_AUDIT_CHECKPOINT_RECORDS")]
         checkpoint_records: u64,
-        /// Collector of logs that checkpoints and audit records are sent to by syslog: tls://host:port or tcp://host:port; none without it.
+        /// Syslog server that receives checkpoints and audit records: tls://host:port or
+        /// tcp://host:port. Requires audit.syslog_spool. Default: disabled.
         #[arg(id = "audit-syslog", long = "audit-syslog", env = "HOLDFAST_AUDIT_SYSLOG")]
         syslog: String,
-        /// PEM file with the CA of the collector's certificate; for tls:// only.
+        /// PEM file with the CA certificate that verifies the syslog server. Required for tls://,
+        /// and not allowed otherwise.
         #[arg(id = "audit-syslog-ca", long = "audit-syslog-ca", env = "HOLDFAST_AUDIT_SYSLOG_CA")]
         syslog_ca: PathBuf,
-        /// Directory in which checkpoints wait for the collector, outside the data directory; made if missing.
+        /// Spool directory for checkpoints that have not reached the syslog server yet, created if
+        /// it is missing. Must be an absolute path outside the data directory. Required with
+        /// audit.syslog.
         #[arg(id = "audit-syslog-spool", long = "audit-syslog-spool", env = "HOLDFAST_AUDIT_SYSLOG_SPOOL")]
         syslog_spool: PathBuf,
-        /// File that audit records are appended to as JSON, outside the data directory, by the server that leads; alike on all servers.
+        /// File to which the leader appends audit records as JSON lines. Must be an absolute path
+        /// outside the data directory. Use the same value on all servers. Default: disabled.
         #[arg(id = "audit-records-file", long = "audit-records-file", env = "HOLDFAST_AUDIT_RECORDS_FILE")]
         records_file: PathBuf,
-        /// URL (https://) that the server that leads posts audit records to as JSON; alike on all servers.
+        /// HTTPS URL to which the leader posts audit records as JSON. Use the same value on all
+        /// servers. Default: disabled.
         #[arg(id = "audit-webhook", long = "audit-webhook", env = "HOLDFAST_AUDIT_WEBHOOK")]
         webhook: String,
-        /// PEM file with the CAs of the webhook's certificate, such as /etc/ssl/certs/ca-certificates.crt; no other one is trusted.
+        /// PEM file with the CA certificates that verify the webhook server, such as
+        /// /etc/ssl/certs/ca-certificates.crt. No other CA is trusted. Required with audit.webhook.
         #[arg(id = "audit-webhook-ca", long = "audit-webhook-ca", env = "HOLDFAST_AUDIT_WEBHOOK_CA")]
         webhook_ca: PathBuf,
-        /// File with the secret that signs what is posted: whsec_ and 24 to 64 bytes in base64.
+        /// File with the secret that signs webhook requests: whsec_ followed by 24 to 64 bytes in
+        /// base64. Required with audit.webhook.
         #[arg(id = "audit-webhook-secret-file", long = "audit-webhook-secret-file", env = "HOLDFAST_AUDIT_WEBHOOK_SECRET_FILE")]
         webhook_secret_file: PathBuf,
     }
 }
 
 layer! {
-    /// Backups that are made by themselves; off unless a place is named.
+    /// Scheduled backups. Disabled unless backup.to is set.
     BackupLayer {
-        /// Where they are kept: a directory, which may be a mounted share, or s3://BUCKET/PREFIX; alike on all servers.
+        /// Location for scheduled backups: s3://BUCKET/PREFIX, or the absolute path of a directory
+        /// outside the data directory, which may be a mounted share. Use the same value on all
+        /// servers. Default: scheduled backups are disabled.
         #[arg(id = "backup-to", long = "backup-to", env = "HOLDFAST_BACKUP_TO")]
         to: String,
-        /// When they are made, each day: times in UTC, such as 02:00,14:00.
+        /// Times of day at which to create a backup, as HH:MM in UTC, such as 02:00,14:00. Default:
+        /// 02:00.
         #[arg(id = "backup-at", long = "backup-at", env = "HOLDFAST_BACKUP_AT", value_delimiter = ',')]
         at: Vec<String>,
-        /// Newest days whose last backup is kept.
+        /// Number of daily backups to keep: the last backup of each of the most recent days that
+        /// have one. Default: 7.
         #[arg(id = "backup-keep-days", long = "backup-keep-days", env = "HOLDFAST_BACKUP_KEEP_DAYS")]
         keep_days: u64,
-        /// Newest weeks whose last backup is kept.
+        /// Number of weekly backups to keep: the last backup of each of the most recent weeks that
+        /// have one. Default: 4.
         #[arg(id = "backup-keep-weeks", long = "backup-keep-weeks", env = "HOLDFAST_BACKUP_KEEP_WEEKS")]
         keep_weeks: u64,
-        /// Newest months whose last backup is kept.
+        /// Number of monthly backups to keep: the last backup of each of the most recent months
+        /// that have one. Default: 12.
         #[arg(id = "backup-keep-months", long = "backup-keep-months", env = "HOLDFAST_BACKUP_KEEP_MONTHS")]
         keep_months: u64,
     }
 }
 
 layer! {
-    /// People with access tokens of an OIDC provider, beside those with certificates; off unless an issuer is named.
+    /// Authentication of users with access tokens from an OIDC provider, in addition to
+    /// certificates. Disabled unless oidc.issuer is set.
     OidcLayer {
-        /// URL of the provider, exactly as its tokens name it (iss); its keys are found by discovery.
+        /// Issuer URL of the OIDC provider, exactly as it appears in the iss claim of its tokens.
+        /// Signing keys are found through OIDC discovery. Default: OIDC is disabled.
         #[arg(id = "oidc-issuer", long = "oidc-issuer", env = "HOLDFAST_OIDC_ISSUER")]
         issuer: String,
-        /// Audience that tokens must have (aud): the provider's name for this cluster, never that of a client program.
+        /// Audience (aud claim) that tokens must have: the provider's identifier for this cluster,
+        /// never that of a client application. Required with oidc.issuer.
         #[arg(id = "oidc-audience", long = "oidc-audience", env = "HOLDFAST_OIDC_AUDIENCE")]
         audience: String,
-        /// How tokens may be signed, such as RS256,ES256.
+        /// Accepted token signature algorithms. Default: RS256,ES256.
         #[arg(id = "oidc-algorithms", long = "oidc-algorithms", env = "HOLDFAST_OIDC_ALGORITHMS", value_delimiter = ',')]
         algorithms: Vec<String>,
-        /// CA of the provider's certificate (PEM); no other one is trusted.
+        /// PEM file with the CA certificate that verifies the provider. No other CA is trusted.
+        /// Required with oidc.issuer.
         #[arg(id = "oidc-ca-file", long = "oidc-ca-file", env = "HOLDFAST_OIDC_CA_FILE")]
         ca_file: PathBuf,
-        /// The claim that identifies a person permanently; sub unless set. If it changes, everybody gets another name here.
+        /// Token claim that permanently identifies a user. Changing this setting changes every
+        /// user's identity in Holdfast. Default: sub.
         #[arg(id = "oidc-subject-claim", long = "oidc-subject-claim", env = "HOLDFAST_OIDC_SUBJECT_CLAIM")]
         subject_claim: String,
-        /// The claim that names a person's groups.
+        /// Token claim that lists a user's groups. Default: groups.
         #[arg(id = "oidc-group-claim", long = "oidc-group-claim", env = "HOLDFAST_OIDC_GROUP_CLAIM")]
         group_claim: String,
-        /// The roles of each group; in the file only.
+        /// Table that maps each group to its roles. Configuration file only. Required with
+        /// oidc.issuer.
         #[arg(skip)]
         roles: BTreeMap<String, Vec<String>>,
-        /// How old a token may be, whatever it says itself, in seconds; 900 at most.
+        /// Maximum age of a token, regardless of its own expiry time, in seconds (60 to 900).
+        /// Default: 900.
         #[arg(id = "oidc-max-age-s", long = "oidc-max-age-s", env = "HOLDFAST_OIDC_MAX_AGE_S")]
         max_age_s: u64,
-        /// How far the provider's clock may differ, in seconds.
+        /// Allowed clock skew between the provider and this server, in seconds. Default: 30.
         #[arg(id = "oidc-leeway-s", long = "oidc-leeway-s", env = "HOLDFAST_OIDC_LEEWAY_S")]
         leeway_s: u64,
-        /// How often the provider's keys are read, in seconds.
+        /// Interval at which the provider's signing keys are refreshed, in seconds. Default: 300.
         #[arg(id = "oidc-keys-refresh-s", long = "oidc-keys-refresh-s", env = "HOLDFAST_OIDC_KEYS_REFRESH_S")]
         keys_refresh_s: u64,
-        /// How long the provider's keys stay valid while they can't be read again, in seconds.
+        /// Time for which cached signing keys stay valid while they cannot be refreshed, in
+        /// seconds. Must be at least oidc.keys_refresh_s. Default: 3600.
         #[arg(id = "oidc-keys-max-age-s", long = "oidc-keys-max-age-s", env = "HOLDFAST_OIDC_KEYS_MAX_AGE_S")]
         keys_max_age_s: u64,
     }
 }
 
 layer! {
-    /// Pages for browsers, at portal_listen.
+    /// The web portal, which is served at portal_listen.
     PortalLayer {
-        /// Its one address for people, such as https://keys.example.org: a name with an address record for each server, or that of a proxy.
+        /// The portal's single public URL, such as https://keys.example.org. The host name must
+        /// have an address record for each server, or point to a proxy. Required with
+        /// portal_listen.
         #[arg(id = "portal-url", long = "portal-url", env = "HOLDFAST_PORTAL_URL")]
         url: String,
-        /// Its certificate and its issuers (PEM), which browsers trust; read again when it changes.
+        /// PEM file with the portal's certificate and its issuers, which browsers must trust.
+        /// Reloaded when it changes. Required with portal_listen.
         #[arg(id = "portal-cert", long = "portal-cert", env = "HOLDFAST_PORTAL_CERT")]
         cert: PathBuf,
-        /// The private key of that (PEM).
+        /// PEM file with the private key of portal.cert. Required with portal_listen.
         #[arg(id = "portal-key", long = "portal-key", env = "HOLDFAST_PORTAL_KEY")]
         key: PathBuf,
-        /// Client id of the portal at the OIDC provider; without it only operators' certificates are taken.
+        /// The portal's client id at the OIDC provider. Default: none, so users can log in only
+        /// with operator certificates.
         #[arg(id = "portal-client-id", long = "portal-client-id", env = "HOLDFAST_PORTAL_CLIENT_ID")]
         client_id: String,
-        /// File with the secret of that client, if the provider wants one.
+        /// File with the portal's OIDC client secret, if the provider requires one. Default: none.
         #[arg(id = "portal-client-secret-file", long = "portal-client-secret-file", env = "HOLDFAST_PORTAL_CLIENT_SECRET_FILE")]
         client_secret_file: PathBuf,
-        /// Scopes to ask the provider for; openid unless set.
+        /// OAuth scopes to request from the provider. Default: openid.
         #[arg(id = "portal-scope", long = "portal-scope", env = "HOLDFAST_PORTAL_SCOPE")]
         scope: String,
-        /// The service that tokens are to be for, if the provider has to be told (RFC 8707).
+        /// Resource indicator (RFC 8707) to request tokens for, if the provider requires one.
+        /// Default: none.
         #[arg(id = "portal-resource", long = "portal-resource", env = "HOLDFAST_PORTAL_RESOURCE")]
         resource: String,
-        /// What users are told first, such as when the help desk is there.
+        /// Notice that users see first, such as the help desk's opening hours. Default: none.
         #[arg(id = "portal-notice", long = "portal-notice", env = "HOLDFAST_PORTAL_NOTICE")]
         notice: String,
-        /// Telephone number of the help desk, or its address (https://).
+        /// Telephone number or https:// URL of the help desk. Default: none.
         #[arg(id = "portal-help-desk", long = "portal-help-desk", env = "HOLDFAST_PORTAL_HELP_DESK")]
         help_desk: String,
-        /// Colour of links and buttons, such as #0b57a4.
+        /// Colour of links and buttons, as #rrggbb. White text must be legible on it. Default:
+        /// #0b57a4.
         #[arg(id = "portal-color", long = "portal-color", env = "HOLDFAST_PORTAL_COLOR")]
         color: String,
-        /// Logo: an SVG or PNG file of at most 32 KiB.
+        /// Logo: an SVG or PNG file of at most 32 KiB. Default: the built-in logo.
         #[arg(id = "portal-logo", long = "portal-logo", env = "HOLDFAST_PORTAL_LOGO")]
         logo: PathBuf,
-        /// IP addresses of proxies in front of the portal: what they say in X-Forwarded-For counts, and nobody else's word.
+        /// IP addresses of trusted reverse proxies in front of the portal. X-Forwarded-For is
+        /// honoured only from these addresses. Default: none.
         #[arg(id = "portal-proxies", long = "portal-proxies", env = "HOLDFAST_PORTAL_PROXIES", value_delimiter = ',')]
         proxies: Vec<IpAddr>,
-        /// Address for people of portal_self_service_listen, such as https://unlock.example.org.
+        /// Public URL of the port at portal_self_service_listen, such as
+        /// https://unlock.example.org. Required with that setting.
         #[arg(id = "portal-self-service-url", long = "portal-self-service-url", env = "HOLDFAST_PORTAL_SELF_SERVICE_URL")]
         self_service_url: String,
     }
 }
 
 layer! {
-    /// Keys for people whose own computer is locked, without the help desk; off unless claims are named.
+    /// Self-service recovery, which lets users retrieve the keys of their own devices without the
+    /// help desk. Disabled unless self_service.claims is set.
     SelfServiceLayer {
-        /// For each domain of accounts, as devices report them, the claim of access tokens that says what a person is called there; in the file
-        /// only.
+        /// Table that maps each account domain, as devices report it, to the access token claim
+        /// that holds a user's account name in that domain. Requires OIDC. Configuration file only.
+        /// Default: self-service is disabled.
         #[arg(skip)]
         claims: BTreeMap<String, String>,
-        /// Groups of devices whose users have to ask the help desk.
+        /// Device groups that are excluded from self-service. Their users must contact the help
+        /// desk. Default: none.
         #[arg(id = "self-service-without", long = "self-service-without", env = "HOLDFAST_SELF_SERVICE_WITHOUT", value_delimiter = ',')]
         without: Vec<String>,
     }
 }
 
 layer! {
-    /// Mail to the users of a device when a key of it was disclosed; off unless a server is named.
+    /// Email notifications to a device's users when one of its keys is disclosed. Disabled unless
+    /// mail.server is set.
     MailLayer {
-        /// URL of the mail server: smtps://mail.example.org, or smtp://mail.example.org?tls=required; alike on all servers.
+        /// URL of the SMTP server, such as smtps://mail.example.org or
+        /// smtp://mail.example.org?tls=required. Use the same value on all servers. Default:
+        /// notifications are disabled.
         #[arg(id = "mail-server", long = "mail-server", env = "HOLDFAST_MAIL_SERVER")]
         server: String,
-        /// Who it is from, such as Holdfast <holdfast@example.org>.
+        /// Sender address, such as Holdfast <holdfast@example.org>. Required with mail.server.
         #[arg(id = "mail-from", long = "mail-from", env = "HOLDFAST_MAIL_FROM")]
         from: String,
-        /// Account at the mail server, if it wants one.
+        /// User name for SMTP authentication, if the mail server requires it. The mail.server URL
+        /// must then enforce TLS. Default: none.
         #[arg(id = "mail-user", long = "mail-user", env = "HOLDFAST_MAIL_USER")]
         user: String,
-        /// File with the password of that.
+        /// File with the password of mail.user. Required with mail.user.
         #[arg(id = "mail-password-file", long = "mail-password-file", env = "HOLDFAST_MAIL_PASSWORD_FILE")]
         password_file: PathBuf,
-        /// For each domain of accounts, as devices report them, their addresses, such as {name}@corp.example; in the file only.
+        /// Table that maps each account domain, as devices report it, to an address template, such
+        /// as {name}@corp.example. Configuration file only. Required with mail.server.
         #[arg(skip)]
         addresses: BTreeMap<String, String>,
     }

@@ -1,33 +1,33 @@
-//! Mail to users: `[mail]`, checked.
+//! Validated `[mail]` settings.
 
 use std::collections::BTreeMap;
 use std::path::PathBuf;
 
-use holdfast_core::settings::{fault, required};
+use holdfast_core::settings::{invalid_setting, required};
 use serde::Serialize;
 
 use super::{ConfigError, MailLayer};
-use crate::mailer::{Mailer, NAME};
+use crate::mailer::{Mailer, NAME_PLACEHOLDER};
 
-/// Mail about disclosures to the users of the device.
+/// Settings for notifying a device's users of disclosures by email.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize)]
 pub struct MailConfig {
     /// URL of the mail server, without a password.
     pub server: String,
-    /// Who it is from.
+    /// Sender address.
     pub from: String,
-    /// Account at the mail server.
+    /// User name for SMTP authentication.
     #[serde(skip_serializing_if = "Option::is_none")]
     pub user: Option<String>,
-    /// File with its password.
+    /// File with the password of `user`.
     #[serde(skip_serializing_if = "Option::is_none")]
     pub password_file: Option<PathBuf>,
-    /// For each domain of accounts the rule for addresses.
+    /// The address template for each account domain.
     pub addresses: BTreeMap<String, String>,
 }
 
-/// Whether the transport takes this URL for a server that is asked for nothing before TLS. `tls=opportunistic` is no such thing: whoever
-/// sits in between has it left out.
+/// Returns whether the transport enforces TLS for this URL before it sends anything sensitive.
+/// `tls=opportunistic` does not qualify, because a man in the middle can strip STARTTLS.
 fn is_encrypted(server: &str) -> bool {
     let Ok(url) = server.parse::<http::Uri>() else { return false };
     let mut query = form_urlencoded::parse(url.query().unwrap_or_default().as_bytes());
@@ -40,32 +40,34 @@ fn is_encrypted(server: &str) -> bool {
     }
 }
 
-/// `None` if no server is named.
+/// Validates the `[mail]` settings. Returns `None` if no mail server is configured.
 pub(super) fn mail(layer: MailLayer) -> Result<Option<MailConfig>, ConfigError> {
     let Some(server) = layer.server else {
         return match (layer.from, layer.addresses) {
             (None, None) => Ok(None),
-            _ => Err(fault("mail.server", "is missing, and other keys of [mail] are not")),
+            _ => {
+                Err(invalid_setting("mail.server", "is missing, but other keys of [mail] are set"))
+            }
         };
     };
     let authority = server.split_once("://").map_or("", |(_, rest)| rest);
     if authority.split('/').next().unwrap_or_default().contains('@') {
-        return Err(fault(
+        return Err(invalid_setting(
             "mail.server",
             "must not hold a user: see mail.user, mail.password_file",
         ));
     }
     if layer.user.is_some() != layer.password_file.is_some() {
-        return Err(fault("mail.password_file", "goes with mail.user, and one of them is missing"));
+        return Err(invalid_setting("mail.password_file", "must be set together with mail.user"));
     }
     if layer.user.is_some() && !is_encrypted(&server) {
-        let what = "would get the password of mail.user without TLS: take smtps://HOST, or smtp://HOST?tls=required; a server that wants no password needs no mail.user";
-        return Err(fault("mail.server", what));
+        let what = "would receive the password of mail.user without TLS: use smtps://HOST or smtp://HOST?tls=required, or remove mail.user if the server needs no password";
+        return Err(invalid_setting("mail.server", what));
     }
     let addresses = required("mail.addresses", layer.addresses)?;
-    if let Some(rule) = addresses.values().find(|rule| !rule.contains(NAME)) {
-        let what = format!("{rule:?} has no {NAME}: all mail would go to one address");
-        return Err(fault("mail.addresses", what));
+    if let Some(rule) = addresses.values().find(|rule| !rule.contains(NAME_PLACEHOLDER)) {
+        let what = format!("{rule:?} has no {NAME_PLACEHOLDER}: all mail would go to one address");
+        return Err(invalid_setting("mail.addresses", what));
     }
     let from = required("mail.from", layer.from)?;
     let (user, password_file) = (layer.user, layer.password_file);

@@ -1,7 +1,8 @@
-//! Configuration: flags over `HOLDFAST_*` environment variables over a TOML file over defaults.
+//! Server configuration. Flags take precedence over `HOLDFAST_*` environment variables, then the
+//! TOML file, then the defaults.
 //!
-//! It is read and validated once, at start; every fault names its key. No secret stands in it: secrets are named by the
-//! path of their file.
+//! The configuration is read and validated once, at startup, and every error names its key. It
+//! contains no secrets, only the paths of files that hold them.
 
 mod backup;
 mod layer;
@@ -21,7 +22,7 @@ use std::time::Duration;
 use holdfast_core::domain::{ClusterId, NodeId};
 use holdfast_core::settings::read_file;
 use holdfast_core::telemetry::LogFormat;
-use holdfast_replication::raft::{NodeOptions, PeerTls, RaftTimes, StorageSizes};
+use holdfast_replication::raft::{NodeOptions, PeerTls, RaftTimeouts, StorageSizes};
 use holdfast_state::StateVersion;
 use serde::Serialize;
 
@@ -37,9 +38,9 @@ pub use portal::PortalConfig;
 pub use self_service::SelfServiceConfig;
 pub use syslog::SyslogTarget;
 
-/// Where the configuration comes from.
+/// Configuration sources.
 #[derive(Debug, Clone, Default, clap::Args)]
-pub struct Sources {
+pub struct ConfigSources {
     /// Configuration file (TOML).
     #[arg(long, env = "HOLDFAST_CONFIG", value_name = "FILE")]
     pub config: Option<PathBuf>,
@@ -48,89 +49,78 @@ pub struct Sources {
     pub flags: Layer,
 }
 
-impl Sources {
-    /// Reads the file, if one is named, and validates everything.
+impl ConfigSources {
+    /// Reads the configuration file, if one is specified, and validates all settings.
     ///
     /// # Errors
-    /// The first fault, with its file or key.
+    /// Returns the first error, with its file or key.
     pub fn load(self) -> Result<Config, ConfigError> {
         let file = self.config.as_deref().map(read_file).transpose()?.unwrap_or_default();
         Config::from_layer(self.flags.over(file))
     }
 }
 
-/// A valid configuration.
+/// A validated server configuration.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize)]
 pub struct Config {
-    /// Id of this node.
     pub node_id: NodeId,
-    /// The cluster.
     pub cluster_id: ClusterId,
-    /// Directory of the node's data.
     pub data_dir: PathBuf,
-    /// Address for agents and operators.
+    /// Listen address for agents and users.
     pub client_listen: SocketAddr,
-    /// Address for the other nodes.
+    /// Listen address for the other nodes.
     pub peer_listen: SocketAddr,
-    /// Address for metrics and health.
+    /// Listen address for metrics and health checks.
     pub http_listen: SocketAddr,
-    /// Address for devices that enrol; they can't if there is none.
+    /// Listen address for enrolling devices. `None` disables enrolment.
     #[serde(skip_serializing_if = "Option::is_none")]
     pub enrolment_listen: Option<SocketAddr>,
-    /// Address of the portal; there is none without it.
+    /// Listen address of the portal. `None` disables the portal.
     #[serde(skip_serializing_if = "Option::is_none")]
     pub portal_listen: Option<SocketAddr>,
-    /// Address of its pages for users alone.
+    /// Listen address that serves only the portal's self-service pages.
     #[serde(skip_serializing_if = "Option::is_none")]
     pub portal_self_service_listen: Option<SocketAddr>,
-    /// `host:port` that clients reach this node at.
+    /// The `host:port` that is advertised to clients.
     pub client_address: String,
-    /// `host:port` that other nodes reach this node at.
+    /// The `host:port` that is advertised to other nodes.
     pub peer_address: String,
     /// File with the root key.
     #[serde(skip_serializing_if = "Option::is_none")]
     pub auto_unseal_key_file: Option<PathBuf>,
-    /// Whether the root key goes from unsealed nodes to restarted ones, with this one on either side.
+    /// Whether this node requests the root key from unsealed nodes after a restart, and sends it to
+    /// restarted nodes.
     pub peer_unseal: bool,
-    /// Whether its memory is kept out of swap.
+    /// Whether the process's memory is locked against swapping.
     pub lock_memory: bool,
-    /// Certificates.
     pub tls: TlsPaths,
-    /// Logs.
     pub log: LogConfig,
-    /// Raft's times.
     pub raft: RaftConfig,
-    /// Sizes.
     pub storage: StorageConfig,
-    /// Bounds.
     pub limits: LimitsConfig,
-    /// Checkpoints of the audit chain.
     pub audit: AuditConfig,
-    /// Backups that are made by themselves; none are without it.
+    /// `None` disables scheduled backups.
     #[serde(skip_serializing_if = "Option::is_none")]
     pub backup: Option<BackupConfig>,
-    /// People with access tokens; none are taken without it.
+    /// `None` disables authentication with access tokens.
     #[serde(skip_serializing_if = "Option::is_none")]
     pub oidc: Option<OidcConfig>,
-    /// Pages for browsers; none are served without it.
+    /// `None` disables the portal.
     #[serde(skip_serializing_if = "Option::is_none")]
     pub portal: Option<PortalConfig>,
-    /// Keys for people whose own computer is locked; none without it.
+    /// `None` disables self-service recovery.
     #[serde(skip_serializing_if = "Option::is_none")]
     pub self_service: Option<SelfServiceConfig>,
-    /// Mail to users about disclosures; none without it.
+    /// `None` disables email notifications of disclosures.
     #[serde(skip_serializing_if = "Option::is_none")]
     pub mail: Option<MailConfig>,
 }
 
-/// PEM files.
+/// Paths of the PEM files for TLS.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize)]
 pub struct TlsPaths {
-    /// CA of the nodes.
     pub node_ca: PathBuf,
-    /// CA of the agents.
     pub agent_ca: PathBuf,
-    /// CA of the operators.
     pub operator_ca: PathBuf,
     /// This node's certificate and its issuers.
     pub cert: PathBuf,
@@ -138,99 +128,97 @@ pub struct TlsPaths {
     pub key: PathBuf,
 }
 
-/// Logs.
+/// Logging settings.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize)]
 pub struct LogConfig {
-    /// How lines look.
     pub format: LogFormat,
-    /// What is logged.
+    /// A log level or a filter expression.
     pub level: String,
 }
 
-/// Raft's times, in milliseconds.
+/// Raft timeouts, in milliseconds.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize)]
 pub struct RaftConfig {
-    /// How long a heartbeat may take; their interval follows from it.
+    /// Heartbeat timeout. The heartbeat interval is derived from it.
     pub heartbeat_ms: u64,
-    /// Shortest silence before a follower stands.
+    /// Lower bound of the election timeout.
     pub election_min_ms: u64,
-    /// Longest silence before a follower stands.
+    /// Upper bound of the election timeout.
     pub election_max_ms: u64,
-    /// How long one chunk of a snapshot may take.
+    /// Timeout for transferring one chunk of a snapshot.
     pub snapshot_chunk_ms: u64,
-    /// How long a write may take before its outcome counts as unknown.
+    /// Timeout after which the outcome of a write is reported as unknown.
     pub propose_ms: u64,
 }
 
-/// Sizes on disk and in memory.
+/// Storage sizes on disk and in memory.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize)]
 pub struct StorageConfig {
-    /// Bytes of one log segment.
+    /// Size of one WAL segment.
     pub wal_segment_bytes: u64,
-    /// Entries that stay in the log behind a snapshot, for followers that were briefly away.
+    /// Number of WAL entries retained after a snapshot, for followers that were briefly offline.
     pub wal_keep_entries: u64,
-    /// Bytes of recent log entries kept in memory.
+    /// Size of the in-memory cache of recent WAL entries.
     pub wal_cache_bytes: u64,
-    /// Most bytes that are applied and not yet in the engine.
+    /// Maximum size of the applied changes that have not been written to the storage engine.
     pub overlay_bytes: u64,
-    /// Longest time that something is applied and not yet in the engine, in milliseconds.
+    /// Maximum time before an applied change is written to the storage engine.
     pub overlay_age_ms: u64,
-    /// Bytes of the view's caches.
+    /// Size of the state store's caches.
     pub view_cache_bytes: u64,
-    /// Least bytes of log before a snapshot is taken.
+    /// Minimum size of the WAL before a snapshot is taken.
     pub snapshot_floor_bytes: u64,
 }
 
-/// Bounds on what is served at once.
+/// Limits on connections and requests.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize)]
 pub struct LimitsConfig {
-    /// Most connections of the client port.
+    /// Maximum number of concurrent connections to the client port.
     pub max_connections: usize,
-    /// Most of them from one address.
+    /// Maximum number of concurrent connections from one address.
     pub max_connections_per_address: usize,
-    /// Most requests that are served at the same time.
+    /// Maximum number of concurrent requests.
     pub max_requests: usize,
-    /// Records that one device may leave for good in a day.
+    /// Maximum number of permanent records that one device may create per day.
     pub records_per_device: u64,
-    /// How long a TLS handshake may take, in milliseconds.
+    /// TLS handshake timeout.
     pub handshake_ms: u64,
-    /// How long requests may still run after a shutdown began, in milliseconds.
+    /// Time allowed for running requests to finish during shutdown.
     pub drain_ms: u64,
 }
 
-/// Checkpoints of the audit chain.
+/// Settings for checkpoints and forwarding of the audit log.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize)]
 pub struct AuditConfig {
-    /// File that they are appended to.
+    /// File that checkpoints are appended to.
     #[serde(skip_serializing_if = "Option::is_none")]
     pub checkpoint_file: Option<PathBuf>,
-    /// Records after which one is written.
+    /// Number of audit records after which a checkpoint is written.
     pub checkpoint_records: u64,
-    /// Collector of logs that they are sent to.
+    /// Syslog server that receives checkpoints and audit records.
     #[serde(skip_serializing_if = "Option::is_none")]
     pub syslog: Option<SyslogTarget>,
-    /// PEM file with the CA of the collector's certificate, if it is reached by TLS.
+    /// PEM file with the CA that verifies the syslog server, if TLS is used.
     #[serde(skip_serializing_if = "Option::is_none")]
     pub syslog_ca: Option<PathBuf>,
-    /// Directory in which they wait for the collector.
+    /// Spool directory for checkpoints that have not reached the syslog server yet.
     #[serde(skip_serializing_if = "Option::is_none")]
     pub syslog_spool: Option<PathBuf>,
     /// File that audit records are appended to.
     #[serde(skip_serializing_if = "Option::is_none")]
     pub records_file: Option<PathBuf>,
-    /// Where audit records are posted.
     #[serde(skip_serializing_if = "Option::is_none")]
     pub webhook: Option<WebhookConfig>,
 }
 
-/// Where audit records are posted.
+/// The webhook that audit records are posted to.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize)]
 pub struct WebhookConfig {
     /// An `https://` URL.
     pub url: String,
-    /// PEM file with the CAs that may vouch for its certificate.
+    /// PEM file with the CAs that verify the webhook server.
     pub ca: PathBuf,
-    /// File with the secret that signs what is posted.
+    /// File with the secret that signs the requests.
     pub secret_file: PathBuf,
 }
 
@@ -249,13 +237,13 @@ impl Config {
             .collect()
     }
 
-    /// What the node of the consensus needs of it.
+    /// Returns the options for starting the Raft node.
     pub fn node_options(&self, knows: StateVersion) -> NodeOptions {
         let storage = &self.storage;
         NodeOptions {
             cluster: self.cluster_id,
             id: self.node_id,
-            knows,
+            supported_version: knows,
             data_dir: self.data_dir.clone(),
             peer_address: self.peer_address.clone(),
             client_address: self.client_address.clone(),
@@ -264,7 +252,7 @@ impl Config {
                 cert: self.tls.cert.clone(),
                 key: self.tls.key.clone(),
             },
-            times: RaftTimes {
+            times: RaftTimeouts {
                 heartbeat: Duration::from_millis(self.raft.heartbeat_ms),
                 election_min: Duration::from_millis(self.raft.election_min_ms),
                 election_max: Duration::from_millis(self.raft.election_max_ms),
@@ -282,10 +270,10 @@ impl Config {
         }
     }
 
-    /// The effective configuration as a file would hold it.
+    /// Serialises the effective configuration in the format of the configuration file.
     ///
     /// # Errors
-    /// If a path is not UTF-8.
+    /// Fails if a path is not UTF-8.
     pub fn to_toml(&self) -> Result<String, toml::ser::Error> {
         toml::to_string(self)
     }

@@ -1,50 +1,50 @@
-//! Who may come with access tokens: `[oidc]`, checked.
+//! Validated `[oidc]` settings.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::path::PathBuf;
 use std::time::Duration;
 
 use holdfast_auth::fetch::Fetcher;
-use holdfast_auth::oidc::{KeyTimes, SigningAlgorithm, TokenRules, Tokens};
-use holdfast_core::domain::limits::ACCESS_TOKEN_AGE_S;
+use holdfast_auth::oidc::{KeyRefreshTimes, SigningAlgorithm, TokenRules, TokenVerifier};
+use holdfast_core::domain::limits::MAX_ACCESS_TOKEN_AGE_S;
 use holdfast_core::domain::{FieldError, Issuer, Role};
-use holdfast_core::settings::{between, fault, readable, required};
+use holdfast_core::settings::{between, invalid_setting, readable, required};
 use holdfast_core::tls::TlsError;
 use serde::{Serialize, Serializer};
 
 use super::{ConfigError, OidcLayer};
 
-/// How long a question to the provider may take.
-const ASKING: Duration = Duration::from_secs(5);
-/// Longest audience, claim or group, in bytes.
-const NAME_BYTES: usize = 256;
-/// Most groups with roles.
-const GROUPS: usize = 1000;
+/// Timeout for a request to the provider.
+const PROVIDER_TIMEOUT: Duration = Duration::from_secs(5);
+/// Maximum length of an audience, claim or group name, in bytes.
+const MAX_NAME_BYTES: usize = 256;
+/// Maximum number of groups in the role mapping.
+const MAX_GROUPS: usize = 1000;
 
-/// People with access tokens of an OIDC provider.
+/// Settings for authenticating users with access tokens from an OIDC provider.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize)]
 pub struct OidcConfig {
     /// URL of the provider.
     #[serde(serialize_with = "printed")]
     pub issuer: Issuer,
-    /// Whom tokens have to be for.
+    /// The audience that tokens must have.
     pub audience: String,
-    /// How tokens may be signed.
+    /// The accepted signature algorithms.
     #[serde(serialize_with = "algorithm_names")]
     pub algorithms: BTreeSet<SigningAlgorithm>,
-    /// CA of the provider's certificate.
+    /// PEM file with the CA that verifies the provider.
     pub ca_file: PathBuf,
-    /// The claim that says who a person is.
+    /// The claim that identifies a user.
     pub subject_claim: String,
-    /// The claim that names a person's groups.
+    /// The claim that lists a user's groups.
     pub group_claim: String,
-    /// How old a token may be, in seconds.
+    /// Maximum age of a token, in seconds.
     pub max_age_s: u64,
-    /// How far the provider's clock may be off, in seconds.
+    /// Allowed clock skew, in seconds.
     pub leeway_s: u64,
-    /// How often the provider's keys are read, in seconds.
+    /// Interval at which the provider's signing keys are refreshed, in seconds.
     pub keys_refresh_s: u64,
-    /// How long keys are good that can't be read again, in seconds.
+    /// Time for which cached signing keys stay valid while they cannot be refreshed, in seconds.
     pub keys_max_age_s: u64,
     /// The roles of each group.
     #[serde(serialize_with = "role_names")]
@@ -71,11 +71,12 @@ fn role_names<S: Serializer>(
 }
 
 impl OidcConfig {
-    /// What checks tokens by this, and reads accounts from the claims of their domains.
+    /// Creates the token verifier. `accounts` maps each account domain to the claim that holds the
+    /// account name.
     ///
     /// # Errors
-    /// If the CA file can't be used.
-    pub fn tokens(&self, accounts: BTreeMap<String, String>) -> Result<Tokens, TlsError> {
+    /// Fails if the CA file cannot be used.
+    pub fn tokens(&self, accounts: BTreeMap<String, String>) -> Result<TokenVerifier, TlsError> {
         let rules = TokenRules {
             issuer: self.issuer.clone(),
             audience: self.audience.clone(),
@@ -88,12 +89,13 @@ impl OidcConfig {
             leeway_s: self.leeway_s,
         };
         let seconds = Duration::from_secs;
-        let times = KeyTimes::new(seconds(self.keys_refresh_s), seconds(self.keys_max_age_s));
-        Ok(Tokens::new(rules, Fetcher::new(&self.ca_file, ASKING)?, times))
+        let times =
+            KeyRefreshTimes::new(seconds(self.keys_refresh_s), seconds(self.keys_max_age_s));
+        Ok(TokenVerifier::new(rules, Fetcher::new(&self.ca_file, PROVIDER_TIMEOUT)?, times))
     }
 }
 
-/// `None` if nothing of it is configured.
+/// Validates the `[oidc]` settings. Returns `None` if none of them is set.
 pub(super) fn oidc(layer: OidcLayer) -> Result<Option<OidcConfig>, ConfigError> {
     let untouched = layer.issuer.is_none()
         && layer.audience.is_none()
@@ -111,17 +113,21 @@ pub(super) fn oidc(layer: OidcLayer) -> Result<Option<OidcConfig>, ConfigError> 
     }
     let issuer = required("oidc.issuer", layer.issuer)?;
     let issuer: Issuer =
-        issuer.parse().map_err(|error: FieldError| fault("oidc.issuer", error.what))?;
+        issuer.parse().map_err(|error: FieldError| invalid_setting("oidc.issuer", error.what))?;
     let audience = name("oidc.audience", required("oidc.audience", layer.audience)?)?;
     let subject_claim = layer.subject_claim.unwrap_or_else(|| "sub".to_owned());
     let group_claim = layer.group_claim.unwrap_or_else(|| "groups".to_owned());
-    let max_age_s =
-        between("oidc.max_age_s", layer.max_age_s, ACCESS_TOKEN_AGE_S, 60..=ACCESS_TOKEN_AGE_S)?;
+    let max_age_s = between(
+        "oidc.max_age_s",
+        layer.max_age_s,
+        MAX_ACCESS_TOKEN_AGE_S,
+        60..=MAX_ACCESS_TOKEN_AGE_S,
+    )?;
     let leeway_s = between("oidc.leeway_s", layer.leeway_s, 30, 0..=120)?;
     let refresh = between("oidc.keys_refresh_s", layer.keys_refresh_s, 300, 1..=3600)?;
     let max_age = between("oidc.keys_max_age_s", layer.keys_max_age_s, 3600, 1..=86_400)?;
     if max_age < refresh {
-        return Err(fault("oidc.keys_max_age_s", "must be at least oidc.keys_refresh_s"));
+        return Err(invalid_setting("oidc.keys_max_age_s", "must be at least oidc.keys_refresh_s"));
     }
     let config = OidcConfig {
         issuer,
@@ -136,32 +142,36 @@ pub(super) fn oidc(layer: OidcLayer) -> Result<Option<OidcConfig>, ConfigError> 
         keys_max_age_s: max_age,
         roles: roles(layer.roles)?,
     };
-    // A CA that the server could not use later is refused now.
+    // Reject an unusable CA file now rather than on first use.
     match config.tokens(BTreeMap::new()) {
         Ok(_) => Ok(Some(config)),
         Err(error) => {
             let cause = std::error::Error::source(&error).map(|cause| format!(": {cause}"));
-            Err(fault("oidc.ca_file", format!("{error}{}", cause.unwrap_or_default())))
+            Err(invalid_setting("oidc.ca_file", format!("{error}{}", cause.unwrap_or_default())))
         }
     }
 }
 
 fn name(key: &'static str, text: String) -> Result<String, ConfigError> {
-    if (1..=NAME_BYTES).contains(&text.len()) && !text.chars().any(char::is_control) {
+    if (1..=MAX_NAME_BYTES).contains(&text.len()) && !text.chars().any(char::is_control) {
         Ok(text)
     } else {
-        Err(fault(key, "must be 1 to 256 bytes without control characters"))
+        Err(invalid_setting(key, "must be 1 to 256 bytes without control characters"))
     }
 }
 
-/// RS256 and ES256 by default: what nearly every provider signs with.
+/// Parses the algorithm names. The default is RS256 and ES256, which cover nearly every provider.
 fn algorithms(names: Option<Vec<String>>) -> Result<BTreeSet<SigningAlgorithm>, ConfigError> {
     let Some(names) = names else {
         return Ok([SigningAlgorithm::Rs256, SigningAlgorithm::Es256].into());
     };
     let parsed = names.iter().map(|name| name.parse()).collect::<Result<BTreeSet<_>, FieldError>>();
-    let parsed = parsed.map_err(|error| fault("oidc.algorithms", error.what))?;
-    if parsed.is_empty() { Err(fault("oidc.algorithms", "names none")) } else { Ok(parsed) }
+    let parsed = parsed.map_err(|error| invalid_setting("oidc.algorithms", error.what))?;
+    if parsed.is_empty() {
+        Err(invalid_setting("oidc.algorithms", "must not be empty"))
+    } else {
+        Ok(parsed)
+    }
 }
 
 fn roles(
@@ -170,14 +180,17 @@ fn roles(
     let key = "oidc.roles";
     let groups = groups.unwrap_or_default();
     if groups.is_empty() {
-        return Err(fault(key, "gives no group a role, so that nobody could do anything"));
+        return Err(invalid_setting(key, "must assign a role to at least one group"));
     }
-    if groups.len() > GROUPS {
-        return Err(fault(key, format!("has {} groups, at most {GROUPS} may be", groups.len())));
+    if groups.len() > MAX_GROUPS {
+        return Err(invalid_setting(
+            key,
+            format!("has {} groups, but the maximum is {MAX_GROUPS}", groups.len()),
+        ));
     }
     let mut roles = BTreeMap::new();
     for (group, names) in groups {
-        let of = |what: &str| fault(key, format!("{group:?}: {what}"));
+        let of = |what: &str| invalid_setting(key, format!("{group:?}: {what}"));
         let parsed: Result<BTreeSet<Role>, FieldError> =
             names.iter().map(|name| name.parse()).collect();
         let parsed = parsed.map_err(|error| of(&error.what))?;
@@ -185,7 +198,7 @@ fn roles(
             return Err(of("has no role"));
         }
         if parsed.contains(&Role::DataMigration) {
-            return Err(of("data-migration takes a certificate"));
+            return Err(of("the data-migration role requires a certificate"));
         }
         roles.insert(name(key, group)?, parsed);
     }

@@ -1,4 +1,4 @@
-//! The portal: `portal_listen` and `[portal]`, checked.
+//! Validated portal settings: `portal_listen` and `[portal]`.
 
 use std::net::{IpAddr, SocketAddr};
 use std::path::PathBuf;
@@ -6,55 +6,54 @@ use std::path::PathBuf;
 use holdfast_auth::fetch::Fetcher;
 use holdfast_auth::oidc::LoginClient;
 use holdfast_core::fs::text;
-use holdfast_core::settings::{fault, is_host_and_port, readable, required};
+use holdfast_core::settings::{invalid_setting, is_host_and_port, readable, required};
 use serde::Serialize;
 use zeroize::Zeroizing;
 
 use super::{ConfigError, OidcConfig, PortalLayer};
-use crate::portal::Look;
+use crate::portal::Branding;
 
-/// Longest secret of a client, in bytes.
-const SECRET_BYTES: u64 = 4096;
+/// Maximum size of the OIDC client secret, in bytes.
+const MAX_SECRET_BYTES: u64 = 4096;
 
-/// Pages for browsers.
+/// Settings of the web portal.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize)]
 pub struct PortalConfig {
-    /// Its one address for people, such as `https://keys.example.org`.
+    /// The portal's single public URL, such as `https://keys.example.org`.
     pub url: String,
-    /// Its certificate and its issuers, which browsers trust.
+    /// PEM file with the portal's certificate chain, which browsers must trust.
     pub cert: PathBuf,
-    /// The private key of that.
+    /// PEM file with the private key of `cert`.
     pub key: PathBuf,
-    /// What the OIDC provider knows it by; without it only certificates are taken.
+    /// The portal's OIDC client id. With `None`, users can log in only with certificates.
     #[serde(skip_serializing_if = "Option::is_none")]
     pub client_id: Option<String>,
-    /// File with the secret that the provider knows it by.
+    /// File with the OIDC client secret.
     #[serde(skip_serializing_if = "Option::is_none")]
     pub client_secret_file: Option<PathBuf>,
-    /// Scopes that it asks the provider for.
+    /// OAuth scopes to request from the provider.
     pub scope: String,
-    /// The service that tokens are to be for, if the provider has to be told.
+    /// Resource indicator (RFC 8707), if the provider requires one.
     #[serde(skip_serializing_if = "Option::is_none")]
     pub resource: Option<String>,
-    /// What users are told first; may be empty.
+    /// Notice that users see first. May be empty.
     pub notice: String,
-    /// Telephone number or address of the help desk; may be empty.
+    /// Telephone number or URL of the help desk. May be empty.
     pub help_desk: String,
     /// Colour of links and buttons, as `#rrggbb`.
     #[serde(skip_serializing_if = "Option::is_none")]
     pub color: Option<String>,
-    /// File of the logo.
     #[serde(skip_serializing_if = "Option::is_none")]
     pub logo: Option<PathBuf>,
-    /// Proxies that say where calls come from.
+    /// Trusted reverse proxies, whose `X-Forwarded-For` header is honoured.
     pub proxies: Vec<IpAddr>,
-    /// Address of the port for users alone, if there is one.
+    /// Public URL of the self-service port, if that port is enabled.
     #[serde(skip_serializing_if = "Option::is_none")]
     pub self_service_url: Option<String>,
 }
 
 impl PortalConfig {
-    /// As what people log in at the provider.
+    /// Returns the OIDC client through which users log in, or `None` without a client id.
     pub fn login_client(&self, oidc: &OidcConfig) -> Option<LoginClient> {
         Some(LoginClient {
             issuer: oidc.issuer.clone(),
@@ -64,56 +63,62 @@ impl PortalConfig {
         })
     }
 
-    /// What pages look like.
+    /// Loads the portal's theme: its colour and logo.
     ///
     /// # Errors
-    /// If white text can't be read on the colour, or the logo can't be used.
-    pub fn look(&self) -> Result<Look, ConfigError> {
-        let mut look = Look::default();
+    /// Fails if white text is illegible on the colour, or the logo cannot be used.
+    pub fn theme(&self) -> Result<Branding, ConfigError> {
+        let mut look = Branding::default();
         if let Some(color) = &self.color {
-            look = look.colored(color).map_err(|error| fault("portal.color", error.what))?;
+            look =
+                look.colored(color).map_err(|error| invalid_setting("portal.color", error.what))?;
         }
         match &self.logo {
-            Some(path) => look.with_logo(path).map_err(|error| fault("portal.logo", error.what)),
+            Some(path) => {
+                look.with_logo(path).map_err(|error| invalid_setting("portal.logo", error.what))
+            }
             None => Ok(look),
         }
     }
 
-    /// The secret that the provider knows the portal by.
+    /// Reads the portal's OIDC client secret, if one is configured.
     ///
     /// # Errors
-    /// If its file can't be read.
+    /// Fails if the file cannot be read.
     pub fn client_secret(&self) -> Result<Option<Zeroizing<String>>, ConfigError> {
         let Some(path) = &self.client_secret_file else { return Ok(None) };
-        let read = text::read(path, SECRET_BYTES);
+        let read = text::read(path, MAX_SECRET_BYTES);
         let read = read.map_err(|error| {
-            fault("portal.client_secret_file", format!("{}: {error}", path.display()))
+            invalid_setting("portal.client_secret_file", format!("{}: {error}", path.display()))
         })?;
         Ok(Some(Zeroizing::new(read.trim().to_owned())))
     }
 }
 
-/// `None` if it listens nowhere.
+/// Validates the portal settings. Returns `None` if the portal has no listen address.
 pub(super) fn portal(
     listen: [Option<SocketAddr>; 2],
     layer: PortalLayer,
     oidc: Option<&OidcConfig>,
 ) -> Result<Option<PortalConfig>, ConfigError> {
-    let [listen, own] = listen;
+    let [listen, self_service_listen] = listen;
     if listen.is_none() {
-        return match (layer.url, own) {
+        return match (layer.url, self_service_listen) {
             (None, None) => Ok(None),
-            _ => Err(fault("portal_listen", "is missing, and a part of the portal is not")),
+            _ => Err(invalid_setting(
+                "portal_listen",
+                "is missing, but other portal settings are set",
+            )),
         };
     }
-    let url = address("portal.url", required("portal.url", layer.url)?)?;
+    let url = public_url("portal.url", required("portal.url", layer.url)?)?;
     let key = "portal.self_service_url";
-    let self_service_url = match own {
-        Some(_) => Some(address(key, required(key, layer.self_service_url)?)?),
+    let self_service_url = match self_service_listen {
+        Some(_) => Some(public_url(key, required(key, layer.self_service_url)?)?),
         None => None,
     };
     if layer.client_id.is_some() && oidc.is_none() {
-        return Err(fault("portal.client_id", "is for a provider, and there is no [oidc]"));
+        return Err(invalid_setting("portal.client_id", "requires an [oidc] section"));
     }
     let config = PortalConfig {
         url,
@@ -131,17 +136,18 @@ pub(super) fn portal(
         self_service_url,
     };
     config.client_secret()?;
-    config.look()?;
+    config.theme()?;
     Ok(Some(config))
 }
 
-/// An address that people type: it is compared with what their browsers ask for.
-fn address(key: &'static str, url: String) -> Result<String, ConfigError> {
+/// Validates and normalises a public URL, which is later compared with the host that browsers
+/// request.
+fn public_url(key: &'static str, url: String) -> Result<String, ConfigError> {
     let host = url.strip_prefix("https://").unwrap_or_default();
     let named = |port| is_host_and_port(&format!("{host}{port}"));
-    if Fetcher::takes(&url) && (named("") || named(":443")) {
+    if Fetcher::accepts_url(&url) && (named("") || named(":443")) {
         return Ok(url.to_ascii_lowercase());
     }
     let what = "must be https:// and a name, with the port if it is not 443, such as https://keys.example.org";
-    Err(fault(key, what))
+    Err(invalid_setting(key, what))
 }

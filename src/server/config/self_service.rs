@@ -1,22 +1,22 @@
-//! Keys for people whose own computer is locked: `[self_service]`, checked.
+//! Validated `[self_service]` settings.
 
 use std::collections::BTreeMap;
 
 use holdfast_core::domain::{FieldError, GroupName, Text};
-use holdfast_core::settings::fault;
+use holdfast_core::settings::invalid_setting;
 use serde::{Serialize, Serializer};
 
 use super::{ConfigError, OidcConfig, SelfServiceLayer};
 
-/// Most domains.
-const DOMAINS: usize = 100;
+/// Maximum number of account domains.
+const MAX_DOMAINS: usize = 100;
 
-/// Who may have a key without the help desk.
+/// Settings that decide which users may retrieve a key without the help desk.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize)]
 pub struct SelfServiceConfig {
-    /// For each domain of accounts the claim that says what a person is called there.
+    /// For each account domain, the token claim that holds a user's account name in that domain.
     pub claims: BTreeMap<String, String>,
-    /// Groups of devices whose users have to ask the help desk.
+    /// Device groups that are excluded from self-service.
     #[serde(serialize_with = "names")]
     pub without: Vec<GroupName>,
 }
@@ -25,7 +25,7 @@ fn names<S: Serializer>(groups: &[GroupName], out: S) -> Result<S::Ok, S::Error>
     out.collect_seq(groups.iter().map(GroupName::as_str))
 }
 
-/// `None` if no claim is named.
+/// Validates the `[self_service]` settings. Returns `None` if no claims are configured.
 pub(super) fn self_service(
     layer: SelfServiceLayer,
     oidc: Option<&OidcConfig>,
@@ -33,24 +33,24 @@ pub(super) fn self_service(
     let Some(claims) = layer.claims else {
         return match layer.without {
             None => Ok(None),
-            Some(_) => Err(fault("self_service.claims", "are missing")),
+            Some(_) => Err(invalid_setting("self_service.claims", "are missing")),
         };
     };
     let key = "self_service.claims";
     if oidc.is_none() {
-        return Err(fault(key, "are those of a provider, and there is no [oidc]"));
+        return Err(invalid_setting(key, "requires an [oidc] section"));
     }
-    if claims.is_empty() || claims.len() > DOMAINS {
-        return Err(fault(key, format!("must be for 1 to {DOMAINS} domains")));
+    if claims.is_empty() || claims.len() > MAX_DOMAINS {
+        return Err(invalid_setting(key, format!("must be for 1 to {MAX_DOMAINS} domains")));
     }
     for text in claims.iter().flat_map(|(domain, claim)| [domain, claim]) {
         let named = Text::name(key, text).is_ok_and(|text| !text.is_empty());
         if !named {
-            return Err(fault(key, "has a domain or a claim that is empty or too long"));
+            return Err(invalid_setting(key, "has a domain or a claim that is empty or too long"));
         }
     }
     let without = layer.without.unwrap_or_default();
     let without = without.iter().map(|name| name.parse()).collect::<Result<_, FieldError>>();
-    let without = without.map_err(|error| fault("self_service.without", error.what))?;
+    let without = without.map_err(|error| invalid_setting("self_service.without", error.what))?;
     Ok(Some(SelfServiceConfig { claims, without }))
 }

@@ -1,4 +1,4 @@
-//! Where a collector of logs is.
+//! The address of a syslog server.
 
 use std::fmt;
 use std::str::FromStr;
@@ -6,14 +6,13 @@ use std::str::FromStr;
 use holdfast_core::settings::is_host_and_port;
 use serde::{Serialize, Serializer};
 
-/// A collector: `tls://HOST:PORT` or `tcp://HOST:PORT`.
+/// A syslog server: `tls://HOST:PORT` or `tcp://HOST:PORT`.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct SyslogTarget {
-    /// Whether it is reached by TLS.
+    /// Whether the connection uses TLS.
     pub tls: bool,
-    /// A name or an address; one of IPv6 in brackets.
+    /// A host name or an IP address. An IPv6 address is in brackets.
     pub host: String,
-    /// Its port.
     pub port: u16,
 }
 
@@ -21,15 +20,15 @@ impl FromStr for SyslogTarget {
     type Err = &'static str;
 
     fn from_str(text: &str) -> Result<Self, Self::Err> {
-        let (tls, place) = match text.split_once("://") {
-            Some(("tls", place)) => (true, place),
-            Some(("tcp", place)) => (false, place),
+        let (tls, address) = match text.split_once("://") {
+            Some(("tls", address)) => (true, address),
+            Some(("tcp", address)) => (false, address),
             Some(("udp", _)) => {
                 return Err("must be tls://host:port or tcp://host:port: UDP may lose messages");
             }
             _ => return Err("must be tls://host:port or tcp://host:port"),
         };
-        let parts = place.rsplit_once(':').filter(|_| is_host_and_port(place));
+        let parts = address.rsplit_once(':').filter(|_| is_host_and_port(address));
         let (host, port) = parts.ok_or("must end in host:port, such as logs.example.org:6514")?;
         let port = port.parse().map_err(|_| "must end in a port")?;
         Ok(Self { tls, host: host.to_owned(), port })

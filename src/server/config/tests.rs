@@ -1,4 +1,4 @@
-//! What a configuration takes, refuses and prefers.
+//! Tests of configuration validation and precedence.
 
 use std::path::Path;
 
@@ -11,7 +11,7 @@ const CLUSTER: &str = "07070707-0707-0707-0707-070707070707";
 #[derive(Parser)]
 struct Flags {
     #[command(flatten)]
-    sources: Sources,
+    sources: ConfigSources,
 }
 
 fn write(path: &Path, text: &str) {
@@ -19,7 +19,7 @@ fn write(path: &Path, text: &str) {
     std::fs::File::create(path).unwrap().write_all(text.as_bytes()).unwrap();
 }
 
-/// A directory with all files that a configuration names, and its text.
+/// Returns a directory with all required files, and a valid configuration that refers to them.
 fn valid() -> (tempfile::TempDir, String) {
     let dir = tempfile::tempdir().unwrap();
     let mut tls = String::new();
@@ -48,7 +48,7 @@ fn key_at_fault(result: Result<Config, ConfigError>) -> &'static str {
 }
 
 #[test]
-fn devices_enrol_at_a_port_of_its_own_or_not_at_all() {
+fn enrolment_is_off_by_default_and_needs_its_own_port() {
     let (dir, text) = valid();
     assert_eq!(load(&dir, &text, &[]).unwrap().enrolment_listen, None);
     let flag = ["--enrolment-listen", "127.0.0.1:7404"];
@@ -96,7 +96,7 @@ fn a_flag_wins_over_the_file_and_the_file_over_the_default() {
 
 #[test]
 fn every_flag_has_the_environment_variable_of_its_name() {
-    let command = Sources::augment_args(clap::Command::new("x"));
+    let command = ConfigSources::augment_args(clap::Command::new("x"));
     let mut seen = 0;
     for arg in command.get_arguments().filter(|arg| arg.get_long() != Some("help")) {
         let long = arg.get_long().unwrap();
@@ -120,7 +120,7 @@ fn a_missing_key_is_named() {
 }
 
 #[test]
-fn a_file_that_is_not_there_is_named_with_its_key() {
+fn missing_file_is_reported_with_its_key() {
     let (dir, text) = valid();
     for (flag, key) in [
         ("--tls-node-ca", "tls.node_ca"),
@@ -134,7 +134,8 @@ fn a_file_that_is_not_there_is_named_with_its_key() {
         assert!(error.to_string().contains("/nowhere/file"), "{error}");
         assert_eq!(key_at_fault(Err(error)), key);
     }
-    let error = Sources { config: Some("/nowhere/holdfast.toml".into()), ..Sources::default() };
+    let error =
+        ConfigSources { config: Some("/nowhere/holdfast.toml".into()), ..ConfigSources::default() };
     assert!(matches!(error.load(), Err(ConfigError::Read { .. })));
 }
 
@@ -162,7 +163,7 @@ fn values_out_of_range_are_refused_with_their_key() {
 }
 
 #[test]
-fn what_show_prints_is_a_valid_file_with_the_same_meaning() {
+fn printed_configuration_round_trips() {
     let (dir, text) = valid();
     let config = load(&dir, &text, &[]).unwrap();
     assert_eq!(load(&dir, &config.to_toml().unwrap(), &[]).unwrap(), config);
@@ -184,7 +185,7 @@ fn the_file_for_checkpoints_is_absolute_and_outside_the_data_directory() {
 }
 
 #[test]
-fn what_audit_records_go_to_is_checked() {
+fn audit_forwarding_destinations_are_validated() {
     let (dir, text) = valid();
     let audit = |url: &str, records: &str| {
         format!(
@@ -204,7 +205,7 @@ fn what_audit_records_go_to_is_checked() {
 }
 
 #[test]
-fn a_mail_server_gets_a_password_by_tls_alone() {
+fn mail_password_requires_tls() {
     let (dir, text) = valid();
     let password = dir.path().join("password");
     write(&password, "secret");
@@ -229,7 +230,7 @@ fn a_mail_server_gets_a_password_by_tls_alone() {
     }
 }
 
-/// The same with people of a provider, whose CA is a real one.
+/// Like `valid`, with an `[oidc]` section and a real CA certificate for the provider.
 fn with_oidc(more: &str) -> (tempfile::TempDir, String) {
     let (dir, text) = valid();
     let ca = holdfast_core::crypto::testing::TestCa::new("provider").authority();
@@ -242,7 +243,7 @@ fn with_oidc(more: &str) -> (tempfile::TempDir, String) {
 }
 
 #[test]
-fn people_of_a_provider_are_off_unless_configured_and_then_pinned() {
+fn oidc_is_off_by_default_and_has_the_documented_defaults() {
     let (dir, text) = valid();
     assert_eq!(load(&dir, &text, &[]).unwrap().oidc, None);
     let (dir, text) = with_oidc("");
@@ -255,12 +256,12 @@ fn people_of_a_provider_are_off_unless_configured_and_then_pinned() {
     let algorithms: Vec<_> = oidc.algorithms.iter().map(|one| one.as_str()).collect();
     assert_eq!(algorithms, ["ES256", "RS256"]);
     assert_eq!(oidc.roles["desk"].len(), 2);
-    // What `config show` prints means the same.
+    // The output of `config show` loads as the same configuration.
     assert_eq!(load(&dir, &config.to_toml().unwrap(), &[]).unwrap(), config);
 }
 
 #[test]
-fn a_fault_of_the_provider_is_named_by_its_key() {
+fn invalid_oidc_setting_is_reported_with_its_key() {
     for (more, key) in [
         ("algorithms = [\"HS256\"]", "oidc.algorithms"),
         ("algorithms = [\"none\"]", "oidc.algorithms"),
@@ -298,7 +299,7 @@ fn a_fault_of_the_provider_is_named_by_its_key() {
 }
 
 #[test]
-fn a_collector_has_an_address_a_spool_and_by_tls_a_ca() {
+fn syslog_requires_an_address_a_spool_and_for_tls_a_ca() {
     let (dir, text) = valid();
     let ca = dir.path().join("collector-ca.pem");
     write(&ca, &holdfast_core::crypto::testing::TestCa::new("collector").pem());

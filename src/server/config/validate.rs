@@ -1,13 +1,14 @@
-//! From a layer with holes to a valid configuration: defaults and checks, each fault with its key.
+//! Turns a partial layer into a valid configuration by applying defaults and validating each
+//! setting. Every error names its key.
 
 use std::net::SocketAddr;
 use std::path::{Path, PathBuf};
 
 use holdfast_auth::fetch::Fetcher;
 use holdfast_core::crypto::{Authority, RootKey};
-use holdfast_core::domain::limits::RECORDS_PER_DEVICE;
+use holdfast_core::domain::limits::DEFAULT_RECORDS_PER_DEVICE;
 use holdfast_core::domain::{ClusterId, NodeId};
-use holdfast_core::settings::{between, fault, is_host_and_port, readable, required};
+use holdfast_core::settings::{between, invalid_setting, is_host_and_port, readable, required};
 use holdfast_core::telemetry;
 
 use super::backup::backup;
@@ -22,18 +23,18 @@ use super::{
 };
 
 const MIB: u64 = 1024 * 1024;
-/// Where systemd keeps the credentials of a service.
-const CREDENTIALS: &str = "CREDENTIALS_DIRECTORY";
+/// Environment variable in which systemd passes a service's credentials directory.
+const CREDENTIALS_ENV: &str = "CREDENTIALS_DIRECTORY";
 
 fn listen(
     key: &'static str,
     value: Option<SocketAddr>,
     default: u16,
 ) -> Result<SocketAddr, ConfigError> {
-    // Port 0 is for tests, which read the real port off the listener.
+    // Port 0 is for tests, which read the actual port from the listener.
     let address = value.unwrap_or_else(|| SocketAddr::from(([127, 0, 0, 1], default)));
     if address.ip().is_multicast() {
-        return Err(fault(key, "must not be a multicast address"));
+        return Err(invalid_setting(key, "must not be a multicast address"));
     }
     Ok(address)
 }
@@ -46,36 +47,41 @@ fn advertised(
     let address = match value {
         Some(address) => address,
         None if listen.ip().is_unspecified() || listen.port() == 0 => {
-            return Err(fault(key, "is missing, and nobody can call the listening address"));
+            return Err(invalid_setting(
+                key,
+                "is missing, and the listen address can't be advertised (wildcard address or port 0)",
+            ));
         }
         None => listen.to_string(),
     };
     if is_host_and_port(&address) {
         Ok(address)
     } else {
-        Err(fault(key, "must be host:port, such as node-1.example:7401 or [::1]:7401"))
+        Err(invalid_setting(key, "must be host:port, such as node-1.example:7401 or [::1]:7401"))
     }
 }
 
-/// The file of the root key, which may be a credential: systemd says in a variable where these are.
-fn credential(path: PathBuf) -> Result<PathBuf, ConfigError> {
-    let Ok(name) = path.strip_prefix(format!("${CREDENTIALS}")) else { return Ok(path) };
-    match std::env::var_os(CREDENTIALS).filter(|dir| !dir.is_empty()) {
+/// Expands a leading `$CREDENTIALS_DIRECTORY` in the path of the root key file, which may be a
+/// systemd credential.
+fn expand_credential_path(path: PathBuf) -> Result<PathBuf, ConfigError> {
+    let Ok(name) = path.strip_prefix(format!("${CREDENTIALS_ENV}")) else { return Ok(path) };
+    match std::env::var_os(CREDENTIALS_ENV).filter(|dir| !dir.is_empty()) {
         Some(dir) => Ok(Path::new(&dir).join(name)),
         None => {
             let what = format!(
-                "${CREDENTIALS} is not set: systemd sets it for a service with LoadCredential= or LoadCredentialEncrypted="
+                "${CREDENTIALS_ENV} is not set: systemd sets it for a service with LoadCredential= or LoadCredentialEncrypted="
             );
-            Err(fault("auto_unseal_key_file", what))
+            Err(invalid_setting("auto_unseal_key_file", what))
         }
     }
 }
 
-/// A key that the server would not use later is refused now: its file's mode and place, and its form.
+/// Checks the root key file's mode, location and format, so that an unusable key is rejected now
+/// rather than on first use.
 fn check_root_key(path: &Path, data_dir: &Path) -> Result<(), ConfigError> {
     match RootKey::load(path, data_dir) {
         Ok(_) => Ok(()),
-        Err(error) => Err(fault("auto_unseal_key_file", error.to_string())),
+        Err(error) => Err(invalid_setting("auto_unseal_key_file", error.to_string())),
     }
 }
 
@@ -87,25 +93,26 @@ fn count(
 ) -> Result<usize, ConfigError> {
     let value = value.map(|value| u64::try_from(value).unwrap_or(u64::MAX));
     let value = between(key, value, default, range)?;
-    usize::try_from(value).map_err(|_| fault(key, "is too large for this machine"))
+    usize::try_from(value).map_err(|_| invalid_setting(key, "is too large for this machine"))
 }
 
 impl Config {
-    /// Fills in defaults and checks every key.
+    /// Applies the defaults and validates every setting.
     ///
     /// # Errors
-    /// The first key at fault.
+    /// Returns the first invalid setting.
     pub fn from_layer(layer: Layer) -> Result<Self, ConfigError> {
         let node_id = required("node_id", layer.node_id)?;
         if node_id == 0 {
-            return Err(fault("node_id", "must be 1 or more"));
+            return Err(invalid_setting("node_id", "must be 1 or more"));
         }
-        let cluster_id: ClusterId = required("cluster_id", layer.cluster_id)?
-            .parse()
-            .map_err(|_| fault("cluster_id", "must be a UUID, as `pki init` prints it"))?;
+        let cluster_id: ClusterId =
+            required("cluster_id", layer.cluster_id)?.parse().map_err(|_| {
+                invalid_setting("cluster_id", "must be a UUID, as `pki init` prints it")
+            })?;
         let data_dir = required("data_dir", layer.data_dir)?;
         if data_dir.as_os_str().is_empty() {
-            return Err(fault("data_dir", "must not be empty"));
+            return Err(invalid_setting("data_dir", "must not be empty"));
         }
         let client_listen = listen("client_listen", layer.client_listen, 7401)?;
         let peer_listen = listen("peer_listen", layer.peer_listen, 7402)?;
@@ -116,27 +123,29 @@ impl Config {
             .map(|address| listen("enrolment_listen", Some(address), 0))
             .transpose()?;
         let mut taken = vec![client_listen, peer_listen, http_listen];
-        check_other("enrolment_listen", enrolment_listen, &taken)?;
+        check_optional_distinct("enrolment_listen", enrolment_listen, &taken)?;
         taken.extend(enrolment_listen);
         let portal_listen =
             layer.portal_listen.map(|address| listen("portal_listen", Some(address), 0));
         let portal_listen = portal_listen.transpose()?;
-        check_other("portal_listen", portal_listen, &taken)?;
+        check_optional_distinct("portal_listen", portal_listen, &taken)?;
         taken.extend(portal_listen);
         let key = "portal_self_service_listen";
-        let own_listen = layer.portal_self_service_listen;
-        let own_listen = own_listen.map(|address| listen(key, Some(address), 0)).transpose()?;
-        check_other(key, own_listen, &taken)?;
+        let self_service_listen = layer.portal_self_service_listen;
+        let self_service_listen =
+            self_service_listen.map(|address| listen(key, Some(address), 0)).transpose()?;
+        check_optional_distinct(key, self_service_listen, &taken)?;
         let client_address = advertised("client_address", layer.client_address, client_listen)?;
         let peer_address = advertised("peer_address", layer.peer_address, peer_listen)?;
-        let auto_unseal_key_file = layer.auto_unseal_key_file.map(credential).transpose()?;
+        let auto_unseal_key_file =
+            layer.auto_unseal_key_file.map(expand_credential_path).transpose()?;
         if let Some(path) = &auto_unseal_key_file {
             check_root_key(path, &data_dir)?;
         }
         let audit = audit(layer.audit, &data_dir)?;
         let backup = backup(layer.backup, &data_dir)?;
         let oidc = oidc(layer.oidc)?;
-        let portal = portal([portal_listen, own_listen], layer.portal, oidc.as_ref())?;
+        let portal = portal([portal_listen, self_service_listen], layer.portal, oidc.as_ref())?;
         let self_service = self_service(layer.self_service, oidc.as_ref())?;
         Ok(Self {
             node_id: NodeId::new(node_id),
@@ -147,7 +156,7 @@ impl Config {
             http_listen,
             enrolment_listen,
             portal_listen,
-            portal_self_service_listen: own_listen,
+            portal_self_service_listen: self_service_listen,
             client_address,
             peer_address,
             auto_unseal_key_file,
@@ -174,23 +183,23 @@ fn check_distinct(
     http: SocketAddr,
 ) -> Result<(), ConfigError> {
     if peer.port() != 0 && peer == client {
-        return Err(fault("peer_listen", "is the same as client_listen"));
+        return Err(invalid_setting("peer_listen", "is the same as client_listen"));
     }
     if http.port() != 0 && (http == client || http == peer) {
-        return Err(fault("http_listen", "is the same as client_listen or peer_listen"));
+        return Err(invalid_setting("http_listen", "is the same as client_listen or peer_listen"));
     }
     Ok(())
 }
 
-/// A port that is only there if it is asked for.
-fn check_other(
+/// Checks that an optional listen address differs from all of `others`.
+fn check_optional_distinct(
     key: &'static str,
     address: Option<SocketAddr>,
     others: &[SocketAddr],
 ) -> Result<(), ConfigError> {
     match address {
         Some(address) if address.port() != 0 && others.contains(&address) => {
-            Err(fault(key, "is the same as another port of this server"))
+            Err(invalid_setting(key, "is the same as another port of this server"))
         }
         _ => Ok(()),
     }
@@ -209,7 +218,7 @@ fn tls(layer: TlsLayer) -> Result<TlsPaths, ConfigError> {
 fn log(layer: LogLayer) -> Result<LogConfig, ConfigError> {
     let level = layer.level.unwrap_or_else(|| "info".to_owned());
     telemetry::check_filter(&level)
-        .map_err(|_| fault("log.level", "must be a level such as info, or a filter"))?;
+        .map_err(|_| invalid_setting("log.level", "must be a level such as info, or a filter"))?;
     Ok(LogConfig { format: layer.format.unwrap_or_default(), level })
 }
 
@@ -219,10 +228,16 @@ fn raft(layer: RaftLayer) -> Result<RaftConfig, ConfigError> {
     let election_max_ms =
         between("raft.election_max_ms", layer.election_max_ms, 350, 11..=120_000)?;
     if election_min_ms < heartbeat_ms.saturating_mul(2) {
-        return Err(fault("raft.election_min_ms", "must be at least twice raft.heartbeat_ms"));
+        return Err(invalid_setting(
+            "raft.election_min_ms",
+            "must be at least twice raft.heartbeat_ms",
+        ));
     }
     if election_max_ms <= election_min_ms {
-        return Err(fault("raft.election_max_ms", "must be greater than raft.election_min_ms"));
+        return Err(invalid_setting(
+            "raft.election_max_ms",
+            "must be greater than raft.election_min_ms",
+        ));
     }
     Ok(RaftConfig {
         heartbeat_ms,
@@ -274,24 +289,27 @@ fn storage(layer: StorageLayer) -> Result<StorageConfig, ConfigError> {
 
 fn audit(layer: AuditLayer, data_dir: &Path) -> Result<AuditConfig, ConfigError> {
     if let Some(path) = &layer.checkpoint_file {
-        check_apart("audit.checkpoint_file", path, data_dir)?;
+        check_outside_data_dir("audit.checkpoint_file", path, data_dir)?;
     }
     let syslog = layer.syslog.map(|text| text.parse::<SyslogTarget>()).transpose();
-    let syslog = syslog.map_err(|what| fault("audit.syslog", what))?;
+    let syslog = syslog.map_err(|what| invalid_setting("audit.syslog", what))?;
     check_syslog_ca(syslog.as_ref(), layer.syslog_ca.as_deref())?;
     match (&syslog, &layer.syslog_spool) {
-        (Some(_), Some(dir)) => check_apart("audit.syslog_spool", dir, data_dir)?,
-        (Some(_), None) => return Err(fault("audit.syslog_spool", "is missing")),
+        (Some(_), Some(dir)) => check_outside_data_dir("audit.syslog_spool", dir, data_dir)?,
+        (Some(_), None) => return Err(invalid_setting("audit.syslog_spool", "is missing")),
         (None, Some(_)) => {
-            return Err(fault("audit.syslog", "is missing, and audit.syslog_spool is not"));
+            return Err(invalid_setting(
+                "audit.syslog",
+                "is missing, but audit.syslog_spool is set",
+            ));
         }
         (None, None) => {}
     }
     if let Some(path) = &layer.records_file {
         let key = "audit.records_file";
-        check_apart(key, path, data_dir)?;
+        check_outside_data_dir(key, path, data_dir)?;
         if layer.checkpoint_file.as_ref() == Some(path) {
-            return Err(fault(key, "must not be audit.checkpoint_file"));
+            return Err(invalid_setting(key, "must not be audit.checkpoint_file"));
         }
     }
     let webhook = webhook(layer.webhook, layer.webhook_ca, layer.webhook_secret_file)?;
@@ -319,42 +337,50 @@ fn webhook(
     let Some(url) = url else {
         return match (ca, secret_file) {
             (None, None) => Ok(None),
-            _ => Err(fault("audit.webhook", "is missing, and its CA or secret is not")),
+            _ => Err(invalid_setting(
+                "audit.webhook",
+                "is missing, but its CA or secret file is set",
+            )),
         };
     };
-    if !Fetcher::takes(&url) {
-        return Err(fault("audit.webhook", "must be an https:// URL without a user"));
+    if !Fetcher::accepts_url(&url) {
+        return Err(invalid_setting("audit.webhook", "must be an https:// URL without a user"));
     }
-    let ca = ca.ok_or_else(|| fault("audit.webhook_ca", "is missing"))?;
-    let missing = || fault("audit.webhook_secret_file", "is missing");
+    let ca = ca.ok_or_else(|| invalid_setting("audit.webhook_ca", "is missing"))?;
+    let missing = || invalid_setting("audit.webhook_secret_file", "is missing");
     let secret_file = secret_file.ok_or_else(missing)?;
     Ok(Some(WebhookConfig { url, ca, secret_file }))
 }
 
-/// A place for checkpoints or backups: whoever puts an old copy in the place of the data must not take them along.
-pub(super) fn check_apart(
+/// Checks that a path for checkpoints or backups is absolute and outside the data directory.
+/// Replacing the data directory with an old copy must not roll these files back too.
+pub(super) fn check_outside_data_dir(
     key: &'static str,
     path: &Path,
     data_dir: &Path,
 ) -> Result<(), ConfigError> {
     if !path.is_absolute() {
-        return Err(fault(key, "must be an absolute path"));
+        return Err(invalid_setting(key, "must be an absolute path"));
     }
     if path.starts_with(data_dir) {
-        return Err(fault(key, "must not be in data_dir"));
+        return Err(invalid_setting(key, "must not be in data_dir"));
     }
     Ok(())
 }
 
-/// A CA that the server would not use later is refused now.
+/// Checks the syslog CA, so that an unusable one is rejected now rather than on first use.
 fn check_syslog_ca(target: Option<&SyslogTarget>, ca: Option<&Path>) -> Result<(), ConfigError> {
     let key = "audit.syslog_ca";
     match (target.is_some_and(|target| target.tls), ca) {
         (true, Some(path)) => Authority::from_pem_file("collector", path)
             .map(drop)
-            .map_err(|error| fault(key, error.to_string())),
-        (true, None) => Err(fault(key, "is missing: tls:// needs the CA of the collector")),
-        (false, Some(_)) => Err(fault(key, "is for a collector at tls:// only")),
+            .map_err(|error| invalid_setting(key, error.to_string())),
+        (true, None) => {
+            Err(invalid_setting(key, "is missing: tls:// needs the CA of the syslog server"))
+        }
+        (false, Some(_)) => {
+            Err(invalid_setting(key, "is only allowed with a tls:// syslog server"))
+        }
         (false, None) => Ok(()),
     }
 }
@@ -377,7 +403,7 @@ fn limits(layer: LimitsLayer) -> Result<LimitsConfig, ConfigError> {
         records_per_device: between(
             "limits.records_per_device",
             layer.records_per_device,
-            RECORDS_PER_DEVICE,
+            DEFAULT_RECORDS_PER_DEVICE,
             1..=1_000_000,
         )?,
         handshake_ms: between("limits.handshake_ms", layer.handshake_ms, 5000, 100..=60_000)?,

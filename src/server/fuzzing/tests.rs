@@ -1,4 +1,4 @@
-//! The corpora of `fuzz/` are replayed, and nothing that takes bytes is left out.
+//! Replays the corpora of `fuzz/`, and checks that no decoder is left without a fuzz target.
 
 use std::collections::BTreeSet;
 use std::path::Path;
@@ -15,12 +15,13 @@ use rustix::process::{Pid, Resource, Rlimit, Signal, kill_process, setrlimit};
 
 use super::*;
 
-/// Memory that all targets together may take while they replay, the test's own included.
-const MOST_MEMORY: u64 = 256 << 20;
-/// Time that one input may take, on a machine that is busy with other tests and in a build without optimisation.
-const MOST_TIME: Duration = Duration::from_secs(10);
-/// Time for all of them.
-const ALL_TIME: Duration = Duration::from_secs(300);
+/// Memory limit for replaying all targets, including the test's own memory.
+const MAX_MEMORY_BYTES: u64 = 256 << 20;
+/// Time limit for one input, allowing for a machine that is busy with other tests and an
+/// unoptimised build.
+const INPUT_TIMEOUT: Duration = Duration::from_secs(10);
+/// Time limit for replaying all inputs.
+const REPLAY_TIMEOUT: Duration = Duration::from_secs(300);
 
 fn target_names() -> BTreeSet<String> {
     targets().map(|(name, _)| (*name).to_owned()).collect()
@@ -34,17 +35,17 @@ fn every_target_has_a_corpus() {
 #[test]
 #[ignore = "for a process of its own, whose memory is limited; the next test starts it"]
 fn in_a_process_of_its_own() {
-    let most = Rlimit { current: Some(MOST_MEMORY), maximum: Some(MOST_MEMORY) };
-    setrlimit(Resource::Data, most).unwrap();
+    let limit = Rlimit { current: Some(MAX_MEMORY_BYTES), maximum: Some(MAX_MEMORY_BYTES) };
+    setrlimit(Resource::Data, limit).unwrap();
     for (target, run) in targets() {
         for name in names(&corpus().join(target)) {
-            // The last line that is printed names the input that ended the process.
+            // The last line printed identifies the input that crashed the process.
             eprintln!("{target}/{name}");
             let bytes = std::fs::read(corpus().join(target).join(&name)).unwrap();
             let started = Instant::now();
             run(&bytes);
             let took = started.elapsed();
-            assert!(took < MOST_TIME, "it took {took:?}");
+            assert!(took < INPUT_TIMEOUT, "it took {took:?}");
         }
     }
 }
@@ -58,7 +59,7 @@ fn the_corpora_are_replayed_without_a_panic_in_little_memory_and_time() {
     let pid = Pid::from_child(&child);
     let (sender, ended) = mpsc::channel();
     std::thread::spawn(move || sender.send(child.wait_with_output()));
-    let (output, late) = match ended.recv_timeout(ALL_TIME) {
+    let (output, late) = match ended.recv_timeout(REPLAY_TIMEOUT) {
         Ok(output) => (output, false),
         Err(_) => {
             kill_process(pid, Signal::KILL).unwrap();
@@ -89,9 +90,10 @@ fn fuzz_has_a_program_for_each_target_and_no_other() {
     assert_eq!(programs, target_names());
 }
 
-/// What the servers take from clients is fuzzed by the very lines that serve it.
+/// Client requests need no such check, because they are fuzzed through the same code that serves
+/// them.
 #[test]
-fn every_request_of_another_node_is_fuzzed_unless_it_has_nothing_but_numbers() {
+fn every_peer_request_is_fuzzed_unless_it_has_only_numeric_fields() {
     let descriptors = prost_types::FileDescriptorSet::decode(DESCRIPTORS).unwrap();
     let fuzzed = Path::new(env!("CARGO_MANIFEST_DIR")).join("../replication/raft/fuzzing.rs");
     let fuzzed = std::fs::read_to_string(fuzzed).unwrap();

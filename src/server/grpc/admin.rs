@@ -5,12 +5,12 @@ use holdfast_core::domain::{
     DenialSubject, DeviceId, FieldError, GroupName, OperatorName, RequestId, Role, Text,
 };
 use holdfast_proto::v1;
-use holdfast_state::query::{self, Judged};
-use holdfast_state::report::Namesake;
+use holdfast_state::query::{self, DeviceEvaluation};
+use holdfast_state::report::HostNameMatch;
 use holdfast_state::{CommandBody, Denial, Device, Grant, Identity, Volume};
 
 use super::api::{Api, serve};
-use super::gate::{Ask, Change, ask};
+use super::authorizer::{ApiRequest, ChangeRequest, ask};
 use super::page::{Page, token_after};
 use super::{decode, encode};
 use crate::service::{Changed, KnownDevice, ServiceError};
@@ -27,7 +27,7 @@ serve! { admin_service_server::AdminService {
     add_device_to_group(AddDeviceToGroupRequest) -> AddDeviceToGroupResponse: AddDeviceToGroup;
     remove_device_from_group(RemoveDeviceFromGroupRequest) -> RemoveDeviceFromGroupResponse: RemoveDeviceFromGroup;
     order_rotation(OrderRotationRequest) -> OrderRotationResponse: OrderRotation;
-    list_namesakes(ListNamesakesRequest) -> ListNamesakesResponse: ListNamesakes => namesakes;
+    list_namesakes(ListNamesakesRequest) -> ListNamesakesResponse: ListNamesakes => host_name_matches;
     join_device(JoinDeviceRequest) -> JoinDeviceResponse: JoinDevice;
     unjoin_device(UnjoinDeviceRequest) -> UnjoinDeviceResponse: UnjoinDevice;
     confirm_restore(ConfirmRestoreRequest) -> ConfirmRestoreResponse: ConfirmRestore;
@@ -41,10 +41,12 @@ impl Api {
         page: Page<(OperatorName, Role)>,
     ) -> Result<v1::ListGrantsResponse, ServiceError> {
         let (after, limit) = (page.after.clone(), page.limit());
-        let found =
-            self.context.see(&permit, move |view| query::grants(view, after, limit)).await?;
-        let place = |grant: &Grant| (grant.operator.clone(), grant.role);
-        let (grants, next_page_token) = page.cut(&found, encode_grant, place);
+        let found = self
+            .context
+            .read_linearizable(&permit, move |view| query::grants(view, after, limit))
+            .await?;
+        let cursor = |grant: &Grant| (grant.operator.clone(), grant.role);
+        let (grants, next_page_token) = page.cut(&found, encode_grant, cursor);
         Ok(v1::ListGrantsResponse { grants, next_page_token })
     }
 
@@ -66,7 +68,7 @@ impl Api {
         let (after, limit) = (page.after.clone(), page.limit());
         let found = self
             .context
-            .see(&permit, move |view| query::denials(view, after.as_ref(), limit))
+            .read_linearizable(&permit, move |view| query::denials(view, after.as_ref(), limit))
             .await?;
         let (denials, next_page_token) =
             page.cut(&found, encode_denial, |denial| denial.subject.clone());
@@ -79,18 +81,18 @@ impl Api {
         device: DeviceId,
     ) -> Result<v1::ListDeviceGroupsResponse, ServiceError> {
         let groups =
-            self.context.see_device(&permit, device, move |view| query::groups_of(view, device));
+            self.context.read_device(&permit, device, move |view| query::groups_of(view, device));
         let groups = groups.await?;
         Ok(v1::ListDeviceGroupsResponse { groups: encode::names(&groups) })
     }
 
-    async fn namesakes(
+    async fn host_name_matches(
         &self,
         permit: Permit,
         page: Page<DeviceId>,
     ) -> Result<v1::ListNamesakesResponse, ServiceError> {
-        let found = self.reports.namesakes(&permit, page.after, page.limit()).await?;
-        let encode = |both: &Namesake| v1::Namesake {
+        let found = self.reports.host_name_matches(&permit, page.after, page.limit()).await?;
+        let encode = |both: &HostNameMatch| v1::Namesake {
             imported_id: both.imported.to_string(),
             imported_name: both.imported_name.clone(),
             device_id: both.device.to_string(),
@@ -117,12 +119,12 @@ impl Api {
     async fn devices(
         &self,
         permit: Permit,
-        (page, only, stale): (Page<DeviceId>, Only, bool),
+        (page, filter, stale): (Page<DeviceId>, DeviceFilter, bool),
     ) -> Result<v1::ListDevicesResponse, ServiceError> {
-        let wanted = (page.after, page.limit());
-        let found = self.context.devices(&permit, wanted, only, stale).await?;
+        let range = (page.after, page.limit());
+        let found = self.context.devices(&permit, range, filter, stale).await?;
         let (devices, next) = page.cut(&found.devices, encode_device, |known| known.device.id);
-        let looked_to = || found.looked_to.as_ref().map(token_after).unwrap_or_default();
+        let looked_to = || found.last_scanned.as_ref().map(token_after).unwrap_or_default();
         Ok(v1::ListDevicesResponse {
             next_page_token: if next.is_empty() { looked_to() } else { next },
             devices,
@@ -132,15 +134,15 @@ impl Api {
     }
 }
 
-ask!(v1::GrantRoleRequest, Change, |request| {
+ask!(v1::GrantRoleRequest, ChangeRequest, |request| {
     let id = decode::request_id(&request.request_id)?;
     let operator = decode::operator("operator", &request.operator)?;
     let role = decode::role("role", request.role)?;
-    let reach = decode::reach("groups", &request.groups, role)?;
+    let reach = decode::scope("groups", &request.groups, role)?;
     Ok((id, CommandBody::Grant { operator, role, reach }))
 });
 
-ask!(v1::RevokeRoleRequest, Change, |request| {
+ask!(v1::RevokeRoleRequest, ChangeRequest, |request| {
     let id = decode::request_id(&request.request_id)?;
     let operator = decode::operator("operator", &request.operator)?;
     Ok((id, CommandBody::Revoke { operator, role: decode::role("role", request.role)? }))
@@ -153,10 +155,10 @@ ask!(v1::ListGrantsRequest, Page<(OperatorName, Role)>, |request| {
 ask!(v1::DenyCertificateRequest, (RequestId, DenialSubject, Text), |request| {
     let id = decode::request_id(&request.request_id)?;
     let subject = decode::id("subject", &request.subject)?;
-    Ok((id, subject, decode::why(request.reason)?))
+    Ok((id, subject, decode::required_reason(request.reason)?))
 });
 
-ask!(v1::AllowCertificateRequest, Change, |request| {
+ask!(v1::AllowCertificateRequest, ChangeRequest, |request| {
     let id = decode::request_id(&request.request_id)?;
     Ok((id, CommandBody::Allow { subject: decode::id("subject", &request.subject)? }))
 });
@@ -165,10 +167,10 @@ ask!(v1::ListDenialsRequest, Page<DenialSubject>, |request| {
     Ok(Page::read(request.page_size, &request.page_token)?)
 });
 
-impl Ask for v1::GetDeviceRequest {
-    type Wanted = (DeviceId, bool);
+impl ApiRequest for v1::GetDeviceRequest {
+    type DecodedRequest = (DeviceId, bool);
 
-    fn read(self) -> Result<Self::Wanted, ServiceError> {
+    fn read(self) -> Result<Self::DecodedRequest, ServiceError> {
         Ok((decode::id("device_id", &self.device_id)?, self.stale))
     }
 
@@ -177,13 +179,13 @@ impl Ask for v1::GetDeviceRequest {
     }
 }
 
-/// Only devices of this group, and of this host name.
-type Only = (Option<GroupName>, Option<Text>);
+/// Optional filters on devices: group and host name.
+type DeviceFilter = (Option<GroupName>, Option<Text>);
 
-impl Ask for v1::ListDevicesRequest {
-    type Wanted = (Page<DeviceId>, Only, bool);
+impl ApiRequest for v1::ListDevicesRequest {
+    type DecodedRequest = (Page<DeviceId>, DeviceFilter, bool);
 
-    fn read(self) -> Result<Self::Wanted, ServiceError> {
+    fn read(self) -> Result<Self::DecodedRequest, ServiceError> {
         let page = Page::read(self.page_size, &self.page_token)?;
         let group = decode::optional_id("group", &self.group)?;
         let host_name = Some(decode::name("host_name", self.host_name)?);
@@ -195,12 +197,12 @@ impl Ask for v1::ListDevicesRequest {
     }
 }
 
-ask!(v1::AddDeviceToGroupRequest, Change, |request| {
+ask!(v1::AddDeviceToGroupRequest, ChangeRequest, |request| {
     let (id, device, group) = membership(&request.request_id, &request.device_id, &request.group)?;
     Ok((id, CommandBody::AddToGroup { device, group }))
 });
 
-ask!(v1::RemoveDeviceFromGroupRequest, Change, |request| {
+ask!(v1::RemoveDeviceFromGroupRequest, ChangeRequest, |request| {
     let (id, device, group) = membership(&request.request_id, &request.device_id, &request.group)?;
     Ok((id, CommandBody::RemoveFromGroup { device, group }))
 });
@@ -214,7 +216,7 @@ fn membership(
     Ok((id, decode::id("device_id", device)?, decode::id("group", group)?))
 }
 
-ask!(v1::OrderRotationRequest, Change, |request| {
+ask!(v1::OrderRotationRequest, ChangeRequest, |request| {
     let id = decode::request_id(&request.request_id)?;
     let device = decode::id("device_id", &request.device_id)?;
     let volume = decode::optional_id("volume_id", &request.volume_id)?;
@@ -225,7 +227,7 @@ ask!(v1::ListNamesakesRequest, Page<DeviceId>, |request| {
     Ok(Page::read(request.page_size, &request.page_token)?)
 });
 
-ask!(v1::JoinDeviceRequest, Change, |request| {
+ask!(v1::JoinDeviceRequest, ChangeRequest, |request| {
     let id = decode::request_id(&request.request_id)?;
     let imported = decode::id("imported_id", &request.imported_id)?;
     Ok((
@@ -234,13 +236,13 @@ ask!(v1::JoinDeviceRequest, Change, |request| {
     ))
 });
 
-ask!(v1::UnjoinDeviceRequest, Change, |request| {
+ask!(v1::UnjoinDeviceRequest, ChangeRequest, |request| {
     let id = decode::request_id(&request.request_id)?;
     let imported = decode::id("imported_id", &request.imported_id)?;
     Ok((id, CommandBody::UnjoinDevice { imported }))
 });
 
-ask!(v1::ConfirmRestoreRequest, Change, |request| {
+ask!(v1::ConfirmRestoreRequest, ChangeRequest, |request| {
     Ok((decode::request_id(&request.request_id)?, CommandBody::ConfirmRestore))
 });
 
@@ -287,7 +289,7 @@ fn encode_device(known: &KnownDevice) -> v1::Device {
     }
 }
 
-fn encode_volume(volume: &Volume, device: &Device, judged: &Judged) -> v1::Volume {
+fn encode_volume(volume: &Volume, device: &Device, judged: &DeviceEvaluation) -> v1::Volume {
     let codes = judged.codes_of(device, volume.id);
     let state = volume.key_state().map(encode::key_state).unwrap_or_default();
     v1::Volume {

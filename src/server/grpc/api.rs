@@ -1,16 +1,17 @@
-//! The services of the client port, as each of their modules sees them.
+//! The shared state of the client port's gRPC services, and the macro that implements them.
 
 use std::sync::Arc;
 
-use super::gate::Gate;
+use super::authorizer::RequestAuthorizer;
 use crate::service::{
     AuditService, BackupService, ClusterService, Context, EnrolmentService, EscrowService,
     OperatorService, RecoveryService, ReportService,
 };
 
-/// All services of the client port: each of its modules serves one.
+/// The dependencies of all services on the client port. Each sibling module implements one gRPC
+/// service for this type.
 pub(super) struct Api {
-    pub(super) gate: Arc<Gate>,
+    pub(super) gate: Arc<RequestAuthorizer>,
     pub(super) context: Arc<Context>,
     pub(super) escrow: EscrowService,
     pub(super) recovery: RecoveryService,
@@ -22,8 +23,11 @@ pub(super) struct Api {
     pub(super) reports: Arc<ReportService>,
 }
 
-/// Serves a service, an RPC a line: `METHOD(REQUEST) -> RESPONSE: OPERATION;` proposes what the request asks for, and answers whether
-/// that changed something. With `=> USE` that method of [`Api`] answers.
+/// Implements a gRPC service, with one line per RPC.
+///
+/// `METHOD(REQUEST) -> RESPONSE: OPERATION;` proposes the requested command and responds with
+/// whether it changed anything. With `=> USE`, the named method of [`Api`] handles the request
+/// instead.
 macro_rules! serve {
     ($module:ident::$service:ident {
         $($method:ident($request:ident) -> $response:ident: $operation:ident $(=> $use:ident)?;)+
@@ -39,10 +43,10 @@ macro_rules! serve {
             })+
         }
 
-        /// Reads bytes as each request that the service takes. True if one was valid.
+        /// Decodes the bytes as each request type of the service. Returns true if any is valid.
         #[cfg(any(test, feature = "testing"))]
         pub fn fuzz(bytes: &[u8]) -> bool {
-            [$($crate::grpc::gate::is_valid::<v1::$request>(bytes)),+].contains(&true)
+            [$($crate::grpc::authorizer::is_valid::<v1::$request>(bytes)),+].contains(&true)
         }
     };
     (@ $self:ident, $request:ident, $operation:ident, $response:ident) => {{

@@ -12,8 +12,8 @@ use holdfast_proto::v1::audit_service_server::AuditService;
 use tonic::{Request, Response, Status};
 
 use super::api::Api;
-use super::gate::Ask;
-use super::page::Budget;
+use super::authorizer::ApiRequest;
+use super::page::MessageBudget;
 use super::{decode, encode};
 use crate::service::{Filter, Head, Listing, ServiceError, SignedCheckpoint};
 
@@ -32,7 +32,8 @@ impl AuditService for Api {
         let mut listing = self.gate.call(request, Operation::ListRecords, list).await?.into_inner();
         let gate = Arc::clone(&self.gate);
         let records = async_stream::stream! {
-            // The first message always comes, so that an empty listing has its head too.
+            // At least one message is always sent, so that an empty listing still carries the audit
+            // head.
             let mut sent_any = false;
             loop {
                 match next_messages(&mut listing, with_names).await {
@@ -74,20 +75,20 @@ impl AuditService for Api {
 }
 
 fn encode_checkpoint(signed: SignedCheckpoint) -> v1::AuditCheckpoint {
-    let SignedCheckpoint { cluster, facts, node, signature, signer_chain } = signed;
+    let SignedCheckpoint { cluster, facts: statement, node, signature, signer_chain } = signed;
     v1::AuditCheckpoint {
         cluster_id: cluster.to_string(),
-        head: Some(encode::audit_head(&facts.head)),
-        position: Some(v1::LogPosition { term: facts.term, index: facts.index }),
-        time_ms: facts.time.as_millis(),
+        head: Some(encode::audit_head(&statement.head)),
+        position: Some(v1::LogPosition { term: statement.term, index: statement.index }),
+        time_ms: statement.time.as_millis(),
         node_id: node.get(),
         signature,
         signer_chain,
     }
 }
 
-impl Ask for v1::GetHeadRequest {
-    type Wanted = bool;
+impl ApiRequest for v1::GetHeadRequest {
+    type DecodedRequest = bool;
 
     fn read(self) -> Result<bool, ServiceError> {
         Ok(self.stale)
@@ -98,14 +99,14 @@ impl Ask for v1::GetHeadRequest {
     }
 }
 
-impl Ask for v1::ListRecordsRequest {
-    type Wanted = Filter;
+impl ApiRequest for v1::ListRecordsRequest {
+    type DecodedRequest = Filter;
 
     fn read(self) -> Result<Filter, ServiceError> {
         if self.last_sequence != 0 && self.last_sequence < self.first_sequence {
             return Err(FieldError::new("last_sequence", "is less than first_sequence").into());
         }
-        let [since, until] = decode::times(self.since_ms, self.until_ms)?;
+        let [since, until] = decode::time_range(self.since_ms, self.until_ms)?;
         Ok(Filter {
             first: self.first_sequence,
             last: self.last_sequence,
@@ -123,7 +124,7 @@ impl Ask for v1::ListRecordsRequest {
     }
 }
 
-/// The next page as messages. The host names, if they are wanted, have one of their own.
+/// Returns the next page as messages. Host names, if requested, are sent in a separate message.
 async fn next_messages(
     listing: &mut Listing,
     with_names: bool,
@@ -137,23 +138,24 @@ async fn next_messages(
             host_name: name.to_string(),
         };
         let host_names = names.map(named).collect();
-        // First: a listing that breaks off goes on after the records that came.
+        // Send the names first, because an interrupted listing resumes after the last record
+        // received.
         let names = v1::ListRecordsResponse { host_names, ..message(Vec::new(), &listing.head) };
         messages.insert(0, names);
     }
     Ok(Some(messages))
 }
 
-/// A page, cut into messages that are not too large.
+/// Splits a page into messages that fit the size budget.
 fn messages(page: &[AuditRecord], head: &Head) -> Vec<v1::ListRecordsResponse> {
     let mut out = Vec::new();
-    let mut budget = Budget::default();
+    let mut budget = MessageBudget::default();
     let mut records = Vec::new();
     for record in page.iter().map(encode_record) {
-        if !budget.takes(&record) {
+        if !budget.try_add(&record) {
             out.push(message(std::mem::take(&mut records), head));
-            budget = Budget::default();
-            budget.takes(&record);
+            budget = MessageBudget::default();
+            budget.try_add(&record);
         }
         records.push(record);
     }

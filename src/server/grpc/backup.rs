@@ -12,42 +12,42 @@ use holdfast_proto::v1::backup_service_server::BackupService;
 use tonic::{Request, Response, Status};
 
 use super::api::Api;
+use super::authorizer::ask;
 use super::decode;
-use super::gate::ask;
 use crate::service::{ServiceError, SignedBackup};
 
-/// Bytes of the snapshot in one message.
-const PIECE_BYTES: usize = 256 * 1024;
+/// Maximum number of snapshot bytes in one message.
+const CHUNK_BYTES: usize = 256 * 1024;
 
-type Pieces = Pin<Box<dyn Stream<Item = Result<v1::CreateBackupResponse, Status>> + Send>>;
+type ChunkStream = Pin<Box<dyn Stream<Item = Result<v1::CreateBackupResponse, Status>> + Send>>;
 
 #[tonic::async_trait]
 impl BackupService for Api {
-    type CreateBackupStream = Pieces;
+    type CreateBackupStream = ChunkStream;
 
     async fn create_backup(
         &self,
         request: Request<v1::CreateBackupRequest>,
-    ) -> Result<Response<Pieces>, Status> {
+    ) -> Result<Response<ChunkStream>, Status> {
         let record = |permit: Permit, id| async move { self.backup.record(&permit, id).await };
         self.gate.call(request, Operation::CreateBackup, record).await?;
         let (gate, backup) = (Arc::clone(&self.gate), Arc::clone(&self.backup));
-        let pieces = async_stream::try_stream! {
+        let chunks = async_stream::try_stream! {
             let taken = backup.take().await.map_err(|error| gate.status(error))?;
             let file = taken.file.clone();
             yield v1::CreateBackupResponse { manifest: Some(manifest(taken)), data: Bytes::new() };
             let mut offset = 0;
             while offset < file.bytes() {
                 let from = file.clone();
-                let piece = holdfast_core::runtime::blocking(move || from.read_chunk(offset, PIECE_BYTES));
-                let piece = piece.await.map_err(std::io::Error::other).flatten();
+                let chunk = holdfast_core::runtime::blocking(move || from.read_chunk(offset, CHUNK_BYTES));
+                let chunk = chunk.await.map_err(std::io::Error::other).flatten();
                 let unread = |_| ServiceError::Unexpected("a snapshot can't be read back");
-                let data = Bytes::from(piece.map_err(unread).map_err(|error| gate.status(error))?);
+                let data = Bytes::from(chunk.map_err(unread).map_err(|error| gate.status(error))?);
                 offset += data.len() as u64;
                 yield v1::CreateBackupResponse { manifest: None, data };
             }
         };
-        Ok(Response::new(Box::pin(pieces)))
+        Ok(Response::new(Box::pin(chunks)))
     }
 }
 
@@ -55,7 +55,7 @@ ask!(v1::CreateBackupRequest, RequestId, |request| {
     Ok(decode::request_id(&request.request_id)?)
 });
 
-/// What stands at the beginning of a backup.
+/// Builds the manifest with which a backup begins.
 pub fn manifest(taken: SignedBackup) -> v1::BackupManifest {
     let SignedBackup { file, cluster, facts, node, signature, signer_chain, free_node, audit } =
         taken;

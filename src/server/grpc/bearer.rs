@@ -1,15 +1,16 @@
-//! Before every call of the client port: an access token is verified, and says who the caller is. A connection
-//! without a certificate gets nothing without a token, whatever it asks for.
+//! Bearer token authentication middleware for the client port. It verifies the access token and
+//! identifies the caller. A call with neither a client certificate nor a token is refused, whatever
+//! its method.
 //!
-//! The token is taken out of the call here; nothing behind this layer sees it, and nothing here logs it.
+//! The token is removed from the request here, so no inner layer sees it. It is never logged.
 
 use std::net::SocketAddr;
 use std::pin::Pin;
 use std::sync::Arc;
 use std::task::{Context as Task, Poll};
 
-use holdfast_auth::oidc::{Refused, Tokens};
-use holdfast_auth::{Authorities, Caller, IdentityError, TokenError, identify_once};
+use holdfast_auth::oidc::{TokenRejection, TokenVerifier};
+use holdfast_auth::{Authorities, Caller, IdentityError, TokenError, identify_cached};
 use holdfast_core::crypto::CertificateError;
 use holdfast_core::domain::Actor;
 use holdfast_core::tls::PeerCertificates;
@@ -28,10 +29,12 @@ use super::status;
 use crate::service::{Context, ServiceError};
 
 const SCHEME: &str = "bearer ";
-/// What was refused, in audit records, if the certificate that came with a token is denied.
+/// The operation name in the audit record when the certificate presented with a token is on the
+/// deny-list.
 const TOKEN_CALL: &str = "AccessToken";
 
-/// Who calls, if they were proven before: by a token, or by the portal.
+/// Request extension with a caller that has already been authenticated, by a token or by the
+/// portal.
 #[derive(Debug, Clone)]
 pub(super) struct TokenCaller(pub(super) Arc<Caller>);
 
@@ -40,12 +43,12 @@ struct ResultLabels {
     result: &'static str,
 }
 
-/// Tokens that were looked at, by what became of them.
+/// Counts verified access tokens by result.
 #[derive(Debug, Clone, Default)]
 pub struct TokenMetrics(Family<ResultLabels, Counter>);
 
 impl TokenMetrics {
-    /// Shows them in `registry`.
+    /// Registers the metrics in `registry`.
     pub fn register(&self, registry: &mut Registry) {
         let help = "Access tokens that were shown, by OK or the reason of the refusal";
         registry.register("oidc_tokens", help, self.0.clone());
@@ -56,75 +59,79 @@ impl TokenMetrics {
     }
 }
 
-/// Wraps a router in [`Borne`].
+/// Layer that wraps a router in [`BearerAuth`].
 #[derive(Clone)]
-pub struct Bearer {
+pub struct BearerAuthLayer {
     context: Arc<Context>,
     authorities: Arc<Authorities>,
-    /// None where tokens are not taken.
-    tokens: Option<Arc<Tokens>>,
+    /// `None` if token authentication is disabled.
+    tokens: Option<Arc<TokenVerifier>>,
     metrics: TokenMetrics,
 }
 
-/// A request of the public API in the name of somebody whom this server has proven already, as its portal does.
-pub fn in_name_of<M>(caller: &Arc<Caller>, message: M) -> tonic::Request<M> {
+/// Creates a public API request on behalf of a caller that this server has already authenticated.
+/// Used by the portal.
+pub fn on_behalf_of<M>(caller: &Arc<Caller>, message: M) -> tonic::Request<M> {
     let mut request = tonic::Request::new(message);
     request.extensions_mut().insert(TokenCaller(Arc::clone(caller)));
     request
 }
 
-/// Why there is no caller.
-enum Failure {
-    Token(Refused),
+/// The reason why authentication failed.
+enum AuthFailure {
+    Token(TokenRejection),
     Other(ServiceError),
 }
 
-impl From<TokenError> for Failure {
+impl From<TokenError> for AuthFailure {
     fn from(error: TokenError) -> Self {
         Self::Token(error.into())
     }
 }
 
-impl Bearer {
-    /// Tokens are checked by `tokens`, and certificates that come with them by `authorities` and the deny-list.
+impl BearerAuthLayer {
+    /// Creates the layer. Tokens are verified by `tokens`. Certificates presented with a token are
+    /// checked against `authorities` and the deny-list.
     pub fn new(
         context: Arc<Context>,
         authorities: Arc<Authorities>,
-        tokens: Option<Arc<Tokens>>,
+        tokens: Option<Arc<TokenVerifier>>,
         metrics: TokenMetrics,
     ) -> Self {
         Self { context, authorities, tokens, metrics }
     }
 
-    /// Who shows a token in these headers, which it is taken out of; `None` if there is none.
-    pub async fn shown(
+    /// Removes the bearer token from `headers` and authenticates it. Returns `None` if there is no
+    /// token.
+    pub async fn authenticate_headers(
         &self,
         headers: &mut HeaderMap,
         peer: &PeerCertificates,
     ) -> Option<Result<Arc<Caller>, Status>> {
-        Some(self.caller(take_token(headers)?, Some(peer)).await)
+        Some(self.authenticate(take_token(headers)?, Some(peer)).await)
     }
 
-    /// Whom a token proves that came from the provider itself, at the end of a login.
+    /// Authenticates a token that was received directly from the identity provider at the end of a
+    /// login.
     ///
     /// # Errors
-    /// If it is not good.
-    pub async fn logged_in(
+    /// Fails if the token is invalid.
+    pub async fn authenticate_login(
         &self,
         token: Zeroizing<String>,
         remote: SocketAddr,
     ) -> Result<Arc<Caller>, Status> {
-        self.caller(Ok(token), Some(&PeerCertificates::new(Vec::new(), remote))).await
+        self.authenticate(Ok(token), Some(&PeerCertificates::new(Vec::new(), remote))).await
     }
 
-    /// Who shows this token. A token that is not good is refused, and never passed over in favour of a certificate: whoever
-    /// shows one means it.
-    async fn caller(
+    /// Authenticates a token. An invalid token is refused and there is no fallback to the
+    /// certificate, because a caller that presents a token intends it to be used.
+    async fn authenticate(
         &self,
         token: Result<Zeroizing<String>, TokenError>,
         peer: Option<&PeerCertificates>,
     ) -> Result<Arc<Caller>, Status> {
-        let failure = match self.prove(token, peer).await {
+        let failure = match self.verify(token, peer).await {
             Ok(caller) => {
                 self.metrics.count("OK");
                 return Ok(Arc::new(caller));
@@ -132,13 +139,13 @@ impl Bearer {
             Err(failure) => failure,
         };
         let error = match failure {
-            Failure::Token(Refused { error, proven }) => {
+            AuthFailure::Token(TokenRejection { error, subject: proven }) => {
                 self.metrics.count(error.reason());
                 let address = peer.map(|peer| peer.remote().ip().to_canonical());
-                self.context.count_token((proven, address), &error);
+                self.context.count_rejected_token((proven, address), &error);
                 ServiceError::Unauthenticated(IdentityError::Token(error))
             }
-            Failure::Other(error) => {
+            AuthFailure::Other(error) => {
                 self.metrics.count("CERTIFICATE");
                 error
             }
@@ -146,11 +153,11 @@ impl Bearer {
         Err(self.status(&error))
     }
 
-    async fn prove(
+    async fn verify(
         &self,
         token: Result<Zeroizing<String>, TokenError>,
         peer: Option<&PeerCertificates>,
-    ) -> Result<Caller, Failure> {
+    ) -> Result<Caller, AuthFailure> {
         let tokens = self.tokens.as_ref().ok_or(TokenError::Off)?;
         let token = token?;
         let now = self.context.now();
@@ -161,26 +168,27 @@ impl Bearer {
             }
             None => None,
         };
-        let caller = tokens.caller(&token, certificate, now).await.map_err(Failure::Token)?;
+        let caller = tokens.caller(&token, certificate, now).await.map_err(AuthFailure::Token)?;
         Ok(match peer {
-            Some(peer) => caller.from_place(peer.remote()),
+            Some(peer) => caller.with_address(peer.remote()),
             None => caller,
         })
     }
 
-    /// The holder of the certificate that came with a token: an operator, and not denied.
-    fn operator_certificate(&self, peer: &PeerCertificates) -> Result<Arc<Caller>, Failure> {
+    /// Identifies the holder of the certificate presented with a token, who must be a user and not
+    /// on the deny-list.
+    fn operator_certificate(&self, peer: &PeerCertificates) -> Result<Arc<Caller>, AuthFailure> {
         let (cluster, now) = (self.context.cluster(), self.context.now());
-        let holder = identify_once(peer, &self.authorities, cluster, now)
-            .map_err(|error| Failure::Other(error.into()))?;
+        let holder = identify_cached(peer, &self.authorities, cluster, now)
+            .map_err(|error| AuthFailure::Other(error.into()))?;
         if !matches!(holder.actor(), Actor::Operator(_)) {
             return Err(TokenError::ForeignCertificate.into());
         }
-        self.context.refuse_denied(&holder, TOKEN_CALL).map_err(Failure::Other)?;
+        self.context.refuse_denied(&holder, TOKEN_CALL).map_err(AuthFailure::Other)?;
         Ok(holder)
     }
 
-    /// The refusal of a call that came to this error, which is reported if it is a fault of this server.
+    /// Converts an error to a gRPC status, and reports it if it is a fault of this server.
     pub fn status(&self, error: &ServiceError) -> Status {
         if let ServiceError::Store(fault) = error {
             self.context.report_fault(fault);
@@ -188,14 +196,14 @@ impl Bearer {
         status::from_error(error, self.context.now())
     }
 
-    /// The refusal of a call with neither a certificate nor a token.
-    fn nobody(&self) -> Status {
+    /// Returns the status for a call with neither a certificate nor a token.
+    fn missing_credentials(&self) -> Status {
         let missing = IdentityError::Certificate(CertificateError::Missing);
         self.status(&ServiceError::Unauthenticated(missing))
     }
 }
 
-/// Takes the token out of a call's headers; `None` if there is none.
+/// Removes the bearer token from a call's headers. Returns `None` if there is none.
 fn take_token(headers: &mut HeaderMap) -> Option<Result<Zeroizing<String>, TokenError>> {
     let several = headers.get_all(AUTHORIZATION).iter().count() > 1;
     let value = headers.remove(AUTHORIZATION)?;
@@ -209,24 +217,24 @@ fn take_token(headers: &mut HeaderMap) -> Option<Result<Zeroizing<String>, Token
     Some(token.ok_or(TokenError::Malformed("authorization has to be `Bearer` and a token")))
 }
 
-impl<S> Layer<S> for Bearer {
-    type Service = Borne<S>;
+impl<S> Layer<S> for BearerAuthLayer {
+    type Service = BearerAuth<S>;
 
-    fn layer(&self, inner: S) -> Borne<S> {
-        Borne { inner, bearer: self.clone() }
+    fn layer(&self, inner: S) -> BearerAuth<S> {
+        BearerAuth { inner, bearer: self.clone() }
     }
 }
 
-/// A router whose callers may be proven by tokens.
+/// Middleware that authenticates callers by bearer token.
 #[derive(Clone)]
-pub struct Borne<S> {
+pub struct BearerAuth<S> {
     inner: S,
-    bearer: Bearer,
+    bearer: BearerAuthLayer,
 }
 
 type CallFuture<E> = Pin<Box<dyn Future<Output = Result<Response<Body>, E>> + Send>>;
 
-impl<S> Service<Request<Body>> for Borne<S>
+impl<S> Service<Request<Body>> for BearerAuth<S>
 where
     S: Service<Request<Body>, Response = Response<Body>> + Clone + Send + 'static,
     S::Future: Send + 'static,
@@ -245,16 +253,19 @@ where
         let peer = request.extensions().get::<PeerCertificates>().cloned();
         let Some(token) = token else {
             if peer.is_none_or(|peer| peer.chain().is_empty()) {
-                return Box::pin(std::future::ready(Ok(self.bearer.nobody().into_http())));
+                return Box::pin(std::future::ready(Ok(self
+                    .bearer
+                    .missing_credentials()
+                    .into_http())));
             }
             return Box::pin(self.inner.call(request));
         };
-        // The one that said it is ready is the one to call.
+        // Call the instance that `poll_ready` reported as ready, not its clone.
         let next = self.inner.clone();
         let mut inner = std::mem::replace(&mut self.inner, next);
         let bearer = self.bearer.clone();
         Box::pin(async move {
-            match bearer.caller(token, peer.as_ref()).await {
+            match bearer.authenticate(token, peer.as_ref()).await {
                 Ok(caller) => {
                     request.extensions_mut().insert(TokenCaller(caller));
                     inner.call(request).await
@@ -282,7 +293,7 @@ mod tests {
     }
 
     #[test]
-    fn one_bearer_token_is_taken_and_anything_else_is_named() {
+    fn single_bearer_token_is_accepted_and_anything_else_is_malformed() {
         assert_eq!(taken(&[]), None);
         assert_eq!(taken(&["Bearer a.b.c"]), Some(Ok("a.b.c".to_owned())));
         assert_eq!(taken(&["bearer a.b.c"]), Some(Ok("a.b.c".to_owned())));

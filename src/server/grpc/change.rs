@@ -6,8 +6,8 @@ use holdfast_proto::v1;
 use holdfast_state::{CommandBody, PendingChange, query};
 
 use super::api::{Api, serve};
+use super::authorizer::{ChangeRequest, ask};
 use super::decode;
-use super::gate::{Change, ask};
 use super::page::Page;
 use crate::service::ServiceError;
 
@@ -26,7 +26,7 @@ impl Api {
         let (after, limit) = (page.after.unwrap_or(0), page.limit());
         let found = self
             .context
-            .see(&permit, move |view| query::pending_changes(view, after, limit))
+            .read_linearizable(&permit, move |view| query::pending_changes(view, after, limit))
             .await?;
         let (changes, next_page_token) = page.cut(&found, encode_change, |change| change.id);
         Ok(v1::ListChangesResponse { changes, next_page_token })
@@ -37,12 +37,12 @@ ask!(v1::ListChangesRequest, Page<u64>, |request| {
     Ok(Page::read(request.page_size, &request.page_token)?)
 });
 
-ask!(v1::ApproveChangeRequest, Change, |request| {
+ask!(v1::ApproveChangeRequest, ChangeRequest, |request| {
     let id = decode::request_id(&request.request_id)?;
     Ok((id, CommandBody::ApproveChange(change_id(request.change_id)?)))
 });
 
-ask!(v1::CancelChangeRequest, Change, |request| {
+ask!(v1::CancelChangeRequest, ChangeRequest, |request| {
     let id = decode::request_id(&request.request_id)?;
     Ok((id, CommandBody::CancelChange(change_id(request.change_id)?)))
 });

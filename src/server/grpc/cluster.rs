@@ -11,16 +11,16 @@ use holdfast_replication::raft::{Member, MemberRole, MemberStatus};
 use holdfast_state::CommandBody;
 
 use super::api::{Api, serve};
-use super::gate::{Ask, Change, ask};
+use super::authorizer::{ApiRequest, ChangeRequest, ask};
 use super::{decode, encode, operator};
-use crate::service::{self, InitCluster, MOST_NODES, NodeSpec, ServiceError, SplitRootKey};
+use crate::service::{self, InitCluster, MAX_INITIAL_NODES, NodeSpec, ServiceError, SplitRootKey};
 
-/// Most certificates of a signer's chain.
-pub(super) const CHAIN_CERTIFICATES: usize = 4;
-/// Largest certificate, in bytes.
-pub(super) const CERTIFICATE_BYTES: usize = 8192;
-/// Largest private key, in bytes.
-pub(super) const PRIVATE_KEY_BYTES: usize = 4096;
+/// Maximum number of certificates in a signer's chain.
+pub(super) const MAX_CHAIN_CERTIFICATES: usize = 4;
+/// Maximum size of a certificate, in bytes.
+pub(super) const MAX_CERTIFICATE_BYTES: usize = 8192;
+/// Maximum size of a private key, in bytes.
+pub(super) const MAX_PRIVATE_KEY_BYTES: usize = 4096;
 
 serve! { cluster_service_server::ClusterService {
     init_cluster(InitClusterRequest) -> InitClusterResponse: InitCluster => init;
@@ -53,7 +53,7 @@ impl Api {
     async fn admit(
         &self,
         permit: Permit,
-        (id, command): Change,
+        (id, command): ChangeRequest,
     ) -> Result<v1::AdmitNodeResponse, ServiceError> {
         let position = self.context.admit_node(&permit, id, command).await?;
         Ok(v1::AdmitNodeResponse { position: Some(encode::position(position)) })
@@ -96,21 +96,21 @@ impl Api {
     }
 }
 
-impl Ask for v1::InitClusterRequest {
-    type Wanted = (RequestId, InitCluster);
+impl ApiRequest for v1::InitClusterRequest {
+    type DecodedRequest = (RequestId, InitCluster);
 
-    fn read(self) -> Result<Self::Wanted, ServiceError> {
-        // Taken over first, so that it is wiped whatever else is wrong.
+    fn read(self) -> Result<Self::DecodedRequest, ServiceError> {
+        // Wrap the secrets first, so that they are zeroised even if validation fails.
         let private_key = Secret::new(self.signer_private_key.to_vec());
         let root_key = Secret::new(self.root_key.to_vec());
         let request_id = decode::request_id(&self.request_id)?;
         if self.nodes.is_empty() {
             return Err(FieldError::new("nodes", "is empty").into());
         }
-        decode::at_most("nodes", &self.nodes, MOST_NODES)?;
+        decode::check_max_len("nodes", &self.nodes, MAX_INITIAL_NODES)?;
         operator::check_signer_chain(&self.signer_chain)?;
-        if self.signer_private_key.len() > PRIVATE_KEY_BYTES {
-            let what = format!("has more than {PRIVATE_KEY_BYTES} bytes");
+        if self.signer_private_key.len() > MAX_PRIVATE_KEY_BYTES {
+            let what = format!("has more than {MAX_PRIVATE_KEY_BYTES} bytes");
             return Err(FieldError::new("signer_private_key", what).into());
         }
         let split = decode_split(&root_key, self.share_set.as_ref())?;
@@ -126,27 +126,27 @@ impl Ask for v1::InitClusterRequest {
         Ok((request_id, init))
     }
 
-    /// There is no quorum yet that the node could have proof of.
+    /// Stale state must be allowed, because there is no quorum before initialisation.
     fn stale(&self) -> bool {
         true
     }
 }
 
-impl Ask for v1::GetStatusRequest {
-    /// Whether to ask all members.
-    type Wanted = bool;
+impl ApiRequest for v1::GetStatusRequest {
+    /// Whether to query all members.
+    type DecodedRequest = bool;
 
     fn read(self) -> Result<bool, ServiceError> {
         Ok(self.all_members)
     }
 
-    /// Needed most when there is no quorum.
+    /// Stale state is allowed, because the status is needed most when there is no quorum.
     fn stale(&self) -> bool {
         true
     }
 }
 
-ask!(v1::AdmitNodeRequest, Change, |request| {
+ask!(v1::AdmitNodeRequest, ChangeRequest, |request| {
     let id = decode::request_id(&request.request_id)?;
     let node = node_id("node_id", request.node_id)?;
     if request.host.is_empty() {
@@ -159,7 +159,7 @@ ask!(v1::AdmitNodeRequest, Change, |request| {
 
 ask!(v1::AddLearnerRequest, (RequestId, NodeSpec), |request| {
     let id = decode::request_id(&request.request_id)?;
-    Ok((id, decode_node("node", decode::present("node", request.node)?)?))
+    Ok((id, decode_node("node", decode::required("node", request.node)?)?))
 });
 
 ask!(v1::PromoteNodeRequest, (RequestId, NodeId), |request| {
@@ -184,7 +184,7 @@ pub(super) fn node_id(path: &str, id: u64) -> Result<NodeId, FieldError> {
 
 fn address(path: String, text: String) -> Result<String, FieldError> {
     let port = text.rsplit_once(':').and_then(|(host, port)| {
-        let fits = !host.is_empty() && text.len() <= limits::NAME_BYTES;
+        let fits = !host.is_empty() && text.len() <= limits::MAX_NAME_BYTES;
         port.parse::<u16>().ok().filter(|port| fits && *port > 0)
     });
     let plain = !text.chars().any(|c| c.is_control() || c.is_whitespace());
@@ -244,7 +244,7 @@ fn encode_node(member: &Member) -> v1::NodeSpec {
     }
 }
 
-/// A member's status as it goes out.
+/// Encodes a member's status for the API.
 pub fn encode_member(status: &MemberStatus) -> v1::MemberStatus {
     let known = v1::MemberStatus {
         node: Some(encode_node(&status.member)),
@@ -252,7 +252,7 @@ pub fn encode_member(status: &MemberStatus) -> v1::MemberStatus {
         voter: status.voter,
         ..Default::default()
     };
-    let report = match &status.answer {
+    let report = match &status.report {
         Ok(report) => report,
         Err(why) => return v1::MemberStatus { error: why.clone(), ..known },
     };
@@ -276,10 +276,10 @@ pub fn encode_member(status: &MemberStatus) -> v1::MemberStatus {
         audit_head: Some(encode::audit_head(&report.audit)),
         log_bytes: report.log_bytes,
         version: report.version.clone(),
-        newest_state_version: report.knows.get(),
+        newest_state_version: report.supported_version.get(),
         divergence: report.divergence.clone(),
         disk_low: report.disk_low,
-        copied: report.copied,
+        copied: report.from_disk_copy,
         frozen: report.frozen,
         ..known
     }

@@ -8,7 +8,7 @@ use holdfast_proto::v1;
 use holdfast_state::{KeyRef, ReportCompliance};
 
 use super::api::{Api, serve};
-use super::gate::Ask;
+use super::authorizer::ApiRequest;
 use super::{decode, encode};
 use crate::service::ServiceError;
 
@@ -46,11 +46,11 @@ fn newest_key((volume, key): &(VolumeId, Option<KeyRef>)) -> v1::NewestKey {
     }
 }
 
-impl Ask for v1::ReportComplianceRequest {
-    type Wanted = (RequestId, ReportCompliance);
+impl ApiRequest for v1::ReportComplianceRequest {
+    type DecodedRequest = (RequestId, ReportCompliance);
 
-    fn read(self) -> Result<Self::Wanted, ServiceError> {
-        decode::device_holds(self.users.len(), self.volumes.len())?;
+    fn read(self) -> Result<Self::DecodedRequest, ServiceError> {
+        decode::check_device_limits(self.users.len(), self.volumes.len())?;
         let id = decode::request_id(&self.request_id)?;
         let report = ReportCompliance {
             device: decode::id("device_id", &self.device_id)?,

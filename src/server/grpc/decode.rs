@@ -1,26 +1,27 @@
-//! Converts wire messages to the types of `domain`: every field is checked, and an error names its path.
+//! Converts wire messages to `domain` types. Every field is validated, and errors carry the field's
+//! path.
 
 use std::collections::BTreeSet;
 use std::str::FromStr;
 
 use bytes::Bytes;
 use holdfast_core::domain::{
-    ApprovalId, Epoch, FieldError, GroupName, KeyVersion, OperatorName, ProtectorId, ProvenKey,
-    Reach, Reason, RequestId, Role, Sealed, Text, Timestamp, UnlockMethod, User, VolumeCompliance,
-    limits,
+    ApprovalId, DeviceScope, Epoch, FieldError, GroupName, KeyVersion, OperatorName, ProtectorId,
+    Reason, RequestId, Role, Sealed, Text, Timestamp, UnlockMethod, User, VerifiedKey,
+    VolumeCompliance, limits,
 };
 use holdfast_proto::v1;
 use holdfast_state::Rejection;
 
-pub(super) use super::words::decode::*;
+pub(super) use super::enums::decode::*;
 
-/// Names the field of `error` by `path`, whatever it called itself.
+/// Returns a function that replaces the field name of an error with `path`.
 pub(super) fn at(path: impl Into<String>) -> impl FnOnce(FieldError) -> FieldError {
     let path = path.into();
     move |error| FieldError::new(path, error.what)
 }
 
-/// An identifier.
+/// Parses an identifier.
 pub(super) fn id<T: FromStr<Err = FieldError>>(
     path: impl Into<String>,
     text: &str,
@@ -28,7 +29,7 @@ pub(super) fn id<T: FromStr<Err = FieldError>>(
     text.parse().map_err(at(path))
 }
 
-/// An identifier that may be left out.
+/// Parses an optional identifier. An empty string means `None`.
 pub(super) fn optional_id<T: FromStr<Err = FieldError>>(
     path: &'static str,
     text: &str,
@@ -36,7 +37,8 @@ pub(super) fn optional_id<T: FromStr<Err = FieldError>>(
     if text.is_empty() { Ok(None) } else { id(path, text).map(Some) }
 }
 
-/// The request's own id. All zeros would make the requests of careless clients one.
+/// Parses a request id. The nil UUID is rejected, because the requests of careless clients would
+/// all be treated as the same request.
 pub(super) fn request_id(text: &str) -> Result<RequestId, FieldError> {
     let id: RequestId = id("request_id", text)?;
     if id.uuid().is_nil() {
@@ -45,62 +47,73 @@ pub(super) fn request_id(text: &str) -> Result<RequestId, FieldError> {
     Ok(id)
 }
 
-/// The bounds of a time; 0 for none.
-pub(super) fn times(since_ms: u64, until_ms: u64) -> Result<[Option<Timestamp>; 2], FieldError> {
+/// Parses the bounds of a time range. 0 means unbounded.
+pub(super) fn time_range(
+    since_ms: u64,
+    until_ms: u64,
+) -> Result<[Option<Timestamp>; 2], FieldError> {
     if until_ms != 0 && until_ms <= since_ms {
         return Err(FieldError::new("until_ms", "is not after since_ms"));
     }
     Ok([since_ms, until_ms].map(|ms| (ms != 0).then_some(Timestamp::from_millis(ms))))
 }
 
-/// A message that must be there.
-pub(super) fn present<T>(path: &'static str, message: Option<T>) -> Result<T, FieldError> {
+/// Unwraps a required message field.
+pub(super) fn required<T>(path: &'static str, message: Option<T>) -> Result<T, FieldError> {
     message.ok_or_else(|| FieldError::new(path, "is missing"))
 }
 
-/// Refuses lists that are too long.
-pub(super) fn at_most<T>(path: &'static str, items: &[T], most: usize) -> Result<(), FieldError> {
-    if items.len() > most {
-        let what = format!("has {} items, at most {most} are allowed", items.len());
+/// Rejects a list with more than `max` items.
+pub(super) fn check_max_len<T>(
+    path: &'static str,
+    items: &[T],
+    max: usize,
+) -> Result<(), FieldError> {
+    if items.len() > max {
+        let what = format!("has {} items, at most {max} are allowed", items.len());
         return Err(FieldError::new(path, what));
     }
     Ok(())
 }
 
-/// A request for approval that is named, 0 for none.
+/// Parses an optional approval id. 0 means `None`.
 pub(super) fn optional_approval(number: u64) -> Result<Option<ApprovalId>, FieldError> {
     if number == 0 { Ok(None) } else { ApprovalId::new(number).map(Some) }
 }
 
-/// An operator's name.
+/// Parses a user name.
 pub(super) fn operator(path: &str, text: &str) -> Result<OperatorName, FieldError> {
     text.parse().map_err(at(path))
 }
 
-/// Groups that a grant of this role is limited to; none for all devices.
-pub(super) fn reach(path: &'static str, names: &[String], role: Role) -> Result<Reach, FieldError> {
-    at_most(path, names, limits::GRANT_GROUPS)?;
+/// Parses the groups to which a grant of this role is scoped. An empty list means all devices.
+pub(super) fn scope(
+    path: &'static str,
+    names: &[String],
+    role: Role,
+) -> Result<DeviceScope, FieldError> {
+    check_max_len(path, names, limits::MAX_GRANT_GROUPS)?;
     let names = names.iter().enumerate();
     let groups = names.map(|(i, name)| id::<GroupName>(format!("{path}[{i}]"), name));
-    let reach = Reach::of(groups.collect::<Result<Vec<_>, _>>()?).map_err(at(path))?;
-    reach.check(role).map_err(at(path))?;
-    Ok(reach)
+    let scope = DeviceScope::of(groups.collect::<Result<Vec<_>, _>>()?).map_err(at(path))?;
+    scope.check(role).map_err(at(path))?;
+    Ok(scope)
 }
 
-/// A name of at most 256 bytes.
+/// Validates a name of at most 256 bytes.
 pub(super) fn name(path: &'static str, text: String) -> Result<Text, FieldError> {
     Text::name(path, text)
 }
 
-/// Why something is done, which nobody may leave out.
-pub(super) fn why(reason: String) -> Result<Text, FieldError> {
+/// Validates a mandatory, non-empty reason.
+pub(super) fn required_reason(reason: String) -> Result<Text, FieldError> {
     if reason.is_empty() {
         return Err(FieldError::new("reason", "must not be empty"));
     }
     name("reason", reason)
 }
 
-/// A user; errors are `path.domain` or `path.name`.
+/// Decodes a user. Errors name the field `path.domain` or `path.name`.
 pub(super) fn user(path: &str, user: v1::User) -> Result<User, FieldError> {
     User::new(user.domain, user.name).map_err(|error| {
         let inner = error.field.strip_prefix("user.").unwrap_or(&error.field);
@@ -108,7 +121,8 @@ pub(super) fn user(path: &str, user: v1::User) -> Result<User, FieldError> {
     })
 }
 
-/// The user that somebody wants a key for. What a device reports may look as it likes; this has to name a person.
+/// Decodes the user for whom a key is requested. Unlike the users that a device reports, which may
+/// have any form, this must name a person.
 pub(super) fn named_user(user: v1::User) -> Result<User, FieldError> {
     let is_blank = |part: &str| !part.is_empty() && !part.chars().any(char::is_alphanumeric);
     for (field, part) in [("user.domain", &user.domain), ("user.name", &user.name)] {
@@ -119,39 +133,39 @@ pub(super) fn named_user(user: v1::User) -> Result<User, FieldError> {
     self::user("user", user)
 }
 
-/// Refuses more users or volumes than a device may have, in the words of the rules: whoever gets them knows that waiting doesn't help.
-pub(super) fn device_holds(users: usize, volumes: usize) -> Result<(), Rejection> {
-    if users > limits::DEVICE_USERS {
+/// Rejects more users or volumes than a device may have. The error is the state machine's own
+/// rejection, so that the client knows that retrying will not help.
+pub(super) fn check_device_limits(users: usize, volumes: usize) -> Result<(), Rejection> {
+    if users > limits::MAX_DEVICE_USERS {
         return Err(Rejection::TooManyUsers(users));
     }
-    if volumes > limits::DEVICE_VOLUMES {
+    if volumes > limits::MAX_DEVICE_VOLUMES {
         return Err(Rejection::TooManyVolumes(volumes));
     }
     Ok(())
 }
 
-/// The users of a device.
+/// Decodes the users of a device.
 pub(super) fn users(path: &'static str, list: Vec<v1::User>) -> Result<Vec<User>, FieldError> {
     list.into_iter().enumerate().map(|(i, item)| user(&format!("{path}[{i}]"), item)).collect()
 }
 
-/// A reason.
 pub(super) fn reason(reason: Option<v1::Reason>) -> Result<Reason, FieldError> {
     let reason = reason.unwrap_or_default();
     Reason::new(&reason.code, reason.text)
 }
 
-/// A sealed key or package of at most `most` bytes.
+/// Decodes an encrypted key or key package of at most `max` bytes.
 pub(super) fn sealed(
     field: &'static str,
     sealed: v1::SealedKey,
-    most: usize,
+    max: usize,
 ) -> Result<Sealed, FieldError> {
     let ciphertext: Bytes = sealed.ciphertext;
-    Sealed::new(field, Epoch::new(sealed.epoch), &sealed.encapsulated_key, ciphertext, most)
+    Sealed::new(field, Epoch::new(sealed.epoch), &sealed.encapsulated_key, ciphertext, max)
 }
 
-/// What a device says of one of its volumes; errors begin with `path`.
+/// Decodes a device's compliance report for one volume. Field names in errors start with `path`.
 pub(super) fn compliance(
     path: &str,
     volume: v1::VolumeCompliance,
@@ -173,7 +187,7 @@ pub(super) fn compliance(
         recovery_keys: recovery_keys(&part("recovery_key_ids"), &volume.recovery_key_ids)?,
         proven: volume
             .proven_key
-            .map(|proven| proven_key(&part("proven_key"), &proven))
+            .map(|proven| verified_key(&part("proven_key"), &proven))
             .transpose()?,
     })
 }
@@ -184,33 +198,33 @@ fn unlock_methods(path: &str, list: &[i32]) -> Result<BTreeSet<UnlockMethod>, Fi
 }
 
 fn recovery_keys(path: &str, list: &[String]) -> Result<BTreeSet<ProtectorId>, FieldError> {
-    if list.len() > limits::VOLUME_RECOVERY_KEYS {
-        let most = limits::VOLUME_RECOVERY_KEYS;
-        let what = format!("has {} items, at most {most} are allowed", list.len());
+    if list.len() > limits::MAX_VOLUME_RECOVERY_KEYS {
+        let max = limits::MAX_VOLUME_RECOVERY_KEYS;
+        let what = format!("has {} items, at most {max} are allowed", list.len());
         return Err(FieldError::new(path.to_owned(), what));
     }
     list.iter().enumerate().map(|(i, key)| id(format!("{path}[{i}]"), key)).collect()
 }
 
-fn proven_key(path: &str, proven: &v1::ProvenKey) -> Result<ProvenKey, FieldError> {
+fn verified_key(path: &str, proven: &v1::ProvenKey) -> Result<VerifiedKey, FieldError> {
     if proven.version == 0 {
         return Err(FieldError::new(format!("{path}.version"), "must not be 0"));
     }
-    Ok(ProvenKey {
+    Ok(VerifiedKey {
         protector: id(format!("{path}.protector_id"), &proven.protector_id)?,
         version: KeyVersion::new(proven.version),
         at: Timestamp::from_millis(proven.proven_at_ms),
     })
 }
 
-/// Number of items on a page: 0 stands for 100.
+/// Validates a page size. 0 selects the default of 100.
 pub(super) fn page_size(size: u32) -> Result<usize, FieldError> {
     let size = usize::try_from(size).unwrap_or(usize::MAX);
     match size {
         0 => Ok(100),
-        _ if size <= limits::PAGE_ITEMS => Ok(size),
+        _ if size <= limits::MAX_PAGE_ITEMS => Ok(size),
         _ => {
-            let what = format!("is {size}, at most {} are allowed", limits::PAGE_ITEMS);
+            let what = format!("is {size}, at most {} are allowed", limits::MAX_PAGE_ITEMS);
             Err(FieldError::new("page_size", what))
         }
     }

@@ -14,7 +14,7 @@ use holdfast_state::{
 };
 
 use super::api::{Api, serve};
-use super::gate::{Ask, Change, ask};
+use super::authorizer::{ApiRequest, ChangeRequest, ask};
 use super::page::{Page, token_after};
 use super::{decode, encode};
 use crate::service::{DisclosureStatus, ServiceError};
@@ -34,9 +34,9 @@ impl Api {
     async fn request_approval(
         &self,
         permit: Permit,
-        (id, wanted): Change,
+        (id, command): ChangeRequest,
     ) -> Result<v1::RequestApprovalResponse, ServiceError> {
-        let answer = self.context.propose(&permit, id, wanted).await?;
+        let answer = self.context.propose(&permit, id, command).await?;
         let Accepted::ApprovalRequested { id, expires_at } = answer.accepted else {
             return Err(ServiceError::Unexpected("a request for approval has another answer"));
         };
@@ -78,7 +78,7 @@ impl Api {
     async fn propose_mass_recovery(
         &self,
         permit: Permit,
-        (id, propose): Change,
+        (id, propose): ChangeRequest,
     ) -> Result<v1::ProposeMassRecoveryResponse, ServiceError> {
         let answer = self.context.propose(&permit, id, propose).await?;
         let Accepted::MassRecoveryProposed { number } = answer.accepted else {
@@ -101,26 +101,26 @@ impl Api {
     async fn end_mass_recovery(
         &self,
         permit: Permit,
-        (id, end): Change,
+        (id, end): ChangeRequest,
     ) -> Result<v1::EndMassRecoveryResponse, ServiceError> {
         let position = self.context.change(&permit, id, end).await?.position;
         Ok(v1::EndMassRecoveryResponse { position: Some(encode::position(position)) })
     }
 }
 
-impl Ask for v1::RequestApprovalRequest {
-    type Wanted = Change;
+impl ApiRequest for v1::RequestApprovalRequest {
+    type DecodedRequest = ChangeRequest;
 
-    fn read(self) -> Result<Self::Wanted, ServiceError> {
+    fn read(self) -> Result<Self::DecodedRequest, ServiceError> {
         let id = decode::request_id(&self.request_id)?;
-        let wanted = RequestApproval {
+        let command = RequestApproval {
             protector: decode::id("protector_id", &self.protector_id)?,
             version: KeyVersion::new(self.version),
             reason: decode::reason(self.reason)?,
             user: self.user.map(decode::named_user).transpose()?,
             ticket: decode::name("ticket", self.ticket)?,
         };
-        Ok((id, CommandBody::RequestApproval(wanted)))
+        Ok((id, CommandBody::RequestApproval(command)))
     }
 
     fn key(&self) -> Option<ProtectorId> {
@@ -144,12 +144,12 @@ ask!(v1::ListApprovalsRequest, Page<ApprovalId>, |request| {
 
 ask!(v1::GetDisclosureStatusRequest, (), |_request| Ok(()));
 
-ask!(v1::SetDisclosurePolicyRequest, Change, |request| {
+ask!(v1::SetDisclosurePolicyRequest, ChangeRequest, |request| {
     let id = decode::request_id(&request.request_id)?;
-    let policy = decode::present("policy", request.policy)?;
+    let policy = decode::required("policy", request.policy)?;
     let named = "policy.dual_control_groups";
-    // Before they become a set, in which what comes twice is one.
-    decode::at_most(named, &policy.dual_control_groups, limits::DUAL_CONTROL_GROUPS)?;
+    // Check the length before building the set, which removes duplicates.
+    decode::check_max_len(named, &policy.dual_control_groups, limits::MAX_DUAL_CONTROL_GROUPS)?;
     let groups = policy.dual_control_groups.iter().enumerate();
     let groups = groups.map(|(i, name)| decode::id(format!("{named}[{i}]"), name));
     let parts = PolicyParts {
@@ -167,13 +167,14 @@ ask!(v1::SetDisclosurePolicyRequest, Change, |request| {
     Ok((id, CommandBody::SetDisclosurePolicy(set)))
 });
 
-ask!(v1::ProposeMassRecoveryRequest, Change, |request| {
+ask!(v1::ProposeMassRecoveryRequest, ChangeRequest, |request| {
     let id = decode::request_id(&request.request_id)?;
     let duration_ms = request.duration_ms;
     if !limits::MASS_RECOVERY_MS.contains(&duration_ms) {
         return Err(FieldError::new("duration_ms", "must be from five minutes to 24 hours").into());
     }
-    let propose = ProposeMassRecovery { duration_ms, reason: decode::why(request.reason)? };
+    let propose =
+        ProposeMassRecovery { duration_ms, reason: decode::required_reason(request.reason)? };
     Ok((id, CommandBody::ProposeMassRecovery(propose)))
 });
 
@@ -181,18 +182,18 @@ ask!(v1::ConfirmMassRecoveryRequest, (RequestId, u64), |request| {
     Ok((decode::request_id(&request.request_id)?, number(request.number)?))
 });
 
-ask!(v1::EndMassRecoveryRequest, Change, |request| {
+ask!(v1::EndMassRecoveryRequest, ChangeRequest, |request| {
     let id = decode::request_id(&request.request_id)?;
     Ok((id, CommandBody::EndMassRecovery(number(request.number)?)))
 });
 
-/// The page token with which ListApprovals begins at this request.
+/// Returns the page token that makes ListApprovals start at the approval request `first`.
 pub fn approvals_from(first: ApprovalId) -> String {
     let before = ApprovalId::new(first.get().saturating_sub(1));
     before.map(|before| token_after(&before)).unwrap_or_default()
 }
 
-/// The number of a mass recovery.
+/// Validates the number of a mass recovery.
 fn number(number: u64) -> Result<u64, FieldError> {
     if number == 0 { Err(FieldError::new("number", "must be 1 or more")) } else { Ok(number) }
 }
@@ -263,7 +264,8 @@ fn encode_mass_recovery(recovery: &MassRecovery) -> v1::MassRecovery {
         reason: recovery.reason.to_string(),
         proposed_by: recovery.proposed_by.to_string(),
         proposed_at_ms,
-        proposal_expires_at_ms: proposed_at_ms.saturating_add(limits::MASS_RECOVERY_PROPOSAL_MS),
+        proposal_expires_at_ms: proposed_at_ms
+            .saturating_add(limits::MASS_RECOVERY_PROPOSAL_TTL_MS),
         confirmed_by: who(&recovery.confirmed),
         confirmed_at_ms: when(&recovery.confirmed),
         until_ms: encode::millis(recovery.until()),

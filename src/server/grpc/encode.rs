@@ -5,39 +5,36 @@ use holdfast_core::domain::{GroupName, Timestamp, User, VolumeCompliance};
 use holdfast_proto::v1;
 use holdfast_state::{AuditPosition, KeySummary, Position};
 
-pub(super) use super::words::encode::*;
+pub(super) use super::enums::encode::*;
 
-/// A position.
 pub(super) fn position(position: Position) -> v1::LogPosition {
     v1::LogPosition { term: position.term, index: position.index }
 }
 
-/// Head of the audit chain.
+/// Encodes the head of the audit log's hash chain.
 pub(super) fn audit_head(audit: &AuditPosition) -> v1::AuditHead {
     v1::AuditHead { sequence: audit.sequence, hash: Bytes::copy_from_slice(&audit.hash) }
 }
 
-/// A user.
 pub(super) fn user(user: &User) -> v1::User {
     v1::User { domain: user.domain().to_owned(), name: user.name().to_owned() }
 }
 
-/// Users.
 pub(super) fn users(list: &[User]) -> Vec<v1::User> {
     list.iter().map(user).collect()
 }
 
-/// Names of groups, in their order.
+/// Encodes group names, preserving their order.
 pub(super) fn names<'a>(groups: impl IntoIterator<Item = &'a GroupName>) -> Vec<String> {
     groups.into_iter().map(ToString::to_string).collect()
 }
 
-/// Milliseconds, 0 for never.
+/// Encodes a timestamp as milliseconds. `None` becomes 0.
 pub(super) fn millis(time: Option<Timestamp>) -> u64 {
     time.map_or(0, Timestamp::as_millis)
 }
 
-/// A volume's last report.
+/// Encodes a volume's latest compliance report.
 pub(super) fn compliance(volume: &VolumeCompliance) -> v1::VolumeCompliance {
     v1::VolumeCompliance {
         volume_id: volume.volume.to_string(),
@@ -57,7 +54,7 @@ pub(super) fn compliance(volume: &VolumeCompliance) -> v1::VolumeCompliance {
     }
 }
 
-/// A key version without its secret.
+/// Encodes the metadata of a key version, without its secret.
 pub(super) fn key_summary(key: &KeySummary) -> v1::KeySummary {
     v1::KeySummary {
         protector_id: key.protector.to_string(),
@@ -78,7 +75,8 @@ pub(super) fn key_summary(key: &KeySummary) -> v1::KeySummary {
     }
 }
 
-/// Age of a stale read in milliseconds; the largest number if the node never had proof of a quorum.
+/// Encodes the age of a stale read in milliseconds. The result is `u64::MAX` if the node has never
+/// had contact with a quorum.
 pub(super) fn age_ms(age: std::time::Duration) -> u64 {
     u64::try_from(age.as_millis()).unwrap_or(u64::MAX)
 }

@@ -1,4 +1,5 @@
-//! `holdfast.v1.EnrolmentService`, which whoever has a token may call, and `holdfast.v1.CertificateService`.
+//! `holdfast.v1.EnrolmentService`, which any holder of an enrolment token may call, and
+//! `holdfast.v1.CertificateService`.
 
 use bytes::Bytes;
 use holdfast_auth::Permit;
@@ -12,19 +13,19 @@ use holdfast_state::{CommandBody, IssueToken, Token, query};
 use tonic::{Request, Response, Status};
 
 use super::api::{Api, serve};
-use super::gate::{Ask, Change, Gate, ask};
+use super::authorizer::{ApiRequest, ChangeRequest, RequestAuthorizer, ask};
 use super::page::Page;
 use super::{decode, encode};
 use crate::service::{AgentCaView, EnrolmentService, ServiceError};
 
-/// Serves devices that are nobody yet.
+/// Serves devices that have no certificate yet.
 pub(super) struct EnrolmentApi {
-    pub(super) gate: Gate,
+    pub(super) gate: RequestAuthorizer,
     pub(super) service: EnrolmentService,
 }
 
 impl EnrolmentApi {
-    async fn answer(
+    async fn handle_enrol(
         &self,
         request: Request<v1::EnrolRequest>,
     ) -> Result<v1::EnrolResponse, ServiceError> {
@@ -35,7 +36,7 @@ impl EnrolmentApi {
         let issued = self.service.enrol(id, &token, device, address, &csr).await?;
         Ok(v1::EnrolResponse {
             not_after_ms: issued.not_after.as_millis(),
-            again: issued.again,
+            again: issued.reenrolled,
             position: Some(encode::position(issued.position)),
             chain: issued.chain.into(),
         })
@@ -48,7 +49,7 @@ impl Enrolment for EnrolmentApi {
         &self,
         request: Request<v1::EnrolRequest>,
     ) -> Result<Response<v1::EnrolResponse>, Status> {
-        let answer = self.answer(request).await;
+        let answer = self.handle_enrol(request).await;
         answer.map(Response::new).map_err(|error| self.gate.status(error))
     }
 }
@@ -113,8 +114,10 @@ impl Api {
         page: Page<TokenId>,
     ) -> Result<v1::ListTokensResponse, ServiceError> {
         let (after, limit) = (page.after, page.limit());
-        let found =
-            self.context.see(&permit, move |view| query::tokens(view, after, limit)).await?;
+        let found = self
+            .context
+            .read_linearizable(&permit, move |view| query::tokens(view, after, limit))
+            .await?;
         let (tokens, next_page_token) = page.cut(&found, encode_token, |token| token.id);
         Ok(v1::ListTokensResponse { tokens, next_page_token })
     }
@@ -138,8 +141,8 @@ ask!(v1::RenewCertificateRequest, (RequestId, Option<DeviceId>, Bytes), |request
 
 ask!(v1::CreateAgentCaRequest, (RequestId, u32), |request| {
     let id = decode::request_id(&request.request_id)?;
-    if !(1..=limits::AGENT_CA_NUMBERS).contains(&request.number) {
-        let what = format!("must be 1 to {}", limits::AGENT_CA_NUMBERS);
+    if !(1..=limits::MAX_AGENT_CA_NUMBER).contains(&request.number) {
+        let what = format!("must be 1 to {}", limits::MAX_AGENT_CA_NUMBER);
         return Err(FieldError::new("number", what).into());
     }
     Ok((id, request.number))
@@ -154,7 +157,7 @@ ask!(v1::IssueTokenRequest, (RequestId, IssueToken), |request| {
     if !limits::TOKEN_TTL_MS.contains(&request.ttl_ms) {
         return Err(FieldError::new("ttl_ms", "must be from a minute to 90 days").into());
     }
-    let binding = match decode::present("binding", request.binding)? {
+    let binding = match decode::required("binding", request.binding)? {
         Binding::DeviceId(device) => TokenBinding::Device(decode::id("device_id", &device)?),
         Binding::Group(group) => {
             let name = decode::id("group.name", &group.name)?;
@@ -165,7 +168,7 @@ ask!(v1::IssueTokenRequest, (RequestId, IssueToken), |request| {
     Ok((request_id, IssueToken { id, digest, binding, ttl_ms: request.ttl_ms }))
 });
 
-ask!(v1::RevokeTokenRequest, Change, |request| {
+ask!(v1::RevokeTokenRequest, ChangeRequest, |request| {
     let id = decode::request_id(&request.request_id)?;
     Ok((id, CommandBody::RevokeToken(decode::id("token_id", &request.token_id)?)))
 });

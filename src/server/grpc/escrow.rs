@@ -7,7 +7,7 @@ use holdfast_proto::v1;
 use holdfast_state::{Escrow, ImportedKey};
 
 use super::api::{Api, serve};
-use super::gate::{Ask, ask};
+use super::authorizer::{ApiRequest, ask};
 use super::{decode, encode};
 use crate::service::{ImportOutcome, ServiceError, SignedReceipt};
 
@@ -49,30 +49,31 @@ impl Api {
     ) -> Result<v1::ImportKeysResponse, ServiceError> {
         let outcomes = self.escrow.import(&permit, keys, dry_run).await?.into_iter();
         let outcomes = outcomes.map(|outcome| match outcome {
-            ImportOutcome::Taken => v1::ImportOutcome::Taken.into(),
-            ImportOutcome::Known => v1::ImportOutcome::Known.into(),
+            ImportOutcome::Stored => v1::ImportOutcome::Taken.into(),
+            ImportOutcome::Duplicate => v1::ImportOutcome::Known.into(),
             ImportOutcome::Different => v1::ImportOutcome::Different.into(),
         });
         Ok(v1::ImportKeysResponse { outcomes: outcomes.collect() })
     }
 }
 
-impl Ask for v1::GetEscrowKeyRequest {
-    type Wanted = ();
+impl ApiRequest for v1::GetEscrowKeyRequest {
+    type DecodedRequest = ();
 
     fn read(self) -> Result<(), ServiceError> {
         Ok(())
     }
 
-    /// Every agent may, and the key is signed: neither takes recent grants.
+    /// Stale state is allowed: every agent may make this call and the key is signed, so up-to-date
+    /// grants are not needed.
     fn stale(&self) -> bool {
         true
     }
 }
 
 ask!(v1::ImportKeysRequest, (Vec<ImportedKey>, bool), |request| {
-    if request.keys.len() > limits::IMPORTED_KEYS {
-        let what = format!("are {}, at most {} fit", request.keys.len(), limits::IMPORTED_KEYS);
+    if request.keys.len() > limits::MAX_IMPORTED_KEYS {
+        let what = format!("are {}, at most {} fit", request.keys.len(), limits::MAX_IMPORTED_KEYS);
         return Err(FieldError::new("keys", what).into());
     }
     let keys = (0..).zip(request.keys).map(|(n, key)| imported(n, key));
@@ -82,7 +83,7 @@ ask!(v1::ImportKeysRequest, (Vec<ImportedKey>, bool), |request| {
 fn imported(n: usize, key: v1::ImportedKey) -> Result<ImportedKey, FieldError> {
     let read = || {
         let package =
-            |sealed| decode::sealed("sealed_key_package", sealed, limits::SEALED_PACKAGE_BYTES);
+            |sealed| decode::sealed("sealed_key_package", sealed, limits::MAX_SEALED_PACKAGE_BYTES);
         Ok(ImportedKey {
             device: decode::id("device_id", &key.device_id)?,
             protector: decode::id("protector_id", &key.protector_id)?,
@@ -90,8 +91,8 @@ fn imported(n: usize, key: v1::ImportedKey) -> Result<ImportedKey, FieldError> {
             volume_kind: decode::volume_kind("volume_kind", key.volume_kind)?,
             key: decode::sealed(
                 "sealed_key",
-                decode::present("sealed_key", key.sealed_key)?,
-                limits::SEALED_KEY_BYTES,
+                decode::required("sealed_key", key.sealed_key)?,
+                limits::MAX_SEALED_KEY_BYTES,
             )?,
             package: key.sealed_key_package.map(package).transpose()?,
             host_name: decode::name("host_name", key.host_name)?,
@@ -102,15 +103,15 @@ fn imported(n: usize, key: v1::ImportedKey) -> Result<ImportedKey, FieldError> {
     read().map_err(|FieldError { field, what }| FieldError::new(format!("keys[{n}].{field}"), what))
 }
 
-impl Ask for v1::EscrowRecoveryKeyRequest {
-    type Wanted = (RequestId, Escrow);
+impl ApiRequest for v1::EscrowRecoveryKeyRequest {
+    type DecodedRequest = (RequestId, Escrow);
 
-    fn read(self) -> Result<Self::Wanted, ServiceError> {
-        decode::device_holds(self.users.len(), 1)?;
+    fn read(self) -> Result<Self::DecodedRequest, ServiceError> {
+        decode::check_device_limits(self.users.len(), 1)?;
         let id = decode::request_id(&self.request_id)?;
         let package =
-            |sealed| decode::sealed("sealed_key_package", sealed, limits::SEALED_PACKAGE_BYTES);
-        let key = decode::present("sealed_key", self.sealed_key)?;
+            |sealed| decode::sealed("sealed_key_package", sealed, limits::MAX_SEALED_PACKAGE_BYTES);
+        let key = decode::required("sealed_key", self.sealed_key)?;
         let escrow = Escrow {
             device: decode::id("device_id", &self.device_id)?,
             volume: decode::id("volume_id", &self.volume_id)?,
@@ -118,7 +119,7 @@ impl Ask for v1::EscrowRecoveryKeyRequest {
             protector_kind: decode::protector_kind("protector_kind", self.protector_kind)?,
             volume_kind: decode::volume_kind("volume_kind", self.volume_kind)?,
             expected_version: KeyVersion::new(self.expected_version),
-            key: decode::sealed("sealed_key", key, limits::SEALED_KEY_BYTES)?,
+            key: decode::sealed("sealed_key", key, limits::MAX_SEALED_KEY_BYTES)?,
             package: self.sealed_key_package.map(package).transpose()?,
             host_name: Text::host_name("host_name", self.host_name)?,
             users: decode::users("users", self.users)?,

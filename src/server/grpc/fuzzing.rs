@@ -1,6 +1,7 @@
-//! Requests of the public API: read as protobuf and then as the server does, field by field. Nothing is served.
+//! Fuzz targets for public API requests. The input is decoded as protobuf and then validated field
+//! by field, as the server does. No request is executed.
 
-use super::gate::is_valid;
+use super::authorizer::is_valid;
 
 pub(crate) use super::admin::fuzz as admin;
 pub use super::cluster::fuzz as cluster;
@@ -8,26 +9,27 @@ pub use super::escrow::fuzz as escrow;
 pub use super::operator::fuzz as operator;
 pub use super::recovery::fuzz as recovery;
 
-/// `DisclosureService` and `ChangeService`.
+/// Fuzzes the requests of `DisclosureService` and `ChangeService`.
 pub(crate) fn disclosure(bytes: &[u8]) -> bool {
     super::disclosure::fuzz(bytes) | super::change::fuzz(bytes)
 }
 
-/// `ComplianceService`, the policy that it is about, and reports.
+/// Fuzzes the requests of `ComplianceService`, of the compliance policy, and of reports.
 pub fn compliance(bytes: &[u8]) -> bool {
     super::compliance::fuzz(bytes)
         | super::policy::fuzz(bytes)
         | is_valid::<holdfast_proto::v1::RunReportRequest>(bytes)
 }
 
-/// `ListRecords`, `RunRecoveryAudit` and `CreateBackup`, whose answers are streams.
+/// Fuzzes the requests of the streaming RPCs `ListRecords`, `RunRecoveryAudit` and `CreateBackup`.
 pub fn audit(bytes: &[u8]) -> bool {
     is_valid::<holdfast_proto::v1::ListRecordsRequest>(bytes)
         | is_valid::<holdfast_proto::v1::CreateBackupRequest>(bytes)
         | is_valid::<holdfast_proto::v1::RunRecoveryAuditRequest>(bytes)
 }
 
-/// `Enrol` of a device that is nobody yet, and `CertificateService`.
+/// Fuzzes `Enrol`, which devices call without a certificate, and the requests of
+/// `CertificateService`.
 pub(crate) fn enrolment(bytes: &[u8]) -> bool {
     is_valid::<holdfast_proto::v1::EnrolRequest>(bytes) | super::enrolment::fuzz(bytes)
 }

@@ -1,9 +1,14 @@
-//! Around every call of both ports: a caller who is denied while a call is open gets PERMISSION_DENIED, as soon as the
-//! node has applied the denial and looked (`server/chores.rs` says how often). The same happens if the caller's CA is no longer trusted.
-//! At the client port no caller can have more than its share of open calls.
+//! Middleware for both ports that enforces the deny-list on open calls, and per-caller concurrency
+//! limits.
 //!
-//! What a call of the public API may do is the gate's affair, which asks the deny-list too. This layer asks it for calls
-//! that have no gate (health, reflection, the peer port), and again for every open call whenever the list changes.
+//! A caller that is denied while a call is open gets PERMISSION_DENIED as soon as the node has
+//! applied the denial and polled for it (see `server/chores.rs` for the interval). The same happens
+//! if the caller's CA is no longer trusted. On the client port, no caller can exceed its limit of
+//! concurrent calls.
+//!
+//! Calls of the public API are authorised by the request authorizer, which also checks the
+//! deny-list. This layer checks the deny-list for calls that bypass the authorizer (health,
+//! reflection, the peer port), and again for every open call whenever the list changes.
 
 use std::pin::Pin;
 use std::sync::Arc;
@@ -11,7 +16,7 @@ use std::task::{Context as Task, Poll};
 
 use bytes::Bytes;
 use futures::Stream as _;
-use holdfast_auth::{Authorities, Caller, IdentityError, identify_once};
+use holdfast_auth::{Authorities, Caller, IdentityError, identify_cached};
 use holdfast_core::crypto::CertificateError;
 use holdfast_core::tls::PeerCertificates;
 use http::{HeaderMap, Request, Response};
@@ -22,73 +27,80 @@ use tonic::body::Body;
 use tower::{Layer, Service};
 
 use super::bearer::TokenCaller;
-use super::observe::is_probe;
-use super::shares::{Place, Shares};
+use super::caller_limits::{CallSlot, CallerLimits};
+use super::observe::is_health_check;
 use super::status;
 use crate::service::{Context, ServiceError};
 
-/// Paths of calls that look at the list themselves, so that the refusal is recorded under the name of what was asked.
-const GATED: [&str; 2] = ["/holdfast.v1.", "/holdfast.peer.v1.UnsealService/"];
-/// What was refused, in audit records, if it was no call of the public API, or one that was open already.
+/// Path prefixes of calls that check the deny-list themselves, so that a refusal is audited under
+/// the name of the requested operation.
+const SELF_CHECKING_PATHS: [&str; 2] = ["/holdfast.v1.", "/holdfast.peer.v1.UnsealService/"];
+/// The operation name in the audit record for a refused call that was already open or is not part
+/// of the public API.
 const OPEN_CALL: &str = "OpenCall";
 
-/// Wraps a router in [`Guarded`].
+/// Layer that wraps a router in [`CallGuard`].
 #[derive(Clone)]
-pub struct Guard {
+pub struct CallGuardLayer {
     context: Arc<Context>,
     authorities: Arc<Authorities>,
-    /// None where nobody's calls are bounded.
-    shares: Option<Shares>,
+    /// `None` if there are no per-caller limits.
+    limits: Option<CallerLimits>,
 }
 
-/// Who calls, and the certificates of the connection, if it has any: they prove who calls, or belong to who shows a token.
+/// A caller, and the certificates of its connection, if any. The certificates either authenticate
+/// the caller or accompany its access token.
 #[derive(Clone)]
-struct Identified {
+struct IdentifiedCaller {
     caller: Arc<Caller>,
     peer: Option<PeerCertificates>,
 }
 
-impl Guard {
-    /// Callers are proven by `authorities`, and looked for in the deny-list of `context`.
+impl CallGuardLayer {
+    /// Creates the layer. Callers are authenticated against `authorities`, and checked against the
+    /// deny-list of `context`.
     pub fn new(context: Arc<Context>, authorities: Arc<Authorities>) -> Self {
-        Self { context, authorities, shares: None }
+        Self { context, authorities, limits: None }
     }
 
-    /// The same, where each caller has a share of all calls.
-    pub fn with_shares(self, shares: Shares) -> Self {
-        Self { shares: Some(shares), ..self }
+    /// Adds per-caller concurrency limits.
+    pub fn with_caller_limits(self, limits: CallerLimits) -> Self {
+        Self { limits: Some(limits), ..self }
     }
 
-    /// Who calls. Whoever can't be told is left to the call itself, which refuses them.
-    fn caller(&self, request: &Request<Body>) -> Option<Identified> {
+    /// Identifies the caller. An unidentifiable caller is passed on to the call's handler, which
+    /// refuses it.
+    fn caller(&self, request: &Request<Body>) -> Option<IdentifiedCaller> {
         let peer = request.extensions().get::<PeerCertificates>();
         if let Some(TokenCaller(caller)) = request.extensions().get() {
             let peer = peer.filter(|peer| !peer.chain().is_empty()).cloned();
-            return Some(Identified { caller: Arc::clone(caller), peer });
+            return Some(IdentifiedCaller { caller: Arc::clone(caller), peer });
         }
         let caller = self.identify(peer?).ok()?;
-        Some(Identified { caller, peer: peer.cloned() })
+        Some(IdentifiedCaller { caller, peer: peer.cloned() })
     }
 
     fn identify(&self, peer: &PeerCertificates) -> Result<Arc<Caller>, IdentityError> {
-        identify_once(peer, &self.authorities, self.context.cluster(), self.context.now())
+        identify_cached(peer, &self.authorities, self.context.cluster(), self.context.now())
     }
 
-    /// Why a caller is refused, if it is; counted for the audit chain.
-    fn refusal(&self, known: &Identified) -> Option<Status> {
+    /// Returns the status with which a caller is refused, if any, and counts the refusal for the
+    /// audit log.
+    fn refusal(&self, known: &IdentifiedCaller) -> Option<Status> {
         self.check(known, |caller| self.context.refuse_denied(caller, OPEN_CALL))
     }
 
-    /// The same, not counted.
-    fn why_denied(&self, known: &Identified) -> Option<Status> {
+    /// Like `refusal`, but does not count the refusal.
+    fn refusal_uncounted(&self, known: &IdentifiedCaller) -> Option<Status> {
         self.check(known, |caller| self.context.check_denied(caller))
     }
 
-    /// Asks for a caller, and for whom the certificate names that a token came with. The CA behind it still has to be believed; what a
-    /// certificate allowed to begin may outlast it.
+    /// Checks the caller against the deny-list, and also the holder of the certificate presented
+    /// with a token. The certificate's CA must still be trusted, but a call may outlast the expiry
+    /// of the certificate with which it began.
     fn check(
         &self,
-        known: &Identified,
+        known: &IdentifiedCaller,
         check_denied: impl Fn(&Caller) -> Result<(), ServiceError>,
     ) -> Option<Status> {
         let expired = IdentityError::Certificate(CertificateError::Expired);
@@ -110,37 +122,39 @@ impl Guard {
         Some(status::from_error(&error, self.context.now()))
     }
 
-    /// Watches one side of a call. Only one side of it is counted as refused.
-    fn watch(&self, known: &Identified, side: Side) -> Watch {
+    /// Watches the deny-list for one direction of a call. Only the response direction counts a
+    /// refusal.
+    fn watch(&self, known: &IdentifiedCaller, side: Side) -> DenialWatch {
         let (guard, known) = (self.clone(), known.clone());
-        Watch {
+        DenialWatch {
             changes: WatchStream::from_changes(self.context.denial_changes()),
             refusal: Box::new(move || match side {
-                Side::Request => guard.why_denied(&known),
+                Side::Request => guard.refusal_uncounted(&known),
                 Side::Response => guard.refusal(&known),
             }),
         }
     }
 }
 
-impl<S> Layer<S> for Guard {
-    type Service = Guarded<S>;
+impl<S> Layer<S> for CallGuardLayer {
+    type Service = CallGuard<S>;
 
-    fn layer(&self, inner: S) -> Guarded<S> {
-        Guarded { inner, guard: self.clone() }
+    fn layer(&self, inner: S) -> CallGuard<S> {
+        CallGuard { inner, guard: self.clone() }
     }
 }
 
-/// A router whose calls end when their caller is denied, and of which each has its share.
+/// Middleware that ends calls when their caller is denied, and applies per-caller concurrency
+/// limits.
 #[derive(Clone)]
-pub struct Guarded<S> {
+pub struct CallGuard<S> {
     inner: S,
-    guard: Guard,
+    guard: CallGuardLayer,
 }
 
 type CallFuture<E> = Pin<Box<dyn Future<Output = Result<Response<Body>, E>> + Send>>;
 
-impl<S> Service<Request<Body>> for Guarded<S>
+impl<S> Service<Request<Body>> for CallGuard<S>
 where
     S: Service<Request<Body>, Response = Response<Body>>,
     S::Future: Send + 'static,
@@ -157,10 +171,10 @@ where
     fn call(&mut self, request: Request<Body>) -> Self::Future {
         let known = self.guard.caller(&request);
         let path = request.uri().path();
-        let mut place = None;
-        if let Some(shares) = self.guard.shares.as_ref().filter(|_| !is_probe(path)) {
-            place = shares.take(known.as_ref().map(|known| &*known.caller));
-            if place.is_none() {
+        let mut slot = None;
+        if let Some(limits) = self.guard.limits.as_ref().filter(|_| !is_health_check(path)) {
+            slot = limits.take(known.as_ref().map(|known| &*known.caller));
+            if slot.is_none() {
                 let answer = status::overloaded().into_http();
                 return Box::pin(std::future::ready(Ok(answer)));
             }
@@ -169,35 +183,35 @@ where
             let response = self.inner.call(request);
             return Box::pin(async move {
                 let response = response.await;
-                drop(place);
+                drop(slot);
                 response
             });
         };
-        // Before the list is asked, so that no change comes between.
+        // Subscribe before checking the deny-list, so that no change is missed in between.
         let asked = self.guard.watch(&known, Side::Request);
         let answered = self.guard.watch(&known, Side::Response);
-        let looks_itself = GATED.iter().any(|gated| path.starts_with(gated))
-            && !place.as_ref().is_some_and(Place::is_many);
-        if !looks_itself && let Some(status) = self.guard.refusal(&known) {
+        let checks_itself = SELF_CHECKING_PATHS.iter().any(|gated| path.starts_with(gated))
+            && !slot.as_ref().is_some_and(CallSlot::exceeds_denied_limit);
+        if !checks_itself && let Some(status) = self.guard.refusal(&known) {
             return Box::pin(std::future::ready(Ok(status.into_http())));
         }
-        let request = request.map(|body| Body::new(Watched::new(body, asked, Side::Request)));
+        let request = request.map(|body| Body::new(GuardedBody::new(body, asked, Side::Request)));
         let response = self.inner.call(request);
         Box::pin(async move {
             let response = response.await?;
-            drop(place);
-            Ok(response.map(|body| Body::new(Watched::new(body, answered, Side::Response))))
+            drop(slot);
+            Ok(response.map(|body| Body::new(GuardedBody::new(body, answered, Side::Response))))
         })
     }
 }
 
-/// Tells when the deny-list has come to name a caller.
-struct Watch {
+/// Detects when a caller is added to the deny-list.
+struct DenialWatch {
     changes: WatchStream<(u64, u64)>,
     refusal: Box<dyn Fn() -> Option<Status> + Send>,
 }
 
-impl Watch {
+impl DenialWatch {
     fn poll(&mut self, task: &mut Task<'_>) -> Option<Status> {
         while let Poll::Ready(Some(_)) = Pin::new(&mut self.changes).poll_next(task) {
             let refusal = (self.refusal)();
@@ -216,20 +230,20 @@ enum Side {
 }
 
 /// A body that ends when its caller is denied.
-struct Watched {
-    /// Gone once it was cut off, and with it whatever made it.
+struct GuardedBody {
+    /// `None` once the body has been cut off. Dropping the body also drops its producer.
     inner: Option<Body>,
-    watch: Watch,
+    watch: DenialWatch,
     side: Side,
 }
 
-impl Watched {
-    const fn new(body: Body, watch: Watch, side: Side) -> Self {
+impl GuardedBody {
+    const fn new(body: Body, watch: DenialWatch, side: Side) -> Self {
         Self { inner: Some(body), watch, side }
     }
 }
 
-impl HttpBody for Watched {
+impl HttpBody for GuardedBody {
     type Data = Bytes;
     type Error = Status;
 
@@ -241,7 +255,7 @@ impl HttpBody for Watched {
         let Some(inner) = &mut self.inner else { return Poll::Ready(None) };
         let frame = Pin::new(inner).poll_frame(task);
         let Some(status) = refusal else { return frame };
-        // What has come to its end in this very moment may say how.
+        // If the call finished at this very moment, let its own trailers through.
         if let Poll::Ready(Some(Ok(frame))) = &frame
             && frame.is_trailers()
         {
@@ -269,31 +283,35 @@ impl HttpBody for Watched {
 }
 
 #[cfg(test)]
-#[allow(clippy::unwrap_used, reason = "a test that can't go on has failed")]
+#[allow(clippy::unwrap_used, reason = "a panic fails the test")]
 mod tests {
     use std::net::SocketAddr;
 
-    use holdfast_core::crypto::testing::{Made, Order, TestCa, days_from_now, operator};
+    use holdfast_core::crypto::testing::{
+        CertificateSpec, TestCa, TestCertificate, days_from_now, operator,
+    };
 
     use super::*;
     use crate::service::tests::harness::Bench;
 
     #[tokio::test]
-    async fn an_open_call_outlasts_its_certificate_but_not_the_ca_behind_it() {
+    async fn open_call_survives_certificate_expiry_but_not_loss_of_trust_in_its_ca() {
         let (bench, operators) = (Bench::ready().await, TestCa::new("operator"));
         let (node, agent) = (bench.ca.authority(), TestCa::new("agent").authority());
         let authorities = Authorities::new(node, agent, operators.authority()).unwrap();
-        let guard = Guard::new(Arc::clone(&bench.context), Arc::new(authorities));
-        let refused = |made: &Made| {
+        let guard = CallGuardLayer::new(Arc::clone(&bench.context), Arc::new(authorities));
+        let refused = |made: &TestCertificate| {
             let address = SocketAddr::from(([127, 0, 0, 1], 1));
             let peer = PeerCertificates::new(vec![made.certificate.to_vec()], address);
-            // As it was known when the call began.
-            let caller = Arc::new(Caller::proven(operator("alice"), days_from_now(1), ""));
-            guard.refusal(&Identified { caller, peer: Some(peer) }).map(|status| status.code())
+            // The caller as identified when the call began.
+            let caller = Arc::new(Caller::authenticated(operator("alice"), days_from_now(1), ""));
+            guard
+                .refusal(&IdentifiedCaller { caller, peer: Some(peer) })
+                .map(|status| status.code())
         };
-        let order = || Order::actor(&operator("alice"));
-        assert_eq!(refused(&operators.make(&order().expired())), None);
-        let other = TestCa::new("other").make(&order());
+        let order = || CertificateSpec::actor(&operator("alice"));
+        assert_eq!(refused(&operators.issue(&order().expired())), None);
+        let other = TestCa::new("other").issue(&order());
         assert_eq!(refused(&other), Some(tonic::Code::Unauthenticated));
     }
 }

@@ -1,12 +1,16 @@
-//! The public API over gRPC: decode, call the service, encode.
+//! The public gRPC API. Each handler decodes the request, calls the service layer and encodes the
+//! response.
 //!
-//! No rule lives here. `status` is the one error table; `observe` wraps every call, and `bearer` every call of the client port.
+//! This layer contains no business rules. `status` holds the only error mapping. The `observe`
+//! middleware wraps every call, and `bearer` wraps every call on the client port.
 
 mod admin;
 mod api;
 mod audit;
+mod authorizer;
 mod backup;
 mod bearer;
+mod caller_limits;
 mod change;
 mod cluster;
 mod compliance;
@@ -14,10 +18,10 @@ mod decode;
 mod disclosure;
 mod encode;
 mod enrolment;
+mod enums;
 mod escrow;
 #[cfg(any(test, feature = "testing"))]
 pub(crate) mod fuzzing;
-mod gate;
 mod guard;
 mod observe;
 mod operator;
@@ -27,21 +31,19 @@ mod policy;
 mod recovery;
 mod report;
 mod routes;
-mod shares;
 mod status;
 #[cfg(test)]
 mod tests;
 mod unseal;
-mod words;
 
 pub use backup::manifest;
-pub use bearer::{Bearer, Borne, TokenMetrics, in_name_of};
+pub use bearer::{BearerAuth, BearerAuthLayer, TokenMetrics, on_behalf_of};
+pub use caller_limits::CallerLimits;
 pub use cluster::encode_member;
 pub use disclosure::approvals_from;
-pub use guard::{Guard, Guarded};
-pub use observe::{Observe, Observed, RpcMetrics};
+pub use guard::{CallGuard, CallGuardLayer};
+pub use observe::{ObserveLayer, Observed, RpcMetrics};
 pub use peer::PeerApi;
 pub use routes::{Services, enrolment_routes, method_names, public_descriptors, routes};
-pub use shares::Shares;
 pub use status::DOMAIN;
 pub use unseal::UnsealApi;

@@ -1,6 +1,7 @@
-//! Around every call: a request id, a span, a bound on concurrent requests and on the time that one takes to arrive, and numbers for metrics.
+//! Middleware around every call: request id, tracing span, a limit on concurrent requests, a
+//! timeout for receiving the request, and metrics.
 //!
-//! It reads no message and knows no caller; it never logs a payload.
+//! It does not decode messages or identify callers, and it never logs a payload.
 
 use std::collections::BTreeSet;
 use std::convert::Infallible;
@@ -28,7 +29,8 @@ use tracing::field::Empty;
 
 use super::status;
 
-/// Header that carries a request's id for logs; a client may choose it, and gets it back.
+/// Header that carries a request's id for logging. A client may set it, and it is echoed in the
+/// response.
 const REQUEST_ID: &str = "x-request-id";
 
 #[derive(Debug, Clone, PartialEq, Eq, Hash, EncodeLabelSet)]
@@ -42,7 +44,7 @@ struct CallLabels {
     code: &'static str,
 }
 
-/// Numbers of all calls, by method.
+/// RPC metrics, by method.
 #[derive(Debug, Clone)]
 pub struct RpcMetrics {
     methods: Arc<BTreeSet<String>>,
@@ -53,13 +55,14 @@ pub struct RpcMetrics {
 }
 
 fn histogram() -> Histogram {
-    // 0.25 ms to 8 s: a local read at one end, an outcome that stays unknown at the other.
+    // 0.25 ms to 8 s covers everything from a local read to a proposal that times out with an
+    // unknown outcome.
     Histogram::new(prometheus_client::metrics::histogram::exponential_buckets(0.000_25, 2.0, 16))
 }
 
 impl RpcMetrics {
-    /// Numbers for calls of `methods`, each as `package.Service/Method`. Any other path counts as `other`, so that a
-    /// caller can't make up labels.
+    /// Creates the metrics for `methods`, each given as `package.Service/Method`. Any other path is
+    /// counted as `other`, so that a caller cannot create arbitrary labels.
     pub fn new(methods: BTreeSet<String>) -> Self {
         Self {
             methods: Arc::new(methods),
@@ -70,7 +73,7 @@ impl RpcMetrics {
         }
     }
 
-    /// Shows them in `registry`.
+    /// Registers the metrics in `registry`.
     pub fn register(&self, registry: &mut Registry) {
         registry.register("rpc", "Calls by method and status code", self.calls.clone());
         registry.register(
@@ -87,14 +90,14 @@ impl RpcMetrics {
         if self.methods.contains(name) { name.to_owned() } else { "other".to_owned() }
     }
 
-    fn done(&self, method: String, code: Code, took: Duration) {
+    fn record_call(&self, method: String, code: Code, took: Duration) {
         let labels = CallLabels { method: method.clone(), code: code_name(code) };
         self.calls.get_or_create(&labels).inc();
         self.durations.get_or_create(&MethodLabels { method }).observe(took.as_secs_f64());
     }
 }
 
-/// A status code's name as gRPC documents it.
+/// Returns the canonical gRPC name of a status code.
 pub(super) fn code_name(code: Code) -> &'static str {
     match code {
         Code::Ok => "OK",
@@ -117,22 +120,22 @@ pub(super) fn code_name(code: Code) -> &'static str {
     }
 }
 
-/// Wraps a router in [`Observed`].
+/// Layer that wraps a router in [`Observed`].
 #[derive(Debug, Clone)]
-pub struct Observe {
+pub struct ObserveLayer {
     metrics: RpcMetrics,
     slots: Arc<Semaphore>,
 }
 
-impl Observe {
-    /// At most `max_requests` calls at the same time, over all connections.
+impl ObserveLayer {
+    /// Creates a layer that allows at most `max_requests` concurrent calls across all connections.
     pub fn new(metrics: RpcMetrics, max_requests: usize) -> Self {
         let slots = Arc::new(Semaphore::new(max_requests.min(Semaphore::MAX_PERMITS)));
         Self { metrics, slots }
     }
 }
 
-impl<S> Layer<S> for Observe {
+impl<S> Layer<S> for ObserveLayer {
     type Service = Observed<S>;
 
     fn layer(&self, inner: S) -> Observed<S> {
@@ -140,11 +143,11 @@ impl<S> Layer<S> for Observe {
     }
 }
 
-/// A router whose calls are observed and bounded.
+/// Middleware that instruments calls and limits their concurrency.
 #[derive(Debug, Clone)]
 pub struct Observed<S> {
     inner: S,
-    observe: Observe,
+    observe: ObserveLayer,
 }
 
 type CallFuture<E> = Pin<Box<dyn Future<Output = Result<Response<Body>, E>> + Send>>;
@@ -169,12 +172,13 @@ where
         let method = metrics.method(request.uri().path());
         let id = request_id(&request);
         request.headers_mut().insert(REQUEST_ID, id.clone());
-        let slots = (!is_probe(request.uri().path())).then(|| Arc::clone(&self.observe.slots));
+        let slots =
+            (!is_health_check(request.uri().path())).then(|| Arc::clone(&self.observe.slots));
         let slot = match slots.map(Semaphore::try_acquire_owned).transpose() {
             Ok(slot) => slot,
             Err(_) => {
                 metrics.shed.inc();
-                metrics.done(method, Code::ResourceExhausted, began.elapsed());
+                metrics.record_call(method, Code::ResourceExhausted, began.elapsed());
                 return Box::pin(std::future::ready(Ok(with_id(
                     status::overloaded().into_http(),
                     id,
@@ -190,13 +194,13 @@ where
         );
         metrics.in_flight.inc();
         let guard = InFlight(metrics.in_flight.clone());
-        let (request, arrived) = tell_arrival(request);
+        let (request, arrived) = track_body_arrival(request);
         let response = self.inner.call(request);
         let call = async move {
             let response = tokio::select! {
                 biased;
                 response = response => response?,
-                () = late(arrived) => status::incomplete().into_http(),
+                () = request_timeout(arrived) => status::incomplete().into_http(),
             };
             drop((slot, guard));
             let status = Status::from_header_map(response.headers());
@@ -209,20 +213,22 @@ where
                 took_us = u64::try_from(began.elapsed().as_micros()).unwrap_or(u64::MAX),
                 "call done"
             );
-            metrics.done(method, code, began.elapsed());
+            metrics.record_call(method, code, began.elapsed());
             Ok(with_id(response, id))
         };
         Box::pin(call.instrument(span))
     }
 }
 
-/// Whether it is asked how the node is. Such probes have to be answered under any load: they are what tells others to go elsewhere.
-pub(super) fn is_probe(path: &str) -> bool {
+/// Returns true for health checks. They must be answered under any load, because they are what
+/// directs clients to other servers.
+pub(super) fn is_health_check(path: &str) -> bool {
     path.starts_with("/grpc.health.")
 }
 
-/// Whoever has read the message of the request to its end drops what the receiver waits for.
-fn tell_arrival(request: Request<Body>) -> (Request<Body>, oneshot::Receiver<Infallible>) {
+/// Returns the request together with a receiver that closes when the request body is dropped, which
+/// happens once it has been read to its end.
+fn track_body_arrival(request: Request<Body>) -> (Request<Body>, oneshot::Receiver<Infallible>) {
     let (waiting, arrived) = oneshot::channel();
     let request = request.map(|body| {
         Body::new(body.map_frame(move |frame| {
@@ -233,14 +239,15 @@ fn tell_arrival(request: Request<Body>) -> (Request<Body>, oneshot::Receiver<Inf
     (request, arrived)
 }
 
-/// Comes to an end if a message takes longer than it may, and else never: whoever begins a call and says no more holds a place.
-async fn late(arrived: oneshot::Receiver<Infallible>) {
-    if tokio::time::timeout(limits::REQUEST_TIME, arrived).await.is_ok() {
+/// Completes only if the request message does not arrive within the time limit. A client that
+/// starts a call and then sends nothing would otherwise hold a slot indefinitely.
+async fn request_timeout(arrived: oneshot::Receiver<Infallible>) {
+    if tokio::time::timeout(limits::REQUEST_BODY_TIMEOUT, arrived).await.is_ok() {
         std::future::pending::<()>().await;
     }
 }
 
-/// Counts a call as in flight until it is answered or given up.
+/// Counts a call as in flight until it is answered or cancelled.
 struct InFlight(Gauge);
 
 impl Drop for InFlight {
@@ -249,7 +256,8 @@ impl Drop for InFlight {
     }
 }
 
-/// The client's own request id if it is short and plain, else a new one.
+/// Returns the client's request id if it is short and contains only safe characters, and otherwise
+/// generates one.
 fn request_id(request: &Request<Body>) -> HeaderValue {
     let plain = |value: &&HeaderValue| {
         (1..=64).contains(&value.len())
@@ -257,13 +265,14 @@ fn request_id(request: &Request<Body>) -> HeaderValue {
     };
     match request.headers().get(REQUEST_ID).filter(plain) {
         Some(value) => value.clone(),
-        None => HeaderValue::from_str(&holdfast_core::runtime::draw_uuid().to_string())
+        None => HeaderValue::from_str(&holdfast_core::runtime::random_uuid().to_string())
             .unwrap_or(HeaderValue::from_static("none")),
     }
 }
 
 fn with_id(mut response: Response<Body>, mut id: HeaderValue) -> Response<Body> {
-    // It never comes again: in HTTP/2's table of headers it would only push out those that do.
+    // Mark the id as sensitive to keep it out of the HPACK table. It never repeats, so it would
+    // only evict headers that do.
     id.set_sensitive(true);
     response.headers_mut().insert(REQUEST_ID, id);
     response

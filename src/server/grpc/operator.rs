@@ -1,4 +1,4 @@
-//! `holdfast.v1.OperatorService`: for those who hold the root key.
+//! `holdfast.v1.OperatorService`: the calls for holders of the root key.
 
 use std::sync::Arc;
 
@@ -10,8 +10,8 @@ use holdfast_proto::v1;
 use holdfast_state::KeyRef;
 
 use super::api::{Api, serve};
-use super::cluster::{CERTIFICATE_BYTES, CHAIN_CERTIFICATES};
-use super::gate::{Ask, ask};
+use super::authorizer::{ApiRequest, ask};
+use super::cluster::{MAX_CERTIFICATE_BYTES, MAX_CHAIN_CERTIFICATES};
 use super::{decode, encode, page};
 use crate::service::{NewRootKey, SealStatus, ServiceError};
 
@@ -85,7 +85,7 @@ impl Api {
     ) -> Result<v1::ResealKeysResponse, ServiceError> {
         let step = self.operator.reseal(&permit, after).await?;
         Ok(v1::ResealKeysResponse {
-            looked_at: step.looked_at,
+            looked_at: step.scanned,
             resealed: step.resealed,
             changed_meanwhile: step.changed_meanwhile,
             failed: step.failed,
@@ -112,21 +112,22 @@ impl Api {
     }
 }
 
-impl Ask for v1::GetSealStatusRequest {
-    type Wanted = bool;
+impl ApiRequest for v1::GetSealStatusRequest {
+    type DecodedRequest = bool;
 
     fn read(self) -> Result<bool, ServiceError> {
         Ok(self.stale())
     }
 
-    /// Needed most when there is no quorum.
+    /// Stale state is allowed by default, because the seal status is needed most when there is no
+    /// quorum.
     fn stale(&self) -> bool {
         !self.confirmed
     }
 }
 
 ask!(v1::GiveShareRequest, (RequestId, Share), |request| {
-    // Taken over first, so that it is wiped whatever else is wrong.
+    // Wrap the share first, so that it is zeroised even if validation fails.
     let text = Secret::new(request.share.to_vec());
     let id = decode::request_id(&request.request_id)?;
     let share = Share::parse(text.expose_secret());
@@ -134,14 +135,14 @@ ask!(v1::GiveShareRequest, (RequestId, Share), |request| {
 });
 
 ask!(v1::SealClusterRequest, (RequestId, Text), |request| {
-    Ok((decode::request_id(&request.request_id)?, decode::why(request.reason)?))
+    Ok((decode::request_id(&request.request_id)?, decode::required_reason(request.reason)?))
 });
 
 ask!(v1::UnsealClusterRequest, RequestId, |request| {
     Ok(decode::request_id(&request.request_id)?)
 });
 
-// The newest epoch, and the number that the next one has to be above.
+// Decodes to the current epoch and the number that the next epoch must exceed.
 ask!(v1::RotateEscrowKeyRequest, (Epoch, Epoch), |request| {
     match (request.current_epoch, request.above_epoch) {
         (0, _) => Err(FieldError::new("current_epoch", "must be 1 or more").into()),
@@ -150,10 +151,12 @@ ask!(v1::RotateEscrowKeyRequest, (Epoch, Epoch), |request| {
     }
 });
 
-ask!(v1::ResealKeysRequest, Option<KeyRef>, |request| Ok(page::place_of(&request.page_token)?));
+ask!(v1::ResealKeysRequest, Option<KeyRef>, |request| Ok(page::decode_page_token(
+    &request.page_token
+)?));
 
 ask!(v1::RekeyRootKeyRequest, NewRootKey, |request| {
-    // Taken over first, so that it is wiped whatever else is wrong.
+    // Wrap the keys first, so that they are zeroised even if validation fails.
     let (root, current) =
         (Secret::new(request.root_key.to_vec()), Secret::new(request.current_root_key.to_vec()));
     let read = |field: &'static str, key: &Secret| {
@@ -166,7 +169,7 @@ ask!(v1::RekeyRootKeyRequest, NewRootKey, |request| {
     Ok(NewRootKey { current, root, shares })
 });
 
-// The next certificate of the escrow signer, and its issuers.
+// Decodes to the escrow signer's new certificate chain.
 ask!(v1::RenewEscrowSignerRequest, Vec<Bytes>, |request| {
     if request.signer_chain.is_empty() {
         return Err(FieldError::new("signer_chain", "is empty").into());
@@ -175,13 +178,13 @@ ask!(v1::RenewEscrowSignerRequest, Vec<Bytes>, |request| {
     Ok(request.signer_chain)
 });
 
-/// How a root key is split.
+/// Decodes the parameters with which a root key is split into key shares.
 pub(super) fn decode_share_set(set: &v1::ShareSet) -> Result<ShareSet, FieldError> {
     let at = |field: &str| format!("share_set.{field}");
     let mut id = [0; 8];
     hex::decode_to_slice(&set.id, &mut id)
         .map_err(|_| FieldError::new(at("id"), "must have 16 hexadecimal digits"))?;
-    // What does not fit into a byte is more than there may be.
+    // A value that does not fit in a byte is above the limit anyway, so saturate.
     let byte = |number: u32| u8::try_from(number).unwrap_or(u8::MAX);
     ShareSet::new(ShareSetId::from_bytes(id), byte(set.shares), byte(set.threshold)).map_err(
         |error| {
@@ -220,12 +223,12 @@ fn encode_status(status: SealStatus) -> v1::GetSealStatusResponse {
     }
 }
 
-/// Checks how large an escrow signer's certificate and its issuers are.
+/// Checks the length of an escrow signer's certificate chain and the size of each certificate.
 pub(super) fn check_signer_chain(chain: &[Bytes]) -> Result<(), FieldError> {
-    decode::at_most("signer_chain", chain, CHAIN_CERTIFICATES)?;
-    match chain.iter().position(|der| der.len() > CERTIFICATE_BYTES) {
+    decode::check_max_len("signer_chain", chain, MAX_CHAIN_CERTIFICATES)?;
+    match chain.iter().position(|der| der.len() > MAX_CERTIFICATE_BYTES) {
         Some(i) => {
-            let what = format!("has more than {CERTIFICATE_BYTES} bytes");
+            let what = format!("has more than {MAX_CERTIFICATE_BYTES} bytes");
             Err(FieldError::new(format!("signer_chain[{i}]"), what))
         }
         None => Ok(()),

@@ -1,4 +1,4 @@
-//! Pages: how much fits a message, and the token of the next one.
+//! Pagination: the size budget of a message, and page tokens.
 
 use base64::Engine as _;
 use base64::engine::general_purpose::URL_SAFE_NO_PAD;
@@ -7,30 +7,31 @@ use holdfast_core::domain::{
     ProtectorId, Role, Timestamp, TokenId, User, limits,
 };
 use holdfast_state::KeyRef;
-use holdfast_state::report::{Mark, Order};
+use holdfast_state::report::{DeviceCursor, Order};
 use prost::Message;
 
 use super::{decode, encode};
 
-/// Bytes kept for everything of a message but its items.
-const REST: usize = 4096;
-/// Bytes that a message has left for items.
-pub(super) struct Budget {
+/// Bytes reserved for the parts of a message other than its items.
+const RESERVED_BYTES: usize = 4096;
+/// The remaining size budget for the items of one message.
+pub(super) struct MessageBudget {
     left: usize,
     taken: usize,
 }
 
-impl Default for Budget {
+impl Default for MessageBudget {
     fn default() -> Self {
-        Self { left: limits::MESSAGE_BYTES.saturating_sub(REST), taken: 0 }
+        Self { left: limits::MAX_MESSAGE_BYTES.saturating_sub(RESERVED_BYTES), taken: 0 }
     }
 }
 
-impl Budget {
-    /// Whether one more item fits. The first always does: one alone is far below the limit.
-    pub(super) fn takes(&mut self, item: &impl Message) -> bool {
+impl MessageBudget {
+    /// Charges an item to the budget, and returns false if it does not fit. The first item always
+    /// fits, because a single item is far below the limit.
+    pub(super) fn try_add(&mut self, item: &impl Message) -> bool {
         let length = item.encoded_len();
-        // Tag and length stand in front of the item.
+        // Each item is preceded by its tag and length.
         let bytes = length.saturating_add(prost::length_delimiter_len(length)).saturating_add(2);
         if bytes > self.left && self.taken > 0 {
             self.left = 0;
@@ -42,19 +43,19 @@ impl Budget {
     }
 }
 
-/// Where a listing can be gone on with: after the last item that was seen.
-pub(super) trait Place: Sized {
-    /// First byte of its page tokens.
+/// A cursor from which a listing resumes. It identifies the last item that was returned.
+pub(super) trait PageCursor: Sized {
+    /// The first byte of this cursor type's page tokens.
     const KIND: u8;
 
-    /// The other bytes.
+    /// Encodes the remaining bytes of the page token.
     fn write(&self) -> Vec<u8>;
 
-    /// The place; `None` if no token of ours has these bytes.
+    /// Decodes a cursor. Returns `None` if the bytes are not a valid encoding.
     fn read(bytes: &[u8]) -> Option<Self>;
 }
 
-impl Place for DeviceId {
+impl PageCursor for DeviceId {
     const KIND: u8 = 1;
 
     fn write(&self) -> Vec<u8> {
@@ -66,11 +67,12 @@ impl Place for DeviceId {
     }
 }
 
-impl Place for (OperatorName, Role) {
+impl PageCursor for (OperatorName, Role) {
     const KIND: u8 = 2;
 
     fn write(&self) -> Vec<u8> {
-        // Numbers of roles are small; one that did not fit would be refused when the token comes back.
+        // Role numbers are small. One that did not fit in a byte would be rejected when the token
+        // is decoded.
         let role = u8::try_from(i32::from(encode::role(self.1))).unwrap_or(0);
         [&[role], self.0.as_str().as_bytes()].concat()
     }
@@ -82,7 +84,7 @@ impl Place for (OperatorName, Role) {
     }
 }
 
-impl Place for DenialSubject {
+impl PageCursor for DenialSubject {
     const KIND: u8 = 3;
 
     fn write(&self) -> Vec<u8> {
@@ -94,7 +96,7 @@ impl Place for DenialSubject {
     }
 }
 
-impl Place for TokenId {
+impl PageCursor for TokenId {
     const KIND: u8 = 4;
 
     fn write(&self) -> Vec<u8> {
@@ -106,7 +108,7 @@ impl Place for TokenId {
     }
 }
 
-impl Place for KeyRef {
+impl PageCursor for KeyRef {
     const KIND: u8 = 5;
 
     fn write(&self) -> Vec<u8> {
@@ -120,7 +122,7 @@ impl Place for KeyRef {
     }
 }
 
-impl Place for ApprovalId {
+impl PageCursor for ApprovalId {
     const KIND: u8 = 8;
 
     fn write(&self) -> Vec<u8> {
@@ -132,8 +134,8 @@ impl Place for ApprovalId {
     }
 }
 
-/// A version of the compliance policy, or the number of a pending change.
-impl Place for u64 {
+/// A compliance policy version, or the number of a pending change.
+impl PageCursor for u64 {
     const KIND: u8 = 9;
 
     fn write(&self) -> Vec<u8> {
@@ -146,7 +148,7 @@ impl Place for u64 {
 }
 
 /// The scope and the user of an exemption.
-impl Place for (Option<DeviceId>, User) {
+impl PageCursor for (Option<DeviceId>, User) {
     const KIND: u8 = 10;
 
     fn write(&self) -> Vec<u8> {
@@ -163,8 +165,8 @@ impl Place for (Option<DeviceId>, User) {
     }
 }
 
-/// A device in a report, and the order of that.
-impl Place for (Order, Mark) {
+/// The sort order of a report, and a device's position in it.
+impl PageCursor for (Order, DeviceCursor) {
     const KIND: u8 = 11;
 
     fn write(&self) -> Vec<u8> {
@@ -178,7 +180,7 @@ impl Place for (Order, Mark) {
         let (id, rest) = bytes.split_at_checked(16)?;
         let (time, rest) = rest.split_at_checked(8)?;
         let [order, status, host_name @ .., 0] = rest else { return None };
-        let mark = Mark {
+        let mark = DeviceCursor {
             id: DeviceId::from_slice(id).ok()?,
             last_contact: Timestamp::from_millis(u64::from_be_bytes(time.try_into().ok()?)),
             status: *ComplianceStatus::ALL.get(usize::from(*status))?,
@@ -189,56 +191,58 @@ impl Place for (Order, Mark) {
     }
 }
 
-/// The page token for what comes after `last`.
-pub(super) fn token_after<P: Place>(last: &P) -> String {
+/// Returns the page token for the items after `last`.
+pub(super) fn token_after<P: PageCursor>(last: &P) -> String {
     URL_SAFE_NO_PAD.encode([vec![P::KIND], last.write()].concat())
 }
 
-/// The place that a page token names; `None` for the beginning.
-pub(super) fn place_of<P: Place>(token: &str) -> Result<Option<P>, FieldError> {
+/// Decodes a page token. Returns `None` for the empty token, which means the first page.
+pub(super) fn decode_page_token<P: PageCursor>(token: &str) -> Result<Option<P>, FieldError> {
     if token.is_empty() {
         return Ok(None);
     }
     let bytes = URL_SAFE_NO_PAD.decode(token).unwrap_or_default();
-    let place = bytes.split_first().filter(|(kind, _)| **kind == P::KIND);
-    let place = place.and_then(|(_, bytes)| P::read(bytes));
+    let cursor = bytes.split_first().filter(|(kind, _)| **kind == P::KIND);
+    let cursor = cursor.and_then(|(_, bytes)| P::read(bytes));
     let none = || FieldError::new("page_token", "is not one that a page before has given");
-    place.ok_or_else(none).map(Some)
+    cursor.ok_or_else(none).map(Some)
 }
 
-/// A part of a listing.
+/// The requested page of a listing.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub(super) struct Page<P> {
-    /// It begins after this place.
+    /// The page starts after this cursor.
     pub(super) after: Option<P>,
-    /// It has so many items at most.
+    /// Maximum number of items.
     pub(super) size: usize,
 }
 
-impl<P: Place> Page<P> {
-    /// Reads what a request says.
+impl<P: PageCursor> Page<P> {
+    /// Decodes a request's page size and page token.
     pub(super) fn read(size: u32, token: &str) -> Result<Self, FieldError> {
-        Ok(Self { size: decode::page_size(size)?, after: place_of(token)? })
+        Ok(Self { size: decode::page_size(size)?, after: decode_page_token(token)? })
     }
 
-    /// How many items to look for: one more than wanted shows whether a page follows.
+    /// Returns the number of items to fetch: one more than the page size, to detect whether another
+    /// page follows.
     pub(super) fn limit(&self) -> usize {
         self.size.saturating_add(1)
     }
 
-    /// The items that fit a message, and the token for what follows; empty at the end.
+    /// Returns the items that fit in one message, and the next page token, which is empty on the
+    /// last page.
     pub(super) fn cut<T, M: Message>(
         &self,
         found: &[T],
         encode: impl Fn(&T) -> M,
-        place: impl Fn(&T) -> P,
+        cursor: impl Fn(&T) -> P,
     ) -> (Vec<M>, String) {
-        let mut budget = Budget::default();
+        let mut budget = MessageBudget::default();
         let items = found.iter().take(self.size).map(encode);
-        let items: Vec<M> = items.take_while(|item| budget.takes(item)).collect();
+        let items: Vec<M> = items.take_while(|item| budget.try_add(item)).collect();
         let last = items.len().checked_sub(1).and_then(|last| found.get(last));
         let last = last.filter(|_| items.len() < found.len());
-        (items, last.map(|item| token_after(&place(item))).unwrap_or_default())
+        (items, last.map(|item| token_after(&cursor(item))).unwrap_or_default())
     }
 }
 
@@ -248,42 +252,43 @@ mod tests {
 
     use super::*;
 
-    /// The token of a place leads back to it, and no other token to any.
-    fn leads_back<P: Place + Debug + PartialEq>(places: &[P], made_up: &[&str]) {
-        assert_eq!(place_of::<P>(""), Ok(None));
-        for place in places {
-            assert_eq!(place_of(&token_after(place)).unwrap().as_ref(), Some(place));
+    /// Asserts that each cursor round-trips through its token, and that the `derive_key_id` tokens are
+    /// rejected.
+    fn assert_round_trip<P: PageCursor + Debug + PartialEq>(cursors: &[P], made_up: &[&str]) {
+        assert_eq!(decode_page_token::<P>(""), Ok(None));
+        for cursor in cursors {
+            assert_eq!(decode_page_token(&token_after(cursor)).unwrap().as_ref(), Some(cursor));
         }
         for token in made_up {
-            assert_eq!(place_of::<P>(token).unwrap_err().field, "page_token", "{token}");
+            assert_eq!(decode_page_token::<P>(token).unwrap_err().field, "page_token", "{token}");
         }
     }
 
     #[test]
-    fn a_token_leads_to_its_place_and_one_that_is_made_up_or_of_another_listing_is_refused() {
+    fn page_token_round_trips_and_forged_or_foreign_tokens_are_refused() {
         let encode = |bytes: &[u8]| URL_SAFE_NO_PAD.encode(bytes);
         let device = DeviceId::from_bytes([7; 16]);
         let of_devices = token_after(&device);
-        let longest: OperatorName = "o".repeat(limits::NAME_BYTES).parse().unwrap();
+        let longest: OperatorName = "o".repeat(limits::MAX_NAME_BYTES).parse().unwrap();
         let grants = Role::ALL.map(|role| (longest.clone(), role));
         let of_grants = token_after(&grants[0]);
-        leads_back(&[device], &["x", "AAAA", &encode(&[1; 16]), &of_grants]);
-        let (no_role, nobody) = (encode(b"\x02\x09alice"), encode(b"\x02\x01"));
-        leads_back(&grants, &["x", "AAAA", "Ag", &no_role, &nobody, &of_devices]);
+        assert_round_trip(&[device], &["x", "AAAA", &encode(&[1; 16]), &of_grants]);
+        let (no_role, no_name) = (encode(b"\x02\x09alice"), encode(b"\x02\x01"));
+        assert_round_trip(&grants, &["x", "AAAA", "Ag", &no_role, &no_name, &of_devices]);
         let subjects = ["node/3", "operator/alice", &format!("sha256:{}", "0f".repeat(32))];
         let subjects = subjects.map(|subject| subject.parse::<DenialSubject>().unwrap());
-        leads_back(&subjects, &["x", "AAAA", "Aw", &encode(b"\x03alice"), &of_devices]);
-        leads_back(&[TokenId::from_bytes([7; 16])], &["x", "BA", &of_devices]);
+        assert_round_trip(&subjects, &["x", "AAAA", "Aw", &encode(b"\x03alice"), &of_devices]);
+        assert_round_trip(&[TokenId::from_bytes([7; 16])], &["x", "BA", &of_devices]);
         let key =
             KeyRef { protector: ProtectorId::from_bytes([7; 16]), version: KeyVersion::new(2) };
-        leads_back(&[key], &["x", "BQ", &encode(&[5; 16]), &of_devices]);
-        leads_back(&[7_u64], &["x", "AAAA", "CQ", &of_devices]);
+        assert_round_trip(&[key], &["x", "BQ", &encode(&[5; 16]), &of_devices]);
+        assert_round_trip(&[7_u64], &["x", "AAAA", "CQ", &of_devices]);
         let scopes = [None, Some(DeviceId::from_bytes([7; 16]))];
-        leads_back(
+        assert_round_trip(
             &scopes.map(|scope| (scope, User::new("CORP", "eve").unwrap())),
             &["x", "Cg", "CgA", &of_devices],
         );
-        let mark = Mark {
+        let mark = DeviceCursor {
             id: device,
             last_contact: Timestamp::from_millis(7),
             status: ComplianceStatus::Unknown,
@@ -291,13 +296,13 @@ mod tests {
         };
         let no_status = encode(&[&[11][..], &[0; 25], &[7, 0]].concat());
         let cut = encode(&[&[11][..], &[0; 26], b"PC"].concat());
-        leads_back(&[(Order::Status, mark)], &["x", "Cw", &no_status, &cut, &of_devices]);
+        assert_round_trip(&[(Order::Status, mark)], &["x", "Cw", &no_status, &cut, &of_devices]);
         let zero = encode(&[&[8][..], &[0; 8]].concat());
-        leads_back(&[ApprovalId::after(16)], &["x", "AAAA", "CA", &zero, &of_devices]);
+        assert_round_trip(&[ApprovalId::after(16)], &["x", "AAAA", "CA", &zero, &of_devices]);
     }
 
     #[test]
-    fn a_page_never_outgrows_a_message_and_the_next_one_goes_on_after_it() {
+    fn page_fits_in_a_message_and_the_next_page_resumes_after_it() {
         let name = |n: usize| format!("{n:0>200}").parse::<OperatorName>().unwrap();
         let found: Vec<_> = (0..10_000).map(name).collect();
         let page = Page::<(OperatorName, Role)> { after: None, size: found.len() };
@@ -305,23 +310,23 @@ mod tests {
             operator: name.as_str().repeat(5),
             ..Default::default()
         };
-        let place = |name: &OperatorName| (name.clone(), Role::Auditor);
-        let (grants, next_page_token) = page.cut(&found, encode, place);
+        let cursor = |name: &OperatorName| (name.clone(), Role::Auditor);
+        let (grants, next_page_token) = page.cut(&found, encode, cursor);
         let last = (found[grants.len() - 1].clone(), Role::Auditor);
-        assert_eq!(place_of(&next_page_token), Ok(Some(last)));
+        assert_eq!(decode_page_token(&next_page_token), Ok(Some(last)));
         let page = holdfast_proto::v1::ListGrantsResponse { grants, next_page_token };
-        assert!(page.encoded_len() <= limits::MESSAGE_BYTES);
-        assert!(page.encoded_len() > limits::MESSAGE_BYTES - 2 * REST);
+        assert!(page.encoded_len() <= limits::MAX_MESSAGE_BYTES);
+        assert!(page.encoded_len() > limits::MAX_MESSAGE_BYTES - 2 * RESERVED_BYTES);
     }
 
     #[test]
-    fn the_last_page_has_no_token_for_another_one() {
+    fn last_page_has_no_next_page_token() {
         let page = |size| Page::<ApprovalId> { after: None, size };
         let cut = |size| {
             let found = [16, 17].map(ApprovalId::after);
             let encode = |_: &ApprovalId| holdfast_proto::v1::Approval::default();
             let (items, token) = page(size).cut(&found, encode, |id| *id);
-            (items.len(), place_of(&token).unwrap())
+            (items.len(), decode_page_token(&token).unwrap())
         };
         assert_eq!(cut(2), (2, None));
         assert_eq!(cut(1), (1, Some(ApprovalId::after(16))));

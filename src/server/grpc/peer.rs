@@ -1,8 +1,9 @@
-//! The peer port: what nodes say to each other.
+//! The gRPC service of the peer port, for calls between nodes.
 //!
-//! Each call proves four things before it does anything: the certificate is a node's, it is the node that the call claims
-//! to come from, the call is for this very node and life of its data directory, and the membership (where there is one)
-//! knows the sender by that incarnation (I7).
+//! Every call is checked in four ways before it has any effect: the certificate is a node
+//! certificate, it belongs to the node that the call claims to come from, the call is intended for
+//! this node and this incarnation of its data directory, and the membership (if there is one) lists
+//! the sender with the incarnation that it claims (I7).
 
 use std::pin::Pin;
 use std::sync::Arc;
@@ -10,24 +11,24 @@ use std::time::Duration;
 
 use bytes::Bytes;
 use futures::{Stream, StreamExt as _};
-use holdfast_auth::{Authorities, Caller, identify_once};
+use holdfast_auth::{Authorities, Caller, identify_cached};
 use holdfast_core::clock::SharedClock;
 use holdfast_core::domain::{Actor, ClusterId, Incarnation, NodeId, Timestamp};
 use holdfast_core::tls::PeerCertificates;
 use holdfast_proto::peer::v1 as pb;
 use holdfast_proto::peer::v1::peer_service_server::{PeerService, PeerServiceServer};
-use holdfast_replication::raft::peer::{self, Call, PEER_MESSAGE_BYTES, PeerHandle, Sender};
+use holdfast_replication::raft::peer::{self, Call, MAX_PEER_MESSAGE_BYTES, PeerHandle, Sender};
 use holdfast_state::codec;
 use tokio_stream::wrappers::ReceiverStream;
 use tonic::metadata::MetadataMap;
 use tonic::{Request, Response, Status, Streaming};
 
-/// Answers that may wait on one stream of forwarded commands.
-const ANSWERS: usize = 1024;
+/// Maximum number of outstanding responses on one stream of forwarded commands.
+const MAX_PENDING_RESPONSES: usize = 1024;
 
-type Answers<T> = Pin<Box<dyn Stream<Item = Result<T, Status>> + Send>>;
+type ResponseStream<T> = Pin<Box<dyn Stream<Item = Result<T, Status>> + Send>>;
 
-/// The service of the peer port.
+/// The gRPC service of the peer port.
 pub struct PeerApi {
     node: PeerHandle,
     authorities: Arc<Authorities>,
@@ -35,7 +36,8 @@ pub struct PeerApi {
 }
 
 impl PeerApi {
-    /// The service of `node`. Callers are proven by `authorities`, at the time that `clock` tells.
+    /// Creates the service for `node`. Callers are authenticated against `authorities` at the time
+    /// given by `clock`.
     pub fn new(
         node: &holdfast_replication::raft::Node,
         authorities: Arc<Authorities>,
@@ -44,14 +46,14 @@ impl PeerApi {
         Self { node: PeerHandle::new(node), authorities, clock }
     }
 
-    /// The service, ready for a tonic server.
+    /// Wraps the service for use in a tonic server.
     pub fn into_server(self) -> PeerServiceServer<Self> {
         PeerServiceServer::new(self)
-            .max_decoding_message_size(PEER_MESSAGE_BYTES)
-            .max_encoding_message_size(PEER_MESSAGE_BYTES)
+            .max_decoding_message_size(MAX_PEER_MESSAGE_BYTES)
+            .max_encoding_message_size(MAX_PEER_MESSAGE_BYTES)
     }
 
-    /// Who calls, proven.
+    /// Authenticates and authorises a call, and returns the sender's node id.
     fn check<T>(&self, request: &Request<T>, call: Call) -> Result<NodeId, Status> {
         let (cluster, now) = (self.node.cluster(), self.clock.now());
         let (sender, _) = sender(request, &self.authorities, cluster, now)?;
@@ -61,7 +63,8 @@ impl PeerApi {
     }
 }
 
-/// Who sends a call to the peer port and whom it is for: the certificate proves the node, the rest is what it says.
+/// Extracts the sender and the intended recipient of a peer call. The node id is authenticated by
+/// the certificate; the other fields are the sender's own claims.
 pub(super) fn sender<T>(
     request: &Request<T>,
     authorities: &Authorities,
@@ -72,25 +75,25 @@ pub(super) fn sender<T>(
         .extensions()
         .get::<PeerCertificates>()
         .ok_or_else(|| Status::unauthenticated("no certificate was presented"))?;
-    let caller = identify_once(certificates, authorities, cluster, now)
+    let caller = identify_cached(certificates, authorities, cluster, now)
         .map_err(|error| Status::unauthenticated(error.to_string()))?;
-    let Actor::Node(proven) = *caller.actor() else {
+    let Actor::Node(authenticated) = *caller.actor() else {
         return Err(Status::permission_denied("the certificate is not a node's"));
     };
     let metadata = request.metadata();
     let claimed = NodeId::new(number(metadata, peer::FROM_NODE)?);
-    if claimed != proven {
+    if claimed != authenticated {
         let what = format!(
-            "the certificate is node {proven}'s, the call claims to come from node {claimed}"
+            "the certificate is node {authenticated}'s, the call claims to come from node {claimed}"
         );
         return Err(Status::permission_denied(what));
     }
     let to_incarnation = metadata.contains_key(peer::TO_INCARNATION);
     let sender = Sender {
-        cluster: word(metadata, peer::CLUSTER)?
+        cluster: metadata_str(metadata, peer::CLUSTER)?
             .parse::<ClusterId>()
             .map_err(|error| Status::invalid_argument(error.to_string()))?,
-        id: proven,
+        id: authenticated,
         incarnation: incarnation(metadata, peer::FROM_INCARNATION)?,
         to: NodeId::new(number(metadata, peer::TO_NODE)?),
         to_incarnation: to_incarnation
@@ -100,19 +103,19 @@ pub(super) fn sender<T>(
     Ok((sender, caller))
 }
 
-fn word<'a>(metadata: &'a MetadataMap, key: &'static str) -> Result<&'a str, Status> {
+fn metadata_str<'a>(metadata: &'a MetadataMap, key: &'static str) -> Result<&'a str, Status> {
     let value = metadata.get(key).and_then(|value| value.to_str().ok());
     value.ok_or_else(|| Status::invalid_argument(format!("{key} is missing")))
 }
 
 fn number(metadata: &MetadataMap, key: &'static str) -> Result<u64, Status> {
-    word(metadata, key)?
+    metadata_str(metadata, key)?
         .parse()
         .map_err(|_| Status::invalid_argument(format!("{key} is not a number")))
 }
 
 fn incarnation(metadata: &MetadataMap, key: &'static str) -> Result<Incarnation, Status> {
-    word(metadata, key)?
+    metadata_str(metadata, key)?
         .parse()
         .map_err(|_| Status::invalid_argument(format!("{key} is not a UUID")))
 }
@@ -131,22 +134,23 @@ impl PeerService for PeerApi {
         &self,
         request: Request<pb::HelloRequest>,
     ) -> Result<Response<pb::HelloResponse>, Status> {
-        // What a leader says of this node counts as much as its entries do.
+        // A leader's claim about this node's log has as much effect as its entries, so it is
+        // checked like a Raft message.
         let leads = request.get_ref().acknowledged.is_some();
-        let call = if leads { Call::Consensus } else { Call::Greeting };
+        let call = if leads { Call::Consensus } else { Call::Handshake };
         let sender = self.check(&request, call)?;
         let hello = self.node.hello(sender, request.get_ref());
         Ok(Response::new(pb::HelloResponse {
             node_id: hello.id.get(),
             incarnation: Bytes::copy_from_slice(hello.incarnation.as_bytes()),
             last_log: hello.last_log.map(|at| pb::LogId { term: at.term, index: at.index }),
-            state_version: hello.knows.get(),
-            process: Bytes::copy_from_slice(hello.process.as_bytes()),
-            copied: hello.copied,
+            state_version: hello.supported_version.get(),
+            process: Bytes::copy_from_slice(hello.process_id.as_bytes()),
+            copied: hello.from_disk_copy,
         }))
     }
 
-    type AppendStream = Answers<pb::AppendResponse>;
+    type AppendStream = ResponseStream<pb::AppendResponse>;
 
     async fn append(
         &self,
@@ -192,15 +196,15 @@ impl PeerService for PeerApi {
             .map_err(stopped)
     }
 
-    type ForwardStream = Answers<pb::ForwardResponse>;
+    type ForwardStream = ResponseStream<pb::ForwardResponse>;
 
     async fn forward(
         &self,
         request: Request<Streaming<pb::ForwardRequest>>,
     ) -> Result<Response<Self::ForwardStream>, Status> {
-        self.check(&request, Call::OfMember)?;
+        self.check(&request, Call::MembersOnly)?;
         let mut commands = request.into_inner();
-        let (sender, answers) = tokio::sync::mpsc::channel(ANSWERS);
+        let (sender, answers) = tokio::sync::mpsc::channel(MAX_PENDING_RESPONSES);
         let node = self.node.clone();
         tokio::spawn(async move {
             while let Ok(Some(request)) = commands.message().await {
@@ -227,7 +231,7 @@ impl PeerService for PeerApi {
         &self,
         request: Request<pb::ReadIndexRequest>,
     ) -> Result<Response<pb::ReadIndexResponse>, Status> {
-        self.check(&request, Call::OfMember)?;
+        self.check(&request, Call::MembersOnly)?;
         let at = self
             .node
             .read_index()
@@ -241,7 +245,7 @@ impl PeerService for PeerApi {
         &self,
         request: Request<pb::StatusRequest>,
     ) -> Result<Response<pb::StatusResponse>, Status> {
-        self.check(&request, Call::OfMember)?;
+        self.check(&request, Call::MembersOnly)?;
         Ok(Response::new(pb::StatusResponse { status: self.node.status() }))
     }
 
@@ -249,7 +253,7 @@ impl PeerService for PeerApi {
         &self,
         request: Request<pb::CompareRequest>,
     ) -> Result<Response<pb::CompareResponse>, Status> {
-        self.check(&request, Call::OfMember)?;
+        self.check(&request, Call::MembersOnly)?;
         Ok(Response::new(self.node.compare()))
     }
 
@@ -257,11 +261,11 @@ impl PeerService for PeerApi {
         &self,
         request: Request<pb::MembershipRequest>,
     ) -> Result<Response<pb::MembershipResponse>, Status> {
-        let sender = self.check(&request, Call::OfMember)?;
+        let sender = self.check(&request, Call::MembersOnly)?;
         let changed = self.node.change_membership(sender, request.into_inner()).await;
         changed.map(Response::new).map_err(|error| match error {
             holdfast_replication::raft::RaftError::Membership(_) => malformed_change(&error),
-            // The asker knows which id it asked for.
+            // The status code is enough, because the caller knows which id it requested.
             holdfast_replication::raft::RaftError::RemovedId(_) => {
                 Status::already_exists(error.to_string())
             }
@@ -273,7 +277,7 @@ impl PeerService for PeerApi {
         &self,
         request: Request<pb::FreezeRequest>,
     ) -> Result<Response<pb::FreezeResponse>, Status> {
-        let sender = self.check(&request, Call::OfMember)?;
+        let sender = self.check(&request, Call::MembersOnly)?;
         let at_most = Duration::from_millis(request.get_ref().at_most_ms);
         let was_frozen = self.node.freeze(sender, at_most).await;
         let was_frozen = was_frozen.map_err(|error| malformed_change(&error))?;
@@ -281,7 +285,8 @@ impl PeerService for PeerApi {
     }
 }
 
-/// A change that can't be made is the caller's to mend; the text goes back to the operator.
+/// Converts a refused change to a status. The caller must correct the request, so the message is
+/// passed back to the user.
 fn malformed_change(error: &holdfast_replication::raft::RaftError) -> Status {
     let holdfast_replication::raft::RaftError::Membership(what) = error else {
         return malformed(error);

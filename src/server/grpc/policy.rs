@@ -1,4 +1,4 @@
-//! `holdfast.v1.PolicyService`: what is wanted of devices, and who is exempt from it.
+//! `holdfast.v1.PolicyService`: the compliance policy and the exemptions from it.
 
 use holdfast_auth::Permit;
 use holdfast_core::domain::{CompliancePolicy, DeviceId, FieldError, PolicyText, User, limits};
@@ -8,7 +8,7 @@ use holdfast_state::{
 };
 
 use super::api::{Api, serve};
-use super::gate::{Ask, Change, ask};
+use super::authorizer::{ApiRequest, ChangeRequest, ask};
 use super::page::Page;
 use super::{decode, encode};
 use crate::service::{ServiceError, VisiblePolicy};
@@ -69,7 +69,7 @@ fn encode_exemption(exemption: &ExemptionRecord) -> v1::Exemption {
     }
 }
 
-ask!(v1::SetCompliancePolicyRequest, Change, |request| {
+ask!(v1::SetCompliancePolicyRequest, ChangeRequest, |request| {
     let id = decode::request_id(&request.request_id)?;
     let text = PolicyText::new(request.policy)?;
     CompliancePolicy::parse(text.as_str())?;
@@ -81,15 +81,15 @@ ask!(v1::ListCompliancePoliciesRequest, Page<u64>, |request| {
     Ok(Page::read(request.page_size, &request.page_token)?)
 });
 
-impl Ask for v1::RequestExemptionRequest {
-    type Wanted = Change;
+impl ApiRequest for v1::RequestExemptionRequest {
+    type DecodedRequest = ChangeRequest;
 
-    fn read(self) -> Result<Self::Wanted, ServiceError> {
+    fn read(self) -> Result<Self::DecodedRequest, ServiceError> {
         let id = decode::request_id(&self.request_id)?;
         let request = RequestExemption {
-            user: decode::named_user(decode::present("user", self.user)?)?,
+            user: decode::named_user(decode::required("user", self.user)?)?,
             device: decode::optional_id("device_id", &self.device_id)?,
-            reason: decode::why(self.reason)?,
+            reason: decode::required_reason(self.reason)?,
         };
         Ok((id, CommandBody::RequestExemption(request)))
     }
@@ -99,18 +99,18 @@ impl Ask for v1::RequestExemptionRequest {
     }
 }
 
-ask!(v1::DecideExemptionRequest, Change, |request| {
+ask!(v1::DecideExemptionRequest, ChangeRequest, |request| {
     let id = decode::request_id(&request.request_id)?;
-    let days = if request.days == 0 { limits::EXEMPTION_DAYS } else { request.days };
-    if days > limits::EXEMPTION_MOST_DAYS {
-        let what = format!("must be 1 to {}", limits::EXEMPTION_MOST_DAYS);
+    let days = if request.days == 0 { limits::DEFAULT_EXEMPTION_DAYS } else { request.days };
+    if days > limits::MAX_EXEMPTION_DAYS {
+        let what = format!("must be 1 to {}", limits::MAX_EXEMPTION_DAYS);
         return Err(FieldError::new("days", what).into());
     }
     let decide = DecideExemption {
-        user: decode::named_user(decode::present("user", request.user)?)?,
+        user: decode::named_user(decode::required("user", request.user)?)?,
         approve: request.approve,
         days,
-        reason: decode::why(request.reason)?,
+        reason: decode::required_reason(request.reason)?,
     };
     Ok((id, CommandBody::DecideExemption(decide)))
 });

@@ -1,4 +1,5 @@
-//! `holdfast.v1.RecoveryService`. The only place where a plaintext becomes part of a message.
+//! `holdfast.v1.RecoveryService`. This is the only place where a plaintext key is put into a
+//! message.
 
 use bytes::Bytes;
 use holdfast_auth::Permit;
@@ -10,10 +11,10 @@ use holdfast_proto::v1::find_keys_request::Query;
 use holdfast_state::{Accepted, CommandBody, Disclose, FindQuery, KeyRef, KeySummary};
 
 use super::api::{Api, serve};
-use super::gate::{Ask, Change, ask};
-use super::page::{Budget, Page};
+use super::authorizer::{ApiRequest, ChangeRequest, ask};
+use super::page::{MessageBudget, Page};
 use super::{decode, encode};
-use crate::service::{Answer, Disclosure, ServiceError};
+use crate::service::{Disclosure, ProposalResult, ServiceError};
 
 serve! { recovery_service_server::RecoveryService {
     find_keys(FindKeysRequest) -> FindKeysResponse: FindKeys => find;
@@ -28,7 +29,7 @@ impl Api {
     async fn find(
         &self,
         permit: Permit,
-        (id, find): Change,
+        (id, find): ChangeRequest,
     ) -> Result<v1::FindKeysResponse, ServiceError> {
         let prefix = match &find {
             CommandBody::FindKeys(FindQuery::Prefix(prefix)) => Some(*prefix),
@@ -49,8 +50,8 @@ impl Api {
     ) -> Result<v1::ListKeysResponse, ServiceError> {
         let found = self.recovery.key_history(&permit, (device, volume), page.after, page.limit());
         let found = found.await?;
-        let place = |key: &KeySummary| KeyRef { protector: key.protector, version: key.version };
-        let (keys, next_page_token) = page.cut(&found, encode::key_summary, place);
+        let cursor = |key: &KeySummary| KeyRef { protector: key.protector, version: key.version };
+        let (keys, next_page_token) = page.cut(&found, encode::key_summary, cursor);
         Ok(v1::ListKeysResponse { keys, next_page_token })
     }
 
@@ -74,9 +75,9 @@ impl Api {
     async fn disclose_own(
         &self,
         permit: Permit,
-        (id, wanted): (RequestId, (ProtectorId, Reason)),
+        (id, request): (RequestId, (ProtectorId, Reason)),
     ) -> Result<v1::DiscloseOwnKeyResponse, ServiceError> {
-        let disclosure = self.recovery.disclose_own(&permit, id, wanted).await?;
+        let disclosure = self.recovery.disclose_own(&permit, id, request).await?;
         let v1::DiscloseKeyResponse { recovery_key, audit, position, malformed, repeated, .. } =
             encode(&disclosure)?;
         let key = Some(own_key(&disclosure.key));
@@ -93,9 +94,9 @@ impl Api {
     }
 }
 
-ask!(v1::FindKeysRequest, Change, |request| {
+ask!(v1::FindKeysRequest, ChangeRequest, |request| {
     let id = decode::request_id(&request.request_id)?;
-    let query = match decode::present("query", request.query)? {
+    let query = match decode::required("query", request.query)? {
         Query::KeyIdPrefix(text) => FindQuery::Prefix(decode::id("key_id_prefix", &text)?),
         Query::KeyId(text) => FindQuery::Protector(decode::id("key_id", &text)?),
         Query::DeviceId(text) => FindQuery::Device(decode::id("device_id", &text)?),
@@ -113,10 +114,10 @@ ask!(v1::ListKeysRequest, (DeviceId, Option<VolumeId>, Page<KeyRef>), |request| 
     Ok((device, volume, Page::read(request.page_size, &request.page_token)?))
 });
 
-impl Ask for v1::DiscloseKeyRequest {
-    type Wanted = (RequestId, Disclose);
+impl ApiRequest for v1::DiscloseKeyRequest {
+    type DecodedRequest = (RequestId, Disclose);
 
-    fn read(self) -> Result<Self::Wanted, ServiceError> {
+    fn read(self) -> Result<Self::DecodedRequest, ServiceError> {
         let id = decode::request_id(&self.request_id)?;
         let disclose = Disclose {
             protector: decode::id("protector_id", &self.protector_id)?,
@@ -143,8 +144,8 @@ ask!(v1::DiscloseOwnKeyRequest, (RequestId, (ProtectorId, Reason)), |request| {
     Ok((id, (protector, decode::reason(request.reason)?)))
 });
 
-impl Ask for v1::ListReasonsRequest {
-    type Wanted = ();
+impl ApiRequest for v1::ListReasonsRequest {
+    type DecodedRequest = ();
 
     fn read(self) -> Result<(), ServiceError> {
         Ok(())
@@ -155,14 +156,14 @@ impl Ask for v1::ListReasonsRequest {
     }
 }
 
-/// The answer, cut to what fits a message.
-pub(super) fn encode_found(answer: &Answer) -> Result<v1::FindKeysResponse, ServiceError> {
+/// Encodes a search result, truncated to fit in one message.
+pub(super) fn encode_found(answer: &ProposalResult) -> Result<v1::FindKeysResponse, ServiceError> {
     let Accepted::Found { keys: found, truncated } = &answer.accepted else {
         return Err(ServiceError::Unexpected("a search has another answer"));
     };
-    let mut budget = Budget::default();
+    let mut budget = MessageBudget::default();
     let keys = found.iter().map(encode::key_summary);
-    let keys: Vec<_> = keys.take_while(|key| budget.takes(key)).collect();
+    let keys: Vec<_> = keys.take_while(|key| budget.try_add(key)).collect();
     Ok(v1::FindKeysResponse {
         truncated: *truncated || keys.len() < found.len(),
         keys,
@@ -172,7 +173,8 @@ pub(super) fn encode_found(answer: &Answer) -> Result<v1::FindKeysResponse, Serv
     })
 }
 
-/// A key as the user of its device sees it: who else uses that is not for them.
+/// Encodes a key for self-service. The device's other users are omitted, because the caller must
+/// not see them.
 fn own_key(key: &KeySummary) -> v1::KeySummary {
     v1::KeySummary { users: Vec::new(), ..encode::key_summary(key) }
 }

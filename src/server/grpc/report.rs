@@ -7,22 +7,23 @@ use bytes::Bytes;
 use futures::{Stream, TryStreamExt as _};
 use holdfast_auth::Operation;
 use holdfast_core::domain::{
-    AuditRecord, Codes, CompliancePolicy, FieldError, PolicyText, Timestamp, limits,
+    AuditRecord, CompliancePolicy, FieldError, PolicyText, Timestamp, ViolationCodes, limits,
 };
-use holdfast_core::report::{Cell, Cells, Csv, Lines, Report};
+use holdfast_core::report::{Cell, Cells, Csv, LineSink, Report};
 use holdfast_proto::v1;
 use holdfast_proto::v1::report_service_server::ReportService;
 use holdfast_state::report::{
-    AUDIT_COLUMNS, ExportLine, ExportTable, Filter, KeyType, Mark, Order, Requests, Selection,
+    AUDIT_COLUMNS, DeviceCursor, ExportLine, ExportTable, Filter, KeyType, Order,
+    RecoveryAuditFilter, Selection,
 };
 use prost::Message;
 use tonic::{Request, Response, Status};
 
 use super::api::Api;
-use super::gate::{Ask, Gate};
-use super::page::{Budget, Page, token_after};
+use super::authorizer::{ApiRequest, RequestAuthorizer};
+use super::page::{MessageBudget, Page, token_after};
 use super::{decode, encode};
-use crate::service::{Export, Filter as AuditFilter, Listing, Running, ServiceError};
+use crate::service::{Export, Filter as AuditFilter, Listing, ReportStream, ServiceError};
 
 type Exported = Pin<Box<dyn Stream<Item = Result<v1::ExportReportsResponse, Status>> + Send>>;
 type AuditParts = Pin<Box<dyn Stream<Item = Result<v1::RunRecoveryAuditResponse, Status>> + Send>>;
@@ -37,9 +38,9 @@ impl ReportService for Api {
         request: Request<v1::RunReportRequest>,
     ) -> Result<Response<Parts>, Status> {
         let v1::RunReportRequest { stale, csv, .. } = *request.get_ref();
-        let begin = |permit, wanted: Wanted| async move {
-            let asked = (wanted.report, wanted.selection);
-            self.reports.run(&permit, asked, wanted.policy, stale).await
+        let begin = |permit, query: DecodedRequest| async move {
+            let asked = (query.report, query.selection);
+            self.reports.run(&permit, asked, query.policy, stale).await
         };
         let running = self.gate.call(request, Operation::RunReport, begin).await?.into_inner();
         let parts = if csv { report_parts::<Csv> } else { report_parts::<Cells> };
@@ -53,8 +54,8 @@ impl ReportService for Api {
         request: Request<v1::RunRecoveryAuditRequest>,
     ) -> Result<Response<AuditParts>, Status> {
         let v1::RunRecoveryAuditRequest { stale, csv, .. } = *request.get_ref();
-        let begin = |permit, (wanted, filter): (Requests, AuditFilter)| async move {
-            Ok((wanted, self.audit.list(&permit, filter, stale).await?))
+        let begin = |permit, (query, filter): (RecoveryAuditFilter, AuditFilter)| async move {
+            Ok((query, self.audit.list(&permit, filter, stale).await?))
         };
         let begun = self.gate.call(request, Operation::RunRecoveryAudit, begin).await?;
         let parts = if csv { audit_parts::<Csv> } else { audit_parts::<Cells> };
@@ -79,7 +80,7 @@ impl ReportService for Api {
             let tables = ExportTable::ALL.iter().map(table).collect();
             yield v1::ExportReportsResponse { tables, lines: Vec::new() };
             while let Some(lines) = export.next_lines().await.map_err(|error| gate.status(error))? {
-                for lines in cut(lines.into_iter().map(exported_line)) {
+                for lines in split_into_messages(lines.into_iter().map(exported_line)) {
                     yield v1::ExportReportsResponse { tables: Vec::new(), lines };
                 }
             }
@@ -88,39 +89,43 @@ impl ReportService for Api {
     }
 }
 
-/// A form in which lines travel.
-trait Form: Lines {
-    /// The first message, but for what the report says of itself.
+/// A wire format for report lines.
+trait WireFormat: LineSink {
+    /// Returns the first message, without the report's metadata.
     fn head(columns: &[&str]) -> v1::RunReportResponse {
         let columns = columns.iter().map(ToString::to_string).collect();
         v1::RunReportResponse { columns, ..Default::default() }
     }
 
-    /// The lines, in parts that fit a message.
+    /// Splits the lines into parts that each fit in one message.
     fn parts(self) -> Vec<v1::RunReportResponse>;
 }
 
-impl Form for Cells {
+impl WireFormat for Cells {
     fn parts(self) -> Vec<v1::RunReportResponse> {
-        let parts = cut(self.lines.into_iter().map(report_line)).into_iter();
+        let parts = split_into_messages(self.lines.into_iter().map(report_line)).into_iter();
         parts.map(|lines| v1::RunReportResponse { lines, ..Default::default() }).collect()
     }
 }
 
-impl Form for Csv {
+impl WireFormat for Csv {
     fn head(columns: &[&str]) -> v1::RunReportResponse {
-        let csv = Self::head(columns).into_bytes().into();
-        v1::RunReportResponse { csv, ..<Cells as Form>::head(columns) }
+        let csv = Self::header(columns).into_bytes().into();
+        v1::RunReportResponse { csv, ..<Cells as WireFormat>::head(columns) }
     }
 
     fn parts(self) -> Vec<v1::RunReportResponse> {
         let all = Bytes::from(self.into_bytes());
-        let pieces = all.chunks(limits::MESSAGE_BYTES / 2).map(|piece| all.slice_ref(piece));
+        let pieces = all.chunks(limits::MAX_MESSAGE_BYTES / 2).map(|piece| all.slice_ref(piece));
         pieces.map(|csv| v1::RunReportResponse { csv, ..Default::default() }).collect()
     }
 }
 
-fn report_parts<F: Form>(mut running: Running, stale: bool, gate: Arc<Gate>) -> Parts {
+fn report_parts<F: WireFormat>(
+    mut running: ReportStream,
+    stale: bool,
+    gate: Arc<RequestAuthorizer>,
+) -> Parts {
     let heading = running.heading;
     Box::pin(async_stream::try_stream! {
         yield v1::RunReportResponse {
@@ -142,10 +147,10 @@ fn report_parts<F: Form>(mut running: Running, stale: bool, gate: Arc<Gate>) -> 
     })
 }
 
-fn audit_parts<F: Form>(
-    (wanted, mut listing): (Requests, Listing),
+fn audit_parts<F: WireFormat>(
+    (query, mut listing): (RecoveryAuditFilter, Listing),
     (now, stale): (Timestamp, bool),
-    gate: Arc<Gate>,
+    gate: Arc<RequestAuthorizer>,
 ) -> Parts {
     Box::pin(async_stream::try_stream! {
         yield v1::RunReportResponse {
@@ -156,7 +161,7 @@ fn audit_parts<F: Form>(
             ..F::head(&AUDIT_COLUMNS)
         };
         while let Some(lines) =
-            requests::<F>(&wanted, &mut listing).await.map_err(|error| gate.status(error))?
+            requests::<F>(&query, &mut listing).await.map_err(|error| gate.status(error))?
         {
             for part in lines.parts() {
                 yield part;
@@ -165,28 +170,30 @@ fn audit_parts<F: Form>(
     })
 }
 
-/// The lines of the next records, possibly none; `None` at the end.
-async fn requests<L: Lines>(
-    wanted: &Requests,
+/// Returns the report lines for the next page of audit records, which may be empty. Returns `None`
+/// at the end.
+async fn requests<L: LineSink>(
+    query: &RecoveryAuditFilter,
     listing: &mut Listing,
 ) -> Result<Option<L>, ServiceError> {
     let Some(mut records) = listing.next_page().await? else { return Ok(None) };
-    // Of escrows, which are most of the chain, nobody asks for the device.
-    records.retain(Requests::are_in);
+    // Drop irrelevant records first, so that no device is looked up for escrow records, which make
+    // up most of the audit log.
+    records.retain(RecoveryAuditFilter::covers);
     let names = listing.host_names(&records).await?;
     let line = |record: &AuditRecord| {
         let name = record.device.and_then(|device| names.get(&device));
-        wanted.line(record, name.map_or("", |name| name.as_str()))
+        query.line(record, name.map_or("", |name| name.as_str()))
     };
     let mut lines = L::default();
     records.iter().filter_map(line).for_each(|line| lines.line(line));
     Ok(Some(lines))
 }
 
-impl Ask for v1::RunRecoveryAuditRequest {
-    type Wanted = (Requests, AuditFilter);
+impl ApiRequest for v1::RunRecoveryAuditRequest {
+    type DecodedRequest = (RecoveryAuditFilter, AuditFilter);
 
-    fn read(self) -> Result<Self::Wanted, ServiceError> {
+    fn read(self) -> Result<Self::DecodedRequest, ServiceError> {
         let [successful, key_type] = [self.result, self.key_type].map(|value| match value {
             0 => Ok(None),
             1 => Ok(Some(true)),
@@ -195,15 +202,15 @@ impl Ask for v1::RunRecoveryAuditRequest {
         });
         let successful = successful.map_err(|what| FieldError::new("result", what))?;
         let key_type = key_type.map_err(|what| FieldError::new("key_type", what))?;
-        let wanted = Requests {
+        let query = RecoveryAuditFilter {
             helpdesk_user: decode::name("helpdesk_user", self.helpdesk_user)?.to_string(),
             end_user: decode::name("end_user", self.end_user)?.to_string(),
             computer: decode::name("computer", self.computer)?.to_string(),
             successful,
             key_type: key_type.map(|is_key| if is_key { KeyType::Password } else { KeyType::Id }),
         };
-        let [since, until] = decode::times(self.since_ms, self.until_ms)?;
-        Ok((wanted, AuditFilter { since, until, ..AuditFilter::default() }))
+        let [since, until] = decode::time_range(self.since_ms, self.until_ms)?;
+        Ok((query, AuditFilter { since, until, ..AuditFilter::default() }))
     }
 
     fn stale(&self) -> bool {
@@ -211,8 +218,8 @@ impl Ask for v1::RunRecoveryAuditRequest {
     }
 }
 
-impl Ask for v1::ExportReportsRequest {
-    type Wanted = ();
+impl ApiRequest for v1::ExportReportsRequest {
+    type DecodedRequest = ();
 
     fn read(self) -> Result<(), ServiceError> {
         Ok(())
@@ -233,21 +240,21 @@ fn table(table: &ExportTable) -> v1::ExportedTable {
 }
 
 fn exported_line((table, cells): ExportLine) -> v1::ExportedLine {
-    // There are a dozen of them.
+    // The cast is safe, because there are only a dozen tables.
     v1::ExportedLine { table: table as u32, cells: cells.into_iter().map(cell).collect() }
 }
 
-/// What a report is asked for.
-pub(super) struct Wanted {
+/// A decoded request to run a report.
+pub(super) struct DecodedRequest {
     report: Report,
     selection: Selection,
     policy: Option<CompliancePolicy>,
 }
 
-impl Ask for v1::RunReportRequest {
-    type Wanted = Wanted;
+impl ApiRequest for v1::RunReportRequest {
+    type DecodedRequest = DecodedRequest;
 
-    fn read(self) -> Result<Wanted, ServiceError> {
+    fn read(self) -> Result<DecodedRequest, ServiceError> {
         let unknown = || {
             let names: Vec<_> = Report::ALL.iter().map(|report| report.name()).collect();
             FieldError::new("report", format!("must be one of {}", names.join(", ")))
@@ -258,7 +265,7 @@ impl Ask for v1::RunReportRequest {
             0 => None,
             status => Some(decode::compliance_status("compliance_status", status)?),
         };
-        if self.reason.is_some_and(|code| code >= Codes::COUNT) {
+        if self.reason.is_some_and(|code| code >= ViolationCodes::COUNT) {
             return Err(FieldError::new("reason", "must be a code from 0 to 16").into());
         }
         let order = match v1::ReportOrder::try_from(self.order) {
@@ -269,7 +276,7 @@ impl Ask for v1::RunReportRequest {
                 return Err(FieldError::new("order", "must be one of the named values").into());
             }
         };
-        let page = Page::<(Order, Mark)>::read(self.page_size, &self.page_token)?;
+        let page = Page::<(Order, DeviceCursor)>::read(self.page_size, &self.page_token)?;
         if page.after.as_ref().is_some_and(|(of, _)| *of != order) {
             return Err(FieldError::new("page_token", "is of a report in another order").into());
         }
@@ -298,7 +305,7 @@ impl Ask for v1::RunReportRequest {
         };
         let after = page.after.map(|(_, mark)| mark);
         let selection = Selection { filter, order, after, limit };
-        Ok(Wanted { report, selection, policy })
+        Ok(DecodedRequest { report, selection, policy })
     }
 
     fn stale(&self) -> bool {
@@ -306,14 +313,14 @@ impl Ask for v1::RunReportRequest {
     }
 }
 
-/// Lines, cut into parts that fit a message.
-fn cut<M: Message>(lines: impl Iterator<Item = M>) -> Vec<Vec<M>> {
-    let (mut out, mut budget, mut part) = (Vec::new(), Budget::default(), Vec::new());
+/// Splits lines into parts that each fit in one message.
+fn split_into_messages<M: Message>(lines: impl Iterator<Item = M>) -> Vec<Vec<M>> {
+    let (mut out, mut budget, mut part) = (Vec::new(), MessageBudget::default(), Vec::new());
     for line in lines {
-        if !budget.takes(&line) {
+        if !budget.try_add(&line) {
             out.push(std::mem::take(&mut part));
-            budget = Budget::default();
-            budget.takes(&line);
+            budget = MessageBudget::default();
+            budget.try_add(&line);
         }
         part.push(line);
     }

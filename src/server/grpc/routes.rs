@@ -1,11 +1,11 @@
-//! All services of the client port, with their limits.
+//! Builds the routes for the client port's services, with their message size limits.
 
 use std::collections::BTreeSet;
 use std::sync::Arc;
 
 use holdfast_auth::Authorities;
 use holdfast_core::crypto::NodeSigner;
-use holdfast_core::domain::limits::MESSAGE_BYTES;
+use holdfast_core::domain::limits::MAX_MESSAGE_BYTES;
 use holdfast_proto::v1::admin_service_server::AdminServiceServer;
 use holdfast_proto::v1::audit_service_server::AuditServiceServer;
 use holdfast_proto::v1::backup_service_server::BackupServiceServer;
@@ -26,39 +26,39 @@ use tokio::sync::watch;
 use tonic::service::Routes;
 
 use super::api::Api;
+use super::authorizer::RequestAuthorizer;
 use super::enrolment::EnrolmentApi;
-use super::gate::Gate;
 use crate::service::{
     AuditService, BackupService, ClusterService, Context, EnrolmentService, EscrowService,
     OperatorService, RecoveryService, ReportService, Sealing,
 };
 
-/// Largest message that the enrolment port takes: whoever sends it is nobody yet.
-const ENROLMENT_BYTES: usize = 16 * 1024;
-/// Package of the services that everyone may know.
+/// Maximum size of a message on the enrolment port, whose callers are not yet authenticated.
+const MAX_ENROLMENT_MESSAGE_BYTES: usize = 16 * 1024;
+/// The protobuf package of the public API.
 const PUBLIC_PACKAGE: &str = "holdfast.v1";
 
-/// What the services are made of.
+/// The dependencies of the gRPC services.
 pub struct Services {
-    /// Consensus, clock, deadlines.
+    /// The shared context: Raft, the clock and deadlines.
     pub context: Arc<Context>,
     /// The keyring of this node.
     pub sealing: Arc<Sealing>,
-    /// Signs receipts and checkpoints, the newest one.
+    /// A watch on the current signer of receipts and checkpoints.
     pub signer: watch::Receiver<Arc<NodeSigner>>,
-    /// Who may vouch for whom.
+    /// The trusted CAs for each kind of caller.
     pub authorities: Arc<Authorities>,
-    /// The table of all devices.
+    /// The report service, which holds the table of all devices.
     pub reports: Arc<ReportService>,
 }
 
-/// The services of the public API.
+/// Returns the routes of the public API.
 pub fn routes(services: Services) -> Routes {
     let Services { context, sealing, signer, authorities, reports } = services;
     let (shared, keys) = (|| Arc::clone(&context), || Arc::clone(&sealing));
     let (node_ca, trusted) = (authorities.node(), Authorities::clone(&authorities));
     let api = Arc::new(Api {
-        gate: Arc::new(Gate::new(shared(), authorities)),
+        gate: Arc::new(RequestAuthorizer::new(shared(), authorities)),
         context: shared(),
         escrow: EscrowService::new(shared(), keys(), signer.clone()),
         recovery: RecoveryService::new(shared(), keys()),
@@ -73,8 +73,8 @@ pub fn routes(services: Services) -> Routes {
         ($($server:ident),+) => {
             Routes::default()$(.add_service(
                 $server::from_arc(Arc::clone(&api))
-                    .max_decoding_message_size(MESSAGE_BYTES)
-                    .max_encoding_message_size(MESSAGE_BYTES),
+                    .max_decoding_message_size(MAX_MESSAGE_BYTES)
+                    .max_encoding_message_size(MAX_MESSAGE_BYTES),
             ))+
         };
     }
@@ -95,24 +95,24 @@ pub fn routes(services: Services) -> Routes {
     )
 }
 
-/// The one service of the enrolment port.
+/// Returns the route of the enrolment port's only service.
 pub fn enrolment_routes(
     context: Arc<Context>,
     sealing: Arc<Sealing>,
     authorities: Arc<Authorities>,
 ) -> Routes {
-    let gate = Gate::new(Arc::clone(&context), authorities);
+    let gate = RequestAuthorizer::new(Arc::clone(&context), authorities);
     let service = EnrolmentService::new(context, sealing);
     let enrolment = EnrolmentServiceServer::new(EnrolmentApi { gate, service })
-        .max_decoding_message_size(ENROLMENT_BYTES)
-        .max_encoding_message_size(MESSAGE_BYTES);
+        .max_decoding_message_size(MAX_ENROLMENT_MESSAGE_BYTES)
+        .max_encoding_message_size(MAX_MESSAGE_BYTES);
     Routes::new(enrolment)
 }
 
-/// The descriptors of the public API, without those of node-to-node calls and of stored messages.
+/// Returns the descriptors of the public API, without those of peer calls and stored messages.
 ///
 /// # Errors
-/// Never expected; if the descriptors that are compiled in are damaged.
+/// Fails only if the compiled-in descriptors are corrupt, which is not expected.
 pub fn public_descriptors() -> Result<FileDescriptorSet, prost::DecodeError> {
     let mut all = FileDescriptorSet::decode(holdfast_proto::DESCRIPTORS)?;
     all.file.retain(|file| {
@@ -122,7 +122,7 @@ pub fn public_descriptors() -> Result<FileDescriptorSet, prost::DecodeError> {
     Ok(all)
 }
 
-/// All methods of the public API as `package.Service/Method`.
+/// Returns all methods of the public API as `package.Service/Method`.
 pub fn method_names(descriptors: &FileDescriptorSet) -> BTreeSet<String> {
     let mut names = BTreeSet::new();
     for file in &descriptors.file {

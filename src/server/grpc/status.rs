@@ -1,6 +1,8 @@
-//! The one table from errors to gRPC statuses, with `google.rpc` details. `docs/errors.md` says who acts on each, and how.
+//! The single mapping from errors to gRPC statuses, with `google.rpc` details. `docs/reference/errors.md`
+//! describes who must act on each error, and how.
 //!
-//! Exhaustive on purpose: a new error does not compile before it has its line here. No secret stands in any error.
+//! The matches are deliberately exhaustive, so a new error does not compile until it is mapped
+//! here. No error contains a secret.
 #![deny(clippy::wildcard_enum_match_arm)]
 
 use std::time::Duration;
@@ -15,19 +17,19 @@ use tonic_types::{ErrorDetails, StatusExt as _};
 
 use crate::service::{ServiceError, TOO_MANY_RECORDS};
 
-/// `domain` of every `ErrorInfo`.
+/// The `domain` of every `ErrorInfo`.
 pub const DOMAIN: &str = "holdfast";
 
-/// How soon to try again, here or elsewhere.
-const SOON: Duration = Duration::from_millis(250);
-/// The same for what takes an operator or a while.
-const LATER: Duration = Duration::from_secs(5);
+/// Suggested delay before a retry, on this node or another.
+const SHORT_RETRY_DELAY: Duration = Duration::from_millis(250);
+/// Suggested retry delay for conditions that need an operator or take a while to clear.
+const LONG_RETRY_DELAY: Duration = Duration::from_secs(5);
 
 #[allow(clippy::disallowed_types, reason = "the library's choice; nothing depends on its order")]
 type Metadata = std::collections::HashMap<String, String>;
 
-/// One line of the table.
-struct Line {
+/// The parts of a gRPC status: one row of the mapping.
+struct StatusBuilder {
     code: Code,
     reason: &'static str,
     message: String,
@@ -35,27 +37,27 @@ struct Line {
     metadata: Vec<(&'static str, String)>,
 }
 
-impl Line {
+impl StatusBuilder {
     fn new(code: Code, reason: &'static str, message: impl ToString) -> Self {
         let (message, details) = (message.to_string(), ErrorDetails::new());
         Self { code, reason, message, details, metadata: Vec::new() }
     }
 
-    /// Wrong state: names what would have to hold.
+    /// Creates a FAILED_PRECONDITION status that names the violated precondition.
     fn precondition(reason: &'static str, subject: &str, message: impl ToString) -> Self {
         let mut line = Self::new(Code::FailedPrecondition, reason, message);
         line.details.add_precondition_failure_violation(reason, subject, &line.message);
         line
     }
 
-    /// A field of the request at fault.
+    /// Creates an INVALID_ARGUMENT status that names the invalid field.
     fn field(reason: &'static str, field: &str, what: &str) -> Self {
         let mut line = Self::new(Code::InvalidArgument, reason, format!("{field}: {what}"));
         line.details.add_bad_request_violation(field, what);
         line
     }
 
-    /// A limit that is reached.
+    /// Creates a RESOURCE_EXHAUSTED status that names the limit that was reached.
     fn quota(reason: &'static str, subject: &str, message: impl ToString) -> Self {
         let mut line = Self::new(Code::ResourceExhausted, reason, message);
         line.details.add_quota_failure_violation(subject, &line.message);
@@ -79,11 +81,12 @@ impl Line {
     }
 }
 
-/// The status of an error. Errors that no caller can do anything about are logged here, and only here.
+/// Converts an error to a gRPC status. Errors that no caller can act on are logged here, and
+/// nowhere else.
 pub(super) fn from_error(error: &ServiceError, now: Timestamp) -> Status {
-    let line = service_line(error, now);
+    let line = map_service_error(error, now);
     if matches!(line.code, Code::Internal | Code::DataLoss) {
-        tracing::error!(reason = line.reason, error = %with_causes(error), "call failed");
+        tracing::error!(reason = line.reason, error = %with_causes(error), event = "grpc.call_failed", "call failed");
     } else {
         let outcome = super::observe::code_name(line.code);
         tracing::debug!(outcome, reason = line.reason, error = %with_causes(error), "call refused");
@@ -93,112 +96,124 @@ pub(super) fn from_error(error: &ServiceError, now: Timestamp) -> Status {
 
 const OVERLOADED: &str = "OVERLOADED";
 
-/// Whether it says that there are too many calls at once.
+/// Returns true if the status reports too many concurrent calls.
 pub(super) fn is_overloaded(status: &Status) -> bool {
     status.code() == Code::ResourceExhausted
         && status.get_details_error_info().is_some_and(|info| info.reason == OVERLOADED)
 }
 
-/// Too many calls at once, of all or of this caller.
+/// Returns the status for too many concurrent calls, in total or from this caller.
 pub(super) fn overloaded() -> Status {
-    Line::quota(OVERLOADED, "requests", "the node is at its limit of open calls; try another")
-        .retry(SOON)
+    StatusBuilder::quota(
+        OVERLOADED,
+        "requests",
+        "the node is at its limit of open calls; try another",
+    )
+    .retry(SHORT_RETRY_DELAY)
+    .into_status()
+}
+
+/// Returns the status for a request message that did not arrive in time.
+pub(super) fn incomplete() -> Status {
+    let message = "the request did not arrive in time; nothing was done";
+    StatusBuilder::new(Code::Unavailable, "REQUEST_INCOMPLETE", message)
+        .retry(SHORT_RETRY_DELAY)
         .into_status()
 }
 
-/// The message of a call did not come.
-pub(super) fn incomplete() -> Status {
-    let message = "the request did not arrive in time; nothing was done";
-    Line::new(Code::Unavailable, "REQUEST_INCOMPLETE", message).retry(SOON).into_status()
-}
-
-fn service_line(error: &ServiceError, now: Timestamp) -> Line {
+fn map_service_error(error: &ServiceError, now: Timestamp) -> StatusBuilder {
     match error {
-        ServiceError::Unauthenticated(error) => identity_line(error),
-        ServiceError::Field(error) => Line::field("INVALID_FIELD", &error.field, &error.what),
-        ServiceError::Share(misfit) => Line::field(misfit.unfit.reason(), "share", &misfit.what),
+        ServiceError::Unauthenticated(error) => map_identity_error(error),
+        ServiceError::Field(error) => StatusBuilder::field("INVALID_FIELD", &error.field, &error.what),
+        ServiceError::Share(share_error) => StatusBuilder::field(share_error.kind.reason(), "share", &share_error.what),
         ServiceError::Denied(denied) => {
-            Line::new(Code::PermissionDenied, denied.reason, &denied.message)
+            StatusBuilder::new(Code::PermissionDenied, denied.reason, &denied.message)
         }
-        ServiceError::Rejected(rejection) => rejection_line(rejection, now),
-        ServiceError::ChangePending(held) => Line::precondition("CHANGE_PENDING", "change", error)
+        ServiceError::Rejected(rejection) => map_rejection(rejection, now),
+        ServiceError::ChangePending(held) => StatusBuilder::precondition("CHANGE_PENDING", "change", error)
             .with("change_id", held.id)
             .with("effective_ms", held.effective_at),
         ServiceError::TooManyRecords { wait } => {
-            Line::quota(TOO_MANY_RECORDS, "records", error).retry(*wait)
+            StatusBuilder::quota(TOO_MANY_RECORDS, "records", error).retry(*wait)
         }
-        ServiceError::Raft(error) => raft_line(error),
+        ServiceError::Raft(error) => map_raft_error(error),
         ServiceError::NoQuorumContact { .. } => {
-            Line::new(Code::Unavailable, "NO_QUORUM_CONTACT", error).retry(SOON)
+            StatusBuilder::new(Code::Unavailable, "NO_QUORUM_CONTACT", error).retry(SHORT_RETRY_DELAY)
         }
-        // Another node may well be unsealed: clients go on to it by themselves.
-        ServiceError::Sealed(_) => Line::new(Code::Unavailable, "SEALED", error).retry(LATER),
-        // What was signed, and what is here in its place, is for the log and for operators.
-        ServiceError::ChainConflict(_) => Line::new(
+        // Another node may well be unsealed, and clients fail over to it automatically.
+        ServiceError::Sealed(_) => StatusBuilder::new(Code::Unavailable, "SEALED", error).retry(LONG_RETRY_DELAY),
+        // The signed and the conflicting local values are only for the log and for operators.
+        ServiceError::ChainConflict(_) => StatusBuilder::new(
             Code::Unavailable,
             "AUDIT_CHAIN_CONFLICT",
-            "this node's audit chain is not the one that was signed before: it opens no key until an operator has looked",
+            "this node's audit log does not match the one that was signed before: it decrypts no keys until an operator has investigated",
         )
-        .retry(LATER),
+        .retry(LONG_RETRY_DELAY),
         ServiceError::ShutOut(_) => {
-            Line::new(Code::Unavailable, "NOT_A_MEMBER", error).retry(LATER)
+            StatusBuilder::new(Code::Unavailable, "NOT_A_MEMBER", error).retry(LONG_RETRY_DELAY)
         }
-        ServiceError::Csr(error) => Line::field(error.reason(), "csr", &error.to_string()),
-        ServiceError::TooManyExports => Line::quota(OVERLOADED, "exports", error).retry(LATER),
+        ServiceError::Csr(error) => StatusBuilder::field(error.reason(), "csr", &error.to_string()),
+        ServiceError::TooManyExports => StatusBuilder::quota(OVERLOADED, "exports", error).retry(LONG_RETRY_DELAY),
         ServiceError::ReportsNotReady => {
-            Line::new(Code::Unavailable, "REPORTS_NOT_READY", error).retry(SOON)
+            StatusBuilder::new(Code::Unavailable, "REPORTS_NOT_READY", error).retry(SHORT_RETRY_DELAY)
         }
-        ServiceError::NoAgentCa => Line::precondition("NO_AGENT_CA", "agent-ca", error),
-        ServiceError::AgentCaExpired => Line::precondition("AGENT_CA_EXPIRED", "agent-ca", error),
+        ServiceError::NoAgentCa => StatusBuilder::precondition("NO_AGENT_CA", "agent-ca", error),
+        ServiceError::AgentCaExpired => StatusBuilder::precondition("AGENT_CA_EXPIRED", "agent-ca", error),
         ServiceError::NotInitialised => {
-            Line::precondition("CLUSTER_NOT_INITIALISED", "cluster", error)
+            StatusBuilder::precondition("CLUSTER_NOT_INITIALISED", "cluster", error)
         }
         ServiceError::AlreadyInitialised => {
-            Line::precondition("CLUSTER_ALREADY_INITIALISED", "cluster", error)
+            StatusBuilder::precondition("CLUSTER_ALREADY_INITIALISED", "cluster", error)
         }
-        ServiceError::NoSuchDevice => Line::new(Code::NotFound, "UNKNOWN_DEVICE", error),
+        ServiceError::NoSuchDevice => StatusBuilder::new(Code::NotFound, "UNKNOWN_DEVICE", error),
         ServiceError::Member { node, why: _ } => {
-            Line::precondition("NODE_NOT_READY", &format!("node/{node}"), error)
+            StatusBuilder::precondition("NODE_NOT_READY", &format!("node/{node}"), error)
                 .with("node_id", node)
         }
-        ServiceError::Integrity(_) => Line::new(Code::DataLoss, "INTEGRITY_CHECK_FAILED", error),
-        // A call that was still there when the server had stopped.
+        ServiceError::Integrity(_) => StatusBuilder::new(Code::DataLoss, "INTEGRITY_CHECK_FAILED", error),
+        // The call was still in progress when the server stopped.
         ServiceError::Store(StoreError::Closed) => {
-            Line::new(Code::Unavailable, "DRAINING", error).retry(SOON)
+            StatusBuilder::new(Code::Unavailable, "DRAINING", error).retry(SHORT_RETRY_DELAY)
         }
         ServiceError::Store(StoreError::Abandoned(_)) => {
-            let what = "so much was written meanwhile that the export can't go on: begin it again, and read it without a pause";
-            Line::new(Code::Unavailable, "EXPORT_ABANDONED", what).retry(SOON)
+            let what = "the export was abandoned because of too many concurrent writes: start it again, and read it without pausing";
+            StatusBuilder::new(Code::Unavailable, "EXPORT_ABANDONED", what).retry(SHORT_RETRY_DELAY)
         }
-        // What went wrong inside is for the log: its line carries the request id that the reply has too.
+        // Internal details are only logged. The log line carries the same request id as the
+        // response.
         ServiceError::Store(_) => internal("LOCAL_FAULT"),
         ServiceError::Unexpected(_) => internal("BUG"),
     }
 }
 
-fn internal(reason: &'static str) -> Line {
-    Line::new(Code::Internal, reason, "internal error; the node's log has it under x-request-id")
+fn internal(reason: &'static str) -> StatusBuilder {
+    StatusBuilder::new(
+        Code::Internal,
+        reason,
+        "internal error; the node's log has it under x-request-id",
+    )
 }
 
-fn identity_line(error: &IdentityError) -> Line {
+fn map_identity_error(error: &IdentityError) -> StatusBuilder {
     let reason = match error {
         IdentityError::Certificate(_) => "CERTIFICATE_INVALID",
         IdentityError::Name(_) => "CERTIFICATE_NAME_INVALID",
         IdentityError::Expired => "CERTIFICATE_EXPIRED",
         IdentityError::SharedCa => return internal("BUG"),
-        IdentityError::Token(error) => return token_line(error),
+        IdentityError::Token(error) => return map_token_error(error),
     };
-    Line::new(Code::Unauthenticated, reason, error)
+    StatusBuilder::new(Code::Unauthenticated, reason, error)
 }
 
-fn token_line(error: &TokenError) -> Line {
+fn map_token_error(error: &TokenError) -> StatusBuilder {
     let code = match error {
-        // Another node may have them.
+        // Another node may have the identity provider's keys.
         TokenError::NoKeys => {
-            return Line::new(Code::Unavailable, error.reason(), error).retry(LATER);
+            return StatusBuilder::new(Code::Unavailable, error.reason(), error)
+                .retry(LONG_RETRY_DELAY);
         }
-        // Who it is, is proven; what they may do is not.
-        TokenError::NoRole | TokenError::GroupsLeftOut | TokenError::ForeignCertificate => {
+        // The caller is authenticated but not authorised.
+        TokenError::NoRole | TokenError::GroupsOmitted | TokenError::ForeignCertificate => {
             Code::PermissionDenied
         }
         TokenError::Off
@@ -218,52 +233,66 @@ fn token_line(error: &TokenError) -> Line {
         | TokenError::Subject(_)
         | TokenError::Binding => Code::Unauthenticated,
     };
-    Line::new(code, error.reason(), error)
+    StatusBuilder::new(code, error.reason(), error)
 }
 
-fn raft_line(error: &RaftError) -> Line {
+fn map_raft_error(error: &RaftError) -> StatusBuilder {
     match error {
-        RaftError::NoLeader => Line::new(Code::Unavailable, "NO_LEADER", error).retry(SOON),
-        RaftError::OutcomeUnknown => Line::new(
+        RaftError::NoLeader => {
+            StatusBuilder::new(Code::Unavailable, "NO_LEADER", error).retry(SHORT_RETRY_DELAY)
+        }
+        RaftError::OutcomeUnknown => StatusBuilder::new(
             Code::DeadlineExceeded,
             "OUTCOME_UNKNOWN",
             "it is not known whether the request was done; repeat it with the same request_id",
         )
-        .retry(SOON),
+        .retry(SHORT_RETRY_DELAY),
         RaftError::Refused(refusal) => match refusal {
-            Refusal::DiskLow => Line::new(Code::Unavailable, "DISK_LOW", error).retry(LATER),
-            Refusal::NotMember => Line::new(Code::Unavailable, "NOT_A_MEMBER", error).retry(LATER),
-            Refusal::Draining => Line::new(Code::Unavailable, "DRAINING", error).retry(SOON),
-            Refusal::ClockAhead => Line::new(Code::Unavailable, "CLOCK_AHEAD", error).retry(LATER),
-            Refusal::TooLarge => Line::quota("COMMAND_TOO_LARGE", "entry", error),
+            Refusal::DiskLow => {
+                StatusBuilder::new(Code::Unavailable, "DISK_LOW", error).retry(LONG_RETRY_DELAY)
+            }
+            Refusal::NotMember => {
+                StatusBuilder::new(Code::Unavailable, "NOT_A_MEMBER", error).retry(LONG_RETRY_DELAY)
+            }
+            Refusal::Draining => {
+                StatusBuilder::new(Code::Unavailable, "DRAINING", error).retry(SHORT_RETRY_DELAY)
+            }
+            Refusal::ClockAhead => {
+                StatusBuilder::new(Code::Unavailable, "CLOCK_AHEAD", error).retry(LONG_RETRY_DELAY)
+            }
+            Refusal::TooLarge => StatusBuilder::quota("COMMAND_TOO_LARGE", "entry", error),
             Refusal::OldMember(node) => {
-                Line::precondition("UPGRADE_UNFINISHED", &format!("node/{node}"), error)
+                StatusBuilder::precondition("UPGRADE_UNFINISHED", &format!("node/{node}"), error)
                     .with("node_id", node)
             }
         },
         RaftError::NotInitialised => {
-            Line::precondition("CLUSTER_NOT_INITIALISED", "cluster", error)
+            StatusBuilder::precondition("CLUSTER_NOT_INITIALISED", "cluster", error)
         }
         RaftError::Membership(_) => {
-            Line::precondition("MEMBERSHIP_CHANGE_REFUSED", "cluster", error)
+            StatusBuilder::precondition("MEMBERSHIP_CHANGE_REFUSED", "cluster", error)
         }
         RaftError::RemovedId(node) => {
-            Line::precondition("NODE_ID_REMOVED", &format!("node/{node}"), error)
+            StatusBuilder::precondition("NODE_ID_REMOVED", &format!("node/{node}"), error)
                 .with("node_id", node)
         }
-        RaftError::Stopped(_) => Line::new(Code::Unavailable, "NODE_STOPPED", error).retry(LATER),
+        RaftError::Stopped(_) => {
+            StatusBuilder::new(Code::Unavailable, "NODE_STOPPED", error).retry(LONG_RETRY_DELAY)
+        }
     }
 }
 
-fn rejection_line(rejection: &Rejection, now: Timestamp) -> Line {
+fn map_rejection(rejection: &Rejection, now: Timestamp) -> StatusBuilder {
     let reason = rejection.reason();
     let mut line = match rejection.kind() {
-        RejectionKind::Permission => Line::new(Code::PermissionDenied, reason, rejection),
-        RejectionKind::NotFound => Line::new(Code::NotFound, reason, rejection),
-        RejectionKind::Exists => Line::new(Code::AlreadyExists, reason, rejection),
-        RejectionKind::Precondition(subject) => Line::precondition(reason, subject, rejection),
-        RejectionKind::Field(field) => Line::field(reason, field, &rejection.to_string()),
-        RejectionKind::Limit(subject) => Line::quota(reason, subject, rejection),
+        RejectionKind::Permission => StatusBuilder::new(Code::PermissionDenied, reason, rejection),
+        RejectionKind::NotFound => StatusBuilder::new(Code::NotFound, reason, rejection),
+        RejectionKind::Exists => StatusBuilder::new(Code::AlreadyExists, reason, rejection),
+        RejectionKind::Precondition(subject) => {
+            StatusBuilder::precondition(reason, subject, rejection)
+        }
+        RejectionKind::Field(field) => StatusBuilder::field(reason, field, &rejection.to_string()),
+        RejectionKind::Limit(subject) => StatusBuilder::quota(reason, subject, rejection),
     };
     line.metadata = rejection.facts();
     let Rejection::QuotaExceeded { until, .. } = rejection else { return line };

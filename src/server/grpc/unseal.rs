@@ -1,4 +1,5 @@
-//! `holdfast.peer.v1.UnsealService` at the peer port: another node asks for the root key.
+//! `holdfast.peer.v1.UnsealService` on the peer port, through which another node requests the root
+//! key.
 
 use std::sync::Arc;
 
@@ -12,7 +13,7 @@ use super::peer::sender;
 use super::status;
 use crate::service::{Context, PeerUnsealing, ServiceError};
 
-/// Serves members that were restarted.
+/// Provides the root key to members that have restarted.
 pub struct UnsealApi {
     context: Arc<Context>,
     authorities: Arc<Authorities>,
@@ -20,7 +21,7 @@ pub struct UnsealApi {
 }
 
 impl UnsealApi {
-    /// Callers are proven by `authorities`.
+    /// Creates the service. Callers are authenticated against `authorities`.
     pub fn new(
         context: Arc<Context>,
         authorities: Arc<Authorities>,
@@ -29,7 +30,7 @@ impl UnsealApi {
         Self { context, authorities, service }
     }
 
-    /// The service, ready for a tonic server.
+    /// Wraps the service for use in a tonic server.
     pub fn into_server(self) -> UnsealServiceServer<Self> {
         UnsealServiceServer::new(self)
     }
@@ -51,9 +52,9 @@ impl UnsealService for UnsealApi {
         let (cluster, now) = (self.context.cluster(), self.context.now());
         let (sender, caller) = sender(&request, &self.authorities, cluster, now)?;
         let public_key =
-            root_key::read_request(request.get_ref()).map_err(Status::invalid_argument)?;
-        let given = self.service.give(&sender, &caller, &public_key).await;
+            root_key::decode_request(request.get_ref()).map_err(Status::invalid_argument)?;
+        let given = self.service.send_root_key(&sender, &caller, &public_key).await;
         let given = given.map_err(|error| self.status(&error))?;
-        Ok(Response::new(root_key::write_answer(&given)))
+        Ok(Response::new(root_key::encode_response(&given)))
     }
 }

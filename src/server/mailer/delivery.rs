@@ -1,4 +1,4 @@
-//! The leader's work on notification mail: reads disclosures from the audit chain, sends their
+//! Delivery of notification mail by the leader: reads disclosures from the audit log, sends their
 //! mail, and replicates which disclosures still have undelivered mail.
 
 use std::sync::Arc;
@@ -13,7 +13,7 @@ use super::outbox::{MailId, Outbox};
 use super::{Mail, MailError, Mailer, SendError, is_disclosure};
 use crate::service::{Context, ServiceError};
 
-/// The longest time for which one step waits for the mail server.
+/// Maximum time for which one step waits for the mail server.
 const STEP_TIMEOUT: Duration = Duration::from_secs(1);
 
 /// The state of mail delivery during one period of leadership.
@@ -63,7 +63,7 @@ impl Delivery {
             if is_disclosure(&record) {
                 let Some(dropped) = self.outbox.reserve() else { break };
                 for (sequence, mail) in dropped {
-                    give_up(sequence, &mail, "too many disclosures have deferred mail");
+                    log_undeliverable(sequence, &mail, "too many disclosures have deferred mail");
                 }
                 self.queue(context, &record)?;
             }
@@ -72,11 +72,11 @@ impl Delivery {
         }
         self.send().await?;
         context.note_mailed(self.read, self.outbox.pending().collect()).await?;
-        Ok(taken == limits::PAGE_ITEMS || !self.sending.is_empty())
+        Ok(taken == limits::MAX_PAGE_ITEMS || !self.sending.is_empty())
     }
 
     fn queue(&mut self, context: &Context, record: &AuditRecord) -> Result<(), ServiceError> {
-        let (host_name, users) = context.concerned(record)?;
+        let (host_name, users) = context.affected_host_and_users(record)?;
         let mails = self.mailer.compose(record, &host_name, &users);
         self.outbox.add(record.sequence, mails, Instant::now());
         Ok(())
@@ -114,17 +114,17 @@ impl Delivery {
             Ok(()) => self.outbox.remove(id),
             Err(SendError::Rejected(error)) => {
                 self.outbox.remove(id);
-                give_up(sequence, &mail, &with_causes(&error));
+                log_undeliverable(sequence, &mail, &with_causes(&error));
             }
             Err(SendError::Deferred(error)) => match self.outbox.defer(id, Instant::now()) {
                 Some(1) => tracing::warn!(
                     sequence,
                     address = %mail.to,
                     error = with_causes(&error),
-                    "the mail server deferred a notification; retrying"
+                    event = "mail.deferred", "the mail server deferred a notification; retrying"
                 ),
                 Some(_) => {}
-                None => give_up(sequence, &mail, &with_causes(&error)),
+                None => log_undeliverable(sequence, &mail, &with_causes(&error)),
             },
             Err(SendError::Unavailable(error)) => {
                 self.outbox.put_back(id);
@@ -134,11 +134,11 @@ impl Delivery {
     }
 }
 
-fn give_up(sequence: u64, mail: &Mail, error: &str) {
+fn log_undeliverable(sequence: u64, mail: &Mail, error: &str) {
     tracing::warn!(
         sequence,
         address = %mail.to,
         error,
-        "a notification can't be delivered: this user is not told of the disclosure"
+        event = "mail.undeliverable", "a notification can't be delivered: this user is not notified of the disclosure"
     );
 }

@@ -1,4 +1,5 @@
-//! Mail to users: each disclosure of a key of theirs, whoever had asked for it.
+//! Notifies a device's users by email of every disclosure of its keys, regardless of who requested
+//! the key.
 
 mod delivery;
 mod outbox;
@@ -9,7 +10,7 @@ use std::time::Duration;
 
 use holdfast_core::domain::{Actor, AuditAction, AuditOutcome, AuditRecord, Text, User};
 use holdfast_core::fs::text;
-use holdfast_core::settings::{ConfigError, fault};
+use holdfast_core::settings::{ConfigError, invalid_setting};
 use lettre::message::Mailbox;
 use lettre::message::header::ContentType;
 use lettre::transport::smtp::authentication::Credentials;
@@ -19,23 +20,23 @@ use super::config::MailConfig;
 
 pub(super) use delivery::Delivery;
 
-/// Longest password, in bytes.
-const PASSWORD_BYTES: u64 = 4096;
+/// Maximum size of the SMTP password, in bytes.
+const MAX_PASSWORD_BYTES: u64 = 4096;
 /// The timeout of one SMTP session. The transport's own timeout covers only the TCP connection.
 const SESSION_TIMEOUT: Duration = Duration::from_secs(30);
 /// The longest account name that gets mail, in bytes: the limit of a local part (RFC 5321).
 const MAX_ACCOUNT_BYTES: usize = 64;
-/// What stands for the account's name in a rule for addresses.
-pub(super) const NAME: &str = "{name}";
+/// The placeholder for the account name in an address template.
+pub(super) const NAME_PLACEHOLDER: &str = "{name}";
 
-/// Why a mail was not sent.
+/// Error from sending a mail.
 #[derive(Debug, thiserror::Error)]
 pub(super) enum MailError {
-    /// The mail server did not take it, and may later.
-    #[error("the mail server doesn't take it")]
+    /// The SMTP transport failed, or the mail server did not accept the mail.
+    #[error("the mail server did not accept the mail")]
     Server(#[from] lettre::transport::smtp::Error),
-    /// It can't be written.
-    #[error("a mail can't be written")]
+    /// The message cannot be built.
+    #[error("failed to build the mail message")]
     Message(#[from] lettre::error::Error),
     /// The session took longer than [`SESSION_TIMEOUT`].
     #[error("the mail server did not answer in time")]
@@ -60,30 +61,32 @@ struct Mail {
     body: Arc<str>,
 }
 
-/// Sends mail.
+/// Composes notification mail and sends it over SMTP.
 pub(super) struct Mailer {
     transport: AsyncSmtpTransport<Tokio1Executor>,
     from: Mailbox,
-    /// For each domain of accounts, in lower case, the rule for addresses.
+    /// The address template for each account domain, keyed by the domain in lower case.
     addresses: BTreeMap<String, String>,
 }
 
 impl Mailer {
-    /// As it is configured. Nothing is sent yet.
+    /// Creates a mailer from the configuration, without connecting to the mail server.
     ///
     /// # Errors
-    /// Names the key of what can't be used.
+    /// The error names the invalid setting.
     pub(super) fn new(config: &MailConfig) -> Result<Self, ConfigError> {
         let from = config.from.parse();
-        let from = from.map_err(|error| fault("mail.from", format!("is no address: {error}")))?;
+        let from = from.map_err(|error| {
+            invalid_setting("mail.from", format!("is not a valid address: {error}"))
+        })?;
         let builder = AsyncSmtpTransport::<Tokio1Executor>::from_url(&config.server);
         let mut builder = builder
-            .map_err(|error| fault("mail.server", error.to_string()))?
+            .map_err(|error| invalid_setting("mail.server", error.to_string()))?
             .timeout(Some(SESSION_TIMEOUT));
         if let (Some(user), Some(path)) = (&config.user, &config.password_file) {
-            let password = text::read(path, PASSWORD_BYTES);
+            let password = text::read(path, MAX_PASSWORD_BYTES);
             let password = password.map_err(|error| {
-                fault("mail.password_file", format!("{}: {error}", path.display()))
+                invalid_setting("mail.password_file", format!("{}: {error}", path.display()))
             })?;
             let password = password.trim().to_owned();
             builder = builder.credentials(Credentials::new(user.clone(), password));
@@ -94,8 +97,8 @@ impl Mailer {
         Ok(Self { transport: builder.build(), from, addresses })
     }
 
-    /// Where a user gets mail; `None` if there is no rule for their domain, or their name can't be
-    /// part of an address.
+    /// Returns a user's mail address. Returns `None` if their domain has no template, or their name
+    /// cannot be part of an address.
     fn address(&self, user: &User) -> Option<Mailbox> {
         let rule = self.addresses.get(&user.domain().to_ascii_lowercase())?;
         // The device chooses the name. Quotes, brackets and `+` would let it put text into the
@@ -104,12 +107,13 @@ impl Mailer {
             |c: char| c.is_alphanumeric() || ".-_'&$".contains(c) || c == '@' && !rule.contains(c);
         let name = user.name();
         let is_usable = name.len() <= MAX_ACCOUNT_BYTES && name.chars().all(is_plain);
-        let address = rule.replace(NAME, name).parse().ok().filter(|_| is_usable);
+        let address = rule.replace(NAME_PLACEHOLDER, name).parse().ok().filter(|_| is_usable);
         if address.is_none() {
             tracing::warn!(
                 domain = user.domain(),
                 name,
-                "an account name gives no mail address: this user is not told of a disclosure"
+                event = "mail.invalid_account_name",
+                "an account name yields no valid mail address: this user is not notified of a disclosure"
             );
         }
         address
@@ -160,7 +164,7 @@ impl Mailer {
     }
 }
 
-/// Returns whether the record is that of a key which somebody has seen.
+/// Returns whether the record is that of a successful key disclosure.
 fn is_disclosure(record: &AuditRecord) -> bool {
     record.action == AuditAction::Disclose && record.outcome == AuditOutcome::Ok
 }
@@ -200,7 +204,7 @@ mod tests {
     }
 
     #[test]
-    fn an_account_name_chooses_neither_text_nor_another_domain() {
+    fn account_name_cannot_inject_text_or_another_domain() {
         for name in ["bob", "o'brien", "jörg.müller", "svc_backup$", &"x".repeat(64)] {
             assert_eq!(address("{name}@corp.example", name), Some(format!("{name}@corp.example")));
         }

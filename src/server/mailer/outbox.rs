@@ -11,8 +11,8 @@ const FIRST_RETRY_INTERVAL: Duration = Duration::from_secs(1);
 const MAX_RETRY_INTERVAL: Duration = Duration::from_secs(15 * 60);
 /// Deferrals after which a mail may be dropped from a full queue; they take about 9 minutes.
 const MIN_DEFERRALS: u32 = 10;
-/// Connections to the mail server at a time. Retries use at most half of them, so that a first
-/// attempt never waits for slow retries.
+/// Maximum number of concurrent connections to the mail server. Retries use at most half of them,
+/// so that a first attempt never waits for slow retries.
 const MAX_CONNECTIONS: usize = 8;
 
 /// Identifies a mail: the sequence number of its audit record, and the index of its recipient.
@@ -25,7 +25,7 @@ struct Entry<M> {
     is_sending: bool,
 }
 
-/// The mail that is not delivered yet, for at most [`limits::PENDING_NOTIFICATIONS`] disclosures.
+/// The mail that is not delivered yet, for at most [`limits::MAX_PENDING_NOTIFICATIONS`] disclosures.
 pub(super) struct Outbox<M> {
     disclosures: BTreeMap<u64, BTreeMap<usize, Entry<M>>>,
 }
@@ -40,10 +40,11 @@ impl<M: Clone> Outbox<M> {
         self.disclosures.keys().copied()
     }
 
-    /// Makes sure that another disclosure fits, and returns the mail that was dropped for that: the
-    /// oldest that has been deferred for minutes. Returns `None` if the caller has to wait.
+    /// Ensures that another disclosure fits in the queue, and returns the mail that was dropped to
+    /// make it fit: that of the oldest disclosure whose mail has been deferred for minutes. Returns
+    /// `None` if the caller has to wait.
     pub(super) fn reserve(&mut self) -> Option<Vec<(u64, M)>> {
-        if self.disclosures.len() < limits::PENDING_NOTIFICATIONS {
+        if self.disclosures.len() < limits::MAX_PENDING_NOTIFICATIONS {
             return Some(Vec::new());
         }
         let is_stuck = |entry: &Entry<M>| entry.deferrals >= MIN_DEFERRALS && !entry.is_sending;
@@ -105,7 +106,7 @@ impl<M: Clone> Outbox<M> {
         let pause = FIRST_RETRY_INTERVAL.saturating_mul(2_u32.saturating_pow(entry.deferrals));
         (entry.due, entry.is_sending) = (now + pause.min(MAX_RETRY_INTERVAL), false);
         entry.deferrals += 1;
-        if entry.deferrals < limits::NOTIFICATION_ATTEMPTS {
+        if entry.deferrals < limits::MAX_NOTIFICATION_ATTEMPTS {
             return Some(entry.deferrals);
         }
         self.remove(id);
@@ -149,7 +150,7 @@ mod tests {
     }
 
     #[test]
-    fn a_deferred_mail_is_dropped_after_100_attempts_in_22_hours_and_an_outage_counts_for_none() {
+    fn deferred_mail_is_dropped_after_100_attempts_not_counting_outages() {
         let (mut outbox, begin) = (Outbox::new(), Instant::now());
         outbox.add(1, vec![()], begin);
         for _ in 0..200 {

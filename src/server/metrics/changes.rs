@@ -3,16 +3,16 @@
 use std::fmt;
 
 use holdfast_core::domain::limits;
-use holdfast_state::{Heads, query};
+use holdfast_state::{StateMeta, query};
 
-use super::{Sources, Writer};
+use super::{MetricWriter, Sources};
 
 impl Sources {
-    pub(super) fn changes(&self, out: &mut Writer<'_>) -> fmt::Result {
-        let view = self.context.consensus().view();
-        let pending = query::pending_changes(view, 0, limits::PENDING_CHANGES);
-        // A store that can't be read stops the node elsewhere, which logs the fault.
-        let (Ok(heads), Ok(pending)) = (Heads::load(view), pending) else { return Ok(()) };
+    pub(super) fn changes(&self, out: &mut MetricWriter<'_>) -> fmt::Result {
+        let view = self.context.consensus().state_store();
+        let pending = query::pending_changes(view, 0, limits::MAX_PENDING_CHANGES);
+        // A state store failure stops the node elsewhere, and is logged there.
+        let (Ok(heads), Ok(pending)) = (StateMeta::load(view), pending) else { return Ok(()) };
         out.gauge(
             "changes_pending",
             "Changes that loosen dual control and wait for a second administrator or for their delay",
@@ -20,7 +20,7 @@ impl Sources {
         )?;
         out.gauge(
             "changes_proposed",
-            "Changes that loosen dual control and were ever proposed in the cluster",
+            "Total number of changes proposed in the cluster that loosen dual control",
             heads.changes_proposed,
         )
     }

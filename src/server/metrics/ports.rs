@@ -3,10 +3,10 @@
 use std::fmt;
 use std::sync::atomic::{AtomicU64, Ordering};
 
-use super::{Sources, Writer};
+use super::{MetricWriter, Sources};
 
 impl Sources {
-    pub(super) fn ports(&self, out: &mut Writer<'_>) -> fmt::Result {
+    pub(super) fn ports(&self, out: &mut MetricWriter<'_>) -> fmt::Result {
         let [portal, self_service] = &self.portal_ports;
         let ports = [
             ("client", &self.client_port),
@@ -21,17 +21,17 @@ impl Sources {
             out.counter(&name("connections"), "TLS handshakes that succeeded", counts.accepted)?;
             out.counter(
                 &name("tls_handshake_failures"),
-                "TLS handshakes that failed or took too long",
+                "TLS handshakes that failed or timed out",
                 counts.handshake_failed.saturating_add(counts.handshake_timed_out),
             )?;
             out.counter(
                 &name("connections_refused"),
-                "Connections closed because there were too many",
+                "Connections closed because a connection limit was reached",
                 counts.refused,
             )?;
             out.counter(
                 &name("connections_refused_per_address"),
-                "Those among them of whose address there were too many",
+                "Connections closed because the per-address connection limit was reached",
                 counts.refused_per_address,
             )?;
         }
@@ -55,7 +55,7 @@ impl Sources {
         )?;
         out.counter(
             "self_service_rate_limited",
-            "Requests refused because their address had sent too many",
+            "Requests refused by the per-address rate limit",
             read(&self_service.rate_limited),
         )
     }

@@ -1,7 +1,7 @@
-//! Calls of the public API, within this process.
+//! In-process calls to the public API.
 
 use futures::{Stream, TryStreamExt as _};
-use holdfast_client::views::in_words;
+use holdfast_client::views::cell_text;
 use holdfast_proto::v1;
 use holdfast_proto::v1::admin_service_client::AdminServiceClient;
 use holdfast_proto::v1::disclosure_service_client::DisclosureServiceClient;
@@ -11,57 +11,57 @@ use tonic::Status;
 use tonic::service::Routes;
 
 use super::Portal;
-use super::answer::Failure;
-use super::person::Person;
-use crate::grpc::{Guarded, Observed};
+use super::person::PortalUser;
+use super::response::Failure;
+use crate::grpc::{CallGuard, Observed};
 
-/// The public API of this server: counted, and bounded for each caller as at the client port.
-pub type Local = Observed<Guarded<Routes>>;
+/// This server's public API, with the same metrics and per-caller limits as on the client port.
+pub type LocalApi = Observed<CallGuard<Routes>>;
 
-/// Most devices that a search by name shows.
-const DEVICES: u32 = 20;
-/// Most disclosures on the page of a device, which links to all.
-const NEWEST: usize = 5;
-/// How long before a device's newest disclosure others are looked for, in milliseconds.
-const MONTH_MS: u64 = 30 * 24 * 3600 * 1000;
-/// Columns of the recovery audit.
-const DISCLOSED: [&str; 5] =
+/// Maximum number of devices in a search by name.
+const MAX_DEVICES: u32 = 20;
+/// Maximum number of disclosures on a device's page, which links to the full list.
+const MAX_RECENT_DISCLOSURES: usize = 5;
+/// How far before a device's newest disclosure to search for others, in milliseconds.
+const DISCLOSURE_WINDOW_MS: u64 = 30 * 24 * 3600 * 1000;
+/// The columns read from the Recovery Audit report.
+const DISCLOSURE_COLUMNS: [&str; 5] =
     ["Device ID", "Request Date and Time", "Helpdesk User", "End User", "Ticket"];
 
 impl Portal {
-    pub(super) fn recovery(&self) -> RecoveryServiceClient<Local> {
+    pub(super) fn recovery(&self) -> RecoveryServiceClient<LocalApi> {
         RecoveryServiceClient::new(self.api.clone())
     }
 
-    pub(super) fn reports(&self) -> ReportServiceClient<Local> {
+    pub(super) fn reports(&self) -> ReportServiceClient<LocalApi> {
         ReportServiceClient::new(self.api.clone())
     }
 
-    pub(super) fn admin(&self) -> AdminServiceClient<Local> {
+    pub(super) fn admin(&self) -> AdminServiceClient<LocalApi> {
         AdminServiceClient::new(self.api.clone())
     }
 
-    pub(super) fn disclosures(&self) -> DisclosureServiceClient<Local> {
+    pub(super) fn disclosures(&self) -> DisclosureServiceClient<LocalApi> {
         DisclosureServiceClient::new(self.api.clone())
     }
 
-    /// What a report says of the first devices, a line each: the cells of these columns as text.
+    /// Runs a report and returns the given columns as text for the first devices, one row each.
     pub(super) async fn devices<const N: usize>(
         &self,
-        person: &Person,
+        person: &PortalUser,
         filter: v1::RunReportRequest,
-        wanted: [&str; N],
+        column_names: [&str; N],
     ) -> Result<Vec<[String; N]>, Failure> {
-        let request = v1::RunReportRequest { page_size: DEVICES, ..filter };
-        let parts = self.reports().run_report(person.ask(request)).await?.into_inner();
-        cells(parts, wanted).await
+        let request = v1::RunReportRequest { page_size: MAX_DEVICES, ..filter };
+        let parts = self.reports().run_report(person.api_request(request)).await?.into_inner();
+        cells(parts, column_names).await
     }
 
-    /// Who has got keys of a device, the newest first: when, who, for whom, and the ticket. Looks at the month that ended at this time, and
-    /// nowhere else: the audit trail is long.
+    /// Returns the disclosures of a device's keys, newest first: time, requester, end user and
+    /// ticket. Searches only the 30 days up to `until_ms`, because the audit log is long.
     pub(super) async fn disclosed(
         &self,
-        person: &Person,
+        person: &PortalUser,
         (device_id, host_name): (&str, &str),
         until_ms: u64,
     ) -> Result<Vec<[String; 4]>, Failure> {
@@ -69,16 +69,17 @@ impl Portal {
             computer: host_name.to_owned(),
             result: v1::RecoveryResult::Successful.into(),
             key_type: v1::RecoveryKeyType::Password.into(),
-            since_ms: until_ms.saturating_sub(MONTH_MS),
+            since_ms: until_ms.saturating_sub(DISCLOSURE_WINDOW_MS),
             until_ms: until_ms.saturating_add(1),
             ..Default::default()
         };
-        let parts = self.reports().run_recovery_audit(person.ask(request)).await?.into_inner();
+        let parts =
+            self.reports().run_recovery_audit(person.api_request(request)).await?.into_inner();
         let parts = parts.map_ok(|answer| answer.part.unwrap_or_default());
-        let lines = cells(parts, DISCLOSED).await?.into_iter().rev();
-        let own = lines.filter(|[device, ..]| device == device_id).take(NEWEST);
+        let lines = cells(parts, DISCLOSURE_COLUMNS).await?.into_iter().rev();
+        let own = lines.filter(|[device, ..]| device == device_id).take(MAX_RECENT_DISCLOSURES);
         let shown = own.map(|[_, when, who, user, ticket]| {
-            // Somebody who logs in is `oidc/ISSUER#SUBJECT`.
+            // A user who logs in through OIDC appears as `oidc/ISSUER#SUBJECT`.
             let who = who.rsplit('#').next().unwrap_or_default().to_owned();
             [when, who, user, ticket]
         });
@@ -86,19 +87,20 @@ impl Portal {
     }
 }
 
-/// The cells of these columns as text, a line each.
+/// Collects the given columns of a report as text, one array per row.
 async fn cells<const N: usize>(
     mut parts: impl Stream<Item = Result<v1::RunReportResponse, Status>> + Unpin,
-    wanted: [&str; N],
+    column_names: [&str; N],
 ) -> Result<Vec<[String; N]>, Failure> {
-    let (mut places, mut found) = ([None; N], Vec::new());
+    let (mut indexes, mut found) = ([None; N], Vec::new());
     while let Some(part) = parts.try_next().await? {
         if !part.columns.is_empty() {
-            places = wanted.map(|name| part.columns.iter().position(|column| column == name));
+            indexes =
+                column_names.map(|name| part.columns.iter().position(|column| column == name));
         }
         found.extend(part.lines.iter().map(|line| {
-            places.map(|place| {
-                place.and_then(|at| line.cells.get(at)).map(in_words).unwrap_or_default()
+            indexes.map(|index| {
+                index.and_then(|at| line.cells.get(at)).map(cell_text).unwrap_or_default()
             })
         }));
     }

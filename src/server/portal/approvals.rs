@@ -1,4 +1,4 @@
-//! Where a second person is wanted: asking, waiting, and deciding.
+//! Dual control pages: requesting an approval, waiting for it, and deciding on it.
 
 use std::sync::Arc;
 
@@ -13,10 +13,10 @@ use http::StatusCode;
 use serde::{Deserialize, Serialize};
 
 use super::Portal;
-use super::answer::{Answer, Failure, show};
-use super::disclose::Asked;
+use super::disclose::DiscloseForm;
 use super::frame::Frame;
-use super::person::{Person, Sent};
+use super::person::{PortalUser, Submitted};
+use super::response::{Failure, HandlerResult, show};
 use crate::grpc::approvals_from;
 
 #[derive(Template, Serialize)]
@@ -35,26 +35,26 @@ struct ApprovalPage {
     frame: Frame,
     #[serde(flatten)]
     approval: ApprovalView,
-    /// Whether whoever looks at it has asked for it.
+    /// Whether the viewer is the requester.
     #[serde(skip)]
     own: bool,
-    /// What the key is asked for with, once it is granted.
+    /// The form with which the key is disclosed once the request is approved.
     #[serde(skip)]
-    asked: Asked,
+    asked: DiscloseForm,
 }
 
 #[derive(Serialize)]
-struct Requested {
+struct ApprovalResponse {
     approval_id: u64,
     expires_at_ms: u64,
 }
 
 pub(super) async fn request(
     State(portal): State<Arc<Portal>>,
-    person: Person,
+    person: PortalUser,
     Path(id): Path<String>,
-    Sent(asked): Sent<Asked>,
-) -> Answer {
+    Submitted(asked): Submitted<DiscloseForm>,
+) -> HandlerResult {
     let (id, version) = key_of_path(&id);
     let request = v1::RequestApprovalRequest {
         request_id: person.request_id(&asked.request_id),
@@ -64,21 +64,23 @@ pub(super) async fn request(
         user: asked.user()?,
         ticket: asked.ticket,
     };
-    let made = portal.disclosures().request_approval(person.ask(request)).await?.into_inner();
+    let made =
+        portal.disclosures().request_approval(person.api_request(request)).await?.into_inner();
     let v1::RequestApprovalResponse { approval_id, expires_at_ms, .. } = made;
     Ok(if person.json {
-        Json(Requested { approval_id, expires_at_ms }).into_response()
+        Json(ApprovalResponse { approval_id, expires_at_ms }).into_response()
     } else {
         Redirect::to(&format!("/approvals/{approval_id}")).into_response()
     })
 }
 
-pub(super) async fn list(State(portal): State<Arc<Portal>>, person: Person) -> Answer {
+pub(super) async fn list(State(portal): State<Arc<Portal>>, person: PortalUser) -> HandlerResult {
     let now = portal.context.now().as_millis();
     let (mut approvals, mut page_token) = (Vec::new(), String::new());
     loop {
         let request = v1::ListApprovalsRequest { page_size: 0, page_token };
-        let found = portal.disclosures().list_approvals(person.ask(request)).await?.into_inner();
+        let found =
+            portal.disclosures().list_approvals(person.api_request(request)).await?.into_inner();
         let found_now = found.approvals.into_iter().map(|one| ApprovalView::new(one, now));
         approvals.extend(found_now.filter(ApprovalView::open));
         page_token = found.next_page_token;
@@ -92,44 +94,45 @@ pub(super) async fn list(State(portal): State<Arc<Portal>>, person: Person) -> A
 
 pub(super) async fn one(
     State(portal): State<Arc<Portal>>,
-    person: Person,
+    person: PortalUser,
     Path(number): Path<String>,
-) -> Answer {
-    let wanted: ApprovalId = number.parse()?;
-    let request = v1::ListApprovalsRequest { page_size: 1, page_token: approvals_from(wanted) };
-    let found = portal.disclosures().list_approvals(person.ask(request)).await?.into_inner();
-    let found = found.approvals.into_iter().find(|found| found.approval_id == wanted.get());
+) -> HandlerResult {
+    let approval_id: ApprovalId = number.parse()?;
+    let request =
+        v1::ListApprovalsRequest { page_size: 1, page_token: approvals_from(approval_id) };
+    let found =
+        portal.disclosures().list_approvals(person.api_request(request)).await?.into_inner();
+    let found = found.approvals.into_iter().find(|found| found.approval_id == approval_id.get());
     let unknown = || {
         let message =
-            format!("There is no request for approval {wanted}, or none that you may see.");
+            format!("There is no request for approval {approval_id}, or none that you may see.");
         Failure::new(StatusCode::NOT_FOUND, "UNKNOWN_APPROVAL", message)
     };
     let found = found.ok_or_else(unknown)?;
     let own = found.requester == person.caller.actor().to_string();
     let approval = ApprovalView::new(found, portal.context.now().as_millis());
-    let asked = Asked::by(&approval);
+    let asked = DiscloseForm::from_approval(&approval);
     Ok(show(&person, &ApprovalPage { frame: portal.frame(&person)?, approval, own, asked }))
 }
 
-/// What somebody decides.
+/// The form that approves or denies a request.
 #[derive(Deserialize)]
-pub(super) struct Decision {
-    /// Makes a retry of the same form one decision.
+pub(super) struct DecisionForm {
+    /// Makes resubmitting the form idempotent.
     #[serde(default)]
     request_id: String,
     /// `grant` or `deny`.
     decision: String,
-    /// Why.
     #[serde(default)]
     reason: String,
 }
 
 pub(super) async fn decide(
     State(portal): State<Arc<Portal>>,
-    person: Person,
+    person: PortalUser,
     Path(number): Path<String>,
-    Sent(decision): Sent<Decision>,
-) -> Answer {
+    Submitted(decision): Submitted<DecisionForm>,
+) -> HandlerResult {
     let approve = match decision.decision.as_str() {
         "grant" => true,
         "deny" => false,
@@ -145,10 +148,11 @@ pub(super) async fn decide(
         approve,
         reason: decision.reason,
     };
-    let decided = portal.disclosures().decide_approval(person.ask(request)).await?.into_inner();
+    let decided =
+        portal.disclosures().decide_approval(person.api_request(request)).await?.into_inner();
     Ok(if person.json {
         let (approval_id, expires_at_ms) = (number.get(), decided.expires_at_ms);
-        Json(Requested { approval_id, expires_at_ms }).into_response()
+        Json(ApprovalResponse { approval_id, expires_at_ms }).into_response()
     } else {
         Redirect::to("/approvals").into_response()
     })

@@ -1,4 +1,5 @@
-//! Disclosing a key. Its audit record is on a majority before it is opened; here it is only shown.
+//! Key disclosure pages. A quorum commits the audit record before the key is decrypted; this module
+//! only displays the key.
 
 use std::sync::Arc;
 
@@ -14,15 +15,15 @@ use http::{HeaderValue, StatusCode};
 use serde::{Deserialize, Serialize};
 
 use super::Portal;
-use super::answer::{Answer, Failure, show};
 use super::frame::Frame;
-use super::person::{Person, Sent};
+use super::person::{PortalUser, Submitted};
+use super::response::{Failure, HandlerResult, show};
 
-/// What somebody asks for a key with: a form, or JSON with the same names.
+/// The parameters of a disclosure, as a form or as JSON with the same field names.
 #[derive(Debug, Clone, Deserialize)]
 #[serde(default)]
-pub(super) struct Asked {
-    /// One for each page that was opened, so that a double click is one disclosure.
+pub(super) struct DiscloseForm {
+    /// Unique for each page load, so that a double click causes only one disclosure.
     #[serde(default)]
     pub(super) request_id: String,
     pub(super) reason: String,
@@ -31,17 +32,17 @@ pub(super) struct Asked {
     pub(super) ticket: String,
     /// How the caller was verified.
     pub(super) verified: String,
-    /// Number of the approval that it is made by; 0 for none.
+    /// The number of the approval that authorises the disclosure; 0 for none.
     pub(super) approval_id: u64,
-    /// Users of the computer as the page has shown them, a line each. Programs send none.
+    /// The device's users as shown on the page, one per line. Programs send none.
     pub(super) known: String,
-    /// Whom the page has already said to be none of them.
+    /// The user name for which the page has already shown the unknown-user warning.
     pub(super) stranger: String,
 }
 
-impl Default for Asked {
+impl Default for DiscloseForm {
     fn default() -> Self {
-        let (request_id, text) = (holdfast_core::runtime::draw_uuid().to_string(), String::new);
+        let (request_id, text) = (holdfast_core::runtime::random_uuid().to_string(), String::new);
         let (reason, reason_text, user, ticket, verified) =
             (text(), text(), text(), text(), text());
         let (approval_id, known, stranger) = (0, text(), text());
@@ -59,9 +60,9 @@ impl Default for Asked {
     }
 }
 
-impl Asked {
-    /// The same as was approved.
-    pub(super) fn by(approval: &ApprovalView) -> Self {
+impl DiscloseForm {
+    /// Creates a form with the values of an approved request.
+    pub(super) fn from_approval(approval: &ApprovalView) -> Self {
         Self {
             reason: approval.reason.clone(),
             reason_text: approval.reason_text.clone(),
@@ -72,18 +73,19 @@ impl Asked {
         }
     }
 
-    /// What to say first if the key is for somebody who is not known at the computer. People borrow computers, so it is said once and
-    /// refuses nothing.
+    /// Returns a warning if the key is for someone who is not a known user of the device. People
+    /// borrow computers, so the warning is shown once and does not block the disclosure.
     fn warning(&self) -> Option<String> {
         let user = wire::parse_user(self.user.trim()).ok()?;
         let known: Vec<_> = self.known.lines().collect();
-        let is_known = |line: &&str| wire::parse_user(line).is_ok_and(|one| may_be(&one, &user));
+        let is_known =
+            |line: &&str| wire::parse_user(line).is_ok_and(|one| may_be_same_account(&one, &user));
         if known.is_empty() || known.iter().any(is_known) || self.stranger == self.user {
             return None;
         }
         let (user, known) = (self.user.trim(), known.join(", "));
         Some(format!(
-            "{user} is not known at this computer; its users are {known}. People borrow computers: if you are sure who is calling, show the key all the same."
+            "{user} is not known at this computer; its users are {known}. People borrow computers: if you have verified the caller, you can show the key anyway."
         ))
     }
 
@@ -92,7 +94,8 @@ impl Asked {
             return Ok(None);
         }
         let user = wire::parse_user(self.user.trim())?;
-        // Callers say their name without the domain, and the page shows whose computer it is.
+        // Callers give their name without the domain, so complete it from the device's users shown
+        // on the page.
         let is_it = |known: &User| {
             user.domain().is_empty() && known.name().eq_ignore_ascii_case(user.name())
         };
@@ -100,7 +103,8 @@ impl Asked {
         Ok(Some(wire::user(&known.find(is_it).unwrap_or(user))))
     }
 
-    /// How the caller was verified stands behind the reason, in the audit record too.
+    /// Returns the reason with the caller verification appended, so that the audit record includes
+    /// it.
     pub(super) fn reason(&self) -> v1::Reason {
         let verified = match self.verified.trim() {
             "" => String::new(),
@@ -126,8 +130,9 @@ impl Asked {
     }
 }
 
-/// Whether two names may be one account's: some people type it without the domain, or with the long name of that.
-fn may_be(one: &User, other: &User) -> bool {
+/// Returns whether two names may refer to the same account. People may omit the domain or type its
+/// long name.
+fn may_be_same_account(one: &User, other: &User) -> bool {
     let [a, b] = [one, other].map(|user| {
         let domain = user.domain().split('.').next().unwrap_or_default();
         (domain.to_ascii_lowercase(), user.name().to_ascii_lowercase())
@@ -135,7 +140,7 @@ fn may_be(one: &User, other: &User) -> bool {
     a.1 == b.1 && (a.0 == b.0 || a.0.is_empty() || b.0.is_empty())
 }
 
-/// Place of the disclosure in the log.
+/// The position of the disclosure in the Raft log.
 #[derive(Serialize)]
 struct Position {
     term: u64,
@@ -155,7 +160,7 @@ struct DisclosedPage {
     malformed: bool,
     repeated: bool,
     #[serde(skip)]
-    asked: Asked,
+    asked: DiscloseForm,
 }
 
 impl DisclosedPage {
@@ -167,46 +172,47 @@ impl DisclosedPage {
         self.key.protector_kind == "snapd"
     }
 
-    /// The parts that a person reads out one by one, with their dashes: LUKS2 needs those typed.
+    /// Returns the groups that are read out one by one, with their dashes, which must be typed for
+    /// LUKS2.
     fn groups(&self) -> impl Iterator<Item = &str> {
         self.recovery_key.split_inclusive('-')
     }
 }
 
-/// A second person has to approve.
+/// The page shown when a second person must approve the disclosure.
 #[derive(Template)]
 #[template(path = "second.html")]
-struct SecondPage<'a> {
+struct ApprovalRequiredPage<'a> {
     frame: Frame,
     id: &'a str,
-    asked: &'a Asked,
+    asked: &'a DiscloseForm,
     why: &'a str,
 }
 
 pub(super) async fn key(
     State(portal): State<Arc<Portal>>,
-    person: Person,
+    person: PortalUser,
     Path(id): Path<String>,
-    Sent(asked): Sent<Asked>,
-) -> Answer {
+    Submitted(asked): Submitted<DiscloseForm>,
+) -> HandlerResult {
     if let Some(warning) = asked.warning() {
-        let key = portal.one_key(&person, &id).await?;
+        let key = portal.find_key(&person, &id).await?;
         let stranger = asked.user.clone();
-        return portal.key_page(&person, key, (Asked { stranger, ..asked }, warning)).await;
+        return portal.key_page(&person, key, (DiscloseForm { stranger, ..asked }, warning)).await;
     }
     let disclosed = match disclose(&portal, &person, (&id, &asked), false).await {
         Ok(disclosed) => disclosed,
         Err(failure) if person.json => return Err(failure),
         Err(failure) if ["APPROVAL_REQUIRED", "QUOTA_EXCEEDED"].contains(&&*failure.reason) => {
             let (frame, why) = (portal.frame(&person)?, &failure.message);
-            // Asking for the approval is a request of its own.
-            let asked = Asked { request_id: Asked::default().request_id, ..asked };
-            let page = SecondPage { frame, id: &id, asked: &asked, why };
-            return Ok(super::answer::page(&page));
+            // The approval request needs its own request id.
+            let asked = DiscloseForm { request_id: DiscloseForm::default().request_id, ..asked };
+            let page = ApprovalRequiredPage { frame, id: &id, asked: &asked, why };
+            return Ok(super::response::page(&page));
         }
-        // What was typed stays, so that only the fault has to be mended.
+        // Keep the user's input, so that only the invalid field has to be corrected.
         Err(failure) if failure.status == StatusCode::BAD_REQUEST => {
-            let key = portal.one_key(&person, &id).await?;
+            let key = portal.find_key(&person, &id).await?;
             return portal.key_page(&person, key, (asked, failure.message)).await;
         }
         Err(failure) => return Err(failure),
@@ -229,13 +235,14 @@ pub(super) async fn key(
     ))
 }
 
-/// The key package, as a file. With the request of the page that shows the key it is the same disclosure.
+/// Returns the key package as a download. With the request id of the page that showed the key, it
+/// counts as the same disclosure.
 pub(super) async fn package(
     State(portal): State<Arc<Portal>>,
-    person: Person,
+    person: PortalUser,
     Path(id): Path<String>,
-    Sent(asked): Sent<Asked>,
-) -> Answer {
+    Submitted(asked): Submitted<DiscloseForm>,
+) -> HandlerResult {
     let disclosed = disclose(&portal, &person, (&id, &asked), true).await?;
     if disclosed.key_package.is_empty() {
         let message = "No key package was escrowed with this key.";
@@ -255,13 +262,13 @@ pub(super) async fn package(
 
 async fn disclose(
     portal: &Portal,
-    person: &Person,
-    (id, asked): (&str, &Asked),
+    person: &PortalUser,
+    (id, asked): (&str, &DiscloseForm),
     with_package: bool,
 ) -> Result<v1::DiscloseKeyResponse, Failure> {
     let request_id = person.request_id(&asked.request_id);
     let request = v1::DiscloseKeyRequest { request_id, ..asked.request(id, with_package)? };
-    Ok(portal.recovery().disclose_key(person.ask(request)).await?.into_inner())
+    Ok(portal.recovery().disclose_key(person.api_request(request)).await?.into_inner())
 }
 
 #[cfg(test)]
@@ -270,29 +277,29 @@ mod tests {
 
     #[test]
     fn how_the_caller_was_verified_is_part_of_the_reason() {
-        let asked = |reason_text: &str, verified: &str| Asked {
+        let asked = |reason_text: &str, verified: &str| DiscloseForm {
             reason_text: reason_text.to_owned(),
             verified: verified.to_owned(),
-            ..Asked::default()
+            ..DiscloseForm::default()
         };
-        for (text, verified, said) in [
+        for (text, verified, expected) in [
             ("", "", ""),
             ("new mainboard", " ", "new mainboard"),
             ("", "called back", "caller verified: called back"),
             ("new mainboard", "called back", "new mainboard; caller verified: called back"),
         ] {
-            assert_eq!(asked(text, verified).reason().text, said);
+            assert_eq!(asked(text, verified).reason().text, expected);
         }
         assert_ne!(asked("", "").request_id, asked("", "").request_id);
     }
 
     #[test]
-    fn a_user_who_is_not_known_at_the_computer_is_warned_of_once() {
-        let asked = |user: &str, known: &str, stranger: &str| Asked {
+    fn unknown_user_of_the_device_is_warned_about_once() {
+        let asked = |user: &str, known: &str, stranger: &str| DiscloseForm {
             user: user.to_owned(),
             known: known.to_owned(),
             stranger: stranger.to_owned(),
-            ..Asked::default()
+            ..DiscloseForm::default()
         };
         let known = "CORP\\alice\r\nCORP\\bob";
         for user in ["CORP\\Bob", "bob@corp", "bob@corp.example.org", " bob "] {

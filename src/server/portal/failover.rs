@@ -21,10 +21,10 @@ use tokio::time::Instant;
 use crate::service::ServiceError;
 
 use super::Portal;
-use super::answer::{Failure, Next, Retry};
-use super::login::Empty;
-use super::person::Sent;
-use super::place::ViaProxy;
+use super::client_address::ViaProxy;
+use super::login::EmptyForm;
+use super::person::Submitted;
+use super::response::{Failure, NextAction, Retry};
 use super::words::{english, words};
 
 /// Path of the health check.
@@ -67,9 +67,9 @@ pub(super) async fn offer_retry(
     };
     if let Some(failure) = response.extensions_mut().get_mut::<Failure>()
         && failure.status == StatusCode::SERVICE_UNAVAILABLE
-        && matches!(failure.next, Next::Home)
+        && matches!(failure.next, NextAction::Home)
     {
-        failure.next = Next::Retry(Box::new(retry));
+        failure.next = NextAction::Retry(Box::new(retry));
     }
     Ok(response)
 }
@@ -108,7 +108,7 @@ pub(super) async fn health(State(portal): State<Arc<Portal>>) -> Response {
 pub(super) async fn leave(
     State(portal): State<Arc<Portal>>,
     Extension(ViaProxy(via_proxy)): Extension<ViaProxy>,
-    Sent(Empty {}): Sent<Empty>,
+    Submitted(EmptyForm {}): Submitted<EmptyForm>,
 ) -> Response {
     if via_proxy {
         return health(State(portal)).await;
@@ -129,7 +129,7 @@ pub(super) async fn leave(
             "this server is behind the cluster".to_owned()
         }
     };
-    tracing::warn!(%error, "this server cannot disclose keys; the portal refuses connections for a moment so that browsers try another server");
+    tracing::warn!(%error, event = "portal.failover", "this server cannot disclose keys; the portal refuses connections for a moment so that browsers try another server");
     portal.counters.failovers.fetch_add(1, Ordering::Relaxed);
     portal.paused_until.send_replace(Instant::now() + PAUSE_DURATION);
     health_response(false)

@@ -1,4 +1,5 @@
-//! Searching: one field for what a locked machine shows, for a computer, and for a user.
+//! The search page: one field that accepts the key id shown by a locked machine, a host name or a
+//! user.
 
 use std::collections::BTreeSet;
 use std::sync::Arc;
@@ -9,16 +10,16 @@ use axum::response::{IntoResponse as _, Redirect};
 use holdfast_client::views::{KeyView, key_of_path};
 use holdfast_core::domain::{KeyIdPrefix, ProtectorId, REASONS, ReasonCode};
 use holdfast_proto::v1;
-use holdfast_proto::v1::find_keys_request::Query as Wanted;
+use holdfast_proto::v1::find_keys_request::Query as KeyQuery;
 use serde::{Deserialize, Serialize};
 
 use super::Portal;
-use super::answer::{Answer, Failure, show};
-use super::disclose::Asked;
+use super::disclose::DiscloseForm;
 use super::frame::Frame;
-use super::person::Person;
+use super::person::PortalUser;
+use super::response::{Failure, HandlerResult, show};
 
-/// The report that a search by name reads, and its columns.
+/// The report that a search by name reads, and the columns that it uses.
 const REPORT: &str = "computer-compliance";
 const COLUMNS: [&str; 4] = ["Device ID", "Computer Name", "Device Users", "Last Contact"];
 
@@ -28,9 +29,9 @@ pub(super) struct Search {
     q: String,
 }
 
-/// A device that a search by name found.
+/// A device found by a search by name.
 #[derive(Debug, Serialize)]
-struct Found {
+struct FoundDevice {
     device_id: String,
     host_name: String,
     users: String,
@@ -46,58 +47,62 @@ struct SearchPage {
     wanted: String,
     keys: Vec<KeyView>,
     truncated: bool,
-    /// First eight digits of ids that sound like the one that was searched for, and that there are.
+    /// Existing key id prefixes (eight digits) that sound like the searched one.
     sound_alike: Vec<String>,
-    devices: Vec<Found>,
+    devices: Vec<FoundDevice>,
 }
 
-/// One key, and the form by which it is asked for.
+/// The page of one key, with its disclosure form.
 #[derive(Template, Serialize)]
 #[template(path = "key.html")]
 struct KeyPage {
     #[serde(skip)]
     frame: Frame,
     key: KeyView,
-    /// The volume's newest key, if this is an older one.
+    /// The volume's newest key, if `key` is an older one.
     newest: Option<KeyView>,
     #[serde(skip)]
-    asked: Asked,
+    asked: DiscloseForm,
     #[serde(skip)]
     reasons: &'static [ReasonCode],
-    /// What is wrong with the form.
+    /// The form's validation error, if any.
     #[serde(skip)]
     fault: String,
 }
 
 impl KeyPage {
-    /// The computer's users, a line each.
+    /// Returns the device's users, one per line.
     fn known(&self) -> String {
         self.key.users.join("\n")
     }
 }
 
-/// An id as people copy it: with braces and blanks, in any case.
-fn key_query(text: &str) -> Option<Wanted> {
+/// Parses a key id or prefix as people copy it: with braces and whitespace, in either case.
+fn key_query(text: &str) -> Option<KeyQuery> {
     let bare: String = text.chars().filter(|c| !c.is_whitespace() && !"{}".contains(*c)).collect();
     if let Ok(prefix) = bare.parse::<KeyIdPrefix>() {
-        return Some(Wanted::KeyIdPrefix(prefix.to_string()));
+        return Some(KeyQuery::KeyIdPrefix(prefix.to_string()));
     }
-    bare.parse::<ProtectorId>().ok().map(|id| Wanted::KeyId(id.to_string()))
+    bare.parse::<ProtectorId>().ok().map(|id| KeyQuery::KeyId(id.to_string()))
 }
 
 impl Portal {
     async fn find_keys(
         &self,
-        person: &Person,
-        query: Wanted,
+        person: &PortalUser,
+        query: KeyQuery,
     ) -> Result<v1::FindKeysResponse, Failure> {
-        let request_id = holdfast_core::runtime::draw_uuid().to_string();
+        let request_id = holdfast_core::runtime::random_uuid().to_string();
         let request = v1::FindKeysRequest { request_id, query: Some(query) };
-        Ok(self.recovery().find_keys(person.ask(request)).await?.into_inner())
+        Ok(self.recovery().find_keys(person.api_request(request)).await?.into_inner())
     }
 
-    /// Devices with this in their names, or of this user.
-    async fn find_devices(&self, person: &Person, text: &str) -> Result<Vec<Found>, Failure> {
+    /// Finds devices whose host name contains `text`, or that have `text` as a user.
+    async fn find_devices(
+        &self,
+        person: &PortalUser,
+        text: &str,
+    ) -> Result<Vec<FoundDevice>, Failure> {
         let report = || v1::RunReportRequest { report: REPORT.to_owned(), ..Default::default() };
         let by_name = v1::RunReportRequest { computer: text.to_owned(), ..report() };
         let by_user = v1::RunReportRequest { user: text.to_owned(), ..report() };
@@ -107,7 +112,7 @@ impl Portal {
         found.retain(|[device_id, ..]| seen.insert(device_id.clone()));
         Ok(found
             .into_iter()
-            .map(|[device_id, host_name, users, last_contact]| Found {
+            .map(|[device_id, host_name, users, last_contact]| FoundDevice {
                 device_id,
                 host_name,
                 users,
@@ -116,33 +121,34 @@ impl Portal {
             .collect())
     }
 
-    /// The page of a key; with what was asked for, if something is wrong with it.
+    /// Renders the page of a key, with the submitted form and its error if there is one.
     pub(super) async fn key_page(
         &self,
-        person: &Person,
+        person: &PortalUser,
         key: v1::KeySummary,
-        (asked, fault): (Asked, String),
-    ) -> Answer {
+        (asked, fault): (DiscloseForm, String),
+    ) -> HandlerResult {
         let (key, mut newest) = (KeyView::from(key), None);
         if key.is_older() {
             let (device_id, volume_id) = (key.device_id.clone(), key.volume_id.clone());
             let request =
                 v1::ListKeysRequest { device_id, volume_id, page_size: 1, ..Default::default() };
-            let keys = self.recovery().list_keys(person.ask(request)).await?.into_inner().keys;
+            let keys =
+                self.recovery().list_keys(person.api_request(request)).await?.into_inner().keys;
             newest = KeyView::newest(keys);
         }
         let frame = self.frame(person)?;
         Ok(show(person, &KeyPage { frame, key, newest, asked, reasons: &REASONS, fault }))
     }
 
-    /// The key that an address names.
-    pub(super) async fn one_key(
+    /// Finds the key that a URL path segment names.
+    pub(super) async fn find_key(
         &self,
-        person: &Person,
+        person: &PortalUser,
         id: &str,
     ) -> Result<v1::KeySummary, Failure> {
         let (id, version) = key_of_path(id);
-        let found = self.find_keys(person, Wanted::KeyId(id.to_owned())).await?;
+        let found = self.find_keys(person, KeyQuery::KeyId(id.to_owned())).await?;
         let unknown = || {
             let message = "No key has this id: check its digits.";
             Failure::new(http::StatusCode::NOT_FOUND, "UNKNOWN_KEY", message)
@@ -154,14 +160,15 @@ impl Portal {
 
 pub(super) async fn search(
     State(portal): State<Arc<Portal>>,
-    person: Person,
+    person: PortalUser,
     Query(Search { q }): Query<Search>,
-) -> Answer {
+) -> HandlerResult {
     let wanted = q.trim().to_owned();
     let (mut found, mut devices) = (v1::FindKeysResponse::default(), Vec::new());
     if let Some(query) = key_query(&wanted) {
         found = portal.find_keys(&person, query).await?;
-        // One id may be that of two devices: of the one that has escrowed it, and of one that an import names.
+        // One id may belong to two devices: the one that escrowed the key, and one named by an
+        // import.
         let which = |key: &v1::KeySummary| (key.protector_id.clone(), key.device_id.clone());
         let keys: BTreeSet<_> = found.keys.iter().map(which).collect();
         if keys.len() == 1
@@ -184,10 +191,10 @@ pub(super) async fn search(
 
 pub(super) async fn key(
     State(portal): State<Arc<Portal>>,
-    person: Person,
+    person: PortalUser,
     Path(id): Path<String>,
-) -> Answer {
-    let key = portal.one_key(&person, &id).await?;
+) -> HandlerResult {
+    let key = portal.find_key(&person, &id).await?;
     portal.key_page(&person, key, Default::default()).await
 }
 
@@ -196,14 +203,18 @@ mod tests {
     use super::*;
 
     #[test]
-    fn an_id_is_taken_as_people_copy_it_and_all_else_is_a_name() {
+    fn key_id_is_parsed_as_copied_and_other_text_is_a_name() {
         for text in ["1854c11f", " 1854C11F ", "{1854C11F}"] {
-            assert_eq!(key_query(text), Some(Wanted::KeyIdPrefix("1854c11f".to_owned())), "{text}");
+            assert_eq!(
+                key_query(text),
+                Some(KeyQuery::KeyIdPrefix("1854c11f".to_owned())),
+                "{text}"
+            );
         }
         let id = "1854c11f-6b44-08b0-91db-121a2fbf9ac0";
         for text in ["{1854C11F-6B44-08B0-91DB-121A2FBF9AC0}", "1854c11f6b4408b0 91db121a2fbf9ac0"]
         {
-            assert_eq!(key_query(text), Some(Wanted::KeyId(id.to_owned())), "{text}");
+            assert_eq!(key_query(text), Some(KeyQuery::KeyId(id.to_owned())), "{text}");
         }
         for name in ["PC-123", "alice", "1854c1", "CORP\\alice", ""] {
             assert_eq!(key_query(name), None, "{name}");

@@ -1,18 +1,18 @@
-//! What is around each page for who is logged in.
+//! The page layout for the logged-in user.
 
 use holdfast_client::console::time;
 use holdfast_core::domain::{Actor, Right, Role};
 
 use super::Portal;
-use super::answer::Failure;
-use super::person::Person;
+use super::person::PortalUser;
+use super::response::Failure;
 
-/// What is around a page.
+/// The data for a page's layout: the user, their permissions, and notices.
 #[derive(Debug, Clone, Default)]
 pub(super) struct Frame {
-    /// Who is logged in.
+    /// The name of the logged-in user.
     pub(super) who: String,
-    /// What their forms come with.
+    /// The CSRF token for the user's forms.
     pub(super) token: String,
     pub(super) finds_keys: bool,
     pub(super) reads_approvals: bool,
@@ -20,14 +20,14 @@ pub(super) struct Frame {
     pub(super) reads_devices: bool,
     pub(super) reads_audit: bool,
     pub(super) reads_grants: bool,
-    /// Whether they have to say for whom a key is.
+    /// Whether the user must name the end user for a disclosure.
     pub(super) names_user: bool,
-    /// Until when quotas are lifted; empty if they are not.
+    /// The time until which quotas are lifted; empty if they are not.
     pub(super) mass_recovery: String,
 }
 
 impl Frame {
-    /// Where somebody begins who doesn't look for keys.
+    /// Returns the start page for a user who cannot search for keys.
     pub(super) const fn home(&self) -> &'static str {
         match self {
             Self { reads_devices: true, .. } => "/reports",
@@ -38,7 +38,7 @@ impl Frame {
 }
 
 impl Portal {
-    pub(super) fn frame(&self, person: &Person) -> Result<Frame, Failure> {
+    pub(super) fn frame(&self, person: &PortalUser) -> Result<Frame, Failure> {
         let failed = |error| Failure::from(self.bearer.status(&error));
         let roles = self.context.roles(&person.caller).map_err(failed)?;
         let may = |right: Right| right.roles().iter().any(|role| roles.contains(role));
@@ -48,7 +48,7 @@ impl Portal {
                 Actor::Oidc(person) => person.subject().to_owned(),
                 actor => actor.to_string(),
             },
-            token: person.form.clone(),
+            token: person.csrf_token.clone(),
             finds_keys: may(Right::FindKeys),
             reads_approvals: may(Right::ReadApprovals),
             approves: may(Right::ApproveDisclosures),

@@ -1,5 +1,5 @@
-//! Logging in at the provider, and out. Between the two halves of a login only the browser knows of it, so that any server can take the
-//! answer.
+//! OIDC login and logout. Between the redirect and the callback, only the browser holds the login
+//! state, so any server can handle the callback.
 
 use std::sync::Arc;
 
@@ -12,32 +12,32 @@ use http::header::SET_COOKIE;
 use http::{HeaderMap, HeaderValue, StatusCode};
 use serde::Deserialize;
 
-use super::answer::{Answer, Failure, Next};
 use super::frame::Frame;
-use super::person::{Cookie, Sent, cookie, session_key, wants_json};
+use super::person::{Cookie, Submitted, cookie, session_key, wants_json};
+use super::response::{Failure, HandlerResult, NextAction};
 use super::{Portal, Provider};
 
-/// Longest path that somebody comes back to after a login.
-const PATH_BYTES: usize = 1000;
-/// Where the provider sends people back to.
-pub(super) const ANSWER: &str = "/login/answer";
+/// Maximum length of the path to return to after a login.
+const MAX_RETURN_PATH_BYTES: usize = 1000;
+/// Path of the OIDC callback (the redirect URI).
+pub(super) const CALLBACK_PATH: &str = "/login/answer";
 
-/// Where to go after a login.
+/// The query of a login request: the path to return to.
 #[derive(Deserialize)]
-pub(super) struct Begin {
+pub(super) struct LoginQuery {
     #[serde(default)]
     to: String,
 }
 
 impl Portal {
-    /// The provider, and what it says of itself.
+    /// Returns the OIDC provider and its discovery metadata.
     async fn provider(&self) -> Result<(&Provider, Metadata), Failure> {
         let off = || {
-            let message = "This portal has no provider to log in at: come with an operator's certificate in your browser.";
+            let message = "This portal has no identity provider: use an operator's certificate in your browser.";
             Failure::new(StatusCode::UNAUTHORIZED, "OIDC_OFF", message)
         };
         let provider = self.provider.as_ref().ok_or_else(off)?;
-        let metadata = provider.tokens.provider().await.ok_or_else(down)?;
+        let metadata = provider.tokens.provider().await.ok_or_else(provider_unreachable)?;
         Ok((provider, metadata))
     }
 
@@ -46,22 +46,22 @@ impl Portal {
         secret: &LoginSecret,
         (provider, metadata): (&Provider, &Metadata),
     ) -> Result<Login, Failure> {
-        let answer_at = format!("{}{ANSWER}", self.url);
-        Login::new(secret, metadata, provider.client.clone(), answer_at).map_err(failed)
+        let redirect_uri = format!("{}{CALLBACK_PATH}", self.url);
+        Login::new(secret, metadata, provider.client.clone(), redirect_uri).map_err(failed)
     }
 }
 
-/// The provider doesn't answer.
-fn down() -> Failure {
-    let message = "The provider that you log in at can't be reached: nothing is wrong with your account. Try again in a minute. Whoever is logged in already can go on for an hour; with an operator's certificate the command line works as ever.";
+/// Returns the error for an unreachable provider.
+fn provider_unreachable() -> Failure {
+    let message = "The identity provider can't be reached: nothing is wrong with your account. Try again in a minute. Existing sessions remain valid for an hour, and the command line still works with an operator's certificate.";
     let failure = Failure::new(StatusCode::SERVICE_UNAVAILABLE, "OIDC_KEYS_UNAVAILABLE", message);
-    Failure { next: Next::LogIn("/".to_owned()), ..failure }
+    Failure { next: NextAction::LogIn("/".to_owned()), ..failure }
 }
 
 fn failed(error: LoginError) -> Failure {
     let refused = matches!(error, LoginError::Refused(_) | LoginError::Foreign(_));
     if !refused {
-        tracing::warn!(%error, "a login at the portal failed");
+        tracing::warn!(%error, event = "portal.login_failed", "a login at the portal failed");
     }
     let is_down = match &error {
         LoginError::Fetch(FetchError::Status(status)) => status.is_server_error(),
@@ -69,29 +69,29 @@ fn failed(error: LoginError) -> Failure {
         _ => false,
     };
     if is_down {
-        return down();
+        return provider_unreachable();
     }
     let status = if refused { StatusCode::FORBIDDEN } else { StatusCode::BAD_GATEWAY };
-    let next = Next::LogIn("/".to_owned());
+    let next = NextAction::LogIn("/".to_owned());
     Failure { status, ..Failure::log_in(next, &format!("The login failed: {error}.")) }
 }
 
-/// Where somebody goes after a login: whoever made the link must not send them elsewhere. Browsers take a backslash for a slash, and leave
-/// tabs out (WHATWG URL, "special" schemes).
-fn own_path(to: &str) -> &str {
+/// Returns `to` if it is a local path, and `/` otherwise, to prevent an open redirect. Browsers
+/// treat a backslash as a slash and strip tabs (WHATWG URL, "special" schemes).
+fn local_path(to: &str) -> &str {
     let plain = |byte: u8| byte.is_ascii_graphic() && byte != b'\\';
     let own = to.starts_with('/') && !to.starts_with("//") && to.bytes().all(plain);
-    if own && to.len() <= PATH_BYTES { to } else { "/" }
+    if own && to.len() <= MAX_RETURN_PATH_BYTES { to } else { "/" }
 }
 
 pub(super) async fn begin(
     State(portal): State<Arc<Portal>>,
-    Query(Begin { to }): Query<Begin>,
-) -> Answer {
+    Query(LoginQuery { to }): Query<LoginQuery>,
+) -> HandlerResult {
     let (provider, metadata) = portal.provider().await?;
-    let secret = LoginSecret::draw();
+    let secret = LoginSecret::generate();
     let login = portal.login(&secret, (provider, &metadata))?;
-    let kept = format!("{}.{}", secret.as_text(), hex::encode(own_path(&to)));
+    let kept = format!("{}.{}", secret.as_text(), hex::encode(local_path(&to)));
     Ok(with_cookies(Redirect::to(login.url()), [Cookie::Login.set(&kept)]))
 }
 
@@ -100,15 +100,16 @@ pub(super) async fn finish(
     axum::Extension(peer): axum::Extension<PeerCertificates>,
     headers: HeaderMap,
     RawQuery(query): RawQuery,
-) -> Answer {
+) -> HandlerResult {
     let known = session_key(&headers);
     let Some(kept) = cookie(&headers, Cookie::Login) else {
-        // Browsers load a page twice, or ahead: the first time has finished the login.
+        // Browsers reload or prefetch pages, in which case the first request has already completed
+        // the login.
         return match known {
             Some(_) => Ok(Redirect::to("/").into_response()),
             None => {
-                let message = "This answer is not for a login that was begun in this browser a moment ago; cookies have to be allowed.";
-                Err(Failure::log_in(Next::LogIn("/".to_owned()), message))
+                let message = "This response does not belong to a login that was recently started in this browser; cookies must be allowed.";
+                Err(Failure::log_in(NextAction::LogIn("/".to_owned()), message))
             }
         };
     };
@@ -122,30 +123,31 @@ pub(super) async fn finish(
     let client_secret = provider.secret.as_ref().map(|secret| secret.as_str());
     let token = login.redeem(provider.tokens.fetcher(), &code, client_secret).await;
     let token = token.map_err(failed)?.token;
-    let caller = portal.bearer.logged_in(token, peer.remote()).await?;
+    let caller = portal.bearer.authenticate_login(token, peer.remote()).await?;
     let key = portal.context.keep_session(&caller, known).await;
     let key = key.map_err(|error| portal.bearer.status(&error))?;
     let cookies = [Cookie::Session.set(&key.expose_text()), Cookie::Login.forget()];
     Ok(with_cookies(Redirect::to(if to.is_empty() { "/" } else { &to }), cookies))
 }
 
-/// Nothing but the token of the form.
+/// A form with no fields except the CSRF token.
 #[derive(Deserialize)]
-pub(super) struct Empty {}
+pub(super) struct EmptyForm {}
 
-/// However old the roles are: nobody has to log in to log out.
-pub(super) async fn out(
+/// Logs the user out. The age of the session's roles is ignored, so that logging out never requires
+/// a login.
+pub(super) async fn logout(
     State(portal): State<Arc<Portal>>,
     headers: HeaderMap,
-    Sent(Empty {}): Sent<Empty>,
-) -> Answer {
+    Submitted(EmptyForm {}): Submitted<EmptyForm>,
+) -> HandlerResult {
     let failed = |error| Failure::from(portal.bearer.status(&error));
     if let Some(key) = session_key(&headers)
         && let Some(found) = portal.context.session(&key).await.map_err(failed)?
     {
         portal.context.end_session(&found.caller, &key).await.map_err(failed)?;
     }
-    let next = Next::LogIn("/".to_owned());
+    let next = NextAction::LogIn("/".to_owned());
     let page = Failure { status: StatusCode::OK, ..Failure::log_in(next, "You are logged out.") };
     let page = page.show(wants_json(&headers), Frame::default());
     Ok(with_cookies(page, [Cookie::Session.forget()]))
@@ -165,15 +167,15 @@ mod tests {
     use super::*;
 
     #[test]
-    fn a_login_ends_at_a_page_of_the_portal() {
+    fn login_returns_only_to_a_local_path() {
         for own in ["/", "/?q=4812E034", "/approvals/7"] {
-            assert_eq!(own_path(own), own);
+            assert_eq!(local_path(own), own);
         }
-        let long = format!("/{}", "a".repeat(PATH_BYTES));
+        let long = format!("/{}", "a".repeat(MAX_RETURN_PATH_BYTES));
         for other in
             ["", "//example.org", "/\\example.org", "/\t/example.org", "https://example.org", &long]
         {
-            assert_eq!(own_path(other), "/", "{other}");
+            assert_eq!(local_path(other), "/", "{other}");
         }
     }
 }

@@ -1,23 +1,24 @@
-//! The portal: pages for a browser. Each server serves it, all under one name.
+//! The web portal. Every server serves it, all under one host name.
 //!
-//! It is a client of the public API within the same process, in the name of whoever is logged in. So it holds no rule, opens no key and
-//! keeps nothing: who is logged in is part of the replicated state, and the next page may come from another server. A program that sends
-//! `Accept: application/json` gets what the page is made of.
+//! The portal is an in-process client of the public API that acts on behalf of the logged-in user.
+//! It therefore enforces no rules, decrypts no keys and keeps no state: sessions are part of the
+//! replicated state, and the next page may come from another server. A program that sends `Accept:
+//! application/json` receives the page's data as JSON.
 
-mod answer;
 mod api;
 mod approvals;
-mod around;
+mod branding;
+mod client_address;
 mod disclose;
 mod failover;
 mod find;
 mod frame;
 mod login;
-mod look;
+mod middleware;
 mod own;
 mod person;
-mod place;
 mod reports;
+mod response;
 mod state;
 mod words;
 
@@ -30,44 +31,43 @@ use axum::extract::DefaultBodyLimit;
 use axum::middleware::from_fn_with_state;
 use axum::routing::{get, post};
 use holdfast_auth::Authorities;
-use holdfast_auth::oidc::{LoginClient, Tokens};
+use holdfast_auth::oidc::{LoginClient, TokenVerifier};
 use holdfast_core::tls::ConnectionCounters;
 use parking_lot::Mutex;
 use tokio::sync::watch;
 use tokio::time::Instant;
 use zeroize::Zeroizing;
 
-use crate::grpc::Bearer;
+use crate::grpc::BearerAuthLayer;
 use crate::service::{Context, ReportService, Sealing};
 
-pub use api::Local;
-pub use look::Look;
-use place::Calls;
+pub use api::LocalApi;
+pub use branding::Branding;
+use client_address::AddressRateLimiter;
 
-/// Largest form, in bytes.
-const FORM_BYTES: usize = 16 * 1024;
+/// Maximum size of a request body, in bytes.
+const MAX_FORM_BYTES: usize = 16 * 1024;
 
-/// What the portal is made of.
+/// The portal's configuration and shared state.
 pub struct Portal {
-    /// Its one address, such as `https://keys.example.org`.
+    /// The portal's only URL, such as `https://keys.example.org`.
     pub url: String,
-    /// What users are told first; may be empty.
+    /// A notice that users see first; may be empty.
     pub notice: String,
     /// Telephone number or address of the help desk; may be empty.
     pub help_desk: String,
-    /// What pages look like.
-    pub look: Look,
-    /// Proxies that say where calls come from.
+    pub branding: Branding,
+    /// Trusted proxies, whose `X-Forwarded-For` header is used.
     pub proxies: Vec<IpAddr>,
-    /// Who is logged in, and what they may see.
+    /// The service context, for sessions and roles.
     pub context: Arc<Context>,
-    /// Who may vouch for operators' certificates.
+    /// The CAs that operators' certificates must chain to.
     pub authorities: Arc<Authorities>,
-    /// Checks access tokens.
-    pub bearer: Bearer,
+    /// The verifier of access tokens.
+    pub bearer: BearerAuthLayer,
     /// The public API of this server.
-    pub api: Local,
-    /// Where people log in; without it only certificates are taken.
+    pub api: LocalApi,
+    /// The OIDC provider. Without one, only client certificates are accepted.
     pub provider: Option<Provider>,
     /// Whether this is the Internet-facing port, which serves only the pages for users.
     pub self_service_only: bool,
@@ -98,13 +98,13 @@ pub struct PortCounters {
     pub failovers: AtomicU64,
 }
 
-/// The provider that people log in at.
+/// The OIDC provider that users log in with.
 pub struct Provider {
-    /// What is known of it.
-    pub tokens: Arc<Tokens>,
-    /// What it knows the portal by.
+    /// The provider's metadata and token verifier.
+    pub tokens: Arc<TokenVerifier>,
+    /// The portal's client registration at the provider.
     pub client: LoginClient,
-    /// The secret that it knows the portal by, if it wants one.
+    /// The client secret, if the provider requires one.
     pub secret: Option<Zeroizing<String>>,
 }
 
@@ -113,17 +113,18 @@ pub fn router(portal: Portal) -> Router {
     let portal = Arc::new(portal);
     let retry = from_fn_with_state(Arc::clone(&portal), failover::offer_retry);
     let pages = if portal.self_service_only {
-        let own = Router::new().route("/", get(own::list)).merge(common()).route_layer(retry);
-        let limiter = (Arc::<Calls>::default(), Arc::clone(&portal.counters));
-        own.merge(health()).layer(from_fn_with_state(limiter, place::bound))
+        let self_service =
+            Router::new().route("/", get(own::list)).merge(common()).route_layer(retry);
+        let limiter = (Arc::<AddressRateLimiter>::default(), Arc::clone(&portal.counters));
+        self_service.merge(health()).layer(from_fn_with_state(limiter, client_address::rate_limit))
     } else {
-        let menu = from_fn_with_state(Arc::clone(&portal), around::with_menu);
+        let menu = from_fn_with_state(Arc::clone(&portal), middleware::with_menu);
         staff().merge(common()).route_layer(retry).merge(health()).layer(menu)
     };
-    served(pages, portal)
+    with_middleware(pages, portal)
 }
 
-/// The pages of the help desk, of auditors and of administrators.
+/// Returns the routes for the help desk, auditors and administrators.
 fn staff() -> Router<Arc<Portal>> {
     Router::new()
         .route("/", get(find::search))
@@ -142,28 +143,29 @@ fn staff() -> Router<Arc<Portal>> {
         .route("/approvals/{number}", get(approvals::one).post(approvals::decide))
 }
 
-/// The health check, and the request with which a browser leaves an unhealthy server.
+/// Returns the routes for the health check and for the request with which a browser leaves an
+/// unhealthy server.
 fn health() -> Router<Arc<Portal>> {
     Router::new().route("/healthz", get(failover::health)).route("/failover", post(failover::leave))
 }
 
-/// What both have: keys of one's own devices, and logging in.
+/// Returns the routes that both ports serve: self-service keys, login and static assets.
 fn common() -> Router<Arc<Portal>> {
     Router::new()
         .route("/me", get(own::list))
         .route("/me/keys/{id}", post(own::disclose))
         .route("/login", get(login::begin))
-        .route(login::ANSWER, get(login::finish))
-        .route("/logout", post(login::out))
-        .route("/portal.css", get(answer::style))
-        .route("/portal.js", get(answer::script))
-        .route("/logo", get(answer::logo))
+        .route(login::CALLBACK_PATH, get(login::finish))
+        .route("/logout", post(login::logout))
+        .route("/portal.css", get(response::style))
+        .route("/portal.js", get(response::script))
+        .route("/logo", get(response::logo))
 }
 
-/// Around all pages.
-fn served(pages: Router<Arc<Portal>>, portal: Arc<Portal>) -> Router {
+/// Adds the middleware that applies to all pages.
+fn with_middleware(pages: Router<Arc<Portal>>, portal: Arc<Portal>) -> Router {
     pages
-        .layer(DefaultBodyLimit::max(FORM_BYTES))
-        .layer(from_fn_with_state(Arc::clone(&portal), around::each))
+        .layer(DefaultBodyLimit::max(MAX_FORM_BYTES))
+        .layer(from_fn_with_state(Arc::clone(&portal), middleware::wrap_request))
         .with_state(portal)
 }

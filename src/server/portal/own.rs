@@ -1,4 +1,4 @@
-//! For users: a key of their own computer, on a phone beside it.
+//! Self-service pages: users retrieve a key of their own computer, typically on a phone next to it.
 
 use std::sync::Arc;
 
@@ -11,30 +11,30 @@ use serde::{Deserialize, Serialize};
 use tonic::Code;
 
 use super::Portal;
-use super::answer::{Answer, Failure, show};
-use super::person::{Person, Sent};
-use super::words::{Words, words};
+use super::person::{PortalUser, Submitted};
+use super::response::{Failure, HandlerResult, show};
+use super::words::{Translation, words};
 
-/// A computer and its keys.
+/// One of the user's devices, with its keys.
 #[derive(Debug, Serialize)]
-struct Own {
+struct OwnDevice {
     device_id: String,
     host_name: String,
-    /// Volume by volume, the newest first.
+    /// Grouped by volume, newest first.
     keys: Vec<KeyView>,
 }
 
-impl Own {
+impl OwnDevice {
     /// Returns whether the computer has a key whose boot prompt shows no key ID.
     fn hides_key_id(&self) -> bool {
         self.keys.iter().any(|key| key.protector_kind != "bitlocker")
     }
 }
 
-/// What is around a page for users.
-struct About<'a> {
+/// The layout data of a self-service page.
+struct SelfServiceLayout<'a> {
     language: &'a str,
-    words: &'a Words,
+    words: &'a Translation,
     token: &'a str,
     notice: &'a str,
     help_desk: &'a str,
@@ -44,11 +44,11 @@ struct About<'a> {
 #[template(path = "own.html")]
 struct OwnPage<'a> {
     #[serde(skip)]
-    about: About<'a>,
-    devices: Vec<Own>,
+    about: SelfServiceLayout<'a>,
+    devices: Vec<OwnDevice>,
     #[serde(skip)]
     request_id: String,
-    /// What is wrong with the form.
+    /// The form's validation error, if any.
     #[serde(skip)]
     fault: String,
 }
@@ -57,7 +57,7 @@ struct OwnPage<'a> {
 #[template(path = "typing.html")]
 struct TypingPage<'a> {
     #[serde(skip)]
-    about: About<'a>,
+    about: SelfServiceLayout<'a>,
     recovery_key: String,
     key: KeyView,
     audit_sequence: u64,
@@ -80,20 +80,25 @@ impl TypingPage<'_> {
     }
 }
 
-/// Which key is asked for, and why.
+/// The self-service disclosure form.
 #[derive(Debug, Default, Deserialize)]
 #[serde(default)]
-pub(super) struct Asked {
+pub(super) struct SelfServiceForm {
     request_id: String,
     reason: String,
     reason_text: String,
 }
 
-/// What went wrong, if a user can do something about it; for a program it stays as it is.
-fn in_words(status: tonic::Status, words: &Words, person: &Person) -> Result<String, Failure> {
+/// Returns a message for an error that the user can act on. Other errors, and all errors for JSON
+/// clients, are passed through.
+fn user_message(
+    status: tonic::Status,
+    words: &Translation,
+    person: &PortalUser,
+) -> Result<String, Failure> {
     match status.code() {
         _ if person.json => Err(status.into()),
-        // Whoever has forgotten the reason chooses again.
+        // A user who omitted the reason is asked to choose one.
         Code::InvalidArgument => Ok(status.message().to_owned()),
         Code::ResourceExhausted => Ok(words.enough.clone()),
         _ => Err(status.into()),
@@ -101,33 +106,38 @@ fn in_words(status: tonic::Status, words: &Words, person: &Person) -> Result<Str
 }
 
 impl Portal {
-    fn about<'a>(&'a self, person: &'a Person, headers: &HeaderMap) -> About<'a> {
+    fn about<'a>(&'a self, person: &'a PortalUser, headers: &HeaderMap) -> SelfServiceLayout<'a> {
         let (language, words) = words(headers);
         let (notice, help_desk) = (&self.notice, &self.help_desk);
-        About { language, words, token: &person.form, notice, help_desk }
+        SelfServiceLayout { language, words, token: &person.csrf_token, notice, help_desk }
     }
 
-    async fn own_page(&self, person: &Person, headers: &HeaderMap, mut fault: String) -> Answer {
-        let request = person.ask(v1::ListOwnKeysRequest {});
+    async fn own_page(
+        &self,
+        person: &PortalUser,
+        headers: &HeaderMap,
+        mut fault: String,
+    ) -> HandlerResult {
+        let request = person.api_request(v1::ListOwnKeysRequest {});
         let found = match self.recovery().list_own_keys(request).await {
             Ok(found) => found.into_inner(),
             Err(status) => {
-                fault = in_words(status, &words(headers).1, person)?;
+                fault = user_message(status, &words(headers).1, person)?;
                 v1::ListOwnKeysResponse::default()
             }
         };
-        let mut devices: Vec<Own> = Vec::new();
+        let mut devices: Vec<OwnDevice> = Vec::new();
         for key in found.keys.into_iter().map(KeyView::from) {
             match devices.last_mut().filter(|last| last.device_id == key.device_id) {
                 Some(last) => last.keys.push(key),
-                None => devices.push(Own {
+                None => devices.push(OwnDevice {
                     device_id: key.device_id.clone(),
                     host_name: key.host_name.clone(),
                     keys: vec![key],
                 }),
             }
         }
-        let request_id = holdfast_core::runtime::draw_uuid().to_string();
+        let request_id = holdfast_core::runtime::random_uuid().to_string();
         Ok(show(
             person,
             &OwnPage { about: self.about(person, headers), devices, request_id, fault },
@@ -137,27 +147,27 @@ impl Portal {
 
 pub(super) async fn list(
     State(portal): State<Arc<Portal>>,
-    person: Person,
+    person: PortalUser,
     headers: HeaderMap,
-) -> Answer {
+) -> HandlerResult {
     portal.own_page(&person, &headers, String::new()).await
 }
 
 pub(super) async fn disclose(
     State(portal): State<Arc<Portal>>,
-    person: Person,
+    person: PortalUser,
     headers: HeaderMap,
     Path(protector_id): Path<String>,
-    Sent(asked): Sent<Asked>,
-) -> Answer {
-    let Asked { request_id, reason, reason_text } = asked;
+    Submitted(asked): Submitted<SelfServiceForm>,
+) -> HandlerResult {
+    let SelfServiceForm { request_id, reason, reason_text } = asked;
     let request_id = person.request_id(&request_id);
     let reason = Some(v1::Reason { code: reason, text: reason_text });
     let request = v1::DiscloseOwnKeyRequest { request_id, protector_id, reason };
-    let disclosed = match portal.recovery().disclose_own_key(person.ask(request)).await {
+    let disclosed = match portal.recovery().disclose_own_key(person.api_request(request)).await {
         Ok(disclosed) => disclosed.into_inner(),
         Err(status) => {
-            let fault = in_words(status, &words(&headers).1, &person)?;
+            let fault = user_message(status, &words(&headers).1, &person)?;
             return portal.own_page(&person, &headers, fault).await;
         }
     };

@@ -1,11 +1,11 @@
-//! Who asks for a page, and what their browser keeps.
+//! Authentication of portal requests: cookies, sessions and CSRF protection.
 
 use std::sync::{Arc, OnceLock};
 
 use axum::Json;
 use axum::body::{Body, Bytes};
 use axum::extract::{Form, FromRequest, FromRequestParts, Request};
-use holdfast_auth::{Caller, identify_once};
+use holdfast_auth::{Caller, identify_cached};
 use holdfast_core::domain::limits;
 use holdfast_core::tls::PeerCertificates;
 use http::header::{ACCEPT, CONTENT_TYPE, COOKIE};
@@ -16,23 +16,24 @@ use subtle::ConstantTimeEq as _;
 use uuid::Uuid;
 
 use super::Portal;
-use super::answer::{Failure, Next};
-use crate::grpc::in_name_of;
+use super::response::{Failure, NextAction};
+use crate::grpc::on_behalf_of;
 use crate::service::SessionKey;
 
-/// Roles older than this are asked for anew when a page is opened, in milliseconds: so a form that was just opened can be sent.
-const RENEWED_MS: u64 = 5 * 60_000;
-/// The same for a form that is sent.
-const SENT_MS: u64 = 15 * 60_000;
+/// Maximum age of a session's roles, in milliseconds, when a page is opened. It is shorter than the
+/// limit for forms, so that a freshly opened form can still be submitted.
+const MAX_ROLE_AGE_FOR_PAGE_MS: u64 = 5 * 60_000;
+/// Maximum age of a session's roles, in milliseconds, when a form is submitted.
+const MAX_ROLE_AGE_FOR_FORM_MS: u64 = 15 * 60_000;
 
-/// What a browser keeps. Each can be set by this host alone, and only over TLS.
+/// The portal's cookies. Each can be set only by this host, and only over TLS.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub(super) enum Cookie {
-    /// Who is logged in.
+    /// The session key.
     Session,
-    /// A login that has begun.
+    /// The state of a login in progress.
     Login,
-    /// What comes with each form of the portal's own.
+    /// The CSRF token that every portal form carries.
     Form,
 }
 
@@ -45,18 +46,18 @@ impl Cookie {
         }
     }
 
-    /// The header that has a browser keep it until it is closed.
+    /// Returns the `Set-Cookie` value that stores the cookie until the browser closes.
     pub(super) fn set(self, value: &str) -> HeaderValue {
         self.header(value, "")
     }
 
-    /// The header that has a browser forget it.
+    /// Returns the `Set-Cookie` value that deletes the cookie.
     pub(super) fn forget(self) -> HeaderValue {
         self.header("", "; Max-Age=0")
     }
 
     fn header(self, value: &str, rest: &str) -> HeaderValue {
-        // Lax: whoever follows a link in a ticket is still logged in.
+        // `SameSite=Lax`, so that a user who follows a link in a ticket is still logged in.
         let text = format!("{}={value}; Path=/; Secure; HttpOnly; SameSite=Lax{rest}", self.name());
         let mut header = HeaderValue::from_str(&text).unwrap_or(HeaderValue::from_static(""));
         header.set_sensitive(true);
@@ -64,7 +65,7 @@ impl Cookie {
     }
 }
 
-/// What a browser has kept; `None` if it has nothing, or another one of the same name.
+/// Returns a cookie's value, or `None` if it is missing, empty or sent more than once.
 pub(super) fn cookie(headers: &HeaderMap, which: Cookie) -> Option<String> {
     let all = headers.get_all(COOKIE).iter().filter_map(|header| header.to_str().ok());
     let mut values = all.flat_map(|header| header.split(';')).filter_map(|pair| {
@@ -74,65 +75,65 @@ pub(super) fn cookie(headers: &HeaderMap, which: Cookie) -> Option<String> {
     values.next().filter(|value| !value.is_empty() && values.next().is_none()).map(str::to_owned)
 }
 
-/// The session that a browser shows.
+/// Returns the session key from the request's cookie.
 pub(super) fn session_key(headers: &HeaderMap) -> Option<SessionKey> {
     cookie(headers, Cookie::Session)?.parse().ok()
 }
 
-/// Whether a program asks.
+/// Returns whether the client accepts JSON, which marks it as a program.
 pub(super) fn wants_json(headers: &HeaderMap) -> bool {
     let accept = headers.get(ACCEPT).and_then(|accept| accept.to_str().ok());
     accept.is_some_and(|accept| accept.contains("application/json"))
 }
 
-/// What each form of a browser's pages comes with.
+/// The CSRF token for a browser's forms.
 #[derive(Debug, Clone)]
-pub(super) struct FormToken(pub(super) String);
+pub(super) struct CsrfToken(pub(super) String);
 
-/// Somebody who is proven: by a token, by being logged in, or by an operator's certificate.
+/// A user authenticated by an access token, a session or an operator's certificate.
 #[derive(Clone)]
-pub(super) struct Person {
+pub(super) struct PortalUser {
     pub(super) caller: Arc<Caller>,
-    /// Whether a program asks.
+    /// Whether the client asked for JSON.
     pub(super) json: bool,
-    /// What their forms come with.
-    pub(super) form: String,
+    /// The CSRF token for the user's forms.
+    pub(super) csrf_token: String,
     /// The `X-Request-Id` header, which a proxy keeps unchanged when it retries the request.
     proxy_request_id: Option<Uuid>,
 }
 
-impl Person {
+impl PortalUser {
     /// Returns the request id of a command: the one in the body, else the proxy's, else a new one.
     /// A proxy that retries a program's request at another server must not cause two disclosures.
     pub(super) fn request_id(&self, in_body: &str) -> String {
         if !in_body.is_empty() {
             return in_body.to_owned();
         }
-        self.proxy_request_id.unwrap_or_else(holdfast_core::runtime::draw_uuid).to_string()
+        self.proxy_request_id.unwrap_or_else(holdfast_core::runtime::random_uuid).to_string()
     }
 
-    /// A request of the API in their name.
-    pub(super) fn ask<M>(&self, message: M) -> tonic::Request<M> {
-        in_name_of(&self.caller, message)
+    /// Creates an API request on behalf of the user.
+    pub(super) fn api_request<M>(&self, message: M) -> tonic::Request<M> {
+        on_behalf_of(&self.caller, message)
     }
 }
 
-/// Who turned out to ask for a page, for what is around it if it fails.
+/// The user of a request once authenticated, kept for the layout of an error page.
 #[derive(Clone, Default)]
-pub(super) struct Known(pub(super) Arc<OnceLock<Person>>);
+pub(super) struct AuthenticatedUserSlot(pub(super) Arc<OnceLock<PortalUser>>);
 
-impl FromRequestParts<Arc<Portal>> for Person {
+impl FromRequestParts<Arc<Portal>> for PortalUser {
     type Rejection = Failure;
 
     async fn from_request_parts(parts: &mut Parts, portal: &Arc<Portal>) -> Result<Self, Failure> {
         let json = wants_json(&parts.headers);
-        let form = parts.extensions.get::<FormToken>().map(|token| token.0.clone());
+        let form = parts.extensions.get::<CsrfToken>().map(|token| token.0.clone());
         let caller = portal.caller(parts).await?;
         // Other proxies use this header for tracing, with values that are not UUIDs.
         let id = parts.headers.get("x-request-id");
         let proxy_request_id = id.and_then(|id| Uuid::try_parse_ascii(id.as_bytes()).ok());
-        let person = Self { caller, json, form: form.unwrap_or_default(), proxy_request_id };
-        if let Some(Known(known)) = parts.extensions.get() {
+        let person = Self { caller, json, csrf_token: form.unwrap_or_default(), proxy_request_id };
+        if let Some(AuthenticatedUserSlot(known)) = parts.extensions.get() {
             known.get_or_init(|| person.clone());
         }
         Ok(person)
@@ -142,9 +143,9 @@ impl FromRequestParts<Arc<Portal>> for Person {
 impl Portal {
     async fn caller(&self, parts: &mut Parts) -> Result<Arc<Caller>, Failure> {
         let Some(peer) = parts.extensions.get::<PeerCertificates>().cloned() else {
-            return Err(Failure::log_in(Next::Home, "nobody is known to be there"));
+            return Err(Failure::log_in(NextAction::Home, "the client could not be identified"));
         };
-        if let Some(shown) = self.bearer.shown(&mut parts.headers, &peer).await {
+        if let Some(shown) = self.bearer.authenticate_headers(&mut parts.headers, &peer).await {
             return Ok(shown?);
         }
         if let Some(key) = session_key(&parts.headers)
@@ -154,14 +155,15 @@ impl Portal {
         }
         if !peer.chain().is_empty() {
             let (cluster, now) = (self.context.cluster(), self.context.now());
-            let caller = identify_once(&peer, &self.authorities, cluster, now);
+            let caller = identify_cached(&peer, &self.authorities, cluster, now);
             return caller.map_err(|error| self.bearer.status(&error.into()).into());
         }
         Err(Failure::log_in(back_to(parts), "You are not logged in."))
     }
 
-    /// Who is logged in with this key. If their roles are old, the provider is asked for them again, as long as it can be: while it doesn't
-    /// answer, or a login there has not come to its end, the old ones will do until the session refuses them.
+    /// Returns the user of the session with this key. If the session's roles are old, requires a
+    /// new login to refresh them, provided that the provider is reachable. While it is unreachable
+    /// or a login is in progress, the old roles are used until the session rejects them.
     async fn logged_in(
         &self,
         key: &SessionKey,
@@ -173,7 +175,11 @@ impl Portal {
             return Ok(None);
         };
         let age = self.context.now().as_millis().saturating_sub(found.renewed_at.as_millis());
-        let most = if parts.method == Method::GET { RENEWED_MS } else { SENT_MS };
+        let most = if parts.method == Method::GET {
+            MAX_ROLE_AGE_FOR_PAGE_MS
+        } else {
+            MAX_ROLE_AGE_FOR_FORM_MS
+        };
         let under_way = cookie(&parts.headers, Cookie::Login).is_some();
         let provider = self.provider.as_ref().filter(|_| age > most && !under_way);
         if let Some(provider) = provider
@@ -183,12 +189,13 @@ impl Portal {
                 "Your login was too old: nothing was done. Log in, and send the form again.";
             return Err(Failure::log_in(back_to(parts), message));
         }
-        Ok(Some(Arc::new(found.caller.from_place(peer.remote()))))
+        Ok(Some(Arc::new(found.caller.with_address(peer.remote()))))
     }
 }
 
-/// A page comes back by itself after a login; after a form it is the page of the form.
-fn back_to(parts: &Parts) -> Next {
+/// Returns how to resume after a login: a GET request is repeated automatically, and a form
+/// submission returns to the form's page.
+fn back_to(parts: &Parts) -> NextAction {
     let from = parts.headers.get("sec-fetch-site").map(http::HeaderValue::as_bytes);
     match parts.uri.path_and_query() {
         Some(path) if parts.method != Method::GET => {
@@ -197,27 +204,30 @@ fn back_to(parts: &Parts) -> Next {
                 .iter()
                 .find_map(|end| form.strip_suffix(end));
             let page = page.unwrap_or(if form.starts_with("/me/") { "/me" } else { "/" });
-            Next::LogIn(page.to_owned())
+            NextAction::LogIn(page.to_owned())
         }
-        // Browsers don't follow a form to another host (`form-action`), and this may be the search.
-        Some(path) if from == Some(b"same-origin") => Next::Renew(path.to_string()),
-        Some(path) => Next::GoLogIn(path.to_string()),
-        _ => Next::LogIn("/".to_owned()),
+        // Browsers do not follow a form's redirect to another host (`form-action`), and this may be
+        // the search form.
+        Some(path) if from == Some(b"same-origin") => NextAction::RefreshLogin(path.to_string()),
+        Some(path) => NextAction::RedirectToLogin(path.to_string()),
+        _ => NextAction::LogIn("/".to_owned()),
     }
 }
 
-/// What a form or a program has sent. A form has to be one of the portal's own; a browser sends JSON to another host only after it was
-/// allowed to, and never is.
-pub(super) struct Sent<T>(pub(super) T);
+/// Extractor for a submitted form or JSON body, with CSRF protection. A form must carry the
+/// portal's token. JSON needs none, because a browser sends cross-origin JSON only after a CORS
+/// preflight, which the portal never allows.
+pub(super) struct Submitted<T>(pub(super) T);
 
-impl<T: DeserializeOwned> FromRequest<Arc<Portal>> for Sent<T> {
+impl<T: DeserializeOwned> FromRequest<Arc<Portal>> for Submitted<T> {
     type Rejection = Failure;
 
     async fn from_request(request: Request, portal: &Arc<Portal>) -> Result<Self, Failure> {
-        // Browsers say whose page has sent it (W3C, Fetch Metadata); programs say nothing.
+        // Browsers report the origin of a request (W3C Fetch Metadata). Programs do not send the
+        // header.
         let site = request.headers().get("sec-fetch-site");
         if site.is_some_and(|site| site != "same-origin" && site != "none") {
-            return Err(foreign());
+            return Err(csrf_failure());
         }
         let unreadable =
             |what: String| Failure::new(StatusCode::BAD_REQUEST, "INVALID_FIELD", what);
@@ -228,26 +238,26 @@ impl<T: DeserializeOwned> FromRequest<Arc<Portal>> for Sent<T> {
                 .map(|Json(sent)| Self(sent))
                 .map_err(|error| unreadable(error.body_text()));
         }
-        let own = request.extensions().get::<FormToken>().cloned();
+        let own = request.extensions().get::<CsrfToken>().cloned();
         let (parts, body) = request.into_parts();
         let bytes = Bytes::from_request(Request::new(body), portal).await;
         let bytes = bytes.map_err(|error| unreadable(error.body_text()))?;
         let token = form_urlencoded::parse(&bytes).find(|(name, _)| name == "token");
-        let (Some((_, token)), Some(FormToken(own))) = (token, own) else {
-            return Err(foreign());
+        let (Some((_, token)), Some(CsrfToken(own))) = (token, own) else {
+            return Err(csrf_failure());
         };
         if !bool::from(token.as_bytes().ct_eq(own.as_bytes())) {
-            return Err(foreign());
+            return Err(csrf_failure());
         }
         let read = Form::from_request(Request::from_parts(parts, Body::from(bytes)), portal).await;
         read.map(|Form(sent)| Self(sent)).map_err(|error| unreadable(error.body_text()))
     }
 }
 
-fn foreign() -> Failure {
+fn csrf_failure() -> Failure {
     let message =
         "This form is not from an open page of the portal: nothing was done. Open the page again.";
     Failure::new(StatusCode::FORBIDDEN, "FOREIGN_FORM", message)
 }
 
-const _: () = assert!(SENT_MS <= limits::ACCESS_TOKEN_AGE_S * 1000);
+const _: () = assert!(MAX_ROLE_AGE_FOR_FORM_MS <= limits::MAX_ACCESS_TOKEN_AGE_S * 1000);

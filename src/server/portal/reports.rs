@@ -1,4 +1,4 @@
-//! Reports as pages: each filter stands in the address, so that it can be sent on.
+//! Report pages. Every filter is part of the URL, so that a link can be shared.
 
 use std::sync::Arc;
 
@@ -8,8 +8,8 @@ use axum::extract::{Path, Query, State};
 use axum::response::{IntoResponse as _, Response};
 use futures::stream::BoxStream;
 use futures::{StreamExt as _, TryStreamExt as _};
-use holdfast_client::console::{read_time, time};
-use holdfast_client::views::{ReportView, report_heading, standing};
+use holdfast_client::console::{parse_time, time};
+use holdfast_client::views::{ReportView, describe_freshness, report_heading};
 use holdfast_core::domain::FieldError;
 use holdfast_proto::v1;
 use http::HeaderValue;
@@ -18,24 +18,25 @@ use serde::{Deserialize, Serialize};
 use tonic::Status;
 
 use super::Portal;
-use super::answer::{Answer, Failure, show};
 use super::frame::Frame;
-use super::person::Person;
+use super::person::PortalUser;
+use super::response::{Failure, HandlerResult, show};
 
-/// Devices on a page: with all columns they take some 40 kB.
-const PAGE: u32 = 80;
-/// Days of silence that the overview counts devices by.
-const SILENT: [u32; 3] = [7, 30, 90];
-/// Reports that show each day or all devices together; the others have a line for each device or drive.
+/// Number of devices per page. With all columns, a page is about 40 kB.
+const PAGE_SIZE: u32 = 80;
+/// The periods without a check-in, in days, for which the overview counts devices.
+const SILENT_DAYS: [u32; 3] = [7, 30, 90];
+/// The reports that aggregate all devices, in total or per day. The others have one row per device
+/// or volume.
 const SUMMARIES: [&str; 2] = ["enterprise-compliance", "compliance-over-time"];
-const DEVICE: &str = "Device ID";
+const DEVICE_COLUMN: &str = "Device ID";
 
 type Parts = BoxStream<'static, Result<v1::RunReportResponse, Status>>;
 
-/// Which devices, and how to show them. All of it stands in the address.
+/// The filter and display options of a report, taken from the query string.
 #[derive(Debug, Clone, Default, Deserialize, Serialize)]
 #[serde(default)]
-pub(super) struct Wanted {
+pub(super) struct ReportQuery {
     #[serde(skip_serializing_if = "String::is_empty")]
     computer: String,
     #[serde(skip_serializing_if = "String::is_empty")]
@@ -48,31 +49,31 @@ pub(super) struct Wanted {
     error: String,
     #[serde(skip_serializing_if = "String::is_empty")]
     group: String,
-    /// Days.
+    /// Minimum number of days without a check-in.
     #[serde(skip_serializing_if = "String::is_empty")]
     silent: String,
-    /// `last-contact` or `status`; else by name.
+    /// `last-contact` or `status`. The default is to sort by name.
     #[serde(skip_serializing_if = "String::is_empty")]
     sort: String,
-    /// Where the page begins.
+    /// The page token.
     #[serde(skip_serializing_if = "String::is_empty")]
     after: String,
-    /// `yes` for what this server has, without asking the others.
+    /// `yes` to read this server's local state without contacting the others.
     #[serde(skip_serializing_if = "String::is_empty")]
     stale: String,
-    /// `csv` for a spreadsheet, with all lines.
+    /// `csv` to download all rows as CSV.
     #[serde(skip_serializing)]
     format: String,
 }
 
-/// A number that may be left out.
+/// Parses an optional number.
 fn number(field: &'static str, text: &str) -> Result<Option<u32>, FieldError> {
     let bad = |_| FieldError::new(field, "must be a number");
     if text.is_empty() { Ok(None) } else { text.parse().map(Some).map_err(bad) }
 }
 
-/// The value of an enum of the API by its name here, such as `non-compliant`.
-fn named(
+/// Parses a value of an API enum from its name in the URL, such as `non-compliant`.
+fn parse_enum(
     field: &'static str,
     text: &str,
     value: impl Fn(&str) -> Option<i32>,
@@ -82,12 +83,12 @@ fn named(
     if text.is_empty() { Ok(0) } else { value(&name).ok_or_else(unknown) }
 }
 
-impl Wanted {
+impl ReportQuery {
     fn request(&self, report: &str) -> Result<v1::RunReportRequest, FieldError> {
         let all = self.format == "csv" || SUMMARIES.contains(&report);
         Ok(v1::RunReportRequest {
             report: report.to_owned(),
-            compliance_status: named("status", &self.status, |name| {
+            compliance_status: parse_enum("status", &self.status, |name| {
                 let name = format!("COMPLIANCE_STATUS_{name}");
                 v1::ComplianceStatus::from_str_name(&name).map(Into::into)
             })?,
@@ -96,11 +97,11 @@ impl Wanted {
             user: self.user.clone(),
             group: self.group.clone(),
             silent_days: number("silent", &self.silent)?.unwrap_or_default(),
-            order: named("sort", &self.sort, |name| {
+            order: parse_enum("sort", &self.sort, |name| {
                 let name = format!("REPORT_ORDER_{name}");
                 v1::ReportOrder::from_str_name(&name).map(Into::into)
             })?,
-            page_size: if all { 0 } else { PAGE },
+            page_size: if all { 0 } else { PAGE_SIZE },
             page_token: self.after.clone(),
             stale: self.stale == "yes",
             policy: None,
@@ -108,7 +109,8 @@ impl Wanted {
         })
     }
 
-    /// The same in an address, as CSV or from another place on.
+    /// Encodes the options as a query string with the page token `after`, optionally requesting
+    /// CSV.
     fn query(&self, csv: bool, after: &str) -> String {
         let own = Self { after: after.to_owned(), ..self.clone() };
         let query = serde_urlencoded::to_string(own).unwrap_or_default();
@@ -126,20 +128,21 @@ struct ReportPage {
     #[serde(flatten)]
     report: ReportView,
     #[serde(skip)]
-    wanted: Wanted,
-    /// The rest of the address of the next page; empty on the last.
+    wanted: ReportQuery,
+    /// The query string of the next page; empty on the last page.
     #[serde(skip)]
     next: String,
-    /// The same for a spreadsheet.
+    /// The query string of the CSV download.
     #[serde(skip)]
     csv: String,
-    /// The column of the device's id, which links to its page; past all of them if there is none.
+    /// Index of the device id column, which links to the device's page; `usize::MAX` if there is
+    /// none.
     #[serde(skip)]
     device: usize,
 }
 
-/// A number of devices, and the report that shows them.
-struct Count {
+/// A device count, with a link to the report that lists the devices.
+struct DeviceCount {
     title: String,
     count: String,
     link: String,
@@ -152,11 +155,11 @@ struct OverviewPage {
     frame: Frame,
     summary: ReportView,
     days: ReportView,
-    /// Points of the line of the last days, in a box of 600 by 100.
+    /// The points of the trend line, in a box of 600 by 100.
     #[serde(skip)]
     line: String,
     #[serde(skip)]
-    counts: Vec<Count>,
+    counts: Vec<DeviceCount>,
 }
 
 #[derive(Template, Serialize)]
@@ -166,22 +169,22 @@ struct AuditPage {
     frame: Frame,
     #[serde(flatten)]
     report: ReportView,
-    /// Whether there are older ones that match.
+    /// Whether older rows also match.
     #[serde(skip)]
     more: bool,
     #[serde(skip)]
-    wanted: Requests,
+    wanted: RecoveryAuditQuery,
     #[serde(skip)]
     csv: String,
-    /// As in any other report.
+    /// Index of the device id column, as in `ReportPage`.
     #[serde(skip)]
     device: usize,
 }
 
-/// Which requests for keys.
+/// The filter of the Recovery Audit report.
 #[derive(Debug, Clone, Default, Deserialize, Serialize)]
 #[serde(default)]
-pub(super) struct Requests {
+pub(super) struct RecoveryAuditQuery {
     helpdesk_user: String,
     end_user: String,
     computer: String,
@@ -189,14 +192,14 @@ pub(super) struct Requests {
     result: String,
     /// `password` or `id`.
     key_type: String,
-    /// Times, or days.
+    /// A timestamp or a date, like `until`.
     since: String,
     until: String,
     #[serde(skip_serializing)]
     format: String,
 }
 
-impl Requests {
+impl RecoveryAuditQuery {
     fn is_empty(&self) -> bool {
         let Self { helpdesk_user, end_user, computer, result, key_type, since, until, format } =
             self;
@@ -206,7 +209,7 @@ impl Requests {
 
     fn request(&self) -> Result<v1::RunRecoveryAuditRequest, FieldError> {
         let at = |field, text: &str| {
-            let time = if text.is_empty() { Ok(None) } else { read_time(text).map(Some) };
+            let time = if text.is_empty() { Ok(None) } else { parse_time(text).map(Some) };
             let time = time.map_err(|what| FieldError::new(field, what))?;
             Ok(time.map_or(0, |time| u64::try_from(time.as_millisecond()).unwrap_or(0).max(1)))
         };
@@ -214,11 +217,11 @@ impl Requests {
             helpdesk_user: self.helpdesk_user.clone(),
             end_user: self.end_user.clone(),
             computer: self.computer.clone(),
-            result: named("result", &self.result, |name| {
+            result: parse_enum("result", &self.result, |name| {
                 v1::RecoveryResult::from_str_name(&format!("RECOVERY_RESULT_{name}"))
                     .map(Into::into)
             })?,
-            key_type: named("key_type", &self.key_type, |name| {
+            key_type: parse_enum("key_type", &self.key_type, |name| {
                 let name = format!("RECOVERY_KEY_TYPE_{name}");
                 v1::RecoveryKeyType::from_str_name(&name).map(Into::into)
             })?,
@@ -230,7 +233,7 @@ impl Requests {
     }
 }
 
-/// Reads a report, and the token of the next page. Only the last lines are kept, at most so many.
+/// Reads a report and the next page's token. Keeps only the last `most` rows for display.
 async fn read(
     mut parts: Parts,
     heading: impl Fn(&v1::RunReportResponse) -> String,
@@ -246,7 +249,7 @@ async fn read(
     Ok((view, next))
 }
 
-/// A report as a file, line by line: nothing of a large one is kept.
+/// Streams a report as a CSV download, without buffering it.
 fn as_csv(name: &str, parts: Parts) -> Response {
     let lines = parts.map_ok(|part| part.csv).map_err(std::io::Error::other);
     let name = format!("attachment; filename=\"{name}.csv\"");
@@ -258,16 +261,16 @@ fn as_csv(name: &str, parts: Parts) -> Response {
 impl Portal {
     async fn report(
         &self,
-        person: &Person,
+        person: &PortalUser,
         request: v1::RunReportRequest,
     ) -> Result<Parts, Failure> {
-        Ok(self.reports().run_report(person.ask(request)).await?.into_inner().boxed())
+        Ok(self.reports().run_report(person.api_request(request)).await?.into_inner().boxed())
     }
 
-    /// The one line of a summary, or the lines of all days.
+    /// Returns a summary report: a single row, or one row per day.
     async fn summary(
         &self,
-        person: &Person,
+        person: &PortalUser,
         report: &str,
         silent_days: u32,
     ) -> Result<ReportView, Failure> {
@@ -280,15 +283,15 @@ impl Portal {
 
 pub(super) async fn one(
     State(portal): State<Arc<Portal>>,
-    person: Person,
+    person: PortalUser,
     Path(name): Path<String>,
-    Query(wanted): Query<Wanted>,
-) -> Answer {
+    Query(wanted): Query<ReportQuery>,
+) -> HandlerResult {
     let request = wanted.request(&name)?;
     let own = || {
         format!(
             "/reports/{name}?{}",
-            Wanted { stale: "yes".into(), ..wanted.clone() }.query(false, &wanted.after)
+            ReportQuery { stale: "yes".into(), ..wanted.clone() }.query(false, &wanted.after)
         )
     };
     let parts = portal.report(&person, request).await.map_err(|failure| failure.or_stale(own()))?;
@@ -298,22 +301,26 @@ pub(super) async fn one(
     let (report, next) = read(parts, report_heading, usize::MAX).await?;
     let next = if next.is_empty() { next } else { wanted.query(false, &next) };
     let csv = wanted.query(true, "");
-    let device = report.columns.iter().position(|column| column == DEVICE).unwrap_or(usize::MAX);
+    let device =
+        report.columns.iter().position(|column| column == DEVICE_COLUMN).unwrap_or(usize::MAX);
     let frame = portal.frame(&person)?;
     Ok(show(&person, &ReportPage { frame, name, report, wanted, next, csv, device }))
 }
 
-pub(super) async fn overview(State(portal): State<Arc<Portal>>, person: Person) -> Answer {
+pub(super) async fn overview(
+    State(portal): State<Arc<Portal>>,
+    person: PortalUser,
+) -> HandlerResult {
     let [all, over_time] = SUMMARIES;
     let summary = portal.summary(&person, all, 0).await;
     let summary =
         summary.map_err(|failure| failure.or_stale(format!("/reports/{all}?stale=yes")))?;
     let days = portal.summary(&person, over_time, 0).await?;
     let mut counts = Vec::new();
-    for silent in SILENT {
+    for silent in SILENT_DAYS {
         let found = portal.summary(&person, all, silent).await?;
         let count = found.cells.first().and_then(|line| line.first().cloned());
-        counts.push(Count {
+        counts.push(DeviceCount {
             title: format!("silent for {silent} days"),
             count: count.unwrap_or_default(),
             link: format!("/reports/silent-devices?silent={silent}"),
@@ -323,7 +330,7 @@ pub(super) async fn overview(State(portal): State<Arc<Portal>>, person: Person) 
     Ok(show(&person, &OverviewPage { frame: portal.frame(&person)?, summary, days, line, counts }))
 }
 
-/// Points of the percentage of compliant devices, day by day.
+/// Returns the points of a line that shows the percentage of compliant devices per day.
 fn trend(days: &ReportView) -> String {
     let at = days.columns.iter().position(|column| column == "% Compliant").unwrap_or_default();
     let shares = days.cells.iter().filter_map(|line| line.get(at)?.parse::<f64>().ok());
@@ -335,30 +342,30 @@ fn trend(days: &ReportView) -> String {
     points.collect::<Vec<_>>().join(" ")
 }
 
-/// Most requests for keys on a page; a spreadsheet has all.
-const REQUESTS: usize = 500;
-/// Without a filter, requests of this time are shown, in milliseconds.
-const LATELY_MS: u64 = 30 * 24 * 3600 * 1000;
+/// Maximum number of rows on the audit page. The CSV download has all rows.
+const MAX_AUDIT_ROWS: usize = 500;
+/// The period that the audit page shows without a filter, in milliseconds.
+const DEFAULT_AUDIT_WINDOW_MS: u64 = 30 * 24 * 3600 * 1000;
 
 pub(super) async fn audit(
     State(portal): State<Arc<Portal>>,
-    person: Person,
-    Query(mut wanted): Query<Requests>,
-) -> Answer {
+    person: PortalUser,
+    Query(mut wanted): Query<RecoveryAuditQuery>,
+) -> HandlerResult {
     if wanted.is_empty() {
-        let since = portal.context.now().as_millis().saturating_sub(LATELY_MS);
+        let since = portal.context.now().as_millis().saturating_sub(DEFAULT_AUDIT_WINDOW_MS);
         wanted.since = time(since).chars().take("2026-12-22".len()).collect();
     }
-    let request = person.ask(wanted.request()?);
+    let request = person.api_request(wanted.request()?);
     let parts = portal.reports().run_recovery_audit(request).await?.into_inner();
     let parts = parts.map_ok(|answer| answer.part.unwrap_or_default()).boxed();
     if wanted.format == "csv" {
         return Ok(as_csv("recovery-audit", parts));
     }
-    let (mut report, _) = read(parts, standing, REQUESTS + 1).await?;
+    let (mut report, _) = read(parts, describe_freshness, MAX_AUDIT_ROWS + 1).await?;
     report.cells.reverse();
-    let more = report.cells.len() > REQUESTS;
-    report.cells.truncate(REQUESTS);
+    let more = report.cells.len() > MAX_AUDIT_ROWS;
+    report.cells.truncate(MAX_AUDIT_ROWS);
     let csv = format!("{}&format=csv", serde_urlencoded::to_string(&wanted).unwrap_or_default());
     let (frame, device) = (portal.frame(&person)?, usize::MAX);
     Ok(show(&person, &AuditPage { frame, report, more, wanted, csv, device }))
@@ -369,19 +376,20 @@ mod tests {
     use super::*;
 
     #[test]
-    fn filters_stand_in_the_address_and_a_wrong_one_is_named() {
-        let wanted = Wanted {
+    fn filters_are_encoded_in_the_url_and_an_invalid_one_is_named() {
+        let wanted = ReportQuery {
             status: "non-compliant".to_owned(),
             silent: "30".to_owned(),
-            ..Wanted::default()
+            ..ReportQuery::default()
         };
         let request = wanted.request("silent-devices").unwrap();
         assert_eq!(request.compliance_status(), v1::ComplianceStatus::NonCompliant);
-        assert_eq!((request.silent_days, request.page_size), (30, PAGE));
+        assert_eq!((request.silent_days, request.page_size), (30, PAGE_SIZE));
         assert_eq!(wanted.query(true, "x"), "status=non-compliant&silent=30&after=x&format=csv");
-        let bad = Wanted { sort: "colour".to_owned(), ..Wanted::default() };
+        let bad = ReportQuery { sort: "colour".to_owned(), ..ReportQuery::default() };
         assert_eq!(bad.request("silent-devices").unwrap_err().field, "sort");
-        let bad = Requests { since: "yesterday".to_owned(), ..Requests::default() };
+        let bad =
+            RecoveryAuditQuery { since: "yesterday".to_owned(), ..RecoveryAuditQuery::default() };
         assert_eq!(bad.request().unwrap_err().field, "since");
     }
 }

@@ -1,4 +1,4 @@
-//! What there is, to read: a device's whole story, the cluster, who may do what, and the policies.
+//! Read-only pages: a device's history, the cluster, access rights, and the policies.
 
 use std::sync::Arc;
 
@@ -12,9 +12,9 @@ use holdfast_proto::v1::policy_service_client::PolicyServiceClient;
 use serde::Serialize;
 
 use super::Portal;
-use super::answer::{Answer, show};
 use super::frame::Frame;
-use super::person::Person;
+use super::person::PortalUser;
+use super::response::{HandlerResult, show};
 
 #[derive(Template, Serialize)]
 #[template(path = "device.html")]
@@ -22,9 +22,10 @@ struct DevicePage {
     #[serde(skip)]
     frame: Frame,
     device: DeviceView,
-    /// All that it ever had, volume by volume, the newest first.
+    /// All keys that the device has ever had, grouped by volume, newest first.
     keys: Vec<KeyView>,
-    /// The newest disclosures of them: when, who, for whom, and the ticket; for those who may read the audit trail.
+    /// The newest disclosures of the keys: time, requester, end user and ticket. Only for users who
+    /// may read the audit log.
     #[serde(skip)]
     disclosed: Vec<[String; 4]>,
 }
@@ -36,7 +37,7 @@ struct ClusterPage {
     frame: Frame,
     #[serde(flatten)]
     status: StatusView,
-    /// What has to be seen to; empty if all is well.
+    /// The problems that need attention; empty if there are none.
     #[serde(skip)]
     care: String,
 }
@@ -60,23 +61,24 @@ struct PoliciesPage {
     /// The compliance policy in force (TOML); empty if none was set.
     compliance_policy: String,
     version: u64,
-    /// Disclosures of one requester in an hour, in a day, and of all in an hour.
+    /// The disclosure quotas: per requester and hour, per requester and day, and cluster-wide per
+    /// hour.
     disclosures: [u32; 3],
     dual_control_groups: Vec<String>,
 }
 
 pub(super) async fn device(
     State(portal): State<Arc<Portal>>,
-    person: Person,
+    person: PortalUser,
     Path(device_id): Path<String>,
-) -> Answer {
+) -> HandlerResult {
     let request = v1::GetDeviceRequest { device_id: device_id.clone(), stale: false };
-    let found = portal.admin().get_device(person.ask(request)).await?.into_inner();
+    let found = portal.admin().get_device(person.api_request(request)).await?.into_inner();
     let (mut keys, mut page_token) = (Vec::new(), String::new());
     loop {
         let request =
             v1::ListKeysRequest { device_id: device_id.clone(), page_token, ..Default::default() };
-        let page = portal.recovery().list_keys(person.ask(request)).await?.into_inner();
+        let page = portal.recovery().list_keys(person.api_request(request)).await?.into_inner();
         keys.extend(page.keys.into_iter().map(KeyView::from));
         page_token = page.next_page_token;
         if page_token.is_empty() {
@@ -94,24 +96,28 @@ pub(super) async fn device(
     Ok(show(&person, &DevicePage { frame, device, keys, disclosed }))
 }
 
-pub(super) async fn cluster(State(portal): State<Arc<Portal>>, person: Person) -> Answer {
+pub(super) async fn cluster(
+    State(portal): State<Arc<Portal>>,
+    person: PortalUser,
+) -> HandlerResult {
     let mut clusters = ClusterServiceClient::new(portal.api.clone());
     let request = v1::GetStatusRequest { all_members: true };
-    let status = StatusView::from(clusters.get_status(person.ask(request)).await?.into_inner());
+    let status =
+        StatusView::from(clusters.get_status(person.api_request(request)).await?.into_inner());
     let care = match status.exit() {
         Exit::Unavailable => status.leaderless(),
         Exit::Failed => status.diverged(),
-        _ => status.cares(),
+        _ => status.problems(),
     };
     Ok(show(&person, &ClusterPage { frame: portal.frame(&person)?, status, care }))
 }
 
-pub(super) async fn access(State(portal): State<Arc<Portal>>, person: Person) -> Answer {
+pub(super) async fn access(State(portal): State<Arc<Portal>>, person: PortalUser) -> HandlerResult {
     let (mut grants, mut denials, mut admin) = (Vec::new(), Vec::new(), portal.admin());
     let mut page_token = String::new();
     loop {
         let request = v1::ListGrantsRequest { page_size: 0, page_token };
-        let page = admin.list_grants(person.ask(request)).await?.into_inner();
+        let page = admin.list_grants(person.api_request(request)).await?.into_inner();
         grants.extend(page.grants);
         page_token = page.next_page_token;
         if page_token.is_empty() {
@@ -120,7 +126,7 @@ pub(super) async fn access(State(portal): State<Arc<Portal>>, person: Person) ->
     }
     loop {
         let request = v1::ListDenialsRequest { page_size: 0, page_token };
-        let page = admin.list_denials(person.ask(request)).await?.into_inner();
+        let page = admin.list_denials(person.api_request(request)).await?.into_inner();
         denials.extend(page.denials);
         page_token = page.next_page_token;
         if page_token.is_empty() {
@@ -131,12 +137,16 @@ pub(super) async fn access(State(portal): State<Arc<Portal>>, person: Person) ->
     Ok(show(&person, &AccessPage { frame: portal.frame(&person)?, granted, denied }))
 }
 
-pub(super) async fn policies(State(portal): State<Arc<Portal>>, person: Person) -> Answer {
+pub(super) async fn policies(
+    State(portal): State<Arc<Portal>>,
+    person: PortalUser,
+) -> HandlerResult {
     let mut compliance = PolicyServiceClient::new(portal.api.clone());
     let request = v1::ListCompliancePoliciesRequest { page_size: 1, ..Default::default() };
-    let found = compliance.list_compliance_policies(person.ask(request)).await?.into_inner();
+    let found =
+        compliance.list_compliance_policies(person.api_request(request)).await?.into_inner();
     let newest = found.policies.into_iter().next().unwrap_or_default();
-    let request = person.ask(v1::GetDisclosureStatusRequest {});
+    let request = person.api_request(v1::GetDisclosureStatusRequest {});
     let status = portal.disclosures().get_disclosure_status(request).await?.into_inner();
     let bounds = status.policy.unwrap_or_default();
     Ok(show(

@@ -1,4 +1,4 @@
-//! The languages of the pages for users: one file each, and the browser chooses.
+//! Translations of the self-service pages: one file per language, chosen by `Accept-Language`.
 
 use std::collections::BTreeMap;
 use std::sync::LazyLock;
@@ -15,10 +15,10 @@ const FILES: [(&str, &str); 5] = [
     ("ko", include_str!("languages/ko.toml")),
 ];
 
-/// What the pages say.
+/// The texts of the pages in one language.
 #[derive(Debug, Default, Deserialize)]
 #[serde(deny_unknown_fields)]
-pub(super) struct Words {
+pub(super) struct Translation {
     pub(super) title: String,
     pub(super) log_out: String,
     pub(super) choose: String,
@@ -44,20 +44,21 @@ pub(super) struct Words {
     pub(super) retrying: String,
     pub(super) retry: String,
     pub(super) help: String,
-    /// By their codes.
+    /// The titles of the disclosure reasons, by code.
     pub(super) reasons: BTreeMap<String, String>,
 }
 
-static LANGUAGES: LazyLock<Vec<(&str, Words)>> = LazyLock::new(|| {
+static LANGUAGES: LazyLock<Vec<(&str, Translation)>> = LazyLock::new(|| {
     let read = |(tag, text)| Some((tag, toml::from_str(text).ok()?));
     FILES.into_iter().filter_map(read).collect()
 });
-static NONE: LazyLock<(&str, Words)> = LazyLock::new(Default::default);
+static NONE: LazyLock<(&str, Translation)> = LazyLock::new(Default::default);
 
-/// The first language of the browser's that there is, with its tag; else English. Browsers name the one that they want most first.
-pub(super) fn words(headers: &HeaderMap) -> &'static (&'static str, Words) {
-    let wanted = headers.get(ACCEPT_LANGUAGE).and_then(|wanted| wanted.to_str().ok());
-    let tags = wanted.unwrap_or_default().split(',');
+/// Returns the first supported language in `Accept-Language` with its tag, or English. Browsers
+/// list their preferred language first.
+pub(super) fn words(headers: &HeaderMap) -> &'static (&'static str, Translation) {
+    let accepted = headers.get(ACCEPT_LANGUAGE).and_then(|accepted| accepted.to_str().ok());
+    let tags = accepted.unwrap_or_default().split(',');
     let mut tags = tags.filter_map(|tag| tag.trim().split(['-', ';']).next());
     let found =
         tags.find_map(|tag| LANGUAGES.iter().find(|(own, _)| tag.eq_ignore_ascii_case(own)));
@@ -65,7 +66,7 @@ pub(super) fn words(headers: &HeaderMap) -> &'static (&'static str, Words) {
 }
 
 /// Returns the English texts, with their language tag.
-pub(super) fn english() -> &'static (&'static str, Words) {
+pub(super) fn english() -> &'static (&'static str, Translation) {
     LANGUAGES.first().unwrap_or(&NONE)
 }
 
@@ -75,20 +76,20 @@ mod tests {
     use holdfast_core::domain::REASONS;
 
     #[test]
-    fn each_language_says_everything_and_the_browser_chooses() {
+    fn every_language_is_complete_and_chosen_by_accept_language() {
         assert_eq!(LANGUAGES.len(), FILES.len());
-        for (tag, words) in LANGUAGES.iter() {
-            let all = REASONS.iter().all(|reason| words.reasons.contains_key(reason.code));
-            assert!(all && words.reasons.len() == REASONS.len(), "{tag}");
+        for (tag, translation) in LANGUAGES.iter() {
+            let all = REASONS.iter().all(|reason| translation.reasons.contains_key(reason.code));
+            assert!(all && translation.reasons.len() == REASONS.len(), "{tag}");
         }
-        let chosen = |wanted: &'static str| {
-            let header = (ACCEPT_LANGUAGE, http::HeaderValue::from_static(wanted));
+        let chosen = |accepted: &'static str| {
+            let header = (ACCEPT_LANGUAGE, http::HeaderValue::from_static(accepted));
             words(&[header].into_iter().collect()).0
         };
-        for (wanted, tag) in
+        for (accepted, tag) in
             [("ko-KR,ko;q=0.9,en;q=0.8", "ko"), ("pt, de;q=0.5", "de"), ("*", "en"), ("", "en")]
         {
-            assert_eq!(chosen(wanted), tag, "{wanted}");
+            assert_eq!(chosen(accepted), tag, "{accepted}");
         }
     }
 }

@@ -1,4 +1,4 @@
-//! Where the audit chain goes, records and checkpoints, and who takes them there.
+//! Starts the tasks that export audit records and checkpoints to their destinations.
 
 use std::sync::Arc;
 
@@ -6,97 +6,98 @@ use holdfast_client::evidence::Checkpoint;
 use tokio::task::JoinSet;
 
 use super::Server;
-use crate::checkpoints::{CheckpointFile, Keeper, Sink, open_or_make};
+use crate::checkpoints::{CheckpointFile, CheckpointSink, CheckpointWriter, open_or_create};
 use crate::error::ServeError;
-use crate::forwarder::{Forwarder, Way};
+use crate::forwarder::{ForwardTransport, Forwarder};
 use crate::mailer::Mailer;
-use crate::renewal::Renewal;
-use crate::syslog::{Collector, Origin, Spool, Syslog};
+use crate::syslog::{Spool, SyslogClient, SyslogOrigin, SyslogSender};
+use crate::tls_reload::TlsReloader;
 use crate::webhook::Webhook;
 
-/// The places that are configured.
+/// The configured destinations of checkpoints and audit records.
 #[derive(Default)]
-pub(crate) struct Checkpoints {
-    /// The file.
+pub(crate) struct AuditExports {
+    /// The checkpoint file.
     pub file: Option<Arc<CheckpointFile>>,
-    /// The collector of logs.
-    pub(crate) syslog: Option<Arc<Syslog>>,
-    /// Where audit records go.
+    /// The sender of checkpoints to the syslog server.
+    pub(crate) syslog: Option<Arc<SyslogSender>>,
+    /// One forwarder for each destination of audit records.
     pub(crate) forwarders: Vec<Arc<Forwarder>>,
 }
 
 impl Server {
-    /// Begins to keep checkpoints in all places that are configured.
-    pub(super) fn keep_checkpoints(
+    /// Spawns the checkpoint writers and audit record forwarders for all configured destinations.
+    pub(super) fn spawn_audit_exports(
         &self,
         background: &mut JoinSet<()>,
-        renewal: &Arc<Renewal>,
-    ) -> Result<Checkpoints, ServeError> {
+        renewal: &Arc<TlsReloader>,
+    ) -> Result<AuditExports, ServeError> {
         let (audit, cluster) = (&self.config.audit, self.config.cluster_id);
-        let mut places = Checkpoints::default();
+        let mut exports = AuditExports::default();
         if let Some(path) = &audit.checkpoint_file {
             let (file, newest) =
-                CheckpointFile::find(path, cluster).map_err(ServeError::Checkpoints)?;
+                CheckpointFile::load(path, cluster).map_err(ServeError::Checkpoints)?;
             let file = Arc::new(file);
-            background.spawn(self.keeper(renewal, Arc::clone(&file), newest).run());
-            places.file = Some(file);
+            background.spawn(self.checkpoint_writer(renewal, Arc::clone(&file), newest).run());
+            exports.file = Some(file);
         }
         if let (Some(target), Some(dir)) = (&audit.syslog, &audit.syslog_spool) {
-            let (spool, newest) = Spool::find(dir, cluster).map_err(ServeError::Spool)?;
+            let (spool, newest) = Spool::open(dir, cluster).map_err(ServeError::Spool)?;
             let spool = Arc::new(spool);
-            background.spawn(self.keeper(renewal, Arc::clone(&spool), newest).run());
+            background.spawn(self.checkpoint_writer(renewal, Arc::clone(&spool), newest).run());
             let address = &self.config.client_address;
             let host = address.rsplit_once(':').map_or(address.as_str(), |(host, _)| host);
-            let origin = Origin { host: host.to_owned(), process: std::process::id() };
+            let origin = SyslogOrigin { host: host.to_owned(), process: std::process::id() };
             let clock = Arc::clone(&self.clock);
-            let collector = Arc::new(Collector::new(target.clone(), audit.syslog_ca.clone()));
-            let way = Way::Syslog(Arc::clone(&collector), origin.clone());
-            places.forwarders.push(self.forwarder(background, renewal, way));
-            let syslog = Arc::new(Syslog::new(spool, collector, origin, clock));
+            let collector = Arc::new(SyslogClient::new(target.clone(), audit.syslog_ca.clone()));
+            let transport = ForwardTransport::Syslog(Arc::clone(&collector), origin.clone());
+            exports.forwarders.push(self.spawn_forwarder(background, renewal, transport));
+            let syslog = Arc::new(SyslogSender::new(spool, collector, origin, clock));
             background.spawn(Arc::clone(&syslog).forward(Arc::clone(renewal)));
-            places.syslog = Some(syslog);
+            exports.syslog = Some(syslog);
         }
         if let Some(path) = &audit.records_file {
-            // Said now, and not only once this server leads. It serves all the same.
-            if let Err(error) = open_or_make(path) {
+            // Report an unwritable file now rather than when this server becomes the leader. The
+            // server starts anyway.
+            if let Err(error) = open_or_create(path) {
                 let path = path.display();
-                tracing::error!(%error, %path, "audit.records_file can't be written: while this server leads, no record gets there");
+                tracing::error!(%error, %path, event = "audit.records_file_unwritable", "audit.records_file can't be written: no records are written to it while this server is the leader");
             }
-            let way = Way::File(path.clone());
-            places.forwarders.push(self.forwarder(background, renewal, way));
+            let transport = ForwardTransport::File(path.clone());
+            exports.forwarders.push(self.spawn_forwarder(background, renewal, transport));
         }
         if let Some(config) = &audit.webhook {
-            let way = Way::Webhook(Box::new(Webhook::new(config)?));
-            places.forwarders.push(self.forwarder(background, renewal, way));
+            let transport = ForwardTransport::Webhook(Box::new(Webhook::new(config)?));
+            exports.forwarders.push(self.spawn_forwarder(background, renewal, transport));
         }
         if let Some(config) = &self.config.mail {
-            let way = Way::Mail(Arc::new(Mailer::new(config)?));
-            places.forwarders.push(self.forwarder(background, renewal, way));
+            let transport = ForwardTransport::Mail(Arc::new(Mailer::new(config)?));
+            exports.forwarders.push(self.spawn_forwarder(background, renewal, transport));
         }
-        Ok(places)
+        Ok(exports)
     }
 
-    /// Begins to forward audit records.
-    fn forwarder(
+    /// Spawns a forwarder of audit records.
+    fn spawn_forwarder(
         &self,
         background: &mut JoinSet<()>,
-        renewal: &Arc<Renewal>,
-        way: Way,
+        renewal: &Arc<TlsReloader>,
+        transport: ForwardTransport,
     ) -> Arc<Forwarder> {
-        let forwarder = Arc::new(Forwarder::new(Arc::clone(&self.context), way));
+        let forwarder = Arc::new(Forwarder::new(Arc::clone(&self.context), transport));
         background.spawn(Arc::clone(&forwarder).run(Arc::clone(renewal)));
         forwarder
     }
 
-    fn keeper<S: Sink>(
+    fn checkpoint_writer<S: CheckpointSink>(
         &self,
-        renewal: &Renewal,
+        renewal: &TlsReloader,
         sink: Arc<S>,
         newest: Option<Checkpoint>,
-    ) -> Keeper<S> {
+    ) -> CheckpointWriter<S> {
         let authorities = Arc::clone(&self.credentials.authorities);
         let records = self.config.audit.checkpoint_records;
         let context = Arc::clone(&self.context);
-        Keeper::new(context, renewal.signer(), authorities, (sink, newest), records)
+        CheckpointWriter::new(context, renewal.signer(), authorities, (sink, newest), records)
     }
 }

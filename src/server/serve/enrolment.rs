@@ -8,28 +8,32 @@ use holdfast_core::tls::{ConnectionCounters, IncomingOptions, incoming};
 use tokio::net::TcpListener;
 use tonic::transport::server::Server as GrpcServer;
 
-use super::{HEADER_BYTES, KEEPALIVE, Renewal, Server};
-use crate::grpc::{Observe, RpcMetrics, enrolment_routes};
+use super::{KEEPALIVE_INTERVAL, MAX_HEADER_BYTES, Server, TlsReloader};
+use crate::grpc::{ObserveLayer, RpcMetrics, enrolment_routes};
 
-/// Most connections of the enrolment port, of which each has one call: devices come once, strangers don't count.
-const ENROLMENT_CONNECTIONS: usize = 256;
-/// Most connections from one address: many devices may be behind one.
-const ENROLMENT_PER_ADDRESS: usize = 64;
-/// How long one of them lives, and then how long what it has begun, so that strangers who stay take no place from those who come.
-const ENROLMENT_AGE: Duration = Duration::from_secs(30);
+/// Maximum number of connections to the enrolment port, each limited to one call at a time. A
+/// device enrols only once, and unauthenticated clients get no further allowance.
+const MAX_ENROLMENT_CONNECTIONS: usize = 256;
+/// Maximum number of connections from one address. Many devices may share an address.
+const MAX_ENROLMENT_CONNECTIONS_PER_ADDRESS: usize = 64;
+/// Maximum age of a connection, and then the grace period for its running call, so that lingering
+/// unauthenticated clients cannot keep out new ones.
+const ENROLMENT_CONNECTION_TTL: Duration = Duration::from_secs(30);
 
 impl Server {
-    /// Serves devices that have no certificate yet, and whoever else comes.
+    /// Serves the enrolment port, which is open to devices without a certificate and therefore to
+    /// any client.
     pub(super) fn enrolment_server(
         &self,
         listener: TcpListener,
         counters: Arc<ConnectionCounters>,
-        renewal: &Renewal,
+        renewal: &TlsReloader,
         rpc: RpcMetrics,
     ) -> impl Future<Output = ()> + Send + use<> {
-        let most = self.config.limits.max_connections.min(ENROLMENT_CONNECTIONS);
-        let options = self.incoming_options(most, counters);
-        let options = IncomingOptions { max_per_address: ENROLMENT_PER_ADDRESS, ..options };
+        let limit = self.config.limits.max_connections.min(MAX_ENROLMENT_CONNECTIONS);
+        let options = self.incoming_options(limit, counters);
+        let options =
+            IncomingOptions { max_per_address: MAX_ENROLMENT_CONNECTIONS_PER_ADDRESS, ..options };
         let connections = incoming(listener, renewal.enrolment_port(), options);
         let routes = enrolment_routes(
             Arc::clone(&self.context),
@@ -38,16 +42,16 @@ impl Server {
         );
         let server = GrpcServer::builder()
             .max_concurrent_streams(Some(1))
-            .max_connection_age(ENROLMENT_AGE)
-            .max_connection_age_grace(ENROLMENT_AGE)
-            .http2_keepalive_interval(Some(KEEPALIVE))
-            .http2_keepalive_timeout(Some(KEEPALIVE))
-            .http2_max_header_list_size(Some(HEADER_BYTES))
-            .layer(Observe::new(rpc, most))
+            .max_connection_age(ENROLMENT_CONNECTION_TTL)
+            .max_connection_age_grace(ENROLMENT_CONNECTION_TTL)
+            .http2_keepalive_interval(Some(KEEPALIVE_INTERVAL))
+            .http2_keepalive_timeout(Some(KEEPALIVE_INTERVAL))
+            .http2_max_header_list_size(Some(MAX_HEADER_BYTES))
+            .layer(ObserveLayer::new(rpc, limit))
             .add_routes(routes);
         async move {
             if let Err(error) = server.serve_with_incoming(connections).await {
-                tracing::error!(%error, "the enrolment port stopped serving");
+                tracing::error!(%error, event = "server.enrolment_port_stopped", "the enrolment port stopped serving");
             }
         }
     }

@@ -1,4 +1,4 @@
-//! The portal's port: HTTP/1.1 over TLS, for browsers, and for proxies in front of them.
+//! The portal's ports: HTTP/1.1 over TLS, for browsers and reverse proxies.
 
 use std::convert::Infallible;
 use std::future::Future;
@@ -10,7 +10,7 @@ use axum::Router;
 use axum::body::Body;
 use futures::StreamExt as _;
 use futures::future::OptionFuture;
-use holdfast_auth::oidc::Tokens;
+use holdfast_auth::oidc::TokenVerifier;
 use holdfast_core::domain::limits;
 use holdfast_core::tls::{Conn, Incoming, IncomingOptions, incoming};
 use http::Request;
@@ -25,14 +25,14 @@ use tonic::service::Routes;
 use tonic::transport::server::Connected as _;
 use tower::{Layer as _, ServiceExt as _};
 
-use super::{Renewal, Server, TOKEN_HEADER_BYTES};
+use super::{MAX_TOKEN_HEADER_BYTES, Server, TlsReloader};
 use crate::config::PortalConfig;
 use crate::error::ServeError;
-use crate::grpc::{Bearer, Observe, RpcMetrics, Shares};
-use crate::portal::{Local, PortCounters, Portal, Provider, router};
+use crate::grpc::{BearerAuthLayer, CallerLimits, ObserveLayer, RpcMetrics};
+use crate::portal::{LocalApi, PortCounters, Portal, Provider, router};
 
 /// Maximum number of connections from one address at the self-service port. A browser opens six.
-const SELF_SERVICE_CONNECTIONS_PER_ADDRESS: usize = 32;
+const MAX_SELF_SERVICE_CONNECTIONS_PER_ADDRESS: usize = 32;
 
 /// Time limits of the HTTP connections of a port.
 #[derive(Debug, Clone, Copy)]
@@ -50,7 +50,7 @@ impl HttpLimits {
     pub const INTERNAL: Self = Self {
         header_timeout: Duration::from_secs(30),
         max_age: None,
-        grace_period: limits::REQUEST_TIME,
+        grace_period: limits::REQUEST_BODY_TIMEOUT,
     };
     /// The limits of the Internet-facing port.
     const SELF_SERVICE: Self = Self {
@@ -60,22 +60,22 @@ impl HttpLimits {
     };
 }
 
-/// The portal's ports, each with its counters: of all pages, and of those for users alone.
-pub(super) type Browsers = [(Option<TcpListener>, Arc<PortCounters>); 2];
+/// The portal's ports with their counters: the internal port, then the self-service port.
+pub(super) type PortalListeners = [(Option<TcpListener>, Arc<PortCounters>); 2];
 
 impl Server {
-    /// Serves the portal, if there is one, until it is `drained`.
+    /// Serves the portal, if it is configured, until `drained` is set.
     pub(super) fn portal_server(
         &self,
-        [all, own]: Browsers,
-        renewal: &Renewal,
+        [all, own]: PortalListeners,
+        renewal: &TlsReloader,
         (api, rpc): (Routes, RpcMetrics),
-        (bearer, tokens): (Bearer, Option<Arc<Tokens>>),
+        (bearer, tokens): (BearerAuthLayer, Option<Arc<TokenVerifier>>),
         drained: watch::Receiver<bool>,
     ) -> Result<impl Future<Output = ()> + Send + use<>, ServeError> {
-        let most = self.config.limits.max_requests;
-        let api = self.guard().with_shares(Shares::of(most)).layer(api);
-        let api = Observe::new(rpc, most).layer(api);
+        let max_requests = self.config.limits.max_requests;
+        let api = self.guard().with_caller_limits(CallerLimits::new(max_requests)).layer(api);
+        let api = ObserveLayer::new(rpc, max_requests).layer(api);
         let mut served = Vec::new();
         if let (Some(config), Some(port)) = (&self.config.portal, renewal.portal_port()) {
             for ((listener, counters), self_service_only) in [(all, false), (own, true)] {
@@ -98,7 +98,7 @@ impl Server {
         let limits = &self.config.limits;
         let mut max_per_address = limits.max_connections_per_address;
         if portal.self_service_only {
-            max_per_address = max_per_address.min(SELF_SERVICE_CONNECTIONS_PER_ADDRESS);
+            max_per_address = max_per_address.min(MAX_SELF_SERVICE_CONNECTIONS_PER_ADDRESS);
         }
         let counters = Arc::clone(&portal.counters.connections);
         IncomingOptions {
@@ -113,8 +113,8 @@ impl Server {
         &self,
         config: &PortalConfig,
         (self_service_only, counters): (bool, Arc<PortCounters>),
-        (bearer, tokens): (&Bearer, Option<&Arc<Tokens>>),
-        api: &Local,
+        (bearer, tokens): (&BearerAuthLayer, Option<&Arc<TokenVerifier>>),
+        api: &LocalApi,
     ) -> Result<Portal, ServeError> {
         let client = self.config.oidc.as_ref().and_then(|oidc| config.login_client(oidc));
         let secret = config.client_secret()?;
@@ -124,7 +124,7 @@ impl Server {
             url: own_url.unwrap_or(&config.url).clone(),
             notice: config.notice.clone(),
             help_desk: config.help_desk.clone(),
-            look: config.look()?,
+            branding: config.theme()?,
             proxies: config.proxies.clone(),
             context: Arc::clone(&self.context),
             authorities: Arc::clone(&self.credentials.authorities),
@@ -141,7 +141,7 @@ impl Server {
     }
 }
 
-/// Serves pages until the end, and answers what was asked before it.
+/// Serves `pages` until `drained` is set, and then finishes the requests in progress.
 pub async fn serve_pages(
     mut connections: Incoming,
     pages: Router,
@@ -154,21 +154,27 @@ pub async fn serve_pages(
         let conn = tokio::select! {
             Some(Ok(conn)) = connections.next() => conn,
             Some(_) = open.join_next() => continue,
-            () = ended(&mut drained) => break,
+            () = wait_for_drain(&mut drained) => break,
         };
-        open.spawn(one(conn, pages.clone(), limits, Arc::clone(&counters), drained.clone()));
+        open.spawn(serve_connection(
+            conn,
+            pages.clone(),
+            limits,
+            Arc::clone(&counters),
+            drained.clone(),
+        ));
     }
     drop(connections);
     while open.join_next().await.is_some() {}
 }
 
-/// Waits for the end; without its sender it has come.
-async fn ended(drained: &mut watch::Receiver<bool>) {
+/// Waits until `drained` is set or its sender is dropped.
+async fn wait_for_drain(drained: &mut watch::Receiver<bool>) {
     drop(drained.wait_for(|drained| *drained).await);
 }
 
-/// Serves a connection; what was asked before the end is still answered.
-async fn one(
+/// Serves one connection. A request that began before the shutdown is still answered.
+async fn serve_connection(
     conn: Conn,
     pages: Router,
     limits: HttpLimits,
@@ -185,13 +191,13 @@ async fn one(
     let served = http1::Builder::new()
         .timer(TokioTimer::new())
         .header_read_timeout(limits.header_timeout)
-        .max_header_size(TOKEN_HEADER_BYTES as usize)
-        .max_buf_size(TOKEN_HEADER_BYTES as usize)
+        .max_header_size(MAX_TOKEN_HEADER_BYTES as usize)
+        .max_buf_size(MAX_TOKEN_HEADER_BYTES as usize)
         .serve_connection(TokioIo::new(conn), service);
     let mut served = std::pin::pin!(served);
     let done = tokio::select! {
         done = &mut served => done,
-        () = ended(&mut drained) => {
+        () = wait_for_drain(&mut drained) => {
             served.as_mut().graceful_shutdown();
             served.await
         }

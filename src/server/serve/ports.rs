@@ -1,4 +1,4 @@
-//! The port of the other servers and that of clients: what each serves, to how many, and behind which checks.
+//! The peer port and the client port: their services, connection limits and middleware.
 
 use std::future::Future;
 use std::sync::Arc;
@@ -13,77 +13,86 @@ use tonic::service::Routes;
 use tonic::transport::server::Server as GrpcServer;
 use tonic_health::server::HealthReporter;
 
-use super::{KEEPALIVE, Renewal, Server, TOKEN_HEADER_BYTES};
+use super::{KEEPALIVE_INTERVAL, MAX_TOKEN_HEADER_BYTES, Server, TlsReloader};
 use crate::error::ServeError;
-use crate::grpc::{Bearer, Guard, Observe, RpcMetrics, Services, Shares, routes as api_routes};
+use crate::grpc::{
+    BearerAuthLayer, CallGuardLayer, CallerLimits, ObserveLayer, RpcMetrics, Services,
+    routes as api_routes,
+};
 
-/// Most connections of the peer port: a handful of nodes with a few each.
-const PEER_CONNECTIONS: usize = 256;
-/// Most of them from one address, so that a stranger or a denied node leaves places to the others. A member has four, and as many that are
-/// being replaced; several may be behind one address.
-const PEER_PER_ADDRESS: usize = 64;
+/// Maximum number of connections to the peer port: a handful of nodes with a few each.
+const MAX_PEER_CONNECTIONS: usize = 256;
+/// Maximum number of peer connections from one address, so that an unknown client or a denied node
+/// cannot use up the limit. A node has four connections, plus as many that are being replaced, and
+/// several nodes may share an address.
+const MAX_PEER_CONNECTIONS_PER_ADDRESS: usize = 64;
 
 impl Server {
     pub(super) fn peer_server(
         &self,
         (listener, peer): (TcpListener, Routes),
         counters: Arc<ConnectionCounters>,
-        renewal: &Renewal,
+        renewal: &TlsReloader,
     ) -> impl Future<Output = ()> + Send + use<> {
-        let options = self.incoming_options(PEER_CONNECTIONS, counters);
-        let options = IncomingOptions { max_per_address: PEER_PER_ADDRESS, ..options };
-        let _with_the_consensus = self.node.runtime().enter();
+        let options = self.incoming_options(MAX_PEER_CONNECTIONS, counters);
+        let options =
+            IncomingOptions { max_per_address: MAX_PEER_CONNECTIONS_PER_ADDRESS, ..options };
+        let _consensus_runtime = self.node.runtime().enter();
         let connections = incoming(listener, renewal.peer_port(), options);
         let server = GrpcServer::builder()
-            .http2_keepalive_interval(Some(KEEPALIVE))
-            .http2_keepalive_timeout(Some(KEEPALIVE))
-            .max_concurrent_streams(Some(limits::CONNECTION_STREAMS))
+            .http2_keepalive_interval(Some(KEEPALIVE_INTERVAL))
+            .http2_keepalive_timeout(Some(KEEPALIVE_INTERVAL))
+            .max_concurrent_streams(Some(limits::MAX_CONNECTION_STREAMS))
             .initial_stream_window_size(Some(4 * 1024 * 1024))
             .initial_connection_window_size(Some(16 * 1024 * 1024))
             .layer(self.guard())
             .add_routes(peer);
         async move {
             if let Err(error) = server.serve_with_incoming(connections).await {
-                tracing::error!(%error, "the peer port stopped serving");
+                tracing::error!(%error, event = "server.peer_port_stopped", "the peer port stopped serving");
             }
         }
     }
 
     pub(super) fn client_server(
         &self,
-        (listener, renewal): (TcpListener, &Renewal),
+        (listener, renewal): (TcpListener, &TlsReloader),
         counters: Arc<ConnectionCounters>,
-        (rpc, bearer): (RpcMetrics, Bearer),
+        (rpc, bearer): (RpcMetrics, BearerAuthLayer),
         api: Routes,
         mut drain: watch::Receiver<bool>,
     ) -> impl Future<Output = ()> + Send + use<> {
         let options = self.incoming_options(self.config.limits.max_connections, counters);
         let max_per_address = self.config.limits.max_connections_per_address;
-        let options = IncomingOptions { max_per_address, nameless: self.nameless(), ..options };
+        let options =
+            IncomingOptions { max_per_address, anonymous: self.anonymous_limits(), ..options };
         let connections = incoming(listener, renewal.client_port(), options);
         let server = GrpcServer::builder()
-            .max_concurrent_streams(Some(limits::CONNECTION_STREAMS))
-            .http2_keepalive_interval(Some(KEEPALIVE))
-            .http2_keepalive_timeout(Some(KEEPALIVE))
-            .http2_max_header_list_size(Some(TOKEN_HEADER_BYTES))
-            .layer(Observe::new(rpc, self.config.limits.max_requests))
+            .max_concurrent_streams(Some(limits::MAX_CONNECTION_STREAMS))
+            .http2_keepalive_interval(Some(KEEPALIVE_INTERVAL))
+            .http2_keepalive_timeout(Some(KEEPALIVE_INTERVAL))
+            .http2_max_header_list_size(Some(MAX_TOKEN_HEADER_BYTES))
+            .layer(ObserveLayer::new(rpc, self.config.limits.max_requests))
             .layer(bearer)
-            .layer(self.guard().with_shares(Shares::of(self.config.limits.max_requests)))
+            .layer(
+                self.guard().with_caller_limits(CallerLimits::new(self.config.limits.max_requests)),
+            )
             .add_routes(api);
         async move {
             let drained = async move {
-                // The sender lives until the server is closed; without it there is nothing to wait for.
+                // The sender lives until the server has shut down. If it is gone, there is nothing
+                // to wait for.
                 drop(drain.wait_for(|drained| *drained).await);
             };
             let served = server.serve_with_incoming_shutdown(connections, drained).await;
             if let Err(error) = served {
-                tracing::error!(%error, "the client port stopped serving");
+                tracing::error!(%error, event = "server.client_port_stopped", "the client port stopped serving");
             }
         }
     }
 
-    pub(super) fn guard(&self) -> Guard {
-        Guard::new(Arc::clone(&self.context), Arc::clone(&self.credentials.authorities))
+    pub(super) fn guard(&self) -> CallGuardLayer {
+        CallGuardLayer::new(Arc::clone(&self.context), Arc::clone(&self.credentials.authorities))
     }
 
     pub(super) fn incoming_options(
@@ -99,12 +108,12 @@ impl Server {
         }
     }
 
-    /// All services of the client port: the API, health and reflection.
+    /// Returns all services of the client port: the API, health checking and reflection.
     pub(super) fn api(
         &self,
         reporter: HealthReporter,
         descriptors: FileDescriptorSet,
-        renewal: &Renewal,
+        renewal: &TlsReloader,
     ) -> Result<Routes, ServeError> {
         let services = Services {
             context: Arc::clone(&self.context),

@@ -1,24 +1,28 @@
-//! The root key between servers.
+//! Peer unsealing: transfer of the root key between servers.
 
 use std::sync::Arc;
 
 use tokio::task::JoinSet;
 use tonic::service::Routes;
 
-use crate::chores;
+use crate::background_tasks;
 use crate::grpc::{PeerApi, UnsealApi};
 use crate::service::PeerUnsealing;
 
 use super::Server;
 
 impl Server {
-    /// All that other servers may ask for, the root key too; and, where it is configured, begins to ask them.
+    /// Returns the services of the peer port, including the one that sends the root key. If peer
+    /// unsealing is enabled, also spawns the task that requests the key from other servers.
     pub(super) fn peer_routes(&self, background: &mut JoinSet<()>) -> Routes {
         let (context, on) = (Arc::clone(&self.context), self.config.peer_unseal);
         let service = PeerUnsealing::new(context, Arc::clone(&self.sealing), on);
         let service = Arc::new(service);
         if on {
-            background.spawn(chores::ask_for_root_key(Arc::clone(&self.context), service.clone()));
+            background.spawn(background_tasks::request_root_key(
+                Arc::clone(&self.context),
+                service.clone(),
+            ));
         }
         let authorities = || Arc::clone(&self.credentials.authorities);
         let peer = PeerApi::new(&self.node, authorities(), Arc::clone(&self.clock));

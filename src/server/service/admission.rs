@@ -9,12 +9,12 @@ use super::{Context, ServiceError};
 impl Context {
     /// Commits a [`CommandBody::AdmitNode`], and returns its log position.
     ///
-    /// The caller releases the root key after this call. So the conditions of a disclosure apply:
-    /// the record must be in this node's own audit chain, and that chain must match its checkpoints.
+    /// The caller releases the root key after this call, so the conditions of a disclosure apply:
+    /// the record must be in this node's own audit log, and that log must match its checkpoints.
     ///
     /// # Errors
-    /// If the cluster is sealed, the node id was used, the audit chain is in conflict, or the
-    /// outcome is unknown.
+    /// Fails if the cluster is sealed, the node id was already used, the audit log conflicts with a
+    /// checkpoint, or the outcome is unknown.
     pub async fn admit_node(
         &self,
         permit: &Permit,
@@ -22,7 +22,7 @@ impl Context {
         command: CommandBody,
     ) -> Result<Position, ServiceError> {
         self.check_chain()?;
-        let before = self.heads()?.audit.sequence;
+        let before = self.state_meta()?.audit.sequence;
         let answer = self.propose(permit, request_id, command).await?;
         self.wait_applied(answer.position).await?;
         self.check_recorded_since(before, |record| {

@@ -1,61 +1,60 @@
-//! Audit: reading the chain of records.
+//! Use cases that read the audit log.
 //!
-//! A linearizable listing is itself recorded, once; a stale one can't be, since there may be no quorum to record it.
+//! A linearizable listing is itself audited, once. A stale listing cannot be, because there may be
+//! no quorum to commit the record.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
 
 use bytes::Bytes;
 use holdfast_auth::Permit;
-use holdfast_core::crypto::{CheckpointFacts, NodeSigner};
+use holdfast_core::crypto::{CheckpointFields, NodeSigner};
 use holdfast_core::domain::{
     Actor, AuditAction, AuditRecord, ClusterId, DeviceId, NodeId, ProtectorId, Text, Timestamp,
     limits,
 };
-use holdfast_replication::storage::view::View;
-use holdfast_state::{Accepted, AuditPosition, CommandBody, Heads, StoreError, query};
+use holdfast_replication::storage::state_store::StateStore;
+use holdfast_state::{Accepted, AuditPosition, CommandBody, StateMeta, StoreError, query};
 use tokio::sync::watch;
 
 use super::context::{ReadPoint, new_request_id};
 use super::{Context, ServiceError};
 
-/// How far ahead of this node's clock a checkpoint may be dated: half of what verifiers take, whose clocks differ too.
-const LITTLE_AHEAD_MS: u64 = 300_000;
+/// Maximum time by which a checkpoint may be dated ahead of this node's clock. It is half of what
+/// verifiers tolerate, because their clocks are skewed too.
+const MAX_CHECKPOINT_SKEW_MS: u64 = 300_000;
 
-/// Which records to list; all that are set must match.
+/// Selects the audit records to list. All fields that are set must match.
 #[derive(Debug, Clone, PartialEq, Eq, Default)]
 pub struct Filter {
-    /// First number; 0 for the first record.
+    /// First sequence number, or 0 to start at the first record.
     pub first: u64,
-    /// Last number, itself included; 0 for the newest when the listing begins.
+    /// Last sequence number (inclusive), or 0 for the newest record when the listing begins.
     pub last: u64,
-    /// Only this actor.
     pub actor: Option<Actor>,
-    /// Only this action.
     pub action: Option<AuditAction>,
-    /// Only this device.
     pub device: Option<DeviceId>,
-    /// Only this key id.
+    /// The key id.
     pub protector: Option<ProtectorId>,
-    /// Only at or after this time.
+    /// Earliest time (inclusive).
     pub since: Option<Timestamp>,
-    /// Only before this time; a record of this very time is not listed.
+    /// Latest time (exclusive).
     pub until: Option<Timestamp>,
 }
 
 impl Filter {
-    /// Whether a record is wanted, its number apart.
+    /// Returns true if `record` matches the filter, ignoring the sequence number range.
     pub fn matches(&self, record: &AuditRecord) -> bool {
-        let wanted = |set: bool, equal: bool| !set || equal;
-        wanted(self.actor.is_some(), record.actor == self.actor)
-            && wanted(self.action.is_some(), Some(record.action) == self.action)
-            && wanted(self.device.is_some(), record.device == self.device)
-            && wanted(self.protector.is_some(), record.protector == self.protector)
+        let field_matches = |set: bool, equal: bool| !set || equal;
+        field_matches(self.actor.is_some(), record.actor == self.actor)
+            && field_matches(self.action.is_some(), Some(record.action) == self.action)
+            && field_matches(self.device.is_some(), record.device == self.device)
+            && field_matches(self.protector.is_some(), record.protector == self.protector)
             && self.since.is_none_or(|bound| record.time >= bound)
             && self.until.is_none_or(|bound| record.time < bound)
     }
 
-    /// What was asked for, in words, as the record of the listing has it.
+    /// Describes the filter as text for the listing's own audit record.
     fn describe(&self) -> Text {
         let mut parts = Vec::new();
         let mut add = |name: &str, value: Option<String>| {
@@ -70,51 +69,53 @@ impl Filter {
         add("since", self.since.map(|time| time.to_string()));
         add("until", self.until.map(|time| time.to_string()));
         let text = if parts.is_empty() { "all".to_owned() } else { parts.join(", ") };
-        // Every part is bounded: all of them together stay far below the limit.
+        // Every part has a bounded length, and their sum is far below the limit.
         Text::free("detail", text).unwrap_or_default()
     }
 }
 
-/// Head of the chain, and where it was read.
+/// The head of the audit log, and the point at which it was read.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub struct Head {
-    /// Number and hash of the newest record.
+    /// Sequence number and hash of the newest record.
     pub audit: AuditPosition,
-    /// Where it was read.
     pub read: ReadPoint,
 }
 
-/// A head of the chain, signed by this node.
+/// A head of the audit log, signed by this node.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct SignedCheckpoint {
-    /// The cluster.
     pub cluster: ClusterId,
-    /// What is signed.
-    pub facts: CheckpointFacts,
-    /// This node.
+    /// The signed fields.
+    pub facts: CheckpointFields,
+    /// The signing node.
     pub node: NodeId,
-    /// Its signature.
     pub signature: Bytes,
-    /// Its certificate and its issuers, DER, the node first.
+    /// The node's certificate chain in DER, leaf first.
     pub signer_chain: Vec<Bytes>,
 }
 
 impl SignedCheckpoint {
-    /// Signs where the chain stands; `None` while it has no record.
+    /// Signs the head of the audit log. Returns `None` if the log is empty.
     fn sign(
-        heads: &Heads,
+        heads: &StateMeta,
         now: Timestamp,
         signer: &NodeSigner,
     ) -> Result<Option<Self>, ServiceError> {
         let Some(position) = heads.position.filter(|_| heads.audit.sequence > 0) else {
             return Ok(None);
         };
-        // It is not older than what it vouches for. But a clock that was far ahead has moved that time for good, and nobody believes what is
-        // signed in the future.
-        let soon = Timestamp::from_millis(now.as_millis().saturating_add(LITTLE_AHEAD_MS));
+        // A checkpoint should not be older than the state that it attests. But a clock that was
+        // once far ahead has advanced the state's time permanently, and verifiers reject
+        // checkpoints dated in the future, so the time is capped.
+        let soon = Timestamp::from_millis(now.as_millis().saturating_add(MAX_CHECKPOINT_SKEW_MS));
         let time = now.max(heads.time.min(soon));
-        let facts =
-            CheckpointFacts { head: heads.audit, term: position.term, index: position.index, time };
+        let facts = CheckpointFields {
+            head: heads.audit,
+            term: position.term,
+            index: position.index,
+            time,
+        };
         let signature = signer.sign_checkpoint(&facts);
         Ok(Some(Self {
             cluster: signer.cluster(),
@@ -127,59 +128,61 @@ impl SignedCheckpoint {
     }
 }
 
-/// Signs the head of the chain as this node has applied it, without asking anybody: what is applied is committed, so that
-/// every later chain must contain it. `None` while the chain has no record.
+/// Signs the locally applied head of the audit log without contacting other nodes. Applied entries
+/// are committed, so every later version of the log must contain this head. Returns `None` if the
+/// log is empty.
 ///
 /// # Errors
-/// If the local store fails.
+/// Fails if the state store fails.
 pub fn local_checkpoint(
     context: &Context,
     signer: &NodeSigner,
 ) -> Result<Option<SignedCheckpoint>, ServiceError> {
-    SignedCheckpoint::sign(&context.heads()?, context.now(), signer)
+    SignedCheckpoint::sign(&context.state_meta()?, context.now(), signer)
 }
 
-/// A listing that has begun. Records never change, so it stays right while the chain grows.
+/// An audit listing in progress. Records are immutable, so it stays valid while the log grows.
 pub struct Listing {
     context: Arc<Context>,
     filter: Filter,
     next: u64,
     last: u64,
-    /// Head of the chain when it began, and where that was read.
+    /// The head of the audit log when the listing began.
     pub head: Head,
 }
 
-/// Use cases of auditors.
+/// Use cases for auditors.
 pub struct AuditService {
     context: Arc<Context>,
     signer: watch::Receiver<Arc<NodeSigner>>,
 }
 
 impl AuditService {
-    /// With the node's own key for checkpoints, the newest one.
+    /// Creates the service. `signer` provides the node's current key for signing checkpoints.
     pub fn new(context: Arc<Context>, signer: watch::Receiver<Arc<NodeSigner>>) -> Self {
         Self { context, signer }
     }
 
-    /// Head of the chain, and the same signed; the latter is `None` while the chain has no record.
+    /// Returns the head of the audit log and a signed checkpoint of it. The checkpoint is `None` if
+    /// the log is empty.
     ///
     /// # Errors
-    /// If no quorum answers, unless `stale`.
+    /// Fails if no quorum is reachable, unless `stale` is set.
     pub async fn head(
         &self,
         permit: &Permit,
         stale: bool,
     ) -> Result<(Head, Option<SignedCheckpoint>), ServiceError> {
         let read = self.context.read_permitted(permit, stale).await?;
-        let heads = self.context.heads()?;
+        let heads = self.context.state_meta()?;
         let checkpoint = SignedCheckpoint::sign(&heads, self.context.now(), &self.signer.borrow())?;
         Ok((Head { audit: heads.audit, read }, checkpoint))
     }
 
-    /// Begins a listing, and records that, unless it is `stale`.
+    /// Starts a listing. Unless `stale` is set, the listing is audited.
     ///
     /// # Errors
-    /// If no quorum answers or records it, unless `stale`.
+    /// Fails if no quorum is reachable or commits the audit record, unless `stale` is set.
     pub async fn list(
         &self,
         permit: &Permit,
@@ -187,17 +190,20 @@ impl AuditService {
         stale: bool,
     ) -> Result<Listing, ServiceError> {
         let read = self.context.read_permitted(permit, stale).await?;
-        let head = Head { audit: self.context.heads()?.audit, read };
+        let head = Head { audit: self.context.state_meta()?.audit, read };
         if !stale {
             let body = CommandBody::AuditRead { detail: filter.describe() };
             let answer = self.context.propose(permit, new_request_id(), body).await?;
             let Accepted::Recorded = answer.accepted else {
-                return Err(ServiceError::Unexpected("a listing's record has another answer"));
+                return Err(ServiceError::Unexpected(
+                    "wrong result type for an audit read command",
+                ));
             };
         }
         let newest = head.audit.sequence;
         let last = if filter.last == 0 { newest } else { filter.last.min(newest) };
-        // Their places are looked up: a long chain is not read from its beginning for its last hour.
+        // Convert the time bounds to sequence numbers, so that listing the last hour of a long log
+        // does not read it from the start.
         let (since, until) = (filter.since, filter.until);
         let between = self.context.scan(move |view| {
             let first = |time| query::first_audit_record_since(view, time, newest);
@@ -211,10 +217,10 @@ impl AuditService {
 }
 
 impl Listing {
-    /// The next records that match, at most a page of them and possibly none; `None` at the end.
+    /// Returns the next matching records (at most one page, possibly empty), or `None` at the end.
     ///
     /// # Errors
-    /// If the local store fails.
+    /// Fails if the state store fails.
     pub async fn next_page(&mut self) -> Result<Option<Vec<AuditRecord>>, ServiceError> {
         if self.next > self.last {
             return Ok(None);
@@ -222,7 +228,7 @@ impl Listing {
         let (from, to) = (self.next, self.last);
         let page = self
             .context
-            .scan(move |view| query::audit_records(view, from, to, limits::PAGE_ITEMS))
+            .scan(move |view| query::audit_records(view, from, to, limits::MAX_PAGE_ITEMS))
             .await?;
         let Some(newest) = page.last() else {
             return Err(ServiceError::Integrity(format!("audit record {from} is missing")));
@@ -231,10 +237,11 @@ impl Listing {
         Ok(Some(page.into_iter().filter(|record| self.filter.matches(record)).collect()))
     }
 
-    /// What the devices of these records call themselves now; nothing of those that have not called.
+    /// Returns the current host names of the devices in `records`. Devices that have never checked
+    /// in are omitted.
     ///
     /// # Errors
-    /// If the local store fails.
+    /// Fails if the state store fails.
     pub async fn host_names(
         &self,
         records: &[AuditRecord],
@@ -244,9 +251,10 @@ impl Listing {
     }
 }
 
-/// What the devices of these records call themselves now; nothing of those that have not called.
+/// Returns the current host names of the devices in `records`. Devices that have never checked in
+/// are omitted.
 pub(super) fn host_names(
-    view: &View,
+    view: &StateStore,
     records: &[AuditRecord],
 ) -> Result<BTreeMap<DeviceId, Text>, StoreError> {
     let devices: BTreeSet<_> = records.iter().filter_map(|record| record.device).collect();

@@ -1,108 +1,111 @@
-//! Backups: the state as one file, signed by the server that it comes from, and what can be seen of one without a server.
+//! Backups: the state as a single file signed by the originating server, and offline checks of such
+//! a file.
 
 use std::sync::Arc;
 
 use bytes::Bytes;
 use holdfast_auth::Permit;
 use holdfast_core::crypto::{
-    BackupFacts, CryptoError, NodeSigner, RootKey, UnlockedKeyring, system_rng,
+    BackupFields, CryptoError, NodeSigner, RootKey, UnlockedKeyring, system_rng,
 };
 use holdfast_core::domain::{ClusterId, NodeId, RequestId, Text, limits, verify_chain};
 use holdfast_replication::raft::{RaftError, Refusal};
 use holdfast_replication::storage::snapshot::SnapshotFile;
 use holdfast_state::{
-    Accepted, AuditPosition, CommandBody, Heads, Store, StoredBackup, Table, query,
+    Accepted, AuditPosition, CommandBody, StateMeta, Store, StoredBackup, Table, query,
 };
 use tokio::sync::watch;
 
 use super::context::new_request_id;
 use super::keyring_parts::keyring_parts;
-use super::self_test::open_sample;
+use super::self_test::decrypt_sample;
 use super::{Context, ServiceError};
 
-/// A snapshot, and who vouches for it.
+/// A snapshot, signed by the node that created it.
 #[derive(Debug, Clone)]
 pub struct SignedBackup {
-    /// The snapshot. It stays readable when newer ones have replaced it.
+    /// The snapshot. It stays readable after newer snapshots have replaced it.
     pub file: SnapshotFile,
-    /// The cluster.
     pub cluster: ClusterId,
-    /// What is signed.
-    pub facts: BackupFacts,
-    /// This node.
+    /// The signed fields.
+    pub facts: BackupFields,
+    /// The signing node.
     pub node: NodeId,
-    /// Its signature.
     pub signature: Bytes,
-    /// Its certificate and its issuers, DER, the node first.
+    /// The node's certificate chain in DER, leaf first.
     pub signer_chain: Vec<Bytes>,
-    /// A node id that no server has had.
+    /// A node id that no server has ever used.
     pub free_node: NodeId,
-    /// The head of the audit chain, read after the snapshot: a state with this record has every
-    /// record of the snapshot.
+    /// The head of the audit log, read after the snapshot: a state that contains this record
+    /// contains every record of the snapshot.
     pub audit: AuditPosition,
 }
 
-/// Makes backups.
+/// Creates backups.
 pub struct BackupService {
     context: Arc<Context>,
     signer: watch::Receiver<Arc<NodeSigner>>,
 }
 
 impl BackupService {
-    /// With the node's own key, the newest one.
+    /// Creates the service. `signer` provides the node's current signing key.
     pub fn new(context: Arc<Context>, signer: watch::Receiver<Arc<NodeSigner>>) -> Self {
         Self { context, signer }
     }
 
-    /// Records that the state is given out, and waits until this node has all that was acknowledged before.
+    /// Audits the release of a backup, and waits until this node has applied every previously
+    /// acknowledged write.
     ///
     /// # Errors
-    /// If no majority records it: nothing may be given out then.
+    /// Fails if no quorum commits the record. The backup must not be released in that case.
     pub async fn record(&self, permit: &Permit, id: RequestId) -> Result<(), ServiceError> {
         let detail = Text::free("detail", format!("backup from node {}", self.context.node()))?;
         let body = CommandBody::ClusterChange { detail };
         let answer = self.context.propose(permit, id, body).await?;
         let Accepted::Recorded = answer.accepted else {
-            return Err(ServiceError::Unexpected("a record of a backup has another answer"));
+            return Err(ServiceError::Unexpected("wrong result type for a backup's audit command"));
         };
         self.context.wait_applied(answer.position).await
     }
 
-    /// Asks the cluster whether this node may make the backup that is due. If so, that is on record, and this node has all that was acknowledged
-    /// before.
+    /// Asks the cluster whether this node may create the scheduled backup that is due. If the
+    /// result is true, the backup has been audited and this node has applied every previously
+    /// acknowledged write.
     ///
     /// # Errors
-    /// If no majority records it.
+    /// Fails if no quorum commits the command.
     pub async fn begin_scheduled(&self) -> Result<bool, ServiceError> {
-        let (own, id) = (self.context.own(), new_request_id());
+        let (own, id) = (self.context.node_proposer(), new_request_id());
         let answer = self.context.propose_as(own, id, CommandBody::BeginBackup).await?;
         self.context.wait_applied(answer.position).await?;
         Ok(matches!(answer.accepted, Accepted::Done { changed: true }))
     }
 
-    /// Tells the cluster that the backup is stored.
+    /// Records in the replicated state that the scheduled backup has been stored.
     ///
     /// # Errors
-    /// If no majority records it.
+    /// Fails if no quorum commits the command.
     pub async fn finish_scheduled(&self, stored: StoredBackup) -> Result<(), ServiceError> {
-        let (own, id) = (self.context.own(), new_request_id());
+        let (own, id) = (self.context.node_proposer(), new_request_id());
         self.context.propose_as(own, id, CommandBody::FinishBackup(stored)).await.map(drop)
     }
 
-    /// The state as it is now.
+    /// Takes and signs a snapshot of the current state.
     ///
     /// # Errors
-    /// If no snapshot can be taken.
+    /// Fails if no snapshot can be taken.
     pub async fn take(&self) -> Result<SignedBackup, ServiceError> {
-        // What else fails stops the server.
+        // Any failure other than low disk space stops the server.
         let full = RaftError::Refused(Refusal::DiskLow);
         let file = self.context.consensus().take_snapshot().await.ok_or(full)?;
-        let unread = |_| ServiceError::Unexpected("a snapshot can't be read back");
-        let facts =
-            BackupFacts { sha256: file.sha256().map_err(unread)?, created_at: self.context.now() };
+        let read_failed = |_| ServiceError::Unexpected("a snapshot can't be read back");
+        let facts = BackupFields {
+            sha256: file.sha256().map_err(read_failed)?,
+            created_at: self.context.now(),
+        };
         let signer = Arc::clone(&self.signer.borrow());
         let signature = signer.sign_backup(&facts);
-        let heads = self.context.heads()?;
+        let heads = self.context.state_meta()?;
         Ok(SignedBackup {
             file,
             cluster: signer.cluster(),
@@ -117,69 +120,74 @@ impl BackupService {
     }
 }
 
-/// What can't be right in a state, although its bytes are whole.
+/// A logical inconsistency in a state whose bytes are intact.
 #[derive(Debug, thiserror::Error)]
-pub enum Unsound {
-    /// A record can't be read.
+pub enum BackupCheckError {
+    /// A record cannot be read.
     #[error(transparent)]
     Store(#[from] holdfast_state::StoreError),
-    /// Its audit chain is broken.
+    /// The audit log's hash chain is broken.
     #[error(transparent)]
     Chain(#[from] holdfast_core::domain::ChainError),
-    /// Its audit chain ends elsewhere than its heads say.
+    /// The audit log does not end at the head recorded in the state metadata.
     #[error("its audit chain does not end where it should")]
     ChainEnd,
-    /// The root key does not open it.
+    /// The root key does not unlock the keyring.
     #[error("its keys don't open")]
     Keys(#[from] CryptoError),
-    /// There is no cluster in it.
+    /// The state contains no cluster.
     #[error("there is no cluster in it")]
     Empty,
 }
 
-/// Checks the audit chain of a state that no server has, from its first record to its last.
+/// Verifies the hash chain of an offline state's audit log from the first record to the last, and
+/// returns its head.
 ///
 /// # Errors
-/// Says what is wrong.
-pub fn check_chain(store: &impl Store) -> Result<AuditPosition, Unsound> {
-    let end = Heads::load(store)?.audit;
+/// Returns the inconsistency that was found.
+pub fn check_chain(store: &impl Store) -> Result<AuditPosition, BackupCheckError> {
+    let end = StateMeta::load(store)?.audit;
     let mut head = AuditPosition::default();
     while head.sequence < end.sequence {
         let next = head.sequence.saturating_add(1);
-        let page = query::audit_records(store, next, end.sequence, limits::PAGE_ITEMS)?;
+        let page = query::audit_records(store, next, end.sequence, limits::MAX_PAGE_ITEMS)?;
         if page.is_empty() {
-            return Err(Unsound::ChainEnd);
+            return Err(BackupCheckError::ChainEnd);
         }
         head = verify_chain(head, &page)?;
     }
-    if head == end { Ok(head) } else { Err(Unsound::ChainEnd) }
+    if head == end { Ok(head) } else { Err(BackupCheckError::ChainEnd) }
 }
 
-/// Opens some keys of a state that no server has: how many, and the first digits of those that don't open.
+/// Decrypts a sample of the keys in an offline state. Returns the number of keys tested and the id
+/// prefixes of those that failed.
 ///
 /// # Errors
-/// If the root key is another one.
-pub fn check_keys(store: &impl Store, root: &RootKey) -> Result<(u64, Vec<String>), Unsound> {
-    let keyring = query::keyring(store)?.ok_or(Unsound::Empty)?;
+/// Fails if `root` is not the root key of this state.
+pub fn check_keys(
+    store: &impl Store,
+    root: &RootKey,
+) -> Result<(u64, Vec<String>), BackupCheckError> {
+    let keyring = query::keyring(store)?.ok_or(BackupCheckError::Empty)?;
     let parts = keyring_parts(&keyring);
     let opener = UnlockedKeyring::unlock(root, keyring.cluster, &parts, &mut system_rng())?;
-    Ok(open_sample(store, &opener, keyring.cluster)?)
+    Ok(decrypt_sample(store, &opener, keyring.cluster)?)
 }
 
-/// Devices and key versions of a state that no server has.
+/// Returns the numbers of devices and key versions in an offline state.
 ///
 /// # Errors
-/// If it can't be read.
-pub fn count_keys(store: &impl Store) -> Result<(u64, u64), Unsound> {
+/// Fails if the state cannot be read.
+pub fn count_keys(store: &impl Store) -> Result<(u64, u64), BackupCheckError> {
     Ok((count(store, Table::Devices)?, count(store, Table::Keys)?))
 }
 
-fn count(store: &impl Store, table: Table) -> Result<u64, Unsound> {
+fn count(store: &impl Store, table: Table) -> Result<u64, BackupCheckError> {
     let (mut counted, mut next) = (0, Vec::new());
     loop {
-        let page = store.scan(table, &[], &next, limits::PAGE_ITEMS)?;
+        let page = store.scan(table, &[], &next, limits::MAX_PAGE_ITEMS)?;
         let Some((last, _)) = page.last() else { return Ok(counted) };
-        // The key that comes next in any case.
+        // Appending a zero byte gives the smallest key greater than `last`.
         next = [&last[..], &[0]].concat();
         counted += page.len() as u64;
     }

@@ -1,9 +1,10 @@
-//! Whether the audit chain of this node is the one that was signed before.
+//! Checks that this node's audit log is consistent with previously signed checkpoints.
 //!
-//! What a node signs it has applied, and what is applied is committed: every later chain of the cluster has that record, with
-//! that hash. A chain without it was rewritten, or put back to an older state, on so many servers that the consensus takes it for
-//! its own. No server can mend that; what each can do is to say it, and to open no key whose record would stand in such a
-//! chain.
+//! A node only signs what it has applied, and applied entries are committed, so every later audit
+//! log of the cluster must contain that record with that hash. A log without it was rewritten or
+//! rolled back on enough servers for Raft to accept the result. No server can repair that. Each
+//! server can only report it, and refuse to decrypt any key whose disclosure would be recorded in
+//! such a log.
 
 use std::sync::OnceLock;
 use std::sync::atomic::{AtomicUsize, Ordering};
@@ -14,67 +15,72 @@ use holdfast_state::{StoreError, Table, query};
 
 use super::{Context, ServiceError};
 
-/// Whether a chain has a record that is known from elsewhere.
+/// The result of checking the audit log for an externally known record.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub enum Contained {
-    /// It has.
+pub enum RecordPresence {
+    /// The log contains the record.
     Yes,
-    /// This node does not reach that far, and has no proof that nobody does.
+    /// The local log is too short, and this node cannot prove that the other nodes' logs are too.
     NotYet,
-    /// It has not.
-    No(Missing),
+    /// The log does not contain the record.
+    No(ChainMismatch),
 }
 
-/// What a chain has in the place of a record that is known from elsewhere.
+/// How the audit log differs from an externally known record.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, thiserror::Error)]
-pub enum Missing {
-    /// The record is another one.
+pub enum ChainMismatch {
+    /// The record with that sequence number has a different hash.
     #[error("that record has another hash here: the chain was rewritten at it or before it")]
-    Another,
-    /// The chain ends before, on a majority of the servers.
+    DifferentHash,
+    /// The log ends before that record on a majority of the servers.
     #[error("the chain ends at record {ends}: the records after it are gone")]
-    Beyond {
-        /// Its last record.
+    Truncated {
+        /// Sequence number of the last record.
         ends: u64,
     },
 }
 
-/// Most records among which one is looked for: what is recorded meanwhile.
-const MEANWHILE: usize = 100_000;
+/// Maximum number of concurrently appended records that are searched for an expected record.
+const MAX_CONCURRENT_RECORDS: usize = 100_000;
 
-/// Notes that the chain of this node is not the one that was signed before. Once set it stays: only a person can tell what
-/// happened.
+/// Tracks whether this node's audit log conflicts with a signed checkpoint. A conflict is never
+/// cleared, because only an operator can determine what happened.
 #[derive(Debug, Default)]
 pub(super) struct ChainConflict {
     why: OnceLock<String>,
-    /// Places whose newest checkpoint the chain was not held against yet since the start.
-    open: AtomicUsize,
+    /// Number of checkpoint destinations whose newest checkpoint has not been compared with the
+    /// audit log since startup.
+    pending_comparisons: AtomicUsize,
 }
 
 impl Context {
-    /// Whether the chain has this record. If it does not reach so far here, a quorum is asked.
+    /// Checks whether the audit log contains the record `known`. If the local log is too short,
+    /// retries after a linearizable read.
     ///
     /// # Errors
-    /// If the local store fails.
-    pub async fn chain_contains(&self, known: AuditPosition) -> Result<Contained, ServiceError> {
+    /// Fails if the state store fails.
+    pub async fn chain_contains(
+        &self,
+        known: AuditPosition,
+    ) -> Result<RecordPresence, ServiceError> {
         if let Some(found) = self.has_record(known)? {
             return Ok(found);
         }
         match self.read(false).await {
             Ok(_) => {}
             Err(error @ ServiceError::Store(_)) => return Err(error),
-            // No proof that the others don't reach further.
-            Err(_) => return Ok(Contained::NotYet),
+            // Without a quorum there is no proof that the other nodes' logs are not longer.
+            Err(_) => return Ok(RecordPresence::NotYet),
         }
-        let ends = self.heads()?.audit.sequence;
-        Ok(self.has_record(known)?.unwrap_or(Contained::No(Missing::Beyond { ends })))
+        let ends = self.state_meta()?.audit.sequence;
+        Ok(self.has_record(known)?.unwrap_or(RecordPresence::No(ChainMismatch::Truncated { ends })))
     }
 
-    /// `None` if the chain does not reach so far here.
-    fn has_record(&self, known: AuditPosition) -> Result<Option<Contained>, StoreError> {
+    /// Checks the local audit log for `known`. Returns `None` if the log is too short.
+    fn has_record(&self, known: AuditPosition) -> Result<Option<RecordPresence>, StoreError> {
         let AuditPosition { sequence, hash } = known;
-        let view = self.consensus().view();
-        if holdfast_state::Heads::load(view)?.audit.sequence < sequence {
+        let view = self.consensus().state_store();
+        if holdfast_state::StateMeta::load(view)?.audit.sequence < sequence {
             return Ok(None);
         }
         let found = query::audit_records(view, sequence, sequence, 1)?;
@@ -83,68 +89,84 @@ impl Context {
             return Err(StoreError::Corrupt { table: Table::Audit, what });
         };
         let same = record.hash() == hash;
-        Ok(Some(if same { Contained::Yes } else { Contained::No(Missing::Another) }))
+        Ok(Some(if same {
+            RecordPresence::Yes
+        } else {
+            RecordPresence::No(ChainMismatch::DifferentHash)
+        }))
     }
 
-    /// Checks what was just proposed for its record, which opens something. So far it is only the leader that says so, and that may be a
-    /// thief with the key of a node: the record has to stand in this node's own chain, after the last one that was there `before`.
+    /// Verifies the audit record of a just-proposed command that releases a secret. So far only the
+    /// leader has claimed that the record exists, and the leader could be an attacker with a stolen
+    /// node key. The record must therefore be in this node's own audit log, after sequence number
+    /// `before`.
     ///
     /// # Errors
-    /// [`ServiceError::Integrity`] if it does not.
+    /// Returns [`ServiceError::Integrity`] if it is not.
     pub(super) fn check_recorded(
         &self,
         before: u64,
         claimed: AuditPosition,
-        is_it: impl FnOnce(&AuditRecord) -> bool,
+        is_expected: impl FnOnce(&AuditRecord) -> bool,
     ) -> Result<(), ServiceError> {
         let AuditPosition { sequence, hash } = claimed;
-        let found = query::audit_records(self.consensus().view(), sequence, sequence, 1)?.pop();
-        if found.is_some_and(|found| sequence > before && found.hash() == hash && is_it(&found)) {
+        let found =
+            query::audit_records(self.consensus().state_store(), sequence, sequence, 1)?.pop();
+        if found
+            .is_some_and(|found| sequence > before && found.hash() == hash && is_expected(&found))
+        {
             return Ok(());
         }
         Err(not_recorded())
     }
 
-    /// The same for what leaves one record however often it is proposed, so that the answer may name a later one.
+    /// Like [`Self::check_recorded`], for a command that is audited only once however often it is
+    /// proposed, so that the response may refer to a later record.
     pub(super) fn check_recorded_since(
         &self,
         before: u64,
-        is_it: impl Fn(&AuditRecord) -> bool,
+        is_expected: impl Fn(&AuditRecord) -> bool,
     ) -> Result<(), ServiceError> {
-        let head = self.heads()?.audit.sequence;
-        let view = self.consensus().view();
-        let records = query::audit_records(view, before.saturating_add(1), head, MEANWHILE)?;
-        if records.iter().any(is_it) { Ok(()) } else { Err(not_recorded()) }
+        let head = self.state_meta()?.audit.sequence;
+        let view = self.consensus().state_store();
+        let records =
+            query::audit_records(view, before.saturating_add(1), head, MAX_CONCURRENT_RECORDS)?;
+        if records.iter().any(is_expected) { Ok(()) } else { Err(not_recorded()) }
     }
 
-    /// No key is opened before [`Context::chain_compared`]: somebody has a checkpoint from before the start. Only a quorum that does
-    /// not answer keeps them from comparing, and without one no key is opened anyway.
+    /// Blocks key decryption until [`Context::chain_compared`] is called, because a checkpoint from
+    /// before startup has yet to be compared. Only an unreachable quorum can delay the comparison,
+    /// and no key is decrypted without a quorum anyway.
     pub fn expect_comparison(&self) {
-        self.chain.open.fetch_add(1, Ordering::Release);
+        self.chain.pending_comparisons.fetch_add(1, Ordering::Release);
     }
 
-    /// The chain has the record of a checkpoint that was expected to be compared.
+    /// Completes a pending comparison: the audit log contains the checkpoint's record.
     pub fn chain_compared(&self) {
-        self.chain.open.fetch_sub(1, Ordering::Release);
+        self.chain.pending_comparisons.fetch_sub(1, Ordering::Release);
     }
 
-    /// Notes that the chain is not the one that was signed before, and why; true the first time.
+    /// Records that the audit log conflicts with a signed checkpoint, and why. Returns true on the
+    /// first call.
     pub fn report_chain_conflict(&self, why: String) -> bool {
         self.chain.why.set(why).is_ok()
     }
 
-    /// Why the chain is not the one that was signed before, if that is known.
+    /// Returns the reason why the audit log conflicts with a signed checkpoint, if a conflict is
+    /// known.
     pub fn chain_conflict(&self) -> Option<&str> {
         self.chain.why.get().map(String::as_str)
     }
 
+    /// Checks that the audit log can be trusted, which is required before any key is decrypted.
+    ///
     /// # Errors
-    /// [`ServiceError::ChainConflict`] if no key may be opened here for want of a chain that can be believed;
-    /// [`ServiceError::NoQuorumContact`] if that is not known yet.
+    /// Returns [`ServiceError::ChainConflict`] if the log conflicts with a checkpoint, or
+    /// [`ServiceError::NoQuorumContact`] if a comparison is still pending.
     pub(super) fn check_chain(&self) -> Result<(), ServiceError> {
         match self.chain_conflict() {
             Some(why) => Err(ServiceError::ChainConflict(why.to_owned())),
-            None if self.chain.open.load(Ordering::Acquire) > 0 => {
+            None if self.chain.pending_comparisons.load(Ordering::Acquire) > 0 => {
                 Err(ServiceError::NoQuorumContact { age: Duration::MAX })
             }
             None => Ok(()),
@@ -153,7 +175,6 @@ impl Context {
 }
 
 fn not_recorded() -> ServiceError {
-    let what =
-        "the leader says that it was recorded, and this node's audit chain has no such record";
+    let what = "the leader reported that the request was audited, but this node's audit log has no such record";
     ServiceError::Integrity(what.to_owned())
 }

@@ -1,6 +1,6 @@
-//! The cluster: making it, showing it, and changing its members.
+//! Cluster initialisation, status and membership changes.
 //!
-//! A change of members is recorded in the audit chain before it is made.
+//! A membership change is recorded in the audit log before it is carried out.
 
 use std::collections::BTreeSet;
 use std::sync::Arc;
@@ -22,90 +22,90 @@ use super::keyring_parts::{epoch_record, keyring_parts};
 use super::sealing::refresh_sealing;
 use super::{Context, Sealing, ServiceError};
 
-/// Most nodes of a new cluster.
-pub const MOST_NODES: usize = 9;
+/// Maximum number of nodes in a new cluster.
+pub const MAX_INITIAL_NODES: usize = 9;
 /// How long a new cluster may take to elect its first leader.
-const FIRST_LEADER: Duration = Duration::from_secs(10);
-/// Pause between two tries to propose to a cluster that has no leader yet.
-const RETRY_PAUSE: Duration = Duration::from_millis(50);
+const FIRST_ELECTION_TIMEOUT: Duration = Duration::from_secs(10);
+/// Delay between proposal attempts while the cluster has no leader yet.
+const RETRY_DELAY: Duration = Duration::from_millis(50);
 
-/// A node's addresses.
+/// A node's id and addresses.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct NodeSpec {
-    /// Its id.
     pub id: NodeId,
-    /// `host:port` that other nodes reach it at.
+    /// The `host:port` that other nodes connect to.
     pub peer_address: String,
-    /// `host:port` that clients reach it at.
+    /// The `host:port` that clients connect to.
     pub client_address: String,
 }
 
-/// What a new cluster is made of.
+/// The parameters of a new cluster.
 #[derive(Debug)]
 pub struct InitCluster {
-    /// Its voters.
+    /// The initial voters.
     pub nodes: Vec<NodeSpec>,
-    /// Its first administrator.
+    /// The first administrator.
     pub administrator: OperatorName,
-    /// The signer of its escrow keys.
+    /// The key and certificate chain that sign the escrow keys.
     pub signer: SigningMaterial,
-    /// A root key that is split into shares; `None` if this node has it in a file.
+    /// A root key that is split into key shares, or `None` if this node reads the root key from a
+    /// file.
     pub split: Option<SplitRootKey>,
 }
 
-/// A root key and how it was split.
+/// A root key and the parameters of its split into key shares.
 #[derive(Debug)]
 pub struct SplitRootKey {
-    /// The root key.
     pub root: Arc<RootKey>,
-    /// Its shares, which nobody but its operators has.
+    /// Describes the share set. Only the operators hold the shares themselves.
     pub set: ShareSet,
 }
 
-/// The cluster as this node sees it.
+/// The cluster status as seen by this node.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct Status {
-    /// The cluster; `None` before it was made.
+    /// `None` before the cluster is initialised.
     pub cluster: Option<ClusterId>,
-    /// This node.
+    /// The responding node.
     pub node: NodeId,
-    /// Leader and members.
+    /// The leader and the members.
     pub view: ClusterView,
-    /// Until when disclosure quotas are lifted, if they are.
+    /// The time until which disclosure quotas are lifted, if they are.
     pub mass_recovery_until: Option<Timestamp>,
-    /// The last restore from a backup.
-    pub restored: Option<holdfast_state::Restored>,
+    /// The most recent restore from a backup.
+    pub restored: Option<holdfast_state::RestoreStatus>,
 }
 
-/// Use cases of those who run the cluster.
+/// Use cases for cluster administration.
 pub struct ClusterService {
     context: Arc<Context>,
     sealing: Arc<Sealing>,
     node_ca: Authority,
-    making: tokio::sync::Mutex<()>,
+    init_lock: tokio::sync::Mutex<()>,
 }
 
 impl ClusterService {
-    /// Over the shared context, the keyring of this node, and the CA that the escrow signer has to end at.
+    /// Creates the service. `node_ca` is the CA that the escrow signer's certificate must chain to.
     pub fn new(context: Arc<Context>, sealing: Arc<Sealing>, node_ca: Authority) -> Self {
-        Self { context, sealing, node_ca, making: tokio::sync::Mutex::new(()) }
+        Self { context, sealing, node_ca, init_lock: tokio::sync::Mutex::new(()) }
     }
 
-    /// Makes the cluster: once, of empty nodes. After a failure on the way it may be called again on the same node.
+    /// Initialises the cluster from empty nodes. This happens once, but after a partial failure the
+    /// call may be repeated on the same node.
     ///
     /// # Errors
-    /// [`ServiceError::AlreadyInitialised`], [`ServiceError::Sealed`] if this node has no root key, or what is wrong with
-    /// a node or the signer.
+    /// Returns [`ServiceError::AlreadyInitialised`], [`ServiceError::Sealed`] if this node has no
+    /// root key, or an error that describes an invalid node or signer.
     pub async fn init(
         &self,
         permit: &Permit,
         request_id: RequestId,
         init: InitCluster,
     ) -> Result<Epoch, ServiceError> {
-        let _one_at_a_time = self.making.lock().await;
+        let _one_at_a_time = self.init_lock.lock().await;
         let cluster = self.context.cluster();
-        if self.context.heads()?.cluster.is_some() {
-            return self.made_before(init.split.as_ref());
+        if self.context.state_meta()?.cluster.is_some() {
+            return self.repeated_init(init.split.as_ref());
         }
         if init.split.is_some() && self.sealing.reads_key_file() {
             let what = "this server reads another root key from a file: take auto_unseal_key_file out of the \
@@ -113,43 +113,45 @@ impl ClusterService {
             return Err(FieldError::new("root_key", what).into());
         }
         self.check_nodes(&init.nodes)?;
-        // Everything that can be wrong is found before the first irrevocable step.
+        // Validate everything before the first irreversible step.
         let (epoch, body) = self.bootstrap(cluster, &init)?;
         if !self.context.consensus().initialized() {
-            let members = self.greet_all(init.nodes).await?;
+            let members = self.probe_nodes(init.nodes).await?;
             self.context.consensus().initialize(members).await?;
         }
-        self.propose_first(permit, request_id, body).await?;
+        self.propose_bootstrap(permit, request_id, body).await?;
         if let Some(split) = &init.split {
-            self.keep(split).map_err(ServiceError::after_commit)?;
+            self.install_root_key(split).map_err(ServiceError::after_commit)?;
         }
         let refreshed = refresh_sealing(&self.context, &self.sealing).await;
         refreshed.map_err(ServiceError::after_commit)?;
         Ok(epoch)
     }
 
-    /// Keeps the root key that the cluster was made with: nobody else here has it.
-    fn keep(&self, split: &SplitRootKey) -> Result<(), ServiceError> {
-        let view = self.context.consensus().view();
+    /// Installs the root key that the cluster was initialised with, because this node has no other
+    /// source for it.
+    fn install_root_key(&self, split: &SplitRootKey) -> Result<(), ServiceError> {
+        let view = self.context.consensus().state_store();
         let keyring = query::keyring(view)?.ok_or(ServiceError::NotInitialised)?;
         let (cluster, parts) = (self.context.cluster(), keyring_parts(&keyring));
         let unlocked = UnlockedKeyring::unlock(&split.root, cluster, &parts, &mut system_rng());
         let unlocked = unlocked
             .map_err(|error| ServiceError::Integrity(format!("the new keyring: {error}")))?;
-        let seals = self.context.heads()?.seals;
+        let seals = self.context.state_meta()?.seals;
         self.sealing.install(unlocked, parts, Some(Arc::clone(&split.root)), seals);
         Ok(())
     }
 
-    /// The answer to somebody who comes with the very root key that the cluster was made with: the first answer was lost.
-    fn made_before(&self, split: Option<&SplitRootKey>) -> Result<Epoch, ServiceError> {
-        let keyring = query::keyring(self.context.consensus().view())?;
+    /// Handles `init` on an initialised cluster. A caller that presents the cluster's own root key
+    /// is retrying after a lost response, and gets the original result.
+    fn repeated_init(&self, split: Option<&SplitRootKey>) -> Result<Epoch, ServiceError> {
+        let keyring = query::keyring(self.context.consensus().state_store())?;
         let (Some(split), Some(keyring)) = (split, keyring) else {
             return Err(ServiceError::AlreadyInitialised);
         };
         let own = split.root.check(self.context.cluster(), &keyring.root_check).is_ok();
         match keyring.epochs.first() {
-            // Nothing is unsealed by it: that is for shares, and leaves a record.
+            // This does not unseal the node: unsealing requires key shares and is audited.
             Some(first) if own && keyring.shares == Some(split.set) => Ok(first.epoch),
             Some(_) | None => Err(ServiceError::AlreadyInitialised),
         }
@@ -178,7 +180,7 @@ impl ClusterService {
             None => self.sealing.root_key()?,
         };
         let now = self.context.now();
-        let made = KeyringParts::create(
+        let created = KeyringParts::create(
             &root,
             cluster,
             &init.signer,
@@ -186,7 +188,7 @@ impl ClusterService {
             now,
             &mut system_rng(),
         );
-        let parts = made.map_err(|error| signer_fault(&error))?;
+        let parts = created.map_err(|error| signer_error(&error))?;
         let Some(first) = parts.epochs.into_iter().next() else {
             return Err(ServiceError::Unexpected("a new keyring has no epoch"));
         };
@@ -202,19 +204,19 @@ impl ClusterService {
             epoch: epoch_record(first),
             shares: init.split.as_ref().map(|split| split.set),
             disclosure_policy: DisclosurePolicy::default(),
-            version: self.context.consensus().knows(),
+            version: self.context.consensus().supported_version(),
         });
         Ok((epoch, body))
     }
 
-    async fn greet_all(&self, nodes: Vec<NodeSpec>) -> Result<Vec<Member>, ServiceError> {
-        let greetings = nodes.into_iter().map(|node| self.greet(node, &[]));
-        futures::future::try_join_all(greetings).await
+    async fn probe_nodes(&self, nodes: Vec<NodeSpec>) -> Result<Vec<Member>, ServiceError> {
+        let probes = nodes.into_iter().map(|node| self.probe_node(node, &[]));
+        futures::future::try_join_all(probes).await
     }
 
-    /// Learns a node's incarnation. Only an empty node may join, and one that has joined already: then this is asked
-    /// again after a lost answer.
-    async fn greet(&self, node: NodeSpec, known: &[Member]) -> Result<Member, ServiceError> {
+    /// Contacts a node to learn its incarnation. Only an empty node may join. A node that has
+    /// already joined is accepted too, because the request is then a retry after a lost response.
+    async fn probe_node(&self, node: NodeSpec, known: &[Member]) -> Result<Member, ServiceError> {
         let hello = self.context.consensus().hello(node.id, &node.peer_address);
         let hello = tokio::time::timeout(self.context.deadlines().read, hello).await;
         let fault = |why: String| ServiceError::Member { node: node.id, why };
@@ -234,7 +236,7 @@ impl ClusterService {
             client_address: node.client_address,
             incarnation: hello.incarnation,
         };
-        // Its addresses may be others by now: a member says itself where it is.
+        // Addresses are not compared: they may have changed, because each member announces its own.
         let joined =
             |known: &Member| known.id == member.id && known.incarnation == member.incarnation;
         if hello.last_log.is_some() && !known.iter().any(joined) {
@@ -245,32 +247,35 @@ impl ClusterService {
         Ok(member)
     }
 
-    /// Proposes the first command as soon as there is a leader.
-    async fn propose_first(
+    /// Proposes the bootstrap command as soon as there is a leader.
+    async fn propose_bootstrap(
         &self,
         permit: &Permit,
         request_id: RequestId,
         body: CommandBody,
     ) -> Result<(), ServiceError> {
-        let deadline = Instant::now() + FIRST_LEADER;
-        let mut in_doubt = false;
+        let deadline = Instant::now() + FIRST_ELECTION_TIMEOUT;
+        let mut outcome_unknown = false;
         loop {
             let tried = self.context.propose(permit, request_id, body.clone()).await;
-            in_doubt |= matches!(tried, Err(ServiceError::Raft(RaftError::OutcomeUnknown)));
+            outcome_unknown |= matches!(tried, Err(ServiceError::Raft(RaftError::OutcomeUnknown)));
             match tried {
                 Err(ServiceError::Raft(
                     RaftError::NoLeader | RaftError::OutcomeUnknown | RaftError::NotInitialised,
                 )) if Instant::now() < deadline => {
-                    tokio::time::sleep(RETRY_PAUSE).await;
+                    tokio::time::sleep(RETRY_DELAY).await;
                 }
                 Ok(answer) => {
                     let Accepted::Bootstrapped = answer.accepted else {
-                        return Err(ServiceError::Unexpected("a bootstrap has another answer"));
+                        return Err(ServiceError::Unexpected(
+                            "wrong result type for a bootstrap command",
+                        ));
                     };
                     return self.context.wait_applied(answer.position).await;
                 }
-                // An earlier try may still commit: whoever made the root key must not take it for nothing.
-                Err(ServiceError::Raft(_)) if in_doubt => {
+                // An earlier attempt may still commit, so the client that generated the root key
+                // must not discard it.
+                Err(ServiceError::Raft(_)) if outcome_unknown => {
                     return Err(RaftError::OutcomeUnknown.into());
                 }
                 Err(error) => return Err(error),
@@ -278,16 +283,17 @@ impl ClusterService {
         }
     }
 
-    /// What this node knows about every member; with `all`, it asks them.
+    /// Returns what this node knows about each member. If `all` is set, the members are queried.
     ///
     /// # Errors
-    /// [`ServiceError::ShutOut`] if the members refuse this node: another one knows more. If the local store fails.
+    /// Returns [`ServiceError::ShutOut`] if the members reject this node, since another node is
+    /// then better informed. Also fails if the state store fails.
     pub async fn status(&self, _: &Permit, all: bool) -> Result<Status, ServiceError> {
         let view = self.context.consensus().statuses(all).await;
-        if let (None, Some(why)) = (view.leader, &view.shut_out) {
+        if let (None, Some(why)) = (view.leader, &view.rejection_reason) {
             return Err(ServiceError::ShutOut(why.clone()));
         }
-        let heads = self.context.heads()?;
+        let heads = self.context.state_meta()?;
         let now = self.context.now().max(heads.time);
         let lifted = Some(heads.mass_recovery_until).filter(|until| now < *until);
         let (cluster, node) = (heads.cluster, self.context.node());
@@ -295,63 +301,65 @@ impl ClusterService {
         Ok(Status { cluster, node, view, mass_recovery_until: lifted, restored })
     }
 
-    /// Adds a member without a vote.
+    /// Adds a learner (a non-voting member).
     ///
     /// # Errors
-    /// If it is not empty or does not answer, if the change is not possible, or if nobody knows whether it was made.
+    /// Fails if the node is not empty or does not respond, the change is not possible, or the
+    /// outcome is unknown.
     pub async fn add_learner(
         &self,
         permit: &Permit,
         request_id: RequestId,
         node: NodeSpec,
     ) -> Result<Position, ServiceError> {
-        // The leader checks this again; here it is found before anything is recorded.
-        if self.context.heads()?.removed.contains(&node.id) {
+        // The leader checks this again. Checking here rejects the request before anything is
+        // audited.
+        if self.context.state_meta()?.removed.contains(&node.id) {
             return Err(RaftError::RemovedId(node.id).into());
         }
         let view = self.context.consensus().statuses(false).await;
         let known: Vec<_> = view.members.into_iter().map(|status| status.member).collect();
-        let member = self.greet(node, &known).await?;
+        let member = self.probe_node(node, &known).await?;
         let what = format!(
             "add learner {} at {} as {}",
             member.id, member.peer_address, member.incarnation
         );
-        self.record(permit, request_id, what).await?;
-        self.within(self.context.consensus().add_learner(member)).await
+        self.audit_change(permit, request_id, what).await?;
+        self.with_membership_timeout(self.context.consensus().add_learner(member)).await
     }
 
-    /// Gives a learner a vote.
+    /// Promotes a learner to a voter.
     ///
     /// # Errors
-    /// If the change is not possible, or nobody knows whether it was made.
+    /// Fails if the change is not possible or the outcome is unknown.
     pub async fn promote(
         &self,
         permit: &Permit,
         request_id: RequestId,
         node: NodeId,
     ) -> Result<Position, ServiceError> {
-        self.record(permit, request_id, format!("promote node {node}")).await?;
-        self.within(self.context.consensus().promote(node)).await
+        self.audit_change(permit, request_id, format!("promote node {node}")).await?;
+        self.with_membership_timeout(self.context.consensus().promote(node)).await
     }
 
-    /// Removes a member for ever.
+    /// Removes a member permanently.
     ///
     /// # Errors
-    /// If the change is not possible, or nobody knows whether it was made.
+    /// Fails if the change is not possible or the outcome is unknown.
     pub async fn remove(
         &self,
         permit: &Permit,
         request_id: RequestId,
         node: NodeId,
     ) -> Result<Position, ServiceError> {
-        self.record(permit, request_id, format!("remove node {node}")).await?;
-        self.within(self.context.consensus().remove(node)).await
+        self.audit_change(permit, request_id, format!("remove node {node}")).await?;
+        self.with_membership_timeout(self.context.consensus().remove(node)).await
     }
 
-    /// Hands leadership on; returns who leads then.
+    /// Transfers leadership, and returns the new leader.
     ///
     /// # Errors
-    /// If nobody can or did take it.
+    /// Fails if no node is eligible or none took over.
     pub async fn transfer(
         &self,
         permit: &Permit,
@@ -362,11 +370,11 @@ impl ClusterService {
             || "transfer leadership".to_owned(),
             |node| format!("transfer leadership to node {node}"),
         );
-        self.record(permit, request_id, what).await?;
-        self.within(self.context.consensus().transfer(to)).await
+        self.audit_change(permit, request_id, what).await?;
+        self.with_membership_timeout(self.context.consensus().transfer(to)).await
     }
 
-    async fn record(
+    async fn audit_change(
         &self,
         permit: &Permit,
         request_id: RequestId,
@@ -376,11 +384,11 @@ impl ClusterService {
         let answer = self.context.propose(permit, request_id, body).await?;
         match answer.accepted {
             Accepted::Recorded => Ok(()),
-            _ => Err(ServiceError::Unexpected("a record of a change has another answer")),
+            _ => Err(ServiceError::Unexpected("wrong result type for a cluster change command")),
         }
     }
 
-    async fn within<T>(
+    async fn with_membership_timeout<T>(
         &self,
         change: impl Future<Output = Result<T, RaftError>>,
     ) -> Result<T, ServiceError> {
@@ -389,7 +397,7 @@ impl ClusterService {
     }
 }
 
-fn signer_fault(error: &CryptoError) -> ServiceError {
+fn signer_error(error: &CryptoError) -> ServiceError {
     let field = match error {
         CryptoError::BadPrivateKey | CryptoError::KeyMismatch => "signer_private_key",
         _ => "signer_chain",

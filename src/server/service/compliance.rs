@@ -8,45 +8,44 @@ use holdfast_state::{
 
 use super::{Context, ServiceError};
 
-/// What the agent should do next.
+/// The response to a compliance report: what the agent should do next.
 #[derive(Debug, Clone, PartialEq, Eq)]
-pub struct Reported {
+pub struct ReportResponse {
     /// Volumes whose newest key was disclosed and has to be rotated.
     pub rotation_due: Vec<VolumeId>,
-    /// The newest key of each of the device's volumes; `None` if none was escrowed.
+    /// The newest key of each of the device's volumes, or `None` if no key was escrowed.
     pub newest: Vec<(VolumeId, Option<KeyRef>)>,
-    /// Recovery passwords that were disclosed though they are not the newest keys: the agent removes them.
+    /// Disclosed recovery passwords that are not the newest keys. The agent removes them.
     pub exposed: Vec<ProtectorId>,
-    /// Whether the device should renew its certificate now: there is a newer CA of devices than that which signed it, or other machines go
-    /// by the device's id as well.
+    /// True if the device should renew its certificate now, because there is a newer agent CA than
+    /// its issuer or other machines use the same device id.
     pub renew: bool,
-    /// What is wanted of the device, as a section of a policy.
+    /// The rules that apply to the device, formatted as a policy section.
     pub policy: String,
-    /// Entry that stored the report.
+    /// Position of the log entry that stored the report.
     pub position: Position,
 }
 
-/// A version of the compliance policy, as far as the caller may see it.
+/// A version of the compliance policy, restricted to what the caller may see.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct VisiblePolicy {
-    /// Its number, from 1.
+    /// The version number, starting at 1.
     pub version: u64,
     /// The policy in TOML.
     pub text: String,
-    /// Whether comments and the sections of groups outside the caller's grants are left out.
+    /// True if comments and the sections of groups outside the caller's grants were omitted.
     pub filtered: bool,
-    /// Who set it.
     pub set_by: Actor,
-    /// When it was set.
     pub set_at: Timestamp,
 }
 
 impl Context {
-    /// Returns at most `limit` versions of the compliance policy, the newest first, from the newest
-    /// or below the version `before`. A caller who is limited to groups sees only their rules.
+    /// Returns at most `limit` versions of the compliance policy, newest first, starting at the
+    /// newest version or below `before`. A caller whose scope is limited to groups sees only those
+    /// groups' rules.
     ///
     /// # Errors
-    /// If no quorum answers, or the local store fails.
+    /// Fails if no quorum is reachable or the state store fails.
     pub async fn compliance_policies(
         &self,
         permit: &Permit,
@@ -54,12 +53,12 @@ impl Context {
         limit: usize,
     ) -> Result<Vec<VisiblePolicy>, ServiceError> {
         self.read_permitted(permit, false).await?;
-        let reach = self.reach(permit)?;
-        let filtered = reach.is_limited();
+        let scope = self.scope(permit)?;
+        let filtered = scope.is_limited();
         let visible = move |policy: PolicyVersion| {
             let text = match filtered {
                 // Rendered from the rules, because comments may describe other groups.
-                true => query::parsed_policy(&policy)?.within(&reach).to_string(),
+                true => query::parsed_policy(&policy)?.within(&scope).to_string(),
                 false => policy.text.as_str().to_owned(),
             };
             let PolicyVersion { version, set_by, set_at, .. } = policy;
@@ -74,29 +73,40 @@ impl Context {
     /// Replaces the device's last report.
     ///
     /// # Errors
-    /// If it was refused, or nobody knows whether it is stored.
+    /// Fails if the command is rejected or the outcome is unknown.
     pub async fn report(
         &self,
         permit: &Permit,
         request_id: RequestId,
         report: ReportCompliance,
-    ) -> Result<Reported, ServiceError> {
+    ) -> Result<ReportResponse, ServiceError> {
         let device = report.device;
-        let moves = query::moves(self.consensus().view(), permit.caller().certificate())?;
+        let moves = query::needs_ca_migration(
+            self.consensus().state_store(),
+            permit.caller().certificate(),
+        )?;
         let body = CommandBody::ReportCompliance(report);
         let answer = self.propose(permit, request_id, body).await?;
         let Accepted::Reported { rotation_due, newest, shared, exposed } = answer.accepted else {
-            return Err(ServiceError::Unexpected("a report has another answer"));
+            return Err(ServiceError::Unexpected("wrong result type for a compliance report"));
         };
         let (renew, policy) = (moves || shared, self.policy_of(device)?);
-        Ok(Reported { rotation_due, newest, exposed, renew, policy, position: answer.position })
+        Ok(ReportResponse {
+            rotation_due,
+            newest,
+            exposed,
+            renew,
+            policy,
+            position: answer.position,
+        })
     }
 
-    /// What is wanted of a device, by what this node has applied: an old policy is replaced by the next report.
+    /// Returns the policy rules for `device` from the locally applied state. A stale policy is
+    /// corrected by the response to the next report.
     fn policy_of(&self, device: DeviceId) -> Result<String, ServiceError> {
-        let view = self.consensus().view();
+        let view = self.consensus().state_store();
         let (_, policy) = query::compliance_policy(view)?;
-        let rules = policy.of(&query::groups_of(view, device)?).rules;
+        let rules = policy.for_groups(&query::groups_of(view, device)?).rules;
         let lines = rules.entries().into_iter().map(|(key, value)| format!("{key} = {value}\n"));
         Ok(lines.collect())
     }

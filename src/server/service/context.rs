@@ -1,4 +1,5 @@
-//! What all use cases share: the consensus, the clock, deadlines, and the reading of a state that is recent enough.
+//! The context shared by all use cases: the Raft node, the clock, timeouts, and reads of
+//! sufficiently fresh state.
 
 use std::collections::BTreeSet;
 use std::sync::Arc;
@@ -11,28 +12,29 @@ use holdfast_core::domain::{
     limits,
 };
 use holdfast_replication::raft::{Node, RaftError};
-use holdfast_replication::storage::view::View;
-use holdfast_state::{Heads, KeyRef, Position, Rejection, StoreError, query};
+use holdfast_replication::storage::state_store::StateStore;
+use holdfast_state::{KeyRef, Position, Rejection, StateMeta, StoreError, query};
 use parking_lot::Mutex;
 use tokio::sync::{Semaphore, watch};
 
-use super::allowance::Allowance;
 use super::chain::ChainConflict;
+use super::rate_limit::RateLimiter;
 use super::{Counters, Refusals, ServiceError};
 
-/// A node without proof of a quorum for longer than this refuses everything but stale reads: its grants may be old.
-pub const FRESH_FOR: Duration = Duration::from_secs(1);
+/// Maximum time without confirmed quorum contact. Beyond it, a node refuses everything except stale
+/// reads, because its grants may be outdated.
+pub const QUORUM_FRESHNESS_WINDOW: Duration = Duration::from_secs(1);
 
-/// How long use cases wait.
+/// The timeouts of the use cases.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub struct Deadlines {
-    /// For a proposal, all in all; then its outcome counts as unknown.
+    /// Total time for a proposal. After that, its outcome counts as unknown.
     pub propose: Duration,
-    /// For a linearizable read to be possible.
+    /// Time to wait for a linearizable read to become possible.
     pub read: Duration,
-    /// For the local state to reach an entry that is committed.
+    /// Time to wait for the local state to apply a committed entry.
     pub apply: Duration,
-    /// For a change of members: a learner may first have to catch up.
+    /// Time for a membership change, for which a learner may first have to catch up.
     pub membership: Duration,
 }
 
@@ -43,7 +45,7 @@ impl Default for Deadlines {
     }
 }
 
-/// What all use cases share.
+/// The state and services shared by all use cases.
 pub struct Context {
     consensus: Node,
     clock: SharedClock,
@@ -52,31 +54,31 @@ pub struct Context {
     deadlines: Deadlines,
     pub(super) refusals: Refusals,
     counters: Counters,
-    pub(super) allowance: Allowance,
-    pub(super) reports: Allowance,
+    pub(super) record_limiter: RateLimiter,
+    pub(super) report_limiter: RateLimiter,
     fault: watch::Sender<Option<String>>,
     pub(super) chain: ChainConflict,
-    /// Groups of devices whose users have to ask the help desk.
+    /// Device groups whose users cannot use self-service and must ask the help desk.
     without_self_service: Vec<GroupName>,
-    /// Places for exports.
+    /// Limits the number of concurrent exports.
     pub(super) exports: Arc<Semaphore>,
-    /// Volumes' newest keys that did not open when they were last tried.
-    pub(super) unopened: Mutex<BTreeSet<KeyRef>>,
-    /// How often the deny-list was changed, and the CAs, as far as this node has looked.
+    /// Newest keys of volumes that failed to decrypt when they were last tried.
+    pub(super) undecryptable_keys: Mutex<BTreeSet<KeyRef>>,
+    /// How many times the deny-list and the CAs have changed, as of this node's last poll.
     pub(super) denials: watch::Sender<(u64, u64)>,
 }
 
-/// A state to read from.
+/// Describes the state that a read was served from.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub struct ReadPoint {
-    /// Log index that the local state had applied, at least.
+    /// A lower bound on the log index that the local state had applied.
     pub applied_index: u64,
-    /// For a stale read: time since the node last had proof of a quorum. Zero for a linearizable one.
+    /// For a stale read, the time since the node last confirmed quorum contact. Zero for a
+    /// linearizable read.
     pub age: Duration,
 }
 
 impl Context {
-    /// For a node of a cluster.
     pub fn new(
         consensus: Node,
         clock: SharedClock,
@@ -93,24 +95,26 @@ impl Context {
             deadlines,
             refusals,
             counters: Counters::default(),
-            allowance: Allowance::of_records(limits::RECORDS_PER_DEVICE),
-            reports: Allowance::of_reports(limits::RECORDS_PER_DEVICE),
+            record_limiter: RateLimiter::for_records(limits::DEFAULT_RECORDS_PER_DEVICE),
+            report_limiter: RateLimiter::for_reports(limits::DEFAULT_RECORDS_PER_DEVICE),
             fault: watch::Sender::new(None),
             chain: ChainConflict::default(),
             without_self_service: Vec::new(),
-            exports: Arc::new(Semaphore::new(limits::EXPORTS)),
-            unopened: Mutex::default(),
+            exports: Arc::new(Semaphore::new(limits::MAX_CONCURRENT_EXPORTS)),
+            undecryptable_keys: Mutex::default(),
             denials: watch::Sender::new((0, 0)),
         }
     }
 
-    /// The same, where a device may leave another number of records in a day than [`limits::RECORDS_PER_DEVICE`].
-    pub fn with_records_per_device(self, a_day: u64) -> Self {
-        let (allowance, reports) = (Allowance::of_records(a_day), Allowance::of_reports(a_day));
-        Self { allowance, reports, ..self }
+    /// Sets the number of records that a device may store per day, instead of
+    /// [`limits::DEFAULT_RECORDS_PER_DEVICE`].
+    pub fn with_records_per_device(self, per_day: u64) -> Self {
+        let (record_limiter, report_limiter) =
+            (RateLimiter::for_records(per_day), RateLimiter::for_reports(per_day));
+        Self { record_limiter, report_limiter, ..self }
     }
 
-    /// The same, where users of devices of these groups have to ask the help desk.
+    /// Disables self-service for the devices in `groups`. Their users must ask the help desk.
     #[must_use]
     pub fn with_help_desk_only(self, groups: Vec<GroupName>) -> Self {
         Self { without_self_service: groups, ..self }
@@ -120,47 +124,43 @@ impl Context {
         &self.without_self_service
     }
 
-    /// The consensus.
     pub const fn consensus(&self) -> &Node {
         &self.consensus
     }
 
-    /// The cluster.
     pub const fn cluster(&self) -> ClusterId {
         self.cluster
     }
 
-    /// This node.
     pub const fn node(&self) -> NodeId {
         self.node
     }
 
-    /// The time.
     pub fn now(&self) -> Timestamp {
         self.clock.now()
     }
 
-    /// Its deadlines.
     pub const fn deadlines(&self) -> Deadlines {
         self.deadlines
     }
 
-    /// Calls of devices that were refused since the start because they had left too many records.
+    /// Returns the number of device calls refused by the record and report rate limits since
+    /// startup.
     pub fn records_refused(&self) -> u64 {
-        self.allowance.refused().saturating_add(self.reports.refused())
+        self.record_limiter.refused().saturating_add(self.report_limiter.refused())
     }
 
-    /// What it counts.
     pub const fn counters(&self) -> &Counters {
         &self.counters
     }
 
-    /// Permits an operation to `caller` by the local state's grants, which have to be recent unless the answer may be `stale`.
-    /// `device` is the one that the request names, where it matters who asks for which, and `key` the key. What changes something is
-    /// checked again by apply. A refusal is counted, to be recorded later.
+    /// Authorises `operation` for `caller` against the grants in the local state, which must be
+    /// fresh unless `stale` is set. `device` and `key` are those named in the request, where they
+    /// affect the decision. The state machine checks writes again when it applies them. A refusal
+    /// is counted and audited later.
     ///
     /// # Errors
-    /// [`ServiceError::NoQuorumContact`] or [`ServiceError::Denied`].
+    /// Returns [`ServiceError::NoQuorumContact`] or [`ServiceError::Denied`].
     pub fn permit(
         &self,
         caller: &Caller,
@@ -168,11 +168,12 @@ impl Context {
         (device, key): (Option<DeviceId>, Option<ProtectorId>),
         stale: bool,
     ) -> Result<Permit, ServiceError> {
-        // Before there is a cluster nobody has a role, and nothing but its making makes sense.
+        // Before initialisation no caller has a role, and initialising is the only meaningful
+        // operation.
         if operation != Operation::InitCluster && !self.consensus.initialized() {
             return Err(ServiceError::NotInitialised);
         }
-        // Before all else: whoever is known to be denied is denied, however old that knowledge is.
+        // The deny-list is checked first: a known denial applies however stale the local state is.
         self.refuse_denied(caller, operation.name())?;
         if !stale {
             self.check_fresh()?;
@@ -185,28 +186,37 @@ impl Context {
                     Some(key) => self.device_of(key)?,
                     None => device,
                 };
-                self.count_denied_of(caller.origin(), operation.name(), denied.reason, device);
+                self.count_denied_for_device(
+                    caller.origin(),
+                    operation.name(),
+                    denied.reason,
+                    device,
+                );
                 return Err(denied.into());
             }
         };
         if let (Some(device), Actor::Operator(_)) = (device, caller.actor()) {
-            self.check_reach(&permit, device)?;
+            self.check_scope(&permit, device)?;
         }
         Ok(permit)
     }
 
     fn device_of(&self, key: ProtectorId) -> Result<Option<DeviceId>, ServiceError> {
-        let key = query::key(self.consensus.view(), key, KeyVersion::NONE)?;
+        let key = query::key(self.consensus.state_store(), key, KeyVersion::NONE)?;
         Ok(key.map(|key| key.summary.device))
     }
 
     pub(super) fn check_fresh(&self) -> Result<(), ServiceError> {
         let age = self.consensus.freshness().age;
-        if age <= FRESH_FOR { Ok(()) } else { Err(ServiceError::NoQuorumContact { age }) }
+        if age <= QUORUM_FRESHNESS_WINDOW {
+            Ok(())
+        } else {
+            Err(ServiceError::NoQuorumContact { age })
+        }
     }
 
-    /// Waits until the local state has applied a committed entry. If that fails the request was still done, so that its
-    /// caller has to ask again with the same request id.
+    /// Waits until the local state has applied a committed entry. If the wait fails, the request
+    /// has still taken effect, so the client must retry with the same request id.
     pub(super) async fn wait_applied(&self, position: Position) -> Result<(), ServiceError> {
         let waited = self.consensus.wait_applied(position.index, self.deadlines.apply).await;
         waited.map_err(|error| match error {
@@ -215,7 +225,8 @@ impl Context {
         })
     }
 
-    /// Finds a state to read from: the newest that a quorum knows, or what this node has.
+    /// Prepares a read: waits for a read barrier (linearizable), or accepts the local state if
+    /// `stale` is set.
     pub(super) async fn read(&self, stale: bool) -> Result<ReadPoint, ServiceError> {
         if stale {
             let fresh = self.consensus.freshness();
@@ -228,8 +239,8 @@ impl Context {
         Ok(ReadPoint { applied_index, age: Duration::ZERO })
     }
 
-    /// The same for who was permitted to read, which is decided again unless the read is `stale`: a node that was still catching up gave
-    /// the permit by old grants and an old deny-list.
+    /// Like [`Self::read`], but also re-checks `permit` unless `stale` is set. A node that was
+    /// still catching up may have issued the permit from outdated grants and an outdated deny-list.
     pub(super) async fn read_permitted(
         &self,
         permit: &Permit,
@@ -242,44 +253,45 @@ impl Context {
         Ok(read)
     }
 
-    /// Reads the newest state that a quorum knows for whom `permit` was made.
+    /// Runs `read` as a linearizable read on behalf of the holder of `permit`.
     ///
     /// # Errors
-    /// If the permit is none any more, no quorum answers, or the local store fails.
-    pub async fn see<T: Send + 'static>(
+    /// Fails if the permit is no longer valid, no quorum is reachable, or the state store fails.
+    pub async fn read_linearizable<T: Send + 'static>(
         &self,
         permit: &Permit,
-        read: impl FnOnce(&View) -> Result<T, StoreError> + Send + 'static,
+        read: impl FnOnce(&StateStore) -> Result<T, StoreError> + Send + 'static,
     ) -> Result<T, ServiceError> {
         self.read_permitted(permit, false).await?;
         self.scan(read).await
     }
 
-    /// Reads something large from the state without holding up other calls.
+    /// Runs a large read on a blocking thread, so that it does not delay other calls.
     pub(super) async fn scan<T: Send + 'static>(
         &self,
-        read: impl FnOnce(&View) -> Result<T, StoreError> + Send + 'static,
+        read: impl FnOnce(&StateStore) -> Result<T, StoreError> + Send + 'static,
     ) -> Result<T, ServiceError> {
         let consensus = self.consensus.clone();
-        holdfast_core::runtime::blocking(move || read(consensus.view()))
+        holdfast_core::runtime::blocking(move || read(consensus.state_store()))
             .await
-            .map_err(|_| ServiceError::Unexpected("a read was cut off"))?
+            .map_err(|_| ServiceError::Unexpected("a read task was aborted"))?
             .map_err(ServiceError::from)
     }
 
-    /// Refuses what takes the root key, or what it opens, while an operator wants it forgotten.
+    /// Refuses operations that need the root key, or anything it decrypts, while an operator has
+    /// sealed the cluster.
     pub(super) fn refuse_sealed(&self) -> Result<(), ServiceError> {
-        if self.heads()?.sealed { Err(Rejection::Sealed.into()) } else { Ok(()) }
+        if self.state_meta()?.sealed { Err(Rejection::Sealed.into()) } else { Ok(()) }
     }
 
-    /// Where the local state stands.
-    pub(super) fn heads(&self) -> Result<Heads, ServiceError> {
-        Heads::load(self.consensus.view()).map_err(ServiceError::from)
+    /// Loads the metadata of the local state.
+    pub(super) fn state_meta(&self) -> Result<StateMeta, ServiceError> {
+        StateMeta::load(self.consensus.state_store()).map_err(ServiceError::from)
     }
 
-    /// Reports a local fault that a use case came upon: the node must not go on.
+    /// Reports a local fault that a use case encountered. The node must stop.
     pub fn report_fault(&self, error: &StoreError) {
-        // The store is sound: only somebody's export has ended.
+        // The state store is healthy: only an export was aborted.
         if matches!(error, StoreError::Abandoned(_)) {
             return;
         }
@@ -292,22 +304,22 @@ impl Context {
         });
     }
 
-    /// Waits for the first local fault that was reported.
-    pub async fn faulted(&self) -> String {
+    /// Waits for the first reported local fault.
+    pub async fn wait_for_fault(&self) -> String {
         let mut fault = self.fault.subscribe();
         loop {
             if let Some(what) = fault.borrow_and_update().clone() {
                 return what;
             }
             if fault.changed().await.is_err() {
-                // Never: the sender lives as long as this context.
+                // Unreachable: the sender lives as long as this context.
                 std::future::pending::<()>().await;
             }
         }
     }
 }
 
-/// A new request id for a command that a node proposes by itself.
+/// Generates a request id for a command that the node proposes on its own initiative.
 pub(super) fn new_request_id() -> RequestId {
-    RequestId::new(holdfast_core::runtime::draw_uuid())
+    RequestId::new(holdfast_core::runtime::random_uuid())
 }

@@ -1,10 +1,10 @@
-//! What use cases count, for metrics.
+//! Counters that the use cases export as metrics.
 
 use std::sync::atomic::{AtomicBool, AtomicU64, Ordering};
 
 use holdfast_state::Rejection;
 
-/// Numbers that use cases count, for metrics.
+/// Metrics counters of the use cases.
 #[derive(Debug, Default)]
 pub struct Counters {
     disclosures: AtomicU64,
@@ -16,34 +16,36 @@ pub struct Counters {
     self_test_failed: AtomicBool,
     replaced_keys_failed: AtomicU64,
     enrolments: AtomicU64,
-    enrolments_again: AtomicU64,
+    reenrolments: AtomicU64,
     enrolments_refused: AtomicU64,
     renewals: AtomicU64,
     root_keys_given: AtomicU64,
 }
 
 impl Counters {
-    /// Keys that were opened since the start.
+    /// Returns the number of keys disclosed since startup.
     pub fn disclosures(&self) -> u64 {
         self.disclosures.load(Ordering::Relaxed)
     }
 
-    /// Disclosures that this node was refused for a quota since the start.
+    /// Returns the number of disclosures through this node that were rejected by a quota since
+    /// startup.
     pub fn over_quota(&self) -> u64 {
         self.over_quota.load(Ordering::Relaxed)
     }
 
-    /// Disclosures that this node was refused for want of an approval since the start.
+    /// Returns the number of disclosures through this node that were rejected for lack of a usable
+    /// approval since startup.
     pub fn unapproved(&self) -> u64 {
         self.unapproved.load(Ordering::Relaxed)
     }
 
-    /// Keys that were opened by an approval since the start.
+    /// Returns the number of keys disclosed with an approval since startup.
     pub fn by_approval(&self) -> u64 {
         self.by_approval.load(Ordering::Relaxed)
     }
 
-    /// Counts a disclosure that apply refused.
+    /// Counts a disclosure that the state machine rejected.
     pub(super) fn disclosure_refused(&self, why: &Rejection) {
         match why {
             Rejection::QuotaExceeded { .. } => self.over_quota.fetch_add(1, Ordering::Relaxed),
@@ -55,22 +57,22 @@ impl Counters {
         };
     }
 
-    /// Refusals for want of a grant since the start.
+    /// Returns the number of calls refused for lack of a grant since startup.
     pub fn refusals(&self) -> u64 {
         self.refusals.load(Ordering::Relaxed)
     }
 
-    /// Stored keys that were opened to see whether they open, since the start.
+    /// Returns the number of stored keys that self-tests have tried to decrypt since startup.
     pub fn self_tested_keys(&self) -> u64 {
         self.self_tested.load(Ordering::Relaxed)
     }
 
-    /// Whether a volume's newest key or the escrow key did not open at the last test of itself.
+    /// Returns true if a volume's newest key or the escrow key failed the last self-test.
     pub fn self_test_failed(&self) -> bool {
         self.self_test_failed.load(Ordering::Relaxed)
     }
 
-    /// Keys that did not open at the last test of itself, and that others have replaced.
+    /// Returns the number of superseded keys that failed the last self-test.
     pub fn replaced_keys_failed(&self) -> u64 {
         self.replaced_keys_failed.load(Ordering::Relaxed)
     }
@@ -82,27 +84,27 @@ impl Counters {
         self.replaced_keys_failed.store(replaced, Ordering::Relaxed);
     }
 
-    /// Devices that this node enrolled since the start.
+    /// Returns the number of devices that this node has enrolled since startup.
     pub fn enrolments(&self) -> u64 {
         self.enrolments.load(Ordering::Relaxed)
     }
 
-    /// Those among them that had enrolled before.
-    pub fn enrolments_again(&self) -> u64 {
-        self.enrolments_again.load(Ordering::Relaxed)
+    /// Returns how many of those enrolments were re-enrolments.
+    pub fn reenrolments(&self) -> u64 {
+        self.reenrolments.load(Ordering::Relaxed)
     }
 
-    /// Enrolments and renewals that were refused since the start.
+    /// Returns the number of enrolments and renewals refused since startup.
     pub fn enrolments_refused(&self) -> u64 {
         self.enrolments_refused.load(Ordering::Relaxed)
     }
 
-    /// Certificates of devices that this node renewed since the start.
+    /// Returns the number of device certificates that this node has renewed since startup.
     pub fn renewals(&self) -> u64 {
         self.renewals.load(Ordering::Relaxed)
     }
 
-    /// Times that this node gave the root key to another one since the start.
+    /// Returns how many times this node has sent the root key to another node since startup.
     pub fn root_keys_given(&self) -> u64 {
         self.root_keys_given.load(Ordering::Relaxed)
     }
@@ -117,7 +119,7 @@ impl Counters {
 
     pub(super) fn enrolled(&self, again: bool) {
         self.enrolments.fetch_add(1, Ordering::Relaxed);
-        self.enrolments_again.fetch_add(again.into(), Ordering::Relaxed);
+        self.reenrolments.fetch_add(again.into(), Ordering::Relaxed);
     }
 
     pub(super) fn enrolment_refused(&self) {
@@ -134,21 +136,21 @@ impl Counters {
     }
 }
 
-/// What a test of stored keys found.
+/// The result of a self-test of stored keys.
 #[derive(Debug, Clone, PartialEq, Eq, Default)]
 pub struct SelfTest {
-    /// Newest keys of volumes that were opened or could not be.
+    /// Number of newest volume keys that were tested, successfully or not.
     pub tested: u64,
-    /// First eight digits of the ids of those that don't open.
+    /// The first eight digits of the ids of newest keys that failed to decrypt.
     pub failed: Vec<String>,
-    /// The same of keys that others have replaced.
+    /// The same id prefixes for superseded keys that failed to decrypt.
     pub replaced_failed: Vec<String>,
-    /// Whether what is sealed to the escrow key that this node gives out opens.
+    /// True if data encrypted to the escrow key that this node publishes can be decrypted.
     pub escrow_key_opens: bool,
 }
 
 impl SelfTest {
-    /// Whether everything opens that is needed.
+    /// Returns true if every key that is still needed can be decrypted.
     pub fn passed(&self) -> bool {
         self.failed.is_empty() && self.escrow_key_opens
     }

@@ -1,5 +1,5 @@
-//! The deny-list as this node has applied it: asked for every call, and watched for those that are open; and tokens that are
-//! refused.
+//! The locally applied deny-list, which is checked for every call and watched on behalf of calls in
+//! progress. Also counts rejected access tokens.
 
 use std::net::IpAddr;
 
@@ -11,14 +11,15 @@ use tokio::sync::watch;
 
 use super::{Changed, Context, ServiceError};
 
-/// What was refused, in audit records, if it was a token: its call was not looked at.
-const TOKEN: &str = "AccessToken";
+/// The operation name in audit records of a rejected token, whose call was never examined.
+const TOKEN_OPERATION: &str = "AccessToken";
 
 impl Context {
-    /// Refuses a caller that is on the deny-list, or whose certificate is. The refusal is counted, to be recorded later.
+    /// Refuses a caller whose identity or certificate is on the deny-list. The refusal is counted
+    /// and audited later.
     ///
     /// # Errors
-    /// [`ServiceError::Denied`], or a local fault.
+    /// Returns [`ServiceError::Denied`] or a local fault.
     pub fn refuse_denied(&self, caller: &Caller, what: &'static str) -> Result<(), ServiceError> {
         self.check_denied(caller).inspect_err(|error| {
             if let ServiceError::Denied(denied) = error {
@@ -27,25 +28,27 @@ impl Context {
         })
     }
 
-    /// The same, not counted: for who asks twice about one call.
+    /// Like [`Context::refuse_denied`], but does not count the refusal. For code that checks the
+    /// same call twice.
     ///
     /// # Errors
-    /// As [`Context::refuse_denied`].
+    /// See [`Context::refuse_denied`].
     pub fn check_denied(&self, caller: &Caller) -> Result<(), ServiceError> {
         if let (0, _) = self.consensus().denials() {
             return Ok(());
         }
-        let view = self.consensus().view();
+        let view = self.consensus().state_store();
         match query::denial_of(view, caller.actor(), caller.certificate())? {
             None => Ok(()),
-            Some(entry) => Err(ServiceError::Denied(Denied::by_list(caller.actor(), &entry))),
+            Some(entry) => Err(ServiceError::Denied(Denied::by_deny_list(caller.actor(), &entry))),
         }
     }
 
-    /// Denies an identity or a certificate, unless no majority would be left that answers.
+    /// Adds an identity or a certificate to the deny-list, unless that would leave no responsive
+    /// majority.
     ///
     /// # Errors
-    /// If it was refused, or nobody knows whether it was done.
+    /// Fails if the command is rejected or the outcome is unknown.
     pub async fn deny(
         &self,
         permit: &Permit,
@@ -59,53 +62,58 @@ impl Context {
         self.change(permit, request_id, CommandBody::Deny { subject, reason }).await
     }
 
-    /// Nobody answers a node that is denied. If the others were no majority then, nothing could be written any more, the end of the denial neither.
+    /// Checks that a responsive majority remains without `node`. No member responds to a denied
+    /// node, so without that majority nothing could be committed any more, not even the removal of
+    /// the denial.
     async fn check_majority_without(&self, node: NodeId) -> Result<(), ServiceError> {
         let members = self.consensus().statuses(true).await.members;
         let voters: Vec<_> = members.iter().filter(|status| status.voter).collect();
         let (own, others): (Vec<_>, Vec<_>) =
             voters.iter().partition::<Vec<&&MemberStatus>, _>(|status| status.member.id == node);
-        let silent: Vec<_> = others.iter().filter(|status| status.answer.is_err()).collect();
-        if own.is_empty() || others.len() - silent.len() > voters.len() / 2 {
+        let unresponsive: Vec<_> = others.iter().filter(|status| status.report.is_err()).collect();
+        if own.is_empty() || others.len() - unresponsive.len() > voters.len() / 2 {
             return Ok(());
         }
-        for status in &silent {
-            // The second one is refused by the state, whose reason says more.
+        for status in &unresponsive {
+            // The state machine rejects the denial of a second node, with a more informative
+            // reason.
             let actor = Actor::Node(status.member.id);
-            if query::denial_of(self.consensus().view(), &actor, None)?.is_some() {
+            if query::denial_of(self.consensus().state_store(), &actor, None)?.is_some() {
                 return Ok(());
             }
         }
-        let silent = silent.first().map_or_else(
+        let unresponsive = unresponsive.first().map_or_else(
             || "there are too few voters".to_owned(),
             |status| format!("node {} does not", status.member.id),
         );
         Err(RaftError::Membership(format!(
-            "no majority would be left that answers: {silent}. Bring another one back, or add one, first; or close the peer port to node {node}"
+            "no majority would be left that answers: {unresponsive}. Bring another one back, or add one, first; or close the peer port to node {node}"
         ))
         .into())
     }
 
-    /// Counts a token that was refused: in the name of whom it proves, or in this node's own if it proves nobody.
-    pub fn count_token(
+    /// Counts a rejected token. It is attributed to the user that it authenticates, or to this node
+    /// if it authenticates no user.
+    pub fn count_rejected_token(
         &self,
         (proven, address): (Option<OidcSubject>, Option<IpAddr>),
         error: &TokenError,
     ) {
         match proven.map(Actor::Oidc) {
-            Some(person) => self.count_denied((&person, address), TOKEN, error.reason()),
-            None => self.count_stranger(address, TOKEN, error.reason()),
+            Some(person) => self.count_denied((&person, address), TOKEN_OPERATION, error.reason()),
+            None => self.count_unauthenticated(address, TOKEN_OPERATION, error.reason()),
         }
     }
 
-    /// Looks whether the deny-list has changed since the last time, or the CAs, which were `replaced` so often, and tells those who wait
-    /// for that.
+    /// Notifies subscribers if the deny-list or the CAs have changed since the last call.
+    /// `replaced` is the number of times that the CAs have been replaced.
     pub fn refresh_denials(&self, replaced: u64) {
         let changes = (self.consensus().denials().1, replaced);
         self.denials.send_if_modified(|known| std::mem::replace(known, changes) != changes);
     }
 
-    /// Tells when the deny-list or the CAs have changed, as far as [`Context::refresh_denials`] has looked.
+    /// Subscribes to the changes of the deny-list or the CAs that [`Context::refresh_denials`]
+    /// detects.
     pub fn denial_changes(&self) -> watch::Receiver<(u64, u64)> {
         self.denials.subscribe()
     }

@@ -1,33 +1,32 @@
-//! Devices and their groups, for those whose grants reach them.
+//! Queries for devices and their groups, limited to the scope of the caller's grants.
 
 use std::collections::BTreeSet;
 
 use holdfast_auth::Permit;
 use holdfast_core::domain::{CompliancePolicy, DeviceId, GroupName, Text, Timestamp, User, limits};
-use holdfast_replication::storage::view::View;
-use holdfast_state::query::{self, Judged};
+use holdfast_replication::storage::state_store::StateStore;
+use holdfast_state::query::{self, DeviceEvaluation};
 use holdfast_state::{Device, ExemptionRecord, StoreError};
 
 use super::context::ReadPoint;
 use super::{Context, ServiceError};
 
-/// Devices that one call looks at to find those of some groups.
-const LOOKED_AT: usize = 10_000;
+/// Maximum number of devices that one call scans when filtering.
+const MAX_SCANNED_DEVICES: usize = 10_000;
 
-/// A device, and the groups that it is in.
+/// A device with its groups and its compliance verdict.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct KnownDevice {
-    /// The device with its volumes.
+    /// The device, including its volumes.
     pub device: Device,
-    /// Its groups.
     pub groups: BTreeSet<GroupName>,
-    /// Whether it meets its policy.
-    pub judged: Judged,
+    /// Whether the device complies with its policy.
+    pub judged: DeviceEvaluation,
 }
 
 impl KnownDevice {
-    fn judge(
-        view: &View,
+    fn evaluate(
+        view: &StateStore,
         policy: &CompliancePolicy,
         (device, groups): (Device, BTreeSet<GroupName>),
         now: Timestamp,
@@ -37,37 +36,38 @@ impl KnownDevice {
     }
 }
 
-/// Some devices of a listing.
+/// One page of a device listing.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct DevicePage {
-    /// In the order of their ids.
+    /// The devices, ordered by id.
     pub devices: Vec<KnownDevice>,
-    /// The last one that was looked at, if there were more to look at than one call may.
-    pub looked_to: Option<DeviceId>,
-    /// Where they were read.
+    /// The last device scanned, if the call stopped at its scan limit.
+    pub last_scanned: Option<DeviceId>,
     pub read: ReadPoint,
 }
 
 impl Context {
-    /// Reads the newest state about one device.
+    /// Runs `read` as a linearizable read about one device.
     ///
     /// # Errors
-    /// If the caller's grants don't reach the device, no quorum answers, or the local store fails.
-    pub async fn see_device<T: Send + 'static>(
+    /// Fails if the device is outside the caller's scope, no quorum is reachable, or the state
+    /// store fails.
+    pub async fn read_device<T: Send + 'static>(
         &self,
         permit: &Permit,
         device: DeviceId,
-        read: impl FnOnce(&View) -> Result<T, StoreError> + Send + 'static,
+        read: impl FnOnce(&StateStore) -> Result<T, StoreError> + Send + 'static,
     ) -> Result<T, ServiceError> {
         self.read_permitted(permit, false).await?;
-        self.check_reach(permit, device)?;
+        self.check_scope(permit, device)?;
         self.scan(read).await
     }
 
-    /// Exemptions in the order of [`query::exemptions`]. Whoever is limited to groups sees those that were asked for at a device within reach.
+    /// Lists exemptions in the order of [`query::exemptions`]. A caller whose scope is limited to
+    /// groups sees only those requested on a device in that scope.
     ///
     /// # Errors
-    /// If no quorum answers, or the local store fails.
+    /// Fails if no quorum is reachable or the state store fails.
     pub async fn exemptions(
         &self,
         permit: &Permit,
@@ -75,16 +75,16 @@ impl Context {
         limit: usize,
     ) -> Result<Vec<ExemptionRecord>, ServiceError> {
         self.read_permitted(permit, false).await?;
-        let reach = self.reach(permit)?;
+        let scope = self.scope(permit)?;
         self.scan(move |view| {
-            if !reach.is_limited() {
+            if !scope.is_limited() {
                 return query::exemptions(view, after.as_ref(), limit);
             }
-            let most = usize::try_from(limits::EXEMPTIONS).unwrap_or(usize::MAX);
+            let max_scanned = usize::try_from(limits::MAX_EXEMPTIONS).unwrap_or(usize::MAX);
             let mut found = Vec::new();
-            for exemption in query::exemptions(view, after.as_ref(), most)? {
+            for exemption in query::exemptions(view, after.as_ref(), max_scanned)? {
                 let Some(device) = exemption.device else { continue };
-                if found.len() < limit && reach.covers(&query::groups_of(view, device)?) {
+                if found.len() < limit && scope.covers(&query::groups_of(view, device)?) {
                     found.push(exemption);
                 }
             }
@@ -93,11 +93,13 @@ impl Context {
         .await
     }
 
-    /// A device with its volumes. Linearizable by one read barrier, and not audited: it shows no secret.
+    /// Returns a device with its volumes. One read barrier makes the read linearizable. It is not
+    /// audited, because it reveals no secret.
     ///
     /// # Errors
-    /// [`ServiceError::NoSuchDevice`]; if the caller's grants don't reach the device, whether there is one or not; or if no quorum
-    /// answers, unless `stale`.
+    /// Returns [`ServiceError::NoSuchDevice`] for an unknown device. Fails if the device is outside
+    /// the caller's scope, whether or not it exists, or if no quorum is reachable and `stale` is
+    /// not set.
     pub async fn device(
         &self,
         permit: &Permit,
@@ -105,19 +107,20 @@ impl Context {
         stale: bool,
     ) -> Result<(KnownDevice, ReadPoint), ServiceError> {
         let read = self.read_permitted(permit, stale).await?;
-        self.check_reach(permit, device)?;
-        let view = self.consensus().view();
+        self.check_scope(permit, device)?;
+        let view = self.consensus().state_store();
         let groups = query::groups_of(view, device)?;
         let device = query::device(view, device)?.ok_or(ServiceError::NoSuchDevice)?;
         let (_, policy) = query::compliance_policy(view)?;
-        Ok((KnownDevice::judge(view, &policy, (device, groups), self.now())?, read))
+        Ok((KnownDevice::evaluate(view, &policy, (device, groups), self.now())?, read))
     }
 
-    /// At most `limit` devices that the caller's grants reach, in the order of their ids, after `after`: all of them, or those of
-    /// a group, and of a host name.
+    /// Lists at most `limit` devices in the caller's scope, ordered by id and starting after
+    /// `after`, optionally filtered by group and host name.
     ///
     /// # Errors
-    /// If the caller's grants don't reach the group, or no quorum answers, unless `stale`.
+    /// Fails if the group is outside the caller's scope, or if no quorum is reachable and `stale`
+    /// is not set.
     pub async fn devices(
         &self,
         permit: &Permit,
@@ -126,25 +129,26 @@ impl Context {
         stale: bool,
     ) -> Result<DevicePage, ServiceError> {
         let read = self.read_permitted(permit, stale).await?;
-        let reach = self.reach(permit)?;
-        let all = group.is_none() && host_name.is_none() && !reach.is_limited();
-        if group.as_ref().is_some_and(|group| !reach.includes(group)) {
-            return Err(self.outside(permit));
+        let scope = self.scope(permit)?;
+        let all = group.is_none() && host_name.is_none() && !scope.is_limited();
+        if group.as_ref().is_some_and(|group| !scope.includes(group)) {
+            return Err(self.out_of_scope(permit));
         }
-        let wanted = move |groups: &BTreeSet<GroupName>| match &group {
+        let matches_groups = move |groups: &BTreeSet<GroupName>| match &group {
             Some(group) => groups.contains(group),
-            None => reach.covers(groups),
+            None => scope.covers(groups),
         };
         let now = self.now();
         let found = self.scan(move |view| {
-            let most = if all { limit } else { LOOKED_AT.max(limit) };
+            let max_scanned = if all { limit } else { MAX_SCANNED_DEVICES.max(limit) };
             let named = host_name.as_ref().map(Text::as_str);
-            let (found, looked_to) = query::devices_in(view, after, (limit, most), named, wanted)?;
+            let (found, last_scanned) =
+                query::devices_in(view, after, (limit, max_scanned), named, matches_groups)?;
             let (_, policy) = query::compliance_policy(view)?;
-            let judge = |found| KnownDevice::judge(view, &policy, found, now);
-            Ok((found.into_iter().map(judge).collect::<Result<_, _>>()?, looked_to))
+            let judge = |found| KnownDevice::evaluate(view, &policy, found, now);
+            Ok((found.into_iter().map(judge).collect::<Result<_, _>>()?, last_scanned))
         });
-        let (devices, looked_to) = found.await?;
-        Ok(DevicePage { devices, looked_to, read })
+        let (devices, last_scanned) = found.await?;
+        Ok(DevicePage { devices, last_scanned, read })
     }
 }

@@ -1,8 +1,8 @@
-//! The limits on disclosures: approvals by a second person, the policy, and mass recovery. The rules are those of apply; nothing
-//! here decides anything.
+//! Limits on disclosures: approval by a second person, the disclosure policy, and mass recovery.
+//! The state machine enforces the rules; this module decides nothing.
 
 use holdfast_auth::Permit;
-use holdfast_core::domain::{ApprovalId, Reach, RequestId, Timestamp, limits};
+use holdfast_core::domain::{ApprovalId, DeviceScope, RequestId, Timestamp, limits};
 use holdfast_state::{
     Approval, CommandBody, DecideApproval, MassRecovery, PolicyRecord, Position, Store, StoreError,
     query,
@@ -11,22 +11,24 @@ use holdfast_state::{
 use super::context::new_request_id;
 use super::{Context, ServiceError};
 
-/// What bounds disclosures now.
+/// The limits that currently apply to disclosures.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct DisclosureStatus {
     /// The policy in force.
     pub policy: PolicyRecord,
-    /// The mass recovery that was proposed last.
+    /// The most recently proposed mass recovery.
     pub mass_recovery: Option<MassRecovery>,
-    /// The time: that of the state, or this node's if it is later, since the state's stands still while nothing is written.
+    /// The later of the state's time and this node's clock. The state's time does not advance while
+    /// nothing is written.
     pub time: Timestamp,
 }
 
 impl Context {
-    /// Approves or refuses a request; answers until when the approval may be used, if it is one.
+    /// Approves or denies a request. Returns the expiry time of the approval, if the request was
+    /// approved.
     ///
     /// # Errors
-    /// If it was refused, or nobody knows whether it was done.
+    /// Fails if the command is rejected or the outcome is unknown.
     pub async fn decide_approval(
         &self,
         permit: &Permit,
@@ -37,17 +39,17 @@ impl Context {
         let body = CommandBody::DecideApproval(decide);
         let done = self.change(permit, request_id, body).await?;
         self.wait_applied(done.position).await?;
-        // It may be over and gone by the time of a late retry.
-        let found = query::approval(self.consensus().view(), id)?;
+        // By the time of a late retry, the approval may have expired and been removed.
+        let found = query::approval(self.consensus().state_store(), id)?;
         let until = found.filter(|_| approve).map(|approval| approval.expires_at);
         Ok((until, done.position))
     }
 
-    /// At most `limit` requests for approval that the caller's grants reach, in the order of their numbers; the first, or those
-    /// after `after`.
+    /// Lists at most `limit` approval requests in the caller's scope, ordered by number and
+    /// starting after `after`.
     ///
     /// # Errors
-    /// If no quorum answers.
+    /// Fails if no quorum is reachable.
     pub async fn approvals(
         &self,
         permit: &Permit,
@@ -55,33 +57,33 @@ impl Context {
         limit: usize,
     ) -> Result<Vec<Approval>, ServiceError> {
         self.read_permitted(permit, false).await?;
-        let reach = self.reach(permit)?;
-        self.scan(move |view| reached(view, after, limit, &reach)).await
+        let scope = self.scope(permit)?;
+        self.scan(move |view| approvals_in_scope(view, after, limit, &scope)).await
     }
 
-    /// The policy in force, and the mass recovery that was proposed last. Groups outside the
-    /// caller's grants are left out of the policy.
+    /// Returns the policy in force and the most recently proposed mass recovery. Groups outside the
+    /// caller's grants are omitted from the policy.
     ///
     /// # Errors
-    /// If no quorum answers.
+    /// Fails if no quorum is reachable.
     pub async fn disclosure_status(
         &self,
         permit: &Permit,
     ) -> Result<DisclosureStatus, ServiceError> {
         self.read_permitted(permit, false).await?;
-        let view = self.consensus().view();
+        let view = self.consensus().state_store();
         let record = query::disclosure_policy(view)?.ok_or(ServiceError::NotInitialised)?;
         Ok(DisclosureStatus {
-            policy: PolicyRecord { policy: record.policy.within(&self.reach(permit)?), ..record },
+            policy: PolicyRecord { policy: record.policy.within(&self.scope(permit)?), ..record },
             mass_recovery: query::mass_recovery(view)?,
-            time: self.now().max(self.heads()?.time),
+            time: self.now().max(self.state_meta()?.time),
         })
     }
 
-    /// Confirms a mass recovery; answers until when quotas are lifted.
+    /// Confirms a mass recovery, and returns the time until which quotas are lifted.
     ///
     /// # Errors
-    /// If it was refused, or nobody knows whether it was done.
+    /// Fails if the command is rejected or the outcome is unknown.
     pub async fn confirm_mass_recovery(
         &self,
         permit: &Permit,
@@ -91,39 +93,41 @@ impl Context {
         let body = CommandBody::ConfirmMassRecovery(number);
         let done = self.change(permit, request_id, body).await?;
         self.wait_applied(done.position).await?;
-        let until = self.heads()?.mass_recovery_until;
-        tracing::warn!(number, "disclosure quotas are lifted");
+        let until = self.state_meta()?.mass_recovery_until;
+        tracing::warn!(number, event = "disclosure.quotas_lifted", "disclosure quotas are lifted");
         Ok((until, done.position))
     }
 
-    /// Proposes to apply the pending changes whose delay has passed, if there are any and this
-    /// node is the leader.
+    /// Proposes to apply the pending changes whose delay has passed, if there are any and this node
+    /// is the leader.
     ///
     /// # Errors
-    /// If the local store fails, or no quorum commits the command: call again.
+    /// Fails if the state store fails or no quorum commits the command. The caller should retry.
     pub async fn apply_due_changes(&self) -> Result<(), ServiceError> {
-        if !self.consensus().leads() {
+        if !self.consensus().is_leader() {
             return Ok(());
         }
-        let oldest = query::pending_changes(self.consensus().view(), 0, 1)?.pop();
+        let oldest = query::pending_changes(self.consensus().state_store(), 0, 1)?.pop();
         if oldest.is_some_and(|change| change.effective_at() <= self.now()) {
-            self.propose_as(self.own(), new_request_id(), CommandBody::ApplyDueChanges).await?;
+            self.propose_as(self.node_proposer(), new_request_id(), CommandBody::ApplyDueChanges)
+                .await?;
         }
         Ok(())
     }
 }
 
-/// Requests for approval of devices that are in reach. All that are kept are looked at: there are never more than a page holds.
-fn reached(
+/// Returns the approval requests for devices in `scope`. Scans all stored requests, which never
+/// exceed one page.
+fn approvals_in_scope(
     view: &impl Store,
     after: Option<ApprovalId>,
     limit: usize,
-    reach: &Reach,
+    scope: &DeviceScope,
 ) -> Result<Vec<Approval>, StoreError> {
-    let most = usize::try_from(limits::APPROVALS).unwrap_or(usize::MAX);
+    let max_scanned = usize::try_from(limits::MAX_APPROVALS).unwrap_or(usize::MAX);
     let mut found = Vec::new();
-    for approval in query::approvals(view, after, most)? {
-        if found.len() < limit && query::covers_key(view, reach, approval.key)? {
+    for approval in query::approvals(view, after, max_scanned)? {
+        if found.len() < limit && query::covers_key(view, scope, approval.key)? {
             found.push(approval);
         }
     }

@@ -1,4 +1,4 @@
-//! Enrolment: the CA of devices, one-time tokens, and certificates for devices.
+//! Enrolment: the agent CA, one-time tokens and device certificates.
 
 use std::net::IpAddr;
 use std::sync::Arc;
@@ -6,7 +6,8 @@ use std::sync::Arc;
 use bytes::Bytes;
 use holdfast_auth::{Caller, Permit};
 use holdfast_core::crypto::{
-    AgentCaParts, AgentCaSigner, CryptoError, EnrolmentToken, SignedDevice, read_csr, system_rng,
+    AgentCaParts, AgentCaSigner, CryptoError, EnrolmentToken, SignedDeviceCertificate, read_csr,
+    system_rng,
 };
 use holdfast_core::domain::{Actor, CertificateKey, DeviceId, RequestId, Timestamp, TokenId};
 use holdfast_replication::raft::RaftError;
@@ -15,63 +16,61 @@ use holdfast_state::{
     NewAgentCa, Position, Rejection, Renew, Token, Wrapped, query,
 };
 
-use super::allowance::{Claim, Source, TOO_MANY_RECORDS};
 use super::proposing::Proposer;
+use super::rate_limit::{RateLimitKey, Reservation, TOO_MANY_RECORDS};
 use super::sealing::refresh_sealing;
-use super::{Context, Opener, Sealing, ServiceError};
+use super::{Context, KeyDecryptor, Sealing, ServiceError};
 
-/// What a refused enrolment is called in audit records; it has no permit that names it.
-const ENROL: &str = "Enrol";
+/// The operation name in audit records of a refused enrolment, which has no permit to take the name
+/// from.
+const ENROL_OPERATION: &str = "Enrol";
 
-/// A device's certificate.
+/// A certificate issued to a device.
 #[derive(Debug, Clone, PartialEq, Eq)]
-pub struct Issued {
-    /// The certificate and that of its CA, DER.
+pub struct IssuedCertificate {
+    /// The device certificate and its CA's certificate, in DER.
     pub chain: [Bytes; 2],
-    /// Until when it is valid.
     pub not_after: Timestamp,
-    /// Whether the device had enrolled before.
-    pub again: bool,
-    /// Entry that recorded it.
+    /// True if the device had enrolled before.
+    pub reenrolled: bool,
+    /// Position of the log entry that recorded the certificate.
     pub position: Position,
 }
 
-/// A CA of devices, without its secret.
+/// An agent CA without its private key.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct AgentCaView {
-    /// Its number.
     pub number: u32,
-    /// Its certificate, DER.
+    /// The CA certificate in DER.
     pub certificate: Bytes,
 }
 
-/// A token is issued.
+/// The result of issuing an enrolment token.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub struct IssuedToken {
-    /// Until when it is valid.
     pub expires_at: Timestamp,
-    /// Entry that issued it.
+    /// Position of the log entry that issued the token.
     pub position: Position,
 }
 
-/// Use cases of devices that want certificates, and of those who let them in.
+/// Use cases for devices that request certificates, and for the users who authorise their
+/// enrolment.
 pub struct EnrolmentService {
     context: Arc<Context>,
     sealing: Arc<Sealing>,
 }
 
 impl EnrolmentService {
-    /// Over the shared context and the keyring of this node.
     pub fn new(context: Arc<Context>, sealing: Arc<Sealing>) -> Self {
         Self { context, sealing }
     }
 
-    /// Enrols a device: signs its certificate, records that, and only then gives it away.
-    /// `shared_id` is the shared id that the machine would otherwise have used.
+    /// Enrols a device: signs its certificate, commits it, and only then returns it. `shared_id` is
+    /// the shared id that the machine would otherwise have used.
     ///
     /// # Errors
-    /// If the token does not let the device in, the request is not acceptable, this node is sealed, or nobody knows whether
-    /// it was done.
+    /// Fails if the token does not admit the device, the CSR is invalid, this node is sealed, or
+    /// the outcome is unknown.
     pub async fn enrol(
         &self,
         request_id: RequestId,
@@ -79,15 +78,15 @@ impl EnrolmentService {
         (device, shared_id): (DeviceId, Option<DeviceId>),
         address: Option<IpAddr>,
         csr: &[u8],
-    ) -> Result<Issued, ServiceError> {
+    ) -> Result<IssuedCertificate, ServiceError> {
         let enrolled = self.try_enrol(request_id, token, (device, shared_id), address, csr).await;
         match &enrolled {
             Ok((issued, repeated)) => {
                 if !repeated {
-                    self.context.counters().enrolled(issued.again);
+                    self.context.counters().enrolled(issued.reenrolled);
                 }
-                if issued.again && !repeated {
-                    tracing::warn!(%device, token = %token.id(), "a device has enrolled again");
+                if issued.reenrolled && !repeated {
+                    tracing::warn!(%device, token = %token.id(), event = "enrolment.reenrolled", "a device has enrolled again");
                 }
             }
             Err(ServiceError::Rejected(rejection)) => {
@@ -97,7 +96,7 @@ impl EnrolmentService {
             }
             Err(ServiceError::Csr(error)) => {
                 self.context.counters().enrolment_refused();
-                self.context.count_stranger(address, ENROL, error.reason());
+                self.context.count_unauthenticated(address, ENROL_OPERATION, error.reason());
             }
             Err(_) => {}
         }
@@ -111,18 +110,19 @@ impl EnrolmentService {
         (device, shared_id): (DeviceId, Option<DeviceId>),
         address: Option<IpAddr>,
         csr: &[u8],
-    ) -> Result<(Issued, bool), ServiceError> {
+    ) -> Result<(IssuedCertificate, bool), ServiceError> {
         if !self.context.consensus().initialized() {
             return Err(ServiceError::NotInitialised);
         }
-        // Whoever has no token gets no further than this: nothing of theirs is parsed, signed or put in the log.
-        let known = self.known(token, address).await?;
+        // A caller without a known token is stopped here, before any of its input is parsed, signed
+        // or written to the Raft log.
+        let known = self.find_token(token, address).await?;
         if shared_id.is_some() && !is_from_machine_id(device) {
             return Err(Rejection::ForeignDevice.into());
         }
         let certificate = self.sign(device, csr).await?;
-        let refusal = self.foreseen(&known, device, request_id, &certificate)?;
-        let claim = self.claim(known.id, (device, address), refusal)?;
+        let refusal = self.predict_rejection(&known, device, request_id, &certificate)?;
+        let claim = self.reserve_record(known.id, (device, address), refusal)?;
         let body = CommandBody::Enrol(Enrol {
             token: token.id(),
             token_digest: token.digest(),
@@ -130,33 +130,36 @@ impl EnrolmentService {
             shared_id,
             certificate,
         });
-        let enrolled = self.record(self.context.own_for(address), request_id, body).await;
+        let enrolled = self
+            .commit_certificate(self.context.node_proposer_for(address), request_id, body)
+            .await;
         let is_bounded = match &enrolled {
-            // By the token: so many may enrol with it.
+            // A new enrolment is already bounded by the number of devices that the token admits.
             Ok((_, repeated)) => !repeated,
             Err(ServiceError::Raft(error)) => *error != RaftError::OutcomeUnknown,
             Err(_) => false,
         };
         if is_bounded {
-            claim.give_back();
+            claim.refund();
         }
         enrolled
     }
 
-    /// Why the state machine will refuse an enrolment, as far as this node knows. A device whose answer was lost gets it again, whatever
-    /// has become of the token.
-    fn foreseen(
+    /// Predicts from the local state why the state machine will reject an enrolment, if it will. A
+    /// device that retries after a lost response gets the same response again, whatever has
+    /// happened to the token since.
+    fn predict_rejection(
         &self,
         token: &Token,
         device: DeviceId,
         request_id: RequestId,
         new: &DeviceCertificate,
     ) -> Result<Option<Rejection>, ServiceError> {
-        let known = query::enrolment(self.context.consensus().view(), device)?;
+        let known = query::enrolment(self.context.consensus().state_store(), device)?;
         let repeated = known.is_some_and(|known| {
-            known.token == Some(token.id) && known.is_answer_to(request_id, new)
+            known.token == Some(token.id) && known.was_issued_for(request_id, new)
         });
-        let now = self.context.now().max(self.context.heads()?.time);
+        let now = self.context.now().max(self.context.state_meta()?.time);
         if repeated {
             return Ok(None);
         }
@@ -166,48 +169,51 @@ impl EnrolmentService {
         }
     }
 
-    /// Room for the record of an enrolment. What a token is refused for is the token's affair, so that nobody who comes with a good
-    /// one pays for it; without room, whoever is refused in any case still hears why.
-    fn claim(
+    /// Reserves rate-limit capacity for an enrolment's record. An enrolment that will be rejected
+    /// is charged to the token, so that a device with a valid token does not pay for it. If the
+    /// limit is exhausted, a caller that would be rejected anyway still gets the reason for that
+    /// rejection.
+    fn reserve_record(
         &self,
         token: TokenId,
         (device, address): (DeviceId, Option<IpAddr>),
         refusal: Option<Rejection>,
-    ) -> Result<Claim<'_>, ServiceError> {
+    ) -> Result<Reservation<'_>, ServiceError> {
         let source = match refusal {
-            Some(_) => Source::Token(token),
-            None => Source::Device(device),
+            Some(_) => RateLimitKey::Token(token),
+            None => RateLimitKey::Device(device),
         };
-        self.context.allowance.claim(source).map_err(|wait| {
+        self.context.record_limiter.reserve(source).map_err(|wait| {
             let reason = refusal.as_ref().map_or(TOO_MANY_RECORDS, Rejection::reason);
-            self.context.count_stranger(address, ENROL, reason);
+            self.context.count_unauthenticated(address, ENROL_OPERATION, reason);
             refusal.map_or(ServiceError::TooManyRecords { wait }, ServiceError::Rejected)
         })
     }
 
-    /// Renews the certificate of the calling device. Where other machines go by its id as well, it is to name one of its own, and gets a
-    /// certificate for that.
+    /// Renews the calling device's certificate. If other machines use the same device id, the
+    /// device must supply an id of its own, and gets a certificate for that id.
     ///
     /// # Errors
-    /// If it is too early, the id is or is not the device's own, the request is not acceptable, this node is sealed, or nobody knows
-    /// whether it was done.
+    /// Fails if the renewal is too early, `own_id` is missing although required or is not allowed,
+    /// the CSR is invalid, this node is sealed, or the outcome is unknown.
     pub async fn renew(
         &self,
         permit: &Permit,
         request_id: RequestId,
         own_id: Option<DeviceId>,
         csr: &[u8],
-    ) -> Result<Issued, ServiceError> {
-        let Actor::Agent(shown) = permit.actor() else {
-            return Err(ServiceError::Unexpected("the permit is no device's"));
+    ) -> Result<IssuedCertificate, ServiceError> {
+        let Actor::Agent(authenticated_id) = permit.actor() else {
+            return Err(ServiceError::Unexpected("the permit does not belong to a device"));
         };
         let caller = permit.caller();
-        let device = own_id.unwrap_or(*shown);
-        if device != *shown && !is_from_machine_id(device) {
+        let device = own_id.unwrap_or(*authenticated_id);
+        if device != *authenticated_id && !is_from_machine_id(device) {
             return Err(Rejection::ForeignDevice.into());
         }
-        if device == *shown {
-            // The answer to a report may have sent the device here before this node has applied why.
+        if device == *authenticated_id {
+            // A report's response may have told the device to renew before this node applied the
+            // entry that caused it.
             self.context.read(false).await?;
             self.refuse_shared(device)?;
             self.refuse_early(caller)?;
@@ -228,7 +234,7 @@ impl EnrolmentService {
             old_not_before: caller.not_before(),
             old_not_after: caller.not_after(),
         });
-        let renewed = self.record(permit.into(), request_id, body).await;
+        let renewed = self.commit_certificate(permit.into(), request_id, body).await;
         match &renewed {
             Ok(_) => self.context.counters().renewed(),
             Err(ServiceError::Rejected(_)) => self.context.counters().enrolment_refused(),
@@ -237,10 +243,11 @@ impl EnrolmentService {
         renewed.map(|(issued, _)| issued)
     }
 
-    /// Refuses another certificate for an id that several machines go by, as the state machine will. They are asked to come by each
-    /// answer to a report, and that is to leave nothing behind.
+    /// Rejects another certificate for an id that several machines share, as the state machine
+    /// would. Every report response tells those machines to renew, and their attempts must not add
+    /// records.
     fn refuse_shared(&self, device: DeviceId) -> Result<(), ServiceError> {
-        let known = query::device(self.context.consensus().view(), device)?;
+        let known = query::device(self.context.consensus().state_store(), device)?;
         match known {
             Some(known) if known.identity == Identity::Shared => {
                 Err(Rejection::DeviceIdShared.into())
@@ -249,50 +256,66 @@ impl EnrolmentService {
         }
     }
 
-    /// Refuses who comes too early, as the state machine will: devices may try each day, and that is to leave nothing behind.
+    /// Rejects a renewal that is too early, as the state machine would. Devices may try every day,
+    /// and those attempts must not add records.
     fn refuse_early(&self, caller: &Caller) -> Result<(), ServiceError> {
         let from = caller.not_before().two_thirds_to(caller.not_after());
-        let now = self.context.now().max(self.context.heads()?.time);
-        if now < from && !query::moves(self.context.consensus().view(), caller.certificate())? {
+        let now = self.context.now().max(self.context.state_meta()?.time);
+        if now < from
+            && !query::needs_ca_migration(
+                self.context.consensus().state_store(),
+                caller.certificate(),
+            )?
+        {
             return Err(Rejection::RenewalTooEarly(from).into());
         }
         Ok(())
     }
 
-    /// Refuses who has no token: what this node does not know, nobody knows once it has caught up.
-    async fn known(
+    /// Looks up `token`, and rejects it if it is unknown. On a local miss this node catches up
+    /// first; a token that it still does not know is unknown to the whole cluster.
+    async fn find_token(
         &self,
         token: &EnrolmentToken,
         address: Option<IpAddr>,
     ) -> Result<Token, ServiceError> {
-        if let Some(known) = self.known_here(token)? {
+        if let Some(known) = self.find_token_locally(token)? {
             return Ok(known);
         }
         self.context.read(false).await?;
-        self.known_here(token)?.ok_or_else(|| {
-            self.context.count_stranger(address, ENROL, Rejection::UnknownToken.reason());
+        self.find_token_locally(token)?.ok_or_else(|| {
+            self.context.count_unauthenticated(
+                address,
+                ENROL_OPERATION,
+                Rejection::UnknownToken.reason(),
+            );
             Rejection::UnknownToken.into()
         })
     }
 
-    fn known_here(&self, token: &EnrolmentToken) -> Result<Option<Token>, ServiceError> {
-        let known = query::token(self.context.consensus().view(), token.id())?;
+    fn find_token_locally(&self, token: &EnrolmentToken) -> Result<Option<Token>, ServiceError> {
+        let known = query::token(self.context.consensus().state_store(), token.id())?;
         Ok(known.filter(|known| known.digest == token.digest()))
     }
 
     async fn sign(&self, device: DeviceId, csr: &[u8]) -> Result<DeviceCertificate, ServiceError> {
         let uri = Actor::Agent(device).spiffe_uri(self.context.cluster());
         let public_key = read_csr(csr, &uri)?;
-        let newest = query::agent_cas(self.context.consensus().view())?.pop();
+        let newest = query::agent_cas(self.context.consensus().state_store())?.pop();
         let newest = newest.ok_or(ServiceError::NoAgentCa)?;
-        let mut opener = self.sealing.opener()?;
-        if number_of(opener.as_ref())? != Some(newest.number) {
+        let mut decryptor = self.sealing.decryptor()?;
+        if agent_ca_number(decryptor.as_ref())? != Some(newest.number) {
             refresh_sealing(&self.context, &self.sealing).await?;
-            opener = self.sealing.opener()?;
+            decryptor = self.sealing.decryptor()?;
         }
-        let signed =
-            sign_by(opener.as_ref(), newest.number, device, &public_key, self.context.now())?;
-        let SignedDevice { der, leaf, agent_ca } = signed;
+        let signed = sign_with_agent_ca(
+            decryptor.as_ref(),
+            newest.number,
+            device,
+            &public_key,
+            self.context.now(),
+        )?;
+        let SignedDeviceCertificate { der, leaf, agent_ca } = signed;
         Ok(DeviceCertificate {
             der,
             not_before: leaf.not_before,
@@ -302,30 +325,35 @@ impl EnrolmentService {
         })
     }
 
-    /// Proposes, and answers with the certificate that counts: this one, or that of the try that this one repeats.
-    async fn record(
+    /// Proposes the command, and returns the certificate that was committed: the new one, or that
+    /// of the earlier attempt if this is a retry.
+    async fn commit_certificate(
         &self,
         proposer: Proposer,
         request_id: RequestId,
         body: CommandBody,
-    ) -> Result<(Issued, bool), ServiceError> {
+    ) -> Result<(IssuedCertificate, bool), ServiceError> {
         let answer = self.context.propose_as(proposer, request_id, body).await?;
         let Accepted::Enrolled(enrolled) = answer.accepted else {
-            return Err(ServiceError::Unexpected("an enrolment has another answer"));
+            return Err(ServiceError::Unexpected("wrong result type for an enrolment command"));
         };
         let Enrolled { certificate, not_after, agent_ca, again, repeated } = enrolled;
-        let cas = query::agent_cas(self.context.consensus().view())?;
+        let cas = query::agent_cas(self.context.consensus().state_store())?;
         let ca = cas.into_iter().find(|ca| ca.number == agent_ca);
-        // A repeated answer may be of a newer CA than this node knows of: it is asked for once more then.
+        // A repeated response may refer to a CA that this node has not applied yet. The client then
+        // retries.
         let ca = ca.ok_or(RaftError::OutcomeUnknown)?;
         let chain = [certificate, ca.certificate];
-        Ok((Issued { chain, not_after, again, position: answer.position }, repeated))
+        Ok((
+            IssuedCertificate { chain, not_after, reenrolled: again, position: answer.position },
+            repeated,
+        ))
     }
 
-    /// Makes the first CA of devices, or the next one.
+    /// Creates the first or the next agent CA.
     ///
     /// # Errors
-    /// If it was refused, this node has no root key, or nobody knows whether it was done.
+    /// Fails if the command is rejected, this node has no root key, or the outcome is unknown.
     pub async fn create_agent_ca(
         &self,
         permit: &Permit,
@@ -335,24 +363,26 @@ impl EnrolmentService {
         self.context.read_permitted(permit, false).await?;
         self.context.refuse_sealed()?;
         let root = self.sealing.root_key()?;
-        let keyring = query::keyring(self.context.consensus().view())?;
+        let keyring = query::keyring(self.context.consensus().state_store())?;
         let keyring = keyring.ok_or(ServiceError::NotInitialised)?;
         let (cluster, now) = (self.context.cluster(), self.context.now());
-        // A key that is wrapped by another root key would open for nobody.
+        // No node could unwrap a key that was wrapped with the wrong root key.
         root.check(cluster, &keyring.root_check)
             .map_err(|error| ServiceError::Sealed(error.to_string()))?;
-        let made = AgentCaParts::create(&root, cluster, number, now, &mut system_rng())
-            .map_err(|_| ServiceError::Unexpected("a CA can't be made"))?;
+        let created = AgentCaParts::create(&root, cluster, number, now, &mut system_rng())
+            .map_err(|_| ServiceError::Unexpected("failed to generate an agent CA"))?;
         let ca = AgentCa {
             number,
-            certificate: made.certificate,
-            private_key: Wrapped(made.private_key),
+            certificate: created.certificate,
+            private_key: Wrapped(created.private_key),
         };
         let root_check = keyring.root_check;
         let body = CommandBody::CreateAgentCa(NewAgentCa { ca, root_check });
         let answer = self.context.propose(permit, request_id, body).await?;
         let Accepted::Done { .. } = answer.accepted else {
-            return Err(ServiceError::Unexpected("a new CA has another answer"));
+            return Err(ServiceError::Unexpected(
+                "wrong result type for the creation of an agent CA",
+            ));
         };
         self.context.wait_applied(answer.position).await?;
         refresh_sealing(&self.context, &self.sealing).await?;
@@ -361,25 +391,25 @@ impl EnrolmentService {
         Ok((ca.ok_or(ServiceError::Unexpected("the new CA is not there"))?, answer.position))
     }
 
-    /// The CAs of devices, the first one first.
+    /// Returns the agent CAs, oldest first.
     ///
     /// # Errors
-    /// If no quorum answers.
+    /// Fails if no quorum is reachable.
     pub async fn agent_cas(&self, permit: &Permit) -> Result<Vec<AgentCaView>, ServiceError> {
         self.context.read_permitted(permit, false).await?;
         self.known_agent_cas()
     }
 
     fn known_agent_cas(&self) -> Result<Vec<AgentCaView>, ServiceError> {
-        let cas = query::agent_cas(self.context.consensus().view())?.into_iter();
+        let cas = query::agent_cas(self.context.consensus().state_store())?.into_iter();
         let view = |ca: AgentCa| AgentCaView { number: ca.number, certificate: ca.certificate };
         Ok(cas.map(view).collect())
     }
 
-    /// Issues a token.
+    /// Issues an enrolment token.
     ///
     /// # Errors
-    /// If it was refused, or nobody knows whether it was done.
+    /// Fails if the command is rejected or the outcome is unknown.
     pub async fn issue_token(
         &self,
         permit: &Permit,
@@ -390,7 +420,7 @@ impl EnrolmentService {
         let body = CommandBody::IssueToken(issue);
         let done = self.context.change(permit, request_id, body).await?;
         self.context.wait_applied(done.position).await?;
-        let token = query::token(self.context.consensus().view(), id)?;
+        let token = query::token(self.context.consensus().state_store(), id)?;
         let token = token.ok_or(ServiceError::Unexpected("the new token is not there"))?;
         Ok(IssuedToken { expires_at: token.expires_at, position: done.position })
     }
@@ -402,22 +432,23 @@ fn is_from_machine_id(device: DeviceId) -> bool {
     device.uuid().get_version_num() == 8
 }
 
-fn number_of(opener: &dyn Opener) -> Result<Option<u32>, ServiceError> {
-    Ok(opener.agent_ca().map_err(does_not_open)?.map(AgentCaSigner::number))
+fn agent_ca_number(decryptor: &dyn KeyDecryptor) -> Result<Option<u32>, ServiceError> {
+    Ok(decryptor.agent_ca().map_err(agent_ca_integrity_error)?.map(AgentCaSigner::number))
 }
 
-fn does_not_open(error: &CryptoError) -> ServiceError {
-    ServiceError::Integrity(format!("the agent CA that is stored does not open: {error}"))
+fn agent_ca_integrity_error(error: &CryptoError) -> ServiceError {
+    ServiceError::Integrity(format!("failed to decrypt the stored agent CA: {error}"))
 }
 
-fn sign_by(
-    opener: &dyn Opener,
+fn sign_with_agent_ca(
+    decryptor: &dyn KeyDecryptor,
     number: u32,
     device: DeviceId,
     public_key: &CertificateKey,
     now: Timestamp,
-) -> Result<SignedDevice, ServiceError> {
-    let ca = opener.agent_ca().map_err(does_not_open)?.filter(|ca| ca.number() == number);
+) -> Result<SignedDeviceCertificate, ServiceError> {
+    let ca =
+        decryptor.agent_ca().map_err(agent_ca_integrity_error)?.filter(|ca| ca.number() == number);
     let not_here = || ServiceError::Sealed(format!("agent CA {number} is not unlocked here"));
     let signed = ca.ok_or_else(not_here)?.sign(device, public_key, now, &mut system_rng());
     signed.map_err(|error| match error {

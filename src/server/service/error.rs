@@ -1,4 +1,4 @@
-//! The one error of the use cases. `grpc::status` maps it to the wire, exhaustively.
+//! The error type of all use cases. `grpc::status` maps it exhaustively to gRPC statuses.
 
 use std::time::Duration;
 
@@ -8,22 +8,22 @@ use holdfast_core::domain::{FieldError, NodeId, Timestamp};
 use holdfast_replication::raft::RaftError;
 use holdfast_state::{Held, Rejection, StoreError};
 
-/// Why a use case gave no answer.
+/// The reason why a use case failed.
 #[derive(Debug, thiserror::Error)]
 pub enum ServiceError {
-    /// Nobody is known to be at the other end.
+    /// The caller could not be identified.
     #[error("the caller is not known")]
     Unauthenticated(#[from] IdentityError),
-    /// A field of the request is not well-formed.
+    /// A field of the request is malformed.
     #[error("a field is not well-formed")]
     Field(#[from] FieldError),
-    /// A share of the root key is not one that counts.
+    /// A key share is invalid.
     #[error("the share was refused")]
-    Share(#[from] Misfit),
-    /// The caller may not do this.
+    Share(#[from] ShareError),
+    /// The caller is not authorised.
     #[error("denied")]
     Denied(#[from] Denied),
-    /// The state machine refused; nothing was changed but the audit chain.
+    /// The state machine rejected the command. Nothing changed except the audit log.
     #[error("refused")]
     Rejected(#[from] Rejection),
     /// The command was not applied: it is stored as a pending change. This is an error so that no
@@ -35,85 +35,85 @@ pub enum ServiceError {
         id = .0.id
     )]
     ChangePending(Held),
-    /// The device, or the enrolment token, has left as many records as it may for now, or the device has sent as many reports.
+    /// The device or enrolment token has exceeded its rate limit for records, or the device its
+    /// limit for reports.
     #[error(
-        "the limit of records or reports for one device or user is reached (limits.records_per_device); go on in {} s",
+        "the limit of records or reports for one device or user is reached (limits.records_per_device); retry in {} s",
         wait.as_secs().saturating_add(1)
     )]
     TooManyRecords {
-        /// How long until there is room for the next one.
+        /// Time until the next request is allowed.
         wait: Duration,
     },
-    /// The consensus gave no answer.
+    /// The Raft layer failed to complete the request.
     #[error("no consensus")]
     Raft(#[from] RaftError),
-    /// The local state is too old to decide anything by.
+    /// The local state is too stale to base a decision on.
     #[error("no contact with a quorum {}", since(*age))]
     NoQuorumContact {
-        /// Since when.
+        /// Time since the last quorum contact.
         age: Duration,
     },
     /// The node has no unsealed keyring.
     #[error("this node is sealed: {0}")]
     Sealed(String),
-    /// The audit chain here is not the one that was signed before.
+    /// This node's audit log conflicts with a previously signed checkpoint.
     #[error("this node's audit chain is not the one that was signed before: {0}")]
     ChainConflict(String),
-    /// The members refuse this node, so that it knows nothing of them that is new.
+    /// The other members reject this node, so its knowledge of them is outdated.
     #[error("this server is shut out of its cluster: {0}")]
     ShutOut(String),
-    /// A certificate request is not acceptable.
+    /// A certificate signing request is invalid.
     #[error("csr: {0}")]
     Csr(#[from] CsrError),
-    /// Nobody has made the CA of devices yet.
+    /// The agent CA has not been created yet.
     #[error(
         "the cluster has no agent CA yet: an administrator makes it with holdfast agent-ca create"
     )]
     NoAgentCa,
-    /// The CA of devices signs nothing any more.
+    /// The agent CA has expired and can no longer sign.
     #[error(
         "the cluster's agent CA has expired: an administrator makes the next one with holdfast agent-ca create --replace"
     )]
     AgentCaExpired,
-    /// The cluster was not made yet.
     #[error("the cluster is not initialised")]
     NotInitialised,
-    /// The cluster was already made.
     #[error("the cluster is already initialised")]
     AlreadyInitialised,
-    /// There is no such device.
     #[error("no such device")]
     NoSuchDevice,
-    /// A node that the request names did not answer as it has to.
+    /// A node named in the request did not respond as required.
     #[error("node {node}: {why}")]
     Member {
-        /// The node.
         node: NodeId,
-        /// What is wrong, for a person.
+        /// A human-readable description of the problem.
         why: String,
     },
-    /// What is stored does not open or does not verify.
+    /// Stored data failed to decrypt or verify.
     #[error("an integrity check failed: {0}")]
     Integrity(String),
-    /// The table that reports are made of is being filled.
-    #[error("this server has just started and is reading all devices: reports come a moment later")]
-    ReportsNotReady,
-    /// Others have begun as many exports as there may be.
+    /// The table that reports are generated from is still loading.
     #[error(
-        "this server makes {} exports already: try another one, or later",
-        holdfast_core::domain::limits::EXPORTS
+        "this server has just started and is still loading the devices: retry the report shortly"
+    )]
+    ReportsNotReady,
+    /// The maximum number of concurrent exports is reached.
+    #[error(
+        "this server is already running {} exports: use another server, or retry later",
+        holdfast_core::domain::limits::MAX_CONCURRENT_EXPORTS
     )]
     TooManyExports,
-    /// The local store failed. The node stops.
+    /// The state store failed. The node stops.
     #[error("the local store failed")]
     Store(#[from] StoreError),
-    /// The state machine gave an answer that does not fit the question: a bug.
+    /// The state machine returned a result that does not match the command. This is a bug.
     #[error("unexpected: {0}")]
     Unexpected(&'static str),
 }
 
 impl ServiceError {
-    /// The same for a request that was committed already: of a server that has stopped since, nobody knows it.
+    /// Converts an error that occurred after the request was committed. If the server has stopped
+    /// in the meantime, the outcome is reported as unknown.
     pub(super) fn after_commit(self) -> Self {
         match self {
             Self::Store(StoreError::Closed) => RaftError::OutcomeUnknown.into(),
@@ -122,27 +122,26 @@ impl ServiceError {
     }
 }
 
-/// What is wrong with a share.
+/// The reason why a key share is invalid.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub enum Unfit {
-    /// The cluster's root key is not split at all.
+pub enum ShareErrorKind {
+    /// The cluster's root key is not split into shares.
     NotSplit,
-    /// It is of another cluster.
+    /// The share belongs to another cluster.
     OtherCluster,
-    /// It is of another splitting of the root key.
+    /// The share belongs to another split of the root key.
     OtherSet,
-    /// It was given before.
+    /// The share was already submitted.
     Repeated,
-    /// It is not what it says.
+    /// The share is not authentic.
     Forged,
-    /// What all of them give is not the root key that counts.
+    /// The shares combine to a key that is not the current root key.
     OtherRootKey,
-    /// There are none, and it takes some.
+    /// Shares are required, but none were submitted.
     SharesNeeded,
 }
 
-impl Unfit {
-    /// All of them.
+impl ShareErrorKind {
     pub const ALL: [Self; 7] = [
         Self::NotSplit,
         Self::OtherCluster,
@@ -153,7 +152,7 @@ impl Unfit {
         Self::SharesNeeded,
     ];
 
-    /// In UPPER_SNAKE, for who gave the share and for audit records.
+    /// Returns the reason code in UPPER_SNAKE_CASE, for the submitter and for audit records.
     pub const fn reason(self) -> &'static str {
         match self {
             Self::NotSplit => "ROOT_KEY_NOT_SPLIT",
@@ -167,19 +166,18 @@ impl Unfit {
     }
 }
 
-/// Why a share is not taken.
+/// The rejection of a key share.
 #[derive(Debug, Clone, PartialEq, Eq, thiserror::Error)]
 #[error("{what}")]
-pub struct Misfit {
-    /// What is wrong.
-    pub unfit: Unfit,
-    /// The same for who gave it.
+pub struct ShareError {
+    pub kind: ShareErrorKind,
+    /// The message for the user who submitted the share.
     pub what: String,
 }
 
-impl Misfit {
-    pub(super) fn new(unfit: Unfit, what: impl Into<String>) -> Self {
-        Self { unfit, what: what.into() }
+impl ShareError {
+    pub(super) fn new(kind: ShareErrorKind, what: impl Into<String>) -> Self {
+        Self { kind, what: what.into() }
     }
 }
 
@@ -189,7 +187,8 @@ fn utc(time: Timestamp) -> String {
     jiff::Timestamp::from_second(seconds).unwrap_or(jiff::Timestamp::MAX).to_string()
 }
 
-/// For a person; [`Duration::MAX`] means that there never was any.
+/// Formats the time without quorum contact for an error message. [`Duration::MAX`] means that there
+/// has never been contact.
 fn since(age: Duration) -> String {
     match age {
         Duration::MAX => "since this server started".to_owned(),
@@ -202,10 +201,10 @@ mod tests {
     use super::*;
 
     #[test]
-    fn the_time_without_a_quorum_is_said_in_seconds_or_as_never() {
-        let said = |age| ServiceError::NoQuorumContact { age }.to_string();
+    fn time_without_quorum_is_shown_in_seconds_or_as_since_startup() {
+        let message = |age| ServiceError::NoQuorumContact { age }.to_string();
         let long = Duration::from_nanos(8_084_837_386);
-        assert_eq!(said(long), "no contact with a quorum for 8.1 s");
-        assert_eq!(said(Duration::MAX), "no contact with a quorum since this server started");
+        assert_eq!(message(long), "no contact with a quorum for 8.1 s");
+        assert_eq!(message(Duration::MAX), "no contact with a quorum since this server started");
     }
 }

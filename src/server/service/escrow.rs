@@ -1,72 +1,74 @@
-//! Escrow: agents hand over sealed recovery keys and get signed receipts.
+//! Escrow: agents submit encrypted recovery keys and receive signed receipts.
 
 use std::sync::Arc;
 
 use bytes::Bytes;
 use holdfast_auth::Permit;
-use holdfast_core::crypto::{EscrowPublicKey, NodeSigner, ReceiptFacts};
+use holdfast_core::crypto::{EscrowPublicKey, NodeSigner, ReceiptFields};
 use holdfast_core::domain::{ClusterId, NodeId, RequestId};
 use holdfast_state::{Accepted, CommandBody, EpochRecord, Escrow, ReceiptBody, query};
 use tokio::sync::watch;
 
-use super::import::Pace;
-use super::receipts::Receipts;
+use super::import::ImportThrottle;
+use super::receipts::ReceiptBatchSigner;
 use super::{Context, Sealing, ServiceError};
 
-/// The escrow key, and the proof that it is the cluster's.
+/// The escrow public key, with the signature that binds it to the cluster.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct SignedEscrowKey {
-    /// The key.
     pub key: EscrowPublicKey,
     /// The escrow signer's signature.
     pub signature: Bytes,
-    /// The signer's certificate and its issuers, DER, the signer first.
+    /// The escrow signer's certificate chain in DER, leaf first.
     pub signer_chain: Vec<Bytes>,
 }
 
 /// A receipt, signed by this node.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct SignedReceipt {
-    /// The cluster.
     pub cluster: ClusterId,
-    /// What was stored.
+    /// Describes the stored key.
     pub body: ReceiptBody,
-    /// This node.
+    /// The signing node.
     pub node: NodeId,
-    /// Its signature.
     pub signature: Bytes,
-    /// Its certificate and its issuers, DER, the node first.
+    /// The node's certificate chain in DER, leaf first.
     pub signer_chain: Vec<Bytes>,
 }
 
-/// Use cases of agents that escrow, and of operators who import.
+/// Use cases for agents that escrow keys and for users who import them.
 pub struct EscrowService {
     pub(super) context: Arc<Context>,
     pub(super) sealing: Arc<Sealing>,
-    pub(super) import_pace: tokio::sync::Mutex<Pace>,
-    receipts: Receipts,
+    pub(super) import_throttle: tokio::sync::Mutex<ImportThrottle>,
+    receipts: ReceiptBatchSigner,
 }
 
 impl EscrowService {
-    /// With the node's own key for receipts, the newest one.
+    /// Creates the service. `signer` provides the node's current key for signing receipts.
     pub fn new(
         context: Arc<Context>,
         sealing: Arc<Sealing>,
         signer: watch::Receiver<Arc<NodeSigner>>,
     ) -> Self {
-        Self { context, sealing, import_pace: Default::default(), receipts: Receipts::new(signer) }
+        Self {
+            context,
+            sealing,
+            import_throttle: Default::default(),
+            receipts: ReceiptBatchSigner::new(signer),
+        }
     }
 
-    /// The newest escrow key, from the local state: it is signed, so that its age does no harm. A node that is unsealed gives
-    /// out none that it can't open itself; one that is sealed relies on whoever made the epoch, who opened it before it was
-    /// stored.
+    /// Returns the newest escrow key from the local state. The key is signed, so a stale read is
+    /// harmless. An unsealed node only returns a key whose private half it has decrypted. A sealed
+    /// node relies on the node that created the epoch, which checked that before storing it.
     ///
     /// # Errors
-    /// If the cluster has none yet, or the local store fails.
+    /// Fails if the cluster has no escrow key yet or the state store fails.
     pub fn escrow_key(&self, _: &Permit) -> Result<SignedEscrowKey, ServiceError> {
-        let keyring = query::keyring(self.context.consensus().view())?;
+        let keyring = query::keyring(self.context.consensus().state_store())?;
         let keyring = keyring.ok_or(ServiceError::NotInitialised)?;
-        let opened = self.sealing.newest_opened();
+        let opened = self.sealing.newest_unlocked_epoch();
         let good = |epoch: &&EpochRecord| opened.is_none_or(|opened| epoch.epoch <= opened);
         let epoch = keyring.epochs.iter().rfind(good).ok_or(ServiceError::NotInitialised)?;
         Ok(SignedEscrowKey {
@@ -80,10 +82,10 @@ impl EscrowService {
         })
     }
 
-    /// Stores a sealed recovery key and answers once a majority has it on disk.
+    /// Stores an encrypted recovery key, and returns once a majority has it on disk.
     ///
     /// # Errors
-    /// If it was refused, or nobody knows whether it is stored.
+    /// Fails if the command is rejected or the outcome is unknown.
     pub async fn escrow(
         &self,
         permit: &Permit,
@@ -95,9 +97,9 @@ impl EscrowService {
         }
         let answer = self.context.propose(permit, request_id, CommandBody::Escrow(escrow)).await?;
         let Accepted::Escrowed(body) = answer.accepted else {
-            return Err(ServiceError::Unexpected("an escrow has another answer than a receipt"));
+            return Err(ServiceError::Unexpected("wrong result type for an escrow command"));
         };
-        let facts = ReceiptFacts {
+        let receipt_fields = ReceiptFields {
             device: body.device,
             volume: body.volume,
             protector: body.protector,
@@ -109,7 +111,7 @@ impl EscrowService {
             audit_hash: body.audit.hash,
             escrowed_at: body.escrowed_at,
         };
-        let signed = self.receipts.sign(facts).await;
+        let signed = self.receipts.sign(receipt_fields).await;
         let (signature, signer) =
             signed.ok_or(ServiceError::Unexpected("a receipt can't be signed"))?;
         Ok(SignedReceipt {

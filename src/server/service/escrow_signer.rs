@@ -9,15 +9,17 @@ use holdfast_state::{CommandBody, RenewSigner};
 use super::context::new_request_id;
 use super::{OperatorService, ServiceError};
 
-/// The field that holds the new certificate.
-const FIELD: &str = "signer_chain";
+/// The request field that holds the new certificate.
+const SIGNER_CHAIN_FIELD: &str = "signer_chain";
 
 impl OperatorService {
-    /// Gives the escrow signer another certificate for the key that it has; answers whether it had another one before. No epoch is signed anew, and
-    /// no root key is needed: it goes while nodes or the cluster are sealed.
+    /// Replaces the escrow signer's certificate with another one for the same key, and returns true
+    /// if the certificate changed. No epoch is re-signed and the root key is not needed, so this
+    /// works while nodes or the cluster are sealed.
     ///
     /// # Errors
-    /// What is wrong with the certificate; [`holdfast_state::Rejection::KeyringChanged`] if somebody else renewed it at the same time.
+    /// Returns a field error if the certificate is invalid, or
+    /// [`holdfast_state::Rejection::KeyringChanged`] if it was renewed concurrently.
     pub async fn renew_signer(
         &self,
         permit: &Permit,
@@ -30,38 +32,39 @@ impl OperatorService {
         let damaged = |error| ServiceError::Integrity(format!("the escrow signer: {error}"));
         let old = present.first().ok_or_else(|| damaged(CertificateError::Missing))?;
         let key = Leaf::read(old).map_err(damaged)?.public_key;
-        let new = self.acceptable(&chain, self.context.cluster(), self.context.now())?;
+        let new = self.verify_signer_chain(&chain, self.context.cluster(), self.context.now())?;
         if new.public_key != key {
             let what = "the certificate is for another key than the escrow signer has";
-            return Err(FieldError::new(FIELD, what).into());
+            return Err(FieldError::new(SIGNER_CHAIN_FIELD, what).into());
         }
         let body = CommandBody::RenewSigner(RenewSigner { replaces: Fingerprint::of(old), chain });
         Ok(self.change(permit, new_request_id(), body).await?.changed)
     }
 
-    /// The new certificate, if devices will take it that trust the node CAs that this node trusts now.
-    fn acceptable(
+    /// Verifies that devices will accept the new certificate if they trust the node CAs that this
+    /// node currently trusts, and returns the leaf.
+    fn verify_signer_chain(
         &self,
         chain: &[Bytes],
         cluster: ClusterId,
         now: Timestamp,
     ) -> Result<Leaf, FieldError> {
         let node_ca = self.authorities.node();
-        let leaf = node_ca.verify_whole(chain, Purpose::EscrowSigner, now).map_err(|error| {
+        let leaf = node_ca.verify_exact(chain, Purpose::EscrowSigner, now).map_err(|error| {
             let hint = match error {
                 CertificateError::ForeignCa(_) => {
                     ": this server does not trust that CA; add its certificate to the file tls.node_ca of all servers first"
                 }
                 _ => "",
             };
-            FieldError::new(FIELD, format!("{error}{hint}"))
+            FieldError::new(SIGNER_CHAIN_FIELD, format!("{error}{hint}"))
         })?;
         let expected = escrow_signer_uri(cluster);
         if leaf.uri == expected {
             Ok(leaf)
         } else {
             Err(FieldError::new(
-                FIELD,
+                SIGNER_CHAIN_FIELD,
                 format!("the certificate is for {}, not {expected}", leaf.uri),
             ))
         }

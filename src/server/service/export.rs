@@ -1,10 +1,10 @@
-//! All that reports are made of, as of one log index.
+//! Exports all the data that reports are generated from, as of a single log index.
 
 use std::sync::Arc;
 
 use holdfast_auth::Permit;
 use holdfast_core::domain::{ClusterId, Right, Text, Timestamp};
-use holdfast_replication::storage::view::{Frozen, View};
+use holdfast_replication::storage::state_store::{FrozenState, StateStore};
 use holdfast_state::report::{ExportLine, Exporter};
 use holdfast_state::{CommandBody, StoreError, Table, query};
 use tokio::sync::OwnedSemaphorePermit;
@@ -12,25 +12,27 @@ use tokio::sync::OwnedSemaphorePermit;
 use super::context::new_request_id;
 use super::{Context, ServiceError};
 
-/// Records that are read at once.
-const RECORDS: usize = 1000;
+/// Number of records read per batch.
+const RECORDS_PER_BATCH: usize = 1000;
 
-/// An export that has begun.
+/// An export in progress.
 pub struct Export {
     context: Arc<Context>,
-    /// What is still to be read: devices and keys, and the audit chain for who may see it.
-    rest: Vec<Frozen>,
+    /// The parts still to be read: devices and keys, then the audit log if the caller may read it.
+    rest: Vec<FrozenState>,
     exporter: Arc<Exporter>,
-    _place: OwnedSemaphorePermit,
-    /// Lines that are no record's of what is still to be read.
-    first: Vec<ExportLine>,
+    _slot: OwnedSemaphorePermit,
+    /// The leading lines, which do not come from the parts in `rest`.
+    leading_lines: Vec<ExportLine>,
 }
 
 impl Export {
-    /// Begins an export, which takes a grant for all devices. The audit chain is part of it for whoever may read that, and the record says so.
+    /// Starts an export, which requires a grant for all devices. If the caller may read the audit
+    /// log, the export includes it, and that read is audited.
     ///
     /// # Errors
-    /// If no quorum answers, unless `stale`; if the caller's grants are limited to groups.
+    /// Fails if no quorum is reachable and `stale` is not set, or if the caller's grants are
+    /// limited to groups.
     pub async fn begin(
         context: Arc<Context>,
         permit: &Permit,
@@ -38,8 +40,8 @@ impl Export {
     ) -> Result<Self, ServiceError> {
         let read = context.read_permitted(permit, stale).await?;
         context.check_unlimited(permit)?;
-        let place = Arc::clone(&context.exports).try_acquire_owned();
-        let place = place.map_err(|_| ServiceError::TooManyExports)?;
+        let slot = Arc::clone(&context.exports).try_acquire_owned();
+        let slot = slot.map_err(|_| ServiceError::TooManyExports)?;
         let roles = context.roles_of(permit.actor(), permit.caller().roles())?;
         let with_audit = Right::ReadAudit.roles().iter().any(|role| roles.contains(role));
         if with_audit && !stale {
@@ -51,16 +53,17 @@ impl Export {
         let begun = context.scan(move |view| begin(view, now, cluster, read.age));
         let (mut rest, exporter, first) = begun.await?;
         rest.truncate(if with_audit { 2 } else { 1 });
-        Ok(Self { context, rest, exporter: Arc::new(exporter), _place: place, first })
+        Ok(Self { context, rest, exporter: Arc::new(exporter), _slot: slot, leading_lines: first })
     }
 
-    /// The next lines, possibly none; `None` at the end.
+    /// Returns the next lines (possibly none), or `None` at the end.
     ///
     /// # Errors
-    /// If the local store fails, or so much was written meanwhile that the state of the beginning is not kept any longer.
+    /// Fails if the state store fails, or if so much has been written since the export began that
+    /// its snapshot is no longer retained.
     pub async fn next_lines(&mut self) -> Result<Option<Vec<ExportLine>>, ServiceError> {
-        if !self.first.is_empty() {
-            return Ok(Some(std::mem::take(&mut self.first)));
+        if !self.leading_lines.is_empty() {
+            return Ok(Some(std::mem::take(&mut self.leading_lines)));
         }
         if self.rest.is_empty() {
             return Ok(None);
@@ -68,13 +71,13 @@ impl Export {
         let (mut rest, exporter) = (self.rest.remove(0), Arc::clone(&self.exporter));
         let read = self.context.scan(move |_| {
             let (mut lines, mut read) = (Vec::new(), 0);
-            for record in rest.by_ref().take(RECORDS) {
+            for record in rest.by_ref().take(RECORDS_PER_BATCH) {
                 read += 1;
                 let (table, (key, value)) = record?;
                 let exported = query::exported(table, &key, &value)?;
                 lines.extend(exported.iter().flat_map(|record| exporter.lines(record)));
             }
-            Ok((lines, (read == RECORDS).then_some(rest)))
+            Ok((lines, (read == RECORDS_PER_BATCH).then_some(rest)))
         });
         let (lines, rest) = read.await?;
         self.rest.splice(0..0, rest);
@@ -82,14 +85,15 @@ impl Export {
     }
 }
 
-/// Reads first what devices are judged by, which comes after them.
+/// Freezes the state, and first reads the rules that devices are evaluated against, because they
+/// are stored after the devices.
 fn begin(
-    view: &View,
+    view: &StateStore,
     now: Timestamp,
     cluster: ClusterId,
     age: std::time::Duration,
-) -> Result<(Vec<Frozen>, Exporter, Vec<ExportLine>), StoreError> {
-    let [all, audit, rules] = view.freeze_parts([
+) -> Result<(Vec<FrozenState>, Exporter, Vec<ExportLine>), StoreError> {
+    let [all, audit, rules] = view.freeze_ranges([
         (Table::Meta, Some(Table::Keys)),
         (Table::Audit, Some(Table::Audit)),
         (Table::Enrolments, None),
@@ -98,10 +102,10 @@ fn begin(
     for record in rules {
         let (table, (key, value)) = record?;
         if let Some(record) = query::exported(table, &key, &value)? {
-            lines.extend(exporter.learn(record));
+            lines.extend(exporter.load(record));
         }
     }
-    let position = all.heads().and_then(|heads| heads.position);
+    let position = all.state_meta().and_then(|heads| heads.position);
     let index = position.map_or(0, |position| position.index);
     lines.insert(0, exporter.begin(cluster, index, age)?);
     Ok((vec![all, audit], exporter, lines))

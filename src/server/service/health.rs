@@ -1,4 +1,4 @@
-//! Checks whether this node could answer a disclosure now, without making one.
+//! Readiness checks: whether this node could serve a disclosure now, without performing one.
 
 use std::time::Duration;
 
@@ -10,23 +10,23 @@ use super::{Context, Sealing, ServiceError};
 const PROBE_TIMEOUT: Duration = Duration::from_secs(1);
 
 impl Context {
-    /// Checks that a quorum answers and that this node has applied what the quorum has committed.
+    /// Checks that a quorum responds and that this node has applied what the quorum has committed.
     ///
     /// A follower with a hung disk still receives heartbeats, so only a linearizable read shows
     /// that it has stopped applying entries.
     ///
     /// # Errors
-    /// If the read fails or takes longer than one second.
+    /// Fails if the read fails or takes longer than one second.
     pub async fn check_caught_up(&self) -> Result<(), ServiceError> {
         self.check_fresh()?;
         let read = tokio::time::timeout(PROBE_TIMEOUT, self.read(false)).await;
         read.map_err(|_| RaftError::NoLeader)?.map(drop)
     }
 
-    /// Checks that this node can commit the audit record of a disclosure and open the key.
+    /// Checks that this node can commit the audit record of a disclosure and decrypt the key.
     ///
     /// # Errors
-    /// The first condition that would make a disclosure at this node fail.
+    /// Returns the first condition that would make a disclosure on this node fail.
     pub async fn check_can_disclose(&self, sealing: &Sealing) -> Result<(), ServiceError> {
         self.consensus().check_running()?;
         if let Some(why) = sealing.lacks_keys_because() {

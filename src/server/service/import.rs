@@ -1,69 +1,70 @@
-//! Imports: keys that another system has had.
+//! Imports recovery keys from other systems.
 
 use std::time::Duration;
 
 use holdfast_auth::Permit;
 use holdfast_core::crypto::{Binding, Part};
 use holdfast_core::domain::{ClusterId, DeviceId, KeyVersion, ProtectorId, VolumeId};
-use holdfast_replication::storage::view::View;
+use holdfast_replication::storage::state_store::StateStore;
 use holdfast_state::{CommandBody, ImportedKey, KeyRef, SealedKey, StoreError, query};
 use tokio::time::Instant;
 
 use super::context::new_request_id;
-use super::recovery::opening_failed;
+use super::recovery::decryption_error;
 use super::rotation::binding_of;
-use super::{EscrowService, Opener, ServiceError};
+use super::{EscrowService, KeyDecryptor, ServiceError};
 
-/// Keys in an entry while others write: as much work as an escrow has to wait for anyway.
-const FEW: usize = 20;
-/// How many times as long as such an entry took the pause after it is.
-const PAUSE: u32 = 6;
-/// For so long after somebody else's entry more are expected.
-const OTHERS_FOR: Duration = Duration::from_millis(100);
+/// Maximum number of keys per log entry while other clients are writing. This is about as much work
+/// as an escrow has to wait for anyway.
+const MAX_THROTTLED_BATCH_KEYS: usize = 20;
+/// The pause after a throttled entry, as a multiple of the time that the entry took.
+const THROTTLE_PAUSE_FACTOR: u32 = 6;
+/// How long after another client's log entry further writes are expected.
+const CONTENTION_WINDOW: Duration = Duration::from_millis(100);
 
-/// Most imported keys of a device that one without an id is compared with.
-const COMPARED: usize = 32;
+/// Maximum number of a device's imported keys that a key without an id is compared with.
+const MAX_COMPARED_KEYS: usize = 32;
 
-/// What the imports through one server know of other writers.
+/// Detects concurrent writers, so that imports through this server can be throttled.
 #[derive(Debug, Default)]
-pub(super) struct Pace {
-    /// Log index of the last entry of an import.
+pub(super) struct ImportThrottle {
+    /// Log index of the last import entry.
     index: Option<u64>,
-    /// When an entry of somebody else was last found between two of those.
-    others_at: Option<Instant>,
+    /// When another client's entry was last found between two import entries.
+    last_contention: Option<Instant>,
 }
 
-impl Pace {
-    /// Whether others write too.
-    fn shares(&self, now: Instant) -> bool {
-        self.others_at.is_some_and(|at| now - at < OTHERS_FOR)
+impl ImportThrottle {
+    /// Returns true if other clients have written recently.
+    fn is_contended(&self, now: Instant) -> bool {
+        self.last_contention.is_some_and(|at| now - at < CONTENTION_WINDOW)
     }
 
-    /// An entry of an import has got this index.
-    fn note(&mut self, index: u64, now: Instant) {
+    /// Records the log index of an import entry.
+    fn record_entry(&mut self, index: u64, now: Instant) {
         if self.index.replace(index).is_some_and(|last| index > last + 1) {
-            self.others_at = Some(now);
+            self.last_contention = Some(now);
         }
     }
 }
 
-/// What became of an imported key.
+/// The result of importing one key.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub enum ImportOutcome {
-    /// It is stored; in a dry run, it would be.
-    Taken,
-    /// The same key was there already.
-    Known,
-    /// Another key was imported by this id before, and stays.
+    /// The key was stored, or would be in a dry run.
+    Stored,
+    /// The same key was already stored.
+    Duplicate,
+    /// A different key was already imported under this id, and is kept.
     Different,
 }
 
 impl EscrowService {
-    /// Stores keys that are not there yet, and says what became of each. It can be repeated at any time.
+    /// Stores the keys that are new, and returns the outcome for each key. The call is idempotent.
     ///
     /// # Errors
-    /// [`ServiceError::Sealed`] if keys have to be compared, and this node can't open any; if it was refused, or nobody knows whether they are
-    /// stored.
+    /// Returns [`ServiceError::Sealed`] if keys must be compared and this node cannot decrypt them.
+    /// Also fails if the command is rejected or the outcome is unknown.
     pub async fn import(
         &self,
         permit: &Permit,
@@ -73,54 +74,61 @@ impl EscrowService {
         self.context.read_permitted(permit, false).await?;
         self.context.check_unlimited(permit)?;
         let mut outcomes = match self.record_comparison(permit, &keys).await? {
-            true => self.compared(&keys).await?,
-            false => vec![ImportOutcome::Taken; keys.len()],
+            true => self.compare_with_stored(&keys).await?,
+            false => vec![ImportOutcome::Stored; keys.len()],
         };
-        let is_new = |outcome: &ImportOutcome| *outcome == ImportOutcome::Taken;
+        let is_new = |outcome: &ImportOutcome| *outcome == ImportOutcome::Stored;
         if dry_run || !outcomes.iter().any(is_new) {
             return Ok(outcomes);
         }
         let new = keys.into_iter().zip(&outcomes).filter(|(_, outcome)| is_new(outcome));
         let new: Vec<_> = new.map(|(key, _)| key).collect();
         self.store(permit, &new).await?;
-        // Somebody else may have imported one of them at the same moment.
+        // Another client may have imported one of these keys concurrently.
         let stored = self.context.scan(move |view| {
             let lost = |key: ImportedKey| {
-                let stored = query::sealed_key(view, imported_at(key.protector))?;
+                let stored = query::sealed_key(view, imported_key_ref(key.protector))?;
                 Ok(stored.is_none_or(|stored| stored.sealed != key.key).then_some(key))
             };
             new.into_iter().map(lost).collect::<Result<Vec<_>, _>>()
         });
         let lost = stored.await?.into_iter().zip(outcomes.iter_mut().filter(|it| is_new(it)));
-        let (keys, places): (Vec<_>, Vec<_>) =
-            lost.filter_map(|(key, place)| Some((key?, place))).unzip();
-        let compared = self.compared(&keys).await?;
-        places.into_iter().zip(compared).for_each(|(place, outcome)| *place = outcome);
+        let (keys, slots): (Vec<_>, Vec<_>) =
+            lost.filter_map(|(key, slot)| Some((key?, slot))).unzip();
+        let compared = self.compare_with_stored(&keys).await?;
+        slots.into_iter().zip(compared).for_each(|(slot, outcome)| *slot = outcome);
         Ok(outcomes)
     }
 
-    /// Proposes keys. Whatever comes behind an entry in the log waits until that is applied: while others write too, entries are small and have pauses
-    /// between them.
+    /// Proposes the keys. Later log entries must wait until an import entry is applied, so while
+    /// other clients are writing, the entries are small and separated by pauses.
     async fn store(&self, permit: &Permit, mut keys: &[ImportedKey]) -> Result<(), ServiceError> {
-        let mut pace = self.import_pace.lock().await;
+        let mut throttle = self.import_throttle.lock().await;
         while !keys.is_empty() {
             let begun = Instant::now();
-            let shares = pace.shares(begun);
-            let (now, later) = keys.split_at(if shares { keys.len().min(FEW) } else { keys.len() });
+            let is_contended = throttle.is_contended(begun);
+            let (now, later) = keys.split_at(if is_contended {
+                keys.len().min(MAX_THROTTLED_BATCH_KEYS)
+            } else {
+                keys.len()
+            });
             let body = CommandBody::ImportKeys(now.to_vec());
             let at = self.context.propose(permit, new_request_id(), body).await?.position;
             self.context.wait_applied(at).await?;
-            pace.note(at.index, Instant::now());
-            if shares {
-                tokio::time::sleep((begun.elapsed() * PAUSE).min(OTHERS_FOR / 4)).await;
+            throttle.record_entry(at.index, Instant::now());
+            if is_contended {
+                tokio::time::sleep(
+                    (begun.elapsed() * THROTTLE_PAUSE_FACTOR).min(CONTENTION_WINDOW / 4),
+                )
+                .await;
             }
             keys = later;
         }
         Ok(())
     }
 
-    /// Whoever learns whether a key is the right one has learned something of it: that stands in the audit chain first. False if none of the ids is
-    /// known.
+    /// Audits that keys will be compared, before the comparison: learning whether a key matches
+    /// reveals something about the stored key. Returns false if none of the ids is known.
     async fn record_comparison(
         &self,
         permit: &Permit,
@@ -129,7 +137,7 @@ impl EscrowService {
         let ids: Vec<_> = keys.iter().map(|key| (key.device, key.protector)).collect();
         let compares = self.context.scan(move |view| {
             for id in ids {
-                if !known(view, id)?.is_empty() {
+                if !candidates(view, id)?.is_empty() {
                     return Ok(true);
                 }
             }
@@ -143,27 +151,30 @@ impl EscrowService {
         Ok(compares)
     }
 
-    /// What would become of keys.
-    async fn compared(&self, keys: &[ImportedKey]) -> Result<Vec<ImportOutcome>, ServiceError> {
+    /// Determines the outcome that importing each key would have.
+    async fn compare_with_stored(
+        &self,
+        keys: &[ImportedKey],
+    ) -> Result<Vec<ImportOutcome>, ServiceError> {
         let (sealing, cluster) = (self.sealing.clone(), self.context.cluster());
         let keys = keys.to_vec();
         let compared = self.context.scan(move |view| {
-            let mut opener = None;
+            let mut decryptor = None;
             let mut outcomes = Vec::with_capacity(keys.len());
             for key in &keys {
-                let known = known(view, (key.device, key.protector))?;
-                if known.is_empty() {
-                    outcomes.push(Ok(ImportOutcome::Taken));
+                let candidates = candidates(view, (key.device, key.protector))?;
+                if candidates.is_empty() {
+                    outcomes.push(Ok(ImportOutcome::Stored));
                     continue;
                 }
-                let opener = match &opener {
-                    Some(opener) => opener,
-                    None => match sealing.opener() {
-                        Ok(made) => opener.insert(made),
+                let decryptor = match &decryptor {
+                    Some(decryptor) => decryptor,
+                    None => match sealing.decryptor() {
+                        Ok(created) => decryptor.insert(created),
                         Err(error) => return Ok(Err(error)),
                     },
                 };
-                outcomes.push(compare(opener.as_ref(), key, &known, cluster));
+                outcomes.push(compare(decryptor.as_ref(), key, &candidates, cluster));
             }
             Ok(Ok(outcomes))
         });
@@ -171,46 +182,47 @@ impl EscrowService {
     }
 }
 
-fn imported_at(protector: ProtectorId) -> KeyRef {
+fn imported_key_ref(protector: ProtectorId) -> KeyRef {
     KeyRef { protector, version: KeyVersion::IMPORTED }
 }
 
-/// What a key may be the same as: what is stored by its id. If its source had no id and the import made one up, the device's other keys as well.
-fn known(
-    view: &View,
+/// Returns the stored keys that an imported key may duplicate: those with the same id and, if the
+/// source had no id and the import derived one, the device's other keys.
+fn candidates(
+    view: &StateStore,
     (device, protector): (DeviceId, ProtectorId),
 ) -> Result<Vec<SealedKey>, StoreError> {
-    let mut known = by_id(view, protector)?;
+    let mut candidates = keys_by_id(view, protector)?;
     if DeviceId::new(protector.uuid()).is_name_derived() {
-        for at in query::keys_at(view, device, COMPARED)? {
+        for at in query::keys_of_device(view, device, MAX_COMPARED_KEYS)? {
             if at.protector != protector {
-                known.extend(query::sealed_key(view, at)?);
+                candidates.extend(query::sealed_key(view, at)?);
             }
         }
     }
-    Ok(known)
+    Ok(candidates)
 }
 
-/// The newest key of a device that has this id, and the one from another system.
-fn by_id(view: &View, protector: ProtectorId) -> Result<Vec<SealedKey>, StoreError> {
+/// Returns the newest key with this id, and the imported version if that is a different one.
+fn keys_by_id(view: &StateStore, protector: ProtectorId) -> Result<Vec<SealedKey>, StoreError> {
     let newest = query::sealed_key(view, KeyRef { protector, version: KeyVersion::NONE })?;
     let Some(newest) = newest else { return Ok(Vec::new()) };
     let imported = match newest.at.version {
         KeyVersion::IMPORTED => None,
-        _ => query::sealed_key(view, imported_at(protector))?,
+        _ => query::sealed_key(view, imported_key_ref(protector))?,
     };
     Ok([newest].into_iter().chain(imported).collect())
 }
 
-/// Opens them all. What is stored and does not open is another key than one that does.
+/// Decrypts and compares the keys. A stored key that fails to decrypt counts as different.
 fn compare(
-    opener: &dyn Opener,
+    decryptor: &dyn KeyDecryptor,
     new: &ImportedKey,
-    known: &[SealedKey],
+    candidates: &[SealedKey],
     cluster: ClusterId,
 ) -> Result<ImportOutcome, ServiceError> {
-    if known.iter().any(|known| known.sealed == new.key) {
-        return Ok(ImportOutcome::Known);
+    if candidates.iter().any(|candidates| candidates.sealed == new.key) {
+        return Ok(ImportOutcome::Duplicate);
     }
     let binding = Binding {
         cluster,
@@ -220,16 +232,18 @@ fn compare(
         protector_kind: new.protector_kind,
         version: KeyVersion::IMPORTED,
     };
-    let sent = opener.open(&binding, Part::Key, &new.key).map_err(opening_failed)?;
-    let is_same = |known: &SealedKey| {
-        let opened = opener.open(&binding_of(known, cluster), Part::Key, &known.sealed);
+    let sent = decryptor.open(&binding, Part::Key, &new.key).map_err(decryption_error)?;
+    let is_same = |candidates: &SealedKey| {
+        let opened =
+            decryptor.open(&binding_of(candidates, cluster), Part::Key, &candidates.sealed);
         opened.is_ok_and(|opened| opened.is_same(&sent))
     };
-    if known.iter().any(is_same) {
-        return Ok(ImportOutcome::Known);
+    if candidates.iter().any(is_same) {
+        return Ok(ImportOutcome::Duplicate);
     }
-    let is_taken = known.iter().any(|known| known.at == imported_at(new.protector));
-    Ok(if is_taken { ImportOutcome::Different } else { ImportOutcome::Taken })
+    let is_taken =
+        candidates.iter().any(|candidates| candidates.at == imported_key_ref(new.protector));
+    Ok(if is_taken { ImportOutcome::Different } else { ImportOutcome::Stored })
 }
 
 #[cfg(test)]
@@ -237,14 +251,14 @@ mod tests {
     use super::*;
 
     #[test]
-    fn an_import_makes_way_for_a_moment_after_each_entry_of_somebody_else() {
-        let (mut pace, now) = (Pace::default(), Instant::now());
-        pace.note(7, now);
-        pace.note(8, now);
-        assert!(!pace.shares(now));
-        pace.note(10, now);
-        pace.note(11, now + OTHERS_FOR / 2);
-        assert!(pace.shares(now + OTHERS_FOR / 2));
-        assert!(!pace.shares(now + OTHERS_FOR));
+    fn import_is_throttled_briefly_after_another_clients_entry() {
+        let (mut throttle, now) = (ImportThrottle::default(), Instant::now());
+        throttle.record_entry(7, now);
+        throttle.record_entry(8, now);
+        assert!(!throttle.is_contended(now));
+        throttle.record_entry(10, now);
+        throttle.record_entry(11, now + CONTENTION_WINDOW / 2);
+        assert!(throttle.is_contended(now + CONTENTION_WINDOW / 2));
+        assert!(!throttle.is_contended(now + CONTENTION_WINDOW));
     }
 }

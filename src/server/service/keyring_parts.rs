@@ -3,7 +3,7 @@
 use holdfast_core::crypto::{AgentCaParts, EpochParts, KeyringParts, SignerParts};
 use holdfast_state::{EpochRecord, Keyring, Wrapped};
 
-/// The replicated keyring as the crypto layer takes it.
+/// Converts the replicated keyring to the crypto layer's representation.
 pub(super) fn keyring_parts(keyring: &Keyring) -> KeyringParts {
     KeyringParts {
         root_check: keyring.root_check,
@@ -33,12 +33,12 @@ pub(super) fn keyring_parts(keyring: &Keyring) -> KeyringParts {
     }
 }
 
-/// A new epoch as it is stored.
-pub(super) fn epoch_record(made: EpochParts) -> EpochRecord {
+/// Converts a new epoch to its stored representation.
+pub(super) fn epoch_record(parts: EpochParts) -> EpochRecord {
     EpochRecord {
-        epoch: made.epoch,
-        public_key: made.public_key,
-        private_key: Wrapped(made.private_key),
-        signature: made.signature,
+        epoch: parts.epoch,
+        public_key: parts.public_key,
+        private_key: Wrapped(parts.private_key),
+        signature: parts.signature,
     }
 }

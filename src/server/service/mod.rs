@@ -1,14 +1,13 @@
-//! Use cases, free of any transport.
+//! The use cases, independent of any transport.
 //!
-//! Each needs a [`holdfast_auth::Permit`], mints time, proposes, and turns the outcome into an answer. Nothing here knows a
-//! wire format, and no plaintext of a key is kept or logged.
+//! Each use case takes a [`holdfast_auth::Permit`], timestamps and proposes a command, and converts
+//! the outcome into a response. This layer knows no wire format, and never retains or logs a
+//! plaintext key.
 
 mod admission;
-mod allowance;
 mod audit;
 mod backup;
 mod chain;
-mod claims;
 mod cluster;
 mod compliance;
 mod context;
@@ -28,13 +27,15 @@ mod keyring_parts;
 mod operator;
 mod peer_unseal;
 mod proposing;
-mod reach;
+mod rate_limit;
 mod receipts;
 mod recovery;
 mod refusals;
 mod rekey;
 mod report;
+mod reservations;
 mod rotation;
+mod scope;
 mod sealing;
 mod self_test;
 mod sessions;
@@ -42,32 +43,36 @@ mod sessions;
 pub(crate) mod tests;
 mod unsealing;
 
-pub use allowance::TOO_MANY_RECORDS;
 use audit::host_names;
 pub use audit::{AuditService, Filter, Head, Listing, SignedCheckpoint, local_checkpoint};
-pub use backup::{BackupService, SignedBackup, Unsound, check_chain, check_keys, count_keys};
-pub use chain::{Contained, Missing};
-pub use cluster::{ClusterService, InitCluster, MOST_NODES, NodeSpec, SplitRootKey, Status};
-pub use compliance::{Reported, VisiblePolicy};
-pub use context::{Context, Deadlines, FRESH_FOR, ReadPoint};
+pub use backup::{
+    BackupCheckError, BackupService, SignedBackup, check_chain, check_keys, count_keys,
+};
+pub use chain::{ChainMismatch, RecordPresence};
+pub use cluster::{ClusterService, InitCluster, MAX_INITIAL_NODES, NodeSpec, SplitRootKey, Status};
+pub use compliance::{ReportResponse, VisiblePolicy};
+pub use context::{Context, Deadlines, QUORUM_FRESHNESS_WINDOW, ReadPoint};
 pub use counters::{Counters, SelfTest};
 pub use devices::{DevicePage, KnownDevice};
 pub use disclosure::DisclosureStatus;
-pub use enrolment::{AgentCaView, EnrolmentService, Issued, IssuedToken};
-pub use error::{Misfit, ServiceError, Unfit};
+pub use enrolment::{AgentCaView, EnrolmentService, IssuedCertificate, IssuedToken};
+pub use error::{ServiceError, ShareError, ShareErrorKind};
 pub use escrow::{EscrowService, SignedEscrowKey, SignedReceipt};
 pub use export::Export;
 pub use forwarding::Destination;
 pub use import::ImportOutcome;
-pub use operator::{Given, OperatorService, SealStatus};
-pub use peer_unseal::{Asked, PeerUnsealing};
-pub use proposing::{Answer, Changed};
+pub use operator::{OperatorService, SealStatus, UnsealProgress};
+pub use peer_unseal::{PeerUnsealOutcome, PeerUnsealing};
+pub use proposing::{Changed, ProposalResult};
+pub use rate_limit::TOO_MANY_RECORDS;
 pub use recovery::{Disclosure, RecoveryService};
-pub use refusals::{MOST_KINDS, Refusals};
+pub use refusals::{MAX_REFUSAL_KINDS, Refusals};
 pub use rekey::NewRootKey;
-pub use report::{Heading, ReportService, Running};
+pub use report::{ReportHeader, ReportService, ReportStream};
 pub use rotation::{ResealStep, Rotated, next_epoch};
-pub use sealing::{Change, Opener, SealMark, Sealing, check_key_file, heed_seal, refresh_sealing};
-pub use self_test::SAMPLE;
+pub use sealing::{
+    KeyDecryptor, SealChange, SealMark, Sealing, apply_seal, check_key_file, refresh_sealing,
+};
+pub use self_test::SELF_TEST_SAMPLE_SIZE;
 pub use sessions::{LoggedIn, SessionKey};
-pub use unsealing::SHARES_KEPT;
+pub use unsealing::KEY_SHARE_TTL;

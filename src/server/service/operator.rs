@@ -1,4 +1,4 @@
-//! The seal: whether servers can open keys, and how they get the root key.
+//! Sealing and unsealing: whether servers can decrypt keys, and how they obtain the root key.
 
 use std::sync::Arc;
 
@@ -9,77 +9,77 @@ use holdfast_core::domain::{Epoch, NodeId, RequestId, ShareSet, Text};
 use holdfast_state::{CommandBody, Keyring, Seal, Unseal, UnsealedBy, query};
 
 use super::context::ReadPoint;
-use super::error::{Misfit, Unfit};
+use super::error::{ShareError, ShareErrorKind};
 use super::keyring_parts::keyring_parts;
 use super::sealing::{SealMark, refresh_sealing};
-use super::unsealing::{Step, Wanted};
+use super::unsealing::{ExpectedShares, ShareStep};
 use super::{Changed, Context, Sealing, ServiceError};
 
-/// Whether a node can open keys, and what it takes.
+/// Whether a node can decrypt keys, and what is needed to unseal it.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct SealStatus {
-    /// The node.
     pub node: NodeId,
-    /// Why it can't open keys; `None` if it can.
+    /// Why the node cannot decrypt keys, or `None` if it can.
     pub sealed_because: Option<String>,
-    /// Why it can't open what was made since it was unsealed; `None` if it can.
+    /// Why the node cannot unlock what was created since it was unsealed, or `None` if it can.
     pub trouble: Option<String>,
-    /// Who sealed the whole cluster, if somebody did.
+    /// Who sealed the whole cluster, if it is sealed.
     pub seal: Option<Seal>,
     /// How the root key is split, if it is.
     pub shares: Option<ShareSet>,
-    /// How many shares the node was given so far.
+    /// Number of key shares that the node has received so far.
     pub given: u8,
-    /// Whether the node has a file to read the root key from.
+    /// True if the node is configured to read the root key from a file.
     pub reads_key_file: bool,
-    /// The newest epoch of the escrow key; `None` before the cluster was made.
+    /// The newest epoch of the escrow key, or `None` before initialisation.
     pub epoch: Option<Epoch>,
-    /// Certificate of the escrow signer and its issuers, DER, the signer first; empty before the cluster was made.
+    /// The escrow signer's certificate chain in DER, leaf first. Empty before initialisation.
     pub signer_chain: Vec<Bytes>,
-    /// How old this is.
+    /// How fresh this status is.
     pub read: ReadPoint,
 }
 
-/// What became of a share.
+/// The unseal progress after a key share was submitted.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub struct Given {
-    /// The node that was given it.
+pub struct UnsealProgress {
+    /// The node that received the share.
     pub node: NodeId,
-    /// Whether it can open keys now.
+    /// True if the node can now decrypt keys.
     pub unsealed: bool,
-    /// How many shares it has; all that it takes if it is unsealed.
+    /// Number of shares received. Equals the threshold if the node is unsealed.
     pub given: u8,
-    /// How many it takes.
+    /// Number of shares required.
     pub threshold: u8,
 }
 
-/// Use cases of those who hold the root key.
+/// Use cases for the holders of the root key.
 pub struct OperatorService {
     pub(super) context: Arc<Context>,
     pub(super) sealing: Arc<Sealing>,
     pub(super) authorities: Authorities,
-    giving: tokio::sync::Mutex<()>,
+    share_lock: tokio::sync::Mutex<()>,
 }
 
 impl OperatorService {
-    /// Over the shared context, the keyring of this node, and the CAs that it trusts at any time.
+    /// Creates the service. `authorities` tracks the CAs that the node currently trusts.
     pub fn new(context: Arc<Context>, sealing: Arc<Sealing>, authorities: Authorities) -> Self {
-        Self { context, sealing, authorities, giving: tokio::sync::Mutex::new(()) }
+        Self { context, sealing, authorities, share_lock: tokio::sync::Mutex::new(()) }
     }
 
-    /// How this node is, and how the root key is split: as a quorum knows it, or, if `stale`, as far as this node does.
+    /// Returns this node's seal status and how the root key is split. The read is linearizable
+    /// unless `stale` is set.
     ///
     /// # Errors
-    /// If there is no quorum and it may not be stale, or the local store fails.
+    /// Fails if no quorum is reachable and `stale` is not set, or if the state store fails.
     pub async fn status(&self, permit: &Permit, stale: bool) -> Result<SealStatus, ServiceError> {
         let read = self.context.read_permitted(permit, stale).await?;
-        let view = self.context.consensus().view();
+        let view = self.context.consensus().state_store();
         let keyring = query::keyring(view)?;
         let shares = keyring.as_ref().and_then(|keyring| keyring.shares);
         Ok(SealStatus {
             node: self.context.node(),
             sealed_because: self.sealing.sealed_because(),
-            trouble: self.sealing.trouble(),
+            trouble: self.sealing.unlock_problem(),
             seal: query::seal(view)?,
             shares,
             given: shares.map_or(0, |set| self.sealing.shares_given(set)),
@@ -90,75 +90,80 @@ impl OperatorService {
         })
     }
 
-    /// Gives this node a share. With enough of them it records that it is unsealed, and only then is.
+    /// Submits a key share to this node. Once the threshold is reached, the node audits the
+    /// unsealing, and only then unseals.
     ///
     /// # Errors
-    /// What is wrong with the share. If nobody knows whether it was recorded the shares stay, and the same request may be
-    /// made again.
+    /// Fails if the share is invalid. If the outcome of the audit record is unknown, the shares are
+    /// kept and the same request may be retried.
     pub async fn give_share(
         &self,
         permit: &Permit,
         request_id: RequestId,
         share: Share,
-    ) -> Result<Given, ServiceError> {
-        // Somebody tries shares: that is to be found in the audit trail, whatever they are told.
-        let refuse = |misfit: Misfit| {
+    ) -> Result<UnsealProgress, ServiceError> {
+        // Attempts with invalid shares must appear in the audit log, whatever response the caller
+        // gets.
+        let refuse = |share_error: ShareError| {
             let action = permit.operation().name();
-            self.context.count_denied(permit.caller().origin(), action, misfit.unfit.reason());
-            ServiceError::from(misfit)
+            self.context.count_denied(permit.caller().origin(), action, share_error.kind.reason());
+            ServiceError::from(share_error)
         };
-        let _one_at_a_time = self.giving.lock().await;
-        // By the newest splitting and the newest seal that a quorum knows of.
+        let _one_at_a_time = self.share_lock.lock().await;
+        // Use the newest share set and seal count that a quorum knows.
         self.context.read_permitted(permit, false).await?;
-        let seals = self.context.heads()?.seals;
-        let keyring = query::keyring(self.context.consensus().view())?;
+        let seals = self.context.state_meta()?.seals;
+        let keyring = query::keyring(self.context.consensus().state_store())?;
         let keyring = keyring.ok_or(ServiceError::NotInitialised)?;
         let Some(set) = keyring.shares else { return Err(refuse(not_split())) };
-        let wanted = Wanted { cluster: self.context.cluster(), set, seals };
-        // Also by a node that needs none: whoever holds a wrong share has to hear of it before the day when it counts.
-        wanted.check(&share).map_err(refuse)?;
+        let expected = ExpectedShares { cluster: self.context.cluster(), set, seals };
+        // Check the share even if this node needs none, so that the holder of an invalid share
+        // finds out before the share is needed.
+        expected.check(&share).map_err(refuse)?;
         refresh_sealing(&self.context, &self.sealing).await?;
-        // One that has opened an older keyring only, before the root key was changed, has something to gain.
-        if self.sealing.has_opened(&keyring) {
-            return Ok(self.given(set, true, set.threshold()));
+        // A node that has only unlocked an older keyring, from before a rekey, still needs the
+        // shares.
+        if self.sealing.has_unlocked(&keyring) {
+            return Ok(self.unseal_progress(set, true, set.threshold()));
         }
-        match self.sealing.take_share(share, request_id, wanted).map_err(refuse)? {
-            Step::More(given) => Ok(self.given(set, false, given)),
-            Step::Enough(root, numbers) => {
+        match self.sealing.add_share(share, request_id, expected).map_err(refuse)? {
+            ShareStep::More(given) => Ok(self.unseal_progress(set, false, given)),
+            ShareStep::Enough(root, numbers) => {
                 let unlocked = self.unlock(&root, &keyring, refuse)?;
                 tracing::info!(shares = ?numbers, "enough shares of the root key were given");
-                self.record(permit, request_id, seals, numbers).await?;
+                self.audit_unseal(permit, request_id, seals, numbers).await?;
                 self.sealing.install(unlocked, keyring_parts(&keyring), Some(root), seals);
                 refresh_sealing(&self.context, &self.sealing).await?;
-                Ok(self.given(set, true, set.threshold()))
+                Ok(self.unseal_progress(set, true, set.threshold()))
             }
         }
     }
 
-    fn given(&self, set: ShareSet, unsealed: bool, given: u8) -> Given {
-        Given { node: self.context.node(), unsealed, given, threshold: set.threshold() }
+    fn unseal_progress(&self, set: ShareSet, unsealed: bool, given: u8) -> UnsealProgress {
+        UnsealProgress { node: self.context.node(), unsealed, given, threshold: set.threshold() }
     }
 
     fn unlock(
         &self,
         root: &RootKey,
         keyring: &Keyring,
-        refuse: impl Fn(Misfit) -> ServiceError,
+        refuse: impl Fn(ShareError) -> ServiceError,
     ) -> Result<UnlockedKeyring, ServiceError> {
         let (cluster, parts) = (self.context.cluster(), keyring_parts(keyring));
         UnlockedKeyring::unlock(root, cluster, &parts, &mut system_rng()).map_err(|error| {
             if matches!(error, CryptoError::WrongRootKey) {
-                // Their checksums are right and they fit together, so that nobody mistyped anything.
-                self.sealing.forget_shares();
+                // The checksums are valid and the shares are consistent, so this is not a typing
+                // error.
+                self.sealing.wipe_shares();
                 let what = "the shares together don't give this cluster's root key: at least one of them is forged. \
                             All were dropped: start again with other shares";
-                return refuse(Misfit::new(Unfit::Forged, what));
+                return refuse(ShareError::new(ShareErrorKind::Forged, what));
             }
             ServiceError::Integrity(format!("the keyring can't be unlocked: {error}"))
         })
     }
 
-    async fn record(
+    async fn audit_unseal(
         &self,
         permit: &Permit,
         request_id: RequestId,
@@ -170,10 +175,11 @@ impl OperatorService {
         Ok(())
     }
 
-    /// Seals all nodes. Each forgets its keys when it hears of it, and none opens a key after this in the log.
+    /// Seals all nodes. Each node discards its keys when it applies the command, and no node
+    /// decrypts a key for a later log entry.
     ///
     /// # Errors
-    /// If it was refused, or nobody knows whether it was done.
+    /// Fails if the command is rejected or the outcome is unknown.
     pub async fn seal(
         &self,
         permit: &Permit,
@@ -185,23 +191,25 @@ impl OperatorService {
         Ok(done)
     }
 
-    /// Lets nodes read the root key from their files again.
+    /// Allows nodes to read the root key from their files again.
     ///
     /// # Errors
-    /// [`ServiceError::Share`] if the root key is split: nodes have to be given shares. If it was refused, or nobody knows whether it was done.
+    /// Returns [`ServiceError::Share`] if the root key is split, because nodes then need key
+    /// shares. Also fails if the command is rejected or the outcome is unknown.
     pub async fn unseal(
         &self,
         permit: &Permit,
         request_id: RequestId,
     ) -> Result<Changed, ServiceError> {
         self.context.read_permitted(permit, false).await?;
-        let keyring = query::keyring(self.context.consensus().view())?;
+        let keyring = query::keyring(self.context.consensus().state_store())?;
         if keyring.is_some_and(|keyring| keyring.shares.is_some()) {
-            // Whoever sealed the cluster wants to hear of it only from those who hold the shares.
-            let what = "the root key is split: servers are unsealed by its shares, not by an order";
-            return Err(Misfit::new(Unfit::SharesNeeded, what).into());
+            // The operator who sealed the cluster expects that only the share holders can unseal
+            // it.
+            let what = "the root key is split: servers can only be unsealed with its key shares";
+            return Err(ShareError::new(ShareErrorKind::SharesNeeded, what).into());
         }
-        let SealMark { seals, .. } = SealMark::from(&self.context.heads()?);
+        let SealMark { seals, .. } = SealMark::from(&self.context.state_meta()?);
         let body = CommandBody::Unseal(Unseal { seals, by: UnsealedBy::Order });
         let done = self.change(permit, request_id, body).await?;
         refresh_sealing(&self.context, &self.sealing).await?;
@@ -220,9 +228,9 @@ impl OperatorService {
     }
 }
 
-fn not_split() -> Misfit {
-    Misfit::new(
-        Unfit::NotSplit,
+fn not_split() -> ShareError {
+    ShareError::new(
+        ShareErrorKind::NotSplit,
         "this cluster's root key is not split into shares: its servers read it from a file (auto_unseal_key_file)",
     )
 }

@@ -1,13 +1,15 @@
-//! The root key from a member that can open keys to one that was restarted, without anybody's help. Off unless both are
-//! configured for it, because the disk of a server has its certificate on it too.
+//! Peer unsealing: an unsealed member sends the root key to a restarted one without operator
+//! action. It is disabled unless both are configured for it, because a server's disk also holds its
+//! certificate.
 //!
-//! Whoever gives it looks first who asks, by the newest state that a quorum knows of, and has it recorded; a record that is not
-//! known to be committed gives nothing. Whoever gets it keeps it in memory, as if it had come in shares.
+//! The sender first checks the requester against linearizable state and audits the transfer. It
+//! releases nothing unless the record is known to be committed. The recipient keeps the root key in
+//! memory, as if it had been unsealed with key shares.
 
 use std::sync::Arc;
 
 use holdfast_auth::{Caller, Denied};
-use holdfast_core::crypto::{Handover, PrivateKey, UnlockedKeyring, system_rng};
+use holdfast_core::crypto::{PrivateKey, RootKeyTransfer, UnlockedKeyring, system_rng};
 use holdfast_core::domain::{AuditAction, AuditOutcome, NodeId};
 use holdfast_replication::raft::GivenRootKey;
 use holdfast_replication::raft::peer::{Call, PeerHandle, Sender};
@@ -19,23 +21,24 @@ use super::proposing::Proposer;
 use super::sealing::refresh_sealing;
 use super::{Context, Sealing, ServiceError};
 
-/// What a refused request is called in audit records; it has no permit that names it.
-const ACTION: &str = "GetRootKey";
+/// The operation name in audit records of a refused request, which has no permit to take the name
+/// from.
+const GET_ROOT_KEY_OPERATION: &str = "GetRootKey";
 
-/// What became of asking the others.
+/// The result of requesting the root key from the other members.
 #[derive(Debug, Clone, PartialEq, Eq)]
-pub enum Asked {
-    /// This node needs no root key, or nobody may have it now.
+pub enum PeerUnsealOutcome {
+    /// This node does not need the root key, or no node may have it at present.
     NotNeeded,
-    /// No other member says that it can open keys.
-    NobodyHasIt,
-    /// This node has it from that one, and can open keys.
-    Given(NodeId),
-    /// Those who could have given it did not: the last one, and why.
+    /// No other member reports that it is unsealed.
+    NoUnsealedPeer,
+    /// This node received the root key from the given member and is unsealed.
+    Received(NodeId),
+    /// Every unsealed member refused. Holds the last such member and its reason.
     Refused(NodeId, String),
 }
 
-/// Gives the root key to other members, and asks them for it.
+/// Sends the root key to other members, and requests it from them.
 pub struct PeerUnsealing {
     context: Arc<Context>,
     sealing: Arc<Sealing>,
@@ -43,82 +46,98 @@ pub struct PeerUnsealing {
 }
 
 impl PeerUnsealing {
-    /// Over the shared context and the keyring of this node, which gives the root key only if `gives`.
+    /// Creates the service. The node sends the root key to others only if `gives` is set.
     pub fn new(context: Arc<Context>, sealing: Arc<Sealing>, gives: bool) -> Self {
         Self { context, sealing, gives }
     }
 
-    /// Gives the root key to a member that asks, sealed to its public key.
+    /// Returns the root key for a requesting member, encrypted to that member's `public_key`.
     ///
     /// # Errors
-    /// If it may not have it, the cluster is sealed, this node has no root key itself, or nobody knows whether it was recorded.
-    pub async fn give(
+    /// Fails if the member is not allowed to have it, the cluster is sealed, this node has no root
+    /// key, or the outcome of the audit record is unknown.
+    pub async fn send_root_key(
         &self,
         sender: &Sender,
         caller: &Caller,
         public_key: &[u8; 32],
     ) -> Result<GivenRootKey, ServiceError> {
-        let given = self.try_give(sender, caller, public_key).await;
+        let given = self.try_send_root_key(sender, caller, public_key).await;
         match &given {
             Ok(given) => {
                 self.context.counters().root_key_given();
                 let (to, index) = (sender.id.get(), given.position.index);
-                tracing::warn!(to, index, "gave the root key to another server that asked for it");
+                tracing::warn!(
+                    to,
+                    index,
+                    event = "unseal.root_key_sent",
+                    "gave the root key to another server that asked for it"
+                );
             }
             Err(error) => {
                 let why = std::error::Error::source(error)
                     .map_or_else(|| error.to_string(), ToString::to_string);
-                tracing::warn!(to = sender.id.get(), why, "refused to give the root key");
+                tracing::warn!(
+                    to = sender.id.get(),
+                    why,
+                    event = "unseal.root_key_refused",
+                    "refused to give the root key"
+                );
             }
         }
         given
     }
 
-    async fn try_give(
+    async fn try_send_root_key(
         &self,
         sender: &Sender,
         caller: &Caller,
         public_key: &[u8; 32],
     ) -> Result<GivenRootKey, ServiceError> {
-        self.context.refuse_denied(caller, ACTION)?;
+        self.context.refuse_denied(caller, GET_ROOT_KEY_OPERATION)?;
         if !self.gives {
-            let message = "this server gives the root key to nobody (peer_unseal)".to_owned();
+            let message =
+                "this server does not send the root key to peers (peer_unseal)".to_owned();
             return Err(self.refuse(caller, Denied { reason: "PEER_UNSEAL_OFF", message }));
         }
-        // Who was denied or removed, and whether somebody sealed the cluster, by what a quorum knows.
+        // Use linearizable state to check for denials, removals and a sealed cluster.
         self.context.read(false).await?;
-        self.context.refuse_denied(caller, ACTION)?;
-        PeerHandle::new(self.context.consensus()).check(sender, Call::OfMember).map_err(
+        self.context.refuse_denied(caller, GET_ROOT_KEY_OPERATION)?;
+        PeerHandle::new(self.context.consensus()).check(sender, Call::MembersOnly).map_err(
             |refusal| {
                 let (reason, message) = (refusal.reason(), refusal.to_string());
                 self.refuse(caller, Denied { reason, message })
             },
         )?;
-        let heads = self.context.heads()?;
+        let heads = self.context.state_meta()?;
         if heads.sealed {
-            self.context.count_denied(caller.origin(), ACTION, Rejection::Sealed.reason());
+            self.context.count_denied(
+                caller.origin(),
+                GET_ROOT_KEY_OPERATION,
+                Rejection::Sealed.reason(),
+            );
             return Err(Rejection::Sealed.into());
         }
-        // Nothing is recorded of what this node hasn't got.
+        // Do not audit a transfer if this node does not have the root key.
         self.sealing.root_key_of(&self.keyring()?)?;
         let (node, seals) = (self.context.node(), heads.seals);
         let by = UnsealedBy::Peer { node: sender.id, giver: node };
         let body = CommandBody::Unseal(Unseal { seals, by });
-        let asker = Proposer::of(caller, "Node");
+        let asker = Proposer::for_caller(caller, "Node");
         let request = new_request_id();
         let answer = self.context.propose_as(asker, request, body).await?;
         self.context.wait_applied(answer.position).await?;
-        // The leader may be the very node that asks.
+        // The leader may be the requesting node itself, so its response is not trusted.
         self.context.check_recorded_since(heads.audit.sequence, |record| {
             record.action == AuditAction::Unseal
                 && record.outcome == AuditOutcome::Ok
                 && record.request_id == Some(request)
         })?;
-        // A seal that has come by now makes this node forget.
+        // If the cluster has been sealed in the meantime, this discards the root key.
         refresh_sealing(&self.context, &self.sealing).await?;
         let root = self.sealing.root_key_of(&self.keyring()?)?;
         let handover =
-            Handover { cluster: self.context.cluster(), from: node, to: sender.id, seals };
+            RootKeyTransfer { cluster: self.context.cluster(), from: node, to: sender.id, seals };
         let sealed = handover
             .seal(&root, public_key, &mut system_rng())
             .map_err(|_| ServiceError::Unexpected("the root key can't be sealed"))?;
@@ -126,69 +145,71 @@ impl PeerUnsealing {
     }
 
     fn refuse(&self, caller: &Caller, denied: Denied) -> ServiceError {
-        self.context.count_denied(caller.origin(), ACTION, denied.reason);
+        self.context.count_denied(caller.origin(), GET_ROOT_KEY_OPERATION, denied.reason);
         denied.into()
     }
 
     fn keyring(&self) -> Result<Keyring, ServiceError> {
-        query::keyring(self.context.consensus().view())?.ok_or(ServiceError::NotInitialised)
+        query::keyring(self.context.consensus().state_store())?.ok_or(ServiceError::NotInitialised)
     }
 
-    /// Asks those members for the root key that say that they can open keys, if this node lacks it and may have it.
+    /// Requests the root key from the members that report being unsealed, if this node lacks it and
+    /// may have it.
     ///
     /// # Errors
-    /// If the local store fails.
-    pub async fn ask(&self) -> Result<Asked, ServiceError> {
-        // What it can open by itself, of a keyring that is new, it has then.
+    /// Fails if the state store fails.
+    pub async fn request_root_key(&self) -> Result<PeerUnsealOutcome, ServiceError> {
+        // First unlock a new keyring locally, if this node is able to.
         refresh_sealing(&self.context, &self.sealing).await?;
-        let view = self.context.consensus().view();
-        let lacks = |keyring: &Keyring| !self.sealing.has_opened(keyring);
-        if self.context.heads()?.sealed || !query::keyring(view)?.as_ref().is_some_and(lacks) {
-            return Ok(Asked::NotNeeded);
+        let view = self.context.consensus().state_store();
+        let lacks = |keyring: &Keyring| !self.sealing.has_unlocked(keyring);
+        if self.context.state_meta()?.sealed || !query::keyring(view)?.as_ref().is_some_and(lacks) {
+            return Ok(PeerUnsealOutcome::NotNeeded);
         }
         let members = self.context.consensus().statuses(true).await.members;
-        let mut asked = Asked::NobodyHasIt;
+        let mut outcome = PeerUnsealOutcome::NoUnsealedPeer;
         for status in members {
-            let (giver, unsealed) = (status.member.id, status.answer.is_ok_and(|own| own.unsealed));
+            let (giver, unsealed) = (status.member.id, status.report.is_ok_and(|own| own.unsealed));
             if giver == self.context.node() || !unsealed {
                 continue;
             }
-            match self.ask_one(giver).await {
-                Ok(()) => return Ok(Asked::Given(giver)),
+            match self.request_from_peer(giver).await {
+                Ok(()) => return Ok(PeerUnsealOutcome::Received(giver)),
                 Err(ServiceError::Store(fault)) => return Err(fault.into()),
-                Err(ServiceError::Sealed(why)) => asked = Asked::Refused(giver, why),
-                Err(error) => asked = Asked::Refused(giver, error.to_string()),
+                Err(ServiceError::Sealed(why)) => outcome = PeerUnsealOutcome::Refused(giver, why),
+                Err(error) => outcome = PeerUnsealOutcome::Refused(giver, error.to_string()),
             }
         }
-        Ok(asked)
+        Ok(outcome)
     }
 
-    async fn ask_one(&self, giver: NodeId) -> Result<(), ServiceError> {
+    async fn request_from_peer(&self, giver: NodeId) -> Result<(), ServiceError> {
         let key = PrivateKey::generate(&mut system_rng());
-        let given = self.context.consensus().ask_root_key(giver, key.public_key()).await;
-        self.take(giver, &key, given.map_err(ServiceError::Sealed)?).await
+        let given = self.context.consensus().request_root_key(giver, key.public_key()).await;
+        self.install_received(giver, &key, given.map_err(ServiceError::Sealed)?).await
     }
 
-    /// Opens what a member has given, and keeps it.
-    pub(super) async fn take(
+    /// Decrypts the root key received from a member, and installs it.
+    pub(super) async fn install_received(
         &self,
         giver: NodeId,
         key: &PrivateKey,
         given: GivenRootKey,
     ) -> Result<(), ServiceError> {
         let GivenRootKey { sealed, seals, position } = given;
-        // With the entry that recorded it this node knows the keyring and the seal as they were then.
+        // Once the transfer's log entry is applied, this node has the keyring and seal state of
+        // that moment.
         self.context.wait_applied(position).await?;
         let (cluster, to) = (self.context.cluster(), self.context.node());
         let unusable =
             |error: holdfast_core::crypto::CryptoError| ServiceError::Sealed(error.to_string());
-        let handover = Handover { cluster, from: giver, to, seals };
+        let handover = RootKeyTransfer { cluster, from: giver, to, seals };
         let root = handover.open(key, &sealed).map_err(unusable)?;
         let parts = keyring_parts(&self.keyring()?);
         let unlocked = UnlockedKeyring::unlock(&root, cluster, &parts, &mut system_rng());
         let unlocked = unlocked.map_err(unusable)?;
         self.sealing.install(unlocked, parts, Some(Arc::new(root)), seals);
-        // Sealed since, it forgets it again.
+        // If the cluster has been sealed since, this discards the root key again.
         refresh_sealing(&self.context, &self.sealing).await?;
         match self.sealing.sealed_because() {
             None => Ok(()),

@@ -1,142 +1,155 @@
-//! Proposing commands: in whose name, within which bounds, and what became of them.
+//! Proposing commands: the proposer's identity, rate limits, and the outcome.
 
 use std::collections::BTreeSet;
 use std::net::IpAddr;
 
 use holdfast_auth::{Caller, Permit};
-use holdfast_core::domain::{Actor, RequestId, Role, ShownCertificate};
+use holdfast_core::domain::{Actor, PresentedCertificate, RequestId, Role};
 use holdfast_replication::raft::{RaftError, Refusal};
 use holdfast_state::{Accepted, Applied, AuditPosition, Command, CommandBody, Position};
 
-use super::allowance::{Source, TOO_MANY_RECORDS};
-use super::claims::Claims;
+use super::rate_limit::{RateLimitKey, TOO_MANY_RECORDS};
+use super::reservations::Reservations;
 use super::{Context, ServiceError};
 
-/// An accepted command's answer, and where it stands.
+/// The result of an accepted command, and its position in the Raft log.
 #[derive(Debug, Clone, PartialEq, Eq)]
-pub struct Answer {
-    /// Entry that answered.
+pub struct ProposalResult {
+    /// Position of the log entry that produced the result.
     pub position: Position,
-    /// Head of the audit chain after it.
+    /// The head of the audit log after that entry.
     pub audit: AuditPosition,
-    /// The answer.
     pub accepted: Accepted,
 }
 
-/// What became of a command that answers no more than whether it changed something.
+/// The result of a command that only reports whether it changed anything.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub struct Changed {
-    /// Whether it did.
     pub changed: bool,
-    /// Entry that did it.
+    /// Position of the command's log entry.
     pub position: Position,
 }
 
-/// In whose name a command is proposed.
+/// The identity on whose behalf a command is proposed.
 #[derive(Debug, Clone)]
 pub(super) struct Proposer {
     actor: Actor,
-    certificate: Option<ShownCertificate>,
+    certificate: Option<PresentedCertificate>,
     address: Option<IpAddr>,
     roles: BTreeSet<Role>,
-    /// Name of what they do.
-    what: &'static str,
+    /// The operation name.
+    operation: &'static str,
 }
 
 impl Proposer {
-    /// Who calls, for what is called `what` in audit records.
-    pub(super) fn of(caller: &Caller, what: &'static str) -> Self {
+    /// Creates a proposer for `caller`. `operation` is the operation name in audit records.
+    pub(super) fn for_caller(caller: &Caller, operation: &'static str) -> Self {
         Self {
             actor: caller.actor().clone(),
             certificate: caller.certificate(),
             address: caller.address(),
             roles: caller.roles().clone(),
-            what,
+            operation,
         }
     }
 }
 
 impl From<&Permit> for Proposer {
     fn from(permit: &Permit) -> Self {
-        Self::of(permit.caller(), permit.operation().name())
+        Self::for_caller(permit.caller(), permit.operation().name())
     }
 }
 
 impl Context {
-    /// What this node proposes in its own name, for whom it has not proven who it is perhaps: somebody at this address.
-    pub(super) fn own_for(&self, address: Option<IpAddr>) -> Proposer {
+    /// Returns this node as the proposer, acting for a possibly unauthenticated client at
+    /// `address`.
+    pub(super) fn node_proposer_for(&self, address: Option<IpAddr>) -> Proposer {
         let (certificate, roles) = (None, BTreeSet::new());
-        Proposer { actor: Actor::Node(self.node()), certificate, address, roles, what: "Node" }
+        Proposer { actor: Actor::Node(self.node()), certificate, address, roles, operation: "Node" }
     }
 
-    /// What this node proposes in its own name.
-    pub(super) fn own(&self) -> Proposer {
-        self.own_for(None)
+    /// Returns this node as the proposer.
+    pub(super) fn node_proposer(&self) -> Proposer {
+        self.node_proposer_for(None)
     }
 
-    /// Room for what a device leaves behind: keys, and records of what it did or was refused; and for a report, which takes a place among
-    /// the requests that are known again when they are repeated. Anybody who can log in may ask for a key of their own, and each time is on
-    /// record. So is each login, unless it only renews a session.
-    fn claim(&self, proposer: &Proposer, body: &CommandBody) -> Result<Claims<'_>, ServiceError> {
+    /// Reserves rate-limit capacity for what a command stores. A device is charged for its keys and
+    /// for the audit records of its accepted and refused calls, and also for a report, which
+    /// occupies an entry in the request deduplication table. Any user who can log in may request
+    /// their own key, and each request is audited, so it is charged. So is each login, unless it
+    /// only renews a session.
+    fn reserve_capacity(
+        &self,
+        proposer: &Proposer,
+        body: &CommandBody,
+    ) -> Result<Reservations<'_>, ServiceError> {
         let source = match (&proposer.actor, body) {
-            (Actor::Agent(device), _) => Source::Device(*device),
-            (person, CommandBody::DiscloseOwn(_)) => Source::Person(person.clone()),
+            (Actor::Agent(device), _) => RateLimitKey::Device(*device),
+            (person, CommandBody::DiscloseOwn(_)) => RateLimitKey::User(person.clone()),
             (person, CommandBody::KeepSession(keep))
                 if self.unchanged_session(person, &proposer.roles, keep)?.is_none() =>
             {
-                Source::Logins(person.clone())
+                RateLimitKey::Logins(person.clone())
             }
-            _ => return Ok(Claims::default()),
+            _ => return Ok(Reservations::default()),
         };
         let is_report = matches!(body, CommandBody::ReportCompliance(_));
-        let claims = Claims::of(source, &self.allowance, &self.reports, is_report);
-        claims.map_err(|wait| {
-            self.count_denied((&proposer.actor, proposer.address), proposer.what, TOO_MANY_RECORDS);
+        let reservations =
+            Reservations::reserve(source, &self.record_limiter, &self.report_limiter, is_report);
+        reservations.map_err(|wait| {
+            self.count_denied(
+                (&proposer.actor, proposer.address),
+                proposer.operation,
+                TOO_MANY_RECORDS,
+            );
             ServiceError::TooManyRecords { wait }
         })
     }
 
-    /// Proposes a command in the name of whom `permit` was made for, and waits for its outcome, at most for the deadline.
+    /// Proposes a command on behalf of the holder of `permit`, and waits for its outcome until the
+    /// proposal timeout.
     ///
     /// # Errors
-    /// If it was refused, or nobody knows whether it was done.
+    /// Fails if the command is rejected or the outcome is unknown.
     pub async fn propose(
         &self,
         permit: &Permit,
         request_id: RequestId,
         body: CommandBody,
-    ) -> Result<Answer, ServiceError> {
+    ) -> Result<ProposalResult, ServiceError> {
         self.propose_as(permit.into(), request_id, body).await
     }
 
-    /// The same in somebody's name.
+    /// Like [`Self::propose`], on behalf of `proposer`.
     pub(super) async fn propose_as(
         &self,
         proposer: Proposer,
         request_id: RequestId,
         body: CommandBody,
-    ) -> Result<Answer, ServiceError> {
-        let claims = self.claim(&proposer, &body)?;
-        let Proposer { actor, certificate, address, roles, what: _ } = proposer;
+    ) -> Result<ProposalResult, ServiceError> {
+        let reservations = self.reserve_capacity(&proposer, &body)?;
+        let Proposer { actor, certificate, address, roles, operation: _ } = proposer;
         let time = self.now();
         let is_count = matches!(body, CommandBody::Refusals(_));
         let command = Command { actor, certificate, address, roles, request_id, time, body };
         let proposed = self.consensus().propose(command);
         let applied = tokio::time::timeout(self.deadlines().propose, proposed).await;
         let applied = applied.map_err(|_| RaftError::OutcomeUnknown)?;
-        // It is in the chain once this clock is right again: before that nothing of this node's gets there.
+        // This refusal reaches the audit log once the clock is correct again. Until then, none of
+        // this node's proposals are accepted.
         if matches!(applied, Err(RaftError::Refused(Refusal::ClockAhead))) && !is_count {
-            self.count_stranger(None, "Clock", "CLOCK_AHEAD");
+            self.count_unauthenticated(None, "Clock", "CLOCK_AHEAD");
         }
-        claims.settle(&applied);
+        reservations.refund_unused(&applied);
         let Applied { position, audit, outcome } = applied?;
-        Ok(Answer { position, audit, accepted: outcome? })
+        Ok(ProposalResult { position, audit, accepted: outcome? })
     }
 
-    /// Has whom `permit` was made for change something, where the answer is no more than whether it changed.
+    /// Proposes a command whose only result is whether it changed anything, on behalf of the holder
+    /// of `permit`.
     ///
     /// # Errors
-    /// If it was refused or has become a pending change, or nobody knows whether it was done.
+    /// Fails if the command is rejected or became a pending change, or if the outcome is unknown.
     pub async fn change(
         &self,
         permit: &Permit,
@@ -148,7 +161,7 @@ impl Context {
             return Err(ServiceError::ChangePending(held));
         }
         let Accepted::Done { changed } = answer.accepted else {
-            return Err(ServiceError::Unexpected("a change has another answer"));
+            return Err(ServiceError::Unexpected("wrong result type for a change command"));
         };
         Ok(Changed { changed, position: answer.position })
     }

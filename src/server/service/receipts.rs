@@ -1,44 +1,47 @@
-//! Receipts that are due at the same moment share a signature, which would else be a tenth of all that an escrow costs.
+//! Batch signing: receipts that are due at the same time share one signature. Signing each receipt
+//! would take a tenth of the total cost of an escrow.
 
 use std::sync::Arc;
 
 use bytes::Bytes;
-use holdfast_core::crypto::{NodeSigner, ReceiptFacts};
+use holdfast_core::crypto::{NodeSigner, ReceiptFields};
 use parking_lot::Mutex;
 use tokio::sync::{oneshot, watch};
 
-/// A receipt's signature, and who made it.
-type Signed = (Bytes, Arc<NodeSigner>);
+/// A receipt's signature and its signer.
+type ReceiptSignature = (Bytes, Arc<NodeSigner>);
 
 /// Signs receipts with the node's newest key.
-pub(super) struct Receipts {
+pub(super) struct ReceiptBatchSigner {
     signer: watch::Receiver<Arc<NodeSigner>>,
-    waiting: Mutex<Vec<(ReceiptFacts, oneshot::Sender<Signed>)>>,
+    waiting: Mutex<Vec<(ReceiptFields, oneshot::Sender<ReceiptSignature>)>>,
 }
 
-impl Receipts {
+impl ReceiptBatchSigner {
     pub(super) fn new(signer: watch::Receiver<Arc<NodeSigner>>) -> Self {
         Self { signer, waiting: Mutex::default() }
     }
 
-    /// `None` if the library refuses to sign. It waits for no time to pass: only the calls that are ready to run get their turn.
-    pub(super) async fn sign(&self, facts: ReceiptFacts) -> Option<Signed> {
+    /// Signs a receipt, or returns `None` if signing fails. There is no batching delay: the call
+    /// only yields to the tasks that are ready to run.
+    pub(super) async fn sign(&self, fields: ReceiptFields) -> Option<ReceiptSignature> {
         let (answer, signed) = oneshot::channel();
-        self.waiting.lock().push((facts, answer));
+        self.waiting.lock().push((fields, answer));
         tokio::task::yield_now().await;
-        // Whoever is back first signs for all, so that nobody depends on a call that may be given up.
+        // The first task to resume signs the whole batch, so that no call depends on one that may
+        // be cancelled.
         self.sign_waiting();
         signed.await.ok()
     }
 
     fn sign_waiting(&self) {
         let waiting = std::mem::take(&mut *self.waiting.lock());
-        let (facts, answers): (Vec<_>, Vec<_>) = waiting.into_iter().unzip();
+        let (fields, answers): (Vec<_>, Vec<_>) = waiting.into_iter().unzip();
         let signer = Arc::clone(&self.signer.borrow());
-        // Those whose answer is dropped report the failure.
-        let Ok(signatures) = signer.sign_receipts(&facts) else { return };
+        // On failure the senders are dropped, and each waiting call reports the error.
+        let Ok(signatures) = signer.sign_receipts(&fields) else { return };
         for (signature, answer) in signatures.into_iter().zip(answers) {
-            // Whoever has given up needs no answer.
+            // A cancelled call needs no result.
             drop(answer.send((signature, Arc::clone(&signer))));
         }
     }
@@ -48,23 +51,25 @@ impl Receipts {
 mod tests {
     use futures::FutureExt as _;
     use holdfast_core::crypto::StatementVerifier;
-    use holdfast_core::crypto::testing::{CLUSTER, Order, TestCa, node_signer, now, receipt_facts};
+    use holdfast_core::crypto::testing::{
+        CLUSTER, CertificateSpec, TestCa, node_signer, now, receipt_fields,
+    };
 
     use super::*;
 
     #[tokio::test]
-    async fn receipts_that_are_due_together_share_a_signature_even_if_the_first_is_given_up() {
+    async fn concurrent_receipts_share_a_signature_even_if_the_first_is_cancelled() {
         let ca = TestCa::new("node");
-        let signer = Arc::new(node_signer(&ca.make(&Order::node(1)), 1).unwrap());
-        let receipts = Receipts::new(watch::channel(signer).1);
-        let facts = |index| ReceiptFacts { index, ..receipt_facts() };
-        assert!(receipts.sign(facts(0)).now_or_never().is_none());
-        let (one, two) = tokio::join!(receipts.sign(facts(1)), receipts.sign(facts(2)));
-        let signed = [one, two, receipts.sign(facts(3)).await].map(Option::unwrap);
+        let signer = Arc::new(node_signer(&ca.issue(&CertificateSpec::node(1)), 1).unwrap());
+        let receipts = ReceiptBatchSigner::new(watch::channel(signer).1);
+        let fields = |index| ReceiptFields { index, ..receipt_fields() };
+        assert!(receipts.sign(fields(0)).now_or_never().is_none());
+        let (one, two) = tokio::join!(receipts.sign(fields(1)), receipts.sign(fields(2)));
+        let signed = [one, two, receipts.sign(fields(3)).await].map(Option::unwrap);
         assert_eq!(signed.each_ref().map(|(signature, _)| signature.len()), [128, 128, 64]);
         let verifier = StatementVerifier::new(CLUSTER, ca.authority());
         for (index, (signature, by)) in (1..).zip(signed) {
-            verifier.receipt(&facts(index), by.node(), by.chain(), &signature, now()).unwrap();
+            verifier.receipt(&fields(index), by.node(), by.chain(), &signature, now()).unwrap();
         }
     }
 }

@@ -1,17 +1,18 @@
 //! Recovery: the help desk finds a key and discloses it.
 //!
-//! A key is opened only after the record of its disclosure is committed and applied here; this node looks for itself, whatever
-//! the leader says. The plaintext leaves in the answer and is kept nowhere.
+//! A key is decrypted only after the audit record of its disclosure is committed and applied
+//! locally. This node verifies the record itself instead of trusting the leader. The plaintext is
+//! returned in the response and is not retained.
 
 use std::sync::Arc;
 
 use holdfast_auth::Permit;
+use holdfast_core::bug_injection::{self, InjectedBug};
 use holdfast_core::crypto::{CryptoError, Part, Secret};
 use holdfast_core::domain::{
     AuditAction, AuditOutcome, DeviceId, KeyIdPrefix, KeyVersion, ProtectorId, ProtectorKind,
     Reason, RecoveryKey, RequestId, VolumeId,
 };
-use holdfast_core::planted::{self, Plant};
 use holdfast_state::{
     Accepted, AuditPosition, CommandBody, Disclose, DiscloseOwn, DisclosureFailed, KeyRef,
     KeySummary, Position, query,
@@ -19,45 +20,45 @@ use holdfast_state::{
 
 use super::context::new_request_id;
 use super::rotation::binding_of;
-use super::{Context, Opener, Sealing, ServiceError};
+use super::{Context, KeyDecryptor, Sealing, ServiceError};
 
-/// A disclosed key. Never printed.
+/// A disclosed key. It is never logged.
 pub struct Disclosure {
-    /// The recovery key as it has to be typed. If it is not UTF-8, which only a faulty agent seals, `hex:` and its bytes
-    /// in hexadecimal.
+    /// The recovery key as the user must type it. If it is not UTF-8, which only a faulty agent can
+    /// cause, this is `hex:` followed by the bytes in hexadecimal.
     pub recovery_key: Secret,
-    /// The key package, if it was asked for and escrowed.
+    /// The key package, if it was requested and had been escrowed.
     pub package: Option<Secret>,
     /// The key version after the disclosure.
     pub key: KeySummary,
-    /// Audit record of the disclosure.
+    /// The audit record of the disclosure.
     pub audit: AuditPosition,
-    /// Entry that permitted it.
+    /// Position of the log entry that authorised the disclosure.
     pub position: Position,
-    /// Whether what was opened is no well-formed key of its kind.
+    /// True if the plaintext is not a well-formed key of its kind.
     pub malformed: bool,
-    /// Whether this answers a retry.
+    /// True if this is the response to a retry.
     pub repeated: bool,
 }
 
-/// Use cases of the help desk.
+/// Use cases for the help desk.
 pub struct RecoveryService {
     context: Arc<Context>,
     sealing: Arc<Sealing>,
 }
 
 impl RecoveryService {
-    /// Over the shared context and the keyring of this node.
     pub fn new(context: Arc<Context>, sealing: Arc<Sealing>) -> Self {
         Self { context, sealing }
     }
 
-    /// Discloses one key: records it, waits for the record to be applied here, and only then opens the key.
+    /// Discloses one key: commits the audit record, waits until it is applied locally, and only
+    /// then decrypts the key.
     ///
     /// # Errors
-    /// [`ServiceError::ChainConflict`] or [`ServiceError::Sealed`] before anything is recorded, if this node may not or can't
-    /// open keys. Otherwise if it was refused,
-    /// nobody knows whether it was recorded, or what is stored does not open.
+    /// Returns [`ServiceError::ChainConflict`] or [`ServiceError::Sealed`], before anything is
+    /// audited, if this node must not or cannot decrypt keys. Also fails if the command is
+    /// rejected, the outcome is unknown, or the stored key fails to decrypt.
     pub async fn disclose(
         &self,
         permit: &Permit,
@@ -65,18 +66,19 @@ impl RecoveryService {
         disclose: Disclose,
     ) -> Result<Disclosure, ServiceError> {
         let with_package = disclose.with_package;
-        let wanted = (disclose.protector, disclose.version);
+        let requested = (disclose.protector, disclose.version);
         let by_approval = disclose.approval.is_some();
         let body = CommandBody::Disclose(disclose);
-        let disclosed = self.open_for(permit, (request_id, body), wanted, with_package).await?;
+        let disclosed =
+            self.commit_and_decrypt(permit, (request_id, body), requested, with_package).await?;
         self.context.counters().disclosed(by_approval);
         Ok(disclosed)
     }
 
-    /// Discloses a key of the caller's own device, likewise.
+    /// Discloses a key of the caller's own device (self-service), in the same way.
     ///
     /// # Errors
-    /// As [`RecoveryService::disclose`]; a key of anybody else is not known.
+    /// See [`RecoveryService::disclose`]. Another user's key is reported as unknown.
     pub async fn disclose_own(
         &self,
         permit: &Permit,
@@ -86,8 +88,9 @@ impl RecoveryService {
         let accounts = permit.caller().accounts().to_vec();
         let without = self.context.without_self_service().to_vec();
         let body = CommandBody::DiscloseOwn(DiscloseOwn { protector, reason, accounts, without });
-        let wanted = (protector, KeyVersion::NONE);
-        let disclosed = self.open_for(permit, (request_id, body), wanted, false).await?;
+        let requested = (protector, KeyVersion::NONE);
+        let disclosed =
+            self.commit_and_decrypt(permit, (request_id, body), requested, false).await?;
         self.context.counters().disclosed(false);
         Ok(disclosed)
     }
@@ -95,19 +98,19 @@ impl RecoveryService {
     /// Returns the keys that the caller may obtain through self-service. The read is linearizable.
     ///
     /// # Errors
-    /// If no majority answers, or the local store fails.
+    /// Fails if no quorum is reachable or the state store fails.
     pub async fn own_keys(&self, permit: &Permit) -> Result<Vec<KeySummary>, ServiceError> {
         self.context.read_permitted(permit, false).await?;
         let accounts = permit.caller().accounts().to_vec();
         let without = self.context.without_self_service().to_vec();
-        self.context.scan(move |view| query::own_keys(view, &accounts, &without)).await
+        self.context.scan(move |view| query::self_service_keys(view, &accounts, &without)).await
     }
 
-    /// Returns at most `limit` key versions of a device that the caller's grants cover, in the order
-    /// of [`query::key_history`].
+    /// Returns at most `limit` key versions of a device that the caller's grants cover, in the
+    /// order of [`query::key_history`].
     ///
     /// # Errors
-    /// If the caller's grants do not cover the device, or no majority answers.
+    /// Fails if the caller's grants do not cover the device, or no quorum is reachable.
     pub async fn key_history(
         &self,
         permit: &Permit,
@@ -116,29 +119,31 @@ impl RecoveryService {
         limit: usize,
     ) -> Result<Vec<KeySummary>, ServiceError> {
         self.context.read_permitted(permit, false).await?;
-        self.context.check_reach(permit, device)?;
-        let scope = self.context.reach(permit)?;
+        self.context.check_scope(permit, device)?;
+        let scope = self.context.scope(permit)?;
         let read = move |view: &_| query::key_history(view, device, volume, after, limit, &scope);
         self.context.scan(read).await
     }
 
-    /// Has the command recorded, and opens the key that it permits.
-    async fn open_for(
+    /// Commits the command, and decrypts the key that it authorises.
+    async fn commit_and_decrypt(
         &self,
         permit: &Permit,
         (request_id, body): (RequestId, CommandBody),
-        wanted: (ProtectorId, KeyVersion),
+        requested: (ProtectorId, KeyVersion),
         with_package: bool,
     ) -> Result<Disclosure, ServiceError> {
-        // Before anything else: the seal is the cluster's, so that no other node would do.
-        let heads = self.context.heads()?;
+        // Check the seal first: it applies to the whole cluster, so trying another node would not
+        // help.
+        let heads = self.context.state_meta()?;
         if heads.sealed {
-            return Err(self.refused_by_seal(permit, request_id, body).await);
+            return Err(self.reject_while_sealed(permit, request_id, body).await);
         }
-        // Its record would stand in a chain that nobody can believe. Another node's may be sound.
+        // The disclosure would be recorded in an audit log that cannot be trusted. Another node's
+        // log may be intact.
         self.context.check_chain()?;
-        let opener = self.sealing.opener()?;
-        self.check_epoch(opener.as_ref(), wanted)?;
+        let decryptor = self.sealing.decryptor()?;
+        self.check_epoch(decryptor.as_ref(), requested)?;
         let answer = self.context.propose(permit, request_id, body).await;
         let answer = answer.inspect_err(|error| {
             if let ServiceError::Rejected(why) = error {
@@ -146,12 +151,12 @@ impl RecoveryService {
             }
         })?;
         let Accepted::Disclosed { key, repeated } = answer.accepted else {
-            return Err(ServiceError::Unexpected("a disclosure has another answer"));
+            return Err(ServiceError::Unexpected("wrong result type for a disclosure command"));
         };
-        if !planted::is(Plant::DiscloseBeforeAudit) {
+        if !bug_injection::is(InjectedBug::DiscloseBeforeAudit) {
             self.context.wait_applied(answer.position).await?;
             let outcome = if repeated { AuditOutcome::Repeated } else { AuditOutcome::Ok };
-            // Of this very request, and of the key that is opened now.
+            // The record must belong to this request and to the key that is about to be decrypted.
             self.context.check_recorded(heads.audit.sequence, answer.audit, |record| {
                 record.action == AuditAction::Disclose
                     && record.outcome == outcome
@@ -161,11 +166,11 @@ impl RecoveryService {
                     && record.version == key.version
             })?;
         }
-        let (opened, package) = match self.open(opener.as_ref(), &key, with_package) {
+        let (opened, package) = match self.decrypt(decryptor.as_ref(), &key, with_package) {
             Ok(opened) => opened,
             Err(error) => {
-                let for_good = matches!(error, ServiceError::Integrity(_));
-                if for_good {
+                let is_permanent = matches!(error, ServiceError::Integrity(_));
+                if is_permanent {
                     self.record_failure(permit, request_id, &key, answer.audit.sequence).await;
                 }
                 return Err(error);
@@ -183,37 +188,39 @@ impl RecoveryService {
         })
     }
 
-    /// Beginnings of key ids for which one may have been misheard that nobody has, among those that the search was permitted for.
+    /// Returns existing key id prefixes that could have been misheard as `prefix`, which matches no
+    /// key. Only keys in the scope of the permitted search are considered.
     ///
     /// # Errors
-    /// If the search is permitted no more, or the local store fails.
+    /// Fails if the search is no longer permitted or the state store fails.
     pub async fn sound_alike(
         &self,
         permit: &Permit,
         prefix: KeyIdPrefix,
     ) -> Result<Vec<KeyIdPrefix>, ServiceError> {
-        let reach = self.context.reach(permit)?;
-        self.context.scan(move |view| query::sound_alike(view, prefix, &reach)).await
+        let scope = self.context.scope(permit)?;
+        self.context.scan(move |view| query::similar_sounding_prefixes(view, prefix, &scope)).await
     }
 
-    /// Refuses to record the disclosure of a key that this node lacks the epoch of; another one may have it. What is unknown here is for the
-    /// state machine to judge.
+    /// Refuses, before anything is audited, to disclose a key whose epoch this node lacks; another
+    /// node may have it. A key that is unknown locally is left for the state machine to decide.
     fn check_epoch(
         &self,
-        opener: &dyn Opener,
+        decryptor: &dyn KeyDecryptor,
         (protector, version): (ProtectorId, KeyVersion),
     ) -> Result<(), ServiceError> {
-        let view = self.context.consensus().view();
+        let view = self.context.consensus().state_store();
         match query::sealed_key(view, KeyRef { protector, version })? {
-            Some(key) if !opener.has_epoch(key.sealed.epoch) => {
-                Err(opening_failed(CryptoError::UnknownEpoch(key.sealed.epoch)))
+            Some(key) if !decryptor.has_epoch(key.sealed.epoch) => {
+                Err(decryption_error(CryptoError::UnknownEpoch(key.sealed.epoch)))
             }
             Some(_) | None => Ok(()),
         }
     }
 
-    /// Has the state machine refuse a disclosure, so that it is on record who tried while the cluster was sealed.
-    async fn refused_by_seal(
+    /// Lets the state machine reject a disclosure, so that the audit log shows who tried while the
+    /// cluster was sealed.
+    async fn reject_while_sealed(
         &self,
         permit: &Permit,
         request_id: RequestId,
@@ -226,13 +233,15 @@ impl RecoveryService {
                 }
                 error
             }
-            // Recorded, and not opened: this node has no keys yet. The client's next try gets the answer, as any repeat does.
-            Ok(_) => ServiceError::Sealed("the seal has ended just now".to_owned()),
+            // The disclosure was audited, but this node has no keys yet to decrypt with. The
+            // client's retry gets the result, like any repeated request.
+            Ok(_) => ServiceError::Sealed("the cluster has only just been unsealed".to_owned()),
         }
     }
 
-    /// Has the audit chain say that nobody got a key whose disclosure is on record. Where that can't be done now, it is counted among
-    /// the refusals, which are recorded as soon as a majority answers.
+    /// Records in the audit log that an audited disclosure did not deliver the key. If that is not
+    /// possible now, the failure is counted with the refusals, which are audited as soon as a
+    /// quorum is reachable.
     async fn record_failure(
         &self,
         permit: &Permit,
@@ -244,37 +253,39 @@ impl RecoveryService {
         let key = KeyRef { protector: key.protector, version };
         let body =
             CommandBody::DisclosureFailed(DisclosureFailed { requester, request, key, record });
-        let recorded = self.context.propose_as(self.context.own(), new_request_id(), body).await;
+        let recorded =
+            self.context.propose_as(self.context.node_proposer(), new_request_id(), body).await;
         if let Err(error) = recorded {
-            tracing::error!(%error, record, "the failure of this disclosure can't be recorded yet: the audit record says that the key was disclosed, and nobody got it");
+            tracing::error!(%error, record, event = "disclosure.failure_not_audited", "could not audit a failed disclosure yet; the audit log shows the key as disclosed although it was not delivered");
             let what = permit.operation().name();
             self.context.count_denied(permit.caller().origin(), what, "INTEGRITY_CHECK_FAILED");
         }
     }
 
-    fn open(
+    fn decrypt(
         &self,
-        opener: &dyn Opener,
+        decryptor: &dyn KeyDecryptor,
         key: &KeySummary,
         with_package: bool,
     ) -> Result<(Secret, Option<Secret>), ServiceError> {
-        let view = self.context.consensus().view();
+        let view = self.context.consensus().state_store();
         let at = KeyRef { protector: key.protector, version: key.version };
-        let stored = query::sealed_key(view, at)?.ok_or_else(|| missing("the key"))?;
+        let stored = query::sealed_key(view, at)?.ok_or_else(|| missing_from_state("the key"))?;
         let binding = binding_of(&stored, self.context.cluster());
         let recovery_key =
-            opener.open(&binding, Part::Key, &stored.sealed).map_err(opening_failed)?;
+            decryptor.open(&binding, Part::Key, &stored.sealed).map_err(decryption_error)?;
         let package = stored.package.filter(|_| with_package);
-        let open = |package| opener.open(&binding, Part::Package, &package).map_err(opening_failed);
+        let open =
+            |package| decryptor.open(&binding, Part::Package, &package).map_err(decryption_error);
         Ok((recovery_key, package.map(open).transpose()?))
     }
 }
 
-fn missing(what: &str) -> ServiceError {
+fn missing_from_state(what: &str) -> ServiceError {
     ServiceError::Integrity(format!("{what} was disclosed and is not in the state"))
 }
 
-pub(super) fn opening_failed(error: CryptoError) -> ServiceError {
+pub(super) fn decryption_error(error: CryptoError) -> ServiceError {
     match error {
         CryptoError::UnknownEpoch(epoch) => {
             ServiceError::Sealed(format!("epoch {epoch} of the escrow key is not unlocked here"))
@@ -285,7 +296,7 @@ pub(super) fn opening_failed(error: CryptoError) -> ServiceError {
     }
 }
 
-/// The key in its canonical form, or as it was sealed with a flag that it is none.
+/// Returns the key in canonical form, or the raw plaintext together with `true` if it is malformed.
 fn check_format(kind: ProtectorKind, opened: Secret) -> (Secret, bool) {
     match std::str::from_utf8(opened.expose_secret()) {
         Ok(text) => match RecoveryKey::parse(kind, text) {

@@ -1,6 +1,8 @@
-//! Coalesces refusals, so that refusing is no way to fill the log: equal ones become one record with a count.
+//! Coalesces refusals, so that refused calls cannot be used to fill the log: identical refusals
+//! become one audit record with a count.
 //!
-//! Bounded: past [`MOST_KINDS`] different ones, the rest is counted together, in the node's own name.
+//! Memory is bounded: beyond [`MAX_REFUSAL_KINDS`] distinct refusals, the rest are counted together and
+//! attributed to the node.
 
 use std::collections::BTreeMap;
 use std::net::IpAddr;
@@ -9,66 +11,68 @@ use holdfast_core::domain::{Actor, DeviceId, RequestId, Text, limits};
 use holdfast_state::{CommandBody, RefusalCount};
 use parking_lot::Mutex;
 
-use super::allowance::{Source, TOO_MANY_RECORDS};
 use super::context::new_request_id;
+use super::rate_limit::{RateLimitKey, TOO_MANY_RECORDS};
 use super::{Context, ServiceError};
 
-/// Most different refusals that are told apart between two records.
-pub const MOST_KINDS: usize = limits::PAGE_ITEMS;
+/// Maximum number of distinct refusals in one batch.
+pub const MAX_REFUSAL_KINDS: usize = limits::MAX_PAGE_ITEMS;
 
-/// Action of refusals that there was no room to tell apart.
-const SEVERAL: &str = "Several";
+/// The action name for refusals that were merged because of the rate limit.
+const MERGED_ACTION: &str = "Several";
 
-/// Who, what, why, and of which device.
-type Kind = (Actor, &'static str, &'static str, Option<DeviceId>);
+/// Identifies a kind of refusal: actor, action, reason and device.
+type RefusalKind = (Actor, &'static str, &'static str, Option<DeviceId>);
 
-/// Counts refusals until they are recorded.
+/// Counts refusals until they are audited.
 #[derive(Debug)]
 pub struct Refusals {
     node: Actor,
-    state: Mutex<State>,
+    state: Mutex<RefusalState>,
 }
 
 #[derive(Debug, Default)]
-struct State {
-    /// How many, and where the last one came from.
-    counts: BTreeMap<Kind, (u64, Option<IpAddr>)>,
-    /// What is being recorded. It keeps its request id until its outcome is known, so that it is recorded once.
+struct RefusalState {
+    /// The count and the most recent client address for each kind.
+    counts: BTreeMap<RefusalKind, (u64, Option<IpAddr>)>,
+    /// The batch being committed. It keeps its request id until the outcome is known, so that it is
+    /// recorded only once.
     pending: Option<(RequestId, Vec<RefusalCount>)>,
 }
 
-impl State {
-    /// Whether something was counted of this one since the last time.
-    fn has(&self, actor: &Actor) -> bool {
+impl RefusalState {
+    /// Returns true if a refusal of `actor` has been counted since the last batch.
+    fn has_actor(&self, actor: &Actor) -> bool {
         let first = self.counts.range((actor.clone(), "", "", None)..).next();
         first.is_some_and(|((of, ..), _)| of == actor)
     }
 }
 
 impl Refusals {
-    /// For the node that refuses.
+    /// Creates an empty set of counts for `node`.
     pub fn new(node: Actor) -> Self {
         Self { node, state: Mutex::default() }
     }
 
-    /// Counts one refusal. Another kind of refusal of somebody who has one already takes room, for the record that it becomes; without
-    /// it, it is one of [`SEVERAL`].
+    /// Counts one refusal. Each further kind of refusal by the same actor becomes a separate
+    /// record, so it is charged to the rate limit through `has_capacity`. If the limit is exhausted, it
+    /// is counted under [`MERGED_ACTION`].
     pub fn count(
         &self,
         (actor, address): (&Actor, Option<IpAddr>),
         (action, reason): (&'static str, &'static str),
         device: Option<DeviceId>,
-        has_room: impl FnOnce() -> bool,
+        has_capacity: impl FnOnce() -> bool,
     ) {
         let mut state = self.state.lock();
         let mut kind = (actor.clone(), action, reason, device);
         let mut known = state.counts.contains_key(&kind);
-        if !known && state.has(actor) && !has_room() {
-            kind = (actor.clone(), SEVERAL, TOO_MANY_RECORDS, None);
+        if !known && state.has_actor(actor) && !has_capacity() {
+            kind = (actor.clone(), MERGED_ACTION, TOO_MANY_RECORDS, None);
             known = state.counts.contains_key(&kind);
         }
-        // One place is kept for the rest.
-        let kind = if known || state.counts.len() < MOST_KINDS.saturating_sub(1) {
+        // One slot is reserved for the overflow entry.
+        let kind = if known || state.counts.len() < MAX_REFUSAL_KINDS.saturating_sub(1) {
             kind
         } else {
             (self.node.clone(), "Other", "OVERFLOW", None)
@@ -78,7 +82,8 @@ impl Refusals {
         *last = address;
     }
 
-    /// What has to be recorded now, if anything: what was not recorded the last time, else what was counted since.
+    /// Returns the batch to commit, if any: the previous batch if it is still uncommitted, or else
+    /// the refusals counted since.
     pub fn begin(&self) -> Option<(RequestId, Vec<RefusalCount>)> {
         let mut state = self.state.lock();
         if state.pending.is_none() && !state.counts.is_empty() {
@@ -97,25 +102,25 @@ impl Refusals {
         state.pending.clone()
     }
 
-    /// What [`Refusals::begin`] gave is recorded.
+    /// Marks the batch from [`Refusals::begin`] as committed.
     pub fn done(&self) {
         self.state.lock().pending = None;
     }
 }
 
 impl Context {
-    /// Counts what somebody was refused, to be recorded later.
+    /// Counts a refused call, to be audited later.
     pub(super) fn count_denied(
         &self,
         from: (&Actor, Option<IpAddr>),
         what: &'static str,
         reason: &'static str,
     ) {
-        self.count_denied_of(from, what, reason, None);
+        self.count_denied_for_device(from, what, reason, None);
     }
 
-    /// The same, where it was about a device.
-    pub(super) fn count_denied_of(
+    /// Like [`Self::count_denied`], for a call that concerns a device.
+    pub(super) fn count_denied_for_device(
         &self,
         from: (&Actor, Option<IpAddr>),
         what: &'static str,
@@ -123,13 +128,14 @@ impl Context {
         device: Option<DeviceId>,
     ) {
         self.counters().refused();
-        let source = Source::of_refusals(from.0);
-        let has_room = || source.is_none_or(|source| self.allowance.claim_quietly(source).is_ok());
-        self.refusals.count(from, (what, reason), device, has_room);
+        let source = RateLimitKey::for_refusals(from.0);
+        let has_capacity =
+            || source.is_none_or(|source| self.record_limiter.reserve_uncounted(source).is_ok());
+        self.refusals.count(from, (what, reason), device, has_capacity);
     }
 
-    /// Counts something that was refused to somebody of whom nothing is proven, in this node's own name.
-    pub(super) fn count_stranger(
+    /// Counts a refused call from an unauthenticated client, attributed to this node.
+    pub(super) fn count_unauthenticated(
         &self,
         address: Option<IpAddr>,
         what: &'static str,
@@ -138,15 +144,16 @@ impl Context {
         self.count_denied((&Actor::Node(self.node()), address), what, reason);
     }
 
-    /// Proposes the refusals that were counted since the last time, if any.
+    /// Proposes the refusals counted since the last flush, if any.
     ///
     /// # Errors
-    /// If the proposal failed; they are kept for the next time.
+    /// Fails if the proposal fails. The refusals are kept for the next flush.
     pub async fn flush_refusals(&self) -> Result<(), ServiceError> {
         let Some((request_id, counts)) = self.refusals.begin() else { return Ok(()) };
-        let proposed = self.propose_as(self.own(), request_id, CommandBody::Refusals(counts)).await;
+        let proposed =
+            self.propose_as(self.node_proposer(), request_id, CommandBody::Refusals(counts)).await;
         match proposed {
-            // Refused by the state machine: asking again would not help.
+            // The state machine rejected the batch, so a retry would not help.
             Ok(_) | Err(ServiceError::Rejected(_)) => self.refusals.done(),
             Err(_) => {}
         }
@@ -154,7 +161,7 @@ impl Context {
     }
 }
 
-/// Our own short constants always fit.
+/// Converts a constant to `Text`. The constants are short, so they always fit.
 fn text(constant: &'static str) -> Text {
     Text::name("refusal", constant).unwrap_or_default()
 }
@@ -186,7 +193,7 @@ mod tests {
     }
 
     #[test]
-    fn nothing_refused_is_nothing_to_record() {
+    fn no_refusals_produce_no_batch() {
         assert_eq!(refusals().begin(), None);
     }
 
@@ -204,29 +211,30 @@ mod tests {
     }
 
     #[test]
-    fn past_a_thousand_kinds_the_rest_is_counted_together() {
+    fn refusals_beyond_a_thousand_kinds_are_counted_together() {
         let refusals = refusals();
         for n in 0..1100 {
             refusals.count((&agent(n), None), ("FindKeys", "NOT_GRANTED"), None, || true);
         }
         refusals.count((&agent(0), None), ("FindKeys", "NOT_GRANTED"), None, || true);
         let (_, counts) = refusals.begin().unwrap();
-        assert_eq!(counts.len(), MOST_KINDS);
+        assert_eq!(counts.len(), MAX_REFUSAL_KINDS);
         assert_eq!(counts.iter().map(|c| c.count).sum::<u64>(), 1101);
         let rest = counts.iter().find(|c| c.reason.as_str() == "OVERFLOW").unwrap();
         assert_eq!((rest.count, &rest.actor), (101, &Actor::Node(NodeId::new(1))));
     }
 
     #[test]
-    fn who_has_no_room_for_records_is_refused_many_things_in_two() {
+    fn rate_limited_actors_refusals_are_merged_into_two_records() {
         let refusals = refusals();
         for action in ["FindKeys", "DiscloseKey", "ListGrants", "DiscloseKey", "FindKeys"] {
             refusals.count((&agent(1), None), (action, "NOT_AN_OPERATOR"), None, || false);
         }
         refusals.count((&agent(2), None), ("FindKeys", "NOT_AN_OPERATOR"), None, || false);
         let (_, counts) = refusals.begin().unwrap();
-        let said = counts.iter().map(|c| (&c.actor, c.action.as_str(), c.reason.as_str(), c.count));
-        assert!(said.eq([
+        let actual =
+            counts.iter().map(|c| (&c.actor, c.action.as_str(), c.reason.as_str(), c.count));
+        assert!(actual.eq([
             (&agent(1), "FindKeys", "NOT_AN_OPERATOR", 2),
             (&agent(1), "Several", "TOO_MANY_RECORDS", 3),
             (&agent(2), "FindKeys", "NOT_AN_OPERATOR", 1),

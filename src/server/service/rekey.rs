@@ -1,4 +1,5 @@
-//! Replaces the root key. The client makes and splits the new one, as for a new cluster; this node wraps the keyring with it.
+//! Replaces the root key. The client generates and splits the new key, as for a new cluster, and
+//! this node rewraps the keyring with it.
 
 use std::sync::Arc;
 
@@ -8,49 +9,53 @@ use holdfast_core::domain::ShareSet;
 use holdfast_state::{CommandBody, Keyring, Rejection, Rekey, Wrapped, query};
 
 use super::context::new_request_id;
-use super::error::{Misfit, Unfit};
+use super::error::{ShareError, ShareErrorKind};
 use super::keyring_parts::keyring_parts;
 use super::{OperatorService, ServiceError};
 
-/// A root key for a cluster that has one.
+/// A request to replace the cluster's root key.
 #[derive(Debug)]
 pub struct NewRootKey {
-    /// The root key that counts until then. An administrator alone does not have it: those who hold its shares have agreed.
+    /// The current root key. An administrator alone does not have it, so it proves that the share
+    /// holders agreed.
     pub current: RootKey,
     /// The new root key.
     pub root: Arc<RootKey>,
-    /// Its shares; `None` if nodes will have it in a file.
+    /// The new key's share set, or `None` if nodes will read the key from a file.
     pub shares: Option<ShareSet>,
 }
 
 impl OperatorService {
-    /// Wraps the keyring with another root key; the old one, and its shares, open nothing of it any more. Asked again with
-    /// the same root key it answers again, also while the first request is still on its way. Answers whether this changed it.
+    /// Rewraps the keyring with a new root key, after which the old key and its shares cannot
+    /// unlock it. The call is idempotent for the same root key, even while the first request is
+    /// still in flight. Returns true if this call made the change.
     ///
     /// # Errors
-    /// [`ServiceError::Sealed`] if this node does not have the root key that counts; [`ServiceError::Share`] if the caller does
-    /// not; [`holdfast_state::Rejection`] if the cluster is sealed, or the keyring was changed meanwhile.
+    /// Returns [`ServiceError::Sealed`] if this node does not have the current root key,
+    /// [`ServiceError::Share`] if the caller does not, or a [`holdfast_state::Rejection`] if the
+    /// cluster is sealed or the keyring was changed concurrently.
     pub async fn rekey(&self, permit: &Permit, new: NewRootKey) -> Result<bool, ServiceError> {
         self.context.read_permitted(permit, false).await?;
         self.context.refuse_sealed()?;
         let keyring = self.keyring()?;
         let cluster = self.context.cluster();
-        if self.counts(&new, &keyring) {
-            // The server that did it may be gone. Nothing is unsealed by this: that is for shares, and leaves a record.
-            if self.sealing.opener().is_ok() && !self.sealing.has_opened(&keyring) {
-                self.keep(&keyring, &new)?;
+        if self.is_current_root_key(&new, &keyring) {
+            // The server that performed the rekey may be gone, so keep the key here. This never
+            // unseals a node: unsealing requires key shares and is audited.
+            if self.sealing.decryptor().is_ok() && !self.sealing.has_unlocked(&keyring) {
+                self.install_root_key(&keyring, &new)?;
             }
             return Ok(false);
         }
         let old = self.sealing.root_key()?;
         if new.current.check(cluster, &keyring.root_check).is_err() {
-            let misfit = Misfit::new(
-                Unfit::OtherRootKey,
+            let share_error = ShareError::new(
+                ShareErrorKind::OtherRootKey,
                 "the root key given is not the current one: give the shares of the current one, or its file",
             );
             let action = permit.operation().name();
-            self.context.count_denied(permit.caller().origin(), action, misfit.unfit.reason());
-            return Err(misfit.into());
+            self.context.count_denied(permit.caller().origin(), action, share_error.kind.reason());
+            return Err(share_error.into());
         }
         let body = CommandBody::Rekey(self.rewrap(&keyring, &old, &new)?);
         let changed = match self.change(permit, new_request_id(), body).await {
@@ -62,15 +67,17 @@ impl OperatorService {
             Err(error) => return Err(error),
         };
         let keyring = self.keyring().map_err(ServiceError::after_commit)?;
-        // What came in between may be this very request, by way of a server whose answer was lost.
-        if !changed && !self.counts(&new, &keyring) {
+        // The concurrent change may be this same request, sent through a server whose response was
+        // lost.
+        if !changed && !self.is_current_root_key(&new, &keyring) {
             return Err(Rejection::KeyringChanged.into());
         }
-        self.keep(&keyring, &new).map_err(ServiceError::after_commit)?;
+        self.install_root_key(&keyring, &new).map_err(ServiceError::after_commit)?;
         Ok(changed)
     }
 
-    /// The keyring as the new root key wraps it, tried as it will be stored: one that does not open must not take the place of one that does.
+    /// Rewraps the keyring with the new root key, and verifies that the result unlocks: a broken
+    /// keyring must never replace a working one.
     fn rewrap(
         &self,
         keyring: &Keyring,
@@ -93,24 +100,24 @@ impl OperatorService {
         })
     }
 
-    /// Whether this is the root key that wraps the keyring, split in the same way.
-    fn counts(&self, new: &NewRootKey, keyring: &Keyring) -> bool {
+    /// Returns true if `new` is already the keyring's root key, with the same share set.
+    fn is_current_root_key(&self, new: &NewRootKey, keyring: &Keyring) -> bool {
         new.root.check(self.context.cluster(), &keyring.root_check).is_ok()
             && keyring.shares == new.shares
     }
 
     pub(super) fn keyring(&self) -> Result<Keyring, ServiceError> {
-        let keyring = query::keyring(self.context.consensus().view())?;
+        let keyring = query::keyring(self.context.consensus().state_store())?;
         keyring.ok_or(ServiceError::NotInitialised)
     }
 
-    /// Keeps the new root key: it may be the only node that has it so far.
-    fn keep(&self, keyring: &Keyring, new: &NewRootKey) -> Result<(), ServiceError> {
+    /// Installs the new root key, because this may be the only node that has it so far.
+    fn install_root_key(&self, keyring: &Keyring, new: &NewRootKey) -> Result<(), ServiceError> {
         let (cluster, parts) = (self.context.cluster(), keyring_parts(keyring));
         let unlocked = UnlockedKeyring::unlock(&new.root, cluster, &parts, &mut system_rng());
         let unlocked = unlocked
             .map_err(|error| ServiceError::Integrity(format!("the new keyring: {error}")))?;
-        let seals = self.context.heads()?.seals;
+        let seals = self.context.state_meta()?.seals;
         self.sealing.install(unlocked, parts, Some(Arc::clone(&new.root)), seals);
         Ok(())
     }

@@ -1,4 +1,4 @@
-//! New epochs of the escrow key, and keys that are sealed anew to the newest one.
+//! Escrow key rotation: creating new epochs, and re-encrypting stored keys to the newest one.
 
 use holdfast_auth::Permit;
 use holdfast_core::crypto::{
@@ -13,54 +13,53 @@ use holdfast_state::{
 use super::context::new_request_id;
 use super::keyring_parts::{epoch_record, keyring_parts};
 use super::sealing::refresh_sealing;
-use super::{Opener, OperatorService, ServiceError};
+use super::{KeyDecryptor, OperatorService, ServiceError};
 
-/// Keys that one call looks at, at most.
-const LOOKED_AT: usize = 1000;
-/// Sealed bytes that one entry of the log takes, about.
-const ENTRY_BYTES: usize = 256 * 1024;
+/// Maximum number of keys that one call scans.
+const MAX_SCANNED_KEYS: usize = 1000;
+/// Approximate maximum number of ciphertext bytes in one log entry.
+const MAX_ENTRY_BYTES: usize = 256 * 1024;
 
 /// The newest epoch after a rotation.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub struct Rotated {
-    /// Its number.
     pub epoch: Epoch,
-    /// Whether this call made it.
+    /// True if this call created the epoch.
     pub changed: bool,
 }
 
-/// What one step of the resealing did.
+/// The result of one re-encryption step.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Default)]
 pub struct ResealStep {
-    /// Keys that were looked at.
-    pub looked_at: u32,
-    /// Keys that are sealed anew.
+    /// Number of keys scanned.
+    pub scanned: u32,
+    /// Number of keys re-encrypted.
     pub resealed: u32,
-    /// Keys that were changed by somebody else meanwhile; they are as that one left them.
+    /// Number of keys that were changed concurrently. The concurrent change is kept.
     pub changed_meanwhile: u32,
-    /// Keys that don't open. They stay as they are.
+    /// Number of keys that failed to decrypt. They are left unchanged.
     pub failed: u32,
-    /// Where to go on; `None` after the last key.
+    /// The cursor for the next step, or `None` after the last key.
     pub next: Option<KeyRef>,
-    /// The epoch that they are sealed to.
+    /// The epoch that the keys are encrypted to.
     pub epoch: Option<Epoch>,
 }
 
-/// Keys to be proposed.
+/// A batch of re-encrypted keys to propose.
 #[derive(Default)]
-struct Pile {
+struct ResealBatch {
     step: ResealStep,
     keys: Vec<ResealedKey>,
     bytes: usize,
 }
 
 impl OperatorService {
-    /// Makes the epoch after `current`, with a number above `above` too. What was sealed to older ones stays as it is. Asked again it makes no
-    /// other one.
+    /// Creates the epoch that follows `current`, with a number that is also greater than `above`.
+    /// Keys encrypted to older epochs are unchanged. The call is idempotent.
     ///
     /// # Errors
-    /// [`ServiceError::Sealed`] if this node has no root key; [`Rejection::KeyringChanged`] if the newest epoch is neither
-    /// `current` nor the one after it.
+    /// Returns [`ServiceError::Sealed`] if this node has no root key, or
+    /// [`Rejection::KeyringChanged`] if the newest epoch is neither `current` nor its successor.
     pub async fn rotate(
         &self,
         permit: &Permit,
@@ -76,16 +75,16 @@ impl OperatorService {
         if newest != current {
             return Err(Rejection::KeyringChanged.into());
         }
-        if above.get().saturating_sub(newest.get()) > limits::EPOCHS_LEFT_OUT {
-            let most = newest.get().saturating_add(limits::EPOCHS_LEFT_OUT);
+        if above.get().saturating_sub(newest.get()) > limits::MAX_SKIPPED_EPOCHS {
+            let most = newest.get().saturating_add(limits::MAX_SKIPPED_EPOCHS);
             return Err(FieldError::new("above_epoch", format!("must be {most} or less")).into());
         }
         self.context.refuse_sealed()?;
-        let body = CommandBody::Rotate(self.make_epoch(&keyring, above)?);
+        let body = CommandBody::Rotate(self.create_epoch(&keyring, above)?);
         self.change(permit, new_request_id(), body).await?;
         refresh_sealing(&self.context, &self.sealing).await?;
-        let made = newest_epoch(&self.keyring()?)?;
-        Ok(Rotated { epoch: made, changed: true })
+        let created = newest_epoch(&self.keyring()?)?;
+        Ok(Rotated { epoch: created, changed: true })
     }
 
     pub(super) async fn newest_keyring(&self, permit: &Permit) -> Result<Keyring, ServiceError> {
@@ -93,12 +92,13 @@ impl OperatorService {
         self.keyring()
     }
 
-    /// The next epoch, tried as it will be stored: unwrapped, sealed to and opened. Nothing is proposed that this node could
-    /// not open.
-    fn make_epoch(&self, keyring: &Keyring, above: Epoch) -> Result<Rotate, ServiceError> {
+    /// Creates the next epoch and tests it in its stored form: it is unwrapped, and a value is
+    /// encrypted to it and decrypted again. An epoch that this node cannot use is never proposed.
+    fn create_epoch(&self, keyring: &Keyring, above: Epoch) -> Result<Rotate, ServiceError> {
         let root = self.sealing.root_key()?;
         next_epoch(keyring, above, &root, self.context.cluster()).map_err(|error| match error {
-            // It was changed, and this node was not given the new one yet. Another node may have been.
+            // The root key was replaced and this node has not received the new one yet. Another
+            // node may have it.
             CryptoError::WrongRootKey => ServiceError::Sealed(
                 "this server has an older root key: give it the new one (`holdfast operator status`)".to_owned(),
             ),
@@ -106,12 +106,13 @@ impl OperatorService {
         })
     }
 
-    /// Seals the next keys to the newest epoch, from after `after` on, as many as one entry of the log takes. Whoever calls
-    /// it goes on from [`ResealStep::next`]; to begin anew does no harm, since what is sealed to the newest epoch is passed
-    /// over.
+    /// Re-encrypts the keys after `after` to the newest epoch, as many as fit in one log entry. The
+    /// caller continues from [`ResealStep::next`]. Restarting is harmless, because keys that
+    /// already use the newest epoch are skipped.
     ///
     /// # Errors
-    /// [`ServiceError::Sealed`] if this node can't open keys, or nobody knows whether it was done.
+    /// Returns [`ServiceError::Sealed`] if this node cannot decrypt keys. Also fails if the outcome
+    /// is unknown.
     pub async fn reseal(
         &self,
         permit: &Permit,
@@ -120,27 +121,27 @@ impl OperatorService {
         let keyring = self.newest_keyring(permit).await?;
         self.context.refuse_sealed()?;
         refresh_sealing(&self.context, &self.sealing).await?;
-        let opener = self.sealing.opener()?;
+        let decryptor = self.sealing.decryptor()?;
         let last = keyring.epochs.last().ok_or(ServiceError::NotInitialised)?;
-        if self.sealing.newest_opened() != Some(last.epoch) {
+        if self.sealing.newest_unlocked_epoch() != Some(last.epoch) {
             let why = format!("epoch {} of the escrow key is not unlocked here", last.epoch);
             return Err(ServiceError::Sealed(why));
         }
         let cluster = self.context.cluster();
         let to = EscrowPublicKey { cluster, epoch: last.epoch, key: last.public_key };
-        let pile = self.context.scan(move |view| {
-            let found = query::sealed_keys(view, after, LOOKED_AT)?;
-            let at_end = found.len() < LOOKED_AT;
-            Ok(pile_up(found, at_end, opener.as_ref(), &to))
+        let batch = self.context.scan(move |view| {
+            let found = query::sealed_keys(view, after, MAX_SCANNED_KEYS)?;
+            let at_end = found.len() < MAX_SCANNED_KEYS;
+            Ok(fill_batch(found, at_end, decryptor.as_ref(), &to))
         });
-        let Pile { mut step, keys, .. } = pile.await?;
+        let ResealBatch { mut step, keys, .. } = batch.await?;
         step.epoch = Some(to.epoch);
         if !keys.is_empty() {
             let sent = u32::try_from(keys.len()).unwrap_or(u32::MAX);
             let body = CommandBody::Reseal(Reseal { epoch: to.epoch, keys });
             let answer = self.context.propose(permit, new_request_id(), body).await?;
             let Accepted::Resealed { count } = answer.accepted else {
-                return Err(ServiceError::Unexpected("a resealing has another answer"));
+                return Err(ServiceError::Unexpected("wrong result type for a reseal command"));
             };
             self.context.wait_applied(answer.position).await?;
             step.resealed = count;
@@ -150,10 +151,11 @@ impl OperatorService {
     }
 }
 
-/// The epoch after those of a keyring, with a number above `above` too, tried as it will be stored.
+/// Creates the next epoch of `keyring`, with a number that is also greater than `above`, and tests
+/// it in its stored form.
 ///
 /// # Errors
-/// If the root key is another one, or the keyring is damaged.
+/// Fails if the root key is wrong or the keyring is corrupt.
 pub fn next_epoch(
     keyring: &Keyring,
     above: Epoch,
@@ -161,43 +163,48 @@ pub fn next_epoch(
     cluster: ClusterId,
 ) -> Result<Rotate, CryptoError> {
     let mut parts = keyring_parts(keyring);
-    let made = parts.next_epoch(above, root, cluster, &mut system_rng())?;
-    parts.epochs.push(made.clone());
+    let created = parts.next_epoch(above, root, cluster, &mut system_rng())?;
+    parts.epochs.push(created.clone());
     drop(UnlockedKeyring::unlock(root, cluster, &parts, &mut system_rng())?);
-    Ok(Rotate { root_check: keyring.root_check, epoch: epoch_record(made) })
+    Ok(Rotate { root_check: keyring.root_check, epoch: epoch_record(created) })
 }
 
 fn newest_epoch(keyring: &Keyring) -> Result<Epoch, ServiceError> {
     keyring.epochs.last().map(|epoch| epoch.epoch).ok_or(ServiceError::NotInitialised)
 }
 
-/// Seals keys anew until there are as many as one entry takes.
-fn pile_up(found: Vec<SealedKey>, at_end: bool, opener: &dyn Opener, to: &EscrowPublicKey) -> Pile {
-    let mut pile = Pile::default();
+/// Re-encrypts keys until the batch fills one log entry.
+fn fill_batch(
+    found: Vec<SealedKey>,
+    at_end: bool,
+    decryptor: &dyn KeyDecryptor,
+    to: &EscrowPublicKey,
+) -> ResealBatch {
+    let mut batch = ResealBatch::default();
     let last = found.len();
     for (n, key) in (1..).zip(found) {
-        pile.step.looked_at = pile.step.looked_at.saturating_add(1);
-        pile.step.next = Some(key.at).filter(|_| n < last || !at_end);
+        batch.step.scanned = batch.step.scanned.saturating_add(1);
+        batch.step.next = Some(key.at).filter(|_| n < last || !at_end);
         if !is_older(&key, to.epoch) {
             continue;
         }
-        match reseal(&key, opener, to) {
+        match reseal(&key, decryptor, to) {
             Ok(new) => {
                 let package = new.package.as_ref().map_or(0, |package| package.ciphertext.len());
-                pile.bytes = pile.bytes.saturating_add(new.sealed.ciphertext.len() + package);
-                pile.keys.push(new);
+                batch.bytes = batch.bytes.saturating_add(new.sealed.ciphertext.len() + package);
+                batch.keys.push(new);
             }
             Err(error) => {
-                pile.step.failed = pile.step.failed.saturating_add(1);
+                batch.step.failed = batch.step.failed.saturating_add(1);
                 let (key_id, version) = (key.at.protector.prefix(), key.at.version);
-                tracing::error!(%key_id, %version, %error, "a stored key does not open; it was not changed");
+                tracing::error!(%key_id, %version, %error, event = "reseal.decryption_failed", "failed to decrypt a stored key; leaving it unchanged");
             }
         }
-        if pile.keys.len() >= limits::RESEALED_KEYS || pile.bytes >= ENTRY_BYTES {
+        if batch.keys.len() >= limits::MAX_RESEALED_KEYS || batch.bytes >= MAX_ENTRY_BYTES {
             break;
         }
     }
-    pile
+    batch
 }
 
 fn is_older(key: &SealedKey, newest: Epoch) -> bool {
@@ -206,20 +213,24 @@ fn is_older(key: &SealedKey, newest: Epoch) -> bool {
 
 fn reseal(
     key: &SealedKey,
-    opener: &dyn Opener,
+    decryptor: &dyn KeyDecryptor,
     to: &EscrowPublicKey,
 ) -> Result<ResealedKey, CryptoError> {
     let binding = binding_of(key, to.cluster);
-    let anew = |part, sealed: &Sealed| opener.reseal(to, &binding, part, sealed);
+    let reencrypt = |part, sealed: &Sealed| decryptor.reseal(to, &binding, part, sealed);
     Ok(ResealedKey {
         at: key.at,
         replaces: sealed_digest(&key.sealed, key.package.as_ref()),
-        sealed: anew(Part::Key, &key.sealed)?,
-        package: key.package.as_ref().map(|package| anew(Part::Package, package)).transpose()?,
+        sealed: reencrypt(Part::Key, &key.sealed)?,
+        package: key
+            .package
+            .as_ref()
+            .map(|package| reencrypt(Part::Package, package))
+            .transpose()?,
     })
 }
 
-/// What a stored key is bound to.
+/// Returns the context that a stored key's ciphertext is bound to.
 pub(super) fn binding_of(key: &SealedKey, cluster: ClusterId) -> Binding {
     Binding {
         cluster,

@@ -1,11 +1,12 @@
-//! Whether this node can open keys: it holds the unlocked keyring, and unlocks it when it can.
+//! The node's seal state: holds the unlocked keyring, and unlocks it when possible.
 //!
-//! A root key that is read from a file is used and forgotten. One that came in shares is kept beside the keyring that it
-//! opened, since nobody else here could open the next epoch with it; both are forgotten at the seal.
+//! A root key that is read from a file is discarded after use. A root key that was combined from
+//! key shares is kept with the keyring that it unlocked, because the node could not otherwise
+//! unlock the next epoch. Both are discarded when the cluster is sealed.
 
-mod opener;
+mod decryptor;
+mod reason;
 mod refresh;
-mod why;
 
 use std::path::{Path, PathBuf};
 use std::sync::Arc;
@@ -14,174 +15,186 @@ use holdfast_core::causes::with_causes;
 use holdfast_core::crypto::{KeyringParts, RootKey, UnlockedKeyring, system_rng};
 use holdfast_core::domain::{ClusterId, Epoch};
 use holdfast_replication::raft::RaftError;
-use holdfast_state::{Heads, Keyring};
+use holdfast_state::{Keyring, StateMeta};
 use parking_lot::{Mutex, RwLock};
 
-pub use self::opener::Opener;
-pub use self::refresh::{check_key_file, heed_seal, refresh_sealing};
-use self::why::Why;
+pub use self::decryptor::KeyDecryptor;
+use self::reason::SealedReason;
+pub use self::refresh::{apply_seal, check_key_file, refresh_sealing};
 use super::ServiceError;
 use super::keyring_parts::keyring_parts;
-use super::unsealing::Progress;
+use super::unsealing::CollectedShares;
 
-/// Holder of the unlocked keyring.
+/// The seal state of this node, including the unlocked keyring.
 pub struct Sealing {
     cluster: ClusterId,
     key_file: Option<PathBuf>,
     data_dir: PathBuf,
-    /// Whether it asks other members for the root key.
+    /// True if the node requests the root key from other members.
     asks_peers: bool,
-    state: RwLock<State>,
-    /// Shares that this node was given so far.
-    pub(super) progress: Mutex<Option<Progress>>,
+    state: RwLock<SealState>,
+    /// The key shares received so far.
+    pub(super) progress: Mutex<Option<CollectedShares>>,
 }
 
-enum State {
-    Sealed(Why),
+enum SealState {
+    Sealed(SealedReason),
     Unsealed(Unsealed),
 }
 
 struct Unsealed {
-    opener: Arc<dyn Opener>,
+    decryptor: Arc<dyn KeyDecryptor>,
     parts: Option<KeyringParts>,
-    /// Only if it came in shares.
+    /// The root key, kept only if it did not come from the key file.
     root: Option<Arc<RootKey>>,
-    /// How often the cluster had been sealed by then.
+    /// The cluster's seal count when the keyring was unlocked.
     seals: u64,
-    /// Why a newer keyring can't be unlocked, if that was said already.
-    trouble: Option<String>,
-    /// Why the file of the root key is of no use, if this node has the key from elsewhere.
-    useless_file: Option<String>,
-    /// The newest epoch, if it is only in that one: what is sealed to it does not open here.
-    lacks: Option<Epoch>,
+    /// Why a newer keyring cannot be unlocked, if that has already been reported.
+    unlock_problem: Option<String>,
+    /// Why the root key file is unusable, if this node has the key from another source.
+    key_file_problem: Option<String>,
+    /// The newest epoch, if it exists only in that newer keyring. Keys encrypted to it cannot be
+    /// decrypted here.
+    missing_epoch: Option<Epoch>,
 }
 
-/// How often the cluster was sealed, and whether it is.
+/// The cluster's seal state.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Default)]
 pub struct SealMark {
-    /// How often.
+    /// How many times the cluster has been sealed.
     pub seals: u64,
-    /// Whether it is now.
+    /// True if the cluster is currently sealed.
     pub sealed: bool,
 }
 
-impl From<&Heads> for SealMark {
-    fn from(heads: &Heads) -> Self {
+impl From<&StateMeta> for SealMark {
+    fn from(heads: &StateMeta) -> Self {
         Self { seals: heads.seals, sealed: heads.sealed }
     }
 }
 
-/// What [`refresh_sealing`] changed, for logs.
+/// The change that [`refresh_sealing`] made, for logging.
 #[derive(Debug, Clone, PartialEq, Eq)]
-pub enum Change {
-    /// Nothing.
+pub enum SealChange {
     None,
-    /// The node can open keys now.
+    /// The node can now decrypt keys.
     Unsealed,
-    /// The node can't, for a new reason.
+    /// The node cannot decrypt keys, for a new reason.
     Sealed(String),
 }
 
 impl Sealing {
-    /// For a node that may read the root key from `key_file`, if there is one.
+    /// Creates a sealed state. The node may read the root key from `key_file`, if one is given.
     pub fn new(cluster: ClusterId, key_file: Option<PathBuf>, data_dir: PathBuf) -> Self {
-        let state = RwLock::new(State::Sealed(Why::NotInitialised));
+        let state = RwLock::new(SealState::Sealed(SealedReason::NotInitialised));
         let progress = Mutex::new(None);
         Self { cluster, key_file, data_dir, asks_peers: false, state, progress }
     }
 
-    /// The same for a node that asks other members for the root key, if `asks`: whoever looks why it is sealed hears of that.
+    /// Sets whether the node requests the root key from other members. If so, the reported reason
+    /// for being sealed mentions it.
     #[must_use]
     pub fn asking_peers(self, asks: bool) -> Self {
         Self { asks_peers: asks, ..self }
     }
 
-    /// Already unsealed, by something that opens keys.
-    pub fn with_opener(cluster: ClusterId, opener: Arc<dyn Opener>) -> Self {
-        let state = State::Unsealed(Unsealed {
-            opener,
+    /// Creates an already unsealed state that decrypts with `decryptor`.
+    pub fn with_decryptor(cluster: ClusterId, decryptor: Arc<dyn KeyDecryptor>) -> Self {
+        let state = SealState::Unsealed(Unsealed {
+            decryptor,
             parts: None,
             root: None,
             seals: 0,
-            trouble: None,
-            useless_file: None,
-            lacks: None,
+            unlock_problem: None,
+            key_file_problem: None,
+            missing_epoch: None,
         });
         let (state, progress) = (RwLock::new(state), Mutex::new(None));
         let data_dir = PathBuf::new();
         Self { cluster, key_file: None, data_dir, asks_peers: false, state, progress }
     }
 
-    /// Why the node can't open keys; `None` if it can.
+    /// Returns why the node cannot decrypt keys, or `None` if it can.
     pub fn sealed_because(&self) -> Option<String> {
         match &*self.state.read() {
-            State::Sealed(why) => Some(why.to_string()),
-            State::Unsealed(_) => None,
+            SealState::Sealed(reason) => Some(reason.to_string()),
+            SealState::Unsealed(_) => None,
         }
     }
 
-    /// Why the node can't open all keys: it is sealed, or lacks the newest epoch. `None` if it can.
+    /// Returns why the node cannot decrypt all keys (it is sealed, or lacks the newest epoch), or
+    /// `None` if it can.
     pub fn lacks_keys_because(&self) -> Option<String> {
         match &*self.state.read() {
-            State::Sealed(why) => Some(why.to_string()),
-            State::Unsealed(Unsealed { lacks: Some(epoch), trouble, .. }) => {
-                let why = trouble.as_deref().unwrap_or("it was not unlocked yet");
-                Some(format!("no key of epoch {epoch} or newer opens here: {why}"))
+            SealState::Sealed(reason) => Some(reason.to_string()),
+            SealState::Unsealed(Unsealed {
+                missing_epoch: Some(epoch),
+                unlock_problem: trouble,
+                ..
+            }) => {
+                let reason = trouble.as_deref().unwrap_or("it was not unlocked yet");
+                Some(format!("no key of epoch {epoch} or newer opens here: {reason}"))
             }
-            State::Unsealed(_) => None,
+            SealState::Unsealed(_) => None,
         }
     }
 
-    /// The newest epoch that this node has opened: sealed something to it and opened that again. `None` if it is sealed, and
-    /// has opened none.
-    pub fn newest_opened(&self) -> Option<Epoch> {
+    /// Returns the newest epoch that this node has unlocked and verified with an encryption round
+    /// trip, or `None` if the node is sealed.
+    pub fn newest_unlocked_epoch(&self) -> Option<Epoch> {
         match &*self.state.read() {
-            State::Sealed(_) => None,
-            State::Unsealed(unsealed) => Some(unsealed.parts.as_ref()?.epochs.last()?.epoch),
+            SealState::Sealed(_) => None,
+            SealState::Unsealed(unsealed) => Some(unsealed.parts.as_ref()?.epochs.last()?.epoch),
         }
     }
 
-    /// Whether it may read the root key from a file.
+    /// Returns true if the node is configured to read the root key from a file.
     pub const fn reads_key_file(&self) -> bool {
         self.key_file.is_some()
     }
 
-    /// Why it can't open what was made since it was unsealed: a newer epoch, or anything after its next restart, because the
-    /// root key was changed. `None` if it can.
-    pub fn trouble(&self) -> Option<String> {
+    /// Returns why the node cannot unlock what was created since it was unsealed: a newer epoch or,
+    /// because the root key was replaced, the whole keyring after its next restart. Returns `None`
+    /// if there is no such problem.
+    pub fn unlock_problem(&self) -> Option<String> {
         match &*self.state.read() {
-            State::Sealed(_) => None,
-            State::Unsealed(unsealed) => {
-                unsealed.trouble.clone().or_else(|| unsealed.useless_file.clone())
+            SealState::Sealed(_) => None,
+            SealState::Unsealed(unsealed) => {
+                unsealed.unlock_problem.clone().or_else(|| unsealed.key_file_problem.clone())
             }
         }
     }
 
-    /// What opens keys.
+    /// Returns the decryptor for stored keys.
     ///
     /// # Errors
-    /// [`ServiceError::Sealed`] if the node has no unlocked keyring; [`RaftError::NoLeader`] if it only waits for a quorum.
-    pub fn opener(&self) -> Result<Arc<dyn Opener>, ServiceError> {
+    /// Returns [`ServiceError::Sealed`] if the node has no unlocked keyring, or
+    /// [`RaftError::NoLeader`] if it is only waiting for a quorum.
+    pub fn decryptor(&self) -> Result<Arc<dyn KeyDecryptor>, ServiceError> {
         match &*self.state.read() {
-            // Soon over, and by itself: whoever asks should ask again, and fetch nobody.
-            State::Sealed(Why::Confirming | Why::Unconfirmed(_)) => Err(RaftError::NoLeader.into()),
-            State::Sealed(why) => Err(ServiceError::Sealed(why.to_string())),
-            State::Unsealed(unsealed) => Ok(Arc::clone(&unsealed.opener)),
+            // This state is brief and ends automatically, so the client should retry instead of
+            // calling an operator.
+            SealState::Sealed(SealedReason::Confirming | SealedReason::Unconfirmed(_)) => {
+                Err(RaftError::NoLeader.into())
+            }
+            SealState::Sealed(reason) => Err(ServiceError::Sealed(reason.to_string())),
+            SealState::Unsealed(unsealed) => Ok(Arc::clone(&unsealed.decryptor)),
         }
     }
 
-    /// The root key: the one that it keeps, or the one in its file.
+    /// Returns the root key from memory, or else from the key file.
     ///
     /// # Errors
-    /// If it has none.
+    /// Fails if neither provides it.
     pub fn root_key(&self) -> Result<Arc<RootKey>, ServiceError> {
-        if let State::Unsealed(Unsealed { root: Some(root), .. }) = &*self.state.read() {
+        if let SealState::Unsealed(Unsealed { root: Some(root), .. }) = &*self.state.read() {
             return Ok(Arc::clone(root));
         }
         self.read_root_key().map(Arc::new)
     }
 
-    /// The root key that wrapped this keyring: the one that is kept, unless the cluster has another one by now.
+    /// Returns the root key for `parts`: the one in memory, or the one in the key file if the
+    /// cluster's root key has been replaced since.
     fn root_key_for(&self, parts: &KeyringParts) -> Result<Arc<RootKey>, ServiceError> {
         let kept = self.root_key()?;
         match kept.check(self.cluster, &parts.root_check) {
@@ -190,12 +203,12 @@ impl Sealing {
         }
     }
 
-    /// The root key that wraps this keyring, of a node that can open keys.
+    /// Returns the root key that wraps `keyring`, provided that this node is unsealed.
     ///
     /// # Errors
-    /// If it can't, or has an older root key.
+    /// Fails if the node is sealed or has an older root key.
     pub(super) fn root_key_of(&self, keyring: &Keyring) -> Result<Arc<RootKey>, ServiceError> {
-        self.opener()?;
+        self.decryptor()?;
         let root = self.root_key_for(&keyring_parts(keyring))?;
         let right = root.check(self.cluster, &keyring.root_check);
         right.map_err(|error| ServiceError::Sealed(error.to_string())).map(|()| root)
@@ -209,51 +222,58 @@ impl Sealing {
             .map_err(|error| ServiceError::Sealed(describe(&error, Some(path))))
     }
 
-    /// Forgets what counts no more: the opened keys if the cluster is sealed, or was since, and shares that are too old.
-    fn heed(&self, mark: SealMark) -> Change {
-        self.forget_old_shares(mark.seals);
+    /// Discards what `mark` invalidates: the unlocked keys if the cluster is sealed or has been
+    /// sealed since they were unlocked, and outdated key shares.
+    fn apply_seal_mark(&self, mark: SealMark) -> SealChange {
+        self.wipe_expired_shares(mark.seals);
         if mark.sealed {
-            return self.forget();
+            return self.discard_keys();
         }
-        // Sealed and unsealed again since: what was opened before that counts no more.
-        self.forget_before(mark.seals);
-        Change::None
+        // If the cluster was sealed and unsealed again, keys unlocked before that are no longer
+        // valid.
+        self.discard_keys_if_sealed_since(mark.seals);
+        SealChange::None
     }
 
-    /// Whether it has yet to open this keyring, and has a root key to try, or a file of one.
+    /// Returns true if `keyring` is not unlocked yet and there is a root key or a key file to try.
     fn may_unlock(&self, keyring: &Keyring) -> bool {
         let keeps_root =
-            matches!(&*self.state.read(), State::Unsealed(unsealed) if unsealed.root.is_some());
-        (self.key_file.is_some() || keeps_root) && !self.has_opened(keyring)
+            matches!(&*self.state.read(), SealState::Unsealed(unsealed) if unsealed.root.is_some());
+        (self.key_file.is_some() || keeps_root) && !self.has_unlocked(keyring)
     }
 
-    /// Says what is waited for, to who looks meanwhile. It is no news for the log: every start comes by here.
+    /// Shows in the status that the node is waiting for a quorum. This is not logged, because it
+    /// happens at every start.
     fn await_quorum(&self) {
         let mut state = self.state.write();
-        if matches!(&*state, State::Sealed(Why::NotInitialised)) {
-            *state = State::Sealed(Why::Confirming);
+        if matches!(&*state, SealState::Sealed(SealedReason::NotInitialised)) {
+            *state = SealState::Sealed(SealedReason::Confirming);
         }
     }
 
-    /// Stays as it is because no quorum answers.
-    fn stay_unconfirmed(&self, keyring: Option<&Keyring>) -> Change {
+    /// Leaves the keyring locked because no quorum is reachable, and records the reason.
+    fn stay_unconfirmed(&self, keyring: Option<&Keyring>) -> SealChange {
         match keyring {
-            // It takes shares, whoever answers.
+            // Key shares are required whether or not a quorum is reachable.
             Some(keyring) if keyring.shares.is_some() => {
-                self.stay_sealed(keyring, ServiceError::Sealed(why::UNCONFIRMED.to_owned()))
+                self.stay_sealed(keyring, ServiceError::Sealed(reason::UNCONFIRMED.to_owned()))
             }
-            Some(_) => {
-                self.seal(Why::Unconfirmed(self.or_by_peers(why::UNCONFIRMED.to_owned())), keyring)
-            }
-            None => self.seal(Why::Unconfirmed(why::UNCONFIRMED.to_owned()), None),
+            Some(_) => self.seal(
+                SealedReason::Unconfirmed(
+                    self.with_peer_unseal_hint(reason::UNCONFIRMED.to_owned()),
+                ),
+                keyring,
+            ),
+            None => self.seal(SealedReason::Unconfirmed(reason::UNCONFIRMED.to_owned()), None),
         }
     }
 
-    /// Unlocks this keyring if it is new. A quorum has to have confirmed both, since this may read the file of the root key.
-    fn unlock(&self, keyring: &Keyring, mark: SealMark) -> Change {
+    /// Unlocks `keyring` if it is new. A quorum must have confirmed both `keyring` and `mark`,
+    /// because this may read the root key file.
+    fn unlock(&self, keyring: &Keyring, mark: SealMark) -> SealChange {
         let parts = keyring_parts(keyring);
-        if mark.sealed || self.knows(&parts) {
-            return Change::None;
+        if mark.sealed || self.has_unlocked_parts(&parts) {
+            return SealChange::None;
         }
         let unlocked = self.root_key_for(&parts).and_then(|root| {
             UnlockedKeyring::unlock(&root, self.cluster, &parts, &mut system_rng())
@@ -262,26 +282,29 @@ impl Sealing {
         match unlocked {
             Ok(unlocked) => {
                 self.install(unlocked, parts, None, mark.seals);
-                Change::Unsealed
+                SealChange::Unsealed
             }
             Err(error) => self.stay_sealed(keyring, error),
         }
     }
 
-    /// Whether it has opened the keyring as it is stored now.
-    pub(super) fn has_opened(&self, keyring: &Keyring) -> bool {
-        self.knows(&keyring_parts(keyring))
+    /// Returns true if this exact version of the keyring is unlocked.
+    pub(super) fn has_unlocked(&self, keyring: &Keyring) -> bool {
+        self.has_unlocked_parts(&keyring_parts(keyring))
     }
 
-    fn knows(&self, parts: &KeyringParts) -> bool {
+    fn has_unlocked_parts(&self, parts: &KeyringParts) -> bool {
         match &*self.state.read() {
-            State::Unsealed(unsealed) => unsealed.parts.as_ref().is_none_or(|known| known == parts),
-            State::Sealed(_) => false,
+            SealState::Unsealed(unsealed) => {
+                unsealed.parts.as_ref().is_none_or(|known| known == parts)
+            }
+            SealState::Sealed(_) => false,
         }
     }
 
-    /// Takes an unlocked keyring, and the root key if there is no other place to have it from. A root key that is kept stays if it wraps
-    /// this keyring: an older one would stand in the way of its file.
+    /// Installs an unlocked keyring, with the root key if there is no other source for it. A root
+    /// key already in memory is retained only if it wraps this keyring, because an older one would
+    /// take precedence over the key file.
     pub(super) fn install(
         &self,
         keyring: UnlockedKeyring,
@@ -291,134 +314,142 @@ impl Sealing {
     ) {
         let mut state = self.state.write();
         let kept = match &*state {
-            State::Unsealed(Unsealed { root, .. }) => root.clone(),
-            State::Sealed(_) => None,
+            SealState::Unsealed(Unsealed { root, .. }) => root.clone(),
+            SealState::Sealed(_) => None,
         };
         let kept = kept.filter(|kept| kept.check(self.cluster, &parts.root_check).is_ok());
-        let (opener, parts, root) = (Arc::new(keyring), Some(parts), root.or(kept));
-        *state = State::Unsealed(Unsealed {
-            opener,
+        let (decryptor, parts, root) = (Arc::new(keyring), Some(parts), root.or(kept));
+        *state = SealState::Unsealed(Unsealed {
+            decryptor,
             parts,
             root,
             seals,
-            trouble: None,
-            useless_file: None,
-            lacks: None,
+            unlock_problem: None,
+            key_file_problem: None,
+            missing_epoch: None,
         });
         drop(state);
         *self.progress.lock() = None;
     }
 
-    /// Looks whether the file of the root key has the one that counts, while this node has that from elsewhere: from another server, or from
-    /// `holdfast operator rekey --key-file`, which comes before the new file. Then it is left to the file. Else the next start may find nobody who
-    /// has it. That a file is still of use from which the key came is looked at only if this is `thorough`.
-    pub(super) fn look_at_key_file(&self, keyring: &Keyring, thorough: bool) {
-        // Where the root key is split a file is no help.
+    /// Checks whether the key file holds the current root key while this node has that key from
+    /// another source: another server, or `holdfast operator rekey --key-file`, which runs before
+    /// the new file is installed. If the file is valid, the copy in memory is dropped. If not, the
+    /// next start may find no source for the root key. A file that the key was read from is
+    /// re-checked only if `thorough` is set.
+    pub(super) fn verify_key_file(&self, keyring: &Keyring, thorough: bool) {
+        // A key file is of no use if the root key is split.
         if self.key_file.is_none() || keyring.shares.is_some() {
             return;
         }
         let kept = match &*self.state.read() {
-            State::Unsealed(Unsealed { root, useless_file, .. })
+            SealState::Unsealed(Unsealed { root, key_file_problem: useless_file, .. })
                 if thorough || root.is_some() || useless_file.is_some() =>
             {
                 root.clone()
             }
-            State::Unsealed(_) | State::Sealed(_) => return,
+            SealState::Unsealed(_) | SealState::Sealed(_) => return,
         };
-        let useless = self.read_root_key().and_then(|filed| {
-            filed
+        let problem = self.read_root_key().and_then(|file_key| {
+            file_key
                 .check(self.cluster, &keyring.root_check)
                 .map_err(|error| ServiceError::Sealed(describe(&error, self.key_file.as_deref())))
         });
-        let useless = useless.err().map(|error| match error {
-            ServiceError::Sealed(why) => why,
+        let problem = problem.err().map(|error| match error {
+            ServiceError::Sealed(reason) => reason,
             other => other.to_string(),
         });
-        let State::Unsealed(unsealed) = &mut *self.state.write() else { return };
-        if useless.is_none() {
+        let SealState::Unsealed(unsealed) = &mut *self.state.write() else { return };
+        if problem.is_none() {
             drop(unsealed.root.take_if(|root| kept.is_some_and(|kept| Arc::ptr_eq(root, &kept))));
-        } else if useless != unsealed.useless_file {
+        } else if problem != unsealed.key_file_problem {
             tracing::warn!(
-                why = useless,
+                why = problem,
+                event = "unseal.key_file_invalid",
                 "the root key file is not valid: after a restart this server will be sealed, or need the root key from another server"
             );
         }
-        unsealed.useless_file = useless;
+        unsealed.key_file_problem = problem;
     }
 
-    /// Forgets root key and opened keys, at the word of an operator. What is being opened at this moment ends.
-    fn forget(&self) -> Change {
+    /// Discards the root key and the unlocked keys because an operator sealed the cluster.
+    /// Decryptions already in progress run to completion.
+    fn discard_keys(&self) -> SealChange {
         let mut state = self.state.write();
-        if matches!(&*state, State::Sealed(Why::Operator)) {
-            return Change::None;
+        if matches!(&*state, SealState::Sealed(SealedReason::Operator)) {
+            return SealChange::None;
         }
-        *state = State::Sealed(Why::Operator);
-        Change::Sealed(Why::Operator.to_string())
+        *state = SealState::Sealed(SealedReason::Operator);
+        SealChange::Sealed(SealedReason::Operator.to_string())
     }
 
-    fn forget_before(&self, seals: u64) {
+    fn discard_keys_if_sealed_since(&self, seals: u64) {
         let mut state = self.state.write();
-        if matches!(&*state, State::Unsealed(unsealed) if unsealed.parts.is_some() && unsealed.seals != seals)
+        if matches!(&*state, SealState::Unsealed(unsealed) if unsealed.parts.is_some() && unsealed.seals != seals)
         {
-            *state = State::Sealed(Why::Operator);
+            *state = SealState::Sealed(SealedReason::Operator);
         }
     }
 
-    fn stay_sealed(&self, keyring: &Keyring, error: ServiceError) -> Change {
-        let why = match (&keyring.shares, error) {
+    fn stay_sealed(&self, keyring: &Keyring, error: ServiceError) -> SealChange {
+        let reason = match (&keyring.shares, error) {
             (Some(set), error) => {
-                let why = format!(
+                let reason = format!(
                     "the root key is split: give this server {} of its {} shares with `holdfast operator unseal`",
                     set.threshold(),
                     set.shares()
                 );
-                // A file that was left over is no help, and may confuse whoever looks at the configuration.
+                // Mention a leftover key file: it is of no use, and may confuse an operator who
+                // reads the configuration.
                 match error {
                     ServiceError::Sealed(file) if self.key_file.is_some() => {
-                        format!("{why} ({file})")
+                        format!("{reason} ({file})")
                     }
-                    _ => why,
+                    _ => reason,
                 }
             }
-            (_, ServiceError::Sealed(why)) => why,
+            (_, ServiceError::Sealed(reason)) => reason,
             (_, other) => other.to_string(),
         };
-        self.seal(Why::Other(self.or_by_peers(why)), Some(keyring))
+        self.seal(SealedReason::Other(self.with_peer_unseal_hint(reason)), Some(keyring))
     }
 
-    fn or_by_peers(&self, why: String) -> String {
+    fn with_peer_unseal_hint(&self, reason: String) -> String {
         if !self.asks_peers {
-            return why;
+            return reason;
         }
         format!(
-            "{why}; it also asks the other servers for the root key (peer_unseal), as soon as one is unsealed"
+            "{reason}; it also asks the other servers for the root key (peer_unseal), as soon as one is unsealed"
         )
     }
 
-    /// Keeps an older keyring that is unlocked: it still opens all keys but those of the epochs that are only in this one.
-    fn seal(&self, why: Why, keyring: Option<&Keyring>) -> Change {
+    /// Records why `keyring` cannot be unlocked. An older unlocked keyring is kept, because it
+    /// still decrypts all keys except those of the new epochs.
+    fn seal(&self, reason: SealedReason, keyring: Option<&Keyring>) -> SealChange {
         let mut state = self.state.write();
-        let text = why.to_string();
-        if let State::Unsealed(unsealed) = &mut *state {
+        let text = reason.to_string();
+        if let SealState::Unsealed(unsealed) = &mut *state {
             let newest = keyring.and_then(|keyring| keyring.epochs.last()).map(|last| last.epoch);
-            unsealed.lacks = newest.filter(|newest| !unsealed.opener.has_epoch(*newest));
+            unsealed.missing_epoch = newest.filter(|newest| !unsealed.decryptor.has_epoch(*newest));
         }
         match &mut *state {
-            State::Sealed(known) if *known == why => Change::None,
-            State::Unsealed(unsealed) if unsealed.trouble.as_ref() == Some(&text) => Change::None,
-            State::Unsealed(unsealed) => {
-                unsealed.trouble = Some(text.clone());
-                Change::Sealed(text)
+            SealState::Sealed(known) if *known == reason => SealChange::None,
+            SealState::Unsealed(unsealed) if unsealed.unlock_problem.as_ref() == Some(&text) => {
+                SealChange::None
             }
-            State::Sealed(_) => {
-                *state = State::Sealed(why);
-                Change::Sealed(text)
+            SealState::Unsealed(unsealed) => {
+                unsealed.unlock_problem = Some(text.clone());
+                SealChange::Sealed(text)
+            }
+            SealState::Sealed(_) => {
+                *state = SealState::Sealed(reason);
+                SealChange::Sealed(text)
             }
         }
     }
 }
 
-/// An error with its causes and the file that it is about, on one line.
+/// Formats an error on one line, with its causes and the file that it concerns.
 fn describe(error: &dyn std::error::Error, file: Option<&Path>) -> String {
     let text = with_causes(error);
     match file.map(|path| path.display().to_string()) {

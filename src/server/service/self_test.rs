@@ -1,8 +1,9 @@
-//! Whether what is stored still opens: a sample of it is opened now and then, by every node that can.
+//! Self-test of stored keys: every unsealed node periodically decrypts a sample.
 //!
-//! What is opened is dropped at once. A key that does not open is named by its first digits, and tried again each time until it opens or
-//! another one has replaced it: a sample alone would forget it. Only the newest key of a volume is needed to open it, so that replaced ones
-//! are sampled and counted apart.
+//! The plaintext is dropped immediately. A key that fails is reported by its id prefix, and is
+//! retested each time until it decrypts or is superseded, because random sampling alone would lose
+//! track of it. Only a volume's newest key is needed to unlock it, so superseded keys are sampled
+//! and counted separately.
 
 use std::collections::BTreeSet;
 
@@ -12,74 +13,83 @@ use holdfast_state::{KeyRef, SealedKey, Store, StoreError, query};
 
 use super::counters::SelfTest;
 use super::rotation::binding_of;
-use super::{Context, Opener, Sealing, ServiceError};
+use super::{Context, KeyDecryptor, Sealing, ServiceError};
 
-/// Keys that one test opens: so many that are the newest of their volumes, and as many others at most.
-pub const SAMPLE: usize = 20;
-/// Stored keys that are looked at for them. Where keys are replaced often, few are the newest.
-const LOOKED_AT: usize = 40 * SAMPLE;
-/// Keys that did not open and are tried again each time.
-const TRIED_AGAIN: usize = 10 * SAMPLE;
+/// Number of newest volume keys that one test decrypts. It also decrypts at most this many
+/// superseded keys.
+pub const SELF_TEST_SAMPLE_SIZE: usize = 20;
+/// Maximum number of stored keys scanned for a sample. Where keys are rotated often, few of them
+/// are the newest.
+const MAX_SCANNED_KEYS: usize = 40 * SELF_TEST_SAMPLE_SIZE;
+/// Maximum number of failed keys that are retested each time.
+const MAX_RETESTED_KEYS: usize = 10 * SELF_TEST_SAMPLE_SIZE;
 
 impl Context {
-    /// Opens a random sample of the stored keys, those that did not open the last time, and something that is sealed to the newest
-    /// escrow key. `None` if this node is sealed, or there is no cluster yet.
+    /// Decrypts a random sample of the stored keys, the keys that failed last time, and a test
+    /// value encrypted to the newest escrow key. Returns `None` if this node is sealed or the
+    /// cluster is not initialised.
     ///
     /// # Errors
-    /// If the local store fails.
+    /// Fails if the state store fails.
     pub async fn self_test(&self, sealing: &Sealing) -> Result<Option<SelfTest>, ServiceError> {
-        let Ok(opener) = sealing.opener() else { return Ok(None) };
-        let Some(newest) = sealing.newest_opened() else { return Ok(None) };
+        let Ok(decryptor) = sealing.decryptor() else { return Ok(None) };
+        let Some(newest) = sealing.newest_unlocked_epoch() else { return Ok(None) };
         let cluster = self.cluster();
-        let from = ProtectorId::new(holdfast_core::runtime::draw_uuid());
-        let before = self.unopened.lock().clone();
+        let from = ProtectorId::new(holdfast_core::runtime::random_uuid());
+        let before = self.undecryptable_keys.lock().clone();
         let test = self.scan(move |view| {
             let keyring = query::keyring(view)?;
             let epoch =
                 keyring.iter().flat_map(|keyring| &keyring.epochs).find(|e| e.epoch == newest);
             let public =
                 epoch.map(|e| EscrowPublicKey { cluster, epoch: e.epoch, key: e.public_key });
-            let mut sample = Sample::of_known(view, &before)?;
+            let mut sample = Sample::from_previous_failures(view, &before)?;
             sample.draw(view, from, &before)?;
-            let unopened = |keys: Vec<SealedKey>| -> Vec<KeyRef> {
-                let failed = keys.iter().filter(|key| !opens(key, opener.as_ref(), cluster));
+            let undecryptable = |keys: Vec<SealedKey>| -> Vec<KeyRef> {
+                let failed = keys.iter().filter(|key| !decrypts(key, decryptor.as_ref(), cluster));
                 failed.map(|key| key.at).collect()
             };
-            // Those of an epoch that this node was not given yet say nothing of what is stored; why it lacks them is said elsewhere.
-            sample.newest.retain(|key| opener.has_epoch(key.sealed.epoch));
-            sample.replaced.retain(|key| opener.has_epoch(key.sealed.epoch));
+            // Keys of an epoch that this node has not unlocked yet reveal nothing about the stored
+            // data. The missing epoch is reported elsewhere.
+            sample.newest.retain(|key| decryptor.has_epoch(key.sealed.epoch));
+            sample.replaced.retain(|key| decryptor.has_epoch(key.sealed.epoch));
             let tested = u64::try_from(sample.newest.len()).unwrap_or(u64::MAX);
-            let failed = unopened(sample.newest);
+            let failed = undecryptable(sample.newest);
             let test = SelfTest {
                 tested,
-                failed: digits(&failed),
-                replaced_failed: digits(&unopened(sample.replaced)),
-                escrow_key_opens: public.is_some_and(|public| opener.opens_to(&public)),
+                failed: id_prefixes(&failed),
+                replaced_failed: id_prefixes(&undecryptable(sample.replaced)),
+                escrow_key_opens: public.is_some_and(|public| decryptor.opens_to(&public)),
             };
             Ok((test, failed))
         });
         let (test, failed) = test.await?;
-        *self.unopened.lock() = failed.into_iter().take(TRIED_AGAIN).collect();
+        *self.undecryptable_keys.lock() = failed.into_iter().take(MAX_RETESTED_KEYS).collect();
         self.counters().self_tested(&test);
         Ok(Some(test))
     }
 }
 
-/// Opens a random sample of the stored keys: how many, and the first digits of those that don't open.
-pub(super) fn open_sample(
+/// Decrypts a random sample of the stored keys. Returns the sample size and the id prefixes of the
+/// keys that failed.
+pub(super) fn decrypt_sample(
     store: &impl Store,
-    opener: &dyn Opener,
+    decryptor: &dyn KeyDecryptor,
     cluster: ClusterId,
 ) -> Result<(u64, Vec<String>), StoreError> {
     let mut sample = Sample::default();
-    sample.draw(store, ProtectorId::new(holdfast_core::runtime::draw_uuid()), &BTreeSet::new())?;
+    sample.draw(
+        store,
+        ProtectorId::new(holdfast_core::runtime::random_uuid()),
+        &BTreeSet::new(),
+    )?;
     let keys: Vec<_> = sample.newest.into_iter().chain(sample.replaced).collect();
-    let failed = keys.iter().filter(|key| !opens(key, opener, cluster)).map(|key| key.at);
+    let failed = keys.iter().filter(|key| !decrypts(key, decryptor, cluster)).map(|key| key.at);
     let failed: Vec<_> = failed.collect();
-    Ok((u64::try_from(keys.len()).unwrap_or(u64::MAX), digits(&failed)))
+    Ok((u64::try_from(keys.len()).unwrap_or(u64::MAX), id_prefixes(&failed)))
 }
 
-/// Keys that are tried.
+/// The keys to test.
 #[derive(Default)]
 struct Sample {
     newest: Vec<SealedKey>,
@@ -87,8 +97,11 @@ struct Sample {
 }
 
 impl Sample {
-    /// Those that did not open before, as far as nothing has replaced them.
-    fn of_known(view: &impl Store, before: &BTreeSet<KeyRef>) -> Result<Self, StoreError> {
+    /// Creates a sample of the previously failed keys that have not been superseded.
+    fn from_previous_failures(
+        view: &impl Store,
+        before: &BTreeSet<KeyRef>,
+    ) -> Result<Self, StoreError> {
         let mut sample = Self::default();
         for at in before {
             if let Some(key) = query::sealed_key(view, *at)?
@@ -100,57 +113,57 @@ impl Sample {
         Ok(sample)
     }
 
-    /// Adds others: from a random place on, and from the beginning if the end comes too soon.
+    /// Adds further keys, starting at the random id `from` and wrapping around at the end.
     fn draw(
         &mut self,
         view: &impl Store,
         from: ProtectorId,
         before: &BTreeSet<KeyRef>,
     ) -> Result<(), StoreError> {
-        let wanted = self.newest.len().saturating_add(SAMPLE);
+        let target_len = self.newest.len().saturating_add(SELF_TEST_SAMPLE_SIZE);
         let start = KeyRef { protector: from, version: KeyVersion::NONE };
-        let (mut after, mut turned, mut looked_at) = (Some(start), false, 0);
-        while looked_at < LOOKED_AT && self.newest.len() < wanted {
-            let page = query::sealed_keys(view, after, SAMPLE)?;
-            looked_at += SAMPLE;
+        let (mut after, mut wrapped, mut scanned) = (Some(start), false, 0);
+        while scanned < MAX_SCANNED_KEYS && self.newest.len() < target_len {
+            let page = query::sealed_keys(view, after, SELF_TEST_SAMPLE_SIZE)?;
+            scanned += SELF_TEST_SAMPLE_SIZE;
             after = page.last().map(|key| key.at);
-            let is_last = page.len() < SAMPLE;
+            let is_last = page.len() < SELF_TEST_SAMPLE_SIZE;
             for key in page {
-                if turned && key.at.protector >= from {
+                if wrapped && key.at.protector >= from {
                     return Ok(());
                 }
                 if before.contains(&key.at) {
                     continue;
                 }
                 let (keys, most) = if query::is_needed(view, key.at)? {
-                    (&mut self.newest, wanted)
+                    (&mut self.newest, target_len)
                 } else {
-                    (&mut self.replaced, SAMPLE)
+                    (&mut self.replaced, SELF_TEST_SAMPLE_SIZE)
                 };
                 if keys.len() < most {
                     keys.push(key);
                 }
             }
             if is_last {
-                if turned {
+                if wrapped {
                     return Ok(());
                 }
-                (after, turned) = (None, true);
+                (after, wrapped) = (None, true);
             }
         }
         Ok(())
     }
 }
 
-fn digits(keys: &[KeyRef]) -> Vec<String> {
+fn id_prefixes(keys: &[KeyRef]) -> Vec<String> {
     keys.iter().map(|key| key.protector.prefix().to_string()).collect()
 }
 
-fn opens(key: &SealedKey, opener: &dyn Opener, cluster: ClusterId) -> bool {
+fn decrypts(key: &SealedKey, decryptor: &dyn KeyDecryptor, cluster: ClusterId) -> bool {
     let binding = binding_of(key, cluster);
-    opener.open(&binding, Part::Key, &key.sealed).is_ok()
+    decryptor.open(&binding, Part::Key, &key.sealed).is_ok()
         && key
             .package
             .as_ref()
-            .is_none_or(|package| opener.open(&binding, Part::Package, package).is_ok())
+            .is_none_or(|package| decryptor.open(&binding, Part::Package, package).is_ok())
 }

@@ -1,6 +1,7 @@
-//! People who are logged in at the portal: at every server, whichever they logged in at.
+//! Portal sessions. They are replicated, so a login at one server is valid at all of them.
 //!
-//! What they may do is decided as for any other call, by the roles that the provider gave them last. A denial counts at once.
+//! Calls in a session are authorised like any other, with the roles that the identity provider last
+//! returned. A denial takes effect immediately.
 
 use std::collections::BTreeSet;
 use std::fmt;
@@ -18,14 +19,16 @@ use super::context::new_request_id;
 use super::proposing::Proposer;
 use super::{Context, ServiceError};
 
-/// How long roles are good that the provider can't be asked for again, in milliseconds.
-const ROLES_MS: u64 = 75 * 60_000;
+/// How long roles stay valid if they cannot be refreshed from the identity provider, in
+/// milliseconds.
+const ROLES_TTL_MS: u64 = 75 * 60_000;
 /// Shortest interval between two log entries that only renew a session, in milliseconds.
 const MIN_RENEWAL_INTERVAL_MS: u64 = 60_000;
-/// What is proposed, in records of refusals.
-const LOGIN: &str = "Login";
+/// The operation name in audit records of refusals.
+const LOGIN_OPERATION: &str = "Login";
 
-/// What a browser shows to go on with a session: its number and its secret. Never printed but by [`SessionKey::expose_text`].
+/// The credential that a browser presents to continue a session: the session number and its secret.
+/// Only [`SessionKey::expose_text`] reveals the secret.
 #[derive(Clone, PartialEq, Eq)]
 pub struct SessionKey {
     number: u64,
@@ -37,7 +40,7 @@ impl SessionKey {
         Sha256::digest(self.secret.as_ref()).into()
     }
 
-    /// Its text, for the browser.
+    /// Returns the text form for the browser.
     pub fn expose_text(&self) -> Zeroizing<String> {
         Zeroizing::new(format!("{}.{}", self.number, hex::encode(self.secret.as_ref())))
     }
@@ -57,32 +60,33 @@ impl FromStr for SessionKey {
         let (number, digits) = text.split_once('.').ok_or_else(bad)?;
         let mut secret = Zeroizing::new([0; 32]);
         hex::decode_to_slice(digits, secret.as_mut()).map_err(|_| bad())?;
-        // 0 would begin a session whose secret somebody else has chosen.
+        // Number 0 would start a new session with a secret that an attacker has chosen.
         let number = number.parse().ok().filter(|number| *number != 0).ok_or_else(bad)?;
         Ok(Self { number, secret })
     }
 }
 
-/// Somebody who is logged in.
+/// A logged-in user.
 #[derive(Debug, Clone)]
 pub struct LoggedIn {
-    /// Who.
     pub caller: Caller,
-    /// When the provider was last asked for their roles.
+    /// When the roles were last obtained from the identity provider.
     pub renewed_at: Timestamp,
 }
 
 impl Context {
-    /// Keeps somebody logged in whom a token of the provider has just proven: in the session that they have, or in a new one.
+    /// Renews the session of a user who has just authenticated with a token from the identity
+    /// provider, or starts a new session.
     ///
     /// # Errors
-    /// If they are denied, have reached the rate limit of logins, or no majority answers.
+    /// Fails if the user is on the deny-list or has reached the login rate limit, or if no quorum
+    /// is reachable.
     pub async fn keep_session(
         &self,
         caller: &Caller,
         known: Option<SessionKey>,
     ) -> Result<SessionKey, ServiceError> {
-        self.refuse_denied(caller, LOGIN)?;
+        self.refuse_denied(caller, LOGIN_OPERATION)?;
         if let Some(key) = known
             && self.propose_session(caller, &key).await?.is_some()
         {
@@ -96,7 +100,8 @@ impl Context {
         Ok(SessionKey { number, ..key })
     }
 
-    /// Answers the log index of the command, or `None` if there is no such session any more.
+    /// Starts or renews a session. Returns the log index of the command (for a new session, its
+    /// number), or `None` if the session no longer exists.
     async fn propose_session(
         &self,
         caller: &Caller,
@@ -111,21 +116,22 @@ impl Context {
             return Ok(Some(session.number));
         }
         let (id, body) = (new_request_id(), CommandBody::KeepSession(keep));
-        let answer = self.propose_as(Proposer::of(caller, LOGIN), id, body).await?;
+        let answer =
+            self.propose_as(Proposer::for_caller(caller, LOGIN_OPERATION), id, body).await?;
         let kept = matches!(answer.accepted, Accepted::Done { changed: true });
         Ok(kept.then_some(answer.position.index))
     }
 
     /// Returns the stored session if `keep` would change nothing in it but the time of renewal.
-    /// Such a login leaves no audit record and is exempt from the rate limit, so that a person who
-    /// has reached the limit keeps the sessions that they have.
+    /// Such a login leaves no audit record and is exempt from the rate limit, so that a user who
+    /// has reached the limit keeps their existing sessions.
     pub(super) fn unchanged_session(
         &self,
         person: &Actor,
         roles: &BTreeSet<Role>,
         keep: &KeepSession,
     ) -> Result<Option<Session>, ServiceError> {
-        let stored = query::session(self.consensus().view(), keep.number)?;
+        let stored = query::session(self.consensus().state_store(), keep.number)?;
         Ok(stored.filter(|session| {
             session.digest == keep.digest
                 && session.person == *person
@@ -135,13 +141,14 @@ impl Context {
         }))
     }
 
-    /// Who is logged in with this key; `None` if nobody is. One that is not known here may have begun at another server just now, so that
-    /// the others are asked.
+    /// Returns the user of the session `key`, or `None` if there is no valid session. A session
+    /// that is unknown locally may have just started at another server, so a miss is retried with a
+    /// linearizable read.
     ///
     /// # Errors
-    /// If no majority answers, or the local store fails.
+    /// Fails if no quorum is reachable or the state store fails.
     pub async fn session(&self, key: &SessionKey) -> Result<Option<LoggedIn>, ServiceError> {
-        let view = self.consensus().view();
+        let view = self.consensus().state_store();
         let found = match query::session(view, key.number)? {
             Some(session) => Some(session),
             None => {
@@ -153,38 +160,42 @@ impl Context {
         let good = |session: &Session| session.digest == key.digest() && now < session.ends_at();
         Ok(found.filter(good).and_then(|session| {
             let Actor::Oidc(person) = session.person.clone() else { return None };
-            let roles_end = session.renewed_at.as_millis().saturating_add(ROLES_MS);
+            let roles_end = session.renewed_at.as_millis().saturating_add(ROLES_TTL_MS);
             let end = session.ends_at().min(Timestamp::from_millis(roles_end));
-            let caller = Caller::by_token(person, end, session.roles, None);
+            let caller = Caller::from_token(person, end, session.roles, None);
             let caller = caller.with_accounts(session.accounts);
             caller.check_valid(now).ok()?;
             Some(LoggedIn { caller, renewed_at: session.renewed_at })
         }))
     }
 
-    /// Logs somebody out, at every server.
+    /// Ends a session on all servers.
     ///
     /// # Errors
-    /// If no majority answers.
+    /// Fails if no quorum is reachable.
     pub async fn end_session(&self, caller: &Caller, key: &SessionKey) -> Result<(), ServiceError> {
         let body = CommandBody::EndSession(key.number);
-        self.propose_as(Proposer::of(caller, LOGIN), new_request_id(), body).await.map(drop)
+        self.propose_as(Proposer::for_caller(caller, LOGIN_OPERATION), new_request_id(), body)
+            .await
+            .map(drop)
     }
 
-    /// The roles that somebody has, by what this node knows: for what a page offers, and for nothing else.
+    /// Returns the caller's roles from the local state. Use this only to decide what a page offers,
+    /// never for authorisation.
     ///
     /// # Errors
-    /// If the local store fails.
+    /// Fails if the state store fails.
     pub fn roles(&self, caller: &Caller) -> Result<BTreeSet<Role>, ServiceError> {
         self.roles_of(caller.actor(), caller.roles())
     }
 
-    /// Until when quotas are lifted, by what this node knows; `None` if they are not.
+    /// Returns the time until which quotas are lifted according to the local state, or `None` if
+    /// they are not lifted.
     ///
     /// # Errors
-    /// If the local store fails.
+    /// Fails if the state store fails.
     pub fn mass_recovery_until(&self) -> Result<Option<Timestamp>, ServiceError> {
-        let until = self.heads()?.mass_recovery_until;
+        let until = self.state_meta()?.mass_recovery_until;
         Ok((until > self.now()).then_some(until))
     }
 }

@@ -1,5 +1,6 @@
-//! Shares that a node was given so far. They are in its memory only, and not for long: they are wiped once they are enough,
-//! when the cluster is sealed or its root key split anew, and when nobody goes on.
+//! The key shares that a node has received so far. They are kept only in memory, and only briefly:
+//! they are wiped once they have unsealed the node, when the cluster is sealed or its root key is
+//! split again, and when no further share arrives in time.
 
 use std::collections::BTreeMap;
 use std::sync::Arc;
@@ -10,74 +11,78 @@ use holdfast_core::domain::{ClusterId, RequestId, ShareSet};
 use tokio::time::Instant;
 
 use super::Sealing;
-use super::error::{Misfit, Unfit};
+use super::error::{ShareError, ShareErrorKind};
 
-/// How long shares are kept after the last one was given.
-pub const SHARES_KEPT: Duration = Duration::from_secs(900);
+/// How long shares are kept after the most recent one was submitted.
+pub const KEY_SHARE_TTL: Duration = Duration::from_secs(900);
 
-/// Shares of one splitting.
-pub(super) struct Progress {
+/// The shares received for one share set.
+pub(super) struct CollectedShares {
     set: ShareSet,
-    /// How often the cluster had been sealed when the first one was given.
+    /// The cluster's seal count when the first share was submitted.
     seals: u64,
-    /// By their numbers, each with the request that brought it.
+    /// The shares by number, each with the id of the request that submitted it.
     shares: BTreeMap<u8, (Share, RequestId)>,
     last: Instant,
 }
 
-/// What a share led to.
-pub(super) enum Step {
-    /// More are needed: how many there are now.
+/// The result of submitting a share.
+pub(super) enum ShareStep {
+    /// More shares are needed. Holds the number received so far.
     More(u8),
-    /// They are enough: what they give, and their numbers.
+    /// The threshold is reached. Holds the combined root key and the numbers of the shares.
     Enough(Arc<RootKey>, Vec<u8>),
 }
 
-/// What a splitting a share has to be of, and when.
+/// The cluster and share set that a share must belong to, and the current seal count.
 #[derive(Clone, Copy)]
-pub(super) struct Wanted {
+pub(super) struct ExpectedShares {
     pub(super) cluster: ClusterId,
     pub(super) set: ShareSet,
     pub(super) seals: u64,
 }
 
 impl Sealing {
-    /// How many shares of a splitting were given so far.
+    /// Returns the number of shares of `set` received so far.
     pub fn shares_given(&self, set: ShareSet) -> u8 {
         let progress = self.progress.lock();
-        progress.as_ref().filter(|begun| begun.set == set).map_or(0, Progress::given)
+        progress.as_ref().filter(|begun| begun.set == set).map_or(0, CollectedShares::given)
     }
 
-    /// Wipes shares that count no more.
-    pub(super) fn forget_old_shares(&self, seals: u64) {
+    /// Wipes the shares if they have expired or the cluster has been sealed since.
+    pub(super) fn wipe_expired_shares(&self, seals: u64) {
         let mut progress = self.progress.lock();
-        if progress.as_ref().is_some_and(|begun| begun.is_over(seals)) {
+        if progress.as_ref().is_some_and(|begun| begun.is_expired(seals)) {
             *progress = None;
         }
     }
 
-    /// Wipes all shares: one of them is not what it says.
-    pub(super) fn forget_shares(&self) {
+    /// Wipes all shares, because one of them is forged.
+    pub(super) fn wipe_shares(&self) {
         *self.progress.lock() = None;
     }
 
-    /// Takes a share in whose label is the wanted one ([`Wanted::check`]). The same request again is no second share.
+    /// Adds a share whose label has passed [`ExpectedShares::check`]. A repeated request does not count as
+    /// a second share.
     ///
     /// # Errors
-    /// If it is there already, or doesn't fit the others. What was given before stays.
-    pub(super) fn take_share(
+    /// Fails if the share was already submitted or is inconsistent with the others. Earlier shares
+    /// are kept.
+    pub(super) fn add_share(
         &self,
         share: Share,
         request_id: RequestId,
-        wanted: Wanted,
-    ) -> Result<Step, Misfit> {
+        expected: ExpectedShares,
+    ) -> Result<ShareStep, ShareError> {
         let mut slot = self.progress.lock();
-        let current = |begun: &Progress| begun.set == wanted.set && !begun.is_over(wanted.seals);
+        let current = |begun: &CollectedShares| {
+            begun.set == expected.set && !begun.is_expired(expected.seals)
+        };
         let progress = match &mut *slot {
             Some(begun) if current(begun) => begun,
-            other => other.insert(Progress {
-                set: wanted.set,
-                seals: wanted.seals,
+            other => other.insert(CollectedShares {
+                set: expected.set,
+                seals: expected.seals,
                 shares: BTreeMap::new(),
                 last: Instant::now(),
             }),
@@ -85,58 +90,61 @@ impl Sealing {
         let number = share.label().number;
         match progress.shares.get(&number) {
             Some((_, known)) if *known == request_id => {}
-            // There are enough, and still it is sealed: that could not be recorded. Whoever comes again may be the only one there.
-            Some(_) if progress.given() >= wanted.set.threshold() => {}
+            // The threshold is reached but the node is still sealed, so the unsealing could not be
+            // audited. Accept the duplicate, because its holder may be the only one still present.
+            Some(_) if progress.given() >= expected.set.threshold() => {}
             Some(_) => {
                 let what = format!(
                     "share {number} was given already; this server has {} of the {} that it takes",
                     progress.given(),
-                    wanted.set.threshold()
+                    expected.set.threshold()
                 );
-                return Err(Misfit::new(Unfit::Repeated, what));
+                return Err(ShareError::new(ShareErrorKind::Repeated, what));
             }
             None => {
                 progress.shares.insert(number, (share, request_id));
             }
         }
         progress.last = Instant::now();
-        if progress.given() < wanted.set.threshold() {
-            return Ok(Step::More(progress.given()));
+        if progress.given() < expected.set.threshold() {
+            return Ok(ShareStep::More(progress.given()));
         }
-        progress.combine().map_err(|error| Misfit::new(Unfit::Forged, error.to_string()))
+        progress
+            .combine()
+            .map_err(|error| ShareError::new(ShareErrorKind::Forged, error.to_string()))
     }
 }
 
-impl Progress {
+impl CollectedShares {
     fn given(&self) -> u8 {
-        // There are never more than `limits::KEY_SHARES`.
+        // There are never more than `limits::MAX_KEY_SHARES` shares.
         u8::try_from(self.shares.len()).unwrap_or(u8::MAX)
     }
 
-    fn is_over(&self, seals: u64) -> bool {
-        self.seals != seals || self.last.elapsed() > SHARES_KEPT
+    fn is_expired(&self, seals: u64) -> bool {
+        self.seals != seals || self.last.elapsed() > KEY_SHARE_TTL
     }
 
-    fn combine(&self) -> Result<Step, CryptoError> {
+    fn combine(&self) -> Result<ShareStep, CryptoError> {
         let shares: Vec<&Share> = self.shares.values().map(|(share, _)| share).collect();
         let root = Share::combine(&shares)?;
-        Ok(Step::Enough(Arc::new(root), self.shares.keys().copied().collect()))
+        Ok(ShareStep::Enough(Arc::new(root), self.shares.keys().copied().collect()))
     }
 }
 
-impl Wanted {
-    /// Whether a share says that it is one of those that count.
+impl ExpectedShares {
+    /// Checks that the label of `share` names this cluster and the current share set.
     ///
     /// # Errors
-    /// If it is of another cluster, or of another splitting.
-    pub(super) fn check(&self, share: &Share) -> Result<(), Misfit> {
+    /// Fails if the share belongs to another cluster or another share set.
+    pub(super) fn check(&self, share: &Share) -> Result<(), ShareError> {
         let label = share.label();
         if label.cluster != self.cluster {
             let what = format!(
                 "share {} is from cluster {}, and this is cluster {}",
                 label.number, label.cluster, self.cluster
             );
-            return Err(Misfit::new(Unfit::OtherCluster, what));
+            return Err(ShareError::new(ShareErrorKind::OtherCluster, what));
         }
         if label.set != self.set {
             let what = format!(
@@ -145,7 +153,7 @@ impl Wanted {
                 label.set.id(),
                 self.set.id()
             );
-            return Err(Misfit::new(Unfit::OtherSet, what));
+            return Err(ShareError::new(ShareErrorKind::OtherSet, what));
         }
         Ok(())
     }

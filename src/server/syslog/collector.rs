@@ -1,4 +1,5 @@
-//! Handing messages over to a collector of logs, of which syslog itself has no acknowledgement.
+//! Syslog client. The protocol has no acknowledgements, so delivery is inferred from how the
+//! connection closes.
 
 use std::io;
 use std::path::PathBuf;
@@ -6,133 +7,144 @@ use std::sync::atomic::{AtomicBool, Ordering};
 use std::time::Duration;
 
 use holdfast_core::crypto::{Authority, CertificateError};
-use holdfast_core::tls::{Connector, Identity, TlsError, collector_config};
+use holdfast_core::tls::{Connector, Identity, TlsError, syslog_client_config};
 use tokio::io::{AsyncRead, AsyncReadExt as _, AsyncWrite, AsyncWriteExt as _};
 use tokio::net::TcpStream;
 
 use crate::config::SyslogTarget;
 
-/// How long connecting and the TLS handshake may take.
-const CONNECT: Duration = Duration::from_secs(10);
-/// How long the collector may take to read a batch and to end the connection.
-const PATIENCE: Duration = Duration::from_secs(30);
-/// How long a collector has to be there after it was sent everything: longer than bytes are under way.
-const QUIET: Duration = Duration::from_secs(1);
+/// Timeout for connecting and the TLS handshake.
+const CONNECT_TIMEOUT: Duration = Duration::from_secs(10);
+/// Timeout for the syslog server to read a batch and close the connection.
+const DELIVERY_TIMEOUT: Duration = Duration::from_secs(30);
+/// Time for which the connection must stay open after the last write. Longer than the network
+/// latency.
+const EARLY_CLOSE_WINDOW: Duration = Duration::from_secs(1);
 
-/// Why messages were not handed over.
+/// Error from delivering messages to the syslog server.
 #[derive(Debug, thiserror::Error)]
-pub(crate) enum CollectorError {
+pub(crate) enum SyslogClientError {
     #[error("audit.syslog_ca: {0}")]
     Ca(#[from] CertificateError),
     #[error("{0}")]
     Tls(#[from] TlsError),
     #[error("{0}")]
     Connection(#[from] io::Error),
-    #[error("the collector did not close the connection within {} s", PATIENCE.as_secs())]
-    TooLate,
+    #[error("the syslog server did not close the connection within {} s", DELIVERY_TIMEOUT.as_secs())]
+    Timeout,
     #[error(
-        "the connection ended without TLS close_notify, which this collector has sent before: somebody in between may have cut it off \
-         (if the collector was changed, restart this server)"
+        "the connection ended without TLS close_notify, which this syslog server has sent before: an intermediary may have cut it off \
+         (if the syslog server was changed, restart this server)"
     )]
-    CutShort,
+    MissingCloseNotify,
     #[error("the server is stopping")]
-    CutOff(#[from] holdfast_core::runtime::CutOff),
+    ShuttingDown(#[from] holdfast_core::runtime::TaskInterrupted),
 }
 
-/// How a collector ended a connection in order.
+/// How the syslog server closed a connection that was not reset.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub(crate) enum End {
-    /// As TCP or TLS have it.
-    Said,
-    /// The TCP connection was ended, and the TLS session in it was not.
-    Unsaid,
+pub(crate) enum CloseKind {
+    /// A clean close: a FIN for plain TCP, or a close_notify for TLS.
+    Clean,
+    /// The TCP connection was closed without a TLS close_notify.
+    WithoutCloseNotify,
 }
 
-/// A collector.
+/// Client for one syslog server.
 #[derive(Debug)]
-pub(crate) struct Collector {
+pub(crate) struct SyslogClient {
     target: SyslogTarget,
-    /// File with the CA of its certificate if it is reached by TLS.
+    /// File with the CA that verifies the server, if TLS is used.
     ca: Option<PathBuf>,
-    /// Whether it is known to end connections as it should.
-    ends: AtomicBool,
+    /// Whether the server has been seen to close a connection cleanly.
+    closes_cleanly: AtomicBool,
 }
 
-impl Collector {
+impl SyslogClient {
     pub fn new(target: SyslogTarget, ca: Option<PathBuf>) -> Self {
-        Self { target, ca, ends: AtomicBool::new(false) }
+        Self { target, ca, closes_cleanly: AtomicBool::new(false) }
     }
 
-    /// Where it is.
     pub(super) const fn target(&self) -> &SyslogTarget {
         &self.target
     }
 
-    /// Sends messages over a connection of their own. They have got there if it ended in order.
+    /// Sends messages over a new connection. They count as delivered if the server closes it
+    /// properly.
     pub(crate) async fn deliver(
         &self,
         identity: &Identity,
         frames: &[u8],
-    ) -> Result<End, CollectorError> {
+    ) -> Result<CloseKind, SyslogClientError> {
         let end = self.send(identity, frames).await?;
         match end {
-            End::Said => self.ends.store(true, Ordering::Relaxed),
-            End::Unsaid if self.ends.load(Ordering::Relaxed) => {
-                return Err(CollectorError::CutShort);
+            CloseKind::Clean => self.closes_cleanly.store(true, Ordering::Relaxed),
+            CloseKind::WithoutCloseNotify if self.closes_cleanly.load(Ordering::Relaxed) => {
+                return Err(SyslogClientError::MissingCloseNotify);
             }
-            End::Unsaid => {}
+            CloseKind::WithoutCloseNotify => {}
         }
         Ok(end)
     }
 
-    async fn send(&self, identity: &Identity, frames: &[u8]) -> Result<End, CollectorError> {
+    async fn send(
+        &self,
+        identity: &Identity,
+        frames: &[u8],
+    ) -> Result<CloseKind, SyslogClientError> {
         let SyslogTarget { host, port, .. } = &self.target;
         let Some(ca) = self.ca.clone() else {
             let host = host.trim_start_matches('[').trim_end_matches(']');
-            let dialled = tokio::time::timeout(CONNECT, TcpStream::connect((host, *port))).await;
+            let dialled =
+                tokio::time::timeout(CONNECT_TIMEOUT, TcpStream::connect((host, *port))).await;
             let stream = dialled.map_err(|_| io::Error::from(io::ErrorKind::TimedOut))??;
-            return within_patience(stream, frames).await;
+            return write_with_timeout(stream, frames).await;
         };
-        // Read anew each time, so that a CA may be replaced.
+        // Read the file for each connection, so that the CA can be replaced without a restart.
         let reading =
             holdfast_core::runtime::blocking(move || Authority::from_pem_file("collector", &ca));
-        let config = collector_config(&reading.await??, identity)?;
-        let stream = Connector::new(config, CONNECT).connect(host, *port).await?;
-        within_patience(stream, frames).await
+        let config = syslog_client_config(&reading.await??, identity)?;
+        let stream = Connector::new(config, CONNECT_TIMEOUT).connect(host, *port).await?;
+        write_with_timeout(stream, frames).await
     }
 }
 
-async fn within_patience(
+async fn write_with_timeout(
     stream: impl AsyncRead + AsyncWrite + Unpin,
     frames: &[u8],
-) -> Result<End, CollectorError> {
-    let ended = tokio::time::timeout(PATIENCE, converse(stream, frames)).await;
-    Ok(ended.map_err(|_| CollectorError::TooLate)??)
+) -> Result<CloseKind, SyslogClientError> {
+    let ended = tokio::time::timeout(DELIVERY_TIMEOUT, write_and_await_close(stream, frames)).await;
+    Ok(ended.map_err(|_| SyslogClientError::Timeout)??)
 }
 
-/// Says everything, says that this was all, and waits for the other side to end. It has read all of it then: a socket that is
-/// closed with something unread in it is reset. One that was closed before anything came ends in the same way as one that has read
-/// all, so it has to be there a moment longer than bytes take to reach it.
-async fn converse(
+/// Writes all frames, shuts down the write side and waits for the server to close the connection.
+///
+/// A clean close shows that the server has read everything, because closing a socket with unread
+/// data resets the connection. A socket that was closed before any data arrived looks the same, so
+/// the connection must first stay open for longer than the data takes to arrive.
+async fn write_and_await_close(
     mut stream: impl AsyncRead + AsyncWrite + Unpin,
     frames: &[u8],
-) -> io::Result<End> {
+) -> io::Result<CloseKind> {
     stream.write_all(frames).await?;
     stream.flush().await?;
-    let mut heard = [0; 1024];
-    if let Ok(early) = tokio::time::timeout(QUIET, stream.read(&mut heard)).await
+    let mut buffer = [0; 1024];
+    if let Ok(early) = tokio::time::timeout(EARLY_CLOSE_WINDOW, stream.read(&mut buffer)).await
         && early? == 0
     {
-        let what = "the collector closed the connection too early";
+        let what = "the syslog server closed the connection too early";
         return Err(io::Error::new(io::ErrorKind::ConnectionAborted, what));
     }
     stream.shutdown().await?;
     loop {
-        match stream.read(&mut heard).await {
-            Ok(0) => return Ok(End::Said),
-            // A collector has nothing to say; whatever it is, it is no end.
+        match stream.read(&mut buffer).await {
+            Ok(0) => return Ok(CloseKind::Clean),
+            // A syslog server is not expected to send data. Ignore it and keep waiting for the
+            // close.
             Ok(_) => {}
-            Err(error) if error.kind() == io::ErrorKind::UnexpectedEof => return Ok(End::Unsaid),
+            Err(error) if error.kind() == io::ErrorKind::UnexpectedEof => {
+                return Ok(CloseKind::WithoutCloseNotify);
+            }
             Err(error) => return Err(error),
         }
     }

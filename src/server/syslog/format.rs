@@ -1,20 +1,21 @@
-//! Messages of RFC 5424, and how they follow one another in a stream (RFC 6587, 3.4.1; RFC 5425, 4.3).
+//! Syslog messages (RFC 5424) and their framing in a stream (RFC 6587, 3.4.1; RFC 5425, 4.3).
 
 use holdfast_client::evidence::Checkpoint;
 use holdfast_core::domain::{AuditOutcome, AuditRecord, ClusterId, Timestamp};
 
-/// "Log audit" (13), "normal but significant" (5).
-const PRIORITY: u8 = 13 * 8 + 5;
-/// "Log audit", "warning" (4).
-const REFUSED: u8 = 13 * 8 + 4;
-/// Names the elements of a message. 32473 is the enterprise number that RFC 5612 keeps for whoever has none.
-const ELEMENT: &str = "holdfast@32473";
+/// Facility "log audit" (13), severity "notice" (5).
+const NOTICE_PRIORITY: u8 = 13 * 8 + 5;
+/// Facility "log audit" (13), severity "warning" (4). Used for refused calls.
+const WARNING_PRIORITY: u8 = 13 * 8 + 4;
+/// SD-ID of the structured data element. 32473 is the private enterprise number that RFC 5612
+/// reserves for documentation, used in the absence of a registered one.
+const SD_ID: &str = "holdfast@32473";
 
-/// The header of a message, without what is the same in all of them.
+/// The variable fields of a message header.
 #[derive(Debug, Clone, Copy)]
 pub(super) struct Header<'a> {
     pub(super) priority: u8,
-    /// As RFC 3339 has it.
+    /// An RFC 3339 timestamp.
     pub(super) time: Option<&'a str>,
     pub(super) host: &'a str,
     pub(super) program: &'a str,
@@ -22,18 +23,18 @@ pub(super) struct Header<'a> {
     pub(super) kind: &'a str,
 }
 
-/// Names and values of one element of the structured data.
+/// A structured data element: its SD-ID and its parameters as names and values.
 type Element<'a> = (&'a str, &'a [(&'a str, &'a str)]);
 
-/// Who sends: what all messages of a server have in common.
+/// The header fields that identify the sending server.
 #[derive(Debug, Clone)]
-pub(in super::super) struct Origin {
+pub(in super::super) struct SyslogOrigin {
     pub(in super::super) host: String,
     pub(in super::super) process: u32,
 }
 
-impl Origin {
-    /// An audit record as a message, with its length before it. Its text is the record as JSON.
+impl SyslogOrigin {
+    /// Formats an audit record as a length-prefixed message whose text is the record's JSON.
     pub(in super::super) fn record(
         &self,
         cluster: ClusterId,
@@ -41,9 +42,9 @@ impl Origin {
         json: &str,
     ) -> Vec<u8> {
         let refused = matches!(record.outcome, AuditOutcome::Refused(_));
-        let (time, process) = (moment(record.time), self.process.to_string());
+        let (time, process) = (rfc3339(record.time), self.process.to_string());
         let header = Header {
-            priority: if refused { REFUSED } else { PRIORITY },
+            priority: if refused { WARNING_PRIORITY } else { NOTICE_PRIORITY },
             time: time.as_deref(),
             host: &self.host,
             program: "holdfast",
@@ -57,18 +58,19 @@ impl Origin {
             ("action", record.action.as_str()),
             ("outcome", record.outcome.as_str()),
         ];
-        framed(message(&header, &[(ELEMENT, &values)], json).as_bytes())
+        framed(message(&header, &[(SD_ID, &values)], json).as_bytes())
     }
 
-    /// A checkpoint as a message. Its text is the very line that the file of checkpoints has, without the newline: what a
-    /// collector cuts out of its log can be verified as it is.
+    /// Formats a checkpoint as a message. The text is exactly the line of the checkpoint file,
+    /// without the newline, so that it can be verified unchanged after extraction from the syslog
+    /// server's log.
     pub(super) fn message(&self, checkpoint: &Checkpoint) -> Result<Vec<u8>, serde_json::Error> {
         let line = checkpoint.to_line()?;
-        let head = checkpoint.facts.head;
-        let time = moment(checkpoint.facts.time);
+        let head = checkpoint.fields.head;
+        let time = rfc3339(checkpoint.fields.time);
         let process = self.process.to_string();
         let header = Header {
-            priority: PRIORITY,
+            priority: NOTICE_PRIORITY,
             time: time.as_deref(),
             host: &self.host,
             program: "holdfast",
@@ -83,29 +85,29 @@ impl Origin {
             ("sequence", sequence.as_str()),
             ("hash", hash.as_str()),
         ];
-        Ok(message(&header, &[(ELEMENT, &values)], line.trim_end()).into_bytes())
+        Ok(message(&header, &[(SD_ID, &values)], line.trim_end()).into_bytes())
     }
 }
 
-/// A point in time in UTC; `None` if no calendar has it.
-fn moment(time: Timestamp) -> Option<String> {
+/// Formats a time as RFC 3339 in UTC. Returns `None` if it is out of range.
+fn rfc3339(time: Timestamp) -> Option<String> {
     let ms = i64::try_from(time.as_millis()).ok()?;
     Some(jiff::Timestamp::from_millisecond(ms).ok()?.to_string())
 }
 
-/// A message. Without a byte order mark before its text: that one would become part of the line that is cut out, and plain
-/// ASCII needs none.
+/// Formats a message. The text has no byte order mark, which would end up in the extracted line and
+/// is not needed for plain ASCII.
 pub(super) fn message(header: &Header<'_>, data: &[Element<'_>], text: &str) -> String {
     let mut message = format!("<{}>1 {}", header.priority, header.time.unwrap_or("-"));
     let fields =
         [(header.host, 255), (header.program, 48), (header.process, 128), (header.kind, 32)];
-    for (field, most) in fields {
+    for (field, max_len) in fields {
         message.push(' ');
-        push_field(&mut message, field, most);
+        push_field(&mut message, field, max_len);
     }
     message.push(' ');
     for (name, values) in data {
-        // The names are our own; the values may be anything.
+        // The names are our own constants. Only the values need escaping.
         message.push('[');
         message.push_str(name);
         for (name, value) in *values {
@@ -127,16 +129,18 @@ pub(super) fn message(header: &Header<'_>, data: &[Element<'_>], text: &str) -> 
     message
 }
 
-/// A field of the header: printable ASCII without blanks, of a bounded length; "-" for none.
-fn push_field(message: &mut String, field: &str, most: usize) {
+/// Appends a header field: printable ASCII without spaces, truncated to `max_len` characters, or "-"
+/// if that is empty.
+fn push_field(message: &mut String, field: &str, max_len: usize) {
     let before = message.len();
-    message.extend(field.chars().filter(char::is_ascii_graphic).take(most));
+    message.extend(field.chars().filter(char::is_ascii_graphic).take(max_len));
     if message.len() == before {
         message.push('-');
     }
 }
 
-/// The three characters that would end a value or its element.
+/// Appends a parameter value, escaping the three characters that could end the value or its
+/// element.
 fn push_value(message: &mut String, value: &str) {
     for character in value.chars() {
         if matches!(character, '"' | '\\' | ']') {
@@ -146,7 +150,7 @@ fn push_value(message: &mut String, value: &str) {
     }
 }
 
-/// A message with its length before it, as it stands in a stream.
+/// Prefixes a message with its length (octet counting).
 pub(super) fn framed(message: &[u8]) -> Vec<u8> {
     [format!("{} ", message.len()).as_bytes(), message].concat()
 }
@@ -154,7 +158,7 @@ pub(super) fn framed(message: &[u8]) -> Vec<u8> {
 #[cfg(test)]
 mod tests {
     use super::*;
-    use holdfast_core::crypto::CheckpointFacts;
+    use holdfast_core::crypto::CheckpointFields;
     use holdfast_core::domain::{AuditPosition, ClusterId, NodeId};
 
     const NONE: Header<'_> =
@@ -162,7 +166,7 @@ mod tests {
 
     /// The examples of RFC 5424, 6.5, without the byte order mark, which a sender may leave out.
     #[test]
-    fn the_examples_of_the_rfc_are_written_so() {
+    fn rfc_5424_examples_are_reproduced() {
         let header = Header {
             time: Some("2003-10-11T22:14:15.003Z"),
             host: "mymachine.example.com",
@@ -196,7 +200,7 @@ mod tests {
     }
 
     #[test]
-    fn no_value_ends_its_element_and_no_field_the_header() {
+    fn values_are_escaped_and_header_fields_are_sanitised() {
         let data: Element<'_> = ("x@1", &[("a", r#"1"2\3]4"#)]);
         assert_eq!(message(&NONE, &[data], ""), r#"<165>1 - - - - - [x@1 a="1\"2\\3\]4"]"#);
         let long = "x".repeat(300);
@@ -212,17 +216,17 @@ mod tests {
     }
 
     #[test]
-    fn a_checkpoint_says_of_which_record_it_is_and_its_text_is_the_line_of_the_file() {
+    fn checkpoint_message_names_its_record_and_carries_the_file_line() {
         let head = AuditPosition { sequence: 40, hash: [0xa1; 32] };
         let time = Timestamp::from_millis(1_795_392_000_123);
         let checkpoint = Checkpoint {
             cluster: ClusterId::from_bytes([7; 16]),
-            facts: CheckpointFacts { head, term: 3, index: 258, time },
+            fields: CheckpointFields { head, term: 3, index: 258, time },
             node: NodeId::new(2),
             signature: vec![1; 64].into(),
             signer_chain: vec![vec![2; 30].into()],
         };
-        let origin = Origin { host: "keys2.example.org".to_owned(), process: 4711 };
+        let origin = SyslogOrigin { host: "keys2.example.org".to_owned(), process: 4711 };
         let message = String::from_utf8(origin.message(&checkpoint).unwrap()).unwrap();
         let (header, text) = message.split_once("] ").unwrap();
         let expected = format!(

@@ -1,7 +1,9 @@
-//! Checkpoints that wait for the collector, on disk: neither a restart nor a collector that is away skips one.
+//! On-disk queue of checkpoints for the syslog server, so that neither a restart nor an outage of
+//! the syslog server skips one.
 //!
-//! A directory with a file for each, named by a number that only grows: `NNNNNNNNNNNNNNNNNNNN.waiting`. The newest that was
-//! handed over stays as `.sent`, so that a restart knows where it stands. Nothing but this process writes there.
+//! The spool is a directory with one file per checkpoint, named by an increasing number:
+//! `NNNNNNNNNNNNNNNNNNNN.waiting`. The newest sent checkpoint is kept as `.sent`, so that the
+//! server knows where to resume after a restart. Only this process writes to the directory.
 
 use std::collections::VecDeque;
 use std::fs::{DirBuilder, File, OpenOptions};
@@ -16,48 +18,48 @@ use holdfast_core::fs::{FileSystem as _, StdFs, parent};
 use parking_lot::Mutex;
 use tokio::sync::watch;
 
-use super::super::checkpoints::{CheckpointFileError, Sink};
+use super::super::checkpoints::{CheckpointFileError, CheckpointSink};
 
-/// Most checkpoints that wait: a week at one a minute.
-const MOST: usize = 10_000;
-/// More than the longest line.
-const LINE_BYTES: u64 = 64 * 1024;
+/// Maximum number of waiting checkpoints: a week's worth at one per minute.
+const MAX_WAITING: usize = 10_000;
+/// Upper bound on the length of a line.
+const MAX_LINE_BYTES: u64 = 64 * 1024;
 
 const LOCK: &str = "lock";
 const WAITING: &str = "waiting";
 const SENT: &str = "sent";
 const DAMAGED: &str = "damaged";
 
-/// One that waits.
+/// A checkpoint that is waiting to be sent.
 #[derive(Debug, Clone, Copy)]
 struct Waiting {
     number: u64,
-    /// When it was signed.
+    /// When the checkpoint was signed.
     signed: Timestamp,
 }
 
 #[derive(Debug, Default)]
 struct Queue {
     waiting: VecDeque<Waiting>,
-    /// The newest that was handed over.
+    /// Number of the newest checkpoint that was sent.
     sent: Option<u64>,
-    /// Number of the next one.
+    /// Number that the next checkpoint gets.
     next: u64,
 }
 
-/// Keeps the directory for this process, for as long as it is.
+/// Exclusive lock on the spool directory, held until it is dropped.
 #[derive(Debug)]
-pub(super) struct Lock(#[expect(dead_code, reason = "its end is what it is for")] File);
+pub(super) struct Lock(#[expect(dead_code, reason = "held only to release the lock on drop")] File);
 
-/// The directory.
+/// The spool directory and its in-memory index.
 #[derive(Debug)]
 pub(in super::super) struct Spool {
     dir: PathBuf,
     cluster: ClusterId,
-    /// Most that wait.
-    pub(super) most: usize,
+    /// Maximum number of waiting checkpoints.
+    pub(super) limit: usize,
     queue: Mutex<Queue>,
-    /// How many wait.
+    /// Number of waiting checkpoints.
     count: watch::Sender<usize>,
     failing: AtomicBool,
     replaced: AtomicU64,
@@ -66,17 +68,18 @@ pub(in super::super) struct Spool {
 }
 
 impl Spool {
-    /// The spool of this cluster's checkpoints, which is made if it is missing, and its newest checkpoint, handed over or not.
-    pub(in super::super) fn find(
+    /// Opens this cluster's spool, creating it if it is missing. Also returns its newest
+    /// checkpoint, whether or not that was sent.
+    pub(in super::super) fn open(
         dir: &Path,
         cluster: ClusterId,
     ) -> Result<(Self, Option<Checkpoint>), CheckpointFileError> {
-        make(dir).map_err(|source| io(dir, source))?;
+        create_dir(dir).map_err(|source| io(dir, source))?;
         let lock = lock(&dir.join(LOCK))?;
         let spool = Self {
             dir: dir.to_owned(),
             cluster,
-            most: MOST,
+            limit: MAX_WAITING,
             queue: Mutex::default(),
             count: watch::Sender::new(0),
             failing: AtomicBool::new(false),
@@ -94,7 +97,7 @@ impl Spool {
         }
         for number in waiting {
             if let Some(checkpoint) = spool.load(number)? {
-                queue.waiting.push_back(Waiting { number, signed: checkpoint.facts.time });
+                queue.waiting.push_back(Waiting { number, signed: checkpoint.fields.time });
                 newest = Some(checkpoint);
             }
             queue.next = queue.next.max(number.saturating_add(1));
@@ -104,7 +107,8 @@ impl Spool {
         Ok((spool, newest))
     }
 
-    /// Numbers of those that wait, ascending, and of the newest that was handed over. What a crash left unfinished goes.
+    /// Returns the numbers of the waiting checkpoints in ascending order, and that of the newest
+    /// sent one. Removes the leftovers of a crash.
     fn list(&self) -> Result<(Vec<u64>, Option<u64>), CheckpointFileError> {
         let failed = |source| io(&self.dir, source);
         let (mut waiting, mut sent) = (Vec::new(), Vec::new());
@@ -120,7 +124,7 @@ impl Spool {
                 (None, "") if stem == LOCK => {}
                 (None, "tmp") => std::fs::remove_file(&path).map_err(|source| io(&path, source))?,
                 _ => {
-                    let what = "no file of a spool: give the spool a directory of its own";
+                    let what = "not a spool file: give the spool a directory of its own";
                     return Err(io(&path, std::io::Error::other(what)));
                 }
             }
@@ -141,30 +145,31 @@ impl Spool {
     fn read(&self, path: &Path) -> Result<Checkpoint, CheckpointFileError> {
         let mut line = Vec::new();
         File::open(path)
-            .and_then(|file| file.take(LINE_BYTES.saturating_add(2)).read_to_end(&mut line))
+            .and_then(|file| file.take(MAX_LINE_BYTES.saturating_add(2)).read_to_end(&mut line))
             .map_err(|source| io(path, source))?;
         let line = line.strip_suffix(b"\n").unwrap_or(&line);
         let checkpoint = Checkpoint::from_line(line)
             .map_err(|source| CheckpointFileError::Content { path: path.to_owned(), source })?;
         if checkpoint.cluster != self.cluster {
             let (path, found) = (path.to_owned(), checkpoint.cluster);
-            return Err(CheckpointFileError::Foreign { path, found });
+            return Err(CheckpointFileError::WrongCluster { path, found });
         }
         Ok(checkpoint)
     }
 
-    /// One that waits; `None`, and a word in the log, if there is none any more: it was taken away, or is damaged.
+    /// Loads a waiting checkpoint. Logs an error and returns `None` if its file was deleted or is
+    /// corrupt.
     fn load(&self, number: u64) -> Result<Option<Checkpoint>, CheckpointFileError> {
         let path = self.path_of(number, WAITING);
         match self.read(&path) {
             Ok(checkpoint) => Ok(Some(checkpoint)),
             Err(CheckpointFileError::Io { source, .. }) if source.kind() == ErrorKind::NotFound => {
-                tracing::error!(path = %path.display(), "a checkpoint that was waiting for the collector has been deleted");
+                tracing::error!(path = %path.display(), event = "syslog.spool_file_deleted", "a checkpoint in the syslog spool has been deleted");
                 self.lost.fetch_add(1, Ordering::Relaxed);
                 Ok(None)
             }
             Err(error @ CheckpointFileError::Content { .. }) => {
-                tracing::error!(%error, "a checkpoint that is waiting for the collector is damaged; renaming its file");
+                tracing::error!(%error, event = "syslog.spool_file_corrupt", "a checkpoint in the syslog spool is corrupt; renaming its file");
                 let aside = self.path_of(number, DAMAGED);
                 std::fs::rename(&path, &aside).map_err(|source| io(&path, source))?;
                 self.lost.fetch_add(1, Ordering::Relaxed);
@@ -174,13 +179,13 @@ impl Spool {
         }
     }
 
-    /// The oldest that wait, at most so many, with their numbers.
+    /// Returns up to `limit` of the oldest waiting checkpoints, with their numbers.
     pub(super) fn oldest(
         &self,
-        most: usize,
+        limit: usize,
     ) -> Result<Vec<(u64, Checkpoint)>, CheckpointFileError> {
         let numbers: Vec<u64> =
-            self.queue.lock().waiting.iter().take(most).map(|one| one.number).collect();
+            self.queue.lock().waiting.iter().take(limit).map(|one| one.number).collect();
         let mut found = Vec::with_capacity(numbers.len());
         for number in numbers {
             match self.load(number)? {
@@ -191,8 +196,9 @@ impl Spool {
         Ok(found)
     }
 
-    /// Notes that those were handed over. Until it has returned they may be handed over again.
-    pub(super) fn handed_over(&self, numbers: &[u64]) -> Result<(), CheckpointFileError> {
+    /// Marks the checkpoints with these numbers as sent. Until this returns, they may be sent
+    /// again.
+    pub(super) fn mark_sent(&self, numbers: &[u64]) -> Result<(), CheckpointFileError> {
         let Some(newest) = numbers.iter().copied().max() else { return Ok(()) };
         let (from, to) = (self.path_of(newest, WAITING), self.path_of(newest, SENT));
         std::fs::rename(&from, &to).map_err(|source| io(&from, source))?;
@@ -213,44 +219,46 @@ impl Spool {
         self.count.send_replace(queue.waiting.len());
     }
 
-    /// Gives the lock to whoever empties the spool: a server that has ended is no longer in the way of the next one, whoever still
-    /// looks at its numbers.
-    pub(super) fn give_lock(&self) -> Option<Lock> {
+    /// Moves the directory lock to the task that drains the spool. A stopped server then no longer
+    /// blocks the next one, even if its metrics are still referenced.
+    pub(super) fn take_lock(&self) -> Option<Lock> {
         self.lock.lock().take()
     }
 
-    /// How many wait, now and later.
+    /// Returns a receiver that tracks the number of waiting checkpoints.
     pub(super) fn count(&self) -> watch::Receiver<usize> {
         self.count.subscribe()
     }
 
-    /// How many wait.
+    /// Returns the number of waiting checkpoints.
     pub(super) fn waiting(&self) -> usize {
         *self.count.borrow()
     }
 
-    /// When the oldest that waits was signed.
+    /// Returns when the oldest waiting checkpoint was signed.
     pub(super) fn oldest_signed(&self) -> Option<Timestamp> {
         self.queue.lock().waiting.front().map(|one| one.signed)
     }
 
-    /// How many gave their place to a newer one since the start, for want of room.
+    /// Returns the number of checkpoints that were replaced by a newer one since startup because
+    /// the spool was full.
     pub(super) fn replaced(&self) -> u64 {
         self.replaced.load(Ordering::Relaxed)
     }
 
-    /// How many were found to be damaged or taken away since the start.
+    /// Returns the number of checkpoints that were found corrupt or deleted since startup.
     pub(super) fn lost(&self) -> u64 {
         self.lost.load(Ordering::Relaxed)
     }
 }
 
-impl Sink for Spool {
+impl CheckpointSink for Spool {
     fn path(&self) -> &Path {
         &self.dir
     }
 
-    /// If too many wait already, the newest of them goes: the one that is added vouches for all that it vouched for.
+    /// Adds a checkpoint. If the spool is full, replaces the newest waiting one, because the new
+    /// checkpoint covers everything that it covered.
     fn append(&self, checkpoint: &Checkpoint) -> Result<(), CheckpointFileError> {
         let number = {
             let mut queue = self.queue.lock();
@@ -260,13 +268,13 @@ impl Sink for Spool {
         };
         let path = self.path_of(number, WAITING);
         let line = checkpoint.to_line().map_err(|error| io(&path, error.into()))?;
-        // Not under the lock: whoever wants a number from it waits for no disk.
+        // Write outside the lock, so that readers of the queue never wait for the disk.
         StdFs.write_atomically(&path, line.as_bytes()).map_err(|source| io(&path, source))?;
         let gone = {
             let mut queue = self.queue.lock();
-            let full = queue.waiting.len() >= self.most;
+            let full = queue.waiting.len() >= self.limit;
             let gone = full.then(|| queue.waiting.pop_back()).flatten();
-            queue.waiting.push_back(Waiting { number, signed: checkpoint.facts.time });
+            queue.waiting.push_back(Waiting { number, signed: checkpoint.fields.time });
             self.count.send_replace(queue.waiting.len());
             gone
         };
@@ -282,8 +290,8 @@ impl Sink for Spool {
     }
 }
 
-/// Makes the directory, whose own place must exist.
-fn make(dir: &Path) -> std::io::Result<()> {
+/// Creates the directory if it is missing. Its parent must exist.
+fn create_dir(dir: &Path) -> std::io::Result<()> {
     match DirBuilder::new().mode(0o750).create(dir) {
         Ok(()) => File::open(parent(dir))?.sync_all(),
         Err(error) if error.kind() == ErrorKind::AlreadyExists => Ok(()),
@@ -299,7 +307,7 @@ fn lock(path: &Path) -> Result<Lock, CheckpointFileError> {
     Ok(Lock(file))
 }
 
-/// Removes a file that may be gone already.
+/// Removes a file, ignoring that it may not exist.
 fn remove(path: &Path) -> Result<(), CheckpointFileError> {
     match std::fs::remove_file(path) {
         Err(error) if error.kind() != ErrorKind::NotFound => Err(io(path, error)),

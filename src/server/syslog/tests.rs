@@ -8,12 +8,12 @@ use super::*;
 use crate::checkpoints::tests::checkpoint;
 
 fn find(dir: &Path) -> (Spool, u64) {
-    let (spool, newest) = Spool::find(dir, CLUSTER).unwrap();
-    (spool, newest.map_or(0, |newest| newest.facts.head.sequence))
+    let (spool, newest) = Spool::open(dir, CLUSTER).unwrap();
+    (spool, newest.map_or(0, |newest| newest.fields.head.sequence))
 }
 
 fn sequences(batch: &[(u64, Checkpoint)]) -> Vec<u64> {
-    batch.iter().map(|(_, checkpoint)| checkpoint.facts.head.sequence).collect()
+    batch.iter().map(|(_, checkpoint)| checkpoint.fields.head.sequence).collect()
 }
 
 fn numbers(batch: &[(u64, Checkpoint)]) -> Vec<u64> {
@@ -21,7 +21,7 @@ fn numbers(batch: &[(u64, Checkpoint)]) -> Vec<u64> {
 }
 
 #[test]
-fn what_waits_outlives_restarts_and_what_was_handed_over_does_not_come_again() {
+fn waiting_checkpoints_survive_a_restart_and_sent_ones_are_not_resent() {
     let (ca, dir) = (TestCa::new("node"), tempfile::tempdir().unwrap());
     let dir = dir.path().join("spool");
     let (spool, newest) = find(&dir);
@@ -32,16 +32,16 @@ fn what_waits_outlives_restarts_and_what_was_handed_over_does_not_come_again() {
     assert_eq!(sequences(&spool.oldest(3).unwrap()), [3, 7, 12]);
     assert_eq!(sequences(&spool.oldest(3).unwrap()), [3, 7, 12], "until it is handed over");
     let batch = spool.oldest(2).unwrap();
-    spool.handed_over(&numbers(&batch)).unwrap();
+    spool.mark_sent(&numbers(&batch)).unwrap();
     assert_eq!(spool.waiting(), 2);
     drop(spool);
     let (spool, newest) = find(&dir);
     assert_eq!((newest, spool.waiting()), (15, 2));
     assert_eq!(sequences(&spool.oldest(9).unwrap()), [12, 15]);
     let batch = spool.oldest(9).unwrap();
-    spool.handed_over(&numbers(&batch)).unwrap();
+    spool.mark_sent(&numbers(&batch)).unwrap();
     drop(spool);
-    // The newest stays, so that it is known where the collector stands.
+    // The newest sent checkpoint is kept, to record how far the syslog server has been updated.
     let (spool, newest) = find(&dir);
     assert_eq!((newest, spool.waiting(), spool.oldest_signed()), (15, 0, None));
     spool.append(&checkpoint(&ca, 16)).unwrap();
@@ -51,11 +51,11 @@ fn what_waits_outlives_restarts_and_what_was_handed_over_does_not_come_again() {
 }
 
 #[test]
-fn when_too_many_wait_the_newest_makes_room_for_what_vouches_for_more() {
+fn full_spool_replaces_its_newest_checkpoint() {
     let (ca, dir) = (TestCa::new("node"), tempfile::tempdir().unwrap());
     let dir = dir.path().join("spool");
     let (mut spool, _) = find(&dir);
-    spool.most = 3;
+    spool.limit = 3;
     for sequence in 1..=6 {
         spool.append(&checkpoint(&ca, sequence)).unwrap();
     }
@@ -66,7 +66,7 @@ fn when_too_many_wait_the_newest_makes_room_for_what_vouches_for_more() {
 }
 
 #[test]
-fn a_spool_counts_what_is_damaged_or_gone_and_refuses_what_is_not_its_own() {
+fn spool_counts_lost_checkpoints_and_rejects_foreign_files() {
     let (ca, root) = (TestCa::new("node"), tempfile::tempdir().unwrap());
     let dir = root.path().join("spool");
     let (spool, _) = find(&dir);
@@ -79,20 +79,20 @@ fn a_spool_counts_what_is_damaged_or_gone_and_refuses_what_is_not_its_own() {
     assert_eq!(sequences(&spool.oldest(9).unwrap()), [12]);
     assert_eq!((spool.waiting(), spool.lost()), (1, 2), "and it is known that two are lost");
     assert!(dir.join("00000000000000000002.damaged").exists(), "it is kept for whoever looks");
-    let second = Spool::find(&dir, CLUSTER).unwrap_err();
+    let second = Spool::open(&dir, CLUSTER).unwrap_err();
     assert!(second.to_string().contains("/lock"), "one server at a time: {second}");
     drop(spool);
-    let foreign = Spool::find(&dir, ClusterId::from_bytes([1; 16])).unwrap_err();
-    assert!(matches!(foreign, CheckpointFileError::Foreign { .. }), "{foreign}");
+    let foreign = Spool::open(&dir, ClusterId::from_bytes([1; 16])).unwrap_err();
+    assert!(matches!(foreign, CheckpointFileError::WrongCluster { .. }), "{foreign}");
     drop(std::fs::File::create(dir.join("notes.txt")).unwrap());
-    let other = Spool::find(&dir, CLUSTER).unwrap_err();
+    let other = Spool::open(&dir, CLUSTER).unwrap_err();
     assert!(other.to_string().contains("a directory of its own"), "{other}");
-    let nowhere = Spool::find(&root.path().join("none/spool"), CLUSTER).unwrap_err();
+    let nowhere = Spool::open(&root.path().join("none/spool"), CLUSTER).unwrap_err();
     assert!(nowhere.to_string().contains("none/spool: No such file"), "{nowhere}");
 }
 
 #[test]
-fn what_a_crash_left_of_a_file_goes_and_its_number_is_used_again() {
+fn partial_file_is_removed_and_its_number_is_reused() {
     let (ca, dir) = (TestCa::new("node"), tempfile::tempdir().unwrap());
     let (spool, _) = find(dir.path());
     spool.append(&checkpoint(&ca, 3)).unwrap();
@@ -106,12 +106,12 @@ fn what_a_crash_left_of_a_file_goes_and_its_number_is_used_again() {
 }
 
 #[test]
-fn pauses_double_to_a_minute_and_no_two_servers_need_have_the_same() {
+fn backoff_doubles_up_to_a_minute_with_jitter() {
     let (mut shortest, mut longest) = (Backoff::new(), Backoff::new());
     let mut pauses = Vec::new();
     for _ in 0..9 {
-        // Chance is taken modulo half the pause and one.
-        let half = u64::try_from(longest.whole.as_millis()).unwrap() / 2;
+        // The random value is taken modulo `half + 1`.
+        let half = u64::try_from(longest.nominal.as_millis()).unwrap() / 2;
         pauses.push((shortest.next(0).as_millis(), longest.next(half).as_millis()));
     }
     let doubled = [(500, 1000), (1000, 2000), (2000, 4000), (4000, 8000), (8000, 16_000)];

@@ -1,27 +1,28 @@
-//! Checkpoints that a server writes by itself.
+//! Tests of the checkpoints that a server writes automatically.
 
 use holdfast_client::evidence::{Checkpoint, EvidenceError};
 use holdfast_core::crypto::testing::now;
 use holdfast_core::domain::{AuditPosition, Role, Text, Timestamp};
-use holdfast_state::{Command, CommandBody, Heads};
+use holdfast_state::{Command, CommandBody, StateMeta};
 
 use super::*;
 use crate::checkpoints::tests::signed;
 use crate::service::tests::harness::{luks2_key, request};
 
-fn read(running: &Running) -> Result<Vec<u64>, EvidenceError> {
+fn read(running: &TestServer) -> Result<Vec<u64>, EvidenceError> {
     let path = running.bench.dir.path().join("checkpoints");
     let bytes = std::fs::read(path).map_err(EvidenceError::Read)?;
     let ca = running.bench.ca.authority();
     let read = Checkpoint::read_all(bytes.as_slice(), &ca, now())?;
-    Ok(read.iter().map(|checkpoint| checkpoint.facts.head.sequence).collect())
+    Ok(read.iter().map(|checkpoint| checkpoint.fields.head.sequence).collect())
 }
 
-/// Waits until the newest checkpoint is about the newest record.
-async fn level(running: &Running) -> Vec<u64> {
+/// Waits until the newest checkpoint covers the newest record. Returns the sequence numbers of all
+/// checkpoints.
+async fn wait_until_current(running: &TestServer) -> Vec<u64> {
     let deadline = Instant::now() + SECOND * 20;
     loop {
-        let heads = Heads::load(running.bench.node.view()).unwrap();
+        let heads = StateMeta::load(running.bench.node.state_store()).unwrap();
         let found = read(running).unwrap_or_default();
         if found.last() == Some(&heads.audit.sequence) {
             return found;
@@ -31,20 +32,20 @@ async fn level(running: &Running) -> Vec<u64> {
     }
 }
 
-/// A server with a file for checkpoints.
-async fn started() -> Running {
+/// Starts a server with a checkpoint file.
+async fn started() -> TestServer {
     let bench = Bench::ready().await;
     let mut config = config(&bench, 8);
     config.audit.checkpoint_file = Some(bench.dir.path().join("checkpoints"));
-    Running::start_with(bench, config).await
+    TestServer::start_with(bench, config).await
 }
 
-async fn failing(running: &Running, value: u8) {
+async fn failing(running: &TestServer, value: u8) {
     metric(running, "audit_checkpoint_failing", value).await;
 }
 
 /// Waits until the metric has this value.
-pub(super) async fn metric(running: &Running, name: &str, value: u8) {
+pub(super) async fn metric(running: &TestServer, name: &str, value: u8) {
     let line = format!("holdfast_{name} {value}.0\n");
     let deadline = Instant::now() + SECOND * 20;
     loop {
@@ -58,41 +59,43 @@ pub(super) async fn metric(running: &Running, name: &str, value: u8) {
 }
 
 #[tokio::test]
-async fn a_server_appends_signed_checkpoints_as_the_chain_grows_and_says_if_it_cannot() {
+async fn checkpoints_follow_the_audit_log_and_write_failures_are_reported() {
     let bench = Bench::ready().await;
     let mut config = config(&bench, 8);
     let path = bench.dir.path().join("checkpoints");
     config.audit.checkpoint_file = Some(path.clone());
-    let running = Running::start_with(bench, config).await;
-    let first = level(&running).await;
+    let running = TestServer::start_with(bench, config).await;
+    let first = wait_until_current(&running).await;
     running.bench.grant(60, "bob", Role::HelpDesk).await;
-    let more = level(&running).await;
+    let more = wait_until_current(&running).await;
     assert!(more.len() > first.len() && more.starts_with(&first), "{first:?} {more:?}");
     failing(&running, 0).await;
-    // A file that can't be appended to is an alarm until it can be again; then what is missing is written.
+    // The failure is reported until the file is writable again. The missing checkpoint is then
+    // written.
     std::fs::remove_file(&path).unwrap();
     std::fs::create_dir(&path).unwrap();
     running.bench.grant(61, "carol", Role::HelpDesk).await;
     failing(&running, 1).await;
     std::fs::remove_dir(&path).unwrap();
-    level(&running).await;
+    wait_until_current(&running).await;
     failing(&running, 0).await;
 }
 
-/// A server around a cluster with one key, and with this checkpoint in its file, which it has not written itself.
-async fn with_checkpoint_of(of: impl Fn(AuditPosition) -> AuditPosition) -> (Running, String) {
+/// Starts a server whose cluster has one key, and whose checkpoint file holds a checkpoint that the
+/// server did not write. `of` derives that checkpoint's position from the head of the audit log.
+async fn with_checkpoint_of(of: impl Fn(AuditPosition) -> AuditPosition) -> (TestServer, String) {
     let bench = Bench::ready().await;
     bench.escrow(luks2_key().as_bytes()).await;
     let mut config = config(&bench, 8);
     let path = bench.dir.path().join("checkpoints");
-    let head = Heads::load(bench.node.view()).unwrap().audit;
+    let head = StateMeta::load(bench.node.state_store()).unwrap().audit;
     let line = signed(&bench.ca, of(head)).to_line().unwrap();
     std::io::Write::write_all(&mut std::fs::File::create(&path).unwrap(), line.as_bytes()).unwrap();
     config.audit.checkpoint_file = Some(path);
-    (Running::start_with(bench, config).await, line)
+    (TestServer::start_with(bench, config).await, line)
 }
 
-async fn disclose(running: &Running) -> Result<(), tonic::Status> {
+async fn disclose(running: &TestServer) -> Result<(), tonic::Status> {
     let request = v1::DiscloseKeyRequest {
         request_id: uuid::Uuid::new_v4().to_string(),
         protector_id: crate::service::tests::harness::PROTECTOR.to_string(),
@@ -105,9 +108,10 @@ async fn disclose(running: &Running) -> Result<(), tonic::Status> {
 
 type Forgery = fn(AuditPosition) -> AuditPosition;
 
-/// Another hash: the chain was rewritten. A later record: its end was cut off, or all servers were put back to an older state.
+/// A different hash means that the log was rewritten. A later sequence number means that it was
+/// truncated, or that all servers were rolled back.
 #[tokio::test]
-async fn a_server_whose_chain_lacks_what_was_signed_says_so_opens_no_key_and_adds_nothing() {
+async fn audit_log_conflict_blocks_disclosures_and_checkpoints() {
     let rewritten = |_: AuditPosition| AuditPosition { sequence: 2, hash: [9; 32] };
     let cut_off = |head: AuditPosition| AuditPosition { sequence: head.sequence + 100, ..head };
     let cases: [(Forgery, &str); 2] =
@@ -120,38 +124,39 @@ async fn a_server_whose_chain_lacks_what_was_signed_says_so_opens_no_key_and_add
         assert_eq!(found, (Code::Unavailable, "AUDIT_CHAIN_CONFLICT".to_owned()));
         let (code, page) = running.get("/readyz").await;
         assert!(code == 200 && page.contains(why) && page.contains("signed by node 2"), "{page}");
-        // Users are not blocked: keys are taken, and found.
+        // Users are not blocked: escrows and searches still work.
         let request = escrow_request(&running.bench);
         let mut escrow = EscrowServiceClient::new(running.agent().await);
         escrow.escrow_recovery_key(request).await.unwrap();
         let path = running.bench.dir.path().join("checkpoints");
         assert_eq!(std::fs::read_to_string(&path).unwrap(), line, "nothing is added");
-        // A restart takes nothing of that back; only somebody who takes the checkpoint away does.
+        // A restart does not clear the conflict. Only removing the checkpoint does.
         let mut config = config(&running.bench, 8);
         config.audit.checkpoint_file = Some(path.clone());
         let running =
-            Running::start_with(running.stop().await.0.started_again().await, config.clone()).await;
+            TestServer::start_with(running.stop().await.0.started_again().await, config.clone())
+                .await;
         metric(&running, "audit_chain_conflict", 1).await;
         let bench = running.stop().await.0.started_again().await;
         std::fs::rename(&path, bench.dir.path().join("evidence")).unwrap();
-        let running = Running::start_with(bench, config).await;
-        level(&running).await;
+        let running = TestServer::start_with(bench, config).await;
+        wait_until_current(&running).await;
         metric(&running, "audit_chain_conflict", 0).await;
         unsealed(&running).await;
         disclose(&running).await.unwrap();
     }
 }
 
-/// Waits until the server can open keys.
-async fn unsealed(running: &Running) {
+/// Waits until the server is unsealed.
+async fn unsealed(running: &TestServer) {
     metric(running, "unsealed", 1).await;
 }
 
 #[tokio::test]
-async fn a_server_whose_chain_has_what_was_signed_goes_on_with_its_file() {
+async fn server_with_a_matching_checkpoint_appends_to_its_file() {
     let (running, line) = with_checkpoint_of(|head| head).await;
     running.bench.grant(60, "bob", Role::HelpDesk).await;
-    level(&running).await;
+    wait_until_current(&running).await;
     let path = running.bench.dir.path().join("checkpoints");
     assert!(std::fs::read_to_string(path).unwrap().starts_with(&line));
     metric(&running, "audit_chain_conflict", 0).await;
@@ -160,25 +165,25 @@ async fn a_server_whose_chain_has_what_was_signed_goes_on_with_its_file() {
 }
 
 #[tokio::test]
-async fn a_server_whose_clock_is_wrong_adds_no_checkpoint_and_says_so_until_it_is_right() {
+async fn wrong_clock_suspends_checkpoints_until_it_is_corrected() {
     let running = started().await;
     for (n, name, wrong) in [(60, "bob", (true, false)), (61, "carol", (false, true))] {
-        let before = level(&running).await;
+        let before = wait_until_current(&running).await;
         *running.bench.staged().clock_off.lock() = Some(wrong);
         running.bench.grant(n, name, Role::HelpDesk).await;
         failing(&running, 1).await;
         assert_eq!(read(&running).unwrap(), before);
         *running.bench.staged().clock_off.lock() = None;
-        level(&running).await;
+        wait_until_current(&running).await;
         failing(&running, 0).await;
     }
 }
 
 #[tokio::test]
-async fn checkpoints_go_on_when_a_clock_was_an_hour_ahead_once() {
+async fn checkpoints_continue_after_a_clock_was_an_hour_ahead() {
     let running = started().await;
-    level(&running).await;
-    running.bench.staged().missed.lock().push(Command {
+    wait_until_current(&running).await;
+    running.bench.staged().missed_writes.lock().push(Command {
         address: None,
         actor: operator("alice"),
         certificate: None,
@@ -189,13 +194,13 @@ async fn checkpoints_go_on_when_a_clock_was_an_hour_ahead_once() {
     });
     let beyond = AuditPosition { sequence: u64::MAX, hash: [0; 32] };
     running.bench.context.chain_contains(beyond).await.unwrap();
-    level(&running).await;
+    wait_until_current(&running).await;
 }
 
 #[tokio::test]
 async fn a_checkpoint_that_does_not_verify_is_not_added() {
     let running = started().await;
-    let before = level(&running).await;
+    let before = wait_until_current(&running).await;
     let (agents, operators) = (running.agents.authority(), running.operators.authority());
     let others = Authorities::new(TestCa::new("node").authority(), agents, operators).unwrap();
     running.authorities.replace(&others).unwrap();

@@ -1,16 +1,16 @@
-//! What becomes of calls that are open when their caller is denied.
+//! Tests of calls that are open when their caller is added to the deny-list.
 
 use holdfast_core::domain::{Fingerprint, Role, Text};
 use holdfast_proto::v1::audit_service_client::AuditServiceClient;
-use holdfast_state::{Command, CommandBody, Heads, RefusalCount};
+use holdfast_state::{Command, CommandBody, RefusalCount, StateMeta};
 use tonic_health::pb::HealthCheckResponse;
 
 use super::*;
 
-/// Some messages of a listing, far more than what is under way at a time.
+/// Enough records for a listing of several messages, far more than can be in flight at once.
 const RECORDS: u64 = 5000;
 
-async fn deny(running: &Running, subject: &str) {
+async fn deny(running: &TestServer, subject: &str) {
     let mut admin = AdminServiceClient::new(running.alice().await);
     let request = v1::DenyCertificateRequest {
         request_id: uuid::Uuid::new_v4().to_string(),
@@ -21,7 +21,7 @@ async fn deny(running: &Running, subject: &str) {
 }
 
 async fn fill(bench: &Bench) {
-    let heads = Heads::load(bench.context.consensus().view()).unwrap();
+    let heads = StateMeta::load(bench.context.consensus().state_store()).unwrap();
     for n in heads.audit.sequence..RECORDS {
         let detail = Text::free("detail", n.to_string()).unwrap();
         let command = Command {
@@ -45,14 +45,14 @@ async fn watch(channel: Channel) -> tonic::Streaming<HealthCheckResponse> {
 }
 
 #[track_caller]
-fn is_denied(status: &tonic::Status) {
+fn assert_denied(status: &tonic::Status) {
     let found = (status.code(), reason(status));
     assert_eq!(found, (Code::PermissionDenied, "CERTIFICATE_DENIED".to_owned()));
 }
 
 #[tokio::test]
-async fn a_long_listing_and_an_idle_stream_end_when_their_reader_is_denied() {
-    let running = Running::start(100).await;
+async fn long_listing_and_idle_stream_end_when_their_caller_is_denied() {
+    let running = TestServer::start(100).await;
     running.bench.grant(60, "arthur", Role::Auditor).await;
     fill(&running.bench).await;
     let channel = running.connect(&running.operators, &operator("arthur")).await;
@@ -66,7 +66,7 @@ async fn a_long_listing_and_an_idle_stream_end_when_their_reader_is_denied() {
     deny(&running, "operator/arthur").await;
     let began = Instant::now();
     let ended = tokio::time::timeout(SECOND, idle.message()).await;
-    is_denied(&ended.expect("the idle stream ends by itself").unwrap_err());
+    assert_denied(&ended.expect("the idle stream ends by itself").unwrap_err());
     assert!(began.elapsed() < SECOND, "{:?}", began.elapsed());
     let ended = loop {
         match listing.message().await {
@@ -75,30 +75,30 @@ async fn a_long_listing_and_an_idle_stream_end_when_their_reader_is_denied() {
             Err(status) => break status,
         }
     };
-    is_denied(&ended);
+    assert_denied(&ended);
     assert!(u64::try_from(read).unwrap() < RECORDS, "{read}");
-    is_denied(&audit.get_head(v1::GetHeadRequest { stale: true }).await.unwrap_err());
-    // Others are not disturbed.
+    assert_denied(&audit.get_head(v1::GetHeadRequest { stale: true }).await.unwrap_err());
+    // Other callers are not affected.
     assert!(tokio::time::timeout(SECOND / 2, other.message()).await.is_err());
 
-    // What was refused is recorded, coalesced: the two streams, and the call.
+    // The refusals are recorded in coalesced form: the two streams and the call.
     let (_, metrics) = running.get("/metrics").await;
     assert!(metrics.contains("holdfast_refusals_total 3\n"), "{metrics}");
     let (bench, _) = running.stop().await;
     let CommandBody::Refusals(refusals) = bench.last_proposal() else { panic!() };
-    let said = |refusal: &RefusalCount| {
+    let summary = |refusal: &RefusalCount| {
         assert_eq!(refusal.actor, operator("arthur"));
         assert_eq!(refusal.reason.as_str(), "CERTIFICATE_DENIED");
         (refusal.action.to_string(), refusal.count)
     };
-    let said: Vec<_> = refusals.iter().map(said).collect();
-    assert_eq!(said, [("GetHead".to_owned(), 1), ("OpenCall".to_owned(), 2)]);
+    let summary: Vec<_> = refusals.iter().map(summary).collect();
+    assert_eq!(summary, [("GetHead".to_owned(), 1), ("OpenCall".to_owned(), 2)]);
 }
 
 #[tokio::test]
-async fn a_command_carries_the_certificate_of_its_caller_so_that_apply_can_refuse_it() {
-    let running = Running::start(100).await;
-    let made = running.operators.make(&Order::actor(&operator("alice")));
+async fn command_carries_the_caller_certificate_so_apply_can_refuse_it() {
+    let running = TestServer::start(100).await;
+    let made = running.operators.issue(&CertificateSpec::actor(&operator("alice")));
     let fingerprint = Fingerprint::of(&made.certificate);
     let channel = running.connect_with(made).await;
     let mut admin = AdminServiceClient::new(channel);
@@ -114,15 +114,15 @@ async fn a_command_carries_the_certificate_of_its_caller_so_that_apply_can_refus
         (proposed.actor, proposed.certificate),
         (operator("alice"), Some(fingerprint.into()))
     );
-    // The connection goes on, and its certificate is good for nothing.
+    // The connection stays open, but its certificate no longer authorises anything.
     deny(&running, &fingerprint.to_string()).await;
     let request = v1::GrantRoleRequest { request_id: uuid::Uuid::new_v4().to_string(), ..request };
-    is_denied(&admin.grant_role(request).await.unwrap_err());
+    assert_denied(&admin.grant_role(request).await.unwrap_err());
 }
 
 #[tokio::test]
-async fn an_open_stream_and_the_next_call_end_when_the_ca_behind_them_is_replaced() {
-    let running = Running::start(100).await;
+async fn open_stream_and_next_call_fail_when_their_ca_is_replaced() {
+    let running = TestServer::start(100).await;
     let channel = running.alice().await;
     let mut idle = watch(channel.clone()).await;
     let mut device = watch(running.agent().await).await;

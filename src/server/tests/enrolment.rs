@@ -1,20 +1,23 @@
-//! The enrolment port, and the client port for those who came through it.
+//! Tests of the enrolment port, and of enrolled devices on the client port.
 
 use holdfast_core::crypto::{DeviceKey, EnrolmentToken, system_rng};
 use holdfast_core::domain::{DeviceId, Fingerprint};
 use holdfast_proto::v1::certificate_service_client::CertificateServiceClient;
 use holdfast_proto::v1::enrolment_service_client::EnrolmentServiceClient;
 
-use super::rights::{Raw as _, call, offered};
+use super::permissions::{Raw as _, call, offered};
 use super::*;
 
 fn new_id() -> String {
     uuid::Uuid::new_v4().to_string()
 }
 
-impl Running {
+impl TestServer {
     /// Connects without a certificate.
-    pub(super) async fn stranger(&self, port: u16) -> Result<Channel, tonic::transport::Error> {
+    pub(super) async fn connect_anonymously(
+        &self,
+        port: u16,
+    ) -> Result<Channel, tonic::transport::Error> {
         let config = client_config(&self.bench.ca.authority(), None).unwrap();
         let endpoint = Endpoint::from_shared(format!("http://localhost:{port}")).unwrap();
         endpoint.connect_with_connector(Connector::new(config, SECOND * 5)).await
@@ -48,7 +51,7 @@ impl Running {
         device: DeviceId,
         csr: Vec<u8>,
     ) -> Result<v1::EnrolResponse, tonic::Status> {
-        let channel = self.stranger(self.enrolment).await.unwrap();
+        let channel = self.connect_anonymously(self.enrolment).await.unwrap();
         let request = v1::EnrolRequest {
             shared_device_id: String::new(),
             request_id: new_id(),
@@ -61,38 +64,41 @@ impl Running {
     }
 }
 
-/// The certificate with its key, as the client port is called with.
-fn made(answer: &v1::EnrolResponse, key: &DeviceKey) -> Made {
+/// Combines the issued certificate with its key, for calling the client port.
+fn credentials(answer: &v1::EnrolResponse, key: &DeviceKey) -> TestCertificate {
     use rustls_pki_types::PrivatePkcs8KeyDer;
     use rustls_pki_types::pem::PemObject as _;
     let der = PrivatePkcs8KeyDer::from_pem_slice(key.expose_pem().as_bytes()).unwrap();
-    Made {
+    TestCertificate {
         certificate: answer.chain[0].to_vec().into(),
         private_key: der.secret_pkcs8_der().to_vec(),
     }
 }
 
-async fn escrow_key(running: &Running, made: Made) -> Result<(), tonic::Status> {
-    let channel = running.connect_with(made).await;
+async fn escrow_key(
+    running: &TestServer,
+    credentials: TestCertificate,
+) -> Result<(), tonic::Status> {
+    let channel = running.connect_with(credentials).await;
     let asked = EscrowServiceClient::new(channel).get_escrow_key(v1::GetEscrowKeyRequest {}).await;
     asked.map(drop)
 }
 
 #[tokio::test]
 async fn a_device_that_enrolled_is_served_at_the_client_port_until_it_is_denied() {
-    let running = Running::start(100).await;
+    let running = TestServer::start(100).await;
     running.create_ca().await;
     let token = running.token(DEVICE).await;
     let key = DeviceKey::generate().unwrap();
     let answer = running.enrol(&token, DEVICE, key.csr(None).unwrap()).await.unwrap();
     assert!(!answer.again);
-    // The server takes the CA of the cluster as soon as it has looked.
-    let deadline = Instant::now() + LONG;
-    while let Err(status) = escrow_key(&running, made(&answer, &key)).await {
+    // The server trusts the cluster's own CA after its next poll.
+    let deadline = Instant::now() + WAIT_TIMEOUT;
+    while let Err(status) = escrow_key(&running, credentials(&answer, &key)).await {
         assert!(Instant::now() < deadline, "{status}");
     }
-    // Those of the configured CA are served as before.
-    let configured = running.agents.make(&Order::actor(&Actor::Agent(DEVICE)));
+    // Devices with certificates from the configured CA are still served.
+    let configured = running.agents.issue(&CertificateSpec::actor(&Actor::Agent(DEVICE)));
     escrow_key(&running, configured).await.unwrap();
     let request = v1::DenyCertificateRequest {
         request_id: new_id(),
@@ -100,7 +106,7 @@ async fn a_device_that_enrolled_is_served_at_the_client_port_until_it_is_denied(
         reason: "stolen".to_owned(),
     };
     AdminServiceClient::new(running.alice().await).deny_certificate(request).await.unwrap();
-    let refused = escrow_key(&running, made(&answer, &key)).await.unwrap_err();
+    let refused = escrow_key(&running, credentials(&answer, &key)).await.unwrap_err();
     assert_eq!(reason(&refused), "CERTIFICATE_DENIED");
     let (_, metrics) = running.get("/metrics").await;
     assert!(metrics.contains("holdfast_enrolments_total 1\n"), "{metrics}");
@@ -108,8 +114,8 @@ async fn a_device_that_enrolled_is_served_at_the_client_port_until_it_is_denied(
 }
 
 #[tokio::test]
-async fn whoever_may_not_enrol_learns_why_by_name() {
-    let running = Running::start(100).await;
+async fn refused_enrolment_reports_a_specific_reason() {
+    let running = TestServer::start(100).await;
     let key = DeviceKey::generate().unwrap();
     let csr = || key.csr(None).unwrap();
     let token = running.token(DEVICE).await;
@@ -147,20 +153,21 @@ async fn whoever_may_not_enrol_learns_why_by_name() {
 }
 
 #[tokio::test]
-async fn the_enrolment_port_has_one_call_and_the_client_port_takes_no_stranger() {
-    let running = Running::start(100).await;
-    let channel = running.stranger(running.enrolment).await.unwrap();
+async fn enrolment_port_serves_one_rpc_and_client_port_requires_a_certificate() {
+    let running = TestServer::start(100).await;
+    let channel = running.connect_anonymously(running.enrolment).await.unwrap();
     for rpc in offered() {
         let called = call(channel.clone(), &rpc, v1::EnrolRequest::default().raw()).await;
         let code = called.unwrap_err().code();
-        let wanted = match rpc.as_str() {
+        let expected = match rpc.as_str() {
             "EnrolmentService/Enrol" => Code::InvalidArgument,
             _ => Code::Unimplemented,
         };
-        assert_eq!(code, wanted, "{rpc}");
+        assert_eq!(code, expected, "{rpc}");
     }
-    // The alert comes after the client's own half of the handshake, so that it may be the first call that meets it.
-    if let Ok(channel) = running.stranger(running.port).await {
+    // The TLS alert arrives after the client has finished its half of the handshake, so it may
+    // surface only on the first call.
+    if let Ok(channel) = running.connect_anonymously(running.port).await {
         let mut escrow = EscrowServiceClient::new(channel);
         let refused = escrow.get_escrow_key(v1::GetEscrowKeyRequest {}).await.unwrap_err();
         assert!(std::error::Error::source(&refused).is_some(), "no server answered: {refused:?}");

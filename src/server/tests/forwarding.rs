@@ -1,4 +1,4 @@
-//! Audit records that a server forwards.
+//! Tests of audit record forwarding.
 
 use std::convert::Infallible;
 
@@ -8,7 +8,7 @@ use holdfast_core::crypto::WebhookKey;
 use holdfast_core::crypto::testing::TestCa;
 use holdfast_core::domain::{Role, Timestamp};
 use holdfast_core::fs::private::replace_private;
-use holdfast_state::Heads;
+use holdfast_state::StateMeta;
 use http::{Request as HttpRequest, Response as HttpResponse, StatusCode};
 use http_body_util::{BodyExt as _, Empty};
 use hyper::body::Incoming;
@@ -28,13 +28,13 @@ const SECRET: &str = "whsec_MfKQ9r8GKYqrTwjUPD8ILPZIo2LaLaSw";
 #[derive(Default)]
 struct Received {
     answers: StatusCode,
-    /// Numbers of the records that were taken.
+    /// Sequence numbers of the accepted records.
     taken: Vec<u64>,
     lines: Vec<Value>,
     refused: u64,
 }
 
-/// Takes what is posted, if it is signed.
+/// A webhook receiver that verifies the signature of each request.
 struct Receiver {
     received: Arc<Mutex<Received>>,
     config: WebhookConfig,
@@ -92,11 +92,11 @@ impl Receiver {
         Self { received, config, _task: task }
     }
 
-    /// Waits until it has the newest record.
-    async fn level(&self, running: &Running) -> Vec<u64> {
-        let deadline = Instant::now() + LONG;
+    /// Waits until the receiver has the newest record.
+    async fn wait_until_current(&self, running: &TestServer) -> Vec<u64> {
+        let deadline = Instant::now() + WAIT_TIMEOUT;
         loop {
-            let head = Heads::load(running.bench.node.view()).unwrap().audit.sequence;
+            let head = StateMeta::load(running.bench.node.state_store()).unwrap().audit.sequence;
             let taken = self.received.lock().taken.clone();
             if taken.last() == Some(&head) {
                 return taken;
@@ -108,18 +108,18 @@ impl Receiver {
 }
 
 #[tokio::test]
-async fn every_record_gets_to_the_file_and_the_webhook_in_order_over_refusals_and_restarts() {
+async fn records_reach_file_and_webhook_in_order_despite_failures_and_restarts() {
     let bench = Bench::ready().await;
     let receiver = Receiver::start(bench.dir.path()).await;
     let path = bench.dir.path().join("records.jsonl");
     let mut config = config(&bench, 8);
     config.audit.records_file = Some(path.clone());
     config.audit.webhook = Some(receiver.config.clone());
-    let running = Running::start_with(bench, config.clone()).await;
-    let first = receiver.level(&running).await;
+    let running = TestServer::start_with(bench, config.clone()).await;
+    let first = receiver.wait_until_current(&running).await;
     assert_eq!(first, (1..=first.len() as u64).collect::<Vec<_>>());
 
-    // Somebody is refused, and the receiver is in no mood.
+    // Create a new record while the receiver rejects requests.
     let refused = RecoveryServiceClient::new(running.agent().await);
     receiver.received.lock().answers = StatusCode::FOUND;
     let request = v1::GrantRoleRequest {
@@ -133,11 +133,12 @@ async fn every_record_gets_to_the_file_and_the_webhook_in_order_over_refusals_an
     let failing = r#"audit_forward_failing{to="webhook"}"#;
     metric(&running, failing, 1).await;
     metric(&running, r#"audit_forward_failing{to="file"}"#, 0).await;
-    let running = Running::start_with(running.stop().await.0.started_again().await, config).await;
+    let running =
+        TestServer::start_with(running.stop().await.0.started_again().await, config).await;
     metric(&running, failing, 1).await;
     receiver.received.lock().answers = StatusCode::NO_CONTENT;
     running.bench.grant(61, "carol", Role::HelpDesk).await;
-    let all = receiver.level(&running).await;
+    let all = receiver.wait_until_current(&running).await;
     assert_eq!(all, (1..=all.len() as u64).collect::<Vec<_>>(), "each once, in order");
     metric(&running, failing, 0).await;
     metric(&running, r#"audit_forward_lag_seconds{to="webhook"}"#, 0).await;
@@ -151,7 +152,8 @@ async fn every_record_gets_to_the_file_and_the_webhook_in_order_over_refusals_an
     let file = std::fs::read(&path).unwrap();
     let mut lines: Vec<Value> =
         serde_json::Deserializer::from_slice(&file).into_iter().map(Result::unwrap).collect();
-    // Before it stopped, the server may not have noted yet what it had written last.
+    // The server may have stopped before it recorded the position of its last write, which causes
+    // duplicates.
     lines.dedup();
     assert_eq!(lines, received.lines);
 }

@@ -1,6 +1,6 @@
-//! Grants that are limited to groups of devices, over mTLS.
+//! Tests of grants that are scoped to device groups, over mTLS.
 
-use holdfast_core::domain::{DeviceId, Reach, Role};
+use holdfast_core::domain::{DeviceId, DeviceScope, Role};
 use holdfast_proto::v1::find_keys_request::Query;
 use holdfast_proto::v1::report_cell::Value;
 use holdfast_proto::v1::report_service_client::ReportServiceClient;
@@ -14,8 +14,8 @@ fn new_id() -> String {
     uuid::Uuid::new_v4().to_string()
 }
 
-fn berlin() -> Reach {
-    Reach::of(["berlin".parse().unwrap()]).unwrap()
+fn berlin() -> DeviceScope {
+    DeviceScope::of(["berlin".parse().unwrap()]).unwrap()
 }
 
 fn escrow_for(bench: &Bench, device: DeviceId) -> v1::EscrowRecoveryKeyRequest {
@@ -28,9 +28,10 @@ fn escrow_for(bench: &Bench, device: DeviceId) -> v1::EscrowRecoveryKeyRequest {
     }
 }
 
-/// Two devices with a key each, one of them in Berlin; and Bea, who helps there and reads reports.
-async fn running() -> (Running, Channel) {
-    let running = Running::start(100).await;
+/// Starts a server with two devices that have one key each. One device is in the group berlin. Also
+/// returns a channel for Bea, who has the help desk and report reader roles for that group.
+async fn running() -> (TestServer, Channel) {
+    let running = TestServer::start(100).await;
     let mut admin = AdminServiceClient::new(running.alice().await);
     let add = v1::AddDeviceToGroupRequest {
         request_id: new_id(),
@@ -50,7 +51,7 @@ async fn running() -> (Running, Channel) {
 }
 
 #[track_caller]
-fn is_outside<T: std::fmt::Debug>(answer: Result<T, tonic::Status>) {
+fn assert_outside_groups<T: std::fmt::Debug>(answer: Result<T, tonic::Status>) {
     let status = answer.unwrap_err();
     assert_eq!(
         (status.code(), reason(&status).as_str()),
@@ -59,7 +60,7 @@ fn is_outside<T: std::fmt::Debug>(answer: Result<T, tonic::Status>) {
 }
 
 #[tokio::test]
-async fn reports_show_the_devices_of_the_groups_and_refuse_the_rest_without_saying_what_there_is() {
+async fn reports_are_scoped_to_groups_and_do_not_reveal_other_devices() {
     let (running, bea) = running().await;
     let mut admin = AdminServiceClient::new(bea);
     let get =
@@ -67,18 +68,18 @@ async fn reports_show_the_devices_of_the_groups_and_refuse_the_rest_without_sayi
     let shown = admin.get_device(get(DEVICE)).await.unwrap().into_inner().device.unwrap();
     assert_eq!(shown.groups, ["berlin"]);
     let before = running.bench.staged().proposed.lock().len();
-    let nobody = DeviceId::from_bytes([9; 16]);
-    let mut said = Vec::new();
-    for device in [OTHER, nobody] {
+    let unknown = DeviceId::from_bytes([9; 16]);
+    let mut messages = Vec::new();
+    for device in [OTHER, unknown] {
         let refused = admin.get_device(get(device)).await;
-        said.push(refused.as_ref().unwrap_err().message().to_owned());
-        is_outside(refused);
+        messages.push(refused.as_ref().unwrap_err().message().to_owned());
+        assert_outside_groups(refused);
         let groups = v1::ListDeviceGroupsRequest { device_id: device.to_string() };
-        is_outside(admin.list_device_groups(groups).await);
+        assert_outside_groups(admin.list_device_groups(groups).await);
     }
-    assert_eq!(said[0], said[1]);
+    assert_eq!(messages[0], messages[1]);
     let stale = v1::GetDeviceRequest { stale: true, ..get(OTHER) };
-    is_outside(admin.get_device(stale).await);
+    assert_outside_groups(admin.get_device(stale).await);
     let list =
         |group: &str| v1::ListDevicesRequest { group: group.to_owned(), ..Default::default() };
     for group in ["", "berlin"] {
@@ -86,8 +87,9 @@ async fn reports_show_the_devices_of_the_groups_and_refuse_the_rest_without_sayi
         let ids: Vec<_> = page.devices.iter().map(|device| device.device_id.clone()).collect();
         assert_eq!((ids, page.next_page_token.as_str()), (vec![DEVICE.to_string()], ""));
     }
-    is_outside(admin.list_devices(list("munich")).await);
-    // A server that stops records what it has counted. Nothing else came into the log.
+    assert_outside_groups(admin.list_devices(list("munich")).await);
+    // On shutdown, the server records the refusals that it has counted. Nothing else was written to
+    // the log.
     let (bench, _) = running.stop().await;
     let proposed = bench.staged().proposed.lock().split_off(before);
     let mut counted = std::collections::BTreeMap::new();
@@ -101,13 +103,13 @@ async fn reports_show_the_devices_of_the_groups_and_refuse_the_rest_without_sayi
         }
     }
     let outside = |action: &str| (action.to_owned(), "OUTSIDE_GROUPS".to_owned());
-    let wanted =
+    let expected =
         [(outside("GetDevice"), 3), (outside("ListDeviceGroups"), 2), (outside("ListDevices"), 1)];
-    assert_eq!(counted.into_iter().collect::<Vec<_>>(), wanted);
+    assert_eq!(counted.into_iter().collect::<Vec<_>>(), expected);
 }
 
 #[tokio::test]
-async fn keys_outside_the_groups_are_refused_and_each_attempt_is_on_record() {
+async fn keys_outside_the_groups_are_refused_and_each_attempt_is_audited() {
     let (running, bea) = running().await;
     let mut recovery = RecoveryServiceClient::new(bea);
     let find = |query| v1::FindKeysRequest { request_id: new_id(), query: Some(query) };
@@ -120,22 +122,22 @@ async fn keys_outside_the_groups_are_refused_and_each_attempt_is_on_record() {
     };
     let inside = find(Query::DeviceId(DEVICE.to_string()));
     assert_eq!(recovery.find_keys(inside).await.unwrap().into_inner().keys.len(), 1);
-    // What is sealed there is no key, so that getting so far is to be let in.
+    // The escrowed data is not a valid key, so this error shows that the call was authorised.
     let opened = recovery.disclose_key(disclose(DEVICE)).await.unwrap_err();
     assert_eq!(opened.code(), Code::DataLoss);
     let by_digits = find(Query::KeyId(OTHER.to_string()));
     assert!(recovery.find_keys(by_digits).await.unwrap().into_inner().keys.is_empty());
-    let view = running.bench.context.consensus().view();
-    let before = holdfast_state::Heads::load(view).unwrap().audit.sequence;
-    is_outside(recovery.find_keys(find(Query::DeviceId(OTHER.to_string()))).await);
-    is_outside(recovery.disclose_key(disclose(OTHER)).await);
+    let view = running.bench.context.consensus().state_store();
+    let before = holdfast_state::StateMeta::load(view).unwrap().audit.sequence;
+    assert_outside_groups(recovery.find_keys(find(Query::DeviceId(OTHER.to_string()))).await);
+    assert_outside_groups(recovery.disclose_key(disclose(OTHER)).await);
     let records = holdfast_state::query::audit_records(view, before + 1, u64::MAX, 9).unwrap();
     assert_eq!(records.len(), 2);
     for record in records {
         assert_eq!(record.outcome.as_str(), "OUTSIDE_GROUPS");
         assert_eq!((record.actor, record.device), (Some(operator("bea")), Some(OTHER)));
     }
-    // An auditor finds all of them in one report.
+    // An auditor finds all the failed attempts in one report.
     let failed = v1::RunRecoveryAuditRequest {
         result: v1::RecoveryResult::Failed.into(),
         ..Default::default()
@@ -149,12 +151,12 @@ async fn keys_outside_the_groups_are_refused_and_each_attempt_is_on_record() {
         let lines = part.part.unwrap().lines.into_iter();
         statuses.extend(lines.map(|line| line.cells[2].value.clone().unwrap()));
     }
-    let wanted = ["INTEGRITY_CHECK_FAILED", "OUTSIDE_GROUPS", "OUTSIDE_GROUPS"];
-    assert_eq!(statuses, wanted.map(|why| Value::Text(format!("Failed ({why})"))));
+    let expected = ["INTEGRITY_CHECK_FAILED", "OUTSIDE_GROUPS", "OUTSIDE_GROUPS"];
+    assert_eq!(statuses, expected.map(|why| Value::Text(format!("Failed ({why})"))));
 }
 
 #[tokio::test]
-async fn an_import_for_a_device_of_the_group_gets_a_receipt_and_one_outside_reaches_no_log() {
+async fn import_in_scope_gets_a_receipt_and_out_of_scope_is_not_proposed() {
     let (running, _) = running().await;
     running.bench.grant_for(62, "mia", Role::DataMigration, berlin()).await;
     let mia = running.connect(&running.operators, &operator("mia")).await;
@@ -174,7 +176,7 @@ async fn an_import_for_a_device_of_the_group_gets_a_receipt_and_one_outside_reac
         proposed.iter().filter(|command| escrow(&command.body)).count()
     };
     let before = escrows();
-    is_outside(escrow.escrow_recovery_key(import(OTHER)).await);
+    assert_outside_groups(escrow.escrow_recovery_key(import(OTHER)).await);
     assert_eq!(escrows(), before);
     let next =
         v1::EscrowRecoveryKeyRequest { expected_version: 1, ..escrow_for(&running.bench, DEVICE) };
@@ -186,8 +188,8 @@ async fn an_import_for_a_device_of_the_group_gets_a_receipt_and_one_outside_reac
 }
 
 #[tokio::test]
-async fn a_listing_of_a_group_finds_its_devices_among_many_page_by_page() {
-    let running = Running::start(100).await;
+async fn group_listing_pages_through_its_devices_among_many() {
+    let running = TestServer::start(100).await;
     let bench = &running.bench;
     let mut members = Vec::new();
     for n in 0..60_u8 {
@@ -231,7 +233,7 @@ async fn policies_show_only_the_rules_of_the_callers_groups() {
     let set =
         v1::SetCompliancePolicyRequest { request_id: new_id(), replaces: 0, policy: text.into() };
     PolicyServiceClient::new(alice.clone()).set_compliance_policy(set).await.unwrap();
-    let lab = Reach::of(["berlin.lab".parse().unwrap()]).unwrap();
+    let lab = DeviceScope::of(["berlin.lab".parse().unwrap()]).unwrap();
     running.bench.grant_for(62, "bea", Role::ReportReader, lab).await;
     let own = "[all]\ngrace_days = 7\n[groups.berlin]\ngrace_days = 2\n\
                [groups.\"berlin.lab\"]\ngrace_days = 3\n";

@@ -1,4 +1,4 @@
-//! Users are told by mail of each disclosure of a key of theirs.
+//! Tests that users are notified by email of each disclosure of their keys.
 
 use holdfast_auth::Operation;
 use holdfast_core::domain::{KeyVersion, Reason, Role, User};
@@ -10,24 +10,25 @@ use super::*;
 use crate::config::MailConfig;
 use crate::service::tests::harness::{PROTECTOR, request};
 
-/// What a mail server has taken: to whom, and the text.
-type Taken = Arc<Mutex<Vec<(String, String)>>>;
+/// The mails that the test server has accepted, as recipient and text.
+type AcceptedMails = Arc<Mutex<Vec<(String, String)>>>;
 
-/// A mail server that knows everybody but eve.
-async fn mail_server() -> (String, Taken) {
+/// Starts an SMTP server that accepts every recipient except eve.
+async fn mail_server() -> (String, AcceptedMails) {
     let listener = tokio::net::TcpListener::bind("127.0.0.1:0").await.unwrap();
-    let (url, taken) = (format!("smtp://{}", listener.local_addr().unwrap()), Taken::default());
+    let (url, taken) =
+        (format!("smtp://{}", listener.local_addr().unwrap()), AcceptedMails::default());
     let shared = Arc::clone(&taken);
     tokio::spawn(async move {
         loop {
             let (stream, _) = listener.accept().await.unwrap();
-            tokio::spawn(talk(BufReader::new(stream), Arc::clone(&shared)));
+            tokio::spawn(serve_smtp(BufReader::new(stream), Arc::clone(&shared)));
         }
     });
     (url, taken)
 }
 
-async fn talk(mut stream: BufReader<tokio::net::TcpStream>, taken: Taken) {
+async fn serve_smtp(mut stream: BufReader<tokio::net::TcpStream>, taken: AcceptedMails) {
     let (mut to, mut answer) = (String::new(), "220 here");
     loop {
         stream.write_all(format!("{answer}\r\n").as_bytes()).await.unwrap();
@@ -70,7 +71,7 @@ async fn disclose(bench: &Bench, id: u8) {
 }
 
 #[tokio::test]
-async fn users_are_told_of_what_is_disclosed_from_now_on_and_one_who_has_no_mail_holds_up_nobody() {
+async fn new_disclosures_are_mailed_and_a_bad_address_blocks_no_other_mail() {
     let (server, taken) = mail_server().await;
     let bench = Bench::ready().await;
     bench.grant(60, "alice", Role::HelpDesk).await;
@@ -84,14 +85,14 @@ async fn users_are_told_of_what_is_disclosed_from_now_on_and_one_who_has_no_mail
         password_file: None,
         addresses: [("corp".to_owned(), "{name}@corp.example".to_owned())].into(),
     });
-    let running = Running::start_with(bench, config).await;
-    let deadline = Instant::now() + LONG;
-    let noted = || query::forwarded(running.bench.context.consensus().view()).unwrap().mail;
+    let running = TestServer::start_with(bench, config).await;
+    let deadline = Instant::now() + WAIT_TIMEOUT;
+    let noted = || query::forwarded(running.bench.context.consensus().state_store()).unwrap().mail;
     while noted() == 0 {
         assert!(Instant::now() < deadline, "nothing is noted");
         tokio::time::sleep(Duration::from_millis(20)).await;
     }
-    // Eve has no mail, and this server takes no name with an umlaut.
+    // Eve has no mailbox, and this mail server accepts no address with an umlaut.
     running.bench.report(80, &["eve", "müller", "carol"]).await;
     // Another installation under the same id changes neither the recipients nor the text.
     let report = v1::ReportComplianceRequest {
@@ -114,8 +115,8 @@ async fn users_are_told_of_what_is_disclosed_from_now_on_and_one_who_has_no_mail
     assert!(taken.lock()[1].0.contains("<carol@corp.example>"));
     let (to, text) = taken.lock()[0].clone();
     assert!(to.contains("<bob@corp.example>"), "{to}");
-    for said in ["pc-1", "operator/alice", "LOST_PIN", &PROTECTOR.to_string().to_uppercase()] {
-        assert!(text.contains(said), "{said}: {text}");
+    for expected in ["pc-1", "operator/alice", "LOST_PIN", &PROTECTOR.to_string().to_uppercase()] {
+        assert!(text.contains(expected), "{expected}: {text}");
     }
     assert!(!text.contains("secret") && taken.lock().len() == 2, "the first is no news");
 }

@@ -1,33 +1,33 @@
-//! People with access tokens at the client port: with a certificate or without.
+//! Tests of access tokens on the client port, with and without a client certificate.
 
 use holdfast_auth::oidc::SigningAlgorithm;
-use holdfast_auth::oidc::testing::shapes::{self, Shape};
-use holdfast_auth::oidc::testing::{AUDIENCE, Mood, TestKey, TestProvider};
+use holdfast_auth::oidc::testing::profiles::{self, ProviderProfile};
+use holdfast_auth::oidc::testing::{AUDIENCE, Behaviour, TestKey, TestProvider};
 use holdfast_core::domain::{DeviceId, Fingerprint, Role};
 use holdfast_state::{CommandBody, RefusalCount};
 use serde_json::json;
 use tonic::Status;
 use tonic_health::pb::HealthCheckResponse;
 
-use super::rights::{Raw as _, call_with};
+use super::permissions::{Raw as _, call_with};
 use super::*;
 use crate::config::OidcConfig;
 
-/// A provider with the key that it signs with.
+/// A test OIDC provider and its signing key.
 pub(super) struct Provider {
     pub(super) shown: TestProvider,
     pub(super) key: TestKey,
 }
 
 impl Provider {
-    /// A token of alice, who is in these groups.
+    /// Returns a token for alice as a member of `groups`.
     pub(super) fn token(&self, groups: &[&str]) -> String {
         self.key.token(&self.shown.claims("alice", groups))
     }
 }
 
-/// A server that takes the tokens of a provider; each group gives the role of its name.
-pub(super) async fn running() -> (Running, Provider) {
+/// Starts a server that accepts a provider's tokens. Each group maps to the role of the same name.
+pub(super) async fn running() -> (TestServer, Provider) {
     let key = TestKey::ed("k1");
     let shown = TestProvider::start(&[&key]).await;
     (start(settings(&shown)).await, Provider { shown, key })
@@ -49,62 +49,63 @@ pub(super) fn settings(shown: &TestProvider) -> OidcConfig {
     }
 }
 
-async fn start(oidc: OidcConfig) -> Running {
+async fn start(oidc: OidcConfig) -> TestServer {
     let bench = Bench::ready().await;
     let mut config = config(&bench, 100);
     config.oidc = Some(oidc);
     config.limits.max_connections = 40;
-    Running::start_with(bench, config).await
+    TestServer::start_with(bench, config).await
 }
 
-/// Asks for the reasons of a disclosure, which takes any role.
-async fn ask(channel: &Channel, token: Option<&str>) -> Result<(), Status> {
+/// Calls `ListReasons`, which any role may call.
+async fn list_reasons(channel: &Channel, token: Option<&str>) -> Result<(), Status> {
     let bytes = v1::ListReasonsRequest {}.raw();
     call_with(channel.clone(), token, "RecoveryService/ListReasons", bytes).await
 }
 
 async fn refusal(channel: &Channel, token: &str) -> (Code, String) {
-    let status = ask(channel, Some(token)).await.unwrap_err();
+    let status = list_reasons(channel, Some(token)).await.unwrap_err();
     (status.code(), reason(&status))
 }
 
 #[tokio::test]
-async fn a_person_without_a_certificate_gets_in_with_a_token_and_nobody_without_one() {
+async fn connection_without_a_certificate_requires_a_token() {
     let (running, provider) = running().await;
-    let channel = running.stranger(running.port).await.unwrap();
-    ask(&channel, Some(&provider.token(&["help-desk"]))).await.unwrap();
-    let nobody = ask(&channel, None).await.unwrap_err();
+    let channel = running.connect_anonymously(running.port).await.unwrap();
+    list_reasons(&channel, Some(&provider.token(&["help-desk"]))).await.unwrap();
+    let nobody = list_reasons(&channel, None).await.unwrap_err();
     let found = (nobody.code(), reason(&nobody));
     assert_eq!(found, (Code::Unauthenticated, "CERTIFICATE_INVALID".to_owned()));
-    // Nor does anything else answer that was behind the handshake before.
+    // The other services, which the TLS handshake alone used to protect, also reject the call.
     let request = || HealthCheckRequest { service: String::new() };
     let health = HealthClient::new(channel.clone()).check(request()).await.unwrap_err();
     assert_eq!(health.code(), Code::Unauthenticated);
     let bytes = v1::GetEscrowKeyRequest {}.raw();
     let agents = call_with(channel.clone(), None, "EscrowService/GetEscrowKey", bytes).await;
     assert_eq!(agents.unwrap_err().code(), Code::Unauthenticated);
-    // With a token, health does.
+    // With a token, the health check succeeds.
     let mut asked = Request::new(request());
     let token = format!("Bearer {}", provider.token(&["auditor"]));
     asked.metadata_mut().insert("authorization", token.parse().unwrap());
     HealthClient::new(channel).check(asked).await.unwrap();
-    // Who has a certificate needs no token.
-    ask(&running.alice().await, None).await.unwrap();
+    // A caller with a certificate needs no token.
+    list_reasons(&running.alice().await, None).await.unwrap();
     running.agent().await;
 }
 
-/// A server that is set up for a provider, whose person searches for a device that there is none of. With whom the server took them for.
-async fn search_as(shape: impl Fn(&str) -> Shape) -> (Status, Option<String>) {
+/// Starts a server for a provider of the given shape, and searches for a nonexistent device with
+/// that provider's token. Returns the error and the subject that the server identified.
+async fn search_as(shape: impl Fn(&str) -> ProviderProfile) -> (Status, Option<String>) {
     let shown = TestProvider::start(&[]).await;
     let shape = shape(&shown.issuer);
-    shown.show_as(&shape);
+    shown.imitate(&shape);
     let mut settings = settings(&shown);
     settings.algorithms = [SigningAlgorithm::Rs256].into();
     settings.audience = shape.audience;
     settings.subject_claim = shape.subject_claim.to_owned();
     settings.roles = [(shape.group, [Role::HelpDesk].into())].into();
     let running = start(settings).await;
-    let channel = running.stranger(running.port).await.unwrap();
+    let channel = running.connect_anonymously(running.port).await.unwrap();
     let query = Some(v1::find_keys_request::Query::DeviceId(DEVICE.to_string()));
     let request = v1::FindKeysRequest { request_id: uuid::Uuid::new_v4().to_string(), query };
     let token = Some(shape.token.as_str());
@@ -117,18 +118,18 @@ async fn search_as(shape: impl Fn(&str) -> Shape) -> (Status, Option<String>) {
 }
 
 #[tokio::test]
-async fn people_get_in_with_tokens_as_the_providers_in_use_make_them() {
+async fn tokens_in_the_formats_of_common_providers_are_accepted() {
     let key = &TestKey::rsa("jeeQjLUan_O5jJgWq1jVLfYl8Gi");
-    let entra = |groups| move |issuer: &str| shapes::entra(issuer, key, groups);
+    let entra = |groups| move |issuer: &str| profiles::entra(issuer, key, groups);
     let size = |groups| entra(groups)("https://localhost:12345").token.len();
     assert!((9_600..10_500).contains(&size(157)), "{}", size(157));
     assert!((11_500..13_500).contains(&size(200)), "{}", size(200));
     let found = [
         search_as(entra(157)).await,
         search_as(entra(200)).await,
-        search_as(|issuer| shapes::ad_fs(issuer, key)).await,
-        search_as(|issuer| shapes::keycloak(issuer, key)).await,
-        search_as(|issuer| shapes::ping_federate(issuer, key)).await,
+        search_as(|issuer| profiles::ad_fs(issuer, key)).await,
+        search_as(|issuer| profiles::keycloak(issuer, key)).await,
+        search_as(|issuer| profiles::ping_federate(issuer, key)).await,
     ];
     let subjects = [
         "3OBtLXUC2ZrN_ADLNjW9X4o0lcd61py7lgHw3Skh77s",
@@ -137,25 +138,25 @@ async fn people_get_in_with_tokens_as_the_providers_in_use_make_them() {
         "3f2c9a51-7c7e-4a6e-b1d4-5e0f6a7b8c9d",
         "alice",
     ];
-    for ((answer, subject), wanted) in found.into_iter().zip(subjects) {
-        assert_eq!(answer.code(), Code::NotFound, "{wanted}: {answer}");
-        assert_eq!(subject.as_deref(), Some(wanted));
+    for ((answer, subject), expected) in found.into_iter().zip(subjects) {
+        assert_eq!(answer.code(), Code::NotFound, "{expected}: {answer}");
+        assert_eq!(subject.as_deref(), Some(expected));
     }
 }
 
 #[tokio::test]
-async fn who_is_in_more_groups_than_a_token_holds_is_told_so() {
+async fn token_with_omitted_groups_gets_a_specific_error() {
     let key = TestKey::rsa("k1");
-    let (refused, _) = search_as(|issuer| shapes::entra(issuer, &key, 201)).await;
+    let (refused, _) = search_as(|issuer| profiles::entra(issuer, &key, 201)).await;
     assert_eq!(refused.code(), Code::PermissionDenied);
     assert_eq!(reason(&refused), "OIDC_GROUPS_LEFT_OUT");
     assert!(refused.message().contains("assigned to the application"), "{refused}");
 }
 
 #[tokio::test]
-async fn each_bad_token_has_its_own_reason_which_is_counted_and_recorded_without_the_token() {
+async fn each_bad_token_has_its_own_reason_in_metrics_and_audit_log() {
     let (running, provider) = running().await;
-    let channel = running.stranger(running.port).await.unwrap();
+    let channel = running.connect_anonymously(running.port).await.unwrap();
     let good = || provider.shown.claims("alice", &["help-desk"]);
     let with = |name: &str, value: serde_json::Value| {
         let mut claims = good();
@@ -179,26 +180,27 @@ async fn each_bad_token_has_its_own_reason_which_is_counted_and_recorded_without
         (with("cnf", json!({ "x5t#S256": "x" })), "OIDC_BINDING"),
         (with("iat", json!("now")), "OIDC_CLAIM"),
     ];
-    for (token, wanted) in &cases {
+    for (token, expected) in &cases {
         let found = refusal(&channel, token).await;
-        assert_eq!(found, (Code::Unauthenticated, (*wanted).to_owned()));
+        assert_eq!(found, (Code::Unauthenticated, (*expected).to_owned()));
     }
     let nothing = refusal(&channel, &provider.token(&["strangers"])).await;
     assert_eq!(nothing, (Code::PermissionDenied, "OIDC_NO_ROLE".to_owned()));
     let (_, metrics) = running.get("/metrics").await;
-    for wanted in cases.iter().map(|(_, wanted)| *wanted).chain(["OIDC_NO_ROLE"]) {
-        let line = format!("holdfast_oidc_tokens_total{{result=\"{wanted}\"}} 1");
+    for expected in cases.iter().map(|(_, expected)| *expected).chain(["OIDC_NO_ROLE"]) {
+        let line = format!("holdfast_oidc_tokens_total{{result=\"{expected}\"}} 1");
         assert!(metrics.lines().any(|found| found == line), "{line}\n{metrics}");
     }
     let (bench, _) = running.stop().await;
     let CommandBody::Refusals(refusals) = bench.last_proposal() else { panic!() };
-    let of = |wanted: &str| -> Vec<&RefusalCount> {
-        refusals.iter().filter(|refusal| refusal.reason.as_str() == wanted).collect()
+    let of = |expected: &str| -> Vec<&RefusalCount> {
+        refusals.iter().filter(|refusal| refusal.reason.as_str() == expected).collect()
     };
-    for (_, wanted) in &cases {
-        assert_eq!(of(wanted)[0].action.as_str(), "AccessToken");
+    for (_, expected) in &cases {
+        assert_eq!(of(expected)[0].action.as_str(), "AccessToken");
     }
-    // Whom the signature proves is named; of whom nothing is proven, the node speaks.
+    // If the token proves an identity, the refusal names that user. Otherwise it is attributed to
+    // the node.
     assert!(matches!(of("OIDC_NO_ROLE")[0].actor, Actor::Oidc(_)));
     assert!(matches!(of("OIDC_TOO_OLD")[0].actor, Actor::Oidc(_)));
     assert!(matches!(of("OIDC_SIGNATURE")[0].actor, Actor::Node(_)));
@@ -206,10 +208,10 @@ async fn each_bad_token_has_its_own_reason_which_is_counted_and_recorded_without
 }
 
 #[tokio::test]
-async fn a_token_beside_a_certificate_decides_and_the_certificate_is_asked_for_as_well() {
+async fn token_takes_precedence_and_the_certificate_is_checked_too() {
     let (running, provider) = running().await;
-    // Alice has all roles by her certificate; her token gives her one.
-    let made = running.operators.make(&Order::actor(&operator("alice")));
+    // Alice's certificate has all roles, but her token has only one.
+    let made = running.operators.issue(&CertificateSpec::actor(&operator("alice")));
     let fingerprint = Fingerprint::of(&made.certificate);
     let channel = running.connect_with(made).await;
     let auditor = provider.token(&["auditor"]);
@@ -229,16 +231,16 @@ async fn a_token_beside_a_certificate_decides_and_the_certificate_is_asked_for_a
     assert_eq!(proposed.actor.to_string(), format!("oidc/{}#alice", provider.shown.issuer));
     assert_eq!(proposed.certificate, Some(fingerprint.into()));
     assert_eq!(proposed.roles, [Role::HelpDesk].into());
-    // A bad token is not passed over in favour of the certificate.
+    // An invalid token does not fall back to the certificate.
     assert_eq!(reason(&call(Some("a.b.c")).await), "OIDC_MALFORMED");
-    // A device's connection is no place for a person.
+    // A user's token is rejected on a device's connection.
     let device = running.agent().await;
     let found = refusal(&device, &help_desk).await;
     assert_eq!(found, (Code::PermissionDenied, "OIDC_FOREIGN_CERTIFICATE".to_owned()));
     running.connect(&running.agents, &Actor::Agent(DeviceId::from_bytes([7; 16]))).await;
 }
 
-/// A call that stays open, by a token.
+/// Opens a long-lived call that is authenticated with a token.
 async fn watch(channel: &Channel, token: &str) -> tonic::Streaming<HealthCheckResponse> {
     let mut request = Request::new(HealthCheckRequest { service: String::new() });
     let value = format!("Bearer {token}").parse().unwrap();
@@ -249,11 +251,11 @@ async fn watch(channel: &Channel, token: &str) -> tonic::Streaming<HealthCheckRe
 }
 
 #[tokio::test]
-async fn who_is_denied_is_refused_with_a_token_too_and_open_calls_end() {
+async fn denied_user_is_refused_with_a_token_and_open_calls_end() {
     let (running, provider) = running().await;
-    let channel = running.stranger(running.port).await.unwrap();
+    let channel = running.connect_anonymously(running.port).await.unwrap();
     let token = provider.token(&["help-desk"]);
-    ask(&channel, Some(&token)).await.unwrap();
+    list_reasons(&channel, Some(&token)).await.unwrap();
     let mut open = watch(&channel, &token).await;
     let mut admin = AdminServiceClient::new(running.alice().await);
     let deny = |subject: String| v1::DenyCertificateRequest {
@@ -267,9 +269,9 @@ async fn who_is_denied_is_refused_with_a_token_too_and_open_calls_end() {
     assert_eq!(reason(&ended), "CERTIFICATE_DENIED");
     let refused = (Code::PermissionDenied, "CERTIFICATE_DENIED".to_owned());
     assert_eq!(refusal(&channel, &token).await, refused);
-    // The holder of a denied certificate gets no further with the token of somebody else.
+    // The holder of a denied certificate is refused even with another user's token.
     let bob = provider.key.token(&provider.shown.claims("bob", &["help-desk"]));
-    ask(&channel, Some(&bob)).await.unwrap();
+    list_reasons(&channel, Some(&bob)).await.unwrap();
     let stolen = running.connect(&running.operators, &operator("carl")).await;
     let mut open = watch(&stolen, &bob).await;
     admin.deny_certificate(deny("operator/carl".to_owned())).await.unwrap();
@@ -279,32 +281,32 @@ async fn who_is_denied_is_refused_with_a_token_too_and_open_calls_end() {
 }
 
 #[tokio::test]
-async fn a_server_without_a_provider_takes_no_tokens_and_no_connection_without_a_certificate() {
-    let running = Running::start(100).await;
+async fn server_without_oidc_rejects_tokens_and_requires_a_certificate() {
+    let running = TestServer::start(100).await;
     let token = TestKey::ed("k1").token(&json!({}));
     let found = refusal(&running.alice().await, &token).await;
     assert_eq!(found, (Code::Unauthenticated, "OIDC_OFF".to_owned()));
-    // In TLS 1.3 the client hears of it with the first answer.
-    if let Ok(channel) = running.stranger(running.port).await {
-        assert!(reason_of_none(&ask(&channel, None).await.unwrap_err()));
+    // In TLS 1.3, the client learns of the rejection only with the first response.
+    if let Ok(channel) = running.connect_anonymously(running.port).await {
+        assert!(is_transport_error(&list_reasons(&channel, None).await.unwrap_err()));
     }
     let (_, metrics) = running.get("/metrics").await;
     assert!(!metrics.contains("holdfast_client_tls_handshake_failures_total 0"), "{metrics}");
     assert!(!metrics.contains("holdfast_oidc"), "{metrics}");
 }
 
-/// Whether no server sent this.
-fn reason_of_none(status: &Status) -> bool {
+/// Returns whether the status came from the transport rather than from a server.
+fn is_transport_error(status: &Status) -> bool {
     status.get_details_error_info().is_none()
 }
 
 #[tokio::test]
-async fn callers_with_certificates_do_not_notice_that_the_provider_is_gone() {
+async fn provider_outage_does_not_affect_callers_with_certificates() {
     let (running, provider) = running().await;
-    let channel = running.stranger(running.port).await.unwrap();
+    let channel = running.connect_anonymously(running.port).await.unwrap();
     let known = provider.token(&["help-desk"]);
-    ask(&channel, Some(&known)).await.unwrap();
-    provider.shown.set(Mood::Hangs);
+    list_reasons(&channel, Some(&known)).await.unwrap();
+    provider.shown.set(Behaviour::Hangs);
     let new_key = TestKey::ed("k2").token(&provider.shown.claims("alice", &["help-desk"]));
     let waiting: Vec<_> = (0..20)
         .map(|_| {
@@ -313,9 +315,9 @@ async fn callers_with_certificates_do_not_notice_that_the_provider_is_gone() {
         })
         .collect();
     let began = Instant::now();
-    ask(&running.alice().await, None).await.unwrap();
-    // Nor do those whose key is known.
-    ask(&channel, Some(&known)).await.unwrap();
+    list_reasons(&running.alice().await, None).await.unwrap();
+    // Callers whose signing key is cached are not affected either.
+    list_reasons(&channel, Some(&known)).await.unwrap();
     for refused in waiting {
         assert_eq!(refused.await.unwrap().1, "OIDC_KEY_UNKNOWN");
     }

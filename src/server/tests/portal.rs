@@ -1,4 +1,5 @@
-//! The portal over real sockets and TLS, with a browser that keeps cookies and follows nothing by itself.
+//! Tests of the portal over real sockets and TLS, with a client that keeps cookies and does not
+//! follow redirects.
 
 mod browser;
 mod documented;
@@ -10,7 +11,7 @@ use std::collections::BTreeMap;
 use base64::Engine as _;
 use base64::engine::general_purpose::URL_SAFE_NO_PAD;
 use bytes::Bytes;
-use holdfast_auth::oidc::testing::{Mood, TestKey, TestProvider};
+use holdfast_auth::oidc::testing::{Behaviour, TestKey, TestProvider};
 use holdfast_core::domain::{KeyVersion, Role};
 use holdfast_state::query;
 use http::header::{ACCEPT, AUTHORIZATION, CONTENT_TYPE, COOKIE, HOST, LOCATION, SET_COOKIE};
@@ -30,16 +31,16 @@ use browser::Browser;
 const URL: &str = "https://keys.example.org";
 const DESK: &[&str] = &["help-desk"];
 
-/// A server with a portal, and everything around it.
+/// A running server with a portal, and its test fixtures.
 struct Portal {
-    running: Running,
+    running: TestServer,
     provider: Provider,
     ca: CertificateDer<'static>,
     port: u16,
     secret: String,
 }
 
-/// A CA, and the files of a certificate of it for localhost.
+/// Creates a CA, and writes a certificate for localhost and its key to files.
 fn certificate(dir: &std::path::Path) -> (CertificateDer<'static>, [std::path::PathBuf; 2]) {
     let mut params = rcgen::CertificateParams::default();
     params.is_ca = rcgen::IsCa::Ca(rcgen::BasicConstraints::Constrained(0));
@@ -93,10 +94,10 @@ impl Portal {
             without: Vec::new(),
         });
         change(&mut config);
-        let running = Running::start_with(bench, config).await;
+        let running = TestServer::start_with(bench, config).await;
         let port = running.portal;
         let portal = Self { running, provider: Provider { shown, key }, ca, port, secret };
-        let deadline = Instant::now() + LONG;
+        let deadline = Instant::now() + WAIT_TIMEOUT;
         while portal.browser().get("/healthz").await.status != 200 {
             assert!(Instant::now() < deadline, "it is not ready");
             tokio::time::sleep(Duration::from_millis(20)).await;
@@ -108,7 +109,7 @@ impl Portal {
         self.browser_with(None)
     }
 
-    fn browser_with(&self, certificate: Option<Made>) -> Browser {
+    fn browser_with(&self, certificate: Option<TestCertificate>) -> Browser {
         let mut roots = rustls::RootCertStore::empty();
         roots.add(self.ca.clone()).unwrap();
         let provider = Arc::new(rustls::crypto::aws_lc_rs::default_provider());
@@ -127,17 +128,18 @@ impl Portal {
         Browser { connector, port: self.port, cookies: BTreeMap::new() }
     }
 
-    /// Somebody who has just logged in.
+    /// Returns a browser in which `who` has just logged in.
     async fn logged_in(&self, who: &str, groups: &[&str]) -> Browser {
         let mut browser = self.browser();
-        let answer = self.answer(&mut browser, who, groups).await;
+        let answer = self.begin_login(&mut browser, who, groups).await;
         let page = browser.get(&answer).await;
         assert_eq!((page.status, page.location()), (303, "/approvals"), "{}", page.body);
         browser
     }
 
-    /// Begins a login; the path that the provider would send the browser back to.
-    async fn answer(&self, browser: &mut Browser, who: &str, groups: &[&str]) -> String {
+    /// Starts a login, and returns the callback path that the provider would redirect the browser
+    /// to.
+    async fn begin_login(&self, browser: &mut Browser, who: &str, groups: &[&str]) -> String {
         let page = browser.get("/login?to=%2Fapprovals").await;
         let (_, query) = page.location().split_once('?').unwrap();
         let asked: BTreeMap<_, _> = form_urlencoded::parse(query.as_bytes()).into_owned().collect();
@@ -156,14 +158,14 @@ impl Portal {
 }
 
 fn disclosures(portal: &Portal) -> Vec<String> {
-    let view = portal.running.bench.context.consensus().view();
+    let view = portal.running.bench.context.consensus().state_store();
     let records = query::audit_records(view, 1, u64::MAX, 1000).unwrap();
     let disclosed = records.into_iter().filter(|record| record.action.as_str() == "disclose");
     disclosed.map(|record| record.outcome.as_str().to_owned()).collect()
 }
 
 #[tokio::test]
-async fn a_help_desk_finds_a_key_and_a_double_click_is_one_disclosure() {
+async fn help_desk_finds_a_key_and_a_double_click_is_one_disclosure() {
     let portal = Portal::start().await;
     let mut hugo = portal.logged_in("hugo", DESK).await;
     let page = hugo.get("/?q=%7B03030303%7D").await;
@@ -172,7 +174,7 @@ async fn a_help_desk_finds_a_key_and_a_double_click_is_one_disclosure() {
     assert!(
         page.headers["content-security-policy"].to_str().unwrap().contains("default-src 'none'")
     );
-    // The help desk has to name the user; what was typed stays.
+    // The help desk must name the user. The form keeps what was entered.
     let again = hugo.disclose(&page, &[("ticket", "INC-7")]).await;
     assert!(again.body.contains("role=\"alert\"") && again.field("ticket") == "INC-7");
     assert_eq!(disclosures(&portal), ["USER_REQUIRED"]);
@@ -184,10 +186,10 @@ async fn a_help_desk_finds_a_key_and_a_double_click_is_one_disclosure() {
     let twice = hugo.disclose(&again, &asked).await;
     assert!(twice.body.contains(portal.secret.split('-').next().unwrap()));
     assert_eq!(disclosures(&portal), ["USER_REQUIRED", "ok", "repeated"]);
-    let view = portal.running.bench.context.consensus().view();
+    let view = portal.running.bench.context.consensus().state_store();
     let key = query::key(view, PROTECTOR, KeyVersion::NONE).unwrap().unwrap();
     assert!(key.summary.disclosed_at.is_some());
-    // The package is a part of the same disclosure.
+    // The key package is part of the same disclosure.
     let fields = ["token", "request_id", "reason", "user", "verified"];
     let fields = fields.map(|name| (name, shown.field(name)));
     let fields = fields.each_ref().map(|(name, value)| (*name, value.as_str()));
@@ -196,7 +198,7 @@ async fn a_help_desk_finds_a_key_and_a_double_click_is_one_disclosure() {
 }
 
 #[tokio::test]
-async fn an_imported_key_of_no_known_drive_is_not_called_older_and_nobody_is_told_that_it_goes() {
+async fn imported_key_without_a_volume_is_not_shown_as_older_or_rotating() {
     let portal = Portal::start().await;
     let mut hugo = portal.logged_in("hugo", DESK).await;
     let (bench, id) =
@@ -213,11 +215,11 @@ async fn an_imported_key_of_no_known_drive_is_not_called_older_and_nobody_is_tol
         ("user", "bob@CORP"),
     ];
     let shown = hugo.post(&format!("/keys/{id}/disclose"), &asked).await;
-    assert!(shown.body.contains("No agent replaces this key"), "{}", shown.body);
+    assert!(shown.body.contains("No agent will replace this key"), "{}", shown.body);
 }
 
 #[tokio::test]
-async fn a_key_for_somebody_who_is_not_known_at_the_computer_comes_after_a_warning() {
+async fn disclosure_for_an_unknown_user_of_the_device_warns_first() {
     let portal = Portal::start().await;
     let mut hugo = portal.logged_in("hugo", DESK).await;
     let page = hugo.get("/?q=03030303").await;
@@ -229,7 +231,7 @@ async fn a_key_for_somebody_who_is_not_known_at_the_computer_comes_after_a_warni
     let stranger = warned.field("stranger");
     let shown = hugo.disclose(&warned, &[&asked[..], &[("stranger", &stranger)]].concat()).await;
     assert!(shown.body.contains(portal.secret.split('-').next().unwrap()), "{}", shown.body);
-    // A name without its domain is that of the one whose computer it is.
+    // A user name without a domain is matched to the device's user.
     let page = hugo.get("/?q=03030303").await;
     let shown = hugo.disclose(&page, &[("user", "BOB"), ("known", known.as_str())]).await;
     assert!(shown.body.contains(portal.secret.split('-').next().unwrap()), "{}", shown.body);
@@ -238,7 +240,7 @@ async fn a_key_for_somebody_who_is_not_known_at_the_computer_comes_after_a_warni
 }
 
 #[tokio::test]
-async fn a_search_by_name_or_misheard_digits_offers_what_there_is() {
+async fn search_by_name_or_mistyped_key_id_suggests_matches() {
     let portal = Portal::start().await;
     let mut hugo = portal.logged_in("hugo", DESK).await;
     for text in ["pc-1", "bob"] {
@@ -252,7 +254,7 @@ async fn a_search_by_name_or_misheard_digits_offers_what_there_is() {
 }
 
 #[tokio::test]
-async fn forms_of_others_and_requests_for_another_host_do_nothing() {
+async fn cross_site_forms_and_requests_for_another_host_are_rejected() {
     let portal = Portal::start().await;
     let mut hugo = portal.logged_in("hugo", DESK).await;
     let path = format!("/keys/{PROTECTOR}/disclose");
@@ -280,7 +282,7 @@ async fn forms_of_others_and_requests_for_another_host_do_nothing() {
 }
 
 #[tokio::test]
-async fn where_a_second_person_is_wanted_the_page_waits_and_goes_on() {
+async fn dual_control_page_waits_for_approval_and_then_continues() {
     let portal = Portal::start().await;
     let mut admin = AdminServiceClient::new(portal.running.alice().await);
     let add = v1::AddDeviceToGroupRequest {
@@ -304,7 +306,7 @@ async fn where_a_second_person_is_wanted_the_page_waits_and_goes_on() {
     let page = hugo.get("/?q=03030303").await;
     // The domain of a bare user name comes from the first page, and must reach the request.
     let page = hugo.disclose(&page, &[("user", "bob"), ("known", &page.field("known"))]).await;
-    assert!(page.body.contains("Ask for an approval"), "{}", page.body);
+    assert!(page.body.contains("Request approval"), "{}", page.body);
     let page = hugo.submit(&page, &format!("/keys/{PROTECTOR}/approval")).await;
     assert_eq!(page.location(), "/approvals/1", "{}", page.body);
     let waiting = hugo.get("/approvals/1").await;
@@ -323,10 +325,10 @@ async fn where_a_second_person_is_wanted_the_page_waits_and_goes_on() {
 }
 
 #[tokio::test]
-async fn a_user_finds_the_own_computer_in_their_language_and_gets_its_key() {
+async fn user_finds_their_own_device_in_their_language_and_gets_its_key() {
     let portal = Portal::start().await;
     portal.running.bench.report(70, &["Bob"]).await;
-    // Without a role, and with an account that the provider says is theirs.
+    // Bob has no role, but the provider's token names his account.
     let mut bob = portal.logged_in("bob", &[]).await;
     let german = http::Request::get("/me").header("accept-language", "de-DE,de;q=0.9");
     let page = bob.send(german, String::new()).await;
@@ -343,7 +345,7 @@ async fn a_user_finds_the_own_computer_in_their_language_and_gets_its_key() {
         assert!(shown.body.contains(&format!(">{group}</span>")), "{}", shown.body);
     }
     assert_eq!(disclosures(&portal), ["ok"]);
-    // Nobody else learns that there is such a key.
+    // Other users cannot learn that the key exists.
     let mut eve = portal.logged_in("eve", &[]).await;
     let page = eve.get("/me").await;
     assert!(!page.body.contains(&id), "{}", page.body);
@@ -354,28 +356,28 @@ async fn a_user_finds_the_own_computer_in_their_language_and_gets_its_key() {
     assert!(refused.status == 404 && refused.body.contains("UNKNOWN_KEY"), "{}", refused.body);
     let page = eve.get("/?q=03030303").await;
     assert!(page.status == 403 && page.body.contains("ROLE_MISSING"), "{}", page.body);
-    let said = "You may not search for recovery keys: it takes the role help-desk or advanced-help-desk. Your roles come from your groups";
-    assert!(page.body.contains(said) && page.body.contains("href=\"/me\""), "{}", page.body);
+    let expected = "You may not search for recovery keys: this requires the role help-desk or advanced-help-desk. Your roles come from your groups";
+    assert!(page.body.contains(expected) && page.body.contains("href=\"/me\""), "{}", page.body);
 }
 
 #[tokio::test]
-async fn reports_access_and_servers_are_pages_and_a_report_is_a_file_too() {
+async fn report_access_and_cluster_pages_render_and_reports_export_as_csv() {
     let portal = Portal::start().await;
     let mut hugo = portal.logged_in("hugo", DESK).await;
     let page = hugo.get("/?q=03030303").await;
     hugo.disclose(&page, &[("user", "CORP\\bob"), ("ticket", "INC-7")]).await;
     let mut rita = portal.logged_in("rita", &["administrator", "auditor"]).await;
-    for (path, said) in [
+    for (path, expected) in [
         ("/reports", "Managed Computers"),
         ("/reports/computer-compliance?computer=pc", "pc-1"),
         ("/reports/compliance-over-time", "Nothing matches"),
         ("/audit?result=failed", "Nothing matches"),
         ("/access", "operator/alice"),
         ("/policies", "2000"),
-        ("/cluster", "All servers are well"),
+        ("/cluster", "All servers are healthy"),
     ] {
         let page = rita.get(path).await;
-        assert!(page.status == 200 && page.body.contains(said), "{path}: {}", page.body);
+        assert!(page.status == 200 && page.body.contains(expected), "{path}: {}", page.body);
     }
     let page = rita.get(&format!("/devices/{DEVICE}")).await;
     assert!(
@@ -390,7 +392,7 @@ async fn reports_access_and_servers_are_pages_and_a_report_is_a_file_too() {
         page.body
     );
     let page = hugo.get("/audit").await;
-    assert!(page.status == 403 && page.body.contains("You may not read the audit trail"));
+    assert!(page.status == 403 && page.body.contains("You may not read the audit log"));
     assert!(page.body.contains("href=\"/reports\"") && !page.body.contains("href=\"/audit\""));
     let page = rita.get("/reports/computer-compliance?format=csv").await;
     assert!(page.headers["content-type"].to_str().unwrap().starts_with("text/csv"));

@@ -1,4 +1,4 @@
-//! Checkpoints that a server sends to a collector of logs.
+//! Tests of the checkpoints that a server sends to a syslog server.
 
 use std::net::SocketAddr;
 use std::path::PathBuf;
@@ -7,7 +7,7 @@ use holdfast_client::evidence::Checkpoint;
 use holdfast_core::crypto::testing::now;
 use holdfast_core::domain::Role;
 use holdfast_core::tls::{enrolment_port_config, peer_port_config};
-use holdfast_state::Heads;
+use holdfast_state::StateMeta;
 use parking_lot::Mutex;
 use tokio::io::{AsyncRead, AsyncWrite};
 use tokio::net::{TcpListener, TcpStream};
@@ -16,63 +16,64 @@ use tokio_rustls::TlsAcceptor;
 use super::checkpoints::metric;
 use super::*;
 
-/// What a collector does with a connection.
+/// How the test syslog server handles a connection.
 #[derive(Clone)]
-enum Manner {
-    /// Reads to the end, and ends.
-    Listens,
-    /// The same over TLS.
+enum Behaviour {
+    /// Reads to the end and closes cleanly.
+    Plain,
+    /// Reads to the end and closes cleanly, over TLS.
     Tls(TlsAcceptor),
-    /// The same, but it ends TCP only: as a connection looks that somebody on the way has cut off.
-    CutShort(TlsAcceptor),
-    /// Reads a few bytes and dies: the rest is lost.
-    Dies,
-    /// Ends the connection before it hears anything.
-    Leaves,
+    /// Reads to the end over TLS, but closes without close_notify, as if an on-path attacker had
+    /// cut the connection.
+    NoCloseNotify(TlsAcceptor),
+    /// Reads a few bytes and crashes. The rest is lost.
+    Crashes,
+    /// Closes the connection before it reads anything.
+    ClosesEarly,
     /// Never reads.
     Hangs,
 }
 
-/// A collector of logs on a port of its own, until it is dropped.
-struct Collector {
+/// A test syslog server that listens on its own port until it is dropped.
+struct TestSyslogServer {
     address: SocketAddr,
-    heard: Arc<Mutex<Vec<String>>>,
+    received: Arc<Mutex<Vec<String>>>,
     connections: Arc<Mutex<usize>>,
     task: JoinHandle<()>,
 }
 
-impl Drop for Collector {
+impl Drop for TestSyslogServer {
     fn drop(&mut self) {
         self.task.abort();
     }
 }
 
-impl Collector {
-    /// On a port that is free, or on the one that it had before.
-    async fn start(manner: Manner, port: u16) -> Self {
+impl TestSyslogServer {
+    /// Starts the server on `port`, or on a free port if that is 0.
+    async fn start(behaviour: Behaviour, port: u16) -> Self {
         let listener = TcpListener::bind(("127.0.0.1", port)).await.unwrap();
         let address = listener.local_addr().unwrap();
-        let (heard, connections) = (Arc::<Mutex<Vec<String>>>::default(), Arc::default());
-        let (hears, counts) = (Arc::clone(&heard), Arc::<Mutex<usize>>::clone(&connections));
+        let (received, connections) = (Arc::<Mutex<Vec<String>>>::default(), Arc::default());
+        let (sink, counts) = (Arc::clone(&received), Arc::<Mutex<usize>>::clone(&connections));
         let task = tokio::spawn(async move {
             loop {
                 let (stream, _) = listener.accept().await.unwrap();
                 *counts.lock() += 1;
-                serve(&manner, stream, &hears).await;
+                serve(&behaviour, stream, &sink).await;
             }
         });
-        Self { address, heard, connections, task }
+        Self { address, received, connections, task }
     }
 
-    /// Ends it for good, with its socket.
+    /// Stops the server and closes its socket. Returns its port.
     async fn kill(mut self) -> u16 {
         self.task.abort();
         drop((&mut self.task).await);
         self.address.port()
     }
 
-    /// The records that it has heard checkpoints of, in the order in which they came; each of them is verified.
-    fn sequences(&self, running: &Running) -> Vec<u64> {
+    /// Verifies the received checkpoints, and returns their sequence numbers in order of arrival.
+    fn sequences(&self, running: &TestServer) -> Vec<u64> {
         let ca = running.bench.ca.authority();
         let read = |message: &String| {
             let (header, text) = message.split_once("] ").unwrap();
@@ -81,29 +82,29 @@ impl Collector {
             assert!(header.starts_with(start) && header.contains(origin), "{header}");
             let checkpoint = Checkpoint::from_line(text.as_bytes()).unwrap();
             checkpoint.verify(&ca, now()).unwrap();
-            let sequence = checkpoint.facts.head.sequence;
+            let sequence = checkpoint.fields.head.sequence;
             assert!(header.contains(&format!("sequence=\"{sequence}\"")), "{header}");
             sequence
         };
-        let heard = self.heard.lock();
-        heard.iter().filter(|message| message.contains(" checkpoint [")).map(read).collect()
+        let received = self.received.lock();
+        received.iter().filter(|message| message.contains(" checkpoint [")).map(read).collect()
     }
 
-    /// Numbers of the records that it has heard, in the order in which they came.
+    /// Returns the sequence numbers of the received audit records, in order of arrival.
     fn records(&self) -> Vec<u64> {
         let number = |message: &String| {
             let (_, json) = message.split_once("] ")?;
             let record: serde_json::Value = serde_json::from_str(json).ok()?;
             record["sequence"].as_u64().filter(|_| message.contains(" audit ["))
         };
-        self.heard.lock().iter().filter_map(number).collect()
+        self.received.lock().iter().filter_map(number).collect()
     }
 
-    /// Waits until it has heard of the newest record.
-    async fn level(&self, running: &Running) -> Vec<u64> {
-        let deadline = Instant::now() + LONG;
+    /// Waits until a checkpoint of the newest record has been received.
+    async fn wait_until_current(&self, running: &TestServer) -> Vec<u64> {
+        let deadline = Instant::now() + WAIT_TIMEOUT;
         loop {
-            let head = Heads::load(running.bench.node.view()).unwrap().audit.sequence;
+            let head = StateMeta::load(running.bench.node.state_store()).unwrap().audit.sequence;
             let sequences = self.sequences(running);
             if sequences.contains(&head) {
                 return sequences;
@@ -114,37 +115,37 @@ impl Collector {
     }
 }
 
-async fn serve(manner: &Manner, mut stream: TcpStream, heard: &Mutex<Vec<String>>) {
-    match manner {
-        Manner::Listens => listen_to(stream, heard).await,
-        Manner::Tls(acceptor) => {
+async fn serve(behaviour: &Behaviour, mut stream: TcpStream, received: &Mutex<Vec<String>>) {
+    match behaviour {
+        Behaviour::Plain => listen_to(stream, received).await,
+        Behaviour::Tls(acceptor) => {
             if let Ok(stream) = acceptor.accept(stream).await {
-                listen_to(stream, heard).await;
+                listen_to(stream, received).await;
             }
         }
-        Manner::CutShort(acceptor) => {
+        Behaviour::NoCloseNotify(acceptor) => {
             let mut stream = acceptor.accept(stream).await.unwrap();
             stream.read_to_end(&mut Vec::new()).await.unwrap();
         }
-        Manner::Dies => {
+        Behaviour::Crashes => {
             stream.read_exact(&mut [0; 10]).await.unwrap();
-            // Closed with something unread: as the kernel does it for a process that is killed.
+            // Close with unread data, as the kernel does for a killed process.
             stream.readable().await.unwrap();
         }
-        Manner::Leaves => drop(stream),
-        Manner::Hangs => std::future::pending().await,
+        Behaviour::ClosesEarly => drop(stream),
+        Behaviour::Hangs => std::future::pending().await,
     }
 }
 
-async fn listen_to(mut stream: impl AsyncRead + AsyncWrite + Unpin, heard: &Mutex<Vec<String>>) {
+async fn listen_to(mut stream: impl AsyncRead + AsyncWrite + Unpin, received: &Mutex<Vec<String>>) {
     let mut bytes = Vec::new();
     if stream.read_to_end(&mut bytes).await.is_ok() {
-        heard.lock().extend(frames(&bytes));
+        received.lock().extend(frames(&bytes));
         stream.shutdown().await.unwrap();
     }
 }
 
-/// What stands in a stream: each message after its length.
+/// Splits a stream into its length-prefixed messages.
 fn frames(mut bytes: &[u8]) -> Vec<String> {
     let mut found = Vec::new();
     while !bytes.is_empty() {
@@ -157,7 +158,7 @@ fn frames(mut bytes: &[u8]) -> Vec<String> {
     found
 }
 
-/// A configuration that sends to this port.
+/// Returns a configuration that sends to a syslog server on `port`.
 fn sending(bench: &Bench, port: u16, ca: Option<&TestCa>) -> Config {
     let mut config = config(bench, 8);
     let scheme = if ca.is_some() { "tls" } else { "tcp" };
@@ -176,20 +177,20 @@ fn spool(bench: &Bench) -> PathBuf {
     bench.dir.path().join("spool")
 }
 
-/// The records that checkpoints wait to be sent of.
+/// Returns the sequence numbers of the checkpoints waiting in the spool.
 fn waiting(bench: &Bench) -> Vec<u64> {
-    // Before the server has made it nothing waits.
+    // The spool does not exist until the server creates it.
     let files = std::fs::read_dir(spool(bench)).into_iter().flatten();
     let files = files.map(|entry| entry.unwrap().path());
     let waiting = files.filter(|path| path.extension().is_some_and(|kind| kind == "waiting"));
     let read = waiting.filter_map(|path| std::fs::read(path).ok());
     let lines = read.map(|line| Checkpoint::from_line(line.trim_ascii_end()).unwrap());
-    lines.map(|checkpoint| checkpoint.facts.head.sequence).collect()
+    lines.map(|checkpoint| checkpoint.fields.head.sequence).collect()
 }
 
-/// Waits until checkpoints wait of this many different heads.
-async fn until_wait(bench: &Bench, count: usize) -> Vec<u64> {
-    let deadline = Instant::now() + LONG;
+/// Waits until at least `count` checkpoints are waiting in the spool.
+async fn wait_for_spooled(bench: &Bench, count: usize) -> Vec<u64> {
+    let deadline = Instant::now() + WAIT_TIMEOUT;
     loop {
         let waiting = waiting(bench);
         if waiting.len() >= count {
@@ -201,64 +202,71 @@ async fn until_wait(bench: &Bench, count: usize) -> Vec<u64> {
 }
 
 #[tokio::test]
-async fn a_collector_that_was_killed_and_came_back_has_every_checkpoint_also_over_a_restart() {
-    let collector = Collector::start(Manner::Listens, 0).await;
+async fn no_checkpoint_is_lost_across_a_syslog_outage_and_a_restart() {
+    let collector = TestSyslogServer::start(Behaviour::Plain, 0).await;
     let bench = Bench::ready().await;
     let config = sending(&bench, collector.address.port(), None);
-    let running = Running::start_with(bench, config.clone()).await;
-    collector.level(&running).await;
+    let running = TestServer::start_with(bench, config.clone()).await;
+    collector.wait_until_current(&running).await;
     metric(&running, "audit_syslog_failing", 0).await;
     metric(&running, "audit_syslog_waiting", 0).await;
     let port = collector.kill().await;
     running.bench.grant(60, "bob", Role::HelpDesk).await;
     metric(&running, "audit_syslog_failing", 1).await;
-    until_wait(&running.bench, 1).await;
-    // Nobody who uses the server notices.
+    wait_for_spooled(&running.bench, 1).await;
+    // Clients of the server are not affected.
     EscrowServiceClient::new(running.agent().await)
         .escrow_recovery_key(escrow_request(&running.bench))
         .await
         .unwrap();
-    let missed = until_wait(&running.bench, 2).await;
-    let running = Running::start_with(running.stop().await.0.started_again().await, config).await;
-    let collector = Collector::start(Manner::Listens, port).await;
-    let heard = collector.level(&running).await;
-    assert!(missed.iter().all(|sequence| heard.contains(sequence)), "{missed:?} in {heard:?}");
+    let missed = wait_for_spooled(&running.bench, 2).await;
+    let running =
+        TestServer::start_with(running.stop().await.0.started_again().await, config).await;
+    let collector = TestSyslogServer::start(Behaviour::Plain, port).await;
+    let received = collector.wait_until_current(&running).await;
+    assert!(
+        missed.iter().all(|sequence| received.contains(sequence)),
+        "{missed:?} in {received:?}"
+    );
     metric(&running, "audit_syslog_failing", 0).await;
     metric(&running, "audit_syslog_waiting", 0).await;
     metric(&running, "audit_syslog_lag_seconds", 0).await;
     metric(&running, r#"audit_forward_lag_seconds{to="syslog"}"#, 0).await;
     let records = collector.records();
-    let head = Heads::load(running.bench.node.view()).unwrap().audit.sequence;
+    let head = StateMeta::load(running.bench.node.state_store()).unwrap().audit.sequence;
     assert_eq!(records.last(), Some(&head));
     assert!(records.is_sorted() && records.len() > 1, "{records:?}");
 }
 
 #[tokio::test]
-async fn what_a_collector_had_not_read_when_it_died_is_sent_once_more() {
-    for manner in [Manner::Dies, Manner::Leaves] {
-        let collector = Collector::start(manner, 0).await;
+async fn checkpoints_unread_by_a_crashed_syslog_server_are_resent() {
+    for behaviour in [Behaviour::Crashes, Behaviour::ClosesEarly] {
+        let collector = TestSyslogServer::start(behaviour, 0).await;
         let bench = Bench::ready().await;
         let config = sending(&bench, collector.address.port(), None);
-        let running = Running::start_with(bench, config).await;
+        let running = TestServer::start_with(bench, config).await;
         metric(&running, "audit_syslog_failing", 1).await;
-        let missed = until_wait(&running.bench, 1).await;
+        let missed = wait_for_spooled(&running.bench, 1).await;
         assert!(*collector.connections.lock() > 0);
-        let collector = Collector::start(Manner::Listens, collector.kill().await).await;
-        let heard = collector.level(&running).await;
-        assert!(missed.iter().all(|sequence| heard.contains(sequence)), "{missed:?} {heard:?}");
+        let collector = TestSyslogServer::start(Behaviour::Plain, collector.kill().await).await;
+        let received = collector.wait_until_current(&running).await;
+        assert!(
+            missed.iter().all(|sequence| received.contains(sequence)),
+            "{missed:?} {received:?}"
+        );
     }
 }
 
 #[tokio::test]
-async fn a_collector_that_takes_nothing_holds_up_nobody() {
-    let collector = Collector::start(Manner::Hangs, 0).await;
+async fn hung_syslog_server_blocks_neither_requests_nor_shutdown() {
+    let collector = TestSyslogServer::start(Behaviour::Hangs, 0).await;
     let bench = Bench::ready().await;
     let config = sending(&bench, collector.address.port(), None);
-    let running = Running::start_with(bench, config).await;
+    let running = TestServer::start_with(bench, config).await;
     for (n, name) in [(60, "bob"), (61, "carol")] {
         let before = waiting(&running.bench).len();
         running.bench.grant(n, name, Role::HelpDesk).await;
-        until_wait(&running.bench, before + 1).await;
+        wait_for_spooled(&running.bench, before + 1).await;
     }
     EscrowServiceClient::new(running.agent().await)
         .escrow_recovery_key(escrow_request(&running.bench))
@@ -270,68 +278,71 @@ async fn a_collector_that_takes_nothing_holds_up_nobody() {
 }
 
 #[tokio::test]
-async fn over_tls_the_collector_is_known_by_its_ca_and_knows_the_server_by_its_certificate() {
+async fn syslog_over_tls_authenticates_both_sides() {
     let (bench, collectors) = (Bench::ready().await, TestCa::new("collector"));
-    // It asks for a certificate of the node CA.
-    let own = identity(collectors.make(&Order::uris(&["https://logs.example.org"])));
+    // The syslog server requires a client certificate from the node CA.
+    let own = identity(collectors.issue(&CertificateSpec::uris(&["https://logs.example.org"])));
     let acceptor = peer_port_config(&bench.ca.authority(), &own).unwrap();
-    let manner = Manner::Tls(TlsAcceptor::from(acceptor));
-    let collector = Collector::start(manner.clone(), 0).await;
+    let behaviour = Behaviour::Tls(TlsAcceptor::from(acceptor));
+    let collector = TestSyslogServer::start(behaviour.clone(), 0).await;
     let config = sending(&bench, collector.address.port(), Some(&collectors));
-    let running = Running::start_with(bench, config).await;
-    collector.level(&running).await;
+    let running = TestServer::start_with(bench, config).await;
+    collector.wait_until_current(&running).await;
     metric(&running, "audit_syslog_failing", 0).await;
 
-    // Somebody else's, at the same place, hears nothing.
+    // An impostor on the same port receives nothing.
     let port = collector.kill().await;
     let stranger = TestCa::new("collector");
-    let other = identity(stranger.make(&Order::uris(&["https://logs.example.org"])));
+    let other = identity(stranger.issue(&CertificateSpec::uris(&["https://logs.example.org"])));
     let impostor = TlsAcceptor::from(enrolment_port_config(&other).unwrap());
-    let impostor = Collector::start(Manner::Tls(impostor), port).await;
+    let impostor = TestSyslogServer::start(Behaviour::Tls(impostor), port).await;
     running.bench.grant(60, "bob", Role::HelpDesk).await;
     metric(&running, "audit_syslog_failing", 1).await;
-    let missed = until_wait(&running.bench, 1).await;
-    assert!(impostor.heard.lock().is_empty());
-    let collector = Collector::start(manner, impostor.kill().await).await;
-    let heard = collector.level(&running).await;
-    assert!(missed.iter().all(|sequence| heard.contains(sequence)), "{missed:?} in {heard:?}");
+    let missed = wait_for_spooled(&running.bench, 1).await;
+    assert!(impostor.received.lock().is_empty());
+    let collector = TestSyslogServer::start(behaviour, impostor.kill().await).await;
+    let received = collector.wait_until_current(&running).await;
+    assert!(
+        missed.iter().all(|sequence| received.contains(sequence)),
+        "{missed:?} in {received:?}"
+    );
     let (_, page) = running.get("/metrics").await;
     assert!(page.contains("holdfast_audit_syslog_unconfirmed_total 0\n"), "{page}");
 }
 
 #[tokio::test]
-async fn what_ends_without_the_end_of_tls_is_sent_once_more_by_who_knows_that_the_collector_says_it()
- {
+async fn missing_close_notify_causes_a_resend_once_one_has_been_seen() {
     let (bench, collectors) = (Bench::ready().await, TestCa::new("collector"));
-    let own = identity(collectors.make(&Order::uris(&["https://logs.example.org"])));
+    let own = identity(collectors.issue(&CertificateSpec::uris(&["https://logs.example.org"])));
     let acceptor = TlsAcceptor::from(enrolment_port_config(&own).unwrap());
-    let collector = Collector::start(Manner::CutShort(acceptor.clone()), 0).await;
+    let collector = TestSyslogServer::start(Behaviour::NoCloseNotify(acceptor.clone()), 0).await;
     let config = sending(&bench, collector.address.port(), Some(&collectors));
-    let running = Running::start_with(bench, config).await;
-    // Some collectors never say it.
+    let running = TestServer::start_with(bench, config).await;
+    // Some syslog servers never send close_notify.
     let unconfirmed = async || {
         let (_, page) = running.get("/metrics").await;
         let line = page.lines().find(|line| line.contains("_unconfirmed_total ")).unwrap();
         line.rsplit_once(' ').unwrap().1.parse::<u64>().unwrap()
     };
-    let deadline = Instant::now() + LONG;
+    let deadline = Instant::now() + WAIT_TIMEOUT;
     while unconfirmed().await == 0 {
         assert!(Instant::now() < deadline);
         tokio::time::sleep(Duration::from_millis(20)).await;
     }
     metric(&running, "audit_syslog_failing", 0).await;
 
-    let manner = Manner::Tls(acceptor.clone());
-    let collector = Collector::start(manner.clone(), collector.kill().await).await;
+    let behaviour = Behaviour::Tls(acceptor.clone());
+    let collector = TestSyslogServer::start(behaviour.clone(), collector.kill().await).await;
     running.bench.grant(60, "bob", Role::HelpDesk).await;
-    collector.level(&running).await;
+    collector.wait_until_current(&running).await;
     metric(&running, "audit_syslog_waiting", 0).await;
     let before = unconfirmed().await;
-    let cut = Collector::start(Manner::CutShort(acceptor), collector.kill().await).await;
+    let cut =
+        TestSyslogServer::start(Behaviour::NoCloseNotify(acceptor), collector.kill().await).await;
     running.bench.grant(61, "carol", Role::HelpDesk).await;
     metric(&running, "audit_syslog_failing", 1).await;
-    let collector = Collector::start(manner, cut.kill().await).await;
-    collector.level(&running).await;
+    let collector = TestSyslogServer::start(behaviour, cut.kill().await).await;
+    collector.wait_until_current(&running).await;
     metric(&running, "audit_syslog_failing", 0).await;
     assert_eq!(unconfirmed().await, before);
 }

@@ -1,12 +1,12 @@
-//! The limits of the wire itself, each at its edge, and what the server says of itself.
+//! Boundary tests of the wire protocol's limits: message size, concurrent streams and page size.
 
-use holdfast_core::domain::limits::{CONNECTION_STREAMS, MESSAGE_BYTES};
+use holdfast_core::domain::limits::{MAX_CONNECTION_STREAMS, MAX_MESSAGE_BYTES};
 use prost::Message as _;
 use tokio::io::{AsyncRead, AsyncWrite};
 
 use super::*;
 
-/// An escrow of exactly this many bytes, with a name that is much too long.
+/// Returns an escrow request of exactly `bytes` encoded bytes, padded with an overlong host name.
 fn escrow_of_bytes(bench: &Bench, bytes: usize) -> v1::EscrowRecoveryKeyRequest {
     let mut request = escrow_request(bench);
     request.host_name = "x".repeat(bytes);
@@ -18,14 +18,14 @@ fn escrow_of_bytes(bench: &Bench, bytes: usize) -> v1::EscrowRecoveryKeyRequest 
 
 #[tokio::test]
 async fn a_message_of_one_mebibyte_is_read_and_one_byte_more_is_not() {
-    let running = Running::start(100).await;
+    let running = TestServer::start(100).await;
     let mut escrow = EscrowServiceClient::new(running.agent().await);
-    let at_limit = escrow_of_bytes(&running.bench, MESSAGE_BYTES);
+    let at_limit = escrow_of_bytes(&running.bench, MAX_MESSAGE_BYTES);
     let read = escrow.escrow_recovery_key(at_limit).await.unwrap_err();
     assert_eq!((read.code(), reason(&read).as_str()), (Code::InvalidArgument, "INVALID_FIELD"));
     let fields = read.get_details_bad_request().unwrap().field_violations;
     assert_eq!(fields[0].field, "host_name");
-    let above = escrow_of_bytes(&running.bench, MESSAGE_BYTES + 1);
+    let above = escrow_of_bytes(&running.bench, MAX_MESSAGE_BYTES + 1);
     let refused = escrow.escrow_recovery_key(above).await.unwrap_err();
     assert_eq!(refused.code(), Code::OutOfRange);
     escrow.get_escrow_key(v1::GetEscrowKeyRequest {}).await.unwrap();
@@ -51,14 +51,14 @@ async fn send(stream: &mut (impl AsyncWrite + Unpin), (kind, flags, id, payload)
 
 async fn receive(stream: &mut (impl AsyncRead + Unpin)) -> Frame {
     let mut head = [0; 9];
-    tokio::time::timeout(LONG, stream.read_exact(&mut head)).await.unwrap().unwrap();
+    tokio::time::timeout(WAIT_TIMEOUT, stream.read_exact(&mut head)).await.unwrap().unwrap();
     let length = u32::from_be_bytes([0, head[0], head[1], head[2]]);
     let mut payload = vec![0; usize::try_from(length).unwrap()];
     stream.read_exact(&mut payload).await.unwrap();
     (head[3], head[4], u32::from_be_bytes([head[5], head[6], head[7], head[8]]), payload)
 }
 
-/// The headers of a gRPC call whose message never comes, without compression (RFC 7541).
+/// Returns the uncompressed headers (RFC 7541) of a gRPC call whose message is never sent.
 fn headers() -> Vec<u8> {
     let literal = |prefix: &[u8], value: &[u8]| {
         [prefix, &[u8::try_from(value.len()).unwrap()], value].concat()
@@ -76,9 +76,9 @@ fn headers() -> Vec<u8> {
 
 #[tokio::test]
 async fn a_connection_may_have_100_open_streams_and_the_101st_is_refused() {
-    // So many that one caller may have these.
-    let running = Running::start(2000).await;
-    let made = running.agents.make(&Order::actor(&Actor::Agent(DEVICE)));
+    // A request limit high enough for one caller to open all these streams.
+    let running = TestServer::start(2000).await;
+    let made = running.agents.issue(&CertificateSpec::actor(&Actor::Agent(DEVICE)));
     let config = client_config(&running.bench.ca.authority(), Some(&identity(made))).unwrap();
     let connector = Connector::new(config, SECOND * 5);
     let mut stream = connector.connect("localhost", running.port).await.unwrap();
@@ -89,16 +89,17 @@ async fn a_connection_may_have_100_open_streams_and_the_101st_is_refused() {
         if kind == SETTINGS && flags & ACK == 0 {
             send(&mut stream, (SETTINGS, ACK, 0, Vec::new())).await;
             let mut settings = payload.chunks_exact(6);
-            let most = settings.find(|setting| setting[..2] == MAX_CONCURRENT_STREAMS).unwrap();
-            break u32::from_be_bytes(most[2..].try_into().unwrap());
+            let max_streams =
+                settings.find(|setting| setting[..2] == MAX_CONCURRENT_STREAMS).unwrap();
+            break u32::from_be_bytes(max_streams[2..].try_into().unwrap());
         }
     };
-    assert_eq!(advertised, CONNECTION_STREAMS);
+    assert_eq!(advertised, MAX_CONNECTION_STREAMS);
     let id = |n: u32| 2 * n + 1;
-    for n in 0..CONNECTION_STREAMS {
+    for n in 0..MAX_CONNECTION_STREAMS {
         send(&mut stream, (HEADERS, END_HEADERS, id(n), headers())).await;
     }
-    // All of them stand: the answer to a ping comes after whatever is said of them.
+    // All streams are accepted: a reset of any of them would arrive before the reply to the ping.
     send(&mut stream, (PING, 0, 0, vec![7; 8])).await;
     loop {
         let (kind, flags, of, payload) = receive(&mut stream).await;
@@ -107,11 +108,11 @@ async fn a_connection_may_have_100_open_streams_and_the_101st_is_refused() {
             break;
         }
     }
-    send(&mut stream, (HEADERS, END_HEADERS, id(CONNECTION_STREAMS), headers())).await;
+    send(&mut stream, (HEADERS, END_HEADERS, id(MAX_CONNECTION_STREAMS), headers())).await;
     loop {
         let (kind, _, of, payload) = receive(&mut stream).await;
         if kind == RST_STREAM {
-            assert_eq!((of, payload), (id(CONNECTION_STREAMS), REFUSED_STREAM.to_vec()));
+            assert_eq!((of, payload), (id(MAX_CONNECTION_STREAMS), REFUSED_STREAM.to_vec()));
             break;
         }
     }
@@ -121,8 +122,8 @@ async fn a_connection_may_have_100_open_streams_and_the_101st_is_refused() {
 }
 
 #[tokio::test]
-async fn grants_come_in_pages_of_at_most_a_thousand_and_none_twice() {
-    let running = Running::start(100).await;
+async fn grants_are_paged_without_duplicates_at_most_a_thousand_per_page() {
+    let running = TestServer::start(100).await;
     for n in 0..5 {
         let name = format!("person-{n}");
         running.bench.grant(150 + n, &name, holdfast_core::domain::Role::HelpDesk).await;
@@ -159,12 +160,12 @@ async fn grants_come_in_pages_of_at_most_a_thousand_and_none_twice() {
 #[tokio::test]
 async fn an_audit_listing_streams_messages_of_at_most_a_thousand_records() {
     use holdfast_proto::v1::audit_service_client::AuditServiceClient;
-    let running = Running::start(100).await;
+    let running = TestServer::start(100).await;
     let bench = &running.bench;
-    let so_far = bench.context.consensus().view();
-    let so_far = holdfast_state::Heads::load(so_far).unwrap().audit.sequence;
-    let wanted = 2001;
-    for n in so_far..wanted {
+    let so_far = bench.context.consensus().state_store();
+    let so_far = holdfast_state::StateMeta::load(so_far).unwrap().audit.sequence;
+    let total = 2001;
+    for n in so_far..total {
         let detail = holdfast_core::domain::Text::free("detail", n.to_string()).unwrap();
         let command = holdfast_state::Command {
             address: None,
@@ -178,13 +179,13 @@ async fn an_audit_listing_streams_messages_of_at_most_a_thousand_records() {
         bench.node.propose(command).await.unwrap();
     }
     let mut audit = AuditServiceClient::new(running.alice().await);
-    let request = v1::ListRecordsRequest { last_sequence: wanted, ..Default::default() };
+    let request = v1::ListRecordsRequest { last_sequence: total, ..Default::default() };
     let mut stream = audit.list_records(request).await.unwrap().into_inner();
     let mut sizes = Vec::new();
     let mut next = 1;
     while let Some(message) = stream.message().await.unwrap() {
-        assert!(message.encoded_len() <= MESSAGE_BYTES);
-        assert_eq!(message.head.as_ref().unwrap().sequence, wanted);
+        assert!(message.encoded_len() <= MAX_MESSAGE_BYTES);
+        assert_eq!(message.head.as_ref().unwrap().sequence, total);
         for record in &message.records {
             assert_eq!(record.sequence, next);
             next += 1;
@@ -193,5 +194,5 @@ async fn an_audit_listing_streams_messages_of_at_most_a_thousand_records() {
     }
     assert_eq!(sizes, [1000, 1000, 1]);
     let head = audit.get_head(v1::GetHeadRequest { stale: false }).await.unwrap().into_inner();
-    assert_eq!(head.head.unwrap().sequence, wanted + 1, "the listing itself is on record, once");
+    assert_eq!(head.head.unwrap().sequence, total + 1, "the listing itself is on record, once");
 }

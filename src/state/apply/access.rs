@@ -1,67 +1,73 @@
-//! Grants, and what they allow besides keys: notes of administrators and auditors, refusals of nodes.
+//! Role grants and permission checks, and the commands that only write audit records: actions of
+//! administrators and auditors, and refusals reported by nodes.
 
-use holdfast_core::domain::{Actor, AuditOutcome, Grants, OperatorName, Reach, Right, Role};
-use holdfast_core::planted::{self, Plant};
+use holdfast_core::bug_injection::{self, InjectedBug};
+use holdfast_core::domain::{Actor, AuditOutcome, DeviceScope, Grants, OperatorName, Right, Role};
 
-use super::facts::{Facts, action_of};
-use super::{Batch, Context, Ruled, own_node};
+use super::audit_fields::{AuditFields, action_of};
+use super::{Batch, Context, RuleResult, require_node};
 use crate::query::{granted_from, grants_from};
-use crate::records::{Grant, Remembered};
+use crate::records::{Grant, RememberedResponse};
 use crate::txn::Txn;
 use crate::{Accepted, RefusalCount, Rejection, Store, StoreError, Table, codec};
 
-/// Writes a grant.
 pub(super) fn put_grant<S: Store>(txn: &mut Txn<'_, S>, grant: &Grant) -> Result<(), StoreError> {
     let key = codec::grant_key(&grant.operator, grant.role);
     txn.put(Table::Grants, &key, codec::encode(grant))
 }
 
-/// What an actor is granted, if it has a right by that.
-pub(super) struct Permitted {
-    /// All of it.
+/// The result of a successful permission check.
+pub(super) struct Authorization {
+    /// All grants of the actor.
     pub(super) grants: Grants,
-    /// For which devices it has the right.
-    pub(super) reach: Reach,
+    /// The devices for which the actor has the checked right.
+    pub(super) scope: DeviceScope,
 }
 
 impl<S: Store> Batch<'_, S> {
-    /// The actor's grants, of which at least one has the right. Where that is about a device, its reach has to be looked at
-    /// too: [`Batch::check_reach`].
-    pub(super) fn permitted(&self, context: &Context<'_>, right: Right) -> Ruled<Permitted> {
+    /// Checks that at least one of the actor's grants includes `right`, and returns the grants. If
+    /// the command concerns a device, the caller must also check the scope with
+    /// [`Batch::check_device_scope`].
+    pub(super) fn authorize(
+        &self,
+        context: &Context<'_>,
+        right: Right,
+    ) -> RuleResult<Authorization> {
         let actor = &context.command.actor;
         let grants = match actor {
             Actor::Operator(operator) => granted_from(&self.txn, operator)?,
-            // Their provider says so, and the node that checked the token. Of groups of devices it says nothing.
+            // The roles come from the identity provider, through the node that verified the token.
+            // The provider does not specify device groups.
             Actor::Oidc(_) => {
-                context.command.roles.iter().map(|role| (*role, Reach::ALL)).collect()
+                context.command.roles.iter().map(|role| (*role, DeviceScope::ALL)).collect()
             }
             Actor::Agent(_) | Actor::Node(_) => Grants::default(),
         };
-        if let Some(reach) = grants.reach(right) {
-            return Ok(Permitted { grants, reach });
+        if let Some(scope) = grants.scope(right) {
+            return Ok(Authorization { grants, scope });
         }
-        if planted::is(Plant::RolesUnchecked) {
-            return Ok(Permitted { grants, reach: Reach::ALL });
+        if bug_injection::is(InjectedBug::RolesUnchecked) {
+            return Ok(Authorization { grants, scope: DeviceScope::ALL });
         }
         let action = action_of(&context.command.body);
         Err(Rejection::NotGranted { actor: actor.clone(), action }.into())
     }
 
-    /// An administrator grants a role, or changes for which devices it is granted. Granting what is granted changes nothing,
-    /// not even who granted it.
+    /// Grants a role, or changes the scope of an existing grant. Repeating an identical grant
+    /// changes nothing, not even `granted_by`.
     pub(super) fn grant(
         &mut self,
         context: &Context<'_>,
         operator: &OperatorName,
         role: Role,
-        reach: &Reach,
-    ) -> Ruled<Accepted> {
-        if let Some(accepted) = self.changed_before(context, Right::ChangeGrants)? {
+        scope: &DeviceScope,
+    ) -> RuleResult<Accepted> {
+        if let Some(accepted) = self.replay_or_authorize(context, Right::ChangeGrants)? {
             return Ok(accepted);
         }
         let key = codec::grant_key(operator, role);
         let known: Option<Grant> = self.txn.record(Table::Grants, &key)?;
-        let changed = known.is_none_or(|known| known.reach != *reach);
+        let changed = known.is_none_or(|known| known.reach != *scope);
         if changed {
             if let Some(held) = self.hold_if_loosening(context)? {
                 return Ok(held);
@@ -69,34 +75,36 @@ impl<S: Store> Batch<'_, S> {
             let grant = Grant {
                 operator: operator.clone(),
                 role,
-                reach: reach.clone(),
+                reach: scope.clone(),
                 granted_by: context.command.actor.clone(),
-                granted_at: self.heads.time,
+                granted_at: self.meta.time,
             };
             put_grant(&mut self.txn, &grant)?;
         }
         self.finish_change(context, changed)
     }
 
-    /// An administrator takes a role away, but not the last administrator's, nor their own as an administrator.
+    /// Revokes a role. The administrator role cannot be revoked from the last administrator, nor
+    /// from the actor who sends the command.
     pub(super) fn revoke(
         &mut self,
         context: &Context<'_>,
         operator: &OperatorName,
         role: Role,
-    ) -> Ruled<Accepted> {
-        if let Some(accepted) = self.changed_before(context, Right::ChangeGrants)? {
+    ) -> RuleResult<Accepted> {
+        if let Some(accepted) = self.replay_or_authorize(context, Right::ChangeGrants)? {
             return Ok(accepted);
         }
         let key = codec::grant_key(operator, role);
         let changed = self.txn.get(Table::Grants, &key)?.is_some();
         if changed {
-            let one_less = role == Role::Administrator;
-            if one_less && !self.administrator_beside(operator)? {
+            let removes_administrator = role == Role::Administrator;
+            if removes_administrator && !self.has_other_administrator(operator)? {
                 return Err(Rejection::LastAdministrator.into());
             }
-            // The other administrator may be a name that nobody has a certificate for: whoever goes leaves it to one who is there.
-            if one_less && context.command.actor == Actor::Operator(operator.clone()) {
+            // The other administrator may be a name for which no certificate exists. Requiring a
+            // second person ensures that an active administrator remains.
+            if removes_administrator && context.command.actor == Actor::Operator(operator.clone()) {
                 return Err(Rejection::SecondPersonRequired.into());
             }
             self.txn.remove(Table::Grants, &key)?;
@@ -104,37 +112,39 @@ impl<S: Store> Batch<'_, S> {
         self.finish_change(context, changed)
     }
 
-    /// The answer to a repeated grant, revocation, denial or end of one; `None` if it is new and permitted. A repeat is answered whatever the
-    /// actor may do by now: a node may have proposed it twice, and it may have taken the actor's own role away.
-    pub(super) fn changed_before(
+    /// Returns the original response if the command repeats an applied change (such as a grant,
+    /// revocation, denial or lifted denial), or `None` if the command is new and permitted. A
+    /// repeat is answered regardless of the actor's current rights: a node may have proposed the
+    /// command twice, and the command may have revoked the actor's own role.
+    pub(super) fn replay_or_authorize(
         &mut self,
         context: &Context<'_>,
         right: Right,
-    ) -> Ruled<Option<Accepted>> {
+    ) -> RuleResult<Option<Accepted>> {
         // A released command is remembered as held, but it has not been applied yet.
-        let recalled = if context.is_released { Ok(None) } else { self.recall(context) };
+        let recalled = if context.is_released { Ok(None) } else { self.earlier_request(context) };
         if !matches!(recalled, Ok(Some(_))) {
-            self.permitted(context, right)?;
+            self.authorize(context, right)?;
         }
-        Ok(recalled?.map(|request| request.change()))
+        Ok(recalled?.map(|request| request.repeated_change_response()))
     }
 
     pub(super) fn finish_change(
         &mut self,
         context: &Context<'_>,
         changed: bool,
-    ) -> Ruled<Accepted> {
+    ) -> RuleResult<Accepted> {
         let body = &context.command.body;
-        self.record(context, action_of(body), AuditOutcome::Ok, Facts::of_body(body));
+        self.record(context, action_of(body), AuditOutcome::Ok, AuditFields::of_body(body));
         if !context.is_released {
-            self.remember(context, Remembered::GrantedChanged(changed))?;
+            self.remember(context, RememberedResponse::GrantedChanged(changed))?;
             self.void_outdated_changes(context)?;
         }
         Ok(Accepted::Done { changed })
     }
 
-    /// Whether there is an administrator beside this one who is not denied.
-    pub(super) fn administrator_beside(
+    /// Returns true if an administrator other than `operator` exists and is not on the deny-list.
+    pub(super) fn has_other_administrator(
         &mut self,
         operator: &OperatorName,
     ) -> Result<bool, StoreError> {
@@ -149,32 +159,36 @@ impl<S: Store> Batch<'_, S> {
         Ok(false)
     }
 
-    /// Somebody with the right to it is about to do something outside the state. A repeat leaves a record of its
-    /// own, because it may be done again.
-    pub(super) fn note(&mut self, context: &Context<'_>, right: Right) -> Ruled<Accepted> {
-        self.permitted(context, right)?;
-        let repeated = self.recall(context)?.is_some();
+    /// Audits an action outside the state machine that an actor with `right` is about to perform. A
+    /// repeated request gets its own audit record, because the action may be performed again.
+    pub(super) fn audit_external_action(
+        &mut self,
+        context: &Context<'_>,
+        right: Right,
+    ) -> RuleResult<Accepted> {
+        self.authorize(context, right)?;
+        let repeated = self.earlier_request(context)?.is_some();
         let outcome = if repeated { AuditOutcome::Repeated } else { AuditOutcome::Ok };
         let body = &context.command.body;
-        self.record(context, action_of(body), outcome, Facts::of_body(body));
+        self.record(context, action_of(body), outcome, AuditFields::of_body(body));
         if !repeated {
-            self.remember(context, Remembered::Body)?;
+            self.remember(context, RememberedResponse::Body)?;
         }
         Ok(Accepted::Recorded)
     }
 
-    /// A node reports what it refused. A repeat is not counted again.
-    pub(super) fn refusals(
+    /// Audits the refusals that a node reports. A repeated request is not counted again.
+    pub(super) fn audit_refusals(
         &mut self,
         context: &Context<'_>,
         counts: &[RefusalCount],
-    ) -> Ruled<Accepted> {
-        own_node(context)?;
-        if self.recall(context)?.is_none() {
+    ) -> RuleResult<Accepted> {
+        require_node(context)?;
+        if self.earlier_request(context)?.is_none() {
             for refusal in counts {
                 self.record_refusal(context, refusal);
             }
-            self.remember(context, Remembered::Body)?;
+            self.remember(context, RememberedResponse::Body)?;
         }
         Ok(Accepted::Recorded)
     }

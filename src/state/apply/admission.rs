@@ -2,8 +2,8 @@
 
 use holdfast_core::domain::{DenialSubject, Fingerprint, NodeId, Right, Text};
 
-use super::facts::words;
-use super::{Batch, Context, Ruled};
+use super::audit_fields::detail_text;
+use super::{Batch, Context, RuleResult};
 use crate::records::Denial;
 use crate::{Accepted, Rejection, Store};
 
@@ -18,28 +18,29 @@ impl<S: Store> Batch<'_, S> {
         node: NodeId,
         host: &Text,
         certificate: Fingerprint,
-    ) -> Ruled<Accepted> {
-        // These checks apply to retries too, because every accepted answer releases the root key.
-        self.permitted(context, Right::ChangeCluster)?;
-        if self.heads.sealed {
+    ) -> RuleResult<Accepted> {
+        // These checks apply to retries too, because every accepted response releases the root key.
+        self.authorize(context, Right::ChangeCluster)?;
+        if self.meta.sealed {
             return Err(Rejection::Sealed.into());
         }
-        if self.heads.members.contains(&node) || self.heads.removed.contains(&node) {
-            return Err(Rejection::NodeIdUsed(self.heads.free_node_id().get()).into());
+        if self.meta.members.contains(&node) || self.meta.removed.contains(&node) {
+            return Err(Rejection::NodeIdUsed(self.meta.free_node_id().get()).into());
         }
-        if self.recall(context)?.is_none() {
-            let reason = words(format!("node {node} at {host} was invited and has not joined"));
+        if self.earlier_request(context)?.is_none() {
+            let reason =
+                detail_text(format!("node {node} at {host} was invited and has not joined"));
             let subject = DenialSubject::Certificate(certificate);
             self.add_denial(context, &subject, &reason, Some(node))?;
         }
-        self.note(context, Right::ChangeCluster)
+        self.audit_external_action(context, Right::ChangeCluster)
     }
 
     /// Returns whether lifting `denial` is the last step of the actor's own invitation. That step
-    /// does not wait under the loosening rule: the certificate was valid until this actor had it
-    /// denied, so lifting the denial overrules nobody.
+    /// is not delayed by the loosening rule: the certificate was valid until this actor had it
+    /// denied, so lifting the denial overrules no other administrator.
     pub(super) fn completes_admission(&self, context: &Context<'_>, denial: &Denial) -> bool {
         denial.denied_by == context.command.actor
-            && denial.joining_node.is_some_and(|node| self.heads.members.contains(&node))
+            && denial.joining_node.is_some_and(|node| self.meta.members.contains(&node))
     }
 }

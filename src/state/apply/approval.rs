@@ -1,43 +1,50 @@
-//! Dual control: one person asks for a key, another one approves, and the first discloses it by that, once.
+//! Dual control: one person requests a key, a second person approves the request, and the requester
+//! uses the approval for one disclosure.
 //!
-//! People are told apart by the identity that their calls are proven by, never by a name that anybody gives themselves.
+//! People are distinguished by their authenticated identity, never by a name that a caller
+//! supplies.
 
 use holdfast_core::domain::{
-    Actor, ApprovalId, AuditAction, AuditOutcome, Reach, Right, ShownCertificate, Text, Timestamp,
-    limits,
+    Actor, ApprovalId, AuditAction, AuditOutcome, DeviceScope, PresentedCertificate, Right, Text,
+    Timestamp, limits,
 };
 
-use super::disclosure::check_named;
-use super::facts::{Facts, action_of_decision, words};
-use super::{Batch, Context, Ruled};
-use crate::query::{all_approvals, approval_from, granted_from, key_scope, linked};
-use crate::records::{Approval, ApprovalState, Decision, KeyRef, Remembered, keys};
+use super::audit_fields::{AuditFields, action_of_decision, detail_text};
+use super::disclosure::check_user_named;
+use super::{Batch, Context, RuleResult};
+use crate::query::{all_approvals, approval_from, granted_from, key_scope, referenced_key};
+use crate::records::{Approval, ApprovalState, Decision, KeyRef, RememberedResponse, keys};
 use crate::{
     Accepted, DecideApproval, Rejection, RequestApproval, Store, StoreError, Table, Unusable, codec,
 };
 
 impl<S: Store> Batch<'_, S> {
-    /// The help desk asks for an approval, whether it will need one or not.
+    /// Creates an approval request for the help desk, whether or not the disclosure will need an
+    /// approval.
     pub(super) fn request_approval(
         &mut self,
         context: &Context<'_>,
-        wanted: &RequestApproval,
-    ) -> Ruled<Accepted> {
-        let permitted = self.permitted(context, Right::DiscloseKeys)?;
-        let user = wanted.user.as_ref();
-        check_named(&permitted, user)?;
-        if let Some(request) = self.recall(context)? {
-            let Remembered::Approval(id) = request.answer else {
+        approval_request: &RequestApproval,
+    ) -> RuleResult<Accepted> {
+        let permitted = self.authorize(context, Right::DiscloseKeys)?;
+        let user = approval_request.user.as_ref();
+        check_user_named(&permitted, user)?;
+        if let Some(request) = self.earlier_request(context)? {
+            let RememberedResponse::Approval(id) = request.answer else {
                 let what = "a remembered request for approval has no number".to_owned();
                 return Err(StoreError::Corrupt { table: Table::Requests, what }.into());
             };
-            return Ok(Accepted::ApprovalRequested { id, expires_at: waits_until(request.time) });
+            return Ok(Accepted::ApprovalRequested {
+                id,
+                expires_at: request_expiry(request.time),
+            });
         }
-        let at = KeyRef { protector: wanted.protector, version: wanted.version };
-        let (key, _) = self.key(&permitted, user, at)?;
-        self.make_room_for_approval(&context.command.actor)?;
-        let id = ApprovalId::after(self.heads.approvals);
-        let now = self.heads.time;
+        let at =
+            KeyRef { protector: approval_request.protector, version: approval_request.version };
+        let (key, _) = self.disclosable_key(&permitted, user, at)?;
+        self.ensure_approval_capacity(&context.command.actor)?;
+        let id = ApprovalId::after(self.meta.approvals);
+        let now = self.meta.time;
         let approval = Approval {
             id,
             key: key.at,
@@ -45,48 +52,49 @@ impl<S: Store> Batch<'_, S> {
             volume: key.volume,
             requester: context.command.actor.clone(),
             requested_at: now,
-            reason: wanted.reason.clone(),
-            user: wanted.user.clone(),
-            ticket: wanted.ticket.clone(),
-            expires_at: waits_until(now),
+            reason: approval_request.reason.clone(),
+            user: approval_request.user.clone(),
+            ticket: approval_request.ticket.clone(),
+            expires_at: request_expiry(now),
             state: ApprovalState::Pending,
             decision: None,
         };
         self.put_approval(&approval)?;
-        self.heads.approvals = id.get();
-        self.heads.approvals_kept += 1;
-        let facts = Facts {
-            reason: Some(wanted.reason.clone()),
-            user: wanted.user.clone(),
-            ticket: wanted.ticket.clone(),
-            ..about(&approval, String::new())
+        self.meta.approvals = id.get();
+        self.meta.approvals_kept += 1;
+        let audit_fields = AuditFields {
+            reason: Some(approval_request.reason.clone()),
+            user: approval_request.user.clone(),
+            ticket: approval_request.ticket.clone(),
+            ..approval_audit_fields(&approval, String::new())
         };
-        self.record(context, AuditAction::ApprovalRequest, AuditOutcome::Ok, facts);
-        self.remember(context, Remembered::Approval(id))?;
+        self.record(context, AuditAction::ApprovalRequest, AuditOutcome::Ok, audit_fields);
+        self.remember(context, RememberedResponse::Approval(id))?;
         Ok(Accepted::ApprovalRequested { id, expires_at: approval.expires_at })
     }
 
-    /// Somebody else decides. Until it is used an approval may still be taken back, and whoever asked may take the request back.
+    /// Approves or denies a request. Only a second person can approve. An approval can be withdrawn
+    /// until it is used, and requesters can deny their own requests.
     pub(super) fn decide_approval(
         &mut self,
         context: &Context<'_>,
         decide: &DecideApproval,
-    ) -> Ruled<Accepted> {
-        if let Some(accepted) = self.changed_before(context, Right::ApproveDisclosures)? {
+    ) -> RuleResult<Accepted> {
+        if let Some(accepted) = self.replay_or_authorize(context, Right::ApproveDisclosures)? {
             return Ok(accepted);
         }
         let found = approval_from(&self.txn, decide.approval)?;
-        let permitted = self.permitted(context, Right::ApproveDisclosures)?;
-        let approval = found.ok_or(match permitted.reach.is_limited() {
+        let permitted = self.authorize(context, Right::ApproveDisclosures)?;
+        let approval = found.ok_or(match permitted.scope.is_limited() {
             true => Rejection::OutsideGroups,
             false => Rejection::UnknownApproval(decide.approval),
         })?;
-        self.check_key_scope(&permitted, &linked(&self.txn, approval.key)?)?;
+        self.check_key_scope(&permitted, &referenced_key(&self.txn, approval.key)?)?;
         let actor = &context.command.actor;
         if decide.approve && approval.requester == *actor {
             return Err(Rejection::SecondPersonRequired.into());
         }
-        let now = self.heads.time;
+        let now = self.meta.time;
         let open = match approval.state {
             ApprovalState::Pending => true,
             ApprovalState::Approved => !decide.approve,
@@ -99,7 +107,7 @@ impl<S: Store> Batch<'_, S> {
             return Err(Rejection::ApprovalExpired(approval.expires_at).into());
         }
         let (state, expires_at) = if decide.approve {
-            (ApprovalState::Approved, self.approved_until()?)
+            (ApprovalState::Approved, self.approval_expiry()?)
         } else {
             (ApprovalState::Denied, approval.expires_at)
         };
@@ -112,20 +120,21 @@ impl<S: Store> Batch<'_, S> {
         let approval = Approval { state, expires_at, decision: Some(decision), ..approval };
         self.put_approval(&approval)?;
         let action = action_of_decision(decide);
-        let facts = about(&approval, said(&decide.reason));
-        self.record(context, action, AuditOutcome::Ok, facts);
-        self.remember(context, Remembered::GrantedChanged(true))?;
+        let audit_fields = approval_audit_fields(&approval, reason_suffix(&decide.reason));
+        self.record(context, action, AuditOutcome::Ok, audit_fields);
+        self.remember(context, RememberedResponse::GrantedChanged(true))?;
         Ok(Accepted::Done { changed: true })
     }
 
-    /// An approval, as it is once it is used by this command for this key. It is written with the disclosure, in the same
-    /// entry as the audit record, so that no other disclosure finds it unused.
+    /// Checks that this command may use the approval for `key`, and returns the approval marked as
+    /// used. The caller stores it in the same log entry as the disclosure and its audit record, so
+    /// that no other disclosure can find it unused.
     pub(super) fn use_approval(
         &self,
         context: &Context<'_>,
         id: ApprovalId,
         key: KeyRef,
-    ) -> Ruled<Approval> {
+    ) -> RuleResult<Approval> {
         let approval = approval_from(&self.txn, id)?.ok_or(Rejection::UnknownApproval(id))?;
         let unusable = |why| Err(Rejection::ApprovalUnusable(why).into());
         if approval.requester != context.command.actor || approval.key != key {
@@ -137,7 +146,7 @@ impl<S: Store> Batch<'_, S> {
             ApprovalState::Denied => return unusable(Unusable::Denied),
             ApprovalState::Used { .. } => return unusable(Unusable::Used),
         }
-        let now = self.heads.time;
+        let now = self.meta.time;
         if now >= approval.expires_at {
             return Err(Rejection::ApprovalExpired(approval.expires_at).into());
         }
@@ -147,21 +156,23 @@ impl<S: Store> Batch<'_, S> {
         Ok(Approval { state: ApprovalState::Used { at: now }, ..approval })
     }
 
-    /// A stale permit is no permit: whoever has lost the role since, or the device out of reach, or is denied, has approved
-    /// nothing. Nor has a certificate that is denied: somebody else may have had it.
-    fn check_approver(&self, decision: &Decision, key: KeyRef) -> Ruled<()> {
+    /// Rejects a stale approval: the approver has since lost the role, no longer has the device in
+    /// scope, or is on the deny-list. An approval given with a certificate that is now denied is
+    /// also invalid, because another person may have held the certificate.
+    fn check_approver(&self, decision: &Decision, key: KeyRef) -> RuleResult<()> {
         let approver = &decision.by;
-        let reach = match approver {
+        let scope = match approver {
             Actor::Operator(name) => {
-                granted_from(&self.txn, name)?.reach(Right::ApproveDisclosures)
+                granted_from(&self.txn, name)?.scope(Right::ApproveDisclosures)
             }
-            // A provider said so when it was given. What it says now nobody here can know: only a denial takes it back.
-            Actor::Oidc(_) => Some(Reach::ALL),
+            // The identity provider asserted the role when the approval was given. The state
+            // machine cannot know the current roles, so only a denial invalidates the approval.
+            Actor::Oidc(_) => Some(DeviceScope::ALL),
             Actor::Agent(_) | Actor::Node(_) => None,
         };
-        let groups = key_scope(&self.txn, &linked(&self.txn, key)?)?;
-        let may = reach.is_some_and(|reach| reach.covers(&groups));
-        let shown = decision.certificate.map(ShownCertificate::from);
+        let groups = key_scope(&self.txn, &referenced_key(&self.txn, key)?)?;
+        let may = scope.is_some_and(|scope| scope.covers(&groups));
+        let shown = decision.certificate.map(PresentedCertificate::from);
         if may && self.denial_of(approver, shown)?.is_none() {
             Ok(())
         } else {
@@ -174,54 +185,55 @@ impl<S: Store> Batch<'_, S> {
         self.txn.put(Table::Approvals, &keys::approval(approval.id), value)
     }
 
-    /// Until when what is approved now may be used.
-    fn approved_until(&self) -> Ruled<Timestamp> {
+    /// Returns the expiry time of an approval that is given now.
+    fn approval_expiry(&self) -> RuleResult<Timestamp> {
         let approval_ms = self.policy()?.policy.approval_ms();
-        let until = self.heads.time.as_millis().saturating_add(approval_ms);
+        let until = self.meta.time.as_millis().saturating_add(approval_ms);
         Ok(Timestamp::from_millis(until))
     }
 
-    /// Refuses a requester who has asked for too much, and forgets what is over where there is no room.
-    fn make_room_for_approval(&mut self, requester: &Actor) -> Ruled<()> {
-        let now = self.heads.time;
+    /// Rejects a requester who has too many open approvals. If the table is full, deletes the
+    /// approvals that are no longer open.
+    fn ensure_approval_capacity(&mut self, requester: &Actor) -> RuleResult<()> {
+        let now = self.meta.time;
         let all = all_approvals(&self.txn)?;
         let own = all.iter().filter(|of| of.requester == *requester && of.is_open(now)).count();
-        if own >= limits::REQUESTER_APPROVALS {
-            let most = u64::try_from(own).unwrap_or(u64::MAX);
-            return Err(Rejection::TooManyApprovals(most).into());
+        if own >= limits::MAX_REQUESTER_APPROVALS {
+            let count = u64::try_from(own).unwrap_or(u64::MAX);
+            return Err(Rejection::TooManyApprovals(count).into());
         }
-        if self.heads.approvals_kept < limits::APPROVALS {
+        if self.meta.approvals_kept < limits::MAX_APPROVALS {
             return Ok(());
         }
-        let (open, over): (Vec<_>, Vec<_>) = all.into_iter().partition(|of| of.is_open(now));
-        if over.is_empty() {
-            let most = u64::try_from(open.len()).unwrap_or(u64::MAX);
-            return Err(Rejection::TooManyApprovals(most).into());
+        let (open, closed): (Vec<_>, Vec<_>) = all.into_iter().partition(|of| of.is_open(now));
+        if closed.is_empty() {
+            let count = u64::try_from(open.len()).unwrap_or(u64::MAX);
+            return Err(Rejection::TooManyApprovals(count).into());
         }
-        for approval in over {
+        for approval in closed {
             self.txn.remove(Table::Approvals, &keys::approval(approval.id))?;
-            self.heads.approvals_kept = self.heads.approvals_kept.saturating_sub(1);
+            self.meta.approvals_kept = self.meta.approvals_kept.saturating_sub(1);
         }
         Ok(())
     }
 }
 
-fn waits_until(asked_at: Timestamp) -> Timestamp {
-    Timestamp::from_millis(asked_at.as_millis().saturating_add(limits::APPROVAL_REQUEST_MS))
+fn request_expiry(asked_at: Timestamp) -> Timestamp {
+    Timestamp::from_millis(asked_at.as_millis().saturating_add(limits::APPROVAL_REQUEST_TTL_MS))
 }
 
-fn said(reason: &Text) -> String {
+fn reason_suffix(reason: &Text) -> String {
     if reason.is_empty() { String::new() } else { format!(": {reason}") }
 }
 
-/// What a record says of an approval: its key, its number, and who asked.
-fn about(approval: &Approval, more: String) -> Facts {
-    Facts {
+/// Returns the audit fields of an approval: its key, its id and the requester.
+fn approval_audit_fields(approval: &Approval, more: String) -> AuditFields {
+    AuditFields {
         device: Some(approval.device),
         volume: Some(approval.volume),
         protector: Some(approval.key.protector),
         version: approval.key.version,
-        detail: words(format!("approval {} for {}{more}", approval.id, approval.requester)),
-        ..Facts::default()
+        detail: detail_text(format!("approval {} for {}{more}", approval.id, approval.requester)),
+        ..AuditFields::default()
     }
 }

@@ -1,11 +1,11 @@
-//! Writing the audit chain.
+//! Appends records to the audit log.
 
 use std::net::IpAddr;
 
 use holdfast_core::domain::{Actor, AuditAction, AuditOutcome, AuditRecord, RequestId};
 
-use super::facts::{Facts, words};
-use super::{Batch, Context, Ruled, own_node};
+use super::audit_fields::{AuditFields, detail_text};
+use super::{Batch, Context, RuleResult, require_node};
 use crate::query::{forwarded_from, key_record};
 use crate::records::keys;
 use crate::{
@@ -13,108 +13,116 @@ use crate::{
     Store, StoreError, Table, codec,
 };
 
-/// What the record says of a disclosure whose key did not open: the reason that the requester was given.
-const DOES_NOT_OPEN: &str = "INTEGRITY_CHECK_FAILED";
+/// Outcome recorded for a disclosure whose key could not be decrypted. It is the reason that the
+/// requester received.
+const DECRYPTION_FAILED_REASON: &str = "INTEGRITY_CHECK_FAILED";
 
-/// Who asked for what, and how it ended.
-struct Event {
+/// The input of an audit record: the actor, the action and its outcome.
+struct AuditEvent {
     actor: Option<Actor>,
     request_id: Option<RequestId>,
     action: AuditAction,
     outcome: AuditOutcome,
     count: u64,
-    facts: Facts,
+    audit_fields: AuditFields,
     address: Option<IpAddr>,
 }
 
 impl<S: Store> Batch<'_, S> {
-    /// What a command's body says, and whose key it is about: whoever asks what was tried with a device finds it by that.
-    pub(super) fn facts_about(&self, body: &CommandBody) -> Result<Facts, StoreError> {
-        let facts = Facts::of_body(body);
-        let Some(protector) = facts.protector.filter(|_| facts.device.is_none()) else {
-            return Ok(facts);
+    /// Returns the audit fields of a command body, plus the device and volume of the key that it
+    /// names, so that a search of the audit log by device finds the attempt.
+    pub(super) fn audit_fields_for(&self, body: &CommandBody) -> Result<AuditFields, StoreError> {
+        let audit_fields = AuditFields::of_body(body);
+        let Some(protector) = audit_fields.protector.filter(|_| audit_fields.device.is_none())
+        else {
+            return Ok(audit_fields);
         };
-        Ok(match key_record(&self.txn, protector, facts.version)? {
-            Some(key) => Facts { device: Some(key.device), volume: Some(key.volume), ..facts },
-            None => facts,
+        Ok(match key_record(&self.txn, protector, audit_fields.version)? {
+            Some(key) => {
+                AuditFields { device: Some(key.device), volume: Some(key.volume), ..audit_fields }
+            }
+            None => audit_fields,
         })
     }
 
-    /// Writes the record of a command.
+    /// Appends the audit record of a command.
     pub(super) fn record(
         &mut self,
         context: &Context<'_>,
         action: AuditAction,
         outcome: AuditOutcome,
-        facts: Facts,
+        audit_fields: AuditFields,
     ) {
         let actor = Some(context.command.actor.clone());
         let (request_id, address) = (Some(context.command.request_id), context.command.address);
         self.append(
             context.position,
-            Event { actor, request_id, action, outcome, count: 1, facts, address },
+            AuditEvent { actor, request_id, action, outcome, count: 1, audit_fields, address },
         );
     }
 
-    /// Writes the record of a command that can't be read. It says nothing of the command, because different versions could
-    /// read different parts of it.
+    /// Appends the audit record of a command that cannot be decoded. The record contains nothing
+    /// from the command, because different program versions could decode different parts of it.
     pub(super) fn record_unreadable(&mut self, position: Position) {
         let action = AuditAction::Unreadable;
         let outcome = AuditOutcome::Refused("UNREADABLE".into());
-        let facts = Facts::default();
+        let audit_fields = AuditFields::default();
         let (actor, request_id, address) = (None, None, None);
-        let event = Event { actor, request_id, action, outcome, count: 1, facts, address };
+        let event =
+            AuditEvent { actor, request_id, action, outcome, count: 1, audit_fields, address };
         self.append(position, event);
     }
 
-    /// Writes the record of refusals that a node decided on.
+    /// Appends the audit record of refusals that a node issued itself.
     pub(super) fn record_refusal(&mut self, context: &Context<'_>, refusal: &RefusalCount) {
         let node = &context.command.actor;
-        let event = Event {
+        let event = AuditEvent {
             actor: Some(refusal.actor.clone()),
             request_id: Some(context.command.request_id),
             action: AuditAction::Refuse,
             outcome: AuditOutcome::Refused(refusal.reason.as_str().to_owned().into()),
             count: refusal.count,
             address: refusal.address,
-            facts: Facts {
-                detail: words(format!("{} at {node}", refusal.action)),
+            audit_fields: AuditFields {
+                detail: detail_text(format!("{} at {node}", refusal.action)),
                 device: refusal.device,
-                ..Facts::default()
+                ..AuditFields::default()
             },
         };
         self.append(context.position, event);
     }
 
-    /// Writes beside the record of a disclosure that nobody got the key, in the name of whoever had asked for it.
+    /// Appends an audit record, in the requester's name, stating that an already audited disclosure
+    /// delivered no key.
     pub(super) fn record_failure(
         &mut self,
         context: &Context<'_>,
         failed: &DisclosureFailed,
-        facts: Facts,
+        audit_fields: AuditFields,
     ) {
-        let event = Event {
+        let event = AuditEvent {
             actor: Some(failed.requester.clone()),
             request_id: Some(failed.request),
             action: AuditAction::Disclose,
-            outcome: AuditOutcome::Refused(DOES_NOT_OPEN.into()),
+            outcome: AuditOutcome::Refused(DECRYPTION_FAILED_REASON.into()),
             count: 1,
-            facts,
+            audit_fields,
             address: None,
         };
         self.append(context.position, event);
     }
 
-    /// The leader has forwarded the chain that far. Nothing goes back: another leader may have come further. There is no audit record, which
-    /// would have to be forwarded too.
-    pub(super) fn note_forwarded(
+    /// Stores how far the leader has forwarded the audit log. The positions never decrease, because
+    /// another leader may have forwarded more. No audit record is written, because it would have to
+    /// be forwarded too.
+    pub(super) fn update_forwarding_progress(
         &mut self,
         context: &Context<'_>,
         reached: &Forwarded,
-    ) -> Ruled<Accepted> {
-        own_node(context)?;
+    ) -> RuleResult<Accepted> {
+        require_node(context)?;
         let known = forwarded_from(&self.txn)?;
-        let (last, of) = (self.heads.audit.sequence, |known: u64, reached: u64| known.max(reached));
+        let (last, of) = (self.meta.audit.sequence, |known: u64, reached: u64| known.max(reached));
         // A former leader's note may arrive late. Mail is finished if either note reports that.
         let is_pending = |note: &Forwarded, sequence: &u64| {
             *sequence > note.mail || note.mail_pending.contains(sequence)
@@ -136,13 +144,13 @@ impl<S: Store> Batch<'_, S> {
         Ok(Accepted::Done { changed })
     }
 
-    fn append(&mut self, position: Position, event: Event) {
-        let Event { actor, request_id, action, outcome, count, facts, address } = event;
-        // An older program would leave it out, and come to another hash.
-        let address = address.filter(|_| self.heads.version >= StateVersion::COMPLIANCE);
+    fn append(&mut self, position: Position, event: AuditEvent) {
+        let AuditEvent { actor, request_id, action, outcome, count, audit_fields, address } = event;
+        // An older program version would omit the address and compute a different hash.
+        let address = address.filter(|_| self.meta.version >= StateVersion::COMPLIANCE);
         let record = AuditRecord {
-            sequence: self.heads.audit.sequence + 1,
-            time: self.heads.time,
+            sequence: self.meta.audit.sequence + 1,
+            time: self.meta.time,
             log_term: position.term,
             log_index: position.index,
             count,
@@ -150,19 +158,19 @@ impl<S: Store> Batch<'_, S> {
             action,
             outcome,
             request_id,
-            device: facts.device,
-            volume: facts.volume,
-            protector: facts.protector,
-            version: facts.version,
-            reason: facts.reason,
-            user: facts.user,
-            ticket: facts.ticket,
-            detail: facts.detail,
+            device: audit_fields.device,
+            volume: audit_fields.volume,
+            protector: audit_fields.protector,
+            version: audit_fields.version,
+            reason: audit_fields.reason,
+            user: audit_fields.user,
+            ticket: audit_fields.ticket,
+            detail: audit_fields.detail,
             address,
-            previous_hash: self.heads.audit.hash,
+            previous_hash: self.meta.audit.hash,
         };
         let value = codec::encode(&record);
         self.txn.insert(Table::Audit, keys::sequence(record.sequence), value);
-        self.heads.audit = record.head();
+        self.meta.audit = record.head();
     }
 }

@@ -1,25 +1,28 @@
-//! Scheduled backups: one node makes one at a time, and all know how old the newest is. And what follows from a restore.
+//! Scheduled backups and restore tracking. Only one node creates a backup at a time, and every node
+//! knows the age of the newest backup.
 
 use holdfast_core::domain::{AuditOutcome, Right, Timestamp, limits};
 
-use super::facts::{Facts, action_of};
-use super::{Batch, Context, Ruled, own_node};
+use super::audit_fields::{AuditFields, action_of};
+use super::{Batch, Context, RuleResult, require_node};
 use crate::query::{backups_from, key_record};
 use crate::records::{BackupRecord, Device, keys};
-use crate::{Accepted, Restored, Store, StoreError, StoredBackup, Table, codec};
+use crate::{Accepted, RestoreStatus, Store, StoreError, StoredBackup, Table, codec};
 
 impl<S: Store> Batch<'_, S> {
-    /// A node asks whether it may make the backup that is due. If so, the state is given out on record.
-    pub(super) fn begin_backup(&mut self, context: &Context<'_>) -> Ruled<Accepted> {
-        let node = own_node(context)?;
+    /// Lets a node start the backup that is due, unless another node is running one. The export of
+    /// the state is audited.
+    pub(super) fn begin_backup(&mut self, context: &Context<'_>) -> RuleResult<Accepted> {
+        let node = require_node(context)?;
         let last = backups_from(&self.txn)?;
-        let now = self.heads.time;
+        let now = self.meta.time;
         if last.as_ref().is_some_and(|last| last.node != node && last.is_running(now)) {
             return Ok(Accepted::Done { changed: false });
         }
-        // Who tries again has no more time for it than before: then it is another node's turn.
+        // A retry does not extend the node's time limit, so that another node gets its turn
+        // afterwards.
         let again = last.as_ref().filter(|last| {
-            let late = last.begun_at.as_millis().saturating_add(2 * limits::BACKUP_MS);
+            let late = last.begun_at.as_millis().saturating_add(2 * limits::BACKUP_TIMEOUT_MS);
             last.running && last.node == node && now.as_millis() < late
         });
         let begun_at = again.map_or(now, |last| last.begun_at);
@@ -28,13 +31,14 @@ impl<S: Store> Batch<'_, S> {
         self.record_backup(context, &record)
     }
 
-    /// It is kept. One that took so long that another node has begun meanwhile is good all the same.
+    /// Records a stored backup. The backup is valid even if it took so long that another node has
+    /// started one in the meantime.
     pub(super) fn finish_backup(
         &mut self,
         context: &Context<'_>,
         stored: &StoredBackup,
-    ) -> Ruled<Accepted> {
-        let node = own_node(context)?;
+    ) -> RuleResult<Accepted> {
+        let node = require_node(context)?;
         let Some(last) = backups_from(&self.txn)? else {
             return Ok(Accepted::Done { changed: false });
         };
@@ -44,43 +48,55 @@ impl<S: Store> Batch<'_, S> {
         self.record_backup(context, &BackupRecord { running, stored, ..last })
     }
 
-    /// The state goes on from a backup. What was denied, revoked or sealed since is undone by that.
+    /// Records that the state was restored from a backup. The restore undoes all denials,
+    /// revocations and seals since that backup.
     pub(super) fn restore(
         &mut self,
         context: &Context<'_>,
         state_time: Timestamp,
         devices: u64,
-    ) -> Ruled<Accepted> {
+    ) -> RuleResult<Accepted> {
         let index = context.position.index;
-        let accepted = self.note(context, Right::ChangeCluster)?;
+        let accepted = self.audit_external_action(context, Right::ChangeCluster)?;
         self.void_all_changes(context)?;
-        self.heads.restored =
-            Some(Restored { index, state_time, devices, called: 0, newer: 0, confirmed: false });
+        self.meta.restored = Some(RestoreStatus {
+            index,
+            state_time,
+            devices,
+            called: 0,
+            newer: 0,
+            confirmed: false,
+        });
         Ok(accepted)
     }
 
-    /// An administrator confirms that it was done again, and the cluster may be unsealed.
-    pub(super) fn confirm_restore(&mut self, context: &Context<'_>) -> Ruled<Accepted> {
-        if let Some(accepted) = self.changed_before(context, Right::ChangeCluster)? {
+    /// Records an administrator's confirmation that the changes undone by the restore were
+    /// repeated, which allows the cluster to be unsealed.
+    pub(super) fn confirm_restore(&mut self, context: &Context<'_>) -> RuleResult<Accepted> {
+        if let Some(accepted) = self.replay_or_authorize(context, Right::ChangeCluster)? {
             return Ok(accepted);
         }
-        let restored = self.heads.restored.as_mut();
+        let restored = self.meta.restored.as_mut();
         let changed = restored.is_some_and(|last| !std::mem::replace(&mut last.confirmed, true));
         self.finish_change(context, changed)
     }
 
-    /// Counts a device that calls, if it was in the backup and this is the first time since.
-    pub(super) fn count_call(&mut self, device: &Device) {
-        if let Some(restored) = &mut self.heads.restored
+    /// Counts a device's first check-in since the restore, if the device was in the backup.
+    pub(super) fn count_check_in_after_restore(&mut self, device: &Device) {
+        if let Some(restored) = &mut self.meta.restored
             && device.first_seen.max(device.last_contact) <= restored.state_time
         {
             restored.called += 1;
         }
     }
 
-    /// Counts a device that is about to have a new key, if it was in the backup and this is the first one since.
-    pub(super) fn count_newer_key(&mut self, device: &Device) -> Result<(), StoreError> {
-        let Some(restored) = self.heads.restored else { return Ok(()) };
+    /// Counts a device's first new key since the restore, if the device was in the backup. Call
+    /// this before the key is stored.
+    pub(super) fn count_new_key_after_restore(
+        &mut self,
+        device: &Device,
+    ) -> Result<(), StoreError> {
+        let Some(restored) = self.meta.restored else { return Ok(()) };
         if device.first_seen > restored.state_time {
             return Ok(());
         }
@@ -90,7 +106,7 @@ impl<S: Store> Batch<'_, S> {
                 return Ok(());
             }
         }
-        self.heads.restored = Some(Restored { newer: restored.newer + 1, ..restored });
+        self.meta.restored = Some(RestoreStatus { newer: restored.newer + 1, ..restored });
         Ok(())
     }
 
@@ -98,10 +114,10 @@ impl<S: Store> Batch<'_, S> {
         &mut self,
         context: &Context<'_>,
         record: &BackupRecord,
-    ) -> Result<Accepted, super::Stop> {
+    ) -> Result<Accepted, super::RuleError> {
         self.put_backups(record)?;
         let body = &context.command.body;
-        self.record(context, action_of(body), AuditOutcome::Ok, Facts::of_body(body));
+        self.record(context, action_of(body), AuditOutcome::Ok, AuditFields::of_body(body));
         Ok(Accepted::Done { changed: true })
     }
 

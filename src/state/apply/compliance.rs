@@ -1,8 +1,9 @@
-//! The compliance policy, and who is exempt from it. What the rules mean is nothing to the state machine: readers judge devices by them.
+//! The compliance policy and exemptions from it. The state machine does not interpret the policy's
+//! rules: readers evaluate devices against them.
 
 use holdfast_core::domain::{Actor, DAY_MS, DeviceId, Right, Timestamp, User, limits};
 
-use super::{Batch, Context, Ruled, own_device, own_node};
+use super::{Batch, Context, RuleResult, require_node, require_own_device};
 use crate::query::{Source as _, exemption_from, exemptions_from, policy_version_from};
 use crate::records::{ExemptionRecord, ExemptionState, PolicyVersion, keys};
 use crate::{
@@ -11,16 +12,16 @@ use crate::{
 };
 
 impl<S: Store> Batch<'_, S> {
-    /// An administrator sets the policy. Only so many versions are kept.
+    /// Sets the compliance policy. Only the last [`limits::MAX_POLICY_VERSIONS`] versions are kept.
     pub(super) fn set_compliance_policy(
         &mut self,
         context: &Context<'_>,
         set: &SetCompliancePolicy,
-    ) -> Ruled<Accepted> {
-        if let Some(accepted) = self.changed_before(context, Right::ChangeCompliance)? {
+    ) -> RuleResult<Accepted> {
+        if let Some(accepted) = self.replay_or_authorize(context, Right::ChangeCompliance)? {
             return Ok(accepted);
         }
-        let last = self.heads.compliance_policy;
+        let last = self.meta.compliance_policy;
         if set.replaces != last {
             return Err(Rejection::PolicyChanged(last).into());
         }
@@ -32,12 +33,14 @@ impl<S: Store> Batch<'_, S> {
                 version,
                 text: set.text.clone(),
                 set_by: context.command.actor.clone(),
-                set_at: self.heads.time,
+                set_at: self.meta.time,
             };
             let key = keys::sequence(version);
             self.txn.put(Table::Policies, &key, codec::encode(&record))?;
-            self.heads.compliance_policy = version;
-            if let Some(old) = version.checked_sub(limits::POLICY_VERSIONS).filter(|old| *old > 0) {
+            self.meta.compliance_policy = version;
+            if let Some(old) =
+                version.checked_sub(limits::MAX_POLICY_VERSIONS).filter(|old| *old > 0)
+            {
                 self.txn.remove(Table::Policies, &keys::sequence(old))?;
             }
         }
@@ -51,29 +54,32 @@ impl<S: Store> Batch<'_, S> {
         &mut self,
         context: &Context<'_>,
         request: &RequestExemption,
-    ) -> Ruled<Accepted> {
-        let (actor, now) = (&context.command.actor, self.heads.time);
+    ) -> RuleResult<Accepted> {
+        let (actor, now) = (&context.command.actor, self.meta.time);
         let scope = if let (Actor::Agent(_), Some(id)) = (actor, request.device) {
-            own_device(context, id)?;
-            if let Some(request) = self.recall(context)? {
-                return Ok(request.change());
+            require_own_device(context, id)?;
+            if let Some(request) = self.earlier_request(context)? {
+                return Ok(request.repeated_change_response());
             }
             Some(id)
-        } else if let Some(accepted) = self.changed_before(context, Right::RequestExemptions)? {
+        } else if let Some(accepted) =
+            self.replay_or_authorize(context, Right::RequestExemptions)?
+        {
             return Ok(accepted);
         } else {
-            let permitted = self.permitted(context, Right::RequestExemptions)?;
-            if permitted.reach.is_limited() {
-                // Users are in no group: a device of theirs says whether they are within reach.
+            let permitted = self.authorize(context, Right::RequestExemptions)?;
+            if permitted.scope.is_limited() {
+                // Users belong to no group, so one of their devices determines whether they are in
+                // scope.
                 let device = request.device.ok_or(Rejection::UnknownUser)?;
-                self.check_reach(&permitted, device)?;
+                self.check_device_scope(&permitted, device)?;
                 Some(device)
             } else {
                 None
             }
         };
         if let Some(device) = scope {
-            self.check_uses(device, &request.user)?;
+            self.check_device_user(device, &request.user)?;
         }
         let general = exemption_from(&self.txn, None, &request.user)?;
         match general.filter(|known| known.until > now) {
@@ -93,7 +99,7 @@ impl<S: Store> Batch<'_, S> {
             self.put_exemption(&ExemptionRecord {
                 user: request.user.clone(),
                 state: ExemptionState::Requested,
-                until: self.in_days(limits::EXEMPTION_DAYS),
+                until: self.days_from_now(limits::DEFAULT_EXEMPTION_DAYS),
                 by: actor.clone(),
                 at: now,
                 reason: request.reason.clone(),
@@ -106,20 +112,20 @@ impl<S: Store> Batch<'_, S> {
 
     /// Rejects a device's request beyond its own limit or the limit of all devices. A device
     /// chooses its user names, so without these limits it could fill the table.
-    fn check_device_requests(&self, device: DeviceId) -> Ruled<()> {
-        let check = |prefix: &[u8], limit: usize| -> Ruled<()> {
-            if self.heads.exemptions < limit as u64 {
+    fn check_device_requests(&self, device: DeviceId) -> RuleResult<()> {
+        let check = |prefix: &[u8], limit: usize| -> RuleResult<()> {
+            if self.meta.exemptions < limit as u64 {
                 return Ok(());
             }
             let mut open = exemptions_from(&self.txn, prefix)?;
-            open.retain(|one| is_device(&one.by) && one.until > self.heads.time);
+            open.retain(|one| is_device(&one.by) && one.until > self.meta.time);
             if open.len() >= limit {
                 return Err(Rejection::TooManyExemptionRequests(limit).into());
             }
             Ok(())
         };
-        check(&keys::exemptions_of_device(device), limits::DEVICE_USERS)?;
-        check(keys::DEVICE_EXEMPTION_PREFIX, limits::DEVICE_EXEMPTION_REQUESTS)
+        check(&keys::exemptions_of_device(device), limits::MAX_DEVICE_USERS)?;
+        check(keys::DEVICE_EXEMPTION_PREFIX, limits::MAX_DEVICE_EXEMPTION_REQUESTS)
     }
 
     /// Returns a user's requests that count on one device only.
@@ -129,7 +135,7 @@ impl<S: Store> Batch<'_, S> {
         Ok(all)
     }
 
-    fn check_uses(&mut self, device: DeviceId, user: &User) -> Ruled<()> {
+    fn check_device_user(&mut self, device: DeviceId, user: &User) -> RuleResult<()> {
         let is_it = |known: &User| keys::exemption(known) == keys::exemption(user);
         let device = self.device(device)?;
         if device.is_some_and(|device| device.users.iter().any(is_it)) {
@@ -138,27 +144,27 @@ impl<S: Store> Batch<'_, S> {
         Err(Rejection::UnknownUser.into())
     }
 
-    /// An administrator decides, whether or not somebody has asked.
+    /// Approves or refuses an exemption, whether or not one was requested.
     pub(super) fn decide_exemption(
         &mut self,
         context: &Context<'_>,
         decide: &DecideExemption,
-    ) -> Ruled<Accepted> {
-        if let Some(accepted) = self.changed_before(context, Right::ChangeCompliance)? {
+    ) -> RuleResult<Accepted> {
+        if let Some(accepted) = self.replay_or_authorize(context, Right::ChangeCompliance)? {
             return Ok(accepted);
         }
         let requested = self.device_exemptions(&decide.user)?.pop();
         let known = requested.or(exemption_from(&self.txn, None, &decide.user)?);
         let (state, days) = match decide.approve {
-            true => (ExemptionState::Approved, decide.days.min(limits::EXEMPTION_MOST_DAYS)),
-            false => (ExemptionState::Refused, limits::EXEMPTION_DAYS),
+            true => (ExemptionState::Approved, decide.days.min(limits::MAX_EXEMPTION_DAYS)),
+            false => (ExemptionState::Refused, limits::DEFAULT_EXEMPTION_DAYS),
         };
         self.put_exemption(&ExemptionRecord {
             user: decide.user.clone(),
             state,
-            until: self.in_days(days),
+            until: self.days_from_now(days),
             by: context.command.actor.clone(),
-            at: self.heads.time,
+            at: self.meta.time,
             reason: decide.reason.clone(),
             device: known.and_then(|known| known.device),
             device_only: false,
@@ -166,19 +172,20 @@ impl<S: Store> Batch<'_, S> {
         self.finish_change(context, true)
     }
 
-    /// The leader has counted the devices of a day. Whoever comes second changes nothing. There is no audit record: it is about nobody.
-    pub(super) fn note_total(
+    /// Stores the leader's device totals for one day. A second total for the same day changes
+    /// nothing. No audit record is written, because the totals concern no individual.
+    pub(super) fn store_day_total(
         &mut self,
         context: &Context<'_>,
         total: &DayTotal,
-    ) -> Ruled<Accepted> {
-        own_node(context)?;
+    ) -> RuleResult<Accepted> {
+        require_node(context)?;
         let key = keys::day(total.day);
         let changed = self.txn.get(Table::Totals, &key)?.is_none();
         if changed {
             self.txn.put(Table::Totals, &key, codec::encode(total))?;
             let old = self.txn.range(Table::Totals, &[], &[], 2)?;
-            let kept_from = keys::day(total.day.saturating_sub(limits::TOTAL_DAYS));
+            let kept_from = keys::day(total.day.saturating_sub(limits::TOTALS_RETENTION_DAYS));
             for (old, _) in old.into_iter().filter(|(old, _)| *old < kept_from) {
                 self.txn.remove(Table::Totals, &old)?;
             }
@@ -186,14 +193,15 @@ impl<S: Store> Batch<'_, S> {
         Ok(Accepted::Done { changed })
     }
 
-    fn in_days(&self, days: u32) -> Timestamp {
+    fn days_from_now(&self, days: u32) -> Timestamp {
         let ms = u64::from(days).saturating_mul(DAY_MS);
-        Timestamp::from_millis(self.heads.time.as_millis().saturating_add(ms))
+        Timestamp::from_millis(self.meta.time.as_millis().saturating_add(ms))
     }
 
-    /// Writes an exemption. One for all devices replaces the user's requests on single devices.
-    /// If the table is full, expired records make room; for an operator, so do refusals.
-    fn put_exemption(&mut self, exemption: &ExemptionRecord) -> Ruled<()> {
+    /// Stores an exemption. An exemption for all devices replaces the user's requests on single
+    /// devices. If the table is full, expired records are deleted; if the actor is an operator, so
+    /// are refusals.
+    fn put_exemption(&mut self, exemption: &ExemptionRecord) -> RuleResult<()> {
         if !exemption.device_only {
             for replaced in self.device_exemptions(&exemption.user)? {
                 self.remove_exemption(&replaced)?;
@@ -201,21 +209,20 @@ impl<S: Store> Batch<'_, S> {
         }
         let key = keys::scoped_exemption(exemption.scope(), &exemption.user);
         if self.txn.get(Table::Exemptions, &key)?.is_none() {
-            if self.heads.exemptions >= limits::EXEMPTIONS {
-                self.forget_exemptions(!is_device(&exemption.by))?;
+            if self.meta.exemptions >= limits::MAX_EXEMPTIONS {
+                self.prune_exemptions(!is_device(&exemption.by))?;
             }
-            if self.heads.exemptions >= limits::EXEMPTIONS {
-                return Err(Rejection::TooManyExemptions(self.heads.exemptions).into());
+            if self.meta.exemptions >= limits::MAX_EXEMPTIONS {
+                return Err(Rejection::TooManyExemptions(self.meta.exemptions).into());
             }
-            self.heads.exemptions += 1;
+            self.meta.exemptions += 1;
         }
         Ok(self.txn.put(Table::Exemptions, &key, codec::encode(exemption))?)
     }
 
-    fn forget_exemptions(&mut self, also_refused: bool) -> Result<(), StoreError> {
+    fn prune_exemptions(&mut self, also_refused: bool) -> Result<(), StoreError> {
         for old in exemptions_from(&self.txn, &[])? {
-            if old.until <= self.heads.time
-                || (also_refused && old.state == ExemptionState::Refused)
+            if old.until <= self.meta.time || (also_refused && old.state == ExemptionState::Refused)
             {
                 self.remove_exemption(&old)?;
             }
@@ -224,7 +231,7 @@ impl<S: Store> Batch<'_, S> {
     }
 
     fn remove_exemption(&mut self, exemption: &ExemptionRecord) -> Result<(), StoreError> {
-        self.heads.exemptions = self.heads.exemptions.saturating_sub(1);
+        self.meta.exemptions = self.meta.exemptions.saturating_sub(1);
         let key = keys::scoped_exemption(exemption.scope(), &exemption.user);
         self.txn.remove(Table::Exemptions, &key)
     }

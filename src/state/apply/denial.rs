@@ -1,40 +1,44 @@
-//! The deny-list: who is on it can do nothing, whatever the node that proposed the command thought. A CA of devices that is on
-//! it is withdrawn: whoever it has vouched for is out.
+//! The deny-list. All commands of a denied actor are rejected, regardless of what the proposing
+//! node checked. An agent CA on the deny-list is withdrawn: every certificate that it issued is
+//! denied.
 
-use holdfast_core::domain::{Actor, DenialSubject, NodeId, Right, ShownCertificate, Text, limits};
+use holdfast_core::domain::{
+    Actor, DenialSubject, NodeId, PresentedCertificate, Right, Text, limits,
+};
 
-use super::{Batch, Context, Ruled};
+use super::{Batch, Context, RuleResult};
 use crate::query::{agent_ca_count, denied_by};
 use crate::records::{Denial, keys};
 use crate::{Accepted, CommandBody, Rejection, Store, StoreError, Table, codec};
 
-/// Fewest members of a cluster of which one may be denied.
-const MEMBERS_FOR_A_DENIAL: usize = 3;
+/// Minimum cluster size at which a member may be denied.
+const MIN_MEMBERS_FOR_DENIAL: usize = 3;
 
 impl<S: Store> Batch<'_, S> {
-    /// What shuts out an actor, or the certificate that it came with, at this place in the log.
+    /// Returns the deny-list entry that blocks an actor or its certificate at the current log
+    /// position.
     pub(super) fn denial_of(
         &self,
         actor: &Actor,
-        certificate: Option<ShownCertificate>,
+        certificate: Option<PresentedCertificate>,
     ) -> Result<Option<DenialSubject>, StoreError> {
-        if self.heads.denials == 0 { Ok(None) } else { denied_by(&self.txn, actor, certificate) }
+        if self.meta.denials == 0 { Ok(None) } else { denied_by(&self.txn, actor, certificate) }
     }
 
-    /// Whether an actor is denied, by whatever certificate it comes.
+    /// Returns true if the actor's identity is denied, regardless of the certificate.
     pub(super) fn is_denied(&self, actor: &Actor) -> Result<bool, StoreError> {
         Ok(self.denial_of(actor, None)?.is_some())
     }
 
-    /// Refuses what a denied actor asks for. A denial that is repeated is answered all the same: a node may have proposed it
-    /// twice, and it may have denied its own actor.
-    pub(super) fn refuse_denied(&mut self, context: &Context<'_>) -> Ruled<()> {
+    /// Rejects the command of a denied actor. A repeated `Deny` command is still answered: a node
+    /// may have proposed it twice, and it may have denied its own actor.
+    pub(super) fn refuse_denied(&mut self, context: &Context<'_>) -> RuleResult<()> {
         let command = context.command;
         let Some(denied) = self.denial_of(&command.actor, command.certificate)? else {
-            return self.refuse_departed(context);
+            return self.refuse_denied_under_new_id(context);
         };
         if matches!(command.body, CommandBody::Deny { .. })
-            && matches!(self.recall(context), Ok(Some(_)))
+            && matches!(self.earlier_request(context), Ok(Some(_)))
         {
             return Ok(());
         }
@@ -47,14 +51,15 @@ impl<S: Store> Batch<'_, S> {
         .into())
     }
 
-    /// An administrator denies an identity or a certificate. Denying what is denied changes nothing, not even the reason.
+    /// Denies an identity or a certificate. Denying a subject that is already denied changes
+    /// nothing, not even the reason.
     pub(super) fn deny(
         &mut self,
         context: &Context<'_>,
         subject: &DenialSubject,
         reason: &Text,
-    ) -> Ruled<Accepted> {
-        if let Some(accepted) = self.changed_before(context, Right::ChangeDenials)? {
+    ) -> RuleResult<Accepted> {
+        if let Some(accepted) = self.replay_or_authorize(context, Right::ChangeDenials)? {
             return Ok(accepted);
         }
         let changed = self.add_denial(context, subject, reason, None)?;
@@ -69,7 +74,7 @@ impl<S: Store> Batch<'_, S> {
         subject: &DenialSubject,
         reason: &Text,
         joining_node: Option<NodeId>,
-    ) -> Ruled<bool> {
+    ) -> RuleResult<bool> {
         let key = keys::denial(subject);
         let old: Option<Denial> = self.txn.record(Table::Denials, &key)?;
         let is_new = old.is_none();
@@ -81,7 +86,7 @@ impl<S: Store> Batch<'_, S> {
             let denial = Denial {
                 subject: subject.clone(),
                 denied_by: context.command.actor.clone(),
-                denied_at: self.heads.time,
+                denied_at: self.meta.time,
                 reason: reason.clone(),
                 joining_node,
             };
@@ -89,19 +94,19 @@ impl<S: Store> Batch<'_, S> {
             if let DenialSubject::Identity(person) = subject {
                 self.end_sessions_of(person)?;
             }
-            self.heads.denials += u64::from(is_new);
-            self.heads.denial_changes += 1;
+            self.meta.denials += u64::from(is_new);
+            self.meta.denial_changes += 1;
         }
         Ok(changed)
     }
 
-    /// An administrator takes an entry off the deny-list.
+    /// Removes an entry from the deny-list.
     pub(super) fn allow(
         &mut self,
         context: &Context<'_>,
         subject: &DenialSubject,
-    ) -> Ruled<Accepted> {
-        if let Some(accepted) = self.changed_before(context, Right::ChangeDenials)? {
+    ) -> RuleResult<Accepted> {
+        if let Some(accepted) = self.replay_or_authorize(context, Right::ChangeDenials)? {
             return Ok(accepted);
         }
         let key = keys::denial(subject);
@@ -114,47 +119,51 @@ impl<S: Store> Batch<'_, S> {
                 return Ok(held);
             }
             self.txn.remove(Table::Denials, &key)?;
-            self.heads.denials = self.heads.denials.checked_sub(1).ok_or_else(|| {
+            self.meta.denials = self.meta.denials.checked_sub(1).ok_or_else(|| {
                 let what = "there are more denials than it counts".to_owned();
                 StoreError::Corrupt { table: Table::Meta, what }
             })?;
-            self.heads.denial_changes += 1;
+            self.meta.denial_changes += 1;
         }
         self.finish_change(context, changed)
     }
 
-    /// Whether somebody is left afterwards who can take the denial back: an administrator, and a quorum.
-    fn check_denial(&mut self, context: &Context<'_>, subject: &DenialSubject) -> Ruled<()> {
-        if self.heads.denials >= limits::DENIALS {
-            return Err(Rejection::TooManyDenials(self.heads.denials).into());
+    /// Checks that the denial can be lifted afterwards: an administrator and a quorum must remain.
+    fn check_denial(&mut self, context: &Context<'_>, subject: &DenialSubject) -> RuleResult<()> {
+        if self.meta.denials >= limits::MAX_DENIALS {
+            return Err(Rejection::TooManyDenials(self.meta.denials).into());
         }
         let command = context.command;
         match subject {
             DenialSubject::Identity(Actor::Operator(operator)) => {
-                if !self.administrator_beside(operator)? {
+                if !self.has_other_administrator(operator)? {
                     return Err(Rejection::LastAdministrator.into());
                 }
-                // As with an administrator's own role. Whoever has lost a key denies the certificate.
+                // The same rule as for revoking one's own administrator role. An administrator who
+                // has lost a private key denies the certificate instead.
                 if command.actor == Actor::Operator(operator.clone()) {
                     return Err(Rejection::SecondPersonRequired.into());
                 }
             }
             DenialSubject::Identity(Actor::Node(node)) => self.check_quorum_left(*node)?,
-            // Whoever is an administrator by the word of a provider is none to count on: the last one has a grant.
+            // An administrator whose role comes from an identity provider does not count: the last
+            // administrator must have a stored grant.
             DenialSubject::Identity(Actor::Agent(_) | Actor::Oidc(_)) => {}
-            // Whose certificate it is can't be known but for the one at hand. The operator CA may issue another one, so
-            // that it is not the end of an administrator; but not of the last one without a thought.
+            // Only the owner of the certificate that came with this command is known. The operator
+            // CA can issue a new certificate, so the denial does not lock an administrator out
+            // permanently, but the last administrator must not do this by accident.
             DenialSubject::Certificate(denied)
                 if command.certificate.is_some_and(|shown| shown.fingerprint == *denied) =>
             {
                 if let Actor::Operator(own) = &command.actor
-                    && !self.administrator_beside(own)?
+                    && !self.has_other_administrator(own)?
                 {
                     return Err(Rejection::LastAdministrator.into());
                 }
             }
             DenialSubject::Certificate(_) => {}
-            // The newest one signs; before the first one is made, those that are configured are all that there is.
+            // The newest CA signs certificates. Until the first CA is created, only the configured
+            // CAs exist.
             DenialSubject::AgentCa(number) => {
                 let newest = agent_ca_count(&self.txn)?;
                 if *number > newest {
@@ -168,17 +177,18 @@ impl<S: Store> Batch<'_, S> {
         Ok(())
     }
 
-    /// One member at a time, and only of three or more. Whether the voters that answer are a majority without it, the node has seen that proposes
-    /// this.
-    fn check_quorum_left(&self, node: NodeId) -> Ruled<()> {
-        if !self.heads.members.contains(&node) {
+    /// Allows only one denied member at a time, and only in a cluster of three or more. The
+    /// proposing node has already checked that the responding voters form a majority without
+    /// `node`.
+    fn check_quorum_left(&self, node: NodeId) -> RuleResult<()> {
+        if !self.meta.members.contains(&node) {
             return Ok(());
         }
         let mut denied = false;
-        for other in self.heads.members.iter().filter(|other| **other != node) {
+        for other in self.meta.members.iter().filter(|other| **other != node) {
             denied |= self.is_denied(&Actor::Node(*other))?;
         }
-        if denied || self.heads.members.len() < MEMBERS_FOR_A_DENIAL {
+        if denied || self.meta.members.len() < MIN_MEMBERS_FOR_DENIAL {
             return Err(Rejection::TooManyNodesDenied.into());
         }
         Ok(())

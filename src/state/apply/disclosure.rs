@@ -1,66 +1,69 @@
-//! Disclosure: permission to open one key, whose audit record is committed first.
+//! Disclosure: permission to decrypt one key, given only after its audit record is committed.
 
 use std::sync::Arc;
 
 use holdfast_core::domain::{Actor, AuditAction, AuditOutcome, Right, Role, User, limits};
 
-use super::access::Permitted;
-use super::facts::{Facts, words};
-use super::import::expose;
-use super::quota::Charge;
-use super::{Batch, Context, Ruled, Stop};
+use super::access::Authorization;
+use super::audit_fields::{AuditFields, detail_text};
+use super::import::mark_exposed;
+use super::quota::QuotaCharge;
+use super::{Batch, Context, RuleError, RuleResult};
 use crate::query::{is_in_scope, key_record, needs_approval, summary_of};
-use crate::records::{Approval, Device, KeyRecord, KeyRef, Remembered, RequestRecord, keys};
+use crate::records::{
+    Approval, Device, KeyRecord, KeyRef, RememberedResponse, RequestRecord, keys,
+};
 use crate::{Accepted, Disclose, DisclosureFailed, Rejection, Store, StoreError, Table, codec};
 
-/// By what a key may be disclosed.
+/// The basis on which a key may be disclosed.
 enum Clearance {
-    /// By the approval of another person, which is used up.
+    /// A second person's approval, which the disclosure consumes.
     Approval(Box<Approval>),
-    /// By a mass recovery.
-    Lifted,
-    /// By the quotas.
-    Quota(Charge),
+    /// An active mass recovery, which suspends the quotas.
+    MassRecovery,
+    /// A charge against the disclosure quotas.
+    Quota(QuotaCharge),
 }
 
 impl<S: Store> Batch<'_, S> {
-    /// The help desk asks for a key. Grants are asked for at a repeat, too: a role that was taken away opens nothing.
+    /// Discloses a key to the help desk. Grants are checked for a repeated request too, so that a
+    /// revoked role cannot obtain a key.
     pub(super) fn disclose(
         &mut self,
         context: &Context<'_>,
         disclose: &Disclose,
-    ) -> Ruled<Accepted> {
-        let permitted = self.permitted(context, Right::DiscloseKeys)?;
+    ) -> RuleResult<Accepted> {
+        let permitted = self.authorize(context, Right::DiscloseKeys)?;
         let user = disclose.user.as_ref();
-        check_named(&permitted, user)?;
-        // Here and not only on the nodes: what comes after a seal in the log is opened nowhere, not even by a node that
-        // has not yet heard of it.
-        if self.heads.sealed {
+        check_user_named(&permitted, user)?;
+        // Checked here and not only on the nodes: no node decrypts a key for an entry that follows
+        // a seal in the log, not even a node that has not yet learnt of the seal.
+        if self.meta.sealed {
             return Err(Rejection::Sealed.into());
         }
-        if let Some(request) = self.recall(context)? {
-            return self.disclose_again(context, disclose, &request, &permitted);
+        if let Some(request) = self.earlier_request(context)? {
+            return self.repeat_disclosure(context, disclose, &request, &permitted);
         }
         let at = KeyRef { protector: disclose.protector, version: disclose.version };
-        let (key, device) = self.key(&permitted, user, at)?;
+        let (key, device) = self.disclosable_key(&permitted, user, at)?;
         let clearance = self.clearance(context, disclose, &key)?;
-        let facts = facts(&key, disclose, self.said(&clearance));
+        let audit_fields = audit_fields(&key, disclose, self.clearance_details(&clearance));
         match clearance {
             Clearance::Approval(used) => self.put_approval(&used)?,
-            Clearance::Lifted => {}
+            Clearance::MassRecovery => {}
             Clearance::Quota(charge) => self.write_charge(&charge)?,
         }
-        self.hand_out(context, (key, device), facts)
+        self.commit_disclosure(context, (key, device), audit_fields)
     }
 
-    /// Marks a key as disclosed, which has to be replaced then, and writes the record.
-    pub(super) fn hand_out(
+    /// Marks a key as disclosed, so that it must be rotated, and appends the audit record.
+    pub(super) fn commit_disclosure(
         &mut self,
         context: &Context<'_>,
         (mut key, mut device): (KeyRecord, Arc<Device>),
-        facts: Facts,
-    ) -> Ruled<Accepted> {
-        key.disclosed_at = Some(self.heads.time);
+        audit_fields: AuditFields,
+    ) -> RuleResult<Accepted> {
+        key.disclosed_at = Some(self.meta.time);
         if key.is_newest(&device) {
             let mut changed = self.take_device(device);
             if let Some(volume) = changed.volume_mut(key.volume) {
@@ -74,107 +77,115 @@ impl<S: Store> Batch<'_, S> {
             {
                 key.volume = volume;
                 let mut changed = self.take_device(device);
-                expose(&mut changed, &key);
+                mark_exposed(&mut changed, &key);
                 device = self.put_device(changed);
             }
         }
         self.txn.put(Table::Keys, &keys::key(key.at), codec::encode(&key))?;
-        self.record(context, AuditAction::Disclose, AuditOutcome::Ok, facts);
-        self.remember(context, Remembered::Key(key.at))?;
+        self.record(context, AuditAction::Disclose, AuditOutcome::Ok, audit_fields);
+        self.remember(context, RememberedResponse::Key(key.at))?;
         Ok(Accepted::Disclosed { key: summary_of(&self.txn, &key, &device)?, repeated: false })
     }
 
-    /// A node could not open what it was to disclose. Whoever reads the chain has to see that nobody got the key.
+    /// Records that a node could not decrypt a key whose disclosure was committed. The audit log
+    /// must show that the key was not delivered.
     pub(super) fn disclosure_failed(
         &mut self,
         context: &Context<'_>,
         failed: &DisclosureFailed,
-    ) -> Ruled<Accepted> {
+    ) -> RuleResult<Accepted> {
         let actor = &context.command.actor;
         if !matches!(actor, Actor::Node(_)) {
             let action = AuditAction::Disclose;
             return Err(Rejection::NotGranted { actor: actor.clone(), action }.into());
         }
-        if self.recall(context)?.is_none() {
-            let facts = self.facts_about(&context.command.body)?;
-            self.record_failure(context, failed, facts);
-            self.remember(context, Remembered::Body)?;
+        if self.earlier_request(context)?.is_none() {
+            let audit_fields = self.audit_fields_for(&context.command.body)?;
+            self.record_failure(context, failed, audit_fields);
+            self.remember(context, RememberedResponse::Body)?;
         }
         Ok(Accepted::Recorded)
     }
 
-    /// By what a key may be disclosed. An approval is enough for both, dual control and used-up quotas, and counts for none of
-    /// them; a mass recovery lifts the quotas alone.
+    /// Determines the basis on which a key may be disclosed. An approval satisfies dual control,
+    /// overrides exhausted quotas and is not charged to any quota. A mass recovery suspends only
+    /// the quotas.
     fn clearance(
         &mut self,
         context: &Context<'_>,
         disclose: &Disclose,
         key: &KeyRecord,
-    ) -> Ruled<Clearance> {
+    ) -> RuleResult<Clearance> {
         if let Some(id) = disclose.approval {
             return self.use_approval(context, id, key.at).map(Box::new).map(Clearance::Approval);
         }
         if needs_approval(&self.txn, key)? {
             return Err(Rejection::ApprovalRequired.into());
         }
-        match self.lifted() {
-            Some(_) => Ok(Clearance::Lifted),
+        match self.active_mass_recovery() {
+            Some(_) => Ok(Clearance::MassRecovery),
             None => self.charge(context).map(Clearance::Quota),
         }
     }
 
-    /// What the record of a disclosure says of that.
-    fn said(&self, clearance: &Clearance) -> Vec<String> {
-        let mut said = Vec::new();
+    /// Returns the audit details that describe the clearance of a disclosure.
+    fn clearance_details(&self, clearance: &Clearance) -> Vec<String> {
+        let mut clearance_details = Vec::new();
         if let Clearance::Approval(approval) = clearance {
             let by = approval.decision.as_ref().map(|decision| decision.by.to_string());
-            said.push(format!("approval {} by {}", approval.id, by.unwrap_or_default()));
+            clearance_details.push(format!(
+                "approval {} by {}",
+                approval.id,
+                by.unwrap_or_default()
+            ));
         }
-        said.extend(self.lifted().map(|number| format!("mass recovery {number}")));
-        said
+        clearance_details
+            .extend(self.active_mass_recovery().map(|number| format!("mass recovery {number}")));
+        clearance_details
     }
 
-    /// A retry within [`limits::DISCLOSURE_REPEAT_MS`] is answered again with the version that was answered first. It
-    /// leaves a record of its own and changes nothing else.
-    fn disclose_again(
+    /// Answers a retry within [`limits::DISCLOSURE_RETRY_WINDOW_MS`] with the key version of the first
+    /// response. The retry gets its own audit record and changes nothing else.
+    fn repeat_disclosure(
         &mut self,
         context: &Context<'_>,
         disclose: &Disclose,
         request: &RequestRecord,
-        permitted: &Permitted,
-    ) -> Ruled<Accepted> {
-        let at = self.answered(request)?;
-        let (key, device) = self.key(permitted, disclose.user.as_ref(), at)?;
-        let mut said: Vec<_> =
+        permitted: &Authorization,
+    ) -> RuleResult<Accepted> {
+        let at = self.previously_disclosed_key(request)?;
+        let (key, device) = self.disclosable_key(permitted, disclose.user.as_ref(), at)?;
+        let mut clearance_details: Vec<_> =
             disclose.approval.map(|id| format!("approval {id}")).into_iter().collect();
-        said.extend(self.lifted().map(|number| format!("mass recovery {number}")));
-        let facts = facts(&key, disclose, said);
-        self.record(context, AuditAction::Disclose, AuditOutcome::Repeated, facts);
+        clearance_details
+            .extend(self.active_mass_recovery().map(|number| format!("mass recovery {number}")));
+        let audit_fields = audit_fields(&key, disclose, clearance_details);
+        self.record(context, AuditAction::Disclose, AuditOutcome::Repeated, audit_fields);
         Ok(Accepted::Disclosed { key: summary_of(&self.txn, &key, &device)?, repeated: true })
     }
 
-    /// The key that a request was answered with a moment ago.
-    pub(super) fn answered(&self, request: &RequestRecord) -> Ruled<KeyRef> {
-        let age = self.heads.time.as_millis().saturating_sub(request.time.as_millis());
-        if age > limits::DISCLOSURE_REPEAT_MS {
+    /// Returns the key that was disclosed for `request`, unless the retry window has passed.
+    pub(super) fn previously_disclosed_key(&self, request: &RequestRecord) -> RuleResult<KeyRef> {
+        let age = self.meta.time.as_millis().saturating_sub(request.time.as_millis());
+        if age > limits::DISCLOSURE_RETRY_WINDOW_MS {
             return Err(Rejection::RepeatTooLate.into());
         }
-        let Remembered::Key(at) = request.answer else {
+        let RememberedResponse::Key(at) = request.answer else {
             let what = "a remembered disclosure names no key".to_owned();
             return Err(StoreError::Corrupt { table: Table::Requests, what }.into());
         };
         Ok(at)
     }
 
-    /// A key that may be disclosed, and its device.
-    pub(super) fn key(
+    /// Returns a key and its device, after checking that the actor may disclose the key.
+    pub(super) fn disclosable_key(
         &mut self,
-        permitted: &Permitted,
+        permitted: &Authorization,
         user: Option<&User>,
         at: KeyRef,
-    ) -> Ruled<(KeyRecord, Arc<Device>)> {
+    ) -> RuleResult<(KeyRecord, Arc<Device>)> {
         let Some(key) = key_record(&self.txn, at.protector, at.version)? else {
-            let limited = permitted.reach.is_limited();
+            let limited = permitted.scope.is_limited();
             let why = if limited { Rejection::OutsideGroups } else { Rejection::UnknownKey };
             return Err(why.into());
         };
@@ -184,45 +195,52 @@ impl<S: Store> Batch<'_, S> {
         Ok((key, device))
     }
 
-    pub(super) fn device_of(&mut self, key: &KeyRecord) -> Ruled<Arc<Device>> {
+    pub(super) fn device_of(&mut self, key: &KeyRecord) -> RuleResult<Arc<Device>> {
         self.device(key.device)?.ok_or_else(|| {
             let what = format!("device {} of a key is missing", key.device);
-            Stop::Fault(StoreError::Corrupt { table: Table::Devices, what })
+            RuleError::Fault(StoreError::Corrupt { table: Table::Devices, what })
         })
     }
 
-    /// MBAM's rule: help-desk names the user with the domain, advanced help-desk need not, and advanced wins for one who is both. Where advanced
-    /// does not reach the device it does not count.
-    fn check_user(&self, permitted: &Permitted, user: Option<&User>, key: &KeyRecord) -> Ruled<()> {
-        let Some(advanced) = permitted.grants.reach_of(Role::AdvancedHelpDesk) else {
+    /// Enforces MBAM's rule: the help-desk role must name the user, including the domain, and the
+    /// advanced help-desk role need not. For an actor with both roles the advanced role applies,
+    /// but only to keys within its scope.
+    fn check_user(
+        &self,
+        permitted: &Authorization,
+        user: Option<&User>,
+        key: &KeyRecord,
+    ) -> RuleResult<()> {
+        let Some(advanced) = permitted.grants.scope_of(Role::AdvancedHelpDesk) else {
             return Ok(());
         };
-        if !is_named(user) && !is_in_scope(&self.txn, key, advanced)? {
+        if !is_qualified_user(user) && !is_in_scope(&self.txn, key, advanced)? {
             return Err(Rejection::UserRequired.into());
         }
         Ok(())
     }
 }
 
-/// The same before it is known which device is meant.
-pub(super) fn check_named(permitted: &Permitted, user: Option<&User>) -> Ruled<()> {
-    if !is_named(user) && permitted.grants.reach_of(Role::AdvancedHelpDesk).is_none() {
+/// Enforces the rule of `check_user` before the device is known.
+pub(super) fn check_user_named(permitted: &Authorization, user: Option<&User>) -> RuleResult<()> {
+    if !is_qualified_user(user) && permitted.grants.scope_of(Role::AdvancedHelpDesk).is_none() {
         return Err(Rejection::UserRequired.into());
     }
     Ok(())
 }
 
-/// Whether it says who it is: a name alone may be that of several people. The domain of a local user is the machine's name.
-fn is_named(user: Option<&User>) -> bool {
+/// Returns true if the user is qualified with a domain, since a name alone may match several
+/// people. The domain of a local user is the device's host name.
+fn is_qualified_user(user: Option<&User>) -> bool {
     user.is_some_and(|user| !user.domain().is_empty())
 }
 
-fn facts(key: &KeyRecord, disclose: &Disclose, mut details: Vec<String>) -> Facts {
+fn audit_fields(key: &KeyRecord, disclose: &Disclose, mut details: Vec<String>) -> AuditFields {
     if disclose.with_package && key.has_package {
         details.push("with key package".to_owned());
     }
-    Facts {
-        detail: words(details.join(", ")),
+    AuditFields {
+        detail: detail_text(details.join(", ")),
         device: Some(key.device),
         volume: Some(key.volume),
         protector: Some(key.at.protector),

@@ -1,19 +1,20 @@
-//! Enrolment: the CA of devices, one-time tokens, and which certificate a device got.
+//! Enrolment: agent CAs, one-time tokens, and the certificates issued to each device.
 //!
-//! A certificate is signed before its command is proposed, and handed out once that is applied: what no entry names is
-//! good for nobody. So that a retry gets the certificate that counts, it is kept with the device and given again.
+//! A certificate is signed before its command is proposed, and is returned to the device only after
+//! the command is applied, so a certificate that no log entry names is unusable. The certificate is
+//! stored with the device, so that a retry receives the same, valid certificate.
 
 use holdfast_core::domain::{
     Actor, AuditAction, AuditOutcome, DeviceId, Fingerprint, GroupName, Right, Timestamp,
     TokenBinding, TokenId, limits,
 };
 
-use super::facts::{Facts, words};
-use super::groups::check_room;
-use super::{Batch, Context, Ruled, own_device};
+use super::audit_fields::{AuditFields, detail_text};
+use super::groups::check_group_limit;
+use super::{Batch, Context, RuleResult, require_own_device};
 use crate::query::{
-    SCAN_RECORDS, agent_ca_count, agent_ca_withdrawn, enrolment_from, groups_from, moves_from,
-    token_from, tokens_from,
+    SCAN_RECORDS, agent_ca_count, agent_ca_withdrawn, enrolment_from, groups_from,
+    needs_ca_migration_from, token_from, tokens_from,
 };
 use crate::records::{Enrolment, Membership, Replaced, Token, keys};
 use crate::{
@@ -22,38 +23,39 @@ use crate::{
 };
 
 impl<S: Store> Batch<'_, S> {
-    /// An administrator makes the first CA of devices, or the next one.
+    /// Creates the first or the next agent CA.
     pub(super) fn create_agent_ca(
         &mut self,
         context: &Context<'_>,
         new: &NewAgentCa,
-    ) -> Ruled<Accepted> {
+    ) -> RuleResult<Accepted> {
         let ca = &new.ca;
         let count = agent_ca_count(&self.txn)?;
         if self.is_remembered(context) {
-            // A retry has another key, so that its body differs: that the CA exists is what it has to know.
+            // A retry has generated a different key, so its body differs. The caller only needs to
+            // know that the CA exists.
             if (1..=count).contains(&ca.number) {
                 return Ok(Accepted::Done { changed: false });
             }
             return Err(Rejection::RequestIdReused.into());
         }
-        self.permitted(context, Right::ChangeEnrolment)?;
-        if self.heads.sealed {
+        self.authorize(context, Right::ChangeEnrolment)?;
+        if self.meta.sealed {
             return Err(Rejection::Sealed.into());
         }
-        // Wrapped by another root key it would be a CA that nobody can open.
+        // A CA key wrapped with a different root key could never be decrypted.
         if self.root_check()? != Some(new.root_check) {
             return Err(Rejection::KeyringChanged.into());
         }
         let next = count.saturating_add(1);
-        if ca.number != next || next > limits::AGENT_CA_NUMBERS {
+        if ca.number != next || next > limits::MAX_AGENT_CA_NUMBER {
             return Err(Rejection::AgentCaNumber(next).into());
         }
         let mut good = 0;
         for number in 1..=count {
             good += u32::from(!agent_ca_withdrawn(&self.txn, number)?);
         }
-        if good >= limits::AGENT_CAS {
+        if good >= limits::MAX_AGENT_CAS {
             return Err(Rejection::TooManyAgentCas(good).into());
         }
         let value = codec::encode(ca);
@@ -61,48 +63,48 @@ impl<S: Store> Batch<'_, S> {
         self.finish_change(context, true)
     }
 
-    /// An administrator issues a token.
+    /// Issues an enrolment token.
     pub(super) fn issue_token(
         &mut self,
         context: &Context<'_>,
         issue: &IssueToken,
-    ) -> Ruled<Accepted> {
-        if let Some(accepted) = self.changed_before(context, Right::ChangeEnrolment)? {
+    ) -> RuleResult<Accepted> {
+        if let Some(accepted) = self.replay_or_authorize(context, Right::ChangeEnrolment)? {
             return Ok(accepted);
         }
         if token_from(&self.txn, issue.id)?.is_some() {
             return Err(Rejection::TokenExists.into());
         }
-        if self.heads.tokens >= limits::TOKENS {
-            self.forget_dead_tokens()?;
+        if self.meta.tokens >= limits::MAX_TOKENS {
+            self.prune_invalid_tokens()?;
         }
-        if self.heads.tokens >= limits::TOKENS {
-            return Err(Rejection::TooManyTokens(self.heads.tokens).into());
+        if self.meta.tokens >= limits::MAX_TOKENS {
+            return Err(Rejection::TooManyTokens(self.meta.tokens).into());
         }
         let ttl = issue.ttl_ms.min(*limits::TOKEN_TTL_MS.end());
-        let expires_at = self.heads.time.as_millis().saturating_add(ttl);
+        let expires_at = self.meta.time.as_millis().saturating_add(ttl);
         let token = Token {
             id: issue.id,
             digest: issue.digest,
             binding: issue.binding.clone(),
             used: 0,
             issued_by: context.command.actor.clone(),
-            issued_at: self.heads.time,
+            issued_at: self.meta.time,
             expires_at: Timestamp::from_millis(expires_at),
             revoked: false,
         };
         self.put_token(&token)?;
-        self.heads.tokens += 1;
+        self.meta.tokens += 1;
         self.finish_change(context, true)
     }
 
-    /// An administrator revokes a token. It stays listed until its place is needed.
+    /// Revokes a token. The token stays listed until the table is full.
     pub(super) fn revoke_token(
         &mut self,
         context: &Context<'_>,
         token: TokenId,
-    ) -> Ruled<Accepted> {
-        if let Some(accepted) = self.changed_before(context, Right::ChangeEnrolment)? {
+    ) -> RuleResult<Accepted> {
+        if let Some(accepted) = self.replay_or_authorize(context, Right::ChangeEnrolment)? {
             return Ok(accepted);
         }
         let token = token_from(&self.txn, token)?.ok_or(Rejection::UnknownToken)?;
@@ -113,8 +115,9 @@ impl<S: Store> Batch<'_, S> {
         self.finish_change(context, changed)
     }
 
-    /// A device enrols with a token. Nothing but the token speaks for it, so that the actor is the node that took it.
-    pub(super) fn enrol(&mut self, context: &Context<'_>, enrol: &Enrol) -> Ruled<Accepted> {
+    /// Enrols a device with a token. The token is the device's only credential, so the actor is the
+    /// node that received the request.
+    pub(super) fn enrol(&mut self, context: &Context<'_>, enrol: &Enrol) -> RuleResult<Accepted> {
         let actor = &context.command.actor;
         if !matches!(actor, Actor::Node(_)) {
             let action = AuditAction::Enrol;
@@ -130,19 +133,19 @@ impl<S: Store> Batch<'_, S> {
         let known = enrolment_from(&self.txn, enrol.device)?;
         if let Some(known) = &known
             && known.token == Some(enrol.token)
-            && known.is_answer_to(context.command.request_id, &enrol.certificate)
+            && known.was_issued_for(context.command.request_id, &enrol.certificate)
         {
-            self.forget_reporters(known)?;
-            return Ok(self.repeat(context, AuditAction::Enrol, known));
+            self.reset_reporting_certificates(known)?;
+            return Ok(self.repeat_enrolment(context, AuditAction::Enrol, known));
         }
-        token.admits(enrol.device, self.heads.time)?;
+        token.admits(enrol.device, self.meta.time)?;
         self.refuse_shared(enrol.device)?;
         if enrol.device.is_name_derived() {
             return Err(Rejection::DeviceIdTaken.into());
         }
         self.check_agent_ca(&enrol.certificate)?;
         let (membership, memberships) =
-            self.enter_groups(context, enrol, &token, known.as_ref())?;
+            self.add_to_enrolment_groups(context, enrol, &token, known.as_ref())?;
         let replaced = self.replaced_by_next(enrol.device, known.as_ref())?;
         let times = known.as_ref().map_or(0, |known| known.times);
         let enrolment = Enrolment {
@@ -152,11 +155,12 @@ impl<S: Store> Batch<'_, S> {
             installation: Fingerprint::of(&enrol.certificate.der),
             membership,
             memberships,
-            enrolled_at: self.heads.time,
+            enrolled_at: self.meta.time,
             times: times.saturating_add(1),
-            issued_at: self.heads.time,
+            issued_at: self.meta.time,
             request_id: context.command.request_id,
-            // Whoever has a certificate of before goes no further with it: a token has taken its place.
+            // Earlier certificates can no longer be renewed: the enrolment by token has replaced
+            // them.
             earlier: Vec::new(),
             replaced,
         };
@@ -165,60 +169,70 @@ impl<S: Store> Batch<'_, S> {
         let again = !enrolment.replaced.is_empty();
         let action = if again { AuditAction::EnrolAgain } else { AuditAction::Enrol };
         if again {
-            self.watch_identity(enrol.device)?;
-            self.heads.enrolled_again += 1;
+            self.mark_re_enrolled(enrol.device)?;
+            self.meta.enrolled_again += 1;
         }
-        self.heads.enrolled += u64::from(known.is_none());
-        let mut said =
+        self.meta.enrolled += u64::from(known.is_none());
+        let mut detail =
             format!("{} with token {}", Fingerprint::of(&enrol.certificate.der), enrol.token);
         if let Some(before) = enrolment.replaced.first().and_then(|one| one.certificates.first()) {
-            said = format!("{said}; its certificate before is {before}");
+            detail = format!("{detail}; its certificate before is {before}");
         }
-        self.record(context, action, AuditOutcome::Ok, facts(enrol.device, said));
-        Ok(Accepted::Enrolled(answer(&enrolment, again, false)))
+        self.record(context, action, AuditOutcome::Ok, device_audit_fields(enrol.device, detail));
+        Ok(Accepted::Enrolled(enrolment_response(&enrolment, again, false)))
     }
 
-    /// A device renews its certificate. What it calls with may be older than its newest one, since an answer may have been lost;
-    /// the record says so, because it may also be a copy in other hands.
-    pub(super) fn renew(&mut self, context: &Context<'_>, renew: &Renew) -> Ruled<Accepted> {
-        if let Actor::Agent(shown) = &context.command.actor
-            && *shown != renew.device
+    /// Renews a device's certificate. The device may present a certificate older than its newest,
+    /// because a response may have been lost. The audit record notes this, because the certificate
+    /// may also be a stolen copy.
+    pub(super) fn renew(&mut self, context: &Context<'_>, renew: &Renew) -> RuleResult<Accepted> {
+        if let Actor::Agent(presented) = &context.command.actor
+            && *presented != renew.device
         {
-            return self.leave_shared_id(context, *shown, renew);
+            return self.leave_shared_id(context, *presented, renew);
         }
-        own_device(context, renew.device)?;
+        require_own_device(context, renew.device)?;
         let known = enrolment_from(&self.txn, renew.device)?;
         if let Some(known) = &known
-            && known.is_answer_to(context.command.request_id, &renew.certificate)
+            && known.was_issued_for(context.command.request_id, &renew.certificate)
         {
-            return Ok(self.repeat(context, AuditAction::Renew, known));
+            return Ok(self.repeat_enrolment(context, AuditAction::Renew, known));
         }
         self.refuse_shared(renew.device)?;
         if !may_renew(context, known.as_ref()) {
             return Err(Rejection::UnknownCertificate.into());
         }
         let from = renew.old_not_before.two_thirds_to(renew.old_not_after);
-        if self.heads.time < from && !moves_from(&self.txn, context.command.certificate)? {
+        if self.meta.time < from
+            && !needs_ca_migration_from(&self.txn, context.command.certificate)?
+        {
             return Err(Rejection::RenewalTooEarly(from).into());
         }
         self.check_agent_ca(&renew.certificate)?;
         let newest = known.as_ref().map(|known| Fingerprint::of(&known.certificate.der));
         if known.is_none() {
-            self.heads.enrolled += 1;
+            self.meta.enrolled += 1;
         }
         let installation = self.sender(context, renew.device)?.installation;
-        let shown = context.command.certificate.map(|shown| shown.fingerprint);
-        let (certificate, issued_at) = (renew.certificate.clone(), self.heads.time);
+        let presented = context.command.certificate.map(|presented| presented.fingerprint);
+        let (certificate, issued_at) = (renew.certificate.clone(), self.meta.time);
         let request_id = context.command.request_id;
-        let continues = |known: &&Enrolment| shown.is_none() || known.installation == installation;
+        let continues =
+            |known: &&Enrolment| presented.is_none() || known.installation == installation;
         let again = known.is_some() && known.as_ref().filter(continues).is_none();
         let enrolment = match known.as_ref().filter(continues) {
             Some(known) => {
-                let earlier = earlier(known);
-                Enrolment { certificate, issued_at, request_id, earlier, ..known.clone() }
+                let earlier_certificates = earlier_certificates(known);
+                Enrolment {
+                    certificate,
+                    issued_at,
+                    request_id,
+                    earlier: earlier_certificates,
+                    ..known.clone()
+                }
             }
-            // A certificate of the configured CA stays an installation of its own. It must not
-            // merge with an installation that enrolled under the same id with a token.
+            // A certificate of the configured CA remains a separate installation. It must not merge
+            // with an installation that enrolled under the same id with a token.
             None => Enrolment {
                 device: renew.device,
                 certificate,
@@ -230,55 +244,55 @@ impl<S: Store> Batch<'_, S> {
                 times: known.as_ref().map_or(0, |known| known.times),
                 issued_at,
                 request_id,
-                earlier: shown.into_iter().collect(),
-                replaced: known.as_ref().map(Replaced::by_next).unwrap_or_default(),
+                earlier: presented.into_iter().collect(),
+                replaced: known.as_ref().map(Replaced::all_replaced_by_next).unwrap_or_default(),
             },
         };
         self.put_enrolment(&enrolment)?;
-        let mut said = Fingerprint::of(&renew.certificate.der).to_string();
-        match (newest, shown) {
-            (Some(newest), Some(shown)) if newest != shown => {
-                said = format!("{said}; by {shown}, which is not its newest certificate");
+        let mut detail = Fingerprint::of(&renew.certificate.der).to_string();
+        match (newest, presented) {
+            (Some(newest), Some(presented)) if newest != presented => {
+                detail = format!("{detail}; by {presented}, which is not its newest certificate");
             }
-            (None, Some(shown)) => said = format!("{said}; by {shown} of another CA"),
+            (None, Some(presented)) => detail = format!("{detail}; by {presented} of another CA"),
             _ => {}
         }
         if again {
-            self.watch_identity(renew.device)?;
-            self.heads.enrolled_again += 1;
+            self.mark_re_enrolled(renew.device)?;
+            self.meta.enrolled_again += 1;
         }
         let action = if again { AuditAction::EnrolAgain } else { AuditAction::Renew };
-        self.record(context, action, AuditOutcome::Ok, facts(renew.device, said));
-        Ok(Accepted::Enrolled(answer(&enrolment, false, false)))
+        self.record(context, action, AuditOutcome::Ok, device_audit_fields(renew.device, detail));
+        Ok(Accepted::Enrolled(enrolment_response(&enrolment, false, false)))
     }
 
     /// Adds an enrolling device to its token's group and to the groups that it inherits. Returns the
     /// new installation's membership, and all token-created memberships of the device.
-    fn enter_groups(
+    fn add_to_enrolment_groups(
         &mut self,
         context: &Context<'_>,
         enrol: &Enrol,
         token: &Token,
         known: Option<&Enrolment>,
-    ) -> Ruled<(Option<u64>, Vec<Membership>)> {
+    ) -> RuleResult<(Option<u64>, Vec<Membership>)> {
         let mut memberships = known.map(|one| one.memberships.clone()).unwrap_or_default();
         let (assigned, inherited) = self.groups_of_shared_id(enrol)?;
         for one in inherited {
-            enter_group(&mut memberships, &one.group, one.since);
+            ensure_membership(&mut memberships, &one.group, one.since);
         }
         let membership = match &token.binding {
             TokenBinding::Device(_) => None,
             TokenBinding::Group { name, .. } => {
-                Some(enter_group(&mut memberships, name, context.position.index))
+                Some(ensure_membership(&mut memberships, name, context.position.index))
             }
         };
         let mut groups = groups_from(&self.txn, enrol.device)?;
         for group in memberships.iter().map(|one| &one.group).chain(&assigned) {
-            check_room(&groups, group)?;
+            check_group_limit(&groups, group)?;
             groups.insert(group.clone());
         }
         for group in &assigned {
-            self.keep_in_group(enrol.device, group)?;
+            self.assign_group(enrol.device, group)?;
         }
         Ok((membership, memberships))
     }
@@ -290,15 +304,16 @@ impl<S: Store> Batch<'_, S> {
         known: Option<&Enrolment>,
     ) -> Result<Vec<Replaced>, StoreError> {
         if let Some(known) = known {
-            return Ok(Replaced::by_next(known));
+            return Ok(Replaced::all_replaced_by_next(known));
         }
         // A device with a certificate of the configured CA writes without an enrolment record.
         let writer = self.device(device)?.and_then(|device| device.installation);
         Ok(writer.map(Replaced::of_configured_ca).into_iter().collect())
     }
 
-    /// The node that signed may not have heard of the newest CA yet, or of the end of this one.
-    pub(super) fn check_agent_ca(&mut self, certificate: &DeviceCertificate) -> Ruled<()> {
+    /// Rejects a certificate from an unknown or withdrawn CA. The signing node may not yet have
+    /// learnt of the newest CA, or of the withdrawal of this one.
+    pub(super) fn check_agent_ca(&mut self, certificate: &DeviceCertificate) -> RuleResult<()> {
         let number = certificate.agent_ca;
         let known = self.txn.get(Table::Keyring, &keys::agent_ca(number))?.is_some();
         if known && !agent_ca_withdrawn(&self.txn, number)? {
@@ -308,15 +323,20 @@ impl<S: Store> Batch<'_, S> {
         }
     }
 
-    pub(super) fn repeat(
+    pub(super) fn repeat_enrolment(
         &mut self,
         context: &Context<'_>,
         action: AuditAction,
         known: &Enrolment,
     ) -> Accepted {
-        let said = Fingerprint::of(&known.certificate.der).to_string();
-        self.record(context, action, AuditOutcome::Repeated, facts(known.device, said));
-        Accepted::Enrolled(answer(known, !known.replaced.is_empty(), true))
+        let detail = Fingerprint::of(&known.certificate.der).to_string();
+        self.record(
+            context,
+            action,
+            AuditOutcome::Repeated,
+            device_audit_fields(known.device, detail),
+        );
+        Accepted::Enrolled(enrolment_response(known, !known.replaced.is_empty(), true))
     }
 
     fn put_token(&mut self, token: &Token) -> Result<(), StoreError> {
@@ -328,17 +348,18 @@ impl<S: Store> Batch<'_, S> {
         self.txn.put(Table::Enrolments, &keys::device(enrolment.device), value)
     }
 
-    /// Makes room: tokens that have expired or were revoked let nobody in any more.
-    fn forget_dead_tokens(&mut self) -> Result<(), StoreError> {
+    /// Frees table capacity by deleting expired and revoked tokens, which can no longer enrol a
+    /// device.
+    fn prune_invalid_tokens(&mut self) -> Result<(), StoreError> {
         let mut after = None;
         loop {
             let tokens = tokens_from(&self.txn, after, SCAN_RECORDS)?;
             let Some(last) = tokens.last() else { return Ok(()) };
             after = Some(last.id);
             for token in &tokens {
-                if token.revoked || self.heads.time > token.expires_at {
+                if token.revoked || self.meta.time > token.expires_at {
                     self.txn.remove(Table::Tokens, &keys::token(token.id))?;
-                    self.heads.tokens = self.heads.tokens.saturating_sub(1);
+                    self.meta.tokens = self.meta.tokens.saturating_sub(1);
                 }
             }
         }
@@ -349,15 +370,15 @@ impl<S: Store> Batch<'_, S> {
 /// installation, or one of the configured CA that no enrolment has replaced. An unlisted certificate
 /// of the cluster's own CA was signed with a stolen CA key.
 fn may_renew(context: &Context<'_>, known: Option<&Enrolment>) -> bool {
-    if let Some(shown) = shown_by_device(context) {
-        return known.is_some_and(|known| known.is_current(&shown));
+    if let Some(presented) = cluster_issued_certificate(context) {
+        return known.is_some_and(|known| known.is_current(&presented));
     }
-    let (Some(shown), Some(known)) = (context.command.certificate, known) else { return true };
-    known.holder_of(&shown.fingerprint).is_none_or(|(holder, _)| holder == known.installation)
+    let (Some(presented), Some(known)) = (context.command.certificate, known) else { return true };
+    known.holder_of(&presented.fingerprint).is_none_or(|(holder, _)| holder == known.installation)
 }
 
 /// Returns the id of the membership in `group`, which is created at log index `index` if needed.
-fn enter_group(memberships: &mut Vec<Membership>, group: &GroupName, index: u64) -> u64 {
+fn ensure_membership(memberships: &mut Vec<Membership>, group: &GroupName, index: u64) -> u64 {
     if let Some(existing) = memberships.iter().find(|one| one.group == *group) {
         return existing.since;
     }
@@ -365,20 +386,23 @@ fn enter_group(memberships: &mut Vec<Membership>, group: &GroupName, index: u64)
     index
 }
 
-/// The certificate that a device comes with, if a CA of the cluster's own has signed it.
-pub(super) fn shown_by_device(context: &Context<'_>) -> Option<Fingerprint> {
-    let shown = context.command.certificate;
-    shown.filter(|shown| shown.agent_ca.is_some_and(|ca| ca > 0)).map(|shown| shown.fingerprint)
+/// Returns the fingerprint of the device's certificate, if one of the cluster's own CAs signed it.
+pub(super) fn cluster_issued_certificate(context: &Context<'_>) -> Option<Fingerprint> {
+    let presented = context.command.certificate;
+    presented
+        .filter(|presented| presented.agent_ca.is_some_and(|ca| ca > 0))
+        .map(|presented| presented.fingerprint)
 }
 
-/// What the device renews by after its next certificate, if the answer with that is lost, and its key as well.
-pub(super) fn earlier(known: &Enrolment) -> Vec<Fingerprint> {
+/// Returns the certificates with which the device can still renew after its next certificate is
+/// issued, in case that response and its private key are lost.
+pub(super) fn earlier_certificates(known: &Enrolment) -> Vec<Fingerprint> {
     let newest = Fingerprint::of(&known.certificate.der);
-    let earlier = std::iter::once(newest).chain(known.earlier.iter().copied());
-    earlier.take(limits::EARLIER_CERTIFICATES).collect()
+    let earlier_certificates = std::iter::once(newest).chain(known.earlier.iter().copied());
+    earlier_certificates.take(limits::MAX_EARLIER_CERTIFICATES).collect()
 }
 
-pub(super) fn answer(enrolment: &Enrolment, again: bool, repeated: bool) -> Enrolled {
+pub(super) fn enrolment_response(enrolment: &Enrolment, again: bool, repeated: bool) -> Enrolled {
     Enrolled {
         certificate: enrolment.certificate.der.clone(),
         not_after: enrolment.certificate.not_after,
@@ -388,6 +412,6 @@ pub(super) fn answer(enrolment: &Enrolment, again: bool, repeated: bool) -> Enro
     }
 }
 
-pub(super) fn facts(device: DeviceId, said: String) -> Facts {
-    Facts { device: Some(device), detail: words(said), ..Facts::default() }
+pub(super) fn device_audit_fields(device: DeviceId, detail: String) -> AuditFields {
+    AuditFields { device: Some(device), detail: detail_text(detail), ..AuditFields::default() }
 }

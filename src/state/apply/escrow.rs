@@ -1,4 +1,4 @@
-//! Escrow: a volume's next key, by compare-and-set on its version.
+//! Escrow: stores a volume's next key, using compare-and-set on the key version.
 
 use std::collections::BTreeSet;
 use std::sync::Arc;
@@ -8,38 +8,44 @@ use holdfast_core::domain::{
     sealed_digest,
 };
 
-use super::facts::Facts;
+use super::audit_fields::AuditFields;
 use super::installation::Sender;
-use super::{Batch, Context, Ruled, Stop, check_users, own_device};
+use super::{Batch, Context, RuleError, RuleResult, check_users, require_own_device};
 use crate::query::{enrolment_from, key_record};
-use crate::records::{Device, KeyRecord, KeyRef, Remembered, Volume, keys};
+use crate::records::{Device, KeyRecord, KeyRef, RememberedResponse, Volume, keys};
 use crate::{Accepted, Escrow, Rejection, StateVersion, Store, StoreError, Table, codec};
 
 impl<S: Store> Batch<'_, S> {
-    /// A device escrows a key of its own volume, or an operator imports one for it.
+    /// Stores a key that a device escrows for its own volume, or that an operator imports for the
+    /// device.
     ///
-    /// An escrow that is identical to one that was accepted (same device, volume, key id, expected version and sealed
-    /// bytes) gets the same receipt for ever, however old it is and whatever its request id: the key version itself
-    /// remembers it. It leaves no second record.
-    pub(super) fn escrow(&mut self, context: &Context<'_>, escrow: &Escrow) -> Ruled<Accepted> {
-        let imported_by = self.importer(context, escrow.device)?;
+    /// Escrow is idempotent. An escrow that is identical to an accepted one (same device, volume,
+    /// key id, expected version and ciphertext) always gets the same receipt, regardless of its age
+    /// and request id, because the key record itself identifies it. No second audit record is
+    /// written.
+    pub(super) fn escrow(
+        &mut self,
+        context: &Context<'_>,
+        escrow: &Escrow,
+    ) -> RuleResult<Accepted> {
+        let imported_by = self.authorize_escrow(context, escrow.device)?;
         let digest = sealed_digest(&escrow.key, escrow.package.as_ref());
         let newest_of_id = key_record(&self.txn, escrow.protector, KeyVersion::NONE)?;
-        // What another system says of an id is no reason to doubt the device.
+        // A key imported from another system under this id is no reason to reject the device's key.
         let newest_of_id = newest_of_id.filter(|key| key.at.version != KeyVersion::IMPORTED);
         if let Some(newest) = &newest_of_id
-            && let Some(key) = self.identical(escrow, &digest, newest)?
+            && let Some(key) = self.find_identical_escrow(escrow, &digest, newest)?
         {
             if !self.is_remembered(context) {
-                self.remember(context, Remembered::Key(key.at))?;
+                self.remember(context, RememberedResponse::Key(key.at))?;
             }
             return Ok(Accepted::Escrowed(key.receipt()));
         }
-        if self.recall(context)?.is_some() {
+        if self.earlier_request(context)?.is_some() {
             // An accepted request with this body would have been found as identical: keys are never deleted.
             let table = Table::Keys;
             let what = format!("key {} of a request is missing", escrow.protector.prefix());
-            return Err(Stop::Fault(StoreError::Corrupt { table, what }));
+            return Err(RuleError::Fault(StoreError::Corrupt { table, what }));
         }
         for sealed in [Some(&escrow.key), escrow.package.as_ref()].into_iter().flatten() {
             if !self.has_epoch(sealed.epoch)? {
@@ -53,7 +59,7 @@ impl<S: Store> Batch<'_, S> {
             let other = |sender: Sender| key.installation != Some(sender.installation);
             !key.is_imported() && sender.is_some_and(other)
         };
-        if newest_of_id.is_some_and(|key| !belongs(&key, escrow) || is_of_another(&key)) {
+        if newest_of_id.is_some_and(|key| !is_same_volume(&key, escrow) || is_of_another(&key)) {
             return Err(Rejection::ForeignVolume.into());
         }
         check_users(&escrow.users)?;
@@ -73,29 +79,39 @@ impl<S: Store> Batch<'_, S> {
         self.store_key(context, escrow, device, KeyToStore { at, digest, imported_by, sender })
     }
 
-    /// Who escrows for a device: nobody but itself, or an operator who may import for it.
-    fn importer(&self, context: &Context<'_>, device: DeviceId) -> Ruled<Option<OperatorName>> {
+    /// Authorises an escrow, which only the device itself or an operator who may import keys for it
+    /// can send. Returns the operator's name, or `None` for the device.
+    fn authorize_escrow(
+        &self,
+        context: &Context<'_>,
+        device: DeviceId,
+    ) -> RuleResult<Option<OperatorName>> {
         let Actor::Operator(operator) = &context.command.actor else {
-            return own_device(context, device).map(|()| None);
+            return require_own_device(context, device).map(|()| None);
         };
-        let permitted = self.permitted(context, Right::ImportKeys)?;
-        self.check_reach(&permitted, device)?;
+        let permitted = self.authorize(context, Right::ImportKeys)?;
+        self.check_device_scope(&permitted, device)?;
         Ok(Some(operator.clone()))
     }
 
     /// Returns the membership for a key that an operator supplies: one in a group that the
     /// operator's own grant names. Otherwise a device could enrol under an id in advance, and so
     /// bring a key that is imported later into the group of its token.
-    fn importer_membership(&self, context: &Context<'_>, device: DeviceId) -> Ruled<Option<u64>> {
-        let scope = self.permitted(context, Right::ImportKeys)?.reach;
+    fn importer_membership(
+        &self,
+        context: &Context<'_>,
+        device: DeviceId,
+    ) -> RuleResult<Option<u64>> {
+        let scope = self.authorize(context, Right::ImportKeys)?.scope;
         let memberships = enrolment_from(&self.txn, device)?.map(|known| known.memberships);
         let mut memberships = memberships.into_iter().flatten();
         let named = memberships.find(|one| scope.is_limited() && scope.includes(&one.group));
         Ok(named.map(|membership| membership.since))
     }
 
-    /// An import brings in what is older than anything that the device escrows itself, and must not take its place.
-    fn check_import(&self, device: &Device, escrow: &Escrow) -> Ruled<()> {
+    /// Rejects an import if the device has escrowed the volume's newest key. An imported key is
+    /// older than any key that the device escrows, and must not supersede it.
+    fn check_import(&self, device: &Device, escrow: &Escrow) -> RuleResult<()> {
         let Some(newest) = device.volume(escrow.volume).and_then(|volume| volume.key) else {
             return Ok(());
         };
@@ -106,8 +122,8 @@ impl<S: Store> Batch<'_, S> {
         Ok(())
     }
 
-    /// The key version that an identical escrow has made.
-    fn identical(
+    /// Returns the key version that an identical earlier escrow created, if any.
+    fn find_identical_escrow(
         &self,
         escrow: &Escrow,
         digest: &[u8; 32],
@@ -123,29 +139,29 @@ impl<S: Store> Batch<'_, S> {
         } else {
             None
         };
-        Ok(key.filter(|key| belongs(key, escrow) && key.sealed_digest == *digest))
+        Ok(key.filter(|key| is_same_volume(key, escrow) && key.sealed_digest == *digest))
     }
 
-    /// Writes device, key, package, audit record and request.
+    /// Stores the device, the key, the key package, the audit record and the request record.
     fn store_key(
         &mut self,
         context: &Context<'_>,
         escrow: &Escrow,
         device: Arc<Device>,
         KeyToStore { at, digest, imported_by, sender }: KeyToStore,
-    ) -> Ruled<Accepted> {
-        let facts = Facts {
+    ) -> RuleResult<Accepted> {
+        let audit_fields = AuditFields {
             device: Some(escrow.device),
             volume: Some(escrow.volume),
             protector: Some(escrow.protector),
             version: at.version,
-            ..Facts::default()
+            ..AuditFields::default()
         };
-        self.record(context, AuditAction::Escrow, AuditOutcome::Ok, facts);
+        self.record(context, AuditAction::Escrow, AuditOutcome::Ok, audit_fields);
         let own = imported_by.is_none();
         if own {
-            self.count_call(&device);
-            self.count_newer_key(&device)?;
+            self.count_check_in_after_restore(&device);
+            self.count_new_key_after_restore(&device)?;
         }
         let mut device = self.take_device(device);
         let membership = if let Some(sender) = sender {
@@ -154,10 +170,11 @@ impl<S: Store> Batch<'_, S> {
         } else {
             self.importer_membership(context, device.id)?
         };
-        // From version 3 on, an import does not describe a device that has written itself.
+        // From state version 3 on, an import does not update the description of a device that has
+        // checked in itself.
         let known = device.last_contact != Timestamp::default();
-        if own || !known || self.heads.version < StateVersion::COMPLIANCE {
-            describe(&mut device, escrow, own, self.heads.time);
+        if own || !known || self.meta.version < StateVersion::COMPLIANCE {
+            update_device_description(&mut device, escrow, own, self.meta.time);
         }
         let (installation, host_name) = (device.installation, device.host_name.clone());
         let users = device.users.clone();
@@ -179,8 +196,8 @@ impl<S: Store> Batch<'_, S> {
             has_package: escrow.package.is_some(),
             sealed_digest: digest,
             position: context.position,
-            audit: self.heads.audit,
-            escrowed_at: self.heads.time,
+            audit: self.meta.audit,
+            escrowed_at: self.meta.time,
             request_id: context.command.request_id,
             disclosed_at: None,
             disclosed_superseded: false,
@@ -196,17 +213,18 @@ impl<S: Store> Batch<'_, S> {
         volume.key = Some(at);
         volume.rotation_due = false;
         self.put_device(device);
-        // The version is the volume's next, and the id is this volume's alone: there is no such record yet.
+        // The version is the volume's next, and the id belongs only to this volume, so the record
+        // cannot exist yet.
         self.txn.insert(Table::Keys, keys::key(at), codec::encode(&key));
         if let Some(package) = &escrow.package {
             self.txn.insert(Table::Packages, keys::key(at), codec::encode(package));
         }
-        self.remember(context, Remembered::Key(at))?;
+        self.remember(context, RememberedResponse::Key(at))?;
         Ok(Accepted::Escrowed(key.receipt()))
     }
 }
 
-/// What a checked escrow becomes.
+/// The values derived from a validated escrow.
 struct KeyToStore {
     at: KeyRef,
     digest: [u8; 32],
@@ -215,9 +233,10 @@ struct KeyToStore {
     sender: Option<Sender>,
 }
 
-/// What an escrow says of its device besides. It is about a key: what it doesn't say stays as it was. What an import says
-/// only fills gaps, and is no contact with the device.
-fn describe(device: &mut Device, escrow: &Escrow, own: bool, now: Timestamp) {
+/// Updates the device's host name and users from an escrow. An escrow is mainly about a key, so
+/// fields that it omits keep their values. An import only fills empty fields and does not count as
+/// contact with the device.
+fn update_device_description(device: &mut Device, escrow: &Escrow, own: bool, now: Timestamp) {
     if !escrow.host_name.is_empty() && (own || device.host_name.is_empty()) {
         device.host_name = escrow.host_name.clone();
     }
@@ -229,21 +248,22 @@ fn describe(device: &mut Device, escrow: &Escrow, own: bool, now: Timestamp) {
     }
 }
 
-fn belongs(key: &KeyRecord, escrow: &Escrow) -> bool {
+fn is_same_volume(key: &KeyRecord, escrow: &Escrow) -> bool {
     key.device == escrow.device && key.volume == escrow.volume
 }
 
-/// The key that an escrow makes, if its expected version is the volume's and the device has room for the volume.
-fn next_key(device: &Device, escrow: &Escrow) -> Ruled<KeyRef> {
+/// Returns the reference of the key that an escrow creates. Rejects the escrow if its expected
+/// version is not the volume's current version, or if the device has too many volumes.
+fn next_key(device: &Device, escrow: &Escrow) -> RuleResult<KeyRef> {
     let volume = device.volume(escrow.volume);
     let current = volume.map_or(KeyVersion::NONE, Volume::key_version);
     let expected = escrow.expected_version;
-    // After 4,294,967,295 versions there is no next one.
+    // The version overflows after 4,294,967,295.
     let next = expected.next().filter(|_| expected == current);
     let version = next.ok_or(Rejection::StaleVersion { expected, current })?;
     let with_keys = device.volumes.iter().filter(|volume| volume.key.is_some());
-    if current == KeyVersion::NONE && with_keys.count() >= limits::DEVICE_VOLUMES {
-        return Err(Rejection::TooManyVolumes(limits::DEVICE_VOLUMES + 1).into());
+    if current == KeyVersion::NONE && with_keys.count() >= limits::MAX_DEVICE_VOLUMES {
+        return Err(Rejection::TooManyVolumes(limits::MAX_DEVICE_VOLUMES + 1).into());
     }
     Ok(KeyRef { protector: escrow.protector, version })
 }

@@ -1,40 +1,51 @@
-//! Searches of the help desk. They read only, but each leaves an audit record.
+//! Key searches by the help desk. Searches are read-only, but each one writes an audit record.
 
 use std::sync::Arc;
 
-use holdfast_core::domain::{AuditAction, AuditOutcome, Right, VolumeId, limits::REPLY_KEYS};
+use holdfast_core::domain::{AuditAction, AuditOutcome, Right, VolumeId, limits::MAX_REPLY_KEYS};
 
-use super::access::Permitted;
-use super::{Batch, Context, Ruled};
+use super::access::Authorization;
+use super::{Batch, Context, RuleResult};
 use crate::query::{summaries_by_prefix, summaries_of_volumes};
-use crate::records::{Device, Remembered};
+use crate::records::{Device, RememberedResponse};
 use crate::{Accepted, FindQuery, KeySummary, Rejection, Store, StoreError};
 
 impl<S: Store> Batch<'_, S> {
-    /// The help desk searches. A repeat searches again, and leaves a record of its own. Digits find what the actor's grants
-    /// reach; a device that they don't reach is refused.
-    pub(super) fn find(&mut self, context: &Context<'_>, query: &FindQuery) -> Ruled<Accepted> {
-        let permitted = self.permitted(context, Right::FindKeys)?;
-        let repeated = self.recall(context)?.is_some();
-        let device = self.searched(&permitted, query)?;
-        // What is found changes nothing, and may have to be read from the disk.
+    /// Searches for keys. A repeated request searches again and gets its own audit record. A search
+    /// by key id returns only keys within the scope of the actor's grants; a search for a device
+    /// outside that scope is rejected.
+    pub(super) fn find(
+        &mut self,
+        context: &Context<'_>,
+        query: &FindQuery,
+    ) -> RuleResult<Accepted> {
+        let permitted = self.authorize(context, Right::FindKeys)?;
+        let repeated = self.earlier_request(context)?.is_some();
+        let device = self.searched_device(&permitted, query)?;
+        // The results do not affect the state and may require disk reads, so skip the search if no
+        // caller is waiting.
         let (keys, truncated) = match self.is_awaited {
             true => self.search(&permitted, query, device.as_deref())?,
             false => Default::default(),
         };
         let outcome = if repeated { AuditOutcome::Repeated } else { AuditOutcome::Ok };
-        let facts = self.facts_about(&context.command.body)?;
-        self.record(context, AuditAction::Find, outcome, facts);
+        let audit_fields = self.audit_fields_for(&context.command.body)?;
+        self.record(context, AuditAction::Find, outcome, audit_fields);
         if !repeated {
-            self.remember(context, Remembered::Body)?;
+            self.remember(context, RememberedResponse::Body)?;
         }
         Ok(Accepted::Found { keys, truncated })
     }
 
-    /// The device that a search is about, if any. All that refuses a search is here.
-    fn searched(&mut self, permitted: &Permitted, query: &FindQuery) -> Ruled<Option<Arc<Device>>> {
+    /// Returns the device that a search names, if any. Every check of the query that can reject a
+    /// search is here.
+    fn searched_device(
+        &mut self,
+        permitted: &Authorization,
+        query: &FindQuery,
+    ) -> RuleResult<Option<Arc<Device>>> {
         let (FindQuery::Device(id) | FindQuery::Volume(id, _)) = query else { return Ok(None) };
-        self.check_reach(permitted, *id)?;
+        self.check_device_scope(permitted, *id)?;
         let device = self.device(*id)?.ok_or(Rejection::UnknownDevice)?;
         if matches!(query, FindQuery::Volume(_, volume) if device.volume(*volume).is_none()) {
             return Err(Rejection::UnknownVolume.into());
@@ -44,15 +55,22 @@ impl<S: Store> Batch<'_, S> {
 
     fn search(
         &self,
-        permitted: &Permitted,
+        permitted: &Authorization,
         query: &FindQuery,
         device: Option<&Device>,
     ) -> Result<(Vec<KeySummary>, bool), StoreError> {
-        let by_prefix = |bytes| summaries_by_prefix(&self.txn, bytes, REPLY_KEYS, &permitted.reach);
+        let by_prefix =
+            |bytes| summaries_by_prefix(&self.txn, bytes, MAX_REPLY_KEYS, &permitted.scope);
         let of_device = |volume: Option<VolumeId>| {
-            let wanted = |id| volume.is_none_or(|volume| volume == id);
+            let matches_volume = |id| volume.is_none_or(|volume| volume == id);
             let found = |device| {
-                summaries_of_volumes(&self.txn, device, wanted, REPLY_KEYS, &permitted.reach)
+                summaries_of_volumes(
+                    &self.txn,
+                    device,
+                    matches_volume,
+                    MAX_REPLY_KEYS,
+                    &permitted.scope,
+                )
             };
             device.map_or(Ok(Default::default()), found)
         };

@@ -1,4 +1,5 @@
-//! Groups of devices: administrators put devices into them, and so does an enrolment with a token for a group.
+//! Device groups. A device is added to a group by an administrator, or by enrolling with a group
+//! token.
 //!
 //! A device leaves a group only when an administrator removes it. A group that an administrator
 //! assigns covers all keys of the device; a token's group covers only some of them
@@ -8,42 +9,42 @@ use std::collections::BTreeSet;
 
 use holdfast_core::domain::{DeviceId, GroupName, Right, limits};
 
-use super::access::Permitted;
-use super::{Batch, Context, Ruled, Stop};
+use super::access::Authorization;
+use super::{Batch, Context, RuleError, RuleResult};
 use crate::query::{assigned_groups_from, enrolment_from, groups_from, is_in_scope};
 use crate::records::{KeyRecord, keys};
 use crate::{Accepted, Rejection, Store, StoreError, Table, codec};
 
 impl<S: Store> Batch<'_, S> {
-    /// An administrator puts a device into a group. The device need not have written anything yet.
+    /// Adds a device to a group. The device need not have a record yet.
     pub(super) fn add_to_group(
         &mut self,
         context: &Context<'_>,
         device: DeviceId,
         group: &GroupName,
-    ) -> Ruled<Accepted> {
-        if let Some(accepted) = self.changed_before(context, Right::ChangeGroups)? {
+    ) -> RuleResult<Accepted> {
+        if let Some(accepted) = self.replay_or_authorize(context, Right::ChangeGroups)? {
             return Ok(accepted);
         }
         let changed = !assigned_groups_from(&self.txn, device)?.contains(group);
         if changed {
-            check_room(&groups_from(&self.txn, device)?, group)?;
+            check_group_limit(&groups_from(&self.txn, device)?, group)?;
             if let Some(held) = self.hold_if_loosening(context)? {
                 return Ok(held);
             }
-            self.keep_in_group(device, group)?;
+            self.assign_group(device, group)?;
         }
         self.finish_change(context, changed)
     }
 
-    /// An administrator takes a device out of a group, however it came in.
+    /// Removes a device from a group, whether an administrator or a token added it.
     pub(super) fn remove_from_group(
         &mut self,
         context: &Context<'_>,
         device: DeviceId,
         group: &GroupName,
-    ) -> Ruled<Accepted> {
-        if let Some(accepted) = self.changed_before(context, Right::ChangeGroups)? {
+    ) -> RuleResult<Accepted> {
+        if let Some(accepted) = self.replay_or_authorize(context, Right::ChangeGroups)? {
             return Ok(accepted);
         }
         if let Some(held) = self.hold_if_loosening(context)? {
@@ -64,8 +65,8 @@ impl<S: Store> Batch<'_, S> {
         self.finish_change(context, changed)
     }
 
-    /// Writes a group into the device's own record.
-    pub(super) fn keep_in_group(
+    /// Adds a group to the device's stored set of assigned groups.
+    pub(super) fn assign_group(
         &mut self,
         device: DeviceId,
         group: &GroupName,
@@ -75,20 +76,28 @@ impl<S: Store> Batch<'_, S> {
         self.put_groups(device, &assigned)
     }
 
-    /// Refuses what is about a device that the actor has no grant for. Of devices and keys that there are not, whoever is
-    /// limited to groups is told the same.
-    pub(super) fn check_reach(&self, permitted: &Permitted, device: DeviceId) -> Ruled<()> {
-        let reach = &permitted.reach;
-        if reach.is_limited() && !reach.covers(&groups_from(&self.txn, device)?) {
-            return Err(Stop::Outside(device));
+    /// Rejects a command about a device outside the scope of the actor's grants. An actor who is
+    /// limited to groups gets the same error for devices and keys that do not exist.
+    pub(super) fn check_device_scope(
+        &self,
+        permitted: &Authorization,
+        device: DeviceId,
+    ) -> RuleResult<()> {
+        let scope = &permitted.scope;
+        if scope.is_limited() && !scope.covers(&groups_from(&self.txn, device)?) {
+            return Err(RuleError::OutOfScope(device));
         }
         Ok(())
     }
 
     /// Rejects a key that is outside the groups that the actor's grants are limited to.
-    pub(super) fn check_key_scope(&self, permitted: &Permitted, key: &KeyRecord) -> Ruled<()> {
-        if !is_in_scope(&self.txn, key, &permitted.reach)? {
-            return Err(Stop::Outside(key.device));
+    pub(super) fn check_key_scope(
+        &self,
+        permitted: &Authorization,
+        key: &KeyRecord,
+    ) -> RuleResult<()> {
+        if !is_in_scope(&self.txn, key, &permitted.scope)? {
+            return Err(RuleError::OutOfScope(key.device));
         }
         Ok(())
     }
@@ -106,9 +115,12 @@ impl<S: Store> Batch<'_, S> {
     }
 }
 
-/// Whether a device that is in these groups may come into one more.
-pub(super) fn check_room(groups: &BTreeSet<GroupName>, more: &GroupName) -> Result<(), Rejection> {
-    if !groups.contains(more) && groups.len() >= limits::DEVICE_GROUPS {
+/// Checks that a device in `groups` can be added to one more group without exceeding the limit.
+pub(super) fn check_group_limit(
+    groups: &BTreeSet<GroupName>,
+    more: &GroupName,
+) -> Result<(), Rejection> {
+    if !groups.contains(more) && groups.len() >= limits::MAX_DEVICE_GROUPS {
         return Err(Rejection::TooManyGroups(groups.len()));
     }
     Ok(())

@@ -1,9 +1,11 @@
-//! Machines that go by one device id, since the firmware of several has the same UUID.
+//! Detects and separates machines that share a device id because their firmware has the same UUID.
 //!
-//! A second enrolment looks the same, whether it is of another machine or of the same one that was installed anew. What tells them apart is
-//! that both live: a certificate is used though an enrolment has replaced it, and after that another one is. An older system that was put
-//! back from a backup uses a replaced certificate as well, but then nobody else comes. Machines that share an id are told so when they
-//! enrol or renew, and each gets an id of its own by the certificate that it has.
+//! A second enrolment looks the same whether it comes from another machine or from a reinstallation
+//! of the same machine. The difference is that two machines both stay active: a certificate is used
+//! although an enrolment has replaced it, and afterwards another certificate is used. An older
+//! system that was restored from a backup also uses a replaced certificate, but no other
+//! certificate is used after it. Machines that share an id are notified when they enrol or renew,
+//! and each obtains its own id with its existing certificate.
 
 use std::collections::BTreeSet;
 
@@ -11,23 +13,24 @@ use holdfast_core::domain::{
     Actor, AuditAction, AuditOutcome, DeviceId, Fingerprint, GroupName, limits,
 };
 
-use super::enrolment::{answer, earlier, facts};
-use super::facts::{Facts, words};
-use super::{Batch, Context, Ruled};
+use super::audit_fields::{AuditFields, detail_text};
+use super::enrolment::{device_audit_fields, earlier_certificates, enrolment_response};
+use super::{Batch, Context, RuleResult};
 use crate::query::{assigned_groups_from, enrolment_from, groups_from};
 use crate::records::{Device, Enrolment, Identity, InstallationId, Membership, Replaced};
 use crate::{Accepted, Enrol, Rejection, Renew, Store, StoreError};
 
 impl<S: Store> Batch<'_, S> {
-    /// What is known of the id of a device that is about to be written for the first time.
-    pub(super) fn first_identity(&self, device: DeviceId) -> Result<Identity, StoreError> {
+    /// Returns the initial identity status of a device whose record is about to be created.
+    pub(super) fn initial_identity(&self, device: DeviceId) -> Result<Identity, StoreError> {
         let known = enrolment_from(&self.txn, device)?;
         let again = known.is_some_and(|known| !known.replaced.is_empty());
         Ok(if again { Identity::EnrolledAgain } else { Identity::Own })
     }
 
-    /// A device has enrolled again: from now on it is looked who reports for it.
-    pub(super) fn watch_identity(&mut self, device: DeviceId) -> Result<(), StoreError> {
+    /// Marks a device as re-enrolled. From then on, the certificates that report for it are
+    /// tracked.
+    pub(super) fn mark_re_enrolled(&mut self, device: DeviceId) -> Result<(), StoreError> {
         if let Some(known) = self.device(device)?
             && known.identity == Identity::Own
         {
@@ -37,8 +40,8 @@ impl<S: Store> Batch<'_, S> {
         Ok(())
     }
 
-    /// Refuses another certificate for an id that several machines go by.
-    pub(super) fn refuse_shared(&mut self, device: DeviceId) -> Ruled<()> {
+    /// Refuses to issue another certificate for an id that several machines share.
+    pub(super) fn refuse_shared(&mut self, device: DeviceId) -> RuleResult<()> {
         if self.is_shared(device)? { Err(Rejection::DeviceIdShared.into()) } else { Ok(()) }
     }
 
@@ -47,7 +50,7 @@ impl<S: Store> Batch<'_, S> {
     }
 
     /// Returns the assigned groups and the token memberships that a machine inherits if it enrols
-    /// under an id of its own because its usual id is shared. A token holder can make any id shared, and
+    /// under a new id because its usual id is shared. A token holder can make any id shared, and
     /// that must not end dual control for the real machine.
     pub(super) fn groups_of_shared_id(
         &mut self,
@@ -64,12 +67,12 @@ impl<S: Store> Batch<'_, S> {
         Ok((assigned_groups_from(&self.txn, shared)?, memberships.unwrap_or_default()))
     }
 
-    /// Notes by which certificate a device reports that has enrolled more than once.
-    pub(super) fn note_reporter(
+    /// Records which certificate reports for a device that has enrolled more than once.
+    pub(super) fn track_reporting_certificate(
         &mut self,
         context: &Context<'_>,
         device: &mut Device,
-    ) -> Ruled<()> {
+    ) -> RuleResult<()> {
         if device.identity != Identity::EnrolledAgain {
             return Ok(());
         }
@@ -82,39 +85,44 @@ impl<S: Store> Batch<'_, S> {
         if let Some(other) = known.replaced.iter().find(|one| one.reported && !is_own(one)) {
             device.identity = Identity::Shared;
             let other = other.certificates.first().map(ToString::to_string).unwrap_or_default();
-            let said = format!("several machines go by this id: by {other} and by {shown}");
-            let facts = Facts { device: Some(device.id), detail: words(said), ..Facts::default() };
-            self.record(context, AuditAction::IdConflict, AuditOutcome::Ok, facts);
+            let detail = format!("several machines go by this id: by {other} and by {shown}");
+            let audit_fields = AuditFields {
+                device: Some(device.id),
+                detail: detail_text(detail),
+                ..AuditFields::default()
+            };
+            self.record(context, AuditAction::IdConflict, AuditOutcome::Ok, audit_fields);
             return Ok(());
         }
-        let mut news = false;
+        let mut changed = false;
         for own in known.replaced.iter_mut().filter(|one| !one.reported && is_own(one)) {
-            (own.reported, news) = (true, true);
+            (own.reported, changed) = (true, true);
         }
-        if news {
+        if changed {
             self.put_enrolment(&known)?;
         }
         Ok(())
     }
 
-    /// A machine leaves an id that others have as well for one of its own, by the certificate that it has. Each enrolment gets one such id,
-    /// however often it comes: a copy of its certificate brings no more devices.
+    /// Moves a machine from a shared id to its own id, authenticated by its existing certificate.
+    /// Each enrolment gets only one new id, however often it asks, so a copy of its certificate
+    /// cannot create more devices.
     pub(super) fn leave_shared_id(
         &mut self,
         context: &Context<'_>,
         shared: DeviceId,
         renew: &Renew,
-    ) -> Ruled<Accepted> {
+    ) -> RuleResult<Accepted> {
         if !self.is_shared(shared)? {
             return Err(Rejection::ForeignDevice.into());
         }
         let known = enrolment_from(&self.txn, shared)?;
         let shown = presented(context).zip(known);
         let (shown, mut known) = shown.ok_or(Rejection::UnknownCertificate)?;
-        if known.place_of(&shown).is_none() && known.is_current(&shown) {
+        if known.replaced_index_of(&shown).is_none() && known.is_current(&shown) {
             known.replaced.insert(0, Replaced::of(&known));
         }
-        let own = known.place_of(&shown).and_then(|place| known.replaced.get_mut(place));
+        let own = known.replaced_index_of(&shown).and_then(|index| known.replaced.get_mut(index));
         let own = own.ok_or(Rejection::UnknownCertificate)?;
         let device = Actor::Agent(renew.device);
         if self.is_denied(&device)? {
@@ -123,11 +131,11 @@ impl<S: Store> Batch<'_, S> {
         let before = enrolment_from(&self.txn, renew.device)?;
         let is_own = own.became == Some(renew.device);
         if let Some(before) = before.as_ref().filter(|_| is_own)
-            && before.is_answer_to(context.command.request_id, &renew.certificate)
+            && before.was_issued_for(context.command.request_id, &renew.certificate)
         {
-            return Ok(self.repeat(context, AuditAction::Renew, before));
+            return Ok(self.repeat_enrolment(context, AuditAction::Renew, before));
         }
-        // A token has taken the place of what this certificate had got.
+        // An enrolment by token has replaced the enrolment that this certificate obtained.
         if is_own && before.as_ref().is_some_and(|before| before.token.is_some()) {
             return Err(Rejection::UnknownCertificate.into());
         }
@@ -138,17 +146,17 @@ impl<S: Store> Batch<'_, S> {
             return Err(Rejection::DeviceIdTaken.into());
         }
         if !is_own {
-            self.check_room_for_both(shared, renew.device)?;
+            self.check_combined_group_limit(shared, renew.device)?;
         }
         self.check_agent_ca(&renew.certificate)?;
         own.became = Some(renew.device);
-        let certificates = own.certificates.iter().take(limits::EARLIER_CERTIFICATES);
+        let certificates = own.certificates.iter().take(limits::MAX_EARLIER_CERTIFICATES);
         let first = Enrolment {
             device: renew.device,
             token: None,
             installation: own.installation,
             membership: own.membership,
-            enrolled_at: self.heads.time,
+            enrolled_at: self.meta.time,
             times: 1,
             earlier: certificates.copied().collect(),
             replaced: Vec::new(),
@@ -156,48 +164,60 @@ impl<S: Store> Batch<'_, S> {
         };
         let enrolment = Enrolment {
             certificate: renew.certificate.clone(),
-            issued_at: self.heads.time,
+            issued_at: self.meta.time,
             request_id: context.command.request_id,
             ..match before {
-                Some(before) => Enrolment { earlier: earlier(&before), ..before },
+                Some(before) => Enrolment { earlier: earlier_certificates(&before), ..before },
                 None => first,
             }
         };
         if !is_own {
             self.put_enrolment(&known)?;
-            // It stays under the control that it was under, and within the reach of the same people.
+            // The machine stays under the same controls and within the scope of the same grants.
             for group in assigned_groups_from(&self.txn, shared)? {
-                self.keep_in_group(renew.device, &group)?;
+                self.assign_group(renew.device, &group)?;
             }
-            self.heads.enrolled += 1;
+            self.meta.enrolled += 1;
         }
         self.put_enrolment(&enrolment)?;
         let new = Fingerprint::of(&renew.certificate.der);
-        let said = format!("{new}; by {shown} of {}, an id that others have", Actor::Agent(shared));
-        self.record(context, AuditAction::Renew, AuditOutcome::Ok, facts(renew.device, said));
-        Ok(Accepted::Enrolled(answer(&enrolment, false, false)))
+        let detail =
+            format!("{new}; by {shown} of {}, an id that others have", Actor::Agent(shared));
+        self.record(
+            context,
+            AuditAction::Renew,
+            AuditOutcome::Ok,
+            device_audit_fields(renew.device, detail),
+        );
+        Ok(Accepted::Enrolled(enrolment_response(&enrolment, false, false)))
     }
 
-    /// The new id gets the groups of the shared one, and an administrator may have put it into others before it came.
-    fn check_room_for_both(&self, shared: DeviceId, own: DeviceId) -> Ruled<()> {
+    /// Checks the group limit for the new id, which inherits the groups of the shared id. An
+    /// administrator may already have added the new id to other groups.
+    fn check_combined_group_limit(&self, shared: DeviceId, own: DeviceId) -> RuleResult<()> {
         let mut groups = groups_from(&self.txn, shared)?;
         groups.extend(groups_from(&self.txn, own)?);
-        if groups.len() > limits::DEVICE_GROUPS {
-            return Err(Rejection::TooManyGroups(limits::DEVICE_GROUPS).into());
+        if groups.len() > limits::MAX_DEVICE_GROUPS {
+            return Err(Rejection::TooManyGroups(limits::MAX_DEVICE_GROUPS).into());
         }
         Ok(())
     }
 
-    /// A device gets its answer again. Until then it went on by the certificate of before: who reports is looked at anew.
-    pub(super) fn forget_reporters(&mut self, known: &Enrolment) -> Result<(), StoreError> {
+    /// Resets the tracking of reporting certificates when an enrolment response is repeated. Until
+    /// then, the device was still using its previous certificate.
+    pub(super) fn reset_reporting_certificates(
+        &mut self,
+        known: &Enrolment,
+    ) -> Result<(), StoreError> {
         let replaced = known.replaced.iter().map(|one| Replaced { reported: false, ..one.clone() });
         self.put_enrolment(&Enrolment { replaced: replaced.collect(), ..known.clone() })
     }
 
-    /// Refuses who has left a shared id and is denied as the device that they have become: their certificate of before is good still.
-    pub(super) fn refuse_departed(&mut self, context: &Context<'_>) -> Ruled<()> {
+    /// Rejects a machine that has left a shared id and is denied under its new id, because its
+    /// previous certificate is still valid.
+    pub(super) fn refuse_denied_under_new_id(&mut self, context: &Context<'_>) -> RuleResult<()> {
         let Actor::Agent(shared) = context.command.actor else { return Ok(()) };
-        if self.heads.denials == 0 || !self.is_shared(shared)? {
+        if self.meta.denials == 0 || !self.is_shared(shared)? {
             return Ok(());
         }
         let known = enrolment_from(&self.txn, shared)?;
@@ -223,7 +243,7 @@ impl Replaced {
         Self { installation, membership: None, certificates, reported: false, became: None }
     }
 
-    /// An enrolment whose place another one takes.
+    /// Returns the record of an enrolment that is being replaced.
     fn of(known: &Enrolment) -> Self {
         let newest = Fingerprint::of(&known.certificate.der);
         let certificates = std::iter::once(newest).chain(known.earlier.iter().copied()).collect();
@@ -231,9 +251,13 @@ impl Replaced {
         Self { installation, membership, certificates, reported: false, became: None }
     }
 
-    /// All enrolments of a device that the next one replaces, the newest first. Who reports is looked at anew from then on.
-    pub(super) fn by_next(known: &Enrolment) -> Vec<Self> {
+    /// Returns all enrolments of a device that the next enrolment replaces, newest first. The
+    /// tracking of reporting certificates is reset.
+    pub(super) fn all_replaced_by_next(known: &Enrolment) -> Vec<Self> {
         let before = known.replaced.iter().map(|one| Self { reported: false, ..one.clone() });
-        std::iter::once(Self::of(known)).chain(before).take(limits::REPLACED_ENROLMENTS).collect()
+        std::iter::once(Self::of(known))
+            .chain(before)
+            .take(limits::MAX_REPLACED_ENROLMENTS)
+            .collect()
     }
 }

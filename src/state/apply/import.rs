@@ -1,5 +1,7 @@
-//! Keys from other systems. Each is filed under the device that the import names, in a list of its own beside those that the device escrows,
-//! and takes the place of none. Nothing is sealed anew when a device turns out to be another one: the record keeps what it is sealed for.
+//! Keys imported from other systems. Each key is stored under the device that the import names, in
+//! a list separate from the keys that the device escrows, and supersedes none of them. When an
+//! imported device is merged into another device, its keys are not re-encrypted: the key record
+//! keeps the device id for which the key was encrypted.
 
 use std::sync::Arc;
 
@@ -8,27 +10,28 @@ use holdfast_core::domain::{
     sealed_digest,
 };
 
-use super::groups::check_room;
-use super::{Batch, Context, Ruled};
+use super::groups::check_group_limit;
+use super::{Batch, Context, RuleResult};
 use crate::query::{
     SCAN_RECORDS, assigned_groups_from, enrolment_from, groups_from, imports_from, key_record,
-    linked,
+    referenced_key,
 };
 use crate::records::{Device, Enrolment, KeyRecord, KeyRef, keys};
 use crate::{Accepted, ImportedKey, Rejection, StateVersion, Store, StoreError, Table, codec};
 
 impl<S: Store> Batch<'_, S> {
-    /// Stores keys. One whose id was imported before stays as it is: who sends it compares the two.
+    /// Stores imported keys. A key whose id was imported before is left unchanged; the importer
+    /// compares the two keys.
     pub(super) fn import(
         &mut self,
         context: &Context<'_>,
         imported: &[ImportedKey],
-    ) -> Ruled<Accepted> {
-        if let Some(accepted) = self.changed_before(context, Right::ImportKeys)? {
+    ) -> RuleResult<Accepted> {
+        if let Some(accepted) = self.replay_or_authorize(context, Right::ImportKeys)? {
             return Ok(accepted);
         }
-        // A device that is known by its name is in no group.
-        if self.permitted(context, Right::ImportKeys)?.reach.is_limited() {
+        // A device that is known only by its host name belongs to no group.
+        if self.authorize(context, Right::ImportKeys)?.scope.is_limited() {
             return Err(Rejection::OutsideGroups.into());
         }
         for key in imported {
@@ -58,10 +61,10 @@ impl<S: Store> Batch<'_, S> {
         context: &Context<'_>,
         imported: &ImportedKey,
         by: Option<OperatorName>,
-    ) -> Ruled<()> {
-        let (device, membership) = self.home_of(imported)?;
+    ) -> RuleResult<()> {
+        let (device, membership) = self.device_for_import(imported)?;
         let at = KeyRef { protector: imported.protector, version: KeyVersion::IMPORTED };
-        let now = self.heads.time;
+        let now = self.meta.time;
         let created = Some(imported.created).filter(|created| *created != Timestamp::default());
         let escrowed_at = created.map_or(now, |created| created.min(now));
         let mut key = KeyRecord {
@@ -74,7 +77,7 @@ impl<S: Store> Batch<'_, S> {
             has_package: imported.package.is_some(),
             sealed_digest: sealed_digest(&imported.key, imported.package.as_ref()),
             position: context.position,
-            audit: self.heads.audit,
+            audit: self.meta.audit,
             escrowed_at,
             request_id: context.command.request_id,
             disclosed_at: imported.disclosed.then_some(escrowed_at),
@@ -91,14 +94,17 @@ impl<S: Store> Batch<'_, S> {
             self.txn.insert(Table::Packages, keys::key(at), codec::encode(package));
         }
         self.txn.insert(Table::Imports, keys::import(device.id, at.protector), Default::default());
-        self.file(device, &mut key);
+        self.assign_to_volume(device, &mut key);
         self.txn.insert(Table::Keys, keys::key(at), codec::encode(&key));
         Ok(())
     }
 
     /// Returns the device that an imported key is stored under, which is created if it is unknown,
     /// and the key's membership. Only a join puts such a key into the group of a token.
-    fn home_of(&mut self, imported: &ImportedKey) -> Ruled<(Arc<Device>, Option<u64>)> {
+    fn device_for_import(
+        &mut self,
+        imported: &ImportedKey,
+    ) -> RuleResult<(Arc<Device>, Option<u64>)> {
         if let Some(known) = self.device(imported.device)? {
             let membership = known.joined_membership;
             return Ok(match known.joined {
@@ -112,21 +118,26 @@ impl<S: Store> Batch<'_, S> {
         Ok((self.put_device(new), None))
     }
 
-    /// Makes a key one of the volume that it opens, if its device has said which that is.
-    fn file(&mut self, device: Arc<Device>, key: &mut KeyRecord) {
+    /// Assigns a key to the volume that it unlocks, if the device has reported that volume.
+    fn assign_to_volume(&mut self, device: Arc<Device>, key: &mut KeyRecord) {
         if let Some(volume) = device.volume_with(key.at.protector) {
             key.volume = volume;
             if key.disclosed_at.is_some() {
                 let mut changed = self.take_device(device);
-                expose(&mut changed, key);
+                mark_exposed(&mut changed, key);
                 self.put_device(changed);
             }
         }
     }
 
-    /// Recovery passwords that a device reports for the first time may be those of an import that has named it.
-    pub(super) fn claim_imports(&mut self, device: &mut Device, new: &[ProtectorId]) -> Ruled<()> {
-        if self.heads.version < StateVersion::IMPORTS {
+    /// Assigns imported keys of this device to their volumes when the device first reports recovery
+    /// passwords with the same ids.
+    pub(super) fn claim_imports(
+        &mut self,
+        device: &mut Device,
+        new: &[ProtectorId],
+    ) -> RuleResult<()> {
+        if self.meta.version < StateVersion::IMPORTS {
             return Ok(());
         }
         for protector in new {
@@ -134,21 +145,22 @@ impl<S: Store> Batch<'_, S> {
             let Some(mut key) = known.filter(|key| key.device == device.id) else { continue };
             key.volume = device.volume_with(*protector).unwrap_or(key.volume);
             if key.disclosed_at.is_some() {
-                expose(device, &key);
+                mark_exposed(device, &key);
             }
             self.txn.put(Table::Keys, &keys::key(key.at), codec::encode(&key))?;
         }
         Ok(())
     }
 
-    /// Somebody says which device it is that an import knew by its name. That one has its keys from now on.
+    /// Merges a device that an import knew only by its host name into an enrolled device, which
+    /// then owns the imported keys.
     pub(super) fn join(
         &mut self,
         context: &Context<'_>,
         imported: DeviceId,
         device: DeviceId,
-    ) -> Ruled<Accepted> {
-        if let Some(accepted) = self.changed_before(context, Right::ChangeGroups)? {
+    ) -> RuleResult<Accepted> {
+        if let Some(accepted) = self.replay_or_authorize(context, Right::ChangeGroups)? {
             return Ok(accepted);
         }
         let old = self.device(imported)?.ok_or(Rejection::UnknownDevice)?;
@@ -165,7 +177,7 @@ impl<S: Store> Batch<'_, S> {
         let more = assigned_groups_from(&self.txn, imported)?;
         for group in &more {
             if !groups.contains(group) {
-                check_room(&groups, group)?;
+                check_group_limit(&groups, group)?;
                 groups.insert(group.clone());
             }
         }
@@ -173,11 +185,12 @@ impl<S: Store> Batch<'_, S> {
             return Ok(held);
         }
         for group in &more {
-            self.keep_in_group(device, group)?;
+            self.assign_group(device, group)?;
         }
         let membership = self.membership_of(&known)?;
         for protector in self.imports_of(imported)? {
-            let key = linked(&self.txn, KeyRef { protector, version: KeyVersion::IMPORTED })?;
+            let key =
+                referenced_key(&self.txn, KeyRef { protector, version: KeyVersion::IMPORTED })?;
             self.move_import(key, device, membership)?;
         }
         let old = self.take_device(old);
@@ -186,8 +199,12 @@ impl<S: Store> Batch<'_, S> {
     }
 
     /// Reverts a join: moves the keys that were imported under a name back to that name's device.
-    pub(super) fn unjoin(&mut self, context: &Context<'_>, imported: DeviceId) -> Ruled<Accepted> {
-        if let Some(accepted) = self.changed_before(context, Right::ChangeGroups)? {
+    pub(super) fn unjoin(
+        &mut self,
+        context: &Context<'_>,
+        imported: DeviceId,
+    ) -> RuleResult<Accepted> {
+        if let Some(accepted) = self.replay_or_authorize(context, Right::ChangeGroups)? {
             return Ok(accepted);
         }
         let old = self.device(imported)?.ok_or(Rejection::UnknownDevice)?;
@@ -196,16 +213,17 @@ impl<S: Store> Batch<'_, S> {
         let policy = self.policy()?.policy;
         let mut groups = assigned_groups_from(&self.txn, imported)?;
         for group in groups_from(&self.txn, device)? {
-            if policy.marks(&group) {
-                check_room(&groups, &group)?;
+            if policy.requires_dual_control(&group) {
+                check_group_limit(&groups, &group)?;
                 groups.insert(group);
             }
         }
         for group in &groups {
-            self.keep_in_group(imported, group)?;
+            self.assign_group(imported, group)?;
         }
         for protector in self.imports_of(device)? {
-            let key = linked(&self.txn, KeyRef { protector, version: KeyVersion::IMPORTED })?;
+            let key =
+                referenced_key(&self.txn, KeyRef { protector, version: KeyVersion::IMPORTED })?;
             if key.sealed_for == Some(imported) {
                 let key = KeyRecord { volume: VolumeId::new(protector.uuid()), ..key };
                 self.move_import(key, imported, None)?;
@@ -226,12 +244,18 @@ impl<S: Store> Batch<'_, S> {
     }
 
     /// Moves an imported key to another device. It is not encrypted again.
-    fn move_import(&mut self, key: KeyRecord, to: DeviceId, membership: Option<u64>) -> Ruled<()> {
-        let home = self.device(to)?.ok_or(Rejection::UnknownDevice)?;
+    fn move_import(
+        &mut self,
+        key: KeyRecord,
+        to: DeviceId,
+        membership: Option<u64>,
+    ) -> RuleResult<()> {
+        let target = self.device(to)?.ok_or(Rejection::UnknownDevice)?;
         self.txn.remove(Table::Imports, &keys::import(key.device, key.at.protector))?;
         self.txn.put(Table::Imports, &keys::import(to, key.at.protector), Default::default())?;
-        let mut key = KeyRecord { device: to, installation: home.installation, membership, ..key };
-        self.file(home, &mut key);
+        let mut key =
+            KeyRecord { device: to, installation: target.installation, membership, ..key };
+        self.assign_to_volume(target, &mut key);
         Ok(self.txn.put(Table::Keys, &keys::key(key.at), codec::encode(&key))?)
     }
 
@@ -247,9 +271,9 @@ impl<S: Store> Batch<'_, S> {
     }
 }
 
-/// Notes that somebody has a recovery password of a volume that is not its newest key: it opens the volume as well. The agent removes it, and
-/// makes a new key.
-pub(super) fn expose(device: &mut Device, key: &KeyRecord) {
+/// Marks a recovery password as exposed: it is not the volume's newest key, but it was disclosed
+/// and also unlocks the volume. The agent removes it and generates a new key.
+pub(super) fn mark_exposed(device: &mut Device, key: &KeyRecord) {
     if let Some(volume) = device.volume_mut(key.volume) {
         volume.rotation_due |= volume.key.is_some();
         volume.exposed.insert(key.at.protector);

@@ -4,7 +4,7 @@ use std::collections::BTreeSet;
 
 use holdfast_core::domain::{DeviceId, Fingerprint};
 
-use super::enrolment::shown_by_device;
+use super::enrolment::cluster_issued_certificate;
 use super::{Batch, Context};
 use crate::query::{enrolment_from, installation_from, key_record};
 use crate::records::{Device, Installation, InstallationId, keys};
@@ -23,8 +23,8 @@ pub(super) struct Sender {
 impl<S: Store> Batch<'_, S> {
     /// Returns the installation that holds the certificate of a device's command.
     ///
-    /// A certificate that the device's enrolment does not list is an installation of its own. That
-    /// covers the configured CA, whose renewals cannot be told from a reinstallation.
+    /// A certificate that the device's enrolment does not list is a separate installation. That
+    /// covers the configured CA, whose renewals cannot be distinguished from a reinstallation.
     pub(super) fn sender(
         &self,
         context: &Context<'_>,
@@ -41,7 +41,7 @@ impl<S: Store> Batch<'_, S> {
             }
             // The cluster issued this certificate, and a restore has lost the record of it. Its
             // help desk must still find the keys that the device escrows from now on.
-            None if shown_by_device(context).is_some() && known.replaced.is_empty() => {
+            None if cluster_issued_certificate(context).is_some() && known.replaced.is_empty() => {
                 Sender { membership: known.membership, ..unlisted }
             }
             None => unlisted,

@@ -1,43 +1,44 @@
-//! Bootstrap, and which epochs exist.
+//! Bootstrap and keyring changes: epochs, the root key and the escrow signer.
 
 use holdfast_core::domain::{
-    AuditAction, AuditOutcome, ClusterId, Epoch, Fingerprint, Reach, Right, Role,
+    AuditAction, AuditOutcome, ClusterId, DeviceScope, Epoch, Fingerprint, Right, Role,
 };
 
 use super::access::put_grant;
-use super::facts::Facts;
-use super::{Batch, Context, Ruled, Stop};
+use super::audit_fields::AuditFields;
+use super::{Batch, Context, RuleError, RuleResult};
 use crate::query::keyring_from;
-use crate::records::{Grant, PolicyRecord, Remembered, keys};
+use crate::records::{Grant, PolicyRecord, RememberedResponse, keys};
 use crate::{
     Accepted, AgentCa, Bootstrap, EpochRecord, Rejection, Rekey, RenewSigner, Rotate, Signer,
     Store, StoreError, Table, codec,
 };
 
 impl<S: Store> Batch<'_, S> {
-    /// Once in a cluster's life, any operator makes the keyring and the first administrator.
+    /// Creates the keyring and the first administrator. Any operator may do this, once per cluster.
     pub(super) fn bootstrap(
         &mut self,
         context: &Context<'_>,
         bootstrap: &Bootstrap,
-    ) -> Ruled<Accepted> {
+    ) -> RuleResult<Accepted> {
         let actor = &context.command.actor;
         if !actor.is_operator() {
             let action = AuditAction::Bootstrap;
             return Err(Rejection::NotGranted { actor: actor.clone(), action }.into());
         }
-        if self.heads.cluster.is_some() {
-            return match self.recall(context) {
+        if self.meta.cluster.is_some() {
+            return match self.earlier_request(context) {
                 Ok(Some(_)) => Ok(Accepted::Bootstrapped),
-                // A retry has made new keys, so that its body differs: that the cluster exists is what it has to know.
-                Ok(None) | Err(Stop::Refused(_) | Stop::Outside(_)) => {
+                // A retry has generated new keys, so its body differs. The caller only needs to
+                // know that the cluster exists.
+                Ok(None) | Err(RuleError::Refused(_) | RuleError::OutOfScope(_)) => {
                     Err(Rejection::AlreadyBootstrapped.into())
                 }
-                Err(Stop::Fault(error)) => Err(Stop::Fault(error)),
+                Err(RuleError::Fault(error)) => Err(RuleError::Fault(error)),
             };
         }
-        bootstrap.version.check(self.knows)?;
-        self.heads.version = bootstrap.version;
+        bootstrap.version.check(self.supported_version)?;
+        self.meta.version = bootstrap.version;
         let root = codec::encode(&(bootstrap.cluster, bootstrap.root_check));
         self.txn.put(Table::Keyring, &keys::ROOT.into(), root)?;
         let signer = codec::encode(&bootstrap.signer);
@@ -52,35 +53,40 @@ impl<S: Store> Batch<'_, S> {
             revision: 0,
             policy: bootstrap.disclosure_policy.clone(),
             set_by: actor.clone(),
-            set_at: self.heads.time,
+            set_at: self.meta.time,
         })?;
         let grant = Grant {
             operator: bootstrap.administrator.clone(),
             role: Role::Administrator,
-            reach: Reach::ALL,
+            reach: DeviceScope::ALL,
             granted_by: actor.clone(),
-            granted_at: self.heads.time,
+            granted_at: self.meta.time,
         };
         put_grant(&mut self.txn, &grant)?;
-        self.heads.cluster = Some(bootstrap.cluster);
-        let facts = Facts::of_body(&context.command.body);
-        self.record(context, AuditAction::Bootstrap, AuditOutcome::Ok, facts);
-        self.remember(context, Remembered::Body)?;
+        self.meta.cluster = Some(bootstrap.cluster);
+        let audit_fields = AuditFields::of_body(&context.command.body);
+        self.record(context, AuditAction::Bootstrap, AuditOutcome::Ok, audit_fields);
+        self.remember(context, RememberedResponse::Body)?;
         Ok(Accepted::Bootstrapped)
     }
 
-    /// An administrator makes a newer epoch. Older ones stay, and whatever is sealed to them. It may leave numbers out: those of epochs that were lost
-    /// with the time after a copy are never used again.
-    pub(super) fn rotate(&mut self, context: &Context<'_>, rotate: &Rotate) -> Ruled<Accepted> {
-        if let Some(accepted) = self.changed_before(context, Right::ChangeKeyring)? {
+    /// Adds a new epoch. Older epochs, and the keys encrypted to them, are kept. Epoch numbers may
+    /// be skipped, so that the numbers of epochs lost by reverting to an older copy of the state
+    /// are never reused.
+    pub(super) fn rotate(
+        &mut self,
+        context: &Context<'_>,
+        rotate: &Rotate,
+    ) -> RuleResult<Accepted> {
+        if let Some(accepted) = self.replay_or_authorize(context, Right::ChangeKeyring)? {
             return Ok(accepted);
         }
-        if self.heads.sealed {
+        if self.meta.sealed {
             return Err(Rejection::Sealed.into());
         }
         let next = rotate.epoch.epoch;
         let keyring = keyring_from(&self.txn)?.filter(|keyring| {
-            // Wrapped by another root key it would be an epoch that nobody can open.
+            // An epoch key wrapped with a different root key could never be decrypted.
             keyring.root_check == rotate.root_check
                 && keyring.epochs.last().is_some_and(|last| last.epoch < next)
         });
@@ -92,13 +98,13 @@ impl<S: Store> Batch<'_, S> {
         self.finish_change(context, true)
     }
 
-    /// An administrator has the keyring wrapped by another root key: all of it at once, or nothing. An epoch that was made
-    /// meanwhile would be lost by it, so that it is refused then.
-    pub(super) fn rekey(&mut self, context: &Context<'_>, rekey: &Rekey) -> Ruled<Accepted> {
-        if let Some(accepted) = self.changed_before(context, Right::ChangeKeyring)? {
+    /// Atomically rewraps the whole keyring with a new root key. The command is rejected if an
+    /// epoch was created in the meantime, because that epoch would be lost.
+    pub(super) fn rekey(&mut self, context: &Context<'_>, rekey: &Rekey) -> RuleResult<Accepted> {
+        if let Some(accepted) = self.replay_or_authorize(context, Right::ChangeKeyring)? {
             return Ok(accepted);
         }
-        if self.heads.sealed {
+        if self.meta.sealed {
             return Err(Rejection::Sealed.into());
         }
         let keyring = keyring_from(&self.txn)?.filter(|keyring| {
@@ -131,21 +137,23 @@ impl<S: Store> Batch<'_, S> {
         self.finish_change(context, true)
     }
 
-    /// An administrator gives the escrow signer another certificate. Its key stays, and all that it has signed; so it does as the root key wraps it now,
-    /// whatever was wrapped anew meanwhile. It needs no root key, and goes while the cluster is sealed.
+    /// Replaces the escrow signer's certificate. The signing key and its signatures stay valid. The
+    /// key keeps its current wrapping, even if the keyring was rewrapped in the meantime. The
+    /// command needs no root key and is accepted while the cluster is sealed.
     pub(super) fn renew_signer(
         &mut self,
         context: &Context<'_>,
         renew: &RenewSigner,
-    ) -> Ruled<Accepted> {
-        if let Some(accepted) = self.changed_before(context, Right::ChangeKeyring)? {
+    ) -> RuleResult<Accepted> {
+        if let Some(accepted) = self.replay_or_authorize(context, Right::ChangeKeyring)? {
             return Ok(accepted);
         }
         let signer = self.signer()?.ok_or(Rejection::KeyringChanged)?;
         if signer.chain == renew.chain {
             return self.finish_change(context, false);
         }
-        // The key of another certificate may not be the one that the new certificate is for.
+        // If the current certificate is not the expected one, its key may not match the new
+        // certificate.
         if signer.chain.first().map(|der| Fingerprint::of(der)) != Some(renew.replaces) {
             return Err(Rejection::KeyringChanged.into());
         }
@@ -158,13 +166,14 @@ impl<S: Store> Batch<'_, S> {
         self.txn.record(Table::Keyring, &keys::SIGNER.into())
     }
 
-    /// Check value of the root key that the keyring is wrapped by.
+    /// Returns the check value of the root key that wraps the keyring.
     pub(super) fn root_check(&mut self) -> Result<Option<[u8; 32]>, StoreError> {
         let root: Option<(ClusterId, _)> = self.txn.record(Table::Keyring, &keys::ROOT.into())?;
         Ok(root.map(|(_, check)| check))
     }
 
-    /// Whether an epoch was ever made. Old ones stay accepted, so that a retry is never refused for its age.
+    /// Returns true if the epoch exists. Old epochs are still accepted, so that a retry is never
+    /// rejected because of its age.
     pub(super) fn has_epoch(&mut self, epoch: Epoch) -> Result<bool, StoreError> {
         Ok(self.txn.get(Table::Keyring, &keys::epoch(epoch))?.is_some())
     }

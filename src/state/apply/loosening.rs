@@ -8,7 +8,7 @@ use std::collections::BTreeSet;
 
 use holdfast_core::domain::{Actor, DenialSubject, DeviceId, GroupName, OperatorName, Right, Role};
 
-use super::{Batch, Ruled};
+use super::{Batch, RuleResult};
 use crate::query::{Source as _, assigned_groups_from, granted_from, groups_from};
 use crate::{CommandBody, Store, Table};
 
@@ -51,14 +51,16 @@ impl CommandBody {
 impl<S: Store> Batch<'_, S> {
     /// Returns a summary of how the command loosens dual control, or `None` if it does not.
     #[expect(clippy::wildcard_enum_match_arm, reason = "most commands cannot loosen anything")]
-    pub(super) fn loosening(&self, body: &CommandBody) -> Ruled<Option<String>> {
+    pub(super) fn loosening(&self, body: &CommandBody) -> RuleResult<Option<String>> {
         let policy = self.policy()?.policy;
         // Until the first key is stored there is nothing to protect, so that a single
         // administrator can set a cluster up in any order. Keys are never deleted.
-        if !policy.marks_any() || self.txn.range(Table::Keys, &[], &[], 1)?.is_empty() {
+        if !policy.has_dual_control() || self.txn.range(Table::Keys, &[], &[], 1)?.is_empty() {
             return Ok(None);
         }
-        let is_marked = |groups: &BTreeSet<GroupName>| groups.iter().any(|one| policy.marks(one));
+        let is_marked = |groups: &BTreeSet<GroupName>| {
+            groups.iter().any(|one| policy.requires_dual_control(one))
+        };
         Ok(match body {
             CommandBody::SetDisclosurePolicy(set) => {
                 let loosened = policy.loosened_by(&set.policy);
@@ -66,15 +68,16 @@ impl<S: Store> Batch<'_, S> {
             }
             // Also if another group keeps the device under dual control: that group may be about
             // to leave the policy by a pending change that looked harmless.
-            CommandBody::RemoveFromGroup { device, group } => (policy.marks(group)
+            CommandBody::RemoveFromGroup { device, group } => (policy.requires_dual_control(group)
                 && groups_from(&self.txn, *device)?.contains(group))
             .then(|| format!("remove device {device} from dual-control group {group}")),
             // Grants that are limited to the new group could then request and approve its keys.
             // Assigning a marked group that a token gave only extends it to the earlier keys.
             CommandBody::AddToGroup { device, group } => {
                 let groups = groups_from(&self.txn, *device)?;
-                (is_marked(&groups) && !(policy.marks(group) && groups.contains(group)))
-                    .then(|| format!("add dual-control device {device} to group {group}"))
+                (is_marked(&groups)
+                    && !(policy.requires_dual_control(group) && groups.contains(group)))
+                .then(|| format!("add dual-control device {device} to group {group}"))
             }
             // A join adds the device to the groups that were assigned to the imported name.
             CommandBody::JoinDevice { imported, device } => {
@@ -88,7 +91,8 @@ impl<S: Store> Batch<'_, S> {
                 }
                 let assigned = assigned_groups_from(&self.txn, *device)?;
                 added.retain(|group| {
-                    !(assigned.contains(group) || policy.marks(group) && groups.contains(group))
+                    !(assigned.contains(group)
+                        || policy.requires_dual_control(group) && groups.contains(group))
                 });
                 (is_marked(&groups) && !added.is_empty()).then(|| {
                     format!("add dual-control device {device} to the groups of {imported}")
@@ -96,7 +100,7 @@ impl<S: Store> Batch<'_, S> {
             }
             CommandBody::Grant { operator, role, reach } => {
                 let granted = granted_from(&self.txn, operator)?;
-                let widens = granted.reach_of(*role).is_none_or(|old| !old.contains(reach));
+                let widens = granted.scope_of(*role).is_none_or(|old| !old.contains(reach));
                 (widens && DUAL_CONTROL_RIGHTS.iter().any(|right| right.roles().contains(role)))
                     .then(|| format!("grant {role} to {operator} for {reach}"))
             }

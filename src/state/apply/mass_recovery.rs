@@ -1,27 +1,32 @@
-//! The policy of disclosures, and the days on which its quotas are lifted.
+//! The disclosure policy, and mass recovery, which temporarily suspends its quotas.
 //!
-//! One administrator sets the policy, within bounds and subject to the loosening rule (`loosening.rs`). To lift the quotas takes two, for a bounded time. Dual control of marked
-//! devices stays: there are few of them, they are what somebody would be after who hides in the crowd of such a day, and an
-//! approval counts for no quota.
+//! One administrator sets the policy, within bounds and subject to the loosening rule
+//! (`loosening.rs`). Suspending the quotas requires two administrators and is limited in time. Dual
+//! control of marked devices stays in force: there are few such devices, they are the likely target
+//! of an attacker who hides among the many disclosures of a mass recovery, and an approved
+//! disclosure is not charged to any quota.
 
 use holdfast_core::domain::{AuditOutcome, Right, Timestamp, limits};
 
-use super::facts::{Facts, action_of};
-use super::{Batch, Context, Ruled};
+use super::audit_fields::{AuditFields, action_of};
+use super::{Batch, Context, RuleResult};
 use crate::query::{mass_recovery_from, policy_from};
-use crate::records::{MassRecovery, PolicyRecord, Remembered, keys};
+use crate::records::{MassRecovery, PolicyRecord, RememberedResponse, keys};
 use crate::{
     Accepted, ProposeMassRecovery, Rejection, SetDisclosurePolicy, Store, StoreError, Table, codec,
 };
 
 impl<S: Store> Batch<'_, S> {
-    /// An administrator sets the policy. What was counted by the one before goes on to count.
+    /// Sets the disclosure policy. Disclosures counted under the previous policy still count
+    /// towards the quotas.
     pub(super) fn set_policy(
         &mut self,
         context: &Context<'_>,
         set: &SetDisclosurePolicy,
-    ) -> Ruled<Accepted> {
-        if let Some(accepted) = self.changed_before(context, Right::ChangeDisclosureControls)? {
+    ) -> RuleResult<Accepted> {
+        if let Some(accepted) =
+            self.replay_or_authorize(context, Right::ChangeDisclosureControls)?
+        {
             return Ok(accepted);
         }
         let old = self.policy()?;
@@ -37,15 +42,15 @@ impl<S: Store> Batch<'_, S> {
                 revision: old.revision.saturating_add(1),
                 policy: set.policy.clone(),
                 set_by: context.command.actor.clone(),
-                set_at: self.heads.time,
+                set_at: self.meta.time,
             };
             self.put_policy(&record)?;
         }
         self.finish_change(context, changed)
     }
 
-    /// The policy in force: there is one from the bootstrap on.
-    pub(super) fn policy(&self) -> Ruled<PolicyRecord> {
+    /// Returns the current disclosure policy. A policy exists from bootstrap onwards.
+    pub(super) fn policy(&self) -> RuleResult<PolicyRecord> {
         Ok(policy_from(&self.txn)?.ok_or(Rejection::NotBootstrapped)?)
     }
 
@@ -53,61 +58,64 @@ impl<S: Store> Batch<'_, S> {
         self.txn.put(Table::Controls, &keys::POLICY.into(), codec::encode(record))
     }
 
-    /// Number of the mass recovery that lifts the quotas now, if any does.
-    pub(super) fn lifted(&self) -> Option<u64> {
-        (self.heads.time < self.heads.mass_recovery_until).then_some(self.heads.mass_recoveries)
+    /// Returns the number of the mass recovery that currently suspends the quotas, if any.
+    pub(super) fn active_mass_recovery(&self) -> Option<u64> {
+        (self.meta.time < self.meta.mass_recovery_until).then_some(self.meta.mass_recoveries)
     }
 
-    /// An administrator proposes to lift the quotas. A proposal takes the place of an earlier one that nobody has confirmed.
+    /// Proposes a mass recovery. The proposal replaces an earlier unconfirmed proposal.
     pub(super) fn propose_mass_recovery(
         &mut self,
         context: &Context<'_>,
         propose: &ProposeMassRecovery,
-    ) -> Ruled<Accepted> {
-        let recalled = self.recall(context);
+    ) -> RuleResult<Accepted> {
+        let recalled = self.earlier_request(context);
         if !matches!(recalled, Ok(Some(_))) {
-            self.permitted(context, Right::ChangeDisclosureControls)?;
+            self.authorize(context, Right::ChangeDisclosureControls)?;
         }
         if let Some(request) = recalled? {
-            let Remembered::MassRecovery(number) = request.answer else {
+            let RememberedResponse::MassRecovery(number) = request.answer else {
                 let what = "a remembered proposal has no number".to_owned();
                 return Err(StoreError::Corrupt { table: Table::Requests, what }.into());
             };
             return Ok(Accepted::MassRecoveryProposed { number });
         }
-        if self.lifted().is_some() {
-            return Err(Rejection::MassRecoveryOn(self.heads.mass_recovery_until).into());
+        if self.active_mass_recovery().is_some() {
+            return Err(Rejection::MassRecoveryOn(self.meta.mass_recovery_until).into());
         }
-        let number = self.heads.mass_recoveries.saturating_add(1);
+        let number = self.meta.mass_recoveries.saturating_add(1);
         let longest = *limits::MASS_RECOVERY_MS.end();
         self.put_mass_recovery(&MassRecovery {
             number,
             duration_ms: propose.duration_ms.min(longest),
             reason: propose.reason.clone(),
             proposed_by: context.command.actor.clone(),
-            proposed_at: self.heads.time,
+            proposed_at: self.meta.time,
             confirmed: None,
             ended: None,
         })?;
-        self.heads.mass_recoveries = number;
+        self.meta.mass_recoveries = number;
         let body = &context.command.body;
         self.record(
             context,
             action_of(body),
             AuditOutcome::Ok,
-            Facts::of_proposal(number, propose),
+            AuditFields::of_proposal(number, propose),
         );
-        self.remember(context, Remembered::MassRecovery(number))?;
+        self.remember(context, RememberedResponse::MassRecovery(number))?;
         Ok(Accepted::MassRecoveryProposed { number })
     }
 
-    /// Another administrator confirms it: from now on no quota counts, for as long as was proposed.
+    /// Confirms another administrator's proposal, which suspends all quotas for the proposed
+    /// duration.
     pub(super) fn confirm_mass_recovery(
         &mut self,
         context: &Context<'_>,
         number: u64,
-    ) -> Ruled<Accepted> {
-        if let Some(accepted) = self.changed_before(context, Right::ChangeDisclosureControls)? {
+    ) -> RuleResult<Accepted> {
+        if let Some(accepted) =
+            self.replay_or_authorize(context, Right::ChangeDisclosureControls)?
+        {
             return Ok(accepted);
         }
         let proposal = self.mass_recovery(number)?;
@@ -115,38 +123,40 @@ impl<S: Store> Batch<'_, S> {
         if proposal.proposed_by == *actor {
             return Err(Rejection::SecondPersonRequired.into());
         }
-        let now = self.heads.time;
+        let now = self.meta.time;
         let waited = now.as_millis().saturating_sub(proposal.proposed_at.as_millis());
-        if proposal.confirmed.is_some() || waited >= limits::MASS_RECOVERY_PROPOSAL_MS {
+        if proposal.confirmed.is_some() || waited >= limits::MASS_RECOVERY_PROPOSAL_TTL_MS {
             return Err(Rejection::NoMassRecovery.into());
         }
         let recovery = MassRecovery { confirmed: Some((actor.clone(), now)), ..proposal };
-        self.heads.mass_recovery_until = recovery.until().unwrap_or_default();
+        self.meta.mass_recovery_until = recovery.until().unwrap_or_default();
         self.put_mass_recovery(&recovery)?;
         self.finish_change(context, true)
     }
 
-    /// Any administrator ends it, or takes the proposal back.
+    /// Ends a mass recovery or withdraws its proposal. Any administrator may do this.
     pub(super) fn end_mass_recovery(
         &mut self,
         context: &Context<'_>,
         number: u64,
-    ) -> Ruled<Accepted> {
-        if let Some(accepted) = self.changed_before(context, Right::ChangeDisclosureControls)? {
+    ) -> RuleResult<Accepted> {
+        if let Some(accepted) =
+            self.replay_or_authorize(context, Right::ChangeDisclosureControls)?
+        {
             return Ok(accepted);
         }
         let recovery = self.mass_recovery(number)?;
-        if recovery.until().is_some_and(|until| until <= self.heads.time) {
+        if recovery.until().is_some_and(|until| until <= self.meta.time) {
             return Err(Rejection::NoMassRecovery.into());
         }
-        let ended = Some((context.command.actor.clone(), self.heads.time));
+        let ended = Some((context.command.actor.clone(), self.meta.time));
         self.put_mass_recovery(&MassRecovery { ended, ..recovery })?;
-        self.heads.mass_recovery_until = Timestamp::default();
+        self.meta.mass_recovery_until = Timestamp::default();
         self.finish_change(context, true)
     }
 
-    /// The last one, if it is this and nobody has ended it.
-    fn mass_recovery(&self, number: u64) -> Ruled<MassRecovery> {
+    /// Returns the latest mass recovery, if it has this number and has not been ended.
+    fn mass_recovery(&self, number: u64) -> RuleResult<MassRecovery> {
         let last = mass_recovery_from(&self.txn)?;
         let named = last.filter(|last| last.number == number && last.ended.is_none());
         Ok(named.ok_or(Rejection::NoMassRecovery)?)

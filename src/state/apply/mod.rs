@@ -1,20 +1,21 @@
-//! The rules: what each command does to the state.
+//! The rules that apply each command to the state.
 //!
-//! One file per area. Every rule is checked here again, whatever the node that proposed the command has checked before:
-//! a permit given on a node is none. A refused command changes nothing but the log position, the clock and the audit
-//! chain. Nothing here depends on how the log was cut into batches.
+//! There is one file per area. Every rule is checked again here, regardless of what the proposing
+//! node has checked: a node's own authorisation is not trusted. A rejected command changes only the
+//! log position, the clock and the audit log. The result does not depend on how the log is split
+//! into batches.
 
 mod access;
 mod admission;
 mod approval;
 mod audit;
+mod audit_fields;
 mod backup;
 mod compliance;
 mod denial;
 mod disclosure;
 mod enrolment;
 mod escrow;
-mod facts;
 mod find;
 mod groups;
 mod identity;
@@ -23,7 +24,6 @@ mod installation;
 mod keyring;
 mod loosening;
 mod mass_recovery;
-mod own;
 mod pending;
 mod quota;
 mod report;
@@ -31,6 +31,7 @@ mod requests;
 mod reseal;
 mod rotation;
 mod seal;
+mod self_service;
 mod session;
 mod version;
 
@@ -46,33 +47,35 @@ use super::machine::{Entry, RequestIndex};
 use super::records::{Device, keys};
 use super::txn::Txn;
 use super::{
-    Accepted, Applied, Command, CommandBody, Heads, Outcome, Position, Rejection, StateVersion,
+    Accepted, Applied, Command, CommandBody, Outcome, Position, Rejection, StateMeta, StateVersion,
     Store, StoreError, Table,
 };
-use facts::{Facts, action_of};
+use audit_fields::{AuditFields, action_of};
 
-/// A batch at work.
+/// A batch of log entries that is being applied.
 pub(super) struct Batch<'a, S> {
     txn: Txn<'a, S>,
-    /// Devices that the batch has read, as it has left them. Many entries of a batch may be about one device: it is
-    /// decoded once, and encoded once at the end or before a rule reads devices from the transaction.
+    /// The devices that the batch has read, with its changes. Many entries of a batch may concern
+    /// one device, so each device is decoded once, and encoded once at the end or before a rule
+    /// reads devices from the transaction.
     devices: BTreeMap<DeviceId, CachedDevice>,
-    heads: Heads,
+    meta: StateMeta,
     requests: &'a mut RequestIndex,
-    remembered: u64,
-    knows: StateVersion,
-    /// Whether anybody gets the answers. If not they may be incomplete; the state comes out the same.
+    max_remembered_requests: u64,
+    supported_version: StateVersion,
+    /// Whether a caller is waiting for the responses. If not, the responses may be incomplete; the
+    /// resulting state is the same.
     is_awaited: bool,
 }
 
-/// A device in its decoded form.
+/// A decoded device record.
 struct CachedDevice {
     device: Arc<Device>,
-    /// Whether the transaction holds an older form of it.
+    /// Whether the transaction holds an outdated version of the device.
     changed: bool,
 }
 
-/// What is known of a request beside its body.
+/// The context in which a command is applied.
 #[derive(Debug, Clone, Copy)]
 struct Context<'a> {
     position: Position,
@@ -82,70 +85,81 @@ struct Context<'a> {
     is_released: bool,
 }
 
-/// An error within a rule: a refusal, which is an answer, or a local fault, which stops the node.
-enum Stop {
+/// An error within a rule: either a rejection, which is returned to the caller, or a local fault,
+/// which stops the node.
+enum RuleError {
     Refused(Rejection),
-    /// Something of this device is outside the groups that the actor's grants are limited to. The record names the device, the
-    /// answer does not.
-    Outside(DeviceId),
+    /// The command concerns this device, which is outside the groups that the actor's grants are
+    /// limited to. The audit record names the device; the response does not.
+    OutOfScope(DeviceId),
     Fault(StoreError),
 }
 
-impl From<Rejection> for Stop {
+impl From<Rejection> for RuleError {
     fn from(rejection: Rejection) -> Self {
         Self::Refused(rejection)
     }
 }
 
-impl From<StoreError> for Stop {
+impl From<StoreError> for RuleError {
     fn from(error: StoreError) -> Self {
         Self::Fault(error)
     }
 }
 
-type Ruled<T> = Result<T, Stop>;
+type RuleResult<T> = Result<T, RuleError>;
 
 impl<'a, S: Store> Batch<'a, S> {
     pub(super) fn new(
         store: &'a S,
-        heads: Heads,
+        meta: StateMeta,
         requests: &'a mut RequestIndex,
-        remembered: u64,
-        knows: StateVersion,
+        max_remembered_requests: u64,
+        supported_version: StateVersion,
         is_awaited: bool,
     ) -> Self {
         let (txn, devices) = (Txn::new(store), BTreeMap::new());
-        Self { txn, devices, heads, requests, remembered, knows, is_awaited }
+        Self {
+            txn,
+            devices,
+            meta,
+            requests,
+            max_remembered_requests,
+            supported_version,
+            is_awaited,
+        }
     }
 
-    /// Commits all entries; gives the heads after them.
-    pub(super) fn commit(mut self) -> Result<Heads, StoreError> {
-        self.write_devices()?;
-        self.txn.commit(&mut self.heads)?;
-        Ok(self.heads)
+    /// Commits all entries and returns the resulting state metadata.
+    pub(super) fn commit(mut self) -> Result<StateMeta, StoreError> {
+        self.flush_devices()?;
+        self.txn.commit(&mut self.meta)?;
+        Ok(self.meta)
     }
 
-    /// Applies one entry.
+    /// Applies one log entry.
     pub(super) fn entry(
         &mut self,
         position: Position,
         entry: Entry,
     ) -> Result<Applied, StoreError> {
-        if let Some(last) = self.heads.position
+        if let Some(last) = self.meta.position
             && (last.index.checked_add(1) != Some(position.index) || position.term < last.term)
         {
             return Err(StoreError::OutOfOrder { last: last.index, next: position.index });
         }
-        self.heads.position = Some(position);
+        self.meta.position = Some(position);
         let outcome = match entry {
             Entry::Blank => Ok(Accepted::Nothing),
             Entry::Membership { bytes, members } => {
-                // A copy, because a slice would keep the whole read of the log in memory.
-                self.heads.note_membership(Bytes::copy_from_slice(&bytes), members);
+                // Copy the bytes, because a slice would keep the whole log read buffer in memory.
+                self.meta.set_membership(Bytes::copy_from_slice(&bytes), members);
                 Ok(Accepted::Nothing)
             }
-            Entry::Command(bytes) => match self.read(&bytes) {
-                Ok((command, body_digest)) => self.command(position, &command, body_digest)?,
+            Entry::Command(bytes) => match self.decode_command(&bytes) {
+                Ok((command, body_digest)) => {
+                    self.apply_command(position, &command, body_digest)?
+                }
                 Err(error) => {
                     tracing::debug!(index = position.index, %error, "unreadable command");
                     self.record_unreadable(position);
@@ -153,55 +167,62 @@ impl<'a, S: Store> Batch<'a, S> {
                 }
             },
         };
-        Ok(Applied { position, audit: self.heads.audit, outcome })
+        Ok(Applied { position, audit: self.meta.audit, outcome })
     }
 
-    /// Applies a command: an answer, or a refusal and its audit record.
-    fn command(
+    /// Applies a command and returns its outcome. A rejection is audited.
+    fn apply_command(
         &mut self,
         position: Position,
         command: &Command,
         body_digest: [u8; 32],
     ) -> Result<Outcome, StoreError> {
-        self.heads.time = self.heads.time.max(command.time);
+        self.meta.time = self.meta.time.max(command.time);
         let context = Context { position, command, body_digest, is_released: false };
-        match self.rule(&context) {
+        match self.run_rule(&context) {
             Ok(accepted) => Ok(Ok(accepted)),
-            Err(Stop::Refused(rejection)) => {
-                let facts = self.facts_about(&command.body)?;
-                Ok(Err(self.refused(&context, rejection, facts)))
+            Err(RuleError::Refused(rejection)) => {
+                let audit_fields = self.audit_fields_for(&command.body)?;
+                Ok(Err(self.audit_rejection(&context, rejection, audit_fields)))
             }
-            Err(Stop::Outside(device)) => {
-                let facts = Facts { device: Some(device), ..Facts::of_body(&command.body) };
-                Ok(Err(self.refused(&context, Rejection::OutsideGroups, facts)))
+            Err(RuleError::OutOfScope(device)) => {
+                let audit_fields =
+                    AuditFields { device: Some(device), ..AuditFields::of_body(&command.body) };
+                Ok(Err(self.audit_rejection(&context, Rejection::OutsideGroups, audit_fields)))
             }
-            Err(Stop::Fault(error)) => Err(error),
+            Err(RuleError::Fault(error)) => Err(error),
         }
     }
 
-    /// Writes the record of a refusal.
-    fn refused(&mut self, context: &Context<'_>, rejection: Rejection, facts: Facts) -> Rejection {
+    /// Appends the audit record of a rejection.
+    fn audit_rejection(
+        &mut self,
+        context: &Context<'_>,
+        rejection: Rejection,
+        audit_fields: AuditFields,
+    ) -> Rejection {
         let outcome = AuditOutcome::Refused(Cow::Borrowed(rejection.reason()));
-        self.record(context, action_of(&context.command.body), outcome, facts);
+        self.record(context, action_of(&context.command.body), outcome, audit_fields);
         rejection
     }
 
-    /// The rule of each command. A rule makes all its checks before its first change.
-    fn rule(&mut self, context: &Context<'_>) -> Ruled<Accepted> {
+    /// Runs the common checks and then the command's rule. A rule performs all its checks before
+    /// its first write.
+    fn run_rule(&mut self, context: &Context<'_>) -> RuleResult<Accepted> {
         let command = context.command;
         let early = matches!(command.body, CommandBody::Bootstrap(_) | CommandBody::Refusals(_));
-        if self.heads.cluster.is_none() && !early {
+        if self.meta.cluster.is_none() && !early {
             return Err(Rejection::NotBootstrapped.into());
         }
         self.refuse_denied(context)?;
-        if !knows_devices_by_batch(&command.body) {
-            self.write_devices()?;
+        if !uses_only_device_cache(&command.body) {
+            self.flush_devices()?;
         }
         self.dispatch(context)
     }
 
     /// Calls the rule for the command's body.
-    fn dispatch(&mut self, context: &Context<'_>) -> Ruled<Accepted> {
+    fn dispatch(&mut self, context: &Context<'_>) -> RuleResult<Accepted> {
         match &context.command.body {
             CommandBody::Bootstrap(bootstrap) => self.bootstrap(context, bootstrap),
             CommandBody::Escrow(escrow) => self.escrow(context, escrow),
@@ -213,8 +234,10 @@ impl<'a, S: Store> Batch<'a, S> {
                 self.grant(context, operator, *role, reach)
             }
             CommandBody::Revoke { operator, role } => self.revoke(context, operator, *role),
-            CommandBody::AuditRead { .. } => self.note(context, Right::ReadAudit),
-            CommandBody::ClusterChange { .. } => self.note(context, Right::ChangeCluster),
+            CommandBody::AuditRead { .. } => self.audit_external_action(context, Right::ReadAudit),
+            CommandBody::ClusterChange { .. } => {
+                self.audit_external_action(context, Right::ChangeCluster)
+            }
             CommandBody::AdmitNode { node, host, certificate } => {
                 self.admit_node(context, *node, host, *certificate)
             }
@@ -259,19 +282,21 @@ impl<'a, S: Store> Batch<'a, S> {
             CommandBody::SetCompliancePolicy(set) => self.set_compliance_policy(context, set),
             CommandBody::RequestExemption(request) => self.request_exemption(context, request),
             CommandBody::DecideExemption(decide) => self.decide_exemption(context, decide),
-            CommandBody::NoteTotal(total) => self.note_total(context, total),
-            CommandBody::NoteForwarded(forwarded) => self.note_forwarded(context, forwarded),
+            CommandBody::NoteTotal(total) => self.store_day_total(context, total),
+            CommandBody::NoteForwarded(forwarded) => {
+                self.update_forwarding_progress(context, forwarded)
+            }
             CommandBody::KeepSession(keep) => self.keep_session(context, keep),
             CommandBody::EndSession(number) => self.end_session(context, *number),
-            CommandBody::DiscloseOwn(own) => self.disclose_own(context, own),
+            CommandBody::DiscloseOwn(self_service) => self.disclose_own(context, self_service),
             CommandBody::ImportKeys(keys) => self.import(context, keys),
             CommandBody::JoinDevice { imported, device } => self.join(context, *imported, *device),
             CommandBody::UnjoinDevice { imported } => self.unjoin(context, *imported),
-            CommandBody::Refusals(counts) => self.refusals(context, counts),
+            CommandBody::Refusals(counts) => self.audit_refusals(context, counts),
         }
     }
 
-    /// A device, kept in the batch because it will be written.
+    /// Returns a device, and caches it in the batch because it will be written.
     fn device(&mut self, id: DeviceId) -> Result<Option<Arc<Device>>, StoreError> {
         if let Some(cached) = self.devices.get(&id) {
             return Ok(Some(Arc::clone(&cached.device)));
@@ -284,7 +309,8 @@ impl<'a, S: Store> Batch<'a, S> {
         Ok(Some(device))
     }
 
-    /// Makes a device one's own to change it, without a copy if nobody else holds it. It has to be put back.
+    /// Takes ownership of a device in order to modify it, without copying if there is no other
+    /// reference. The caller must return it with `put_device`.
     fn take_device(&mut self, device: Arc<Device>) -> Device {
         self.devices.remove(&device.id);
         Arc::unwrap_or_clone(device)
@@ -297,8 +323,8 @@ impl<'a, S: Store> Batch<'a, S> {
         device
     }
 
-    /// Brings the transaction up to date with the changed devices.
-    fn write_devices(&mut self) -> Result<(), StoreError> {
+    /// Writes the changed devices to the transaction.
+    fn flush_devices(&mut self) -> Result<(), StoreError> {
         for (id, cached) in &mut self.devices {
             if std::mem::take(&mut cached.changed) {
                 let value = codec::encode(&*cached.device);
@@ -308,7 +334,7 @@ impl<'a, S: Store> Batch<'a, S> {
         Ok(())
     }
 
-    /// A device as it is before its first write.
+    /// Returns the initial record of a device that has not been stored yet.
     fn new_device(&self, id: DeviceId) -> Result<Device, StoreError> {
         Ok(Device {
             id,
@@ -318,9 +344,9 @@ impl<'a, S: Store> Batch<'a, S> {
             model: Default::default(),
             users: Vec::new(),
             volumes: Vec::new(),
-            first_seen: self.heads.time,
-            last_contact: self.heads.time,
-            identity: self.first_identity(id)?,
+            first_seen: self.meta.time,
+            last_contact: self.meta.time,
+            identity: self.initial_identity(id)?,
             has_tpm: None,
             is_portable: None,
             joined: None,
@@ -330,14 +356,16 @@ impl<'a, S: Store> Batch<'a, S> {
     }
 }
 
-/// Whether a rule reads devices through the batch only; all others may read them from the transaction.
-const fn knows_devices_by_batch(body: &CommandBody) -> bool {
+/// Returns true if the command's rule reads devices only through the batch's cache. All other rules
+/// may read them from the transaction.
+const fn uses_only_device_cache(body: &CommandBody) -> bool {
     use CommandBody::{Disclose, Escrow, ReportCompliance};
     matches!(body, Escrow(_) | ReportCompliance(_) | Disclose(_))
 }
 
-/// What only nodes do, by themselves.
-fn own_node(context: &Context<'_>) -> Ruled<NodeId> {
+/// Requires the actor to be a node, for commands that nodes issue automatically. Returns the node's
+/// id.
+fn require_node(context: &Context<'_>) -> RuleResult<NodeId> {
     match &context.command.actor {
         Actor::Node(node) => Ok(*node),
         actor @ (Actor::Agent(_) | Actor::Operator(_) | Actor::Oidc(_)) => {
@@ -347,8 +375,8 @@ fn own_node(context: &Context<'_>) -> Ruled<NodeId> {
     }
 }
 
-/// Agents write their own device only.
-fn own_device(context: &Context<'_>, device: DeviceId) -> Ruled<()> {
+/// Requires the actor to be the agent of `device`: an agent may write only to its own device.
+fn require_own_device(context: &Context<'_>, device: DeviceId) -> RuleResult<()> {
     match &context.command.actor {
         // The configured CA can issue a certificate for any id.
         Actor::Agent(id) if id.is_name_derived() => Err(Rejection::DeviceIdTaken.into()),
@@ -361,8 +389,8 @@ fn own_device(context: &Context<'_>, device: DeviceId) -> Ruled<()> {
     }
 }
 
-fn check_users(users: &[User]) -> Ruled<()> {
-    if users.len() > limits::DEVICE_USERS {
+fn check_users(users: &[User]) -> RuleResult<()> {
+    if users.len() > limits::MAX_DEVICE_USERS {
         return Err(Rejection::TooManyUsers(users.len()).into());
     }
     Ok(())

@@ -7,16 +7,19 @@ use std::borrow::Cow;
 
 use holdfast_core::domain::{AuditAction, AuditOutcome, Right, limits};
 
-use super::facts::{Facts, words};
-use super::{Batch, Context, Ruled, Stop, own_node};
+use super::audit_fields::{AuditFields, detail_text};
+use super::{Batch, Context, RuleError, RuleResult, require_node};
 use crate::query::pending_changes_from;
-use crate::records::{PendingChange, Remembered, keys};
+use crate::records::{PendingChange, RememberedResponse, keys};
 use crate::{Accepted, CommandBody, Held, Rejection, Store, StoreError, Table, codec};
 
 impl<S: Store> Batch<'_, S> {
-    /// Stores the command as a pending change if it loosens dual control, and returns the answer
+    /// Stores the command as a pending change if it loosens dual control, and returns the response
     /// for its caller. A rule calls this after its checks and before its first write.
-    pub(super) fn hold_if_loosening(&mut self, context: &Context<'_>) -> Ruled<Option<Accepted>> {
+    pub(super) fn hold_if_loosening(
+        &mut self,
+        context: &Context<'_>,
+    ) -> RuleResult<Option<Accepted>> {
         if context.is_released {
             return Ok(None);
         }
@@ -28,59 +31,64 @@ impl<S: Store> Batch<'_, S> {
             Some(change) => (change.clone(), AuditOutcome::Repeated),
             None => {
                 let staying = pending.iter().filter(|change| !supersedes(body, change)).count();
-                if staying >= limits::PENDING_CHANGES {
+                if staying >= limits::MAX_PENDING_CHANGES {
                     return Err(Rejection::TooManyChanges(staying).into());
                 }
                 self.void_outdated_changes(context)?;
                 (self.add_change(context, summary)?, AuditOutcome::Ok)
             }
         };
-        let facts = facts(&change, format!("change {}: {}", change.id, change.summary));
-        self.record(context, AuditAction::ChangePropose, outcome, facts);
+        let audit_fields =
+            audit_fields(&change, format!("change {}: {}", change.id, change.summary));
+        self.record(context, AuditAction::ChangePropose, outcome, audit_fields);
         let held = Held { id: change.id, effective_at: change.effective_at() };
-        self.remember(context, Remembered::Held(held))?;
+        self.remember(context, RememberedResponse::Held(held))?;
         Ok(Some(Accepted::Held(held)))
     }
 
     /// Applies a pending change that a second administrator approves.
-    pub(super) fn approve_change(&mut self, context: &Context<'_>, id: u64) -> Ruled<Accepted> {
-        if let Some(accepted) = self.changed_before(context, Right::DecidePendingChanges)? {
+    pub(super) fn approve_change(
+        &mut self,
+        context: &Context<'_>,
+        id: u64,
+    ) -> RuleResult<Accepted> {
+        if let Some(accepted) = self.replay_or_authorize(context, Right::DecidePendingChanges)? {
             return Ok(accepted);
         }
         let change = self.pending_change(id)?;
         if change.command.actor == context.command.actor {
             return Err(Rejection::SecondPersonRequired.into());
         }
-        self.rule(&released(context, &change))?;
+        self.run_rule(&released_context(context, &change))?;
         self.end_change(context, &change, (AuditAction::ChangeApprove, AuditOutcome::Ok), "")?;
-        self.remember(context, Remembered::GrantedChanged(true))?;
+        self.remember(context, RememberedResponse::GrantedChanged(true))?;
         Ok(Accepted::Done { changed: true })
     }
 
     /// Discards a pending change. Any administrator may do this, including the proposer.
-    pub(super) fn cancel_change(&mut self, context: &Context<'_>, id: u64) -> Ruled<Accepted> {
-        if let Some(accepted) = self.changed_before(context, Right::DecidePendingChanges)? {
+    pub(super) fn cancel_change(&mut self, context: &Context<'_>, id: u64) -> RuleResult<Accepted> {
+        if let Some(accepted) = self.replay_or_authorize(context, Right::DecidePendingChanges)? {
             return Ok(accepted);
         }
         let change = self.pending_change(id)?;
         self.end_change(context, &change, (AuditAction::ChangeCancel, AuditOutcome::Ok), "")?;
-        self.remember(context, Remembered::GrantedChanged(true))?;
+        self.remember(context, RememberedResponse::GrantedChanged(true))?;
         Ok(Accepted::Done { changed: true })
     }
 
     /// Applies every pending change whose delay has passed by the state's clock. A change that
     /// its rule now refuses is discarded, and the audit record has the reason.
-    pub(super) fn apply_due_changes(&mut self, context: &Context<'_>) -> Ruled<Accepted> {
-        own_node(context)?;
+    pub(super) fn apply_due_changes(&mut self, context: &Context<'_>) -> RuleResult<Accepted> {
+        require_node(context)?;
         let mut due = self.pending_changes()?;
-        due.retain(|change| change.effective_at() <= self.heads.time);
+        due.retain(|change| change.effective_at() <= self.meta.time);
         for change in &due {
             let refused = |why: Rejection| AuditOutcome::Refused(Cow::Borrowed(why.reason()));
-            let outcome = match self.rule(&released(context, change)) {
+            let outcome = match self.run_rule(&released_context(context, change)) {
                 Ok(_) => AuditOutcome::Ok,
-                Err(Stop::Refused(rejection)) => refused(rejection),
-                Err(Stop::Outside(_)) => refused(Rejection::OutsideGroups),
-                Err(fault @ Stop::Fault(_)) => return Err(fault),
+                Err(RuleError::Refused(rejection)) => refused(rejection),
+                Err(RuleError::OutOfScope(_)) => refused(Rejection::OutsideGroups),
+                Err(fault @ RuleError::Fault(_)) => return Err(fault),
             };
             self.end_change(context, change, (AuditAction::ChangeDue, outcome), "")?;
         }
@@ -101,7 +109,9 @@ impl<S: Store> Batch<'_, S> {
         for change in self.pending_changes()? {
             if supersedes(body, &change) {
                 self.void_change(context, &change, ": superseded by a later command")?;
-            } else if removes_rights && !self.is_administrator(&released(context, &change))? {
+            } else if removes_rights
+                && !self.is_administrator(&released_context(context, &change))?
+            {
                 self.void_change(context, &change, ": the proposer was revoked or denied")?;
             }
         }
@@ -123,18 +133,18 @@ impl<S: Store> Batch<'_, S> {
         if self.denial_of(&context.command.actor, context.command.certificate)?.is_some() {
             return Ok(false);
         }
-        match self.permitted(context, Right::DecidePendingChanges) {
+        match self.authorize(context, Right::DecidePendingChanges) {
             Ok(_) => Ok(true),
-            Err(Stop::Refused(_) | Stop::Outside(_)) => Ok(false),
-            Err(Stop::Fault(fault)) => Err(fault),
+            Err(RuleError::Refused(_) | RuleError::OutOfScope(_)) => Ok(false),
+            Err(RuleError::Fault(fault)) => Err(fault),
         }
     }
 
     fn pending_changes(&self) -> Result<Vec<PendingChange>, StoreError> {
-        pending_changes_from(&self.txn, 0, limits::PENDING_CHANGES)
+        pending_changes_from(&self.txn, 0, limits::MAX_PENDING_CHANGES)
     }
 
-    fn pending_change(&mut self, id: u64) -> Ruled<PendingChange> {
+    fn pending_change(&mut self, id: u64) -> RuleResult<PendingChange> {
         let change = self.txn.record(Table::Controls, &keys::pending_change(id))?;
         Ok(change.ok_or(Rejection::UnknownChange(id))?)
     }
@@ -144,12 +154,12 @@ impl<S: Store> Batch<'_, S> {
         context: &Context<'_>,
         summary: String,
     ) -> Result<PendingChange, StoreError> {
-        self.heads.changes_proposed += 1;
+        self.meta.changes_proposed += 1;
         let change = PendingChange {
-            id: self.heads.changes_proposed,
+            id: self.meta.changes_proposed,
             command: context.command.clone(),
-            summary: words(summary),
-            proposed_at: self.heads.time,
+            summary: detail_text(summary),
+            proposed_at: self.meta.time,
         };
         self.txn.put(Table::Controls, &keys::pending_change(change.id), codec::encode(&change))?;
         Ok(change)
@@ -174,13 +184,13 @@ impl<S: Store> Batch<'_, S> {
     ) -> Result<(), StoreError> {
         self.txn.remove(Table::Controls, &keys::pending_change(change.id))?;
         let detail = format!("change {} of {}{cause}", change.id, change.command.actor);
-        self.record(context, action, outcome, facts(change, detail));
+        self.record(context, action, outcome, audit_fields(change, detail));
         Ok(())
     }
 }
 
 /// Returns the context in which a pending change's command runs within the current log entry.
-const fn released<'a>(context: &Context<'a>, change: &'a PendingChange) -> Context<'a> {
+const fn released_context<'a>(context: &Context<'a>, change: &'a PendingChange) -> Context<'a> {
     Context { command: &change.command, is_released: true, ..*context }
 }
 
@@ -189,7 +199,7 @@ fn supersedes(body: &CommandBody, change: &PendingChange) -> bool {
 }
 
 /// Returns audit details that name the change's device, so that a search by device finds them.
-fn facts(change: &PendingChange, detail: String) -> Facts {
-    let device = Facts::of_body(&change.command.body).device;
-    Facts { device, detail: words(detail), ..Facts::default() }
+fn audit_fields(change: &PendingChange, detail: String) -> AuditFields {
+    let device = AuditFields::of_body(&change.command.body).device;
+    AuditFields { device, detail: detail_text(detail), ..AuditFields::default() }
 }

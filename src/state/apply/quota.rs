@@ -1,50 +1,58 @@
-//! Quotas of disclosures, counted by the state's clock. A clock that is behind moves nothing, and the leader refuses commands
-//! from one that is far ahead (`raft/time.rs`): no single node opens a window.
+//! Disclosure quotas, measured with the state's clock. A node clock that is behind has no effect,
+//! and the leader rejects commands from a node whose clock is far ahead (`raft/time.rs`), so no
+//! single node can open a new quota window.
 
 use bytes::Bytes;
 use holdfast_core::domain::{QuotaScope, limits};
 
-use super::{Batch, Context, Ruled};
-use crate::records::{Tallies, Window, keys};
+use super::{Batch, Context, RuleResult};
+use crate::records::{QuotaWindow, Tallies, keys};
 use crate::{Rejection, Store, StoreError, Table, codec};
 
-/// A disclosure that the quotas allow, counted, and not yet written.
-pub(super) struct Charge {
-    /// Of the requester.
+/// A disclosure that is within the quotas and has been counted, but is not yet stored.
+pub(super) struct QuotaCharge {
+    /// The requester's counters.
     own: Tallies,
-    /// Of all.
+    /// The cluster-wide counters.
     all: Tallies,
-    /// Where they are kept.
+    /// The record keys of the requester's and the cluster-wide counters.
     keys: [Bytes; 2],
 }
 
 impl<S: Store> Batch<'_, S> {
-    /// The counts with one more disclosure, if there is room for it.
-    pub(super) fn charge(&mut self, context: &Context<'_>) -> Ruled<Charge> {
+    /// Counts one more help-desk disclosure, or rejects it if a quota is exhausted.
+    pub(super) fn charge(&mut self, context: &Context<'_>) -> RuleResult<QuotaCharge> {
         let policy = self.policy()?.policy;
         let keys = [keys::quota(&context.command.actor), Bytes::from_static(keys::CLUSTER_TALLIES)];
         self.counted(keys, |scope| policy.quota(scope))
     }
 
-    /// The same for somebody who asks for a key of their own device: counted apart, so that all of them together take nothing from the help
-    /// desk.
-    pub(super) fn charge_own(&mut self, context: &Context<'_>) -> Ruled<Charge> {
-        let keys = [keys::own_quota(&context.command.actor), Bytes::from_static(keys::OWN_TALLIES)];
+    /// Counts one more self-service disclosure, or rejects it if a quota is exhausted. Self-service
+    /// has separate counters, so that it cannot use up the help desk's quota.
+    pub(super) fn charge_self_service(&mut self, context: &Context<'_>) -> RuleResult<QuotaCharge> {
+        let keys = [
+            keys::self_service_quota(&context.command.actor),
+            Bytes::from_static(keys::SELF_SERVICE_TALLIES),
+        ];
         self.counted(keys, |scope| match scope {
-            QuotaScope::RequesterHour => limits::OWN_HOUR,
-            QuotaScope::RequesterDay => limits::OWN_DAY,
-            QuotaScope::ClusterHour => limits::CLUSTER_HOUR,
+            QuotaScope::RequesterHour => limits::MAX_SELF_SERVICE_PER_HOUR,
+            QuotaScope::RequesterDay => limits::MAX_SELF_SERVICE_PER_DAY,
+            QuotaScope::ClusterHour => limits::MAX_CLUSTER_PER_HOUR,
         })
     }
 
-    fn counted(&mut self, keys: [Bytes; 2], quota: impl Fn(QuotaScope) -> u32) -> Ruled<Charge> {
+    fn counted(
+        &mut self,
+        keys: [Bytes; 2],
+        quota: impl Fn(QuotaScope) -> u32,
+    ) -> RuleResult<QuotaCharge> {
         let [requester, cluster] = &keys;
         let (mut own, mut all) = (self.tallies(requester)?, self.tallies(cluster)?);
-        let now = self.heads.time;
+        let now = self.meta.time;
         let counted = [
-            (QuotaScope::RequesterHour, &mut own.minutes, Window::HOUR),
-            (QuotaScope::RequesterDay, &mut own.hours, Window::DAY),
-            (QuotaScope::ClusterHour, &mut all.minutes, Window::HOUR),
+            (QuotaScope::RequesterHour, &mut own.minutes, QuotaWindow::HOUR),
+            (QuotaScope::RequesterDay, &mut own.hours, QuotaWindow::DAY),
+            (QuotaScope::ClusterHour, &mut all.minutes, QuotaWindow::HOUR),
         ];
         for (scope, tally, window) in counted {
             let limit = quota(scope);
@@ -53,10 +61,10 @@ impl<S: Store> Batch<'_, S> {
             }
             tally.add(window, now);
         }
-        Ok(Charge { own, all, keys })
+        Ok(QuotaCharge { own, all, keys })
     }
 
-    pub(super) fn write_charge(&mut self, charge: &Charge) -> Result<(), StoreError> {
+    pub(super) fn write_charge(&mut self, charge: &QuotaCharge) -> Result<(), StoreError> {
         let [requester, cluster] = &charge.keys;
         self.txn.put(Table::Tallies, requester, codec::encode(&charge.own))?;
         self.txn.put(Table::Tallies, cluster, codec::encode(&charge.all))

@@ -4,22 +4,23 @@ use std::collections::BTreeSet;
 
 use holdfast_core::domain::{Timestamp, VolumeCompliance, limits};
 
-use super::{Batch, Context, Ruled, check_users, own_device};
-use crate::records::{Device, Identity, Remembered, Volume};
+use super::{Batch, Context, RuleResult, check_users, require_own_device};
+use crate::records::{Device, Identity, RememberedResponse, Volume};
 use crate::{Accepted, Rejection, ReportCompliance, Store};
 
 impl<S: Store> Batch<'_, S> {
-    /// A device reports. What it doesn't list keeps its last state as long as there is room; a volume listed twice keeps the last of the two. An
-    /// accepted report leaves no audit record but where it shows that several machines go by the device's id. A repeat changes nothing: an
-    /// older report never undoes a newer one.
+    /// Stores a device's compliance report. A volume that the report omits keeps its last state as
+    /// long as the volume limit allows; for a volume listed twice, the last entry wins. An accepted
+    /// report writes no audit record unless it reveals that several machines share the device id. A
+    /// repeated request changes nothing, so an older report never overwrites a newer one.
     pub(super) fn report(
         &mut self,
         context: &Context<'_>,
         report: &ReportCompliance,
-    ) -> Ruled<Accepted> {
-        own_device(context, report.device)?;
+    ) -> RuleResult<Accepted> {
+        require_own_device(context, report.device)?;
         let known = self.device(report.device)?;
-        if self.recall(context)?.is_some() {
+        if self.earlier_request(context)?.is_some() {
             return Ok(known.map_or_else(
                 || Accepted::Reported {
                     rotation_due: Vec::new(),
@@ -27,14 +28,14 @@ impl<S: Store> Batch<'_, S> {
                     shared: false,
                     exposed: Vec::new(),
                 },
-                |device| answer(&device),
+                |device| report_response(&device),
             ));
         }
         check_users(&report.users)?;
-        if report.volumes.len() > limits::DEVICE_VOLUMES {
+        if report.volumes.len() > limits::MAX_DEVICE_VOLUMES {
             return Err(Rejection::TooManyVolumes(report.volumes.len()).into());
         }
-        // A copy, because the report may still be refused.
+        // Work on a copy, because the report may still be rejected.
         let mut device = match known {
             Some(known) => Device::clone(&known),
             None => self.new_device(report.device)?,
@@ -42,13 +43,13 @@ impl<S: Store> Batch<'_, S> {
         let keys = report.volumes.iter().flat_map(|volume| &volume.recovery_keys).copied();
         let new_keys: Vec<_> = keys.filter(|key| device.volume_with(*key).is_none()).collect();
         for volume in &report.volumes {
-            update_volume(&mut device, volume, self.heads.time);
+            update_volume(&mut device, volume, self.meta.time);
         }
-        forget_oldest_volumes(&mut device, report);
-        self.note_reporter(context, &mut device)?;
+        evict_oldest_volumes(&mut device, report);
+        self.track_reporting_certificate(context, &mut device)?;
         let sender = self.sender(context, device.id)?;
         self.record_installation(&mut device, sender, report)?;
-        self.count_call(&device);
+        self.count_check_in_after_restore(&device);
         self.claim_imports(&mut device, &new_keys)?;
         device.host_name = report.host_name.clone();
         device.operating_system = report.operating_system.clone();
@@ -56,16 +57,16 @@ impl<S: Store> Batch<'_, S> {
         device.model = report.model.clone();
         device.users.clone_from(&report.users);
         (device.has_tpm, device.is_portable) = (report.has_tpm, report.is_portable);
-        device.last_contact = self.heads.time;
-        let answer = answer(&device);
+        device.last_contact = self.meta.time;
+        let report_response = report_response(&device);
         self.put_device(device);
-        self.remember(context, Remembered::Body)?;
-        Ok(answer)
+        self.remember(context, RememberedResponse::Body)?;
+        Ok(report_response)
     }
 }
 
-/// What the device should know of its keys.
-fn answer(device: &Device) -> Accepted {
+/// Returns the response to a report: the status of the device's keys.
+fn report_response(device: &Device) -> Accepted {
     let newest = device.volumes.iter().map(|volume| (volume.id, volume.key));
     Accepted::Reported {
         rotation_due: device.rotation_due(),
@@ -75,10 +76,11 @@ fn answer(device: &Device) -> Accepted {
     }
 }
 
-/// Every USB stick is a volume. Of those without a key only so many are kept: the ones that were reported last.
-fn forget_oldest_volumes(device: &mut Device, report: &ReportCompliance) {
+/// Limits the number of volumes without a key, keeping the most recently reported ones. The limit
+/// is needed because every USB stick is a volume.
+fn evict_oldest_volumes(device: &mut Device, report: &ReportCompliance) {
     let keyless = device.volumes.iter().filter(|volume| volume.key.is_none());
-    let too_many = keyless.clone().count().saturating_sub(limits::DEVICE_VOLUMES);
+    let too_many = keyless.clone().count().saturating_sub(limits::MAX_DEVICE_VOLUMES);
     if too_many == 0 {
         return;
     }

@@ -1,20 +1,24 @@
-//! Remembered requests: what makes a retry known as one.
+//! Request deduplication: remembers requests so that retries are recognised.
 //!
-//! Every accepted command is remembered, scoped to its actor; a refused one is not, so that refusals can't push accepted
-//! requests out. Only the newest are kept, so an old retry counts as a new request: an identical escrow is safe even then
-//! (see the escrow rule), a disclosure would be a new one with its own charge and record.
+//! Every accepted command is remembered, scoped to its actor. Rejected commands are not, so that
+//! rejections cannot evict accepted requests. Only the newest requests are kept, so an old retry
+//! counts as a new request. An identical escrow is idempotent even then (see the escrow rule); a
+//! disclosure would be a new one, with its own quota charge and audit record.
 
-use holdfast_core::planted::{self, Plant};
+use holdfast_core::bug_injection::{self, InjectedBug};
 
-use super::{Batch, Context, Ruled};
-use crate::records::{Remembered, RequestRecord, keys};
+use super::{Batch, Context, RuleResult};
+use crate::records::{RememberedResponse, RequestRecord, keys};
 use crate::{Digest, Rejection, Store, StoreError, Table, codec};
 
 impl<S: Store> Batch<'_, S> {
-    /// The earlier request that this one repeats; `None` if it is new.
-    pub(super) fn recall(&mut self, context: &Context<'_>) -> Ruled<Option<RequestRecord>> {
+    /// Returns the earlier request that this command repeats, or `None` if the command is new.
+    pub(super) fn earlier_request(
+        &mut self,
+        context: &Context<'_>,
+    ) -> RuleResult<Option<RequestRecord>> {
         let command = context.command;
-        if planted::is(Plant::RepeatsForgotten) {
+        if bug_injection::is(InjectedBug::RepeatsForgotten) {
             return Ok(None);
         }
         let Some(sequence) = self.requests.sequence(&command.actor, command.request_id) else {
@@ -28,53 +32,54 @@ impl<S: Store> Batch<'_, S> {
         }
     }
 
-    /// Whether the actor's request id is remembered, for whatever body.
+    /// Returns true if the actor's request id is remembered, regardless of the body.
     pub(super) fn is_remembered(&self, context: &Context<'_>) -> bool {
         let command = context.command;
         self.requests.sequence(&command.actor, command.request_id).is_some()
     }
 
-    /// Remembers an accepted request and forgets the oldest beyond the limit.
+    /// Remembers an accepted request and evicts the oldest requests beyond the limit.
     pub(super) fn remember(
         &mut self,
         context: &Context<'_>,
-        answer: Remembered,
+        answer: RememberedResponse,
     ) -> Result<(), StoreError> {
         let command = context.command;
         let request = RequestRecord {
             actor: command.actor.clone(),
             request_id: command.request_id,
             body_digest: context.body_digest,
-            time: self.heads.time,
+            time: self.meta.time,
             answer,
         };
-        let sequence = self.heads.requests.end;
+        let sequence = self.meta.requests.end;
         let (key, value) = (keys::sequence(sequence), codec::encode(&request));
         let digest = Digest::of_record(Table::Requests, &key, &value);
         self.txn.insert(Table::Requests, key, value);
         self.requests.push(sequence, request, digest);
-        self.heads.requests.end = sequence + 1;
-        while self.heads.requests.end - self.heads.requests.start > self.remembered {
-            self.forget(self.heads.requests.start)?;
-            self.heads.requests.start += 1;
+        self.meta.requests.end = sequence + 1;
+        while self.meta.requests.end - self.meta.requests.start > self.max_remembered_requests {
+            self.evict_request(self.meta.requests.start)?;
+            self.meta.requests.start += 1;
         }
         Ok(())
     }
 
-    fn forget(&mut self, sequence: u64) -> Result<(), StoreError> {
-        let digest = self.requests.pop().ok_or_else(|| missing(sequence))?;
+    fn evict_request(&mut self, sequence: u64) -> Result<(), StoreError> {
+        let digest = self.requests.pop().ok_or_else(|| missing_request_error(sequence))?;
         self.txn.remove_known(Table::Requests, keys::sequence(sequence), digest);
         Ok(())
     }
 
-    /// A request that the heads or the index say is there; a missing one is damage.
+    /// Returns a request that the state metadata or the index lists. A missing record is
+    /// corruption.
     fn request(&mut self, sequence: u64) -> Result<RequestRecord, StoreError> {
         let request = self.txn.record(Table::Requests, &keys::sequence(sequence))?;
-        request.ok_or_else(|| missing(sequence))
+        request.ok_or_else(|| missing_request_error(sequence))
     }
 }
 
-fn missing(sequence: u64) -> StoreError {
+fn missing_request_error(sequence: u64) -> StoreError {
     let what = format!("request {sequence} is missing");
     StoreError::Corrupt { table: Table::Requests, what }
 }

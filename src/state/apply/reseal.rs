@@ -1,24 +1,30 @@
-//! Keys that are sealed anew: each takes the place of exactly the sealed bytes that it was made from, or of nothing.
+//! Re-encryption of stored keys. A re-encrypted key is stored only if the stored ciphertext is
+//! still exactly the one from which it was derived.
 
 use holdfast_core::domain::{AuditOutcome, KeyVersion, Right, sealed_digest};
 
-use super::facts::{Facts, action_of};
-use super::{Batch, Context, Ruled};
+use super::audit_fields::{AuditFields, action_of};
+use super::{Batch, Context, RuleResult};
 use crate::query::key_record;
-use crate::records::{Remembered, keys};
+use crate::records::{RememberedResponse, keys};
 use crate::{Accepted, Rejection, Reseal, ResealedKey, Store, Table, codec};
 
 impl<S: Store> Batch<'_, S> {
-    /// An administrator has keys sealed to a newer epoch. What was written meanwhile stays, and so does all that is known of a
-    /// key beside its sealed bytes: the digest of those that were first received, by which an escrow is known again, and its
-    /// receipt.
-    pub(super) fn reseal(&mut self, context: &Context<'_>, reseal: &Reseal) -> Ruled<Accepted> {
-        let recalled = self.recall(context);
+    /// Stores keys that an administrator had re-encrypted to a newer epoch. Keys that were written
+    /// in the meantime are left unchanged. Only the ciphertext is replaced: the key keeps its
+    /// receipt and the digest of the ciphertext as first received, which identifies a repeated
+    /// escrow.
+    pub(super) fn reseal(
+        &mut self,
+        context: &Context<'_>,
+        reseal: &Reseal,
+    ) -> RuleResult<Accepted> {
+        let recalled = self.earlier_request(context);
         if !matches!(recalled, Ok(Some(_))) {
-            self.permitted(context, Right::ChangeKeyring)?;
+            self.authorize(context, Right::ChangeKeyring)?;
         }
         if let Some(request) = recalled? {
-            let Remembered::Resealed(count) = request.answer else {
+            let RememberedResponse::Resealed(count) = request.answer else {
                 return Err(Rejection::RequestIdReused.into());
             };
             return Ok(Accepted::Resealed { count });
@@ -33,16 +39,17 @@ impl<S: Store> Batch<'_, S> {
         }
         let mut count = 0;
         for key in &reseal.keys {
-            count += u32::from(self.replace(key)?);
+            count += u32::from(self.replace_ciphertext(key)?);
         }
         let body = &context.command.body;
-        self.record(context, action_of(body), AuditOutcome::Ok, Facts::of_body(body));
-        self.remember(context, Remembered::Resealed(count))?;
+        self.record(context, action_of(body), AuditOutcome::Ok, AuditFields::of_body(body));
+        self.remember(context, RememberedResponse::Resealed(count))?;
         Ok(Accepted::Resealed { count })
     }
 
-    /// Whether a key was still stored as expected, and is sealed anew now.
-    fn replace(&mut self, new: &ResealedKey) -> Ruled<bool> {
+    /// Replaces a key's ciphertext if it is still stored as expected. Returns true if it was
+    /// replaced.
+    fn replace_ciphertext(&mut self, new: &ResealedKey) -> RuleResult<bool> {
         if new.at.version == KeyVersion::NONE {
             return Ok(false);
         }

@@ -1,20 +1,21 @@
-//! Orders for new recovery keys. The device learns of them by its next report, as of a disclosure; its next escrow ends them.
+//! Orders to rotate recovery keys. As with a disclosure, the device learns of an order from the
+//! response to its next report. Its next escrow completes the order.
 
 use holdfast_core::domain::{DeviceId, Right, VolumeId};
 
-use super::{Batch, Context, Ruled};
+use super::{Batch, Context, RuleResult};
 use crate::records::Device;
 use crate::{Accepted, Rejection, Store};
 
 impl<S: Store> Batch<'_, S> {
-    /// An administrator wants a new key for a volume, or for all volumes of a device that have one.
+    /// Orders a new key for one volume, or for all volumes of a device that have a key.
     pub(super) fn order_rotation(
         &mut self,
         context: &Context<'_>,
         device: DeviceId,
         volume: Option<VolumeId>,
-    ) -> Ruled<Accepted> {
-        if let Some(accepted) = self.changed_before(context, Right::OrderRotations)? {
+    ) -> RuleResult<Accepted> {
+        if let Some(accepted) = self.replay_or_authorize(context, Right::OrderRotations)? {
             return Ok(accepted);
         }
         let known = self.device(device)?.ok_or(Rejection::UnknownDevice)?;

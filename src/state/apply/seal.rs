@@ -1,70 +1,77 @@
-//! The seal: as long as it is on, no key is opened and no node reads the root key by itself.
+//! Sealing and unsealing. While the cluster is sealed, no key is decrypted and no node loads the
+//! root key automatically.
 
 use holdfast_core::domain::{Actor, AuditAction, NodeId, Right, Text};
 
-use super::{Batch, Context, Ruled};
+use super::{Batch, Context, RuleResult};
 use crate::records::{Seal, keys};
 use crate::{Accepted, Rejection, Store, Table, Unseal, UnsealedBy, codec};
 
 impl<S: Store> Batch<'_, S> {
-    /// An administrator seals all nodes. Sealing what is sealed changes no record of who sealed it first, and still counts:
-    /// whoever is about to unseal has to begin anew, and a node that holds opened keys forgets them.
-    pub(super) fn seal(&mut self, context: &Context<'_>, reason: &Text) -> Ruled<Accepted> {
-        if let Some(accepted) = self.changed_before(context, Right::ChangeKeyring)? {
+    /// Seals all nodes. Sealing a sealed cluster keeps the record of who sealed it first, but still
+    /// increments the seal count: an unseal in progress must start again, and a node that holds
+    /// decrypted keys discards them.
+    pub(super) fn seal(&mut self, context: &Context<'_>, reason: &Text) -> RuleResult<Accepted> {
+        if let Some(accepted) = self.replay_or_authorize(context, Right::ChangeKeyring)? {
             return Ok(accepted);
         }
-        let changed = !self.heads.sealed;
+        let changed = !self.meta.sealed;
         if changed {
             let seal = Seal {
                 sealed_by: context.command.actor.clone(),
-                sealed_at: self.heads.time,
+                sealed_at: self.meta.time,
                 reason: reason.clone(),
             };
             self.txn.put(Table::Keyring, &keys::SEAL.into(), codec::encode(&seal))?;
         }
-        self.heads.sealed = true;
-        self.heads.seals += 1;
+        self.meta.sealed = true;
+        self.meta.seals += 1;
         self.finish_change(context, changed)
     }
 
-    /// Ends the seal: by order of an administrator, or because a node was given enough shares. A seal that came after it
-    /// was asked for stays.
-    pub(super) fn unseal(&mut self, context: &Context<'_>, unseal: &Unseal) -> Ruled<Accepted> {
+    /// Unseals the cluster, on an administrator's order or because a node received enough key
+    /// shares. A seal that was applied after the unseal was requested stays in force.
+    pub(super) fn unseal(
+        &mut self,
+        context: &Context<'_>,
+        unseal: &Unseal,
+    ) -> RuleResult<Accepted> {
         let right = match unseal.by {
             UnsealedBy::Order => Right::ChangeKeyring,
-            UnsealedBy::Shares { .. } => Right::GiveShares,
+            UnsealedBy::Shares { .. } => Right::SubmitShares,
             UnsealedBy::Peer { node, giver } => {
                 return self.unseal_by_peer(context, unseal.seals, node, giver);
             }
         };
-        if let Some(accepted) = self.changed_before(context, right)? {
+        if let Some(accepted) = self.replay_or_authorize(context, right)? {
             return Ok(accepted);
         }
-        if unseal.seals != self.heads.seals {
+        if unseal.seals != self.meta.seals {
             return Err(Rejection::SealedAgain.into());
         }
-        if let Some(restored) = self.heads.restored.filter(|restored| !restored.confirmed) {
+        if let Some(restored) = self.meta.restored.filter(|restored| !restored.confirmed) {
             return Err(Rejection::RestoreUnconfirmed(restored.state_time).into());
         }
-        let changed = self.heads.sealed;
+        let changed = self.meta.sealed;
         if changed {
             self.txn.remove(Table::Keyring, &keys::SEAL.into())?;
-            self.heads.sealed = false;
+            self.meta.sealed = false;
         }
         self.finish_change(context, changed)
     }
 
-    /// Permits a member to give the root key to another one that asks for it, and records that. The giver waits for this before it
-    /// gives anything. A sealed cluster gives nothing, whatever was permitted before.
+    /// Authorises and audits the transfer of the root key from one member to another that requests
+    /// it. The sending member waits for this entry before it sends anything. A sealed cluster
+    /// transfers nothing, regardless of earlier authorisations.
     fn unseal_by_peer(
         &mut self,
         context: &Context<'_>,
         seals: u64,
         node: NodeId,
         giver: NodeId,
-    ) -> Ruled<Accepted> {
+    ) -> RuleResult<Accepted> {
         let actor = &context.command.actor;
-        let members = &self.heads.members;
+        let members = &self.meta.members;
         let both = members.contains(&node) && members.contains(&giver) && node != giver;
         if *actor != Actor::Node(node) || !both {
             let action = AuditAction::Unseal;
@@ -73,13 +80,13 @@ impl<S: Store> Batch<'_, S> {
         if self.is_denied(&Actor::Node(giver))? {
             return Err(Rejection::CertificateDenied(Actor::Node(giver)).into());
         }
-        if self.heads.sealed {
+        if self.meta.sealed {
             return Err(Rejection::Sealed.into());
         }
-        if seals != self.heads.seals {
+        if seals != self.meta.seals {
             return Err(Rejection::SealedAgain.into());
         }
-        if self.recall(context)?.is_some() {
+        if self.earlier_request(context)?.is_some() {
             return Ok(Accepted::Done { changed: false });
         }
         self.finish_change(context, false)

@@ -1,32 +1,35 @@
-//! Who is logged in at the portal. The node that took the call has proven the person and their roles, as for each of their commands.
+//! Portal login sessions. As for every command of a portal user, the node that received the request
+//! has verified the user's identity and roles.
 
 use std::collections::BTreeSet;
 
 use holdfast_core::domain::{Actor, AuditAction, AuditOutcome, Role};
 
-use super::facts::{Facts, action_of, words};
-use super::{Batch, Context, Ruled};
-use crate::query::{SCAN_RECORDS, Source as _, after, session_from};
+use super::audit_fields::{AuditFields, action_of, detail_text};
+use super::{Batch, Context, RuleResult};
+use crate::query::{SCAN_RECORDS, Source as _, key_successor, session_from};
 use crate::records::{Session, keys};
 use crate::{Accepted, KeepSession, Rejection, Store, StoreError, Table, codec};
 
-/// Sessions whose time is over that each new one takes away: more than one, so that they become fewer.
-const SWEPT: usize = 2;
+/// Maximum number of expired sessions that each new session deletes. It is greater than one, so
+/// that the backlog shrinks.
+const MAX_SESSIONS_PER_SWEEP: usize = 2;
 
 impl<S: Store> Batch<'_, S> {
-    /// Begins a session, or gives one other roles. Answers whether there is one now: who has logged out meanwhile has none.
+    /// Creates a session, or renews one with the current roles. `changed` in the response reports
+    /// whether the session now exists; it does not if the user has logged out in the meantime.
     pub(super) fn keep_session(
         &mut self,
         context: &Context<'_>,
         keep: &KeepSession,
-    ) -> Ruled<Accepted> {
+    ) -> RuleResult<Accepted> {
         let (person, roles) = (&context.command.actor, &context.command.roles);
         if !matches!(person, Actor::Oidc(_)) {
             let action = action_of(&context.command.body);
             return Err(Rejection::NotGranted { actor: person.clone(), action }.into());
         }
-        let now = self.heads.time;
-        let (session, had) = if keep.number == 0 {
+        let now = self.meta.time;
+        let (session, previous_roles) = if keep.number == 0 {
             self.sweep_sessions()?;
             let session = Session {
                 number: context.position.index,
@@ -45,31 +48,36 @@ impl<S: Store> Batch<'_, S> {
                     && now < session.ends_at()
             });
             let Some(found) = found else { return Ok(Accepted::Done { changed: false }) };
-            let had = Some(found.roles.clone());
+            let previous_roles = Some(found.roles.clone());
             let accounts = keep.accounts.clone();
-            (Session { roles: roles.clone(), accounts, renewed_at: now, ..found }, had)
+            (Session { roles: roles.clone(), accounts, renewed_at: now, ..found }, previous_roles)
         };
         let key = keys::sequence(session.number);
         self.txn.put(Table::Sessions, &key, codec::encode(&session))?;
-        if had.as_ref() != Some(roles) {
-            let facts = Facts { detail: words(in_words(roles)), ..Facts::default() };
-            self.record(context, AuditAction::Login, AuditOutcome::Ok, facts);
+        if previous_roles.as_ref() != Some(roles) {
+            let audit_fields =
+                AuditFields { detail: detail_text(roles_detail(roles)), ..AuditFields::default() };
+            self.record(context, AuditAction::Login, AuditOutcome::Ok, audit_fields);
         }
         Ok(Accepted::Done { changed: true })
     }
 
-    /// A person logs out.
-    pub(super) fn end_session(&mut self, context: &Context<'_>, number: u64) -> Ruled<Accepted> {
+    /// Ends the actor's session on logout.
+    pub(super) fn end_session(
+        &mut self,
+        context: &Context<'_>,
+        number: u64,
+    ) -> RuleResult<Accepted> {
         let found = session_from(&self.txn, number)?;
         let changed = found.is_some_and(|session| session.person == context.command.actor);
         if changed {
             self.txn.remove(Table::Sessions, &keys::sequence(number))?;
-            self.record(context, AuditAction::Logout, AuditOutcome::Ok, Facts::default());
+            self.record(context, AuditAction::Logout, AuditOutcome::Ok, AuditFields::default());
         }
         Ok(Accepted::Done { changed })
     }
 
-    /// Somebody is denied: if that is taken back one day, they log in anew.
+    /// Ends all sessions of a denied user, who must log in again if the denial is lifted.
     pub(super) fn end_sessions_of(&mut self, person: &Actor) -> Result<(), StoreError> {
         let mut from = Vec::new();
         loop {
@@ -81,17 +89,17 @@ impl<S: Store> Batch<'_, S> {
                 }
             }
             match records.last() {
-                Some((key, _)) if records.len() == SCAN_RECORDS => from = after(key),
+                Some((key, _)) if records.len() == SCAN_RECORDS => from = key_successor(key),
                 _ => return Ok(()),
             }
         }
     }
 
-    /// The oldest have the lowest numbers.
+    /// Deletes expired sessions, starting with the oldest, which have the lowest numbers.
     fn sweep_sessions(&mut self) -> Result<(), StoreError> {
-        for (key, _) in self.txn.range(Table::Sessions, &[], &[], SWEPT)? {
+        for (key, _) in self.txn.range(Table::Sessions, &[], &[], MAX_SESSIONS_PER_SWEEP)? {
             let session: Option<Session> = self.txn.record(Table::Sessions, &key)?;
-            if session.is_some_and(|session| self.heads.time >= session.ends_at()) {
+            if session.is_some_and(|session| self.meta.time >= session.ends_at()) {
                 self.txn.remove(Table::Sessions, &key)?;
             }
         }
@@ -99,7 +107,7 @@ impl<S: Store> Batch<'_, S> {
     }
 }
 
-fn in_words(roles: &BTreeSet<Role>) -> String {
+fn roles_detail(roles: &BTreeSet<Role>) -> String {
     let names: Vec<_> = roles.iter().map(|role| role.as_str()).collect();
     if names.is_empty() { "without a role".to_owned() } else { format!("as {}", names.join(", ")) }
 }

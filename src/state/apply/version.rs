@@ -1,18 +1,19 @@
-//! The version of the state: what is read of the log, and how it rises.
+//! The state version: which log entries are decoded, and how the version is raised.
 
 use bytes::Bytes;
 use holdfast_core::domain::AuditOutcome;
 
-use super::facts::{Facts, action_of};
-use super::{Batch, Context, Ruled, own_node};
+use super::audit_fields::{AuditFields, action_of};
+use super::{Batch, Context, RuleResult, require_node};
 use crate::{Accepted, CodecError, Command, CommandBody, StateVersion, Store, codec};
 
 impl<S: Store> Batch<'_, S> {
-    /// The command of an entry, and the digest of its body. One that needs a newer version than the state has is none, also to a program
-    /// that could read it: all members have to come to the same state.
-    pub(super) fn read(&self, entry: &Bytes) -> Result<(Command, [u8; 32]), CodecError> {
+    /// Decodes the command of a log entry and returns it with the digest of its body. A command
+    /// that requires a newer state version is treated as unreadable even by a program that could
+    /// decode it, because all members must reach the same state.
+    pub(super) fn decode_command(&self, entry: &Bytes) -> Result<(Command, [u8; 32]), CodecError> {
         let (command, body_digest) = codec::decode_entry(entry)?;
-        let (has, needs) = (self.heads.version, command.body.needs());
+        let (has, needs) = (self.meta.version, command.body.required_version());
         let raises = matches!(command.body, CommandBody::RaiseVersion(_)) && needs == has.next();
         if needs > has && !raises {
             return Err(CodecError::NewerState { needs, has });
@@ -20,19 +21,21 @@ impl<S: Store> Batch<'_, S> {
         Ok((command, body_digest))
     }
 
-    /// The leader raises the version. Two leaders may both have proposed it: the second time changes nothing.
+    /// Raises the state version. If two leaders both proposed this, the second command changes
+    /// nothing.
     pub(super) fn raise_version(
         &mut self,
         context: &Context<'_>,
         to: StateVersion,
-    ) -> Ruled<Accepted> {
-        own_node(context)?;
-        // What follows in the log may be of this version. To go on without it would split the state.
-        to.check(self.knows)?;
-        if to > self.heads.version {
-            self.heads.version = to;
+    ) -> RuleResult<Accepted> {
+        require_node(context)?;
+        // Later log entries may require this version. Continuing without support for it would make
+        // the replicas diverge.
+        to.check(self.supported_version)?;
+        if to > self.meta.version {
+            self.meta.version = to;
             let body = &context.command.body;
-            self.record(context, action_of(body), AuditOutcome::Ok, Facts::of_body(body));
+            self.record(context, action_of(body), AuditOutcome::Ok, AuditFields::of_body(body));
         }
         Ok(Accepted::Recorded)
     }

@@ -1,4 +1,5 @@
-//! Answers of apply, as they travel from the leader to the node that took the request.
+//! Encoding of the state machine's responses, which the leader sends to the node that received the
+//! request.
 
 use bytes::Bytes;
 use holdfast_core::domain::VolumeId;
@@ -11,15 +12,15 @@ use crate::{
     Accepted, Applied, Enrolled, Held, KeyRef, KeySummary, Outcome, ReceiptBody, Rejection,
 };
 
-/// The bytes of an answer.
+/// Encodes a response.
 pub fn encode_applied(applied: &Applied) -> Bytes {
     to_bytes::<pb::Applied>(&applied.to_stored())
 }
 
-/// The answer.
+/// Decodes a response.
 ///
 /// # Errors
-/// If this version can't read it.
+/// Returns an error if this program version cannot decode the bytes.
 pub fn decode_applied(bytes: &Bytes) -> Result<Applied, CodecError> {
     Codec::from_stored(from_bytes::<pb::Applied>(bytes)?, "applied")
 }

@@ -1,9 +1,9 @@
-//! Commands, as they stand in log entries.
+//! Encoding of commands in log entries.
 
 use bytes::Bytes;
 use holdfast_core::domain::{
-    ComplianceStatus, Fingerprint, KeyIdPrefix, NodeId, ShownCertificate, Timestamp, TokenBinding,
-    limits,
+    ComplianceStatus, Fingerprint, KeyIdPrefix, NodeId, PresentedCertificate, Timestamp,
+    TokenBinding, limits,
 };
 use holdfast_proto::store::v1 as pb;
 use sha2::{Digest as _, Sha256};
@@ -19,7 +19,7 @@ use crate::{
     StoredBackup, Unseal, UnsealedBy,
 };
 
-/// The bytes of a log entry.
+/// Encodes a command as a log entry.
 pub fn encode_command(command: &Command) -> Bytes {
     let (certificate, agent_ca) = match command.certificate {
         Some(shown) => (shown.fingerprint.to_stored(), shown.agent_ca),
@@ -34,38 +34,40 @@ pub fn encode_command(command: &Command) -> Bytes {
         address: command.address.to_stored(),
         agent_ca,
         roles: command.roles.to_stored(),
-        state_version: command.body.needs().to_stored(),
+        state_version: command.body.required_version().to_stored(),
     })
 }
 
-/// The command of a log entry; its bytes share the entry's memory.
+/// Decodes the command of a log entry. Its byte fields share the entry's memory.
 ///
 /// # Errors
-/// If this version can't read it.
+/// Returns an error if this program version cannot decode the entry.
 pub fn decode_command(bytes: &Bytes) -> Result<Command, CodecError> {
     decode_entry(bytes).map(|(command, _)| command)
 }
 
-/// What the leader looks at in a command that it may not be able to read. All other fields are skipped.
+/// The fields that the leader checks in a command that it may not be able to decode fully. All
+/// other fields are skipped.
 #[derive(Clone, Copy, PartialEq, Eq, prost::Message)]
-struct Stamp {
+struct CommandHeader {
     #[prost(uint64, tag = "3")]
     time_ms: u64,
     #[prost(uint32, tag = "6")]
     state_version: u32,
 }
 
-/// The time in a log entry, without reading the rest of it; `None` if that can't be read.
+/// Returns the time of a log entry without decoding the rest, or `None` if it cannot be decoded.
 pub fn command_time(bytes: &Bytes) -> Option<Timestamp> {
-    from_bytes::<Stamp>(bytes).ok().map(|stamp| Timestamp::from_millis(stamp.time_ms))
+    from_bytes::<CommandHeader>(bytes).ok().map(|stamp| Timestamp::from_millis(stamp.time_ms))
 }
 
-/// The version of the state that a log entry needs, likewise.
+/// Returns the state version that a log entry requires without decoding the rest, or `None` if it
+/// cannot be decoded.
 pub fn command_version(bytes: &Bytes) -> Option<StateVersion> {
-    from_bytes::<Stamp>(bytes).ok().map(|stamp| StateVersion::new(stamp.state_version))
+    from_bytes::<CommandHeader>(bytes).ok().map(|stamp| StateVersion::new(stamp.state_version))
 }
 
-/// The command, and the SHA-256 of its body as it stands in the entry.
+/// Decodes a command and returns it with the SHA-256 of its body as encoded in the entry.
 pub(crate) fn decode_entry(bytes: &Bytes) -> Result<(Command, [u8; 32]), CodecError> {
     let command: pb::Command = from_bytes(bytes)?;
     let digest = Sha256::digest(&command.body).into();
@@ -75,12 +77,12 @@ pub(crate) fn decode_entry(bytes: &Bytes) -> Result<(Command, [u8; 32]), CodecEr
         actor: Codec::from_stored(command.actor, "actor")?,
         request_id: Codec::from_stored(command.request_id, "request_id")?,
         time: Codec::from_stored(command.time_ms, "time_ms")?,
-        certificate: fingerprint.map(|fingerprint| ShownCertificate { fingerprint, agent_ca }),
+        certificate: fingerprint.map(|fingerprint| PresentedCertificate { fingerprint, agent_ca }),
         address: Codec::from_stored(command.address, "address")?,
         roles: Codec::from_stored(command.roles, "roles")?,
         body: Codec::from_stored(from_bytes::<pb::CommandBody>(&command.body)?, "body")?,
     };
-    let right = command.body.needs() == state_version;
+    let right = command.body.required_version() == state_version;
     ensure(right, "state_version", "is not the one that the body needs")?;
     // The portal fetches a key package by repeating the disclosure, which must not use a second
     // approval or count against the quota again.
@@ -206,11 +208,11 @@ message! {
         signer: wrapped_signer, epochs: wrapped_epochs, shares: share_set,
         agent_cas: wrapped_agent_cas,
     };
-    // An empty one would take the place of one that is good.
+    // An empty chain would replace a valid one.
     RenewSigner = RenewSigner { replaces, chain }
         check |renew| ensure(!renew.chain.is_empty(), "chain", "is empty");
     Reseal = Reseal { epoch, keys } check |reseal| {
-        let fit = reseal.keys.len() <= limits::RESEALED_KEYS;
+        let fit = reseal.keys.len() <= limits::MAX_RESEALED_KEYS;
         ensure(fit, "keys", "are more than one entry may hold")
     };
     ResealedKey = ResealedKey { replaces, sealed, package; at: key };
@@ -250,7 +252,7 @@ by_hand! {
     Vec<ImportedKey> = pb::ImportKeys {
         to |keys| pb::ImportKeys { keys: keys.to_stored() },
         from |import, field| checked(Self::from_stored(import.keys, field)?, |keys| {
-            ensure(keys.len() <= limits::IMPORTED_KEYS, "keys", "are more than one entry may hold")
+            ensure(keys.len() <= limits::MAX_IMPORTED_KEYS, "keys", "are more than one entry may hold")
         }),
     }
     Vec<RefusalCount> = pb::Refusals {
@@ -261,7 +263,7 @@ by_hand! {
         to |prefix| prefix.as_bytes().to_stored(),
         from |bytes, field| Ok(Self::from_bytes(Codec::from_stored(bytes, field)?)),
     }
-    // The node, numbers of shares, and the node that gave the root key.
+    // Stored as the node, the key share numbers, and the node that sent the root key.
     UnsealedBy = (u64, Bytes, u64) {
         to |by| match by {
             Self::Order => Default::default(),
@@ -269,7 +271,7 @@ by_hand! {
             Self::Peer { node, giver } => (node.get(), Bytes::new(), giver.get()),
         },
         from |(node, shares, given_by), _| {
-            let fits = shares.len() <= usize::from(limits::KEY_SHARES);
+            let fits = shares.len() <= usize::from(limits::MAX_KEY_SHARES);
             let node = match node {
                 0 => return Ok(Self::Order),
                 node => NodeId::new(node),

@@ -1,5 +1,5 @@
-//! How values and messages are turned into one another: a trait for a single field, and macros that make both directions of a
-//! message from one list of its fields.
+//! Conversion between values and protobuf messages: a trait for a single field, and macros that
+//! generate both directions for a message from one list of its fields.
 
 use std::collections::BTreeSet;
 
@@ -9,49 +9,49 @@ use prost::Message;
 
 use super::CodecError;
 
-/// A value that is stored as an `S`: a number, a text, bytes or a message.
+/// A value that is stored as an `S`: a number, a string, bytes or a message.
 pub(super) trait Codec<S>: Sized {
-    /// What is stored.
+    /// Returns the stored form.
     fn to_stored(&self) -> S;
 
-    /// The value of what is stored. Errors name `field`.
+    /// Converts the stored form to a value. Errors name `field`.
     fn from_stored(stored: S, field: &'static str) -> Result<Self, CodecError>;
 }
 
-/// What a table holds. What a record's key says is not repeated in its value.
+/// The value type of a table. Data in a record's key is not repeated in its value.
 pub(crate) trait TableValue: Sized {
-    /// The record's value.
+    /// Encodes the record's value.
     fn encode(&self) -> Bytes;
 
-    /// From a record.
+    /// Decodes a record from its key and value.
     fn decode(key: &[u8], value: &Bytes) -> Result<Self, CodecError>;
 }
 
-/// The bytes of a message. Encoding into a growing buffer can't fail.
+/// Encodes a message. Encoding into a growable buffer cannot fail.
 pub(super) fn to_bytes<M: Message>(message: &M) -> Bytes {
     message.encode_to_vec().into()
 }
 
-/// A message from its bytes, whose memory its own bytes fields share.
+/// Decodes a message. Its byte fields share the memory of `bytes`.
 pub(super) fn from_bytes<M: Message + Default>(bytes: &Bytes) -> Result<M, CodecError> {
     M::decode(bytes.clone()).map_err(CodecError::Malformed)
 }
 
-/// A part that has to be there.
+/// Returns a required field, or an error if it is missing.
 pub(super) fn required<T>(part: Option<T>, field: &'static str) -> Result<T, CodecError> {
     part.ok_or(CodecError::Missing(field))
 }
 
-/// Refuses `field` if it is not right.
+/// Returns an error for `field` unless the condition holds.
 pub(super) fn ensure(
-    right: bool,
+    condition: bool,
     field: &'static str,
     what: &'static str,
 ) -> Result<(), FieldError> {
-    if right { Ok(()) } else { Err(FieldError::new(field, what)) }
+    if condition { Ok(()) } else { Err(FieldError::new(field, what)) }
 }
 
-/// The value, if `check` finds no fault in it.
+/// Returns the value if it passes `check`.
 pub(super) fn checked<T>(
     value: T,
     check: impl FnOnce(&T) -> Result<(), FieldError>,
@@ -60,8 +60,9 @@ pub(super) fn checked<T>(
     Ok(value)
 }
 
-/// The fields of a type that a message has by the same names; then, after a `;`, those that it has by others: `field: part`, or
-/// `(field, field): part` and `field: (part, part)` where they don't go one by one.
+/// Converts a list of fields. The list starts with the fields that have the same name in the type
+/// and in the message. After a `;` come those with different names: `field: part`, or `(field,
+/// field): part` and `field: (part, part)` where the mapping is not one-to-one.
 macro_rules! fields {
     (to $value:ident $message:ident {
         $($same:ident),* $(,)?
@@ -87,7 +88,8 @@ macro_rules! fields {
     }};
 }
 
-/// Both directions of messages, each from one list of [`fields`], with what else has to hold of it.
+/// Generates both conversions for each message from one list of [`fields`], with an optional
+/// validity check.
 macro_rules! message {
     ($($type:ident = $message:ident $fields:tt $(check $check:expr)?;)+) => {$(
         #[allow(unused_parens, reason = "one field, or several in parentheses")]
@@ -106,7 +108,8 @@ macro_rules! message {
     )+};
 }
 
-/// The same for values of tables some of whose fields are in the record's key, from which a function reads them.
+/// Like `message!`, for table values that have some fields in the record's key, from which the
+/// given function parses them.
 macro_rules! keyed {
     ($($type:ident[$($id:ident),+: $read:path] = $message:ident $fields:tt $(check $check:expr)?;)+) => {$(
         #[allow(unused_parens, reason = "one field, or several in parentheses")]
@@ -126,7 +129,8 @@ macro_rules! keyed {
     )+};
 }
 
-/// Values of tables that are messages as they stand, with the field's name where that matters.
+/// Implements `TableValue` for values that are stored as a plain message, with the field name where
+/// decoding depends on it.
 macro_rules! keyless {
     ($($type:ty = $message:ident $($field:literal)?;)+) => {$(
         impl TableValue for $type {
@@ -141,12 +145,13 @@ macro_rules! keyless {
     )+};
 }
 
-/// Both directions of a `oneof`, and of the message that it is `in` if that has nothing else. A variant is stored as
-/// - `Variant`: nothing more to say,
-/// - `Variant(value)` or `Variant[field]`: what that value is stored as,
-/// - `Variant { field: part } as Message`: a message of its own.
+/// Generates both conversions for a `oneof`, and for the enclosing message (`in`) if that has no
+/// other field. A variant is stored as follows:
+/// - `Variant`: an empty message,
+/// - `Variant(value)` or `Variant[field]`: the stored form of that value,
+/// - `Variant { field: part } as Message`: a separate message.
 ///
-/// One has to be there, unless a variant stands for none (`else`).
+/// A variant must be present, unless one is designated for an unset `oneof` (`else`).
 macro_rules! choice {
     ($type:ident = $module:ident::$choice:ident $(in $message:ident.$part:ident)? { $(
         $variant:ident $(($value:ident))? $([$only:ident])?
@@ -201,7 +206,8 @@ macro_rules! choice {
     (none $field:ident $none:ident) => { Self::$none };
 }
 
-/// A message within another one may be missing there, which only an `Option` allows.
+/// Generates the conversion for a nested message that is required. A nested message may be absent
+/// in protobuf, which only an `Option` accepts.
 macro_rules! required {
     ($($type:ident = $message:ident),+) => {$(
         impl Codec<Option<pb::$message>> for $type {
@@ -219,7 +225,7 @@ macro_rules! required {
     )+};
 }
 
-/// Both directions one by one.
+/// Implements `Codec` from two hand-written conversions.
 macro_rules! by_hand {
     ($($type:ty = $stored:ty {
         to |$value:ident| $to:expr,
@@ -264,7 +270,7 @@ impl<T: Codec<S>, S> Codec<Option<S>> for Option<T> {
     }
 }
 
-/// What can't be empty may be left out: nothing, or a zero, stands for `None`.
+/// Encodes optional values that are never empty: the empty or zero value represents `None`.
 macro_rules! empty_is_none {
     ($($stored:ty),+) => {$(
         impl<T: Codec<$stored>> Codec<$stored> for Option<T> {
@@ -282,7 +288,7 @@ macro_rules! empty_is_none {
 
 empty_is_none!(Bytes, String, u64);
 
-/// What was done, and when: the time is zero before that.
+/// An optional event and its time. The stored time is zero until the event happens.
 impl<T: Codec<S>, S> Codec<(Option<S>, u64)> for Option<(T, Timestamp)> {
     fn to_stored(&self) -> (Option<S>, u64) {
         let (what, at) = self.as_ref().map(|(what, at)| (what.to_stored(), at.as_millis())).unzip();

@@ -1,11 +1,14 @@
-//! Stored and forwarded bytes: the only place that knows the messages of `proto/holdfast/store/v1/store.proto`.
+//! Encoding of stored and forwarded data. This is the only module that uses the messages of
+//! `proto/holdfast/store/v1/store.proto`.
 //!
-//! Each message is one list of its fields (`message!` and its like in `fields.rs`), from which both directions come. A new field is
-//! a line there, one in store.proto and one in the type.
+//! Each message is declared as one list of its fields (`message!` and similar macros in
+//! `fields.rs`), from which both conversions are generated. A new field needs one line in that
+//! list, one in store.proto and one in the type.
 //!
-//! Decoding is strict: a missing part, a value out of its limits or an enum value that this version doesn't know is a
-//! [`CodecError`], never a default. Fields are only ever added to the messages; the golden bytes in
-//! `src/state/tests/golden.rs` fail when a change is not of that kind. It holds no rule of the state machine.
+//! Decoding is strict: a missing field, an out-of-range value or an unknown enum value is a
+//! [`CodecError`], never a default. Messages may only gain fields; the golden tests in
+//! `src/state/tests/golden.rs` fail on any other change. This module contains no rule of the state
+//! machine.
 
 #[macro_use]
 mod fields;
@@ -27,42 +30,37 @@ pub(super) use command::decode_entry;
 pub(super) use fields::TableValue;
 pub(super) use records::{grant_key, sequence_from};
 
-/// The value of a record.
+/// Encodes the value of a record.
 pub(super) fn encode(value: &impl TableValue) -> Bytes {
     value.encode()
 }
 
-/// What a record holds.
+/// Decodes a record.
 pub(super) fn decode<T: TableValue>(key: &[u8], value: &Bytes) -> Result<T, CodecError> {
     T::decode(key, value)
 }
 
-/// Bytes are not what this version writes.
+/// The input is not a valid encoding for this program version.
 #[derive(Debug, thiserror::Error)]
 pub enum CodecError {
-    /// They are no message at all.
+    /// The input is not a protobuf message.
     #[error("not a message")]
     Malformed(#[source] prost::DecodeError),
-    /// A part is missing.
+    /// A required field is missing.
     #[error("{0} is missing")]
     Missing(&'static str),
-    /// An enum has a value that this version doesn't know.
+    /// An enum has a value that this program version does not know.
     #[error("{field} has the unknown value {value}")]
-    UnknownEnum {
-        /// Its field.
-        field: &'static str,
-        /// The value.
-        value: i32,
-    },
-    /// A command is of a newer version than the state.
+    UnknownEnum { field: &'static str, value: i32 },
+    /// A command requires a newer state version than the current one.
     #[error("it needs version {needs} of the state, which has version {has}")]
     NewerState {
-        /// The command's.
+        /// The version that the command requires.
         needs: StateVersion,
-        /// The state's.
+        /// The current state version.
         has: StateVersion,
     },
-    /// A part is not well-formed.
+    /// A field is malformed.
     #[error("a field is not well-formed")]
     Invalid(#[from] FieldError),
 }

@@ -1,4 +1,4 @@
-//! Values of the tables.
+//! Encoding of table values.
 
 use std::collections::BTreeSet;
 
@@ -14,13 +14,13 @@ use super::fields::*;
 use crate::records::{
     Approval, ApprovalState, BackupRecord, Decision, Denial, Device, Enrolment, ExemptionRecord,
     Grant, Installation, KeyRecord, KeyRef, MassRecovery, Membership, PendingChange, PolicyRecord,
-    PolicyVersion, Remembered, Replaced, RequestRecord, Seal, Session, Tallies, Tally, Token,
-    Volume, keys,
+    PolicyVersion, RememberedResponse, Replaced, RequestRecord, Seal, Session, Tallies, Tally,
+    Token, Volume, keys,
 };
-use crate::{AgentCa, DayTotal, EpochRecord, Forwarded, Heads, Restored, Signer};
+use crate::{AgentCa, DayTotal, EpochRecord, Forwarded, RestoreStatus, Signer, StateMeta};
 
 keyless! {
-    Heads = Heads;
+    StateMeta = Heads;
     (ClusterId, [u8; 32]) = Root;
     Signer = Signer;
     EpochRecord = EpochRecord;
@@ -59,11 +59,11 @@ keyed! {
         time: time_ms, device: device_id, volume: volume_id, protector: protector_id,
         (log_term, log_index): position,
     };
-    Grant[operator, role: granted] = Grant {
+    Grant[operator, role: parse_grant_key] = Grant {
         granted_by;
         reach: groups, granted_at: granted_at_ms,
     } check |grant| grant.reach.check(grant.role);
-    Denial[subject: denied] = Denial { denied_by, reason, joining_node; denied_at: denied_at_ms };
+    Denial[subject: parse_denial_key] = Denial { denied_by, reason, joining_node; denied_at: denied_at_ms };
     Token[id: TokenId::from_slice] = Token {
         digest, used, issued_by, revoked;
         binding: (device_id, group, count), issued_at: issued_at_ms, expires_at: expires_at_ms,
@@ -90,14 +90,14 @@ keyed! {
 }
 
 message! {
-    Heads = Heads {
+    StateMeta = Heads {
         position, membership, audit, sum, records, members, removed, denials, denial_changes, seals,
         sealed, tokens, enrolled, enrolled_again, approvals, approvals_kept, mass_recoveries,
         version, restored, compliance_policy, exemptions, changes_proposed;
         time: time_ms, requests: (requests_start, requests_end), cluster: cluster_id,
         mass_recovery_until: mass_recovery_until_ms,
-    } check one_more_fits;
-    Restored = Restored { index, devices, called, newer, confirmed; state_time: state_time_ms };
+    } check check_counter_bounds;
+    RestoreStatus = Restored { index, devices, called, newer, confirmed; state_time: state_time_ms };
     Volume = Volume {
         kind, key, rotation_due;
         id: volume_id, compliance: (compliance, reported_at_ms), exposed: exposed_ids,
@@ -123,7 +123,7 @@ message! {
     };
 }
 
-choice! { Remembered = request::Answer {
+choice! { RememberedResponse = request::Answer {
     Key(key) = Key,
     GrantedChanged(changed) = GrantedChanged,
     Resealed(count) = Resealed,
@@ -132,20 +132,20 @@ choice! { Remembered = request::Answer {
     Held(held) = Held,
 } else Body }
 
-/// A damaged count may be so high that one more would not fit.
-fn one_more_fits(heads: &Heads) -> Result<(), FieldError> {
+/// Rejects counters that corruption has made so high that incrementing them could overflow.
+fn check_counter_bounds(meta: &StateMeta) -> Result<(), FieldError> {
     let counts = [
-        ("audit.sequence", heads.audit.sequence),
-        ("requests_end", heads.requests.end),
-        ("records", heads.records),
-        ("denials", heads.denials),
-        ("denial_changes", heads.denial_changes),
-        ("approvals", heads.approvals),
-        ("approvals_kept", heads.approvals_kept),
-        ("mass_recoveries", heads.mass_recoveries),
-        ("changes_proposed", heads.changes_proposed),
-        ("compliance_policy", heads.compliance_policy),
-        ("exemptions", heads.exemptions),
+        ("audit.sequence", meta.audit.sequence),
+        ("requests_end", meta.requests.end),
+        ("records", meta.records),
+        ("denials", meta.denials),
+        ("denial_changes", meta.denial_changes),
+        ("approvals", meta.approvals),
+        ("approvals_kept", meta.approvals_kept),
+        ("mass_recoveries", meta.mass_recoveries),
+        ("changes_proposed", meta.changes_proposed),
+        ("compliance_policy", meta.compliance_policy),
+        ("exemptions", meta.exemptions),
     ];
     counts.into_iter().try_for_each(|(field, count)| {
         ensure(count <= u64::MAX / 2, field, "is more than any state comes to")
@@ -163,7 +163,7 @@ by_hand! {
     BTreeSet<GroupName> = pb::DeviceGroups {
         to |groups| pb::DeviceGroups { groups: groups.to_stored() },
         from |stored, _| checked(Self::from_stored(stored.groups, "groups")?, |groups| {
-            let fit = groups.len() <= limits::DEVICE_GROUPS;
+            let fit = groups.len() <= limits::MAX_DEVICE_GROUPS;
             ensure(fit, "groups", "are more than a device may be in")
         }),
     }
@@ -180,7 +180,7 @@ by_hand! {
             })
         },
     }
-    // The device or the group, and for how many.
+    // Stored as the device or the group, and the number of permitted enrolments.
     TokenBinding = (Bytes, String, u32) {
         to |binding| match binding {
             Self::Device(device) => (device.to_stored(), String::new(), binding.count()),
@@ -192,7 +192,7 @@ by_hand! {
             Self::Device(DeviceId::from_slice(&device)?)
         }),
     }
-    // And when it was used.
+    // Stored as the state and the time of use.
     ApprovalState = (i32, u64) {
         to |state| {
             use pb::ApprovalState as Stored;
@@ -217,7 +217,7 @@ by_hand! {
             }
         },
     }
-    // Who, when, why and by which certificate.
+    // Stored as the decider, the time, the reason and the decider's certificate.
     Option<Decision> = (Option<pb::Actor>, u64, String, Bytes) {
         to |decision| match decision {
             None => Default::default(),
@@ -241,7 +241,7 @@ fn key_ref(key: &[u8]) -> Result<KeyRef, CodecError> {
     keys::key_ref(key).ok_or(CodecError::Missing("protector_id and version"))
 }
 
-fn denied(key: &[u8]) -> Result<DenialSubject, CodecError> {
+fn parse_denial_key(key: &[u8]) -> Result<DenialSubject, CodecError> {
     keys::denial_subject(key).ok_or(CodecError::Missing("subject"))
 }
 
@@ -253,22 +253,22 @@ fn change_id(key: &[u8]) -> Result<u64, CodecError> {
     sequence_from(key.strip_prefix(keys::CHANGE_PREFIX).ok_or(CodecError::Missing("change_id"))?)
 }
 
-/// The number that a key of a sequential table is.
+/// Parses the sequence number from a key of a sequential table.
 pub(crate) fn sequence_from(key: &[u8]) -> Result<u64, CodecError> {
     let eight = key.try_into().map_err(|_| FieldError::new("sequence", "must have 8 bytes"))?;
     Ok(u64::from_be_bytes(eight))
 }
 
-/// Key of a grant: operator, a zero byte, the role's number.
+/// Returns the record key of a grant: the operator, a zero byte and the role's number.
 pub(crate) fn grant_key(operator: &OperatorName, role: Role) -> Bytes {
     let mut key = keys::grants_of(operator);
-    // Numbers of roles are small; one that did not fit would be refused at decoding.
+    // Role numbers are small. One that did not fit would be rejected on decoding.
     key.push(u8::try_from(Codec::<i32>::to_stored(&role)).unwrap_or(0));
     key.into()
 }
 
-/// What [`grant_key`] was made from.
-fn granted(key: &[u8]) -> Result<(OperatorName, Role), CodecError> {
+/// Parses a key that [`grant_key`] created.
+fn parse_grant_key(key: &[u8]) -> Result<(OperatorName, Role), CodecError> {
     let Some((role, [operator @ .., 0])) = key.split_last() else {
         return Err(CodecError::Missing("operator and role"));
     };

@@ -1,4 +1,4 @@
-//! Words of the domain that several messages share.
+//! Encoding of domain types that several messages share.
 
 use std::net::IpAddr;
 use std::ops::Range;
@@ -6,11 +6,11 @@ use std::ops::Range;
 use bytes::Bytes;
 use holdfast_core::domain::{
     Actor, ApprovalId, AuditAction, AuditOutcome, CipherStrength, ClusterId, DenialSubject,
-    DeviceId, DisclosurePolicy, EncryptionState, Epoch, FieldError, Fingerprint, GroupName, Issuer,
-    KeyState, KeyVersion, NodeId, OidcSubject, OperatorName, PolicyParts, PolicyText, ProtectorId,
-    ProtectorKind, ProvenKey, QuotaScope, Reach, Reason, RequestId, Role, Sealed, ShareSet,
-    ShareSetId, Text, Timestamp, TokenId, UnlockMethod, User, VolumeCompliance, VolumeId,
-    VolumeKind, address_bytes, limits,
+    DeviceId, DeviceScope, DisclosurePolicy, EncryptionState, Epoch, FieldError, Fingerprint,
+    GroupName, Issuer, KeyState, KeyVersion, NodeId, OidcSubject, OperatorName, PolicyParts,
+    PolicyText, ProtectorId, ProtectorKind, QuotaScope, Reason, RequestId, Role, Sealed, ShareSet,
+    ShareSetId, Text, Timestamp, TokenId, UnlockMethod, User, VerifiedKey, VolumeCompliance,
+    VolumeId, VolumeKind, address_bytes, limits,
 };
 use holdfast_proto::store::v1 as pb;
 
@@ -19,7 +19,7 @@ use super::fields::*;
 use crate::records::{ExemptionState, Identity, KeyRef};
 use crate::{AuditPosition, Digest, Position, StateVersion, Unusable, Wrapped};
 
-/// Enums of store.proto, whose variants have the same names there.
+/// Generates conversions for enums whose variants have the same names in store.proto.
 macro_rules! enums {
     ($($type:ident { $($variant:ident),+ $(,)? })+) => {$(
         impl Codec<i32> for $type {
@@ -62,7 +62,7 @@ enums! {
     }
 }
 
-/// Enums that store.proto has as plain numbers.
+/// Generates conversions for enums that store.proto stores as plain numbers.
 macro_rules! numbered {
     ($($type:ident { $($variant:ident = $number:literal),+ })+) => {$(
         impl Codec<u32> for $type {
@@ -87,8 +87,9 @@ numbered! {
     Unusable { Mismatch = 1, Pending = 2, Denied = 3, Used = 4, Decided = 5 }
 }
 
-/// Values that are bytes of one length, and name themselves in errors. prost clones what it encodes, and the first clone of a copied slice would
-/// allocate once more.
+/// Generates conversions for fixed-length byte values, which name themselves in errors.
+/// `Bytes::from_owner` is used because prost clones what it encodes, and the first clone of a
+/// copied slice would allocate again.
 macro_rules! bytes {
     ($($type:ident),+) => {$(
         by_hand! { $type = Bytes {
@@ -98,7 +99,7 @@ macro_rules! bytes {
     )+};
 }
 
-/// Values that are printed and parsed.
+/// Generates conversions for values that are stored with `Display` and `FromStr`.
 macro_rules! names {
     ($($type:ident),+) => {$(
         by_hand! { $type = String {
@@ -124,7 +125,7 @@ by_hand! {
         },
     }
     usize = u64 {
-        // It has at most 64 bits on every platform that Rust runs on.
+        // `usize` has at most 64 bits on every platform that Rust supports.
         to |count| u64::try_from(*count).unwrap_or(u64::MAX),
         from |count, field| {
             Ok(Self::try_from(count).map_err(|_| FieldError::new(field, "is too large"))?)
@@ -132,7 +133,7 @@ by_hand! {
     }
     Text = String {
         to |text| text.as_str().to_owned(),
-        // Details are sentences, everything else is a name or as short as one.
+        // Details are free text. Every other field is a name, or has the length limit of a name.
         from |text, field| {
             let detail = field == "detail";
             Ok(if detail { Self::free(field, text)? } else { Self::name(field, text)? })
@@ -142,7 +143,7 @@ by_hand! {
         to |outcome| outcome.as_str().to_owned(),
         from |outcome, _| Ok(Self::from(outcome.as_str())),
     }
-    Reach = Vec<String> {
+    DeviceScope = Vec<String> {
         to |reach| reach.groups().map(ToString::to_string).collect(),
         from |groups, field| Ok(Self::of(Vec::<GroupName>::from_stored(groups, field)?)?),
     }
@@ -150,7 +151,7 @@ by_hand! {
         to |text| text.as_str().to_owned(),
         from |text, _| Ok(Self::new(text)?),
     }
-    // An absent one is not known.
+    // An absent value means that the strength is unknown.
     Option<CipherStrength> = i32 {
         to |strength| strength.map_or(0, |strength| strength.to_stored()),
         from |value, field| match value {
@@ -178,7 +179,7 @@ by_hand! {
             checked(start..end, |_| ensure(start <= end, field, "end before they start"))
         },
     }
-    // Term and index of an entry.
+    // The term and index of a log entry.
     (u64, u64) = Option<pb::Position> {
         to |entry| Some(pb::Position { term: entry.0, index: entry.1 }),
         from |position, field| {
@@ -212,7 +213,7 @@ by_hand! {
             threshold: set.threshold().into(),
         },
         from |set, _| {
-            // What does not fit into a byte is more than there may be.
+            // A number that does not fit into a byte exceeds the limit anyway.
             let byte = |number: u32| u8::try_from(number).unwrap_or(u8::MAX);
             Ok(Self::new(ShareSetId::from_slice(&set.id)?, byte(set.shares), byte(set.threshold))?)
         },
@@ -225,8 +226,8 @@ by_hand! {
         },
         from |sealed, field| {
             let most = match field {
-                "package" => limits::SEALED_PACKAGE_BYTES,
-                _ => limits::SEALED_KEY_BYTES,
+                "package" => limits::MAX_SEALED_PACKAGE_BYTES,
+                _ => limits::MAX_SEALED_KEY_BYTES,
             };
             let epoch = Epoch::new(sealed.epoch);
             Ok(Self::new(field, epoch, &sealed.encapsulated_key, sealed.ciphertext, most)?)
@@ -260,7 +261,7 @@ message! {
         requester_hour: requester_per_hour, requester_day: requester_per_day,
         cluster_hour: cluster_per_hour, dual_control: dual_control_groups,
     };
-    ProvenKey = ProvenKey { at; (protector, version): key };
+    VerifiedKey = ProvenKey { at; (protector, version): key };
     VolumeCompliance = VolumeCompliance {
         mount_point, encryption, protection_on, cipher, strength, unlocks, recovery_keys, proven;
         volume: volume_id, kind: volume_kind,

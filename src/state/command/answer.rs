@@ -1,4 +1,4 @@
-//! What apply answers.
+//! The responses of the state machine.
 
 use bytes::Bytes;
 use holdfast_core::domain::{
@@ -10,81 +10,77 @@ use super::{AuditPosition, Position};
 use crate::Rejection;
 use crate::records::KeyRef;
 
-/// What apply answers.
+/// The result of applying one log entry.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct Applied {
-    /// The entry.
     pub position: Position,
-    /// Head of the audit chain after the entry.
+    /// The head of the audit log after the entry.
     pub audit: AuditPosition,
-    /// Accepted or refused.
     pub outcome: Outcome,
 }
 
-/// Accepted or refused. A refusal by the state machine is no fault.
+/// The outcome of a command. A rejection by the state machine is not a fault.
 pub type Outcome = Result<Accepted, Rejection>;
 
-/// An accepted command's answer.
+/// The response to an accepted command.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub enum Accepted {
-    /// The keyring is made.
+    /// The keyring was created.
     Bootstrapped,
     /// The key is stored, now or by an earlier identical request.
     Escrowed(ReceiptBody),
-    /// The report is stored; these volumes have to rotate.
+    /// The report was stored.
     Reported {
-        /// Volumes whose newest key was disclosed.
+        /// The volumes that must rotate because their newest key was disclosed or a rotation was
+        /// ordered.
         rotation_due: Vec<VolumeId>,
         /// The newest key of each of the device's volumes; `None` if none was escrowed.
         newest: Vec<(VolumeId, Option<KeyRef>)>,
-        /// Whether other machines go by the device's id as well.
+        /// Whether other machines share the device id.
         shared: bool,
-        /// Recovery passwords on its volumes that were disclosed: to be removed.
+        /// Disclosed recovery passwords on the device's volumes, which the agent must remove.
         exposed: Vec<ProtectorId>,
     },
-    /// What matched.
+    /// The results of a key search.
     Found {
-        /// At most 200.
+        /// The matching keys, at most 200.
         keys: Vec<KeySummary>,
-        /// Whether more matched.
+        /// Whether more keys matched.
         truncated: bool,
     },
-    /// The key may be opened by the node that authenticated the caller.
+    /// The node that authenticated the caller may decrypt the key.
     Disclosed {
         /// The key version after the disclosure.
         key: KeySummary,
-        /// Whether this repeats an earlier answer.
+        /// Whether this repeats an earlier response.
         repeated: bool,
     },
-    /// A grant, a revocation, a denial, a seal or the end of one is done.
+    /// A change, such as a grant, revocation, denial, seal or unseal, was applied.
     Done {
-        /// Whether it changed anything.
+        /// Whether the command changed the state.
         changed: bool,
     },
-    /// Keys are sealed anew.
+    /// Keys were re-encrypted.
     Resealed {
-        /// How many of those that were sent: what was no longer stored as expected stays as it is.
+        /// The number of submitted keys that were replaced. A key that was no longer stored as
+        /// expected is left unchanged.
         count: u32,
     },
-    /// The device has this certificate.
+    /// A certificate was issued to the device.
     Enrolled(Enrolled),
-    /// The request for approval is made.
+    /// The approval request was created.
     ApprovalRequested {
-        /// Its number.
         id: ApprovalId,
-        /// Until when it waits for somebody to decide.
+        /// The deadline for a decision.
         expires_at: Timestamp,
     },
-    /// A mass recovery is proposed.
-    MassRecoveryProposed {
-        /// Its number.
-        number: u64,
-    },
+    /// A mass recovery was proposed.
+    MassRecoveryProposed { number: u64 },
     /// The command was not applied: it is stored as a pending change.
     Held(Held),
-    /// The record is written.
+    /// The audit record was written.
     Recorded,
-    /// The entry holds no command: a blank or a membership.
+    /// The entry is a blank or a membership entry, not a command.
     Nothing,
 }
 
@@ -97,64 +93,58 @@ pub struct Held {
     pub effective_at: Timestamp,
 }
 
-/// What a device got.
+/// The result of an enrolment or a renewal.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct Enrolled {
-    /// Its certificate, DER.
+    /// The device's DER certificate.
     pub certificate: Bytes,
-    /// Until when it is valid.
     pub not_after: Timestamp,
-    /// Number of the CA that signed it.
+    /// The number of the issuing CA.
     pub agent_ca: u32,
     /// Whether the device had enrolled before.
     pub again: bool,
-    /// Whether this repeats an earlier answer.
+    /// Whether this repeats an earlier response.
     pub repeated: bool,
 }
 
-/// The facts of a receipt. The answering node signs them.
+/// The fields of a receipt, which the responding node signs.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct ReceiptBody {
-    /// Device that escrowed it.
+    /// The device that escrowed the key.
     pub device: DeviceId,
-    /// Volume that it opens.
+    /// The volume that the key unlocks.
     pub volume: VolumeId,
-    /// The key's id.
+    /// The key id.
     pub protector: ProtectorId,
-    /// Version that it got.
+    /// The version assigned to the key.
     pub version: KeyVersion,
-    /// SHA-256 of the sealed bytes as first received.
+    /// The SHA-256 of the ciphertext as first received.
     pub sealed_digest: [u8; 32],
-    /// Entry that first stored it.
+    /// The log entry that first stored the key.
     pub position: Position,
-    /// Audit chain just after that entry's own record.
+    /// The head of the audit log immediately after that entry's audit record.
     pub audit: AuditPosition,
-    /// When it was stored.
     pub escrowed_at: Timestamp,
 }
 
 /// A key version without its secret.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct KeySummary {
-    /// The key's id.
+    /// The key id.
     pub protector: ProtectorId,
-    /// Its version.
     pub version: KeyVersion,
-    /// Device that escrowed it.
+    /// The device that escrowed the key.
     pub device: DeviceId,
-    /// Volume that it opens.
+    /// The volume that the key unlocks.
     pub volume: VolumeId,
-    /// What kind of secret it is.
     pub protector_kind: ProtectorKind,
-    /// What the volume is used for.
     pub volume_kind: VolumeKind,
-    /// Where it is in its life.
+    /// The key's lifecycle state.
     pub state: KeyState,
-    /// When it was escrowed.
     pub escrowed_at: Timestamp,
-    /// When it was last disclosed.
+    /// The time of the most recent disclosure, if any.
     pub disclosed_at: Option<Timestamp>,
-    /// Whether a key package was escrowed with it.
+    /// Whether a key package was escrowed with the key.
     pub has_package: bool,
     /// The host name that the key's installation last reported.
     pub host_name: Text,
@@ -162,8 +152,9 @@ pub struct KeySummary {
     pub users: Vec<User>,
     /// Whether the device, or a certificate of the key's installation, is on the deny-list.
     pub device_denied: bool,
-    /// Whether several machines go by the device's id, or did: name and users may be another one's than the volume's.
+    /// Whether several machines share the device id, or once did. If so, the host name and users
+    /// may belong to a different machine than the volume.
     pub device_shared: bool,
-    /// Who imported it; `None` if the device escrowed it itself.
+    /// The operator who imported the key; `None` if the device escrowed it.
     pub imported_by: Option<OperatorName>,
 }

@@ -1,4 +1,4 @@
-//! Commands that bound disclosures.
+//! Commands for disclosures and the controls that limit them.
 
 use holdfast_core::domain::{
     Actor, ApprovalId, DisclosurePolicy, KeyVersion, ProtectorId, Reason, RequestId, Text, User,
@@ -6,78 +6,74 @@ use holdfast_core::domain::{
 
 use crate::records::KeyRef;
 
-/// Asks for the disclosure of one key.
+/// A command that requests the disclosure of one key.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct Disclose {
-    /// The key's id.
+    /// The key id.
     pub protector: ProtectorId,
-    /// Its version; [`KeyVersion::NONE`] for the newest of this id.
+    /// The key version; [`KeyVersion::NONE`] for the newest version with this id.
     pub version: KeyVersion,
-    /// Why.
     pub reason: Reason,
-    /// For whom.
+    /// The user for whom the key is requested.
     pub user: Option<User>,
     /// Ticket number; may be empty.
     pub ticket: Text,
-    /// The approval that it is made by. It is used up by it, whether it was needed or not.
+    /// The approval that authorises the disclosure. It is consumed whether or not it was needed.
     pub approval: Option<ApprovalId>,
     /// Whether the key package is requested too. The audit record states it.
     pub with_package: bool,
 }
 
-/// Records that a key did not open after its disclosure was recorded, so that nobody got it.
+/// A command recording that a key could not be decrypted after its disclosure was audited, and so
+/// was not delivered.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct DisclosureFailed {
-    /// Who had asked for it.
+    /// The actor who requested the key.
     pub requester: Actor,
-    /// By which request.
+    /// The id of the disclosure request.
     pub request: RequestId,
-    /// The key.
     pub key: KeyRef,
-    /// Number of the audit record that says it was disclosed.
+    /// The sequence number of the disclosure's audit record.
     pub record: u64,
 }
 
-/// Sets what bounds disclosures.
+/// A command that sets the disclosure policy.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct SetDisclosurePolicy {
-    /// How often it had been set when this was asked for: nobody's change is taken back unseen.
+    /// The policy's revision at the time of the request. It prevents overwriting a concurrent
+    /// change unnoticed.
     pub revision: u64,
-    /// The policy.
     pub policy: DisclosurePolicy,
 }
 
-/// Asks another person to approve the disclosure of one key.
+/// A command that asks a second person to approve the disclosure of one key.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct RequestApproval {
-    /// The key's id.
+    /// The key id.
     pub protector: ProtectorId,
-    /// Its version; [`KeyVersion::NONE`] for the newest of this id.
+    /// The key version; [`KeyVersion::NONE`] for the newest version with this id.
     pub version: KeyVersion,
-    /// Why.
     pub reason: Reason,
-    /// For whom.
+    /// The user for whom the key is requested.
     pub user: Option<User>,
     /// Ticket number; may be empty.
     pub ticket: Text,
 }
 
-/// Decides on a request for approval.
+/// A command that approves or denies an approval request.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct DecideApproval {
-    /// Which one.
     pub approval: ApprovalId,
-    /// Whether it is approved.
+    /// True to approve, false to deny.
     pub approve: bool,
-    /// Why, in words; may be empty.
+    /// The reason for the decision; may be empty.
     pub reason: Text,
 }
 
-/// Proposes to lift the quotas for a while.
+/// A command that proposes to suspend the disclosure quotas for a limited time.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct ProposeMassRecovery {
-    /// For how long, in milliseconds, from its confirmation on.
+    /// The duration in milliseconds, counted from the confirmation.
     pub duration_ms: u64,
-    /// Why, in words.
     pub reason: Text,
 }

@@ -1,29 +1,28 @@
-//! Commands that bring keys in from other systems.
+//! Commands that import keys from other systems.
 
 use holdfast_core::domain::{
     DeviceId, ProtectorId, ProtectorKind, Sealed, Text, Timestamp, VolumeKind,
 };
 
-/// A key from another system. It is sealed as [`holdfast_core::domain::KeyVersion::IMPORTED`], and for the volume that has the key's own id: no other
-/// system has the volume's.
+/// A key from another system. It is encrypted as version [`holdfast_core::domain::KeyVersion::IMPORTED`],
+/// with the key id as the volume id, because no other system knows the volume's id.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct ImportedKey {
-    /// The device that it is sealed for: [`DeviceId::of_name`] where the other system has no UUID of it.
+    /// The device for which the key is encrypted: [`DeviceId::of_name`] if the source system has no
+    /// UUID for it.
     pub device: DeviceId,
-    /// The key's id.
+    /// The key id.
     pub protector: ProtectorId,
-    /// What kind of secret it is.
     pub protector_kind: ProtectorKind,
-    /// What the volume is used for.
     pub volume_kind: VolumeKind,
-    /// The key.
+    /// The encrypted recovery key.
     pub key: Sealed,
-    /// The key package, if there is one.
+    /// The encrypted key package, if any.
     pub package: Option<Sealed>,
-    /// Name of the device, with its domain.
+    /// The device's host name, including its domain.
     pub host_name: Text,
-    /// When the other system got it; zero if it doesn't say.
+    /// The time at which the source system received the key; zero if unknown.
     pub created: Timestamp,
-    /// Whether somebody has got it there, and no newer one was made since.
+    /// Whether the key was disclosed in the source system and has not been rotated since.
     pub disclosed: bool,
 }

@@ -1,4 +1,4 @@
-//! What is proposed about the keyring and the seal.
+//! Commands for the keyring, sealing and unsealing.
 
 use bytes::Bytes;
 use holdfast_core::domain::{Epoch, Fingerprint, NodeId, Sealed, ShareSet};
@@ -6,90 +6,95 @@ use holdfast_core::domain::{Epoch, Fingerprint, NodeId, Sealed, ShareSet};
 use super::{EpochRecord, Wrapped};
 use crate::KeyRef;
 
-/// Another root key, by which everything is wrapped that the old one wrapped.
+/// A command that replaces the root key. It carries all private keys, rewrapped with the new root
+/// key.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct Rekey {
-    /// Check value of the root key that it takes the place of.
+    /// The check value of the old root key.
     pub replaces: [u8; 32],
-    /// Its own check value.
+    /// The check value of the new root key.
     pub root_check: [u8; 32],
     /// Private key of the signer.
     pub signer: Wrapped,
-    /// Private keys of all epochs, the first epoch's first.
+    /// The private keys of all epochs, oldest first.
     pub epochs: Vec<Wrapped>,
-    /// Private keys of all CAs of devices, in the order of their numbers.
+    /// The private keys of all agent CAs, in the order of their numbers.
     pub agent_cas: Vec<Wrapped>,
-    /// How it is split, if it is.
+    /// How the new root key is split into key shares, if it is.
     pub shares: Option<ShareSet>,
 }
 
-/// Another certificate of the escrow signer, for the key that it has.
+/// A command that installs a new certificate for the escrow signer's existing key.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct RenewSigner {
-    /// The certificate that it takes the place of. Whoever proposes it has compared the key of that one with the new one's.
+    /// The fingerprint of the certificate to replace. The proposer has checked that it has the same
+    /// public key as the new certificate.
     pub replaces: Fingerprint,
-    /// The certificate and its issuers, DER, the signer first.
+    /// The DER certificate chain, starting with the signer's certificate.
     pub chain: Vec<Bytes>,
 }
 
-/// A new epoch of the escrow key.
+/// A command that adds a new epoch of the escrow key.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct Rotate {
-    /// Check value of the root key that wrapped it: no other one could open it.
+    /// The check value of the root key that wraps the epoch's private key. No other root key can
+    /// unwrap it.
     pub root_check: [u8; 32],
-    /// The epoch after the newest one.
+    /// The new epoch, which must be newer than all existing epochs.
     pub epoch: EpochRecord,
 }
 
-/// Keys that are sealed anew.
+/// A command that stores re-encrypted keys.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct Reseal {
-    /// The epoch that they are sealed to.
+    /// The epoch to which the keys are encrypted.
     pub epoch: Epoch,
-    /// At most [`holdfast_core::domain::limits::RESEALED_KEYS`].
+    /// The keys, at most [`holdfast_core::domain::limits::MAX_RESEALED_KEYS`].
     pub keys: Vec<ResealedKey>,
 }
 
-/// A key that is sealed anew. It counts only if what it replaces is still what is stored.
+/// A re-encrypted key. It is stored only if the ciphertext that it replaces is still the stored
+/// one.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct ResealedKey {
-    /// Which one.
+    /// The key id and version.
     pub at: KeyRef,
-    /// [`holdfast_core::domain::sealed_digest`] of the sealed bytes that it takes the place of.
+    /// The [`holdfast_core::domain::sealed_digest`] of the ciphertext to replace.
     pub replaces: [u8; 32],
-    /// The key.
+    /// The re-encrypted recovery key.
     pub sealed: Sealed,
-    /// Its package, if it has one.
+    /// The re-encrypted key package, if the key has one.
     pub package: Option<Sealed>,
 }
 
-/// Ends a seal, or records that a node was unsealed.
+/// A command that unseals the cluster, or records that a node was unsealed.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct Unseal {
-    /// How often the cluster had been sealed when this was asked for: a later seal is not undone by it.
+    /// The cluster's seal count at the time of the request, so that the command cannot undo a later
+    /// seal.
     pub seals: u64,
-    /// By what.
     pub by: UnsealedBy,
 }
 
-/// What ends a seal.
+/// The method of unsealing.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub enum UnsealedBy {
-    /// An administrator: nodes may read the root key from where they have it.
+    /// An administrator's order: nodes may load the root key from their configured source.
     Order,
-    /// Enough shares, which one node was given and has tried. The node is unsealed by this, and no other one but those
-    /// that have the root key in a file.
+    /// Enough key shares, which one node has received and verified. This unseals that node and the
+    /// nodes that have the root key in a file, but no others.
     Shares {
-        /// The node.
+        /// The node that received the shares.
         node: NodeId,
-        /// Numbers of the shares, ascending.
+        /// The share numbers, in ascending order.
         numbers: Vec<u8>,
     },
-    /// Another node that gave it the root key. It ends no seal: as long as one is on, nothing is given.
+    /// A transfer of the root key from another node. This does not end a seal: the root key is
+    /// never transferred while the cluster is sealed.
     Peer {
-        /// The node, which asked for it: the actor.
+        /// The node that requested the root key, which is the actor.
         node: NodeId,
-        /// Who gave it.
+        /// The node that sent the root key.
         giver: NodeId,
     },
 }

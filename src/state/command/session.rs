@@ -1,27 +1,29 @@
-//! Commands about who is logged in at the portal, and about people whose own computer is locked.
+//! Commands for portal sessions and self-service recovery.
 
 use holdfast_core::domain::{GroupName, ProtectorId, Reason, User};
 
-/// Keeps a person logged in.
+/// A command that creates or renews a portal session.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct KeepSession {
-    /// The session that goes on; 0 for a new one, whose number is the log index of this command.
+    /// The number of the session to renew, or 0 for a new session, whose number is the log index of
+    /// this command.
     pub number: u64,
-    /// What its secret hashes to. The secret itself is known to the person's browser alone.
+    /// The hash of the session secret. Only the user's browser knows the secret itself.
     pub digest: [u8; 32],
-    /// Accounts that the provider says are theirs.
+    /// The user's accounts, as asserted by the identity provider.
     pub accounts: Vec<User>,
 }
 
-/// Permits somebody a key of their own device.
+/// A command that requests the self-service disclosure of a key of the actor's own device.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct DiscloseOwn {
-    /// The key's id.
+    /// The key id.
     pub protector: ProtectorId,
-    /// Why.
     pub reason: Reason,
-    /// Accounts that the provider says are theirs. Proven like the actor, by the node that took the request.
+    /// The user's accounts, as asserted by the identity provider. Like the actor, they are verified
+    /// by the node that received the request.
     pub accounts: Vec<User>,
-    /// Groups of devices whose users have to ask the help desk: configuration, like the roles of a provider's groups.
+    /// The device groups that are excluded from self-service, whose users must ask the help desk.
+    /// This comes from the configuration, like the mapping of provider groups to roles.
     pub without: Vec<GroupName>,
 }

@@ -1,14 +1,16 @@
-//! Reads of the audit chain.
+//! Queries of the audit log.
 
 use holdfast_core::domain::{AuditRecord, Timestamp};
 
-use super::{Source, codec, corrupt, keys, record};
+use super::{Source, codec, corruption_error, keys, read_record};
 use crate::{Forwarded, Store, StoreError, Table};
 
-/// Number of the first of `last` audit records that is not before a time; the number after them if there is none. Times never go back.
+/// Returns the sequence number of the first audit record, among the first `last`, whose time is not
+/// before `time`, or `last + 1` if there is none. The binary search relies on record times being
+/// monotonic.
 ///
 /// # Errors
-/// A local fault of the store; a gap is one.
+/// Returns an error if the store cannot be read or the audit log has a gap.
 pub fn first_audit_record_since(
     store: &impl Store,
     time: Timestamp,
@@ -29,22 +31,23 @@ pub fn first_audit_record_since(
     Ok(low)
 }
 
-/// How far the audit chain was forwarded.
+/// Returns how far the audit log has been forwarded.
 ///
 /// # Errors
-/// A local fault of the store.
+/// Returns an error if the store cannot be read.
 pub fn forwarded(store: &impl Store) -> Result<Forwarded, StoreError> {
     forwarded_from(store)
 }
 
 pub(crate) fn forwarded_from(source: &impl Source) -> Result<Forwarded, StoreError> {
-    Ok(record(source, Table::Controls, keys::FORWARDED)?.unwrap_or_default())
+    Ok(read_record(source, Table::Controls, keys::FORWARDED)?.unwrap_or_default())
 }
 
-/// At most `limit` audit records from number `from` to number `to`, both included, in their order.
+/// Returns at most `limit` audit records with sequence numbers from `from` to `to` inclusive, in
+/// order.
 ///
 /// # Errors
-/// A local fault of the store; a gap is one.
+/// Returns an error if the store cannot be read or the audit log has a gap.
 pub fn audit_records(
     store: &impl Store,
     from: u64,
@@ -55,11 +58,13 @@ pub fn audit_records(
     if from > to {
         return Ok(Vec::new());
     }
-    let wanted = usize::try_from(to.saturating_sub(from).saturating_add(1)).unwrap_or(usize::MAX);
-    let records = store.scan(Table::Audit, &[], &from.to_be_bytes(), limit.min(wanted))?;
+    let range_len =
+        usize::try_from(to.saturating_sub(from).saturating_add(1)).unwrap_or(usize::MAX);
+    let records = store.scan(Table::Audit, &[], &from.to_be_bytes(), limit.min(range_len))?;
     let mut found = Vec::with_capacity(records.len());
     for (expected, (key, value)) in (from..=to).zip(&records) {
-        let record: AuditRecord = codec::decode(key, value).map_err(corrupt(Table::Audit))?;
+        let record: AuditRecord =
+            codec::decode(key, value).map_err(corruption_error(Table::Audit))?;
         if record.sequence != expected {
             let what = format!("record {expected} is missing");
             return Err(StoreError::Corrupt { table: Table::Audit, what });

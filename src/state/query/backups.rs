@@ -1,17 +1,17 @@
-//! Reads of the scheduled backups.
+//! Queries of scheduled backups.
 
-use super::{Source, keys, record};
+use super::{Source, keys, read_record};
 use crate::records::BackupRecord;
 use crate::{Store, StoreError, Table};
 
-/// The scheduled backups; `None` before the first.
+/// Returns the status of scheduled backups, or `None` before the first backup.
 ///
 /// # Errors
-/// A local fault of the store.
+/// Returns an error if the store cannot be read.
 pub fn backups(store: &impl Store) -> Result<Option<BackupRecord>, StoreError> {
     backups_from(store)
 }
 
 pub(crate) fn backups_from(source: &impl Source) -> Result<Option<BackupRecord>, StoreError> {
-    record(source, Table::Controls, keys::BACKUPS)
+    read_record(source, Table::Controls, keys::BACKUPS)
 }

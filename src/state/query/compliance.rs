@@ -1,26 +1,29 @@
-//! Reads of the compliance policy and of exemptions, and what they make of a device.
+//! Queries of the compliance policy and exemptions, and the evaluation of devices against them.
 
 use std::collections::BTreeSet;
 
 use holdfast_core::domain::{
-    Codes, CompliancePolicy, DeviceFacts, DeviceId, DevicePolicy, DriveFacts, Exemption, GroupName,
-    Timestamp, User, Verdict, VolumeId, limits,
+    CompliancePolicy, DeviceId, DevicePolicy, DevicePosture, Exemption, GroupName, Timestamp, User,
+    Verdict, ViolationCodes, VolumeId, VolumePosture, limits,
 };
 
-use super::{SCAN_RECORDS, Source, after, corrupt, decoded, keys, record};
+use super::{
+    SCAN_RECORDS, Source, corruption_error, decode_records, key_successor, keys, read_record,
+};
 use crate::records::{Device, ExemptionRecord, ExemptionState, PolicyVersion, Volume};
-use crate::{CodecError, DayTotal, Heads, Store, StoreError, Table};
+use crate::{CodecError, DayTotal, StateMeta, Store, StoreError, Table};
 
-/// At most `limit` versions of the compliance policy, the newest first, before a version or from the newest on.
+/// Returns at most `limit` versions of the compliance policy, newest first, starting below version
+/// `before` or at the newest.
 ///
 /// # Errors
-/// A local fault of the store.
+/// Returns an error if the store cannot be read.
 pub fn compliance_policies(
     store: &impl Store,
     before: Option<u64>,
     limit: usize,
 ) -> Result<Vec<PolicyVersion>, StoreError> {
-    let newest = Heads::load(store)?.compliance_policy;
+    let newest = StateMeta::load(store)?.compliance_policy;
     let from = before.map_or(newest, |before| newest.min(before.saturating_sub(1)));
     let mut found = Vec::new();
     for version in (1..=from).rev().take(limit) {
@@ -34,36 +37,37 @@ pub(crate) fn policy_version_from(
     source: &impl Source,
     version: u64,
 ) -> Result<Option<PolicyVersion>, StoreError> {
-    record(source, Table::Policies, &keys::sequence(version))
+    read_record(source, Table::Policies, &keys::sequence(version))
 }
 
-/// The policy in force and its version: 0 for the usual one, where nobody has set another.
+/// Returns the current compliance policy and its version. If no policy has been set, returns the
+/// default policy as version 0.
 ///
 /// # Errors
-/// A local fault of the store; a policy that this program can't read is one.
+/// Returns an error if the store cannot be read or this program cannot parse the policy.
 pub fn compliance_policy(store: &impl Store) -> Result<(u64, CompliancePolicy), StoreError> {
     let newest = compliance_policies(store, None, 1)?.pop();
-    let Some(newest) = newest else { return Ok((0, CompliancePolicy::usual())) };
+    let Some(newest) = newest else { return Ok((0, CompliancePolicy::built_in())) };
     Ok((newest.version, parsed_policy(&newest)?))
 }
 
-/// What a version of the policy says.
+/// Parses a stored version of the policy.
 ///
 /// # Errors
-/// If this program can't read it.
+/// Returns an error if this program cannot parse the policy.
 pub fn parsed_policy(version: &PolicyVersion) -> Result<CompliancePolicy, StoreError> {
     let policy = CompliancePolicy::parse(version.text.as_str());
-    policy.map_err(|error| corrupt(Table::Policies)(CodecError::Invalid(error)))
+    policy.map_err(|error| corruption_error(Table::Policies)(CodecError::Invalid(error)))
 }
 
-/// How many devices complied on each day, the oldest first; all that are kept, or from a day on.
+/// Returns the stored daily compliance totals from `from_day` onwards, oldest first.
 ///
 /// # Errors
-/// A local fault of the store.
+/// Returns an error if the store cannot be read.
 pub fn totals(store: &impl Store, from_day: u32) -> Result<Vec<DayTotal>, StoreError> {
     let from = keys::day(from_day);
-    let most = limits::TOTAL_DAYS as usize + 2;
-    decoded(Table::Totals, &store.scan(Table::Totals, &[], &from, most)?)
+    let max_records = limits::TOTALS_RETENTION_DAYS as usize + 2;
+    decode_records(Table::Totals, &store.scan(Table::Totals, &[], &from, max_records)?)
 }
 
 pub(crate) fn exemption_from(
@@ -71,26 +75,27 @@ pub(crate) fn exemption_from(
     scope: Option<DeviceId>,
     user: &User,
 ) -> Result<Option<ExemptionRecord>, StoreError> {
-    record(source, Table::Exemptions, &keys::scoped_exemption(scope, user))
+    read_record(source, Table::Exemptions, &keys::scoped_exemption(scope, user))
 }
 
 /// Returns at most `limit` exemptions, from the first or after the one with this scope and user.
 /// Those for all devices come first, by user; then the others, by device and user.
 ///
 /// # Errors
-/// A local fault of the store.
+/// Returns an error if the store cannot be read.
 pub fn exemptions(
     store: &impl Store,
     after_exemption: Option<&(Option<DeviceId>, User)>,
     limit: usize,
 ) -> Result<Vec<ExemptionRecord>, StoreError> {
-    let start = after_exemption.map(|(scope, user)| after(&keys::scoped_exemption(*scope, user)));
+    let start =
+        after_exemption.map(|(scope, user)| key_successor(&keys::scoped_exemption(*scope, user)));
     let records =
         store.scan(Table::Exemptions, &[], start.as_deref().unwrap_or_default(), limit)?;
-    decoded(Table::Exemptions, &records)
+    decode_records(Table::Exemptions, &records)
 }
 
-/// Returns all exemptions whose keys begin with `prefix`; at most [`limits::EXEMPTIONS`].
+/// Returns all exemptions whose keys begin with `prefix`; at most [`limits::MAX_EXEMPTIONS`].
 pub(crate) fn exemptions_from(
     source: &impl Source,
     prefix: &[u8],
@@ -98,18 +103,18 @@ pub(crate) fn exemptions_from(
     let (mut all, mut from) = (Vec::new(), Vec::new());
     loop {
         let records = source.range(Table::Exemptions, prefix, &from, SCAN_RECORDS)?;
-        all.extend(decoded::<ExemptionRecord>(Table::Exemptions, &records)?);
+        all.extend(decode_records::<ExemptionRecord>(Table::Exemptions, &records)?);
         match records.last() {
-            Some((key, _)) if records.len() == SCAN_RECORDS => from = after(key),
+            Some((key, _)) if records.len() == SCAN_RECORDS => from = key_successor(key),
             _ => return Ok(all),
         }
     }
 }
 
-/// Whether all of these users are exempt at a device.
+/// Returns the exemption that applies to a device: the weakest exemption among these users.
 ///
 /// # Errors
-/// A local fault of the store.
+/// Returns an error if the store cannot be read.
 pub fn exemption_of(
     store: &impl Store,
     (device, users): (DeviceId, &[User]),
@@ -125,49 +130,51 @@ pub fn exemption_of(
     Ok(least.unwrap_or_default())
 }
 
-/// Judges a device that is in these groups.
+/// Evaluates a device that is in these groups against the policy.
 ///
 /// # Errors
-/// A local fault of the store.
+/// Returns an error if the store cannot be read.
 pub fn verdict(
     store: &impl Store,
     device: &Device,
     (policy, groups): (&CompliancePolicy, &BTreeSet<GroupName>),
     now: Timestamp,
-) -> Result<Judged, StoreError> {
+) -> Result<DeviceEvaluation, StoreError> {
     let exemption = exemption_of(store, (device.id, &device.users), now)?;
-    Ok(Judged::of(device, policy.of(groups), exemption, now))
+    Ok(DeviceEvaluation::of(device, policy.for_groups(groups), exemption, now))
 }
 
-/// What was made of a device.
+/// The result of evaluating a device against the compliance policy.
 #[derive(Debug, Clone, PartialEq, Eq)]
-pub struct Judged {
-    /// The verdict.
+pub struct DeviceEvaluation {
     pub verdict: Verdict,
-    /// By what.
+    /// The policy that applies to the device.
     pub policy: DevicePolicy,
-    /// The volumes that count, in the order of their ids.
-    pub drives: Vec<DriveFacts>,
+    /// The evaluated volumes, in id order.
+    pub drives: Vec<VolumePosture>,
 }
 
-impl Judged {
-    /// Judges a device.
+impl DeviceEvaluation {
+    /// Evaluates a device against its policy.
     pub fn of(device: &Device, policy: DevicePolicy, exemption: Exemption, now: Timestamp) -> Self {
         let drives = device.drives();
-        let verdict = device.facts(&drives, exemption).judge(&policy, now);
+        let verdict = device.evaluation_input(&drives, exemption).evaluate(&policy, now);
         Self { verdict, policy, drives }
     }
 
-    /// Why a volume does not meet the policy; nothing of one that does not count.
-    pub fn codes_of(&self, device: &Device, volume: VolumeId) -> Codes {
+    /// Returns the reasons why a volume does not meet the policy. The result is empty for a volume
+    /// that was not evaluated.
+    pub fn codes_of(&self, device: &Device, volume: VolumeId) -> ViolationCodes {
         let drive = device.reported().zip(&self.drives).find(|(one, _)| one.id == volume);
-        let facts = device.facts(&self.drives, Exemption::None);
-        drive.map(|(_, drive)| facts.judge_drive(*drive, &self.policy.rules)).unwrap_or_default()
+        let facts = device.evaluation_input(&self.drives, Exemption::None);
+        drive
+            .map(|(_, drive)| facts.evaluate_volume(*drive, &self.policy.rules))
+            .unwrap_or_default()
     }
 }
 
 impl ExemptionRecord {
-    /// Returns what the exemption is worth at this time, within its scope.
+    /// Returns the level of exemption that this record gives at `now`, within its scope.
     pub fn grants(&self, now: Timestamp) -> Exemption {
         match self.state {
             _ if self.until <= now => Exemption::None,
@@ -179,24 +186,29 @@ impl ExemptionRecord {
 }
 
 impl Device {
-    /// The volumes of its last report. Others are gone, or hold something else.
+    /// Returns the volumes in the device's last report. The other volumes have been removed or
+    /// reformatted.
     pub fn reported(&self) -> impl Iterator<Item = &Volume> {
         let at = |volume: &Volume| volume.compliance.as_ref().map(|(_, at)| *at);
         let last = self.volumes.iter().filter_map(at).max();
         self.volumes.iter().filter(move |volume| last.is_some() && at(volume) == last)
     }
 
-    /// What the verdict on them depends on.
-    pub fn drives(&self) -> Vec<DriveFacts> {
+    /// Returns the evaluation inputs for the volumes in the last report.
+    pub fn drives(&self) -> Vec<VolumePosture> {
         let facts = |volume: &Volume| {
             let (report, _) = volume.compliance.as_ref()?;
-            Some(DriveFacts::new(report, volume.key.is_some()))
+            Some(VolumePosture::new(report, volume.key.is_some()))
         };
         self.reported().filter_map(facts).collect()
     }
 
-    /// What the verdict on the device depends on.
-    pub fn facts<'a>(&self, drives: &'a [DriveFacts], exemption: Exemption) -> DeviceFacts<'a> {
-        DeviceFacts { drives, has_tpm: self.has_tpm, first_seen: self.first_seen, exemption }
+    /// Returns the evaluation inputs for the device.
+    pub fn evaluation_input<'a>(
+        &self,
+        drives: &'a [VolumePosture],
+        exemption: Exemption,
+    ) -> DevicePosture<'a> {
+        DevicePosture { drives, has_tpm: self.has_tpm, first_seen: self.first_seen, exemption }
     }
 }

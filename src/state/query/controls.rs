@@ -1,39 +1,39 @@
-//! Reads of the limits on disclosures.
+//! Queries of the disclosure controls.
 
 use holdfast_core::domain::ApprovalId;
 
-use super::{SCAN_RECORDS, Source, after, decoded, keys, record};
+use super::{SCAN_RECORDS, Source, decode_records, key_successor, keys, read_record};
 use crate::records::{Approval, MassRecovery, PendingChange, PolicyRecord};
 use crate::{Store, StoreError, Table};
 
-/// The policy in force; `None` before the bootstrap.
+/// Returns the current disclosure policy, or `None` before bootstrap.
 ///
 /// # Errors
-/// A local fault of the store.
+/// Returns an error if the store cannot be read.
 pub fn disclosure_policy(store: &impl Store) -> Result<Option<PolicyRecord>, StoreError> {
     policy_from(store)
 }
 
 pub(crate) fn policy_from(source: &impl Source) -> Result<Option<PolicyRecord>, StoreError> {
-    record(source, Table::Controls, keys::POLICY)
+    read_record(source, Table::Controls, keys::POLICY)
 }
 
-/// The mass recovery that was proposed last, whatever became of it.
+/// Returns the most recently proposed mass recovery, whatever its status.
 ///
 /// # Errors
-/// A local fault of the store.
+/// Returns an error if the store cannot be read.
 pub fn mass_recovery(store: &impl Store) -> Result<Option<MassRecovery>, StoreError> {
     mass_recovery_from(store)
 }
 
 pub(crate) fn mass_recovery_from(source: &impl Source) -> Result<Option<MassRecovery>, StoreError> {
-    record(source, Table::Controls, keys::MASS_RECOVERY)
+    read_record(source, Table::Controls, keys::MASS_RECOVERY)
 }
 
-/// A request for approval.
+/// Returns an approval request by id.
 ///
 /// # Errors
-/// A local fault of the store.
+/// Returns an error if the store cannot be read.
 pub fn approval(store: &impl Store, id: ApprovalId) -> Result<Option<Approval>, StoreError> {
     approval_from(store, id)
 }
@@ -42,13 +42,13 @@ pub(crate) fn approval_from(
     source: &impl Source,
     id: ApprovalId,
 ) -> Result<Option<Approval>, StoreError> {
-    record(source, Table::Approvals, &keys::approval(id))
+    read_record(source, Table::Approvals, &keys::approval(id))
 }
 
-/// At most `limit` requests for approval in the order of their numbers; the first, or those after one.
+/// Returns at most `limit` approval requests in id order, starting after `after_approval` if given.
 ///
 /// # Errors
-/// A local fault of the store.
+/// Returns an error if the store cannot be read.
 pub fn approvals(
     store: &impl Store,
     after_approval: Option<ApprovalId>,
@@ -62,13 +62,14 @@ pub fn approvals_from(
     after_approval: Option<ApprovalId>,
     limit: usize,
 ) -> Result<Vec<Approval>, StoreError> {
-    let start = after_approval.map(|id| after(&keys::approval(id)));
+    let start = after_approval.map(|id| key_successor(&keys::approval(id)));
     let start = start.as_deref().unwrap_or_default();
     let records = source.range(Table::Approvals, &[], start, limit)?;
-    decoded(Table::Approvals, &records)
+    decode_records(Table::Approvals, &records)
 }
 
-/// All that are kept; there are never more than [`holdfast_core::domain::limits::APPROVALS`].
+/// Returns all stored approval requests, of which there are at most
+/// [`holdfast_core::domain::limits::MAX_APPROVALS`].
 pub(crate) fn all_approvals(source: &impl Source) -> Result<Vec<Approval>, StoreError> {
     let (mut all, mut last) = (Vec::new(), None);
     loop {
@@ -83,7 +84,7 @@ pub(crate) fn all_approvals(source: &impl Source) -> Result<Vec<Approval>, Store
 /// That is also the order in which they become due.
 ///
 /// # Errors
-/// A local fault of the store.
+/// Returns an error if the store cannot be read.
 pub fn pending_changes(
     store: &impl Store,
     after_id: u64,
@@ -97,6 +98,9 @@ pub(crate) fn pending_changes_from(
     after_id: u64,
     limit: usize,
 ) -> Result<Vec<PendingChange>, StoreError> {
-    let start = after(&keys::pending_change(after_id));
-    decoded(Table::Controls, &source.range(Table::Controls, keys::CHANGE_PREFIX, &start, limit)?)
+    let start = key_successor(&keys::pending_change(after_id));
+    decode_records(
+        Table::Controls,
+        &source.range(Table::Controls, keys::CHANGE_PREFIX, &start, limit)?,
+    )
 }

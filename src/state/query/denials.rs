@@ -1,20 +1,20 @@
-//! Reads of the deny-list.
+//! Queries of the deny-list.
 
-use holdfast_core::domain::{Actor, DenialSubject, ShownCertificate};
+use holdfast_core::domain::{Actor, DenialSubject, PresentedCertificate};
 
-use super::{Source, after, decoded, keys};
+use super::{Source, decode_records, key_successor, keys};
 use crate::records::Denial;
 use crate::{Store, StoreError, Table};
 
-/// The entry of the deny-list that shuts somebody out: that of the actor, else that of the certificate it came with, else that of
-/// the CA of devices that signed it.
+/// Returns the deny-list entry that blocks a caller. The actor is checked first, then its
+/// certificate, then the agent CA that issued the certificate.
 ///
 /// # Errors
-/// A local fault of the store.
+/// Returns an error if the store cannot be read.
 pub fn denial_of(
     store: &impl Store,
     actor: &Actor,
-    certificate: Option<ShownCertificate>,
+    certificate: Option<PresentedCertificate>,
 ) -> Result<Option<DenialSubject>, StoreError> {
     denied_by(store, actor, certificate)
 }
@@ -22,12 +22,12 @@ pub fn denial_of(
 pub fn denied_by(
     source: &impl Source,
     actor: &Actor,
-    certificate: Option<ShownCertificate>,
+    certificate: Option<PresentedCertificate>,
 ) -> Result<Option<DenialSubject>, StoreError> {
     if source.value(Table::Denials, &keys::denied_identity(actor))?.is_some() {
         return Ok(Some(DenialSubject::Identity(actor.clone())));
     }
-    let Some(ShownCertificate { fingerprint, agent_ca }) = certificate else { return Ok(None) };
+    let Some(PresentedCertificate { fingerprint, agent_ca }) = certificate else { return Ok(None) };
     if source.value(Table::Denials, &keys::denied_certificate(&fingerprint))?.is_some() {
         return Ok(Some(DenialSubject::Certificate(fingerprint)));
     }
@@ -35,22 +35,22 @@ pub fn denied_by(
     Ok(agent_ca_withdrawn(source, agent_ca)?.then_some(DenialSubject::AgentCa(agent_ca)))
 }
 
-/// Whether a CA of devices is withdrawn.
+/// Returns true if the agent CA is withdrawn.
 pub(crate) fn agent_ca_withdrawn(source: &impl Source, number: u32) -> Result<bool, StoreError> {
     Ok(source.value(Table::Denials, &keys::denied_agent_ca(number))?.is_some())
 }
 
-/// At most `limit` entries of the deny-list: identities in the order of their names, then certificates, then CAs of devices;
-/// the first, or those after one.
+/// Returns at most `limit` deny-list entries, starting after `after_subject` if given. Identities
+/// come first, in name order, followed by certificates and then agent CAs.
 ///
 /// # Errors
-/// A local fault of the store.
+/// Returns an error if the store cannot be read.
 pub fn denials(
     store: &impl Store,
     after_subject: Option<&DenialSubject>,
     limit: usize,
 ) -> Result<Vec<Denial>, StoreError> {
-    let start = after_subject.map(|subject| after(&keys::denial(subject)));
+    let start = after_subject.map(|subject| key_successor(&keys::denial(subject)));
     let records = store.scan(Table::Denials, &[], start.as_deref().unwrap_or_default(), limit)?;
-    decoded(Table::Denials, &records)
+    decode_records(Table::Denials, &records)
 }

@@ -1,64 +1,67 @@
-//! Reads of the CAs of devices, of enrolment tokens and of enrolments.
+//! Queries of agent CAs, enrolment tokens and enrolments.
 
-use holdfast_core::domain::{DeviceId, ShownCertificate, TokenId};
+use holdfast_core::domain::{DeviceId, PresentedCertificate, TokenId};
 
-use super::{SCAN_RECORDS, Source, after, decoded, keys, record};
+use super::{SCAN_RECORDS, Source, decode_records, key_successor, keys, read_record};
 use crate::records::{Enrolment, Token};
 use crate::{AgentCa, Store, StoreError, Table};
 
-/// The CAs of devices, the first one first.
+/// Returns the agent CAs, oldest first.
 ///
 /// # Errors
-/// A local fault of the store.
+/// Returns an error if the store cannot be read.
 pub fn agent_cas(store: &impl Store) -> Result<Vec<AgentCa>, StoreError> {
     agent_cas_from(store)
 }
 
 pub(crate) fn agent_cas_from(source: &impl Source) -> Result<Vec<AgentCa>, StoreError> {
     let records = source.range(Table::Keyring, keys::AGENT_CA_PREFIX, &[], SCAN_RECORDS)?;
-    decoded(Table::Keyring, &records)
+    decode_records(Table::Keyring, &records)
 }
 
-/// Whether a device comes with a certificate of another CA than the newest: so that one can be withdrawn, it gets one of the newest at any
-/// time.
+/// Returns true if the device's certificate was issued by a CA other than the newest. Such a device
+/// may renew at any time, so that the older CA can be withdrawn.
 ///
 /// # Errors
-/// A local fault of the store.
-pub fn moves(store: &impl Store, shown: Option<ShownCertificate>) -> Result<bool, StoreError> {
-    moves_from(store, shown)
+/// Returns an error if the store cannot be read.
+pub fn needs_ca_migration(
+    store: &impl Store,
+    shown: Option<PresentedCertificate>,
+) -> Result<bool, StoreError> {
+    needs_ca_migration_from(store, shown)
 }
 
-pub(crate) fn moves_from(
+pub(crate) fn needs_ca_migration_from(
     source: &impl Source,
-    shown: Option<ShownCertificate>,
+    shown: Option<PresentedCertificate>,
 ) -> Result<bool, StoreError> {
     let Some(signed_by) = shown.and_then(|shown| shown.agent_ca) else { return Ok(false) };
     let newest = agent_cas_from(source)?.pop();
     Ok(newest.is_some_and(|newest| signed_by != newest.number))
 }
 
-/// How many there are.
+/// Returns the number of agent CAs.
 pub(crate) fn agent_ca_count(source: &impl Source) -> Result<u32, StoreError> {
     let records = source.range(Table::Keyring, keys::AGENT_CA_PREFIX, &[], SCAN_RECORDS)?;
     Ok(u32::try_from(records.len()).unwrap_or(u32::MAX))
 }
 
-/// An enrolment token.
+/// Returns an enrolment token by id.
 ///
 /// # Errors
-/// A local fault of the store.
+/// Returns an error if the store cannot be read.
 pub fn token(store: &impl Store, id: TokenId) -> Result<Option<Token>, StoreError> {
     token_from(store, id)
 }
 
 pub(crate) fn token_from(source: &impl Source, id: TokenId) -> Result<Option<Token>, StoreError> {
-    record(source, Table::Tokens, &keys::token(id))
+    read_record(source, Table::Tokens, &keys::token(id))
 }
 
-/// At most `limit` enrolment tokens in the order of their ids; the first, or those after one.
+/// Returns at most `limit` enrolment tokens in id order, starting after `after_token` if given.
 ///
 /// # Errors
-/// A local fault of the store.
+/// Returns an error if the store cannot be read.
 pub fn tokens(
     store: &impl Store,
     after_token: Option<TokenId>,
@@ -72,15 +75,15 @@ pub(crate) fn tokens_from(
     after_token: Option<TokenId>,
     limit: usize,
 ) -> Result<Vec<Token>, StoreError> {
-    let start = after_token.map(|id| after(&keys::token(id)));
+    let start = after_token.map(|id| key_successor(&keys::token(id)));
     let records = source.range(Table::Tokens, &[], start.as_deref().unwrap_or_default(), limit)?;
-    decoded(Table::Tokens, &records)
+    decode_records(Table::Tokens, &records)
 }
 
-/// What is known of a device's certificates.
+/// Returns a device's enrolment record, which lists its certificates.
 ///
 /// # Errors
-/// A local fault of the store.
+/// Returns an error if the store cannot be read.
 pub fn enrolment(store: &impl Store, device: DeviceId) -> Result<Option<Enrolment>, StoreError> {
     enrolment_from(store, device)
 }
@@ -89,5 +92,5 @@ pub(crate) fn enrolment_from(
     source: &impl Source,
     device: DeviceId,
 ) -> Result<Option<Enrolment>, StoreError> {
-    record(source, Table::Enrolments, &keys::device(device))
+    read_record(source, Table::Enrolments, &keys::device(device))
 }

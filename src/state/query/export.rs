@@ -1,4 +1,4 @@
-//! Records of the state for whoever makes tables of all of it. Nothing here is secret.
+//! Decodes records for a tabular export of the whole state. The exported data contains no secrets.
 
 use std::collections::BTreeSet;
 
@@ -8,72 +8,70 @@ use holdfast_core::domain::{
     Timestamp, VolumeId,
 };
 
-use super::{codec, corrupt};
+use super::{codec, corruption_error};
 use crate::records::{Device, Enrolment, ExemptionRecord, KeyRecord, PolicyVersion};
 use crate::{DayTotal, StoreError, Table};
 
-/// What a record says.
+/// The exportable content of a record.
 #[derive(Debug, Clone, PartialEq, Eq)]
-pub enum Exported {
-    /// A device.
+pub enum ExportedRecord {
     Device(Box<Device>),
-    /// A version of a key.
+    /// A key version.
     Key(ExportedKey),
-    /// A record of the audit chain.
+    /// An audit record.
     Audit(Box<AuditRecord>),
-    /// Groups that a device is in; there may be more in another record.
+    /// Groups of a device. Another record may list more groups of the same device.
     Groups(DeviceId, BTreeSet<GroupName>),
     /// A version of the compliance policy.
     Policy(PolicyVersion),
-    /// An exemption from it.
+    /// An exemption from the compliance policy.
     Exemption(ExemptionRecord),
-    /// How many devices complied on a day.
+    /// The compliance totals of one day.
     Total(DayTotal),
 }
 
-/// A version of a key, without the key.
+/// A key version without the key material.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct ExportedKey {
-    /// Its id.
+    /// The key id.
     pub protector: ProtectorId,
-    /// Its version.
     pub version: KeyVersion,
-    /// The device.
     pub device: DeviceId,
-    /// The volume.
     pub volume: VolumeId,
-    /// What kind of secret it is.
     pub kind: ProtectorKind,
-    /// The epoch of the escrow key that it is sealed to.
+    /// The epoch of the escrow key to which the key is encrypted.
     pub epoch: Epoch,
-    /// When it was stored.
     pub escrowed_at: Timestamp,
-    /// When it was last disclosed.
+    /// The time of the most recent disclosure, if any.
     pub disclosed_at: Option<Timestamp>,
-    /// Who imported it; none if the device escrowed it itself.
+    /// The operator who imported the key; `None` if the device escrowed it.
     pub imported_by: Option<OperatorName>,
 }
 
-/// What a record says; `None` for one that is in no table for others.
+/// Decodes a record for export. Returns `None` if its table is not exported.
 ///
 /// # Errors
-/// If it is damaged.
-pub fn exported(table: Table, key: &[u8], value: &Bytes) -> Result<Option<Exported>, StoreError> {
+/// Returns an error if the record is corrupt.
+pub fn exported(
+    table: Table,
+    key: &[u8],
+    value: &Bytes,
+) -> Result<Option<ExportedRecord>, StoreError> {
     let read = || {
         Ok(Some(match table {
-            Table::Devices => Exported::Device(Box::new(codec::decode(key, value)?)),
-            Table::Keys => Exported::Key(codec::decode::<KeyRecord>(key, value)?.exported()),
-            Table::Audit => Exported::Audit(Box::new(codec::decode(key, value)?)),
+            Table::Devices => ExportedRecord::Device(Box::new(codec::decode(key, value)?)),
+            Table::Keys => ExportedRecord::Key(codec::decode::<KeyRecord>(key, value)?.exported()),
+            Table::Audit => ExportedRecord::Audit(Box::new(codec::decode(key, value)?)),
             Table::Enrolments => {
                 let enrolment: Enrolment = codec::decode(key, value)?;
-                Exported::Groups(enrolment.device, enrolment.groups().collect())
+                ExportedRecord::Groups(enrolment.device, enrolment.groups().collect())
             }
             Table::DeviceGroups => {
-                Exported::Groups(DeviceId::from_slice(key)?, codec::decode(key, value)?)
+                ExportedRecord::Groups(DeviceId::from_slice(key)?, codec::decode(key, value)?)
             }
-            Table::Policies => Exported::Policy(codec::decode(key, value)?),
-            Table::Exemptions => Exported::Exemption(codec::decode(key, value)?),
-            Table::Totals => Exported::Total(codec::decode(key, value)?),
+            Table::Policies => ExportedRecord::Policy(codec::decode(key, value)?),
+            Table::Exemptions => ExportedRecord::Exemption(codec::decode(key, value)?),
+            Table::Totals => ExportedRecord::Total(codec::decode(key, value)?),
             Table::Meta
             | Table::Packages
             | Table::Requests
@@ -90,7 +88,7 @@ pub fn exported(table: Table, key: &[u8], value: &Bytes) -> Result<Option<Export
             | Table::Claims => return Ok(None),
         }))
     };
-    read().map_err(corrupt(table))
+    read().map_err(corruption_error(table))
 }
 
 impl KeyRecord {

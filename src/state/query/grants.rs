@@ -1,25 +1,25 @@
-//! Who is granted which roles.
+//! Queries of role grants.
 
 use std::collections::BTreeSet;
 
 use holdfast_core::domain::{Grants, OperatorName, Role};
 
-use super::{SCAN_RECORDS, Source, after, codec, decoded, keys};
+use super::{SCAN_RECORDS, Source, codec, decode_records, key_successor, keys};
 use crate::records::Grant;
 use crate::{Store, StoreError, Table};
 
-/// The roles of an operator.
+/// Returns the roles of an operator.
 ///
 /// # Errors
-/// A local fault of the store.
+/// Returns an error if the store cannot be read.
 pub fn roles_of(store: &impl Store, operator: &OperatorName) -> Result<BTreeSet<Role>, StoreError> {
     granted(store, operator).map(|grants| grants.roles())
 }
 
-/// What an operator is granted, and for which devices.
+/// Returns an operator's roles with their scopes.
 ///
 /// # Errors
-/// A local fault of the store.
+/// Returns an error if the store cannot be read.
 pub fn granted(store: &impl Store, operator: &OperatorName) -> Result<Grants, StoreError> {
     granted_from(store, operator)
 }
@@ -29,22 +29,24 @@ pub(crate) fn granted_from(
     operator: &OperatorName,
 ) -> Result<Grants, StoreError> {
     let records = source.range(Table::Grants, &keys::grants_of(operator), &[], Role::ALL.len())?;
-    let grants: Vec<Grant> = decoded(Table::Grants, &records)?;
+    let grants: Vec<Grant> = decode_records(Table::Grants, &records)?;
     Ok(grants.into_iter().map(|grant| (grant.role, grant.reach)).collect())
 }
 
-/// At most `limit` grants in the order of their operators' names, then of their roles; the first, or those after one.
+/// Returns at most `limit` grants, ordered by operator name and then by role, starting after
+/// `after_grant` if given.
 ///
 /// # Errors
-/// A local fault of the store.
+/// Returns an error if the store cannot be read.
 pub fn grants(
     store: &impl Store,
     after_grant: Option<(OperatorName, Role)>,
     limit: usize,
 ) -> Result<Vec<Grant>, StoreError> {
-    let start = after_grant.map(|(operator, role)| after(&codec::grant_key(&operator, role)));
+    let start =
+        after_grant.map(|(operator, role)| key_successor(&codec::grant_key(&operator, role)));
     let records = store.scan(Table::Grants, &[], start.as_deref().unwrap_or_default(), limit)?;
-    decoded(Table::Grants, &records)
+    decode_records(Table::Grants, &records)
 }
 
 pub(crate) fn grants_from(source: &impl Source) -> Result<Vec<Grant>, StoreError> {
@@ -52,9 +54,9 @@ pub(crate) fn grants_from(source: &impl Source) -> Result<Vec<Grant>, StoreError
     let mut from = Vec::new();
     loop {
         let records = source.range(Table::Grants, &[], &from, SCAN_RECORDS)?;
-        found.extend(decoded::<Grant>(Table::Grants, &records)?);
+        found.extend(decode_records::<Grant>(Table::Grants, &records)?);
         match records.last() {
-            Some((key, _)) if records.len() == SCAN_RECORDS => from = after(key),
+            Some((key, _)) if records.len() == SCAN_RECORDS => from = key_successor(key),
             _ => return Ok(found),
         }
     }

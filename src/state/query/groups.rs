@@ -1,23 +1,25 @@
-//! Reads of groups of devices.
+//! Queries of device groups.
 
 use std::collections::BTreeSet;
 
-use holdfast_core::domain::{DeviceId, GroupName, is_called};
+use holdfast_core::domain::{DeviceId, GroupName, host_name_matches};
 
-use super::{SCAN_RECORDS, Source, after, codec, corrupt, enrolment_from, keys, record};
+use super::{
+    SCAN_RECORDS, Source, codec, corruption_error, enrolment_from, key_successor, keys, read_record,
+};
 use crate::records::{Device, Enrolment};
 use crate::{Store, StoreError, Table};
 
-/// The groups that a device is in: those of its enrolments, and those that administrators have put it into. A device that
-/// nobody knows is in none.
+/// Returns a device's groups: those from its enrolments and those that administrators assigned. An
+/// unknown device has no groups.
 ///
 /// # Errors
-/// A local fault of the store.
+/// Returns an error if the store cannot be read.
 pub fn groups_of(store: &impl Store, device: DeviceId) -> Result<BTreeSet<GroupName>, StoreError> {
     groups_from(store, device)
 }
 
-/// The same, for the rules.
+/// Like [`groups_of`], but reads from any source, for use by the rules.
 pub(crate) fn groups_from(
     source: &impl Source,
     device: DeviceId,
@@ -27,58 +29,62 @@ pub(crate) fn groups_from(
     Ok(groups)
 }
 
-/// Those that are kept beside the enrolment.
+/// Returns the groups that were assigned to a device, which are stored separately from its
+/// enrolment.
 pub(crate) fn assigned_groups_from(
     source: &impl Source,
     device: DeviceId,
 ) -> Result<BTreeSet<GroupName>, StoreError> {
-    record(source, Table::DeviceGroups, &keys::device(device)).map(Option::unwrap_or_default)
+    read_record(source, Table::DeviceGroups, &keys::device(device)).map(Option::unwrap_or_default)
 }
 
-/// A device and the groups that it is in.
-type Grouped = (Device, BTreeSet<GroupName>);
+/// A device and its groups.
+type DeviceWithGroups = (Device, BTreeSet<GroupName>);
 
-/// Devices with their groups, in the order of their ids, after `after_device` (or from the first): those of this host name, and whose groups are wanted. At most
-/// the first of two numbers are found, and at most the second are looked at. If that many were looked at without finding enough,
-/// and there may be more, the last one of them.
+/// Returns devices with their groups in id order, starting after `after_device` if given. A device
+/// is included if it matches `host_name` and its groups pass the filter.
+///
+/// Returns at most `limit` devices and scans at most `max_scanned`. If the scan limit is reached first and
+/// more devices may exist, the id of the last scanned device is also returned.
 ///
 /// # Errors
-/// A local fault of the store.
+/// Returns an error if the store cannot be read.
 pub fn devices_in(
     store: &impl Store,
     after_device: Option<DeviceId>,
-    (limit, most): (usize, usize),
+    (limit, max_scanned): (usize, usize),
     host_name: Option<&str>,
-    wanted: impl Fn(&BTreeSet<GroupName>) -> bool,
-) -> Result<(Vec<Grouped>, Option<DeviceId>), StoreError> {
-    let mut start = after_device.map(|id| after(id.as_bytes())).unwrap_or_default();
-    let (mut found, mut looked_at, mut last) = (Vec::new(), 0_usize, None);
+    matches_groups: impl Fn(&BTreeSet<GroupName>) -> bool,
+) -> Result<(Vec<DeviceWithGroups>, Option<DeviceId>), StoreError> {
+    let mut start = after_device.map(|id| key_successor(id.as_bytes())).unwrap_or_default();
+    let (mut found, mut scanned, mut last) = (Vec::new(), 0_usize, None);
     loop {
-        let more = most.saturating_sub(looked_at).min(SCAN_RECORDS);
+        let more = max_scanned.saturating_sub(scanned).min(SCAN_RECORDS);
         let records = store.scan(Table::Devices, &[], &start, more)?;
         for (key, value) in &records {
-            let device: Device = codec::decode(key, value).map_err(corrupt(Table::Devices))?;
+            let device: Device =
+                codec::decode(key, value).map_err(corruption_error(Table::Devices))?;
             last = Some(device.id);
-            // One that has turned out to be another is listed as that.
+            // A merged device is listed as the device into which it was merged.
             if device.joined.is_some()
-                || host_name.is_some_and(|name| !is_called(device.host_name.as_str(), name))
+                || host_name.is_some_and(|name| !host_name_matches(device.host_name.as_str(), name))
             {
                 continue;
             }
             let groups = groups_of(store, device.id)?;
-            if wanted(&groups) {
+            if matches_groups(&groups) {
                 found.push((device, groups));
             }
             if found.len() >= limit {
                 return Ok((found, None));
             }
         }
-        looked_at = looked_at.saturating_add(records.len());
+        scanned = scanned.saturating_add(records.len());
         match records.last() {
-            Some((key, _)) if records.len() == more => start = after(key),
+            Some((key, _)) if records.len() == more => start = key_successor(key),
             _ => return Ok((found, None)),
         }
-        if looked_at >= most {
+        if scanned >= max_scanned {
             return Ok((found, last));
         }
     }

@@ -1,19 +1,22 @@
-//! Keys from other systems.
+//! Queries of keys imported from other systems.
 
-use holdfast_core::domain::{DeviceId, KeyVersion, ProtectorId, Reach, VolumeId};
+use holdfast_core::domain::{DeviceId, DeviceScope, KeyVersion, ProtectorId, VolumeId};
 
-use super::{SCAN_RECORDS, Source, after, device_from, is_in_scope, linked, summary_of};
+use super::{
+    SCAN_RECORDS, Source, device_from, is_in_scope, key_successor, referenced_key, summary_of,
+};
 use crate::records::{Device, KeyRef, keys};
 use crate::{KeySummary, Store, StoreError, Table};
 
-/// At most `limit` ids of keys from other systems that a device has, in their order; the first, or those after one.
+/// Returns at most `limit` ids of a device's imported keys in id order, starting after `after_key`
+/// if given.
 pub(crate) fn imports_from(
     source: &impl Source,
     device: DeviceId,
     after_key: Option<ProtectorId>,
     limit: usize,
 ) -> Result<Vec<ProtectorId>, StoreError> {
-    let start = after_key.map(|key| after(&keys::import(device, key))).unwrap_or_default();
+    let start = after_key.map(|key| key_successor(&keys::import(device, key))).unwrap_or_default();
     let records = source.range(Table::Imports, device.as_bytes(), &start, limit)?;
     let damaged =
         |_| StoreError::Corrupt { table: Table::Imports, what: "a key is not two ids".to_owned() };
@@ -21,14 +24,15 @@ pub(crate) fn imports_from(
     records.iter().map(|(key, _)| id(key).map_err(damaged)).collect()
 }
 
-/// At most `limit` keys from other systems that a device has of some volumes, in the order of their ids; the first, or those after one.
+/// Returns at most `limit` imported keys of the selected volumes of a device in id order, starting
+/// after `after_key` if given.
 pub(crate) fn summaries_of_imports(
     source: &impl Source,
     device: &Device,
-    wanted: impl Fn(VolumeId) -> bool,
+    matches_volume: impl Fn(VolumeId) -> bool,
     mut after_key: Option<ProtectorId>,
     limit: usize,
-    scope: &Reach,
+    scope: &DeviceScope,
 ) -> Result<Vec<KeySummary>, StoreError> {
     let mut found = Vec::new();
     while found.len() < limit {
@@ -36,8 +40,11 @@ pub(crate) fn summaries_of_imports(
         let Some(last) = page.last() else { break };
         after_key = Some(*last);
         for protector in page {
-            let key = linked(source, KeyRef { protector, version: KeyVersion::IMPORTED })?;
-            if wanted(key.volume) && found.len() < limit && is_in_scope(source, &key, scope)? {
+            let key = referenced_key(source, KeyRef { protector, version: KeyVersion::IMPORTED })?;
+            if matches_volume(key.volume)
+                && found.len() < limit
+                && is_in_scope(source, &key, scope)?
+            {
                 found.push(summary_of(source, &key, device)?);
             }
         }
@@ -45,10 +52,11 @@ pub(crate) fn summaries_of_imports(
     Ok(found)
 }
 
-/// Whether a device reports a recovery password that was imported for another one.
+/// Returns true if `device` reports a recovery password that was imported for the device
+/// `imported`.
 ///
 /// # Errors
-/// A local fault of the store.
+/// Returns an error if the store cannot be read.
 pub fn reports_import(
     store: &impl Store,
     device: DeviceId,
@@ -59,11 +67,12 @@ pub fn reports_import(
     Ok(keys.into_iter().any(|key| device.volume_with(key).is_some()))
 }
 
-/// The keys that a device is known to have, or the one that it was joined to: the newest of each volume, and at most `limit` from other systems.
+/// Returns the known keys of a device, or of the device into which it was merged: the newest key of
+/// each volume, and at most `limit` imported keys.
 ///
 /// # Errors
-/// A local fault of the store.
-pub fn keys_at(
+/// Returns an error if the store cannot be read.
+pub fn keys_of_device(
     store: &impl Store,
     device: DeviceId,
     limit: usize,

@@ -1,14 +1,16 @@
-//! What applies to one key: its groups, its users, and whether its device is denied.
+//! The access rules of one key: its groups, its users, and whether its device is denied.
 //!
 //! Several installations can use one device id, so none of this is read from the device alone.
 
 use std::collections::BTreeSet;
 
-use holdfast_core::domain::{Actor, DeviceId, Fingerprint, GroupName, KeyVersion, Reach, limits};
+use holdfast_core::domain::{
+    Actor, DeviceId, DeviceScope, Fingerprint, GroupName, KeyVersion, limits,
+};
 
 use super::{
-    Source, assigned_groups_from, enrolment_from, groups_from, key_record, linked, policy_from,
-    record,
+    Source, assigned_groups_from, enrolment_from, groups_from, key_record, policy_from,
+    read_record, referenced_key,
 };
 use crate::records::{
     Claim, Device, Identity, Installation, InstallationId, KeyRecord, KeyRef, Membership, keys,
@@ -24,7 +26,7 @@ pub(crate) fn installation_from(
     device: DeviceId,
     id: InstallationId,
 ) -> Result<Option<Installation>, StoreError> {
-    record(source, Table::Installations, &keys::installation(device, id))
+    read_record(source, Table::Installations, &keys::installation(device, id))
 }
 
 /// Returns at most `limit` installations whose last report made `claim`.
@@ -41,12 +43,12 @@ pub(super) fn claimants(
 
 /// Returns the installations that may have the drive that an imported key opens, because they
 /// report the key's id or its host name, or have escrowed a key with that id. The result has more
-/// than [`limits::IMPORT_CLAIMANTS`] entries if it is incomplete.
+/// than [`limits::MAX_IMPORT_CLAIMANTS`] entries if it is incomplete.
 fn possible_holders(source: &impl Source, key: &KeyRecord) -> Result<BTreeSet<Holder>, StoreError> {
     let mut found = BTreeSet::new();
     for claim in Claim::host_name(&key.host_name).into_iter().chain([Claim::key(key.at.protector)])
     {
-        found.extend(claimants(source, claim, limits::IMPORT_CLAIMANTS + 1)?);
+        found.extend(claimants(source, claim, limits::MAX_IMPORT_CLAIMANTS + 1)?);
     }
     let newest = key_record(source, key.at.protector, KeyVersion::NONE)?;
     found.extend(newest.and_then(|newest| Some((newest.device, newest.installation?))));
@@ -79,7 +81,7 @@ pub(crate) fn key_scope(
 pub(crate) fn is_in_scope(
     source: &impl Source,
     key: &KeyRecord,
-    scope: &Reach,
+    scope: &DeviceScope,
 ) -> Result<bool, StoreError> {
     Ok(!scope.is_limited() || scope.covers(&key_scope(source, key)?))
 }
@@ -87,9 +89,9 @@ pub(crate) fn is_in_scope(
 /// Returns true if a grant with this scope covers the stored key version `at`.
 ///
 /// # Errors
-/// A local fault of the store, or if the key is missing.
-pub fn covers_key(store: &impl Store, scope: &Reach, at: KeyRef) -> Result<bool, StoreError> {
-    Ok(!scope.is_limited() || is_in_scope(store, &linked(store, at)?, scope)?)
+/// Returns an error if the store cannot be read or the key is missing.
+pub fn covers_key(store: &impl Store, scope: &DeviceScope, at: KeyRef) -> Result<bool, StoreError> {
+    Ok(!scope.is_limited() || is_in_scope(store, &referenced_key(store, at)?, scope)?)
 }
 
 /// Returns the groups whose restrictions apply to an escrowed key: its scope, and every group that
@@ -105,13 +107,15 @@ pub(super) fn restricting_groups(
 /// any device that may have its drive is, whether or not an administrator has joined the two.
 pub(crate) fn needs_approval(source: &impl Source, key: &KeyRecord) -> Result<bool, StoreError> {
     let policy = policy_from(source)?.map(|record| record.policy);
-    let Some(policy) = policy.filter(|policy| policy.marks_any()) else { return Ok(false) };
-    let is_marked = |groups: BTreeSet<GroupName>| groups.iter().any(|group| policy.marks(group));
+    let Some(policy) = policy.filter(|policy| policy.has_dual_control()) else { return Ok(false) };
+    let is_marked = |groups: BTreeSet<GroupName>| {
+        groups.iter().any(|group| policy.requires_dual_control(group))
+    };
     if !key.is_imported() {
         return restricting_groups(source, key).map(is_marked);
     }
     let holders = possible_holders(source, key)?;
-    if holders.len() > limits::IMPORT_CLAIMANTS {
+    if holders.len() > limits::MAX_IMPORT_CLAIMANTS {
         return Ok(true);
     }
     let devices = holders.into_iter().map(|(device, _)| device);
@@ -157,8 +161,8 @@ pub(super) fn is_device_denied(source: &impl Source, key: &KeyRecord) -> Result<
     Ok(false)
 }
 
-/// Returns what a search shows of a key. The host name and the users are those of the key's own
-/// installation, whichever installation wrote last for `device`.
+/// Returns the summary of a key that a search shows. The host name and the users are those of the
+/// key's own installation, whichever installation wrote last for `device`.
 pub(crate) fn summary_of(
     source: &impl Source,
     key: &KeyRecord,

@@ -1,33 +1,36 @@
-//! Keys as they are sealed, for who seals them anew or tests whether they open.
+//! Queries of key ciphertexts, for re-encryption and for checking that keys can be decrypted.
 
 use holdfast_core::domain::Actor;
 
-use super::{after, codec, corrupt, denial_of, key_record, keys, owner, package};
+use super::{
+    codec, corruption_error, denial_of, device_of_key, key_record, key_successor, keys, package,
+};
 use crate::records::{KeyRecord, KeyRef, SealedKey};
 use crate::{Store, StoreError, Table};
 
-/// At most `limit` key versions in the order of their table, with what they are sealed in; the first, or those after one.
+/// Returns at most `limit` key versions with their ciphertexts in table order, starting after
+/// `after_key` if given.
 ///
 /// # Errors
-/// A local fault of the store; a package that is missing is one.
+/// Returns an error if the store cannot be read or a key package is missing.
 pub fn sealed_keys(
     store: &impl Store,
     after_key: Option<KeyRef>,
     limit: usize,
 ) -> Result<Vec<SealedKey>, StoreError> {
-    let start = after_key.map(|at| after(&keys::key(at))).unwrap_or_default();
+    let start = after_key.map(|at| key_successor(&keys::key(at))).unwrap_or_default();
     let records = store.scan(Table::Keys, &[], &start, limit)?;
     let keys = records.iter().map(|(key, value)| {
-        let key = codec::decode(key, value).map_err(corrupt(Table::Keys))?;
+        let key = codec::decode(key, value).map_err(corruption_error(Table::Keys))?;
         with_package(store, key)
     });
     keys.collect()
 }
 
-/// The same of one key version.
+/// Returns one key version with its ciphertexts.
 ///
 /// # Errors
-/// A local fault of the store; a package that is missing is one.
+/// Returns an error if the store cannot be read or the key package is missing.
 pub fn sealed_key(store: &impl Store, at: KeyRef) -> Result<Option<SealedKey>, StoreError> {
     let key = key_record(store, at.protector, at.version)?;
     key.map(|key| with_package(store, key)).transpose()
@@ -40,7 +43,7 @@ fn with_package(store: &impl Store, key: KeyRecord) -> Result<SealedKey, StoreEr
         let what = format!("the package of key {} is missing", protector.prefix());
         return Err(StoreError::Corrupt { table: Table::Packages, what });
     }
-    let (device, volume) = key.sealed_as();
+    let (device, volume) = key.encrypted_for();
     Ok(SealedKey {
         at: key.at,
         device,
@@ -51,14 +54,15 @@ fn with_package(store: &impl Store, key: KeyRecord) -> Result<SealedKey, StoreEr
     })
 }
 
-/// Whether a key is one that opens its volume, as far as the servers know: the newest, or an imported one of a device that has escrowed none. A
-/// denied device has none: it will never replace a bad one.
+/// Returns true if, as far as the servers know, the key currently unlocks its volume: it is the
+/// newest key, or an imported key of a device that has escrowed none. Returns false for a denied
+/// device, which will never replace a bad key.
 ///
 /// # Errors
-/// A local fault of the store.
+/// Returns an error if the store cannot be read.
 pub fn is_needed(store: &impl Store, at: KeyRef) -> Result<bool, StoreError> {
     let Some(key) = key_record(store, at.protector, at.version)? else { return Ok(false) };
-    let device = owner(store, &key)?;
-    let is_newest = key.is_newest(&device) || key.is_alone(&device);
+    let device = device_of_key(store, &key)?;
+    let is_newest = key.is_newest(&device) || key.is_import_without_escrow(&device);
     Ok(is_newest && denial_of(store, &Actor::Agent(device.id), None)?.is_none())
 }

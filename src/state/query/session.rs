@@ -1,13 +1,13 @@
-//! Who is logged in at the portal.
+//! Queries of portal sessions.
 
-use super::{Source, keys, record};
+use super::{Source, keys, read_record};
 use crate::records::Session;
 use crate::{Store, StoreError, Table};
 
-/// The session of this number.
+/// Returns the session with this number.
 ///
 /// # Errors
-/// A local fault of the store.
+/// Returns an error if the store cannot be read.
 pub fn session(store: &impl Store, number: u64) -> Result<Option<Session>, StoreError> {
     session_from(store, number)
 }
@@ -16,5 +16,5 @@ pub(crate) fn session_from(
     source: &impl Source,
     number: u64,
 ) -> Result<Option<Session>, StoreError> {
-    record(source, Table::Sessions, &keys::sequence(number))
+    read_record(source, Table::Sessions, &keys::sequence(number))
 }

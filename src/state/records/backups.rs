@@ -1,26 +1,27 @@
-//! Scheduled backups, as the tables hold them.
+//! The stored status of scheduled backups.
 
 use holdfast_core::domain::{NodeId, Timestamp, limits};
 
 use super::StoredBackup;
 
-/// The scheduled backups of the cluster: the last that was begun, and the newest that is kept.
+/// The status of the cluster's scheduled backups: the last one started, and the newest one stored.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct BackupRecord {
-    /// The node that began the last one.
+    /// The node that started the last backup.
     pub node: NodeId,
-    /// When.
+    /// The start time of the last backup.
     pub begun_at: Timestamp,
-    /// Whether that one has no end yet.
+    /// Whether the last backup has not yet been reported as finished.
     pub running: bool,
-    /// The newest that is kept.
+    /// The newest stored backup.
     pub stored: Option<StoredBackup>,
 }
 
 impl BackupRecord {
-    /// Whether its node is still at work, as far as anybody knows: it may have stopped, or fail to reach the place.
+    /// Returns true if the backup is presumed to be still running. It times out, because its node
+    /// may have stopped or may be unable to reach the destination.
     pub fn is_running(&self, now: Timestamp) -> bool {
-        let end = self.begun_at.as_millis().saturating_add(limits::BACKUP_MS);
+        let end = self.begun_at.as_millis().saturating_add(limits::BACKUP_TIMEOUT_MS);
         self.running && now.as_millis() < end
     }
 }

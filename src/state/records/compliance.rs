@@ -1,47 +1,42 @@
-//! The compliance policy and the exemptions from it, as the tables hold them.
+//! Stored records of the compliance policy and exemptions.
 
 use holdfast_core::domain::{Actor, DeviceId, PolicyText, Text, Timestamp, User};
 
 /// A version of the compliance policy.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct PolicyVersion {
-    /// Its number, from 1.
+    /// The version number, starting at 1.
     pub version: u64,
-    /// Its text.
     pub text: PolicyText,
-    /// Who set it.
     pub set_by: Actor,
-    /// When.
     pub set_at: Timestamp,
 }
 
-/// Where an exemption stands.
+/// The status of an exemption.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub enum ExemptionState {
-    /// Nobody has decided.
+    /// The request has not been decided.
     Requested,
     /// The user is exempt.
     Approved,
-    /// The user is not exempt, and can't ask again before it is over.
+    /// The user is not exempt, and cannot request an exemption again until the refusal expires.
     Refused,
 }
 
-/// An exemption of a user. The audit trail has what came before.
+/// A user's current exemption. Its history is in the audit log.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct ExemptionRecord {
-    /// The user.
     pub user: User,
-    /// Where it stands.
     pub state: ExemptionState,
-    /// Until when.
+    /// The expiry time.
     pub until: Timestamp,
-    /// Who asked, or decided last.
+    /// The actor who made the request or the latest decision.
     pub by: Actor,
-    /// When.
+    /// The time of that request or decision.
     pub at: Timestamp,
-    /// Why they did.
+    /// The reason for that request or decision.
     pub reason: Text,
-    /// The device that it was asked for at.
+    /// The device for which the exemption was requested.
     pub device: Option<DeviceId>,
     /// Whether it counts only on that device. This is so for a request by the device itself or by
     /// a help desk that is limited to groups, since neither has authority over other devices.

@@ -1,4 +1,4 @@
-//! The limits on disclosures, as the tables hold them.
+//! Stored records of the disclosure controls.
 
 use holdfast_core::domain::{
     Actor, ApprovalId, DeviceId, DisclosurePolicy, Fingerprint, Reason, Text, Timestamp, User,
@@ -7,155 +7,143 @@ use holdfast_core::domain::{
 
 use super::KeyRef;
 
-/// A request to disclose a key by leave of another person.
+/// A request to disclose a key with a second person's approval.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct Approval {
-    /// Its number.
     pub id: ApprovalId,
-    /// The key version that it is for, and no other.
+    /// The only key version to which the approval applies.
     pub key: KeyRef,
-    /// Device that escrowed it.
+    /// The device that escrowed the key.
     pub device: DeviceId,
-    /// Volume that it opens.
+    /// The volume that the key unlocks.
     pub volume: VolumeId,
-    /// Who asked, and alone may use it.
+    /// The requester, who is the only actor that may use the approval.
     pub requester: Actor,
-    /// When.
     pub requested_at: Timestamp,
-    /// Why.
     pub reason: Reason,
-    /// For whom.
+    /// The user for whom the key is requested.
     pub user: Option<User>,
     /// Ticket number; may be empty.
     pub ticket: Text,
-    /// Until when it may be decided on, or used once it is approved.
+    /// The deadline for the decision or, once approved, for using the approval.
     pub expires_at: Timestamp,
-    /// Where it stands.
     pub state: ApprovalState,
-    /// Who decided, when, and why in words that may be empty; `None` before that.
+    /// The decision; `None` until one is made.
     pub decision: Option<Decision>,
 }
 
-/// Where a request for approval stands. That it is over by time is not stored: it follows from its end.
+/// The status of an approval request. Expiry is not stored: it is derived from the expiry time.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub enum ApprovalState {
-    /// Nobody has decided.
+    /// The request has not been decided.
     Pending,
-    /// It may be used, once.
+    /// The approval may be used once.
     Approved,
-    /// It was refused.
+    /// The request was denied.
     Denied,
-    /// It was used.
-    Used {
-        /// When.
-        at: Timestamp,
-    },
+    /// The approval was used.
+    Used { at: Timestamp },
 }
 
-/// A decision on a request for approval.
+/// A decision on an approval request.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct Decision {
-    /// Who decided.
     pub by: Actor,
-    /// The certificate that they came with; `None` if there was none, as with a token that is bound to none.
+    /// The decider's certificate; `None` if there was none, as with a token that is not bound to a
+    /// certificate.
     pub certificate: Option<Fingerprint>,
-    /// When.
     pub at: Timestamp,
-    /// Why, in words; may be empty.
+    /// The reason for the decision; may be empty.
     pub reason: Text,
 }
 
 impl Approval {
-    /// Whether something may still come of it.
+    /// Returns true if the request can still be decided or used.
     pub fn is_open(&self, now: Timestamp) -> bool {
         matches!(self.state, ApprovalState::Pending | ApprovalState::Approved)
             && now < self.expires_at
     }
 }
 
-/// The policy in force.
+/// The current disclosure policy.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct PolicyRecord {
-    /// How often it was set; 0 for the one that the cluster began with.
+    /// The number of times that the policy has been changed; 0 for the initial policy.
     pub revision: u64,
-    /// The policy.
     pub policy: DisclosurePolicy,
-    /// Who set it.
     pub set_by: Actor,
-    /// When.
     pub set_at: Timestamp,
 }
 
-/// A time in which quotas are lifted, or the proposal of one.
+/// A mass recovery, during which the quotas are suspended, or a proposal for one.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct MassRecovery {
-    /// Its number, counted from 1 over the life of the cluster.
+    /// The number, counted from 1 over the life of the cluster.
     pub number: u64,
-    /// For how long, in milliseconds, from its confirmation on.
+    /// The duration in milliseconds, counted from the confirmation.
     pub duration_ms: u64,
-    /// Why, in words.
     pub reason: Text,
-    /// Who proposed it.
     pub proposed_by: Actor,
-    /// When.
     pub proposed_at: Timestamp,
-    /// Who confirmed it, and when.
+    /// The administrator who confirmed the proposal, and the time.
     pub confirmed: Option<(Actor, Timestamp)>,
-    /// Who ended it or took the proposal back, and when.
+    /// The administrator who ended the mass recovery or withdrew the proposal, and the time.
     pub ended: Option<(Actor, Timestamp)>,
 }
 
 impl MassRecovery {
-    /// Until when quotas are lifted, if it is confirmed and nobody has ended it.
+    /// Returns the time until which the quotas are suspended, if the mass recovery was confirmed
+    /// and has not been ended.
     pub fn until(&self) -> Option<Timestamp> {
         let (_, at) = self.confirmed.as_ref().filter(|_| self.ended.is_none())?;
         Some(Timestamp::from_millis(at.as_millis().saturating_add(self.duration_ms)))
     }
 }
 
-/// Disclosures counted by spans of time.
+/// Disclosure counters, in time buckets.
 #[derive(Debug, Clone, PartialEq, Eq, Default)]
 pub(crate) struct Tallies {
-    /// By the minute.
+    /// The counts per minute.
     pub minutes: Tally,
-    /// By the hour; none for all requesters together.
+    /// The counts per hour; empty for the cluster-wide counters.
     pub hours: Tally,
 }
 
-/// Numbers of spans and how often something happened in each, ascending.
+/// Pairs of bucket number and event count, in ascending bucket order.
 #[derive(Debug, Clone, PartialEq, Eq, Default)]
 pub(crate) struct Tally(pub Vec<(u64, u32)>);
 
-/// A sliding window, cut into spans. It counts the span that has begun and as many whole ones before it as the window is long,
-/// so that no stretch of time as long as the window ever holds more than is allowed, wherever it begins.
+/// A sliding window that is divided into time buckets. It counts the current bucket plus a full
+/// window of preceding buckets, so that no interval of the window's length exceeds the limit,
+/// wherever it starts.
 #[derive(Debug, Clone, Copy)]
-pub(crate) struct Window {
-    /// Length of a span, in milliseconds.
+pub(crate) struct QuotaWindow {
+    /// The length of a bucket in milliseconds.
     pub(crate) span_ms: u64,
-    /// Spans in the window.
+    /// The number of buckets in the window.
     pub(crate) spans: u64,
 }
 
-impl Window {
-    /// An hour of minutes.
+impl QuotaWindow {
+    /// One hour, in buckets of one minute.
     pub(crate) const HOUR: Self = Self { span_ms: 60_000, spans: 60 };
-    /// A day of hours.
+    /// One day, in buckets of one hour.
     pub(crate) const DAY: Self = Self { span_ms: 3_600_000, spans: 24 };
 
     fn span(self, now: Timestamp) -> u64 {
         now.as_millis() / self.span_ms
     }
 
-    /// When a span leaves the window.
-    fn leaves(self, span: u64) -> Timestamp {
+    /// Returns the time at which a bucket leaves the window.
+    fn bucket_expiry(self, span: u64) -> Timestamp {
         let next = span.saturating_add(self.spans).saturating_add(1);
         Timestamp::from_millis(next.saturating_mul(self.span_ms))
     }
 }
 
 impl Tally {
-    /// Counts one more, and forgets what has left the window.
-    pub fn add(&mut self, window: Window, now: Timestamp) {
+    /// Counts one event and drops the buckets that have left the window.
+    pub fn add(&mut self, window: QuotaWindow, now: Timestamp) {
         let span = window.span(now);
         self.0.retain(|(old, _)| old.saturating_add(window.spans) >= span);
         match self.0.last_mut() {
@@ -164,10 +152,10 @@ impl Tally {
         }
     }
 
-    /// When there is room for one more within `limit`; `None` if there is now.
+    /// Returns the time at which another event fits within `limit`, or `None` if it fits now.
     pub(crate) fn full_until(
         &self,
-        window: Window,
+        window: QuotaWindow,
         now: Timestamp,
         limit: u32,
     ) -> Option<Timestamp> {
@@ -181,11 +169,11 @@ impl Tally {
         for (old, count) in counted() {
             used = used.saturating_sub(u64::from(*count));
             if used < u64::from(limit) {
-                return Some(window.leaves(*old));
+                return Some(window.bucket_expiry(*old));
             }
         }
-        // Only if nothing is allowed at all.
-        Some(window.leaves(span))
+        // This is reached only if the limit is zero.
+        Some(window.bucket_expiry(span))
     }
 }
 
@@ -198,13 +186,13 @@ mod tests {
     }
 
     #[test]
-    fn no_hour_holds_more_than_the_limit_wherever_it_begins() {
+    fn no_one_hour_interval_exceeds_the_limit() {
         let (limit, step) = (5, 7_919);
         let mut tally = Tally::default();
         let mut done: Vec<u64> = Vec::new();
         for now in (0..20_000_000).step_by(step) {
-            if tally.full_until(Window::HOUR, at(now), limit).is_none() {
-                tally.add(Window::HOUR, at(now));
+            if tally.full_until(QuotaWindow::HOUR, at(now), limit).is_none() {
+                tally.add(QuotaWindow::HOUR, at(now));
                 done.push(now);
             }
         }
@@ -217,17 +205,18 @@ mod tests {
     }
 
     #[test]
-    fn a_full_window_says_when_there_is_room_and_means_it() {
+    fn full_window_reports_exactly_when_capacity_returns() {
         let mut tally = Tally::default();
         for now in [30_000, 30_001, 90_000] {
-            tally.add(Window::HOUR, at(now));
+            tally.add(QuotaWindow::HOUR, at(now));
         }
-        assert_eq!(tally.full_until(Window::HOUR, at(100_000), 4), None);
-        let until = tally.full_until(Window::HOUR, at(100_000), 3).unwrap();
+        assert_eq!(tally.full_until(QuotaWindow::HOUR, at(100_000), 4), None);
+        let until = tally.full_until(QuotaWindow::HOUR, at(100_000), 3).unwrap();
         assert_eq!(until, at(61 * 60_000));
-        assert!(tally.full_until(Window::HOUR, at(until.as_millis() - 1), 3).is_some());
-        assert_eq!(tally.full_until(Window::HOUR, until, 3), None);
-        // Lowered since: the two of the first minute have to go, and that of the second.
-        assert_eq!(tally.full_until(Window::HOUR, at(100_000), 1), Some(at(62 * 60_000)));
+        assert!(tally.full_until(QuotaWindow::HOUR, at(until.as_millis() - 1), 3).is_some());
+        assert_eq!(tally.full_until(QuotaWindow::HOUR, until, 3), None);
+        // With a lowered limit, the two events of the first minute and the event of the second
+        // minute must all leave the window.
+        assert_eq!(tally.full_until(QuotaWindow::HOUR, at(100_000), 1), Some(at(62 * 60_000)));
     }
 }

@@ -1,4 +1,4 @@
-//! Enrolment tokens, and what is known of the certificates of devices.
+//! Stored records of enrolment tokens and device certificates.
 
 use holdfast_core::domain::{
     Actor, DeviceId, Fingerprint, GroupName, RequestId, Timestamp, TokenBinding, TokenId,
@@ -10,29 +10,24 @@ use crate::{DeviceCertificate, Rejection};
 /// An enrolment token, without its secret.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct Token {
-    /// Its id.
     pub id: TokenId,
-    /// What its secret hashes to.
+    /// The hash of the token's secret.
     pub digest: [u8; 32],
-    /// Whom it is for.
+    /// The device or group for which the token is valid.
     pub binding: TokenBinding,
-    /// How many devices have enrolled with it.
+    /// The number of devices that have enrolled with the token.
     pub used: u32,
-    /// Who issued it.
     pub issued_by: Actor,
-    /// When.
     pub issued_at: Timestamp,
-    /// Until when it is valid.
     pub expires_at: Timestamp,
-    /// Whether it was revoked.
     pub revoked: bool,
 }
 
 impl Token {
-    /// Whether it lets a device in at this time.
+    /// Checks that the token can enrol `device` at `now`.
     ///
     /// # Errors
-    /// Why not; which of several reasons is named does not depend on the node.
+    /// Returns the reason why it cannot. If several reasons apply, every node returns the same one.
     pub fn admits(&self, device: DeviceId, now: Timestamp) -> Result<(), Rejection> {
         if let TokenBinding::Device(own) = self.binding
             && own != device
@@ -52,14 +47,14 @@ impl Token {
     }
 }
 
-/// What is known of a device's certificates.
+/// A device's enrolment and its certificates.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct Enrolment {
-    /// The device.
     pub device: DeviceId,
-    /// Its newest certificate.
+    /// The newest certificate.
     pub certificate: DeviceCertificate,
-    /// Token that it enrolled with last; `None` if it came with a certificate from elsewhere.
+    /// The token of the last enrolment; `None` if the device started with an externally issued
+    /// certificate.
     pub token: Option<TokenId>,
     /// The installation that holds the newest certificate.
     pub installation: InstallationId,
@@ -69,17 +64,19 @@ pub struct Enrolment {
     /// The groups that the tokens of all its installations have added the device to, except those
     /// that an administrator has removed it from.
     pub memberships: Vec<Membership>,
-    /// When it enrolled last; zero if never.
+    /// The time of the last enrolment; zero if the device never enrolled.
     pub enrolled_at: Timestamp,
-    /// How often it enrolled.
+    /// The number of times that the device has enrolled.
     pub times: u32,
-    /// When it last got a certificate.
+    /// The time at which the newest certificate was issued.
     pub issued_at: Timestamp,
-    /// Request that gave it the newest certificate.
+    /// The request that obtained the newest certificate.
     pub request_id: RequestId,
-    /// Certificates that it renewed since it enrolled, the newest first, at most [`limits::EARLIER_CERTIFICATES`].
+    /// The certificates that were renewed since the enrolment, newest first, at most
+    /// [`limits::MAX_EARLIER_CERTIFICATES`].
     pub earlier: Vec<Fingerprint>,
-    /// Enrolments that the last one has replaced, the newest first, at most [`limits::REPLACED_ENROLMENTS`].
+    /// The enrolments that the last one replaced, newest first, at most
+    /// [`limits::MAX_REPLACED_ENROLMENTS`].
     pub replaced: Vec<Replaced>,
 }
 
@@ -101,11 +98,11 @@ pub struct Replaced {
     pub installation: InstallationId,
     /// The membership that its token gave it ([`Membership::since`]).
     pub membership: Option<u64>,
-    /// Its certificates, the newest first.
+    /// The enrolment's certificates, newest first.
     pub certificates: Vec<Fingerprint>,
-    /// Whether somebody has reported by one of them since the device last enrolled.
+    /// Whether a report has used one of these certificates since the device last enrolled.
     pub reported: bool,
-    /// The id that its machine has taken instead; `None` if it has not.
+    /// The new id that this enrolment's machine has taken, if any.
     pub became: Option<DeviceId>,
 }
 
@@ -115,13 +112,14 @@ impl Enrolment {
         self.memberships.iter().map(|membership| membership.group.clone())
     }
 
-    /// Whether a certificate is the newest, or one before it since the device enrolled.
+    /// Returns true if the certificate is the newest one, or an earlier one of the current
+    /// enrolment.
     pub(crate) fn is_current(&self, shown: &Fingerprint) -> bool {
         Fingerprint::of(&self.certificate.der) == *shown || self.earlier.contains(shown)
     }
 
-    /// Which of the replaced enrolments a certificate is of.
-    pub fn place_of(&self, shown: &Fingerprint) -> Option<usize> {
+    /// Returns the index of the replaced enrolment to which a certificate belongs.
+    pub fn replaced_index_of(&self, shown: &Fingerprint) -> Option<usize> {
         self.replaced.iter().position(|one| one.certificates.contains(shown))
     }
 
@@ -137,8 +135,9 @@ impl Enrolment {
         self.replaced.iter().find(holds).map(|one| (one.installation, one.membership))
     }
 
-    /// Whether a request is the one that gave the newest certificate. The new certificate differs with every try, the key does not.
-    pub fn is_answer_to(&self, request: RequestId, new: &DeviceCertificate) -> bool {
+    /// Returns true if this request obtained the newest certificate. The public keys are compared
+    /// because the certificate differs with every attempt, while the key does not.
+    pub fn was_issued_for(&self, request: RequestId, new: &DeviceCertificate) -> bool {
         self.request_id == request && self.certificate.public_key == new.public_key
     }
 }

@@ -1,4 +1,4 @@
-//! Keys of the tables. They are part of the stored format, like the messages.
+//! The record keys of the tables. Like the messages, they are part of the stored format.
 
 use holdfast_core::domain::{
     Actor, ApprovalId, DenialSubject, Epoch, Fingerprint, KeyVersion, TokenId, User,
@@ -6,7 +6,7 @@ use holdfast_core::domain::{
 
 use super::{Bytes, Claim, DeviceId, InstallationId, KeyRef, OperatorName, ProtectorId};
 
-pub(crate) const HEADS: &[u8] = b"heads";
+pub(crate) const STATE_META: &[u8] = b"heads";
 pub(crate) const ROOT: &[u8] = b"root";
 pub const SIGNER: &[u8] = b"signer";
 pub(crate) const SHARES: &[u8] = b"shares";
@@ -18,10 +18,10 @@ pub(crate) const MASS_RECOVERY: &[u8] = b"mass-recovery";
 pub(crate) const BACKUPS: &[u8] = b"backups";
 pub(crate) const FORWARDED: &[u8] = b"forwarded";
 pub(crate) const CHANGE_PREFIX: &[u8] = b"change";
-/// All requesters together. No actor is printed so.
+/// The key of the cluster-wide help-desk counters. No actor's display form equals it.
 pub(crate) const CLUSTER_TALLIES: &[u8] = b"cluster";
-/// All who ask for keys of their own devices.
-pub(crate) const OWN_TALLIES: &[u8] = b"own";
+/// The key of the cluster-wide self-service counters.
+pub(crate) const SELF_SERVICE_TALLIES: &[u8] = b"own";
 
 pub fn device(id: DeviceId) -> Bytes {
     Bytes::copy_from_slice(id.as_bytes())
@@ -30,13 +30,14 @@ pub fn device(id: DeviceId) -> Bytes {
 pub fn key(at: KeyRef) -> Bytes {
     let mut key = Vec::with_capacity(20);
     key.extend_from_slice(at.protector.as_bytes());
-    // One from another system is older than all that the device escrows: as if its version were 0, which no key has.
+    // An imported key is older than all keys that the device escrows, so it is stored as version 0,
+    // which no other key has.
     let version = if at.version == KeyVersion::IMPORTED { KeyVersion::NONE } else { at.version };
     key.extend_from_slice(&(!version.get()).to_be_bytes());
     key.into()
 }
 
-/// What [`key`] was made from; `None` if it wasn't.
+/// Parses a record key that [`key`] created. Returns `None` for any other bytes.
 pub(crate) fn key_ref(key: &[u8]) -> Option<KeyRef> {
     let (protector, version) = key.split_at_checked(16)?;
     let version = match KeyVersion::new(!u32::from_be_bytes(version.try_into().ok()?)) {
@@ -46,7 +47,7 @@ pub(crate) fn key_ref(key: &[u8]) -> Option<KeyRef> {
     Some(KeyRef { protector: ProtectorId::from_slice(protector).ok()?, version })
 }
 
-/// Of a key from another system.
+/// Returns the index key of an imported key.
 pub fn import(device: DeviceId, protector: ProtectorId) -> Bytes {
     [*device.as_bytes(), *protector.as_bytes()].concat().into()
 }
@@ -115,7 +116,7 @@ pub fn denial(subject: &DenialSubject) -> Bytes {
     }
 }
 
-/// What [`denial`] was made from; `None` if it wasn't.
+/// Parses a record key that [`denial`] created. Returns `None` for any other bytes.
 pub(crate) fn denial_subject(key: &[u8]) -> Option<DenialSubject> {
     match key {
         [IDENTITY, actor @ ..] => {
@@ -144,7 +145,8 @@ pub fn day(day: u32) -> Bytes {
     Bytes::copy_from_slice(&day.to_be_bytes())
 }
 
-/// Case doesn't count, as for Windows; of other letters than ASCII's it does, since programs don't agree about these.
+/// Returns the key of a user's exemption. It ignores case, as Windows does, but only for ASCII
+/// letters, because programs disagree about the others.
 pub fn exemption(user: &User) -> Bytes {
     let key = [user.domain().as_bytes(), &[0], user.name().as_bytes()].concat();
     key.to_ascii_lowercase().into()
@@ -164,8 +166,8 @@ pub(crate) fn scoped_exemption(scope: Option<DeviceId>, user: &User) -> Bytes {
     [&prefix[..], &exemption(user)].concat().into()
 }
 
-/// The same of whoever asks for a key of their own device. No actor is printed so.
-pub(crate) fn own_quota(actor: &Actor) -> Bytes {
+/// Returns the key of an actor's self-service counters. No actor's display form equals it.
+pub(crate) fn self_service_quota(actor: &Actor) -> Bytes {
     Bytes::from(format!("own/{actor}").into_bytes())
 }
 

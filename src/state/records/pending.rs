@@ -1,4 +1,4 @@
-//! Pending changes, as the tables hold them.
+//! Stored records of pending changes.
 
 use holdfast_core::domain::{Text, Timestamp, limits};
 
@@ -7,13 +7,13 @@ use crate::Command;
 /// A command that waits for a second administrator or for its delay.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct PendingChange {
-    /// Its number, counted from 1 over the life of the cluster.
+    /// The number, counted from 1 over the life of the cluster.
     pub id: u64,
     /// The command as it was proposed, including the proposer and the proposer's certificate.
     pub command: Command,
     /// What the command loosens, for the administrators who decide on it.
     pub summary: Text,
-    /// When it was proposed, by the state's clock.
+    /// The time of the proposal, by the state's clock.
     pub proposed_at: Timestamp,
 }
 

@@ -1,31 +1,31 @@
-//! People who are logged in at the portal.
+//! Stored records of portal sessions.
 
 use std::collections::BTreeSet;
 
 use holdfast_core::domain::{Actor, Role, Timestamp, User, limits};
 
-/// Somebody who is logged in at the portal.
+/// A user's login session at the portal.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct Session {
-    /// Its number: the log index of the entry that began it.
+    /// The session number: the log index of the entry that created the session.
     pub number: u64,
-    /// What its secret hashes to.
+    /// The hash of the session secret.
     pub digest: [u8; 32],
-    /// Who.
+    /// The logged-in user.
     pub person: Actor,
-    /// Roles that the provider gave them when it was last asked.
+    /// The user's roles at the last check with the identity provider.
     pub roles: BTreeSet<Role>,
-    /// Accounts that it said are theirs.
+    /// The user's accounts, as asserted by the identity provider.
     pub accounts: Vec<User>,
-    /// When they logged in.
+    /// The time of login.
     pub begun_at: Timestamp,
-    /// When the provider was last asked.
+    /// The time of the last check with the identity provider.
     pub renewed_at: Timestamp,
 }
 
 impl Session {
-    /// Until when it lasts at most.
+    /// Returns the time at which the session expires at the latest.
     pub const fn ends_at(&self) -> Timestamp {
-        Timestamp::from_millis(self.begun_at.as_millis().saturating_add(limits::SESSION_MS))
+        Timestamp::from_millis(self.begun_at.as_millis().saturating_add(limits::MAX_SESSION_MS))
     }
 }

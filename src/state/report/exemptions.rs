@@ -1,23 +1,24 @@
-//! Exemptions from the policy, for many devices at once.
+//! An in-memory table of policy exemptions, for evaluating many devices at once.
 
 use std::collections::BTreeMap;
 
 use holdfast_core::domain::{DeviceId, Exemption, Timestamp};
 
-use super::row::written;
+use super::row::display_user;
 use crate::ExemptionRecord;
 
-/// All exemptions, by their scopes and their users as a person writes them in lower case.
+/// All exemptions, keyed by scope and by the user's display form in lower case.
 #[derive(Debug, Default)]
 pub(super) struct Exemptions(BTreeMap<(Option<DeviceId>, String), ExemptionRecord>);
 
 impl Exemptions {
     pub(super) fn add(&mut self, record: ExemptionRecord) {
-        self.0.insert((record.scope(), written(&record.user).to_ascii_lowercase()), record);
+        self.0.insert((record.scope(), display_user(&record.user).to_ascii_lowercase()), record);
     }
 
-    /// What these users together are at a device: exempt only if each of them is.
-    pub(super) fn of<'a>(
+    /// Returns the combined exemption of these users on a device. The device is exempt only if
+    /// every user is.
+    pub(super) fn for_device<'a>(
         &self,
         device: DeviceId,
         users: impl IntoIterator<Item = &'a str>,

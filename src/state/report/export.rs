@@ -1,36 +1,37 @@
-//! All that reports are made of, as tables for other programs. Names of tables and columns stay as they are (docs/reports.md).
+//! Exports the data behind the reports as tables for other programs. Table and column names are
+//! stable (docs/reference/reports.md).
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::time::Duration;
 
 use holdfast_core::domain::{
-    AuditRecord, ClusterId, Codes, CompliancePolicy, ComplianceStatus, DAY_MS, DeviceId,
-    DevicePolicy, GroupName, ProtectorKind, Timestamp,
+    AuditRecord, ClusterId, CompliancePolicy, ComplianceStatus, DAY_MS, DeviceId, DevicePolicy,
+    GroupName, ProtectorKind, Timestamp, ViolationCodes,
 };
 use holdfast_core::report::Cell;
 
 use super::exemptions::Exemptions;
 use super::kinds::{cipher, encryption, kind};
-use super::row::written;
-use crate::query::{Exported, ExportedKey, Judged, parsed_policy};
+use super::row::display_user;
+use crate::query::{DeviceEvaluation, ExportedKey, ExportedRecord, parsed_policy};
 use crate::{DayTotal, Device, ExemptionRecord, ExemptionState, PolicyVersion, StoreError, Volume};
 
 macro_rules! sheets {
     ($($(#[$doc:meta])* $sheet:ident: $name:literal { $($column:ident: $type:ident),+ $(,)? })+) => {
-        /// A table.
+        /// A table of the export.
         #[derive(Debug, Clone, Copy, PartialEq, Eq)]
         pub enum ExportTable { $($(#[$doc])* $sheet),+ }
 
         impl ExportTable {
-            /// All of them.
+            /// All tables.
             pub const ALL: &[Self] = &[$(Self::$sheet),+];
 
-            /// Its name.
+            /// Returns the table's name.
             pub const fn name(self) -> &'static str {
                 match self { $(Self::$sheet => $name),+ }
             }
 
-            /// Its columns, and whether each holds numbers.
+            /// Returns the column names, each with whether the column is numeric.
             pub const fn columns(self) -> &'static [(&'static str, bool)] {
                 match self { $(Self::$sheet => &[$((stringify!($column), sheets!($type))),+]),+ }
             }
@@ -41,7 +42,7 @@ macro_rules! sheets {
 }
 
 sheets! {
-    /// What the export says of itself, in one line.
+    /// Metadata about the export, in a single line.
     Export: "export" {
         made_at: text, cluster_id: text, log_index: number, policy_version: number, stale_seconds: number,
     }
@@ -51,24 +52,24 @@ sheets! {
         portable: number, tpm: number, status: text, exemption: text, groups: text, first_seen: text,
         last_contact: text,
     }
-    /// Why devices don't meet the policy, by MBAM's codes.
+    /// The reasons why devices do not comply with the policy, as MBAM's codes.
     Reasons: "reasons" { device_id: text, code: number, reason: text }
-    /// Their users.
+    /// The users of each device.
     Users: "users" { device_id: text, user: text }
-    /// Their volumes.
+    /// The volumes of each device.
     Volumes: "volumes" {
         device_id: text, volume_id: text, present: number, drive: text, kind: text, encryption: text, protection_on: number,
         cipher: text, protectors: text, reported_at: text, key_id: text, key_version: number,
         rotation_due: number, proven_at: text,
     }
-    /// Recovery passwords that devices report, whether their keys are here or not.
+    /// Recovery passwords that devices report, whether or not their keys are escrowed.
     ReportedKeys: "reported_keys" { device_id: text, volume_id: text, key_id: text }
-    /// Keys that are here, old ones too.
+    /// Escrowed keys, including old ones.
     Keys: "recovery_keys" {
         key_id: text, version: number, device_id: text, volume_id: text, kind: text, epoch: number,
         escrowed_at: text, disclosed_at: text, imported_by: text,
     }
-    /// The audit chain.
+    /// The audit log.
     Audit: "audit" {
         sequence: number, time: text, actor: text, action: text, outcome: text, count: number,
         device_id: text, volume_id: text, key_id: text, reason: text, reason_text: text, user: text,
@@ -86,22 +87,23 @@ sheets! {
     }
 }
 
-/// A line of a table.
+/// One line of an export table.
 pub type ExportLine = (ExportTable, Vec<Cell>);
 
-/// What has to be known of all devices before the first can be judged.
+/// The exporter, which holds the policy, exemptions and groups that must be loaded before the first
+/// device can be evaluated.
 #[derive(Debug)]
 pub struct Exporter {
     now: Timestamp,
     policy: Option<PolicyVersion>,
     exemptions: Exemptions,
-    /// Groups that devices are in together, and what is wanted of them.
+    /// Each distinct set of groups that a device is in, with its effective policy.
     sets: Vec<(BTreeSet<GroupName>, DevicePolicy)>,
     set_of: BTreeMap<DeviceId, usize>,
 }
 
 impl Exporter {
-    /// Judges as of this time.
+    /// Creates an exporter that evaluates compliance as of `now`.
     pub fn new(now: Timestamp) -> Self {
         Self {
             now,
@@ -112,10 +114,11 @@ impl Exporter {
         }
     }
 
-    /// Takes a record of what comes after devices in the state. It may have a line of its own.
-    pub fn learn(&mut self, record: Exported) -> Option<ExportLine> {
+    /// Loads a record from the tables that follow the devices in the state. Returns the record's
+    /// own line, if it has one.
+    pub fn load(&mut self, record: ExportedRecord) -> Option<ExportLine> {
         match record {
-            Exported::Groups(device, names) if !names.is_empty() => {
+            ExportedRecord::Groups(device, names) if !names.is_empty() => {
                 let before = self.set_of.get(&device).and_then(|number| self.sets.get(*number));
                 let all = before.into_iter().flat_map(|(names, _)| names.clone()).chain(names);
                 let all: BTreeSet<_> = all.collect();
@@ -127,27 +130,29 @@ impl Exporter {
                 self.set_of.insert(device, number);
                 None
             }
-            // They come in the order of their versions.
-            Exported::Policy(version) => {
+            // Policies arrive in version order, so the last one is in force.
+            ExportedRecord::Policy(version) => {
                 self.policy = Some(version);
                 None
             }
-            Exported::Exemption(record) => {
+            ExportedRecord::Exemption(record) => {
                 let line = exemption(&record);
                 self.exemptions.add(record);
                 Some((ExportTable::ExemptionsOfUsers, line))
             }
-            Exported::Total(total) => Some((ExportTable::Days, day(&total))),
-            Exported::Groups(..) | Exported::Device(_) | Exported::Key(_) | Exported::Audit(_) => {
-                None
-            }
+            ExportedRecord::Total(total) => Some((ExportTable::Days, day(&total))),
+            ExportedRecord::Groups(..)
+            | ExportedRecord::Device(_)
+            | ExportedRecord::Key(_)
+            | ExportedRecord::Audit(_) => None,
         }
     }
 
-    /// The line about the export itself, once all is learned.
+    /// Returns the export's metadata line. Call it after all records have been passed to
+    /// [`Exporter::load`].
     ///
     /// # Errors
-    /// If this program can't read the policy in force.
+    /// Fails if this program cannot parse the policy in force.
     pub fn begin(
         &mut self,
         cluster: ClusterId,
@@ -155,40 +160,42 @@ impl Exporter {
         age: Duration,
     ) -> Result<ExportLine, StoreError> {
         let policy = self.policy.as_ref().map(parsed_policy).transpose()?;
-        let policy = policy.unwrap_or_else(CompliancePolicy::usual);
-        for (names, wanted) in &mut self.sets {
-            *wanted = policy.of(names);
+        let policy = policy.unwrap_or_else(CompliancePolicy::built_in);
+        for (names, effective) in &mut self.sets {
+            *effective = policy.for_groups(names);
         }
         let line = vec![
             self.now.into(),
             cluster.to_string().into(),
             index.into(),
             self.policy.as_ref().map_or(0, |policy| policy.version).into(),
-            // A server that has had no contact to a majority since it started does not know.
+            // A server that has had no contact with a quorum since it started does not know how
+            // stale it is.
             if age == Duration::MAX { "".into() } else { age.as_secs().into() },
         ];
         Ok((ExportTable::Export, line))
     }
 
-    /// The lines of a record.
-    pub fn lines(&self, record: &Exported) -> Vec<ExportLine> {
+    /// Returns the lines for a record.
+    pub fn lines(&self, record: &ExportedRecord) -> Vec<ExportLine> {
         match record {
-            Exported::Device(device) => self.device(device),
-            Exported::Key(one) => vec![(ExportTable::Keys, key(one))],
-            Exported::Audit(record) => vec![(ExportTable::Audit, audit(record))],
-            Exported::Groups(..)
-            | Exported::Policy(_)
-            | Exported::Exemption(_)
-            | Exported::Total(_) => Vec::new(),
+            ExportedRecord::Device(device) => self.device(device),
+            ExportedRecord::Key(one) => vec![(ExportTable::Keys, key(one))],
+            ExportedRecord::Audit(record) => vec![(ExportTable::Audit, audit(record))],
+            ExportedRecord::Groups(..)
+            | ExportedRecord::Policy(_)
+            | ExportedRecord::Exemption(_)
+            | ExportedRecord::Total(_) => Vec::new(),
         }
     }
 
     fn device(&self, device: &Device) -> Vec<ExportLine> {
         let set = self.set_of.get(&device.id).and_then(|number| self.sets.get(*number));
         let Some((groups, policy)) = set.or(self.sets.first()) else { return Vec::new() };
-        let users: Vec<_> = device.users.iter().map(written).collect();
-        let exemption = self.exemptions.of(device.id, users.iter().map(String::as_str), self.now);
-        let judged = Judged::of(device, policy.clone(), exemption, self.now);
+        let users: Vec<_> = device.users.iter().map(display_user).collect();
+        let exemption =
+            self.exemptions.for_device(device.id, users.iter().map(String::as_str), self.now);
+        let judged = DeviceEvaluation::of(device, policy.clone(), exemption, self.now);
         let groups: Vec<_> = groups.iter().map(ToString::to_string).collect();
         let id = || Cell::from(device.id.to_string());
         let mut lines = vec![(
@@ -209,7 +216,7 @@ impl Exporter {
             ],
         )];
         lines.extend(judged.verdict.codes.iter().map(|code| {
-            let text = Codes::from_iter([code]).to_string();
+            let text = ViolationCodes::from_iter([code]).to_string();
             (ExportTable::Reasons, vec![id(), u64::from(code).into(), text.into()])
         }));
         lines.extend(users.into_iter().map(|user| (ExportTable::Users, vec![id(), user.into()])));
@@ -226,7 +233,7 @@ impl Exporter {
     }
 }
 
-/// 1 or 0; nothing if it is not known.
+/// Returns 1 or 0, or an empty cell if the value is unknown.
 fn flag(known: Option<bool>) -> Cell {
     known.map_or_else(|| "".into(), |is| u64::from(is).into())
 }
@@ -245,11 +252,11 @@ fn volume(device: Cell, volume: &Volume, is_present: bool) -> Vec<Cell> {
         flag(report.map(|report| report.protection_on)),
         report.map_or("", cipher).into(),
     ]);
-    let ways = report.into_iter().flat_map(|report| &report.unlocks);
-    let ways: Vec<_> = ways.map(|way| way.as_str()).collect();
+    let methods = report.into_iter().flat_map(|report| &report.unlocks);
+    let methods: Vec<_> = methods.map(|method| method.as_str()).collect();
     let proven = report.and_then(|report| report.proven);
     cells.extend([
-        ways.join(", ").into(),
+        methods.join(", ").into(),
         volume.compliance.as_ref().map(|(_, at)| *at).unwrap_or_default().into(),
         maybe(volume.key.map(|key| key.protector)),
         volume.key.map_or_else(|| "".into(), |key| u64::from(key.version.get()).into()),
@@ -291,7 +298,7 @@ fn audit(record: &AuditRecord) -> Vec<Cell> {
         maybe(record.protector),
         record.reason.as_ref().map_or("", |reason| reason.code()).into(),
         record.reason.as_ref().map_or("", |reason| reason.text()).into(),
-        record.user.as_ref().map(written).unwrap_or_default().into(),
+        record.user.as_ref().map(display_user).unwrap_or_default().into(),
         record.ticket.to_string().into(),
         record.detail.to_string().into(),
         maybe(record.address),
@@ -305,7 +312,7 @@ fn exemption(record: &ExemptionRecord) -> Vec<Cell> {
         ExemptionState::Refused => "refused",
     };
     vec![
-        written(&record.user).into(),
+        display_user(&record.user).into(),
         state.into(),
         record.until.into(),
         record.by.to_string().into(),
@@ -328,7 +335,7 @@ mod tests {
 
     #[test]
     fn the_documentation_has_every_table_and_column() {
-        let documentation = include_str!("../../../docs/reports.md");
+        let documentation = include_str!("../../../docs/reference/reports.md");
         for table in ExportTable::ALL {
             let columns = table.columns().iter().map(|(name, _)| format!("`{name}`"));
             let columns = columns.collect::<Vec<_>>().join(", ");

@@ -1,28 +1,29 @@
-//! All devices in memory, a row each, with the verdict on it.
+//! An in-memory table of all devices, with one row and one compliance verdict per device.
 
 use std::collections::BTreeSet;
 
 use bytes::Bytes;
 use holdfast_core::domain::{
-    CompliancePolicy, ComplianceStatus, DeviceFacts, DeviceId, DevicePolicy, Epoch, GroupName,
-    Reach, Timestamp, User,
+    CompliancePolicy, ComplianceStatus, DeviceId, DevicePolicy, DevicePosture, DeviceScope, Epoch,
+    GroupName, Timestamp, User,
 };
 use holdfast_core::report::Report;
 
 use super::exemptions::Exemptions;
-use super::idle::{make_way, when_idle};
-use super::kinds::is_about;
-use super::row::{Entry, Row, lacks_key, text_of, traits_of};
+use super::idle::{at_idle_priority, yield_periodically};
+use super::kinds::covers;
+use super::row::{Entry, Row, attributes_of, lacks_key, text_of};
 use super::rows::Rows;
-use super::selection::{Filter, Mark, Selection};
+use super::selection::{DeviceCursor, Filter, Selection};
 use crate::{KeyRef, Store, StoreError, Table, query};
 
-/// Devices that are read from the store at once.
-const PAGE: usize = 1000;
-/// How long a verdict counts that the time may change: an exemption ends, or the days of grace.
-const FRESH_MS: u64 = 60_000;
+/// Number of devices per read from the store.
+const PAGE_DEVICES: usize = 1000;
+/// How long verdicts are cached. A verdict can change with time alone, when an exemption or a grace
+/// period ends.
+const VERDICT_TTL_MS: u64 = 60_000;
 
-/// Devices that are in the same groups.
+/// The devices that are in the same set of groups.
 #[derive(Debug, Clone, Default)]
 struct GroupSet {
     names: BTreeSet<GroupName>,
@@ -30,19 +31,19 @@ struct GroupSet {
     counts: Counts,
 }
 
-/// How many devices there are of each status, in the order of [`ComplianceStatus::ALL`].
+/// The number of devices with each status, in the order of [`ComplianceStatus::ALL`].
 pub type Counts = [u64; ComplianceStatus::ALL.len()];
 
-/// What is known of keys that no device's record says.
+/// Information about keys that is not in any device's record.
 #[derive(Debug, Clone, Default, PartialEq, Eq)]
-pub struct KeyFacts {
+pub struct KeyHealthInputs {
     /// The newest epoch of the escrow key.
     pub epoch: Option<Epoch>,
-    /// Keys that did not open when this server last tried.
+    /// Keys that this server failed to decrypt when it last tried.
     pub unopened: BTreeSet<KeyRef>,
 }
 
-/// All devices.
+/// The in-memory table of all devices.
 #[derive(Debug)]
 pub struct Fleet {
     pub(super) rows: Rows,
@@ -50,15 +51,15 @@ pub struct Fleet {
     policy: CompliancePolicy,
     version: u64,
     exemptions: Exemptions,
-    judged_at: Timestamp,
-    keys: KeyFacts,
+    evaluated_at: Timestamp,
+    keys: KeyHealthInputs,
 }
 
 impl Fleet {
-    /// Reads all devices.
+    /// Loads all devices from the store.
     ///
     /// # Errors
-    /// A local fault of the store.
+    /// Fails if the local store fails.
     pub fn read(store: &impl Store, now: Timestamp) -> Result<Self, StoreError> {
         let mut fleet = Self {
             rows: Rows::default(),
@@ -66,30 +67,31 @@ impl Fleet {
             policy: CompliancePolicy::default(),
             version: 0,
             exemptions: Exemptions::default(),
-            judged_at: now,
-            keys: KeyFacts::default(),
+            evaluated_at: now,
+            keys: KeyHealthInputs::default(),
         };
         fleet.read_rules(store)?;
         let mut from = Vec::new();
         loop {
-            let records = store.scan(Table::Devices, &[], &from, PAGE)?;
+            let records = store.scan(Table::Devices, &[], &from, PAGE_DEVICES)?;
             for (key, value) in &records {
                 fleet.put(store, key, value)?;
             }
             match records.last() {
-                Some((key, _)) if records.len() == PAGE => from = [key, &[0][..]].concat(),
+                Some((key, _)) if records.len() == PAGE_DEVICES => from = [key, &[0][..]].concat(),
                 _ => break,
             }
         }
-        fleet.rows.settle();
+        fleet.rows.update_name_order();
         Ok(fleet)
     }
 
-    /// Follows changes of the store, the oldest first. [`Fleet::settle`] has to come before devices are selected.
+    /// Applies changes from the store, oldest first. [`Fleet::update_name_order`] must be called before
+    /// devices are selected.
     ///
     /// # Errors
-    /// A local fault of the store.
-    pub fn follow(
+    /// Fails if the local store fails.
+    pub fn apply_changes(
         &mut self,
         store: &impl Store,
         changes: &[(Table, Bytes, Option<Bytes>)],
@@ -107,17 +109,18 @@ impl Fleet {
                 _ => {}
             }
         }
-        self.rows.make_room();
-        let age = now.as_millis().saturating_sub(self.judged_at.as_millis());
-        if new_rules || age > FRESH_MS {
-            self.judge_all(now);
+        self.rows.compact();
+        let age = now.as_millis().saturating_sub(self.evaluated_at.as_millis());
+        if new_rules || age > VERDICT_TTL_MS {
+            self.evaluate_all(now);
         }
         Ok(())
     }
 
-    /// Puts the names of new devices in order. Many at once cost each of them far less than a few.
-    pub fn settle(&mut self) {
-        self.rows.settle();
+    /// Merges the names of new devices into the sort order. A large batch costs far less per device
+    /// than a small one.
+    pub fn update_name_order(&mut self) {
+        self.rows.update_name_order();
     }
 
     fn read_rules(&mut self, store: &impl Store) -> Result<(), StoreError> {
@@ -125,22 +128,22 @@ impl Fleet {
         self.exemptions = Exemptions::default();
         let mut last: Option<(Option<DeviceId>, User)> = None;
         loop {
-            let page = query::exemptions(store, last.as_ref(), PAGE)?;
+            let page = query::exemptions(store, last.as_ref(), PAGE_DEVICES)?;
             let Some(newest) = page.last() else { break };
             last = Some((newest.scope(), newest.user.clone()));
             page.into_iter().for_each(|one| self.exemptions.add(one));
         }
         for set in &mut self.sets {
-            set.policy = self.policy.of(&set.names);
+            set.policy = self.policy.for_groups(&set.names);
         }
         Ok(())
     }
 
-    /// Number of the set of these groups.
+    /// Returns the number of this set of groups, adding the set if it is new.
     fn set_of(&mut self, names: BTreeSet<GroupName>) -> u32 {
         let known = self.sets.iter().position(|set| set.names == names);
         let number = known.unwrap_or_else(|| {
-            let policy = self.policy.of(&names);
+            let policy = self.policy.for_groups(&names);
             self.sets.push(GroupSet { names, policy, ..GroupSet::default() });
             self.sets.len() - 1
         });
@@ -148,8 +151,8 @@ impl Fleet {
     }
 
     fn put(&mut self, store: &impl Store, key: &[u8], value: &Bytes) -> Result<(), StoreError> {
-        let device = query::device_of(key, value)?;
-        let groups = match self.entry(device.id, &Reach::ALL) {
+        let device = query::decode_device(key, value)?;
+        let groups = match self.entry(device.id, &DeviceScope::ALL) {
             Some(known) => known.groups,
             None => {
                 let names = query::groups_of(store, device.id)?;
@@ -157,25 +160,25 @@ impl Fleet {
             }
         };
         let keyless = lacks_key(store, &device)?;
-        let (text, traits) = (text_of(&device), traits_of(&device));
-        let (place, old) = self.rows.put(Row::of(&device, groups, keyless), &text, traits);
+        let (text, traits) = (text_of(&device), attributes_of(&device));
+        let (slot, old) = self.rows.put(Row::of(&device, groups, keyless), &text, traits);
         if let Some(old) = old {
             self.count(&old, -1);
         }
-        self.judge(place, self.judged_at);
+        self.evaluate(slot, self.evaluated_at);
         Ok(())
     }
 
     fn regroup(&mut self, store: &impl Store, key: &[u8]) -> Result<(), StoreError> {
         let Ok(id) = DeviceId::from_slice(key) else { return Ok(()) };
-        let Some(place) = self.rows.place(id) else { return Ok(()) };
+        let Some(slot) = self.rows.slot(id) else { return Ok(()) };
         let names = query::groups_of(store, id)?;
         let groups = self.set_of(names);
-        if let Some(row) = self.rows.row_mut(place) {
+        if let Some(row) = self.rows.row_mut(slot) {
             let old = *row;
             row.groups = groups;
             self.count(&old, -1);
-            self.judge(place, self.judged_at);
+            self.evaluate(slot, self.evaluated_at);
         }
         Ok(())
     }
@@ -190,94 +193,98 @@ impl Fleet {
         }
     }
 
-    /// Judges the device in this place, and counts it.
-    fn judge(&mut self, place: usize, now: Timestamp) {
-        let Some(entry) = self.rows.entry(place) else { return };
+    /// Evaluates the compliance of the device in this slot, and adds it to the counts.
+    fn evaluate(&mut self, slot: usize, now: Timestamp) {
+        let Some(entry) = self.rows.entry(slot) else { return };
         let Some(set) = self.sets.get(entry.groups as usize) else { return };
-        let exemption = self.exemptions.of(entry.id, entry.users(), now);
-        let verdict = DeviceFacts { exemption, ..entry.facts() }.judge(&set.policy, now);
-        if let Some(row) = self.rows.row_mut(place) {
+        let exemption = self.exemptions.for_device(entry.id, entry.users(), now);
+        let verdict =
+            DevicePosture { exemption, ..entry.compliance_inputs() }.evaluate(&set.policy, now);
+        if let Some(row) = self.rows.row_mut(slot) {
             (row.exemption, row.status, row.codes) = (exemption, verdict.status, verdict.codes);
             let judged = *row;
             self.count(&judged, 1);
         }
     }
 
-    /// Judges all devices again: rules have changed, or time has passed.
-    fn judge_all(&mut self, now: Timestamp) {
+    /// Re-evaluates all devices, after the rules have changed or time has passed.
+    fn evaluate_all(&mut self, now: Timestamp) {
         for set in &mut self.sets {
             set.counts = Counts::default();
         }
-        for place in 0..self.rows.len() {
-            self.judge(place, now);
+        for slot in 0..self.rows.len() {
+            self.evaluate(slot, now);
         }
-        self.judged_at = now;
+        self.evaluated_at = now;
     }
 
-    /// Takes what is known of keys by now.
-    pub fn know_keys(&mut self, keys: KeyFacts) {
+    /// Replaces the information about keys.
+    pub fn set_key_health(&mut self, keys: KeyHealthInputs) {
         self.keys = keys;
     }
 
-    pub(super) const fn keys(&self) -> &KeyFacts {
+    pub(super) const fn keys(&self) -> &KeyHealthInputs {
         &self.keys
     }
 
-    /// Version of the policy by which devices are judged; 0 for the usual one.
+    /// Returns the version of the policy used to evaluate devices, or 0 for the default policy.
     pub const fn policy_version(&self) -> u64 {
         self.version
     }
 
-    /// What is wanted of a device.
+    /// Returns the effective policy of a device.
     pub(super) fn policy_of(&self, row: &Row) -> Option<&DevicePolicy> {
         self.sets.get(row.groups as usize).map(|set| &set.policy)
     }
 
-    /// A device, if it is within reach.
-    pub(super) fn entry(&self, id: DeviceId, reach: &Reach) -> Option<Entry<'_>> {
-        let entry = self.rows.entry(self.rows.place(id)?)?;
+    /// Returns a device if it is in scope.
+    pub(super) fn entry(&self, id: DeviceId, scope: &DeviceScope) -> Option<Entry<'_>> {
+        let entry = self.rows.entry(self.rows.slot(id)?)?;
         let set = self.sets.get(entry.groups as usize)?;
-        reach.covers(&set.names).then_some(entry)
+        scope.covers(&set.names).then_some(entry)
     }
 
-    /// Where a device is in any order.
-    pub fn mark(&self, id: DeviceId) -> Option<Mark> {
-        self.entry(id, &Reach::ALL).map(Entry::mark)
+    /// Returns a pagination cursor at a device, which is valid for any sort order.
+    pub fn mark(&self, id: DeviceId) -> Option<DeviceCursor> {
+        self.entry(id, &DeviceScope::ALL).map(Entry::cursor)
     }
 
-    /// How many devices within reach there are of each status.
-    pub fn counts(&self, reach: &Reach) -> Counts {
+    /// Returns the number of devices in scope with each status.
+    pub fn counts(&self, scope: &DeviceScope) -> Counts {
         let mut counts = Counts::default();
-        for set in self.sets.iter().filter(|set| reach.covers(&set.names)) {
+        for set in self.sets.iter().filter(|set| scope.covers(&set.names)) {
             counts.iter_mut().zip(set.counts).for_each(|(all, some)| *all += some);
         }
         counts
     }
 
-    /// The same of those that are wanted; under another policy if one is given, by which the filter goes too.
+    /// Like [`Fleet::counts`], but only for devices that match `filter`. If `policy` is given, the
+    /// devices are evaluated against it, and the filter applies to those verdicts.
     pub fn counts_of(
         &self,
         filter: &Filter,
         policy: Option<&CompliancePolicy>,
-        reach: &Reach,
+        scope: &DeviceScope,
         now: Timestamp,
     ) -> Counts {
         if policy.is_none() && *filter == Filter::default() {
-            return self.counts(reach);
+            return self.counts(scope);
         }
-        let policies = policy.map(|policy| self.sets.iter().map(|set| policy.of(&set.names)));
+        let policies =
+            policy.map(|policy| self.sets.iter().map(|set| policy.for_groups(&set.names)));
         let policies: Option<Vec<_>> = policies.map(Iterator::collect);
-        let within = self.within(filter, reach);
+        let within = self.within(filter, scope);
         let mut counts = Counts::default();
-        when_idle(|| {
+        at_idle_priority(|| {
             let found = self.rows.find(filter, |row| is_in(&within, &row));
-            let found = found.into_iter().inspect(|place| make_way(*place));
-            for entry in found.filter_map(|place| self.rows.entry(place as usize)) {
+            let found = found.into_iter().inspect(|slot| yield_periodically(*slot));
+            for entry in found.filter_map(|slot| self.rows.entry(slot as usize)) {
                 let policy = policies.as_ref().and_then(|all| all.get(entry.groups as usize));
-                let verdict =
-                    policy.map_or(entry.verdict(), |policy| entry.facts().judge(policy, now));
+                let verdict = policy.map_or(entry.verdict(), |policy| {
+                    entry.compliance_inputs().evaluate(policy, now)
+                });
                 let row = Row { status: verdict.status, codes: verdict.codes, ..*entry.row };
-                if filter.takes(Entry { row: &row, ..entry }, now) {
+                if filter.matches(Entry { row: &row, ..entry }, now) {
                     counts
                         .iter_mut()
                         .skip(row.status as usize)
@@ -289,28 +296,28 @@ impl Fleet {
         counts
     }
 
-    /// Which sets of groups are within reach and wanted.
-    fn within(&self, filter: &Filter, reach: &Reach) -> Vec<bool> {
-        let is_wanted = |set: &GroupSet| {
-            reach.covers(&set.names)
+    /// Returns, for each set of groups, whether it is in scope and matches the filter.
+    fn within(&self, filter: &Filter, scope: &DeviceScope) -> Vec<bool> {
+        let is_match = |set: &GroupSet| {
+            scope.covers(&set.names)
                 && filter.group.as_ref().is_none_or(|group| set.names.contains(group))
         };
-        self.sets.iter().map(is_wanted).collect()
+        self.sets.iter().map(is_match).collect()
     }
 
-    /// The devices within reach that are wanted, in their order.
+    /// Returns the devices in scope that match the selection, in the selection's order.
     pub fn select(
         &self,
         report: Report,
         selection: &Selection,
-        reach: &Reach,
+        scope: &DeviceScope,
         now: Timestamp,
     ) -> Vec<DeviceId> {
         let Selection { filter, order, after, limit } = selection;
-        let within = self.within(filter, reach);
-        when_idle(|| {
+        let within = self.within(filter, scope);
+        at_idle_priority(|| {
             let found = self.rows.find(filter, |row| {
-                is_in(&within, &row) && is_about(report, &row) && filter.takes(row, now)
+                is_in(&within, &row) && covers(report, &row) && filter.matches(row, now)
             });
             self.rows.sorted(found, *order, after.as_ref(), *limit)
         })

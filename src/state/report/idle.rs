@@ -1,5 +1,6 @@
-//! A scan of a million devices takes only processor time that nobody else wants (`SCHED_IDLE`), so that no escrow waits for it. Neither `nice` nor
-//! pauses alone do that (docs/performance.md).
+//! Runs scans at idle priority (`SCHED_IDLE`). A scan of a million devices then uses only otherwise
+//! idle CPU time, so that no escrow request waits for it. Neither `nice` nor pauses alone achieve
+//! that (docs/develop/benchmarks.md).
 
 use std::cell::Cell;
 use std::sync::LazyLock;
@@ -12,15 +13,17 @@ use thread_priority::unix::{
 };
 use thread_priority::{Error, ThreadPriority};
 
-/// After this long a scan is like any other work: on a machine that is never idle it would take seconds, and hold up all other reports.
-const PATIENCE: Duration = Duration::from_millis(50);
-/// Steps of a scan between two looks whether somebody waits for the processor: some 50 us.
-pub(super) const STEPS: u32 = 4096;
-/// The library sets the caller's niceness too. This is 0 on its scale.
-const NOT_NICE: u8 = 47;
+/// After this timeout a scan returns to normal priority. On a machine that is never idle it would
+/// otherwise take seconds and block all other reports.
+const IDLE_PRIORITY_TIMEOUT: Duration = Duration::from_millis(50);
+/// Number of scan steps between two yields of the CPU: about 50 µs.
+pub(super) const STEPS_PER_YIELD: u32 = 4096;
+/// The library also sets the caller's nice value. This is nice 0 on the library's scale.
+const NORMAL_PRIORITY: u8 = 47;
 
-/// Whether a thread gets back from `SCHED_IDLE`. That takes `RLIMIT_NICE` of 20, as the unit of systemd has it, or root.
-static MAY_RETURN: LazyLock<bool> = LazyLock::new(|| {
+/// True if a thread can return from `SCHED_IDLE` to normal priority. That requires root, or an
+/// `RLIMIT_NICE` of 20 as set by the systemd unit.
+static CAN_RESTORE_PRIORITY: LazyLock<bool> = LazyLock::new(|| {
     let there_and_back = || {
         let own = thread_native_id();
         rustix::process::getpriority_process(None) == Ok(0)
@@ -31,43 +34,48 @@ static MAY_RETURN: LazyLock<bool> = LazyLock::new(|| {
 });
 
 thread_local! {
-    /// Until when this thread has the lowest priority.
+    /// The time until which this thread runs at idle priority.
     static IDLE_UNTIL: Cell<Option<Instant>> = const { Cell::new(None) };
 }
 
-/// To be called with the number of each step of a scan. Without it, escrows still wait for a scan now and then.
+/// Periodically yields the CPU. Call it with the number of each step of a scan. Without it, escrow
+/// requests still occasionally wait for a scan.
 #[inline]
-pub(super) fn make_way(step: u32) {
-    if step.is_multiple_of(STEPS) && IDLE_UNTIL.get().is_some_and(|until| Instant::now() < until) {
+pub(super) fn yield_periodically(step: u32) {
+    if step.is_multiple_of(STEPS_PER_YIELD)
+        && IDLE_UNTIL.get().is_some_and(|until| Instant::now() < until)
+    {
         std::thread::yield_now();
     }
 }
 
 fn set(thread: ThreadId, policy: Policy) -> Result<(), Error> {
-    let priority = ThreadPriority::try_from(NOT_NICE).map_err(Error::Priority)?;
+    let priority = ThreadPriority::try_from(NORMAL_PRIORITY).map_err(Error::Priority)?;
     set_thread_priority_and_policy(thread, priority, ThreadSchedulePolicy::Normal(policy))
 }
 
-/// Does work that holds no lock which a write needs, with the lowest priority at first. With the usual one if the process may not change back.
-pub(super) fn when_idle<T>(work: impl FnOnce() -> T) -> T {
-    within(PATIENCE, work)
+/// Runs `work`, starting at idle priority. The work must not hold any lock that a write needs. Uses
+/// normal priority throughout if the process is not allowed to switch back.
+pub(super) fn at_idle_priority<T>(work: impl FnOnce() -> T) -> T {
+    at_idle_priority_for(IDLE_PRIORITY_TIMEOUT, work)
 }
 
-fn within<T>(patience: Duration, work: impl FnOnce() -> T) -> T {
-    if holdfast_core::runtime::simulated() || !*MAY_RETURN {
+fn at_idle_priority_for<T>(timeout: Duration, work: impl FnOnce() -> T) -> T {
+    if holdfast_core::runtime::simulated() || !*CAN_RESTORE_PRIORITY {
         return work();
     }
     let own = thread_native_id();
     let change = move |policy| {
         if let Err(error) = set(own, policy) {
-            tracing::warn!(%error, ?policy, "the priority of a report can't be changed");
+            tracing::warn!(%error, ?policy, event = "report.priority_change_failed", "the priority of a report can't be changed");
         }
     };
     std::thread::scope(|scope| {
         let (working, ended) = channel::<()>();
-        // Another thread has to do it: this one may get no processor for that.
+        // Another thread has to restore the priority, because this thread may get no CPU time to do
+        // so.
         let watching = std::thread::Builder::new().spawn_scoped(scope, move || {
-            while ended.recv_timeout(patience) == Err(RecvTimeoutError::Timeout) {
+            while ended.recv_timeout(timeout) == Err(RecvTimeoutError::Timeout) {
                 change(Policy::Other);
             }
         });
@@ -75,7 +83,7 @@ fn within<T>(patience: Duration, work: impl FnOnce() -> T) -> T {
             return work();
         }
         change(Policy::Idle);
-        IDLE_UNTIL.set(Instant::now().checked_add(patience));
+        IDLE_UNTIL.set(Instant::now().checked_add(timeout));
         let done = work();
         IDLE_UNTIL.set(None);
         change(Policy::Other);
@@ -95,17 +103,17 @@ mod tests {
     }
 
     #[test]
-    fn a_scan_begins_with_the_lowest_priority_and_its_thread_is_left_as_it_was() {
+    fn scan_starts_at_idle_priority_and_restores_the_thread() {
         let niceness = || rustix::process::getpriority_process(None).unwrap();
         let before = niceness();
-        assert_eq!(within(Duration::from_secs(600), is_idle), *MAY_RETURN);
+        assert_eq!(at_idle_priority_for(Duration::from_secs(600), is_idle), *CAN_RESTORE_PRIORITY);
         assert_eq!((is_idle(), niceness()), (false, before));
     }
 
     #[test]
-    fn a_scan_that_takes_long_gets_the_usual_priority_back() {
+    fn long_scan_returns_to_normal_priority() {
         let begun = Instant::now();
-        when_idle(|| {
+        at_idle_priority(|| {
             while is_idle() {
                 assert!(begun.elapsed() < Duration::from_secs(60));
             }

@@ -1,24 +1,24 @@
 //! Builds the lines of each report from the state of the devices.
 
 use holdfast_core::domain::{
-    CipherStrength, ComplianceStatus, DAY_MS, Demand, DeviceId, EncryptionState, Exemption, Reach,
-    Rules, Text, Timestamp, VolumeCompliance, VolumeKind,
+    CipherStrength, ComplianceStatus, DAY_MS, DeviceId, DeviceScope, EncryptionState, Exemption,
+    Requirement, Rules, Text, Timestamp, VolumeCompliance, VolumeKind,
 };
-use holdfast_core::report::{Cell, Lines, Report};
+use holdfast_core::report::{Cell, LineSink, Report};
 use uuid::Uuid;
 
 use super::fleet::{Counts, Fleet};
-use super::pool::Traits;
-use super::row::{Entry, Row, knows_a_key, written};
-use crate::query::{self, Judged};
+use super::pool::DeviceAttributes;
+use super::row::{Entry, Row, display_user, has_escrowed_key};
+use crate::query::{self, DeviceEvaluation};
 use crate::{DayTotal, Device, Store, StoreError, Volume};
 
-/// Days without a proof that a key opens its drive, after which that is worth a line. Agents prove keys each day,
-/// or each 30 days at most.
-const PROOF_DAYS: u64 = 45;
+/// Number of days without verification that a key unlocks its volume, after which the key is
+/// reported. Agents verify keys daily, or at least every 30 days.
+const MAX_UNVERIFIED_DAYS: u64 = 45;
 
 /// Whether a device may have a line in it.
-pub(super) const fn is_about(which: Report, row: &Row) -> bool {
+pub(super) const fn covers(which: Report, row: &Row) -> bool {
     match which {
         Report::NoKeyHere => row.keyless,
         Report::NotRotated => row.rotation_due,
@@ -68,12 +68,12 @@ pub fn day_line(total: &DayTotal) -> Vec<Cell> {
 pub fn device_lines(
     which: Report,
     fleet: &Fleet,
-    (id, reach): (DeviceId, &Reach),
+    (id, scope): (DeviceId, &DeviceScope),
     store: &impl Store,
     now: Timestamp,
-    out: &mut impl Lines,
+    out: &mut impl LineSink,
 ) -> Result<(), StoreError> {
-    let Some(row) = fleet.entry(id, reach) else { return Ok(()) };
+    let Some(row) = fleet.entry(id, scope) else { return Ok(()) };
     let status = row.status.as_str();
     match which {
         Report::EnterpriseCompliance | Report::OverTime => {}
@@ -93,7 +93,7 @@ pub fn device_lines(
         Report::ComputerDrives | Report::NoKeyHere | Report::NotRotated | Report::KeyHealth => {
             let Some(device) = query::device(store, row.id)? else { return Ok(()) };
             let policy = fleet.policy_of(&row).cloned().unwrap_or_default();
-            let judged = Judged::of(&device, policy, row.exemption, now);
+            let judged = DeviceEvaluation::of(&device, policy, row.exemption, now);
             // A key may be here without any report, of a machine that was imported.
             let reported = |volume: &&Volume| {
                 which == Report::NotRotated
@@ -119,14 +119,14 @@ fn drive(
     which: Report,
     device: &Device,
     volume: &Volume,
-    judged: &Judged,
+    judged: &DeviceEvaluation,
     store: &impl Store,
 ) -> Result<Option<Vec<Cell>>, StoreError> {
     let users = || Cell::from(users(device));
     let letter = volume.compliance.as_ref().map(|(report, _)| report.mount_point.to_string());
     let letter = Cell::from(letter.unwrap_or_default());
     Ok(match (which, &volume.compliance) {
-        (Report::NoKeyHere, Some((report, _))) if !knows_a_key(store, device.id, volume)? => {
+        (Report::NoKeyHere, Some((report, _))) if !has_escrowed_key(store, device.id, volume)? => {
             let ids: Vec<_> = report.recovery_keys.iter().map(ToString::to_string).collect();
             Some(vec![letter, ids.join(" ").into(), users()])
         }
@@ -142,13 +142,13 @@ fn drive(
         }
         (Report::ComputerDrives, Some((report, _))) if volume.kind != VolumeKind::RemovableData => {
             let codes = judged.codes_of(device, volume.id);
-            let ways: Vec<_> = report.unlocks.iter().map(|way| way.as_str()).collect();
+            let methods: Vec<_> = report.unlocks.iter().map(|method| method.as_str()).collect();
             let status = if codes.is_empty() { "Compliant" } else { "Non-compliant" };
             Some(vec![
                 letter,
                 kind(volume.kind).into(),
                 cipher(report).into(),
-                ways.join(", ").into(),
+                methods.join(", ").into(),
                 if report.protection_on { "ON" } else { "OFF" }.into(),
                 encryption(report.encryption).into(),
                 status.into(),
@@ -159,7 +159,8 @@ fn drive(
     })
 }
 
-/// What is wrong with the newest key of a drive, between the name of its device and the last contact; `None` if nothing is.
+/// Returns the cells, between the device name and the last contact, that describe the problems with
+/// a volume's newest key. Returns `None` if there are none.
 fn key_health(
     fleet: &Fleet,
     volume: &Volume,
@@ -171,7 +172,7 @@ fn key_health(
     let report = volume.compliance.as_ref().map(|(report, _)| report);
     let proven = report.and_then(|report| report.proven);
     let proven = proven.filter(|it| (it.protector, it.version) == (at.protector, at.version));
-    // The time of a proof is that of the device's clock.
+    // The time of a key verification comes from the device's clock.
     let reported = volume.compliance.as_ref().map_or(0, |(_, at)| at.as_millis());
     let is_ahead = proven.is_some_and(|it| it.at.as_millis().saturating_sub(reported) > DAY_MS);
     let since = proven.map(|proven| proven.at).unwrap_or_default().max(key.summary.escrowed_at);
@@ -187,7 +188,7 @@ fn key_health(
     if is_ahead {
         problems.push("proven at a time in the future: check the device's clock".to_owned());
     }
-    if days >= PROOF_DAYS {
+    if days >= MAX_UNVERIFIED_DAYS {
         problems.push(format!("not proven for {days} days"));
     }
     let letter = report.map(|report| report.mount_point.to_string()).unwrap_or_default();
@@ -202,28 +203,28 @@ fn key_health(
     }))
 }
 
-/// A line of a device: its name, what a report says of it, the last contact and its id.
-fn line<L: Lines>(row: Entry<'_>, out: &mut L, says: impl FnOnce(&mut L)) {
+/// Writes a device's line: its name, the report-specific cells, the last contact and its id.
+fn line<L: LineSink>(row: Entry<'_>, out: &mut L, write_cells: impl FnOnce(&mut L)) {
     out.text(row.host_name());
-    says(out);
+    write_cells(out);
     out.cell(row.last_contact.into());
     out.text(row.id.uuid().hyphenated().encode_lower(&mut Uuid::encode_buffer()));
     out.end();
 }
 
-fn computer(row: Entry<'_>, rules: Option<&Rules>, out: &mut impl Lines) {
-    let traits = row.traits();
-    let said = |of: fn(&Traits) -> &Text| traits.map_or("", |it| of(it).as_str());
+fn computer(row: Entry<'_>, rules: Option<&Rules>, out: &mut impl LineSink) {
+    let traits = row.attributes();
+    let attribute = |of: fn(&DeviceAttributes) -> &Text| traits.map_or("", |it| of(it).as_str());
     let kind = match traits.and_then(|traits| traits.is_portable) {
         Some(true) => "Portable",
         Some(false) => "Non-Portable",
         None => "Unknown",
     };
-    let (users, details) = (row.users_in_words(), row.verdict().details());
+    let (users, details) = (row.user_list(), row.verdict().details());
     let texts = [
         row.domain(),
         kind,
-        said(|traits| &traits.operating_system),
+        attribute(|traits| &traits.operating_system),
         row.status.as_str(),
         rules.and_then(|rules| rules.cipher).map_or("Not configured", CipherStrength::as_str),
         demand(rules.and_then(|rules| rules.encrypt_operating_system)),
@@ -231,21 +232,21 @@ fn computer(row: Entry<'_>, rules: Option<&Rules>, out: &mut impl Lines) {
         demand(rules.and_then(|rules| rules.encrypt_removable_data)),
         &users,
         exemption(row.exemption),
-        said(|traits| &traits.manufacturer),
-        said(|traits| &traits.model),
+        attribute(|traits| &traits.manufacturer),
+        attribute(|traits| &traits.model),
         &details,
     ];
     texts.into_iter().for_each(|text| out.text(text));
 }
 
 fn users(device: &Device) -> String {
-    device.users.iter().map(written).collect::<Vec<_>>().join(", ")
+    device.users.iter().map(display_user).collect::<Vec<_>>().join(", ")
 }
 
-const fn demand(demand: Option<Demand>) -> &'static str {
+const fn demand(demand: Option<Requirement>) -> &'static str {
     match demand {
-        Some(Demand::Required) => "Encrypted",
-        Some(Demand::Forbidden) => "Not encrypted",
+        Some(Requirement::Required) => "Encrypted",
+        Some(Requirement::Forbidden) => "Not encrypted",
         None => "Not configured",
     }
 }
@@ -266,7 +267,8 @@ pub(super) const fn kind(kind: VolumeKind) -> &'static str {
     }
 }
 
-/// The cipher of a volume: by its strength if that is known, else as the device names it.
+/// Returns the cipher of a volume: its strength if that is known, and otherwise the name that the
+/// device reported.
 pub(super) fn cipher(report: &VolumeCompliance) -> &str {
     report.strength.map_or(report.cipher.as_str(), |strength| strength.as_str())
 }

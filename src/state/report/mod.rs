@@ -1,7 +1,8 @@
-//! Reports: the state of all devices in memory, and what can be asked of it.
+//! Reports: an in-memory table of the state of all devices, and the queries on it.
 //!
-//! The table is derived from the applied state and follows it (`docs/decisions`, "Reports come from a table in memory"). Nothing here asks who may
-//! see what: callers say which groups of devices count.
+//! The table is derived from the applied state and kept up to date with it (`docs/decisions`,
+//! "Reports come from a table in memory"). This module does no authorisation: callers specify which
+//! device groups are in scope.
 
 #![allow(
     clippy::wildcard_enum_match_arm,
@@ -13,7 +14,7 @@ mod export;
 mod fleet;
 mod idle;
 mod kinds;
-mod namesakes;
+mod name_matches;
 mod pool;
 mod recovery_audit;
 mod row;
@@ -21,8 +22,8 @@ mod rows;
 mod selection;
 
 pub use export::{ExportLine, ExportTable, Exporter};
-pub use fleet::{Counts, Fleet, KeyFacts};
+pub use fleet::{Counts, Fleet, KeyHealthInputs};
 pub use kinds::{day_line, device_lines, summary_line};
-pub use namesakes::Namesake;
-pub use recovery_audit::{AUDIT_COLUMNS, KeyType, Requests};
-pub use selection::{Filter, Mark, Order, Selection};
+pub use name_matches::HostNameMatch;
+pub use recovery_audit::{AUDIT_COLUMNS, KeyType, RecoveryAuditFilter};
+pub use selection::{DeviceCursor, Filter, Order, Selection};

@@ -1,12 +1,13 @@
-//! Recovery Audit: who has searched for recovery keys and has got them, from the audit chain. The columns are MBAM's (MBAM 2.5, "Understanding
-//! MBAM 2.5 stand-alone reports") and three more.
+//! The Recovery Audit report: who searched for recovery keys and who received them, according to
+//! the audit log. It has MBAM's columns (MBAM 2.5, "Understanding MBAM 2.5 stand-alone reports")
+//! and three more.
 
-use holdfast_core::domain::{AuditAction, AuditOutcome, AuditRecord, is_called};
+use holdfast_core::domain::{AuditAction, AuditOutcome, AuditRecord, host_name_matches};
 use holdfast_core::report::Cell;
 
-use super::row::written;
+use super::row::display_user;
 
-/// Its columns.
+/// The columns of the Recovery Audit report.
 pub const AUDIT_COLUMNS: [&str; 12] = [
     "Request Date and Time",
     "Audit Request Source",
@@ -22,32 +23,33 @@ pub const AUDIT_COLUMNS: [&str; 12] = [
     "Audit Record",
 ];
 
-/// What was asked for.
+/// The kind of data that was requested.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub enum KeyType {
     /// The recovery key itself.
     Password,
-    /// Its id, as a search shows it.
+    /// The key's id, as shown by a search.
     Id,
 }
 
-/// Which requests are wanted; what is empty or `None` limits nothing.
+/// A filter on key requests. An empty or `None` field matches everything.
 #[derive(Debug, Clone, Default, PartialEq, Eq)]
-pub struct Requests {
-    /// By this person at the help desk.
+pub struct RecoveryAuditFilter {
+    /// The help desk user who made the request.
     pub helpdesk_user: String,
-    /// For this user, with or without the domain.
+    /// The end user for whom the key was requested, with or without the domain.
     pub end_user: String,
-    /// Of this computer.
+    /// The name of the device.
     pub computer: String,
-    /// Those that were granted, or those that weren't.
+    /// Whether the request was granted.
     pub successful: Option<bool>,
-    /// For this.
     pub key_type: Option<KeyType>,
 }
 
 impl KeyType {
-    /// What a record is about; `None` if it is about no request for a key. What servers refuse before it comes to one goes by the name of the call.
+    /// Returns what a record's request asked for, or `None` if the record is not about a key
+    /// request. A call that the server rejected before it became a key request is recognised by the
+    /// call's name.
     fn of(record: &AuditRecord) -> Option<Self> {
         let refused = |call: &str| {
             record.action == AuditAction::Refuse && record.detail.as_str().starts_with(call)
@@ -62,31 +64,32 @@ impl KeyType {
     }
 }
 
-impl Requests {
-    /// Whether a record may have a line.
-    pub fn are_in(record: &AuditRecord) -> bool {
+impl RecoveryAuditFilter {
+    /// Returns true if the record can have a line in the report.
+    pub fn covers(record: &AuditRecord) -> bool {
         KeyType::of(record).is_some()
     }
 
-    /// The line of a record whose device calls itself so now; `None` if it is not wanted.
+    /// Returns the line for a record, or `None` if the filter excludes it. `computer` is the
+    /// current name of the record's device.
     pub fn line(&self, record: &AuditRecord, computer: &str) -> Option<Vec<Cell>> {
         let key_type = KeyType::of(record)?;
         let successful = matches!(record.outcome, AuditOutcome::Ok | AuditOutcome::Repeated);
         let actor = record.actor.as_ref().map(ToString::to_string).unwrap_or_default();
         let helper = actor.strip_prefix("operator/").unwrap_or(&actor);
-        // Somebody with an access token is `oidc/ISSUER#SUBJECT`.
+        // The actor for an access token is `oidc/ISSUER#SUBJECT`.
         let subject = helper.rsplit_once('#').map_or(helper, |(_, subject)| subject);
         let user = record.user.as_ref();
         let (domain_user, name) =
-            (user.map(written).unwrap_or_default(), user.map_or("", |user| user.name()));
+            (user.map(display_user).unwrap_or_default(), user.map_or("", |user| user.name()));
         let is =
-            |wanted: &str, found: &str| wanted.is_empty() || wanted.eq_ignore_ascii_case(found);
-        let is_wanted = self.key_type.is_none_or(|wanted| wanted == key_type)
-            && self.successful.is_none_or(|wanted| wanted == successful)
+            |filter: &str, found: &str| filter.is_empty() || filter.eq_ignore_ascii_case(found);
+        let is_match = self.key_type.is_none_or(|filter| filter == key_type)
+            && self.successful.is_none_or(|filter| filter == successful)
             && (is(&self.helpdesk_user, helper) || is(&self.helpdesk_user, subject))
             && (is(&self.end_user, &domain_user) || is(&self.end_user, name))
-            && (self.computer.is_empty() || is_called(computer, &self.computer));
-        if !is_wanted {
+            && (self.computer.is_empty() || host_name_matches(computer, &self.computer));
+        if !is_match {
             return None;
         }
         let status = match successful {
@@ -149,37 +152,37 @@ mod tests {
     }
 
     #[test]
-    fn requests_for_keys_have_a_line_and_other_records_none() {
+    fn only_key_requests_have_a_line() {
         let refused = || AuditOutcome::Refused(Cow::Borrowed("ROLE_MISSING"));
         let disclosed = record(AuditAction::Disclose, AuditOutcome::Ok, "");
         let denied = record(AuditAction::Refuse, refused(), "DiscloseKey");
         let found = record(AuditAction::Find, AuditOutcome::Ok, "key 4812E034");
         let other = record(AuditAction::Refuse, refused(), "GrantRole");
-        let line = |wanted: &Requests, record| {
-            let line = wanted.line(record, "PC-1.corp.example");
+        let line = |filter: &RecoveryAuditFilter, record| {
+            let line = filter.line(record, "PC-1.corp.example");
             line.map(|cells| {
                 assert_eq!(cells.len(), AUDIT_COLUMNS.len());
                 [cells[2].clone(), cells[3].clone(), cells[4].clone(), cells[6].clone()]
             })
         };
-        let all = Requests::default();
+        let all = RecoveryAuditFilter::default();
         let cells =
             |status: &str, kind: &str| Some([status, "alice", "CORP\\bob", kind].map(Cell::from));
         assert_eq!(line(&all, &disclosed), cells("Successful", "Recovery Key Password"));
         assert_eq!(line(&all, &denied), cells("Failed (ROLE_MISSING)", "Recovery Key Password"));
         assert_eq!(line(&all, &found), cells("Successful", "Recovery Key ID"));
         assert_eq!(line(&all, &other), None);
-        for (wanted, takes) in [
-            (Requests { computer: "pc-1".into(), ..all.clone() }, true),
-            (Requests { computer: "pc".into(), ..all.clone() }, false),
-            (Requests { end_user: "BOB".into(), ..all.clone() }, true),
-            (Requests { end_user: "corp\\bob".into(), ..all.clone() }, true),
-            (Requests { end_user: "CORP".into(), ..all.clone() }, false),
-            (Requests { helpdesk_user: "bob".into(), ..all.clone() }, false),
-            (Requests { successful: Some(false), ..all.clone() }, false),
-            (Requests { key_type: Some(KeyType::Id), ..all.clone() }, false),
+        for (filter, takes) in [
+            (RecoveryAuditFilter { computer: "pc-1".into(), ..all.clone() }, true),
+            (RecoveryAuditFilter { computer: "pc".into(), ..all.clone() }, false),
+            (RecoveryAuditFilter { end_user: "BOB".into(), ..all.clone() }, true),
+            (RecoveryAuditFilter { end_user: "corp\\bob".into(), ..all.clone() }, true),
+            (RecoveryAuditFilter { end_user: "CORP".into(), ..all.clone() }, false),
+            (RecoveryAuditFilter { helpdesk_user: "bob".into(), ..all.clone() }, false),
+            (RecoveryAuditFilter { successful: Some(false), ..all.clone() }, false),
+            (RecoveryAuditFilter { key_type: Some(KeyType::Id), ..all.clone() }, false),
         ] {
-            assert_eq!(line(&wanted, &disclosed).is_some(), takes, "{wanted:?}");
+            assert_eq!(line(&filter, &disclosed).is_some(), takes, "{filter:?}");
         }
     }
 }

@@ -1,43 +1,43 @@
-//! What is kept of a device in memory.
+//! The in-memory representation of a device.
 
 use std::borrow::Cow;
 use std::hash::{DefaultHasher, Hash as _, Hasher as _};
 use std::ops::Deref;
 
 use holdfast_core::domain::{
-    Codes, ComplianceStatus, DAY_MS, DeviceFacts, DeviceId, EncryptionState, Exemption, KeyVersion,
-    Timestamp, User, Verdict,
+    ComplianceStatus, DAY_MS, DeviceId, DevicePosture, EncryptionState, Exemption, KeyVersion,
+    Timestamp, User, Verdict, ViolationCodes,
 };
 
-use super::pool::{Pool, Traits};
-use super::selection::{Mark, Place};
+use super::pool::{DeviceAttributes, Pool};
+use super::selection::{DeviceCursor, SortKey};
 use crate::{Device, KeyRef, Store, StoreError, Volume, query};
 
-/// A device.
+/// The fixed-size data of one device.
 #[derive(Debug, Clone, Copy)]
 pub(super) struct Row {
     pub(super) id: DeviceId,
     pub(super) first_seen: Timestamp,
     pub(super) last_contact: Timestamp,
-    /// Number of the set of groups that it is in.
+    /// The number of the device's set of groups.
     pub(super) groups: u32,
-    /// Number of its text in the pool: its name, and then its users, a line each.
+    /// The number of the device's text in the pool: its name followed by its users, one per line.
     pub(super) text: u32,
-    /// Number of its traits there.
-    pub(super) traits: u32,
-    /// Whether a key was disclosed, or is to be replaced for another reason.
+    /// The number of the device's attributes in the pool.
+    pub(super) attributes: u32,
+    /// True if a key was disclosed, or is due for rotation for another reason.
     pub(super) rotation_due: bool,
-    /// Whether a volume is encrypted without a key here.
+    /// True if a volume is encrypted but has no escrowed key.
     pub(super) keyless: bool,
-    /// Whether it is another device by now, and in no report.
+    /// True if the device has been merged into another device and appears in no report.
     pub(super) joined: bool,
     pub(super) exemption: Exemption,
     pub(super) status: ComplianceStatus,
-    pub(super) codes: Codes,
+    pub(super) codes: ViolationCodes,
 }
 
 impl Row {
-    /// Of a device that has said nothing yet.
+    /// Creates the row of a device that has not reported anything.
     #[cfg(test)]
     pub(super) fn empty(id: DeviceId) -> Self {
         Self {
@@ -46,17 +46,18 @@ impl Row {
             last_contact: Timestamp::default(),
             groups: 0,
             text: 0,
-            traits: 0,
+            attributes: 0,
             rotation_due: false,
             keyless: false,
             joined: false,
             exemption: Exemption::None,
             status: ComplianceStatus::Unknown,
-            codes: Codes::default(),
+            codes: ViolationCodes::default(),
         }
     }
 
-    /// The row of a device that nobody has judged, without what is in the pool.
+    /// Creates the row of a device, without a compliance verdict and without the data that belongs
+    /// in the pool.
     pub(super) fn of(device: &Device, groups: u32, keyless: bool) -> Self {
         Self {
             id: device.id,
@@ -64,23 +65,24 @@ impl Row {
             last_contact: device.last_contact,
             groups,
             text: 0,
-            traits: 0,
+            attributes: 0,
             rotation_due: device.volumes.iter().any(|volume| volume.rotation_due),
             keyless,
             joined: device.joined.is_some(),
             exemption: Exemption::None,
             status: ComplianceStatus::Unknown,
-            codes: Codes::default(),
+            codes: ViolationCodes::default(),
         }
     }
 
-    /// For how many days it has not called; a device whose keys were imported has not called since.
+    /// Returns the number of days since the device last checked in. For an imported device that
+    /// never has, this counts from the import.
     pub(super) fn silent_days(&self, now: Timestamp) -> u64 {
         let since = self.last_contact.max(self.first_seen);
         now.as_millis().saturating_sub(since.as_millis()) / DAY_MS
     }
 
-    pub(super) const fn place(&self) -> Place {
+    pub(super) const fn sort_key(&self) -> SortKey {
         (self.id, self.last_contact, self.status)
     }
 
@@ -89,14 +91,14 @@ impl Row {
     }
 }
 
-/// The text of a device's row.
+/// Returns the text of a device's row.
 pub(super) fn text_of(device: &Device) -> String {
-    let users = device.users.iter().map(|user| format!("\n{}", written(user)));
+    let users = device.users.iter().map(|user| format!("\n{}", display_user(user)));
     std::iter::once(device.host_name.to_string()).chain(users).collect()
 }
 
-pub(super) fn traits_of(device: &Device) -> Traits {
-    Traits {
+pub(super) fn attributes_of(device: &Device) -> DeviceAttributes {
+    DeviceAttributes {
         operating_system: device.operating_system.clone(),
         manufacturer: device.manufacturer.clone(),
         model: device.model.clone(),
@@ -106,7 +108,7 @@ pub(super) fn traits_of(device: &Device) -> Traits {
     }
 }
 
-/// A row, and what it says.
+/// A row together with the pool that holds its text and attributes.
 #[derive(Debug, Clone, Copy)]
 pub(super) struct Entry<'a> {
     pub(super) row: &'a Row,
@@ -122,7 +124,7 @@ impl Deref for Entry<'_> {
 }
 
 impl<'a> Entry<'a> {
-    /// Its name, and its users a line each.
+    /// Returns the host name, and the users with one per line.
     fn texts(self) -> (&'a str, &'a str) {
         let text = self.pool.text(self.row.text);
         let end = memchr::memchr(b'\n', text.as_bytes()).unwrap_or(text.len());
@@ -133,77 +135,80 @@ impl<'a> Entry<'a> {
         self.texts().0
     }
 
-    /// Its users as a person writes them.
+    /// Returns the users in display form.
     pub(super) fn users(self) -> impl Iterator<Item = &'a str> {
         self.texts().1.lines()
     }
 
-    /// The same with commas between them.
-    pub(super) fn users_in_words(self) -> Cow<'a, str> {
+    /// Returns the users as a comma-separated list.
+    pub(super) fn user_list(self) -> Cow<'a, str> {
         let (_, users) = self.texts();
         if users.contains('\n') { users.replace('\n', ", ").into() } else { users.into() }
     }
 
-    pub(super) fn traits(self) -> Option<&'a Traits> {
-        self.pool.traits(self.row.traits)
+    pub(super) fn attributes(self) -> Option<&'a DeviceAttributes> {
+        self.pool.attributes(self.row.attributes)
     }
 
-    /// The domain of its name, or else of its first user.
+    /// Returns the domain of the host name or, failing that, of the first user.
     pub(super) fn domain(self) -> &'a str {
         let of_name = self.host_name().split_once('.').map(|(_, domain)| domain);
         let of_user = || self.users().next()?.split_once('\\').map(|(domain, _)| domain);
         of_name.or_else(of_user).unwrap_or_default()
     }
 
-    pub(super) fn uses(self, wanted: &str) -> bool {
+    pub(super) fn has_user(self, needle: &str) -> bool {
         let is_it = |user: &str| {
-            user.eq_ignore_ascii_case(wanted) || name(user).eq_ignore_ascii_case(wanted)
+            user.eq_ignore_ascii_case(needle) || name(user).eq_ignore_ascii_case(needle)
         };
         self.users().any(is_it)
     }
 
-    /// Where it is in any order.
-    pub(super) fn mark(self) -> Mark {
+    /// Returns a pagination cursor at this device, which is valid for any sort order.
+    pub(super) fn cursor(self) -> DeviceCursor {
         let Row { id, last_contact, status, .. } = *self.row;
-        Mark { id, last_contact, status, host_name: self.host_name().to_owned() }
+        DeviceCursor { id, last_contact, status, host_name: self.host_name().to_owned() }
     }
 
-    pub(super) fn facts(self) -> DeviceFacts<'a> {
+    pub(super) fn compliance_inputs(self) -> DevicePosture<'a> {
         let Row { first_seen, exemption, .. } = *self.row;
-        let traits = self.traits();
-        let drives = traits.map(|traits| traits.drives.as_slice()).unwrap_or_default();
-        let has_tpm = traits.and_then(|traits| traits.has_tpm);
-        DeviceFacts { drives, has_tpm, first_seen, exemption }
+        let attributes = self.attributes();
+        let drives = attributes.map(|attributes| attributes.drives.as_slice()).unwrap_or_default();
+        let has_tpm = attributes.and_then(|attributes| attributes.has_tpm);
+        DevicePosture { drives, has_tpm, first_seen, exemption }
     }
 }
 
-/// A user's name without the domain.
+/// Returns a user's name without the domain.
 fn name(user: &str) -> &str {
     user.rsplit_once('\\').map_or(user, |(_, name)| name)
 }
 
-/// Five bits for each user, by the name: a Bloom filter, so that a search for one reads few texts.
-pub(super) fn bits_of<'a>(users: impl IntoIterator<Item = &'a str>) -> u32 {
+/// Returns a Bloom filter with five bits per user name, so that a search for a user needs to read
+/// few texts.
+pub(super) fn user_bloom_filter<'a>(users: impl IntoIterator<Item = &'a str>) -> u32 {
     let bits = |user: &str| {
         let mut hasher = DefaultHasher::new();
         name(user).to_ascii_lowercase().hash(&mut hasher);
         let hash = hasher.finish();
-        // Five different ones, nearly always: fewer would be found among those of many other users.
-        let places = (0..12).map(|n| 1_u32 << (hash >> (5 * n) & 31));
-        places.fold(0_u32, |bits, bit| if bits.count_ones() < 5 { bits | bit } else { bits })
+        // Pick five distinct bits, which almost always succeeds. Fewer bits would match many other
+        // users.
+        let candidates = (0..12).map(|n| 1_u32 << (hash >> (5 * n) & 31));
+        candidates.fold(0_u32, |bits, bit| if bits.count_ones() < 5 { bits | bit } else { bits })
     };
     users.into_iter().fold(0, |all, user| all | bits(user))
 }
 
-/// A user as a person writes it.
-pub(super) fn written(user: &User) -> String {
+/// Returns the display form of a user: `DOMAIN\name`, or the name alone.
+pub(super) fn display_user(user: &User) -> String {
     match user.domain() {
         "" => user.name().to_owned(),
         domain => format!("{domain}\\{}", user.name()),
     }
 }
 
-/// Whether a volume is encrypted, and its newest key is not among those that the device reports.
+/// Returns true if a volume is encrypted and its newest escrowed key is not among the keys that the
+/// device reports.
 fn may_lack_key(volume: &Volume) -> bool {
     let Some((report, _)) = &volume.compliance else { return false };
     let is_there = |key: KeyRef| {
@@ -212,18 +217,19 @@ fn may_lack_key(volume: &Volume) -> bool {
     report.encryption == EncryptionState::Encrypted && !volume.key.is_some_and(is_there)
 }
 
-/// Whether a volume is encrypted, and the servers have no key of it.
+/// Returns true if the device has an encrypted volume without an escrowed key.
 pub(super) fn lacks_key(store: &impl Store, device: &Device) -> Result<bool, StoreError> {
     for volume in device.reported().filter(|volume| may_lack_key(volume)) {
-        if !knows_a_key(store, device.id, volume)? {
+        if !has_escrowed_key(store, device.id, volume)? {
             return Ok(true);
         }
     }
     Ok(false)
 }
 
-/// Whether one of the keys that a device reports for a volume was escrowed for it, an old one perhaps.
-pub(super) fn knows_a_key(
+/// Returns true if one of the keys that a device reports for a volume, possibly an old key, was
+/// escrowed for that device.
+pub(super) fn has_escrowed_key(
     store: &impl Store,
     device: DeviceId,
     volume: &Volume,

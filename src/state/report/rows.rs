@@ -1,35 +1,36 @@
-//! Rows, and ways to find some of them among a million without looking at all.
+//! The device rows, with indexes for finding a few among a million without examining all of them.
 
 use std::cmp::Ordering;
 use std::collections::BTreeMap;
 
 use holdfast_core::domain::DeviceId;
 
-use super::idle::{STEPS, make_way};
-use super::pool::{Pool, Traits, number};
-use super::row::{Entry, Row, bits_of};
-use super::selection::{Filter, Mark, Order};
+use super::idle::{STEPS_PER_YIELD, yield_periodically};
+use super::pool::{DeviceAttributes, Pool, number};
+use super::row::{Entry, Row, user_bloom_filter};
+use super::selection::{DeviceCursor, Filter, Order};
 
-/// So many are sorted when they are wanted; more are picked from the order that is kept.
-const FEW: usize = 1000;
+/// Maximum number of results that are sorted on demand. Larger results are picked from the
+/// precomputed name order.
+const MAX_DIRECT_SORT_ROWS: usize = 1000;
 
-/// Rows whose users are looked at together.
-const PIECE: usize = 64;
+/// Number of rows whose user Bloom filters are tested together.
+const BLOOM_CHUNK_ROWS: usize = 64;
 
-/// Rows, each in a place that it keeps.
+/// The device rows. Each row keeps its slot permanently.
 #[derive(Debug, Default)]
 pub(super) struct Rows {
     rows: Vec<Row>,
-    /// The bits of each row's users.
+    /// The Bloom filter of each row's users.
     users: Vec<u32>,
     pool: Pool,
-    /// How many rows from the first on are in the order of their ids.
+    /// Number of leading rows that are sorted by id.
     in_order: usize,
-    /// Where the others are.
+    /// The slots of the remaining rows.
     others: BTreeMap<DeviceId, u32>,
-    /// Places in the order of names,
+    /// The slots in name order. Not up to date for the slots in `changed`.
     by_name: Vec<u32>,
-    /// but for those of rows that are new or have another text.
+    /// The slots of rows that are new or whose text has changed since `by_name` was updated.
     changed: Vec<u32>,
 }
 
@@ -38,28 +39,34 @@ impl Rows {
         self.rows.len()
     }
 
-    pub(super) fn entry(&self, place: usize) -> Option<Entry<'_>> {
-        self.rows.get(place).map(|row| Entry { row, pool: &self.pool })
+    pub(super) fn entry(&self, slot: usize) -> Option<Entry<'_>> {
+        self.rows.get(slot).map(|row| Entry { row, pool: &self.pool })
     }
 
-    pub(super) fn row_mut(&mut self, place: usize) -> Option<&mut Row> {
-        self.rows.get_mut(place)
+    pub(super) fn row_mut(&mut self, slot: usize) -> Option<&mut Row> {
+        self.rows.get_mut(slot)
     }
 
-    pub(super) fn place(&self, id: DeviceId) -> Option<usize> {
+    pub(super) fn slot(&self, id: DeviceId) -> Option<usize> {
         let ordered = self.rows.get(..self.in_order).unwrap_or_default();
         let found = ordered.binary_search_by_key(&id, |row| row.id).ok();
-        found.or_else(|| self.others.get(&id).map(|place| *place as usize))
+        found.or_else(|| self.others.get(&id).map(|slot| *slot as usize))
     }
 
-    /// Keeps a row, its text and its traits, in place of the device's old one. Says where, and what was there.
-    pub(super) fn put(&mut self, mut row: Row, text: &str, traits: Traits) -> (usize, Option<Row>) {
-        row.traits = self.pool.add_traits(traits);
-        let place = self.place(row.id);
-        let old = place.and_then(|place| self.rows.get(place).copied());
-        let place = place.unwrap_or(self.rows.len());
-        if let Some(old) = old.filter(|old| old.traits != row.traits) {
-            self.pool.drop_traits(old.traits);
+    /// Stores a row with its text and attributes, replacing the device's old row. Returns the slot
+    /// and the old row.
+    pub(super) fn put(
+        &mut self,
+        mut row: Row,
+        text: &str,
+        attributes: DeviceAttributes,
+    ) -> (usize, Option<Row>) {
+        row.attributes = self.pool.add_attributes(attributes);
+        let slot = self.slot(row.id);
+        let old = slot.and_then(|slot| self.rows.get(slot).copied());
+        let slot = slot.unwrap_or(self.rows.len());
+        if let Some(old) = old.filter(|old| old.attributes != row.attributes) {
+            self.pool.drop_attributes(old.attributes);
         }
         match old {
             Some(old) if self.pool.text(old.text) == text => row.text = old.text,
@@ -67,41 +74,41 @@ impl Rows {
                 if let Some(old) = old {
                     self.pool.drop_text(old.text);
                 }
-                row.text = self.pool.add_text(place, text);
-                self.changed.push(number(place));
+                row.text = self.pool.add_text(slot, text);
+                self.changed.push(number(slot));
             }
         }
-        let users = bits_of(text.lines().skip(1));
-        match (self.rows.get_mut(place), self.users.get_mut(place)) {
+        let users = user_bloom_filter(text.lines().skip(1));
+        match (self.rows.get_mut(slot), self.users.get_mut(slot)) {
             (Some(kept), Some(bits)) => (*kept, *bits) = (row, users),
             _ => {
                 let is_last = self.rows.last().is_none_or(|last| last.id < row.id);
                 if is_last && self.in_order == self.rows.len() {
                     self.in_order += 1;
                 } else {
-                    self.others.insert(row.id, number(place));
+                    self.others.insert(row.id, number(slot));
                 }
                 self.rows.push(row);
                 self.users.push(users);
             }
         }
-        (place, old)
+        (slot, old)
     }
 
-    /// Makes room if much of what is kept is of no use any longer.
-    pub(super) fn make_room(&mut self) {
+    /// Compacts the pool if much of it is unused.
+    pub(super) fn compact(&mut self) {
         if self.pool.is_wasteful() {
             let old = std::mem::take(&mut self.pool);
-            for (place, row) in self.rows.iter_mut().enumerate() {
-                let traits = old.traits(row.traits).cloned().unwrap_or_default();
-                row.traits = self.pool.add_traits(traits);
-                row.text = self.pool.add_text(place, old.text(row.text));
+            for (slot, row) in self.rows.iter_mut().enumerate() {
+                let attributes = old.attributes(row.attributes).cloned().unwrap_or_default();
+                row.attributes = self.pool.add_attributes(attributes);
+                row.text = self.pool.add_text(slot, old.text(row.text));
             }
         }
     }
 
-    /// Puts new names in order.
-    pub(super) fn settle(&mut self) {
+    /// Merges new and changed names into the name order.
+    pub(super) fn update_name_order(&mut self) {
         if self.changed.is_empty() {
             return;
         }
@@ -109,13 +116,15 @@ impl Rows {
         changed.sort_unstable();
         changed.dedup();
         let mut by_name = std::mem::take(&mut self.by_name);
-        // Places are given in turn: one that is not in the order yet is a new row's.
-        if changed.first().is_some_and(|place| (*place as usize) < by_name.len()) {
-            by_name.retain(|place| changed.binary_search(place).is_err());
+        // Slots are assigned sequentially, so a slot beyond the length of the name order belongs to
+        // a new row.
+        if changed.first().is_some_and(|slot| (*slot as usize) < by_name.len()) {
+            by_name.retain(|slot| changed.binary_search(slot).is_err());
         }
-        // Most names differ in their beginnings, which can be compared without looking for each again and again.
-        let beginning = |place: u32| {
-            let name = self.entry(place as usize).map_or("", Entry::host_name);
+        // Most names differ in their first bytes, which can be cached as a sort key instead of
+        // looking up each name repeatedly.
+        let beginning = |slot: u32| {
+            let name = self.entry(slot as usize).map_or("", Entry::host_name);
             let mut bytes = [0; 16];
             bytes
                 .iter_mut()
@@ -123,17 +132,17 @@ impl Rows {
                 .for_each(|(to, byte)| *to = byte.to_ascii_lowercase());
             u128::from_be_bytes(bytes)
         };
-        changed.sort_by_cached_key(|place| beginning(*place));
+        changed.sort_by_cached_key(|slot| beginning(*slot));
         for alike in changed.chunk_by_mut(|one, other| beginning(*one) == beginning(*other)) {
             alike.sort_unstable_by(|one, other| self.compare(Order::Name, *one, *other));
         }
         let mut merged = Vec::with_capacity(by_name.len() + changed.len());
         let mut rest = by_name.as_slice();
-        for place in changed {
-            let before = rest.partition_point(|one| self.compare(Order::Name, *one, place).is_lt());
+        for slot in changed {
+            let before = rest.partition_point(|one| self.compare(Order::Name, *one, slot).is_lt());
             let (now, later) = rest.split_at_checked(before).unwrap_or((rest, &[]));
             merged.extend_from_slice(now);
-            merged.push(place);
+            merged.push(slot);
             rest = later;
         }
         merged.extend_from_slice(rest);
@@ -144,77 +153,80 @@ impl Rows {
         match (self.entry(one as usize), self.entry(other as usize)) {
             (Some(one), Some(other)) => {
                 let names = || [one.host_name(), other.host_name()];
-                order.compare(one.place(), other.place(), names)
+                order.compare(one.sort_key(), other.sort_key(), names)
             }
             _ => Ordering::Equal,
         }
     }
 
-    /// Places of the rows that a filter's texts leave, and that are wanted.
-    pub(super) fn find(&self, filter: &Filter, is_wanted: impl Fn(Entry<'_>) -> bool) -> Vec<u32> {
+    /// Returns the slots of the rows that may match the filter's user or device name and that
+    /// satisfy `is_match`.
+    pub(super) fn find(&self, filter: &Filter, is_match: impl Fn(Entry<'_>) -> bool) -> Vec<u32> {
         if filter.user.is_empty() && filter.computer.is_empty() {
             let mut found = Vec::new();
-            for (first, piece) in
-                (0..).step_by(STEPS as usize).zip(self.rows.chunks(STEPS as usize))
+            for (first, piece) in (0..)
+                .step_by(STEPS_PER_YIELD as usize)
+                .zip(self.rows.chunks(STEPS_PER_YIELD as usize))
             {
-                make_way(first);
-                let wanted = (first..)
+                yield_periodically(first);
+                let matching = (first..)
                     .zip(piece)
-                    .filter(|(_, row)| is_wanted(Entry { row, pool: &self.pool }));
-                found.extend(wanted.map(|(place, _)| place));
+                    .filter(|(_, row)| is_match(Entry { row, pool: &self.pool }));
+                found.extend(matching.map(|(slot, _)| slot));
             }
             return found;
         }
-        let is_wanted = |place: &u32| self.entry(*place as usize).is_some_and(&is_wanted);
+        let is_match = |slot: &u32| self.entry(*slot as usize).is_some_and(&is_match);
         if !filter.user.is_empty() {
-            let bits = bits_of([filter.user.as_str()]);
+            let bits = user_bloom_filter([filter.user.as_str()]);
             let may = |users: &u32| users & bits == bits;
-            // Without a branch for each row, many are looked at in one instruction.
-            let pieces = (0..).step_by(PIECE).zip(self.users.chunks(PIECE));
+            // Without a branch per row, one SIMD instruction tests many rows.
+            let pieces = (0..).step_by(BLOOM_CHUNK_ROWS).zip(self.users.chunks(BLOOM_CHUNK_ROWS));
             let pieces =
                 pieces.filter(|(_, piece)| piece.iter().fold(false, |any, users| any | may(users)));
             let may_use = pieces
                 .flat_map(|(first, piece)| (first..).zip(piece))
                 .filter(|(_, users)| may(users));
-            return may_use.map(|(place, _)| place).filter(is_wanted).collect();
+            return may_use.map(|(slot, _)| slot).filter(is_match).collect();
         }
-        self.pool.places_of(&filter.computer).into_iter().filter(is_wanted).collect()
+        self.pool.search(&filter.computer).into_iter().filter(is_match).collect()
     }
 
-    /// The devices in these places in their order: at most `limit` after a mark.
+    /// Sorts the devices in these slots, and returns at most `limit` of them after the cursor.
     pub(super) fn sorted(
         &self,
         mut found: Vec<u32>,
         order: Order,
-        after: Option<&Mark>,
+        after: Option<&DeviceCursor>,
         limit: usize,
     ) -> Vec<DeviceId> {
-        let is_after = |place: &u32| {
-            let (Some(mark), Some(entry)) = (after, self.entry(*place as usize)) else {
+        let is_after = |slot: &u32| {
+            let (Some(mark), Some(entry)) = (after, self.entry(*slot as usize)) else {
                 return true;
             };
             let names = || [entry.host_name(), &mark.host_name];
-            order.compare(entry.place(), mark.place(), names).is_gt()
+            order.compare(entry.sort_key(), mark.sort_key(), names).is_gt()
         };
-        // Many have the same status, and nearly none the same last contact.
-        if order != Order::LastContact && found.len() > FEW {
+        // Many devices have the same status, so the name order helps. Almost none have the same
+        // last contact.
+        if order != Order::LastContact && found.len() > MAX_DIRECT_SORT_ROWS {
             let mut is_found = vec![false; self.rows.len()];
-            for place in found {
-                is_found.iter_mut().skip(place as usize).take(1).for_each(|it| *it = true);
+            for slot in found {
+                is_found.iter_mut().skip(slot as usize).take(1).for_each(|it| *it = true);
             }
             let in_order = self.by_name.iter().copied();
-            found = in_order.filter(|place| is_found.get(*place as usize) == Some(&true)).collect();
+            found = in_order.filter(|slot| is_found.get(*slot as usize) == Some(&true)).collect();
             if order == Order::Status {
-                found.sort_by_key(|place| self.entry(*place as usize).map(|entry| entry.status));
+                found.sort_by_key(|slot| self.entry(*slot as usize).map(|entry| entry.status));
             }
-            let begin = found.partition_point(|place| !is_after(place));
+            let begin = found.partition_point(|slot| !is_after(slot));
             found = found.into_iter().skip(begin).take(limit).collect();
         } else {
             found.retain(is_after);
             let mut steps = 0_u32;
             let mut compare = |one: &u32, other: &u32| {
                 steps = steps.wrapping_add(1);
-                make_way(steps);
+                yield_periodically(steps);
                 self.compare(order, *one, *other)
             };
             if limit < found.len() {
@@ -225,7 +237,7 @@ impl Rows {
         }
         found
             .into_iter()
-            .filter_map(|place| self.entry(place as usize).map(|entry| entry.id))
+            .filter_map(|slot| self.entry(slot as usize).map(|entry| entry.id))
             .collect()
     }
 }
@@ -244,15 +256,15 @@ mod tests {
         }
     }
 
-    /// What a table finds, beside what looking at each text finds.
+    /// Compares the table's results with those of a brute-force search of all texts.
     fn check(table: &Rows, texts: &BTreeMap<u32, String>) {
         let pages = |filter: &Filter, order: Order, limit: usize| {
             let (mut all, mut after) = (Vec::new(), None);
             loop {
-                let found = table.find(filter, |entry| filter.takes(entry, Timestamp::default()));
+                let found = table.find(filter, |entry| filter.matches(entry, Timestamp::default()));
                 let page = table.sorted(found, order, after.as_ref(), limit);
                 let Some(last) = page.last() else { return all };
-                after = table.entry(table.place(*last).unwrap()).map(Entry::mark);
+                after = table.entry(table.slot(*last).unwrap()).map(Entry::cursor);
                 all.extend(page);
             }
         };
@@ -261,19 +273,19 @@ mod tests {
         {
             let filter =
                 Filter { computer: computer.into(), user: user.into(), ..Filter::default() };
-            let is_wanted = |text: &&String| {
+            let is_match = |text: &&String| {
                 let (name, users) = text.split_once('\n').unwrap();
                 name.to_lowercase().contains(&computer.to_lowercase())
                     && (user.is_empty() || users == "CORP\\eve7")
             };
-            let wanted = texts.iter().filter(|(_, text)| is_wanted(text));
-            let place = |(id, text): (&u32, &String)| {
+            let matching = texts.iter().filter(|(_, text)| is_match(text));
+            let slot = |(id, text): (&u32, &String)| {
                 let Row { id, last_contact, status, .. } = row(*id);
                 (last_contact, status, text.split('\n').next().unwrap().to_lowercase(), id)
             };
-            let mut wanted: Vec<_> = wanted.map(place).collect();
+            let mut matching: Vec<_> = matching.map(slot).collect();
             for order in [Order::Name, Order::LastContact, Order::Status] {
-                wanted.sort_by_key(|(last_contact, status, name, id)| {
+                matching.sort_by_key(|(last_contact, status, name, id)| {
                     let first = match order {
                         Order::Name => 0,
                         Order::LastContact => u64::MAX - last_contact.as_millis(),
@@ -281,15 +293,19 @@ mod tests {
                     };
                     (first, name.clone(), *id)
                 });
-                let wanted: Vec<_> = wanted.iter().map(|(.., id)| *id).collect();
-                assert_eq!(pages(&filter, order, usize::MAX), wanted, "{filter:?} {order:?}");
-                assert_eq!(pages(&filter, order, 2 * FEW / 3), wanted, "{filter:?} {order:?}");
+                let matching: Vec<_> = matching.iter().map(|(.., id)| *id).collect();
+                assert_eq!(pages(&filter, order, usize::MAX), matching, "{filter:?} {order:?}");
+                assert_eq!(
+                    pages(&filter, order, 2 * MAX_DIRECT_SORT_ROWS / 3),
+                    matching,
+                    "{filter:?} {order:?}"
+                );
             }
         }
     }
 
     #[test]
-    fn rows_are_found_sorted_and_paged_also_when_many_have_come_and_have_changed() {
+    fn search_sort_and_paging_survive_many_inserts_and_updates() {
         let (mut table, mut texts) = (Rows::default(), BTreeMap::new());
         for round in 0..4 {
             for id in (0..3000).map(|id| id * (round % 2 + 1)) {
@@ -297,29 +313,29 @@ mod tests {
                 let host = if id % 2 == 0 { "PC" } else { "pc" };
                 let long = if id % 3 == 0 { "-of-the-same-beginning" } else { "" };
                 let text = format!("{host}{long}-{name}\nCORP\\eve{}", name % 97);
-                table.put(row(id), &text, Traits::default());
+                table.put(row(id), &text, DeviceAttributes::default());
                 texts.insert(id, text);
             }
-            table.settle();
+            table.update_name_order();
             check(&table, &texts);
         }
     }
 
     #[test]
-    fn a_device_that_says_something_else_each_time_takes_no_more_memory_for_it() {
-        let (mut table, mut most) = (Rows::default(), 0);
-        table.put(row(1), "pc-1", Traits::default());
+    fn memory_stays_bounded_when_a_device_reports_new_data_each_time() {
+        let (mut table, mut peak_bytes) = (Rows::default(), 0);
+        table.put(row(1), "pc-1", DeviceAttributes::default());
         for n in 0..20_000 {
             let model = Text::name("model", format!("{n:0250}")).unwrap();
             let text = format!("pc-2\n{n:04000}");
-            table.put(row(2), &text, Traits { model, ..Traits::default() });
-            table.make_room();
-            table.settle();
-            most = most.max(table.pool.bytes());
+            table.put(row(2), &text, DeviceAttributes { model, ..DeviceAttributes::default() });
+            table.compact();
+            table.update_name_order();
+            peak_bytes = peak_bytes.max(table.pool.bytes());
             assert_eq!(table.entry(1).unwrap().host_name(), "pc-2");
         }
-        assert!(most < 40 * 1024 * 1024, "{most}");
+        assert!(peak_bytes < 40 * 1024 * 1024, "{peak_bytes}");
         assert_eq!(table.entry(0).unwrap().host_name(), "pc-1");
-        assert_eq!(table.pool.places_of("pc-2"), [1]);
+        assert_eq!(table.pool.search("pc-2"), [1]);
     }
 }

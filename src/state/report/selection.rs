@@ -1,4 +1,4 @@
-//! Which devices a report is about, and in which order.
+//! Filtering, sorting and pagination of the devices in a report.
 
 use std::cmp::Ordering;
 
@@ -6,86 +6,82 @@ use holdfast_core::domain::{ComplianceStatus, DeviceId, GroupName, Timestamp};
 
 use super::row::Entry;
 
-/// Which devices a report is about.
+/// The criteria that select the devices in a report.
 #[derive(Debug, Clone, Default, PartialEq, Eq)]
 pub struct Filter {
-    /// Of this status.
+    /// Only devices with this status.
     pub status: Option<ComplianceStatus>,
-    /// With this code among the reasons.
+    /// Only devices with this code among their reasons for non-compliance.
     pub code: Option<u32>,
-    /// With this in their names; case doesn't count.
+    /// Only devices whose name contains this text, ignoring case.
     pub computer: String,
-    /// Used by this user, with or without the domain.
+    /// Only devices used by this user, given with or without the domain.
     pub user: String,
-    /// In this group.
+    /// Only devices in this group.
     pub group: Option<GroupName>,
-    /// That have not called for so many days; 0 for all.
+    /// Only devices that have not checked in for this many days. 0 matches all devices.
     pub silent_days: u32,
 }
 
-/// What devices are sorted by. Equal ones are sorted by name, then by id.
+/// The sort order of devices. Ties are broken by name, then by id.
 #[derive(Debug, Clone, Copy, Default, PartialEq, Eq)]
 pub enum Order {
-    /// The name.
+    /// By name.
     #[default]
     Name,
-    /// The last contact, the newest first.
+    /// By last contact, newest first.
     LastContact,
-    /// The status.
+    /// By status.
     Status,
 }
 
-/// A device's place in any order. It stays where it is when the device reports, so that pages neither repeat devices nor leave any out.
+/// A pagination cursor: a device's position in any sort order. The cursor does not move when the
+/// device reports, so pages neither repeat nor skip devices.
 #[derive(Debug, Clone, PartialEq, Eq)]
-pub struct Mark {
-    /// The device.
+pub struct DeviceCursor {
     pub id: DeviceId,
-    /// When it last called.
+    /// When the device last checked in.
     pub last_contact: Timestamp,
-    /// Its status.
     pub status: ComplianceStatus,
-    /// Its name.
     pub host_name: String,
 }
 
-/// A part of the devices that a report is about.
+/// One page of the devices in a report.
 #[derive(Debug, Clone, Default)]
 pub struct Selection {
-    /// Which.
     pub filter: Filter,
-    /// In which order.
     pub order: Order,
-    /// Only those after this place.
-    pub after: Option<Mark>,
-    /// At most so many.
+    /// Only devices after this cursor.
+    pub after: Option<DeviceCursor>,
+    /// Maximum number of devices.
     pub limit: usize,
 }
 
-/// What devices are sorted by, but for their names.
-pub(super) type Place = (DeviceId, Timestamp, ComplianceStatus);
+/// The sort key of a device, excluding its name.
+pub(super) type SortKey = (DeviceId, Timestamp, ComplianceStatus);
 
-impl Mark {
-    pub(super) const fn place(&self) -> Place {
+impl DeviceCursor {
+    pub(super) const fn sort_key(&self) -> SortKey {
         (self.id, self.last_contact, self.status)
     }
 }
 
 impl Filter {
-    pub(super) fn takes(&self, row: Entry<'_>, now: Timestamp) -> bool {
+    pub(super) fn matches(&self, row: Entry<'_>, now: Timestamp) -> bool {
         self.status.is_none_or(|status| row.status == status)
             && self.code.is_none_or(|code| row.codes.contains(code))
             && (self.silent_days == 0 || row.silent_days(now) >= u64::from(self.silent_days))
             && (self.computer.is_empty() || contains(row.host_name(), &self.computer))
-            && (self.user.is_empty() || row.uses(&self.user))
+            && (self.user.is_empty() || row.has_user(&self.user))
     }
 }
 
 impl Order {
-    /// Names are only asked for where nothing else decides.
+    /// Compares two devices. `names` is called only if the primary sort key does not decide.
     pub(super) fn compare<'a>(
         self,
-        one: Place,
-        other: Place,
+        one: SortKey,
+        other: SortKey,
         names: impl FnOnce() -> [&'a str; 2],
     ) -> Ordering {
         let first = match self {
@@ -102,7 +98,7 @@ impl Order {
     }
 }
 
-/// Whether a text holds another one; case doesn't count.
+/// Returns true if `text` contains `part`, ignoring case.
 fn contains(text: &str, part: &str) -> bool {
     if !part.is_ascii() {
         return text.to_lowercase().contains(&part.to_lowercase());

@@ -1,4 +1,4 @@
-//! Bootstrap, grants, notes and refusals.
+//! Tests of bootstrap, grants, audited actions and reported refusals.
 
 use holdfast_core::domain::*;
 
@@ -6,13 +6,13 @@ use super::fixtures::*;
 use crate::*;
 
 #[test]
-fn the_bootstrap_makes_keyring_and_first_administrator_once() {
+fn bootstrap_creates_keyring_and_first_administrator_once() {
     let mut rig = Rig::empty();
     assert_eq!(rig.send(operator("any"), 1, bootstrap()).outcome, Ok(Accepted::Bootstrapped));
     let keyring = query::keyring(rig.store()).unwrap().unwrap();
     assert_eq!(keyring.cluster, CLUSTER);
     assert_eq!(keyring.epochs.len(), 1);
-    assert_eq!(rig.machine.heads().cluster, Some(CLUSTER));
+    assert_eq!(rig.machine.meta().cluster, Some(CLUSTER));
     let roles = query::roles_of(rig.store(), &ROOT.parse().unwrap()).unwrap();
     assert_eq!(roles.into_iter().collect::<Vec<_>>(), [Role::Administrator]);
     assert_eq!(rig.send(operator("any"), 1, bootstrap()).outcome, Ok(Accepted::Bootstrapped));
@@ -29,7 +29,7 @@ fn no_agent_and_no_node_may_bootstrap() {
 }
 
 #[test]
-fn administrators_alone_grant_revoke_and_change_the_cluster() {
+fn only_administrators_grant_revoke_and_change_the_cluster() {
     let change = CommandBody::ClusterChange { detail: name("add node/4") };
     for body in [grant("x", Role::HelpDesk), revoke(HUGO, Role::HelpDesk), change] {
         let mut rig = Rig::ready();
@@ -42,12 +42,13 @@ fn administrators_alone_grant_revoke_and_change_the_cluster() {
 }
 
 #[test]
-fn the_last_administrator_cannot_be_removed_and_of_two_only_by_the_other() {
+fn administrator_role_can_only_be_revoked_by_another_administrator() {
     let mut rig = Rig::ready();
     let body = revoke(ROOT, Role::Administrator);
     assert_eq!(rig.refuse(operator(ROOT), body.clone()), Rejection::LastAdministrator);
     rig.accept(operator(ROOT), grant("second", Role::Administrator));
-    // The second one may be a name that nobody has: it has to do something.
+    // The second administrator may be a name that no person holds, so it must perform the
+    // revocation itself.
     assert_eq!(rig.refuse(operator(ROOT), body.clone()), Rejection::SecondPersonRequired);
     assert_eq!(rig.accept(operator("second"), body), Accepted::Done { changed: true });
     let last = revoke("second", Role::Administrator);
@@ -55,7 +56,7 @@ fn the_last_administrator_cannot_be_removed_and_of_two_only_by_the_other() {
 }
 
 #[test]
-fn a_repeated_grant_says_what_the_first_said_and_does_not_undo_a_revocation() {
+fn repeated_grant_returns_first_response_and_keeps_a_revocation() {
     let mut rig = Rig::ready();
     let body = grant("x", Role::Auditor);
     let first = rig.send(operator(ROOT), 7, body.clone()).outcome;
@@ -66,7 +67,7 @@ fn a_repeated_grant_says_what_the_first_said_and_does_not_undo_a_revocation() {
 }
 
 #[test]
-fn roles_of_an_operator_are_not_those_of_one_whose_name_is_longer() {
+fn role_lookup_does_not_match_operator_names_by_prefix() {
     let mut rig = Rig::ready();
     rig.accept(operator(ROOT), grant("bob", Role::Auditor));
     rig.accept(operator(ROOT), grant("bobby", Role::HelpDesk));
@@ -75,7 +76,7 @@ fn roles_of_an_operator_are_not_those_of_one_whose_name_is_longer() {
 }
 
 #[test]
-fn auditors_alone_read_the_audit_chain_and_that_is_recorded() {
+fn only_auditors_read_the_audit_log_and_reads_are_audited() {
     let body = CommandBody::AuditRead { detail: name("1 to 9") };
     let mut rig = Rig::ready();
     for other in [operator(ROOT), operator(HUGO), operator(ADA), agent(1), node(1)] {
@@ -98,7 +99,7 @@ fn the_first_administrator_can_appoint_an_auditor() {
 }
 
 #[test]
-fn a_node_reports_refusals_with_one_record_each_and_a_retry_counts_none_twice() {
+fn each_reported_refusal_is_audited_once_despite_retries() {
     let refusal = |n, count| RefusalCount {
         address: None,
         actor: agent(n),
@@ -109,10 +110,10 @@ fn a_node_reports_refusals_with_one_record_each_and_a_retry_counts_none_twice() 
     };
     let body = CommandBody::Refusals(vec![refusal(1, 3), refusal(2, 40)]);
     let mut rig = Rig::ready();
-    let head = rig.machine.heads().audit.sequence;
+    let head = rig.machine.meta().audit.sequence;
     for _ in 0..2 {
         assert_eq!(rig.send(node(2), 7, body.clone()).outcome, Ok(Accepted::Recorded));
-        assert_eq!(rig.machine.heads().audit.sequence, head + 2);
+        assert_eq!(rig.machine.meta().audit.sequence, head + 2);
     }
     let last = rig.last_audit();
     assert_eq!((last.actor, last.count), (Some(agent(2)), 40));
@@ -122,7 +123,7 @@ fn a_node_reports_refusals_with_one_record_each_and_a_retry_counts_none_twice() 
 }
 
 #[test]
-fn who_has_lost_the_role_that_allowed_it_is_told_so_again_when_it_is_repeated() {
+fn repeated_request_is_answered_after_the_actor_lost_the_role() {
     let mut rig = Rig::ready();
     rig.accept(operator(ROOT), grant("second", Role::Administrator));
     let body = grant("x", Role::Auditor);
@@ -130,7 +131,8 @@ fn who_has_lost_the_role_that_allowed_it_is_told_so_again_when_it_is_repeated() 
     assert_eq!(first, Ok(Accepted::Done { changed: true }));
     rig.accept(operator("second"), revoke(ROOT, Role::Administrator));
     assert_eq!(rig.send(operator(ROOT), 7, body.clone()).outcome, first);
-    // Nothing else is permitted by that, and not the same with another id.
+    // This permits neither another command with that request id nor the same command with another
+    // id.
     let other = rig.refuse_as(operator(ROOT), 7, grant("y", Role::Auditor));
     assert!(matches!(other, Rejection::NotGranted { .. }), "{other:?}");
     assert!(matches!(rig.refuse(operator(ROOT), body), Rejection::NotGranted { .. }));

@@ -1,4 +1,5 @@
-//! The admission of a new server: recorded, refused while sealed, and its certificate denied.
+//! Tests of the admission of a new server: it is audited, is rejected while sealed, and denies the
+//! server's certificate.
 
 use holdfast_core::domain::{AuditAction, AuditOutcome, DenialSubject, NodeId};
 
@@ -36,7 +37,8 @@ fn an_admission_is_recorded_and_denies_the_certificate_until_it_is_allowed() {
 #[test]
 fn a_sealed_cluster_refuses_an_admission_and_its_retry() {
     let mut rig = Rig::newest();
-    let send = |rig: &mut Rig, id| super::oidc::sent(rig, operator(ROOT), &[], id, admit(4));
+    let send =
+        |rig: &mut Rig, id| super::oidc::send_with_roles(rig, operator(ROOT), &[], id, admit(4));
     assert_eq!(send(&mut rig, 9000), Ok(Accepted::Recorded));
     assert_eq!(send(&mut rig, 9000), Ok(Accepted::Recorded));
     assert_eq!(rig.last_audit().outcome, AuditOutcome::Repeated);

@@ -1,4 +1,4 @@
-//! Scheduled backups: who may make one, and how old the newest is.
+//! Tests of scheduled backups: which node may create one, and the age of the newest.
 
 use holdfast_core::domain::limits;
 
@@ -21,7 +21,7 @@ fn newest(rig: &Rig) -> Option<StoredBackup> {
     query::backups(rig.store()).unwrap().unwrap().stored
 }
 
-/// A cluster whose state has scheduled backups.
+/// Returns a cluster whose state version supports scheduled backups.
 fn ready() -> Rig {
     let mut rig = Rig::ready();
     rig.accept(node(1), CommandBody::RaiseVersion(SECOND));
@@ -29,7 +29,7 @@ fn ready() -> Rig {
 }
 
 #[test]
-fn one_node_makes_a_backup_at_a_time_until_it_is_stored_or_takes_too_long() {
+fn only_one_backup_runs_until_it_is_stored_or_times_out() {
     let mut rig = ready();
     assert!(begin(&mut rig, 2));
     assert!(!begin(&mut rig, 3));
@@ -37,11 +37,11 @@ fn one_node_makes_a_backup_at_a_time_until_it_is_stored_or_takes_too_long() {
     rig.accept(node(2), CommandBody::FinishBackup(stored(5)));
     assert_eq!(rig.last_audit().detail.as_str(), "a scheduled backup was stored as backup of 5");
     assert!(begin(&mut rig, 3));
-    rig.now += limits::BACKUP_MS - 1;
+    rig.now += limits::BACKUP_TIMEOUT_MS - 1;
     assert!(!begin(&mut rig, 1));
-    rig.now += limits::BACKUP_MS;
+    rig.now += limits::BACKUP_TIMEOUT_MS;
     assert!(begin(&mut rig, 1));
-    // The slow one comes to its end all the same, and leaves the other one at work.
+    // The slow node still finishes, and the other node's backup keeps running.
     rig.accept(node(3), CommandBody::FinishBackup(stored(7)));
     assert_eq!(newest(&rig), Some(stored(7)));
     assert!(!begin(&mut rig, 3));
@@ -50,7 +50,7 @@ fn one_node_makes_a_backup_at_a_time_until_it_is_stored_or_takes_too_long() {
 }
 
 #[test]
-fn nobody_but_a_node_says_that_there_is_a_backup() {
+fn only_nodes_may_begin_or_finish_a_backup() {
     let mut rig = ready();
     for body in [CommandBody::BeginBackup, CommandBody::FinishBackup(stored(5))] {
         let refused = rig.run(operator(ROOT), body).outcome;
@@ -60,21 +60,20 @@ fn nobody_but_a_node_says_that_there_is_a_backup() {
 }
 
 #[test]
-fn a_new_cluster_begins_with_the_version_that_its_first_server_knows() {
+fn new_cluster_starts_at_the_version_given_at_bootstrap() {
     let mut rig = Rig::empty();
     let CommandBody::Bootstrap(made) = bootstrap() else { unreachable!() };
     rig.accept(operator(ROOT), CommandBody::Bootstrap(Bootstrap { version: SECOND, ..made }));
-    assert_eq!(rig.machine.heads().version, SECOND);
+    assert_eq!(rig.machine.meta().version, SECOND);
     assert!(begin(&mut rig, 1));
 }
 
 #[test]
-fn a_restored_state_is_unsealed_only_after_an_administrator_has_confirmed_it_and_counts_newer_keys()
-{
+fn restore_needs_confirmation_before_unseal_and_counts_new_keys() {
     let mut rig = ready();
     rig.accept(agent(1), CommandBody::Escrow(escrow_of(1, 1, 1, 0, 1)));
     rig.accept(agent(2), CommandBody::Escrow(escrow_of(2, 1, 2, 0, 2)));
-    let state_time = rig.machine.heads().time;
+    let state_time = rig.machine.meta().time;
     rig.now += 1000;
     let restore = CommandBody::Restore { detail: name("from a backup"), state_time, devices: 2 };
     assert!(matches!(
@@ -84,13 +83,13 @@ fn a_restored_state_is_unsealed_only_after_an_administrator_has_confirmed_it_and
     rig.accept(operator(ROOT), restore);
     assert_eq!(rig.last_audit().detail.as_str(), "from a backup");
     rig.accept(operator(ROOT), seal("restored"));
-    let seals = rig.machine.heads().seals;
+    let seals = rig.machine.meta().seals;
     for unseal in [unseal(seals), unseal_by_shares(seals)] {
         assert_eq!(rig.refuse(operator(ROOT), unseal), Rejection::RestoreUnconfirmed(state_time));
     }
-    // A device counts once, and a new one not at all.
+    // Each device counts once, and a new device does not count.
     let counts = |rig: &Rig| {
-        let restored = rig.machine.heads().restored.unwrap();
+        let restored = rig.machine.meta().restored.unwrap();
         (restored.called, restored.newer)
     };
     assert_eq!(counts(&rig), (0, 0));
@@ -109,13 +108,13 @@ fn a_restored_state_is_unsealed_only_after_an_administrator_has_confirmed_it_and
 }
 
 #[test]
-fn a_node_that_fails_again_and_again_leaves_the_backup_to_another_one() {
+fn repeatedly_failing_node_yields_the_backup_to_another_node() {
     let mut rig = ready();
     let begun = rig.now;
-    while rig.now < begun + limits::BACKUP_MS {
+    while rig.now < begun + limits::BACKUP_TIMEOUT_MS {
         assert!(begin(&mut rig, 2));
         assert!(!begin(&mut rig, 3));
-        rig.now += limits::BACKUP_MS / 6;
+        rig.now += limits::BACKUP_TIMEOUT_MS / 6;
     }
     assert!(begin(&mut rig, 2) && begin(&mut rig, 3));
     assert!(!begin(&mut rig, 2));

@@ -1,4 +1,4 @@
-//! The audit chain as outsiders check it.
+//! Tests of the audit log's hash chain, as an external verifier checks it.
 
 use holdfast_core::domain::*;
 
@@ -11,7 +11,7 @@ fn chain() -> (Vec<AuditRecord>, AuditPosition) {
         rig.escrow(escrow_of(1, 1, 1, expected, u8::try_from(expected).unwrap()));
     }
     let records = query::audit_records(rig.store(), 0, u64::MAX, 100).unwrap();
-    (records, rig.machine.heads().audit)
+    (records, rig.machine.meta().audit)
 }
 
 #[test]
@@ -24,7 +24,7 @@ fn the_chain_is_dense_from_1_and_leads_to_the_head() {
 }
 
 #[test]
-fn the_first_record_of_a_time_is_found_in_a_chain_of_any_length() {
+fn first_record_since_a_time_is_found() {
     let mut rig = Rig::ready();
     for expected in 0..6 {
         rig.now += u64::from(expected % 3) * 1000;
@@ -32,7 +32,7 @@ fn the_first_record_of_a_time_is_found_in_a_chain_of_any_length() {
     }
     let records = query::audit_records(rig.store(), 0, u64::MAX, 100).unwrap();
     let times: Vec<_> = records.iter().map(|record| record.time).collect();
-    let last = rig.machine.heads().audit.sequence;
+    let last = rig.machine.meta().audit.sequence;
     for time in times.iter().flat_map(|time| [*time, at(time.as_millis() + 1)]).chain([at(0)]) {
         let expected = times.iter().filter(|other| **other < time).count() as u64 + 1;
         let found = query::first_audit_record_since(rig.store(), time, last).unwrap();
@@ -41,7 +41,7 @@ fn the_first_record_of_a_time_is_found_in_a_chain_of_any_length() {
 }
 
 #[test]
-fn a_changed_record_breaks_the_chain_at_the_next_and_with_its_hash_at_itself() {
+fn modified_record_fails_at_the_next_record_or_at_its_known_hash() {
     let (good, head) = chain();
     let hashes: Vec<_> = good.iter().map(AuditRecord::hash).collect();
     for n in 0..good.len() {
@@ -58,7 +58,7 @@ fn a_changed_record_breaks_the_chain_at_the_next_and_with_its_hash_at_itself() {
 }
 
 #[test]
-fn a_record_that_is_missing_doubled_moved_or_older_is_named() {
+fn missing_duplicated_moved_or_backdated_record_is_reported() {
     let (good, _) = chain();
     let check = |bad: &[AuditRecord]| verify_chain(AuditPosition::default(), bad).unwrap_err();
     let mut bad = good.clone();

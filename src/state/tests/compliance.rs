@@ -1,4 +1,4 @@
-//! The compliance policy, exemptions from it, and what both make of devices.
+//! Tests of the compliance policy, exemptions, and the evaluation of devices.
 
 use holdfast_core::domain::*;
 
@@ -36,7 +36,7 @@ fn total(day: u32, index: u64) -> CommandBody {
     CommandBody::NoteTotal(DayTotal { day, counts, policy_version: 1, index })
 }
 
-/// A history with one command of each kind, for the golden bytes.
+/// Returns a history with one command of each kind, for the golden files.
 pub(super) fn history() -> Vec<(Actor, CommandBody)> {
     let raise = |version| (node(1), CommandBody::RaiseVersion(StateVersion::new(version)));
     let report = report_of(1, vec![compliance(1, EncryptionState::Encrypted)]);
@@ -57,26 +57,26 @@ pub(super) fn history() -> Vec<(Actor, CommandBody)> {
 }
 
 #[test]
-fn a_policy_takes_the_place_of_the_one_that_its_author_has_seen() {
+fn policy_replaces_only_the_version_its_author_read() {
     let mut rig = Rig::newest();
-    assert_eq!(query::compliance_policy(rig.store()).unwrap(), (0, CompliancePolicy::usual()));
+    assert_eq!(query::compliance_policy(rig.store()).unwrap(), (0, CompliancePolicy::built_in()));
     rig.accept(operator(ROOT), set(0, POLICY));
     assert!(matches!(refused(&mut rig, operator(ROOT), set(0, "")), Rejection::PolicyChanged(1)));
     assert!(matches!(refused(&mut rig, operator(HUGO), set(1, "")), Rejection::NotGranted { .. }));
     assert_eq!(rig.accept(operator(ROOT), set(1, POLICY)), Accepted::Done { changed: false });
-    for version in 1..=limits::POLICY_VERSIONS {
+    for version in 1..=limits::MAX_POLICY_VERSIONS {
         rig.accept(operator(ROOT), set(version, &format!("# {version}\n{POLICY}")));
     }
     let kept = query::compliance_policies(rig.store(), None, 1000).unwrap();
     let versions: Vec<_> = kept.iter().map(|policy| policy.version).collect();
-    let newest = limits::POLICY_VERSIONS + 1;
+    let newest = limits::MAX_POLICY_VERSIONS + 1;
     assert_eq!(versions, (2..=newest).rev().collect::<Vec<_>>());
     let two = query::compliance_policies(rig.store(), Some(newest), 2).unwrap();
     assert_eq!((two[0].version, two.len()), (newest - 1, 2));
 }
 
 #[test]
-fn a_machine_is_exempt_once_all_its_users_are_and_until_the_first_is_not() {
+fn device_is_exempt_only_while_all_its_users_are() {
     let mut rig = Rig::newest();
     let reported = report_of(1, vec![compliance(1, EncryptionState::NotEncrypted)]);
     rig.accept(agent(1), CommandBody::ReportCompliance(reported));
@@ -93,9 +93,10 @@ fn a_machine_is_exempt_once_all_its_users_are_and_until_the_first_is_not() {
     let nobody = refused(&mut rig, agent(1), request("eve", None));
     assert!(matches!(nobody, Rejection::NotGranted { .. }), "{nobody:?}");
 
-    // Who is limited to groups asks for users of devices within reach.
+    // An operator who is limited to groups can request exemptions only for users of devices in
+    // scope.
     let (berlin, bea) = ("berlin".parse::<GroupName>().unwrap(), "bea".parse().unwrap());
-    let reach = Reach::of([berlin.clone()]).unwrap();
+    let reach = DeviceScope::of([berlin.clone()]).unwrap();
     let grant = CommandBody::Grant { operator: bea, role: Role::HelpDesk, reach };
     rig.accept(operator(ROOT), grant);
     let unnamed = refused(&mut rig, operator("bea"), request("bob", None));
@@ -147,13 +148,14 @@ fn a_request_on_one_device_neither_blocks_nor_replaces_one_on_another() {
     rig.accept(operator(ROOT), decide("eve", false));
     assert_eq!(exemption(&rig, &["eve"]), Exemption::None);
     assert_eq!(query::exemptions(rig.store(), None, 9).unwrap().len(), 1);
-    assert_eq!(rig.machine.heads().exemptions, 1);
+    assert_eq!(rig.machine.meta().exemptions, 1);
 }
 
 #[test]
 fn devices_cannot_fill_the_table_of_exemptions() {
     let mut rig = Rig::newest();
-    let names = |d: u8| (0..limits::DEVICE_USERS).map(|n| format!("u{d}-{n}")).collect::<Vec<_>>();
+    let names =
+        |d: u8| (0..limits::MAX_DEVICE_USERS).map(|n| format!("u{d}-{n}")).collect::<Vec<_>>();
     let refusal = |rig: &mut Rig, d| {
         let outcome = request_as_device(rig, d, &["one-more".to_owned()]).remove(0);
         outcome.unwrap_err().to_string()
@@ -163,7 +165,7 @@ fn devices_cannot_fill_the_table_of_exemptions() {
     for d in 2..=157 {
         request_as_device(&mut rig, d, &names(d));
     }
-    assert_eq!(rig.machine.heads().exemptions, 5000);
+    assert_eq!(rig.machine.meta().exemptions, 5000);
     assert!(refusal(&mut rig, 200).contains("limit of 5000 "));
     rig.accept(operator(HUGO), request("eve", None));
     rig.now += 7 * 86_400_000;
@@ -171,13 +173,13 @@ fn devices_cannot_fill_the_table_of_exemptions() {
 }
 
 #[test]
-fn exemptions_that_are_over_make_room_and_others_do_not() {
+fn only_expired_exemptions_are_evicted_from_a_full_table() {
     let mut rig = Rig::newest();
-    for n in 0..limits::EXEMPTIONS {
+    for n in 0..limits::MAX_EXEMPTIONS {
         rig.accept(operator(ROOT), request(&format!("u{n}"), None));
     }
     let full = refused(&mut rig, operator(ROOT), request("eve", None));
-    assert!(matches!(full, Rejection::TooManyExemptions(limits::EXEMPTIONS)), "{full:?}");
+    assert!(matches!(full, Rejection::TooManyExemptions(limits::MAX_EXEMPTIONS)), "{full:?}");
     rig.now += 7 * 86_400_000;
     rig.accept(operator(ROOT), request("eve", None));
     assert_eq!(query::exemptions(rig.store(), None, 9).unwrap().len(), 1);
@@ -190,11 +192,16 @@ fn a_day_has_one_total_and_five_years_are_kept() {
     assert_eq!(rig.accept(node(2), total(20_000, 8)), Accepted::Done { changed: false });
     let refused = refused(&mut rig, operator(ROOT), total(20_001, 9));
     assert!(matches!(refused, Rejection::NotGranted { .. }), "{refused:?}");
-    for day in [20_001, 20_000 + limits::TOTAL_DAYS, 20_001 + limits::TOTAL_DAYS] {
+    for day in
+        [20_001, 20_000 + limits::TOTALS_RETENTION_DAYS, 20_001 + limits::TOTALS_RETENTION_DAYS]
+    {
         rig.accept(node(1), total(day, 9));
     }
     let days: Vec<_> = query::totals(rig.store(), 0).unwrap().iter().map(|one| one.day).collect();
-    assert_eq!(days, [20_001, 20_000 + limits::TOTAL_DAYS, 20_001 + limits::TOTAL_DAYS]);
+    assert_eq!(
+        days,
+        [20_001, 20_000 + limits::TOTALS_RETENTION_DAYS, 20_001 + limits::TOTALS_RETENTION_DAYS]
+    );
 }
 
 #[test]

@@ -1,4 +1,4 @@
-//! What bounds disclosures: quotas, approvals by a second person, and the days on which quotas are lifted.
+//! Tests of the disclosure controls: quotas, approval by a second person, and mass recovery.
 
 mod approval;
 mod loosening;
@@ -16,9 +16,9 @@ use crate::*;
 const MINUTE: u64 = 60_000;
 const HOUR: u64 = 60 * MINUTE;
 
-/// A machine with two administrators, a help desk, a policy, and a key of each of two devices; the second one enrolled in the
-/// group `vip`.
-fn bounded(change: impl FnOnce(&mut PolicyParts)) -> Rig {
+/// Returns a state machine with two administrators, a help desk, a policy, and one key for each of
+/// two devices. The second device is enrolled in the group `vip`.
+fn rig_with_controls(change: impl FnOnce(&mut PolicyParts)) -> Rig {
     let mut rig = Rig::ready();
     rig.accept(operator(ROOT), grant(RUTH, Role::Administrator));
     rig.accept(operator(ROOT), agent_ca(1, 1));
@@ -26,13 +26,15 @@ fn bounded(change: impl FnOnce(&mut PolicyParts)) -> Rig {
     rig.accept(node(1), enrol_of(1, 2, 1, 1));
     rig.escrow(escrow_of(1, 1, 1, 0, 1));
     let escrow = CommandBody::Escrow(escrow_of(2, 1, 4, 0, 1));
-    rig.send_with(agent(2), super::enrolment::given(1), 999_999, escrow).outcome.unwrap();
+    rig.send_with(agent(2), super::enrolment::issued_certificate(1), 999_999, escrow)
+        .outcome
+        .unwrap();
     rig.accept(operator(ROOT), set_policy(0, change));
     rig
 }
 
-/// Which keys of devices in `vip` take a second person.
-fn marked(parts: &mut PolicyParts) {
+/// Puts the devices in `vip` under dual control.
+fn with_dual_control(parts: &mut PolicyParts) {
     parts.dual_control = ["vip".parse().unwrap()].into();
 }
 

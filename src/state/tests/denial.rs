@@ -1,6 +1,6 @@
-//! The deny-list.
+//! Tests of the deny-list.
 
-use holdfast_core::domain::limits::DENIALS;
+use holdfast_core::domain::limits::MAX_DENIALS;
 use holdfast_core::domain::*;
 
 use super::fixtures::*;
@@ -13,8 +13,8 @@ fn denied(who: &Actor) -> Rejection {
     Rejection::CertificateDenied(who.clone())
 }
 
-/// What each kind of actor asks for, and may.
-fn asked() -> Vec<(Actor, CommandBody)> {
+/// Returns commands that each kind of actor is permitted to send.
+fn permitted_commands() -> Vec<(Actor, CommandBody)> {
     vec![
         (agent(1), CommandBody::Escrow(escrow_of(1, 1, 1, 0, 1))),
         (agent(1), CommandBody::ReportCompliance(report_of(1, vec![]))),
@@ -29,7 +29,7 @@ fn asked() -> Vec<(Actor, CommandBody)> {
     ]
 }
 
-/// With a second administrator, a key, and three members.
+/// Returns a state machine with a second administrator and three members.
 fn rig() -> Rig {
     let mut rig = Rig::ready();
     rig.accept(operator(ROOT), grant("second", Role::Administrator));
@@ -38,7 +38,7 @@ fn rig() -> Rig {
 }
 
 #[test]
-fn administrators_alone_deny_and_allow() {
+fn only_administrators_deny_and_allow() {
     for body in [deny("node/2"), allow("node/2")] {
         let mut rig = rig();
         for actor in [operator(HUGO), operator(ADA), operator(ODO), agent(1), node(1)] {
@@ -50,8 +50,8 @@ fn administrators_alone_deny_and_allow() {
 }
 
 #[test]
-fn a_denied_identity_is_refused_whatever_it_asks_for_until_it_is_allowed_again() {
-    for (n, (actor, body)) in asked().into_iter().enumerate() {
+fn denied_identity_is_rejected_until_it_is_allowed_again() {
+    for (n, (actor, body)) in permitted_commands().into_iter().enumerate() {
         let mut rig = rig();
         rig.escrow(escrow_of(2, 2, 1, 0, 9));
         let body = if n == 0 { CommandBody::Escrow(escrow_of(1, 1, 3, 0, 1)) } else { body };
@@ -68,7 +68,7 @@ fn a_denied_identity_is_refused_whatever_it_asks_for_until_it_is_allowed_again()
 }
 
 #[test]
-fn a_denied_certificate_shuts_out_who_shows_it_and_not_its_holder_by_another_one() {
+fn denied_certificate_does_not_block_the_holders_other_certificates() {
     let mut rig = rig();
     let subject = DenialSubject::Certificate(fingerprint(7)).to_string();
     rig.accept(operator(ROOT), deny(&subject));
@@ -77,7 +77,7 @@ fn a_denied_certificate_shuts_out_who_shows_it_and_not_its_holder_by_another_one
     let refused = rig.send_with(hugo.clone(), certificate(7), 1, find()).outcome;
     assert_eq!(refused, Err(denied(&hugo)));
     assert_eq!(rig.last_audit().outcome.as_str(), "CERTIFICATE_DENIED");
-    // Whose certificate it is does not matter.
+    // The owner of the certificate does not matter.
     let refused = rig.send_with(ada.clone(), certificate(7), 1, find()).outcome;
     assert_eq!(refused, Err(denied(&ada)));
     for other in [None, certificate(8)] {
@@ -88,7 +88,7 @@ fn a_denied_certificate_shuts_out_who_shows_it_and_not_its_holder_by_another_one
 }
 
 #[test]
-fn a_command_counts_by_its_place_in_the_log_also_within_one_batch() {
+fn denial_takes_effect_in_log_order_within_a_batch() {
     let mut rig = rig();
     let find = || CommandBody::FindKeys(FindQuery::Prefix(protector(1).prefix()));
     let outcomes = rig.batch([
@@ -101,7 +101,7 @@ fn a_command_counts_by_its_place_in_the_log_also_within_one_batch() {
 }
 
 #[test]
-fn an_answer_that_was_given_is_not_given_again_to_who_was_denied_since() {
+fn retry_is_rejected_if_the_actor_was_denied_since() {
     let mut rig = rig();
     rig.escrow(escrow_of(1, 1, 1, 0, 1));
     let body = disclose_of(1, 1, Some("eve"));
@@ -133,13 +133,13 @@ fn denying_and_allowing_are_idempotent_and_the_first_reason_stays() {
 }
 
 #[test]
-fn the_last_administrator_who_is_not_denied_can_be_neither_denied_nor_removed() {
+fn last_active_administrator_cannot_be_denied_or_revoked() {
     let mut rig = Rig::ready();
     let alone = rig.refuse(operator(ROOT), deny("operator/root"));
     assert_eq!(alone, Rejection::LastAdministrator);
     rig.accept(operator(ROOT), grant("second", Role::Administrator));
     rig.accept(operator(ROOT), deny("operator/second"));
-    // There are two, but one of them can't do anything.
+    // There are two administrators, but one of them is denied.
     let last = rig.refuse(operator(ROOT), deny("operator/root"));
     assert_eq!(last, Rejection::LastAdministrator);
     let last = rig.refuse(operator(ROOT), revoke(ROOT, Role::Administrator));
@@ -148,7 +148,7 @@ fn the_last_administrator_who_is_not_denied_can_be_neither_denied_nor_removed() 
 }
 
 #[test]
-fn who_denied_their_own_certificate_is_told_so_again_when_it_is_repeated_and_nothing_else() {
+fn only_the_retry_of_a_self_denial_is_still_answered() {
     let mut rig = rig();
     let own = DenialSubject::Certificate(fingerprint(7)).to_string();
     let mut send = |n, body| rig.send_with(operator(ROOT), certificate(7), n, body).outcome;
@@ -164,17 +164,17 @@ fn who_denied_their_own_certificate_is_told_so_again_when_it_is_repeated_and_not
 }
 
 #[test]
-fn the_last_administrator_does_not_deny_the_certificate_at_hand() {
+fn last_administrator_cannot_deny_the_certificate_in_use() {
     let mut rig = Rig::ready();
     let own = DenialSubject::Certificate(fingerprint(7)).to_string();
     let refused = rig.send_with(operator(ROOT), certificate(7), 1, deny(&own)).outcome;
     assert_eq!(refused, Err(Rejection::LastAdministrator));
-    // The stolen one, with another one that the operator CA issued.
+    // Deny the stolen certificate, using a new one from the operator CA.
     assert_eq!(rig.send_with(operator(ROOT), certificate(8), 1, deny(&own)).outcome, CHANGED);
 }
 
 #[test]
-fn one_member_may_be_denied_and_the_next_only_when_that_one_is_removed() {
+fn only_one_member_can_be_denied_at_a_time() {
     let mut rig = rig();
     rig.accept(operator(ROOT), deny("node/9"));
     rig.accept(operator(ROOT), deny("node/2"));
@@ -195,18 +195,18 @@ fn the_list_has_at_most_10000_entries() {
         let subject = DenialSubject::Certificate(Fingerprint::from_bytes(sha256));
         CommandBody::Deny { subject, reason: name("laptop stolen") }
     };
-    rig.batch((0..DENIALS).map(|n| (operator(ROOT), body(n))));
-    assert_eq!(rig.machine.heads().denials, 10_000);
-    let refused = rig.refuse(operator(ROOT), body(DENIALS));
+    rig.batch((0..MAX_DENIALS).map(|n| (operator(ROOT), body(n))));
+    assert_eq!(rig.machine.meta().denials, 10_000);
+    let refused = rig.refuse(operator(ROOT), body(MAX_DENIALS));
     assert_eq!(refused, Rejection::TooManyDenials(10_000));
     assert_eq!(rig.run(operator(ROOT), body(5)).outcome, UNCHANGED);
     let CommandBody::Deny { subject, .. } = body(5) else { unreachable!() };
     rig.accept(operator(ROOT), CommandBody::Allow { subject });
-    rig.accept(operator(ROOT), body(DENIALS));
+    rig.accept(operator(ROOT), body(MAX_DENIALS));
 }
 
 #[test]
-fn the_list_comes_in_pages_and_each_entry_once() {
+fn deny_list_pagination_returns_each_entry_once() {
     let mut rig = rig();
     let own = DenialSubject::Certificate(fingerprint(7)).to_string();
     let subjects = ["operator/hugo", "node/9", &own, "operator/hugo-two"];

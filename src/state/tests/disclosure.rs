@@ -1,6 +1,6 @@
-//! Disclosure: who may, for whom, how often, what it marks, and retries.
+//! Tests of disclosure: permissions, the named user, quotas, key states and retries.
 
-use holdfast_core::domain::limits::{DISCLOSURE_REPEAT_MS, QUOTA_DISCLOSURES};
+use holdfast_core::domain::limits::{DEFAULT_REQUESTER_PER_HOUR, DISCLOSURE_RETRY_WINDOW_MS};
 use holdfast_core::domain::*;
 
 use super::fixtures::*;
@@ -55,7 +55,7 @@ fn a_refused_disclosure_and_a_search_by_key_id_are_found_by_the_device() {
 }
 
 #[test]
-fn help_desk_names_user_and_domain_and_advanced_help_desk_need_not_and_wins() {
+fn help_desk_must_name_the_user_and_advanced_help_desk_need_not() {
     let mut rig = with_key();
     let body = disclose_of(1, 0, None);
     assert_eq!(rig.refuse(operator(HUGO), body.clone()), Rejection::UserRequired);
@@ -101,11 +101,11 @@ fn version_0_means_the_newest_of_the_id_and_an_unknown_one_is_refused() {
 }
 
 #[test]
-fn a_retry_in_time_is_answered_with_the_first_version_recorded_and_not_charged() {
+fn timely_retry_gets_the_first_version_and_is_audited_not_charged() {
     let mut rig = with_key();
     rig.send(operator(ADA), 7, disclose_of(1, 0, None)).outcome.unwrap();
     rig.escrow(escrow_of(1, 1, 1, 1, 2));
-    rig.now += DISCLOSURE_REPEAT_MS;
+    rig.now += DISCLOSURE_RETRY_WINDOW_MS;
     let changed = rig.changes(|rig| {
         let again = rig.send(operator(ADA), 7, disclose_of(1, 0, None)).outcome.unwrap();
         let Accepted::Disclosed { key, repeated: true } = again else { panic!("{again:?}") };
@@ -138,7 +138,7 @@ fn the_same_request_id_of_another_caller_is_another_request() {
 }
 
 #[test]
-fn nodes_alone_record_that_a_disclosed_key_did_not_open_and_once_each_time() {
+fn only_nodes_report_a_failed_disclosure_and_it_is_audited_once() {
     let mut rig = with_key();
     rig.send(operator(HUGO), 7, disclose_of(1, 0, Some("eve"))).outcome.unwrap();
     let record = rig.last_audit().sequence;
@@ -148,17 +148,17 @@ fn nodes_alone_record_that_a_disclosed_key_did_not_open_and_once_each_time() {
     for _ in 0..2 {
         assert_eq!(rig.send(node(1), 9, body.clone()).outcome, Ok(Accepted::Recorded));
     }
-    let said = rig.last_audit();
-    assert_eq!(said.sequence, record + 2, "the refusal, and one for both");
-    assert_eq!((said.actor, said.request_id), (Some(operator(HUGO)), Some(request(7))));
-    assert_eq!((said.device, said.volume), (Some(device(1)), Some(volume(1))));
-    assert_eq!(said.outcome.as_str(), "INTEGRITY_CHECK_FAILED");
+    let failure = rig.last_audit();
+    assert_eq!(failure.sequence, record + 2, "the refusal, and one for both");
+    assert_eq!((failure.actor, failure.request_id), (Some(operator(HUGO)), Some(request(7))));
+    assert_eq!((failure.device, failure.volume), (Some(device(1)), Some(volume(1))));
+    assert_eq!(failure.outcome.as_str(), "INTEGRITY_CHECK_FAILED");
 }
 
 #[test]
-fn the_quota_of_200_is_counted_per_requester_and_ends_when_it_says() {
+fn quota_of_200_is_per_requester_and_resets_at_the_reported_time() {
     let mut rig = with_key();
-    for _ in 0..QUOTA_DISCLOSURES {
+    for _ in 0..DEFAULT_REQUESTER_PER_HOUR {
         rig.disclose(1, 0);
     }
     let refused = rig.refuse(operator(ADA), disclose_of(1, 0, None));
@@ -177,9 +177,9 @@ fn the_quota_of_200_is_counted_per_requester_and_ends_when_it_says() {
 fn turning_a_node_clock_back_opens_no_new_window() {
     let mut rig = with_key();
     rig.disclose(1, 0);
-    let time = rig.machine.heads().time;
+    let time = rig.machine.meta().time;
     rig.now -= 10 * 3_600_000;
     rig.disclose(1, 0);
-    assert_eq!(rig.machine.heads().time, time);
+    assert_eq!(rig.machine.meta().time, time);
     assert_eq!(rig.last_audit().time, time);
 }

@@ -1,4 +1,4 @@
-//! Enrolment: tokens, the CA of devices, and who gets which certificate.
+//! Tests of enrolment: tokens, agent CAs and the issuing of certificates.
 
 use holdfast_core::domain::*;
 
@@ -8,7 +8,8 @@ use crate::*;
 const CHANGED: Outcome = Ok(Accepted::Done { changed: true });
 const UNCHANGED: Outcome = Ok(Accepted::Done { changed: false });
 
-/// With a CA of devices; the clock stands at the beginning of the certificates of [`enrol_of`].
+/// Returns a state machine with an agent CA. Its clock is at the start of the validity of the
+/// certificates from [`enrol_of`].
 fn rig() -> Rig {
     let mut rig = Rig::ready();
     rig.accept(operator(ROOT), agent_ca(1, 0xca));
@@ -21,7 +22,7 @@ fn issued(binding: TokenBinding) -> Rig {
     rig
 }
 
-pub(super) fn got(applied: Applied) -> Enrolled {
+pub(super) fn expect_enrolled(applied: Applied) -> Enrolled {
     match applied.outcome {
         Ok(Accepted::Enrolled(enrolled)) => enrolled,
         other => panic!("{other:?}"),
@@ -32,13 +33,13 @@ fn used(rig: &Rig) -> u32 {
     query::token(rig.store(), token_id(1)).unwrap().unwrap().used
 }
 
-fn said(rig: &Rig) -> (AuditAction, String, Option<DeviceId>) {
+fn last_audit_summary(rig: &Rig) -> (AuditAction, String, Option<DeviceId>) {
     let record = rig.last_audit();
     (record.action, record.outcome.as_str().to_owned(), record.device)
 }
 
 #[test]
-fn administrators_alone_make_the_ca_and_issue_and_revoke_tokens() {
+fn only_administrators_create_cas_and_issue_and_revoke_tokens() {
     let one = TokenBinding::Device(device(1));
     for body in [agent_ca(2, 1), issue_for(2, one.clone()), CommandBody::RevokeToken(token_id(1))] {
         let mut rig = issued(one.clone());
@@ -51,14 +52,14 @@ fn administrators_alone_make_the_ca_and_issue_and_revoke_tokens() {
 }
 
 #[test]
-fn a_token_lets_one_device_in_once_and_is_refused_when_it_is_replayed() {
+fn device_token_enrols_once_and_a_replay_is_rejected() {
     let mut rig = issued(TokenBinding::Device(device(1)));
-    let first = got(rig.send(node(1), 7, enrol_of(1, 1, 1, 0x11)));
+    let first = expect_enrolled(rig.send(node(1), 7, enrol_of(1, 1, 1, 0x11)));
     assert_eq!(first.certificate, device_certificate(1, 0x11, 1_700_000_000_000).der);
     assert!(!first.again && !first.repeated);
-    assert_eq!(said(&rig), (AuditAction::Enrol, "ok".into(), Some(device(1))));
+    assert_eq!(last_audit_summary(&rig), (AuditAction::Enrol, "ok".into(), Some(device(1))));
     assert_eq!(used(&rig), 1);
-    // Another request, another key, or another device: whoever it is, the token is spent.
+    // The token is used up, whether the request, the key or the device differs.
     assert_eq!(rig.refuse(node(1), enrol_of(1, 1, 1, 0x22)), Rejection::TokenUsed);
     assert_eq!(rig.refuse_as(node(1), 7, enrol_of(1, 1, 2, 0x22)), Rejection::TokenUsed);
     assert_eq!(rig.refuse(node(2), enrol_of(1, 2, 2, 0x22)), Rejection::TokenForeignDevice);
@@ -67,19 +68,20 @@ fn a_token_lets_one_device_in_once_and_is_refused_when_it_is_replayed() {
 }
 
 #[test]
-fn a_retry_gets_the_certificate_that_counts_through_whatever_node_it_comes() {
+fn enrolment_retry_through_any_node_gets_the_stored_certificate() {
     let mut rig = issued(TokenBinding::Device(device(1)));
-    let first = got(rig.send(node(1), 7, enrol_of(1, 1, 1, 0x11)));
-    // The answer was lost; another node has signed anew, and the token has expired meanwhile.
+    let first = expect_enrolled(rig.send(node(1), 7, enrol_of(1, 1, 1, 0x11)));
+    // The response was lost. Another node has signed a new certificate, and the token has since
+    // expired.
     rig.now += 2 * TTL_MS;
-    let again = got(rig.send(node(2), 7, enrol_of(1, 1, 1, 0x99)));
+    let again = expect_enrolled(rig.send(node(2), 7, enrol_of(1, 1, 1, 0x99)));
     assert_eq!(again, Enrolled { repeated: true, ..first });
-    assert_eq!(said(&rig), (AuditAction::Enrol, "repeated".into(), Some(device(1))));
+    assert_eq!(last_audit_summary(&rig), (AuditAction::Enrol, "repeated".into(), Some(device(1))));
     assert_eq!(used(&rig), 1);
 }
 
 #[test]
-fn each_token_that_lets_nobody_in_is_refused_for_its_own_reason() {
+fn each_invalid_token_is_rejected_with_its_own_reason() {
     let mut rig = issued(TokenBinding::Device(device(1)));
     let foreign = rig.refuse(node(1), enrol_of(1, 2, 1, 1));
     assert_eq!(foreign, Rejection::TokenForeignDevice);
@@ -91,11 +93,11 @@ fn each_token_that_lets_nobody_in_is_refused_for_its_own_reason() {
     let other_ca = DeviceCertificate { agent_ca: 2, ..enrol.certificate.clone() };
     let unknown = CommandBody::Enrol(Enrol { certificate: other_ca, ..enrol });
     assert_eq!(rig.refuse(node(1), unknown), Rejection::UnknownAgentCa(2));
-    // The last moment is still in time.
+    // The token is still valid at its exact expiry time.
     rig.now += TTL_MS + 1;
     let end = at(rig.now - 1);
     assert_eq!(rig.refuse(node(1), enrol_of(1, 1, 1, 1)), Rejection::TokenExpired(end));
-    // The clock of one node does not bring it back.
+    // A node whose clock is behind does not revive the token.
     rig.now -= 10;
     assert_eq!(rig.refuse(node(1), enrol_of(1, 1, 1, 1)), Rejection::TokenExpired(end));
     rig.accept(operator(ROOT), CommandBody::RevokeToken(token_id(1)));
@@ -104,7 +106,7 @@ fn each_token_that_lets_nobody_in_is_refused_for_its_own_reason() {
 }
 
 #[test]
-fn nobody_but_a_node_speaks_for_a_device_that_enrols() {
+fn only_nodes_may_propose_an_enrolment() {
     let mut rig = issued(TokenBinding::Device(device(1)));
     for actor in [agent(1), operator(ROOT)] {
         let refused = rig.refuse(actor, enrol_of(1, 1, 1, 1));
@@ -113,50 +115,50 @@ fn nobody_but_a_node_speaks_for_a_device_that_enrols() {
 }
 
 #[test]
-fn a_group_lets_as_many_devices_in_as_it_counts() {
+fn group_token_enrols_at_most_its_count_of_devices() {
     let mut rig = issued(group("berlin", 2));
     for d in [1, 2] {
-        assert!(!got(rig.run(node(1), enrol_of(1, d, d, d))).again);
+        assert!(!expect_enrolled(rig.run(node(1), enrol_of(1, d, d, d))).again);
         let known = query::enrolment(rig.store(), device(d)).unwrap().unwrap();
         assert_eq!(known.groups().next().unwrap().as_str(), "berlin");
     }
     assert_eq!(rig.refuse(node(1), enrol_of(1, 3, 3, 3)), Rejection::TokenUsed);
-    assert_eq!(rig.machine.heads().enrolled, 2);
+    assert_eq!(rig.machine.meta().enrolled, 2);
 }
 
 #[test]
-fn a_device_that_enrols_twice_is_an_event_of_its_own_and_counted() {
+fn re_enrolment_is_audited_separately_and_counted() {
     let mut rig = issued(group("berlin", 5));
-    got(rig.run(node(1), enrol_of(1, 1, 1, 0x11)));
-    let again = got(rig.run(node(1), enrol_of(1, 1, 2, 0x22)));
+    expect_enrolled(rig.run(node(1), enrol_of(1, 1, 1, 0x11)));
+    let again = expect_enrolled(rig.run(node(1), enrol_of(1, 1, 2, 0x22)));
     assert!(again.again);
-    assert_eq!(said(&rig), (AuditAction::EnrolAgain, "ok".into(), Some(device(1))));
+    assert_eq!(last_audit_summary(&rig), (AuditAction::EnrolAgain, "ok".into(), Some(device(1))));
     let first = Fingerprint::of(&[0x11; 10]).to_string();
     assert!(rig.last_audit().detail.as_str().contains(&first), "the one before is named");
-    let heads = rig.machine.heads();
-    assert_eq!((heads.enrolled, heads.enrolled_again), (1, 1));
+    let meta = rig.machine.meta();
+    assert_eq!((meta.enrolled, meta.enrolled_again), (1, 1));
     assert_eq!(used(&rig), 2);
 }
 
 #[test]
-fn a_device_that_is_denied_does_not_come_in_again_by_a_token() {
+fn denied_device_cannot_re_enrol_with_a_token() {
     let mut rig = issued(group("berlin", 5));
     let first = rig.send(node(1), 7, enrol_of(1, 1, 1, 0x11));
-    got(first);
+    expect_enrolled(first);
     rig.accept(operator(ROOT), deny(&agent(1).to_string()));
     let denied = Rejection::CertificateDenied(agent(1));
     assert_eq!(rig.refuse(node(1), enrol_of(1, 1, 2, 0x22)), denied);
-    // Nor is it given again what it had.
+    // A retry of its earlier enrolment is rejected too.
     assert_eq!(rig.refuse_as(node(1), 7, enrol_of(1, 1, 1, 0x33)), denied);
     assert_eq!(rig.refuse(agent(1), renew_of(1, 1, 1, 0)), denied);
     rig.accept(operator(ROOT), allow(&agent(1).to_string()));
-    assert!(got(rig.run(node(1), enrol_of(1, 1, 2, 0x22))).again);
+    assert!(expect_enrolled(rig.run(node(1), enrol_of(1, 1, 2, 0x22))).again);
 }
 
 #[test]
-fn a_certificate_is_renewed_from_two_thirds_of_its_life_by_its_own_device() {
+fn device_renews_its_own_certificate_after_two_thirds_of_its_lifetime() {
     let mut rig = issued(TokenBinding::Device(device(1)));
-    got(rig.run(node(1), enrol_of(1, 1, 1, 0x11)));
+    expect_enrolled(rig.run(node(1), enrol_of(1, 1, 1, 0x11)));
     let begin = 1_700_000_000_000;
     let due = begin + 60 * 86_400_000;
     rig.now = due - 1;
@@ -165,53 +167,68 @@ fn a_certificate_is_renewed_from_two_thirds_of_its_life_by_its_own_device() {
     assert_eq!(rig.refuse(agent(2), renew_of(1, 2, 0x22, begin)), Rejection::ForeignDevice);
     rig.now = due;
     let shown = Some(Fingerprint::of(&[0x11; 10]).into());
-    let renewed = got(rig.send_with(agent(1), shown, 8, renew_of(1, 2, 0x22, begin)));
+    let renewed = expect_enrolled(rig.send_with(agent(1), shown, 8, renew_of(1, 2, 0x22, begin)));
     assert_eq!(renewed.certificate, vec![0x22; 10]);
-    assert_eq!(said(&rig), (AuditAction::Renew, "ok".into(), Some(device(1))));
+    assert_eq!(last_audit_summary(&rig), (AuditAction::Renew, "ok".into(), Some(device(1))));
     assert!(!rig.last_audit().detail.as_str().contains("not its newest"));
-    // A lost answer is given again, whatever was signed for the retry.
-    let again = got(rig.send_with(agent(1), shown, 8, renew_of(1, 2, 0x99, begin)));
+    // A retry gets the lost response, regardless of the certificate that was signed for the retry.
+    let again = expect_enrolled(rig.send_with(agent(1), shown, 8, renew_of(1, 2, 0x99, begin)));
     assert_eq!(again, Enrolled { repeated: true, ..renewed });
-    // Who comes with the old one after that may be the device, or somebody who has a copy of it.
-    let other = got(rig.send_with(agent(1), shown, 9, renew_of(1, 3, 0x33, begin)));
+    // A later renewal with the old certificate may come from the device, or from an attacker with a
+    // copy.
+    let other = expect_enrolled(rig.send_with(agent(1), shown, 9, renew_of(1, 3, 0x33, begin)));
     assert_eq!(other.certificate, vec![0x33; 10]);
     assert!(rig.last_audit().detail.as_str().ends_with("which is not its newest certificate"));
     let known = query::enrolment(rig.store(), device(1)).unwrap().unwrap();
     assert_eq!((known.times, known.token), (1, Some(token_id(1))));
 }
 
-/// A certificate of the cluster's first CA, as [`enrol_of`] and [`renew_of`] make it.
-pub(super) fn given(fill: u8) -> Option<ShownCertificate> {
-    Some(ShownCertificate { fingerprint: Fingerprint::of(&[fill; 10]), agent_ca: Some(1) })
+/// Returns a certificate of the cluster's first CA, as [`enrol_of`] and [`renew_of`] create it.
+pub(super) fn issued_certificate(fill: u8) -> Option<PresentedCertificate> {
+    Some(PresentedCertificate { fingerprint: Fingerprint::of(&[fill; 10]), agent_ca: Some(1) })
 }
 
 #[test]
-fn a_certificate_that_somebody_made_with_the_key_of_a_ca_renews_into_none_that_is_good() {
+fn certificate_forged_with_a_ca_key_cannot_be_renewed() {
     let mut rig = issued(group("berlin", 5));
     rig.now = 1_700_000_000_000;
-    got(rig.run(node(1), enrol_of(1, 1, 1, 0x11)));
-    let forged = rig.send_with(agent(1), given(0x66), 7, renew_of(1, 9, 0x67, 0)).outcome;
+    expect_enrolled(rig.run(node(1), enrol_of(1, 1, 1, 0x11)));
+    let forged =
+        rig.send_with(agent(1), issued_certificate(0x66), 7, renew_of(1, 9, 0x67, 0)).outcome;
     assert_eq!(forged, Err(Rejection::UnknownCertificate));
-    assert_eq!(said(&rig), (AuditAction::Renew, "UNKNOWN_CERTIFICATE".into(), Some(device(1))));
-    // Nor for a device that the cluster knows nothing of.
-    let forged = rig.send_with(agent(2), given(0x66), 8, renew_of(2, 9, 0x67, 0)).outcome;
+    assert_eq!(
+        last_audit_summary(&rig),
+        (AuditAction::Renew, "UNKNOWN_CERTIFICATE".into(), Some(device(1)))
+    );
+    // The same applies to a device that is unknown to the cluster.
+    let forged =
+        rig.send_with(agent(2), issued_certificate(0x66), 8, renew_of(2, 9, 0x67, 0)).outcome;
     assert_eq!(forged, Err(Rejection::UnknownCertificate));
 
-    got(rig.send_with(agent(1), given(0x11), 9, renew_of(1, 2, 0x22, 0)));
-    // Its answer and its key were lost: the device comes with the one before.
-    got(rig.send_with(agent(1), given(0x11), 10, renew_of(1, 3, 0x33, 0)));
+    expect_enrolled(rig.send_with(agent(1), issued_certificate(0x11), 9, renew_of(1, 2, 0x22, 0)));
+    // The response and the new private key were lost, so the device presents its previous
+    // certificate.
+    expect_enrolled(rig.send_with(agent(1), issued_certificate(0x11), 10, renew_of(1, 3, 0x33, 0)));
     for n in 0x34..0x38 {
-        got(rig.send_with(agent(1), given(n - 1), n.into(), renew_of(1, n, n, 0)));
+        expect_enrolled(rig.send_with(
+            agent(1),
+            issued_certificate(n - 1),
+            n.into(),
+            renew_of(1, n, n, 0),
+        ));
     }
-    let (known, limit) = (query::enrolment(rig.store(), device(1)), limits::EARLIER_CERTIFICATES);
+    let (known, limit) =
+        (query::enrolment(rig.store(), device(1)), limits::MAX_EARLIER_CERTIFICATES);
     assert_eq!(known.unwrap().unwrap().earlier.len(), limit);
-    let forgotten = rig.send_with(agent(1), given(0x11), 90, renew_of(1, 4, 0x44, 0)).outcome;
+    let forgotten =
+        rig.send_with(agent(1), issued_certificate(0x11), 90, renew_of(1, 4, 0x44, 0)).outcome;
     assert_eq!(forgotten, Err(Rejection::UnknownCertificate));
-    // A token takes the place of all that was before.
-    got(rig.run(node(1), enrol_of(1, 1, 5, 0x55)));
-    let copy = rig.send_with(agent(1), given(0x37), 91, renew_of(1, 6, 0x66, 0)).outcome;
+    // An enrolment by token replaces all earlier certificates.
+    expect_enrolled(rig.run(node(1), enrol_of(1, 1, 5, 0x55)));
+    let copy =
+        rig.send_with(agent(1), issued_certificate(0x37), 91, renew_of(1, 6, 0x66, 0)).outcome;
     assert_eq!(copy, Err(Rejection::UnknownCertificate));
-    got(rig.send_with(agent(1), given(0x55), 92, renew_of(1, 6, 0x66, 0)));
+    expect_enrolled(rig.send_with(agent(1), issued_certificate(0x55), 92, renew_of(1, 6, 0x66, 0)));
 }
 
 #[test]
@@ -219,18 +236,18 @@ fn a_device_with_a_certificate_from_elsewhere_renews_into_the_cluster() {
     let mut rig = rig();
     rig.now = 1_700_000_000_000 + 61 * 86_400_000;
     let shown = certificate(7);
-    got(rig.send_with(agent(4), shown, 8, renew_of(4, 2, 0x22, 1_700_000_000_000)));
+    expect_enrolled(rig.send_with(agent(4), shown, 8, renew_of(4, 2, 0x22, 1_700_000_000_000)));
     assert!(rig.last_audit().detail.as_str().ends_with("of another CA"));
-    let heads = rig.machine.heads();
-    assert_eq!((heads.enrolled, heads.enrolled_again), (1, 0));
+    let meta = rig.machine.meta();
+    assert_eq!((meta.enrolled, meta.enrolled_again), (1, 0));
 }
 
 #[test]
-fn cas_follow_one_another_and_a_retry_learns_that_its_own_is_there() {
+fn ca_numbers_are_sequential_and_creation_is_idempotent() {
     let mut rig = Rig::ready();
     assert_eq!(rig.refuse(operator(ROOT), agent_ca(2, 1)), Rejection::AgentCaNumber(1));
     assert_eq!(rig.send(operator(ROOT), 5, agent_ca(1, 1)).outcome, CHANGED);
-    // Signed anew by another node.
+    // The retry carries a CA that another node generated.
     assert_eq!(rig.send(operator(ROOT), 5, agent_ca(1, 9)).outcome, UNCHANGED);
     let other = rig.refuse_as(operator(ROOT), 5, agent_ca(2, 9));
     assert_eq!(other, Rejection::RequestIdReused);
@@ -243,14 +260,14 @@ fn cas_follow_one_another_and_a_retry_learns_that_its_own_is_there() {
     assert_eq!(cas.iter().map(|ca| ca.number).collect::<Vec<_>>(), (1..=16).collect::<Vec<_>>());
     assert_eq!(cas[0].certificate, vec![1; 8]);
     assert_eq!(query::keyring(rig.store()).unwrap().unwrap().agent_cas, cas);
-    // A withdrawn one makes room, and keeps its number.
+    // A withdrawn CA no longer counts towards the limit, and keeps its number.
     rig.accept(operator(ROOT), deny("agent-ca/3"));
     rig.accept(operator(ROOT), agent_ca(17, 1));
     assert_eq!(rig.refuse(operator(ROOT), agent_ca(18, 1)), Rejection::TooManyAgentCas(16));
 }
 
 #[test]
-fn tokens_are_issued_and_revoked_once_whatever_is_repeated() {
+fn issuing_and_revoking_tokens_is_idempotent() {
     let mut rig = rig();
     let body = issue_for(1, TokenBinding::Device(device(1)));
     assert_eq!(rig.send(operator(ROOT), 5, body.clone()).outcome, CHANGED);
@@ -269,31 +286,31 @@ fn tokens_are_issued_and_revoked_once_whatever_is_repeated() {
 }
 
 #[test]
-fn there_are_at_most_10000_tokens_and_dead_ones_make_room() {
+fn token_limit_is_10000_and_invalid_tokens_are_evicted() {
     let mut rig = rig();
     let body = |n: u64| {
         let id = TokenId::new(uuid::Uuid::from_u128(u128::from(n)));
         let binding = group("berlin", 1);
         CommandBody::IssueToken(IssueToken { id, digest: [1; 32], binding, ttl_ms: TTL_MS })
     };
-    let outcomes = rig.batch((0..limits::TOKENS).map(|n| (operator(ROOT), body(n))));
+    let outcomes = rig.batch((0..limits::MAX_TOKENS).map(|n| (operator(ROOT), body(n))));
     assert!(outcomes.iter().all(|outcome| *outcome == CHANGED));
-    assert_eq!(rig.machine.heads().tokens, 10_000);
-    let full = rig.refuse(operator(ROOT), body(limits::TOKENS));
+    assert_eq!(rig.machine.meta().tokens, 10_000);
+    let full = rig.refuse(operator(ROOT), body(limits::MAX_TOKENS));
     assert_eq!(full, Rejection::TooManyTokens(10_000));
     let revoked = TokenId::new(uuid::Uuid::from_u128(5));
     rig.accept(operator(ROOT), CommandBody::RevokeToken(revoked));
-    rig.accept(operator(ROOT), body(limits::TOKENS));
-    assert_eq!(rig.machine.heads().tokens, 10_000);
+    rig.accept(operator(ROOT), body(limits::MAX_TOKENS));
+    assert_eq!(rig.machine.meta().tokens, 10_000);
     assert_eq!(query::token(rig.store(), revoked).unwrap(), None);
     rig.now += TTL_MS + 1;
-    rig.accept(operator(ROOT), body(limits::TOKENS + 1));
-    assert_eq!(rig.machine.heads().tokens, 1);
+    rig.accept(operator(ROOT), body(limits::MAX_TOKENS + 1));
+    assert_eq!(rig.machine.meta().tokens, 1);
     assert_eq!(query::tokens(rig.store(), None, 9).unwrap().len(), 1);
 }
 
 #[test]
-fn tokens_come_in_pages_and_each_once() {
+fn token_pagination_returns_each_token_once() {
     let mut rig = rig();
     for n in [3, 1, 2] {
         rig.accept(operator(ROOT), issue_for(n, group("berlin", 1)));

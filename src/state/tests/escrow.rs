@@ -1,4 +1,4 @@
-//! Escrow: ownership, compare-and-set, receipts that stay the same, and how little is written.
+//! Tests of escrow: ownership, compare-and-set, stable receipts and the number of records written.
 
 use holdfast_core::domain::*;
 
@@ -25,7 +25,7 @@ fn a_receipt_names_the_entry_and_the_audit_record_that_stored_the_key() {
     let receipt = rig.escrow(escrow);
     assert_eq!(receipt.version, version(1));
     assert_eq!(receipt.sealed_digest, digest);
-    assert_eq!(Some(receipt.position), rig.machine.heads().position);
+    assert_eq!(Some(receipt.position), rig.machine.meta().position);
     assert_eq!(receipt.audit, rig.last_audit().head());
     assert_eq!(rig.last_audit().version, version(1));
     let stored = query::key(rig.store(), protector(1), KeyVersion::NONE).unwrap().unwrap();
@@ -43,7 +43,7 @@ fn an_agent_escrows_for_its_own_device_only() {
 }
 
 #[test]
-fn an_escrow_with_another_version_is_refused_and_told_the_version() {
+fn stale_escrow_is_rejected_with_the_current_version() {
     let mut rig = Rig::ready();
     rig.escrow(escrow_of(1, 1, 1, 0, 1));
     for expected in [0, 2, u32::MAX] {
@@ -54,7 +54,7 @@ fn an_escrow_with_another_version_is_refused_and_told_the_version() {
 }
 
 #[test]
-fn a_key_to_an_epoch_that_was_never_made_is_refused() {
+fn escrow_to_an_unknown_epoch_is_rejected() {
     let mut rig = Rig::ready();
     let mut escrow = escrow_of(1, 1, 1, 0, 1);
     escrow.key = sealed(2, 1);
@@ -81,12 +81,14 @@ fn a_new_key_supersedes_the_one_before_and_keeps_when_it_was_disclosed() {
     assert!(disclosed_at.is_some());
     rig.escrow(escrow_of(1, 1, 2, 1, 2));
     let keys =
-        query::key_history(rig.store(), device(1), Some(volume(1)), None, 9, &Reach::ALL).unwrap();
+        query::key_history(rig.store(), device(1), Some(volume(1)), None, 9, &DeviceScope::ALL)
+            .unwrap();
     let states: Vec<_> = keys.iter().map(|k| (k.state, k.disclosed_at)).collect();
     assert_eq!(states, [(KeyState::Active, None), (KeyState::Superseded, disclosed_at)]);
-    // The rest of a listing; what a client makes up, or another device's key, leads nowhere.
-    let after =
-        |at| query::key_history(rig.store(), device(1), None, Some(at), 9, &Reach::ALL).unwrap();
+    // Pagination. A cursor that names no key of this device returns nothing.
+    let after = |at| {
+        query::key_history(rig.store(), device(1), None, Some(at), 9, &DeviceScope::ALL).unwrap()
+    };
     let at = |key: &KeySummary| KeyRef { protector: key.protector, version: key.version };
     assert_eq!(after(at(&keys[0])), keys[1..]);
     assert_eq!(after(at(&keys[1])), []);
@@ -102,12 +104,12 @@ fn an_identical_escrow_gets_the_same_receipt_after_its_request_was_forgotten() {
     let first = rig.send(agent(1), 7, CommandBody::Escrow(escrow.clone()));
     rig.escrow(escrow_of(1, 1, 1, 1, 2));
     rig.escrow(escrow_of(1, 1, 2, 2, 3));
-    let records = rig.machine.heads().audit;
+    let records = rig.machine.meta().audit;
     let again = rig.send(agent(1), 7, CommandBody::Escrow(escrow.clone()));
     assert_eq!(again.outcome, first.outcome);
     let other_id = rig.send(agent(1), 8, CommandBody::Escrow(escrow));
     assert_eq!(other_id.outcome, first.outcome);
-    assert_eq!(rig.machine.heads().audit, records, "a repeat leaves no second record");
+    assert_eq!(rig.machine.meta().audit, records, "a repeat leaves no second record");
 }
 
 #[test]
@@ -161,7 +163,7 @@ fn an_escrow_that_names_no_host_and_no_users_keeps_those_that_are_known() {
 }
 
 #[test]
-fn nothing_is_taken_before_the_bootstrap() {
+fn escrow_is_rejected_before_bootstrap() {
     let mut rig = Rig::empty();
     assert_eq!(rig.refuse_escrow(escrow_of(1, 1, 1, 0, 1)), Rejection::NotBootstrapped);
 }

@@ -1,4 +1,4 @@
-//! Entries that can't be read, entries out of order, and stores that are damaged.
+//! Tests of unreadable entries, out-of-order entries and corrupt stores.
 
 use std::sync::Arc;
 
@@ -24,45 +24,45 @@ fn an_unreadable_command_is_refused_and_recorded_and_the_next_one_works() {
 #[test]
 fn blanks_and_memberships_move_the_position_only() {
     let mut rig = Rig::ready();
-    let before = rig.machine.heads().clone();
+    let before = rig.machine.meta().clone();
     rig.entry(Entry::Blank);
     let applied = rig.entry(membership(b"three voters", &[1, 2, 3]));
     assert_eq!(applied.outcome, Ok(Accepted::Nothing));
-    let expected = Heads {
+    let expected = StateMeta {
         position: Some(applied.position),
         membership: Bytes::from_static(b"three voters"),
         members: [1, 2, 3].map(NodeId::new).into(),
         ..before
     };
-    assert_eq!(rig.machine.heads(), &expected);
+    assert_eq!(rig.machine.meta(), &expected);
 }
 
 #[test]
-fn the_id_of_a_node_that_is_a_member_no_more_stays_removed_for_ever() {
+fn removed_node_id_stays_removed_permanently() {
     let mut rig = Rig::ready();
     let removed = |rig: &Rig| -> Vec<u64> {
-        rig.machine.heads().removed.iter().map(|node| node.get()).collect()
+        rig.machine.meta().removed.iter().map(|node| node.get()).collect()
     };
     rig.entry(membership(b"a", &[1, 2, 3]));
     assert!(removed(&rig).is_empty());
-    let before = rig.machine.heads().state_digest();
+    let before = rig.machine.meta().state_digest();
     rig.entry(membership(b"b", &[1, 3, 4]));
     assert_eq!(removed(&rig), [2]);
-    assert_ne!(rig.machine.heads().state_digest(), before, "it is part of the digest");
+    assert_ne!(rig.machine.meta().state_digest(), before, "it is part of the digest");
     rig.entry(membership(b"c", &[1, 5]));
-    // Not even a membership that names it again makes it a fresh one.
+    // Even a membership that contains the id again does not make it unused.
     rig.entry(membership(b"d", &[1, 2, 5]));
     assert_eq!(removed(&rig), [2, 3, 4]);
-    // A machine that is opened anew, as after a restart or a snapshot, knows it too.
+    // A reopened state machine, as after a restart or a snapshot, has the same metadata.
     let again = Machine::open(Arc::clone(rig.machine.store())).unwrap();
-    assert_eq!(again.heads(), rig.machine.heads());
+    assert_eq!(again.meta(), rig.machine.meta());
 }
 
 #[test]
 fn an_entry_out_of_order_stops_the_machine_and_leaves_nothing_of_its_batch() {
     let mut rig = Rig::ready();
     let store = Arc::clone(rig.machine.store());
-    let (records, last) = (store.records(), rig.machine.heads().position.unwrap());
+    let (records, last) = (store.records(), rig.machine.meta().position.unwrap());
     for skip in [0, 2] {
         let mut machine = Machine::open(Arc::clone(&store)).unwrap();
         let next = Position { index: last.index + 1, ..last };
@@ -76,7 +76,7 @@ fn an_entry_out_of_order_stops_the_machine_and_leaves_nothing_of_its_batch() {
 }
 
 #[test]
-fn a_missing_record_that_another_points_to_is_damage_and_not_absence() {
+fn dangling_record_reference_is_reported_as_corruption() {
     let mut rig = Rig::ready();
     rig.escrow(escrow_of(1, 1, 1, 0, 1));
     rig.escrow(escrow_of(1, 1, 2, 1, 2));
@@ -88,7 +88,8 @@ fn a_missing_record_that_another_points_to_is_damage_and_not_absence() {
     let (older, _) =
         rig.store().scan(Table::Keys, protector(1).as_bytes(), &[], 1).unwrap()[0].clone();
     remove(Table::Keys, older);
-    let walked = query::key_history(rig.store(), device(1), Some(volume(1)), None, 9, &Reach::ALL);
+    let walked =
+        query::key_history(rig.store(), device(1), Some(volume(1)), None, 9, &DeviceScope::ALL);
     assert!(matches!(walked, Err(StoreError::Corrupt { table: Table::Keys, .. })));
     let gap = Bytes::copy_from_slice(&3_u64.to_be_bytes());
     remove(Table::Audit, gap.clone());
@@ -121,7 +122,7 @@ fn an_enum_value_of_a_newer_version_is_an_error_and_no_default() {
 }
 
 #[test]
-fn answers_survive_their_way_from_node_to_node() {
+fn responses_round_trip_through_the_codec() {
     let mut rig = Rig::ready();
     rig.escrow(escrow_of(1, 1, 1, 0, 1));
     let mut answers = vec![
@@ -157,31 +158,31 @@ fn answers_survive_their_way_from_node_to_node() {
     }
 }
 
-/// The state of `rig` with other heads, opened anew.
-fn opened_with(rig: &Rig, heads: &Heads) -> Result<Machine<MemoryStore>, StoreError> {
+/// Opens a copy of the state of `rig` with different metadata.
+fn opened_with(rig: &Rig, meta: &StateMeta) -> Result<Machine<MemoryStore>, StoreError> {
     let store = MemoryStore::default();
     let mut records = WriteSet::default();
     for (table, (key, value)) in rig.store().records() {
         records.0.insert((table, key), Some(value));
     }
-    let (table, key) = Heads::record_key();
-    records.0.insert((table, Bytes::from_static(key)), Some(heads.encode()));
+    let (table, key) = StateMeta::record_key();
+    records.0.insert((table, Bytes::from_static(key)), Some(meta.encode()));
     store.commit(records).unwrap();
     Machine::open(Arc::new(store))
 }
 
 #[test]
-fn heads_with_a_count_that_has_no_next_are_damage() {
+fn metadata_with_a_counter_near_overflow_is_corrupt() {
     let rig = Rig::ready();
-    let heads = rig.machine.heads();
-    assert!(opened_with(&rig, heads).is_ok());
-    let audit = AuditPosition { sequence: u64::MAX, ..heads.audit };
+    let meta = rig.machine.meta();
+    assert!(opened_with(&rig, meta).is_ok());
+    let audit = AuditPosition { sequence: u64::MAX, ..meta.audit };
     for (field, damaged) in [
-        ("audit.sequence", Heads { audit, ..heads.clone() }),
-        ("requests_end", Heads { requests: u64::MAX..u64::MAX, ..heads.clone() }),
-        ("records", Heads { records: u64::MAX, ..heads.clone() }),
-        ("denials", Heads { denials: u64::MAX, ..heads.clone() }),
-        ("denial_changes", Heads { denial_changes: u64::MAX, ..heads.clone() }),
+        ("audit.sequence", StateMeta { audit, ..meta.clone() }),
+        ("requests_end", StateMeta { requests: u64::MAX..u64::MAX, ..meta.clone() }),
+        ("records", StateMeta { records: u64::MAX, ..meta.clone() }),
+        ("denials", StateMeta { denials: u64::MAX, ..meta.clone() }),
+        ("denial_changes", StateMeta { denial_changes: u64::MAX, ..meta.clone() }),
     ] {
         let Err(error) = opened_with(&rig, &damaged) else { panic!("{field} was taken") };
         assert!(matches!(&error, StoreError::Corrupt { table: Table::Meta, .. }), "{error}");
@@ -189,10 +190,10 @@ fn heads_with_a_count_that_has_no_next_are_damage() {
 }
 
 #[test]
-fn a_denial_that_is_not_counted_is_damage_when_it_is_taken_back() {
+fn lifting_an_uncounted_denial_is_reported_as_corruption() {
     let mut rig = Rig::ready();
     rig.accept(operator(ROOT), deny("operator/hugo"));
-    let uncounted = Heads { denials: 0, ..rig.machine.heads().clone() };
+    let uncounted = StateMeta { denials: 0, ..rig.machine.meta().clone() };
     let mut machine = opened_with(&rig, &uncounted).unwrap();
     let command = Command {
         address: None,
@@ -210,7 +211,7 @@ fn a_denial_that_is_not_counted_is_damage_when_it_is_taken_back() {
 }
 
 #[test]
-fn a_search_whose_answer_nobody_waits_for_is_recorded_without_reading_a_key() {
+fn search_on_a_follower_is_audited_without_reading_keys() {
     let mut rig = Rig::ready();
     rig.escrow(escrow_of(1, 1, 1, 0, 1));
     let (key, _) = rig.store().scan(Table::Keys, b"", b"", 1).unwrap().remove(0);
@@ -224,10 +225,10 @@ fn a_search_whose_answer_nobody_waits_for_is_recorded_without_reading_a_key() {
         time: at(rig.now),
         body: CommandBody::FindKeys(FindQuery::Prefix(protector(1).prefix())),
     };
-    let next = rig.machine.heads().position.unwrap().index + 1;
+    let next = rig.machine.meta().position.unwrap().index + 1;
     let entry =
         |index| [(Position { term: 1, index }, Entry::Command(codec::encode_command(&command)))];
-    rig.machine.follow(entry(next)).unwrap();
+    rig.machine.apply_without_responses(entry(next)).unwrap();
     assert_eq!(rig.last_audit().action, AuditAction::Find);
     assert!(rig.machine.apply(entry(next + 1)).is_err());
 }

@@ -1,4 +1,4 @@
-//! Searches: what matches, in which order, and where a reply ends.
+//! Tests of key searches: matching, ordering and truncation.
 
 use holdfast_core::domain::*;
 
@@ -10,7 +10,7 @@ fn found(keys: &[KeySummary]) -> Vec<(ProtectorId, u32)> {
 }
 
 #[test]
-fn eight_digits_find_all_ids_that_begin_with_them_by_id_then_newest_first() {
+fn prefix_search_orders_matches_by_id_then_newest_first() {
     let mut rig = Rig::ready();
     rig.escrow(escrow_of(1, 1, 3, 0, 1));
     rig.escrow(escrow_of(1, 1, 3, 1, 2));
@@ -43,7 +43,7 @@ fn device_and_volume_find_their_keys_and_unknown_ones_are_refused() {
 }
 
 #[test]
-fn a_reply_holds_200_keys_and_says_that_there_are_more() {
+fn search_returns_at_most_200_keys_and_reports_truncation() {
     let mut rig = Rig::ready();
     for expected in 0..200 {
         rig.escrow(escrow_of(1, 1, 1, expected, u8::try_from(expected).unwrap()));

@@ -1,4 +1,4 @@
-//! Small values by number, and a machine that is ready for work.
+//! Test values derived from small numbers, and a preconfigured state machine.
 
 mod controls;
 mod enrolment;
@@ -22,13 +22,13 @@ pub(super) use rig::*;
 pub(super) const CLUSTER: ClusterId = ClusterId::from_bytes([0xcc; 16]);
 /// The first administrator.
 pub(super) const ROOT: &str = "root";
-/// Help desk.
+/// An operator with the help-desk role.
 pub(super) const HUGO: &str = "hugo";
-/// Advanced help desk.
+/// An operator with the advanced help-desk role.
 pub(super) const ADA: &str = "ada";
-/// Auditor.
+/// An auditor.
 pub(super) const ODO: &str = "odo";
-/// Imports keys.
+/// An operator who may import keys.
 pub(super) const MIA: &str = "mia";
 
 pub(super) fn device(n: u8) -> DeviceId {
@@ -39,7 +39,7 @@ pub(super) fn volume(n: u8) -> VolumeId {
     VolumeId::from_bytes([n; 16])
 }
 
-/// Two neighbours, an even one and the next, have the first eight digits in common.
+/// Returns a key id. An even `n` and the next number give ids with the same first eight digits.
 pub(super) fn protector(n: u8) -> ProtectorId {
     let mut bytes = [n; 16];
     bytes[..4].fill(n / 2);
@@ -62,7 +62,7 @@ pub(super) fn node(n: u64) -> Actor {
     Actor::Node(NodeId::new(n))
 }
 
-/// A membership of these nodes.
+/// Returns a membership entry with these nodes.
 pub(super) fn membership(bytes: &'static [u8], nodes: &[u64]) -> Entry {
     let members = nodes.iter().copied().map(NodeId::new).collect();
     Entry::Membership { bytes: Bytes::from_static(bytes), members }
@@ -117,18 +117,18 @@ pub(super) fn bootstrap() -> CommandBody {
     })
 }
 
-/// Three of five.
+/// Returns a share set with a threshold of three out of five.
 pub(super) fn share_set() -> ShareSet {
     ShareSet::new(ShareSetId::from_bytes([0x55; 8]), 5, 3).unwrap()
 }
 
-/// The same with a root key that is split.
+/// Returns a bootstrap command with a root key that is split into shares.
 pub(super) fn bootstrap_with_shares() -> CommandBody {
     let CommandBody::Bootstrap(made) = bootstrap() else { unreachable!() };
     CommandBody::Bootstrap(Bootstrap { shares: Some(share_set()), ..made })
 }
 
-/// An escrow of a volume of `device` with contents that follow from `fill`.
+/// Returns an escrow of key `p` for volume `v` of device `d`, with contents derived from `fill`.
 pub(super) fn escrow_of(d: u8, v: u8, p: u8, expected: u32, fill: u8) -> Escrow {
     Escrow {
         device: device(d),
@@ -185,7 +185,7 @@ pub(super) fn disclose_of(p: u8, v: u32, for_user: Option<&str>) -> CommandBody 
     })
 }
 
-/// That key 1 did not open after record 3 was written.
+/// Returns the report that key 1 could not be decrypted after audit record 3 was written.
 pub(super) fn failed_disclosure() -> CommandBody {
     CommandBody::DisclosureFailed(DisclosureFailed {
         requester: operator(HUGO),
@@ -196,7 +196,7 @@ pub(super) fn failed_disclosure() -> CommandBody {
 }
 
 pub(super) fn grant(to: &str, role: Role) -> CommandBody {
-    CommandBody::Grant { operator: to.parse().unwrap(), role, reach: Reach::ALL }
+    CommandBody::Grant { operator: to.parse().unwrap(), role, reach: DeviceScope::ALL }
 }
 
 pub(super) fn revoke(from: &str, role: Role) -> CommandBody {
@@ -211,17 +211,17 @@ pub(super) fn allow(subject: &str) -> CommandBody {
     CommandBody::Allow { subject: subject.parse().unwrap() }
 }
 
-/// Of a certificate by number.
+/// Returns the fingerprint of certificate `n`.
 pub(super) fn fingerprint(n: u8) -> Fingerprint {
     Fingerprint::from_bytes([n; 32])
 }
 
-/// A certificate by number; none for 0.
-pub(super) fn certificate(n: u8) -> Option<ShownCertificate> {
+/// Returns certificate `n`, or `None` for 0.
+pub(super) fn certificate(n: u8) -> Option<PresentedCertificate> {
     (n > 0).then(|| fingerprint(n).into())
 }
 
-/// The same of a device, signed by a CA.
-pub(super) fn certificate_by(agent_ca: u32, n: u8) -> Option<ShownCertificate> {
-    Some(ShownCertificate { fingerprint: fingerprint(n), agent_ca: Some(agent_ca) })
+/// Returns device certificate `n`, issued by the given CA.
+pub(super) fn certificate_by(agent_ca: u32, n: u8) -> Option<PresentedCertificate> {
+    Some(PresentedCertificate { fingerprint: fingerprint(n), agent_ca: Some(agent_ca) })
 }

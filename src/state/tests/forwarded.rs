@@ -1,4 +1,4 @@
-//! How far the audit chain was forwarded, and where calls came from.
+//! Tests of the audit log's forwarding progress and of client addresses in audit records.
 
 use holdfast_core::domain::Role;
 
@@ -6,7 +6,7 @@ use super::fixtures::*;
 use crate::{Accepted, Command, CommandBody, Entry, Forwarded, codec, query};
 
 #[test]
-fn what_was_forwarded_never_goes_back_nor_beyond_the_chain_and_leaves_no_record() {
+fn forwarding_progress_is_monotonic_bounded_and_not_audited() {
     let mut rig = Rig::newest();
     let last = rig.last_audit().sequence;
     assert!(last > 1);
@@ -45,7 +45,7 @@ fn undelivered_mail_stays_pending_until_a_note_that_covers_it_omits_it() {
 }
 
 #[test]
-fn records_say_where_a_call_came_from_once_all_servers_know_how() {
+fn audit_records_have_the_client_address_once_the_version_allows() {
     let address = "2001:db8::7".parse().unwrap();
     for (mut rig, recorded) in [(Rig::ready(), None), (Rig::newest(), Some(address))] {
         let command = Command {

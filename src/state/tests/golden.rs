@@ -1,5 +1,6 @@
-//! Stored bytes of a fixed history, as version 1 wrote them. A difference is a change of the format: released clusters hold
-//! these bytes, so make a change that they can be read after, and add a file for the new version.
+//! Golden tests: the stored bytes of fixed histories, as version 1 wrote them. Any difference is a
+//! format change. Released clusters hold these bytes, so keep them readable and add a golden file
+//! for the new version.
 
 use std::fmt::Write as _;
 
@@ -10,35 +11,36 @@ use super::fixtures::*;
 use crate::*;
 
 const GOLDEN: &str = include_str!("../../../tests/state/golden/store-v1.txt");
-/// What came to version 1 with the deny-list: fields and records that a history without denials does not have.
+/// The golden file for the deny-list: fields and records that a history without denials does not
+/// have.
 const DENIALS: &str = include_str!("../../../tests/state/golden/store-v1-denials.txt");
-/// What came to version 1 with shares of the root key, the seal and rotation.
+/// The golden file for root key shares, sealing and rotation.
 const OPERATOR: &str = include_str!("../../../tests/state/golden/store-v1-operator.txt");
 
-/// What came to version 1 with enrolment.
+/// The golden file for enrolment.
 const ENROLMENT: &str = include_str!("../../../tests/state/golden/store-v1-enrolment.txt");
-/// What came to version 1 with quotas by a policy, approvals and mass recovery.
+/// The golden file for policy quotas, approvals and mass recovery.
 const CONTROLS: &str = include_str!("../../../tests/state/golden/store-v1-controls.txt");
 
-/// What came to version 1 with groups of devices, grants that are limited to them, and imports.
+/// The golden file for device groups, grants that are limited to groups, and imports.
 const GROUPS: &str = include_str!("../../../tests/state/golden/store-v1-groups.txt");
 
-/// What came to version 1 with CAs of devices that are withdrawn, and the root key from one node to another.
+/// The golden file for withdrawn agent CAs and root key transfers between nodes.
 const WITHDRAWAL: &str = include_str!("../../../tests/state/golden/store-v1-withdrawal.txt");
 
-/// What came to version 1 with another certificate of the escrow signer.
+/// The golden file for the renewal of the escrow signer's certificate.
 const SIGNER: &str = include_str!("../../../tests/state/golden/store-v1-signer.txt");
 
-/// What came to version 1 with people by access token.
+/// The golden file for users who authenticate with an access token.
 const OIDC: &str = include_str!("../../../tests/state/golden/store-v1-oidc.txt");
 
-/// What came to version 1 with device ids that several machines go by, and disclosures that came to nothing.
+/// The golden file for shared device ids and failed disclosures.
 const IDENTITY: &str = include_str!("../../../tests/state/golden/store-v1-identity.txt");
 
-/// What came with compliance policies and exemptions.
+/// The golden file for compliance policies and exemptions.
 const COMPLIANCE: &str = include_str!("../../../tests/state/golden/store-v1-compliance.txt");
 
-/// What came with keys from other systems.
+/// The golden file for keys imported from other systems.
 const IMPORTS: &str = include_str!("../../../tests/state/golden/store-v4-imports.txt");
 
 fn command(actor: Actor, id: u64, body: CommandBody) -> Command {
@@ -53,10 +55,11 @@ fn command(actor: Actor, id: u64, body: CommandBody) -> Command {
     }
 }
 
-/// Runs a history past a machine: all that is written is as it was, and what was written then can be read.
-fn is_written_as_before(rig: &mut Rig, history: &[Command], before: &str) {
+/// Applies a history, and asserts that the written bytes match the golden text and that the golden
+/// text can be decoded.
+fn assert_matches_golden(rig: &mut Rig, history: &[Command], before: &str) {
     let written = written_by(rig, history.to_vec()) + &records(rig);
-    // Whoever changes the format on purpose takes the new text from here.
+    // After an intentional format change, copy the new golden text from this failure message.
     assert!(written == before, "this is written now:\n{written}");
     let commands = before.lines().filter_map(|line| line.strip_prefix("command "));
     let commands = commands.map(|line| codec::decode_command(&hex::decode(line).unwrap().into()));
@@ -66,7 +69,7 @@ fn is_written_as_before(rig: &mut Rig, history: &[Command], before: &str) {
     }
 }
 
-/// One command of each kind, and some that are refused.
+/// Returns a history with one command of each kind, and some that are rejected.
 fn history() -> Vec<Command> {
     let mut with_package = escrow_of(1, 1, 2, 1, 0x22);
     with_package.package = Some(sealed(1, 0x33));
@@ -105,7 +108,7 @@ fn history() -> Vec<Command> {
     bodies.into_iter().zip(1..).map(|((actor, body), id)| command(actor, id, body)).collect()
 }
 
-/// Denials, some that are refused, and commands of who is denied.
+/// Returns a history of denials, some of them rejected, and of commands from denied actors.
 fn denial_history() -> Vec<Command> {
     let by_certificate = DenialSubject::Certificate(fingerprint(7)).to_string();
     let bodies = [
@@ -128,14 +131,15 @@ fn denial_history() -> Vec<Command> {
 }
 
 #[test]
-fn what_is_written_of_denials_has_not_changed_and_can_be_read() {
+fn denials_match_the_golden_file() {
     let mut rig = Rig::empty();
     rig.entry(membership(b"voters", &[1, 2]));
-    is_written_as_before(&mut rig, &denial_history(), DENIALS);
+    assert_matches_golden(&mut rig, &denial_history(), DENIALS);
     assert_eq!(query::denials(rig.store(), None, 9).unwrap().len(), 2);
 }
 
-/// A root key in shares, seals and their ends, a new epoch, keys that are sealed anew, another root key; some are refused.
+/// Returns a history with a split root key, seals and unseals, a new epoch, re-encrypted keys and a
+/// new root key. Some commands are rejected.
 fn operator_history() -> Vec<Command> {
     let bodies = [
         (operator(ROOT), bootstrap_with_shares()),
@@ -158,13 +162,13 @@ fn operator_history() -> Vec<Command> {
 }
 
 #[test]
-fn what_is_written_of_seals_and_rotation_has_not_changed_and_can_be_read() {
+fn seals_and_rotation_match_the_golden_file() {
     let mut rig = Rig::empty();
-    is_written_as_before(&mut rig, &operator_history(), OPERATOR);
+    assert_matches_golden(&mut rig, &operator_history(), OPERATOR);
     assert_eq!(query::seal(rig.store()).unwrap().unwrap().reason, name("and again"));
 }
 
-/// A CA of devices, tokens, enrolments and renewals, and some that are refused.
+/// Returns a history with an agent CA, tokens, enrolments and renewals. Some commands are rejected.
 fn enrolment_history() -> Vec<Command> {
     let day = 86_400_000;
     let begin = 1_700_000_000_000;
@@ -198,16 +202,16 @@ fn enrolment_history() -> Vec<Command> {
 }
 
 #[test]
-fn what_is_written_of_enrolment_has_not_changed_and_can_be_read() {
+fn enrolment_matches_the_golden_file() {
     let mut rig = Rig::empty();
-    is_written_as_before(&mut rig, &enrolment_history(), ENROLMENT);
+    assert_matches_golden(&mut rig, &enrolment_history(), ENROLMENT);
     assert_eq!(query::tokens(rig.store(), None, 9).unwrap().len(), 3);
-    assert_eq!(rig.machine.heads().enrolled, 2);
+    assert_eq!(rig.machine.meta().enrolled, 2);
     // A second token, and a renewal with a certificate that the enrolment does not list.
-    assert_eq!(rig.machine.heads().enrolled_again, 2);
+    assert_eq!(rig.machine.meta().enrolled_again, 2);
 }
 
-/// Groups of devices, grants for them, and imports; some are refused.
+/// Returns a history with device groups, grants for them, and imports. Some commands are rejected.
 fn group_history() -> Vec<Command> {
     let bodies = [
         (operator(ROOT), bootstrap()),
@@ -237,31 +241,31 @@ fn group_history() -> Vec<Command> {
 }
 
 #[test]
-fn what_is_written_of_groups_has_not_changed_and_can_be_read() {
+fn groups_match_the_golden_file() {
     let mut rig = Rig::empty();
-    is_written_as_before(&mut rig, &group_history(), GROUPS);
+    assert_matches_golden(&mut rig, &group_history(), GROUPS);
     let groups = |d| query::groups_of(rig.store(), device(d)).unwrap().len();
     assert_eq!([1, 2, 3].map(groups), [1, 1, 0]);
     let mia = query::granted(rig.store(), &MIA.parse().unwrap()).unwrap();
-    assert_eq!(mia.reach(Right::ImportKeys), Some(reach(&["berlin"])));
+    assert_eq!(mia.scope(Right::ImportKeys), Some(reach(&["berlin"])));
 }
 
 #[test]
-fn grants_that_were_written_before_there_were_groups_are_for_all_devices() {
+fn grants_stored_without_groups_cover_all_devices() {
     let value = |line: &str| Bytes::from(hex::decode(line.rsplit(' ').next().unwrap()).unwrap());
     let grants = GOLDEN.lines().filter(|line| line.starts_with("record 6 "));
     let mut seen = 0;
     for line in grants {
         let key = hex::decode(line.split(' ').nth(2).unwrap()).unwrap();
         let grant: Grant = codec::decode(&key, &value(line)).unwrap();
-        assert_eq!(grant.reach, Reach::ALL);
+        assert_eq!(grant.reach, DeviceScope::ALL);
         seen += 1;
     }
     assert_eq!(seen, 2);
 }
 
-/// A device under dual control, requests, decisions, disclosures by approval, by quota and in a
-/// mass recovery, and some that are refused.
+/// Returns a history with a device under dual control, requests, decisions, and disclosures by
+/// approval, by quota and in a mass recovery. Some commands are rejected.
 fn controls_history() -> Vec<Command> {
     let hour = 3_600_000;
     let small = |parts: &mut PolicyParts| {
@@ -320,9 +324,9 @@ fn controls_history() -> Vec<Command> {
 }
 
 #[test]
-fn what_is_written_of_quotas_and_approvals_has_not_changed_and_can_be_read() {
+fn quotas_and_approvals_match_the_golden_file() {
     let mut rig = Rig::empty();
-    is_written_as_before(&mut rig, &controls_history(), CONTROLS);
+    assert_matches_golden(&mut rig, &controls_history(), CONTROLS);
     let states = query::approvals(rig.store(), None, 9).unwrap();
     let states: Vec<_> = states.into_iter().map(|approval| approval.state).collect();
     use ApprovalState::{Approved, Denied, Pending, Used};
@@ -332,17 +336,17 @@ fn what_is_written_of_quotas_and_approvals_has_not_changed_and_can_be_read() {
 }
 
 #[test]
-fn what_is_written_of_people_with_tokens_has_not_changed_and_can_be_read() {
+fn oidc_commands_match_the_golden_file() {
     let mut rig = Rig::empty();
-    is_written_as_before(&mut rig, &super::oidc::history(), OIDC);
+    assert_matches_golden(&mut rig, &super::oidc::history(), OIDC);
     assert_eq!(query::denials(rig.store(), None, 9).unwrap().len(), 1);
 }
 
 #[test]
-fn what_is_written_of_withdrawn_cas_and_given_root_keys_has_not_changed_and_can_be_read() {
+fn ca_withdrawal_and_root_key_transfer_match_the_golden_file() {
     let mut rig = Rig::empty();
     rig.entry(membership(b"voters", &[1, 2]));
-    is_written_as_before(&mut rig, &super::withdrawal::history(), WITHDRAWAL);
+    assert_matches_golden(&mut rig, &super::withdrawal::history(), WITHDRAWAL);
     assert_eq!(query::denials(rig.store(), None, 9).unwrap().len(), 1);
 }
 
@@ -352,47 +356,47 @@ fn signer_history() -> Vec<Command> {
 }
 
 #[test]
-fn what_is_written_of_renewed_signers_has_not_changed_and_can_be_read() {
+fn signer_renewal_matches_the_golden_file() {
     let mut rig = Rig::empty();
-    is_written_as_before(&mut rig, &signer_history(), SIGNER);
+    assert_matches_golden(&mut rig, &signer_history(), SIGNER);
 }
 
 #[test]
-fn what_is_written_of_policies_and_exemptions_has_not_changed_and_can_be_read() {
+fn policies_and_exemptions_match_the_golden_file() {
     let mut rig = Rig::empty();
     let bodies = super::compliance::history().into_iter().zip(1..);
     let history = bodies.map(|((actor, body), id)| command(actor, id, body));
-    is_written_as_before(&mut rig, &history.collect::<Vec<_>>(), COMPLIANCE);
+    assert_matches_golden(&mut rig, &history.collect::<Vec<_>>(), COMPLIANCE);
     assert_eq!(query::exemptions(rig.store(), None, 9).unwrap().len(), 2);
 }
 
 #[test]
-fn what_is_written_of_keys_from_other_systems_has_not_changed_and_can_be_read() {
+fn imports_match_the_golden_file() {
     let mut rig = Rig::empty();
     let bodies = super::import::history().into_iter().zip(1..);
     let history = bodies.map(|((actor, body), id)| command(actor, id, body));
-    is_written_as_before(&mut rig, &history.collect::<Vec<_>>(), IMPORTS);
+    assert_matches_golden(&mut rig, &history.collect::<Vec<_>>(), IMPORTS);
     // The join was reverted, so each device has one key.
     for id in [device(1), DeviceId::of_name("pc-1")] {
-        let keys = query::key_history(rig.store(), id, None, None, 9, &Reach::ALL).unwrap();
+        let keys = query::key_history(rig.store(), id, None, None, 9, &DeviceScope::ALL).unwrap();
         assert_eq!(keys.len(), 1);
     }
 }
 
 #[test]
-fn what_is_written_of_shared_device_ids_has_not_changed_and_can_be_read() {
+fn shared_device_ids_match_the_golden_file() {
     let mut rig = Rig::empty();
     let bodies = super::identity::history().into_iter().zip(1..);
     let history = bodies.map(|((actor, certificate, body), id)| Command {
         certificate,
         ..command(actor, id, body)
     });
-    is_written_as_before(&mut rig, &history.collect::<Vec<_>>(), IDENTITY);
+    assert_matches_golden(&mut rig, &history.collect::<Vec<_>>(), IDENTITY);
     let known = query::enrolment(rig.store(), device(1)).unwrap().unwrap();
     assert_eq!(known.replaced[0].became, Some(device(2)));
 }
 
-/// The history's commands, answers and records, a line each.
+/// Returns the history's commands, responses and records, one per line.
 fn written() -> String {
     let mut rig = Rig::empty();
     let mut out = written_by(&mut rig, history());
@@ -414,25 +418,25 @@ fn written_by(rig: &mut Rig, history: Vec<Command>) -> String {
     out
 }
 
-/// The records and their digest, a line each.
+/// Returns the records and the state digest, one per line.
 fn records(rig: &Rig) -> String {
     let mut out = String::new();
     for (table, (key, value)) in rig.store().records() {
         let (key, value) = (hex::encode(key), hex::encode(value));
         writeln!(out, "record {} {key} {value}", table.tag()).unwrap();
     }
-    writeln!(out, "digest {}", hex::encode(rig.machine.heads().state_digest())).unwrap();
+    writeln!(out, "digest {}", hex::encode(rig.machine.meta().state_digest())).unwrap();
     out
 }
 
 #[test]
-fn what_is_written_has_not_changed() {
+fn base_history_matches_the_golden_file() {
     let written = written();
     assert!(written == GOLDEN, "this is written now:\n{written}");
 }
 
 #[test]
-fn what_was_written_can_be_read() {
+fn base_golden_file_can_be_decoded() {
     let unhex = |text: &str| Bytes::from(hex::decode(text).unwrap());
     let store = MemoryStore::default();
     let mut commands = Vec::new();
@@ -453,14 +457,16 @@ fn what_was_written_can_be_read() {
     store.commit(writes).unwrap();
     assert_eq!(commands, history());
     let machine = Machine::open(std::sync::Arc::new(store)).unwrap();
-    let heads = machine.heads();
-    assert_eq!(Digest::recount(machine.store().records()), (heads.sum, heads.records));
+    let meta = machine.meta();
+    assert_eq!(Digest::recount(machine.store().records()), (meta.sum, meta.records));
     let store = machine.store().as_ref();
     let records = query::audit_records(store, 0, u64::MAX, 100).unwrap();
-    assert_eq!(verify_chain(AuditPosition::default(), &records), Ok(heads.audit));
+    assert_eq!(verify_chain(AuditPosition::default(), &records), Ok(meta.audit));
     assert_eq!(query::devices(store, None, 9).unwrap().len(), 1);
     assert_eq!(
-        query::key_history(store, device(1), Some(volume(1)), None, 9, &Reach::ALL).unwrap().len(),
+        query::key_history(store, device(1), Some(volume(1)), None, 9, &DeviceScope::ALL)
+            .unwrap()
+            .len(),
         2
     );
     assert_eq!(query::package(store, protector(2), version(2)).unwrap(), Some(sealed(1, 0x33)));

@@ -1,4 +1,4 @@
-//! Groups of devices: who puts devices into them, how they come in by enrolling, and how many there may be.
+//! Tests of device groups: who assigns them, membership through enrolment, and the group limit.
 
 use holdfast_core::domain::*;
 
@@ -13,7 +13,7 @@ fn groups(rig: &Rig, d: u8) -> Vec<String> {
     groups.iter().map(ToString::to_string).collect()
 }
 
-/// With a CA of devices and tokens for groups and for a device.
+/// Returns a state machine with an agent CA, group tokens and a device token.
 fn enrolling() -> Rig {
     let mut rig = Rig::ready();
     rig.accept(operator(ROOT), agent_ca(1, 0xca));
@@ -24,7 +24,7 @@ fn enrolling() -> Rig {
 }
 
 #[test]
-fn administrators_alone_put_devices_into_groups_and_take_them_out() {
+fn only_administrators_add_and_remove_devices_in_groups() {
     for body in [add_to_group(1, "vip"), remove_from_group(1, "berlin")] {
         let mut rig = Rig::ready();
         rig.accept(operator(ROOT), add_to_group(1, "berlin"));
@@ -37,7 +37,7 @@ fn administrators_alone_put_devices_into_groups_and_take_them_out() {
 }
 
 #[test]
-fn a_device_is_in_the_groups_that_it_was_put_into_before_it_writes_anything() {
+fn device_can_be_added_to_groups_before_it_has_a_record() {
     let mut rig = Rig::ready();
     assert!(groups(&rig, 1).is_empty());
     assert_eq!(rig.run(operator(ROOT), add_to_group(1, "vip")).outcome, CHANGED);
@@ -51,13 +51,13 @@ fn a_device_is_in_the_groups_that_it_was_put_into_before_it_writes_anything() {
     assert_eq!(rig.last_audit().action, AuditAction::GroupRemove);
     assert_eq!(groups(&rig, 1), ["berlin"]);
     assert!(groups(&rig, 2).is_empty());
-    // The last one leaves no record behind.
+    // Removing the last group deletes the record.
     rig.accept(operator(ROOT), remove_from_group(1, "berlin"));
     assert_eq!(rig.store().scan(Table::DeviceGroups, &[], &[], 9).unwrap(), []);
 }
 
 #[test]
-fn what_is_so_already_changes_nothing_and_a_retry_says_what_the_first_said() {
+fn group_changes_are_idempotent_and_retries_get_the_first_response() {
     let mut rig = Rig::ready();
     assert_eq!(rig.run(operator(ROOT), remove_from_group(1, "berlin")).outcome, UNCHANGED);
     assert_eq!(rig.send(operator(ROOT), 7, add_to_group(1, "berlin")).outcome, CHANGED);
@@ -114,11 +114,11 @@ fn a_device_is_in_at_most_16_groups() {
         rig.accept(operator(ROOT), add_to_group(1, &format!("g{n}")));
     }
     rig.accept(node(1), enrol_of(1, 1, 1, 0x11));
-    assert_eq!(groups(&rig, 1).len(), limits::DEVICE_GROUPS);
+    assert_eq!(groups(&rig, 1).len(), limits::MAX_DEVICE_GROUPS);
     let full = Rejection::TooManyGroups(16);
     assert_eq!(rig.refuse(operator(ROOT), add_to_group(1, "more")), full);
     assert_eq!(rig.refuse(node(1), enrol_of(2, 1, 1, 0x12)), full);
-    // It is in these already.
+    // The device is already in these groups.
     rig.accept(operator(ROOT), add_to_group(1, "berlin"));
     rig.accept(node(1), enrol_of(1, 1, 1, 0x13));
     rig.accept(node(1), enrol_of(3, 1, 1, 0x14));
@@ -129,7 +129,7 @@ fn a_device_is_in_at_most_16_groups() {
 }
 
 #[test]
-fn a_search_for_a_groups_devices_ends_at_what_it_may_look_at_and_says_how_far_it_came() {
+fn group_search_stops_at_the_scan_limit_and_returns_a_cursor() {
     let mut rig = Rig::ready();
     for d in 1..=9 {
         rig.escrow(escrow_of(d, 1, d, 0, d));
@@ -138,18 +138,19 @@ fn a_search_for_a_groups_devices_ends_at_what_it_may_look_at_and_says_how_far_it
         rig.accept(operator(ROOT), add_to_group(d, "berlin"));
     }
     let berlin = group_name("berlin");
-    let look = |after: Option<u8>, limit, most| {
-        let wanted = |groups: &std::collections::BTreeSet<GroupName>| groups.contains(&berlin);
-        let found = query::devices_in(rig.store(), after.map(device), (limit, most), None, wanted);
-        let (found, looked_to) = found.unwrap();
-        (found.into_iter().map(|(device, _)| device.id).collect::<Vec<_>>(), looked_to)
+    let search = |after: Option<u8>, limit, most| {
+        let in_berlin = |groups: &std::collections::BTreeSet<GroupName>| groups.contains(&berlin);
+        let found =
+            query::devices_in(rig.store(), after.map(device), (limit, most), None, in_berlin);
+        let (found, last_scanned) = found.unwrap();
+        (found.into_iter().map(|(device, _)| device.id).collect::<Vec<_>>(), last_scanned)
     };
-    assert_eq!(look(None, 9, 100), (vec![device(2), device(3), device(8)], None));
-    assert_eq!(look(None, 2, 100), (vec![device(2), device(3)], None));
-    assert_eq!(look(None, 9, 5), (vec![device(2), device(3)], Some(device(5))));
-    assert_eq!(look(Some(3), 9, 4), (vec![], Some(device(7))), "there may be more");
-    assert_eq!(look(Some(5), 9, 4), (vec![device(8)], Some(device(9))));
-    assert_eq!(look(Some(5), 9, 5), (vec![device(8)], None));
+    assert_eq!(search(None, 9, 100), (vec![device(2), device(3), device(8)], None));
+    assert_eq!(search(None, 2, 100), (vec![device(2), device(3)], None));
+    assert_eq!(search(None, 9, 5), (vec![device(2), device(3)], Some(device(5))));
+    assert_eq!(search(Some(3), 9, 4), (vec![], Some(device(7))), "there may be more");
+    assert_eq!(search(Some(5), 9, 4), (vec![device(8)], Some(device(9))));
+    assert_eq!(search(Some(5), 9, 5), (vec![device(8)], None));
 }
 
 #[test]

@@ -1,4 +1,5 @@
-//! No bytes of a command or of an answer, which come from other nodes and from the log, make a decoder panic.
+//! Tests that no input makes a decoder panic. Commands and responses come from other nodes and from
+//! the log.
 
 use bytes::Bytes;
 use holdfast_core::domain::*;
@@ -83,32 +84,35 @@ fn commands() -> Vec<Command> {
 }
 
 #[test]
-fn a_command_of_any_bytes_is_read_or_refused_and_applied_either_way() {
+fn arbitrary_command_bytes_never_stop_the_state_machine() {
     let valid = commands().iter().map(|command| codec::encode_command(command).to_vec()).collect();
     let rig = std::cell::RefCell::new(Rig::ready());
     survives(valid, |bytes| {
         let bytes = Bytes::copy_from_slice(bytes);
         let read = codec::decode_command(&bytes).is_ok();
-        // Whatever it is, the machine goes on: an entry that nobody can read is refused on every node alike.
+        // The state machine continues for any input: an unreadable entry is rejected identically on
+        // every node.
         let outcome = rig.borrow_mut().entry(Entry::Command(bytes)).outcome;
         assert!(read || outcome == Err(Rejection::Unreadable), "{outcome:?}");
         read
     });
     let rig = rig.into_inner();
-    let heads = rig.machine.heads();
-    assert_eq!(Digest::recount(rig.store().records()), (heads.sum, heads.records));
+    let meta = rig.machine.meta();
+    assert_eq!(Digest::recount(rig.store().records()), (meta.sum, meta.records));
 }
 
 #[test]
-fn an_answer_of_any_bytes_is_read_or_refused() {
+fn arbitrary_response_bytes_are_decoded_or_rejected() {
     let mut rig = Rig::ready();
-    let answers: Vec<_> = commands().into_iter().map(|c| rig.run(right(&c.body), c.body)).collect();
+    let answers: Vec<_> =
+        commands().into_iter().map(|c| rig.run(permitted_actor(&c.body), c.body)).collect();
     let valid = answers.iter().map(|applied| codec::encode_applied(applied).to_vec()).collect();
     survives(valid, |bytes| codec::decode_applied(&Bytes::copy_from_slice(bytes)).is_ok());
 }
 
-/// Who may do it, so that accepted answers are among them as well as refused ones.
-fn right(body: &CommandBody) -> Actor {
+/// Returns an actor that may send the command, so that the responses include accepted as well as
+/// rejected ones.
+fn permitted_actor(body: &CommandBody) -> Actor {
     match body {
         CommandBody::Escrow(_) | CommandBody::ReportCompliance(_) => agent(1),
         CommandBody::FindKeys(_) | CommandBody::Disclose(_) | CommandBody::RequestApproval(_) => {
@@ -171,7 +175,7 @@ pub(crate) fn fuzzing_seeds() -> Vec<Seed> {
     let setting_up = [bootstrap(), grant(HUGO, Role::HelpDesk), grant(ODO, Role::Auditor)];
     let bodies = setting_up.into_iter().chain(commands().into_iter().map(|command| command.body));
     for (n, body) in (1..).zip(bodies) {
-        let actor = right(&body);
+        let actor = permitted_actor(&body);
         let command = Command {
             address: None,
             actor,
@@ -193,7 +197,7 @@ pub(crate) fn fuzzing_seeds() -> Vec<Seed> {
     for body in [disclose_of(1, 0, Some("eve")), allow("node/9"), revoke(HUGO, Role::HelpDesk)] {
         let command = Command {
             address: None,
-            actor: right(&body),
+            actor: permitted_actor(&body),
             certificate: None,
             roles: Default::default(),
             request_id: request(99),

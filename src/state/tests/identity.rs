@@ -1,9 +1,9 @@
-//! Machines that go by one device id, and those that only seem to.
+//! Tests of machines that share a device id, and of cases that only look like it.
 
-use holdfast_core::domain::limits::{DEVICE_GROUPS, REPLACED_ENROLMENTS};
+use holdfast_core::domain::limits::{MAX_DEVICE_GROUPS, MAX_REPLACED_ENROLMENTS};
 use holdfast_core::domain::*;
 
-use super::enrolment::{given, got};
+use super::enrolment::{expect_enrolled, issued_certificate};
 use super::fixtures::*;
 use crate::*;
 
@@ -21,15 +21,15 @@ impl Fleet {
 
     fn send(&mut self, actor: Actor, certificate: u8, body: CommandBody) -> Outcome {
         self.1 += 1;
-        self.0.send_with(actor, given(certificate), self.1, body).outcome
+        self.0.send_with(actor, issued_certificate(certificate), self.1, body).outcome
     }
 
-    /// A machine enrols as device 1, and gets this certificate.
+    /// Enrols a machine as device 1 with this certificate.
     fn enrol(&mut self, certificate: u8) {
-        got(self.0.run(node(1), enrol_of(1, 1, certificate, certificate)));
+        expect_enrolled(self.0.run(node(1), enrol_of(1, 1, certificate, certificate)));
     }
 
-    /// It reports as that device. Says whether it hears that others have its id.
+    /// Sends a report as device 1. Returns true if the response marks the id as shared.
     fn report(&mut self, certificate: u8) -> bool {
         let volume = compliance(certificate, EncryptionState::Encrypted);
         let report = CommandBody::ReportCompliance(report_of(1, vec![volume]));
@@ -39,7 +39,7 @@ impl Fleet {
         }
     }
 
-    /// It asks by this certificate of device 1 for another one, for a device.
+    /// Requests a new certificate for device `d`, using this certificate of device 1.
     fn renew(&mut self, certificate: u8, d: u8, next: u8) -> Result<(), Rejection> {
         self.send(agent(1), certificate, renew_of(d, next, next, 0)).map(drop)
     }
@@ -49,8 +49,8 @@ impl Fleet {
     }
 }
 
-/// Two machines that have found out that they share an id.
-fn two() -> Fleet {
+/// Returns a fleet in which two machines have been detected as sharing an id.
+fn fleet_with_shared_id() -> Fleet {
     let mut fleet = Fleet::new();
     fleet.enrol(0x11);
     assert!(!fleet.report(0x11));
@@ -62,8 +62,8 @@ fn two() -> Fleet {
 }
 
 #[test]
-fn two_machines_with_one_id_are_noticed_as_soon_as_both_live() {
-    let mut fleet = two();
+fn shared_id_is_detected_once_both_machines_report() {
+    let mut fleet = fleet_with_shared_id();
     let record = fleet.0.last_audit();
     assert_eq!((record.action, record.device), (AuditAction::IdConflict, Some(device(1))));
     for certificate in [0x11, 0x22] {
@@ -75,7 +75,7 @@ fn two_machines_with_one_id_are_noticed_as_soon_as_both_live() {
     fleet.0.escrow(escrow_of(1, 1, 1, 0, 1));
     let (keys, _) = fleet.0.find(FindQuery::Prefix(protector(1).prefix()));
     assert!(keys.iter().all(|key| key.device_shared), "whoever searches is told");
-    // Nobody gets another certificate for that id, and no token is used up for it.
+    // No further certificate is issued for the id, and no token use is consumed.
     for certificate in [0x11, 0x22] {
         assert_eq!(fleet.renew(certificate, 1, 0x44), Err(Rejection::DeviceIdShared));
     }
@@ -86,14 +86,14 @@ fn two_machines_with_one_id_are_noticed_as_soon_as_both_live() {
 }
 
 #[test]
-fn each_machine_gets_one_id_of_its_own_by_its_certificate_and_no_other_ones() {
-    let mut fleet = two();
+fn each_machine_gets_exactly_one_new_id_with_its_certificate() {
+    let mut fleet = fleet_with_shared_id();
     assert_eq!(fleet.renew(0x99, 2, 0x51), Err(Rejection::UnknownCertificate));
     fleet.renew(0x11, 2, 0x51).unwrap();
     let record = fleet.0.last_audit();
     assert_eq!((record.action, record.device), (AuditAction::Renew, Some(device(2))));
     assert!(record.detail.as_str().contains(&agent(1).to_string()), "{}", record.detail);
-    // What bounds disclosures of its keys bounds them still.
+    // The disclosure controls that applied to the machine's keys still apply.
     let groups = |d| query::groups_of(fleet.0.store(), device(d)).unwrap();
     assert_eq!(groups(2), groups(1));
     assert_eq!(groups(2).len(), 2);
@@ -106,19 +106,19 @@ fn each_machine_gets_one_id_of_its_own_by_its_certificate_and_no_other_ones() {
     fleet.0.escrow(escrow_of(4, 1, 1, 0, 1));
     assert_eq!(fleet.renew(0x22, 4, 0x53), Err(Rejection::DeviceIdTaken), "its keys are there");
     fleet.renew(0x22, 5, 0x53).unwrap();
-    // A backup of before was put back on the first one: it comes as the device that it has become.
+    // The first machine was restored from an older backup, and gets the same new id again.
     fleet.renew(0x11, 2, 0x54).unwrap();
     let known = query::enrolment(fleet.0.store(), device(2)).unwrap().unwrap();
     assert_eq!((known.certificate.der, known.times), (vec![0x54; 10].into(), 1));
-    assert_eq!(fleet.0.machine.heads().enrolled, 3);
+    assert_eq!(fleet.0.machine.meta().enrolled, 3);
 }
 
 #[test]
-fn a_certificate_of_before_is_worth_no_more_than_the_id_that_it_was_exchanged_for() {
-    let mut fleet = two();
+fn old_certificate_follows_the_status_of_the_new_device_id() {
+    let mut fleet = fleet_with_shared_id();
     fleet.renew(0x11, 2, 0x51).unwrap();
-    // Device 2 enrols anew: what it had got by the older certificate counts no more.
-    got(fleet.0.run(node(1), enrol_of(1, 2, 0x61, 0x61)));
+    // Device 2 re-enrols, which invalidates the enrolment that the older certificate obtained.
+    expect_enrolled(fleet.0.run(node(1), enrol_of(1, 2, 0x61, 0x61)));
     assert_eq!(fleet.renew(0x11, 2, 0x52), Err(Rejection::UnknownCertificate));
     fleet.0.accept(operator(ROOT), deny(&agent(2).to_string()));
     let report = || CommandBody::ReportCompliance(report_of(1, Vec::new()));
@@ -128,9 +128,9 @@ fn a_certificate_of_before_is_worth_no_more_than_the_id_that_it_was_exchanged_fo
 }
 
 #[test]
-fn who_leaves_a_shared_id_gets_into_no_more_groups_than_a_device_can_be_in() {
-    let mut fleet = two();
-    for n in 0..DEVICE_GROUPS - 1 {
+fn leaving_a_shared_id_respects_the_group_limit() {
+    let mut fleet = fleet_with_shared_id();
+    for n in 0..MAX_DEVICE_GROUPS - 1 {
         fleet.0.accept(operator(ROOT), add_to_group(2, &format!("group-{n}")));
     }
     let refused = fleet.renew(0x11, 2, 0x51);
@@ -139,10 +139,12 @@ fn who_leaves_a_shared_id_gets_into_no_more_groups_than_a_device_can_be_in() {
 }
 
 #[test]
-fn a_machine_that_enrols_again_and_loses_the_answer_stays_one_device() {
+fn re_enrolment_with_a_lost_response_is_not_a_shared_id() {
     let mut fleet = Fleet::new();
     fleet.enrol(0x11);
-    let again = |rig: &mut Rig| got(rig.send_with(node(1), None, 77, enrol_of(1, 1, 0x22, 0x22)));
+    let again = |rig: &mut Rig| {
+        expect_enrolled(rig.send_with(node(1), None, 77, enrol_of(1, 1, 0x22, 0x22)))
+    };
     again(&mut fleet.0);
     assert!(!fleet.report(0x11), "it goes on by what it has");
     again(&mut fleet.0);
@@ -151,7 +153,7 @@ fn a_machine_that_enrols_again_and_loses_the_answer_stays_one_device() {
 }
 
 #[test]
-fn a_machine_that_was_installed_anew_or_got_its_older_system_back_stays_the_same_device() {
+fn reinstalled_or_restored_machine_stays_the_same_device() {
     let mut fleet = Fleet::new();
     fleet.enrol(0x11);
     fleet.report(0x11);
@@ -171,12 +173,12 @@ fn a_machine_that_was_installed_anew_or_got_its_older_system_back_stays_the_same
 }
 
 #[test]
-fn machines_that_enrol_one_after_another_before_any_reports_are_told_apart_as_well() {
+fn machines_that_all_enrol_before_reporting_are_separated() {
     let mut fleet = Fleet::new();
     for certificate in [0x11, 0x22, 0x33] {
         fleet.enrol(certificate);
     }
-    // The last one need not be among them.
+    // The most recently enrolled machine need not be one of those that report.
     assert!(!fleet.report(0x11));
     assert!(fleet.report(0x22));
     for (certificate, d) in [(0x11, 2), (0x22, 3), (0x33, 4)] {
@@ -185,22 +187,23 @@ fn machines_that_enrol_one_after_another_before_any_reports_are_told_apart_as_we
 }
 
 #[test]
-fn of_enrolments_that_were_replaced_the_last_256_are_known() {
+fn the_last_256_replaced_enrolments_are_kept() {
     let mut fleet = Fleet::new();
-    for n in 0..=REPLACED_ENROLMENTS + 1 {
+    for n in 0..=MAX_REPLACED_ENROLMENTS + 1 {
         let CommandBody::Enrol(enrol) = enrol_of(1, 1, 1, 1) else { unreachable!() };
         let der = n.to_be_bytes().to_vec().into();
         let certificate = DeviceCertificate { der, ..enrol.certificate };
-        got(fleet.0.run(node(1), CommandBody::Enrol(Enrol { certificate, ..enrol })));
+        expect_enrolled(fleet.0.run(node(1), CommandBody::Enrol(Enrol { certificate, ..enrol })));
     }
     let known = query::enrolment(fleet.0.store(), device(1)).unwrap().unwrap();
     let oldest = known.replaced.last().unwrap().certificates[0];
-    assert_eq!((known.replaced.len(), REPLACED_ENROLMENTS), (256, 256));
+    assert_eq!((known.replaced.len(), MAX_REPLACED_ENROLMENTS), (256, 256));
     assert_eq!(oldest, Fingerprint::of(&1_usize.to_be_bytes()));
 }
 
-/// Two machines share an id until one gets another one, and a key of it does not open.
-pub(super) fn history() -> Vec<(Actor, Option<ShownCertificate>, CommandBody)> {
+/// Returns a history in which two machines share an id until one gets a new id, and then a key
+/// cannot be decrypted.
+pub(super) fn history() -> Vec<(Actor, Option<PresentedCertificate>, CommandBody)> {
     let report = || CommandBody::ReportCompliance(report_of(1, Vec::new()));
     let renew = |d| renew_of(d, 3, 0x33, 0);
     vec![
@@ -211,12 +214,12 @@ pub(super) fn history() -> Vec<(Actor, Option<ShownCertificate>, CommandBody)> {
         (node(1), None, enrol_of(1, 1, 1, 0x11)),
         (agent(1), None, CommandBody::Escrow(escrow_of(1, 1, 1, 0, 0x11))),
         (node(1), None, enrol_of(1, 1, 2, 0x22)),
-        (agent(1), given(0x11), report()),
-        (agent(1), given(0x22), report()),
+        (agent(1), issued_certificate(0x11), report()),
+        (agent(1), issued_certificate(0x22), report()),
         (node(1), None, enrol_of(1, 1, 3, 0x44)),
-        (agent(1), given(0x22), renew(1)),
-        (agent(1), given(0x22), renew(2)),
-        (agent(1), given(0x11), renew(2)),
+        (agent(1), issued_certificate(0x22), renew(1)),
+        (agent(1), issued_certificate(0x22), renew(2)),
+        (agent(1), issued_certificate(0x11), renew(2)),
         (operator(HUGO), None, disclose_of(1, 0, Some("eve"))),
         (node(1), None, failed_disclosure()),
     ]

@@ -1,4 +1,5 @@
-//! Import: an operator escrows for devices what they had before, and nothing that could take the place of their own.
+//! Tests of imports: an operator escrows a device's earlier keys, but never a key that could
+//! supersede the device's own.
 
 use holdfast_core::domain::*;
 
@@ -29,7 +30,7 @@ fn an_import_gets_a_receipt_and_names_who_imported_it() {
 }
 
 #[test]
-fn who_may_import_can_do_nothing_else() {
+fn import_role_permits_nothing_else() {
     let mut rig = Rig::ready();
     rig.escrow(escrow_of(1, 1, 1, 0, 1));
     for body in [
@@ -51,7 +52,7 @@ fn who_may_import_can_do_nothing_else() {
 }
 
 #[test]
-fn nobody_else_escrows_for_another_device() {
+fn other_roles_cannot_escrow_for_a_device() {
     let mut rig = Rig::ready();
     for who in [ROOT, HUGO, ADA, ODO, "nobody"] {
         let refused = rig.refuse(operator(who), CommandBody::Escrow(escrow_of(1, 1, 1, 0, 1)));
@@ -72,17 +73,17 @@ fn a_key_that_the_device_escrowed_itself_is_never_followed_by_an_import() {
     let (keys, _) = rig.find(FindQuery::Device(device(1)));
     let importers: Vec<_> = keys.iter().map(|key| key.imported_by.is_some()).collect();
     assert_eq!(importers, [true, true, false]);
-    // Another volume of the same device has none yet.
+    // Another volume of the same device has no key yet.
     import(&mut rig, escrow_of(1, 2, 5, 0, 5));
 }
 
 #[test]
-fn an_import_is_compared_and_set_like_any_escrow() {
+fn import_uses_compare_and_set_like_any_escrow() {
     let mut rig = Rig::ready();
     import(&mut rig, escrow_of(1, 1, 1, 0, 1));
     let stale = CommandBody::Escrow(escrow_of(1, 1, 2, 0, 2));
-    let wanted = Rejection::StaleVersion { expected: version(0), current: version(1) };
-    assert_eq!(rig.refuse(operator(MIA), stale), wanted);
+    let expected_rejection = Rejection::StaleVersion { expected: version(0), current: version(1) };
+    assert_eq!(rig.refuse(operator(MIA), stale), expected_rejection);
     let foreign = CommandBody::Escrow(escrow_of(2, 1, 1, 0, 2));
     assert_eq!(rig.refuse(operator(MIA), foreign), Rejection::ForeignVolume);
 }
@@ -109,7 +110,7 @@ fn an_import_fills_gaps_and_is_no_contact_with_the_device() {
 }
 
 #[test]
-fn an_import_that_is_limited_to_a_group_reaches_its_devices_alone() {
+fn scoped_import_covers_only_devices_in_its_group() {
     let mut rig = Rig::ready();
     rig.accept(operator(ROOT), grant_for(MIA, Role::DataMigration, &["berlin"]));
     rig.accept(operator(ROOT), add_to_group(1, "berlin"));
@@ -119,7 +120,7 @@ fn an_import_that_is_limited_to_a_group_reaches_its_devices_alone() {
     assert_eq!(rig.last_audit().device, Some(device(2)));
 }
 
-/// A key of a device that an import knows by its name, or by its own id.
+/// Returns an imported key of a device that is identified by its host name or by its own id.
 pub(super) fn imported(device: DeviceId, p: u8, fill: u8) -> ImportedKey {
     ImportedKey {
         device,
@@ -134,7 +135,8 @@ pub(super) fn imported(device: DeviceId, p: u8, fill: u8) -> ImportedKey {
     }
 }
 
-/// A state of the newest version, in which device 1 has escrowed key 9 of volume 1, and reports these recovery passwords there.
+/// Returns a state of the newest version in which device 1 has escrowed key 9 for volume 1, and
+/// reports these recovery passwords on that volume.
 fn with_agent(reported: &[u8]) -> Rig {
     let mut rig = Rig::newest();
     rig.escrow(escrow_of(1, 1, 9, 0, 9));
@@ -157,7 +159,8 @@ fn import_all(rig: &mut Rig, keys: Vec<ImportedKey>) -> bool {
     rig.accept(operator(MIA), CommandBody::ImportKeys(keys)) == Accepted::Done { changed: true }
 }
 
-/// A key that is imported by its device's name, joined with the device that reports, and disclosed.
+/// Returns a history in which a key is imported by host name, merged into the reporting device, and
+/// disclosed.
 pub(super) fn history() -> Vec<(Actor, CommandBody)> {
     let raise = |version| (node(1), CommandBody::RaiseVersion(StateVersion::new(version)));
     let volume = VolumeCompliance {
@@ -190,13 +193,13 @@ fn join(device_of: u8) -> CommandBody {
 }
 
 #[test]
-fn an_older_key_than_the_device_has_escrowed_is_found_and_disclosed_and_never_the_newest() {
+fn imported_key_is_found_but_never_becomes_the_newest() {
     let mut rig = with_agent(&[2, 9]);
     assert!(import_all(&mut rig, vec![imported(device(1), 2, 2), imported(device(1), 4, 4)]));
     assert!(!import_all(&mut rig, vec![imported(device(1), 2, 3)]), "it is there already");
     let (keys, _) = rig.find(FindQuery::Device(device(1)));
     let all: Vec<_> = keys.iter().map(|key| (key.protector, key.state, key.volume)).collect();
-    // The agent reports the first on its volume, and nobody knows whose the second is.
+    // The agent reports the first key on its volume. The volume of the second key is unknown.
     let unknown = VolumeId::new(protector(4).uuid());
     assert_eq!(
         all,
@@ -212,7 +215,7 @@ fn an_older_key_than_the_device_has_escrowed_is_found_and_disclosed_and_never_th
 }
 
 #[test]
-fn an_imported_key_that_was_disclosed_has_to_go_like_the_one_that_was_made_since() {
+fn disclosed_imported_key_is_exposed_and_triggers_a_rotation() {
     let mut rig = with_agent(&[2, 9]);
     import_all(&mut rig, vec![imported(device(1), 2, 2)]);
     assert_eq!(report(&mut rig, &[2, 9]), []);
@@ -225,7 +228,7 @@ fn an_imported_key_that_was_disclosed_has_to_go_like_the_one_that_was_made_since
 }
 
 #[test]
-fn what_was_disclosed_before_it_was_imported_has_to_go_once_its_device_reports_it() {
+fn key_disclosed_before_import_is_exposed_once_it_is_reported() {
     let mut rig = with_agent(&[9]);
     import_all(&mut rig, vec![ImportedKey { disclosed: true, ..imported(device(1), 2, 2) }]);
     assert_eq!(report(&mut rig, &[9]), []);
@@ -233,10 +236,10 @@ fn what_was_disclosed_before_it_was_imported_has_to_go_once_its_device_reports_i
 }
 
 #[test]
-fn keys_that_were_imported_by_a_name_are_a_devices_only_once_a_person_has_said_so() {
+fn keys_imported_by_name_move_to_a_device_only_by_a_join() {
     let mut rig = with_agent(&[2, 9]);
     import_all(&mut rig, vec![imported(DeviceId::of_name("pc-1"), 2, 2)]);
-    // The device names the same key id and has the same name: both are known to everybody.
+    // The device reports the same key id and host name, but neither is a secret.
     assert_eq!(rig.find(FindQuery::Device(device(1))).0.len(), 1);
     assert!(matches!(rig.refuse(operator(MIA), join(1)), Rejection::NotGranted { .. }));
     assert_eq!(rig.refuse(operator(ROOT), join(7)), Rejection::UnknownDevice);
@@ -244,18 +247,19 @@ fn keys_that_were_imported_by_a_name_are_a_devices_only_once_a_person_has_said_s
     assert_eq!(rig.accept(operator(ROOT), join(1)), Accepted::Done { changed: false });
     let (keys, _) = rig.find(FindQuery::Device(device(1)));
     assert_eq!((keys.len(), keys[0].volume), (2, volume(1)));
-    // It opens by what it was sealed for.
+    // The key is still decrypted with the ids for which it was encrypted.
     let at = KeyRef { protector: protector(2), version: KeyVersion::IMPORTED };
     let sealed = query::sealed_key(rig.store(), at).unwrap().unwrap();
     assert_eq!(sealed.device, DeviceId::of_name("pc-1"));
     assert_eq!(sealed.volume, VolumeId::new(protector(2).uuid()));
-    // What comes later by that name is the device's as well.
+    // Keys that are later imported under that host name belong to the device too.
     import_all(&mut rig, vec![imported(DeviceId::of_name("pc-1"), 4, 4)]);
     assert_eq!(rig.find(FindQuery::Device(device(1))).0.len(), 3);
-    let history = query::key_history(rig.store(), device(1), None, None, 2, &Reach::ALL).unwrap();
+    let history =
+        query::key_history(rig.store(), device(1), None, None, 2, &DeviceScope::ALL).unwrap();
     let last = KeyRef { protector: history[1].protector, version: history[1].version };
     let rest =
-        query::key_history(rig.store(), device(1), None, Some(last), 2, &Reach::ALL).unwrap();
+        query::key_history(rig.store(), device(1), None, Some(last), 2, &DeviceScope::ALL).unwrap();
     assert_eq!([history, rest].concat().len(), 3);
 }
 
@@ -272,7 +276,7 @@ fn a_device_that_claims_the_id_of_an_imported_key_hides_nothing() {
 }
 
 #[test]
-fn nobody_gets_keys_by_enrolling_under_the_id_that_follows_from_a_name() {
+fn enrolment_under_a_name_derived_id_is_rejected() {
     let mut rig = Rig::newest();
     let victim = DeviceId::of_name("pc-1");
     import_all(&mut rig, vec![imported(victim, 2, 2)]);

@@ -1,12 +1,13 @@
-//! A key belongs to the installation that escrowed it, whatever other installations claim.
+//! Tests that a key belongs to the installation that escrowed it, whatever other installations
+//! claim.
 
 use holdfast_core::domain::*;
 
-use super::enrolment::{given, got};
+use super::enrolment::{expect_enrolled, issued_certificate};
 use super::fixtures::*;
 use super::import::imported;
-use super::oidc::{person, sent};
-use super::own::own;
+use super::oidc::{person, send_with_roles};
+use super::self_service::self_service_request;
 use crate::*;
 
 /// Tokens for the victim's site, the attacker's site, and a group under dual control.
@@ -18,7 +19,7 @@ const BERLIN_DESK: &str = "bea";
 const PARIS_DESK: &str = "paul";
 
 /// A device id with one of its certificates.
-type Agent = (u8, Option<ShownCertificate>);
+type Agent = (u8, Option<PresentedCertificate>);
 
 struct Site {
     rig: Rig,
@@ -40,8 +41,8 @@ impl Site {
     }
 
     fn enrol(&mut self, token: u8, d: u8, certificate: u8) -> Agent {
-        got(self.rig.run(node(1), enrol_of(token, d, certificate, certificate)));
-        (d, given(certificate))
+        expect_enrolled(self.rig.run(node(1), enrol_of(token, d, certificate, certificate)));
+        (d, issued_certificate(certificate))
     }
 
     fn send(&mut self, (d, certificate): Agent, body: CommandBody) -> Outcome {
@@ -65,10 +66,16 @@ impl Site {
 
     /// Returns true if self-service discloses key `p` to a user. The list must agree.
     fn self_service(&mut self, name: &str, p: u8) -> bool {
-        let listed = query::own_keys(self.rig.store(), &[user(name)], &[]).unwrap();
+        let listed = query::self_service_keys(self.rig.store(), &[user(name)], &[]).unwrap();
         self.requests += 1;
         let subject = person(&hex::encode(name));
-        let outcome = sent(&mut self.rig, subject, &[], self.requests, own(p, name, &[]));
+        let outcome = send_with_roles(
+            &mut self.rig,
+            subject,
+            &[],
+            self.requests,
+            self_service_request(p, name, &[]),
+        );
         assert!(matches!(outcome, Ok(_) | Err(Rejection::UnknownKey)), "{outcome:?}");
         assert_eq!(listed.iter().any(|key| key.protector == protector(p)), outcome.is_ok());
         outcome.is_ok()
@@ -109,7 +116,11 @@ fn with_alice() -> (Site, Agent) {
 
 /// Returns device 1 with a certificate of the configured CA.
 fn of_configured_ca(certificate: u8) -> Agent {
-    (1, given(certificate).map(|shown| ShownCertificate { agent_ca: Some(0), ..shown }))
+    (
+        1,
+        issued_certificate(certificate)
+            .map(|shown| PresentedCertificate { agent_ca: Some(0), ..shown }),
+    )
 }
 
 #[test]
@@ -150,7 +161,7 @@ fn a_second_enrolment_moves_no_key_into_a_group_or_out_of_one() {
     assert_eq!(keys.iter().map(|key| key.protector).collect::<Vec<_>>(), [protector(2)]);
     // Only an administrator extends a group to all keys of a device.
     site.rig.accept(operator(ROOT), add_to_group(1, "paris"));
-    // The device is under dual control by now, so the change waits.
+    // The device is now under dual control, so the change is held as pending.
     site.rig.now += limits::CHANGE_DELAY_MS;
     site.rig.accept(node(1), CommandBody::ApplyDueChanges);
     assert_eq!(site.help_desk(PARIS_DESK, 1), Ok(()));
@@ -188,7 +199,7 @@ fn the_users_of_a_reinstalled_machine_do_not_get_each_others_keys() {
 fn a_renewal_continues_the_installation_and_its_new_users_get_its_keys() {
     let (mut site, alice) = with_alice();
     site.send(alice, renew_of(1, 0x12, 0x12, 0)).unwrap();
-    site.report((1, given(0x12)), "bob", 1);
+    site.report((1, issued_certificate(0x12)), "bob", 1);
     assert_eq!(site.key(1).summary.state, KeyState::Active);
     assert!(site.self_service("bob", 1) && !site.self_service("alice", 1));
     assert_eq!(site.key(1).users_at_escrow, [user("alice")]);
@@ -212,7 +223,7 @@ fn an_enrolment_over_a_certificate_of_the_configured_ca_is_audited_and_counted()
     site.set_up(of_configured_ca(0x11), "alice", 1);
     let mallory = site.enrol(PARIS, 1, 0x22);
     assert_eq!(site.rig.last_audit().action, AuditAction::EnrolAgain);
-    assert_eq!(site.rig.machine.heads().enrolled_again, 1);
+    assert_eq!(site.rig.machine.meta().enrolled_again, 1);
     site.report(mallory, "mallory", 1);
     assert!(!site.self_service("mallory", 1) && site.self_service("alice", 1));
     // A renewal would merge the two installations.
@@ -227,7 +238,7 @@ fn a_certificate_of_the_configured_ca_does_not_renew_into_an_earlier_enrolment()
     site.set_up(of_configured_ca(0x11), "alice", 1);
     site.send(of_configured_ca(0x11), renew_of(1, 0x12, 0x12, 0)).unwrap();
     assert_eq!(site.rig.last_audit().action, AuditAction::EnrolAgain);
-    site.set_up((1, given(0x12)), "alice", 2);
+    site.set_up((1, issued_certificate(0x12)), "alice", 2);
     site.report(mallory, "mallory", 1);
     for p in [1, 2] {
         assert!(!site.self_service("mallory", p) && site.self_service("alice", p));
@@ -237,7 +248,7 @@ fn a_certificate_of_the_configured_ca_does_not_renew_into_an_earlier_enrolment()
 
 #[test]
 fn a_denied_device_has_no_self_service_and_the_help_desk_is_warned() {
-    let renewed = DenialSubject::Certificate(given(0x12).unwrap().fingerprint);
+    let renewed = DenialSubject::Certificate(issued_certificate(0x12).unwrap().fingerprint);
     for subject in [agent(1).to_string(), renewed.to_string()] {
         let (mut site, alice) = with_alice();
         site.send(alice, renew_of(1, 0x12, 0x12, 0)).unwrap();
@@ -321,7 +332,7 @@ fn making_an_id_shared_does_not_end_dual_control_for_the_real_machine() {
     assert_eq!(site.rig.refuse(node(1), enrol_of(BERLIN, 1, 1, 1)), Rejection::DeviceIdShared);
     let CommandBody::Enrol(enrol) = enrol_of(BERLIN, 2, 0x11, 0x11) else { unreachable!() };
     site.rig.accept(node(1), CommandBody::Enrol(Enrol { shared_id: Some(device(1)), ..enrol }));
-    site.set_up((2, given(0x11)), "alice", 1);
+    site.set_up((2, issued_certificate(0x11)), "alice", 1);
     assert_eq!(site.help_desk(BERLIN_DESK, 1), Err(Rejection::ApprovalRequired));
     assert_eq!(site.help_desk(PARIS_DESK, 1), Err(Rejection::OutsideGroups));
     // Naming the shared id adds no known device to its groups.
@@ -342,7 +353,10 @@ fn self_service_lists_20_keys_of_each_installation() {
         site.set_up(mallory, "alice", p);
     }
     assert!(site.self_service("alice", 99));
-    assert_eq!(query::own_keys(site.rig.store(), &[user("alice")], &[]).unwrap().len(), 21);
+    assert_eq!(
+        query::self_service_keys(site.rig.store(), &[user("alice")], &[]).unwrap().len(),
+        21
+    );
 }
 
 #[test]

@@ -6,7 +6,7 @@
     let_underscore_drop,
     dropping_copy_types,
     clippy::drop_non_drop,
-    reason = "a model may say \"anything else\", and its numbers are small"
+    reason = "the model uses catch-all match arms, and its numbers are small"
 )]
 
 mod access;
@@ -31,16 +31,16 @@ mod import;
 mod installation;
 mod model;
 mod oidc;
-mod own;
 mod peer_unseal;
 mod property;
-mod reach;
 mod rekey;
 mod report;
 mod requests;
 mod reseal;
 mod rotation;
+mod scope;
 mod seal;
+mod self_service;
 mod session;
 mod signer;
 mod steps;

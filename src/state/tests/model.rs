@@ -1,5 +1,5 @@
-//! The rules once more, as naively as possible: plain lists, searched from end to end. It shares types with the state
-//! machine and no code, and it never looks at bytes, hashes or tables.
+//! A naive reference model of the rules, with plain lists that are searched linearly. It shares
+//! types with the state machine but no code, and never inspects bytes, hashes or tables.
 
 use std::collections::{BTreeMap, BTreeSet, VecDeque};
 
@@ -23,15 +23,16 @@ pub(super) struct ModelKey {
     pub(super) state: KeyState,
     pub(super) escrowed_at: u64,
     pub(super) disclosed_at: Option<u64>,
-    /// What it is sealed in by now; at first that of the escrow.
+    /// The current ciphertexts of the key and its package; initially those of the escrow.
     pub(super) stored: (Sealed, Option<Sealed>),
     pub(super) position: Position,
     pub(super) audit_sequence: u64,
     pub(super) importer: Option<OperatorName>,
     installation: Option<Fingerprint>,
-    /// The token's group that it is in, until an administrator removes the device from that group.
+    /// The token's group that the key is in, until an administrator removes the device from that
+    /// group.
     group: Option<GroupName>,
-    /// The host name and the users when it was stored.
+    /// The host name and the users at the time of the escrow.
     described: (String, Vec<User>),
 }
 
@@ -43,7 +44,8 @@ pub(super) struct ModelDevice {
     pub(super) volumes: BTreeMap<VolumeId, (VolumeKind, Option<(VolumeCompliance, u64)>)>,
     pub(super) first_seen: u64,
     pub(super) last_contact: u64,
-    /// Whether it has enrolled more than once, and whether several machines go by its id.
+    /// Whether the device has enrolled more than once (`again`), and whether several machines share
+    /// its id (`shared`).
     pub(super) again: bool,
     pub(super) shared: bool,
     /// The installation that wrote last.
@@ -80,7 +82,7 @@ struct Request {
 pub(super) struct Model {
     bootstrapped: bool,
     time: u64,
-    pub(super) grants: BTreeMap<(String, Role), Reach>,
+    pub(super) grants: BTreeMap<(String, Role), DeviceScope>,
     pub(super) keys: Vec<ModelKey>,
     pub(super) devices: BTreeMap<DeviceId, ModelDevice>,
     pub(super) audit: Vec<ModelRecord>,
@@ -88,12 +90,13 @@ pub(super) struct Model {
     memory: usize,
     pub(super) members: BTreeSet<NodeId>,
     pub(super) denied: BTreeMap<DenialSubject, Text>,
-    /// How often the cluster was sealed, and by whom if it is.
+    /// The seal count (`seals`), and the actor and reason of the current seal (`sealed`).
     pub(super) seals: u64,
     pub(super) sealed: Option<(Actor, Text)>,
-    /// Epochs that were made after the first.
+    /// The epochs created after the first.
     pub(super) later_epochs: Vec<u32>,
-    /// The root key that counts, by its number, and how many epochs it has wrapped anew.
+    /// The number of the current root key (`root`), and how many epochs it has rewrapped
+    /// (`rekeyed`).
     pub(super) root: u8,
     pub(super) rekeyed: usize,
     /// The escrow signer's certificate and its issuers.
@@ -107,7 +110,7 @@ pub(super) struct Model {
     token_groups: BTreeMap<DeviceId, Vec<GroupName>>,
 }
 
-enum Seen {
+enum RequestMatch {
     New,
     Same(usize),
     Other,
@@ -122,7 +125,7 @@ impl Model {
         self.time
     }
 
-    /// The volume's current version.
+    /// Returns the volume's current key version.
     pub(super) fn current(&self, device: DeviceId, volume: VolumeId) -> u32 {
         let of_volume =
             self.keys.iter().filter(|k| k.escrow.device == device && k.escrow.volume == volume);
@@ -199,7 +202,7 @@ impl Model {
                 CommandBody::KeepSession(_) | CommandBody::EndSession(_) => {
                     unreachable!("see tests/session")
                 }
-                CommandBody::DiscloseOwn(_) => unreachable!("see tests/own"),
+                CommandBody::DiscloseOwn(_) => unreachable!("see tests/self_service"),
                 CommandBody::SetDisclosurePolicy(_)
                 | CommandBody::RequestApproval(_)
                 | CommandBody::DecideApproval(_)
@@ -236,12 +239,12 @@ impl Model {
         });
     }
 
-    fn seen(&self, command: &Command) -> Seen {
+    fn seen(&self, command: &Command) -> RequestMatch {
         let same = |r: &Request| r.actor == command.actor && r.id == command.request_id;
         match self.requests.iter().position(same) {
-            None => Seen::New,
-            Some(n) if self.requests[n].body == command.body => Seen::Same(n),
-            Some(_) => Seen::Other,
+            None => RequestMatch::New,
+            Some(n) if self.requests[n].body == command.body => RequestMatch::Same(n),
+            Some(_) => RequestMatch::Other,
         }
     }
 
@@ -267,7 +270,7 @@ impl Model {
         }
     }
 
-    fn need(
+    fn require_role(
         &self,
         command: &Command,
         roles: &[Role],
@@ -280,15 +283,16 @@ impl Model {
         }
     }
 
-    /// A repeated request is answered again, whatever has become of the role.
-    fn need_administrator(
+    /// Requires the administrator role, except for a repeated request, which is answered regardless
+    /// of the current role.
+    fn require_administrator(
         &mut self,
         command: &Command,
         action: AuditAction,
     ) -> Result<(), Rejection> {
         match self.seen(command) {
-            Seen::Same(_) => Ok(()),
-            _ => self.need(command, &[Role::Administrator], action),
+            RequestMatch::Same(_) => Ok(()),
+            _ => self.require_role(command, &[Role::Administrator], action),
         }
     }
 
@@ -305,19 +309,19 @@ impl Model {
             CommandBody::Escrow(escrow) => self.escrow(position, command, escrow),
             CommandBody::ReportCompliance(report) => self.report(position, command, report),
             CommandBody::FindKeys(query) => {
-                self.need(command, &desk, AuditAction::Find)?;
+                self.require_role(command, &desk, AuditAction::Find)?;
                 self.find(position, command, query)
             }
             CommandBody::Disclose(disclose) => {
-                self.need(command, &desk, AuditAction::Disclose)?;
+                self.require_role(command, &desk, AuditAction::Disclose)?;
                 self.disclose(position, command, disclose)
             }
             CommandBody::Grant { operator, role, reach } => {
-                self.need_administrator(command, AuditAction::Grant)?;
+                self.require_administrator(command, AuditAction::Grant)?;
                 self.change(position, command, (operator.as_str().to_owned(), *role), Some(reach))
             }
             CommandBody::Revoke { operator, role } => {
-                self.need_administrator(command, AuditAction::Revoke)?;
+                self.require_administrator(command, AuditAction::Revoke)?;
                 self.change(position, command, (operator.as_str().to_owned(), *role), None)
             }
             CommandBody::AuditRead { .. } => {
@@ -358,14 +362,14 @@ impl Model {
         }
         if self.bootstrapped {
             return match self.seen(command) {
-                Seen::Same(_) => Ok(Accepted::Bootstrapped),
+                RequestMatch::Same(_) => Ok(Accepted::Bootstrapped),
                 _ => Err(Rejection::AlreadyBootstrapped),
             };
         }
         self.bootstrapped = true;
         self.signer.clone_from(&b.signer.chain);
         let first = (b.administrator.as_str().to_owned(), Role::Administrator);
-        self.grants.insert(first, Reach::ALL);
+        self.grants.insert(first, DeviceScope::ALL);
         self.log(position, command, "bootstrap", "ok", None, None);
         self.remember(command, None, false);
         Ok(Accepted::Bootstrapped)
@@ -377,9 +381,9 @@ impl Model {
             return Err(Rejection::NotGranted { actor, action: AuditAction::Refuse });
         }
         match self.seen(c) {
-            Seen::Same(_) => return Ok(Accepted::Recorded),
-            Seen::Other => return Err(Rejection::RequestIdReused),
-            Seen::New => {}
+            RequestMatch::Same(_) => return Ok(Accepted::Recorded),
+            RequestMatch::Other => return Err(Rejection::RequestIdReused),
+            RequestMatch::New => {}
         }
         for count in counts {
             self.audit.push(ModelRecord {
@@ -404,12 +408,12 @@ impl Model {
         role: Role,
         action: AuditAction,
     ) -> Outcome {
-        self.need(command, &[role], action)?;
+        self.require_role(command, &[role], action)?;
         let action = action.as_str();
         match self.seen(command) {
-            Seen::Other => return Err(Rejection::RequestIdReused),
-            Seen::Same(_) => self.log(position, command, action, "repeated", None, None),
-            Seen::New => {
+            RequestMatch::Other => return Err(Rejection::RequestIdReused),
+            RequestMatch::Same(_) => self.log(position, command, action, "repeated", None, None),
+            RequestMatch::New => {
                 self.log(position, command, action, "ok", None, None);
                 self.remember(command, None, false);
             }
@@ -422,12 +426,14 @@ impl Model {
         position: Position,
         command: &Command,
         grant: (String, Role),
-        reach: Option<&Reach>,
+        reach: Option<&DeviceScope>,
     ) -> Outcome {
         match self.seen(command) {
-            Seen::Other => return Err(Rejection::RequestIdReused),
-            Seen::Same(n) => return Ok(Accepted::Done { changed: self.requests[n].changed }),
-            Seen::New => {}
+            RequestMatch::Other => return Err(Rejection::RequestIdReused),
+            RequestMatch::Same(n) => {
+                return Ok(Accepted::Done { changed: self.requests[n].changed });
+            }
+            RequestMatch::New => {}
         }
         let own = (Actor::Operator(grant.0.parse().unwrap()), grant.1);
         let mut after = self.grants.clone();
@@ -436,7 +442,7 @@ impl Model {
             None => after.remove(&grant),
         };
         let changed = before.as_ref() != reach;
-        if !self.administers(&after, None) {
+        if !self.has_administrator(&after, None) {
             return Err(Rejection::LastAdministrator);
         }
         if changed && reach.is_none() && own == (command.actor.clone(), Role::Administrator) {

@@ -1,4 +1,4 @@
-//! People whom a provider vouches for.
+//! Tests of users who are authenticated by an OIDC provider.
 
 use std::collections::BTreeSet;
 
@@ -12,8 +12,8 @@ pub(super) fn person(subject: &str) -> Actor {
     Actor::Oidc(OidcSubject::new(issuer, subject).unwrap())
 }
 
-/// A command of somebody whose token gave these roles.
-pub(super) fn sent(
+/// Applies a command of an actor whose token carries these roles.
+pub(super) fn send_with_roles(
     rig: &mut Rig,
     actor: Actor,
     roles: &[Role],
@@ -37,16 +37,16 @@ fn not_granted(outcome: &Outcome) -> bool {
 }
 
 #[test]
-fn the_roles_of_a_token_count_for_the_one_command_that_they_came_with() {
+fn token_roles_apply_only_to_the_command_that_carries_them() {
     let mut rig = Rig::ready();
     rig.escrow(escrow_of(1, 1, 1, 0, 1));
     let alice = person("alice");
     let granted = query::grants(rig.store(), None, 99).unwrap().len();
     let find = || CommandBody::FindKeys(FindQuery::Prefix(protector(1).prefix()));
-    assert!(sent(&mut rig, alice.clone(), &[Role::HelpDesk], 1, find()).is_ok());
+    assert!(send_with_roles(&mut rig, alice.clone(), &[Role::HelpDesk], 1, find()).is_ok());
     assert_eq!(rig.last_audit().actor, Some(alice.clone()));
     for roles in [[].as_slice(), &[Role::Auditor, Role::Administrator, Role::ReportReader]] {
-        let outcome = sent(&mut rig, alice.clone(), roles, 2, find());
+        let outcome = send_with_roles(&mut rig, alice.clone(), roles, 2, find());
         assert!(not_granted(&outcome), "{roles:?}: {outcome:?}");
     }
     assert_eq!(
@@ -54,67 +54,76 @@ fn the_roles_of_a_token_count_for_the_one_command_that_they_came_with() {
         granted,
         "no grant comes of it"
     );
-    // The help desk has to name the user, whoever vouches for it.
-    let nameless = sent(&mut rig, alice.clone(), &[Role::HelpDesk], 3, disclose_of(1, 1, None));
+    // The help desk must name the user, however it is authenticated.
+    let nameless =
+        send_with_roles(&mut rig, alice.clone(), &[Role::HelpDesk], 3, disclose_of(1, 1, None));
     assert_eq!(nameless, Err(Rejection::UserRequired));
     let roles = [Role::AdvancedHelpDesk];
-    assert!(sent(&mut rig, alice, &roles, 4, disclose_of(1, 1, None)).is_ok());
+    assert!(send_with_roles(&mut rig, alice, &roles, 4, disclose_of(1, 1, None)).is_ok());
 }
 
 #[test]
-fn roles_in_a_command_are_nothing_to_whom_a_certificate_proves() {
+fn roles_in_a_command_are_ignored_for_certificate_actors() {
     let mut rig = Rig::ready();
     let body = || CommandBody::AuditRead { detail: name("all") };
     for actor in [operator("nobody"), operator(ROOT), agent(1), node(1)] {
-        let outcome = sent(&mut rig, actor.clone(), &Role::ALL, 1, body());
+        let outcome = send_with_roles(&mut rig, actor.clone(), &Role::ALL, 1, body());
         assert!(not_granted(&outcome), "{actor}: {outcome:?}");
     }
 }
 
 #[test]
-fn a_person_of_a_provider_is_nobody_else_of_the_same_name() {
+fn oidc_subject_is_distinct_from_an_operator_of_the_same_name() {
     let mut rig = Rig::ready();
-    // An operator's grants are not those of a person whom a provider calls the same.
-    let outcome = sent(&mut rig, person(ODO), &[], 1, CommandBody::AuditRead { detail: name("x") });
+    // An operator's grants do not apply to an OIDC subject with the same name.
+    let outcome = send_with_roles(
+        &mut rig,
+        person(ODO),
+        &[],
+        1,
+        CommandBody::AuditRead { detail: name("x") },
+    );
     assert!(not_granted(&outcome), "{outcome:?}");
-    // Nor are their request ids: the same id with another body is a request of its own.
+    // Request ids are not shared either: the same id with another body is a separate request.
     let body = |detail: &str| CommandBody::AuditRead { detail: name(detail) };
-    assert!(sent(&mut rig, operator(ODO), &[], 7, body("a")).is_ok());
-    assert!(sent(&mut rig, person(ODO), &[Role::Auditor], 7, body("b")).is_ok());
-    let again = sent(&mut rig, person(ODO), &[Role::Auditor], 7, body("c"));
+    assert!(send_with_roles(&mut rig, operator(ODO), &[], 7, body("a")).is_ok());
+    assert!(send_with_roles(&mut rig, person(ODO), &[Role::Auditor], 7, body("b")).is_ok());
+    let again = send_with_roles(&mut rig, person(ODO), &[Role::Auditor], 7, body("c"));
     assert_eq!(again, Err(Rejection::RequestIdReused));
 }
 
 #[test]
-fn who_is_denied_by_name_can_do_nothing_with_any_token() {
+fn denied_oidc_subject_is_rejected_with_any_token() {
     let mut rig = Rig::ready();
     let alice = person("alice");
     let find = || CommandBody::FindKeys(FindQuery::Prefix(protector(1).prefix()));
     rig.accept(operator(ROOT), deny("oidc/https://idp.example/realm#alice"));
-    let outcome = sent(&mut rig, alice.clone(), &Role::ALL, 1, find());
+    let outcome = send_with_roles(&mut rig, alice.clone(), &Role::ALL, 1, find());
     assert_eq!(outcome, Err(Rejection::CertificateDenied(alice.clone())));
-    // Others of the provider are not disturbed.
-    assert!(sent(&mut rig, person("bob"), &[Role::HelpDesk], 2, find()).is_ok());
+    // Other users of the provider are not affected.
+    assert!(send_with_roles(&mut rig, person("bob"), &[Role::HelpDesk], 2, find()).is_ok());
     rig.accept(operator(ROOT), allow("oidc/https://idp.example/realm#alice"));
-    assert!(sent(&mut rig, alice, &[Role::HelpDesk], 3, find()).is_ok());
+    assert!(send_with_roles(&mut rig, alice, &[Role::HelpDesk], 3, find()).is_ok());
 }
 
 #[test]
-fn an_administrator_by_token_does_what_one_does_but_is_none_to_rely_on() {
+fn oidc_administrator_does_not_count_as_the_last_administrator() {
     let mut rig = Rig::ready();
     let admin = person("admin");
     let role = [Role::Administrator];
-    // The only one who has a grant can't be taken away by somebody whose provider may be gone tomorrow.
+    // The only administrator with a stored grant cannot be removed by an OIDC administrator, whose
+    // provider may become unavailable.
     for (id, body) in [(1, revoke(ROOT, Role::Administrator)), (2, deny("operator/root"))] {
-        let outcome = sent(&mut rig, admin.clone(), &role, id, body);
+        let outcome = send_with_roles(&mut rig, admin.clone(), &role, id, body);
         assert_eq!(outcome, Err(Rejection::LastAdministrator));
     }
-    let granted = sent(&mut rig, admin.clone(), &role, 3, grant("second", Role::Administrator));
+    let granted =
+        send_with_roles(&mut rig, admin.clone(), &role, 3, grant("second", Role::Administrator));
     assert_eq!(granted, Ok(Accepted::Done { changed: true }));
     let grants = query::grants(rig.store(), None, 99).unwrap();
     let second = grants.iter().find(|grant| grant.operator.as_str() == "second").unwrap();
     assert_eq!(second.granted_by, admin);
-    assert!(sent(&mut rig, admin, &role, 4, deny("operator/root")).is_ok());
+    assert!(send_with_roles(&mut rig, admin, &role, 4, deny("operator/root")).is_ok());
 }
 
 #[test]
@@ -134,7 +143,8 @@ fn a_refusal_is_recorded_in_the_name_of_the_person() {
     assert_eq!(record.outcome.as_str(), "OIDC_NO_ROLE");
 }
 
-/// Commands of people with tokens, one of them denied, and a denial of one.
+/// Returns a history of commands from OIDC users, including the denial of a user and a command that
+/// is rejected because of it.
 pub(super) fn history() -> Vec<Command> {
     let alice = || person("auth0|alice");
     let all: BTreeSet<Role> = Role::ALL.into();

@@ -1,4 +1,4 @@
-//! One node gives the root key to another one: what is recorded before, and when it may not.
+//! Tests of the root key transfer between nodes: its prior audit record, and when it is rejected.
 
 use holdfast_core::domain::*;
 
@@ -7,7 +7,7 @@ use crate::*;
 
 const PERMITTED: Accepted = Accepted::Done { changed: false };
 
-/// With three members.
+/// Returns a state machine with three members.
 fn rig() -> Rig {
     let mut rig = Rig::ready();
     rig.entry(membership(b"three", &[1, 2, 3]));
@@ -15,18 +15,18 @@ fn rig() -> Rig {
 }
 
 #[test]
-fn the_record_says_who_asked_and_who_gives() {
+fn audit_record_names_the_receiving_and_the_sending_node() {
     let mut rig = rig();
-    let sealed = rig.machine.heads().sealed;
+    let sealed = rig.machine.meta().sealed;
     assert_eq!(rig.accept(node(2), unseal_by_peer(0, 2, 1)), PERMITTED);
     let record = rig.last_audit();
     assert_eq!((record.action, record.actor), (AuditAction::Unseal, Some(node(2))));
     assert_eq!(record.detail, name("node 2 by the root key that node 1 gives it"));
-    assert_eq!(rig.machine.heads().sealed, sealed);
+    assert_eq!(rig.machine.meta().sealed, sealed);
 }
 
 #[test]
-fn a_member_asks_for_itself_and_another_member_gives() {
+fn transfer_needs_two_members_and_the_receiver_as_actor() {
     let mut rig = rig();
     for (who, body) in [
         (node(1), unseal_by_peer(0, 2, 1)),
@@ -45,7 +45,7 @@ fn a_member_asks_for_itself_and_another_member_gives() {
 }
 
 #[test]
-fn who_is_denied_neither_gets_nor_gives_it() {
+fn denied_node_neither_receives_nor_sends_the_root_key() {
     let mut rig = rig();
     rig.accept(operator(ROOT), deny("node/2"));
     let denied = Rejection::CertificateDenied(node(2));
@@ -56,15 +56,15 @@ fn who_is_denied_neither_gets_nor_gives_it() {
 }
 
 #[test]
-fn a_sealed_cluster_gives_nothing_not_even_once_more_and_no_seal_ends_by_this() {
+fn sealed_cluster_rejects_transfers_and_their_retries() {
     let mut rig = rig();
     assert!(rig.send(node(2), 7, unseal_by_peer(0, 2, 1)).outcome.is_ok());
     rig.accept(operator(ROOT), seal("incident"));
     assert_eq!(rig.refuse(node(2), unseal_by_peer(1, 2, 1)), Rejection::Sealed);
     assert_eq!(rig.refuse_as(node(2), 7, unseal_by_peer(0, 2, 1)), Rejection::Sealed);
-    assert!(rig.machine.heads().sealed);
+    assert!(rig.machine.meta().sealed);
     rig.accept(operator(ROOT), unseal(1));
-    // What was asked for before the seal is over.
+    // A request from before the seal is no longer valid.
     assert_eq!(rig.refuse(node(2), unseal_by_peer(0, 2, 1)), Rejection::SealedAgain);
     rig.accept(node(2), unseal_by_peer(1, 2, 1));
 }

@@ -1,5 +1,6 @@
-//! Random command sequences: the machine agrees with a naive model, and replicas end byte-identical however the log was
-//! cut and whether or not they began from a snapshot.
+//! Property tests with random command sequences. The state machine must agree with a naive model,
+//! and replicas must end up byte-identical, however the log is batched and whether or not they
+//! started from a snapshot.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
@@ -11,11 +12,14 @@ use proptest::prelude::*;
 use super::fixtures::*;
 use super::model::Model;
 use super::oidc::person;
-use super::steps::{OPERATORS, PEOPLE, Shown, Step, What, Who, body_of, right_actor, step, tick};
+use super::steps::{
+    ActorChoice, BodyChoice, CertificateChoice, OPERATORS, PEOPLE, Step, body_of, permitted_actor,
+    step, tick,
+};
 use crate::*;
 
-/// Few enough that requests are forgotten all the time.
-const MEMORY: u64 = 6;
+/// The number of remembered requests, low enough that requests are evicted constantly.
+const MAX_REMEMBERED_REQUESTS: u64 = 6;
 
 fn set_up() -> Vec<Command> {
     let bodies = [
@@ -44,26 +48,32 @@ fn set_up() -> Vec<Command> {
         .collect()
 }
 
-/// What the caller shows. A device comes with a certificate of one of three CAs.
-fn shown_by(model: &Model, actor: &Actor, what: &What, shown: u8) -> Option<ShownCertificate> {
-    let by = if matches!(what, What::Report { .. }) { 1 } else { u32::from(shown) % 3 };
+/// Returns the certificate that the caller presents. A device's certificate comes from one of three
+/// CAs.
+fn presented_certificate(
+    model: &Model,
+    actor: &Actor,
+    what: &BodyChoice,
+    shown: u8,
+) -> Option<PresentedCertificate> {
+    let by = if matches!(what, BodyChoice::Report { .. }) { 1 } else { u32::from(shown) % 3 };
     let by = matches!(actor, Actor::Agent(_)).then_some(by);
     let certificate = match what {
-        What::Renew { d, with: Shown::Newest, .. } => {
+        BodyChoice::Renew { d, with: CertificateChoice::Newest, .. } => {
             model.newest_certificate(device(*d)).map(Into::into)
         }
-        What::Renew { with: Shown::Forged, .. } => certificate(9),
-        What::Report { d, .. } => {
+        BodyChoice::Renew { with: CertificateChoice::Forged, .. } => certificate(9),
+        BodyChoice::Report { d, .. } => {
             model.certificate_of(device(*d), shown).map(Into::into).or(certificate(shown))
         }
         _ => certificate(shown),
     };
-    certificate.map(|certificate| ShownCertificate { agent_ca: by, ..certificate })
+    certificate.map(|certificate| PresentedCertificate { agent_ca: by, ..certificate })
 }
 
-/// Runs the steps past the model. Gives the log, and the model's answers but for those that are no commands.
+/// Runs the steps on the model. Returns the model, the log, and the expected outcome of each entry.
 fn run_model(steps: &[(Step, i64)], ready: bool) -> (Model, Vec<(Position, Entry)>, Vec<Outcome>) {
-    let mut model = Model::new(usize::try_from(MEMORY).unwrap());
+    let mut model = Model::new(usize::try_from(MAX_REMEMBERED_REQUESTS).unwrap());
     let (mut log, mut outcomes, mut sent): (Vec<_>, Vec<_>, Vec<Command>) = Default::default();
     let mut clock = 1_000_000_i64;
     let mut submit = |model: &mut Model, log: &mut Vec<_>, command: &Command| {
@@ -86,11 +96,11 @@ fn run_model(steps: &[(Step, i64)], ready: bool) -> (Model, Vec<(Position, Entry
             Step::Command { actor, certificate: shown, request: id, body } => {
                 let mut roles = BTreeSet::new();
                 let actor = match actor {
-                    Who::Right => right_actor(body),
-                    Who::Agent(n) => agent(*n),
-                    Who::Operator(n) => operator(OPERATORS[usize::from(*n)]),
-                    Who::Node(n) => node(*n),
-                    Who::Person(n, bits) => {
+                    ActorChoice::Permitted => permitted_actor(body),
+                    ActorChoice::Agent(n) => agent(*n),
+                    ActorChoice::Operator(n) => operator(OPERATORS[usize::from(*n)]),
+                    ActorChoice::Node(n) => node(*n),
+                    ActorChoice::Person(n, bits) => {
                         let given = Role::ALL.into_iter().enumerate();
                         let given = given.filter(|(bit, _)| bits & (1 << bit) != 0);
                         roles = given.map(|(_, role)| role).collect();
@@ -98,7 +108,7 @@ fn run_model(steps: &[(Step, i64)], ready: bool) -> (Model, Vec<(Position, Entry
                     }
                 };
                 let (what, body) = (body, body_of(body, &model));
-                let certificate = shown_by(&model, &actor, what, *shown);
+                let certificate = presented_certificate(&model, &actor, what, *shown);
                 let request_id = request(*id);
                 let (address, time) = (None, now);
                 let command =
@@ -135,10 +145,10 @@ fn run_model(steps: &[(Step, i64)], ready: bool) -> (Model, Vec<(Position, Entry
 }
 
 fn machine(store: MemoryStore) -> Machine<MemoryStore> {
-    Machine::open(Arc::new(store)).unwrap().remembering(MEMORY)
+    Machine::open(Arc::new(store)).unwrap().with_max_remembered_requests(MAX_REMEMBERED_REQUESTS)
 }
 
-/// A store with the same records, as a snapshot brings them.
+/// Returns a store with the same records, as if a snapshot had been installed.
 fn restored(from: &MemoryStore) -> MemoryStore {
     let store = MemoryStore::default();
     let mut writes = WriteSet::default();
@@ -149,7 +159,7 @@ fn restored(from: &MemoryStore) -> MemoryStore {
     store
 }
 
-/// Outcomes without what the model can't know: hashes.
+/// Returns the outcome without hashes, which the model cannot compute.
 fn without_hashes(outcome: &Outcome) -> Outcome {
     let mut outcome = outcome.clone();
     if let Ok(Accepted::Escrowed(receipt)) = &mut outcome {
@@ -158,9 +168,9 @@ fn without_hashes(outcome: &Outcome) -> Outcome {
     outcome
 }
 
-fn check_chain(store: &MemoryStore, heads: &Heads, answers: &[Applied], model: &Model) {
+fn check_chain(store: &MemoryStore, meta: &StateMeta, answers: &[Applied], model: &Model) {
     let records = query::audit_records(store, 0, u64::MAX, usize::MAX).unwrap();
-    assert_eq!(verify_chain(AuditPosition::default(), &records), Ok(heads.audit));
+    assert_eq!(verify_chain(AuditPosition::default(), &records), Ok(meta.audit));
     for applied in answers {
         if let Ok(Accepted::Escrowed(receipt)) = &applied.outcome {
             let record = &records[usize::try_from(receipt.audit.sequence).unwrap() - 1];
@@ -213,7 +223,7 @@ fn check_queries(store: &MemoryStore, model: &Model) {
             chain.reverse();
             assert_eq!(volume.key_state(), chain.first().map(|key| key.state));
             let walked =
-                query::key_history(store, found.id, Some(volume.id), None, 100, &Reach::ALL)
+                query::key_history(store, found.id, Some(volume.id), None, 100, &DeviceScope::ALL)
                     .unwrap();
             assert_eq!(walked, chain);
         }
@@ -237,7 +247,7 @@ fn check_queries(store: &MemoryStore, model: &Model) {
         .map(|grant| ((grant.operator.as_str().to_owned(), grant.role), grant.reach));
     assert_eq!(pairs.collect::<BTreeMap<_, _>>(), model.grants);
     let denials = query::denials(store, None, usize::MAX).unwrap();
-    assert_eq!(Heads::load(store).unwrap().denials, denials.len() as u64);
+    assert_eq!(StateMeta::load(store).unwrap().denials, denials.len() as u64);
     let denials = denials.into_iter().map(|denial| (denial.subject, denial.reason));
     assert_eq!(denials.collect::<BTreeMap<_, _>>(), model.denied);
     let listed = query::sealed_keys(store, None, usize::MAX).unwrap();
@@ -247,22 +257,22 @@ fn check_queries(store: &MemoryStore, model: &Model) {
         assert_eq!(keyring.root_check, [model.root; 32]);
         assert_eq!(keyring.signer.chain, model.signer);
         let by_root = |wrapped: &Wrapped| *wrapped.0 == vec![model.root; wrapped.0.len()];
-        // What was made since the last rekey is not wrapped anew by it.
+        // Epochs created since the last rekey were not rewrapped by it.
         assert!(model.rekeyed == 0 || by_root(&keyring.signer.private_key));
         assert!(keyring.epochs.iter().take(model.rekeyed).all(|epoch| by_root(&epoch.private_key)));
     }
-    let heads = Heads::load(store).unwrap();
-    assert_eq!((heads.seals, heads.sealed), (model.seals, model.sealed.is_some()));
+    let meta = StateMeta::load(store).unwrap();
+    assert_eq!((meta.seals, meta.sealed), (model.seals, model.sealed.is_some()));
     let sealed = query::seal(store).unwrap().map(|seal| (seal.sealed_by, seal.reason));
     assert_eq!(sealed, model.sealed);
     check_enrolment(store, model);
 }
 
 fn check_enrolment(store: &MemoryStore, model: &Model) {
-    let heads = Heads::load(store).unwrap();
+    let meta = StateMeta::load(store).unwrap();
     assert_eq!(query::agent_cas(store).unwrap(), model.agent_cas);
     let tokens = query::tokens(store, None, usize::MAX).unwrap();
-    assert_eq!(heads.tokens, tokens.len() as u64);
+    assert_eq!(meta.tokens, tokens.len() as u64);
     let mut known = model.tokens.clone();
     known.sort_by_key(|token| token.id);
     let found = tokens.into_iter().map(|token| model::ModelToken {
@@ -274,8 +284,8 @@ fn check_enrolment(store: &MemoryStore, model: &Model) {
         revoked: token.revoked,
     });
     assert_eq!(found.collect::<Vec<_>>(), known);
-    assert_eq!(heads.enrolled, model.enrolments.len() as u64);
-    assert_eq!(heads.enrolled_again, model.enrolled_again);
+    assert_eq!(meta.enrolled, model.enrolments.len() as u64);
+    assert_eq!(meta.enrolled_again, model.enrolled_again);
     for (device, expected) in &model.enrolments {
         let found = query::enrolment(store, *device).unwrap().unwrap();
         assert_eq!(found.certificate, expected.certificate);
@@ -305,11 +315,11 @@ fn check(steps: &[(Step, i64)], ready: bool, cuts: &[usize], restore_at: prop::s
         assert_eq!(outcome, expected, "entry {n}");
     }
     assert_eq!(outcomes.len(), expected.len());
-    check_chain(single.store(), single.heads(), &answers, &model);
+    check_chain(single.store(), single.meta(), &answers, &model);
     check_queries(single.store(), &model);
     assert_eq!(
         Digest::recount(single.store().records()),
-        (single.heads().sum, single.heads().records)
+        (single.meta().sum, single.meta().records)
     );
 
     let [mut batched, mut follower] = [(); 2].map(|()| machine(MemoryStore::default()));
@@ -320,7 +330,7 @@ fn check(steps: &[(Step, i64)], ready: bool, cuts: &[usize], restore_at: prop::s
         }
         let (batch, after) = rest.split_at(size.min(rest.len()));
         batch_answers.extend(batched.apply(batch.to_vec()).unwrap());
-        follower.follow(batch.to_vec()).unwrap();
+        follower.apply_without_responses(batch.to_vec()).unwrap();
         rest = after;
     }
     assert_eq!(batch_answers, answers);
@@ -328,13 +338,13 @@ fn check(steps: &[(Step, i64)], ready: bool, cuts: &[usize], restore_at: prop::s
     assert_eq!(late.apply(log[restore_at..].to_vec()).unwrap(), answers[restore_at..]);
     for replica in [&batched, &follower, &late] {
         assert_eq!(replica.store().records(), single.store().records());
-        assert_eq!(replica.heads(), single.heads());
-        assert_eq!(replica.heads().state_digest(), single.heads().state_digest());
-        assert_eq!(&Heads::load(replica.store().as_ref()).unwrap(), replica.heads());
+        assert_eq!(replica.meta(), single.meta());
+        assert_eq!(replica.meta().state_digest(), single.meta().state_digest());
+        assert_eq!(&StateMeta::load(replica.store().as_ref()).unwrap(), replica.meta());
     }
 }
 
-/// The command sequences that are tried.
+/// The number of command sequences to try.
 const CASES: u32 = 2048;
 
 proptest! {
@@ -356,7 +366,8 @@ proptest! {
     }
 }
 
-/// The sequences would show little if nearly all of their commands were refused for the same reason.
+/// Checks the generator's coverage. The sequences would test little if nearly all commands were
+/// rejected for the same reason.
 #[test]
 fn random_sequences_reach_every_answer_and_nearly_every_refusal() {
     use prop::strategy::ValueTree as _;

@@ -1,4 +1,4 @@
-//! Another root key: the whole keyring is wrapped by it, or nothing is.
+//! Tests of root key replacement, which rewraps the whole keyring or nothing.
 
 use holdfast_core::domain::*;
 
@@ -10,7 +10,7 @@ fn keyring(rig: &Rig) -> Keyring {
 }
 
 #[test]
-fn everything_that_the_old_root_key_wrapped_is_wrapped_by_the_new_one_and_nothing_else_changes() {
+fn rekey_rewraps_all_private_keys_and_changes_nothing_else() {
     let mut rig = Rig::ready();
     rig.accept(operator(ROOT), rotate(2));
     let before = keyring(&rig);
@@ -27,12 +27,12 @@ fn everything_that_the_old_root_key_wrapped_is_wrapped_by_the_new_one_and_nothin
     let record = rig.last_audit();
     assert_eq!(record.action, AuditAction::Rekey);
     assert_eq!(record.detail, name("root key 3 of 5, set 5555555555555555"));
-    let heads = rig.machine.heads();
-    assert_eq!(Digest::recount(rig.store().records()), (heads.sum, heads.records));
+    let meta = rig.machine.meta();
+    assert_eq!(Digest::recount(rig.store().records()), (meta.sum, meta.records));
 }
 
 #[test]
-fn a_root_key_that_goes_back_to_a_file_leaves_no_shares_that_count() {
+fn rekey_to_a_file_removes_the_share_set() {
     let mut rig = Rig::empty();
     rig.accept(operator(ROOT), bootstrap_with_shares());
     let CommandBody::Rekey(to_file) = rekey(1, 7, 1) else { unreachable!() };
@@ -42,7 +42,7 @@ fn a_root_key_that_goes_back_to_a_file_leaves_no_shares_that_count() {
 }
 
 #[test]
-fn what_was_made_for_another_root_key_or_without_an_epoch_that_is_there_by_now_is_refused() {
+fn command_prepared_for_an_outdated_keyring_is_rejected() {
     let mut rig = Rig::ready();
     rig.accept(operator(ROOT), rotate(2));
     for body in [rekey(1, 7, 1), rekey(1, 7, 3), rekey(9, 7, 2)] {
@@ -50,11 +50,11 @@ fn what_was_made_for_another_root_key_or_without_an_epoch_that_is_there_by_now_i
     }
     rig.accept(operator(ROOT), rekey(1, 7, 2));
     assert_eq!(rig.refuse(operator(ROOT), rekey(1, 8, 2)), Rejection::KeyringChanged);
-    // An epoch that the old root key wrapped comes too late, and so does a CA of devices.
+    // An epoch or an agent CA that is wrapped with the old root key is rejected.
     assert_eq!(rig.refuse(operator(ROOT), rotate(3)), Rejection::KeyringChanged);
     assert_eq!(rig.refuse(operator(ROOT), agent_ca_by(1, 1, 3)), Rejection::KeyringChanged);
     rig.accept(operator(ROOT), agent_ca_by(7, 1, 3));
-    // A root key that was made before the CA was would leave it behind.
+    // A rekey that was prepared before the CA was created would omit the CA.
     assert_eq!(rig.refuse(operator(ROOT), rekey(7, 8, 2)), Rejection::KeyringChanged);
     let CommandBody::Rekey(whole) = rekey(7, 8, 2) else { unreachable!() };
     let agent_cas = vec![Wrapped(vec![8; 7].into())];
@@ -64,14 +64,14 @@ fn what_was_made_for_another_root_key_or_without_an_epoch_that_is_there_by_now_i
 }
 
 #[test]
-fn no_ca_of_devices_is_made_while_the_cluster_is_sealed() {
+fn agent_ca_cannot_be_created_while_sealed() {
     let mut rig = Rig::ready();
     rig.accept(operator(ROOT), seal("incident"));
     assert_eq!(rig.refuse(operator(ROOT), agent_ca(1, 3)), Rejection::Sealed);
 }
 
 #[test]
-fn administrators_alone_change_the_root_key_and_not_while_it_is_sealed() {
+fn only_administrators_rekey_and_not_while_sealed() {
     let mut rig = Rig::ready();
     for who in [operator(HUGO), operator(ODO), agent(1), node(1)] {
         let refused = rig.refuse(who, rekey(1, 7, 1));

@@ -1,4 +1,4 @@
-//! Compliance reports.
+//! Tests of compliance reports.
 
 use holdfast_core::domain::*;
 
@@ -77,10 +77,10 @@ fn a_report_cannot_bring_more_than_64_volumes_or_32_users() {
 }
 
 #[test]
-fn a_device_that_has_seen_many_sticks_still_reports_and_escrows() {
+fn device_with_many_usb_sticks_still_reports_and_escrows() {
     let mut rig = Rig::ready();
     rig.escrow(escrow_of(1, 200, 1, 0, 1));
-    // The oldest have the highest ids.
+    // The oldest volumes have the highest ids.
     for stick in (1..=70).rev() {
         rig.now += 1;
         let both = [0, stick].map(|v| compliance(v, EncryptionState::NotEncrypted));
@@ -88,6 +88,7 @@ fn a_device_that_has_seen_many_sticks_still_reports_and_escrows() {
     }
     rig.escrow(escrow_of(1, 201, 2, 0, 2));
     let kept = query::device(rig.store(), device(1)).unwrap().unwrap().volumes;
-    let wanted = (0..64).chain([200, 201]).map(|v| compliance(v, EncryptionState::Unknown).volume);
-    assert!(kept.iter().map(|volume| volume.id).eq(wanted), "{kept:?}");
+    let expected_ids =
+        (0..64).chain([200, 201]).map(|v| compliance(v, EncryptionState::Unknown).volume);
+    assert!(kept.iter().map(|volume| volume.id).eq(expected_ids), "{kept:?}");
 }

@@ -1,8 +1,8 @@
-//! The bounded memory of requests.
+//! Tests of request deduplication and its limit.
 
 use std::sync::Arc;
 
-use holdfast_core::domain::limits::REMEMBERED_REQUESTS;
+use holdfast_core::domain::limits::MAX_REMEMBERED_REQUESTS;
 use holdfast_core::domain::{AuditOutcome, Role};
 
 use super::fixtures::*;
@@ -15,7 +15,7 @@ fn the_oldest_request_is_forgotten_first_and_its_record_removed() {
         let body = CommandBody::ReportCompliance(report_of(d, vec![]));
         rig.send(agent(d), 7, body).outcome.unwrap();
     }
-    let requests = rig.machine.heads().requests.clone();
+    let requests = rig.machine.meta().requests.clone();
     assert_eq!(requests.end - requests.start, 2);
     assert_eq!(rig.store().scan(Table::Requests, &[], &[], 9).unwrap().len(), 2);
     let mut other = report_of(1, vec![]);
@@ -53,7 +53,7 @@ fn a_refused_request_is_not_remembered_and_may_succeed_later() {
 fn a_machine_remembers_65536_requests_and_not_one_more() {
     let mut rig = Rig::empty();
     let first = rig.send(operator(ROOT), 0, bootstrap());
-    let commands = (1..=REMEMBERED_REQUESTS).map(|n| {
+    let commands = (1..=MAX_REMEMBERED_REQUESTS).map(|n| {
         let command = Command {
             address: None,
             actor: node(1),
@@ -67,12 +67,12 @@ fn a_machine_remembers_65536_requests_and_not_one_more() {
         (position, Entry::Command(codec::encode_command(&command)))
     });
     rig.machine.apply(commands).unwrap();
-    assert_eq!(rig.machine.heads().requests, 1..REMEMBERED_REQUESTS + 1);
+    assert_eq!(rig.machine.meta().requests, 1..MAX_REMEMBERED_REQUESTS + 1);
     let reopened = Machine::open(Arc::clone(rig.machine.store())).unwrap();
-    assert_eq!(reopened.heads(), rig.machine.heads());
+    assert_eq!(reopened.meta(), rig.machine.meta());
 }
 
-/// Everything but what is written down about requests.
+/// Returns the records that commands affect, excluding the bookkeeping of requests.
 fn effects(rig: &Rig) -> Vec<Vec<(bytes::Bytes, bytes::Bytes)>> {
     let tables = [
         Table::Devices,
@@ -85,7 +85,7 @@ fn effects(rig: &Rig) -> Vec<Vec<(bytes::Bytes, bytes::Bytes)>> {
     tables.map(|table| rig.store().scan(table, &[], &[], 1000).unwrap()).into()
 }
 
-/// A node proposes a command again when it does not know what became of it.
+/// A node proposes a command again when it does not know the outcome.
 #[test]
 fn a_command_of_any_kind_that_is_proposed_twice_has_one_effect() {
     let mut rig = Rig::empty();
@@ -120,14 +120,15 @@ fn a_command_of_any_kind_that_is_proposed_twice_has_one_effect() {
     ];
     for (id, (actor, body)) in (1..).zip(commands) {
         rig.send(actor.clone(), id, body.clone()).outcome.unwrap();
-        let once = (effects(&rig), rig.machine.heads().requests.clone());
-        let audit = rig.machine.heads().audit.sequence;
+        let once = (effects(&rig), rig.machine.meta().requests.clone());
+        let audit = rig.machine.meta().audit.sequence;
         rig.send(actor, id, body.clone()).outcome.unwrap();
-        let twice = (effects(&rig), rig.machine.heads().requests.clone());
+        let twice = (effects(&rig), rig.machine.meta().requests.clone());
         assert_eq!(once, twice, "{body:?}");
-        // What only looks, or is about to act outside the state, may leave a record that says it is a repeat.
-        let more = rig.machine.heads().audit.sequence - audit;
-        let says_so = more == 1 && rig.last_audit().outcome == AuditOutcome::Repeated;
-        assert!(more == 0 || says_so, "{body:?}");
+        // A read-only command, or one that announces an action outside the state, may write an
+        // audit record that is marked as a repeat.
+        let more = rig.machine.meta().audit.sequence - audit;
+        let is_marked_repeated = more == 1 && rig.last_audit().outcome == AuditOutcome::Repeated;
+        assert!(more == 0 || is_marked_repeated, "{body:?}");
     }
 }

@@ -1,4 +1,4 @@
-//! New epochs, and keys that are sealed anew: nothing that was written meanwhile is taken back.
+//! Tests of new epochs and key re-encryption, which must not undo concurrent writes.
 
 use holdfast_core::domain::*;
 
@@ -16,7 +16,7 @@ fn stored(rig: &Rig, p: u8, v: u32) -> StoredKey {
     query::key(rig.store(), protector(p), version(v)).unwrap().unwrap()
 }
 
-/// A cluster with two epochs and a key that is sealed to the first one.
+/// Returns a cluster with two epochs and a key that is encrypted to the first.
 fn rotated() -> Rig {
     let mut rig = Rig::ready();
     rig.escrow(escrow_of(1, 1, 1, 0, 1));
@@ -50,7 +50,7 @@ fn an_epoch_that_is_not_newer_or_that_another_root_key_wrapped_is_refused() {
 }
 
 #[test]
-fn administrators_alone_make_epochs_and_reseal() {
+fn only_administrators_create_epochs_and_reseal() {
     let mut rig = rotated();
     let old = escrow_of(1, 1, 1, 0, 1).key;
     for who in [operator(HUGO), operator(ODO), agent(1), node(1)] {
@@ -90,11 +90,12 @@ fn a_disclosure_that_came_in_between_stays_disclosed() {
 }
 
 #[test]
-fn what_is_no_longer_as_it_was_when_it_was_read_stays_as_it_is() {
+fn reseal_skips_keys_that_changed_since_they_were_read() {
     let mut rig = rotated();
     let old = escrow_of(1, 1, 1, 0, 1).key;
     rig.accept(operator(ROOT), reseal_of(1, 1, old.clone(), 2, 9));
-    // A second run that had read the key before the first one came through, and keys that are not there.
+    // A second run that read the key before the first run was applied changes nothing, and neither
+    // do keys that do not exist.
     assert_eq!(count(rig.accept(operator(ROOT), reseal_of(1, 1, old.clone(), 2, 8))), 0);
     assert_eq!(stored(&rig, 1, 1).sealed, sealed(2, 9));
     for (p, v) in [(1, 2), (5, 1), (1, 0)] {
@@ -106,7 +107,7 @@ fn what_is_no_longer_as_it_was_when_it_was_read_stays_as_it_is() {
 }
 
 #[test]
-fn key_and_package_are_sealed_anew_together() {
+fn key_and_package_are_resealed_together() {
     let mut rig = Rig::ready();
     let mut escrow = escrow_of(1, 1, 1, 0, 1);
     escrow.package = Some(sealed(1, 5));
@@ -123,7 +124,7 @@ fn key_and_package_are_sealed_anew_together() {
 }
 
 #[test]
-fn nothing_is_resealed_to_an_epoch_that_is_not_there_or_not_the_one_that_is_named() {
+fn reseal_to_an_unknown_or_mismatched_epoch_is_rejected() {
     let mut rig = rotated();
     let old = escrow_of(1, 1, 1, 0, 1).key;
     let refused = rig.refuse(operator(ROOT), reseal_of(1, 1, old.clone(), 3, 9));

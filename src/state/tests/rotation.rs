@@ -1,4 +1,4 @@
-//! Orders for new recovery keys.
+//! Tests of orders to rotate recovery keys.
 
 use holdfast_core::domain::*;
 
@@ -9,7 +9,8 @@ fn order(d: u8, volume: Option<VolumeId>) -> CommandBody {
     CommandBody::OrderRotation { device: device(d), volume }
 }
 
-/// A device with keys for two volumes, and one volume without.
+/// Returns a state machine with a device that has keys for two volumes, and a third volume without
+/// a key.
 fn rig() -> Rig {
     let mut rig = Rig::ready();
     rig.escrow(escrow_of(1, 1, 1, 0, 1));
@@ -24,7 +25,7 @@ fn due(rig: &Rig) -> Vec<VolumeId> {
 }
 
 #[test]
-fn an_order_stands_until_the_device_has_escrowed_a_new_key() {
+fn rotation_order_persists_until_a_new_key_is_escrowed() {
     let mut rig = rig();
     let changed = |rig: &mut Rig, volume| rig.accept(operator(ROOT), order(1, volume));
     assert_eq!(changed(&mut rig, Some(volume(1))), Accepted::Done { changed: true });
@@ -40,7 +41,7 @@ fn an_order_stands_until_the_device_has_escrowed_a_new_key() {
 }
 
 #[test]
-fn administrators_alone_order_and_only_what_there_is() {
+fn only_administrators_order_rotations_and_only_of_existing_keys() {
     let mut rig = rig();
     for actor in [operator(HUGO), operator(ADA), operator(ODO), agent(1), node(1)] {
         let refused = rig.refuse(actor, order(1, None));

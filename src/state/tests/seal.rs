@@ -1,4 +1,4 @@
-//! The seal in the log: what comes after it opens nothing, and only who may ends it.
+//! Tests of sealing: no later log entry discloses a key, and only permitted actors can unseal.
 
 use holdfast_core::domain::*;
 
@@ -20,7 +20,7 @@ fn sealed() -> Rig {
 }
 
 #[test]
-fn a_sealed_cluster_discloses_nothing_and_takes_and_finds_keys_all_the_same() {
+fn sealed_cluster_rejects_disclosures_but_accepts_escrows_and_searches() {
     let mut rig = sealed();
     for who in [HUGO, ADA] {
         let refused = rig.refuse(operator(who), disclose_of(1, 0, Some("eve")));
@@ -36,7 +36,7 @@ fn a_sealed_cluster_discloses_nothing_and_takes_and_finds_keys_all_the_same() {
 }
 
 #[test]
-fn not_even_a_disclosure_that_was_answered_before_is_answered_again_once_sealed() {
+fn sealed_cluster_rejects_the_retry_of_an_earlier_disclosure() {
     let mut rig = Rig::ready();
     rig.escrow(escrow_of(1, 1, 1, 0, 1));
     let body = || disclose_of(1, 0, Some("eve"));
@@ -46,7 +46,7 @@ fn not_even_a_disclosure_that_was_answered_before_is_answered_again_once_sealed(
 }
 
 #[test]
-fn administrators_alone_seal_and_order_the_end_of_it_and_any_role_may_give_shares() {
+fn only_administrators_seal_and_unseal_but_any_role_gives_shares() {
     let mut rig = sealed();
     for who in [operator(HUGO), operator(ADA), operator(ODO), agent(1), node(1)] {
         for body in [seal("x"), unseal(1)] {
@@ -62,7 +62,7 @@ fn administrators_alone_seal_and_order_the_end_of_it_and_any_role_may_give_share
 }
 
 #[test]
-fn who_sealed_it_first_when_and_why_can_be_read_until_it_ends() {
+fn first_seal_record_is_kept_until_the_unseal() {
     let mut rig = sealed();
     let at_first = rig.now;
     rig.now += 60_000;
@@ -72,9 +72,9 @@ fn who_sealed_it_first_when_and_why_can_be_read_until_it_ends() {
     assert_eq!(seal.sealed_at.as_millis(), at_first);
     rig.accept(operator(ROOT), unseal(2));
     assert_eq!(query::seal(rig.store()).unwrap(), None);
-    let heads = rig.machine.heads();
-    assert_eq!(Digest::recount(rig.store().records()), (heads.sum, heads.records));
-    assert_eq!((heads.seals, heads.sealed), (2, false));
+    let meta = rig.machine.meta();
+    assert_eq!(Digest::recount(rig.store().records()), (meta.sum, meta.records));
+    assert_eq!((meta.seals, meta.sealed), (2, false));
 }
 
 #[test]
@@ -85,12 +85,12 @@ fn a_seal_that_came_in_between_is_not_undone() {
         assert_eq!(rig.refuse(operator(ROOT), body), Rejection::SealedAgain);
     }
     assert!(changed(rig.accept(operator(ROOT), unseal_by_shares(2))));
-    // A node that is given shares later leaves a record, too.
+    // A node that receives key shares later also writes an audit record.
     assert!(!changed(rig.accept(operator(ROOT), unseal_by_shares(2))));
 }
 
 #[test]
-fn the_records_say_who_sealed_why_and_by_which_shares_which_node_was_unsealed() {
+fn audit_records_name_the_seal_reason_and_the_unseal_shares() {
     let mut rig = sealed();
     let record = rig.last_audit();
     assert_eq!((record.action, record.detail), (AuditAction::Seal, name("incident 7")));
@@ -104,7 +104,7 @@ fn the_records_say_who_sealed_why_and_by_which_shares_which_node_was_unsealed() 
 }
 
 #[test]
-fn a_cluster_knows_how_its_root_key_is_split_if_it_is() {
+fn keyring_stores_the_share_set_of_a_split_root_key() {
     let mut rig = Rig::empty();
     rig.accept(operator(ROOT), bootstrap_with_shares());
     let keyring = query::keyring(rig.store()).unwrap().unwrap();

@@ -1,9 +1,9 @@
-//! Who is logged in at the portal.
+//! Tests of portal sessions.
 
 use holdfast_core::domain::{Actor, AuditAction, DenialSubject, Role, limits};
 
 use super::fixtures::*;
-use super::oidc::{person, sent};
+use super::oidc::{person, send_with_roles};
 use crate::{Accepted, CommandBody, KeepSession, Rejection, Session, Table, query};
 
 const DESK: &[Role] = &[Role::HelpDesk];
@@ -13,14 +13,14 @@ fn keep(number: u64, secret: u8) -> CommandBody {
 }
 
 fn begun(rig: &mut Rig, who: &Actor, secret: u8) -> Session {
-    let done = sent(rig, who.clone(), DESK, 1, keep(0, secret));
+    let done = send_with_roles(rig, who.clone(), DESK, 1, keep(0, secret));
     assert_eq!(done, Ok(Accepted::Done { changed: true }));
-    let number = rig.machine.heads().position.unwrap().index;
+    let number = rig.machine.meta().position.unwrap().index;
     query::session(rig.store(), number).unwrap().unwrap()
 }
 
 #[test]
-fn a_session_has_the_roles_that_were_asked_for_last_and_only_changes_of_them_are_on_record() {
+fn session_has_the_latest_roles_and_only_role_changes_are_audited() {
     let mut rig = Rig::newest();
     let alice = person("alice");
     let session = begun(&mut rig, &alice, 7);
@@ -29,51 +29,54 @@ fn a_session_has_the_roles_that_were_asked_for_last_and_only_changes_of_them_are
     assert_eq!((record.action, record.detail.as_str()), (AuditAction::Login, "as help-desk"));
     rig.now += 1000;
     let number = session.number;
-    let renewed = sent(&mut rig, alice.clone(), DESK, 2, keep(number, 7));
+    let renewed = send_with_roles(&mut rig, alice.clone(), DESK, 2, keep(number, 7));
     assert_eq!(renewed, Ok(Accepted::Done { changed: true }));
     assert_eq!(rig.last_audit().sequence, record.sequence);
     let now = query::session(rig.store(), number).unwrap().unwrap();
     assert!(now.renewed_at > session.renewed_at && now.begun_at == session.begun_at);
-    let other = sent(&mut rig, alice, &[Role::Auditor], 3, keep(number, 7));
+    let other = send_with_roles(&mut rig, alice, &[Role::Auditor], 3, keep(number, 7));
     assert_eq!(other, Ok(Accepted::Done { changed: true }));
     assert_eq!(rig.last_audit().detail.as_str(), "as auditor");
 }
 
 #[test]
-fn nobody_goes_on_with_the_session_of_another_or_with_one_that_has_ended() {
+fn foreign_or_ended_session_cannot_be_renewed() {
     let mut rig = Rig::newest();
     let alice = person("alice");
     let none = Ok(Accepted::Done { changed: false });
     let number = begun(&mut rig, &alice, 7).number;
-    assert_eq!(sent(&mut rig, person("eve"), DESK, 2, keep(number, 7)), none);
-    assert_eq!(sent(&mut rig, alice.clone(), DESK, 3, keep(number, 8)), none);
-    assert_eq!(sent(&mut rig, person("eve"), DESK, 4, CommandBody::EndSession(number)), none);
-    let ended = sent(&mut rig, alice.clone(), DESK, 5, CommandBody::EndSession(number));
+    assert_eq!(send_with_roles(&mut rig, person("eve"), DESK, 2, keep(number, 7)), none);
+    assert_eq!(send_with_roles(&mut rig, alice.clone(), DESK, 3, keep(number, 8)), none);
+    assert_eq!(
+        send_with_roles(&mut rig, person("eve"), DESK, 4, CommandBody::EndSession(number)),
+        none
+    );
+    let ended = send_with_roles(&mut rig, alice.clone(), DESK, 5, CommandBody::EndSession(number));
     assert_eq!(ended, Ok(Accepted::Done { changed: true }));
     assert_eq!(rig.last_audit().action, AuditAction::Logout);
-    assert_eq!(sent(&mut rig, alice.clone(), DESK, 6, keep(number, 7)), none);
-    // Whoever has a certificate shows it each time.
-    let refused = sent(&mut rig, operator(HUGO), DESK, 7, keep(0, 9));
+    assert_eq!(send_with_roles(&mut rig, alice.clone(), DESK, 6, keep(number, 7)), none);
+    // An actor with a certificate presents it on every request, and so has no session.
+    let refused = send_with_roles(&mut rig, operator(HUGO), DESK, 7, keep(0, 9));
     assert!(matches!(refused, Err(Rejection::NotGranted { .. })), "{refused:?}");
 }
 
 #[test]
-fn a_session_ends_after_eight_hours_however_often_it_was_renewed_and_then_goes() {
+fn session_expires_after_eight_hours_despite_renewals_and_is_swept() {
     let mut rig = Rig::newest();
     let alice = person("alice");
     let old = begun(&mut rig, &alice, 1);
     begun(&mut rig, &alice, 2);
-    rig.now += limits::SESSION_MS - 1;
+    rig.now += limits::MAX_SESSION_MS - 1;
     let kept = |rig: &Rig| {
         rig.store().records().into_iter().filter(|(table, _)| *table == Table::Sessions).count()
     };
     assert_eq!(
-        sent(&mut rig, alice.clone(), DESK, 3, keep(old.number, 1)),
+        send_with_roles(&mut rig, alice.clone(), DESK, 3, keep(old.number, 1)),
         Ok(Accepted::Done { changed: true })
     );
     rig.now += 60_000;
     assert_eq!(
-        sent(&mut rig, alice.clone(), DESK, 4, keep(old.number, 1)),
+        send_with_roles(&mut rig, alice.clone(), DESK, 4, keep(old.number, 1)),
         Ok(Accepted::Done { changed: false })
     );
     assert_eq!(kept(&rig), 2);
@@ -82,7 +85,7 @@ fn a_session_ends_after_eight_hours_however_often_it_was_renewed_and_then_goes()
 }
 
 #[test]
-fn a_denial_ends_the_sessions_of_whom_it_names_for_good() {
+fn denial_permanently_ends_the_sessions_of_the_denied_user() {
     let mut rig = Rig::newest();
     let (alice, bea) = (person("alice"), person("bea"));
     let (ended, kept) = (begun(&mut rig, &alice, 7).number, begun(&mut rig, &bea, 8).number);

@@ -1,4 +1,4 @@
-//! Another certificate of the escrow signer: its key, and what it has signed, stay.
+//! Tests of renewing the escrow signer's certificate, which keeps its key and its signatures.
 
 use holdfast_core::domain::*;
 
@@ -9,7 +9,8 @@ fn signer(rig: &Rig) -> Signer {
     query::keyring(rig.store()).unwrap().unwrap().signer
 }
 
-/// Certificates that are renewed, twice with the same one, after another root key and while the cluster is sealed; some are refused.
+/// Returns a history of certificate renewals: a repeated one, and one after a rekey while the
+/// cluster is sealed. Some are rejected.
 pub(super) fn history() -> Vec<(Actor, CommandBody)> {
     vec![
         (operator(ROOT), bootstrap()),
@@ -36,12 +37,12 @@ fn a_renewal_replaces_the_certificate_and_keeps_the_key_and_every_epoch() {
     let record = rig.last_audit();
     assert_eq!(record.action, AuditAction::SignerRenew);
     assert_eq!(record.detail, name(&Fingerprint::of(b"next").to_string()));
-    let heads = rig.machine.heads();
-    assert_eq!(Digest::recount(rig.store().records()), (heads.sum, heads.records));
+    let meta = rig.machine.meta();
+    assert_eq!(Digest::recount(rig.store().records()), (meta.sum, meta.records));
 }
 
 #[test]
-fn a_renewal_that_is_repeated_changes_nothing_and_one_of_another_certificate_is_refused() {
+fn repeated_renewal_is_idempotent_and_a_stale_one_is_rejected() {
     let mut rig = Rig::ready();
     rig.accept(operator(ROOT), renew_signer("leaf", "next"));
     let again = rig.accept(operator(ROOT), renew_signer("leaf", "next"));
@@ -54,7 +55,7 @@ fn a_renewal_that_is_repeated_changes_nothing_and_one_of_another_certificate_is_
 #[test]
 fn neither_a_renewal_nor_a_new_root_key_undoes_the_other() {
     let mut rig = Rig::ready();
-    // Both were made from the keyring as it was at first.
+    // Both commands were prepared from the initial keyring.
     rig.accept(operator(ROOT), renew_signer("leaf", "next"));
     rig.accept(operator(ROOT), rekey(1, 7, 1));
     let rekeyed = Wrapped(vec![7; 9].into());
@@ -66,7 +67,7 @@ fn neither_a_renewal_nor_a_new_root_key_undoes_the_other() {
 }
 
 #[test]
-fn administrators_alone_renew_the_signer_and_may_while_the_cluster_is_sealed() {
+fn only_administrators_renew_the_signer_even_while_sealed() {
     let mut rig = Rig::ready();
     for who in [operator(HUGO), operator(ODO), agent(1), node(1)] {
         let refused = rig.refuse(who, renew_signer("leaf", "next"));

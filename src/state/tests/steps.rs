@@ -1,4 +1,4 @@
-//! The random command sequences that the property tests run.
+//! Generators of the random command sequences for the property tests.
 
 use holdfast_core::domain::*;
 use proptest::prelude::*;
@@ -8,7 +8,8 @@ use super::model::Model;
 use super::oidc::person;
 use crate::*;
 
-/// What happens next. Numbers are chosen from small pools, so that things meet.
+/// One step of a sequence. Numbers come from small pools, so that steps often concern the same
+/// objects.
 #[derive(Debug, Clone)]
 pub(super) enum Step {
     Blank,
@@ -16,28 +17,28 @@ pub(super) enum Step {
     Garbage(Vec<u8>),
     /// A command of an actor with a request id.
     Command {
-        actor: Who,
+        actor: ActorChoice,
         certificate: u8,
         request: u64,
-        body: What,
+        body: BodyChoice,
     },
-    /// An earlier command once more, with another time.
+    /// An earlier command, sent again with a different time.
     Retry(prop::sample::Index),
 }
 
 #[derive(Debug, Clone)]
-pub(super) enum Who {
-    /// The actor that may do it, if it is anyone's.
-    Right,
+pub(super) enum ActorChoice {
+    /// An actor that is permitted to send the command.
+    Permitted,
     Agent(u8),
     Operator(u8),
     Node(u64),
-    /// A person whose token gave the roles of these bits.
+    /// An OIDC user whose token carries the roles in this bit mask.
     Person(u8, u8),
 }
 
 #[derive(Debug, Clone)]
-pub(super) enum What {
+pub(super) enum BodyChoice {
     Bootstrap,
     Escrow {
         d: u8,
@@ -60,7 +61,7 @@ pub(super) enum What {
         v: u32,
         named: bool,
     },
-    /// For all devices, or for those of a group.
+    /// A grant for all devices, or for one group.
     Grant(u8, Role, Option<u8>),
     Revoke(u8, Role),
     AuditRead,
@@ -69,43 +70,46 @@ pub(super) enum What {
     Deny(u8),
     Allow(u8),
     Seal(u8),
-    /// A newer epoch, or one that is there already.
+    /// A new epoch, or one that already exists.
     Rotate {
         late: bool,
     },
-    /// Another root key, made from the keyring as it is, or as it was before an epoch or a CA of devices came.
+    /// A rekey, prepared from the current keyring or from the keyring before an epoch or an agent
+    /// CA was added.
     Rekey {
         to: u8,
         late: bool,
     },
-    /// Another certificate of the escrow signer, or the same, made from the present one or from the first.
+    /// A new or unchanged signer certificate, which replaces either the current certificate or the
+    /// first.
     RenewSigner {
         to: u8,
         late: bool,
     },
-    /// A key that is sealed anew to the newest epoch or the one after: made from what is stored, or from what was escrowed.
+    /// A key re-encrypted to the newest epoch or the one after it, derived from the stored or from
+    /// the originally escrowed ciphertext.
     Reseal {
         key: u8,
         fill: u8,
         from_escrow: bool,
         ahead: bool,
     },
-    /// By shares or by order; by the newest count of seals or an older one.
+    /// An unseal by key shares or by order, with the current or an older seal count.
     Unseal {
         shares: bool,
         late: bool,
     },
-    /// One node gives another one the root key, by the newest count of seals or an older one.
+    /// A root key transfer between nodes, with the current or an older seal count.
     PeerUnseal {
         node: u64,
         giver: u64,
         late: bool,
     },
     AgentCa(u32, u8),
-    /// For a device, or for a group.
+    /// A token for a device or for a group.
     Issue(u8, Option<u8>),
     RevokeToken(u8),
-    /// Into a group, or out of it.
+    /// Adds a device to a group, or removes it.
     Group {
         d: u8,
         g: u8,
@@ -124,30 +128,30 @@ pub(super) enum What {
         key: u8,
         age: u64,
         fill: u8,
-        with: Shown,
+        with: CertificateChoice,
     },
 }
 
 /// The certificate that a device renews.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub(super) enum Shown {
-    /// Whatever it shows otherwise.
+pub(super) enum CertificateChoice {
+    /// The certificate that the step would otherwise present.
     Any,
-    /// The newest that the cluster gave it, if it has one.
+    /// The newest certificate that the cluster issued to the device, if any.
     Newest,
-    /// One that somebody made with the key of a CA.
+    /// A certificate forged with a CA's key.
     Forged,
 }
 
 pub(super) const OPERATORS: [&str; 5] = [ROOT, HUGO, ADA, ODO, MIA];
 
-/// Groups that devices are put into.
+/// The groups to which devices are added.
 pub(super) const GROUPS: [&str; 3] = ["berlin", "munich", "vip"];
 
-/// People with tokens; one of them is called like an operator.
+/// The OIDC users. One of them has the same name as an operator.
 pub(super) const PEOPLE: [&str; 2] = [HUGO, "auth0|eve"];
 
-/// Whom and what denials are about.
+/// The number of different denial subjects.
 const SUBJECTS: u8 = 17;
 
 fn subject(n: u8) -> DenialSubject {
@@ -165,13 +169,14 @@ fn role() -> impl Strategy<Value = Role> {
     prop::sample::select(Role::ALL.to_vec())
 }
 
-fn what() -> impl Strategy<Value = What> {
+fn body_choice() -> impl Strategy<Value = BodyChoice> {
     let expected = prop_oneof![4 => Just(None), 1 => (0_u32..4).prop_map(Some)];
     let epoch = prop_oneof![9 => Just(1_u32), 1 => Just(2_u32)];
-    // Protectors 0..3 are mostly of the first volumes, so that ids are used again and by others.
+    // Protectors 0..3 mostly belong to the first volumes, so that ids are reused, also by other
+    // volumes.
     let import = prop::bool::weighted(0.3);
     let escrow = (0_u8..3, 0_u8..3, 0_u8..8, expected, 0_u8..3, any::<bool>(), epoch, import)
-        .prop_map(|(d, v, p, expected, fill, package, epoch, import)| What::Escrow {
+        .prop_map(|(d, v, p, expected, fill, package, epoch, import)| BodyChoice::Escrow {
             d,
             v,
             p: if p < 5 { d * 3 + v } else { p },
@@ -182,13 +187,13 @@ fn what() -> impl Strategy<Value = What> {
             import,
         });
     let report = (0_u8..3, prop::collection::vec(0_u8..4, 0..3), any::<bool>())
-        .prop_map(|(d, volumes, status)| What::Report { d, volumes, status });
-    let disclose =
-        (0_u8..9, 0_u32..4, any::<bool>()).prop_map(|(p, v, named)| What::Disclose { p, v, named });
+        .prop_map(|(d, volumes, status)| BodyChoice::Report { d, volumes, status });
+    let disclose = (0_u8..9, 0_u32..4, any::<bool>())
+        .prop_map(|(p, v, named)| BodyChoice::Disclose { p, v, named });
     let secret = prop_oneof![9 => Just(None), 1 => (0_u8..6).prop_map(Some)];
     let ca = prop_oneof![9 => Just(1_u32), 1 => 0_u32..3];
     let enrol = (0_u8..6, secret, 0_u8..3, 0_u8..2, ca, any::<u8>()).prop_map(
-        |(t, secret, d, key, ca, fill)| What::Enrol {
+        |(t, secret, d, key, ca, fill)| BodyChoice::Enrol {
             t,
             secret: secret.unwrap_or(t),
             d,
@@ -197,62 +202,65 @@ fn what() -> impl Strategy<Value = What> {
             fill,
         },
     );
-    let with = prop_oneof![Just(Shown::Any), Just(Shown::Newest), Just(Shown::Forged)];
+    let with = prop_oneof![
+        Just(CertificateChoice::Any),
+        Just(CertificateChoice::Newest),
+        Just(CertificateChoice::Forged)
+    ];
     let renew = (0_u8..3, 0_u8..2, 50_u64..80, any::<u8>(), with)
-        .prop_map(|(d, key, age, fill, with)| What::Renew { d, key, age, fill, with });
+        .prop_map(|(d, key, age, fill, with)| BodyChoice::Renew { d, key, age, fill, with });
     prop_oneof![
-        1 => Just(What::Bootstrap),
+        1 => Just(BodyChoice::Bootstrap),
         10 => escrow,
         4 => report,
-        4 => (0_u8..4, 0_u8..9).prop_map(|(kind, n)| What::Find(kind, n)),
+        4 => (0_u8..4, 0_u8..9).prop_map(|(kind, n)| BodyChoice::Find(kind, n)),
         14 => disclose,
         3 => (0_u8..5, role(), prop::option::of(0_u8..3))
-            .prop_map(|(o, role, g)| What::Grant(o, role, g.filter(|_| role.may_be_limited()))),
-        2 => (0_u8..5, role()).prop_map(|(o, role)| What::Revoke(o, role)),
-        1 => Just(What::AuditRead),
-        1 => (0_u8..3).prop_map(What::Refusals),
-        1 => Just(What::ClusterChange),
-        1 => prop_oneof![0..SUBJECTS, 7..12_u8, 7..10_u8, 14..SUBJECTS, 14..SUBJECTS].prop_map(What::Deny),
-        2 => (0..SUBJECTS).prop_map(What::Allow),
-        1 => (0_u8..3).prop_map(What::Seal),
-        1 => prop::bool::weighted(0.3).prop_map(|late| What::Rotate { late }),
+            .prop_map(|(o, role, g)| BodyChoice::Grant(o, role, g.filter(|_| role.may_be_limited()))),
+        2 => (0_u8..5, role()).prop_map(|(o, role)| BodyChoice::Revoke(o, role)),
+        1 => Just(BodyChoice::AuditRead),
+        1 => (0_u8..3).prop_map(BodyChoice::Refusals),
+        1 => Just(BodyChoice::ClusterChange),
+        1 => prop_oneof![0..SUBJECTS, 7..12_u8, 7..10_u8, 14..SUBJECTS, 14..SUBJECTS].prop_map(BodyChoice::Deny),
+        2 => (0..SUBJECTS).prop_map(BodyChoice::Allow),
+        1 => (0_u8..3).prop_map(BodyChoice::Seal),
+        1 => prop::bool::weighted(0.3).prop_map(|late| BodyChoice::Rotate { late }),
         4 => (any::<u8>(), 0_u8..3, any::<bool>(), prop::bool::weighted(0.1)).prop_map(
-            |(key, fill, from_escrow, ahead)| What::Reseal { key, fill, from_escrow, ahead }
+            |(key, fill, from_escrow, ahead)| BodyChoice::Reseal { key, fill, from_escrow, ahead }
         ),
         4 => (any::<bool>(), prop::bool::weighted(0.2))
-            .prop_map(|(shares, late)| What::Unseal { shares, late }),
-        2 => (1_u8..4, prop::bool::weighted(0.3)).prop_map(|(to, late)| What::Rekey { to, late }),
+            .prop_map(|(shares, late)| BodyChoice::Unseal { shares, late }),
+        2 => (1_u8..4, prop::bool::weighted(0.3)).prop_map(|(to, late)| BodyChoice::Rekey { to, late }),
         1 => (1_u8..4, prop::bool::weighted(0.3))
-            .prop_map(|(to, late)| What::RenewSigner { to, late }),
+            .prop_map(|(to, late)| BodyChoice::RenewSigner { to, late }),
         2 => (1_u64..4, 1_u64..4, prop::bool::weighted(0.2))
-            .prop_map(|(node, giver, late)| What::PeerUnseal { node, giver, late }),
-        2 => (0_u32..4, any::<u8>()).prop_map(|(number, fill)| What::AgentCa(number, fill)),
-        3 => (0_u8..6, prop::option::of(0_u8..3)).prop_map(|(n, g)| What::Issue(n, g)),
+            .prop_map(|(node, giver, late)| BodyChoice::PeerUnseal { node, giver, late }),
+        2 => (0_u32..4, any::<u8>()).prop_map(|(number, fill)| BodyChoice::AgentCa(number, fill)),
+        3 => (0_u8..6, prop::option::of(0_u8..3)).prop_map(|(n, g)| BodyChoice::Issue(n, g)),
         4 => (0_u8..4, 0_u8..3, prop::bool::weighted(0.7))
-            .prop_map(|(d, g, into)| What::Group { d, g, into }),
-        1 => (0_u8..6).prop_map(What::RevokeToken),
+            .prop_map(|(d, g, into)| BodyChoice::Group { d, g, into }),
+        1 => (0_u8..6).prop_map(BodyChoice::RevokeToken),
         8 => enrol,
         3 => renew,
     ]
 }
 
-fn who() -> impl Strategy<Value = Who> {
+fn actor_choice() -> impl Strategy<Value = ActorChoice> {
     prop_oneof![
-        12 => Just(Who::Right),
-        1 => (0_u8..3).prop_map(Who::Agent),
-        2 => (0_u8..5).prop_map(Who::Operator),
-        1 => (1_u64..3).prop_map(Who::Node),
-        2 => (0_u8..2, 0_u8..32).prop_map(|(n, roles)| Who::Person(n, roles)),
+        12 => Just(ActorChoice::Permitted),
+        1 => (0_u8..3).prop_map(ActorChoice::Agent),
+        2 => (0_u8..5).prop_map(ActorChoice::Operator),
+        1 => (1_u64..3).prop_map(ActorChoice::Node),
+        2 => (0_u8..2, 0_u8..32).prop_map(|(n, roles)| ActorChoice::Person(n, roles)),
     ]
 }
 
 pub(super) fn step() -> impl Strategy<Value = Step> {
     let request = prop_oneof![6 => 100_u64..100_000_000, 1 => 0_u64..6];
     let certificate = prop_oneof![3 => Just(0_u8), 1 => 1_u8..4];
-    let command =
-        (who(), certificate, request, what()).prop_map(|(actor, certificate, request, body)| {
-            Step::Command { actor, certificate, request, body }
-        });
+    let command = (actor_choice(), certificate, request, body_choice()).prop_map(
+        |(actor, certificate, request, body)| Step::Command { actor, certificate, request, body },
+    );
     prop_oneof![
         1 => Just(Step::Blank),
         1 => any::<u8>().prop_map(Step::Membership),
@@ -262,43 +270,44 @@ pub(super) fn step() -> impl Strategy<Value = Step> {
     ]
 }
 
-/// How far the proposing node's clock moves: seldom back, seldom far.
+/// Generates the change of the proposing node's clock: rarely backwards, and rarely far.
 pub(super) fn tick() -> impl Strategy<Value = i64> {
     prop_oneof![8 => 0_i64..2_000, 1 => -5_000_i64..0, 1 => 60_000_i64..4_000_000]
 }
 
-pub(super) fn right_actor(body: &What) -> Actor {
+pub(super) fn permitted_actor(body: &BodyChoice) -> Actor {
     match body {
-        What::Escrow { import: true, .. } => operator(MIA),
-        What::Escrow { d, .. } | What::Report { d, .. } => agent(*d),
-        What::Find(..) => operator(HUGO),
-        What::Disclose { named, .. } => operator(if *named { HUGO } else { ADA }),
-        What::AuditRead | What::Unseal { shares: true, .. } => operator(ODO),
-        What::Renew { d, .. } => agent(*d),
-        What::Refusals(_) | What::Enrol { .. } => node(1),
-        What::PeerUnseal { node: asks, .. } => node(*asks),
-        What::Bootstrap
-        | What::Grant(..)
-        | What::Revoke(..)
-        | What::ClusterChange
-        | What::Deny(_)
-        | What::Allow(_)
-        | What::Seal(_)
-        | What::Rotate { .. }
-        | What::Rekey { .. }
-        | What::RenewSigner { .. }
-        | What::Reseal { .. }
-        | What::Unseal { shares: false, .. } => operator(ROOT),
-        What::AgentCa(..) | What::Issue(..) | What::RevokeToken(_) | What::Group { .. } => {
-            operator(ROOT)
-        }
+        BodyChoice::Escrow { import: true, .. } => operator(MIA),
+        BodyChoice::Escrow { d, .. } | BodyChoice::Report { d, .. } => agent(*d),
+        BodyChoice::Find(..) => operator(HUGO),
+        BodyChoice::Disclose { named, .. } => operator(if *named { HUGO } else { ADA }),
+        BodyChoice::AuditRead | BodyChoice::Unseal { shares: true, .. } => operator(ODO),
+        BodyChoice::Renew { d, .. } => agent(*d),
+        BodyChoice::Refusals(_) | BodyChoice::Enrol { .. } => node(1),
+        BodyChoice::PeerUnseal { node: asks, .. } => node(*asks),
+        BodyChoice::Bootstrap
+        | BodyChoice::Grant(..)
+        | BodyChoice::Revoke(..)
+        | BodyChoice::ClusterChange
+        | BodyChoice::Deny(_)
+        | BodyChoice::Allow(_)
+        | BodyChoice::Seal(_)
+        | BodyChoice::Rotate { .. }
+        | BodyChoice::Rekey { .. }
+        | BodyChoice::RenewSigner { .. }
+        | BodyChoice::Reseal { .. }
+        | BodyChoice::Unseal { shares: false, .. } => operator(ROOT),
+        BodyChoice::AgentCa(..)
+        | BodyChoice::Issue(..)
+        | BodyChoice::RevokeToken(_)
+        | BodyChoice::Group { .. } => operator(ROOT),
     }
 }
 
-pub(super) fn body_of(what: &What, model: &Model) -> CommandBody {
-    match what {
-        What::Bootstrap => bootstrap(),
-        What::Escrow { d, v, p, expected, fill, package, epoch, import: _ } => {
+pub(super) fn body_of(body_choice: &BodyChoice, model: &Model) -> CommandBody {
+    match body_choice {
+        BodyChoice::Bootstrap => bootstrap(),
+        BodyChoice::Escrow { d, v, p, expected, fill, package, epoch, import: _ } => {
             let right = model.current(device(*d), volume(*v));
             let mut escrow = escrow_of(*d, *v, *p, expected.unwrap_or(right), *fill);
             escrow.key.epoch = Epoch::new(*epoch);
@@ -309,61 +318,61 @@ pub(super) fn body_of(what: &What, model: &Model) -> CommandBody {
             }
             CommandBody::Escrow(escrow)
         }
-        What::Report { d, volumes, status } => {
+        BodyChoice::Report { d, volumes, status } => {
             let status =
                 if *status { EncryptionState::Encrypted } else { EncryptionState::Unknown };
             let volumes = volumes.iter().map(|v| compliance(*v, status)).collect();
             CommandBody::ReportCompliance(report_of(*d, volumes))
         }
-        What::Find(kind, n) => CommandBody::FindKeys(match kind {
+        BodyChoice::Find(kind, n) => CommandBody::FindKeys(match kind {
             0 => FindQuery::Prefix(protector(*n).prefix()),
             1 => FindQuery::Protector(protector(*n)),
             2 => FindQuery::Device(device(n % 4)),
             _ => FindQuery::Volume(device(n % 3), volume(n / 3)),
         }),
-        What::Disclose { p, v, named } => disclose_of(*p, *v, named.then_some("eve")),
-        What::Grant(to, role, None) => grant(OPERATORS[usize::from(*to)], *role),
-        What::Grant(to, role, Some(g)) => {
+        BodyChoice::Disclose { p, v, named } => disclose_of(*p, *v, named.then_some("eve")),
+        BodyChoice::Grant(to, role, None) => grant(OPERATORS[usize::from(*to)], *role),
+        BodyChoice::Grant(to, role, Some(g)) => {
             grant_for(OPERATORS[usize::from(*to)], *role, &[GROUPS[usize::from(*g)]])
         }
-        What::Revoke(from, role) => revoke(OPERATORS[usize::from(*from)], *role),
-        What::AuditRead => CommandBody::AuditRead { detail: name("1 to 9") },
-        What::Refusals(count) => CommandBody::Refusals((0..*count).map(refusal_of).collect()),
-        What::ClusterChange => CommandBody::ClusterChange { detail: name("add node/4") },
-        What::Deny(n) => {
+        BodyChoice::Revoke(from, role) => revoke(OPERATORS[usize::from(*from)], *role),
+        BodyChoice::AuditRead => CommandBody::AuditRead { detail: name("1 to 9") },
+        BodyChoice::Refusals(count) => CommandBody::Refusals((0..*count).map(refusal_of).collect()),
+        BodyChoice::ClusterChange => CommandBody::ClusterChange { detail: name("add node/4") },
+        BodyChoice::Deny(n) => {
             let reason = if n % 2 == 0 { name("stolen") } else { name("left the company") };
             CommandBody::Deny { subject: subject(*n), reason }
         }
-        What::Allow(n) => CommandBody::Allow { subject: subject(*n) },
-        What::Seal(n) => seal(&format!("incident {n}")),
-        What::Rotate { late } => {
-            // Every other one leaves a number out.
+        BodyChoice::Allow(n) => CommandBody::Allow { subject: subject(*n) },
+        BodyChoice::Seal(n) => seal(&format!("incident {n}")),
+        BodyChoice::Rotate { late } => {
+            // Every second rotation skips an epoch number.
             let step = if model.later_epochs.len().is_multiple_of(2) { 1 } else { 2 };
             rotate_by(model.root, model.newest_epoch() + if *late { 0 } else { step })
         }
-        What::Rekey { to, late } => {
+        BodyChoice::Rekey { to, late } => {
             let epochs = model.later_epochs.len() + 1;
             rekey_of(model.root, *to, epochs - usize::from(*late), model.agent_cas.len())
         }
-        What::RenewSigner { to, late } => next_signer(model, *to, *late),
-        What::PeerUnseal { node, giver, late } => {
+        BodyChoice::RenewSigner { to, late } => next_signer(model, *to, *late),
+        BodyChoice::PeerUnseal { node, giver, late } => {
             unseal_by_peer(model.seals.saturating_sub(u64::from(*late)), *node, *giver)
         }
-        What::Reseal { key, fill, from_escrow, ahead } => {
+        BodyChoice::Reseal { key, fill, from_escrow, ahead } => {
             let epoch = model.newest_epoch() + u32::from(*ahead);
             reseal_body(model, (*key, *fill), *from_escrow, epoch)
         }
-        What::Unseal { shares, late } => {
+        BodyChoice::Unseal { shares, late } => {
             let seals = model.seals.saturating_sub(u64::from(*late));
             if *shares { unseal_by_shares(seals) } else { unseal(seals) }
         }
-        What::Group { d, g, into: true } => add_to_group(*d, GROUPS[usize::from(*g)]),
-        What::Group { d, g, into: false } => remove_from_group(*d, GROUPS[usize::from(*g)]),
-        What::AgentCa(..)
-        | What::Issue(..)
-        | What::RevokeToken(_)
-        | What::Enrol { .. }
-        | What::Renew { .. } => enrolment_body(what, model),
+        BodyChoice::Group { d, g, into: true } => add_to_group(*d, GROUPS[usize::from(*g)]),
+        BodyChoice::Group { d, g, into: false } => remove_from_group(*d, GROUPS[usize::from(*g)]),
+        BodyChoice::AgentCa(..)
+        | BodyChoice::Issue(..)
+        | BodyChoice::RevokeToken(_)
+        | BodyChoice::Enrol { .. }
+        | BodyChoice::Renew { .. } => enrolment_body(body_choice, model),
     }
 }
 
@@ -384,19 +393,19 @@ fn refusal_of(n: u8) -> RefusalCount {
     }
 }
 
-fn enrolment_body(what: &What, model: &Model) -> CommandBody {
-    match what {
-        // One in eight is wrapped by another root key than the one that counts.
-        What::AgentCa(number, fill) => {
+fn enrolment_body(body_choice: &BodyChoice, model: &Model) -> CommandBody {
+    match body_choice {
+        // One in eight is wrapped with a root key other than the current one.
+        BodyChoice::AgentCa(number, fill) => {
             agent_ca_by(model.root + u8::from(fill % 8 == 0), *number, *fill)
         }
-        What::Issue(n, of) => {
+        BodyChoice::Issue(n, of) => {
             let device = TokenBinding::Device(device(n % 3));
             let binding = of.map_or(device, |g| group(GROUPS[usize::from(g)], 2));
             issue_for(*n, binding)
         }
-        What::RevokeToken(n) => CommandBody::RevokeToken(token_id(*n)),
-        What::Enrol { t, secret, d, key, ca, fill } => CommandBody::Enrol(Enrol {
+        BodyChoice::RevokeToken(n) => CommandBody::RevokeToken(token_id(*n)),
+        BodyChoice::Enrol { t, secret, d, key, ca, fill } => CommandBody::Enrol(Enrol {
             shared_id: None,
             token: token_id(*t),
             token_digest: [*secret; 32],
@@ -406,8 +415,8 @@ fn enrolment_body(what: &What, model: &Model) -> CommandBody {
                 ..device_certificate(*key, *fill, 1_000_000)
             },
         }),
-        // Days of age of the old certificate: 60 are two thirds of its life.
-        What::Renew { d, key, age, fill, with: _ } => {
+        // `age` is the old certificate's age in days; 60 days are two thirds of its lifetime.
+        BodyChoice::Renew { d, key, age, fill, with: _ } => {
             let day = 86_400_000;
             CommandBody::Renew(Renew {
                 device: device(*d),
@@ -420,7 +429,8 @@ fn enrolment_body(what: &What, model: &Model) -> CommandBody {
     }
 }
 
-/// A key that is sealed anew, made from what is stored or from what was escrowed.
+/// Returns a command with one re-encrypted key, derived from the stored or from the originally
+/// escrowed ciphertext.
 fn reseal_body(model: &Model, (key, fill): (u8, u8), from_escrow: bool, epoch: u32) -> CommandBody {
     let Some(key) = model.keys.get(usize::from(key) % model.keys.len().max(1)) else {
         return reseal(epoch, Vec::new());

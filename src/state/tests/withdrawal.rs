@@ -1,14 +1,14 @@
-//! CAs of devices that are withdrawn.
+//! Tests of withdrawn agent CAs.
 
 use holdfast_core::domain::*;
 
-use super::enrolment::given;
+use super::enrolment::issued_certificate;
 use super::fixtures::*;
 use crate::*;
 
-const BEGIN: u64 = 1_700_000_000_000;
+const START_MS: u64 = 1_700_000_000_000;
 
-/// With two CAs of the cluster's own.
+/// Returns a state machine with two of the cluster's own CAs.
 fn rig() -> Rig {
     let mut rig = Rig::ready();
     rig.accept(operator(ROOT), agent_ca(1, 1));
@@ -20,7 +20,7 @@ fn escrow(n: u8) -> CommandBody {
     CommandBody::Escrow(escrow_of(1, n, n, 0, n))
 }
 
-/// An enrolment whose certificate is of the second CA.
+/// Returns an enrolment whose certificate was issued by the second CA.
 fn enrol_into_newest(d: u8, fill: u8) -> CommandBody {
     let CommandBody::Enrol(enrol) = enrol_of(1, d, 1, fill) else { unreachable!() };
     let certificate = DeviceCertificate { agent_ca: 2, ..enrol.certificate };
@@ -28,7 +28,7 @@ fn enrol_into_newest(d: u8, fill: u8) -> CommandBody {
 }
 
 #[test]
-fn whoever_comes_with_a_certificate_of_a_withdrawn_ca_is_refused_until_it_is_restored() {
+fn certificates_of_a_withdrawn_ca_are_rejected_until_it_is_allowed() {
     let mut rig = rig();
     rig.accept(operator(ROOT), deny("agent-ca/1"));
     let refused = rig.send_with(agent(1), certificate_by(1, 7), 1, escrow(1)).outcome;
@@ -48,7 +48,7 @@ fn whoever_comes_with_a_certificate_of_a_withdrawn_ca_is_refused_until_it_is_res
 }
 
 #[test]
-fn the_ca_that_signs_stays_and_so_do_the_configured_ones_before_there_is_another() {
+fn the_newest_or_only_ca_cannot_be_withdrawn() {
     let mut rig = Rig::ready();
     assert_eq!(rig.refuse(operator(ROOT), deny("agent-ca/0")), Rejection::LastAgentCa(0));
     assert_eq!(rig.refuse(operator(ROOT), deny("agent-ca/1")), Rejection::UnknownAgentCa(1));
@@ -63,44 +63,46 @@ fn the_ca_that_signs_stays_and_so_do_the_configured_ones_before_there_is_another
 }
 
 #[test]
-fn a_device_renews_into_the_newest_ca_at_any_time_and_within_it_in_the_last_third() {
+fn early_renewal_is_allowed_only_to_move_to_the_newest_ca() {
     let mut rig = rig();
     rig.accept(operator(ROOT), issue_for(1, group("berlin", 2)));
     rig.accept(node(1), enrol_of(1, 1, 1, 1));
     rig.accept(node(1), enrol_into_newest(3, 3));
-    rig.now = BEGIN + 86_400_000;
+    rig.now = START_MS + 86_400_000;
     let mut renew = |n: u8, shown| {
-        let body = renew_of(n, n, n, BEGIN);
+        let body = renew_of(n, n, n, START_MS);
         let CommandBody::Renew(renew) = body else { unreachable!() };
         let certificate = DeviceCertificate { agent_ca: 2, ..renew.certificate };
         let body = CommandBody::Renew(Renew { certificate, ..renew });
         rig.send_with(agent(n), shown, n.into(), body).outcome
     };
-    assert!(renew(1, given(1)).is_ok());
+    assert!(renew(1, issued_certificate(1)).is_ok());
     assert!(renew(2, certificate_by(0, 7)).is_ok(), "a configured one");
-    let due = at(BEGIN + 60 * 86_400_000);
-    let by_newest = given(3).map(|shown| ShownCertificate { agent_ca: Some(2), ..shown });
+    let due = at(START_MS + 60 * 86_400_000);
+    let by_newest =
+        issued_certificate(3).map(|shown| PresentedCertificate { agent_ca: Some(2), ..shown });
     assert_eq!(renew(3, by_newest), Err(Rejection::RenewalTooEarly(due)));
 }
 
 #[test]
-fn no_certificate_counts_that_a_withdrawn_ca_has_signed_since() {
+fn enrolment_signed_by_a_withdrawn_ca_is_rejected() {
     let mut rig = rig();
     rig.accept(operator(ROOT), issue_for(1, TokenBinding::Device(device(1))));
     rig.accept(operator(ROOT), deny("agent-ca/1"));
-    // The node that took it had not heard of that yet; the token is still good.
+    // The receiving node had not yet learnt of the withdrawal. The token stays valid.
     assert_eq!(rig.refuse(node(1), enrol_of(1, 1, 1, 1)), Rejection::UnknownAgentCa(1));
     rig.accept(node(1), enrol_into_newest(1, 2));
 }
 
-/// CAs that are made and withdrawn, devices that come with certificates of them, and nodes that ask for the root key.
+/// Returns a history in which CAs are created and withdrawn, devices present their certificates,
+/// and nodes request the root key.
 pub(super) fn history() -> Vec<Command> {
     let bodies = [
         (operator(ROOT), None, bootstrap()),
         (operator(ROOT), None, agent_ca(1, 1)),
         (operator(ROOT), None, agent_ca(2, 2)),
         (agent(1), certificate_by(0, 7), escrow(1)),
-        (agent(1), certificate_by(0, 7), renew_of(1, 1, 1, BEGIN)),
+        (agent(1), certificate_by(0, 7), renew_of(1, 1, 1, START_MS)),
         (operator(ROOT), certificate(6), deny("agent-ca/2")),
         (operator(ROOT), certificate(6), deny("agent-ca/1")),
         (agent(1), certificate_by(1, 7), escrow(2)),
@@ -114,7 +116,7 @@ pub(super) fn history() -> Vec<Command> {
         certificate,
         roles: Default::default(),
         request_id: request(id),
-        time: at(BEGIN + id),
+        time: at(START_MS + id),
         body,
     });
     commands.collect()

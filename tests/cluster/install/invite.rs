@@ -1,4 +1,5 @@
-//! `holdfast cluster invite`: who gets the root key, and what an unfinished join leaves behind.
+//! Tests of `holdfast cluster invite`: which hosts get the root key, and what an unfinished join
+//! leaves behind.
 
 use std::process::Stdio;
 
@@ -6,7 +7,7 @@ use holdfast_devtools::local_cluster::wait_for;
 use tokio::io::{AsyncBufReadExt as _, AsyncRead, AsyncWriteExt as _, BufReader, Lines};
 use tokio::process::{Child, ChildStderr, ChildStdout};
 
-use super::{Hosts, LIMIT};
+use super::{COMMAND_TIMEOUT, Hosts};
 use crate::harness::write_file;
 
 const INVITE: &str = "holdfast cluster invite --host keys2";
@@ -15,7 +16,7 @@ const ADMIN: &str = "--addr keys1:7401 --cacert /etc/holdfast/node-ca.pem \
                      --cert /etc/holdfast/pki/administrator/operator-alice.pem \
                      --key /etc/holdfast/pki/administrator/operator-alice.key";
 
-/// A running command that a person watches and types into.
+/// A running interactive command, whose output the test reads and whose input it types.
 struct Terminal {
     child: Child,
     stdout: Lines<BufReader<ChildStdout>>,
@@ -26,7 +27,7 @@ struct Terminal {
 async fn line_with(lines: &mut Lines<BufReader<impl AsyncRead + Unpin>>, prefix: &str) -> String {
     let mut skipped = Vec::new();
     loop {
-        match tokio::time::timeout(LIMIT, lines.next_line()).await {
+        match tokio::time::timeout(COMMAND_TIMEOUT, lines.next_line()).await {
             Ok(Ok(Some(line))) if line.starts_with(prefix) => return line,
             Ok(Ok(Some(line))) => skipped.push(line),
             end => panic!("no line begins with {prefix:?}: {skipped:?}, then {end:?}"),
@@ -66,9 +67,10 @@ impl Terminal {
         line_with(&mut self.stderr, CODE).await
     }
 
-    /// Waits for the end of the command, and checks its exit code and its remaining messages.
-    async fn ends(mut self, code: i32, message: &str) {
-        let status = tokio::time::timeout(LIMIT, self.child.wait()).await.unwrap().unwrap();
+    /// Waits for the command to exit, and checks its exit code and its remaining messages.
+    async fn assert_exit(mut self, code: i32, message: &str) {
+        let status =
+            tokio::time::timeout(COMMAND_TIMEOUT, self.child.wait()).await.unwrap().unwrap();
         let mut rest = String::new();
         while let Some(line) = self.stderr.next_line().await.unwrap() {
             rest.push_str(&line);
@@ -78,7 +80,7 @@ impl Terminal {
 }
 
 impl Hosts {
-    /// One host lets another one in, by this command.
+    /// Runs the command `invite` on host `by`, and joins `host` to the cluster with the invitation.
     pub(super) async fn invite(&self, by: u8, invite: &str, host: u8) {
         let (mut inviter, invitation) = Terminal::invite(self, by, invite).await;
         let mut joiner = Terminal::join(self, host, &format!("keys{host}"), &invitation).await;
@@ -86,8 +88,8 @@ impl Hosts {
         if !invite.contains("--skip-confirmation") {
             inviter.enter("yes").await;
         }
-        inviter.ends(0, "").await;
-        joiner.ends(0, "").await;
+        inviter.assert_exit(0, "").await;
+        joiner.assert_exit(0, "").await;
     }
 
     /// Runs a `holdfast` command as the administrator, and returns its standard output.
@@ -98,45 +100,45 @@ impl Hosts {
     }
 }
 
-/// Joins that must not succeed, at a cluster whose only server is the first host.
+/// Attempts joins that must fail, on a cluster whose only server is the first host.
 pub(super) async fn failed_joins(hosts: &Hosts) {
     hosts.admin("grant add alice auditor").await;
-    a_thief_of_the_text_gets_nothing(hosts).await;
-    a_sealed_cluster_admits_nobody(hosts).await;
+    assert_stolen_invitation_is_useless(hosts).await;
+    assert_sealed_cluster_admits_no_host(hosts).await;
     an_unfinished_join_leaves_its_certificate_denied(hosts).await;
 }
 
-async fn a_thief_of_the_text_gets_nothing(hosts: &Hosts) {
+async fn assert_stolen_invitation_is_useless(hosts: &Hosts) {
     let (mut inviter, invitation) = Terminal::invite(hosts, 1, INVITE).await;
     let other = Terminal::join(hosts, 3, "keys3", &invitation).await;
-    other.ends(2, "the invitation is for keys2").await;
+    other.assert_exit(2, "the invitation is for keys2").await;
     let mut thief = Terminal::join(hosts, 3, "keys2", &invitation).await;
     line_with(&mut inviter.stderr, "a machine at 10.231.77.3 ").await;
     assert_eq!(inviter.code().await, thief.code().await);
     // The invited host shows no code, so the administrator has nothing to confirm.
     let invited = Terminal::join(hosts, 2, "keys2", &invitation).await;
-    invited.ends(1, "somebody else has its text").await;
+    invited.assert_exit(1, "somebody else has its text").await;
     inviter.enter("no").await;
-    inviter.ends(1, "nothing was handed over").await;
-    thief.ends(1, "this host was not admitted").await;
+    inviter.assert_exit(1, "nothing was handed over").await;
+    thief.assert_exit(1, "this host was not admitted").await;
 
     // A script that does not pass the flag confirms nothing.
     let (mut inviter, invitation) = Terminal::invite(hosts, 1, INVITE).await;
     drop(inviter.child.stdin.take());
     let thief = Terminal::join(hosts, 3, "keys2", &invitation).await;
-    inviter.ends(2, "--skip-confirmation").await;
-    thief.ends(1, "this host was not admitted").await;
+    inviter.assert_exit(2, "--skip-confirmation").await;
+    thief.assert_exit(1, "this host was not admitted").await;
     assert!(!hosts.admin("audit list").await.contains("node-admit"));
 }
 
-async fn a_sealed_cluster_admits_nobody(hosts: &Hosts) {
+async fn assert_sealed_cluster_admits_no_host(hosts: &Hosts) {
     let (mut inviter, invitation) = Terminal::invite(hosts, 1, INVITE).await;
     let mut joiner = Terminal::join(hosts, 2, "keys2", &invitation).await;
     assert_eq!(inviter.code().await, joiner.code().await);
     hosts.admin("operator seal --reason incident").await;
     inviter.enter("yes").await;
-    inviter.ends(6, "sealed").await;
-    joiner.ends(1, "this host was not admitted").await;
+    inviter.assert_exit(6, "sealed").await;
+    joiner.assert_exit(1, "this host was not admitted").await;
     assert!(hosts.admin("audit list --action node-admit").await.contains("CLUSTER_SEALED"));
     let (code, output) = hosts.run(1, INVITE).await;
     assert!(code == 6 && !output.contains("holdfast-invitation:"), "{output}");
@@ -152,7 +154,7 @@ async fn an_unfinished_join_leaves_its_certificate_denied(hosts: &Hosts) {
         let joiner = Terminal::join(hosts, 2, "keys2", &invitation).await;
         inviter.code().await;
         inviter.enter("yes").await;
-        let installed = wait_for("the new host has its files", LIMIT, || async {
+        let installed = wait_for("the new host has its files", COMMAND_TIMEOUT, || async {
             hung.exists().then_some(()).ok_or_else(String::new)
         });
         installed.await.unwrap();
@@ -160,7 +162,7 @@ async fn an_unfinished_join_leaves_its_certificate_denied(hosts: &Hosts) {
             inviter.child.kill().await.unwrap();
         } else {
             hosts.admin("operator seal --reason incident").await;
-            inviter.ends(6, "stays denied").await;
+            inviter.assert_exit(6, "stays denied").await;
             hosts.admin("operator unseal --auto").await;
         }
         let pem = std::fs::read(hosts.path(2, "/etc/holdfast/node.pem")).unwrap();
@@ -173,7 +175,7 @@ async fn an_unfinished_join_leaves_its_certificate_denied(hosts: &Hosts) {
         }
         write_file(&fails, b"systemctl enable --now holdfast\n");
         std::fs::remove_file(&hangs).unwrap();
-        joiner.ends(1, "it is to fail").await;
+        joiner.assert_exit(1, "it is to fail").await;
         std::fs::remove_file(&fails).unwrap();
         std::fs::remove_file(&hung).unwrap();
     }

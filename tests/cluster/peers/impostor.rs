@@ -1,4 +1,4 @@
-//! A peer port that says what a test wants, with the certificate of a node.
+//! A fake peer port that has a node's certificate and returns the responses that a test chooses.
 
 use std::pin::Pin;
 
@@ -14,17 +14,19 @@ use tonic::{Request, Response, Status, Streaming};
 use super::{identity, node_ca};
 use crate::harness::Harness;
 
-/// Answers in the place of a node.
+/// A fake peer service that impersonates a node.
 #[derive(Default)]
 pub(super) struct Impostor {
-    /// What it says when it is greeted.
+    /// The response to `hello`. If `None`, the call fails.
     pub(super) greeting: Option<pb::HelloResponse>,
-    /// An index at which the others' state is known to them. Its own is another one.
+    /// A log index at which the other nodes know their state digest. The impostor reports a
+    /// different digest.
     pub(super) index: u64,
 }
 
 impl Impostor {
-    /// Serves with the node's certificate; where, and what to end it by.
+    /// Serves with the node's certificate. Returns the bound address and a handle that stops the
+    /// server.
     pub(super) async fn serve(
         self,
         harness: &Harness,
@@ -44,7 +46,7 @@ impl Impostor {
 
 type Never<T> = Pin<Box<dyn Stream<Item = Result<T, Status>> + Send>>;
 
-fn silent<T>() -> Result<Response<T>, Status> {
+fn unavailable<T>() -> Result<Response<T>, Status> {
     Err(Status::unavailable("only the state is told here"))
 }
 
@@ -72,66 +74,66 @@ impl PeerService for Impostor {
         &self,
         _: Request<pb::HelloRequest>,
     ) -> Result<Response<pb::HelloResponse>, Status> {
-        self.greeting.clone().map_or_else(silent, |greeting| Ok(Response::new(greeting)))
+        self.greeting.clone().map_or_else(unavailable, |greeting| Ok(Response::new(greeting)))
     }
     async fn append(
         &self,
         _: Request<Streaming<pb::AppendRequest>>,
     ) -> Result<Response<Self::AppendStream>, Status> {
-        silent()
+        unavailable()
     }
     async fn vote(
         &self,
         _: Request<pb::VoteRequest>,
     ) -> Result<Response<pb::VoteResponse>, Status> {
-        silent()
+        unavailable()
     }
     async fn pre_vote(
         &self,
         _: Request<pb::VoteRequest>,
     ) -> Result<Response<pb::VoteResponse>, Status> {
-        silent()
+        unavailable()
     }
     async fn install_snapshot(
         &self,
         _: Request<Streaming<pb::SnapshotChunk>>,
     ) -> Result<Response<pb::InstallSnapshotResponse>, Status> {
-        silent()
+        unavailable()
     }
     async fn transfer_leader(
         &self,
         _: Request<pb::TransferLeaderRequest>,
     ) -> Result<Response<pb::TransferLeaderResponse>, Status> {
-        silent()
+        unavailable()
     }
     async fn forward(
         &self,
         _: Request<Streaming<pb::ForwardRequest>>,
     ) -> Result<Response<Self::ForwardStream>, Status> {
-        silent()
+        unavailable()
     }
     async fn read_index(
         &self,
         _: Request<pb::ReadIndexRequest>,
     ) -> Result<Response<pb::ReadIndexResponse>, Status> {
-        silent()
+        unavailable()
     }
     async fn status(
         &self,
         _: Request<pb::StatusRequest>,
     ) -> Result<Response<pb::StatusResponse>, Status> {
-        silent()
+        unavailable()
     }
     async fn membership(
         &self,
         _: Request<pb::MembershipRequest>,
     ) -> Result<Response<pb::MembershipResponse>, Status> {
-        silent()
+        unavailable()
     }
     async fn freeze(
         &self,
         _: Request<pb::FreezeRequest>,
     ) -> Result<Response<pb::FreezeResponse>, Status> {
-        silent()
+        unavailable()
     }
 }

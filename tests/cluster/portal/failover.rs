@@ -1,5 +1,5 @@
-//! Chromium gets a key while one server is faulty: with three address records, behind HAProxy, and
-//! behind nginx. Each of the three browsers logs in once.
+//! Tests that Chromium gets a key while one server is faulty: with three DNS address records,
+//! behind HAProxy, and behind nginx. Each of the three browsers logs in once.
 
 use std::os::unix::fs::PermissionsExt as _;
 use std::time::Duration;
@@ -17,26 +17,28 @@ use crate::harness::{Harness, new_escrow, new_key, temporary_dir};
 use crate::oidc::{Provider, certificates, python_with};
 
 const NAME: &str = "keys.example.org";
-/// The time that a leader must have led before it hands over because of a hung disk.
+/// Minimum time that a node must have been the leader before it transfers leadership because of a
+/// hung disk.
 const LEADER_TENURE: Duration = Duration::from_secs(5);
 
-struct Rig {
+struct FailoverFixture {
     harness: Harness,
     url: String,
     port: u16,
     protector: ProtectorId,
     key: RecoveryKey,
-    /// With DNS alone, behind HAProxy, and behind nginx.
+    /// The browsers that connect with DNS alone, through HAProxy, and through nginx.
     browsers: [(&'static str, Browser); 3],
-    /// The number of disclosures that were asked for.
-    asked: usize,
+    /// The number of disclosures requested so far.
+    requested: usize,
 }
 
-/// Drops the packets between one server and the others, until this is dropped.
+/// Guard that drops the packets between one server and the others while it exists.
 struct Partition(String);
 
 impl Partition {
-    /// Each server runs with the number of its peer port as its group id.
+    /// Isolates `node`. Its packets are matched by group id: each server runs with the number of
+    /// its peer port as its group id.
     fn of(harness: &Harness, node: u64) -> Self {
         let port = |node| harness.cluster.node(node).unwrap().ports().peer;
         let (own, table) = (port(node), format!("holdfast_test_{}", port(node)));
@@ -59,7 +61,7 @@ fn nft(rules: &str) {
     assert!(std::process::Command::new("nft").arg(rules).status().unwrap().success(), "{rules}");
 }
 
-/// Opens a browser for which the portal's name has these addresses, and logs in.
+/// Opens a browser in which the portal's name resolves to `addresses`, and logs in.
 async fn logged_in(url: &str, addresses: &[String]) -> Browser {
     let profile = tempfile::tempdir().unwrap();
     let records: String = addresses.iter().map(|address| format!("{address} {NAME}\n")).collect();
@@ -77,13 +79,13 @@ impl Browser {
     async fn log_in_at_provider(&self, url: &str) {
         self.client.goto(url).await.unwrap();
         self.click("button[value=hugo]").await;
-        self.see("#q").await;
+        self.wait_for_element("#q").await;
     }
 
     /// Searches for a key and fills in the form, without submitting it.
     async fn fill_in_form(&self, url: &str, protector: ProtectorId) {
         self.client.goto(&format!("{url}/?q={protector}")).await.unwrap();
-        self.see("#reason").await;
+        self.wait_for_element("#reason").await;
         let fill = "const form = document.querySelector('.ask'); \
                     form.reason.value = 'LOST_PIN'; form.user.value = 'CORP\\\\alice'";
         self.run(fill).await;
@@ -93,7 +95,7 @@ impl Browser {
     async fn submit(&self) -> (String, Duration) {
         let start = Instant::now();
         self.click(".ask button").await;
-        let shown = wait_for("the key is shown", LIMIT, || async {
+        let shown = wait_for("the key is shown", WAIT_TIMEOUT, || async {
             let script =
                 "return document.querySelector('#groups')?.innerText ?? [document.body.innerText]";
             let found = self.client.execute(script, Vec::new()).await;
@@ -103,7 +105,7 @@ impl Browser {
         (shown.await.unwrap().split_whitespace().collect(), start.elapsed())
     }
 
-    /// Discloses a key as a program does that sends no request id, and returns the status.
+    /// Discloses a key like a program that sends no request id, and returns the HTTP status.
     async fn disclose_as_program(&self, protector: ProtectorId) -> Value {
         let script = format!(
             "const headers = {{ Accept: 'application/json', 'Content-Type': 'application/json' }};
@@ -115,7 +117,7 @@ impl Browser {
     }
 }
 
-impl Rig {
+impl FailoverFixture {
     async fn searches_at(&self, node: u64) -> Vec<String> {
         let (_, page) = self.harness.page(node, "/metrics").await;
         page.lines().filter(|line| line.contains("FindKeys")).map(str::to_owned).collect()
@@ -123,7 +125,7 @@ impl Rig {
 
     /// Fills in the form in each browser, and returns the server that the first one is talking to.
     async fn prepare(&mut self) -> u64 {
-        self.harness.cluster.wait_healthy(LIMIT).await.unwrap();
+        self.harness.cluster.wait_healthy(WAIT_TIMEOUT).await.unwrap();
         for node in 1..=3 {
             self.wait_for_health(&address_of(node), "200").await;
         }
@@ -137,7 +139,7 @@ impl Rig {
 
     async fn wait_for_health(&self, address: &str, status: &str) {
         let url = format!("https://{address}:{}/healthz", self.port);
-        wait_for(&format!("{url} answers {status}"), LIMIT, || async {
+        wait_for(&format!("{url} answers {status}"), WAIT_TIMEOUT, || async {
             let args = ["-sk", "--noproxy", "*", "-o", "/dev/null", "-w", "%{http_code}", &url];
             let output = Command::new("curl").args(args).output().await.unwrap();
             let found = String::from_utf8(output.stdout).unwrap();
@@ -150,7 +152,7 @@ impl Rig {
     async fn make_leader(&self, node: u64) {
         if self.harness.cluster.leader().await.unwrap() != node {
             let args = ["cluster", "transfer", &node.to_string()];
-            self.harness.run(&self.harness.administrator, &args).await.ends_with(0);
+            self.harness.run(&self.harness.administrator, &args).await.assert_code(0);
         }
     }
 
@@ -162,7 +164,7 @@ impl Rig {
             println!("{fault}, {front}: {took:.1?}");
             assert_eq!(key, self.key.expose_secret(), "{fault}, {front}");
         }
-        // The proxies go round the servers, so one of three requests meets the faulty one.
+        // The proxies use round-robin, so one of three requests reaches the faulty server.
         let protector = self.protector;
         join_all(self.browsers[1..].iter().map(|(front, browser)| async move {
             for _ in 0..3 {
@@ -170,10 +172,11 @@ impl Rig {
             }
         }))
         .await;
-        self.asked += browsers.len() + 6;
+        self.requested += browsers.len() + 6;
     }
 
-    /// Expects the keys, and that the browser without a proxy was sent away by `node`.
+    /// Expects the keys, and that `node` made the browser without a proxy fail over to another
+    /// server.
     async fn expect_failover(&mut self, fault: &str, node: u64) {
         let metric = "holdfast_portal_failovers_total";
         let before = self.harness.metric(node, metric).await;
@@ -190,7 +193,7 @@ impl Rig {
         config.remove("auto_unseal_key_file").unwrap();
         write_file(&path, config.to_string().as_bytes());
         self.restart(node).await;
-        wait_for("the sealed server is ready for escrow", LIMIT, || async {
+        wait_for("the sealed server is ready for escrow", WAIT_TIMEOUT, || async {
             let (status, text) = self.harness.page(node, "/readyz").await;
             if status == 200 && text.contains("sealed") { Ok(()) } else { Err(text) }
         })
@@ -235,12 +238,13 @@ impl Rig {
         self.prepare().await;
         let node = self.harness.cluster.leader().await.unwrap();
         self.harness.signal(node, Signal::STOP);
-        // DNS alone does not survive this one.
+        // The browser with DNS alone cannot fail over from this fault.
         self.expect_keys("leader frozen", 1).await;
         self.harness.signal(node, Signal::CONT);
     }
 
-    /// Only a first disclosure is charged to the quota; a retry is recorded as `repeated`.
+    /// Asserts that each request was recorded as one disclosure. Only a first disclosure is charged
+    /// to the quota; a retry is recorded as `repeated`.
     async fn expect_each_disclosed_once(&self) {
         let filter = AuditFilter { action: "disclose".to_owned(), ..AuditFilter::default() };
         let auditor = self.harness.client(&self.harness.auditor);
@@ -248,7 +252,7 @@ impl Rig {
         while let Some(page) = listing.next().await.unwrap() {
             disclosed += page.iter().filter(|record| record.outcome == "ok").count();
         }
-        assert_eq!(disclosed, self.asked);
+        assert_eq!(disclosed, self.requested);
     }
 
     async fn majority_gone(&mut self) {
@@ -263,13 +267,15 @@ impl Rig {
         for (front, browser) in self.browsers.iter().rev() {
             // The retry page gives up, keeps the form, and leads to the reports.
             browser.click(".ask button").await;
-            browser.see("#retrying:not([hidden])").await;
-            browser.see("#retry-by-hand:not([hidden]) [name=reason][value=LOST_PIN]").await;
+            browser.wait_for_element("#retrying:not([hidden])").await;
+            browser
+                .wait_for_element("#retry-by-hand:not([hidden]) [name=reason][value=LOST_PIN]")
+                .await;
             browser.screenshot(&format!("retry-{front}")).await;
             for _ in 0..3 {
                 browser.client.goto(&format!("{url}/reports/computer-compliance")).await.unwrap();
                 browser.click("a[href*='stale=yes']").await;
-                browser.see(".report").await;
+                browser.wait_for_element(".report").await;
             }
         }
     }
@@ -279,7 +285,7 @@ impl Rig {
 /// quorum, which is a different fault from the one under test, so this test must run alone.
 #[tokio::test(flavor = "multi_thread")]
 #[ignore = "must run alone; .ci/run runs it after the other tests"]
-async fn a_browser_gets_the_key_whichever_way_one_server_fails() {
+async fn browser_gets_the_key_whichever_way_one_server_fails() {
     let tools = ["chromedriver", "haproxy", "nginx", "nft", "curl", "mkfs.ext4", "fsfreeze"];
     if !(require::root() && tools.into_iter().all(require::tool)) {
         return;
@@ -317,7 +323,15 @@ async fn a_browser_gets_the_key_whichever_way_one_server_fails() {
         ("nginx", logged_in(&url, &[NGINX.to_owned()]).await),
     ];
     let protector = escrow.protector;
-    let mut rig = Rig { harness, url, port, protector, key: recovery_key, browsers, asked: 0 };
+    let mut rig = FailoverFixture {
+        harness,
+        url,
+        port,
+        protector,
+        key: recovery_key,
+        browsers,
+        requested: 0,
+    };
     rig.sealed().await;
     rig.hung_disks().await;
     rig.lost_leaders().await;

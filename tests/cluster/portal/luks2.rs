@@ -1,4 +1,4 @@
-//! The text that the pages show of a LUKS2 recovery key opens a real volume.
+//! Tests that a LUKS2 recovery key, as the portal displays it, unlocks a real volume.
 
 use holdfast_core::crypto::system_rng;
 use holdfast_core::domain::{ProtectorKind, RecoveryKey};
@@ -15,13 +15,14 @@ async fn sh(script: &str) {
 
 /// Types the visible text of an element into cryptsetup. Line breaks are layout, not characters.
 async fn type_into_cryptsetup(browser: &Browser, selector: &str, volume: &str) {
-    browser.see(selector).await;
+    browser.wait_for_element(selector).await;
     let text = browser.run(&format!("return document.querySelector('{selector}').innerText")).await;
     let typed: String = text.as_str().unwrap().split_whitespace().collect();
     sh(&format!("echo '{typed}' | cryptsetup open --test-passphrase {volume}")).await;
 }
 
-/// `desk` is logged in as the help desk, and `phone` as alice.
+/// Asserts that the key shown to the help desk and to the user unlocks the volume. `desk` must be
+/// logged in as the help desk, and `phone` as alice.
 pub(super) async fn the_visible_key_opens_the_volume(
     (desk, phone): (&Browser, &Browser),
     about: &Value,
@@ -49,7 +50,7 @@ pub(super) async fn the_visible_key_opens_the_volume(
     let choose_reason = "document.querySelector('#reason').value = 'LOST_PASSPHRASE'";
 
     phone.client.goto(&format!("{url}/me")).await.unwrap();
-    phone.see("#reason").await;
+    phone.wait_for_element("#reason").await;
     phone.check("own-computer-luks2").await;
     phone.run(choose_reason).await;
     phone.click(&format!("[formaction*='{id}']")).await;

@@ -7,9 +7,9 @@ use rustix::process::{Pid, Signal, kill_process_group};
 use tokio::net::TcpStream;
 use tokio::process::{Child, Command};
 
-use crate::harness::{LIMIT, write_file};
+use crate::harness::{WAIT_TIMEOUT, write_file};
 
-/// The source address of both proxies, which tells them from a browser.
+/// The source address of both proxies, which distinguishes them from a browser.
 pub(super) const SOURCE: &str = "127.0.0.2";
 pub(super) const HAPROXY: &str = "127.0.0.21";
 pub(super) const NGINX: &str = "127.0.0.22";
@@ -40,7 +40,7 @@ fn shipped(name: &str, port: u16) -> String {
 
 async fn spawn(command: &mut Command, address: &str, port: u16) -> Proxy {
     let proxy = Proxy(command.process_group(0).spawn().unwrap());
-    wait_for("the proxy listens", LIMIT, || async {
+    wait_for("the proxy listens", WAIT_TIMEOUT, || async {
         TcpStream::connect((address, port)).await.map_err(|error| error.to_string())
     })
     .await

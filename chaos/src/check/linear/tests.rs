@@ -1,27 +1,28 @@
-//! Small histories, and random ones against the plainest check.
+//! Tests on small histories, and property tests against the brute-force checker.
 
 use super::super::naive::linearizable;
 use super::super::testing::{
-    DEVICE, Made, VOLUME, device, disclose, disclosed, escrow, id, ok, receipt, refused, unknown,
+    DEVICE, HistoryBuilder, VOLUME, device, disclose, disclosed, escrow, id, ok, receipt, refused,
+    unknown,
 };
 use super::super::verdict::Status;
 use super::*;
 use crate::history::{Call, Position, Reply};
 use proptest::prelude::*;
 
-fn checked(made: &Made) -> CheckResult {
-    check(&History::new(&made.events))
+fn checked(builder: &HistoryBuilder) -> CheckResult {
+    check(&History::new(&builder.events))
 }
 
 #[track_caller]
-fn holds(made: &Made) {
-    let result = checked(made);
+fn assert_passes(builder: &HistoryBuilder) {
+    let result = checked(builder);
     assert_eq!(result.status, Status::Held, "{result:?}");
 }
 
 #[track_caller]
-fn violates(made: &Made) -> CheckResult {
-    let result = checked(made);
+fn assert_violated(builder: &HistoryBuilder) -> CheckResult {
+    let result = checked(builder);
     assert_eq!(result.status, Status::Violated, "{result:?}");
     result
 }
@@ -29,92 +30,92 @@ fn violates(made: &Made) -> CheckResult {
 const READ: Call = Call::ReadDevice { device: DEVICE };
 
 #[test]
-fn writes_and_reads_one_after_another_hold() {
-    let mut made = Made::new();
-    made.call(1, 2, READ, device(0, 0, 1));
-    made.call(3, 4, escrow(1, 0), receipt(1, 1, 2));
-    made.call(5, 6, READ, device(1, 1, 2));
-    made.call(7, 8, escrow(2, 0), refused("STALE_VERSION"));
-    made.call(9, 10, escrow(3, 1), receipt(3, 2, 3));
-    made.call(11, 12, disclose(1, 1), disclosed(1, 1, 4));
-    made.call(13, 14, READ, device(2, 3, 4));
-    holds(&made);
-    assert!(checked(&made).checked >= 6);
+fn sequential_writes_and_reads_pass() {
+    let mut builder = HistoryBuilder::new();
+    builder.call(1, 2, READ, device(0, 0, 1));
+    builder.call(3, 4, escrow(1, 0), receipt(1, 1, 2));
+    builder.call(5, 6, READ, device(1, 1, 2));
+    builder.call(7, 8, escrow(2, 0), refused("STALE_VERSION"));
+    builder.call(9, 10, escrow(3, 1), receipt(3, 2, 3));
+    builder.call(11, 12, disclose(1, 1), disclosed(1, 1, 4));
+    builder.call(13, 14, READ, device(2, 3, 4));
+    assert_passes(&builder);
+    assert!(checked(&builder).checked >= 6);
 }
 
 #[test]
-fn a_read_that_misses_an_acknowledged_write_is_caught_with_the_calls_that_show_it() {
-    let mut made = Made::new();
-    made.call(1, 2, escrow(1, 0), receipt(1, 1, 1));
-    let read = made.call(3, 4, READ, device(0, 0, 1));
-    let result = violates(&made);
+fn stale_read_is_detected_and_its_operation_reported() {
+    let mut builder = HistoryBuilder::new();
+    builder.call(1, 2, escrow(1, 0), receipt(1, 1, 1));
+    let read = builder.call(3, 4, READ, device(0, 0, 1));
+    let result = assert_violated(&builder);
     assert_eq!(result.violations[0].ops, [read]);
     assert!(result.violations[0].what.contains("version 1"), "{result:?}");
 }
 
 #[test]
-fn two_writes_that_both_follow_the_same_version_are_caught() {
-    let mut made = Made::new();
-    made.call(1, 9, escrow(1, 0), receipt(1, 1, 1));
-    made.call(1, 9, escrow(2, 0), receipt(2, 1, 2));
-    violates(&made);
+fn two_writes_on_the_same_version_are_detected() {
+    let mut builder = HistoryBuilder::new();
+    builder.call(1, 9, escrow(1, 0), receipt(1, 1, 1));
+    builder.call(1, 9, escrow(2, 0), receipt(2, 1, 2));
+    assert_violated(&builder);
 }
 
 #[test]
-fn a_read_that_goes_back_in_time_is_caught() {
-    let mut made = Made::new();
-    made.call(1, 20, escrow(1, 0), receipt(1, 1, 1));
-    made.call(2, 3, READ, device(1, 1, 1));
-    holds(&made);
-    made.call(4, 5, READ, device(0, 0, 1));
-    violates(&made);
+fn non_monotonic_read_is_detected() {
+    let mut builder = HistoryBuilder::new();
+    builder.call(1, 20, escrow(1, 0), receipt(1, 1, 1));
+    builder.call(2, 3, READ, device(1, 1, 1));
+    assert_passes(&builder);
+    builder.call(4, 5, READ, device(0, 0, 1));
+    assert_violated(&builder);
 }
 
 #[test]
-fn an_unknown_write_may_take_effect_late_or_never_but_not_twice() {
-    let mut made = Made::new();
-    made.call(1, 2, escrow(1, 0), unknown());
-    made.call(3, 4, READ, device(0, 0, 1));
-    holds(&made);
-    made.call(50, 51, READ, device(1, 1, 2));
-    holds(&made);
-    made.call(52, 53, READ, device(0, 0, 2));
-    violates(&made);
+fn indeterminate_write_takes_effect_at_most_once() {
+    let mut builder = HistoryBuilder::new();
+    builder.call(1, 2, escrow(1, 0), unknown());
+    builder.call(3, 4, READ, device(0, 0, 1));
+    assert_passes(&builder);
+    builder.call(50, 51, READ, device(1, 1, 2));
+    assert_passes(&builder);
+    builder.call(52, 53, READ, device(0, 0, 2));
+    assert_violated(&builder);
 }
 
 #[test]
-fn an_unknown_write_does_not_take_effect_before_it_was_sent() {
-    let mut made = Made::new();
-    made.call(1, 2, READ, device(1, 1, 1));
-    made.call(3, 4, escrow(1, 0), unknown());
-    violates(&made);
+fn indeterminate_write_cannot_precede_its_invocation() {
+    let mut builder = HistoryBuilder::new();
+    builder.call(1, 2, READ, device(1, 1, 1));
+    builder.call(3, 4, escrow(1, 0), unknown());
+    assert_violated(&builder);
 }
 
 #[test]
 fn retries_with_one_request_id_are_one_write() {
-    let mut made = Made::new();
-    made.call(1, 2, escrow(1, 0), unknown());
-    made.call(3, 4, READ, device(1, 1, 1));
-    made.call(5, 6, escrow(2, 1), receipt(2, 2, 2));
-    // The receipt is the old one, although the volume has gone on.
-    made.call(7, 8, escrow(1, 0), receipt(1, 1, 1));
-    made.call(9, 10, READ, device(2, 2, 2));
-    holds(&made);
+    let mut builder = HistoryBuilder::new();
+    builder.call(1, 2, escrow(1, 0), unknown());
+    builder.call(3, 4, READ, device(1, 1, 1));
+    builder.call(5, 6, escrow(2, 1), receipt(2, 2, 2));
+    // The retry returns the original receipt, although the volume has a newer version.
+    builder.call(7, 8, escrow(1, 0), receipt(1, 1, 1));
+    builder.call(9, 10, READ, device(2, 2, 2));
+    assert_passes(&builder);
 }
 
 #[test]
-fn a_refusal_as_stale_is_wrong_where_the_version_is_the_expected_one_or_the_write_is_done() {
-    let mut made = Made::new();
-    made.call(1, 2, escrow(1, 0), refused("STALE_VERSION"));
-    violates(&made);
-    let mut made = Made::new();
-    made.call(1, 2, escrow(1, 0), receipt(1, 1, 1));
-    made.call(3, 4, escrow(1, 0), refused("STALE_VERSION"));
-    violates(&made);
+fn unjustified_stale_version_refusal_is_detected() {
+    let mut builder = HistoryBuilder::new();
+    builder.call(1, 2, escrow(1, 0), refused("STALE_VERSION"));
+    assert_violated(&builder);
+    let mut builder = HistoryBuilder::new();
+    builder.call(1, 2, escrow(1, 0), receipt(1, 1, 1));
+    builder.call(3, 4, escrow(1, 0), refused("STALE_VERSION"));
+    assert_violated(&builder);
 }
 
 #[test]
-fn a_search_and_a_disclosure_know_what_was_acknowledged_before_and_nothing_that_came_after() {
+fn search_and_disclosure_respect_real_time_order() {
     let find = |query: String| Call::Find { request: id(0x999), query };
     let found = |keys: Vec<(Uuid, u32)>| {
         ok(Reply::Find { keys, audit: 1, position: Position { term: 1, index: 5 } })
@@ -122,59 +123,59 @@ fn a_search_and_a_disclosure_know_what_was_acknowledged_before_and_nothing_that_
     let key = id(0x2001);
     let queries = [key.to_string(), format!("volume {DEVICE} {VOLUME}"), "00000000".to_owned()];
     for query in queries {
-        let mut made = Made::new();
-        made.call(1, 2, escrow(1, 0), receipt(1, 1, 1));
-        made.call(3, 4, find(query.clone()), found(vec![(key, 1)]));
-        holds(&made);
-        made.call(5, 6, find(query.clone()), found(vec![]));
-        violates(&made);
-        let mut made = Made::new();
-        made.call(1, 2, find(query), found(vec![(key, 1)]));
-        made.call(3, 4, escrow(1, 0), receipt(1, 1, 1));
-        violates(&made);
+        let mut builder = HistoryBuilder::new();
+        builder.call(1, 2, escrow(1, 0), receipt(1, 1, 1));
+        builder.call(3, 4, find(query.clone()), found(vec![(key, 1)]));
+        assert_passes(&builder);
+        builder.call(5, 6, find(query.clone()), found(vec![]));
+        assert_violated(&builder);
+        let mut builder = HistoryBuilder::new();
+        builder.call(1, 2, find(query), found(vec![(key, 1)]));
+        builder.call(3, 4, escrow(1, 0), receipt(1, 1, 1));
+        assert_violated(&builder);
     }
-    let mut made = Made::new();
-    made.call(1, 2, escrow(1, 0), receipt(1, 1, 1));
-    made.call(3, 4, disclose(1, 0), refused("UNKNOWN_KEY"));
-    violates(&made);
-    let mut made = Made::new();
-    made.call(1, 2, escrow(1, 0), receipt(1, 1, 1));
-    made.call(3, 4, disclose(1, 1), disclosed(7, 1, 4));
-    let result = violates(&made);
+    let mut builder = HistoryBuilder::new();
+    builder.call(1, 2, escrow(1, 0), receipt(1, 1, 1));
+    builder.call(3, 4, disclose(1, 0), refused("UNKNOWN_KEY"));
+    assert_violated(&builder);
+    let mut builder = HistoryBuilder::new();
+    builder.call(1, 2, escrow(1, 0), receipt(1, 1, 1));
+    builder.call(3, 4, disclose(1, 1), disclosed(7, 1, 4));
+    let result = assert_violated(&builder);
     assert!(result.violations[0].what.contains("not one that was escrowed"), "{result:?}");
 }
 
 #[test]
-fn a_search_that_is_given_up_is_undecided_and_not_green() {
-    let mut made = Made::new();
+fn search_that_hits_the_step_limit_is_undecided() {
+    let mut builder = HistoryBuilder::new();
     for number in 1..9 {
-        made.call(1, 100, escrow(number, 0), unknown());
+        builder.call(1, 100, escrow(number, 0), unknown());
     }
-    made.call(2, 99, READ, device(1, 8, 1));
-    let result = check_with(&History::new(&made.events), 3);
+    builder.call(2, 99, READ, device(1, 8, 1));
+    let result = check_with(&History::new(&builder.events), 3);
     assert!(matches!(result.status, Status::Undecided { .. }), "{result:?}");
-    holds(&made);
+    assert_passes(&builder);
 }
 
 #[test]
-fn a_long_history_of_one_volume_is_searched_fast() {
-    let mut made = Made::new();
+fn long_history_of_one_volume_is_checked_quickly() {
+    let mut builder = HistoryBuilder::new();
     for version in 0..2000_u32 {
         let at = u64::from(version) * 10;
         let number = u128::from(version) + 1;
-        made.call(at + 1, at + 6, escrow(number, version), receipt(number, version + 1, at));
-        // A rival that is never answered, and reads that overlap.
+        builder.call(at + 1, at + 6, escrow(number, version), receipt(number, version + 1, at));
+        // Add a competing write with an unknown outcome, and overlapping reads.
         if version % 50 == 0 {
-            made.call(at + 1, at + 6, escrow(number + 100_000, version + 1), unknown());
+            builder.call(at + 1, at + 6, escrow(number + 100_000, version + 1), unknown());
         }
-        made.call(at + 2, at + 14, READ, device(version + 1, number, at));
+        builder.call(at + 2, at + 14, READ, device(version + 1, number, at));
     }
-    holds(&made);
+    assert_passes(&builder);
 }
 
-/// Operations on a register that was played through with the given random numbers: each is put in order at a moment
-/// between its call and its end.
-fn played(choices: &[(u8, u8, u8, u8)]) -> Vec<Op> {
+/// Simulates a register from the given random numbers and returns its operations. Each operation
+/// takes effect at a point between its invocation and its completion.
+fn simulate_register(choices: &[(u8, u8, u8, u8)]) -> Vec<Op> {
     let mut moments: Vec<(u64, usize)> = Vec::new();
     let mut ops: Vec<Op> = Vec::new();
     for (at, (start, before, after, kind)) in choices.iter().enumerate() {
@@ -183,25 +184,30 @@ fn played(choices: &[(u8, u8, u8, u8)]) -> Vec<Op> {
         let end = moment + u64::from(*after % 40);
         moments.push((moment, at));
         let what = match kind % 8 {
-            0..=3 => What::Write { expected: 0, protector: id(u128::from(at as u64) + 1) },
-            4 | 5 => What::Read(Register::EMPTY),
-            6 => What::Stale { expected: u32::from(kind / 64), of: None },
-            _ => What::Effects { some: vec![], none: vec![] },
+            0..=3 => {
+                RegisterAction::Write { expected: 0, protector: id(u128::from(at as u64) + 1) }
+            }
+            4 | 5 => RegisterAction::Read(Register::EMPTY),
+            6 => RegisterAction::Stale { expected: u32::from(kind / 64), of: None },
+            _ => RegisterAction::Effects { some: vec![], none: vec![] },
         };
-        ops.push(Op { id: at as u64, call, end: Some(end), what });
+        ops.push(Op { id: at as u64, call, end: Some(end), action: what });
     }
     moments.sort_unstable();
     let mut held = Register::EMPTY;
     let mut written: Vec<usize> = Vec::new();
-    let writes: Vec<usize> =
-        (0..ops.len()).filter(|at| matches!(ops[*at].what, What::Write { .. })).collect();
+    let writes: Vec<usize> = (0..ops.len())
+        .filter(|at| matches!(ops[*at].action, RegisterAction::Write { .. }))
+        .collect();
     for (_, at) in moments {
         let lost = choices[at].3 >= 200;
         let op = &mut ops[at];
-        match &mut op.what {
-            // A lost answer: done or not, nobody knows.
-            What::Write { .. } if lost && choices[at].2.is_multiple_of(2) => op.end = None,
-            What::Write { expected, protector } => {
+        match &mut op.action {
+            // The response was lost, so the write may or may not have taken effect.
+            RegisterAction::Write { .. } if lost && choices[at].2.is_multiple_of(2) => {
+                op.end = None
+            }
+            RegisterAction::Write { expected, protector } => {
                 *expected = held.version;
                 held = Register { version: held.version + 1, protector: *protector };
                 written.push(at);
@@ -209,13 +215,13 @@ fn played(choices: &[(u8, u8, u8, u8)]) -> Vec<Op> {
                     op.end = None;
                 }
             }
-            What::Read(answer) => *answer = held,
-            What::Stale { expected, .. } => {
+            RegisterAction::Read(answer) => *answer = held,
+            RegisterAction::Stale { expected, .. } => {
                 if *expected == held.version {
                     *expected += 1;
                 }
             }
-            What::Effects { some, none } => {
+            RegisterAction::Effects { some, none } => {
                 *some = written.iter().take(2).map(|write| vec![*write]).collect();
                 *none = writes.iter().copied().filter(|at| !written.contains(at)).collect();
             }
@@ -224,15 +230,15 @@ fn played(choices: &[(u8, u8, u8, u8)]) -> Vec<Op> {
     ops
 }
 
-/// Changes what one operation says.
+/// Alters the result of one operation.
 fn mutated(mut ops: Vec<Op>, which: usize, how: u8) -> Vec<Op> {
     let length = ops.len().max(1);
     if let Some(op) = ops.get_mut(which % length) {
-        match &mut op.what {
-            What::Write { expected, .. } => *expected = u32::from(how % 4),
-            What::Read(answer) => answer.version = u32::from(how % 4),
-            What::Stale { expected, .. } => *expected = u32::from(how % 4),
-            What::Effects { some, none } => *none = some.concat(),
+        match &mut op.action {
+            RegisterAction::Write { expected, .. } => *expected = u32::from(how % 4),
+            RegisterAction::Read(answer) => answer.version = u32::from(how % 4),
+            RegisterAction::Stale { expected, .. } => *expected = u32::from(how % 4),
+            RegisterAction::Effects { some, none } => *none = some.concat(),
         }
     }
     ops
@@ -242,23 +248,23 @@ proptest! {
     #![proptest_config(ProptestConfig { cases: 600, failure_persistence: None, ..ProptestConfig::default() })]
 
     #[test]
-    fn what_a_register_has_really_done_is_always_accepted(
+    fn history_of_a_correct_register_is_always_accepted(
         choices in prop::collection::vec(any::<(u8, u8, u8, u8)>(), 1..40),
     ) {
-        prop_assert_eq!(search(&played(&choices), STEPS), Found::Order);
+        prop_assert_eq!(search(&simulate_register(&choices), MAX_SEARCH_STEPS), SearchResult::Linearizable);
     }
 
     #[test]
-    fn the_search_agrees_with_trying_every_order(
+    fn search_agrees_with_brute_force(
         choices in prop::collection::vec((0_u8..20, any::<u8>(), any::<u8>(), any::<u8>()), 1..8),
         mutations in prop::collection::vec((0_usize..8, any::<u8>()), 0..3),
     ) {
-        let mut ops = played(&choices);
+        let mut ops = simulate_register(&choices);
         for (which, how) in mutations {
             ops = mutated(ops, which, how);
         }
-        let found = search(&ops, STEPS);
-        prop_assert!(found != Found::Undecided);
-        prop_assert_eq!(found == Found::Order, linearizable(&ops), "{:?}", ops);
+        let found = search(&ops, MAX_SEARCH_STEPS);
+        prop_assert!(found != SearchResult::Undecided);
+        prop_assert_eq!(found == SearchResult::Linearizable, linearizable(&ops), "{:?}", ops);
     }
 }

@@ -1,4 +1,4 @@
-//! One connection over the proxy: two streams of bytes, each under the rule of its direction.
+//! Relays one connection: two byte streams, each subject to the rule for its direction.
 
 use std::time::Duration;
 
@@ -11,66 +11,73 @@ use tokio::time::Instant;
 
 use super::{Rule, Rules, Shared};
 
-/// Bytes that go on at once.
-const PIECE: usize = 16 * 1024;
-/// Pieces that are under way on a slow link.
-const UNDER_WAY: usize = 64;
-/// How long the port takes to close that nobody listens behind.
-const CLOSING: Duration = Duration::from_millis(5);
+/// Maximum number of bytes forwarded at once.
+const CHUNK_BYTES: usize = 16 * 1024;
+/// Maximum number of chunks in flight on a slow link.
+const MAX_CHUNKS_IN_FLIGHT: usize = 64;
+/// Time allowed for the proxy port to close after its backend has stopped listening.
+const PORT_CLOSE_DELAY: Duration = Duration::from_millis(5);
 
-/// Who sends, and who receives.
+/// The sending and the receiving host.
 type Ends = (u64, u64);
 
 fn rule(rules: &Rules, ends: Ends) -> Rule {
     rules.get(&ends).copied().unwrap_or_default()
 }
 
-/// What a connection goes to, and who wants to know when nobody listens there any more.
+/// A connection's backend, and the channel that is notified when it stops listening.
 #[derive(Debug, Clone, Copy)]
-pub(super) struct Behind<'a> {
+pub(super) struct Backend<'a> {
     pub(super) target: &'a str,
     pub(super) gone: &'a watch::Sender<u64>,
 }
 
-impl Behind<'_> {
+impl Backend<'_> {
     async fn connect(self) -> Option<TcpStream> {
         TcpStream::connect(self.target).await.ok()
     }
 
-    /// Closes the port if the server's process is gone: before the connection ends, as the server's own would have.
-    async fn look(self) {
+    /// Closes the proxy port if the server process has exited. This happens before the connection
+    /// ends, as it would with the server's own port.
+    async fn close_port_if_down(self) {
         if self.connect().await.is_none() {
             self.gone.send_modify(|count| *count = count.saturating_add(1));
-            tokio::time::sleep(CLOSING).await;
+            tokio::time::sleep(PORT_CLOSE_DELAY).await;
         }
     }
 }
 
 /// Ends a connection with a reset.
 fn abort(stream: TcpStream) {
-    // A connection that is gone already needs none.
+    // A connection that is already closed needs no reset.
     drop(stream.set_zero_linger());
 }
 
-/// Carries a connection from `ends.0` to `ends.1` until it ends.
-pub(super) async fn relay(shared: &Shared, mut stream: TcpStream, behind: Behind<'_>, ends: Ends) {
+/// Relays a connection from `ends.0` to `ends.1` until it ends.
+pub(super) async fn relay(
+    shared: &Shared,
+    mut stream: TcpStream,
+    backend: Backend<'_>,
+    ends: Ends,
+) {
     let mut rules = shared.rules.subscribe();
     if rule(&rules.borrow_and_update(), ends).no_new {
         shared.touch();
-        // As if no packet were answered, until the link is whole; the caller will have given up by then.
+        // Behave as if all packets were dropped until the link heals; the caller will have timed
+        // out by then.
         drop(rules.wait_for(|rules| !rule(rules, ends).no_new).await);
         return abort(stream);
     }
-    let Some(mut server) = behind.connect().await else {
-        behind.look().await;
+    let Some(mut server) = backend.connect().await else {
+        backend.close_port_if_down().await;
         return abort(stream);
     };
-    // One that can't be made quick goes on all the same.
+    // Failing to set TCP_NODELAY is not fatal.
     drop((stream.set_nodelay(true), server.set_nodelay(true)));
     let reset = {
         let ((from, answers), (asks, to)) = (stream.split(), server.split());
         let there = pump(shared, from, to, ends, None);
-        let back = pump(shared, asks, answers, (ends.1, ends.0), Some(behind));
+        let back = pump(shared, asks, answers, (ends.1, ends.0), Some(backend));
         tokio::select! {
             _ = async { tokio::join!(there, back) } => false,
             reset = rules.wait_for(|rules| rule(rules, ends).reset) => reset.is_ok(),
@@ -83,37 +90,37 @@ pub(super) async fn relay(shared: &Shared, mut stream: TcpStream, behind: Behind
     }
 }
 
-/// Carries one direction until its sender has no more to say.
+/// Relays one direction until the sender closes it.
 async fn pump(
     shared: &Shared,
     mut from: ReadHalf<'_>,
     mut to: WriteHalf<'_>,
     ends: Ends,
-    behind: Option<Behind<'_>>,
+    backend: Option<Backend<'_>>,
 ) {
-    let (queue, mut queued) = mpsc::channel(UNDER_WAY);
+    let (queue, mut queued) = mpsc::channel(MAX_CHUNKS_IN_FLIGHT);
     let read = async move {
-        let mut buffer = vec![0; PIECE];
+        let mut buffer = vec![0; CHUNK_BYTES];
         while let Ok(length) = from.read(&mut buffer).await {
-            let piece = buffer.get(..length).unwrap_or_default().to_vec();
-            let last = piece.is_empty();
-            if queue.send((Instant::now(), piece)).await.is_err() || last {
+            let chunk = buffer.get(..length).unwrap_or_default().to_vec();
+            let last = chunk.is_empty();
+            if queue.send((Instant::now(), chunk)).await.is_err() || last {
                 break;
             }
         }
-        if let Some(behind) = behind {
-            behind.look().await;
+        if let Some(backend) = backend {
+            backend.close_port_if_down().await;
         }
     };
     let write = async move {
         let mut link = Link { shared, rules: shared.rules.subscribe(), ends };
-        while let Some((came, piece)) = queued.recv().await {
-            link.pass(came, piece.len()).await;
-            if to.write_all(&piece).await.is_err() {
+        while let Some((came, chunk)) = queued.recv().await {
+            link.pass(came, chunk.len()).await;
+            if to.write_all(&chunk).await.is_err() {
                 return;
             }
         }
-        // One that is closed already needs no more.
+        // A stream that is already closed needs no shutdown.
         drop(to.shutdown().await);
     };
     tokio::join!(read, write);
@@ -127,7 +134,7 @@ struct Link<'a> {
 }
 
 impl Link<'_> {
-    /// Waits until a piece may go on.
+    /// Waits until a chunk may be forwarded.
     async fn pass(&mut self, came: Instant, length: usize) {
         let now = rule(&self.rules.borrow_and_update(), self.ends);
         if now == Rule::default() {

@@ -1,29 +1,29 @@
-//! Which of our servers made a connection.
+//! Identifies the server that opened a connection.
 
 use std::net::SocketAddr;
 
 use crate::env::files;
 
-/// Tells the host whose process made a connection.
+/// Resolves a connection to the host whose process opened it.
 pub trait Source: std::fmt::Debug + Send + Sync {
-    /// The host; none if it is none of the servers.
+    /// Returns the host, or `None` if no server opened the connection.
     fn host_of(&self, from: SocketAddr, to: SocketAddr) -> Option<u64>;
 }
 
-/// How the kernel writes an address of IPv4 in `/proc/net/tcp`.
-fn written(address: SocketAddr) -> Option<String> {
+/// Formats an IPv4 address as it appears in `/proc/net/tcp`.
+fn proc_net_address(address: SocketAddr) -> Option<String> {
     let SocketAddr::V4(address) = address else { return None };
     let ip = u32::from_ne_bytes(address.ip().octets());
     Some(format!("{ip:08X}:{:04X}", address.port()))
 }
 
-/// The inode of the socket that a connection was made with.
+/// Returns the inode of the socket that opened a connection.
 fn inode(table: &str, from: SocketAddr, to: SocketAddr) -> Option<u64> {
-    let (from, to) = (written(from)?, written(to)?);
+    let (from, to) = (proc_net_address(from)?, proc_net_address(to)?);
     table.lines().find_map(|line| {
         let mut words = line.split_whitespace().skip(1);
         let is_it = words.next() == Some(&from) && words.next() == Some(&to);
-        // The inode is the tenth word of the line.
+        // The inode is the tenth field of the line.
         if is_it { words.nth(6)?.parse().ok() } else { None }
     })
 }
@@ -34,7 +34,7 @@ fn holds(pid: u32, inode: u64) -> bool {
     files.iter().any(|file| std::fs::read_link(file).is_ok_and(|to| to.as_os_str() == &*name))
 }
 
-/// The one of some processes that made a connection.
+/// Returns the host whose process, among `processes`, opened a connection.
 pub(crate) fn process_of(
     from: SocketAddr,
     to: SocketAddr,
@@ -51,11 +51,11 @@ mod tests {
     use std::net::{TcpListener, TcpStream};
 
     #[test]
-    fn a_connection_is_known_by_the_process_that_made_it() {
+    fn connection_is_attributed_to_the_process_that_opened_it() {
         let listener = TcpListener::bind("127.0.0.1:0").unwrap();
         let to = listener.local_addr().unwrap();
-        let made = TcpStream::connect(to).unwrap();
-        let from = made.local_addr().unwrap();
+        let stream = TcpStream::connect(to).unwrap();
+        let from = stream.local_addr().unwrap();
         let own = std::process::id();
         assert_eq!(process_of(from, to, [(7, 1), (3, own)]), Some(3));
         assert_eq!(process_of(from, to, [(7, u32::MAX)]), None);

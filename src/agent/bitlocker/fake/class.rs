@@ -1,4 +1,4 @@
-//! The methods, each as its page says.
+//! The fake's WMI methods, each implemented as documented.
 
 use std::time::Duration;
 
@@ -6,9 +6,10 @@ use holdfast_core::crypto::Secret;
 use zeroize::Zeroizing;
 
 use super::{EXTERNAL_KEY, FakeProtector, FakeWindows, NUMERICAL_PASSWORD, TPM};
-use crate::bitlocker::{Code, Conversion, EncryptableVolumes, Fault, Instance};
+use crate::bitlocker::{BitLockerError, Code, Conversion, EncryptableVolumes, Instance};
 
-/// 48 digits, which blanks or hyphens may divide: eight numbers below 720896 that 11 divides.
+/// Returns true for 48 digits, optionally separated by spaces or hyphens, that form eight numbers
+/// below 720896 and divisible by 11.
 fn is_numerical_password(text: &str) -> bool {
     let digits: String = text.chars().filter(|letter| !" -".contains(*letter)).collect();
     let is_group = |group: &[u8]| {
@@ -21,25 +22,26 @@ fn is_numerical_password(text: &str) -> bool {
 }
 
 impl EncryptableVolumes for FakeWindows {
-    fn instances(&self) -> Result<Vec<Instance>, Fault> {
+    fn instances(&self) -> Result<Vec<Instance>, BitLockerError> {
         self.enter("instances")?;
         Ok(self.0.lock().volumes.iter().map(|volume| volume.instance.clone()).collect())
     }
 
-    fn since_start(&self) -> Result<Duration, Fault> {
-        Ok(self.0.lock().since_start)
+    fn uptime(&self) -> Result<Duration, BitLockerError> {
+        Ok(self.0.lock().uptime)
     }
 
-    fn get_lock_status(&self, volume: &str) -> Result<u32, Fault> {
-        self.look("GetLockStatus", volume, |volume| Ok(u32::from(volume.locked)))
+    fn get_lock_status(&self, volume: &str) -> Result<u32, BitLockerError> {
+        self.access("GetLockStatus", volume, |volume| Ok(u32::from(volume.locked)))
     }
 
-    fn get_conversion_status(&self, volume: &str) -> Result<Conversion, Fault> {
-        let pace = self.0.lock().pace;
-        self.look("GetConversionStatus", volume, |volume| {
+    fn get_conversion_status(&self, volume: &str) -> Result<Conversion, BitLockerError> {
+        let percent_per_poll = self.0.lock().percent_per_poll;
+        self.access("GetConversionStatus", volume, |volume| {
             let volume = volume.unlocked()?;
             if volume.conversion.status == 2 {
-                volume.conversion.percentage = (volume.conversion.percentage + pace).min(100);
+                volume.conversion.percentage =
+                    (volume.conversion.percentage + percent_per_poll).min(100);
                 if volume.conversion.percentage == 100 {
                     volume.conversion.status = 1;
                 }
@@ -48,18 +50,18 @@ impl EncryptableVolumes for FakeWindows {
         })
     }
 
-    fn get_protection_status(&self, volume: &str) -> Result<u32, Fault> {
-        self.look("GetProtectionStatus", volume, |volume| {
+    fn get_protection_status(&self, volume: &str) -> Result<u32, BitLockerError> {
+        self.access("GetProtectionStatus", volume, |volume| {
             Ok(if volume.locked { 2 } else { u32::from(volume.is_protected()) })
         })
     }
 
-    fn get_encryption_method(&self, volume: &str) -> Result<u32, Fault> {
-        self.look("GetEncryptionMethod", volume, |volume| Ok(volume.method))
+    fn get_encryption_method(&self, volume: &str) -> Result<u32, BitLockerError> {
+        self.access("GetEncryptionMethod", volume, |volume| Ok(volume.method))
     }
 
-    fn get_suspend_count(&self, volume: &str) -> Result<u32, Fault> {
-        self.look("GetSuspendCount", volume, |volume| {
+    fn get_suspend_count(&self, volume: &str) -> Result<u32, BitLockerError> {
+        self.access("GetSuspendCount", volume, |volume| {
             let suspended = volume.conversion.status == 1 && volume.clear_key;
             // ERROR_NOT_SUPPORTED
             let supported = suspended && volume.instance.volume_type == 0;
@@ -67,14 +69,14 @@ impl EncryptableVolumes for FakeWindows {
         })
     }
 
-    fn get_key_protectors(&self, volume: &str) -> Result<Vec<String>, Fault> {
-        self.look("GetKeyProtectors", volume, |volume| {
+    fn get_key_protectors(&self, volume: &str) -> Result<Vec<String>, BitLockerError> {
+        self.access("GetKeyProtectors", volume, |volume| {
             Ok(volume.active()?.protectors.iter().map(|found| found.id.clone()).collect())
         })
     }
 
-    fn get_key_protector_type(&self, volume: &str, protector: &str) -> Result<u32, Fault> {
-        self.look("GetKeyProtectorType", volume, |volume| {
+    fn get_key_protector_type(&self, volume: &str, protector: &str) -> Result<u32, BitLockerError> {
+        self.access("GetKeyProtectorType", volume, |volume| {
             Ok(volume.active()?.protector(protector)?.kind)
         })
     }
@@ -83,8 +85,8 @@ impl EncryptableVolumes for FakeWindows {
         &self,
         volume: &str,
         protector: &str,
-    ) -> Result<String, Fault> {
-        self.look("GetKeyProtectorFriendlyName", volume, |volume| {
+    ) -> Result<String, BitLockerError> {
+        self.access("GetKeyProtectorFriendlyName", volume, |volume| {
             Ok(volume.active()?.protector(protector)?.name.clone())
         })
     }
@@ -93,17 +95,17 @@ impl EncryptableVolumes for FakeWindows {
         &self,
         volume: &str,
         protector: &str,
-    ) -> Result<Zeroizing<String>, Fault> {
-        self.look("GetKeyProtectorNumericalPassword", volume, |volume| {
+    ) -> Result<Zeroizing<String>, BitLockerError> {
+        self.access("GetKeyProtectorNumericalPassword", volume, |volume| {
             let found = volume.unlocked()?.active()?.protector(protector)?;
             let is_password = found.kind == NUMERICAL_PASSWORD;
             let password = is_password.then(|| Zeroizing::new(found.password.clone()));
-            password.ok_or(Fault::Code(Code::E_INVALIDARG))
+            password.ok_or(BitLockerError::Code(Code::E_INVALIDARG))
         })
     }
 
-    fn get_key_package(&self, volume: &str, protector: &str) -> Result<Secret, Fault> {
-        self.look("GetKeyPackage", volume, |volume| {
+    fn get_key_package(&self, volume: &str, protector: &str) -> Result<Secret, BitLockerError> {
+        self.access("GetKeyPackage", volume, |volume| {
             let found = volume.unlocked()?.active()?.protector(protector);
             match found.map_err(|_| Code::FVE_E_PROTECTOR_NOT_FOUND)?.kind {
                 EXTERNAL_KEY | NUMERICAL_PASSWORD => Ok(Secret::new(protector.into())),
@@ -112,9 +114,13 @@ impl EncryptableVolumes for FakeWindows {
         })
     }
 
-    fn is_numerical_password_valid(&self, volume: &str, password: &str) -> Result<bool, Fault> {
-        let takes_passwords = self.0.lock().takes_passwords;
-        self.look("IsNumericalPasswordValid", volume, |_| {
+    fn is_numerical_password_valid(
+        &self,
+        volume: &str,
+        password: &str,
+    ) -> Result<bool, BitLockerError> {
+        let takes_passwords = self.0.lock().accepts_passwords;
+        self.access("IsNumericalPasswordValid", volume, |_| {
             Ok(takes_passwords && is_numerical_password(password))
         })
     }
@@ -124,7 +130,7 @@ impl EncryptableVolumes for FakeWindows {
         volume: &str,
         friendly_name: &str,
         password: &str,
-    ) -> Result<String, Fault> {
+    ) -> Result<String, BitLockerError> {
         let next_id = self.0.lock().next_id.take();
         self.change("ProtectKeyWithNumericalPassword", volume, |volume| {
             if !is_numerical_password(password) {
@@ -136,7 +142,11 @@ impl EncryptableVolumes for FakeWindows {
         })
     }
 
-    fn protect_key_with_tpm(&self, volume: &str, friendly_name: &str) -> Result<String, Fault> {
+    fn protect_key_with_tpm(
+        &self,
+        volume: &str,
+        friendly_name: &str,
+    ) -> Result<String, BitLockerError> {
         let has_tpm = self.0.lock().has_tpm;
         self.change("ProtectKeyWithTPM", volume, |volume| {
             let volume = volume.unlocked()?;
@@ -157,15 +167,15 @@ impl EncryptableVolumes for FakeWindows {
         &self,
         volume: &str,
         friendly_name: &str,
-    ) -> Result<String, Fault> {
+    ) -> Result<String, BitLockerError> {
         self.change("ProtectKeyWithExternalKey", volume, |volume| {
             let added = FakeProtector::new(EXTERNAL_KEY, friendly_name, "");
             Ok(volume.unlocked()?.active()?.add(added))
         })
     }
 
-    fn is_auto_unlock_enabled(&self, volume: &str) -> Result<bool, Fault> {
-        self.look("IsAutoUnlockEnabled", volume, |volume| {
+    fn is_auto_unlock_enabled(&self, volume: &str) -> Result<bool, BitLockerError> {
+        self.access("IsAutoUnlockEnabled", volume, |volume| {
             if volume.instance.volume_type == 0 {
                 return Err(Code::FVE_E_NOT_DATA_VOLUME.into());
             }
@@ -173,7 +183,7 @@ impl EncryptableVolumes for FakeWindows {
         })
     }
 
-    fn enable_auto_unlock(&self, volume: &str, protector: &str) -> Result<(), Fault> {
+    fn enable_auto_unlock(&self, volume: &str, protector: &str) -> Result<(), BitLockerError> {
         let system =
             self.with("C:", |system| system.is_protected() || system.conversion.status == 2);
         self.change("EnableAutoUnlock", volume, |volume| {
@@ -195,7 +205,7 @@ impl EncryptableVolumes for FakeWindows {
         })
     }
 
-    fn delete_key_protector(&self, volume: &str, protector: &str) -> Result<(), Fault> {
+    fn delete_key_protector(&self, volume: &str, protector: &str) -> Result<(), BitLockerError> {
         self.change("DeleteKeyProtector", volume, |volume| {
             let volume = volume.unlocked()?.active()?;
             volume.protector(protector)?;
@@ -210,7 +220,7 @@ impl EncryptableVolumes for FakeWindows {
         })
     }
 
-    fn encrypt(&self, volume: &str, method: u32, _: u32) -> Result<(), Fault> {
+    fn encrypt(&self, volume: &str, method: u32, _: u32) -> Result<(), BitLockerError> {
         self.change("Encrypt", volume, |volume| {
             let volume = volume.unlocked()?;
             if volume.protectors.is_empty() {
@@ -231,7 +241,7 @@ impl EncryptableVolumes for FakeWindows {
         })
     }
 
-    fn resume_conversion(&self, volume: &str) -> Result<(), Fault> {
+    fn resume_conversion(&self, volume: &str) -> Result<(), BitLockerError> {
         self.change("ResumeConversion", volume, |volume| {
             let status = &mut volume.unlocked()?.conversion.status;
             *status = match *status {
@@ -243,7 +253,7 @@ impl EncryptableVolumes for FakeWindows {
         })
     }
 
-    fn enable_key_protectors(&self, volume: &str) -> Result<(), Fault> {
+    fn enable_key_protectors(&self, volume: &str) -> Result<(), BitLockerError> {
         self.change("EnableKeyProtectors", volume, |volume| {
             let volume = volume.active()?;
             if volume.protectors.is_empty() {

@@ -1,11 +1,12 @@
-//! The stand-in for Windows answers as the pages of the methods say, errors included; and what the provider makes of these errors.
+//! Tests that the fake Windows behaves as documented, including errors, and how the provider
+//! handles those errors.
 
 use super::*;
 
-type Ask = fn(&FakeWindows, &str, &str) -> Result<(), Fault>;
+type WmiCall = fn(&FakeWindows, &str, &str) -> Result<(), BitLockerError>;
 
-/// What tells of protectors, and is answered by a locked volume too.
-const NAMES: [(&str, Ask); 3] = [
+/// Methods that return protector metadata. They also work on a locked volume.
+const METADATA_CALLS: [(&str, WmiCall); 3] = [
     ("GetKeyProtectors", |windows, volume, _| windows.get_key_protectors(volume).map(drop)),
     ("GetKeyProtectorType", |windows, volume, id| {
         windows.get_key_protector_type(volume, id).map(|_| ())
@@ -14,8 +15,8 @@ const NAMES: [(&str, Ask); 3] = [
         windows.get_key_protector_friendly_name(volume, id).map(drop)
     }),
 ];
-/// What gives out a secret, or changes something.
-const SECRETS: [(&str, Ask); 3] = [
+/// Methods that return a secret or modify the volume.
+const SENSITIVE_CALLS: [(&str, WmiCall); 3] = [
     ("GetKeyProtectorNumericalPassword", |windows, volume, id| {
         windows.get_key_protector_numerical_password(volume, id).map(drop)
     }),
@@ -28,18 +29,18 @@ fn device(windows: &FakeWindows) -> String {
 }
 
 #[test]
-fn a_volume_without_protectors_answers_that_bitlocker_is_not_enabled() {
+fn volume_without_protectors_returns_not_activated() {
     let windows = FakeWindows::new();
     let volume = device(&windows);
-    let not_enabled = Err(Fault::Code(Code::new(0x8031_0008)));
-    for (method, ask) in NAMES.iter().chain(&SECRETS) {
+    let not_enabled = Err(BitLockerError::Code(Code::new(0x8031_0008)));
+    for (method, ask) in METADATA_CALLS.iter().chain(&SENSITIVE_CALLS) {
         assert_eq!(ask(&windows, &volume, "{}"), not_enabled, "{method}");
     }
     assert_eq!(windows.enable_key_protectors(&volume), not_enabled);
 }
 
 #[tokio::test]
-async fn a_locked_volume_names_its_protectors_and_gives_out_nothing_else() {
+async fn locked_volume_returns_only_protector_metadata() {
     let windows = FakeWindows::new();
     protected(&windows).await;
     let volume = device(&windows);
@@ -47,11 +48,11 @@ async fn a_locked_volume_names_its_protectors_and_gives_out_nothing_else() {
         volume.locked = true;
         volume.protectors[0].id.clone()
     });
-    let locked = Fault::Code(Code::new(0x8031_0000));
-    for (method, ask) in NAMES {
+    let locked = BitLockerError::Code(Code::new(0x8031_0000));
+    for (method, ask) in METADATA_CALLS {
         assert_eq!(ask(&windows, &volume, &id), Ok(()), "{method}");
     }
-    for (method, ask) in SECRETS {
+    for (method, ask) in SENSITIVE_CALLS {
         assert_eq!(ask(&windows, &volume, &id), Err(locked.clone()), "{method}");
     }
     assert_eq!(windows.get_conversion_status(&volume), Err(locked.clone()));
@@ -60,7 +61,7 @@ async fn a_locked_volume_names_its_protectors_and_gives_out_nothing_else() {
 }
 
 #[test]
-fn a_recovery_password_is_48_digits_in_groups_that_11_divides() {
+fn recovery_password_is_48_digits_in_groups_divisible_by_11() {
     let windows = FakeWindows::new();
     let volume = device(&windows);
     let digits = FOREIGN.replace('-', "");
@@ -70,7 +71,7 @@ fn a_recovery_password_is_48_digits_in_groups_that_11_divides() {
         (digits.clone(), true),
         (digits.replacen('4', "5", 1), false),
         (digits.replacen("471207", "+00011", 1), false),
-        // Divisible, but the eleventh of it has more than 16 bits.
+        // Divisible by 11, but the quotient does not fit into 16 bits.
         (digits.replacen("471207", "720896", 1), false),
         (digits[6..].to_owned(), false),
         (String::new(), false),
@@ -81,15 +82,15 @@ fn a_recovery_password_is_48_digits_in_groups_that_11_divides() {
 }
 
 #[tokio::test]
-async fn a_volume_on_which_bitlocker_is_not_enabled_is_a_plain_one_without_keys() {
+async fn volume_without_bitlocker_is_unencrypted_and_has_no_keys() {
     let windows = FakeWindows::new();
     let (provider, path) = (provider(&windows), Path::new(C));
     let volume = provider.inspect(path).await.unwrap();
-    assert_eq!(volume.state, VolumeState::Plain { obstacle: None });
+    assert_eq!(volume.state, VolumeState::Plain { blocker: None });
     assert!(volume.protectors.is_empty());
-    let made = key(&provider, C, 1).await;
-    // Somebody removes all that there is.
+    let new_key = key(&provider, C, 1).await;
+    // All protectors are removed behind the agent's back.
     windows.with(C, |volume| volume.protectors.clear());
-    let proven = provider.prove(path, &made.key, made.name).await;
-    assert!(matches!(proven, Err(VolumeError::NotOurs { .. })), "{proven:?}");
+    let proven = provider.verify_key(path, &new_key.key, new_key.name).await;
+    assert!(matches!(proven, Err(VolumeError::NotAgentKey { .. })), "{proven:?}");
 }

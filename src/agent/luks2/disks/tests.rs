@@ -1,4 +1,4 @@
-//! A machine laid out in a directory.
+//! Tests against a fake sysfs, procfs and `/dev` in a temporary directory.
 
 use super::*;
 
@@ -21,7 +21,7 @@ impl Machine {
         std::fs::File::create(path).unwrap().write_all(text.as_bytes()).unwrap();
     }
 
-    /// A device as sysfs shows it: `at` is where it lies among the devices.
+    /// Creates a device in the sysfs layout. `at` is its path below `sys/devices`.
     fn device(&self, at: &str, numbers: &str, files: &[(&str, &str)]) {
         let name = at.rsplit('/').next().unwrap();
         self.put(&format!("sys/devices/{at}/size"), "204800\n");
@@ -35,9 +35,9 @@ impl Machine {
         self.put(&format!("dev/{}", name.replace('!', "/")), "");
     }
 
-    fn kernel(&self) -> Kernel {
+    fn kernel(&self) -> KernelPaths {
         let at = |directory| self.root.path().canonicalize().unwrap().join(directory);
-        Kernel { sys: at("sys"), proc: at("proc"), dev: at("dev") }
+        KernelPaths { sys: at("sys"), proc: at("proc"), dev: at("dev") }
     }
 
     fn list(&self) -> Vec<(String, Disk)> {
@@ -56,7 +56,7 @@ impl Machine {
 }
 
 #[test]
-fn a_disk_with_partitions_is_none_and_its_partitions_are_as_removable_as_it() {
+fn partitions_replace_their_disk_and_inherit_removable() {
     let machine = Machine::new();
     machine.device("sda", "8:0", &[("removable", "1"), ("ro", "0")]);
     machine.device("sda/sda1", "8:1", &[("partition", "1"), ("ro", "1")]);
@@ -65,13 +65,13 @@ fn a_disk_with_partitions_is_none_and_its_partitions_are_as_removable_as_it() {
     machine.device("cciss!c0d0", "104:0", &[]);
     let list = machine.list();
     assert_eq!(machine.names(), ["cciss/c0d0", "nvme0n1", "sda1", "sda2"]);
-    let facts: Vec<_> = list.iter().map(|(_, disk)| (disk.removable, disk.read_only)).collect();
-    assert_eq!(facts, [(false, false), (false, false), (true, true), (true, false)]);
+    let flags: Vec<_> = list.iter().map(|(_, disk)| (disk.removable, disk.read_only)).collect();
+    assert_eq!(flags, [(false, false), (false, false), (true, true), (true, false)]);
     assert!(list.iter().all(|(_, disk)| disk.bytes == 100 * 1024 * 1024 && !disk.is_file));
 }
 
 #[test]
-fn what_has_no_room_or_is_no_disk_is_no_volume() {
+fn empty_and_non_disk_devices_are_not_listed() {
     let machine = Machine::new();
     for name in ["ram0", "zram0", "sr0", "fd0"] {
         machine.device(name, "1:1", &[]);
@@ -82,7 +82,7 @@ fn what_has_no_room_or_is_no_disk_is_no_volume() {
 }
 
 #[test]
-fn an_unlocked_volume_is_mounted_where_its_inside_is_and_the_inside_is_no_volume() {
+fn unlocked_volume_has_the_mounts_of_its_unlisted_mapping() {
     let machine = Machine::new();
     machine.device("sda", "8:0", &[("holders/dm-0", "")]);
     machine.device("dm-0", "254:0", &[("dm/uuid", "CRYPT-LUKS2-11111111222233334444-home")]);
@@ -97,15 +97,16 @@ fn an_unlocked_volume_is_mounted_where_its_inside_is_and_the_inside_is_no_volume
     assert!(sda.unlocked);
     assert_eq!(sda.mounts, [Path::new("/home/two words")]);
     let (_, sdb) = &list[2];
-    assert!(!sdb.unlocked && sdb.carrier && !sda.carrier);
+    assert!(!sdb.unlocked && sdb.is_member && !sda.is_member);
     assert_eq!(sdb.users, ["dm-1 is built on it"]);
     assert_eq!(list[0].1.users, ["mounted on /srv"]);
 }
 
 #[test]
-fn what_is_mounted_is_found_through_the_layers_of_an_encryption_and_of_a_volume_group() {
+fn mounts_are_found_through_encryption_and_lvm_layers() {
     let machine = Machine::new();
-    // While it is encrypted online: sda <- dm-1 and dm-2 (the piece at work) <- dm-0, which is what was unlocked.
+    // During an online encryption: sda <- dm-1 and dm-2 (the hotzone) <- dm-0, the unlocked
+    // mapping.
     machine.device("sda", "8:0", &[("holders/dm-1", ""), ("holders/dm-2", "")]);
     let between = |name| format!("CRYPT-SUBDEV-11111111222233334444-{name}");
     machine.device("dm-1", "254:1", &[("dm/uuid", &between("overlay")), ("holders/dm-0", "")]);
@@ -120,9 +121,9 @@ fn what_is_mounted_is_found_through_the_layers_of_an_encryption_and_of_a_volume_
     machine.put("proc/self/mountinfo", mounts);
     let list = machine.list();
     assert_eq!(machine.names(), ["dm-4", "sda", "sdb"]);
-    let facts = |disk: &Disk| (disk.unlocked, disk.cut_off, disk.mounts.clone());
-    assert_eq!(facts(&list[1].1), (true, true, vec!["/home".into()]));
-    assert_eq!(facts(&list[2].1), (true, false, vec!["/".into()]));
+    let flags = |disk: &Disk| (disk.unlocked, disk.has_helper_devices, disk.mounts.clone());
+    assert_eq!(flags(&list[1].1), (true, true, vec!["/home".into()]));
+    assert_eq!(flags(&list[2].1), (true, false, vec!["/".into()]));
 }
 
 #[test]
@@ -136,7 +137,7 @@ fn swap_counts_as_use() {
 }
 
 #[test]
-fn a_file_is_in_use_by_the_loop_devices_on_it() {
+fn file_is_in_use_by_its_loop_devices() {
     let machine = Machine::new();
     let file = machine.root.path().canonicalize().unwrap().join("volume");
     machine.put("volume", "12345");
@@ -148,7 +149,7 @@ fn a_file_is_in_use_by_the_loop_devices_on_it() {
 }
 
 #[test]
-fn what_is_no_volume_is_not_looked_up() {
+fn lookup_fails_for_missing_paths_and_directories() {
     let machine = Machine::new();
     let missing = look_up(&machine.kernel(), &machine.root.path().join("none")).unwrap_err();
     assert_eq!(missing.kind(), io::ErrorKind::NotFound);

@@ -1,4 +1,4 @@
-//! Headers as cryptsetup 2.6.1 prints them, shortened.
+//! Tests with shortened headers as printed by cryptsetup 2.6.1.
 
 use super::*;
 
@@ -27,7 +27,7 @@ fn read(value: &Value) -> Result<Metadata, String> {
 }
 
 #[test]
-fn a_header_says_its_slots_cipher_and_room() {
+fn header_yields_slots_cipher_and_free_space() {
     let metadata = read(&header()).unwrap();
     assert_eq!(metadata.opening_slots().into_iter().collect::<Vec<_>>(), [0, 3]);
     assert_eq!(metadata.free_slots(), (30, Some(31)));
@@ -39,20 +39,20 @@ fn a_header_says_its_slots_cipher_and_room() {
 }
 
 #[test]
-fn a_slot_is_free_only_as_far_as_there_is_room_for_its_area() {
+fn slot_is_free_only_if_there_is_space_for_its_area() {
     let mut header = header();
-    // Header copies end at 32768; two areas are taken; room for one and a half is left.
+    // The header copies end at 32768; two areas are in use; there is space for one and a half more.
     header["config"]["keyslots_size"] = (258_048 * 7 / 2).to_string().into();
     assert_eq!(read(&header).unwrap().free_slots(), (1, Some(31)));
     header["config"]["keyslots_size"] = (258_048 * 2 + 4096).to_string().into();
     assert_eq!(read(&header).unwrap().free_slots(), (0, None));
-    // A gap in front counts as well.
+    // A gap before the first area counts as well.
     header["keyslots"].as_object_mut().unwrap().remove("0");
     assert_eq!(read(&header).unwrap().free_slots(), (1, Some(31)));
 }
 
 #[test]
-fn a_slot_that_opens_no_data_is_no_opening_slot() {
+fn unbound_slot_is_not_an_opening_slot() {
     let mut header = header();
     header["digests"]["0"]["keyslots"] = serde_json::json!(["0"]);
     header["digests"]["1"] = serde_json::json!({ "keyslots": ["3"], "segments": [] });
@@ -62,7 +62,7 @@ fn a_slot_that_opens_no_data_is_no_opening_slot() {
 }
 
 #[test]
-fn what_is_needed_and_malformed_is_refused_and_what_is_unknown_is_not() {
+fn malformed_required_fields_are_rejected_and_unknown_fields_ignored() {
     for (at, bad) in [
         ("/config/json_size", serde_json::json!("+1")),
         ("/config/json_size", serde_json::json!(12288)),
@@ -88,7 +88,7 @@ fn what_is_needed_and_malformed_is_refused_and_what_is_unknown_is_not() {
 }
 
 #[test]
-fn hostile_metadata_is_refused_or_read_and_nothing_worse() {
+fn hostile_metadata_never_panics() {
     holdfast_core::testing::survives(vec![header().to_string().into_bytes()], |bytes| {
         Metadata::parse(bytes).is_ok_and(|metadata| {
             let (free, highest) = metadata.free_slots();
@@ -99,7 +99,7 @@ fn hostile_metadata_is_refused_or_read_and_nothing_worse() {
 }
 
 #[test]
-fn an_encryption_is_finished_by_taking_the_conversion_out_of_its_header() {
+fn finishing_removes_the_reencryption_metadata() {
     let (whole, mut header) = (header(), header());
     header["config"]["requirements"] = serde_json::json!({ "mandatory": ["online-reencrypt-v2"] });
     header["keyslots"]["1"] = serde_json::json!({ "type": "reencrypt", "key_size": 1, "mode": "encrypt",
@@ -113,7 +113,8 @@ fn an_encryption_is_finished_by_taking_the_conversion_out_of_its_header() {
     assert_eq!(bytes, 16 << 20);
     let finished: Value = serde_json::from_str(&json).unwrap();
     assert_eq!(finished, whole);
-    // Not while anything is plain or in the works, and not without a conversion.
+    // An encryption is not finished while any data is unencrypted or in a hotzone, or if none is in
+    // progress.
     for (at, other) in [
         ("/segments/0/type", serde_json::json!("linear")),
         ("/segments/0/size", serde_json::json!("1048576")),
@@ -145,7 +146,7 @@ fn a_requirement_is_a_conversion_or_unknown() {
 }
 
 #[test]
-fn progress_counts_what_is_encrypted_now_and_not_what_was_or_will_be() {
+fn progress_ignores_backup_segments() {
     let mut header = header();
     header["segments"] = serde_json::json!({
         "0": { "type": "linear", "offset": "67108864", "size": "16777216" },
@@ -162,7 +163,7 @@ fn progress_counts_what_is_encrypted_now_and_not_what_was_or_will_be() {
 }
 
 #[test]
-fn an_encryption_has_begun_with_its_first_piece_and_not_with_its_header() {
+fn encryption_begins_with_the_first_hotzone_not_the_header() {
     let mut header = header();
     let plain = serde_json::json!({ "type": "linear", "offset": "0", "size": "33554432" });
     let moved = serde_json::json!({ "type": "linear", "offset": "50331648", "size": "16777216",
@@ -170,7 +171,7 @@ fn an_encryption_has_begun_with_its_first_piece_and_not_with_its_header() {
     header["segments"] = serde_json::json!({ "0": plain, "1": moved });
     let done = |header: &Value| read(header).unwrap().progress(64 * 1024 * 1024).done;
     assert_eq!(done(&header), 0);
-    // It was cut off while it encrypted the piece: some of that may be encrypted.
+    // The encryption was interrupted inside the hotzone, so part of that may be encrypted.
     header["segments"]["0"]["flags"] = serde_json::json!(["in-reencryption"]);
     for kind in ["crypt", "linear"] {
         header["segments"]["0"]["type"] = kind.into();
@@ -179,7 +180,7 @@ fn an_encryption_has_begun_with_its_first_piece_and_not_with_its_header() {
 }
 
 #[test]
-fn a_fingerprint_changes_with_the_slot_and_not_with_its_neighbours() {
+fn fingerprint_depends_only_on_its_own_slot() {
     let before = read(&header()).unwrap().fingerprint(3, b"area").unwrap();
     for (at, other) in [
         ("/keyslots/3/kdf/salt", serde_json::json!("DD==")),

@@ -1,4 +1,4 @@
-//! The socket by which the commands reach the agent: the file has mode 0600, and the other side is asked for its user.
+//! The Unix control socket. The file has mode 0600, and the peer's user id is checked.
 
 use std::io;
 use std::os::unix::fs::PermissionsExt as _;
@@ -20,7 +20,7 @@ impl Listener {
     }
 }
 
-/// Makes the socket, in the place of one that nobody listens at any more.
+/// Binds the socket, replacing a stale one.
 pub(crate) async fn listen(path: &Path) -> Result<Listener, CliError> {
     let failed = |error: io::Error| CliError::failed(format!("{}: {error}", path.display()));
     if UnixStream::connect(path).await.is_ok() {
@@ -35,7 +35,7 @@ pub(crate) async fn listen(path: &Path) -> Result<Listener, CliError> {
         Ok(()) | Err(_) => {}
     }
     let listener = UnixListener::bind(path).map_err(failed)?;
-    // Whoever was faster than this is asked for its user all the same.
+    // A client that connects before the mode is set is still subject to the user id check.
     let private = std::fs::Permissions::from_mode(0o600);
     std::fs::set_permissions(path, private).map_err(failed)?;
     Ok(Listener(listener))
@@ -45,7 +45,7 @@ pub(crate) async fn connect(path: &Path) -> io::Result<Stream> {
     UnixStream::connect(path).await
 }
 
-pub(crate) fn may_command(stream: &Stream) -> bool {
+pub(crate) fn is_authorised(stream: &Stream) -> bool {
     let own = rustix::process::geteuid().as_raw();
     stream.peer_cred().is_ok_and(|peer| peer.uid() == 0 || peer.uid() == own)
 }

@@ -1,4 +1,5 @@
-//! Where the log goes: to standard error, and to files while Windows runs the agent as a service, which has none.
+//! Log output: standard error, or files when the agent runs as a Windows service, which has no
+//! standard error.
 
 use std::path::Path;
 
@@ -9,8 +10,8 @@ use tracing_appender::rolling::{RollingFileAppender, Rotation};
 use super::service;
 use crate::config::Config;
 
-/// Files that are kept, one for each day.
-const FILES: usize = 14;
+/// Number of daily log files that are retained.
+const MAX_LOG_FILES: usize = 14;
 
 pub(crate) fn start_log(config: &Config, level: &str) -> Result<(), TelemetryError> {
     if service::is_running() {
@@ -20,7 +21,7 @@ pub(crate) fn start_log(config: &Config, level: &str) -> Result<(), TelemetryErr
     }
 }
 
-/// Logs into the directory `log` of the agent's own.
+/// Logs to the `log` directory inside the state directory.
 pub(super) fn log_to_files(
     state_dir: &Path,
     format: LogFormat,
@@ -32,7 +33,7 @@ pub(super) fn log_to_files(
         .rotation(Rotation::DAILY)
         .filename_prefix("agent")
         .filename_suffix("log")
-        .max_log_files(FILES)
+        .max_log_files(MAX_LOG_FILES)
         .build(state_dir.join("log"))
         .map_err(|error| failed(error.to_string()))?;
     telemetry::init_to(files, format, level, "")

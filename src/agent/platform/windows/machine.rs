@@ -1,4 +1,4 @@
-//! What Windows says of the machine that it runs on.
+//! Machine information from WMI.
 
 use std::io;
 use std::sync::OnceLock;
@@ -8,10 +8,11 @@ use std::time::Duration;
 use serde::{Deserialize, Serialize};
 use wmi::{WMIConnection, WMIError};
 
-use crate::machine::Facts;
+use crate::machine::MachineInfo;
 
-/// How long WMI may take. Soon after the start of Windows it is slow, and asked again a minute later; meanwhile the agent can't be stopped.
-pub(super) const DEADLINE: Duration = Duration::from_secs(15);
+/// Timeout of a WMI query. WMI is slow shortly after boot, and is then queried again a minute
+/// later. The agent cannot be stopped during a query.
+pub(super) const WMI_TIMEOUT: Duration = Duration::from_secs(15);
 
 #[derive(Deserialize)]
 #[serde(rename = "Win32_ComputerSystemProduct")]
@@ -52,14 +53,14 @@ struct Tpm {
     enabled: Option<bool>,
 }
 
-/// Where Windows has its TPM. One that is switched off in the firmware is not there.
+/// The WMI namespace of the TPM. A TPM that is disabled in the firmware does not appear there.
 const TPM: &str = r"ROOT\CIMV2\Security\MicrosoftTpm";
 
-/// The class by which WMI reads the registry.
+/// The WMI class for reading the registry.
 #[derive(Deserialize)]
 struct StdRegProv;
 
-/// What its `GetStringValue` takes. Left out, `hDefKey` is `HKEY_LOCAL_MACHINE`.
+/// The arguments of `GetStringValue`. When omitted, `hDefKey` is `HKEY_LOCAL_MACHINE`.
 #[derive(Serialize)]
 struct ValueName {
     #[serde(rename = "sSubKeyName")]
@@ -74,28 +75,29 @@ struct Value {
     text: Option<String>,
 }
 
-/// What the setup of Windows has drawn for this installation.
+/// The random id that Windows Setup generated for this installation.
 const MACHINE_GUID: ValueName =
     ValueName { key: r"SOFTWARE\Microsoft\Cryptography", value: "MachineGuid" };
 
-/// Asked once: nothing of it changes while Windows runs. Without an answer it is not guessed who this is, since the firmware's UUID may be what the
-/// device has enrolled as.
-pub(crate) fn machine() -> io::Result<Facts> {
-    static KNOWN: OnceLock<Facts> = OnceLock::new();
+/// Returns the machine information, which is cached because it does not change while Windows runs.
+/// If WMI does not respond, this fails instead of guessing, because the device may have enrolled
+/// under its firmware UUID.
+pub(crate) fn machine() -> io::Result<MachineInfo> {
+    static KNOWN: OnceLock<MachineInfo> = OnceLock::new();
     if let Some(known) = KNOWN.get() {
         return Ok(known.clone());
     }
     let (answer, answered) = channel();
-    // WMI blocks, and what hangs can't be stopped.
+    // WMI blocks, and a hung call cannot be cancelled.
     std::thread::spawn(move || answer.send(ask()));
-    let facts = answered.recv_timeout(DEADLINE).map_err(|_| io::ErrorKind::TimedOut);
-    let facts = facts?.map_err(|error| {
-        io::Error::other(format!("Windows does not say which machine this is: {error}"))
+    let info = answered.recv_timeout(WMI_TIMEOUT).map_err(|_| io::ErrorKind::TimedOut);
+    let info = info?.map_err(|error| {
+        io::Error::other(format!("failed to read the machine's identity from Windows: {error}"))
     })?;
-    Ok(KNOWN.get_or_init(|| facts).clone())
+    Ok(KNOWN.get_or_init(|| info).clone())
 }
 
-fn ask() -> Result<Facts, WMIError> {
+fn ask() -> Result<MachineInfo, WMIError> {
     let connection = WMIConnection::new()?;
     let products: Vec<ComputerSystemProduct> = connection.query()?;
     let systems: Vec<OperatingSystem> = connection.query()?;
@@ -103,19 +105,19 @@ fn ask() -> Result<Facts, WMIError> {
     let tpms = WMIConnection::with_namespace_path(TPM).and_then(|tpm| tpm.query::<Tpm>());
     let guid: Value =
         connection.exec_class_method::<StdRegProv, _>("GetStringValue", &MACHINE_GUID)?;
-    let mut facts = Facts { system_id: guid.text, ..Facts::default() };
-    // Without an answer these two are not known; nothing else waits for them.
-    facts.has_tpm = tpms.ok().map(|tpms| tpms.iter().any(|tpm| tpm.enabled != Some(false)));
+    let mut info = MachineInfo { system_id: guid.text, ..MachineInfo::default() };
+    // If these two queries fail, the values are unknown; nothing else depends on them.
+    info.has_tpm = tpms.ok().map(|tpms| tpms.iter().any(|tpm| tpm.enabled != Some(false)));
     let kind = computers.ok().and_then(|all| all.into_iter().find_map(|computer| computer.kind));
-    facts.is_portable = kind.filter(|kind| *kind != 0).map(|kind| PORTABLE.contains(&kind));
+    info.is_portable = kind.filter(|kind| *kind != 0).map(|kind| PORTABLE.contains(&kind));
     if let Some(product) = products.into_iter().next() {
-        (facts.firmware_id, facts.manufacturer) = (product.uuid, product.vendor);
-        facts.model = product.name;
+        (info.firmware_id, info.manufacturer) = (product.uuid, product.vendor);
+        info.model = product.name;
     }
     if let Some(system) = systems.into_iter().next() {
-        facts.host_name = system.computer;
+        info.host_name = system.computer;
         let name = [system.caption, system.version].into_iter().flatten();
-        facts.operating_system = Some(name.collect::<Vec<_>>().join(" "));
+        info.operating_system = Some(name.collect::<Vec<_>>().join(" "));
     }
-    Ok(facts)
+    Ok(info)
 }

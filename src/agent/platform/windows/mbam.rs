@@ -1,28 +1,30 @@
-//! MBAM's group policy, which stays on a machine until somebody takes it back.
+//! Detects the MBAM group policy, which stays on a machine until an administrator removes it.
 
 use std::io;
 
 use wmi::{Variant, WMIConnection, WMIError};
 
-use super::machine::DEADLINE;
+use super::machine::WMI_TIMEOUT;
 
 const HKEY_LOCAL_MACHINE: u32 = 0x8000_0002;
-/// Where it is below that. Configuration Manager keeps its settings for BitLocker there too.
+/// The policy's registry key below `HKEY_LOCAL_MACHINE`. Configuration Manager stores its BitLocker
+/// settings there too.
 const POLICY: &str = r"SOFTWARE\Policies\Microsoft\FVE\MDOPBitLockerManagement";
-/// What the registry says of a key that is not there, or has no values (`ERROR_FILE_NOT_FOUND`, `ERROR_NO_MORE_ITEMS`).
-const NOTHING: [u32; 2] = [2, 259];
+/// Registry error codes for a key that is missing or has no values (`ERROR_FILE_NOT_FOUND`,
+/// `ERROR_NO_MORE_ITEMS`).
+const NO_VALUES_CODES: [u32; 2] = [2, 259];
 
-/// What an administrator should know of the policy, if it is there.
+/// Returns a notice for administrators if the policy is set.
 pub(crate) async fn notice() -> io::Result<Option<String>> {
-    let asked = tokio::time::timeout(DEADLINE, tokio::task::spawn_blocking(is_set)).await??;
+    let asked = tokio::time::timeout(WMI_TIMEOUT, tokio::task::spawn_blocking(is_set)).await??;
     Ok(asked.map_err(io::Error::other)?.then(|| {
         format!(
-            r"MBAM's policy is still set on this machine (HKLM\{POLICY}): a client of MBAM or Configuration Manager sends keys to the server that it names, and to no other. Once you do without that server, remove the policy (docs/migration.md)"
+            r"MBAM's policy is still set on this machine (HKLM\{POLICY}): a client of MBAM or Configuration Manager sends keys to the server that it names, and to no other. Once you do without that server, remove the policy (docs/operate/migrate-from-mbam.md)"
         )
     }))
 }
 
-/// Whether its key has any value: a policy that was taken back may leave the key itself.
+/// Returns true if the policy's key has any value. A removed policy may leave the empty key behind.
 fn is_set() -> Result<bool, WMIError> {
     let connection = WMIConnection::new()?;
     let signature = connection.get_object("StdRegProv")?.get_method("EnumValues")?;
@@ -37,7 +39,7 @@ fn is_set() -> Result<bool, WMIError> {
             let names = answer.get_property("sNames")?;
             Ok(matches!(names, Variant::Array(names) if !names.is_empty()))
         }
-        code if NOTHING.contains(&code) => Ok(false),
+        code if NO_VALUES_CODES.contains(&code) => Ok(false),
         code => Err(WMIError::HResultError { hres: code.cast_signed() }),
     }
 }

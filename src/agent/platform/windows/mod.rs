@@ -1,6 +1,7 @@
-//! Windows: BitLocker volumes, a named pipe, the service control manager, and WMI, which says what machine this is.
+//! Windows support: BitLocker volumes, a named pipe, the service control manager, and machine
+//! information from WMI.
 //!
-//! Windows opens the volumes by itself, so that nobody gives the agent a secret.
+//! Windows unlocks the volumes itself, so users never supply a secret to the agent.
 
 mod log;
 mod machine;
@@ -16,7 +17,7 @@ use tokio::signal::windows::{CtrlC, CtrlClose, ctrl_c, ctrl_close};
 pub(super) use self::log::start_log;
 pub(super) use self::machine::machine;
 pub(super) use self::mbam::notice;
-pub(super) use self::pipe::{Listener, Stream, connect, listen, may_command, remove};
+pub(super) use self::pipe::{Listener, Stream, connect, is_authorised, listen, remove};
 pub(super) use self::service::host;
 pub(super) use super::bitlocker::names::path_of;
 use holdfast_client::console::CliError;
@@ -28,29 +29,29 @@ use super::config::Config;
 pub(super) const CONFIG: &str = r"C:\ProgramData\holdfast-agent\agent.toml";
 pub(super) const STATE_DIR: &str = r"C:\ProgramData\holdfast-agent";
 pub(super) const SOCKET: &str = r"\\.\pipe\ProtectedPrefix\Administrators\holdfast-agent";
-pub(super) const COMMANDER: &str = "an administrator";
-pub(super) const START: &str = "net start holdfast-agent";
-pub(super) const KEYS: ProtectorKind = ProtectorKind::BitLockerRecoveryPassword;
+pub(super) const PRIVILEGED_USER: &str = "an administrator";
+pub(super) const START_COMMAND: &str = "net start holdfast-agent";
+pub(super) const KEY_KIND: ProtectorKind = ProtectorKind::BitLockerRecoveryPassword;
 pub(super) const VOLUME: &str = "a drive letter, such as D:";
 pub(super) const ASKS_FOR_SECRETS: bool = false;
 
 pub(super) type Provider = BitLocker<Wmi>;
-pub(super) type DayToDay = WindowsUnlocks;
+pub(super) type PlatformUnlocks = WindowsUnlocks;
 
 pub(super) fn provider(_: &Config) -> Provider {
     BitLocker::new(Wmi::default(), BitLockerOptions::default())
 }
 
-pub(super) const fn day_to_day(_: &Config) -> DayToDay {
+pub(super) const fn unlock_provider(_: &Config) -> PlatformUnlocks {
     WindowsUnlocks
 }
 
-/// Windows mounts what it unlocks.
-pub(super) const fn mounted_at_start(_: &Path) -> Option<String> {
+/// Returns `None`: Windows mounts the volumes that it unlocks.
+pub(super) const fn boot_mount_entry(_: &Path) -> Option<String> {
     None
 }
 
-/// Windows itself chooses what it binds BitLocker's keys to.
+/// Returns true: Windows itself chooses what BitLocker's keys are bound to.
 pub(super) const fn has_secure_boot() -> bool {
     true
 }
@@ -64,25 +65,25 @@ pub(super) fn volume_path(path: &Path) -> io::Result<PathBuf> {
     names::volume_path(path).ok_or_else(other)
 }
 
-pub(super) fn lasting_name(_: &Path, id: Option<VolumeId>) -> Option<PathBuf> {
-    id.map(names::lasting_name)
+pub(super) fn persistent_name(_: &Path, id: Option<VolumeId>) -> Option<PathBuf> {
+    id.map(names::persistent_name)
 }
 
-/// Windows shows no file as a volume under the file's own name.
+/// Returns `None`: Windows never exposes a file as a volume under the file's own name.
 pub(super) const fn file_of(_: &Path) -> Option<PathBuf> {
     None
 }
 
-/// The service control manager hears it from [`service`].
+/// Does nothing: [`service`] reports the state to the service control manager.
 pub(super) const fn notify(_: &str) {}
 
-/// Ctrl-C, the end of the console, or the service control manager.
-pub(super) struct Stop {
+/// A stop signal: Ctrl-C, the console closing, or a request from the service control manager.
+pub(super) struct ShutdownSignal {
     interrupt: CtrlC,
     close: CtrlClose,
 }
 
-impl Stop {
+impl ShutdownSignal {
     pub(super) fn new() -> Result<Self, CliError> {
         let failed = |error: io::Error| CliError::failed(format!("catching signals: {error}"));
         Ok(Self { interrupt: ctrl_c().map_err(failed)?, close: ctrl_close().map_err(failed)? })

@@ -1,7 +1,8 @@
-//! The named pipe by which the commands reach the agent.
+//! The named pipe through which commands reach the agent.
 //!
-//! Its access list has the system and administrators alone, and nobody from another machine gets in. Only administrators can make pipes whose
-//! names begin as that of the default does, so that no other program can be taken for the agent.
+//! Its ACL allows only SYSTEM and administrators, and remote clients are rejected. Only
+//! administrators can create pipes with the default name's prefix, so no other program can
+//! impersonate the agent.
 
 use std::io;
 use std::path::{Path, PathBuf};
@@ -16,21 +17,21 @@ use windows_permissions::constants::{SeObjectType, SecurityInformation};
 use windows_permissions::wrappers::SetSecurityInfo;
 use windows_permissions::{LocalBox, SecurityDescriptor};
 
-/// Full control for the system and administrators.
+/// Full control for SYSTEM and administrators.
 const ACCESS: &str = "D:P(A;;FA;;;SY)(A;;FA;;;BA)";
-/// What Windows says while others are just being answered (`ERROR_PIPE_BUSY`).
+/// The error code while all pipe instances are serving other clients (`ERROR_PIPE_BUSY`).
 const BUSY: i32 = 231;
-/// What it says of a caller that has hung up before it was answered (`ERROR_NO_DATA`).
-const GONE: i32 = 232;
-/// How long a command waits for its turn, and how often it tries.
-const TURN: Duration = Duration::from_secs(5);
-const TRY: Duration = Duration::from_millis(50);
+/// The error code for a client that disconnected before it was accepted (`ERROR_NO_DATA`).
+const ERROR_NO_DATA: i32 = 232;
+/// How long a command waits for a busy pipe, and the interval between its attempts.
+const CONNECT_TIMEOUT: Duration = Duration::from_secs(5);
+const CONNECT_RETRY_INTERVAL: Duration = Duration::from_millis(50);
 
 pub(crate) type Stream = NamedPipeServer;
 
 pub(crate) struct Listener {
     name: PathBuf,
-    /// What the next caller will be connected to.
+    /// The pipe instance for the next client.
     next: NamedPipeServer,
 }
 
@@ -38,8 +39,10 @@ impl Listener {
     pub(crate) async fn accept(&mut self) -> io::Result<Stream> {
         loop {
             match self.next.connect().await {
-                // He stays in the place of the next one until he is put out.
-                Err(error) if error.raw_os_error() == Some(GONE) => self.next.disconnect()?,
+                // The departed client occupies the instance until it is disconnected.
+                Err(error) if error.raw_os_error() == Some(ERROR_NO_DATA) => {
+                    self.next.disconnect()?
+                }
                 connected => break connected?,
             }
         }
@@ -48,7 +51,7 @@ impl Listener {
     }
 }
 
-/// Makes the pipe; there may be none of its name.
+/// Creates the pipe. Fails if a pipe with this name exists.
 pub(crate) async fn listen(name: &Path) -> Result<Listener, CliError> {
     let path = name.display();
     match connect(name).await {
@@ -66,8 +69,9 @@ pub(crate) async fn listen(name: &Path) -> Result<Listener, CliError> {
     Ok(Listener { name: name.to_owned(), next })
 }
 
-/// What the next caller is connected to. At first, for a moment, everybody may read from it as from any pipe; but nothing is written to whoever
-/// has not asked, and asking is for administrators even then.
+/// Creates the pipe instance for the next client. For a moment it has the default ACL, which lets
+/// any user read from it. However, nothing is written to a client that has sent no request, and
+/// only administrators can write even then.
 fn instance(name: &Path, is_first: bool) -> io::Result<NamedPipeServer> {
     let mut options = ServerOptions::new();
     options.first_pipe_instance(is_first).reject_remote_clients(true).write_dac(true);
@@ -79,21 +83,21 @@ fn instance(name: &Path, is_first: bool) -> io::Result<NamedPipeServer> {
 }
 
 pub(crate) async fn connect(name: &Path) -> io::Result<NamedPipeClient> {
-    let deadline = Instant::now() + TURN;
+    let deadline = Instant::now() + CONNECT_TIMEOUT;
     loop {
         match ClientOptions::new().open(name) {
             Err(error) if error.raw_os_error() == Some(BUSY) && Instant::now() < deadline => {
-                sleep(TRY).await;
+                sleep(CONNECT_RETRY_INTERVAL).await;
             }
             done => return done,
         }
     }
 }
 
-/// Its access list has decided that already.
-pub(crate) const fn may_command(_: &Stream) -> bool {
+/// Returns true: the pipe's ACL has already checked the client.
+pub(crate) const fn is_authorised(_: &Stream) -> bool {
     true
 }
 
-/// It went with the process that made it.
+/// Does nothing: the pipe disappears with the process that created it.
 pub const fn remove(_: &Path) {}

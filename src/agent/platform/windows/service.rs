@@ -1,10 +1,11 @@
-//! The agent as a Windows service: how the service control manager installs, starts and stops it.
+//! The agent as a Windows service: installation, start and stop through the service control
+//! manager.
 
 use std::ffi::OsString;
 use std::sync::{Arc, LazyLock, OnceLock};
 use std::time::Duration;
 
-use holdfast_client::console::{CliError, Done, Exit};
+use holdfast_client::console::{CliError, CommandResult, Exit};
 use holdfast_client::with_causes;
 use holdfast_core::telemetry::LogFormat;
 use parking_lot::Mutex;
@@ -23,25 +24,28 @@ use windows_service::{Error, define_windows_service, service_dispatcher};
 use super::STATE_DIR;
 use super::log::log_to_files;
 
-/// What the service control manager calls it.
+/// The service name.
 const NAME: &str = "holdfast-agent";
-/// How long it may take to stop. What is under way is a call of WMI at most, and can be cut off anywhere.
-const STOPS_WITHIN: Duration = Duration::from_secs(20);
-/// Pause before it is started again after it has failed.
-const RESTARTS_AFTER: Duration = Duration::from_secs(60);
+/// Time that the service may take to stop. At most one WMI call is in progress, and it can be
+/// interrupted at any point.
+const STOP_TIMEOUT: Duration = Duration::from_secs(20);
+/// Delay before the service is restarted after a failure.
+const RESTART_DELAY: Duration = Duration::from_secs(60);
 
-/// What Windows answers to a program that it has not started as a service (`ERROR_FAILED_SERVICE_CONTROLLER_CONNECT`).
+/// The error code for a program that was not started as a service
+/// (`ERROR_FAILED_SERVICE_CONTROLLER_CONNECT`).
 const NOT_A_SERVICE: i32 = 1063;
-/// What it answers to who stops a service that does not run, or is just being stopped (`ERROR_SERVICE_NOT_ACTIVE`,
-/// `ERROR_SERVICE_CANNOT_ACCEPT_CTRL`).
-const STOPS_ANYHOW: [i32; 2] = [1062, 1061];
+/// The error codes for stopping a service that is not running or is already stopping
+/// (`ERROR_SERVICE_NOT_ACTIVE`, `ERROR_SERVICE_CANNOT_ACCEPT_CTRL`).
+const ALREADY_STOPPING_CODES: [i32; 2] = [1062, 1061];
 
-/// The agent, until it ends.
-type Agent = Box<dyn FnOnce() -> Done + Send>;
+/// A function that runs the agent until it exits.
+type Agent = Box<dyn FnOnce() -> CommandResult + Send>;
 
-/// Windows calls a function without telling it anything, so that what it is to do has to lie here.
+/// Windows calls the service entry point without any context, so the function to run must be stored
+/// in a static.
 static AGENT: Mutex<Option<Agent>> = Mutex::new(None);
-/// How the service stands: whether Windows runs it, and whether it is to end.
+/// Whether Windows is running this process as a service, and whether it has requested a stop.
 static STATE: LazyLock<watch::Sender<State>> = LazyLock::new(|| watch::Sender::new(State::None));
 
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
@@ -51,19 +55,20 @@ enum State {
     Ends,
 }
 
-/// Whether this process is a service that Windows runs.
+/// Returns true if this process is running as a Windows service.
 pub(super) fn is_running() -> bool {
     *STATE.borrow() != State::None
 }
 
-/// Waits until the service control manager wants the agent to end; for ever, if it does not run it.
+/// Waits until the service control manager requests a stop. Never completes if the agent is not
+/// running as a service.
 pub(super) async fn told_to_stop() {
-    // The other end is never dropped.
+    // The sender is never dropped.
     drop(STATE.subscribe().wait_for(|state| *state == State::Ends).await);
 }
 
-/// Runs the agent as the service control manager wants it, or at once if a person has started this program and not the manager.
-pub(crate) fn host(work: impl FnOnce() -> Done + Send + 'static) -> Done {
+/// Runs the agent under the service control manager, or directly if a user started the program.
+pub(crate) fn host(work: impl FnOnce() -> CommandResult + Send + 'static) -> CommandResult {
     *AGENT.lock() = Some(Box::new(work));
     match service_dispatcher::start(NAME, service_main) {
         Ok(()) => Ok(Exit::Ok),
@@ -72,8 +77,8 @@ pub(crate) fn host(work: impl FnOnce() -> Done + Send + 'static) -> Done {
     }
 }
 
-/// What [`host`] was given, once.
-fn work_now() -> Done {
+/// Runs the function that was passed to [`host`], at most once.
+fn work_now() -> CommandResult {
     let agent = AGENT.lock().take();
     agent.map_or(Ok(Exit::Ok), |agent| agent())
 }
@@ -81,9 +86,14 @@ fn work_now() -> Done {
 define_windows_service!(service_main, serve);
 
 fn serve(_: Vec<OsString>) {
-    // There is no one to tell but the log: without a status the service control manager takes it for dead.
+    // The error can only be logged. Without a status, the service control manager considers the
+    // service dead.
     if let Err(error) = serve_until_stopped() {
-        tracing::error!(error = with_causes(&error), "the service's status can't be reported");
+        tracing::error!(
+            error = with_causes(&error),
+            event = "agent.service_status_failed",
+            "the service's status can't be reported"
+        );
     }
 }
 
@@ -92,7 +102,8 @@ fn serve_until_stopped() -> windows_service::Result<()> {
     let own = Arc::clone(&known);
     let listen = move |control| match control {
         ServiceControl::Stop | ServiceControl::Shutdown => {
-            // Whoever stops it is told to wait, and not that it goes on.
+            // Report "stop pending", so that the caller waits instead of seeing a service that is
+            // still running.
             if let Some(handle) = own.get() {
                 drop(report(*handle, ServiceState::StopPending, 0));
             }
@@ -107,9 +118,10 @@ fn serve_until_stopped() -> windows_service::Result<()> {
     known.get_or_init(|| handle);
     report(handle, ServiceState::Running, 0)?;
     let exit = work_now().unwrap_or_else(|error| {
-        // A fault of the configuration comes before the log that it names.
+        // A configuration error occurs before the configured log is set up, so use the default log
+        // directory.
         drop(log_to_files(STATE_DIR.as_ref(), LogFormat::Text, "info"));
-        tracing::error!(%error, "the agent can't run");
+        tracing::error!(%error, event = "agent.service_failed", "the agent can't run");
         error.exit()
     });
     report(handle, ServiceState::Stopped, exit as u32)
@@ -132,24 +144,26 @@ fn report(
         controls_accepted,
         exit_code,
         checkpoint: 0,
-        wait_hint: STOPS_WITHIN,
+        wait_hint: STOP_TIMEOUT,
         process_id: None,
     })
 }
 
-/// Installs this program as a service that starts with Windows, after what has to be there first, and runs as the system itself: only
-/// administrators may ask BitLocker. If that fails, there is no service.
+/// Installs this program as a service with delayed automatic start, so that its prerequisites start
+/// first. It runs as SYSTEM, because only administrators may query BitLocker. If the installation
+/// fails, no service is left behind.
 ///
 /// # Errors
-/// If the caller is no administrator, or there is such a service.
+/// Fails if the caller is not an administrator, or the service already exists.
 pub(crate) fn install(arguments: Vec<OsString>) -> Result<(), CliError> {
     let service = create(arguments).map_err(|error| failed("installed", &error))?;
     set_up(&service).map_err(|error| {
         let mut why = failed("installed", &error);
-        // It would start without its restarts, and stand in the way of the next attempt.
+        // The service would start without its restart actions, and would block the next
+        // installation attempt.
         if let Err(error) = service.delete() {
             let left = with_causes(&error);
-            why.add(format!("it is there in part, and can't be taken back ({left}): remove it (holdfast-agent service uninstall)"));
+            why.add(format!("it is partly installed, and can't be rolled back ({left}): remove it (holdfast-agent service uninstall)"));
         }
         why
     })
@@ -170,12 +184,12 @@ fn create(arguments: Vec<OsString>) -> windows_service::Result<Service> {
         account_name: None,
         account_password: None,
     };
-    // Who lets a service be restarted has to be allowed to start it.
+    // Configuring a restart action requires the right to start the service.
     let access = ServiceAccess::CHANGE_CONFIG | ServiceAccess::START | ServiceAccess::DELETE;
     manager.create_service(&info, access)
 }
 
-/// What Windows takes only of a service that is there.
+/// Applies the settings that Windows accepts only for an existing service.
 fn set_up(service: &Service) -> windows_service::Result<()> {
     service.set_delayed_auto_start(true)?;
     service.set_failure_actions_on_non_crash_failures(true)?;
@@ -185,17 +199,17 @@ fn set_up(service: &Service) -> windows_service::Result<()> {
         command: None,
         actions: Some(vec![ServiceAction {
             action_type: ServiceActionType::Restart,
-            delay: RESTARTS_AFTER,
+            delay: RESTART_DELAY,
         }]),
     })?;
     service
         .set_description("Escrows the recovery keys of this machine's volumes, and encrypts them")
 }
 
-/// Stops the service and removes it. Windows forgets it when it has stopped.
+/// Stops the service and deletes it. Windows removes it once it has stopped.
 ///
 /// # Errors
-/// If the caller is no administrator, or there is no such service.
+/// Fails if the caller is not an administrator, or the service does not exist.
 pub(crate) fn uninstall() -> Result<(), CliError> {
     let uninstall = || {
         let manager = ServiceManager::local_computer(None::<&str>, ServiceManagerAccess::CONNECT)?;
@@ -203,7 +217,9 @@ pub(crate) fn uninstall() -> Result<(), CliError> {
         let service = manager.open_service(NAME, access)?;
         match service.stop() {
             Err(Error::Winapi(error))
-                if error.raw_os_error().is_some_and(|code| STOPS_ANYHOW.contains(&code)) => {}
+                if error
+                    .raw_os_error()
+                    .is_some_and(|code| ALREADY_STOPPING_CODES.contains(&code)) => {}
             stopped => {
                 stopped?;
             }

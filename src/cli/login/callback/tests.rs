@@ -1,11 +1,11 @@
-//! What browsers ask for around a login, and what they get.
+//! Tests of the requests that browsers make during a login, and of the responses.
 
 use holdfast_auth::oidc::{LoginClient, LoginSecret, Metadata};
 use tokio::io::{AsyncReadExt as _, AsyncWriteExt as _};
 
 use super::*;
 
-/// Asks the port, and gets the whole answer.
+/// Sends a request to the port and returns the whole response.
 async fn ask(port: u16, request: &str) -> String {
     let mut stream = TcpStream::connect(("127.0.0.1", port)).await.unwrap();
     let (line, headers) = request.split_once('\n').unwrap_or((request, ""));
@@ -16,9 +16,9 @@ async fn ask(port: u16, request: &str) -> String {
     answer
 }
 
-/// A login that waits at a port, while `browser` does what it does there with the port and the state of the login. With the
-/// first answer that came of it.
-async fn visited(browser: impl AsyncFnOnce(u16, &str)) -> Option<Answer> {
+/// Serves a pending login while `browser` runs with the port and the login's `state`. Returns the
+/// first authorization response.
+async fn with_pending_login(browser: impl AsyncFnOnce(u16, &str)) -> Option<AuthorizationResponse> {
     let metadata: Metadata = serde_json::from_value(serde_json::json!({
         "issuer": "https://idp.example", "jwks_uri": "https://idp.example/keys",
         "authorization_endpoint": "https://idp.example/authorize", "token_endpoint": "https://idp.example/token",
@@ -34,7 +34,7 @@ async fn visited(browser: impl AsyncFnOnce(u16, &str)) -> Option<Answer> {
     let port = callback.listener.local_addr().unwrap().port();
     assert_eq!(callback.url(), format!("http://127.0.0.1:{port}/callback"));
     let login =
-        Login::new(&LoginSecret::draw(), &metadata, client, callback.url().to_owned()).unwrap();
+        Login::new(&LoginSecret::generate(), &metadata, client, callback.url().to_owned()).unwrap();
     let state = login.url().split("&state=").nth(1).unwrap().split('&').next().unwrap();
     let (sender, mut answers) = mpsc::channel(1);
     tokio::select! {
@@ -44,8 +44,8 @@ async fn visited(browser: impl AsyncFnOnce(u16, &str)) -> Option<Answer> {
 }
 
 #[tokio::test]
-async fn an_answer_to_another_login_gets_a_page_that_says_so_and_the_right_one_is_waited_for() {
-    let answer = visited(async |port, state| {
+async fn response_with_wrong_state_is_rejected_and_login_keeps_waiting() {
+    let answer = with_pending_login(async |port, state| {
         for other in ["code=c0&state=older", "code=c0", "error=access_denied", ""] {
             let page = ask(port, &format!("GET /callback?{other}")).await;
             assert!(page.starts_with("HTTP/1.1 400") && page.contains("another state"), "{page}");
@@ -57,13 +57,13 @@ async fn an_answer_to_another_login_gets_a_page_that_says_so_and_the_right_one_i
 }
 
 #[tokio::test]
-async fn what_browsers_ask_besides_is_answered_and_counts_for_nothing() {
-    let answer = visited(async |port, state| {
-        // A connection that is opened ahead and never used.
+async fn unrelated_browser_requests_are_answered_and_ignored() {
+    let answer = with_pending_login(async |port, state| {
+        // A preconnected socket that is never used.
         let idle = TcpStream::connect(("127.0.0.1", port)).await.unwrap();
         assert!(ask(port, "GET /favicon.ico").await.starts_with("HTTP/1.1 404"));
         let callback = format!("/callback?code=c1&state={state}");
-        // Chrome asks whether a page of the internet may lead to this machine.
+        // Chrome's Private Network Access preflight request.
         let asks =
             "\nOrigin: https://idp.example\r\nAccess-Control-Request-Private-Network: true\r\n";
         let page = ask(port, &format!("OPTIONS {callback}{asks}")).await;
@@ -81,8 +81,8 @@ async fn what_browsers_ask_besides_is_answered_and_counts_for_nothing() {
 }
 
 #[tokio::test]
-async fn a_browser_that_loads_the_page_ahead_gets_it_each_time_and_the_first_code_counts() {
-    let answer = visited(async |port, state| {
+async fn prefetching_browser_gets_each_page_and_first_code_is_used() {
+    let answer = with_pending_login(async |port, state| {
         for code in ["c1", "c2", "c3"] {
             let page = ask(port, &format!("GET /callback?code={code}&state={state}")).await;
             assert!(page.starts_with("HTTP/1.1 200"), "{page}");
@@ -92,8 +92,8 @@ async fn a_browser_that_loads_the_page_ahead_gets_it_each_time_and_the_first_cod
 }
 
 #[tokio::test]
-async fn a_refusal_of_the_provider_is_an_answer() {
-    let answer = visited(async |port, state| {
+async fn provider_error_is_delivered_as_the_response() {
+    let answer = with_pending_login(async |port, state| {
         let page = ask(port, &format!("GET /callback?error=access_denied&state={state}")).await;
         assert!(page.starts_with("HTTP/1.1 200") && page.contains("terminal"), "{page}");
     });

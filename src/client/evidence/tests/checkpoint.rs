@@ -1,7 +1,7 @@
-//! Checkpoints: who may sign them, and what a file of them must be.
+//! Tests who may sign a checkpoint, and the format of checkpoint files.
 
-use holdfast_core::crypto::testing::{CLUSTER, Order, TestCa, days_from_now, now};
-use holdfast_core::crypto::{CheckpointFacts, NodeSigner};
+use holdfast_core::crypto::testing::{CLUSTER, CertificateSpec, TestCa, days_from_now, now};
+use holdfast_core::crypto::{CheckpointFields, NodeSigner};
 use holdfast_core::domain::{AuditPosition, ClusterId, NodeId};
 use serde_json::json;
 
@@ -10,13 +10,13 @@ use super::export::{chain, with_field};
 use crate::with_causes;
 
 pub(super) fn checkpoint(ca: &TestCa, head: AuditPosition) -> Checkpoint {
-    let made = ca.make(&Order::node(2));
+    let made = ca.issue(&CertificateSpec::node(2));
     let node = NodeId::new(2);
     let signer = NodeSigner::new(CLUSTER, node, made.chain(), &made.private_key).unwrap();
-    let facts = CheckpointFacts { head, term: 3, index: 99, time: now() };
+    let facts = CheckpointFields { head, term: 3, index: 99, time: now() };
     Checkpoint {
         cluster: CLUSTER,
-        facts,
+        fields: facts,
         node,
         signature: signer.sign_checkpoint(&facts).unwrap(),
         signer_chain: made.chain(),
@@ -24,7 +24,7 @@ pub(super) fn checkpoint(ca: &TestCa, head: AuditPosition) -> Checkpoint {
 }
 
 #[test]
-fn a_checkpoint_counts_only_if_a_node_of_the_cluster_signed_it_then() {
+fn checkpoint_verifies_only_if_a_cluster_node_signed_it_at_that_time() {
     let (ca, chain) = (TestCa::new("node"), chain(3, "INC-7"));
     let good = checkpoint(&ca, chain[2].head());
     good.verify(&ca.authority(), now()).unwrap();
@@ -33,29 +33,29 @@ fn a_checkpoint_counts_only_if_a_node_of_the_cluster_signed_it_then() {
         with_causes(&checkpoint.verify(&ca.authority(), now()).unwrap_err())
     };
     assert!(error(&good, &TestCa::new("node")).contains("was not issued by the node CA"));
-    let facts = good.facts;
+    let facts = good.fields;
     let later = Timestamp::from_millis(facts.time.as_millis() + 11 * 60_000);
     let position = AuditPosition { sequence: 2, ..facts.head };
     let hash = AuditPosition { hash: [1; 32], ..facts.head };
     let changes = [
-        (CheckpointFacts { head: position, ..facts }, "the signature is wrong"),
-        (CheckpointFacts { head: hash, ..facts }, "the signature is wrong"),
-        (CheckpointFacts { term: 4, ..facts }, "the signature is wrong"),
-        (CheckpointFacts { index: 4, ..facts }, "the signature is wrong"),
-        (CheckpointFacts { time: Timestamp::from_millis(0), ..facts }, "not valid yet"),
-        (CheckpointFacts { time: later, ..facts }, "in the future"),
+        (CheckpointFields { head: position, ..facts }, "the signature is wrong"),
+        (CheckpointFields { head: hash, ..facts }, "the signature is wrong"),
+        (CheckpointFields { term: 4, ..facts }, "the signature is wrong"),
+        (CheckpointFields { index: 4, ..facts }, "the signature is wrong"),
+        (CheckpointFields { time: Timestamp::from_millis(0), ..facts }, "not valid yet"),
+        (CheckpointFields { time: later, ..facts }, "in the future"),
     ];
     for (facts, expected) in changes {
-        let said = error(&Checkpoint { facts, ..good.clone() }, &ca);
-        assert!(said.contains(expected), "{facts:?}: {said}");
+        let message = error(&Checkpoint { fields: facts, ..good.clone() }, &ca);
+        assert!(message.contains(expected), "{facts:?}: {message}");
     }
-    let said = error(&Checkpoint { node: NodeId::new(3), ..good.clone() }, &ca);
-    assert!(said.contains("/node/2, expected"), "{said}");
+    let message = error(&Checkpoint { node: NodeId::new(3), ..good.clone() }, &ca);
+    assert!(message.contains("/node/2, expected"), "{message}");
     let cluster = ClusterId::from_bytes([1; 16]);
-    let said = error(&Checkpoint { cluster, ..good.clone() }, &ca);
-    assert!(said.contains("signed by spiffe://"), "{said}");
-    // A receipt's signature by the same key is none for a checkpoint.
-    let made = ca.make(&Order::node(2));
+    let message = error(&Checkpoint { cluster, ..good.clone() }, &ca);
+    assert!(message.contains("signed by spiffe://"), "{message}");
+    // A receipt signature by the same key is not valid for a checkpoint.
+    let made = ca.issue(&CertificateSpec::node(2));
     let signer = NodeSigner::new(CLUSTER, NodeId::new(2), made.chain(), &made.private_key).unwrap();
     let signature = signer.sign_receipt(&super::receipt::facts(now())).unwrap();
     let of_receipt = Checkpoint { signature, signer_chain: made.chain(), ..good.clone() };
@@ -66,7 +66,7 @@ fn a_checkpoint_counts_only_if_a_node_of_the_cluster_signed_it_then() {
 }
 
 #[test]
-fn a_file_of_checkpoints_is_refused_for_one_bad_line_which_is_named() {
+fn checkpoint_file_with_a_bad_line_is_rejected_with_the_line_number() {
     let (ca, chain) = (TestCa::new("node"), chain(3, "INC-7"));
     let line = |n: usize| checkpoint(&ca, chain[n].head()).to_line().unwrap();
     let read = |text: &str| {
@@ -79,7 +79,7 @@ fn a_file_of_checkpoints_is_refused_for_one_bad_line_which_is_named() {
     let bad = with_field(&line(1), "sequence", &json!(3));
     let cases = [
         ([line(0), bad].concat(), "line 2: its signature by node 2 does not verify"),
-        ([line(0), "{}\n".to_owned()].concat(), "line 2: it is no well-formed checkpoint"),
+        ([line(0), "{}\n".to_owned()].concat(), "line 2: it is not a well-formed checkpoint"),
         ([line(0), line(1).trim_end().to_owned()].concat(), "line 2: it was cut off"),
         (line(0).replace("checkpoint v1", "checkpoint v9"), "line 1: its format is"),
         (String::new(), "it is empty"),

@@ -1,9 +1,10 @@
-//! Exports and checkpoints: each way to tamper with them is noticed, and the first bad record is named.
+//! Tests that every kind of tampering with an export is detected, and that the first bad record is
+//! named.
 
 use std::io::BufReader;
 
 use bytes::Bytes;
-use holdfast_core::crypto::testing::{CLUSTER, DEVICE, Order, TestCa, now};
+use holdfast_core::crypto::testing::{CLUSTER, CertificateSpec, DEVICE, TestCa, now};
 use holdfast_core::domain::{
     AuditAction, AuditOutcome, AuditRecord, ClusterId, KeyVersion, ProtectorId, Reason, RequestId,
     Text, User, VolumeId,
@@ -16,7 +17,7 @@ use super::checkpoint::checkpoint;
 use super::receipt::{facts, signed};
 use crate::with_causes;
 
-/// A chain of disclosures; `ticket` makes it another one.
+/// Builds a chain of disclosure records. A different `ticket` yields a different chain.
 pub(super) fn chain(records: u64, ticket: &str) -> Vec<AuditRecord> {
     let mut chain: Vec<AuditRecord> = Vec::new();
     for sequence in 1..=records {
@@ -82,7 +83,7 @@ fn head(chain: &[AuditRecord], first: u64, last: u64) -> ExportHead {
 fn export_range(chain: &[AuditRecord], first: u64, last: u64) -> String {
     let mut writer = ExportWriter::begin(Vec::new(), head(chain, first, last)).unwrap();
     for record in chain.iter().filter(|record| (first..=last).contains(&record.sequence)) {
-        writer.take(&message(record)).unwrap();
+        writer.write_record(&message(record)).unwrap();
     }
     assert_eq!(writer.next(), None);
     let (text, ..) = writer.finish().unwrap();
@@ -97,14 +98,14 @@ fn verify(text: &str, anchors: &[Anchor]) -> Result<VerifiedExport, String> {
     verify_export(text.as_bytes(), anchors).map_err(|error| with_causes(&error))
 }
 
-/// The export with its lines changed.
+/// Returns the export after `tamper` has edited its lines.
 fn tampered(text: &str, tamper: impl FnOnce(&mut Vec<String>)) -> String {
     let mut lines: Vec<String> = text.lines().map(ToOwned::to_owned).collect();
     tamper(&mut lines);
     lines.into_iter().map(|line| line + "\n").collect()
 }
 
-/// A line with one of its fields changed; the order of the fields stays.
+/// Returns the line with one field replaced, preserving the field order.
 pub(super) fn with_field(line: &str, name: &str, value: &Value) -> String {
     let at = line.find(&format!("\"{name}\":")).unwrap() + name.len() + 3;
     let mut rest = serde_json::Deserializer::from_str(&line[at..]).into_iter::<Value>();
@@ -113,7 +114,7 @@ pub(super) fn with_field(line: &str, name: &str, value: &Value) -> String {
     format!("{}{value}{}", &line[..at], &line[end..])
 }
 
-/// Checkpoints of these records of a chain, through a file.
+/// Creates checkpoints of these records and reads them back from a file as anchors.
 fn anchors(ca: &TestCa, chain: &[AuditRecord], records: &[usize]) -> Vec<Anchor> {
     let lines = records.iter().map(|n| checkpoint(ca, chain[n - 1].head()).to_line().unwrap());
     let file: String = lines.collect();
@@ -122,7 +123,7 @@ fn anchors(ca: &TestCa, chain: &[AuditRecord], records: &[usize]) -> Vec<Anchor>
 }
 
 #[test]
-fn an_export_holds_by_itself_and_up_to_what_a_checkpoint_shows() {
+fn export_verifies_alone_and_against_checkpoints() {
     let (ca, chain) = (TestCa::new("node"), chain(9, "INC-7"));
     let text = export(&chain);
     let held = verify(&text, &[]).unwrap();
@@ -163,7 +164,7 @@ fn an_edited_record_is_named_whichever_field_was_edited() {
 }
 
 #[test]
-fn a_record_edited_together_with_its_hash_shows_at_the_one_after_it() {
+fn record_edited_with_its_hash_is_detected_at_the_next_record() {
     let mut chain = chain(9, "INC-7");
     let text = export(&chain);
     chain[4].ticket = Text::name("ticket", "INC-8").unwrap();
@@ -225,7 +226,7 @@ fn no_byte_of_a_record_can_be_changed() {
 }
 
 #[test]
-fn a_tail_that_was_cut_off_with_header_and_end_made_to_fit_shows_against_a_checkpoint() {
+fn truncation_with_matching_header_is_detected_by_a_checkpoint() {
     let (ca, whole) = (TestCa::new("node"), chain(9, "INC-7"));
     let cut = export(&whole[..7]);
     verify(&cut, &[]).unwrap();
@@ -236,8 +237,7 @@ fn a_tail_that_was_cut_off_with_header_and_end_made_to_fit_shows_against_a_check
 }
 
 #[test]
-fn an_export_that_lacks_what_was_there_before_it_was_cut_and_one_that_may_be_older_is_not_called_good()
- {
+fn export_ending_before_a_checkpoint_is_rejected_whatever_its_date() {
     let (ca, whole) = (TestCa::new("node"), chain(9, "INC-7"));
     let anchors = anchors(&ca, &whole, &[4, 9]);
     let signed = anchors[1].time.unwrap().as_millis();
@@ -247,25 +247,26 @@ fn an_export_that_lacks_what_was_there_before_it_was_cut_and_one_that_may_be_old
         });
         verify_export(text.as_bytes(), &anchors).unwrap_err()
     };
-    let later = exported_at(signed + AHEAD + 1);
-    assert!(matches!(later, EvidenceError::Short { last: 7, known: 9, .. }), "{later}");
-    // Clocks may differ by so much; and whoever cuts the end off may write any date.
-    for ms in [signed + AHEAD, signed, 5000] {
+    let later = exported_at(signed + MAX_CLOCK_SKEW_MS + 1);
+    assert!(matches!(later, EvidenceError::Truncated { last: 7, known: 9, .. }), "{later}");
+    // Clocks may differ by this much, and an attacker who truncates the file can write any date.
+    for ms in [signed + MAX_CLOCK_SKEW_MS, signed, 5000] {
         let earlier = exported_at(ms);
-        let expected = matches!(earlier, EvidenceError::Earlier { last: 7, known: 9, good: 4, .. });
+        let expected =
+            matches!(earlier, EvidenceError::PossiblyTruncated { last: 7, known: 9, good: 4, .. });
         assert!(expected, "{earlier}");
         assert!(earlier.to_string().contains("Take a checkpoint first"), "{earlier}");
     }
 }
 
 #[test]
-fn a_chain_forged_as_a_whole_shows_against_a_checkpoint() {
+fn fully_forged_chain_is_detected_by_a_checkpoint() {
     let (ca, whole) = (TestCa::new("node"), chain(9, "INC-7"));
     let forged = export(&chain(9, "INC-8"));
     verify(&forged, &[]).unwrap();
     let error = verify(&forged, &anchors(&ca, &whole, &[8])).unwrap_err();
     assert!(error.contains("record 8 has another hash than the checkpoint that node 2"), "{error}");
-    // With more checkpoints it shows between which records it was forged.
+    // More checkpoints narrow down between which records the forgery begins.
     let mut rest = whole.clone();
     rest[4].ticket = Text::name("ticket", "INC-8").unwrap();
     for n in 5..9 {
@@ -275,18 +276,18 @@ fn a_chain_forged_as_a_whole_shows_against_a_checkpoint() {
     verify(&rest, &[]).unwrap();
     let error = verify(&rest, &anchors(&ca, &whole, &[2, 4, 7, 9])).unwrap_err();
     assert!(error.contains("record 7 has another hash"), "{error}");
-    assert!(error.ends_with("and after record 4, which is as known"), "{error}");
-    // A receipt shows it as well.
+    assert!(error.ends_with("and after record 4, which is verified"), "{error}");
+    // A receipt also reveals the forgery.
     let mut facts = facts(now());
     (facts.audit_sequence, facts.audit_hash) = (6, whole[5].hash());
-    let receipt = Anchor::from(&signed(&ca.make(&Order::node(1)), facts));
+    let receipt = Anchor::from(&signed(&ca.issue(&CertificateSpec::node(1)), facts));
     assert_eq!(verify(&export(&whole), std::slice::from_ref(&receipt)).unwrap().known_to, 6);
     let error = verify(&rest, &[receipt]).unwrap_err();
     assert!(error.contains("than the receipt of key"), "{error}");
 }
 
 #[test]
-fn a_range_is_verified_from_the_record_before_it_on() {
+fn range_export_is_verified_from_the_preceding_record() {
     let (ca, chain) = (TestCa::new("node"), chain(9, "INC-7"));
     let text = export_range(&chain, 4, 7);
     assert_eq!(verify(&text, &[]).unwrap().records, 4);
@@ -296,7 +297,7 @@ fn a_range_is_verified_from_the_record_before_it_on() {
     let error = verify(&text, &anchors(&ca, &chain, &[2])).unwrap_err();
     assert!(error.contains("is about record 2, which comes before record 4"), "{error}");
     let error = verify(&text, &anchors(&ca, &chain, &[5, 8])).unwrap_err();
-    assert!(error.contains("records 4 to 7 alone") && error.contains("record 8"), "{error}");
+    assert!(error.contains("records 4 to 7 only") && error.contains("record 8"), "{error}");
     let other = tampered(&text, |lines| {
         lines[0] = with_field(&lines[0], "previous_hash", &json!("11".repeat(32)));
     });
@@ -305,7 +306,7 @@ fn a_range_is_verified_from_the_record_before_it_on() {
 }
 
 #[test]
-fn an_export_of_another_cluster_than_the_checkpoint_is_named_as_such() {
+fn export_from_another_cluster_than_the_checkpoint_is_rejected() {
     let (ca, chain) = (TestCa::new("node"), chain(3, "INC-7"));
     let other = json!(ClusterId::from_bytes([1; 16]).to_string());
     let text = tampered(&export(&chain), |lines| {
@@ -316,7 +317,7 @@ fn an_export_of_another_cluster_than_the_checkpoint_is_named_as_such() {
 }
 
 #[test]
-fn what_does_not_belong_into_an_export_is_refused() {
+fn malformed_or_misplaced_export_lines_are_rejected() {
     let text = export(&chain(3, "INC-7"));
     let line = |n: usize| text.lines().nth(n).unwrap().to_owned();
     let cases: [(&str, String); 9] = [
@@ -324,8 +325,8 @@ fn what_does_not_belong_into_an_export_is_refused() {
         ("line 3: a second header", tampered(&text, |l| l.insert(2, line(0)))),
         ("line 6: something follows", tampered(&text, |l| l.push(line(1)))),
         ("line 4: its last record is 2, not 3", tampered(&text, |l| drop(l.remove(3)))),
-        ("line 1: it is no well-formed", tampered(&text, |l| l[0] = "{".to_owned())),
-        ("line 2: it is no well-formed", tampered(&text, |l| l[1].insert(1, ' '))),
+        ("line 1: it is not a well-formed", tampered(&text, |l| l[0] = "{".to_owned())),
+        ("line 2: it is not a well-formed", tampered(&text, |l| l[1].insert(1, ' '))),
         ("line 1: its format is", text.replace("export v1", "export v2")),
         ("line 5: its number of records is 3, not 4", text.replace("\"count\":3", "\"count\":4")),
         ("it is empty", String::new()),
@@ -342,19 +343,19 @@ fn what_does_not_belong_into_an_export_is_refused() {
 }
 
 #[test]
-fn a_line_without_an_end_is_not_read_to_its_end() {
+fn endless_line_is_rejected_at_the_size_limit() {
     let text = export(&chain(2, "INC-7"));
     let header = text.lines().next().unwrap().to_owned() + "\n";
     let endless = std::io::Read::chain(header.as_bytes(), std::io::repeat(b'x'));
     let error = verify_export(BufReader::new(endless), &[]).unwrap_err();
     assert_eq!(
         error.to_string(),
-        "line 2: it is no line of such a file: it has more than 65536 bytes"
+        "line 2: it is too large for a line of such a file: it has more than 65536 bytes"
     );
 }
 
 #[test]
-fn an_export_interrupted_at_any_byte_goes_on_to_the_same_file() {
+fn export_interrupted_at_any_byte_resumes_to_the_same_file() {
     let chain = chain(3, "INC-7");
     let text = export(&chain);
     let header = text.find('\n').unwrap() + 1;
@@ -366,23 +367,23 @@ fn an_export_interrupted_at_any_byte_goes_on_to_the_same_file() {
         } else {
             let mut writer = ExportWriter::resume(&mut kept, left);
             while let Some(next) = writer.next() {
-                writer.take(&message(&chain[usize::try_from(next).unwrap() - 1])).unwrap();
+                writer.write_record(&message(&chain[usize::try_from(next).unwrap() - 1])).unwrap();
             }
             writer.finish().unwrap();
         }
         assert_eq!(String::from_utf8(kept).unwrap(), text, "{length}");
     }
-    // What was changed meanwhile is not gone on with.
+    // An export that was edited in the meantime is not resumed.
     let edited = text.replacen("INC-7", "INC-8", 1);
     assert!(resumable(edited.as_bytes()).unwrap_err().to_string().contains("record 1"));
 }
 
 #[test]
-fn no_export_is_made_of_a_chain_that_does_not_hold_or_is_not_whole() {
+fn broken_or_incomplete_chain_is_not_exported() {
     let chain = chain(3, "INC-7");
     let mut writer = ExportWriter::begin(Vec::new(), head(&chain, 1, 3)).unwrap();
-    writer.take(&message(&chain[0])).unwrap();
-    let error = writer.take(&message(&chain[2])).unwrap_err();
+    writer.write_record(&message(&chain[0])).unwrap();
+    let error = writer.write_record(&message(&chain[2])).unwrap_err();
     assert!(error.to_string().contains("audit record 2 "), "{error}");
     let error = writer.finish().unwrap_err();
     assert_eq!(error.to_string(), "its last record is 1, not 3");
@@ -390,7 +391,7 @@ fn no_export_is_made_of_a_chain_that_does_not_hold_or_is_not_whole() {
     head.head_hash = [1; 32];
     let mut writer = ExportWriter::begin(Vec::new(), head).unwrap();
     for record in &chain {
-        writer.take(&message(record)).unwrap();
+        writer.write_record(&message(record)).unwrap();
     }
     assert!(writer.finish().unwrap_err().to_string().contains("its head is"));
 }

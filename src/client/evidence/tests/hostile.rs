@@ -1,8 +1,8 @@
-//! Files that nobody of us made.
+//! Tests the verifiers with hostile input.
 
-use holdfast_core::crypto::testing::{CLUSTER, Order, TestCa, now, rng};
+use holdfast_core::crypto::testing::{CLUSTER, CertificateSpec, TestCa, now, rng};
 use holdfast_core::crypto::{
-    CheckpointFacts, KeyringParts, RootKey, Secret, SigningMaterial, checkpoint_statement,
+    CheckpointFields, KeyringParts, RootKey, Secret, SigningMaterial, checkpoint_statement,
     escrow_key_statement, escrow_signer_uri, receipt_batch_statement, receipt_statement,
 };
 use holdfast_core::domain::{Actor, NodeId};
@@ -21,10 +21,10 @@ use crate::Receipt;
 #[test]
 fn no_bytes_in_a_file_make_a_verifier_panic() {
     let ca = TestCa::new("node");
-    let receipt = signed(&ca.make(&Order::node(1)), facts(now())).to_file().unwrap();
+    let receipt = signed(&ca.issue(&CertificateSpec::node(1)), facts(now())).to_file().unwrap();
     holdfast_core::testing::survives(vec![receipt.into_bytes()], |bytes| {
         SavedReceipt::read(bytes)
-            .and_then(|saved| saved.verify(ca.authority(), &ReceiptWanted::default(), now()))
+            .and_then(|saved| saved.verify(ca.authority(), &ReceiptExpectations::default(), now()))
             .is_ok()
     });
     let chain = chain(2, "INC-7");
@@ -38,22 +38,22 @@ fn no_bytes_in_a_file_make_a_verifier_panic() {
     });
 }
 
-/// Files and answers that hold, for the corpora of `fuzz/`.
+/// Returns valid files and responses as seeds for the corpora in `fuzz/`.
 pub(crate) fn seeds() -> Vec<holdfast_core::fuzzing::Seed> {
     let (signer, chain) = (signer(), chain(2, "INC-7"));
     let facts = facts(NOW);
     let node = NodeId::new(1);
     let signature = sign(&receipt_statement(CLUSTER, &facts, node));
     let receipt = v1::Receipt { signature, ..answer(&signer, &facts) };
-    let saved = Receipt { cluster: CLUSTER, facts, node, message: receipt.clone() };
+    let saved = Receipt { cluster: CLUSTER, fields: facts, node, message: receipt.clone() };
     let hashes = [Sha256::digest(receipt_statement(CLUSTER, &facts, node)).into(), [7; 32]];
     let signature = [&sign(&receipt_batch_statement(&hashes))[..], &hashes[1]].concat().into();
     let shared = v1::Receipt { signature, ..receipt.clone() };
-    let saved_shared = Receipt { cluster: CLUSTER, facts, node, message: shared.clone() };
-    let facts = CheckpointFacts { head: chain[1].head(), term: 3, index: 99, time: NOW };
+    let saved_shared = Receipt { cluster: CLUSTER, fields: facts, node, message: shared.clone() };
+    let facts = CheckpointFields { head: chain[1].head(), term: 3, index: 99, time: NOW };
     let checkpoint = Checkpoint {
         cluster: CLUSTER,
-        facts,
+        fields: facts,
         node,
         signature: sign(&checkpoint_statement(CLUSTER, &facts, node)),
         signer_chain: signer.chain().to_vec(),

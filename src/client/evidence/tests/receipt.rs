@@ -1,25 +1,25 @@
-//! Receipts in files: what still holds after years, and what never does.
+//! Tests which receipt files still verify after years, and which never do.
 
 use holdfast_core::crypto::testing::{
-    CLUSTER, DEVICE, Made, Order, TestCa, days_from_now, now, operator,
+    CLUSTER, CertificateSpec, DEVICE, TestCa, TestCertificate, days_from_now, now, operator,
 };
-use holdfast_core::crypto::{NodeSigner, ReceiptFacts, StatementVerifier};
+use holdfast_core::crypto::{NodeSigner, ReceiptFields, StatementVerifier};
 use holdfast_core::domain::{ClusterId, DeviceId, KeyVersion, NodeId, ProtectorId, VolumeId};
 use holdfast_proto::v1;
 use prost::Message as _;
 use serde_json::{Value, json};
 
 use super::super::*;
-use crate::receipt::Expected;
+use crate::receipt::ExpectedReceipt;
 use crate::{Receipt, with_causes};
 
 const DAY: u64 = 86_400_000;
 
-pub(super) fn facts(escrowed_at: Timestamp) -> ReceiptFacts {
-    ReceiptFacts { escrowed_at, ..holdfast_core::crypto::testing::receipt_facts() }
+pub(super) fn facts(escrowed_at: Timestamp) -> ReceiptFields {
+    ReceiptFields { escrowed_at, ..holdfast_core::crypto::testing::receipt_fields() }
 }
 
-pub(super) fn signed(made: &Made, facts: ReceiptFacts) -> Receipt {
+pub(super) fn signed(made: &TestCertificate, facts: ReceiptFields) -> Receipt {
     let node = NodeId::new(1);
     let signer = NodeSigner::new(CLUSTER, node, made.chain(), &made.private_key).unwrap();
     let message = v1::Receipt {
@@ -27,11 +27,11 @@ pub(super) fn signed(made: &Made, facts: ReceiptFacts) -> Receipt {
         signer_chain: made.chain(),
         ..v1::Receipt::default()
     };
-    Receipt { cluster: CLUSTER, facts, node, message }
+    Receipt { cluster: CLUSTER, fields: facts, node, message }
 }
 
-/// The same as a server sends it.
-pub(super) fn answer(signer: &NodeSigner, facts: &ReceiptFacts) -> v1::Receipt {
+/// Builds the receipt message that a server would send.
+pub(super) fn answer(signer: &NodeSigner, facts: &ReceiptFields) -> v1::Receipt {
     v1::Receipt {
         cluster_id: CLUSTER.to_string(),
         device_id: facts.device.to_string(),
@@ -54,7 +54,7 @@ pub(super) fn answer(signer: &NodeSigner, facts: &ReceiptFacts) -> v1::Receipt {
 fn verify_as(
     text: &str,
     ca: &TestCa,
-    wanted: &ReceiptWanted,
+    wanted: &ReceiptExpectations,
     now: Timestamp,
 ) -> Result<VerifiedReceipt, String> {
     let verified = SavedReceipt::read(text.as_bytes())
@@ -63,16 +63,16 @@ fn verify_as(
 }
 
 fn verify(text: &str, ca: &TestCa, now: Timestamp) -> Result<VerifiedReceipt, String> {
-    verify_as(text, ca, &ReceiptWanted::default(), now)
+    verify_as(text, ca, &ReceiptExpectations::default(), now)
 }
 
 #[test]
-fn a_kept_receipt_holds_ten_years_after_the_certificate_of_its_node_expired() {
+fn receipt_verifies_ten_years_after_its_certificate_expired() {
     let ca = TestCa::new("node");
-    let text = signed(&ca.make(&Order::node(1)), facts(now())).to_file().unwrap();
+    let text = signed(&ca.issue(&CertificateSpec::node(1)), facts(now())).to_file().unwrap();
     for days in [0, 29, 31, 3650] {
         let verified = verify(&text, &ca, days_from_now(days)).unwrap();
-        assert_eq!(verified.receipt.facts.version.get(), 4);
+        assert_eq!(verified.receipt.fields.version.get(), 4);
         assert!(verified.signer.uri.ends_with("/node/1"));
     }
     let windows = format!("\u{feff}{text}").replace('\n', "\r\n");
@@ -80,12 +80,12 @@ fn a_kept_receipt_holds_ten_years_after_the_certificate_of_its_node_expired() {
 }
 
 #[test]
-fn a_receipt_given_once_more_with_a_certificate_that_began_after_the_escrow_holds() {
+fn receipt_reissued_with_a_later_certificate_verifies() {
     let ca = TestCa::new("node");
     let long_ago = Timestamp::from_millis(now().as_millis() - 400 * DAY);
-    let text = signed(&ca.make(&Order::node(1)), facts(long_ago)).to_file().unwrap();
+    let text = signed(&ca.issue(&CertificateSpec::node(1)), facts(long_ago)).to_file().unwrap();
     verify(&text, &ca, now()).unwrap();
-    // But not before that certificate began: nobody can have signed with it then.
+    // Verification fails before the certificate became valid, because it cannot have been used yet.
     let before = Timestamp::from_millis(now().as_millis() - 2 * DAY);
     let error = verify(&text, &ca, before).unwrap_err();
     assert!(error.contains("in the future"), "{error}");
@@ -94,7 +94,8 @@ fn a_receipt_given_once_more_with_a_certificate_that_began_after_the_escrow_hold
 #[test]
 fn a_receipt_signed_with_a_certificate_that_had_expired_before_the_escrow_is_refused() {
     let ca = TestCa::new("node");
-    let text = signed(&ca.make(&Order::node(1)), facts(days_from_now(31))).to_file().unwrap();
+    let text =
+        signed(&ca.issue(&CertificateSpec::node(1)), facts(days_from_now(31))).to_file().unwrap();
     let error = verify(&text, &ca, days_from_now(40)).unwrap_err();
     assert!(error.contains("the certificate has expired"), "{error}");
 }
@@ -103,32 +104,35 @@ fn a_receipt_signed_with_a_certificate_that_had_expired_before_the_escrow_is_ref
 fn a_receipt_from_the_future_is_refused() {
     let ca = TestCa::new("node");
     let ahead = |minutes: u64| Timestamp::from_millis(now().as_millis() + minutes * 60_000);
-    let made = ca.make(&Order::node(1));
+    let made = ca.issue(&CertificateSpec::node(1));
     verify(&signed(&made, facts(ahead(9))).to_file().unwrap(), &ca, now()).unwrap();
     let error = verify(&signed(&made, facts(ahead(11))).to_file().unwrap(), &ca, now());
     assert!(error.unwrap_err().contains("in the future"));
 }
 
 #[test]
-fn an_agent_takes_no_receipt_that_would_be_refused_from_its_file() {
+fn agent_rejects_a_receipt_that_would_fail_offline_verification() {
     let ca = TestCa::new("node");
-    let made = ca.make(&Order::node(1));
+    let made = ca.issue(&CertificateSpec::node(1));
     let signer = NodeSigner::new(CLUSTER, NodeId::new(1), made.chain(), &made.private_key).unwrap();
     let verifier = StatementVerifier::new(CLUSTER, ca.authority());
-    let take = |facts: ReceiptFacts, more: Vec<bytes::Bytes>| {
+    let take = |facts: ReceiptFields, more: Vec<bytes::Bytes>| {
         let mut message = answer(&signer, &facts);
         message.signer_chain.extend(more);
-        let expected = Expected::of_receipt(&signed(&made, facts));
+        let expected = ExpectedReceipt::of_receipt(&signed(&made, facts));
         Receipt::check(message, &expected, &verifier, now()).map_err(|error| with_causes(&error))
     };
-    let other = |order: Order| TestCa::new("other").make(&order).chain().remove(0);
-    // What the signature does not need does no harm by itself, nor does a device's clock that is behind.
-    for (escrowed_at, more) in [(days_from_now(1), vec![]), (now(), vec![other(Order::node(2))])] {
+    let other = |order: CertificateSpec| TestCa::new("other").issue(&order).chain().remove(0);
+    // A certificate that the signature does not need is harmless in itself, and so is a slow device
+    // clock.
+    for (escrowed_at, more) in
+        [(days_from_now(1), vec![]), (now(), vec![other(CertificateSpec::node(2))])]
+    {
         let taken = take(facts(escrowed_at), more).unwrap();
         verify(&taken.to_file().unwrap(), &ca, days_from_now(2)).unwrap();
     }
-    let later = Order::node(2).valid_from(days_from_now(10));
-    let many = vec![other(Order::node(2)); 200];
+    let later = CertificateSpec::node(2).valid_from(days_from_now(10));
+    let many = vec![other(CertificateSpec::node(2)); 200];
     for (escrowed_at, more, why) in [
         (now(), vec![other(later)], "not valid yet"),
         (now(), many, "too many certificates"),
@@ -141,9 +145,9 @@ fn an_agent_takes_no_receipt_that_would_be_refused_from_its_file() {
 }
 
 #[test]
-fn no_field_of_a_kept_receipt_can_be_changed() {
+fn no_field_of_a_saved_receipt_can_be_changed() {
     let ca = TestCa::new("node");
-    let text = signed(&ca.make(&Order::node(1)), facts(now())).to_file().unwrap();
+    let text = signed(&ca.issue(&CertificateSpec::node(1)), facts(now())).to_file().unwrap();
     let whole: Value = serde_json::from_str(&text).unwrap();
     let fields = whole.as_object().unwrap();
     assert_eq!(fields.len(), 15);
@@ -156,7 +160,7 @@ fn no_field_of_a_kept_receipt_can_be_changed() {
                 json!(format!("{}{rest}", if first == "0" { "1" } else { "0" }))
             }
             Value::Array(_) => {
-                let other = ca.make(&Order::node(1));
+                let other = ca.issue(&CertificateSpec::node(1));
                 use base64::Engine as _;
                 json!([base64::engine::general_purpose::STANDARD.encode(&other.certificate)])
             }
@@ -166,7 +170,7 @@ fn no_field_of_a_kept_receipt_can_be_changed() {
         let error = verify(&Value::Object(changed).to_string(), &ca, now()).unwrap_err();
         let expected = match name.as_str() {
             "format" => "its format is",
-            // The certificate names both.
+            // The certificate names both the cluster and the node.
             "cluster_id" | "node_id" => "signed by spiffe://",
             _ => "the signature is wrong",
         };
@@ -179,12 +183,12 @@ fn no_field_of_a_kept_receipt_can_be_changed() {
 }
 
 #[test]
-fn a_receipt_signed_by_anybody_but_a_node_of_the_pinned_ca_is_refused_by_name() {
+fn receipt_not_signed_by_a_node_of_the_pinned_ca_is_rejected() {
     let ca = TestCa::new("node");
-    let try_signer = |made: &Made| {
-        let mut receipt = signed(&ca.make(&Order::node(1)), facts(now()));
+    let try_signer = |made: &TestCertificate| {
+        let mut receipt = signed(&ca.issue(&CertificateSpec::node(1)), facts(now()));
         let statement =
-            holdfast_core::crypto::receipt_statement(CLUSTER, &receipt.facts, NodeId::new(1));
+            holdfast_core::crypto::receipt_statement(CLUSTER, &receipt.fields, NodeId::new(1));
         receipt.message.signature = made.sign(&statement);
         receipt.message.signer_chain = made.chain();
         verify(&receipt.to_file().unwrap(), &ca, now()).map_err(|error| {
@@ -192,28 +196,28 @@ fn a_receipt_signed_by_anybody_but_a_node_of_the_pinned_ca_is_refused_by_name() 
             error
         })
     };
-    try_signer(&ca.make(&Order::node(1))).unwrap();
+    try_signer(&ca.issue(&CertificateSpec::node(1))).unwrap();
     let cases = [
-        (TestCa::new("node").make(&Order::node(1)), "was not issued by the node CA"),
-        (ca.make(&Order::node(2)), "/node/2, expected"),
-        (ca.make(&Order::escrow_signer()), "was not issued for this purpose"),
-        (ca.make(&Order::actor(&operator("alice"))), "/operator/alice, expected"),
+        (TestCa::new("node").issue(&CertificateSpec::node(1)), "was not issued by the node CA"),
+        (ca.issue(&CertificateSpec::node(2)), "/node/2, expected"),
+        (ca.issue(&CertificateSpec::escrow_signer()), "was not issued for this purpose"),
+        (ca.issue(&CertificateSpec::actor(&operator("alice"))), "/operator/alice, expected"),
     ];
     for (made, expected) in cases {
         let error = try_signer(&made).unwrap_err();
         assert!(error.contains(expected), "{expected}: {error}");
     }
-    let mut receipt = signed(&ca.make(&Order::node(1)), facts(now()));
+    let mut receipt = signed(&ca.issue(&CertificateSpec::node(1)), facts(now()));
     receipt.message.signer_chain.clear();
     let error = verify(&receipt.to_file().unwrap(), &ca, now()).unwrap_err();
     assert!(error.contains("no certificate was presented"), "{error}");
 }
 
 #[test]
-fn a_receipt_for_something_else_than_is_wanted_is_refused_and_says_what() {
+fn receipt_mismatch_is_rejected_and_names_the_field() {
     let ca = TestCa::new("node");
-    let text = signed(&ca.make(&Order::node(1)), facts(now())).to_file().unwrap();
-    let right = ReceiptWanted {
+    let text = signed(&ca.issue(&CertificateSpec::node(1)), facts(now())).to_file().unwrap();
+    let right = ReceiptExpectations {
         cluster: Some(CLUSTER),
         device: Some(DEVICE),
         volume: Some(VolumeId::from_bytes([2; 16])),
@@ -223,12 +227,15 @@ fn a_receipt_for_something_else_than_is_wanted_is_refused_and_says_what() {
     };
     verify_as(&text, &ca, &right, now()).unwrap();
     let cases = [
-        ("cluster", ReceiptWanted { cluster: Some(ClusterId::from_bytes([0; 16])), ..right }),
-        ("device", ReceiptWanted { device: Some(DeviceId::from_bytes([0; 16])), ..right }),
-        ("volume", ReceiptWanted { volume: Some(VolumeId::from_bytes([0; 16])), ..right }),
-        ("key id", ReceiptWanted { protector: Some(ProtectorId::from_bytes([0; 16])), ..right }),
-        ("version", ReceiptWanted { version: Some(KeyVersion::new(5)), ..right }),
-        ("sealed digest", ReceiptWanted { sealed_digest: Some([6; 32]), ..right }),
+        ("cluster", ReceiptExpectations { cluster: Some(ClusterId::from_bytes([0; 16])), ..right }),
+        ("device", ReceiptExpectations { device: Some(DeviceId::from_bytes([0; 16])), ..right }),
+        ("volume", ReceiptExpectations { volume: Some(VolumeId::from_bytes([0; 16])), ..right }),
+        (
+            "key id",
+            ReceiptExpectations { protector: Some(ProtectorId::from_bytes([0; 16])), ..right },
+        ),
+        ("version", ReceiptExpectations { version: Some(KeyVersion::new(5)), ..right }),
+        ("sealed digest", ReceiptExpectations { sealed_digest: Some([6; 32]), ..right }),
     ];
     for (what, wanted) in cases {
         let error = verify_as(&text, &ca, &wanted, now()).unwrap_err();
@@ -239,9 +246,9 @@ fn a_receipt_for_something_else_than_is_wanted_is_refused_and_says_what() {
 }
 
 #[test]
-fn what_is_no_receipt_is_refused_in_words() {
+fn malformed_receipt_is_rejected_with_a_description() {
     let ca = TestCa::new("node");
-    let good = signed(&ca.make(&Order::node(1)), facts(now())).to_file().unwrap();
+    let good = signed(&ca.issue(&CertificateSpec::node(1)), facts(now())).to_file().unwrap();
     let cases = [
         (String::new(), "EOF"),
         ("{".to_owned(), "EOF"),
@@ -260,13 +267,13 @@ fn what_is_no_receipt_is_refused_in_words() {
         let error = verify(&text, &ca, now()).unwrap_err();
         assert!(error.contains(expected), "{expected}: {error}");
     }
-    // A file without an end is not read to its end.
+    // Reading an endless file stops at the size limit.
     let endless = SavedReceipt::read(std::io::repeat(b' ')).unwrap_err();
     assert!(matches!(endless, EvidenceError::TooLarge { .. }), "{endless}");
 }
 
 #[test]
-fn a_receipt_is_held_against_the_very_request_that_an_agent_kept() {
+fn receipt_is_verified_against_the_agents_stored_request() {
     let ca = TestCa::new("node");
     let request = v1::EscrowRecoveryKeyRequest {
         device_id: DEVICE.to_string(),
@@ -286,10 +293,10 @@ fn a_receipt_is_held_against_the_very_request_that_an_agent_kept() {
         ciphertext: vec![7; 144].into(),
     };
     let sealed_digest = holdfast_core::domain::sealed_digest(&sealed, None);
-    let facts = ReceiptFacts { sealed_digest, ..facts(now()) };
-    let text = signed(&ca.make(&Order::node(1)), facts).to_file().unwrap();
+    let facts = ReceiptFields { sealed_digest, ..facts(now()) };
+    let text = signed(&ca.issue(&CertificateSpec::node(1)), facts).to_file().unwrap();
     let held = |request: &v1::EscrowRecoveryKeyRequest| {
-        let wanted = ReceiptWanted::of_request(request.encode_to_vec().as_slice());
+        let wanted = ReceiptExpectations::of_request(request.encode_to_vec().as_slice());
         let wanted = wanted.map_err(|error| error.to_string())?;
         verify_as(&text, &ca, &wanted, now()).map(drop)
     };
@@ -304,8 +311,8 @@ fn a_receipt_is_held_against_the_very_request_that_an_agent_kept() {
     assert!(held(&other).unwrap_err().contains("its version is 4, not 5"));
     let other = v1::EscrowRecoveryKeyRequest { sealed_key: None, ..request };
     assert!(held(&other).unwrap_err().contains("sealed_key: is missing"));
-    let endless = ReceiptWanted::of_request(std::io::repeat(0)).unwrap_err();
+    let endless = ReceiptExpectations::of_request(std::io::repeat(0)).unwrap_err();
     assert!(matches!(endless, EvidenceError::TooLarge { .. }), "{endless}");
-    let nonsense = ReceiptWanted::of_request(b"nonsense".as_slice()).unwrap_err();
-    assert!(nonsense.to_string().contains("no well-formed sealed escrow request"), "{nonsense}");
+    let nonsense = ReceiptExpectations::of_request(b"nonsense".as_slice()).unwrap_err();
+    assert!(nonsense.to_string().contains("not a well-formed sealed escrow request"), "{nonsense}");
 }

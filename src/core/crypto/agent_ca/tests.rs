@@ -6,7 +6,7 @@ fn root() -> RootKey {
     RootKey::from_bytes([0x4b; 32])
 }
 
-fn made(at: Timestamp) -> AgentCaParts {
+fn create_ca(at: Timestamp) -> AgentCaParts {
     AgentCaParts::create(&root(), CLUSTER, 1, at, &mut rng()).unwrap()
 }
 
@@ -19,8 +19,8 @@ fn later(days: u64) -> Timestamp {
 }
 
 #[test]
-fn a_signed_certificate_proves_the_device_for_90_days() {
-    let parts = made(now());
+fn signed_certificate_authenticates_the_device_for_90_days() {
+    let parts = create_ca(now());
     let ca = AgentCaSigner::unlock(&root(), CLUSTER, &parts).unwrap();
     let key = DeviceKey::generate().unwrap();
     let signed = ca.sign(DEVICE, key.public_key(), now(), &mut rng()).unwrap();
@@ -37,8 +37,8 @@ fn a_signed_certificate_proves_the_device_for_90_days() {
 }
 
 #[test]
-fn no_certificate_outlives_its_ca_and_a_ca_that_has_ended_signs_nothing() {
-    let parts = made(now());
+fn certificate_never_outlives_its_ca_and_expired_ca_cannot_sign() {
+    let parts = create_ca(now());
     let ca = AgentCaSigner::unlock(&root(), CLUSTER, &parts).unwrap();
     let key = DeviceKey::generate().unwrap();
     let last = ca.sign(DEVICE, key.public_key(), later(3653 - 10), &mut rng()).unwrap();
@@ -49,8 +49,8 @@ fn no_certificate_outlives_its_ca_and_a_ca_that_has_ended_signs_nothing() {
 }
 
 #[test]
-fn a_ca_opens_by_its_own_root_key_in_its_own_place_only() {
-    let parts = made(now());
+fn ca_unlocks_only_with_its_root_key_cluster_and_number() {
+    let parts = create_ca(now());
     let damaged = |root: &RootKey, cluster, parts: &AgentCaParts| {
         let error = AgentCaSigner::unlock(root, cluster, parts).unwrap_err();
         assert!(matches!(error, CryptoError::DamagedKeyring(_)), "{error}");
@@ -58,7 +58,7 @@ fn a_ca_opens_by_its_own_root_key_in_its_own_place_only() {
     damaged(&RootKey::from_bytes([1; 32]), CLUSTER, &parts);
     damaged(&root(), ClusterId::from_bytes([1; 16]), &parts);
     damaged(&root(), CLUSTER, &AgentCaParts { number: 2, ..parts.clone() });
-    // The key of one with the certificate of another.
+    // The key of one CA with the certificate of another.
     let mut crossed =
         AgentCaParts::create(&root(), CLUSTER, 1, now(), &mut crate::crypto::system_rng()).unwrap();
     crossed.certificate.clone_from(&parts.certificate);

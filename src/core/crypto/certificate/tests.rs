@@ -3,56 +3,62 @@ use std::io::Write as _;
 use rcgen::ExtendedKeyUsagePurpose::{ClientAuth, ServerAuth};
 
 use super::*;
-use crate::crypto::testing::{CLUSTER, Made, Order, TestCa, days_from_now, now};
+use crate::crypto::testing::{
+    CLUSTER, CertificateSpec, TestCa, TestCertificate, days_from_now, now,
+};
 
-fn verify(ca: &TestCa, made: &Made, purpose: Purpose) -> Result<Leaf, CertificateError> {
-    ca.authority().verify(&made.chain(), purpose, now())
+fn verify(
+    ca: &TestCa,
+    issued: &TestCertificate,
+    purpose: Purpose,
+) -> Result<Leaf, CertificateError> {
+    ca.authority().verify(&issued.chain(), purpose, now())
 }
 
 #[test]
-fn a_valid_certificate_tells_its_uri_its_key_and_its_end() {
+fn valid_certificate_yields_its_uri_validity_and_serial() {
     let ca = TestCa::new("node");
-    let made = ca.make(&Order::node(1));
-    let leaf = verify(&ca, &made, Purpose::Server).unwrap();
+    let issued = ca.issue(&CertificateSpec::node(1));
+    let leaf = verify(&ca, &issued, Purpose::Server).unwrap();
     assert_eq!(leaf.uri, format!("spiffe://{CLUSTER}/node/1"));
     assert!(leaf.not_before < now() && leaf.not_after > days_from_now(29));
     assert!(leaf.serial.len() >= 16 && leaf.serial.bytes().all(|b| b.is_ascii_hexdigit()));
-    assert_eq!(verify(&ca, &made, Purpose::Client).unwrap(), leaf);
+    assert_eq!(verify(&ca, &issued, Purpose::Client).unwrap(), leaf);
 }
 
 #[test]
-fn a_certificate_is_good_for_its_purpose_only() {
+fn certificate_is_valid_only_for_its_purpose() {
     let ca = TestCa::new("node");
-    let client = ca.make(&Order::node(1).usages(&[ClientAuth]));
+    let client = ca.issue(&CertificateSpec::node(1).usages(&[ClientAuth]));
     assert!(verify(&ca, &client, Purpose::Client).is_ok());
     assert_eq!(verify(&ca, &client, Purpose::Server), Err(CertificateError::WrongPurpose));
-    let server = ca.make(&Order::node(1).usages(&[ServerAuth]));
+    let server = ca.issue(&CertificateSpec::node(1).usages(&[ServerAuth]));
     assert_eq!(verify(&ca, &server, Purpose::Client), Err(CertificateError::WrongPurpose));
-    let signer = ca.make(&Order::escrow_signer());
+    let signer = ca.issue(&CertificateSpec::escrow_signer());
     assert!(verify(&ca, &signer, Purpose::EscrowSigner).is_ok());
     assert_eq!(verify(&ca, &signer, Purpose::Client), Err(CertificateError::WrongPurpose));
     assert_eq!(verify(&ca, &signer, Purpose::Server), Err(CertificateError::WrongPurpose));
-    let none = ca.make(&Order::node(1).usages(&[]));
+    let none = ca.issue(&CertificateSpec::node(1).usages(&[]));
     for purpose in [Purpose::Client, Purpose::Server, Purpose::EscrowSigner] {
         assert!(verify(&ca, &none, purpose).is_err(), "{purpose:?}");
     }
 }
 
 #[test]
-fn an_expired_certificate_and_one_of_the_future_are_told_apart() {
+fn expired_and_not_yet_valid_certificates_give_distinct_errors() {
     let ca = TestCa::new("node");
-    let expired = ca.make(&Order::node(1).expired());
+    let expired = ca.issue(&CertificateSpec::node(1).expired());
     assert_eq!(verify(&ca, &expired, Purpose::Client), Err(CertificateError::Expired));
-    let future = ca.make(&Order::node(1).valid_from(days_from_now(1)));
+    let future = ca.issue(&CertificateSpec::node(1).valid_from(days_from_now(1)));
     assert_eq!(verify(&ca, &future, Purpose::Client), Err(CertificateError::NotYetValid));
 }
 
 #[test]
 fn a_ca_of_the_same_name_with_another_key_is_foreign() {
     let (ca, other) = (TestCa::new("node"), TestCa::new("node"));
-    let made = other.make(&Order::node(1));
-    assert_eq!(verify(&ca, &made, Purpose::Client), Err(CertificateError::ForeignCa("node")));
-    let named = TestCa::new("agent").make(&Order::node(1));
+    let issued = other.issue(&CertificateSpec::node(1));
+    assert_eq!(verify(&ca, &issued, Purpose::Client), Err(CertificateError::ForeignCa("node")));
+    let named = TestCa::new("agent").issue(&CertificateSpec::node(1));
     assert_eq!(verify(&ca, &named, Purpose::Client), Err(CertificateError::ForeignCa("node")));
     assert!(!ca.authority().overlaps(&other.authority()));
     assert!(ca.authority().overlaps(&ca.authority()));
@@ -62,9 +68,9 @@ fn a_ca_of_the_same_name_with_another_key_is_foreign() {
 fn a_certificate_with_no_uri_or_two_is_refused() {
     let ca = TestCa::new("node");
     let [one, two] = ["node/1", "node/2"].map(|name| format!("spiffe://{CLUSTER}/{name}"));
-    let both = ca.make(&Order::uris(&[&one, &two]));
+    let both = ca.issue(&CertificateSpec::uris(&[&one, &two]));
     assert_eq!(verify(&ca, &both, Purpose::Client), Err(CertificateError::UriCount(2)));
-    let none = ca.make(&Order::uris(&[]));
+    let none = ca.issue(&CertificateSpec::uris(&[]));
     assert_eq!(verify(&ca, &none, Purpose::Client), Err(CertificateError::UriCount(0)));
 }
 
@@ -72,19 +78,19 @@ fn a_certificate_with_no_uri_or_two_is_refused() {
 fn a_key_of_another_kind_than_p256_is_refused() {
     let ca = TestCa::new("node");
     for algorithm in [&rcgen::PKCS_ED25519, &rcgen::PKCS_ECDSA_P384_SHA384] {
-        let made = ca.make(&Order::node(1).algorithm(algorithm));
-        assert_eq!(verify(&ca, &made, Purpose::Client), Err(CertificateError::KeyType));
+        let issued = ca.issue(&CertificateSpec::node(1).algorithm(algorithm));
+        assert_eq!(verify(&ca, &issued, Purpose::Client), Err(CertificateError::KeyType));
     }
 }
 
 #[test]
-fn a_leaf_issues_nothing_and_a_leaf_is_no_ca() {
+fn leaf_is_not_accepted_as_a_ca_nor_a_ca_as_a_leaf() {
     let ca = TestCa::new("node");
-    let made = ca.make(&Order::node(1));
-    let error = Authority::from_der("node", vec![made.certificate.clone()]).unwrap_err();
+    let issued = ca.issue(&CertificateSpec::node(1));
+    let error = Authority::from_der("node", vec![issued.certificate.clone()]).unwrap_err();
     assert_eq!(error, CertificateError::NotACa);
     assert_eq!(Authority::from_der("node", vec![]).unwrap_err(), CertificateError::Missing);
-    // The CA's own certificate is nobody's.
+    // The CA's own certificate identifies no caller.
     let itself = ca.authority().certificates().to_vec();
     assert!(ca.authority().verify(&itself, Purpose::Client, now()).is_err());
 }
@@ -92,7 +98,7 @@ fn a_leaf_issues_nothing_and_a_leaf_is_no_ca() {
 #[test]
 fn bytes_that_are_no_certificate_are_malformed() {
     let ca = TestCa::new("node");
-    let good = ca.make(&Order::node(1)).certificate.to_vec();
+    let good = ca.issue(&CertificateSpec::node(1)).certificate.to_vec();
     let mut longer = good.clone();
     longer.push(0);
     for bytes in [b"".to_vec(), b"garbage".to_vec(), good[..100].to_vec(), longer] {
@@ -103,7 +109,7 @@ fn bytes_that_are_no_certificate_are_malformed() {
 }
 
 #[test]
-fn a_file_without_a_certificate_is_named() {
+fn error_names_the_file_that_has_no_certificate() {
     let directory = tempfile::tempdir().unwrap();
     let missing = directory.path().join("missing.pem");
     let error = Authority::from_pem_file("node", &missing).unwrap_err();
@@ -115,7 +121,7 @@ fn a_file_without_a_certificate_is_named() {
 }
 
 #[test]
-fn a_file_of_two_cas_has_both_whoever_joined_them_or_is_refused() {
+fn concatenated_ca_file_yields_both_cas_or_is_rejected() {
     let directory = tempfile::tempdir().unwrap();
     let path = directory.path().join("node-cas.pem");
     let [old, new] = [TestCa::new("node"), TestCa::new("node")].map(|ca| ca.pem());

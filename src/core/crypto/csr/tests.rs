@@ -16,7 +16,7 @@ fn san(uri: &str) -> SanType {
     SanType::URI(uri.try_into().unwrap())
 }
 
-/// A request with what the change makes of it, and the key that signed it.
+/// Returns a CSR with `change` applied to its parameters, and the key that signed it.
 fn request(change: impl FnOnce(&mut CertificateParams)) -> (Vec<u8>, KeyPair) {
     let key = KeyPair::generate_for(&PKCS_ECDSA_P256_SHA256).unwrap();
     let mut params = CertificateParams::default();
@@ -25,10 +25,10 @@ fn request(change: impl FnOnce(&mut CertificateParams)) -> (Vec<u8>, KeyPair) {
 }
 
 #[test]
-fn a_request_for_the_devices_own_name_or_for_none_gives_its_key() {
+fn csr_with_the_device_uri_or_no_name_yields_its_key() {
     let (named, key) = request(|params| params.subject_alt_names = vec![san(&uri())]);
     assert_eq!(read_csr(&named, &uri()).unwrap().as_slice(), key.public_key_raw());
-    // Whatever it calls itself besides is not looked at.
+    // The subject is ignored.
     let (nameless, key) = request(|params| {
         params.distinguished_name.push(DnType::CommonName, "operator/root");
     });
@@ -56,7 +56,7 @@ fn any_other_name_is_refused() {
 }
 
 #[test]
-fn whoever_asks_for_more_than_a_name_is_refused() {
+fn csr_with_other_extensions_is_rejected() {
     let (der, _) = request(|params| {
         params.is_ca = IsCa::Ca(BasicConstraints::Unconstrained);
         params.subject_alt_names = vec![san(&uri())];
@@ -72,7 +72,7 @@ fn a_request_that_its_own_key_has_not_signed_is_refused() {
     let last = der.len() - 1;
     der[last] ^= 1;
     assert_eq!(read_csr(&der, &uri()), Err(CsrError::Signature));
-    // The key of somebody else in an otherwise good request.
+    // Another party's key in an otherwise valid CSR.
     let (der, key) = request(|_| {});
     let (_, other) = request(|_| {});
     let at = der.windows(65).position(|bytes| bytes == key.public_key_raw()).unwrap();
@@ -91,10 +91,10 @@ fn a_key_of_another_kind_is_refused() {
 }
 
 #[test]
-fn any_bytes_are_taken_or_refused() {
+fn arbitrary_bytes_never_cause_a_panic() {
     let (named, _) = request(|params| params.subject_alt_names = vec![san(&uri())]);
     assert_eq!(read_csr(&[], &uri()), Err(CsrError::Size));
-    assert_eq!(read_csr(&[0; limits::CSR_BYTES + 1], &uri()), Err(CsrError::Size));
+    assert_eq!(read_csr(&[0; limits::MAX_CSR_BYTES + 1], &uri()), Err(CsrError::Size));
     let mut longer = named.clone();
     longer.push(0);
     assert_eq!(read_csr(&longer, &uri()), Err(CsrError::Malformed));

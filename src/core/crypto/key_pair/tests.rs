@@ -4,10 +4,10 @@ use super::*;
 use crate::crypto::testing::{KnownKey, now};
 use crate::crypto::{Authority, CertificateError, Leaf, Purpose};
 
-/// Signs in the form that does not count.
-struct OtherForm(KeyPair);
+/// A signer that produces only high-S signatures.
+struct HighSSigner(KeyPair);
 
-impl PublicKeyData for OtherForm {
+impl PublicKeyData for HighSSigner {
     fn der_bytes(&self) -> &[u8] {
         self.0.der_bytes()
     }
@@ -17,14 +17,14 @@ impl PublicKeyData for OtherForm {
     }
 }
 
-impl SigningKey for OtherForm {
+impl SigningKey for HighSSigner {
     fn sign(&self, message: &[u8]) -> Result<Vec<u8>, rcgen::Error> {
         let mut signatures = std::iter::repeat_with(|| self.0.sign(message).unwrap());
-        Ok(signatures.find(|signature| !has_one_form(signature)).unwrap())
+        Ok(signatures.find(|signature| !is_low_s(signature)).unwrap())
     }
 }
 
-/// A certificate of the CA with the known key 1, signed by `key`.
+/// Verifies a certificate signed by `key` against the CA that has test key 1.
 fn verified(key: impl SigningKey) -> Result<Leaf, CertificateError> {
     let mut ca = CertificateParams::default();
     ca.is_ca = IsCa::Ca(BasicConstraints::Constrained(0));
@@ -38,10 +38,10 @@ fn verified(key: impl SigningKey) -> Result<Leaf, CertificateError> {
 }
 
 #[test]
-fn nobody_makes_a_second_certificate_of_one_by_writing_its_signature_in_the_other_form() {
+fn certificate_with_a_high_s_signature_is_rejected() {
     let pair = || key_pair(&known_pkcs8(1)).unwrap();
-    // It is found only once the signature is right.
-    assert_eq!(verified(OtherForm(pair())), Err(CertificateError::SignatureForm));
+    // The form is checked only after the signature has been verified.
+    assert_eq!(verified(HighSSigner(pair())), Err(CertificateError::SignatureForm));
     for _ in 0..16 {
         let leaf = verified(IssuerKey(pair())).unwrap();
         assert_eq!(&leaf.public_key, KnownKey::new(2).public_key());
@@ -49,7 +49,7 @@ fn nobody_makes_a_second_certificate_of_one_by_writing_its_signature_in_the_othe
 }
 
 #[test]
-fn the_smaller_half_of_signatures_counts() {
+fn only_low_s_signatures_are_accepted() {
     let signature = |s: &[u8]| {
         let length = u8::try_from(s.len()).unwrap();
         [&[0x30, length + 5, 2, 1, 1, 2, length], s].concat()
@@ -64,16 +64,16 @@ fn the_smaller_half_of_signatures_counts() {
         (&[1], true),
         (&[0], false),
     ] {
-        assert_eq!(has_one_form(&signature(s)), counts, "{s:02x?}");
+        assert_eq!(is_low_s(&signature(s)), counts, "{s:02x?}");
     }
-    assert!(!has_one_form(b"") && !has_one_form(&[signature(&[1]), vec![0]].concat()));
+    assert!(!is_low_s(b"") && !is_low_s(&[signature(&[1]), vec![0]].concat()));
 }
 
 #[test]
-fn private_keys_are_of_the_version_that_every_library_reads() {
+fn private_keys_are_pkcs8_version_1() {
     let device = new_pkcs8().unwrap();
     for pkcs8 in [device.expose_secret(), IssuerKey::generate().unwrap().0.serialized_der()] {
-        // A sequence of 135 bytes, which begins with the version; 0 stands for 1.
+        // A SEQUENCE of 135 bytes that starts with the version; the value 0 means version 1.
         assert_eq!(pkcs8[..6], [0x30, 0x81, 135, 2, 1, 0]);
     }
 }

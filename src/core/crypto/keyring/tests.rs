@@ -1,5 +1,5 @@
 use super::*;
-use crate::crypto::testing::{CLUSTER, DEVICE, Order, TestCa, now, rng};
+use crate::crypto::testing::{CLUSTER, CertificateSpec, DEVICE, TestCa, now, rng};
 use crate::crypto::{CertificateError, StatementVerifier, seal};
 
 fn root() -> RootKey {
@@ -7,7 +7,7 @@ fn root() -> RootKey {
 }
 
 fn parts(ca: &TestCa) -> KeyringParts {
-    let signer = ca.make(&Order::escrow_signer()).material();
+    let signer = ca.issue(&CertificateSpec::escrow_signer()).material();
     let authority = ca.authority();
     KeyringParts::create(&root(), CLUSTER, &signer, &authority, now(), &mut rng()).unwrap()
 }
@@ -24,7 +24,7 @@ fn binding() -> Binding {
 }
 
 #[test]
-fn keys_of_every_epoch_open_and_clients_accept_every_epochs_key() {
+fn every_epoch_decrypts_and_clients_accept_its_public_key() {
     let ca = TestCa::new("node");
     let mut parts = parts(&ca);
     let verifier = StatementVerifier::new(CLUSTER, ca.authority());
@@ -49,7 +49,7 @@ fn keys_of_every_epoch_open_and_clients_accept_every_epochs_key() {
 }
 
 #[test]
-fn an_agent_ca_that_does_not_open_is_named_and_keeps_no_key_from_being_opened() {
+fn corrupt_agent_ca_is_reported_and_does_not_block_decryption() {
     let mut parts = parts(&TestCa::new("node"));
     let key = parts.current(CLUSTER).unwrap();
     let sealed = seal(&key, &binding(), Part::Key, b"secret", &mut rng()).unwrap();
@@ -60,7 +60,7 @@ fn an_agent_ca_that_does_not_open_is_named_and_keeps_no_key_from_being_opened() 
     let ca = AgentCaParts::create(&root(), CLUSTER, 1, now(), &mut rng()).unwrap();
     parts.agent_cas.push(ca.clone());
     assert_eq!(unlock(&parts).agent_ca().unwrap().unwrap().number(), 1);
-    // In the place of another one.
+    // The same CA under another number.
     parts.agent_cas.push(AgentCaParts { number: 2, ..ca });
     let unlocked = unlock(&parts);
     assert!(matches!(unlocked.agent_ca(), Err(CryptoError::DamagedKeyring(_))));
@@ -68,7 +68,7 @@ fn an_agent_ca_that_does_not_open_is_named_and_keeps_no_key_from_being_opened() 
 }
 
 #[test]
-fn a_wrong_root_key_is_named_as_such_and_nothing_else() {
+fn wrong_root_key_is_reported_as_wrong_root_key() {
     let parts = parts(&TestCa::new("node"));
     let wrong = RootKey::from_bytes([0x4c; 32]);
     let error = UnlockedKeyring::unlock(&wrong, CLUSTER, &parts, &mut rng()).unwrap_err();
@@ -103,23 +103,23 @@ fn a_damaged_keyring_or_one_without_its_first_epoch_does_not_unlock() {
 }
 
 #[test]
-fn only_the_clusters_own_escrow_signer_makes_a_keyring() {
+fn only_the_clusters_escrow_signer_can_create_a_keyring() {
     let ca = TestCa::new("node");
-    let create = |made: &SigningMaterial| {
-        KeyringParts::create(&root(), CLUSTER, made, &ca.authority(), now(), &mut rng())
+    let create = |material: &SigningMaterial| {
+        KeyringParts::create(&root(), CLUSTER, material, &ca.authority(), now(), &mut rng())
             .unwrap_err()
     };
-    let foreign = TestCa::new("node").make(&Order::escrow_signer()).material();
+    let foreign = TestCa::new("node").issue(&CertificateSpec::escrow_signer()).material();
     let error = create(&foreign);
     assert!(matches!(error, CryptoError::Signer(CertificateError::ForeignCa("node"))), "{error}");
-    let node = ca.make(&Order::node(1)).material();
+    let node = ca.issue(&CertificateSpec::node(1)).material();
     assert!(matches!(create(&node), CryptoError::Signer(CertificateError::WrongPurpose)));
-    let expired = ca.make(&Order::escrow_signer().expired()).material();
+    let expired = ca.issue(&CertificateSpec::escrow_signer().expired()).material();
     assert!(matches!(create(&expired), CryptoError::Signer(CertificateError::Expired)));
-    let mut mixed = ca.make(&Order::escrow_signer()).material();
-    mixed.private_key = ca.make(&Order::escrow_signer()).material().private_key;
+    let mut mixed = ca.issue(&CertificateSpec::escrow_signer()).material();
+    mixed.private_key = ca.issue(&CertificateSpec::escrow_signer()).material().private_key;
     assert!(matches!(create(&mixed), CryptoError::KeyMismatch));
-    let mut garbage = ca.make(&Order::escrow_signer()).material();
+    let mut garbage = ca.issue(&CertificateSpec::escrow_signer()).material();
     garbage.private_key = Secret::new(b"garbage".to_vec());
     assert!(matches!(create(&garbage), CryptoError::BadPrivateKey));
 }
@@ -130,6 +130,6 @@ fn debug_of_key_material_prints_none_of_it() {
     let parts = parts(&ca);
     let unlocked = UnlockedKeyring::unlock(&root(), CLUSTER, &parts, &mut rng()).unwrap();
     assert_eq!(format!("{unlocked:?}"), "UnlockedKeyring(1 epochs, [redacted])");
-    let material = ca.make(&Order::escrow_signer()).material();
+    let material = ca.issue(&CertificateSpec::escrow_signer()).material();
     assert_eq!(format!("{material:?}"), "SigningMaterial([redacted])");
 }

@@ -1,4 +1,5 @@
-//! The root key's file. Servers and operators have one, and neither works on Windows, where a file has no mode to be held to.
+//! The root key file. Only servers and operators use one, and neither runs on Windows, which has no
+//! file modes to enforce.
 
 use std::fs::{File, OpenOptions};
 use std::os::unix::fs::{OpenOptionsExt as _, PermissionsExt as _};
@@ -10,39 +11,39 @@ use super::{ROOT_KEY_PREFIX, RootKey};
 use crate::crypto::{CryptoError, RootKeyFault};
 use crate::fs::text;
 
-/// Longest file that may hold a root key, in bytes.
-const FILE_BYTES: u64 = 1024;
+/// Maximum size of a root key file, in bytes.
+const MAX_FILE_BYTES: u64 = 1024;
 
-// Of the extended attribute that holds an access control list (linux/posix_acl_xattr.h).
+// Constants of the extended attribute that holds a POSIX ACL (linux/posix_acl_xattr.h).
 pub(super) const ACL_VERSION: [u8; 4] = [2, 0, 0, 0];
 pub(super) const ACL_OWNER: u8 = 0x01;
 pub(super) const ACL_USER: u8 = 0x02;
 pub(super) const ACL_MASK: u8 = 0x10;
 pub(super) const ACL_READ: u8 = 4;
-/// Most entries of a list that is looked at.
-pub(super) const ACL_ENTRIES: usize = 8;
+/// Maximum number of ACL entries that are read.
+pub(super) const MAX_ACL_ENTRIES: usize = 8;
 
 impl RootKey {
-    /// Reads it from a file: mode 0400, outside the data directory.
+    /// Loads the root key from a file, which must have mode 0400 and be outside the data directory.
     ///
     /// # Errors
-    /// [`CryptoError::RootKeyFile`] names the file and says what is wrong with it.
+    /// Returns [`CryptoError::RootKeyFile`] with the path and the problem.
     pub fn load(path: &Path, data_directory: &Path) -> Result<Self, CryptoError> {
         Self::read(path, Some(data_directory))
             .map_err(|fault| CryptoError::RootKeyFile { path: path.to_owned(), fault })
     }
 
-    /// The same on a machine that is no server, and has no data directory.
+    /// Loads the root key on a machine that is not a server and so has no data directory.
     ///
     /// # Errors
-    /// As [`RootKey::load`].
-    pub fn load_elsewhere(path: &Path) -> Result<Self, CryptoError> {
+    /// See [`RootKey::load`].
+    pub fn load_without_data_dir(path: &Path) -> Result<Self, CryptoError> {
         Self::read(path, None)
             .map_err(|fault| CryptoError::RootKeyFile { path: path.to_owned(), fault })
     }
 
     fn read(path: &Path, data_directory: Option<&Path>) -> Result<Self, RootKeyFault> {
-        // O_NONBLOCK: a named pipe in its place must not hang the start.
+        // O_NONBLOCK: a named pipe at this path must not hang startup.
         let nonblock = rustix::fs::OFlags::NONBLOCK.bits().cast_signed();
         let file = OpenOptions::new()
             .read(true)
@@ -54,17 +55,17 @@ impl RootKey {
             return Err(RootKeyFault::NotAFile);
         }
         let mode = metadata.permissions().mode() & 0o7777;
-        if mode != 0o400 && !(mode == 0o440 && is_for_one_user(&file)) {
+        if mode != 0o400 && !(mode == 0o440 && has_single_user_acl(&file)) {
             return Err(RootKeyFault::Mode(mode));
         }
-        // By its real place: a link from elsewhere into the data directory is no better.
-        let place = path.canonicalize().map_err(RootKeyFault::Io)?;
+        // Resolve symlinks: a link from elsewhere into the data directory is just as unsafe.
+        let real_path = path.canonicalize().map_err(RootKeyFault::Io)?;
         if let Some(Ok(data)) = data_directory.map(Path::canonicalize)
-            && place.starts_with(data)
+            && real_path.starts_with(data)
         {
             return Err(RootKeyFault::InsideDataDirectory);
         }
-        Self::parse(&text::read_from(file, FILE_BYTES).map_err(RootKeyFault::Io)?)
+        Self::parse(&text::read_from(file, MAX_FILE_BYTES).map_err(RootKeyFault::Io)?)
     }
 
     fn parse(text: &str) -> Result<Self, RootKeyFault> {
@@ -75,10 +76,11 @@ impl RootKey {
     }
 }
 
-/// Whether the group's bits of a file's mode are no group's, but the upper bound of an access control list (acl(5)) that lets one
-/// more user read it and nobody else. So systemd hands a credential to the user of a service.
-fn is_for_one_user(file: &File) -> bool {
-    let mut list = [0; 4 + 8 * ACL_ENTRIES];
+/// Returns true if the group bits of the file's mode are the mask of an ACL (acl(5)) that grants
+/// read access to exactly one additional user. This is how systemd passes a credential to a
+/// service's user.
+fn has_single_user_acl(file: &File) -> bool {
+    let mut list = [0; 4 + 8 * MAX_ACL_ENTRIES];
     let Ok(length) = rustix::fs::fgetxattr(file, "system.posix_acl_access", &mut list) else {
         return false;
     };
@@ -88,12 +90,13 @@ fn is_for_one_user(file: &File) -> bool {
     };
     let mut users = 0;
     for entry in entries.chunks(8) {
-        // What it is about, and what that may do: two little-endian numbers of two bytes, and an id.
-        let Some(&[tag, 0, may, 0]) = entry.first_chunk::<4>() else { return false };
+        // An entry is a tag and a permission set (two little-endian 16-bit numbers), followed by an
+        // id.
+        let Some(&[tag, 0, permissions, 0]) = entry.first_chunk::<4>() else { return false };
         match tag {
             ACL_OWNER | ACL_MASK => {}
-            ACL_USER if may == ACL_READ => users += 1,
-            _ if may == 0 => {}
+            ACL_USER if permissions == ACL_READ => users += 1,
+            _ if permissions == 0 => {}
             _ => return false,
         }
     }

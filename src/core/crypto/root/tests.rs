@@ -59,7 +59,7 @@ fn a_root_key_file_that_others_may_read_or_that_may_be_written_is_refused() {
     }
 }
 
-/// An access control list with the usual entries and more: what each is about, what that may do, and an id.
+/// Encodes an ACL with the standard entries plus `more`, each given as (tag, permissions, id).
 fn list(more: &[(u8, u8, u32)]) -> Vec<u8> {
     let mut entries = vec![(ACL_OWNER, 4, u32::MAX), (4, 0, u32::MAX)];
     entries.extend([(ACL_MASK, 4, u32::MAX), (0x20, 0, u32::MAX)]);
@@ -72,7 +72,7 @@ fn list(more: &[(u8, u8, u32)]) -> Vec<u8> {
 }
 
 #[test]
-fn a_credential_that_systemd_hands_to_one_user_is_read_and_one_for_more_is_not() {
+fn systemd_credential_acl_is_accepted_for_exactly_one_user() {
     let directory = tempfile::tempdir().unwrap();
     for (name, more, good) in [
         ("one-user", vec![(ACL_USER, 4, 1234)], true),
@@ -91,7 +91,7 @@ fn a_credential_that_systemd_hands_to_one_user_is_read_and_one_for_more_is_not()
         }
         let mode = std::fs::metadata(&path).unwrap().permissions().mode() & 0o7777;
         assert_eq!(mode, 0o440, "{name}: as it is seen by who does not look at the list");
-        let loaded = RootKey::load_elsewhere(&path);
+        let loaded = RootKey::load_without_data_dir(&path);
         assert_eq!(loaded.is_ok(), good, "{name}: {loaded:?}");
     }
 }
@@ -105,8 +105,8 @@ fn a_root_key_file_inside_the_data_directory_is_refused_also_behind_a_link() {
     write(&path, key().expose_file_text().as_bytes(), 0o400);
     let link = directory.path().join("root.key");
     std::os::unix::fs::symlink(&path, &link).unwrap();
-    for place in [path, link] {
-        let error = RootKey::load(&place, &data).unwrap_err();
+    for key_path in [path, link] {
+        let error = RootKey::load(&key_path, &data).unwrap_err();
         let CryptoError::RootKeyFile { fault, .. } = error else { panic!("{error}") };
         assert!(matches!(fault, RootKeyFault::InsideDataDirectory), "{fault}");
     }
@@ -129,7 +129,7 @@ fn a_root_key_file_with_any_other_content_is_refused() {
 }
 
 #[test]
-fn a_missing_file_and_a_directory_are_refused_by_name() {
+fn missing_file_and_directory_are_rejected() {
     let directory = tempfile::tempdir().unwrap();
     let missing = directory.path().join("missing");
     let error = RootKey::load(&missing, directory.path()).unwrap_err();
@@ -150,7 +150,7 @@ fn another_root_key_and_another_cluster_have_another_check_value() {
 }
 
 #[test]
-fn what_is_wrapped_unwraps_for_its_purpose_and_cluster_only() {
+fn wrapped_key_unwraps_only_for_its_purpose_and_cluster() {
     let purpose = WrapPurpose::Epoch(Epoch::new(1));
     let mut rng = rng();
     let wrapped = key().wrap(purpose, CLUSTER, b"secret", &mut rng).unwrap();
@@ -169,7 +169,7 @@ fn what_is_wrapped_unwraps_for_its_purpose_and_cluster_only() {
 }
 
 #[test]
-fn changed_or_cut_wrapped_bytes_do_not_unwrap() {
+fn modified_or_truncated_wrapped_key_does_not_unwrap() {
     let wrapped = key().wrap(WrapPurpose::Signer, CLUSTER, b"secret", &mut rng()).unwrap();
     for at in 0..wrapped.len() {
         let mut bytes = wrapped.to_vec();

@@ -27,7 +27,7 @@ fn sealed() -> (PrivateKey, Sealed) {
 }
 
 #[test]
-fn what_an_import_seals_opens_like_any_other_key() {
+fn imported_key_decrypts_like_any_other() {
     let (private_key, public_key) = pair();
     let imported = seal_imported(&public_key, &binding(), Part::Key, PASSWORD).unwrap();
     assert_eq!(imported.ciphertext.len(), sealed().1.ciphertext.len());
@@ -39,7 +39,7 @@ fn what_an_import_seals_opens_like_any_other_key() {
 }
 
 #[test]
-fn a_published_hpke_vector_of_this_suite_opens() {
+fn published_hpke_test_vector_decrypts() {
     // DHKEM(X25519, HKDF-SHA256), HKDF-SHA256, AES-256-GCM, base mode, first message; from the RFC's published vectors
     // as AWS-LC carries them (crypto/hpke/hpke_test_vectors.txt).
     let hex = |text| hex::decode(text).unwrap();
@@ -66,7 +66,7 @@ fn a_published_hpke_vector_of_this_suite_opens() {
 }
 
 #[test]
-fn what_is_sealed_opens_and_no_two_seals_are_equal() {
+fn encryption_round_trips_and_is_randomised() {
     let (private_key, public_key) = pair();
     let mut rng = rng();
     let first = seal(&public_key, &binding(), Part::Key, PASSWORD, &mut rng).unwrap();
@@ -80,7 +80,7 @@ fn what_is_sealed_opens_and_no_two_seals_are_equal() {
 }
 
 #[test]
-fn a_sealed_key_with_any_associated_field_changed_does_not_open() {
+fn decryption_fails_if_any_bound_field_differs() {
     let (private_key, sealed) = sealed();
     let bound = binding();
     let others = [
@@ -93,18 +93,18 @@ fn a_sealed_key_with_any_associated_field_changed_does_not_open() {
     ];
     for (field, other) in others {
         let opened = open(&private_key, &other, Part::Key, &sealed);
-        assert!(matches!(opened, Err(CryptoError::DoesNotOpen)), "{field}");
+        assert!(matches!(opened, Err(CryptoError::DecryptionFailed)), "{field}");
     }
     let opened = open(&private_key, &bound, Part::Package, &sealed);
-    assert!(matches!(opened, Err(CryptoError::DoesNotOpen)), "part");
+    assert!(matches!(opened, Err(CryptoError::DecryptionFailed)), "part");
     let epoch = Sealed { epoch: Epoch::new(6), ..sealed.clone() };
     let opened = open(&private_key, &bound, Part::Key, &epoch);
-    assert!(matches!(opened, Err(CryptoError::DoesNotOpen)), "epoch");
+    assert!(matches!(opened, Err(CryptoError::DecryptionFailed)), "epoch");
     assert!(open(&private_key, &bound, Part::Key, &sealed).is_ok(), "unchanged it opens");
 }
 
 #[test]
-fn changed_or_cut_bytes_and_another_private_key_do_not_open() {
+fn decryption_fails_for_tampered_bytes_or_the_wrong_private_key() {
     let (private_key, sealed) = sealed();
     let last = sealed.ciphertext.len() - 1;
     for at in (0..last).step_by(9).chain([last]) {
@@ -127,13 +127,13 @@ fn changed_or_cut_bytes_and_another_private_key_do_not_open() {
 }
 
 #[test]
-fn all_recovery_keys_have_the_same_sealed_length_and_fit_the_limit() {
+fn all_recovery_keys_have_the_same_ciphertext_length() {
     let (private_key, public_key) = pair();
     for length in [1, 55, 71, KEY_PLAINTEXT_BYTES] {
         let secret = vec![b'7'; length];
         let sealed = seal(&public_key, &binding(), Part::Key, &secret, &mut rng()).unwrap();
         assert_eq!(sealed.ciphertext.len(), KEY_PLAINTEXT_BYTES + TAG_BYTES);
-        assert!(sealed.ciphertext.len() <= limits::SEALED_KEY_BYTES);
+        assert!(sealed.ciphertext.len() <= limits::MAX_SEALED_KEY_BYTES);
         let opened = open(&private_key, &binding(), Part::Key, &sealed).unwrap();
         assert_eq!(opened.expose_secret(), secret);
     }
@@ -144,14 +144,14 @@ fn a_key_package_keeps_its_zero_bytes_and_fills_the_limit_exactly() {
     let (private_key, public_key) = pair();
     for package in [vec![0; 10], vec![0; 65_520]] {
         let sealed = seal(&public_key, &binding(), Part::Package, &package, &mut rng()).unwrap();
-        assert!(sealed.ciphertext.len() <= limits::SEALED_PACKAGE_BYTES);
+        assert!(sealed.ciphertext.len() <= limits::MAX_SEALED_PACKAGE_BYTES);
         let opened = open(&private_key, &binding(), Part::Package, &sealed).unwrap();
         assert_eq!(opened.expose_secret(), package);
     }
 }
 
 #[test]
-fn what_cannot_be_opened_as_it_was_is_not_sealed() {
+fn plaintext_that_cannot_round_trip_is_rejected() {
     let (_, public_key) = pair();
     let try_seal = |part, secret: &[u8]| seal(&public_key, &binding(), part, secret, &mut rng());
     for (part, length) in [(Part::Key, 0), (Part::Key, 129), (Part::Package, 0)] {
@@ -159,11 +159,11 @@ fn what_cannot_be_opened_as_it_was_is_not_sealed() {
         assert!(matches!(error, CryptoError::PlaintextLength { .. }), "{error}");
     }
     assert!(try_seal(Part::Package, &vec![1; 65_521]).is_err());
-    assert!(matches!(try_seal(Part::Key, b"1\0"), Err(CryptoError::PlaintextEnd)));
+    assert!(matches!(try_seal(Part::Key, b"1\0"), Err(CryptoError::TrailingZeroByte)));
 }
 
 #[test]
-fn a_binding_of_another_cluster_and_a_useless_public_key_are_refused() {
+fn foreign_binding_and_small_order_public_key_are_rejected() {
     let (_, public_key) = pair();
     let foreign = Binding { cluster: ClusterId::from_bytes([9; 16]), ..binding() };
     let error = seal(&public_key, &foreign, Part::Key, PASSWORD, &mut rng()).unwrap_err();

@@ -25,7 +25,10 @@ fn any_three_of_five_give_the_root_key_in_whatever_order() {
                 if a != b && b != c && a != c {
                     assert!(is_root(&combined.unwrap()), "{a} {b} {c}");
                 } else {
-                    assert!(matches!(combined, Err(CryptoError::SharesDontFit)), "{a} {b} {c}");
+                    assert!(
+                        matches!(combined, Err(CryptoError::IncompatibleShares)),
+                        "{a} {b} {c}"
+                    );
                 }
             }
         }
@@ -34,29 +37,29 @@ fn any_three_of_five_give_the_root_key_in_whatever_order() {
 }
 
 #[test]
-fn fewer_than_the_threshold_give_nothing_even_if_one_is_there_twice() {
+fn too_few_shares_are_rejected_even_with_a_duplicate() {
     let shares = split(5, 3);
     for few in [&[] as &[&Share], &[&shares[0]], &[&shares[0], &shares[1], &shares[1]]] {
-        assert!(matches!(Share::combine(few), Err(CryptoError::SharesDontFit)));
+        assert!(matches!(Share::combine(few), Err(CryptoError::IncompatibleShares)));
     }
 }
 
 #[test]
-fn shares_of_two_splittings_don_t_mix() {
+fn shares_of_different_sets_cannot_be_combined() {
     let (one, other) = (split(5, 3), split(5, 3));
     assert_ne!(one[0].label().set.id(), other[0].label().set.id());
     let mixed = Share::combine(&[&one[0], &one[1], &other[2]]);
-    assert!(matches!(mixed, Err(CryptoError::SharesDontFit)));
+    assert!(matches!(mixed, Err(CryptoError::IncompatibleShares)));
 }
 
 #[test]
-fn a_share_is_read_back_as_it_was_printed_and_as_people_type_it() {
+fn share_parses_as_printed_and_as_typed() {
     for share in split(5, 3) {
         let text = share.expose_text();
         assert_eq!(text.len(), 18 + 128 + 15);
         let spaced = format!(" {}\n", text.replace('-', " "));
         let prefix_and_capitals = format!("{SHARE_PREFIX}{}", text[18..].to_ascii_uppercase());
-        // The prefix has dashes of its own.
+        // Restore the dashes of the prefix.
         let spaced = spaced.replacen("holdfast share v1:", SHARE_PREFIX, 1);
         for typed in [text.as_str(), &spaced, &prefix_and_capitals] {
             let read = Share::parse(typed.as_bytes()).unwrap();
@@ -81,7 +84,7 @@ fn each_single_mistyped_digit_is_noticed() {
 }
 
 #[test]
-fn what_is_no_share_is_said_and_not_repeated() {
+fn invalid_share_is_reported_without_echoing_its_text() {
     let text = split(3, 2)[0].expose_text().to_string();
     let fault = |text: &str| Share::parse(text.as_bytes()).unwrap_err();
     assert_eq!(fault(""), ShareFault::NotAShare);
@@ -97,7 +100,7 @@ fn what_is_no_share_is_said_and_not_repeated() {
 }
 
 #[test]
-fn impossible_numbers_are_refused_whatever_the_checksum_says() {
+fn impossible_numbers_are_rejected_despite_a_valid_checksum() {
     let set = |shares, threshold| {
         let mut bytes = [0_u8; SHARE_BYTES];
         bytes[24] = 1;
@@ -132,7 +135,7 @@ fn a_forged_share_gives_another_root_key_which_the_check_value_shows() {
 }
 
 #[test]
-fn no_share_is_the_root_key_and_each_splitting_is_another_one() {
+fn shares_differ_from_the_root_key_and_between_splits() {
     let (one, other) = (split(5, 3), split(5, 3));
     for (a, b) in one.iter().zip(&other) {
         assert_ne!(*a.value, *root().bytes());

@@ -1,6 +1,7 @@
 use super::*;
 use crate::crypto::testing::{
-    CLUSTER, Made, Order, TestCa, days_from_now, node_signer, now, operator, receipt_facts as facts,
+    CLUSTER, CertificateSpec, TestCa, TestCertificate, days_from_now, node_signer, now, operator,
+    receipt_fields as facts,
 };
 use crate::crypto::{CertificateError, statement};
 use crate::domain::{AuditPosition, Epoch, KeyVersion, ProtectorId, VolumeId};
@@ -8,24 +9,24 @@ use crate::domain::{AuditPosition, Epoch, KeyVersion, ProtectorId, VolumeId};
 #[test]
 fn a_receipt_of_a_node_is_accepted_and_a_changed_one_is_not() {
     let ca = TestCa::new("node");
-    let signer = node_signer(&ca.make(&Order::node(1)), 1).unwrap();
+    let signer = node_signer(&ca.issue(&CertificateSpec::node(1)), 1).unwrap();
     let verifier = StatementVerifier::new(CLUSTER, ca.authority());
     let signature = signer.sign_receipt(&facts()).unwrap();
-    let check = |facts: &ReceiptFacts, node| {
+    let check = |facts: &ReceiptFields, node| {
         verifier.receipt(facts, NodeId::new(node), signer.chain(), &signature, now())
     };
     check(&facts(), 1).unwrap();
     let others = [
-        ReceiptFacts { device: crate::domain::DeviceId::from_bytes([0; 16]), ..facts() },
-        ReceiptFacts { volume: VolumeId::from_bytes([0; 16]), ..facts() },
-        ReceiptFacts { protector: ProtectorId::from_bytes([0; 16]), ..facts() },
-        ReceiptFacts { version: KeyVersion::new(0), ..facts() },
-        ReceiptFacts { sealed_digest: [0; 32], ..facts() },
-        ReceiptFacts { term: 0, ..facts() },
-        ReceiptFacts { index: 0, ..facts() },
-        ReceiptFacts { audit_sequence: 0, ..facts() },
-        ReceiptFacts { audit_hash: [0; 32], ..facts() },
-        ReceiptFacts { escrowed_at: Timestamp::from_millis(0), ..facts() },
+        ReceiptFields { device: crate::domain::DeviceId::from_bytes([0; 16]), ..facts() },
+        ReceiptFields { volume: VolumeId::from_bytes([0; 16]), ..facts() },
+        ReceiptFields { protector: ProtectorId::from_bytes([0; 16]), ..facts() },
+        ReceiptFields { version: KeyVersion::new(0), ..facts() },
+        ReceiptFields { sealed_digest: [0; 32], ..facts() },
+        ReceiptFields { term: 0, ..facts() },
+        ReceiptFields { index: 0, ..facts() },
+        ReceiptFields { audit_sequence: 0, ..facts() },
+        ReceiptFields { audit_hash: [0; 32], ..facts() },
+        ReceiptFields { escrowed_at: Timestamp::from_millis(0), ..facts() },
     ];
     for other in &others {
         assert!(matches!(check(other, 1), Err(CryptoError::BadSignature)), "{other:?}");
@@ -39,62 +40,62 @@ fn a_receipt_of_a_node_is_accepted_and_a_changed_one_is_not() {
 }
 
 #[test]
-fn a_shared_signature_holds_for_its_own_receipt_only_and_only_as_a_whole() {
+fn batch_signature_verifies_only_its_own_receipt_and_only_intact() {
     let ca = TestCa::new("node");
-    let signer = node_signer(&ca.make(&Order::node(1)), 1).unwrap();
+    let signer = node_signer(&ca.issue(&CertificateSpec::node(1)), 1).unwrap();
     let verifier = StatementVerifier::new(CLUSTER, ca.authority());
-    let holds = |facts: &ReceiptFacts, signature: &[u8]| {
+    let verifies = |facts: &ReceiptFields, signature: &[u8]| {
         verifier.receipt(facts, signer.node(), signer.chain(), signature, now()).is_ok()
     };
-    let receipts: Vec<_> = (0..6).map(|index| ReceiptFacts { index, ..facts() }).collect();
+    let receipts: Vec<_> = (0..6).map(|index| ReceiptFields { index, ..facts() }).collect();
     let signatures = signer.sign_receipts(&receipts).unwrap();
     assert!(signatures.iter().map(Bytes::len).eq([192, 192, 192, 192, 192, 64]));
     for (own, signature) in signatures.iter().enumerate() {
         for (n, facts) in receipts.iter().enumerate() {
-            assert_eq!(holds(facts, signature), n == own, "receipt {n}, signature {own}");
+            assert_eq!(verifies(facts, signature), n == own, "receipt {n}, signature {own}");
         }
     }
     let whole = &signatures[0][..];
     let changed = [&whole[..191], &[!whole[191]]].concat();
     let longer = [whole, &[0]].concat();
     for other in [&whole[..64], &whole[..160], &changed, &longer] {
-        assert!(!holds(&receipts[0], other), "{} bytes", other.len());
+        assert!(!verifies(&receipts[0], other), "{} bytes", other.len());
     }
 }
 
 #[test]
 fn sixteen_receipts_may_share_a_signature_and_no_more() {
     let (ca, node) = (TestCa::new("node"), NodeId::new(1));
-    let (made, verifier) =
-        (ca.make(&Order::node(1)), StatementVerifier::new(CLUSTER, ca.authority()));
+    let (issued, verifier) =
+        (ca.issue(&CertificateSpec::node(1)), StatementVerifier::new(CLUSTER, ca.authority()));
     let own = Sha256::digest(receipt_statement(CLUSTER, &facts(), node)).into();
-    let holds = |count: u8| {
+    let verifies = |count: u8| {
         let others: Vec<_> = (1..count).map(|n| [n; 32]).collect();
-        let shared = made.sign(&receipt_batch_statement(&[&others[..], &[own]].concat()));
+        let shared = issued.sign(&receipt_batch_statement(&[&others[..], &[own]].concat()));
         let signature = [&shared, others.as_flattened()].concat();
-        verifier.receipt(&facts(), node, &made.chain(), &signature, now()).is_ok()
+        verifier.receipt(&facts(), node, &issued.chain(), &signature, now()).is_ok()
     };
-    assert_eq!([holds(16), holds(17)], [true, false]);
+    assert_eq!([verifies(16), verifies(17)], [true, false]);
 }
 
 #[test]
 fn only_a_node_of_the_pinned_ca_signs_receipts() {
     let ca = TestCa::new("node");
     let verifier = StatementVerifier::new(CLUSTER, ca.authority());
-    let try_signer = |made: &Made| {
-        let signature = made.sign(&receipt_statement(CLUSTER, &facts(), NodeId::new(1)));
-        verifier.receipt(&facts(), NodeId::new(1), &made.chain(), &signature, now())
+    let try_signer = |issued: &TestCertificate| {
+        let signature = issued.sign(&receipt_statement(CLUSTER, &facts(), NodeId::new(1)));
+        verifier.receipt(&facts(), NodeId::new(1), &issued.chain(), &signature, now())
     };
-    try_signer(&ca.make(&Order::node(1))).unwrap();
-    let foreign = try_signer(&TestCa::new("node").make(&Order::node(1))).unwrap_err();
+    try_signer(&ca.issue(&CertificateSpec::node(1))).unwrap();
+    let foreign = try_signer(&TestCa::new("node").issue(&CertificateSpec::node(1))).unwrap_err();
     assert!(matches!(foreign, CryptoError::Signer(CertificateError::ForeignCa("node"))));
-    let node_two = try_signer(&ca.make(&Order::node(2))).unwrap_err();
+    let node_two = try_signer(&ca.issue(&CertificateSpec::node(2))).unwrap_err();
     assert!(matches!(node_two, CryptoError::WrongSigner { .. }), "{node_two}");
-    let escrow_signer = try_signer(&ca.make(&Order::escrow_signer())).unwrap_err();
+    let escrow_signer = try_signer(&ca.issue(&CertificateSpec::escrow_signer())).unwrap_err();
     assert!(matches!(escrow_signer, CryptoError::Signer(CertificateError::WrongPurpose)));
-    let person = try_signer(&ca.make(&Order::actor(&operator("alice")))).unwrap_err();
+    let person = try_signer(&ca.issue(&CertificateSpec::actor(&operator("alice")))).unwrap_err();
     assert!(matches!(person, CryptoError::WrongSigner { .. }));
-    let expired = try_signer(&ca.make(&Order::node(1).expired())).unwrap_err();
+    let expired = try_signer(&ca.issue(&CertificateSpec::node(1).expired())).unwrap_err();
     assert!(matches!(expired, CryptoError::Signer(CertificateError::Expired)));
     let none: [Bytes; 0] = [];
     let error = verifier.receipt(&facts(), NodeId::new(1), &none, &[0; 64], now()).unwrap_err();
@@ -106,28 +107,28 @@ fn an_escrow_key_is_accepted_from_the_escrow_signer_only() {
     let ca = TestCa::new("node");
     let verifier = StatementVerifier::new(CLUSTER, ca.authority());
     let key = EscrowPublicKey { cluster: CLUSTER, epoch: Epoch::new(1), key: [7; 32] };
-    let sign = |made: &Made| made.sign(&escrow_key_statement(&key));
-    let made = ca.make(&Order::escrow_signer());
-    verifier.escrow_key(&key, &made.chain(), &sign(&made), now()).unwrap();
+    let sign = |issued: &TestCertificate| issued.sign(&escrow_key_statement(&key));
+    let issued = ca.issue(&CertificateSpec::escrow_signer());
+    verifier.escrow_key(&key, &issued.chain(), &sign(&issued), now()).unwrap();
     let substituted = EscrowPublicKey { key: [8; 32], ..key };
-    let error = verifier.escrow_key(&substituted, &made.chain(), &sign(&made), now());
+    let error = verifier.escrow_key(&substituted, &issued.chain(), &sign(&issued), now());
     assert!(matches!(error, Err(CryptoError::BadSignature)));
     let epoch = EscrowPublicKey { epoch: Epoch::new(2), ..key };
-    assert!(verifier.escrow_key(&epoch, &made.chain(), &sign(&made), now()).is_err());
-    // A node that is compromised can't put its own key in the place of the cluster's.
-    let node = ca.make(&Order::node(1));
+    assert!(verifier.escrow_key(&epoch, &issued.chain(), &sign(&issued), now()).is_err());
+    // A compromised node cannot substitute its own key for the cluster's.
+    let node = ca.issue(&CertificateSpec::node(1));
     let error = verifier.escrow_key(&key, &node.chain(), &sign(&node), now()).unwrap_err();
     assert!(matches!(error, CryptoError::Signer(CertificateError::WrongPurpose)), "{error}");
     let foreign = EscrowPublicKey { cluster: ClusterId::from_bytes([1; 16]), ..key };
-    let error = verifier.escrow_key(&foreign, &made.chain(), &sign(&made), now());
+    let error = verifier.escrow_key(&foreign, &issued.chain(), &sign(&issued), now());
     assert!(matches!(error, Err(CryptoError::ForeignCluster)));
 }
 
 #[test]
-fn a_remembered_chain_is_checked_for_expiry_and_for_its_purpose_all_the_same() {
+fn cached_chain_is_still_checked_for_expiry_and_purpose() {
     let ca = TestCa::new("node");
     let verifier = StatementVerifier::new(CLUSTER, ca.authority());
-    let signer = node_signer(&ca.make(&Order::node(1)), 1).unwrap();
+    let signer = node_signer(&ca.issue(&CertificateSpec::node(1)), 1).unwrap();
     let signature = signer.sign_receipt(&facts()).unwrap();
     let at = |time| verifier.receipt(&facts(), signer.node(), signer.chain(), &signature, time);
     at(now()).unwrap();
@@ -142,26 +143,27 @@ fn a_remembered_chain_is_checked_for_expiry_and_for_its_purpose_all_the_same() {
 }
 
 #[test]
-fn a_stranger_cannot_make_the_verifier_remember_without_bound() {
+fn chain_cache_is_bounded() {
     let ca = TestCa::new("node");
     let verifier = StatementVerifier::new(CLUSTER, ca.authority());
     for node in 1..100 {
-        let signer = node_signer(&ca.make(&Order::node(node)), node).unwrap();
+        let signer = node_signer(&ca.issue(&CertificateSpec::node(node)), node).unwrap();
         let signature = signer.sign_receipt(&facts()).unwrap();
         let node = signer.node();
         verifier.receipt(&facts(), node, signer.chain(), &signature, now()).unwrap();
-        assert!(verifier.chains.lock().len() <= REMEMBERED_CHAINS);
+        assert!(verifier.chains.lock().len() <= MAX_CACHED_CHAINS);
     }
 }
 
 #[test]
-fn a_node_does_not_start_to_sign_with_a_certificate_or_key_of_another() {
+fn node_signer_rejects_another_nodes_certificate_or_key() {
     let ca = TestCa::new("node");
-    let made = ca.make(&Order::node(2));
-    assert!(matches!(node_signer(&made, 3), Err(CryptoError::WrongSigner { .. })));
-    let mixed = Made { private_key: ca.make(&Order::node(2)).private_key, ..made };
+    let issued = ca.issue(&CertificateSpec::node(2));
+    assert!(matches!(node_signer(&issued, 3), Err(CryptoError::WrongSigner { .. })));
+    let mixed =
+        TestCertificate { private_key: ca.issue(&CertificateSpec::node(2)).private_key, ..issued };
     assert!(matches!(node_signer(&mixed, 2), Err(CryptoError::KeyMismatch)));
-    let signer = node_signer(&ca.make(&Order::node(2)), 2).unwrap();
+    let signer = node_signer(&ca.issue(&CertificateSpec::node(2)), 2).unwrap();
     assert_eq!(format!("{signer:?}"), "NodeSigner(node 2, [redacted])");
 }
 
@@ -171,7 +173,7 @@ fn no_statement_can_be_read_as_another() {
     let escrow = statement::escrow_key_statement(&key);
     let receipt = statement::receipt_statement(CLUSTER, &facts(), NodeId::new(1));
     let head = AuditPosition { sequence: 8, hash: [9; 32] };
-    let facts = CheckpointFacts { head, term: 6, index: 7, time: Timestamp::from_millis(10) };
+    let facts = CheckpointFields { head, term: 6, index: 7, time: Timestamp::from_millis(10) };
     let checkpoint = statement::checkpoint_statement(CLUSTER, &facts, NodeId::new(1));
     let statements = [escrow, receipt, checkpoint, receipt_batch_statement(&[[1; 32], [2; 32]])];
     assert_eq!(statements.each_ref().map(Vec::len), [75, 192, 117, 90]);

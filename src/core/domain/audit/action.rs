@@ -1,4 +1,4 @@
-//! What a record says was done, and how it ended.
+//! The action and the outcome of an audit record.
 
 use std::borrow::Cow;
 use std::fmt;
@@ -6,10 +6,10 @@ use std::str::FromStr;
 
 use crate::domain::FieldError;
 
-/// What was done or refused.
+/// The operation that was performed or refused.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Hash)]
 pub enum AuditAction {
-    /// The keyring and the first administrator were made.
+    /// The keyring and the first administrator were created.
     Bootstrap,
     /// A key was escrowed.
     Escrow,
@@ -19,15 +19,15 @@ pub enum AuditAction {
     Disclose,
     /// A role was granted.
     Grant,
-    /// A role was taken away.
+    /// A role was revoked.
     Revoke,
-    /// The audit chain was read.
+    /// The audit log was read.
     AuditRead,
-    /// A node refused something before it was proposed.
+    /// A node refused a request before proposing it.
     Refuse,
     /// A compliance report was refused.
     Report,
-    /// A change of the cluster's members.
+    /// The cluster membership was changed.
     ClusterChange,
     /// A new server received a certificate and the root key.
     NodeAdmit,
@@ -37,17 +37,18 @@ pub enum AuditAction {
     Allow,
     /// All nodes were sealed.
     Seal,
-    /// A node was unsealed by shares of the root key, or nodes may read it themselves again.
+    /// A node was unsealed with key shares, or nodes were allowed to read the root key themselves
+    /// again.
     Unseal,
-    /// A new epoch of the escrow key was made.
+    /// A new epoch of the escrow key was created.
     Rotate,
-    /// Keys were sealed anew, to a newer epoch.
+    /// Keys were re-encrypted to a newer epoch.
     Reseal,
     /// The root key was changed.
     Rekey,
-    /// The escrow signer got another certificate.
+    /// The escrow signer's certificate was renewed.
     SignerRenew,
-    /// A CA of devices was made.
+    /// An agent CA was created.
     AgentCa,
     /// An enrolment token was issued.
     TokenIssue,
@@ -55,29 +56,29 @@ pub enum AuditAction {
     TokenRevoke,
     /// A device enrolled.
     Enrol,
-    /// A device enrolled that had enrolled before.
+    /// A previously enrolled device enrolled again.
     EnrolAgain,
     /// A device renewed its certificate.
     Renew,
-    /// Several machines were found to go by one device id.
+    /// Several machines were found to use the same device id.
     IdConflict,
-    /// A device was put into a group.
+    /// A device was added to a group.
     GroupAdd,
-    /// A device was taken out of a group.
+    /// A device was removed from a group.
     GroupRemove,
-    /// Somebody asked for an approval to disclose a key.
+    /// A user requested approval to disclose a key.
     ApprovalRequest,
-    /// Somebody else approved it.
+    /// A second user approved a disclosure request.
     ApprovalGrant,
-    /// Somebody refused it, or took an approval back.
+    /// A disclosure request was denied, or its approval was withdrawn.
     ApprovalDeny,
-    /// The quotas of disclosures, or what is under dual control, were set.
+    /// The disclosure quotas or the groups under dual control were set.
     DisclosurePolicy,
-    /// An administrator proposed to lift the quotas for a while.
+    /// An administrator proposed a mass recovery, which lifts the quotas temporarily.
     MassRecoveryPropose,
-    /// Another administrator confirmed it: the quotas are lifted.
+    /// A second administrator confirmed the mass recovery: the quotas are lifted.
     MassRecoveryConfirm,
-    /// An administrator ended it, or took a proposal back.
+    /// An administrator ended the mass recovery or withdrew the proposal.
     MassRecoveryEnd,
     /// A command that loosens dual control was stored as a pending change.
     ChangePropose,
@@ -87,32 +88,31 @@ pub enum AuditAction {
     ChangeCancel,
     /// The delay of a pending change passed.
     ChangeDue,
-    /// New recovery keys were ordered from a device.
+    /// A device was ordered to rotate its recovery keys.
     RotationOrder,
     /// The compliance policy was set.
     CompliancePolicy,
-    /// An exemption from it was asked for.
+    /// An exemption from the compliance policy was requested.
     ExemptionRequest,
-    /// Somebody approved an exemption.
+    /// An exemption was approved.
     ExemptionGrant,
-    /// Somebody refused an exemption, or took one back.
+    /// An exemption was denied or withdrawn.
     ExemptionDeny,
-    /// A person logged in at the portal, or their roles changed while they were.
+    /// A user logged in to the portal, or their roles changed during the session.
     Login,
-    /// They logged out.
+    /// A user logged out of the portal.
     Logout,
     /// Keys were imported from another system.
     Import,
-    /// A device was said to be the one whose keys were imported by its name.
+    /// An enrolled device was merged with the device whose keys were imported under its host name.
     DeviceJoin,
-    /// An administrator reverted a join.
+    /// An administrator reverted such a merge.
     DeviceUnjoin,
-    /// A command that this version can't read.
+    /// A command could not be decoded by this version.
     Unreadable,
 }
 
 impl AuditAction {
-    /// All actions.
     pub const ALL: [Self; 50] = [
         Self::Bootstrap,
         Self::Escrow,
@@ -166,7 +166,7 @@ impl AuditAction {
         Self::Unreadable,
     ];
 
-    /// Its name in records.
+    /// Returns the name used in audit records.
     pub const fn as_str(self) -> &'static str {
         match self {
             Self::Bootstrap => "bootstrap",
@@ -240,19 +240,19 @@ impl FromStr for AuditAction {
     }
 }
 
-/// How it ended.
+/// The result of an audited operation.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub enum AuditOutcome {
-    /// It was done.
+    /// The operation succeeded.
     Ok,
-    /// An earlier answer was given again.
+    /// The request was a retry, and the earlier response was returned again.
     Repeated,
-    /// It was refused: the reason in UPPER_SNAKE.
+    /// The request was refused. Holds the reason in UPPER_SNAKE.
     Refused(Cow<'static, str>),
 }
 
 impl AuditOutcome {
-    /// Its name in records.
+    /// Returns the name used in audit records.
     pub fn as_str(&self) -> &str {
         match self {
             Self::Ok => "ok",

@@ -1,41 +1,42 @@
-//! Checks that records continue the chain.
+//! Verification of the audit log's hash chain.
 
 use super::{AuditPosition, AuditRecord};
 use crate::domain::Timestamp;
 
-/// The chain is broken at a record.
+/// A break in the hash chain.
 #[derive(Debug, Clone, PartialEq, Eq, thiserror::Error)]
 #[error("audit record {sequence} does not continue the chain: {what}")]
 pub struct ChainError {
-    /// Number that the first bad record should have.
+    /// The expected sequence number of the first invalid record.
     pub sequence: u64,
-    /// What is wrong with it.
     pub what: ChainFault,
 }
 
-/// How a record breaks the chain.
+/// The way in which a record breaks the hash chain.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, thiserror::Error)]
 pub enum ChainFault {
-    /// It has another number: a record is missing, doubled or out of order.
+    /// The sequence number is unexpected: a record is missing, duplicated or out of order.
     #[error("its number is {0}")]
     Sequence(u64),
-    /// Its previous hash is not the hash of the record before: one of the two was changed.
+    /// The record's previous hash differs from the hash of the preceding record: one of the two was
+    /// modified.
     #[error("its previous hash is not the hash of the record before")]
     PreviousHash,
-    /// It is older than the record before.
+    /// The record is older than the preceding record.
     #[error("it is older than the record before")]
     Time,
-    /// Its content does not have the hash that is known from elsewhere (a receipt, a head).
-    #[error("its content does not have its hash")]
+    /// The record's content does not match a hash known from elsewhere (a receipt or a chain head).
+    #[error("its content does not match its hash")]
     KnownHash,
 }
 
-/// Checks that `records` continue the chain after `start` without a gap, and gives the head that they lead to. Compare it
-/// with a head that you know to be right (from a receipt, or another node): only that shows that the last record is true.
+/// Verifies that `records` continue the chain after `start` without a gap, and returns the
+/// resulting head. Compare the head with a trusted one (from a receipt or another node): only that
+/// comparison authenticates the last record.
 ///
 /// # Errors
-/// Names the first record that does not continue the chain. A changed record shows as the fault of the one after it,
-/// which is why a change of the last one shows only in the head.
+/// Returns the first record that does not continue the chain. A modified record is reported as a
+/// fault of its successor, so a modification of the last record shows only in the head.
 pub fn verify_chain<'a>(
     start: AuditPosition,
     records: impl IntoIterator<Item = &'a AuditRecord>,
@@ -62,11 +63,11 @@ pub fn verify_chain<'a>(
     Ok(head)
 }
 
-/// Like [`verify_chain`] for records that came with their hashes, as the API sends them: the first record whose content
-/// does not have its hash is named itself.
+/// Verifies records that come with their hashes, as the API sends them. Unlike [`verify_chain`],
+/// reports a record whose content does not match its hash directly.
 ///
 /// # Errors
-/// Names the first bad record.
+/// Returns the first invalid record.
 pub fn verify_hashed_chain<'a>(
     start: AuditPosition,
     records: impl IntoIterator<Item = (&'a AuditRecord, [u8; 32])>,

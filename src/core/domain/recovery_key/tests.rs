@@ -41,7 +41,7 @@ fn published_bitlocker_passwords_parse_to_their_published_keys() {
 }
 
 #[test]
-fn a_bitlocker_password_that_is_wrong_names_the_group_and_the_fault() {
+fn invalid_bitlocker_password_reports_the_group_and_the_defect() {
     for (text, error) in [
         ("111111-222222-333333-444444-555555-666666-777777-888888", group(7, GroupFault::Range)),
         ("471207-278498-422125-177177-561902-537405-468006-693452", group(8, GroupFault::Checksum)),
@@ -51,7 +51,7 @@ fn a_bitlocker_password_that_is_wrong_names_the_group_and_the_fault() {
             group(1, GroupFault::Character),
         ),
         ("471207-278498- 00011-177177-561902-537405-468006-693451", FormatError::Separators),
-        ("471207-278498-422125-177177-561902-537405-468006-69345", group(8, GroupFault::Cut)),
+        ("471207-278498-422125-177177-561902-537405-468006-69345", group(8, GroupFault::Truncated)),
         ("471207-27849-422125-177177-561902-537405-468006-693451", group(2, GroupFault::Short)),
         ("471207-278498-422125-177177-561902-537405-468006-6934510", group(8, GroupFault::Length)),
         (
@@ -75,7 +75,7 @@ fn a_bitlocker_password_that_is_wrong_names_the_group_and_the_fault() {
 }
 
 #[test]
-fn zeros_in_front_that_a_program_took_away_are_put_back_if_all_groups_are_right() {
+fn stripped_leading_zeros_are_restored_if_all_groups_are_valid() {
     let key = "019151-563200-557084-108284-218900-415437-694144-239976";
     let number = key.replace('-', "");
     for written in [&number[1..], &format!("{}\r\n", &number[1..])] {
@@ -83,16 +83,16 @@ fn zeros_in_front_that_a_program_took_away_are_put_back_if_all_groups_are_right(
         assert_eq!(parsed.expose_secret(), key);
     }
     let short = |text: &str| RecoveryKey::parse_lenient(BitLockerRecoveryPassword, text);
-    // 169345 would fit as well as 693451: a digit that is nowhere is not guessed.
+    // 169345 would be as valid as 693451, so a missing digit is not guessed.
     for cut in [&LIBBDE[..54], &LIBBDE.replace('-', "")[..47]] {
-        assert_eq!(short(cut).unwrap_err(), group(8, GroupFault::Cut));
+        assert_eq!(short(cut).unwrap_err(), group(8, GroupFault::Truncated));
     }
-    // 360019 without its 6 would be right with a zero in front, and be another key.
+    // 360019 without its 6 would be valid with a leading zero, but would be a different key.
     let typed = LIBBDE.replacen("471207", "30019", 1);
     for cut in [&key[1..], &LIBBDE[1..], &typed] {
         assert_eq!(short(cut).unwrap_err(), group(1, GroupFault::Short));
     }
-    // All eight groups of zeros and one number would be right, too.
+    // A single group padded with zeros to eight groups would pass the checksums too.
     assert!(short("693451").is_err() && short(&number[6..]).is_err());
 }
 
@@ -116,7 +116,7 @@ fn every_single_wrong_digit_and_every_swap_of_neighbours_is_caught_in_its_group(
 }
 
 #[test]
-fn a_luks2_recovery_key_is_taken_in_lower_case_with_dashes_only() {
+fn strict_luks2_parsing_requires_lower_case_and_dashes() {
     let luks2 = |text: &str| RecoveryKey::parse(Luks2RecoveryKey, text);
     assert_eq!(luks2(MODHEX_KEY).unwrap().expose_secret(), MODHEX_KEY);
     assert!(luks2(MODHEX_KEY).unwrap().bitlocker_key().is_none());
@@ -130,7 +130,7 @@ fn a_luks2_recovery_key_is_taken_in_lower_case_with_dashes_only() {
 }
 
 #[test]
-fn what_a_person_types_is_normalised_where_that_is_safe() {
+fn typed_input_is_normalised_where_that_is_safe() {
     let bare = LIBBDE.replace('-', "");
     for typed in [
         &format!("  {LIBBDE}\n"),
@@ -145,11 +145,11 @@ fn what_a_person_types_is_normalised_where_that_is_safe() {
     let upper = MODHEX_KEY.replace('-', "").to_uppercase();
     let parsed = RecoveryKey::parse_lenient(Luks2RecoveryKey, &upper).unwrap();
     assert_eq!(parsed.expose_secret(), MODHEX_KEY);
-    // As ldapsearch breaks the line of a key.
+    // A key whose line ldapsearch has wrapped.
     let folded = format!("{}\n 1\n", &LIBBDE[..54]);
     let parsed = RecoveryKey::parse_lenient(BitLockerRecoveryPassword, &folded).unwrap();
     assert_eq!(parsed.expose_secret(), LIBBDE);
-    // The file that Windows offers to save, whose words are those of its language.
+    // The file that Windows offers to save. Its text is localised.
     let saved = format!(
         "BitLocker Drive Encryption recovery key\r\n\r\nIdentifier:\r\n\r\n\t8C9D0E1F-2A3B-4C5D-6E7F-8091A2B3C4D5\r\n\r\nRecovery Key:\r\n\r\n\t{LIBBDE}\r\n"
     );
@@ -163,10 +163,10 @@ fn what_a_person_types_is_normalised_where_that_is_safe() {
 }
 
 #[test]
-fn a_key_of_snapd_is_eight_numbers_of_sixteen_bits() {
+fn snapd_key_is_eight_16_bit_numbers() {
     let text = "61665-00531-54469-09783-47273-19035-40077-28287";
     let bytes = hex::decode("e1f01302c5d43726a9b85b4a8d9c7f6e").unwrap();
-    let key = RecoveryKey::of_snapd(&bytes.try_into().unwrap());
+    let key = RecoveryKey::from_snapd_bytes(&bytes.try_into().unwrap());
     let snapd = |text: &str| RecoveryKey::parse(SnapdRecoveryKey, text);
     assert_eq!(snapd(text).as_ref(), Ok(&key));
     assert_eq!(RecoveryKey::parse_lenient(SnapdRecoveryKey, &text.replace('-', "")), Ok(key));

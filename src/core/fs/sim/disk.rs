@@ -1,4 +1,4 @@
-//! The simulated disk itself: what is asked of it, and the faults that it answers with.
+//! The state of the simulated disk, its operations and its injected faults.
 
 use std::collections::BTreeMap;
 use std::io;
@@ -18,7 +18,7 @@ pub(super) fn errno(errno: Errno) -> io::Error {
     errno.into()
 }
 
-/// Faults to come.
+/// Pending injected faults.
 #[derive(Debug, Clone, Default)]
 pub(super) struct Faults {
     pub(super) power_cut_at: Option<u64>,
@@ -29,7 +29,7 @@ pub(super) struct Faults {
     pub(super) lying_sync: bool,
 }
 
-/// Counts a fault down; true when it is due.
+/// Decrements a fault's countdown and returns true when the fault fires.
 fn due(countdown: &mut Option<u64>) -> bool {
     match countdown {
         Some(0 | 1) => {
@@ -77,19 +77,19 @@ impl Default for Disk {
 impl Disk {
     pub(super) fn crash(&self, survivors: Survivors) -> Self {
         let seed = if let Survivors::Random(seed) = survivors { seed } else { 0 };
-        let mut dice = StdRng::seed_from_u64(seed);
-        let reborn = |node: &Node, dice: &mut StdRng| match node {
-            Node::File(file) => Node::File(file.after_crash(survivors, dice)),
-            Node::Dir(dir) => Node::Dir(dir.after_crash(survivors, dice)),
+        let mut rng = StdRng::seed_from_u64(seed);
+        let recover = |node: &Node, rng: &mut StdRng| match node {
+            Node::File(file) => Node::File(file.after_crash(survivors, rng)),
+            Node::Dir(dir) => Node::Dir(dir.after_crash(survivors, rng)),
         };
-        let nodes = self.nodes.iter().map(|(id, node)| (*id, reborn(node, &mut dice))).collect();
+        let nodes = self.nodes.iter().map(|(id, node)| (*id, recover(node, &mut rng))).collect();
         let mut disk = Self {
             nodes,
             next_node: self.next_node,
             faults: Faults { capacity: self.faults.capacity, ..Faults::default() },
             ..Self::default()
         };
-        disk.drop_unnamed();
+        disk.drop_unreachable();
         disk
     }
 
@@ -108,8 +108,9 @@ impl Disk {
         disk
     }
 
-    /// Frees what no name leads to any more. Only after a crash: an open file outlives its name.
-    fn drop_unnamed(&mut self) {
+    /// Frees inodes that no directory entry references. Called only after a crash, because an open
+    /// file outlives its entry.
+    fn drop_unreachable(&mut self) {
         let mut reached = BTreeMap::new();
         let mut todo = vec![ROOT];
         while let Some(id) = todo.pop() {
@@ -260,7 +261,7 @@ impl Disk {
         Ok(())
     }
 
-    /// Counts a sync; whether it is to do its work, and whether it fails.
+    /// Counts a sync and returns (whether it persists data, whether it fails).
     fn sync(&mut self) -> io::Result<(bool, bool)> {
         self.mutate()?;
         self.syncs += 1;
@@ -287,7 +288,7 @@ impl Disk {
         let (honest, fails) = self.sync()?;
         let file = self.file_mut(id)?;
         if fails {
-            file.forget();
+            file.clear_dirty();
             return Err(errno(Errno::IO));
         }
         if honest {
@@ -325,8 +326,8 @@ impl Disk {
         Ok(())
     }
 
-    /// Fails with ENOSPC if the file can't get as long as `len`.
-    fn room_for(&self, id: u64, len: u64) -> io::Result<usize> {
+    /// Fails with ENOSPC if the file cannot grow to `len`.
+    fn check_capacity(&self, id: u64, len: u64) -> io::Result<usize> {
         let longer = len.saturating_sub(self.file(id)?.live.len() as u64);
         if longer > 0 && longer > self.available()? {
             return Err(errno(Errno::NOSPC));
@@ -339,7 +340,7 @@ impl Disk {
         if due(&mut self.faults.fail_write) {
             return Err(errno(Errno::IO));
         }
-        let end = self.room_for(id, offset.saturating_add(buf.len() as u64))?;
+        let end = self.check_capacity(id, offset.saturating_add(buf.len() as u64))?;
         let start = end - buf.len();
         let mut tear = self.faults.tear_write.map(|(n, _)| n);
         if due(&mut tear) {
@@ -356,7 +357,7 @@ impl Disk {
 
     pub(super) fn set_len(&mut self, id: u64, len: u64) -> io::Result<()> {
         self.mutate()?;
-        let len = self.room_for(id, len)?;
+        let len = self.check_capacity(id, len)?;
         self.file_mut(id)?.resize(len);
         Ok(())
     }
@@ -383,8 +384,8 @@ impl Disk {
         let id = self.find_or_err(path)?;
         let at = usize::try_from(offset).unwrap_or(usize::MAX);
         let file = self.file_mut(id)?;
-        let places = [file.live.get_mut(at), file.durable.get_mut(at)];
-        for byte in places.into_iter().flatten() {
+        let copies = [file.live.get_mut(at), file.durable.get_mut(at)];
+        for byte in copies.into_iter().flatten() {
             *byte ^= 1 << (bit % 8);
         }
         if at < file.live.len() { Ok(()) } else { Err(io::ErrorKind::UnexpectedEof.into()) }

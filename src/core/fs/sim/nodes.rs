@@ -1,4 +1,5 @@
-//! Files and directories of the simulated disk: what a reader sees, and what of it survives a crash.
+//! Files and directories of the simulated disk: their visible state, and the part that survives a
+//! crash.
 
 use std::collections::BTreeMap;
 
@@ -11,9 +12,9 @@ type Sector = [u8; SECTOR];
 
 #[derive(Debug, Clone, Default)]
 pub(super) struct FileNode {
-    /// As a reader sees it.
+    /// The content that a reader sees.
     pub(super) live: Vec<u8>,
-    /// As it is on the disk for sure.
+    /// The content that is guaranteed to be on the disk.
     pub(super) durable: Vec<u8>,
     /// Every content that a sector had since the last sync.
     dirty: BTreeMap<usize, Vec<Sector>>,
@@ -23,7 +24,8 @@ pub(super) struct FileNode {
     pub(super) locked: Option<u64>,
 }
 
-/// One un-synced change of names. The name of each change, and the inode that it then stands for.
+/// One unsynced change of directory entries: each affected name and the inode that it then refers
+/// to (`None` if removed).
 pub(super) type Change = Vec<(String, Option<u64>)>;
 
 #[derive(Debug, Clone, Default)]
@@ -69,24 +71,24 @@ impl FileNode {
         self.lengths.push(len);
     }
 
-    /// Only what is dirty reaches the disk: what a failed sync lost stays lost.
+    /// Persists only dirty sectors, so data lost by a failed sync stays lost.
     pub(super) fn synced(&mut self) {
         let newest = |versions: &Vec<Sector>| versions.last().copied();
         let before = std::mem::take(&mut self.durable);
         self.durable = Self::outcome(before, self.lengths.last(), &self.dirty, newest);
-        self.forget();
+        self.clear_dirty();
     }
 
-    pub(super) fn forget(&mut self) {
+    pub(super) fn clear_dirty(&mut self) {
         self.dirty.clear();
         self.lengths.clear();
     }
 
-    pub(super) fn after_crash(&self, survivors: Survivors, dice: &mut StdRng) -> Self {
+    pub(super) fn after_crash(&self, survivors: Survivors, rng: &mut StdRng) -> Self {
         let mut choose = |versions: usize| match survivors {
             Survivors::None => None,
             Survivors::All => versions.checked_sub(1),
-            Survivors::Random(_) => dice.random_range(0..=versions).checked_sub(1),
+            Survivors::Random(_) => rng.random_range(0..=versions).checked_sub(1),
         };
         let length = choose(self.lengths.len()).and_then(|n| self.lengths.get(n));
         let content = Self::outcome(self.durable.clone(), length, &self.dirty, |versions| {
@@ -95,7 +97,8 @@ impl FileNode {
         Self { live: content.clone(), durable: content, ..Self::default() }
     }
 
-    /// The durable `content`, with another length and a version of each dirty sector, where one is chosen.
+    /// Returns the durable `content` with the chosen length, and the chosen version of each dirty
+    /// sector, applied.
     fn outcome(
         mut content: Vec<u8>,
         length: Option<&usize>,
@@ -109,8 +112,8 @@ impl FileNode {
             let Some(version) = choose(versions) else { continue };
             let start = (sector * SECTOR).min(content.len());
             let end = (start + SECTOR).min(content.len());
-            let places = (content.get_mut(start..end), version.get(..end - start));
-            if let (Some(to), Some(from)) = places {
+            let slices = (content.get_mut(start..end), version.get(..end - start));
+            if let (Some(to), Some(from)) = slices {
                 to.copy_from_slice(from);
             }
         }
@@ -133,13 +136,13 @@ impl DirNode {
         }
     }
 
-    pub(super) fn after_crash(&self, survivors: Survivors, dice: &mut StdRng) -> Self {
+    pub(super) fn after_crash(&self, survivors: Survivors, rng: &mut StdRng) -> Self {
         let mut names = self.durable.clone();
         for change in &self.pending {
             let survives = match survivors {
                 Survivors::None => false,
                 Survivors::All => true,
-                Survivors::Random(_) => dice.random_bool(0.5),
+                Survivors::Random(_) => rng.random_bool(0.5),
             };
             if survives {
                 Self::apply(&mut names, change);

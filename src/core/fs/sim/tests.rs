@@ -63,7 +63,7 @@ fn any_subset_of_unsynced_sectors_survives() {
 }
 
 #[test]
-fn a_failed_fsync_loses_the_bytes_and_its_retry_lies() {
+fn failed_fsync_loses_the_data_and_its_retry_returns_ok() {
     let fs = SimFs::new();
     let f = file(&fs, "a", b"old");
     f.sync_all().unwrap();
@@ -79,7 +79,7 @@ fn a_failed_fsync_loses_the_bytes_and_its_retry_lies() {
 }
 
 #[test]
-fn a_full_disk_says_so_and_allocation_counts() {
+fn full_disk_returns_storage_full_and_allocation_counts() {
     let fs = SimFs::new();
     fs.set_capacity(Some(1000));
     let f = file(&fs, "a", b"x");

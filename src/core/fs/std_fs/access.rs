@@ -1,4 +1,4 @@
-//! Who may use a directory on Windows: the system and administrators, and nobody else.
+//! Restricts a directory on Windows to SYSTEM and administrators.
 
 use std::fs::File;
 use std::io;
@@ -10,27 +10,36 @@ use windows_permissions::utilities::current_process_sid;
 use windows_permissions::wrappers::{ConvertSidToStringSid, GetSecurityInfo, SetSecurityInfo};
 use windows_permissions::{LocalBox, SecurityDescriptor};
 
-/// It belongs to administrators. Full control for them and the system, also of what will lie in it; nothing comes down from the directory above.
+/// The security descriptor in SDDL: owned by Administrators, with full control for them and SYSTEM
+/// that the contents inherit, and no inheritance from the parent directory.
 const ACCESS: &str = "O:BAD:P(A;OICI;FA;;;SY)(A;OICI;FA;;;BA)";
-/// The system, and the group of administrators.
+/// The SIDs of SYSTEM and the Administrators group.
 const MASTERS: [&str; 2] = ["S-1-5-18", "S-1-5-32-544"];
 
-/// `READ_CONTROL`, `WRITE_DAC`, `WRITE_OWNER` and `FILE_READ_ATTRIBUTES`; and `FILE_LIST_DIRECTORY`, since what lies in it inherits the list.
+/// `READ_CONTROL`, `WRITE_DAC`, `WRITE_OWNER` and `FILE_READ_ATTRIBUTES`, plus
+/// `FILE_LIST_DIRECTORY` because the contents inherit the ACL.
 const LOOK_AND_RESTRICT: u32 = 0x000E_0081;
-/// `FILE_FLAG_BACKUP_SEMANTICS`, without which no directory is opened, and `FILE_FLAG_OPEN_REPARSE_POINT`: a link is not followed.
+/// `FILE_FLAG_BACKUP_SEMANTICS`, which is required to open a directory, and
+/// `FILE_FLAG_OPEN_REPARSE_POINT`, so that links are not followed.
 const DIRECTORY_ITSELF: u32 = 0x0220_0000;
 
-/// Gives a directory that access list. Below `C:\ProgramData` any user can make one before the agent does, and its owner can always give
-/// himself access again: one that somebody else has made is refused. So is a link, by which he would have another directory shut, and one
-/// that is likely to be there for others too, such as `C:\ProgramData` itself.
+/// Applies the restrictive ACL to a directory.
+///
+/// Under `C:\ProgramData`, any user can create the directory before the agent does, and an owner
+/// can always regain access, so a directory owned by another user is rejected. A link is rejected
+/// too, because that user could use it to have another directory locked down. So is a directory
+/// that is probably shared, such as `C:\ProgramData` itself.
 pub(super) fn restrict(directory: &Path) -> io::Result<()> {
     let names = directory.components().filter(|part| matches!(part, Component::Normal(_)));
     if names.count() < 2 {
-        return Err(refused("it would be shut for all others: name one that is within it"));
+        return Err(refused(
+            "restricting it would lock out all other users: specify a subdirectory",
+        ));
     }
     let mut options = File::options();
     options.access_mode(LOOK_AND_RESTRICT).custom_flags(DIRECTORY_ITSELF);
-    // What was looked at is what is restricted, whatever goes by its name meanwhile.
+    // Use one handle for the check and the change, so that swapping the path in between has no
+    // effect.
     let mut opened = options.open(directory)?;
     if opened.metadata()?.is_symlink() {
         return Err(refused("it is a link: name the directory itself"));
@@ -47,7 +56,8 @@ pub(super) fn restrict(directory: &Path) -> io::Result<()> {
                 "it belongs to {owner}, who could have put anything there: check it, then remove it"
             )));
         }
-        // An administrator has made it just now. The service, which is the system, would refuse what belongs to him.
+        // The current administrator has just created the directory. Change its owner, because the
+        // service runs as SYSTEM and would reject a directory owned by that user.
         what |= SecurityInformation::Owner;
     }
     let access: LocalBox<SecurityDescriptor> = ACCESS.parse()?;

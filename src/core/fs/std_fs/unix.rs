@@ -1,4 +1,4 @@
-//! What is specific to Linux.
+//! Linux-specific file operations.
 
 use std::fs::{DirBuilder, File, Metadata};
 use std::io;
@@ -16,7 +16,7 @@ pub(super) fn write_all_at(file: &File, buf: &[u8], offset: u64) -> io::Result<(
     file.write_all_at(buf, offset)
 }
 
-/// `false` where the file system knows no fallocate.
+/// Preallocates space. Returns `false` if the file system does not support fallocate.
 pub(super) fn allocate(file: &File, len: u64) -> io::Result<bool> {
     loop {
         return match rustix::fs::fallocate(file, FallocateFlags::empty(), 0, len) {

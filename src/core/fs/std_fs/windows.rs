@@ -1,4 +1,5 @@
-//! What is specific to Windows. Compiled for the agent, and never run there by us.
+//! Windows-specific file operations. They are compiled for the agent, but the project has never run
+//! them on Windows.
 
 use std::fs::{File, Metadata, TryLockError};
 use std::io;
@@ -37,7 +38,8 @@ pub(super) fn write_all_at(file: &File, mut buf: &[u8], mut offset: u64) -> io::
     Ok(())
 }
 
-/// There is no way to it in the standard library: zeros take the space as well.
+/// Always returns `false`: the standard library cannot preallocate, and writing zeros reserves the
+/// space as well.
 pub(super) const fn allocate(_: &File, _: u64) -> io::Result<bool> {
     Ok(false)
 }
@@ -50,20 +52,22 @@ pub(super) fn try_lock_exclusive(file: &File) -> io::Result<bool> {
     }
 }
 
-/// Windows has no documented way to make names durable (`FlushFileBuffers` takes no directory). NTFS has a journal: after a power cut the names are
-/// in order, and the last ones may be missing. The agent loses nothing by that: what it has spooled for BitLocker it can read off the volume
-/// again, and what it knows of volumes costs one new key.
+/// Only checks that the directory is readable. Windows has no documented way to make directory
+/// entries durable (`FlushFileBuffers` does not accept a directory). NTFS is journalled, so after a
+/// power cut the entries are consistent, but the latest may be missing. The agent loses no key as a
+/// result: it can read spooled BitLocker keys from the volume again, and losing its volume state
+/// costs one new key.
 pub(super) fn sync_dir(path: &Path) -> io::Result<()> {
     path.read_dir().map(drop)
 }
 
-/// Only servers ask for it, and they don't run on Windows.
+/// Not supported: only servers query free space, and they do not run on Windows.
 pub(super) fn available_bytes(_: &Path) -> io::Result<u64> {
     Err(io::ErrorKind::Unsupported.into())
 }
 
-/// Windows has access lists and no modes. That of a file is not looked at: what the agent keeps lies in a directory that
-/// [`create_private_dir`] has made.
+/// Always returns `None`: Windows has ACLs instead of modes. A file's ACL is not checked, because
+/// the agent keeps its files in a directory created by [`create_private_dir`].
 pub(super) const fn exposed_mode(_: &Metadata) -> Option<u32> {
     None
 }

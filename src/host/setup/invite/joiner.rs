@@ -5,7 +5,7 @@ use std::time::Duration;
 use bytes::Bytes;
 use holdfast_client::console::{CliError, Printer};
 use holdfast_core::crypto::{
-    Authority, DeviceKey, Handover, PrivateKey, RootKey, SealedRootKey, system_rng,
+    Authority, DeviceKey, PrivateKey, RootKey, RootKeyTransfer, SealedRootKey, system_rng,
 };
 use holdfast_core::domain::{ClusterId, NodeId};
 use holdfast_core::tls::{Connector, client_config};
@@ -20,17 +20,17 @@ use super::{INVITATION_LIFETIME, failed};
 /// Timeout for connecting to the inviter.
 const CONNECT_TIMEOUT: Duration = Duration::from_secs(20);
 
-/// What a new server gets.
+/// The credentials and configuration that a new server receives.
 pub(in crate::setup) struct Admission {
-    /// Its id.
+    /// The node id.
     pub(in crate::setup) node: NodeId,
-    /// Its certificate, PEM.
+    /// The server's certificate, PEM.
     pub(in crate::setup) certificate: String,
     /// The CAs of [`holdfast_cli::pki::CaKind::ALL`], PEM.
     pub(in crate::setup) cas: Vec<String>,
-    /// What all servers have in common in their configurations, TOML.
+    /// The configuration that all servers share, TOML.
     pub(in crate::setup) configuration: String,
-    /// The root key, if servers have it in a file.
+    /// The root key, if the servers read it from a file.
     pub(in crate::setup) root: Option<RootKey>,
 }
 
@@ -87,7 +87,8 @@ fn open(answer: pb::JoinResponse, seal_to: &PrivateKey) -> Result<Admission, Cli
         let encapsulated_key =
             encapsulated_key.map_err(|_| CliError::failed("the root key is malformed"))?;
         let sealed = SealedRootKey { encapsulated_key, ciphertext: root_key };
-        let handover = Handover { cluster, from: NodeId::new(admitted_by), to: node, seals: 0 };
+        let handover =
+            RootKeyTransfer { cluster, from: NodeId::new(admitted_by), to: node, seals: 0 };
         Some(handover.open(seal_to, &sealed).map_err(failed)?)
     };
     Ok(Admission { node, certificate, cas, configuration, root })

@@ -23,13 +23,13 @@ const USED: &str = "the invitation was used already. If that was not you, somebo
 pub(super) struct Candidate {
     /// The confirmation code that the machine shows.
     pub(super) code: String,
-    /// The address that it calls from.
+    /// The machine's source address.
     pub(super) address: Option<IpAddr>,
     /// The public key for its certificate.
     pub(super) key: CertificateKey,
-    /// The X25519 public key that the root key is sealed to.
+    /// The X25519 public key that the root key is encrypted to.
     pub(super) seal_to: [u8; 32],
-    /// Takes the answer to its call.
+    /// Receives the response to the machine's `Join` call.
     pub(super) reply: oneshot::Sender<Result<pb::JoinResponse, Status>>,
 }
 
@@ -47,7 +47,8 @@ pub(super) struct JoinListener {
     invitation: Invitation,
     /// The URI of the new server's identity.
     uri: String,
-    /// Taken by the first valid introduction. A second one would be another try at the code.
+    /// Taken by the first valid introduction. A second introduction would be another guess at the
+    /// code.
     unused: Mutex<Option<oneshot::Sender<Candidate>>>,
     introduced: Mutex<Option<Introduced>>,
 }
@@ -150,7 +151,7 @@ mod tests {
     }
 
     #[tokio::test]
-    async fn a_caller_has_one_try_and_cannot_change_its_nonce_after_it_knows_the_inviters() {
+    async fn caller_gets_one_attempt_and_is_bound_to_its_committed_nonce() {
         let (listener, candidate) = JoinListener::new(invitation(), String::new());
         let introduce = |request| listener.introduce(Request::new(request));
         let join = |nonce: &'static [u8]| {

@@ -14,31 +14,31 @@ use prost::Message as _;
 use rand::RngCore as _;
 use sha2::{Digest as _, Sha256};
 
-/// Begins an invitation, so that whoever sees one knows what it is.
+/// The prefix that makes an invitation recognisable.
 const PREFIX: &str = "holdfast-invitation:";
-/// Longest file with an invitation, in bytes.
-const INVITATION_BYTES: u64 = 16 * 1024;
+/// Maximum size of an invitation file in bytes.
+const MAX_INVITATION_BYTES: u64 = 16 * 1024;
 
-/// An invitation, as it is pasted.
+/// An invitation, which the administrator pastes on the new host.
 #[derive(Clone)]
 pub(in crate::setup) struct Invitation(pub(super) pb::Invitation);
 
 impl Invitation {
-    /// Reads one from a file; `-` is the standard input.
+    /// Reads an invitation from a file, or from standard input for `-`.
     pub(in crate::setup) fn read(context: &Context, file: &Path) -> Result<Self, CliError> {
         let text = if file == Path::new("-") {
             context.printer.progress("paste the invitation, and press Enter:");
             let mut line = String::new();
             std::io::stdin().read_line(&mut line).map(|_| line.into())
         } else {
-            text::read(file, INVITATION_BYTES)
+            text::read(file, MAX_INVITATION_BYTES)
         };
         let text = text.map_err(|error| CliError::usage(format!("{}: {error}", file.display())))?;
         let bytes = text.trim().strip_prefix(PREFIX);
         let bytes = bytes.and_then(|text| URL_SAFE_NO_PAD.decode(text).ok());
         let read = bytes.and_then(|bytes| pb::Invitation::decode(bytes.as_slice()).ok());
         read.filter(|invitation| !invitation.host.is_empty()).map(Self).ok_or_else(|| {
-            CliError::usage("this is no whole invitation of `holdfast cluster invite`")
+            CliError::usage("this is not a complete invitation from `holdfast cluster invite`")
         })
     }
 

@@ -12,25 +12,26 @@ use tokio_rustls::TlsAcceptor;
 
 use super::*;
 
-/// A tenant with five keys on two pages. It puts the first question for each key off, forgets its first token after some, and has lost a key.
+/// A fake tenant with five keys on two pages. It throttles the first request for each key, expires
+/// its first token after a few requests, and has one deleted key.
 #[derive(Default)]
-struct Tenant {
+struct FakeTenant {
     origin: String,
     tokens: u32,
     polled: u32,
     connections: u32,
     seen: BTreeSet<String>,
-    asked: Vec<String>,
+    token_requests: Vec<String>,
 }
 
-const GONE: u32 = 3;
+const DELETED_KEY: u32 = 3;
 
 fn id(number: u32) -> String {
     format!("309d2086-4f27-4b09-bf64-00000000000{number}")
 }
 
-impl Tenant {
-    fn answer(&mut self, request: &Request<Incoming>, form: &str) -> (u16, Value) {
+impl FakeTenant {
+    fn respond(&mut self, request: &Request<Incoming>, form: &str) -> (u16, Value) {
         let path = request.uri().path_and_query().unwrap().to_string();
         let bearer =
             request.headers().get(AUTHORIZATION).map(|value| value.to_str().unwrap().to_owned());
@@ -42,7 +43,7 @@ impl Tenant {
             );
         }
         if path == "/corp.example/oauth2/v2.0/token" {
-            self.asked.push(form.to_owned());
+            self.token_requests.push(form.to_owned());
             self.polled += 1;
             if form.contains("device_code=d1") && self.polled == 1 {
                 return (400, json!({ "error": "authorization_pending" }));
@@ -75,11 +76,11 @@ impl Tenant {
                 |number: &u32| json!({ "id": id(*number), "volumeType": "1", "deviceId": "x" });
             numbers.iter().filter(|number| **number > 0).map(entry).collect::<Vec<_>>()
         };
-        if path == DEVICES {
+        if path == DEVICES_PATH {
             return (200, json!({ "value": [{ "deviceId": "x", "displayName": "PC-0042" }] }));
         }
-        if path == KEYS {
-            let next = format!("{}{KEYS}?$skiptoken=2", self.origin);
+        if path == KEYS_PATH {
+            let next = format!("{}{KEYS_PATH}?$skiptoken=2", self.origin);
             return (200, json!({ "value": page([1, 2, 3]), "@odata.nextLink": next }));
         }
         if path.ends_with("?$skiptoken=2") {
@@ -88,18 +89,18 @@ impl Tenant {
         if self.seen.insert(path.to_owned()) {
             return (429, json!({ "error": { "code": "TooManyRequests" } }));
         }
-        if path.contains(&id(GONE)) {
+        if path.contains(&id(DELETED_KEY)) {
             return (404, Value::Null);
         }
         (200, json!({ "key": format!("key of {path}") }))
     }
 }
 
-/// Serves a tenant; ends with the set.
-async fn serve(tasks: &mut tokio::task::JoinSet<()>) -> (Arc<Mutex<Tenant>>, Connector) {
-    let made = rcgen::generate_simple_self_signed(["localhost".to_owned()]).unwrap();
-    let certificate = made.cert.der().clone();
-    let key = PrivatePkcs8KeyDer::from(made.signing_key.serialize_der());
+/// Serves a fake tenant until `tasks` is dropped.
+async fn serve(tasks: &mut tokio::task::JoinSet<()>) -> (Arc<Mutex<FakeTenant>>, Connector) {
+    let generated = rcgen::generate_simple_self_signed(["localhost".to_owned()]).unwrap();
+    let certificate = generated.cert.der().clone();
+    let key = PrivatePkcs8KeyDer::from(generated.signing_key.serialize_der());
     let config = rustls::ServerConfig::builder().with_no_client_auth();
     let config = config.with_single_cert(vec![certificate.clone()], key.into()).unwrap();
     let acceptor = TlsAcceptor::from(Arc::new(config));
@@ -109,7 +110,7 @@ async fn serve(tasks: &mut tokio::task::JoinSet<()>) -> (Arc<Mutex<Tenant>>, Con
         rustls::ClientConfig::builder().with_root_certificates(roots).with_no_client_auth();
     let listener = TcpListener::bind("127.0.0.1:0").await.unwrap();
     let origin = format!("https://localhost:{}", listener.local_addr().unwrap().port());
-    let tenant = Arc::new(Mutex::new(Tenant { origin, ..Tenant::default() }));
+    let tenant = Arc::new(Mutex::new(FakeTenant { origin, ..FakeTenant::default() }));
     let served = Arc::clone(&tenant);
     tasks.spawn(async move {
         let mut connections = tokio::task::JoinSet::new();
@@ -123,7 +124,7 @@ async fn serve(tasks: &mut tokio::task::JoinSet<()>) -> (Arc<Mutex<Tenant>>, Con
                 async move {
                     let form = request.body_mut().collect().await.unwrap().to_bytes();
                     let form = String::from_utf8(form.to_vec()).unwrap();
-                    let (status, body) = served.lock().unwrap().answer(&request, &form);
+                    let (status, body) = served.lock().unwrap().respond(&request, &form);
                     let answer = Response::builder().status(status).header(RETRY_AFTER, "0");
                     Ok::<_, Infallible>(
                         answer.body(Full::new(Bytes::from(body.to_string()))).unwrap(),
@@ -138,9 +139,9 @@ async fn serve(tasks: &mut tokio::task::JoinSet<()>) -> (Arc<Mutex<Tenant>>, Con
     (tenant, Connector::new(Arc::new(config), Duration::from_secs(10)))
 }
 
-fn entra(tenant: &Mutex<Tenant>, connector: Connector, secret: Option<&str>) -> Entra {
+fn entra(tenant: &Mutex<FakeTenant>, connector: Connector, secret: Option<&str>) -> EntraConfig {
     let origin = tenant.lock().unwrap().origin.clone();
-    Entra {
+    EntraConfig {
         tenant: "corp.example".to_owned(),
         client: "app".to_owned(),
         secret: secret.map(|secret| secret.to_owned().into()),
@@ -151,14 +152,15 @@ fn entra(tenant: &Mutex<Tenant>, connector: Connector, secret: Option<&str>) -> 
 }
 
 #[tokio::test]
-async fn every_key_comes_though_the_tenant_is_busy_and_the_token_expires() {
+async fn all_keys_are_read_despite_throttling_and_token_expiry() {
     for secret in [Some("s1"), None] {
         let mut tasks = tokio::task::JoinSet::new();
         let (tenant, connector) = serve(&mut tasks).await;
-        let (mut harvest, mut pages, mut told) = (Harvest::default(), Vec::new(), String::new());
+        let (mut results, mut pages, mut prompt) =
+            (ImportResult::default(), Vec::new(), String::new());
         let entra = entra(&tenant, connector, secret);
         let read =
-            read(&entra, &mut harvest, |text| told = text.to_owned(), |_, page| pages.push(page));
+            read(&entra, &mut results, |text| prompt = text.to_owned(), |_, page| pages.push(page));
         read.await.unwrap();
         assert_eq!(pages[0]["value"][0]["displayName"], "PC-0042");
         let keys: Vec<_> =
@@ -166,30 +168,32 @@ async fn every_key_comes_though_the_tenant_is_busy_and_the_token_expires() {
         assert_eq!(keys.len(), 4);
         for (entry, number) in keys.iter().zip([1, 2, 4, 5]) {
             assert_eq!(entry["id"], id(number));
-            assert_eq!(entry["key"], format!("key of {KEYS}/{}?$select=key", id(number)));
+            assert_eq!(entry["key"], format!("key of {KEYS_PATH}/{}?$select=key", id(number)));
         }
         assert!(
             pages.iter().all(|page| page.get("@odata.nextLink").is_none()),
             "all pages are here"
         );
         let refused: Vec<_> =
-            harvest.refused.iter().map(|refused| refused.protector.unwrap().to_string()).collect();
-        assert_eq!(refused, [id(GONE)]);
+            results.refused.iter().map(|refused| refused.protector.unwrap().to_string()).collect();
+        assert_eq!(refused, [id(DELETED_KEY)]);
         let tenant = tenant.lock().unwrap();
-        assert_eq!(tenant.tokens, 2, "{:?}", tenant.asked);
+        assert_eq!(tenant.tokens, 2, "{:?}", tenant.token_requests);
         assert!(tenant.connections <= 4, "{} connections", tenant.connections);
-        let person = told == "go to the page, type ABCD" && harvest.notes.len() == 1;
+        let person = prompt == "go to the page, type ABCD" && results.notes.len() == 1;
         assert_eq!(person, secret.is_none());
     }
 }
 
 #[tokio::test]
-async fn a_refused_login_is_told_in_the_tenants_words() {
+async fn failed_login_reports_the_tenant_error_message() {
     let mut tasks = tokio::task::JoinSet::new();
     let (tenant, connector) = serve(&mut tasks).await;
     let entra = entra(&tenant, connector, Some("wrong"));
-    let error =
-        read(&entra, &mut Harvest::default(), |_| {}, |_, _| panic!("a page")).await.unwrap_err();
-    let said = "no login at corp.example: 401 Unauthorized: AADSTS7000215: Invalid client secret";
-    assert_eq!(error.to_string(), said);
+    let error = read(&entra, &mut ImportResult::default(), |_| {}, |_, _| panic!("a page"))
+        .await
+        .unwrap_err();
+    let expected =
+        "cannot log in to corp.example: 401 Unauthorized: AADSTS7000215: Invalid client secret";
+    assert_eq!(error.to_string(), expected);
 }

@@ -5,7 +5,7 @@ use tokio_rustls::TlsAcceptor;
 
 use super::*;
 
-/// A value of BER: its tag, a length in two bytes, and what is in it.
+/// Encodes a BER value: the tag, a two-byte length and the content.
 fn ber(tag: u8, parts: &[&[u8]]) -> Vec<u8> {
     let content = parts.concat();
     let [high, low] = u16::try_from(content.len()).unwrap().to_be_bytes();
@@ -16,9 +16,9 @@ fn text(text: &str) -> Vec<u8> {
     ber(0x04, &[text.as_bytes()])
 }
 
-/// The end of an answer (RFC 4511, 4.1.9).
-fn done(tag: u8, code: u8, said: &str) -> Vec<u8> {
-    ber(tag, &[&[0x0a, 1, code], &text(""), &text(said)])
+/// Encodes the result message that ends a response (RFC 4511, 4.1.9).
+fn done(tag: u8, code: u8, message: &str) -> Vec<u8> {
+    ber(tag, &[&[0x0a, 1, code], &text(""), &text(message)])
 }
 
 fn entry(dn: &str, attribute: &str, value: &str) -> Vec<u8> {
@@ -26,14 +26,15 @@ fn entry(dn: &str, attribute: &str, value: &str) -> Vec<u8> {
     ber(0x64, &[&text(dn), &ber(0x30, &[&attribute])])
 }
 
-/// A server that lets everybody in whose password is no `data`, and answers each search for a domain with `answer`.
+/// Runs a fake LDAP server. It accepts any bind if `login` is empty, and otherwise rejects the bind
+/// with `login` as the diagnostic message. It responds to each search of the domain with `answer`.
 async fn serve(listener: TcpListener, acceptor: TlsAcceptor, login: &str, answer: Vec<Vec<u8>>) {
     let (stream, _) = listener.accept().await.unwrap();
-    // A client that doesn't trust this server hangs up.
+    // A client that does not trust this server closes the connection.
     let Ok(mut stream) = acceptor.accept(stream).await else { return };
     let mut request = [0; 4096];
     while let Ok(bytes @ 1..) = stream.read(&mut request).await {
-        // 30 length, 02 01 id, and then what is asked; all short.
+        // A request is 30 <length>, 02 01 <id>, then the operation. All requests are short.
         let at = request.iter().position(|byte| *byte == 0x02).unwrap();
         let (id, operation) = (&request[at..at + 3], request[at + 3]);
         let root = request[..bytes].windows(20).any(|part| part == b"defaultNamingContext");
@@ -52,56 +53,61 @@ async fn serve(listener: TcpListener, acceptor: TlsAcceptor, login: &str, answer
     }
 }
 
-/// Imports from such a server. Its certificate has a name, so that its CA is enough.
+/// Imports from a fake server. Its certificate has the right host name, so trusting its CA is
+/// enough.
 async fn import(
     login: &str,
     answer: Vec<Vec<u8>>,
-) -> (Result<(), DirectoryError>, Harvest, Vec<Entry>) {
-    let made = rcgen::generate_simple_self_signed(["localhost".to_owned()]).unwrap();
-    let certificate = made.cert.der().clone();
-    let key = PrivatePkcs8KeyDer::from(made.signing_key.serialize_der());
+) -> (Result<(), DirectoryError>, ImportResult, Vec<Entry>) {
+    let generated = rcgen::generate_simple_self_signed(["localhost".to_owned()]).unwrap();
+    let certificate = generated.cert.der().clone();
+    let key = PrivatePkcs8KeyDer::from(generated.signing_key.serialize_der());
     let config = rustls::ServerConfig::builder().with_no_client_auth();
     let config = config.with_single_cert(vec![certificate.clone()], key.into()).unwrap();
     let listener = TcpListener::bind("127.0.0.1:0").await.unwrap();
     let address = format!("ldaps://localhost:{}", listener.local_addr().unwrap().port());
-    let directory = Directory { trust: Trust::Cas(vec![certificate]), ..directory(&address) };
-    let (mut harvest, mut entries) = (Harvest::default(), Vec::new());
+    let directory = LdapConfig { trust: Trust::Cas(vec![certificate]), ..directory(&address) };
+    let (mut results, mut entries) = (ImportResult::default(), Vec::new());
     let mut server = JoinSet::new();
     let login = login.to_owned();
     server.spawn(async move { serve(listener, Arc::new(config).into(), &login, answer).await });
-    let read = read(&directory, &mut harvest, |_, entry| entries.push(entry)).await;
-    (read, harvest, entries)
+    let read = read(&directory, &mut results, |_, entry| entries.push(entry)).await;
+    (read, results, entries)
 }
 
-fn directory(address: &str) -> Directory {
-    Directory {
+fn directory(address: &str) -> LdapConfig {
+    LdapConfig {
         address: address.to_owned(),
         user: "alice@corp.example".to_owned(),
         password: "secret".to_owned().into(),
         trust: Trust::Pinned(Fingerprint::from_bytes([7; 32])),
         deleted: false,
-        patience: Duration::from_millis(300),
+        timeout: Duration::from_millis(300),
     }
 }
 
 #[tokio::test]
-async fn an_answer_that_is_cut_off_is_a_shortfall() {
+async fn truncated_response_is_reported_as_incomplete() {
     for code in [3, 4, 11] {
         let answer = vec![
             entry("CN=PC-1,DC=corp,DC=example", "sAMAccountName", "PC-1$"),
             done(0x65, code, ""),
         ];
-        let (read, harvest, entries) = import("", answer).await;
+        let (read, results, entries) = import("", answer).await;
         read.unwrap();
         assert_eq!(entries.len(), 1);
-        let what = format!("the answer was cut off after 1 entries (result {code})");
-        assert!(harvest.short.iter().all(|short| short.what == what), "{:?}", harvest.short);
-        assert_eq!(harvest.short.len(), 2, "of the names and of the entries");
+        let what = format!("the response was truncated after 1 entries (result {code})");
+        assert!(
+            results.incomplete.iter().all(|short| short.symptom == what),
+            "{:?}",
+            results.incomplete
+        );
+        assert_eq!(results.incomplete.len(), 2, "of the names and of the entries");
     }
 }
 
 #[tokio::test]
-async fn another_domain_is_named_and_the_own_partitions_are_not() {
+async fn referrals_report_other_domains_but_not_own_partitions() {
     let references = [
         "ldap://corp.example/CN=Configuration,DC=corp,DC=example",
         "ldap://DomainDnsZones.corp.example/DC=DomainDnsZones,DC=corp,DC=example",
@@ -109,25 +115,25 @@ async fn another_domain_is_named_and_the_own_partitions_are_not() {
     ];
     let mut answer: Vec<_> = references.iter().map(|url| ber(0x73, &[&text(url)])).collect();
     answer.push(done(0x65, 0, ""));
-    let (read, harvest, _) = import("", answer).await;
+    let (read, results, _) = import("", answer).await;
     read.unwrap();
-    let [note] = harvest.notes.as_slice() else { panic!("{:?}", harvest.notes) };
+    let [note] = results.notes.as_slice() else { panic!("{:?}", results.notes) };
     assert!(note.contains("has no keys of sales.corp.example:"), "{note}");
 }
 
 #[tokio::test]
-async fn a_refused_login_says_what_is_wrong_with_the_account() {
-    let said =
+async fn failed_login_reports_the_account_problem() {
+    let message =
         "80090308: LdapErr: DSID-0C090447, comment: AcceptSecurityContext error, data 533, v3839\0";
-    let error = import(said, Vec::new()).await.0.unwrap_err().to_string();
+    let error = import(message, Vec::new()).await.0.unwrap_err().to_string();
     assert!(
-        error.ends_with("doesn't let alice@corp.example in: the account is disabled"),
+        error.ends_with("refused the login of alice@corp.example: the account is disabled"),
         "{error}"
     );
 }
 
 #[tokio::test]
-async fn an_answer_that_breaks_off_or_never_ends_is_an_error() {
+async fn malformed_or_unfinished_response_is_an_error() {
     let open = vec![entry("CN=PC-1,DC=corp,DC=example", "sAMAccountName", "PC-1$")];
     let error = import("", open).await.0.unwrap_err();
     assert!(matches!(error, DirectoryError::Timeout(_, "search")), "{error}");
@@ -148,10 +154,10 @@ async fn nothing_is_sent_to_a_bad_address_or_without_a_password() {
         let error = Session::open(&directory(bad)).await.err().unwrap();
         assert!(matches!(error, DirectoryError::Address(_)), "{bad}: {error}");
     }
-    let empty = Directory { password: Zeroizing::default(), ..directory("ldaps://127.0.0.1") };
+    let empty = LdapConfig { password: Zeroizing::default(), ..directory("ldaps://127.0.0.1") };
     let error = Session::open(&empty).await.err().unwrap();
-    assert!(matches!(error, DirectoryError::Nobody(_)), "{error}");
-    // A port where nobody answers.
+    assert!(matches!(error, DirectoryError::MissingCredentials(_)), "{error}");
+    // A port that accepts connections but never responds.
     let listener = TcpListener::bind("127.0.0.1:0").await.unwrap();
     let silent = format!("ldap://{}", listener.local_addr().unwrap());
     let error = Session::open(&directory(&silent)).await.err().unwrap();

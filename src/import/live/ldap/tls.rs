@@ -1,4 +1,5 @@
-//! TLS to a domain controller: its certificate is verified by CAs, or pinned.
+//! TLS configuration for a domain controller, whose certificate is either verified against CAs or
+//! pinned.
 
 use std::sync::Arc;
 
@@ -13,7 +14,8 @@ use rustls_pki_types::{CertificateDer, ServerName, UnixTime};
 
 use super::Trust;
 
-/// TLS 1.2 will do: domain controllers before Windows Server 2022 have no other. `None` if there is no CA to trust.
+/// Builds the client configuration. TLS 1.2 is allowed, because domain controllers before Windows
+/// Server 2022 support nothing newer. Returns `None` if there is no trusted CA.
 pub(super) fn config(trust: &Trust) -> Option<Arc<ClientConfig>> {
     let provider = Arc::new(aws_lc_rs::default_provider());
     let check = match trust {
@@ -37,20 +39,21 @@ pub(super) fn config(trust: &Trust) -> Option<Arc<ClientConfig>> {
     Some(Arc::new(config))
 }
 
-/// Why a certificate was refused and which one, if that is what a connection failed of.
-pub(super) fn refused(error: &std::io::Error) -> Option<(String, Fingerprint)> {
+/// Returns the reason and the certificate's fingerprint if a connection failed because the
+/// certificate was rejected.
+pub(super) fn rejected_certificate(error: &std::io::Error) -> Option<(String, Fingerprint)> {
     let error = error.get_ref()?.downcast_ref()?;
     let rustls::Error::InvalidCertificate(CertificateError::Other(other)) = error else {
         return None;
     };
-    let Untrusted(why, fingerprint) = other.0.downcast_ref()?;
+    let UntrustedCertificate(why, fingerprint) = other.0.downcast_ref()?;
     Some((why.clone(), *fingerprint))
 }
 
-/// A certificate that isn't trusted, and why.
+/// The reason why a certificate is not trusted, and its fingerprint.
 #[derive(Debug, thiserror::Error)]
 #[error("{0}")]
-struct Untrusted(String, Fingerprint);
+struct UntrustedCertificate(String, Fingerprint);
 
 #[derive(Debug)]
 enum Check {
@@ -58,7 +61,8 @@ enum Check {
     Pinned(Fingerprint),
 }
 
-/// Verifies as usual, or by one fingerprint, and says which certificate it refuses.
+/// Verifies a certificate against CAs or a pinned fingerprint, and includes the fingerprint of a
+/// rejected certificate in the error.
 #[derive(Debug)]
 struct Verifier {
     check: Check,
@@ -94,7 +98,7 @@ impl ServerCertVerifier for Verifier {
                 }
             }
         };
-        let untrusted = Untrusted(why, fingerprint);
+        let untrusted = UntrustedCertificate(why, fingerprint);
         Err(CertificateError::Other(rustls::OtherError(Arc::new(untrusted))).into())
     }
 

@@ -1,6 +1,6 @@
 use super::*;
 
-/// The tables that a login sees: name and columns.
+/// Builds the tables that a login can see from pairs of table name and column names.
 fn tables(schema: &str, seen: &[(&str, &str)]) -> Tables {
     let mut tables = Tables::default();
     for (table, columns) in seen {
@@ -27,9 +27,9 @@ fn mbam() -> Tables {
 }
 
 #[test]
-fn mbam_is_asked_by_plain_left_joins() {
+fn mbam_query_uses_plain_left_joins() {
     assert_eq!(
-        mbam().keys().unwrap(),
+        mbam().keys_query().unwrap(),
         "SELECT m.Name, d.DomainName, t.TypeName, CONVERT(nvarchar(36), k.RecoveryKeyId), CONVERT(nvarchar(100), k.RecoveryKey), \
          CONVERT(nvarchar(33), k.LastUpdateTime, 126), CONVERT(nvarchar(5), k.Disclosed) \
          FROM [RecoveryAndHardwareCore].[Keys] k \
@@ -52,7 +52,7 @@ fn configmgr_decrypts_its_keys_and_may_lack_columns() {
         ],
     );
     assert_eq!(
-        tables.keys().unwrap(),
+        tables.keys_query().unwrap(),
         "SELECT m.Name, CAST(NULL AS nvarchar(1)), CAST(NULL AS nvarchar(1)), CONVERT(nvarchar(36), k.RecoveryKeyId), \
          CONVERT(nvarchar(100), RecoveryAndHardwareCore.DecryptString(k.RecoveryKey, DEFAULT)), \
          CAST(NULL AS nvarchar(1)), CAST(NULL AS nvarchar(1)) \
@@ -62,7 +62,7 @@ fn configmgr_decrypts_its_keys_and_may_lack_columns() {
     );
     tables.columns.remove("keys");
     assert_eq!(
-        tables.keys().unwrap_err(),
+        tables.keys_query().unwrap_err(),
         "table [dbo].[RecoveryAndHardwareCore_Keys] with VolumeId, RecoveryKeyId, RecoveryKey"
     );
 }
@@ -78,7 +78,7 @@ fn a_connection_string_is_refused_without_repeating_its_password() {
 }
 
 #[tokio::test]
-async fn a_server_that_speaks_something_else_is_named() {
+async fn non_tds_server_gives_an_error_with_its_address() {
     let listener = tokio::net::TcpListener::bind("127.0.0.1:0").await.unwrap();
     let port = listener.local_addr().unwrap().port();
     let server = async {
@@ -87,9 +87,9 @@ async fn a_server_that_speaks_something_else_is_named() {
         stream.write_all(b"HTTP/1.1 400 Bad Request\r\n\r\n").await.unwrap();
     };
     let connection = format!("server=127.0.0.1,{port};user=a;password=b");
-    let mut harvest = Harvest::default();
+    let mut results = ImportResult::default();
     let ((), read) =
-        tokio::join!(server, read(&connection, None, &mut harvest, |_, _| panic!("a row")));
+        tokio::join!(server, read(&connection, None, &mut results, |_, _| panic!("a row")));
     let error = read.unwrap_err().to_string();
     assert!(error.starts_with(&format!("127.0.0.1:{port}: ")), "{error}");
 }

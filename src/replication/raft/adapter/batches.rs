@@ -1,4 +1,6 @@
-//! Commands that wait go into the log together: one wake-up of the consensus, one message to each follower, one fdatasync on each disk, one apply.
+//! Group commit on the leader: queued commands are appended to the log as one batch, which costs
+//! one wake-up of the Raft core, one message to each follower, one fdatasync on each disk and one
+//! apply.
 
 use bytes::Bytes;
 use futures::stream::FuturesUnordered;
@@ -9,30 +11,31 @@ use openraft::errors::{ClientWriteError, Fatal};
 use openraft::raft::WriteResult;
 use tokio::sync::{mpsc, oneshot};
 
-use super::consensus::Miss;
+use super::consensus::AttemptError;
 use super::machine::StateMachine;
 use super::types::{CommandBytes, TypeConfig};
 use crate::raft::api::RaftError;
-use crate::raft::gather::{BATCH, Gather};
+use crate::raft::group_commit::{BatchCollector, MAX_BATCH_COMMANDS};
 
-type Answer = oneshot::Sender<Result<Applied, Miss>>;
+type ReplySender = oneshot::Sender<Result<Applied, AttemptError>>;
 
-/// Proposes commands as the leader. Cheap to clone.
+/// Handle that proposes commands in batches on the leader. Cheap to clone.
 #[derive(Clone)]
-pub(super) struct Batches(mpsc::Sender<(Bytes, Answer)>);
+pub(super) struct ProposalBatcher(mpsc::Sender<(Bytes, ReplySender)>);
 
-impl Batches {
+impl ProposalBatcher {
     pub(super) fn start(raft: Raft<TypeConfig, StateMachine>) -> Self {
-        let (queue, waiting) = mpsc::channel(2 * BATCH);
+        let (queue, waiting) = mpsc::channel(2 * MAX_BATCH_COMMANDS);
         tokio::spawn(propose(raft, waiting));
         Self(queue)
     }
 
-    /// Proposes a command, and waits until it is applied here.
-    pub(super) async fn write(&self, command: Bytes) -> Result<Applied, Miss> {
+    /// Proposes a command and waits until it has been applied on this node.
+    pub(super) async fn write(&self, command: Bytes) -> Result<Applied, AttemptError> {
         let (answer, outcome) = oneshot::channel();
-        // It may be in the log already, and others may commit it. Why the consensus stopped is said once, as the process's last word.
-        let stopped = || Miss::Final(RaftError::OutcomeUnknown);
+        // The command may already be in the log, and other nodes may commit it. The reason why Raft
+        // stopped is logged once, in the final log line of the process.
+        let stopped = || AttemptError::Final(RaftError::OutcomeUnknown);
         self.0.send((command, answer)).await.map_err(|_| stopped())?;
         outcome.await.map_err(|_| stopped())?
     }
@@ -40,22 +43,23 @@ impl Batches {
 
 async fn propose(
     raft: Raft<TypeConfig, StateMachine>,
-    mut waiting: mpsc::Receiver<(Bytes, Answer)>,
+    mut waiting: mpsc::Receiver<(Bytes, ReplySender)>,
 ) {
-    let (mut gather, mut under_way, mut batches) = (Gather::default(), 0, FuturesUnordered::new());
+    let (mut gather, mut in_flight, mut batches) =
+        (BatchCollector::default(), 0, FuturesUnordered::new());
     loop {
         tokio::select! {
             biased;
-            Some(answered) = batches.next() => under_way -= answered,
-            batch = gather.next(&mut waiting, under_way) => {
+            Some(answered) = batches.next() => in_flight -= answered,
+            batch = gather.next(&mut waiting, in_flight) => {
                 let Some(batch) = batch else { return };
-                let wanted = batch.into_iter().filter(|(_, answer)| !answer.is_closed());
+                let awaited = batch.into_iter().filter(|(_, answer)| !answer.is_closed());
                 let (commands, answers): (Vec<_>, Vec<_>) =
-                    wanted.map(|(command, answer)| (CommandBytes(command), answer)).unzip();
+                    awaited.map(|(command, answer)| (CommandBytes(command), answer)).unzip();
                 let count = commands.len();
                 if count > 0 {
                     let Ok(outcomes) = raft.client_write_many(commands).await else { return };
-                    under_way += count;
+                    in_flight += count;
                     batches.push(answer(outcomes, answers).map(move |()| count));
                 }
             }
@@ -63,21 +67,24 @@ async fn propose(
     }
 }
 
-/// Ends where the consensus stops: those who get no answer know what that means.
+/// Sends each proposer the outcome of its command. Returns early if Raft stops: proposers treat a
+/// dropped reply channel as an unknown outcome.
 async fn answer(
     mut outcomes: impl Stream<Item = Result<WriteResult<TypeConfig>, Fatal<TypeConfig>>> + Unpin,
-    answers: Vec<Answer>,
+    answers: Vec<ReplySender>,
 ) {
     for answer in answers {
         let Some(Ok(outcome)) = outcomes.next().await else { return };
         let outcome = match outcome {
             Ok(written) => written.response.0.ok_or_else(|| {
-                Miss::Final(RaftError::Stopped("a command was applied without an outcome".into()))
+                AttemptError::Final(RaftError::Stopped(
+                    "a command was applied without an outcome".into(),
+                ))
             }),
-            Err(ClientWriteError::ForwardToLeader(_)) => Err(Miss::NotProposed),
-            Err(_) => Err(Miss::Unknown),
+            Err(ClientWriteError::ForwardToLeader(_)) => Err(AttemptError::NotProposed),
+            Err(_) => Err(AttemptError::Unknown),
         };
-        // Whoever has given up needs no answer.
+        // Sending fails only if the proposer has stopped waiting.
         drop(answer.send(outcome));
     }
 }

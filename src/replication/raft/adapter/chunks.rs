@@ -1,4 +1,4 @@
-//! A snapshot on its way to a member, piece by piece.
+//! Sends a snapshot to a member in chunks.
 
 use std::io;
 use std::time::Duration;
@@ -8,18 +8,21 @@ use holdfast_proto::peer::v1 as pb;
 
 use crate::storage::snapshot::SnapshotFile;
 
-/// Bytes of a snapshot file in one message.
+/// Maximum number of snapshot bytes in one message.
 const CHUNK_BYTES: usize = 256 * 1024;
 
-/// How long the network may take for one piece: a connection can live and take nothing.
-const PIECE_TIMEOUT: Duration = Duration::from_secs(20);
-/// How long a member may take to verify and install a snapshot once it has all of it.
+/// Timeout for the connection to accept one chunk. A connection can stay open without accepting any
+/// data.
+const CHUNK_TIMEOUT: Duration = Duration::from_secs(20);
+/// Timeout for a member to verify and install a snapshot after the last chunk was sent.
 const INSTALL_TIMEOUT: Duration = Duration::from_secs(600);
 
-/// Reads a snapshot file and hands its pieces to the network, until the receiver is denied.
+/// Reads a snapshot file and sends it in chunks. Stops early if the receiver is put on the
+/// deny-list.
 ///
 /// # Errors
-/// If the file can't be read, and with [`io::ErrorKind::TimedOut`] if a piece is not taken for 20 s.
+/// Fails if the file cannot be read, and with [`io::ErrorKind::TimedOut`] if the connection does
+/// not accept a chunk within 20 s.
 pub(super) async fn send_chunks(
     file: SnapshotFile,
     header: pb::SnapshotHeader,
@@ -47,29 +50,35 @@ pub(super) async fn send_chunks(
         if denied() {
             return Ok(());
         }
-        if !hand_over(&sender, chunk).await? || done {
+        if !send_chunk(&sender, chunk).await? || done {
             return Ok(());
         }
         offset = next;
     }
 }
 
-/// False if the call was cancelled: then nothing is left to do.
-async fn hand_over<T>(sender: &tokio::sync::mpsc::Sender<T>, piece: T) -> io::Result<bool> {
-    match tokio::time::timeout(PIECE_TIMEOUT, sender.send(piece)).await {
+/// Passes one chunk to the connection. Returns false if the call was cancelled, in which case
+/// nothing is left to do.
+async fn send_chunk<T>(sender: &tokio::sync::mpsc::Sender<T>, piece: T) -> io::Result<bool> {
+    match tokio::time::timeout(CHUNK_TIMEOUT, sender.send(piece)).await {
         Ok(taken) => Ok(taken.is_ok()),
-        Err(_) => Err(io::Error::new(io::ErrorKind::TimedOut, "the connection takes nothing")),
+        Err(_) => {
+            Err(io::Error::new(io::ErrorKind::TimedOut, "timed out sending a snapshot chunk"))
+        }
     }
 }
 
-/// Why a snapshot does not get through, as the side that sends it sees it. Pending for as long as all goes well.
-pub(super) async fn why_unsent(sending: tokio::task::JoinHandle<io::Result<()>>) -> io::Error {
+/// Resolves to the error that the sending side observes if the snapshot transfer fails or times
+/// out. Stays pending while the transfer makes progress.
+pub(super) async fn wait_for_send_error(
+    sending: tokio::task::JoinHandle<io::Result<()>>,
+) -> io::Error {
     match sending.await {
         Ok(Err(error)) => return error,
         Ok(Ok(())) => tokio::time::sleep(INSTALL_TIMEOUT).await,
         Err(error) => return io::Error::other(error),
     }
-    let what = "the member does not say that it has installed it";
+    let what = "timed out waiting for the member to install the snapshot";
     io::Error::new(io::ErrorKind::TimedOut, what)
 }
 
@@ -78,24 +87,27 @@ mod tests {
     use super::*;
 
     #[tokio::test(start_paused = true)]
-    async fn a_connection_that_takes_nothing_is_given_up_and_a_cancelled_call_is_no_fault() {
+    async fn stalled_connection_times_out_and_cancelled_call_is_not_an_error() {
         let (sender, mut taken) = tokio::sync::mpsc::channel(1);
-        assert!(hand_over(&sender, 1).await.unwrap());
+        assert!(send_chunk(&sender, 1).await.unwrap());
         let began = tokio::time::Instant::now();
-        let stuck = hand_over(&sender, 2).await.unwrap_err();
-        assert_eq!((stuck.kind(), began.elapsed()), (io::ErrorKind::TimedOut, PIECE_TIMEOUT));
+        let stuck = send_chunk(&sender, 2).await.unwrap_err();
+        assert_eq!((stuck.kind(), began.elapsed()), (io::ErrorKind::TimedOut, CHUNK_TIMEOUT));
         assert_eq!(taken.recv().await, Some(1));
-        assert!(hand_over(&sender, 3).await.unwrap());
+        assert!(send_chunk(&sender, 3).await.unwrap());
         drop(taken);
-        assert!(!hand_over(&sender, 4).await.unwrap());
+        assert!(!send_chunk(&sender, 4).await.unwrap());
     }
 
     #[tokio::test(start_paused = true)]
-    async fn a_member_that_has_everything_and_never_answers_is_given_up() {
+    async fn install_times_out_if_member_never_responds_after_last_chunk() {
         let began = tokio::time::Instant::now();
-        let late = why_unsent(tokio::spawn(async { Ok(()) })).await;
+        let late = wait_for_send_error(tokio::spawn(async { Ok(()) })).await;
         assert_eq!((late.kind(), began.elapsed()), (io::ErrorKind::TimedOut, INSTALL_TIMEOUT));
         let broken = async { Err(io::Error::from(io::ErrorKind::InvalidData)) };
-        assert_eq!(why_unsent(tokio::spawn(broken)).await.kind(), io::ErrorKind::InvalidData);
+        assert_eq!(
+            wait_for_send_error(tokio::spawn(broken)).await.kind(),
+            io::ErrorKind::InvalidData
+        );
     }
 }

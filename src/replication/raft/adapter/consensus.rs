@@ -1,4 +1,5 @@
-//! The consensus in this layer's words. What it says of itself are openraft's metrics; nothing outside this folder names openraft.
+//! Wraps openraft's `Raft` handle in this layer's types. Raft's status is exposed as openraft's
+//! metrics; no code outside this directory refers to openraft by name.
 
 use std::collections::BTreeMap;
 use std::ops::Deref;
@@ -24,82 +25,85 @@ use openraft::{
     ChangeMembers, OptionalSend, OptionalSync, Raft, RaftMetrics, ReadPolicy, ServerState,
 };
 
-use super::batches::Batches;
+use super::batches::ProposalBatcher;
 use super::machine::StateMachine;
 use super::types::{LogId, SnapshotMeta, TypeConfig, Vote, position};
 use crate::raft::api::{Member, MemberRole, RaftError};
 use crate::storage::snapshot::SnapshotFile;
 
-/// What the consensus knows of itself and of the others.
+/// Raft's current knowledge of this node and of the other members.
 pub(crate) type Metrics = RaftMetrics<TypeConfig>;
-/// The part of it that says who leads.
+/// The subset of [`Metrics`] that identifies the leader.
 pub(crate) type Leadership = RaftServerMetrics<TypeConfig>;
-/// A change of the membership.
-pub(crate) type Members = ChangeMembers<u64, Member>;
-/// What a candidate asks.
-pub(crate) type Candidacy = VoteRequest<TypeConfig>;
-/// What a leader sends to be appended.
-pub(crate) type Batch = AppendEntriesRequest<TypeConfig>;
+/// A membership change.
+pub(crate) type MembershipChange = ChangeMembers<u64, Member>;
+/// A candidate's RequestVote request.
+pub(crate) type RequestVote = VoteRequest<TypeConfig>;
+/// A leader's AppendEntries request.
+pub(crate) type AppendBatch = AppendEntriesRequest<TypeConfig>;
 
-/// Why one try to write or to read gave no outcome.
-pub(crate) enum Miss {
-    /// Nothing was proposed; try again when there is a leader.
+/// The reason why one attempt to write or read produced no result.
+pub(crate) enum AttemptError {
+    /// Nothing was proposed. Retry once there is a leader.
     NotProposed,
-    /// It may have been proposed; the state machine recognises it when it comes again.
+    /// The command may have been proposed. A retry is safe, because the state machine deduplicates
+    /// commands.
     Unknown,
-    /// Trying again would not help.
+    /// The error is not retryable.
     Final(RaftError),
 }
 
-/// What the consensus says, and a way to wait for news.
-pub(crate) struct News<T: OptionalSend + OptionalSync>(WatchReceiverOf<TypeConfig, T>);
+/// A watch on Raft metrics: gives the current value and waits for changes.
+pub(crate) struct MetricsWatch<T: OptionalSend + OptionalSync>(WatchReceiverOf<TypeConfig, T>);
 
-impl<T: OptionalSend + OptionalSync> News<T> {
-    /// What it says now.
-    pub fn now(&self) -> impl Deref<Target = T> + '_ {
+impl<T: OptionalSend + OptionalSync> MetricsWatch<T> {
+    /// Returns the current value.
+    pub fn current(&self) -> impl Deref<Target = T> + '_ {
         self.0.borrow_watched()
     }
 
-    /// The same; [`News::changed`] waits for what comes after it.
-    pub fn newest(&mut self) -> impl Deref<Target = T> + '_ {
+    /// Returns the current value and marks it as seen, so that [`MetricsWatch::changed`] waits for a later
+    /// one.
+    pub fn current_and_mark_seen(&mut self) -> impl Deref<Target = T> + '_ {
         self.0.borrow_and_update()
     }
 
-    /// Waits for news.
+    /// Waits until the value changes.
     ///
     /// # Errors
-    /// If the consensus has stopped: no news will ever come, and who looked again would keep a processor busy with that.
+    /// Fails if Raft has stopped. The value will never change again, so a caller that retried would
+    /// spin on the CPU.
     pub async fn changed(&mut self) -> Result<(), RaftError> {
         self.0.changed().await.map_err(|ended| RaftError::Stopped(ended.to_string()))
     }
 
-    /// Waits for news, or until it is time to look again.
+    /// Waits until the value changes or `within` has elapsed.
     ///
     /// # Errors
-    /// As [`News::changed`].
+    /// See [`MetricsWatch::changed`].
     pub(crate) async fn changed_within(&mut self, within: Duration) -> Result<(), RaftError> {
         tokio::time::timeout(within, self.changed()).await.unwrap_or(Ok(()))
     }
 }
 
-/// The consensus of this node. Cheap to clone.
+/// Handle to this node's Raft instance. Cheap to clone.
 #[derive(Clone)]
 pub struct Consensus {
     raft: Raft<TypeConfig, StateMachine>,
-    batches: Batches,
-    metrics: Arc<News<Metrics>>,
-    /// Whether it takes part in elections.
+    batches: ProposalBatcher,
+    metrics: Arc<MetricsWatch<Metrics>>,
+    /// Whether this node takes part in elections.
     votes: Arc<AtomicBool>,
 }
 
 impl Consensus {
     pub(super) fn new(raft: Raft<TypeConfig, StateMachine>) -> Self {
-        let metrics = Arc::new(News(raft.metrics()));
-        let batches = Batches::start(raft.clone());
+        let metrics = Arc::new(MetricsWatch(raft.metrics()));
+        let batches = ProposalBatcher::start(raft.clone());
         Self { raft, batches, metrics, votes: Arc::new(AtomicBool::new(true)) }
     }
 
-    /// Takes part in elections, or not.
+    /// Enables or disables this node's participation in elections.
     pub(crate) fn set_voting(&self, votes: bool) {
         self.votes.store(votes, Ordering::Relaxed);
         self.raft.runtime_config().elect(votes);
@@ -110,67 +114,70 @@ impl Consensus {
             return Ok(());
         }
         Err(stopped(
-            "this node starts from a copy, and has no vote before a leader has brought it up to date",
+            "this node was started from a disk copy and cannot vote until it has caught up with a leader",
         ))
     }
 
-    /// What it knows now. Nothing changes while this is held: not for longer than a look.
-    pub fn now(&self) -> impl Deref<Target = Metrics> + '_ {
-        self.metrics.now()
+    /// Returns the current metrics. The guard blocks metrics updates, so hold it only briefly.
+    pub fn current_metrics(&self) -> impl Deref<Target = Metrics> + '_ {
+        self.metrics.current()
     }
 
-    /// The same, to wait for changes.
-    pub(crate) fn news(&self) -> News<Metrics> {
-        News(self.raft.metrics())
+    /// Returns a watch on the metrics.
+    pub(crate) fn watch_metrics(&self) -> MetricsWatch<Metrics> {
+        MetricsWatch(self.raft.metrics())
     }
 
-    /// Who leads, to wait for changes.
-    pub fn leadership(&self) -> News<Leadership> {
-        News(self.raft.server_metrics())
+    /// Returns a watch on the leadership metrics.
+    pub fn watch_leadership(&self) -> MetricsWatch<Leadership> {
+        MetricsWatch(self.raft.server_metrics())
     }
 
-    /// Whether this node is the leader, as far as it knows.
+    /// Returns true if this node believes that it is the leader.
     pub fn is_leader(&self) -> bool {
         self.raft.is_leader()
     }
 
-    /// How long a heartbeat may take.
-    pub fn heartbeat(&self) -> Duration {
+    /// Returns the timeout of one heartbeat.
+    pub fn heartbeat_timeout(&self) -> Duration {
         Duration::from_millis(self.raft.config().heartbeat_interval)
     }
 
-    /// Says that it is there, if it leads.
-    pub(crate) async fn beat(&self) -> Result<(), RaftError> {
+    /// Sends a heartbeat if this node is the leader.
+    pub(crate) async fn send_heartbeat(&self) -> Result<(), RaftError> {
         self.raft.trigger().heartbeat().await.map_err(stopped)
     }
 
-    /// Looks at its timers again and again, or not: without that it neither stands for election nor sends heartbeats by itself.
+    /// Enables or disables openraft's periodic timer check. While it is disabled, openraft neither
+    /// starts elections nor sends heartbeats automatically.
     pub(crate) fn set_ticking(&self, ticks: bool) {
         self.raft.runtime_config().tick(ticks);
     }
 
-    /// Proposes a command as the leader, and waits until it is applied here.
-    pub async fn write(&self, command: Bytes) -> Result<Applied, Miss> {
+    /// Proposes a command as the leader and waits until it has been applied on this node.
+    pub async fn write(&self, command: Bytes) -> Result<Applied, AttemptError> {
         self.batches.write(command).await
     }
 
-    /// Asks a quorum whether this node is the leader (ReadIndex, never a lease); returns what a read has to see if it is. The proof is in
+    /// Asks a quorum to confirm that this node is the leader (ReadIndex, never a lease), and
+    /// returns the log position that a read must observe. The actual leadership confirmation is in
     /// `confirm.rs`.
-    pub async fn read_index(&self) -> Result<Position, Miss> {
-        // Boxed: its future is nested so deep that the compiler gives up on those around it.
+    pub async fn read_index(&self) -> Result<Position, AttemptError> {
+        // Boxed because this future is nested so deeply that the compiler fails on the futures that
+        // contain it.
         match Box::pin(self.raft.get_read_log_id(ReadPolicy::ReadIndex)).await {
             Ok((read, _)) => Ok(position(read.log_id())),
             Err(OpenraftError::APIError(
                 LinearizableReadError::ForwardToLeader(_)
                 | LinearizableReadError::QuorumNotEnough(_),
-            )) => Err(Miss::NotProposed),
+            )) => Err(AttemptError::NotProposed),
             Err(OpenraftError::Fatal(fatal)) => {
-                Err(Miss::Final(RaftError::Stopped(fatal.to_string())))
+                Err(AttemptError::Final(RaftError::Stopped(fatal.to_string())))
             }
         }
     }
 
-    /// Makes a cluster of empty nodes.
+    /// Initialises a cluster from empty nodes.
     pub async fn initialize(&self, members: Vec<Member>) -> Result<(), RaftError> {
         let members = members.into_iter().map(|member| (member.id.get(), member));
         let members: BTreeMap<u64, Member> = members.collect();
@@ -178,24 +185,27 @@ impl Consensus {
         made.map_err(|error| RaftError::Membership(error.to_string()))
     }
 
-    /// Adds a member without a vote, as the leader; returns the entry.
+    /// Adds a learner, as the leader. Returns the log id of the membership entry.
     pub async fn add_learner(&self, member: Member) -> Result<LogId, RaftError> {
-        entry_of(self.raft.add_learner(member.id.get(), member, false).await)
+        membership_log_id(self.raft.add_learner(member.id.get(), member, false).await)
     }
 
-    /// Changes the membership as the leader; returns the entry.
-    pub(crate) async fn change_members(&self, change: Members) -> Result<LogId, RaftError> {
-        entry_of(self.raft.change_membership(change, false).await)
+    /// Changes the membership, as the leader. Returns the log id of the membership entry.
+    pub(crate) async fn change_members(
+        &self,
+        change: MembershipChange,
+    ) -> Result<LogId, RaftError> {
+        membership_log_id(self.raft.change_membership(change, false).await)
     }
 
-    /// Hands leadership to a voter. Who leads then is seen later.
-    pub(crate) async fn hand_over(&self, to: NodeId) -> Result<(), RaftError> {
+    /// Starts a leadership transfer to a voter. Does not wait for the result.
+    pub(crate) async fn transfer_leadership(&self, to: NodeId) -> Result<(), RaftError> {
         self.raft.trigger().transfer_leader(to.get()).await.map_err(stopped)
     }
 
-    /// Takes the word of the leader by `vote` that it hands over: its lease is over, and `to` stands for election. Says why not, if
-    /// that is refused.
-    pub(crate) async fn handed_over(
+    /// Handles a leadership transfer from the leader identified by `vote`: that leader's lease
+    /// ends, and `to` starts an election. Returns the reason if the transfer is refused.
+    pub(crate) async fn handle_leadership_transfer(
         &self,
         vote: Vote,
         to: u64,
@@ -206,43 +216,43 @@ impl Consensus {
         Ok(answer.await.map_err(stopped)?.err().map(|error| error.to_string()))
     }
 
-    /// Stands for election, if a pre-vote says that it would be elected.
-    pub(crate) async fn stand(&self) -> Result<(), RaftError> {
+    /// Starts an election if a pre-vote shows that this node would win.
+    pub(crate) async fn start_election(&self) -> Result<(), RaftError> {
         self.check_voting()?;
         self.raft.trigger().elect(true).await.map_err(stopped)
     }
 
-    /// Has the leader find out anew where the log of a member ends, which has lost the end of it.
+    /// Lets the leader probe again for the end of the log of a member that has lost its log tail.
     pub(crate) async fn allow_revert(&self, member: NodeId) -> bool {
         let allowed = self.raft.trigger().allow_next_revert(&member.get(), true).await;
         matches!(allowed, Ok(Ok(())))
     }
 
-    /// Answers a candidate.
-    pub async fn vote(&self, request: Candidacy) -> Result<VoteResponse<TypeConfig>, RaftError> {
+    /// Handles a candidate's vote request.
+    pub async fn vote(&self, request: RequestVote) -> Result<VoteResponse<TypeConfig>, RaftError> {
         self.check_voting()?;
         self.raft.vote(request).await.map_err(stopped)
     }
 
-    /// Says whether a vote would be granted.
+    /// Handles a pre-vote request: reports whether a vote would be granted.
     pub async fn pre_vote(
         &self,
-        request: Candidacy,
+        request: RequestVote,
     ) -> Result<VoteResponse<TypeConfig>, RaftError> {
         self.check_voting()?;
         self.raft.pre_vote(request).await.map_err(stopped)
     }
 
-    /// Appends what a leader sends, and answers each batch in order.
+    /// Appends the batches that a leader sends, and responds to each in order.
     pub fn append(
         &self,
-        batches: impl Stream<Item = Batch> + Send + 'static,
+        batches: impl Stream<Item = AppendBatch> + Send + 'static,
     ) -> impl Stream<Item = Result<StreamAppendResult<TypeConfig>, Fatal<TypeConfig>>> + Send + 'static
     {
         self.raft.stream_append(batches)
     }
 
-    /// Installs a snapshot that the leader by `vote` has sent; returns this node's vote.
+    /// Installs a snapshot from the leader identified by `vote`. Returns this node's vote.
     pub async fn install(
         &self,
         vote: Vote,
@@ -255,36 +265,38 @@ impl Consensus {
         installed.map(|response| response.vote).map_err(stopped)
     }
 
-    /// Tells it that there is a new snapshot.
+    /// Notifies openraft that a new snapshot is available.
     pub(crate) async fn snapshot_taken(&self) -> Result<(), RaftError> {
         self.raft.trigger().snapshot().await.map_err(stopped)
     }
 
-    /// Stops taking part.
+    /// Shuts Raft down.
     pub async fn shutdown(&self) -> Result<(), RaftError> {
         self.raft.shutdown().await.map_err(stopped)
     }
 }
 
-/// Time since a leader last had proof of a quorum; `None` if it never had, or does not lead.
+/// Returns the time since a quorum last acknowledged this node as the leader. Returns `None` if
+/// none ever has, or if this node is not the leader.
 pub(crate) fn quorum_age(metrics: &Metrics) -> Option<Duration> {
     if metrics.current_leader != Some(metrics.id) {
         return None;
     }
-    // The only voter is its own quorum.
+    // A single voter is its own quorum.
     if metrics.membership_config.voter_ids().all(|voter| voter == metrics.id) {
         return Some(Duration::ZERO);
     }
     metrics.last_quorum_acked.as_ref().map(|at| openraft::Instant::elapsed(&**at))
 }
 
-/// Time since each other member last answered this leader; those that never did are left out.
-pub(crate) fn last_answers(metrics: &Metrics) -> impl Iterator<Item = (u64, Duration)> {
+/// Returns the time since each other member last responded to this leader. Members that never
+/// responded are omitted.
+pub(crate) fn last_response_ages(metrics: &Metrics) -> impl Iterator<Item = (u64, Duration)> {
     let all = metrics.heartbeat.iter().flatten();
     all.filter_map(|(id, at)| Some((*id, openraft::Instant::elapsed(&**at.as_ref()?))))
 }
 
-/// How a node takes part, as it says itself.
+/// Returns the node's role according to its own metrics.
 pub fn role(metrics: &Metrics) -> MemberRole {
     match metrics.state {
         ServerState::Leader => MemberRole::Leader,
@@ -298,8 +310,8 @@ pub fn stopped(error: impl std::fmt::Display) -> RaftError {
     RaftError::Stopped(error.to_string())
 }
 
-/// The entry of a change of members, or why there is none.
-fn entry_of(
+/// Returns the log id of a membership change, or converts its error.
+fn membership_log_id(
     changed: Result<
         ClientWriteResponse<TypeConfig>,
         OpenraftError<TypeConfig, ClientWriteError<TypeConfig>>,
@@ -324,18 +336,18 @@ mod tests {
     use super::*;
 
     #[tokio::test(start_paused = true)]
-    async fn who_waits_for_news_of_a_consensus_that_has_ended_is_told_so() {
+    async fn waiting_for_metrics_fails_once_raft_has_stopped() {
         const WITHIN: Duration = Duration::from_millis(50);
-        let (sender, news) = TypeConfig::watch_channel(1);
-        let mut news = News(news);
+        let (sender, watch_metrics) = TypeConfig::watch_channel(1);
+        let mut watch_metrics = MetricsWatch(watch_metrics);
         let began = Instant::now();
-        assert_eq!(news.changed_within(WITHIN).await, Ok(()));
+        assert_eq!(watch_metrics.changed_within(WITHIN).await, Ok(()));
         assert_eq!(began.elapsed(), WITHIN);
         sender.send(2).unwrap();
-        assert_eq!(news.changed_within(WITHIN).await, Ok(()));
+        assert_eq!(watch_metrics.changed_within(WITHIN).await, Ok(()));
         assert_eq!(began.elapsed(), WITHIN);
         drop(sender);
-        let told = news.changed_within(WITHIN).await;
+        let told = watch_metrics.changed_within(WITHIN).await;
         assert!(matches!(told, Err(RaftError::Stopped(_))), "{told:?}");
     }
 }

@@ -1,4 +1,5 @@
-//! Openraft's log storage over our WAL. Keeps I1: a callback or `save_vote` returns only after fdatasync.
+//! Implements openraft's log storage on the WAL. Upholds I1: an append callback runs, and
+//! `save_vote` returns, only after fdatasync.
 
 use std::fmt::Debug;
 use std::io;
@@ -15,34 +16,40 @@ use super::types::{
     CommandBytes, Entry, LogId, TypeConfig, Vote, log_id, position, raft_vote, wal_vote,
 };
 use super::wire::{membership_from_wire, membership_to_wire};
-use crate::storage::layout::Joined;
+use crate::storage::layout::JoinedMarker;
 use crate::storage::wal::{LogEntry, Payload, Wal, WalError};
 
-/// Most bytes of entries in one replication request or apply step. A single larger entry still goes.
-const READ_BYTES: usize = 512 * 1024;
+/// Maximum total size of the entries in one replication request or apply step. A single larger
+/// entry is still returned.
+const MAX_READ_BYTES: usize = 512 * 1024;
 
-/// The log, as openraft sees it.
+/// Adapter that presents the WAL as openraft's log storage.
 pub(crate) struct LogStore {
     wal: Wal,
-    joined: Arc<Joined>,
-    noted: bool,
+    joined: Arc<JoinedMarker>,
+    joined_recorded: bool,
 }
 
 impl Clone for LogStore {
     fn clone(&self) -> Self {
-        Self { wal: self.wal.clone(), joined: self.joined.clone(), noted: self.noted }
+        Self {
+            wal: self.wal.clone(),
+            joined: self.joined.clone(),
+            joined_recorded: self.joined_recorded,
+        }
     }
 }
 
 impl LogStore {
-    /// The log, and where it is noted that the node takes part.
-    pub fn new(wal: Wal, joined: Joined) -> Self {
-        Self { wal, joined: Arc::new(joined), noted: false }
+    /// Creates the store from the WAL and the marker which records that the node has joined a
+    /// cluster.
+    pub fn new(wal: Wal, joined: JoinedMarker) -> Self {
+        Self { wal, joined: Arc::new(joined), joined_recorded: false }
     }
 
-    fn read(&self, from: u64, to: u64, most_bytes: usize) -> io::Result<Vec<Entry>> {
+    fn read(&self, from: u64, to: u64, max_bytes: usize) -> io::Result<Vec<Entry>> {
         self.wal
-            .read(from, to, most_bytes)
+            .read(from, to, max_bytes)
             .map_err(io_error)?
             .into_iter()
             .map(entry_from_log)
@@ -77,7 +84,7 @@ pub(super) fn entry_from_log(entry: LogEntry) -> io::Result<Entry> {
     Ok(Entry { log_id: log_id(entry.id), payload })
 }
 
-/// First index and the one after the last of a range; an open end is the end of the log.
+/// Converts a range to a half-open pair of indexes. An unbounded end means the end of the log.
 fn bounds(range: &impl RangeBounds<u64>) -> (u64, u64) {
     let from = match range.start_bound() {
         Bound::Included(index) => *index,
@@ -92,12 +99,12 @@ fn bounds(range: &impl RangeBounds<u64>) -> (u64, u64) {
     (from, to)
 }
 
-/// Waits for a WAL request to be durable.
+/// Submits a WAL request and waits until it is durable.
 async fn durable<T>(
-    submit: impl FnOnce(crate::storage::wal::Done) -> Result<T, WalError>,
+    submit: impl FnOnce(crate::storage::wal::DurableCallback) -> Result<T, WalError>,
 ) -> io::Result<()> {
     let (sender, receiver) = oneshot::channel();
-    let done: crate::storage::wal::Done = Box::new(move |result| {
+    let done: crate::storage::wal::DurableCallback = Box::new(move |result| {
         // The receiver is gone only if openraft itself was dropped.
         drop(sender.send(result));
     });
@@ -123,10 +130,10 @@ impl RaftLogReader<TypeConfig> for LogStore {
         start: u64,
         end: u64,
     ) -> Result<Vec<Entry>, io::Error> {
-        self.read(start, end, READ_BYTES)
+        self.read(start, end, MAX_READ_BYTES)
     }
 
-    /// In steps of bounded size, so that replaying a long log needs little memory.
+    /// Reads in steps of bounded size, so that replaying a long log needs little memory.
     async fn entries_stream<R>(
         &mut self,
         range: R,
@@ -142,7 +149,7 @@ impl RaftLogReader<TypeConfig> for LogStore {
                 if next >= to {
                     return Ok(None);
                 }
-                let entries = store.read(next, to, READ_BYTES)?;
+                let entries = store.read(next, to, MAX_READ_BYTES)?;
                 let Some(last) = entries.last() else { return Ok(None) };
                 let after = last.log_id.index.saturating_add(1);
                 Ok::<_, io::Error>(Some((
@@ -173,15 +180,18 @@ impl RaftLogStorage<TypeConfig> for LogStore {
         self.clone()
     }
 
-    /// Openraft saves a vote before it votes, and before it takes anything of a leader. So the node counts as a member from its first
-    /// vote on (I7): not before that is on disk, since a power cut in between would look like a lost log, and not later, since
-    /// something may be acknowledged then.
+    /// Saves the vote and, the first time, writes the joined marker.
+    ///
+    /// Openraft saves a vote before it votes and before it accepts anything from a leader, so the
+    /// node counts as a member from its first vote (I7). The marker must not be written before the
+    /// vote is on disk, because a power cut in between would look like a lost log. It must not be
+    /// written later either, because entries may have been acknowledged by then.
     async fn save_vote(&mut self, vote: &Vote) -> Result<(), io::Error> {
         let vote = wal_vote(vote);
         durable(|done| self.wal.save_vote(vote, done)).await?;
-        if !self.noted {
-            self.joined.note().map_err(io_error)?;
-            self.noted = true;
+        if !self.joined_recorded {
+            self.joined.set().map_err(io_error)?;
+            self.joined_recorded = true;
         }
         Ok(())
     }
@@ -230,12 +240,12 @@ mod tests {
     use crate::storage::layout::{DataDir, ExpectedIdentity};
     use crate::storage::wal::WalOptions;
 
-    /// The directory, and its log as it is opened at a start.
+    /// Opens the data directory and its WAL in the same way as node startup.
     fn open(fs: &SimFs) -> (DataDir, Result<Wal, WalError>) {
         let expected =
             ExpectedIdentity { cluster: ClusterId::from_bytes([1; 16]), node: NodeId::new(4) };
         let directory = DataDir::open_or_create(fs.clone(), Path::new("/data"), expected).unwrap();
-        let must_exist = directory.joined().is_noted().unwrap();
+        let must_exist = directory.joined().is_set().unwrap();
         let options = WalOptions {
             inline: true,
             must_exist,
@@ -247,7 +257,7 @@ mod tests {
     }
 
     #[tokio::test]
-    async fn a_power_cut_at_the_first_vote_leaves_a_newcomer_or_a_member_with_its_log() {
+    async fn power_cut_during_first_vote_leaves_a_new_node_or_a_member_with_its_log() {
         let fresh = SimFs::new();
         drop(open(&fresh));
         let (mut voted, mut cuts) = (false, 0);
@@ -260,7 +270,7 @@ mod tests {
             for survivors in 0..20 {
                 let (after, wal) = open(&fs.crash(survivors));
                 let wal = wal.unwrap_or_else(|error| panic!("cut {cuts}: {error}"));
-                assert!(!voted || after.joined().is_noted().unwrap(), "cut {cuts}");
+                assert!(!voted || after.joined().is_set().unwrap(), "cut {cuts}");
                 assert!(!voted || wal.vote().is_some(), "cut {cuts}");
             }
             cuts += 1;
@@ -269,12 +279,12 @@ mod tests {
     }
 
     #[tokio::test]
-    async fn i9_a_newcomer_on_a_full_disk_votes_and_notes_that_it_has() {
+    async fn i9_new_node_on_a_full_disk_votes_and_writes_the_joined_marker() {
         let fs = SimFs::new();
         let (directory, wal) = open(&fs);
         let mut store = LogStore::new(wal.unwrap(), directory.joined());
         fs.set_capacity(Some(fs.used_bytes()));
         store.save_vote(&Vote::new(1, 2)).await.unwrap();
-        assert!(directory.joined().is_noted().unwrap());
+        assert!(directory.joined().is_set().unwrap());
     }
 }

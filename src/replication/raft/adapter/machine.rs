@@ -1,13 +1,14 @@
-//! Openraft's state machine over ours: applies committed entries to the view and makes snapshots of it.
+//! Implements openraft's state machine: applies committed entries to the state store and builds
+//! snapshots of it.
 //!
-//! Keeps I2: nothing is applied before the log holds it on this node's own disk.
+//! Upholds I2: an entry is applied only after it is durable in this node's own log.
 
 use std::io;
 use std::sync::Arc;
 
 use futures::{FutureExt as _, Stream, StreamExt as _, TryStreamExt as _};
+use holdfast_core::bug_injection::{self, InjectedBug};
 use holdfast_core::domain::NodeId;
-use holdfast_core::planted::{self, Plant};
 use holdfast_state::{Machine, StateVersion};
 use openraft::storage::{EntryResponder, RaftSnapshotBuilder, RaftStateMachine};
 use openraft::type_config::alias::SnapshotOf;
@@ -22,20 +23,22 @@ use super::types::{
 use super::wire::{decode_stored_membership, encode_stored_membership};
 use crate::raft::applied::{self, AppliedState};
 use crate::storage::snapshot::{SnapshotFile, Snapshots};
-use crate::storage::view::View;
+use crate::storage::state_store::StateStore;
 use crate::storage::wal::{LogEntry, Wal};
 
-/// Most entries that are applied in one commit. Bounds the time that one step keeps a thread.
-const APPLY_BATCH: usize = 256;
-/// Most entries, and most bytes of them, that the thread of the consensus applies itself. More may have to read so much from the disk that
-/// heartbeats would be late, and they pay for waking another thread.
-const INLINE_ENTRIES: usize = 8;
-const INLINE_BYTES: usize = 4096;
+/// Maximum number of entries applied in one commit. Bounds the time for which one step occupies a
+/// thread.
+const MAX_APPLY_BATCH: usize = 256;
+/// Maximum number of entries, and their maximum total size, that are applied inline on the Raft
+/// thread. A larger batch may read so much from disk that heartbeats would be late, and is worth
+/// the cost of waking another thread.
+const MAX_INLINE_ENTRIES: usize = 8;
+const MAX_INLINE_BYTES: usize = 4096;
 
-/// Applies entries, one batch after another.
+/// Applies committed entries in sequential batches.
 pub(crate) struct StateMachine {
-    /// Nobody waits for the lock: it lends the machine to another thread.
-    machine: Arc<Mutex<Machine<View>>>,
+    /// The lock is never contended. It only allows the machine to be used from another thread.
+    machine: Arc<Mutex<Machine<StateStore>>>,
     applied: Arc<AppliedState>,
     snapshots: Arc<Snapshots>,
     durable: watch::Receiver<Option<u64>>,
@@ -44,13 +47,13 @@ pub(crate) struct StateMachine {
 
 impl StateMachine {
     pub fn open(
-        view: Arc<View>,
+        view: Arc<StateStore>,
         snapshots: Arc<Snapshots>,
         wal: &Wal,
-        knows: StateVersion,
+        supported_version: StateVersion,
     ) -> Result<(Self, Arc<AppliedState>), holdfast_state::StoreError> {
-        let machine = Machine::open(view.clone())?.knowing(knows);
-        let applied = Arc::new(AppliedState::new(view, knows, machine.heads().clone()));
+        let machine = Machine::open(view.clone())?.with_supported_version(supported_version);
+        let applied = Arc::new(AppliedState::new(view, supported_version, machine.meta().clone()));
         let durable = wal.subscribe_durable();
         let (machine, wal) = (Arc::new(Mutex::new(machine)), wal.clone());
         Ok((Self { machine, applied: applied.clone(), snapshots, durable, wal }, applied))
@@ -59,14 +62,16 @@ impl StateMachine {
     async fn apply_batch(&mut self, batch: Vec<EntryResponder<TypeConfig>>) -> io::Result<()> {
         let Some((last, _)) = batch.last() else { return Ok(()) };
         let last = last.log_id.index;
-        // I2: openraft may ask for entries that a majority holds and this node's disk does not yet.
+        // I2: openraft may ask to apply entries that are durable on a majority but not yet on this
+        // node's disk.
         self.durable
             .wait_for(|durable| {
-                durable.is_some_and(|durable| durable >= last) || planted::is(Plant::ApplyBeforeLog)
+                durable.is_some_and(|durable| durable >= last)
+                    || bug_injection::is(InjectedBug::ApplyBeforeLog)
             })
             .await
             .map_err(|_| io::Error::other("the log has stopped"))?;
-        self.make_room().await?;
+        self.wait_for_overlay_capacity().await?;
         let mut responders = Vec::with_capacity(batch.len());
         let entries: Vec<_> = batch
             .into_iter()
@@ -76,16 +81,16 @@ impl StateMachine {
                 (at, state_entry(entry))
             })
             .collect();
-        let is_small = is_small(&entries) && !self.applied.view.is_in_doubt();
+        let is_small = is_small(&entries) && !self.applied.state_store.is_unverified();
         let (machine, applied) = (self.machine.clone(), self.applied.clone());
         let is_awaited = responders.iter().any(Option::is_some);
         let apply = move || {
             let mut machine = machine.lock();
             let outcomes = match is_awaited {
                 true => machine.apply(entries),
-                false => machine.follow(entries).map(|()| Vec::new()),
+                false => machine.apply_without_responses(entries).map(|()| Vec::new()),
             };
-            outcomes.inspect(|_| applied.publish(machine.heads()))
+            outcomes.inspect(|_| applied.publish(machine.meta()))
         };
         let outcomes = match is_small {
             true => apply(),
@@ -101,13 +106,14 @@ impl StateMachine {
         Ok(())
     }
 
-    /// Waits, off the async threads, while too much is applied and not yet in the engine (I3).
-    async fn make_room(&self) -> io::Result<()> {
-        if self.applied.view.has_room() {
+    /// Applies backpressure: waits, off the async threads, while too much applied data has not yet
+    /// been flushed to the storage engine (I3).
+    async fn wait_for_overlay_capacity(&self) -> io::Result<()> {
+        if self.applied.state_store.has_capacity() {
             return Ok(());
         }
-        let view = self.applied.view.clone();
-        holdfast_core::runtime::blocking(move || view.wait_for_room())
+        let view = self.applied.state_store.clone();
+        holdfast_core::runtime::blocking(move || view.wait_for_capacity())
             .await
             .map_err(io::Error::other)?
             .map_err(io::Error::other)
@@ -119,12 +125,13 @@ fn is_small(entries: &[(holdfast_state::Position, holdfast_state::Entry)]) -> bo
         holdfast_state::Entry::Command(command) => command.len(),
         holdfast_state::Entry::Blank | holdfast_state::Entry::Membership { .. } => 0,
     });
-    entries.len() <= INLINE_ENTRIES && bytes.sum::<usize>() <= INLINE_BYTES
+    entries.len() <= MAX_INLINE_ENTRIES && bytes.sum::<usize>() <= MAX_INLINE_BYTES
 }
 
-/// A batch ends at the indexes whose digests are kept (I4), so that all nodes see the state there.
+/// Returns true if the batch ends at an index whose digest is recorded (I4). Batches must end there
+/// so that all nodes observe the state at that index.
 fn ends_batch(batch: &[EntryResponder<TypeConfig>]) -> bool {
-    batch.last().is_some_and(|(entry, _)| entry.log_id.index.is_multiple_of(applied::EVERY))
+    batch.last().is_some_and(|(entry, _)| entry.log_id.index.is_multiple_of(applied::DIGEST_STRIDE))
 }
 
 fn state_entry(entry: Entry) -> holdfast_state::Entry {
@@ -139,7 +146,7 @@ fn state_entry(entry: Entry) -> holdfast_state::Entry {
     }
 }
 
-/// An entry of the log, for a state that is made without the consensus.
+/// Converts a log entry for a state that is built without Raft.
 pub(crate) fn from_log(
     entry: LogEntry,
 ) -> io::Result<(holdfast_state::Position, holdfast_state::Entry)> {
@@ -160,7 +167,7 @@ impl RaftStateMachine<TypeConfig> for StateMachine {
     type SnapshotBuilder = SnapshotBuilder;
 
     async fn applied_state(&mut self) -> Result<(Option<LogId>, StoredMembership), io::Error> {
-        let heads = self.applied.heads();
+        let heads = self.applied.meta();
         let membership = decode_stored_membership(&heads.membership).map_err(io::Error::other)?;
         Ok((heads.position.map(log_id), membership))
     }
@@ -171,7 +178,7 @@ impl RaftStateMachine<TypeConfig> for StateMachine {
     {
         while let Some(first) = entries.try_next().await? {
             let mut batch = vec![first];
-            while batch.len() < APPLY_BATCH && !ends_batch(&batch) {
+            while batch.len() < MAX_APPLY_BATCH && !ends_batch(&batch) {
                 match entries.next().now_or_never().flatten() {
                     Some(entry) => batch.push(entry?),
                     None => break,
@@ -182,11 +189,14 @@ impl RaftStateMachine<TypeConfig> for StateMachine {
         Ok(())
     }
 
-    /// Openraft takes a failed build for the end of the node. So snapshots are built beside it (`snapshots.rs`), and it
-    /// is only handed what is there already, or told that there is nothing. It must have one when it starts with a log
-    /// that was purged and no snapshot.
+    /// Returns a builder for an existing snapshot, or `None` if there is none.
+    ///
+    /// Openraft treats a failed build as fatal, so snapshots are built outside it (`snapshots.rs`)
+    /// and it is only given finished ones. The exception is `force`: openraft must get a snapshot
+    /// when it starts with a purged log and no snapshot.
     async fn try_create_snapshot_builder(&mut self, force: bool) -> Option<SnapshotBuilder> {
-        // One that came from the leader is there before it is installed, and openraft would look in its log for where that ends.
+        // A snapshot received from the leader exists before it is installed, and openraft would
+        // search its log for that snapshot's last entry.
         let applied = self.applied.index();
         let reached = |file: &SnapshotFile| file.meta().last.map(|last| last.index) <= applied;
         match self.snapshots.all().into_iter().find(reached) {
@@ -197,26 +207,29 @@ impl RaftStateMachine<TypeConfig> for StateMachine {
     }
 
     async fn get_snapshot_builder(&mut self) -> SnapshotBuilder {
-        SnapshotBuilder::Build(self.applied.view.clone(), self.snapshots.clone())
+        SnapshotBuilder::Build(self.applied.state_store.clone(), self.snapshots.clone())
     }
 
-    /// The file was read back and checked in full when it had come (`peer.rs`): one that is damaged on the way is refused there,
-    /// and the sender looks at its own and sends another. What fails here is this node's disk or view, and openraft does
-    /// the right thing with that: the node stops. The old view stays until the new one is whole.
+    /// Installs a received snapshot.
+    ///
+    /// The file was read back and fully verified on receipt (`peer.rs`). A snapshot that was
+    /// corrupted in transit is refused there, and the sender verifies its own copy and sends
+    /// another. A failure here is therefore a fault of this node's disk or state store, and
+    /// openraft rightly stops the node. The old state store is kept until the new one is complete.
     async fn install_snapshot(
         &mut self,
         _meta: &SnapshotMeta,
         snapshot: SnapshotFile,
     ) -> Result<(), io::Error> {
-        let (view, snapshots) = (self.applied.view.clone(), self.snapshots.clone());
+        let (view, snapshots) = (self.applied.state_store.clone(), self.snapshots.clone());
         let bytes = snapshot.bytes();
         holdfast_core::runtime::blocking(move || snapshots.install(&snapshot, &view))
             .await
             .map_err(io::Error::other)?
             .map_err(io::Error::other)?;
-        let machine = Machine::open(self.applied.view.clone()).map_err(io::Error::other)?;
-        self.applied.publish(machine.heads());
-        *self.machine.lock() = machine.knowing(self.applied.knows);
+        let machine = Machine::open(self.applied.state_store.clone()).map_err(io::Error::other)?;
+        self.applied.publish(machine.meta());
+        *self.machine.lock() = machine.with_supported_version(self.applied.supported_version);
         let index = self.applied.index().unwrap_or(0);
         tracing::info!(index, bytes, "snapshot installed");
         Ok(())
@@ -229,21 +242,25 @@ impl RaftStateMachine<TypeConfig> for StateMachine {
             let meta = raft_meta(file.meta().last, &file.meta().membership)?;
             return Ok(Some(openraft::storage::Snapshot { meta, snapshot: file }));
         }
-        // All that there were are damaged. What was purged from the log can reach a member by a snapshot only.
+        // Any snapshots that existed are corrupt. Entries purged from the log can reach a member
+        // only through a snapshot.
         if self.wal.purged().is_none() {
             return Ok(None);
         }
-        tracing::warn!("no intact snapshot is left; taking a new one");
+        tracing::warn!(
+            event = "snapshot.none_intact",
+            "no intact snapshot is left; taking a new one"
+        );
         self.get_snapshot_builder().await.build_snapshot().await.map(Some)
     }
 }
 
-/// Gives openraft a snapshot.
+/// The source of a snapshot that openraft asks for.
 pub(crate) enum SnapshotBuilder {
-    /// One that is published.
+    /// An already published snapshot.
     Ready(SnapshotFile),
-    /// One that is made while writes go on.
-    Build(Arc<View>, Arc<Snapshots>),
+    /// A snapshot to be built while writes continue.
+    Build(Arc<StateStore>, Arc<Snapshots>),
 }
 
 impl RaftSnapshotBuilder<TypeConfig> for SnapshotBuilder {
@@ -270,7 +287,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn the_consensus_applies_eight_entries_and_four_kib_itself_and_no_more() {
+    fn at_most_eight_entries_and_four_kib_are_applied_inline() {
         let is_inline = |(entries, bytes)| {
             let command = holdfast_state::Entry::Command(vec![0; bytes].into());
             is_small(&vec![(holdfast_state::Position { term: 1, index: 1 }, command); entries])

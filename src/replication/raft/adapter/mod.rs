@@ -1,4 +1,5 @@
-//! Between openraft and the rest of this layer. Only the files of this folder name openraft.
+//! The adapter between openraft and the rest of this layer. Only the files in this directory refer
+//! to openraft by name.
 
 mod batches;
 mod chunks;
@@ -12,7 +13,10 @@ pub mod start;
 pub(crate) mod types;
 pub mod wire;
 
-/// What the log shows of the consensus library at a bare level. It warns of each message to a member that is down, dozens of
-/// lines a second, and of each client that has gone away; this layer says once what they mean. Its calls complain of every
-/// stop, also of one in order; why a node stops is said by `Node::fail`.
-pub const QUIETER_LOG: &str = "openraft=error,openraft::raft=off";
+/// Log filter directives for openraft that apply when the log filter is a bare level.
+///
+/// Openraft warns about every message to a member that is down (dozens of lines a second) and about
+/// every client that has disconnected; this layer logs each such condition once instead. Openraft's
+/// API calls also log an error on every shutdown, even a clean one; `Node::fail` reports why a node
+/// stops.
+pub const OPENRAFT_LOG_FILTER: &str = "openraft=error,openraft::raft=off";

@@ -1,4 +1,4 @@
-//! Requests on their way to a follower, and whether any of them is delayed.
+//! Tracks the replication requests in flight to a follower and detects when one is overdue.
 
 use std::collections::VecDeque;
 use std::convert::Infallible;
@@ -13,101 +13,108 @@ use prost::Message;
 use tokio::sync::oneshot;
 use tokio::time::Instant;
 
-use crate::raft::confirm::Moment;
+use crate::raft::confirm::LogicalTime;
 
-/// How long a follower may take to answer a small request before its stream is given up and opened again.
+/// Timeout for a follower's response to a small request. When it expires, the stream is closed and
+/// reopened.
 pub(super) const APPEND_TIMEOUT: Duration = Duration::from_secs(2);
-/// A large one may take longer: a link that carries no more than this, 128 kbit/s, still gets a batch of the largest size
-/// through. With one and the same limit for all it would be sent for ever and never arrive.
-const LEAST_BYTES_A_SECOND: usize = 16 * 1024;
+/// Minimum supported link speed (128 kbit/s), from which a large request gets extra time. Such a
+/// link can still deliver a batch of the maximum size. With a fixed timeout, that batch would be
+/// retried forever and never arrive.
+const MIN_BYTES_PER_SECOND: usize = 16 * 1024;
 
-/// How long the news of a commit waits for entries to go with. A disclosure at a follower of an idle cluster takes that much longer.
-const COMMIT_WAIT: Duration = Duration::from_millis(1);
+/// How long a commit notification waits for entries to piggyback on. A disclosure on a follower of
+/// an idle cluster takes this much longer.
+const COMMIT_PIGGYBACK_DELAY: Duration = Duration::from_millis(1);
 
-/// What is known of one stream of requests.
+/// Shared tracker of the requests in flight on one stream.
 #[derive(Debug, Clone)]
-pub(super) struct Traffic(Arc<Mutex<Standing>>);
+pub(super) struct InFlightTracker(Arc<Mutex<InFlightState>>);
 
 #[derive(Debug)]
-struct Standing {
-    /// When each request that is not answered yet was taken, and its bytes. The answers come in the same order.
-    under_way: VecDeque<(Instant, Moment, usize)>,
-    /// Whether the connection last asked for a request when there was none. A connection can live and take nothing.
+struct InFlightState {
+    /// The send time and size in bytes of each unanswered request. Responses arrive in the same
+    /// order.
+    in_flight: VecDeque<(Instant, LogicalTime, usize)>,
+    /// Whether the connection's last poll found no request waiting. A connection can stay open
+    /// without accepting any data.
     drained: bool,
-    /// When the last answer came; at first, when the stream began.
-    heard: Instant,
+    /// When the last response arrived. Initially the time at which the stream was opened.
+    last_response: Instant,
 }
 
-impl Default for Traffic {
+impl Default for InFlightTracker {
     fn default() -> Self {
-        let (under_way, heard) = (VecDeque::new(), Instant::now());
-        Self(Arc::new(Mutex::new(Standing { under_way, drained: false, heard })))
+        let (in_flight, last_response) = (VecDeque::new(), Instant::now());
+        Self(Arc::new(Mutex::new(InFlightState { in_flight, drained: false, last_response })))
     }
 }
 
-impl Traffic {
-    /// Until when the next answer has to come; none while everything is answered and nothing is to be sent.
+impl InFlightTracker {
+    /// Returns the deadline for the next response, or `None` if all requests are answered and none
+    /// is waiting to be sent.
     pub(super) fn deadline(&self) -> Option<Instant> {
-        let standing = self.0.lock();
-        match standing.under_way.front() {
+        let state = self.0.lock();
+        match state.in_flight.front() {
             Some((taken, _, bytes)) => {
-                let patience = APPEND_TIMEOUT.saturating_add(transfer_time(*bytes));
-                standing.heard.max(*taken).checked_add(patience)
+                let timeout = APPEND_TIMEOUT.saturating_add(transfer_time(*bytes));
+                state.last_response.max(*taken).checked_add(timeout)
             }
-            None if standing.drained => None,
-            None => standing.heard.checked_add(APPEND_TIMEOUT),
+            None if state.drained => None,
+            None => state.last_response.checked_add(APPEND_TIMEOUT),
         }
     }
 
-    /// An answer has come. Says when its request was taken.
-    pub(super) fn answered(&self) -> Option<Moment> {
-        let mut standing = self.0.lock();
-        standing.heard = Instant::now();
-        standing.under_way.pop_front().map(|(_, taken, _)| taken)
+    /// Records a response, and returns when the matching request was sent.
+    pub(super) fn record_response(&self) -> Option<LogicalTime> {
+        let mut state = self.0.lock();
+        state.last_response = Instant::now();
+        state.in_flight.pop_front().map(|(_, taken, _)| taken)
     }
 
-    /// The same requests, noted as they are taken.
-    pub(super) fn note<S: Stream + Unpin>(&self, requests: S) -> Noted<S> {
-        Noted { requests, traffic: self.clone() }
+    /// Wraps a request stream so that each request is recorded when the connection takes it.
+    pub(super) fn track<S: Stream + Unpin>(&self, requests: S) -> TrackedStream<S> {
+        TrackedStream { requests, traffic: self.clone() }
     }
 }
 
-/// How long so many bytes take on the slowest link that is good enough.
+/// Returns the time needed to transfer `bytes` over the slowest supported link.
 fn transfer_time(bytes: usize) -> Duration {
-    let millis = bytes.saturating_mul(1000) / LEAST_BYTES_A_SECOND;
+    let millis = bytes.saturating_mul(1000) / MIN_BYTES_PER_SECOND;
     Duration::from_millis(u64::try_from(millis).unwrap_or(u64::MAX))
 }
 
-/// Requests that are noted as they are taken.
-pub(super) struct Noted<S> {
+/// A request stream that records each request when the connection takes it.
+pub(super) struct TrackedStream<S> {
     requests: S,
-    traffic: Traffic,
+    traffic: InFlightTracker,
 }
 
-impl<S: Stream<Item: Message> + Unpin> Stream for Noted<S> {
+impl<S: Stream<Item: Message> + Unpin> Stream for TrackedStream<S> {
     type Item = S::Item;
 
     fn poll_next(mut self: Pin<&mut Self>, cx: &mut Context<'_>) -> Poll<Option<S::Item>> {
         let polled = Pin::new(&mut self.requests).poll_next(cx);
-        let mut standing = self.traffic.0.lock();
+        let mut state = self.traffic.0.lock();
         if let Poll::Ready(Some(request)) = &polled {
-            standing.under_way.push_back((Instant::now(), Moment::now(), request.encoded_len()));
+            state.in_flight.push_back((Instant::now(), LogicalTime::now(), request.encoded_len()));
         }
-        standing.drained = polled.is_pending();
-        drop(standing);
+        state.drained = polled.is_pending();
+        drop(state);
         polled
     }
 }
 
-/// The same requests, but one that only says what is committed is left out if another follows soon, which says that too. They would be half of
-/// all messages.
-pub(super) fn commits_with_entries<S: Stream + Unpin>(
+/// Wraps a request stream so that a request which only carries the commit index is dropped if
+/// another request, which also carries it, follows shortly. Such requests would otherwise be half
+/// of all messages.
+pub(super) fn piggyback_commits<S: Stream + Unpin>(
     requests: S,
     is_empty: fn(&S::Item) -> bool,
 ) -> impl Stream<Item = S::Item> {
     futures::stream::unfold(requests.fuse(), move |mut requests| async move {
         let mut request = requests.next().await?;
-        let until = Instant::now() + COMMIT_WAIT;
+        let until = Instant::now() + COMMIT_PIGGYBACK_DELAY;
         while is_empty(&request)
             && let Ok(Some(next)) = tokio::time::timeout_at(until, requests.next()).await
         {
@@ -117,17 +124,21 @@ pub(super) fn commits_with_entries<S: Stream + Unpin>(
     })
 }
 
-/// While it lives the answers to requests are wanted.
-pub(super) struct Wanted {
+/// Guard that keeps a request stream open. The stream ends when the guard is dropped.
+pub(super) struct StreamGuard {
     _sender: oneshot::Sender<Infallible>,
 }
 
-/// The same requests, which end when what is returned with them is dropped. The connection goes on to take requests when nobody
-/// waits for the answers any more; those of openraft hold a lock while they wait for entries, and share the entries with its next
-/// stream to the same follower.
-pub(super) fn while_wanted<S: Stream>(requests: S) -> (Wanted, impl Stream<Item = S::Item>) {
+/// Wraps a request stream so that it ends when the returned guard is dropped.
+///
+/// The connection keeps polling for requests even after the responses have been abandoned.
+/// Openraft's request stream holds a lock while it waits for entries, and shares those entries with
+/// openraft's next stream to the same follower.
+pub(super) fn with_stream_guard<S: Stream>(
+    requests: S,
+) -> (StreamGuard, impl Stream<Item = S::Item>) {
     let (sender, given_up) = oneshot::channel();
-    (Wanted { _sender: sender }, requests.take_until(given_up))
+    (StreamGuard { _sender: sender }, requests.take_until(given_up))
 }
 
 #[cfg(test)]
@@ -137,19 +148,19 @@ mod tests {
     use super::*;
 
     #[test]
-    fn requests_end_when_their_answers_are_given_up() {
-        let (wanted, requests) = while_wanted(stream::iter([1]).chain(stream::pending()));
+    fn request_stream_ends_when_its_guard_is_dropped() {
+        let (guard, requests) = with_stream_guard(stream::iter([1]).chain(stream::pending()));
         let mut requests = Box::pin(requests);
         assert_eq!(requests.next().now_or_never(), Some(Some(1)));
         assert_eq!(requests.next().now_or_never(), None);
-        drop(wanted);
+        drop(guard);
         assert_eq!(requests.next().now_or_never(), Some(None));
     }
 
     #[tokio::test(start_paused = true)]
-    async fn a_commit_goes_with_the_next_entries_or_soon_by_itself() {
+    async fn commit_index_is_piggybacked_on_next_entries_or_sent_after_a_delay() {
         let (sender, receiver) = futures::channel::mpsc::unbounded();
-        let mut requests = Box::pin(commits_with_entries(receiver, |(_, entries)| *entries == 0));
+        let mut requests = Box::pin(piggyback_commits(receiver, |(_, entries)| *entries == 0));
         let send = |commit: u8, entries: u8| sender.unbounded_send((commit, entries)).unwrap();
         send(1, 0);
         assert_eq!(requests.next().now_or_never(), None);
@@ -165,33 +176,32 @@ mod tests {
         assert_eq!(requests.collect::<Vec<_>>().now_or_never(), Some(vec![(4, 0)]));
     }
 
-    /// A request of about so many bytes.
+    /// Returns a request of roughly `bytes` bytes.
     fn request(bytes: usize) -> prost::bytes::Bytes {
         prost::bytes::Bytes::from(vec![0; bytes])
     }
 
     #[tokio::test(start_paused = true)]
-    async fn nothing_is_waited_for_only_when_all_was_taken_and_answered() {
-        let traffic = Traffic::default();
+    async fn no_deadline_only_when_all_requests_are_sent_and_answered() {
+        let traffic = InFlightTracker::default();
         let mut requests =
-            traffic.note(stream::iter([request(1), request(2)]).chain(stream::pending()));
+            traffic.track(stream::iter([request(1), request(2)]).chain(stream::pending()));
         assert!(traffic.deadline().is_some(), "nobody has asked for the first yet");
         assert!(requests.next().now_or_never().is_some());
-        traffic.answered();
+        traffic.record_response();
         assert!(traffic.deadline().is_some(), "there is a second one, which nobody asks for");
         assert!(requests.next().now_or_never().is_some());
         assert!(requests.next().now_or_never().is_none());
         assert!(traffic.deadline().is_some(), "the second one is not answered");
-        traffic.answered();
+        traffic.record_response();
         assert_eq!(traffic.deadline(), None);
     }
 
     #[tokio::test(start_paused = true)]
-    async fn the_time_for_an_answer_runs_from_its_request_or_the_answer_before_and_grows_with_the_bytes()
-     {
-        let traffic = Traffic::default();
+    async fn deadline_runs_from_request_or_previous_response_and_grows_with_size() {
+        let traffic = InFlightTracker::default();
         let (sender, receiver) = futures::channel::mpsc::unbounded();
-        let mut requests = traffic.note(receiver);
+        let mut requests = traffic.track(receiver);
         assert!(requests.next().now_or_never().is_none());
         tokio::time::advance(APPEND_TIMEOUT * 10).await;
         assert_eq!(traffic.deadline(), None, "silence is no fault while nothing is asked");
@@ -206,7 +216,7 @@ mod tests {
         assert!(near(traffic.deadline(), APPEND_TIMEOUT, sent));
         assert!(requests.next().now_or_never().is_some());
         tokio::time::advance(Duration::from_secs(1)).await;
-        traffic.answered();
+        traffic.record_response();
         let large = APPEND_TIMEOUT + Duration::from_secs(10);
         assert!(near(traffic.deadline(), large, Instant::now()), "{:?}", traffic.deadline());
     }

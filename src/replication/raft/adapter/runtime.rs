@@ -1,32 +1,32 @@
-//! The runtime that openraft runs on: tokio, with its chance taken from [`holdfast_core::runtime`].
+//! The async runtime for openraft: tokio, with randomness from [`holdfast_core::runtime`].
 
 use std::convert::Infallible;
 use std::future::Future;
 use std::sync::OnceLock;
 use std::time::Duration;
 
-use holdfast_core::planted::{self, Plant};
+use holdfast_core::bug_injection::{self, InjectedBug};
 use holdfast_core::runtime;
 use openraft::{AsyncRuntime, OptionalSend};
 use openraft_rt_tokio::TokioRuntime;
 
-/// Tokio, whose election timeouts a simulation can repeat.
+/// Tokio with a random source that makes election timeouts reproducible in a simulation.
 #[derive(Debug)]
 pub(crate) struct Runtime(TokioRuntime);
 
-/// Chance, as openraft takes it.
-pub(crate) struct Chance;
+/// Adapter that presents the runtime's random source as the RNG that openraft expects.
+pub(crate) struct RuntimeRng;
 
 fn draw() -> u64 {
     static FIRST: OnceLock<u64> = OnceLock::new();
-    if planted::is(Plant::TimeoutDrawnOnce) {
-        *FIRST.get_or_init(runtime::draw)
+    if bug_injection::is(InjectedBug::TimeoutDrawnOnce) {
+        *FIRST.get_or_init(runtime::random_u64)
     } else {
-        runtime::draw()
+        runtime::random_u64()
     }
 }
 
-impl rand_core::TryRng for Chance {
+impl rand_core::TryRng for RuntimeRng {
     type Error = Infallible;
 
     fn try_next_u32(&mut self) -> Result<u32, Infallible> {
@@ -55,7 +55,7 @@ impl AsyncRuntime for Runtime {
     type TimeoutError = <TokioRuntime as AsyncRuntime>::TimeoutError;
     type Timeout<R, T: Future<Output = R> + OptionalSend> =
         <TokioRuntime as AsyncRuntime>::Timeout<R, T>;
-    type ThreadLocalRng = Chance;
+    type ThreadLocalRng = RuntimeRng;
     type Mpsc = <TokioRuntime as AsyncRuntime>::Mpsc;
     type Watch = <TokioRuntime as AsyncRuntime>::Watch;
     type Oneshot = <TokioRuntime as AsyncRuntime>::Oneshot;
@@ -95,8 +95,8 @@ impl AsyncRuntime for Runtime {
         TokioRuntime::is_panic(join_error)
     }
 
-    fn thread_rng() -> Chance {
-        Chance
+    fn thread_rng() -> RuntimeRng {
+        RuntimeRng
     }
 
     fn new(threads: usize) -> Self {

@@ -10,16 +10,16 @@ use super::consensus::Consensus;
 use super::log_store::LogStore;
 use super::machine::StateMachine;
 use super::network::Network;
-use crate::raft::api::{RaftTimes, StorageSizes};
+use crate::raft::api::{RaftTimeouts, StorageSizes};
 
-/// Most entries in one replication request.
-const PAYLOAD_ENTRIES: u64 = 512;
+/// Maximum number of entries in one replication request.
+const MAX_PAYLOAD_ENTRIES: u64 = 512;
 
-/// Checks Raft's times, and makes openraft's configuration of them.
+/// Validates the Raft timing settings and builds openraft's configuration.
 ///
 /// # Errors
-/// If they contradict each other; for a person.
-pub(crate) fn configure(times: &RaftTimes, sizes: &StorageSizes) -> Result<Arc<Config>, String> {
+/// Returns a human-readable message if the settings contradict each other.
+pub(crate) fn configure(times: &RaftTimeouts, sizes: &StorageSizes) -> Result<Arc<Config>, String> {
     let ms = |duration: Duration| u64::try_from(duration.as_millis()).unwrap_or(u64::MAX);
     let config = Config {
         cluster_name: "holdfast".into(),
@@ -27,14 +27,15 @@ pub(crate) fn configure(times: &RaftTimes, sizes: &StorageSizes) -> Result<Arc<C
         election_timeout_min: ms(times.election_min),
         election_timeout_max: ms(times.election_max),
         install_snapshot_timeout: ms(times.snapshot_chunk),
-        max_payload_entries: PAYLOAD_ENTRIES,
-        // Snapshots are taken by size of the log, see `guard/snapshots.rs`.
+        max_payload_entries: MAX_PAYLOAD_ENTRIES,
+        // Snapshots are triggered by log size; see `guard/snapshots.rs`.
         snapshot_policy: SnapshotPolicy::Never,
         max_in_snapshot_log_to_keep: sizes.wal_keep_entries,
         enable_pre_vote: Some(true),
-        // A leader sends entries on before its own disk has them. Killed and started again, it may lack what a follower
-        // holds; leading on in the same term it would give the same log id to another entry, which nobody can detect. So
-        // whoever comes back stands for election like everybody else.
+        // A leader replicates entries before they are on its own disk. After a crash and restart it
+        // may lack entries that a follower holds. If it resumed leadership in the same term, it
+        // would assign the same log id to a different entry, which cannot be detected. A restarted
+        // leader must therefore win an election like any other node.
         enable_leader_restore: Some(false),
         ..Config::default()
     };
@@ -42,10 +43,10 @@ pub(crate) fn configure(times: &RaftTimes, sizes: &StorageSizes) -> Result<Arc<C
 }
 
 impl Consensus {
-    /// Starts to take part.
+    /// Starts Raft.
     ///
     /// # Errors
-    /// If the log or the state can't be read; for a person.
+    /// Returns a human-readable message if the log or the state cannot be read.
     pub async fn start(
         id: NodeId,
         config: Arc<Config>,

@@ -12,7 +12,8 @@ use openraft::type_config::alias::{
 use crate::raft::api::Member;
 use crate::storage::wal;
 
-/// A command as it lies in the log: encoded once by the node that took the request, and never decoded until it is applied.
+/// A command as stored in the log. It is encoded once by the node that received the request, and is
+/// not decoded until it is applied.
 #[derive(Clone, PartialEq, Eq)]
 pub(crate) struct CommandBytes(pub Bytes);
 
@@ -28,12 +29,12 @@ impl fmt::Display for CommandBytes {
     }
 }
 
-/// What apply answers; nothing for blank and membership entries.
+/// The result of applying an entry. `None` for blank and membership entries.
 #[derive(Debug, Clone, Default)]
 pub struct Response(pub Option<Applied>);
 
 openraft::declare_raft_types!(
-    /// Openraft's type parameters. One leader a term, as in the Raft paper.
+    /// Openraft's type parameters. There is at most one leader per term, as in the Raft paper.
     pub(crate) TypeConfig:
         D = CommandBytes,
         R = Response,
@@ -52,17 +53,17 @@ pub(crate) type StoredMembership = StoredMembershipOf<TypeConfig>;
 pub(crate) type SnapshotMeta = SnapshotMetaOf<TypeConfig>;
 pub(crate) type CommittedLeaderId = CommittedLeaderIdOf<TypeConfig>;
 
-/// Openraft's log id of a position.
+/// Converts a position to openraft's log id.
 pub fn log_id(position: Position) -> LogId {
     LogId { leader_id: CommittedLeaderId::new(position.term), index: position.index }
 }
 
-/// The position of openraft's log id.
+/// Converts openraft's log id to a position.
 pub fn position(log_id: &LogId) -> Position {
     Position { term: log_id.leader_id.term, index: log_id.index }
 }
 
-/// The WAL's form of a vote.
+/// Converts openraft's vote to the WAL's representation.
 pub(crate) fn wal_vote(vote: &Vote) -> wal::Vote {
     wal::Vote {
         term: vote.leader_id.term,
@@ -71,7 +72,8 @@ pub(crate) fn wal_vote(vote: &Vote) -> wal::Vote {
     }
 }
 
-/// Openraft's form of a vote. A vote of nobody is none.
+/// Converts the WAL's vote to openraft's representation. Returns `None` if the vote names no
+/// candidate.
 pub(crate) fn raft_vote(vote: wal::Vote) -> Option<Vote> {
     let leader_id = LeaderId { term: vote.term, voted_for: vote.voted_for? };
     Some(Vote { leader_id, committed: vote.committed })

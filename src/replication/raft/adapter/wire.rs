@@ -1,4 +1,5 @@
-//! Converts between openraft's messages and holdfast.peer.v1. Every field from outside is checked; nothing panics on it.
+//! Converts between openraft's messages and holdfast.peer.v1. Every received field is validated,
+//! and no input causes a panic.
 
 use bytes::Bytes;
 use holdfast_core::domain::{Incarnation, NodeId, Timestamp};
@@ -17,7 +18,7 @@ use super::types::{
 };
 use crate::raft::api::Member;
 use crate::storage::snapshot::SnapshotMeta as SnapshotFileMeta;
-use crate::storage::wal::ENTRY_BYTES;
+use crate::storage::wal::MAX_ENTRY_BYTES;
 
 /// A message from another node is not well-formed.
 #[derive(Debug, Clone, PartialEq, Eq, thiserror::Error)]
@@ -41,9 +42,12 @@ pub(crate) fn vote_to_wire(vote: &Vote) -> pb::RaftVote {
     }
 }
 
-/// Reads a vote that came at `now`. Whoever sees a higher term keeps it for good and stands in the one after it, so a single message with
-/// the last term there is would end all elections. An election takes longer than a millisecond: no cluster has had more terms than those that
-/// have passed since 1970. By the time of the next election there is room again above any term that was made up.
+/// Decodes a vote received at `now`, and rejects implausibly high terms.
+///
+/// A node that sees a higher term adopts it permanently and campaigns in the next one, so a single
+/// message with the maximum term would prevent all future elections. An election takes longer than
+/// a millisecond, so no cluster can have had more terms than the milliseconds elapsed since 1970.
+/// By the time of the next election, the limit has risen above any forged term.
 pub(crate) fn vote_from_wire(
     vote: Option<pb::RaftVote>,
     now: Timestamp,
@@ -51,31 +55,38 @@ pub(crate) fn vote_from_wire(
     let vote = vote.ok_or(WireError("vote is missing"))?;
     let voted_for = vote.node_id.ok_or(WireError("vote.node_id is missing"))?;
     if vote.term > now.as_millis() {
-        return Err(WireError("no cluster can have come to vote.term yet"));
+        return Err(WireError("vote.term is implausibly high"));
     }
     Ok(Vote { leader_id: LeaderId { term: vote.term, voted_for }, committed: vote.committed })
 }
 
-/// Whether a vote is what `sender` says of itself: each message of a leader carries the vote that a majority gave it, each one of a candidate
-/// the vote that it asks for.
-pub(crate) fn check_own(vote: &Vote, sender: NodeId, leads: bool) -> Result<(), WireError> {
+/// Checks that a vote is the sender's own and of the right kind. A leader's messages carry the
+/// committed vote that a majority granted it, and a candidate's messages carry the uncommitted vote
+/// that it requests.
+pub(crate) fn check_sender_vote(vote: &Vote, sender: NodeId, leads: bool) -> Result<(), WireError> {
     if vote.leader_id.voted_for != sender.get() {
         return Err(WireError("vote.node_id is not the sender"));
     }
     if vote.committed != leads {
-        return Err(WireError("vote.committed is not that of such a message"));
+        return Err(WireError("vote.committed does not match the message type"));
     }
     Ok(())
 }
 
-/// The vote that `member` answers with to what node `own` sent in `term`. If that names `own` in a later term, it is a lie, or `own` came back
-/// with an older copy of its data. openraft would have it lead in that term without an election, which somebody else may have won: only the
-/// term is taken from it.
-pub(crate) fn told_vote(told: Vote, (own, term): (NodeId, u64), member: NodeId) -> Vote {
-    if told.leader_id.voted_for != own.get() || told.leader_id.term <= term {
-        return told;
+/// Sanitises the vote with which `member` responded to a request that node `own` sent in `term`.
+///
+/// If the vote names `own` in a later term, either it is forged or `own` was restarted from an
+/// older copy of its data. Openraft would make `own` the leader of that term without an election,
+/// although another node may have won it. In that case only the term is used.
+pub(crate) fn sanitise_response_vote(
+    received: Vote,
+    (own, term): (NodeId, u64),
+    member: NodeId,
+) -> Vote {
+    if received.leader_id.voted_for != own.get() || received.leader_id.term <= term {
+        return received;
     }
-    let leader_id = LeaderId { term: told.leader_id.term, voted_for: member.get() };
+    let leader_id = LeaderId { term: received.leader_id.term, voted_for: member.get() };
     Vote { leader_id, committed: false }
 }
 
@@ -126,7 +137,7 @@ pub(crate) fn stored_membership_to_wire(stored: &StoredMembership) -> pb::Stored
     }
 }
 
-/// The bytes of a membership with its own log id, as snapshots and the state's heads keep it.
+/// Encodes a membership together with its log id, as stored in snapshots and in the state metadata.
 pub(crate) fn encode_stored_membership(stored: &StoredMembership) -> Bytes {
     stored_membership_to_wire(stored).encode_to_vec().into()
 }
@@ -139,7 +150,7 @@ pub(crate) fn stored_membership_from_wire(
     Ok(StoredMembership::new(stored.log_id.map(log_id_from_wire), membership))
 }
 
-/// Reads what [`encode_stored_membership`] wrote; no bytes stand for no membership.
+/// Decodes the output of [`encode_stored_membership`]. Empty input means no membership.
 pub(crate) fn decode_stored_membership(bytes: &[u8]) -> Result<StoredMembership, WireError> {
     if bytes.is_empty() {
         return Ok(StoredMembership::default());
@@ -168,9 +179,9 @@ pub(crate) fn entry_from_wire(entry: pb::Entry) -> Result<Entry, WireError> {
         pb::entry::Payload::Command(bytes) => bytes.len(),
         pb::entry::Payload::Membership(membership) => membership.encoded_len(),
     };
-    // openraft takes a failed append for the end of the node.
-    if bytes > ENTRY_BYTES {
-        return Err(WireError("an entry is larger than the log takes"));
+    // Openraft treats a failed append as fatal.
+    if bytes > MAX_ENTRY_BYTES {
+        return Err(WireError("an entry exceeds the maximum log entry size"));
     }
     let payload = match payload {
         pb::entry::Payload::Blank(_) => EntryPayload::Blank,
@@ -203,7 +214,8 @@ pub(crate) fn append_from_wire(
         leader_commit: request.leader_commit.map(log_id_from_wire),
         entries: entries?,
     };
-    // openraft trusts that entries follow one another; a peer that breaks this is refused here.
+    // Openraft assumes that entries are consecutive, so a request that violates this is rejected
+    // here.
     let mut last = request.prev_log_id;
     for id in request.entries.iter().map(|entry| entry.log_id) {
         if id.index != last.map_or(0, |last| last.index.saturating_add(1)) {
@@ -214,7 +226,8 @@ pub(crate) fn append_from_wire(
         }
         last = Some(id);
     }
-    // Whoever has an entry of a later term than all others votes for nobody else any more.
+    // A node with an entry of a later term than all other nodes would never again vote for another
+    // node.
     let newest = last.into_iter().chain(request.leader_commit).map(|id| id.leader_id.term).max();
     if newest > Some(request.vote.leader_id.term) {
         return Err(WireError("an entry is of a later term than the vote"));
@@ -339,7 +352,7 @@ mod tests {
     }
 
     #[test]
-    fn an_append_request_with_a_hole_is_refused() {
+    fn append_request_with_a_gap_is_refused() {
         assert_eq!(
             append_from_wire(request(&[7, 9]), NOW).err(),
             Some(WireError("entries are not consecutive"))
@@ -359,38 +372,40 @@ mod tests {
     }
 
     #[test]
-    fn no_message_brings_a_term_that_no_cluster_can_have_come_to() {
+    fn implausibly_high_term_is_refused() {
         let vote = |term| Some(pb::RaftVote { term, node_id: Some(1), committed: false });
         let last = NOW.as_millis();
         for term in [last + 1, u64::MAX] {
-            let far = Err(WireError("no cluster can have come to vote.term yet"));
+            let far = Err(WireError("vote.term is implausibly high"));
             assert_eq!(vote_from_wire(vote(term), NOW), far);
         }
         let taken = vote_from_wire(vote(last), NOW).unwrap();
-        // Whoever took that stands in the next term, and is heard.
+        // A node that adopted this term campaigns in the next one, which is accepted a millisecond
+        // later.
         let next = pb::RaftVote { term: taken.leader_id.term + 1, ..vote_to_wire(&taken) };
         assert!(vote_from_wire(Some(next), Timestamp::from_millis(last + 1)).is_ok());
     }
 
     #[test]
-    fn a_vote_is_its_senders_own_and_of_the_kind_that_the_message_takes() {
+    fn vote_must_belong_to_the_sender_and_match_the_message_kind() {
         let vote = Vote { leader_id: LeaderId { term: 3, voted_for: 1 }, committed: true };
-        assert_eq!(check_own(&vote, NodeId::new(1), true), Ok(()));
-        assert!(check_own(&vote, NodeId::new(2), true).is_err());
-        assert!(check_own(&vote, NodeId::new(1), false).is_err());
+        assert_eq!(check_sender_vote(&vote, NodeId::new(1), true), Ok(()));
+        assert!(check_sender_vote(&vote, NodeId::new(2), true).is_err());
+        assert!(check_sender_vote(&vote, NodeId::new(1), false).is_err());
     }
 
     #[test]
-    fn no_answer_makes_a_node_lead_a_term_that_it_did_not_stand_in() {
+    fn response_cannot_make_a_node_leader_of_a_term_it_did_not_campaign_in() {
         let vote = Vote { leader_id: LeaderId { term: 3, voted_for: 1 }, committed: true };
-        let told = |own, term| told_vote(vote, (NodeId::new(own), term), NodeId::new(2));
+        let received =
+            |own, term| sanitise_response_vote(vote, (NodeId::new(own), term), NodeId::new(2));
         let term_only = Vote { leader_id: LeaderId { term: 3, voted_for: 2 }, committed: false };
-        assert_eq!(told(1, 2), term_only);
-        assert_eq!((told(1, 3), told(4, 2)), (vote, vote));
+        assert_eq!(received(1, 2), term_only);
+        assert_eq!((received(1, 3), received(4, 2)), (vote, vote));
     }
 
     #[test]
-    fn no_entry_is_of_a_later_term_than_its_leader_or_of_an_earlier_one_than_the_entry_before() {
+    fn entry_terms_must_not_decrease_or_exceed_the_leaders_term() {
         let with = |change: fn(&mut pb::AppendRequest)| {
             let mut request = request(&[7, 8]);
             change(&mut request);
@@ -414,18 +429,18 @@ mod tests {
     }
 
     #[test]
-    fn an_entry_that_the_log_would_not_take_is_refused() {
+    fn entry_above_the_wal_size_limit_is_refused() {
         let entry = |bytes| pb::Entry {
             log_id: Some(pb::LogId { term: 3, index: 7 }),
             payload: Some(pb::entry::Payload::Command(vec![0; bytes].into())),
         };
-        assert!(entry_from_wire(entry(ENTRY_BYTES)).is_ok());
-        assert!(entry_from_wire(entry(ENTRY_BYTES + 1)).is_err());
-        let member = pb::Member { peer_address: "x".repeat(ENTRY_BYTES), ..Default::default() };
+        assert!(entry_from_wire(entry(MAX_ENTRY_BYTES)).is_ok());
+        assert!(entry_from_wire(entry(MAX_ENTRY_BYTES + 1)).is_err());
+        let member = pb::Member { peer_address: "x".repeat(MAX_ENTRY_BYTES), ..Default::default() };
         let membership = pb::Membership { configs: Vec::new(), members: vec![member] };
         let payload = Some(pb::entry::Payload::Membership(membership));
         let refused = entry_from_wire(pb::Entry { payload, ..entry(1) }).err();
-        assert_eq!(refused, Some(WireError("an entry is larger than the log takes")));
+        assert_eq!(refused, Some(WireError("an entry exceeds the maximum log entry size")));
     }
 
     #[test]

@@ -1,9 +1,10 @@
-//! I4: nodes compare the digests of their states at equal log indexes. A difference is an alarm: one of them has applied
-//! something else than the others, and what it answers can't be believed.
+//! Divergence detection (I4): nodes compare the digests of their states at equal log indexes. A
+//! mismatch raises an alarm, because one node has applied something different from the others and
+//! its responses cannot be trusted.
 //!
-//! Each node keeps the digest at every 1024th index for a while (`applied.rs`), so that two nodes have an index in common also
-//! while writes go on. Every few seconds each node asks the others for theirs. The same exchange compares clocks
-//! (`time.rs`).
+//! Each node retains the digest at every 1024th index for a while (`applied.rs`), so that two nodes
+//! have an index in common even while writes continue. Every few seconds each node requests the
+//! other nodes' digests. The same exchange compares their clocks (`time.rs`).
 
 use std::time::Duration;
 
@@ -13,27 +14,32 @@ use holdfast_proto::peer::v1 as pb;
 
 use super::ticker::Ticker;
 use crate::raft::api::Member;
-use crate::raft::applied::StateAt;
+use crate::raft::applied::IndexedDigest;
 use crate::raft::node::Node;
-use crate::raft::peers::{Lane, Peers};
+use crate::raft::peers::{ConnectionClass, Peers};
 
-/// How often the others are asked.
-const ASK: Duration = Duration::from_secs(5);
-/// The same while this node's clock is wrong: it is to serve again soon after that was mended.
-const ASK_AGAIN: Duration = Duration::from_millis(500);
-/// How long another node may take to answer.
-const DEADLINE: Duration = Duration::from_secs(1);
+/// Interval between comparisons.
+const COMPARE_INTERVAL: Duration = Duration::from_secs(5);
+/// Interval between comparisons while this node's clock is skewed, so that the node serves again
+/// soon after the clock is corrected.
+const CLOCK_RECHECK_INTERVAL: Duration = Duration::from_millis(500);
+/// Timeout for another node's response.
+const RESPONSE_TIMEOUT: Duration = Duration::from_secs(1);
 
-/// The first index at which both have a state and the states differ.
-fn first_difference(own: &[StateAt], theirs: &[StateAt]) -> Option<u64> {
-    let differs = |(index, digest): &&StateAt| {
+/// Returns the lowest index for which both lists have a digest and the digests differ.
+fn first_difference(own: &[IndexedDigest], theirs: &[IndexedDigest]) -> Option<u64> {
+    let differs = |(index, digest): &&IndexedDigest| {
         own.iter().any(|(own_index, own)| own_index == index && own != digest)
     };
     theirs.iter().filter(differs).map(|(index, _)| *index).min()
 }
 
-/// What this node answers.
-pub fn write(states: Vec<StateAt>, now: Timestamp, turn: pb::SnapshotTurn) -> pb::CompareResponse {
+/// Builds this node's response to a comparison request.
+pub fn encode_response(
+    states: Vec<IndexedDigest>,
+    now: Timestamp,
+    turn: pb::SnapshotTurn,
+) -> pb::CompareResponse {
     let states = states
         .into_iter()
         .map(|(index, digest)| pb::StateDigest { index, digest: Bytes::copy_from_slice(&digest) });
@@ -44,63 +50,69 @@ pub fn write(states: Vec<StateAt>, now: Timestamp, turn: pb::SnapshotTurn) -> pb
     }
 }
 
-/// The states that can be compared: also those of another program. The same entries give the same bytes.
-pub fn read(response: &pb::CompareResponse) -> Vec<StateAt> {
+/// Returns the digests in a response. They are comparable even across different binaries, because
+/// the same entries produce the same bytes.
+pub fn decode_digests(response: &pb::CompareResponse) -> Vec<IndexedDigest> {
     let states = response.states.iter();
     states.filter_map(|state| Some((state.index, state.digest.as_ref().try_into().ok()?))).collect()
 }
 
-async fn ask(peers: &Peers, member: &Member) -> Option<pb::CompareResponse> {
-    let mut client = peers.client(member, Lane::Control).ok()?;
+async fn query_member(peers: &Peers, member: &Member) -> Option<pb::CompareResponse> {
+    let mut client = peers.client(member, ConnectionClass::Control).ok()?;
     let call = client.compare(pb::CompareRequest {});
-    // A node that does not answer is looked at by others: here it is only asked again.
-    Some(tokio::time::timeout(DEADLINE, call).await.ok()?.ok()?.into_inner())
+    // Other monitors deal with an unresponsive node. Here it is simply asked again in the next
+    // round.
+    Some(tokio::time::timeout(RESPONSE_TIMEOUT, call).await.ok()?.ok()?.into_inner())
 }
 
-/// What the other members answer, and how many members there are in all.
-pub(crate) async fn ask_others(node: &Node) -> (Vec<(NodeId, pb::CompareResponse)>, usize) {
+/// Queries the other members, and returns their responses and the total number of members.
+pub(crate) async fn query_other_members(
+    node: &Node,
+) -> (Vec<(NodeId, pb::CompareResponse)>, usize) {
     let members: Vec<Member> = {
-        let metrics = node.0.link.raft.now();
+        let metrics = node.0.link.raft.current_metrics();
         metrics.membership_config.nodes().map(|(_, member)| member.clone()).collect()
     };
     let own = node.0.identity.id;
     let others = members.iter().filter(|member| member.id != own);
     let asked = others.map(|member| async {
-        ask(&node.0.link.peers, member).await.map(|answer| (member.id, answer))
+        query_member(&node.0.link.peers, member).await.map(|answer| (member.id, answer))
     });
     let answers = futures::future::join_all(asked).await;
     (answers.into_iter().flatten().collect(), members.len())
 }
 
-/// Compares this node with all others, again and again; ends with the node.
+/// Periodically compares this node with all other members. Runs until the node stops.
 pub async fn watch(node: Node) {
-    let mut tick = Ticker::new(node.0.started, ASK);
-    while !node.ending() {
+    let mut tick = Ticker::new(node.0.started, COMPARE_INTERVAL);
+    while !node.is_stopping() {
         tick.tick().await;
-        let (answers, members) = ask_others(&node).await;
-        let states = node.0.applied.states();
+        let (answers, members) = query_other_members(&node).await;
+        let states = node.0.applied.digests();
         for (id, answer) in &answers {
-            if let Some(index) = first_difference(&states, &read(answer)) {
-                report(&node, *id, index);
+            if let Some(index) = first_difference(&states, &decode_digests(answer)) {
+                report_divergence(&node, *id, index);
             }
         }
         let clocks: Vec<_> =
             answers.iter().map(|(_, answer)| Timestamp::from_millis(answer.now_ms)).collect();
         let time = &node.0.link.time;
-        time.compare(&clocks, members, node.0.applied.heads().time);
-        if time.own_ahead() || time.own_behind() {
-            tick.reset_after(ASK_AGAIN);
+        time.compare(&clocks, members, node.0.applied.meta().time);
+        if time.clock_is_ahead() || time.clock_is_behind() {
+            tick.reset_after(CLOCK_RECHECK_INTERVAL);
         }
     }
 }
 
-/// Kept until the node is started again: what differed once is not made good by further entries.
-fn report(node: &Node, other: NodeId, index: u64) {
+/// Records a divergence. It stays set until the node restarts, because further entries do not
+/// repair a divergence.
+fn report_divergence(node: &Node, other: NodeId, index: u64) {
     let mut divergence = node.0.divergence.lock();
     if divergence.is_none() {
         tracing::error!(
             node = other.get(),
             index,
+            event = "raft.state_diverged",
             "the state differs from another member's at the same log index"
         );
         *divergence = Some(format!("differs from node {other} at log index {index}"));
@@ -111,7 +123,7 @@ fn report(node: &Node, other: NodeId, index: u64) {
 mod tests {
     use super::*;
 
-    const fn at(index: u64, fill: u8) -> StateAt {
+    const fn at(index: u64, fill: u8) -> IndexedDigest {
         (index, [fill; 32])
     }
 

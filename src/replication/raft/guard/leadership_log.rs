@@ -1,7 +1,9 @@
-//! Logs who is the leader and which members don't answer: once for each change, not with every message that fails.
+//! Logs changes of the leader and of the members' reachability: once per change, not once per
+//! failed message.
 //!
-//! The consensus library warns of each heartbeat that doesn't get through, dozens a second; those lines are left out at a
-//! bare level (see `telemetry`), and what an operator needs to know of them is said here.
+//! Openraft warns about every heartbeat that fails, dozens of times a second. Those lines are
+//! filtered out when the log filter is a bare level (see `telemetry`), and this module logs what an
+//! operator needs to know instead.
 
 use std::collections::BTreeSet;
 use std::time::Duration;
@@ -9,97 +11,115 @@ use std::time::Duration;
 use holdfast_core::domain::NodeId;
 
 use super::ticker::Ticker;
-use crate::raft::adapter::consensus::last_answers;
+use crate::raft::adapter::consensus::last_response_ages;
 use crate::raft::node::Node;
 
-/// How often a node looks: when an idle leader is awake anyway.
-const LOOK: Duration = super::pace::LONGEST_PERIOD;
-/// A member that has not answered its leader for so long is called silent.
-const SILENT: Duration = Duration::from_secs(1);
+/// Interval between polls, chosen to coincide with the times at which an idle leader is awake
+/// anyway.
+const POLL_INTERVAL: Duration = super::heartbeat::MAX_HEARTBEAT_INTERVAL;
+/// A member that has not responded to the leader for this long is reported as unresponsive.
+const UNRESPONSIVE_TIMEOUT: Duration = Duration::from_secs(1);
 
-/// What is to be seen now.
+/// The leadership state observed in one poll.
 #[derive(Debug, Clone, Default, PartialEq, Eq)]
-struct Seen {
-    /// Who leads, by proof of a quorum, and its term.
+struct LeadershipSample {
+    /// The leader that a quorum has recently acknowledged, and its term.
     leader: Option<(NodeId, u64)>,
-    /// The members that don't answer; only the leader knows.
-    silent: BTreeSet<u64>,
+    /// The unresponsive members. Only the leader knows them.
+    unresponsive: BTreeSet<u64>,
 }
 
-/// One change.
+/// A change between two polls.
 #[derive(Debug, PartialEq, Eq)]
 enum Change {
-    Leads(NodeId, u64),
-    NobodyLeads,
-    Silent(u64),
-    Answers(u64),
+    NewLeader(NodeId, u64),
+    NoLeader,
+    MemberUnresponsive(u64),
+    MemberResponsive(u64),
 }
 
-/// Tells of changes; ends with the node.
+/// Logs changes. Runs until the node stops.
 pub async fn watch(node: Node) {
-    let mut tick = Ticker::new(node.0.started, LOOK);
-    let mut told = Seen::default();
-    // How long this node has led: a member had no chance to answer before.
+    let mut tick = Ticker::new(node.0.started, POLL_INTERVAL);
+    let mut logged = LeadershipSample::default();
+    // When this node became the leader. Members had no opportunity to respond to it before then.
     let mut led_since = None;
     loop {
         let now = tick.tick().await;
-        if node.ending() {
+        if node.is_stopping() {
             return;
         }
-        // What it knows of the others is as old as its last write.
-        if *node.0.link.stands_still.borrow() {
+        // During a disk stall, this node's information about the other nodes is as old as its last
+        // write.
+        if *node.0.link.disk_stalled.borrow() {
             continue;
         }
-        let mut seen = look(&node);
+        let mut seen = take_sample(&node);
         let leads = seen.leader.is_some_and(|(leader, _)| leader == node.0.identity.id);
         led_since = if leads { led_since.or(Some(now)) } else { None };
-        if led_since.is_none_or(|since| now.duration_since(since) < SILENT) {
-            seen.silent.clear();
+        if led_since.is_none_or(|since| now.duration_since(since) < UNRESPONSIVE_TIMEOUT) {
+            seen.unresponsive.clear();
         }
-        for change in changes(&told, &seen, leads) {
+        for change in changes(&logged, &seen, leads) {
             log(&change, node.0.identity.id);
         }
-        told = seen;
+        logged = seen;
     }
 }
 
-fn look(node: &Node) -> Seen {
-    let metrics = node.0.link.raft.now();
+fn take_sample(node: &Node) -> LeadershipSample {
+    let metrics = node.0.link.raft.current_metrics();
     let leader = node.known_leader(&metrics).map(|leader| (leader, metrics.current_term));
-    let answering: BTreeSet<u64> =
-        last_answers(&metrics).filter(|(_, age)| *age < SILENT).map(|(id, _)| id).collect();
+    let answering: BTreeSet<u64> = last_response_ages(&metrics)
+        .filter(|(_, age)| *age < UNRESPONSIVE_TIMEOUT)
+        .map(|(id, _)| id)
+        .collect();
     let members = metrics.membership_config.nodes().map(|(id, _)| *id);
-    let silent = members.filter(|id| *id != metrics.id && !answering.contains(id)).collect();
-    Seen { leader, silent }
+    let unresponsive = members.filter(|id| *id != metrics.id && !answering.contains(id)).collect();
+    LeadershipSample { leader, unresponsive }
 }
 
-/// What is new. Whether a member answers is told by the leader alone; who stops leading has nothing to say of them.
-fn changes(told: &Seen, seen: &Seen, leads: bool) -> Vec<Change> {
-    let mut news = Vec::new();
-    if told.leader != seen.leader {
-        news.push(match seen.leader {
-            Some((leader, term)) => Change::Leads(leader, term),
-            None => Change::NobodyLeads,
+/// Returns the changes between two polls. Only the leader reports whether members respond, so a
+/// node that loses leadership reports nothing about them.
+fn changes(logged: &LeadershipSample, seen: &LeadershipSample, leads: bool) -> Vec<Change> {
+    let mut events = Vec::new();
+    if logged.leader != seen.leader {
+        events.push(match seen.leader {
+            Some((leader, term)) => Change::NewLeader(leader, term),
+            None => Change::NoLeader,
         });
     }
-    news.extend(seen.silent.difference(&told.silent).map(|id| Change::Silent(*id)));
+    events.extend(
+        seen.unresponsive
+            .difference(&logged.unresponsive)
+            .map(|id| Change::MemberUnresponsive(*id)),
+    );
     if leads {
-        news.extend(told.silent.difference(&seen.silent).map(|id| Change::Answers(*id)));
+        events.extend(
+            logged
+                .unresponsive
+                .difference(&seen.unresponsive)
+                .map(|id| Change::MemberResponsive(*id)),
+        );
     }
-    news
+    events
 }
 
 fn log(change: &Change, own: NodeId) {
     match change {
-        Change::Leads(leader, term) if *leader == own => {
+        Change::NewLeader(leader, term) if *leader == own => {
             tracing::info!(term, "this node is the leader");
         }
-        Change::Leads(leader, term) => {
+        Change::NewLeader(leader, term) => {
             tracing::info!(leader = leader.get(), term, "another node is the leader");
         }
-        Change::NobodyLeads => tracing::warn!("no leader with a majority is known"),
-        Change::Silent(member) => tracing::warn!(member, "a member does not answer"),
-        Change::Answers(member) => tracing::info!(member, "a member answers again"),
+        Change::NoLeader => {
+            tracing::warn!(event = "raft.no_leader", "no leader with a majority is known")
+        }
+        Change::MemberUnresponsive(member) => {
+            tracing::warn!(member, event = "raft.member_unresponsive", "a member does not answer")
+        }
+        Change::MemberResponsive(member) => tracing::info!(member, "a member answers again"),
     }
 }
 
@@ -107,27 +127,27 @@ fn log(change: &Change, own: NodeId) {
 mod tests {
     use super::*;
 
-    fn seen(leader: Option<(u64, u64)>, silent: &[u64]) -> Seen {
+    fn seen(leader: Option<(u64, u64)>, unresponsive: &[u64]) -> LeadershipSample {
         let leader = leader.map(|(id, term)| (NodeId::new(id), term));
-        Seen { leader, silent: silent.iter().copied().collect() }
+        LeadershipSample { leader, unresponsive: unresponsive.iter().copied().collect() }
     }
 
     #[test]
-    fn each_change_is_told_once_and_what_stays_is_not() {
+    fn each_change_is_reported_exactly_once() {
         let (none, leads) = (seen(None, &[]), seen(Some((1, 2)), &[]));
-        assert_eq!(changes(&none, &leads, true), [Change::Leads(NodeId::new(1), 2)]);
+        assert_eq!(changes(&none, &leads, true), [Change::NewLeader(NodeId::new(1), 2)]);
         assert_eq!(changes(&leads, &leads, true), []);
-        let silent = seen(Some((1, 2)), &[3]);
-        assert_eq!(changes(&leads, &silent, true), [Change::Silent(3)]);
-        assert_eq!(changes(&silent, &silent, true), []);
-        assert_eq!(changes(&silent, &leads, true), [Change::Answers(3)]);
+        let unresponsive = seen(Some((1, 2)), &[3]);
+        assert_eq!(changes(&leads, &unresponsive, true), [Change::MemberUnresponsive(3)]);
+        assert_eq!(changes(&unresponsive, &unresponsive, true), []);
+        assert_eq!(changes(&unresponsive, &leads, true), [Change::MemberResponsive(3)]);
     }
 
     #[test]
-    fn who_stops_leading_does_not_say_that_a_silent_member_answers() {
-        let silent = seen(Some((1, 2)), &[3]);
-        assert_eq!(changes(&silent, &seen(None, &[]), false), [Change::NobodyLeads]);
+    fn losing_leadership_does_not_report_unresponsive_members_as_back() {
+        let unresponsive = seen(Some((1, 2)), &[3]);
+        assert_eq!(changes(&unresponsive, &seen(None, &[]), false), [Change::NoLeader]);
         let other = seen(Some((2, 3)), &[]);
-        assert_eq!(changes(&silent, &other, false), [Change::Leads(NodeId::new(2), 3)]);
+        assert_eq!(changes(&unresponsive, &other, false), [Change::NewLeader(NodeId::new(2), 3)]);
     }
 }

@@ -1,18 +1,18 @@
-//! What a node watches over by itself: one file for each danger.
+//! The background monitors of a node, one module per failure mode.
 
 pub mod compare;
-mod copied;
+mod disk_copy;
+mod disk_stall;
+mod heartbeat;
+mod leader_health;
 mod leadership_log;
 pub(crate) mod lost_leader;
 pub(crate) mod moved;
 pub(crate) mod outdated;
-mod pace;
-mod room;
+mod replication_stall;
 mod snapshot_turn;
 pub(crate) mod snapshots;
-mod standstill;
 mod ticker;
-mod undelivered;
 mod upgrade;
 
 use std::sync::atomic::Ordering;
@@ -21,36 +21,36 @@ use super::adapter::consensus::role;
 use super::api::MemberRole;
 use super::node::Node;
 
-/// Starts the watchers; they end with the node.
+/// Starts the monitors. They run until the node stops.
 pub fn start(node: &Node) {
     tokio::spawn(watch_raft(node.clone()));
-    tokio::spawn(pace::watch(node.clone()));
-    tokio::spawn(room::watch(node.clone()));
-    tokio::spawn(standstill::watch(node.clone()));
+    tokio::spawn(heartbeat::watch(node.clone()));
+    tokio::spawn(leader_health::watch(node.clone()));
+    tokio::spawn(disk_stall::watch(node.clone()));
     tokio::spawn(snapshots::watch(node.clone()));
     tokio::spawn(compare::watch(node.clone()));
     tokio::spawn(leadership_log::watch(node.clone()));
-    tokio::spawn(undelivered::watch(node.clone()));
+    tokio::spawn(replication_stall::watch(node.clone()));
     tokio::spawn(moved::watch(node.clone()));
     tokio::spawn(upgrade::watch(node.clone()));
-    tokio::spawn(copied::watch(node.clone()));
+    tokio::spawn(disk_copy::watch(node.clone()));
 }
 
-/// Counts elections, and turns a failure of the consensus into the end of the node.
+/// Counts elections, and fails the node if Raft fails.
 async fn watch_raft(node: Node) {
-    let mut metrics = node.0.link.raft.news();
-    let mut stood_in = 0;
+    let mut metrics = node.0.link.raft.watch_metrics();
+    let mut candidate_term = 0;
     loop {
         let (role, term, failure) = {
-            let now = metrics.newest();
+            let now = metrics.current_and_mark_seen();
             (
                 role(&now),
                 now.current_term,
                 now.running_state.as_ref().err().map(ToString::to_string),
             )
         };
-        if role == MemberRole::Candidate && term != stood_in {
-            stood_in = term;
+        if role == MemberRole::Candidate && term != candidate_term {
+            candidate_term = term;
             node.0.elections.fetch_add(1, Ordering::Relaxed);
         }
         if let Some(failure) = failure.filter(|_| !node.0.draining.load(Ordering::Relaxed)) {

@@ -1,4 +1,5 @@
-//! A server that has moved to another address tells the others, and stops if somebody else has its place.
+//! Announces a server's new address to the other members, and stops the server if another process
+//! is running with its identity.
 
 use std::time::Duration;
 
@@ -11,47 +12,49 @@ use super::ticker::Ticker;
 use crate::raft::api::Member;
 use crate::raft::membership::{Change, change_to_wire};
 use crate::raft::node::Node;
-use crate::raft::peers::Lane;
+use crate::raft::peers::ConnectionClass;
 
-/// How often a node looks whether it has moved.
-const LOOK: Duration = Duration::from_secs(1);
-/// How long it waits between two tries in the end: an overloaded cluster without a leader has other things to do.
-const LONGEST_PAUSE: Duration = Duration::from_secs(8);
-/// How long the leader may take to look into it.
-const ANSWER: Duration = Duration::from_secs(15);
+/// Interval between checks of whether this node's address has changed.
+const POLL_INTERVAL: Duration = Duration::from_secs(1);
+/// Maximum backoff between two attempts, to avoid adding load to an overloaded cluster without a
+/// leader.
+const MAX_RETRY_DELAY: Duration = Duration::from_secs(8);
+/// Timeout for the leader to verify and record the new address.
+const ANNOUNCE_TIMEOUT: Duration = Duration::from_secs(15);
 
-/// Keeps the file of addresses, and tells the others if this node has moved; ends with the node.
+/// Keeps the address file up to date, and announces this node's address if it has changed. Runs
+/// until the node stops.
 pub async fn watch(node: Node) {
-    let mut tick = Ticker::new(node.0.started, LOOK);
+    let mut tick = Ticker::new(node.0.started, POLL_INTERVAL);
     let own = Member {
         id: node.0.identity.id,
         peer_address: node.0.options.peer_address.clone(),
         client_address: node.0.options.client_address.clone(),
         incarnation: node.0.identity.incarnation,
     };
-    let shut_out = &node.0.link.peers.shut_out;
-    // Whether nobody else was at its address when it looked.
+    let rejections = &node.0.link.peers.rejections;
+    // Whether a check has found no duplicate of this node at its recorded address.
     let mut alone = false;
-    let (mut again, mut pause) = (Instant::now(), LOOK);
+    let (mut again, mut pause) = (Instant::now(), POLL_INTERVAL);
     loop {
         let now = tick.tick().await;
-        if node.ending() {
+        if node.is_stopping() {
             return;
         }
-        keep(&node).await;
-        let members = committed(&node);
+        persist_addresses(&node).await;
+        let members = committed_members(&node);
         let same = |member: &&Member| member.id == own.id && member.incarnation == own.incarnation;
         let Some(recorded) = members.iter().find(same) else { continue };
-        let led = node.known_leader(&node.0.link.raft.now()).is_some();
+        let led = node.known_leader(&node.0.link.raft.current_metrics()).is_some();
         let right = *recorded == own;
         if now < again || (led && right && alone) {
             continue;
         }
         again = now + pause;
-        pause = (pause * 2).min(LONGEST_PAUSE);
-        if another_answers(&node, &recorded.peer_address).await {
+        pause = (pause * 2).min(MAX_RETRY_DELAY);
+        if is_duplicate_running(&node, &recorded.peer_address).await {
             node.fail(&format!(
-                "another server answers as node {} at {}, where the others know it: stop that one for good if this one has taken \
+                "another server answers as node {} at {}, where the others know it: stop that one permanently if this one has taken \
                  its place; else this data directory is a copy, and must not be used",
                 own.id, recorded.peer_address
             ));
@@ -61,43 +64,48 @@ pub async fn watch(node: Node) {
         if led && right {
             continue;
         }
-        // Who hears of no leader may be the one that another has taken the place of: the leader says so then.
+        // A node that knows no leader may have been replaced by another server. The leader reports
+        // that in its response.
         match announce(&node, &own, &members).await {
-            // The answer is that of a node that stops.
-            Err(_) if node.ending() => return,
-            // It is reached where it is known, perhaps through a NAT, and its configuration may be wrong.
+            // The error is caused by this node's own shutdown.
+            Err(_) if node.is_stopping() => return,
+            // This node is reachable at its recorded address, perhaps through NAT, so its
+            // configured address may be wrong.
             Err(refused) if led => {
                 let why = refused.map(|(_, why)| why);
-                let why =
-                    why.as_deref().unwrap_or("no other server says that it reaches this one there");
-                shut_out.not_recorded(&own.peer_address, why);
+                let why = why.as_deref().unwrap_or(
+                    "no other server has confirmed that it can reach this server at that address",
+                );
+                rejections.on_address_not_accepted(&own.peer_address, why);
             }
-            Err(Some((by, why))) => shut_out.refused_by(by, &why),
+            Err(Some((by, why))) => rejections.on_refused_by(by, &why),
             Ok(()) | Err(None) => {}
         }
     }
 }
 
-fn committed(node: &Node) -> Vec<Member> {
-    let metrics = node.0.link.raft.now();
+fn committed_members(node: &Node) -> Vec<Member> {
+    let metrics = node.0.link.raft.current_metrics();
     metrics.committed_membership_config.nodes().map(|(_, member)| member.clone()).collect()
 }
 
-/// Whether another process with this node's identity is at an address. One with its certificate and an empty data directory is not meant: the
-/// others refuse that.
-async fn another_answers(node: &Node, address: &str) -> bool {
+/// Returns true if another process with this node's identity responds at `address`. A process with
+/// this node's certificate but an empty data directory does not count, because the other members
+/// reject it.
+async fn is_duplicate_running(node: &Node, address: &str) -> bool {
     let peers = &node.0.link.peers;
     let own = &node.0.identity;
-    let hello = peers.answers_at(own.id, address).await;
+    let hello = peers.try_hello(own.id, address).await;
     hello.is_some_and(|hello| {
-        hello.process != peers.process() && hello.incarnation == own.incarnation
+        hello.process_id != peers.process_id() && hello.incarnation == own.incarnation
     })
 }
 
-/// Has the leader record where this node is. If that is this node, another member has to reach it there.
+/// Asks the leader to record this node's address. If this node is the leader, another member must
+/// first reach it at that address.
 ///
 /// # Errors
-/// Who refused it and why; nothing if there is no leader.
+/// Returns the node that refused and its reason, or `None` if there is no leader.
 async fn announce(
     node: &Node,
     own: &Member,
@@ -107,9 +115,9 @@ async fn announce(
     let change = Change::Relocate(own.clone());
     let mut answer = if members.len() > 1 { Err(None) } else { Ok(()) };
     for member in members.iter().filter(|member| member.id != own.id) {
-        let Ok(mut client) = link.peers.client(member, Lane::Control) else { continue };
+        let Ok(mut client) = link.peers.client(member, ConnectionClass::Control) else { continue };
         let mut request: Request<pb::MembershipRequest> = Request::new(change_to_wire(&change));
-        request.set_timeout(ANSWER);
+        request.set_timeout(ANNOUNCE_TIMEOUT);
         match client.membership(request).await {
             Ok(_) => {
                 answer = Ok(());
@@ -118,34 +126,34 @@ async fn announce(
             Err(status) if status.code() == Code::FailedPrecondition => {
                 answer = Err(Some((member.id, status.message().to_owned())));
             }
-            // It does not lead, or is not there.
+            // The member is not the leader, or is unreachable.
             Err(_) => {}
         }
     }
     if answer.is_ok() && link.raft.is_leader() {
         let changed = link.change_here(change).await;
-        return changed.map(drop).map_err(|error| Some((own.id, error.why())));
+        return changed.map(drop).map_err(|error| Some((own.id, error.into_reason())));
     }
     answer
 }
 
-/// Notes in the data directory where the members are, if that has changed.
-pub async fn keep(node: &Node) {
+/// Writes the members' addresses to the data directory if they have changed.
+pub async fn persist_addresses(node: &Node) {
     let Some(book) = node.0.link.peers.book() else { return };
-    let Some(now) = book.follow() else { return };
+    let Some(now) = book.sync_with_membership() else { return };
     let writing = node.clone();
     let written =
-        holdfast_core::runtime::blocking(move || writing.0.data_dir.keep_addresses(&now)).await;
+        holdfast_core::runtime::blocking(move || writing.0.data_dir.save_addresses(&now)).await;
     let error = match written {
         Ok(Ok(())) => None,
         Ok(Err(error)) => Some(error),
-        // The node ends.
+        // The node is shutting down.
         Err(_) => return,
     };
-    // The log has them too: whoever looks from outside sees the older ones.
-    if book.note_written(error.is_none())
+    // The addresses are also in the log. Only external readers of the file see stale addresses.
+    if book.record_write_result(error.is_none())
         && let Some(error) = error
     {
-        tracing::warn!(%error, "the members' addresses can't be saved in the data directory");
+        tracing::warn!(%error, event = "raft.address_file_write_failed", "the members' addresses can't be saved in the data directory");
     }
 }

@@ -1,8 +1,9 @@
-//! Members take their snapshots one after another.
+//! Staggers snapshots, so that members take them one at a time.
 //!
-//! All have the same log, so all would take one at the same moment; with the processors and disks of all busy, every write
-//! would wait for it. While one takes its own, a majority of the others goes on at full speed. Followers go first: the
-//! leader has the most to do beside it.
+//! All members have the same log, so they would otherwise take snapshots at the same moment. With
+//! every CPU and disk busy, every write would be delayed. While one member takes a snapshot, the
+//! others form a majority that continues at full speed. Followers go first, because the leader has
+//! the most other work.
 
 use holdfast_core::domain::NodeId;
 use holdfast_proto::peer::v1 as pb;
@@ -10,12 +11,13 @@ use holdfast_proto::peer::v1 as pb;
 use super::compare;
 use crate::raft::node::Node;
 
-/// Whether no other member takes a snapshot, and none that goes first wants to. Who does not answer, and so does not hold
-/// anything up either, is not waited for.
-pub(crate) async fn has_come(node: &Node) -> bool {
-    *node.0.link.turn.lock() = pb::SnapshotTurn::Wanted;
-    let (answers, _) = compare::ask_others(node).await;
-    let leader = node.0.link.raft.now().current_leader.map(NodeId::new);
+/// Returns true if no other member is taking a snapshot and no member with higher priority is
+/// waiting to take one. An unresponsive member is not waited for, because it does not hold anything
+/// up.
+pub(crate) async fn is_own_turn(node: &Node) -> bool {
+    *node.0.link.snapshot_turn.lock() = pb::SnapshotTurn::Wanted;
+    let (answers, _) = compare::query_other_members(node).await;
+    let leader = node.0.link.raft.current_metrics().current_leader.map(NodeId::new);
     let others = answers.iter().map(|(id, answer)| (*id, answer.snapshot_turn()));
     goes_first(node.0.identity.id, leader, others)
 }
@@ -25,10 +27,10 @@ fn goes_first(
     leader: Option<NodeId>,
     mut others: impl Iterator<Item = (NodeId, pb::SnapshotTurn)>,
 ) -> bool {
-    let place = |id: NodeId| (Some(id) == leader, id);
+    let rank = |id: NodeId| (Some(id) == leader, id);
     others.all(|(id, turn)| match turn {
         pb::SnapshotTurn::Unspecified => true,
-        pb::SnapshotTurn::Wanted => place(own) < place(id),
+        pb::SnapshotTurn::Wanted => rank(own) < rank(id),
         pb::SnapshotTurn::Taking => false,
     })
 }
@@ -44,7 +46,7 @@ mod tests {
     }
 
     #[test]
-    fn of_those_that_want_a_snapshot_one_goes_and_the_leader_last() {
+    fn one_waiting_member_goes_at_a_time_and_the_leader_goes_last() {
         assert!(!first(1, 1, &[(2, Wanted), (3, Wanted)]));
         assert!(first(2, 1, &[(1, Wanted), (3, Wanted)]));
         assert!(!first(3, 1, &[(1, Wanted), (2, Wanted)]));
@@ -52,13 +54,13 @@ mod tests {
     }
 
     #[test]
-    fn nobody_goes_while_another_member_takes_one() {
+    fn no_member_starts_while_another_is_taking_a_snapshot() {
         assert!(!first(2, 1, &[(1, Taking), (3, Unspecified)]));
         assert!(!first(2, 1, &[(1, Wanted), (3, Taking)]));
     }
 
     #[test]
-    fn who_does_not_answer_is_not_waited_for() {
+    fn unresponsive_members_are_not_waited_for() {
         assert!(first(1, 1, &[]));
         assert!(!first(3, 1, &[(2, Wanted)]));
     }

@@ -1,8 +1,9 @@
-//! When snapshots are taken, and what is done about one that can't be taken or has rotted.
+//! Schedules snapshots, and handles snapshots that cannot be built or are corrupt.
 //!
-//! They are built beside openraft, which takes a failed build for the end of the node: a disk that is full now is no
-//! reason for a healthy node to die. A fault of the disk or of the view is one. A published file may rot, too: when a
-//! receiver refuses it or it can't be read, it is verified, replaced by a new one, and dropped.
+//! Snapshots are built outside openraft, which treats a failed build as fatal. A temporarily full
+//! disk is no reason to stop a healthy node, but a fault of the disk or the state store is. A
+//! published file can also become corrupt. When a receiver refuses it or it cannot be read, it is
+//! verified, replaced by a new snapshot and discarded.
 
 use std::error::Error;
 use std::io;
@@ -17,23 +18,25 @@ use super::snapshot_turn;
 use super::ticker::Ticker;
 use crate::raft::node::Node;
 use crate::storage::snapshot::{SnapshotError, SnapshotFile};
-use crate::storage::view::ViewError;
+use crate::storage::state_store::StateStoreError;
 
-/// How often the size of the log is looked at.
-const LOOK: Duration = Duration::from_secs(1);
-/// How often the published snapshot is read and checked, besides at the start: rot would else show only when the snapshot is
-/// needed, and then this node may have nothing else to begin from.
-const SCRUB: Duration = Duration::from_secs(3600);
-/// How many times what makes a snapshot due the log may grow while others take theirs. Then it is taken all the same.
-const PATIENCE: u64 = 2;
-/// How long to wait after a failure before the next try.
-const AFTER_FAILURE: Duration = Duration::from_secs(30);
+/// Interval between checks of the log size.
+const POLL_INTERVAL: Duration = Duration::from_secs(1);
+/// Interval between scrubs of the published snapshot, which is also scrubbed at startup. Corruption
+/// would otherwise go unnoticed until the snapshot is needed, when this node may have nothing else
+/// to recover from.
+const SCRUB_INTERVAL: Duration = Duration::from_secs(3600);
+/// While other members take their snapshots, the log may grow to this multiple of the snapshot
+/// threshold. Beyond that, the snapshot is taken regardless.
+const MAX_OVERDUE_FACTOR: u64 = 2;
+/// Delay before a retry after a failure.
+const RETRY_DELAY: Duration = Duration::from_secs(30);
 
-/// Takes snapshots when the log has grown to the size of the last one, and looks at those that others refuse; ends
-/// with the node.
+/// Takes a snapshot whenever the log has grown by the size of the last snapshot, and verifies
+/// snapshots that other members refuse. Runs until the node stops.
 pub async fn watch(node: Node) {
-    let mut tick = Ticker::new(node.0.started, LOOK);
-    let mut growth = Growth::default();
+    let mut tick = Ticker::new(node.0.started, POLL_INTERVAL);
+    let mut growth = LogGrowth::default();
     let mut not_before = Instant::now();
     let mut scrub_at = Instant::now();
     loop {
@@ -41,15 +44,15 @@ pub async fn watch(node: Node) {
             _ = tick.tick() => {}
             () = node.0.link.peers.snapshot_refused() => {
                 if !replace_if_damaged(&node).await {
-                    not_before = Instant::now() + AFTER_FAILURE;
+                    not_before = Instant::now() + RETRY_DELAY;
                 }
             }
         }
-        if node.ending() {
+        if node.is_stopping() {
             return;
         }
         if Instant::now() >= scrub_at {
-            let pause = if replace_if_damaged(&node).await { SCRUB } else { AFTER_FAILURE };
+            let pause = if replace_if_damaged(&node).await { SCRUB_INTERVAL } else { RETRY_DELAY };
             scrub_at = Instant::now() + pause;
         }
         let snapshot = node.0.snapshots.current().map(|file| (file.meta().last, file.bytes()));
@@ -57,51 +60,60 @@ pub async fn watch(node: Node) {
         let grown = growth.since(snapshot.and_then(|(at, _)| at), node.0.link.wal.disk_bytes());
         let least = last_bytes.max(node.0.options.sizes.snapshot_floor_bytes);
         if grown <= least || Instant::now() < not_before {
-            *node.0.link.turn.lock() = SnapshotTurn::Unspecified;
+            *node.0.link.snapshot_turn.lock() = SnapshotTurn::Unspecified;
             continue;
         }
-        // The state has grown by no more than the log has; the file is made beside the one that it replaces.
-        let room = has_room(&node, last_bytes.saturating_add(grown));
-        let overdue = grown / PATIENCE > least;
-        if room && !overdue && !snapshot_turn::has_come(&node).await {
+        // The state has grown by at most as much as the log, and the new file is written while the
+        // old one still exists.
+        let enough_space = has_disk_space(&node, last_bytes.saturating_add(grown));
+        let overdue = grown / MAX_OVERDUE_FACTOR > least;
+        if enough_space && !overdue && !snapshot_turn::is_own_turn(&node).await {
             continue;
         }
-        if !room || take(&node).await.is_none() {
-            not_before = Instant::now() + AFTER_FAILURE;
+        if !enough_space || take(&node).await.is_none() {
+            not_before = Instant::now() + RETRY_DELAY;
         }
     }
 }
 
-/// Whether there is room on the disk for a snapshot of `needed` bytes.
-fn has_room(node: &Node, needed: u64) -> bool {
-    let room = node.0.snapshots.free_bytes().map(|free| free > needed && !node.0.link.disk_low());
-    match room {
+/// Returns true if there is enough free disk space for a snapshot of `needed` bytes.
+fn has_disk_space(node: &Node, needed: u64) -> bool {
+    let enough_space =
+        node.0.snapshots.free_bytes().map(|free| free > needed && !node.0.link.disk_low());
+    match enough_space {
         Ok(true) => return true,
-        Ok(false) => tracing::warn!(needed, "no snapshot is taken: too little disk space is left"),
-        Err(error) => tracing::warn!(%error, "the free disk space can't be read"),
+        Ok(false) => tracing::warn!(
+            needed,
+            event = "snapshot.disk_low",
+            "no snapshot is taken: too little disk space is left"
+        ),
+        Err(error) => {
+            tracing::warn!(%error, event = "snapshot.free_space_unknown", "the free disk space can't be read")
+        }
     }
     false
 }
 
 impl Node {
-    /// Takes a snapshot of the state as it is now, for a backup. `None` if there is none: the log says why.
+    /// Takes a snapshot of the current state, for a backup. Returns `None` on failure; the reason
+    /// is logged.
     pub async fn take_snapshot(&self) -> Option<SnapshotFile> {
         let last_bytes = self.0.snapshots.current().map_or(0, |file| file.bytes());
-        if has_room(self, last_bytes) { take(self).await } else { None }
+        if has_disk_space(self, last_bytes) { take(self).await } else { None }
     }
 }
 
-/// Takes a snapshot, which the others are told meanwhile, and tells openraft of it.
+/// Takes a snapshot and notifies openraft. Other members see the turn as taken in the meantime.
 async fn take(node: &Node) -> Option<SnapshotFile> {
-    *node.0.link.turn.lock() = SnapshotTurn::Taking;
+    *node.0.link.snapshot_turn.lock() = SnapshotTurn::Taking;
     let taken = build(node).await;
-    *node.0.link.turn.lock() = SnapshotTurn::Unspecified;
+    *node.0.link.snapshot_turn.lock() = SnapshotTurn::Unspecified;
     taken
 }
 
 async fn build(node: &Node) -> Option<SnapshotFile> {
     let started = Instant::now();
-    let (view, snapshots) = (node.0.applied.view.clone(), node.0.snapshots.clone());
+    let (view, snapshots) = (node.0.applied.state_store.clone(), node.0.snapshots.clone());
     let built = holdfast_core::runtime::blocking(move || snapshots.build(&view)).await;
     let file = match built {
         Ok(Ok(file)) => {
@@ -116,61 +128,70 @@ async fn build(node: &Node) -> Option<SnapshotFile> {
             } else {
                 tracing::warn!(
                     error = with_causes(&error),
+                    event = "snapshot.build_failed",
                     "taking a snapshot failed; retrying later"
                 );
             }
             return None;
         }
         Err(error) => {
-            tracing::error!(%error, "taking a snapshot was interrupted");
+            tracing::error!(%error, event = "snapshot.build_interrupted", "taking a snapshot was interrupted");
             return None;
         }
     };
     if let Err(error) = node.0.link.raft.snapshot_taken().await {
-        tracing::warn!(%error, "the consensus could not be notified of a snapshot");
+        tracing::warn!(%error, event = "snapshot.notify_failed", "the consensus could not be notified of a snapshot");
     }
     Some(file)
 }
 
-/// Verifies the snapshot that this node offers, and replaces it by a new one if it is damaged. False if that failed.
+/// Verifies this node's published snapshot, and replaces it with a new one if it is corrupt.
+/// Returns false if that failed.
 async fn replace_if_damaged(node: &Node) -> bool {
     let Some(file) = node.0.snapshots.current() else { return true };
     let checked = {
         let file: SnapshotFile = file.clone();
-        holdfast_core::runtime::blocking(move || file.verify_behind()).await
+        holdfast_core::runtime::blocking(move || file.verify_at_low_priority()).await
     };
     match checked {
         Ok(Ok(())) => return true,
         Ok(Err(error)) => {
-            tracing::error!(error = with_causes(&error), "a published snapshot is damaged")
+            tracing::error!(
+                error = with_causes(&error),
+                event = "snapshot.corrupt",
+                "a published snapshot is damaged"
+            )
         }
         Err(error) => {
-            tracing::error!(%error, "verifying a snapshot was interrupted");
+            tracing::error!(%error, event = "snapshot.verify_interrupted", "verifying a snapshot was interrupted");
             return false;
         }
     }
-    // First the new one: without any, openraft has nothing to send, and takes that for the end of the node.
+    // Build the new snapshot first. Without any snapshot openraft has nothing to send, which it
+    // treats as fatal.
     let replaced = take(node).await.is_some();
     if replaced {
         let node = node.clone();
-        // If the server ends meanwhile, its next start finds the damage again.
+        // If the server stops in the meantime, it detects the corruption again at its next start.
         drop(holdfast_core::runtime::blocking(move || node.0.snapshots.discard(&file)).await);
     }
     replaced
 }
 
-/// Whether a failed build says that the node can't be trusted any more. Want of room passes, and so does what an export is given
-/// up for: a snapshot that came from the leader meanwhile, or more writes than it could keep apart.
+/// Returns true if a failed build means that the node can no longer be trusted. Lack of disk space
+/// is transient. So are the reasons for abandoning an export: a snapshot that arrived from the
+/// leader in the meantime, or more concurrent writes than the export could isolate.
 pub(crate) fn is_fault(error: &SnapshotError) -> bool {
-    // The view says want of room in its own words; every other cause of it is the operating system's.
-    let passes = matches!(
+    // The state store reports lack of disk space with its own error. In all other cases it is an
+    // operating system error.
+    let is_transient = matches!(
         error,
         SnapshotError::TooLarge
-            | SnapshotError::View(ViewError::Store(
-                StoreError::NoRoom | StoreError::Abandoned(_) | StoreError::Closed
+            | SnapshotError::StateStore(StateStoreError::Store(
+                StoreError::LowDiskSpace | StoreError::Abandoned(_) | StoreError::Closed
             ))
     );
-    if passes {
+    if is_transient {
         return false;
     }
     let mut cause: Option<&(dyn Error + 'static)> = Some(error);
@@ -184,18 +205,21 @@ pub(crate) fn is_fault(error: &SnapshotError) -> bool {
     true
 }
 
-/// How far the log has grown since the last snapshot.
+/// Tracks the growth of the log since the last snapshot.
 #[derive(Default)]
-struct Growth {
-    /// The snapshot that growth is counted from; `None` before the first look.
+struct LogGrowth {
+    /// The snapshot from which growth is measured. `None` before the first poll.
     since: Option<Option<Position>>,
     smallest: u64,
 }
 
-impl Growth {
-    /// The log's growth, given the newest snapshot's position and the log's present size. The log is at its smallest
-    /// some time after a snapshot, when it has been purged. How small it was before the node started nobody knows: what
-    /// it had grown to by then counts, or a node that is often started again would never take a snapshot.
+impl LogGrowth {
+    /// Returns the growth of the log in bytes, given the newest snapshot's position and the current
+    /// log size.
+    ///
+    /// The log is smallest some time after a snapshot, once it has been purged. Its minimum before
+    /// the node started is unknown, so its whole size at startup counts as growth. Otherwise a node
+    /// that restarts frequently would never take a snapshot.
     fn since(&mut self, snapshot: Option<Position>, bytes: u64) -> u64 {
         if self.since != Some(snapshot) {
             let smallest = if self.since.is_none() { 0 } else { bytes };
@@ -212,7 +236,7 @@ mod tests {
 
     #[test]
     fn growth_is_counted_from_the_smallest_size_since_the_last_snapshot() {
-        let mut growth = Growth::default();
+        let mut growth = LogGrowth::default();
         let at = |index| Some(Position { term: 1, index });
         assert_eq!(growth.since(None, 100), 100);
         assert_eq!(growth.since(at(5), 150), 0);
@@ -222,20 +246,20 @@ mod tests {
     }
 
     #[test]
-    fn what_the_log_had_grown_to_before_a_start_counts() {
+    fn log_size_at_startup_counts_as_growth() {
         let at = Some(Position { term: 1, index: 5 });
-        assert_eq!(Growth::default().since(at, 100), 100);
+        assert_eq!(LogGrowth::default().since(at, 100), 100);
     }
 
     #[test]
-    fn a_full_disk_passes_and_any_other_failure_of_a_build_is_a_fault() {
+    fn full_disk_is_transient_and_other_build_failures_are_faults() {
         let io = |kind: io::ErrorKind| SnapshotError::Io(io::Error::from(kind));
         assert!(!is_fault(&io(io::ErrorKind::StorageFull)));
         assert!(!is_fault(&io(io::ErrorKind::QuotaExceeded)));
         assert!(!is_fault(&SnapshotError::TooLarge));
-        assert!(!is_fault(&StoreError::NoRoom.into()));
-        // A snapshot of the leader replaced the view meanwhile.
-        assert!(!is_fault(&StoreError::Abandoned("the view was replaced").into()));
+        assert!(!is_fault(&StoreError::LowDiskSpace.into()));
+        // A snapshot from the leader replaced the state store during the build.
+        assert!(!is_fault(&StoreError::Abandoned("the state store was replaced").into()));
         assert!(is_fault(&StoreError::Engine("it failed".into()).into()));
         assert!(is_fault(&io(io::ErrorKind::Other)));
         assert!(is_fault(&SnapshotError::Damaged { path: "x".into(), what: "changed" }));

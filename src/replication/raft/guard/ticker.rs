@@ -1,16 +1,18 @@
-//! Timers of a node, on one grid. To wake an idle thread costs more than what it then does, so what is due together shares a wake-up.
+//! Timers that are aligned to a common origin. Waking an idle thread costs more than the work that
+//! it then does, so timers that are due together share one wake-up.
 
 use std::time::Duration;
 
 use tokio::time::Instant;
 
-/// The first multiple of `period` since `origin` that is later than `after`.
-pub(super) fn on_grid(origin: Instant, period: Duration, after: Instant) -> Instant {
+/// Returns the first instant after `after` that is a multiple of `period` from `origin`.
+pub(super) fn next_aligned(origin: Instant, period: Duration, after: Instant) -> Instant {
     let past = after.saturating_duration_since(origin).as_nanos().checked_rem(period.as_nanos());
     after + period - Duration::from_nanos_u128(past.unwrap_or(0))
 }
 
-/// Ticks at once, and then at the multiples of a period. A late tick is never followed by another within half a period.
+/// A timer that ticks immediately and then at multiples of a period. A late tick is never followed
+/// by another within half a period.
 pub(super) struct Ticker {
     origin: Instant,
     period: Duration,
@@ -22,14 +24,14 @@ impl Ticker {
         Self { origin, period, next: Instant::now() }
     }
 
-    /// Waits for the next tick, and says when it was due. Loses nothing if it is given up.
+    /// Waits for the next tick, and returns the time at which it was due. Cancel-safe.
     pub(super) async fn tick(&mut self) -> Instant {
         tokio::time::sleep_until(self.next).await;
-        let next = on_grid(self.origin, self.period, Instant::now() + self.period / 2);
+        let next = next_aligned(self.origin, self.period, Instant::now() + self.period / 2);
         std::mem::replace(&mut self.next, next)
     }
 
-    /// Has the next tick come after this time instead.
+    /// Reschedules the next tick to `time` from now.
     pub(super) fn reset_after(&mut self, time: Duration) {
         self.next = Instant::now() + time;
     }
@@ -40,7 +42,7 @@ mod tests {
     use super::*;
 
     #[tokio::test(start_paused = true)]
-    async fn ticks_return_to_the_grid_after_a_late_one_and_leave_half_a_period() {
+    async fn ticks_realign_after_a_late_tick_and_stay_half_a_period_apart() {
         let origin = Instant::now();
         let mut ticker = Ticker::new(origin, Duration::from_millis(200));
         let mut ticks = Vec::new();

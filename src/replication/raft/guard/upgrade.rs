@@ -1,24 +1,26 @@
-//! A leader raises the version of the state as soon as all members know the next one.
+//! Makes the leader upgrade the state version as soon as all members support the next one.
 
 use std::time::Duration;
 
 use super::ticker::Ticker;
 use crate::raft::node::Node;
 
-/// How often a leader asks the members, as long as it knows a newer version than the state has.
-const LOOK: Duration = Duration::from_secs(1);
+/// Interval at which the leader queries the members while it supports a newer version than the
+/// current state version.
+const POLL_INTERVAL: Duration = Duration::from_secs(1);
 
-/// Raises the version one by one, when this node is the leader; ends with the node, or with the newest version that it knows.
+/// Upgrades the state version one step at a time while this node is the leader. Runs until the node
+/// stops or the newest supported version is reached.
 pub(super) async fn watch(node: Node) {
     let link = &node.0.link;
-    let mut tick = Ticker::new(node.0.started, LOOK);
-    while link.applied.version() < link.applied.knows {
+    let mut tick = Ticker::new(node.0.started, POLL_INTERVAL);
+    while link.applied.version() < link.applied.supported_version {
         tick.tick().await;
-        if node.ending() {
+        if node.is_stopping() {
             return;
         }
-        if link.raft.is_leader() && link.applied.heads().cluster.is_some() {
-            link.raise().await;
+        if link.raft.is_leader() && link.applied.meta().cluster.is_some() {
+            link.try_upgrade_version().await;
         }
     }
 }

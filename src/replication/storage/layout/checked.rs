@@ -6,18 +6,18 @@ use holdfast_core::fs::Fs;
 
 use super::LayoutError;
 
-/// The text with its checksum.
+/// Appends the checksum line to `text`.
 pub(in crate::storage) fn with_checksum(mut text: String) -> Vec<u8> {
     let checksum = crc32c::crc32c(text.as_bytes());
     text.push_str(&format!("crc32c {checksum:08x}\n"));
     text.into_bytes()
 }
 
-/// Reads a file without its checksum, which has to be right.
+/// Reads a file, verifies its checksum, and returns the text without the checksum line.
 pub(in crate::storage) fn read_checked(fs: &Fs, file: &Path) -> Result<String, LayoutError> {
     let damaged = |what| LayoutError::Damaged { file: file.to_owned(), what };
     let contents = fs.read_file(file)?;
-    let text = String::from_utf8(contents).map_err(|_| damaged("it is no text"))?;
+    let text = String::from_utf8(contents).map_err(|_| damaged("it is not UTF-8 text"))?;
     let body = text.rfind("crc32c ").and_then(|at| text.get(..at)).unwrap_or_default().to_owned();
     if with_checksum(body.clone()) == text.as_bytes() {
         Ok(body)
@@ -26,15 +26,15 @@ pub(in crate::storage) fn read_checked(fs: &Fs, file: &Path) -> Result<String, L
     }
 }
 
-/// A file with the checksum that its text should have.
+/// Returns `contents` with the checksum recomputed to match the text.
 #[cfg(any(test, feature = "testing"))]
-pub(in crate::storage) fn mended(contents: &[u8]) -> Vec<u8> {
+pub(in crate::storage) fn with_fixed_checksum(contents: &[u8]) -> Vec<u8> {
     let text = String::from_utf8_lossy(contents);
     let body = text.rfind("crc32c ").and_then(|at| text.get(..at)).unwrap_or_default();
     with_checksum(body.to_owned())
 }
 
-/// The value of the line `name value`.
+/// Parses the value from the line `name value`.
 pub(in crate::storage) fn field<T: std::str::FromStr>(text: &str, name: &str) -> Option<T> {
     text.lines().find_map(|line| line.strip_prefix(name)?.strip_prefix(' ')?.parse().ok())
 }

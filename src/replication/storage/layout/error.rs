@@ -1,4 +1,4 @@
-//! Why a data directory can't be used.
+//! Errors that prevent the use of a data directory.
 
 use std::io;
 use std::path::PathBuf;
@@ -7,99 +7,78 @@ use holdfast_core::domain::{ClusterId, NodeId};
 
 use super::FORMAT;
 
-/// The data directory can't be used. Nothing in it was changed.
+/// The reason why a data directory cannot be used. Nothing in the directory was changed.
 #[derive(Debug, thiserror::Error)]
 pub enum LayoutError {
-    /// Another process has it.
+    /// Another process has locked the directory.
     #[error("{} is in use by another process: stop that one first", path.display())]
-    InUse {
-        /// The directory.
-        path: PathBuf,
-    },
-    /// It belongs to another cluster.
+    InUse { path: PathBuf },
+    /// The directory belongs to another cluster.
     #[error(
         "{} belongs to cluster {found}, and the configuration says {expected}: correct one of them; never copy a data \
          directory to another cluster", path.display()
     )]
     AnotherCluster {
-        /// The directory.
         path: PathBuf,
-        /// The cluster in its identity.
+        /// The cluster in the `IDENTITY` file.
         found: ClusterId,
         /// The configured cluster.
         expected: ClusterId,
     },
-    /// It belongs to another node.
+    /// The directory belongs to another node.
     #[error(
         "{} belongs to node {found}, and the configuration says {expected}: correct one of them; never give a data \
          directory to another node", path.display()
     )]
     AnotherNode {
-        /// The directory.
         path: PathBuf,
-        /// The node in its identity.
+        /// The node in the `IDENTITY` file.
         found: NodeId,
         /// The configured node.
         expected: NodeId,
     },
-    /// A newer version wrote it.
+    /// A newer version of Holdfast wrote the directory.
     #[error("{} has layout version {found}; this program reads up to {FORMAT}: start the newer version", path.display())]
     NewerFormat {
-        /// The directory.
         path: PathBuf,
-        /// Its version.
+        /// The layout version of the directory.
         found: u32,
     },
-    /// There are files, but no identity.
+    /// The directory contains files but no `IDENTITY`.
     #[error(
         "{} is not empty ({example:?} is in it) and has no IDENTITY: name an empty directory. If this node's IDENTITY \
          was lost, replace the node by one with a fresh node id", path.display()
     )]
     NoIdentity {
-        /// The directory.
         path: PathBuf,
-        /// One of the names in it.
+        /// The name of one of the files in the directory.
         example: String,
     },
-    /// I7: it is an older copy, as a leader proved.
+    /// A leader has shown that the directory is an older copy (I7).
     #[error(
         "{} says that this data directory is an older copy: the node had acknowledged entries that are not in it. \
-         Replace the node by one with a fresh node id (docs/operations.md, \"Replace a node\")", file.display()
+         Replace the node by one with a fresh node id (docs/troubleshoot/index.md, \"Replace a node\")", file.display()
     )]
     Outdated {
-        /// The file.
+        /// The `OUTDATED` marker.
         file: PathBuf,
     },
-    /// It is being filled from a backup, or that was interrupted.
+    /// A restore from a backup is in progress or was interrupted.
     #[error("{} is half-restored from a backup: run `holdfast restore` again", path.display())]
-    Restoring {
-        /// The directory.
-        path: PathBuf,
-    },
-    /// Something is to be restored into it, and it has the data of a server.
-    #[error("{} has the data of a server, which nothing is restored over: name an empty data_dir", path.display())]
-    Used {
-        /// The directory.
-        path: PathBuf,
-    },
+    Restoring { path: PathBuf },
+    /// The target of a restore already contains a server's data.
+    #[error("{} has the data of a server, and a restore never overwrites it: specify an empty data_dir", path.display())]
+    Used { path: PathBuf },
     /// One of the small files is damaged.
     #[error("{} is damaged: {what}. Restore the file, or replace the node by one with a fresh node id", file.display())]
-    Damaged {
-        /// The file.
-        file: PathBuf,
-        /// What is wrong.
-        what: &'static str,
-    },
-    /// The members' addresses are not readable. The server knows them from its log too.
+    Damaged { file: PathBuf, what: &'static str },
+    /// The `ADDRESSES` file is damaged. The server can also get the addresses from its log.
     #[error(
-        "{} is damaged: the server writes it anew when it runs; addresses that were set by hand have to be set again",
+        "{} is damaged: the server rewrites it when it runs; addresses that were set by hand have to be set again",
         file.display()
     )]
-    Addresses {
-        /// The file.
-        file: PathBuf,
-    },
-    /// The disk failed.
+    Addresses { file: PathBuf },
+    /// A file operation failed.
     #[error("the data directory can't be read or written: {0}")]
     Io(#[from] io::Error),
 }

@@ -1,4 +1,4 @@
-//! Whether a node has ever been a member.
+//! The `JOINED` marker, which records whether a node has ever been a member.
 
 use std::path::PathBuf;
 
@@ -8,29 +8,30 @@ use holdfast_core::fs::{self, Fs};
 use super::LayoutError;
 use super::checked::{field, read_checked, with_checksum};
 
-/// The note that a node has been a member: from then on an empty log means a lost one (I7). Holds no lock.
+/// A handle to the marker which records that a node has been a member. Once the marker is set, an
+/// empty log means that the log was lost (I7). The handle holds no lock.
 #[derive(Debug)]
-pub struct Joined {
+pub struct JoinedMarker {
     pub(super) fs: Fs,
     pub(super) file: PathBuf,
     pub(super) ready: PathBuf,
     pub(super) incarnation: Incarnation,
 }
 
-impl Joined {
-    /// Makes it, durably.
+impl JoinedMarker {
+    /// Sets the marker durably.
     ///
     /// # Errors
-    /// If it can't be written.
-    pub fn note(&self) -> Result<(), LayoutError> {
-        if self.is_noted()? {
+    /// Fails if the marker cannot be written.
+    pub fn set(&self) -> Result<(), LayoutError> {
+        if self.is_set()? {
             return Ok(());
         }
         self.fs.rename(&self.ready, &self.file)?;
         Ok(self.fs.sync_dir(fs::parent(&self.file))?)
     }
 
-    /// Takes the room for it.
+    /// Reserves disk space for the marker by writing it under its provisional name.
     pub(super) fn prepare(&self) -> Result<(), LayoutError> {
         if self.fs.exists(&self.file)? || self.fs.exists(&self.ready)? {
             return Ok(());
@@ -39,11 +40,11 @@ impl Joined {
         Ok(self.fs.write_atomically(&self.ready, &text)?)
     }
 
-    /// Whether this node has ever been a member of the cluster.
+    /// Returns true if this node has ever been a member of the cluster.
     ///
     /// # Errors
-    /// If the marker can't be read, is damaged, or stems from another incarnation.
-    pub fn is_noted(&self) -> Result<bool, LayoutError> {
+    /// Fails if the marker cannot be read, is damaged, or belongs to another incarnation.
+    pub fn is_set(&self) -> Result<bool, LayoutError> {
         if !self.fs.exists(&self.file)? {
             return Ok(false);
         }
@@ -54,7 +55,7 @@ impl Joined {
         } else {
             Err(LayoutError::Damaged {
                 file: self.file.clone(),
-                what: "it is of another incarnation",
+                what: "it belongs to another incarnation",
             })
         }
     }

@@ -1,10 +1,10 @@
-//! Work that must not hold up requests: a snapshot of a large state is seconds of processor time, on all nodes at about the
-//! same moment.
+//! Low-priority work that must not delay requests. A snapshot of a large state takes seconds of CPU
+//! time, on all nodes at about the same moment.
 
 use super::SnapshotError;
 
-/// Does the work on a thread of its own with a low priority, and waits for it. A thread can't get its priority back without a
-/// privilege, so it ends with the work.
+/// Runs `work` on a dedicated low-priority thread and waits for the result. An unprivileged thread
+/// cannot raise its priority again, so the thread exits when the work is done.
 pub(super) fn run<T: Send>(
     work: impl FnOnce() -> Result<T, SnapshotError> + Send,
 ) -> Result<T, SnapshotError> {
@@ -13,7 +13,7 @@ pub(super) fn run<T: Send>(
     }
     std::thread::scope(|scope| {
         let lowered = || {
-            crate::storage::yield_to_requests();
+            crate::storage::lower_thread_priority();
             work()
         };
         let thread = std::thread::Builder::new().name("snapshot".to_owned());

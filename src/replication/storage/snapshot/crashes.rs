@@ -1,4 +1,4 @@
-//! I5: the power goes at every operation of taking and receiving snapshots.
+//! I5: simulates a power cut at every file operation while snapshots are built and received.
 
 use std::path::Path;
 
@@ -8,29 +8,31 @@ use holdfast_state::MemoryStore;
 
 use super::tests::{at, commit};
 use super::*;
-use crate::storage::view::ViewOptions;
+use crate::storage::state_store::StateStoreOptions;
 
 const DIR: &str = "/data/snapshots";
 
-/// A published snapshot of another node, newer than all that the script takes before it.
-struct Other {
+/// A snapshot published by another node. It is newer than the snapshots that the script builds
+/// before receiving it.
+struct PeerSnapshot {
     _dir: tempfile::TempDir,
     file: SnapshotFile,
 }
 
-impl Other {
+impl PeerSnapshot {
     fn new() -> Self {
         let dir = tempfile::tempdir().unwrap();
-        let view = View::open(&dir.path().join("view"), ViewOptions::default()).unwrap();
+        let store =
+            StateStore::open(&dir.path().join("view"), StateStoreOptions::default()).unwrap();
         let model = MemoryStore::default();
-        (0..30).for_each(|index| commit(&view, &model, index));
+        (0..30).for_each(|index| commit(&store, &model, index));
         let snapshots = Snapshots::open(StdFs, &dir.path().join("snapshots")).unwrap();
-        let file = snapshots.build(&view).unwrap();
+        let file = snapshots.build(&store).unwrap();
         Self { _dir: dir, file }
     }
 }
 
-/// A disk with a data directory on it.
+/// Creates a simulated disk with a data directory.
 fn disk() -> SimFs {
     let fs = SimFs::new();
     fs.create_dir_all(Path::new(DIR).parent().unwrap()).unwrap();
@@ -38,20 +40,21 @@ fn disk() -> SimFs {
     fs
 }
 
-/// Takes two snapshots, receives one, and takes another one. Gives the indexes of those that were published: from then on the log
-/// may be cut off up to there. Ends at the first failure.
-fn script(fs: &SimFs, other: &Other) -> Vec<u64> {
+/// Builds two snapshots, receives one, and builds another, stopping at the first failure. Returns
+/// the indexes of the published snapshots: once a snapshot is published, the log may be purged up
+/// to its index.
+fn script(fs: &SimFs, other: &PeerSnapshot) -> Vec<u64> {
     let dir = tempfile::tempdir().unwrap();
-    let view = View::open(&dir.path().join("view"), ViewOptions::default()).unwrap();
+    let store = StateStore::open(&dir.path().join("view"), StateStoreOptions::default()).unwrap();
     let model = MemoryStore::default();
     let mut published = Vec::new();
     let mut run = || -> Result<(), SnapshotError> {
         let snapshots = Snapshots::open(fs.clone(), Path::new(DIR))?;
         let mut next = 0;
         for last in [9, 19, 39] {
-            (next..=last).for_each(|index| commit(&view, &model, index));
+            (next..=last).for_each(|index| commit(&store, &model, index));
             next = last + 1;
-            snapshots.build(&view)?;
+            snapshots.build(&store)?;
             published.push(last);
             if last == 19 {
                 receive(&snapshots, &other.file)?;
@@ -78,8 +81,9 @@ fn receive(to: &Snapshots, file: &SnapshotFile) -> Result<(), SnapshotError> {
     receiver.finish().map(drop)
 }
 
-/// What must hold on the disk after the power came back, if these had been published.
-fn holds(fs: &SimFs, published: &[u64]) -> Result<(), String> {
+/// Checks the invariants of the disk after a power cut, given the snapshots that had been
+/// published.
+fn check_invariants(fs: &SimFs, published: &[u64]) -> Result<(), String> {
     let found = Snapshots::open(fs.clone(), Path::new(DIR)).map_err(|error| error.to_string())?;
     for file in found.all() {
         file.verify().map_err(|error| format!("a published file is not whole: {error}"))?;
@@ -89,15 +93,15 @@ fn holds(fs: &SimFs, published: &[u64]) -> Result<(), String> {
         return Err(format!("{newest:?} is the newest, and {published:?} were published"));
     }
     let names = fs.read_dir(Path::new(DIR)).unwrap();
-    match names.iter().find(|name| name.ends_with(TEMPORARY)) {
+    match names.iter().find(|name| name.ends_with(TEMPORARY_SUFFIX)) {
         Some(left) => Err(format!("{left} is left")),
         None => Ok(()),
     }
 }
 
 #[test]
-fn i5_after_a_power_cut_at_any_operation_every_published_snapshot_is_whole_and_none_is_lost() {
-    let other = Other::new();
+fn i5_published_snapshots_survive_a_power_cut_at_any_operation() {
+    let other = PeerSnapshot::new();
     let whole = disk();
     script(&whole, &other);
     let points = whole.operations();
@@ -109,24 +113,24 @@ fn i5_after_a_power_cut_at_any_operation_every_published_snapshot_is_whole_and_n
         for survivors in
             [Survivors::None, Survivors::All, Survivors::Random(point), Survivors::Random(!point)]
         {
-            let held = holds(&fs.crash(survivors), &published);
+            let held = check_invariants(&fs.crash(survivors), &published);
             assert_eq!(held, Ok(()), "cut at operation {point} of {points}, {survivors:?}");
         }
     }
 }
 
 #[test]
-fn i5_a_disk_that_lies_about_syncs_would_be_seen_here() {
-    let other = Other::new();
+fn i5_crash_check_detects_a_disk_that_ignores_fsync() {
+    let other = PeerSnapshot::new();
     let fs = disk();
     fs.lying_sync(true);
     let published = script(&fs, &other);
-    assert!(holds(&fs.crash(Survivors::None), &published).is_err());
+    assert!(check_invariants(&fs.crash(Survivors::None), &published).is_err());
 }
 
 #[test]
 fn i5_a_snapshot_whose_sync_or_write_fails_is_not_published() {
-    let other = Other::new();
+    let other = PeerSnapshot::new();
     let whole = disk();
     script(&whole, &other);
     for n in 1..whole.syncs() {
@@ -134,13 +138,13 @@ fn i5_a_snapshot_whose_sync_or_write_fails_is_not_published() {
         fs.fail_sync(n);
         let published = script(&fs, &other);
         assert!(published.len() < 4, "sync {n} failed and nobody noticed");
-        assert_eq!(holds(&fs.crash(Survivors::None), &published), Ok(()), "sync {n}");
-        assert_eq!(holds(&fs.restart(), &published), Ok(()), "sync {n}");
+        assert_eq!(check_invariants(&fs.crash(Survivors::None), &published), Ok(()), "sync {n}");
+        assert_eq!(check_invariants(&fs.restart(), &published), Ok(()), "sync {n}");
     }
     for n in 1..=whole.operations() {
         let fs = disk();
         fs.fail_write(n);
         let published = script(&fs, &other);
-        assert_eq!(holds(&fs.crash(Survivors::None), &published), Ok(()), "write {n}");
+        assert_eq!(check_invariants(&fs.crash(Survivors::None), &published), Ok(()), "write {n}");
     }
 }

@@ -1,65 +1,70 @@
-//! The bytes of a snapshot file. Numbers are little-endian; each piece ends with the CRC32C of its own bytes before.
+//! The snapshot file format. Integers are little-endian. The header, each block and the trailer end
+//! with a CRC32C of their own preceding bytes.
 //!
 //! ```text
-//! header   magic "HFSNAP01", format version u32, heads length u32, heads (as stored by the state), CRC32C
-//! block    1, body length u32, body, CRC32C         body: records, by table and key, ascending, across all blocks
+//! header   magic "HFSNAP01", format version u32, state metadata length u32,
+//!          state metadata (encoded as in the state), CRC32C
+//! block    1, body length u32, body, CRC32C
+//!          body: records, in ascending order of table and key across all blocks
 //!          record: table tag u8, key length u32, value length u32, key, value
-//! trailer  2, records u64, digest of the records (32 bytes), SHA-256 of the file before this field (32 bytes), CRC32C
+//! trailer  2, record count u64, digest of the records (32 bytes),
+//!          SHA-256 of the file before this field (32 bytes), CRC32C
 //! ```
 //!
-//! Records of [`Table::Meta`] are in the file too, but neither counted nor part of the digest; the heads stand in the
-//! header as well. Nothing here does I/O.
+//! The file also contains the records of [`Table::Meta`], but they are excluded from the count and
+//! the digest. The state metadata is therefore stored both as a record and in the header. This
+//! module does no I/O.
 
 use bytes::{Buf, BufMut, Bytes, BytesMut};
 use holdfast_state::Table;
 
-use crate::storage::view::ViewRecord;
+use crate::storage::state_store::TableRecord;
 
 pub(super) const MAGIC: &[u8; 8] = b"HFSNAP01";
-/// Version of the format that is written and read.
+/// The format version that is written and read.
 pub(super) const VERSION: u32 = 1;
 /// Body size at which a block is closed.
 pub(super) const BLOCK_BYTES: usize = 128 * 1024;
-/// Largest body that is believed: a record of the largest size may overshoot the block.
+/// Maximum accepted size of a block body. It exceeds [`BLOCK_BYTES`] because a very large record
+/// may overshoot that size.
 pub(super) const MAX_BLOCK_BYTES: usize = 64 * 1024 * 1024;
-/// Largest heads that are believed.
-pub(super) const MAX_HEADS_BYTES: usize = 16 * 1024 * 1024;
-/// Bytes of the header before the heads.
+/// Maximum accepted size of the state metadata.
+pub(super) const MAX_STATE_META_BYTES: usize = 16 * 1024 * 1024;
+/// Size of the header before the state metadata.
 pub(super) const HEADER_BYTES: usize = 16;
-/// Bytes of a checksum.
 pub(super) const CHECKSUM_BYTES: usize = 4;
 /// First byte of a block.
 pub(super) const BLOCK: u8 = 1;
 /// First byte of the trailer.
 pub(super) const TRAILER: u8 = 2;
-/// Bytes of the trailer, checksum included.
+/// Size of the trailer, including its checksum.
 pub(super) const TRAILER_BYTES: usize = 1 + 8 + 32 + 32 + CHECKSUM_BYTES;
 
-/// Closes a piece with its checksum.
-fn summed(mut piece: BytesMut) -> Bytes {
+/// Appends the checksum to a header, block or trailer.
+fn append_checksum(mut piece: BytesMut) -> Bytes {
     let sum = crc32c::crc32c(&piece);
     piece.put_u32_le(sum);
     piece.freeze()
 }
 
-/// The body of a piece, if its checksum holds.
-pub(super) fn unsummed(mut piece: Bytes) -> Option<Bytes> {
+/// Verifies and strips the trailing checksum. Returns `None` on a mismatch.
+pub(super) fn strip_checksum(mut piece: Bytes) -> Option<Bytes> {
     let sum = piece.split_off(piece.len().checked_sub(CHECKSUM_BYTES)?).get_u32_le();
     (crc32c::crc32c(&piece) == sum).then_some(piece)
 }
 
-/// The header.
-pub(super) fn header(heads: &Bytes) -> Option<Bytes> {
-    let mut piece = BytesMut::with_capacity(HEADER_BYTES + heads.len() + CHECKSUM_BYTES);
+/// Encodes the header.
+pub(super) fn header(state_meta: &Bytes) -> Option<Bytes> {
+    let mut piece = BytesMut::with_capacity(HEADER_BYTES + state_meta.len() + CHECKSUM_BYTES);
     piece.put_slice(MAGIC);
     piece.put_u32_le(VERSION);
-    piece.put_u32_le(u32::try_from(heads.len()).ok()?);
-    piece.put_slice(heads);
-    Some(summed(piece))
+    piece.put_u32_le(u32::try_from(state_meta.len()).ok()?);
+    piece.put_slice(state_meta);
+    Some(append_checksum(piece))
 }
 
-/// Adds a record to the body of a block.
-pub(super) fn push_record(body: &mut BytesMut, (table, (key, value)): &ViewRecord) -> Option<()> {
+/// Appends a record to the body of a block.
+pub(super) fn push_record(body: &mut BytesMut, (table, (key, value)): &TableRecord) -> Option<()> {
     body.put_u8(table.tag());
     body.put_u32_le(u32::try_from(key.len()).ok()?);
     body.put_u32_le(u32::try_from(value.len()).ok()?);
@@ -68,17 +73,17 @@ pub(super) fn push_record(body: &mut BytesMut, (table, (key, value)): &ViewRecor
     Some(())
 }
 
-/// The block of a body.
+/// Encodes a block with the given body.
 pub(super) fn block(body: &[u8]) -> Option<Bytes> {
     let mut piece = BytesMut::with_capacity(5 + body.len() + CHECKSUM_BYTES);
     piece.put_u8(BLOCK);
     piece.put_u32_le(u32::try_from(body.len()).ok()?);
     piece.put_slice(body);
-    Some(summed(piece))
+    Some(append_checksum(piece))
 }
 
-/// The records of a block's body.
-pub(super) fn records(mut body: Bytes) -> Option<Vec<ViewRecord>> {
+/// Decodes the records in the body of a block.
+pub(super) fn records(mut body: Bytes) -> Option<Vec<TableRecord>> {
     let mut records = Vec::new();
     while !body.is_empty() {
         let table = Table::from_tag(body.try_get_u8().ok()?)?;
@@ -93,7 +98,7 @@ pub(super) fn records(mut body: Bytes) -> Option<Vec<ViewRecord>> {
     Some(records)
 }
 
-/// The trailer up to the SHA-256, which covers it.
+/// Encodes the part of the trailer that precedes the SHA-256 and is covered by it.
 pub(super) fn trailer_start(records: u64, digest: [u8; 32]) -> BytesMut {
     let mut piece = BytesMut::with_capacity(TRAILER_BYTES);
     piece.put_u8(TRAILER);
@@ -102,8 +107,8 @@ pub(super) fn trailer_start(records: u64, digest: [u8; 32]) -> BytesMut {
     piece
 }
 
-/// The rest of the trailer.
+/// Completes the trailer with the SHA-256 and the checksum.
 pub(super) fn trailer(mut start: BytesMut, sha256: &[u8]) -> Bytes {
     start.put_slice(sha256);
-    summed(start)
+    append_checksum(start)
 }

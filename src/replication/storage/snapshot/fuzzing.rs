@@ -1,4 +1,4 @@
-//! A snapshot from whoever sends one.
+//! Fuzzing of snapshots received from an untrusted sender.
 
 use std::path::Path;
 
@@ -11,17 +11,18 @@ use sha2::{Digest as _, Sha256};
 use super::Snapshots;
 use super::format::{self, BLOCK, CHECKSUM_BYTES, HEADER_BYTES, TRAILER_BYTES};
 
-/// Bytes that come at once.
-const CHUNK: usize = 300;
+/// Size of each received chunk.
+const CHUNK_BYTES: usize = 300;
 
-/// Takes a snapshot in, chunk by chunk, and checks it. What was taken is the current one, has as many records as it says, and is
-/// found again at the next start. What was refused leaves nothing behind.
-pub(crate) fn taken_in(bytes: &[u8]) -> bool {
+/// Receives a snapshot chunk by chunk and verifies it. An accepted snapshot must become the current
+/// one, contain the number of records that it declares, and be found again after a restart. A
+/// rejected snapshot must leave no files behind.
+pub(crate) fn is_accepted(bytes: &[u8]) -> bool {
     let (fs, dir) = (SimFs::new(), Path::new("/snapshots"));
     let Ok(snapshots) = Snapshots::open(fs.clone(), dir) else { return false };
     let Ok(mut receiver) = snapshots.receiver() else { return false };
     let mut offset = 0;
-    for chunk in bytes.chunks(CHUNK) {
+    for chunk in bytes.chunks(CHUNK_BYTES) {
         let written = receiver.write_chunk(offset, chunk);
         assert!(written.is_ok(), "{written:?}");
         offset = offset.saturating_add(chunk.len() as u64);
@@ -43,16 +44,17 @@ pub(crate) fn taken_in(bytes: &[u8]) -> bool {
     true
 }
 
-/// The same bytes with the checksums, the digest and the number of records that belong to them.
-pub(crate) fn mended(bytes: &[u8]) -> Vec<u8> {
-    try_mend(bytes).unwrap_or_else(|| bytes.to_vec())
+/// Returns the input with its checksums, digest and record count recomputed.
+pub(crate) fn with_fixed_checksums(bytes: &[u8]) -> Vec<u8> {
+    try_fix_checksums(bytes).unwrap_or_else(|| bytes.to_vec())
 }
 
-fn try_mend(bytes: &[u8]) -> Option<Vec<u8>> {
+fn try_fix_checksums(bytes: &[u8]) -> Option<Vec<u8>> {
     let blocks_end = bytes.len().checked_sub(TRAILER_BYTES)?;
-    let heads = length(bytes, HEADER_BYTES.checked_sub(4)?)?;
+    let state_meta = length(bytes, HEADER_BYTES.checked_sub(4)?)?;
     let mut out = Vec::new();
-    let mut offset = piece(bytes, 0, HEADER_BYTES.checked_add(heads)?, blocks_end, &mut out)?;
+    let mut offset =
+        copy_with_checksum(bytes, 0, HEADER_BYTES.checked_add(state_meta)?, blocks_end, &mut out)?;
     let (mut sum, mut count) = (Digest::ZERO, 0);
     while offset < blocks_end {
         let end = length(bytes, offset.checked_add(1)?)?.checked_add(5)?;
@@ -65,7 +67,7 @@ fn try_mend(bytes: &[u8]) -> Option<Vec<u8>> {
                 }
             }
         }
-        offset = piece(bytes, offset, end, blocks_end, &mut out)?;
+        offset = copy_with_checksum(bytes, offset, end, blocks_end, &mut out)?;
     }
     let start = format::trailer_start(count, sum.to_bytes());
     let mut sha256 = Sha256::new();
@@ -75,16 +77,17 @@ fn try_mend(bytes: &[u8]) -> Option<Vec<u8>> {
     Some(out)
 }
 
-/// Copies a piece of `length` bytes, and the checksum that belongs to it; gives where the next one begins.
-fn piece(
+/// Copies `length` bytes and appends their correct checksum. Returns the offset of the next block
+/// or of the trailer.
+fn copy_with_checksum(
     bytes: &[u8],
     offset: usize,
     length: usize,
-    most: usize,
+    limit: usize,
     out: &mut Vec<u8>,
 ) -> Option<usize> {
     let end = offset.checked_add(length)?;
-    let next = end.checked_add(CHECKSUM_BYTES).filter(|next| *next <= most)?;
+    let next = end.checked_add(CHECKSUM_BYTES).filter(|next| *next <= limit)?;
     let body = bytes.get(offset..end)?;
     out.extend_from_slice(body);
     out.extend_from_slice(&crc32c::crc32c(body).to_le_bytes());
@@ -99,10 +102,10 @@ fn length(bytes: &[u8], at: usize) -> Option<usize> {
 #[cfg(test)]
 pub(crate) fn seeds() -> Vec<holdfast_core::fuzzing::Seed> {
     use bytes::BytesMut;
-    use holdfast_state::{Heads, Position};
+    use holdfast_state::{Position, StateMeta};
 
-    let file = |heads: &Heads, records: &[(Table, &[u8], &[u8])]| {
-        let mut bytes = format::header(&heads.encode()).unwrap().to_vec();
+    let file = |state_meta: &StateMeta, records: &[(Table, &[u8], &[u8])]| {
+        let mut bytes = format::header(&state_meta.encode()).unwrap().to_vec();
         for records in records.chunks(2) {
             let mut body = BytesMut::new();
             for (table, key, value) in records {
@@ -112,9 +115,9 @@ pub(crate) fn seeds() -> Vec<holdfast_core::fuzzing::Seed> {
             bytes.extend_from_slice(&format::block(&body).unwrap());
         }
         bytes.extend_from_slice(&[0; TRAILER_BYTES]);
-        mended(&bytes)
+        with_fixed_checksums(&bytes)
     };
-    let mut seeds = vec![("snapshot", "empty".to_owned(), file(&Heads::default(), &[]))];
+    let mut seeds = vec![("snapshot", "empty".to_owned(), file(&StateMeta::default(), &[]))];
     let mut state: Vec<(Table, &[u8], &[u8])> = vec![
         (Table::Devices, &[1; 16], b"a device"),
         (Table::Audit, &[0, 0, 0, 0, 0, 0, 0, 1], b"a record"),
@@ -124,15 +127,15 @@ pub(crate) fn seeds() -> Vec<holdfast_core::fuzzing::Seed> {
     for (table, key, value) in &state {
         sum.add(Digest::of_record(*table, key, value));
     }
-    let heads = Heads {
+    let state_meta = StateMeta {
         position: Some(Position { term: 2, index: 9 }),
         sum,
         records: 3,
-        ..Heads::default()
+        ..StateMeta::default()
     };
-    let encoded = heads.encode();
-    let (table, key) = Heads::record_key();
+    let encoded = state_meta.encode();
+    let (table, key) = StateMeta::record_key();
     state.insert(0, (table, key, &encoded));
-    seeds.push(("snapshot", "three-records".to_owned(), file(&heads, &state)));
+    seeds.push(("snapshot", "three-records".to_owned(), file(&state_meta, &state)));
     seeds
 }

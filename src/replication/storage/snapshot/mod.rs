@@ -1,8 +1,9 @@
-//! Snapshots: immutable files that are verified before they get their name (I5).
+//! Snapshots: immutable files that are verified before they get their final name (I5).
 //!
-//! Built from a frozen view, or received from another node, under a temporary name; fsync'ed, read back and checked in
-//! full; only then renamed, and the directory fsync'ed. The two newest are kept. None is ever held in memory, changed, or
-//! repaired: one that is damaged is reported and passed over.
+//! A snapshot is built from a frozen state store, or received from another node, under a temporary
+//! name. The file is synced, read back and verified in full. Only then is it renamed and the
+//! directory synced. The two newest snapshots are kept. A snapshot is never held in memory,
+//! modified or repaired: a damaged snapshot is reported and skipped.
 
 mod background;
 #[cfg(test)]
@@ -30,65 +31,60 @@ use holdfast_core::domain::{ClusterId, Timestamp};
 use holdfast_core::fs::Fs;
 use holdfast_state::{Position, StateVersion, StoreError};
 
-use crate::storage::view::{View, ViewError};
+use crate::storage::state_store::{StateStore, StateStoreError};
 
-/// Snapshots that are kept.
-const KEPT: usize = 2;
+/// Number of snapshots to keep.
+const MAX_SNAPSHOTS: usize = 2;
 const SUFFIX: &str = ".snap";
-const TEMPORARY: &str = ".partial";
+const TEMPORARY_SUFFIX: &str = ".partial";
 
-/// What a snapshot holds.
+/// The metadata of a snapshot.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct SnapshotMeta {
-    /// Last entry that was applied.
+    /// The last applied log entry.
     pub last: Option<Position>,
     /// Version of the state.
     pub version: StateVersion,
-    /// The membership then, opaque.
+    /// The membership at that entry, as opaque bytes.
     pub membership: Bytes,
-    /// The cluster; `None` before the bootstrap.
+    /// The cluster id, or `None` before bootstrap.
     pub cluster: Option<ClusterId>,
-    /// Number of records, as the heads count them.
+    /// Number of records, as counted in the state metadata.
     pub records: u64,
     /// Digest of the whole state.
     pub state_digest: [u8; 32],
-    /// The state's clock: the time of the newest command in it.
+    /// The state machine's clock: the timestamp of the newest applied command.
     pub time: Timestamp,
     /// Size of the file in bytes.
     pub bytes: u64,
 }
 
-/// Why there is no snapshot.
+/// An error in building, receiving or reading a snapshot.
 #[derive(Debug, thiserror::Error)]
 pub enum SnapshotError {
     /// A file operation failed. The error names the path.
     #[error("a snapshot's file can't be read or written")]
     Io(#[source] io::Error),
-    /// The file is not what was once written.
+    /// The file's contents differ from what was written.
     #[error("snapshot {path} is damaged: {what}")]
-    Damaged {
-        /// The file.
-        path: PathBuf,
-        /// What is wrong.
-        what: &'static str,
-    },
-    /// The thread that makes snapshots could not be started, or panicked.
-    #[error("the thread that makes snapshots {0}")]
+    Damaged { path: PathBuf, what: &'static str },
+    /// The thread that builds snapshots could not be started, or panicked.
+    #[error("the snapshot thread {0}")]
     Thread(&'static str),
     /// A record is too large for the format.
     #[error("a record is too large for a snapshot")]
     TooLarge,
-    /// A chunk came at another place than the end of the one before.
+    /// A chunk's offset is not the end of the previous chunk.
     #[error("a chunk came for offset {got}, expected {expected}")]
     OutOfOrder {
-        /// Where it should have gone.
+        /// The offset at which the previous chunk ended.
         expected: u64,
-        /// Where it came for.
+        /// The offset of the received chunk.
         got: u64,
     },
-    /// The view failed.
-    #[error("the view failed")]
-    View(#[from] ViewError),
+    /// The state store failed.
+    #[error("the state store failed")]
+    StateStore(#[from] StateStoreError),
 }
 
 impl SnapshotError {
@@ -99,7 +95,7 @@ impl SnapshotError {
 
 impl From<StoreError> for SnapshotError {
     fn from(error: StoreError) -> Self {
-        Self::View(error.into())
+        Self::StateStore(error.into())
     }
 }
 
@@ -125,11 +121,11 @@ impl Clone for Snapshots {
 }
 
 impl Snapshots {
-    /// Opens the directory, or makes it. Removes what an interrupted build or transfer left. A file that is damaged is
-    /// reported and passed over, but stays.
+    /// Opens or creates the snapshot directory, and removes files left by an interrupted build or
+    /// transfer. A damaged snapshot is logged and skipped, but not deleted.
     ///
     /// # Errors
-    /// If a file operation fails.
+    /// Fails if a file operation fails.
     pub fn open(fs: impl Into<Fs>, dir: &Path) -> Result<Self, SnapshotError> {
         let fs = fs.into();
         let names = || -> io::Result<Vec<String>> {
@@ -140,81 +136,85 @@ impl Snapshots {
         let mut files = Vec::new();
         for name in names().map_err(SnapshotError::Io)? {
             let path = dir.join(&name);
-            if name.ends_with(TEMPORARY) {
+            if name.ends_with(TEMPORARY_SUFFIX) {
                 fs.remove_file(&path).map_err(SnapshotError::Io)?;
             } else if name.ends_with(SUFFIX) {
                 match SnapshotFile::open(&fs, &path) {
                     Ok(file) => files.push(file),
-                    Err(error) => tracing::error!(%error, "skipping a damaged snapshot"),
+                    Err(error) => {
+                        tracing::error!(%error, event = "snapshot.skipped_damaged", "skipping a damaged snapshot")
+                    }
                 }
             }
         }
-        files.sort_by_key(|file| std::cmp::Reverse(order(file.meta().last)));
+        files.sort_by_key(|file| std::cmp::Reverse(sort_key(file.meta().last)));
         let dir = dir.to_owned();
         Ok(Self { fs, dir, files: Arc::new(Mutex::new(files)), temporary: Arc::default() })
     }
 
-    /// The newest one.
+    /// Returns the newest snapshot.
     pub fn current(&self) -> Option<SnapshotFile> {
         self.files.lock().first().cloned()
     }
 
-    /// Bytes that may still be written to the file system of the snapshots.
+    /// Returns the free space, in bytes, on the file system that holds the snapshots.
     ///
     /// # Errors
-    /// If it can't be asked.
+    /// Fails if the file system cannot be queried.
     pub fn free_bytes(&self) -> io::Result<u64> {
         self.fs.available_bytes(&self.dir)
     }
 
-    /// All that look whole, the newest first.
+    /// Returns all snapshots that appear intact, newest first.
     pub fn all(&self) -> Vec<SnapshotFile> {
         self.files.lock().clone()
     }
 
-    /// Takes a snapshot of `view` while commits go on, and publishes it once the view on disk has reached it. Blocks.
+    /// Builds a snapshot of `store` while commits continue, and publishes it once the state store on
+    /// disk has reached the snapshot's position. Blocks.
     ///
     /// # Errors
-    /// If the view or a file operation fails, or what was read back is not what was written. There is no new snapshot
-    /// then, and the older ones stay.
-    pub fn build(&self, view: &View) -> Result<SnapshotFile, SnapshotError> {
+    /// Fails if the state store or a file operation fails, or if the file reads back differently
+    /// than it was written. No snapshot is published in that case, and the older snapshots remain.
+    pub fn build(&self, store: &StateStore) -> Result<SnapshotFile, SnapshotError> {
         let path = self.temporary_path("build");
-        let frozen = view.freeze()?;
+        let frozen = store.freeze()?;
         let built = background::run(|| {
             let sha256 = write::write_frozen(&self.fs, &path, frozen)?;
             let file = SnapshotFile::open(&self.fs, &path)?;
             file.verify_bytes(&sha256)?;
             Ok(file)
         });
-        let file = self.kept_or_removed(&path, built)?;
-        let reached = view.flush().map_err(SnapshotError::from).and_then(|()| {
-            let position = view.durable_position()?;
-            if order(position) < order(file.meta().last) {
-                return Err(SnapshotError::damaged(&path, "the view went back behind it"));
+        let file = self.remove_on_error(&path, built)?;
+        let reached = store.flush().map_err(SnapshotError::from).and_then(|()| {
+            let position = store.durable_position()?;
+            if sort_key(position) < sort_key(file.meta().last) {
+                return Err(SnapshotError::damaged(&path, "the state store on disk is behind it"));
             }
             Ok(())
         });
-        self.kept_or_removed(&path, reached)?;
+        self.remove_on_error(&path, reached)?;
         let published = self.publish(&path, &file);
-        self.kept_or_removed(&path, published)
+        self.remove_on_error(&path, published)
     }
 
-    /// Takes in a snapshot from another node, chunk by chunk.
+    /// Starts receiving a snapshot from another node, chunk by chunk.
     ///
     /// # Errors
-    /// If the temporary file can't be made.
+    /// Fails if the temporary file cannot be created.
     pub fn receiver(&self) -> Result<SnapshotReceiver, SnapshotError> {
         SnapshotReceiver::new(self.clone(), self.temporary_path("receive"))
     }
 
-    /// Replaces all records of `view` by those of `file`, checking everything on the way; afterwards `file` is the current
-    /// one. Blocks; nothing may be committed meanwhile.
+    /// Replaces all records of `store` with those of `file`, verifying them as they are read, and
+    /// makes `file` the current snapshot. Blocks. The caller must not commit anything in the
+    /// meantime.
     ///
     /// # Errors
-    /// If the file is damaged or the view fails. The view keeps its records then. A file that turns out to be damaged is
-    /// no longer offered.
-    pub fn install(&self, file: &SnapshotFile, view: &View) -> Result<(), SnapshotError> {
-        let installed = file.records().and_then(|records| view.reset_from(records));
+    /// Fails if the file is damaged or the state store fails. The state store then keeps its
+    /// records. A file found to be damaged is removed from the list of snapshots.
+    pub fn install(&self, file: &SnapshotFile, store: &StateStore) -> Result<(), SnapshotError> {
+        let installed = file.records().and_then(|records| store.reset_from(records));
         if matches!(installed, Err(SnapshotError::Damaged { .. })) {
             self.files.lock().retain(|kept| kept.path() != file.path());
         }
@@ -225,32 +225,33 @@ impl Snapshots {
         Ok(())
     }
 
-    /// Takes a published file out of use and removes it, because it turned out to be damaged. A newer one of the same
-    /// name stays.
+    /// Withdraws and deletes a published snapshot that was found to be damaged. A newer file with
+    /// the same name is kept.
     pub fn discard(&self, file: &SnapshotFile) {
         let replaced = {
             let mut files = self.files.lock();
-            files.retain(|kept| !kept.is(file));
+            files.retain(|kept| !kept.is_same_file(file));
             files.iter().any(|kept| kept.path() == file.path())
         };
         if !replaced && let Err(error) = self.fs.remove_file(file.path()) {
-            tracing::warn!(%error, "a damaged snapshot can't be removed");
+            tracing::warn!(%error, event = "snapshot.remove_damaged_failed", "a damaged snapshot can't be removed");
         }
     }
 
     fn temporary_path(&self, purpose: &str) -> PathBuf {
         let number = self.temporary.fetch_add(1, Ordering::Relaxed);
-        self.dir.join(format!("{purpose}-{number}{TEMPORARY}"))
+        self.dir.join(format!("{purpose}-{number}{TEMPORARY_SUFFIX}"))
     }
 
-    /// Reads a finished file back.
-    fn verified(&self, path: &Path) -> Result<SnapshotFile, SnapshotError> {
+    /// Reads a completed file back and verifies it.
+    fn open_verified(&self, path: &Path) -> Result<SnapshotFile, SnapshotError> {
         let file = SnapshotFile::open(&self.fs, path)?;
         file.verify()?;
         Ok(file)
     }
 
-    /// Gives a verified file its name, and removes what is no longer kept.
+    /// Renames a verified file to its final name, and deletes the snapshots that are no longer
+    /// kept.
     fn publish(
         &self,
         temporary: &Path,
@@ -267,20 +268,20 @@ impl Snapshots {
             let mut files = self.files.lock();
             files.retain(|kept| kept.path() != path);
             files.push(file.clone());
-            files.sort_by_key(|file| std::cmp::Reverse(order(file.meta().last)));
-            let keep = files.len().min(KEPT);
+            files.sort_by_key(|file| std::cmp::Reverse(sort_key(file.meta().last)));
+            let keep = files.len().min(MAX_SNAPSHOTS);
             files.split_off(keep)
         };
         for old in dropped {
             if let Err(error) = self.fs.remove_file(old.path()) {
-                tracing::warn!(%error, "an old snapshot can't be removed");
+                tracing::warn!(%error, event = "snapshot.remove_old_failed", "an old snapshot can't be removed");
             }
         }
         Ok(file)
     }
 
-    /// Removes a temporary file after an error.
-    fn kept_or_removed<T>(
+    /// Deletes the temporary file if `result` is an error, and returns `result`.
+    fn remove_on_error<T>(
         &self,
         path: &Path,
         result: Result<T, SnapshotError>,
@@ -289,13 +290,14 @@ impl Snapshots {
             && self.fs.exists(path).unwrap_or(false)
             && let Err(error) = self.fs.remove_file(path)
         {
-            tracing::warn!(%error, "an unfinished snapshot can't be removed now");
+            tracing::warn!(%error, event = "snapshot.build_cleanup_failed", "an unfinished snapshot can't be removed now");
         }
         result
     }
 }
 
-/// Snapshots and states are ordered by index; nothing applied comes first.
-fn order(position: Option<Position>) -> Option<(u64, u64)> {
+/// Returns the sort key of a snapshot or state: index first, then term. `None` (nothing applied)
+/// sorts first.
+fn sort_key(position: Option<Position>) -> Option<(u64, u64)> {
     position.map(|position| (position.index, position.term))
 }

@@ -1,15 +1,16 @@
-//! I4, I5: only whole snapshots are published, offered and installed, and a view is rebuilt from them.
+//! I4, I5: only intact snapshots are published, offered and installed, and the state store is
+//! rebuilt from them.
 
 use std::path::Path;
 
 use holdfast_core::fs::StdFs;
-use holdfast_state::{Digest, Heads, MemoryStore, Store, Table, WriteSet};
+use holdfast_state::{Digest, MemoryStore, StateMeta, Store, Table, WriteSet};
 
 use super::*;
-use crate::storage::recovery::{LogBounds, RecoveryError, open_view};
-use crate::storage::view::ViewOptions;
+use crate::storage::recovery::{LogBounds, RecoveryError, open_state_store};
+use crate::storage::state_store::StateStoreOptions;
 
-pub(super) fn commit(view: &View, model: &MemoryStore, index: u64) {
+pub(super) fn commit(store: &StateStore, model: &MemoryStore, index: u64) {
     let mut changes = WriteSet::default();
     for n in 0..30 {
         let key = |n: u64| Bytes::copy_from_slice(&n.to_be_bytes());
@@ -20,15 +21,15 @@ pub(super) fn commit(view: &View, model: &MemoryStore, index: u64) {
     model.commit(changes.clone()).unwrap();
     let (sum, records) = Digest::recount(model.records());
     let position = Some(Position { term: 1, index });
-    let heads = Heads { position, sum, records, ..Heads::default() };
-    let (table, key) = Heads::record_key();
-    changes.0.insert((table, key.into()), Some(heads.encode()));
+    let state_meta = StateMeta { position, sum, records, ..StateMeta::default() };
+    let (table, key) = StateMeta::record_key();
+    changes.0.insert((table, key.into()), Some(state_meta.encode()));
     model.commit(changes.clone()).unwrap();
-    view.commit(changes).unwrap();
+    store.commit(changes).unwrap();
 }
 
-fn records(view: &View) -> Vec<crate::storage::view::ViewRecord> {
-    view.freeze().unwrap().map(Result::unwrap).collect()
+fn records(store: &StateStore) -> Vec<crate::storage::state_store::TableRecord> {
+    store.freeze().unwrap().map(Result::unwrap).collect()
 }
 
 pub(super) fn at(index: u64) -> Option<Position> {
@@ -48,12 +49,12 @@ impl Node {
         Self { dir, snapshots, model: MemoryStore::default() }
     }
 
-    fn open(&self, purged: Option<u64>, last: u64) -> Result<View, RecoveryError> {
+    fn open(&self, purged: Option<u64>, last: u64) -> Result<StateStore, RecoveryError> {
         let bounds = LogBounds { purged: purged.and_then(at), last: at(last), committed: at(last) };
-        open_view(&self.view(), ViewOptions::default(), bounds, &self.snapshots)
+        open_state_store(&self.store(), StateStoreOptions::default(), bounds, &self.snapshots)
     }
 
-    fn view(&self) -> PathBuf {
+    fn store(&self) -> PathBuf {
         self.dir.path().join("view")
     }
 }
@@ -63,13 +64,13 @@ fn overwrite(path: &Path, bytes: &[u8]) {
 }
 
 #[test]
-fn i5_a_snapshot_taken_and_installed_is_the_state_at_its_position() {
+fn i5_installed_snapshot_equals_the_state_at_its_position() {
     let node = Node::new();
-    let view = node.open(None, 9).unwrap();
-    (0..10).for_each(|index| commit(&view, &node.model, index));
-    let file = node.snapshots.build(&view).unwrap();
+    let store = node.open(None, 9).unwrap();
+    (0..10).for_each(|index| commit(&store, &node.model, index));
+    let file = node.snapshots.build(&store).unwrap();
     assert_eq!(file.meta().last, at(9));
-    assert_eq!(view.durable_position().unwrap(), at(9), "published before the view reached it");
+    assert_eq!(store.durable_position().unwrap(), at(9), "published before the view reached it");
 
     let other = Node::new();
     let target = other.open(None, 0).unwrap();
@@ -91,10 +92,10 @@ fn i5_a_snapshot_taken_and_installed_is_the_state_at_its_position() {
 #[test]
 fn i5_two_snapshots_are_kept_and_leftovers_are_removed() {
     let node = Node::new();
-    let view = node.open(None, 0).unwrap();
+    let store = node.open(None, 0).unwrap();
     for index in 0..4 {
-        commit(&view, &node.model, index);
-        node.snapshots.build(&view).unwrap();
+        commit(&store, &node.model, index);
+        node.snapshots.build(&store).unwrap();
     }
     let dir = node.dir.path().join("snapshots");
     overwrite(&dir.join("build-7.partial"), b"half");
@@ -105,81 +106,81 @@ fn i5_two_snapshots_are_kept_and_leftovers_are_removed() {
 }
 
 #[test]
-fn i5_a_damaged_or_cut_snapshot_is_refused() {
+fn i5_corrupt_or_truncated_snapshot_is_rejected() {
     let node = Node::new();
-    let view = node.open(None, 0).unwrap();
-    commit(&view, &node.model, 0);
-    let whole = std::fs::read(node.snapshots.build(&view).unwrap().path()).unwrap();
+    let store = node.open(None, 0).unwrap();
+    commit(&store, &node.model, 0);
+    let intact = std::fs::read(node.snapshots.build(&store).unwrap().path()).unwrap();
     let refused = |bytes: &[u8]| {
         let mut receiver = node.snapshots.receiver().unwrap();
         receiver.write_chunk(0, bytes).unwrap();
         receiver.finish().is_err()
     };
     for round in 0..40 {
-        let mut flipped = whole.clone();
-        let byte = round * 7919 % whole.len();
+        let mut flipped = intact.clone();
+        let byte = round * 7919 % intact.len();
         flipped[byte] ^= 1 << (round % 8);
         assert!(refused(&flipped), "flipped at {byte}");
-        assert!(refused(&whole[..byte]), "cut at {byte}");
+        assert!(refused(&intact[..byte]), "cut at {byte}");
     }
-    assert!(!refused(&whole));
+    assert!(!refused(&intact));
 }
 
 #[test]
-fn i4_a_deleted_view_is_rebuilt_from_snapshot_or_log() {
+fn i4_deleted_state_store_is_rebuilt_from_snapshot_or_log() {
     let node = Node::new();
     for index in 0..6 {
         let purged = (index >= 3).then_some(2);
-        let view = node.open(purged, index).unwrap();
-        // The log is applied again from where the view stands.
-        let from = view.durable_position().unwrap().map_or(0, |position| position.index + 1);
+        let store = node.open(purged, index).unwrap();
+        // Replay the log from the state store's applied position.
+        let from = store.durable_position().unwrap().map_or(0, |position| position.index + 1);
         let model = MemoryStore::default();
         (0..=index).for_each(|entry| {
-            let before = View::in_memory();
-            commit(if entry >= from { &view } else { &before }, &model, entry);
+            let before = StateStore::in_memory();
+            commit(if entry >= from { &store } else { &before }, &model, entry);
         });
-        assert_eq!(records(&view), model.records(), "after {index}");
+        assert_eq!(records(&store), model.records(), "after {index}");
         if index == 2 {
-            node.snapshots.build(&view).unwrap();
+            node.snapshots.build(&store).unwrap();
         }
         if index % 2 == 0 {
-            view.close_clean().unwrap()
+            store.close_clean().unwrap()
         } else {
-            view.flush().unwrap()
+            store.flush().unwrap()
         }
-        drop(view);
-        std::fs::remove_dir_all(node.view()).unwrap();
+        drop(store);
+        std::fs::remove_dir_all(node.store()).unwrap();
     }
 }
 
 #[test]
-fn i7_a_whole_view_ahead_of_the_log_shows_that_the_log_lost_entries() {
+fn i7_state_store_ahead_of_the_log_reveals_lost_entries() {
     let node = Node::new();
-    let view = node.open(None, 0).unwrap();
-    (0..5).for_each(|index| commit(&view, &node.model, index));
-    view.close_clean().unwrap();
-    drop(view);
+    let store = node.open(None, 0).unwrap();
+    (0..5).for_each(|index| commit(&store, &node.model, index));
+    store.close_clean().unwrap();
+    drop(store);
     let error = node.open(None, 3).unwrap_err().to_string();
     assert!(error.contains("ends at index 3") && error.contains("up to 4"), "{error}");
 }
 
 #[test]
-fn i4_a_damaged_snapshot_gives_way_to_an_older_one_that_suffices() {
+fn i4_recovery_falls_back_from_a_damaged_snapshot_to_an_older_one() {
     for purged in [0, 1] {
         let node = Node::new();
-        let view = node.open(None, 0).unwrap();
-        commit(&view, &node.model, 0);
-        node.snapshots.build(&view).unwrap();
-        commit(&view, &node.model, 1);
-        let newest = node.snapshots.build(&view).unwrap();
-        drop(view);
-        std::fs::remove_dir_all(node.view()).unwrap();
+        let store = node.open(None, 0).unwrap();
+        commit(&store, &node.model, 0);
+        node.snapshots.build(&store).unwrap();
+        commit(&store, &node.model, 1);
+        let newest = node.snapshots.build(&store).unwrap();
+        drop(store);
+        std::fs::remove_dir_all(node.store()).unwrap();
         let mut bytes = std::fs::read(newest.path()).unwrap();
         let middle = bytes.len() / 2;
         bytes[middle] ^= 1;
         overwrite(newest.path(), &bytes);
         match node.open(Some(purged), 1) {
-            Ok(view) => assert_eq!((view.durable_position().unwrap(), purged), (at(0), 0)),
+            Ok(store) => assert_eq!((store.durable_position().unwrap(), purged), (at(0), 0)),
             Err(error) => {
                 assert_eq!(purged, 1);
                 assert!(error.to_string().contains("under a new id"), "{error}");
@@ -189,23 +190,23 @@ fn i4_a_damaged_snapshot_gives_way_to_an_older_one_that_suffices() {
 }
 
 #[test]
-fn a_published_snapshot_that_rots_is_replaced_by_a_new_one_and_dropped() {
+fn corrupt_published_snapshot_is_replaced_and_deleted() {
     let node = Node::new();
-    let view = node.open(None, 9).unwrap();
-    (0..10).for_each(|index| commit(&view, &node.model, index));
-    // Nothing was applied in between: the new one gets the same name.
-    let rotten = node.snapshots.build(&view).unwrap();
-    rot(rotten.path());
-    assert!(matches!(rotten.verify(), Err(SnapshotError::Damaged { .. })));
-    let new = node.snapshots.build(&view).unwrap();
-    node.snapshots.discard(&rotten);
+    let store = node.open(None, 9).unwrap();
+    (0..10).for_each(|index| commit(&store, &node.model, index));
+    // Nothing is applied between the two builds, so the new snapshot gets the same name.
+    let corrupt = node.snapshots.build(&store).unwrap();
+    flip_bit(corrupt.path());
+    assert!(matches!(corrupt.verify(), Err(SnapshotError::Damaged { .. })));
+    let new = node.snapshots.build(&store).unwrap();
+    node.snapshots.discard(&corrupt);
     assert_eq!(node.snapshots.all().len(), 1);
     new.verify().unwrap();
     assert!(new.path().exists());
-    // Something was: the rotten one would be kept as the second.
-    rot(new.path());
-    commit(&view, &node.model, 10);
-    let newer = node.snapshots.build(&view).unwrap();
+    // With an entry applied in between, the corrupt snapshot would be kept as the second newest.
+    flip_bit(new.path());
+    commit(&store, &node.model, 10);
+    let newer = node.snapshots.build(&store).unwrap();
     assert_eq!(node.snapshots.all().len(), 2);
     node.snapshots.discard(&new);
     assert!(!new.path().exists());
@@ -215,22 +216,22 @@ fn a_published_snapshot_that_rots_is_replaced_by_a_new_one_and_dropped() {
 }
 
 #[test]
-fn i5_a_file_that_reads_back_otherwise_than_it_was_written_is_refused() {
+fn i5_file_that_reads_back_differently_is_rejected() {
     let node = Node::new();
-    let view = node.open(None, 9).unwrap();
-    (0..10).for_each(|index| commit(&view, &node.model, index));
-    let file = node.snapshots.build(&view).unwrap();
+    let store = node.open(None, 9).unwrap();
+    (0..10).for_each(|index| commit(&store, &node.model, index));
+    let file = node.snapshots.build(&store).unwrap();
     let bytes = std::fs::read(file.path()).unwrap();
     let written: [u8; 32] = *bytes[..bytes.len() - 4].last_chunk().unwrap();
     file.verify_bytes(&written).unwrap();
-    // Another file, whole in itself.
+    // The file is intact, but is not the one that was written.
     assert!(matches!(file.verify_bytes(&[7; 32]), Err(SnapshotError::Damaged { .. })));
-    rot(file.path());
+    flip_bit(file.path());
     assert!(matches!(file.verify_bytes(&written), Err(SnapshotError::Damaged { .. })));
 }
 
 /// Flips a bit in the middle of a file, in place.
-fn rot(path: &Path) {
+fn flip_bit(path: &Path) {
     use std::os::unix::fs::FileExt as _;
     let file = std::fs::File::options().read(true).write(true).open(path).unwrap();
     let middle = file.metadata().unwrap().len() / 2;
@@ -239,103 +240,114 @@ fn rot(path: &Path) {
     file.write_all_at(&[byte[0] ^ 1], middle).unwrap();
 }
 
-/// A view at index 9 that nobody closed, with a snapshot at index 5 beside it.
+/// Creates a node whose state store is at index 9 and was not closed cleanly, with a snapshot at
+/// index 5.
 fn killed_after_a_snapshot() -> Node {
     let node = Node::new();
-    let view = node.open(None, 9).unwrap();
-    (0..=5).for_each(|index| commit(&view, &node.model, index));
-    node.snapshots.build(&view).unwrap();
-    (6..=9).for_each(|index| commit(&view, &node.model, index));
-    view.flush().unwrap();
-    drop(view);
+    let store = node.open(None, 9).unwrap();
+    (0..=5).for_each(|index| commit(&store, &node.model, index));
+    node.snapshots.build(&store).unwrap();
+    (6..=9).for_each(|index| commit(&store, &node.model, index));
+    store.flush().unwrap();
+    drop(store);
     node
 }
 
 #[test]
-fn i4_a_view_that_starts_did_not_come_to_an_end_with_is_thrown_away_unseen() {
+fn i4_state_store_is_discarded_after_too_many_recovery_attempts() {
     let node = killed_after_a_snapshot();
-    let doubt = node.view().join("DOUBT");
-    overwrite(&doubt, b"??");
-    let view = node.open(None, 9).unwrap();
-    assert_eq!(view.durable_position().unwrap(), at(5), "rebuilt from the snapshot");
-    assert!(!doubt.exists());
+    let attempts_file = node.store().join("DOUBT");
+    overwrite(&attempts_file, b"??");
+    let store = node.open(None, 9).unwrap();
+    assert_eq!(store.durable_position().unwrap(), at(5), "rebuilt from the snapshot");
+    assert!(!attempts_file.exists());
 }
 
 #[test]
-fn i4_one_start_that_was_killed_within_the_check_of_a_view_costs_nothing() {
+fn i4_state_store_is_kept_after_one_interrupted_verification() {
     let node = killed_after_a_snapshot();
-    let doubt = node.view().join("DOUBT");
-    overwrite(&doubt, b"?");
-    let view = node.open(None, 9).unwrap();
-    assert_eq!(view.durable_position().unwrap(), at(9));
-    assert!(!doubt.exists());
+    let attempts_file = node.store().join("DOUBT");
+    overwrite(&attempts_file, b"?");
+    let store = node.open(None, 9).unwrap();
+    assert_eq!(store.durable_position().unwrap(), at(9));
+    assert!(!attempts_file.exists());
 }
 
 #[test]
-fn i4_a_view_that_nothing_can_be_made_of_anew_is_tried_again_before_it_is_thrown_away() {
+fn i4_state_store_that_cannot_be_rebuilt_gets_more_attempts() {
     let node = killed_after_a_snapshot();
     for file in node.snapshots.all() {
         overwrite(file.path(), b"rotted");
     }
-    let doubt = node.view().join("DOUBT");
-    overwrite(&doubt, b"??");
-    let view = node.open(Some(3), 9).unwrap();
-    assert_eq!(view.durable_position().unwrap(), at(9));
-    drop(view);
-    overwrite(&doubt, b"????????");
+    let attempts_file = node.store().join("DOUBT");
+    overwrite(&attempts_file, b"??");
+    let store = node.open(Some(3), 9).unwrap();
+    assert_eq!(store.durable_position().unwrap(), at(9));
+    drop(store);
+    overwrite(&attempts_file, b"????????");
     assert!(matches!(node.open(Some(3), 9), Err(RecoveryError::Unrecoverable { .. })));
 }
 
 #[test]
-fn i4_a_view_of_a_newer_version_waits_for_the_program_that_knows_it() {
+fn i4_state_store_of_a_newer_version_is_kept_for_a_newer_program() {
     let node = Node::new();
-    let view = node.open(None, 1).unwrap();
-    commit(&view, &node.model, 1);
+    let store = node.open(None, 1).unwrap();
+    commit(&store, &node.model, 1);
     let next = StateVersion::NEWEST.next();
-    let newer = Heads { version: next, ..Heads::load(&view).unwrap() };
-    let (table, key) = Heads::record_key();
-    view.commit(WriteSet([((table, key.into()), Some(newer.encode()))].into())).unwrap();
-    view.close_clean().unwrap();
-    drop(view);
-    // More often than starts that don't come to an end are put up with.
+    let newer = StateMeta { version: next, ..StateMeta::load(&store).unwrap() };
+    let (table, key) = StateMeta::record_key();
+    store.commit(WriteSet([((table, key.into()), Some(newer.encode()))].into())).unwrap();
+    store.close_clean().unwrap();
+    drop(store);
+    // Start more often than the limit on recovery attempts.
     for _ in 0..20 {
         let refused = node.open(Some(1), 1).unwrap_err();
         assert!(matches!(refused, RecoveryError::Newer(_)), "{refused}");
     }
-    let options = ViewOptions { knows: next, ..ViewOptions::default() };
+    let options = StateStoreOptions { newest_version: next, ..StateStoreOptions::default() };
     let bounds = LogBounds { purged: at(1), last: at(1), committed: at(1) };
-    let view = open_view(&node.view(), options, bounds, &node.snapshots).unwrap();
-    assert_eq!(Heads::load(&view).unwrap(), newer);
+    let store = open_state_store(&node.store(), options, bounds, &node.snapshots).unwrap();
+    assert_eq!(StateMeta::load(&store).unwrap(), newer);
 }
 
 #[test]
-fn i4_a_large_view_is_used_while_it_is_checked_and_rebuilt_by_the_next_start_if_that_fails() {
+fn i4_large_state_store_is_verified_in_background_and_rebuilt_if_damaged() {
     let node = killed_after_a_snapshot();
-    let records = Heads::load(&node.model).unwrap().records;
+    let records = StateMeta::load(&node.model).unwrap().records;
     let open = |checked_first| {
-        let options = ViewOptions { checked_first, ..ViewOptions::default() };
+        let options = StateStoreOptions {
+            max_records_verified_upfront: checked_first,
+            ..StateStoreOptions::default()
+        };
         let bounds = LogBounds { purged: None, last: at(9), committed: at(9) };
-        open_view(&node.view(), options, bounds, &node.snapshots).unwrap()
+        open_state_store(&node.store(), options, bounds, &node.snapshots).unwrap()
     };
-    // A record that the heads don't know of.
-    let spoil = |view: View| {
-        view.commit(WriteSet([((Table::Grants, "more".into()), Some("1".into()))].into())).unwrap();
-        view.flush().unwrap();
+    // Add a record that the state metadata does not account for.
+    let spoil = |store: StateStore| {
+        store
+            .commit(WriteSet([((Table::Grants, "more".into()), Some("1".into()))].into()))
+            .unwrap();
+        store.flush().unwrap();
     };
-    let whole = open(records - 1);
-    drop(whole.hold());
-    assert!(!node.view().join("DOUBT").exists());
-    spoil(whole);
+    let intact = open(records - 1);
+    drop(intact.pause_writer());
+    assert!(!node.store().join("DOUBT").exists());
+    spoil(intact);
     let damaged = open(records - 1);
-    drop(damaged.hold());
+    drop(damaged.pause_writer());
     let error = damaged.get(Table::Grants, b"more").unwrap_err().to_string();
-    assert!(error.contains("the view is damaged: the records do not match the heads"), "{error}");
+    assert!(
+        error.contains("the state store is damaged: the records do not match the state metadata"),
+        "{error}"
+    );
     drop(damaged);
     let rebuilt = open(0);
     assert_eq!(rebuilt.durable_position().unwrap(), at(5));
     spoil(rebuilt);
-    // One that is not larger is never used.
+    // A damaged state store within the size limit is never used.
     let records =
-        Heads::load(&View::open(&node.view(), ViewOptions::default()).unwrap()).unwrap().records;
+        StateMeta::load(&StateStore::open(&node.store(), StateStoreOptions::default()).unwrap())
+            .unwrap()
+            .records;
     assert_eq!(open(records).get(Table::Grants, b"more").unwrap(), None);
 }

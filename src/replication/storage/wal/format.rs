@@ -1,15 +1,27 @@
-//! The bytes of segments and batches.
+//! The on-disk format of WAL segments and batches.
 //!
-//! Segment header, 512 bytes: magic `HFWALSEG`, format (4), bytes that the file was made with (4), segment number (8),
-//! salt (8), CRC32C of the 32 bytes before (4), zeros. A segment in use that is shorter than it was made was cut off.
+//! Segment header, 512 bytes: magic `HFWALSEG`, format (4), file length at creation (4), segment
+//! number (8), salt (8), CRC32C of the preceding 32 bytes (4), zeros. A used segment that is
+//! shorter than its length at creation has been truncated.
 //!
-//! Batch header, 32 bytes: magic `HFB1` (4), payload length (4), batch number (8), salt of the segment (8), CRC32C of the
-//! payload (4), CRC32C of the 28 bytes before (4). Then the payload, and zeros up to a multiple of 8.
+//! Batch header, 32 bytes: magic `HFB1` (4), payload length (4), batch number (8), salt of the
+//! segment (8), CRC32C of the payload (4), CRC32C of the preceding 28 bytes (4). The payload
+//! follows, padded with zeros to a multiple of 8.
 //!
-//! Record, in a payload: kind (1), zeros (3), data length (4), term (8), index (8), CRC32C of all of the record with this
-//! field as zero (4), zeros (4), data. Kinds: 1 blank entry, 2 command, 3 membership, 4 vote (index: node, data: 1 if
-//! committed), 5 committed position, 6 truncate after position, 7 purge up to position, 8 truncate all, 9 at the start of a segment: last entry so far
-//! (data: the highest index ever written before (8), and 1 if there is a last entry), 10 log closed.
+//! Record, within a payload: kind (1), zeros (3), data length (4), term (8), index (8), CRC32C of
+//! the whole record with this field set to zero (4), zeros (4), data. The kinds are:
+//!
+//! - 1: blank entry
+//! - 2: command
+//! - 3: membership
+//! - 4: vote (index: the node; data: 1 if committed)
+//! - 5: committed position
+//! - 6: truncate after the position
+//! - 7: purge up to the position
+//! - 8: truncate all
+//! - 9: the last entry so far, at the start of a segment (data: the highest index written before
+//!   (8), then 1 if there is a last entry)
+//! - 10: log closed
 
 use bytes::Bytes;
 use holdfast_state::Position;
@@ -17,23 +29,23 @@ use holdfast_state::Position;
 use super::types::{LogEntry, Payload, Vote};
 
 pub(super) const FORMAT: u32 = 1;
-pub(super) const SEGMENT_HEADER: usize = 512;
-pub(super) const BATCH_HEADER: usize = 32;
-pub(super) const RECORD_HEADER: usize = 32;
+pub(super) const SEGMENT_HEADER_BYTES: usize = 512;
+pub(super) const BATCH_HEADER_BYTES: usize = 32;
+pub(super) const RECORD_HEADER_BYTES: usize = 32;
 const SEGMENT_MAGIC: &[u8; 8] = b"HFWALSEG";
 const BATCH_MAGIC: &[u8; 4] = b"HFB1";
 const ALIGN: usize = 8;
 
-/// What a segment says of itself.
+/// The header of a segment.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub(super) struct SegmentHeader {
     pub(super) number: u64,
     pub(super) salt: u64,
-    /// Bytes that the file was made with; 0 if that was not noted.
+    /// The file length at creation, or 0 if it was not recorded.
     pub(super) length: u64,
 }
 
-/// Reads fields one after another; short input gives `None`.
+/// A reader of consecutive fields. Its methods return `None` if the input is too short.
 struct Fields<'a>(&'a [u8]);
 
 impl<'a> Fields<'a> {
@@ -54,23 +66,23 @@ impl<'a> Fields<'a> {
 
 impl SegmentHeader {
     pub(super) fn encode(&self) -> Vec<u8> {
-        let mut bytes = Vec::with_capacity(SEGMENT_HEADER);
+        let mut bytes = Vec::with_capacity(SEGMENT_HEADER_BYTES);
         bytes.extend_from_slice(SEGMENT_MAGIC);
         bytes.extend_from_slice(&FORMAT.to_le_bytes());
-        // A length beyond the field is not noted.
+        // A length that does not fit the field is not recorded.
         bytes.extend_from_slice(&u32::try_from(self.length).unwrap_or(0).to_le_bytes());
         for number in [self.number, self.salt] {
             bytes.extend_from_slice(&number.to_le_bytes());
         }
         let sum = crc32c::crc32c(&bytes);
         bytes.extend_from_slice(&sum.to_le_bytes());
-        bytes.resize(SEGMENT_HEADER, 0);
+        bytes.resize(SEGMENT_HEADER_BYTES, 0);
         bytes
     }
 
-    /// The header and its format, or what is wrong with it.
+    /// Decodes the header and its format version, or returns a description of the damage.
     pub(super) fn decode(bytes: &[u8]) -> Result<(Self, u32), &'static str> {
-        let short = "the segment header is cut off";
+        let short = "the segment header is truncated";
         let mut fields = Fields(bytes);
         let magic: [u8; 8] = fields.take().ok_or(short)?;
         let format = fields.u32().ok_or(short)?;
@@ -86,7 +98,7 @@ impl SegmentHeader {
     }
 }
 
-/// One thing that is written.
+/// One record in a batch.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub(super) enum Record {
     Entry(LogEntry),
@@ -95,35 +107,36 @@ pub(super) enum Record {
     TruncateAfter(Position),
     TruncateAll,
     Purge(Position),
-    /// Last entry when the segment began, and the highest index ever written to the segments before.
+    /// The last entry when the segment began, and the highest index ever written to the earlier
+    /// segments.
     Last(Option<Position>, u64),
     Closed,
 }
 
-/// Builds one batch in a buffer that is used again and again.
+/// A builder of one batch at a time, with a reusable buffer.
 pub(super) struct BatchBuilder {
     bytes: Vec<u8>,
 }
 
 impl BatchBuilder {
     pub(super) fn new() -> Self {
-        Self { bytes: vec![0; BATCH_HEADER] }
+        Self { bytes: vec![0; BATCH_HEADER_BYTES] }
     }
 
     pub(super) fn clear(&mut self) {
-        self.bytes.truncate(BATCH_HEADER);
+        self.bytes.truncate(BATCH_HEADER_BYTES);
     }
 
     pub(super) fn is_empty(&self) -> bool {
-        self.bytes.len() == BATCH_HEADER
+        self.bytes.len() == BATCH_HEADER_BYTES
     }
 
-    /// Bytes that it will take on disk.
+    /// Returns the size that the batch will have on disk.
     pub(super) fn bytes(&self) -> u64 {
         self.bytes.len().next_multiple_of(ALIGN) as u64
     }
 
-    /// Adds an entry; returns where its record begins, counted from the batch's first byte.
+    /// Adds an entry and returns the offset of its record from the start of the batch.
     pub(super) fn entry(&mut self, entry: &LogEntry) -> usize {
         let kind = match entry.payload {
             Payload::Blank => 1,
@@ -134,7 +147,8 @@ impl BatchBuilder {
     }
 
     pub(super) fn vote(&mut self, vote: &Vote) {
-        // A vote for nobody is kept by its term alone; node ids begin at 1.
+        // A vote without a candidate is stored with node 0, which is free because node ids start
+        // at 1.
         let at = Position { term: vote.term, index: vote.voted_for.unwrap_or(0) };
         self.push(4, at, &[u8::from(vote.committed)]);
     }
@@ -167,7 +181,7 @@ impl BatchBuilder {
     fn push(&mut self, kind: u8, at: Position, data: &[u8]) -> usize {
         let start = self.bytes.len();
         let length = u32::try_from(data.len()).unwrap_or(u32::MAX);
-        let mut header = [0u8; RECORD_HEADER];
+        let mut header = [0u8; RECORD_HEADER_BYTES];
         {
             let mut rest = &mut header[..];
             let mut put = |field: &[u8]| {
@@ -180,7 +194,7 @@ impl BatchBuilder {
             put(&at.term.to_le_bytes());
             put(&at.index.to_le_bytes());
         }
-        let sum = record_sum(&header, data);
+        let sum = record_checksum(&header, data);
         if let Some(field) = header.get_mut(24..28) {
             field.copy_from_slice(&sum.to_le_bytes());
         }
@@ -189,11 +203,11 @@ impl BatchBuilder {
         start
     }
 
-    /// The whole batch, ready to be written.
+    /// Completes the batch and returns its bytes, ready to be written.
     pub(super) fn finish(&mut self, number: u64, salt: u64) -> &[u8] {
-        let payload = self.bytes.get(BATCH_HEADER..).unwrap_or_default();
+        let payload = self.bytes.get(BATCH_HEADER_BYTES..).unwrap_or_default();
         let length = u32::try_from(payload.len()).unwrap_or(u32::MAX);
-        let mut header = Vec::with_capacity(BATCH_HEADER);
+        let mut header = Vec::with_capacity(BATCH_HEADER_BYTES);
         header.extend_from_slice(BATCH_MAGIC);
         header.extend_from_slice(&length.to_le_bytes());
         header.extend_from_slice(&number.to_le_bytes());
@@ -201,7 +215,7 @@ impl BatchBuilder {
         header.extend_from_slice(&crc32c::crc32c(payload).to_le_bytes());
         let sum = crc32c::crc32c(&header);
         header.extend_from_slice(&sum.to_le_bytes());
-        if let Some(head) = self.bytes.get_mut(..BATCH_HEADER) {
+        if let Some(head) = self.bytes.get_mut(..BATCH_HEADER_BYTES) {
             head.copy_from_slice(&header);
         }
         self.bytes.resize(self.bytes.len().next_multiple_of(ALIGN), 0);
@@ -209,8 +223,8 @@ impl BatchBuilder {
     }
 }
 
-/// The sum of a record's header (its sum field taken as zero) and data.
-fn record_sum(header: &[u8; RECORD_HEADER], data: &[u8]) -> u32 {
+/// Returns the checksum of a record's header (with the checksum field set to zero) and data.
+fn record_checksum(header: &[u8; RECORD_HEADER_BYTES], data: &[u8]) -> u32 {
     let mut clean = *header;
     if let Some(field) = clean.get_mut(24..28) {
         field.fill(0);
@@ -218,19 +232,19 @@ fn record_sum(header: &[u8; RECORD_HEADER], data: &[u8]) -> u32 {
     crc32c::crc32c_append(crc32c::crc32c(&clean), data)
 }
 
-/// A batch that was found in a segment's bytes.
+/// A batch that was found in a segment.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub(super) struct FoundBatch {
     pub(super) number: u64,
-    /// Bytes of the payload.
+    /// Size of the payload.
     pub(super) payload: usize,
-    /// Bytes with header and padding.
+    /// Size including header and padding.
     pub(super) total: usize,
 }
 
-/// The batch that begins at `offset`, if a whole and undamaged one of this segment does.
+/// Returns the batch at `offset`, if a complete and undamaged batch of this segment starts there.
 pub(super) fn batch_at(segment: &[u8], offset: usize, salt: u64) -> Option<FoundBatch> {
-    let header = segment.get(offset..offset.checked_add(BATCH_HEADER)?)?;
+    let header = segment.get(offset..offset.checked_add(BATCH_HEADER_BYTES)?)?;
     let mut fields = Fields(header);
     let magic: [u8; 4] = fields.take()?;
     let payload = usize::try_from(fields.u32()?).ok()?;
@@ -244,14 +258,19 @@ pub(super) fn batch_at(segment: &[u8], offset: usize, salt: u64) -> Option<Found
     {
         return None;
     }
-    let start = offset.checked_add(BATCH_HEADER)?;
+    let start = offset.checked_add(BATCH_HEADER_BYTES)?;
     let bytes = segment.get(start..start.checked_add(payload)?)?;
-    let total = BATCH_HEADER.checked_add(payload)?.next_multiple_of(ALIGN);
+    let total = BATCH_HEADER_BYTES.checked_add(payload)?.next_multiple_of(ALIGN);
     (crc32c::crc32c(bytes) == payload_sum).then_some(FoundBatch { number, payload, total })
 }
 
-/// The first whole batch of this segment at or after `from`, whatever its number, and where it stands.
-pub(super) fn batch_behind(segment: &[u8], from: usize, salt: u64) -> Option<(usize, FoundBatch)> {
+/// Returns the offset and header of the first intact batch of this segment at or after `from`,
+/// whatever its number.
+pub(super) fn find_later_batch(
+    segment: &[u8],
+    from: usize,
+    salt: u64,
+) -> Option<(usize, FoundBatch)> {
     let from = from.next_multiple_of(ALIGN);
     (from..segment.len()).step_by(ALIGN).find_map(|offset| {
         let magic = segment.get(offset..).is_some_and(|rest| rest.starts_with(BATCH_MAGIC));
@@ -260,37 +279,37 @@ pub(super) fn batch_behind(segment: &[u8], from: usize, salt: u64) -> Option<(us
     })
 }
 
-/// A record with where it stands in its payload.
-pub(super) struct Located {
-    /// Where the record begins in the payload.
+/// A record and its offset in the batch payload.
+pub(super) struct LocatedRecord {
     pub(super) offset: usize,
     pub(super) record: Record,
 }
 
-/// All records of a payload. `shared` is the same bytes, so that entries need no copy.
-pub(super) fn records(payload: &Bytes) -> Result<Vec<Located>, &'static str> {
+/// Decodes all records of a payload. Entries share the payload's buffer, so nothing is copied.
+pub(super) fn records(payload: &Bytes) -> Result<Vec<LocatedRecord>, &'static str> {
     let mut found = Vec::new();
     let mut offset = 0usize;
     while offset < payload.len() {
         let (record, length) = record_at(&payload.slice(offset..))?;
-        found.push(Located { offset, record });
+        found.push(LocatedRecord { offset, record });
         offset = offset.saturating_add(length);
     }
     Ok(found)
 }
 
-/// The record at the start of `bytes`, and its length.
+/// Decodes the record at the start of `bytes`, and returns it with its length.
 pub(super) fn record_at(bytes: &Bytes) -> Result<(Record, usize), &'static str> {
-    let short = "a record is cut off";
-    let header: &[u8; RECORD_HEADER] = bytes.first_chunk().ok_or(short)?;
+    let short = "a record is truncated";
+    let header: &[u8; RECORD_HEADER_BYTES] = bytes.first_chunk().ok_or(short)?;
     let mut fields = Fields(header);
     let [kind, ..]: [u8; 4] = fields.take().ok_or(short)?;
     let length = usize::try_from(fields.u32().ok_or(short)?).map_err(|_| short)?;
     let id = Position { term: fields.u64().ok_or(short)?, index: fields.u64().ok_or(short)? };
     let sum = fields.u32().ok_or(short)?;
-    let end = RECORD_HEADER.checked_add(length).filter(|end| *end <= bytes.len()).ok_or(short)?;
-    let data = bytes.slice(RECORD_HEADER..end);
-    if record_sum(header, &data) != sum {
+    let end =
+        RECORD_HEADER_BYTES.checked_add(length).filter(|end| *end <= bytes.len()).ok_or(short)?;
+    let data = bytes.slice(RECORD_HEADER_BYTES..end);
+    if record_checksum(header, &data) != sum {
         return Err("a record is damaged");
     }
     let record = match kind {

@@ -1,18 +1,18 @@
-//! The log under bytes that are no log of ours.
+//! Fuzzing of the WAL with arbitrary segment contents.
 
 use std::path::Path;
 
 use holdfast_core::fs::sim::SimFs;
 use holdfast_state::Position;
 
-use super::format::{BATCH_HEADER, RECORD_HEADER, SEGMENT_HEADER};
+use super::format::{BATCH_HEADER_BYTES, RECORD_HEADER_BYTES, SEGMENT_HEADER_BYTES};
 use super::{LogEntry, Payload, Vote, Wal, WalError, WalOptions};
 
 const DIR: &str = "/wal";
 const FILE: &str = "/wal/0000000000000000.log";
 
 const fn options() -> WalOptions {
-    // Nothing is cached, so that all is read back.
+    // Disable the cache, so that every entry is read back from disk.
     WalOptions {
         segment_bytes: 2048,
         cache_bytes: 0,
@@ -26,21 +26,22 @@ fn open(fs: &SimFs) -> Result<Wal, WalError> {
     Wal::open(fs.clone(), Path::new(DIR), options())
 }
 
-/// What a log says.
+/// The observable contents of a WAL.
 #[derive(Debug, PartialEq, Eq)]
-struct Said {
+struct WalContents {
     purged: Option<Position>,
     last: Option<Position>,
     vote: Option<Vote>,
     entries: Vec<LogEntry>,
 }
 
-fn said(wal: &Wal) -> Result<Said, WalError> {
+fn contents(wal: &Wal) -> Result<WalContents, WalError> {
     let entries = wal.read(0, u64::MAX, usize::MAX)?;
-    Ok(Said { purged: wal.purged(), last: wal.last(), vote: wal.vote(), entries })
+    Ok(WalContents { purged: wal.purged(), last: wal.last(), vote: wal.vote(), entries })
 }
 
-/// Opens a log of one segment. What opens can be read to its end, says the same when it is opened again, and can be written on.
+/// Opens a WAL of one segment. A WAL that opens must be readable to its end, accept appends, and
+/// have the same contents when it is reopened.
 pub fn opens(bytes: &[u8]) -> bool {
     let Ok(fs) = crate::storage::fuzzing::disk(Path::new(FILE), bytes) else { return false };
     let wal = match open(&fs) {
@@ -50,18 +51,18 @@ pub fn opens(bytes: &[u8]) -> bool {
             return false;
         }
     };
-    let first = said(&wal);
+    let first = contents(&wal);
     assert!(first.is_ok(), "what was opened can't be read: {first:?}");
     let next = wal.last().map_or(0, |last| last.index.saturating_add(1));
     let term = wal.last().map_or(1, |last| last.term);
     let entry = LogEntry { id: Position { term, index: next }, payload: Payload::Blank };
-    // The last index of all can't be appended; anything else can.
+    // Only the maximum index cannot be appended.
     let appended =
         wal.append(vec![entry.clone()], Box::new(|done| assert!(done.is_ok(), "{done:?}")));
     assert!(appended.is_ok() || next == u64::MAX, "{appended:?}");
     wal.close();
     drop(wal);
-    let again = open(&fs.restart()).and_then(|wal| said(&wal));
+    let again = open(&fs.restart()).and_then(|wal| contents(&wal));
     assert!(again.is_ok(), "what was opened can't be opened again: {again:?}");
     let (Ok(first), Ok(mut again)) = (first, again) else { return false };
     if appended.is_ok() {
@@ -72,30 +73,30 @@ pub fn opens(bytes: &[u8]) -> bool {
     first.last.is_some() || first.vote.is_some()
 }
 
-/// The same bytes with every checksum right that stands where one belongs.
-pub(crate) fn mended(bytes: &[u8]) -> Vec<u8> {
+/// Returns the input with every checksum field recomputed.
+pub(crate) fn with_fixed_checksums(bytes: &[u8]) -> Vec<u8> {
     let mut bytes = bytes.to_vec();
-    set_sum(&mut bytes, 0, 32);
-    let mut offset = SEGMENT_HEADER;
+    set_checksum(&mut bytes, 0, 32);
+    let mut offset = SEGMENT_HEADER_BYTES;
     while let Some(length) = number(&bytes, offset.saturating_add(4)) {
-        let start = offset.saturating_add(BATCH_HEADER);
+        let start = offset.saturating_add(BATCH_HEADER_BYTES);
         let end = start.saturating_add(length);
         if end > bytes.len() {
             break;
         }
-        mend_records(bytes.get_mut(start..end).unwrap_or_default());
+        fix_record_checksums(bytes.get_mut(start..end).unwrap_or_default());
         let sum = crc32c::crc32c(bytes.get(start..end).unwrap_or_default());
         put(&mut bytes, offset.saturating_add(24), sum);
-        set_sum(&mut bytes, offset, 28);
+        set_checksum(&mut bytes, offset, 28);
         offset = end.next_multiple_of(8);
     }
     bytes
 }
 
-fn mend_records(payload: &mut [u8]) {
+fn fix_record_checksums(payload: &mut [u8]) {
     let mut offset = 0;
     while let Some(length) = number(payload, offset + 4) {
-        let end = offset.saturating_add(RECORD_HEADER).saturating_add(length);
+        let end = offset.saturating_add(RECORD_HEADER_BYTES).saturating_add(length);
         let Some(record) = payload.get_mut(offset..end) else { break };
         put(record, 24, 0);
         let sum = crc32c::crc32c(record);
@@ -104,8 +105,8 @@ fn mend_records(payload: &mut [u8]) {
     }
 }
 
-/// Puts the checksum of the `length` bytes from `start` behind them.
-fn set_sum(bytes: &mut [u8], start: usize, length: usize) {
+/// Writes the checksum of the `length` bytes at `start` directly after them.
+fn set_checksum(bytes: &mut [u8], start: usize, length: usize) {
     let end = start.saturating_add(length);
     let Some(covered) = bytes.get(start..end) else { return };
     let sum = crc32c::crc32c(covered);
@@ -127,10 +128,10 @@ fn put(bytes: &mut [u8], at: usize, number: u32) {
 pub(crate) fn seeds() -> Vec<holdfast_core::fuzzing::Seed> {
     use bytes::Bytes;
 
-    use super::Done;
+    use super::DurableCallback;
     use super::format::{BatchBuilder, SegmentHeader};
 
-    fn ignore() -> Done {
+    fn ignore() -> DurableCallback {
         Box::new(|done| done.unwrap())
     }
     let at = |index| Position { term: 1, index };
@@ -141,7 +142,7 @@ pub(crate) fn seeds() -> Vec<holdfast_core::fuzzing::Seed> {
         bytes
     };
     let vote = Vote { term: 3, voted_for: Some(2), committed: true };
-    // Each kind of record, in the order in which a log writes them.
+    // Every kind of record, in the order in which a WAL writes them.
     let mut builder = BatchBuilder::new();
     builder.last(Some(at(4)), 4);
     builder.vote(&vote);
@@ -163,7 +164,7 @@ pub(crate) fn seeds() -> Vec<holdfast_core::fuzzing::Seed> {
         bytes.extend_from_slice(&first);
         bytes.extend_from_slice(&second[..40]);
     });
-    // And one that the log itself made, with the salt that a simulation draws: the same each time.
+    // One more seed is written by the WAL itself. The simulation makes its salt deterministic.
     let log = move || {
         holdfast_core::runtime::simulate(1);
         let fs = SimFs::new();
@@ -179,7 +180,7 @@ pub(crate) fn seeds() -> Vec<holdfast_core::fuzzing::Seed> {
     let mut made = std::thread::spawn(log).join().unwrap();
     made.truncate(1536);
     put(&mut made, 12, 0);
-    let made = mended(&made);
+    let made = with_fixed_checksums(&made);
     [("every-record", whole), ("torn", torn), ("made", made)]
         .into_iter()
         .map(|(name, bytes)| ("wal", name.to_owned(), bytes))

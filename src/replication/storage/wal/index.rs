@@ -1,31 +1,31 @@
-//! Where each entry lies, and the newest entries themselves.
+//! The in-memory index of the WAL: the location of every entry, and a cache of the newest entries.
 
 use std::collections::VecDeque;
 use std::sync::Arc;
 
 use holdfast_state::Position;
 
-use super::segment::{Source, Stored};
+use super::segment::{EntryLocation, EntrySource};
 use super::types::{LogEntry, Vote, WalError};
 
-/// One entry's place.
+/// The index data of one entry.
 struct Slot {
     term: u64,
-    /// Tells an entry from a later one of the same index.
+    /// Distinguishes this entry from a later entry with the same log index.
     serial: u64,
-    /// Where it lies on disk; nowhere before it was written.
-    stored: Option<Stored>,
+    /// The location on disk, or `None` until the entry is written.
+    stored: Option<EntryLocation>,
 }
 
-/// The log in memory: a slot for each entry, and the payloads of the newest.
-pub(super) struct Index {
+/// The in-memory state of the WAL: a slot for each entry, and the payloads of the newest entries.
+pub(super) struct WalIndex {
     pub(super) vote: Option<Vote>,
     pub(super) committed: Option<Position>,
     purged: Option<Position>,
-    /// Index of the first slot.
+    /// The log index of the first slot.
     first: u64,
     slots: VecDeque<Slot>,
-    /// The newest entries; the last one belongs to the last slot.
+    /// The newest entries. The last of them belongs to the last slot.
     cache: VecDeque<LogEntry>,
     cache_bytes: usize,
     cache_limit: usize,
@@ -34,7 +34,7 @@ pub(super) struct Index {
     durable_to: u64,
 }
 
-impl Index {
+impl WalIndex {
     pub(super) fn new(cache_limit: usize) -> Self {
         Self {
             vote: None,
@@ -54,7 +54,7 @@ impl Index {
         self.purged
     }
 
-    /// The index that the next entry must have; any, if nothing was ever appended.
+    /// Returns the index that the next entry must have.
     fn next(&self) -> u64 {
         self.first.saturating_add(self.slots.len() as u64)
     }
@@ -66,14 +66,16 @@ impl Index {
         }
     }
 
-    /// Last entry that is durable; the last purged one if there is none. Counts the entries that are here now: one that
-    /// was replaced is durable only once its successor is.
+    /// Returns the index of the last durable entry, or of the last purged entry if there is none.
+    /// Only the current entries count: the index of a replaced entry is durable again only once its
+    /// replacement is.
     pub(super) fn durable(&self) -> Option<u64> {
         self.durable_to.checked_sub(1)
     }
 
-    /// Whether this very entry is here, or was purged.
-    pub(super) fn holds(&self, at: Position) -> bool {
+    /// Returns true if the entry with this term and index is in the log, or if the index has been
+    /// purged.
+    pub(super) fn contains(&self, at: Position) -> bool {
         if self.purged.is_some_and(|purged| at.index <= purged.index) {
             return true;
         }
@@ -85,9 +87,9 @@ impl Index {
         usize::try_from(index.checked_sub(self.first)?).ok().filter(|at| *at < self.slots.len())
     }
 
-    /// Takes entries in before they are written; returns the serial of the first.
+    /// Adds entries before they are written, and returns the serial number of the first.
     pub(super) fn append(&mut self, entries: &[LogEntry]) -> Result<u64, WalError> {
-        // No log gets as far as the last index; a damaged one may say so.
+        // No real log reaches the maximum index, but a damaged log may claim to.
         let due = self.next()..u64::MAX;
         let wrong = entries.iter().enumerate().find_map(|(at, entry)| {
             let expected = due.start.saturating_add(at as u64);
@@ -95,7 +97,7 @@ impl Index {
             (!fits).then_some((entry.id.index, expected))
         });
         if let Some((index, expected)) = wrong {
-            let what = format!("entry {index} is appended where {expected} is due");
+            let what = format!("entry {index} is appended, but entry {expected} is expected");
             return Err(WalError::Invalid { what });
         }
         let serial = self.serial;
@@ -105,17 +107,17 @@ impl Index {
         Ok(serial)
     }
 
-    /// Takes an entry in that was read back from disk.
-    pub(super) fn restore(&mut self, entry: LogEntry, stored: Stored) -> Result<(), String> {
+    /// Adds an entry that was read from disk during recovery.
+    pub(super) fn restore(&mut self, entry: LogEntry, stored: EntryLocation) -> Result<(), String> {
         if entry.id.index != self.next() || entry.id.index == u64::MAX {
-            return Err(format!("entry {} stands where {} should", entry.id.index, self.next()));
+            return Err(format!("found entry {} instead of entry {}", entry.id.index, self.next()));
         }
         self.push(entry, Some(stored));
         self.durable_to = self.next();
         Ok(())
     }
 
-    fn push(&mut self, entry: LogEntry, stored: Option<Stored>) {
+    fn push(&mut self, entry: LogEntry, stored: Option<EntryLocation>) {
         self.slots.push_back(Slot { term: entry.id.term, serial: self.serial, stored });
         self.serial += 1;
         self.cache_bytes += entry.payload.bytes().len();
@@ -123,7 +125,8 @@ impl Index {
         self.evict();
     }
 
-    /// Drops the oldest cached entries beyond the limit, but none that is not on disk yet.
+    /// Evicts the oldest cached entries while the cache exceeds its limit. Entries that are not yet
+    /// on disk are never evicted.
     fn evict(&mut self) {
         while self.cache_bytes > self.cache_limit && self.cache.len() > 1 {
             let oldest = self.slots.len() - self.cache.len();
@@ -136,8 +139,8 @@ impl Index {
         }
     }
 
-    /// Notes where an entry was written, unless it was removed or replaced meanwhile.
-    pub(super) fn written(&mut self, index: u64, serial: u64, stored: Stored) {
+    /// Records where an entry was written, unless it has been removed or replaced in the meantime.
+    pub(super) fn mark_written(&mut self, index: u64, serial: u64, stored: EntryLocation) {
         if let Some(slot) = self.slot_of(index).and_then(|at| self.slots.get_mut(at))
             && slot.serial == serial
         {
@@ -160,7 +163,8 @@ impl Index {
             }
         }
         if self.slots.is_empty() {
-            // Only in recovery does an empty index begin further on than what is cut: see `begin_after`.
+            // An empty index starts after the truncation point only during recovery: see
+            // `begin_after`.
             self.first = self.first.min(keep_next);
         }
         self.durable_to = self.durable_to.min(keep_next);
@@ -181,17 +185,18 @@ impl Index {
             }
         }
         self.first = self.first.max(upto.index.saturating_add(1));
-        // What was purged lies in a snapshot, which is durable by itself.
+        // Purged entries are in a snapshot, which is durable without the log.
         self.durable_to = self.durable_to.max(upto.index.saturating_add(1));
     }
 
-    /// Makes an empty index begin after `last`, whose entries lie in segments that are gone.
+    /// Makes an empty index start after `last`, because the earlier entries were in segments that
+    /// have been deleted.
     pub(super) fn begin_after(&mut self, last: Position) {
         self.first = last.index.saturating_add(1);
     }
 
-    /// Entries of a range, from memory or as places on disk.
-    pub(super) fn find(&self, from: u64, to: u64, max_bytes: usize) -> Vec<Source> {
+    /// Returns the entries of a range, each either from the cache or as a location on disk.
+    pub(super) fn find(&self, from: u64, to: u64, max_bytes: usize) -> Vec<EntrySource> {
         let mut found = Vec::new();
         let mut bytes = 0usize;
         let from = from.max(self.first);
@@ -199,10 +204,10 @@ impl Index {
         for index in from..to.min(self.next()) {
             let Some(at) = self.slot_of(index) else { break };
             let source = match at.checked_sub(cached_from).and_then(|at| self.cache.get(at)) {
-                Some(entry) => Source::Memory(entry.clone()),
+                Some(entry) => EntrySource::Memory(entry.clone()),
                 None => match self.slots.get(at) {
                     Some(Slot { term, stored: Some(stored), .. }) => {
-                        Source::Disk(stored.clone(), Position { term: *term, index })
+                        EntrySource::Disk(stored.clone(), Position { term: *term, index })
                     }
                     _ => break,
                 },
@@ -216,11 +221,12 @@ impl Index {
         found
     }
 
-    /// The state that a new segment begins with.
+    /// Returns the vote, committed position and purged position with which a new segment starts.
     pub(super) fn checkpoint(&self) -> (Option<Vote>, Option<Position>, Option<Position>) {
         (self.vote, self.committed, self.purged)
     }
 }
 
-/// An index shared by appender, readers and writer. Locked for moments only, never across I/O.
-pub(super) type SharedIndex = Arc<parking_lot::Mutex<Index>>;
+/// The index as shared by the appender, the readers and the writer. The lock is held only briefly,
+/// and never across I/O.
+pub(super) type SharedIndex = Arc<parking_lot::Mutex<WalIndex>>;

@@ -1,33 +1,39 @@
-//! The write-ahead log: entries, votes and the committed index, in our own segments.
+//! The write-ahead log (WAL): entries, votes and the committed index, in Holdfast's own segment
+//! format.
 //!
-//! Keeps **I1** (a callback comes only after fdatasync; a failed one poisons the log for ever), **I6** (a torn tail is
-//! dropped, rot is refused) and the log's half of **I9** (a preallocated reserve). It never interprets an entry.
+//! The WAL upholds **I1** (a callback runs only after fdatasync, and a failed fdatasync poisons the
+//! log permanently), **I6** (a torn tail is dropped, corruption is rejected) and its part of **I9**
+//! (a preallocated reserve). It never interprets an entry.
 //!
 //! # Format (version 1)
 //!
-//! A segment `NNNNNNNNNNNNNNNN.log` (its number in hexadecimal) begins with a 512-byte header and holds batches behind
-//! it, each at a multiple of 8 bytes. All integers are little-endian. See [`format`] for the bytes.
+//! A segment `NNNNNNNNNNNNNNNN.log` (its number in hexadecimal) starts with a 512-byte header,
+//! followed by batches, each aligned to 8 bytes. All integers are little-endian. See [`format`] for
+//! the byte layout.
 //!
 //! # Why a valid later batch proves an earlier one
 //!
-//! One batch is under way at a time: batch *n + 1* is written only after the fdatasync of batch *n* has returned. So when
-//! recovery meets bytes that are no batch *n*, one of two things is true. Either nothing valid follows: then batch *n* was
-//! never acknowledged, since its fdatasync had not returned when the machine stopped, and it is dropped. Or a batch with
-//! a higher number follows: then *n* was durable once and the disk has damaged it, and the node refuses to start. Batches
-//! carry their segment's random salt, so that no payload can pose as one.
+//! Only one batch is in flight at a time: batch *n + 1* is written only after the fdatasync of
+//! batch *n* has returned. So when recovery finds invalid bytes where batch *n* should be, there
+//! are two cases. If nothing valid follows, batch *n* was never acknowledged, because its fdatasync
+//! had not returned when the machine stopped, and it is dropped. If a batch with a higher number
+//! follows, batch *n* was once durable and the disk has corrupted it, so the node refuses to start.
+//! Batches carry their segment's random salt, so that no payload can be mistaken for a batch.
 //!
-//! A whole batch with a *lower* number behind the end is refused too. Every batch begins where the one before ended, at most
-//! one that was not acknowledged lies at the end, recovery begins again at that very place, and a segment is never used twice:
-//! whatever was torn, however often, nothing of this log ever began further on. A disk that has written or read the wrong place
-//! once can't be trusted with the next entry. What a torn tail leaves holds no whole batch; it is zeroed before anything is
-//! appended.
+//! An intact batch with a *lower* number after the end of the log is rejected too. Every batch
+//! starts where the previous one ended, at most one unacknowledged batch is at the end, recovery
+//! resumes writing at exactly that offset, and a segment is never reused. So no batch of this log
+//! ever started at a later offset, however many writes were torn. A disk that has once written or
+//! read the wrong location cannot be trusted with the next entry. The remains of a torn tail
+//! contain no intact batch, and are zeroed before anything is appended.
 //!
 //! # Segments
 //!
-//! The next segment is made ahead of its use: allocated, header written, file and directory synced. It is the reserve
-//! that keeps votes and the entries of elections going on a full disk; while it is missing, [`Space::Low`] asks the layers
-//! above to refuse proposals. Each segment begins with a checkpoint of vote, committed index and purge bound, so that
-//! older segments can be removed whole.
+//! The next segment is prepared before it is needed: it is allocated, its header is written, and
+//! the file and the directory are synced. This segment is the reserve that lets votes and the
+//! entries of elections be written on a full disk. While it is missing, [`Space::Low`] tells the
+//! layers above to reject proposals. Each segment starts with a checkpoint of the vote, the
+//! committed index and the purge bound, so that older segments can be deleted whole.
 
 mod format;
 #[cfg(any(test, feature = "testing"))]
@@ -46,17 +52,18 @@ use std::sync::Arc;
 
 use tokio::sync::watch;
 
-pub use types::{Done, LogEntry, Payload, Space, Vote, WalError, WalOptions};
+pub use types::{DurableCallback, LogEntry, Payload, Space, Vote, WalError, WalOptions};
 
 use holdfast_core::fs::Fs;
 use holdfast_state::Position;
 
 use self::queue::{Job, Shared};
 
-/// Largest payload of an entry, in bytes: the largest request with room for its envelope.
-pub const ENTRY_BYTES: usize = 2 * 1024 * 1024;
+/// Maximum size of an entry's payload, in bytes: the largest request plus space for its envelope.
+pub const MAX_ENTRY_BYTES: usize = 2 * 1024 * 1024;
 
-/// The write-ahead log. Cloning gives another handle to the same one. One task appends; any number may read.
+/// A handle to the write-ahead log. Clones refer to the same log. One task appends, and any number
+/// may read.
 pub struct Wal(Arc<Shared>);
 
 impl Clone for Wal {
@@ -66,12 +73,12 @@ impl Clone for Wal {
 }
 
 impl Wal {
-    /// Opens the log of a directory, or makes an empty one.
+    /// Opens the WAL in `dir`, or creates an empty one.
     ///
     /// # Errors
-    /// [`WalError::Damaged`] if acknowledged bytes are damaged or missing, [`WalError::Gone`], [`WalError::NewerFormat`], or
-    /// the disk failed.
-    /// Then nothing was changed.
+    /// Returns [`WalError::Damaged`] if acknowledged data is damaged or missing,
+    /// [`WalError::Missing`], [`WalError::NewerFormat`], or an I/O error. The log's contents are
+    /// unchanged in these cases.
     pub fn open(fs: impl Into<Fs>, dir: &Path, options: WalOptions) -> Result<Self, WalError> {
         let fs = fs.into();
         let io = |source| WalError::Io { source };
@@ -79,11 +86,11 @@ impl Wal {
         fs.sync_dir(holdfast_core::fs::parent(dir)).map_err(io)?;
         let recovered = recover::recover(&fs, dir, &options)?;
         if let Some((file, offset)) = &recovered.torn {
-            tracing::warn!(file = %file.display(), offset, "a torn tail of the log is dropped");
+            tracing::warn!(file = %file.display(), offset, event = "wal.torn_tail", "a torn tail of the log is dropped");
         }
         let empty = recovered.index.vote.is_none() && recovered.index.last().is_none();
         if empty && options.must_exist {
-            return Err(WalError::Gone { dir: dir.to_owned() });
+            return Err(WalError::Missing { dir: dir.to_owned() });
         }
         let inline = options.inline;
         let shared = Shared::start(fs, dir, options, recovered)?;
@@ -93,47 +100,50 @@ impl Wal {
         Ok(Self(shared))
     }
 
-    /// Last entry that was purged.
+    /// Returns the last purged entry.
     pub fn purged(&self) -> Option<Position> {
         self.0.index.lock().purged()
     }
 
-    /// Last entry that was appended, durable or not; the last purged one if there is none.
+    /// Returns the last appended entry, whether durable or not, or the last purged entry if the log
+    /// is empty.
     pub fn last(&self) -> Option<Position> {
         self.0.index.lock().last()
     }
 
-    /// The last vote that was saved.
+    /// Returns the last saved vote.
     pub fn vote(&self) -> Option<Vote> {
         self.0.index.lock().vote
     }
 
-    /// The last committed position that was saved.
+    /// Returns the last saved committed position.
     pub fn committed(&self) -> Option<Position> {
         self.0.index.lock().committed
     }
 
-    /// Last entry that is durable; the last purged one if there is none.
+    /// Returns the index of the last durable entry, or of the last purged entry if there is none.
     pub fn durable_index(&self) -> Option<u64> {
         *self.0.durable.borrow()
     }
 
-    /// Tells when [`Wal::durable_index`] changes.
+    /// Subscribes to changes of [`Wal::durable_index`].
     pub fn subscribe_durable(&self) -> watch::Receiver<Option<u64>> {
         self.0.durable.subscribe()
     }
 
-    /// Appends entries that follow the last one without a gap. They can be read when this returns; `done` is called when
-    /// they are durable.
+    /// Appends entries, which must follow the last entry without a gap. They are readable when this
+    /// returns, and `done` is called once they are durable.
     ///
     /// # Errors
-    /// [`WalError::Invalid`] for a gap or an entry above [`ENTRY_BYTES`], which changes nothing; [`WalError::Poisoned`]
-    /// or [`WalError::Closed`]. Then `done` is not called.
-    pub fn append(&self, entries: Vec<LogEntry>, done: Done) -> Result<(), WalError> {
+    /// Returns [`WalError::Invalid`], without changing anything, for a gap or an entry larger than
+    /// [`MAX_ENTRY_BYTES`]. Otherwise returns [`WalError::Poisoned`] or [`WalError::Closed`]. `done` is
+    /// not called after an error.
+    pub fn append(&self, entries: Vec<LogEntry>, done: DurableCallback) -> Result<(), WalError> {
         self.0.check()?;
-        if let Some(large) = entries.iter().find(|entry| entry.payload.bytes().len() > ENTRY_BYTES)
+        if let Some(large) =
+            entries.iter().find(|entry| entry.payload.bytes().len() > MAX_ENTRY_BYTES)
         {
-            let what = format!("entry {} has more than {ENTRY_BYTES} bytes", large.id.index);
+            let what = format!("entry {} has more than {MAX_ENTRY_BYTES} bytes", large.id.index);
             return Err(WalError::Invalid { what });
         }
         self.0.submit(move |index| {
@@ -142,11 +152,11 @@ impl Wal {
         })
     }
 
-    /// Saves a vote. `done` is called when it is durable, and with it everything that was asked for before.
+    /// Saves a vote. `done` is called once the vote and all earlier requests are durable.
     ///
     /// # Errors
-    /// [`WalError::Poisoned`] or [`WalError::Closed`]. Then `done` is not called.
-    pub fn save_vote(&self, vote: Vote, done: Done) -> Result<(), WalError> {
+    /// Returns [`WalError::Poisoned`] or [`WalError::Closed`]. `done` is not called after an error.
+    pub fn save_vote(&self, vote: Vote, done: DurableCallback) -> Result<(), WalError> {
         self.0.check()?;
         self.0.submit(move |index| {
             index.vote = Some(vote);
@@ -154,11 +164,11 @@ impl Wal {
         })
     }
 
-    /// Saves the committed position. It becomes durable with whatever is written next: losing it costs only a longer
-    /// replay.
+    /// Saves the committed position. It becomes durable with the next write, because losing it
+    /// costs only a longer replay.
     ///
     /// # Errors
-    /// [`WalError::Poisoned`] or [`WalError::Closed`].
+    /// Returns [`WalError::Poisoned`] or [`WalError::Closed`].
     pub fn save_committed(&self, committed: Option<Position>) -> Result<(), WalError> {
         self.0.check()?;
         self.0.index.lock().committed = committed;
@@ -168,8 +178,13 @@ impl Wal {
     /// Removes all entries after `last`.
     ///
     /// # Errors
-    /// [`WalError::Invalid`] if they were purged; [`WalError::Poisoned`] or [`WalError::Closed`]. Then `done` is not called.
-    pub fn truncate_after(&self, last: Option<Position>, done: Done) -> Result<(), WalError> {
+    /// Returns [`WalError::Invalid`] if any of those entries has been purged, or
+    /// [`WalError::Poisoned`] or [`WalError::Closed`]. `done` is not called after an error.
+    pub fn truncate_after(
+        &self,
+        last: Option<Position>,
+        done: DurableCallback,
+    ) -> Result<(), WalError> {
         self.0.check()?;
         self.0.submit(move |index| {
             index.truncate_after(last)?;
@@ -177,11 +192,11 @@ impl Wal {
         })
     }
 
-    /// Forgets all entries up to and with `upto`, which may lie beyond the last one.
+    /// Purges all entries up to and including `upto`, which may be beyond the last entry.
     ///
     /// # Errors
-    /// [`WalError::Poisoned`] or [`WalError::Closed`]. Then `done` is not called.
-    pub fn purge(&self, upto: Position, done: Done) -> Result<(), WalError> {
+    /// Returns [`WalError::Poisoned`] or [`WalError::Closed`]. `done` is not called after an error.
+    pub fn purge(&self, upto: Position, done: DurableCallback) -> Result<(), WalError> {
         self.0.check()?;
         self.0.submit(move |index| {
             index.purge(upto);
@@ -189,42 +204,43 @@ impl Wal {
         })
     }
 
-    /// Entries from index `from` to before `to`, as many as fit into `max_bytes` of payload, but at least one if there is
-    /// one. Entries that were purged or are not there yet are left out at either end.
+    /// Reads the entries in `from..to`, up to `max_bytes` of payload but at least one entry if any
+    /// exists. Entries that are purged or do not exist yet are omitted from either end.
     ///
     /// # Errors
-    /// [`WalError::Damaged`] if what is read back is not what was written; or the disk failed.
+    /// Returns [`WalError::Damaged`] if the data read differs from what was written, or an I/O
+    /// error.
     pub fn read(&self, from: u64, to: u64, max_bytes: usize) -> Result<Vec<LogEntry>, WalError> {
         let found = self.0.index.lock().find(from, to, max_bytes);
         found.into_iter().map(segment::load).collect()
     }
 
-    /// Bytes of the log in use on disk, without the reserve.
+    /// Returns the bytes of the log in use on disk, excluding the reserve.
     pub fn disk_bytes(&self) -> u64 {
         self.0.counters.disk_bytes()
     }
 
-    /// Successful fdatasync calls since the log was opened.
+    /// Returns the number of successful fdatasync calls since the log was opened.
     pub fn fsyncs(&self) -> u64 {
         self.0.counters.fsyncs()
     }
 
-    /// Bytes written since the log was opened.
+    /// Returns the number of bytes written since the log was opened.
     pub fn written_bytes(&self) -> u64 {
         self.0.counters.written()
     }
 
-    /// Whether there is room for proposals.
+    /// Returns whether there is enough disk space to accept proposals.
     pub fn space(&self) -> Space {
         self.0.counters.space()
     }
 
-    /// Why the log takes nothing any more; set for ever.
+    /// Returns the error that poisoned the log, if any. Once set, it never changes.
     pub fn failure(&self) -> Option<Arc<WalError>> {
         self.0.failure.get().cloned()
     }
 
-    /// Writes what was asked for before, and takes nothing any more. Waits for the writer.
+    /// Writes all pending requests, rejects further requests, and waits for the writer to finish.
     pub fn close(&self) {
         self.0.close();
     }

@@ -1,5 +1,5 @@
-//! What is asked of the log, and the thread that does it: one group at a time, one write and one fdatasync for all that has
-//! gathered.
+//! The WAL's request queue and writer thread. The writer uses group commit: one write and one
+//! fdatasync for all queued requests, one group at a time.
 
 use std::collections::VecDeque;
 use std::path::Path;
@@ -12,23 +12,23 @@ use holdfast_state::Position;
 use parking_lot::{Condvar, Mutex};
 use tokio::sync::watch;
 
-use super::format::RECORD_HEADER;
-use super::index::{Index, SharedIndex};
+use super::format::RECORD_HEADER_BYTES;
+use super::index::{SharedIndex, WalIndex};
 use super::recover::Recovered;
-use super::types::{Done, LogEntry, Space, Vote, WalError, WalOptions};
-use super::writer::{LOOK, Writer};
+use super::types::{DurableCallback, LogEntry, Space, Vote, WalError, WalOptions};
+use super::writer::{DISK_SPACE_POLL_INTERVAL, Writer};
 
-/// A group is closed at this size, so that one slow write holds up few.
-const GROUP_BYTES: usize = 1024 * 1024;
-/// One thing to write.
+/// Size at which a group is closed, so that one slow write delays few requests.
+const MAX_GROUP_BYTES: usize = 1024 * 1024;
+/// One queued write request.
 pub(super) enum Job {
-    Append { entries: Vec<LogEntry>, serial: u64, done: Done },
-    Vote { vote: Vote, done: Done },
-    Truncate { last: Option<Position>, done: Done },
-    Purge { upto: Position, done: Done },
+    Append { entries: Vec<LogEntry>, serial: u64, done: DurableCallback },
+    Vote { vote: Vote, done: DurableCallback },
+    Truncate { last: Option<Position>, done: DurableCallback },
+    Purge { upto: Position, done: DurableCallback },
 }
 
-/// Numbers for metrics.
+/// Counters for metrics.
 #[derive(Default)]
 pub(super) struct Counters {
     pub(super) fsyncs: AtomicU64,
@@ -61,7 +61,7 @@ struct Queue {
     closed: bool,
 }
 
-/// What all handles share with the writer.
+/// The state that all handles share with the writer.
 pub(super) struct Shared {
     pub(super) index: SharedIndex,
     pub(super) durable: watch::Sender<Option<u64>>,
@@ -98,7 +98,7 @@ impl Shared {
         }))
     }
 
-    /// Whether the log still takes anything.
+    /// Returns an error if the log is poisoned or closed.
     pub(super) fn check(&self) -> Result<(), WalError> {
         if let Some(failure) = self.failure.get() {
             return Err(WalError::Poisoned(failure.clone()));
@@ -106,23 +106,25 @@ impl Shared {
         if self.queue.lock().closed { Err(WalError::Closed) } else { Ok(()) }
     }
 
-    /// Changes the index and queues the job under one lock, so that both happen in the same order.
+    /// Updates the index and queues the job under one lock, so that both see requests in the same
+    /// order.
     pub(super) fn submit(
         self: &Arc<Self>,
-        change: impl FnOnce(&mut Index) -> Result<Job, WalError>,
+        change: impl FnOnce(&mut WalIndex) -> Result<Job, WalError>,
     ) -> Result<(), WalError> {
         {
             let mut index = self.index.lock();
             let mut queue = self.queue.lock();
-            // Asked again under the lock: the writer may have ended since, and nobody would call `done`.
+            // Check again under the lock: the writer may have exited since, and `done` would never
+            // be called.
             if queue.closed {
                 return Err(WalError::Closed);
             }
             queue.jobs.push_back(change(&mut index)?);
             drop(queue);
-            self.tell_durable(&index);
+            self.publish_durable(&index);
         }
-        match holdfast_core::runtime::late().filter(|_| self.inline) {
+        match holdfast_core::runtime::simulated_write_delay().filter(|_| self.inline) {
             Some(late) => {
                 let shared = Arc::clone(self);
                 tokio::spawn(async move {
@@ -138,14 +140,15 @@ impl Shared {
         Ok(())
     }
 
-    /// Called with the index locked, so that an older value never overwrites a newer one. It goes back when entries are
-    /// cut off: those that take their places aren't durable because the old ones were (I2).
-    fn tell_durable(&self, index: &Index) {
+    /// Publishes the durable index. Called with the index locked, so that an older value never
+    /// overwrites a newer one. The value decreases on truncation, because replacement entries do
+    /// not inherit the durability of the entries that they replace (I2).
+    fn publish_durable(&self, index: &WalIndex) {
         let now = index.durable();
         self.durable.send_if_modified(|known| std::mem::replace(known, now) != now);
     }
 
-    /// Runs what is queued on the caller's thread.
+    /// Runs the queued jobs on the caller's thread.
     fn run_pending(&self) {
         let mut writer = self.writer.lock();
         let jobs = std::mem::take(&mut self.queue.lock().jobs);
@@ -154,13 +157,14 @@ impl Shared {
         }
     }
 
-    /// The writer's thread: takes what has gathered, until the log is closed and nothing is left.
+    /// The writer thread's loop: processes queued jobs until the log is closed and the queue is
+    /// empty.
     fn work(&self, mut writer: Writer) {
         loop {
             let jobs = {
                 let mut queue = self.queue.lock();
                 if queue.jobs.is_empty() && !queue.closed {
-                    self.wake.wait_for(&mut queue, LOOK);
+                    self.wake.wait_for(&mut queue, DISK_SPACE_POLL_INTERVAL);
                 }
                 if queue.jobs.is_empty() && queue.closed {
                     break;
@@ -170,7 +174,7 @@ impl Shared {
             if !jobs.is_empty() {
                 self.run(&mut writer, jobs);
             } else if self.failure.get().is_none()
-                && let Err(error) = writer.tidy()
+                && let Err(error) = writer.maintain()
             {
                 self.poison(error);
             }
@@ -185,7 +189,7 @@ impl Shared {
             while let Some(job) = jobs.pop_front() {
                 bytes += job_bytes(&job);
                 group.push(job);
-                if bytes >= GROUP_BYTES {
+                if bytes >= MAX_GROUP_BYTES {
                     break;
                 }
             }
@@ -202,7 +206,7 @@ impl Shared {
             }
         };
         if result.is_ok() {
-            self.tell_durable(&self.index.lock());
+            self.publish_durable(&self.index.lock());
         }
         for job in group {
             let (Job::Append { done, .. }
@@ -212,16 +216,17 @@ impl Shared {
             done(result.clone());
         }
         if result.is_ok()
-            && let Err(error) = writer.tidy()
+            && let Err(error) = writer.maintain()
         {
             self.poison(error);
         }
     }
 
-    /// I1: after a failed write or fsync nobody knows what is on disk; nothing is tried again.
+    /// Poisons the log. After a failed write or fsync the contents of the disk are unknown, so
+    /// nothing is retried (I1).
     fn poison(&self, error: WalError) -> Arc<WalError> {
         let error = self.failure.get_or_init(|| {
-            tracing::error!(%error, "the log failed; the node stops");
+            tracing::error!(%error, event = "wal.failed", "the log failed; the node stops");
             Arc::new(error)
         });
         error.clone()
@@ -242,7 +247,7 @@ impl Shared {
         if let Some(thread) = thread
             && thread.join().is_err()
         {
-            tracing::error!("the log's writer panicked");
+            tracing::error!(event = "wal.writer_panicked", "the log's writer panicked");
         }
         if self.inline && first {
             self.run_pending();
@@ -254,7 +259,7 @@ impl Shared {
     }
 }
 
-/// Starts the writer's thread. It ends when the log is closed.
+/// Starts the writer thread, which exits when the log is closed.
 pub(super) fn spawn(shared: &Arc<Shared>) -> Result<(), WalError> {
     let Some(writer) = shared.writer.lock().take() else { return Ok(()) };
     let worker = shared.clone();
@@ -270,8 +275,8 @@ fn job_bytes(job: &Job) -> usize {
     match job {
         Job::Append { entries, .. } => entries
             .iter()
-            .map(|entry| entry.payload.bytes().len().saturating_add(RECORD_HEADER))
+            .map(|entry| entry.payload.bytes().len().saturating_add(RECORD_HEADER_BYTES))
             .sum(),
-        Job::Vote { .. } | Job::Truncate { .. } | Job::Purge { .. } => RECORD_HEADER,
+        Job::Vote { .. } | Job::Truncate { .. } | Job::Purge { .. } => RECORD_HEADER_BYTES,
     }
 }

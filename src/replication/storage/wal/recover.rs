@@ -1,59 +1,62 @@
-//! Reads the log back at start: drops a torn tail, refuses rot (I6). Changes nothing on disk.
+//! WAL recovery at startup: drops a torn tail and rejects corruption (I6). Changes nothing on disk.
 
 use std::path::{Path, PathBuf};
 use std::sync::Arc;
 
 use bytes::{Bytes, BytesMut};
+use holdfast_core::bug_injection::{self, InjectedBug};
 use holdfast_core::fs::{Fs, OpenMode};
-use holdfast_core::planted::{self, Plant};
 use holdfast_state::Position;
 
 use super::format::{
-    BATCH_HEADER, FORMAT, FoundBatch, Record, SEGMENT_HEADER, batch_at, batch_behind, records,
+    BATCH_HEADER_BYTES, FORMAT, FoundBatch, Record, SEGMENT_HEADER_BYTES, batch_at,
+    find_later_batch, records,
 };
-use super::index::Index;
-use super::segment::{Segment, Stored, number_of, path_of, read_header};
+use super::index::WalIndex;
+use super::segment::{EntryLocation, Segment, number_of, path_of, read_header};
 use super::types::{WalError, WalOptions};
 
-/// More than any number of a batch or a segment: a damaged one may say so, and one more must always fit.
-const MOST: u64 = u64::MAX / 2;
+/// Upper bound on batch and segment numbers. A damaged log may contain any number, and incrementing
+/// it must never overflow.
+const MAX_SEQUENCE_NUMBER: u64 = u64::MAX / 2;
 
-/// A segment in use, and the highest entry that was ever written to it.
-pub(super) struct Used {
+/// A segment in use, and the highest entry index ever written to it.
+pub(super) struct UsedSegment {
     pub(super) segment: Arc<Segment>,
     pub(super) highest: Option<u64>,
-    /// Bytes in use.
+    /// The offset at which the used part ends.
     pub(super) end: u64,
-    /// Bytes behind the end up to the last that is not zero, as recovery found it: what a torn tail left.
-    pub(super) left: usize,
+    /// Length of the remains of a torn tail as found by recovery: the bytes from `end` to the last
+    /// non-zero byte.
+    pub(super) torn_bytes: usize,
 }
 
-impl Used {
-    /// A segment without a batch.
+impl UsedSegment {
+    /// Wraps a segment that has no batches.
     pub(super) fn empty(segment: Arc<Segment>) -> Self {
-        Self { segment, highest: None, end: SEGMENT_HEADER as u64, left: 0 }
+        Self { segment, highest: None, end: SEGMENT_HEADER_BYTES as u64, torn_bytes: 0 }
     }
 }
 
-/// What was found.
+/// The result of recovery.
 pub(super) struct Recovered {
-    pub(super) index: Index,
-    /// Ascending; the last one is written on.
-    pub(super) segments: Vec<Used>,
+    pub(super) index: WalIndex,
+    /// In ascending order. New batches are appended to the last segment.
+    pub(super) segments: Vec<UsedSegment>,
     /// Number of the next batch.
     pub(super) next_batch: u64,
     /// Number of the next segment.
     pub(super) next_segment: u64,
-    /// Files that hold nothing: a reserve, or a segment whose making was cut off.
+    /// Files without data: a reserve, or a segment whose creation was interrupted.
     pub(super) unused: Vec<PathBuf>,
-    /// The last batch, and where it begins in the last segment.
+    /// The offset of the last batch in the last segment, and its bytes.
     pub(super) last_batch: Option<(u64, Bytes)>,
-    /// Where something stands behind the last batch that is none: a torn tail, which is dropped.
+    /// The file and offset of a torn tail: invalid bytes after the last batch, which are dropped.
     pub(super) torn: Option<(PathBuf, u64)>,
 }
 
-/// One file's contents while they are read.
-struct Loaded {
+/// The contents of one segment file during recovery.
+struct LoadedSegment {
     segment: Arc<Segment>,
     bytes: Bytes,
 }
@@ -71,8 +74,8 @@ pub(super) fn recover(fs: &Fs, dir: &Path, options: &WalOptions) -> Result<Recov
             return Err(WalError::Damaged { file: path_of(dir, before + 1), offset: 0, what });
         }
     }
-    let cuts = options.cut_at_damage || planted::is(Plant::RotCutOff);
-    let mut replay = Replay::new(options.cache_bytes, cuts);
+    let stop_at_damage = options.cut_at_damage || bug_injection::is(InjectedBug::RotCutOff);
+    let mut replay = Replay::new(options.cache_bytes, stop_at_damage);
     let next_segment = match numbers.last() {
         None => 0,
         Some(last) => next_number(*last).ok_or_else(|| WalError::Damaged {
@@ -83,7 +86,7 @@ pub(super) fn recover(fs: &Fs, dir: &Path, options: &WalOptions) -> Result<Recov
     };
     let (mut unused, mut buffer) = (Vec::new(), BytesMut::new());
     for number in numbers {
-        if replay.cut_off {
+        if replay.stopped {
             unused.push(path_of(dir, number));
             continue;
         }
@@ -104,16 +107,17 @@ pub(super) fn recover(fs: &Fs, dir: &Path, options: &WalOptions) -> Result<Recov
 }
 
 fn next_number(number: u64) -> Option<u64> {
-    number.checked_add(1).filter(|next| *next <= MOST)
+    number.checked_add(1).filter(|next| *next <= MAX_SEQUENCE_NUMBER)
 }
 
-/// A segment's contents; `None` if the file was never used. All go through one buffer: new memory costs more than reading.
+/// Reads a segment's contents, or returns `None` if the file was never used. All segments share one
+/// buffer, because allocating fresh memory costs more than the read.
 fn load(
     fs: &Fs,
     dir: &Path,
     number: u64,
     buffer: &mut BytesMut,
-) -> Result<Option<Loaded>, WalError> {
+) -> Result<Option<LoadedSegment>, WalError> {
     let io = |source| WalError::Io { source };
     let path = path_of(dir, number);
     let file = fs.open(&path, OpenMode::ReadWrite).map_err(io)?;
@@ -132,34 +136,37 @@ fn load(
         }
         Ok((header, _)) if header.number == number => {
             let segment = Arc::new(Segment { header, file, path });
-            Ok(Some(Loaded { segment, bytes }))
+            Ok(Some(LoadedSegment { segment, bytes }))
         }
         Ok(_) => Err(damaged("its header is another segment's")),
-        // A header is durable before the first batch is written, so a file without one was never used; if it was, its
-        // header is damaged.
+        // The header is durable before the first batch is written. So a file without a valid header
+        // was either never used or, if it contains data, has a damaged header.
         Err(what) => {
             let used =
-                bytes.get(SEGMENT_HEADER..).unwrap_or_default().iter().any(|byte| *byte != 0);
+                bytes.get(SEGMENT_HEADER_BYTES..).unwrap_or_default().iter().any(|byte| *byte != 0);
             if used { Err(damaged(what)) } else { Ok(None) }
         }
     }
 }
 
-/// What it means that batch `found` stands at `offset`, behind the place where `expected` should and does not.
+/// Describes the damage when batch `found` is at `offset`, after the position at which batch
+/// `expected` is missing.
 ///
-/// Batches are written in order, each where the one before ended, and a segment is never used twice. So no torn tail explains
-/// an older one further on either: only a disk that wrote to, or read from, another place than it was told. What else it
-/// misplaced nobody knows, so nothing may be acknowledged in front of it.
-fn misplaced(expected: u64, found: u64, offset: usize) -> String {
+/// Batches are written in order, each where the previous one ended, and a segment is never reused.
+/// So a torn tail cannot explain an older batch at a later offset either. The only explanation is a
+/// misdirected write or read by the disk. Other data may have been misdirected too, so nothing may
+/// be acknowledged ahead of that batch.
+fn describe_misplaced_batch(expected: u64, found: u64, offset: usize) -> String {
     if found >= expected {
-        format!("batch {expected} is damaged: a later one stands at offset {offset}")
+        format!("batch {expected} is damaged: a later batch is at offset {offset}")
     } else {
-        format!("batch {found} stands a second time at offset {offset}, behind the end of the log")
+        format!("batch {found} appears a second time at offset {offset}, after the end of the log")
     }
 }
 
-/// Length of `bytes` without the zeros at their end: nearly all of a segment that has just been begun, so that they are compared by blocks.
-fn without_zeros(mut bytes: &[u8]) -> usize {
+/// Returns the length of `bytes` without trailing zeros. A new segment is almost entirely zeros, so
+/// they are compared in blocks.
+fn len_without_trailing_zeros(mut bytes: &[u8]) -> usize {
     while let Some((before, last)) = bytes.split_last_chunk()
         && *last == [0; 4096]
     {
@@ -168,48 +175,50 @@ fn without_zeros(mut bytes: &[u8]) -> usize {
     bytes.iter().rposition(|byte| *byte != 0).map_or(0, |last| last.saturating_add(1))
 }
 
-/// The state while segments are replayed in order.
+/// The state of replaying the segments in order.
 struct Replay {
-    index: Index,
-    segments: Vec<Used>,
+    index: WalIndex,
+    segments: Vec<UsedSegment>,
     empty: Vec<PathBuf>,
     next_batch: Option<u64>,
-    /// Highest entry that was ever written before the oldest segment, if that one begins in the middle of the log.
+    /// The highest entry index written before the oldest segment, if that segment starts in the
+    /// middle of the log.
     removed_highest: Option<u64>,
     last_batch: Option<(u64, Bytes)>,
-    /// Whether damage ends the log, rather than being refused: in a copy, and with [`Plant::RotCutOff`].
-    cuts: bool,
-    /// It did: what follows is thrown away.
-    cut_off: bool,
+    /// True if damage ends the log instead of causing an error: for a copy, and with
+    /// [`InjectedBug::RotCutOff`].
+    stop_at_damage: bool,
+    /// True once damage has ended the log. Everything after it is discarded.
+    stopped: bool,
     torn: Option<(PathBuf, u64)>,
 }
 
 impl Replay {
-    fn new(cache_bytes: usize, cuts: bool) -> Self {
+    fn new(cache_bytes: usize, stop_at_damage: bool) -> Self {
         Self {
-            index: Index::new(cache_bytes),
+            index: WalIndex::new(cache_bytes),
             segments: Vec::new(),
             empty: Vec::new(),
             next_batch: None,
             removed_highest: None,
             last_batch: None,
-            cuts,
-            cut_off: false,
+            stop_at_damage,
+            stopped: false,
             torn: None,
         }
     }
 
-    /// Replays one segment to the last batch that follows without a gap.
-    fn segment(&mut self, loaded: Loaded) -> Result<(), WalError> {
-        let Loaded { segment, bytes } = loaded;
+    /// Replays one segment up to the last batch that follows without a gap.
+    fn segment(&mut self, loaded: LoadedSegment) -> Result<(), WalError> {
+        let LoadedSegment { segment, bytes } = loaded;
         let salt = segment.header.salt;
-        let mut used = Used::empty(segment.clone());
-        let mut offset = SEGMENT_HEADER;
+        let mut used = UsedSegment::empty(segment.clone());
+        let mut offset = SEGMENT_HEADER_BYTES;
         let mut last = None;
         while let Some(batch) = batch_at(&bytes, offset, salt) {
             let expected = *self.next_batch.get_or_insert(batch.number);
             if batch.number != expected {
-                let what = format!("batch {} stands where {expected} should", batch.number);
+                let what = format!("found batch {} instead of batch {expected}", batch.number);
                 return Err(self.damaged_before(&segment, offset, &what));
             }
             self.batch(&mut used, &bytes, offset, batch)?;
@@ -228,26 +237,28 @@ impl Replay {
                 Bytes::copy_from_slice(bytes.get(start..end).unwrap_or_default()),
             ));
         }
-        if let Some((at, behind)) = batch_behind(&bytes, offset, salt) {
-            if self.cuts {
+        if let Some((at, behind)) = find_later_batch(&bytes, offset, salt) {
+            if self.stop_at_damage {
                 self.segments.push(used);
-                self.cut_off = true;
+                self.stopped = true;
                 return Ok(());
             }
-            let what = misplaced(self.next_batch.unwrap_or(0), behind.number, at);
+            let what = describe_misplaced_batch(self.next_batch.unwrap_or(0), behind.number, at);
             return Err(segment.damaged(offset as u64, what));
         }
-        if offset > SEGMENT_HEADER && (bytes.len() as u64) < segment.header.length {
+        if offset > SEGMENT_HEADER_BYTES && (bytes.len() as u64) < segment.header.length {
             let (is, was) = (bytes.len(), segment.header.length);
-            return Err(segment.damaged(is as u64, format!("it was cut off: {is} of {was} bytes")));
+            return Err(
+                segment.damaged(is as u64, format!("it was truncated: {is} of {was} bytes"))
+            );
         }
-        used.left = without_zeros(bytes.get(offset..).unwrap_or_default());
-        let more = used.left > 0;
-        // What an older tail left in a segment that has another one behind it was told at its time.
-        if more || offset > SEGMENT_HEADER {
+        used.torn_bytes = len_without_trailing_zeros(bytes.get(offset..).unwrap_or_default());
+        let more = used.torn_bytes > 0;
+        // A torn tail in a segment that has a successor was already reported when it occurred.
+        if more || offset > SEGMENT_HEADER_BYTES {
             self.torn = more.then(|| (segment.path.clone(), offset as u64));
         }
-        if offset == SEGMENT_HEADER {
+        if offset == SEGMENT_HEADER_BYTES {
             self.empty.push(segment.path.clone());
         } else if self.empty.is_empty() {
             self.segments.push(used);
@@ -258,9 +269,10 @@ impl Replay {
         Ok(())
     }
 
-    /// A gap in the numbers shows at the later batch, but the damage lies where the earlier one ended.
+    /// Builds the error for a gap in the batch numbers. The gap is detected at the later batch, but
+    /// the damage is where the earlier batch ended.
     fn damaged_before(&self, segment: &Segment, offset: usize, what: &str) -> WalError {
-        match self.segments.last().filter(|_| offset == SEGMENT_HEADER) {
+        match self.segments.last().filter(|_| offset == SEGMENT_HEADER_BYTES) {
             Some(before) => {
                 before.segment.damaged(before.end, format!("{what} in the next segment"))
             }
@@ -270,12 +282,12 @@ impl Replay {
 
     fn batch(
         &mut self,
-        used: &mut Used,
+        used: &mut UsedSegment,
         bytes: &Bytes,
         offset: usize,
         batch: FoundBatch,
     ) -> Result<(), WalError> {
-        let start = offset.saturating_add(BATCH_HEADER);
+        let start = offset.saturating_add(BATCH_HEADER_BYTES);
         let payload = bytes.slice(start..start.saturating_add(batch.payload));
         let located =
             records(&payload).map_err(|what| used.segment.damaged(offset as u64, what))?;
@@ -287,15 +299,16 @@ impl Replay {
         Ok(())
     }
 
-    fn record(&mut self, used: &mut Used, at: usize, record: Record) -> Result<(), String> {
+    fn record(&mut self, used: &mut UsedSegment, at: usize, record: Record) -> Result<(), String> {
         match record {
             Record::Entry(mut entry) => {
                 used.highest = used.highest.max(Some(entry.id.index));
                 let offset = u32::try_from(at).map_err(|_| "the segment is too long".to_owned())?;
                 let length = u32::try_from(entry.payload.bytes().len())
                     .map_err(|_| "the entry is too long".to_owned())?;
-                let stored = Stored { segment: used.segment.clone(), offset, length };
-                // The payload is a slice of the whole segment; a copy lets the segment's memory go.
+                let stored = EntryLocation { segment: used.segment.clone(), offset, length };
+                // The payload is a slice of the whole segment. Copying it allows the segment's
+                // buffer to be freed.
                 entry.payload.detach();
                 self.index.restore(entry, stored)
             }
@@ -315,7 +328,8 @@ impl Replay {
             }
             Record::Last(last, highest) => {
                 if self.segments.is_empty() {
-                    // The entries before lie in segments that were removed; by the end they must have been purged.
+                    // The earlier entries were in segments that have been deleted. By the end of
+                    // the replay they must have been purged.
                     if let Some(last) = last.filter(|last| {
                         self.index.last().is_none_or(|known| known.index < last.index)
                     }) {
@@ -352,8 +366,9 @@ impl Replay {
                 what,
             });
         }
-        // Saved beside an entry that was about to be replaced, it would pass that entry off as committed.
-        self.index.committed = self.index.committed.filter(|at| self.index.holds(*at));
+        // A committed position that was saved while its entry was about to be replaced would make
+        // the old entry appear committed.
+        self.index.committed = self.index.committed.filter(|at| self.index.contains(*at));
         Ok(Recovered {
             index: self.index,
             last_batch: self.last_batch,

@@ -7,7 +7,7 @@ use bytes::Bytes;
 use holdfast_core::fs::{File, Fs, OpenMode};
 use holdfast_state::Position;
 
-use super::format::{RECORD_HEADER, Record, SEGMENT_HEADER, SegmentHeader, record_at};
+use super::format::{RECORD_HEADER_BYTES, Record, SEGMENT_HEADER_BYTES, SegmentHeader, record_at};
 use super::types::{LogEntry, WalError};
 
 /// An open segment.
@@ -21,14 +21,15 @@ pub(super) fn path_of(dir: &Path, number: u64) -> PathBuf {
     dir.join(format!("{number:016x}.log"))
 }
 
-/// The number in a segment's name.
+/// Parses the segment number from a file name.
 pub(super) fn number_of(name: &str) -> Option<u64> {
     let digits = name.strip_suffix(".log").filter(|digits| digits.len() == 16)?;
     u64::from_str_radix(digits, 16).ok()
 }
 
 impl Segment {
-    /// Makes a segment that is ready for use: allocated, header and name durable.
+    /// Creates a segment that is ready for use: allocated, with its header and directory entry
+    /// durable.
     pub(super) fn create(
         fs: &Fs,
         dir: &Path,
@@ -38,7 +39,7 @@ impl Segment {
         let path = path_of(dir, header.number);
         let io = |source| WalError::Io { source };
         if fs.exists(&path).map_err(io)? {
-            // Left behind by an attempt that failed; it was never used.
+            // The file is left over from a failed attempt and was never used.
             fs.remove_file(&path).map_err(io)?;
         }
         let file = fs.open(&path, OpenMode::CreateNew).map_err(io)?;
@@ -50,7 +51,8 @@ impl Segment {
         match made {
             Ok(()) => Ok(Self { header, file, path }),
             Err(source) => {
-                // On a full disk the space has to be given back; the first error is the one that counts.
+                // On a full disk the space has to be released. The first error is the one to
+                // report.
                 drop(fs.remove_file(&path));
                 let full = matches!(
                     source.kind(),
@@ -70,28 +72,28 @@ impl Segment {
     }
 }
 
-/// Where an entry's record lies.
-pub(super) struct Stored {
+/// The location of an entry's record on disk.
+pub(super) struct EntryLocation {
     pub(super) segment: Arc<Segment>,
-    /// Where the record begins in the file.
+    /// Offset of the record in the file.
     pub(super) offset: u32,
-    /// Bytes of the payload.
+    /// Size of the payload.
     pub(super) length: u32,
 }
 
-impl Clone for Stored {
+impl Clone for EntryLocation {
     fn clone(&self) -> Self {
         Self { segment: self.segment.clone(), offset: self.offset, length: self.length }
     }
 }
 
-/// An entry in memory, or its place on disk.
-pub(super) enum Source {
+/// A cached entry, or the entry's location on disk.
+pub(super) enum EntrySource {
     Memory(LogEntry),
-    Disk(Stored, Position),
+    Disk(EntryLocation, Position),
 }
 
-impl Source {
+impl EntrySource {
     pub(super) fn bytes(&self) -> usize {
         match self {
             Self::Memory(entry) => entry.payload.bytes().len(),
@@ -100,24 +102,27 @@ impl Source {
     }
 }
 
-/// The entry itself, checked if it comes from disk.
-pub(super) fn load(source: Source) -> Result<LogEntry, WalError> {
+/// Returns the entry, verifying it if it has to be read from disk.
+pub(super) fn load(source: EntrySource) -> Result<LogEntry, WalError> {
     let (stored, id) = match source {
-        Source::Memory(entry) => return Ok(entry),
-        Source::Disk(stored, id) => (stored, id),
+        EntrySource::Memory(entry) => return Ok(entry),
+        EntrySource::Disk(stored, id) => (stored, id),
     };
-    let length = RECORD_HEADER.saturating_add(usize::try_from(stored.length).unwrap_or(usize::MAX));
+    let length =
+        RECORD_HEADER_BYTES.saturating_add(usize::try_from(stored.length).unwrap_or(usize::MAX));
     let mut bytes = vec![0; length];
     let offset = u64::from(stored.offset);
     stored.segment.file.read_at(&mut bytes, offset).map_err(|source| WalError::Io { source })?;
     match record_at(&Bytes::from(bytes)) {
         Ok((Record::Entry(entry), _)) if entry.id == id => Ok(entry),
-        Ok(_) => Err(stored.segment.damaged(offset, "another record stands where an entry should")),
+        Ok(_) => Err(stored
+            .segment
+            .damaged(offset, "found another record instead of the expected entry")),
         Err(what) => Err(stored.segment.damaged(offset, what)),
     }
 }
 
-/// Reads a segment's header; `Err` tells what is wrong with it.
+/// Decodes a segment's header, or returns a description of the damage.
 pub(super) fn read_header(bytes: &[u8]) -> Result<(SegmentHeader, u32), &'static str> {
-    SegmentHeader::decode(bytes.get(..SEGMENT_HEADER).unwrap_or(bytes))
+    SegmentHeader::decode(bytes.get(..SEGMENT_HEADER_BYTES).unwrap_or(bytes))
 }

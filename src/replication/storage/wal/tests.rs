@@ -1,4 +1,4 @@
-//! Claims about the log, on a simulated disk.
+//! Tests of the WAL on a simulated disk.
 
 use std::path::Path;
 use std::sync::Arc;
@@ -39,10 +39,10 @@ fn entry(term: u64, index: u64, bytes: usize) -> LogEntry {
     LogEntry { id: at(term, index), payload: Payload::Command(Bytes::from(vec![fill; bytes])) }
 }
 
-/// Whether a request was acknowledged.
+/// The result of a request: `None` until its callback runs, then whether it succeeded.
 type Ack = Arc<Mutex<Option<bool>>>;
 
-fn ack() -> (Ack, Done) {
+fn ack() -> (Ack, DurableCallback) {
     let ack = Ack::default();
     let noted = ack.clone();
     (ack, Box::new(move |result| *noted.lock() = Some(result.is_ok())))
@@ -52,12 +52,12 @@ fn acked(ack: &Ack) -> bool {
     *ack.lock() == Some(true)
 }
 
-fn ignore() -> Done {
+fn ignore() -> DurableCallback {
     Box::new(|_| {})
 }
 
 #[test]
-fn what_was_appended_is_there_after_reopening() {
+fn appended_entries_survive_reopening() {
     let fs = SimFs::new();
     let wal = open(&fs).unwrap();
     for index in 0..100 {
@@ -79,15 +79,15 @@ fn a_gap_and_an_oversize_entry_are_refused_and_change_nothing() {
     let wal = open(&SimFs::new()).unwrap();
     wal.append(vec![entry(1, 0, 10)], ignore()).unwrap();
     assert!(matches!(wal.append(vec![entry(1, 2, 10)], ignore()), Err(WalError::Invalid { .. })));
-    let large = entry(1, 1, ENTRY_BYTES + 1);
+    let large = entry(1, 1, MAX_ENTRY_BYTES + 1);
     assert!(matches!(wal.append(vec![large], ignore()), Err(WalError::Invalid { .. })));
     assert_eq!(wal.last(), Some(at(1, 0)));
-    wal.append(vec![entry(1, 1, ENTRY_BYTES)], ignore()).unwrap();
+    wal.append(vec![entry(1, 1, MAX_ENTRY_BYTES)], ignore()).unwrap();
     assert_eq!(wal.durable_index(), Some(1));
 }
 
 #[test]
-fn i1_a_failed_fsync_is_reported_and_nothing_is_tried_again() {
+fn i1_failed_fsync_is_reported_and_never_retried() {
     let fs = SimFs::new();
     let wal = open(&fs).unwrap();
     fs.fail_sync(1);
@@ -104,14 +104,15 @@ fn i1_a_failed_fsync_is_reported_and_nothing_is_tried_again() {
 }
 
 #[test]
-fn i1_what_a_failed_fsync_left_in_memory_is_written_again_before_anything_follows_it() {
+fn i1_batch_of_a_failed_fsync_is_rewritten_after_a_restart() {
     let fs = SimFs::new();
     let wal = open(&fs).unwrap();
     wal.append(vec![entry(1, 0, 10)], ignore()).unwrap();
     fs.fail_sync(1);
     wal.append(vec![entry(1, 1, 700)], ignore()).unwrap();
     assert!(wal.failure().is_some());
-    // Another process finds the bytes, which the kernel takes for clean, and builds on them.
+    // A new process finds the bytes in the page cache, which the kernel considers clean, and builds
+    // on them.
     let fs = fs.restart();
     let wal = open(&fs).unwrap();
     assert_eq!(wal.last(), Some(at(1, 1)));
@@ -123,7 +124,7 @@ fn i1_what_a_failed_fsync_left_in_memory_is_written_again_before_anything_follow
 }
 
 #[test]
-fn i6_a_segment_that_was_cut_off_is_refused_even_at_a_batch_s_end() {
+fn i6_truncated_segment_is_rejected_even_at_a_batch_boundary() {
     let fs = SimFs::new();
     let wal = open(&fs).unwrap();
     wal.append(vec![entry(1, 0, 300)], ignore()).unwrap();
@@ -133,7 +134,7 @@ fn i6_a_segment_that_was_cut_off_is_refused_even_at_a_batch_s_end() {
     let first = segments(&fs)[0].clone();
     fs.open(&first, holdfast_core::fs::OpenMode::ReadWrite).unwrap().set_len(end).unwrap();
     let Err(error) = open(&fs.restart()) else { panic!("it opened") };
-    assert!(error.to_string().contains("was cut off"), "{error}");
+    assert!(error.to_string().contains("was truncated"), "{error}");
 }
 
 #[test]
@@ -184,7 +185,7 @@ fn filled(fs: &SimFs) -> Wal {
 }
 
 #[test]
-fn i6_a_flipped_bit_anywhere_before_the_last_batch_is_refused_with_the_file_and_a_way_out() {
+fn i6_flipped_bit_before_the_last_batch_is_rejected_with_a_remedy() {
     let fs = SimFs::new();
     filled(&fs).close();
     let files = segments(&fs);
@@ -201,7 +202,7 @@ fn i6_a_flipped_bit_anywhere_before_the_last_batch_is_refused_with_the_file_and_
 }
 
 #[test]
-fn i6_the_last_batch_of_a_log_that_was_closed_in_order_is_no_torn_tail() {
+fn i6_damaged_last_batch_of_a_closed_log_is_not_a_torn_tail() {
     let fs = SimFs::new();
     let wal = open(&fs).unwrap();
     wal.save_vote(Vote { term: 1, voted_for: Some(1), committed: false }, ignore()).unwrap();
@@ -238,7 +239,7 @@ fn purging_removes_whole_segments_and_keeps_vote_and_bound() {
 }
 
 #[test]
-fn purging_beyond_the_end_makes_the_log_begin_there() {
+fn purging_beyond_the_end_moves_the_start_of_the_log() {
     let fs = SimFs::new();
     let wal = filled(&fs);
     wal.purge(at(3, 500), ignore()).unwrap();
@@ -249,7 +250,7 @@ fn purging_beyond_the_end_makes_the_log_begin_there() {
 }
 
 #[test]
-fn i9_on_a_full_disk_the_reserve_keeps_votes_going_and_room_is_noticed_again() {
+fn i9_reserve_accepts_votes_on_a_full_disk_and_free_space_is_detected() {
     let fs = SimFs::new();
     let wal = filled(&fs);
     assert_eq!(wal.space(), Space::Plenty);

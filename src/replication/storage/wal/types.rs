@@ -1,4 +1,4 @@
-//! What the log keeps and how it is set up.
+//! The WAL's data types, options and errors.
 
 use std::path::PathBuf;
 use std::sync::Arc;
@@ -6,19 +6,19 @@ use std::sync::Arc;
 use bytes::Bytes;
 use holdfast_state::Position;
 
-/// What an entry carries. The bytes mean nothing to the log.
+/// The payload of a log entry. The bytes are opaque to the WAL.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub enum Payload {
-    /// Nothing: a new leader's first entry.
+    /// No payload: the first entry of a new leader.
     Blank,
-    /// A command of the state machine.
+    /// A state machine command.
     Command(Bytes),
-    /// A membership of the cluster.
+    /// A cluster membership.
     Membership(Bytes),
 }
 
 impl Payload {
-    /// Its bytes; none for [`Payload::Blank`].
+    /// Returns the payload bytes, which are empty for [`Payload::Blank`].
     pub fn bytes(&self) -> &[u8] {
         match self {
             Self::Blank => &[],
@@ -26,7 +26,7 @@ impl Payload {
         }
     }
 
-    /// Copies its bytes out of a larger buffer, so that the buffer's memory can go.
+    /// Copies the bytes out of a larger shared buffer, so that the buffer can be freed.
     pub(super) fn detach(&mut self) {
         if let Self::Command(bytes) | Self::Membership(bytes) = self {
             *bytes = Bytes::copy_from_slice(bytes);
@@ -37,51 +37,55 @@ impl Payload {
 /// An entry of the Raft log.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct LogEntry {
-    /// Where it stands.
+    /// The entry's term and index.
     pub id: Position,
-    /// What it carries.
     pub payload: Payload,
 }
 
 /// A Raft vote.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub struct Vote {
-    /// The term voted in.
+    /// The term of the vote.
     pub term: u64,
-    /// For which node, if for any.
+    /// The node that was voted for, if any.
     pub voted_for: Option<u64>,
-    /// Whether a quorum has granted it: its node leads the term.
+    /// True if a quorum has granted the vote, which makes that node the leader of the term.
     pub committed: bool,
 }
 
-/// Whether the disk has room. See the module documentation for what is accepted when.
+/// The state of the WAL's disk space. See the module documentation for what is accepted in each
+/// state.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub enum Space {
-    /// The next segment is preallocated, and there is room behind it.
+    /// The next segment is preallocated, and there is free space beyond it.
     Plenty,
-    /// Refuse proposals and appends: what is left is for votes and the entries that elections write.
+    /// Proposals and appends must be rejected. The remaining space is for votes and the entries
+    /// that elections write.
     Low,
 }
 
-/// How a log is set up.
+/// The configuration of a WAL.
 #[derive(Debug, Clone)]
 pub struct WalOptions {
-    /// Length of a segment file in bytes, at least [`WalOptions::MIN_SEGMENT_BYTES`], below 4 GiB. A batch that needs
-    /// more gets a longer segment.
+    /// Size of a segment file in bytes: at least [`WalOptions::MIN_SEGMENT_BYTES`] and below 4 GiB.
+    /// A larger batch gets a longer segment.
     pub segment_bytes: u64,
-    /// Payload bytes of recent entries held in memory. Entries that aren't durable yet are held in any case.
+    /// Maximum payload bytes of recent entries to cache in memory. Entries that are not yet durable
+    /// are cached regardless.
     pub cache_bytes: usize,
-    /// There must be something in it already; an empty one is [`WalError::Gone`].
+    /// If true, the log must already have contents, and an empty log is a [`WalError::Missing`] error.
     pub must_exist: bool,
-    /// What stands before damaged bytes is kept, and the rest is not: for a copy that is all that is left.
+    /// If true, keeps everything before the first damage and drops the rest. For use on a copy of
+    /// the only surviving data.
     pub cut_at_damage: bool,
-    /// No thread: everything is done, and `Done` called, before a method returns; or, in a simulation of slow disks, a little
-    /// later (`holdfast_core::runtime`). For simulation.
+    /// For simulation: runs without a writer thread. Each request is completed, and its `DurableCallback`
+    /// callback called, before the method returns, or slightly later if slow disks are simulated
+    /// (`holdfast_core::runtime`).
     pub inline: bool,
 }
 
 impl WalOptions {
-    /// The shortest segment, in bytes.
+    /// Minimum segment size, in bytes.
     pub const MIN_SEGMENT_BYTES: u64 = 2048;
 }
 
@@ -97,69 +101,64 @@ impl Default for WalOptions {
     }
 }
 
-/// Called once, with the result, when what was asked for is durable. It runs on the writer's thread: it must not wait.
-pub type Done = Box<dyn FnOnce(Result<(), Arc<WalError>>) + Send>;
+/// A callback that is called once with the result when a request is durable. It runs on the writer
+/// thread and must not block.
+pub type DurableCallback = Box<dyn FnOnce(Result<(), Arc<WalError>>) + Send>;
 
-/// The log failed or can't be trusted.
+/// A failure of the WAL, or a reason why it cannot be trusted.
 #[derive(Debug, thiserror::Error)]
 pub enum WalError {
-    /// The disk failed. The log is poisoned: what was not acknowledged may or may not be on disk.
+    /// An I/O error. The log is poisoned, and unacknowledged writes may or may not be on disk.
     #[error(
-        "the log's disk failed: {source}. After a failed write or fsync nobody knows what is on the disk, so nothing is tried \
-         again. Check the disk before this server is started again (docs/operations.md, \"At 3 a.m.\")"
+        "the log's disk failed: {source}. After a failed write or fsync the contents of the disk are unknown, so nothing is \
+         retried. Check the disk before this server is started again (docs/troubleshoot/index.md, \"At 3 a.m.\")"
     )]
     Io {
-        /// Its cause, which names the file.
+        /// The cause, which includes the file name.
         #[source]
         source: std::io::Error,
     },
-    /// No room is left, not even in the reserve.
+    /// No disk space is left, not even in the reserve.
     #[error("the disk is full: free some space on the file system of {}, then start the node again", dir.display())]
     Full {
-        /// The log's directory.
+        /// The WAL directory.
         dir: PathBuf,
     },
-    /// Bytes that were acknowledged are damaged or missing. Nothing was changed on disk.
+    /// Acknowledged data is damaged or missing. Nothing was changed on disk.
     #[error(
         "the log is damaged: {what} (file {}, offset {offset}). Entries that this node acknowledged may be lost, so it \
          must not come back under its node id. Keep the directory for analysis, remove the node from the cluster, and \
-         add it anew with an empty data directory and a fresh node id",
+         add it again with an empty data directory and a fresh node id",
         file.display()
     )]
     Damaged {
-        /// Which file.
         file: PathBuf,
-        /// Where in it, in bytes.
+        /// Byte offset of the damage in the file.
         offset: u64,
-        /// What is wrong there.
         what: String,
     },
-    /// There is no log where one must be. Nothing was changed on disk.
+    /// The log must exist but does not. Nothing was changed on disk.
     #[error("there is no log in {}", dir.display())]
-    Gone {
-        /// The log's directory.
+    Missing {
+        /// The WAL directory.
         dir: PathBuf,
     },
-    /// Written by a newer version of this program.
+    /// The log was written by a newer version of this program.
     #[error("{} has log format {found}; this version reads up to {known}: start the newer version", file.display())]
     NewerFormat {
-        /// Which file.
         file: PathBuf,
-        /// Its format.
+        /// The file's format version.
         found: u32,
-        /// The newest known format.
+        /// The newest supported format version.
         known: u32,
     },
-    /// The caller asked for what can't be: a gap in the log, an entry that is too large. Nothing was changed.
+    /// An invalid request, such as a gap in the log or an oversized entry. Nothing was changed.
     #[error("bad use of the log: {what}")]
-    Invalid {
-        /// What is wrong with it.
-        what: String,
-    },
+    Invalid { what: String },
     /// The log was closed.
     #[error("the log is closed")]
     Closed,
-    /// The log failed earlier, and takes nothing any more.
+    /// The log failed earlier and rejects all requests.
     #[error("the log failed earlier: {0}")]
     Poisoned(#[source] Arc<WalError>),
 }

@@ -1,4 +1,5 @@
-//! Writes groups of jobs as batches into segments, makes the reserve, and removes what is purged.
+//! Writes groups of jobs to segments as batches, preallocates the reserve segment, and deletes
+//! purged segments.
 
 use std::collections::VecDeque;
 use std::ops::Range;
@@ -7,34 +8,36 @@ use std::sync::Arc;
 use std::sync::atomic::Ordering;
 use std::time::{Duration, Instant};
 
+use holdfast_core::bug_injection::{self, InjectedBug};
 use holdfast_core::fs::{File, Fs};
-use holdfast_core::planted::{self, Plant};
 use holdfast_state::Position;
 use parking_lot::Mutex;
 
-use super::format::{BatchBuilder, SEGMENT_HEADER, SegmentHeader};
+use super::format::{BatchBuilder, SEGMENT_HEADER_BYTES, SegmentHeader};
 use super::index::SharedIndex;
 use super::queue::{Counters, Job};
-use super::recover::{Recovered, Used};
-use super::segment::{Segment, Stored};
+use super::recover::{Recovered, UsedSegment};
+use super::segment::{EntryLocation, Segment};
 use super::types::{Space, Vote, WalError, WalOptions};
 
-/// How often room is looked at.
-pub(super) const LOOK: Duration = Duration::from_secs(1);
+/// Interval between checks of the free disk space.
+pub(super) const DISK_SPACE_POLL_INTERVAL: Duration = Duration::from_secs(1);
 
-/// Most zeros that are written ahead at once.
-const AHEAD_BYTES: u64 = 256 * 1024;
+/// Maximum number of zero bytes written ahead at once.
+const MAX_ZERO_AHEAD_BYTES: u64 = 256 * 1024;
 
-/// Brings a batch to disk. Never twice: after a failed one the second proves nothing (I1).
+/// Syncs a batch. It is never retried, because a successful fsync after a failed one proves nothing
+/// (I1).
 fn sync(file: &File) -> std::io::Result<()> {
     match file.sync_data() {
-        Err(_) if planted::is(Plant::FsyncAgain) => file.sync_data(),
+        Err(_) if bug_injection::is(InjectedBug::FsyncAgain) => file.sync_data(),
         synced => synced,
     }
 }
 
-/// Writes zeros behind a small batch that reaches a multiple of `step`, up to the next one. The first write to an allocated block changes the file's
-/// metadata, which fdatasync has to write too: that way one batch pays for it and not each.
+/// Writes zeros after a small batch that reaches a multiple of `step`, up to the next multiple. The
+/// first write to a preallocated block changes the file's metadata, which fdatasync then has to
+/// write too. Zeroing ahead lets one batch pay that cost instead of every batch.
 fn zero_ahead(file: &File, batch: Range<u64>, step: u64) -> std::io::Result<()> {
     if batch.start / step == batch.end / step || batch.end - batch.start > step {
         return Ok(());
@@ -44,35 +47,35 @@ fn zero_ahead(file: &File, batch: Range<u64>, step: u64) -> std::io::Result<()> 
     file.write_at(&vec![0; zeros], batch.end)
 }
 
-/// Where an entry of a batch comes to lie.
-struct Placed {
+/// The position of an entry within a batch.
+struct BatchedEntry {
     index: u64,
     serial: u64,
     offset: usize,
     length: usize,
 }
 
-/// Owns the segments. Only one thread has it.
+/// The owner of the segments. Used by only one thread.
 pub(super) struct Writer {
     fs: Fs,
     dir: PathBuf,
     segment_bytes: u64,
     index: SharedIndex,
     counters: Arc<Counters>,
-    segments: VecDeque<Used>,
+    segments: VecDeque<UsedSegment>,
     reserve: Option<Segment>,
     next_segment: u64,
     next_batch: u64,
-    /// When room was last looked at.
-    looked: Instant,
+    /// When the free disk space was last checked.
+    space_checked_at: Instant,
     builder: BatchBuilder,
-    /// The log with all that was handed to the disk.
-    state: Written,
+    /// The state of the log including everything that has been submitted to the disk.
+    state: WrittenState,
 }
 
-/// The state of the log as it is written: what a new segment begins with.
+/// The state of the log as written, which a new segment starts with.
 #[derive(Clone, Copy)]
-struct Written {
+struct WrittenState {
     vote: Option<Vote>,
     committed: Option<Position>,
     purged: Option<Position>,
@@ -88,21 +91,23 @@ impl Writer {
         counters: Arc<Counters>,
     ) -> Result<(Self, SharedIndex), WalError> {
         let io = |source| WalError::Io { source };
-        // From the last one down, each for itself: a power cut must leave no gap in the numbers.
+        // Delete from the last file downwards and sync after each, because a power cut must not
+        // leave a gap in the numbers.
         for path in found.unused.iter().rev() {
             fs.remove_file(path).map_err(io)?;
             fs.sync_dir(dir).map_err(io)?;
         }
-        // What was read may have survived in memory only, if the process died and the machine did not. After a failed
-        // fsync the kernel takes such bytes for written, so only writing them again brings them to disk.
+        // If the process died but the machine did not, the last batch may exist only in the page
+        // cache. After a failed fsync the kernel considers such bytes written, so only rewriting
+        // them makes them durable.
         if let Some(used) = found.segments.last() {
             if let Some((start, batch)) = &found.last_batch {
                 used.segment.file.write_at(batch, *start).map_err(io)?;
             }
-            // What a torn tail left would be told at each start until it is written over; and the next torn one is easier
-            // to judge among zeros.
-            if used.left > 0 {
-                used.segment.file.write_at(&vec![0; used.left], used.end).map_err(io)?;
+            // The remains of a torn tail would be reported at every start until they are
+            // overwritten. The next torn tail is also easier to recognise among zeros.
+            if used.torn_bytes > 0 {
+                used.segment.file.write_at(&vec![0; used.torn_bytes], used.end).map_err(io)?;
             }
             used.segment.file.sync_all().map_err(io)?;
             fs.sync_dir(dir).map_err(io)?;
@@ -110,7 +115,8 @@ impl Writer {
         let (vote, committed, purged) = found.index.checkpoint();
         let last = found.index.last();
         let removed = found.unused.len() as u64;
-        let disk: u64 = found.segments.iter().map(|used| used.end - SEGMENT_HEADER as u64).sum();
+        let disk: u64 =
+            found.segments.iter().map(|used| used.end - SEGMENT_HEADER_BYTES as u64).sum();
         counters.disk.store(disk, Ordering::Relaxed);
         let index = Arc::new(Mutex::new(found.index));
         let mut writer = Self {
@@ -125,15 +131,15 @@ impl Writer {
             reserve: None,
             next_segment: found.next_segment - removed,
             next_batch: found.next_batch,
-            looked: Instant::now(),
+            space_checked_at: Instant::now(),
             builder: BatchBuilder::new(),
-            state: Written { vote, committed, purged, last },
+            state: WrittenState { vote, committed, purged, last },
         };
         if writer.segments.is_empty() {
             let segment = writer.create()?;
-            writer.segments.push_back(Used::empty(Arc::new(segment)));
+            writer.segments.push_back(UsedSegment::empty(Arc::new(segment)));
         }
-        writer.look_for_room()?;
+        writer.check_disk_space()?;
         Ok((writer, index))
     }
 
@@ -141,7 +147,7 @@ impl Writer {
         let length = self.segment_bytes;
         let header = SegmentHeader {
             number: self.next_segment,
-            salt: holdfast_core::runtime::draw(),
+            salt: holdfast_core::runtime::random_u64(),
             length,
         };
         let segment = Segment::create(&self.fs, &self.dir, header, self.segment_bytes)?;
@@ -149,18 +155,19 @@ impl Writer {
         Ok(segment)
     }
 
-    /// Makes the reserve if it is missing, and notes whether there is room (I9).
+    /// Creates the reserve segment if it is missing, and updates the low-space flag (I9).
     ///
-    /// A full disk is no error; anything else is: after a failed fsync of the directory a second one proves nothing (I1).
-    fn look_for_room(&mut self) -> Result<(), WalError> {
-        self.looked = Instant::now();
+    /// A full disk is not an error. Any other failure is, because after a failed fsync of the
+    /// directory a second fsync proves nothing (I1).
+    fn check_disk_space(&mut self) -> Result<(), WalError> {
+        self.space_checked_at = Instant::now();
         let mut free = self.fs.available_bytes(&self.dir).unwrap_or(0);
-        // A full disk is not tried again and again: a segment would be made and removed each time.
+        // Do not keep retrying on a full disk: each attempt would create and delete a segment.
         if self.reserve.is_none() && free >= self.segment_bytes {
             match self.create() {
                 Ok(segment) => self.reserve = Some(segment),
                 Err(error @ WalError::Full { .. }) => {
-                    tracing::warn!(%error, "the log's reserve of disk space can't be allocated");
+                    tracing::warn!(%error, event = "wal.reserve_failed", "the log's reserve of disk space can't be allocated");
                 }
                 Err(error) => return Err(error),
             }
@@ -168,7 +175,12 @@ impl Writer {
         }
         let low = self.reserve.is_none() || free < self.segment_bytes;
         if self.counters.low.swap(low, Ordering::Relaxed) != low {
-            tracing::warn!(low, free_bytes = free, "disk space for the log");
+            tracing::warn!(
+                low,
+                free_bytes = free,
+                event = "wal.disk_low",
+                "disk space for the log"
+            );
         }
         Ok(())
     }
@@ -193,7 +205,7 @@ impl Writer {
         builder: &mut BatchBuilder,
         group: &[Job],
         committed: Option<Position>,
-    ) -> Vec<Placed> {
+    ) -> Vec<BatchedEntry> {
         let mut placed = Vec::new();
         for job in group {
             match job {
@@ -201,7 +213,7 @@ impl Writer {
                     for (entry, serial) in entries.iter().zip(*serial..) {
                         let offset = builder.entry(entry);
                         let length = entry.payload.bytes().len();
-                        placed.push(Placed { index: entry.id.index, serial, offset, length });
+                        placed.push(BatchedEntry { index: entry.id.index, serial, offset, length });
                         self.state.last = Some(entry.id);
                     }
                 }
@@ -224,7 +236,8 @@ impl Writer {
                 }
             }
         }
-        // Never ahead of what is written: a committed position without its entry would be no use.
+        // Never record a committed position beyond the written entries: without its entry it would
+        // be useless.
         let covered =
             committed.filter(|at| self.state.last.is_some_and(|last| at.index <= last.index));
         if let Some(at) = covered.filter(|at| Some(*at) != self.state.committed) {
@@ -234,12 +247,13 @@ impl Writer {
         placed
     }
 
-    /// `before` is the state without what is in the batch: a new segment begins with it, and the batch follows.
+    /// Writes and syncs one batch. `before` is the state without this batch: if a new segment is
+    /// needed, it starts with that state, followed by the batch.
     fn write_batch(
         &mut self,
         builder: &mut BatchBuilder,
-        placed: &[Placed],
-        before: Written,
+        placed: &[BatchedEntry],
+        before: WrittenState,
     ) -> Result<(), WalError> {
         let needed = builder.bytes();
         if !self.fits(needed) {
@@ -250,13 +264,14 @@ impl Writer {
         let batch = builder.finish(self.next_batch, used.segment.header.salt);
         let io = |source| WalError::Io { source };
         used.segment.file.write_at(batch, start).map_err(io)?;
-        // A file system that copies on write gains nothing by zeros, and they would use up the reserve there (I9).
+        // A copy-on-write file system gains nothing from the zeros, and they would use up the
+        // reserve there (I9).
         if self.counters.space() == Space::Plenty {
-            let step = AHEAD_BYTES.min(self.segment_bytes / 4);
+            let step = MAX_ZERO_AHEAD_BYTES.min(self.segment_bytes / 4);
             zero_ahead(&used.segment.file, start..start + batch.len() as u64, step).map_err(io)?;
         }
-        let unsynced = planted::is(Plant::LogUnsynced) && !placed.is_empty()
-            || planted::is(Plant::VoteUnsynced) && self.state.vote != before.vote;
+        let unsynced = bug_injection::is(InjectedBug::LogUnsynced) && !placed.is_empty()
+            || bug_injection::is(InjectedBug::VoteUnsynced) && self.state.vote != before.vote;
         if !unsynced {
             sync(&used.segment.file).map_err(io)?;
         }
@@ -271,23 +286,25 @@ impl Writer {
             let offset =
                 u32::try_from(start.saturating_add(entry.offset as u64)).unwrap_or(u32::MAX);
             let length = u32::try_from(entry.length).unwrap_or(u32::MAX);
-            index.written(
+            index.mark_written(
                 entry.index,
                 entry.serial,
-                Stored { segment: used.segment.clone(), offset, length },
+                EntryLocation { segment: used.segment.clone(), offset, length },
             );
         }
         Ok(())
     }
 
-    /// The file is not asked: after each look at its metadata, Linux gives the next write a new time stamp to store.
+    /// Returns true if `needed` bytes fit into the current segment. Does not stat the file, because
+    /// after each stat Linux gives the next write a new timestamp that has to be stored.
     fn fits(&self, needed: u64) -> bool {
-        let has_room = |used: &Used| used.end.saturating_add(needed) <= used.segment.header.length;
-        self.segments.back().is_some_and(has_room)
+        let has_space =
+            |used: &UsedSegment| used.end.saturating_add(needed) <= used.segment.header.length;
+        self.segments.back().is_some_and(has_space)
     }
 
-    /// Begins the next segment with a checkpoint, so that older ones can be removed whole.
-    fn roll(&mut self, needed: u64, before: Written) -> Result<(), WalError> {
+    /// Starts the next segment with a checkpoint, so that older segments can be deleted whole.
+    fn roll(&mut self, needed: u64, before: WrittenState) -> Result<(), WalError> {
         let segment = match self.reserve.take() {
             Some(segment) => segment,
             None => self.create()?,
@@ -301,28 +318,29 @@ impl Writer {
         if let Some(highest) = highest {
             checkpoint.last(before.last, highest);
         }
-        let room =
-            (SEGMENT_HEADER as u64).saturating_add(checkpoint.bytes()).saturating_add(needed);
-        if room > u64::from(u32::MAX) {
+        let required_bytes =
+            (SEGMENT_HEADER_BYTES as u64).saturating_add(checkpoint.bytes()).saturating_add(needed);
+        if required_bytes > u64::from(u32::MAX) {
             let what = format!("a batch of {needed} bytes fits into no segment");
             return Err(WalError::Invalid { what });
         }
-        if room > segment.file.len().map_err(io)? {
-            segment.file.allocate(room).map_err(io)?;
+        if required_bytes > segment.file.len().map_err(io)? {
+            segment.file.allocate(required_bytes).map_err(io)?;
             segment.file.sync_all().map_err(io)?;
         }
-        self.segments.push_back(Used::empty(Arc::new(segment)));
+        self.segments.push_back(UsedSegment::empty(Arc::new(segment)));
         if !checkpoint.is_empty() {
             self.write_batch(&mut checkpoint, &[], before)?;
         }
         Ok(())
     }
 
-    /// After a group, and while there is nothing to write: makes the next reserve, and removes the oldest segment if it holds
-    /// nothing but purged entries. One at a time: each costs a sync of the directory, and the next group waits for it.
-    pub(super) fn tidy(&mut self) -> Result<(), WalError> {
-        if self.reserve.is_none() || self.looked.elapsed() >= LOOK {
-            self.look_for_room()?;
+    /// Runs after each group and while idle. Creates the next reserve, and deletes the oldest
+    /// segment if it contains only purged entries. Deletes one segment per call, because each
+    /// deletion costs a directory sync that the next group waits for.
+    pub(super) fn maintain(&mut self) -> Result<(), WalError> {
+        if self.reserve.is_none() || self.space_checked_at.elapsed() >= DISK_SPACE_POLL_INTERVAL {
+            self.check_disk_space()?;
         }
         let Some(purged) = self.state.purged else { return Ok(()) };
         let io = |source| WalError::Io { source };
@@ -331,17 +349,18 @@ impl Writer {
             && oldest.highest.is_none_or(|highest| highest <= purged.index)
         {
             self.fs.remove_file(&oldest.segment.path).map_err(io)?;
-            let bytes = oldest.end - SEGMENT_HEADER as u64;
+            let bytes = oldest.end - SEGMENT_HEADER_BYTES as u64;
             let disk = self.counters.disk.load(Ordering::Relaxed);
             self.counters.disk.store(disk.saturating_sub(bytes), Ordering::Relaxed);
             self.segments.pop_front();
-            // Each for itself: a power cut must leave no gap in the numbers.
+            // Sync after each deletion, because a power cut must not leave a gap in the numbers.
             self.fs.sync_dir(&self.dir).map_err(io)?;
         }
         Ok(())
     }
 
-    /// Writes that the log was closed in order: damage to the last batch before it can't pass for a torn tail then.
+    /// Writes a record that marks an orderly close, so that damage to the preceding batch cannot be
+    /// mistaken for a torn tail.
     pub(super) fn close(&mut self) -> Result<(), WalError> {
         let mut builder = BatchBuilder::new();
         builder.closed();
@@ -357,7 +376,7 @@ mod tests {
     use holdfast_core::fs::{FileSystem as _, OpenMode};
 
     #[test]
-    fn zeros_follow_a_small_batch_that_reaches_a_step_up_to_the_next_one_within_the_file() {
+    fn zero_ahead_fills_up_to_the_next_step_within_the_file() {
         for (batch, zeros) in [
             (90..110, 110..200),
             (90..100, 100..200),
@@ -369,8 +388,8 @@ mod tests {
             let file = fs.open(path, OpenMode::CreateNew).unwrap();
             file.write_at(&[1; 250], 0).unwrap();
             zero_ahead(&file, batch.clone(), 100).unwrap();
-            let wanted: Vec<_> = (0..250).map(|at| u8::from(!zeros.contains(&at))).collect();
-            assert_eq!(fs.read_file(path).unwrap(), wanted, "{batch:?}");
+            let expected: Vec<_> = (0..250).map(|at| u8::from(!zeros.contains(&at))).collect();
+            assert_eq!(fs.read_file(path).unwrap(), expected, "{batch:?}");
         }
     }
 }

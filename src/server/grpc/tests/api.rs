@@ -1,5 +1,5 @@
-//! The public API as others read it: everything is explained, and named as buf's STANDARD rules want it
-//! (`buf lint` in proto/ says the same and more, where buf is installed).
+//! Lints the public API: every element is documented and is named according to buf's STANDARD
+//! rules. Where buf is installed, `buf lint` in proto/ checks the same and more.
 
 use std::collections::BTreeMap;
 
@@ -7,7 +7,7 @@ use holdfast_proto::DESCRIPTORS;
 use prost::Message as _;
 use prost_types::{FileDescriptorProto, FileDescriptorSet, OneofDescriptorProto};
 
-/// What has no explanation, or another name than it should have.
+/// Collects the elements that are undocumented or wrongly named.
 struct Review<'a> {
     comments: BTreeMap<&'a [i32], &'a str>,
     seen: usize,
@@ -41,7 +41,7 @@ fn pascal(name: &str) -> bool {
     name.starts_with(|c: char| c.is_ascii_uppercase()) && name.chars().all(char::is_alphanumeric)
 }
 
-/// `KeyState` as `KEY_STATE`.
+/// Converts PascalCase to UPPER_SNAKE_CASE, for example `KeyState` to `KEY_STATE`.
 fn upper_snake(name: &str) -> String {
     let mut out = String::new();
     for c in name.chars() {
@@ -67,7 +67,7 @@ fn review(file: &FileDescriptorProto) -> (usize, Vec<String>) {
             review.explained(&[4, index(m), 2, index(f)], &full);
             review.named(lower_snake(field.name()), &full, "lower_snake_case");
         }
-        // A field that may be absent is one of its own, which nobody has written.
+        // Skip the synthetic oneofs that protoc generates for optional fields.
         let written = |(_, oneof): &(usize, &OneofDescriptorProto)| !oneof.name().starts_with('_');
         for (o, oneof) in message.oneof_decl.iter().enumerate().filter(written) {
             let full = format!("{name}.{}", oneof.name());
@@ -95,8 +95,8 @@ fn review(file: &FileDescriptorProto) -> (usize, Vec<String>) {
             let package = file.package();
             let types = [("Request", rpc.input_type()), ("Response", rpc.output_type())];
             for (suffix, found) in types {
-                let wanted = format!(".{package}.{}{suffix}", rpc.name());
-                review.named(found == wanted, &full, "takes and gives messages of its own name");
+                let expected = format!(".{package}.{}{suffix}", rpc.name());
+                review.named(found == expected, &full, "takes and gives messages of its own name");
             }
         }
     }
@@ -104,7 +104,7 @@ fn review(file: &FileDescriptorProto) -> (usize, Vec<String>) {
 }
 
 #[test]
-fn every_part_of_the_public_api_is_explained_and_named_by_the_standard() {
+fn public_api_is_fully_documented_and_follows_buf_naming_rules() {
     let all = FileDescriptorSet::decode(DESCRIPTORS).unwrap();
     let public: Vec<_> = all.file.iter().filter(|file| file.package() == "holdfast.v1").collect();
     let (mut seen, mut faults) = (0, Vec::new());

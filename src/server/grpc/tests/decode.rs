@@ -1,4 +1,5 @@
-//! Every field is checked, and every limit is exceeded by one.
+//! Tests that every request field is validated, and that every limit rejects a value just beyond
+//! it.
 
 use bytes::Bytes;
 use holdfast_core::domain::{FieldError, KeyIdPrefix, Role, limits};
@@ -7,13 +8,13 @@ use holdfast_proto::v1::find_keys_request::Query;
 use holdfast_state::{Accepted, CommandBody, FindQuery};
 
 use super::valid::*;
-use crate::grpc::cluster::{CERTIFICATE_BYTES, PRIVATE_KEY_BYTES};
+use crate::grpc::authorizer::ApiRequest;
+use crate::grpc::cluster::{MAX_CERTIFICATE_BYTES, MAX_PRIVATE_KEY_BYTES};
 use crate::grpc::decode;
-use crate::grpc::gate::Ask;
 use crate::grpc::recovery::encode_found;
-use crate::service::{Answer, MOST_NODES, ServiceError};
+use crate::service::{MAX_INITIAL_NODES, ProposalResult, ServiceError};
 
-fn read<M: Ask>(request: M) -> Result<M::Wanted, FieldError> {
+fn read<M: ApiRequest>(request: M) -> Result<M::DecodedRequest, FieldError> {
     request.read().map_err(|error| match error {
         ServiceError::Field(error) => error,
         other => panic!("{other}"),
@@ -26,7 +27,7 @@ fn field<T>(result: Result<T, FieldError>) -> String {
 }
 
 #[test]
-fn a_root_key_in_shares_is_taken_at_its_limits_and_refused_beyond_them() {
+fn split_root_key_is_accepted_at_its_limits_and_refused_beyond_them() {
     assert!(read(split_init()).unwrap().1.split.is_some());
     let fault = |change: fn(&mut v1::InitClusterRequest)| {
         let mut request = split_init();
@@ -43,7 +44,7 @@ fn a_root_key_in_shares_is_taken_at_its_limits_and_refused_beyond_them() {
 }
 
 #[test]
-fn a_share_is_read_and_one_that_is_mistyped_names_the_field_and_not_its_text() {
+fn mistyped_key_share_error_names_the_field_but_not_the_share() {
     assert_eq!(read(share()).unwrap().1.label().number, 2);
     for text in ["", "holdfast-share-v1:", "holdfast-root-key-v1:471207"] {
         let error = read(v1::GiveShareRequest { share: text.into(), ..share() }).unwrap_err();
@@ -57,12 +58,12 @@ fn a_seal_needs_a_reason() {
     let seal = |reason: &str| {
         read(v1::SealClusterRequest { request_id: ID.into(), reason: reason.into() })
     };
-    assert!(seal(&"r".repeat(limits::NAME_BYTES)).is_ok());
+    assert!(seal(&"r".repeat(limits::MAX_NAME_BYTES)).is_ok());
     assert_eq!(field(seal("")), "reason");
-    assert_eq!(field(seal(&"r".repeat(limits::NAME_BYTES + 1))), "reason");
+    assert_eq!(field(seal(&"r".repeat(limits::MAX_NAME_BYTES + 1))), "reason");
 }
 
-/// What a change to a valid request makes of it.
+/// Applies `change` to a valid escrow request, and returns the field that the error names.
 fn escrow_fault(change: impl FnOnce(&mut v1::EscrowRecoveryKeyRequest)) -> String {
     let mut request = escrow();
     change(&mut request);
@@ -70,33 +71,36 @@ fn escrow_fault(change: impl FnOnce(&mut v1::EscrowRecoveryKeyRequest)) -> Strin
 }
 
 #[test]
-fn an_escrow_at_all_its_limits_is_taken() {
-    assert_eq!(read(escrow()).unwrap().1.users.len(), limits::DEVICE_USERS);
+fn escrow_at_all_its_limits_is_accepted() {
+    assert_eq!(read(escrow()).unwrap().1.users.len(), limits::MAX_DEVICE_USERS);
 }
 
 #[test]
-fn more_users_or_volumes_than_a_device_may_have_are_refused_by_the_reason_of_that_rule() {
-    let (users, volumes) = (limits::DEVICE_USERS, limits::DEVICE_VOLUMES);
-    assert_eq!(decode::device_holds(users, volumes), Ok(()));
-    let refused = |users, volumes| decode::device_holds(users, volumes).unwrap_err().reason();
+fn too_many_users_or_volumes_are_refused_with_their_own_reason() {
+    let (users, volumes) = (limits::MAX_DEVICE_USERS, limits::MAX_DEVICE_VOLUMES);
+    assert_eq!(decode::check_device_limits(users, volumes), Ok(()));
+    let refused =
+        |users, volumes| decode::check_device_limits(users, volumes).unwrap_err().reason();
     assert_eq!(refused(users + 1, volumes), "TOO_MANY_USERS");
     assert_eq!(refused(users, volumes + 1), "TOO_MANY_VOLUMES");
 }
 
 #[test]
 fn an_escrow_beyond_a_limit_is_refused_with_the_field() {
-    let long = || "x".repeat(limits::NAME_BYTES + 1);
+    let long = || "x".repeat(limits::MAX_NAME_BYTES + 1);
     for (expected, found) in [
         ("host_name", escrow_fault(|r| r.host_name = long())),
         ("users[1].name", escrow_fault(|r| r.users[1].name = long())),
         ("users[2].domain", escrow_fault(|r| r.users[2].domain = long())),
         (
             "sealed_key.ciphertext",
-            escrow_fault(|r| r.sealed_key = Some(sealed(limits::SEALED_KEY_BYTES + 1))),
+            escrow_fault(|r| r.sealed_key = Some(sealed(limits::MAX_SEALED_KEY_BYTES + 1))),
         ),
         (
             "sealed_key_package.ciphertext",
-            escrow_fault(|r| r.sealed_key_package = Some(sealed(limits::SEALED_PACKAGE_BYTES + 1))),
+            escrow_fault(|r| {
+                r.sealed_key_package = Some(sealed(limits::MAX_SEALED_PACKAGE_BYTES + 1))
+            }),
         ),
     ] {
         assert_eq!(found, expected);
@@ -136,13 +140,13 @@ fn report_fault(change: impl FnOnce(&mut v1::ReportComplianceRequest)) -> String
 }
 
 #[test]
-fn a_report_at_all_its_limits_is_taken() {
-    assert_eq!(read(report()).unwrap().1.volumes.len(), limits::DEVICE_VOLUMES);
+fn report_at_all_its_limits_is_accepted() {
+    assert_eq!(read(report()).unwrap().1.volumes.len(), limits::MAX_DEVICE_VOLUMES);
 }
 
 #[test]
 fn a_report_beyond_a_limit_is_refused_with_the_field() {
-    let long = || "x".repeat(limits::NAME_BYTES + 1);
+    let long = || "x".repeat(limits::MAX_NAME_BYTES + 1);
     for (expected, found) in [
         ("host_name", report_fault(|r| r.host_name.push('h'))),
         ("host_name", report_fault(|r| r.host_name = "Call 555 0100 now".into())),
@@ -201,7 +205,7 @@ fn a_disclosure_without_a_reason_or_beyond_a_limit_is_refused() {
     assert_eq!(fault(|r| r.reason.as_mut().unwrap().code = "BORED".into()), "reason.code");
     assert_eq!(fault(|r| r.ticket.push('x')), "ticket");
     assert_eq!(fault(|r| r.user = Some(user(""))), "user.name");
-    // It has to say who it is, and says nobody.
+    // The user must name a person, which a blank name does not.
     assert_eq!(fault(|r| r.user = Some(user(" "))), "user.name");
     let of_nowhere = |r: &mut v1::DiscloseKeyRequest| {
         r.user = Some(v1::User { domain: ".".to_owned(), ..user("eve") });
@@ -211,7 +215,7 @@ fn a_disclosure_without_a_reason_or_beyond_a_limit_is_refused() {
 }
 
 #[test]
-fn what_bounds_disclosures_is_taken_at_its_limits_and_refused_beyond_them() {
+fn disclosure_control_requests_are_accepted_only_within_their_limits() {
     assert!(read(approval_request()).is_ok());
     let mut long = approval_request();
     long.ticket.push('x');
@@ -251,7 +255,7 @@ fn what_bounds_disclosures_is_taken_at_its_limits_and_refused_beyond_them() {
 
 #[test]
 fn a_new_cluster_beyond_a_limit_is_refused() {
-    assert_eq!(read(init()).unwrap().1.nodes.len(), MOST_NODES);
+    assert_eq!(read(init()).unwrap().1.nodes.len(), MAX_INITIAL_NODES);
     let fault = |change: fn(&mut v1::InitClusterRequest)| {
         let mut request = init();
         change(&mut request);
@@ -265,11 +269,11 @@ fn a_new_cluster_beyond_a_limit_is_refused() {
     assert_eq!(fault(|r| r.first_administrator = "a b".into()), "first_administrator");
     assert_eq!(fault(|r| r.signer_chain.push(Bytes::new())), "signer_chain");
     assert_eq!(
-        fault(|r| r.signer_chain[1] = Bytes::from(vec![0; CERTIFICATE_BYTES + 1])),
+        fault(|r| r.signer_chain[1] = Bytes::from(vec![0; MAX_CERTIFICATE_BYTES + 1])),
         "signer_chain[1]"
     );
     assert_eq!(
-        fault(|r| r.signer_private_key = Bytes::from(vec![0; PRIVATE_KEY_BYTES + 1])),
+        fault(|r| r.signer_private_key = Bytes::from(vec![0; MAX_PRIVATE_KEY_BYTES + 1])),
         "signer_private_key"
     );
 }
@@ -284,20 +288,20 @@ fn grants_and_pages_are_checked() {
     assert_eq!(revoke("alice", 4).unwrap().1, CommandBody::Revoke { operator, role });
     assert_eq!(field(revoke("alice", 0)), "role");
     assert_eq!(field(revoke("", 1)), "operator");
-    assert_eq!(field(revoke(&"o".repeat(limits::NAME_BYTES + 1), 1)), "operator");
+    assert_eq!(field(revoke(&"o".repeat(limits::MAX_NAME_BYTES + 1), 1)), "operator");
     assert_eq!(decode::page_size(0), Ok(100));
-    assert_eq!(decode::page_size(1000), Ok(limits::PAGE_ITEMS));
+    assert_eq!(decode::page_size(1000), Ok(limits::MAX_PAGE_ITEMS));
     assert_eq!(field(decode::page_size(1001)), "page_size");
 }
 
-/// A grant for as many groups as it may have.
+/// The valid grant has the maximum number of groups.
 #[test]
-fn a_grant_is_limited_to_groups_where_its_role_is_about_devices_and_within_limits() {
+fn grant_can_be_scoped_to_groups_only_for_device_roles_and_within_limits() {
     let reach = |request| match read(request) {
         Ok((_, CommandBody::Grant { reach, .. })) => reach,
         other => panic!("{other:?}"),
     };
-    assert_eq!(reach(grant()).groups().count(), limits::GRANT_GROUPS);
+    assert_eq!(reach(grant()).groups().count(), limits::MAX_GRANT_GROUPS);
     let fault = |change: fn(&mut v1::GrantRoleRequest)| {
         let mut request = grant();
         change(&mut request);
@@ -319,7 +323,7 @@ fn a_change_of_a_group_names_a_device_and_a_group() {
     let add = v1::AddDeviceToGroupRequest {
         request_id: ID.into(),
         device_id: ID.into(),
-        group: "g".repeat(limits::GROUP_BYTES),
+        group: "g".repeat(limits::MAX_GROUP_NAME_BYTES),
     };
     read(add.clone()).unwrap();
     let with = |change: fn(&mut v1::AddDeviceToGroupRequest)| {
@@ -338,7 +342,7 @@ fn a_change_of_a_group_names_a_device_and_a_group() {
 }
 
 #[test]
-fn an_order_to_rotate_names_a_device_and_perhaps_a_volume() {
+fn rotation_order_requires_a_device_and_takes_an_optional_volume() {
     let order = v1::OrderRotationRequest {
         request_id: ID.into(),
         device_id: ID.into(),
@@ -372,7 +376,7 @@ fn an_audit_filter_that_can_match_nothing_is_refused() {
 }
 
 #[test]
-fn a_search_that_finds_too_much_for_a_message_says_so() {
+fn oversized_search_result_is_marked_as_truncated() {
     let users = (0..32)
         .map(|_| holdfast_core::domain::User::new("d".repeat(256), "u".repeat(256)).unwrap());
     let key = holdfast_state::KeySummary {
@@ -392,18 +396,18 @@ fn a_search_that_finds_too_much_for_a_message_says_so() {
         device_shared: false,
         imported_by: None,
     };
-    let answer = Answer {
-        accepted: Accepted::Found { keys: vec![key; limits::REPLY_KEYS], truncated: false },
+    let answer = ProposalResult {
+        accepted: Accepted::Found { keys: vec![key; limits::MAX_REPLY_KEYS], truncated: false },
         audit: Default::default(),
         position: Default::default(),
     };
     let reply = encode_found(&answer).unwrap();
     assert!(reply.truncated);
-    assert!(prost::Message::encoded_len(&reply) <= limits::MESSAGE_BYTES);
+    assert!(prost::Message::encoded_len(&reply) <= limits::MAX_MESSAGE_BYTES);
 }
 
 #[test]
-fn a_token_is_for_somebody_and_within_its_limits() {
+fn enrolment_token_requires_a_binding_and_valid_limits() {
     use v1::issue_token_request::Binding;
     let issue = v1::IssueTokenRequest {
         request_id: ID.into(),
@@ -432,14 +436,14 @@ fn a_token_is_for_somebody_and_within_its_limits() {
         (group("berlin", 0), "group.count"),
         (none, "device_id"),
     ];
-    for (binding, wanted) in bad {
+    for (binding, expected) in bad {
         let changed = v1::IssueTokenRequest { binding, ..issue.clone() };
-        assert_eq!(field(read(changed)), wanted);
+        assert_eq!(field(read(changed)), expected);
     }
 }
 
 #[test]
-fn a_denial_names_somebody_and_has_a_reason_of_at_most_256_bytes() {
+fn denial_requires_a_subject_and_a_reason_of_at_most_256_bytes() {
     let deny = v1::DenyCertificateRequest {
         request_id: ID.into(),
         subject: "operator/bob".into(),

@@ -1,12 +1,13 @@
-//! The table of limits in `docs/errors.md`, which callers go by: each number in it is the constant's, and no constant is left out.
+//! Tests the table of limits in `docs/reference/errors.md`, on which callers rely: every number matches its
+//! constant, and no constant is missing.
 
 use std::collections::BTreeSet;
 
 use holdfast_core::domain::DisclosurePolicy;
 use holdfast_core::domain::limits::*;
 
-use crate::grpc::cluster::{CERTIFICATE_BYTES, CHAIN_CERTIFICATES};
-use crate::service::MOST_NODES;
+use crate::grpc::cluster::{MAX_CERTIFICATE_BYTES, MAX_CHAIN_CERTIFICATES};
+use crate::service::MAX_INITIAL_NODES;
 
 const KIB: usize = 1024;
 const MINUTE_MS: u64 = 60_000;
@@ -21,7 +22,7 @@ fn size(bytes: usize) -> String {
     }
 }
 
-/// With a comma before the last three digits, from five on.
+/// Formats a number, with a thousands separator if it has five digits or more.
 fn count(number: impl Into<u64>) -> String {
     let number = number.into();
     assert!(number < 1_000_000);
@@ -49,152 +50,162 @@ fn span(ms: &std::ops::RangeInclusive<u64>) -> String {
     format!("{} to {}", time(*ms.start()), time(*ms.end()))
 }
 
-/// A part of all calls at a time.
+/// Formats a limit that is a fraction of the maximum number of concurrent calls.
 fn part(number: usize) -> String {
-    let least = if number == RESERVED_PART {
+    let least = if number == RESERVED_CALLS_DIVISOR {
         String::new()
     } else {
-        format!(", but at least {LEAST_CALLS}")
+        format!(", but at least {MIN_CONCURRENT_CALLS}")
     };
     format!("1/{number} of `limits.max_requests`{least}")
 }
 
-/// What a message may hold, and what is kept of devices and their keys.
+/// Returns the limits on messages, and on what is stored about devices and their keys.
 fn of_keys() -> Vec<(&'static str, String)> {
     vec![
-        ("Message", size(MESSAGE_BYTES)),
-        ("Sealed recovery key (ciphertext)", size(SEALED_KEY_BYTES)),
-        ("Sealed key package (ciphertext)", size(SEALED_PACKAGE_BYTES)),
-        ("Name of a user, domain, host, operator, ticket, mount point, cipher", size(NAME_BYTES)),
-        ("Free text of a reason", size(TEXT_BYTES)),
-        ("Reason of a denial", size(NAME_BYTES)),
-        ("Name of a group of devices", size(GROUP_BYTES)),
-        ("Groups of a device", DEVICE_GROUPS.to_string()),
-        ("Groups of a grant", GRANT_GROUPS.to_string()),
-        ("Volumes in a report, and volumes of a device that have keys", DEVICE_VOLUMES.to_string()),
-        ("Users of a device", DEVICE_USERS.to_string()),
+        ("Message", size(MAX_MESSAGE_BYTES)),
+        ("Encrypted recovery key (ciphertext)", size(MAX_SEALED_KEY_BYTES)),
+        ("Encrypted key package (ciphertext)", size(MAX_SEALED_PACKAGE_BYTES)),
+        (
+            "Name of a user, domain, host, operator, ticket, mount point, cipher",
+            size(MAX_NAME_BYTES),
+        ),
+        ("Free text of a reason", size(MAX_TEXT_BYTES)),
+        ("Reason of a denial", size(MAX_NAME_BYTES)),
+        ("Name of a group of devices", size(MAX_GROUP_NAME_BYTES)),
+        ("Groups of a device", MAX_DEVICE_GROUPS.to_string()),
+        ("Groups of a grant", MAX_GRANT_GROUPS.to_string()),
+        (
+            "Volumes in a report, and volumes of a device that have keys",
+            MAX_DEVICE_VOLUMES.to_string(),
+        ),
+        ("Users of a device", MAX_DEVICE_USERS.to_string()),
         (
             "Installations that report the id or host name of an imported key before it needs an approval, if any group does",
-            IMPORT_CLAIMANTS.to_string(),
+            MAX_IMPORT_CLAIMANTS.to_string(),
         ),
-        ("Recovery passwords that a device reports of a volume", VOLUME_RECOVERY_KEYS.to_string()),
+        ("Recovery passwords reported per volume", MAX_VOLUME_RECOVERY_KEYS.to_string()),
         (
-            "Records that a device leaves in a day at each server, and refusals of one enrolment token",
+            "Audit records per device, and refusals per enrolment token, per day and server",
             format!(
-                "{} unless `limits.records_per_device` says otherwise",
-                count(RECORDS_PER_DEVICE)
+                "{} unless `limits.records_per_device` specifies otherwise",
+                count(DEFAULT_RECORDS_PER_DEVICE)
             ),
         ),
         (
             "Compliance reports of a device",
-            format!("{REPORTS_PER_RECORD} times as many in a day, and as many at once"),
+            format!(
+                "{REPORTS_PER_RECORD} times the audit record limit per day; a burst equals that limit"
+            ),
         ),
-        ("Key versions that a search shows", REPLY_KEYS.to_string()),
-        ("Items on a page", PAGE_ITEMS.to_string()),
-        ("Open streams on a connection", CONNECTION_STREAMS.to_string()),
-        ("Time for a request to arrive", format!("{} seconds", REQUEST_TIME.as_secs())),
-        ("Calls of one device at a time", part(DEVICE_PART)),
-        ("Calls of all devices at a time", format!("all but {}", part(RESERVED_PART))),
-        ("Calls of another caller at a time", part(CALLER_PART)),
+        ("Key versions that a search shows", MAX_REPLY_KEYS.to_string()),
+        ("Items on a page", MAX_PAGE_ITEMS.to_string()),
+        ("Open streams on a connection", MAX_CONNECTION_STREAMS.to_string()),
+        ("Time for a request to arrive", format!("{} seconds", REQUEST_BODY_TIMEOUT.as_secs())),
+        ("Calls of one device at a time", part(DEVICE_CALLS_DIVISOR)),
+        ("Calls of all devices at a time", format!("all but {}", part(RESERVED_CALLS_DIVISOR))),
+        ("Calls of another caller at a time", part(CALLER_CALLS_DIVISOR)),
         (
-            "Requests that are known again when they are repeated",
-            format!("the last {}", count(REMEMBERED_REQUESTS)),
+            "Requests that are recognised when retried",
+            format!("the last {}", count(MAX_REMEMBERED_REQUESTS)),
         ),
-        ("Time to repeat a disclosure", time(DISCLOSURE_REPEAT_MS)),
+        ("Time to repeat a disclosure", time(DISCLOSURE_RETRY_WINDOW_MS)),
     ]
 }
 
-/// Who may come, and by what.
+/// Returns the limits on identities and credentials.
 fn of_identities() -> Vec<(&'static str, String)> {
-    let token_age = time(ACCESS_TOKEN_AGE_S * 1000);
+    let token_age = time(MAX_ACCESS_TOKEN_AGE_S * 1000);
     vec![
-        ("Entries of the deny-list", count(DENIALS)),
-        ("Enrolment tokens that are valid", count(TOKENS)),
-        ("Devices that enrol with one token", count(TOKEN_COUNT)),
-        ("Life of an enrolment token", span(&TOKEN_TTL_MS)),
-        ("Certificate request", size(CSR_BYTES)),
+        ("Entries of the deny-list", count(MAX_DENIALS)),
+        ("Enrolment tokens that are valid", count(MAX_TOKENS)),
+        ("Devices that enrol with one token", count(MAX_DEVICES_PER_TOKEN)),
+        ("Lifetime of an enrolment token", span(&TOKEN_TTL_MS)),
+        ("Certificate request", size(MAX_CSR_BYTES)),
         (
-            "Life of a certificate that the cluster signs for a device",
+            "Lifetime of a device certificate from the cluster's CA",
             format!("{AGENT_CERTIFICATE_DAYS} days"),
         ),
         (
-            "Certificates that a device can renew by",
-            format!("the newest, and {EARLIER_CERTIFICATES} before it"),
+            "Certificates with which a device can renew",
+            format!("the newest, and {MAX_EARLIER_CERTIFICATES} before it"),
         ),
-        ("Enrolments of one device id that are remembered", REPLACED_ENROLMENTS.to_string()),
+        ("Enrolments of one device id that are remembered", MAX_REPLACED_ENROLMENTS.to_string()),
         (
-            "Agent CAs that the cluster has made",
-            format!("{AGENT_CA_NUMBERS}; a new one if fewer than {AGENT_CAS} are not withdrawn"),
+            "Agent CAs created by the cluster",
+            format!(
+                "{MAX_AGENT_CA_NUMBER}; a new one if fewer than {MAX_AGENT_CAS} are not withdrawn"
+            ),
         ),
-        ("Access token", format!("{}, {token_age} old", size(ACCESS_TOKEN_BYTES))),
-        ("Subject of an access token", size(OIDC_SUBJECT_BYTES)),
-        ("Time that somebody stays logged in at the portal", time(SESSION_MS)),
+        ("Access token", format!("{}, {token_age} old", size(MAX_ACCESS_TOKEN_BYTES))),
+        ("Subject of an access token", size(MAX_OIDC_SUBJECT_BYTES)),
+        ("Lifetime of a portal session", time(MAX_SESSION_MS)),
     ]
 }
 
 fn of_disclosures() -> Vec<(&'static str, String)> {
     let usual = DisclosurePolicy::default().parts();
-    assert_eq!(usual.requester_hour, QUOTA_DISCLOSURES);
+    assert_eq!(usual.requester_hour, DEFAULT_REQUESTER_PER_HOUR);
     let quota = |usual: u32, most: u32| {
-        format!("{} unless the policy says otherwise; {} at most", count(usual), count(most))
+        format!("{} unless the policy specifies otherwise; {} at most", count(usual), count(most))
     };
     vec![
-        ("Disclosures of an operator in an hour", quota(usual.requester_hour, REQUESTER_HOUR)),
-        ("Disclosures of an operator in a day", quota(usual.requester_day, REQUESTER_DAY)),
-        ("Disclosures of all operators in an hour", quota(usual.cluster_hour, CLUSTER_HOUR)),
+        ("Disclosures per user in an hour", quota(usual.requester_hour, MAX_REQUESTER_PER_HOUR)),
+        ("Disclosures per user in a day", quota(usual.requester_day, MAX_REQUESTER_PER_DAY)),
+        ("Disclosures by all users in an hour", quota(usual.cluster_hour, MAX_CLUSTER_PER_HOUR)),
         (
-            "Disclosures to somebody of keys of their own devices",
-            format!("{OWN_HOUR} an hour, {OWN_DAY} a day"),
+            "Self-service disclosures per user",
+            format!("{MAX_SELF_SERVICE_PER_HOUR} an hour, {MAX_SELF_SERVICE_PER_DAY} a day"),
         ),
-        ("Open requests for approval of an operator", REQUESTER_APPROVALS.to_string()),
-        ("Requests for approval that are kept", count(APPROVALS)),
-        ("Life of a request for approval", time(APPROVAL_REQUEST_MS)),
-        ("Life of an approval", span(&APPROVAL_MS)),
-        ("Groups under dual control", DUAL_CONTROL_GROUPS.to_string()),
+        ("Open approval requests per user", MAX_REQUESTER_APPROVALS.to_string()),
+        ("Requests for approval that are kept", count(MAX_APPROVALS)),
+        ("Lifetime of an approval request", time(APPROVAL_REQUEST_TTL_MS)),
+        ("Lifetime of an approval", span(&APPROVAL_TTL_MS)),
+        ("Groups under dual control", MAX_DUAL_CONTROL_GROUPS.to_string()),
         ("Mass recovery", span(&MASS_RECOVERY_MS)),
-        ("Life of a proposal of a mass recovery", time(MASS_RECOVERY_PROPOSAL_MS)),
-        ("Pending changes", PENDING_CHANGES.to_string()),
+        ("Lifetime of a mass recovery proposal", time(MASS_RECOVERY_PROPOSAL_TTL_MS)),
+        ("Pending changes", MAX_PENDING_CHANGES.to_string()),
         ("Delay of a pending change", time(CHANGE_DELAY_MS)),
     ]
 }
 
 fn of_compliance() -> Vec<(&'static str, String)> {
     vec![
-        ("Compliance policy", size(POLICY_BYTES)),
-        ("Versions of it that are kept", POLICY_VERSIONS.to_string()),
-        ("Days of grace in it", GRACE_DAYS.to_string()),
-        ("Exemptions", count(EXEMPTIONS)),
+        ("Compliance policy", size(MAX_POLICY_BYTES)),
+        ("Compliance policy versions that are kept", MAX_POLICY_VERSIONS.to_string()),
+        ("Grace period of the compliance policy, in days", MAX_GRACE_DAYS.to_string()),
+        ("Exemptions", count(MAX_EXEMPTIONS)),
         (
-            "Undecided requests for exemptions that devices have made",
-            format!("{DEVICE_USERS} by one device, {DEVICE_EXEMPTION_REQUESTS} by all"),
+            "Undecided exemption requests from devices",
+            format!("{MAX_DEVICE_USERS} by one device, {MAX_DEVICE_EXEMPTION_REQUESTS} by all"),
         ),
-        ("Exports of reports at a time", format!("{EXPORTS} at each server")),
-        ("Days whose totals are kept", TOTAL_DAYS.to_string()),
+        ("Exports of reports at a time", format!("{MAX_CONCURRENT_EXPORTS} at each server")),
+        ("Days whose totals are kept", TOTALS_RETENTION_DAYS.to_string()),
         (
-            "Days that an exemption is good for",
+            "Lifetime of an exemption, in days",
             format!(
-                "{EXEMPTION_DAYS}; up to {} if approved for longer",
-                count(EXEMPTION_MOST_DAYS)
+                "{DEFAULT_EXEMPTION_DAYS}; up to {} if approved for longer",
+                count(MAX_EXEMPTION_DAYS)
             ),
         ),
     ]
 }
 
 fn of_the_cluster() -> Vec<(&'static str, String)> {
-    let chain = format!("{CHAIN_CERTIFICATES}, of {} each", size(CERTIFICATE_BYTES));
+    let chain = format!("{MAX_CHAIN_CERTIFICATES}, of {} each", size(MAX_CERTIFICATE_BYTES));
     vec![
-        ("Nodes of a new cluster", MOST_NODES.to_string()),
+        ("Nodes of a new cluster", MAX_INITIAL_NODES.to_string()),
         ("Certificates in a signer's chain", chain),
-        ("Shares of a root key", KEY_SHARES.to_string()),
-        ("Shares that open a root key", format!("at least {LEAST_KEY_THRESHOLD}")),
-        ("Numbers of epochs that a rotation leaves out", count(EPOCHS_LEFT_OUT)),
-        ("Keys that are sealed anew in one step", RESEALED_KEYS.to_string()),
-        ("Keys that are imported by one call", IMPORTED_KEYS.to_string()),
-        ("Time for a scheduled backup, before another server may make it", time(BACKUP_MS)),
-        ("Host name that a device reports", size(HOST_NAME_BYTES)),
-        ("Label of such a host name", size(HOST_LABEL_BYTES)),
-        ("Attempts to deliver a deferred notification", count(NOTIFICATION_ATTEMPTS)),
-        ("Disclosures whose notifications are queued", PENDING_NOTIFICATIONS.to_string()),
+        ("Shares of a root key", MAX_KEY_SHARES.to_string()),
+        ("Shares needed to recover a root key", format!("at least {MIN_KEY_THRESHOLD}")),
+        ("Epoch numbers that a rotation skips", count(MAX_SKIPPED_EPOCHS)),
+        ("Keys re-encrypted in one step", MAX_RESEALED_KEYS.to_string()),
+        ("Keys that are imported by one call", MAX_IMPORTED_KEYS.to_string()),
+        ("Time for a scheduled backup, before another server takes over", time(BACKUP_TIMEOUT_MS)),
+        ("Host name that a device reports", size(MAX_HOST_NAME_BYTES)),
+        ("Label of such a host name", size(MAX_HOST_LABEL_BYTES)),
+        ("Attempts to deliver a deferred notification", count(MAX_NOTIFICATION_ATTEMPTS)),
+        ("Disclosures whose notifications are queued", MAX_PENDING_NOTIFICATIONS.to_string()),
     ]
 }
 
@@ -203,8 +214,8 @@ fn the_documented_limits_are_those_of_the_program() {
     let rows =
         [of_keys(), of_identities(), of_disclosures(), of_compliance(), of_the_cluster()].concat();
     let rows: Vec<_> = rows.iter().map(|(what, most)| format!("| {what} | {most} |")).collect();
-    let page = include_str!("../../../../docs/errors.md");
-    let table = page.split_once("| What | Most |\n|---|---|\n").unwrap().1;
+    let page = include_str!("../../../../docs/reference/errors.md");
+    let table = page.split_once("| Limit | Value |\n|---|---|\n").unwrap().1;
     let documented: Vec<_> = table.lines().take_while(|line| line.starts_with('|')).collect();
     assert_eq!(documented, rows, "the table should be\n{}", rows.join("\n"));
 }

@@ -1,14 +1,15 @@
-//! The wire: what is refused, with which field named, and which status each error has.
+//! Tests of the wire layer: which requests are refused, which field the error names, and which
+//! status each error maps to.
 
 mod api;
 mod decode;
-mod hostile;
+mod decoder_robustness;
 mod limits;
 mod observe;
 mod status;
 mod valid;
 
-/// Well-formed requests, for the corpora of `fuzz/`.
+/// Returns well-formed requests, as seeds for the corpora in `fuzz/`.
 pub(super) fn fuzzing_seeds() -> Vec<holdfast_core::fuzzing::Seed> {
-    hostile::seeds()
+    decoder_robustness::seeds()
 }

@@ -1,4 +1,4 @@
-//! The error table against its documentation.
+//! Tests the error mapping against its documentation.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::time::Duration;
@@ -13,7 +13,7 @@ use tonic_types::StatusExt as _;
 
 use crate::grpc::observe::code_name;
 use crate::grpc::status::{from_error, incomplete, overloaded};
-use crate::service::{Misfit, ServiceError, Unfit};
+use crate::service::{ServiceError, ShareError, ShareErrorKind};
 
 const NOW: Timestamp = Timestamp::from_millis(1_000_000);
 
@@ -22,7 +22,7 @@ fn quota_exceeded() -> Rejection {
     Rejection::QuotaExceeded { scope: QuotaScope::ClusterHour, limit: 200, until }
 }
 
-/// All of them.
+/// Returns one rejection of every kind.
 fn rejections() -> Vec<Rejection> {
     use Unusable::{Decided, Denied, Mismatch, Pending, Used};
     let unusable = [Mismatch, Pending, Denied, Used, Decided].map(Rejection::ApprovalUnusable);
@@ -50,7 +50,7 @@ fn tokens() -> [TokenError; 20] {
         TokenError::Binding,
         TokenError::ForeignCertificate,
         TokenError::NoRole,
-        TokenError::GroupsLeftOut,
+        TokenError::GroupsOmitted,
     ]
 }
 
@@ -92,7 +92,7 @@ fn errors() -> Vec<ServiceError> {
         ServiceError::NoAgentCa,
         ServiceError::ReportsNotReady,
         ServiceError::TooManyExports,
-        ServiceError::Store(StoreError::Abandoned("the view was replaced")),
+        ServiceError::Store(StoreError::Abandoned("the state store was replaced")),
         ServiceError::AgentCaExpired,
         ServiceError::Member { node: NodeId::new(2), why: "is not empty".into() },
         ServiceError::Integrity("does not open".into()),
@@ -107,7 +107,7 @@ fn errors() -> Vec<ServiceError> {
         CsrError::ForeignName,
         CsrError::Extension,
     ];
-    let shares = Unfit::ALL.map(|unfit| Misfit { unfit, what: "no".to_owned() });
+    let shares = ShareErrorKind::ALL.map(|unfit| ShareError { kind: unfit, what: "no".to_owned() });
     let denied =
         denied.map(|reason| ServiceError::Denied(Denied { reason, message: "no".to_owned() }));
     own.into_iter()
@@ -138,7 +138,7 @@ fn reason(status: &Status) -> String {
 fn the_documentation_lists_every_reason_with_its_code_and_no_other() {
     let made: BTreeMap<String, &str> =
         statuses().iter().map(|status| (reason(status), code_name(status.code()))).collect();
-    let page = include_str!("../../../../docs/errors.md");
+    let page = include_str!("../../../../docs/reference/errors.md");
     let documented: BTreeMap<String, &str> = page
         .lines()
         .filter_map(|line| line.strip_prefix("| `"))
@@ -162,13 +162,13 @@ fn a_reason_has_one_code_only_and_is_written_in_upper_snake() {
 }
 
 #[test]
-fn whoever_may_try_again_is_told_when() {
+fn retryable_errors_carry_a_retry_delay() {
     for status in statuses() {
         let retry = status.get_details_retry_info().is_some();
         match status.code() {
             Code::Unavailable | Code::DeadlineExceeded => assert!(retry, "{status:?}"),
             Code::ResourceExhausted => {
-                let for_good = [
+                let permanent = [
                     "TOO_MANY_VOLUMES",
                     "TOO_MANY_DENIALS",
                     "TOO_MANY_TOKENS",
@@ -180,7 +180,7 @@ fn whoever_may_try_again_is_told_when() {
                     "TOO_MANY_EXEMPTION_REQUESTS",
                     "COMMAND_TOO_LARGE",
                 ];
-                assert_eq!(retry, !for_good.contains(&reason(&status).as_str()));
+                assert_eq!(retry, !permanent.contains(&reason(&status).as_str()));
             }
             _ => assert!(!retry, "{status:?}"),
         }
@@ -188,7 +188,7 @@ fn whoever_may_try_again_is_told_when() {
 }
 
 #[test]
-fn details_say_which_field_state_or_limit_is_meant() {
+fn details_name_the_field_precondition_or_limit() {
     for status in statuses() {
         match status.code() {
             Code::InvalidArgument => {
@@ -209,7 +209,7 @@ fn details_say_which_field_state_or_limit_is_meant() {
 }
 
 #[test]
-fn a_used_up_quota_says_how_long_it_lasts() {
+fn exceeded_quota_reports_when_it_resets() {
     let status = from_error(&ServiceError::Rejected(quota_exceeded()), NOW);
     let retry = status.get_details_retry_info().unwrap();
     assert_eq!(retry.retry_delay, Some(Duration::from_secs(60)));
@@ -220,7 +220,7 @@ fn a_used_up_quota_says_how_long_it_lasts() {
 }
 
 #[test]
-fn internal_errors_show_nothing_of_the_inside() {
+fn internal_errors_leak_no_details() {
     for status in statuses().iter().filter(|status| status.code() == Code::Internal) {
         assert!(!status.message().contains("/secret/path"), "{status:?}");
         assert!(!String::from_utf8_lossy(status.details()).contains("/secret/path"));

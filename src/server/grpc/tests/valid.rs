@@ -4,7 +4,7 @@ use bytes::Bytes;
 use holdfast_core::domain::limits;
 use holdfast_proto::v1;
 
-use crate::grpc::cluster::{CERTIFICATE_BYTES, CHAIN_CERTIFICATES, PRIVATE_KEY_BYTES};
+use crate::grpc::cluster::{MAX_CERTIFICATE_BYTES, MAX_CHAIN_CERTIFICATES, MAX_PRIVATE_KEY_BYTES};
 
 pub(super) const ID: &str = "8c9d0e1f-2a3b-4c5d-6e7f-8091a2b3c4d5";
 
@@ -29,10 +29,10 @@ pub(super) fn escrow() -> v1::EscrowRecoveryKeyRequest {
         protector_kind: 1,
         volume_kind: 1,
         expected_version: 0,
-        sealed_key: Some(sealed(limits::SEALED_KEY_BYTES)),
-        sealed_key_package: Some(sealed(limits::SEALED_PACKAGE_BYTES)),
+        sealed_key: Some(sealed(limits::MAX_SEALED_KEY_BYTES)),
+        sealed_key_package: Some(sealed(limits::MAX_SEALED_PACKAGE_BYTES)),
         host_name: longest_host_name(),
-        users: vec![user("u".repeat(limits::NAME_BYTES)); limits::DEVICE_USERS],
+        users: vec![user("u".repeat(limits::MAX_NAME_BYTES)); limits::MAX_DEVICE_USERS],
     }
 }
 
@@ -40,13 +40,15 @@ pub(super) fn volume(n: u8) -> v1::VolumeCompliance {
     v1::VolumeCompliance {
         volume_id: format!("{n:02x}").repeat(16),
         volume_kind: 1,
-        mount_point: "m".repeat(limits::NAME_BYTES),
+        mount_point: "m".repeat(limits::MAX_NAME_BYTES),
         encryption_state: 3,
         protection_on: true,
-        cipher: "c".repeat(limits::NAME_BYTES),
+        cipher: "c".repeat(limits::MAX_NAME_BYTES),
         cipher_strength: 4,
         unlock_methods: (1..=11).collect(),
-        recovery_key_ids: (1..=limits::VOLUME_RECOVERY_KEYS).map(|n| format!("{n:032x}")).collect(),
+        recovery_key_ids: (1..=limits::MAX_VOLUME_RECOVERY_KEYS)
+            .map(|n| format!("{n:032x}"))
+            .collect(),
         proven_key: Some(v1::ProvenKey {
             protector_id: ID.into(),
             version: u32::MAX,
@@ -56,11 +58,11 @@ pub(super) fn volume(n: u8) -> v1::VolumeCompliance {
 }
 
 fn longest_host_name() -> String {
-    "h.".repeat(limits::HOST_NAME_BYTES / 2) + "h"
+    "h.".repeat(limits::MAX_HOST_NAME_BYTES / 2) + "h"
 }
 
 pub(super) fn report() -> v1::ReportComplianceRequest {
-    let name = "n".repeat(limits::NAME_BYTES);
+    let name = "n".repeat(limits::MAX_NAME_BYTES);
     v1::ReportComplianceRequest {
         request_id: ID.into(),
         device_id: ID.into(),
@@ -68,7 +70,7 @@ pub(super) fn report() -> v1::ReportComplianceRequest {
         operating_system: name.clone(),
         manufacturer: name.clone(),
         model: name,
-        users: vec![user("u"); limits::DEVICE_USERS],
+        users: vec![user("u"); limits::MAX_DEVICE_USERS],
         volumes: (1..=64).map(volume).collect(),
         has_tpm: Some(true),
         is_portable: Some(false),
@@ -80,9 +82,9 @@ pub(super) fn disclose() -> v1::DiscloseKeyRequest {
         request_id: ID.into(),
         protector_id: ID.into(),
         version: 0,
-        reason: Some(v1::Reason { code: "OTHER".into(), text: "t".repeat(limits::TEXT_BYTES) }),
+        reason: Some(v1::Reason { code: "OTHER".into(), text: "t".repeat(limits::MAX_TEXT_BYTES) }),
         user: Some(user("bob")),
-        ticket: "t".repeat(limits::NAME_BYTES),
+        ticket: "t".repeat(limits::MAX_NAME_BYTES),
         include_key_package: false,
         approval_id: u64::MAX,
     }
@@ -101,23 +103,25 @@ pub(super) fn approval_request() -> v1::RequestApprovalRequest {
 }
 
 pub(super) fn decision() -> v1::DecideApprovalRequest {
-    let reason = "r".repeat(limits::NAME_BYTES);
+    let reason = "r".repeat(limits::MAX_NAME_BYTES);
     v1::DecideApprovalRequest { request_id: ID.into(), approval_id: 17, approve: true, reason }
 }
 
 pub(super) fn policy() -> v1::SetDisclosurePolicyRequest {
     let policy = v1::DisclosurePolicy {
-        requester_per_hour: limits::REQUESTER_HOUR,
-        requester_per_day: limits::REQUESTER_DAY,
-        cluster_per_hour: limits::CLUSTER_HOUR,
-        approval_ms: *limits::APPROVAL_MS.end(),
-        dual_control_groups: (0..limits::DUAL_CONTROL_GROUPS).map(|n| format!("{n:064}")).collect(),
+        requester_per_hour: limits::MAX_REQUESTER_PER_HOUR,
+        requester_per_day: limits::MAX_REQUESTER_PER_DAY,
+        cluster_per_hour: limits::MAX_CLUSTER_PER_HOUR,
+        approval_ms: *limits::APPROVAL_TTL_MS.end(),
+        dual_control_groups: (0..limits::MAX_DUAL_CONTROL_GROUPS)
+            .map(|n| format!("{n:064}"))
+            .collect(),
     };
     v1::SetDisclosurePolicyRequest { request_id: ID.into(), revision: 3, policy: Some(policy) }
 }
 
 pub(super) fn proposal() -> v1::ProposeMassRecoveryRequest {
-    let reason = "r".repeat(limits::NAME_BYTES);
+    let reason = "r".repeat(limits::MAX_NAME_BYTES);
     let duration_ms = *limits::MASS_RECOVERY_MS.end();
     v1::ProposeMassRecoveryRequest { request_id: ID.into(), duration_ms, reason }
 }
@@ -135,14 +139,14 @@ pub(super) fn init() -> v1::InitClusterRequest {
         request_id: ID.into(),
         nodes: (1..=9).map(node).collect(),
         first_administrator: "alice".into(),
-        signer_chain: vec![Bytes::from(vec![0; CERTIFICATE_BYTES]); CHAIN_CERTIFICATES],
-        signer_private_key: Bytes::from(vec![0; PRIVATE_KEY_BYTES]),
+        signer_chain: vec![Bytes::from(vec![0; MAX_CERTIFICATE_BYTES]); MAX_CHAIN_CERTIFICATES],
+        signer_private_key: Bytes::from(vec![0; MAX_PRIVATE_KEY_BYTES]),
         root_key: Bytes::new(),
         share_set: None,
     }
 }
 
-/// The same with a root key in shares.
+/// Returns the `init` request with a root key that is split into key shares.
 pub(super) fn split_init() -> v1::InitClusterRequest {
     v1::InitClusterRequest {
         root_key: Bytes::from(vec![0x4b; 32]),
@@ -151,7 +155,7 @@ pub(super) fn split_init() -> v1::InitClusterRequest {
     }
 }
 
-/// A share as an operator types it.
+/// Returns a request with a key share in the text form that a user types.
 pub(super) fn share() -> v1::GiveShareRequest {
     let root = holdfast_core::crypto::RootKey::from_bytes([0x4b; 32]);
     let mut rng = holdfast_core::crypto::testing::rng();
@@ -170,6 +174,6 @@ pub(super) fn grant() -> v1::GrantRoleRequest {
         request_id: ID.into(),
         operator: "bob".into(),
         role: v1::Role::HelpDesk.into(),
-        groups: (0..limits::GRANT_GROUPS).map(|n| format!("site-{n}")).collect(),
+        groups: (0..limits::MAX_GRANT_GROUPS).map(|n| format!("site-{n}")).collect(),
     }
 }

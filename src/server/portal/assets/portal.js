@@ -1,5 +1,5 @@
-// Reading a key aloud group by group, and clearing it from the page. Without this script the key stands there as a whole, and the page
-// leaves by itself.
+// Shows a key group by group for reading aloud, and clears it from the page. Without this script,
+// the whole key is shown and the page navigates away automatically.
 "use strict";
 
 const MINUTE = 60_000;
@@ -50,7 +50,8 @@ function clearInTime() {
     end = setTimeout(clear, 5 * MINUTE);
   };
   get("longer").onclick = begin;
-  // Whoever comes back by the browser's own button finds no key, nor does anybody after a log-out in another tab.
+  // Clear the key so that it is not visible after the browser's Back button, or after a logout in
+  // another tab.
   addEventListener("pagehide", clear);
   logout.onmessage = clear;
   begin();
@@ -94,7 +95,7 @@ if (groups) readAloud(groups);
 if (get("secret")) clearInTime();
 get("go-on")?.requestSubmit();
 document.querySelector("[action='/logout']")?.addEventListener("submit", () => logout.postMessage(""));
-// A page that the browser had kept would ask for the same key again.
+// A page restored from the back/forward cache would request the same key again.
 addEventListener("pageshow", (event) => {
   if (event.persisted && !get("gone")) location.reload();
 });

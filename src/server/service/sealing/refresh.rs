@@ -1,36 +1,43 @@
-//! When a node forgets its opened keys, and when it may unlock the keyring: by the replicated state, which a quorum has to confirm first.
+//! Decides when a node discards its unlocked keys and when it may unlock the keyring. Both follow
+//! the replicated state, which a quorum must confirm before unlocking.
 
 use holdfast_state::query;
 
-use super::{Change, SealMark, Sealing};
+use super::{SealChange, SealMark, Sealing};
 use crate::service::{Context, ServiceError};
 
-/// Forgets the opened keys if the state says that the cluster is sealed. It waits for nobody.
+/// Discards the unlocked keys if the local state shows that the cluster is sealed. Does not wait
+/// for other nodes.
 ///
 /// # Errors
-/// If the local store fails.
-pub fn heed_seal(context: &Context, sealing: &Sealing) -> Result<Change, ServiceError> {
-    let change = sealing.heed(SealMark::from(&context.heads()?));
+/// Fails if the state store fails.
+pub fn apply_seal(context: &Context, sealing: &Sealing) -> Result<SealChange, ServiceError> {
+    let change = sealing.apply_seal_mark(SealMark::from(&context.state_meta()?));
     context.consensus().set_unsealed(sealing.lacks_keys_because().is_none());
     Ok(change)
 }
 
-/// Heeds a seal, and unlocks the replicated keyring if it is new and this node has the root key. Before that is read, a quorum has to
-/// confirm that no seal was missed; while none answers the node stays as it is, and says why.
+/// Applies a seal, and unlocks the replicated keyring if it is new and this node has the root key.
+/// Before the root key is read, a quorum must confirm that no seal was missed. While no quorum is
+/// reachable, the node keeps its state and reports why.
 ///
 /// # Errors
-/// If the local store fails.
-pub async fn refresh_sealing(context: &Context, sealing: &Sealing) -> Result<Change, ServiceError> {
-    let heeded = heed_seal(context, sealing)?;
-    let keyring = query::keyring(context.consensus().view())?;
+/// Fails if the state store fails.
+pub async fn refresh_sealing(
+    context: &Context,
+    sealing: &Sealing,
+) -> Result<SealChange, ServiceError> {
+    let seal_change = apply_seal(context, sealing)?;
+    let keyring = query::keyring(context.consensus().state_store())?;
     let waits = match &keyring {
-        _ if context.heads()?.sealed => return Ok(heeded),
-        Some(keyring) if sealing.has_opened(keyring) => {
-            sealing.look_at_key_file(keyring, false);
-            return Ok(heeded);
+        _ if context.state_meta()?.sealed => return Ok(seal_change),
+        Some(keyring) if sealing.has_unlocked(keyring) => {
+            sealing.verify_key_file(keyring, false);
+            return Ok(seal_change);
         }
         Some(keyring) => sealing.may_unlock(keyring),
-        // A member whose state is empty: what its log holds counts only once a quorum has said so.
+        // A member with an empty state: the entries in its log take effect only once a quorum has
+        // confirmed them.
         None => context.consensus().initialized(),
     };
     if waits {
@@ -43,26 +50,29 @@ pub async fn refresh_sealing(context: &Context, sealing: &Sealing) -> Result<Cha
     unlock_confirmed(context, sealing)
 }
 
-/// Looks whether the file of the root key would unseal this node at its next start, if it has one: `Sealing::trouble` says why not.
+/// Checks whether the root key file, if there is one, would unseal this node at its next start. If
+/// not, `Sealing::unlock_problem` returns the reason.
 ///
 /// # Errors
-/// If the local store fails.
+/// Fails if the state store fails.
 pub fn check_key_file(context: &Context, sealing: &Sealing) -> Result<(), ServiceError> {
-    let keyring = query::keyring(context.consensus().view())?;
-    if let Some(keyring) = keyring.filter(|keyring| sealing.has_opened(keyring)) {
-        sealing.look_at_key_file(&keyring, true);
+    let keyring = query::keyring(context.consensus().state_store())?;
+    if let Some(keyring) = keyring.filter(|keyring| sealing.has_unlocked(keyring)) {
+        sealing.verify_key_file(&keyring, true);
     }
     Ok(())
 }
 
-/// Unlocks the keyring by the state as it is now, which may be another one than before the quorum was asked.
-fn unlock_confirmed(context: &Context, sealing: &Sealing) -> Result<Change, ServiceError> {
-    // In this order: a seal that comes in between is seen the next time, and forgets what this opened.
-    let mark = SealMark::from(&context.heads()?);
-    let keyring = query::keyring(context.consensus().view())?;
-    let change = match (sealing.heed(mark), keyring) {
-        (Change::None, Some(keyring)) => sealing.unlock(&keyring, mark),
-        (heeded, _) => heeded,
+/// Unlocks the keyring from the current state, which may have changed while the quorum was
+/// consulted.
+fn unlock_confirmed(context: &Context, sealing: &Sealing) -> Result<SealChange, ServiceError> {
+    // The order matters: a seal applied between these two reads is detected by the next refresh,
+    // which discards what this one unlocked.
+    let mark = SealMark::from(&context.state_meta()?);
+    let keyring = query::keyring(context.consensus().state_store())?;
+    let change = match (sealing.apply_seal_mark(mark), keyring) {
+        (SealChange::None, Some(keyring)) => sealing.unlock(&keyring, mark),
+        (seal_change, _) => seal_change,
     };
     context.consensus().set_unsealed(sealing.lacks_keys_because().is_none());
     Ok(change)

@@ -1,23 +1,23 @@
-//! Who may do what, and when nobody may.
+//! Tests of authorisation, including the states in which every call is refused.
 
 use std::time::Duration;
 
 use holdfast_auth::{Caller, Operation};
 use holdfast_core::crypto::testing::{DEVICE, days_from_now, operator};
 use holdfast_core::domain::{
-    Actor, DenialSubject, Fingerprint, GroupName, NodeId, Reach, Role, Text,
+    Actor, DenialSubject, DeviceScope, Fingerprint, GroupName, NodeId, Role, Text,
 };
 use holdfast_state::{Command, CommandBody, FindQuery, Rejection, Unseal, UnsealedBy, query};
 
 use super::harness::*;
-use crate::service::{FRESH_FOR, ServiceError};
+use crate::service::{QUORUM_FRESHNESS_WINDOW, ServiceError};
 
 fn berlin() -> GroupName {
     "berlin".parse().unwrap()
 }
 
 #[tokio::test]
-async fn each_role_may_do_its_part_and_no_more() {
+async fn each_role_is_permitted_only_its_own_operations() {
     use Role::{Administrator, AdvancedHelpDesk, Auditor, DataMigration, HelpDesk, ReportReader};
     let bench = Bench::ready().await;
     let actions = [
@@ -40,18 +40,18 @@ async fn each_role_may_do_its_part_and_no_more() {
             assert_eq!(may, roles.contains(&role), "{role} {action:?}");
         }
     }
-    // The auditor reads the chain and no keys.
+    // The auditor may read the audit log, but no keys.
     let auditor = caller(operator(Auditor.as_str()));
     assert!(bench.permit(&auditor, Operation::ListRecords).is_ok());
 }
 
 #[tokio::test]
-async fn what_a_node_permits_is_what_the_state_machine_accepts() {
+async fn node_permits_match_the_state_machines_authorisation() {
     let bench = Bench::ready().await;
     bench.escrow(luks2_key().as_bytes()).await;
     let detail = || Text::free("detail", "x").unwrap();
     let grant = |role| {
-        let reach = Reach::ALL;
+        let reach = DeviceScope::ALL;
         CommandBody::Grant { operator: "zoe".parse().unwrap(), role, reach }
     };
     let revoke = |role| CommandBody::Revoke { operator: "zoe".parse().unwrap(), role };
@@ -86,7 +86,7 @@ async fn what_a_node_permits_is_what_the_state_machine_accepts() {
         bench.grant(n, role.as_str(), role).await;
         callers.push(caller(operator(role.as_str())));
     }
-    let limited = Reach::of(["munich".parse().unwrap()]).unwrap();
+    let limited = DeviceScope::of(["munich".parse().unwrap()]).unwrap();
     bench.grant_for(70, "mona", Role::DataMigration, limited).await;
     callers.push(caller(operator("mona")));
     for caller in &callers {
@@ -116,7 +116,7 @@ async fn what_a_node_permits_is_what_the_state_machine_accepts() {
 }
 
 #[tokio::test]
-async fn a_role_that_is_taken_away_counts_no_more() {
+async fn revoked_role_is_no_longer_permitted() {
     let bench = Bench::ready().await;
     bench.grant(50, "bob", Role::HelpDesk).await;
     let bob = caller(operator("bob"));
@@ -128,11 +128,11 @@ async fn a_role_that_is_taken_away_counts_no_more() {
 }
 
 #[tokio::test]
-async fn a_stale_permit_is_no_permit() {
+async fn permits_are_refused_without_recent_quorum_contact() {
     let bench = Bench::ready().await;
-    *bench.staged().age.lock() = Some(FRESH_FOR);
+    *bench.staged().age.lock() = Some(QUORUM_FRESHNESS_WINDOW);
     assert!(bench.permit(&alice(), Operation::DiscloseKey).is_ok());
-    *bench.staged().age.lock() = Some(FRESH_FOR + Duration::from_millis(1));
+    *bench.staged().age.lock() = Some(QUORUM_FRESHNESS_WINDOW + Duration::from_millis(1));
     for (caller, action) in [
         (alice(), Operation::DiscloseKey),
         (alice(), Operation::FindKeys),
@@ -142,15 +142,15 @@ async fn a_stale_permit_is_no_permit() {
         let refused = bench.permit(&caller, action);
         assert!(matches!(refused, Err(ServiceError::NoQuorumContact { .. })), "{action:?}");
     }
-    // A read that is marked as stale itself is served.
+    // An explicitly stale read is still served.
     assert!(bench.permit_stale(&alice(), Operation::GetDevice).is_ok());
 }
 
 #[tokio::test]
-async fn a_node_that_catches_up_shows_nothing_to_whom_the_others_have_shut_out_meanwhile() {
+async fn lagging_node_rechecks_permits_after_catching_up() {
     let Ok(Actor::Oidc(zoe)) = "oidc/https://idp.example#zoe".parse() else { panic!() };
     let (shown, roles) = (Fingerprint::from_bytes([7; 32]), [Role::Administrator].into());
-    let by_token = Caller::by_token(zoe, days_from_now(1), roles, Some(shown));
+    let by_token = Caller::from_token(zoe, days_from_now(1), roles, Some(shown));
     let deny = CommandBody::Deny {
         subject: DenialSubject::Certificate(shown),
         reason: Text::name("reason", "stolen").unwrap(),
@@ -165,7 +165,7 @@ async fn a_node_that_catches_up_shows_nothing_to_whom_the_others_have_shut_out_m
         let permit = |action| bench.permit(&zoe, action).unwrap();
         let (grants, denials) = (permit(Operation::ListGrants), permit(Operation::ListDenials));
         let devices = permit(Operation::ListDevices);
-        bench.staged().missed.lock().push(Command {
+        bench.staged().missed_writes.lock().push(Command {
             address: None,
             actor: alice().actor().clone(),
             certificate: None,
@@ -174,11 +174,19 @@ async fn a_node_that_catches_up_shows_nothing_to_whom_the_others_have_shut_out_m
             time: bench.context.now(),
             body: missed,
         });
-        // What is marked as old itself is served by what this node knows.
+        // An explicitly stale read is served from the local state.
         bench.context.devices(&devices, (None, 9), (None, None), true).await.unwrap();
         for refused in [
-            bench.context.see(&grants, |view| query::grants(view, None, 9)).await.map(drop),
-            bench.context.see(&denials, |view| query::denials(view, None, 9)).await.map(drop),
+            bench
+                .context
+                .read_linearizable(&grants, |view| query::grants(view, None, 9))
+                .await
+                .map(drop),
+            bench
+                .context
+                .read_linearizable(&denials, |view| query::denials(view, None, 9))
+                .await
+                .map(drop),
             bench.context.devices(&devices, (None, 9), (None, None), false).await.map(drop),
         ] {
             let Err(ServiceError::Denied(denied)) = refused else { panic!("{refused:?}") };
@@ -189,7 +197,7 @@ async fn a_node_that_catches_up_shows_nothing_to_whom_the_others_have_shut_out_m
 }
 
 #[tokio::test]
-async fn before_there_is_a_cluster_only_its_making_is_permitted() {
+async fn only_init_is_permitted_before_initialisation() {
     let bench = Bench::empty(true).await;
     for action in [Operation::GetStatus, Operation::FindKeys, Operation::GrantRole] {
         let refused = bench.permit_stale(&alice(), action);
@@ -200,7 +208,7 @@ async fn before_there_is_a_cluster_only_its_making_is_permitted() {
 }
 
 #[tokio::test]
-async fn who_may_disclose_nothing_is_on_record_with_the_device_of_the_key() {
+async fn refused_disclosure_is_audited_with_the_keys_device() {
     let bench = Bench::ready().await;
     bench.escrow(luks2_key().as_bytes()).await;
     let mallory = caller(operator("mallory"));

@@ -1,4 +1,4 @@
-//! Scheduled backups as a node begins them.
+//! Tests of how a node starts scheduled backups.
 
 use holdfast_core::domain::NodeId;
 use holdfast_replication::raft::{RaftError, Refusal};
@@ -8,7 +8,7 @@ use super::harness::*;
 use crate::service::ServiceError;
 
 #[tokio::test(flavor = "multi_thread")]
-async fn what_needs_a_newer_state_waits_for_the_member_whose_program_is_old() {
+async fn scheduled_backup_is_refused_while_a_member_runs_an_old_version() {
     let bench = Bench::empty(true).await.older(StateVersion::FIRST).await;
     bench.init().await.unwrap();
     let refused = bench.backup.begin_scheduled().await.unwrap_err();

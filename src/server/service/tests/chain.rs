@@ -1,39 +1,41 @@
-//! An audit chain that is not the one that was signed before.
+//! Tests of an audit log that conflicts with a signed checkpoint.
 
 use std::sync::atomic::Ordering;
 
 use holdfast_auth::Operation;
 use holdfast_core::domain::AuditPosition;
-use holdfast_state::{Heads, query};
+use holdfast_state::{StateMeta, query};
 
 use super::harness::*;
-use crate::service::{Contained, Missing, ServiceError};
+use crate::service::{ChainMismatch, RecordPresence, ServiceError};
 
 #[tokio::test]
-async fn a_chain_has_its_records_and_no_others_and_one_that_may_only_be_behind_is_not_judged() {
+async fn chain_contains_detects_mismatches_and_defers_without_a_quorum() {
     let bench = Bench::ready().await;
-    let view = bench.node.view();
-    let head = Heads::load(view).unwrap().audit;
+    let view = bench.node.state_store();
+    let head = StateMeta::load(view).unwrap().audit;
     let first = query::audit_records(view, 1, 1, 1).unwrap()[0].head();
     let contains = |known| bench.context.chain_contains(known);
     for known in [first, head] {
-        assert_eq!(contains(known).await.unwrap(), Contained::Yes);
+        assert_eq!(contains(known).await.unwrap(), RecordPresence::Yes);
         let other = AuditPosition { hash: [9; 32], ..known };
-        assert_eq!(contains(other).await.unwrap(), Contained::No(Missing::Another));
+        assert_eq!(
+            contains(other).await.unwrap(),
+            RecordPresence::No(ChainMismatch::DifferentHash)
+        );
     }
     let beyond = AuditPosition { sequence: head.sequence + 1, hash: [9; 32] };
-    let gone = Missing::Beyond { ends: head.sequence };
-    assert_eq!(contains(beyond).await.unwrap(), Contained::No(gone));
+    let gone = ChainMismatch::Truncated { ends: head.sequence };
+    assert_eq!(contains(beyond).await.unwrap(), RecordPresence::No(gone));
     for log in [Log::NoLeader, Log::Stalls] {
         *bench.staged().log.lock() = log;
-        assert_eq!(contains(beyond).await.unwrap(), Contained::NotYet, "{log:?}");
-        assert_eq!(contains(head).await.unwrap(), Contained::Yes, "it asks nobody for that");
+        assert_eq!(contains(beyond).await.unwrap(), RecordPresence::NotYet, "{log:?}");
+        assert_eq!(contains(head).await.unwrap(), RecordPresence::Yes, "it asks nobody for that");
     }
 }
 
 #[tokio::test]
-async fn a_node_opens_no_key_before_its_chain_was_held_against_every_checkpoint_from_before_its_start()
- {
+async fn disclosure_waits_for_all_startup_checkpoint_comparisons() {
     let bench = Bench::ready().await;
     bench.escrow(luks2_key().as_bytes()).await;
     let (recovery, _) = bench.recovery();
@@ -50,7 +52,7 @@ async fn a_node_opens_no_key_before_its_chain_was_held_against_every_checkpoint_
 }
 
 #[tokio::test]
-async fn a_node_with_another_chain_than_was_signed_stores_keys_and_opens_none() {
+async fn node_with_a_chain_conflict_escrows_but_does_not_disclose() {
     let bench = Bench::ready().await;
     assert!(bench.context.report_chain_conflict("it ends at record 7".to_owned()));
     assert!(!bench.context.report_chain_conflict("later".to_owned()), "the first word stays");

@@ -1,9 +1,9 @@
-//! Making the cluster, and changing its members.
+//! Tests of cluster initialisation and membership changes.
 
 use std::time::Duration;
 
 use holdfast_auth::Operation;
-use holdfast_core::crypto::testing::{CLUSTER, Order, TestCa};
+use holdfast_core::crypto::testing::{CLUSTER, CertificateSpec, TestCa};
 use holdfast_core::domain::{Epoch, NodeId};
 use holdfast_replication::raft::{Member, RaftError};
 use holdfast_state::CommandBody;
@@ -12,7 +12,7 @@ use super::harness::*;
 use crate::service::{InitCluster, NodeSpec, ServiceError};
 
 #[tokio::test]
-async fn a_cluster_is_made_once_and_unseals_its_node() {
+async fn init_succeeds_once_and_unseals_the_node() {
     let bench = Bench::empty(true).await;
     assert_eq!(bench.init().await.unwrap(), Epoch::new(1));
     assert_eq!(bench.members().await, [1]);
@@ -24,19 +24,19 @@ async fn a_cluster_is_made_once_and_unseals_its_node() {
 }
 
 #[tokio::test(start_paused = true)]
-async fn a_cluster_that_may_still_be_made_is_not_called_unmade() {
+async fn init_that_may_still_commit_reports_an_unknown_outcome() {
     let bench = Bench::empty(true).await;
     *bench.staged().log.lock() = Log::Stalls;
     let lose_leader = async {
         tokio::time::sleep(Duration::from_secs(1)).await;
         *bench.staged().log.lock() = Log::NoLeader;
     };
-    let (made, ()) = tokio::join!(bench.init(), lose_leader);
-    assert!(matches!(made, Err(ServiceError::Raft(RaftError::OutcomeUnknown))), "{made:?}");
+    let (result, ()) = tokio::join!(bench.init(), lose_leader);
+    assert!(matches!(result, Err(ServiceError::Raft(RaftError::OutcomeUnknown))), "{result:?}");
 }
 
 #[tokio::test]
-async fn nothing_is_made_without_a_root_key() {
+async fn init_fails_without_a_root_key() {
     let bench = Bench::empty(false).await;
     assert!(matches!(bench.init().await, Err(ServiceError::Sealed(_))));
     assert!(!bench.node.initialized());
@@ -50,9 +50,9 @@ async fn refused(bench: &Bench, init: InitCluster) -> ServiceError {
 }
 
 #[tokio::test]
-async fn a_bad_signer_or_node_is_found_before_anything_is_made() {
+async fn invalid_signer_or_node_is_rejected_before_raft_is_initialised() {
     let bench = Bench::empty(true).await;
-    let foreign = TestCa::new("node").make(&Order::escrow_signer()).material();
+    let foreign = TestCa::new("node").issue(&CertificateSpec::escrow_signer()).material();
     let init = InitCluster { signer: foreign, ..bench.init_request(1) };
     let error = refused(&bench, init).await;
     assert!(matches!(&error, ServiceError::Field(e) if e.field == "signer_chain"), "{error}");
@@ -71,7 +71,7 @@ async fn a_bad_signer_or_node_is_found_before_anything_is_made() {
 }
 
 #[tokio::test]
-async fn a_cluster_whose_first_command_is_missing_is_finished_by_a_second_call() {
+async fn second_init_completes_a_cluster_without_a_bootstrap_command() {
     let bench = Bench::empty(true).await;
     let NodeSpec { id, peer_address, client_address } = node(1);
     let incarnation = bench.node.identity().incarnation;
@@ -81,7 +81,7 @@ async fn a_cluster_whose_first_command_is_missing_is_finished_by_a_second_call()
 }
 
 #[tokio::test]
-async fn a_change_of_members_is_recorded_before_it_is_made() {
+async fn membership_change_is_audited_before_it_takes_effect() {
     let bench = Bench::ready().await;
     bench.add_members(&[2, 3]).await;
     let permit = bench.permit(&alice(), Operation::AddLearner).unwrap();
@@ -92,7 +92,7 @@ async fn a_change_of_members_is_recorded_before_it_is_made() {
     let CommandBody::ClusterChange { detail } = bench.last_proposal() else { panic!("no record") };
     assert!(detail.as_str().starts_with("remove node 2"), "{detail}");
     assert_eq!(bench.members().await, [1, 3]);
-    // Without a record there is no change.
+    // If the audit record cannot be committed, the membership does not change.
     *bench.staged().log.lock() = Log::ReadsOnly;
     let permit = bench.permit(&alice(), Operation::RemoveNode).unwrap();
     assert!(bench.cluster.remove(&permit, request(34), NodeId::new(3)).await.is_err());
@@ -114,9 +114,9 @@ async fn the_id_of_a_removed_server_is_refused_before_anything_is_recorded() {
     assert_eq!(bench.members().await, [1, 3]);
 }
 
-/// It may not have applied yet who was removed, and which version the state has.
+/// Such a leader may not have applied the latest removals or the current state version.
 #[tokio::test]
-async fn a_leader_that_no_majority_confirms_adds_nobody() {
+async fn leader_without_a_confirmed_quorum_adds_no_learner() {
     let bench = Bench::ready().await;
     *bench.staged().log.lock() = Log::NoLeader;
     let NodeSpec { id, peer_address, client_address } = node(4);

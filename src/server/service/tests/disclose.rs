@@ -1,4 +1,4 @@
-//! A key is opened only after its disclosure is committed, and applied here.
+//! Tests that a key is decrypted only after its disclosure is committed and applied locally.
 
 use std::sync::Arc;
 use std::sync::atomic::Ordering;
@@ -15,7 +15,9 @@ use holdfast_state::{
 };
 
 use super::harness::*;
-use crate::service::{Change, Disclosure, RecoveryService, Sealing, ServiceError, refresh_sealing};
+use crate::service::{
+    Disclosure, RecoveryService, SealChange, Sealing, ServiceError, refresh_sealing,
+};
 
 fn text(disclosure: &Disclosure) -> &str {
     std::str::from_utf8(disclosure.recovery_key.expose_secret()).unwrap()
@@ -26,7 +28,7 @@ fn why<T>(result: Result<T, ServiceError>) -> ServiceError {
 }
 
 #[tokio::test]
-async fn a_disclosed_key_is_the_one_that_was_sealed() {
+async fn disclosed_key_equals_the_escrowed_key() {
     let bench = Bench::ready().await;
     let key = luks2_key();
     bench.escrow(key.as_bytes()).await;
@@ -44,7 +46,7 @@ async fn a_disclosed_key_is_the_one_that_was_sealed() {
 }
 
 #[tokio::test]
-async fn what_is_above_a_quota_or_not_approved_is_not_opened_and_counted_by_why() {
+async fn over_quota_and_unapproved_disclosures_are_refused_and_counted() {
     let bench = Bench::ready().await;
     bench.escrow(luks2_key().as_bytes()).await;
     bench.grant(120, "bob", Role::AdvancedHelpDesk).await;
@@ -62,10 +64,11 @@ async fn what_is_above_a_quota_or_not_approved_is_not_opened_and_counted_by_why(
     assert!(matches!(over, ServiceError::Rejected(Rejection::QuotaExceeded { .. })), "{over}");
 
     let Disclose { protector, version, reason, user, ticket, .. } = disclosure();
-    let wanted = RequestApproval { protector, version, reason, user, ticket };
+    let approval_request = RequestApproval { protector, version, reason, user, ticket };
     let asking = bench.permit(&alice(), Operation::RequestApproval).unwrap();
-    let wanted = CommandBody::RequestApproval(wanted);
-    let asked = bench.context.propose(&asking, request(33), wanted).await.unwrap().accepted;
+    let approval_request = CommandBody::RequestApproval(approval_request);
+    let asked =
+        bench.context.propose(&asking, request(33), approval_request).await.unwrap().accepted;
     let Accepted::ApprovalRequested { id, .. } = asked else { panic!("{asked:?}") };
     let by_it = Disclose { approval: Some(id), ..disclosure() };
     let pending = why(recovery.disclose(&permit, request(34), by_it.clone()).await);
@@ -84,7 +87,7 @@ async fn what_is_above_a_quota_or_not_approved_is_not_opened_and_counted_by_why(
 }
 
 #[tokio::test]
-async fn what_does_not_commit_is_never_opened() {
+async fn uncommitted_disclosure_decrypts_nothing() {
     let bench = Bench::ready().await;
     bench.escrow(luks2_key().as_bytes()).await;
     let (recovery, spy) = bench.recovery();
@@ -102,9 +105,10 @@ async fn what_does_not_commit_is_never_opened() {
     assert_eq!(bench.context.counters().disclosures(), 0);
 }
 
-/// Whoever has the key of a node and leads may answer what they like; what they can't do is to write into this node's chain.
+/// An attacker who has a node's key and is the leader can forge any response, but cannot write to
+/// this node's audit log.
 #[tokio::test]
-async fn the_word_of_the_leader_that_a_disclosure_is_recorded_opens_nothing() {
+async fn forged_leader_response_does_not_decrypt_a_key() {
     let bench = Bench::ready().await;
     bench.escrow(luks2_key().as_bytes()).await;
     let (other, volume) = (ProtectorId::from_bytes([4; 16]), VolumeId::from_bytes([5; 16]));
@@ -143,19 +147,19 @@ async fn the_word_of_the_leader_that_a_disclosure_is_recorded_opens_nothing() {
         let node = node.clone();
         async move { node.commit_directly(&other).await }.boxed()
     };
-    fn says(lie: impl Fn(Applied) -> Applied + Send + Sync + 'static) -> Lie {
+    fn forged(lie: impl Fn(Applied) -> Applied + Send + Sync + 'static) -> ResultTamperer {
         Arc::new(move |applied| std::future::ready(lie(applied)).boxed())
     }
-    let lies: [(Log, u8, Lie); 5] = [
-        (Log::CommitsElsewhere, 21, says(old_record)),
-        (Log::CommitsElsewhere, 20, says(first_time)),
+    let lies: [(Log, u8, ResultTamperer); 5] = [
+        (Log::CommitsElsewhere, 21, forged(old_record)),
+        (Log::CommitsElsewhere, 20, forged(first_time)),
         (Log::CommitsElsewhere, 22, Arc::new(another_request)),
-        (Log::Commits, 23, says(another_key)),
-        (Log::Commits, 24, says(another_hash)),
+        (Log::Commits, 23, forged(another_key)),
+        (Log::Commits, 24, forged(another_hash)),
     ];
     for (log, n, lie) in lies {
         *bench.staged().log.lock() = log;
-        *bench.staged().lie.lock() = Some(lie);
+        *bench.staged().tamper.lock() = Some(lie);
         let error = why(recovery.disclose(&permit, request(n), with_package()).await);
         assert!(matches!(error, ServiceError::Integrity(_)), "{n}: {error}");
         assert_eq!(spy.opened.load(Ordering::SeqCst), 1, "{n}");
@@ -177,7 +181,7 @@ async fn a_sealed_node_refuses_before_it_proposes_anything() {
 }
 
 #[tokio::test]
-async fn a_text_that_is_no_key_of_its_kind_is_given_out_with_a_flag() {
+async fn malformed_key_is_disclosed_with_a_flag() {
     for (sealed, shown) in
         [(b"123-not-a-key".as_slice(), "123-not-a-key"), (&[0xff, 0xfe, 0x01], "hex:fffe01")]
     {
@@ -192,24 +196,24 @@ async fn a_text_that_is_no_key_of_its_kind_is_given_out_with_a_flag() {
 }
 
 #[tokio::test]
-async fn a_key_that_was_sealed_to_another_cluster_is_an_integrity_failure() {
+async fn key_encrypted_to_another_cluster_is_an_integrity_failure() {
     let bench = Bench::ready().await;
     bench.escrow(b"x").await;
-    // Another keyring, with an epoch of the same number.
+    // A different keyring with the same epoch number.
     let other = Bench::ready().await;
-    let keyring = query::keyring(other.node.view()).unwrap();
+    let keyring = query::keyring(other.node.state_store()).unwrap();
     let parts = crate::service::keyring_parts::keyring_parts(&keyring.unwrap());
     let root = RootKey::generate(&mut rng());
     let opener = UnlockedKeyring::unlock(&root, CLUSTER, &parts, &mut rng()).unwrap();
-    let sealing = Sealing::with_opener(CLUSTER, Arc::new(opener));
+    let sealing = Sealing::with_decryptor(CLUSTER, Arc::new(opener));
     let context = Arc::clone(&bench.context);
     let recovery = RecoveryService::new(context, Arc::new(sealing));
     let permit = bench.permit(&alice(), Operation::DiscloseKey).unwrap();
     let error = why(recovery.disclose(&permit, request(20), disclosure()).await);
     assert!(matches!(error, ServiceError::Integrity(_)), "{error}");
-    // The record of the disclosure was there first. Another one says that it came to nothing.
-    let head = bench.context.heads().unwrap().audit.sequence;
-    let records = query::audit_records(bench.node.view(), head - 1, head, 2).unwrap();
+    // The disclosure was audited first. A second record shows that it failed.
+    let head = bench.context.state_meta().unwrap().audit.sequence;
+    let records = query::audit_records(bench.node.state_store(), head - 1, head, 2).unwrap();
     let outcomes: Vec<_> = records.iter().map(|record| record.outcome.as_str()).collect();
     assert_eq!(outcomes, ["ok", "INTEGRITY_CHECK_FAILED"]);
     for record in &records {
@@ -218,12 +222,12 @@ async fn a_key_that_was_sealed_to_another_cluster_is_an_integrity_failure() {
         assert_eq!(record.request_id, Some(request(20)));
         assert_eq!(record.protector, Some(PROTECTOR));
     }
-    let said = format!("the key of record {} did not open: nobody got it", head - 1);
-    assert_eq!(records[1].detail.as_str(), said);
+    let expected_detail = format!("the key of record {} did not open: nobody got it", head - 1);
+    assert_eq!(records[1].detail.as_str(), expected_detail);
 }
 
 #[tokio::test]
-async fn a_node_unseals_when_the_keyring_appears_and_says_why_if_it_can_not() {
+async fn node_unseals_when_the_keyring_appears_or_reports_why_not() {
     let bench = Bench::ready().await;
     assert_eq!(bench.sealing.sealed_because(), None);
     let wrong = bench.dir.path().join("wrong.key");
@@ -236,13 +240,13 @@ async fn a_node_unseals_when_the_keyring_appears_and_says_why_if_it_can_not() {
         std::fs::set_permissions(&wrong, std::fs::Permissions::from_mode(0o400)).unwrap();
     }
     let sealing = Sealing::new(CLUSTER, Some(wrong), bench.dir.path().join("data"));
-    let Change::Sealed(why) = refresh_sealing(&bench.context, &sealing).await.unwrap() else {
+    let SealChange::Sealed(why) = refresh_sealing(&bench.context, &sealing).await.unwrap() else {
         panic!("a wrong root key unseals nothing");
     };
     assert!(
         why.contains("wrong.key") && why.contains("not this cluster's current root key"),
         "{why}"
     );
-    assert_eq!(refresh_sealing(&bench.context, &sealing).await.unwrap(), Change::None);
+    assert_eq!(refresh_sealing(&bench.context, &sealing).await.unwrap(), SealChange::None);
     assert_eq!(sealing.sealed_because(), Some(why));
 }

@@ -1,8 +1,8 @@
-//! The next certificate of the escrow signer, and what is no such certificate.
+//! Tests of renewing the escrow signer's certificate, including invalid certificates.
 
 use bytes::Bytes;
 use holdfast_auth::Operation;
-use holdfast_core::crypto::testing::{CLUSTER, Order, TestCa, days_from_now, now};
+use holdfast_core::crypto::testing::{CLUSTER, CertificateSpec, TestCa, days_from_now, now};
 use holdfast_core::crypto::{Leaf, StatementVerifier, public_key_info};
 use holdfast_core::domain::{Actor, Epoch, Fingerprint, NodeId, Text, Timestamp};
 use holdfast_state::{Command, CommandBody, Rejection, RenewSigner, query};
@@ -10,20 +10,20 @@ use holdfast_state::{Command, CommandBody, Rejection, RenewSigner, query};
 use super::harness::*;
 use crate::service::{ServiceError, SignedEscrowKey};
 
-fn present(bench: &Bench) -> Vec<Bytes> {
-    query::keyring(bench.node.view()).unwrap().unwrap().signer.chain
+fn current_chain(bench: &Bench) -> Vec<Bytes> {
+    query::keyring(bench.node.state_store()).unwrap().unwrap().signer.chain
 }
 
-/// A certificate of this CA for the key that the signer has.
-fn next_by(bench: &Bench, ca: &TestCa, order: &Order) -> Vec<Bytes> {
-    let key = Leaf::read(&present(bench)[0]).unwrap().public_key;
+/// Issues a certificate from `ca` for the signer's current key.
+fn issue_by(bench: &Bench, ca: &TestCa, order: &CertificateSpec) -> Vec<Bytes> {
+    let key = Leaf::read(&current_chain(bench)[0]).unwrap().public_key;
     vec![Bytes::copy_from_slice(&ca.certify(order, &public_key_info(&key).unwrap()))]
 }
 
-/// A signer's certificate that differs from others by when it was issued.
-fn issued_before(hours: u64) -> Order {
+/// Returns an order for a signer certificate that is distinguished by its issue time.
+fn issued_before(hours: u64) -> CertificateSpec {
     let time = now().as_millis() - hours * 3_600_000;
-    Order::escrow_signer().valid_from(Timestamp::from_millis(time))
+    CertificateSpec::escrow_signer().valid_from(Timestamp::from_millis(time))
 }
 
 async fn renew(bench: &Bench, chain: Vec<Bytes>) -> Result<bool, ServiceError> {
@@ -36,38 +36,38 @@ fn escrow_key(bench: &Bench) -> SignedEscrowKey {
     bench.escrow.escrow_key(&permit).unwrap()
 }
 
-/// Whether a device that trusts this CA takes the escrow key.
-fn is_taken(key: &SignedEscrowKey, ca: &TestCa) -> bool {
+/// Returns true if a device that trusts `ca` accepts the escrow key.
+fn is_accepted(key: &SignedEscrowKey, ca: &TestCa) -> bool {
     let verifier = StatementVerifier::new(key.key.cluster, ca.authority());
     verifier.escrow_key(&key.key, &key.signer_chain, &key.signature, now()).is_ok()
 }
 
-/// Has the node trust this CA beside the old one, as when its file has changed.
+/// Makes the node trust `ca` in addition to the old CA, as if its CA file had changed.
 fn trust_too(bench: &Bench, ca: &TestCa) {
-    let both = bench.ca.authority().and(ca.authority().certificates()).unwrap();
+    let both = bench.ca.authority().extended_with(ca.authority().certificates()).unwrap();
     bench.authorities.replace(&trusting(both)).unwrap();
 }
 
 #[tokio::test]
-async fn devices_take_the_same_escrow_key_by_the_new_ca_once_the_signer_is_renewed() {
+async fn devices_accept_the_escrow_key_under_the_new_ca_after_renewal() {
     let bench = Bench::ready().await;
     let ca = TestCa::new("node");
     trust_too(&bench, &ca);
     let before = escrow_key(&bench);
-    assert!(is_taken(&before, &bench.ca) && !is_taken(&before, &ca));
-    let chain = next_by(&bench, &ca, &Order::escrow_signer());
+    assert!(is_accepted(&before, &bench.ca) && !is_accepted(&before, &ca));
+    let chain = issue_by(&bench, &ca, &CertificateSpec::escrow_signer());
     assert!(renew(&bench, chain.clone()).await.unwrap());
     let after = escrow_key(&bench);
-    assert!(is_taken(&after, &ca));
+    assert!(is_accepted(&after, &ca));
     assert_eq!((&after.key, &after.signature), (&before.key, &before.signature));
-    // Asked again it answers again, and proposes nothing.
+    // A repeated request succeeds and proposes nothing.
     let proposed = bench.staged().proposed.lock().len();
     assert!(!renew(&bench, chain).await.unwrap());
     assert_eq!(bench.staged().proposed.lock().len(), proposed);
 }
 
 #[tokio::test]
-async fn a_sealed_cluster_without_a_root_key_renews_its_signer_and_makes_epochs_with_it_later() {
+async fn sealed_cluster_renews_its_signer_and_later_rotates_with_it() {
     let mut bench = Bench::ready().await;
     let seal = bench.permit(&alice(), Operation::SealCluster).unwrap();
     let reason = Text::name("reason", "theft").unwrap();
@@ -75,7 +75,7 @@ async fn a_sealed_cluster_without_a_root_key_renews_its_signer_and_makes_epochs_
     let (file, away) = (bench.dir.path().join("root.key"), bench.dir.path().join("away.key"));
     std::fs::rename(&file, &away).unwrap();
     bench.restart().await;
-    let chain = next_by(&bench, &bench.ca, &issued_before(1));
+    let chain = issue_by(&bench, &bench.ca, &issued_before(1));
     assert!(renew(&bench, chain.clone()).await.unwrap());
     assert_eq!(escrow_key(&bench).signer_chain, chain);
 
@@ -86,26 +86,34 @@ async fn a_sealed_cluster_without_a_root_key_renews_its_signer_and_makes_epochs_
     let rotate = bench.permit(&alice(), Operation::RotateEscrowKey).unwrap();
     let [one, none] = [1, 0].map(Epoch::new);
     assert!(bench.operator.rotate(&rotate, one, none).await.unwrap().changed);
-    assert!(is_taken(&escrow_key(&bench), &bench.ca));
+    assert!(is_accepted(&escrow_key(&bench), &bench.ca));
 }
 
 #[tokio::test]
-async fn what_devices_would_not_take_is_refused_by_name_and_proposes_nothing() {
+async fn invalid_signer_certificate_is_refused_with_a_reason_and_not_proposed() {
     let bench = Bench::ready().await;
     let proposed = bench.staged().proposed.lock().len();
-    let next = |order: &Order| next_by(&bench, &bench.ca, order);
-    let stranger = next_by(&bench, &TestCa::new("node"), &Order::escrow_signer());
+    let next = |order: &CertificateSpec| issue_by(&bench, &bench.ca, order);
+    let stranger = issue_by(&bench, &TestCa::new("node"), &CertificateSpec::escrow_signer());
     let node = Actor::Node(NodeId::new(1)).spiffe_uri(CLUSTER);
     for (chain, why) in [
         (stranger, "add its certificate to the file tls.node_ca"),
-        (bench.ca.make(&Order::escrow_signer()).chain(), "another key than the escrow signer has"),
-        (next(&Order::escrow_signer().expired()), "has expired"),
-        (next(&Order::escrow_signer().valid_from(days_from_now(1))), "not valid yet"),
-        (next(&Order::node(1)), "not issued for this purpose"),
-        (next(&Order::escrow_signer().named(&node)), "the certificate is for spiffe://"),
-        // A certificate beside it would mislead whoever goes by the dates of all.
         (
-            [next(&Order::escrow_signer()), bench.ca.make(&Order::node(1)).chain()].concat(),
+            bench.ca.issue(&CertificateSpec::escrow_signer()).chain(),
+            "another key than the escrow signer has",
+        ),
+        (next(&CertificateSpec::escrow_signer().expired()), "has expired"),
+        (next(&CertificateSpec::escrow_signer().valid_from(days_from_now(1))), "not valid yet"),
+        (next(&CertificateSpec::node(1)), "not issued for this purpose"),
+        (next(&CertificateSpec::escrow_signer().named(&node)), "the certificate is for spiffe://"),
+        // An unrelated extra certificate would mislead code that checks the validity dates of the
+        // whole chain.
+        (
+            [
+                next(&CertificateSpec::escrow_signer()),
+                bench.ca.issue(&CertificateSpec::node(1)).chain(),
+            ]
+            .concat(),
             "does not lead to the CA",
         ),
         (vec![Bytes::from_static(b"junk")], "not a well-formed X.509 certificate"),
@@ -118,11 +126,11 @@ async fn what_devices_would_not_take_is_refused_by_name_and_proposes_nothing() {
 }
 
 #[tokio::test]
-async fn a_renewal_that_another_one_overtakes_is_refused() {
+async fn renewal_is_refused_after_a_concurrent_renewal() {
     let bench = Bench::ready().await;
-    let [first, second] = [1, 2].map(|hours| next_by(&bench, &bench.ca, &issued_before(hours)));
-    let replaces = Fingerprint::of(&present(&bench)[0]);
-    bench.staged().meanwhile.lock().push(Command {
+    let [first, second] = [1, 2].map(|hours| issue_by(&bench, &bench.ca, &issued_before(hours)));
+    let replaces = Fingerprint::of(&current_chain(&bench)[0]);
+    bench.staged().concurrent_writes.lock().push(Command {
         address: None,
         actor: alice().actor().clone(),
         certificate: None,
@@ -133,5 +141,5 @@ async fn a_renewal_that_another_one_overtakes_is_refused() {
     });
     let refused = renew(&bench, second).await;
     assert!(matches!(refused, Err(ServiceError::Rejected(Rejection::KeyringChanged))));
-    assert_eq!(present(&bench), first);
+    assert_eq!(current_chain(&bench), first);
 }

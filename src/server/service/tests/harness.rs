@@ -1,4 +1,5 @@
-//! One node of a cluster, on a disk in memory. What becomes of its log is for a test to say ([`Staged`]).
+//! A single cluster node on an in-memory disk. Tests control the behaviour of its Raft log through
+//! [`TestHooks`].
 
 use std::os::unix::fs::PermissionsExt as _;
 use std::path::{Path, PathBuf};
@@ -11,21 +12,22 @@ use futures::future::BoxFuture;
 use holdfast_auth::{Authorities, Caller, Operation, Permit};
 use holdfast_core::clock::{Clock, SystemClock};
 use holdfast_core::crypto::testing::{
-    CLUSTER, DEVICE, Order, TestCa, days_from_now, operator, rng,
+    CLUSTER, CertificateSpec, DEVICE, TestCa, days_from_now, operator, rng,
 };
 use holdfast_core::crypto::{
     AgentCaSigner, Authority, Binding, CryptoError, EscrowPublicKey, NodeSigner, Part, RootKey,
     Secret, seal,
 };
 use holdfast_core::domain::{
-    Actor, DeviceId, Epoch, Incarnation, KeyVersion, NodeId, ProtectorId, ProtectorKind, Reach,
-    Reason, RecoveryKey, RequestId, Role, Sealed, Text, Timestamp, User, VolumeId, VolumeKind,
+    Actor, DeviceId, DeviceScope, Epoch, Incarnation, KeyVersion, NodeId, ProtectorId,
+    ProtectorKind, Reason, RecoveryKey, RequestId, Role, Sealed, Text, Timestamp, User, VolumeId,
+    VolumeKind,
 };
 use holdfast_core::fs::sim::SimFs;
-use holdfast_replication::raft::staged::Staged;
-pub(crate) use holdfast_replication::raft::staged::{Lie, Log};
+use holdfast_replication::raft::staged::TestHooks;
+pub(crate) use holdfast_replication::raft::staged::{Log, ResultTamperer};
 use holdfast_replication::raft::{
-    Dial, Member, Node, NodeOptions, PeerTls, RaftError, RaftTimes, StorageSizes,
+    Dial, Member, Node, NodeOptions, PeerTls, RaftError, RaftTimeouts, StorageSizes,
 };
 use holdfast_state::{
     CommandBody, Disclose, Escrow, Record, ReportCompliance, StateVersion, Store, Table,
@@ -35,13 +37,13 @@ use tonic::transport::{Channel, Endpoint};
 
 use crate::service::*;
 
-/// Counts what is opened on its way to the real keyring.
+/// Counts decryptions and forwards them to the real keyring.
 pub(crate) struct Spy {
-    inner: Arc<dyn Opener>,
+    inner: Arc<dyn KeyDecryptor>,
     pub(crate) opened: AtomicUsize,
 }
 
-impl Opener for Spy {
+impl KeyDecryptor for Spy {
     fn open(&self, binding: &Binding, part: Part, sealed: &Sealed) -> Result<Secret, CryptoError> {
         self.opened.fetch_add(1, Ordering::SeqCst);
         self.inner.open(binding, part, sealed)
@@ -70,7 +72,7 @@ impl Opener for Spy {
     }
 }
 
-/// The machine's clock, which a test may put forward.
+/// The system clock, with an offset that a test can advance.
 #[derive(Default)]
 pub(crate) struct TestClock(AtomicU64);
 
@@ -105,15 +107,15 @@ pub(crate) struct Bench {
     pub(crate) dir: tempfile::TempDir,
 }
 
-/// The other nodes: there are none.
-struct Nobody;
+/// A dialler for which no other node is reachable.
+struct NoPeers;
 
-impl Dial for Nobody {
+impl Dial for NoPeers {
     fn channel(&self, _: &Endpoint, to: NodeId, _: Duration) -> Result<Channel, RaftError> {
         Err(RaftError::Membership(format!("node {to} is not there")))
     }
 
-    fn knock<'a>(&'a self, _: &'a str) -> BoxFuture<'a, std::io::Result<()>> {
+    fn probe<'a>(&'a self, _: &'a str) -> BoxFuture<'a, std::io::Result<()>> {
         std::future::ready(Err(std::io::ErrorKind::ConnectionRefused.into())).boxed()
     }
 }
@@ -123,12 +125,12 @@ fn options(knows: StateVersion) -> NodeOptions {
     NodeOptions {
         cluster: CLUSTER,
         id,
-        knows,
+        supported_version: knows,
         data_dir: "/data".into(),
         peer_address,
         client_address,
         tls: PeerTls { node_ca: PathBuf::new(), cert: PathBuf::new(), key: PathBuf::new() },
-        times: RaftTimes {
+        times: RaftTimeouts {
             heartbeat: Duration::from_millis(50),
             election_min: Duration::from_millis(200),
             election_max: Duration::from_millis(350),
@@ -146,7 +148,7 @@ fn options(knows: StateVersion) -> NodeOptions {
     }
 }
 
-/// The life of the data directory of each other member.
+/// The data directory incarnation of every other member.
 pub(crate) const INCARNATION: Incarnation = Incarnation::from_bytes([9; 16]);
 pub(crate) const VOLUME: VolumeId = VolumeId::from_bytes([2; 16]);
 pub(crate) const PROTECTOR: ProtectorId = ProtectorId::from_bytes([3; 16]);
@@ -156,7 +158,7 @@ pub(crate) fn request(n: u8) -> RequestId {
 }
 
 pub(crate) fn caller(actor: Actor) -> Caller {
-    Caller::proven(actor, days_from_now(1), "01")
+    Caller::authenticated(actor, days_from_now(1), "01")
 }
 
 pub(crate) fn alice() -> Caller {
@@ -168,7 +170,7 @@ pub(crate) fn agent() -> Caller {
 }
 
 impl Bench {
-    /// A node that is in no cluster; with the root key in a file if `unsealable`.
+    /// Starts an uninitialised node, with a root key file if `unsealable` is set.
     pub(crate) async fn empty(unsealable: bool) -> Self {
         let dir = tempfile::tempdir().unwrap();
         if unsealable {
@@ -179,13 +181,14 @@ impl Bench {
         Self::start(SimFs::new(), ca, authorities, dir, StateVersion::NEWEST).await
     }
 
-    /// The same of an older program, which knows no newer version of the state than this.
+    /// Replaces the node with an empty one that runs an older program, whose newest state version
+    /// is `supported_version`.
     pub(crate) async fn older(self, knows: StateVersion) -> Self {
         let Self { ca, authorities, dir, .. } = self;
         Self::start(SimFs::new(), ca, authorities, dir, knows).await
     }
 
-    /// The node as a new process, on the same disk.
+    /// Restarts the node as a new process on the same disk.
     pub(crate) async fn started_again(self) -> Self {
         let Self { disk, ca, authorities, dir, .. } = self;
         let bench = Self::start(disk.restart(), ca, authorities, dir, StateVersion::NEWEST).await;
@@ -204,7 +207,7 @@ impl Bench {
         let key_file = key_file.exists().then_some(key_file);
         let clock = Arc::new(TestClock::default());
         let started =
-            Node::start_simulated(disk.clone(), options(knows), clock.clone(), Arc::new(Nobody));
+            Node::start_simulated(disk.clone(), options(knows), clock.clone(), Arc::new(NoPeers));
         let node = started.await.unwrap();
         node.staged();
         let soon = Duration::from_millis(200);
@@ -212,8 +215,8 @@ impl Bench {
         let context = Context::new(node.clone(), clock.clone(), CLUSTER, NodeId::new(1), deadlines);
         let context = Arc::new(context);
         let sealing = Arc::new(Sealing::new(CLUSTER, key_file, dir.path().join("data")));
-        let made = ca.make(&Order::node(1));
-        let signer = NodeSigner::new(CLUSTER, NodeId::new(1), made.chain(), &made.private_key);
+        let issued = ca.issue(&CertificateSpec::node(1));
+        let signer = NodeSigner::new(CLUSTER, NodeId::new(1), issued.chain(), &issued.private_key);
         let signers = watch::Sender::new(Arc::new(signer.unwrap()));
         let shared = || Arc::clone(&context);
         Self {
@@ -233,7 +236,7 @@ impl Bench {
         }
     }
 
-    /// A cluster whose administrator is alice, who has every other role too.
+    /// Starts an initialised cluster whose administrator is alice, who also has every other role.
     pub(crate) async fn ready() -> Self {
         let bench = Self::empty(true).await;
         bench.init().await.unwrap();
@@ -252,18 +255,18 @@ impl Bench {
         InitCluster {
             nodes: (1..=nodes).map(node).collect(),
             administrator: "alice".parse().unwrap(),
-            signer: self.ca.make(&Order::escrow_signer()).material(),
+            signer: self.ca.issue(&CertificateSpec::escrow_signer()).material(),
             split: None,
         }
     }
 
-    /// The root key in the node's file.
+    /// Loads the root key from the node's key file.
     pub(crate) fn root_key(&self) -> RootKey {
         let dir = self.dir.path();
         RootKey::load(&dir.join("root.key"), &dir.join("data")).unwrap()
     }
 
-    /// The node after a restart: what it had in memory is gone.
+    /// Simulates a restart by discarding the in-memory seal state.
     pub(crate) async fn restart(&mut self) {
         let path = self.dir.path().join("root.key");
         let key_file = path.exists().then_some(path);
@@ -277,10 +280,10 @@ impl Bench {
     }
 
     pub(crate) async fn grant(&self, n: u8, operator: &str, role: Role) {
-        self.grant_for(n, operator, role, Reach::ALL).await;
+        self.grant_for(n, operator, role, DeviceScope::ALL).await;
     }
 
-    pub(crate) async fn grant_for(&self, n: u8, operator: &str, role: Role, reach: Reach) {
+    pub(crate) async fn grant_for(&self, n: u8, operator: &str, role: Role, reach: DeviceScope) {
         let permit = self.permit(&alice(), Operation::GrantRole).unwrap();
         let grant = CommandBody::Grant { operator: operator.parse().unwrap(), role, reach };
         self.context.change(&permit, request(n), grant).await.unwrap();
@@ -302,7 +305,7 @@ impl Bench {
         self.context.permit(caller, operation, (named_device(caller, operation), None), true)
     }
 
-    /// Seals `secret` as an agent would, and escrows it as version 1 of the volume.
+    /// Encrypts `secret` as an agent would, and escrows it as version 1 of the volume's key.
     pub(crate) async fn escrow(&self, secret: &[u8]) -> SignedReceipt {
         let permit = self.permit(&agent(), Operation::EscrowRecoveryKey).unwrap();
         self.escrow.escrow(&permit, request(10), self.sealed(secret)).await.unwrap()
@@ -351,21 +354,21 @@ impl Bench {
         }
     }
 
-    /// The help desk, with a spy in front of the keyring.
+    /// Returns a recovery service with a spy in front of the keyring.
     pub(crate) fn recovery(&self) -> (RecoveryService, Arc<Spy>) {
-        let inner = self.sealing.opener().unwrap();
+        let inner = self.sealing.decryptor().unwrap();
         let spy = Arc::new(Spy { inner, opened: AtomicUsize::new(0) });
-        let opener: Arc<dyn Opener> = Arc::<Spy>::clone(&spy);
-        let sealing = Arc::new(Sealing::with_opener(CLUSTER, opener));
+        let opener: Arc<dyn KeyDecryptor> = Arc::<Spy>::clone(&spy);
+        let sealing = Arc::new(Sealing::with_decryptor(CLUSTER, opener));
         (RecoveryService::new(Arc::clone(&self.context), sealing), spy)
     }
 
-    /// What becomes of the log.
-    pub(crate) fn staged(&self) -> &Staged {
+    /// Returns the controls for the behaviour of the Raft log.
+    pub(crate) fn staged(&self) -> &TestHooks {
         self.node.staged()
     }
 
-    /// Adds members without a vote, which are not there.
+    /// Adds learners that are not actually running.
     pub(crate) async fn add_members(&self, nodes: &[u64]) {
         for id in nodes {
             let NodeSpec { id, peer_address, client_address } = node(*id);
@@ -384,19 +387,19 @@ impl Bench {
     }
 }
 
-/// All of a state.
+/// Returns every record of every table in a state.
 pub(crate) fn records(view: &impl Store) -> Vec<Vec<Record>> {
     Table::ALL.map(|table| view.scan(table, b"", b"", usize::MAX).unwrap()).into()
 }
 
-/// The device that a request names: an agent's own.
+/// Returns the device that a request names, which for an agent is its own.
 fn named_device(caller: &Caller, operation: Operation) -> Option<DeviceId> {
     let named = [Operation::EscrowRecoveryKey, Operation::ReportCompliance].contains(&operation);
     let own = if let Actor::Agent(own) = caller.actor() { *own } else { DEVICE };
     named.then_some(own)
 }
 
-/// The CAs of a node whose peers these vouch for.
+/// Returns the CAs of a node that verifies its peers with `node_ca`.
 pub(crate) fn trusting(node_ca: Authority) -> Authorities {
     let [agents, operators] = ["agent", "operator"].map(|name| TestCa::new(name).authority());
     Authorities::new(node_ca, agents, operators).unwrap()
@@ -431,7 +434,7 @@ pub(crate) fn disclosure() -> Disclose {
     }
 }
 
-/// A report of the device that says nothing of its volumes.
+/// Returns a report from the device that lists no volumes.
 pub(crate) fn empty_report() -> ReportCompliance {
     ReportCompliance {
         device: DEVICE,

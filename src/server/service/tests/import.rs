@@ -1,4 +1,4 @@
-//! Imports: what is there already is seen by opening it.
+//! Tests of imports, which detect duplicates by decrypting the stored keys.
 
 use std::sync::Arc;
 
@@ -13,7 +13,7 @@ use holdfast_state::{CommandBody, ImportedKey, StateVersion};
 
 use super::harness::*;
 use crate::service::{ImportOutcome, Sealing, ServiceError};
-use ImportOutcome::{Different, Known, Taken};
+use ImportOutcome::{Different, Duplicate, Stored};
 
 async fn ready() -> (Bench, Permit) {
     let bench = Bench::ready().await;
@@ -21,18 +21,18 @@ async fn ready() -> (Bench, Permit) {
     (bench, permit)
 }
 
-/// Raises the state to a version with imports, and lets Alice make them.
+/// Raises the state to a version that supports imports, and permits Alice to import.
 pub(crate) async fn may_import(bench: &Bench) -> Permit {
     let versions = StateVersion::FIRST.next().get()..=StateVersion::NEWEST.get();
     for (n, version) in (100..).zip(versions) {
         let raise = CommandBody::RaiseVersion(StateVersion::new(version));
-        bench.context.propose_as(bench.context.own(), request(n), raise).await.unwrap();
+        bench.context.propose_as(bench.context.node_proposer(), request(n), raise).await.unwrap();
     }
     bench.grant(90, "alice", Role::DataMigration).await;
     bench.permit(&alice(), Operation::ImportKeys).unwrap()
 }
 
-/// A key as the tool that imports seals it.
+/// Encrypts a key as the import tool does.
 pub(crate) fn sealed(
     bench: &Bench,
     device: DeviceId,
@@ -64,44 +64,45 @@ pub(crate) fn sealed(
 }
 
 #[tokio::test]
-async fn an_import_can_be_repeated_and_tells_the_same_key_from_another_one() {
+async fn import_is_idempotent_and_distinguishes_duplicate_from_different_keys() {
     let (bench, permit) = ready().await;
     let by_name = DeviceId::of_name("pc-1");
     let key =
         |n: u8, secret: &str| sealed(&bench, by_name, ProtectorId::from_bytes([n; 16]), secret);
     let (one, other) = (luks2_key(), "another one".to_owned());
     let import = async |keys, dry_run| bench.escrow.import(&permit, keys, dry_run).await.unwrap();
-    assert_eq!(import(vec![key(7, &one)], true).await, [Taken]);
-    assert_eq!(import(vec![key(7, &one), key(8, &other)], false).await, [Taken, Taken]);
-    // Sealed anew, as a second run does it, and from another source under another name of the device.
+    assert_eq!(import(vec![key(7, &one)], true).await, [Stored]);
+    assert_eq!(import(vec![key(7, &one), key(8, &other)], false).await, [Stored, Stored]);
+    // Encrypted again, as in a second run, and from another source that names the device
+    // differently.
     let elsewhere =
         sealed(&bench, DeviceId::of_name("pc-1.x"), ProtectorId::from_bytes([7; 16]), &one);
     let again = vec![elsewhere, key(8, &one), key(9, &one)];
-    assert_eq!(import(again, false).await, [Known, Different, Taken]);
-    // From a source without ids, for which the import makes one up.
+    assert_eq!(import(again, false).await, [Duplicate, Different, Stored]);
+    // From a source without key ids, for which the import derives an id.
     let made_up = ProtectorId::new(DeviceId::of_name("pc-1/1").uuid());
-    assert_eq!(import(vec![sealed(&bench, by_name, made_up, &one)], false).await, [Known]);
-    assert_eq!(import(vec![sealed(&bench, by_name, made_up, "a third")], false).await, [Taken]);
+    assert_eq!(import(vec![sealed(&bench, by_name, made_up, &one)], false).await, [Duplicate]);
+    assert_eq!(import(vec![sealed(&bench, by_name, made_up, "a third")], false).await, [Stored]);
 }
 
 #[tokio::test]
-async fn a_key_that_its_device_has_escrowed_itself_is_known() {
+async fn key_already_escrowed_by_its_device_is_a_duplicate() {
     let (mut bench, permit) = ready().await;
     let secret = luks2_key();
     bench.escrow(secret.as_bytes()).await;
     let same = sealed(&bench, DEVICE, PROTECTOR, &secret);
-    assert_eq!(bench.escrow.import(&permit, vec![same.clone()], false).await.unwrap(), [Known]);
-    // Whoever has claimed the id before hides nothing.
+    assert_eq!(bench.escrow.import(&permit, vec![same.clone()], false).await.unwrap(), [Duplicate]);
+    // An earlier claim to the same id does not hide the imported key.
     let other = sealed(&bench, DeviceId::of_name("pc-9"), PROTECTOR, "another one");
-    assert_eq!(bench.escrow.import(&permit, vec![other], false).await.unwrap(), [Taken]);
-    // Nothing can be compared by a server that opens no keys.
+    assert_eq!(bench.escrow.import(&permit, vec![other], false).await.unwrap(), [Stored]);
+    // A sealed server cannot compare keys.
     bench.escrow.sealing = Arc::new(Sealing::new(CLUSTER, None, "/data".into()));
     let refused = bench.escrow.import(&permit, vec![same], true).await;
     assert!(matches!(refused, Err(ServiceError::Sealed(_))), "{refused:?}");
 }
 
 #[tokio::test]
-async fn an_imported_key_is_disclosed_by_what_it_was_sealed_for() {
+async fn imported_key_is_decrypted_with_its_original_binding() {
     let (bench, permit) = ready().await;
     let secret = luks2_key();
     let protector = ProtectorId::from_bytes([7; 16]);
@@ -115,15 +116,14 @@ async fn an_imported_key_is_disclosed_by_what_it_was_sealed_for() {
     bench.context.propose(&permit, request(31), join).await.unwrap();
     let (recovery, _) = bench.recovery();
     let permit = bench.permit(&alice(), Operation::DiscloseKey).unwrap();
-    let wanted = holdfast_state::Disclose { protector, ..disclosure() };
-    let disclosed = recovery.disclose(&permit, request(32), wanted).await.unwrap();
+    let disclose = holdfast_state::Disclose { protector, ..disclosure() };
+    let disclosed = recovery.disclose(&permit, request(32), disclose).await.unwrap();
     assert_eq!(disclosed.recovery_key.expose_secret(), secret.as_bytes());
     assert_eq!((disclosed.key.device, disclosed.key.version), (DEVICE, KeyVersion::IMPORTED));
 }
 
 #[tokio::test]
-async fn an_imported_key_that_does_not_open_fails_the_self_test_until_its_device_escrows_one_or_is_denied()
- {
+async fn undecryptable_import_fails_self_test_until_superseded_or_denied() {
     let (bench, permit) = ready().await;
     let gone = DeviceId::of_name("pc-1");
     let key = |device, n| sealed(&bench, device, ProtectorId::from_bytes([n; 16]), &luks2_key());

@@ -1,8 +1,8 @@
-//! Escrow, search, compliance and the reading of devices and records.
+//! Tests of escrow, search, compliance reports, and reading devices and audit records.
 
 use holdfast_auth::Operation;
 use holdfast_core::crypto::testing::{CLUSTER, DEVICE, now, operator};
-use holdfast_core::crypto::{ReceiptFacts, StatementVerifier};
+use holdfast_core::crypto::{ReceiptFields, StatementVerifier};
 use holdfast_core::domain::{
     AuditAction, EncryptionState, NodeId, Text, Timestamp, VolumeCompliance, VolumeKind,
     verify_chain,
@@ -23,13 +23,13 @@ async fn the_escrow_key_is_signed_by_the_signer_that_agents_trust() {
 }
 
 #[tokio::test]
-async fn an_escrow_gives_a_receipt_that_verifies_and_a_retry_gives_the_same_facts() {
+async fn escrow_receipt_verifies_and_a_retry_returns_the_same_fields() {
     let bench = Bench::ready().await;
     let escrow = bench.sealed(luks2_key().as_bytes());
     let permit = bench.permit(&agent(), Operation::EscrowRecoveryKey).unwrap();
     let receipt = bench.escrow.escrow(&permit, request(10), escrow.clone()).await.unwrap();
     let body = &receipt.body;
-    let facts = ReceiptFacts {
+    let facts = ReceiptFields {
         device: DEVICE,
         volume: VOLUME,
         protector: PROTECTOR,
@@ -44,14 +44,14 @@ async fn an_escrow_gives_a_receipt_that_verifies_and_a_retry_gives_the_same_fact
     let verifier = StatementVerifier::new(CLUSTER, bench.ca.authority());
     let chain = &receipt.signer_chain;
     verifier.receipt(&facts, NodeId::new(1), chain, &receipt.signature, now()).unwrap();
-    // What is stated is the same; it is signed anew.
+    // The receipt's content is the same, but it is signed again.
     let again = bench.escrow.escrow(&permit, request(10), escrow).await.unwrap();
     assert_eq!((again.body, &again.signer_chain), (receipt.body, chain));
     verifier.receipt(&facts, NodeId::new(1), chain, &again.signature, now()).unwrap();
 }
 
 #[tokio::test]
-async fn a_permit_for_one_device_is_none_for_another() {
+async fn permit_for_one_device_is_invalid_for_another() {
     let bench = Bench::ready().await;
     let mut escrow = bench.sealed(b"x");
     escrow.device = other_device();
@@ -102,7 +102,7 @@ async fn a_report_names_the_volumes_that_have_to_rotate() {
 }
 
 #[tokio::test]
-async fn a_search_finds_the_key_by_what_the_user_reads_off_the_screen() {
+async fn search_finds_a_key_by_its_id_prefix() {
     let bench = Bench::ready().await;
     bench.escrow(luks2_key().as_bytes()).await;
     let (_, spy) = bench.recovery();
@@ -147,7 +147,7 @@ async fn a_listing_is_recorded_once_and_shows_an_unbroken_chain() {
 }
 
 #[tokio::test]
-async fn the_head_comes_signed_by_the_node_whether_a_quorum_answers_or_not() {
+async fn audit_head_is_signed_with_or_without_a_quorum() {
     let bench = Bench::ready().await;
     bench.escrow(b"x").await;
     let verifier = StatementVerifier::new(CLUSTER, bench.ca.authority());
@@ -171,7 +171,7 @@ async fn the_head_comes_signed_by_the_node_whether_a_quorum_answers_or_not() {
 async fn a_signed_head_is_never_dated_before_its_record() {
     let bench = Bench::ready().await;
     let time = Timestamp::from_millis(now().as_millis() + 250_000);
-    bench.staged().missed.lock().push(Command {
+    bench.staged().missed_writes.lock().push(Command {
         address: None,
         actor: operator("alice"),
         certificate: None,
@@ -186,7 +186,7 @@ async fn a_signed_head_is_never_dated_before_its_record() {
 }
 
 #[tokio::test]
-async fn a_stale_listing_is_stamped_and_needs_nobody() {
+async fn stale_listing_reports_its_age_and_needs_no_quorum() {
     let bench = Bench::ready().await;
     bench.escrow(b"x").await;
     *bench.staged().log.lock() = Log::NoLeader;
@@ -251,7 +251,7 @@ fn every_filter_of_a_listing_has_to_match() {
 }
 
 #[tokio::test]
-async fn a_refusal_by_the_state_machine_reaches_the_caller_as_such() {
+async fn state_machine_rejection_is_returned_to_the_caller() {
     let bench = Bench::ready().await;
     let (recovery, spy) = bench.recovery();
     let permit = bench.permit(&alice(), Operation::DiscloseKey).unwrap();

@@ -1,18 +1,19 @@
-//! Use cases over the real state machine, with a log that commits, stalls or fails on demand.
+//! Tests of the use cases on the real state machine, with a Raft log that commits, stalls or fails
+//! on demand.
 
 mod access;
-mod allowance;
 mod backup;
 mod chain;
 mod cluster;
+mod concurrent_changes;
 mod disclose;
 mod enrolment;
 mod escrow_signer;
 pub(crate) mod harness;
 pub(crate) mod import;
 mod keys;
-mod meanwhile;
 mod peer_unseal;
+mod rate_limit;
 mod rekey;
 mod report;
 mod rotation;

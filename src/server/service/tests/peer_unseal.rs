@@ -1,4 +1,4 @@
-//! The root key from one member to another.
+//! Tests of sending the root key from one member to another.
 
 use std::sync::Arc;
 
@@ -6,17 +6,17 @@ use futures::FutureExt as _;
 use holdfast_auth::{Caller, Operation};
 use holdfast_core::clock::SystemClock;
 use holdfast_core::crypto::testing::{CLUSTER, days_from_now};
-use holdfast_core::crypto::{Handover, PrivateKey, RootKey, system_rng};
+use holdfast_core::crypto::{PrivateKey, RootKey, RootKeyTransfer, system_rng};
 use holdfast_core::domain::{
     Actor, AuditAction, AuditOutcome, Incarnation, NodeId, RequestId, Text,
 };
 use holdfast_replication::raft::peer::Sender;
 use holdfast_replication::raft::{GivenRootKey, RaftError};
-use holdfast_state::{Applied, Command, CommandBody, Heads, Position, Rejection, query};
+use holdfast_state::{Applied, Command, CommandBody, Position, Rejection, StateMeta, query};
 
 use super::harness::*;
 use crate::service::{
-    Asked, Context, Deadlines, PeerUnsealing, Sealing, ServiceError, refresh_sealing,
+    Context, Deadlines, PeerUnsealOutcome, PeerUnsealing, Sealing, ServiceError, refresh_sealing,
 };
 
 const TWO: NodeId = NodeId::new(2);
@@ -33,10 +33,10 @@ fn sender(bench: &Bench) -> Sender {
 }
 
 fn node_two() -> Caller {
-    Caller::proven(Actor::Node(TWO), days_from_now(1), "02")
+    Caller::authenticated(Actor::Node(TWO), days_from_now(1), "02")
 }
 
-/// A cluster of three whose first node can open keys.
+/// Returns a three-member cluster whose first node is unsealed.
 async fn bench() -> Bench {
     let bench = Bench::ready().await;
     bench.add_members(&[2, 3]).await;
@@ -47,7 +47,7 @@ fn giver(bench: &Bench, gives: bool) -> PeerUnsealing {
     PeerUnsealing::new(Arc::clone(&bench.context), Arc::clone(&bench.sealing), gives)
 }
 
-/// The second node, after a restart, beside the first one's state.
+/// Returns the second node after a restart. It shares the first node's state.
 async fn asker(bench: &Bench) -> (PeerUnsealing, Arc<Sealing>) {
     let (node, clock) = (bench.node.clone(), Arc::new(SystemClock));
     let context = Arc::new(Context::new(node, clock, CLUSTER, TWO, Deadlines::default()));
@@ -59,17 +59,17 @@ async fn asker(bench: &Bench) -> (PeerUnsealing, Arc<Sealing>) {
 
 async fn refused(bench: &Bench, gives: bool) -> ServiceError {
     let key = PrivateKey::generate(&mut system_rng()).public_key();
-    let asked = giver(bench, gives).give(&sender(bench), &node_two(), &key).await;
+    let asked = giver(bench, gives).send_root_key(&sender(bench), &node_two(), &key).await;
     let before = bench.context.counters().root_keys_given();
     assert_eq!(before, 0);
     asked.unwrap_err()
 }
 
-/// The newest audit record, once what was counted is recorded.
+/// Flushes the counted refusals, and returns the newest audit record.
 async fn recorded(bench: &Bench) -> (AuditAction, Option<Actor>, AuditOutcome) {
     bench.context.flush_refusals().await.unwrap();
-    let view = bench.node.view();
-    let head = Heads::load(view).unwrap().audit.sequence;
+    let view = bench.node.state_store();
+    let head = StateMeta::load(view).unwrap().audit.sequence;
     let record = query::audit_records(view, head, head, 1).unwrap().pop().unwrap();
     (record.action, record.actor, record.outcome)
 }
@@ -79,35 +79,40 @@ fn outcome(reason: &'static str) -> AuditOutcome {
 }
 
 #[tokio::test]
-async fn a_restarted_member_gets_the_root_key_after_that_is_recorded_and_opens_keys() {
+async fn restarted_member_gets_the_root_key_after_auditing_and_decrypts_keys() {
     let bench = bench().await;
     let key = luks2_key();
     bench.escrow(key.as_bytes()).await;
     let (asker, sealing) = asker(&bench).await;
     assert!(sealing.sealed_because().unwrap().contains("peer_unseal"));
-    assert_eq!(asker.ask().await.unwrap(), Asked::NobodyHasIt, "all are cold");
+    assert_eq!(
+        asker.request_root_key().await.unwrap(),
+        PeerUnsealOutcome::NoUnsealedPeer,
+        "all are cold"
+    );
     let private = PrivateKey::generate(&mut system_rng());
     let to = private.public_key();
-    let given = giver(&bench, true).give(&sender(&bench), &node_two(), &to).await.unwrap();
-    asker.take(NodeId::new(1), &private, given).await.unwrap();
+    let given = giver(&bench, true).send_root_key(&sender(&bench), &node_two(), &to).await.unwrap();
+    asker.install_received(NodeId::new(1), &private, given).await.unwrap();
     assert_eq!(sealing.sealed_because(), None);
     assert_eq!(
         recorded(&bench).await,
         (AuditAction::Unseal, Some(Actor::Node(TWO)), AuditOutcome::Ok)
     );
     assert_eq!(bench.context.counters().root_keys_given(), 1);
-    let opener = sealing.opener().unwrap();
-    let stored = query::sealed_keys(bench.node.view(), None, 1).unwrap().remove(0);
+    let opener = sealing.decryptor().unwrap();
+    let stored = query::sealed_keys(bench.node.state_store(), None, 1).unwrap().remove(0);
     let binding = crate::service::rotation::binding_of(&stored, CLUSTER);
     let opened = opener.open(&binding, holdfast_core::crypto::Part::Key, &stored.sealed).unwrap();
     assert_eq!(opened.expose_secret(), key.as_bytes());
-    assert_eq!(asker.ask().await.unwrap(), Asked::NotNeeded);
-    // It has the root key itself, for the next epoch and for the next member that asks.
+    assert_eq!(asker.request_root_key().await.unwrap(), PeerUnsealOutcome::NotNeeded);
+    // The node now has the root key itself, for the next epoch and for the next member that
+    // requests it.
     assert_eq!(sealing.root_key().unwrap().expose_secret(), bench.root_key().expose_secret());
 }
 
 #[tokio::test]
-async fn a_node_that_is_not_configured_for_it_gives_nothing_and_counts_who_asked() {
+async fn node_without_peer_unseal_refuses_and_audits_the_request() {
     let bench = bench().await;
     let error = refused(&bench, false).await;
     assert!(matches!(&error, ServiceError::Denied(denied) if denied.reason == "PEER_UNSEAL_OFF"));
@@ -116,7 +121,7 @@ async fn a_node_that_is_not_configured_for_it_gives_nothing_and_counts_who_asked
 }
 
 #[tokio::test]
-async fn whom_the_membership_does_not_know_so_gets_nothing_and_leaves_a_record() {
+async fn sender_that_does_not_match_the_membership_is_refused_and_audited() {
     let other = Incarnation::from_bytes([8; 16]);
     let (stranger, removed) = (Bench::ready().await, bench().await);
     removed.node.remove(TWO).await.unwrap();
@@ -132,7 +137,7 @@ async fn whom_the_membership_does_not_know_so_gets_nothing_and_leaves_a_record()
         ),
     ] {
         let key = PrivateKey::generate(&mut system_rng()).public_key();
-        let error = giver(bench, true).give(&sender, &node_two(), &key).await.unwrap_err();
+        let error = giver(bench, true).send_root_key(&sender, &node_two(), &key).await.unwrap_err();
         assert!(matches!(&error, ServiceError::Denied(denied) if denied.reason == reason));
         let expected = (AuditAction::Refuse, Some(Actor::Node(TWO)), outcome(reason));
         assert_eq!(recorded(bench).await, expected);
@@ -146,19 +151,19 @@ async fn seal(bench: &Bench) {
 }
 
 #[tokio::test]
-async fn a_cluster_that_an_operator_sealed_gives_nothing_and_nobody_asks() {
+async fn sealed_cluster_neither_sends_nor_requests_the_root_key() {
     let bench = bench().await;
     let (asker, sealing) = asker(&bench).await;
     seal(&bench).await;
     let error = refused(&bench, true).await;
     assert!(matches!(error, ServiceError::Rejected(Rejection::Sealed)), "{error}");
     assert_eq!(recorded(&bench).await.2, outcome("CLUSTER_SEALED"));
-    assert_eq!(asker.ask().await.unwrap(), Asked::NotNeeded);
+    assert_eq!(asker.request_root_key().await.unwrap(), PeerUnsealOutcome::NotNeeded);
     assert!(sealing.sealed_because().is_some());
 }
 
 #[tokio::test]
-async fn a_seal_that_comes_before_the_record_is_committed_stops_it() {
+async fn concurrent_seal_stops_the_root_key_transfer() {
     let bench = bench().await;
     let alice = alice();
     let command = Command {
@@ -170,13 +175,13 @@ async fn a_seal_that_comes_before_the_record_is_committed_stops_it() {
         time: bench.context.now(),
         body: CommandBody::Seal { reason: Text::name("reason", "x").unwrap() },
     };
-    bench.staged().meanwhile.lock().push(command);
+    bench.staged().concurrent_writes.lock().push(command);
     let error = refused(&bench, true).await;
     assert!(matches!(error, ServiceError::Rejected(Rejection::Sealed)), "{error}");
 }
 
 #[tokio::test]
-async fn without_a_committed_record_nothing_is_given() {
+async fn root_key_is_not_sent_without_a_committed_audit_record() {
     for (log, raft) in [
         (Log::NoLeader, RaftError::NoLeader),
         (Log::ReadsOnly, RaftError::NoLeader),
@@ -190,23 +195,24 @@ async fn without_a_committed_record_nothing_is_given() {
 }
 
 #[tokio::test]
-async fn the_word_of_the_leader_that_it_is_recorded_gives_nothing() {
+async fn forged_leader_response_does_not_release_the_root_key() {
     let bench = bench().await;
-    let Heads { position, audit, .. } = Heads::load(bench.node.view()).unwrap();
+    let StateMeta { position, audit, .. } = StateMeta::load(bench.node.state_store()).unwrap();
     let position = position.unwrap();
     *bench.staged().log.lock() = Log::CommitsElsewhere;
     let lie = move |it| std::future::ready(Applied { position, audit, ..it }).boxed();
-    *bench.staged().lie.lock() = Some(Arc::new(lie));
+    *bench.staged().tamper.lock() = Some(Arc::new(lie));
     let error = refused(&bench, true).await;
     assert!(matches!(error, ServiceError::Integrity(_)), "{error}");
 }
 
-/// The first leader has committed it, and its answer was lost; the next one is asked again.
+/// The first leader commits the command but its response is lost, so the command is proposed to the
+/// next leader.
 #[tokio::test]
-async fn a_handover_that_was_proposed_twice_has_its_one_record_and_is_done() {
+async fn transfer_proposed_twice_is_audited_once_and_succeeds() {
     let bench = bench().await;
     let node = bench.node.clone();
-    let lie: Lie = Arc::new(move |_| {
+    let lie: ResultTamperer = Arc::new(move |_| {
         let node = node.clone();
         async move {
             let unseal = node.staged().proposed.lock().last().unwrap().clone();
@@ -217,13 +223,13 @@ async fn a_handover_that_was_proposed_twice_has_its_one_record_and_is_done() {
         }
         .boxed()
     });
-    *bench.staged().lie.lock() = Some(lie);
+    *bench.staged().tamper.lock() = Some(lie);
     let key = PrivateKey::generate(&mut system_rng()).public_key();
-    giver(&bench, true).give(&sender(&bench), &node_two(), &key).await.unwrap();
+    giver(&bench, true).send_root_key(&sender(&bench), &node_two(), &key).await.unwrap();
 }
 
 #[tokio::test]
-async fn a_node_that_is_sealed_itself_gives_nothing_and_records_nothing() {
+async fn sealed_node_sends_nothing_and_audits_nothing() {
     let mut bench = bench().await;
     std::fs::remove_file(bench.dir.path().join("root.key")).unwrap();
     bench.restart().await;
@@ -233,16 +239,16 @@ async fn a_node_that_is_sealed_itself_gives_nothing_and_records_nothing() {
 }
 
 #[tokio::test]
-async fn an_answer_that_is_no_root_key_of_this_cluster_unseals_nobody() {
+async fn wrong_root_key_from_a_peer_does_not_unseal() {
     let bench = bench().await;
     let (asker, sealing) = asker(&bench).await;
     let private = PrivateKey::generate(&mut system_rng());
     let other = RootKey::generate(&mut system_rng());
-    let handover = Handover { cluster: CLUSTER, from: NodeId::new(1), to: TWO, seals: 0 };
+    let handover = RootKeyTransfer { cluster: CLUSTER, from: NodeId::new(1), to: TWO, seals: 0 };
     let sealed = handover.seal(&other, &private.public_key(), &mut system_rng()).unwrap();
     let position = Position { term: 1, index: 1 };
     let forged = GivenRootKey { sealed, seals: 0, position };
-    let refused = asker.take(NodeId::new(1), &private, forged).await.unwrap_err();
+    let refused = asker.install_received(NodeId::new(1), &private, forged).await.unwrap_err();
     let ServiceError::Sealed(why) = refused else { panic!("{refused}") };
     assert!(why.contains("replaced by `holdfast operator rekey`"), "{why}");
     assert!(sealing.sealed_because().is_some());

@@ -1,4 +1,4 @@
-//! Another root key, in shares or in a file.
+//! Tests of replacing the root key, with key shares or with a key file.
 
 use std::os::unix::fs::PermissionsExt as _;
 use std::sync::Arc;
@@ -14,27 +14,27 @@ use holdfast_state::{
 use super::harness::*;
 use crate::service::keyring_parts::{epoch_record, keyring_parts};
 use crate::service::rotation::binding_of;
-use crate::service::{NewRootKey, ServiceError, Unfit, check_key_file, refresh_sealing};
+use crate::service::{NewRootKey, ServiceError, ShareErrorKind, check_key_file, refresh_sealing};
 
-struct New {
+struct GeneratedRootKey {
     root: Arc<RootKey>,
     shares: Vec<Share>,
 }
 
-fn new_root() -> New {
+fn new_root() -> GeneratedRootKey {
     let root = Arc::new(RootKey::generate(&mut system_rng()));
     let shares = Share::split(&root, CLUSTER, (3, 2), &mut system_rng()).unwrap();
-    New { root, shares }
+    GeneratedRootKey { root, shares }
 }
 
-async fn rekey(bench: &Bench, new: &New, split: bool) -> Result<bool, ServiceError> {
+async fn rekey(bench: &Bench, new: &GeneratedRootKey, split: bool) -> Result<bool, ServiceError> {
     rekey_with(bench, bench.root_key(), new, split).await
 }
 
 async fn rekey_with(
     bench: &Bench,
     current: RootKey,
-    new: &New,
+    new: &GeneratedRootKey,
     split: bool,
 ) -> Result<bool, ServiceError> {
     let permit = bench.permit(&alice(), Operation::RekeyRootKey).unwrap();
@@ -44,15 +44,15 @@ async fn rekey_with(
 }
 
 #[tokio::test]
-async fn an_administrator_without_the_present_root_key_changes_nothing_and_is_recorded() {
+async fn rekey_without_the_current_root_key_is_refused_and_audited() {
     let bench = Bench::ready().await;
     let key = luks2_key();
     bench.escrow(key.as_bytes()).await;
     let before = bench.staged().proposed.lock().len();
     let guessed = RootKey::generate(&mut system_rng());
     let refused = rekey_with(&bench, guessed, &new_root(), true).await;
-    let Err(ServiceError::Share(misfit)) = refused else { panic!("{refused:?}") };
-    assert_eq!(misfit.unfit, Unfit::OtherRootKey);
+    let Err(ServiceError::Share(share_error)) = refused else { panic!("{refused:?}") };
+    assert_eq!(share_error.kind, ShareErrorKind::OtherRootKey);
     assert_eq!(bench.staged().proposed.lock().len(), before);
     bench.context.flush_refusals().await.unwrap();
     let recorded = format!("{:?}", bench.staged().proposed.lock().last().unwrap());
@@ -68,14 +68,14 @@ async fn discloses(bench: &Bench, n: u8, key: &str) {
 }
 
 #[tokio::test]
-async fn a_new_root_key_opens_everything_and_the_old_one_nothing() {
+async fn new_root_key_unlocks_the_keyring_and_the_old_one_does_not() {
     let mut bench = Bench::ready().await;
     let key = luks2_key();
     bench.escrow(key.as_bytes()).await;
     let new = new_root();
     assert!(rekey(&bench, &new, true).await.unwrap());
     discloses(&bench, 20, &key).await;
-    // The file has the old one: after a restart it is worth nothing.
+    // The file still holds the old root key, which is useless after a restart.
     bench.restart().await;
     let why = bench.sealing.sealed_because().unwrap();
     assert!(why.contains("2 of its 3 shares") && why.contains("root.key"), "{why}");
@@ -93,7 +93,7 @@ async fn a_new_root_key_opens_everything_and_the_old_one_nothing() {
 }
 
 #[tokio::test]
-async fn a_rekey_that_is_asked_for_again_changes_nothing() {
+async fn repeated_rekey_changes_nothing() {
     let bench = Bench::ready().await;
     let new = new_root();
     assert!(rekey(&bench, &new, true).await.unwrap());
@@ -101,12 +101,12 @@ async fn a_rekey_that_is_asked_for_again_changes_nothing() {
 }
 
 #[tokio::test]
-async fn a_rekey_that_another_server_was_still_doing_is_done_and_the_new_root_key_is_kept() {
+async fn rekey_already_in_flight_elsewhere_succeeds_and_installs_the_key() {
     for is_same in [true, false] {
         let bench = Bench::ready().await;
         let (new, other) = (new_root(), new_root());
         let first = rewrapped(&bench, if is_same { &new } else { &other });
-        *bench.staged().meanwhile.lock() = vec![command(&bench, 30, first)];
+        *bench.staged().concurrent_writes.lock() = vec![command(&bench, 30, first)];
         let done = rekey(&bench, &new, true).await;
         if is_same {
             assert!(!done.unwrap(), "the first request did it");
@@ -120,10 +120,10 @@ async fn a_rekey_that_another_server_was_still_doing_is_done_and_the_new_root_ke
 }
 
 #[tokio::test]
-async fn a_rekey_that_another_server_has_done_leaves_the_new_root_key_here_and_unseals_nobody() {
+async fn rekey_done_elsewhere_installs_the_key_but_does_not_unseal() {
     let mut bench = Bench::ready().await;
     let new = new_root();
-    elsewhere(&bench, 30, rewrapped(&bench, &new)).await;
+    commit_elsewhere(&bench, 30, rewrapped(&bench, &new)).await;
     assert!(!rekey(&bench, &new, true).await.unwrap());
     let permit = bench.permit(&alice(), Operation::RotateEscrowKey).unwrap();
     bench.operator.rotate(&permit, Epoch::new(1), Epoch::new(0)).await.unwrap();
@@ -133,7 +133,7 @@ async fn a_rekey_that_another_server_has_done_leaves_the_new_root_key_here_and_u
 }
 
 fn keyring(bench: &Bench) -> Keyring {
-    query::keyring(bench.node.view()).unwrap().unwrap()
+    query::keyring(bench.node.state_store()).unwrap().unwrap()
 }
 
 fn command(bench: &Bench, n: u8, (actor, body): (Actor, CommandBody)) -> Command {
@@ -149,23 +149,24 @@ fn command(bench: &Bench, n: u8, (actor, body): (Actor, CommandBody)) -> Command
     }
 }
 
-/// What another node, or a device that called one, has committed.
-async fn elsewhere(bench: &Bench, n: u8, what: (Actor, CommandBody)) {
+/// Commits a command as if it came through another node, from that node or from a device.
+async fn commit_elsewhere(bench: &Bench, n: u8, what: (Actor, CommandBody)) {
     let command = command(bench, n, what);
     bench.node.propose(command).await.unwrap().outcome.unwrap();
     refresh_sealing(&bench.context, &bench.sealing).await.unwrap();
 }
 
-/// The keyring wrapped by another root key.
-fn rewrapped(bench: &Bench, new: &New) -> (Actor, CommandBody) {
+/// Returns a command that rewraps the keyring with a new root key.
+fn rewrapped(bench: &Bench, new: &GeneratedRootKey) -> (Actor, CommandBody) {
     let keyring = keyring(bench);
-    let anew = keyring_parts(&keyring);
-    let anew = anew.rewrap(&bench.root_key(), &new.root, CLUSTER, &mut system_rng()).unwrap();
+    let new_parts = keyring_parts(&keyring);
+    let new_parts =
+        new_parts.rewrap(&bench.root_key(), &new.root, CLUSTER, &mut system_rng()).unwrap();
     let rekey = Rekey {
         replaces: keyring.root_check,
-        root_check: anew.root_check,
-        signer: Wrapped(anew.signer.private_key),
-        epochs: anew.epochs.into_iter().map(|epoch| Wrapped(epoch.private_key)).collect(),
+        root_check: new_parts.root_check,
+        signer: Wrapped(new_parts.signer.private_key),
+        epochs: new_parts.epochs.into_iter().map(|epoch| Wrapped(epoch.private_key)).collect(),
         agent_cas: Vec::new(),
         shares: Some(new.shares[0].label().set),
     };
@@ -173,26 +174,25 @@ fn rewrapped(bench: &Bench, new: &New) -> (Actor, CommandBody) {
 }
 
 #[tokio::test]
-async fn a_node_without_the_newest_epoch_records_no_disclosure_of_its_keys_and_calls_none_damaged()
-{
+async fn missing_epoch_causes_no_audit_record_and_no_self_test_failure() {
     let bench = Bench::ready().await;
     bench.escrow(luks2_key().as_bytes()).await;
     let new = new_root();
-    elsewhere(&bench, 30, rewrapped(&bench, &new)).await;
+    commit_elsewhere(&bench, 30, rewrapped(&bench, &new)).await;
     assert_eq!(bench.sealing.lacks_keys_because(), None, "it opens all that there is");
     let keyring = keyring(&bench);
     let none = Epoch::new(0);
-    let made = keyring_parts(&keyring).next_epoch(none, &new.root, CLUSTER, &mut system_rng());
-    let made = made.unwrap();
-    let to = EscrowPublicKey { cluster: CLUSTER, epoch: made.epoch, key: made.public_key };
-    let epoch = epoch_record(made);
+    let created = keyring_parts(&keyring).next_epoch(none, &new.root, CLUSTER, &mut system_rng());
+    let created = created.unwrap();
+    let to = EscrowPublicKey { cluster: CLUSTER, epoch: created.epoch, key: created.public_key };
+    let epoch = epoch_record(created);
     let rotate = CommandBody::Rotate(Rotate { root_check: keyring.root_check, epoch });
-    elsewhere(&bench, 31, (alice().actor().clone(), rotate)).await;
+    commit_elsewhere(&bench, 31, (alice().actor().clone(), rotate)).await;
     let why = bench.sealing.lacks_keys_because().unwrap();
     assert!(why.contains("epoch 2") && why.contains("2 of its 3 shares"), "{why}");
 
-    let stored = query::sealed_keys(bench.node.view(), None, 9).unwrap().remove(0);
-    let opener = bench.sealing.opener().unwrap();
+    let stored = query::sealed_keys(bench.node.state_store(), None, 9).unwrap().remove(0);
+    let opener = bench.sealing.decryptor().unwrap();
     let key = opener.open(&binding_of(&stored, CLUSTER), Part::Key, &stored.sealed).unwrap();
     let binding = Binding { version: KeyVersion::new(2), ..binding_of(&stored, CLUSTER) };
     let sealed = seal(&to, &binding, Part::Key, key.expose_secret(), &mut system_rng()).unwrap();
@@ -204,7 +204,7 @@ async fn a_node_without_the_newest_epoch_records_no_disclosure_of_its_keys_and_c
         package: None,
         ..bench.sealed(b"x")
     };
-    elsewhere(&bench, 32, (agent().actor().clone(), CommandBody::Escrow(next))).await;
+    commit_elsewhere(&bench, 32, (agent().actor().clone(), CommandBody::Escrow(next))).await;
     let proposed = bench.staged().proposed.lock().len();
     let (recovery, _) = bench.recovery();
     let permit = bench.permit(&alice(), Operation::DiscloseKey).unwrap();
@@ -216,14 +216,14 @@ async fn a_node_without_the_newest_epoch_records_no_disclosure_of_its_keys_and_c
 }
 
 #[tokio::test]
-async fn a_node_that_has_the_old_root_key_goes_on_and_takes_the_new_shares_before_it_restarts() {
+async fn node_with_the_old_root_key_keeps_working_and_accepts_new_shares() {
     let bench = Bench::ready().await;
     let key = luks2_key();
     bench.escrow(key.as_bytes()).await;
     let new = new_root();
-    // Another node did it: this one keeps what it has opened.
-    elsewhere(&bench, 30, rewrapped(&bench, &new)).await;
-    assert!(bench.sealing.trouble().unwrap().contains("2 of its 3 shares"));
+    // Another node performed the rekey. This node keeps the keyring that it has unlocked.
+    commit_elsewhere(&bench, 30, rewrapped(&bench, &new)).await;
+    assert!(bench.sealing.unlock_problem().unwrap().contains("2 of its 3 shares"));
     discloses(&bench, 20, &key).await;
     let permit = bench.permit(&alice(), Operation::RotateEscrowKey).unwrap();
     let refused = bench.operator.rotate(&permit, Epoch::new(1), Epoch::new(0)).await;
@@ -233,12 +233,12 @@ async fn a_node_that_has_the_old_root_key_goes_on_and_takes_the_new_shares_befor
     for n in [21, 22] {
         bench.operator.give_share(&give, request(n), shares.next().unwrap()).await.unwrap();
     }
-    assert_eq!(bench.sealing.trouble(), None);
+    assert_eq!(bench.sealing.unlock_problem(), None);
     assert!(bench.operator.rotate(&permit, Epoch::new(1), Epoch::new(0)).await.unwrap().changed);
 }
 
 #[tokio::test]
-async fn a_root_key_in_a_new_file_is_read_when_it_is_there() {
+async fn new_root_key_file_unseals_the_node_after_a_restart() {
     let bench = Bench::ready().await;
     let new = new_root();
     assert!(rekey(&bench, &new, false).await.unwrap());
@@ -248,7 +248,7 @@ async fn a_root_key_in_a_new_file_is_read_when_it_is_there() {
     assert_eq!(bench.sealing.sealed_because(), None);
 }
 
-fn put_into_file(bench: &Bench, new: &New) {
+fn put_into_file(bench: &Bench, new: &GeneratedRootKey) {
     let path = bench.dir.path().join("root.key");
     std::fs::remove_file(&path).unwrap();
     let mut file = std::fs::File::create(&path).unwrap();
@@ -257,29 +257,29 @@ fn put_into_file(bench: &Bench, new: &New) {
 }
 
 #[tokio::test]
-async fn a_root_key_is_kept_until_its_file_has_it() {
+async fn root_key_stays_in_memory_until_the_key_file_has_it() {
     let bench = Bench::ready().await;
     let new = new_root();
     assert!(rekey(&bench, &new, false).await.unwrap());
     refresh_sealing(&bench.context, &bench.sealing).await.unwrap();
     assert!(
-        bench.sealing.trouble().unwrap().contains("root.key"),
+        bench.sealing.unlock_problem().unwrap().contains("root.key"),
         "its next start would be sealed"
     );
     assert!(bench.sealing.root_key().unwrap().check(CLUSTER, &keyring(&bench).root_check).is_ok());
     put_into_file(&bench, &new);
     refresh_sealing(&bench.context, &bench.sealing).await.unwrap();
-    assert_eq!(bench.sealing.trouble(), None);
+    assert_eq!(bench.sealing.unlock_problem(), None);
     std::fs::remove_file(bench.dir.path().join("root.key")).unwrap();
-    // Looked at each hour: that is seen before the next start.
+    // The hourly check detects the missing file before the next start.
     check_key_file(&bench.context, &bench.sealing).unwrap();
-    assert!(bench.sealing.trouble().unwrap().contains("root.key"));
+    assert!(bench.sealing.unlock_problem().unwrap().contains("root.key"));
     assert!(bench.sealing.root_key().is_err(), "it is in memory no more");
     assert_eq!(bench.sealing.sealed_because(), None);
 }
 
 #[tokio::test]
-async fn a_root_key_that_is_kept_gives_way_to_the_next_one_in_the_file() {
+async fn newer_key_file_replaces_the_root_key_in_memory() {
     let bench = Bench::ready().await;
     let (kept, next) = (new_root(), new_root());
     assert!(rekey(&bench, &kept, false).await.unwrap());
@@ -289,7 +289,7 @@ async fn a_root_key_that_is_kept_gives_way_to_the_next_one_in_the_file() {
         rekey.shares = None;
     }
     put_into_file(&bench, &next);
-    elsewhere(&bench, 30, (actor, body)).await;
+    commit_elsewhere(&bench, 30, (actor, body)).await;
     let permit = bench.permit(&alice(), Operation::RotateEscrowKey).unwrap();
     assert!(bench.operator.rotate(&permit, Epoch::new(1), Epoch::new(0)).await.unwrap().changed);
 }

@@ -1,4 +1,4 @@
-//! New epochs, keys that are sealed anew, and the test of stored keys.
+//! Tests of new epochs, re-encryption, and the self-test of stored keys.
 
 use holdfast_auth::Operation;
 use holdfast_core::crypto::Part;
@@ -21,19 +21,19 @@ async fn reseal(bench: &Bench) -> ResealStep {
     bench.operator.reseal(&permit, None).await.unwrap()
 }
 
-fn epoch_given_out(bench: &Bench) -> Epoch {
+fn published_epoch(bench: &Bench) -> Epoch {
     let permit = bench.permit_stale(&agent(), Operation::GetEscrowKey).unwrap();
     bench.escrow.escrow_key(&permit).unwrap().key.epoch
 }
 
-/// Escrows more keys: versions of one volume.
+/// Escrows `keys` more keys as successive versions of one volume.
 async fn escrow_more(bench: &Bench, keys: u8) {
     for n in 1..=keys {
         escrow_one(bench, VolumeId::from_bytes([0x77; 16]), n, n).await;
     }
 }
 
-/// Escrows key number `n` as this version of a volume's.
+/// Escrows key number `n` as the given version of `volume`.
 async fn escrow_one(bench: &Bench, volume: VolumeId, version: u8, n: u8) {
     let permit = bench.permit_stale(&agent(), Operation::GetEscrowKey).unwrap();
     let key = bench.escrow.escrow_key(&permit).unwrap().key;
@@ -62,12 +62,12 @@ async fn tested(bench: &Bench) -> SelfTest {
 }
 
 #[tokio::test]
-async fn a_new_epoch_is_given_out_and_what_was_sealed_before_opens_still() {
+async fn new_epoch_is_published_and_older_keys_still_decrypt() {
     let bench = Bench::ready().await;
     let key = luks2_key();
     bench.escrow(key.as_bytes()).await;
     assert_eq!(rotate(&bench, ONE).await.unwrap(), Rotated { epoch: TWO, changed: true });
-    assert_eq!(epoch_given_out(&bench), TWO);
+    assert_eq!(published_epoch(&bench), TWO);
     let (recovery, _) = bench.recovery();
     let permit = bench.permit(&alice(), Operation::DiscloseKey).unwrap();
     let opened = recovery.disclose(&permit, request(20), disclosure()).await.unwrap();
@@ -75,14 +75,14 @@ async fn a_new_epoch_is_given_out_and_what_was_sealed_before_opens_still() {
 }
 
 #[tokio::test]
-async fn an_epoch_above_those_that_a_restore_has_lost_leaves_their_numbers_out() {
+async fn rotation_above_an_epoch_skips_the_numbers_lost_in_a_restore() {
     let bench = Bench::ready().await;
     let permit = bench.permit(&alice(), Operation::RotateEscrowKey).unwrap();
     let above = async |epoch| bench.operator.rotate(&permit, ONE, Epoch::new(epoch)).await;
-    let made = Rotated { epoch: Epoch::new(5), changed: true };
-    assert_eq!(above(4).await.unwrap(), made);
-    assert_eq!(above(4).await.unwrap(), Rotated { changed: false, ..made });
-    assert_eq!(epoch_given_out(&bench), made.epoch);
+    let created = Rotated { epoch: Epoch::new(5), changed: true };
+    assert_eq!(above(4).await.unwrap(), created);
+    assert_eq!(above(4).await.unwrap(), Rotated { changed: false, ..created });
+    assert_eq!(published_epoch(&bench), created.epoch);
     let mut lost = bench.sealed(b"x");
     lost.key.epoch = TWO;
     let permit = bench.permit(&agent(), Operation::EscrowRecoveryKey).unwrap();
@@ -92,7 +92,7 @@ async fn an_epoch_above_those_that_a_restore_has_lost_leaves_their_numbers_out()
 }
 
 #[tokio::test]
-async fn a_rotation_that_is_asked_for_again_makes_no_other_epoch() {
+async fn repeated_rotation_creates_no_further_epoch() {
     let bench = Bench::ready().await;
     rotate(&bench, ONE).await.unwrap();
     let again = rotate(&bench, ONE).await.unwrap();
@@ -102,7 +102,7 @@ async fn a_rotation_that_is_asked_for_again_makes_no_other_epoch() {
 }
 
 #[tokio::test]
-async fn a_sealed_node_makes_no_epoch_and_reseals_nothing() {
+async fn sealed_node_neither_rotates_nor_reseals() {
     let mut bench = Bench::ready().await;
     std::fs::remove_file(bench.dir.path().join("root.key")).unwrap();
     bench.restart().await;
@@ -113,10 +113,10 @@ async fn a_sealed_node_makes_no_epoch_and_reseals_nothing() {
 }
 
 #[tokio::test]
-async fn an_unsealed_node_gives_out_no_epoch_that_it_can_not_open() {
+async fn unsealed_node_does_not_publish_an_epoch_it_cannot_unlock() {
     let bench = Bench::ready().await;
-    // An epoch whose private key is damaged, as a faulty node could have stored it.
-    let keyring = query::keyring(bench.node.view()).unwrap().unwrap();
+    // An epoch with a corrupt private key, as a faulty node could have stored it.
+    let keyring = query::keyring(bench.node.state_store()).unwrap().unwrap();
     let mut epoch = keyring.epochs[0].clone();
     epoch.epoch = TWO;
     let rotate = holdfast_state::Rotate { root_check: keyring.root_check, epoch };
@@ -130,14 +130,14 @@ async fn an_unsealed_node_gives_out_no_epoch_that_it_can_not_open() {
         body: CommandBody::Rotate(rotate),
     };
     bench.node.propose(command).await.unwrap().outcome.unwrap();
-    assert_eq!(query::keyring(bench.node.view()).unwrap().unwrap().epochs.len(), 2);
+    assert_eq!(query::keyring(bench.node.state_store()).unwrap().unwrap().epochs.len(), 2);
     crate::service::refresh_sealing(&bench.context, &bench.sealing).await.unwrap();
-    assert_eq!(epoch_given_out(&bench), ONE);
-    assert_eq!(bench.sealing.newest_opened(), Some(ONE), "it goes on with what it had");
+    assert_eq!(published_epoch(&bench), ONE);
+    assert_eq!(bench.sealing.newest_unlocked_epoch(), Some(ONE), "it goes on with what it had");
 }
 
 #[tokio::test]
-async fn all_keys_are_sealed_to_the_newest_epoch_in_bounded_steps_and_open_as_before() {
+async fn reseal_moves_all_keys_to_the_newest_epoch_in_bounded_steps() {
     let bench = Bench::ready().await;
     let key = luks2_key();
     bench.escrow(key.as_bytes()).await;
@@ -155,7 +155,7 @@ async fn all_keys_are_sealed_to_the_newest_epoch_in_bounded_steps_and_open_as_be
         }
     }
     assert_eq!((resealed, steps), (101, 2));
-    for stored in query::sealed_keys(bench.node.view(), None, 999).unwrap() {
+    for stored in query::sealed_keys(bench.node.state_store(), None, 999).unwrap() {
         assert_eq!(stored.sealed.epoch, TWO);
         assert!(stored.package.is_none_or(|package| package.epoch == TWO));
     }
@@ -168,7 +168,7 @@ async fn all_keys_are_sealed_to_the_newest_epoch_in_bounded_steps_and_open_as_be
 }
 
 #[tokio::test]
-async fn a_key_that_does_not_open_stays_as_it_is_and_is_counted() {
+async fn undecryptable_key_is_left_unchanged_and_counted() {
     let bench = Bench::ready().await;
     let mut damaged = bench.sealed(b"x");
     let mut ciphertext = damaged.key.ciphertext.to_vec();
@@ -178,8 +178,8 @@ async fn a_key_that_does_not_open_stays_as_it_is_and_is_counted() {
     bench.escrow.escrow(&permit, request(10), damaged.clone()).await.unwrap();
     rotate(&bench, ONE).await.unwrap();
     let step = reseal(&bench).await;
-    assert_eq!((step.looked_at, step.resealed, step.failed), (1, 0, 1));
-    let stored = query::sealed_keys(bench.node.view(), None, 9).unwrap();
+    assert_eq!((step.scanned, step.resealed, step.failed), (1, 0, 1));
+    let stored = query::sealed_keys(bench.node.state_store(), None, 9).unwrap();
     assert_eq!(stored[0].sealed, damaged.key);
     let test = bench.context.self_test(&bench.sealing).await.unwrap().unwrap();
     assert_eq!(test.failed, [PROTECTOR.prefix().to_string()]);
@@ -188,12 +188,12 @@ async fn a_key_that_does_not_open_stays_as_it_is_and_is_counted() {
 }
 
 #[tokio::test]
-async fn a_key_that_was_bound_wrongly_is_told_of_until_the_device_has_escrowed_another_one() {
+async fn wrongly_bound_key_fails_the_self_test_until_it_is_superseded() {
     let bench = Bench::ready().await;
     let wrong = Escrow { volume: VolumeId::from_bytes([9; 16]), ..bench.sealed(b"x") };
     let permit = bench.permit(&agent(), Operation::EscrowRecoveryKey).unwrap();
     bench.escrow.escrow(&permit, request(10), wrong.clone()).await.unwrap();
-    // So many others that a sample may well miss it.
+    // Add enough other keys that a random sample is likely to miss it.
     for n in 1..=60 {
         escrow_one(&bench, VolumeId::from_bytes([n + 100; 16]), 1, n).await;
     }

@@ -1,4 +1,4 @@
-//! Unsealing by shares, and the seal of an operator.
+//! Tests of unsealing with key shares, and of sealing by an operator.
 
 use std::sync::Arc;
 
@@ -11,12 +11,12 @@ use holdfast_state::{CommandBody, Rejection, query};
 
 use super::harness::*;
 use crate::service::{
-    Change, Given, InitCluster, SHARES_KEPT, Sealing, ServiceError, SplitRootKey, Unfit,
-    refresh_sealing,
+    InitCluster, KEY_SHARE_TTL, SealChange, Sealing, ServiceError, ShareErrorKind, SplitRootKey,
+    UnsealProgress, refresh_sealing,
 };
 
-/// A cluster whose root key is in five shares of which three open it, and its node after a restart.
-struct Split {
+/// A cluster whose root key is split into five shares with a threshold of three.
+struct SplitKeyCluster {
     bench: Bench,
     root: Arc<RootKey>,
     texts: Vec<String>,
@@ -36,8 +36,8 @@ fn init(bench: &Bench, root: &Arc<RootKey>, text: &str) -> InitCluster {
     InitCluster { split: Some(split), ..bench.init_request(1) }
 }
 
-impl Split {
-    async fn made() -> Self {
+impl SplitKeyCluster {
+    async fn initialised() -> Self {
         let bench = Bench::empty(false).await;
         let root = Arc::new(RootKey::generate(&mut system_rng()));
         let texts = texts(&root, CLUSTER);
@@ -50,23 +50,23 @@ impl Split {
         Self { bench, root, texts }
     }
 
-    /// The same after a restart: nothing is left in memory.
+    /// Creates the cluster and restarts its node, so that no key is left in memory.
     async fn restarted() -> Self {
-        let mut split = Self::made().await;
+        let mut split = Self::initialised().await;
         split.bench.restart().await;
         split
     }
 
-    async fn give(&self, n: u8, number: usize) -> Result<Given, ServiceError> {
+    async fn give(&self, n: u8, number: usize) -> Result<UnsealProgress, ServiceError> {
         self.give_text(n, &self.texts[number - 1]).await
     }
 
-    async fn give_text(&self, n: u8, text: &str) -> Result<Given, ServiceError> {
+    async fn give_text(&self, n: u8, text: &str) -> Result<UnsealProgress, ServiceError> {
         let permit = self.bench.permit(&alice(), Operation::GiveShare).unwrap();
         self.bench.operator.give_share(&permit, request(n), share(text)).await
     }
 
-    /// How many shares the node has, of those that count.
+    /// Returns the number of valid shares that the node holds.
     async fn given(&self) -> u8 {
         let permit = self.bench.permit(&alice(), Operation::GetSealStatus).unwrap();
         self.bench.operator.status(&permit, true).await.unwrap().given
@@ -79,23 +79,23 @@ impl Split {
     }
 
     fn last_action(&self) -> (AuditAction, String) {
-        let view = self.bench.node.view();
-        let head = holdfast_state::Heads::load(view).unwrap().audit.sequence;
+        let view = self.bench.node.state_store();
+        let head = holdfast_state::StateMeta::load(view).unwrap().audit.sequence;
         let record = query::audit_records(view, head, head, 1).unwrap().pop().unwrap();
         (record.action, record.detail.to_string())
     }
 }
 
-fn fault(result: Result<Given, ServiceError>) -> String {
+fn share_error_message(result: Result<UnsealProgress, ServiceError>) -> String {
     match result.unwrap_err() {
-        ServiceError::Share(misfit) => misfit.what,
+        ServiceError::Share(share_error) => share_error.what,
         other => panic!("{other}"),
     }
 }
 
 #[tokio::test]
-async fn the_node_that_makes_a_cluster_with_shares_is_unsealed_and_says_what_it_takes() {
-    let split = Split::made().await;
+async fn init_with_shares_unseals_the_node_and_reports_the_share_set() {
+    let split = SplitKeyCluster::initialised().await;
     assert_eq!(split.bench.sealing.sealed_because(), None);
     let permit = split.bench.permit_stale(&alice(), Operation::GetSealStatus).unwrap();
     let status = split.bench.operator.status(&permit, true).await.unwrap();
@@ -104,12 +104,12 @@ async fn the_node_that_makes_a_cluster_with_shares_is_unsealed_and_says_what_it_
 }
 
 #[tokio::test]
-async fn a_lost_answer_to_the_making_is_given_again_to_who_has_the_root_key_and_to_nobody_else() {
-    let split = Split::made().await;
+async fn init_retry_succeeds_only_with_the_clusters_root_key() {
+    let split = SplitKeyCluster::initialised().await;
     let permit = split.bench.permit_stale(&alice(), Operation::InitCluster).unwrap();
     let again = init(&split.bench, &split.root, &split.texts[0]);
     split.bench.cluster.init(&permit, request(1), again).await.unwrap();
-    // What unseals a node that was restarted since is its shares, and nothing that leaves no record.
+    // A node that has restarted since is unsealed only by key shares, never by an unaudited call.
     let mut split = split;
     split.bench.restart().await;
     let again = init(&split.bench, &split.root, &split.texts[0]);
@@ -135,7 +135,7 @@ async fn a_node_with_a_root_key_file_takes_no_other_root_key() {
 
 #[tokio::test]
 async fn three_shares_of_five_unseal_a_node_after_its_record_is_committed() {
-    let split = Split::restarted().await;
+    let split = SplitKeyCluster::restarted().await;
     split.bench.escrow(luks2_key().as_bytes()).await;
     let why = split.bench.sealing.sealed_because().unwrap();
     assert!(why.contains("3 of its 5 shares") && why.contains("operator unseal"), "{why}");
@@ -153,21 +153,21 @@ async fn three_shares_of_five_unseal_a_node_after_its_record_is_committed() {
 }
 
 #[tokio::test]
-async fn what_is_wrong_with_a_share_is_named_and_those_before_it_stay() {
-    let split = Split::restarted().await;
+async fn invalid_share_is_explained_and_earlier_shares_are_kept() {
+    let split = SplitKeyCluster::restarted().await;
     split.give(20, 2).await.unwrap();
-    let repeated = fault(split.give(21, 2).await);
+    let repeated = share_error_message(split.give(21, 2).await);
     assert!(repeated.contains("share 2 was given already") && repeated.contains("1 of the 3"));
     let foreign = &texts(&split.root, ClusterId::from_bytes([9; 16]))[0];
-    let foreign = fault(split.give_text(22, foreign).await);
+    let foreign = share_error_message(split.give_text(22, foreign).await);
     assert!(foreign.contains("share 1 is from cluster 09090909"), "{foreign}");
     let older = &texts(&split.root, CLUSTER)[2];
     let set = share(older).label().set.id();
-    let older = fault(split.give_text(23, older).await);
+    let older = share_error_message(split.give_text(23, older).await);
     assert!(older.contains(&format!("share 3 is from set {set}")), "{older}");
     assert_eq!(split.given().await, 1);
     assert_eq!(split.give(24, 1).await.unwrap().given, 2);
-    // Who tried them is in the audit trail.
+    // The attempts are audited with the user who made them.
     split.bench.context.flush_refusals().await.unwrap();
     let CommandBody::Refusals(counts) = split.bench.last_proposal() else { panic!("no refusals") };
     let mut reasons: Vec<_> = counts.iter().map(|count| count.reason.as_str()).collect();
@@ -178,44 +178,48 @@ async fn what_is_wrong_with_a_share_is_named_and_those_before_it_stay() {
 
 #[tokio::test]
 async fn an_unsealed_node_refuses_a_wrong_share_too_and_leaves_a_record() {
-    let split = Split::made().await;
+    let split = SplitKeyCluster::initialised().await;
     let foreign = &texts(&split.root, ClusterId::from_bytes([9; 16]))[0];
     let older = &texts(&split.root, CLUSTER)[2];
-    for (n, text, wanted) in [(20, foreign, Unfit::OtherCluster), (21, older, Unfit::OtherSet)] {
+    for (n, text, expected) in
+        [(20, foreign, ShareErrorKind::OtherCluster), (21, older, ShareErrorKind::OtherSet)]
+    {
         let refused = split.give_text(n, text).await.unwrap_err();
-        assert!(matches!(&refused, ServiceError::Share(misfit) if misfit.unfit == wanted));
+        assert!(
+            matches!(&refused, ServiceError::Share(share_error) if share_error.kind == expected)
+        );
         split.bench.context.flush_refusals().await.unwrap();
         let CommandBody::Refusals(counts) = split.bench.last_proposal() else { panic!("none") };
-        assert_eq!(counts[0].reason.as_str(), wanted.reason());
+        assert_eq!(counts[0].reason.as_str(), expected.reason());
     }
     let right = split.give(22, 1).await.unwrap();
     assert!(right.unsealed && split.bench.sealing.sealed_because().is_none());
 }
 
 #[tokio::test]
-async fn the_same_request_again_is_no_second_share() {
-    let split = Split::restarted().await;
+async fn repeated_request_does_not_count_as_a_second_share() {
+    let split = SplitKeyCluster::restarted().await;
     assert_eq!(split.give(20, 2).await.unwrap().given, 1);
     assert_eq!(split.give(20, 2).await.unwrap().given, 1);
 }
 
 #[tokio::test]
-async fn a_forged_share_is_found_out_and_nothing_is_recorded() {
-    let split = Split::restarted().await;
+async fn forged_share_is_detected_and_nothing_is_proposed() {
+    let split = SplitKeyCluster::restarted().await;
     let mut forged = hex::decode(split.texts[2][18..].replace('-', "")).unwrap();
     forged[30] ^= 1;
     let forged = with_checksum(&forged);
     split.give(20, 1).await.unwrap();
     split.give(21, 2).await.unwrap();
     let before = split.bench.staged().proposed.lock().len();
-    let why = fault(split.give_text(22, &forged).await);
+    let why = share_error_message(split.give_text(22, &forged).await);
     assert!(why.contains("forged"), "{why}");
     assert_eq!(split.bench.staged().proposed.lock().len(), before);
     assert_eq!(split.given().await, 0);
     assert!(split.bench.sealing.sealed_because().is_some());
 }
 
-/// A share's text with a right checksum, as the format's page says.
+/// Formats a share with a valid checksum, following the documented format.
 fn with_checksum(bytes: &[u8]) -> String {
     use sha2::Digest as _;
     let content = &bytes[..59];
@@ -226,7 +230,7 @@ fn with_checksum(bytes: &[u8]) -> String {
 
 #[tokio::test]
 async fn without_a_quorum_nothing_is_unsealed_and_the_shares_are_not_lost() {
-    let split = Split::restarted().await;
+    let split = SplitKeyCluster::restarted().await;
     split.give(20, 1).await.unwrap();
     split.give(21, 2).await.unwrap();
     for log in [Log::ReadsOnly, Log::NoLeader] {
@@ -237,17 +241,17 @@ async fn without_a_quorum_nothing_is_unsealed_and_the_shares_are_not_lost() {
         assert_eq!(split.given().await, 3);
     }
     *split.bench.staged().log.lock() = Log::Commits;
-    // Whoever holds it types it again, which is another request.
+    // The holder enters the share again, which is a new request.
     assert!(split.give(23, 3).await.unwrap().unsealed);
 }
 
 #[tokio::test(start_paused = true)]
-async fn shares_are_forgotten_when_nobody_goes_on() {
-    let split = Split::restarted().await;
+async fn shares_expire_when_no_further_share_arrives() {
+    let split = SplitKeyCluster::restarted().await;
     split.give(20, 1).await.unwrap();
-    tokio::time::advance(SHARES_KEPT / 2).await;
+    tokio::time::advance(KEY_SHARE_TTL / 2).await;
     split.give(21, 2).await.unwrap();
-    tokio::time::advance(SHARES_KEPT).await;
+    tokio::time::advance(KEY_SHARE_TTL).await;
     assert_eq!(split.given().await, 2);
     tokio::time::advance(std::time::Duration::from_millis(1)).await;
     refresh_sealing(&split.bench.context, &split.bench.sealing).await.unwrap();
@@ -256,8 +260,8 @@ async fn shares_are_forgotten_when_nobody_goes_on() {
 }
 
 #[tokio::test]
-async fn a_seal_makes_a_node_forget_its_keys_and_the_shares_that_it_was_given() {
-    let split = Split::made().await;
+async fn seal_discards_the_keys_and_the_submitted_shares() {
+    let split = SplitKeyCluster::initialised().await;
     split.bench.escrow(luks2_key().as_bytes()).await;
     split.seal(20).await;
     let why = split.bench.sealing.sealed_because().unwrap();
@@ -281,7 +285,7 @@ async fn a_seal_makes_a_node_forget_its_keys_and_the_shares_that_it_was_given() 
 }
 
 #[tokio::test]
-async fn a_sealed_node_with_a_root_key_file_stays_sealed_over_restarts_until_an_operator_unseals() {
+async fn seal_survives_restarts_with_a_key_file_until_an_operator_unseals() {
     let mut bench = Bench::ready().await;
     let permit = bench.permit(&alice(), Operation::SealCluster).unwrap();
     let reason = Text::name("reason", "incident").unwrap();
@@ -290,7 +294,7 @@ async fn a_sealed_node_with_a_root_key_file_stays_sealed_over_restarts_until_an_
     refresh_sealing(&bench.context, &bench.sealing).await.unwrap();
     let why = bench.sealing.sealed_because().unwrap();
     assert!(why.contains("an operator sealed the cluster"), "{why}");
-    // Nor is the file read for anything else.
+    // The key file is not read for any other operation either.
     let before = bench.staged().proposed.lock().len();
     let permit = bench.permit(&alice(), Operation::RotateEscrowKey).unwrap();
     let refused = bench.operator.rotate(&permit, Epoch::new(1), Epoch::new(0)).await;
@@ -310,49 +314,50 @@ async fn a_sealed_node_with_a_root_key_file_stays_sealed_over_restarts_until_an_
 }
 
 #[tokio::test]
-async fn a_node_that_missed_the_seal_reads_no_root_key_before_a_quorum_has_told_it() {
+async fn node_that_missed_a_seal_reads_no_root_key_without_a_quorum() {
     let mut bench = Bench::ready().await;
-    // It was sealed while this node was away, which hears of it as soon as it reaches the others.
+    // The cluster was sealed while this node was down. The node learns of it as soon as it reaches
+    // the others.
     let permit = bench.permit(&alice(), Operation::SealCluster).unwrap();
     *bench.staged().log.lock() = Log::CommitsElsewhere;
     let reason = Text::name("reason", "incident").unwrap();
     bench.operator.seal(&permit, request(20), reason).await.unwrap_err();
     let missed = bench.staged().proposed.lock().pop().unwrap();
-    bench.staged().missed.lock().push(missed);
+    bench.staged().missed_writes.lock().push(missed);
     *bench.staged().log.lock() = Log::NoLeader;
     bench.restart().await;
     let why = bench.sealing.sealed_because().unwrap();
     assert!(why.contains("before a majority of the servers confirms"), "{why}");
     *bench.staged().log.lock() = Log::Commits;
     let change = refresh_sealing(&bench.context, &bench.sealing).await.unwrap();
-    assert!(matches!(&change, Change::Sealed(why) if why.contains("an operator sealed")));
+    assert!(matches!(&change, SealChange::Sealed(why) if why.contains("an operator sealed")));
 }
 
 #[tokio::test]
-async fn a_node_that_starts_without_a_quorum_unseals_by_itself_once_there_is_one() {
+async fn node_started_without_a_quorum_unseals_once_it_has_one() {
     let mut bench = Bench::ready().await;
     *bench.staged().log.lock() = Log::NoLeader;
     bench.restart().await;
     assert!(bench.sealing.sealed_because().unwrap().contains("before a majority"));
     let again = refresh_sealing(&bench.context, &bench.sealing).await.unwrap();
-    assert_eq!(again, Change::None, "it is said once");
+    assert_eq!(again, SealChange::None, "it is said once");
     *bench.staged().log.lock() = Log::Commits;
     let change = refresh_sealing(&bench.context, &bench.sealing).await.unwrap();
-    assert_eq!((change, bench.sealing.sealed_because()), (Change::Unsealed, None));
+    assert_eq!((change, bench.sealing.sealed_because()), (SealChange::Unsealed, None));
 }
 
 #[tokio::test]
-async fn a_cluster_whose_root_key_is_in_a_file_takes_no_shares_and_says_so() {
+async fn cluster_with_a_key_file_rejects_shares_with_an_explanation() {
     let bench = Bench::ready().await;
     let root = RootKey::generate(&mut system_rng());
     let permit = bench.permit(&alice(), Operation::GiveShare).unwrap();
     let given = share(&texts(&root, CLUSTER)[0]);
-    let why = fault(bench.operator.give_share(&permit, request(20), given).await);
+    let why = share_error_message(bench.operator.give_share(&permit, request(20), given).await);
     assert!(why.contains("not split") && why.contains("auto_unseal_key_file"), "{why}");
 }
 
 #[tokio::test]
-async fn nobody_can_read_the_root_key_of_a_node_that_has_none() {
+async fn root_key_fails_on_a_node_that_has_none() {
     let sealing = Sealing::new(CLUSTER, None, "/data".into());
     assert!(matches!(sealing.root_key(), Err(ServiceError::Sealed(_))));
 }

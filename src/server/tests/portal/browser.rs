@@ -1,8 +1,8 @@
-//! A browser that keeps cookies and follows nothing by itself.
+//! A test browser that keeps cookies and does not follow redirects.
 
 use super::*;
 
-/// As much of a browser as a portal needs.
+/// A minimal browser for testing the portal.
 pub(super) struct Browser {
     pub(super) connector: Connector,
     pub(super) port: u16,
@@ -20,7 +20,7 @@ impl Page {
         self.headers.get(LOCATION).map_or("", |location| location.to_str().unwrap())
     }
 
-    /// The value of a field of a form.
+    /// Returns the value of a form field.
     #[track_caller]
     pub(super) fn field(&self, name: &str) -> String {
         let begin = format!("name=\"{name}\" value=\"");
@@ -68,7 +68,7 @@ impl Browser {
         self.send(request.header(CONTENT_TYPE, "application/x-www-form-urlencoded"), form).await
     }
 
-    /// Sends the page's form with this action, with the hidden fields that it has and no others.
+    /// Submits the page's form that has this action, with only its hidden fields.
     pub(super) async fn submit(&mut self, page: &Page, action: &str) -> Page {
         let (_, form) = page.body.split_once(&format!("action=\"{action}\"")).unwrap();
         let (form, _) = form.split_once("</form>").unwrap();
@@ -79,7 +79,7 @@ impl Browser {
         self.post(action, &fields).await
     }
 
-    /// Asks for the key of a page.
+    /// Submits the disclosure form of a page.
     pub(super) async fn disclose(&mut self, page: &Page, rest: &[(&str, &str)]) -> Page {
         let (token, id) = (page.field("token"), page.field("request_id"));
         let own = [("token", token.as_str()), ("request_id", &id), ("reason", "NOT_KNOWN_YET")];

@@ -1,15 +1,16 @@
-//! Each page as JSON, held to `docs/openapi.json`.
+//! Checks the JSON response of every page against `docs/openapi.json`.
 
 use super::*;
 
-/// What is wrong with a value by a schema of the documentation; nothing if it fits.
-fn misfit(all: &Value, schema: &Value, value: &Value) -> Option<String> {
+/// Validates a value against an OpenAPI schema. Returns the first mismatch, or `None` if the value
+/// conforms.
+fn schema_mismatch(all: &Value, schema: &Value, value: &Value) -> Option<String> {
     if let Some(reference) = schema["$ref"].as_str() {
         let schema = all.pointer(reference.strip_prefix('#').unwrap()).unwrap();
-        return misfit(all, schema, value);
+        return schema_mismatch(all, schema, value);
     }
     if let Some(any) = schema["anyOf"].as_array() {
-        let fits = any.iter().any(|schema| misfit(all, schema, value).is_none());
+        let fits = any.iter().any(|schema| schema_mismatch(all, schema, value).is_none());
         return (!fits).then(|| format!("{value} fits none of {any:?}"));
     }
     let kinds = match &schema["type"] {
@@ -28,7 +29,7 @@ fn misfit(all: &Value, schema: &Value, value: &Value) -> Option<String> {
         return Some(format!("{value} is no {kinds:?}"));
     }
     if let (Value::Array(items), items_schema) = (value, &schema["items"]) {
-        return items.iter().find_map(|item| misfit(all, items_schema, item));
+        return items.iter().find_map(|item| schema_mismatch(all, items_schema, item));
     }
     let (Value::Object(fields), Value::Object(properties)) = (value, &schema["properties"]) else {
         return None;
@@ -38,15 +39,15 @@ fn misfit(all: &Value, schema: &Value, value: &Value) -> Option<String> {
         return Some(format!("{:?} are not {:?}", names(fields), names(properties)));
     }
     fields.iter().find_map(|(name, field)| {
-        misfit(all, &properties[name], field).map(|fault| format!("{name}: {fault}"))
+        schema_mismatch(all, &properties[name], field).map(|fault| format!("{name}: {fault}"))
     })
 }
 
 #[tokio::test]
-async fn every_page_answers_json_as_it_is_documented() {
+async fn every_page_returns_json_that_matches_the_openapi_schema() {
     let documented: Value =
         serde_json::from_str(include_str!("../../../../docs/openapi.json")).unwrap();
-    // The routes as the source has them, but for logging in and what browsers load.
+    // The routes in the source code, except for login, logout and static assets.
     let source = include_str!("../../portal/mod.rs");
     let routes = source.split(".route(\"").skip(1).map(|rest| rest.split('"').next().unwrap());
     let other = |path: &&str| !path.starts_with("/log") && !path.starts_with("/portal.");
@@ -58,7 +59,7 @@ async fn every_page_answers_json_as_it_is_documented() {
     let roles = ["help-desk", "advanced-help-desk", "auditor", "administrator"];
     let token = format!("Bearer {}", portal.provider.token(&roles));
     let mut program = portal.browser();
-    // Somebody else asks for an approval, which is decided on below.
+    // Another user requests an approval, which is decided below.
     let mut hugo = portal.logged_in("hugo", DESK).await;
     let page = hugo.get("/?q=03030303").await;
     let fields = [("token", page.field("token")), ("reason", "LOST_PIN".to_owned())];
@@ -87,9 +88,9 @@ async fn every_page_answers_json_as_it_is_documented() {
                 assert_eq!(page.body, "package");
                 continue;
             }
-            // Of `/me` this person has nothing.
+            // This user has no devices under `/me`.
             assert!(page.status == 200 || path.starts_with("/me"), "{path}: {}", page.body);
-            assert_eq!(misfit(&documented, schema, &page.json()), None, "{method} {path}");
+            assert_eq!(schema_mismatch(&documented, schema, &page.json()), None, "{method} {path}");
         }
     }
 }

@@ -1,9 +1,9 @@
-//! Who comes in, and for how long.
+//! Tests of portal logins and session lifetime.
 
 use super::*;
 
 #[tokio::test]
-async fn who_is_not_logged_in_is_sent_to_the_provider_and_a_program_is_told() {
+async fn unauthenticated_browser_is_redirected_and_api_client_gets_401() {
     let portal = Portal::start().await;
     let mut stranger = portal.browser();
     let page = stranger.get("/?q=03030303").await;
@@ -11,7 +11,7 @@ async fn who_is_not_logged_in_is_sent_to_the_provider_and_a_program_is_told() {
     let json = |request: http::request::Builder| request.header(ACCEPT, "application/json");
     let page = stranger.send(json(http::Request::get("/?q=03030303")), String::new()).await;
     assert_eq!((page.status, &page.json()["error"]["reason"]), (401, &"NOT_LOGGED_IN".into()));
-    // With an access token it gets what the page is made of.
+    // With an access token, an API client gets the page's data as JSON.
     let token = format!("Bearer {}", portal.provider.token(DESK));
     let request = json(http::Request::get("/?q=03030303")).header(AUTHORIZATION, &token);
     let page = stranger.send(request, String::new()).await;
@@ -25,29 +25,29 @@ async fn who_is_not_logged_in_is_sent_to_the_provider_and_a_program_is_told() {
 }
 
 #[tokio::test]
-async fn an_answer_that_comes_twice_or_to_another_login_logs_nobody_in() {
+async fn replayed_or_foreign_login_callback_creates_no_session() {
     let portal = Portal::start().await;
     let mut hugo = portal.browser();
-    let answer = portal.answer(&mut hugo, "hugo", DESK).await;
-    // Another browser has not begun this login.
+    let answer = portal.begin_login(&mut hugo, "hugo", DESK).await;
+    // Another browser did not start this login.
     let mut eve = portal.browser();
     let page = eve.get(&answer).await;
     assert!(page.status == 401 && !eve.cookies.contains_key("__Host-session"), "{}", page.body);
-    let _own = portal.answer(&mut eve, "eve", &[]).await;
+    let _own = portal.begin_login(&mut eve, "eve", &[]).await;
     let page = eve.get(&answer).await;
     assert!(page.status == 403 && page.body.contains("another state"), "{}", page.body);
     assert_eq!(hugo.get(&answer).await.location(), "/approvals");
     assert_eq!(hugo.get(&answer).await.location(), "/", "a browser may load it twice");
-    // A guest has an account of no domain here, and no role.
-    let answer = portal.answer(&mut eve, "eve#EXT#", &["strangers"]).await;
+    // A guest has no account in a configured domain, and no role.
+    let answer = portal.begin_login(&mut eve, "eve#EXT#", &["strangers"]).await;
     let page = eve.get(&answer).await;
     assert!(page.status == 403 && page.body.contains("OIDC_NO_ROLE"), "{}", page.body);
 }
 
 #[tokio::test]
-async fn a_login_with_too_many_groups_or_while_the_provider_is_down_says_what_to_do() {
+async fn login_with_too_many_groups_or_a_provider_outage_shows_advice() {
     let portal = Portal::start().await;
-    // Groups of Entra ID go by a UUID.
+    // Entra ID identifies groups by UUID.
     let groups = |count: u128| (0..count).map(|n| uuid::Uuid::from_u128(n).to_string());
     let groups = |count| groups(count).chain(["help-desk".to_owned()]).collect::<Vec<_>>();
     let (most, more) = (groups(290), groups(330));
@@ -57,20 +57,20 @@ async fn a_login_with_too_many_groups_or_while_the_provider_is_down_says_what_to
     let kept: usize = hugo.cookies.values().map(String::len).sum();
     assert!(kept < 500, "the browser keeps {kept} bytes, whatever the token has");
     let mut ida = portal.browser();
-    let answer = portal.answer(&mut ida, "ida", &more).await;
+    let answer = portal.begin_login(&mut ida, "ida", &more).await;
     let page = ida.get(&answer).await;
     assert!(page.status == 502 && page.body.contains("fewer groups"), "{}", page.body);
-    let answer = portal.answer(&mut ida, "ida", DESK).await;
-    portal.provider.shown.set(Mood::Fails);
+    let answer = portal.begin_login(&mut ida, "ida", DESK).await;
+    portal.provider.shown.set(Behaviour::Fails);
     let page = ida.get(&answer).await;
     assert!(page.status == 503 && page.body.contains("Try again in a minute"), "{}", page.body);
     assert_eq!(hugo.get("/?q=03030303").await.status, 200, "who is logged in goes on");
-    portal.provider.shown.set(Mood::Answers);
+    portal.provider.shown.set(Behaviour::Normal);
     assert_eq!(ida.get(&answer).await.location(), "/approvals", "the same login can go on");
 }
 
 #[tokio::test]
-async fn a_logout_and_a_denial_end_a_session_at_once() {
+async fn logout_and_denial_end_a_session_immediately() {
     let portal = Portal::start().await;
     let mut hugo = portal.logged_in("hugo", DESK).await;
     let mut copy = portal.browser();
@@ -89,10 +89,10 @@ async fn a_logout_and_a_denial_end_a_session_at_once() {
     let mut admin = AdminServiceClient::new(portal.running.alice().await);
     assert!(admin.deny_certificate(deny).await.unwrap().into_inner().changed);
     assert_eq!(bea.get("/?q=03030303").await.status, 303);
-    let answer = portal.answer(&mut bea, "bea", DESK).await;
+    let answer = portal.begin_login(&mut bea, "bea", DESK).await;
     let page = bea.get(&answer).await;
     assert!(page.status == 403 && page.body.contains("CERTIFICATE_DENIED"), "{}", page.body);
-    // The number of a session can be guessed; its secret can't.
+    // A session's number can be guessed, but its secret cannot.
     let ida = portal.logged_in("ida", DESK).await;
     let (number, _) = ida.cookies["__Host-session"].split_once('.').unwrap();
     let secret = "07".repeat(32);
@@ -102,14 +102,14 @@ async fn a_logout_and_a_denial_end_a_session_at_once() {
         bea.cookies.insert("__Host-session".to_owned(), forged.clone());
         assert_eq!(bea.get("/").await.status, 303, "{forged}");
     }
-    // Nor does a login take the secret that somebody has left in the browser.
-    let answer = portal.answer(&mut bea, "cleo", DESK).await;
+    // A login does not reuse a secret that was placed in the browser (session fixation).
+    let answer = portal.begin_login(&mut bea, "cleo", DESK).await;
     assert_eq!(bea.get(&answer).await.status, 303);
     assert!(!bea.cookies["__Host-session"].ends_with(&secret));
 }
 
 #[tokio::test]
-async fn roles_are_asked_for_again_after_minutes_and_an_old_form_does_nothing() {
+async fn roles_are_rechecked_after_minutes_and_an_old_form_is_rejected() {
     let portal = Portal::start().await;
     let mut hugo = portal.logged_in("hugo", DESK).await;
     let page = hugo.get("/?q=03030303").await;
@@ -118,7 +118,7 @@ async fn roles_are_asked_for_again_after_minutes_and_an_old_form_does_nothing() 
     assert_eq!(hugo.get("/?q=03030303").await.location(), "/login?to=%2F%3Fq%3D03030303");
     let asked = [("user", "CORP\\bob")];
     let shown = hugo.disclose(&page, &asked).await;
-    assert!(shown.body.contains("Recovery key of pc-1"), "it was open already: {}", shown.body);
+    assert!(shown.body.contains("Recovery key for pc-1"), "it was open already: {}", shown.body);
     portal.running.bench.clock.forward(minutes(10));
     let refused = hugo.disclose(&page, &asked).await;
     assert!(refused.status == 401 && refused.body.contains("nothing was done"), "{}", refused.body);
@@ -126,10 +126,10 @@ async fn roles_are_asked_for_again_after_minutes_and_an_old_form_does_nothing() 
 }
 
 #[tokio::test]
-async fn an_operators_certificate_in_the_browser_is_a_login() {
+async fn operator_certificate_in_the_browser_logs_the_user_in() {
     let portal = Portal::start().await;
     portal.running.bench.grant(60, "hugo", Role::HelpDesk).await;
-    let made = |ca: &TestCa, name| ca.make(&Order::actor(&operator(name)));
+    let made = |ca: &TestCa, name| ca.issue(&CertificateSpec::actor(&operator(name)));
     let mut hugo = portal.browser_with(Some(made(&portal.running.operators, "hugo")));
     let page = hugo.get("/?q=03030303").await;
     let shown = hugo.disclose(&page, &[("user", "CORP\\bob")]).await;
@@ -137,12 +137,12 @@ async fn an_operators_certificate_in_the_browser_is_a_login() {
 }
 
 #[tokio::test]
-async fn one_person_s_logins_are_rate_limited_and_renewals_and_other_people_go_on() {
+async fn logins_are_rate_limited_per_user_and_renewals_are_exempt() {
     const LIMIT: u64 = 3;
     let portal = Portal::start_with(|config| config.limits.records_per_device = LIMIT).await;
     let bench = &portal.running.bench;
     let logins = || {
-        let records = query::audit_records(bench.node.view(), 1, u64::MAX, 1000).unwrap();
+        let records = query::audit_records(bench.node.state_store(), 1, u64::MAX, 1000).unwrap();
         records.iter().filter(|record| record.action.as_str() == "login").count() as u64
     };
     let mut hugo = portal.logged_in("hugo", DESK).await;
@@ -153,12 +153,12 @@ async fn one_person_s_logins_are_rate_limited_and_renewals_and_other_people_go_o
         portal.logged_in("hugo", DESK).await;
     }
     let log_in = async |browser: &mut Browser, groups: &[&str]| {
-        let answer = portal.answer(browser, "hugo", groups).await;
+        let answer = portal.begin_login(browser, "hugo", groups).await;
         browser.get(&answer).await
     };
     let refused = log_in(&mut portal.browser(), DESK).await;
     assert!(refused.status == 429 && refused.body.contains("TOO_MANY_RECORDS"), "{}", refused.body);
-    // A change of roles would leave a record too.
+    // A change of roles would also create a record.
     assert_eq!(log_in(&mut hugo, &["auditor"]).await.status, 429);
     assert_eq!(logins(), LIMIT);
 

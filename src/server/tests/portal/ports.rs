@@ -28,7 +28,7 @@ async fn with_self_service() -> (Portal, Browser) {
 }
 
 async fn wait_for_metric(portal: &Portal, line: &str) {
-    let deadline = Instant::now() + LONG;
+    let deadline = Instant::now() + WAIT_TIMEOUT;
     loop {
         let (_, page) = portal.running.get("/metrics").await;
         if page.lines().any(|found| found == line) {
@@ -45,13 +45,13 @@ async fn connect_from(address: [u8; 4], port: u16) -> TcpStream {
     socket.connect(([127, 0, 0, 1], port).into()).await.unwrap()
 }
 
-async fn leave(browser: &mut Browser) -> u16 {
+async fn request_failover(browser: &mut Browser) -> u16 {
     let request = http::Request::post("/failover").header(CONTENT_TYPE, "application/json");
     browser.send(request, "{}".to_owned()).await.status
 }
 
 #[tokio::test]
-async fn an_address_gets_32_connections_at_the_self_service_port_and_a_proxy_gets_more() {
+async fn self_service_port_limits_an_address_to_32_connections_except_proxies() {
     let (portal, mut browser) = with_self_service().await;
     let mut open = Vec::new();
     for address in [PROXY, [127, 0, 0, 3]] {
@@ -76,7 +76,7 @@ async fn large_headers_and_too_many_requests_are_refused_and_counted() {
     }
     wait_for_metric(&portal, "holdfast_self_service_oversized_headers_total 1").await;
     wait_for_metric(&portal, "holdfast_portal_oversized_headers_total 1").await;
-    // The limit is 300 in a minute, and a new minute may begin meanwhile.
+    // The limit is 300 per minute, and a new minute may begin during the loop.
     let mut sent = 0;
     while own.get("/portal.css").await.status != 429 {
         sent += 1;
@@ -95,8 +95,11 @@ async fn a_connection_with_an_unfinished_request_is_closed_at_its_maximum_age() 
     let port = listener.local_addr().unwrap().port();
     let connections = incoming(listener, watch::channel(tls).1, IncomingOptions::default());
     let pages = axum::Router::new().route("/", axum::routing::get(std::future::pending::<()>));
-    let limits =
-        HttpLimits { header_timeout: LONG * 2, max_age: Some(SECOND), grace_period: SECOND };
+    let limits = HttpLimits {
+        header_timeout: WAIT_TIMEOUT * 2,
+        max_age: Some(SECOND),
+        grace_period: SECOND,
+    };
     let (counters, (_running, drained)) = (Arc::<PortCounters>::default(), watch::channel(false));
     tokio::spawn(serve_pages(connections, pages, limits, Arc::clone(&counters), drained));
     let stream = portal.browser().connector.connect("localhost", port).await.unwrap();
@@ -104,7 +107,7 @@ async fn a_connection_with_an_unfinished_request_is_closed_at_its_maximum_age() 
         hyper::client::conn::http1::handshake(TokioIo::new(stream)).await.unwrap();
     tokio::spawn(connection);
     let request = http::Request::get("/").body(Full::<Bytes>::default()).unwrap();
-    tokio::time::timeout(LONG, sender.send_request(request)).await.unwrap().unwrap_err();
+    tokio::time::timeout(WAIT_TIMEOUT, sender.send_request(request)).await.unwrap().unwrap_err();
     assert_eq!(counters.expired.load(Ordering::Relaxed), 1);
 }
 
@@ -124,7 +127,7 @@ async fn only_an_unhealthy_server_closes_its_port_and_the_retry_page_keeps_the_f
     let portal = Portal::start().await;
     let mut hugo = portal.logged_in("hugo", DESK).await;
     let form = hugo.get("/?q=03030303").await;
-    assert_eq!(leave(&mut hugo).await, 200);
+    assert_eq!(request_failover(&mut hugo).await, 200);
     let by_address = || http::Request::get("/healthz").header(HOST, "10.0.0.1");
     assert_eq!(hugo.send(by_address(), String::new()).await.status, 200);
 
@@ -139,12 +142,12 @@ async fn only_an_unhealthy_server_closes_its_port_and_the_retry_page_keeps_the_f
     assert!(hugo.send(german, String::new()).await.body.contains("Erneut versuchen"));
     // A login is left to another server, with its code still unused.
     let mut ida = portal.browser();
-    let answer = portal.answer(&mut ida, "ida", DESK).await;
+    let answer = portal.begin_login(&mut ida, "ida", DESK).await;
     assert!(ida.get(&answer).await.body.contains("id=\"retry\""));
 
-    assert_eq!(leave(&mut hugo).await, 503);
+    assert_eq!(request_failover(&mut hugo).await, 503);
     for listens in [false, true] {
-        let deadline = Instant::now() + LONG;
+        let deadline = Instant::now() + WAIT_TIMEOUT;
         while TcpStream::connect(("127.0.0.1", portal.port)).await.is_ok() != listens {
             assert!(Instant::now() < deadline, "listens: {listens}");
             tokio::time::sleep(Duration::from_millis(20)).await;
@@ -157,7 +160,7 @@ async fn only_an_unhealthy_server_closes_its_port_and_the_retry_page_keeps_the_f
 }
 
 #[tokio::test]
-async fn requests_that_a_proxy_repeats_need_one_approval_and_disclose_once() {
+async fn requests_retried_by_a_proxy_need_one_approval_and_disclose_once() {
     let portal = Portal::start().await;
     let mut hugo = portal.logged_in("hugo", DESK).await;
     let mut ida = portal.logged_in("ida", &["advanced-help-desk"]).await;

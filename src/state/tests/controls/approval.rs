@@ -1,14 +1,16 @@
-//! Dual control: who may approve what for whom, and how often that is good.
+//! Tests of dual control: who may approve which request, and how often an approval can be used.
 
-use holdfast_core::domain::limits::{APPROVAL_REQUEST_MS, APPROVALS, REQUESTER_APPROVALS};
+use holdfast_core::domain::limits::{
+    APPROVAL_REQUEST_TTL_MS, MAX_APPROVALS, MAX_REQUESTER_APPROVALS,
+};
 
 use super::*;
 
-const DEFAULT_LIFE: u64 = HOUR;
+const DEFAULT_APPROVAL_TTL_MS: u64 = HOUR;
 
 #[test]
-fn a_key_of_a_marked_device_takes_the_approval_of_another_person_and_is_on_record_with_it() {
-    let mut rig = bounded(marked);
+fn dual_control_key_needs_approval_and_the_audit_record_names_it() {
+    let mut rig = rig_with_controls(with_dual_control);
     rig.accept(operator(HUGO), by_hugo(1));
     assert_eq!(rig.refuse(operator(HUGO), by_hugo(4)), Rejection::ApprovalRequired);
     let number = requested(&mut rig, HUGO, 4);
@@ -32,7 +34,7 @@ fn a_key_of_a_marked_device_takes_the_approval_of_another_person_and_is_on_recor
 
 #[test]
 fn an_approval_is_used_up_by_the_first_of_two_disclosures_even_in_one_batch() {
-    let mut rig = bounded(marked);
+    let mut rig = rig_with_controls(with_dual_control);
     let number = requested(&mut rig, HUGO, 4);
     rig.accept(operator(ROOT), decide_approval(number, true));
     let both = [0, 1].map(|_| (operator(HUGO), disclose_by(4, number)));
@@ -41,7 +43,7 @@ fn an_approval_is_used_up_by_the_first_of_two_disclosures_even_in_one_batch() {
     assert_eq!(answers[1], Err(unusable(Unusable::Used)));
     let found = query::approval(rig.store(), approval_id(number)).unwrap().unwrap();
     assert_eq!(found.state, ApprovalState::Used { at: at(rig.now) });
-    // Nor is it good for anything else after that.
+    // A used approval cannot be decided again either.
     for approve in [true, false] {
         let refused = rig.refuse(operator(ADA), decide_approval(number, approve));
         assert_eq!(refused, unusable(Unusable::Decided));
@@ -49,8 +51,8 @@ fn an_approval_is_used_up_by_the_first_of_two_disclosures_even_in_one_batch() {
 }
 
 #[test]
-fn a_retry_of_a_disclosure_by_an_approval_is_answered_again_and_uses_no_other() {
-    let mut rig = bounded(marked);
+fn retried_approved_disclosure_needs_no_second_approval() {
+    let mut rig = rig_with_controls(with_dual_control);
     let number = requested(&mut rig, HUGO, 4);
     rig.accept(operator(ADA), decide_approval(number, true));
     rig.send(operator(HUGO), 7, disclose_by(4, number)).outcome.unwrap();
@@ -60,14 +62,14 @@ fn a_retry_of_a_disclosure_by_an_approval_is_answered_again_and_uses_no_other() 
 }
 
 #[test]
-fn nobody_approves_their_own_request_whatever_roles_they_have() {
-    let mut rig = bounded(marked);
+fn requester_cannot_approve_own_request_with_any_role() {
+    let mut rig = rig_with_controls(with_dual_control);
     loosen(&mut rig, grant(HUGO, Role::AdvancedHelpDesk));
     loosen(&mut rig, grant(HUGO, Role::Administrator));
     let number = requested(&mut rig, HUGO, 4);
     let refused = rig.refuse(operator(HUGO), decide_approval(number, true));
     assert_eq!(refused, Rejection::SecondPersonRequired);
-    // But they may take it back.
+    // The requester may still withdraw the request.
     rig.accept(operator(HUGO), decide_approval(number, false));
     let refused = rig.refuse(operator(ADA), decide_approval(number, true));
     assert_eq!(refused, unusable(Unusable::Decided));
@@ -75,7 +77,7 @@ fn nobody_approves_their_own_request_whatever_roles_they_have() {
 
 #[test]
 fn advanced_help_desk_and_administrators_approve_and_others_do_not() {
-    let mut rig = bounded(marked);
+    let mut rig = rig_with_controls(with_dual_control);
     loosen(&mut rig, grant("hilde", Role::HelpDesk));
     rig.accept(operator(ROOT), grant("rita", Role::ReportReader));
     let number = requested(&mut rig, HUGO, 4);
@@ -98,8 +100,8 @@ fn advanced_help_desk_and_administrators_approve_and_others_do_not() {
 }
 
 #[test]
-fn an_approval_is_for_its_requester_and_its_key_in_its_version_alone() {
-    let mut rig = bounded(marked);
+fn approval_applies_only_to_its_requester_key_and_version() {
+    let mut rig = rig_with_controls(with_dual_control);
     let number = requested(&mut rig, HUGO, 4);
     rig.accept(operator(ROOT), decide_approval(number, true));
     let mismatch = unusable(Unusable::Mismatch);
@@ -107,8 +109,9 @@ fn an_approval_is_for_its_requester_and_its_key_in_its_version_alone() {
     assert_eq!(rig.refuse(operator(HUGO), disclose_by(1, number)), mismatch);
     let unknown = rig.refuse(operator(HUGO), disclose_by(4, number + 1));
     assert_eq!(unknown, Rejection::UnknownApproval(approval_id(number + 1)));
-    // The device has made a new key of the same id meanwhile.
-    let (escrow, certificate) = (escrow_of(2, 1, 4, 1, 2), crate::tests::enrolment::given(1));
+    // Meanwhile the device escrows a new key version with the same id.
+    let (escrow, certificate) =
+        (escrow_of(2, 1, 4, 1, 2), crate::tests::enrolment::issued_certificate(1));
     rig.send_with(agent(2), certificate, 999_998, CommandBody::Escrow(escrow)).outcome.unwrap();
     assert_eq!(rig.refuse(operator(HUGO), disclose_by(4, number)), mismatch);
     let CommandBody::Disclose(newest) = disclose_by(4, number) else { unreachable!() };
@@ -117,32 +120,32 @@ fn an_approval_is_for_its_requester_and_its_key_in_its_version_alone() {
 }
 
 #[test]
-fn what_is_over_is_neither_approved_nor_used() {
-    let mut rig = bounded(marked);
+fn expired_request_or_approval_is_rejected() {
+    let mut rig = rig_with_controls(with_dual_control);
     let start = rig.now;
     let late = requested(&mut rig, HUGO, 4);
-    rig.now = start + APPROVAL_REQUEST_MS;
+    rig.now = start + APPROVAL_REQUEST_TTL_MS;
     let refused = rig.refuse(operator(ADA), decide_approval(late, true));
     assert_eq!(refused, Rejection::ApprovalExpired(at(rig.now)));
     let number = requested(&mut rig, HUGO, 4);
     rig.accept(operator(ADA), decide_approval(number, true));
-    rig.now += DEFAULT_LIFE;
+    rig.now += DEFAULT_APPROVAL_TTL_MS;
     let refused = rig.refuse(operator(HUGO), disclose_by(4, number));
     assert_eq!(refused, Rejection::ApprovalExpired(at(rig.now)));
-    // A node whose clock is behind makes it no better.
-    rig.now -= DEFAULT_LIFE;
+    // A node whose clock is behind does not revive the approval.
+    rig.now -= DEFAULT_APPROVAL_TTL_MS;
     rig.refuse(operator(HUGO), disclose_by(4, number));
 }
 
 #[test]
-fn the_life_of_an_approval_is_that_of_the_policy_when_it_was_given() {
-    let mut rig = bounded(|parts| {
-        marked(parts);
+fn approval_lifetime_follows_the_policy_at_approval_time() {
+    let mut rig = rig_with_controls(|parts| {
+        with_dual_control(parts);
         parts.approval_ms = 5 * MINUTE;
     });
     let number = requested(&mut rig, HUGO, 4);
     rig.accept(operator(ADA), decide_approval(number, true));
-    loosen(&mut rig, set_policy(1, marked));
+    loosen(&mut rig, set_policy(1, with_dual_control));
     rig.now += 5 * MINUTE - 1;
     rig.accept(operator(HUGO), disclose_by(4, number));
     let number = requested(&mut rig, HUGO, 4);
@@ -152,8 +155,8 @@ fn the_life_of_an_approval_is_that_of_the_policy_when_it_was_given() {
 }
 
 #[test]
-fn what_is_refused_or_taken_back_opens_nothing() {
-    let mut rig = bounded(marked);
+fn denied_or_withdrawn_approval_cannot_be_used() {
+    let mut rig = rig_with_controls(with_dual_control);
     let refused = requested(&mut rig, HUGO, 4);
     rig.accept(operator(ADA), decide_approval(refused, false));
     let record = rig.last_audit();
@@ -169,8 +172,8 @@ fn what_is_refused_or_taken_back_opens_nothing() {
 }
 
 #[test]
-fn an_approval_of_somebody_who_may_approve_no_more_is_none() {
-    let mut rig = bounded(marked);
+fn approval_is_invalid_while_the_approver_lacks_the_right() {
+    let mut rig = rig_with_controls(with_dual_control);
     let number = requested(&mut rig, HUGO, 4);
     rig.accept(operator(ADA), decide_approval(number, true));
     rig.accept(operator(ROOT), deny("operator/ada"));
@@ -184,8 +187,8 @@ fn an_approval_of_somebody_who_may_approve_no_more_is_none() {
 }
 
 #[test]
-fn an_approval_is_none_once_the_certificate_that_gave_it_is_denied() {
-    let mut rig = bounded(marked);
+fn approval_is_invalid_while_the_approver_certificate_is_denied() {
+    let mut rig = rig_with_controls(with_dual_control);
     let denied = DenialSubject::Certificate(fingerprint(7)).to_string();
     let approved = |rig: &mut Rig, shown, id| {
         let number = requested(rig, HUGO, 4);
@@ -204,8 +207,8 @@ fn an_approval_is_none_once_the_certificate_that_gave_it_is_denied() {
 }
 
 #[test]
-fn whoever_is_limited_to_groups_asks_and_approves_within_them_only() {
-    let mut rig = bounded(marked);
+fn scoped_grants_request_and_approve_only_within_their_groups() {
+    let mut rig = rig_with_controls(with_dual_control);
     let advanced = |who, group| grant_for(who, Role::AdvancedHelpDesk, &[group]);
     loosen(&mut rig, advanced("bea", "berlin"));
     loosen(&mut rig, advanced("vera", "vip"));
@@ -224,8 +227,8 @@ fn whoever_is_limited_to_groups_asks_and_approves_within_them_only() {
 }
 
 #[test]
-fn an_approval_opens_a_key_above_every_quota_and_counts_for_none() {
-    let mut rig = bounded(|parts| {
+fn approved_disclosure_bypasses_quotas_and_is_not_charged() {
+    let mut rig = rig_with_controls(|parts| {
         parts.requester_hour = 1;
         parts.cluster_hour = 1;
     });
@@ -240,8 +243,8 @@ fn an_approval_opens_a_key_above_every_quota_and_counts_for_none() {
 }
 
 #[test]
-fn a_request_for_approval_names_the_user_and_a_key_that_there_is() {
-    let mut rig = bounded(marked);
+fn approval_request_needs_a_user_and_an_existing_key() {
+    let mut rig = rig_with_controls(with_dual_control);
     assert_eq!(rig.refuse(operator(HUGO), request_approval(9)), Rejection::UnknownKey);
     let CommandBody::RequestApproval(named) = request_approval(4) else { unreachable!() };
     let nameless = || CommandBody::RequestApproval(RequestApproval { user: None, ..named.clone() });
@@ -250,12 +253,12 @@ fn a_request_for_approval_names_the_user_and_a_key_that_there_is() {
 }
 
 #[test]
-fn a_repeated_request_or_decision_is_answered_again_and_makes_nothing_new() {
-    let mut rig = bounded(marked);
+fn repeated_approval_request_or_decision_is_idempotent() {
+    let mut rig = rig_with_controls(with_dual_control);
     let first = rig.send(operator(HUGO), 7, request_approval(4)).outcome;
     rig.now += MINUTE;
     assert_eq!(rig.send(operator(HUGO), 7, request_approval(4)).outcome, first);
-    assert_eq!(rig.machine.heads().approvals, 1);
+    assert_eq!(rig.machine.meta().approvals, 1);
     for _ in 0..2 {
         let decided = rig.send(operator(ADA), 8, decide_approval(1, true)).outcome;
         assert_eq!(decided, Ok(Accepted::Done { changed: true }));
@@ -267,28 +270,28 @@ fn a_repeated_request_or_decision_is_answered_again_and_makes_nothing_new() {
 }
 
 #[test]
-fn one_requester_keeps_a_bounded_number_open_and_what_is_over_makes_room() {
-    let mut rig = bounded(marked);
-    for _ in 0..REQUESTER_APPROVALS {
+fn open_approvals_are_limited_and_closed_ones_are_evicted() {
+    let mut rig = rig_with_controls(with_dual_control);
+    for _ in 0..MAX_REQUESTER_APPROVALS {
         requested(&mut rig, HUGO, 4);
     }
-    let most = u64::try_from(REQUESTER_APPROVALS).unwrap();
+    let most = u64::try_from(MAX_REQUESTER_APPROVALS).unwrap();
     let refused = rig.refuse(operator(HUGO), request_approval(4));
     assert_eq!(refused, Rejection::TooManyApprovals(most));
     requested(&mut rig, ADA, 4);
-    let mut last = rig.machine.heads().approvals;
-    while last < APPROVALS {
-        rig.now += APPROVAL_REQUEST_MS;
-        for _ in 0..REQUESTER_APPROVALS.min(usize::try_from(APPROVALS - last).unwrap()) {
+    let mut last = rig.machine.meta().approvals;
+    while last < MAX_APPROVALS {
+        rig.now += APPROVAL_REQUEST_TTL_MS;
+        for _ in 0..MAX_REQUESTER_APPROVALS.min(usize::try_from(MAX_APPROVALS - last).unwrap()) {
             last = requested(&mut rig, HUGO, 4);
         }
     }
-    assert_eq!(rig.machine.heads().approvals_kept, APPROVALS);
-    rig.now += APPROVAL_REQUEST_MS;
-    assert_eq!(requested(&mut rig, ADA, 4), APPROVALS + 1);
+    assert_eq!(rig.machine.meta().approvals_kept, MAX_APPROVALS);
+    rig.now += APPROVAL_REQUEST_TTL_MS;
+    assert_eq!(requested(&mut rig, ADA, 4), MAX_APPROVALS + 1);
     let kept = query::approvals(rig.store(), None, 9).unwrap();
-    assert_eq!(kept.iter().map(|of| of.id.get()).collect::<Vec<_>>(), [APPROVALS + 1]);
-    assert_eq!(rig.machine.heads().approvals_kept, 1);
-    let heads = rig.machine.heads();
-    assert_eq!(Digest::recount(rig.store().records()), (heads.sum, heads.records));
+    assert_eq!(kept.iter().map(|of| of.id.get()).collect::<Vec<_>>(), [MAX_APPROVALS + 1]);
+    assert_eq!(rig.machine.meta().approvals_kept, 1);
+    let meta = rig.machine.meta();
+    assert_eq!(Digest::recount(rig.store().records()), (meta.sum, meta.records));
 }

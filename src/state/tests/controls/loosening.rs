@@ -1,4 +1,4 @@
-//! Which commands the loosening rule holds back, and which it lets through.
+//! Tests of which commands the loosening rule delays and which it applies immediately.
 
 use super::*;
 
@@ -21,7 +21,7 @@ fn summary(rig: &mut Rig, body: CommandBody) -> String {
 
 #[test]
 fn one_administrator_cannot_pass_dual_control_even_after_removing_the_others() {
-    let mut rig = bounded(marked);
+    let mut rig = rig_with_controls(with_dual_control);
     rig.accept(operator(ROOT), revoke(RUTH, Role::Administrator));
     rig.accept(operator(ROOT), remove_from_group(2, "vip"));
     rig.accept(operator(ROOT), set_policy(1, |_| {}));
@@ -30,7 +30,7 @@ fn one_administrator_cannot_pass_dual_control_even_after_removing_the_others() {
 
 #[test]
 fn an_administrator_cannot_make_a_second_identity_into_the_second_person() {
-    let mut rig = bounded(marked);
+    let mut rig = rig_with_controls(with_dual_control);
     for role in [Role::HelpDesk, Role::AdvancedHelpDesk, Role::Administrator] {
         rig.accept(operator(ROOT), grant("puppet", role));
     }
@@ -43,7 +43,7 @@ fn an_administrator_cannot_make_a_second_identity_into_the_second_person() {
 
 #[test]
 fn a_policy_is_held_if_any_part_of_it_is_looser() {
-    let mut rig = bounded(marked);
+    let mut rig = rig_with_controls(with_dual_control);
     type Edit = fn(&mut PolicyParts);
     let looser: [(Edit, &str); 5] = [
         (|parts| parts.dual_control = [group_name("board")].into(), "end dual control for vip"),
@@ -54,7 +54,7 @@ fn a_policy_is_held_if_any_part_of_it_is_looser() {
     ];
     for (edit, expected) in looser {
         let policy = set_policy(1, |parts| {
-            marked(parts);
+            with_dual_control(parts);
             edit(parts);
         });
         assert_eq!(summary(&mut rig, policy), expected);
@@ -69,7 +69,7 @@ fn a_policy_is_held_if_any_part_of_it_is_looser() {
 
 #[test]
 fn group_changes_are_held_for_devices_under_dual_control_only() {
-    let mut rig = bounded(marked);
+    let mut rig = rig_with_controls(with_dual_control);
     let removal = format!("remove device {} from dual-control group vip", device(2));
     assert_eq!(summary(&mut rig, remove_from_group(2, "vip")), removal);
     let addition = format!("add dual-control device {} to group berlin", device(2));
@@ -85,7 +85,7 @@ fn group_changes_are_held_for_devices_under_dual_control_only() {
 
 #[test]
 fn a_join_is_held_if_it_adds_a_device_under_dual_control_to_a_group() {
-    let mut rig = bounded(marked);
+    let mut rig = rig_with_controls(with_dual_control);
     for version in 2..=StateVersion::NEWEST.get() {
         rig.accept(node(1), CommandBody::RaiseVersion(StateVersion::new(version)));
     }
@@ -103,7 +103,7 @@ fn a_join_is_held_if_it_adds_a_device_under_dual_control_to_a_group() {
 
 #[test]
 fn a_grant_is_held_if_it_widens_who_can_request_or_approve() {
-    let mut rig = bounded(marked);
+    let mut rig = rig_with_controls(with_dual_control);
     for role in [Role::ReportReader, Role::Auditor, Role::DataMigration] {
         assert_eq!(rig.accept(operator(ROOT), grant("rita", role)), APPLIED);
     }
@@ -118,7 +118,7 @@ fn a_grant_is_held_if_it_widens_who_can_request_or_approve() {
 
 #[test]
 fn lifting_a_denial_is_held_unless_it_is_of_a_device() {
-    let mut rig = bounded(marked);
+    let mut rig = rig_with_controls(with_dual_control);
     let certificate = DenialSubject::Certificate(fingerprint(7)).to_string();
     for subject in ["operator/ada", "oidc/https://idp.example/realm#7", "node/9", &certificate] {
         assert_eq!(rig.accept(operator(ROOT), deny(subject)), APPLIED);
@@ -131,9 +131,9 @@ fn lifting_a_denial_is_held_unless_it_is_of_a_device() {
 
 #[test]
 fn nothing_waits_without_dual_control_or_before_the_first_key() {
-    let mut without = bounded(|parts| parts.requester_hour = 1);
+    let mut without = rig_with_controls(|parts| parts.requester_hour = 1);
     let mut first_day = Rig::ready();
-    first_day.accept(operator(ROOT), set_policy(0, marked));
+    first_day.accept(operator(ROOT), set_policy(0, with_dual_control));
     for rig in [&mut without, &mut first_day] {
         for body in [
             grant("rita", Role::Administrator),
@@ -151,8 +151,8 @@ fn nothing_waits_without_dual_control_or_before_the_first_key() {
 
 #[test]
 fn the_longest_summaries_fit_an_audit_record() {
-    let groups: Vec<_> = (0..limits::DUAL_CONTROL_GROUPS).map(|n| format!("{n:064}")).collect();
-    let mut rig = bounded(|parts| {
+    let groups: Vec<_> = (0..limits::MAX_DUAL_CONTROL_GROUPS).map(|n| format!("{n:064}")).collect();
+    let mut rig = rig_with_controls(|parts| {
         parts.dual_control = groups.iter().map(|group| group_name(group)).collect();
         (parts.requester_hour, parts.requester_day, parts.cluster_hour) = (999, 9999, 9999);
         parts.approval_ms = 23 * HOUR;
@@ -161,17 +161,17 @@ fn the_longest_summaries_fit_an_audit_record() {
         (parts.requester_hour, parts.requester_day, parts.cluster_hour) = (1000, 10_000, 10_000);
         parts.approval_ms = 24 * HOUR;
     });
-    let groups: Vec<_> = groups.iter().take(limits::GRANT_GROUPS).map(String::as_str).collect();
-    let grant = grant_for(&"x".repeat(limits::NAME_BYTES), Role::AdvancedHelpDesk, &groups);
+    let groups: Vec<_> = groups.iter().take(limits::MAX_GRANT_GROUPS).map(String::as_str).collect();
+    let grant = grant_for(&"x".repeat(limits::MAX_NAME_BYTES), Role::AdvancedHelpDesk, &groups);
     for body in [policy, grant] {
         let detail = format!("change {}: {}", u64::MAX, summary(&mut rig, body));
-        assert!((900..=limits::TEXT_BYTES).contains(&detail.len()), "{}", detail.len());
+        assert!((900..=limits::MAX_TEXT_BYTES).contains(&detail.len()), "{}", detail.len());
     }
 }
 
 #[test]
-fn the_inviter_allows_a_joined_server_s_certificate_at_once_and_no_other() {
-    let mut rig = bounded(marked);
+fn inviter_can_immediately_allow_only_a_joined_servers_certificate() {
+    let mut rig = rig_with_controls(with_dual_control);
     for version in 2..=4 {
         rig.accept(node(1), CommandBody::RaiseVersion(StateVersion::new(version)));
     }
@@ -185,7 +185,7 @@ fn the_inviter_allows_a_joined_server_s_certificate_at_once_and_no_other() {
         rig.accept(operator(ROOT), CommandBody::AdmitNode { node, host: name("h"), certificate });
     }
     assert_eq!(rig.accept(operator(RUTH), deny(6)), APPLIED);
-    assert_eq!(rig.machine.heads().denials, 3);
+    assert_eq!(rig.machine.meta().denials, 3);
     summary(&mut rig, allow(4));
     rig.entry(membership(b"joined", &[1, 4]));
     summary(&mut rig, allow(5));

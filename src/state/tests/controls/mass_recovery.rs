@@ -1,11 +1,11 @@
-//! The days on which quotas are lifted: by two administrators, for a bounded time.
+//! Tests of mass recovery, in which two administrators suspend the quotas for a limited time.
 
-use holdfast_core::domain::limits::{MASS_RECOVERY_MS, MASS_RECOVERY_PROPOSAL_MS};
+use holdfast_core::domain::limits::{MASS_RECOVERY_MS, MASS_RECOVERY_PROPOSAL_TTL_MS};
 
 use super::*;
 
 fn one_an_hour(parts: &mut PolicyParts) {
-    marked(parts);
+    with_dual_control(parts);
     parts.requester_hour = 1;
     parts.cluster_hour = 1;
 }
@@ -19,15 +19,15 @@ fn end(number: u64) -> CommandBody {
 }
 
 #[test]
-fn two_administrators_lift_the_quotas_for_a_while_and_each_disclosure_says_so() {
-    let mut rig = bounded(one_an_hour);
+fn mass_recovery_suspends_quotas_and_is_named_in_audit_records() {
+    let mut rig = rig_with_controls(one_an_hour);
     rig.accept(operator(HUGO), by_hugo(1));
     let number = proposed(&mut rig, 60);
     assert_eq!(rig.last_audit().detail, name("mass recovery 1 for 60 min: the update of 19 July"));
     rig.refuse(operator(HUGO), by_hugo(1));
     rig.accept(operator(RUTH), confirm(number));
     let start = rig.now;
-    assert_eq!(rig.machine.heads().mass_recovery_until, at(start + HOUR));
+    assert_eq!(rig.machine.meta().mass_recovery_until, at(start + HOUR));
     for _ in 0..300 {
         rig.accept(operator(HUGO), by_hugo(1));
         assert_eq!(rig.last_audit().detail, name("mass recovery 1"));
@@ -35,7 +35,8 @@ fn two_administrators_lift_the_quotas_for_a_while_and_each_disclosure_says_so() 
     rig.now = start + HOUR - 1;
     rig.accept(operator(HUGO), by_hugo(1));
     rig.now += 1;
-    // What was disclosed meanwhile counts for no quota, and what was before it, an hour ago, not any more.
+    // Disclosures during the mass recovery are not charged to any quota, and the one before it, an
+    // hour ago, has left the window.
     rig.now += MINUTE;
     rig.accept(operator(HUGO), by_hugo(1));
     assert_eq!(rig.last_audit().detail, Text::default());
@@ -43,8 +44,8 @@ fn two_administrators_lift_the_quotas_for_a_while_and_each_disclosure_says_so() 
 }
 
 #[test]
-fn one_administrator_alone_lifts_nothing() {
-    let mut rig = bounded(one_an_hour);
+fn one_administrator_cannot_suspend_the_quotas() {
+    let mut rig = rig_with_controls(one_an_hour);
     let number = proposed(&mut rig, 60);
     assert_eq!(rig.refuse(operator(ROOT), confirm(number)), Rejection::SecondPersonRequired);
     for who in [operator(HUGO), operator(ADA), operator(ODO), agent(1), node(1)] {
@@ -53,19 +54,20 @@ fn one_administrator_alone_lifts_nothing() {
             assert!(matches!(refused, Rejection::NotGranted { .. }), "{who}: {refused}");
         }
     }
-    assert_eq!(rig.machine.heads().mass_recovery_until, at(0));
+    assert_eq!(rig.machine.meta().mass_recovery_until, at(0));
 }
 
 #[test]
-fn only_the_very_proposal_is_confirmed_once_and_in_time() {
-    let mut rig = bounded(one_an_hour);
+fn only_the_latest_proposal_can_be_confirmed_once_and_in_time() {
+    let mut rig = rig_with_controls(one_an_hour);
     let first = proposed(&mut rig, 60);
-    // Another one took its place: whoever confirms has seen the newest.
+    // A newer proposal replaces the first, so the confirming administrator must have seen the
+    // newest.
     let second = proposed(&mut rig, 600);
     for wrong in [first, second + 1, 0] {
         assert_eq!(rig.refuse(operator(RUTH), confirm(wrong)), Rejection::NoMassRecovery);
     }
-    rig.now += MASS_RECOVERY_PROPOSAL_MS;
+    rig.now += MASS_RECOVERY_PROPOSAL_TTL_MS;
     assert_eq!(rig.refuse(operator(RUTH), confirm(second)), Rejection::NoMassRecovery);
     let third = proposed(&mut rig, 60);
     rig.accept(operator(RUTH), confirm(third));
@@ -75,14 +77,14 @@ fn only_the_very_proposal_is_confirmed_once_and_in_time() {
         Rejection::MassRecoveryOn(until)
     );
     rig.now += 30 * MINUTE;
-    // It does not get longer by being confirmed again.
+    // Confirming again does not extend the mass recovery.
     assert_eq!(rig.refuse(operator(RUTH), confirm(third)), Rejection::NoMassRecovery);
-    assert_eq!(rig.machine.heads().mass_recovery_until, until);
+    assert_eq!(rig.machine.meta().mass_recovery_until, until);
 }
 
 #[test]
-fn any_administrator_ends_it_early_or_takes_the_proposal_back() {
-    let mut rig = bounded(one_an_hour);
+fn any_administrator_can_end_or_withdraw_a_mass_recovery() {
+    let mut rig = rig_with_controls(one_an_hour);
     let number = proposed(&mut rig, 60);
     rig.accept(operator(RUTH), end(number));
     assert_eq!(rig.refuse(operator(RUTH), confirm(number)), Rejection::NoMassRecovery);
@@ -96,7 +98,7 @@ fn any_administrator_ends_it_early_or_takes_the_proposal_back() {
     assert_eq!(rig.refuse(operator(ROOT), end(number)), Rejection::NoMassRecovery);
     let found = query::mass_recovery(rig.store()).unwrap().unwrap();
     assert_eq!(found.ended, Some((operator(ROOT), at(rig.now))));
-    // One that is over by itself needs no end.
+    // An expired mass recovery does not need to be ended.
     let number = proposed(&mut rig, 60);
     rig.accept(operator(RUTH), confirm(number));
     rig.now += HOUR;
@@ -104,8 +106,8 @@ fn any_administrator_ends_it_early_or_takes_the_proposal_back() {
 }
 
 #[test]
-fn dual_control_of_marked_devices_stays() {
-    let mut rig = bounded(one_an_hour);
+fn mass_recovery_keeps_dual_control() {
+    let mut rig = rig_with_controls(one_an_hour);
     let number = proposed(&mut rig, 60);
     rig.accept(operator(RUTH), confirm(number));
     assert_eq!(rig.refuse(operator(HUGO), by_hugo(4)), Rejection::ApprovalRequired);
@@ -116,17 +118,17 @@ fn dual_control_of_marked_devices_stays() {
 }
 
 #[test]
-fn it_never_lasts_longer_than_the_bound_whatever_a_node_has_let_through() {
-    let mut rig = bounded(one_an_hour);
+fn mass_recovery_duration_is_capped_by_the_state_machine() {
+    let mut rig = rig_with_controls(one_an_hour);
     let number = proposed(&mut rig, 100_000);
     rig.accept(operator(RUTH), confirm(number));
     let until = rig.now + *MASS_RECOVERY_MS.end();
-    assert_eq!(rig.machine.heads().mass_recovery_until, at(until));
+    assert_eq!(rig.machine.meta().mass_recovery_until, at(until));
 }
 
 #[test]
-fn a_seal_is_not_lifted_with_the_quotas() {
-    let mut rig = bounded(one_an_hour);
+fn mass_recovery_does_not_override_a_seal() {
+    let mut rig = rig_with_controls(one_an_hour);
     let number = proposed(&mut rig, 60);
     rig.accept(operator(RUTH), confirm(number));
     rig.accept(operator(ROOT), seal("incident"));
@@ -134,17 +136,17 @@ fn a_seal_is_not_lifted_with_the_quotas() {
 }
 
 #[test]
-fn a_repeated_proposal_has_its_number_and_a_repeated_confirmation_lifts_nothing_again() {
-    let mut rig = bounded(one_an_hour);
+fn repeated_proposal_and_confirmation_are_idempotent() {
+    let mut rig = rig_with_controls(one_an_hour);
     let first = rig.send(operator(ROOT), 7, propose_mass_recovery(60)).outcome;
     assert_eq!(rig.send(operator(ROOT), 7, propose_mass_recovery(60)).outcome, first);
     let confirmed = Ok(Accepted::Done { changed: true });
     assert_eq!(rig.send(operator(RUTH), 8, confirm(1)).outcome, confirmed);
-    let until = rig.machine.heads().mass_recovery_until;
+    let until = rig.machine.meta().mass_recovery_until;
     rig.now += MINUTE;
     assert_eq!(rig.send(operator(RUTH), 8, confirm(1)).outcome, confirmed);
-    assert_eq!(rig.machine.heads().mass_recovery_until, until);
+    assert_eq!(rig.machine.meta().mass_recovery_until, until);
     rig.accept(operator(ROOT), end(1));
     assert_eq!(rig.send(operator(RUTH), 8, confirm(1)).outcome, confirmed);
-    assert_eq!(rig.machine.heads().mass_recovery_until, at(0));
+    assert_eq!(rig.machine.meta().mass_recovery_until, at(0));
 }

@@ -1,10 +1,10 @@
-//! The bounds of disclosures once more, naively: everything that happened is kept in plain lists that are searched from end to
-//! end. It shares types with the state machine and no code.
+//! A naive reference model of the disclosure controls: all events are kept in plain lists that are
+//! searched linearly. It shares types with the state machine, but no code.
 
 use super::*;
 
-/// Who takes part. All but the last are operators with these roles; `both` could approve what they ask for, if that were
-/// allowed.
+/// The operators who take part, with their roles. The last one, `both`, has the roles to approve
+/// its own requests, if that were allowed.
 pub(super) const PEOPLE: [(&str, &[Role]); 5] = [
     (HUGO, &[Role::HelpDesk]),
     (ADA, &[Role::AdvancedHelpDesk]),
@@ -13,17 +13,18 @@ pub(super) const PEOPLE: [(&str, &[Role]); 5] = [
     ("both", &[Role::HelpDesk, Role::AdvancedHelpDesk, Role::Administrator]),
 ];
 
-/// A key by its number: the device of the second one is marked by the policy, if the policy marks any.
+/// The numbers of the keys. The second key's device is under dual control whenever the policy
+/// enables it.
 pub(super) const KEYS: [u8; 2] = [1, 4];
 
-/// What happens.
+/// An operation of the model.
 #[derive(Debug, Clone)]
-pub(super) enum Deed {
-    /// A disclosure of a key, by an approval or by none.
+pub(super) enum ControlOperation {
+    /// A disclosure of a key, with or without an approval.
     Disclose(u8, Option<u64>),
     Request(u8),
     Decide(u64, bool),
-    /// Quotas of requester and cluster, and whether devices are marked.
+    /// A new policy: the requester quota, the cluster quota, and whether dual control is enabled.
     Policy(u32, u32, bool),
     Propose(u64),
     Confirm(u64),
@@ -34,9 +35,9 @@ pub(super) enum Deed {
     ApplyDue,
 }
 
-/// By what a disclosure was allowed.
+/// The basis on which a disclosure was allowed.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub(super) enum By {
+pub(super) enum DisclosureBasis {
     Quota,
     Approval(u64),
     MassRecovery,
@@ -47,14 +48,14 @@ pub(super) struct Disclosed {
     pub(super) who: usize,
     pub(super) key: u8,
     pub(super) at: u64,
-    pub(super) by: By,
-    /// Quotas that were in force.
+    pub(super) by: DisclosureBasis,
+    /// The quotas that were in force.
     pub(super) quotas: (u32, u32),
     pub(super) marked: bool,
 }
 
 #[derive(Debug, Clone)]
-pub(super) struct Asked {
+pub(super) struct ModelApproval {
     pub(super) who: usize,
     pub(super) key: u8,
     pub(super) end: u64,
@@ -68,7 +69,7 @@ pub(super) struct Proposal {
     pub(super) by: usize,
     pub(super) at: u64,
     pub(super) duration: u64,
-    /// By whom, and from when to when quotas are lifted.
+    /// The confirming administrator, and the start and end of the suspension of quotas.
     pub(super) on: Option<(usize, u64, u64)>,
     pub(super) ended: bool,
 }
@@ -85,7 +86,7 @@ pub(super) struct PendingPolicy {
 pub(super) struct Model {
     pub(super) now: u64,
     pub(super) disclosed: Vec<Disclosed>,
-    pub(super) asked: Vec<Asked>,
+    pub(super) requested: Vec<ModelApproval>,
     pub(super) proposals: Vec<Proposal>,
     pub(super) quotas: (u32, u32),
     pub(super) marked: bool,
@@ -100,7 +101,7 @@ impl Model {
         Self {
             now,
             disclosed: Vec::new(),
-            asked: Vec::new(),
+            requested: Vec::new(),
             proposals: Vec::new(),
             quotas: (3, 5),
             marked: true,
@@ -114,26 +115,33 @@ impl Model {
         PEOPLE[who].1.iter().any(|role| roles.contains(role))
     }
 
-    /// Whether it is done, and if not, why.
-    pub(super) fn apply(&mut self, who: usize, time: u64, deed: &Deed) -> Result<(), &'static str> {
+    /// Applies an operation. Returns the reason code if it is rejected.
+    pub(super) fn apply(
+        &mut self,
+        who: usize,
+        time: u64,
+        operation: &ControlOperation,
+    ) -> Result<(), &'static str> {
         self.now = self.now.max(time);
-        let roles: &[Role] = match deed {
-            Deed::Disclose(..) | Deed::Request(_) => &[Role::HelpDesk, Role::AdvancedHelpDesk],
-            Deed::Decide(..) => &[Role::AdvancedHelpDesk, Role::Administrator],
+        let roles: &[Role] = match operation {
+            ControlOperation::Disclose(..) | ControlOperation::Request(_) => {
+                &[Role::HelpDesk, Role::AdvancedHelpDesk]
+            }
+            ControlOperation::Decide(..) => &[Role::AdvancedHelpDesk, Role::Administrator],
             _ => &[Role::Administrator],
         };
         if !Self::may(who, roles) {
             return Err("NOT_GRANTED");
         }
-        match deed {
-            Deed::Disclose(key, approval) => self.disclose(who, *key, *approval),
-            Deed::Request(key) => self.request(who, *key),
-            Deed::Decide(number, approve) => self.decide(who, *number, *approve),
-            Deed::Policy(own, all, marked) => {
+        match operation {
+            ControlOperation::Disclose(key, approval) => self.disclose(who, *key, *approval),
+            ControlOperation::Request(key) => self.request(who, *key),
+            ControlOperation::Decide(number, approve) => self.decide(who, *number, *approve),
+            ControlOperation::Policy(own, all, marked) => {
                 self.propose_policy(who, ((*own, *all), *marked));
                 Ok(())
             }
-            Deed::ApproveChange => {
+            ControlOperation::ApproveChange => {
                 let pending = self.pending.ok_or("UNKNOWN_CHANGE")?;
                 if pending.by == who {
                     return Err("SECOND_PERSON_REQUIRED");
@@ -141,22 +149,22 @@ impl Model {
                 self.set_policy(pending.policy);
                 Ok(())
             }
-            Deed::ApplyDue => {
+            ControlOperation::ApplyDue => {
                 if let Some(due) = self.pending.filter(|one| self.now - one.at >= 24 * HOUR) {
                     self.set_policy(due.policy);
                 }
                 Ok(())
             }
-            Deed::Propose(minutes) => {
-                if self.lifted() {
+            ControlOperation::Propose(minutes) => {
+                if self.is_mass_recovery_active() {
                     return Err("MASS_RECOVERY_ON");
                 }
                 let (at, duration) = (self.now, minutes * MINUTE);
                 self.proposals.push(Proposal { by: who, at, duration, on: None, ended: false });
                 Ok(())
             }
-            Deed::Confirm(number) => self.confirm(who, *number),
-            Deed::End(number) => {
+            ControlOperation::Confirm(number) => self.confirm(who, *number),
+            ControlOperation::End(number) => {
                 let now = self.now;
                 let last = self.last(*number)?;
                 if last.on.is_some_and(|(_, _, to)| to <= now) {
@@ -187,7 +195,7 @@ impl Model {
         self.pending = None;
     }
 
-    pub(super) fn lifted(&self) -> bool {
+    pub(super) fn is_mass_recovery_active(&self) -> bool {
         self.proposals
             .iter()
             .any(|of| of.on.is_some_and(|(_, from, to)| (from..to).contains(&self.now)))
@@ -214,35 +222,42 @@ impl Model {
 
     fn request(&mut self, who: usize, key: u8) -> Result<(), &'static str> {
         let now = self.now;
-        let open = |of: &&Asked| of.who == who && !of.over && of.used == 0 && now < of.end;
-        if self.asked.iter().filter(open).count() >= 20 {
+        let open = |of: &&ModelApproval| of.who == who && !of.over && of.used == 0 && now < of.end;
+        if self.requested.iter().filter(open).count() >= 20 {
             return Err("TOO_MANY_APPROVALS");
         }
         let end = now + 24 * HOUR;
-        self.asked.push(Asked { who, key, end, approved_by: None, over: false, used: 0 });
+        self.requested.push(ModelApproval {
+            who,
+            key,
+            end,
+            approved_by: None,
+            over: false,
+            used: 0,
+        });
         Ok(())
     }
 
-    fn asked(&mut self, number: u64) -> Option<&mut Asked> {
-        self.asked.get_mut(usize::try_from(number).unwrap().checked_sub(1)?)
+    fn requested(&mut self, number: u64) -> Option<&mut ModelApproval> {
+        self.requested.get_mut(usize::try_from(number).unwrap().checked_sub(1)?)
     }
 
     fn decide(&mut self, who: usize, number: u64, approve: bool) -> Result<(), &'static str> {
         let now = self.now;
-        let asked = self.asked(number).ok_or("UNKNOWN_APPROVAL")?;
-        if approve && asked.who == who {
+        let requested = self.requested(number).ok_or("UNKNOWN_APPROVAL")?;
+        if approve && requested.who == who {
             return Err("SECOND_PERSON_REQUIRED");
         }
-        if asked.over || asked.used > 0 || (approve && asked.approved_by.is_some()) {
+        if requested.over || requested.used > 0 || (approve && requested.approved_by.is_some()) {
             return Err("APPROVAL_DECIDED");
         }
-        if now >= asked.end {
+        if now >= requested.end {
             return Err("APPROVAL_EXPIRED");
         }
         if approve {
-            (asked.approved_by, asked.end) = (Some(who), now + HOUR);
+            (requested.approved_by, requested.end) = (Some(who), now + HOUR);
         } else {
-            asked.over = true;
+            requested.over = true;
         }
         Ok(())
     }
@@ -250,43 +265,45 @@ impl Model {
     fn disclose(&mut self, who: usize, key: u8, approval: Option<u64>) -> Result<(), &'static str> {
         let (now, marked) = (self.now, self.marked);
         let by = if let Some(number) = approval {
-            let asked = self.asked(number).ok_or("UNKNOWN_APPROVAL")?;
-            if asked.who != who || asked.key != key {
+            let requested = self.requested(number).ok_or("UNKNOWN_APPROVAL")?;
+            if requested.who != who || requested.key != key {
                 return Err("APPROVAL_MISMATCH");
             }
-            if asked.over {
+            if requested.over {
                 return Err("APPROVAL_DENIED");
             }
-            if asked.used > 0 {
+            if requested.used > 0 {
                 return Err("APPROVAL_USED");
             }
-            if asked.approved_by.is_none() {
+            if requested.approved_by.is_none() {
                 return Err("APPROVAL_PENDING");
             }
-            if now >= asked.end {
+            if now >= requested.end {
                 return Err("APPROVAL_EXPIRED");
             }
-            asked.used += 1;
-            By::Approval(number)
+            requested.used += 1;
+            DisclosureBasis::Approval(number)
         } else if marked && key == KEYS[1] {
             return Err("APPROVAL_REQUIRED");
-        } else if self.lifted() {
-            By::MassRecovery
+        } else if self.is_mass_recovery_active() {
+            DisclosureBasis::MassRecovery
         } else if self.counted(Some(who)) >= self.quotas.0 || self.counted(None) >= self.quotas.1 {
             return Err("QUOTA_EXCEEDED");
         } else {
-            By::Quota
+            DisclosureBasis::Quota
         };
         let quotas = self.quotas;
         self.disclosed.push(Disclosed { who, key, at: now, by, quotas, marked });
         Ok(())
     }
 
-    /// What counts now: the minute that has begun, and sixty before it.
+    /// Counts the disclosures in the current window: the current minute and the sixty before it.
     fn counted(&self, who: Option<usize>) -> u32 {
         let since = (self.now / MINUTE).saturating_sub(60);
         let counts = |of: &&Disclosed| {
-            of.by == By::Quota && who.is_none_or(|who| of.who == who) && of.at / MINUTE >= since
+            of.by == DisclosureBasis::Quota
+                && who.is_none_or(|who| of.who == who)
+                && of.at / MINUTE >= since
         };
         self.disclosed.iter().filter(counts).count() as u32
     }

@@ -1,9 +1,10 @@
-//! The life of a pending change: approval, cancellation, the delay, and what makes it void.
+//! Tests of the lifecycle of a pending change: approval, cancellation, the delay, and what voids
+//! it.
 
 use CommandBody::{ApplyDueChanges, ApproveChange, CancelChange};
 
 use super::*;
-use crate::tests::oidc::{person, sent};
+use crate::tests::oidc::{person, send_with_roles};
 
 fn pending(rig: &Rig) -> Vec<u64> {
     let changes = query::pending_changes(rig.store(), 0, usize::MAX).unwrap();
@@ -16,7 +17,7 @@ fn is_vip(rig: &Rig) -> bool {
 
 /// Returns the last audit records as "actor action outcome: detail".
 fn audited(rig: &Rig, count: u64) -> Vec<String> {
-    let last = rig.machine.heads().audit.sequence;
+    let last = rig.machine.meta().audit.sequence;
     let records = query::audit_records(rig.store(), last + 1 - count, last, usize::MAX).unwrap();
     let line = |record: AuditRecord| {
         let (actor, outcome) = (record.actor.unwrap(), record.outcome.as_str());
@@ -27,7 +28,7 @@ fn audited(rig: &Rig, count: u64) -> Vec<String> {
 
 #[test]
 fn only_another_administrator_approves_a_change_and_only_once() {
-    let mut rig = bounded(marked);
+    let mut rig = rig_with_controls(with_dual_control);
     let id = held(&mut rig, ROOT, remove_from_group(2, "vip"));
     assert_eq!(rig.last_audit().device, Some(device(2)));
     assert_eq!(rig.refuse(operator(ROOT), ApproveChange(id)), Rejection::SecondPersonRequired);
@@ -51,7 +52,7 @@ fn only_another_administrator_approves_a_change_and_only_once() {
 
 #[test]
 fn a_change_takes_effect_after_24_hours_and_not_before() {
-    let mut rig = bounded(marked);
+    let mut rig = rig_with_controls(with_dual_control);
     held(&mut rig, ROOT, remove_from_group(2, "vip"));
     rig.now += 1;
     let later = held(&mut rig, ROOT, grant("rita", Role::HelpDesk));
@@ -71,7 +72,7 @@ fn a_change_takes_effect_after_24_hours_and_not_before() {
 
 #[test]
 fn a_cancelled_change_never_takes_effect_and_a_retry_does_not_revive_it() {
-    let mut rig = bounded(marked);
+    let mut rig = rig_with_controls(with_dual_control);
     for (request, canceller) in [(7, ROOT), (8, RUTH)] {
         let answer = rig.send(operator(ROOT), request, remove_from_group(2, "vip")).outcome;
         let Ok(Accepted::Held(Held { id, .. })) = answer else { panic!("{answer:?}") };
@@ -86,7 +87,7 @@ fn a_cancelled_change_never_takes_effect_and_a_retry_does_not_revive_it() {
 
 #[test]
 fn repeating_a_command_neither_restarts_the_delay_nor_approves_it() {
-    let mut rig = bounded(marked);
+    let mut rig = rig_with_controls(with_dual_control);
     let first = rig.accept(operator(ROOT), remove_from_group(2, "vip"));
     rig.now += HOUR;
     for who in [ROOT, RUTH] {
@@ -96,10 +97,10 @@ fn repeating_a_command_neither_restarts_the_delay_nor_approves_it() {
 }
 
 #[test]
-fn a_change_is_void_for_good_once_its_proposer_is_revoked_or_denied() {
+fn change_is_voided_once_its_proposer_is_revoked_or_denied() {
     let certificate_denial = deny(&DenialSubject::Certificate(fingerprint(7)).to_string());
     for removal in [revoke(ROOT, Role::Administrator), deny("operator/root"), certificate_denial] {
-        let mut rig = bounded(marked);
+        let mut rig = rig_with_controls(with_dual_control);
         let other = held(&mut rig, RUTH, grant("rita", Role::HelpDesk));
         let body = remove_from_group(2, "vip");
         rig.send_with(operator(ROOT), certificate(7), 7, body).outcome.unwrap();
@@ -112,10 +113,10 @@ fn a_change_is_void_for_good_once_its_proposer_is_revoked_or_denied() {
 
 #[test]
 fn an_administrator_by_access_token_is_under_the_same_rule() {
-    let mut rig = bounded(marked);
+    let mut rig = rig_with_controls(with_dual_control);
     for (id, subject) in [(1, "1"), (2, "2")] {
         let body = grant(&format!("desk-{subject}"), Role::HelpDesk);
-        let outcome = sent(&mut rig, person(subject), &[Role::Administrator], id, body);
+        let outcome = send_with_roles(&mut rig, person(subject), &[Role::Administrator], id, body);
         assert!(matches!(outcome, Ok(Accepted::Held(_))), "{outcome:?}");
     }
     rig.accept(operator(ROOT), deny(&person("1").to_string()));
@@ -128,10 +129,10 @@ fn an_administrator_by_access_token_is_under_the_same_rule() {
 
 #[test]
 fn a_later_command_for_the_same_setting_supersedes_a_pending_change() {
-    let mut rig = bounded(marked);
+    let mut rig = rig_with_controls(with_dual_control);
     rig.accept(operator(ROOT), deny("operator/ada"));
     let stricter = set_policy(1, |parts| {
-        marked(parts);
+        with_dual_control(parts);
         parts.requester_hour = 1;
     });
     for (proposed, later) in [
@@ -144,7 +145,8 @@ fn a_later_command_for_the_same_setting_supersedes_a_pending_change() {
         rig.accept(operator(RUTH), later);
         assert!(pending(&rig).is_empty(), "{:?}", audited(&rig, 2));
     }
-    // A replacement has a new number, so that nobody approves it in the belief that it is the old one.
+    // A replacement gets a new number, so that an administrator cannot approve it by mistake for
+    // the old change.
     let narrow = held(&mut rig, ROOT, grant_for("rita", Role::HelpDesk, &["berlin"]));
     let wide = held(&mut rig, ROOT, grant("rita", Role::HelpDesk));
     assert_eq!(pending(&rig), [wide]);
@@ -152,9 +154,9 @@ fn a_later_command_for_the_same_setting_supersedes_a_pending_change() {
 }
 
 #[test]
-fn a_change_that_its_rule_refuses_by_now_is_discarded_with_the_reason() {
-    let mut rig = bounded(marked);
-    let additions = (0..limits::DEVICE_GROUPS).map(|n| add_to_group(2, &format!("site-{n}")));
+fn due_change_that_its_rule_rejects_is_discarded_with_the_reason() {
+    let mut rig = rig_with_controls(with_dual_control);
+    let additions = (0..limits::MAX_DEVICE_GROUPS).map(|n| add_to_group(2, &format!("site-{n}")));
     let mut ids: Vec<_> = additions.map(|body| held(&mut rig, ROOT, body)).collect();
     let last = ids.pop().unwrap();
     for id in ids {
@@ -169,10 +171,10 @@ fn a_change_that_its_rule_refuses_by_now_is_discarded_with_the_reason() {
 
 #[test]
 fn a_restore_discards_pending_changes() {
-    let mut rig = bounded(marked);
+    let mut rig = rig_with_controls(with_dual_control);
     rig.accept(node(1), CommandBody::RaiseVersion(StateVersion::new(2)));
     held(&mut rig, ROOT, remove_from_group(2, "vip"));
-    let state_time = rig.machine.heads().time;
+    let state_time = rig.machine.meta().time;
     rig.now += 48 * HOUR;
     let restore = CommandBody::Restore { detail: name("from a backup"), state_time, devices: 2 };
     rig.accept(operator(ROOT), restore);
@@ -182,8 +184,8 @@ fn a_restore_discards_pending_changes() {
 
 #[test]
 fn at_most_250_changes_are_pending() {
-    let mut rig = bounded(marked);
-    for n in 0..limits::PENDING_CHANGES {
+    let mut rig = rig_with_controls(with_dual_control);
+    for n in 0..limits::MAX_PENDING_CHANGES {
         held(&mut rig, ROOT, grant(&format!("desk-{n}"), Role::HelpDesk));
     }
     let refused = rig.refuse(operator(RUTH), grant("rita", Role::HelpDesk));

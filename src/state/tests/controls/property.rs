@@ -1,35 +1,37 @@
-//! Random interleavings of requests, approvals, disclosures, quotas, mass recoveries and clocks that run back and forth.
+//! Property tests with random interleavings of requests, approvals, disclosures, quotas, mass
+//! recoveries and non-monotonic clocks.
 
 use std::collections::BTreeMap;
 
 use proptest::prelude::*;
 
-use super::model::{By, Deed, KEYS, Model, PEOPLE};
+use super::model::{ControlOperation, DisclosureBasis, KEYS, Model, PEOPLE};
 use super::*;
 
-/// One of the first, or one of the last.
+/// Generates either one of the first numbers, or an offset from the last number.
 fn number() -> impl Strategy<Value = u64> {
     prop_oneof![1 => 0_u64..4, 3 => (0_u64..4).prop_map(|back| u64::MAX - back)]
 }
 
-fn deed() -> impl Strategy<Value = Deed> {
+fn operation() -> impl Strategy<Value = ControlOperation> {
     let key = || prop::sample::select(KEYS.to_vec());
     prop_oneof![
-        8 => key().prop_map(|key| Deed::Disclose(key, None)),
-        8 => (key(), number()).prop_map(|(key, approval)| Deed::Disclose(key, Some(approval))),
-        5 => key().prop_map(Deed::Request),
-        6 => (number(), prop::bool::weighted(0.8)).prop_map(|(of, yes)| Deed::Decide(of, yes)),
-        1 => (1_u32..5, 1_u32..7, any::<bool>()).prop_map(|(a, b, c)| Deed::Policy(a, b, c)),
-        2 => (5_u64..90).prop_map(Deed::Propose),
-        3 => number().prop_map(Deed::Confirm),
-        1 => number().prop_map(Deed::End),
-        1 => Just(Deed::ApproveChange),
-        1 => Just(Deed::ApplyDue),
+        8 => key().prop_map(|key| ControlOperation::Disclose(key, None)),
+        8 => (key(), number()).prop_map(|(key, approval)| ControlOperation::Disclose(key, Some(approval))),
+        5 => key().prop_map(ControlOperation::Request),
+        6 => (number(), prop::bool::weighted(0.8)).prop_map(|(of, yes)| ControlOperation::Decide(of, yes)),
+        1 => (1_u32..5, 1_u32..7, any::<bool>()).prop_map(|(a, b, c)| ControlOperation::Policy(a, b, c)),
+        2 => (5_u64..90).prop_map(ControlOperation::Propose),
+        3 => number().prop_map(ControlOperation::Confirm),
+        1 => number().prop_map(ControlOperation::End),
+        1 => Just(ControlOperation::ApproveChange),
+        1 => Just(ControlOperation::ApplyDue),
     ]
 }
 
-/// A deed of somebody, how far the proposing node's clock moves before it, and whether it comes twice.
-type Step = (usize, i64, Deed, bool);
+/// An actor, the change of the proposing node's clock before the operation, the operation, and
+/// whether it is sent twice.
+type Step = (usize, i64, ControlOperation, bool);
 
 fn step() -> impl Strategy<Value = Step> {
     let tick = prop_oneof![
@@ -38,64 +40,67 @@ fn step() -> impl Strategy<Value = Step> {
         6 => 60_000_i64..5_000_000,
         1 => Just(25 * 3_600_000_i64),
     ];
-    (0..PEOPLE.len(), tick, deed(), prop::bool::weighted(0.1))
+    (0..PEOPLE.len(), tick, operation(), prop::bool::weighted(0.1))
 }
 
-/// A number from the end, once it is known how many there are.
+/// Resolves an offset from the end, once the number of items is known.
 fn resolve(number: u64, last: usize) -> u64 {
     let last = last as u64;
     if number < 4 { number } else { last.saturating_sub(u64::MAX - number) }
 }
 
-/// Whoever can do it does it, mostly.
-fn fitting(who: usize, deed: &Deed, model: &Model) -> usize {
-    match deed {
-        Deed::Disclose(_, Some(number)) if who != 3 => {
+/// Chooses an actor that is usually permitted to perform the operation.
+fn suitable_actor(who: usize, operation: &ControlOperation, model: &Model) -> usize {
+    match operation {
+        ControlOperation::Disclose(_, Some(number)) if who != 3 => {
             let asked =
-                usize::try_from(*number).ok().and_then(|n| model.asked.get(n.checked_sub(1)?));
+                usize::try_from(*number).ok().and_then(|n| model.requested.get(n.checked_sub(1)?));
             asked.map_or(who, |asked| asked.who)
         }
-        Deed::Disclose(..) | Deed::Request(_) => [0, 1, 4, 0, 4][who],
-        Deed::Decide(..) => [1, 1, 2, 3, 4][who],
+        ControlOperation::Disclose(..) | ControlOperation::Request(_) => [0, 1, 4, 0, 4][who],
+        ControlOperation::Decide(..) => [1, 1, 2, 3, 4][who],
         _ => [2, 3, 2, 3, 4][who],
     }
 }
 
-fn body(deed: &Deed, model: &Model) -> CommandBody {
-    match deed {
-        Deed::Disclose(key, None) => by_hugo(*key),
-        Deed::Disclose(key, Some(0)) => by_hugo(*key),
-        Deed::Disclose(key, Some(number)) => disclose_by(*key, *number),
-        Deed::Request(key) => request_approval(*key),
-        Deed::Decide(number, approve) => decide_approval((*number).max(1), *approve),
-        Deed::Policy(own, all, mark) => set_policy(model.revision, |parts| {
+fn body(operation: &ControlOperation, model: &Model) -> CommandBody {
+    match operation {
+        ControlOperation::Disclose(key, None) => by_hugo(*key),
+        ControlOperation::Disclose(key, Some(0)) => by_hugo(*key),
+        ControlOperation::Disclose(key, Some(number)) => disclose_by(*key, *number),
+        ControlOperation::Request(key) => request_approval(*key),
+        ControlOperation::Decide(number, approve) => decide_approval((*number).max(1), *approve),
+        ControlOperation::Policy(own, all, mark) => set_policy(model.revision, |parts| {
             (parts.requester_hour, parts.cluster_hour) = (*own, *all);
             if *mark {
-                marked(parts);
+                with_dual_control(parts);
             }
         }),
-        Deed::Propose(minutes) => propose_mass_recovery(*minutes),
-        Deed::Confirm(number) => CommandBody::ConfirmMassRecovery(*number),
-        Deed::End(number) => CommandBody::EndMassRecovery(*number),
-        Deed::ApproveChange => CommandBody::ApproveChange(model.changes),
-        Deed::ApplyDue => CommandBody::ApplyDueChanges,
+        ControlOperation::Propose(minutes) => propose_mass_recovery(*minutes),
+        ControlOperation::Confirm(number) => CommandBody::ConfirmMassRecovery(*number),
+        ControlOperation::End(number) => CommandBody::EndMassRecovery(*number),
+        ControlOperation::ApproveChange => CommandBody::ApproveChange(model.changes),
+        ControlOperation::ApplyDue => CommandBody::ApplyDueChanges,
     }
 }
 
-fn resolved(deed: &Deed, model: &Model) -> Deed {
-    let (asked, proposals) = (model.asked.len(), model.proposals.len());
-    match deed {
-        Deed::Disclose(key, Some(number)) => {
-            // Mostly the key that was asked for.
+fn resolved(operation: &ControlOperation, model: &Model) -> ControlOperation {
+    let (asked, proposals) = (model.requested.len(), model.proposals.len());
+    match operation {
+        ControlOperation::Disclose(key, Some(number)) => {
+            // Usually pick the key for which the approval was requested.
             let right = *number > u64::MAX - 3;
             let number = resolve(*number, asked);
-            let of = usize::try_from(number).ok().and_then(|n| model.asked.get(n.checked_sub(1)?));
+            let of =
+                usize::try_from(number).ok().and_then(|n| model.requested.get(n.checked_sub(1)?));
             let key = of.filter(|_| right).map_or(*key, |of| of.key);
-            Deed::Disclose(key, Some(number).filter(|number| *number > 0))
+            ControlOperation::Disclose(key, Some(number).filter(|number| *number > 0))
         }
-        Deed::Decide(number, approve) => Deed::Decide(resolve(*number, asked).max(1), *approve),
-        Deed::Confirm(number) => Deed::Confirm(resolve(*number, proposals)),
-        Deed::End(number) => Deed::End(resolve(*number, proposals)),
+        ControlOperation::Decide(number, approve) => {
+            ControlOperation::Decide(resolve(*number, asked).max(1), *approve)
+        }
+        ControlOperation::Confirm(number) => ControlOperation::Confirm(resolve(*number, proposals)),
+        ControlOperation::End(number) => ControlOperation::End(resolve(*number, proposals)),
         other => other.clone(),
     }
 }
@@ -107,7 +112,7 @@ fn set_up() -> Vec<(Actor, CommandBody)> {
     }
     let first = |parts: &mut PolicyParts| {
         (parts.requester_hour, parts.cluster_hour) = (3, 5);
-        marked(parts);
+        with_dual_control(parts);
     };
     bodies.extend([
         (operator(ROOT), agent_ca(1, 1)),
@@ -120,11 +125,12 @@ fn set_up() -> Vec<(Actor, CommandBody)> {
     bodies
 }
 
-const BEGIN: u64 = 500_000 * HOUR;
+const START_MS: u64 = 500_000 * HOUR;
 
-/// Runs the steps past the model: the log, and what the model expects of each entry after the set-up.
+/// Runs the steps on the model. Returns the model, the log, and the expected outcome of each entry
+/// after the setup.
 fn run_model(steps: &[Step]) -> (Model, Vec<Entry>, Vec<Result<(), &'static str>>) {
-    let (mut model, mut expected) = (Model::new(BEGIN), Vec::new());
+    let (mut model, mut expected) = (Model::new(START_MS), Vec::new());
     let mut log = Vec::new();
     let mut add = |actor, body, time| {
         let request_id = request(log.len() as u64 + 1);
@@ -140,48 +146,54 @@ fn run_model(steps: &[Step]) -> (Model, Vec<Entry>, Vec<Result<(), &'static str>
         log.push(Entry::Command(codec::encode_command(&command)));
     };
     for (actor, body) in set_up() {
-        add(actor, body, BEGIN);
+        add(actor, body, START_MS);
     }
-    let mut clock = BEGIN;
-    for (who, tick, deed, twice) in steps {
+    let mut clock = START_MS;
+    for (who, tick, operation, twice) in steps {
         clock = clock.saturating_add_signed(*tick);
         for _ in 0..=u8::from(*twice) {
-            let deed = resolved(deed, &model);
-            let who = fitting(*who, &deed, &model);
-            let actor =
-                if matches!(deed, Deed::ApplyDue) { node(1) } else { operator(PEOPLE[who].0) };
-            add(actor, body(&deed, &model), clock);
-            expected.push(model.apply(who, clock, &deed));
+            let operation = resolved(operation, &model);
+            let who = suitable_actor(*who, &operation, &model);
+            let actor = if matches!(operation, ControlOperation::ApplyDue) {
+                node(1)
+            } else {
+                operator(PEOPLE[who].0)
+            };
+            add(actor, body(&operation, &model), clock);
+            expected.push(model.apply(who, clock, &operation));
         }
     }
     (model, log, expected)
 }
 
-/// What must never be, whatever the rules are in detail.
-fn check_promises(model: &Model) {
+/// Checks the invariants that must hold regardless of the details of the rules.
+fn check_invariants(model: &Model) {
     let all = &model.disclosed;
     for (n, one) in all.iter().enumerate() {
         let before = |who: Option<usize>| {
             let within = |of: &&model::Disclosed| {
-                of.by == By::Quota && one.at - of.at < HOUR && who.is_none_or(|who| of.who == who)
+                of.by == DisclosureBasis::Quota
+                    && one.at - of.at < HOUR
+                    && who.is_none_or(|who| of.who == who)
             };
             all[..=n].iter().filter(within).count() as u32
         };
         match one.by {
-            By::Quota => {
+            DisclosureBasis::Quota => {
                 assert!(before(Some(one.who)) <= one.quotas.0, "{one:?}");
                 assert!(before(None) <= one.quotas.1, "{one:?}");
                 assert!(!(one.marked && one.key == KEYS[1]), "{one:?}");
             }
-            By::Approval(number) => {
-                let asked = &model.asked[usize::try_from(number).unwrap() - 1];
+            DisclosureBasis::Approval(number) => {
+                let asked = &model.requested[usize::try_from(number).unwrap() - 1];
                 assert_eq!((asked.who, asked.key, asked.used), (one.who, one.key, 1));
                 assert!(asked.approved_by.is_some_and(|by| by != one.who), "{asked:?}");
                 assert!(one.at < asked.end, "{one:?} {asked:?}");
             }
-            By::MassRecovery => {
+            DisclosureBasis::MassRecovery => {
                 let on = |of: &model::Proposal| {
-                    // What was disclosed in the very millisecond of its end came before it in the log.
+                    // A disclosure in the same millisecond as the end of the mass recovery preceded
+                    // the end in the log.
                     let within =
                         |from, to| from <= one.at && (one.at < to || of.ended && one.at == to);
                     of.on.is_some_and(|(by, from, to)| by != of.by && within(from, to))
@@ -193,8 +205,8 @@ fn check_promises(model: &Model) {
     }
 }
 
-/// The records of disclosures that were made, as the chain has them: who, of which key, and by what.
-fn on_record(store: &MemoryStore) -> Vec<(String, ProtectorId, String)> {
+/// Returns the successful disclosures in the audit log: the actor, the key and the detail.
+fn audited_disclosures(store: &MemoryStore) -> Vec<(String, ProtectorId, String)> {
     let records = query::audit_records(store, 0, u64::MAX, usize::MAX).unwrap();
     let made = records.into_iter().filter(|record| {
         record.action == AuditAction::Disclose && record.outcome == AuditOutcome::Ok
@@ -207,17 +219,19 @@ fn on_record(store: &MemoryStore) -> Vec<(String, ProtectorId, String)> {
 }
 
 fn check_record(store: &MemoryStore, model: &Model) {
-    let found = on_record(store);
+    let found = audited_disclosures(store);
     assert_eq!(found.len(), model.disclosed.len());
     for ((who, key, detail), one) in found.iter().zip(&model.disclosed) {
         assert_eq!((who, *key), (&format!("operator/{}", PEOPLE[one.who].0), protector(one.key)));
         match one.by {
-            By::Quota => assert_eq!(detail, ""),
-            By::Approval(number) => {
+            DisclosureBasis::Quota => assert_eq!(detail, ""),
+            DisclosureBasis::Approval(number) => {
                 let begins = format!("approval {number} by operator/");
                 assert!(detail.starts_with(&begins), "{detail}");
             }
-            By::MassRecovery => assert!(detail.starts_with("mass recovery "), "{detail}"),
+            DisclosureBasis::MassRecovery => {
+                assert!(detail.starts_with("mass recovery "), "{detail}")
+            }
         }
     }
 }
@@ -231,7 +245,7 @@ fn machine(store: MemoryStore) -> Machine<MemoryStore> {
     Machine::open(std::sync::Arc::new(store)).unwrap()
 }
 
-/// A store with the same records, as a snapshot brings them.
+/// Returns a store with the same records, as if a snapshot had been installed.
 fn restored(from: &MemoryStore) -> MemoryStore {
     let store = MemoryStore::default();
     let records = from.records().into_iter();
@@ -254,15 +268,15 @@ fn check(steps: &[Step], cuts: &[usize], restore_at: prop::sample::Index) {
     }
     for (n, answer) in answers.iter().enumerate() {
         let found = answer.outcome.as_ref().map(|_| ()).map_err(Rejection::reason);
-        let wanted = n.checked_sub(before).map_or(Ok(()), |n| expected[n]);
-        assert_eq!(found, wanted, "entry {n}");
+        let expected_outcome = n.checked_sub(before).map_or(Ok(()), |n| expected[n]);
+        assert_eq!(found, expected_outcome, "entry {n}");
     }
-    check_promises(&model);
+    check_invariants(&model);
     check_record(single.store(), &model);
-    let heads = single.heads();
-    assert_eq!(Digest::recount(single.store().records()), (heads.sum, heads.records));
+    let meta = single.meta();
+    assert_eq!(Digest::recount(single.store().records()), (meta.sum, meta.records));
     assert_eq!(
-        heads.approvals_kept,
+        meta.approvals_kept,
         query::approvals(single.store().as_ref(), None, usize::MAX).unwrap().len() as u64
     );
 
@@ -281,7 +295,7 @@ fn check(steps: &[Step], cuts: &[usize], restore_at: prop::sample::Index) {
     assert_eq!(tail, answers[restore_at..]);
     for replica in [&batched, &late] {
         assert_eq!(replica.store().records(), single.store().records());
-        assert_eq!(replica.heads().state_digest(), single.heads().state_digest());
+        assert_eq!(replica.meta().state_digest(), single.meta().state_digest());
     }
 }
 
@@ -294,7 +308,7 @@ proptest! {
     })]
 
     #[test]
-    fn never_more_is_disclosed_than_quotas_approvals_and_mass_recoveries_allow(
+    fn disclosures_never_exceed_quotas_approvals_and_mass_recoveries(
         steps in prop::collection::vec(step(), 1..80),
         cuts in prop::collection::vec(1_usize..12, 1..8),
         restore_at: prop::sample::Index,
@@ -303,9 +317,10 @@ proptest! {
     }
 }
 
-/// The sequences would show little if nearly all were refused for the same reason.
+/// Checks the generator's coverage. The sequences would test little if nearly all steps were
+/// rejected for the same reason.
 #[test]
-fn random_sequences_disclose_in_each_way_and_are_refused_for_each_reason() {
+fn random_sequences_cover_every_clearance_and_rejection() {
     use prop::strategy::ValueTree as _;
     let mut runner = prop::test_runner::TestRunner::deterministic();
     let steps = prop::collection::vec(step(), 60..80);
@@ -315,9 +330,9 @@ fn random_sequences_disclose_in_each_way_and_are_refused_for_each_reason() {
         let (model, _, expected) = run_model(&steps);
         for one in &model.disclosed {
             let by = match one.by {
-                By::Quota => "by quota",
-                By::Approval(_) => "by approval",
-                By::MassRecovery => "by mass recovery",
+                DisclosureBasis::Quota => "by quota",
+                DisclosureBasis::Approval(_) => "by approval",
+                DisclosureBasis::MassRecovery => "by mass recovery",
             };
             *seen.entry(by).or_default() += 1;
         }

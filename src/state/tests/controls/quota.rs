@@ -1,4 +1,4 @@
-//! How many disclosures there may be.
+//! Tests of the disclosure quotas.
 
 use super::*;
 
@@ -15,8 +15,8 @@ fn a_cluster_begins_with_the_policy_of_its_bootstrap() {
 }
 
 #[test]
-fn each_quota_refuses_by_its_own_name_and_says_when_there_is_room() {
-    let mut rig = bounded(small);
+fn each_quota_reports_its_scope_and_when_capacity_returns() {
+    let mut rig = rig_with_controls(small);
     rig.now = 500_000 * HOUR;
     for _ in 0..3 {
         rig.accept(operator(HUGO), by_hugo(1));
@@ -39,8 +39,8 @@ fn each_quota_refuses_by_its_own_name_and_says_when_there_is_room() {
 }
 
 #[test]
-fn what_is_refused_and_what_is_repeated_is_not_counted() {
-    let mut rig = bounded(small);
+fn rejected_and_repeated_disclosures_are_not_counted() {
+    let mut rig = rig_with_controls(small);
     rig.send(operator(HUGO), 7, by_hugo(1)).outcome.unwrap();
     for _ in 0..5 {
         let again = rig.send(operator(HUGO), 7, by_hugo(1)).outcome.unwrap();
@@ -53,8 +53,8 @@ fn what_is_refused_and_what_is_repeated_is_not_counted() {
 }
 
 #[test]
-fn a_window_does_not_begin_anew_so_that_two_quotas_meet_at_its_end() {
-    let mut rig = bounded(|parts| parts.requester_hour = 4);
+fn sliding_window_prevents_a_double_quota_at_the_boundary() {
+    let mut rig = rig_with_controls(|parts| parts.requester_hour = 4);
     let start = 500_000 * HOUR + 30 * MINUTE;
     rig.now = start;
     rig.accept(operator(HUGO), by_hugo(1));
@@ -68,11 +68,11 @@ fn a_window_does_not_begin_anew_so_that_two_quotas_meet_at_its_end() {
 }
 
 #[test]
-fn a_node_whose_clock_is_behind_opens_no_quota_whoever_proposes_in_between() {
-    let mut rig = bounded(|parts| parts.requester_hour = 3);
+fn node_with_a_slow_clock_does_not_reset_a_quota() {
+    let mut rig = rig_with_controls(|parts| parts.requester_hour = 3);
     let now = 500_000 * HOUR;
     for n in 0..3 {
-        // One node is right, one an hour behind.
+        // One node's clock is correct, and the other's is an hour behind.
         rig.now = if n % 2 == 0 { now } else { now - HOUR };
         rig.accept(operator(HUGO), by_hugo(1));
     }
@@ -80,33 +80,33 @@ fn a_node_whose_clock_is_behind_opens_no_quota_whoever_proposes_in_between() {
         rig.now = now - behind;
         let refused = rig.refuse(operator(HUGO), by_hugo(1));
         assert_eq!(quota_of(&refused).2, now + HOUR + MINUTE);
-        assert_eq!(rig.machine.heads().time, at(now));
+        assert_eq!(rig.machine.meta().time, at(now));
     }
 }
 
 #[test]
-fn administrators_alone_set_the_policy_and_nobody_unsets_what_they_have_not_seen() {
-    let mut rig = bounded(small);
+fn only_administrators_set_the_policy_and_stale_revisions_fail() {
+    let mut rig = rig_with_controls(small);
     for who in [HUGO, ADA, ODO] {
         let refused = rig.refuse(operator(who), set_policy(1, |_| {}));
         assert!(matches!(refused, Rejection::NotGranted { .. }), "{who}: {refused}");
     }
     let refused = rig.refuse(operator(RUTH), set_policy(0, |_| {}));
     assert_eq!(refused, Rejection::PolicyChanged(1));
-    let changed = rig.accept(operator(RUTH), set_policy(1, marked));
+    let changed = rig.accept(operator(RUTH), set_policy(1, with_dual_control));
     assert_eq!(changed, Accepted::Done { changed: true });
     let record = rig.last_audit();
     assert_eq!(record.action, AuditAction::DisclosurePolicy);
     assert!(record.detail.as_str().ends_with("dual control for vip"), "{}", record.detail);
-    let same = rig.accept(operator(ROOT), set_policy(2, marked));
+    let same = rig.accept(operator(ROOT), set_policy(2, with_dual_control));
     assert_eq!(same, Accepted::Done { changed: false });
     let found = query::disclosure_policy(rig.store()).unwrap().unwrap();
     assert_eq!((found.revision, found.set_by), (2, operator(RUTH)));
 }
 
 #[test]
-fn a_lower_quota_counts_what_was_disclosed_before_it() {
-    let mut rig = bounded(|_| {});
+fn lowered_quota_counts_earlier_disclosures() {
+    let mut rig = rig_with_controls(|_| {});
     for _ in 0..10 {
         rig.accept(operator(HUGO), by_hugo(1));
     }

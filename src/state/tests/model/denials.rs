@@ -1,9 +1,9 @@
-//! The deny-list, naively.
+//! The reference model of the deny-list.
 
 use super::*;
 
 impl Model {
-    pub(super) fn is_denied(&self, actor: &Actor, shown: Option<ShownCertificate>) -> bool {
+    pub(super) fn is_denied(&self, actor: &Actor, shown: Option<PresentedCertificate>) -> bool {
         self.denied.keys().any(|subject| match subject {
             DenialSubject::Identity(denied) => denied == actor,
             DenialSubject::Certificate(denied) => shown.is_some_and(|c| c.fingerprint == *denied),
@@ -15,22 +15,22 @@ impl Model {
         self.denied.contains_key(&DenialSubject::AgentCa(agent_ca))
     }
 
-    /// Whether anybody but one may administer by these grants, and is not denied.
-    pub(super) fn administers(
+    /// Returns true if these grants include an administrator, other than `except`, who is not denied.
+    pub(super) fn has_administrator(
         &self,
-        grants: &BTreeMap<(String, Role), Reach>,
-        but: Option<&str>,
+        grants: &BTreeMap<(String, Role), DeviceScope>,
+        except: Option<&str>,
     ) -> bool {
         grants.keys().any(|(name, role)| {
             *role == Role::Administrator
-                && Some(name.as_str()) != but
+                && Some(name.as_str()) != except
                 && !self.is_denied(&Actor::Operator(name.parse().unwrap()), None)
         })
     }
 
     pub(super) fn refuse_denied(&self, command: &Command) -> Result<(), Rejection> {
         let again = matches!(command.body, CommandBody::Deny { .. })
-            && matches!(self.seen(command), Seen::Same(_));
+            && matches!(self.seen(command), RequestMatch::Same(_));
         if !again && self.is_denied(&command.actor, command.certificate) {
             return Err(Rejection::CertificateDenied(command.actor.clone()));
         }
@@ -41,7 +41,7 @@ impl Model {
         Ok(())
     }
 
-    /// Denies for a reason, or allows.
+    /// Denies the subject if a reason is given, and otherwise allows it.
     pub(super) fn deny(
         &mut self,
         position: Position,
@@ -54,12 +54,14 @@ impl Model {
             None => (AuditAction::Allow, "allow"),
         };
         match self.seen(command) {
-            Seen::Same(n) => return Ok(Accepted::Done { changed: self.requests[n].changed }),
-            Seen::Other => {
-                self.need(command, &[Role::Administrator], action)?;
+            RequestMatch::Same(n) => {
+                return Ok(Accepted::Done { changed: self.requests[n].changed });
+            }
+            RequestMatch::Other => {
+                self.require_role(command, &[Role::Administrator], action)?;
                 return Err(Rejection::RequestIdReused);
             }
-            Seen::New => self.need(command, &[Role::Administrator], action)?,
+            RequestMatch::New => self.require_role(command, &[Role::Administrator], action)?,
         }
         let known = self.denied.contains_key(subject);
         let changed = known != reason.is_some();
@@ -75,7 +77,8 @@ impl Model {
     }
 
     fn may_be_denied(&self, command: &Command, subject: &DenialSubject) -> Result<(), Rejection> {
-        let alone = |name: &OperatorName| !self.administers(&self.grants, Some(name.as_str()));
+        let alone =
+            |name: &OperatorName| !self.has_administrator(&self.grants, Some(name.as_str()));
         match (subject, &command.actor) {
             (DenialSubject::Identity(Actor::Operator(name)), _) if alone(name) => {
                 Err(Rejection::LastAdministrator)

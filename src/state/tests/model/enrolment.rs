@@ -1,4 +1,4 @@
-//! Enrolment, naively.
+//! The reference model of enrolment.
 
 use super::*;
 
@@ -20,7 +20,7 @@ pub(in crate::tests) struct ModelEnrolment {
     request: RequestId,
     /// The newest installation.
     current: ModelInstallation,
-    /// The installations before it, the newest first.
+    /// The earlier installations, newest first.
     replaced: Vec<ModelInstallation>,
 }
 
@@ -29,7 +29,7 @@ struct ModelInstallation {
     id: Fingerprint,
     certificates: Vec<Fingerprint>,
     group: Option<GroupName>,
-    /// Whether it has reported since it was replaced.
+    /// Whether the installation has reported since it was replaced.
     reported: bool,
 }
 
@@ -59,12 +59,12 @@ impl ModelEnrolment {
 }
 
 impl Model {
-    /// The newest certificate of a device.
+    /// Returns the newest certificate of a device.
     pub(in crate::tests) fn newest_certificate(&self, d: DeviceId) -> Option<Fingerprint> {
         self.enrolments.get(&d).map(|known| Fingerprint::of(&known.certificate.der))
     }
 
-    /// Any certificate that a device got, the newest first.
+    /// Returns the `n`th certificate issued to a device, counting from the newest.
     pub(in crate::tests) fn certificate_of(&self, d: DeviceId, n: u8) -> Option<Fingerprint> {
         let known = self.enrolments.get(&d)?;
         known.all().flat_map(|one| &one.certificates).nth(n.into()).copied()
@@ -105,8 +105,9 @@ impl Model {
         self.enrolments.get(&d).is_some_and(|known| !known.replaced.is_empty())
     }
 
-    /// Whether a report shows that two machines go by one id: somebody else has reported though their enrolment was replaced.
-    pub(super) fn shows_another(&mut self, command: &Command, d: DeviceId) -> bool {
+    /// Returns true if a report reveals that two machines share the id: another installation has
+    /// reported although its enrolment was replaced.
+    pub(super) fn reveals_shared_id(&mut self, command: &Command, d: DeviceId) -> bool {
         let known = self.enrolments.get_mut(&d);
         let (Some(shown), Some(known)) = (command.certificate, known) else { return false };
         let is_own = |one: &ModelInstallation| one.certificates.contains(&shown.fingerprint);
@@ -123,7 +124,7 @@ impl Model {
     }
 
     fn administrator(&self, command: &Command, action: AuditAction) -> Result<(), Rejection> {
-        self.need(command, &[Role::Administrator], action)
+        self.require_role(command, &[Role::Administrator], action)
     }
 
     pub(super) fn create_agent_ca(
@@ -134,7 +135,7 @@ impl Model {
     ) -> Outcome {
         let ca = &new.ca;
         let known = self.agent_cas.iter().any(|known| known.number == ca.number);
-        if !matches!(self.seen(command), Seen::New) {
+        if !matches!(self.seen(command), RequestMatch::New) {
             return if known {
                 Ok(Accepted::Done { changed: false })
             } else {
@@ -162,21 +163,22 @@ impl Model {
         Ok(Accepted::Done { changed: true })
     }
 
-    /// A repeated answer, or none if it is new and permitted.
-    fn answered(
+    /// Returns the original response to a repeated request, or `None` if the request is new and
+    /// permitted.
+    fn replay_or_require_administrator(
         &self,
         command: &Command,
         action: AuditAction,
     ) -> Result<Option<Accepted>, Rejection> {
         match self.seen(command) {
-            Seen::Same(n) => {
+            RequestMatch::Same(n) => {
                 return Ok(Some(Accepted::Done { changed: self.requests[n].changed }));
             }
-            Seen::Other => {
+            RequestMatch::Other => {
                 self.administrator(command, action)?;
                 return Err(Rejection::RequestIdReused);
             }
-            Seen::New => self.administrator(command, action)?,
+            RequestMatch::New => self.administrator(command, action)?,
         }
         Ok(None)
     }
@@ -187,7 +189,9 @@ impl Model {
         command: &Command,
         issue: &IssueToken,
     ) -> Outcome {
-        if let Some(answer) = self.answered(command, AuditAction::TokenIssue)? {
+        if let Some(answer) =
+            self.replay_or_require_administrator(command, AuditAction::TokenIssue)?
+        {
             return Ok(answer);
         }
         if self.tokens.iter().any(|token| token.id == issue.id) {
@@ -212,7 +216,9 @@ impl Model {
         command: &Command,
         id: TokenId,
     ) -> Outcome {
-        if let Some(answer) = self.answered(command, AuditAction::TokenRevoke)? {
+        if let Some(answer) =
+            self.replay_or_require_administrator(command, AuditAction::TokenRevoke)?
+        {
             return Ok(answer);
         }
         let token = self.tokens.iter_mut().find(|token| token.id == id);
@@ -247,7 +253,7 @@ impl Model {
             return Err(Rejection::NotGranted { actor, action: AuditAction::Enrol });
         }
         let right = |token: &ModelToken| token.id == e.token && token.digest == e.token_digest;
-        let place = self.tokens.iter().position(right).ok_or(Rejection::UnknownToken)?;
+        let token_index = self.tokens.iter().position(right).ok_or(Rejection::UnknownToken)?;
         let itself = Actor::Agent(e.device);
         if self.denied.contains_key(&DenialSubject::Identity(itself.clone())) {
             return Err(Rejection::CertificateDenied(itself));
@@ -263,7 +269,7 @@ impl Model {
             }
             return self.repeated(position, command, known, "enrol");
         }
-        let token = &self.tokens[place];
+        let token = &self.tokens[token_index];
         if matches!(token.binding, TokenBinding::Device(own) if own != e.device) {
             return Err(Rejection::TokenForeignDevice);
         }
@@ -279,17 +285,17 @@ impl Model {
         if self.is_shared(e.device) {
             return Err(Rejection::DeviceIdShared);
         }
-        self.must_have_signed(e.certificate.agent_ca)?;
+        self.check_agent_ca(e.certificate.agent_ca)?;
         let mut group = None;
         if let TokenBinding::Group { name, .. } = token.binding.clone() {
-            self.room_for(e.device, &name)?;
+            self.check_group_limit(e.device, &name)?;
             let groups = self.token_groups.entry(e.device).or_default();
             if !groups.contains(&name) {
                 groups.push(name.clone());
             }
             group = Some(name);
         }
-        self.tokens[place].used += 1;
+        self.tokens[token_index].used += 1;
         let writer = self.devices.get(&e.device).and_then(|device| device.writer);
         let replaced = match &known {
             Some(known) => known.replace(),
@@ -308,13 +314,13 @@ impl Model {
         self.enrolments.insert(e.device, enrolment);
         let action = if again { "enrol-again" } else { "enrol" };
         self.log(position, command, action, "ok", None, None);
-        Ok(got(&e.certificate, again))
+        Ok(enrolled_response(&e.certificate, again))
     }
 
     pub(super) fn renew(&mut self, position: Position, command: &Command, r: &Renew) -> Outcome {
         match &command.actor {
             Actor::Agent(own) if *own == r.device => {}
-            // That it gets an id of its own is in tests/identity.
+            // Moving to a new id is tested in tests/identity.
             Actor::Agent(shared) if self.is_shared(*shared) => {
                 return Err(Rejection::UnknownCertificate);
             }
@@ -364,7 +370,7 @@ impl Model {
         if self.time < due && !moves {
             return Err(Rejection::RenewalTooEarly(Timestamp::from_millis(due)));
         }
-        self.must_have_signed(r.certificate.agent_ca)?;
+        self.check_agent_ca(r.certificate.agent_ca)?;
         let enrolment = ModelEnrolment {
             certificate: r.certificate.clone(),
             token,
@@ -376,7 +382,7 @@ impl Model {
         self.enrolments.insert(r.device, enrolment);
         self.count_again(r.device, again);
         self.log(position, command, if again { "enrol-again" } else { "renew" }, "ok", None, None);
-        Ok(got(&r.certificate, false))
+        Ok(enrolled_response(&r.certificate, false))
     }
 
     fn count_again(&mut self, d: DeviceId, again: bool) {
@@ -386,7 +392,7 @@ impl Model {
         }
     }
 
-    fn must_have_signed(&self, number: u32) -> Result<(), Rejection> {
+    fn check_agent_ca(&self, number: u32) -> Result<(), Rejection> {
         let known = self.agent_cas.iter().any(|ca| ca.number == number);
         if known && !self.withdrawn(number) {
             Ok(())
@@ -396,7 +402,7 @@ impl Model {
     }
 }
 
-fn got(certificate: &DeviceCertificate, again: bool) -> Accepted {
+fn enrolled_response(certificate: &DeviceCertificate, again: bool) -> Accepted {
     Accepted::Enrolled(Enrolled {
         certificate: certificate.der.clone(),
         not_after: certificate.not_after,

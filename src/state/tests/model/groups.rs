@@ -1,16 +1,20 @@
-//! Groups of devices, naively: those that administrators assign, and those of tokens.
+//! The reference model of device groups, both assigned by administrators and created by tokens.
 
 use super::*;
 
 impl Model {
-    /// What is not in any is in the empty set.
+    /// Returns a device's groups; empty for an unknown device.
     pub(in crate::tests) fn groups_of(&self, device: DeviceId) -> BTreeSet<GroupName> {
         let mut groups = self.groups.get(&device).cloned().unwrap_or_default();
         groups.extend(self.token_groups.get(&device).cloned().unwrap_or_default());
         groups
     }
 
-    pub(super) fn room_for(&self, device: DeviceId, group: &GroupName) -> Result<(), Rejection> {
+    pub(super) fn check_group_limit(
+        &self,
+        device: DeviceId,
+        group: &GroupName,
+    ) -> Result<(), Rejection> {
         let groups = self.groups_of(device);
         if groups.contains(group) || groups.len() < 16 {
             Ok(())
@@ -19,7 +23,7 @@ impl Model {
         }
     }
 
-    /// Puts a device into a group, or takes it out.
+    /// Adds a device to a group, or removes it.
     pub(super) fn regroup(
         &mut self,
         position: Position,
@@ -32,11 +36,11 @@ impl Model {
         } else {
             (AuditAction::GroupRemove, "group-remove")
         };
-        if let Some(answer) = self.answered_to(command, &[Role::Administrator], action)? {
+        if let Some(answer) = self.replay_or_authorize(command, &[Role::Administrator], action)? {
             return Ok(answer);
         }
         if into {
-            self.room_for(device, group)?;
+            self.check_group_limit(device, group)?;
         }
         let groups = self.groups.entry(device).or_default();
         let mut changed = if into { groups.insert(group.clone()) } else { groups.remove(group) };
@@ -56,8 +60,13 @@ impl Model {
         Ok(Accepted::Done { changed })
     }
 
-    /// Whether one of these roles of an actor is for a device.
-    pub(super) fn reaches(&self, command: &Command, roles: &[Role], device: DeviceId) -> bool {
+    /// Returns true if one of these roles of the actor covers the device.
+    pub(super) fn covers_device(
+        &self,
+        command: &Command,
+        roles: &[Role],
+        device: DeviceId,
+    ) -> bool {
         self.covers(command, roles, &self.groups_of(device))
     }
 
@@ -87,11 +96,11 @@ impl Model {
         })
     }
 
-    /// Whether these roles of an actor are for some devices only.
+    /// Returns true if all of the actor's grants of these roles are limited to groups.
     pub(super) fn limited(&self, command: &Command, roles: &[Role]) -> bool {
         let Actor::Operator(name) = &command.actor else { return false };
-        let mut reaches =
+        let mut covers_device =
             roles.iter().filter_map(|role| self.grants.get(&(name.as_str().to_owned(), *role)));
-        reaches.all(Reach::is_limited)
+        covers_device.all(DeviceScope::is_limited)
     }
 }

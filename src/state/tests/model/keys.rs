@@ -1,13 +1,13 @@
-//! The rules of keys and devices: escrow, report, search and disclosure.
+//! The reference model of keys and devices: escrow, report, search and disclosure.
 
 use std::collections::BTreeSet;
 
 use holdfast_core::domain::*;
 
-use super::{Model, ModelDevice, ModelKey, Seen};
+use super::{Model, ModelDevice, ModelKey, RequestMatch};
 use crate::*;
 
-/// Roles that find and disclose.
+/// The roles that may search for and disclose keys.
 const DESK: [Role; 2] = [Role::HelpDesk, Role::AdvancedHelpDesk];
 
 impl ModelDevice {
@@ -19,8 +19,8 @@ impl ModelDevice {
         }
     }
 
-    /// What an escrow says of the device besides.
-    fn told(&mut self, e: &Escrow, now: u64) {
+    /// Updates the device's description from its own escrow.
+    fn update_from_escrow(&mut self, e: &Escrow, now: u64) {
         if !e.host_name.as_str().is_empty() {
             self.host_name = e.host_name.to_string();
         }
@@ -30,8 +30,8 @@ impl ModelDevice {
         self.last_contact = now;
     }
 
-    /// What an import says.
-    fn told_by_others(&mut self, e: &Escrow) {
+    /// Fills empty fields of the device's description from an import.
+    fn update_from_import(&mut self, e: &Escrow) {
         if self.host_name.is_empty() {
             self.host_name = e.host_name.to_string();
         }
@@ -50,7 +50,7 @@ impl Model {
         }
     }
 
-    /// Who escrows for a device, if it is not itself.
+    /// Returns the operator who escrows for a device, or `None` if it is the device itself.
     fn importer(
         &self,
         command: &Command,
@@ -60,15 +60,15 @@ impl Model {
             return Self::own(command, device, AuditAction::Escrow).map(|()| None);
         };
         let role = [Role::DataMigration];
-        self.need(command, &role, AuditAction::Escrow)?;
-        if self.reaches(command, &role, device) {
+        self.require_role(command, &role, AuditAction::Escrow)?;
+        if self.covers_device(command, &role, device) {
             Ok(Some(name.clone()))
         } else {
             Err(Rejection::OutsideGroups)
         }
     }
 
-    /// The receipt of a key. Its audit hash is left at zeros.
+    /// Returns the receipt of a key, with an all-zero audit hash.
     fn receipt(key: &ModelKey) -> ReceiptBody {
         ReceiptBody {
             device: key.escrow.device,
@@ -82,7 +82,7 @@ impl Model {
         }
     }
 
-    /// What is refused of an escrow that is new; the volume's version if it is not.
+    /// Validates a new escrow and returns the volume's current version.
     fn check_escrow(&self, e: &Escrow, sender: Option<Fingerprint>) -> Result<u32, Rejection> {
         let imported = sender.is_none();
         for sealed in [Some(&e.key), e.package.as_ref()].into_iter().flatten() {
@@ -128,12 +128,12 @@ impl Model {
                 && k.package == e.package
         });
         if let Some(key) = identical.cloned() {
-            if matches!(self.seen(command), Seen::New) {
+            if matches!(self.seen(command), RequestMatch::New) {
                 self.remember(command, Some((e.protector, key.version)), false);
             }
             return Ok(Accepted::Escrowed(Self::receipt(&key)));
         }
-        if !matches!(self.seen(command), Seen::New) {
+        if !matches!(self.seen(command), RequestMatch::New) {
             return Err(Rejection::RequestIdReused);
         }
         let (sender, mut group, _) = self.sender(command, e.device);
@@ -155,9 +155,9 @@ impl Model {
                 (device.host_name, device.users) =
                     device.reported.get(&sender).cloned().unwrap_or(unreported);
             }
-            device.told(e, now);
+            device.update_from_escrow(e, now);
         } else {
-            device.told_by_others(e);
+            device.update_from_import(e);
             let role = [Role::DataMigration];
             let mut groups = self.token_groups.get(&e.device).into_iter().flatten().cloned();
             group = groups.find(|one| {
@@ -208,7 +208,7 @@ impl Model {
         }
     }
 
-    /// Volumes whose newest key was disclosed.
+    /// Returns the volumes whose newest key must be rotated.
     fn rotation_due(&self, device: DeviceId) -> Vec<VolumeId> {
         let due = self.keys.iter().filter(|k| k.state == KeyState::RotationDue);
         let mine = due.filter(|k| k.escrow.device == device).map(|k| k.escrow.volume);
@@ -223,11 +223,11 @@ impl Model {
     ) -> Outcome {
         Self::own(command, report.device, AuditAction::Report)?;
         match self.seen(command) {
-            Seen::Other => return Err(Rejection::RequestIdReused),
-            Seen::Same(_) => {
+            RequestMatch::Other => return Err(Rejection::RequestIdReused),
+            RequestMatch::Same(_) => {
                 return Ok(self.reported(report.device));
             }
-            Seen::New => {}
+            RequestMatch::New => {}
         }
         if report.users.len() > 32 {
             return Err(Rejection::TooManyUsers(report.users.len()));
@@ -239,7 +239,7 @@ impl Model {
         for volume in &report.volumes {
             device.volumes.insert(volume.volume, (volume.kind, Some((volume.clone(), now))));
         }
-        if device.again && !device.shared && self.shows_another(command, report.device) {
+        if device.again && !device.shared && self.reveals_shared_id(command, report.device) {
             device.shared = true;
             self.log(position, command, "id-conflict", "ok", None, None);
         }
@@ -322,10 +322,10 @@ impl Model {
         query: &FindQuery,
     ) -> Outcome {
         let seen = self.seen(command);
-        if matches!(seen, Seen::Other) {
+        if matches!(seen, RequestMatch::Other) {
             return Err(Rejection::RequestIdReused);
         }
-        let within = |device| self.reaches(command, &DESK, device);
+        let within = |device| self.covers_device(command, &DESK, device);
         if let FindQuery::Device(device) | FindQuery::Volume(device, _) = query {
             if !within(*device) {
                 return Err(Rejection::OutsideGroups);
@@ -351,7 +351,7 @@ impl Model {
             FindQuery::Protector(protector) => Some((*protector, 0)),
             _ => None,
         };
-        if matches!(seen, Seen::New) {
+        if matches!(seen, RequestMatch::New) {
             self.log(position, command, "find", "ok", key, None);
             self.remember(command, None, false);
         } else {
@@ -366,24 +366,24 @@ impl Model {
         command: &Command,
         d: &Disclose,
     ) -> Outcome {
-        if nameless(d) && !self.has(command, Role::AdvancedHelpDesk) {
+        if lacks_qualified_user(d) && !self.has(command, Role::AdvancedHelpDesk) {
             return Err(Rejection::UserRequired);
         }
         if self.sealed.is_some() {
             return Err(Rejection::Sealed);
         }
-        let (wanted, repeated) = match self.seen(command) {
-            Seen::Other => return Err(Rejection::RequestIdReused),
-            Seen::Same(n) if self.time - self.requests[n].time > 120_000 => {
+        let (target_version, repeated) = match self.seen(command) {
+            RequestMatch::Other => return Err(Rejection::RequestIdReused),
+            RequestMatch::Same(n) if self.time - self.requests[n].time > 120_000 => {
                 return Err(Rejection::RepeatTooLate);
             }
-            Seen::Same(n) => (self.requests[n].key.unwrap().1, true),
-            Seen::New => (d.version.get(), false),
+            RequestMatch::Same(n) => (self.requests[n].key.unwrap().1, true),
+            RequestMatch::New => (d.version.get(), false),
         };
         let of_id = self.keys.iter().filter(|k| k.escrow.protector == d.protector);
         let newest = of_id.map(|k| k.version).max().unwrap_or(0);
-        let wanted = if wanted == 0 { newest } else { wanted };
-        let found = |k: &ModelKey| k.escrow.protector == d.protector && k.version == wanted;
+        let target_version = if target_version == 0 { newest } else { target_version };
+        let found = |k: &ModelKey| k.escrow.protector == d.protector && k.version == target_version;
         let Some(n) = self.keys.iter().position(found) else {
             let limited = self.limited(command, &DESK);
             return Err(if limited { Rejection::OutsideGroups } else { Rejection::UnknownKey });
@@ -392,10 +392,10 @@ impl Model {
             return Err(Rejection::OutsideGroups);
         }
         let advanced = self.covers_key(command, &[Role::AdvancedHelpDesk], &self.keys[n]);
-        if nameless(d) && !advanced {
+        if lacks_qualified_user(d) && !advanced {
             return Err(Rejection::UserRequired);
         }
-        let named = Some((d.protector, wanted));
+        let named = Some((d.protector, target_version));
         if repeated {
             self.log(position, command, "disclose", "repeated", named, d.user.clone());
             let key = self.summary(&self.keys[n]);
@@ -413,7 +413,7 @@ impl Model {
     }
 }
 
-/// Whether nobody can tell by the user alone who that is.
-fn nameless(d: &Disclose) -> bool {
+/// Returns true if the disclosure names no user, or a user without a domain.
+fn lacks_qualified_user(d: &Disclose) -> bool {
     d.user.as_ref().is_none_or(|user| user.domain().is_empty())
 }

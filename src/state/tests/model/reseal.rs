@@ -1,4 +1,4 @@
-//! New epochs and keys that are sealed anew, naively.
+//! The reference model of new epochs and key re-encryption.
 
 use super::*;
 
@@ -12,7 +12,9 @@ impl Model {
     }
 
     pub(super) fn rotate(&mut self, position: Position, c: &Command, rotate: &Rotate) -> Outcome {
-        if let Some(answer) = self.answered_to(c, &[Role::Administrator], AuditAction::Rotate)? {
+        if let Some(answer) =
+            self.replay_or_authorize(c, &[Role::Administrator], AuditAction::Rotate)?
+        {
             return Ok(answer);
         }
         if self.sealed.is_some() {
@@ -29,7 +31,9 @@ impl Model {
     }
 
     pub(super) fn rekey(&mut self, position: Position, c: &Command, rekey: &Rekey) -> Outcome {
-        if let Some(answer) = self.answered_to(c, &[Role::Administrator], AuditAction::Rekey)? {
+        if let Some(answer) =
+            self.replay_or_authorize(c, &[Role::Administrator], AuditAction::Rekey)?
+        {
             return Ok(answer);
         }
         if self.sealed.is_some() {
@@ -56,7 +60,7 @@ impl Model {
         renew: &RenewSigner,
     ) -> Outcome {
         let action = AuditAction::SignerRenew;
-        if let Some(answer) = self.answered_to(c, &[Role::Administrator], action)? {
+        if let Some(answer) = self.replay_or_authorize(c, &[Role::Administrator], action)? {
             return Ok(answer);
         }
         let changed = renew.chain != self.signer;
@@ -69,17 +73,20 @@ impl Model {
         Ok(Accepted::Done { changed })
     }
 
-    /// What the sequences reseal is always sealed to the newest epoch, with or without a package as the stored key is.
+    /// Re-encrypts keys. The generated sequences always encrypt to the newest epoch, and include a
+    /// package exactly if the stored key has one.
     pub(super) fn reseal(&mut self, position: Position, c: &Command, reseal: &Reseal) -> Outcome {
         match self.seen(c) {
-            Seen::Same(n) => {
+            RequestMatch::Same(n) => {
                 return Ok(Accepted::Resealed { count: u32::from(self.requests[n].changed) });
             }
-            Seen::Other => {
-                self.need(c, &[Role::Administrator], AuditAction::Reseal)?;
+            RequestMatch::Other => {
+                self.require_role(c, &[Role::Administrator], AuditAction::Reseal)?;
                 return Err(Rejection::RequestIdReused);
             }
-            Seen::New => self.need(c, &[Role::Administrator], AuditAction::Reseal)?,
+            RequestMatch::New => {
+                self.require_role(c, &[Role::Administrator], AuditAction::Reseal)?
+            }
         }
         if !self.has_epoch(reseal.epoch) && !reseal.keys.is_empty() {
             return Err(Rejection::UnknownEpoch(reseal.epoch));

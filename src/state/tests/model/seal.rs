@@ -1,10 +1,12 @@
-//! The seal, naively.
+//! The reference model of sealing and unsealing.
 
 use super::*;
 
 impl Model {
     pub(super) fn seal(&mut self, position: Position, c: &Command, reason: &Text) -> Outcome {
-        if let Some(answer) = self.answered_to(c, &[Role::Administrator], AuditAction::Seal)? {
+        if let Some(answer) =
+            self.replay_or_authorize(c, &[Role::Administrator], AuditAction::Seal)?
+        {
             return Ok(answer);
         }
         let changed = self.sealed.is_none();
@@ -28,10 +30,10 @@ impl Model {
                 Role::Administrator,
             ],
             UnsealedBy::Peer { node, giver } => {
-                return self.give(position, c, unseal, node, giver);
+                return self.transfer_root_key(position, c, unseal, node, giver);
             }
         };
-        if let Some(answer) = self.answered_to(c, roles, AuditAction::Unseal)? {
+        if let Some(answer) = self.replay_or_authorize(c, roles, AuditAction::Unseal)? {
             return Ok(answer);
         }
         if unseal.seals != self.seals {
@@ -43,8 +45,8 @@ impl Model {
         Ok(Accepted::Done { changed })
     }
 
-    /// One node gives the root key to another one.
-    fn give(
+    /// Models the transfer of the root key from one node to another.
+    fn transfer_root_key(
         &mut self,
         position: Position,
         c: &Command,
@@ -67,9 +69,9 @@ impl Model {
             return Err(Rejection::SealedAgain);
         }
         match self.seen(c) {
-            Seen::Other => return Err(Rejection::RequestIdReused),
-            Seen::Same(_) => {}
-            Seen::New => {
+            RequestMatch::Other => return Err(Rejection::RequestIdReused),
+            RequestMatch::Same(_) => {}
+            RequestMatch::New => {
                 self.log(position, c, "unseal", "ok", None, None);
                 self.remember(c, None, false);
             }
@@ -77,20 +79,21 @@ impl Model {
         Ok(Accepted::Done { changed: false })
     }
 
-    /// The answer to a repeated change; what is new has to be permitted.
-    pub(super) fn answered_to(
+    /// Returns the original response to a repeated change. A new change must be permitted, and
+    /// returns `None`.
+    pub(super) fn replay_or_authorize(
         &self,
         command: &Command,
         roles: &[Role],
         action: AuditAction,
     ) -> Result<Option<Accepted>, Rejection> {
         match self.seen(command) {
-            Seen::Same(n) => Ok(Some(Accepted::Done { changed: self.requests[n].changed })),
-            Seen::Other => {
-                self.need(command, roles, action)?;
+            RequestMatch::Same(n) => Ok(Some(Accepted::Done { changed: self.requests[n].changed })),
+            RequestMatch::Other => {
+                self.require_role(command, roles, action)?;
                 Err(Rejection::RequestIdReused)
             }
-            Seen::New => self.need(command, roles, action).map(|()| None),
+            RequestMatch::New => self.require_role(command, roles, action).map(|()| None),
         }
     }
 }

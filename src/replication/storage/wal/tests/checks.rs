@@ -1,10 +1,13 @@
-//! Each check that tells the log's own bytes from others is needed: these fail without it.
+//! Shows that every check which distinguishes the WAL's own bytes from foreign bytes is necessary:
+//! each test fails without its check.
 
 use holdfast_core::fs::OpenMode;
 
-use super::super::format::{BATCH_HEADER, BatchBuilder, SEGMENT_HEADER, SegmentHeader, records};
-use super::super::index::Index;
-use super::super::segment::{Segment, Stored};
+use super::super::format::{
+    BATCH_HEADER_BYTES, BatchBuilder, SEGMENT_HEADER_BYTES, SegmentHeader, records,
+};
+use super::super::index::WalIndex;
+use super::super::segment::{EntryLocation, Segment};
 use super::*;
 
 fn voted(term: u64) -> Vote {
@@ -15,7 +18,7 @@ fn file(fs: &SimFs) -> holdfast_core::fs::File {
     fs.open(&segments(fs)[0], OpenMode::ReadWrite).unwrap()
 }
 
-/// What the only segment holds from `offset` on.
+/// Reads `length` bytes at `offset` from the only segment.
 fn bytes_at(fs: &SimFs, offset: u64, length: usize) -> Vec<u8> {
     let mut bytes = vec![0; length];
     file(fs).read_at(&mut bytes, offset).unwrap();
@@ -23,15 +26,16 @@ fn bytes_at(fs: &SimFs, offset: u64, length: usize) -> Vec<u8> {
 }
 
 fn end(wal: &Wal) -> u64 {
-    SEGMENT_HEADER as u64 + wal.disk_bytes()
+    SEGMENT_HEADER_BYTES as u64 + wal.disk_bytes()
 }
 
-/// The records of a batch have one sum in common, and each its own: an entry is read back alone.
+/// Each record has its own checksum in addition to the batch's checksum, because entries are read
+/// back individually.
 #[test]
-fn a_record_with_a_changed_byte_is_refused_by_its_own_sum() {
+fn record_checksum_detects_a_changed_byte() {
     let mut builder = BatchBuilder::new();
     builder.entry(&entry(1, 0, 40));
-    let payload = builder.finish(0, 7)[BATCH_HEADER..].to_vec();
+    let payload = builder.finish(0, 7)[BATCH_HEADER_BYTES..].to_vec();
     assert!(records(&Bytes::from(payload.clone())).is_ok());
     for byte in [8, 16, 24, 32, 71] {
         let mut changed = payload.clone();
@@ -41,25 +45,25 @@ fn a_record_with_a_changed_byte_is_refused_by_its_own_sum() {
 }
 
 #[test]
-fn an_entry_that_rots_while_the_log_is_open_is_refused_when_it_is_read() {
+fn entry_corrupted_while_the_log_is_open_is_rejected_on_read() {
     let fs = SimFs::new();
     let wal = open(&fs).unwrap();
     (0..12).for_each(|index| wal.append(vec![entry(1, index, 500)], ignore()).unwrap());
     assert!(wal.read(0, 1, usize::MAX).is_ok());
-    let data = (SEGMENT_HEADER + BATCH_HEADER + 32 + 100) as u64;
+    let data = (SEGMENT_HEADER_BYTES + BATCH_HEADER_BYTES + 32 + 100) as u64;
     fs.flip_bit(&segments(&fs)[0], data, 0).unwrap();
     assert!(matches!(wal.read(0, 1, usize::MAX), Err(WalError::Damaged { .. })));
 }
 
 #[test]
-fn a_batch_that_another_segment_left_in_the_file_is_none_of_this_one() {
+fn stale_batch_from_another_segment_is_ignored() {
     let (fs, other) = (SimFs::new(), SimFs::new());
     let [wal, old] = [&fs, &other].map(|fs| open(fs).unwrap());
     wal.save_vote(voted(1), ignore()).unwrap();
     old.save_vote(voted(1), ignore()).unwrap();
     let offset = end(&old);
     assert_eq!(offset, end(&wal));
-    // The next number, in the next place, whole; only the salt is another.
+    // This batch is intact and has the expected number and offset. Only its salt differs.
     old.save_vote(voted(9), ignore()).unwrap();
     let left = bytes_at(&other, offset, usize::try_from(end(&old) - offset).unwrap());
     file(&fs).write_at(&left, offset).unwrap();
@@ -67,27 +71,30 @@ fn a_batch_that_another_segment_left_in_the_file_is_none_of_this_one() {
 }
 
 #[test]
-fn a_batch_that_is_written_a_second_time_further_on_is_refused_by_its_number() {
+fn duplicated_batch_is_rejected_by_its_number() {
     let fs = SimFs::new();
     let wal = open(&fs).unwrap();
     wal.save_vote(voted(1), ignore()).unwrap();
-    let first = bytes_at(&fs, SEGMENT_HEADER as u64, usize::try_from(wal.disk_bytes()).unwrap());
+    let first =
+        bytes_at(&fs, SEGMENT_HEADER_BYTES as u64, usize::try_from(wal.disk_bytes()).unwrap());
     wal.save_vote(voted(2), ignore()).unwrap();
     file(&fs).write_at(&first, end(&wal)).unwrap();
     let Err(error) = open(&fs.restart()) else { panic!("the vote went back") };
-    assert!(error.to_string().contains("batch 0 stands where 2 should"), "{error}");
+    assert!(error.to_string().contains("found batch 0 instead of batch 2"), "{error}");
 }
 
-/// As a disk leaves it that wrote to the wrong place. What was acknowledged in front of it would be refused with it.
+/// Simulates a misdirected write. Entries acknowledged ahead of the misplaced batch would later be
+/// rejected together with it.
 #[test]
-fn i6_an_older_batch_further_on_is_refused_before_anything_is_acknowledged_in_front_of_it() {
-    // Where the next batch would end, within it, and far behind; and behind a last batch that is torn.
+fn i6_older_batch_after_the_end_is_rejected_at_open() {
+    // Place the batch where the next batch would end, inside that batch, and far beyond it; also
+    // after a torn last batch.
     for (gap, torn) in [(64, false), (8, false), (4096, false), (64, true), (4096, true)] {
         let fs = SimFs::new();
         let wal = open(&fs).unwrap();
         wal.save_vote(voted(1), ignore()).unwrap();
         let first = usize::try_from(wal.disk_bytes()).unwrap();
-        let first = bytes_at(&fs, SEGMENT_HEADER as u64, first);
+        let first = bytes_at(&fs, SEGMENT_HEADER_BYTES as u64, first);
         wal.save_vote(voted(2), ignore()).unwrap();
         let last = end(&wal);
         wal.save_vote(voted(3), ignore()).unwrap();
@@ -97,12 +104,12 @@ fn i6_an_older_batch_further_on_is_refused_before_anything_is_acknowledged_in_fr
         file(&fs).write_at(&first, end(&wal) + gap).unwrap();
         let Err(error) = open(&fs.restart()) else { panic!("gap {gap}, torn {torn}: it opened") };
         assert!(matches!(error, WalError::Damaged { .. }), "{error}");
-        assert!(error.to_string().contains("batch 0 stands a second time"), "{error}");
+        assert!(error.to_string().contains("batch 0 appears a second time"), "{error}");
     }
 }
 
 #[test]
-fn what_a_torn_tail_left_is_told_once_and_is_gone_then() {
+fn torn_tail_is_reported_once_and_then_zeroed() {
     let fs = SimFs::new();
     let wal = open(&fs).unwrap();
     wal.save_vote(voted(1), ignore()).unwrap();
@@ -114,33 +121,34 @@ fn what_a_torn_tail_left_is_told_once_and_is_gone_then() {
         super::super::recover::recover(&fs.clone().into(), Path::new(DIR), &options()).unwrap().torn
     };
     assert_eq!(torn(&fs), Some((segments(&fs)[0].clone(), at)));
-    // Without a word of its own, or a short one, the next start would find the rest of it.
+    // If the open did not zero the tail, and little or nothing were written, the next start would
+    // find its remains.
     drop(open(&fs).unwrap());
     assert_eq!(torn(&fs.crash(Survivors::None)), None);
     assert_eq!(bytes_at(&fs, at, 2000), vec![0; 2000]);
 }
 
 #[test]
-fn i2_an_entry_that_was_replaced_while_it_was_written_does_not_make_its_successor_durable() {
+fn i2_write_of_a_replaced_entry_does_not_make_its_replacement_durable() {
     let fs = SimFs::new();
     fs.create_dir_all(Path::new(DIR)).unwrap();
     let header = SegmentHeader { number: 0, salt: 7, length: 8192 };
     let segment =
         Arc::new(Segment::create(&fs.clone().into(), Path::new(DIR), header, 8192).unwrap());
-    let stored = || Stored { segment: segment.clone(), offset: 512, length: 10 };
-    let mut index: Index = Index::new(4096);
+    let stored = || EntryLocation { segment: segment.clone(), offset: 512, length: 10 };
+    let mut index: WalIndex = WalIndex::new(4096);
     let first = index.append(&[entry(1, 0, 10)]).unwrap();
     index.truncate_after(None).unwrap();
     let second = index.append(&[entry(2, 0, 10)]).unwrap();
-    // The disk is done with the first one only now.
-    index.written(0, first, stored());
+    // The write of the first entry completes only now.
+    index.mark_written(0, first, stored());
     assert_eq!(index.durable(), None);
-    index.written(0, second, stored());
+    index.mark_written(0, second, stored());
     assert_eq!(index.durable(), Some(0));
 }
 
 #[test]
-fn a_log_whose_numbers_have_no_next_is_refused() {
+fn log_with_overflowing_batch_or_segment_numbers_is_rejected() {
     let header = SegmentHeader { number: 0, salt: 7, length: 0 };
     for (number, opens) in [(3, true), (u64::MAX - 1, false), (u64::MAX, false)] {
         let mut builder = BatchBuilder::new();

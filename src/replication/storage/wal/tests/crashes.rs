@@ -1,4 +1,4 @@
-//! I1, I6: what a log holds after a crash at any operation of the disk, against a model.
+//! I1, I6: compares the WAL with a model after a crash at every disk operation.
 
 use rand::rngs::StdRng;
 use rand::{Rng as _, SeedableRng as _};
@@ -6,14 +6,14 @@ use rand::{Rng as _, SeedableRng as _};
 use super::super::recover;
 use super::*;
 
-/// What a model of the log expects after a crash.
+/// The contents that the WAL is expected to have after a crash.
 #[derive(Clone, Default)]
 struct Model {
-    /// Acknowledged log: position and payload length by index.
+    /// The acknowledged entries: term and payload length by index.
     entries: std::collections::BTreeMap<u64, (u64, usize)>,
     vote: Option<Vote>,
     purged: Option<Position>,
-    /// Committed positions that were saved; any of them may be found, or none.
+    /// The committed positions that were saved. Recovery may find any of them, or none.
     committed: Vec<Position>,
 }
 
@@ -53,31 +53,31 @@ impl Model {
     }
 }
 
-/// 200 operations that are all legal on an empty log.
+/// Generates 200 operations that are valid on an empty log.
 fn script(seed: u64) -> Vec<Op> {
     script_from(Model::default(), seed, 200)
 }
 
-/// Operations that are all legal, one after another, on a log that is as `model` says.
+/// Generates a sequence of operations that is valid on a log in the state `model`.
 fn script_from(mut model: Model, seed: u64, length: usize) -> Vec<Op> {
-    let mut dice = StdRng::seed_from_u64(seed);
+    let mut rng = StdRng::seed_from_u64(seed);
     let voted = model.vote.map_or(1, |vote| vote.term);
     let mut term = model.last().map_or(voted, |last| last.term.max(voted));
     let mut ops = Vec::new();
     while ops.len() < length {
         let next = model.last().map_or(0, |last| last.index + 1);
-        let op = match dice.random_range(0..20) {
+        let op = match rng.random_range(0..20) {
             0..=10 => {
-                let count = dice.random_range(1..4);
-                let sizes = (0..count).map(|n| (term, next + n, dice.random_range(0..1200)));
+                let count = rng.random_range(1..4);
+                let sizes = (0..count).map(|n| (term, next + n, rng.random_range(0..1200)));
                 Op::Append(sizes.collect())
             }
             11..=13 => {
                 term += 1;
                 Op::Vote(Vote {
                     term,
-                    voted_for: Some(dice.random_range(1..4)),
-                    committed: dice.random(),
+                    voted_for: Some(rng.random_range(1..4)),
+                    committed: rng.random(),
                 })
             }
             14 => match model.last() {
@@ -85,18 +85,19 @@ fn script_from(mut model: Model, seed: u64, length: usize) -> Vec<Op> {
                 None => continue,
             },
             15 | 16 => {
-                // Anywhere behind the purge bound, that bound itself and the log's beginning included.
-                let places: Vec<Option<Position>> = std::iter::once(model.purged)
+                // Truncate anywhere after the purge bound, including at that bound and at the start
+                // of the log.
+                let targets: Vec<Option<Position>> = std::iter::once(model.purged)
                     .chain(model.entries.iter().map(|(index, (term, _))| Some(at(*term, *index))))
                     .collect();
-                let near_the_end = places.len().saturating_sub(dice.random_range(2..7));
-                let anywhere = dice.random_range(0..places.len());
-                Op::Truncate(places[if dice.random() { near_the_end } else { anywhere }])
+                let near_the_end = targets.len().saturating_sub(rng.random_range(2..7));
+                let anywhere = rng.random_range(0..targets.len());
+                Op::Truncate(targets[if rng.random() { near_the_end } else { anywhere }])
             }
             17 | 18 => {
                 let indexes: Vec<u64> = model.entries.keys().copied().collect();
-                match indexes.get(indexes.len() * dice.random_range(1..4) / 4) {
-                    Some(_) if dice.random_range(0..6) == 0 => Op::Purge(at(term, next + 3)),
+                match indexes.get(indexes.len() * rng.random_range(1..4) / 4) {
+                    Some(_) if rng.random_range(0..6) == 0 => Op::Purge(at(term, next + 3)),
                     Some(index) => Op::Purge(at(model.entries[index].0, *index)),
                     None => continue,
                 }
@@ -109,7 +110,8 @@ fn script_from(mut model: Model, seed: u64, length: usize) -> Vec<Op> {
     ops
 }
 
-/// Runs the script on an empty log until the power goes; returns the model as acknowledged, and the operation that was under way.
+/// Runs the script on an empty log until the power is cut. Returns the model of the acknowledged
+/// operations, and the operation that was in flight.
 fn run(fs: &SimFs, ops: &[Op]) -> (Model, Option<Op>) {
     run_from(fs, Model::default(), ops)
 }
@@ -146,8 +148,9 @@ fn run_from(fs: &SimFs, mut model: Model, ops: &[Op]) -> (Model, Option<Op>) {
     (model, None)
 }
 
-/// Whether the reopened log is the model, or the model after the operation that was under way.
-fn check(wal: &Wal, model: &Model, under_way: Option<&Op>) -> Result<(), String> {
+/// Checks that the reopened log equals the model, either with or without the operation that was in
+/// flight.
+fn check(wal: &Wal, model: &Model, in_flight: Option<&Op>) -> Result<(), String> {
     let entries = wal.read(0, u64::MAX, usize::MAX).map_err(|error| error.to_string())?;
     let found: Vec<_> =
         entries.iter().map(|e| (e.id.index, e.id.term, e.payload.bytes().len())).collect();
@@ -158,7 +161,7 @@ fn check(wal: &Wal, model: &Model, under_way: Option<&Op>) -> Result<(), String>
         (entries, model.vote, model.purged)
     };
     let mut after = model.clone();
-    under_way.into_iter().for_each(|op| after.apply(op));
+    in_flight.into_iter().for_each(|op| after.apply(op));
     let committed = wal.committed();
     let known = committed.is_none_or(|at| after.committed.contains(&at));
     if whole && known && (state == of(model) || state == of(&after)) {
@@ -171,7 +174,8 @@ fn check(wal: &Wal, model: &Model, under_way: Option<&Op>) -> Result<(), String>
     ))
 }
 
-/// How often a script appends, votes, saves the committed position, truncates, purges and reopens.
+/// Counts how often a script appends, votes, saves the committed position, truncates, purges and
+/// reopens.
 fn kinds(ops: &[Op]) -> [usize; 6] {
     let mut kinds = [0; 6];
     for op in ops {
@@ -188,7 +192,7 @@ fn kinds(ops: &[Op]) -> [usize; 6] {
 }
 
 #[test]
-fn i1_i6_every_crash_point_of_200_operations_keeps_what_was_acknowledged_and_nothing_else() {
+fn i1_i6_every_crash_point_keeps_exactly_the_acknowledged_operations() {
     for seed in [1, 2] {
         let ops = script(seed);
         assert!(kinds(&ops).iter().all(|count| *count >= 4), "{:?}", kinds(&ops));
@@ -204,18 +208,19 @@ fn i1_i6_every_crash_point_of_200_operations_keeps_what_was_acknowledged_and_not
     }
 }
 
-/// Runs the script until the power goes at an operation of the disk, and looks at what may have survived.
+/// Runs the script with a power cut at the disk operation `point`, and checks several possible
+/// outcomes.
 fn crash_at(ops: &[Op], point: u64) {
     let fs = SimFs::new();
     fs.power_cut_at(point);
-    let (model, under_way) = run(&fs, ops);
+    let (model, in_flight) = run(&fs, ops);
     let outcomes =
         [Survivors::None, Survivors::All, Survivors::Random(point), Survivors::Random(!point)];
     for survivors in outcomes {
         let after = fs.crash(survivors);
         let wal = open(&after)
             .unwrap_or_else(|error| panic!("crash point {point}, {survivors:?}: {error}"));
-        check(&wal, &model, under_way.as_ref())
+        check(&wal, &model, in_flight.as_ref())
             .unwrap_or_else(|what| panic!("crash point {point}, {survivors:?}: {what}"));
         wal.append(vec![entry(900, wal.last().map_or(0, |last| last.index + 1), 50)], ignore())
             .unwrap();
@@ -223,42 +228,44 @@ fn crash_at(ops: &[Op], point: u64) {
     }
 }
 
-/// What a log that opened says, in the place of a model that may lack, or have, what was under way.
+/// Builds a model from the contents of a reopened log, replacing a model that may or may not
+/// include the operation in flight.
 fn as_found(wal: &Wal, committed: Vec<Position>) -> Model {
     let entries = wal.read(0, u64::MAX, usize::MAX).unwrap().into_iter();
     let entries = entries.map(|e| (e.id.index, (e.id.term, e.payload.bytes().len()))).collect();
     Model { entries, vote: wal.vote(), purged: wal.purged(), committed }
 }
 
-/// Whatever sectors of whatever was torn are left, and whenever the power goes again, while the log is opened too: that is
-/// never taken for damage. Entries are cut off and replaced at lower indexes meanwhile, and segments are switched and removed.
+/// A torn write is never mistaken for corruption, whichever of its sectors survive and whenever the
+/// power is cut again, even during recovery. Meanwhile, entries are truncated and replaced at lower
+/// indexes, and segments are rotated and deleted.
 #[test]
-fn i6_no_row_of_power_cuts_looks_like_damage_or_loses_what_was_acknowledged() {
+fn i6_repeated_power_cuts_lose_nothing_and_are_not_seen_as_damage() {
     let (mut tails, mut again) = (0, 0);
     for seed in 0..40 {
-        let mut dice = StdRng::seed_from_u64(seed);
+        let mut rng = StdRng::seed_from_u64(seed);
         let (mut fs, mut model) = (SimFs::new(), Model::default());
         for round in 0..15 {
-            let ops = script_from(model.clone(), dice.random(), 15);
-            if dice.random() {
-                fs.power_cut_at(dice.random_range(0..50));
+            let ops = script_from(model.clone(), rng.random(), 15);
+            if rng.random() {
+                fs.power_cut_at(rng.random_range(0..50));
             } else {
-                fs.tear_write(dice.random_range(1..15), dice.random_range(1..2500));
+                fs.tear_write(rng.random_range(1..15), rng.random_range(1..2500));
             }
-            let (mut acknowledged, under_way) = run_from(&fs, model, &ops);
-            fs = fs.crash(Survivors::Random(dice.random()));
+            let (mut acknowledged, in_flight) = run_from(&fs, model, &ops);
+            fs = fs.crash(Survivors::Random(rng.random()));
             let torn = recover::recover(&fs.clone().into(), Path::new(DIR), &options())
                 .is_ok_and(|f| f.torn.is_some());
             tails += u32::from(torn);
-            // Once more while what was torn is cleared away.
-            fs.power_cut_at(dice.random_range(0..8));
+            // Cut the power again while the torn tail is being cleared.
+            fs.power_cut_at(rng.random_range(0..8));
             again += u32::from(open(&fs).is_err());
-            fs = fs.crash(Survivors::Random(dice.random()));
+            fs = fs.crash(Survivors::Random(rng.random()));
             let wal = open(&fs.restart())
                 .unwrap_or_else(|error| panic!("seed {seed}, round {round}: {error}"));
-            check(&wal, &acknowledged, under_way.as_ref())
+            check(&wal, &acknowledged, in_flight.as_ref())
                 .unwrap_or_else(|what| panic!("seed {seed}, round {round}: {what}"));
-            under_way.iter().for_each(|op| acknowledged.apply(op));
+            in_flight.iter().for_each(|op| acknowledged.apply(op));
             model = as_found(&wal, acknowledged.committed);
         }
     }
@@ -266,17 +273,17 @@ fn i6_no_row_of_power_cuts_looks_like_damage_or_loses_what_was_acknowledged() {
 }
 
 #[test]
-fn the_crash_test_catches_a_disk_that_forgets_to_sync() {
+fn crash_test_detects_a_disk_that_ignores_fsync() {
     let ops = script(1);
     let mut caught = 0;
     for point in (0..300).step_by(10) {
         let fs = SimFs::new();
         fs.lying_sync(true);
         fs.power_cut_at(point);
-        let (model, under_way) = run(&fs, &ops);
+        let (model, in_flight) = run(&fs, &ops);
         let verdict = open(&fs.crash(Survivors::None))
             .map_err(|error| error.to_string())
-            .and_then(|wal| check(&wal, &model, under_way.as_ref()));
+            .and_then(|wal| check(&wal, &model, in_flight.as_ref()));
         caught += u32::from(verdict.is_err());
     }
     assert!(caught > 10, "only {caught} of 30 lost writes were noticed");

@@ -1,4 +1,4 @@
-//! Claims about the log after a disk that failed, a crash at a bad moment, and bytes that nobody wrote.
+//! Tests of the WAL after disk failures, badly timed crashes, and arbitrary file contents.
 
 use holdfast_core::fs::OpenMode;
 use rand::rngs::StdRng;
@@ -8,11 +8,11 @@ use super::super::format::{BatchBuilder, SegmentHeader};
 use super::super::recover;
 use super::*;
 
-fn held(wal: &Wal) -> Vec<LogEntry> {
+fn all_entries(wal: &Wal) -> Vec<LogEntry> {
     wal.read(0, u64::MAX, usize::MAX).unwrap()
 }
 
-/// Votes until another segment has begun.
+/// Saves votes until a new segment has been created.
 fn vote_into_the_next_segment(fs: &SimFs, wal: &Wal) {
     let newest = segments(fs).pop();
     let mut term = 2;
@@ -22,7 +22,7 @@ fn vote_into_the_next_segment(fs: &SimFs, wal: &Wal) {
     }
 }
 
-/// A log whose writer never runs: everything stays queued.
+/// Opens a WAL whose writer never runs, so that all requests stay queued.
 fn stalled(fs: &SimFs) -> Wal {
     let dir = Path::new(DIR);
     let found = recover::recover(&fs.clone().into(), dir, &options()).unwrap();
@@ -31,7 +31,7 @@ fn stalled(fs: &SimFs) -> Wal {
 }
 
 #[test]
-fn i1_whichever_sync_fails_the_log_stops_and_nothing_acknowledged_is_ever_lost() {
+fn i1_any_failed_sync_stops_the_log_and_loses_nothing_acknowledged() {
     let mut hit = 0;
     for n in 1..90 {
         let fs = SimFs::new();
@@ -54,22 +54,23 @@ fn i1_whichever_sync_fails_the_log_stops_and_nothing_acknowledged_is_ever_lost()
         hit += 1;
         assert!(wal.failure().is_some(), "sync {n} failed and the log went on");
         drop(wal);
-        // The process alone begins anew: the kernel still shows the bytes whose fsync failed, and calls them written.
+        // Only the process restarts. The kernel still returns the bytes whose fsync failed, and
+        // considers them written.
         let fs = fs.restart();
         let wal = open(&fs).unwrap();
         let next = wal.last().map_or(0, |last| last.index + 1);
         wal.append(vec![entry(2, next, 30)], ignore()).unwrap();
-        let shown = held(&wal);
+        let shown = all_entries(&wal);
         assert!(shown.starts_with(&model), "sync {n}: lost before the power cut");
         let after = open(&fs.crash(Survivors::None))
             .unwrap_or_else(|error| panic!("sync {n}: refused after the power cut: {error}"));
-        assert_eq!(held(&after), shown, "sync {n}: lost by the power cut");
+        assert_eq!(all_entries(&after), shown, "sync {n}: lost by the power cut");
     }
     assert!(hit > 50, "only {hit} syncs failed");
 }
 
 #[test]
-fn i2_entries_that_replace_durable_ones_are_not_durable_before_they_are_written() {
+fn i2_replacement_entries_are_not_durable_before_they_are_written() {
     let fs = SimFs::new();
     filled(&fs).close();
     let wal = stalled(&fs.restart());
@@ -80,11 +81,11 @@ fn i2_entries_that_replace_durable_ones_are_not_durable_before_they_are_written(
 }
 
 #[test]
-fn i2_a_committed_position_beside_another_entry_is_forgotten() {
+fn i2_committed_position_that_mismatches_its_entry_is_dropped() {
     let fs = SimFs::new();
     let wal = open(&fs).unwrap();
     wal.append((0..6).map(|index| entry(1, index, 10)).collect(), ignore()).unwrap();
-    // As when the entry of term 2 is still queued behind the cut that makes room for it.
+    // Simulate the term 2 entry still being queued behind the truncation that precedes it.
     wal.save_committed(Some(at(2, 5))).unwrap();
     wal.append(vec![entry(1, 6, 10)], ignore()).unwrap();
     assert_eq!(open(&fs.crash(Survivors::None)).unwrap().committed(), None);
@@ -94,7 +95,7 @@ fn i2_a_committed_position_beside_another_entry_is_forgotten() {
 }
 
 #[test]
-fn i6_a_log_cut_back_to_its_purge_bound_opens_once_the_old_segments_are_gone() {
+fn i6_log_truncated_to_its_purge_bound_opens_without_old_segments() {
     for bound in [Some(at(1, 50)), None] {
         let fs = SimFs::new();
         let wal = filled(&fs);
@@ -108,15 +109,16 @@ fn i6_a_log_cut_back_to_its_purge_bound_opens_once_the_old_segments_are_gone() {
             wal.append(vec![entry(2, index, 1)], ignore()).unwrap();
         }
         wal.purge(at(2, 60), ignore()).unwrap();
-        let before = held(&wal);
+        let before = all_entries(&wal);
         let after = open(&fs.crash(Survivors::None))
             .unwrap_or_else(|error| panic!("cut back to {bound:?}: {error}"));
-        assert_eq!(held(&after), before);
+        assert_eq!(all_entries(&after), before);
     }
 }
 
-/// One segment goes after each group that is written. Once the power is gone the log refuses them.
-fn purge_and_go_on(wal: &Wal) {
+/// Purges and then keeps writing, because one segment is deleted after each group. The writes fail
+/// once the power is cut.
+fn purge_and_keep_writing(wal: &Wal) {
     wal.purge(at(1, 58), ignore()).unwrap();
     for term in 2..10 {
         drop(wal.save_vote(Vote { term, voted_for: Some(1), committed: false }, ignore()));
@@ -128,7 +130,7 @@ fn i6_a_power_cut_while_segments_are_removed_leaves_a_log_that_opens() {
     let whole = SimFs::new();
     let wal = filled(&whole);
     let (before, files) = (whole.operations(), segments(&whole).len());
-    purge_and_go_on(&wal);
+    purge_and_keep_writing(&wal);
     let points = whole.operations() - before;
     assert!(segments(&whole).len() + 3 < files, "too few segments were removed");
     for point in 0..points {
@@ -136,7 +138,7 @@ fn i6_a_power_cut_while_segments_are_removed_leaves_a_log_that_opens() {
             let fs = SimFs::new();
             let wal = filled(&fs);
             fs.power_cut_at(fs.operations() + point);
-            purge_and_go_on(&wal);
+            purge_and_keep_writing(&wal);
             let wal = open(&fs.crash(seed))
                 .unwrap_or_else(|error| panic!("point {point}, seed {seed}: {error}"));
             assert_eq!(wal.last(), Some(at(1, 59)));
@@ -149,7 +151,7 @@ fn i6_an_entry_that_reads_back_as_another_one_is_refused() {
     let fs = SimFs::new();
     let wal = filled(&fs);
     let file = fs.open(&segments(&fs)[0], OpenMode::ReadWrite).unwrap();
-    // The disk hands out another entry's sectors: whole, but not those that were asked for.
+    // The disk returns another entry's sectors, which are intact but not the requested ones.
     let mut bytes = vec![0; 8192];
     file.read_at(&mut bytes, 0).unwrap();
     let batches: Vec<usize> =
@@ -161,20 +163,20 @@ fn i6_an_entry_that_reads_back_as_another_one_is_refused() {
 }
 
 #[test]
-fn what_comes_after_the_close_is_refused_and_not_forgotten() {
+fn request_racing_with_close_is_rejected() {
     let fs = SimFs::new();
     open(&fs).unwrap().close();
     let wal = stalled(&fs);
     wal.0.close();
-    // As an append that was checked just before the log was closed.
+    // Simulate a request that passed its check just before the log was closed.
     let vote = Vote { term: 1, voted_for: None, committed: false };
     let late = wal.0.submit(|_| Ok(queue::Job::Vote { vote, done: ignore() }));
     assert!(matches!(late, Err(WalError::Closed)));
 }
 
 #[test]
-fn no_bytes_in_the_files_make_opening_panic() {
-    let mut dice = StdRng::seed_from_u64(5);
+fn arbitrary_file_contents_never_panic_on_open() {
+    let mut rng = StdRng::seed_from_u64(5);
     let mut opened = 0;
     for round in 0..600 {
         let fs = SimFs::new();
@@ -185,20 +187,20 @@ fn no_bytes_in_the_files_make_opening_panic() {
         file.allocate(4096).unwrap();
         file.write_at(&SegmentHeader { number, salt: 7, length: 0 }.encode(), 0).unwrap();
         let mut end = 512;
-        let mut batch_number = [0, 3, u64::MAX][dice.random_range(0..3)];
-        for _ in 0..dice.random_range(1..6) {
+        let mut batch_number = [0, 3, u64::MAX][rng.random_range(0..3)];
+        for _ in 0..rng.random_range(1..6) {
             let mut builder = BatchBuilder::new();
-            for _ in 0..dice.random_range(1..4) {
-                any_record(&mut builder, &mut dice);
+            for _ in 0..rng.random_range(1..4) {
+                any_record(&mut builder, &mut rng);
             }
             let bytes = builder.finish(batch_number, 7).to_vec();
             file.write_at(&bytes, end).unwrap();
             end += bytes.len() as u64;
             batch_number = batch_number.wrapping_add(1);
         }
-        if dice.random() {
-            let offset = dice.random_range(0..end);
-            fs.flip_bit(&path, offset, dice.random_range(0..8)).unwrap();
+        if rng.random() {
+            let offset = rng.random_range(0..end);
+            fs.flip_bit(&path, offset, rng.random_range(0..8)).unwrap();
         }
         if let Ok(wal) = open(&fs) {
             opened += 1;
@@ -212,13 +214,13 @@ fn no_bytes_in_the_files_make_opening_panic() {
     assert!(opened > 20, "only {opened} of the files were taken");
 }
 
-/// Adds a record whose sums are right and whose contents are anything.
-fn any_record(builder: &mut BatchBuilder, dice: &mut StdRng) {
+/// Adds a record with valid checksums and arbitrary contents.
+fn any_record(builder: &mut BatchBuilder, rng: &mut StdRng) {
     let numbers = [0, 1, 2, 5, u64::MAX - 1, u64::MAX];
-    let mut number = || numbers[dice.random_range(0..numbers.len())];
+    let mut number = || numbers[rng.random_range(0..numbers.len())];
     let position = at(number(), number());
     let highest = number();
-    match dice.random_range(0..9) {
+    match rng.random_range(0..9) {
         0..=2 => {
             builder.entry(&entry(position.term % 1000, position.index % 1_000_000, 3));
         }

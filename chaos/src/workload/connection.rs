@@ -1,0 +1,131 @@
+//! Connects clients to the servers: to all of them or to one, with a given identity.
+
+use std::path::PathBuf;
+use std::sync::{Mutex, MutexGuard, PoisonError};
+use std::time::Duration;
+
+use holdfast_client::{Address, Client, ClientError, ClientOptions, IdentityFiles};
+
+use super::portal::{Portal, Portals};
+
+/// Time allowed for one server before the next is tried.
+const ATTEMPT_TIMEOUT: Duration = Duration::from_millis(1500);
+/// Deadline of a call by a client that is pinned to one server.
+const PINNED_CALL_TIMEOUT: Duration = Duration::from_millis(2500);
+/// Deadline of a call that fails over between all servers.
+pub(super) const FAILOVER_CALL_TIMEOUT: Duration = Duration::from_secs(4);
+/// Deadline of a call that must succeed.
+const SETUP_CALL_TIMEOUT: Duration = Duration::from_secs(30);
+
+/// Locks a mutex and ignores poisoning, because no holder leaves the value inconsistent.
+pub(super) fn locked<T>(mutex: &Mutex<T>) -> MutexGuard<'_, T> {
+    mutex.lock().unwrap_or_else(PoisonError::into_inner)
+}
+
+/// The current server addresses, with a generation number.
+#[derive(Debug)]
+pub(super) struct Endpoints {
+    now: Mutex<(u64, Vec<(u64, String)>)>,
+}
+
+impl Endpoints {
+    pub(super) const fn new(endpoints: Vec<(u64, String)>) -> Self {
+        Self { now: Mutex::new((1, endpoints)) }
+    }
+
+    pub(super) fn set(&self, endpoints: Vec<(u64, String)>) {
+        let mut now = locked(&self.now);
+        *now = (now.0.saturating_add(1), endpoints);
+    }
+
+    pub(super) fn get(&self) -> (u64, Vec<(u64, String)>) {
+        locked(&self.now).clone()
+    }
+}
+
+/// A client that reconnects when the server addresses change.
+#[derive(Debug)]
+pub(super) struct ClientConnection {
+    ca: PathBuf,
+    files: IdentityFiles,
+    /// Index of the server that the client is pinned to; `None` for all servers.
+    bound: Option<usize>,
+    /// Index of the server that is tried first.
+    first: usize,
+    open: Option<(u64, Option<u64>, Client)>,
+}
+
+impl ClientConnection {
+    pub(super) const fn new(
+        ca: PathBuf,
+        files: IdentityFiles,
+        bound: Option<usize>,
+        first: usize,
+    ) -> Self {
+        Self { ca, files, bound, first, open: None }
+    }
+
+    /// Returns the node that the client is pinned to, and the client.
+    pub(super) fn client(
+        &mut self,
+        endpoints: &Endpoints,
+    ) -> Result<(Option<u64>, Client), ClientError> {
+        let (generation, servers) = endpoints.get();
+        if let Some((known, node, client)) = &self.open
+            && *known == generation
+        {
+            return Ok((*node, client.clone()));
+        }
+        let at = |index: usize| index.checked_rem(servers.len()).unwrap_or(0);
+        let node = self.bound.and_then(|index| servers.get(at(index))).map(|(node, _)| *node);
+        let mut chosen = servers.clone();
+        chosen.retain(|(id, _)| node.is_none_or(|node| node == *id));
+        if node.is_none() {
+            chosen.rotate_left(at(self.first));
+        }
+        let deadline = if node.is_some() { PINNED_CALL_TIMEOUT } else { FAILOVER_CALL_TIMEOUT };
+        let client = self.connect(&chosen, deadline, ATTEMPT_TIMEOUT)?;
+        self.open = Some((generation, node, client.clone()));
+        Ok((node, client))
+    }
+
+    /// Returns the portals that this client knows, in the order of their address records, and the
+    /// node that the client is bound to.
+    pub(super) fn portals(
+        &self,
+        endpoints: &Endpoints,
+        portals: &Portals,
+    ) -> Option<(Option<u64>, Vec<Portal>)> {
+        let (_, servers) = endpoints.get();
+        let bound = self.bound.and_then(|index| servers.get(index.checked_rem(servers.len())?));
+        let node = bound.map(|(node, _)| *node);
+        let known = servers.iter().filter(|(id, _)| node.is_none_or(|node| node == *id));
+        let known = known.map(|(_, address)| {
+            Portal::new(&self.ca, &self.files, portals.get(address)?.clone()).ok()
+        });
+        Some((node, known.collect::<Option<_>>()?))
+    }
+
+    /// Returns a client with a long deadline.
+    pub(super) fn setup_client(&mut self, endpoints: &Endpoints) -> Result<Client, ClientError> {
+        self.connect(&endpoints.get().1, SETUP_CALL_TIMEOUT, Duration::from_secs(5))
+    }
+
+    fn connect(
+        &self,
+        servers: &[(u64, String)],
+        deadline: Duration,
+        attempt: Duration,
+    ) -> Result<Client, ClientError> {
+        let addresses = servers.iter().map(|(_, address)| address.parse::<Address>());
+        Client::open(ClientOptions {
+            endpoints: addresses.collect::<Result<_, _>>()?,
+            ca: self.ca.clone(),
+            identity: Some(self.files.clone()),
+            access_token: None,
+            deadline,
+            attempt,
+            escrow_epoch: None,
+        })
+    }
+}

@@ -1,0 +1,212 @@
+//! Runs the one cryptsetup invocation that must not be killed: the encryption of a volume.
+//!
+//! While a volume is unlocked, cryptsetup suspends I/O to the hotzone that it is working on. If it
+//! is killed then, I/O stays suspended until the volume is locked or the machine reboots. It is
+//! therefore only sent SIGTERM, and exits once the hotzone is done. Its output goes to a file,
+//! because a pipe without a reader would kill it too. If the agent exits first, cryptsetup keeps
+//! running, and the next agent detects it by the lock on that file, which cryptsetup has inherited.
+
+use std::fs::{DirBuilder, File, TryLockError};
+use std::io;
+use std::os::unix::fs::{DirBuilderExt as _, FileExt as _, OpenOptionsExt as _};
+use std::path::Path;
+use std::time::Duration;
+
+use rustix::process::{Pid, Signal};
+use tokio::time::{Instant, MissedTickBehavior, interval};
+
+use super::run::{Call, ProcessOutput, RunError, command, feed, group, process_output, signal};
+
+/// Interval between polls of the output file.
+const POLL_INTERVAL: Duration = Duration::from_millis(250);
+/// Time that the program gets after SIGTERM to finish its hotzone, before the agent stops waiting.
+const TERMINATION_TIMEOUT: Duration = Duration::from_secs(10);
+/// Maximum number of bytes written between two polls, and the size at which the file is truncated
+/// after reading. A day of progress lines is larger.
+const MAX_UNREAD_BYTES: u64 = 5 * 1024 * 1024;
+/// Maximum number of bytes of non-progress output that are kept for error messages.
+const MAX_MESSAGE_BYTES: usize = 4096;
+
+/// A callback that receives each progress line.
+pub(super) type LineHandler<'a> = &'a (dyn Fn(&[u8]) + Send + Sync);
+
+/// Runs the program to completion, however long that takes, provided that it keeps producing
+/// output. If the future is dropped, the program is sent SIGTERM. `log` is the file that the
+/// program writes to.
+pub(super) async fn run(
+    call: &Call<'_>,
+    log: &Path,
+    line: LineHandler<'_>,
+) -> Result<ProcessOutput, RunError> {
+    let output = open_locked(log).map_err(RunError::Pipe)?;
+    let mut watch = OutputWatcher::new(log, call.deadline, line).map_err(RunError::Pipe)?;
+    let mut command = command(call);
+    command.stdout(output.try_clone().map_err(RunError::Pipe)?).stderr(output);
+    let mut child = command.spawn().map_err(RunError::Start)?;
+    // From now on, only the child process holds the lock.
+    drop(command);
+    let mut guard = TerminateOnDrop(group(&child));
+    let input =
+        child.stdin.take().ok_or_else(|| RunError::Pipe(io::ErrorKind::BrokenPipe.into()))?;
+    let ended = async {
+        let (fed, status) = tokio::join!(feed(input, call.input), child.wait());
+        fed.and(status.map_err(RunError::Pipe))
+    };
+    let (status, terminated) = watch.until(ended, guard.0).await?;
+    guard.0 = None;
+    if terminated {
+        Err(RunError::TimedOut)
+    } else {
+        Ok(process_output(status, Vec::new().into(), &watch.messages))
+    }
+}
+
+/// Waits for a process that an earlier agent started, if it is still running. Its exit status is
+/// unavailable, so the caller must inspect the volume.
+pub(super) async fn wait_for_earlier(
+    log: &Path,
+    stall_timeout: Duration,
+    line: LineHandler<'_>,
+) -> Result<(), RunError> {
+    if !is_locked(log).map_err(RunError::Pipe)? {
+        return Ok(());
+    }
+    let ended = async {
+        while is_locked(log).map_err(RunError::Pipe)? {
+            tokio::time::sleep(POLL_INTERVAL).await;
+        }
+        Ok(())
+    };
+    let mut watch = OutputWatcher::new(log, stall_timeout, line).map_err(RunError::Pipe)?;
+    // Skip the output that was written earlier.
+    watch.at = watch.file.metadata().map_err(RunError::Pipe)?.len();
+    watch.until(ended, None).await.map(drop)
+}
+
+/// Returns true if a process holds the lock on the output file.
+pub(super) fn is_locked(log: &Path) -> io::Result<bool> {
+    match File::open(log) {
+        Ok(file) => match file.try_lock_shared() {
+            Ok(()) => Ok(false),
+            Err(TryLockError::WouldBlock) => Ok(true),
+            Err(TryLockError::Error(error)) => Err(error),
+        },
+        Err(error) if error.kind() == io::ErrorKind::NotFound => Ok(false),
+        Err(error) => Err(error),
+    }
+}
+
+/// Opens, locks and truncates the output file. The child process inherits the lock.
+fn open_locked(log: &Path) -> io::Result<File> {
+    if let Some(directory) = log.parent() {
+        DirBuilder::new().recursive(true).mode(0o700).create(directory)?;
+    }
+    let file = File::options().create(true).append(true).mode(0o600).open(log)?;
+    file.try_lock()?;
+    file.set_len(0)?;
+    Ok(file)
+}
+
+/// A guard that sends SIGTERM to a process group when it is dropped.
+struct TerminateOnDrop(Option<Pid>);
+
+impl Drop for TerminateOnDrop {
+    fn drop(&mut self) {
+        signal(self.0, Signal::TERM);
+    }
+}
+
+/// Follows a program's output file.
+struct OutputWatcher<'a> {
+    file: File,
+    at: u64,
+    /// An incomplete line.
+    partial_line: Vec<u8>,
+    messages: Vec<u8>,
+    line: LineHandler<'a>,
+    /// Maximum time without output.
+    stall_timeout: Duration,
+    last_output_at: Instant,
+}
+
+impl<'a> OutputWatcher<'a> {
+    fn new(log: &Path, stall_timeout: Duration, line: LineHandler<'a>) -> io::Result<Self> {
+        let file = File::options().read(true).write(true).open(log)?;
+        let (partial_line, messages) = (Vec::new(), Vec::new());
+        Ok(Self {
+            file,
+            at: 0,
+            partial_line,
+            messages,
+            line,
+            stall_timeout,
+            last_output_at: Instant::now(),
+        })
+    }
+
+    /// Waits for the program to exit. Sends SIGTERM if it stalls, and fails if it writes too much.
+    /// Returns the result, and whether SIGTERM was sent.
+    async fn until<T>(
+        &mut self,
+        ended: impl Future<Output = Result<T, RunError>>,
+        group: Option<Pid>,
+    ) -> Result<(T, bool), RunError> {
+        tokio::pin!(ended);
+        let mut ticks = interval(POLL_INTERVAL);
+        ticks.set_missed_tick_behavior(MissedTickBehavior::Delay);
+        let mut terminated = None;
+        loop {
+            tokio::select! {
+                ended = &mut ended => {
+                    self.read()?;
+                    return Ok((ended?, terminated.is_some()));
+                }
+                _ = ticks.tick() => {}
+            }
+            self.read()?;
+            match terminated {
+                None if self.last_output_at.elapsed() >= self.stall_timeout => {
+                    signal(group, Signal::TERM);
+                    terminated = Some(Instant::now());
+                }
+                Some(at) if at.elapsed() >= TERMINATION_TIMEOUT => return Err(RunError::TimedOut),
+                _ => {}
+            }
+        }
+    }
+
+    fn read(&mut self) -> Result<(), RunError> {
+        let length = self.file.metadata().map_err(RunError::Pipe)?.len();
+        if length.saturating_sub(self.at) > MAX_UNREAD_BYTES {
+            return Err(RunError::OutputTooLarge);
+        }
+        let mut buffer = vec![0; 16 * 1024];
+        loop {
+            let read = self.file.read_at(&mut buffer, self.at).map_err(RunError::Pipe)?;
+            let Some(bytes) = buffer.get(..read).filter(|bytes| !bytes.is_empty()) else { break };
+            self.at = self.at.saturating_add(read as u64);
+            self.last_output_at = Instant::now();
+            bytes.iter().for_each(|byte| self.take_byte(*byte));
+        }
+        if self.at > MAX_UNREAD_BYTES {
+            // The program appends, so it continues at the new end. A progress line written in
+            // between is lost, but the next one supersedes it.
+            self.file.set_len(0).map_err(RunError::Pipe)?;
+            self.at = 0;
+        }
+        Ok(())
+    }
+
+    fn take_byte(&mut self, byte: u8) {
+        self.partial_line.push(byte);
+        if byte != b'\n' && self.partial_line.len() < MAX_MESSAGE_BYTES {
+            return;
+        }
+        let line = std::mem::take(&mut self.partial_line);
+        if line.starts_with(b"{") {
+            (self.line)(&line);
+        } else if self.messages.len() < MAX_MESSAGE_BYTES {
+            self.messages.extend_from_slice(&line);
+        }
+    }
+}

@@ -1,0 +1,472 @@
+//! The reconciler: observes each volume, executes the planner's next step, and observes it again.
+//!
+//! The reconciler holds the only plaintext copy of a recovery key, from the key's generation until
+//! the volume is protected by it. All other state is on the volume, in the spool or in the volume
+//! state store, so the process may exit at any moment.
+
+mod encrypting;
+mod observed;
+mod requests;
+mod secrets;
+mod status;
+mod steps;
+#[cfg(test)]
+mod tests;
+use std::collections::{BTreeMap, BTreeSet};
+use std::io;
+use std::path::Path;
+use std::sync::Arc;
+use std::time::Duration;
+
+use holdfast_client::{ClientError, with_causes};
+use holdfast_core::clock::SharedClock;
+use holdfast_core::domain::{
+    DeviceId, KeyVersion, ProtectorId, ProtectorKind, RecoveryKey, Text, User, VolumeId,
+};
+
+use self::encrypting::Encryptions;
+use super::VolumeError;
+use super::planner::Step;
+use super::spool::{Spool, SpoolError};
+use super::uploader::{DeliveryError, Servers, UploadEvent, deliver};
+use super::volume::{KeyName, KeyVerification, Volume, VolumeProvider};
+use super::volume_store::{RotationCause, VolumeRecord, VolumeStateStore};
+
+pub use secrets::{
+    AdminKeyStatus, RegularUnlock, SavedKey, UnlockAvailability, UnlockInput, UnlockProvider,
+};
+pub use status::{VolumeReport, WaitReason};
+
+/// Maximum number of consecutive steps for one volume. Every step makes progress and a key needs
+/// seven, so exceeding this indicates a bug.
+const MAX_STEPS: u32 = 40;
+/// Maximum number of keys sent for a volume in one round. If the servers reject them all, the next
+/// key is sent in a later round.
+const MAX_DELIVERIES: u32 = 8;
+
+/// The device information that is sent with each key.
+#[derive(Debug, Clone, PartialEq, Eq)]
+pub struct DeviceIdentity {
+    /// The device id.
+    pub id: DeviceId,
+    /// The host name; may be empty.
+    pub host_name: Text,
+    /// The users of the device.
+    pub users: Vec<User>,
+}
+
+/// The reconciler's settings.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub struct ReconcilerOptions {
+    /// The kind of recovery key to generate.
+    pub key_kind: ProtectorKind,
+    /// Interval after which a verified key's slot is checked again.
+    pub verify_interval: Duration,
+    /// The age at which a key is rotated; `None` disables rotation by age.
+    pub rotate_after: Option<Duration>,
+}
+
+impl Default for ReconcilerOptions {
+    fn default() -> Self {
+        Self {
+            key_kind: ProtectorKind::Luks2RecoveryKey,
+            verify_interval: Duration::from_secs(24 * 3600),
+            rotate_after: None,
+        }
+    }
+}
+
+/// The reconciler's dependencies.
+pub struct ReconcilerParts<P, S, U> {
+    /// Discovers and modifies the volumes.
+    pub provider: P,
+    /// The connection to the servers.
+    pub servers: S,
+    /// Provides secrets other than the recovery keys.
+    pub unlocks: U,
+    /// Keys and reports that are pending delivery.
+    pub spool: Spool,
+    /// The persistent state of the volumes.
+    pub volume_store: VolumeStateStore,
+    /// The source of the current time.
+    pub clock: SharedClock,
+}
+
+/// An error from executing a step.
+#[derive(Debug, thiserror::Error)]
+pub enum ReconcileError {
+    /// A volume operation failed.
+    #[error(transparent)]
+    Volume(#[from] VolumeError),
+    /// A spool operation failed.
+    #[error(transparent)]
+    Spool(#[from] SpoolError),
+    /// Encrypting the key, or fetching the escrow key, failed.
+    #[error("{}", with_causes(.0))]
+    EncryptKey(#[from] ClientError),
+    /// The volume state store could not be written.
+    #[error("the volume's record can't be saved: {0}")]
+    VolumeStore(#[from] io::Error),
+    /// The volume needs a regular unlock method, and none is available.
+    #[error(
+        "it has no regular unlock method (passphrase, key file or TPM): supply one (holdfast-agent protect)"
+    )]
+    NoUnlockMethod,
+    /// No available secret unlocks the volume in its current state.
+    #[error(
+        "the agent has no secret that opens it: give its passphrase or key file once, or its recovery key from the help desk if it has no other (holdfast-agent protect)"
+    )]
+    NoSecret,
+    /// The secret that a user supplied does not unlock the volume.
+    #[error(
+        "the secret given does not open it, with or without a line end: give its passphrase or key file again, or its recovery key from the help desk (holdfast-agent protect). If it is right, its key slot is damaged"
+    )]
+    WrongSecret,
+    /// The planner requires a key that is not in memory, or its steps never end.
+    #[error("this is a bug in the agent: {0}")]
+    Bug(&'static str),
+}
+
+impl ReconcileError {
+    /// Returns true if the error affects only one volume, so that the round can continue with the
+    /// others.
+    const fn is_volume_specific(&self) -> bool {
+        match self {
+            Self::Volume(_)
+            | Self::Spool(_)
+            | Self::EncryptKey(_)
+            | Self::NoUnlockMethod
+            | Self::NoSecret
+            | Self::WrongSecret => true,
+            Self::VolumeStore(_) | Self::Bug(_) => false,
+        }
+    }
+}
+
+/// A recovery key whose plaintext is in memory.
+struct PlaintextKey {
+    name: KeyName,
+    key: RecoveryKey,
+    verification: Option<KeyVerification>,
+    /// True if the key failed to unlock the volume, so that it must be replaced.
+    failed_verification: bool,
+}
+
+/// The reconciler that protects the volumes of this machine.
+pub struct Reconciler<P, S, U> {
+    device: DeviceIdentity,
+    options: ReconcilerOptions,
+    parts: ReconcilerParts<Arc<P>, S, U>,
+    keys_in_memory: BTreeMap<VolumeId, PlaintextKey>,
+    encryptions: Encryptions,
+    /// Volumes whose key must be verified now, however recent the last verification is.
+    verification_due: BTreeSet<VolumeId>,
+    /// Volumes that the supplied secret does not unlock. Cleared when another secret is supplied.
+    wrong_secret: BTreeSet<VolumeId>,
+    /// Disclosed recovery passwords that the agent did not create. The servers repeat them in the
+    /// response to each report.
+    exposed: Vec<ProtectorId>,
+    /// True if a report follows the next round. Its response may request a new key, which needs the
+    /// secret that the user supplied.
+    pub(super) report_follows: bool,
+    /// The error of the last delivery attempt.
+    delivery_error: Option<DeliveryError>,
+    /// The outcome of the last report that the servers responded to.
+    report: Option<Result<(), String>>,
+}
+
+impl<P, S, U> Reconciler<P, S, U>
+where
+    P: VolumeProvider + 'static,
+    S: Servers + Sync,
+    U: UnlockProvider,
+{
+    /// Creates a reconciler for the volumes of this device.
+    pub fn new(
+        device: DeviceIdentity,
+        options: ReconcilerOptions,
+        parts: ReconcilerParts<P, S, U>,
+    ) -> Self {
+        let ReconcilerParts { provider, servers, unlocks, spool, volume_store, clock } = parts;
+        let provider = Arc::new(provider);
+        Self {
+            device,
+            options,
+            parts: ReconcilerParts { provider, servers, unlocks, spool, volume_store, clock },
+            keys_in_memory: BTreeMap::new(),
+            encryptions: Encryptions::default(),
+            verification_due: BTreeSet::new(),
+            wrong_secret: BTreeSet::new(),
+            exposed: Vec::new(),
+            report_follows: false,
+            delivery_error: None,
+            report: None,
+        }
+    }
+
+    /// Returns the spool.
+    pub const fn spool(&self) -> &Spool {
+        &self.parts.spool
+    }
+
+    /// Returns the volume state store.
+    pub const fn volume_store(&self) -> &VolumeStateStore {
+        &self.parts.volume_store
+    }
+
+    /// Returns the provider of secrets other than the recovery keys.
+    pub const fn unlocks(&self) -> &U {
+        &self.parts.unlocks
+    }
+
+    /// Switches to another device id. The servers have no keys for the volumes under that id, so
+    /// the volumes get new keys after the response to the next report.
+    pub fn set_device_id(&mut self, device: DeviceId) {
+        self.device.id = device;
+        self.parts.spool.set_device_id(device);
+    }
+
+    /// Recovers from changes to the volumes that a previous agent left incomplete. Called once, at
+    /// startup.
+    pub async fn recover(&self, paths: &[&Path]) {
+        for path in paths {
+            if let Err(error) = self.recover_volume(path).await {
+                tracing::warn!(path = %path.display(), %error, event = "agent.volume_recovery_failed", "an interrupted change to the volume can't be cleaned up");
+            }
+        }
+    }
+
+    async fn recover_volume(&self, path: &Path) -> Result<(), VolumeError> {
+        for what in self.parts.provider.recover(path).await? {
+            tracing::warn!(path = %path.display(), ?what, event = "agent.volume_recovered", "cleaned up an interrupted change to the volume");
+        }
+        Ok(())
+    }
+
+    /// Delivers pending entries, then takes every possible step for each of these volumes until no
+    /// more progress is made. Encryptions continue in the background, during and after the round;
+    /// [`Reconciler::encryption_finished`] signals when the next round has work to do.
+    ///
+    /// # Errors
+    /// Fails if the spool or the volume state store cannot persist a result. A failure of a single
+    /// volume is returned in that volume's report instead.
+    pub async fn round(&mut self, paths: &[&Path]) -> Result<Vec<VolumeReport>, ReconcileError> {
+        let mut deliveries = 0;
+        loop {
+            deliveries += 1;
+            let delivery_error = self.deliver().await?;
+            let mut progress = false;
+            let mut reports = Vec::with_capacity(paths.len());
+            for path in paths {
+                let spooled = self.parts.spool.waiting().count();
+                reports.push(self.reconcile_volume(path).await?);
+                progress |= self.parts.spool.waiting().count() > spooled;
+            }
+            // A key that was just spooled is sent immediately if the servers are reachable.
+            if !progress || delivery_error || deliveries == MAX_DELIVERIES {
+                return Ok(reports);
+            }
+        }
+    }
+
+    /// Waits until an encryption finishes or fails. Never completes if none is running. This method
+    /// is cancel-safe.
+    pub async fn encryption_finished(&mut self) {
+        self.encryptions.next_finished().await;
+    }
+
+    /// Delivers pending entries. Returns true if no server currently accepts anything.
+    async fn deliver(&mut self) -> Result<bool, ReconcileError> {
+        let round = deliver(&mut self.parts.spool, &self.parts.servers).await?;
+        for event in &round.events {
+            self.handle_event(event)?;
+        }
+        self.delivery_error = round.delivery_error;
+        Ok(self.delivery_error.as_ref().is_some_and(|delivery_error| !delivery_error.partial))
+    }
+
+    fn handle_event(&mut self, event: &UploadEvent) -> Result<(), ReconcileError> {
+        let now = self.parts.clock.now();
+        match event {
+            UploadEvent::Escrowed { receipt, .. } => {
+                let fields = &receipt.fields;
+                let mut record = self.record(fields.volume, None);
+                // Use the local clock, by which the key's age is measured: the servers' clocks may
+                // differ by years.
+                record.escrowed(fields.version, fields.protector, now);
+                if record.proof.as_ref().is_some_and(|proof| proof.protector == fields.protector) {
+                    // The key was already on the volume as its only key, and has been escrowed
+                    // again. The earlier rotation request referred to a version that is now
+                    // obsolete.
+                    record.request_rotation(RotationCause::Kept, now);
+                }
+                self.parts.volume_store.put(record)?;
+            }
+            // Keep the in-memory key: it may be the only key on the volume. The next generated key
+            // replaces it.
+            UploadEvent::Refused { volume, reason, current, .. } => {
+                let mut record = self.record(*volume, None);
+                record.set_last_event(status::rejection_message(reason, *current), now);
+                if let Some(current) = current {
+                    record.set_server_version(*current);
+                }
+                self.parts.volume_store.put(record)?;
+            }
+            UploadEvent::ReportRefused(why) => self.report = Some(Err(why.clone())),
+            UploadEvent::Reported { rotation_due, newest, exposed } => {
+                self.report = Some(Ok(()));
+                self.exposed.clone_from(exposed);
+                for (volume, newest) in newest {
+                    self.check_newest_key(*volume, *newest)?;
+                }
+                for volume in rotation_due {
+                    // Never create a record for a volume just because the servers name it. They
+                    // repeat the request with each report, so a volume whose record was lost gets
+                    // it later.
+                    let Some(mut record) = self.parts.volume_store.get(*volume).cloned() else {
+                        tracing::debug!(%volume, "the servers requested a key rotation for an unknown volume");
+                        continue;
+                    };
+                    record.request_rotation(RotationCause::Servers, now);
+                    self.parts.volume_store.put(record)?;
+                }
+            }
+        }
+        Ok(())
+    }
+
+    /// Checks that the last key that this agent escrowed is the servers' newest key, which is the
+    /// one that the help desk discloses.
+    fn check_newest_key(
+        &mut self,
+        volume: VolumeId,
+        newest: Option<KeyName>,
+    ) -> Result<(), ReconcileError> {
+        let is_waiting = self.parts.spool.waiting().any(|entry| entry.sealed.volume() == volume);
+        let Some(mut record) = self.parts.volume_store.get(volume).cloned().filter(|_| !is_waiting)
+        else {
+            return Ok(());
+        };
+        let now = self.parts.clock.now();
+        let Some(escrowed) = record.receipt else {
+            // The servers were restored again, and have the lost key back, before another key could
+            // be generated.
+            let again = newest.filter(|newest| record.lost == Some(newest.id));
+            if let Some(again) = again.filter(|key| self.has_receipt(volume, key.version)) {
+                record.set_last_event("the servers have its key again".to_owned(), now);
+                record.restore_receipt(again);
+            } else {
+                // A server may have reported a different version when it rejected a key, and may
+                // have been wrong.
+                record.set_server_version(newest.map_or(KeyVersion::NONE, |newest| newest.version));
+                record.lose_receipt(newest.map(|newest| newest.id));
+            }
+            return Ok(self.parts.volume_store.put(record)?);
+        };
+        if newest == Some(KeyName { id: escrowed, version: record.known() }) {
+            return Ok(());
+        }
+        tracing::warn!(%volume, ?newest, event = "agent.key_superseded", "the newest key on the servers is not the one that this agent escrowed: generating a new one");
+        record.set_last_event(status::superseded_message(newest), now);
+        record.set_server_version(newest.map_or(KeyVersion::NONE, |newest| newest.version));
+        record.lose_receipt(newest.map(|newest| newest.id));
+        Ok(self.parts.volume_store.put(record)?)
+    }
+
+    /// Returns a copy of the volume's record, or a new record. If the record is missing, the
+    /// receipts show what was escrowed.
+    fn record(&self, volume: VolumeId, path: Option<&Path>) -> VolumeRecord {
+        let known = self.parts.volume_store.get(volume).cloned();
+        let mut record = known
+            .unwrap_or_else(|| VolumeRecord::new(volume, path.unwrap_or_else(|| Path::new(""))));
+        if let Some(path) = path {
+            path.clone_into(&mut record.path);
+        }
+        record
+    }
+
+    /// Repairs header state that would block every later key. Returns true if a repair was needed.
+    async fn repair(&self, volume: &Volume, id: VolumeId) -> Result<bool, VolumeError> {
+        // cryptsetup failed or was killed while a key was being added.
+        if observed::has_incomplete_key(volume) {
+            return self.recover_volume(&volume.path).await.map(|()| true);
+        }
+        self.restore_token(volume, id).await
+    }
+
+    /// Takes every step that is currently possible for one volume.
+    async fn reconcile_volume(&mut self, path: &Path) -> Result<VolumeReport, ReconcileError> {
+        self.encryptions.reap_finished();
+        // Unlock methods that could not be added in this round. They must not block the removal of
+        // a disclosed key.
+        let mut failed_unlock_steps: Vec<(Step, ReconcileError)> = Vec::new();
+        for taken in 0..MAX_STEPS {
+            let volume = match self.parts.provider.inspect(path).await {
+                Ok(volume) => volume,
+                Err(error) => return Ok(self.last_known_report(path, &error)),
+            };
+            let id = self.id_of(&volume);
+            if let Some(waiting) = self.encryption_status(&volume, id).await? {
+                return Ok(self.report(&volume, id, waiting));
+            }
+            if taken == 0 {
+                match self.repair(&volume, id).await {
+                    Ok(false) => {}
+                    Ok(true) => continue,
+                    Err(error) => {
+                        return Ok(self.report(&volume, id, WaitReason::after(&error.into())));
+                    }
+                }
+            }
+            let mut observed = match self.observe(&volume, id).await {
+                Err(error) if error.is_volume_specific() => {
+                    return Ok(self.report(&volume, id, WaitReason::after(&error)));
+                }
+                other => other?,
+            };
+            observed.admin_key_due &=
+                !failed_unlock_steps.iter().any(|(step, _)| *step == Step::AddAdminKey);
+            observed.unlock_method_due &=
+                !failed_unlock_steps.iter().any(|(step, _)| *step == Step::AddUnlockMethod);
+            let step = observed.next();
+            tracing::debug!(path = %path.display(), ?step, "next step");
+            let done = match step {
+                Step::AwaitReceipt | Step::AwaitVolume(_) | Step::Nothing | Step::Exhausted => {
+                    let mut waiting = match failed_unlock_steps.first() {
+                        Some((_, error)) if step == Step::Nothing => WaitReason::after(error),
+                        _ => self.waiting(&volume, id, &step),
+                    };
+                    // Until all unlock methods are added, the in-memory key may be the only one
+                    // that unlocks the volume.
+                    if waiting == WaitReason::Nothing {
+                        self.wipe_secrets(&volume, id);
+                        if let Some(why) = status::leftover_key_message(&volume) {
+                            waiting = WaitReason::Person(why);
+                        }
+                    }
+                    self.save_input(&volume, id, &waiting).await;
+                    return Ok(self.report(&volume, id, waiting));
+                }
+                ref step => self.execute_step(&volume, id, &observed, step).await,
+            };
+            match done {
+                Err(error) if error.is_volume_specific() => {
+                    if !matches!(step, Step::AddAdminKey | Step::AddUnlockMethod) {
+                        // No secret is available because an unlock method could not be added, so
+                        // report that cause.
+                        let cause = failed_unlock_steps
+                            .first()
+                            .filter(|_| matches!(error, ReconcileError::NoSecret));
+                        let waiting = WaitReason::after(cause.map_or(&error, |(_, cause)| cause));
+                        self.save_input(&volume, id, &waiting).await;
+                        return Ok(self.report(&volume, id, waiting));
+                    }
+                    tracing::warn!(path = %path.display(), ?step, %error, event = "agent.unlock_method_failed", "an unlock method can't be added to the volume now");
+                    failed_unlock_steps.push((step, error));
+                }
+                other => other?,
+            }
+        }
+        Err(ReconcileError::Bug("too many steps for one volume"))
+    }
+}

@@ -1,0 +1,114 @@
+//! Running encryptions. Each takes hours and runs in its own task, so that other work continues in
+//! the meantime.
+
+use std::collections::BTreeMap;
+use std::path::Path;
+use std::sync::Arc;
+use std::time::Duration;
+
+use holdfast_core::domain::{Timestamp, VolumeId};
+use parking_lot::Mutex;
+use tokio::task::{AbortHandle, JoinSet};
+
+use crate::VolumeError;
+use crate::volume::{Progress, UnlockSecret, VolumeProvider};
+
+/// Delay before a failed encryption is retried, unless a user intervenes.
+const RETRY_DELAY: Duration = Duration::from_secs(15 * 60);
+
+/// The outcome of an encryption task.
+type EncryptionOutcome = (VolumeId, Result<(), VolumeError>);
+
+struct Encryption {
+    task: AbortHandle,
+    progress: Arc<Mutex<Progress>>,
+}
+
+/// The set of running and failed encryptions. Dropping it stops them; each can be resumed later.
+#[derive(Default)]
+pub(super) struct Encryptions {
+    tasks: JoinSet<EncryptionOutcome>,
+    running: BTreeMap<VolumeId, Encryption>,
+    /// The error of each failed encryption, and when the failure was first noticed.
+    failed: BTreeMap<VolumeId, (VolumeError, Option<Timestamp>)>,
+}
+
+impl Encryptions {
+    /// Starts a task that encrypts the rest of a volume.
+    pub(super) fn start(
+        &mut self,
+        provider: Arc<impl VolumeProvider + 'static>,
+        path: &Path,
+        id: VolumeId,
+        unlock: UnlockSecret,
+        from: Progress,
+    ) {
+        let progress = Arc::new(Mutex::new(from));
+        let (shared, path) = (Arc::clone(&progress), path.to_owned());
+        let task = self.tasks.spawn(async move {
+            let note = move |progress| *shared.lock() = progress;
+            let mut ended = provider.resume_encryption(&path, &unlock, &note).await;
+            if ended.is_ok() {
+                // Write the tokens now, which the new header could not hold during the encryption.
+                ended = provider.recover(&path).await.map(drop);
+            }
+            (id, ended)
+        });
+        self.running.insert(id, Encryption { task, progress });
+    }
+
+    /// Returns the progress of a volume's encryption, if it is running.
+    pub(super) fn progress(&self, id: VolumeId) -> Option<Progress> {
+        self.running.get(&id).map(|encryption| *encryption.progress.lock())
+    }
+
+    /// Returns the error of the volume's last encryption; `None` if it may be retried.
+    pub(super) fn failure(&mut self, id: VolumeId, now: Timestamp) -> Option<&VolumeError> {
+        let (_, since) = self.failed.get_mut(&id)?;
+        let since = since.get_or_insert(now).as_millis();
+        if has_elapsed(since, RETRY_DELAY, now) {
+            self.failed.remove(&id);
+        }
+        self.failed.get(&id).map(|(error, _)| error)
+    }
+
+    /// Allows all failed encryptions to be retried immediately.
+    pub(super) fn try_again(&mut self) {
+        self.failed.clear();
+    }
+
+    /// Waits until an encryption finishes. Never completes if none is running.
+    pub(super) async fn next_finished(&mut self) {
+        match self.tasks.join_next().await {
+            Some(ended) => self.record_outcome(ended.ok()),
+            None => std::future::pending().await,
+        }
+    }
+
+    /// Collects the outcomes of finished tasks without waiting.
+    pub(super) fn reap_finished(&mut self) {
+        while let Some(ended) = self.tasks.try_join_next() {
+            self.record_outcome(ended.ok());
+        }
+    }
+
+    fn record_outcome(&mut self, ended: Option<EncryptionOutcome>) {
+        match ended {
+            Some((id, outcome)) => {
+                self.running.remove(&id);
+                if let Err(error) = outcome {
+                    self.failed.insert(id, (error, None));
+                }
+            }
+            // The task panicked, so its volume is unknown.
+            None => self.running.retain(|_, encryption| !encryption.task.is_finished()),
+        }
+    }
+}
+
+/// Returns true if `time` has elapsed since `since_ms`. If the clock was set back, the elapsed time
+/// is unknown and the result is true.
+pub(super) fn has_elapsed(since_ms: u64, time: Duration, now: Timestamp) -> bool {
+    let passed = now.as_millis().checked_sub(since_ms);
+    passed.is_none_or(|passed| u128::from(passed) >= time.as_millis())
+}

@@ -1,0 +1,283 @@
+//! Collects the observed state of a volume, which is the planner's input.
+
+use holdfast_core::domain::{KeyVersion, ProtectorId, VolumeId};
+
+use super::encrypting::has_elapsed;
+use super::steps::admin_keys;
+use super::{
+    AdminKeyStatus, PlaintextKey, ReconcileError, Reconciler, UnlockAvailability, UnlockProvider,
+};
+use crate::VolumeError;
+use crate::planner::{EncryptionPhase, ObservedState};
+use crate::uploader::Servers;
+use crate::volume::{
+    EncryptionBlocker, KeyName, KeyStatus, ProtectorType, Volume, VolumeProvider, VolumeState,
+};
+use crate::volume_store::{RotationCause, VolumeRecord};
+
+impl<P, S, U> Reconciler<P, S, U>
+where
+    P: VolumeProvider + 'static,
+    S: Servers + Sync,
+    U: UnlockProvider,
+{
+    /// Returns the id of a volume. For an unencrypted volume, this is the id assigned in the volume
+    /// state store, or a new id.
+    pub(super) fn id_of(&self, volume: &Volume) -> VolumeId {
+        let planned = || {
+            let mut records = self.parts.volume_store.records();
+            // A record marked as encrypted belongs to another disk that was at this path before.
+            let planned = records.find(|record| record.path == volume.path && !record.encrypted);
+            planned.map(|record| record.volume)
+        };
+        let minted = || VolumeId::new(uuid::Uuid::new_v4());
+        volume.id.or_else(planned).unwrap_or_else(minted)
+    }
+
+    pub(super) async fn observe(
+        &mut self,
+        volume: &Volume,
+        id: VolumeId,
+    ) -> Result<ObservedState, ReconcileError> {
+        let mut record = self.record(id, Some(&volume.path));
+        if self.parts.volume_store.get(id).is_none()
+            && let Some(newest) = self.parts.spool.receipts_of(id)?.last()
+        {
+            record.known = newest.get();
+        }
+        let phase = if has_lost_unlock_method(volume, &record) {
+            EncryptionPhase::Unusable(EncryptionBlocker::UnlockRemoved.to_string())
+        } else {
+            phase(&volume.state)
+        };
+        if matches!(phase, EncryptionPhase::Encrypted | EncryptionPhase::Encrypting { begun: true })
+        {
+            record.encrypted = true;
+        }
+        self.request_rotation_by_age(&mut record);
+        let receipt = record.receipt.map(|id| KeyName { id, version: record.known() });
+        let on_volume = recovery_keys(volume);
+        self.load_saved_key(volume, id, receipt, &on_volume).await;
+        let verified_key = self.verified_key(volume, id, &mut record, &on_volume).await;
+        self.parts.volume_store.put(record.clone())?;
+        let own = self.keys_in_memory.get(&id).filter(|held| !held.failed_verification);
+        let opens = own.is_some_and(|held| held.verification.is_some());
+        let availability = self.parts.unlocks.availability(volume, id);
+        let encrypted = phase == EncryptionPhase::Encrypted;
+        let was_escrowed = on_volume
+            .iter()
+            .any(|key| record.receipt == Some(key.id) || self.has_receipt(id, key.version));
+        let exposed = if encrypted { exposed(volume, &self.exposed) } else { Vec::new() };
+        Ok(ObservedState {
+            phase,
+            on_volume: [on_volume, exposed].concat(),
+            was_escrowed,
+            unlock_method_due: encrypted
+                && availability.unlock_method_pending
+                && (opens || availability.can_unlock),
+            admin_key_due: encrypted
+                && is_admin_due(volume, &availability)
+                && (opens || availability.can_unlock),
+            receipt,
+            server_version: record.known(),
+            verified: verified_key?,
+            escrow_pending: self.parts.spool.waiting().any(|entry| entry.sealed.volume() == id),
+            key_in_memory: own.map(|key| key.name),
+            rotation_due: record.is_rotation_due(),
+        })
+    }
+
+    /// Restores the token of the last verified key if only the token was removed, because the key
+    /// still unlocks the volume. Returns true if it was restored.
+    pub(super) async fn restore_token(
+        &self,
+        volume: &Volume,
+        id: VolumeId,
+    ) -> Result<bool, VolumeError> {
+        let Some(verification) =
+            self.parts.volume_store.get(id).and_then(|record| record.proof.as_ref())
+        else {
+            return Ok(false);
+        };
+        let name =
+            KeyName { id: verification.protector, version: KeyVersion::new(verification.version) };
+        let missing = volume.key_status(name.id).is_none();
+        if !missing || phase(&volume.state) != EncryptionPhase::Encrypted {
+            return Ok(false);
+        }
+        let named = self.parts.provider.restore_token(&volume.path, name).await?;
+        if named {
+            tracing::warn!(path = %volume.path.display(), key = %name.id.prefix(), event = "agent.token_restored", "the LUKS token of a recovery key was removed, but not its key slot: restored the token");
+        }
+        Ok(named)
+    }
+
+    fn request_rotation_by_age(&self, record: &mut VolumeRecord) {
+        let now = self.parts.clock.now();
+        let most = self.options.rotate_after;
+        if let (Some(most), Some(since)) = (most, record.escrowed_at_ms)
+            && has_elapsed(since, most, now)
+        {
+            record.request_rotation(RotationCause::Age, now);
+        }
+    }
+
+    /// Loads the key that was saved for the duration of the encryption back into memory.
+    async fn load_saved_key(
+        &mut self,
+        volume: &Volume,
+        id: VolumeId,
+        receipt: Option<KeyName>,
+        on_volume: &[KeyName],
+    ) {
+        if self.keys_in_memory.contains_key(&id) {
+            return;
+        }
+        match self.parts.unlocks.saved_key(volume, id).await {
+            Ok(Some((name, key)))
+                if on_volume.contains(&name) || (receipt == Some(name) && on_volume.is_empty()) =>
+            {
+                tracing::info!(path = %volume.path.display(), "continuing with the saved recovery key");
+                let held =
+                    PlaintextKey { name, key, verification: None, failed_verification: false };
+                self.keys_in_memory.insert(id, held);
+            }
+            Ok(None) => {}
+            // The saved key may be the only one, whatever the local state shows. It is wiped once
+            // another key is generated or no work remains.
+            Ok(Some(_)) if !matches!(volume.state, VolumeState::Plain { .. }) => {}
+            // The saved key belongs to an encryption that never started.
+            Ok(Some(_)) => {
+                if let Err(error) = self.parts.unlocks.wipe_saved(id) {
+                    tracing::error!(path = %volume.path.display(), %error, event = "agent.unused_key_wipe_failed", "a saved recovery key can't be wiped");
+                }
+            }
+            Err(error) => {
+                tracing::warn!(path = %volume.path.display(), %error, event = "agent.saved_key_unreadable", "the saved recovery key can't be read");
+            }
+        }
+    }
+
+    /// Returns the verified key if its slot is unchanged since the verification. The slot is
+    /// checked at the configured interval.
+    async fn verified_key(
+        &mut self,
+        volume: &Volume,
+        id: VolumeId,
+        record: &mut VolumeRecord,
+        on_volume: &[KeyName],
+    ) -> Result<Option<KeyName>, ReconcileError> {
+        let Some(verification) = record.proof.clone() else { return Ok(None) };
+        let name =
+            KeyName { id: verification.protector, version: KeyVersion::new(verification.version) };
+        let now = self.parts.clock.now();
+        let is_due = has_elapsed(verification.proven_at_ms, self.options.verify_interval, now)
+            || self.verification_due.contains(&id);
+        if let Some(held) = self.keys_in_memory.get(&id).filter(|held| held.name == name) {
+            // A key that is in memory is verified again directly: after a restart, and when
+            // verification is due.
+            return Ok((held.verification.is_some() && !is_due).then_some(name));
+        }
+        let what = if on_volume.contains(&name) {
+            if !is_due {
+                return Ok(Some(name));
+            }
+            match self.parts.provider.fingerprint(&volume.path, name.id).await {
+                Ok(now) if hex::encode(now.as_bytes()) == verification.fingerprint => None,
+                Ok(_)
+                | Err(VolumeError::VerificationFailed { .. } | VolumeError::NotAgentKey { .. }) => {
+                    Some("has changed")
+                }
+                // This error is no evidence about the key, so the check is repeated later.
+                Err(error) => return Err(error.into()),
+            }
+        } else if volume.key_status(name.id) == Some(KeyStatus::Changed) {
+            Some("has changed")
+        } else {
+            Some("is gone")
+        };
+        self.verification_due.remove(&id);
+        let Some(what) = what else {
+            if let Some(verification) = &mut record.proof {
+                verification.proven_at_ms = now.as_millis();
+            }
+            return Ok(Some(name));
+        };
+        let prefix = name.id.prefix();
+        tracing::warn!(path = %volume.path.display(), key = %prefix, what, event = "agent.key_slot_changed", "the slot of a recovery key has changed since the key was verified: generating a new key");
+        record.proof = None;
+        record.set_last_event(
+            format!(
+                "the slot of key {prefix} (version {}) {what}: a new key takes its place",
+                name.version
+            ),
+            now,
+        );
+        Ok(None)
+    }
+}
+
+/// Returns true if a key was being added when the agent or cryptsetup exited.
+pub(super) fn has_incomplete_key(volume: &Volume) -> bool {
+    let mut own = volume.protectors.iter().filter_map(|protector| protector.own);
+    own.any(|(_, status)| status == KeyStatus::Incomplete)
+}
+
+/// Returns true if a previously protected volume is now unprotected and still has the same key. The
+/// volume alone cannot distinguish this from a pre-encrypted machine that has just received its
+/// first key.
+fn has_lost_unlock_method(volume: &Volume, record: &VolumeRecord) -> bool {
+    let is_unprotected =
+        matches!(volume.state, VolumeState::Plain { .. }) && volume.cipher.is_some();
+    let verification = record.proof.as_ref().filter(|_| record.encrypted);
+    is_unprotected
+        && verification
+            .is_some_and(|verification| volume.key_status(verification.protector).is_some())
+}
+
+fn is_admin_due(volume: &Volume, availability: &UnlockAvailability) -> bool {
+    match &availability.admin {
+        AdminKeyStatus::NotNeeded | AdminKeyStatus::Impossible(_) => false,
+        AdminKeyStatus::Possible => true,
+        AdminKeyStatus::Stored(kept) => !admin_keys(volume).eq([*kept]),
+    }
+}
+
+/// Returns the agent's recovery keys that are on the volume.
+fn recovery_keys(volume: &Volume) -> Vec<KeyName> {
+    let ours = volume.protectors.iter().filter(|one| one.kind == ProtectorType::RecoveryKey);
+    let present = ours.filter_map(|protector| match protector.own {
+        Some((name, KeyStatus::Present | KeyStatus::Incomplete)) => Some(name),
+        Some((_, KeyStatus::Changed)) | None => None,
+    });
+    present.collect()
+}
+
+/// Returns the disclosed recovery passwords that the agent did not create. Like an older key of the
+/// agent, each is removed once a new key unlocks the volume.
+fn exposed(volume: &Volume, exposed: &[ProtectorId]) -> Vec<KeyName> {
+    let foreign = volume.protectors.iter().filter_map(|protector| match protector.kind {
+        ProtectorType::RecoveryPassword(id) if exposed.contains(&id) => {
+            Some(KeyName { id, version: KeyVersion::NONE })
+        }
+        _ => None,
+    });
+    foreign.collect()
+}
+
+fn phase(state: &VolumeState) -> EncryptionPhase {
+    match state {
+        VolumeState::Plain { blocker: None } => EncryptionPhase::Plain,
+        VolumeState::Plain { blocker: Some(obstacle) } => {
+            EncryptionPhase::Unusable(obstacle.to_string())
+        }
+        VolumeState::Encrypting(progress) => {
+            EncryptionPhase::Encrypting { begun: progress.done > 0 }
+        }
+        // A recovery key can be added and verified while the volume is locked.
+        VolumeState::Protected | VolumeState::Locked => EncryptionPhase::Encrypted,
+        VolumeState::Unsupported(why) => EncryptionPhase::Unusable(why.to_string()),
+        VolumeState::Damaged => EncryptionPhase::Unusable("its header is damaged".to_owned()),
+        VolumeState::Unknown(why) => EncryptionPhase::Unusable(why.clone()),
+    }
+}

@@ -1,0 +1,65 @@
+//! Requests that the reconciler receives between rounds.
+
+use holdfast_core::domain::VolumeId;
+use holdfast_proto::v1;
+
+use super::{ReconcileError, Reconciler, UnlockProvider};
+use crate::spool::SpoolError;
+use crate::uploader::{DeliveryError, Servers};
+use crate::volume::VolumeProvider;
+use crate::volume_store::RotationCause;
+
+impl<P, S, U> Reconciler<P, S, U>
+where
+    P: VolumeProvider + 'static,
+    S: Servers + Sync,
+    U: UnlockProvider,
+{
+    /// Returns the delivery error of the last round; `None` if nothing is pending.
+    pub const fn delivery_error(&self) -> Option<&DeliveryError> {
+        self.delivery_error.as_ref()
+    }
+
+    /// Returns the outcome of the last report that the servers responded to; `None` if there has
+    /// been none since startup.
+    pub fn last_report_outcome(&self) -> Option<Result<(), &str>> {
+        self.report.as_ref().map(|taken| taken.as_ref().copied().map_err(String::as_str))
+    }
+
+    /// Spools a compliance report, replacing any pending one. The next round delivers it.
+    ///
+    /// # Errors
+    /// Fails if the report cannot be written to disk.
+    pub fn put_report(&mut self, report: v1::ReportComplianceRequest) -> Result<(), SpoolError> {
+        self.parts.spool.put_report(report, self.parts.clock.now()).map(drop)
+    }
+
+    /// Requests a rotation of the volume's key in the next round. Returns false if the volume is
+    /// unknown.
+    ///
+    /// # Errors
+    /// Fails if the request cannot be written to disk.
+    pub fn request_rotation(&mut self, volume: VolumeId) -> Result<bool, ReconcileError> {
+        let Some(mut record) = self.parts.volume_store.get(volume).cloned() else {
+            return Ok(false);
+        };
+        record.request_rotation(RotationCause::Person, self.parts.clock.now());
+        self.parts.volume_store.put(record)?;
+        self.try_again();
+        Ok(true)
+    }
+
+    /// Makes the next round verify the keys of all volumes, however recent the last verification
+    /// is.
+    pub fn request_verification(&mut self) {
+        self.verification_due =
+            self.parts.volume_store.records().map(|record| record.volume).collect();
+        self.try_again();
+    }
+
+    /// Makes the next round retry failed encryptions immediately, because a user has intervened.
+    pub fn try_again(&mut self) {
+        self.wrong_secret.clear();
+        self.encryptions.try_again();
+    }
+}

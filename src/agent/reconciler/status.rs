@@ -1,0 +1,289 @@
+//! The status of a volume, with messages for the user.
+
+use std::path::{Path, PathBuf};
+
+use holdfast_core::domain::{KeyVersion, ProtectorId, VolumeId};
+use serde::Serialize;
+
+use super::{AdminKeyStatus, ReconcileError, Reconciler, UnlockProvider};
+use crate::VolumeError;
+use crate::planner::Step;
+use crate::uploader::Servers;
+use crate::volume::{KeyName, KeyStatus, Progress, Volume, VolumeProvider, VolumeState};
+use crate::volume_store::KeyEvent;
+
+/// The condition that a volume is waiting for.
+#[derive(Debug, Clone, PartialEq, Eq, Serialize)]
+#[serde(tag = "for", content = "why", rename_all = "snake_case")]
+pub enum WaitReason {
+    /// Nothing: the volume is protected.
+    Nothing,
+    /// The servers must accept its key. The volume stays unchanged until then.
+    Escrow(Option<String>),
+    /// Its encryption is in progress.
+    Encryption {
+        /// Bytes encrypted so far.
+        done: u64,
+        /// Total bytes.
+        total: u64,
+    },
+    /// A user must supply a secret once. The agent never prompts.
+    Person(String),
+    /// A problem with the volume or its disk must be resolved.
+    Volume(String),
+    /// An operation failed and will be retried.
+    Retry(String),
+    /// Inspecting the volume failed and will be retried. The other fields of the report hold the
+    /// last known values.
+    Look(String),
+}
+
+impl From<Progress> for WaitReason {
+    fn from(progress: Progress) -> Self {
+        Self::Encryption { done: progress.done, total: progress.total }
+    }
+}
+
+impl WaitReason {
+    /// Returns the condition to wait for after a step has failed.
+    pub(super) fn after(error: &ReconcileError) -> Self {
+        match error {
+            ReconcileError::NoUnlockMethod
+            | ReconcileError::NoSecret
+            | ReconcileError::WrongSecret => Self::Person(error.to_string()),
+            // Without the escrow key, the recovery key cannot be encrypted.
+            ReconcileError::EncryptKey(_) => Self::Escrow(Some(error.to_string())),
+            // Only an administrator can free up space.
+            ReconcileError::Volume(
+                VolumeError::NoFreeSlot { .. }
+                | VolumeError::NoFreeToken { .. }
+                | VolumeError::HeaderFull { .. }
+                | VolumeError::Blocked { .. },
+            ) => Self::Volume(error.to_string()),
+            ReconcileError::Volume(_)
+            | ReconcileError::Spool(_)
+            | ReconcileError::VolumeStore(_)
+            | ReconcileError::Bug(_) => Self::Retry(error.to_string()),
+        }
+    }
+}
+
+/// The state of a volume after a round.
+#[derive(Debug, Clone, PartialEq, Eq, Serialize)]
+pub struct VolumeReport {
+    /// The volume's device or file.
+    pub path: PathBuf,
+    /// The volume's id, once it has one.
+    pub volume_id: Option<VolumeId>,
+    /// True if the volume is fully encrypted and an escrowed key was verified to unlock it, even
+    /// while it is waiting for something else.
+    pub protected: bool,
+    /// True if the servers have lost the verified key, or have a different key as their newest.
+    pub key_lost: bool,
+    /// The id of the verified key. The help desk looks it up by its first eight digits.
+    pub key_id: Option<ProtectorId>,
+    /// Version of that key; 0 if there is none.
+    pub version: u32,
+    /// The time of the last verification, in milliseconds since the Unix epoch.
+    pub proven_at_ms: Option<u64>,
+    /// The volume's unlock methods, other than the agent's keys.
+    pub opened_by: Vec<String>,
+    /// The reason why rotating the key needs user interaction; `None` if it does not.
+    pub needs_person: Option<String>,
+    /// The last unusual event concerning the volume's key.
+    pub news: Option<KeyEvent>,
+    /// The condition that the volume is waiting for.
+    pub waiting: WaitReason,
+}
+
+impl VolumeReport {
+    /// Returns a one-line summary for the user.
+    pub fn summary(&self) -> String {
+        let path = self.path.display();
+        let is = if self.protected {
+            let version = self.version;
+            format!("{path} is protected: version {version} of its key is escrowed and verified")
+        } else if self.key_lost {
+            format!(
+                "{path} is not protected: the servers have lost the key that opens it, or have another one as the newest, or this machine has a new device id"
+            )
+        } else {
+            format!("{path} is not protected yet")
+        };
+        match &self.waiting {
+            WaitReason::Nothing => is,
+            WaitReason::Escrow(None) => format!("{is}; a new key is waiting to be escrowed"),
+            WaitReason::Escrow(Some(why)) => {
+                format!("{is}; it is not changed until the servers have a new key: {why}")
+            }
+            WaitReason::Encryption { done, total } => {
+                let percent = done.saturating_mul(100).checked_div(*total).unwrap_or(0);
+                format!("{path} is being encrypted: {percent} %")
+            }
+            WaitReason::Person(why) => format!("{is}; {why}"),
+            WaitReason::Volume(why) => format!("{is}, and can't be changed now: {why}"),
+            WaitReason::Retry(why) => format!("{is}; something failed, retrying: {why}"),
+            WaitReason::Look(why) => {
+                let known = self.key_id.map_or_else(String::new, |key| {
+                    let version = self.version;
+                    format!(
+                        "; key {} (version {version}) opened it when last checked",
+                        key.prefix()
+                    )
+                });
+                format!("{path} can't be read now, retrying: {why}{known}")
+            }
+        }
+    }
+}
+
+impl<P, S, U> Reconciler<P, S, U>
+where
+    P: VolumeProvider + 'static,
+    S: Servers + Sync,
+    U: UnlockProvider,
+{
+    pub(super) fn waiting(&self, volume: &Volume, id: VolumeId, step: &Step) -> WaitReason {
+        match step {
+            Step::Nothing if !volume.protectors.iter().any(|one| one.own.is_none()) => {
+                // Without a key that unlocks the volume, no unlock method can be added, whatever
+                // the user supplies for that.
+                let opens = self.keys_in_memory.contains_key(&id)
+                    || self.parts.unlocks.availability(volume, id).can_unlock;
+                let why =
+                    if opens { ReconcileError::NoUnlockMethod } else { ReconcileError::NoSecret };
+                WaitReason::Person(why.to_string())
+            }
+            Step::Nothing => WaitReason::Nothing,
+            Step::AwaitVolume(why) => WaitReason::Volume(why.clone()),
+            Step::Exhausted => WaitReason::Volume("the versions of its key are used up".to_owned()),
+            _ => WaitReason::Escrow(
+                self.delivery_error.as_ref().map(|obstacle| obstacle.message.clone()),
+            ),
+        }
+    }
+
+    pub(super) fn report(
+        &self,
+        volume: &Volume,
+        id: VolumeId,
+        waiting: WaitReason,
+    ) -> VolumeReport {
+        let record = self.parts.volume_store.get(id);
+        let encrypted = matches!(volume.state, VolumeState::Protected | VolumeState::Locked);
+        let is_present = |key: ProtectorId| {
+            let mut own = volume.protectors.iter().filter_map(|protector| protector.own);
+            own.any(|(name, status)| name.id == key && status == KeyStatus::Present)
+        };
+        let verification = record.and_then(|record| record.proof.as_ref());
+        let verification = verification.filter(|verification| is_present(verification.protector));
+        // A lost key still has its receipt on disk.
+        let key_lost = verification.is_some_and(|verification| {
+            record.is_some_and(|record| record.lost == Some(verification.protector))
+        });
+        let escrowed = verification.is_some_and(|verification| {
+            record.is_some_and(|record| record.receipt == Some(verification.protector))
+                || self.has_receipt(id, KeyVersion::new(verification.version))
+        });
+        let mut opened_by = Vec::new();
+        for other in volume.protectors.iter().filter(|protector| protector.own.is_none()) {
+            let kind = other.kind.to_string();
+            if !opened_by.contains(&kind) {
+                opened_by.push(kind);
+            }
+        }
+        VolumeReport {
+            path: volume.path.clone(),
+            volume_id: Some(id),
+            protected: encrypted && escrowed && !key_lost,
+            key_lost,
+            key_id: verification.map(|verification| verification.protector),
+            version: verification.map_or(0, |verification| verification.version),
+            proven_at_ms: verification.map(|verification| verification.proven_at_ms),
+            opened_by,
+            needs_person: if encrypted { self.needs_person(volume, id) } else { None },
+            news: record.and_then(|record| record.news.clone()),
+            waiting,
+        }
+    }
+
+    /// Returns the report for a volume that cannot be inspected, from its last known state.
+    pub(super) fn last_known_report(&self, path: &Path, error: &VolumeError) -> VolumeReport {
+        let here = self.parts.volume_store.records().filter(|record| record.path == path);
+        // Other volumes may have been at this path earlier.
+        let last = here.max_by_key(|record| {
+            record.proof.as_ref().map(|verification| verification.proven_at_ms)
+        });
+        let verification = last.and_then(|record| record.proof.as_ref());
+        VolumeReport {
+            path: path.to_owned(),
+            volume_id: last.map(|record| record.volume),
+            protected: false,
+            key_lost: false,
+            key_id: verification.map(|verification| verification.protector),
+            version: verification.map_or(0, |verification| verification.version),
+            proven_at_ms: verification.map(|verification| verification.proven_at_ms),
+            opened_by: Vec::new(),
+            needs_person: None,
+            news: last.and_then(|record| record.news.clone()),
+            waiting: WaitReason::Look(error.to_string()),
+        }
+    }
+
+    /// Returns true if this version has a receipt. An older key may be the one that unlocks the
+    /// volume while the newest is still being added.
+    pub(super) fn has_receipt(&self, id: VolumeId, version: KeyVersion) -> bool {
+        self.parts.spool.receipts_of(id).is_ok_and(|versions| versions.contains(&version))
+    }
+
+    fn needs_person(&self, volume: &Volume, id: VolumeId) -> Option<String> {
+        match self.parts.unlocks.availability(volume, id).admin {
+            AdminKeyStatus::NotNeeded => None,
+            AdminKeyStatus::Stored(kept) if super::steps::admin_keys(volume).any(|admin| admin == kept) => {
+                None
+            }
+            AdminKeyStatus::Stored(_) | AdminKeyStatus::Possible => Some(
+                "the agent has no key of its own on it: give a passphrase or key file once (holdfast-agent protect)"
+                    .to_owned(),
+            ),
+            AdminKeyStatus::Impossible(why) => Some(why),
+        }
+    }
+}
+
+/// Returns instructions for the user if a superseded key may still unlock the volume.
+pub(super) fn leftover_key_message(volume: &Volume) -> Option<String> {
+    let (name, slot) = volume.changed_keys().next()?;
+    let (key, version) = (name.id.prefix(), name.version);
+    let slot = slot.map_or_else(String::new, |slot| format!(" {slot}"));
+    Some(format!(
+        "its earlier key {key} (version {version}) may still open it: its key slot{slot} was changed outside the agent. Get that key from the help desk and supply it (holdfast-agent protect), so that the agent can remove it. If there is another key in the slot now, remove the slot's token (cryptsetup luksDump, then cryptsetup token remove)"
+    ))
+}
+
+/// Returns the message for the user when the servers' newest key differs from this agent's.
+pub(super) fn superseded_message(newest: Option<KeyName>) -> String {
+    let has = newest.map_or_else(
+        || "no key of this volume".to_owned(),
+        |name| format!("key {} (version {}) as the newest", name.id.prefix(), name.version),
+    );
+    format!(
+        "the servers have {has}, which is not the one on it: their data or this machine's was restored from a backup, or another machine uses this device's identity (then enrol one of them again). A new key replaces it"
+    )
+}
+
+/// Returns the message for the user when the servers reject a key permanently.
+pub(super) fn rejection_message(reason: &str, current: Option<KeyVersion>) -> String {
+    let why = match (reason, current) {
+        ("STALE_VERSION", Some(current)) => format!(
+            "they have version {current} of this volume's key, which this agent did not escrow: its state was lost or restored, or another machine uses this device's identity"
+        ),
+        ("FOREIGN_VOLUME", _) => {
+            "they have a key with that id for another volume or device: this disk or its state is a copy"
+                .to_owned()
+        }
+        ("UNKNOWN_EPOCH", _) => "it was encrypted to an escrow key that they don't know".to_owned(),
+        (reason, _) => reason.to_owned(),
+    };
+    format!("the servers refused a key permanently, and a new one replaces it: {why}")
+}

@@ -1,0 +1,438 @@
+//! Executes the planner's steps.
+
+use holdfast_client::NewEscrow;
+use holdfast_core::domain::{KeyVersion, ProtectorId, VolumeId};
+
+use super::{PlaintextKey, ReconcileError, Reconciler, RegularUnlock, UnlockProvider, WaitReason};
+use crate::VolumeError;
+use crate::planner::{ObservedState, Step};
+use crate::uploader::Servers;
+use crate::volume::{
+    EncryptionPlan, KeyName, KeyStatus, KeyVerification, NewKey, Progress, ProtectorType,
+    UnlockOrigin, UnlockSecret, Volume, VolumeProvider, VolumeState,
+};
+use crate::volume_store::{RotationCause, VerificationRecord};
+
+impl<P, S, U> Reconciler<P, S, U>
+where
+    P: VolumeProvider + 'static,
+    S: Servers + Sync,
+    U: UnlockProvider,
+{
+    pub(super) async fn execute_step(
+        &mut self,
+        volume: &Volume,
+        id: VolumeId,
+        observed: &ObservedState,
+        step: &Step,
+    ) -> Result<(), ReconcileError> {
+        let path = &volume.path;
+        match step {
+            Step::GenerateKey(version) => self.generate_key(volume, id, observed, *version).await,
+            Step::EscrowAgain(_) => self.escrow_again(volume, id).await,
+            Step::BeginEncryption => self.begin(volume, id).await,
+            Step::AbandonEncryption => {
+                tracing::warn!(path = %path.display(), event = "agent.encryption_abandoned", "the recovery key of a new encryption is lost, and no data is encrypted yet: removing the LUKS header");
+                self.parts.provider.abandon_encryption(path).await?;
+                // The volume is unencrypted again, and keeps its assigned id.
+                let mut record = self.record(id, None);
+                record.encrypted = false;
+                Ok(self.parts.volume_store.put(record)?)
+            }
+            Step::AddAdminKey => self.add_admin_key(volume, id).await,
+            Step::AddUnlockMethod => self.add_unlock_method(volume, id).await,
+            Step::AddKey => {
+                let unlock = self.provided_secret(volume, id).await?;
+                let held = self.key_in_memory(id)?;
+                let (key, name) = (&held.key, held.name);
+                let added = self.parts.provider.add_recovery_key(path, &unlock, key, name).await;
+                // Any earlier verification was of another slot, which has since been removed.
+                if added.is_ok()
+                    && let Some(held) = self.keys_in_memory.get_mut(&id)
+                {
+                    held.verification = None;
+                }
+                added.or_else(|error| self.failed_with_key(id, error))
+            }
+            Step::VerifyKey => {
+                let held = self.key_in_memory(id)?;
+                match self.parts.provider.verify_key(path, &held.key, held.name).await {
+                    Ok(verification) => self.record_verification(id, verification),
+                    Err(error) => self.failed_with_key(id, error),
+                }
+            }
+            Step::RemoveKey(old) => {
+                let held = self.key_in_memory(id)?;
+                let verification = held.verification.as_ref();
+                let verification = verification.ok_or(ReconcileError::Bug(
+                    "a key is being removed without a verified replacement",
+                ))?;
+                self.parts.provider.remove_protector(path, old.id, verification, &held.key).await?;
+                self.parts.unlocks.forget_recovery(volume);
+                Ok(())
+            }
+            Step::Encrypt => {
+                let unlock = self.unlock_secret(volume, id).await?;
+                // Record this before encrypting: it distinguishes the volume from another disk that
+                // later appears at its path.
+                let mut record = self.record(id, None);
+                record.encrypted = true;
+                self.parts.volume_store.put(record)?;
+                let provider = self.parts.provider.clone();
+                let from = match volume.state {
+                    VolumeState::Encrypting(progress) => progress,
+                    _ => Progress { done: 0, total: volume.bytes },
+                };
+                tracing::info!(path = %path.display(), done = from.done, total = from.total, "encrypting");
+                self.encryptions.start(provider, path, id, unlock, from);
+                Ok(())
+            }
+            Step::AwaitReceipt | Step::AwaitVolume(_) | Step::Nothing | Step::Exhausted => Ok(()),
+        }
+    }
+
+    fn key_in_memory(&self, id: VolumeId) -> Result<&PlaintextKey, ReconcileError> {
+        self.keys_in_memory
+            .get(&id)
+            .ok_or(ReconcileError::Bug("there is no plaintext key in memory"))
+    }
+
+    /// Marks the in-memory key as failed if the error shows that it does not unlock the volume. The
+    /// replacement is generated in the next round, not in this one: a disk that fails to store keys
+    /// would otherwise fill up with them.
+    fn failed_with_key(&mut self, id: VolumeId, error: VolumeError) -> Result<(), ReconcileError> {
+        if let VolumeError::VerificationFailed { .. } | VolumeError::NotAgentKey { .. } = &error
+            && let Some(held) = self.keys_in_memory.get_mut(&id)
+        {
+            (held.failed_verification, held.verification) = (true, None);
+            let key = held.name.id;
+            let mut record = self.record(id, None);
+            record.proof = record.proof.filter(|verification| verification.protector != key);
+            self.parts.volume_store.put(record)?;
+        }
+        Err(error.into())
+    }
+
+    /// Returns the wait reason of a volume whose encryption is running or has failed.
+    pub(super) async fn encryption_status(
+        &mut self,
+        volume: &Volume,
+        id: VolumeId,
+    ) -> Result<Option<WaitReason>, ReconcileError> {
+        match self.encryptions.progress(id) {
+            Some(progress) => {
+                self.ensure_escrowed(volume, id).await?;
+                Ok(Some(progress.into()))
+            }
+            None => Ok(self.failure(volume, id)),
+        }
+    }
+
+    /// Returns the error of a volume's failed encryption, until it is retried.
+    fn failure(&mut self, volume: &Volume, id: VolumeId) -> Option<WaitReason> {
+        let error = self.encryptions.failure(id, self.parts.clock.now())?;
+        let (is_wrong, why) = (matches!(error, VolumeError::WrongSecret { .. }), error.to_string());
+        let by_own = self.keys_in_memory.get(&id).is_some_and(|held| held.verification.is_some());
+        if is_wrong && !by_own {
+            self.reject_input(volume, id);
+        }
+        Some(WaitReason::Retry(why))
+    }
+
+    /// Returns a secret that unlocks the volume now: the in-memory key if it is verified on the
+    /// volume, or else a secret from the unlock provider.
+    async fn unlock_secret(
+        &mut self,
+        volume: &Volume,
+        id: VolumeId,
+    ) -> Result<UnlockSecret, ReconcileError> {
+        let held = self.keys_in_memory.get(&id).filter(|held| held.verification.is_some());
+        match held {
+            Some(held) => Ok(UnlockSecret::of_recovery_key(&held.key)),
+            None => self.tested_secret(volume, id).await,
+        }
+    }
+
+    /// Returns a secret from the unlock provider, after testing that it unlocks the volume. A
+    /// passphrase is also tried with a line ending added or removed.
+    async fn tested_secret(
+        &mut self,
+        volume: &Volume,
+        id: VolumeId,
+    ) -> Result<UnlockSecret, ReconcileError> {
+        let mut unlock = self.provided_secret(volume, id).await?;
+        let mut tried = self.parts.provider.test_secret(&volume.path, &unlock).await;
+        if matches!(tried, Err(VolumeError::WrongSecret { .. }))
+            && unlock.origin() == UnlockOrigin::AdminKey
+        {
+            // The admin key's slot is damaged. A secret that the user supplied works too.
+            tracing::warn!(path = %volume.path.display(), event = "agent.admin_key_rejected", "the agent's own key does not open the volume: generating a new one");
+            self.parts.unlocks.mark_admin_key_lost(volume);
+            unlock = self.provided_secret(volume, id).await?;
+            tried = self.parts.provider.test_secret(&volume.path, &unlock).await;
+        }
+        if let Err(VolumeError::WrongSecret { .. }) = &tried
+            && let Some(other) = unlock.with_line_end_toggled()
+        {
+            tried = self.parts.provider.test_secret(&volume.path, &other).await;
+            if tried.is_ok() {
+                tracing::info!(path = %volume.path.display(), "the secret given opens the volume with a line end added or removed");
+                self.parts.unlocks.replace_secret(volume, other.duplicate());
+                return Ok(other);
+            }
+        }
+        match tried {
+            Ok(()) => Ok(unlock),
+            Err(VolumeError::WrongSecret { .. }) => {
+                self.reject_input(volume, id);
+                Err(ReconcileError::WrongSecret)
+            }
+            Err(error) => Err(error.into()),
+        }
+    }
+
+    /// Returns the unlock provider's secret for the volume, without testing it.
+    async fn provided_secret(
+        &self,
+        volume: &Volume,
+        id: VolumeId,
+    ) -> Result<UnlockSecret, ReconcileError> {
+        let is_wrong = self.wrong_secret.contains(&id);
+        let why = if is_wrong { ReconcileError::WrongSecret } else { ReconcileError::NoSecret };
+        self.parts.unlocks.unlock_secret(volume).await?.ok_or(why)
+    }
+
+    /// Discards a supplied secret that does not unlock the volume, and remembers only that it was
+    /// wrong.
+    fn reject_input(&mut self, volume: &Volume, id: VolumeId) {
+        self.parts.unlocks.forget(volume);
+        self.wrong_secret.insert(id);
+    }
+
+    /// Checks that a new key can be added to the volume, and that there is space for it. Otherwise
+    /// the help desk would get a key that unlocks nothing.
+    async fn check_key_can_be_added(
+        &mut self,
+        volume: &Volume,
+        id: VolumeId,
+    ) -> Result<(), ReconcileError> {
+        if matches!(volume.state, VolumeState::Plain { .. }) {
+            let settled = self.parts.unlocks.pending_regular_unlock(volume).await?.is_some();
+            return if settled { Ok(()) } else { Err(ReconcileError::NoUnlockMethod) };
+        }
+        self.parts.provider.check_key_capacity(&volume.path).await?;
+        self.tested_secret(volume, id).await.map(drop)
+    }
+
+    /// Generates a key, encrypts it, and adds it to the spool. Only this process has seen its
+    /// plaintext.
+    async fn generate_key(
+        &mut self,
+        volume: &Volume,
+        id: VolumeId,
+        observed: &ObservedState,
+        version: KeyVersion,
+    ) -> Result<(), ReconcileError> {
+        self.check_key_can_be_added(volume, id).await?;
+        let made =
+            self.parts.provider.new_key(&volume.path, self.options.key_kind, version).await?;
+        let NewKey { name, key, package } = made;
+        let escrow = self.new_escrow(volume, id, name.id, observed.server_version);
+        let sealed = self.parts.servers.encrypt_key(&escrow, &key, package.as_ref()).await?;
+        // The previous key is no longer needed: whatever it was saved for, the volume has other
+        // keys.
+        self.keys_in_memory.remove(&id);
+        self.parts.unlocks.wipe_saved(id)?;
+        self.parts.spool.put_escrow(&sealed, self.parts.clock.now())?;
+        self.keys_in_memory
+            .insert(id, PlaintextKey { name, key, verification: None, failed_verification: false });
+        Ok(())
+    }
+
+    fn new_escrow(
+        &self,
+        volume: &Volume,
+        id: VolumeId,
+        protector: ProtectorId,
+        expected_version: KeyVersion,
+    ) -> NewEscrow {
+        NewEscrow {
+            device: self.device.id,
+            volume: id,
+            volume_kind: volume.kind,
+            protector,
+            expected_version,
+            host_name: self.device.host_name.clone(),
+            users: self.device.users.clone(),
+        }
+    }
+
+    /// Escrows the in-memory key again as the next version, because the servers have lost it and it
+    /// is the volume's only key.
+    async fn escrow_again(&mut self, volume: &Volume, id: VolumeId) -> Result<(), ReconcileError> {
+        let held = self.key_in_memory(id)?;
+        let escrow = self.new_escrow(volume, id, held.name.id, self.record(id, None).known());
+        let sealed = self.parts.servers.encrypt_key(&escrow, &held.key, None).await?;
+        self.parts.spool.put_escrow(&sealed, self.parts.clock.now())?;
+        tracing::warn!(path = %volume.path.display(), key = %escrow.protector.prefix(), version = %sealed.version(), event = "agent.key_escrowed_again", "the servers have lost the only key of a volume that is being encrypted: escrowing it again");
+        Ok(())
+    }
+
+    /// Ensures that the servers have the only key of a volume while it is being encrypted.
+    /// Encryption takes hours, and if this machine cannot save the key, a restart would lose it.
+    pub(super) async fn ensure_escrowed(
+        &mut self,
+        volume: &Volume,
+        id: VolumeId,
+    ) -> Result<(), ReconcileError> {
+        let record = self.record(id, None);
+        let is_waiting = self.parts.spool.waiting().any(|entry| entry.sealed.volume() == id);
+        let held = self.keys_in_memory.get(&id).filter(|held| held.verification.is_some());
+        let is_lost = held.is_some_and(|held| record.receipt != Some(held.name.id));
+        if is_waiting || !is_lost || record.known().next().is_none() {
+            return Ok(());
+        }
+        match self.escrow_again(volume, id).await {
+            Err(error) if error.is_volume_specific() => {
+                // This is retried on every poll, and the status already shows what the servers
+                // have.
+                tracing::debug!(path = %volume.path.display(), %error, "the only key of the volume can't be escrowed again now");
+                Ok(())
+            }
+            other => other,
+        }
+    }
+
+    /// Creates the header. The regular unlock method must be known first.
+    async fn begin(&mut self, volume: &Volume, id: VolumeId) -> Result<(), ReconcileError> {
+        if self.parts.unlocks.pending_regular_unlock(volume).await?.is_none() {
+            return Err(ReconcileError::NoUnlockMethod);
+        }
+        let held = self.key_in_memory(id)?;
+        let now = self.parts.clock.now();
+        let mut record = self.record(id, None);
+        match self.parts.unlocks.save_key(volume, id, held.name, &held.key).await {
+            // A key that has been stored in a file, even encrypted, must not stay in use for years.
+            Ok(true) => record.request_rotation(RotationCause::Kept, now),
+            Ok(false) => {}
+            Err(error) => {
+                tracing::warn!(path = %volume.path.display(), %error, event = "agent.key_save_failed", "the recovery key can't be saved on this machine during the encryption");
+                record.set_last_event(
+                    format!("if the machine restarts before the encryption is complete, the recovery key from the help desk is needed: {error}"),
+                    now,
+                );
+            }
+        }
+        self.parts.volume_store.put(record)?;
+        let held = self.key_in_memory(id)?;
+        let plan = EncryptionPlan { volume: id, key: held.name };
+        let begun = self.parts.provider.begin_encryption(&volume.path, &plan, &held.key);
+        let verification = begun.await?;
+        self.record_verification(id, verification)
+    }
+
+    fn record_verification(
+        &mut self,
+        id: VolumeId,
+        verification: KeyVerification,
+    ) -> Result<(), ReconcileError> {
+        let mut record = self.record(id, None);
+        if record.proof.as_ref().is_none_or(|known| known.protector != verification.key().id) {
+            let KeyName { id: key, version } = verification.key();
+            let (path, key, is_escrowed) =
+                (record.path.display(), key.prefix(), record.receipt == Some(key));
+            if is_escrowed {
+                tracing::info!(%path, %key, %version, "a new recovery key is escrowed and opens the volume");
+            } else {
+                tracing::warn!(%path, %key, %version, event = "agent.key_not_escrowed", "the servers don't have the recovery key that opens the volume: replacing it");
+            }
+        }
+        record.proof = Some(VerificationRecord {
+            protector: verification.key().id,
+            version: verification.key().version.get(),
+            fingerprint: hex::encode(verification.fingerprint().as_bytes()),
+            proven_at_ms: self.parts.clock.now().as_millis(),
+        });
+        self.parts.volume_store.put(record)?;
+        self.verification_due.remove(&id);
+        if let Some(held) = self.keys_in_memory.get_mut(&id) {
+            held.verification = Some(verification);
+        }
+        Ok(())
+    }
+
+    /// Adds the agent's admin key to the volume if it is missing, and removes admin keys that are
+    /// no longer stored.
+    async fn add_admin_key(&mut self, volume: &Volume, id: VolumeId) -> Result<(), ReconcileError> {
+        let by = self.unlock_secret(volume, id).await?;
+        let (path, provider) = (&volume.path, &self.parts.provider);
+        let (name, key) = self
+            .parts
+            .unlocks
+            .admin_key(volume)
+            .await?
+            .ok_or(ReconcileError::Bug("the agent can have no key of its own"))?;
+        let admins: Vec<ProtectorId> = admin_keys(volume).collect();
+        if !admins.contains(&name.id) {
+            provider.add_recovery_key(path, &by, &key, name).await?;
+        }
+        let verification = provider.verify_key(path, &key, name).await?;
+        for stale in admins.into_iter().filter(|admin| *admin != name.id) {
+            provider.remove_protector(path, stale, &verification, &key).await?;
+        }
+        Ok(())
+    }
+
+    /// Adds the regular unlock method to the volume.
+    async fn add_unlock_method(
+        &mut self,
+        volume: &Volume,
+        id: VolumeId,
+    ) -> Result<(), ReconcileError> {
+        let new = self
+            .parts
+            .unlocks
+            .pending_regular_unlock(volume)
+            .await?
+            .ok_or(ReconcileError::NoUnlockMethod)?;
+        let by = self.unlock_secret(volume, id).await?;
+        match new {
+            RegularUnlock::Secret(secret) => {
+                self.parts.provider.add_unlock(&volume.path, &by, &secret).await?;
+            }
+            RegularUnlock::Tpm => self.parts.provider.add_tpm(&volume.path, &by).await?,
+        }
+        Ok(())
+    }
+
+    /// Saves the user's input while the volume is waiting for the servers, so that it survives a
+    /// restart of the agent.
+    pub(super) async fn save_input(&self, volume: &Volume, id: VolumeId, waiting: &WaitReason) {
+        if matches!(waiting, WaitReason::Escrow(Some(_)))
+            && let Err(error) = self.parts.unlocks.save_input(volume, id).await
+        {
+            tracing::warn!(path = %volume.path.display(), %error, event = "agent.secret_save_failed", "the secret given for the volume can't be saved: it has to be given again if the agent restarts before using it");
+        }
+    }
+
+    /// Cleans up once no work remains: wipes the recovery key from memory and from its temporary
+    /// file, and discards the user's input for the volume.
+    pub(super) fn wipe_secrets(&mut self, volume: &Volume, id: VolumeId) {
+        self.keys_in_memory.remove(&id);
+        if let Err(error) = self.parts.unlocks.wipe_saved(id) {
+            tracing::error!(path = %volume.path.display(), %error, event = "agent.saved_key_wipe_failed", "a saved recovery key can't be wiped");
+        }
+        if !self.report_follows {
+            self.parts.unlocks.forget(volume);
+        }
+    }
+}
+
+/// Returns the ids of the agent's admin keys that are on the volume.
+pub(super) fn admin_keys(volume: &Volume) -> impl Iterator<Item = ProtectorId> {
+    let admins = volume.protectors.iter().filter(|one| one.kind == ProtectorType::AdminKey);
+    admins.filter_map(|protector| match protector.own {
+        Some((name, KeyStatus::Present | KeyStatus::Incomplete)) => Some(name.id),
+        Some((_, KeyStatus::Changed)) | None => None,
+    })
+}

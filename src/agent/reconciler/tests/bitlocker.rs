@@ -1,0 +1,131 @@
+//! Tests of the reconciler with BitLocker volumes, using a fake Windows and no user-supplied
+//! secrets.
+
+use super::*;
+use crate::bitlocker::fake::{FakeProtector, FakeWindows, NUMERICAL_PASSWORD};
+use crate::bitlocker::{BitLocker, BitLockerOptions, WindowsUnlocks};
+
+const C: &str = "C:";
+
+type WindowsReconciler = Reconciler<BitLocker<FakeWindows>, World, WindowsUnlocks>;
+
+fn start(fs: &SimFs, windows: &FakeWindows, servers: &World) -> WindowsReconciler {
+    let poll = Duration::from_millis(1);
+    let options = BitLockerOptions { poll_interval: poll, ..BitLockerOptions::default() };
+    let parts = ReconcilerParts {
+        provider: BitLocker::new(windows.clone(), options),
+        servers: servers.clone(),
+        unlocks: WindowsUnlocks,
+        spool: Spool::open(fs.clone(), dir(), DEVICE).unwrap(),
+        volume_store: VolumeStateStore::open(fs.clone(), &dir().parent().unwrap().join("volumes"))
+            .unwrap(),
+        clock: Arc::new(ManualClock(AtomicU64::new(NOW.as_millis()))),
+    };
+    let keys = ProtectorKind::BitLockerRecoveryPassword;
+    Reconciler::new(
+        device(),
+        ReconcilerOptions { key_kind: keys, ..ReconcilerOptions::default() },
+        parts,
+    )
+}
+
+async fn round(reconciler: &mut WindowsReconciler) -> VolumeReport {
+    loop {
+        let mut reports = reconciler.round(&[Path::new(C)]).await.unwrap();
+        match reports.remove(0) {
+            VolumeReport { waiting: WaitReason::Encryption { .. }, .. } => {
+                reconciler.encryption_finished().await
+            }
+            report => return report,
+        }
+    }
+}
+
+/// Asserts that the volume's only recovery password is the one that the help desk would disclose.
+fn assert_protected(windows: &FakeWindows, servers: &World, report: &VolumeReport, version: u32) {
+    assert!(is_done(report), "{}", report.summary());
+    assert_eq!((report.version, &report.needs_person), (version, &None));
+    windows.with(C, |volume| {
+        assert_eq!(volume.passwords(), [servers.0.lock().disclosed()]);
+        assert!(!volume.clear_key && volume.conversion.status == 1);
+    });
+}
+
+#[tokio::test]
+async fn windows_machine_is_protected_and_rotated_without_user_input() {
+    let (fs, windows, servers) = (disk(), FakeWindows::new(), World::new());
+    servers.0.lock().servers_up = false;
+    let waits = round(&mut start(&fs, &windows, &servers)).await;
+    assert!(matches!(waits.waiting, WaitReason::Escrow(_)), "{}", waits.summary());
+    assert_eq!(windows.with(C, |volume| volume.conversion.status), 0, "no receipt, no encryption");
+
+    servers.0.lock().servers_up = true;
+    let mut reconciler = start(&fs, &windows, &servers);
+    let report = round(&mut reconciler).await;
+    assert_eq!(report.opened_by, ["TPM"]);
+    assert_protected(&windows, &servers, &report, 1);
+
+    assert!(reconciler.request_rotation(report.volume_id.unwrap()).unwrap());
+    assert_protected(&windows, &servers, &round(&mut reconciler).await, 2);
+    // The key package of an encrypted volume is escrowed with its key.
+    let package = servers.0.lock().sealed_package.clone();
+    let is_key = |found: &&FakeProtector| found.kind == NUMERICAL_PASSWORD;
+    let id = windows.with(C, |volume| volume.protectors.iter().find(is_key).unwrap().id.clone());
+    assert_eq!(package, Some(id.into_bytes()));
+    // No work remains, even after a restart.
+    drop(reconciler);
+    assert_protected(&windows, &servers, &round(&mut start(&fs, &windows, &servers)).await, 2);
+}
+
+#[tokio::test]
+async fn agent_resumes_monitoring_windows_encryption_after_a_crash() {
+    let (fs, windows, servers) = (disk(), FakeWindows::new(), World::new());
+    windows.0.lock().percent_per_poll = 0;
+    let mut reconciler = start(&fs, &windows, &servers);
+    let reports = reconciler.round(&[Path::new(C)]).await.unwrap();
+    assert!(
+        matches!(reports[0].waiting, WaitReason::Encryption { .. }),
+        "{}",
+        reports[0].summary()
+    );
+    drop(reconciler);
+    windows.0.lock().percent_per_poll = 40;
+    let report = round(&mut start(&fs, &windows, &servers)).await;
+    assert_protected(&windows, &servers, &report, 1);
+}
+
+#[tokio::test]
+async fn rejected_key_is_not_logged_as_escrowed() {
+    let (fs, windows, servers) = (disk(), FakeWindows::new(), World::new());
+    servers.0.lock().set_newest_version(4);
+    let log = tempfile::NamedTempFile::new().unwrap();
+    // With only one subscriber, `tracing` caches a call site as disabled if another test's thread
+    // reaches it first.
+    let _second = tracing::Dispatch::new(tracing_subscriber::fmt().finish());
+    let subscriber = tracing_subscriber::fmt().with_writer(log.reopen().unwrap());
+    let listening = tracing::subscriber::set_default(subscriber.with_ansi(false).finish());
+    let report = round(&mut start(&fs, &windows, &servers)).await;
+    drop(listening);
+    // Each key is added to the volume before it is sent to the servers.
+    assert_protected(&windows, &servers, &report, 5);
+    let log = std::fs::read_to_string(log.path()).unwrap();
+    let lines = |words: &str| log.lines().filter(|line| line.contains(words)).count();
+    assert_eq!(lines("a new recovery key is escrowed"), 1, "{log}");
+    assert_eq!(lines("the servers don't have the recovery key"), 1, "{log}");
+}
+
+#[tokio::test]
+async fn foreign_recovery_password_is_removed_once_disclosed() {
+    let (fs, windows, servers) = (disk(), FakeWindows::new(), World::new());
+    let mut reconciler = start(&fs, &windows, &servers);
+    assert_protected(&windows, &servers, &round(&mut reconciler).await, 1);
+    let password = "427438-052107-078254-570911-549054-504603-100254-219252";
+    let theirs = FakeProtector::new(NUMERICAL_PASSWORD, "MBAM", password);
+    let id = theirs.id.trim_matches(['{', '}']).parse().unwrap();
+    windows.with(C, |volume| volume.protectors.push(theirs));
+    assert!(is_done(&round(&mut reconciler).await));
+    assert_eq!(windows.with(C, |volume| volume.passwords().len()), 2, "nobody has it yet");
+    let told = UploadEvent::Reported { rotation_due: vec![], newest: vec![], exposed: vec![id] };
+    reconciler.handle_event(&told).unwrap();
+    assert_protected(&windows, &servers, &round(&mut reconciler).await, 2);
+}

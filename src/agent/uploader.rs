@@ -1,0 +1,308 @@
+//! The uploader: sends spooled entries to the servers and handles their responses.
+//!
+//! An entry is resent byte for byte until a receipt for exactly these bytes is durable, or until a
+//! server rejects them permanently. Errors that are unrelated to the bytes (no server, no
+//! certificate, a receipt that fails verification) leave the entry in the spool.
+
+#[cfg(test)]
+mod tests;
+
+use std::future::Future;
+use std::time::Duration;
+
+use holdfast_client::{
+    Client, ClientError, ErrorKind, NewEscrow, Receipt, SealedEscrow, with_causes,
+};
+use holdfast_core::crypto::Secret;
+use holdfast_core::domain::{FieldError, KeyVersion, ProtectorId, RecoveryKey, VolumeId};
+use holdfast_proto::v1;
+
+use super::spool::{Spool, SpoolError, SpooledEscrow};
+use super::volume::KeyName;
+
+/// Error reasons that reject the bytes permanently: resending them cannot succeed.
+const PERMANENT_REASONS: [&str; 4] =
+    ["STALE_VERSION", "UNKNOWN_EPOCH", "FOREIGN_VOLUME", "REQUEST_ID_REUSED"];
+
+/// Error reasons for which a cluster rejects every request.
+const CLUSTER_WIDE_REASONS: [&str; 2] = ["CLUSTER_NOT_INITIALISED", "NOT_BOOTSTRAPPED"];
+
+/// The server operations that the uploader needs.
+pub trait Servers {
+    /// Encrypts a recovery key, and the BitLocker key package if there is one, to the cluster's
+    /// escrow key, whose chain to the pinned CA is verified. Only that public key is requested from
+    /// the servers.
+    fn encrypt_key(
+        &self,
+        escrow: &NewEscrow,
+        key: &RecoveryKey,
+        package: Option<&Secret>,
+    ) -> impl Future<Output = Result<SealedEscrow, ClientError>> + Send;
+
+    /// Sends an encrypted key and verifies the receipt.
+    fn escrow(
+        &self,
+        sealed: &SealedEscrow,
+    ) -> impl Future<Output = Result<Receipt, ClientError>> + Send;
+
+    /// Sends a compliance report.
+    fn report(
+        &self,
+        request: &v1::ReportComplianceRequest,
+    ) -> impl Future<Output = Result<v1::ReportComplianceResponse, ClientError>> + Send;
+}
+
+impl Servers for Client {
+    async fn encrypt_key(
+        &self,
+        escrow: &NewEscrow,
+        key: &RecoveryKey,
+        package: Option<&Secret>,
+    ) -> Result<SealedEscrow, ClientError> {
+        Self::seal(self, escrow, key, package.map(Secret::expose_secret)).await
+    }
+
+    async fn escrow(&self, sealed: &SealedEscrow) -> Result<Receipt, ClientError> {
+        self.send(sealed).await
+    }
+
+    async fn report(
+        &self,
+        request: &v1::ReportComplianceRequest,
+    ) -> Result<v1::ReportComplianceResponse, ClientError> {
+        self.report_compliance(request.clone()).await
+    }
+}
+
+/// The outcome of uploading a spool entry.
+#[derive(Debug, Clone, PartialEq)]
+pub enum UploadEvent {
+    /// A quorum of servers has stored the key, and its receipt is on the local disk.
+    Escrowed {
+        /// The number of the spool entry.
+        number: u64,
+        /// The verified receipt.
+        receipt: Box<Receipt>,
+    },
+    /// The servers rejected the entry permanently. The volume needs a new key.
+    Refused {
+        /// The number of the spool entry.
+        number: u64,
+        /// The volume that needs a new key.
+        volume: VolumeId,
+        /// The server's error reason, in UPPER_SNAKE case.
+        reason: String,
+        /// The servers' current version of the volume's key, if a version conflict was the reason.
+        current: Option<KeyVersion>,
+    },
+    /// The servers accepted the report.
+    Reported {
+        /// Volumes whose key must be rotated.
+        rotation_due: Vec<VolumeId>,
+        /// The newest key that the servers have for each volume; `None` if they have no key for it.
+        newest: Vec<(VolumeId, Option<KeyName>)>,
+        /// Disclosed recovery passwords that the agent did not create. They must be removed.
+        exposed: Vec<ProtectorId>,
+    },
+    /// The servers rejected the report permanently, with this message for the user.
+    ReportRefused(String),
+}
+
+/// The reason why spool entries could not be delivered.
+#[derive(Debug, Clone, PartialEq, Eq)]
+pub struct DeliveryError {
+    /// The category of the error.
+    pub kind: ErrorKind,
+    /// A message for the user.
+    pub message: String,
+    /// The delay after which a retry may succeed, if a server specified one.
+    pub retry_after: Option<Duration>,
+    /// True if only the individual keys or the report named in `what` are affected, and everything
+    /// else was delivered.
+    pub partial: bool,
+}
+
+impl DeliveryError {
+    fn for_all_entries(error: &ClientError) -> Self {
+        let (kind, what) = (error.kind(), with_causes(error));
+        Self { kind, message: what, retry_after: error.retry_after(), partial: false }
+    }
+
+    fn for_entry(name: &str, error: &ClientError) -> Self {
+        let what = format!("{name}: {}", with_causes(error));
+        Self { message: what, partial: true, ..Self::for_all_entries(error) }
+    }
+
+    /// Merges the error of another entry into this one.
+    fn join(&mut self, other: Self) {
+        self.message = format!("{}; {}", self.message, other.message);
+        self.retry_after = self.retry_after.max(other.retry_after);
+    }
+}
+
+/// The result of one upload round.
+#[derive(Debug, Default)]
+pub struct UploadRound {
+    /// The outcomes of the entries, in order.
+    pub events: Vec<UploadEvent>,
+    /// The delivery error; `None` if nothing is pending any more.
+    pub delivery_error: Option<DeliveryError>,
+}
+
+impl UploadRound {
+    /// Records a delivery error. An error that affects everything replaces one that affects only
+    /// some entries.
+    fn record_error(&mut self, found: DeliveryError) {
+        match &mut self.delivery_error {
+            Some(known) if known.partial && found.partial => known.join(found),
+            known => *known = Some(found),
+        }
+    }
+}
+
+/// Delivers pending entries until none is left or no server accepts anything. The keys of a volume
+/// are delivered in order: a failing key blocks that volume's later keys, but neither other volumes
+/// nor the report.
+///
+/// # Errors
+/// Fails if the spool cannot persist an outcome. Earlier outcomes of the round are then not
+/// returned, but are recorded in the spool.
+pub async fn deliver(
+    spool: &mut Spool,
+    servers: &(impl Servers + Sync),
+) -> Result<UploadRound, SpoolError> {
+    let mut round = UploadRound::default();
+    let mut skipped = Vec::new();
+    while let Some(entry) = next(spool, &skipped) {
+        match servers.escrow(&entry.sealed).await {
+            Ok(receipt) => {
+                spool.delivered(entry.number, &receipt)?;
+                let number = entry.number;
+                round.events.push(UploadEvent::Escrowed { number, receipt: Box::new(receipt) });
+            }
+            Err(error) if is_permanent(&error) => {
+                spool.set_aside(entry.number)?;
+                round.events.push(refused(&entry, &error));
+            }
+            Err(error) if is_entry_specific(&error) => {
+                let (version, volume) = (entry.sealed.version(), entry.sealed.volume());
+                let key = format!("version {version} of the key of volume {volume}");
+                round.record_error(DeliveryError::for_entry(&key, &error));
+                skipped.push(volume);
+            }
+            Err(error) => {
+                round.record_error(DeliveryError::for_all_entries(&error));
+                return Ok(round);
+            }
+        }
+    }
+    report(spool, servers, &mut round).await;
+    Ok(round)
+}
+
+fn next(spool: &Spool, skipped: &[VolumeId]) -> Option<SpooledEscrow> {
+    spool.next_escrows().find(|entry| !skipped.contains(&entry.sealed.volume())).cloned()
+}
+
+async fn report(spool: &mut Spool, servers: &(impl Servers + Sync), round: &mut UploadRound) {
+    let Some(waiting) = spool.report().cloned() else { return };
+    match servers.report(&waiting.request).await {
+        Ok(answer) => {
+            spool.report_delivered(waiting.number);
+            let due = answer.rotation_due_volume_ids.iter().filter_map(|id| match id.parse() {
+                Ok(volume) => Some(volume),
+                Err(error) => {
+                    tracing::warn!(%error, event = "agent.invalid_rotation_volume_id", "a server requested a key rotation for an invalid volume id");
+                    None
+                }
+            });
+            let rotation_due = due.collect();
+            let newest = answer.newest_keys.iter().filter_map(|newest| match newest_key(newest) {
+                Ok(newest) => Some(newest),
+                Err(error) => {
+                    tracing::warn!(%error, event = "agent.invalid_newest_key_id", "a server returned an invalid key id");
+                    None
+                }
+            });
+            let newest = newest.collect();
+            let exposed = answer.exposed_key_ids.iter().filter_map(|id| match id.parse() {
+                Ok(key) => Some(key),
+                Err(error) => {
+                    tracing::warn!(%error, event = "agent.invalid_disclosed_key_id", "a server returned an invalid id of a disclosed recovery password");
+                    None
+                }
+            });
+            let exposed = exposed.collect();
+            round.events.push(UploadEvent::Reported { rotation_due, newest, exposed });
+        }
+        // Drop the report: the next one contains the complete state again.
+        Err(error) if error.kind() == ErrorKind::Invalid => {
+            spool.report_delivered(waiting.number);
+            round.events.push(UploadEvent::ReportRefused(with_causes(&error)));
+        }
+        Err(error) if is_entry_specific(&error) => {
+            round.record_error(DeliveryError::for_entry("the compliance report", &error));
+        }
+        Err(error) => round.record_error(DeliveryError::for_all_entries(&error)),
+    }
+}
+
+fn newest_key(newest: &v1::NewestKey) -> Result<(VolumeId, Option<KeyName>), FieldError> {
+    let volume = newest.volume_id.parse()?;
+    if newest.version == 0 {
+        return Ok((volume, None));
+    }
+    let name =
+        KeyName { id: newest.protector_id.parse()?, version: KeyVersion::new(newest.version) };
+    Ok((volume, Some(name)))
+}
+
+fn is_permanent(error: &ClientError) -> bool {
+    // A malformed field stays malformed. Only a rejection by a server counts, not a validation
+    // error in this client.
+    let of_server = matches!(error, ClientError::Refused(_));
+    of_server && (error.kind() == ErrorKind::Invalid || PERMANENT_REASONS.contains(&error.reason()))
+}
+
+/// Returns true if the error concerns only the key or report that was sent, so that other entries
+/// may still be accepted. Returns false for errors of the servers, the network or this device.
+fn is_entry_specific(error: &ClientError) -> bool {
+    match error {
+        ClientError::Refused(refusal) => match refusal.kind {
+            ErrorKind::Unavailable | ErrorKind::Denied => false,
+            ErrorKind::Conflict => !CLUSTER_WIDE_REASONS.contains(&refusal.reason.as_str()),
+            ErrorKind::NotFound
+            | ErrorKind::Invalid
+            | ErrorKind::Exhausted
+            | ErrorKind::Integrity
+            | ErrorKind::Internal => true,
+        },
+        ClientError::Unreachable { .. }
+        | ClientError::IdentityRefused { .. }
+        | ClientError::ServerNotTrusted { .. }
+        | ClientError::Deferred(_)
+        | ClientError::File { .. } => false,
+        ClientError::Field(_)
+        | ClientError::Format(_)
+        | ClientError::Encryption(_)
+        | ClientError::EscrowKey(_)
+        | ClientError::Receipt(_)
+        | ClientError::AuditChain(_)
+        | ClientError::BadResponse(_) => true,
+    }
+}
+
+fn refused(entry: &SpooledEscrow, error: &ClientError) -> UploadEvent {
+    let volume = entry.sealed.volume();
+    tracing::warn!(%volume, version = %entry.sealed.version(), %error, event = "agent.key_rejected", "the servers refused a recovery key permanently");
+    let current = match error {
+        ClientError::Refused(refusal) => refusal.current_version,
+        _ => None,
+    };
+    UploadEvent::Refused {
+        number: entry.number,
+        volume,
+        reason: error.reason().to_owned(),
+        current,
+    }
+}

@@ -1,0 +1,321 @@
+//! The volume state store: one small JSON file per volume, with what the agent knows beyond the
+//! volume's own header.
+//!
+//! Nothing here is secret, and the volume and the servers take precedence over it: a lost or
+//! damaged record only costs one new key.
+
+use std::collections::BTreeMap;
+use std::io;
+use std::path::{Path, PathBuf};
+
+use holdfast_core::domain::{KeyVersion, ProtectorId, Timestamp, VolumeId};
+use holdfast_core::fs::Fs;
+use serde::{Deserialize, Serialize};
+
+use super::volume::KeyName;
+
+const FORMAT: &str = "holdfast agent volume v1";
+const SUFFIX: &str = ".json";
+const TEMPORARY: &str = ".tmp";
+/// Maximum size of a record that is read, in bytes.
+const MAX_RECORD_BYTES: u64 = 64 * 1024;
+
+/// The record of a key that was verified to unlock its volume.
+#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
+#[serde(deny_unknown_fields)]
+pub struct VerificationRecord {
+    /// The key's id.
+    pub protector: ProtectorId,
+    /// The key's version.
+    pub version: u32,
+    /// The fingerprint of the key's slot at verification, in hexadecimal.
+    pub fingerprint: String,
+    /// The time at which the fingerprint was last confirmed, in milliseconds since the Unix epoch.
+    pub proven_at_ms: u64,
+}
+
+/// The persistent state of one volume.
+#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
+#[serde(deny_unknown_fields)]
+pub struct VolumeRecord {
+    format: String,
+    /// The volume's id or, while it is still unencrypted, the id that it will get.
+    pub volume: VolumeId,
+    /// The path at which the volume was last seen.
+    pub path: PathBuf,
+    /// The newest key version that the servers are known to have; 0 for none.
+    pub known: u32,
+    /// The id of that key, if this agent escrowed it and has the receipt.
+    pub receipt: Option<ProtectorId>,
+    /// The time at which the receipt arrived, in milliseconds since the Unix epoch.
+    pub escrowed_at_ms: Option<u64>,
+    /// The last key verification.
+    pub proof: Option<VerificationRecord>,
+    /// The pending rotation request, with its time and the version to replace.
+    pub rotation_due: Option<RotationDue>,
+    /// The last unusual event concerning the volume's key.
+    pub news: Option<KeyEvent>,
+    /// True if any of the volume was ever encrypted. An unencrypted volume at its path is then a
+    /// different disk.
+    pub encrypted: bool,
+    /// The key that unlocks the volume, if the servers reported a different newest key. It must not
+    /// be relied on as escrowed.
+    #[serde(default)]
+    pub lost: Option<ProtectorId>,
+}
+
+/// A request to rotate a key.
+#[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize)]
+#[serde(deny_unknown_fields)]
+pub struct RotationDue {
+    /// The version to replace.
+    pub version: u32,
+    /// The time of the request, in milliseconds since the Unix epoch.
+    pub since_ms: u64,
+    /// The reason for the request.
+    pub cause: RotationCause,
+}
+
+/// The reason for a key rotation.
+#[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize)]
+#[serde(rename_all = "snake_case")]
+pub enum RotationCause {
+    /// The servers requested it: the key was disclosed, or an administrator requested a rotation.
+    Servers,
+    /// A user requested it on this machine.
+    Person,
+    /// The key has reached its maximum age.
+    Age,
+    /// The key was the volume's only key during the encryption, and may have been stored in a local
+    /// credential.
+    Kept,
+}
+
+/// An unusual event concerning a key. Only the latest event is kept.
+#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
+#[serde(deny_unknown_fields)]
+pub struct KeyEvent {
+    /// A description for the user.
+    pub what: String,
+    /// The time at which the event was noticed, in milliseconds since the Unix epoch.
+    pub at_ms: u64,
+}
+
+impl VolumeRecord {
+    /// Creates the record of a previously unknown volume.
+    pub fn new(volume: VolumeId, path: &Path) -> Self {
+        Self {
+            format: FORMAT.to_owned(),
+            volume,
+            path: path.to_owned(),
+            known: 0,
+            receipt: None,
+            escrowed_at_ms: None,
+            proof: None,
+            rotation_due: None,
+            news: None,
+            encrypted: false,
+            lost: None,
+        }
+    }
+
+    /// Returns the newest version that the servers are known to have.
+    pub const fn known(&self) -> KeyVersion {
+        KeyVersion::new(self.known)
+    }
+
+    /// Records that the servers have one of this agent's keys, whose receipt is on disk.
+    pub fn escrowed(&mut self, version: KeyVersion, protector: ProtectorId, at: Timestamp) {
+        self.known = version.get();
+        self.receipt = Some(protector);
+        self.escrowed_at_ms = Some(at.as_millis());
+        // The lost key may have been escrowed again.
+        self.lost = self.lost.filter(|lost| *lost != protector);
+    }
+
+    /// Records the version that the servers report, which overrides the local value.
+    pub fn set_server_version(&mut self, version: KeyVersion) {
+        if self.known != version.get() {
+            self.known = version.get();
+            let newest = self.proof.as_ref().filter(|proof| proof.version == self.known);
+            self.lose_receipt(newest.map(|proof| proof.protector));
+            // The rotation request referred to an obsolete version, and a new key is generated in
+            // any case.
+            self.rotation_due = None;
+        }
+    }
+
+    /// Records that the servers' newest key is not the one that this agent escrowed last. `newest`
+    /// is the servers' key, if known.
+    pub fn lose_receipt(&mut self, newest: Option<ProtectorId>) {
+        let receipt = self.receipt.take();
+        let opens = self.proof.as_ref().map(|proof| proof.protector).or(receipt).or(self.lost);
+        self.lost = opens.filter(|key| Some(*key) != newest);
+    }
+
+    /// Records that the servers have regained the key that they had lost. The key's age is
+    /// unchanged.
+    pub fn restore_receipt(&mut self, newest: KeyName) {
+        (self.known, self.receipt, self.lost) = (newest.version.get(), Some(newest.id), None);
+    }
+
+    /// Records an unusual event concerning the key.
+    pub fn set_last_event(&mut self, what: String, now: Timestamp) {
+        self.news = Some(KeyEvent { what, at_ms: now.as_millis() });
+    }
+
+    /// Records a request to rotate the current newest key.
+    pub fn request_rotation(&mut self, cause: RotationCause, now: Timestamp) {
+        if !self.is_rotation_due() {
+            let since_ms = now.as_millis();
+            self.rotation_due = Some(RotationDue { version: self.known, since_ms, cause });
+        }
+    }
+
+    /// Returns true if the newest key is due for rotation.
+    pub fn is_rotation_due(&self) -> bool {
+        self.rotation_due.is_some_and(|due| due.version >= self.known)
+    }
+}
+
+/// The volume state store: the records of all volumes, in one directory.
+#[derive(Debug)]
+pub struct VolumeStateStore {
+    fs: Fs,
+    dir: PathBuf,
+    records: BTreeMap<VolumeId, VolumeRecord>,
+}
+
+impl VolumeStateStore {
+    /// Loads the records. An unreadable record is logged and treated as lost.
+    ///
+    /// # Errors
+    /// Fails if the directory cannot be created or read.
+    pub fn open(fs: impl Into<Fs>, dir: &Path) -> io::Result<Self> {
+        let fs = fs.into();
+        fs.create_dir_all(dir)?;
+        fs.sync_dir(holdfast_core::fs::parent(dir))?;
+        let mut records = BTreeMap::new();
+        for name in fs.read_dir(dir)? {
+            let path = dir.join(&name);
+            if name.ends_with(TEMPORARY) {
+                fs.remove_file(&path)?;
+                continue;
+            }
+            let Some(volume) = name.strip_suffix(SUFFIX).and_then(|id| id.parse().ok()) else {
+                continue;
+            };
+            match read(&fs, &path, volume) {
+                Ok(record) => {
+                    records.insert(volume, record);
+                }
+                Err(error) => {
+                    let path = path.display();
+                    tracing::error!(%path, %error, event = "agent.volume_record_unreadable", "the record of a volume can't be read: the volume gets a new key");
+                }
+            }
+        }
+        Ok(Self { fs, dir: dir.to_owned(), records })
+    }
+
+    /// Returns the record of a volume.
+    pub fn get(&self, volume: VolumeId) -> Option<&VolumeRecord> {
+        self.records.get(&volume)
+    }
+
+    /// Returns all records.
+    pub fn records(&self) -> impl Iterator<Item = &VolumeRecord> {
+        self.records.values()
+    }
+
+    /// Stores a record. It is durable when this returns.
+    ///
+    /// # Errors
+    /// Fails if the record cannot be written. The previous record then stays in effect.
+    pub fn put(&mut self, record: VolumeRecord) -> io::Result<()> {
+        if self.records.get(&record.volume) == Some(&record) {
+            return Ok(());
+        }
+        let text = serde_json::to_string_pretty(&record).map_err(io::Error::other)?;
+        let path = self.dir.join(format!("{}{SUFFIX}", record.volume));
+        self.fs.write_atomically(&path, text.as_bytes())?;
+        self.records.insert(record.volume, record);
+        Ok(())
+    }
+}
+
+fn read(fs: &Fs, path: &Path, volume: VolumeId) -> io::Result<VolumeRecord> {
+    let invalid = |what: String| io::Error::new(io::ErrorKind::InvalidData, what);
+    let length = fs.file_len(path)?;
+    if length > MAX_RECORD_BYTES {
+        return Err(invalid(format!("it has {length} bytes")));
+    }
+    let record: VolumeRecord =
+        serde_json::from_slice(&fs.read_file(path)?).map_err(|error| invalid(error.to_string()))?;
+    if record.format != FORMAT {
+        return Err(invalid(format!("its format is {:?}", record.format)));
+    }
+    if record.volume != volume {
+        return Err(invalid(format!("it is of the volume {}", record.volume)));
+    }
+    Ok(record)
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+    use crate::testing::{NOW, dir, disk, volume};
+    use holdfast_core::fs::FileSystem as _;
+    use holdfast_core::fs::sim::Survivors;
+
+    fn record() -> VolumeRecord {
+        let mut record = VolumeRecord::new(volume(1), Path::new("/dev/vdb"));
+        record.escrowed(KeyVersion::new(2), ProtectorId::from_bytes([7; 16]), NOW);
+        record
+    }
+
+    #[test]
+    fn record_survives_a_power_cut() {
+        let fs = disk();
+        VolumeStateStore::open(fs.clone(), dir()).unwrap().put(record()).unwrap();
+        let store = VolumeStateStore::open(fs.crash(Survivors::None), dir()).unwrap();
+        assert_eq!(store.get(volume(1)), Some(&record()));
+    }
+
+    #[test]
+    fn unreadable_record_is_dropped_and_others_are_kept() {
+        let fs = disk();
+        let mut store = VolumeStateStore::open(fs.clone(), dir()).unwrap();
+        store.put(record()).unwrap();
+        let file = |number: u8| dir().join(format!("{}.json", volume(number)));
+        let good = fs.read_file(&file(1)).unwrap();
+        let later = String::from_utf8(good.clone()).unwrap().replace("volume v1", "volume v2");
+        fs.write_atomically(&file(2), b"{").unwrap();
+        fs.write_atomically(&file(3), &good).unwrap();
+        fs.write_atomically(&file(4), later.as_bytes()).unwrap();
+        fs.write_atomically(&file(5), &vec![b' '; 70_000]).unwrap();
+        let store = VolumeStateStore::open(fs, dir()).unwrap();
+        let volumes: Vec<_> = store.records().map(|record| record.volume).collect();
+        assert_eq!(volumes, [volume(1)]);
+    }
+
+    #[test]
+    fn rotation_request_applies_to_the_key_that_was_newest_then() {
+        let mut record = record();
+        record.request_rotation(RotationCause::Person, NOW);
+        assert!(record.is_rotation_due());
+        record.escrowed(KeyVersion::new(3), ProtectorId::from_bytes([8; 16]), NOW);
+        assert!(!record.is_rotation_due());
+        record.request_rotation(RotationCause::Person, NOW);
+        assert_eq!(record.rotation_due.map(|due| due.version), Some(3));
+    }
+
+    #[test]
+    fn version_reported_by_servers_overrides_the_record() {
+        let mut record = record();
+        record.set_server_version(KeyVersion::new(2));
+        assert!(record.receipt.is_some());
+        record.set_server_version(KeyVersion::new(1));
+        assert_eq!((record.known, record.receipt), (1, None));
+    }
+}

@@ -1,0 +1,194 @@
+//! Tracks the failed attempts of a call, to decide whether to retry and which error to return.
+
+use std::collections::{BTreeMap, BTreeSet};
+use std::time::Duration;
+
+use super::ClientError;
+
+/// Error reason of a server that has no root key. An operator must unseal it, so waiting does not
+/// help.
+pub(super) const SEALED: &str = "SEALED";
+
+/// Error reason of a server at which this device has used up its record quota for now. Each server
+/// counts separately.
+pub(super) const TOO_MANY_RECORDS: &str = "TOO_MANY_RECORDS";
+
+/// The last failure of one server.
+pub(super) struct ServerError {
+    pub(super) what: String,
+    /// The retry delay that the server requested, if any.
+    pub(super) retry_after: Option<Duration>,
+}
+
+/// Each server's last failure, by its index in the pool.
+pub(super) type LastErrors = BTreeMap<usize, ServerError>;
+
+/// The classification of one failed attempt.
+pub(super) enum Failure {
+    /// No other attempt can have a different result.
+    Final(ClientError),
+    /// Retrying this server is pointless, but another may succeed. The server is not in a cluster
+    /// (it may be waiting to be added), one side does not trust the other's certificate (the
+    /// server's clock or certificate may be wrong), the server is sealed, or this device has used
+    /// up its quota there. Final once it applies to every server.
+    SkipServer(ClientError, Option<Duration>),
+    /// Retry, on another server or on the same one.
+    Retry {
+        what: String,
+        outcome_unknown: bool,
+        after: Option<Duration>,
+        connection: ConnectionState,
+    },
+}
+
+/// The state of the connection after a retryable failure.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub(super) enum ConnectionState {
+    /// No connection could be established.
+    Unreachable,
+    /// The connection broke before a response arrived.
+    Dropped,
+    /// The connection did not fail.
+    Healthy,
+}
+
+/// The accumulated results of a call's failed attempts.
+pub(super) struct RetryState {
+    servers: usize,
+    skipped: BTreeSet<usize>,
+    /// Servers where one side does not trust the other's certificate.
+    untrusted: BTreeSet<usize>,
+    /// Servers that were unreachable on their last attempt.
+    unreachable: BTreeSet<usize>,
+    /// The index and error of a server whose failure needs manual intervention.
+    persistent_error: Option<(usize, ClientError)>,
+    /// Whether any attempt may have been executed.
+    pub(super) outcome_unknown: bool,
+    pub(super) last_errors: LastErrors,
+}
+
+impl RetryState {
+    pub(super) fn new(servers: usize) -> Self {
+        Self {
+            servers,
+            skipped: BTreeSet::new(),
+            untrusted: BTreeSet::new(),
+            unreachable: BTreeSet::new(),
+            persistent_error: None,
+            outcome_unknown: false,
+            last_errors: LastErrors::new(),
+        }
+    }
+
+    /// Records a failed attempt at a server. `hit_deadline` is true if the call's own deadline cut the
+    /// attempt short. Returns the retry delay that the server requested.
+    ///
+    /// # Errors
+    /// Returns the failure if no other attempt can have a different result. The error also records
+    /// whether an earlier attempt may have been executed.
+    pub(super) fn record_failure(
+        &mut self,
+        index: usize,
+        failure: Failure,
+        hit_deadline: bool,
+    ) -> Result<Option<Duration>, ClientError> {
+        let noted = self.update(index, failure, hit_deadline);
+        noted.map_err(|error| error.after_attempt(self.outcome_unknown))
+    }
+
+    fn update(
+        &mut self,
+        index: usize,
+        failure: Failure,
+        hit_deadline: bool,
+    ) -> Result<Option<Duration>, ClientError> {
+        let after = match failure {
+            Failure::Final(error) => return Err(error),
+            Failure::SkipServer(error, after) => {
+                self.skipped.insert(index);
+                if is_trust_failure(&error) {
+                    self.untrusted.insert(index);
+                }
+                self.unreachable.remove(&index);
+                if self.skipped.len() == self.servers {
+                    return Err(error);
+                }
+                self.last_errors
+                    .insert(index, ServerError { what: error.to_string(), retry_after: after });
+                if is_persistent(&error) {
+                    self.persistent_error = Some((index, error));
+                }
+                after
+            }
+            // In TLS 1.3 the server rejects a certificate after the client has already sent its
+            // request, and the connection may close before the client reads the alert. An alert
+            // that was read once therefore also explains later broken connections.
+            Failure::Retry { connection: ConnectionState::Dropped, after, .. }
+                if self.untrusted.contains(&index) =>
+            {
+                after
+            }
+            Failure::Retry { what, outcome_unknown, after, connection } => {
+                self.skipped.remove(&index);
+                self.untrusted.remove(&index);
+                drop(self.persistent_error.take_if(|(server, _)| *server == index));
+                if connection == ConnectionState::Unreachable {
+                    self.unreachable.insert(index);
+                } else {
+                    self.unreachable.remove(&index);
+                }
+                self.outcome_unknown |= outcome_unknown;
+                // An attempt that the call's own deadline cut short is less informative than this
+                // server's previous error.
+                if !(outcome_unknown && hit_deadline && self.last_errors.contains_key(&index)) {
+                    self.last_errors.insert(index, ServerError { what, retry_after: after });
+                }
+                after
+            }
+        };
+        // A server that is down is no reason to delay a user who has to unseal the others or use
+        // another certificate.
+        let none_is_left =
+            self.skipped.len().saturating_add(self.unreachable.len()) == self.servers;
+        match self.persistent_error.take_if(|_| none_is_left && !self.outcome_unknown) {
+            Some((_, why)) => Err(why),
+            None => Ok(after),
+        }
+    }
+}
+
+/// Returns true if waiting within a call cannot help: the server is sealed, this device has used up
+/// its quota, or one side does not trust the other's certificate.
+fn is_persistent(error: &ClientError) -> bool {
+    [SEALED, TOO_MANY_RECORDS].contains(&error.reason()) || is_trust_failure(error)
+}
+
+const fn is_trust_failure(error: &ClientError) -> bool {
+    matches!(error, ClientError::IdentityRefused { .. } | ClientError::ServerNotTrusted { .. })
+}
+
+#[cfg(test)]
+mod tests {
+    use tonic::Status;
+
+    use super::*;
+    use crate::Refusal;
+
+    #[test]
+    fn refusal_after_a_lost_response_reports_an_unknown_outcome() {
+        for sent in [true, false] {
+            let mut retry_state = RetryState::new(3);
+            let connection =
+                if sent { ConnectionState::Dropped } else { ConnectionState::Unreachable };
+            let what = "connection reset".to_owned();
+            let lost = Failure::Retry { what, outcome_unknown: sent, after: None, connection };
+            retry_state.record_failure(0, lost, false).unwrap();
+            let refusal = Refusal::from_status(&Status::failed_precondition("changed meanwhile"));
+            let last = Failure::Final(ClientError::Refused(refusal));
+            assert_eq!(
+                retry_state.record_failure(1, last, false).unwrap_err().outcome_unknown(),
+                sent
+            );
+        }
+    }
+}

@@ -1,0 +1,27 @@
+//! Optional listeners of a local cluster.
+
+use super::error::LocalError;
+use super::files::{io, write_atomically};
+use super::{LocalCluster, ports};
+
+impl LocalCluster {
+    /// Adds a listen address such as `enrolment_listen` to each server's configuration, effective
+    /// at its next start. Returns the addresses.
+    ///
+    /// # Errors
+    /// Fails if no port is free or a configuration cannot be written.
+    pub fn open_ports(&mut self, key: &str) -> Result<Vec<String>, LocalError> {
+        let mut addresses = Vec::new();
+        for node in &self.nodes {
+            let (port, claim) = ports::choose_one()?;
+            self.claims.push(claim);
+            let address = format!("127.0.0.1:{port}");
+            let path = node.config_path();
+            let config = std::fs::read_to_string(&path).map_err(io(&path))?;
+            let config = format!("{key} = \"{address}\"\n{config}");
+            write_atomically(&path, config.as_bytes())?;
+            addresses.push(address);
+        }
+        Ok(addresses)
+    }
+}

@@ -1,0 +1,82 @@
+//! Sends the leader's heartbeats, and enables openraft's election timer only while no leader is in
+//! contact.
+//!
+//! By default openraft would check its timers five times per heartbeat, which accounted for half of
+//! an idle server's work. An idle leader skips every second heartbeat (docs/decisions, "An idle
+//! leader sends half of the heartbeats").
+
+use std::time::Duration;
+
+use tokio::time::{Instant, timeout_at};
+
+use super::ticker::next_aligned;
+use crate::raft::api::RaftTimeouts;
+use crate::raft::node::Node;
+
+/// Maximum interval between heartbeats. A follower's quorum age reaches twice this value, and at
+/// one second the follower is no longer ready.
+pub(super) const MAX_HEARTBEAT_INTERVAL: Duration = Duration::from_millis(200);
+
+/// Returns the heartbeat interval. It leaves enough time for each heartbeat to be answered within
+/// the leader's lease, which equals the maximum election timeout.
+fn period(times: &RaftTimeouts, is_idle: bool) -> Duration {
+    let idle = (2 * times.heartbeat).min(times.election_max.saturating_sub(times.heartbeat));
+    MAX_HEARTBEAT_INTERVAL.min(if is_idle { idle } else { times.heartbeat })
+}
+
+/// Runs until Raft stops, because a draining leader must still send heartbeats.
+pub(super) async fn watch(node: Node) {
+    let (raft, times) = (&node.0.link.raft, &node.0.options.times);
+    let (mut leadership, mut committed) = (raft.watch_leadership(), None);
+    loop {
+        let (leads, follows) = {
+            let now = leadership.current_and_mark_seen();
+            (now.state.is_leader(), now.current_leader.is_some_and(|leader| leader != now.id))
+        };
+        // No election is due before the leader's lease expires, and the lease began after the
+        // leader's last quorum acknowledgement. An idle leader's acknowledgement is older.
+        let older = period(times, true).saturating_sub(times.heartbeat);
+        let lease_left = (times.election_max + older).saturating_sub(node.freshness().age);
+        let lease_is_valid = follows && !lease_left.is_zero();
+        raft.set_ticking(!leads && !lease_is_valid);
+        if leads && raft.send_heartbeat().await.is_err() {
+            return;
+        }
+        let is_idle = {
+            let now = raft.current_metrics();
+            let before = std::mem::replace(&mut committed, now.local_committed.map(|id| id.index));
+            leads && before == now.last_log_index
+        };
+        let (period, now) = (period(times, is_idle), Instant::now());
+        let until = if lease_is_valid {
+            now + lease_left
+        } else {
+            next_aligned(node.0.started, period, now)
+        };
+        if let Ok(Err(_)) = timeout_at(until, leadership.changed()).await {
+            return;
+        }
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    /// Returns the heartbeat intervals of a busy and an idle leader, in milliseconds.
+    fn periods(heartbeat: u64, election_max: u64) -> [u128; 2] {
+        let [heartbeat, election_max] = [heartbeat, election_max].map(Duration::from_millis);
+        let (election_min, snapshot_chunk) = (2 * heartbeat, Duration::ZERO);
+        let times = RaftTimeouts { heartbeat, election_min, election_max, snapshot_chunk };
+        [false, true].map(|is_idle| period(&times, is_idle).as_millis())
+    }
+
+    #[test]
+    fn idle_leader_doubles_the_interval_within_lease_and_readiness_limits() {
+        assert_eq!(periods(60, 800), [60, 120]);
+        assert_eq!(periods(100, 350), [100, 200]);
+        assert_eq!(periods(100, 210), [100, 110]);
+        assert_eq!(periods(150, 1600), [150, 200]);
+        assert_eq!(periods(900, 5000), [200, 200]);
+    }
+}

@@ -1,0 +1,71 @@
+//! Transfers leadership away from a leader whose disk is full or whose clock is badly skewed (I9).
+
+use std::time::Duration;
+
+use holdfast_core::domain::NodeId;
+
+use super::ticker::Ticker;
+use crate::raft::api::MemberStatus;
+use crate::raft::membership::Change;
+use crate::raft::node::Node;
+
+/// Interval between checks of the WAL and the free disk space.
+const POLL_INTERVAL: Duration = Duration::from_secs(1);
+
+/// Transfers leadership if the disk is full or the clock is badly skewed, and fails the node if the
+/// WAL can no longer be written.
+pub(super) async fn watch(node: Node) {
+    let mut tick = Ticker::new(node.0.started, POLL_INTERVAL);
+    let mut stays = false;
+    loop {
+        tick.tick().await;
+        if node.is_stopping() {
+            return;
+        }
+        if let Some(error) = node.0.link.wal.failure() {
+            node.fail(&error.to_string());
+            return;
+        }
+        let leads = node.0.link.leader().is_some_and(|leader| leader.id == node.0.identity.id);
+        let full = node.0.link.disk_low();
+        let time = &node.0.link.time;
+        let unfit = full || time.clock_is_ahead() || time.clock_is_behind();
+        stays = leads && unfit && !step_down(&node, full, stays).await;
+    }
+}
+
+/// Transfers leadership to a voter with free disk space (I9). Returns false if there is no such
+/// voter and this node must remain the leader. `already_logged` is true if that has already been logged.
+async fn step_down(node: &Node, full: bool, already_logged: bool) -> bool {
+    let Some(to) =
+        best_voter_with_disk_space(&node.statuses(true).await.members, node.0.identity.id)
+    else {
+        if !already_logged {
+            tracing::warn!(
+                full,
+                event = "raft.no_transfer_target",
+                "this node can't take writes, and no other voter has disk space: refusing writes"
+            );
+        }
+        return false;
+    };
+    tracing::warn!(
+        full,
+        to = to.get(),
+        event = "raft.leader_unfit",
+        "this node can't take writes; transferring leadership"
+    );
+    if let Err(error) = node.0.link.change_here(Change::Transfer(Some(to))).await {
+        tracing::warn!(%error, event = "raft.unfit_leader_transfer_failed", "transferring leadership failed");
+    }
+    true
+}
+
+/// Returns the most up-to-date voter, other than `own`, that is not low on disk space.
+fn best_voter_with_disk_space(members: &[MemberStatus], own: NodeId) -> Option<NodeId> {
+    let voters = members.iter().filter(|status| status.voter && status.member.id != own);
+    let reports =
+        voters.filter_map(|status| Some((status.member.id, status.report.as_ref().ok()?)));
+    let fit = reports.filter(|(_, report)| !report.disk_low);
+    fit.max_by_key(|(_, report)| report.last_log_index).map(|(id, _)| id)
+}

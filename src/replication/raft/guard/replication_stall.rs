@@ -1,0 +1,376 @@
+//! Transfers leadership away from a leader whose heartbeats arrive but whose entries do not, to a
+//! node that can replicate entries.
+//!
+//! Heartbeats and entries use different connections. A leader can have the first and be unable to
+//! open the second: its clock may be wrong, so that it considers the other nodes' certificates not
+//! yet valid, or a middlebox may keep old connections alive and block new ones. Alternatively, its
+//! link may be slower than the write rate, so that heartbeats arrive late but steadily while
+//! entries and responses queue up. In each case the followers do not start an election, the leader
+//! does not step down, and almost nothing is committed.
+//!
+//! The leader therefore queries the other voters' logs when an entry has been uncommitted for too
+//! long, or when their heartbeat responses are persistently late. If they lack entries that were
+//! sent before the query, or do not respond in time, it transfers leadership: the most up-to-date
+//! voter starts an election immediately. It remains the leader if another leader would be no
+//! faster: if the other voters have the entries and are only slow to sync them, or if no other node
+//! could be elected or could write.
+
+use std::collections::{BTreeMap, VecDeque};
+use std::time::Duration;
+
+use holdfast_proto::peer::v1 as pb;
+use tokio::time::Instant;
+
+use crate::raft::adapter::consensus::{last_response_ages, quorum_age, role};
+use crate::raft::adapter::types::Vote;
+use crate::raft::adapter::wire::vote_to_wire;
+use crate::raft::api::{Member, MemberReport, MemberRole};
+use crate::raft::node::Node;
+use crate::raft::peers::ConnectionClass;
+
+/// Interval between polls.
+const POLL_INTERVAL: Duration = Duration::from_millis(250);
+/// How long an entry may stay uncommitted, or responses may be late, before the leader queries the
+/// other voters.
+const STALL_TIMEOUT: Duration = Duration::from_secs(1);
+/// A member counts as alive if it has responded to a heartbeat that was sent within this window.
+const PEER_ALIVE_WINDOW: Duration = Duration::from_secs(3);
+/// Minimum time in office for a leader that has committed anything. If all nodes are slow,
+/// leadership must not rotate endlessly.
+const MIN_TENURE: Duration = Duration::from_secs(5);
+/// Time allowed for the election after a transfer, in multiples of the maximum election timeout.
+/// Such an election does not wait for a lease to expire.
+const TRANSFER_TIMEOUT_FACTOR: u32 = 3;
+
+/// The leader's replication state at one poll.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+struct ReplicationSample {
+    term: u64,
+    last: u64,
+    committed: u64,
+    /// Whether the last heartbeat that a quorum acknowledged was sent so long ago that the
+    /// followers would have started an election if the later heartbeats had been lost.
+    late: bool,
+}
+
+/// The leader's observations since it was elected.
+#[derive(Debug)]
+struct ReplicationStallDetector {
+    begun: Instant,
+    first: ReplicationSample,
+    /// When responses first became late, and when they were last late. An occasional response still
+    /// arrives in time.
+    late: Option<(Instant, Instant)>,
+    /// The time and last log index of earlier polls, starting with the oldest whose index is not
+    /// yet committed.
+    waiting: VecDeque<(Instant, u64)>,
+}
+
+impl ReplicationStallDetector {
+    fn new(now: Instant, first: ReplicationSample) -> Self {
+        Self { begun: now, first, late: None, waiting: VecDeque::new() }
+    }
+
+    /// Returns true if another poll with the same sample would change nothing.
+    fn is_idle(&self) -> bool {
+        self.waiting.is_empty() && self.late.is_none()
+    }
+
+    /// Records a sample. If replication has stalled for too long, returns the last log index of the
+    /// previous poll. On a healthy network, that entry reaches a follower before a status request
+    /// sent now.
+    fn observe(&mut self, now: Instant, seen: ReplicationSample) -> Option<u64> {
+        let before = self.waiting.back().map(|(_, last)| *last);
+        while self.waiting.front().is_some_and(|(_, last)| *last <= seen.committed) {
+            self.waiting.pop_front();
+        }
+        if seen.last > seen.committed {
+            self.waiting.push_back((now, seen.last));
+        }
+        self.late = self.late.filter(|(_, last)| now - *last < POLL_INTERVAL * 5 / 2);
+        if seen.late {
+            self.late = Some((self.late.map_or(now, |(since, _)| since), now));
+        }
+        let oldest = self.waiting.front().map(|(since, _)| *since);
+        let wrong = [oldest, self.late.map(|(since, _)| since)].into_iter().flatten().min()?;
+        let stays = seen.committed > self.first.committed && now - self.begun < MIN_TENURE;
+        before.filter(|_| !stays && now - wrong >= STALL_TIMEOUT)
+    }
+}
+
+/// The leader's information about a live voter, which may be the leader itself.
+#[derive(Debug, Clone)]
+struct Voter {
+    member: Member,
+    own: bool,
+    last_log_index: u64,
+    disk_low: bool,
+}
+
+/// Monitors replication while this node is the leader. Runs until the node stops.
+pub async fn watch(node: Node) {
+    let mut tick = tokio::time::interval(POLL_INTERVAL);
+    tick.set_missed_tick_behavior(tokio::time::MissedTickBehavior::Delay);
+    let mut tenure: Option<ReplicationStallDetector> = None;
+    let (mut metrics_watch, mut seen) = (node.0.link.raft.watch_metrics(), None);
+    loop {
+        // An idle server does not wake up to poll.
+        if seen.is_none() || tenure.as_ref().is_some_and(ReplicationStallDetector::is_idle) {
+            while take_sample(&node) == seen {
+                if metrics_watch.changed().await.is_err() {
+                    return;
+                }
+                tick.reset();
+            }
+        }
+        let now = tick.tick().await;
+        if node.is_stopping() {
+            return;
+        }
+        seen = take_sample(&node);
+        let Some(seen) = seen else {
+            tenure = None;
+            continue;
+        };
+        let same = tenure.take().filter(|tenure| tenure.first.term == seen.term);
+        let goal = tenure
+            .insert(same.unwrap_or_else(|| ReplicationStallDetector::new(now, seen)))
+            .observe(now, seen);
+        let Some(goal) = goal else { continue };
+        if let Some((to, vote)) = find_successor(&node, goal).await {
+            force_transfer(&node, &to, vote).await;
+            tenure = None;
+        }
+    }
+}
+
+/// Returns a sample if this node is the leader and a quorum responds to it. Without such a quorum,
+/// the followers' election timeouts handle the failure.
+fn take_sample(node: &Node) -> Option<ReplicationSample> {
+    let metrics = node.0.link.raft.current_metrics();
+    let age = quorum_age(&metrics).filter(|age| *age < PEER_ALIVE_WINDOW)?;
+    (role(&metrics) == MemberRole::Leader).then(|| ReplicationSample {
+        term: metrics.current_term,
+        last: metrics.last_log_index.unwrap_or(0),
+        committed: metrics.local_committed.as_ref().map_or(0, |id| id.index),
+        late: age >= node.0.options.times.election_max,
+    })
+}
+
+/// Returns a voter that would be a better leader than this node, together with this node's current
+/// vote.
+async fn find_successor(node: &Node, goal: u64) -> Option<(Member, Vote)> {
+    let (vote, members, matched_if_alive) = {
+        let metrics = node.0.link.raft.current_metrics();
+        let membership = metrics.membership_config.membership();
+        let voters =
+            membership.voter_ids().filter_map(|id| Some((id, membership.get_node(&id)?.clone())));
+        let members: BTreeMap<u64, Member> = voters.collect();
+        let matched = |id| metrics.replication.as_ref()?.get(&id)?.as_ref().map(|id| id.index);
+        let recent = last_response_ages(&metrics).filter(|(_, age)| *age < PEER_ALIVE_WINDOW);
+        let matched_if_alive: BTreeMap<u64, u64> =
+            recent.map(|(id, _)| (id, matched(id).unwrap_or(0))).collect();
+        (metrics.vote, members, matched_if_alive)
+    };
+    let majority = members.len() / 2 + 1;
+    let asked = members.into_values().map(|member| {
+        let matched_if_alive = matched_if_alive.get(&member.id.get()).copied();
+        async move { query_voter(node, member, matched_if_alive).await }
+    });
+    let live: Vec<Voter> = futures::future::join_all(asked).await.into_iter().flatten().collect();
+    let metrics = node.0.link.raft.current_metrics();
+    let leads = role(&metrics) == MemberRole::Leader && metrics.vote == vote;
+    let best_successor = best_successor(&live, majority, goal).filter(|_| leads)?;
+    Some((best_successor.member.clone(), vote))
+}
+
+/// Queries a voter's status. If the query times out but the voter has recently responded to a
+/// heartbeat, the link is congested, and the voter counts with its known match index.
+async fn query_voter(node: &Node, member: Member, matched_if_alive: Option<u64>) -> Option<Voter> {
+    let own = member.id == node.0.identity.id;
+    let (last_log_index, disk_low) = if own {
+        index_and_disk_low(&node.report())
+    } else {
+        let question = crate::raft::status::query(&node.0.link.peers, &member);
+        match tokio::time::timeout(node.0.options.times.election_max, question).await {
+            Ok(answer) => index_and_disk_low(&answer.ok()?),
+            Err(_) => (matched_if_alive?, false),
+        }
+    };
+    Some(Voter { member, own, last_log_index, disk_low })
+}
+
+fn index_and_disk_low(report: &MemberReport) -> (u64, bool) {
+    (report.last_log_index, report.disk_low)
+}
+
+/// If fewer than a majority of the voters have the entry `goal`, returns the most up-to-date voter
+/// that has free disk space, would be elected by the live voters, and would have a majority to
+/// write to.
+fn best_successor(live: &[Voter], majority: usize, goal: u64) -> Option<&Voter> {
+    let count = |fits: &dyn Fn(&Voter) -> bool| live.iter().filter(|voter| fits(voter)).count();
+    // A voter that has received the entry but not yet reported it durable would be no faster under
+    // another leader.
+    let received = count(&|voter| voter.last_log_index >= goal);
+    let with_disk_space = count(&|voter| !voter.disk_low);
+    if received >= majority || with_disk_space < majority {
+        return None;
+    }
+    let elected = |candidate: &&Voter| {
+        let votes = count(&|voter| !voter.own && voter.last_log_index <= candidate.last_log_index);
+        !candidate.own && !candidate.disk_low && votes >= majority
+    };
+    live.iter().filter(elected).max_by_key(|voter| voter.last_log_index)
+}
+
+/// Makes `to` start an election. Returns false if no other node was elected.
+async fn force_transfer(node: &Node, to: &Member, vote: Vote) -> bool {
+    tracing::warn!(
+        to = to.id.get(),
+        event = "raft.replication_stalled",
+        "transferring leadership: this node's heartbeats reach the others, but its entries don't reach a majority in time. It can't \
+         open connections to the other voters, or its link is too slow: check the network, the certificates and its own clock"
+    );
+    // Openraft's own transfer requires a target that has all entries. No voter does here, so the
+    // request specifies no last log id. Uncommitted entries may be lost, but no client was told
+    // that they were committed.
+    let order = pb::TransferLeaderRequest {
+        from: Some(vote_to_wire(&vote)),
+        to: to.id.get(),
+        last_log_id: None,
+    };
+    let mut metrics_watch = node.0.link.raft.watch_metrics();
+    let replaced = async {
+        let mut client = node.0.link.peers.client(to, ConnectionClass::Control).ok()?;
+        client.transfer_leader(order).await.ok()?;
+        while metrics_watch.current_and_mark_seen().vote == vote {
+            metrics_watch.changed().await.ok()?;
+        }
+        Some(())
+    };
+    let election = node.0.options.times.election_max * TRANSFER_TIMEOUT_FACTOR;
+    let replaced = tokio::time::timeout(election, replaced).await.ok().flatten().is_some();
+    if !replaced {
+        tracing::warn!(
+            event = "raft.replication_stall_transfer_failed",
+            "no other node was elected; this node stays the leader"
+        );
+    }
+    replaced
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+    use holdfast_core::domain::{Incarnation, NodeId};
+
+    fn voter(id: u64, (last_log_index, disk_low): (u64, bool)) -> Voter {
+        let member = Member {
+            id: NodeId::new(id),
+            peer_address: String::new(),
+            client_address: String::new(),
+            incarnation: Incarnation::from_slice(&[7; 16]).unwrap(),
+        };
+        Voter { member, own: id == 1, last_log_index, disk_low }
+    }
+
+    /// Returns the node to which node 1 transfers leadership while it waits for entry 10 to be
+    /// committed.
+    fn transfer_target(others: &[Option<(u64, bool)>]) -> Option<u64> {
+        let all = [Some((12, false))].into_iter().chain(others.iter().copied()).zip(1..);
+        let all_voters = others.len() + 1;
+        let live: Vec<_> = all
+            .filter_map(|(index_and_disk_low, id)| Some(voter(id, index_and_disk_low?)))
+            .collect();
+        best_successor(&live, all_voters / 2 + 1, 10).map(|voter| voter.member.id.get())
+    }
+
+    const LACKS_IT: Option<(u64, bool)> = Some((9, false));
+    const HAS_IT: Option<(u64, bool)> = Some((10, false));
+    const FULL: Option<(u64, bool)> = Some((9, true));
+
+    #[test]
+    fn stalled_leader_transfers_to_the_most_up_to_date_voter() {
+        assert_eq!(transfer_target(&[LACKS_IT, Some((8, false))]), Some(2));
+        assert_eq!(transfer_target(&[Some((8, false)), LACKS_IT]), Some(3));
+        assert_eq!(transfer_target(&[LACKS_IT, LACKS_IT, LACKS_IT, HAS_IT]), Some(5));
+    }
+
+    #[test]
+    fn a_leader_whose_followers_are_slow_to_sync_stays() {
+        assert_eq!(transfer_target(&[LACKS_IT, HAS_IT]), None);
+        assert_eq!(transfer_target(&[LACKS_IT, LACKS_IT, HAS_IT, HAS_IT]), None);
+    }
+
+    #[test]
+    fn leader_stays_if_no_other_voter_would_be_elected() {
+        assert_eq!(transfer_target(&[LACKS_IT, None]), None);
+        assert_eq!(transfer_target(&[LACKS_IT]), None);
+        assert_eq!(transfer_target(&[]), None);
+    }
+
+    #[test]
+    fn a_leader_stays_if_another_one_could_not_write_either() {
+        assert_eq!(transfer_target(&[FULL, FULL]), None);
+        assert_eq!(transfer_target(&[FULL, LACKS_IT]), Some(3), "the one with room, and this node");
+    }
+
+    /// Returns the results of polls 250 ms apart, given the last log index, the commit index and
+    /// whether responses are late at each poll.
+    fn run_polls(seen: impl IntoIterator<Item = (u64, u64, bool)>) -> Vec<Option<u64>> {
+        let start = Instant::now();
+        let mut tenure = None;
+        let look = |(n, (last, committed, late))| {
+            let (now, seen) =
+                (start + POLL_INTERVAL * n, ReplicationSample { term: 1, last, committed, late });
+            tenure
+                .get_or_insert_with(|| ReplicationStallDetector::new(now, seen))
+                .observe(now, seen)
+        };
+        (0..).zip(seen).map(look).collect()
+    }
+
+    /// Like `run_polls`, for a leader that has first worked normally for at least its minimum tenure.
+    fn later(seen: impl IntoIterator<Item = (u64, u64, bool)>) -> Vec<Option<u64>> {
+        let before = (0..=40).map(|n| (n, n, false));
+        let found = run_polls(before.chain(seen));
+        assert!(found[..=40].iter().all(Option::is_none));
+        found[41..].to_vec()
+    }
+
+    #[test]
+    fn voters_are_queried_when_nothing_is_committed_for_a_second() {
+        assert_eq!(run_polls([(7, 6, false); 6]), [None, None, None, None, Some(7), Some(7)]);
+    }
+
+    #[test]
+    fn voters_are_queried_when_each_entry_takes_more_than_a_second() {
+        let slow = [(47, 46), (48, 46), (49, 46), (50, 46), (51, 46), (52, 47), (53, 48)];
+        let found = later(slow.map(|(last, committed)| (last, committed, false)));
+        assert_eq!(found, [None, None, None, None, Some(50), Some(51), Some(52)]);
+    }
+
+    #[test]
+    fn voters_are_queried_when_responses_are_late_and_entries_are_pending() {
+        let found = later((0..6).map(|n| (n + 50, n + 49, true)));
+        assert_eq!(found, [None, None, None, None, Some(53), Some(54)]);
+        assert!(later([(50, 50, true); 6]).iter().all(Option::is_none));
+        let mostly = later((0..6).map(|n| (n + 50, n + 49, n % 2 == 0)));
+        assert_eq!(mostly, [None, None, None, None, Some(53), Some(54)]);
+        let seldom = later((0..60).map(|n| (n + 50, n + 49, n % 3 == 0)));
+        assert!(seldom.iter().all(Option::is_none));
+    }
+
+    #[test]
+    fn new_leader_that_has_committed_entries_stays_for_the_minimum_tenure() {
+        let slow = [(7, 6, true)].into_iter().chain([(9, 8, true); 60]);
+        let asked = run_polls(slow).iter().position(Option::is_some);
+        assert_eq!(asked, Some(20), "looks in {MIN_TENURE:?}");
+    }
+
+    #[test]
+    fn busy_or_idle_healthy_leader_does_not_query_voters() {
+        assert!(later((1..50).map(|n| (100 * n + 99, 100 * n, false))).iter().all(Option::is_none));
+        assert!(later([(50, 50, false); 20]).iter().all(Option::is_none));
+    }
+}

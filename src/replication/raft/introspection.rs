@@ -1,0 +1,138 @@
+//! Status queries about a node and its cluster.
+
+use std::sync::atomic::Ordering;
+
+use holdfast_core::domain::{NodeId, Timestamp};
+
+use super::api::{ClusterView, Hello, Member, MemberReport, MemberStatus, NodeMetrics, RaftError};
+use super::node::Node;
+
+impl Node {
+    /// Returns the cluster status as known to this node. If `all` is true, every other member is
+    /// queried as well.
+    pub async fn statuses(&self, all: bool) -> ClusterView {
+        let (leader, members) = {
+            let metrics = self.0.link.raft.current_metrics();
+            let membership = metrics.membership_config.membership();
+            let voters: std::collections::BTreeSet<u64> = membership.voter_ids().collect();
+            let members: Vec<(Member, bool)> = membership
+                .nodes()
+                .map(|(id, member)| (member.clone(), voters.contains(id)))
+                .collect();
+            (self.known_leader(&metrics), members)
+        };
+        let asked = members.into_iter().map(|(member, voter)| async move {
+            let answer = if member.id == self.0.identity.id {
+                Ok(self.report())
+            } else if all {
+                super::status::query(&self.0.link.peers, &member).await
+            } else {
+                Err("not asked".to_owned())
+            };
+            MemberStatus { member, voter, report: answer }
+        });
+        let members = futures::future::join_all(asked).await;
+        let state_version = self.0.applied.version();
+        ClusterView { state_version, leader, members, rejection_reason: self.rejection_reason() }
+    }
+
+    /// Returns this node's own status report.
+    pub fn report(&self) -> MemberReport {
+        let meta = self.0.applied.meta();
+        let metrics = self.0.link.raft.current_metrics();
+        MemberReport {
+            role: self.role(&metrics),
+            term: metrics.current_term,
+            last_log_index: metrics.last_log_index.unwrap_or(0),
+            applied_index: meta.position.map_or(0, |position| position.index),
+            snapshot_index: metrics.snapshot.as_ref().map_or(0, |id| id.index),
+            unsealed: self.0.unsealed.load(Ordering::Relaxed),
+            state_digest: meta.state_digest(),
+            record_count: meta.records,
+            audit: meta.audit,
+            log_bytes: self.0.link.wal.disk_bytes(),
+            version: env!("CARGO_PKG_VERSION").to_owned(),
+            supported_version: self.0.applied.supported_version,
+            divergence: self.0.divergence.lock().clone().unwrap_or_default(),
+            disk_low: self.0.link.disk_low(),
+            from_disk_copy: self.0.from_disk_copy.load(Ordering::Relaxed),
+            frozen: self.0.freezer.is_frozen(),
+        }
+    }
+
+    /// Performs a handshake with a running node, which may be this node, at its peer address.
+    ///
+    /// # Errors
+    /// Returns [`RaftError::Membership`] with the cause if the node is unreachable or a different
+    /// node responds.
+    pub async fn hello(&self, node: NodeId, peer_address: &str) -> Result<Hello, RaftError> {
+        if node == self.0.identity.id {
+            return Ok(self.own_hello());
+        }
+        self.0.link.peers.hello(node, peer_address).await
+    }
+
+    pub(crate) fn own_hello(&self) -> Hello {
+        Hello {
+            id: self.0.identity.id,
+            incarnation: self.0.identity.incarnation,
+            last_log: self.0.link.wal.last(),
+            process_id: self.0.link.peers.process_id(),
+            supported_version: self.0.applied.supported_version,
+            from_disk_copy: self.0.from_disk_copy.load(Ordering::Relaxed),
+        }
+    }
+
+    /// Returns the reason why the other members recently rejected this node, if they did: it was
+    /// removed, or it lost its data.
+    pub fn rejection_reason(&self) -> Option<String> {
+        self.0.link.peers.rejections.reason()
+    }
+
+    /// Returns the values exported as metrics.
+    pub fn metrics(&self) -> NodeMetrics {
+        let metrics = self.0.link.raft.current_metrics();
+        let leader = self.known_leader(&metrics);
+        let wal = &self.0.link.wal;
+        let applied = self.0.applied.index().unwrap_or(0);
+        let durable = self
+            .state_store()
+            .durable_position()
+            .ok()
+            .flatten()
+            .map_or(0, |position| position.index);
+        let time = &self.0.link.time;
+        let (clock_ahead, clock_behind) = (time.clock_is_ahead(), time.clock_is_behind());
+        #[cfg(any(test, feature = "testing"))]
+        let (clock_ahead, clock_behind) =
+            self.0.link.staged.clock_off.lock().unwrap_or((clock_ahead, clock_behind));
+        NodeMetrics {
+            term: metrics.current_term,
+            leader: leader.map_or(0, NodeId::get),
+            is_leader: leader == Some(self.0.identity.id),
+            committed_index: metrics.local_committed.as_ref().map_or(0, |id| id.index),
+            applied_index: applied,
+            last_log_index: metrics.last_log_index.unwrap_or(0),
+            elections: self.0.elections.load(Ordering::Relaxed),
+            wal_fsyncs: wal.fsyncs(),
+            wal_written_bytes: wal.written_bytes(),
+            wal_disk_bytes: wal.disk_bytes(),
+            overlay_bytes: self.state_store().overlay_bytes(),
+            view_lag_entries: applied.saturating_sub(durable),
+            snapshot_age_ms: self
+                .0
+                .snapshots
+                .current()
+                .map(|file| self.millis_since(file.meta().time)),
+            divergence: self.0.divergence.lock().is_some(),
+            clock_ahead,
+            clock_behind,
+            disk_low: self.0.link.disk_low(),
+        }
+    }
+
+    /// Returns the milliseconds elapsed since `time`, by this machine's clock.
+    fn millis_since(&self, time: Timestamp) -> u64 {
+        self.0.link.time.now().as_millis().saturating_sub(time.as_millis())
+    }
+}

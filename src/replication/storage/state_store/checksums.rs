@@ -1,0 +1,124 @@
+//! A checksum for each section of the engine, so that one section can be verified without reading
+//! the others. This module does not trust the engine.
+//!
+//! All checksums are stored in one record after the tables, which every overlay write replaces. For
+//! each non-empty section, the record holds the table's tag, the section number (u64) and the two
+//! checksums (u32), big-endian.
+
+use std::collections::BTreeMap;
+
+use bytes::{Buf as _, BufMut as _, Bytes};
+use holdfast_state::Table;
+
+use super::engine::{Engine, EngineError, EngineWrite, successor};
+use super::pack;
+use super::record::{add_checksum, payload};
+
+/// The engine key of the checksum record.
+const KEY: Bytes = Bytes::from_static(&[u8::MAX]);
+/// A section of a sequential table has 2^16 records.
+const SEQUENTIAL_BITS: u32 = 16;
+
+/// A section: the records of a table whose keys start with the same byte or, in a sequential table,
+/// a range of adjacent records. Sections sort like their keys.
+#[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
+pub(super) struct Section(u8, u64);
+
+fn is_sequential(tag: u8) -> bool {
+    Table::from_tag(tag).is_some_and(Table::is_sequential)
+}
+
+impl Section {
+    /// Returns the section of an engine key of any length.
+    pub(super) fn of(key: &[u8]) -> Self {
+        let (tag, rest) = key.split_first().unwrap_or((&0, &[]));
+        let number = match is_sequential(*tag) {
+            true => pack::sequence_at_or_after(rest).unwrap_or(u64::MAX) >> SEQUENTIAL_BITS,
+            false => rest.first().copied().unwrap_or_default().into(),
+        };
+        Self(*tag, number)
+    }
+
+    /// Returns the section's smallest engine key, and the smallest key after the section.
+    pub(super) fn bounds(self) -> (Vec<u8>, Option<Bytes>) {
+        let Self(tag, number) = self;
+        let [_, _, sequential @ ..] = number.to_be_bytes();
+        let [.., first] = sequential;
+        let prefix =
+            if is_sequential(tag) { [&[tag], &sequential[..]].concat() } else { vec![tag, first] };
+        let end = successor(&prefix);
+        (if number == 0 { vec![tag] } else { prefix }, end)
+    }
+}
+
+/// The additive checksums of a section's records, modulo 2^32.
+#[derive(Debug, Clone, Copy, PartialEq, Eq, Default)]
+pub(super) struct SectionChecksum {
+    /// Sum of the CRC32C of each engine key.
+    pub(super) keys: u32,
+    /// Sum of the checksums at the start of each value.
+    values: u32,
+}
+
+impl SectionChecksum {
+    /// Updates the checksums for a change of the value stored under an engine key.
+    pub(super) fn change(&mut self, key: &[u8], old: Option<&Bytes>, new: Option<&Bytes>) {
+        let of = |stored: Option<&Bytes>| {
+            let checksum = stored.and_then(|stored| stored.first_chunk());
+            checksum.map_or((0, 0), |sum| (crc32c::crc32c(key), u32::from_le_bytes(*sum)))
+        };
+        let (old, new) = (of(old), of(new));
+        self.keys = self.keys.wrapping_sub(old.0).wrapping_add(new.0);
+        self.values = self.values.wrapping_sub(old.1).wrapping_add(new.1);
+    }
+}
+
+/// The checksums of all non-empty sections.
+#[derive(Debug, PartialEq, Eq, Default)]
+pub(super) struct SectionChecksums(pub(super) BTreeMap<Section, SectionChecksum>);
+
+impl SectionChecksums {
+    /// Reads the checksums stored in an engine.
+    pub(super) fn load(engine: &dyn Engine) -> Result<Self, EngineError> {
+        let Some(stored) = engine.get(&KEY)? else { return Ok(Self::default()) };
+        let sums = payload(&KEY, &stored).and_then(Self::decode);
+        sums.ok_or_else(|| {
+            EngineError("the state store is damaged: its checksums can't be read".to_owned())
+        })
+    }
+
+    pub(super) fn decode(mut bytes: Bytes) -> Option<Self> {
+        let mut sums = Self::default();
+        while !bytes.is_empty() {
+            let section = Section(bytes.try_get_u8().ok()?, bytes.try_get_u64().ok()?);
+            let sum = SectionChecksum {
+                keys: bytes.try_get_u32().ok()?,
+                values: bytes.try_get_u32().ok()?,
+            };
+            sums.0.insert(section, sum);
+        }
+        Some(sums)
+    }
+
+    /// Applies [`SectionChecksum::change`] to the section of `key`.
+    pub(super) fn change(&mut self, key: &[u8], old: Option<&Bytes>, new: Option<&Bytes>) {
+        let section = Section::of(key);
+        let sum = self.0.entry(section).or_default();
+        sum.change(key, old, new);
+        if *sum == SectionChecksum::default() {
+            self.0.remove(&section);
+        }
+    }
+
+    /// Returns the engine write that stores the checksums.
+    pub(super) fn write(&self) -> EngineWrite {
+        let mut bytes = Vec::new();
+        for (Section(tag, number), sum) in &self.0 {
+            bytes.put_u8(*tag);
+            bytes.put_u64(*number);
+            bytes.put_u32(sum.keys);
+            bytes.put_u32(sum.values);
+        }
+        (KEY, Some(add_checksum(&KEY, &bytes)))
+    }
+}

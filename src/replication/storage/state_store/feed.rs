@@ -1,0 +1,49 @@
+//! A change feed of the tables that reports are built from, for a consumer that keeps them in
+//! memory. A commit only appends to the feed and never waits for the consumer.
+
+use bytes::Bytes;
+use holdfast_state::{Table, WriteSet};
+use parking_lot::Mutex;
+
+/// The tables whose changes are recorded.
+const TRACKED_TABLES: [Table; 5] =
+    [Table::Devices, Table::Enrolments, Table::DeviceGroups, Table::Policies, Table::Exemptions];
+
+/// The changes since the feed was last read, oldest first.
+#[derive(Debug, Clone, Default, PartialEq, Eq)]
+pub struct Changes {
+    /// True if all records were replaced. The consumer must then reload everything.
+    pub replaced: bool,
+    /// The changed records by table and key. The value is `None` for a deleted record.
+    pub records: Vec<(Table, Bytes, Option<Bytes>)>,
+}
+
+/// The pending changes, or `None` until a consumer subscribes.
+#[derive(Debug, Default)]
+pub(super) struct ChangeFeed(Mutex<Option<Changes>>);
+
+impl ChangeFeed {
+    /// Starts recording changes.
+    pub(super) fn subscribe(&self) {
+        self.0.lock().get_or_insert_default();
+    }
+
+    pub(super) fn record_commit(&self, changes: &WriteSet) {
+        let Some(pending) = &mut *self.0.lock() else { return };
+        let followed = changes.0.iter().filter(|((table, _), _)| TRACKED_TABLES.contains(table));
+        let record = |((table, key), value): (&(Table, Bytes), &Option<Bytes>)| {
+            (*table, key.clone(), value.clone())
+        };
+        pending.records.extend(followed.map(record));
+    }
+
+    pub(super) fn record_replacement(&self) {
+        if let Some(pending) = &mut *self.0.lock() {
+            *pending = Changes { replaced: true, records: Vec::new() };
+        }
+    }
+
+    pub(super) fn take(&self) -> Changes {
+        self.0.lock().as_mut().map(std::mem::take).unwrap_or_default()
+    }
+}

@@ -1,0 +1,327 @@
+//! A consistent export of the state store while commits and the writer continue.
+//!
+//! Freezing captures the current overlays, which are immutable, and registers an export. Engine
+//! iterators are not snapshots. So before the writer changes an engine key that the export has not
+//! passed yet, it saves the old value in the export's undo map. A write never waits for an export:
+//! an export whose undo map exceeds its limit is abandoned and returns an error. New records in
+//! partitioned tables need no undo entry, because their record numbers distinguish them from the
+//! old records.
+
+use std::collections::{BTreeMap, VecDeque};
+use std::ops::Bound;
+use std::sync::Arc;
+
+use bytes::Bytes;
+use holdfast_state::{StateMeta, StoreError, Table};
+use parking_lot::Mutex;
+
+use super::checksums::Section;
+use super::engine::{Engine, EngineError, EngineWrite};
+use super::inner::Inner;
+use super::overlay::{Changes, Overlay};
+use super::pack;
+use super::record::{TABLES_END, split_key, verify_checksum};
+use super::{STATE_META_KEY, TableRecord};
+
+/// Number of engine pairs per read.
+const PAGE_PAIRS: usize = 128;
+/// Maximum memory of an undo map before its export is abandoned.
+const MAX_UNDO_BYTES: usize = 256 * 1024 * 1024;
+/// Memory overhead of an undo map entry, in addition to its key and value.
+const UNDO_OVERHEAD: usize = 128;
+
+/// An inclusive range of tables: the first and the last. A last table of `None` means all remaining
+/// tables.
+pub type TableRange = (Table, Option<Table>);
+
+/// The state of a running export that is shared with the writer.
+#[derive(Debug)]
+pub(super) struct Export {
+    /// The export includes the overlays frozen up to and including this epoch.
+    epoch: u64,
+    /// The exclusive upper bound of the exported engine keys.
+    end: [u8; 1],
+    state: Mutex<ExportState>,
+}
+
+#[derive(Debug)]
+struct ExportState {
+    /// Engine keys below the cursor have been exported. `None` at the end.
+    cursor: Option<Bytes>,
+    /// The values that engine keys at or after the cursor had when the export began.
+    undo: BTreeMap<Bytes, Option<Bytes>>,
+    undo_bytes: usize,
+    /// For each partition written since the export began, the first record number that was
+    /// unassigned at that time.
+    first_new: BTreeMap<Section, u32>,
+    abandoned: Option<&'static str>,
+}
+
+impl ExportState {
+    /// Returns true if a key in a partition is known to be absent or to have been inserted after
+    /// the export began.
+    fn is_new(&self, engine: &dyn Engine, key: &[u8]) -> Result<bool, EngineError> {
+        let Some(first) = self.first_new.get(&Section::of(key)) else { return Ok(false) };
+        Ok(engine
+            .insertion_order(key)?
+            .and_then(|at| at.number)
+            .is_none_or(|number| number >= *first))
+    }
+}
+
+impl Export {
+    pub(super) fn new(epoch: u64, (from, last): TableRange) -> Self {
+        let state = ExportState {
+            cursor: Some(Bytes::copy_from_slice(&[from.tag()])),
+            undo: BTreeMap::new(),
+            undo_bytes: 0,
+            first_new: BTreeMap::new(),
+            abandoned: None,
+        };
+        let end = last.map_or(TABLES_END, |last| [last.tag().saturating_add(1)]);
+        Self { epoch, end, state: Mutex::new(state) }
+    }
+
+    /// Saves the old values that the export still needs, before `writes` from the overlay numbered
+    /// `epoch` change the engine.
+    pub(super) fn before_write(
+        &self,
+        engine: &dyn Engine,
+        epoch: u64,
+        writes: &[EngineWrite],
+    ) -> Result<(), EngineError> {
+        if epoch <= self.epoch {
+            return Ok(());
+        }
+        let mut state = self.state.lock();
+        for (key, _) in writes {
+            let passed = state.cursor.as_ref().is_none_or(|cursor| key < cursor);
+            let is_past_end = **key >= self.end[..];
+            if passed || is_past_end || state.abandoned.is_some() || state.undo.contains_key(key) {
+                continue;
+            }
+            if let Some(order) = engine.insertion_order(key)? {
+                state.first_new.entry(Section::of(key)).or_insert(order.next);
+            }
+            if state.is_new(engine, key)? {
+                continue;
+            }
+            let old = engine.get(key)?;
+            state.undo_bytes += key.len() + old.as_ref().map_or(0, Bytes::len) + UNDO_OVERHEAD;
+            state.undo.insert(key.clone(), old);
+            if state.undo_bytes > MAX_UNDO_BYTES {
+                state.undo.clear();
+                state.abandoned = Some("too much was written meanwhile");
+            }
+        }
+        Ok(())
+    }
+
+    #[cfg(test)]
+    pub(super) fn undo_bytes(&self) -> usize {
+        self.state.lock().undo_bytes
+    }
+
+    /// Aborts the export because its source is going away.
+    pub(super) fn abandon(&self, why: &'static str) {
+        let mut state = self.state.lock();
+        state.undo.clear();
+        state.abandoned = Some(why);
+    }
+
+    /// Returns the next page of engine pairs as they were when the export began, or `None` after
+    /// the last page.
+    fn next_page(&self, engine: &dyn Engine) -> Result<Option<Page>, StoreError> {
+        let Some(cursor) = self.state.lock().cursor.clone() else { return Ok(None) };
+        let read = engine.range(&cursor, Some(&self.end), PAGE_PAIRS)?;
+        let last =
+            if read.len() < PAGE_PAIRS { None } else { read.last().map(|(key, _)| key.clone()) };
+        let mut state = self.state.lock();
+        if let Some(why) = state.abandoned {
+            return Err(StoreError::Abandoned(why));
+        }
+        let mut pairs = BTreeMap::new();
+        for (key, stored) in read {
+            if !state.is_new(engine, &key)? {
+                pairs.insert(key, stored);
+            }
+        }
+        let cursor: Option<Bytes> = last.as_ref().map(|last| [last, &[0][..]].concat().into());
+        let rest = match &cursor {
+            Some(cursor) => state.undo.split_off(cursor),
+            None => BTreeMap::new(),
+        };
+        state.cursor = cursor;
+        for (key, old) in std::mem::replace(&mut state.undo, rest) {
+            state.undo_bytes = state
+                .undo_bytes
+                .saturating_sub(key.len() + old.as_ref().map_or(0, Bytes::len) + UNDO_OVERHEAD);
+            match old {
+                Some(old) => pairs.insert(key, old),
+                None => pairs.remove(&key),
+            };
+        }
+        Ok(Some(Page { pairs, last }))
+    }
+}
+
+/// Consecutive engine pairs.
+struct Page {
+    pairs: BTreeMap<Bytes, Bytes>,
+    /// The last engine key that the page covers (inclusive), or `None` for the final page.
+    last: Option<Bytes>,
+}
+
+/// An iterator over all records as of one moment, ordered by table and key, while commits continue.
+/// It ends after an error.
+#[derive(Debug)]
+pub struct FrozenState {
+    inner: Arc<Inner>,
+    /// Oldest first.
+    overlays: Vec<Arc<Overlay>>,
+    export: Arc<Export>,
+    state_meta: Option<StateMeta>,
+    ready: VecDeque<TableRecord>,
+    last: Option<Table>,
+    /// The table and key up to which all records have been emitted.
+    passed: Bound<(Table, Bytes)>,
+    ended: bool,
+}
+
+impl FrozenState {
+    pub(super) fn new(
+        inner: Arc<Inner>,
+        overlays: Vec<Arc<Overlay>>,
+        (export, (from, last)): (Arc<Export>, TableRange),
+    ) -> Result<Self, StoreError> {
+        let mut frozen = Self {
+            inner,
+            overlays,
+            export,
+            state_meta: None,
+            ready: VecDeque::new(),
+            last,
+            passed: Bound::Excluded((from, Bytes::new())),
+            ended: false,
+        };
+        // `Table::Meta` sorts first, so the state metadata is among the first records read.
+        while frozen.ready.iter().all(|(table, _)| *table == Table::Meta) && frozen.fill()? {}
+        let mut meta = frozen.ready.iter().take_while(|(table, _)| *table == Table::Meta);
+        if let Some((_, (_, value))) = meta.find(|(_, (key, _))| key == STATE_META_KEY) {
+            frozen.state_meta = Some(super::decode_state_meta(value)?);
+        }
+        Ok(frozen)
+    }
+
+    /// Returns the state metadata as of the freeze, or `None` if nothing was ever applied.
+    pub const fn state_meta(&self) -> Option<&StateMeta> {
+        self.state_meta.as_ref()
+    }
+
+    /// Reads the next page. Returns false at the end.
+    fn fill(&mut self) -> Result<bool, StoreError> {
+        let page = {
+            let slot = self.inner.engine.read();
+            let engine = Inner::opened(slot.as_deref())?;
+            self.export.next_page(engine)?
+        };
+        let Some(page) = page else { return Ok(false) };
+        let upto = page.last.as_ref().map(last_record).transpose()?;
+        let mut records: BTreeMap<(Table, Bytes), Bytes> = BTreeMap::new();
+        for (key, stored) in &page.pairs {
+            for (table, (key, value)) in unpack(key, stored)? {
+                records.insert((table, key), value);
+            }
+        }
+        for overlay in &self.overlays {
+            let within = |table: Table| self.last.is_none_or(|last| table <= last);
+            for (table, changes) in overlay.tables().iter().filter(|(table, _)| within(**table)) {
+                self.overlay_table(*table, changes, upto.as_ref(), &mut records);
+            }
+        }
+        self.ready.extend(records.into_iter().map(|((table, key), value)| (table, (key, value))));
+        if let Some(upto) = upto {
+            self.passed = Bound::Excluded(upto);
+        }
+        Ok(true)
+    }
+
+    /// Applies to `records` the changes that lie between the last passed key and `upto`.
+    fn overlay_table(
+        &self,
+        table: Table,
+        changes: &Changes,
+        upto: Option<&(Table, Bytes)>,
+        records: &mut BTreeMap<(Table, Bytes), Bytes>,
+    ) {
+        let from = match &self.passed {
+            Bound::Excluded((passed, _)) if *passed > table => return,
+            Bound::Excluded((passed, key)) if *passed == table => Bound::Excluded(key.as_ref()),
+            _ => Bound::Unbounded,
+        };
+        let range = changes.range::<[u8], _>((from, Bound::Unbounded));
+        for (key, value) in range {
+            if upto.is_some_and(|(last, last_key)| (table, key) > (*last, last_key)) {
+                break;
+            }
+            match value {
+                Some(value) => records.insert((table, key.clone()), value.clone()),
+                None => records.remove(&(table, key.clone())),
+            };
+        }
+    }
+}
+
+impl Iterator for FrozenState {
+    type Item = Result<TableRecord, StoreError>;
+
+    fn next(&mut self) -> Option<Self::Item> {
+        while !self.ended {
+            if let Some(record) = self.ready.pop_front() {
+                return Some(Ok(record));
+            }
+            match self.fill() {
+                Ok(more) => self.ended = !more,
+                Err(error) => {
+                    self.ended = true;
+                    return Some(Err(error));
+                }
+            }
+        }
+        None
+    }
+}
+
+impl Drop for FrozenState {
+    fn drop(&mut self) {
+        self.inner.exports.lock().retain(|export| !Arc::ptr_eq(export, &self.export));
+    }
+}
+
+/// Verifies an engine pair and decodes its records.
+pub(super) fn unpack(key: &Bytes, stored: &Bytes) -> Result<Vec<TableRecord>, StoreError> {
+    let payload = verify_checksum(key, stored)?;
+    let (table, rest) = split_key(key)?;
+    if !table.is_sequential() {
+        return Ok(vec![(table, (rest, payload))]);
+    }
+    let start = pack::sequence(&rest).filter(|start| pack::block_start(*start) == *start);
+    let start = start.ok_or_else(|| StoreError::Corrupt {
+        table,
+        what: "a block's key is not at a block boundary".to_owned(),
+    })?;
+    let block = pack::decode(table, start, &payload)?;
+    let record = |(number, value): (u64, Bytes)| {
+        (table, (Bytes::copy_from_slice(&number.to_be_bytes()), value))
+    };
+    Ok(block.into_iter().map(record).collect())
+}
+
+/// Returns the table and key of the last record that the pair with this engine key can contain.
+fn last_record(key: &Bytes) -> Result<(Table, Bytes), StoreError> {
+    let (table, rest) = split_key(key)?;
+    match pack::sequence(&rest).filter(|_| table.is_sequential()) {
+        Some(start) => Ok((table, Bytes::copy_from_slice(&pack::block_end(start).to_be_bytes()))),
+        None => Ok((table, rest)),
+    }
+}

@@ -1,0 +1,340 @@
+//! An ordered in-memory index from keys to record numbers, using about 10 bytes per key. This
+//! module does no I/O.
+//!
+//! Only a prefix of each key is stored: enough to distinguish it from all other keys, plus a little
+//! more. A lookup therefore either proves that a key is *absent*, or returns the only number that
+//! the key can have. The record with that number contains the full key. A stored prefix that is
+//! itself a prefix of another entry is a full key.
+
+use prost::encoding::{decode_varint, encode_varint};
+
+/// Maximum key length in bytes.
+pub(super) const MAX_KEY_BYTES: usize = 32;
+/// Minimum length of a stored prefix. With ten million keys, one new random key in 100,000 shares
+/// this many leading bytes with an existing key.
+const MIN_PREFIX_BYTES: usize = 5;
+/// Number of bytes stored beyond the prefix that a key shares with its neighbours.
+const EXTRA_PREFIX_BYTES: usize = 2;
+/// Size at which a chunk is split. A search reads half a chunk.
+const CHUNK_BYTES: usize = 256;
+/// Number of keys per chunk when the index is built in bulk.
+const KEYS_PER_CHUNK: usize = 20;
+
+/// A map from keys to numbers.
+#[derive(Debug, Default)]
+pub(super) struct KeyIndex {
+    /// The entries in ascending order. No chunk is empty. An entry consists of the length of the
+    /// prefix shared with the previous entry, the length of the remaining bytes, those bytes, and
+    /// the number as a varint.
+    chunks: Vec<Box<[u8]>>,
+    /// The [`sort_prefix`] of each chunk's first entry. A search in this array stays in the CPU
+    /// cache.
+    sort_prefixes: Vec<u64>,
+}
+
+/// The stored prefix of a key, with its number.
+#[derive(Debug, Clone, Copy, Default)]
+pub(super) struct Entry {
+    bytes: [u8; MAX_KEY_BYTES],
+    length: usize,
+    pub(super) number: u32,
+}
+
+impl Entry {
+    /// Creates the entry for a key that shares `common` leading bytes with a neighbour.
+    fn new(key: &[u8], common: usize, number: u32) -> Self {
+        let length =
+            (common + EXTRA_PREFIX_BYTES).clamp(MIN_PREFIX_BYTES, MAX_KEY_BYTES).min(key.len());
+        Self { bytes: padded(key), length, number }
+    }
+
+    /// Returns the stored prefix of the key.
+    pub(super) fn prefix(&self) -> &[u8] {
+        self.bytes.get(..self.length).unwrap_or_default()
+    }
+}
+
+fn padded<const N: usize>(key: &[u8]) -> [u8; N] {
+    key.first_chunk().copied().unwrap_or_else(|| {
+        let mut bytes = [0; N];
+        bytes.iter_mut().zip(key).for_each(|(to, byte)| *to = *byte);
+        bytes
+    })
+}
+
+/// Returns the first eight bytes of a key as an integer that sorts in key order.
+fn sort_prefix(key: &[u8]) -> u64 {
+    u64::from_be_bytes(padded(key))
+}
+
+/// Returns the length of the common prefix of two keys.
+fn common(one: &[u8], other: &[u8]) -> usize {
+    one.iter().zip(other).take_while(|(one, other)| one == other).count()
+}
+
+/// Appends an entry that shares `shared` leading bytes with the previous entry.
+fn push(chunk: &mut Vec<u8>, shared: usize, own: &[u8], number: u32) {
+    chunk.extend([shared, own.len()].map(|length| u8::try_from(length).unwrap_or(u8::MAX)));
+    chunk.extend_from_slice(own);
+    encode_varint(number.into(), chunk);
+}
+
+/// Removes the first entry from `chunk` and returns the values that were passed to [`push`].
+fn pop<'a>(chunk: &mut &'a [u8]) -> Option<(usize, &'a [u8], u32)> {
+    let ([shared, own], rest) = chunk.split_first_chunk()?;
+    let (own, mut rest) = rest.split_at_checked((*own).into())?;
+    let number = decode_varint(&mut rest).ok()?.try_into().ok()?;
+    *chunk = rest;
+    Some(((*shared).into(), own, number))
+}
+
+fn encode(entries: &[Entry]) -> Box<[u8]> {
+    let (mut chunk, mut before) = (Vec::with_capacity(entries.len() * 16), &[][..]);
+    for entry in entries {
+        let shared = common(before, entry.prefix());
+        push(&mut chunk, shared, entry.prefix().get(shared..).unwrap_or_default(), entry.number);
+        before = entry.prefix();
+    }
+    // Copy the chunk, because an allocator need not reclaim excess capacity.
+    chunk.as_slice().into()
+}
+
+/// Decodes the entries of a chunk or of a chunk's tail. The first entry's shared prefix is taken
+/// from `before`.
+fn decode<'a>(mut chunk: &'a [u8], before: &[u8]) -> impl Iterator<Item = Entry> + use<'a> {
+    let mut bytes = padded(before);
+    std::iter::from_fn(move || {
+        let (shared, own, number) = pop(&mut chunk)?;
+        let length = shared + own.len();
+        bytes.get_mut(shared..length)?.copy_from_slice(own);
+        Some(Entry { bytes, length, number })
+    })
+}
+
+/// The position of a key within a chunk.
+struct ChunkPosition<'a> {
+    /// The encoded entries that sort after the key.
+    after: &'a [u8],
+    /// Length of the prefix that the key shares with the preceding entry.
+    common: usize,
+    /// The number of the preceding entry, if the key starts with that entry's prefix.
+    candidate: Option<u32>,
+}
+
+impl<'a> ChunkPosition<'a> {
+    /// Finds the position without reconstructing any entry. An entry that shares more bytes with
+    /// its predecessor than the key does also sorts before the key, and an entry that shares fewer
+    /// sorts after it.
+    fn of(key: &[u8], chunk: &'a [u8]) -> Self {
+        let (mut position, mut rest) = (Self { after: chunk, common: 0, candidate: None }, chunk);
+        while let Some((shared, own, number)) = pop(&mut rest)
+            && shared >= position.common
+        {
+            if shared == position.common {
+                let target = key.get(shared..).unwrap_or_default();
+                let more = common(own, target);
+                if own.get(more) > target.get(more) {
+                    break;
+                }
+                position.common += more;
+            }
+            position.candidate = (position.common == shared + own.len()).then_some(number);
+            position.after = rest;
+        }
+        position
+    }
+
+    fn entry(&self, key: &[u8]) -> Option<Entry> {
+        self.candidate.map(|number| Entry { bytes: padded(key), length: self.common, number })
+    }
+}
+
+impl KeyIndex {
+    /// Builds an index from keys in any order. Returns `None` if a key occurs twice.
+    pub(super) fn of<'a>(keys: impl Iterator<Item = (&'a [u8], u32)>) -> Option<Self> {
+        let mut keys: Vec<_> = keys.map(|(key, number)| (sort_prefix(key), key, number)).collect();
+        keys.sort_unstable();
+        let (mut entries, mut before) = (Vec::with_capacity(keys.len()), 0);
+        for (at, (_, key, number)) in keys.iter().enumerate() {
+            let next = keys.get(at + 1).map(|(_, next, _)| next);
+            if next == Some(key) {
+                return None;
+            }
+            let after = next.map_or(0, |next| common(key, next));
+            entries.push(Entry::new(key, after.max(before), *number));
+            before = after;
+        }
+        let mut all = Self::default();
+        all.replace(0..0, entries.chunks(KEYS_PER_CHUNK));
+        Some(all)
+    }
+
+    /// Returns the only entry that can belong to `key`.
+    pub(super) fn entry(&self, key: &[u8]) -> Option<Entry> {
+        ChunkPosition::of(key, self.chunk(self.chunk_of(key))).entry(key)
+    }
+
+    /// Returns the number of the only entry that can belong to `key`.
+    pub(super) fn candidate(&self, key: &[u8]) -> Option<u32> {
+        self.entry(key).map(|entry| entry.number)
+    }
+
+    /// Returns the entries whose keys may be at or after `key`, in ascending order. Only the first
+    /// of them may sort before `key`.
+    pub(super) fn entries_from(&self, key: &[u8]) -> impl Iterator<Item = Entry> {
+        let at = self.chunk_of(key);
+        let position = ChunkPosition::of(key, self.chunk(at));
+        let later = self.chunks.iter().skip(at + 1).flat_map(|chunk| decode(chunk, &[]));
+        position.entry(key).into_iter().chain(decode(position.after, key)).chain(later)
+    }
+
+    /// Inserts a key that is not in the index and has at most [`MAX_KEY_BYTES`] bytes. `colliding_key` is the
+    /// full key of its [`KeyIndex::candidate`], if it has one.
+    pub(super) fn insert(&mut self, key: &[u8], number: u32, colliding_key: Option<&[u8]>) {
+        if let Some(colliding_key) = colliding_key
+            && let Some(its) = self.candidate(key)
+        {
+            self.remove(key);
+            self.put(colliding_key, common(colliding_key, key), its);
+        }
+        self.put(key, 0, number);
+    }
+
+    /// Removes the [`KeyIndex::candidate`] of a key, if it has one.
+    pub(super) fn remove(&mut self, key: &[u8]) {
+        let Some(number) = self.candidate(key) else { return };
+        let at = self.chunk_of(key);
+        let left: Vec<_> = self.entries(at).filter(|entry| entry.number != number).collect();
+        self.replace(at..at + 1, left.chunks(usize::MAX));
+    }
+
+    /// Inserts an entry. Of the existing entries only the next one is re-encoded, because it may
+    /// share a longer prefix with the new entry.
+    fn put(&mut self, key: &[u8], common_with_colliding: usize, number: u32) {
+        let at = self.chunk_of(key);
+        let chunk = self.chunk(at);
+        let ChunkPosition { mut after, common: before, .. } = ChunkPosition::of(key, chunk);
+        let next = decode(after, key).next().or_else(|| self.entries(at + 1).next());
+        let behind = next.map_or(0, |next| common(next.prefix(), key));
+        let entry = Entry::new(key, before.max(behind).max(common_with_colliding), number);
+        let mut new = Vec::with_capacity(chunk.len() + 2 * MAX_KEY_BYTES);
+        new.extend_from_slice(chunk.get(..chunk.len() - after.len()).unwrap_or_default());
+        let is_first = new.is_empty();
+        push(&mut new, before, entry.prefix().get(before..).unwrap_or_default(), number);
+        if let Some(next) = pop(&mut after).and(next) {
+            push(&mut new, behind, next.prefix().get(behind..).unwrap_or_default(), next.number);
+        }
+        new.extend_from_slice(after);
+        match self.chunks.get_mut(at).filter(|_| new.len() < CHUNK_BYTES && !is_first) {
+            Some(chunk) => *chunk = new.as_slice().into(),
+            None => {
+                let entries: Vec<_> = decode(&new, &[]).collect();
+                let parts = if new.len() < CHUNK_BYTES { 1 } else { 2 };
+                let old = at..self.chunks.len().min(at + 1);
+                self.replace(old, entries.chunks(entries.len().div_ceil(parts)));
+            }
+        }
+    }
+
+    fn chunk(&self, at: usize) -> &[u8] {
+        self.chunks.get(at).map_or(&[], |chunk| chunk)
+    }
+
+    fn entries(&self, at: usize) -> impl Iterator<Item = Entry> {
+        decode(self.chunk(at), &[])
+    }
+
+    /// Replaces a range of chunks with new chunks.
+    fn replace(&mut self, old: std::ops::Range<usize>, new: std::slice::Chunks<'_, Entry>) {
+        let first = |chunk: &[Entry]| chunk.first().map_or(0, |entry| sort_prefix(entry.prefix()));
+        self.sort_prefixes.splice(old.clone(), new.clone().map(first));
+        self.chunks.splice(old, new.map(encode));
+    }
+
+    /// Returns the index of the last chunk that starts at or before `key`, or 0 if there is none.
+    fn chunk_of(&self, key: &[u8]) -> usize {
+        let target = sort_prefix(key);
+        let before = self.sort_prefixes.partition_point(|first| *first < target);
+        let alike = self.sort_prefixes.iter().skip(before).take_while(|first| **first == target);
+        let alike = self.chunks.get(before..before + alike.count()).unwrap_or_default();
+        let is_begun = |mut chunk: &[u8]| pop(&mut chunk).is_some_and(|(_, first, _)| first <= key);
+        (before + alike.partition_point(|chunk| is_begun(chunk))).saturating_sub(1)
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use std::collections::BTreeMap;
+
+    use bytes::Bytes;
+    use proptest::collection::vec;
+    use proptest::prelude::*;
+
+    use super::*;
+
+    /// A key index, and the full keys by number.
+    #[derive(Default)]
+    struct TestPartition(KeyIndex, Vec<Bytes>);
+
+    impl TestPartition {
+        fn colliding_key(&self, key: &[u8]) -> Option<Bytes> {
+            self.0.candidate(key).map(|number| self.1[number as usize].clone())
+        }
+
+        fn add(&mut self, key: Bytes) -> u32 {
+            let (number, colliding_key) =
+                (u32::try_from(self.1.len()).unwrap(), self.colliding_key(&key));
+            self.0.insert(&key, number, colliding_key.as_deref());
+            self.1.push(key);
+            number
+        }
+
+        fn agrees_with(&self, tree: &BTreeMap<Bytes, u32>, key: &Bytes) -> bool {
+            let numbers = self.0.entries_from(key).map(|entry| entry.number);
+            let numbers = numbers.skip_while(|number| self.1[*number as usize] < key);
+            (self.colliding_key(key).as_ref() == Some(key)) == tree.contains_key(key)
+                && numbers.take(3).eq(tree.range(key.clone()..).map(|(_, n)| *n).take(3))
+        }
+    }
+
+    proptest! {
+        #![proptest_config(ProptestConfig { cases: 16, failure_persistence: None, ..ProptestConfig::default() })]
+
+        #[test]
+        fn key_index_behaves_like_a_btree_map(acts in vec((vec(0..2_u8, 0..14), 0..4), 0..1500), alike in 0..9_usize) {
+            let (mut partition, mut tree) = (TestPartition::default(), BTreeMap::new());
+            for (key, act) in acts {
+                let key = Bytes::from([vec![7; alike], key].concat());
+                prop_assert!(partition.agrees_with(&tree, &key));
+                if !tree.contains_key(&key) {
+                    tree.insert(key.clone(), partition.add(key));
+                } else if act == 0 {
+                    partition.0.remove(&key);
+                    tree.remove(&key);
+                }
+            }
+            prop_assert!(tree.keys().all(|key| partition.agrees_with(&tree, key)));
+            partition.0 = KeyIndex::of(tree.iter().rev().map(|(key, n)| (&key[..], *n))).unwrap();
+            prop_assert!(partition.1.iter().all(|key| partition.agrees_with(&tree, key)));
+        }
+    }
+
+    #[test]
+    fn keys_take_few_bytes_and_false_positives_are_rare() {
+        let id = |n: u32| {
+            holdfast_state::Digest::of_record(holdfast_state::Table::Keys, &n.to_be_bytes(), b"")
+                .to_bytes()
+        };
+        // Two key shapes: random ids, and a device id followed by the id of one of its ten keys.
+        for (of_device, max_bytes) in [(0, 10), (16, 13)] {
+            let (mut partition, mut mistaken) = (TestPartition::default(), 0);
+            for n in 0..3000 {
+                let key = [&id(n / 10)[..of_device], &id(n)[16..]].concat();
+                mistaken += usize::from(n % 10 != 1 && partition.colliding_key(&key).is_some());
+                partition.add(key.into());
+            }
+            let bytes: usize = partition.0.chunks.iter().map(|chunk| chunk.len() + 24).sum();
+            assert!(bytes < 3000 * max_bytes && mistaken < 4, "{bytes} bytes, {mistaken} mistaken");
+        }
+    }
+}

@@ -1,0 +1,349 @@
+//! Partitioned tables: records whose keys are random ids are stored in the engine in insertion
+//! order.
+//!
+//! If they were stored by key, each record would need its own pointer in a different index page,
+//! which would have to be read and eventually rewritten. Checking that an id is new would cost a
+//! read as well. Such a table is therefore split into 256 partitions, one for each first byte of a
+//! key. A new record gets the next number in its partition, and an in-memory key index maps each
+//! key to its number (docs/decisions, "New records are appended"). A scan in key order stays in one
+//! partition for a long time, which suits the caches.
+
+pub(super) mod layout;
+
+use std::collections::{BTreeMap, BTreeSet};
+use std::sync::OnceLock;
+
+use bytes::Bytes;
+use holdfast_state::StoreError;
+use parking_lot::RwLock;
+
+use super::engine::{Engine, EngineError, EngineWrite, InsertionOrder, Visitor, successor};
+use super::key_index::{Entry, KeyIndex};
+use super::pack;
+use super::record::engine_key;
+use layout::{KEYS_PER_SEGMENT, KeyListSegment, PARTITIONED_TABLES, PartitionId};
+
+/// An engine wrapper that partitions some of the tables.
+#[derive(Debug)]
+pub(super) struct PartitionedEngine<E> {
+    engine: E,
+    /// The partitions of each table in turn. A partition is loaded when it is first needed.
+    partitions: Vec<LazyPartition>,
+}
+
+type LazyPartition = OnceLock<Result<RwLock<Partition>, EngineError>>;
+
+#[derive(Debug)]
+struct Partition {
+    index: KeyIndex,
+    /// The number that the next new record will get.
+    next: u32,
+    /// Number of segments in the partition's key list.
+    segments: u32,
+    /// See [`Engine::key_checksum`].
+    sum: u32,
+}
+
+impl<E: Engine> PartitionedEngine<E> {
+    pub(super) fn new(engine: E) -> Self {
+        Self { engine, partitions: PartitionId::all().map(|_| OnceLock::new()).collect() }
+    }
+
+    fn partition(&self, id: PartitionId) -> Result<&RwLock<Partition>, EngineError> {
+        let slot = self.partitions.get(id.slot).ok_or_else(|| id.damaged("it does not exist"))?;
+        slot.get_or_init(|| self.load_partition(id).map(RwLock::new)).as_ref().map_err(Clone::clone)
+    }
+
+    /// Loads a partition by building its key index from its key list.
+    fn load_partition(&self, id: PartitionId) -> Result<Partition, EngineError> {
+        let (from, end) = (id.list_key(0), id.list_key(u32::MAX));
+        let (mut keys, mut segments) = (KeyListSegment::new(), 0);
+        for (_, stored) in self.engine.range(&from, Some(&end), usize::MAX)? {
+            // A segment's checksum matches only under the engine key of the expected segment
+            // number.
+            keys.extend(id.segment(segments, &stored)?);
+            segments += 1;
+        }
+        keys.extend(self.keys_from(id, segments, u32::MAX)?);
+        let next = u32::try_from(keys.len()).map_err(|_| id.damaged("its key list is too long"))?;
+        let keys = keys.iter().zip(0..).filter_map(|(key, number)| Some((key.as_deref()?, number)));
+        let sum = keys.clone().map(|(key, _)| id.sum_of(key)).fold(0, u32::wrapping_add);
+        let index = KeyIndex::of(keys).ok_or_else(|| id.damaged("a key occurs twice"))?;
+        Ok(Partition { index, next, segments, sum })
+    }
+
+    /// Reads keys from the records themselves, in number order, from the first number of list
+    /// segment `segment` up to but excluding the number `end`.
+    fn keys_from(
+        &self,
+        id: PartitionId,
+        segment: u32,
+        end: u32,
+    ) -> Result<KeyListSegment, EngineError> {
+        let (first, mut keys) =
+            (segment.saturating_mul(KEYS_PER_SEGMENT) / id.block_records, KeyListSegment::new());
+        let (from, end) = (id.key(first), id.key(end / id.block_records));
+        for (at, stored) in self.engine.range(&from, Some(&end), usize::MAX)? {
+            let block = at.last_chunk().map_or(first, |block| u32::from_be_bytes(*block));
+            for (offset, record) in id.records(Some(stored))? {
+                let number =
+                    u64::from(block.saturating_sub(first)) * u64::from(id.block_records) + offset;
+                keys.resize(usize::try_from(number).unwrap_or_default(), None);
+                keys.push(Some(id.unpack(&record)?.0));
+            }
+        }
+        Ok(keys)
+    }
+
+    /// Visits the records of a partition in storage order, and verifies that its key list contains
+    /// the same keys.
+    fn visit_partition(
+        &self,
+        id: PartitionId,
+        visitor: &mut Visitor<'_>,
+    ) -> Result<(), StoreError> {
+        let mut sum = 0_u32;
+        self.engine.visit(&id.prefix, successor(&id.prefix).as_deref(), &mut |blocks| {
+            let mut records = Vec::new();
+            for (_, stored) in blocks {
+                for record in id.records(Some(stored.clone()))?.values() {
+                    let (key, value) = id.unpack(record)?;
+                    sum = sum.wrapping_add(id.sum_of(&key));
+                    records.push((engine_key(id.table, &key), value));
+                }
+            }
+            visitor(&records)
+        })?;
+        if sum != self.partition(id)?.read().sum {
+            return Err(id.damaged("its key list does not match its records").into());
+        }
+        Ok(())
+    }
+
+    /// Returns the end of the key range that starts at `from`: the end of its partition, or
+    /// otherwise the start of the next partitioned table.
+    fn end_of_range(from: &[u8]) -> Option<Bytes> {
+        if let Some((id, _)) = PartitionId::of(from) {
+            return successor(&id.prefix);
+        }
+        let tags = PARTITIONED_TABLES.iter().map(|(table, ..)| [table.tag()]);
+        tags.filter(|tag| tag[..] > *from).min().map(|tag| Bytes::copy_from_slice(&tag))
+    }
+
+    /// Returns the key and value of the record with this number, if the engine has it.
+    fn stored(&self, id: PartitionId, number: u32) -> Result<Option<(Bytes, Bytes)>, EngineError> {
+        let block = self.engine.get(&id.key(number / id.block_records))?.unwrap_or_default();
+        let record = pack::find(id.table, (number % id.block_records).into(), &block);
+        let record = record.map_err(|_| id.damaged("a block can't be decoded"))?;
+        record.map(|record| id.unpack(&record)).transpose()
+    }
+
+    /// Like [`Self::stored`], for an entry that was in the key index a moment ago. No lock is held
+    /// during the read, because the engine may have to wait for the disk.
+    fn record(
+        &self,
+        id: PartitionId,
+        entry: &Entry,
+    ) -> Result<Option<(Bytes, Bytes)>, EngineError> {
+        let (prefix, number) = (entry.prefix(), entry.number);
+        let record = self.stored(id, number)?.filter(|(key, _)| key.starts_with(prefix));
+        let is_listed = |partition: &Partition| {
+            partition.index.entries_from(prefix).take(2).any(|now| now.number == number)
+        };
+        if record.is_none() && is_listed(&self.partition(id)?.read()) {
+            return Err(id.damaged("a record is missing"));
+        }
+        Ok(record)
+    }
+
+    /// Returns the number and the full key of the key index's candidate for `key`.
+    fn candidate(&self, id: PartitionId, key: &[u8]) -> Result<Option<(u32, Bytes)>, EngineError> {
+        let Some(number) = self.partition(id)?.read().index.candidate(key) else {
+            return Ok(None);
+        };
+        let stored = self.stored(id, number)?;
+        Ok(Some((number, stored.ok_or_else(|| id.damaged("a record is missing"))?.0)))
+    }
+
+    /// Appends the pairs of one partition to `found`, starting at a key, until `found` has `limit`
+    /// pairs.
+    fn range_in_partition(
+        &self,
+        (id, from): (PartitionId, &[u8]),
+        end: Option<&[u8]>,
+        limit: usize,
+        found: &mut Vec<(Bytes, Bytes)>,
+    ) -> Result<(), EngineError> {
+        let end = end.and_then(|end| end.strip_prefix(&[id.table.tag()]));
+        let is_before_end = |key: &[u8]| end.is_none_or(|end| key < end);
+        let mut from = std::borrow::Cow::Borrowed(from);
+        while found.len() < limit {
+            // Take one extra entry, because the first may sort before `from`.
+            let batch_size = (limit - found.len()).saturating_add(1);
+            let entries: Vec<_> = {
+                let partition = self.partition(id)?.read();
+                let entries = partition.index.entries_from(&from).take(batch_size);
+                entries.take_while(|entry| is_before_end(entry.prefix())).collect()
+            };
+            for entry in &entries {
+                if found.len() < limit
+                    && let Some((key, value)) = self.record(id, entry)?
+                    && *key >= *from
+                {
+                    from = [&key, &[0][..]].concat().into();
+                    found.extend(is_before_end(&key).then(|| (engine_key(id.table, &key), value)));
+                }
+            }
+            if entries.len() < batch_size {
+                break;
+            }
+        }
+        Ok(())
+    }
+
+    /// Applies writes with distinct keys to one partition. A reader finds a key in the key index
+    /// only while its record is in the engine.
+    fn write(&self, id: PartitionId, writes: &[EngineWrite]) -> Result<(), EngineError> {
+        let partition = self.partition(id)?;
+        let (first_new, mut sum) = (partition.read().next, partition.read().sum);
+        let (mut next, mut new, mut segments) = (first_new, Vec::new(), BTreeSet::new());
+        let mut blocks: BTreeMap<u32, Vec<(u32, Option<Bytes>)>> = BTreeMap::new();
+        let unfit = || EngineError("a record does not fit its partition".to_owned());
+        for (key, value) in writes {
+            let key = key.slice(1..);
+            let length = u8::try_from(key.len()).ok().filter(|_| key.len() <= id.max_key_bytes);
+            let length = length.ok_or_else(unfit)?;
+            let known = self.candidate(id, &key)?.filter(|(_, full_key)| *full_key == key);
+            let number = known.as_ref().map_or(next, |(number, _)| *number);
+            match (&known, value) {
+                (Some(_), Some(_)) => {}
+                (Some(_), None) => {
+                    partition.write().index.remove(&key);
+                    sum = sum.wrapping_sub(id.sum_of(&key));
+                    segments.insert(number / KEYS_PER_SEGMENT);
+                }
+                (None, Some(_)) => {
+                    next = next.checked_add(1).ok_or_else(unfit)?;
+                    sum = sum.wrapping_add(id.sum_of(&key));
+                    new.push((key.clone(), number));
+                }
+                (None, None) => continue,
+            }
+            let record = value.as_ref().map(|value| [&[length], &key[..], value].concat().into());
+            blocks.entry(number / id.block_records).or_default().push((number, record));
+        }
+        for (block, changes) in blocks {
+            let at = Bytes::copy_from_slice(&id.key(block));
+            let has_others = id.block_records > 1 && block * id.block_records < first_new;
+            let mut records = id.records(if has_others { self.engine.get(&at)? } else { None })?;
+            for (number, record) in changes {
+                match record {
+                    Some(record) => records.insert((number % id.block_records).into(), record),
+                    None => records.remove(&(number % id.block_records).into()),
+                };
+            }
+            let stored = pack::encode(&records).map_err(|_| unfit())?;
+            self.engine.apply(&[(at, Some(stored).filter(|stored| !stored.is_empty()))])?;
+        }
+        segments.extend(partition.read().segments..next / KEYS_PER_SEGMENT);
+        segments
+            .range(..next / KEYS_PER_SEGMENT)
+            .try_for_each(|segment| self.write_list_segment(id, *segment))?;
+        for (key, number) in new {
+            let colliding_key = self.candidate(id, &key)?.map(|(_, full_key)| full_key);
+            partition.write().index.insert(&key, number, colliding_key.as_deref());
+        }
+        let mut partition = partition.write();
+        (partition.next, partition.segments, partition.sum) = (next, next / KEYS_PER_SEGMENT, sum);
+        Ok(())
+    }
+
+    /// Writes one segment of a key list.
+    fn write_list_segment(&self, id: PartitionId, segment: u32) -> Result<(), EngineError> {
+        let mut keys = self.keys_from(id, segment, (segment + 1) * KEYS_PER_SEGMENT)?;
+        keys.resize(KEYS_PER_SEGMENT as usize, None);
+        self.engine.apply(&[id.segment_write(segment, &keys)])
+    }
+}
+
+impl<E: Engine> Engine for PartitionedEngine<E> {
+    fn get(&self, key: &[u8]) -> Result<Option<Bytes>, EngineError> {
+        let Some((id, key)) = PartitionId::of(key) else { return self.engine.get(key) };
+        let Some(entry) = self.partition(id)?.read().index.entry(key) else { return Ok(None) };
+        let record = self.record(id, &entry)?;
+        Ok(record.filter(|(full_key, _)| full_key == key).map(|(_, value)| value))
+    }
+
+    fn range(
+        &self,
+        from: &[u8],
+        end: Option<&[u8]>,
+        limit: usize,
+    ) -> Result<Vec<(Bytes, Bytes)>, EngineError> {
+        let (mut found, mut next) = (Vec::new(), Some(Bytes::copy_from_slice(from)));
+        while let Some(from) = next.filter(|from| end.is_none_or(|end| **from < *end)) {
+            next = Self::end_of_range(&from);
+            if let Some(partition) = PartitionId::of(&from) {
+                self.range_in_partition(partition, end, limit, &mut found)?;
+            } else {
+                let upto = [end, next.as_deref()].into_iter().flatten().min();
+                found.extend(self.engine.range(&from, upto, limit - found.len())?);
+            }
+            next = next.filter(|_| found.len() < limit);
+        }
+        Ok(found)
+    }
+
+    /// Reads each partition in storage order.
+    fn visit(
+        &self,
+        from: &[u8],
+        end: Option<&[u8]>,
+        visitor: &mut Visitor<'_>,
+    ) -> Result<(), StoreError> {
+        let mut next = Some(Bytes::copy_from_slice(from));
+        while let Some(from) = next.filter(|from| end.is_none_or(|end| **from < *end)) {
+            next = Self::end_of_range(&from);
+            let upto = [end, next.as_deref()].into_iter().flatten().min();
+            match PartitionId::of(&from) {
+                Some((id, _)) => self.visit_partition(id, visitor)?,
+                None => self.engine.visit(&from, upto, visitor)?,
+            }
+        }
+        Ok(())
+    }
+
+    fn key_checksum(&self, key: &[u8]) -> Result<Option<u32>, EngineError> {
+        PartitionId::of(key).map(|(id, _)| Ok(self.partition(id)?.read().sum)).transpose()
+    }
+
+    fn insertion_order(&self, key: &[u8]) -> Result<Option<InsertionOrder>, EngineError> {
+        let Some((id, key)) = PartitionId::of(key) else { return Ok(None) };
+        let partition = self.partition(id)?.read();
+        Ok(Some(InsertionOrder { number: partition.index.candidate(key), next: partition.next }))
+    }
+
+    fn apply(&self, writes: &[EngineWrite]) -> Result<(), EngineError> {
+        let together = |(one, _): &EngineWrite, (next, _): &EngineWrite| {
+            one.get(..2) == next.get(..2) && one < next && one.len() > 1
+        };
+        for writes in writes.chunk_by(together) {
+            match writes.first().and_then(|(key, _)| PartitionId::of(key)) {
+                Some((id, _)) => self.write(id, writes)?,
+                None => self.engine.apply(writes)?,
+            }
+        }
+        Ok(())
+    }
+
+    fn flush(&self) -> Result<bool, EngineError> {
+        self.engine.flush()
+    }
+
+    fn close(self: Box<Self>) -> Result<(), EngineError> {
+        Box::new(self.engine).close()
+    }
+}
+
+#[cfg(test)]
+mod tests;

@@ -1,0 +1,148 @@
+//! The layout of a partition in the engine. This module does no I/O.
+//!
+//! Adjacent records of a partition are packed into a block ([`pack`]), whose engine key is the
+//! table's tag, the partition byte and the block number (four bytes, big-endian). Within a block, a
+//! record consists of its key length (one byte), its key and its value.
+//!
+//! The keys of a partition are also stored in a separate key list, a twentieth of the partition's
+//! size, so that the key index can be built quickly on first use. A segment of the list is written
+//! once all its numbers are assigned; newer keys are read from their records. A segment's engine
+//! key is like that of a block, with the highest bit set. Its value has a checksum like any other
+//! and, for each number, either the key length and the key, or [`REMOVED`].
+
+use bytes::Bytes;
+use holdfast_state::Table;
+
+use crate::storage::state_store::engine::{EngineError, EngineWrite};
+use crate::storage::state_store::key_index::MAX_KEY_BYTES;
+use crate::storage::state_store::pack::{self, Block};
+use crate::storage::state_store::record::{TABLES_END, add_checksum, payload};
+
+/// The partitioned tables, each with its maximum key length (excluding the tag) and its number of
+/// records per block. A change rewrites a whole block, so blocks are small for devices, which
+/// change constantly, and for key packages, which are large. No block may have more than
+/// [`pack::BLOCK_RECORDS`] records.
+pub(super) const PARTITIONED_TABLES: [(Table, usize, u32); 4] = [
+    (Table::Devices, 16, 4),
+    (Table::Keys, 20, 8),
+    (Table::Packages, 20, 1),
+    (Table::Imports, MAX_KEY_BYTES, 16),
+];
+/// Number of partitions per table.
+const PARTITIONS_PER_TABLE: usize = 256;
+/// Number of records that one key list segment covers. It must be a whole number of blocks.
+pub(super) const KEYS_PER_SEGMENT: u32 = 128;
+/// The tombstone in a key list for the number of a deleted record.
+const REMOVED: u8 = u8::MAX;
+
+/// The keys of one key list segment, by record number. `None` marks a deleted record.
+pub(super) type KeyListSegment = Vec<Option<Bytes>>;
+
+/// Decodes a key list segment whose checksum has been stripped.
+pub(in crate::storage::state_store) fn decode_segment(mut bytes: Bytes) -> Option<KeyListSegment> {
+    let mut keys = Vec::with_capacity(KEYS_PER_SEGMENT as usize);
+    while let Ok(length) = bytes::Buf::try_get_u8(&mut bytes) {
+        let fits = usize::from(length) <= bytes.len().min(MAX_KEY_BYTES);
+        keys.push(if length == REMOVED {
+            None
+        } else {
+            Some(fits.then(|| bytes.split_to(length.into()))?)
+        });
+    }
+    Some(keys)
+}
+
+/// The identifier of a partition, with its table's parameters.
+#[derive(Debug, Clone, Copy)]
+pub(super) struct PartitionId {
+    /// The prefix of all engine keys in the partition.
+    pub(super) prefix: [u8; 2],
+    pub(super) slot: usize,
+    pub(super) table: Table,
+    pub(super) max_key_bytes: usize,
+    /// Number of records in a full block.
+    pub(super) block_records: u32,
+}
+
+impl PartitionId {
+    /// Returns the partition of an engine key and the key without its tag, or `None` if the table
+    /// is not partitioned.
+    pub(super) fn of(key: &[u8]) -> Option<(Self, &[u8])> {
+        let (tag, rest) = key.split_first()?;
+        let mut tables = (0..).zip(PARTITIONED_TABLES);
+        let (number, (table, max_key_bytes, block)) =
+            tables.find(|(_, (table, ..))| table.tag() == *tag)?;
+        let first = rest.first().copied().unwrap_or_default();
+        let slot = number * PARTITIONS_PER_TABLE + usize::from(first);
+        Some((
+            Self { prefix: [*tag, first], slot, table, max_key_bytes, block_records: block },
+            rest,
+        ))
+    }
+
+    pub(super) fn all() -> impl Iterator<Item = Self> {
+        let prefixes = PARTITIONED_TABLES
+            .into_iter()
+            .flat_map(|(table, ..)| (0..=u8::MAX).map(move |first| [table.tag(), first]));
+        prefixes.filter_map(|prefix| Self::of(&prefix).map(|(id, _)| id))
+    }
+
+    /// Returns the engine key of a block.
+    pub(super) fn key(self, block: u32) -> [u8; 6] {
+        let ([tag, first], [a, b, c, d]) = (self.prefix, block.to_be_bytes());
+        [tag, first, a, b, c, d]
+    }
+
+    /// Returns the engine key of a key list segment.
+    pub(super) fn list_key(self, segment: u32) -> [u8; 6] {
+        let [tag, first, a, b, c, d] = self.key(segment);
+        [tag | TABLES_END[0], first, a, b, c, d]
+    }
+
+    /// Returns a key's contribution to [`super::Shelf::sum`].
+    pub(super) fn sum_of(self, key: &[u8]) -> u32 {
+        crc32c::crc32c_append(crc32c::crc32c(&[self.table.tag()]), key)
+    }
+
+    pub(super) fn segment(
+        self,
+        segment: u32,
+        stored: &Bytes,
+    ) -> Result<KeyListSegment, EngineError> {
+        let keys = payload(&self.list_key(segment), stored).and_then(decode_segment);
+        keys.ok_or_else(|| self.damaged("a segment of its key list is missing or can't be decoded"))
+    }
+
+    /// Returns the engine write that stores a key list segment.
+    pub(super) fn segment_write(self, segment: u32, keys: &KeyListSegment) -> EngineWrite {
+        let mut bytes = Vec::with_capacity(keys.len() * (1 + self.max_key_bytes));
+        for key in keys {
+            bytes.push(key.as_ref().and_then(|key| key.len().try_into().ok()).unwrap_or(REMOVED));
+            bytes.extend_from_slice(key.as_deref().unwrap_or_default());
+        }
+        let at = self.list_key(segment);
+        (Bytes::copy_from_slice(&at), Some(add_checksum(&at, &bytes)))
+    }
+
+    pub(super) fn damaged(self, what: &str) -> EngineError {
+        EngineError(format!(
+            "partition {} of the state store is damaged: {what}",
+            hex::encode(self.prefix)
+        ))
+    }
+
+    /// Decodes the records of a block, by their offsets in the block.
+    pub(super) fn records(self, stored: Option<Bytes>) -> Result<Block, EngineError> {
+        let records = pack::decode(self.table, 0, &stored.unwrap_or_default());
+        records.map_err(|_| self.damaged("a block can't be decoded"))
+    }
+
+    /// Splits a stored record into its key and value.
+    pub(super) fn unpack(self, stored: &Bytes) -> Result<(Bytes, Bytes), EngineError> {
+        let end = stored.first().map(|length| 1 + usize::from(*length));
+        let end = end
+            .filter(|end| *end <= stored.len())
+            .ok_or_else(|| self.damaged("a record is truncated"))?;
+        Ok((stored.slice(1..end), stored.slice(end..)))
+    }
+}

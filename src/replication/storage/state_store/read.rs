@@ -1,0 +1,220 @@
+//! The read path: the active overlay, then the frozen overlays, then the engine.
+//!
+//! The engine is read without holding the lock on the overlays. This is correct for a scan as long
+//! as no overlay is frozen during it, because the writer then changes only records that the
+//! captured overlays shadow. Otherwise the scan restarts. Each restart takes a whole overlay's
+//! worth of commits to trigger.
+
+use std::collections::VecDeque;
+
+use bytes::Bytes;
+use holdfast_state::{Record, StoreError, Table};
+
+use super::engine::{Engine, successor};
+use super::frozen::unpack;
+use super::inner::{Inner, stored_block};
+use super::overlay::Changes;
+use super::record::{engine_key, verify_checksum};
+use super::resident::RESIDENT_TABLES;
+use super::{TableRecord, pack};
+
+/// Maximum number of engine pairs per read.
+const MAX_PAGE_PAIRS: usize = 256;
+
+impl Inner {
+    /// Loads the small tables into memory if they are not loaded yet. Only the committing thread
+    /// may call this.
+    pub(super) fn load_resident(&self) -> Result<(), StoreError> {
+        if self.overlays.read().resident.0.len() == RESIDENT_TABLES.len() {
+            return Ok(());
+        }
+        for table in RESIDENT_TABLES {
+            let records = self.scan(table, &[], &[], usize::MAX)?.into_iter();
+            self.overlays.write().resident.0.insert(table, records.collect());
+        }
+        Ok(())
+    }
+
+    /// See [`holdfast_state::Store::get`].
+    pub(super) fn get(&self, table: Table, key: &[u8]) -> Result<Option<Bytes>, StoreError> {
+        self.control.lock().check()?;
+        if let Some(value) = self.overlays.read().get(table, key) {
+            return Ok(value);
+        }
+        let slot = self.engine.read();
+        let engine = Self::opened(slot.as_deref())?;
+        if !table.is_sequential() {
+            let key = engine_key(table, key);
+            let Some(stored) = engine.get(&key)? else { return Ok(None) };
+            return verify_checksum(&key, &stored).map(Some);
+        }
+        match pack::sequence(key) {
+            Some(number) => Ok(stored_block(engine, table, number)?.remove(&number)),
+            None => Ok(None),
+        }
+    }
+
+    /// See [`holdfast_state::Store::scan`].
+    pub(super) fn scan(
+        &self,
+        table: Table,
+        prefix: &[u8],
+        from: &[u8],
+        limit: usize,
+    ) -> Result<Vec<Record>, StoreError> {
+        self.control.lock().check()?;
+        let start = prefix.max(from);
+        if limit == 0 || !start.starts_with(prefix) {
+            return Ok(Vec::new());
+        }
+        let mut changes = limit.saturating_add(64);
+        loop {
+            let ((captured, bound), epoch) = {
+                let overlays = self.overlays.read();
+                if let Some(records) = overlays.resident.scan(table, prefix, start, limit) {
+                    return Ok(records);
+                }
+                (overlays.capture(table, prefix, start, changes), overlays.epoch)
+            };
+            let request = ScanRequest { table, prefix, start, limit };
+            let (records, exhausted) = {
+                let slot = self.engine.read();
+                request.merge(Self::opened(slot.as_deref())?, captured, bound.as_ref())?
+            };
+            if self.overlays.read().epoch != epoch {
+                continue;
+            }
+            if !exhausted {
+                return Ok(records);
+            }
+            // Too many of the changes were deletions, so capture more changes.
+            changes = changes.saturating_mul(4);
+        }
+    }
+}
+
+/// The parameters of a scan.
+struct ScanRequest<'a> {
+    table: Table,
+    prefix: &'a [u8],
+    start: &'a [u8],
+    limit: usize,
+}
+
+impl ScanRequest<'_> {
+    /// Merges the captured changes over the engine's records. The returned flag is true if the
+    /// result is incomplete because the changes are known only up to `bound`.
+    fn merge(
+        &self,
+        engine: &dyn Engine,
+        captured: Changes,
+        bound: Option<&Bytes>,
+    ) -> Result<(Vec<Record>, bool), StoreError> {
+        let mut records = Vec::new();
+        let mut stored = Cursor::new(engine, self);
+        let mut ahead = stored.next()?;
+        let mut captured = captured.into_iter().peekable();
+        while records.len() < self.limit {
+            let change_first = match (captured.peek(), &ahead) {
+                (None, None) => return Ok((records, bound.is_some())),
+                (Some((changed, _)), Some((key, _))) => changed <= key,
+                (changed, _) => changed.is_some(),
+            };
+            let key = if change_first {
+                captured.peek().map(|(key, _)| key.clone())
+            } else {
+                ahead.as_ref().map(|(key, _)| key.clone())
+            };
+            if bound.zip(key.as_ref()).is_some_and(|(bound, key)| key > bound) {
+                return Ok((records, true));
+            }
+            if !change_first {
+                records.extend(ahead.take());
+                ahead = stored.next()?;
+                continue;
+            }
+            if let Some((key, value)) = captured.next() {
+                if ahead.as_ref().is_some_and(|(hidden, _)| *hidden == key) {
+                    ahead = stored.next()?;
+                }
+                records.extend(value.map(|value| (key, value)));
+            }
+        }
+        Ok((records, false))
+    }
+}
+
+/// A cursor over the engine's records that match a scan, in ascending order.
+struct Cursor<'a> {
+    engine: &'a dyn Engine,
+    request: &'a ScanRequest<'a>,
+    /// The start of the next page, or `None` at the end.
+    next: Option<Bytes>,
+    /// The end of the last page, which keeps the engine from copying records outside the scan.
+    end: Option<Bytes>,
+    page: usize,
+    ready: VecDeque<Record>,
+}
+
+impl<'a> Cursor<'a> {
+    fn new(engine: &'a dyn Engine, request: &'a ScanRequest<'a>) -> Self {
+        let (table, start) = (request.table, request.start);
+        let next = if table.is_sequential() {
+            pack::sequence_at_or_after(start).map(|number| pack::block_key(table, number))
+        } else {
+            Some(engine_key(table, start))
+        };
+        let first = if table.is_sequential() {
+            usize::try_from(request.limit as u64 / pack::BLOCK_RECORDS + 2)
+                .unwrap_or(MAX_PAGE_PAIRS)
+        } else {
+            request.limit.saturating_add(8)
+        };
+        // A block is keyed by its first record, which may sort before a prefix that later records
+        // of the block match.
+        let end = if table.is_sequential() { &[] } else { request.prefix };
+        let end = successor(&engine_key(table, end));
+        Self {
+            engine,
+            request,
+            next,
+            end,
+            page: first.clamp(1, MAX_PAGE_PAIRS),
+            ready: VecDeque::new(),
+        }
+    }
+
+    fn next(&mut self) -> Result<Option<Record>, StoreError> {
+        while self.ready.is_empty() {
+            let Some(from) = self.next.take() else { return Ok(None) };
+            let pairs = self.engine.range(&from, self.end.as_deref(), self.page)?;
+            if pairs.len() == self.page {
+                self.next = pairs.last().map(|(key, _)| [key, &[0][..]].concat().into());
+            }
+            self.page = MAX_PAGE_PAIRS;
+            for (key, stored) in pairs {
+                if key.first() != Some(&self.request.table.tag()) {
+                    self.next = None;
+                    break;
+                }
+                let records = unpack(&key, &stored)?;
+                self.take(records);
+            }
+        }
+        Ok(self.ready.pop_front())
+    }
+
+    fn take(&mut self, records: Vec<TableRecord>) {
+        for (_, (key, value)) in records {
+            if *key < *self.request.start {
+                continue;
+            }
+            if key.starts_with(self.request.prefix) {
+                self.ready.push_back((key, value));
+            } else {
+                self.next = None;
+                return;
+            }
+        }
+    }
+}

@@ -1,0 +1,184 @@
+//! Replaces all records at once, which installs a snapshot into the state store behind the handle
+//! that readers share.
+//!
+//! The new engine is built next to the old one and verified. Then `CURRENT` is switched to it, and
+//! it replaces the old engine. A crash before the switch leaves the old state, and a crash after it
+//! leaves the new state. Only one batch of records is held in memory at a time.
+
+use bytes::Bytes;
+use holdfast_state::{Digest, StateMeta, StoreError, Table};
+
+use super::check::check_digest;
+use super::checksums::SectionChecksums;
+use super::engine::{Engine, EngineWrite, MemoryEngine};
+use super::inner::{block_write, record_write, sequence_number};
+use super::overlay::Overlays;
+use super::partitions::PartitionedEngine;
+use super::store_dir::StoreDir;
+use super::values::ValueLog;
+use super::{STATE_META_KEY, StateStore, StateStoreError, TableRecord, decode_state_meta, pack};
+
+/// Number of bytes written to the new engine per batch.
+const BATCH_BYTES: usize = 4 * 1024 * 1024;
+
+impl StateStore {
+    /// Replaces all records with `records`, which must be in ascending order of table and key and
+    /// include the state metadata. Commits and flushes must not run concurrently. Reads may, and
+    /// see the old records until the replacement is complete. Running exports end with an error.
+    ///
+    /// # Errors
+    /// Returns any error from `records`, [`StateStoreError::Digest`] if the records do not match their
+    /// state metadata, or an engine error. The old records are kept in all these cases.
+    pub fn reset_from<E: From<StateStoreError>>(
+        &self,
+        records: impl Iterator<Item = Result<TableRecord, E>>,
+    ) -> Result<(), E> {
+        let drain = self.inner.drain.lock();
+        let old_dir = self.inner.store_dir.as_ref().map(|store_dir| store_dir.lock().clone());
+        let new_dir = old_dir.as_ref().map(StoreDir::next).transpose()?;
+        let engine: Box<dyn Engine> = match &new_dir {
+            Some(store_dir) => Box::new(PartitionedEngine::new(
+                ValueLog::open(&store_dir.engine_dir(), self.inner.options.cache_bytes)
+                    .map_err(StateStoreError::from)?,
+            )),
+            None => Box::new(MemoryEngine::default()),
+        };
+        if let Err(error) = load(engine.as_ref(), records) {
+            discard(engine, new_dir.as_ref());
+            return Err(error);
+        }
+        if let Some(store_dir) = &new_dir {
+            store_dir.publish()?;
+        }
+        let old = {
+            let mut overlays = self.inner.overlays.write();
+            let epoch = overlays.epoch + 1;
+            *overlays = Overlays { epoch, ..Overlays::default() };
+            let mut control = self.inner.control.lock();
+            control.bytes = 0;
+            control.active_bytes = 0;
+            control.active_since = None;
+            control.frozen = false;
+            control.flushed = control.commits;
+            self.inner.set_disk_full(&mut control, false);
+            self.inner.progress.notify_all();
+            drop(control);
+            for export in self.inner.exports.lock().iter() {
+                export.abandon("the state store was replaced");
+            }
+            self.inner.feed.record_replacement();
+            if let (Some(slot), Some(store_dir)) = (&self.inner.store_dir, &new_dir) {
+                *slot.lock() = store_dir.clone();
+            }
+            self.inner.engine.write().replace(engine)
+        };
+        drop(drain);
+        if let Some(old) = old {
+            discard(old, old_dir.as_ref());
+        }
+        Ok(())
+    }
+}
+
+/// Closes an engine that is no longer needed and deletes its files. After a failure, the next open
+/// cleans up.
+fn discard(engine: Box<dyn Engine>, store_dir: Option<&StoreDir>) {
+    let closed = engine.close().map_err(StateStoreError::from);
+    let removed = store_dir.map_or(Ok(()), StoreDir::remove_engine);
+    if let Err(error) = closed.and(removed) {
+        tracing::warn!(%error, event = "state_store.cleanup_failed", "failed to remove an unused generation of the state store");
+    }
+}
+
+fn load<E: From<StateStoreError>>(
+    engine: &dyn Engine,
+    records: impl Iterator<Item = Result<TableRecord, E>>,
+) -> Result<(), E> {
+    let mut loader = Loader {
+        engine,
+        writes: Vec::new(),
+        bytes: 0,
+        block: None,
+        last: None,
+        sum: Digest::ZERO,
+        records: 0,
+        state_meta: StateMeta::default(),
+        sums: SectionChecksums::default(),
+    };
+    for record in records {
+        loader.take(record?)?;
+    }
+    Ok(loader.finish()?)
+}
+
+/// Fills an empty engine.
+struct Loader<'a> {
+    engine: &'a dyn Engine,
+    writes: Vec<EngineWrite>,
+    bytes: usize,
+    /// The block that is being filled.
+    block: Option<(Table, u64, pack::Block)>,
+    last: Option<(Table, Bytes)>,
+    sum: Digest,
+    records: u64,
+    state_meta: StateMeta,
+    sums: SectionChecksums,
+}
+
+impl Loader<'_> {
+    fn take(&mut self, (table, (key, value)): TableRecord) -> Result<(), StateStoreError> {
+        let this = (table, key.clone());
+        if self.last.as_ref().is_some_and(|last| *last >= this) {
+            return Err(
+                StoreError::Corrupt { table, what: "records are out of order".to_owned() }.into()
+            );
+        }
+        self.last = Some(this);
+        if table == Table::Meta {
+            if key == STATE_META_KEY {
+                self.state_meta = decode_state_meta(&value)?;
+            }
+        } else {
+            self.sum.add(Digest::of_record(table, &key, &value));
+            self.records += 1;
+        }
+        if !table.is_sequential() {
+            return self.write(record_write(table, &key, Some(&value)));
+        }
+        let number = sequence_number(table, &key)?;
+        let start = pack::block_start(number);
+        if self.block.as_ref().is_some_and(|(of, at, _)| (*of, *at) != (table, start)) {
+            self.write_block()?;
+        }
+        let (_, _, block) = self.block.get_or_insert_with(|| (table, start, pack::Block::new()));
+        block.insert(number, value);
+        Ok(())
+    }
+
+    fn write(&mut self, write: EngineWrite) -> Result<(), StateStoreError> {
+        self.bytes += write.0.len() + write.1.as_ref().map_or(0, Bytes::len);
+        self.sums.change(&write.0, None, write.1.as_ref());
+        self.writes.push(write);
+        if self.bytes >= BATCH_BYTES { self.flush() } else { Ok(()) }
+    }
+
+    fn flush(&mut self) -> Result<(), StateStoreError> {
+        self.engine.apply(&std::mem::take(&mut self.writes))?;
+        self.bytes = 0;
+        Ok(self.engine.flush()?.then_some(()).ok_or(StoreError::LowDiskSpace)?)
+    }
+
+    fn write_block(&mut self) -> Result<(), StateStoreError> {
+        match self.block.take() {
+            Some((table, start, block)) => self.write(block_write(table, start, &block)?),
+            None => Ok(()),
+        }
+    }
+
+    fn finish(mut self) -> Result<(), StateStoreError> {
+        self.write_block()?;
+        check_digest(self.state_meta.sum, self.state_meta.records, self.sum, self.records)?;
+        self.writes.push(self.sums.write());
+        self.flush()
+    }
+}

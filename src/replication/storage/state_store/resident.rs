@@ -1,0 +1,49 @@
+//! Small tables that almost every request reads are kept entirely in memory. An engine lookup would
+//! cost as much as the rest of a state machine rule.
+
+use std::collections::BTreeMap;
+use std::ops::Bound;
+
+use bytes::Bytes;
+use holdfast_state::{Record, Table, WriteSet};
+
+/// The memory-resident tables. They grow only through administrators' actions.
+pub(super) const RESIDENT_TABLES: [Table; 3] = [Table::Grants, Table::Keyring, Table::Controls];
+
+/// The records of the resident tables as of the last commit. Empty before the first commit, because
+/// only the committing thread can load them without concurrent changes.
+#[derive(Debug, Default)]
+pub(super) struct ResidentTables(pub(super) BTreeMap<Table, BTreeMap<Bytes, Bytes>>);
+
+impl ResidentTables {
+    /// Applies a commit.
+    pub(super) fn apply(&mut self, changes: &WriteSet) {
+        for ((table, key), value) in &changes.0 {
+            match (self.0.get_mut(table), value) {
+                (Some(records), Some(value)) => records.insert(key.clone(), value.clone()),
+                (Some(records), None) => records.remove(key),
+                (None, _) => None,
+            };
+        }
+    }
+
+    /// Like [`holdfast_state::Store::get`], but returns `None` if the table is not resident.
+    pub(super) fn get(&self, table: Table, key: &[u8]) -> Option<Option<Bytes>> {
+        self.0.get(&table).map(|records| records.get(key).cloned())
+    }
+
+    /// Returns the first `limit` records whose keys start with `prefix`, beginning at `start`, or
+    /// `None` if the table is not resident.
+    pub(super) fn scan(
+        &self,
+        table: Table,
+        prefix: &[u8],
+        start: &[u8],
+        limit: usize,
+    ) -> Option<Vec<Record>> {
+        let records =
+            self.0.get(&table)?.range::<[u8], _>((Bound::Included(start), Bound::Unbounded));
+        let records = records.take_while(|(key, _)| key.starts_with(prefix)).take(limit);
+        Some(records.map(|(key, value)| (key.clone(), value.clone())).collect())
+    }
+}

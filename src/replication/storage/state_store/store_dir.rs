@@ -1,0 +1,310 @@
+//! The state store's directory.
+//!
+//! ```text
+//! view/CURRENT      format version and number of the active generation; replaced atomically
+//! view/gen-3/       engine files of generation 3: sled's files, and the value log in values/
+//! view/CLEAN        written by a clean shutdown: each engine file's checksum, and the state digest
+//! view/DOUBT        recovery attempts: one byte for each start that began to verify the state
+//!                   store and did not finish; many bytes if the state store is damaged
+//! ```
+//!
+//! A generation is never renamed while the engine has it open. Anything that `CURRENT` does not
+//! name is left over from an interrupted replacement and is deleted. The whole directory may be
+//! deleted while the node is stopped.
+
+use std::fs::{self, File};
+use std::io::{self, Read, Write};
+use std::path::{Path, PathBuf};
+use std::sync::atomic::{AtomicBool, Ordering};
+
+use super::StateStoreError;
+
+const CURRENT: &str = "CURRENT";
+const CLEAN: &str = "CLEAN";
+const ATTEMPTS_FILE: &str = "DOUBT";
+/// Number of starts that may end during verification before the state store is discarded without
+/// being opened.
+pub(super) const MAX_RECOVERY_ATTEMPTS: usize = 2;
+/// The limit on such starts for a state store that cannot be rebuilt.
+pub(super) const MAX_ATTEMPTS_WITHOUT_FALLBACK: usize = 4 * MAX_RECOVERY_ATTEMPTS;
+const FORMAT: &str = "holdfast-view 5";
+
+/// Set when this process has found its state store unusable and cannot discard it while running.
+pub(super) static NEEDS_REBUILD: AtomicBool = AtomicBool::new(false);
+
+/// A state store's directory and its active generation.
+#[derive(Debug, Clone)]
+pub(super) struct StoreDir {
+    dir: PathBuf,
+    generation: u64,
+}
+
+/// The contents of the clean-shutdown marker.
+#[derive(Debug, Clone, PartialEq, Eq)]
+pub(super) struct CleanMarker {
+    /// Digest of the state.
+    pub(super) state_digest: [u8; 32],
+}
+
+impl StoreDir {
+    /// Opens the directory, or creates it with a new generation. Deletes the leftovers of an
+    /// interrupted replacement.
+    pub(super) fn open(dir: &Path) -> Result<Self, StateStoreError> {
+        let dir = dir.to_owned();
+        make_dir(&dir).map_err(StateStoreError::io("create the directory", &dir))?;
+        let path = dir.join(CURRENT);
+        let store_dir = match fs::read(&path) {
+            Ok(bytes) => {
+                let generation = parse_current(&bytes).ok_or(StateStoreError::Marker(path))?;
+                Self { dir, generation }
+            }
+            Err(error) if error.kind() == io::ErrorKind::NotFound => {
+                let store_dir = Self { generation: 1, dir };
+                remove_any(&store_dir.engine_dir())
+                    .map_err(StateStoreError::io("remove", &store_dir.dir))?;
+                store_dir.publish()?;
+                store_dir
+            }
+            Err(error) => return Err(StateStoreError::io("read", &path)(error)),
+        };
+        store_dir.remove_leftovers().map_err(StateStoreError::io("clean up", &store_dir.dir))?;
+        Ok(store_dir)
+    }
+
+    /// Counts a recovery attempt before a state store that was not closed cleanly is read. Returns
+    /// false if there have been too many attempts: the earlier processes were killed, perhaps
+    /// because of the memory that the engine consumes on damaged files, and this process would be
+    /// killed too.
+    pub(super) fn begin_recovery_attempt(dir: &Path, max_attempts: usize) -> bool {
+        if dir.join(CLEAN).exists() || !dir.join(CURRENT).exists() {
+            return true;
+        }
+        let begun = fs::read(dir.join(ATTEMPTS_FILE)).map_or(0, |starts| starts.len());
+        if begun < max_attempts {
+            add_recovery_attempts(dir, 1);
+        }
+        begun < max_attempts
+    }
+
+    /// Resets the count of recovery attempts after the state store has been read to its end,
+    /// whatever the result.
+    pub(super) fn reset_recovery_attempts(dir: &Path) -> Result<(), StateStoreError> {
+        let path = dir.join(ATTEMPTS_FILE);
+        remove_any(&path).map_err(StateStoreError::io("remove", &path))
+    }
+
+    /// Takes back this start's recovery attempt. A requested shutdown during verification is no
+    /// evidence of damage.
+    pub(super) fn cancel_recovery_attempt(dir: &Path) {
+        let path = dir.join(ATTEMPTS_FILE);
+        let one_less = |file: File| file.set_len(file.metadata()?.len().saturating_sub(1));
+        if let Err(error) = File::options().write(true).open(&path).and_then(one_less) {
+            tracing::warn!(%error, path = %path.display(), event = "state_store.attempt_cancel_failed", "failed to update the state store's count of recovery attempts");
+        }
+    }
+
+    /// Records that the engine hangs on the state store, so that the next start does not try to
+    /// open it.
+    pub(super) fn mark_hung(dir: &Path) {
+        Self::mark_unusable(dir, MAX_RECOVERY_ATTEMPTS);
+    }
+
+    /// Records that the open state store is damaged, so that the next start discards it.
+    pub(super) fn mark_corrupt(dir: &Path) {
+        Self::mark_unusable(dir, MAX_ATTEMPTS_WITHOUT_FALLBACK);
+    }
+
+    fn mark_unusable(dir: &Path, starts: usize) {
+        // A full disk cannot store the marker, but the state store can be deleted at once instead.
+        if !add_recovery_attempts(dir, starts)
+            && let Err(error) = Self::discard(dir)
+        {
+            return tracing::error!(%error, event = "state_store.remove_failed", "failed to remove the damaged state store");
+        }
+        NEEDS_REBUILD.store(true, Ordering::Relaxed);
+    }
+
+    /// Deletes the whole directory.
+    pub(super) fn discard(dir: &Path) -> Result<(), StateStoreError> {
+        remove_any(dir).map_err(StateStoreError::io("remove", dir))
+    }
+
+    /// Returns the engine's directory.
+    pub(super) fn engine_dir(&self) -> PathBuf {
+        self.dir.join(format!("gen-{}", self.generation))
+    }
+
+    /// Returns the next generation, whose directory does not exist yet.
+    pub(super) fn next(&self) -> Result<Self, StateStoreError> {
+        let next = Self { dir: self.dir.clone(), generation: self.generation + 1 };
+        remove_any(&next.engine_dir()).map_err(StateStoreError::io("remove", &self.dir))?;
+        Ok(next)
+    }
+
+    /// Makes this generation the active one.
+    pub(super) fn publish(&self) -> Result<(), StateStoreError> {
+        let body = format!("{FORMAT}\ngeneration {}\n", self.generation);
+        write_checksummed(&self.dir, CURRENT, &body)
+            .map_err(StateStoreError::io("write", &self.dir.join(CURRENT)))
+    }
+
+    /// Deletes the engine's files. The engine must be closed.
+    pub(super) fn remove_engine(&self) -> Result<(), StateStoreError> {
+        remove_any(&self.engine_dir()).map_err(StateStoreError::io("remove", &self.dir))
+    }
+
+    /// Syncs and checksums the engine's files, and writes the clean-shutdown marker. The engine
+    /// must be closed.
+    pub(super) fn mark_clean(&self, mark: &CleanMarker) -> Result<(), StateStoreError> {
+        let error = |error| StateStoreError::io("mark as clean", &self.dir)(error);
+        let files = checksum_files(&self.engine_dir(), true).map_err(error)?;
+        let body = format!("{FORMAT}\nstate {}\n{files}", hex::encode(mark.state_digest));
+        write_checksummed(&self.dir, CLEAN, &body).map_err(error)
+    }
+
+    /// Removes the clean-shutdown marker and returns it if it is valid. Returns `None` after an
+    /// unclean shutdown.
+    ///
+    /// # Errors
+    /// Returns [`StateStoreError::Changed`] if the engine's files have changed since they were closed.
+    pub(super) fn take_clean(&self) -> Result<Option<CleanMarker>, StateStoreError> {
+        let path = self.dir.join(CLEAN);
+        let bytes = match fs::read(&path) {
+            Ok(bytes) => bytes,
+            Err(error) if error.kind() == io::ErrorKind::NotFound => return Ok(None),
+            Err(error) => return Err(StateStoreError::io("read", &path)(error)),
+        };
+        let Some((mark, files)) = parse_clean(&bytes) else {
+            self.remove_clean()?;
+            return Ok(None);
+        };
+        let error = StateStoreError::io("checksum the files of", &self.dir);
+        if checksum_files(&self.engine_dir(), false).map_err(error)? != files {
+            return Err(StateStoreError::Changed(self.dir.clone()));
+        }
+        self.remove_clean()?;
+        Ok(Some(mark))
+    }
+
+    /// Deletes the marker and syncs the directory, because the marker must never reappear after a
+    /// power loss.
+    fn remove_clean(&self) -> Result<(), StateStoreError> {
+        let remove = || {
+            fs::remove_file(self.dir.join(CLEAN))?;
+            sync_dir(&self.dir)
+        };
+        remove().map_err(StateStoreError::io("remove the clean marker of", &self.dir))
+    }
+
+    fn remove_leftovers(&self) -> io::Result<()> {
+        let keep = [CURRENT, CLEAN, ATTEMPTS_FILE].map(|name| self.dir.join(name));
+        for entry in fs::read_dir(&self.dir)? {
+            let path = entry?.path();
+            if !keep.contains(&path) && path != self.engine_dir() {
+                remove_any(&path)?;
+            }
+        }
+        Ok(())
+    }
+}
+
+/// Adds `starts` to the count of recovery attempts. A full disk must not prevent a node from
+/// starting, so a failure is only logged and returns false.
+fn add_recovery_attempts(dir: &Path, starts: usize) -> bool {
+    let path = dir.join(ATTEMPTS_FILE);
+    let file = File::options().create(true).append(true).open(&path);
+    if let Err(error) = file.and_then(|mut file| file.write_all(&b"?".repeat(starts))) {
+        tracing::warn!(%error, path = %path.display(), event = "state_store.attempt_record_failed", "failed to record a recovery attempt for the state store");
+        return false;
+    }
+    true
+}
+
+/// Creates the directory and makes its directory entry durable.
+fn make_dir(dir: &Path) -> io::Result<()> {
+    fs::create_dir_all(dir)?;
+    dir.parent().map_or(Ok(()), sync_dir)
+}
+
+fn sync_dir(dir: &Path) -> io::Result<()> {
+    let dir = if dir.as_os_str().is_empty() { Path::new(".") } else { dir };
+    File::open(dir)?.sync_all()
+}
+
+fn remove_any(path: &Path) -> io::Result<()> {
+    let gone = match fs::symlink_metadata(path) {
+        Ok(meta) if meta.is_dir() => fs::remove_dir_all(path),
+        Ok(_) => fs::remove_file(path),
+        Err(error) => Err(error),
+    };
+    gone.or_else(|error| if error.kind() == io::ErrorKind::NotFound { Ok(()) } else { Err(error) })
+}
+
+/// Atomically and durably replaces a file with `body` followed by its checksum.
+fn write_checksummed(dir: &Path, name: &str, body: &str) -> io::Result<()> {
+    let temporary = dir.join(format!("{name}.tmp"));
+    let mut file = File::create(&temporary)?;
+    file.write_all(body.as_bytes())?;
+    file.write_all(format!("crc32c {:08x}\n", crc32c::crc32c(body.as_bytes())).as_bytes())?;
+    file.sync_all()?;
+    fs::rename(&temporary, dir.join(name))?;
+    sync_dir(dir)
+}
+
+/// Returns the body of a file written by [`write_checksummed`], if its checksum matches.
+fn verify_checksummed(bytes: &[u8]) -> Option<&str> {
+    let text = std::str::from_utf8(bytes).ok()?;
+    let (body, sum) = text.split_at_checked(text.rfind("crc32c ")?)?;
+    (sum == format!("crc32c {:08x}\n", crc32c::crc32c(body.as_bytes()))).then_some(body)
+}
+
+fn parse_current(bytes: &[u8]) -> Option<u64> {
+    let rest = verify_checksummed(bytes)?.strip_prefix(FORMAT)?.strip_prefix("\ngeneration ")?;
+    rest.strip_suffix('\n')?.parse().ok()
+}
+
+fn parse_clean(bytes: &[u8]) -> Option<(CleanMarker, &str)> {
+    let rest = verify_checksummed(bytes)?.strip_prefix(FORMAT)?.strip_prefix("\nstate ")?;
+    let (digest, files) = rest.split_once('\n')?;
+    let mut state_digest = [0; 32];
+    hex::decode_to_slice(digest, &mut state_digest).ok()?;
+    Some((CleanMarker { state_digest }, files))
+}
+
+/// Returns one line per file under `dir`, with its checksum, length and path. If `sync` is set,
+/// each file is synced first.
+fn checksum_files(dir: &Path, sync: bool) -> io::Result<String> {
+    let mut paths = Vec::new();
+    list(dir, sync, &mut paths)?;
+    paths.sort();
+    let mut lines = String::new();
+    let mut buffer = vec![0; 1 << 20];
+    for path in paths {
+        let mut file = File::open(&path)?;
+        if sync {
+            file.sync_all()?;
+        }
+        let (mut sum, mut length) = (0, 0_u64);
+        loop {
+            let read = file.read(&mut buffer)?;
+            let Some(bytes) = buffer.get(..read).filter(|bytes| !bytes.is_empty()) else { break };
+            sum = crc32c::crc32c_append(sum, bytes);
+            length += read as u64;
+        }
+        let name = path.strip_prefix(dir).unwrap_or(&path).display();
+        lines.push_str(&format!("{sum:08x} {length} {name}\n"));
+    }
+    Ok(lines)
+}
+
+fn list(dir: &Path, sync: bool, paths: &mut Vec<PathBuf>) -> io::Result<()> {
+    for entry in fs::read_dir(dir)? {
+        let path = entry?.path();
+        if path.is_dir() {
+            list(&path, sync, paths)?;
+        } else {
+            paths.push(path);
+        }
+    }
+    if sync { sync_dir(dir) } else { Ok(()) }
+}

@@ -1,0 +1,262 @@
+//! The on-disk engine: values are appended to a value log, and sled indexes their locations (see
+//! the decision on the value log in docs/decisions).
+//!
+//! Writes are buffered in memory. A flush appends them as one batch and syncs it, then writes the
+//! pointers and the end of the batch to sled and syncs sled. This makes a flush atomic: a complete
+//! batch after the end recorded in sled is replayed at open, and an incomplete batch has never
+//! reached sled.
+
+pub(super) mod batch;
+mod cache;
+mod files;
+mod gc;
+mod index;
+#[cfg(test)]
+mod tests;
+
+use std::collections::BTreeMap;
+use std::io;
+use std::ops::Bound;
+use std::path::Path;
+use std::sync::Arc;
+
+use bytes::Bytes;
+use parking_lot::{Mutex, RwLock};
+
+use super::engine::{Engine, EngineError, EngineWrite};
+use super::overlay::Changes;
+use super::record::{add_checksum, payload};
+use cache::Cache;
+use files::{Files, Pointer, ValueLogOffset};
+use gc::GcPass;
+use index::SledIndex;
+
+/// Size at which a file accepts no further batch. Every file is kept open. Garbage collection moves
+/// at most a quarter of this size per flush.
+const MAX_FILE_BYTES: u32 = 64 << 20;
+/// Minimum free disk space for garbage collection to move values. Moving consumes space long before
+/// it frees any, and the flushes themselves need that space.
+const SPARE_BYTES: u64 = 2 * MAX_FILE_BYTES as u64;
+/// The key under which the index stores the end of the value log that it covers. All other keys
+/// sort below it.
+const END_KEY: Bytes = Bytes::from_static(&[u8::MAX, u8::MAX]);
+
+impl From<io::Error> for EngineError {
+    fn from(error: io::Error) -> Self {
+        Self(format!("the state store's value log: {error}"))
+    }
+}
+
+/// An open value log with its index.
+#[derive(Debug)]
+pub(super) struct ValueLog {
+    index: SledIndex,
+    files: Files,
+    recent: RwLock<Recent>,
+    cache_bytes: usize,
+    writer: Mutex<Writer>,
+}
+
+/// The values written and read since the last flush. A flush replaces both fields together, so that
+/// a slow reader puts a stale value only into the old cache.
+#[derive(Debug, Default)]
+struct Recent {
+    /// Writes that are not yet in the index.
+    pending: Arc<Changes>,
+    cache: Arc<Cache>,
+}
+
+/// State used only by flushes.
+#[derive(Debug)]
+struct Writer {
+    /// The offset at which the next batch is appended.
+    end: ValueLogOffset,
+    file_bytes: u32,
+    spare_bytes: u64,
+    /// True if the last flush found less than `spare_bytes` of free disk space.
+    is_low_on_space: bool,
+    gc: GcPass,
+}
+
+impl ValueLog {
+    /// Opens or creates the value log in `dir`. Half of `cache_bytes` is used for the index, and
+    /// half for values.
+    pub(super) fn open(dir: &Path, cache_bytes: u64) -> Result<Self, EngineError> {
+        let index = SledIndex::open(dir, cache_bytes / 2)?;
+        let files = Files::open(dir)?;
+        let known = match index.get(&END_KEY)? {
+            Some(stored) => {
+                payload(&END_KEY, &stored).and_then(|end| ValueLogOffset::decode(&mut &*end))
+            }
+            None => Some(ValueLogOffset::default()),
+        };
+        let known = known.ok_or_else(|| io::Error::other("its index is damaged"))?;
+        let (writes, end) = files.replay(known)?;
+        let pending = Arc::new(writes.into_iter().collect());
+        let recent = RwLock::new(Recent { pending, cache: Arc::default() });
+        let cache_bytes = usize::try_from(cache_bytes / 2).unwrap_or(usize::MAX);
+        let writer = Mutex::new(Writer {
+            end,
+            file_bytes: MAX_FILE_BYTES,
+            spare_bytes: SPARE_BYTES,
+            is_low_on_space: false,
+            gc: GcPass::default(),
+        });
+        Ok(Self { index, files, recent, cache_bytes, writer })
+    }
+
+    /// Reads the value behind a pointer that the index has just returned. The value may have been
+    /// moved or deleted since.
+    fn read_pointer(&self, key: &[u8], mut stored: Bytes) -> Result<Option<Bytes>, EngineError> {
+        loop {
+            let pointer = Pointer::decode(&stored)?;
+            if let Some(value) = self.files.read(pointer)? {
+                return Ok(Some(value));
+            }
+            match self.index.get(key)? {
+                Some(now) if now == stored => {
+                    let missing = format!("file {} is missing", pointer.at.file);
+                    return Err(io::Error::other(missing).into());
+                }
+                Some(now) => stored = now,
+                None => return Ok(None),
+            }
+        }
+    }
+
+    /// Writes a batch to the value log and to the index. Returns false, leaving both unchanged, if
+    /// the disk has too little space.
+    fn commit(&self, writer: &mut Writer, writes: &[EngineWrite]) -> Result<bool, EngineError> {
+        use io::ErrorKind::{QuotaExceeded, StorageFull};
+        if !self.index.reserve_for(writes)? {
+            return Ok(false);
+        }
+        let (mut pointers, end) = match self.files.append(writer.end, writes) {
+            Err(error) if matches!(error.kind(), StorageFull | QuotaExceeded) => return Ok(false),
+            appended => appended?,
+        };
+        // The index names a new file before that file is created, so that an open needs to read
+        // only that file.
+        let is_full = end.offset >= writer.file_bytes;
+        let next = if is_full {
+            ValueLogOffset { file: end.file.saturating_add(1), offset: 0 }
+        } else {
+            end
+        };
+        pointers.push((END_KEY, Some(add_checksum(&END_KEY, &next.encode()))));
+        self.index.write(&pointers)?;
+        writer.end = next;
+        Ok(true)
+    }
+}
+
+/// The result of looking up a key during a range read.
+enum Found {
+    Pointer(Bytes),
+    Pending(Option<Bytes>),
+}
+
+impl Engine for ValueLog {
+    fn get(&self, key: &[u8]) -> Result<Option<Bytes>, EngineError> {
+        let recent = self.recent.read();
+        if let Some(value) = recent.pending.get(key) {
+            return Ok(value.clone());
+        }
+        let cache = Arc::clone(&recent.cache);
+        drop(recent);
+        if let Some(value) = cache.get(key) {
+            return Ok(Some(value));
+        }
+        let Some(pointer) = self.index.get(key)? else { return Ok(None) };
+        Ok(self
+            .read_pointer(key, pointer)?
+            .inspect(|value| cache.put(key, value, self.cache_bytes)))
+    }
+
+    fn range(
+        &self,
+        from: &[u8],
+        end: Option<&[u8]>,
+        limit: usize,
+    ) -> Result<Vec<(Bytes, Bytes)>, EngineError> {
+        let (mut pairs, mut from, highest) = (Vec::new(), from.to_vec(), END_KEY);
+        let end = end.map_or(&highest[..], |end| end.min(&highest));
+        while pairs.len() < limit && *from < *end {
+            let remaining = limit - pairs.len();
+            // Read the pending writes first: any that are flushed in the meantime are then found in
+            // the index.
+            let pending: Vec<_> = {
+                let pending = &self.recent.read().pending;
+                let within =
+                    pending.range::<[u8], _>((Bound::Included(&*from), Bound::Excluded(end)));
+                within
+                    .take(remaining)
+                    .map(|(key, it)| (key.clone(), Found::Pending(it.clone())))
+                    .collect()
+            };
+            let stored = self.index.range(&from, end, remaining)?;
+            // Adjacent keys have their values far apart on disk. Without prefetching, each read
+            // would wait for the disk in turn.
+            for (_, pointer) in stored.iter().skip(1) {
+                self.files.prefetch(Pointer::decode(pointer)?)?;
+            }
+            let stored = stored.into_iter().map(|(key, it)| (key, Found::Pointer(it)));
+            let found: BTreeMap<_, _> = stored.chain(pending).collect();
+            let last = found.keys().nth(remaining - 1);
+            from = last.map_or_else(|| end.to_vec(), |key| [key, &[0][..]].concat());
+            for (key, found) in found.into_iter().take(remaining) {
+                let value = match found {
+                    Found::Pointer(pointer) => self.read_pointer(&key, pointer)?,
+                    Found::Pending(value) => value,
+                };
+                pairs.extend(value.map(|value| (key, value)));
+            }
+        }
+        Ok(pairs)
+    }
+
+    fn apply(&self, writes: &[EngineWrite]) -> Result<(), EngineError> {
+        Arc::make_mut(&mut self.recent.write().pending).extend(writes.iter().cloned());
+        Ok(())
+    }
+
+    fn flush(&self) -> Result<bool, EngineError> {
+        let mut writer = self.writer.lock();
+        let pending = Arc::clone(&self.recent.read().pending);
+        if pending.is_empty() {
+            return Ok(true);
+        }
+        let written = pending.values().flatten().map(|value| value.len() as u64).sum();
+        // Work on a copy, because this step has to be repeated if the disk is full.
+        let mut gc = writer.gc.clone();
+        // If the free space cannot be queried, the write itself will reveal the problem.
+        let is_low_on_space =
+            self.files.available_bytes().is_ok_and(|free| free < writer.spare_bytes);
+        match (std::mem::replace(&mut writer.is_low_on_space, is_low_on_space), is_low_on_space) {
+            (false, true) => tracing::warn!(
+                needed_bytes = writer.spare_bytes,
+                event = "state_store.compaction_paused",
+                "too little disk space is left to compact the state store; free some space"
+            ),
+            (true, false) => {
+                tracing::info!("there is enough disk space to compact the state store again")
+            }
+            _ => {}
+        }
+        let max_move_bytes = if is_low_on_space { 0 } else { writer.file_bytes / 4 };
+        let mut writes = gc.step(self, writer.end.file, written, max_move_bytes.into())?;
+        writes.retain(|(key, _)| !pending.contains_key(key));
+        writes.extend(pending.iter().map(|(key, value)| (key.clone(), value.clone())));
+        if !self.commit(&mut writer, &writes)? {
+            return Ok(false);
+        }
+        let _freed_after_the_lock = std::mem::take(&mut *self.recent.write());
+        writer.gc = gc;
+        writer.gc.reap(&self.files)?;
+        Ok(true)
+    }
+
+    fn close(self: Box<Self>) -> Result<(), EngineError> {
+        self.index.close()
+    }
+}

@@ -1,0 +1,108 @@
+//! The encoding of one flush's writes in a value log file.
+//!
+//! A batch consists of the magic `HFREDO01`, the number of changes (u64), the changes, and a CRC32C
+//! of all preceding bytes (u32). A change consists of 1 for a put or 0 for a delete, the key length
+//! (u32), the value length (u32), the key and the value. Integers are little-endian.
+
+use std::io::{self, BufWriter, Write};
+
+use bytes::{Buf, Bytes};
+
+use crate::storage::state_store::engine::EngineWrite;
+
+const MAGIC: &[u8; 8] = b"HFREDO01";
+/// Size of a change before its key.
+pub(super) const CHANGE_HEADER_BYTES: u64 = 9;
+
+/// A writer that counts and checksums the bytes passing through it.
+struct ChecksumWriter<W> {
+    to: W,
+    length: u64,
+    sum: u32,
+}
+
+impl<W: Write> Write for ChecksumWriter<W> {
+    fn write(&mut self, bytes: &[u8]) -> io::Result<usize> {
+        self.to.write_all(bytes)?;
+        self.sum = crc32c::crc32c_append(self.sum, bytes);
+        self.length += bytes.len() as u64;
+        Ok(bytes.len())
+    }
+
+    fn flush(&mut self) -> io::Result<()> {
+        self.to.flush()
+    }
+}
+
+/// Writes a batch. Returns the offset of each value within the batch, and the length of the batch.
+pub(in crate::storage::state_store) fn write(
+    to: impl Write,
+    writes: &[EngineWrite],
+) -> io::Result<(Vec<u64>, u64)> {
+    let mut out = BufWriter::with_capacity(1 << 18, ChecksumWriter { to, length: 0, sum: 0 });
+    out.write_all(MAGIC)?;
+    out.write_all(&(writes.len() as u64).to_le_bytes())?;
+    let mut offsets = Vec::with_capacity(writes.len());
+    for (key, value) in writes {
+        out.write_all(&[u8::from(value.is_some())])?;
+        out.write_all(&length(key.len())?.to_le_bytes())?;
+        out.write_all(&length(value.as_ref().map_or(0, Bytes::len))?.to_le_bytes())?;
+        out.write_all(key)?;
+        offsets.push(out.get_ref().length + out.buffer().len() as u64);
+        out.write_all(value.as_deref().unwrap_or_default())?;
+    }
+    let mut out = out.into_inner()?;
+    out.write_all(&out.sum.to_le_bytes())?;
+    Ok((offsets, out.length))
+}
+
+/// Removes and decodes the batch at the start of `bytes`. Returns `None`, consuming nothing, if no
+/// complete batch is there.
+pub(in crate::storage::state_store) fn take(bytes: &mut Bytes) -> Option<Vec<EngineWrite>> {
+    let mut rest = bytes.slice_ref(bytes.strip_prefix(MAGIC)?);
+    let mut writes = Vec::new();
+    for _ in 0..rest.try_get_u64_le().ok()? {
+        let put = rest.try_get_u8().ok()?;
+        let key = rest.try_get_u32_le().ok()? as usize;
+        let value = rest.try_get_u32_le().ok()? as usize;
+        if rest.len() < key.checked_add(value)? {
+            return None;
+        }
+        let key = rest.split_to(key);
+        let value = rest.split_to(value);
+        writes.push((key, (put == 1).then_some(value)));
+    }
+    let sum = crc32c::crc32c(bytes.get(..bytes.len() - rest.len())?);
+    (rest.try_get_u32_le().ok()? == sum).then(|| {
+        *bytes = rest;
+        writes
+    })
+}
+
+/// Converts a length to its stored type.
+pub(super) fn length(length: usize) -> io::Result<u32> {
+    u32::try_from(length).map_err(|_| io::Error::other("a record is over 4 GiB"))
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn truncated_or_corrupt_batch_is_not_decoded() {
+        let writes: Vec<EngineWrite> =
+            vec![("a".into(), Some("1".into())), ("b".into(), None), ("c".into(), Some("".into()))];
+        let mut whole = Vec::new();
+        assert_eq!(write(&mut whole, &writes).unwrap(), (vec![26, 37, 47], 51));
+        let mut and_more = Bytes::from([&whole[..], b"more"].concat());
+        assert_eq!((take(&mut and_more), &and_more[..]), (Some(writes), &b"more"[..]));
+        for length in 0..whole.len() {
+            assert_eq!(take(&mut whole[..length].to_vec().into()), None, "cut at {length}");
+        }
+        for byte in 0..whole.len() {
+            let mut flipped = whole.clone();
+            flipped[byte] ^= 0x10;
+            assert_eq!(take(&mut flipped.into()), None, "flipped at {byte}");
+        }
+    }
+}

@@ -1,0 +1,91 @@
+//! Garbage collection of the value log.
+//!
+//! Each flush scans the next part of the index. One pass over the index counts the live bytes in
+//! each file. The next pass moves the live values out of the files that are at least half garbage,
+//! and those files are then deleted. None of this state is persisted: a new process starts with a
+//! counting pass.
+
+use std::collections::{BTreeMap, BTreeSet};
+
+use bytes::Bytes;
+
+use super::files::{Files, Pointer};
+use super::{END_KEY, ValueLog, batch};
+use crate::storage::state_store::engine::{EngineError, EngineWrite};
+
+/// Number of pointers per read, and the minimum that each flush scans.
+const PAGE_POINTERS: usize = 1024;
+/// A flush scans this many times as many bytes as it writes. The log therefore grows by a quarter
+/// of the live data during one pass, and garbage is gone after at most three passes.
+const SCAN_FACTOR: u64 = 4;
+
+/// One garbage collection pass over the index.
+#[derive(Debug, Clone, Default)]
+pub(super) struct GcPass {
+    /// The next key to scan, or `None` between passes.
+    next: Option<Bytes>,
+    /// Live bytes counted so far in each file that was full when the pass began.
+    used: BTreeMap<u32, u64>,
+    /// The files that this pass empties.
+    victims: BTreeSet<u32>,
+}
+
+impl GcPass {
+    /// Advances the pass alongside a flush of `written` bytes to the file `last`. Returns the live
+    /// values that the flush must rewrite. Takes no further value once `max_move_bytes` bytes are reached,
+    /// because the values are held in memory.
+    pub(super) fn step(
+        &mut self,
+        log: &ValueLog,
+        last: u32,
+        written: u64,
+        max_move_bytes: u64,
+    ) -> Result<Vec<EngineWrite>, EngineError> {
+        if self.next.is_none() {
+            let full = log.files.numbers().into_iter().filter(|file| *file < last);
+            self.used = full.map(|file| (file, 0)).collect();
+            self.next = (!self.used.is_empty()).then(Bytes::new);
+        }
+        let (mut moved, mut moved_bytes, mut seen) = (Vec::new(), 0, 0);
+        while let Some(from) = self.next.clone().filter(|_| seen <= written * SCAN_FACTOR) {
+            let page = log.index.range(&from, &END_KEY, PAGE_POINTERS)?;
+            let last = page.last().filter(|_| page.len() == PAGE_POINTERS);
+            self.next = last.map(|(key, _)| [key, &[0][..]].concat().into());
+            for (key, stored) in page {
+                let pointer = Pointer::decode(&stored)?;
+                let moves = self.victims.contains(&pointer.at.file);
+                if moves && moved_bytes >= max_move_bytes {
+                    self.next = Some(key);
+                    return Ok(moved);
+                }
+                let bytes =
+                    batch::CHANGE_HEADER_BYTES + key.len() as u64 + u64::from(pointer.length);
+                seen += bytes;
+                self.used.entry(pointer.at.file).and_modify(|used| *used += bytes);
+                if moves {
+                    let value = log.read_pointer(&key, stored)?;
+                    moved.push((key, value));
+                    moved_bytes += bytes;
+                }
+            }
+        }
+        Ok(moved)
+    }
+
+    /// Called after the flush. At the end of a pass, deletes the files that the pass has emptied
+    /// and selects the next files to empty.
+    pub(super) fn reap(&mut self, files: &Files) -> Result<(), EngineError> {
+        if self.next.is_some() {
+            return Ok(());
+        }
+        let Self { used, victims, .. } = std::mem::take(self);
+        for (file, used) in used {
+            if victims.contains(&file) || used == 0 {
+                files.remove(file)?;
+            } else if used * 2 <= files.length(file)? {
+                self.victims.insert(file);
+            }
+        }
+        Ok(())
+    }
+}

@@ -1,0 +1,302 @@
+//! Background tasks of a server: unlocking the keyring, checking the deny-list, auditing refused
+//! calls and testing stored keys.
+
+use std::sync::Arc;
+use std::time::Duration;
+
+use holdfast_auth::Authorities;
+use holdfast_state::query;
+use rustls_pki_types::CertificateDer;
+use tokio::sync::watch;
+use tokio::time::{Instant, Interval, MissedTickBehavior};
+
+use super::config::Config;
+use super::tls_reload::TlsReloader;
+use crate::service::{
+    Context, PeerUnsealOutcome, PeerUnsealing, ReportService, SealChange, Sealing, ServiceError,
+    apply_seal, check_key_file, refresh_sealing,
+};
+
+/// Interval between polls of the state while no entries are applied. A root key that did not match
+/// is tried again, and CAs may have been replaced.
+const IDLE_POLL_INTERVAL: Duration = Duration::from_millis(500);
+/// Minimum interval between polls of the replicated keyring while entries are applied.
+const KEYRING_POLL_INTERVAL: Duration = Duration::from_millis(250);
+/// Interval between requests to other servers for the root key while this server lacks it, and the
+/// maximum backoff when they refuse. Backoff is needed because each refusal is counted for the
+/// audit log.
+const ROOT_KEY_REQUEST_INTERVAL: Duration = Duration::from_secs(1);
+const MAX_ROOT_KEY_RETRY_DELAY: Duration = Duration::from_secs(60);
+/// Minimum interval between polls of the deny-list. Open calls of a denied caller must end within a
+/// second.
+const DENY_LIST_POLL_INTERVAL: Duration = Duration::from_millis(100);
+/// Interval between self-tests, which decrypt a sample of the stored keys.
+const SELF_TEST_INTERVAL: Duration = Duration::from_secs(3600);
+/// Delay between startup and the first self-test.
+const FIRST_SELF_TEST_DELAY: Duration = Duration::from_secs(60);
+/// Interval at which the device table for reports is refreshed, whether or not a report is
+/// requested.
+const REPORT_REFRESH_INTERVAL: Duration = Duration::from_secs(1);
+/// How often the leader checks whether the delay of a pending change has passed.
+const DUE_CHANGES_INTERVAL: Duration = Duration::from_secs(1);
+/// Interval at which refused calls are written to the audit log.
+const REFUSAL_FLUSH_INTERVAL: Duration = Duration::from_secs(60);
+
+/// Timer for polling the state. Fires at the start, when entries have been applied, and
+/// periodically when idle, but at most once per `pause`.
+struct StatePoller {
+    applied: watch::Receiver<Option<u64>>,
+    idle_timer: Interval,
+    pause: Duration,
+    not_before: Instant,
+}
+
+impl StatePoller {
+    fn new(context: &Context, pause: Duration) -> Self {
+        let mut idle_timer = tokio::time::interval(IDLE_POLL_INTERVAL);
+        // Ticks may be missed while the task waits for a quorum.
+        idle_timer.set_missed_tick_behavior(MissedTickBehavior::Skip);
+        Self {
+            applied: context.consensus().subscribe_applied(),
+            idle_timer,
+            pause,
+            not_before: Instant::now(),
+        }
+    }
+
+    async fn next(&mut self) {
+        tokio::select! {
+            _ = self.idle_timer.tick() => {}
+            Ok(()) = self.applied.changed() => {}
+        }
+        if Instant::now() < self.not_before {
+            tokio::time::sleep_until(self.not_before).await;
+        }
+        self.applied.mark_unchanged();
+        self.not_before = Instant::now() + self.pause;
+    }
+}
+
+/// Unlocks the replicated keyring whenever it is created or changes.
+pub(super) async fn keep_unsealed(context: Arc<Context>, sealing: Arc<Sealing>) {
+    let mut poller = StatePoller::new(&context, KEYRING_POLL_INTERVAL);
+    loop {
+        poller.next().await;
+        if !log_change(&context, refresh_sealing(&context, &sealing).await) {
+            return;
+        }
+    }
+}
+
+/// Discards the decrypted keys whenever the cluster is sealed. This is a separate task because
+/// unlocking may block while waiting for a quorum.
+pub(super) async fn watch_seals(context: Arc<Context>, sealing: Arc<Sealing>) {
+    let mut poller = StatePoller::new(&context, KEYRING_POLL_INTERVAL);
+    loop {
+        poller.next().await;
+        if !log_change(&context, apply_seal(&context, &sealing)) {
+            return;
+        }
+    }
+}
+
+/// Logs a change of the keyring's lock state. Returns false if the state store has failed, which
+/// stops the server.
+fn log_change(context: &Context, refreshed: Result<SealChange, ServiceError>) -> bool {
+    match refreshed {
+        Ok(SealChange::None) => {}
+        Ok(SealChange::Unsealed) => tracing::info!("the keyring is unlocked: keys can be opened"),
+        Ok(SealChange::Sealed(why)) => {
+            tracing::warn!(why, event = "keyring.unlock_failed", "the keyring can't be unlocked")
+        }
+        Err(error) => {
+            tracing::error!(%error, event = "keyring.read_failed", "the keyring can't be read");
+            if let ServiceError::Store(fault) = &error {
+                context.report_fault(fault);
+            }
+            return false;
+        }
+    }
+    true
+}
+
+/// Requests the root key from another server whenever this server lacks it.
+pub(super) async fn request_root_key(context: Arc<Context>, service: Arc<PeerUnsealing>) {
+    let mut pause = ROOT_KEY_REQUEST_INTERVAL;
+    loop {
+        tokio::time::sleep(pause).await;
+        pause = match service.request_root_key().await {
+            Ok(PeerUnsealOutcome::NotNeeded | PeerUnsealOutcome::NoUnsealedPeer) => {
+                ROOT_KEY_REQUEST_INTERVAL
+            }
+            Ok(PeerUnsealOutcome::Received(from)) => {
+                tracing::info!(
+                    from = from.get(),
+                    "received the root key from another server: keys can be decrypted"
+                );
+                ROOT_KEY_REQUEST_INTERVAL
+            }
+            Ok(PeerUnsealOutcome::Refused(by, why)) => {
+                tracing::warn!(
+                    by = by.get(),
+                    why,
+                    event = "peer_unseal.request_refused",
+                    "another server refuses to give the root key"
+                );
+                pause.saturating_mul(2).min(MAX_ROOT_KEY_RETRY_DELAY)
+            }
+            Err(error) => {
+                tracing::error!(%error, event = "peer_unseal.keyring_read_failed", "the keyring can't be read");
+                if let ServiceError::Store(fault) = &error {
+                    context.report_fault(fault);
+                }
+                return;
+            }
+        }
+    }
+}
+
+/// Runs the hourly self-test: checks that the root key file is usable and, while this node is
+/// unsealed, decrypts a sample of the stored keys.
+pub(super) async fn run_self_tests(context: Arc<Context>, sealing: Arc<Sealing>) {
+    let mut tick = tokio::time::interval(SELF_TEST_INTERVAL);
+    // Run the first test soon, but give the server time to find its cluster.
+    tick.reset_after(FIRST_SELF_TEST_DELAY);
+    loop {
+        tick.tick().await;
+        tokio::spawn(test_key_file(Arc::clone(&context), Arc::clone(&sealing)));
+        match context.self_test(&sealing).await {
+            Ok(None) => tracing::debug!("sealed: no stored key is tested"),
+            Ok(Some(test)) if test.passed() => {
+                tracing::info!(
+                    keys = test.tested,
+                    "self-test passed: decrypted a sample of the stored keys"
+                );
+            }
+            Ok(Some(test)) => {
+                tracing::error!(
+                    keys = test.tested,
+                    failed = test.failed.join(" "),
+                    escrow_key_opens = test.escrow_key_opens,
+                    event = "self_test.decryption_failed",
+                    "self-test failed: stored keys can't be decrypted"
+                );
+                // Test again soon, so that an operator who fixes the fault need not wait an hour to
+                // see the result.
+                tick.reset_after(FIRST_SELF_TEST_DELAY);
+            }
+            Err(error) => {
+                tracing::error!(%error, event = "self_test.not_run", "stored keys can't be tested");
+                if let ServiceError::Store(fault) = &error {
+                    context.report_fault(fault);
+                    return;
+                }
+            }
+        }
+    }
+}
+
+/// Checks that the next startup will be able to load the root key. Runs as a separate task because
+/// the file may be on a file system that hangs.
+async fn test_key_file(context: Arc<Context>, sealing: Arc<Sealing>) {
+    let checked =
+        holdfast_core::runtime::blocking(move || check_key_file(&context, &sealing)).await;
+    if let Ok(Err(error)) = checked {
+        tracing::error!(%error, event = "self_test.key_file_check_failed", "the keyring can't be read");
+    }
+}
+
+/// Accepts agent certificates from the cluster's own agent CAs as soon as those CAs exist.
+pub(super) async fn watch_agent_cas(
+    context: Arc<Context>,
+    renewal: Arc<TlsReloader>,
+    config: Config,
+    authorities: Arc<Authorities>,
+) {
+    let mut poller = StatePoller::new(&context, KEYRING_POLL_INTERVAL);
+    let (mut known, mut refused) = (Vec::new(), Vec::new());
+    loop {
+        poller.next().await;
+        let cas = match query::agent_cas(context.consensus().state_store()) {
+            Ok(cas) => cas,
+            Err(fault) => {
+                tracing::error!(error = %fault, event = "agent_ca.read_failed", "the agent CAs can't be read");
+                context.report_fault(&fault);
+                return;
+            }
+        };
+        if cas == known {
+            continue;
+        }
+        let own = cas.iter().map(|ca| CertificateDer::from(ca.certificate.to_vec())).collect();
+        match renewal.set_own_agent_cas(&config, &authorities, own) {
+            Ok(()) => {
+                tracing::info!(count = cas.len(), "accepting devices of the cluster's own CA");
+                known = cas;
+            }
+            // A change to the CA files may fix this, so keep retrying, but log only once.
+            Err(error) if refused != cas => {
+                tracing::error!(%error, event = "agent_ca.unusable", "the cluster's agent CA can't be used");
+                refused = cas;
+            }
+            Err(_) => {}
+        }
+    }
+}
+
+/// Terminates the open calls of callers who are on the deny-list or whose CA is no longer trusted.
+pub(super) async fn watch_denials(context: Arc<Context>, authorities: Arc<Authorities>) {
+    let mut poller = StatePoller::new(&context, DENY_LIST_POLL_INTERVAL);
+    loop {
+        poller.next().await;
+        context.refresh_denials(authorities.generation());
+    }
+}
+
+/// Keeps the device table, from which reports are generated, up to date.
+pub(super) async fn refresh_reports(context: Arc<Context>, reports: Arc<ReportService>) {
+    let mut tick = tokio::time::interval(REPORT_REFRESH_INTERVAL);
+    tick.set_missed_tick_behavior(MissedTickBehavior::Delay);
+    loop {
+        tick.tick().await;
+        if let Err(error) = reports.refresh().await {
+            tracing::error!(%error, event = "reports.refresh_failed", "the devices can't be read for reports");
+            if let ServiceError::Store(fault) = &error {
+                context.report_fault(fault);
+                return;
+            }
+        }
+        if let Err(error) = reports.record_daily_total(context.now()).await {
+            tracing::warn!(%error, event = "reports.daily_count_failed", "the daily count of compliant devices can't be recorded yet; retrying");
+        }
+    }
+}
+
+/// Applies pending changes when their delay has passed. Runs until the store fails.
+pub(super) async fn apply_due_changes(context: Arc<Context>) {
+    let mut tick = tokio::time::interval(DUE_CHANGES_INTERVAL);
+    tick.set_missed_tick_behavior(MissedTickBehavior::Delay);
+    loop {
+        tick.tick().await;
+        if let Err(error) = context.apply_due_changes().await {
+            if let ServiceError::Store(fault) = &error {
+                tracing::error!(error = %fault, event = "changes.read_failed", "pending changes can't be read");
+                context.report_fault(fault);
+                return;
+            }
+            tracing::warn!(%error, event = "changes.apply_failed", "pending changes that are due can't be applied yet; retrying");
+        }
+    }
+}
+
+/// Writes refused calls to the audit log once a minute.
+pub(super) async fn record_refusals(context: Arc<Context>) {
+    let mut tick = tokio::time::interval(REFUSAL_FLUSH_INTERVAL);
+    tick.tick().await;
+    loop {
+        tick.tick().await;
+        if let Err(error) = context.flush_refusals().await {
+            tracing::warn!(%error, event = "audit.refusals_flush_failed", "refusals can't be recorded in the audit log yet; retrying");
+        }
+    }
+}

@@ -1,0 +1,76 @@
+//! Conversions between API enums and the `domain` enums with the same variants. Both directions are
+//! generated from one list.
+
+use holdfast_core::domain::{
+    CipherStrength, ComplianceStatus, EncryptionState, FieldError, KeyState, ProtectorKind, Role,
+    UnlockMethod, VolumeKind,
+};
+use holdfast_proto::v1;
+use holdfast_state::ExemptionState;
+
+/// Expands to the domain enum's variant, which has the same name as the API's unless another name
+/// is given.
+macro_rules! own {
+    ($type:ident $same:ident) => {
+        $type::$same
+    };
+    ($type:ident $same:ident $own:ident) => {
+        $type::$own
+    };
+}
+
+macro_rules! words {
+    ($($(#[$doc:meta])* $name:ident: $type:ident { $($variant:ident $(($own:ident))?),+ $(,)? })+) => {
+        /// Conversions to the wire format.
+        pub(super) mod encode {
+            use super::*;
+
+            $($(#[$doc])* pub(in crate::grpc) const fn $name(value: $type) -> v1::$type {
+                match value { $(own!($type $variant $($own)?) => v1::$type::$variant),+ }
+            })+
+        }
+
+        #[allow(dead_code, reason = "some are only ever sent")]
+        /// Conversions from the wire format. An unknown value is an error for the field at `path`.
+        pub(super) mod decode {
+            use super::*;
+
+            $($(#[$doc])* pub(in crate::grpc) fn $name(path: &str, value: i32) -> Result<$type, FieldError> {
+                match v1::$type::try_from(value) {
+                    $(Ok(v1::$type::$variant) => Ok(own!($type $variant $($own)?)),)+
+                    Ok(v1::$type::Unspecified) | Err(_) => {
+                        Err(FieldError::new(path.to_owned(), "must be one of the named values"))
+                    }
+                }
+            })+
+        }
+    };
+}
+
+words! {
+    /// Converts a key protector kind.
+    protector_kind: ProtectorKind {
+        BitlockerRecoveryPassword(BitLockerRecoveryPassword), Luks2RecoveryKey, SnapdRecoveryKey,
+    }
+    /// Converts a volume kind.
+    volume_kind: VolumeKind { OperatingSystem, FixedData, RemovableData }
+    /// Converts a key state.
+    key_state: KeyState { Active, Disclosed, RotationDue, Superseded }
+    /// Converts a role.
+    role: Role { HelpDesk, AdvancedHelpDesk, ReportReader, Auditor, Administrator, DataMigration }
+    /// Converts a device's compliance status.
+    compliance_status: ComplianceStatus {
+        Compliant, NonCompliant, Exempt, TemporarilyExempt, PolicyNotEnforced, Unknown,
+    }
+    /// Converts a volume's encryption state.
+    encryption_state: EncryptionState { NotEncrypted, Encrypting, Encrypted, Decrypting, Unknown }
+    /// Converts a cipher and key length.
+    cipher_strength: CipherStrength { Aes128, Aes256, XtsAes128, XtsAes256, Other }
+    /// Converts a volume unlock method.
+    unlock_method: UnlockMethod {
+        RecoveryKey, Tpm, TpmPin, TpmStartupKey, TpmPinStartupKey, Password, ExternalKey, SmartCard,
+        Fido2, Network, Other,
+    }
+    /// Converts an exemption's state.
+    exemption_state: ExemptionState { Requested, Approved, Refused }
+}

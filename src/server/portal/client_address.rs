@@ -1,0 +1,120 @@
+//! Client addresses, including behind a proxy, and rate limiting per address.
+
+use std::collections::BTreeMap;
+use std::net::{IpAddr, SocketAddr};
+use std::sync::Arc;
+use std::sync::atomic::Ordering;
+
+use axum::Extension;
+use axum::extract::{Request, State};
+use axum::middleware::Next;
+use axum::response::Response;
+use holdfast_core::clock::{Clock as _, SystemClock};
+use holdfast_core::domain::Timestamp;
+use holdfast_core::slots::origin;
+use holdfast_core::tls::PeerCertificates;
+use http::{HeaderMap, StatusCode};
+use parking_lot::Mutex;
+
+use super::PortCounters;
+use super::response::Failure;
+
+/// Maximum number of requests per address and minute on the public port. A household or office may
+/// share one address, and each user needs a few pages.
+const MAX_REQUESTS_PER_MINUTE: u32 = 300;
+
+/// Whether the connection of a request comes from one of `portal.proxies`.
+#[derive(Debug, Clone, Copy)]
+pub(super) struct ViaProxy(pub(super) bool);
+
+/// Returns the client's address. `X-Forwarded-For` entries count only as far as trusted proxies
+/// wrote them.
+pub(super) fn client_address(
+    headers: &HeaderMap,
+    remote: SocketAddr,
+    proxies: &[IpAddr],
+) -> SocketAddr {
+    let mut client_address = SocketAddr::new(remote.ip().to_canonical(), remote.port());
+    let all = headers.get_all("x-forwarded-for").iter().filter_map(|value| value.to_str().ok());
+    let all: Vec<_> = all.flat_map(|value| value.split(',')).map(str::trim).collect();
+    for forwarded in all.into_iter().rev() {
+        if !proxies.contains(&client_address.ip()) {
+            break;
+        }
+        // Some proxies include the port.
+        let address =
+            forwarded.parse().or_else(|_| forwarded.parse().map(|at: SocketAddr| at.ip()));
+        let Ok(address) = address else { break };
+        client_address.set_ip(address.to_canonical());
+    }
+    client_address
+}
+
+/// A fixed-window rate limiter: the current minute's request counts, by address.
+#[derive(Debug, Default)]
+pub(super) struct AddressRateLimiter(Mutex<(u64, BTreeMap<IpAddr, u32>)>);
+
+impl AddressRateLimiter {
+    /// Counts a request. Returns false if the address has exceeded the limit.
+    pub(super) fn count(&self, address: IpAddr, now: Timestamp) -> bool {
+        let minute = now.as_millis() / 60_000;
+        let (counted, calls) = &mut *self.0.lock();
+        if *counted != minute {
+            (*counted, *calls) = (minute, BTreeMap::new());
+        }
+        let count = calls.entry(address).or_default();
+        *count = count.saturating_add(1);
+        *count <= MAX_REQUESTS_PER_MINUTE
+    }
+}
+
+/// Middleware that rejects requests over the rate limit.
+pub(super) async fn rate_limit(
+    State((calls, counters)): State<(Arc<AddressRateLimiter>, Arc<PortCounters>)>,
+    Extension(peer): Extension<PeerCertificates>,
+    request: Request,
+    next: Next,
+) -> Result<Response, Failure> {
+    if calls.count(origin(peer.remote()), SystemClock.now()) {
+        return Ok(next.run(request).await);
+    }
+    counters.rate_limited.fetch_add(1, Ordering::Relaxed);
+    let message = "Too many requests from your address. Wait a minute.";
+    let failure = Failure::new(StatusCode::TOO_MANY_REQUESTS, "OVERLOADED", message);
+    Err(Failure { retry_after_s: Some(60), ..failure })
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn only_trusted_proxies_can_set_the_client_address() {
+        let proxies: Vec<IpAddr> = ["10.0.0.5", "10.0.0.6"].map(|ip| ip.parse().unwrap()).to_vec();
+        let forwarded = |remote: &str, forwarded: &'static str| {
+            let header = (
+                http::HeaderName::from_static("x-forwarded-for"),
+                http::HeaderValue::from_static(forwarded),
+            );
+            let remote = SocketAddr::new(remote.parse().unwrap(), 7);
+            client_address(&[header].into_iter().collect(), remote, &proxies).ip().to_string()
+        };
+        assert_eq!(forwarded("192.0.2.9", "203.0.113.7"), "192.0.2.9");
+        assert_eq!(forwarded("10.0.0.5", "198.51.100.1, 203.0.113.7"), "203.0.113.7");
+        assert_eq!(forwarded("10.0.0.5", "203.0.113.7, 10.0.0.6"), "203.0.113.7");
+        assert_eq!(forwarded("::ffff:10.0.0.5", "2001:db8::7"), "2001:db8::7");
+        assert_eq!(forwarded("10.0.0.5", "203.0.113.7:40312"), "203.0.113.7");
+        assert_eq!(forwarded("10.0.0.5", "[2001:db8::7]:40312"), "2001:db8::7");
+        assert_eq!(forwarded("10.0.0.5", "unknown"), "10.0.0.5");
+    }
+
+    #[test]
+    fn rate_limited_address_waits_for_the_next_minute() {
+        let (calls, address) = (AddressRateLimiter::default(), IpAddr::from([203, 0, 113, 7]));
+        let at = |second: u64| Timestamp::from_millis(second * 1000);
+        assert!((0..MAX_REQUESTS_PER_MINUTE).all(|_| calls.count(address, at(1))));
+        assert!(!calls.count(address, at(59)));
+        assert!(calls.count(IpAddr::from([203, 0, 113, 8]), at(59)));
+        assert!(calls.count(address, at(60)));
+    }
+}

@@ -1,0 +1,140 @@
+//! Middleware for every page: the host name check, browser security headers, and error rendering.
+
+use std::sync::Arc;
+
+use axum::extract::{Request, State};
+use axum::middleware::Next;
+use axum::response::Response;
+use holdfast_core::domain::limits;
+use holdfast_core::tls::PeerCertificates;
+use http::header::{
+    CACHE_CONTROL, CONTENT_SECURITY_POLICY, CONTENT_TYPE, HOST, REFERRER_POLICY, SET_COOKIE,
+    STRICT_TRANSPORT_SECURITY, X_CONTENT_TYPE_OPTIONS,
+};
+use http::{HeaderMap, HeaderName, HeaderValue, StatusCode};
+
+use super::Portal;
+use super::client_address::{ViaProxy, client_address};
+use super::failover::HEALTH_PATH;
+use super::frame::Frame;
+use super::person::{AuthenticatedUserSlot, Cookie, CsrfToken, cookie, wants_json};
+use super::response::Failure;
+
+/// The Content Security Policy: no external resources, no inline scripts or styles, and no framing.
+const CSP: HeaderValue = HeaderValue::from_static(
+    "default-src 'none'; script-src 'self'; style-src 'self'; img-src 'self'; connect-src 'self'; form-action 'self'; frame-ancestors 'none'; base-uri 'none'",
+);
+/// Content type of the errors that axum's extractors produce.
+const ROUTER_ERROR_TYPE: &str = "text/plain; charset=utf-8";
+const SECURITY_HEADERS: [(HeaderName, HeaderValue); 5] = [
+    // One year. Without `includeSubDomains`, because other services may use names below this one.
+    (STRICT_TRANSPORT_SECURITY, HeaderValue::from_static("max-age=31536000")),
+    (CONTENT_SECURITY_POLICY, CSP),
+    (REFERRER_POLICY, HeaderValue::from_static("same-origin")),
+    (X_CONTENT_TYPE_OPTIONS, HeaderValue::from_static("nosniff")),
+    (
+        HeaderName::from_static("cross-origin-opener-policy"),
+        HeaderValue::from_static("same-origin"),
+    ),
+];
+
+pub(super) async fn wrap_request(
+    State(portal): State<Arc<Portal>>,
+    mut request: Request,
+    next: Next,
+) -> Response {
+    let json = wants_json(request.headers());
+    let (token, new) = match cookie(request.headers(), Cookie::Form) {
+        Some(token) => (token, false),
+        None => (holdfast_core::runtime::random_uuid().simple().to_string(), true),
+    };
+    request.extensions_mut().insert(CsrfToken(token.clone()));
+    if let Some(peer) = request.extensions().get::<PeerCertificates>() {
+        let place = client_address(request.headers(), peer.remote(), &portal.proxies);
+        let via_proxy = portal.proxies.contains(&peer.remote().ip().to_canonical());
+        let peer = peer.clone().with_remote(place);
+        request.extensions_mut().insert(ViaProxy(via_proxy));
+        request.extensions_mut().insert(peer);
+    }
+    // Load balancers send their health checks to an address, not to the portal's name.
+    let is_health_check = request.uri().path() == HEALTH_PATH;
+    let answered = match reject_request(&portal, request.headers()).filter(|_| !is_health_check) {
+        Some(failure) => Err(failure),
+        None => tokio::time::timeout(limits::REQUEST_BODY_TIMEOUT, next.run(request))
+            .await
+            .map_err(|_| {
+                let message = "the request timed out; it may have been carried out anyway";
+                Failure::new(StatusCode::GATEWAY_TIMEOUT, "OUTCOME_UNKNOWN", message)
+            }),
+    };
+    let mut response = match answered {
+        Ok(response) => shown(response, json),
+        Err(failure) => failure.show(json, Frame::default()),
+    };
+    let headers = response.headers_mut();
+    headers.extend(SECURITY_HEADERS);
+    // A page may show a key or the logged-in user, so it must not be cached.
+    headers.entry(CACHE_CONTROL).or_insert(HeaderValue::from_static("no-store"));
+    if new && !json {
+        headers.append(SET_COOKIE, Cookie::Form.set(&token));
+    }
+    response
+}
+
+/// Middleware that adds the user's menu to an error page, and tells the user who can grant access.
+pub(super) async fn with_menu(
+    State(portal): State<Arc<Portal>>,
+    mut request: Request,
+    next: Next,
+) -> Response {
+    let AuthenticatedUserSlot(known) = AuthenticatedUserSlot::default();
+    request.extensions_mut().insert(AuthenticatedUserSlot(Arc::clone(&known)));
+    let mut response = next.run(request).await;
+    if let Some(person) = known.get().filter(|person| !person.json)
+        && let Some(failure) = response.extensions_mut().get_mut::<Failure>()
+        && let Ok(frame) = portal.frame(person)
+    {
+        failure.address_user(person.caller.actor());
+        response.extensions_mut().insert(frame);
+    }
+    response
+}
+
+/// Renders any error response, whether a handler or the router produced it.
+fn shown(mut response: Response, json: bool) -> Response {
+    if let Some(failure) = response.extensions_mut().remove::<Failure>() {
+        return failure.show(json, response.extensions_mut().remove().unwrap_or_default());
+    }
+    let status = response.status();
+    // Only the router's own errors are replaced. A handler's response has a body of its own.
+    let is_own = response.headers().get(CONTENT_TYPE).is_some_and(|kind| kind != ROUTER_ERROR_TYPE);
+    if is_own || (!status.is_client_error() && !status.is_server_error()) {
+        return response;
+    }
+    let what = status.canonical_reason().unwrap_or("it failed");
+    let reason = what.to_uppercase().replace([' ', '-'], "_");
+    let mut rendered =
+        Failure::new(status, &reason, format!("{what}: there is no such page or form here"))
+            .show(json, Frame::default());
+    // Keep the `Allow` header, which lists the supported methods.
+    let kept = response.headers().iter().filter(|(name, _)| *name == http::header::ALLOW);
+    rendered.headers_mut().extend(kept.map(|(name, value)| (name.clone(), value.clone())));
+    rendered
+}
+
+/// Returns an error for a request that must not be served: a prefetch, or a request for another
+/// host name.
+fn reject_request(portal: &Portal, headers: &HeaderMap) -> Option<Failure> {
+    let purpose = headers.get("sec-purpose").and_then(|purpose| purpose.to_str().ok());
+    if purpose.is_some_and(|purpose| purpose.contains("prefetch")) {
+        // A search is audited, and a login can be completed only once.
+        let message = "prefetching is not supported";
+        return Some(Failure::new(StatusCode::SERVICE_UNAVAILABLE, "PREFETCH", message));
+    }
+    let host = headers.get(HOST).and_then(|host| host.to_str().ok()).unwrap_or_default();
+    let own = portal.url.strip_prefix("https://").unwrap_or_default();
+    (!host.eq_ignore_ascii_case(own)).then(|| {
+        let message = format!("this portal has one address: {}", portal.url);
+        Failure::new(StatusCode::MISDIRECTED_REQUEST, "OTHER_HOST", message)
+    })
+}

@@ -1,0 +1,245 @@
+//! Portal responses: HTML for browsers, JSON for programs, and errors in both forms.
+
+use std::sync::Arc;
+
+use askama::Template;
+use axum::Json;
+use axum::body::Bytes;
+use axum::extract::State;
+use axum::response::{Html, IntoResponse, Redirect, Response};
+use holdfast_client::{ErrorKind, Refusal};
+use holdfast_core::domain::{Actor, FieldError};
+use http::header::{CACHE_CONTROL, CONTENT_TYPE, RETRY_AFTER};
+use http::{HeaderValue, StatusCode};
+use serde::Serialize;
+use tonic::{Code, Status};
+
+use super::Portal;
+use super::frame::Frame;
+use super::person::PortalUser;
+use super::words::Translation;
+
+/// `Cache-Control` value for static assets. It limits how long a browser keeps a stylesheet or
+/// script that a newer server may have changed.
+const ASSET_CACHE_CONTROL: HeaderValue = HeaderValue::from_static("public, max-age=600");
+
+/// The next action that an error page offers.
+#[derive(Debug, Clone)]
+pub(super) enum NextAction {
+    /// Link to the search or start page.
+    Home,
+    /// Link to the login, which returns to this path.
+    LogIn(String),
+    /// Redirect to the login immediately, returning to this path.
+    RedirectToLogin(String),
+    /// Load the login through a `Refresh` header, returning to this path. Used for requests from a
+    /// portal page.
+    RefreshLogin(String),
+    /// Link to this path, which shows this server's possibly stale state.
+    Stale(String),
+    /// Resend the request, to another server if there is one.
+    Retry(Box<Retry>),
+}
+
+/// A failed request, in the form in which the retry page sends it again.
+#[derive(Debug, Clone)]
+pub(super) struct Retry {
+    /// Path and query.
+    pub(super) target: String,
+    /// The submitted form; `None` for a GET request.
+    pub(super) fields: Option<Vec<(String, String)>>,
+    /// Language tag and texts of the page.
+    pub(super) language: &'static (&'static str, Translation),
+    /// Whether the page links to the reports, which need no majority.
+    pub(super) links_reports: bool,
+}
+
+/// A failed request. [`super::middleware::wrap_request`] renders it as a page or as JSON.
+#[derive(Debug, Clone)]
+pub(super) struct Failure {
+    pub(super) status: StatusCode,
+    /// The reason in UPPER_SNAKE, as listed in `docs/reference/errors.md`.
+    pub(super) reason: String,
+    pub(super) message: String,
+    pub(super) retry_after_s: Option<u64>,
+    pub(super) next: NextAction,
+}
+
+#[derive(Template)]
+#[template(path = "failure.html")]
+struct FailurePage<'a> {
+    frame: Frame,
+    failure: &'a Failure,
+    next: &'a str,
+    link: &'a str,
+}
+
+#[derive(Template)]
+#[template(path = "again.html")]
+struct RetryPage<'a> {
+    frame: Frame,
+    failure: &'a Failure,
+    retry: &'a Retry,
+}
+
+#[derive(Serialize)]
+struct FailureView<'a> {
+    reason: &'a str,
+    message: &'a str,
+}
+
+/// Returns the URL of a login that returns to `back_to`.
+fn login_url(back_to: &str) -> String {
+    let mut query = form_urlencoded::Serializer::new(String::new());
+    format!("/login?{}", query.append_pair("to", back_to).finish())
+}
+
+impl Failure {
+    pub(super) fn new(status: StatusCode, reason: &str, message: impl Into<String>) -> Self {
+        let (reason, message) = (reason.to_owned(), message.into());
+        Self { status, reason, message, retry_after_s: None, next: NextAction::Home }
+    }
+
+    /// Creates a 401 error that asks the user to log in.
+    pub(super) fn log_in(next: NextAction, message: &str) -> Self {
+        Self { next, ..Self::new(StatusCode::UNAUTHORIZED, "NOT_LOGGED_IN", message) }
+    }
+
+    fn title(&self) -> &'static str {
+        match self.next {
+            NextAction::RefreshLogin(_) => "One moment",
+            _ if self.status.is_success() => "Done",
+            _ if self.reason == "ROLE_MISSING" => "Your roles don't include this",
+            _ => "That didn't work",
+        }
+    }
+
+    /// If the error is a 503 (no quorum), offers `path`, which serves this server's local state
+    /// instead.
+    pub(super) fn or_stale(mut self, path: String) -> Self {
+        if self.status == StatusCode::SERVICE_UNAVAILABLE {
+            self.next = NextAction::Stale(path);
+        }
+        self
+    }
+
+    /// Rewrites an authorisation error to address the user directly. If a role is missing, adds who
+    /// can grant it.
+    pub(super) fn address_user(&mut self, actor: &Actor) {
+        let Some(rest) = self.message.strip_prefix(&format!("{actor} may not ")) else { return };
+        let who_grants = match actor {
+            _ if self.reason != "ROLE_MISSING" => "",
+            Actor::Oidc(_) => {
+                ". Your roles come from your groups at your identity provider. Ask the administrator of those groups, then log out and in again."
+            }
+            _ => ". An administrator can grant it: holdfast grant add NAME ROLE.",
+        };
+        self.message = format!("You may not {rest}{who_grants}");
+    }
+
+    fn html(&self, frame: Frame) -> Response {
+        let (next, link) = match &self.next {
+            NextAction::Retry(retry) => return page(&RetryPage { frame, failure: self, retry }),
+            NextAction::Home if frame.who.is_empty() || frame.finds_keys => {
+                ("Search for a key", "/".to_owned())
+            }
+            NextAction::Home => ("Start page", frame.home().to_owned()),
+            NextAction::LogIn(path)
+            | NextAction::RedirectToLogin(path)
+            | NextAction::RefreshLogin(path) => ("Log in", login_url(path)),
+            NextAction::Stale(path) => ("Show what this server has", path.clone()),
+        };
+        page(&FailurePage { frame, failure: self, next, link: &link })
+    }
+
+    /// Renders the error as JSON, or as a page with the user's menu if the user is known.
+    pub(super) fn show(&self, json: bool, frame: Frame) -> Response {
+        let Self { reason, message, .. } = self;
+        if let (NextAction::RedirectToLogin(path), false) = (&self.next, json) {
+            return Redirect::to(&login_url(path)).into_response();
+        }
+        let mut response = if json {
+            Json(serde_json::json!({ "error": FailureView { reason, message } })).into_response()
+        } else {
+            self.html(frame)
+        };
+        if let (NextAction::RefreshLogin(path), false) = (&self.next, json)
+            && let Ok(at) = HeaderValue::try_from(format!("0;url={}", login_url(path)))
+        {
+            response.headers_mut().insert("refresh", at);
+        }
+        *response.status_mut() = self.status;
+        if let Some(seconds) = self.retry_after_s {
+            response.headers_mut().insert(RETRY_AFTER, seconds.into());
+        }
+        response
+    }
+}
+
+impl From<Status> for Failure {
+    fn from(status: Status) -> Self {
+        let refusal = Refusal::from_status(&status);
+        let code = match refusal.kind {
+            _ if status.code() == Code::Unauthenticated => StatusCode::UNAUTHORIZED,
+            ErrorKind::Unavailable => StatusCode::SERVICE_UNAVAILABLE,
+            ErrorKind::NotFound => StatusCode::NOT_FOUND,
+            ErrorKind::Denied => StatusCode::FORBIDDEN,
+            ErrorKind::Conflict => StatusCode::CONFLICT,
+            ErrorKind::Invalid => StatusCode::BAD_REQUEST,
+            ErrorKind::Exhausted => StatusCode::TOO_MANY_REQUESTS,
+            ErrorKind::Integrity | ErrorKind::Internal => StatusCode::INTERNAL_SERVER_ERROR,
+        };
+        let retry_after_s = refusal.retry_after.map(|after| after.as_secs().max(1));
+        Self { retry_after_s, ..Self::new(code, &refusal.reason, refusal.message) }
+    }
+}
+
+impl From<FieldError> for Failure {
+    fn from(error: FieldError) -> Self {
+        Self::new(StatusCode::BAD_REQUEST, "INVALID_FIELD", error.to_string())
+    }
+}
+
+impl IntoResponse for Failure {
+    fn into_response(self) -> Response {
+        let mut response = self.status.into_response();
+        response.extensions_mut().insert(self);
+        response
+    }
+}
+
+/// The result of a request handler.
+pub(super) type HandlerResult = Result<Response, Failure>;
+
+/// Renders a template as HTML, or serialises it as JSON if the client asked for JSON.
+pub(super) fn show(person: &PortalUser, content: &(impl Template + Serialize)) -> Response {
+    if person.json { Json(content).into_response() } else { page(content) }
+}
+
+/// Renders a template as HTML.
+pub(super) fn page(template: &impl Template) -> Response {
+    match template.render() {
+        Ok(text) => Html(text).into_response(),
+        Err(error) => {
+            tracing::error!(%error, event = "portal.render_failed", "failed to render a portal page");
+            StatusCode::INTERNAL_SERVER_ERROR.into_response()
+        }
+    }
+}
+
+pub(super) async fn style(State(portal): State<Arc<Portal>>) -> Response {
+    asset(HeaderValue::from_static("text/css; charset=utf-8"), portal.branding.style.clone())
+}
+
+pub(super) async fn script() -> Response {
+    let script = Bytes::from_static(include_bytes!("assets/portal.js"));
+    asset(HeaderValue::from_static("text/javascript; charset=utf-8"), script)
+}
+
+pub(super) async fn logo(State(portal): State<Arc<Portal>>) -> Response {
+    asset(portal.branding.kind.clone(), portal.branding.logo.clone())
+}
+
+fn asset(kind: HeaderValue, bytes: Bytes) -> Response {
+    ([(CONTENT_TYPE, kind), (CACHE_CONTROL, ASSET_CACHE_CONTROL)], bytes).into_response()
+}

@@ -1,0 +1,214 @@
+//! Rate limits on how much one device, or the holder of one enrolment token, may store permanently.
+//!
+//! Keys and audit records are never deleted, so a single certificate could otherwise fill the disks
+//! of all servers. Each server counts independently and only since it started: the limit protects
+//! disk space, not secrets, and costs no Raft log entry.
+
+use std::collections::BTreeMap;
+use std::sync::atomic::{AtomicU64, Ordering};
+use std::time::Duration;
+
+use holdfast_core::domain::{Actor, DeviceId, TokenId, limits};
+use parking_lot::Mutex;
+use tokio::time::Instant;
+
+/// Reason code for a call that was refused by the rate limit.
+pub const TOO_MANY_RECORDS: &str = "TOO_MANY_RECORDS";
+const DAY: Duration = Duration::from_secs(24 * 3600);
+/// Minimum number of tracked sources before a sweep for expired entries is worthwhile.
+const MIN_ENTRIES_FOR_EVICTION: usize = 1024;
+
+/// The rate-limit key: the party that a stored record is charged to.
+#[derive(Debug, Clone, PartialEq, Eq, PartialOrd, Ord)]
+pub(super) enum RateLimitKey {
+    /// A device that authenticated with its certificate.
+    Device(DeviceId),
+    /// The holder of an enrolment token that admits no device, or not the requested device.
+    Token(TokenId),
+    /// A user. Charged for refused calls and for self-service key requests.
+    User(Actor),
+    /// A user's portal logins. Counted separately, so that they do not use up self-service key
+    /// requests.
+    Logins(Actor),
+}
+
+impl RateLimitKey {
+    /// Returns the rate-limit key charged for auditing this actor's refused calls. Nodes are exempt
+    /// (`None`).
+    pub(super) fn for_refusals(actor: &Actor) -> Option<Self> {
+        match actor {
+            Actor::Node(_) => None,
+            Actor::Agent(device) => Some(Self::Device(*device)),
+            Actor::Operator(_) | Actor::Oidc(_) => Some(Self::User(actor.clone())),
+        }
+    }
+}
+
+/// Per-source rate limiter (GCRA): allows a burst of `whole` / `each` requests, then one per
+/// `each`.
+#[derive(Debug)]
+pub(super) struct RateLimiter {
+    /// The time that one request consumes (the emission interval).
+    interval: Duration,
+    /// The time in which an exhausted budget refills completely.
+    window: Duration,
+    state: Mutex<LimiterState>,
+    refused: AtomicU64,
+}
+
+#[derive(Debug, Default)]
+struct LimiterState {
+    /// When each source's budget is full again. A source without an entry has its full budget.
+    full_at: BTreeMap<RateLimitKey, Instant>,
+    /// The number of entries at which those with a full budget are next evicted.
+    evict_at_len: usize,
+}
+
+impl RateLimiter {
+    /// Creates a limiter for `per_day` records per day (at least one), all of which may be used in
+    /// one burst.
+    pub(super) fn for_records(per_day: u64) -> Self {
+        Self::new(interval_for_daily_rate(per_day), DAY)
+    }
+
+    /// Creates a limiter for the compliance reports of a source that may store `per_day` records per
+    /// day. The burst size is the same, but the daily rate is higher.
+    pub(super) fn for_reports(per_day: u64) -> Self {
+        let interval = interval_for_daily_rate(per_day.saturating_mul(limits::REPORTS_PER_RECORD));
+        let burst = u32::try_from(per_day.max(1)).unwrap_or(u32::MAX);
+        Self::new(interval, interval.saturating_mul(burst))
+    }
+
+    fn new(interval: Duration, window: Duration) -> Self {
+        Self { interval, window, state: Mutex::default(), refused: AtomicU64::new(0) }
+    }
+
+    /// Reserves capacity for one record. The caller refunds it only if it is certain that nothing
+    /// was stored, so a call that the client cancels still counts.
+    ///
+    /// # Errors
+    /// Returns the time until the next record is allowed if the budget is exhausted.
+    pub(super) fn reserve(&self, source: RateLimitKey) -> Result<Reservation<'_>, Duration> {
+        let claimed = self.reserve_uncounted(source);
+        if claimed.is_err() {
+            self.refused.fetch_add(1, Ordering::Relaxed);
+        }
+        claimed
+    }
+
+    /// Like [`Self::reserve`], but does not count a failure. For use where an exhausted budget does
+    /// not cause a call to be refused.
+    pub(super) fn reserve_uncounted(
+        &self,
+        source: RateLimitKey,
+    ) -> Result<Reservation<'_>, Duration> {
+        let now = Instant::now();
+        let mut state = self.state.lock();
+        if state.full_at.len() >= state.evict_at_len.max(MIN_ENTRIES_FOR_EVICTION) {
+            state.full_at.retain(|_, at| *at > now);
+            state.evict_at_len = state.full_at.len().saturating_mul(2);
+        }
+        let full_at = state.full_at.get(&source).copied().unwrap_or(now).max(now) + self.interval;
+        let wait = full_at.duration_since(now).saturating_sub(self.window);
+        if !wait.is_zero() {
+            return Err(wait);
+        }
+        state.full_at.insert(source.clone(), full_at);
+        Ok(Reservation { limiter: self, source })
+    }
+
+    /// Returns the number of refused reservations.
+    pub(super) fn refused(&self) -> u64 {
+        self.refused.load(Ordering::Relaxed)
+    }
+}
+
+/// Returns one day divided by `number`. Zero is treated as one.
+fn interval_for_daily_rate(number: u64) -> Duration {
+    let day = u64::try_from(DAY.as_micros()).unwrap_or(u64::MAX);
+    Duration::from_micros(day / number.max(1))
+}
+
+/// Reserved capacity for one record.
+#[must_use]
+#[derive(Debug)]
+pub(super) struct Reservation<'a> {
+    limiter: &'a RateLimiter,
+    source: RateLimitKey,
+}
+
+impl Reservation<'_> {
+    /// Refunds the reservation because nothing was stored.
+    pub(super) fn refund(self) {
+        let Self { limiter, source } = self;
+        if let Some(full_at) = limiter.state.lock().full_at.get_mut(&source) {
+            *full_at -= limiter.interval;
+        }
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    const HOUR: Duration = Duration::from_secs(3600);
+
+    fn device(n: u16) -> RateLimitKey {
+        let mut id = [0; 16];
+        id[..2].copy_from_slice(&n.to_be_bytes());
+        RateLimitKey::Device(DeviceId::from_bytes(id))
+    }
+
+    #[tokio::test(start_paused = true)]
+    async fn daily_budget_allows_a_burst_and_refills_gradually() {
+        let limiter = RateLimiter::for_records(24);
+        for _ in 0..24 {
+            drop(limiter.reserve(device(1)).unwrap());
+        }
+        assert_eq!(limiter.reserve(device(1)).unwrap_err(), HOUR);
+        tokio::time::advance(HOUR / 2).await;
+        assert_eq!(limiter.reserve(device(1)).unwrap_err(), HOUR / 2);
+        tokio::time::advance(HOUR / 2).await;
+        drop(limiter.reserve(device(1)).unwrap());
+        assert_eq!(limiter.reserve(device(1)).unwrap_err(), HOUR);
+        tokio::time::advance(100 * HOUR).await;
+        for _ in 0..24 {
+            drop(limiter.reserve(device(1)).unwrap());
+        }
+        limiter.reserve(device(1)).unwrap_err();
+    }
+
+    #[tokio::test(start_paused = true)]
+    async fn refund_restores_budget_and_sources_are_independent() {
+        let limiter = RateLimiter::for_records(1);
+        limiter.reserve(device(1)).unwrap().refund();
+        drop(limiter.reserve(device(1)).unwrap());
+        limiter.reserve(device(1)).unwrap_err();
+        assert_eq!(limiter.refused(), 1);
+        drop(limiter.reserve(device(2)).unwrap());
+        drop(limiter.reserve(RateLimitKey::Token(TokenId::from_bytes([0; 16]))).unwrap());
+    }
+
+    #[tokio::test(start_paused = true)]
+    async fn reports_refill_twenty_times_faster_with_the_same_burst() {
+        let limiter = RateLimiter::for_reports(24);
+        for _ in 0..24 {
+            drop(limiter.reserve(device(1)).unwrap());
+        }
+        assert_eq!(limiter.reserve(device(1)).unwrap_err(), HOUR / 20);
+        tokio::time::advance(HOUR / 20).await;
+        drop(limiter.reserve(device(1)).unwrap());
+        limiter.reserve(device(1)).unwrap_err();
+    }
+
+    #[tokio::test(start_paused = true)]
+    async fn sources_with_a_full_budget_are_evicted() {
+        let limiter = RateLimiter::for_records(24);
+        for n in 0..1024 {
+            drop(limiter.reserve(device(n)).unwrap());
+        }
+        tokio::time::advance(2 * HOUR).await;
+        drop(limiter.reserve(device(2000)).unwrap());
+        assert_eq!(limiter.state.lock().full_at.len(), 1);
+    }
+}

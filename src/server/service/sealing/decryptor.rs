@@ -1,0 +1,68 @@
+//! The trait for decrypting stored keys.
+
+use holdfast_core::crypto::{
+    AgentCaSigner, Binding, CryptoError, EscrowPublicKey, Part, Secret, UnlockedKeyring, system_rng,
+};
+use holdfast_core::domain::{Epoch, Sealed};
+
+/// Decrypts data that was encrypted to the cluster's escrow key.
+pub trait KeyDecryptor: Send + Sync + 'static {
+    /// Decrypts `sealed`.
+    ///
+    /// # Errors
+    /// Fails if it was encrypted to another key, has a different binding, or was modified.
+    fn open(&self, binding: &Binding, part: Part, sealed: &Sealed) -> Result<Secret, CryptoError>;
+
+    /// Returns true if the private key of `epoch` is available.
+    fn has_epoch(&self, epoch: Epoch) -> bool;
+
+    /// Returns true if a test value encrypted to `key` can be decrypted.
+    fn opens_to(&self, key: &EscrowPublicKey) -> bool;
+
+    /// Re-encrypts `sealed` to another escrow key of the same cluster without exposing the
+    /// plaintext.
+    ///
+    /// # Errors
+    /// Fails like [`KeyDecryptor::open`], or if data encrypted to the new key cannot be decrypted here.
+    fn reseal(
+        &self,
+        to: &EscrowPublicKey,
+        binding: &Binding,
+        part: Part,
+        sealed: &Sealed,
+    ) -> Result<Sealed, CryptoError>;
+
+    /// Returns the CA that signs device certificates, if there is one.
+    ///
+    /// # Errors
+    /// Returns the reason why the CA could not be unlocked.
+    fn agent_ca(&self) -> Result<Option<&AgentCaSigner>, &CryptoError>;
+}
+
+impl KeyDecryptor for UnlockedKeyring {
+    fn open(&self, binding: &Binding, part: Part, sealed: &Sealed) -> Result<Secret, CryptoError> {
+        Self::open(self, binding, part, sealed)
+    }
+
+    fn has_epoch(&self, epoch: Epoch) -> bool {
+        Self::has_epoch(self, epoch)
+    }
+
+    fn opens_to(&self, key: &EscrowPublicKey) -> bool {
+        Self::can_decrypt_for(self, key, &mut system_rng())
+    }
+
+    fn reseal(
+        &self,
+        to: &EscrowPublicKey,
+        binding: &Binding,
+        part: Part,
+        sealed: &Sealed,
+    ) -> Result<Sealed, CryptoError> {
+        Self::reseal(self, to, binding, part, sealed, &mut system_rng())
+    }
+
+    fn agent_ca(&self) -> Result<Option<&AgentCaSigner>, &CryptoError> {
+        Self::agent_ca(self)
+    }
+}

@@ -1,0 +1,310 @@
+//! Tests the complete permission matrix over mTLS: every RPC that the server offers, for every kind
+//! of caller.
+
+use std::collections::BTreeSet;
+use std::fmt::{self, Write as _};
+
+use bytes::Bytes;
+use holdfast_core::domain::{AuditAction, DeviceId, Role};
+use prost::Message;
+use tonic::Status;
+use tonic::codec::Streaming;
+use tonic_prost::ProstCodec;
+
+use super::*;
+use crate::grpc::{method_names, public_descriptors};
+use crate::service::tests::harness::records;
+
+/// A device other than the caller's.
+const OTHER: DeviceId = DeviceId::from_bytes([0xd2; 16]);
+
+/// The letter for each role in the matrix, in the order of `Role::ALL`.
+const MARKS: [char; 6] = ['H', 'A', 'R', 'U', 'X', 'M'];
+
+/// The error reasons that mean that the caller is not authorised.
+const REFUSALS: [&str; 5] =
+    ["ROLE_MISSING", "NOT_AN_AGENT", "NOT_AN_OPERATOR", "NOT_A_PERSON", "FOREIGN_DEVICE"];
+
+/// The expected permissions. The columns are the callers: each role on its own, a user without a
+/// role, the device's agent, and another agent. A dot is a refusal. A dash is an RPC that this port
+/// does not serve at all.
+const MATRIX: &str = "\
+AdminService/AddDeviceToGroup         . . . . X . . . .
+AdminService/AllowCertificate         . . . . X . . . .
+AdminService/ConfirmRestore           . . . . X . . . .
+AdminService/DenyCertificate          . . . . X . . . .
+AdminService/GetDevice                H A R . X . . . .
+AdminService/GrantRole                . . . . X . . . .
+AdminService/JoinDevice               . . . . X . . . .
+AdminService/ListDenials              . . . U X . . . .
+AdminService/ListDeviceGroups         H A R . X . . . .
+AdminService/ListDevices              H A R . X . . . .
+AdminService/ListGrants               . . . U X . . . .
+AdminService/ListNamesakes            . . . . X . . . .
+AdminService/OrderRotation            . . . . X . . . .
+AdminService/RemoveDeviceFromGroup    . . . . X . . . .
+AdminService/RevokeRole               . . . . X . . . .
+AdminService/UnjoinDevice             . . . . X . . . .
+AuditService/GetHead                  . . . U . . . . .
+AuditService/ListRecords              . . . U . . . . .
+BackupService/CreateBackup            . . . . X . . . .
+CertificateService/CreateAgentCa      . . . . X . . . .
+CertificateService/IssueToken         . . . . X . . . .
+CertificateService/ListAgentCas       . . . U X . . . .
+CertificateService/ListTokens         . . . U X . . . .
+CertificateService/RenewCertificate   . . . . . . . a o
+CertificateService/RevokeToken        . . . . X . . . .
+ChangeService/ApproveChange           . . . . X . . . .
+ChangeService/CancelChange            . . . . X . . . .
+ChangeService/ListChanges             . . . U X . . . .
+ClusterService/AddLearner             . . . . X . . . .
+ClusterService/AdmitNode              . . . . X . . . .
+ClusterService/GetStatus              H A R U X . . . .
+ClusterService/InitCluster            H A R U X M n . .
+ClusterService/PromoteNode            . . . . X . . . .
+ClusterService/RemoveNode             . . . . X . . . .
+ClusterService/TransferLeadership     . . . . X . . . .
+ComplianceService/ReportCompliance    . . . . . . . a .
+DisclosureService/ConfirmMassRecovery . . . . X . . . .
+DisclosureService/DecideApproval      . A . . X . . . .
+DisclosureService/EndMassRecovery     . . . . X . . . .
+DisclosureService/GetDisclosureStatus H A R U X . . . .
+DisclosureService/ListApprovals       H A . U X . . . .
+DisclosureService/ProposeMassRecovery . . . . X . . . .
+DisclosureService/RequestApproval     H A . . . . . . .
+DisclosureService/SetDisclosurePolicy . . . . X . . . .
+EnrolmentService/Enrol                - - - - - - - - -
+EscrowService/EscrowRecoveryKey       . . . . . M . a .
+EscrowService/GetEscrowKey            . . . . . M . a o
+EscrowService/ImportKeys              . . . . . M . . .
+OperatorService/GetSealStatus         H A R U X . . . .
+OperatorService/GiveShare             H A R U X . . . .
+OperatorService/RekeyRootKey          . . . . X . . . .
+OperatorService/RenewEscrowSigner     . . . . X . . . .
+OperatorService/ResealKeys            . . . . X . . . .
+OperatorService/RotateEscrowKey       . . . . X . . . .
+OperatorService/SealCluster           . . . . X . . . .
+OperatorService/UnsealCluster         . . . . X . . . .
+PolicyService/DecideExemption         . . . . X . . . .
+PolicyService/ListCompliancePolicies  H A R . X . . . .
+PolicyService/ListExemptions          H A R . X . . . .
+PolicyService/RequestExemption        H A . . X . . a .
+PolicyService/SetCompliancePolicy     . . . . X . . . .
+RecoveryService/DiscloseKey           H A . . . . . . .
+RecoveryService/DiscloseOwnKey        . . . . . . . . .
+RecoveryService/FindKeys              H A . . . . . . .
+RecoveryService/ListKeys              H A R . X . . . .
+RecoveryService/ListOwnKeys           . . . . . . . . .
+RecoveryService/ListReasons           H A R U X . . . .
+ReportService/ExportReports           H A R . X . . . .
+ReportService/RunRecoveryAudit        . . . U . . . . .
+ReportService/RunReport               H A R . X . . . .
+";
+
+pub(super) trait Raw {
+    fn raw(&self) -> Bytes;
+}
+
+impl<M: Message> Raw for M {
+    fn raw(&self) -> Bytes {
+        self.encode_to_vec().into()
+    }
+}
+
+/// A response message whose fields are ignored.
+#[derive(Clone, PartialEq, prost::Message)]
+struct Any {}
+
+/// Calls an RPC by name. A unary response is read as a stream of one message.
+pub(super) async fn call(channel: Channel, rpc: &str, bytes: Bytes) -> Result<(), Status> {
+    call_with(channel, None, rpc, bytes).await
+}
+
+/// Like `call`, with an optional access token.
+pub(super) async fn call_with(
+    channel: Channel,
+    token: Option<&str>,
+    rpc: &str,
+    bytes: Bytes,
+) -> Result<(), Status> {
+    let mut request = Request::new(bytes);
+    if let Some(token) = token {
+        let value = format!("Bearer {token}").parse().unwrap();
+        request.metadata_mut().insert("authorization", value);
+    }
+    let mut grpc = tonic::client::Grpc::new(channel);
+    grpc.ready().await.unwrap();
+    let path = format!("/holdfast.v1.{rpc}").parse().unwrap();
+    let codec = RawRequest;
+    let mut answers: Streaming<Any> =
+        grpc.server_streaming(request, path, codec).await?.into_inner();
+    while answers.message().await?.is_some() {}
+    Ok(())
+}
+
+/// A codec that sends raw bytes and decodes protobuf.
+#[derive(Debug, Clone, Copy, Default)]
+struct RawRequest;
+
+impl tonic::codec::Codec for RawRequest {
+    type Encode = Bytes;
+    type Decode = Any;
+    type Encoder = Self;
+    type Decoder = <ProstCodec<Any, Any> as tonic::codec::Codec>::Decoder;
+
+    fn encoder(&mut self) -> Self {
+        Self
+    }
+
+    fn decoder(&mut self) -> Self::Decoder {
+        ProstCodec::<Any, Any>::default().decoder()
+    }
+}
+
+impl tonic::codec::Encoder for RawRequest {
+    type Item = Bytes;
+    type Error = Status;
+
+    fn encode(&mut self, item: Bytes, out: &mut tonic::codec::EncodeBuf<'_>) -> Result<(), Status> {
+        bytes::BufMut::put(out, item);
+        Ok(())
+    }
+}
+
+/// Returns the RPCs that have a line in the matrix.
+fn named_in_matrix() -> BTreeSet<String> {
+    MATRIX.lines().map(|line| line.split(' ').next().unwrap().to_owned()).collect()
+}
+
+pub(super) fn offered() -> BTreeSet<String> {
+    let names = method_names(&public_descriptors().unwrap());
+    names.iter().map(|name| name.strip_prefix("holdfast.v1.").unwrap().to_owned()).collect()
+}
+
+#[test]
+fn every_public_rpc_has_a_line_in_the_permission_matrix() {
+    assert_eq!(offered(), named_in_matrix());
+}
+
+#[tokio::test]
+async fn each_rpc_admits_exactly_its_permitted_callers_over_mtls() {
+    let running = TestServer::start(100).await;
+    let mut callers = Vec::new();
+    for ((n, role), mark) in (60..).zip(Role::ALL).zip(MARKS) {
+        running.bench.grant(n, role.as_str(), role).await;
+        let channel = running.connect(&running.operators, &operator(role.as_str())).await;
+        callers.push((mark, channel, None));
+    }
+    let nobody = running.connect(&running.operators, &operator("nobody")).await;
+    callers.push(('n', nobody, None));
+    callers.push(('a', running.agent().await, None));
+    let other = running.connect(&running.agents, &Actor::Agent(OTHER)).await;
+    callers.push(('o', other, None));
+    let table = found(&running, &callers).await;
+    assert_eq!(Table(&table), Table(MATRIX));
+
+    // The server audits its refusals at shutdown at the latest.
+    let bench = running.stop().await.0.started_again().await;
+    let mut actors: Vec<_> = Role::ALL.iter().map(|role| operator(role.as_str())).collect();
+    actors.extend([operator("nobody"), Actor::Agent(DEVICE), Actor::Agent(OTHER)]);
+    let recorded = refused(&bench);
+    for line in table.lines() {
+        let method = line.split([' ', '/']).nth(1).unwrap();
+        let what = format!("{method} at node/1");
+        for (column, actor) in actors.iter().enumerate() {
+            let refused = line.as_bytes()[38 + 2 * column] == b'.';
+            let found = recorded.contains(&(actor.clone(), what.clone()));
+            assert_eq!(found, refused, "{method} by {actor}");
+        }
+    }
+}
+
+/// Returns the actor and the detail of every authorisation refusal in the audit log.
+fn refused(bench: &Bench) -> BTreeSet<(Actor, String)> {
+    let view = bench.node.state_store();
+    let records = holdfast_state::query::audit_records(view, 0, u64::MAX, usize::MAX).unwrap();
+    let refusals = records.into_iter().filter(|record| {
+        record.action == AuditAction::Refuse && REFUSALS.contains(&record.outcome.as_str())
+    });
+    refusals.map(|record| (record.actor.unwrap(), record.detail.to_string())).collect()
+}
+
+#[tokio::test]
+async fn token_users_have_the_permissions_of_certificate_users_by_role() {
+    let (running, provider) = super::oidc::running().await;
+    let channel = running.connect_anonymously(running.port).await.unwrap();
+    // The last role, which imports keys, requires a certificate.
+    let roles = Role::ALL.into_iter().zip(MARKS).filter(|(role, _)| *role != Role::DataMigration);
+    let callers: Vec<_> = roles
+        .map(|(role, mark)| (mark, channel.clone(), Some(provider.token(&[role.as_str()]))))
+        .collect();
+    // Only the first columns of the matrix apply, because these callers are known only by their
+    // roles. The RPCs for a user's own keys are open to token users alone, whatever their roles.
+    let roles_only: String = MATRIX
+        .lines()
+        .map(|line| match line.contains("Own") {
+            true => format!("{:<37} H A R U X\n", line.split(' ').next().unwrap()),
+            false => format!("{}\n", &line[..35 + 2 * MARKS.len()]),
+        })
+        .collect();
+    assert_eq!(Table(&found(&running, &callers).await), Table(&roles_only));
+}
+
+/// Builds the actual permission matrix by calling every RPC as every caller.
+async fn found(running: &TestServer, callers: &[(char, Channel, Option<String>)]) -> String {
+    let mut found = String::new();
+    for rpc in offered() {
+        write!(found, "{rpc:<37}").unwrap();
+        for (mark, channel, token) in callers {
+            let bench = &running.bench;
+            let now = || (bench.staged().proposed.lock().len(), records(bench.node.state_store()));
+            let before = now();
+            let answer = call_with(channel.clone(), token.as_deref(), &rpc, request_of(&rpc)).await;
+            let mark = match answer {
+                Err(status) if status.code() == Code::PermissionDenied => {
+                    assert!(REFUSALS.contains(&reason(&status).as_str()), "{rpc} {mark}: {status}");
+                    assert!(before == now(), "{rpc} {mark}: what is refused proposes nothing");
+                    '.'
+                }
+                Err(status) if status.code() == Code::Unimplemented => '-',
+                Err(status) if passed_authorisation(&status) => *mark,
+                Err(status) => panic!("{rpc} {mark}: {status}"),
+                Ok(()) => *mark,
+            };
+            write!(found, " {mark}").unwrap();
+        }
+        found.push('\n');
+    }
+    found
+}
+
+/// Returns whether a call passed authorisation. These codes concern the request, not the caller.
+fn passed_authorisation(status: &Status) -> bool {
+    [Code::InvalidArgument, Code::FailedPrecondition, Code::NotFound].contains(&status.code())
+}
+
+/// Builds a request that sets only the device id, if it has that field. An unauthorised caller is
+/// refused before any other field is validated.
+fn request_of(rpc: &str) -> Bytes {
+    let descriptors = public_descriptors().unwrap();
+    let (_, method) = rpc.split_once('/').unwrap();
+    let mut messages = descriptors.file.iter().flat_map(|file| &file.message_type);
+    let message = messages.find(|message| message.name() == format!("{method}Request")).unwrap();
+    let device = message.field.iter().find(|field| field.name() == "device_id");
+    let mut bytes = Vec::new();
+    if let Some(field) = device {
+        let number = u32::try_from(field.number()).unwrap();
+        prost::encoding::string::encode(number, &DEVICE.to_string(), &mut bytes);
+    }
+    bytes.into()
+}
+
+/// Wrapper that prints the matrix unescaped when an assertion fails.
+#[derive(PartialEq)]
+struct Table<'a>(&'a str);
+
+impl fmt::Debug for Table<'_> {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        write!(f, "\n{}", self.0)
+    }
+}

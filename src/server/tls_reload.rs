@@ -1,0 +1,275 @@
+//! Reloads certificates, keys and CAs without a restart, when their files change and on SIGHUP.
+//!
+//! A reload is all or nothing: a certificate whose key has not been written yet changes nothing. It
+//! applies to new connections, and existing connections stay open.
+
+use std::os::unix::fs::MetadataExt as _;
+use std::sync::Arc;
+use std::sync::atomic::{AtomicBool, Ordering};
+use std::time::Duration;
+
+use holdfast_auth::Authorities;
+use holdfast_core::crypto::{Leaf, NodeSigner};
+use holdfast_core::tls::{
+    ClientCertificate, Identity, browser_port_config, client_port_config, enrolment_port_config,
+    peer_port_config,
+};
+use holdfast_replication::raft::Node;
+use parking_lot::Mutex;
+use rustls::ServerConfig;
+use rustls_pki_types::CertificateDer;
+use tokio::signal::unix::{Signal, SignalKind, signal};
+use tokio::sync::watch;
+
+use super::config::{Config, TlsPaths};
+use super::credentials::Credentials;
+use super::error::ServeError;
+
+/// Interval between checks for changed files.
+const POLL_INTERVAL: Duration = Duration::from_secs(5);
+
+/// The current TLS configurations and signer, rebuilt whenever the files are reloaded.
+#[derive(Debug)]
+pub(super) struct TlsReloader {
+    /// The CAs in use.
+    authorities: Arc<Authorities>,
+    /// The identity that the other fields were built from. The lock is held during a rebuild, so
+    /// that the newest result is published last.
+    identity: Mutex<Identity>,
+    client_port: watch::Sender<Arc<ServerConfig>>,
+    peer_port: watch::Sender<Arc<ServerConfig>>,
+    enrolment_port: watch::Sender<Arc<ServerConfig>>,
+    /// `None` without a portal.
+    portal: Option<watch::Sender<Arc<ServerConfig>>>,
+    signer: watch::Sender<Arc<NodeSigner>>,
+    leaf: watch::Sender<Leaf>,
+    failed: AtomicBool,
+}
+
+/// The TLS configurations and signer that are built from one load of the files.
+struct TlsMaterial {
+    client_port: Arc<ServerConfig>,
+    peer_port: Arc<ServerConfig>,
+    enrolment_port: Arc<ServerConfig>,
+    signer: Arc<NodeSigner>,
+    leaf: Leaf,
+}
+
+impl TlsMaterial {
+    fn build(
+        config: &Config,
+        identity: &Identity,
+        authorities: &Authorities,
+    ) -> Result<Self, ServeError> {
+        let (agent, operator) = (authorities.agent(), authorities.operator());
+        let nameless = if config.oidc.is_some() {
+            ClientCertificate::Optional
+        } else {
+            ClientCertificate::Required
+        };
+        let signer = identity.node_signer(config.cluster_id, config.node_id);
+        Ok(Self {
+            client_port: client_port_config(&agent, &operator, identity, nameless)
+                .map_err(ServeError::Identity)?,
+            peer_port: peer_port_config(&authorities.node(), identity)
+                .map_err(ServeError::Identity)?,
+            enrolment_port: enrolment_port_config(identity).map_err(ServeError::Identity)?,
+            signer: Arc::new(signer.map_err(ServeError::Identity)?),
+            leaf: identity.leaf().clone(),
+        })
+    }
+}
+
+/// Builds the portal's TLS configuration, or returns `None` without a portal. It is built
+/// separately so that a faulty portal certificate cannot lock out devices.
+fn portal_port(
+    config: &Config,
+    authorities: &Authorities,
+) -> Result<Option<Arc<ServerConfig>>, ServeError> {
+    let operator = authorities.operator();
+    let built =
+        config.portal.as_ref().map(|own| browser_port_config(&operator, (&own.cert, &own.key)));
+    built.transpose().map_err(ServeError::Portal)
+}
+
+impl TlsReloader {
+    /// Creates the reloader from the credentials that were loaded at startup.
+    ///
+    /// # Errors
+    /// Fails if the credentials cannot be used.
+    pub(super) fn new(config: &Config, credentials: &Credentials) -> Result<Self, ServeError> {
+        let Credentials { identity, authorities } = credentials;
+        let first = TlsMaterial::build(config, identity, authorities)?;
+        Ok(Self {
+            authorities: Arc::clone(authorities),
+            identity: Mutex::new(identity.clone()),
+            enrolment_port: watch::Sender::new(first.enrolment_port),
+            portal: portal_port(config, authorities)?.map(watch::Sender::new),
+            client_port: watch::Sender::new(first.client_port),
+            peer_port: watch::Sender::new(first.peer_port),
+            signer: watch::Sender::new(first.signer),
+            leaf: watch::Sender::new(first.leaf),
+            failed: AtomicBool::new(false),
+        })
+    }
+
+    pub(super) fn client_port(&self) -> watch::Receiver<Arc<ServerConfig>> {
+        self.client_port.subscribe()
+    }
+
+    pub(super) fn peer_port(&self) -> watch::Receiver<Arc<ServerConfig>> {
+        self.peer_port.subscribe()
+    }
+
+    pub(super) fn enrolment_port(&self) -> watch::Receiver<Arc<ServerConfig>> {
+        self.enrolment_port.subscribe()
+    }
+
+    pub(super) fn portal_port(&self) -> Option<watch::Receiver<Arc<ServerConfig>>> {
+        self.portal.as_ref().map(watch::Sender::subscribe)
+    }
+
+    pub(super) fn signer(&self) -> watch::Receiver<Arc<NodeSigner>> {
+        self.signer.subscribe()
+    }
+
+    /// Returns the identity in use.
+    pub(super) fn identity(&self) -> Identity {
+        self.identity.lock().clone()
+    }
+
+    /// Returns the CAs in use.
+    pub(super) fn authorities(&self) -> &Authorities {
+        &self.authorities
+    }
+
+    /// Returns the parsed fields of the certificate in use.
+    pub(super) fn leaf(&self) -> Leaf {
+        self.leaf.borrow().clone()
+    }
+
+    /// Returns whether the last reload failed, so that older certificates are still in use.
+    pub(super) fn failed(&self) -> bool {
+        self.failed.load(Ordering::Relaxed)
+    }
+
+    /// Applies newly loaded credentials, provided that all of them are usable.
+    fn apply(
+        &self,
+        config: &Config,
+        authorities: &Authorities,
+        read: &Credentials,
+    ) -> Result<(), ServeError> {
+        let mut identity = self.identity.lock();
+        TlsMaterial::build(config, &read.identity, &read.authorities)?;
+        // Replace the trusted CAs first, so that no connection is accepted whose peer cannot be
+        // identified.
+        authorities.replace(&read.authorities).map_err(ServeError::Authorities)?;
+        self.publish(TlsMaterial::build(config, &read.identity, authorities)?);
+        *identity = read.identity.clone();
+        Ok(())
+    }
+
+    /// Accepts new agent connections with certificates from `own`, the CAs that the cluster itself
+    /// created.
+    pub(super) fn set_own_agent_cas(
+        &self,
+        config: &Config,
+        authorities: &Authorities,
+        own: Vec<CertificateDer<'static>>,
+    ) -> Result<(), ServeError> {
+        let identity = self.identity.lock();
+        authorities.set_own_agents(own).map_err(ServeError::Authorities)?;
+        self.publish(TlsMaterial::build(config, &identity, authorities)?);
+        Ok(())
+    }
+
+    fn reload_portal(&self, config: &Config, authorities: &Authorities) -> Result<(), ServeError> {
+        if let (Some(port), Some(new)) = (&self.portal, portal_port(config, authorities)?) {
+            port.send_replace(new);
+        }
+        Ok(())
+    }
+
+    fn publish(&self, new: TlsMaterial) {
+        self.client_port.send_replace(new.client_port);
+        self.peer_port.send_replace(new.peer_port);
+        self.enrolment_port.send_replace(new.enrolment_port);
+        self.signer.send_replace(new.signer);
+        self.leaf.send_replace(new.leaf);
+    }
+}
+
+/// Reloads the files whenever they change or the process receives SIGHUP.
+pub(super) async fn watch(
+    renewal: Arc<TlsReloader>,
+    config: Config,
+    authorities: Arc<Authorities>,
+    node: Node,
+) {
+    let mut hangups = signal(SignalKind::hangup())
+        .inspect_err(|error| tracing::error!(%error, event = "tls.sighup_unavailable", "SIGHUP can't be received"))
+        .ok();
+    let mut tick = tokio::time::interval(POLL_INTERVAL);
+    let mut known = file_stamps(&config);
+    loop {
+        let signalled = tokio::select! {
+            _ = tick.tick() => false,
+            () = wait_for_sighup(&mut hangups) => true,
+        };
+        let now = file_stamps(&config);
+        if now == known && !signalled {
+            continue;
+        }
+        known = now;
+        let renewed = reload(&renewal, &config, &authorities, &node);
+        renewal.failed.store(renewed.is_err(), Ordering::Relaxed);
+        match renewed {
+            Ok(()) => {
+                let until = renewal.leaf().not_after;
+                tracing::info!(%until, "certificates reloaded; new connections use them");
+            }
+            Err(error) => {
+                let cause = std::error::Error::source(&error).map(ToString::to_string);
+                tracing::error!(
+                    %error,
+                    cause = cause.unwrap_or_default(),
+                    event = "tls.reload_failed", "the certificates can't be reloaded; the previous ones stay in use"
+                );
+            }
+        }
+    }
+}
+
+fn reload(
+    renewal: &TlsReloader,
+    config: &Config,
+    authorities: &Authorities,
+    node: &Node,
+) -> Result<(), ServeError> {
+    let read = Credentials::load(config)?;
+    renewal.apply(config, authorities, &read)?;
+    node.renew(authorities.node(), read.identity);
+    renewal.reload_portal(config, authorities)
+}
+
+async fn wait_for_sighup(hangups: &mut Option<Signal>) {
+    match hangups {
+        Some(hangups) => drop(hangups.recv().await),
+        None => std::future::pending().await,
+    }
+}
+
+/// File metadata that reveals a write or a replacement: inode, size and modification time.
+type FileStamp = Option<(u64, u64, i64, i64)>;
+
+fn file_stamps(config: &Config) -> Vec<FileStamp> {
+    let TlsPaths { node_ca, agent_ca, operator_ca, cert, key } = &config.tls;
+    let own = [node_ca, agent_ca, operator_ca, cert, key];
+    let portal = config.portal.iter().flat_map(|portal| [&portal.cert, &portal.key]);
+    let stamp = |path: &std::path::PathBuf| {
+        let found = std::fs::metadata(path).ok()?;
+        Some((found.ino(), found.size(), found.mtime(), found.mtime_nsec()))
+    };
+    own.into_iter().chain(portal).map(stamp).collect()
+}

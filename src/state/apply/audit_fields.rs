@@ -1,0 +1,427 @@
+//! Derives the action and fields of an audit record from a command.
+
+use holdfast_core::domain::{
+    AuditAction, AuditRecord, DeviceId, Fingerprint, KeyVersion, ProtectorId, Reason, Text,
+    TokenBinding, User, VolumeId,
+};
+
+use crate::{
+    CommandBody, DecideApproval, Disclose, DiscloseOwn, DisclosureFailed, Escrow, FindQuery,
+    NewAgentCa, ProposeMassRecovery, RequestApproval, UnsealedBy,
+};
+
+/// The fields of an audit record other than the actor, the time and the outcome.
+#[derive(Debug, Clone, Default)]
+pub(super) struct AuditFields {
+    pub(super) device: Option<DeviceId>,
+    pub(super) volume: Option<VolumeId>,
+    pub(super) protector: Option<ProtectorId>,
+    pub(super) version: KeyVersion,
+    pub(super) reason: Option<Reason>,
+    pub(super) user: Option<User>,
+    pub(super) ticket: Text,
+    pub(super) detail: Text,
+}
+
+/// Returns the audit detail of a keyring command, or empty text for any other command.
+#[expect(clippy::wildcard_enum_match_arm, reason = "the caller has matched the command")]
+fn keyring_detail(body: &CommandBody) -> Text {
+    match body {
+        CommandBody::Seal { reason } => reason.clone(),
+        CommandBody::Unseal(unseal) => detail_text(unsealed_by(&unseal.by)),
+        CommandBody::Rotate(rotate) => detail_text(format!("epoch {}", rotate.epoch.epoch)),
+        CommandBody::Reseal(reseal) => {
+            detail_text(format!("{} keys to epoch {}", reseal.keys.len(), reseal.epoch))
+        }
+        CommandBody::Rekey(rekey) => {
+            let split = rekey.shares.map_or_else(
+                || "in a file".to_owned(),
+                |set| format!("{} of {}, set {}", set.threshold(), set.shares(), set.id()),
+            );
+            detail_text(format!("root key {split}"))
+        }
+        CommandBody::RenewSigner(renew) => {
+            let new = renew.chain.first().map(|der| Fingerprint::of(der).to_string());
+            detail_text(new.unwrap_or_default())
+        }
+        _ => Text::default(),
+    }
+}
+
+/// Returns the audit detail of a disclosure-control command, or empty text for any other command.
+#[expect(clippy::wildcard_enum_match_arm, reason = "the caller has matched the command")]
+fn controls_detail(body: &CommandBody) -> Text {
+    match body {
+        CommandBody::SetDisclosurePolicy(set) => detail_text(set.policy.to_string()),
+        CommandBody::DecideApproval(decide) => detail_text(format!("approval {}", decide.approval)),
+        CommandBody::ApproveChange(id) | CommandBody::CancelChange(id) => {
+            detail_text(format!("change {id}"))
+        }
+        CommandBody::ProposeMassRecovery(propose) => detail_text(proposal_detail(propose)),
+        CommandBody::ConfirmMassRecovery(number) | CommandBody::EndMassRecovery(number) => {
+            detail_text(format!("mass recovery {number}"))
+        }
+        _ => Text::default(),
+    }
+}
+
+/// Returns the audit detail of a command about the state as a whole, or empty text for any other
+/// command.
+#[expect(clippy::wildcard_enum_match_arm, reason = "the caller has matched the command")]
+fn cluster_detail(body: &CommandBody) -> Text {
+    match body {
+        CommandBody::RaiseVersion(to) => detail_text(format!("state version {to}")),
+        CommandBody::BeginBackup => detail_text("a scheduled backup was begun".to_owned()),
+        CommandBody::FinishBackup(stored) => {
+            detail_text(format!("a scheduled backup was stored as {}", stored.name))
+        }
+        CommandBody::ConfirmRestore => {
+            detail_text("what the restore had undone was repeated".to_owned())
+        }
+        _ => Text::default(),
+    }
+}
+
+/// Returns the audit detail of an access-control command, or empty text for any other command.
+#[expect(clippy::wildcard_enum_match_arm, reason = "the caller has matched the command")]
+fn access_detail(body: &CommandBody) -> Text {
+    match body {
+        CommandBody::Bootstrap(bootstrap) => {
+            detail_text(format!("first administrator {}", bootstrap.administrator))
+        }
+        CommandBody::Grant { operator, role, reach } if reach.is_limited() => {
+            detail_text(format!("{role} to {operator} for {reach}"))
+        }
+        CommandBody::Grant { operator, role, .. } => detail_text(format!("{role} to {operator}")),
+        CommandBody::Revoke { operator, role } => detail_text(format!("{role} from {operator}")),
+        CommandBody::Deny { subject, reason } => detail_text(format!("{subject}: {reason}")),
+        CommandBody::AdmitNode { node, host, certificate } => {
+            detail_text(format!("node {node} at {host} with the certificate {certificate}"))
+        }
+        CommandBody::Allow { subject } => detail_text(subject.to_string()),
+        _ => Text::default(),
+    }
+}
+
+fn proposal_detail(propose: &ProposeMassRecovery) -> String {
+    format!("for {} min: {}", propose.duration_ms / 60_000, propose.reason)
+}
+
+impl AuditFields {
+    /// Returns the audit fields of an accepted mass recovery proposal.
+    pub(super) fn of_proposal(number: u64, propose: &ProposeMassRecovery) -> Self {
+        let detail = detail_text(format!("mass recovery {number} {}", proposal_detail(propose)));
+        Self { detail, ..Self::default() }
+    }
+
+    /// Returns the audit fields that the command body alone provides. They are used for refused
+    /// commands and for commands that need no other fields.
+    pub(super) fn of_body(body: &CommandBody) -> Self {
+        match body {
+            CommandBody::Escrow(escrow) => Self::of_escrow(escrow),
+            CommandBody::ReportCompliance(report) => {
+                Self { device: Some(report.device), ..Self::default() }
+            }
+            CommandBody::FindKeys(query) => Self::of_query(query),
+            CommandBody::Disclose(disclose) => Self::of_disclosure(disclose),
+            CommandBody::DisclosureFailed(failed) => Self::of_failure(failed),
+            CommandBody::Bootstrap(_)
+            | CommandBody::Grant { .. }
+            | CommandBody::Revoke { .. }
+            | CommandBody::Deny { .. }
+            | CommandBody::AdmitNode { .. }
+            | CommandBody::Allow { .. } => Self { detail: access_detail(body), ..Self::default() },
+            CommandBody::AuditRead { detail }
+            | CommandBody::ClusterChange { detail }
+            | CommandBody::Restore { detail, .. } => {
+                Self { detail: detail.clone(), ..Self::default() }
+            }
+            CommandBody::RaiseVersion(_)
+            | CommandBody::BeginBackup
+            | CommandBody::FinishBackup(_)
+            | CommandBody::ConfirmRestore => {
+                Self { detail: cluster_detail(body), ..Self::default() }
+            }
+            CommandBody::Seal { .. }
+            | CommandBody::Unseal(_)
+            | CommandBody::Rotate(_)
+            | CommandBody::Reseal(_)
+            | CommandBody::Rekey(_)
+            | CommandBody::RenewSigner(_) => {
+                Self { detail: keyring_detail(body), ..Self::default() }
+            }
+            CommandBody::CreateAgentCa(_)
+            | CommandBody::IssueToken(_)
+            | CommandBody::RevokeToken(_)
+            | CommandBody::Enrol(_)
+            | CommandBody::Renew(_) => Self::of_enrolment(body),
+            CommandBody::AddToGroup { device, group }
+            | CommandBody::RemoveFromGroup { device, group } => Self {
+                device: Some(*device),
+                detail: detail_text(format!("group {group}")),
+                ..Self::default()
+            },
+            CommandBody::OrderRotation { device, volume } => {
+                Self { device: Some(*device), volume: *volume, ..Self::default() }
+            }
+            CommandBody::RequestApproval(request) => Self::of_request(request),
+            CommandBody::SetDisclosurePolicy(_)
+            | CommandBody::DecideApproval(_)
+            | CommandBody::ProposeMassRecovery(_)
+            | CommandBody::ConfirmMassRecovery(_)
+            | CommandBody::ApproveChange(_)
+            | CommandBody::CancelChange(_)
+            | CommandBody::ApplyDueChanges
+            | CommandBody::EndMassRecovery(_) => {
+                Self { detail: controls_detail(body), ..Self::default() }
+            }
+            CommandBody::SetCompliancePolicy(_)
+            | CommandBody::RequestExemption(_)
+            | CommandBody::DecideExemption(_)
+            | CommandBody::NoteTotal(_) => Self::of_compliance(body),
+            CommandBody::DiscloseOwn(own) => Self::of_self_service(own),
+            CommandBody::ImportKeys(_)
+            | CommandBody::JoinDevice { .. }
+            | CommandBody::UnjoinDevice { .. } => Self::of_import(body),
+            CommandBody::NoteForwarded(_)
+            | CommandBody::KeepSession(_)
+            | CommandBody::EndSession(_) => Self::default(),
+            CommandBody::Refusals(counts) => Self {
+                detail: detail_text(format!("{} refusals", counts.len())),
+                ..Self::default()
+            },
+        }
+    }
+
+    /// Returns the audit fields of a key import command, or empty fields for any other command.
+    #[expect(clippy::wildcard_enum_match_arm, reason = "the caller has matched the command")]
+    fn of_import(body: &CommandBody) -> Self {
+        match body {
+            CommandBody::ImportKeys(keys) if keys.is_empty() => Self {
+                detail: detail_text("keys are compared with those that are here".to_owned()),
+                ..Self::default()
+            },
+            CommandBody::ImportKeys(keys) => {
+                Self { detail: detail_text(format!("{} keys", keys.len())), ..Self::default() }
+            }
+            CommandBody::JoinDevice { imported, device } => Self {
+                device: Some(*device),
+                detail: detail_text(format!("it has the keys of {imported}")),
+                ..Self::default()
+            },
+            CommandBody::UnjoinDevice { imported } => {
+                Self { device: Some(*imported), ..Self::default() }
+            }
+            _ => Self::default(),
+        }
+    }
+
+    /// Returns the audit fields of an enrolment or certificate command, or empty fields for any
+    /// other command.
+    #[expect(clippy::wildcard_enum_match_arm, reason = "the caller has matched the command")]
+    fn of_enrolment(body: &CommandBody) -> Self {
+        match body {
+            CommandBody::CreateAgentCa(NewAgentCa { ca, .. }) => Self {
+                detail: detail_text(format!("{} {}", ca.number, Fingerprint::of(&ca.certificate))),
+                ..Self::default()
+            },
+            CommandBody::IssueToken(issue) => Self {
+                device: match issue.binding {
+                    TokenBinding::Device(device) => Some(device),
+                    TokenBinding::Group { .. } => None,
+                },
+                detail: detail_text(format!("{} for {}", issue.id, issue.binding)),
+                ..Self::default()
+            },
+            CommandBody::RevokeToken(token) => {
+                Self { detail: detail_text(token.to_string()), ..Self::default() }
+            }
+            CommandBody::Enrol(enrol) => Self {
+                device: Some(enrol.device),
+                detail: detail_text(format!("with token {}", enrol.token)),
+                ..Self::default()
+            },
+            CommandBody::Renew(renew) => Self { device: Some(renew.device), ..Self::default() },
+            _ => Self::default(),
+        }
+    }
+
+    /// Returns the audit fields of a compliance command, or empty fields for any other command.
+    #[expect(clippy::wildcard_enum_match_arm, reason = "the caller has matched the command")]
+    fn of_compliance(body: &CommandBody) -> Self {
+        let with_detail = |detail| Self { detail: detail_text(detail), ..Self::default() };
+        match body {
+            CommandBody::RequestExemption(request) => Self {
+                device: request.device,
+                user: Some(request.user.clone()),
+                detail: request.reason.clone(),
+                ..Self::default()
+            },
+            CommandBody::DecideExemption(decide) => Self {
+                user: Some(decide.user.clone()),
+                ticket: decide.reason.clone(),
+                ..match decide.approve {
+                    true => with_detail(format!("for {} days", decide.days)),
+                    false => Self::default(),
+                }
+            },
+            CommandBody::SetCompliancePolicy(set) => {
+                with_detail(format!("in the place of version {}", set.replaces))
+            }
+            CommandBody::NoteTotal(total) => with_detail(format!("total of day {}", total.day)),
+            _ => Self::default(),
+        }
+    }
+
+    fn of_escrow(escrow: &Escrow) -> Self {
+        Self {
+            device: Some(escrow.device),
+            volume: Some(escrow.volume),
+            protector: Some(escrow.protector),
+            detail: detail_text(format!("expected version {}", escrow.expected_version)),
+            ..Self::default()
+        }
+    }
+
+    fn of_self_service(own: &DiscloseOwn) -> Self {
+        Self {
+            protector: Some(own.protector),
+            reason: Some(own.reason.clone()),
+            detail: detail_text(AuditRecord::SELF_SERVICE.to_owned()),
+            ..Self::default()
+        }
+    }
+
+    fn of_disclosure(disclose: &Disclose) -> Self {
+        let approval = disclose.approval.map(|id| detail_text(format!("approval {id}")));
+        Self {
+            protector: Some(disclose.protector),
+            version: disclose.version,
+            reason: Some(disclose.reason.clone()),
+            user: disclose.user.clone(),
+            ticket: disclose.ticket.clone(),
+            detail: approval.unwrap_or_default(),
+            ..Self::default()
+        }
+    }
+
+    fn of_failure(failed: &DisclosureFailed) -> Self {
+        Self {
+            protector: Some(failed.key.protector),
+            version: failed.key.version,
+            detail: detail_text(format!(
+                "the key of record {} did not open: nobody got it",
+                failed.record
+            )),
+            ..Self::default()
+        }
+    }
+
+    fn of_request(request: &RequestApproval) -> Self {
+        Self {
+            protector: Some(request.protector),
+            version: request.version,
+            reason: Some(request.reason.clone()),
+            user: request.user.clone(),
+            ticket: request.ticket.clone(),
+            ..Self::default()
+        }
+    }
+
+    fn of_query(query: &FindQuery) -> Self {
+        match query {
+            FindQuery::Prefix(prefix) => {
+                Self { detail: detail_text(format!("key id prefix {prefix}")), ..Self::default() }
+            }
+            FindQuery::Protector(protector) => {
+                Self { protector: Some(*protector), ..Self::default() }
+            }
+            FindQuery::Device(device) => Self { device: Some(*device), ..Self::default() },
+            FindQuery::Volume(device, volume) => {
+                Self { device: Some(*device), volume: Some(*volume), ..Self::default() }
+            }
+        }
+    }
+}
+
+fn unsealed_by(by: &UnsealedBy) -> String {
+    match by {
+        UnsealedBy::Order => "nodes may read the root key again".to_owned(),
+        UnsealedBy::Shares { node, numbers } => {
+            let numbers: Vec<_> = numbers.iter().map(u8::to_string).collect();
+            format!("node {node} by shares {}", numbers.join(", "))
+        }
+        UnsealedBy::Peer { node, giver } => {
+            format!("node {node} by the root key that node {giver} gives it")
+        }
+    }
+}
+
+/// Returns the audit action of a command.
+pub(super) const fn action_of(body: &CommandBody) -> AuditAction {
+    match body {
+        CommandBody::Bootstrap(_) => AuditAction::Bootstrap,
+        CommandBody::Escrow(_) => AuditAction::Escrow,
+        CommandBody::ReportCompliance(_) | CommandBody::NoteTotal(_) => AuditAction::Report,
+        CommandBody::FindKeys(_) => AuditAction::Find,
+        CommandBody::Disclose(_)
+        | CommandBody::DiscloseOwn(_)
+        | CommandBody::DisclosureFailed(_) => AuditAction::Disclose,
+        CommandBody::Grant { .. } => AuditAction::Grant,
+        CommandBody::Revoke { .. } => AuditAction::Revoke,
+        CommandBody::AuditRead { .. } | CommandBody::NoteForwarded(_) => AuditAction::AuditRead,
+        CommandBody::Refusals(_) => AuditAction::Refuse,
+        CommandBody::ClusterChange { .. }
+        | CommandBody::RaiseVersion(_)
+        | CommandBody::BeginBackup
+        | CommandBody::FinishBackup(_)
+        | CommandBody::Restore { .. }
+        | CommandBody::ConfirmRestore => AuditAction::ClusterChange,
+        CommandBody::AdmitNode { .. } => AuditAction::NodeAdmit,
+        CommandBody::Deny { .. } => AuditAction::Deny,
+        CommandBody::Allow { .. } => AuditAction::Allow,
+        CommandBody::Seal { .. } => AuditAction::Seal,
+        CommandBody::Unseal(_) => AuditAction::Unseal,
+        CommandBody::Rotate(_) => AuditAction::Rotate,
+        CommandBody::Reseal(_) => AuditAction::Reseal,
+        CommandBody::Rekey(_) => AuditAction::Rekey,
+        CommandBody::RenewSigner(_) => AuditAction::SignerRenew,
+        CommandBody::CreateAgentCa(_) => AuditAction::AgentCa,
+        CommandBody::IssueToken(_) => AuditAction::TokenIssue,
+        CommandBody::RevokeToken(_) => AuditAction::TokenRevoke,
+        CommandBody::Enrol(_) => AuditAction::Enrol,
+        CommandBody::Renew(_) => AuditAction::Renew,
+        CommandBody::AddToGroup { .. } => AuditAction::GroupAdd,
+        CommandBody::RemoveFromGroup { .. } => AuditAction::GroupRemove,
+        CommandBody::OrderRotation { .. } => AuditAction::RotationOrder,
+        CommandBody::SetDisclosurePolicy(_) => AuditAction::DisclosurePolicy,
+        CommandBody::RequestApproval(_) => AuditAction::ApprovalRequest,
+        CommandBody::DecideApproval(decide) => action_of_decision(decide),
+        CommandBody::ProposeMassRecovery(_) => AuditAction::MassRecoveryPropose,
+        CommandBody::ConfirmMassRecovery(_) => AuditAction::MassRecoveryConfirm,
+        CommandBody::EndMassRecovery(_) => AuditAction::MassRecoveryEnd,
+        CommandBody::ApproveChange(_) => AuditAction::ChangeApprove,
+        CommandBody::CancelChange(_) => AuditAction::ChangeCancel,
+        CommandBody::ApplyDueChanges => AuditAction::ChangeDue,
+        CommandBody::SetCompliancePolicy(_) => AuditAction::CompliancePolicy,
+        CommandBody::RequestExemption(_) => AuditAction::ExemptionRequest,
+        CommandBody::DecideExemption(decide) if decide.approve => AuditAction::ExemptionGrant,
+        CommandBody::DecideExemption(_) => AuditAction::ExemptionDeny,
+        CommandBody::KeepSession(_) => AuditAction::Login,
+        CommandBody::EndSession(_) => AuditAction::Logout,
+        CommandBody::ImportKeys(_) => AuditAction::Import,
+        CommandBody::JoinDevice { .. } => AuditAction::DeviceJoin,
+        CommandBody::UnjoinDevice { .. } => AuditAction::DeviceUnjoin,
+    }
+}
+
+/// Converts a string to an audit detail. The string's parts must be bounded far below the free-text
+/// limit and contain no control characters.
+pub(super) fn detail_text(text: String) -> Text {
+    Text::free("detail", text).unwrap_or_default()
+}
+
+/// Returns the audit action of an approval decision.
+pub(super) const fn action_of_decision(decide: &DecideApproval) -> AuditAction {
+    if decide.approve { AuditAction::ApprovalGrant } else { AuditAction::ApprovalDeny }
+}

@@ -1,0 +1,152 @@
+//! The state metadata: one record that is written with every commit.
+
+use std::collections::BTreeSet;
+use std::ops::Range;
+
+use bytes::Bytes;
+use holdfast_core::domain::{ClusterId, NodeId, Timestamp};
+use sha2::{Digest as _, Sha256};
+
+use super::records::keys;
+use super::{
+    AuditPosition, CodecError, Digest, Position, StateVersion, Store, StoreError, Table, codec,
+};
+
+/// The state metadata: the applied position, the clock and the counters. It is stored under the key
+/// "heads" in [`Table::Meta`], and is identical on all nodes at the same log entry.
+#[derive(Debug, Clone, PartialEq, Eq, Default)]
+pub struct StateMeta {
+    /// The last applied log entry.
+    pub position: Option<Position>,
+    /// The state version, which determines the commands and fields that may be written.
+    pub version: StateVersion,
+    /// The last membership with its log position, as opaque bytes; empty before the first
+    /// membership.
+    pub membership: Bytes,
+    /// The state's monotonic clock.
+    pub time: Timestamp,
+    /// The head of the audit log.
+    pub audit: AuditPosition,
+    /// The sequence numbers of the remembered requests in [`Table::Requests`].
+    pub requests: Range<u64>,
+    /// The sum of the digests of all records outside [`Table::Meta`].
+    pub sum: Digest,
+    /// The number of records outside [`Table::Meta`].
+    pub records: u64,
+    /// The cluster id; `None` before bootstrap.
+    pub cluster: Option<ClusterId>,
+    /// The nodes in the current membership.
+    pub members: BTreeSet<NodeId>,
+    /// Former members. Their ids are never reused (I7), because such a node may have acknowledged
+    /// entries that it then lost.
+    pub removed: BTreeSet<NodeId>,
+    /// The number of deny-list entries.
+    pub denials: u64,
+    /// The number of changes to the deny-list. Code that keeps a stream open for a caller checks
+    /// the deny-list again when this changes.
+    pub denial_changes: u64,
+    /// The number of times that an operator has sealed the cluster. Holders of decrypted keys
+    /// discard them when this changes.
+    pub seals: u64,
+    /// Whether the cluster is sealed: no key is decrypted, and no node loads the root key
+    /// automatically.
+    pub sealed: bool,
+    /// Number of enrolment tokens.
+    pub tokens: u64,
+    /// Number of devices that have enrolled.
+    pub enrolled: u64,
+    /// The number of re-enrolments.
+    pub enrolled_again: u64,
+    /// The id of the last approval request.
+    pub approvals: u64,
+    /// The number of stored approval requests.
+    pub approvals_kept: u64,
+    /// Number of the last mass recovery that was proposed.
+    pub mass_recoveries: u64,
+    /// The time until which the quotas are suspended. It is zero if they are not suspended, or in
+    /// the past once the suspension has expired.
+    pub mass_recovery_until: Timestamp,
+    /// Number of the last pending change that was proposed.
+    pub changes_proposed: u64,
+    /// The last restore from a backup, if there was one.
+    pub restored: Option<RestoreStatus>,
+    /// The version of the newest compliance policy; 0 if none has been set.
+    pub compliance_policy: u64,
+    /// The number of stored exemptions from the compliance policy.
+    pub exemptions: u64,
+}
+
+/// A restore of the state from a backup.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub struct RestoreStatus {
+    /// The log index of the restore command.
+    pub index: u64,
+    /// The time of the last command in the backup.
+    pub state_time: Timestamp,
+    /// The number of devices in the backup.
+    pub devices: u64,
+    /// The number of those devices that have checked in since the restore.
+    pub called: u64,
+    /// The number of those devices that have escrowed a key since the restore.
+    pub newer: u64,
+    /// Whether an administrator has confirmed that denials, revoked roles and seals since the backup were repeated.
+    pub confirmed: bool,
+}
+
+impl StateMeta {
+    /// Loads the metadata from `store`, or returns the metadata of an empty state if there is none.
+    ///
+    /// # Errors
+    /// Returns an error if the record cannot be read or is corrupt.
+    pub fn load(store: &impl Store) -> Result<Self, StoreError> {
+        match store.get(Table::Meta, keys::STATE_META)? {
+            Some(value) => Self::decode(&value).map_err(|error| StoreError::Corrupt {
+                table: Table::Meta,
+                what: format!("state metadata: {error}"),
+            }),
+            None => Ok(Self::default()),
+        }
+    }
+
+    /// Records a new membership and its nodes. Nodes that are no longer in it are marked as
+    /// permanently removed.
+    pub(super) fn set_membership(&mut self, membership: Bytes, members: BTreeSet<NodeId>) {
+        let old = std::mem::replace(&mut self.members, members);
+        self.removed.extend(old.difference(&self.members));
+        self.membership = membership;
+    }
+
+    /// Returns a node id that has never been used.
+    pub fn free_node_id(&self) -> NodeId {
+        let last = self.members.iter().chain(&self.removed).max();
+        NodeId::new(last.map_or(0, |last| last.get()).saturating_add(1))
+    }
+
+    /// Returns the table and key of the metadata record.
+    pub const fn record_key() -> (Table, &'static [u8]) {
+        (Table::Meta, keys::STATE_META)
+    }
+
+    /// Encodes the metadata in its stored form.
+    pub fn encode(&self) -> Bytes {
+        codec::encode(self)
+    }
+
+    /// Decodes the metadata from its stored form.
+    ///
+    /// # Errors
+    /// Returns an error if the bytes are corrupt.
+    pub fn decode(bytes: &[u8]) -> Result<Self, CodecError> {
+        codec::decode(&[], &Bytes::copy_from_slice(bytes))
+    }
+
+    /// Returns the digest of the whole state: SHA-256 over the ASCII text `holdfast state v1`, a
+    /// zero byte, and the encoded metadata, which contains the digest sum and the number of all
+    /// records. It is identical on all nodes of one version at the same log entry.
+    pub fn state_digest(&self) -> [u8; 32] {
+        let mut hash = Sha256::new();
+        hash.update(b"holdfast state v1\0");
+        hash.update(self.encode());
+        hash.finalize().into()
+    }
+}
