@@ -98,7 +98,7 @@ fn alternative_id_error(own: DeviceId, source: ClientError) -> EnrolmentError {
 fn hint(error: &ClientError) -> &'static str {
     match error.reason() {
         "DEVICE_ID_TAKEN" => {
-            ". Its system was copied with its machine id: give it another one (on Linux see docs/install/agent.md, \"Enrol\"), then enrol it (holdfast-agent enrol --again)"
+            ". Its system was copied with its machine id: give it another one (on Linux see docs/install/agent.md, \"Device id and host name\"), then enrol it (holdfast-agent enrol --again)"
         }
         "TOKEN_FOREIGN_DEVICE" => ". It needs a token for that id, or for a group",
         _ => "",

@@ -5,8 +5,8 @@
 use std::process::ExitCode;
 
 /// Uses mimalloc, because under load glibc's allocator returns memory to the kernel and faults it
-/// in again many times a second (docs/develop/benchmarks.md). Transparent huge pages are disabled, because
-/// zeroing one stalls a thread for longer than an escrow takes.
+/// in again many times a second (docs/develop/performance.md). Transparent huge pages are disabled,
+/// because zeroing one stalls a thread for longer than an escrow takes.
 #[global_allocator]
 static ALLOCATOR: mimalloc::MiMalloc = mimalloc::MiMalloc;
 

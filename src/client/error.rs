@@ -12,7 +12,8 @@ use holdfast_core::domain::{FieldError, KeyVersion};
 use tonic::{Code, Status};
 use tonic_types::StatusExt as _;
 
-/// Key of the error metadata that accompanies a stale version, as listed in `docs/reference/errors.md`.
+/// Key of the error metadata that accompanies a stale version, as listed in
+/// `docs/reference/errors.md`.
 const CURRENT_VERSION: &str = "current_version";
 
 /// The category of a failure. Commands map it to their exit code.
@@ -58,7 +59,8 @@ impl ErrorKind {
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct Refusal {
     pub kind: ErrorKind,
-    /// Reason in UPPER_SNAKE, as listed in `docs/reference/errors.md`; empty if the server sent none.
+    /// Reason in UPPER_SNAKE, as listed in `docs/reference/errors.md`; empty if the server sent
+    /// none.
     pub reason: String,
     /// Human-readable description.
     pub message: String,

@@ -403,7 +403,7 @@ alice, whose computer is locked, at /me.")
             .line("holdfast audit list")
             .line("holdfast audit verify")
             .line("")
-            .line("# as a client machine whose disk is encrypted: docs/install/agent.md, \"The whole story by hand\"")
+            .line("# as a client machine whose disk is encrypted: docs/operate/agent-walkthrough.md")
             .line("")
             .line("# kill a server (kill -9 PID): the others go on, and it is started again after 10 seconds; Ctrl-C stops all")
     }

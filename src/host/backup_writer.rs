@@ -1,5 +1,5 @@
 //! `holdfast backup-writer`: hooks for third-party tools that copy a server's files or disk without
-//! knowing about Holdfast. See docs/operate/backup.md.
+//! knowing about Holdfast. See docs/operate/disk-copies.md.
 
 use std::net::{IpAddr, Ipv4Addr, Ipv6Addr, SocketAddr};
 use std::path::Path;

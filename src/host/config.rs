@@ -56,7 +56,7 @@ impl Show for ValidView {
         let Some(known_at) = &self.known_at else { return sheet };
         sheet.line(format!(
             "the other servers know it at {known_at}, and its peer_address is {}: when it starts there it tells them. If most servers move \
-             at once, see \"Move to another site\" in docs/troubleshoot/index.md",
+             at once, see \"Move a majority at once\" in docs/operate/move-servers.md",
             self.peer_address
         ))
     }
@@ -71,7 +71,7 @@ pub(crate) fn run(command: ConfigCommand, printer: Printer) -> CommandResult {
             check_records_file(&config)?;
             for address in config.privileged_addresses() {
                 printer.progress(format!(
-                    "note: to listen on {address}, the server needs CAP_NET_BIND_SERVICE, which the shipped unit does not grant (docs/install/portal.md, \"Set it up\")"
+                    "note: to listen on {address}, the server needs CAP_NET_BIND_SERVICE, which the shipped unit does not grant (docs/install/portal.md, \"Configure the servers\")"
                 ));
             }
             let known_at = differing_recorded_address(&config)?;

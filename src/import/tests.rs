@@ -447,7 +447,8 @@ proptest! {
     }
 }
 
-/// `cargo test --release -- --ignored` prints how long each reader takes for a million keys.
+/// Prints how long each reader takes for a million keys. Run it with
+/// `cargo test -p holdfast-import --release -- --ignored --nocapture`.
 #[test]
 #[ignore = "takes a while"]
 fn a_million_keys_are_read_in_seconds() {

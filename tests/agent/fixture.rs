@@ -118,7 +118,7 @@ pub(crate) fn new_key() -> RecoveryKey {
 }
 
 /// Returns a new key name whose slot is cheap to unlock. The last 17 bits of the id determine the
-/// slot's iteration count (docs/develop/agent-luks2.md, "The mark"), so they are kept small.
+/// slot's iteration count (docs/develop/agent-luks2.md, "Slot marker"), so they are kept small.
 pub(crate) fn new_name(version: u32) -> KeyName {
     static COUNTER: AtomicU8 = AtomicU8::new(0);
     let mut id = *Uuid::new_v4().as_bytes();
@@ -188,13 +188,13 @@ pub(crate) fn add_key(path: &Path, slot: u8, key: &[u8], iterations: u32, hash: 
 }
 
 /// Returns the iteration count that marks a slot as belonging to this key, as specified in
-/// `docs/install/agent.md`.
+/// `docs/develop/agent-luks2.md`.
 pub(crate) fn mark(name: KeyName) -> u32 {
     let id = name.id.as_bytes();
     1001 + (u32::from_be_bytes([0, id[13], id[14], id[15]]) & 0x1_ffff)
 }
 
-/// Returns the agent's token, as specified in `docs/install/agent.md`.
+/// Returns the agent's token, as specified in `docs/develop/agent-luks2.md`.
 pub(crate) fn own_token(name: KeyName, slots: &[&str]) -> Value {
     serde_json::json!({
         "type": "systemd-recovery", "keyslots": slots,

@@ -1,4 +1,4 @@
-//! Runs the walkthrough in docs/install/agent.md as a reader would, pasting one command block after
+//! Runs docs/operate/agent-walkthrough.md as a reader would, pasting one command block after
 //! another.
 
 use std::path::Path;

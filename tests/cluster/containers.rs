@@ -1,5 +1,5 @@
-//! Tests of three servers in containers: the instructions in docs/install/containers.md, and failures of the
-//! containers.
+//! Tests of three servers in containers: the instructions in docs/install/containers.md, and
+//! failures of the containers.
 
 use std::path::Path;
 use std::process::Stdio;

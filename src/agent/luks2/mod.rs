@@ -9,8 +9,8 @@
 //!   cannot.
 //!
 //! Two invariants hold across any interruption: a slot that is not known to be the agent's is never
-//! removed, and neither is the last slot. `docs/install/agent.md` covers every point at which the agent or
-//! cryptsetup can be killed.
+//! removed, and neither is the last slot. `docs/develop/agent-luks2.md` covers every point at which
+//! the agent or cryptsetup can be killed.
 
 mod abandon;
 mod at_rest;

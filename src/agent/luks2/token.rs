@@ -1,7 +1,7 @@
 //! The three ways to identify a key slot as the agent's: its token, the marker in the slot itself,
 //! and the label of a header that has no token yet.
 //!
-//! `docs/install/agent.md` specifies all three.
+//! `docs/develop/agent-luks2.md` specifies all three.
 
 use holdfast_core::domain::{KeyVersion, ProtectorId};
 use serde::{Deserialize, Serialize};

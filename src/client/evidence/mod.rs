@@ -2,8 +2,8 @@
 //!
 //! Everything here is verified offline, from the file and the pinned node CA alone, so the servers
 //! need not exist any more. Files are untrusted: each has a size limit or is read line by line, and
-//! every fault is a typed error that names the failed check. `docs/reference/formats-evidence.md` specifies
-//! the formats.
+//! every fault is a typed error that names the failed check. `docs/reference/formats-evidence.md`
+//! specifies the formats.
 
 mod checkpoint;
 mod error;

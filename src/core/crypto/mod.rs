@@ -1,8 +1,8 @@
 //! Encryption and decryption of recovery keys, the keyring, and signatures.
 //!
 //! A key's plaintext exists here only during encryption or decryption, and never in the Raft log,
-//! the state or a snapshot. `docs/reference/formats-sealing.md` specifies every byte that this module
-//! produces, and `docs/reference/formats-evidence.md` specifies checkpoints.
+//! the state or a snapshot. `docs/reference/formats-sealing.md` specifies every byte that this
+//! module produces, and `docs/reference/formats-evidence.md` specifies checkpoints.
 //!
 //! This module does no network I/O, knows neither the replicated state nor the wire format, reads
 //! no clock and never logs. Time and randomness are parameters, except that signing keys and

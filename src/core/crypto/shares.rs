@@ -2,7 +2,8 @@
 //! reconstructs the key; fewer reveal nothing about it.
 //!
 //! Each share carries metadata, so a share that is from another cluster, from an earlier split,
-//! duplicated or mistyped gets a specific error. `docs/reference/formats-sealing.md` specifies every byte.
+//! duplicated or mistyped gets a specific error. `docs/reference/formats-sealing.md` specifies
+//! every byte.
 
 use std::fmt;
 

@@ -1,5 +1,5 @@
-//! The byte layouts of signed statements. `docs/reference/formats-sealing.md` and `docs/reference/formats-evidence.md`
-//! document them.
+//! The byte layouts of signed statements. `docs/reference/formats-sealing.md` and
+//! `docs/reference/formats-evidence.md` document them.
 //!
 //! Each statement begins with its own zero-terminated label, and every field has a fixed length, so
 //! no statement can be mistaken for another.

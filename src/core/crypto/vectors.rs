@@ -1,4 +1,5 @@
-//! Generates the test vectors of `docs/reference/formats-sealing.md` and compares them with the document.
+//! Generates the test vectors of `docs/reference/formats-sealing.md` and compares them with the
+//! document.
 
 use std::fmt::Write as _;
 

@@ -1,5 +1,5 @@
-//! All numeric limits of the product. A test keeps the table in `docs/reference/errors.md` in sync with them,
-//! and each limit has its own test.
+//! All numeric limits of the product. A test keeps the table in `docs/reference/errors.md` in sync
+//! with them, and each limit has its own test.
 
 use std::time::Duration;
 

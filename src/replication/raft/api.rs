@@ -319,7 +319,8 @@ pub struct PeerTls {
 /// Raft timing settings.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub struct RaftTimeouts {
-    /// Timeout of one heartbeat. The heartbeat interval is derived from it; see `guard/pace.rs`.
+    /// Timeout of one heartbeat. The heartbeat interval is derived from it; see
+    /// `guard/heartbeat.rs`.
     pub heartbeat: Duration,
     /// Minimum election timeout.
     pub election_min: Duration,

@@ -3,7 +3,8 @@
 //!
 //! Openraft's ReadIndex does not guarantee this. It matches responses to requests by log id, so a
 //! delayed response to entries also counts for an empty request that was sent long after the
-//! response was produced (docs/decisions, "Reads are confirmed only by requests sent after they began").
+//! response was produced (docs/decisions, "Reads are confirmed only by requests sent after they
+//! began").
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::sync::atomic::{AtomicU64, Ordering};

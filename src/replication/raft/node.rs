@@ -39,7 +39,7 @@ pub struct Inner {
     pub unsealed: AtomicBool,
     pub(crate) freezer: Freezer,
     /// Whether the node was started from a disk copy and has not yet caught up with a leader; see
-    /// `guard/copied.rs`.
+    /// `guard/disk_copy.rs`.
     pub from_disk_copy: AtomicBool,
 }
 

@@ -2,9 +2,9 @@
 //! limits.
 //!
 //! A caller that is denied while a call is open gets PERMISSION_DENIED as soon as the node has
-//! applied the denial and polled for it (see `server/chores.rs` for the interval). The same happens
-//! if the caller's CA is no longer trusted. On the client port, no caller can exceed its limit of
-//! concurrent calls.
+//! applied the denial and polled for it (see `background_tasks.rs` for the interval). The same
+//! happens if the caller's CA is no longer trusted. On the client port, no caller can exceed its
+//! limit of concurrent calls.
 //!
 //! Calls of the public API are authorised by the request authorizer, which also checks the
 //! deny-list. This layer checks the deny-list for calls that bypass the authorizer (health,

@@ -1,5 +1,5 @@
-//! The single mapping from errors to gRPC statuses, with `google.rpc` details. `docs/reference/errors.md`
-//! describes who must act on each error, and how.
+//! The single mapping from errors to gRPC statuses, with `google.rpc` details.
+//! `docs/reference/errors.md` describes who must act on each error, and how.
 //!
 //! The matches are deliberately exhaustive, so a new error does not compile until it is mapped
 //! here. No error contains a secret.

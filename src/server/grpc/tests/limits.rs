@@ -1,5 +1,5 @@
-//! Tests the table of limits in `docs/reference/errors.md`, on which callers rely: every number matches its
-//! constant, and no constant is missing.
+//! Tests the table of limits in `docs/reference/errors.md`, on which callers rely: every number
+//! matches its constant, and no constant is missing.
 
 use std::collections::BTreeSet;
 
