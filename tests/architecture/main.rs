@@ -13,6 +13,8 @@
 mod alarms;
 mod audit_actions;
 mod cycles;
+mod manual;
+mod packages;
 mod supply_chain;
 
 use std::path::Path;

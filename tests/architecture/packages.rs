@@ -1,0 +1,46 @@
+//! Checks the documentation in the asset lists of the packages, which only a release would use.
+
+use std::collections::BTreeSet;
+use std::path::Path;
+
+const ROOT: &str = env!("CARGO_MANIFEST_DIR");
+
+/// Returns the sources of a package's assets, after checking that Debian and RPM use the same ones.
+fn asset_sources(variant: Option<&str>) -> BTreeSet<String> {
+    let manifest: toml::Table = toml::from_str(include_str!("../../Cargo.toml")).unwrap();
+    let [deb, rpm] = ["deb", "generate-rpm"].map(|tool| {
+        let base = &manifest["package"]["metadata"][tool];
+        let package = variant.map_or(base, |name| &base["variants"][name]);
+        let assets = package["assets"].as_array().unwrap().iter();
+        let sources = assets.map(|asset| asset.get("source").unwrap_or_else(|| &asset[0]));
+        sources.map(|source| source.as_str().unwrap().to_owned()).collect::<BTreeSet<_>>()
+    });
+    assert_eq!(deb, rpm, "the Debian and RPM packages have different files");
+    deb
+}
+
+/// Returns whether a file matches a pattern whose file name has at most one `*`.
+fn matches_a_file(pattern: &str) -> bool {
+    let path = Path::new(ROOT).join(pattern);
+    let Some((prefix, suffix)) = path.file_name().unwrap().to_str().unwrap().split_once('*') else {
+        return path.is_file();
+    };
+    std::fs::read_dir(path.parent().unwrap()).unwrap().any(|entry| {
+        let name = entry.unwrap().file_name().into_string().unwrap();
+        name.starts_with(prefix) && name.ends_with(suffix)
+    })
+}
+
+#[test]
+fn packages_have_the_licences_and_only_existing_pages_for_users() {
+    for (variant, program) in [(None, "holdfast"), (Some("agent"), "holdfast-agent")] {
+        let sources = asset_sources(variant);
+        assert!(sources.contains("LICENSE") && matches_a_file("LICENSE"), "{program}");
+        assert!(sources.contains(&format!("target/package/{program}.notices")), "{program}");
+        for source in sources.iter().filter(|source| source.starts_with("docs/")) {
+            assert!(matches_a_file(source), "{program}: no file matches {source}");
+            let for_developers = ["docs/develop/", "docs/decisions/"];
+            assert!(!for_developers.iter().any(|prefix| source.starts_with(prefix)), "{source}");
+        }
+    }
+}
