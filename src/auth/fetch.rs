@@ -1,23 +1,27 @@
-//! An HTTPS client for third-party servers. It limits time and response size, follows no redirects,
-//! and trusts only the CAs of one file.
+//! The HTTP client for all third-party servers, built on `reqwest`. It limits time and response
+//! size, follows no redirects, trusts only the CAs that it is given, and honours `HTTPS_PROXY` and
+//! `NO_PROXY`.
 
+mod proxy;
+
+use std::error::Error;
 use std::io;
 use std::path::Path;
 use std::time::Duration;
 
 use bytes::Bytes;
+use holdfast_core::causes::with_causes;
 use holdfast_core::crypto::read_pem_certificates;
-use holdfast_core::tls::{Connector, TlsError, provider_config};
-use http::header::{ACCEPT, CONTENT_TYPE, HOST, HeaderValue};
-use http::{Method, Request, StatusCode, Uri};
+use holdfast_core::tls::{TlsError, describe_connect_error, provider_config};
+use http::header::{ACCEPT, CONTENT_TYPE, HeaderValue};
+use http::{Method, Request, Response, StatusCode, Uri};
+use http_body_util::combinators::BoxBody;
 use http_body_util::{BodyExt as _, Full, LengthLimitError, Limited};
-use hyper::client::conn::http1;
-use hyper_util::rt::TokioIo;
-use tokio::task::JoinSet;
+use hyper::body::Body;
+use rustls::ClientConfig;
 
 const JSON: HeaderValue = HeaderValue::from_static("application/json");
 const FORM: HeaderValue = HeaderValue::from_static("application/x-www-form-urlencoded");
-const HTTPS_PORT: u16 = 443;
 
 /// The reason why a request failed.
 #[derive(Debug, thiserror::Error)]
@@ -27,7 +31,10 @@ pub enum FetchError {
     Url(String),
     /// The connection failed, or the server's certificate is not trusted.
     #[error("no connection: {0}")]
-    Connect(#[source] io::Error),
+    Connect(String),
+    /// `HTTPS_PROXY` is invalid. The message omits the value, which may contain a password.
+    #[error("HTTPS_PROXY must be a URL such as http://proxy.example.org:3128")]
+    Proxy,
     /// The connection broke, or the response is not HTTP.
     #[error("no answer: {0}")]
     Http(String),
@@ -42,11 +49,26 @@ pub enum FetchError {
     Timeout(Duration),
 }
 
-/// An HTTPS client for one or more servers whose certificates come from the same CAs.
+/// Timeouts and connection handling of a [`Fetcher`].
+#[derive(Debug, Clone, Copy)]
+pub struct FetchOptions {
+    /// Timeout for establishing a connection, including the proxy tunnel and the TLS handshake.
+    pub connect_timeout: Duration,
+    /// Timeout for a whole request, including the connection.
+    pub request_timeout: Duration,
+    /// Whether connections are reused. A request can then fail with [`FetchError::Http`] because
+    /// the server has just closed an idle connection.
+    pub keep_alive: bool,
+}
+
+/// An HTTP client for one or more servers whose certificates come from the same CAs.
 #[derive(Clone)]
 pub struct Fetcher {
-    connector: Connector,
+    client: reqwest::Client,
     timeout: Duration,
+    /// Whether `HTTPS_PROXY` is invalid. Requests then fail instead of bypassing the proxy, and a
+    /// server still starts and serves everything that needs no third party.
+    proxy_is_invalid: bool,
 }
 
 impl std::fmt::Debug for Fetcher {
@@ -62,17 +84,46 @@ impl Fetcher {
     /// Fails if the file is unreadable or contains no CA.
     pub fn new(ca_file: &Path, timeout: Duration) -> Result<Self, TlsError> {
         let roots = read_pem_certificates(ca_file)?;
-        Ok(Self::with_connector(Connector::new(provider_config(&roots)?, timeout), timeout))
+        let options =
+            FetchOptions { connect_timeout: timeout, request_timeout: timeout, keep_alive: false };
+        Self::with_tls(&*provider_config(&roots)?, options)
     }
 
-    /// Creates a client that trusts the servers that `connector` trusts.
-    pub const fn with_connector(connector: Connector, timeout: Duration) -> Self {
-        Self { connector, timeout }
+    /// Creates a client with the given TLS configuration, which must not offer HTTP/2.
+    ///
+    /// # Errors
+    /// Fails if `reqwest` rejects the TLS configuration.
+    pub fn with_tls(tls: &ClientConfig, options: FetchOptions) -> Result<Self, TlsError> {
+        let mut builder = reqwest::Client::builder()
+            .tls_backend_preconfigured(tls.clone())
+            .redirect(reqwest::redirect::Policy::none())
+            .retry(reqwest::retry::never())
+            .connect_timeout(options.connect_timeout)
+            // The proxy detection of `reqwest` has no exception for loopback addresses, and
+            // connects directly if a variable is invalid.
+            .no_proxy();
+        if !options.keep_alive {
+            builder = builder.pool_max_idle_per_host(0);
+        }
+        let proxy = proxy::from_env();
+        let proxy_is_invalid = proxy.is_err();
+        if let Ok(Some(proxy)) = proxy {
+            builder = builder.proxy(proxy);
+        }
+        let client =
+            builder.build().map_err(|error| rustls::Error::General(with_causes(&error)))?;
+        Ok(Self { client, timeout: options.request_timeout, proxy_is_invalid })
     }
 
-    /// Returns true if `url` is an `https://` URL without user information.
+    /// Returns true if `url` is an `https://` URL with a valid port and without user information.
     pub fn accepts_url(url: &str) -> bool {
-        Target::parse(url).is_some()
+        let Ok(uri) = url.parse::<Uri>() else { return false };
+        uri.scheme_str() == Some("https")
+            && uri.authority().is_some_and(|authority| {
+                // An invalid port is parsed as part of neither the port nor the host.
+                !authority.as_str().contains('@')
+                    && (authority.port().is_some() || authority.as_str() == authority.host())
+            })
     }
 
     /// Sends a GET request and returns a body of at most `max_bytes` bytes.
@@ -81,9 +132,10 @@ impl Fetcher {
     /// Fails unless such a response arrives in time with status 200.
     pub async fn get(&self, url: &str, max_bytes: usize) -> Result<Bytes, FetchError> {
         let request = Request::builder().method(Method::GET).header(ACCEPT, JSON);
-        match self.send(url, request, Bytes::new(), max_bytes).await? {
-            (StatusCode::OK, body) => Ok(body),
-            (status, _) => Err(FetchError::Status(status)),
+        let response = self.send(url, request, Bytes::new(), max_bytes).await?;
+        match response.status() {
+            StatusCode::OK => Ok(response.into_body()),
+            status => Err(FetchError::Status(status)),
         }
     }
 
@@ -98,102 +150,121 @@ impl Fetcher {
         max_bytes: usize,
     ) -> Result<(StatusCode, Bytes), FetchError> {
         let request = Request::builder().method(Method::POST).header(ACCEPT, JSON);
-        self.send(url, request.header(CONTENT_TYPE, FORM), form.into(), max_bytes).await
+        let request = request.header(CONTENT_TYPE, FORM);
+        let response = self.send(url, request, form.into(), max_bytes).await?;
+        Ok((response.status(), response.into_body()))
     }
 
-    /// Sends a request. A redirect is returned like any other response.
+    /// Sends a request to an `https://` URL and reads a body of at most `max_bytes` bytes. A
+    /// redirect is returned like any other response.
     ///
     /// # Errors
-    /// Fails if no response arrives in time.
+    /// Fails if no such response arrives in time.
     pub async fn send(
         &self,
         url: &str,
         request: http::request::Builder,
         body: Bytes,
         max_bytes: usize,
-    ) -> Result<(StatusCode, Bytes), FetchError> {
-        let target = Target::parse(url).ok_or_else(|| FetchError::Url(url.to_owned()))?;
-        let request = request
-            .uri(target.path)
-            .header(HOST, target.authority)
-            .body(Full::new(body))
-            .map_err(|error| FetchError::Http(error.to_string()))?;
-        let exchange = self.exchange(&target.host, target.port, request, max_bytes);
-        match tokio::time::timeout(self.timeout, exchange).await {
-            Ok(answer) => answer,
-            Err(_) => Err(FetchError::Timeout(self.timeout)),
+    ) -> Result<Response<Bytes>, FetchError> {
+        if !Self::accepts_url(url) {
+            return Err(FetchError::Url(url.to_owned()));
         }
-    }
-
-    async fn exchange(
-        &self,
-        host: &str,
-        port: u16,
-        request: Request<Full<Bytes>>,
-        max_bytes: usize,
-    ) -> Result<(StatusCode, Bytes), FetchError> {
-        let http = |error: hyper::Error| FetchError::Http(error.to_string());
-        let stream = self.connector.connect(host, port).await.map_err(FetchError::Connect)?;
-        let (mut sender, connection) =
-            http1::handshake(TokioIo::new(stream)).await.map_err(http)?;
-        // Dropping this set closes the connection, however the request ends.
-        let mut driver = JoinSet::new();
-        driver.spawn(async move { drop(connection.await) });
-        let response = sender.send_request(request).await.map_err(http)?;
-        let status = response.status();
-        match Limited::new(response.into_body(), max_bytes).collect().await {
-            Ok(body) => Ok((status, body.to_bytes())),
-            Err(_) if status != StatusCode::OK => Err(FetchError::Status(status)),
-            Err(error) if error.is::<LengthLimitError>() => Err(FetchError::TooLarge(max_bytes)),
-            Err(error) => Err(FetchError::Http(error.to_string())),
-        }
-    }
-}
-
-/// The parts of a URL that a request needs.
-struct Target {
-    host: String,
-    port: u16,
-    authority: String,
-    path: String,
-}
-
-impl Target {
-    /// Parses a URL. Returns `None` if it is not an `https://` URL with a host, contains user
-    /// information, or has an invalid port.
-    fn parse(url: &str) -> Option<Self> {
-        let uri: Uri = url.parse().ok()?;
-        let authority = uri.authority()?;
-        if uri.scheme_str() != Some("https") || authority.as_str().contains('@') {
-            return None;
-        }
-        // An invalid port is parsed as part of neither the port nor the host.
-        if authority.port().is_none() && authority.as_str() != authority.host() {
-            return None;
-        }
-        let path = uri.path_and_query().map_or("/", |path| path.as_str());
-        Some(Self {
-            host: authority.host().to_owned(),
-            port: authority.port_u16().unwrap_or(HTTPS_PORT),
-            authority: authority.to_string(),
-            path: path.to_owned(),
+        let request = request.uri(url).body(Full::new(body));
+        let request = request.map_err(|error| FetchError::Http(error.to_string()))?;
+        self.with_timeout(async {
+            let (head, body) = self.execute(request).await?.into_parts();
+            match Limited::new(body, max_bytes).collect().await {
+                Ok(body) => Ok(Response::from_parts(head, body.to_bytes())),
+                Err(_) if head.status != StatusCode::OK => Err(FetchError::Status(head.status)),
+                Err(error) if error.is::<LengthLimitError>() => {
+                    Err(FetchError::TooLarge(max_bytes))
+                }
+                Err(error) => Err(FetchError::Http(describe(&*error))),
+            }
         })
+        .await
     }
+
+    /// Sends a request and returns the response body as a stream, which has no time or size limit.
+    /// Also accepts `http://` URLs, which never use a proxy.
+    ///
+    /// # Errors
+    /// Fails if the response headers do not arrive in time.
+    pub async fn stream<B>(
+        &self,
+        request: Request<B>,
+    ) -> Result<Response<BoxBody<Bytes, FetchError>>, FetchError>
+    where
+        B: Body<Data = Bytes, Error: Error + Send + Sync> + Send + Sync + 'static,
+    {
+        let response = self.with_timeout(self.execute(request)).await?;
+        Ok(response.map(|body| body.map_err(|error| FetchError::Http(describe(&error))).boxed()))
+    }
+
+    async fn with_timeout<T>(
+        &self,
+        request: impl Future<Output = Result<T, FetchError>>,
+    ) -> Result<T, FetchError> {
+        let result = tokio::time::timeout(self.timeout, request).await;
+        result.unwrap_or(Err(FetchError::Timeout(self.timeout)))
+    }
+
+    async fn execute<B>(&self, request: Request<B>) -> Result<Response<reqwest::Body>, FetchError>
+    where
+        B: Body<Data = Bytes, Error: Error + Send + Sync> + Send + Sync + 'static,
+    {
+        let request = reqwest::Request::try_from(request.map(reqwest::Body::wrap));
+        let request = request.map_err(|error| FetchError::Http(describe(&error)))?;
+        let url = request.url();
+        let host = url.host_str().unwrap_or_default();
+        if self.proxy_is_invalid && url.scheme() == "https" && !proxy::is_loopback(host) {
+            return Err(FetchError::Proxy);
+        }
+        let address = format!("{host}:{}", url.port_or_known_default().unwrap_or_default());
+        match self.client.execute(request).await {
+            Ok(response) => Ok(response.into()),
+            Err(error) if error.is_connect() => {
+                Err(FetchError::Connect(format!("{address}: {}", describe(&error))))
+            }
+            Err(error) => Err(FetchError::Http(describe(&error))),
+        }
+    }
+}
+
+/// Formats the causes of an error. Omits the messages of `reqwest` itself, because they contain the
+/// URL, whose query may be secret.
+fn describe(error: &(dyn Error + 'static)) -> String {
+    let causes = std::iter::successors(Some(error), |&error| error.source());
+    let messages = causes.filter(|cause| !cause.is::<reqwest::Error>()).map(|cause| {
+        cause.downcast_ref::<io::Error>().map_or_else(|| cause.to_string(), describe_connect_error)
+    });
+    messages.collect::<Vec<_>>().join(": ")
 }
 
 #[cfg(test)]
 mod tests {
     use super::*;
+    use crate::oidc::testing::TestProvider;
 
     #[test]
     fn only_https_urls_without_user_information_are_accepted() {
-        let target = Target::parse("https://idp.example/keys?a=1").unwrap();
-        assert_eq!((target.host.as_str(), target.port), ("idp.example", 443));
-        assert_eq!(target.path, "/keys?a=1");
-        assert_eq!(Target::parse("https://[::1]:8443").unwrap().port, 8443);
+        for good in ["https://idp.example/keys?a=1", "https://[::1]:8443"] {
+            assert!(Fetcher::accepts_url(good), "{good}");
+        }
         let bad = ["http://idp.example/", "file:///etc/passwd", "/keys", "", "https://u@h/"];
         for bad in bad.into_iter().chain(["https://h:99999/", "https://[::1]:x/"]) {
-            assert!(Target::parse(bad).is_none(), "{bad}");
+            assert!(!Fetcher::accepts_url(bad), "{bad}");
         }
+    }
+
+    #[tokio::test]
+    async fn connection_error_names_the_address_but_not_the_query() {
+        let provider = TestProvider::start(&[]).await;
+        let fetcher = Fetcher::new(&provider.ca_file, Duration::from_secs(20)).unwrap();
+        let error = fetcher.get("https://127.0.0.1:1/in?token=secret", 1).await.unwrap_err();
+        let message = with_causes(&error);
+        assert!(message.starts_with("no connection: 127.0.0.1:1: "), "{message}");
+        assert!(!message.contains("secret"), "{message}");
     }
 }

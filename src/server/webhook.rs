@@ -78,7 +78,8 @@ impl Webhook {
             .header("webhook-signature", self.key.sign(id, time, list));
         let list = Bytes::copy_from_slice(list);
         let status = match self.fetcher.send(&self.url, request, list, MAX_RESPONSE_BYTES).await {
-            Ok((status, _)) | Err(FetchError::Status(status)) => status,
+            Ok(response) => response.status(),
+            Err(FetchError::Status(status)) => status,
             // This error occurs only with status 200, so the records were accepted.
             Err(FetchError::TooLarge(_)) => return Ok(()),
             Err(error) => return Err(error.into()),

@@ -12,6 +12,7 @@
 
 mod config;
 mod deploy;
+mod proxy;
 #[path = "../cluster/require.rs"]
 #[expect(dead_code, reason = "nothing here needs root")]
 mod require;

@@ -4,16 +4,16 @@ use std::collections::BTreeMap;
 use std::time::Duration;
 
 use bytes::Bytes;
-use holdfast_auth::fetch::{FetchError, Fetcher};
+use holdfast_auth::fetch::{FetchError, FetchOptions, Fetcher};
 use holdfast_client::{ClientError, ErrorKind, IdentityFiles, Refusal, with_causes};
 use holdfast_core::crypto::Authority;
-use holdfast_core::tls::{Connector, Identity, TlsError, syslog_client_config};
+use holdfast_core::tls::{Identity, TlsError, syslog_client_config};
 use http::header::{ACCEPT, CONTENT_TYPE};
 use http::{Request, StatusCode};
 use serde::Deserialize;
 
 use super::connection::FAILOVER_CALL_TIMEOUT;
-use super::help_desk::DiscloseRequest;
+use super::request::DiscloseRequest;
 use crate::history::{Position, Reply};
 
 /// Timeout of a request to one server.
@@ -68,10 +68,12 @@ impl Portal {
     ) -> Result<Self, TlsError> {
         let authority = Authority::from_pem_file("node", ca)?;
         let config = syslog_client_config(&authority, &Identity::load(&files.cert, &files.key)?)?;
-        Ok(Self {
-            fetcher: Fetcher::with_connector(Connector::new(config, CONNECT_TIMEOUT), TIMEOUT),
-            address,
-        })
+        let options = FetchOptions {
+            connect_timeout: CONNECT_TIMEOUT,
+            request_timeout: TIMEOUT,
+            keep_alive: false,
+        };
+        Ok(Self { fetcher: Fetcher::with_tls(&config, options)?, address })
     }
 
     /// Requests the newest key for a key ID.
@@ -86,7 +88,8 @@ impl Portal {
         let request = Request::post("/").header(ACCEPT, JSON).header(CONTENT_TYPE, JSON);
         let body = Bytes::from(payload.to_string());
         let answer = self.fetcher.send(&url, request, body, MAX_RESPONSE_BYTES).await;
-        let (status, answer) = answer.map_err(|error| self.unreachable(&error))?;
+        let response = answer.map_err(|error| self.unreachable(&error))?;
+        let (status, answer) = (response.status(), response.into_body());
         if !status.is_success() {
             let Refused { error: ErrorDetails { reason, message } } = read(&answer)?;
             let kind = match status {

@@ -4,12 +4,13 @@ use std::fs::File;
 use std::path::{Path, PathBuf};
 use std::time::Duration;
 
+use holdfast_auth::fetch::Fetcher;
 use holdfast_client::console::{CliError, Printer};
 use holdfast_core::causes::with_causes;
 use holdfast_core::crypto::read_pem_certificates;
 use holdfast_core::domain::Fingerprint;
 use holdfast_core::fs::text;
-use holdfast_core::tls::{Connector, provider_config};
+use holdfast_core::tls::provider_config;
 use holdfast_import::live::graph::{self, EntraConfig};
 use holdfast_import::live::ldap::{self, Trust};
 use holdfast_import::live::sql;
@@ -21,8 +22,6 @@ use zeroize::Zeroizing;
 const COLUMNS: [&str; 7] = ["id", "key", "computer", "domain", "time", "kind", "disclosed"];
 /// Maximum size of a password or secret in bytes.
 const MAX_SECRET_BYTES: u64 = 4096;
-/// Timeout for connecting to Entra ID.
-const CONNECT_TIMEOUT: Duration = Duration::from_secs(10);
 /// Timeout for a response from a domain controller.
 const LDAP_RESPONSE_TIMEOUT: Duration = Duration::from_secs(130);
 
@@ -198,15 +197,16 @@ impl Sources {
         printer.progress(
             "each key that is read leaves a record in Entra's audit log: tell those who watch it",
         );
-        let config = provider_config(&system_roots());
-        let config = config.map_err(|error| CliError::failed(with_causes(&error)))?;
+        let fetcher = provider_config(&system_roots())
+            .and_then(|tls| Fetcher::with_tls(&tls, graph::FETCH_OPTIONS));
+        let fetcher = fetcher.map_err(|error| CliError::failed(with_causes(&error)))?;
         let entra = EntraConfig {
             tenant: tenant.to_owned(),
             client: self.client_id.clone().unwrap_or_default(),
             secret: self.password_file.as_deref().map(secret).transpose()?,
             login: self.entra_login.clone(),
             graph: self.entra_graph.clone(),
-            connector: Connector::new(config, CONNECT_TIMEOUT),
+            fetcher,
         };
         let mut failed = None;
         let read = graph::read(

@@ -56,14 +56,18 @@ impl Connector {
             TlsConnector::from((self.config)()?).connect(name, stream).await
         };
         match tokio::time::timeout(self.timeout, dial).await {
-            Ok(done) => done.map_err(|error| address(error.kind(), describe_error(&error))),
+            Ok(done) => done.map_err(|error| address(error.kind(), describe_connect_error(&error))),
             Err(_) => Err(address(io::ErrorKind::TimedOut, "no connection in time".to_owned())),
         }
     }
 }
 
 /// Describes a connection error. rustls would show a custom verifier's reason in `Debug` format.
-fn describe_error(error: &io::Error) -> String {
+pub fn describe_connect_error(error: &io::Error) -> String {
+    // The HTTP client wraps the I/O error of the handshake in another I/O error.
+    if let Some(inner) = error.get_ref().and_then(|inner| inner.downcast_ref::<io::Error>()) {
+        return describe_connect_error(inner);
+    }
     let rustls = error.get_ref().and_then(|inner| inner.downcast_ref::<rustls::Error>());
     match rustls {
         Some(rustls::Error::InvalidCertificate(rustls::CertificateError::Other(why))) => {

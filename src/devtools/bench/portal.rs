@@ -9,20 +9,17 @@ use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
 use std::time::Duration;
 
-use bytes::Bytes;
 use form_urlencoded::Serializer;
+use holdfast_auth::fetch::{FetchOptions, Fetcher};
 use holdfast_cli::Context;
 use holdfast_client::console::CliError;
 use holdfast_client::console::CommandResult;
 use holdfast_client::{AuditFilter, Client, ClientError};
 use holdfast_core::crypto::read_pem_certificates;
 use holdfast_core::domain::{ProtectorId, Role};
-use holdfast_core::tls::{Connector, provider_config};
+use holdfast_core::tls::{TlsError, provider_config};
 use http::header::{CONTENT_TYPE, COOKIE, HOST, LOCATION, SET_COOKIE};
 use http::{HeaderMap, Request, Uri};
-use http_body_util::{BodyExt as _, Full};
-use hyper::client::conn::http1;
-use hyper_util::rt::TokioIo;
 use parking_lot::Mutex;
 use tokio::task::JoinSet;
 
@@ -35,8 +32,14 @@ use super::{BenchArgs, directory, load};
 use crate::dev::DevPortal;
 use crate::local_cluster::{LocalCluster, LocalOptions};
 
-/// Timeout for establishing a connection.
-const CONNECT_TIMEOUT: Duration = Duration::from_secs(5);
+/// Each simulated browser keeps its connection open.
+const BROWSER_OPTIONS: FetchOptions = FetchOptions {
+    connect_timeout: Duration::from_secs(5),
+    request_timeout: Duration::from_secs(120),
+    keep_alive: true,
+};
+/// Maximum size of a page, in bytes.
+const MAX_PAGE_BYTES: usize = 16 << 20;
 /// Duration of the mass recovery: longer than the preparation and run time of any measurement.
 const MASS_RECOVERY_WINDOW: Duration = Duration::from_secs(24 * 3600);
 
@@ -76,15 +79,15 @@ async fn measure(
     let identities = target.identities().await?;
     let auditor = lift_quotas(&identities).await?;
     let keys: Arc<[ProtectorId]> = keys(context.printer, args, &identities).await?.into();
-    let roots = read_pem_certificates(&portal.ca_file());
-    let config =
-        roots.map_err(holdfast_core::tls::TlsError::from).and_then(|roots| provider_config(&roots));
-    let config = config.map_err(|error| CliError::failed(format!("the portal's CA: {error}")))?;
-    let connector = Connector::new(config, CONNECT_TIMEOUT);
+    let ca_error = |error: TlsError| CliError::failed(format!("the portal's CA: {error}"));
+    let roots = read_pem_certificates(&portal.ca_file()).map_err(TlsError::from);
+    let tls = roots.and_then(|roots| provider_config(&roots)).map_err(ca_error)?;
+    let new_fetcher = || Fetcher::with_tls(&tls, BROWSER_OPTIONS).map_err(ca_error);
+    let provider = new_fetcher()?;
     let (mut people, records) = (Vec::new(), Arc::new(Mutex::new(BTreeSet::new())));
     for (number, address) in (0..args.clients).zip(addresses.iter().cycle()) {
-        let mut browser = Browser::new(&connector, address, &portal.url());
-        browser.log_in(&format!("hugo-{number}")).await?;
+        let mut browser = Browser::new(new_fetcher()?, address, &portal.url());
+        browser.log_in(&provider, &format!("hugo-{number}")).await?;
         let (keys, records) = (Arc::clone(&keys), Arc::clone(&records));
         people.push(HelpDesk { browser, keys, records, found: None });
     }
@@ -183,16 +186,14 @@ impl HelpDesk {
     }
 }
 
-/// A minimal HTTP client with cookies that simulates a browser.
+/// A simulated browser with its own connection and cookies.
 struct Browser {
-    connector: Connector,
+    fetcher: Fetcher,
     /// `host:port` of the server to connect to.
     address: String,
     /// `host:port` for the `Host` header.
     host: String,
     cookies: BTreeMap<String, String>,
-    connection: Option<http1::SendRequest<Full<Bytes>>>,
-    tasks: JoinSet<()>,
 }
 
 struct Page {
@@ -216,17 +217,16 @@ impl Page {
 }
 
 impl Browser {
-    fn new(connector: &Connector, address: &str, url: &str) -> Self {
+    fn new(fetcher: Fetcher, address: &str, url: &str) -> Self {
         let host = url.trim_start_matches("https://").to_owned();
-        let (connector, address, cookies) =
-            (connector.clone(), address.to_owned(), BTreeMap::new());
-        Self { connector, address, host, cookies, connection: None, tasks: JoinSet::new() }
+        Self { fetcher, address: address.to_owned(), host, cookies: BTreeMap::new() }
     }
 
-    async fn log_in(&mut self, who: &str) -> Result<(), ClientError> {
+    /// Logs in as the user `who`. Requests to the OIDC provider use `provider_fetcher`.
+    async fn log_in(&mut self, provider_fetcher: &Fetcher, who: &str) -> Result<(), ClientError> {
         let provider = self.get("/login").await?.location()?;
         let host = provider.authority().map(ToString::to_string).unwrap_or_default();
-        let mut there = Self::new(&self.connector, &host, &host);
+        let mut there = Self::new(provider_fetcher.clone(), &host, &host);
         let back = there.get(&format!("{provider}&who={who}")).await?.location()?;
         self.get(&back.to_string()).await.map(drop)
     }
@@ -249,21 +249,14 @@ impl Browser {
         let cookies: Vec<_> =
             self.cookies.iter().map(|(name, value)| format!("{name}={value}")).collect();
         let request = request.header(HOST, &self.host).header(COOKIE, cookies.join("; "));
-        let mut request =
-            request.body(Full::from(form)).map_err(|error| wrong(error.to_string()))?;
-        // A browser sends the host only in the `Host` header, not in the request target.
-        if let Some(path) = request.uri().path_and_query().cloned() {
-            *request.uri_mut() = path.into();
-        }
-        let mut connection = match self.connection.take().filter(|open| !open.is_closed()) {
-            Some(open) => open,
-            None => self.connect().await?,
-        };
-        let broken = |error: hyper::Error| unreachable(&self.address, &error);
-        let answer = connection.send_request(request).await.map_err(broken)?;
-        let (parts, body) = answer.into_parts();
-        let body = body.collect().await.map_err(broken)?.to_bytes();
-        self.connection = Some(connection);
+        // The portal's certificate is for `localhost`, and each server has its own port.
+        let port = self.address.rsplit(':').next().unwrap_or_default();
+        let path = request.uri_ref().and_then(Uri::path_and_query);
+        let path = path.ok_or_else(|| wrong("the request has no valid path".to_owned()))?;
+        let url = format!("https://localhost:{port}{path}");
+        let response = self.fetcher.send(&url, request, form.into(), MAX_PAGE_BYTES).await;
+        let response = response.map_err(|error| unreachable(&self.address, &error))?;
+        let (parts, body) = response.into_parts();
         for cookie in parts.headers.get_all(SET_COOKIE) {
             let pair = cookie.to_str().ok().and_then(|cookie| cookie.split(';').next());
             if let Some((name, value)) = pair.and_then(|pair| pair.split_once('=')) {
@@ -276,17 +269,6 @@ impl Browser {
         }
         let why = page.between("role=\"alert\">", "<").unwrap_or_default();
         Err(wrong(format!("{}: {why}", parts.status)))
-    }
-
-    async fn connect(&mut self) -> Result<http1::SendRequest<Full<Bytes>>, ClientError> {
-        let port = self.address.rsplit_once(':').and_then(|(_, port)| port.parse().ok());
-        let stream = self.connector.connect("localhost", port.unwrap_or_default()).await;
-        let stream = stream.map_err(|error| unreachable(&self.address, &error))?;
-        let made = http1::handshake(TokioIo::new(stream)).await;
-        let (sender, connection) = made.map_err(|error| unreachable(&self.address, &error))?;
-        self.tasks = JoinSet::new();
-        self.tasks.spawn(async move { drop(connection.await) });
-        Ok(sender)
     }
 }
 

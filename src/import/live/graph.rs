@@ -4,20 +4,14 @@
 //! The key list does not contain the secrets. Each key is requested by its id, and each such
 //! request adds a "Read BitLocker key" record to the tenant's audit log, so warn the user first.
 
-use std::sync::{Arc, Mutex, PoisonError};
+use std::sync::Arc;
 use std::time::Duration;
 
 use bytes::Bytes;
 use futures::{StreamExt as _, TryStreamExt as _, stream};
-use holdfast_core::tls::Connector;
-use http::header::{
-    ACCEPT, AUTHORIZATION, CONTENT_TYPE, HOST, HeaderValue, RETRY_AFTER, USER_AGENT,
-};
-use http::uri::Authority;
-use http::{Request, StatusCode, Uri};
-use http_body_util::{BodyExt as _, Full, Limited};
-use hyper::client::conn::http1::{self, SendRequest};
-use hyper_util::rt::TokioIo;
+use holdfast_auth::fetch::{FetchError, FetchOptions, Fetcher};
+use http::header::{ACCEPT, AUTHORIZATION, CONTENT_TYPE, HeaderValue, RETRY_AFTER, USER_AGENT};
+use http::{Method, Request, Response, StatusCode};
 use serde_json::Value;
 use zeroize::Zeroizing;
 
@@ -29,7 +23,13 @@ const MAX_CONCURRENT_REQUESTS: usize = 4;
 const MAX_ATTEMPTS: u32 = 10;
 /// Upper limit on the delay before a retry, whatever `Retry-After` specifies.
 const MAX_RETRY_DELAY: Duration = Duration::from_secs(300);
-const RESPONSE_TIMEOUT: Duration = Duration::from_secs(60);
+/// Options for [`EntraConfig::fetcher`]. Connections are reused: for 50,000 keys, one handshake per
+/// key would take longer than the requests themselves.
+pub const FETCH_OPTIONS: FetchOptions = FetchOptions {
+    connect_timeout: Duration::from_secs(10),
+    request_timeout: Duration::from_secs(60),
+    keep_alive: true,
+};
 /// Maximum size of a response in bytes. A page of 1,000 devices is about half a megabyte.
 const MAX_RESPONSE_BYTES: usize = 16 << 20;
 /// The client name. Graph refuses requests for recovery keys without one.
@@ -49,8 +49,8 @@ pub struct EntraConfig {
     pub login: String,
     /// `https://graph.microsoft.com`, or the equivalent URL of a national cloud.
     pub graph: String,
-    /// The TLS connector for both endpoints.
-    pub connector: Connector,
+    /// The HTTP client for both endpoints, created with [`FETCH_OPTIONS`].
+    pub fetcher: Fetcher,
 }
 
 /// An error from reading a tenant. The last field of each variant is the reason.
@@ -81,7 +81,7 @@ pub async fn read(
     prompt: impl FnOnce(&str),
     mut on_page: impl FnMut(&mut ImportResult, Value),
 ) -> Result<(), GraphError> {
-    let client = Client { entra, idle: Mutex::default(), token: tokio::sync::Mutex::default() };
+    let client = Client { entra, token: tokio::sync::Mutex::default() };
     client.log_in(prompt).await?;
     if entra.secret.is_none() {
         results.notes.push(format!(
@@ -107,8 +107,6 @@ pub async fn read(
     Ok(())
 }
 
-type Sender = SendRequest<Full<Bytes>>;
-
 /// An access token and its refresh token.
 #[derive(Default)]
 struct Token {
@@ -116,11 +114,9 @@ struct Token {
     refresh: Option<Zeroizing<String>>,
 }
 
-/// A Graph client that reuses connections: for 50,000 keys, one handshake per key would take longer
-/// than the requests themselves.
+/// A Graph client with its current token.
 struct Client<'a> {
     entra: &'a EntraConfig,
-    idle: Mutex<Vec<(Authority, Sender)>>,
     token: tokio::sync::Mutex<Token>,
 }
 
@@ -131,6 +127,20 @@ struct GraphResponse {
 }
 
 impl GraphResponse {
+    fn parse(url: &str, response: &Response<Bytes>) -> Result<Self, GraphError> {
+        let status = response.status();
+        let seconds = response.headers().get(RETRY_AFTER);
+        let seconds = seconds.and_then(|seconds| seconds.to_str().ok()?.parse().ok());
+        let body = match serde_json::from_slice(response.body()) {
+            Ok(body) => body,
+            Err(_) if status == StatusCode::OK => {
+                return Err(response_error(url, "the response is not valid JSON"));
+            }
+            Err(_) => Value::Null,
+        };
+        Ok(Self { status, retry_after: seconds.map(Duration::from_secs), body })
+    }
+
     /// Returns the status and the error message from OAuth or Graph.
     fn error_message(&self) -> String {
         let text = |at: &str| self.body.pointer(at).and_then(Value::as_str);
@@ -225,7 +235,9 @@ impl Client<'_> {
         form.append_pair("client_id", &self.entra.client).extend_pairs(fields);
         let form = Bytes::from(form.finish());
         let build = || {
-            Request::post(path_of(&url)).header(CONTENT_TYPE, "application/x-www-form-urlencoded")
+            Request::builder()
+                .method(Method::POST)
+                .header(CONTENT_TYPE, "application/x-www-form-urlencoded")
         };
         self.send_with_retries(&url, build, form).await
     }
@@ -239,7 +251,7 @@ impl Client<'_> {
             let mut bearer =
                 bearer.map_err(|_| response_error(url, "the access token is not plain text"))?;
             bearer.set_sensitive(true);
-            let build = || Request::get(path_of(url)).header(AUTHORIZATION, bearer.clone());
+            let build = || Request::builder().header(AUTHORIZATION, bearer.clone());
             let response = self.send_with_retries(url, build, Bytes::new()).await?;
             match response.status {
                 StatusCode::OK => return Ok(Some(response.body)),
@@ -332,26 +344,18 @@ impl Client<'_> {
         build: impl Fn() -> http::request::Builder,
         body: Bytes,
     ) -> Result<GraphResponse, GraphError> {
-        let uri: Uri = url.parse().map_err(|_| response_error(url, "is not a valid URL"))?;
-        let authority = uri.authority().filter(|_| uri.scheme_str() == Some("https"));
-        let authority = authority.ok_or_else(|| response_error(url, "must be https://HOST/..."))?;
         let mut pause = Duration::from_secs(1);
-        for _ in 0..MAX_ATTEMPTS {
+        for attempt in 1..=MAX_ATTEMPTS {
             let request = build()
-                .header(HOST, authority.as_str())
                 .header(ACCEPT, "application/json")
                 .header(USER_AGENT, CLIENT_NAME)
                 .header("ocp-client-name", CLIENT_NAME)
-                .header("ocp-client-version", env!("CARGO_PKG_VERSION"))
-                .body(Full::new(body.clone()))
-                .map_err(|error| response_error(url, &error.to_string()))?;
-            let kept = self.idle(authority).await;
-            let was_kept = kept.is_some();
-            let exchange = self.exchange(url, authority, kept, request);
-            let response = match tokio::time::timeout(RESPONSE_TIMEOUT, exchange).await {
-                Err(_) => return Err(response_error(url, "the request timed out")),
-                Ok(Err(_)) if was_kept => continue,
-                Ok(response) => response?,
+                .header("ocp-client-version", env!("CARGO_PKG_VERSION"));
+            let sent = self.entra.fetcher.send(url, request, body.clone(), MAX_RESPONSE_BYTES);
+            let response = match sent.await {
+                Ok(response) => GraphResponse::parse(url, &response)?,
+                Err(FetchError::Http(_)) if attempt < MAX_ATTEMPTS => continue,
+                Err(error) => return Err(response_error(url, &error.to_string())),
             };
             if !matches!(response.status.as_u16(), 429 | 503 | 504) {
                 return Ok(response);
@@ -361,65 +365,6 @@ impl Client<'_> {
         }
         Err(response_error(url, "the server is too busy: try again later"))
     }
-
-    async fn exchange(
-        &self,
-        url: &str,
-        to: &Authority,
-        kept: Option<Sender>,
-        request: Request<Full<Bytes>>,
-    ) -> Result<GraphResponse, GraphError> {
-        let broken = |error: hyper::Error| response_error(url, &error.to_string());
-        let mut sender = match kept {
-            Some(sender) => sender,
-            None => {
-                let stream = self.entra.connector.connect(to.host(), to.port_u16().unwrap_or(443));
-                let stream =
-                    stream.await.map_err(|error| response_error(url, &error.to_string()))?;
-                let (sender, connection) =
-                    http1::handshake(TokioIo::new(stream)).await.map_err(broken)?;
-                // The task ends when the sender is dropped.
-                tokio::spawn(async move { drop(connection.await) });
-                sender
-            }
-        };
-        let response = sender.send_request(request).await.map_err(broken)?;
-        let status = response.status();
-        let pause = response.headers().get(RETRY_AFTER);
-        let pause =
-            pause.and_then(|pause| pause.to_str().ok()?.parse().ok()).map(Duration::from_secs);
-        let body = Limited::new(response.into_body(), MAX_RESPONSE_BYTES).collect().await;
-        let body = body.map_err(|error| response_error(url, &error.to_string()))?.to_bytes();
-        let body = match serde_json::from_slice(&body) {
-            Ok(body) => body,
-            Err(_) if status == StatusCode::OK => {
-                return Err(response_error(url, "the response is not valid JSON"));
-            }
-            Err(_) => Value::Null,
-        };
-        self.idle.lock().unwrap_or_else(PoisonError::into_inner).push((to.clone(), sender));
-        Ok(GraphResponse { status, retry_after: pause, body })
-    }
-
-    /// Takes a ready connection from the idle pool.
-    async fn idle(&self, authority: &Authority) -> Option<Sender> {
-        loop {
-            let mut sender = {
-                let mut idle = self.idle.lock().unwrap_or_else(PoisonError::into_inner);
-                let found = idle.iter().position(|(to, _)| to == authority)?;
-                idle.swap_remove(found).1
-            };
-            if sender.ready().await.is_ok() {
-                return Some(sender);
-            }
-        }
-    }
-}
-
-/// Returns the path and query of a URL, for the request line.
-fn path_of(url: &str) -> String {
-    let uri = url.parse::<Uri>().ok();
-    uri.and_then(|uri| uri.path_and_query().map(ToString::to_string)).unwrap_or_default()
 }
 
 fn response_error(url: &str, why: &str) -> GraphError {

@@ -1,10 +1,12 @@
 use std::collections::BTreeSet;
 use std::convert::Infallible;
+use std::sync::Mutex;
 
-use http::Response;
+use http_body_util::{BodyExt as _, Full};
 use hyper::body::Incoming;
 use hyper::server::conn::http1 as server;
 use hyper::service::service_fn;
+use hyper_util::rt::TokioIo;
 use rustls_pki_types::PrivatePkcs8KeyDer;
 use serde_json::json;
 use tokio::net::TcpListener;
@@ -20,6 +22,9 @@ struct FakeTenant {
     tokens: u32,
     polled: u32,
     connections: u32,
+    /// The number of connections when the first page of keys was requested.
+    connections_before_keys: u32,
+    requests: u32,
     seen: BTreeSet<String>,
     token_requests: Vec<String>,
 }
@@ -32,6 +37,7 @@ fn id(number: u32) -> String {
 
 impl FakeTenant {
     fn respond(&mut self, request: &Request<Incoming>, form: &str) -> (u16, Value) {
+        self.requests += 1;
         let path = request.uri().path_and_query().unwrap().to_string();
         let bearer =
             request.headers().get(AUTHORIZATION).map(|value| value.to_str().unwrap().to_owned());
@@ -80,6 +86,7 @@ impl FakeTenant {
             return (200, json!({ "value": [{ "deviceId": "x", "displayName": "PC-0042" }] }));
         }
         if path == KEYS_PATH {
+            self.connections_before_keys = self.connections;
             let next = format!("{}{KEYS_PATH}?$skiptoken=2", self.origin);
             return (200, json!({ "value": page([1, 2, 3]), "@odata.nextLink": next }));
         }
@@ -97,7 +104,7 @@ impl FakeTenant {
 }
 
 /// Serves a fake tenant until `tasks` is dropped.
-async fn serve(tasks: &mut tokio::task::JoinSet<()>) -> (Arc<Mutex<FakeTenant>>, Connector) {
+async fn serve(tasks: &mut tokio::task::JoinSet<()>) -> (Arc<Mutex<FakeTenant>>, Fetcher) {
     let generated = rcgen::generate_simple_self_signed(["localhost".to_owned()]).unwrap();
     let certificate = generated.cert.der().clone();
     let key = PrivatePkcs8KeyDer::from(generated.signing_key.serialize_der());
@@ -136,10 +143,10 @@ async fn serve(tasks: &mut tokio::task::JoinSet<()>) -> (Arc<Mutex<FakeTenant>>,
             });
         }
     });
-    (tenant, Connector::new(Arc::new(config), Duration::from_secs(10)))
+    (tenant, Fetcher::with_tls(&config, FETCH_OPTIONS).unwrap())
 }
 
-fn entra(tenant: &Mutex<FakeTenant>, connector: Connector, secret: Option<&str>) -> EntraConfig {
+fn entra(tenant: &Mutex<FakeTenant>, fetcher: Fetcher, secret: Option<&str>) -> EntraConfig {
     let origin = tenant.lock().unwrap().origin.clone();
     EntraConfig {
         tenant: "corp.example".to_owned(),
@@ -147,7 +154,7 @@ fn entra(tenant: &Mutex<FakeTenant>, connector: Connector, secret: Option<&str>)
         secret: secret.map(|secret| secret.to_owned().into()),
         login: origin.clone(),
         graph: origin,
-        connector,
+        fetcher,
     }
 }
 
@@ -155,10 +162,10 @@ fn entra(tenant: &Mutex<FakeTenant>, connector: Connector, secret: Option<&str>)
 async fn all_keys_are_read_despite_throttling_and_token_expiry() {
     for secret in [Some("s1"), None] {
         let mut tasks = tokio::task::JoinSet::new();
-        let (tenant, connector) = serve(&mut tasks).await;
+        let (tenant, fetcher) = serve(&mut tasks).await;
         let (mut results, mut pages, mut prompt) =
             (ImportResult::default(), Vec::new(), String::new());
-        let entra = entra(&tenant, connector, secret);
+        let entra = entra(&tenant, fetcher, secret);
         let read =
             read(&entra, &mut results, |text| prompt = text.to_owned(), |_, page| pages.push(page));
         read.await.unwrap();
@@ -179,7 +186,9 @@ async fn all_keys_are_read_despite_throttling_and_token_expiry() {
         assert_eq!(refused, [id(DELETED_KEY)]);
         let tenant = tenant.lock().unwrap();
         assert_eq!(tenant.tokens, 2, "{:?}", tenant.token_requests);
-        assert!(tenant.connections <= 4, "{} connections", tenant.connections);
+        assert_eq!(tenant.connections_before_keys, 1, "sequential requests share a connection");
+        // Concurrent requests can open spare connections while handshakes are still in progress.
+        assert!(tenant.connections + 3 <= tenant.requests, "{} connections", tenant.connections);
         let person = prompt == "go to the page, type ABCD" && results.notes.len() == 1;
         assert_eq!(person, secret.is_none());
     }
@@ -188,8 +197,8 @@ async fn all_keys_are_read_despite_throttling_and_token_expiry() {
 #[tokio::test]
 async fn failed_login_reports_the_tenant_error_message() {
     let mut tasks = tokio::task::JoinSet::new();
-    let (tenant, connector) = serve(&mut tasks).await;
-    let entra = entra(&tenant, connector, Some("wrong"));
+    let (tenant, fetcher) = serve(&mut tasks).await;
+    let entra = entra(&tenant, fetcher, Some("wrong"));
     let error = read(&entra, &mut ImportResult::default(), |_| {}, |_, _| panic!("a page"))
         .await
         .unwrap_err();
