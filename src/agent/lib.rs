@@ -6,6 +6,7 @@
 //! - [`spool`] stores keys and reports until a server has them. [`uploader`] delivers them, with a
 //!   backoff ([`backoff`]) that keeps an outage from causing a flood of retries.
 //! - [`volume_store`] stores the state of the volumes, and [`report`] reports it to the servers.
+//! - `state_file` reads and writes the small JSON files in the state directory.
 //! - `duplicates` ensures that only one volume per id is managed, whatever copies exist.
 //! - `unlocks` provides the secrets other than recovery keys, using systemd.
 //! - `fleet` simulates devices for load tests; it is not part of the agent binary.
@@ -27,7 +28,6 @@ mod daemon;
 mod duplicates;
 mod engine;
 pub mod enrolment;
-mod epoch;
 mod error;
 #[cfg(target_os = "linux")]
 pub mod fleet;
@@ -39,12 +39,13 @@ pub mod planner;
 #[cfg_attr(target_os = "linux", path = "platform/linux/mod.rs")]
 #[cfg_attr(windows, path = "platform/windows/mod.rs")]
 mod platform;
-mod policy_cache;
 pub mod program;
 pub mod reconciler;
 pub mod report;
+mod server_cache;
 pub mod servers;
 pub mod spool;
+mod state_file;
 pub mod status;
 #[cfg(target_os = "linux")]
 pub mod unlocks;

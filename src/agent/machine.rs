@@ -10,10 +10,10 @@
 //! which, so an administrator must decide.
 
 use std::io;
-use std::path::{Path, PathBuf};
+use std::path::Path;
 
 use holdfast_core::domain::{DeviceId, Text, limits};
-use holdfast_core::fs::private::replace_private;
+use holdfast_core::fs::StdFs;
 use serde::{Deserialize, Serialize};
 use sha2::{Digest as _, Sha256};
 use uuid::Uuid;
@@ -21,8 +21,7 @@ use uuid::Uuid;
 use super::config::Config;
 use super::enrolment::{EnrolmentError, certified_device};
 use super::reconciler::DeviceIdentity;
-
-const FORMAT: &str = "holdfast agent device v1";
+use super::state_file::{State, StateFile};
 
 /// Placeholder UUIDs that board manufacturers have left unchanged, matched in either byte order. No
 /// such list is complete, but machines with one of these need not collide on the servers first.
@@ -93,10 +92,13 @@ impl CandidateIds {
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(deny_unknown_fields)]
 struct EnrolledMachine {
-    format: String,
     device: DeviceId,
     firmware: Option<DeviceId>,
     system: Option<DeviceId>,
+}
+
+impl State for EnrolledMachine {
+    const FORMAT: &'static str = "holdfast agent device v1";
 }
 
 impl EnrolledMachine {
@@ -141,11 +143,11 @@ impl Machine {
     /// Fails if the machine has no usable id, or its identity cannot be saved.
     pub fn identify(config: &Config, info: &MachineInfo) -> Result<Self, MachineError> {
         let candidates = CandidateIds::of(info);
-        let path = file(&config.state_dir);
-        let known = match read_known(&path) {
+        let file = file(&config.state_dir);
+        let known = match file.read() {
             Ok(known) => known,
             Err(error) => {
-                tracing::warn!(path = %path.display(), %error, event = "agent.device_identity_unreadable", "the saved identity of this device can't be read: determining it again");
+                tracing::warn!(path = %file.path().display(), %error, event = "agent.device_identity_unreadable", "the saved identity of this device can't be read: determining it again");
                 None
             }
         };
@@ -191,29 +193,12 @@ impl Machine {
     /// Fails if the file cannot be written.
     pub fn save(&self, config: &Config, info: &MachineInfo) -> io::Result<()> {
         let CandidateIds { firmware, system } = CandidateIds::of(info);
-        let (format, device) = (FORMAT.to_owned(), self.device);
-        let known = EnrolledMachine { format, device, firmware, system };
-        let text = serde_json::to_string_pretty(&known).map_err(io::Error::other)?;
-        replace_private(&file(&config.state_dir), text.as_bytes())
+        file(&config.state_dir).write(&EnrolledMachine { device: self.device, firmware, system })
     }
 }
 
-fn file(state_dir: &Path) -> PathBuf {
-    state_dir.join("device.json")
-}
-
-fn read_known(path: &Path) -> io::Result<Option<EnrolledMachine>> {
-    let text = match std::fs::read(path) {
-        Ok(text) => text,
-        Err(error) if error.kind() == io::ErrorKind::NotFound => return Ok(None),
-        Err(error) => return Err(error),
-    };
-    let known: EnrolledMachine = serde_json::from_slice(&text).map_err(io::Error::other)?;
-    if known.format == FORMAT {
-        Ok(Some(known))
-    } else {
-        Err(io::Error::other(format!("its format is {:?}", known.format)))
-    }
+fn file(state_dir: &Path) -> StateFile<EnrolledMachine> {
+    StateFile::new(StdFs, state_dir.join("device.json"))
 }
 
 fn firmware_id(uuid: &str) -> Option<DeviceId> {
@@ -287,6 +272,7 @@ mod tests {
     use crate::platform::machine_at;
     use holdfast_core::crypto::testing::{CertificateSpec, TestCa};
     use holdfast_core::domain::Actor;
+    use holdfast_core::fs::private::replace_private;
 
     const FIRMWARE: &str = "4C4C4544-0042-3510-8058-B9C04F4E5232";
 

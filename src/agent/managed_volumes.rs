@@ -6,30 +6,32 @@ use std::io;
 use std::path::{Path, PathBuf};
 
 use holdfast_core::domain::{VolumeId, limits};
-use holdfast_core::fs::{FileSystem as _, StdFs};
+use holdfast_core::fs::StdFs;
 use parking_lot::Mutex;
 use serde::{Deserialize, Serialize};
 
 use super::platform;
+use super::state_file::{State, StateFile};
 use super::volume::Volume;
 use super::volume_store::VolumeStateStore;
-
-const FORMAT: &str = "holdfast agent care v1";
 
 #[derive(Debug, Serialize, Deserialize)]
 #[serde(deny_unknown_fields)]
 struct ManagedVolumesFile {
-    format: String,
     paths: Vec<PathBuf>,
     /// The id of the volume last seen at each path.
     #[serde(default)]
     volumes: BTreeMap<PathBuf, VolumeId>,
 }
 
+impl State for ManagedVolumesFile {
+    const FORMAT: &'static str = "holdfast agent care v1";
+}
+
 /// The volumes that a user has added with `holdfast-agent protect`.
 #[derive(Debug)]
 pub(super) struct ManagedVolumes {
-    file: PathBuf,
+    file: StateFile<ManagedVolumesFile>,
     /// Volumes by persistent name, which survives a reboot.
     persistent: Vec<PathBuf>,
     /// The id of the volume last seen under each persistent name, once it had an id.
@@ -43,19 +45,10 @@ pub(super) struct ManagedVolumes {
 
 impl ManagedVolumes {
     pub(super) fn open(state_dir: &Path) -> Self {
-        let file = state_dir.join("care.json");
-        let read = || -> io::Result<ManagedVolumesFile> {
-            let kept: ManagedVolumesFile =
-                serde_json::from_slice(&std::fs::read(&file)?).map_err(io::Error::other)?;
-            if kept.format == FORMAT {
-                Ok(kept)
-            } else {
-                Err(io::Error::other("of another format"))
-            }
-        };
-        let (kept, seen, read_error) = match read() {
-            Ok(kept) => (kept.paths, kept.volumes, None),
-            Err(error) if error.kind() == io::ErrorKind::NotFound => Default::default(),
+        let file = StateFile::new(StdFs, state_dir.join("care.json"));
+        let (kept, seen, read_error) = match file.read() {
+            Ok(Some(ManagedVolumesFile { paths, volumes })) => (paths, volumes, None),
+            Ok(None) => Default::default(),
             Err(error) => (Vec::new(), BTreeMap::new(), Some(error.to_string())),
         };
         Self { file, persistent: kept, seen: Mutex::new(seen), transient: Vec::new(), read_error }
@@ -63,7 +56,7 @@ impl ManagedVolumes {
 
     /// Returns a message for the user if the list of managed volumes could not be read.
     pub(super) fn fault(&self) -> Option<String> {
-        let file = self.file.display();
+        let file = self.file.path().display();
         self.read_error.as_ref().map(|read_error| {
             format!("the list of managed volumes can't be read from {file}: add each volume again (holdfast-agent protect): {read_error}")
         })
@@ -85,10 +78,7 @@ impl ManagedVolumes {
     }
 
     fn write(&self, paths: &[PathBuf], seen: &BTreeMap<PathBuf, VolumeId>) -> io::Result<()> {
-        let (paths, volumes) = (paths.to_vec(), seen.clone());
-        let kept = ManagedVolumesFile { format: FORMAT.to_owned(), paths, volumes };
-        let text = serde_json::to_vec_pretty(&kept).map_err(io::Error::other)?;
-        StdFs.write_atomically(&self.file, &text)
+        self.file.write(&ManagedVolumesFile { paths: paths.to_vec(), volumes: seen.clone() })
     }
 
     /// Records which volumes are at the saved paths, so that they can be recognised as detached
@@ -106,7 +96,7 @@ impl ManagedVolumes {
         if *seen != before
             && let Err(error) = self.write(&self.persistent, &seen)
         {
-            tracing::warn!(path = %self.file.display(), %error, event = "agent.managed_volumes_save_failed", "the list of managed volumes can't be saved");
+            tracing::warn!(path = %self.file.path().display(), %error, event = "agent.managed_volumes_save_failed", "the list of managed volumes can't be saved");
         }
     }
 
@@ -146,6 +136,7 @@ mod tests {
     use super::*;
     use crate::volume::VolumeState;
     use crate::volume_store::VolumeRecord;
+    use holdfast_core::fs::FileSystem as _;
 
     #[test]
     fn file_stays_managed_after_restart_but_unstable_device_name_does_not() {

@@ -15,8 +15,7 @@ use parking_lot::Mutex;
 
 use super::config::Config;
 use super::enrolment::{cluster, fall_back, identity_files, identity_path};
-use super::epoch::NewestEpoch;
-use super::policy_cache::PolicyCache;
+use super::server_cache::ServerCache;
 use super::uploader::Servers;
 
 /// The connection to the configured servers. Clones share the connection.
@@ -26,8 +25,7 @@ pub struct ServerLink(Arc<Inner>);
 struct Inner {
     config: Config,
     client: Mutex<Option<Client>>,
-    newest: NewestEpoch,
-    policy: PolicyCache,
+    cache: ServerCache,
     /// The reason why calls are currently deferred.
     deferral_reason: Mutex<Option<String>>,
     /// The reason why the certificate on disk must not be used.
@@ -47,8 +45,7 @@ impl ServerLink {
     /// Creates a link without connecting.
     pub fn new(config: Config) -> Self {
         Self(Arc::new(Inner {
-            newest: NewestEpoch::open(&config.state_dir),
-            policy: PolicyCache::open(&config.state_dir),
+            cache: ServerCache::open(&config.state_dir),
             config,
             client: Mutex::default(),
             deferral_reason: Mutex::default(),
@@ -96,7 +93,7 @@ impl ServerLink {
         }
         let identity = Some(identity_files(&self.0.config));
         let mut options = self.0.config.client_options(&self.0.config.servers, identity);
-        options.escrow_epoch = cluster(&self.0.config).map(|of| self.0.newest.of(of));
+        options.escrow_epoch = cluster(&self.0.config).map(|of| self.0.cache.newest_epoch(of));
         let client = Client::open(options)?;
         *open = Some(client.clone());
         Ok(client)
@@ -141,7 +138,7 @@ impl ServerLink {
 
     /// Returns the cluster's policy rules for this device.
     pub fn rules(&self) -> Rules {
-        self.0.policy.rules()
+        self.0.cache.rules()
     }
 
     /// Returns the time of the last response from a server; `None` if there has been none since the
@@ -191,7 +188,7 @@ impl Servers for ServerLink {
         let client = self.client()?;
         // Escrows are rare and agents run for months, so fetch the newest escrow key each time.
         let newest = self.record_outcome(client.refresh_escrow_key().await)?;
-        self.0.newest.save(newest.identity());
+        self.0.cache.save_epoch(newest.identity());
         let package = package.filter(|_| self.rules().escrow_key_packages != Some(false));
         SealedEscrow::seal(&newest, escrow, key, package.map(Secret::expose_secret))
     }
@@ -206,7 +203,7 @@ impl Servers for ServerLink {
     ) -> Result<v1::ReportComplianceResponse, ClientError> {
         let answer =
             self.record_outcome(self.client()?.report_compliance(request.clone()).await)?;
-        self.0.policy.save(&answer.policy);
+        self.0.cache.save_policy(&answer.policy);
         if answer.renew_certificate {
             self.0.needs_new_certificate.store(true, Ordering::Relaxed);
         }

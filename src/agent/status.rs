@@ -9,17 +9,16 @@ use std::io;
 use std::path::{Path, PathBuf};
 
 use holdfast_core::domain::{DeviceId, ProtectorId, Timestamp, VolumeId, VolumeKind};
-use holdfast_core::fs::{FileSystem as _, StdFs};
+use holdfast_core::fs::StdFs;
 use serde::{Deserialize, Serialize};
 
 use super::platform;
 use super::reconciler::{VolumeReport, WaitReason};
+use super::state_file::{State, StateFile};
 use super::volume::{Volume, VolumeState};
 use super::volume_store::KeyEvent;
 
 pub(super) use view::StatusView;
-
-const FORMAT: &str = "holdfast agent status v1";
 
 /// The protection status of a volume.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize)]
@@ -128,9 +127,10 @@ pub struct Fault {
 }
 
 /// The status of this machine.
-#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
+#[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize)]
+// The JSON output of `status` names its format too.
+#[serde(tag = "format", rename = "holdfast agent status v1")]
 pub struct Status {
-    format: String,
     /// The time of this status, in milliseconds since the Unix epoch.
     pub as_of_ms: u64,
     /// The device id.
@@ -154,29 +154,14 @@ pub struct Status {
     pub volumes: Vec<VolumeStatus>,
 }
 
-impl Default for Status {
-    fn default() -> Self {
-        Self {
-            format: FORMAT.to_owned(),
-            as_of_ms: 0,
-            device_id: None,
-            host_name: String::new(),
-            certificate: None,
-            served_at_ms: None,
-            next_round_ms: None,
-            spool: SpoolStatus::default(),
-            faults: Vec::new(),
-            notice: None,
-            volumes: Vec::new(),
-        }
-    }
+impl State for Status {
+    const FORMAT: &'static str = "holdfast agent status v1";
 }
 
 impl Status {
     /// Reads the status that the last agent saved; `None` if it is missing or unreadable.
     pub fn read(state_dir: &Path) -> Option<Self> {
-        let text = std::fs::read(file(state_dir)).ok()?;
-        serde_json::from_slice(&text).ok().filter(|status: &Self| status.format == FORMAT)
+        file(state_dir).read().ok().flatten()
     }
 
     /// Saves the status to disk.
@@ -184,8 +169,7 @@ impl Status {
     /// # Errors
     /// Fails if the file cannot be written.
     pub fn write(&self, state_dir: &Path) -> io::Result<()> {
-        let text = serde_json::to_vec_pretty(self).map_err(io::Error::other)?;
-        StdFs.write_atomically(&file(state_dir), &text)
+        file(state_dir).write(self)
     }
 
     /// Sets or clears the fault of a component. Returns true if the fault appeared or cleared.
@@ -269,8 +253,8 @@ impl Status {
     }
 }
 
-fn file(state_dir: &Path) -> PathBuf {
-    state_dir.join("status.json")
+fn file(state_dir: &Path) -> StateFile<Status> {
+    StateFile::new(StdFs, state_dir.join("status.json"))
 }
 
 /// Returns false for disks that contain nothing that could be protected (a loop device, a swap
@@ -348,6 +332,16 @@ mod tests {
     use super::*;
     use crate::volume::{KeyName, KeyStatus as KeyStanding, Protector, ProtectorType};
     use holdfast_core::domain::KeyVersion;
+
+    #[test]
+    fn saved_status_and_its_output_have_the_same_format() {
+        let dir = tempfile::tempdir().unwrap();
+        let status = Status { as_of_ms: 7, ..Status::default() };
+        status.write(dir.path()).unwrap();
+        assert_eq!(Status::read(dir.path()).as_ref(), Some(&status));
+        let output = serde_json::to_value(StatusView { running: false, status }).unwrap();
+        assert_eq!(output["format"], Status::FORMAT);
+    }
 
     #[test]
     fn unmanaged_volume_with_an_agent_key_makes_the_status_unhealthy() {

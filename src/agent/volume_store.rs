@@ -12,13 +12,11 @@ use holdfast_core::domain::{KeyVersion, ProtectorId, Timestamp, VolumeId};
 use holdfast_core::fs::Fs;
 use serde::{Deserialize, Serialize};
 
+use super::state_file::{State, StateFile};
 use super::volume::KeyName;
 
-const FORMAT: &str = "holdfast agent volume v1";
 const SUFFIX: &str = ".json";
 const TEMPORARY: &str = ".tmp";
-/// Maximum size of a record that is read, in bytes.
-const MAX_RECORD_BYTES: u64 = 64 * 1024;
 
 /// The record of a key that was verified to unlock its volume.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
@@ -38,7 +36,6 @@ pub struct VerificationRecord {
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(deny_unknown_fields)]
 pub struct VolumeRecord {
-    format: String,
     /// The volume's id or, while it is still unencrypted, the id that it will get.
     pub volume: VolumeId,
     /// The path at which the volume was last seen.
@@ -101,11 +98,14 @@ pub struct KeyEvent {
     pub at_ms: u64,
 }
 
+impl State for VolumeRecord {
+    const FORMAT: &'static str = "holdfast agent volume v1";
+}
+
 impl VolumeRecord {
     /// Creates the record of a previously unknown volume.
     pub fn new(volume: VolumeId, path: &Path) -> Self {
         Self {
-            format: FORMAT.to_owned(),
             volume,
             path: path.to_owned(),
             known: 0,
@@ -206,9 +206,7 @@ impl VolumeStateStore {
                 continue;
             };
             match read(&fs, &path, volume) {
-                Ok(record) => {
-                    records.insert(volume, record);
-                }
+                Ok(record) => records.extend(record.map(|record| (volume, record))),
                 Err(error) => {
                     let path = path.display();
                     tracing::error!(%path, %error, event = "agent.volume_record_unreadable", "the record of a volume can't be read: the volume gets a new key");
@@ -236,29 +234,21 @@ impl VolumeStateStore {
         if self.records.get(&record.volume) == Some(&record) {
             return Ok(());
         }
-        let text = serde_json::to_string_pretty(&record).map_err(io::Error::other)?;
         let path = self.dir.join(format!("{}{SUFFIX}", record.volume));
-        self.fs.write_atomically(&path, text.as_bytes())?;
+        StateFile::new(self.fs.clone(), path).write(&record)?;
         self.records.insert(record.volume, record);
         Ok(())
     }
 }
 
-fn read(fs: &Fs, path: &Path, volume: VolumeId) -> io::Result<VolumeRecord> {
-    let invalid = |what: String| io::Error::new(io::ErrorKind::InvalidData, what);
-    let length = fs.file_len(path)?;
-    if length > MAX_RECORD_BYTES {
-        return Err(invalid(format!("it has {length} bytes")));
+fn read(fs: &Fs, path: &Path, volume: VolumeId) -> io::Result<Option<VolumeRecord>> {
+    match StateFile::<VolumeRecord>::new(fs.clone(), path.to_owned()).read()? {
+        Some(record) if record.volume != volume => {
+            let what = format!("it is of the volume {}", record.volume);
+            Err(io::Error::new(io::ErrorKind::InvalidData, what))
+        }
+        record => Ok(record),
     }
-    let record: VolumeRecord =
-        serde_json::from_slice(&fs.read_file(path)?).map_err(|error| invalid(error.to_string()))?;
-    if record.format != FORMAT {
-        return Err(invalid(format!("its format is {:?}", record.format)));
-    }
-    if record.volume != volume {
-        return Err(invalid(format!("it is of the volume {}", record.volume)));
-    }
-    Ok(record)
 }
 
 #[cfg(test)]

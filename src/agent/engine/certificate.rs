@@ -284,8 +284,7 @@ mod tests {
     fn status_shows_enrolment_before_the_first_round() {
         let (_dir, mut config) = config();
         // The status left by an agent that exited before the device was enrolled.
-        let mut before = Status::default();
-        before.device_id = Some(DEVICE);
+        let mut before = Status { device_id: Some(DEVICE), ..Status::default() };
         before.fault("certificate", Some("not enrolled".to_owned()), SystemClock.now());
         before.write(&config.state_dir).unwrap();
         let agent = agent_since(&mut config, 1);

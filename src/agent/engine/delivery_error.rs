@@ -133,8 +133,7 @@ mod tests {
     #[test]
     fn saved_status_is_available_when_the_disk_is_not_writable() {
         let (_dir, config) = config();
-        let mut known = crate::status::Status::default();
-        known.as_of_ms = 7;
+        let known = crate::status::Status { as_of_ms: 7, ..Default::default() };
         known.write(&config.state_dir).unwrap();
         // This file prevents the spool directory from being created.
         write(&config.state_dir.join("spool"), "");

@@ -4,6 +4,9 @@
 //! The spool is a directory with one file per checkpoint, named by an increasing number:
 //! `NNNNNNNNNNNNNNNNNNNN.waiting`. The newest sent checkpoint is kept as `.sent`, so that the
 //! server knows where to resume after a restart. Only this process writes to the directory.
+//!
+//! An offset into `audit.checkpoint_file` cannot replace the spool: a log shipper may move or
+//! truncate that file at any time, which would lose the checkpoints that have not been sent yet.
 
 use std::collections::VecDeque;
 use std::fs::{DirBuilder, File, OpenOptions};

@@ -1,0 +1,185 @@
+//! What this device has learned from the servers, persisted across restarts.
+//!
+//! - The newest escrow key epoch. An attacker who has the private key of an old epoch can read
+//!   everything encrypted to it. A server that presents an older escrow key than one seen before
+//!   therefore gets no recovery key, and waiting for the agent to restart must not defeat this
+//!   check.
+//! - The cluster's policy for this device. The agent's own configuration can only make it stricter.
+
+use std::io;
+use std::path::Path;
+
+use holdfast_client::EscrowEpoch;
+use holdfast_core::domain::{ClusterId, Epoch, Rules};
+use holdfast_core::fs::StdFs;
+use parking_lot::Mutex;
+use serde::{Deserialize, Serialize};
+
+use super::state_file::{State, StateFile};
+
+#[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize)]
+#[serde(deny_unknown_fields)]
+struct ServerState {
+    escrow_key: Option<SavedEpoch>,
+    /// The policy in TOML, as the servers sent it.
+    policy: String,
+}
+
+impl State for ServerState {
+    const FORMAT: &'static str = "holdfast agent servers v1";
+}
+
+#[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize)]
+#[serde(deny_unknown_fields)]
+struct SavedEpoch {
+    cluster: ClusterId,
+    epoch: u32,
+}
+
+/// The newest escrow key epoch and the policy that the servers have sent.
+#[derive(Debug)]
+pub(super) struct ServerCache {
+    file: StateFile<ServerState>,
+    state: Mutex<ServerState>,
+}
+
+impl ServerCache {
+    /// Loads the cache. An unreadable file is treated as missing: keys can still be escrowed, to
+    /// whichever escrow key the servers present next, and no rules apply until a server sends them.
+    pub(super) fn open(state_dir: &Path) -> Self {
+        let file = StateFile::<ServerState>::new(StdFs, state_dir.join("servers.json"));
+        let state = file.read().unwrap_or_else(|error| {
+            tracing::error!(path = %file.path().display(), %error, event = "agent.server_cache_unreadable", "the saved escrow key epoch and policy can't be read: the next ones that a server presents are accepted");
+            None
+        });
+        let state = state.unwrap_or_default();
+        if let Err(error) = state.policy.parse::<toml::Table>() {
+            tracing::warn!(path = %file.path().display(), %error, event = "agent.policy_cache_damaged", "the saved policy is damaged: the next report brings it again");
+        }
+        Self { file, state: Mutex::new(state) }
+    }
+
+    /// Returns the newest epoch seen for the cluster that issued the device's certificate, or epoch
+    /// 0 if there is none. Epochs of a cluster that the device has left are ignored.
+    pub(super) fn newest_epoch(&self, cluster: ClusterId) -> EscrowEpoch {
+        let seen = self.state.lock().escrow_key.filter(|seen| seen.cluster == cluster);
+        EscrowEpoch { cluster, epoch: Epoch::new(seen.map_or(0, |seen| seen.epoch)) }
+    }
+
+    /// Saves the epoch that the servers now present, which has been checked against the previous
+    /// one. A write failure must not leave a volume without a key, so it is only logged, and the
+    /// write is retried with the next key or report.
+    pub(super) fn save_epoch(&self, newest: EscrowEpoch) {
+        let mut state = self.state.lock();
+        state.escrow_key = Some(SavedEpoch { cluster: newest.cluster, epoch: newest.epoch.get() });
+        if let Err(error) = self.update_file(state.escrow_key, None) {
+            tracing::warn!(path = %self.file.path().display(), %error, event = "agent.escrow_epoch_save_failed", "the epoch of the newest escrow key can't be saved");
+        }
+    }
+
+    /// Returns the policy's rules. Rules from a newer cluster that this agent does not know are
+    /// left to the servers, which evaluate its reports.
+    pub(super) fn rules(&self) -> Rules {
+        let mut known: toml::Table = self.state.lock().policy.parse().unwrap_or_default();
+        known.retain(|name, value| {
+            let one = toml::Table::from_iter([(name.to_owned(), value.clone())]);
+            one.try_into::<Rules>().is_ok()
+        });
+        known.try_into().unwrap_or_default()
+    }
+
+    /// Saves the policy that a server sent.
+    pub(super) fn save_policy(&self, text: &str) {
+        let mut state = self.state.lock();
+        if state.policy != text {
+            tracing::info!(policy = text.trim_end().replace('\n', ", "), "the policy has changed");
+            text.clone_into(&mut state.policy);
+        }
+        if let Err(error) = self.update_file(state.escrow_key, Some(text)) {
+            tracing::warn!(path = %self.file.path().display(), %error, event = "agent.policy_cache_save_failed", "the policy can't be saved");
+        }
+    }
+
+    /// Saves the given values, and keeps the saved ones for those that are `None`. A policy that is
+    /// too large to save therefore cannot prevent the epoch from being saved. An unreadable file is
+    /// replaced.
+    fn update_file(&self, escrow_key: Option<SavedEpoch>, policy: Option<&str>) -> io::Result<()> {
+        let saved = self.file.read().map(Option::unwrap_or_default).ok();
+        let mut next = saved.clone().unwrap_or_default();
+        next.escrow_key = escrow_key.or(next.escrow_key);
+        if let Some(policy) = policy {
+            policy.clone_into(&mut next.policy);
+        }
+        if saved.as_ref() == Some(&next) { Ok(()) } else { self.file.write(&next) }
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    const CLUSTER: ClusterId = ClusterId::from_bytes([7; 16]);
+
+    fn epoch(number: u32) -> EscrowEpoch {
+        EscrowEpoch { cluster: CLUSTER, epoch: Epoch::new(number) }
+    }
+
+    #[test]
+    fn newest_epoch_survives_a_restart() {
+        let dir = tempfile::tempdir().unwrap();
+        let first = ServerCache::open(dir.path());
+        assert_eq!(first.newest_epoch(CLUSTER), epoch(0));
+        for number in [1, 2] {
+            first.save_epoch(epoch(number));
+            for newest in [&first, &ServerCache::open(dir.path())] {
+                assert_eq!(newest.newest_epoch(CLUSTER), epoch(number));
+            }
+        }
+        let other = ClusterId::from_bytes([8; 16]);
+        assert_eq!(first.newest_epoch(other), EscrowEpoch { cluster: other, epoch: Epoch::new(0) });
+    }
+
+    #[test]
+    fn damaged_or_newer_format_file_is_ignored_and_replaced() {
+        let dir = tempfile::tempdir().unwrap();
+        let newest = ServerCache::open(dir.path());
+        newest.save_epoch(epoch(3));
+        let good = std::fs::read_to_string(newest.file.path()).unwrap();
+        for bad in ["", "{", &good.replace("v1", "v2"), &good.replace("3", "-3")] {
+            crate::config::tests::write(newest.file.path(), bad);
+            let again = ServerCache::open(dir.path());
+            assert_eq!(again.newest_epoch(CLUSTER), epoch(0), "{bad}");
+            again.save_epoch(epoch(1));
+            assert_eq!(ServerCache::open(dir.path()).newest_epoch(CLUSTER), epoch(1));
+        }
+    }
+
+    #[test]
+    fn cached_policy_survives_a_restart() {
+        let dir = tempfile::tempdir().unwrap();
+        let cache = ServerCache::open(dir.path());
+        assert_eq!(cache.rules(), Rules::default());
+        cache.save_policy("report_minutes = 30\n");
+        assert_eq!(ServerCache::open(dir.path()).rules().report_minutes, Some(30));
+        cache.save_policy("from_the_future = 1\nescrow_key_packages = false\n");
+        let known = Rules { escrow_key_packages: Some(false), ..Rules::default() };
+        assert_eq!(cache.rules(), known);
+    }
+
+    #[test]
+    fn epoch_and_policy_do_not_overwrite_each_other() {
+        let dir = tempfile::tempdir().unwrap();
+        let saved = || {
+            let cache = ServerCache::open(dir.path());
+            (cache.newest_epoch(CLUSTER), cache.rules().report_minutes)
+        };
+        let cache = ServerCache::open(dir.path());
+        cache.save_epoch(epoch(1));
+        cache.save_policy("report_minutes = 30\n");
+        assert_eq!(saved(), (epoch(1), Some(30)));
+        // A hostile server must not be able to reset or freeze the epoch with an oversized policy.
+        cache.save_policy(&"#".repeat(2 * 1024 * 1024));
+        cache.save_epoch(epoch(2));
+        assert_eq!(saved(), (epoch(2), Some(30)));
+    }
+}
