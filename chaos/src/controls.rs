@@ -16,12 +16,10 @@ use holdfast_core::bug_injection::InjectedBug;
 use serde::Serialize;
 
 use crate::check::{self, Judgement};
+use crate::env::BUG_ENV;
 
 pub use build::Programs;
 pub use table::{CONTROLS, Control, Harness};
-
-/// Environment variable that selects the injected bug in builds that include them.
-pub(crate) const BUG_ENV: &str = "HOLDFAST_INJECT_BUG";
 
 /// The result of a run with one seed.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize)]

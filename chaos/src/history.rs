@@ -15,6 +15,12 @@ pub use members::{Change, ChangeEvent, Expect, Members};
 /// Microseconds since the start of the run, on the harness's monotonic clock.
 pub type Micros = u64;
 
+/// Converts a time to seconds.
+pub(crate) fn seconds(at: Micros) -> f64 {
+    // A run is far shorter than 2^52 microseconds.
+    std::time::Duration::from_micros(at).as_secs_f64()
+}
+
 /// An operation ID, unique within a run.
 pub type OpId = u64;
 

@@ -39,6 +39,16 @@ pub enum VolumeError {
         /// The timeout that elapsed.
         after: Duration,
     },
+    /// An encryption that an earlier agent started has stalled. This agent does not know the
+    /// process id, so it cannot stop the process.
+    #[error(
+        "the cryptsetup process that an earlier agent started to encrypt the volume has reported no progress for more than {} s, and is still running: is the disk failing?",
+        after.as_secs_f32()
+    )]
+    EarlierEncryptionStalled {
+        /// The timeout that elapsed.
+        after: Duration,
+    },
     /// cryptsetup produced unexpected output.
     #[error("unexpected output from cryptsetup when asked to {what}: {why}")]
     UnexpectedToolOutput {

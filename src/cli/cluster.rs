@@ -27,12 +27,15 @@ pub enum ClusterCommand {
     Init(InitArgs),
     /// Show the status of every server in the cluster
     ///
-    /// The exit code is 7 if a server is unreachable, sealed or low on disk space, 3 if there is no
-    /// leader, and 1 if the servers' states have diverged.
+    /// The exit code is 7 if a server is unreachable, sealed, low on disk space or catching up
+    /// from a disk copy, 3 if there is no leader, and 1 if the servers' states have diverged.
     ///
     /// Example: `holdfast cluster status`
     Status,
-    /// Add an empty server as a learner: it gets the log and has no vote. May take a minute, whatever --timeout says
+    /// Add an empty server as a learner
+    ///
+    /// A learner receives the log but does not vote. The command can take up to a minute,
+    /// regardless of --timeout.
     AddNode {
         /// Server to add, as ID=CLIENT_HOST:PORT,PEER_HOST:PORT
         node: NodeArg,

@@ -8,7 +8,7 @@ use std::net::IpAddr;
 
 use holdfast_core::domain::{
     Actor, AuditPosition, AuditRecord, ChainError, FieldError, KeyVersion, Reason, Text, Timestamp,
-    User, verify_hashed_chain,
+    User, verify_hashed_record,
 };
 use holdfast_proto::v1;
 
@@ -18,7 +18,7 @@ use super::error::ClientError;
 #[derive(Debug, Clone, Default)]
 pub struct ChainVerifier {
     head: AuditPosition,
-    last_time: u64,
+    last_time: Timestamp,
 }
 
 impl ChainVerifier {
@@ -29,7 +29,7 @@ impl ChainVerifier {
 
     /// Creates a verifier that starts after the trusted position `head`.
     pub const fn after(head: AuditPosition) -> Self {
-        Self { head, last_time: 0 }
+        Self { head, last_time: Timestamp::from_millis(0) }
     }
 
     /// Returns the position of the last verified record.
@@ -68,13 +68,9 @@ impl ChainVerifier {
         record: &AuditRecord,
         hash: [u8; 32],
     ) -> Result<(), ClientError> {
-        let time = record.time.as_millis();
-        if time < self.last_time {
-            return Err(broken(record.sequence, "it is older than the record before"));
-        }
-        let head = verify_hashed_chain(self.head, [(record, hash)]);
+        let head = verify_hashed_record(self.head, self.last_time, record, hash);
         self.head = head.map_err(|error: ChainError| ClientError::AuditChain(error.to_string()))?;
-        self.last_time = time;
+        self.last_time = record.time;
         Ok(())
     }
 

@@ -30,7 +30,7 @@ use crate::missing::{EvidenceArgs, Missing};
 /// Interval between progress messages during a backup.
 const PROGRESS_INTERVAL: Duration = Duration::from_secs(2);
 
-/// Subcommands of `holdfast backup`.
+/// Subcommands of `holdfast backup`, except those for disaster recovery.
 #[derive(Debug, clap::Subcommand)]
 pub(crate) enum BackupCommand {
     /// Back up the cluster state to a new file
@@ -131,7 +131,7 @@ fn place(to: &Path) -> Result<(BackupLocation, Option<String>), CliError> {
     Ok((BackupLocation::open(&holdfast_core::fs::parent(to).to_string_lossy())?, Some(name)))
 }
 
-/// What comes from a server. Now and then it is said how far that is.
+/// Returns the backup data from the server as a stream, and prints progress periodically.
 fn received(
     context: &Context,
     backup: IncomingBackup,
@@ -369,7 +369,7 @@ struct VerifiedView {
 impl Show for VerifiedView {
     fn text_output(&self) -> TextOutput {
         let signer = self.signed_by.map_or_else(
-            || "nobody: it was made by `holdfast recover`".to_owned(),
+            || "nobody: it was made by `holdfast backup from-data-dir`".to_owned(),
             |node| format!("node {node}"),
         );
         let opened = self.keys_opened.map_or_else(

@@ -109,6 +109,11 @@ pub fn run(args: ServerArgs, max_state_version: StateVersion) -> ExitCode {
         }
         ended
     });
+    report_outcome(ended)
+}
+
+/// Logs why the server ended, unless it was stopped, and returns the exit code.
+fn report_outcome(ended: Result<Outcome, Box<dyn Error + Send + Sync>>) -> ExitCode {
     match ended {
         Ok(Outcome::Stopped) => ExitCode::SUCCESS,
         Ok(Outcome::Failed(why)) => {

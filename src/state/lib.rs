@@ -1,7 +1,8 @@
 //! The replicated state machine: pure, synchronous and deterministic.
 //!
 //! It reads no clock, uses no randomness and performs no I/O itself. The same log produces the same
-//! however the log was cut into batches. [`Machine`] is the only way to change the state, [`query`] reads it.
+//! bytes on every node, however the log is split into batches. [`Machine`] is the only way to
+//! change the state, and [`query`] reads it.
 
 #![forbid(unsafe_code)]
 #![deny(clippy::wildcard_enum_match_arm)]

@@ -172,6 +172,24 @@ async fn stalled_encryption_is_terminated() {
 }
 
 #[tokio::test]
+async fn stalled_encryption_of_an_earlier_agent_is_reported_as_still_running() {
+    let fake = FakeCryptsetup::new(&encrypting(), "exit 0");
+    let path = fake.path("volume");
+    // This attempt creates the output file. A lock on the file then imitates a silent process.
+    fake.provider().resume_encryption(&path, &passphrase(), &|_| {}).await.unwrap_err();
+    let files = std::fs::read_dir(fake.options().run_dir).unwrap();
+    let mut files = files.map(|entry| entry.unwrap().path());
+    let log = files.find(|file| file.extension().is_some_and(|ending| ending == "log")).unwrap();
+    let log = std::fs::File::open(log).unwrap();
+    log.lock().unwrap();
+    let provider = fake.short_timeout_provider();
+    let error = provider.resume_encryption(&path, &passphrase(), &|_| {}).await.unwrap_err();
+    assert!(matches!(error, VolumeError::EarlierEncryptionStalled { .. }), "{error:?}");
+    let text = error.to_string();
+    assert!(text.contains("still running") && !text.contains("stopped"), "{text}");
+}
+
+#[tokio::test]
 async fn false_claim_of_finished_encryption_is_detected() {
     let fake = FakeCryptsetup::new(&encrypting(), "exit 0");
     let path = fake.path("volume");

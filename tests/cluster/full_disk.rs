@@ -79,6 +79,7 @@ async fn i9_follower_with_full_disk_rejects_entries_still_votes_and_catches_up()
     let leader = harness.cluster.leader().await.unwrap();
     let (full, other) = (leader % 3 + 1, (leader + 1) % 3 + 1);
     fill(&harness, full).await;
+    harness.wait_for_log(full, "low disk space for the WAL").await;
     assert_node_refuses_escrow(&harness, full).await;
     // The other two servers continue. The node with the full disk appends none of the entries, but
     // remains a follower.
@@ -105,6 +106,7 @@ async fn i9_follower_with_full_disk_rejects_entries_still_votes_and_catches_up()
     load.wait_for_writes(20).await;
 
     free(&harness, full).await;
+    harness.wait_for_log(full, "disk space for the WAL has recovered").await;
     let written = load.stop();
     wait_until_caught_up(&mut harness, full).await;
     written.assert_all_stored(&harness.client_of_node(full, &harness.agent)).await;

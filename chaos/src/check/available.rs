@@ -11,10 +11,9 @@
 use serde::Serialize;
 
 use super::index::{History, Record};
-use super::live::seconds;
 use super::verdict::CheckResult;
 use super::windows::{FaultWindow, windows};
-use crate::history::{Call, Micros};
+use crate::history::{Call, Micros, seconds};
 
 /// Time allowed for the cluster to recover from another fault. Also the bound for a fault kind that
 /// is no longer in the catalogue.

@@ -4,7 +4,7 @@
 use super::index::History;
 use super::verdict::CheckResult;
 use super::windows::windows;
-use crate::history::{Call, Micros, Reply};
+use crate::history::{Call, Micros, Reply, seconds};
 
 /// Time after a heal within which a write must be acknowledged.
 pub(crate) const WRITE_AFTER_HEAL_TIMEOUT: Micros = 10_000_000;
@@ -96,11 +96,6 @@ fn acks(history: &History<'_>) -> Vec<Micros> {
     let mut acks: Vec<_> = acks.collect();
     acks.sort_unstable();
     acks
-}
-
-pub(crate) fn seconds(at: Micros) -> f64 {
-    // A run is far shorter than 2^52 microseconds.
-    std::time::Duration::from_micros(at).as_secs_f64()
 }
 
 #[cfg(test)]

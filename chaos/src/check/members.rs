@@ -4,9 +4,8 @@
 use std::collections::BTreeMap;
 
 use super::index::History;
-use super::live::seconds;
 use super::verdict::CheckResult;
-use crate::history::{Change, ChangeEvent, Event, Expect, Members};
+use crate::history::{Change, ChangeEvent, Event, Expect, Members, seconds};
 
 /// A server's expected role, derived from the acknowledged changes.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]

@@ -2,10 +2,9 @@
 //! was observed to take effect, and the history is complete.
 
 use super::index::History;
-use super::live::seconds;
 use super::verdict::CheckResult;
 use super::windows::windows;
-use crate::history::Micros;
+use crate::history::{Micros, seconds};
 
 /// Minimum rate of acknowledged operations before the first fault. A lower load does not expose
 /// races.

@@ -8,7 +8,8 @@ use std::time::Duration;
 use anyhow::Context as _;
 use tokio::process::Command;
 
-use super::{BUG_ENV, SeedResult};
+use super::SeedResult;
+use crate::env::BUG_ENV;
 
 /// Time after which a seed counts as hung.
 const SEED_TIMEOUT: Duration = Duration::from_secs(900);

@@ -58,10 +58,13 @@ mod tests {
 
     #[test]
     fn line_is_parsed_into_message_fields_and_time() {
-        let text = r#"{"timestamp":"2026-11-24T23:30:00.5Z","level":"WARN","message":"disk space for the log","low":true,"free_bytes":7,"target":"holdfast_replication::storage"}"#;
+        let text = r#"{"timestamp":"2026-11-24T23:30:00.5Z","level":"WARN","message":"low disk space for the WAL; rejecting writes","event":"wal.disk_low","free_bytes":7,"target":"holdfast_replication::storage"}"#;
         let line = LogLine::parse(text).unwrap();
-        assert_eq!(line.to_string(), "WARN disk space for the log free_bytes=7 low=true");
-        assert_eq!((line.field("low"), line.field("high")), ("true".to_owned(), String::new()));
+        assert_eq!(
+            line.to_string(),
+            "WARN low disk space for the WAL; rejecting writes event=wal.disk_low free_bytes=7"
+        );
+        assert_eq!((line.field("free_bytes"), line.field("high")), ("7".to_owned(), String::new()));
         assert_eq!(line.time, "2026-11-24T23:30:00.5Z");
         assert_eq!(LogLine::parse("error: server.toml: no such key"), None);
     }

@@ -24,6 +24,7 @@ pub use line::LogLine;
 pub use members::CHANGE_TIMEOUT;
 pub use pki::{ADMINISTRATOR, AUDITOR, HELP_DESK, READER, TestPki};
 pub use registry::{Registry, began};
+pub(crate) use server::BUG_ENV;
 pub use server::{Addresses, Server};
 pub(crate) use world::find_server_binary;
 pub use world::{World, WorldConfig};

@@ -17,7 +17,9 @@ use super::disk::Disk;
 use super::files;
 use super::line::LogLine;
 use super::network::Network;
-use crate::controls::BUG_ENV;
+
+/// Environment variable that selects the injected bug in builds that include them.
+pub(crate) const BUG_ENV: &str = "HOLDFAST_INJECT_BUG";
 
 /// Interval between checks of a condition.
 const POLL_INTERVAL: Duration = Duration::from_millis(20);

@@ -16,10 +16,10 @@ use rand::rngs::StdRng;
 use rand::seq::IndexedRandom as _;
 use uuid::Uuid;
 
-use super::Shared;
 use super::calls::{CallRoute, is_definite};
 use super::connection::ClientConnection;
 use super::registry::{KnownKey, KnownVolume, new_uuid};
+use super::shared::Shared;
 use crate::history::{Call, Outcome, Position, Reply};
 
 /// Number of earlier escrows kept for repetition.

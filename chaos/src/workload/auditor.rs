@@ -4,10 +4,10 @@ use holdfast_client::{AuditFilter, ChainVerifier, Client, ClientError};
 use rand::Rng as _;
 use rand::rngs::StdRng;
 
-use super::Shared;
 use super::agent::missing;
 use super::calls::{CallRoute, Caller, is_definite};
 use super::connection::ClientConnection;
+use super::shared::Shared;
 use crate::history::{Audit, Call, Outcome, Reply};
 
 /// A client that acts as an auditor.

@@ -18,11 +18,13 @@ use rand::seq::SliceRandom as _;
 use tokio::task::JoinSet;
 use uuid::Uuid;
 
+use super::Workload;
 use super::auditor::{head, list};
 use super::calls::{CallRoute, is_definite};
 use super::connection::{ClientConnection, Endpoints, locked};
-use super::help_desk::{DiscloseRequest, Find, disclose, exact_version_request, find, read_device};
-use super::{Shared, Workload};
+use super::help_desk::{Find, disclose, exact_version_request, find, read_device};
+use super::request::DiscloseRequest;
+use super::shared::Shared;
 use crate::history::{Event, Outcome};
 
 /// Number of workers per server.

@@ -10,12 +10,13 @@ use rand::Rng as _;
 use rand::rngs::StdRng;
 use uuid::Uuid;
 
-use super::Shared;
 use super::agent::{missing, unreadable};
 use super::calls::{CallRoute, Caller, is_definite};
 use super::connection::ClientConnection;
 use super::portal::disclose_with_failover;
 use super::registry::{KnownKey, new_uuid};
+use super::request::DiscloseRequest;
+use super::shared::Shared;
 use crate::history::{Call, Outcome, Position, Reply};
 
 /// Maximum number of disclosures per operator during the faults. The other half of the quota is for
@@ -34,15 +35,6 @@ pub(super) struct HelpDeskClient {
     /// A disclosure that may be repeated, with the turn of the operator who requested it.
     earlier: Option<(usize, DiscloseRequest)>,
     unknown: bool,
-}
-
-/// A disclosure request.
-#[derive(Debug, Clone, Copy)]
-pub(super) struct DiscloseRequest {
-    pub(super) request: Uuid,
-    pub(super) protector: Uuid,
-    /// 0 for the newest.
-    pub(super) version: u32,
 }
 
 impl HelpDeskClient {

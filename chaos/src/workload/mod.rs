@@ -11,113 +11,38 @@ mod calls;
 mod connection;
 mod final_pass;
 mod help_desk;
+mod options;
 mod portal;
 mod registry;
+mod request;
+mod shared;
 
-use std::path::PathBuf;
 use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, AtomicU64, Ordering};
 use std::time::Duration;
 
 use anyhow::Context as _;
-use holdfast_client::{Client, EscrowKey, IdentityFiles};
-use holdfast_core::domain::{DisclosurePolicy, OperatorName, Role, limits};
+use holdfast_client::Client;
+use holdfast_core::domain::{DisclosurePolicy, Role, limits};
 use rand::rngs::StdRng;
 use rand::{Rng as _, SeedableRng as _};
 use tokio::task::JoinSet;
 use tokio::time::Instant;
-use uuid::Uuid;
 
 pub use final_pass::FinalPass;
+pub use options::{Agent, Operator, WorkloadOptions};
 pub use portal::Portals;
 
-use crate::recorder::Recorder;
 use calls::Caller;
 use connection::{ClientConnection, Endpoints};
 use registry::Registry;
-
-/// An operator's name and certificate.
-#[derive(Debug, Clone)]
-pub struct Operator {
-    pub name: OperatorName,
-    pub files: IdentityFiles,
-}
-
-/// A device and its agent's certificate.
-#[derive(Debug, Clone)]
-pub struct Agent {
-    pub device: Uuid,
-    pub files: IdentityFiles,
-}
-
-/// The configuration of a workload.
-#[derive(Debug, Clone)]
-pub struct WorkloadOptions {
-    /// Node IDs and client addresses of the servers.
-    pub endpoints: Vec<(u64, String)>,
-    /// The portals, through which the help desk requests half of its disclosures.
-    pub portals: Portals,
-    /// Path of the node CA certificate, in PEM.
-    pub ca: PathBuf,
-    /// The devices. 8 to 16 provide enough volumes for ten minutes.
-    pub agents: Vec<Agent>,
-    /// Help-desk operators. Each may disclose 200 keys per hour, about half of them in the final
-    /// phase, so more operators mean more disclosed keys. 40 suit a two-minute run.
-    pub help_desk: Vec<Operator>,
-    /// The user who reads the audit log.
-    pub auditor: Operator,
-    /// The user who grants the roles.
-    pub administrator: Operator,
-    /// The seed of all random choices.
-    pub seed: u64,
-    /// Number of clients, of which two thirds are agents. 24 is a good value.
-    pub clients: u32,
-    /// Maximum number of operations per second, over all clients.
-    pub rate: u32,
-    /// Expected duration of the run, over which disclosures are spread.
-    pub expected: Duration,
-    /// Records the history.
-    pub recorder: Arc<Recorder>,
-}
+use shared::Shared;
 
 /// A running workload.
 #[derive(Debug)]
 pub struct Workload {
     shared: Arc<Shared>,
     tasks: JoinSet<()>,
-}
-
-/// State shared by all clients.
-#[derive(Debug)]
-pub(crate) struct Shared {
-    options: WorkloadOptions,
-    caller: Caller,
-    endpoints: Endpoints,
-    registry: Registry,
-    escrow_key: EscrowKey,
-    stop: AtomicBool,
-    clients: AtomicU64,
-    began: Instant,
-}
-
-impl Shared {
-    fn stopped(&self) -> bool {
-        self.stop.load(Ordering::Relaxed)
-    }
-
-    fn new_client(&self) -> u64 {
-        self.clients.fetch_add(1, Ordering::Relaxed)
-    }
-
-    /// Creates a connection with the given identity, to one server or to all.
-    fn connection(
-        &self,
-        files: &IdentityFiles,
-        bound: Option<usize>,
-        first: usize,
-    ) -> ClientConnection {
-        ClientConnection::new(self.options.ca.clone(), files.clone(), bound, first)
-    }
 }
 
 /// Grants the roles, fetches the escrow key and starts the clients.

@@ -62,7 +62,8 @@ pub(super) async fn run(
 }
 
 /// Waits for a process that an earlier agent started, if it is still running. Its exit status is
-/// unavailable, so the caller must inspect the volume.
+/// unavailable, so the caller must inspect the volume. Its process id is unknown too, so a process
+/// that stalls keeps running after the timeout.
 pub(super) async fn wait_for_earlier(
     log: &Path,
     stall_timeout: Duration,

@@ -268,7 +268,10 @@ impl Cryptsetup {
         let (log, stall) = (self.log(volume), self.options.stall_timeout);
         let waited =
             detached::wait_for_earlier(&log, stall, &|line| report_progress(line, progress)).await;
-        waited.map_err(|error| self.failed(ENCRYPT, stall, error))
+        waited.map_err(|error| match error {
+            RunError::TimedOut => VolumeError::EarlierEncryptionStalled { after: stall },
+            error => self.failed(ENCRYPT, stall, error),
+        })
     }
 
     /// Returns true if cryptsetup is encrypting the volume for this agent or an earlier one.

@@ -201,7 +201,10 @@ impl StatusView {
 
 impl MemberView {
     fn needs_attention(&self) -> bool {
-        !self.reachable || self.unsealed == Some(false) || self.disk_low == Some(true)
+        !self.reachable
+            || self.unsealed == Some(false)
+            || self.disk_low == Some(true)
+            || self.copied == Some(true)
     }
 
     /// Returns the text for the table's error column.
@@ -212,6 +215,8 @@ impl MemberView {
             "disk low"
         } else if self.frozen == Some(true) && self.error.is_empty() {
             "frozen for a copy"
+        } else if self.copied == Some(true) && self.error.is_empty() {
+            "started from a disk copy"
         } else {
             &self.error
         }
@@ -354,6 +359,17 @@ mod tests {
         );
         assert!(problems.contains("node 3 is low on disk space"), "{problems}");
         assert!(!problems.contains("node 1"), "{problems}");
+    }
+
+    #[test]
+    fn a_member_that_started_from_a_disk_copy_is_named_and_makes_the_exit_code_partial() {
+        let mut members = vec![member(1, true), member(2, true), member(3, true)];
+        members[1].copied = true;
+        let status = v1::GetStatusResponse { leader_id: 1, members, ..Default::default() };
+        let view = StatusView::from(status);
+        assert_eq!(view.exit(), Exit::Partial);
+        assert!(view.problems().contains("node 2 was started from a disk copy"));
+        assert!(view.text_output().as_str().contains("started from a disk copy"));
     }
 
     #[test]

@@ -18,7 +18,7 @@ use super::{
 };
 
 pub use action::{AuditAction, AuditOutcome};
-pub use chain::{ChainError, ChainFault, verify_chain, verify_hashed_chain};
+pub use chain::{ChainError, ChainFault, verify_chain, verify_hashed_record};
 
 /// Prefix of the canonical bytes: the name and version of the layout.
 pub const AUDIT_LABEL: &[u8; 18] = b"holdfast audit v1\0";

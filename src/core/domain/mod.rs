@@ -28,7 +28,7 @@ pub use access::Right;
 pub use actor::{Actor, SpiffeError};
 pub use audit::{
     AUDIT_LABEL, AuditAction, AuditOutcome, AuditPosition, AuditRecord, ChainError, ChainFault,
-    address_bytes, verify_chain, verify_hashed_chain,
+    address_bytes, verify_chain, verify_hashed_record,
 };
 pub use compliance::{
     CipherStrength, EncryptionState, UnlockMethod, VerifiedKey, VolumeCompliance, host_name_matches,
@@ -48,7 +48,7 @@ pub use key::{KeyState, ProtectorKind, Sealed, VolumeKind, sealed_digest};
 pub use oidc::{Issuer, OidcSubject};
 pub use people::{OperatorName, Role, Text, User};
 pub use policy::{CompliancePolicy, DevicePolicy, PolicyText, Requirement, Rules, TpmRequirement};
-pub use reason::{NOT_KNOWN_YET, REASONS, Reason, ReasonCode};
+pub use reason::{REASONS, Reason, ReasonCode};
 pub use recovery_key::{FormatError, GroupFault, RecoveryKey};
 pub use shares::{ShareSet, ShareSetId};
 pub use verdict::{

@@ -22,7 +22,7 @@ use crate::domain::{Actor, ClusterId, NodeId, Timestamp};
 use super::identity::read_key_file;
 use super::{Identity, TlsError};
 
-/// TLS 1.3 only.
+/// The versions for all connections except those of the portal port and outgoing HTTPS.
 static VERSIONS: &[&rustls::SupportedProtocolVersion] = &[&rustls::version::TLS13];
 const HTTP2: &[u8] = b"h2";
 const HTTP1: &[u8] = b"http/1.1";

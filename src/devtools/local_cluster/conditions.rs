@@ -137,6 +137,9 @@ fn unhealthy(status: &v1::GetStatusResponse, running: &[u64]) -> Option<String> 
                 return Some(format!("node {id} does not answer: {}", member.error));
             }
             Some(member) if !member.unsealed => return Some(format!("node {id} is sealed")),
+            Some(member) if member.copied => {
+                return Some(format!("node {id} started from a disk copy and has not caught up"));
+            }
             Some(_) => {}
         }
     }

@@ -2,7 +2,7 @@
 //!
 //! Nothing in the data directory changes during a freeze. The node leaves a freeze marker there,
 //! which becomes part of the copy. A node that starts with the marker may lack entries that it had
-//! acknowledged, and cannot vote until it has caught up with a leader (`guard/copied.rs`).
+//! acknowledged, and cannot vote until it has caught up with a leader (`guard/disk_copy.rs`).
 
 use std::sync::mpsc::{Receiver, channel};
 use std::time::Duration;
@@ -190,10 +190,15 @@ pub async fn request_local_freeze(
         incarnation,
     };
     let mut client = peers.client(&own, ConnectionClass::Control)?;
-    let at_most_ms = at_most.map_or(0, |at_most| at_most.as_millis().try_into().unwrap_or(0));
+    let at_most_ms = encode_duration(at_most);
     let answer = client.freeze(Request::new(pb::FreezeRequest { at_most_ms })).await;
     let answer = answer.map_err(|status| FreezeError::Refused(status.message().to_owned()))?;
     Ok(answer.into_inner().was_frozen)
+}
+
+/// Returns the `at_most_ms` of a request. 0 means thaw, so no duration may be encoded as 0.
+fn encode_duration(at_most: Option<Duration>) -> u64 {
+    at_most.map_or(0, |at_most| u64::try_from(at_most.as_millis()).unwrap_or(u64::MAX).max(1))
 }
 
 /// The reason why a server could not be frozen or thawed.
@@ -213,5 +218,19 @@ pub enum FreezeError {
 impl From<crate::storage::layout::LayoutError> for FreezeError {
     fn from(error: crate::storage::layout::LayoutError) -> Self {
         Self::Start(error.into())
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn only_a_thaw_is_encoded_as_zero() {
+        assert_eq!(encode_duration(None), 0);
+        assert_eq!(encode_duration(Some(Duration::ZERO)), 1);
+        assert_eq!(encode_duration(Some(Duration::from_micros(999))), 1);
+        assert_eq!(encode_duration(Some(Duration::from_secs(60))), 60_000);
+        assert_eq!(encode_duration(Some(Duration::MAX)), u64::MAX);
     }
 }

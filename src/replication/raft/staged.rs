@@ -9,6 +9,8 @@
     reason = "test support: a panic fails the test"
 )]
 
+mod node;
+
 use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, Ordering};
 use std::time::Duration;
@@ -19,9 +21,8 @@ use holdfast_state::{Applied, Command, Entry, Position, codec};
 use parking_lot::Mutex;
 
 use super::adapter::consensus::AttemptError;
-use super::api::{Member, RaftError};
+use super::api::RaftError;
 use super::link::LeaderLink;
-use super::node::Node;
 use super::scratch::dry_run;
 
 /// The simulated outcome of a proposal.
@@ -49,7 +50,7 @@ pub type ResultTamperer = Arc<dyn Fn(Applied) -> BoxFuture<'static, Applied> + S
 /// The behaviour that a test has configured.
 #[derive(Default)]
 pub struct TestHooks {
-    /// Set by [`Node::staged`]. Cargo also turns the `testing` feature on for the server processes
+    /// Set by `Node::staged`. Cargo also turns the `testing` feature on for the server processes
     /// of integration tests, which must not keep every proposal in memory.
     enabled: AtomicBool,
     pub log: Mutex<Log>,
@@ -125,23 +126,5 @@ impl LeaderLink {
     /// Commits another client's command, bypassing the test hooks.
     pub(crate) async fn commit(&self, command: &Command) -> Applied {
         self.raft.write(codec::encode_command(command)).await.ok().unwrap()
-    }
-}
-
-impl Node {
-    /// Enables the test hooks of this node, and returns them.
-    pub fn staged(&self) -> &TestHooks {
-        self.0.link.staged.enabled.store(true, Ordering::Relaxed);
-        &self.0.link.staged
-    }
-
-    /// Adds a learner without contacting it first.
-    pub async fn add_learner_directly(&self, member: Member) {
-        self.0.link.raft.add_learner(member).await.unwrap();
-    }
-
-    /// Commits a command of another client, bypassing the test hooks.
-    pub async fn commit_directly(&self, command: &Command) -> Applied {
-        self.0.link.commit(command).await
     }
 }

@@ -43,8 +43,8 @@ fn is_encrypted(server: &str) -> bool {
 /// Validates the `[mail]` settings. Returns `None` if no mail server is configured.
 pub(super) fn mail(layer: MailLayer) -> Result<Option<MailConfig>, ConfigError> {
     let Some(server) = layer.server else {
-        return match (layer.from, layer.addresses) {
-            (None, None) => Ok(None),
+        return match (layer.from, layer.user, layer.password_file, layer.addresses) {
+            (None, None, None, None) => Ok(None),
             _ => {
                 Err(invalid_setting("mail.server", "is missing, but other keys of [mail] are set"))
             }

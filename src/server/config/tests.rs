@@ -3,6 +3,7 @@
 use std::path::Path;
 
 use clap::{Args as _, Parser};
+use holdfast_core::testing::reference;
 
 use super::*;
 
@@ -205,6 +206,22 @@ fn audit_forwarding_destinations_are_validated() {
 }
 
 #[test]
+fn mail_settings_without_a_server_are_rejected() {
+    let (dir, text) = valid();
+    let password = dir.path().join("password");
+    write(&password, "secret");
+    for setting in [
+        "from = \"a@example.org\"".to_owned(),
+        "user = \"holdfast\"".to_owned(),
+        format!("password_file = {password:?}"),
+    ] {
+        let error = load(&dir, &format!("{text}\n[mail]\n{setting}\n"), &[]).unwrap_err();
+        let error = error.to_string();
+        assert!(error.contains("mail.server") && error.contains("is missing"), "{error}");
+    }
+}
+
+#[test]
 fn mail_password_requires_tls() {
     let (dir, text) = valid();
     let password = dir.path().join("password");
@@ -333,4 +350,14 @@ fn syslog_requires_an_address_a_spool_and_for_tls_a_ca() {
         assert_eq!(config.audit.syslog.as_ref().unwrap().to_string(), target);
         assert_eq!(load(&dir, &config.to_toml().unwrap(), &[]).unwrap(), config);
     }
+}
+
+#[test]
+fn configuration_reference_is_current() {
+    let introduction = "# Server configuration\n\n\
+        A flag takes precedence over its environment variable, which takes precedence over the TOML\n\
+        file that `--config` names. Unknown keys are rejected. `holdfast config show` prints the effective\n\
+        configuration.\n";
+    let tables = reference::settings::<Layer>(&Layer::tables(""));
+    reference::assert_current("configuration.md", &format!("{introduction}{tables}"));
 }

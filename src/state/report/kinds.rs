@@ -17,7 +17,7 @@ use crate::{DayTotal, Device, Store, StoreError, Volume};
 /// reported. Agents verify keys daily, or at least every 30 days.
 const MAX_UNVERIFIED_DAYS: u64 = 45;
 
-/// Whether a device may have a line in it.
+/// Returns true if the device can have a line in the report.
 pub(super) const fn covers(which: Report, row: &Row) -> bool {
     match which {
         Report::NoKeyHere => row.keyless,
@@ -26,7 +26,7 @@ pub(super) const fn covers(which: Report, row: &Row) -> bool {
     }
 }
 
-/// The line of a summary.
+/// Returns the line of the summary report.
 pub fn summary_line(counts: Counts) -> Vec<Cell> {
     let of = |status: ComplianceStatus| counts.get(status as usize).copied().unwrap_or_default();
     let all: u64 = counts.iter().sum();
@@ -49,22 +49,24 @@ pub fn summary_line(counts: Counts) -> Vec<Cell> {
     ]
 }
 
-/// The line of a day.
+/// Returns the line for one day.
 pub fn day_line(total: &DayTotal) -> Vec<Cell> {
     let mut counts = Counts::default();
     counts.iter_mut().zip(&total.counts).for_each(|(count, kept)| *count = *kept);
     let summary = summary_line(counts);
     let at = Timestamp::from_millis(u64::from(total.day).saturating_mul(DAY_MS));
-    // Of the summary: all, % compliant, compliant, non-compliant, exempt, not enforced, unknown.
+    // These summary columns are: total, % compliant, compliant, non-compliant, exempt, not
+    // enforced, unknown.
     let chosen = [0, 1, 5, 6, 7, 9, 10].into_iter().filter_map(|n| summary.get(n).cloned());
     let read = [total.policy_version.into(), total.index.into()];
     std::iter::once(at.into()).chain(chosen).chain(read).collect()
 }
 
-/// Adds the lines of a device; none if it is not within reach any more. What the table lacks is read from the store.
+/// Appends the lines of a device, or none if it is no longer in scope. Data that the in-memory
+/// table lacks is read from the store.
 ///
 /// # Errors
-/// A local fault of the store.
+/// Fails if the local store fails.
 pub fn device_lines(
     which: Report,
     fleet: &Fleet,
@@ -94,7 +96,7 @@ pub fn device_lines(
             let Some(device) = query::device(store, row.id)? else { return Ok(()) };
             let policy = fleet.policy_of(&row).cloned().unwrap_or_default();
             let judged = DeviceEvaluation::of(&device, policy, row.exemption, now);
-            // A key may be here without any report, of a machine that was imported.
+            // An imported device can have an escrowed key without ever having sent a report.
             let reported = |volume: &&Volume| {
                 which == Report::NotRotated
                     || (which == Report::KeyHealth && device.reported().next().is_none())
@@ -114,7 +116,8 @@ pub fn device_lines(
     Ok(())
 }
 
-/// What a report says of a drive between the name of its device and the last contact; `None` if it is not about it.
+/// Returns a volume's cells between the device name and the last contact, or `None` if the report
+/// does not cover the volume.
 fn drive(
     which: Report,
     device: &Device,

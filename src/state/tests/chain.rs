@@ -51,8 +51,8 @@ fn modified_record_fails_at_the_next_record_or_at_its_known_hash() {
             Err(error) => assert_eq!(error.sequence, bad[n].sequence + 1),
             Ok(other) => assert!(n + 1 == good.len() && other != head),
         }
-        let pairs = bad.iter().zip(hashes.iter().copied());
-        let error = verify_hashed_chain(AuditPosition::default(), pairs).unwrap_err();
+        let before = verify_chain(AuditPosition::default(), &bad[..n]).unwrap();
+        let error = verify_hashed_record(before, at(0), &bad[n], hashes[n]).unwrap_err();
         assert_eq!((error.sequence, error.what), (bad[n].sequence, ChainFault::KnownHash));
     }
 }
@@ -74,4 +74,14 @@ fn missing_duplicated_moved_or_backdated_record_is_reported() {
     let mut bad = good;
     bad[4].time = at(1);
     assert_eq!(check(&bad), ChainError { sequence: 5, what: ChainFault::Time });
+}
+
+#[test]
+fn backdated_record_with_a_matching_hash_is_reported() {
+    let (mut records, _) = chain();
+    let (head, time) = (records[3].head(), records[3].time);
+    let verify = |record: &AuditRecord| verify_hashed_record(head, time, record, record.hash());
+    assert_eq!(verify(&records[4]), Ok(records[4].head()));
+    records[4].time = at(1);
+    assert_eq!(verify(&records[4]), Err(ChainError { sequence: 5, what: ChainFault::Time }));
 }

@@ -44,40 +44,45 @@ pub fn verify_chain<'a>(
     let mut head = start;
     let mut time = Timestamp::default();
     for record in records {
-        let sequence = head.sequence.saturating_add(1);
-        let fault = if record.sequence != sequence {
-            Some(ChainFault::Sequence(record.sequence))
-        } else if record.previous_hash != head.hash {
-            Some(ChainFault::PreviousHash)
-        } else if record.time < time {
-            Some(ChainFault::Time)
-        } else {
-            None
-        };
-        if let Some(what) = fault {
-            return Err(ChainError { sequence, what });
-        }
+        head = verify_link(head, time, record)?;
         time = record.time;
-        head = record.head();
     }
     Ok(head)
 }
 
-/// Verifies records that come with their hashes, as the API sends them. Unlike [`verify_chain`],
-/// reports a record whose content does not match its hash directly.
+/// Verifies one record that comes with its hash, as the API sends it, and returns the new head.
+/// `previous_time` is the time of the record at `head`. Unlike [`verify_chain`], reports a record
+/// whose content does not match its hash directly.
 ///
 /// # Errors
-/// Returns the first invalid record.
-pub fn verify_hashed_chain<'a>(
-    start: AuditPosition,
-    records: impl IntoIterator<Item = (&'a AuditRecord, [u8; 32])>,
+/// Fails if the record does not continue the chain or does not match `hash`.
+pub fn verify_hashed_record(
+    head: AuditPosition,
+    previous_time: Timestamp,
+    record: &AuditRecord,
+    hash: [u8; 32],
 ) -> Result<AuditPosition, ChainError> {
-    let mut head = start;
-    for (record, hash) in records {
-        head = verify_chain(head, [record])?;
-        if head.hash != hash {
-            return Err(ChainError { sequence: record.sequence, what: ChainFault::KnownHash });
-        }
+    let head = verify_link(head, previous_time, record)?;
+    if head.hash != hash {
+        return Err(ChainError { sequence: record.sequence, what: ChainFault::KnownHash });
     }
     Ok(head)
+}
+
+fn verify_link(
+    head: AuditPosition,
+    previous_time: Timestamp,
+    record: &AuditRecord,
+) -> Result<AuditPosition, ChainError> {
+    let sequence = head.sequence.saturating_add(1);
+    let what = if record.sequence != sequence {
+        ChainFault::Sequence(record.sequence)
+    } else if record.previous_hash != head.hash {
+        ChainFault::PreviousHash
+    } else if record.time < previous_time {
+        ChainFault::Time
+    } else {
+        return Ok(record.head());
+    };
+    Err(ChainError { sequence, what })
 }

@@ -169,11 +169,14 @@ impl Inner {
 
     pub(super) fn set_disk_full(&self, control: &mut Control, disk_full: bool) {
         if control.disk_full != disk_full {
-            tracing::warn!(
-                starved = disk_full,
-                event = "state_store.disk_space",
-                "disk space for the state store"
-            );
+            if disk_full {
+                tracing::warn!(
+                    event = "state_store.disk_space",
+                    "low disk space for the state store; changes wait in memory"
+                );
+            } else {
+                tracing::info!("disk space for the state store has recovered");
+            }
             control.disk_full = disk_full;
             self.progress.notify_all();
         }

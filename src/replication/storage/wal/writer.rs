@@ -175,12 +175,15 @@ impl Writer {
         }
         let low = self.reserve.is_none() || free < self.segment_bytes;
         if self.counters.low.swap(low, Ordering::Relaxed) != low {
-            tracing::warn!(
-                low,
-                free_bytes = free,
-                event = "wal.disk_low",
-                "disk space for the log"
-            );
+            if low {
+                tracing::warn!(
+                    free_bytes = free,
+                    event = "wal.disk_low",
+                    "low disk space for the WAL; rejecting writes"
+                );
+            } else {
+                tracing::info!(free_bytes = free, "disk space for the WAL has recovered");
+            }
         }
         Ok(())
     }
