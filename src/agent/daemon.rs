@@ -9,13 +9,14 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use holdfast_client::console::{CliError, CommandResult, Exit};
+use holdfast_core::backoff::Backoff;
 use holdfast_core::clock::{Clock as _, SystemClock};
 use parking_lot::Mutex;
 use rand::Rng as _;
 use tokio::sync::mpsc;
 use tokio::time::Instant;
 
-use super::backoff::Backoff;
+use super::backoff::CALL_BACKOFF;
 use super::config::Config;
 use super::control::{self, ControlTask};
 use super::engine::{Agent, RoundOutcome, SharedStatus};
@@ -168,7 +169,7 @@ impl Schedule {
         let first = Instant::now() + jitter.mul_f64(rand::rng().random_range(0.0..=1.0));
         let every = Duration::from_secs(config.report.every_s);
         let may_call = jitter.is_zero();
-        let (backoff, calling) = (Backoff::default(), may_call);
+        let (backoff, calling) = (CALL_BACKOFF, may_call);
         Self {
             report_interval: every,
             report_at: first,
@@ -218,7 +219,9 @@ impl Schedule {
             let delivery_error =
                 outcome.as_ref().ok().and_then(|outcome| outcome.delivery_error.as_ref());
             self.backoff_until = delivery_error.map(|delivery_error| {
-                let pause = self.backoff.failed(delivery_error.retry_after, &mut rand::rng());
+                let pause = self
+                    .backoff
+                    .next_with_full_jitter(delivery_error.retry_after, &mut rand::rng());
                 tracing::debug!(
                     ?pause,
                     why = delivery_error.message,
@@ -227,7 +230,7 @@ impl Schedule {
                 (now + pause, backoff_reason(delivery_error))
             });
             if self.backoff_until.is_none() {
-                self.backoff.succeeded();
+                self.backoff.reset();
             }
         }
         let next = self

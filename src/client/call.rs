@@ -16,7 +16,7 @@ use tonic::metadata::{Ascii, MetadataValue};
 use tonic::transport::Channel;
 use tonic::{Code, Request, Response, Status};
 
-use self::backoff::Backoff;
+use self::backoff::RetrySchedule;
 use self::retry_state::{
     ConnectionState, Failure, LastErrors, RetryState, SEALED, ServerError, TOO_MANY_RECORDS,
 };
@@ -122,7 +122,7 @@ impl Pool {
         let end = started.checked_add(timeouts.deadline).unwrap_or(started);
         let mut attempts: u32 = 0;
         let mut retry_state = RetryState::new(self.endpoints.len());
-        let mut backoff = Backoff::new(self.endpoints.len());
+        let mut backoff = RetrySchedule::new(self.endpoints.len());
         loop {
             let Some((index, endpoint, channel)) = self.connection() else {
                 return Err(ClientError::BadResponse("there is no endpoint to call".to_owned()));

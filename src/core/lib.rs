@@ -6,6 +6,7 @@
 
 #![forbid(unsafe_code)]
 
+pub mod backoff;
 pub mod bug_injection;
 pub mod causes;
 pub mod clock;

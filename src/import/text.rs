@@ -5,6 +5,7 @@ use std::cell::Cell;
 use std::io::{self, BufRead, BufReader, Cursor, Read};
 use std::rc::Rc;
 
+use holdfast_core::fs::utf16::{ByteOrder, LossyReader};
 use zeroize::Zeroizing;
 
 use super::unread::SeenKeys;
@@ -33,60 +34,19 @@ pub(super) fn open<'a>(
     reader: impl Read + 'a,
     seen: &SeenKeys,
 ) -> TextReader<'a> {
-    let (mark, unit): (usize, Option<DecodeUnit>) = match head.as_slice() {
-        [0xef, 0xbb, 0xbf, ..] => (3, None),
-        [0xff, 0xfe, ..] => (2, Some(u16::from_le_bytes)),
-        [0xfe, 0xff, ..] => (2, Some(u16::from_be_bytes)),
-        [1..=0xff, 0, 1..=0xff, 0, ..] => (0, Some(u16::from_le_bytes)),
-        [0, 1..=0xff, 0, 1..=0xff, ..] => (0, Some(u16::from_be_bytes)),
-        _ => (0, None),
+    let (mark, order) = match (ByteOrder::from_mark(&head), head.as_slice()) {
+        (Some((order, _)), _) => (2, Some(order)),
+        (None, [0xef, 0xbb, 0xbf, ..]) => (3, None),
+        (None, [1..=0xff, 0, 1..=0xff, 0, ..]) => (0, Some(ByteOrder::LittleEndian)),
+        (None, [0, 1..=0xff, 0, 1..=0xff, ..]) => (0, Some(ByteOrder::BigEndian)),
+        (None, _) => (0, None),
     };
     let bytes = Cursor::new(head.split_off(mark)).chain(reader);
-    let text: Box<dyn Read + 'a> = match unit {
-        Some(unit) => Box::new(Utf16 { bytes, unit, pending: Vec::new(), text: Cursor::default() }),
+    let text: Box<dyn Read + 'a> = match order {
+        Some(order) => Box::new(LossyReader::new(bytes, order)),
         None => Box::new(bytes),
     };
     BufReader::with_capacity(HEAD_BYTES, Box::new(seen.watch(text)))
-}
-
-type DecodeUnit = fn([u8; 2]) -> u16;
-
-/// A reader that converts UTF-16 to UTF-8.
-struct Utf16<R> {
-    bytes: R,
-    unit: DecodeUnit,
-    /// The bytes of an incomplete character.
-    pending: Vec<u8>,
-    text: Cursor<Vec<u8>>,
-}
-
-impl<R: Read> Read for Utf16<R> {
-    fn read(&mut self, buffer: &mut [u8]) -> io::Result<usize> {
-        loop {
-            let read = self.text.read(buffer)?;
-            if read > 0 || buffer.is_empty() {
-                return Ok(read);
-            }
-            let more = self.bytes.by_ref().take(32 * 1024).read_to_end(&mut self.pending)?;
-            if more == 0 && self.pending.is_empty() {
-                return Ok(0);
-            }
-            let mut units: Vec<u16> =
-                self.pending.as_chunks().0.iter().map(|pair| (self.unit)(*pair)).collect();
-            // Hold back a high surrogate until its low surrogate arrives, unless the input ends
-            // here.
-            let is_half = matches!(units.last(), Some(0xd800..=0xdbff)) && more > 0;
-            if is_half {
-                units.pop();
-            }
-            let used = units.len().saturating_mul(2);
-            self.pending = if more > 0 { self.pending.split_off(used) } else { Vec::new() };
-            let text: String = char::decode_utf16(units)
-                .map(|unit| unit.unwrap_or(char::REPLACEMENT_CHARACTER))
-                .collect();
-            self.text = Cursor::new(text.into_bytes());
-        }
-    }
 }
 
 /// Reads the next line, without its line ending and limited to [`MAX_RECORD_BYTES`]. Returns `None` at

@@ -5,6 +5,7 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use holdfast_auth::Authorities;
+use holdfast_core::backoff::Backoff;
 use holdfast_state::query;
 use rustls_pki_types::CertificateDer;
 use tokio::sync::watch;
@@ -122,19 +123,19 @@ fn log_change(context: &Context, refreshed: Result<SealChange, ServiceError>) ->
 
 /// Requests the root key from another server whenever this server lacks it.
 pub(super) async fn request_root_key(context: Arc<Context>, service: Arc<PeerUnsealing>) {
-    let mut pause = ROOT_KEY_REQUEST_INTERVAL;
+    let mut backoff = Backoff::new(ROOT_KEY_REQUEST_INTERVAL, MAX_ROOT_KEY_RETRY_DELAY);
     loop {
-        tokio::time::sleep(pause).await;
-        pause = match service.request_root_key().await {
+        tokio::time::sleep(backoff.next_delay()).await;
+        match service.request_root_key().await {
             Ok(PeerUnsealOutcome::NotNeeded | PeerUnsealOutcome::NoUnsealedPeer) => {
-                ROOT_KEY_REQUEST_INTERVAL
+                backoff.reset();
             }
             Ok(PeerUnsealOutcome::Received(from)) => {
                 tracing::info!(
                     from = from.get(),
                     "received the root key from another server: keys can be decrypted"
                 );
-                ROOT_KEY_REQUEST_INTERVAL
+                backoff.reset();
             }
             Ok(PeerUnsealOutcome::Refused(by, why)) => {
                 tracing::warn!(
@@ -143,7 +144,6 @@ pub(super) async fn request_root_key(context: Arc<Context>, service: Arc<PeerUns
                     event = "peer_unseal.request_refused",
                     "another server refuses to give the root key"
                 );
-                pause.saturating_mul(2).min(MAX_ROOT_KEY_RETRY_DELAY)
             }
             Err(error) => {
                 tracing::error!(%error, event = "peer_unseal.keyring_read_failed", "the keyring can't be read");

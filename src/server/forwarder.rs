@@ -20,7 +20,7 @@ use tokio::time::MissedTickBehavior;
 
 use super::checkpoints::open_or_create;
 use super::mailer::{Delivery, MailError, Mailer};
-use super::syslog::{Backoff, SyslogClient, SyslogClientError, SyslogOrigin};
+use super::syslog::{DELIVERY_BACKOFF, SyslogClient, SyslogClientError, SyslogOrigin};
 use super::tls_reload::TlsReloader;
 use super::webhook::{Webhook, WebhookError};
 use crate::service::{Context, Destination, ServiceError};
@@ -126,7 +126,7 @@ impl Forwarder {
     pub(super) async fn run(self: Arc<Self>, renewal: Arc<TlsReloader>) {
         let mut tick = tokio::time::interval(POLL_INTERVAL);
         tick.set_missed_tick_behavior(MissedTickBehavior::Delay);
-        let (mut progress, mut backoff) = (ForwardProgress::default(), Backoff::new());
+        let (mut progress, mut backoff) = (ForwardProgress::default(), DELIVERY_BACKOFF);
         let mut more = false;
         loop {
             // Work through a backlog without waiting for the next tick.
@@ -141,9 +141,10 @@ impl Forwarder {
             more = matches!(sent, Ok(ForwardOutcome::Some { more: true }));
             self.log_status(&sent);
             match sent {
-                Ok(_) => backoff = Backoff::new(),
+                Ok(_) => backoff.reset(),
                 Err(_) => {
-                    tokio::time::sleep(backoff.next(holdfast_core::runtime::random_u64())).await
+                    let random = holdfast_core::runtime::random_u64();
+                    tokio::time::sleep(backoff.next_with_equal_jitter(random)).await;
                 }
             }
         }

@@ -25,6 +25,7 @@ use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, AtomicU64, Ordering};
 use std::time::Duration;
 
+use holdfast_core::backoff::Backoff;
 use holdfast_core::clock::SharedClock;
 use holdfast_core::domain::Timestamp;
 use holdfast_core::tls::Identity;
@@ -38,8 +39,10 @@ pub(super) use spool::Spool;
 
 /// Maximum number of checkpoints sent over one connection.
 const MAX_BATCH_CHECKPOINTS: usize = 64;
-/// Initial and maximum backoff after a failure.
-const RETRY_DELAY_RANGE: (Duration, Duration) = (Duration::from_secs(1), Duration::from_secs(60));
+/// The backoff after a failed delivery. It is used with equal jitter, so that servers do not all
+/// retry at once.
+pub(super) const DELIVERY_BACKOFF: Backoff =
+    Backoff::new(Duration::from_secs(1), Duration::from_secs(60));
 
 /// Error from sending checkpoints to the syslog server.
 #[derive(Debug, thiserror::Error)]
@@ -127,15 +130,16 @@ impl SyslogSender {
     pub(super) async fn forward(self: Arc<Self>, renewal: Arc<TlsReloader>) {
         let lock = self.spool.take_lock();
         let mut count = self.spool.count();
-        let mut backoff = Backoff::new();
+        let mut backoff = DELIVERY_BACKOFF;
         // The sender lives as long as the spool.
         while count.wait_for(|waiting| *waiting > 0).await.is_ok() {
             let result = self.send_batch(renewal.identity()).await;
             self.log_status(result.as_ref().err());
             match result {
-                Ok(()) => backoff = Backoff::new(),
+                Ok(()) => backoff.reset(),
                 Err(_) => {
-                    tokio::time::sleep(backoff.next(holdfast_core::runtime::random_u64())).await
+                    let random = holdfast_core::runtime::random_u64();
+                    tokio::time::sleep(backoff.next_with_equal_jitter(random)).await;
                 }
             }
         }
@@ -182,24 +186,5 @@ impl SyslogSender {
         } else if failed_before {
             tracing::info!(%collector, "sending audit checkpoints to the syslog server has recovered");
         }
-    }
-}
-
-/// Exponential backoff with jitter. Each delay is random, between half of the nominal delay and all
-/// of it, so that servers do not all retry at once.
-pub(super) struct Backoff {
-    nominal: Duration,
-}
-
-impl Backoff {
-    pub(super) const fn new() -> Self {
-        Self { nominal: RETRY_DELAY_RANGE.0 }
-    }
-
-    pub(super) fn next(&mut self, random: u64) -> Duration {
-        let nominal = self.nominal;
-        self.nominal = nominal.saturating_mul(2).min(RETRY_DELAY_RANGE.1);
-        let half = u64::try_from(nominal.as_millis()).unwrap_or(u64::MAX) / 2;
-        Duration::from_millis(half.saturating_add(random % half.saturating_add(1)))
     }
 }

@@ -1,8 +1,8 @@
-//! Exponential backoff with jitter between the attempts of a call.
+//! The delays between the attempts of a call: the client backs off once per round over the servers.
 
 use std::time::Duration;
 
-use rand::Rng as _;
+use holdfast_core::backoff::Backoff;
 
 /// Initial upper bound of the delay, used once every server has failed.
 const INITIAL_DELAY: Duration = Duration::from_millis(10);
@@ -13,24 +13,25 @@ const MAX_DELAY: Duration = Duration::from_secs(1);
 /// Cap on the retry delay that a server may request.
 const MAX_REQUESTED_DELAY: Duration = Duration::from_secs(2);
 
-/// Backoff state. There is no delay until every server has been tried. After that, the delay is
+/// Retry timing. There is no delay until every server has been tried. After that, the delay is
 /// random between zero and a growing bound, plus any delay that the server requested. Above 250 ms
 /// the bound is at most a quarter of the time already waited, so a long outage is polled less often
 /// and a short one is not prolonged.
-pub(super) struct Backoff {
+pub(super) struct RetrySchedule {
     waited: Duration,
     untried: usize,
     servers: usize,
-    bound: Duration,
+    backoff: Backoff,
 }
 
-impl Backoff {
+impl RetrySchedule {
     pub(super) const fn new(servers: usize) -> Self {
         Self {
             waited: Duration::ZERO,
             untried: servers.saturating_sub(1),
             servers,
-            bound: INITIAL_DELAY,
+            backoff: Backoff::new(INITIAL_DELAY, MAX_ELECTION_DELAY)
+                .with_max_requested(MAX_REQUESTED_DELAY),
         }
     }
 
@@ -42,11 +43,8 @@ impl Backoff {
             return Duration::ZERO;
         }
         self.untried = self.servers.saturating_sub(1);
-        let bound = self.bound;
-        let ceiling = (self.waited / 4).clamp(MAX_ELECTION_DELAY, MAX_DELAY);
-        self.bound = bound.saturating_mul(2).min(ceiling);
-        let asked = retry_after.unwrap_or_default().min(MAX_REQUESTED_DELAY);
-        let pause = asked.saturating_add(bound.mul_f64(rand::rng().random_range(0.0..=1.0)));
+        self.backoff.set_max((self.waited / 4).clamp(MAX_ELECTION_DELAY, MAX_DELAY));
+        let pause = self.backoff.next_with_full_jitter(retry_after, &mut rand::rng());
         self.waited = self.waited.saturating_add(pause);
         pause
     }
@@ -58,7 +56,7 @@ mod tests {
 
     #[test]
     fn every_server_is_tried_once_before_the_first_delay() {
-        let mut backoff = Backoff::new(3);
+        let mut backoff = RetrySchedule::new(3);
         assert_eq!([backoff.next(None), backoff.next(None)], [Duration::ZERO; 2]);
         assert!(backoff.next(None) > Duration::ZERO);
         assert_eq!(backoff.next(None), Duration::ZERO);
@@ -66,7 +64,7 @@ mod tests {
 
     #[test]
     fn delay_has_full_jitter_and_is_added_to_the_requested_delay() {
-        let mut backoff = Backoff::new(1);
+        let mut backoff = RetrySchedule::new(1);
         for _ in 0..40 {
             backoff.next(None);
         }
@@ -81,7 +79,7 @@ mod tests {
 
     #[test]
     fn delay_prolongs_an_outage_by_at_most_a_quarter() {
-        let mut backoff = Backoff::new(1);
+        let mut backoff = RetrySchedule::new(1);
         let mut waited = Duration::ZERO;
         for _ in 0..40 {
             let pause = backoff.next(None);

@@ -12,6 +12,7 @@ use std::path::Path;
 use zeroize::Zeroizing;
 
 use super::private::{read_private, read_secret};
+use super::utf16::ByteOrder;
 use super::with_path;
 
 /// U+FEFF. It is never part of the text, wherever it appears.
@@ -47,7 +48,7 @@ impl From<NotText> for io::Error {
 pub fn first_line(bytes: &[u8]) -> Result<&[u8], NotText> {
     match bytes {
         [0xef, 0xbb, 0xbf, rest @ ..] => Ok(rest),
-        [0xff, 0xfe, ..] | [0xfe, 0xff, ..] => Err(NotText::Utf16),
+        _ if ByteOrder::from_mark(bytes).is_some() => Err(NotText::Utf16),
         _ => Ok(bytes),
     }
 }
@@ -60,10 +61,9 @@ pub fn decode(bytes: &[u8]) -> Result<Zeroizing<String>, NotText> {
     // Allocate the full capacity up front: a reallocation would leave copies of a secret in memory.
     // Two bytes of UTF-16 become at most three of UTF-8.
     let mut text = Zeroizing::new(String::with_capacity(bytes.len().saturating_mul(2)));
-    match bytes {
-        [0xff, 0xfe, rest @ ..] => utf_16(rest, u16::from_le_bytes, &mut text)?,
-        [0xfe, 0xff, rest @ ..] => utf_16(rest, u16::from_be_bytes, &mut text)?,
-        _ => {
+    match ByteOrder::from_mark(bytes) {
+        Some((order, rest)) => utf_16(rest, order, &mut text)?,
+        None => {
             let plain = std::str::from_utf8(bytes);
             text.push_str(plain.map_err(|error| NotText::Encoding(error.valid_up_to()))?);
         }
@@ -75,10 +75,10 @@ pub fn decode(bytes: &[u8]) -> Result<Zeroizing<String>, NotText> {
     Ok(text)
 }
 
-fn utf_16(bytes: &[u8], unit: fn([u8; 2]) -> u16, text: &mut String) -> Result<(), NotText> {
+fn utf_16(bytes: &[u8], order: ByteOrder, text: &mut String) -> Result<(), NotText> {
     let (pairs, rest) = bytes.as_chunks::<2>();
     let mut read = 2;
-    for c in char::decode_utf16(pairs.iter().copied().map(unit)) {
+    for c in order.decode(pairs) {
         let c = c.map_err(|_| NotText::Encoding(read))?;
         read = read.saturating_add(c.len_utf16().saturating_mul(2));
         text.push(c);

@@ -13,7 +13,7 @@ use std::sync::Arc;
 use std::time::{Duration, Instant};
 
 use hdrhistogram::Histogram;
-use holdfast_agent::backoff::Backoff;
+use holdfast_agent::backoff::CALL_BACKOFF;
 use holdfast_agent::config::{Config, Layer};
 use holdfast_agent::enrolment::read_token;
 use holdfast_agent::fleet::{FleetDevice, FleetError};
@@ -280,16 +280,16 @@ fn call_all(
 /// Retries with the agent's backoff until the call succeeds or attempts run out. Returns the error
 /// of each failed attempt, and whether the call finally succeeded.
 async fn call(device: &mut FleetDevice, errand: &WorkloadPhase) -> (Vec<String>, bool) {
-    let (mut pace, mut troubles) = (Backoff::default(), Vec::new());
+    let (mut backoff, mut troubles) = (CALL_BACKOFF, Vec::new());
     loop {
         match errand.run(device).await {
             Ok(()) => return (troubles, true),
             Err(error) => troubles.push(with_causes(&error)),
         }
-        if pace.failures().saturating_add(1) >= MAX_ATTEMPTS {
+        if backoff.failures().saturating_add(1) >= MAX_ATTEMPTS {
             return (troubles, false);
         }
-        let pause = pace.failed(None, &mut rand::rng());
+        let pause = backoff.next_with_full_jitter(None, &mut rand::rng());
         tokio::time::sleep(pause).await;
     }
 }

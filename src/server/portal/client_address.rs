@@ -51,6 +51,10 @@ pub(super) fn client_address(
 }
 
 /// A fixed-window rate limiter: the current minute's request counts, by address.
+///
+/// The service's GCRA limiter is not used here. It refills during a burst, so it would admit almost
+/// twice the limit within one clock minute. A fixed window also discards all addresses every
+/// minute, which matters because unauthenticated clients choose them.
 #[derive(Debug, Default)]
 pub(super) struct AddressRateLimiter(Mutex<(u64, BTreeMap<IpAddr, u32>)>);
 

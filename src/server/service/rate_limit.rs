@@ -44,8 +44,8 @@ impl RateLimitKey {
     }
 }
 
-/// Per-source rate limiter (GCRA): allows a burst of `whole` / `each` requests, then one per
-/// `each`.
+/// Per-source rate limiter (GCRA): allows a burst of `window / interval` requests, then one per
+/// `interval`.
 #[derive(Debug)]
 pub(super) struct RateLimiter {
     /// The time that one request consumes (the emission interval).

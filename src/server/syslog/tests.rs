@@ -107,12 +107,15 @@ fn partial_file_is_removed_and_its_number_is_reused() {
 
 #[test]
 fn backoff_doubles_up_to_a_minute_with_jitter() {
-    let (mut shortest, mut longest) = (Backoff::new(), Backoff::new());
+    let (mut shortest, mut longest) = (DELIVERY_BACKOFF, DELIVERY_BACKOFF);
     let mut pauses = Vec::new();
     for _ in 0..9 {
         // The random value is taken modulo `half + 1`.
-        let half = u64::try_from(longest.nominal.as_millis()).unwrap() / 2;
-        pauses.push((shortest.next(0).as_millis(), longest.next(half).as_millis()));
+        let half = u64::try_from(longest.clone().next_delay().as_millis()).unwrap() / 2;
+        pauses.push((
+            shortest.next_with_equal_jitter(0).as_millis(),
+            longest.next_with_equal_jitter(half).as_millis(),
+        ));
     }
     let doubled = [(500, 1000), (1000, 2000), (2000, 4000), (4000, 8000), (8000, 16_000)];
     assert_eq!(pauses[..5], doubled);

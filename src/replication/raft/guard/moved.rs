@@ -3,6 +3,7 @@
 
 use std::time::Duration;
 
+use holdfast_core::backoff::Backoff;
 use holdfast_core::domain::NodeId;
 use holdfast_proto::peer::v1 as pb;
 use tokio::time::Instant;
@@ -35,7 +36,8 @@ pub async fn watch(node: Node) {
     let rejections = &node.0.link.peers.rejections;
     // Whether a check has found no duplicate of this node at its recorded address.
     let mut alone = false;
-    let (mut again, mut pause) = (Instant::now(), POLL_INTERVAL);
+    let mut again = Instant::now();
+    let mut backoff = Backoff::new(POLL_INTERVAL, MAX_RETRY_DELAY);
     loop {
         let now = tick.tick().await;
         if node.is_stopping() {
@@ -50,8 +52,7 @@ pub async fn watch(node: Node) {
         if now < again || (led && right && alone) {
             continue;
         }
-        again = now + pause;
-        pause = (pause * 2).min(MAX_RETRY_DELAY);
+        again = now + backoff.next_delay();
         if is_duplicate_running(&node, &recorded.peer_address).await {
             node.fail(&format!(
                 "another server answers as node {} at {}, where the others know it: stop that one permanently if this one has taken \
