@@ -109,10 +109,7 @@ fn timed(rounds: u64, batch: u64) -> Result<Duration, Failure> {
     Ok(spent)
 }
 
-#[allow(
-    clippy::panic,
-    reason = "a benchmark that measures nothing must not look like one that did"
-)]
+#[allow(clippy::panic, reason = "a failed benchmark must panic instead of reporting a result")]
 fn apply(criterion: &mut Criterion) {
     let mut group = criterion.benchmark_group("apply_escrows");
     for batch in [1, 64] {

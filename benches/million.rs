@@ -5,7 +5,7 @@
 //! `cargo bench --bench million -- --keys 1000000 --devices 1000000`
 
 #![forbid(unsafe_code)]
-#![allow(clippy::print_stdout, reason = "the table is what this program is for")]
+#![allow(clippy::print_stdout, reason = "this program prints its results to stdout")]
 #![allow(clippy::cast_precision_loss, reason = "counts are far below 2^52")]
 
 #[path = "common/steady.rs"]

@@ -2,7 +2,7 @@
 //! `bitlocker-volumes.exe` as an administrator for a first check of a new Windows version.
 
 #![forbid(unsafe_code)]
-#![allow(clippy::print_stdout, reason = "it is what this program is for")]
+#![allow(clippy::print_stdout, reason = "this program prints its results to stdout")]
 
 #[cfg(windows)]
 #[tokio::main(flavor = "current_thread")]

@@ -50,7 +50,7 @@ fn free_port() -> Result<u16> {
 }
 
 /// Generates a CA, and one certificate that all servers and clients share.
-#[allow(clippy::disallowed_methods, reason = "files of a measurement need no fsync")]
+#[allow(clippy::disallowed_methods, reason = "benchmark files need no fsync")]
 fn certificates(dir: &Path) -> Result<Arc<rustls::ClientConfig>> {
     let mut authority = CertificateParams::default();
     authority.is_ca = IsCa::Ca(BasicConstraints::Unconstrained);

@@ -6,7 +6,7 @@
 //! `cargo bench --bench versus_etcd -- --etcd PROGRAM --before PROGRAM`
 
 #![forbid(unsafe_code)]
-#![allow(clippy::print_stdout, reason = "the table is what this program is for")]
+#![allow(clippy::print_stdout, reason = "this program prints its results to stdout")]
 #![allow(clippy::cast_precision_loss, reason = "counts are far below 2^52")]
 
 mod etcd;

@@ -5,7 +5,7 @@
 //! `cargo bench --bench versus_postgres -- --devices 1000000`
 
 #![forbid(unsafe_code)]
-#![allow(clippy::print_stdout, reason = "the table is what this program is for")]
+#![allow(clippy::print_stdout, reason = "this program prints its results to stdout")]
 
 mod holdfast;
 mod interference;

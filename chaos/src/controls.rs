@@ -1,6 +1,6 @@
 //! Positive controls, which verify that the checkers detect bugs. Runs each injected bug
-//! (`holdfast_core::bug_injection`) under the harness that should detect it, and then the same faults without
-//! the bug, which must pass.
+//! (`holdfast_core::bug_injection`) under the harness that should detect it, and then the same
+//! faults without the bug, which must pass.
 
 mod build;
 mod simulated;

@@ -162,7 +162,7 @@ impl Identities {
 }
 
 fn unix_ms() -> u64 {
-    #[allow(clippy::disallowed_methods, reason = "the history tells when the run was")]
+    #[allow(clippy::disallowed_methods, reason = "the history records the run's wall-clock time")]
     let now = SystemTime::now().duration_since(SystemTime::UNIX_EPOCH);
     now.ok().and_then(|since| u64::try_from(since.as_millis()).ok()).unwrap_or(0)
 }

@@ -230,7 +230,7 @@ impl Run {
         let all = self.seeds.end - self.seeds.start;
         let (done, failed) = (self.totals.seeds, self.totals.failed.len());
         let took = self.began.elapsed().as_secs_f64();
-        #[allow(clippy::cast_precision_loss, reason = "an estimate for a person")]
+        #[allow(clippy::cast_precision_loss, reason = "the estimate is only displayed")]
         let left = took / (done.max(1) as f64) * ((all - done) as f64);
         let simulated = self.totals.simulated_seconds;
         Self::print_line(&format!(

@@ -122,7 +122,6 @@ pub struct Certificate {
     pub not_after: Timestamp,
     /// The earliest time at which the certificate can be renewed.
     pub renewable_from: Timestamp,
-    /// The certificate's fingerprint.
     pub fingerprint: Fingerprint,
 }
 

@@ -148,7 +148,6 @@ pub enum VolumeError {
     /// One of the agent's secrets can't be saved or read as a systemd credential.
     #[error("the credential {name} can't be {what}: {why}")]
     Credential {
-        /// The credential's name.
         name: String,
         /// The attempted operation, as a past participle.
         what: &'static str,

@@ -52,13 +52,10 @@ pub struct MachineInfo {
     pub firmware_id: Option<String>,
     /// The id of this operating system installation: 32 hexadecimal digits, with or without dashes.
     pub system_id: Option<String>,
-    /// The host name.
     pub host_name: Option<String>,
     /// The operating system's own name.
     pub operating_system: Option<String>,
-    /// The machine's manufacturer.
     pub manufacturer: Option<String>,
-    /// The machine's model.
     pub model: Option<String>,
     /// Whether the machine has a TPM; `None` if unknown.
     pub has_tpm: Option<bool>,
@@ -115,7 +112,6 @@ impl EnrolledMachine {
 /// The device identity of this agent.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub struct Machine {
-    /// The device id.
     pub device: DeviceId,
     /// The device whose state was found on this disk, if a different machine enrolled as that
     /// device.
@@ -225,9 +221,7 @@ pub struct DeviceProfile {
     pub device: DeviceIdentity,
     /// The operating system's own name.
     pub operating_system: Text,
-    /// The machine's manufacturer.
     pub manufacturer: Text,
-    /// The machine's model.
     pub model: Text,
     /// Whether the machine has a TPM; `None` if unknown.
     pub has_tpm: Option<bool>,

@@ -51,7 +51,6 @@ const FOREIGN_ENCRYPTION_REASON: &str = "it is being encrypted, and there is no 
 /// The observed state of one volume: the planner's input.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct ObservedState {
-    /// The volume's encryption phase.
     pub phase: EncryptionPhase,
     /// This agent's recovery keys on the volume, plus disclosed recovery passwords that it did not
     /// create. The goal is exactly one entry.
@@ -117,7 +116,6 @@ pub enum Step {
 }
 
 impl ObservedState {
-    /// Returns the next step.
     pub fn next(&self) -> Step {
         // Pending spool entries are still delivered, because that does not need the volume.
         match &self.phase {

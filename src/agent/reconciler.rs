@@ -47,7 +47,6 @@ const MAX_DELIVERIES: u32 = 8;
 /// The device information that is sent with each key.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct DeviceIdentity {
-    /// The device id.
     pub id: DeviceId,
     /// The host name; may be empty.
     pub host_name: Text,
@@ -55,7 +54,6 @@ pub struct DeviceIdentity {
     pub users: Vec<User>,
 }
 
-/// The reconciler's settings.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub struct ReconcilerOptions {
     /// The kind of recovery key to generate.
@@ -76,7 +74,6 @@ impl Default for ReconcilerOptions {
     }
 }
 
-/// The reconciler's dependencies.
 pub struct ReconcilerParts<P, S, U> {
     /// Discovers and modifies the volumes.
     pub provider: P,
@@ -95,10 +92,8 @@ pub struct ReconcilerParts<P, S, U> {
 /// An error from executing a step.
 #[derive(Debug, thiserror::Error)]
 pub enum ReconcileError {
-    /// A volume operation failed.
     #[error(transparent)]
     Volume(#[from] VolumeError),
-    /// A spool operation failed.
     #[error(transparent)]
     Spool(#[from] SpoolError),
     /// Encrypting the key, or fetching the escrow key, failed.
@@ -204,7 +199,6 @@ where
         }
     }
 
-    /// Returns the spool.
     pub const fn spool(&self) -> &Spool {
         &self.parts.spool
     }

@@ -84,7 +84,6 @@ pub struct VolumeStatus {
     pub proven_at_ms: Option<u64>,
 }
 
-/// The device's certificate.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 pub struct CertificateStatus {
     /// The expiry time, in milliseconds since the Unix epoch.
@@ -96,7 +95,6 @@ pub struct CertificateStatus {
 pub struct SpooledKey {
     /// The volume that the key is for.
     pub volume_id: VolumeId,
-    /// The key's version.
     pub version: u32,
     /// Creation time, in milliseconds since the Unix epoch.
     pub made_at_ms: u64,
@@ -133,9 +131,7 @@ pub struct Fault {
 pub struct Status {
     /// The time of this status, in milliseconds since the Unix epoch.
     pub as_of_ms: u64,
-    /// The device id.
     pub device_id: Option<DeviceId>,
-    /// The host name.
     pub host_name: String,
     /// The device's certificate. Without one, the servers accept nothing from the device.
     pub certificate: Option<CertificateStatus>,

@@ -1,8 +1,8 @@
 //! The volume model that LUKS2 and BitLocker share.
 //!
 //! The types enforce the order of operations: [`VolumeProvider::remove_protector`] requires a
-//! [`KeyVerification`], which only [`VolumeProvider::verify_key`] creates (or starting an encryption with a key,
-//! which verifies that key).
+//! [`KeyVerification`], which only [`VolumeProvider::verify_key`] creates (or starting an
+//! encryption with a key, which verifies that key).
 
 mod provider;
 mod secret;
@@ -23,9 +23,7 @@ pub use secret::{MAX_UNLOCK_SECRET_BYTES, UnlockOrigin, UnlockSecret};
 /// agent's admin key is never escrowed, and has the version [`KeyVersion::NONE`].
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
 pub struct KeyName {
-    /// The key's id.
     pub id: ProtectorId,
-    /// The key's version.
     pub version: KeyVersion,
 }
 
@@ -71,15 +69,12 @@ pub enum KeyStatus {
 /// The type of an unlock method.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub enum ProtectorType {
-    /// A recovery key.
     RecoveryKey,
-    /// The agent's admin key.
     AdminKey,
     /// A passphrase or a key file, which are indistinguishable.
     Passphrase,
     /// A recovery password that the agent did not add.
     RecoveryPassword(ProtectorId),
-    /// The machine's TPM alone.
     Tpm,
     /// The TPM and a PIN.
     TpmPin,
@@ -89,9 +84,7 @@ pub enum ProtectorType {
     TpmPinStartupKey,
     /// A key in a file, including the key with which a data volume is unlocked automatically.
     ExternalKey,
-    /// A FIDO2 security key.
     Fido2,
-    /// A smart card.
     SmartCard,
     /// A network unlock server.
     Network,
@@ -122,7 +115,6 @@ impl fmt::Display for ProtectorType {
 /// One unlock method of a volume.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct Protector {
-    /// The protector's type.
     pub kind: ProtectorType,
     /// The key's name and status, if the agent created the protector.
     pub own: Option<(KeyName, KeyStatus)>,
@@ -178,7 +170,6 @@ pub enum EncryptionBlocker {
     /// The volume is in use.
     #[error("it is in use ({0}): unmount or detach it first")]
     InUse(String),
-    /// The volume is read-only.
     #[error("it is read-only")]
     ReadOnly,
     /// The file system is not ext2, ext3 or ext4, the only ones whose size can be determined
@@ -260,13 +251,11 @@ pub struct Volume {
     pub path: PathBuf,
     /// The volume's id. On Linux, an unencrypted volume has none yet.
     pub id: Option<VolumeId>,
-    /// The volume's role.
     pub kind: VolumeKind,
     /// The size in bytes.
     pub bytes: u64,
     /// Mount points of the volume itself or of its unlocked mapping.
     pub mount_points: Vec<PathBuf>,
-    /// The encryption state.
     pub state: VolumeState,
     /// Cipher and mode, as the volume names them.
     pub cipher: Option<String>,

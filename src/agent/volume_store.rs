@@ -22,9 +22,7 @@ const TEMPORARY: &str = ".tmp";
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(deny_unknown_fields)]
 pub struct VerificationRecord {
-    /// The key's id.
     pub protector: ProtectorId,
-    /// The key's version.
     pub version: u32,
     /// The fingerprint of the key's slot at verification, in hexadecimal.
     pub fingerprint: String,

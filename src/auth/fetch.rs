@@ -44,7 +44,6 @@ pub enum FetchError {
     /// The response body exceeds the size limit.
     #[error("the answer has more than {0} bytes")]
     TooLarge(usize),
-    /// The request timed out.
     #[error("no answer within {0:?}")]
     Timeout(Duration),
 }

@@ -100,7 +100,6 @@ impl Authorities {
         Ok(())
     }
 
-    /// Returns the node CA.
     pub fn node(&self) -> Authority {
         self.0.read().node.clone()
     }
@@ -115,7 +114,6 @@ impl Authorities {
         self.0.read().agent.clone()
     }
 
-    /// Returns the operator CA.
     pub fn operator(&self) -> Authority {
         self.0.read().operator.clone()
     }

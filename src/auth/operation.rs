@@ -26,7 +26,7 @@ pub(super) enum Rule {
 macro_rules! operations {
     ($($name:ident: $rule:expr;)+) => {
         /// An RPC of the public API, identified by its name.
-        #[allow(missing_docs, reason = "the .proto files explain each")]
+        #[allow(missing_docs, reason = "the .proto files document each operation")]
         #[derive(Debug, Clone, Copy, PartialEq, Eq)]
         pub enum Operation { $($name),+ }
 

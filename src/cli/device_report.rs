@@ -1,4 +1,5 @@
-//! `holdfast device report`: a compliance report from flags or a JSON file, sent with a device's own certificate.
+//! `holdfast device report`: a compliance report from flags or a JSON file, sent with a device's
+//! own certificate.
 
 use std::path::PathBuf;
 

@@ -16,7 +16,6 @@ const AGENT_PREFIX: &str = "agent/";
 /// A device as given on the command line.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub enum NamedDevice {
-    /// The device id.
     Id(DeviceId),
     /// The host name that the device reports.
     HostName(String),

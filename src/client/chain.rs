@@ -1,8 +1,8 @@
 //! Verifies the audit log's hash chain as records stream in.
 //!
-//! Each record's hash is computed here from its fields, encoded as `docs/reference/formats-audit.md`
-//! specifies. The server's hashes and canonical bytes are not trusted: they must match the computed
-//! ones.
+//! Each record's hash is computed here from its fields, encoded as
+//! `docs/reference/formats-audit.md` specifies. The server's hashes and canonical bytes are not
+//! trusted: they must match the computed ones.
 
 use std::net::IpAddr;
 

@@ -62,7 +62,6 @@ pub struct Refusal {
     /// Reason in UPPER_SNAKE, as listed in `docs/reference/errors.md`; empty if the server sent
     /// none.
     pub reason: String,
-    /// Human-readable description.
     pub message: String,
     /// Malformed fields, as pairs of name and description.
     pub fields: Box<[(String, String)]>,
@@ -163,7 +162,8 @@ pub enum ClientError {
         /// Whether an earlier attempt may have been executed.
         outcome_unknown: bool,
     },
-    /// A server's certificate doesn't chain to the pinned node CA, or isn't for the address that was dialled.
+    /// A server's certificate doesn't chain to the pinned node CA, or isn't for the address that
+    /// was dialled.
     #[error("{endpoint} is not trusted: {what}")]
     ServerNotTrusted {
         /// The server's address.

@@ -2,8 +2,8 @@
 //! (docs/develop/reliability.md).
 //!
 //! Only a build with the `inject-bugs` feature contains them, and only the one named in
-//! `HOLDFAST_INJECT_BUG` is active. Such a build is marked in its version and in the first line of its
-//! log. Without the feature, [`is`] is `false` at compile time.
+//! `HOLDFAST_INJECT_BUG` is active. Such a build is marked in its version and in the first line of
+//! its log. Without the feature, [`is`] is `false` at compile time.
 
 #[cfg(all(feature = "inject-bugs", not(debug_assertions)))]
 compile_error!(

@@ -21,8 +21,8 @@ pub struct ImportResult {
     pub incomplete: Vec<IncompleteSource>,
     /// Additional information for the administrator, one sentence each.
     pub notes: Vec<String>,
-    /// Keys that a source lists without their secret. [`super::merge`] reports a [`IncompleteSource`] for
-    /// those that no source provides.
+    /// Keys that a source lists without their secret. [`super::merge`] reports a
+    /// [`IncompleteSource`] for those that no source provides.
     pub listed: BTreeMap<ProtectorId, ListedKey>,
     /// Maps a source's alias for a computer, such as an Entra device id, to the computer's name.
     /// [`super::merge`] applies the mapping.

@@ -38,10 +38,8 @@ pub use table::{ColumnOverrides, TableImporter};
 /// [`ImportResult`].
 #[derive(Debug, thiserror::Error)]
 pub enum ReadError {
-    /// An I/O error.
     #[error("cannot read {name}")]
     Io {
-        /// The file name.
         name: Arc<str>,
         #[source]
         error: io::Error,

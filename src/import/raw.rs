@@ -4,7 +4,6 @@ use zeroize::Zeroizing;
 
 use super::SourceLocation;
 
-/// A directory entry.
 #[derive(Debug)]
 pub struct Entry {
     /// The entry's location. Over LDAP, this is its sequence number.

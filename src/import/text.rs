@@ -49,8 +49,8 @@ pub(super) fn open<'a>(
     BufReader::with_capacity(HEAD_BYTES, Box::new(seen.watch(text)))
 }
 
-/// Reads the next line, without its line ending and limited to [`MAX_RECORD_BYTES`]. Returns `None` at
-/// the end of the input.
+/// Reads the next line, without its line ending and limited to [`MAX_RECORD_BYTES`]. Returns `None`
+/// at the end of the input.
 pub(super) fn line(text: &mut impl BufRead) -> io::Result<Option<Zeroizing<Vec<u8>>>> {
     let mut line = Zeroizing::new(Vec::new());
     let limit = u64::try_from(MAX_RECORD_BYTES).unwrap_or(u64::MAX);

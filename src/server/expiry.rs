@@ -16,7 +16,6 @@ use rustls_pki_types::CertificateDer;
 use super::tls_reload::TlsReloader;
 use crate::service::Context;
 
-/// Interval between expiry checks.
 const CHECK_INTERVAL: Duration = Duration::from_secs(60 * 60);
 /// Number of checks between two warnings while expiry is not imminent.
 const CHECKS_PER_DAY: u64 = 24;

@@ -41,7 +41,8 @@ pub struct ServerArgs {
     /// Configuration sources.
     #[command(flatten)]
     pub sources: ConfigSources,
-    /// Stop when standard input is closed, so that a server does not outlive the program that started it.
+    /// Stop when standard input is closed, so that a server does not outlive the program that
+    /// started it.
     #[arg(long, hide = true)]
     pub exit_with_stdin: bool,
 }
@@ -49,8 +50,8 @@ pub struct ServerArgs {
 /// Runs a server until it is stopped or fails. The exit code is 0 after a graceful shutdown, 2 for
 /// an invalid configuration, 1 if the server could not start, and 70 after a fatal error.
 ///
-/// `max_state_version` is the newest state version that the server supports. It is [`StateVersion::NEWEST`]
-/// except in upgrade tests.
+/// `max_state_version` is the newest state version that the server supports. It is
+/// [`StateVersion::NEWEST`] except in upgrade tests.
 pub fn run(args: ServerArgs, max_state_version: StateVersion) -> ExitCode {
     // The data directory contains host and user names. Group read access is left for log shippers.
     hardening::restrict_umask(0o027);
@@ -127,7 +128,8 @@ fn report_outcome(ended: Result<Outcome, Box<dyn Error + Send + Sync>>) -> ExitC
             ExitCode::from(EXIT_FATAL)
         }
         Err(error) => {
-            // The systemd unit restarts the server after `EXIT_START_FAILED`, but not after `EXIT_USAGE`.
+            // The systemd unit restarts the server after `EXIT_START_FAILED`, but not after
+            // `EXIT_USAGE`.
             let is_permanent =
                 matches!(error.downcast_ref(), Some(ServeError::PrivilegedPort { .. }));
             let error = with_causes(error.as_ref());

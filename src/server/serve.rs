@@ -187,10 +187,7 @@ impl Server {
             drain.clone(),
         ));
         self.spawn_background_tasks(&mut background);
-        let renewal = Arc::new(TlsReloader::new(&self.config, &self.credentials)?);
-        background.spawn(self.watch_tls_files(&renewal));
-        background.spawn(self.watch_agent_cas(&renewal));
-        background.spawn(expiry::watch(Arc::clone(&self.context), Arc::clone(&renewal)));
+        let renewal = self.spawn_certificate_watchers(&mut background)?;
         let checkpoints = self.spawn_audit_exports(&mut background, &renewal)?;
         let (tokens, token_metrics) = self.spawn_oidc_key_refresh(&mut background)?;
         let sources = metrics::Sources {
@@ -240,6 +237,18 @@ impl Server {
         self.node.shutdown().await;
         tracing::info!("stopped");
         Ok(Outcome::Stopped)
+    }
+
+    /// Starts the tasks that reload certificates and monitor their expiry.
+    fn spawn_certificate_watchers(
+        &self,
+        background: &mut JoinSet<()>,
+    ) -> Result<Arc<TlsReloader>, ServeError> {
+        let renewal = Arc::new(TlsReloader::new(&self.config, &self.credentials)?);
+        background.spawn(self.watch_tls_files(&renewal));
+        background.spawn(self.watch_agent_cas(&renewal));
+        background.spawn(expiry::watch(Arc::clone(&self.context), Arc::clone(&renewal)));
+        Ok(renewal)
     }
 
     /// Starts serving the client port and the portal's ports.

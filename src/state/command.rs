@@ -81,15 +81,16 @@ pub enum CommandBody {
     /// Records that a key was not delivered although its disclosure was audited. The actor is the
     /// node that could not decrypt the key.
     DisclosureFailed(DisclosureFailed),
-    /// Grants a role.
     Grant {
         operator: OperatorName,
         role: Role,
         /// The devices to which the grant applies.
         reach: DeviceScope,
     },
-    /// Revokes a role.
-    Revoke { operator: OperatorName, role: Role },
+    Revoke {
+        operator: OperatorName,
+        role: Role,
+    },
     /// Records that the actor read the audit log.
     AuditRead {
         /// A description of the query.
@@ -103,7 +104,8 @@ pub enum CommandBody {
         detail: Text,
     },
     /// Records that a new server receives a certificate and the root key, before it does. The
-    /// certificate is denied until [`CommandBody::Allow`], which follows once the server is a member.
+    /// certificate is denied until [`CommandBody::Allow`], which follows once the server is a
+    /// member.
     AdmitNode {
         /// Id of the new server.
         node: NodeId,
@@ -120,7 +122,8 @@ pub enum CommandBody {
     BeginBackup,
     /// Records that a node has stored a scheduled backup.
     FinishBackup(StoredBackup),
-    /// Records that the state was restored from a backup, and keeps the cluster sealed until [`CommandBody::ConfirmRestore`].
+    /// Records that the state was restored from a backup, and keeps the cluster sealed until
+    /// [`CommandBody::ConfirmRestore`].
     Restore {
         /// A description of the backup.
         detail: Text,
@@ -132,13 +135,19 @@ pub enum CommandBody {
     /// Confirms that the changes undone by the restore have been repeated.
     ConfirmRestore,
     /// Denies an identity or a certificate.
-    Deny { subject: DenialSubject, reason: Text },
+    Deny {
+        subject: DenialSubject,
+        reason: Text,
+    },
     /// Lifts the denial of an identity or a certificate.
-    Allow { subject: DenialSubject },
+    Allow {
+        subject: DenialSubject,
+    },
     /// Seals all nodes. Until [`CommandBody::Unseal`], no node decrypts a key or loads the root key
     /// automatically.
-    Seal { reason: Text },
-    /// Unseals the cluster.
+    Seal {
+        reason: Text,
+    },
     Unseal(Unseal),
     /// Adds a new epoch of the escrow key. Older epochs are kept.
     Rotate(Rotate),
@@ -148,11 +157,8 @@ pub enum CommandBody {
     Rekey(Rekey),
     /// Replaces the escrow signer's certificate.
     RenewSigner(RenewSigner),
-    /// Creates an agent CA.
     CreateAgentCa(NewAgentCa),
-    /// Issues an enrolment token.
     IssueToken(IssueToken),
-    /// Revokes an enrolment token.
     RevokeToken(TokenId),
     /// Enrols a device. The actor is the node, because the token is the device's only credential.
     Enrol(Enrol),
@@ -165,7 +171,10 @@ pub enum CommandBody {
         group: GroupName,
     },
     /// Removes a device from a group.
-    RemoveFromGroup { device: DeviceId, group: GroupName },
+    RemoveFromGroup {
+        device: DeviceId,
+        group: GroupName,
+    },
     /// Orders a device to rotate its recovery keys.
     OrderRotation {
         device: DeviceId,
@@ -190,7 +199,6 @@ pub enum CommandBody {
     CancelChange(u64),
     /// Applies the pending changes whose delay has passed. The actor is the leader.
     ApplyDueChanges,
-    /// Sets the compliance policy.
     SetCompliancePolicy(SetCompliancePolicy),
     /// Requests a user's exemption from the compliance policy.
     RequestExemption(RequestExemption),
@@ -299,7 +307,6 @@ pub struct Escrow {
     /// The device, which must be the actor or a device for which the actor may import keys.
     pub device: DeviceId,
     pub volume: VolumeId,
-    /// The key id.
     pub protector: ProtectorId,
     pub protector_kind: ProtectorKind,
     pub volume_kind: VolumeKind,
@@ -315,7 +322,6 @@ pub struct Escrow {
     pub users: Vec<User>,
 }
 
-/// A device's compliance report.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct ReportCompliance {
     /// The device, which must be the actor.

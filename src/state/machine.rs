@@ -19,7 +19,6 @@ pub enum Entry {
     Blank,
     /// A command, encoded by [`codec::encode_command`].
     Command(Bytes),
-    /// A membership change.
     Membership {
         /// The membership with its log position, as opaque bytes.
         bytes: Bytes,

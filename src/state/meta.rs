@@ -51,7 +51,6 @@ pub struct StateMeta {
     /// Whether the cluster is sealed: no key is decrypted, and no node loads the root key
     /// automatically.
     pub sealed: bool,
-    /// Number of enrolment tokens.
     pub tokens: u64,
     /// Number of devices that have enrolled.
     pub enrolled: u64,
@@ -89,7 +88,8 @@ pub struct RestoreStatus {
     pub called: u64,
     /// The number of those devices that have escrowed a key since the restore.
     pub newer: u64,
-    /// Whether an administrator has confirmed that denials, revoked roles and seals since the backup were repeated.
+    /// Whether an administrator has confirmed that denials, revoked roles and seals since the
+    /// backup were repeated.
     pub confirmed: bool,
 }
 

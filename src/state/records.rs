@@ -104,7 +104,6 @@ pub struct Volume {
 /// A reference to a key version.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
 pub struct KeyRef {
-    /// The key id.
     pub protector: ProtectorId,
     pub version: KeyVersion,
 }
@@ -134,7 +133,7 @@ impl Device {
                 at
             }
         };
-        #[allow(clippy::indexing_slicing, reason = "found or inserted at this place just above")]
+        #[allow(clippy::indexing_slicing, reason = "the index was found or inserted just above")]
         &mut self.volumes[at]
     }
 

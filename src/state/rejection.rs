@@ -41,7 +41,7 @@ macro_rules! rejections {
             $(#[$meta])* $variant $(($type))? $({ $($(#[$doc])* $field: $its),+ })?,
         )+}
 
-        #[allow(unused_variables, reason = "few rows need what their variant holds")]
+        #[allow(unused_variables, reason = "few rows use their variant's fields")]
         impl Rejection {
             /// Returns the reason in UPPER_SNAKE case, as used in audit records and
             /// `google.rpc.ErrorInfo`.

@@ -133,7 +133,6 @@ pub enum StoreError {
     /// An export of all records was aborted. The store is intact, and the export can be retried.
     #[error("the export of the store was abandoned: {0}")]
     Abandoned(&'static str),
-    /// A record is corrupt.
     #[error("record of table {table:?} is damaged: {what}")]
     Corrupt {
         table: Table,

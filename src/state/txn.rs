@@ -90,7 +90,6 @@ impl<'a, S: Store> Txn<'a, S> {
             .or_insert(CachedRecord { stored: Stored::Read(None), changed });
     }
 
-    /// Removes a record.
     pub(super) fn remove(&mut self, table: Table, key: &Bytes) -> Result<(), StoreError> {
         self.cell(table, key)?.changed = Some(None);
         Ok(())

@@ -1,10 +1,10 @@
-//! Alarms that somebody is woken by have their place in the operations manual.
+//! Checks that the manual documents the response to alerts that page an administrator.
 
 const RULES: &str = include_str!("../../deploy/prometheus/holdfast.rules.yml");
 const MANUAL: &str = include_str!("../../docs/troubleshoot/alerts.md");
 
 #[test]
-fn the_manual_says_what_to_do_when_an_alarm_goes_off() {
+fn manual_documents_the_response_to_alerts() {
     let alarms: Vec<&str> =
         RULES.lines().filter_map(|line| line.trim().strip_prefix("- alert: ")).collect();
     assert!(alarms.len() > 20, "{alarms:?}");

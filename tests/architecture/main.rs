@@ -1,4 +1,5 @@
-//! Rules for the source code that the compiler cannot check. Cargo enforces the layers between crates.
+//! Rules for the source code that the compiler cannot check. Cargo enforces the layers between
+//! crates.
 
 #![forbid(unsafe_code)]
 #![allow(

@@ -53,7 +53,7 @@ fn listed(section: &str, list: &str) -> BTreeSet<String> {
         .collect()
 }
 
-/// The packages of a lock file as (name, source, checksum).
+/// Returns the packages of a lock file as (name, source, checksum).
 fn locked(workspace: &str) -> Vec<(String, Option<String>, Option<String>)> {
     let lock = read_toml(&format!("{workspace}/Cargo.lock"));
     let packages = lock["package"].as_array().unwrap();
@@ -64,9 +64,9 @@ fn locked(workspace: &str) -> Vec<(String, Option<String>, Option<String>)> {
         .collect()
 }
 
-/// Whether a package of this licence may be built in.
+/// Returns true if a package with this licence may be linked.
 fn permitted(licence: &str, allowed: &BTreeSet<Licensee>) -> bool {
-    // Old packages write a slash where an OR belongs.
+    // Old packages use a slash instead of OR.
     let expression = Expression::parse_mode(licence, ParseMode::LAX);
     expression.is_ok_and(|expression| {
         expression.evaluate(|wanted| allowed.iter().any(|allowed| allowed.satisfies(wanted)))
@@ -78,7 +78,7 @@ fn allowed_licences() -> BTreeSet<Licensee> {
     names.iter().map(|name| Licensee::parse(name).unwrap()).collect()
 }
 
-/// Licences that are allowed for one package alone.
+/// Returns the licences that are allowed only for `package`.
 fn excepted(package: &str) -> Vec<Licensee> {
     let deny = read_toml("deny.toml");
     let all = deny["licenses"]["exceptions"].as_array().unwrap().iter();
@@ -88,7 +88,7 @@ fn excepted(package: &str) -> Vec<Licensee> {
 }
 
 #[test]
-fn every_licence_is_one_that_is_allowed() {
+fn every_licence_is_allowed() {
     let allowed = allowed_licences();
     let packages = packages_built_here();
     assert!(packages.len() > 200, "{} packages", packages.len());
@@ -103,7 +103,7 @@ fn every_licence_is_one_that_is_allowed() {
 }
 
 #[test]
-fn a_licence_is_read_with_its_and_its_or_and_its_exception() {
+fn licence_expressions_support_and_or_and_exceptions() {
     let allowed = allowed_licences();
     for good in
         ["MIT", "MIT/Apache-2.0", "MIT OR GPL-3.0-only", "(MIT OR Apache-2.0) AND Unicode-3.0"]
@@ -146,7 +146,7 @@ fn everything_comes_from_crates_io_with_a_checksum_and_nothing_is_banned() {
 }
 
 #[test]
-fn both_lock_files_have_the_same_version_of_what_both_have() {
+fn lock_files_agree_on_versions_of_shared_packages() {
     let versions = |workspace: &str| -> BTreeMap<String, BTreeSet<String>> {
         let mut versions: BTreeMap<String, BTreeSet<String>> = BTreeMap::new();
         for (name, _, checksum) in locked(workspace) {
@@ -163,7 +163,7 @@ fn both_lock_files_have_the_same_version_of_what_both_have() {
 }
 
 #[test]
-fn no_dependency_takes_any_version() {
+fn no_dependency_has_a_wildcard_version() {
     for workspace in WORKSPACES {
         for package in metadata(workspace, &["--no-deps"])["packages"].as_array().unwrap() {
             for dependency in package["dependencies"].as_array().unwrap() {
@@ -188,7 +188,7 @@ fn crate_roots() -> BTreeSet<PathBuf> {
 }
 
 #[test]
-fn no_crate_of_ours_may_have_unsafe_code() {
+fn every_workspace_crate_forbids_unsafe_code() {
     let roots = crate_roots();
     assert!(roots.len() > 30, "{roots:?}");
     for path in roots {

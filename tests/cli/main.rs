@@ -14,7 +14,7 @@ mod config;
 mod deploy;
 mod proxy;
 #[path = "../cluster/require.rs"]
-#[expect(dead_code, reason = "nothing here needs root")]
+#[expect(dead_code, reason = "these tests do not need root")]
 mod require;
 
 use std::process::{Command, Output};

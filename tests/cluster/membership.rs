@@ -66,8 +66,8 @@ fn node_args(harness: &Harness, ids: impl IntoIterator<Item = u64>) -> Vec<Strin
     specs.map(|s| format!("{}={},{}", s.node_id, s.client_address, s.peer_address)).collect()
 }
 
-/// Waits until `cluster status` succeeds and shows exactly the members in `expected`, given as (node
-/// id, is voter). Returns the leader's id.
+/// Waits until `cluster status` succeeds and shows exactly the members in `expected`, given as
+/// (node id, is voter). Returns the leader's id.
 async fn until_members(harness: &Harness, expected: &[(u64, bool)]) -> u64 {
     wait_for("the members are those", WAIT_TIMEOUT, || async {
         let ran = harness.run(&harness.administrator, &["cluster", "status", "-o", "json"]).await;

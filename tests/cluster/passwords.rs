@@ -5,7 +5,8 @@ use uuid::Uuid;
 
 use crate::harness::Harness;
 
-/// Published examples of valid recovery passwords: libbde, libbde.ini, dislocker's manual page, bitcracker.
+/// Published examples of valid recovery passwords: libbde, libbde.ini, dislocker's manual page,
+/// bitcracker.
 const VALID: [&str; 4] = [
     "471207-278498-422125-177177-561902-537405-468006-693451",
     "599907-126192-034078-378543-435050-262383-683309-100661",

@@ -11,7 +11,7 @@
 
 mod evidence;
 #[path = "../cluster/require.rs"]
-#[expect(dead_code, reason = "nothing here needs root, or only a program")]
+#[expect(dead_code, reason = "these tests use only some of the helpers")]
 mod require;
 
 use std::io::Write as _;

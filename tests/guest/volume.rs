@@ -3,7 +3,7 @@
 //! outside tests.
 
 #![forbid(unsafe_code)]
-#![allow(clippy::print_stdout, reason = "the scenario reads it")]
+#![allow(clippy::print_stdout, reason = "the test scenario reads stdout")]
 
 use std::path::Path;
 

@@ -1,4 +1,5 @@
-/* bcryptprimitives.dll, as far as Rust's standard library imports it. Wine 8 doesn't have it, and no program of Rust starts without. */
+/* The part of bcryptprimitives.dll that Rust's standard library imports. Wine 8 lacks this
+ * library, and no Rust program starts without it. */
 #include <windows.h>
 #include <bcrypt.h>
 

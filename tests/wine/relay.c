@@ -1,10 +1,15 @@
-/* Passes what a program asks WMI about BitLocker on to bitlocker.py, at the port PORT of this machine. It knows nothing of BitLocker itself.
+/* Relays a program's BitLocker WMI calls to bitlocker.py on the local port PORT. The relay
+ * contains no BitLocker logic.
  *
- * The registry names it as the library of WbemLocator, so that the agent is tested as it is shipped. Other namespaces stay with Wine.
+ * It is registered as the library of WbemLocator, so the agent is tested as it is shipped. Wine
+ * still handles the other namespaces.
  *
- * A question is a line with a verb and its words, a line for each parameter, and an empty line. The answer has an empty line after each object.
- * Parameters and properties are "name, kind, value" with tabs between them; one that is null has no value.
- * Only what the agent calls is filled in: any other method of these interfaces ends the program, and so fails the case. */
+ * A request is a line with a verb and its arguments, one line for each parameter, and an empty
+ * line. The response has an empty line after each object. Parameters and properties are "name,
+ * kind, value", separated by tabs. A null property or parameter has no value.
+ *
+ * Only the methods that the agent calls are implemented. Calling any other method of these
+ * interfaces terminates the program, which fails the test case. */
 #define CONST_VTABLE
 #define COBJMACROS
 #include <winsock2.h>
@@ -13,7 +18,7 @@
 
 enum { TEXT_BYTES = 16384, PROPERTIES = 8 };
 
-/* What lives as long as the process is not counted. */
+/* Objects that live as long as the process are not reference-counted. */
 #define LASTING(Interface) \
     static HRESULT WINAPI Interface##_as(Interface *self, REFIID iid, void **out) { return as(self, &IID_##Interface, iid, out); } \
     static ULONG WINAPI Interface##_stays(Interface *self) { return 1; }
@@ -25,7 +30,8 @@ static HRESULT as(void *self, REFIID own, REFIID wanted, void **out)
     return *out ? S_OK : E_NOINTERFACE;
 }
 
-/* Sends the question, and puts the answer in its place. No answer at all, not even an empty line, means that the test has refused it. */
+/* Sends the request and overwrites it with the response. A response without even an empty line
+ * means that the test refused the request. */
 static HRESULT ask(char text[TEXT_BYTES])
 {
     WSADATA sockets;
@@ -40,7 +46,8 @@ static HRESULT ask(char text[TEXT_BYTES])
     return more == 0 && have > 0 ? S_OK : WBEM_E_TRANSPORT_FAILURE;
 }
 
-/* Objects: a volume, the parameters of a method, what it returns, and the class, which has no properties. */
+/* Objects: a volume, a method's parameters, a method's result, and the class, which has no
+ * properties. */
 
 typedef struct { WCHAR name[64]; CIMTYPE kind; VARIANT value; } Property;
 typedef struct { IWbemClassObject com; LONG holders; int count; Property properties[PROPERTIES]; } Object;
@@ -53,7 +60,8 @@ static BSTR wide(const char *text)
     return made;
 }
 
-/* A value as WMI hands it out: numbers without a sign are VT_I4 too. The items of an array have blanks between them. */
+/* Converts a value to the form that WMI returns: unsigned numbers are also VT_I4. Array items
+ * are separated by spaces. */
 static VARIANT value_of(CIMTYPE kind, char *text)
 {
     VARIANT value = {.vt = VT_NULL};
@@ -80,7 +88,7 @@ static Object *empty_object(void)
     return made;
 }
 
-/* Takes the next object out of an answer; NULL if there is none. */
+/* Parses the next object of a response. Returns NULL if there is none. */
 static IWbemClassObject *next_object(char **answer)
 {
     char *lines = *answer, *end = strstr(lines, "\n\n"), *rest;
@@ -146,7 +154,7 @@ static HRESULT WINAPI object_signature(IWbemClassObject *self, LPCWSTR method, L
     return S_OK;
 }
 
-/* Each signature is made anew, so that it can be its own instance. */
+/* Creates a new signature on each call, so that it can serve as its own instance. */
 static HRESULT WINAPI object_instance(IWbemClassObject *self, LONG flags, IWbemClassObject **instance)
 {
     object_hold(*instance = self);
@@ -157,7 +165,7 @@ static const IWbemClassObjectVtbl OBJECT = {
     .AddRef = object_hold, .Release = object_drop, .Get = object_read, .Put = object_write, .GetMethod = object_signature, .SpawnInstance = object_instance,
 };
 
-/* What a query has found. */
+/* The results of a query. */
 
 typedef struct { IEnumWbemClassObject com; LONG holders; char *rest, text[TEXT_BYTES]; } Found;
 
@@ -179,7 +187,7 @@ static HRESULT WINAPI found_next(IEnumWbemClassObject *self, LONG patience, ULON
 
 static const IEnumWbemClassObjectVtbl FOUND = {.AddRef = found_hold, .Release = found_drop, .Next = found_next};
 
-/* The namespace of BitLocker. COM takes it for a proxy, whose security can be set. */
+/* The BitLocker namespace. COM treats it as a proxy whose security can be set. */
 
 LASTING(IClientSecurity)
 
@@ -236,7 +244,7 @@ static IWbemServices bitlocker = {&(const IWbemServicesVtbl){
     .GetObject = namespace_class, .ExecQuery = namespace_query, .ExecMethod = namespace_call,
 }};
 
-/* The way in. */
+/* The entry point. */
 
 LASTING(IWbemLocator)
 
@@ -244,7 +252,7 @@ static HRESULT WINAPI locate(IWbemLocator *self, const BSTR name, const BSTR use
                              IWbemContext *context, IWbemServices **out)
 {
     if (!lstrcmpiW(name, L"ROOT\\CIMV2\\Security\\MicrosoftVolumeEncryption")) return as(&bitlocker, &IID_IUnknown, &IID_IUnknown, (void **)out);
-    /* Wine has its own locator under a second name. */
+    /* Wine's own locator is registered under a second name. */
     IWbemLocator *wine;
     HRESULT result = CoCreateInstance(&CLSID_WbemAdministrativeLocator, NULL, CLSCTX_INPROC_SERVER, &IID_IWbemLocator, (void **)&wine);
     if (FAILED(result)) return result;

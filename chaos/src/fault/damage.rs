@@ -245,8 +245,8 @@ const REACTION_TIMEOUT: Duration = Duration::from_secs(60);
 /// The last log message of a server that refuses to start.
 const REFUSAL_MESSAGE: &str = "the server can't start";
 
-/// Returns the exact log messages of which one must appear. For [`REFUSAL_MESSAGE`], returns the prefix of
-/// its error.
+/// Returns the exact log messages of which one must appear. For [`REFUSAL_MESSAGE`], returns the
+/// prefix of its error.
 const fn expected_messages(harm: Corruption) -> &'static [&'static str] {
     match harm {
         Corruption::Log | Corruption::Vote => &["the log is damaged"],

@@ -40,7 +40,7 @@ pub struct Conversion {
 ///
 /// Every method may block for seconds. It fails with the errors documented for the WMI method of
 /// the same name, or if WMI itself fails.
-#[allow(clippy::missing_errors_doc, reason = "the sentence above holds for all of them")]
+#[allow(clippy::missing_errors_doc, reason = "the trait's comment covers the errors")]
 pub trait EncryptableVolumes: Send + Sync + 'static {
     /// Returns all instances of the class.
     fn instances(&self) -> Result<Vec<Instance>, BitLockerError>;

@@ -157,7 +157,6 @@ pub enum BitLockerError {
     /// The response does not match the documentation.
     #[error("unexpected answer from Windows: {0}")]
     UnexpectedResponse(String),
-    /// The call timed out.
     #[error("Windows did not answer within {} s", .0.as_secs_f32())]
     TimedOut(Duration),
 }

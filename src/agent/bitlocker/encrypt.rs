@@ -91,9 +91,9 @@ impl<W: EncryptableVolumes> Drive<'_, W> {
         }
     }
 
-    /// Like [`Drive::ensure_encrypting`], and also turns protection on. An agent that exited between starting
-    /// an encryption and [`Drive::enable_protection`] leaves a volume that would be encrypted but
-    /// unprotected.
+    /// Like [`Drive::ensure_encrypting`], and also turns protection on. An agent that exited
+    /// between starting an encryption and [`Drive::enable_protection`] leaves a volume that would
+    /// be encrypted but unprotected.
     pub(super) fn ensure_encrypting_after_restart(&self) -> Result<Option<Progress>, VolumeError> {
         let progress = self.ensure_encrypting()?;
         self.enable_protection()?;

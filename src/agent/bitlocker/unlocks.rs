@@ -18,7 +18,7 @@ impl WindowsUnlocks {
     ///
     /// # Errors
     /// Fails if a secret is supplied.
-    #[allow(clippy::unused_async, reason = "on Linux the volume is looked at")]
+    #[allow(clippy::unused_async, reason = "the Linux version inspects the volume")]
     pub async fn supply(&self, volume: &Volume, input: UnlockInput) -> Result<(), VolumeError> {
         let is = "unlocked by Windows itself, which needs no secret";
         match input.secret {

@@ -39,13 +39,10 @@ pub enum FleetError {
     /// The spool can't be opened.
     #[error(transparent)]
     Spool(#[from] SpoolError),
-    /// Enrolment failed.
     #[error(transparent)]
     Enrolment(#[from] EnrolmentError),
-    /// A volume operation failed.
     #[error(transparent)]
     Volume(#[from] VolumeError),
-    /// The reconciler failed.
     #[error(transparent)]
     Reconciler(#[from] ReconcileError),
     /// Work is still pending, with the reason as `holdfast-agent status` would print it.

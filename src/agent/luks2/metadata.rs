@@ -49,7 +49,6 @@ impl TryFrom<String> for Number {
     }
 }
 
-/// A key slot.
 #[derive(Debug, Deserialize)]
 pub(super) struct Keyslot {
     #[serde(rename = "type")]
@@ -88,7 +87,6 @@ pub(super) struct Kdf {
     pub(super) salt: Option<String>,
 }
 
-/// A LUKS2 token.
 #[derive(Debug, Deserialize)]
 pub(super) struct Token {
     #[serde(rename = "type")]
@@ -160,7 +158,6 @@ struct Json {
 pub(super) enum Conversion {
     /// In-place encryption.
     Encryption,
-    /// Anything else.
     Other,
 }
 

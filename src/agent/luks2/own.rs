@@ -18,7 +18,6 @@ use crate::volume::{KeyName, KeyStatus, Protector, ProtectorType};
 pub(super) enum KeyLocation {
     /// The key is in a slot.
     Slot {
-        /// The slot number.
         number: u8,
         /// True if the key's token is bound to the slot.
         bound: bool,

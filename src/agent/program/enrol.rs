@@ -21,7 +21,8 @@ pub(super) struct EnrolArgs {
     /// configuration
     #[arg(id = "enrol-token-file", long = "token", value_name = "FILE")]
     token: Option<PathBuf>,
-    /// Enrol even if the device has a valid certificate, or another machine has enrolled with its id
+    /// Enrol even if the device has a valid certificate, or another machine has enrolled with its
+    /// id
     #[arg(long)]
     again: bool,
 }

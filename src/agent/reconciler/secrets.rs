@@ -60,7 +60,7 @@ pub type SavedKey = (KeyName, RecoveryKey);
 /// not available is `None`.
 #[allow(
     clippy::missing_errors_doc,
-    reason = "if what is kept can't be read or written, for all of them"
+    reason = "every method fails if the stored secrets cannot be read or written"
 )]
 pub trait UnlockProvider: Send + Sync {
     /// Returns which secrets are available for a volume. For an unencrypted volume, `id` is the id

@@ -49,7 +49,6 @@ struct ReportMessage {
     /// Creation time, in milliseconds since the Unix epoch.
     #[prost(uint64, tag = "2")]
     made_at_ms: u64,
-    /// The request to send.
     #[prost(message, optional, tag = "3")]
     request: Option<v1::ReportComplianceRequest>,
 }
@@ -72,7 +71,6 @@ pub struct SpooledReport {
     pub number: u64,
     /// The creation time.
     pub made_at: Timestamp,
-    /// The request to send.
     pub request: v1::ReportComplianceRequest,
 }
 

@@ -57,7 +57,6 @@ const SEALED: &str = ".sealed";
 /// An unusable file in the spool.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct DamagedFile {
-    /// The file's path.
     pub path: PathBuf,
     /// The reason why the file is unusable.
     pub damage: Damage,

@@ -76,11 +76,11 @@ impl KeySource {
 pub(super) enum SavedUnlockMethod {
     /// A secret, which is stored after the key.
     Secret,
-    /// The TPM.
     Tpm2,
 }
 
-/// The information about a volume that is stored with its key in a credential of [`Purpose::InterimKey`].
+/// The information about a volume that is stored with its key in a credential of
+/// [`Purpose::InterimKey`].
 #[derive(Debug, Default)]
 pub(super) struct CredentialMetadata {
     pub(super) behind: Option<SavedUnlockMethod>,

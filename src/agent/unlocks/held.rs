@@ -25,7 +25,6 @@ pub(super) enum ContentId {
     /// The file system UUID of an unencrypted volume, in hexadecimal. Only the ext family is
     /// encrypted in place.
     FileSystem(String),
-    /// Unrecognised content.
     Other,
 }
 

@@ -45,7 +45,6 @@ use super::volume::{
 /// file must be supplied again after a restart.
 pub const MAX_SAVED_SECRET_BYTES: usize = 64 * 1024;
 
-/// Options of [`SystemUnlocks`].
 #[derive(Debug, Clone)]
 pub struct UnlockOptions {
     /// A dedicated directory on persistent storage.

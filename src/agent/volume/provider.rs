@@ -15,7 +15,7 @@ use crate::VolumeError;
 ///
 /// Every method may fail because the platform's tool is missing, is too old, hangs or returns
 /// unexpected output, or because the volume disappears.
-#[allow(clippy::missing_errors_doc, reason = "the sentence above, and each method's own")]
+#[allow(clippy::missing_errors_doc, reason = "the trait and method comments cover the errors")]
 pub trait VolumeProvider: Send + Sync {
     /// Returns all volumes of the machine, and the configured ones. A volume that cannot be
     /// inspected has the state [`super::VolumeState::Unknown`].
@@ -92,8 +92,8 @@ pub trait VolumeProvider: Send + Sync {
         name: KeyName,
     ) -> impl Future<Output = Result<KeyVerification, VolumeError>> + Send;
 
-    /// Returns the current fingerprint of a key's slot. If it differs from [`KeyVerification::fingerprint`],
-    /// the verification is void.
+    /// Returns the current fingerprint of a key's slot. If it differs from
+    /// [`KeyVerification::fingerprint`], the verification is void.
     fn fingerprint(
         &self,
         path: &Path,

@@ -60,13 +60,12 @@ impl UnlockSecret {
     }
 
     /// Parses the secret as a recovery key that a user typed, normalising its dashes and case.
-    #[cfg_attr(windows, allow(dead_code, reason = "BitLocker asks for none while Windows runs"))]
+    #[cfg_attr(windows, allow(dead_code, reason = "BitLocker needs no secret while Windows runs"))]
     pub(crate) fn recovery_key(&self, kind: ProtectorKind) -> Option<RecoveryKey> {
         let text = std::str::from_utf8(self.expose_secret()).ok()?;
         RecoveryKey::parse_lenient(kind, text).ok()
     }
 
-    /// Returns the secret's origin.
     pub const fn origin(&self) -> UnlockOrigin {
         self.origin
     }

@@ -241,9 +241,9 @@ impl PartialExport {
     }
 }
 
-/// Returns true if the partial file `resume_state` belongs to the requested export. An unbounded export
-/// runs to the newest record, which may have changed since. In that case the partial export must
-/// end at the record that was the newest when it started.
+/// Returns true if the partial file `resume_state` belongs to the requested export. An unbounded
+/// export runs to the newest record, which may have changed since. In that case the partial export
+/// must end at the record that was the newest when it started.
 fn is_same_export(left: &ExportHead, requested: &ExportHead, bounded: bool) -> bool {
     let last = if bounded { requested.last } else { left.head_sequence };
     left.cluster_id == requested.cluster_id && left.first == requested.first && left.last == last

@@ -17,11 +17,9 @@ pub enum PkiError {
         path: PathBuf,
         /// The operation that failed.
         what: &'static str,
-        /// The underlying error.
         #[source]
         source: std::io::Error,
     },
-    /// The file already exists.
     #[error("{} exists already; nothing is overwritten", .0.display())]
     Exists(PathBuf),
     /// The directory for a new PKI is not empty.

@@ -30,7 +30,6 @@ const MAX_VALIDITY_DAYS: u32 = 3653;
 pub enum Subject {
     /// A server, with its DNS names and IP addresses.
     Node {
-        /// The node id.
         id: NodeId,
         /// DNS names and IP addresses; at least one.
         hosts: Vec<String>,

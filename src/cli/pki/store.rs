@@ -106,12 +106,10 @@ impl Pki {
         Ok(Self { directory: directory.to_owned(), cluster: file.cluster_id })
     }
 
-    /// Returns the cluster id.
     pub const fn cluster(&self) -> ClusterId {
         self.cluster
     }
 
-    /// Returns the PKI directory.
     pub fn directory(&self) -> &Path {
         &self.directory
     }

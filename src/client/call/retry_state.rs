@@ -80,8 +80,8 @@ impl RetryState {
         }
     }
 
-    /// Records a failed attempt at a server. `hit_deadline` is true if the call's own deadline cut the
-    /// attempt short. Returns the retry delay that the server requested.
+    /// Records a failed attempt at a server. `hit_deadline` is true if the call's own deadline cut
+    /// the attempt short. Returns the retry delay that the server requested.
     ///
     /// # Errors
     /// Returns the failure if no other attempt can have a different result. The error also records

@@ -62,7 +62,8 @@ pub struct VerifiedExport {
     pub end: AuditPosition,
     /// The number of anchors that matched.
     pub anchors: u64,
-    /// The last record up to which an anchor shows that nothing was changed; 0 if there is no anchor.
+    /// The last record up to which an anchor shows that nothing was changed; 0 if there is no
+    /// anchor.
     pub known_to: u64,
 }
 
@@ -177,8 +178,8 @@ fn parse(line: &[u8]) -> Result<ExportLine, EvidenceError> {
 /// # Errors
 /// The error names the first bad record or the check that failed. It is also an error if anchors
 /// are given and none refers to a record in the export. An anchor after the last record is never
-/// ignored: the result is [`EvidenceError::Truncated`] if that record existed before the export, and
-/// [`EvidenceError::PossiblyTruncated`] otherwise.
+/// ignored: the result is [`EvidenceError::Truncated`] if that record existed before the export,
+/// and [`EvidenceError::PossiblyTruncated`] otherwise.
 pub fn verify_export(
     reader: impl BufRead,
     anchors: &[Anchor],

@@ -221,7 +221,6 @@ impl Show for FoundView {
     }
 }
 
-/// All grants.
 #[derive(Debug, Serialize)]
 pub struct GrantsView {
     pub grants: Vec<GrantView>,
@@ -265,7 +264,6 @@ impl Show for GrantsView {
     }
 }
 
-/// The deny-list.
 #[derive(Debug, Serialize)]
 pub struct DenialsView {
     pub denials: Vec<DenialView>,

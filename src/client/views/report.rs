@@ -97,7 +97,6 @@ impl ReportView {
         }
     }
 
-    /// Appends rows.
     pub fn extend(&mut self, lines: &[v1::ReportLine]) {
         for line in lines {
             let named = self.columns.iter().cloned().zip(line.cells.iter().map(cell_json));

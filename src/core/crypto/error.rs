@@ -101,7 +101,6 @@ pub enum CertificateError {
     /// A file is unreadable or contains no certificate.
     #[error("{}: {what}", path.display())]
     File { path: PathBuf, what: String },
-    /// No certificate was presented.
     #[error("no certificate was presented")]
     Missing,
     /// The bytes are not a valid X.509 certificate.

@@ -119,8 +119,8 @@ pub fn public_key_info(
 /// Returns true if a DER signature is in low-S form, the only form accepted in certificates.
 ///
 /// ECDSA signatures are malleable: from (r, s), an attacker can compute the equally valid (r,
-/// order - s). The certificate would then have another fingerprint and evade the deny-list, so only the
-/// smaller s is accepted.
+/// order - s). The certificate would then have another fingerprint and evade the deny-list, so only
+/// the smaller s is accepted.
 pub(super) fn is_low_s(signature: &[u8]) -> bool {
     let Ok(([], EcdsaSigValue { s, .. })) = EcdsaSigValue::from_der(signature) else {
         return false;

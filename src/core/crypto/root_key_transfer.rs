@@ -55,8 +55,8 @@ impl RootKeyTransfer {
         Ok(SealedRootKey { encapsulated_key, ciphertext: Bytes::copy_from_slice(&buffer) })
     }
 
-    /// Decrypts the output of [`RootKeyTransfer::seal`]. The caller must check that the result is the
-    /// cluster's root key.
+    /// Decrypts the output of [`RootKeyTransfer::seal`]. The caller must check that the result is
+    /// the cluster's root key.
     ///
     /// # Errors
     /// Returns [`CryptoError::DecryptionFailed`] if the ciphertext was modified, or was created for

@@ -52,7 +52,6 @@ pub struct Binding {
     pub device: DeviceId,
     /// The volume that the key unlocks.
     pub volume: VolumeId,
-    /// The key's id.
     pub protector: ProtectorId,
     pub protector_kind: ProtectorKind,
     /// The version assigned to the key.
@@ -62,9 +61,7 @@ pub struct Binding {
 /// One of the two secrets of a key record.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub enum Part {
-    /// The recovery key.
     Key,
-    /// The key package.
     Package,
 }
 
@@ -198,7 +195,8 @@ pub(super) fn encrypt(
 /// check that the result is a well-formed key, because the sender alone chose the plaintext.
 ///
 /// # Errors
-/// Returns [`CryptoError::DecryptionFailed`] if any bound field differs or the ciphertext was modified.
+/// Returns [`CryptoError::DecryptionFailed`] if any bound field differs or the ciphertext was
+/// modified.
 pub fn open(
     private_key: &PrivateKey,
     binding: &Binding,

@@ -23,7 +23,6 @@ pub struct ReceiptFields {
     pub device: DeviceId,
     /// Volume that the key unlocks.
     pub volume: VolumeId,
-    /// The key's id.
     pub protector: ProtectorId,
     /// The version assigned to the key.
     pub version: KeyVersion,

@@ -3,8 +3,8 @@
 //! Each record's hash covers the previous hash, so no record can be changed, dropped or inserted
 //! without changing all later ones. The canonical bytes are independent of the storage and wire
 //! encodings: a third party can rebuild them from the record's fields alone.
-//! `docs/reference/formats-audit.md` specifies them for implementations in other languages. This module does
-//! not write or store records.
+//! `docs/reference/formats-audit.md` specifies them for implementations in other languages. This
+//! module does not write or store records.
 
 mod action;
 mod chain;

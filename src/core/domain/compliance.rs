@@ -100,9 +100,7 @@ pub enum UnlockMethod {
     Password,
     /// A key file, including the key that unlocks a data volume automatically.
     ExternalKey,
-    /// A smart card.
     SmartCard,
-    /// A FIDO2 security key.
     Fido2,
     /// A network server.
     Network,
@@ -142,8 +140,8 @@ impl UnlockMethod {
     }
 }
 
-/// Returns true if `expected` matches a device's `host_name`. Case is ignored, and the domain may be
-/// omitted.
+/// Returns true if `expected` matches a device's `host_name`. Case is ignored, and the domain may
+/// be omitted.
 pub fn host_name_matches(host_name: &str, expected: &str) -> bool {
     let (host_name, expected) = (host_name.to_lowercase(), expected.to_lowercase());
     host_name == expected || host_name.split_once('.').is_some_and(|(first, _)| first == expected)

@@ -20,7 +20,8 @@ impl Text {
     ///
     /// # Errors
     /// If it has another character or an empty label, a label is longer than
-    /// [`limits::MAX_HOST_LABEL_BYTES`], or the name is longer than [`limits::MAX_HOST_NAME_BYTES`].
+    /// [`limits::MAX_HOST_LABEL_BYTES`], or the name is longer than
+    /// [`limits::MAX_HOST_NAME_BYTES`].
     pub fn host_name(field: &'static str, text: impl Into<String>) -> Result<Self, FieldError> {
         let text = text.into();
         let is_label = |label: &str| {

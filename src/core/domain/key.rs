@@ -22,9 +22,7 @@ pub enum ProtectorKind {
 pub enum VolumeKind {
     /// The volume that the operating system boots from.
     OperatingSystem,
-    /// A fixed data drive.
     FixedData,
-    /// A removable data drive.
     RemovableData,
 }
 

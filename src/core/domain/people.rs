@@ -10,7 +10,8 @@ use super::{FieldError, limits};
 pub struct Text(String);
 
 impl Text {
-    /// Validates a name, host name, ticket or similar text of at most [`limits::MAX_NAME_BYTES`] bytes.
+    /// Validates a name, host name, ticket or similar text of at most [`limits::MAX_NAME_BYTES`]
+    /// bytes.
     ///
     /// # Errors
     /// Returns an error that names `field` if the text is too long or contains a control character.

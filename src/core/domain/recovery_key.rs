@@ -1,7 +1,8 @@
-//! The formats of recovery keys: BitLocker's numerical password, systemd's LUKS2 recovery key, and snapd's.
+//! The formats of recovery keys: BitLocker's numerical password, systemd's LUKS2 recovery key, and
+//! snapd's.
 //!
-//! A [`RecoveryKey`] is well-formed and in its canonical form. Its text is wiped from memory when it is dropped, and is
-//! never part of an error, of `Debug` or of `Display`.
+//! A [`RecoveryKey`] is well-formed and in its canonical form. Its text is wiped from memory when
+//! it is dropped, and is never part of an error, of `Debug` or of `Display`.
 
 use std::fmt;
 
@@ -22,7 +23,8 @@ const LUKS2_GROUP_LEN: usize = 8;
 const SNAPD_GROUP_LEN: usize = 5;
 /// Largest value of a group of a BitLocker password: 11 times the largest 16-bit number.
 const MAX_BITLOCKER_GROUP_VALUE: u32 = 11 * 65_535;
-/// The modified hexadecimal alphabet, in the order of the digits' values (systemd, `modhex_alphabet`).
+/// The modified hexadecimal alphabet, in the order of the digits' values (systemd,
+/// `modhex_alphabet`).
 const MODHEX: &[u8; 16] = b"cbdefghijklnrtuv";
 
 /// A defect in one group of a recovery key.
@@ -71,7 +73,8 @@ pub enum FormatError {
     },
 }
 
-/// A well-formed recovery key in canonical form: eight groups separated by dashes, LUKS2 in lower case.
+/// A well-formed recovery key in canonical form: eight groups separated by dashes, LUKS2 in lower
+/// case.
 #[derive(Clone, PartialEq, Eq)]
 pub struct RecoveryKey {
     kind: ProtectorKind,

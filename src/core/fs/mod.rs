@@ -60,7 +60,7 @@ pub type File = Box<dyn FsFile>;
 /// The operations of a file system.
 ///
 /// Every method fails with an [`io::Error`] that names the path.
-#[allow(clippy::missing_errors_doc, reason = "one sentence above holds for all of them")]
+#[allow(clippy::missing_errors_doc, reason = "the trait's comment covers the errors")]
 pub trait FileSystem: std::fmt::Debug + Send + Sync + 'static {
     /// Opens or creates a file.
     fn open(&self, path: &Path, mode: OpenMode) -> io::Result<File>;
@@ -85,7 +85,6 @@ pub trait FileSystem: std::fmt::Debug + Send + Sync + 'static {
     /// Returns the free space, in bytes, of the file system that holds `path`.
     fn available_bytes(&self, path: &Path) -> io::Result<u64>;
 
-    /// Reads a whole file.
     fn read_file(&self, path: &Path) -> io::Result<Vec<u8>> {
         let file = self.open(path, OpenMode::Read)?;
         let len = usize::try_from(file.len()?)
@@ -115,7 +114,7 @@ pub trait FileSystem: std::fmt::Debug + Send + Sync + 'static {
 }
 
 /// An open file. All positions and lengths are in bytes.
-#[allow(clippy::missing_errors_doc, reason = "an I/O error that names the path, for all of them")]
+#[allow(clippy::missing_errors_doc, reason = "every method's I/O error names the path")]
 #[allow(clippy::len_without_is_empty, reason = "a file's length is I/O and may fail")]
 pub trait FsFile: std::fmt::Debug + Send + Sync + 'static {
     /// Fills the whole buffer from `offset`. Fails with [`io::ErrorKind::UnexpectedEof`] if the

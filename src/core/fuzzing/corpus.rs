@@ -47,7 +47,8 @@ pub fn write_seeds(seeds: &[Seed]) {
         if stored.values().any(|stored| stored == bytes) {
             continue;
         }
-        // A seed of the same name comes from an earlier format, and shows that it is still accepted.
+        // A seed of the same name comes from an earlier format, and shows that it is still
+        // accepted.
         let later = (2..).map(|number| format!("{SEED_PREFIX}{name}-{number}"));
         let mut free = std::iter::once(format!("{SEED_PREFIX}{name}")).chain(later);
         let path = directory.join(free.find(|name| !stored.contains_key(name)).unwrap());

@@ -3,7 +3,7 @@
 #![allow(
     clippy::expect_used,
     clippy::unwrap_used,
-    reason = "what it makes of constants either works or is a fault of a fuzz target"
+    reason = "the inputs are constants, so a failure is a bug in the fuzz target"
 )]
 
 use std::sync::OnceLock;

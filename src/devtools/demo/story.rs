@@ -62,7 +62,6 @@ impl Narrator {
         result.text_output().as_str().lines().try_for_each(|line| self.line(format!("     {line}")))
     }
 
-    /// Begins a step.
     pub(super) fn begin(&mut self, title: &str) -> Result<(), CliError> {
         self.step_started = Instant::now();
         let number = self.steps.len().saturating_add(1);

@@ -32,7 +32,6 @@ pub(crate) struct DevPortal {
 }
 
 impl DevPortal {
-    /// Chooses free ports.
     pub fn new(dir: &Path) -> Result<Self, LocalError> {
         let ((own, claim), (providers, other)) = (choose_one()?, choose_one()?);
         let dir = std::path::absolute(dir)
@@ -41,7 +40,6 @@ impl DevPortal {
         Ok(Self { dir, ports: [own, providers], _claims: [claim, other] })
     }
 
-    /// Returns the portal's URL.
     pub(crate) fn url(&self) -> String {
         self.urls()[0].clone()
     }

@@ -14,7 +14,6 @@ pub enum LocalError {
     Io {
         /// The file or directory.
         path: PathBuf,
-        /// The underlying error.
         #[source]
         source: std::io::Error,
     },
@@ -44,7 +43,6 @@ pub enum LocalError {
         "port {port} of node {node} is taken; is the cluster running already? Stop whatever listens there"
     )]
     PortTaken {
-        /// The node id.
         node: u64,
         /// The port that is in use.
         port: u16,
@@ -58,9 +56,7 @@ pub enum LocalError {
     /// A server exited unexpectedly.
     #[error("node {node} ended by itself ({status}); the end of its log:\n{last}")]
     Exited {
-        /// The node id.
         node: u64,
-        /// The exit status.
         status: String,
         /// The last lines of its log.
         last: String,
@@ -78,7 +74,6 @@ pub enum LocalError {
     /// A server received the stop signal but did not exit in time.
     #[error("node {node} did not stop within {waited:?}")]
     NotStopped {
-        /// The node id.
         node: u64,
         /// The time spent waiting.
         waited: Duration,

@@ -31,7 +31,6 @@ pub(super) struct Description {
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(deny_unknown_fields)]
 pub struct NodePorts {
-    /// The node id.
     pub id: u64,
     /// The port for agents and operators.
     pub client: u16,

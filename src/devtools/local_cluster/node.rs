@@ -29,12 +29,10 @@ impl LocalNode {
         Self { ports, dir, child: None }
     }
 
-    /// Returns the node's ports.
     pub const fn ports(&self) -> &NodePorts {
         &self.ports
     }
 
-    /// Returns the node id.
     pub const fn id(&self) -> u64 {
         self.ports.id
     }

@@ -243,7 +243,8 @@ impl Inviter {
             "Does {} show the same code? Type yes to make that machine a server, with access to all keys:",
             self.args.host
         ));
-        // The runtime waits for its own blocking tasks when it ends, and this read may never return.
+        // The runtime waits for its own blocking tasks when it ends, and this read may never
+        // return.
         let (sender, answer) = oneshot::channel();
         std::thread::spawn(move || drop(sender.send(std::io::stdin().lines().next())));
         match answer.await.map_err(failed)?.transpose().map_err(failed)? {
@@ -257,7 +258,8 @@ impl Inviter {
         }
     }
 
-    /// Prepares the answer to the candidate, and returns it only after its audit record is committed.
+    /// Prepares the answer to the candidate, and returns it only after its audit record is
+    /// committed.
     async fn admit(
         &self,
         candidate: &Candidate,

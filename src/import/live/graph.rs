@@ -70,8 +70,8 @@ pub enum GraphError {
     Forbidden(String, String),
 }
 
-/// Reads the devices of a tenant and then its recovery keys, and passes each page to `on_page`. `prompt`
-/// receives the instructions for a device code login.
+/// Reads the devices of a tenant and then its recovery keys, and passes each page to `on_page`.
+/// `prompt` receives the instructions for a device code login.
 ///
 /// # Errors
 /// Fails if the tenant cannot be queried or a request fails partway through.

@@ -110,8 +110,8 @@ pub enum DirectoryError {
     NotActiveDirectory(Arc<str>),
 }
 
-/// Reads all recovery keys and computers of a domain, and passes each to `on_entry` as it arrives. Keys
-/// that the account may not read, and referrals to other servers, are reported in `results`.
+/// Reads all recovery keys and computers of a domain, and passes each to `on_entry` as it arrives.
+/// Keys that the account may not read, and referrals to other servers, are reported in `results`.
 ///
 /// # Errors
 /// Fails if the domain controller cannot be queried or the search fails partway through.

@@ -103,10 +103,8 @@ pub struct Freshness {
     pub age: Duration,
 }
 
-/// A member's Raft role.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub enum MemberRole {
-    /// The leader.
     Leader,
     /// A voter that follows a leader.
     Follower,
@@ -293,7 +291,8 @@ pub struct NodeMetrics {
     pub overlay_bytes: u64,
     /// Number of entries that are applied but not yet flushed to the storage engine.
     pub view_lag_entries: u64,
-    /// Time since the newest command in the newest snapshot, in milliseconds; `None` if there is no snapshot.
+    /// Time since the newest command in the newest snapshot, in milliseconds; `None` if there is no
+    /// snapshot.
     pub snapshot_age_ms: Option<u64>,
     /// Whether the state was found to differ from another member's at the same log index.
     pub divergence: bool,
@@ -322,9 +321,7 @@ pub struct RaftTimeouts {
     /// Timeout of one heartbeat. The heartbeat interval is derived from it; see
     /// `guard/heartbeat.rs`.
     pub heartbeat: Duration,
-    /// Minimum election timeout.
     pub election_min: Duration,
-    /// Maximum election timeout.
     pub election_max: Duration,
     /// Timeout for one snapshot chunk.
     pub snapshot_chunk: Duration,

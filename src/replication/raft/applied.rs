@@ -37,7 +37,6 @@ impl DigestRing {
 
 /// The data shared between the apply task and the readers of the applied state.
 pub struct AppliedState {
-    /// The state store.
     pub state_store: Arc<StateStore>,
     /// Newest state version that this binary supports.
     pub supported_version: StateVersion,
@@ -68,7 +67,6 @@ impl AppliedState {
         self.meta.read().clone()
     }
 
-    /// Returns the state version.
     pub fn version(&self) -> StateVersion {
         self.meta.read().version
     }

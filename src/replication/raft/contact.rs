@@ -71,7 +71,6 @@ impl Node {
         (self.quorum_ack_age(metrics) <= LEADER_VALIDITY_WINDOW).then_some(leader)
     }
 
-    /// Returns this node's role.
     pub fn role(&self, metrics: &Metrics) -> MemberRole {
         match consensus::role(metrics) {
             MemberRole::Leader if self.quorum_ack_age(metrics) > LEADER_VALIDITY_WINDOW => {

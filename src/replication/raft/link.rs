@@ -76,7 +76,6 @@ impl LeaderLink {
         }
     }
 
-    /// Returns this node's id.
     pub fn id(&self) -> NodeId {
         self.peers.identity().id
     }

@@ -39,11 +39,9 @@ const MAJORITY_TIMEOUT: Duration = Duration::from_secs(3);
 /// A membership change or a leadership transfer.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub enum Change {
-    /// Adds a learner.
     AddLearner(Member),
     /// Promotes a learner to a voter.
     Promote(NodeId),
-    /// Removes a member.
     Remove(NodeId),
     /// Transfers leadership.
     Transfer(Option<NodeId>),

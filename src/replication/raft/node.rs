@@ -168,7 +168,6 @@ impl Node {
         self.0.link.raft.is_leader()
     }
 
-    /// Returns the state store.
     pub fn state_store(&self) -> &StateStore {
         &self.0.applied.state_store
     }

@@ -202,13 +202,7 @@ impl Node {
         wire_up_peers(&peers, &raft, &applied, data_dir.addresses()?);
         let time = TimeGuard::new(clock);
         let link = Arc::new(LeaderLink::new(raft, peers, wal, applied.clone(), time));
-        let barrier = ReadBarrier::start({
-            let link = link.clone();
-            move || {
-                let link = link.clone();
-                async move { link.read_index().await }
-            }
-        });
+        let barrier = start_read_barrier(link.clone());
         let node = Self(Arc::new(Inner {
             identity,
             options,
@@ -231,6 +225,14 @@ impl Node {
         guard::start(&node);
         Ok(node)
     }
+}
+
+/// Starts a read barrier that obtains its read index from the leader.
+fn start_read_barrier(link: Arc<LeaderLink>) -> ReadBarrier {
+    ReadBarrier::start(move || {
+        let link = link.clone();
+        async move { link.read_index().await }
+    })
 }
 
 /// Gives the peer connections access to the node state that they need.

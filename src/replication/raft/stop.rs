@@ -1,4 +1,5 @@
-//! Orderly shutdown of a node: it transfers leadership first, then writes the applied state to disk.
+//! Orderly shutdown of a node: it transfers leadership first, then writes the applied state to
+//! disk.
 
 use std::sync::atomic::Ordering;
 use std::time::Duration;

@@ -74,8 +74,8 @@ impl Addresses {
         true
     }
 
-    /// Returns the addresses updated to the membership of log entry `log_index`. They are unchanged if a
-    /// later membership is already known or `members` is empty.
+    /// Returns the addresses updated to the membership of log entry `log_index`. They are unchanged
+    /// if a later membership is already known or `members` is empty.
     #[must_use]
     pub fn with_membership<'a>(
         &self,

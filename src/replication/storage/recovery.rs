@@ -99,7 +99,8 @@ enum DiscardReason {
 }
 
 /// Opens the state store in `dir`, or rebuilds it. Blocks. After an unclean shutdown it verifies
-/// all records, in the background if there are more than [`StateStoreOptions::max_records_verified_upfront`].
+/// all records, in the background if there are more than
+/// [`StateStoreOptions::max_records_verified_upfront`].
 ///
 /// # Errors
 /// Returns [`RecoveryError::Unrecoverable`] if neither the state store nor a snapshot, together

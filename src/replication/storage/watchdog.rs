@@ -27,8 +27,9 @@ impl Progress {
     }
 }
 
-/// Runs `work` on a dedicated thread, and returns `None` if it makes no progress for `stall_timeout`. A
-/// thread cannot be killed, so after `None` it keeps running and the process should exit.
+/// Runs `work` on a dedicated thread, and returns `None` if it makes no progress for
+/// `stall_timeout`. A thread cannot be killed, so after `None` it keeps running and the process
+/// should exit.
 pub(super) fn run_with_watchdog<T: Send + 'static>(
     stall_timeout: Duration,
     work: impl FnOnce(&Progress) -> T + Send + 'static,

@@ -106,7 +106,8 @@ layer! {
         /// Log format: text or json. Default: text.
         #[arg(id = "log-format", long = "log-format", env = "HOLDFAST_LOG_FORMAT")]
         format: LogFormat,
-        /// Log level, such as info, or a filter, such as info,holdfast_replication::raft=debug. Default: info.
+        /// Log level, such as info, or a filter, such as info,holdfast_replication::raft=debug.
+        /// Default: info.
         #[arg(id = "log-level", long = "log-level", env = "HOLDFAST_LOG_LEVEL")]
         level: String,
     }

@@ -118,23 +118,15 @@ impl Config {
         let peer_listen = listen("peer_listen", layer.peer_listen, 7402)?;
         let http_listen = listen("http_listen", layer.http_listen, 7403)?;
         check_distinct(client_listen, peer_listen, http_listen)?;
-        let enrolment_listen = layer
-            .enrolment_listen
-            .map(|address| listen("enrolment_listen", Some(address), 0))
-            .transpose()?;
         let mut taken = vec![client_listen, peer_listen, http_listen];
-        check_optional_distinct("enrolment_listen", enrolment_listen, &taken)?;
-        taken.extend(enrolment_listen);
-        let portal_listen =
-            layer.portal_listen.map(|address| listen("portal_listen", Some(address), 0));
-        let portal_listen = portal_listen.transpose()?;
-        check_optional_distinct("portal_listen", portal_listen, &taken)?;
-        taken.extend(portal_listen);
-        let key = "portal_self_service_listen";
-        let self_service_listen = layer.portal_self_service_listen;
-        let self_service_listen =
-            self_service_listen.map(|address| listen(key, Some(address), 0)).transpose()?;
-        check_optional_distinct(key, self_service_listen, &taken)?;
+        let enrolment_listen =
+            optional_listen("enrolment_listen", layer.enrolment_listen, &mut taken)?;
+        let portal_listen = optional_listen("portal_listen", layer.portal_listen, &mut taken)?;
+        let self_service_listen = optional_listen(
+            "portal_self_service_listen",
+            layer.portal_self_service_listen,
+            &mut taken,
+        )?;
         let client_address = advertised("client_address", layer.client_address, client_listen)?;
         let peer_address = advertised("peer_address", layer.peer_address, peer_listen)?;
         let auto_unseal_key_file =
@@ -191,18 +183,19 @@ fn check_distinct(
     Ok(())
 }
 
-/// Checks that an optional listen address differs from all of `others`.
-fn check_optional_distinct(
+/// Parses an optional listen address, checks that it is not in `taken`, and adds it to `taken`.
+fn optional_listen(
     key: &'static str,
     address: Option<SocketAddr>,
-    others: &[SocketAddr],
-) -> Result<(), ConfigError> {
-    match address {
-        Some(address) if address.port() != 0 && others.contains(&address) => {
-            Err(invalid_setting(key, "is the same as another port of this server"))
-        }
-        _ => Ok(()),
+    taken: &mut Vec<SocketAddr>,
+) -> Result<Option<SocketAddr>, ConfigError> {
+    let Some(address) = address else { return Ok(None) };
+    let address = listen(key, Some(address), 0)?;
+    if address.port() != 0 && taken.contains(&address) {
+        return Err(invalid_setting(key, "is the same as another port of this server"));
     }
+    taken.push(address);
+    Ok(Some(address))
 }
 
 fn tls(layer: TlsLayer) -> Result<TlsPaths, ConfigError> {

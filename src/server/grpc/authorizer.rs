@@ -41,8 +41,8 @@ pub(super) trait ApiRequest: Message + Default {
     }
 }
 
-/// Implements [`ApiRequest`] for a request that does not allow stale reads and is not restricted to the
-/// caller's own device.
+/// Implements [`ApiRequest`] for a request that does not allow stale reads and is not restricted to
+/// the caller's own device.
 macro_rules! ask {
     ($request:ty, $wanted:ty, |$name:ident| $read:expr) => {
         impl $crate::grpc::authorizer::ApiRequest for $request {

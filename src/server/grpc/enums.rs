@@ -30,7 +30,7 @@ macro_rules! words {
             })+
         }
 
-        #[allow(dead_code, reason = "some are only ever sent")]
+        #[allow(dead_code, reason = "some enums are only encoded, never decoded")]
         /// Conversions from the wire format. An unknown value is an error for the field at `path`.
         pub(super) mod decode {
             use super::*;

@@ -252,8 +252,8 @@ mod tests {
 
     use super::*;
 
-    /// Asserts that each cursor round-trips through its token, and that the `derive_key_id` tokens are
-    /// rejected.
+    /// Asserts that each cursor round-trips through its token, and that the `derive_key_id` tokens
+    /// are rejected.
     fn assert_round_trip<P: PageCursor + Debug + PartialEq>(cursors: &[P], made_up: &[&str]) {
         assert_eq!(decode_page_token::<P>(""), Ok(None));
         for cursor in cursors {

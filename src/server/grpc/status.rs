@@ -25,7 +25,7 @@ const SHORT_RETRY_DELAY: Duration = Duration::from_millis(250);
 /// Suggested retry delay for conditions that need an operator or take a while to clear.
 const LONG_RETRY_DELAY: Duration = Duration::from_secs(5);
 
-#[allow(clippy::disallowed_types, reason = "the library's choice; nothing depends on its order")]
+#[allow(clippy::disallowed_types, reason = "the library requires it; order is irrelevant")]
 type Metadata = std::collections::HashMap<String, String>;
 
 /// The parts of a gRPC status: one row of the mapping.

@@ -25,7 +25,8 @@ struct Entry<M> {
     is_sending: bool,
 }
 
-/// The mail that is not delivered yet, for at most [`limits::MAX_PENDING_NOTIFICATIONS`] disclosures.
+/// The mail that is not delivered yet, for at most [`limits::MAX_PENDING_NOTIFICATIONS`]
+/// disclosures.
 pub(super) struct Outbox<M> {
     disclosures: BTreeMap<u64, BTreeMap<usize, Entry<M>>>,
 }

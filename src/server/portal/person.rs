@@ -29,7 +29,6 @@ const MAX_ROLE_AGE_FOR_FORM_MS: u64 = 15 * 60_000;
 /// The portal's cookies. Each can be set only by this host, and only over TLS.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub(super) enum Cookie {
-    /// The session key.
     Session,
     /// The state of a login in progress.
     Login,

@@ -34,7 +34,6 @@ pub struct Filter {
     pub actor: Option<Actor>,
     pub action: Option<AuditAction>,
     pub device: Option<DeviceId>,
-    /// The key id.
     pub protector: Option<ProtectorId>,
     /// Earliest time (inclusive).
     pub since: Option<Timestamp>,

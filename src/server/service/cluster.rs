@@ -44,7 +44,6 @@ pub struct NodeSpec {
 pub struct InitCluster {
     /// The initial voters.
     pub nodes: Vec<NodeSpec>,
-    /// The first administrator.
     pub administrator: OperatorName,
     /// The key and certificate chain that sign the escrow keys.
     pub signer: SigningMaterial,

@@ -15,7 +15,6 @@ use super::{Context, ServiceError};
 /// Number of records read per batch.
 const RECORDS_PER_BATCH: usize = 1000;
 
-/// An export in progress.
 pub struct Export {
     context: Arc<Context>,
     /// The parts still to be read: devices and keys, then the audit log if the caller may read it.

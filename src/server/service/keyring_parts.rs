@@ -1,4 +1,5 @@
-//! Converts the keyring between the replicated state and the crypto layer, which doesn't know the state.
+//! Converts the keyring between the replicated state and the crypto layer, which doesn't know the
+//! state.
 
 use holdfast_core::crypto::{AgentCaParts, EpochParts, KeyringParts, SignerParts};
 use holdfast_state::{EpochRecord, Keyring, Wrapped};

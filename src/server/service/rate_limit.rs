@@ -71,8 +71,8 @@ impl RateLimiter {
         Self::new(interval_for_daily_rate(per_day), DAY)
     }
 
-    /// Creates a limiter for the compliance reports of a source that may store `per_day` records per
-    /// day. The burst size is the same, but the daily rate is higher.
+    /// Creates a limiter for the compliance reports of a source that may store `per_day` records
+    /// per day. The burst size is the same, but the daily rate is higher.
     pub(super) fn for_reports(per_day: u64) -> Self {
         let interval = interval_for_daily_rate(per_day.saturating_mul(limits::REPORTS_PER_RECORD));
         let burst = u32::try_from(per_day.max(1)).unwrap_or(u32::MAX);

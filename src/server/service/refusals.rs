@@ -1,8 +1,8 @@
 //! Coalesces refusals, so that refused calls cannot be used to fill the log: identical refusals
 //! become one audit record with a count.
 //!
-//! Memory is bounded: beyond [`MAX_REFUSAL_KINDS`] distinct refusals, the rest are counted together and
-//! attributed to the node.
+//! Memory is bounded: beyond [`MAX_REFUSAL_KINDS`] distinct refusals, the rest are counted together
+//! and attributed to the node.
 
 use std::collections::BTreeMap;
 use std::net::IpAddr;
@@ -55,8 +55,8 @@ impl Refusals {
     }
 
     /// Counts one refusal. Each further kind of refusal by the same actor becomes a separate
-    /// record, so it is charged to the rate limit through `has_capacity`. If the limit is exhausted, it
-    /// is counted under [`MERGED_ACTION`].
+    /// record, so it is charged to the rate limit through `has_capacity`. If the limit is
+    /// exhausted, it is counted under [`MERGED_ACTION`].
     pub fn count(
         &self,
         (actor, address): (&Actor, Option<IpAddr>),

@@ -31,9 +31,7 @@ pub struct Rotated {
 /// The result of one re-encryption step.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Default)]
 pub struct ResealStep {
-    /// Number of keys scanned.
     pub scanned: u32,
-    /// Number of keys re-encrypted.
     pub resealed: u32,
     /// Number of keys that were changed concurrently. The concurrent change is kept.
     pub changed_meanwhile: u32,

@@ -62,8 +62,8 @@ impl Sealing {
         *self.progress.lock() = None;
     }
 
-    /// Adds a share whose label has passed [`ExpectedShares::check`]. A repeated request does not count as
-    /// a second share.
+    /// Adds a share whose label has passed [`ExpectedShares::check`]. A repeated request does not
+    /// count as a second share.
     ///
     /// # Errors
     /// Fails if the share was already submitted or is inconsistent with the others. Earlier shares

@@ -129,8 +129,8 @@ pub(super) fn message(header: &Header<'_>, data: &[Element<'_>], text: &str) -> 
     message
 }
 
-/// Appends a header field: printable ASCII without spaces, truncated to `max_len` characters, or "-"
-/// if that is empty.
+/// Appends a header field: printable ASCII without spaces, truncated to `max_len` characters, or
+/// "-" if that is empty.
 fn push_field(message: &mut String, field: &str, max_len: usize) {
     let before = message.len();
     message.extend(field.chars().filter(char::is_ascii_graphic).take(max_len));

@@ -117,6 +117,7 @@ impl AuditFields {
     /// Returns the audit fields that the command body alone provides. They are used for refused
     /// commands and for commands that need no other fields.
     pub(super) fn of_body(body: &CommandBody) -> Self {
+        let of_detail = |detail| Self { detail, ..Self::default() };
         match body {
             CommandBody::Escrow(escrow) => Self::of_escrow(escrow),
             CommandBody::ReportCompliance(report) => {
@@ -130,26 +131,20 @@ impl AuditFields {
             | CommandBody::Revoke { .. }
             | CommandBody::Deny { .. }
             | CommandBody::AdmitNode { .. }
-            | CommandBody::Allow { .. } => Self { detail: access_detail(body), ..Self::default() },
+            | CommandBody::Allow { .. } => of_detail(access_detail(body)),
             CommandBody::AuditRead { detail }
             | CommandBody::ClusterChange { detail }
-            | CommandBody::Restore { detail, .. } => {
-                Self { detail: detail.clone(), ..Self::default() }
-            }
+            | CommandBody::Restore { detail, .. } => of_detail(detail.clone()),
             CommandBody::RaiseVersion(_)
             | CommandBody::BeginBackup
             | CommandBody::FinishBackup(_)
-            | CommandBody::ConfirmRestore => {
-                Self { detail: cluster_detail(body), ..Self::default() }
-            }
+            | CommandBody::ConfirmRestore => of_detail(cluster_detail(body)),
             CommandBody::Seal { .. }
             | CommandBody::Unseal(_)
             | CommandBody::Rotate(_)
             | CommandBody::Reseal(_)
             | CommandBody::Rekey(_)
-            | CommandBody::RenewSigner(_) => {
-                Self { detail: keyring_detail(body), ..Self::default() }
-            }
+            | CommandBody::RenewSigner(_) => of_detail(keyring_detail(body)),
             CommandBody::CreateAgentCa(_)
             | CommandBody::IssueToken(_)
             | CommandBody::RevokeToken(_)
@@ -172,9 +167,7 @@ impl AuditFields {
             | CommandBody::ApproveChange(_)
             | CommandBody::CancelChange(_)
             | CommandBody::ApplyDueChanges
-            | CommandBody::EndMassRecovery(_) => {
-                Self { detail: controls_detail(body), ..Self::default() }
-            }
+            | CommandBody::EndMassRecovery(_) => of_detail(controls_detail(body)),
             CommandBody::SetCompliancePolicy(_)
             | CommandBody::RequestExemption(_)
             | CommandBody::DecideExemption(_)
@@ -186,10 +179,9 @@ impl AuditFields {
             CommandBody::NoteForwarded(_)
             | CommandBody::KeepSession(_)
             | CommandBody::EndSession(_) => Self::default(),
-            CommandBody::Refusals(counts) => Self {
-                detail: detail_text(format!("{} refusals", counts.len())),
-                ..Self::default()
-            },
+            CommandBody::Refusals(counts) => {
+                of_detail(detail_text(format!("{} refusals", counts.len())))
+            }
         }
     }
 

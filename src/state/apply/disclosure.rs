@@ -144,8 +144,8 @@ impl<S: Store> Batch<'_, S> {
         clearance_details
     }
 
-    /// Answers a retry within [`limits::DISCLOSURE_RETRY_WINDOW_MS`] with the key version of the first
-    /// response. The retry gets its own audit record and changes nothing else.
+    /// Answers a retry within [`limits::DISCLOSURE_RETRY_WINDOW_MS`] with the key version of the
+    /// first response. The retry gets its own audit record and changes nothing else.
     fn repeat_disclosure(
         &mut self,
         context: &Context<'_>,

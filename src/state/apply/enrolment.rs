@@ -63,7 +63,6 @@ impl<S: Store> Batch<'_, S> {
         self.finish_change(context, true)
     }
 
-    /// Issues an enrolment token.
     pub(super) fn issue_token(
         &mut self,
         context: &Context<'_>,
@@ -221,16 +220,13 @@ impl<S: Store> Batch<'_, S> {
             |known: &&Enrolment| presented.is_none() || known.installation == installation;
         let again = known.is_some() && known.as_ref().filter(continues).is_none();
         let enrolment = match known.as_ref().filter(continues) {
-            Some(known) => {
-                let earlier_certificates = earlier_certificates(known);
-                Enrolment {
-                    certificate,
-                    issued_at,
-                    request_id,
-                    earlier: earlier_certificates,
-                    ..known.clone()
-                }
-            }
+            Some(known) => Enrolment {
+                certificate,
+                issued_at,
+                request_id,
+                earlier: earlier_certificates(known),
+                ..known.clone()
+            },
             // A certificate of the configured CA remains a separate installation. It must not merge
             // with an installation that enrolled under the same id with a token.
             None => Enrolment {
@@ -249,14 +245,7 @@ impl<S: Store> Batch<'_, S> {
             },
         };
         self.put_enrolment(&enrolment)?;
-        let mut detail = Fingerprint::of(&renew.certificate.der).to_string();
-        match (newest, presented) {
-            (Some(newest), Some(presented)) if newest != presented => {
-                detail = format!("{detail}; by {presented}, which is not its newest certificate");
-            }
-            (None, Some(presented)) => detail = format!("{detail}; by {presented} of another CA"),
-            _ => {}
-        }
+        let detail = renewal_detail(Fingerprint::of(&renew.certificate.der), newest, presented);
         if again {
             self.mark_re_enrolled(renew.device)?;
             self.meta.enrolled_again += 1;
@@ -266,8 +255,8 @@ impl<S: Store> Batch<'_, S> {
         Ok(Accepted::Enrolled(enrolment_response(&enrolment, false, false)))
     }
 
-    /// Adds an enrolling device to its token's group and to the groups that it inherits. Returns the
-    /// new installation's membership, and all token-created memberships of the device.
+    /// Adds an enrolling device to its token's group and to the groups that it inherits. Returns
+    /// the new installation's membership, and all token-created memberships of the device.
     fn add_to_enrolment_groups(
         &mut self,
         context: &Context<'_>,
@@ -367,8 +356,8 @@ impl<S: Store> Batch<'_, S> {
 }
 
 /// Returns true if a device may renew with the certificate that it presents: one of the newest
-/// installation, or one of the configured CA that no enrolment has replaced. An unlisted certificate
-/// of the cluster's own CA was signed with a stolen CA key.
+/// installation, or one of the configured CA that no enrolment has replaced. An unlisted
+/// certificate of the cluster's own CA was signed with a stolen CA key.
 fn may_renew(context: &Context<'_>, known: Option<&Enrolment>) -> bool {
     if let Some(presented) = cluster_issued_certificate(context) {
         return known.is_some_and(|known| known.is_current(&presented));
@@ -414,4 +403,20 @@ pub(super) fn enrolment_response(enrolment: &Enrolment, again: bool, repeated: b
 
 pub(super) fn device_audit_fields(device: DeviceId, detail: String) -> AuditFields {
     AuditFields { device: Some(device), detail: detail_text(detail), ..AuditFields::default() }
+}
+
+/// Returns the audit detail of a renewal. It names the presented certificate unless that is the
+/// device's newest.
+fn renewal_detail(
+    issued: Fingerprint,
+    newest: Option<Fingerprint>,
+    presented: Option<Fingerprint>,
+) -> String {
+    match (newest, presented) {
+        (Some(newest), Some(presented)) if newest != presented => {
+            format!("{issued}; by {presented}, which is not its newest certificate")
+        }
+        (None, Some(presented)) => format!("{issued}; by {presented} of another CA"),
+        _ => issued.to_string(),
+    }
 }

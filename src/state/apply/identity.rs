@@ -173,23 +173,25 @@ impl<S: Store> Batch<'_, S> {
         };
         if !is_own {
             self.put_enrolment(&known)?;
-            // The machine stays under the same controls and within the scope of the same grants.
-            for group in assigned_groups_from(&self.txn, shared)? {
-                self.assign_group(renew.device, &group)?;
-            }
+            self.inherit_assigned_groups(shared, renew.device)?;
             self.meta.enrolled += 1;
         }
         self.put_enrolment(&enrolment)?;
         let new = Fingerprint::of(&renew.certificate.der);
         let detail =
             format!("{new}; by {shown} of {}, an id that others have", Actor::Agent(shared));
-        self.record(
-            context,
-            AuditAction::Renew,
-            AuditOutcome::Ok,
-            device_audit_fields(renew.device, detail),
-        );
+        let fields = device_audit_fields(renew.device, detail);
+        self.record(context, AuditAction::Renew, AuditOutcome::Ok, fields);
         Ok(Accepted::Enrolled(enrolment_response(&enrolment, false, false)))
+    }
+
+    /// Assigns the groups of the shared id to the new id, so that the machine stays under the same
+    /// controls and within the scope of the same grants.
+    fn inherit_assigned_groups(&mut self, shared: DeviceId, own: DeviceId) -> RuleResult<()> {
+        for group in assigned_groups_from(&self.txn, shared)? {
+            self.assign_group(own, &group)?;
+        }
+        Ok(())
     }
 
     /// Checks the group limit for the new id, which inherits the groups of the shared id. An

@@ -137,7 +137,6 @@ impl<'a, S: Store> Batch<'a, S> {
         Ok(self.meta)
     }
 
-    /// Applies one log entry.
     pub(super) fn entry(
         &mut self,
         position: Position,
@@ -283,9 +282,7 @@ impl<'a, S: Store> Batch<'a, S> {
             CommandBody::RequestExemption(request) => self.request_exemption(context, request),
             CommandBody::DecideExemption(decide) => self.decide_exemption(context, decide),
             CommandBody::NoteTotal(total) => self.store_day_total(context, total),
-            CommandBody::NoteForwarded(forwarded) => {
-                self.update_forwarding_progress(context, forwarded)
-            }
+            CommandBody::NoteForwarded(note) => self.update_forwarding_progress(context, note),
             CommandBody::KeepSession(keep) => self.keep_session(context, keep),
             CommandBody::EndSession(number) => self.end_session(context, *number),
             CommandBody::DiscloseOwn(self_service) => self.disclose_own(context, self_service),

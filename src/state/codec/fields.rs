@@ -20,7 +20,6 @@ pub(super) trait Codec<S>: Sized {
 
 /// The value type of a table. Data in a record's key is not repeated in its value.
 pub(crate) trait TableValue: Sized {
-    /// Encodes the record's value.
     fn encode(&self) -> Bytes;
 
     /// Decodes a record from its key and value.

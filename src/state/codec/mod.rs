@@ -35,7 +35,6 @@ pub(super) fn encode(value: &impl TableValue) -> Bytes {
     value.encode()
 }
 
-/// Decodes a record.
 pub(super) fn decode<T: TableValue>(key: &[u8], value: &Bytes) -> Result<T, CodecError> {
     T::decode(key, value)
 }

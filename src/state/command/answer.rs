@@ -29,12 +29,13 @@ pub enum Accepted {
     Bootstrapped,
     /// The key is stored, now or by an earlier identical request.
     Escrowed(ReceiptBody),
-    /// The report was stored.
+    /// The report was stored. The lists cover only the volumes that the report names or whose
+    /// newest key the reporting installation escrowed.
     Reported {
         /// The volumes that must rotate because their newest key was disclosed or a rotation was
         /// ordered.
         rotation_due: Vec<VolumeId>,
-        /// The newest key of each of the device's volumes; `None` if none was escrowed.
+        /// The newest key of each volume; `None` if none was escrowed.
         newest: Vec<(VolumeId, Option<KeyRef>)>,
         /// Whether other machines share the device id.
         shared: bool,
@@ -114,7 +115,6 @@ pub struct ReceiptBody {
     pub device: DeviceId,
     /// The volume that the key unlocks.
     pub volume: VolumeId,
-    /// The key id.
     pub protector: ProtectorId,
     /// The version assigned to the key.
     pub version: KeyVersion,
@@ -130,7 +130,6 @@ pub struct ReceiptBody {
 /// A key version without its secret.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct KeySummary {
-    /// The key id.
     pub protector: ProtectorId,
     pub version: KeyVersion,
     /// The device that escrowed the key.

@@ -9,7 +9,6 @@ use crate::records::KeyRef;
 /// A command that requests the disclosure of one key.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct Disclose {
-    /// The key id.
     pub protector: ProtectorId,
     /// The key version; [`KeyVersion::NONE`] for the newest version with this id.
     pub version: KeyVersion,
@@ -49,7 +48,6 @@ pub struct SetDisclosurePolicy {
 /// A command that asks a second person to approve the disclosure of one key.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct RequestApproval {
-    /// The key id.
     pub protector: ProtectorId,
     /// The key version; [`KeyVersion::NONE`] for the newest version with this id.
     pub version: KeyVersion,

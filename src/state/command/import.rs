@@ -4,14 +4,14 @@ use holdfast_core::domain::{
     DeviceId, ProtectorId, ProtectorKind, Sealed, Text, Timestamp, VolumeKind,
 };
 
-/// A key from another system. It is encrypted as version [`holdfast_core::domain::KeyVersion::IMPORTED`],
-/// with the key id as the volume id, because no other system knows the volume's id.
+/// A key from another system. It is encrypted as version
+/// [`holdfast_core::domain::KeyVersion::IMPORTED`], with the key id as the volume id, because no
+/// other system knows the volume's id.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct ImportedKey {
     /// The device for which the key is encrypted: [`DeviceId::of_name`] if the source system has no
     /// UUID for it.
     pub device: DeviceId,
-    /// The key id.
     pub protector: ProtectorId,
     pub protector_kind: ProtectorKind,
     pub volume_kind: VolumeKind,

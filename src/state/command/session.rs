@@ -17,7 +17,6 @@ pub struct KeepSession {
 /// A command that requests the self-service disclosure of a key of the actor's own device.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct DiscloseOwn {
-    /// The key id.
     pub protector: ProtectorId,
     pub reason: Reason,
     /// The user's accounts, as asserted by the identity provider. Like the actor, they are verified

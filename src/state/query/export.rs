@@ -16,9 +16,7 @@ use crate::{DayTotal, StoreError, Table};
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub enum ExportedRecord {
     Device(Box<Device>),
-    /// A key version.
     Key(ExportedKey),
-    /// An audit record.
     Audit(Box<AuditRecord>),
     /// Groups of a device. Another record may list more groups of the same device.
     Groups(DeviceId, BTreeSet<GroupName>),
@@ -33,7 +31,6 @@ pub enum ExportedRecord {
 /// A key version without the key material.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct ExportedKey {
-    /// The key id.
     pub protector: ProtectorId,
     pub version: KeyVersion,
     pub device: DeviceId,

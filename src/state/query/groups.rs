@@ -44,8 +44,8 @@ type DeviceWithGroups = (Device, BTreeSet<GroupName>);
 /// Returns devices with their groups in id order, starting after `after_device` if given. A device
 /// is included if it matches `host_name` and its groups pass the filter.
 ///
-/// Returns at most `limit` devices and scans at most `max_scanned`. If the scan limit is reached first and
-/// more devices may exist, the id of the last scanned device is also returned.
+/// Returns at most `limit` devices and scans at most `max_scanned`. If the scan limit is reached
+/// first and more devices may exist, the id of the last scanned device is also returned.
 ///
 /// # Errors
 /// Returns an error if the store cannot be read.

@@ -86,8 +86,8 @@ impl Fleet {
         Ok(fleet)
     }
 
-    /// Applies changes from the store, oldest first. [`Fleet::update_name_order`] must be called before
-    /// devices are selected.
+    /// Applies changes from the store, oldest first. [`Fleet::update_name_order`] must be called
+    /// before devices are selected.
     ///
     /// # Errors
     /// Fails if the local store fails.

@@ -26,12 +26,10 @@ pub struct Filter {
 /// The sort order of devices. Ties are broken by name, then by id.
 #[derive(Debug, Clone, Copy, Default, PartialEq, Eq)]
 pub enum Order {
-    /// By name.
     #[default]
     Name,
     /// By last contact, newest first.
     LastContact,
-    /// By status.
     Status,
 }
 

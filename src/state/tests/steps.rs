@@ -169,6 +169,21 @@ fn role() -> impl Strategy<Value = Role> {
     prop::sample::select(Role::ALL.to_vec())
 }
 
+fn enrol_choice() -> impl Strategy<Value = BodyChoice> {
+    let secret = prop_oneof![9 => Just(None), 1 => (0_u8..6).prop_map(Some)];
+    let ca = prop_oneof![9 => Just(1_u32), 1 => 0_u32..3];
+    (0_u8..6, secret, 0_u8..3, 0_u8..2, ca, any::<u8>()).prop_map(
+        |(t, secret, d, key, ca, fill)| BodyChoice::Enrol {
+            t,
+            secret: secret.unwrap_or(t),
+            d,
+            key,
+            ca,
+            fill,
+        },
+    )
+}
+
 fn body_choice() -> impl Strategy<Value = BodyChoice> {
     let expected = prop_oneof![4 => Just(None), 1 => (0_u32..4).prop_map(Some)];
     let epoch = prop_oneof![9 => Just(1_u32), 1 => Just(2_u32)];
@@ -190,18 +205,6 @@ fn body_choice() -> impl Strategy<Value = BodyChoice> {
         .prop_map(|(d, volumes, status)| BodyChoice::Report { d, volumes, status });
     let disclose = (0_u8..9, 0_u32..4, any::<bool>())
         .prop_map(|(p, v, named)| BodyChoice::Disclose { p, v, named });
-    let secret = prop_oneof![9 => Just(None), 1 => (0_u8..6).prop_map(Some)];
-    let ca = prop_oneof![9 => Just(1_u32), 1 => 0_u32..3];
-    let enrol = (0_u8..6, secret, 0_u8..3, 0_u8..2, ca, any::<u8>()).prop_map(
-        |(t, secret, d, key, ca, fill)| BodyChoice::Enrol {
-            t,
-            secret: secret.unwrap_or(t),
-            d,
-            key,
-            ca,
-            fill,
-        },
-    );
     let with = prop_oneof![
         Just(CertificateChoice::Any),
         Just(CertificateChoice::Newest),
@@ -240,7 +243,7 @@ fn body_choice() -> impl Strategy<Value = BodyChoice> {
         4 => (0_u8..4, 0_u8..3, prop::bool::weighted(0.7))
             .prop_map(|(d, g, into)| BodyChoice::Group { d, g, into }),
         1 => (0_u8..6).prop_map(BodyChoice::RevokeToken),
-        8 => enrol,
+        8 => enrol_choice(),
         3 => renew,
     ]
 }

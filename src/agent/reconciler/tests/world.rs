@@ -39,8 +39,8 @@ pub(super) struct Inner {
     pub(super) passphrase: bool,
     /// True if the header has no space for another key.
     pub(super) full: bool,
-    /// `interrupts_next_add` interrupts the next key addition half-way; `unsettled` is the key whose addition
-    /// was interrupted.
+    /// `interrupts_next_add` interrupts the next key addition half-way; `unsettled` is the key
+    /// whose addition was interrupted.
     pub(super) interrupts_next_add: bool,
     incomplete: Option<KeyName>,
     /// A key whose token was removed while its slot remains.

@@ -1,5 +1,5 @@
 #[path = "../../../../tests/cluster/require.rs"]
-#[expect(dead_code, reason = "nothing here needs root, or a program")]
+#[expect(dead_code, reason = "these tests need neither root nor other programs")]
 mod require;
 
 use std::fs::OpenOptions;

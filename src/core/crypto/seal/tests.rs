@@ -40,8 +40,8 @@ fn imported_key_decrypts_like_any_other() {
 
 #[test]
 fn published_hpke_test_vector_decrypts() {
-    // DHKEM(X25519, HKDF-SHA256), HKDF-SHA256, AES-256-GCM, base mode, first message; from the RFC's published vectors
-    // as AWS-LC carries them (crypto/hpke/hpke_test_vectors.txt).
+    // DHKEM(X25519, HKDF-SHA256), HKDF-SHA256, AES-256-GCM, base mode, first message; from the
+    // RFC's published vectors as AWS-LC carries them (crypto/hpke/hpke_test_vectors.txt).
     let hex = |text| hex::decode(text).unwrap();
     let key = hex("497b4502664cfea5d5af0b39934dac72242a74f8480451e1aee7d6a53320333d");
     let private_key = PrivateKey::from_slice(&key).unwrap();

@@ -22,7 +22,6 @@ const CONNECT_TIMEOUT: Duration = Duration::from_secs(20);
 
 /// The credentials and configuration that a new server receives.
 pub(in crate::setup) struct Admission {
-    /// The node id.
     pub(in crate::setup) node: NodeId,
     /// The server's certificate, PEM.
     pub(in crate::setup) certificate: String,

@@ -35,7 +35,6 @@ use crate::storage::snapshot::SnapshotFile;
 pub(crate) type Metrics = RaftMetrics<TypeConfig>;
 /// The subset of [`Metrics`] that identifies the leader.
 pub(crate) type Leadership = RaftServerMetrics<TypeConfig>;
-/// A membership change.
 pub(crate) type MembershipChange = ChangeMembers<u64, Member>;
 /// A candidate's RequestVote request.
 pub(crate) type RequestVote = VoteRequest<TypeConfig>;
@@ -62,8 +61,8 @@ impl<T: OptionalSend + OptionalSync> MetricsWatch<T> {
         self.0.borrow_watched()
     }
 
-    /// Returns the current value and marks it as seen, so that [`MetricsWatch::changed`] waits for a later
-    /// one.
+    /// Returns the current value and marks it as seen, so that [`MetricsWatch::changed`] waits for
+    /// a later one.
     pub fn current_and_mark_seen(&mut self) -> impl Deref<Target = T> + '_ {
         self.0.borrow_and_update()
     }
@@ -270,7 +269,6 @@ impl Consensus {
         self.raft.trigger().snapshot().await.map_err(stopped)
     }
 
-    /// Shuts Raft down.
     pub async fn shutdown(&self) -> Result<(), RaftError> {
         self.raft.shutdown().await.map_err(stopped)
     }

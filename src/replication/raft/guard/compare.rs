@@ -18,7 +18,6 @@ use crate::raft::applied::IndexedDigest;
 use crate::raft::node::Node;
 use crate::raft::peers::{ConnectionClass, Peers};
 
-/// Interval between comparisons.
 const COMPARE_INTERVAL: Duration = Duration::from_secs(5);
 /// Interval between comparisons while this node's clock is skewed, so that the node serves again
 /// soon after the clock is corrected.

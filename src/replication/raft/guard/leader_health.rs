@@ -35,7 +35,8 @@ pub(super) async fn watch(node: Node) {
 }
 
 /// Transfers leadership to a voter with free disk space (I9). Returns false if there is no such
-/// voter and this node must remain the leader. `already_logged` is true if that has already been logged.
+/// voter and this node must remain the leader. `already_logged` is true if that has already been
+/// logged.
 async fn step_down(node: &Node, full: bool, already_logged: bool) -> bool {
     let Some(to) =
         best_voter_with_disk_space(&node.statuses(true).await.members, node.0.identity.id)

@@ -28,7 +28,6 @@ use crate::raft::api::{Member, MemberReport, MemberRole};
 use crate::raft::node::Node;
 use crate::raft::peers::ConnectionClass;
 
-/// Interval between polls.
 const POLL_INTERVAL: Duration = Duration::from_millis(250);
 /// How long an entry may stay uncommitted, or responses may be late, before the leader queries the
 /// other voters.
@@ -330,7 +329,8 @@ mod tests {
         (0..).zip(seen).map(look).collect()
     }
 
-    /// Like `run_polls`, for a leader that has first worked normally for at least its minimum tenure.
+    /// Like `run_polls`, for a leader that has first worked normally for at least its minimum
+    /// tenure.
     fn later(seen: impl IntoIterator<Item = (u64, u64, bool)>) -> Vec<Option<u64>> {
         let before = (0..=40).map(|n| (n, n, false));
         let found = run_polls(before.chain(seen));

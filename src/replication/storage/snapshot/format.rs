@@ -53,7 +53,6 @@ pub(super) fn strip_checksum(mut piece: Bytes) -> Option<Bytes> {
     (crc32c::crc32c(&piece) == sum).then_some(piece)
 }
 
-/// Encodes the header.
 pub(super) fn header(state_meta: &Bytes) -> Option<Bytes> {
     let mut piece = BytesMut::with_capacity(HEADER_BYTES + state_meta.len() + CHECKSUM_BYTES);
     piece.put_slice(MAGIC);

@@ -82,7 +82,6 @@ pub enum SnapshotError {
         /// The offset of the received chunk.
         got: u64,
     },
-    /// The state store failed.
     #[error("the state store failed")]
     StateStore(#[from] StateStoreError),
 }
@@ -170,8 +169,8 @@ impl Snapshots {
         self.files.lock().clone()
     }
 
-    /// Builds a snapshot of `store` while commits continue, and publishes it once the state store on
-    /// disk has reached the snapshot's position. Blocks.
+    /// Builds a snapshot of `store` while commits continue, and publishes it once the state store
+    /// on disk has reached the snapshot's position. Blocks.
     ///
     /// # Errors
     /// Fails if the state store or a file operation fails, or if the file reads back differently

@@ -60,7 +60,7 @@ impl HashingWriter {
 }
 
 /// Sleeps to leave the disk to the WAL for as long as the snapshot has just occupied it.
-#[allow(clippy::disallowed_methods, reason = "it waits for nothing; it only goes slower")]
+#[allow(clippy::disallowed_methods, reason = "the sleep only throttles the work")]
 fn pause(time: Duration) {
     if !holdfast_core::runtime::simulated() {
         std::thread::sleep(time);

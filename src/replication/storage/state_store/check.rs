@@ -23,13 +23,14 @@ impl StateStore {
     /// metadata. Reads only the engine, so it must be called before the first commit.
     ///
     /// # Errors
-    /// Returns [`StateStoreError::Digest`] if records are missing, modified or surplus, and another error
-    /// if a record is damaged or unreadable.
+    /// Returns [`StateStoreError::Digest`] if records are missing, modified or surplus, and another
+    /// error if a record is damaged or unreadable.
     pub fn verify(&self) -> Result<(), StateStoreError> {
         self.verify_with_progress(&Progress::default())
     }
 
-    /// Like [`StateStore::verify`], but reports progress to the watchdog after each page of records.
+    /// Like [`StateStore::verify`], but reports progress to the watchdog after each page of
+    /// records.
     pub(in crate::storage) fn verify_with_progress(
         &self,
         progress: &Progress,

@@ -82,8 +82,8 @@ pub(super) trait Engine: fmt::Debug + Send + Sync {
     /// memory.
     fn flush(&self) -> Result<bool, EngineError>;
 
-    /// Returns [`super::sums::SectionChecksum::keys`] for the section of an engine key, if it is available
-    /// without reading the section's values.
+    /// Returns [`super::sums::SectionChecksum::keys`] for the section of an engine key, if it is
+    /// available without reading the section's values.
     fn key_checksum(&self, _key: &[u8]) -> Result<Option<u32>, EngineError> {
         Ok(None)
     }

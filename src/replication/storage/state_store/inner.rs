@@ -249,7 +249,7 @@ impl Inner {
     /// Throttles the writer to leave CPU and disk to client writes, provided that no caller is
     /// waiting for a flush and the next overlay is not full. All servers reach the same overlay at
     /// the same moment, so without throttling every majority would be slowed down by it.
-    #[allow(clippy::disallowed_methods, reason = "it waits for nothing; it only goes slower")]
+    #[allow(clippy::disallowed_methods, reason = "the sleep only throttles the work")]
     fn throttle(&self, took: Duration) {
         let control = self.control.lock();
         let has_time = control.active_bytes < self.options.flush_bytes

@@ -188,8 +188,8 @@ impl KeyIndex {
         position.entry(key).into_iter().chain(decode(position.after, key)).chain(later)
     }
 
-    /// Inserts a key that is not in the index and has at most [`MAX_KEY_BYTES`] bytes. `colliding_key` is the
-    /// full key of its [`KeyIndex::candidate`], if it has one.
+    /// Inserts a key that is not in the index and has at most [`MAX_KEY_BYTES`] bytes.
+    /// `colliding_key` is the full key of its [`KeyIndex::candidate`], if it has one.
     pub(super) fn insert(&mut self, key: &[u8], number: u32, colliding_key: Option<&[u8]>) {
         if let Some(colliding_key) = colliding_key
             && let Some(its) = self.candidate(key)

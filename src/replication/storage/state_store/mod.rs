@@ -116,8 +116,8 @@ impl StateStore {
         Self::open_with_progress(dir, options, &Progress::default())
     }
 
-    /// Like [`StateStore::open`], but starts the watchdog's stall timeout at the point where the engine
-    /// reads data that may be damaged.
+    /// Like [`StateStore::open`], but starts the watchdog's stall timeout at the point where the
+    /// engine reads data that may be damaged.
     pub(super) fn open_with_progress(
         dir: &Path,
         options: StateStoreOptions,
@@ -262,8 +262,8 @@ impl StateStore {
         Ok(all)
     }
 
-    /// Like [`StateStore::freeze`], but returns one iterator per table range, all as of the same moment.
-    /// For callers that need to read a later table before an earlier one.
+    /// Like [`StateStore::freeze`], but returns one iterator per table range, all as of the same
+    /// moment. For callers that need to read a later table before an earlier one.
     ///
     /// # Errors
     /// As for [`StateStore::freeze`].

@@ -51,8 +51,8 @@ pub(super) fn verify_checksum(engine_key: &Bytes, stored: &Bytes) -> Result<Byte
     payload(engine_key, stored).ok_or_else(damaged)
 }
 
-/// Like [`verify_checksum`], but for any engine key, including keys outside the tables. Returns `None` if
-/// the value is damaged.
+/// Like [`verify_checksum`], but for any engine key, including keys outside the tables. Returns
+/// `None` if the value is damaged.
 pub(super) fn payload(engine_key: &[u8], stored: &Bytes) -> Option<Bytes> {
     let (sum, payload) = stored.split_first_chunk::<CHECKSUM_BYTES>()?;
     (u32::from_le_bytes(*sum) == checksum(engine_key, payload))

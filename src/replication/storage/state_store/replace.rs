@@ -27,8 +27,8 @@ impl StateStore {
     /// see the old records until the replacement is complete. Running exports end with an error.
     ///
     /// # Errors
-    /// Returns any error from `records`, [`StateStoreError::Digest`] if the records do not match their
-    /// state metadata, or an engine error. The old records are kept in all these cases.
+    /// Returns any error from `records`, [`StateStoreError::Digest`] if the records do not match
+    /// their state metadata, or an engine error. The old records are kept in all these cases.
     pub fn reset_from<E: From<StateStoreError>>(
         &self,
         records: impl Iterator<Item = Result<TableRecord, E>>,

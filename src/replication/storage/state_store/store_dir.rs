@@ -129,7 +129,6 @@ impl StoreDir {
         remove_any(dir).map_err(StateStoreError::io("remove", dir))
     }
 
-    /// Returns the engine's directory.
     pub(super) fn engine_dir(&self) -> PathBuf {
         self.dir.join(format!("gen-{}", self.generation))
     }
@@ -166,7 +165,8 @@ impl StoreDir {
     /// unclean shutdown.
     ///
     /// # Errors
-    /// Returns [`StateStoreError::Changed`] if the engine's files have changed since they were closed.
+    /// Returns [`StateStoreError::Changed`] if the engine's files have changed since they were
+    /// closed.
     pub(super) fn take_clean(&self) -> Result<Option<CleanMarker>, StateStoreError> {
         let path = self.dir.join(CLEAN);
         let bytes = match fs::read(&path) {

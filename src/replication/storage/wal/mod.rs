@@ -136,8 +136,8 @@ impl Wal {
     ///
     /// # Errors
     /// Returns [`WalError::Invalid`], without changing anything, for a gap or an entry larger than
-    /// [`MAX_ENTRY_BYTES`]. Otherwise returns [`WalError::Poisoned`] or [`WalError::Closed`]. `done` is
-    /// not called after an error.
+    /// [`MAX_ENTRY_BYTES`]. Otherwise returns [`WalError::Poisoned`] or [`WalError::Closed`].
+    /// `done` is not called after an error.
     pub fn append(&self, entries: Vec<LogEntry>, done: DurableCallback) -> Result<(), WalError> {
         self.0.check()?;
         if let Some(large) =

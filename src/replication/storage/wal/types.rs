@@ -42,7 +42,6 @@ pub struct LogEntry {
     pub payload: Payload,
 }
 
-/// A Raft vote.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub struct Vote {
     /// The term of the vote.
@@ -73,14 +72,15 @@ pub struct WalOptions {
     /// Maximum payload bytes of recent entries to cache in memory. Entries that are not yet durable
     /// are cached regardless.
     pub cache_bytes: usize,
-    /// If true, the log must already have contents, and an empty log is a [`WalError::Missing`] error.
+    /// If true, the log must already have contents, and an empty log is a [`WalError::Missing`]
+    /// error.
     pub must_exist: bool,
     /// If true, keeps everything before the first damage and drops the rest. For use on a copy of
     /// the only surviving data.
     pub cut_at_damage: bool,
-    /// For simulation: runs without a writer thread. Each request is completed, and its `DurableCallback`
-    /// callback called, before the method returns, or slightly later if slow disks are simulated
-    /// (`holdfast_core::runtime`).
+    /// For simulation: runs without a writer thread. Each request is completed, and its
+    /// `DurableCallback` callback called, before the method returns, or slightly later if slow
+    /// disks are simulated (`holdfast_core::runtime`).
     pub inline: bool,
 }
 

@@ -23,7 +23,8 @@ pub trait KeyDecryptor: Send + Sync + 'static {
     /// plaintext.
     ///
     /// # Errors
-    /// Fails like [`KeyDecryptor::open`], or if data encrypted to the new key cannot be decrypted here.
+    /// Fails like [`KeyDecryptor::open`], or if data encrypted to the new key cannot be decrypted
+    /// here.
     fn reseal(
         &self,
         to: &EscrowPublicKey,

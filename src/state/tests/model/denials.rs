@@ -15,7 +15,8 @@ impl Model {
         self.denied.contains_key(&DenialSubject::AgentCa(agent_ca))
     }
 
-    /// Returns true if these grants include an administrator, other than `except`, who is not denied.
+    /// Returns true if these grants include an administrator, other than `except`, who is not
+    /// denied.
     pub(super) fn has_administrator(
         &self,
         grants: &BTreeMap<(String, Role), DeviceScope>,

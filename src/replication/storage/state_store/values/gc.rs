@@ -32,8 +32,8 @@ pub(super) struct GcPass {
 
 impl GcPass {
     /// Advances the pass alongside a flush of `written` bytes to the file `last`. Returns the live
-    /// values that the flush must rewrite. Takes no further value once `max_move_bytes` bytes are reached,
-    /// because the values are held in memory.
+    /// values that the flush must rewrite. Takes no further value once `max_move_bytes` bytes are
+    /// reached, because the values are held in memory.
     pub(super) fn step(
         &mut self,
         log: &ValueLog,

@@ -19,8 +19,8 @@ use crate::storage::state_store::engine::{EngineError, EngineWrite};
 /// The name of sled's data file within its directory.
 const DATA_FILE: &str = "db";
 
-/// The error text that sled returns if its file is locked. The open is retried up to [`MAX_LOCK_RETRIES`]
-/// times.
+/// The error text that sled returns if its file is locked. The open is retried up to
+/// [`MAX_LOCK_RETRIES`] times.
 const LOCKED_MESSAGE: &str = "could not acquire lock";
 const MAX_LOCK_RETRIES: u32 = 20;
 
@@ -155,7 +155,8 @@ impl SledIndex {
             drop(db);
             Ok(())
         })?;
-        // sled's own threads may outlive the handle for a moment, and hold the lock until they are done writing.
+        // sled's own threads may outlive the handle for a moment, and hold the lock until they are
+        // done writing.
         data.lock().map_err(|error| EngineError(format!("sled close failed: {error}")))
     }
 }
