@@ -26,7 +26,7 @@ pub enum ApprovalCommand {
     /// The requester can then disclose that key once.
     ///
     /// Example: `holdfast approval approve 12 --reason INC-4711`
-    Grant {
+    Approve {
         /// Number of the request, as shown by `holdfast approval list`
         number: ApprovalId,
         /// Reason for the decision; shown in listings and the audit log
@@ -63,7 +63,7 @@ pub async fn run(context: &Context, command: ApprovalCommand) -> CommandResult {
                 expires_at_ms: created.expires_at_ms,
             })?;
         }
-        ApprovalCommand::Grant { number, reason } => {
+        ApprovalCommand::Approve { number, reason } => {
             let expires_at_ms = client.decide_approval(number, true, &reason).await?;
             let (approval_id, approved) = (number.get(), true);
             context.printer.print(&DecidedView { approval_id, approved, expires_at_ms })?;

@@ -21,6 +21,8 @@ pub enum DisclosureCommand {
     /// Set disclosure quotas and dual control
     ///
     /// Settings that you do not give stay unchanged.
+    // clap does not wrap the generated usage, which lists every setting.
+    #[command(override_usage = "holdfast disclosure policy <OPTIONS>")]
     Policy(PolicyArgs),
     /// Lift the quotas temporarily when many devices need their keys
     ///

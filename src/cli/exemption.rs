@@ -56,7 +56,7 @@ pub enum ExemptionCommand {
         reason: String,
     },
     /// Deny an exemption request, or end an exemption
-    Refuse {
+    Deny {
         /// User, as domain\name or name@domain
         #[arg(value_parser = user)]
         user: User,
@@ -86,7 +86,7 @@ pub async fn run(context: &Context, command: ExemptionCommand) -> CommandResult 
             let what = format!("{} is exempt for {days} days", named(&user));
             context.printer.print(&ChangedView { what, changed: true })?;
         }
-        ExemptionCommand::Refuse { user, reason } => {
+        ExemptionCommand::Deny { user, reason } => {
             client.decide_exemption(&user, None, &reason).await?;
             let what = format!("{} is not exempt", named(&user));
             context.printer.print(&ChangedView { what, changed: true })?;

@@ -14,13 +14,14 @@ const MAX_FILE_BYTES: u64 = 1024 * 1024;
 /// with another layer.
 #[macro_export]
 macro_rules! layer {
-    ($(#[$meta:meta])* $name:ident { $($(#[$field_meta:meta])* $field:ident: $type:ty,)* }
+    ($(#[doc = $about:tt])* $name:ident
+        { $($(#[doc = $doc:tt])* #[arg $arg:tt] $field:ident: $type:ty,)* }
         $(nested { $($nested:ident: $nested_type:ty,)* })?) => {
-        $(#[$meta])*
+        $(#[doc = $about])*
         #[derive(Debug, Clone, Default, serde::Deserialize, clap::Args)]
         #[serde(deny_unknown_fields, default)]
         pub struct $name {
-            $($(#[$field_meta])* pub $field: Option<$type>,)*
+            $($(#[doc = $doc])* #[arg $arg] pub $field: Option<$type>,)*
             $($(
                 #[command(flatten)]
                 pub $nested: $nested_type,
@@ -35,6 +36,17 @@ macro_rules! layer {
                     $($field: self.$field.or(lower.$field),)*
                     $($($nested: self.$nested.over(lower.$nested),)*)?
                 }
+            }
+
+            /// Describes this layer, as the table `name`, and its nested tables for the manual.
+            #[cfg(test)]
+            pub fn tables(name: &'static str) -> Vec<$crate::testing::reference::SettingsTable> {
+                let own = $crate::testing::reference::SettingsTable {
+                    name,
+                    description: concat!($($about),*),
+                    keys: &[$((stringify!($field), concat!($($doc),*))),*],
+                };
+                [vec![own] $($(, <$nested_type>::tables(stringify!($nested)))*)?].concat()
             }
         }
     };

@@ -1,4 +1,5 @@
-//! Malformed input for the property tests of every decoder that is reachable from the network.
+//! Test support: malformed input for the property tests of every decoder that is reachable from the
+//! network, and the generation of reference pages.
 
 #![allow(
     clippy::unwrap_used,
@@ -7,6 +8,8 @@
     clippy::panic,
     reason = "test support: a panic fails the test"
 )]
+
+pub mod reference;
 
 use proptest::prelude::*;
 

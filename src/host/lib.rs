@@ -6,6 +6,7 @@
 mod backup;
 mod backup_writer;
 mod config;
+mod help;
 mod missing;
 mod restore;
 mod server;
@@ -30,7 +31,9 @@ use holdfast_devtools::{bench, demo, dev};
     name = "holdfast",
     version = holdfast_core::bug_injection::VERSION,
     propagate_version = true,
-    arg_required_else_help = true
+    arg_required_else_help = true,
+    max_term_width = 100,
+    help_template = help::template::<Command>()
 )]
 struct Cli {
     /// Output format
@@ -77,21 +80,12 @@ enum Command {
     /// Read, export and verify the audit log
     #[command(subcommand)]
     Audit(audit::AuditCommand),
-    /// Create, list and verify backups of the cluster state
+    /// Create, list, verify and restore backups of the cluster state
     #[command(subcommand)]
-    Backup(backup::BackupCommand),
+    Backup(BackupCommand),
     /// Freeze and thaw a server for tools that copy its files or its disk
     #[command(subcommand)]
     BackupWriter(backup_writer::WriterCommand),
-    /// Restore a cluster from a backup after losing two or all three servers
-    ///
-    /// Run this on the first server, before you start it.
-    ///
-    /// Example: `holdfast restore nightly.backup --config /etc/holdfast/server.toml --cert
-    /// admin.pem --key admin.key`
-    Restore(Box<restore::RestoreArgs>),
-    /// Create a backup from a surviving server's data after quorum is lost
-    Recover(restore::RecoverArgs),
     /// Initialise the cluster, show its status and manage its members
     #[command(subcommand)]
     Cluster(ClusterCommand),
@@ -172,6 +166,23 @@ enum Command {
 }
 
 #[derive(Debug, clap::Subcommand)]
+enum BackupCommand {
+    #[command(flatten)]
+    Routine(backup::BackupCommand),
+    /// Restore a cluster from a backup after losing two or all three servers
+    ///
+    /// Run this on the first server, before you start it.
+    ///
+    /// Example: `holdfast backup restore nightly.backup --config /etc/holdfast/server.toml --cert
+    /// admin.pem --key admin.key`
+    Restore(Box<restore::RestoreArgs>),
+    /// Create a backup from a surviving server's data directory after quorum is lost
+    ///
+    /// Example: `holdfast backup from-data-dir /var/lib/holdfast/data --to one-disk.backup`
+    FromDataDir(restore::FromDataDirArgs),
+}
+
+#[derive(Debug, clap::Subcommand)]
 enum ClusterCommand {
     #[command(flatten)]
     Api(cluster::ClusterCommand),
@@ -214,7 +225,9 @@ fn run_command(context: Context, command: Command) -> CommandResult {
         Command::Pki(command) => run_pki(command, context.printer),
         Command::Config(command) => config::run(command, context.printer),
         Command::Receipt(command) => receipt::run(&context, command),
-        Command::Recover(args) => restore::recover(&context, &args),
+        Command::Backup(BackupCommand::FromDataDir(args)) => {
+            restore::from_data_dir(&context, &args)
+        }
         Command::Logout => login::log_out(&context),
         Command::Completions { shell } => completions(shell, context.printer),
         Command::Man { dir } => manual(&dir),
@@ -238,9 +251,9 @@ async fn dispatch(context: Context, command: Command) -> CommandResult {
         Command::Change(command) => change::run(&context, command).await,
         Command::Audit(command) => audit::run(&context, command).await,
         Command::Import(args) => import::run(&context, args).await,
-        Command::Backup(command) => backup::run(&context, command).await,
+        Command::Backup(BackupCommand::Routine(command)) => backup::run(&context, command).await,
+        Command::Backup(BackupCommand::Restore(args)) => restore::restore(&context, *args).await,
         Command::BackupWriter(command) => backup_writer::run(&context, command).await,
-        Command::Restore(args) => restore::restore(&context, *args).await,
         Command::Cluster(ClusterCommand::Api(command)) => cluster::run(&context, command).await,
         Command::Cluster(ClusterCommand::Invite(args)) => setup::invite(&context, args).await,
         Command::Setup(command) => setup::run(&context, command).await,
@@ -261,7 +274,7 @@ async fn dispatch(context: Context, command: Command) -> CommandResult {
         | Command::Pki(_)
         | Command::Config(_)
         | Command::Receipt(_)
-        | Command::Recover(_)
+        | Command::Backup(BackupCommand::FromDataDir(_))
         | Command::Logout
         | Command::Man { .. }
         | Command::Completions { .. } => Err(CliError::failed("this command runs elsewhere")),
@@ -300,6 +313,9 @@ fn manual(dir: &std::path::Path) -> CommandResult {
 
 #[cfg(test)]
 mod tests {
+    mod help;
+    mod manual;
+
     use clap::Parser as _;
 
     use super::*;

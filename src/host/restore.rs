@@ -1,5 +1,5 @@
-//! `holdfast restore` and `holdfast recover`: disaster recovery after the permanent loss of a
-//! majority of the servers.
+//! `holdfast backup restore` and `holdfast backup from-data-dir`: disaster recovery after the
+//! permanent loss of a majority of the servers.
 
 use std::collections::BTreeSet;
 use std::net::{Ipv4Addr, SocketAddr};
@@ -40,7 +40,7 @@ const COPY_CHUNK_BYTES: usize = 1024 * 1024;
 pub(crate) struct RestoreArgs {
     /// Backup to restore: a file, or s3://BUCKET/PREFIX/NAME
     file: String,
-    /// Accept an unsigned backup, as created by `holdfast recover`
+    /// Accept an unsigned backup, as created by `holdfast backup from-data-dir`
     ///
     /// Writes that other servers acknowledged after the end of this backup are lost.
     #[arg(long)]
@@ -51,12 +51,12 @@ pub(crate) struct RestoreArgs {
     sources: ConfigSources,
 }
 
-/// Arguments of `holdfast recover`.
+/// Arguments of `holdfast backup from-data-dir`.
 #[derive(Debug, clap::Args)]
-pub(crate) struct RecoverArgs {
+pub(crate) struct FromDataDirArgs {
     /// Data directory of a stopped server; it is not modified
-    #[arg(long, value_name = "DIR")]
-    from_data_dir: PathBuf,
+    #[arg(value_name = "DIR")]
+    data_dir: PathBuf,
     /// Output file for the backup (must not exist)
     ///
     /// Its directory needs additional free space for a copy of the data.
@@ -271,13 +271,13 @@ fn text(text: String) -> Result<Text, CliError> {
     Text::free("detail", text).map_err(|error| CliError::failed(error.to_string()))
 }
 
-pub(crate) fn recover(context: &Context, args: &RecoverArgs) -> CommandResult {
+pub(crate) fn from_data_dir(context: &Context, args: &FromDataDirArgs) -> CommandResult {
     let failed = |error: std::io::Error| CliError::failed(error.to_string());
     let mut out = OutFile::create(&args.to)?;
     let beside = args.to.parent().filter(|parent| !parent.as_os_str().is_empty());
     let beside = beside.unwrap_or(std::path::Path::new("."));
     let work = tempfile::TempDir::with_prefix_in("holdfast-recover-", beside).map_err(failed)?;
-    let (file, heads, damage) = salvage(StdFs, &args.from_data_dir, work.path())
+    let (file, heads, damage) = salvage(StdFs, &args.data_dir, work.path())
         .map_err(|error| CliError::failed(with_causes(&error)))?;
     let (meta, now) = (file.meta().clone(), SystemClock.now());
     let manifest = BackupManifest {
@@ -341,7 +341,7 @@ impl Show for RestoredView {
                 sheet = sheet.line(format!("  {file}"));
             }
             sheet = sheet.line(
-                "Keep them. To restore one of them instead, see docs/operate/backup.md, \"Several histories\".",
+                "Keep them. To restore one of them instead, see docs/operate/restore.md, \"Choose between several histories\".",
             );
         }
         let sheet = sheet
@@ -367,7 +367,7 @@ impl Show for RestoredView {
                 lost_epochs()
             ))
         };
-        sheet.line("  4. Keys can be disclosed now. Add two servers with new ids (docs/operate/backup.md, \"Restore\").")
+        sheet.line("  4. Keys can be disclosed now. Add two servers with new ids (docs/operate/restore.md, \"Restore from a backup\").")
     }
 }
 

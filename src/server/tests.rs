@@ -7,6 +7,7 @@ mod enrolment;
 mod forwarding;
 mod groups;
 mod mail;
+mod metrics;
 mod oidc;
 mod permissions;
 mod portal;

@@ -31,7 +31,7 @@ pub(crate) async fn escrow(harness: &Harness) -> (ProtectorId, RecoveryKey) {
 /// Restores a backup on a node that has not been started yet.
 async fn restore(harness: &Harness, node: u64, who: &IssuedPaths, args: &[&str]) -> CommandOutput {
     let config = harness.cluster.node(node).unwrap().config_path().to_owned();
-    harness.run(who, &[&["restore", "--config", text(&config)], args].concat()).await
+    harness.run(who, &[&["backup", "restore", "--config", text(&config)], args].concat()).await
 }
 
 /// Starts the only server of a restored cluster, confirms the restore and unseals the server.
@@ -90,7 +90,7 @@ async fn assert_recovers_entries_before_corruption(
     let (damaged, less) = (dir.path().join("disk"), dir.path().join("less.backup"));
     copy_dir(disk, &damaged);
     corrupt_wal_before_end(&damaged.join("wal"));
-    let recover = ["recover", "--from-data-dir", text(&damaged), "--to", text(&less)];
+    let recover = ["backup", "from-data-dir", text(&damaged), "--to", text(&less)];
     let recovered = harness.run(&harness.administrator, &recover).await.assert_code(0);
     assert!(recovered.stderr().contains("the log is damaged"), "{}", recovered.stderr());
     let verify = [&["backup", "verify", text(&less), "-o", "json"], evidence].concat();
@@ -138,7 +138,7 @@ async fn lost_cluster_is_restored_from_a_backup_or_from_one_disk() {
 
     // The disk of a surviving server contains all of the data.
     let disk = harness.cluster.node(2).unwrap().data_dir();
-    let recover = ["recover", "--from-data-dir", text(&disk), "--to", text(&one_disk)];
+    let recover = ["backup", "from-data-dir", text(&disk), "--to", text(&one_disk)];
     harness.run(&harness.administrator, &recover).await.assert_code(0);
     assert_eq!(lacks(&one_disk).await, (false, 0));
     assert_recovers_entries_before_corruption(&harness, &disk, &evidence).await;

@@ -1,4 +1,5 @@
-//! Tests of several histories of one cluster that share a backup location (docs/operate/restore.md).
+//! Tests of several histories of one cluster that share a backup location
+//! (docs/operate/restore.md).
 
 use std::collections::BTreeSet;
 
@@ -44,7 +45,7 @@ impl BackupLocation {
     async fn restore(&self, harness: &mut Harness, node: u64, name: &str) -> String {
         let config = harness.cluster.add_node(node).unwrap().config_path();
         let file = format!("{}/{name}", self.to);
-        self.run(harness, &["restore", "--config", text(&config), &file]).await.stdout()
+        self.run(harness, &["backup", "restore", "--config", text(&config), &file]).await.stdout()
     }
 
     /// Restarts a node with a retention of one backup, and asserts that the scheduled backup

@@ -128,7 +128,7 @@ impl Backup {
     /// last log entry.
     async fn recover(world: &World, server: &Server, to: &Path) -> anyhow::Result<(u64, u64)> {
         let [data, to] = [server.data_dir(), to.to_owned()].map(|path| path.display().to_string());
-        let recover = ["recover", "--from-data-dir", &data, "--to", &to, "-o", "json"];
+        let recover = ["backup", "from-data-dir", &data, "--to", &to, "-o", "json"];
         let recovered: serde_json::Value = serde_json::from_str(&world.holdfast(&recover).await?)?;
         world.holdfast(&["backup", "verify", &to]).await?;
         let number = |name| recovered.get(name).and_then(serde_json::Value::as_u64);

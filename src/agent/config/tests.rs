@@ -11,6 +11,7 @@ use std::path::Path;
 
 use clap::{Args as _, Parser};
 use holdfast_core::crypto::testing::TestCa;
+use holdfast_core::testing::reference;
 
 use super::*;
 
@@ -123,4 +124,14 @@ fn every_flag_has_a_matching_environment_variable() {
         seen += 1;
     }
     assert_eq!(seen, 20);
+}
+
+#[test]
+fn agent_configuration_reference_is_current() {
+    let introduction = "# Agent configuration\n\n\
+        A flag takes precedence over its environment variable, which takes precedence over the TOML\n\
+        file that `--config` names. Unknown keys are rejected. `holdfast-agent config show` prints the\n\
+        effective configuration.\n";
+    let tables = reference::settings::<Layer>(&Layer::tables(""));
+    reference::assert_current("agent-configuration.md", &format!("{introduction}{tables}"));
 }

@@ -25,7 +25,8 @@ use super::{daemon, platform};
     name = "holdfast-agent",
     version,
     propagate_version = true,
-    arg_required_else_help = true
+    arg_required_else_help = true,
+    max_term_width = 100
 )]
 struct Cli {
     /// Output format
@@ -206,7 +207,7 @@ mod tests {
         let text = crate::config::Config { socket: socket.clone(), ..config };
         crate::config::tests::write(&path, &text.to_toml().unwrap());
         let mut child = std::process::Command::new(std::env::current_exe().unwrap());
-        let name = "agent::program::tests::in_a_process_of_its_own";
+        let name = "program::tests::in_a_process_of_its_own";
         child.args(["--ignored", "--exact", "--nocapture", name]).env(CONFIG, &path);
         let output = child.output().unwrap();
         let printed =

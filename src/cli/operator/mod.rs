@@ -36,6 +36,11 @@ pub enum OperatorCommand {
     /// Example: `holdfast operator init --pki pki --node
     /// 1=keys1.corp.example:7401,keys1.corp.example:7402 --admin alice --key-shares 5
     /// --key-threshold 3`
+    // clap does not wrap the generated usage.
+    #[command(override_usage = concat!(
+        "holdfast operator init [OPTIONS] --pki <DIR> --node <ID=CLIENT,PEER> --admin <NAME>\n",
+        "           --key-shares <N> --key-threshold <N>"
+    ))]
     Init(init::SplitInitArgs),
     /// Show whether each server is sealed, and what it needs to be unsealed
     ///

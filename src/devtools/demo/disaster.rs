@@ -35,7 +35,7 @@ pub(super) async fn run_disaster(story: &mut Narrator, dir: PathBuf) -> Result<(
     }
     stage.cluster.kill_node(3).await?;
     let disk = stage.cluster.node(3)?.data_dir();
-    let recover = ["recover", "--from-data-dir", text(&disk), "--to", text(&one_disk)];
+    let recover = ["backup", "from-data-dir", text(&disk), "--to", text(&one_disk)];
     holdfast(story, &stage, &recover).await?;
     story.pass()?;
 
@@ -68,7 +68,7 @@ async fn restore(
     backup: &[&str],
 ) -> Result<(), CliError> {
     let config = stage.cluster.add_node(node)?.config_path().to_owned();
-    let restore = [&["restore", "--config", text(&config)], backup].concat();
+    let restore = [&["backup", "restore", "--config", text(&config)], backup].concat();
     holdfast(story, stage, &restore).await?;
     stage.cluster.start_node(node).await?;
     let address = stage.cluster.node(node)?.ports().client_address();

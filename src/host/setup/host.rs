@@ -64,7 +64,7 @@ pub(super) fn check() -> Result<(), CliError> {
     let data = Path::new(DATA).join("data");
     if data.exists() {
         return Err(CliError::usage(format!(
-            "{} has the data of a server: `holdfast restore` or a new start uses it; else move it away",
+            "{} has the data of a server: `holdfast backup restore` or a new start uses it; else move it away",
             data.display()
         )));
     }

@@ -55,7 +55,7 @@ struct RestoredArgs {
     /// File with the root key that was current when the backup was created
     #[arg(long, value_name = "FILE", requires = "restore")]
     root_key: Option<PathBuf>,
-    /// Accept an unsigned backup that `holdfast recover` created from one disk
+    /// Accept an unsigned backup that `holdfast backup from-data-dir` created from one disk
     ///
     /// Writes that the other servers acknowledged after the end of this backup are lost.
     #[arg(long, requires = "restore")]

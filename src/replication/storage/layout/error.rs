@@ -57,14 +57,14 @@ pub enum LayoutError {
     /// A leader has shown that the directory is an older copy (I7).
     #[error(
         "{} says that this data directory is an older copy: the node had acknowledged entries that are not in it. \
-         Replace the node by one with a fresh node id (docs/troubleshoot/index.md, \"Replace a node\")", file.display()
+         Replace the node by one with a fresh node id (docs/operate/replace-server.md)", file.display()
     )]
     Outdated {
         /// The `OUTDATED` marker.
         file: PathBuf,
     },
     /// A restore from a backup is in progress or was interrupted.
-    #[error("{} is half-restored from a backup: run `holdfast restore` again", path.display())]
+    #[error("{} is half-restored from a backup: run `holdfast backup restore` again", path.display())]
     Restoring { path: PathBuf },
     /// The target of a restore already contains a server's data.
     #[error("{} has the data of a server, and a restore never overwrites it: specify an empty data_dir", path.display())]

@@ -1,0 +1,50 @@
+//! The layout of `holdfast --help`, which groups the commands by audience.
+
+use clap::builder::StyledStr;
+
+/// The heading of each audience, and the names of its commands.
+pub(crate) const GROUPS: [(&str, &[&str]); 6] = [
+    ("Help desk", &["key", "approval", "login", "logout"]),
+    (
+        "Administrators",
+        &[
+            "cluster",
+            "operator",
+            "backup",
+            "grant",
+            "cert",
+            "pki",
+            "disclosure",
+            "change",
+            "policy",
+            "exemption",
+            "import",
+            "completions",
+        ],
+    ),
+    ("Auditors", &["audit", "report", "receipt"]),
+    ("Server hosts", &["setup", "server", "config", "backup-writer"]),
+    ("Devices", &["device", "enrol", "agent-ca"]),
+    ("Evaluation", &["demo", "dev", "bench"]),
+];
+
+/// Returns the help template that lists the subcommands `C` under [`GROUPS`]. A template is needed
+/// because clap supports only one heading for subcommands.
+pub(crate) fn template<C: clap::Subcommand>() -> StyledStr {
+    let program = C::augment_subcommands(clap::Command::new("holdfast"));
+    let (header, literal) = (program.get_styles().get_header(), program.get_styles().get_literal());
+    let width = program.get_subcommands().map(|command| command.get_name().len()).max();
+    let width = width.unwrap_or_default();
+    let mut text = "{about-with-newline}\n{usage-heading} {usage}\n".to_owned();
+    for (audience, names) in GROUPS {
+        text += &format!("\n{header}{audience}:{header:#}\n");
+        for command in names.iter().filter_map(|name| program.find_subcommand(name)) {
+            let name = command.get_name();
+            let summary = command.get_about().map(ToString::to_string).unwrap_or_default();
+            text += &format!("  {literal}{name:width$}{literal:#}  {summary}\n");
+        }
+    }
+    text += "\nRun `holdfast COMMAND --help` for the details of a command.\n";
+    text += &format!("\n{header}Options:{header:#}\n{{options}}");
+    text.into()
+}

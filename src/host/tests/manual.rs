@@ -1,0 +1,150 @@
+//! Tests that the commands in the README and the manual exist.
+
+use std::path::{Path, PathBuf};
+
+use clap::{Command, CommandFactory as _};
+use holdfast_core::testing::reference::repository;
+
+use crate::Cli;
+
+/// Shell words after which another command starts.
+const SEPARATORS: [&str; 8] = ["|", "\\|", "||", "&&", ";", "&", "{", "--"];
+/// Shell words that can precede the name of a program.
+const PREFIXES: [&str; 8] = ["$", "sudo", "exec", "if", "then", "until", "while", "do"];
+
+fn programs() -> [Command; 2] {
+    let mut agent = holdfast_agent::program::command();
+    // The manual also covers the commands that are compiled only for Windows.
+    if cfg!(not(windows)) {
+        let actions = [Command::new("install"), Command::new("uninstall")];
+        agent = agent.subcommand(Command::new("service").subcommands(actions));
+    }
+    [Cli::command(), agent].map(|mut program| {
+        program.build();
+        program
+    })
+}
+
+/// Returns the pages below `dir`, except for the decision records, which describe the past.
+fn pages(dir: &Path) -> Vec<PathBuf> {
+    let mut found = Vec::new();
+    for entry in std::fs::read_dir(dir).unwrap() {
+        let path = entry.unwrap().path();
+        if path.is_dir() && !path.ends_with("decisions") {
+            found.extend(pages(&path));
+        } else if path.extension().is_some_and(|extension| extension == "md") {
+            found.push(path);
+        }
+    }
+    found
+}
+
+/// Returns the code spans of a page and the lines of its code blocks, with continuations joined.
+fn snippets(page: &str) -> Vec<String> {
+    let (mut prose, mut code) = (String::new(), String::new());
+    let mut in_block = false;
+    for line in page.split_inclusive('\n') {
+        if line.trim_start().starts_with("```") {
+            in_block = !in_block;
+        } else if in_block {
+            code += line.strip_suffix("\\\n").unwrap_or(line);
+        } else {
+            prose += line;
+        }
+    }
+    let spans = prose.split("\n\n").flat_map(|paragraph| paragraph.split('`').skip(1).step_by(2));
+    code.lines().chain(spans).map(str::to_owned).collect()
+}
+
+/// Splits a line of shell into commands, each starting with the name of its program.
+fn commands(snippet: &str) -> Vec<Vec<String>> {
+    let spaced = snippet.replace("$(", " ; ").replace([')', ';'], " ; ");
+    let words: Vec<_> =
+        spaced.split_whitespace().take_while(|word| !word.starts_with('#')).collect();
+    let is_prefix = |word: &&&str| PREFIXES.contains(word) || word.contains('=');
+    words
+        .split(|word| SEPARATORS.contains(word))
+        .map(|words| words.iter().skip_while(is_prefix).map(|word| (*word).to_owned()).collect())
+        .collect()
+}
+
+/// Returns the first argument that names a subcommand or a long flag that does not exist.
+fn unknown_word<'a>(program: &Command, arguments: &'a [String]) -> Option<&'a str> {
+    let mut command = program;
+    let mut words = arguments.iter().map(|word| word.trim_matches(['[', ']']));
+    while let Some(word) = words.next() {
+        if word.starts_with('-') {
+            let name = word.split('=').next().unwrap();
+            let flag = command.get_arguments().find(|arg| {
+                let aliases = arg.get_all_aliases().unwrap_or_default();
+                let mut longs = arg.get_long().into_iter().chain(aliases);
+                longs.any(|long| name == format!("--{long}"))
+                    || arg.get_short().is_some_and(|short| name == format!("-{short}"))
+            });
+            match flag {
+                Some(flag) if flag.get_action().takes_values() && name == word => {
+                    words.next();
+                }
+                None if word.starts_with("--") => return Some(word),
+                _ => {}
+            }
+        } else if let Some(subcommand) = command.find_subcommand(word) {
+            command = subcommand;
+        } else if command.has_subcommands() {
+            // Any other word is a placeholder, after which the command is unknown.
+            let is_name = word.starts_with(|first: char| first.is_ascii_lowercase())
+                && word.chars().all(|c| c.is_ascii_lowercase() || c.is_ascii_digit() || c == '-');
+            return is_name.then_some(word);
+        }
+    }
+    None
+}
+
+/// Returns the number of Holdfast commands on a page, and their unknown words.
+fn check(programs: &[Command], page: &str) -> (usize, Vec<String>) {
+    let (mut count, mut unknown) = (0, Vec::new());
+    for words in snippets(page).iter().flat_map(|snippet| commands(snippet)) {
+        let Some((path, arguments)) = words.split_first() else { continue };
+        let name = path.rsplit('/').next().unwrap().trim_end_matches(".exe");
+        let Some(program) = programs.iter().find(|one| one.get_name() == name) else { continue };
+        // Domain separation strings, such as `holdfast receipt v1`, are not commands.
+        if arguments.last().is_some_and(|word| word == "v1") {
+            continue;
+        }
+        count += 1;
+        let word = unknown_word(program, arguments);
+        unknown.extend(word.map(|word| format!("{word} in {}", words.join(" "))));
+    }
+    (count, unknown)
+}
+
+#[test]
+fn commands_in_the_manual_exist() {
+    let programs = programs();
+    let (mut total, mut problems) = (0, Vec::new());
+    for path in pages(&repository().join("docs")).iter().chain([&repository().join("README.md")]) {
+        let (count, unknown) = check(&programs, &std::fs::read_to_string(path).unwrap());
+        total += count;
+        problems.extend(unknown.iter().map(|word| format!("{}: unknown {word}", path.display())));
+    }
+    assert!(problems.is_empty(), "{problems:#?}");
+    assert!(total >= 300, "only {total} commands were found");
+}
+
+#[test]
+fn unknown_subcommands_and_flags_are_detected() {
+    let programs = programs();
+    for (page, word) in [
+        ("Run `holdfast\nrestore FILE`.", Some("restore")),
+        ("`holdfast -o json approval grant 1`", Some("grant")),
+        ("```sh\nsudo holdfast key find ID \\\n  --nothing\n```\n", Some("--nothing")),
+        ("```sh\nid=$(cat x | holdfast-agent status --nothing)\n```\n", Some("--nothing")),
+        ("`holdfast audit list --action=disclose | jq --raw-output .`", None),
+        ("`holdfast --ca FILE key ...`", None),
+        ("`holdfast COMMAND --help`", None),
+    ] {
+        let (count, unknown) = check(&programs, page);
+        let found = unknown.first().and_then(|problem| problem.split(' ').next());
+        assert_eq!((count, found), (1, word), "{page}");
+    }
+}
