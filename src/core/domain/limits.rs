@@ -53,11 +53,11 @@ pub const MAX_PAGE_ITEMS: usize = 1000;
 pub const MAX_CONNECTION_STREAMS: u32 = 100;
 /// Timeout for receiving the request message of a call.
 pub const REQUEST_BODY_TIMEOUT: Duration = Duration::from_secs(20);
-/// One device may use 1/N of the concurrent request limit.
+/// One device, or one OIDC user without a role, may use 1/N of the concurrent request limit.
 pub const DEVICE_CALLS_DIVISOR: usize = 16;
 /// Any other caller may use 1/N of the concurrent request limit.
 pub const CALLER_CALLS_DIVISOR: usize = 4;
-/// 1/N of the concurrent request limit is reserved for callers other than devices.
+/// 1/N of the concurrent request limit is withheld from devices and OIDC users without a role.
 pub const RESERVED_CALLS_DIVISOR: usize = 8;
 /// Minimum number of concurrent calls allowed per caller, however low the overall limit is.
 pub const MIN_CONCURRENT_CALLS: usize = 4;

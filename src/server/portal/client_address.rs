@@ -35,12 +35,15 @@ pub(super) fn client_address(
     proxies: &[IpAddr],
 ) -> SocketAddr {
     let mut client_address = SocketAddr::new(remote.ip().to_canonical(), remote.port());
-    let all = headers.get_all("x-forwarded-for").iter().filter_map(|value| value.to_str().ok());
-    let all: Vec<_> = all.flat_map(|value| value.split(',')).map(str::trim).collect();
+    // Split before decoding. A proxy appends to the client's line, so an invalid byte from the
+    // client must not discard the proxy's entry.
+    let lines = headers.get_all("x-forwarded-for").iter();
+    let all: Vec<_> = lines.flat_map(|line| line.as_bytes().split(|byte| *byte == b',')).collect();
     for forwarded in all.into_iter().rev() {
         if !proxies.contains(&client_address.ip()) {
             break;
         }
+        let Ok(forwarded) = str::from_utf8(forwarded.trim_ascii()) else { break };
         // Some proxies include the port.
         let address =
             forwarded.parse().or_else(|_| forwarded.parse().map(|at: SocketAddr| at.ip()));
@@ -110,6 +113,21 @@ mod tests {
         assert_eq!(forwarded("10.0.0.5", "203.0.113.7:40312"), "203.0.113.7");
         assert_eq!(forwarded("10.0.0.5", "[2001:db8::7]:40312"), "2001:db8::7");
         assert_eq!(forwarded("10.0.0.5", "unknown"), "10.0.0.5");
+    }
+
+    #[test]
+    fn non_ascii_byte_from_the_client_does_not_hide_the_entry_of_the_proxy() {
+        let proxy = IpAddr::from([10, 0, 0, 5]);
+        let forwarded = |lines: &[&[u8]]| {
+            let mut headers = HeaderMap::new();
+            for line in lines {
+                headers.append("x-forwarded-for", http::HeaderValue::from_bytes(line).unwrap());
+            }
+            client_address(&headers, SocketAddr::new(proxy, 7), &[proxy]).ip().to_string()
+        };
+        assert_eq!(forwarded(&[b"\xff, 203.0.113.7"]), "203.0.113.7");
+        assert_eq!(forwarded(&[b"198.51.100.1", b"\xff, 203.0.113.7"]), "203.0.113.7");
+        assert_eq!(forwarded(&[b"198.51.100.1", b"\xff"]), "10.0.0.5");
     }
 
     #[test]

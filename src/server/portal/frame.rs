@@ -22,7 +22,7 @@ pub(super) struct Frame {
     pub(super) reads_grants: bool,
     /// Whether the user must name the end user for a disclosure.
     pub(super) names_user: bool,
-    /// The time until which quotas are lifted; empty if they are not.
+    /// The time until which quotas are lifted; empty if they are not, or if the user has no role.
     pub(super) mass_recovery: String,
 }
 
@@ -43,6 +43,8 @@ impl Portal {
         let roles = self.context.roles(&person.caller).map_err(failed)?;
         let may = |right: Right| right.roles().iter().any(|role| roles.contains(role));
         let until = self.context.mass_recovery_until().map_err(failed)?;
+        // Lifted quotas would tell an attacker when to call the help desk.
+        let until = until.filter(|_| !roles.is_empty());
         Ok(Frame {
             who: match person.caller.actor() {
                 Actor::Oidc(person) => person.subject().to_owned(),

@@ -142,10 +142,8 @@ pub(super) async fn logout(
     Submitted(EmptyForm {}): Submitted<EmptyForm>,
 ) -> HandlerResult {
     let failed = |error| Failure::from(portal.bearer.status(&error));
-    if let Some(key) = session_key(&headers)
-        && let Some(found) = portal.context.session(&key).await.map_err(failed)?
-    {
-        portal.context.end_session(&found.caller, &key).await.map_err(failed)?;
+    if let Some(key) = session_key(&headers) {
+        portal.context.end_session(&key).await.map_err(failed)?;
     }
     let next = NextAction::LogIn("/".to_owned());
     let page = Failure { status: StatusCode::OK, ..Failure::log_in(next, "You are logged out.") };

@@ -141,13 +141,9 @@ impl Context {
         }))
     }
 
-    /// Returns the user of the session `key`, or `None` if there is no valid session. A session
-    /// that is unknown locally may have just started at another server, so a miss is retried with a
-    /// linearizable read.
-    ///
-    /// # Errors
-    /// Fails if no quorum is reachable or the state store fails.
-    pub async fn session(&self, key: &SessionKey) -> Result<Option<LoggedIn>, ServiceError> {
+    /// Returns the stored session of `key`, whatever its age. A session that is unknown locally may
+    /// have just started at another server, so a miss is retried with a linearizable read.
+    async fn stored_session(&self, key: &SessionKey) -> Result<Option<Session>, ServiceError> {
         let view = self.consensus().state_store();
         let found = match query::session(view, key.number)? {
             Some(session) => Some(session),
@@ -156,9 +152,17 @@ impl Context {
                 query::session(view, key.number)?
             }
         };
+        Ok(found.filter(|session| session.digest == key.digest()))
+    }
+
+    /// Returns the user of the session `key`, or `None` if there is no valid session.
+    ///
+    /// # Errors
+    /// Fails if no quorum is reachable or the state store fails.
+    pub async fn session(&self, key: &SessionKey) -> Result<Option<LoggedIn>, ServiceError> {
+        let found = self.stored_session(key).await?;
         let now = self.now();
-        let good = |session: &Session| session.digest == key.digest() && now < session.ends_at();
-        Ok(found.filter(good).and_then(|session| {
+        Ok(found.filter(|session| now < session.ends_at()).and_then(|session| {
             let Actor::Oidc(person) = session.person.clone() else { return None };
             let roles_end = session.renewed_at.as_millis().saturating_add(ROLES_TTL_MS);
             let end = session.ends_at().min(Timestamp::from_millis(roles_end));
@@ -169,13 +173,20 @@ impl Context {
         }))
     }
 
-    /// Ends a session on all servers.
+    /// Ends the session `key` on all servers, if it exists. The age of its roles is ignored,
+    /// because a session with expired roles can still be renewed.
     ///
     /// # Errors
-    /// Fails if no quorum is reachable.
-    pub async fn end_session(&self, caller: &Caller, key: &SessionKey) -> Result<(), ServiceError> {
+    /// Fails if no quorum is reachable or the state store fails.
+    pub async fn end_session(&self, key: &SessionKey) -> Result<(), ServiceError> {
+        let Some(session) = self.stored_session(key).await? else { return Ok(()) };
+        let end = session.ends_at();
+        let Actor::Oidc(person) = session.person else {
+            return Err(ServiceError::Unexpected("a session does not belong to an OIDC user"));
+        };
+        let caller = Caller::from_token(person, end, session.roles, None);
         let body = CommandBody::EndSession(key.number);
-        self.propose_as(Proposer::for_caller(caller, LOGIN_OPERATION), new_request_id(), body)
+        self.propose_as(Proposer::for_caller(&caller, LOGIN_OPERATION), new_request_id(), body)
             .await
             .map(drop)
     }

@@ -5,8 +5,9 @@ use std::collections::BTreeSet;
 use holdfast_core::domain::{Timestamp, VolumeCompliance, limits};
 
 use super::{Batch, Context, RuleResult, check_users, require_own_device};
-use crate::records::{Device, Identity, RememberedResponse, Volume};
-use crate::{Accepted, Rejection, ReportCompliance, Store};
+use crate::query::key_record;
+use crate::records::{Device, Identity, InstallationId, RememberedResponse, Volume};
+use crate::{Accepted, Rejection, ReportCompliance, Store, StoreError};
 
 impl<S: Store> Batch<'_, S> {
     /// Stores a device's compliance report. A volume that the report omits keeps its last state as
@@ -21,15 +22,16 @@ impl<S: Store> Batch<'_, S> {
         require_own_device(context, report.device)?;
         let known = self.device(report.device)?;
         if self.earlier_request(context)?.is_some() {
-            return Ok(known.map_or_else(
-                || Accepted::Reported {
+            let Some(device) = known else {
+                return Ok(Accepted::Reported {
                     rotation_due: Vec::new(),
                     newest: Vec::new(),
                     shared: false,
                     exposed: Vec::new(),
-                },
-                |device| report_response(&device),
-            ));
+                });
+            };
+            let sender = self.sender(context, device.id)?;
+            return Ok(self.report_response(&device, sender.installation, report)?);
         }
         check_users(&report.users)?;
         if report.volumes.len() > limits::MAX_DEVICE_VOLUMES {
@@ -58,21 +60,49 @@ impl<S: Store> Batch<'_, S> {
         device.users.clone_from(&report.users);
         (device.has_tpm, device.is_portable) = (report.has_tpm, report.is_portable);
         device.last_contact = self.meta.time;
-        let report_response = report_response(&device);
+        let report_response = self.report_response(&device, sender.installation, report)?;
         self.put_device(device);
         self.remember(context, RememberedResponse::Body)?;
         Ok(report_response)
     }
-}
 
-/// Returns the response to a report: the status of the device's keys.
-fn report_response(device: &Device) -> Accepted {
-    let newest = device.volumes.iter().map(|volume| (volume.id, volume.key));
-    Accepted::Reported {
-        rotation_due: device.rotation_due(),
-        newest: newest.collect(),
-        shared: device.identity == Identity::Shared,
-        exposed: device.volumes.iter().flat_map(|volume| &volume.exposed).copied().collect(),
+    /// Returns the response to a report: the key status of each volume that the report lists or
+    /// whose newest key `sender` escrowed. Other volumes are omitted, because any token holder can
+    /// enrol under another machine's device id.
+    ///
+    /// A listed volume includes its key id whoever escrowed the key. The agent needs the id to
+    /// detect that its key was superseded, or that a restore has lost the key or brought it back.
+    fn report_response(
+        &self,
+        device: &Device,
+        sender: InstallationId,
+        report: &ReportCompliance,
+    ) -> Result<Accepted, StoreError> {
+        let mut visible = Vec::new();
+        for volume in &device.volumes {
+            let is_listed = report.volumes.iter().any(|listed| listed.volume == volume.id);
+            if is_listed || self.escrowed_newest_key(sender, volume)? {
+                visible.push(volume);
+            }
+        }
+        let due = visible.iter().filter(|volume| volume.rotation_due);
+        Ok(Accepted::Reported {
+            rotation_due: due.map(|volume| volume.id).collect(),
+            newest: visible.iter().map(|volume| (volume.id, volume.key)).collect(),
+            shared: device.identity == Identity::Shared,
+            exposed: visible.iter().flat_map(|volume| &volume.exposed).copied().collect(),
+        })
+    }
+
+    /// Returns true if `sender` itself escrowed the newest key of `volume`.
+    fn escrowed_newest_key(
+        &self,
+        sender: InstallationId,
+        volume: &Volume,
+    ) -> Result<bool, StoreError> {
+        let Some(newest) = volume.key else { return Ok(false) };
+        let key = key_record(&self.txn, newest.protector, newest.version)?;
+        Ok(key.is_some_and(|key| !key.is_imported() && key.installation == Some(sender)))
     }
 }
 

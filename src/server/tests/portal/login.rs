@@ -109,6 +109,50 @@ async fn logout_and_denial_end_a_session_immediately() {
 }
 
 #[tokio::test]
+async fn logout_ends_and_audits_a_session_whose_roles_have_expired() {
+    let portal = Portal::start().await;
+    let bench = &portal.running.bench;
+    let mut hugo = portal.logged_in("hugo", DESK).await;
+    let token = hugo.get("/").await.field("token");
+    let number: u64 = hugo.cookies["__Host-session"].split_once('.').unwrap().0.parse().unwrap();
+    let is_stored = || query::session(bench.node.state_store(), number).unwrap().is_some();
+    bench.clock.forward(Duration::from_secs(76 * 60));
+    let forged = format!("{number}.{}", "07".repeat(32)).parse().unwrap();
+    bench.context.end_session(&forged).await.unwrap();
+    assert!(is_stored(), "the number alone ends no session");
+    let page = hugo.post("/logout", &[("token", &token)]).await;
+    assert!(page.status == 200 && !is_stored(), "{}", page.body);
+    let records = query::audit_records(bench.node.state_store(), 1, u64::MAX, 1000).unwrap();
+    assert_eq!(records.iter().filter(|record| record.action.as_str() == "logout").count(), 1);
+}
+
+#[tokio::test]
+async fn mass_recovery_banner_is_shown_only_to_users_with_a_role() {
+    use holdfast_auth::Operation;
+    use holdfast_state::{CommandBody, ProposeMassRecovery};
+
+    use crate::service::tests::harness;
+
+    let portal = Portal::start().await;
+    let bench = &portal.running.bench;
+    bench.grant(60, "ada", Role::Administrator).await;
+    let reason = holdfast_core::domain::Text::name("reason", "INC-9000".to_owned()).unwrap();
+    let propose = ProposeMassRecovery { duration_ms: 3_600_000, reason };
+    let permit = bench.permit(&harness::alice(), Operation::ProposeMassRecovery).unwrap();
+    let body = CommandBody::ProposeMassRecovery(propose);
+    bench.context.propose(&permit, harness::request(61), body).await.unwrap();
+    let ada = harness::caller(operator("ada"));
+    let permit = bench.permit(&ada, Operation::ConfirmMassRecovery).unwrap();
+    let body = CommandBody::ConfirmMassRecovery(1);
+    bench.context.propose(&permit, harness::request(62), body).await.unwrap();
+    for (who, groups) in [("hugo", DESK), ("eve", &[])] {
+        let page = portal.logged_in(who, groups).await.get("/audit").await;
+        assert!(page.status == 403 && page.body.contains("Log out"), "{}", page.body);
+        assert_eq!(page.body.contains("Mass recovery"), who == "hugo", "{}", page.body);
+    }
+}
+
+#[tokio::test]
 async fn roles_are_rechecked_after_minutes_and_an_old_form_is_rejected() {
     let portal = Portal::start().await;
     let mut hugo = portal.logged_in("hugo", DESK).await;
